@@ -14,8 +14,9 @@ use curve_e2e::playground::{Directory, Playground, binary};
 use curve_e2e::s3_server::{KEYS, S3Server, create_file_system, env};
 use curve_e2e::wait;
 use curve_types::Ino;
+use curve_wire::file::mutation;
 use curve_wire::file::{INLINE_LEN_MAX, RESERVATION_TTL};
-use curve_wire::proto::{ForgetBlocks, ReserveBlocks, mutation};
+use curve_wire::proto::{ForgetBlocks, ReserveBlocks};
 use nix::fcntl::{PosixFadviseAdvice, posix_fadvise};
 use nix::mount::{MsFlags, mount, umount};
 use nix::sys::stat::{major, minor};
@@ -238,13 +239,12 @@ fn only_what_is_left_over_is_deleted(
     let (mds, files, reserved) = runtime.block_on(async {
         let mds = playground.mds()?;
         let files = attach(&mds, NAME, "forgetful").await?;
-        let forget =
-            mutation::Kind::ForgetBlocks(ForgetBlocks { may_reuse: false, blocks: vec![block] });
-        files.mutate(Ino::ROOT.partition(), forget).await?;
-        let reserve = mutation::Kind::ReserveBlocks(ReserveBlocks::default());
-        let answer = files.mutate(Ino::ROOT.partition(), reserve).await?;
-        ensure!(answer.errno == 0, "{answer:?}");
-        anyhow::Ok((mds, files, answer.first_block))
+        let forget = mutation::ForgetBlocks(ForgetBlocks { may_reuse: false, blocks: vec![block] });
+        ensure!(files.mutate(Ino::ROOT.partition(), forget).await?.is_ok());
+        let reserve = mutation::ReserveBlocks(ReserveBlocks::default());
+        let blocks = files.mutate(Ino::ROOT.partition(), reserve).await?;
+        let blocks = blocks.map_err(|failure| anyhow::anyhow!("{failure:?}"))?;
+        anyhow::Ok((mds, files, blocks.first))
     })?;
     let root = left.ancestors().nth(3).context("the file system's prefix")?;
     let reserved = root.join(format!("{:02x}/{}/{reserved}", reserved % 256, reserved >> 20));

@@ -14,8 +14,9 @@ use curve_e2e::playground::{Directory, Playground, memory_peak, run};
 use curve_e2e::wait;
 use curve_types::Ino;
 use curve_wire::file::BATCH_MUTATIONS_MAX;
+use curve_wire::file::mutation::{self, Mutation};
 use curve_wire::pki::Role;
-use curve_wire::proto::{MakeFile, mutation::Kind};
+use curve_wire::proto::MakeFile;
 use futures::{StreamExt, TryStreamExt, stream};
 use nix::libc::S_IFREG;
 use nix::unistd::Pid;
@@ -84,14 +85,14 @@ fn a_directory_has_ten_million_entries() -> Result<()> {
         let files = &attach(&mds, NAME, "maker").await?;
         let make = |number: usize| {
             let (parent, name) = (Ino::ROOT.0, number.to_string().into());
-            Kind::Make(MakeFile { parent, name, mode: S_IFREG | 0o644, ..MakeFile::default() })
-                .into()
+            let args = MakeFile { parent, name, mode: S_IFREG | 0o644, ..MakeFile::default() };
+            Mutation::new(mutation::Make(args))
         };
         let firsts = stream::iter((0..ENTRIES).step_by(BATCH_MUTATIONS_MAX)).map(Ok);
         let made = firsts.try_for_each_concurrent(COMMANDS_AT_ONCE, |first| async move {
             let changes = (first..ENTRIES).take(BATCH_MUTATIONS_MAX).map(make).collect();
-            let answers = files.mutate_batch(Ino::ROOT.partition(), 0, changes).await?;
-            ensure!(answers.iter().all(|answer| answer.errno == 0), "{answers:?}");
+            let responses = files.send_batch(Ino::ROOT.partition(), None, changes).await?;
+            ensure!(responses.iter().all(|response| response.result.is_ok()), "{responses:?}");
             Ok(())
         });
         made.await

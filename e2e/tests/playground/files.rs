@@ -7,7 +7,8 @@ use curve_client::Files;
 use curve_e2e::mount::attach;
 use curve_e2e::playground::{Directory, Playground};
 use curve_types::Ino;
-use curve_wire::proto::{ListDirectory, MakeFile, RemoveFile, RepairInode, mutation, query};
+use curve_wire::file::{mutation, query};
+use curve_wire::proto::{ListDirectory, MakeFile, RemoveFile, RepairInode};
 
 const ROOT: Ino = Ino::ROOT;
 const ROUNDS: usize = 3;
@@ -16,8 +17,8 @@ const FILES_PER_ROUND: usize = 100;
 async fn make_file(files: &Files, name: &str) -> Result<()> {
     let (parent, name) = (ROOT.0, name.as_bytes().to_vec().into());
     let make = MakeFile { parent, name, mode: 0o100_644, ..Default::default() };
-    let answer = files.mutate(ROOT.partition(), mutation::Kind::Make(make)).await?;
-    ensure!(answer.errno == 0, "{answer:?}");
+    let made = files.mutate(ROOT.partition(), mutation::Make(make)).await?;
+    ensure!(made.is_ok(), "{made:?}");
     Ok(())
 }
 
@@ -25,12 +26,13 @@ async fn make_file(files: &Files, name: &str) -> Result<()> {
 /// metaservers trust the values in a repair request.
 async fn damage(files: &Files, name: &'static str) -> Result<()> {
     let removed = RemoveFile { parent: ROOT.0, name: name.into() };
-    let removed = files.mutate(ROOT.partition(), mutation::Kind::Unlink(removed)).await?;
+    let unlink = mutation::Mutation::new(mutation::Unlink(removed));
+    let removed = files.send_mutation(ROOT.partition(), unlink).await?;
     for (inode, entries) in removed.changed.iter().zip([0, 7]) {
         let (ino, changed_ns) = (inode.ino, inode.changed_ns);
         let found = RepairInode { ino, changed_ns, names: 1, entries, directories: 0, parent: 0 };
-        let answer = files.mutate(ROOT.partition(), mutation::Kind::RepairInode(found)).await?;
-        ensure!(answer.errno == 0, "{answer:?}");
+        let repaired = files.mutate(ROOT.partition(), mutation::RepairInode(found)).await?;
+        ensure!(repaired.is_ok(), "{repaired:?}");
     }
     Ok(())
 }
@@ -38,18 +40,18 @@ async fn damage(files: &Files, name: &'static str) -> Result<()> {
 async fn names(files: &Files) -> Result<BTreeSet<String>> {
     let (mut found, mut cookie) = (BTreeSet::new(), 0);
     loop {
-        let asked = ListDirectory {
+        let args = ListDirectory {
             ino: ROOT.0,
             cookie,
             count_max: 1000,
             with_attributes: false,
             with_contents: false,
         };
-        let facts = files.query(ROOT.partition(), query::Kind::List(asked)).await?;
-        ensure!(facts.errno == 0, "{facts:?}");
-        let Some(last) = facts.entries.last() else { return Ok(found) };
+        let page = files.query(ROOT.partition(), query::List(args)).await?;
+        let page = page.map_err(|failure| anyhow::anyhow!("{failure:?}"))?;
+        let Some(last) = page.entries.last() else { return Ok(found) };
         cookie = last.cookie;
-        found.extend(facts.entries.iter().map(|e| String::from_utf8_lossy(&e.name).into_owned()));
+        found.extend(page.entries.iter().map(|e| String::from_utf8_lossy(&e.name).into_owned()));
     }
 }
 

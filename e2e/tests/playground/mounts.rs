@@ -12,7 +12,7 @@ use curve_e2e::playground::{Directory, Playground};
 use curve_e2e::sharing::{self, lock};
 use curve_e2e::{posix, wait};
 use curve_types::Ino;
-use curve_wire::proto::query::Kind;
+use curve_wire::file::query;
 use nix::fcntl::FlockArg;
 use nix::libc;
 use nix::sys::signal::{Signal, kill};
@@ -109,8 +109,8 @@ fn taken(playground: &Playground, one: &Mount, other: &Mount) -> Result<()> {
     make(0..MANY)?;
     // Query the metaservers directly: this query does not trigger the mount's write-back.
     wait::until("names to be committed unasked", COMMITTED_WITHIN, || {
-        let facts = runtime.block_on(observer.query(ino.partition(), Kind::Inodes(ino.0)));
-        match facts.map(|facts| facts.inodes.first().map(|found| found.size)) {
+        let inodes = runtime.block_on(observer.query(ino.partition(), query::Inodes(ino)));
+        match inodes.map(|inodes| Some(inodes.ok()?.first()?.size)) {
             Ok(Some(entries)) if entries == MANY as u64 => Ok(()),
             other => Err(format!("{other:?}")),
         }

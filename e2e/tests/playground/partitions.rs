@@ -15,10 +15,10 @@ use curve_e2e::playground::{Directory, Playground};
 use curve_e2e::random::Random;
 use curve_e2e::wait;
 use curve_types::Ino;
+use curve_wire::file::mutation::{self, Failure, Intent, Mutation};
+use curve_wire::file::query;
 use curve_wire::file::{FRAGMENTED, INLINE_LEN_MAX};
-use curve_wire::proto::{
-    IntentRecords, Mutation, ReadFile, RenameFile, Slice, mutation::Kind, query,
-};
+use curve_wire::proto::{ReadFile, RenameFile, Slice};
 use nix::fcntl::{OFlag, open, renameat};
 use nix::sys::signal::{Signal, kill};
 use nix::sys::stat::Mode;
@@ -36,8 +36,12 @@ fn ino(path: &Path) -> Result<Ino> {
 
 async fn slices(files: &Files, path: &Path) -> Result<Vec<Slice>> {
     let ino = ino(path)?;
-    let read = query::Kind::Read(ReadFile { ino: ino.0, at: 0, len: u64::MAX });
-    Ok(files.query(ino.partition(), read).await?.slices)
+    let read = query::Read(ReadFile { ino: ino.0, at: 0, len: u64::MAX });
+    Ok(files
+        .query(ino.partition(), read)
+        .await?
+        .map_err(|failure| anyhow::anyhow!("{failure:?}"))?
+        .slices)
 }
 
 /// Creates a directory in each partition.
@@ -80,8 +84,8 @@ fn several_partitions_are_one_file_system() -> Result<()> {
     moves_make_no_cycle(&playground, [&one, &other])?;
     for partition in 0..PARTITIONS {
         wait::until("metaservers to finish what a mount has left", SETTLED, || {
-            match runtime.block_on(files.query(partition, query::Kind::Unfinished(0))) {
-                Ok(facts) if facts.intents.is_empty() => Ok(()),
+            match runtime.block_on(files.query(partition, query::Intents(0))) {
+                Ok(Ok(intents)) if intents.is_empty() => Ok(()),
                 other => Err(format!("{other:?}")),
             }
         })?;
@@ -107,20 +111,24 @@ async fn die_renaming(files: &Files, directories: &[PathBuf], steps: u32) -> Res
     let (from, to) = (ino(&directories[0])?, ino(&directories[1])?);
     ensure!(names[0].exists() && !names[1].exists());
     let (name, new_name) = ("file".into(), "file".into());
-    let asked =
+    let args =
         RenameFile { parent: from.0, name, new_parent: to.0, new_name, ..RenameFile::default() };
-    let change = Mutation::from(Kind::Rename(asked));
-    let begun = files.mutate(from.partition(), change.clone()).await?;
-    let (intent, mut records) = (begun.intent, begun.needs);
+    let rename = Mutation::new(mutation::Rename(args));
+    let begun = files.send_mutation(from.partition(), rename.clone()).await?;
+    let Err(Failure::NeedsRemote { intent: id, keys: mut records }) = begun.result else {
+        anyhow::bail!("step 1: {begun:?}");
+    };
     for step in 2..=steps {
-        let (at, change) = match step {
-            2 => (to, Kind::Hold(IntentRecords { intent, records }).into()),
-            3 => (from, Mutation { intent, borrowed: records, ..change.clone() }),
-            _ => (to, Kind::Release(IntentRecords { intent, records }).into()),
+        let (at, mutation) = match step {
+            2 => (to, Mutation::new(mutation::LockRecords(id, records))),
+            3 => (
+                from,
+                Mutation { intent: Some(Intent { id, remote_records: records }), ..rename.clone() },
+            ),
+            _ => (to, Mutation::new(mutation::ReleaseRecords(id, records))),
         };
-        let answer = files.mutate(at.partition(), change).await?;
-        ensure!(answer.errno == 0, "step {step}: {answer:?}");
-        records = answer.records;
+        let result = files.send_mutation(at.partition(), mutation).await?.result;
+        records = result.map_err(|failure| anyhow::anyhow!("step {step}: {failure:?}"))?.records;
     }
     Ok(names)
 }

@@ -6,7 +6,8 @@ use std::time::Duration;
 use curve_client::{AttachOptions, BlockError, Files, MdsClient, Session, VolumeOptions};
 use curve_types::{SessionId, VolumeId};
 use curve_wire::file::PARTITIONS_MAX;
-use curve_wire::proto::{self, MutationReply};
+use curve_wire::file::mutation::Response;
+use curve_wire::proto;
 use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
 
@@ -87,7 +88,7 @@ impl Attachment {
         mds: &MdsClient,
         info: &proto::FileSystem,
         sessions: &Sessions,
-    ) -> Result<(Self, Vec<MutationReply>), FsError> {
+    ) -> Result<(Self, Vec<Response>), FsError> {
         let Sessions { files, data } = sessions.clone();
         let blocks = Arc::new(BlockStore::resume(mds, info, data)?);
         let (files, replies) =

@@ -19,14 +19,15 @@ use std::time::Duration;
 use bytes::Bytes;
 use curve_client::clock::now;
 use curve_types::Ino;
+use curve_wire::file::mutation::Kind;
+use curve_wire::file::query::{self, FileMap, Page, ReadOnly, Renewal, Reply};
 use curve_wire::file::{ENTRIES_MAX, LEASE};
-use curve_wire::proto::{
-    Dropped, FileAttributes, FileName, QueryReply, ReadFile, RenewLease, Slice, mutation, query,
-};
+use curve_wire::proto::{FileAttributes, Invalidation, ListDirectory, ReadFile, RenewLease, Slice};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 
 use self::listing::Listing;
+pub use self::local_changes::Change;
 pub use self::mutation_guard::MutationGuard;
 use crate::blocks::BLOCK_LEN_MAX;
 use crate::kernel_cache::KernelCache;
@@ -67,7 +68,7 @@ struct State {
     expires_at: Option<Duration>,
     used_at: Duration,
     /// Number of the last invalidation processed.
-    seen: u64,
+    acknowledged: u64,
     inodes: HashMap<Ino, CachedInode>,
     /// The highest `min_index` of an evicted inode, with which new entries start.
     evicted_index: u64,
@@ -175,7 +176,7 @@ impl State {
     fn reset(&mut self) {
         self.lease += 1;
         self.memory.remove_cached(self.entry_count);
-        (self.expires_at, self.seen, self.entry_count) = (None, 0, 0);
+        (self.expires_at, self.acknowledged, self.entry_count) = (None, 0, 0);
         (self.inodes, self.evicted_index) = (HashMap::new(), 0);
         self.to_return.extend(self.delegated.drain().map(|(directory, _)| directory));
         self.kernel_cache.invalidate_all();
@@ -201,6 +202,47 @@ impl State {
     fn entry_at(&mut self, ino: u64, index: u64) -> Option<&mut CachedInode> {
         let (is_local, cached) = (Ino(ino).partition() == self.partition, self.entry(Ino(ino)));
         (cached.min_index <= index && is_local).then_some(cached)
+    }
+
+    fn insert_attributes(&mut self, attributes: FileAttributes, index: u64) {
+        let is_delegated = self.delegated.contains_key(&Ino(attributes.ino));
+        if let Some(cached) = self.entry_at(attributes.ino, index)
+            && cached.unflushed == 0
+        {
+            cached.attributes = cached.attributes.filter(|_| is_delegated).or(Some(attributes));
+        }
+    }
+
+    fn insert_name(&mut self, directory: Ino, name: &Bytes, found: Option<Ino>, index: u64) {
+        if let Some(cached) = self.entry_at(directory.0, index) {
+            // An existing entry is at least as new as the reply.
+            cached.names.entry(name.clone()).or_insert(found);
+        }
+    }
+
+    fn insert_entries(&mut self, args: &ListDirectory, page: &Page, index: u64) {
+        let Some(cached) = self.entry_at(args.ino, index) else { return };
+        for entry in &page.entries {
+            cached.names.entry(entry.name.clone()).or_insert(Some(Ino(entry.ino)));
+        }
+        cached.has_all_names |=
+            args.cookie == 0 && page.entries.len() < ENTRIES_MAX.min(args.count_max as usize);
+        cached.insert_page(args, page);
+        self.insert_listed(Ino(args.ino), page, index);
+    }
+
+    /// `map` is the reply to a query for the whole file.
+    fn insert_slices(&mut self, ino: Ino, map: &FileMap, index: u64) {
+        let cached = self.entry_at(ino.0, index).filter(|cached| cached.unflushed == 0);
+        let Some(cached) = cached else { return };
+        let last = map.slices.last().map_or(0, |last| last.at / BLOCK_LEN_MAX + 1);
+        // Unless the reply reaches the file's last part, it may be truncated.
+        if last == map.attributes.size.div_ceil(BLOCK_LEN_MAX) {
+            cached.slices = Slices::All(map.slices.clone());
+            self.charge(eviction::weight(&map.slices));
+        } else {
+            cached.slices = Slices::TooMany;
+        }
     }
 
     /// An inode's entry, if the lease is valid and no mutation by this mount can be changing it.
@@ -267,13 +309,13 @@ impl Cache {
     }
 
     /// The slices of a range, if they are cached.
-    pub fn slices(&self, ino: Ino, from: u64, to: u64) -> Option<QueryReply> {
+    pub fn slices(&self, ino: Ino, from: u64, to: u64) -> Option<FileMap> {
         let mut state = self.state();
         let cached = state.valid(ino)?;
         let Slices::All(all) = &cached.slices else { return None };
         let first = all.partition_point(|slice| slice.at + u64::from(slice.len) <= from);
         let slices = all[first..].iter().take_while(|slice| slice.at < to).cloned().collect();
-        Some(QueryReply { attributes: Some(cached.attributes?), slices, ..QueryReply::default() })
+        Some(FileMap { attributes: cached.attributes?, slices })
     }
 
     /// Whether it is worth fetching the whole slice list of a file, if it is at most `size_max`
@@ -284,85 +326,63 @@ impl Cache {
         cached.and_then(|cached| cached.attributes).is_some_and(|cached| cached.size <= size_max)
     }
 
-    /// The lease under which a reply may be cached. If there is none, wakes the lease task and
-    /// returns 0.
-    pub fn lease(&self) -> u64 {
+    /// The lease under which a reply may be cached. If there is none, wakes the lease task.
+    pub fn lease(&self) -> Option<u64> {
         let mut state = self.state();
         state.used_at = now();
         match state.expires_at {
             // A number is used only once it is granted. Before that, a new leader could grant it
             // without knowing what was cached under it.
-            Some(_) if state.in_doubt == 0 => state.lease,
+            Some(_) if state.in_doubt == 0 => Some(state.lease),
             _ => {
                 self.used.notify_one();
-                0
+                None
             }
         }
     }
 
-    /// Caches the reply to a query that was sent under `lease`.
-    pub fn insert_reply(&self, lease: u64, args: &query::Kind, reply: &QueryReply) {
-        use query::Kind;
+    /// Caches the response to a query that was sent under `lease`.
+    pub fn insert_response(
+        &self,
+        lease: Option<u64>,
+        query: &query::Kind,
+        response: &query::Response,
+    ) {
+        let query::Response { index, is_leased, ref result } = *response;
         let mut state = self.state();
-        if !reply.is_leased || lease != state.lease {
+        let query::Kind::ReadOnly(query) = query else { return };
+        if !is_leased || lease != Some(state.lease) {
             return;
         }
-        let contents: usize = reply.entries.iter().map(|entry| entry.contents.len()).sum();
-        state.charge(reply.entries.len() + 1 + contents / CACHE_ENTRY_LEN);
-        if lease != state.lease {
+        let entries = if let Ok(Reply::List(page)) = result { &page.entries[..] } else { &[] };
+        let contents: usize = entries.iter().map(|entry| entry.contents.len()).sum();
+        state.charge(entries.len() + 1 + contents / CACHE_ENTRY_LEN);
+        // That may have reset the cache.
+        if lease != Some(state.lease) {
             return;
         }
-        let listed = reply.entries.iter().filter_map(|entry| entry.attributes);
-        for attributes in reply.attributes.into_iter().chain(listed) {
-            let is_delegated = state.delegated.contains_key(&Ino(attributes.ino));
-            if let Some(cached) = state.entry_at(attributes.ino, reply.index)
-                && cached.unflushed == 0
-            {
-                cached.attributes = cached.attributes.filter(|_| is_delegated).or(Some(attributes));
-            }
+        for attributes in result.iter().flat_map(Reply::cacheable) {
+            state.insert_attributes(*attributes, index);
         }
-        match args {
-            Kind::LookUp(FileName { ino, name }) => {
-                let found = match reply.errno as i32 {
-                    0 => Some(Ino(reply.ino)),
-                    libc::ENOENT => None,
-                    _ => return,
-                };
-                let cached = state.entry_at(*ino, reply.index);
-                // An existing entry is at least as new as the reply.
-                cached.map(|cached| *cached.names.entry(name.clone()).or_insert(found));
+        match (query, result) {
+            (ReadOnly::LookUp(directory, name), Ok(Reply::LookUp(found))) => {
+                state.insert_name(*directory, name, Some(found.ino), index);
             }
-            Kind::List(page) if reply.errno == 0 => {
-                let Some(cached) = state.entry_at(page.ino, reply.index) else { return };
-                for entry in &reply.entries {
-                    cached.names.entry(entry.name.clone()).or_insert(Some(Ino(entry.ino)));
-                }
-                cached.has_all_names |= page.cookie == 0
-                    && reply.entries.len() < ENTRIES_MAX.min(page.count_max as usize);
-                cached.insert_page(page, reply);
-                state.insert_listed(Ino(page.ino), reply);
+            (ReadOnly::LookUp(directory, name), Err(query::Failure::Refused(libc::ENOENT))) => {
+                state.insert_name(*directory, name, None, index);
             }
-            Kind::Read(ReadFile { ino, at: 0, len: u64::MAX }) if reply.errno == 0 => {
-                let size = reply.attributes.map_or(0, |attributes| attributes.size);
-                let last = reply.slices.last().map_or(0, |last| last.at / BLOCK_LEN_MAX + 1);
-                let cached =
-                    state.entry_at(*ino, reply.index).filter(|cached| cached.unflushed == 0);
-                let Some(cached) = cached else { return };
-                // Unless the reply reaches the file's last part, it may be truncated.
-                if last == size.div_ceil(BLOCK_LEN_MAX) {
-                    cached.slices = Slices::All(reply.slices.clone());
-                    state.charge(eviction::weight(&reply.slices));
-                } else {
-                    cached.slices = Slices::TooMany;
-                }
+            (ReadOnly::List(args), Ok(Reply::List(page))) => {
+                state.insert_entries(args, page, index)
+            }
+            (ReadOnly::Read(ReadFile { ino, at: 0, len: u64::MAX }), Ok(Reply::Read(map))) => {
+                state.insert_slices(Ino(*ino), map, index);
             }
             _ => {}
         }
     }
 
     /// Starts a mutation. The inodes that it affects bypass the cache until the guard is dropped.
-    pub fn begin_mutation(self: &Arc<Self>, ino: Ino, kind: &mutation::Kind) -> MutationGuard {
-        use mutation::Kind;
+    pub fn begin_mutation(self: &Arc<Self>, ino: Ino, kind: &Kind) -> MutationGuard {
         let mut state = self.state();
         let (mut inos, mut names, mut returns_delegation) = (vec![ino], Vec::new(), false);
         match kind {
@@ -380,8 +400,8 @@ impl Cache {
                 names.push((args.parent, &args.name, NameAfter::Unknown));
                 names.push((args.new_parent, &args.new_name, NameAfter::Unknown));
             }
-            Kind::Hold(args) => inos.extend(args.records.iter().map(|record| Ino(record.ino))),
-            Kind::GiveBack(_) => {
+            Kind::LockRecords(_, keys) => inos.extend(keys.iter().map(|key| Ino(key.ino))),
+            Kind::ReturnDelegation(_) => {
                 state.delegated.remove(&ino);
                 state.to_return.remove(&ino);
                 state.returning.insert(ino);
@@ -459,30 +479,34 @@ impl Cache {
 
     pub fn renewal(&self) -> RenewLease {
         let state = self.state();
-        let (number, is_new, seen) = (state.lease, state.expires_at.is_none(), state.seen);
-        RenewLease { number, is_new, seen, is_last: false }
+        RenewLease {
+            number: state.lease,
+            is_new: state.expires_at.is_none(),
+            acknowledged: state.acknowledged,
+            is_last: false,
+        }
     }
 
     /// Applies the reply to a renewal. Returns the directories whose delegations are recalled.
-    pub fn on_renewed(&self, args: &RenewLease, sent_at: Duration, reply: QueryReply) -> Vec<Ino> {
+    pub fn on_renewed(&self, args: &RenewLease, sent_at: Duration, reply: Renewal) -> Vec<Ino> {
         let (mut state, mut recalled) = (self.state(), Vec::new());
         if args.number != state.lease {
             return recalled;
         }
-        if !reply.is_leased {
+        let Some(invalidations) = reply.invalidations else {
             state.reset();
             return recalled;
-        }
+        };
         // Must precede the next renewal, which acknowledges these invalidations.
-        let dropped: Vec<Ino> = reply.dropped.iter().map(|dropped| Ino(dropped.ino)).collect();
-        self.kernel_cache.invalidate(&dropped);
-        for Dropped { number, ino, index, is_wanted } in reply.dropped {
+        let inos: Vec<Ino> = invalidations.iter().map(|it| Ino(it.ino)).collect();
+        self.kernel_cache.invalidate(&inos);
+        for Invalidation { number, ino, index, is_recall } in invalidations {
             let ino = Ino(ino);
-            state.seen = state.seen.max(number);
+            state.acknowledged = state.acknowledged.max(number);
             let cached = state.entry(ino);
             cached.min_index = cached.min_index.max(index);
             cached.shared_at = cached.shared_at.max(index);
-            if is_wanted {
+            if is_recall {
                 cached.mark_shared();
                 recalled.extend((!state.returning.contains(&ino)).then_some(ino));
             } else {
@@ -492,7 +516,7 @@ impl Cache {
         }
         state.expires_at = Some(sent_at + LEASE_USABLE_FOR);
         state.accepts_inline = reply.accepts_inline;
-        state.charge(dropped.len());
+        state.charge(inos.len());
         recalled
     }
 }

@@ -10,11 +10,10 @@ use bytes::{Bytes, BytesMut};
 use curve_client::BlockError;
 use curve_client::clock::now;
 use curve_types::Ino;
+use curve_wire::file::mutation::{self, Kind, Rewrites};
+use curve_wire::file::query::{self, FileMap};
 use curve_wire::file::{PARTITIONS_MAX, RESERVATION_TTL};
-use curve_wire::proto::{
-    CompactFile, FileSlices, MutationReply, PackFiles, QueryReply, ReadFile, ReserveBlocks, Slice,
-    mutation, query,
-};
+use curve_wire::proto::{CompactFile, FileSlices, PackFiles, ReadFile, ReserveBlocks, Slice};
 use futures::FutureExt;
 use futures::stream::BoxStream;
 use futures::{StreamExt, TryStreamExt, stream};
@@ -147,9 +146,9 @@ impl DataPath {
         ino: Ino,
         from: u64,
         to: u64,
-    ) -> Result<QueryReply, FsError> {
+    ) -> Result<FileMap, FsError> {
         let read = ReadFile { ino: ino.0, at: from, len: to - from };
-        self.session.query(request, ino, query::Kind::Read(read)).await
+        self.session.query(request, ino, query::Read(read)).await
     }
 
     /// All slices of a file, in pages of whole parts.
@@ -251,16 +250,11 @@ impl DataPath {
             if let Some(block) = reservation.as_mut().and_then(Reservation::next) {
                 return Ok(block);
             }
-            let (since, reserve) = (
-                now(),
-                mutation::Kind::ReserveBlocks(ReserveBlocks { for_move: self.is_for_moves }),
-            );
-            let reply = self.session.mutate(request, Ino::new(partition, 0), reserve).await?;
-            *reservation = Some(Reservation {
-                first: reply.first_block,
-                unused: !reply.skipped_blocks,
-                since,
-            });
+            let since = now();
+            let reserve = mutation::ReserveBlocks(ReserveBlocks { for_move: self.is_for_moves });
+            let blocks = self.session.mutate(request, Ino::new(partition, 0), reserve).await?;
+            *reservation =
+                Some(Reservation { first: blocks.first, unused: blocks.reserved, since });
         }
     }
 
@@ -271,14 +265,14 @@ impl DataPath {
         let Some(ino) = files.first().map(|file| Ino(file.ino)).filter(|_| !data.is_empty()) else {
             return Ok(());
         };
-        let pack = |block| mutation::Kind::Pack(PackFiles { block, files: files.clone() });
+        let pack = |block| Kind::Pack(PackFiles { block, files: files.clone() });
         self.replace(request, ino, (&files, data.concat().into()), Urgency::Required, pack).await
     }
 
     /// Compacts and packs the parts that the reply to a write lists. Failures are only logged.
-    pub async fn tidy(&self, request: Request, ino: Ino, reply: MutationReply) {
-        self.compact_parts(request, ino, reply.crowded, Urgency::Required).await;
-        for at in reply.to_pack {
+    pub async fn tidy(&self, request: Request, ino: Ino, rewrites: Rewrites) {
+        self.compact_parts(request, ino, rewrites.to_compact, Urgency::Required).await;
+        for at in rewrites.to_pack {
             let packed = async {
                 let mut slices = self.slices(request, ino, at, at + 1).await?.slices;
                 slices.retain(Slice::is_inline);
@@ -341,7 +335,7 @@ impl DataPath {
         let sources = [FileSlices { ino: ino.0, slices: before.clone() }];
         let compact = |block| {
             let after = Some(Slice { at, len, block, ..Slice::default() });
-            mutation::Kind::Compact(CompactFile { ino: ino.0, before, after, updates_inode })
+            Kind::Compact(CompactFile { ino: ino.0, before, after, updates_inode })
         };
         match self.replace(request, ino, (&sources, data), urgency, compact).await {
             Err(FsError::Refused(libc::EAGAIN)) => Ok(false),
@@ -356,7 +350,7 @@ impl DataPath {
         ino: Ino,
         (sources, data): (&[FileSlices], Bytes),
         urgency: Urgency,
-        mutation: impl FnOnce(u64) -> mutation::Kind,
+        mutation: impl FnOnce(u64) -> Kind,
     ) -> Result<(), FsError> {
         let block = self.next_block(request, ino.partition()).await?.block;
         let pinned = match urgency {

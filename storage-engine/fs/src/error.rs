@@ -4,6 +4,7 @@ use std::io;
 
 use curve_bucket::BucketError;
 use curve_client::{BlockError, MdsError};
+use curve_wire::file::{mutation, query};
 use thiserror::Error;
 
 /// Why an operation failed.
@@ -51,11 +52,15 @@ impl From<io::Error> for FsError {
     }
 }
 
-/// Turns the errno of a metaserver's reply into a result.
-pub fn check_errno<T>(errno: u32, reply: T) -> Result<T, FsError> {
-    match errno {
-        0 => Ok(reply),
-        errno => Err(FsError::Refused(errno as i32)),
+impl From<query::Failure> for FsError {
+    fn from(failure: query::Failure) -> Self {
+        Self::Refused(failure.errno())
+    }
+}
+
+impl From<mutation::Failure> for FsError {
+    fn from(failure: mutation::Failure) -> Self {
+        Self::Refused(failure.errno())
     }
 }
 
@@ -67,7 +72,7 @@ pub fn if_exists<T>(result: Result<T, FsError>) -> Result<Option<T>, FsError> {
     }
 }
 
-/// The error for a reply or spool entry that lacks a required field or cannot be decoded.
+/// The error for a reply that never came, or a spool entry that cannot be decoded.
 pub fn malformed() -> FsError {
     FsError::Refused(libc::EIO)
 }

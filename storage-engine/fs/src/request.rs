@@ -37,6 +37,11 @@ impl Request {
         self.id == 0
     }
 
+    /// The id, unless the request is internal.
+    pub fn kernel_id(self) -> Option<u64> {
+        (!self.is_internal()).then_some(self.id)
+    }
+
     pub fn mount(self) -> u16 {
         mount_of(self.id)
     }

@@ -164,7 +164,7 @@ mod tests {
     }
 
     #[test]
-    fn a_mode_shows_the_mask_where_there_is_one() {
+    fn the_group_bits_of_a_mode_show_the_acl_mask() {
         for (entries, mode, is_extended) in [
             (&[OWNER, GROUPS, OTHERS][..], 0o751, false),
             (&[OWNER, GROUPS, LIMIT, OTHERS], 0o761, true),

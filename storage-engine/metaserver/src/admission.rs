@@ -9,7 +9,8 @@
 use std::collections::BTreeSet;
 
 use curve_types::{CopysetId, Ino};
-use curve_wire::proto::{Mutation, MutationReply, RecordsFill, SetXattr, mutation::Kind};
+use curve_wire::file::mutation::{Failure, Kind, Mutation, Response};
+use curve_wire::proto::{RecordsFill, SetXattr};
 
 use crate::Errno;
 use crate::namespace::NAME_LEN_MAX;
@@ -61,20 +62,17 @@ pub fn admit(command: &mut Mutation, fill: RecordsFill) -> BTreeSet<Ino> {
         return to_recall;
     }
     let mutations = match &mut command.kind {
-        Some(Kind::All(all)) => &mut all.changes[..],
+        Kind::Batch(members) => &mut members[..],
         _ => std::slice::from_mut(command),
     };
     for mutation in mutations {
-        let Some(kind) = &mutation.kind else { continue };
-        let Some(limit) = refused_from(kind) else { continue };
-        match (mutation.done, kind) {
+        let Some(limit) = refused_from(&mutation.kind) else { continue };
+        match (mutation.write_back, &mutation.kind) {
             (Some(_), Kind::Make(request)) => to_recall.extend([Ino(request.parent)]),
-            (Some(done), _) => {
-                to_recall.extend((done.delegation != 0).then_some(Ino(done.delegation)))
-            }
+            (Some(write_back), _) => to_recall.extend(write_back.delegation),
             // A mutation with an intent was admitted at its first step.
-            (None, _) if mutation.intent != 0 || fill < limit => {}
-            (None, _) => mutation.kind = Some(Kind::SetXattr(SetXattr::default())),
+            (None, _) if mutation.intent.is_some() || fill < limit => {}
+            (None, _) => mutation.kind = Kind::SetXattr(SetXattr::default()),
         }
     }
     to_recall
@@ -84,17 +82,17 @@ pub fn admit(command: &mut Mutation, fill: RecordsFill) -> BTreeSet<Ino> {
 /// no such request through to a mount.
 pub fn has_invalid_xattr_name(command: &Mutation) -> bool {
     match &command.kind {
-        Some(Kind::All(all)) => all.changes.iter().any(has_invalid_xattr_name),
-        Some(Kind::SetXattr(request)) => !(1..=NAME_LEN_MAX).contains(&request.name.len()),
+        Kind::Batch(members) => members.iter().any(has_invalid_xattr_name),
+        Kind::SetXattr(request) => !(1..=NAME_LEN_MAX).contains(&request.name.len()),
         _ => false,
     }
 }
 
-/// Turns the results of stand-ins into `ENOSPC`. Returns whether there were any.
-pub fn report_refusals(reply: &mut MutationReply) -> bool {
-    let is_refused = reply.errno == Errno::ERANGE.0 as u32;
-    if is_refused {
-        reply.errno = Errno::ENOSPC.0 as u32;
-    }
-    reply.answers.iter_mut().fold(is_refused, |any, answer| report_refusals(answer) || any)
+/// Turns the results of stand-ins into `ENOSPC`.
+pub fn report_refusals(response: &mut Response) {
+    response.for_each_mut(&mut |response| {
+        if response.errno() == Some(Errno::ERANGE.0) {
+            response.result = Err(Failure::Refused(Errno::ENOSPC.0));
+        }
+    });
 }

@@ -5,20 +5,25 @@ use std::{io, iter};
 
 use bytes::Bytes;
 use curve_types::Ino;
-use curve_wire::file::DELEGATED_INODES;
-use curve_wire::proto::{Mutation, MutationReply, mutation::Kind};
+use curve_wire::file::mutation::{Failure, Kind, Mutation, Response};
+use curve_wire::file::{Conflict, IntentId};
 
 use crate::record_locks::RecordView;
 use crate::transaction::{Abort, Records, WriteSet};
 use crate::{Errno, Key, attributes, delegation, two_phase};
 
 /// The result of a command.
-#[derive(Default)]
 pub struct Outcome {
-    pub reply: MutationReply,
+    pub response: Response,
     pub written: WriteSet,
     /// The last number allocated to an inode or an intent.
     pub last_allocated: Option<Ino>,
+}
+
+impl Outcome {
+    fn without_effect(response: Response) -> Self {
+        Self { response, written: WriteSet::new(), last_allocated: None }
+    }
 }
 
 /// The stored records, overlaid with the batch's earlier writes.
@@ -59,52 +64,56 @@ pub fn execute_command(
     mutation: Mutation,
     next_ino: Ino,
 ) -> io::Result<Outcome> {
-    let Mutation { now_ns, session, kind, .. } = mutation;
-    let Some(Kind::All(all)) = kind else {
-        return execute_one(records, Mutation { kind, done: None, ..mutation }, next_ino);
+    let Kind::Batch(members) = mutation.kind else {
+        return execute_one(records, Mutation { write_back: None, ..mutation }, next_ino);
     };
-    let (mut done, mut next_ino) = (Outcome::default(), next_ino);
+    let mut responses = Vec::with_capacity(members.len());
+    let mut written = WriteSet::new();
+    let mut last_allocated: Option<Ino> = None;
     // Write-backs stay in order: once one must be retried, so must all later ones.
-    let mut blocked: Option<MutationReply> = None;
+    let mut conflict = None;
     // Each mutation gets its own timestamp, because kernels detect changes by comparing times.
-    for (mutation, now_ns) in all.changes.into_iter().zip(now_ns..) {
-        let mutation = Mutation { now_ns, session, silent: 0, ..mutation };
-        let is_write_back = mutation.done.is_some();
-        if let Some(reply) = blocked.as_ref().filter(|_| is_write_back) {
-            done.reply.answers.push(reply.clone());
+    for (member, now_ns) in members.into_iter().zip(mutation.now_ns..) {
+        let member = Mutation { now_ns, session: mutation.session, ..member };
+        let is_write_back = member.write_back.is_some();
+        if let Some(conflict) = conflict.filter(|_| is_write_back) {
+            responses.push(Response::failed(Failure::Conflict(conflict)));
             continue;
         }
-        let before = BatchView { records, written: &done.written };
-        let Outcome { reply, written, last_allocated } = execute_once(&before, mutation, next_ino)?;
-        if is_write_back && reply.is_blocked() {
-            blocked = Some(reply.clone());
+        let next_ino = last_allocated.map_or(next_ino, |last| Ino(last.0 + 1));
+        let outcome = execute_once(&BatchView { records, written: &written }, member, next_ino)?;
+        if is_write_back {
+            conflict = outcome.response.conflict();
         }
-        if let Some(made) = last_allocated {
-            done.last_allocated = last_allocated;
-            next_ino = Ino(made.0 + 1);
-        }
-        done.written.extend(written);
-        done.reply.answers.push(reply);
+        last_allocated = outcome.last_allocated.or(last_allocated);
+        written.extend(outcome.written);
+        responses.push(outcome.response);
     }
-    Ok(done)
+    Ok(Outcome { response: Response::applied(Vec::new(), responses), written, last_allocated })
 }
 
 /// Executes a mutation of a batch, deduplicating write-backs.
 fn execute_once(records: &dyn Records, mutation: Mutation, next_ino: Ino) -> io::Result<Outcome> {
-    let (session, partition) = (mutation.session, next_ino.partition());
-    let Some(done) = mutation.done else { return execute_one(records, mutation, next_ino) };
+    let Some(write_back) = mutation.write_back else {
+        return execute_one(records, mutation, next_ino);
+    };
+    let session = mutation.session;
+    let partition = next_ino.partition();
     let progress = found(delegation::progress(records, partition, session))?.unwrap_or_default();
-    if let Some(errno) = progress.errno_of(done.number) {
+    if let Some(result) = progress.result_of(write_back.number) {
         let view = RecordView::new(records, Vec::new());
-        let changed = view.and_then(|view| attributes(&view, Ino(done.ino)));
-        let changed = found(changed)?.into_iter().collect();
-        let asked = mutation.asked;
-        let reply = MutationReply { errno, asked, changed, ..MutationReply::default() };
-        return Ok(Outcome { reply, ..Outcome::default() });
+        let changed = found(view.and_then(|view| attributes(&view, write_back.ino)))?;
+        let response = match result {
+            Ok(()) => Response::applied(Vec::new(), ()),
+            Err(errno) => Response::failed(Failure::Refused(errno.0)),
+        };
+        let changed = Vec::from_iter(changed);
+        let response = Response { request_id: mutation.request_id, changed, ..response };
+        return Ok(Outcome::without_effect(response));
     }
     let mut outcome = execute_one(records, mutation, next_ino)?;
-    if !outcome.reply.is_blocked() {
-        let progress = progress.record(done.number, outcome.reply.errno);
+    if outcome.response.conflict().is_none() {
+        let progress = progress.record(write_back.number, outcome.response.result.is_err());
         progress.write(&mut outcome.written, partition, session);
     }
     Ok(outcome)
@@ -122,36 +131,38 @@ fn found<T>(result: Result<T, Abort>) -> io::Result<Option<T>> {
 fn execute_one(records: &dyn Records, mutation: Mutation, next_ino: Ino) -> io::Result<Outcome> {
     // Background scans cover only partitions that have allocated a number, and a lock may be the
     // only thing that ever happens in this one.
-    let takes_number = matches!(mutation.kind, Some(Kind::Hold(_)));
-    let asked = mutation.asked;
-    let refused =
-        |errno: Errno| MutationReply { errno: errno.0 as u32, ..MutationReply::default() };
-    let reply = match two_phase::execute(records, mutation, next_ino) {
-        // Not final: leave `asked` unset, so that a resumed mount does not take this for the
-        // result.
-        Ok((reply, written)) if reply.intent != 0 => {
-            let last_allocated = (reply.intent == next_ino.0).then_some(next_ino);
-            return Ok(Outcome { reply, written, last_allocated });
-        }
-        Ok((reply, written)) => {
-            let last_allocated = match reply.first_inode {
-                0 => (takes_number || written.contains_key(&Key::Inode(next_ino)))
-                    .then_some(next_ino),
-                first => Some(Ino(first + DELEGATED_INODES - 1)),
-            };
-            return Ok(Outcome {
-                reply: MutationReply { asked, ..reply },
-                written,
-                last_allocated,
-            });
-        }
-        Err(Abort::Refused(errno)) => MutationReply { asked, ..refused(errno) },
-        Err(Abort::Reserved) => MutationReply { is_reserved: true, ..refused(Errno::EDQUOT) },
-        Err(Abort::Remote(_)) => MutationReply { asked, ..refused(Errno::EXDEV) },
-        // The mount retries these, so `asked` stays unset.
-        Err(Abort::Delegated(ino)) => MutationReply { delegated: ino.0, ..refused(Errno::EBUSY) },
-        Err(Abort::Locked(held_by)) => MutationReply { held_by, ..refused(Errno::EBUSY) },
-        Err(Abort::Read(error)) => return Err(error),
+    let takes_number = matches!(mutation.kind, Kind::LockRecords(..));
+    let request_id = mutation.request_id;
+    let (mut response, written) = match two_phase::execute(records, mutation, next_ino) {
+        Ok(executed) => executed,
+        Err(abort) => (Response::failed(failure(abort)?), WriteSet::new()),
     };
-    Ok(Outcome { reply, ..Outcome::default() })
+    // The mount retries after any other result, so a resumed mount must not take it for the last.
+    if matches!(response.result, Ok(_) | Err(Failure::Refused(_))) {
+        response.request_id = request_id;
+    }
+    let last_allocated = match &response.result {
+        Ok(output) => match output.inode_numbers() {
+            Some(numbers) => Some(Ino(numbers.range().end - 1)),
+            None => {
+                (takes_number || written.contains_key(&Key::Inode(next_ino))).then_some(next_ino)
+            }
+        },
+        Err(Failure::NeedsRemote { intent, .. }) => (intent.0 == next_ino.0).then_some(next_ino),
+        Err(_) => None,
+    };
+    Ok(Outcome { response, written, last_allocated })
+}
+
+/// Fails if records could not be read.
+fn failure(abort: Abort) -> io::Result<Failure> {
+    Ok(match abort {
+        Abort::Refused(errno) => Failure::Refused(errno.0),
+        Abort::Reserved => Failure::QuotaReserved,
+        // A write-back, or a step of a two-phase commit, cannot begin an intent.
+        Abort::Remote(_) => Failure::Refused(Errno::EXDEV.0),
+        Abort::Delegated(ino) => Failure::Conflict(Conflict::Delegated(ino)),
+        Abort::Locked(intent) => Failure::Conflict(Conflict::Locked(IntentId(intent))),
+        Abort::Read(error) => return Err(error),
+    })
 }

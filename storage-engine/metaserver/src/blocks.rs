@@ -10,6 +10,7 @@ use bytes::Bytes;
 use curve_types::Ino;
 use curve_wire::file::MOVED_BLOCK;
 use curve_wire::file::RESERVATION_TTL;
+use curve_wire::file::mutation::BlockReservation;
 use curve_wire::proto::ForgetBlocks;
 use prost::Message;
 
@@ -45,15 +46,14 @@ impl Reservation {
     }
 }
 
-/// Reserves block numbers for a session's uploads. Returns the first of 64, and a bitmap of those
-/// reserved. Unused blocks of expired reservations become garbage: their mounts are gone or have
-/// newer reservations.
+/// Reserves block numbers for a session's uploads. Unused blocks of expired reservations become
+/// garbage: their mounts are gone or have newer reservations.
 pub fn reserve(
     t: &mut Transaction<'_>,
     now: i64,
     session: u64,
     for_move: bool,
-) -> Result<(u64, u64), Abort> {
+) -> Result<BlockReservation, Abort> {
     let (partition, tier) = (t.partition(), if for_move { MOVED_BLOCK } else { 0 });
     let oldest = t.range::<Reservation>(Key::Reservation(of_partition(partition), tier));
     let kept_ns = RESERVATION_TTL.as_nanos() as i64;
@@ -75,7 +75,7 @@ pub fn reserve(
     };
     let reservation = Reservation { session, open, since_ns: now };
     t.put(Key::Reservation(of_partition(partition), first), Some(&reservation));
-    Ok((first, open))
+    Ok(BlockReservation { first, reserved: open })
 }
 
 /// Allocates `count` consecutive block numbers and returns the first.

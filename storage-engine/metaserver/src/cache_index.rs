@@ -6,7 +6,8 @@
 
 use curve_types::Ino;
 use curve_wire::file::FILL_TIMEOUT;
-use curve_wire::proto::{AdmitCached, CachedBlock, FilePins, ListCached, QueryReply};
+use curve_wire::file::query::CachePage;
+use curve_wire::proto::{AdmitCached, CachedBlock, FilePins, ListCached};
 
 use crate::errno::Errno;
 use crate::key::{Key, of_partition};
@@ -88,7 +89,7 @@ pub fn list_cached(
     records: &dyn Records,
     now: i64,
     request: &ListCached,
-) -> Result<QueryReply, Abort> {
+) -> Result<CachePage, Abort> {
     let (t, from) = (&Transaction::new(records), request.position.max(TOTAL + 1));
     let total: Cached = t.get(key(t, TOTAL))?.unwrap_or_default();
     if total.generation > request.generation {
@@ -108,6 +109,6 @@ pub fn list_cached(
         is_new: now.saturating_sub(entry.admitted_ns) < FILL_TIMEOUT.as_nanos() as i64,
         pins: entry.pins,
     };
-    let cached = entries.map(|entry| entry.map(describe)).collect::<Result<_, Abort>>()?;
-    Ok(QueryReply { cached, cached_bytes: bytes_of(&total), ..QueryReply::default() })
+    let blocks = entries.map(|entry| entry.map(describe)).collect::<Result<_, Abort>>()?;
+    Ok(CachePage { blocks, total_bytes: bytes_of(&total) })
 }

@@ -4,8 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
 use curve_types::{CHUNK_SIZE, Ino};
+use curve_wire::file::mutation::{Copied, Rewrites};
 use curve_wire::file::{FRAGMENTED, INLINE_LEN_MAX};
-use curve_wire::proto::{CompactFile, CopyRange, FileVersion, MutationReply, Slice, WriteFile};
+use curve_wire::proto::{CompactFile, CopyRange, FileVersion, Slice, WriteFile};
 
 use crate::blocks::{commit, discard, share, shared_key};
 use crate::record::{Inode, Part, PartSlice, TYPE};
@@ -14,8 +15,9 @@ use crate::{Errno, Key, fragmented, grants, inline};
 
 /// Bytes of a file covered by one record, and the maximum size of a block.
 const PART_LEN: u64 = CHUNK_SIZE;
-/// Slices per part: above `CROWDED` the writer must compact it; `SLICES_MAX` bounds the record.
-const CROWDED: usize = 256;
+/// The writer must compact a part with more slices.
+const COMPACTED_ABOVE: usize = 256;
+/// Bounds the record of a part.
 const SLICES_MAX: usize = 4096;
 /// Blocks freed per mutation. Bounds its memory and the time it stalls the partition.
 const FREED_BLOCKS_MAX: usize = 1024;
@@ -93,7 +95,7 @@ pub fn write(
     now: i64,
     session: u64,
     mut request: WriteFile,
-) -> Result<MutationReply, Abort> {
+) -> Result<Rewrites, Abort> {
     let ino = Ino(request.ino);
     let mut inode = t.inode(ino)?;
     if inode.mode & TYPE != libc::S_IFREG {
@@ -132,12 +134,12 @@ pub fn write(
     }
     (inode.modified_ns, inode.changed_ns) = (times.modified_ns, times.changed_ns);
     t.put_inode(ino, &inode)?;
-    let (reply, is_fragmented) = review(t, ino, parts)?;
+    let (rewrites, is_fragmented) = review(t, ino, parts)?;
     // Copies are not marked: compaction would unshare their blocks.
     if is_fragmented {
         fragmented::mark(t, now, ino);
     }
-    Ok(reply)
+    Ok(rewrites)
 }
 
 fn check_slice(slice: &Slice) -> Result<(), Errno> {
@@ -154,27 +156,24 @@ fn review(
     t: &Transaction<'_>,
     ino: Ino,
     numbers: impl IntoIterator<Item = u64>,
-) -> Result<(MutationReply, bool), Abort> {
-    let (mut reply, mut is_fragmented) = (MutationReply::default(), false);
+) -> Result<(Rewrites, bool), Abort> {
+    let mut rewrites = Rewrites::default();
+    let mut is_fragmented = false;
     for at in numbers.into_iter().map(|number| number * PART_LEN) {
         let slices = part_at(t, ino, at)?;
         is_fragmented |= slices.len() > FRAGMENTED;
-        if slices.len() > CROWDED {
-            reply.crowded.push(at);
+        if slices.len() > COMPACTED_ABOVE {
+            rewrites.to_compact.push(at);
         } else if inline::len(&slices) > inline::PART_BYTES {
-            reply.to_pack.push(at);
+            rewrites.to_pack.push(at);
         }
     }
-    Ok((reply, is_fragmented))
+    Ok((rewrites, is_fragmented))
 }
 
 /// Copies a range between files, or within one, by sharing blocks. The reply has the number of
 /// bytes copied, and the parts that need compaction or packing.
-pub fn copy(
-    t: &mut Transaction<'_>,
-    now: i64,
-    request: &CopyRange,
-) -> Result<MutationReply, Abort> {
+pub fn copy(t: &mut Transaction<'_>, now: i64, request: &CopyRange) -> Result<Copied, Abort> {
     let CopyRange { ino, at, new_ino, new_at, len } = *request;
     let (from, to) = (Ino(ino), Ino(new_ino));
     let (source, mut target) = (t.inode(from)?, t.inode(to)?);
@@ -220,7 +219,7 @@ pub fn copy(
         t.put_inode(to, &target)?;
     }
     let parts = new_at / PART_LEN..(new_at + copied).div_ceil(PART_LEN);
-    Ok(MutationReply { copied, ..review(t, to, parts)?.0 })
+    Ok(Copied { len: copied, rewrites: review(t, to, parts)?.0 })
 }
 
 /// Returns the slices of a short file range, moved to offset `start`.

@@ -4,13 +4,14 @@
 
 use curve_types::{Ino, SessionId};
 use curve_wire::file::BATCH_MUTATIONS_MAX;
-use curve_wire::proto::{Done, Mutation, MutationReply, WriteFile, mutation::Kind};
+use curve_wire::file::mutation::{Kind, Mutation, Output, Response, WriteBack};
+use curve_wire::proto::WriteFile;
 use prost::Message;
 
 use crate::content::is_within_skew;
 use crate::key::of_partition;
 use crate::mutation::{make, set_attributes};
-use crate::record::{Inode, TYPE, Told};
+use crate::record::{Inode, TYPE, WriteBackProgress};
 use crate::transaction::{Abort, Records, Transaction, WriteSet};
 use crate::{Errno, Key, content, file_locks, namespace, orphans, quota};
 
@@ -31,10 +32,8 @@ pub fn begin(t: &mut Transaction<'_>, ino: Ino) -> Result<(), Abort> {
     t.put_inode(ino, &inode)
 }
 
-/// Ends the delegation of the requesting session or, if `silent` is nonzero, revokes that
-/// session's. Does nothing if the session is not the owner.
-pub fn end(t: &mut Transaction<'_>, directory: Ino, silent: u64) -> Result<(), Abort> {
-    let owner = if silent == 0 { t.records().session() } else { silent };
+/// Ends the delegation of a session. Does nothing if that is not the owner.
+pub fn end(t: &mut Transaction<'_>, directory: Ino, owner: u64) -> Result<(), Abort> {
     let inode: Option<Inode> = t.get(Key::Inode(directory))?;
     match inode.filter(|inode| inode.delegated == owner) {
         Some(inode) => t.put_inode(directory, &Inode { delegated: 0, ..inode }),
@@ -49,29 +48,33 @@ pub fn owner(records: &dyn Records, directory: Ino) -> Result<Option<SessionId>,
 }
 
 fn progress_key(partition: u16, session: u64) -> Key {
-    Key::Told(of_partition(partition), session)
+    Key::WriteBackProgress(of_partition(partition), session)
 }
 
 /// Loads a session's write-back progress.
-pub fn progress(records: &dyn Records, partition: u16, session: u64) -> Result<Told, Abort> {
+pub fn progress(
+    records: &dyn Records,
+    partition: u16,
+    session: u64,
+) -> Result<WriteBackProgress, Abort> {
     let progress = Transaction::new(records).get(progress_key(partition, session))?;
     Ok(progress.unwrap_or_default())
 }
 
-impl Told {
+impl WriteBackProgress {
     /// Returns the result for a duplicate write-back, or `None` if `number` is new. A write-back
     /// that failed keeps failing.
-    pub fn errno_of(&self, number: u64) -> Option<u32> {
+    pub fn result_of(&self, number: u64) -> Option<Result<(), Errno>> {
         let is_refused = self.refused.contains(&number);
-        (number <= self.number).then_some(if is_refused { Errno::ESTALE.0 as u32 } else { 0 })
+        (number <= self.number).then_some(if is_refused { Err(Errno::ESTALE) } else { Ok(()) })
     }
 
     /// Records the next write-back. Only the last batch can be resent, so older failures are
     /// dropped.
-    pub fn record(mut self, number: u64, errno: u32) -> Self {
+    pub fn record(mut self, number: u64, has_failed: bool) -> Self {
         self.number = number;
         self.refused.retain(|refused| number - refused < BATCH_MUTATIONS_MAX as u64);
-        self.refused.extend((errno != 0).then_some(number));
+        self.refused.extend(has_failed.then_some(number));
         self
     }
 
@@ -82,7 +85,7 @@ impl Told {
 
 /// Removes the write-back progress of a session that has ended.
 pub fn forget(t: &mut Transaction<'_>, partition: u16, session: u64) {
-    t.put::<Told>(progress_key(partition, session), None);
+    t.put::<WriteBackProgress>(progress_key(partition, session), None);
 }
 
 /// Applies a mutation that the session has already completed locally. `next_ino` is the first
@@ -90,16 +93,17 @@ pub fn forget(t: &mut Transaction<'_>, partition: u16, session: u64) {
 pub fn apply_write_back(
     records: &dyn Records,
     mutation: Mutation,
-    done: &Done,
+    write_back: &WriteBack,
     next_ino: Ino,
-) -> Result<(MutationReply, WriteSet), Abort> {
-    let (mut all, ino, now) = (Transaction::new(records), Ino(done.ino), mutation.now_ns);
+) -> Result<(Response, WriteSet), Abort> {
+    let WriteBack { ino, at_ns, skips_recall, .. } = *write_back;
+    let mut all = Transaction::new(records);
     let t = &mut all;
     file_locks::check_session(t, next_ino.partition(), mutation.session)?;
     t.ignores_quotas = true;
-    let now = if is_within_skew(now, done.at_ns) { done.at_ns } else { now };
-    let suspended = if done.skips_recall { suspend_for_file(t, ino)? } else { 0 };
-    match mutation.kind.ok_or(Errno::EINVAL)? {
+    let now = if is_within_skew(mutation.now_ns, at_ns) { at_ns } else { mutation.now_ns };
+    let suspended = if skips_recall { suspend_for_file(t, ino)? } else { 0 };
+    match mutation.kind {
         Kind::Make(request) => {
             let has_number =
                 ino.partition() == next_ino.partition() && ino.number() < next_ino.number();
@@ -125,20 +129,21 @@ pub fn apply_write_back(
             content::write(t, now, mutation.session, request).map(drop)
         }
         Kind::SetAttributes(request) if request.ino == ino.0 => {
-            check_unchanged(t, done)?;
+            check_unchanged(t, write_back)?;
             set_attributes(t, now, &request)
         }
         _ => Err(Errno::EINVAL.into()),
     }?;
     // The inode may be an open orphan now. Start its keep-alive from the server's clock.
-    orphans::keep_alive(t, mutation.now_ns, &[done.ino])?;
+    orphans::keep_alive(t, mutation.now_ns, &[ino.0])?;
     // Omit the directory: the session's own copy of its attributes is newer.
-    let (changed, exceeds_quota) = (vec![t.inode(ino)?.attributes(ino)], t.exceeds_quota);
+    let changed = vec![t.inode(ino)?.attributes(ino)];
+    let mut output = Output::default();
+    output.exceeds_quota = t.exceeds_quota;
     if suspended != 0 && changed[0].links > 0 {
         t.put_inode(ino, &Inode { delegated: suspended, ..t.inode(ino)? })?;
     }
-    let reply = MutationReply { changed, exceeds_quota, ..MutationReply::default() };
-    Ok((reply, all.into_write_set()))
+    Ok((Response::applied(changed, output), all.into_write_set()))
 }
 
 /// Lifts another session's delegation of a regular file. Returns that session, or 0.
@@ -170,9 +175,10 @@ fn check_unwritten(t: &Transaction<'_>, request: &WriteFile) -> Result<(), Abort
 }
 
 /// Fails if the delegation was revoked and the inode has a later change.
-fn check_unchanged(t: &Transaction<'_>, done: &Done) -> Result<(), Abort> {
-    let is_stale = t.inode(Ino(done.ino))?.changed_ns > done.at_ns
-        && owner(t.records(), Ino(done.delegation))? != Some(SessionId(t.records().session()));
+fn check_unchanged(t: &Transaction<'_>, write_back: &WriteBack) -> Result<(), Abort> {
+    let delegation = write_back.delegation.unwrap_or(Ino(0));
+    let is_stale = t.inode(write_back.ino)?.changed_ns > write_back.at_ns
+        && owner(t.records(), delegation)? != Some(SessionId(t.records().session()));
     if is_stale { Err(Errno::ESTALE.into()) } else { Ok(()) }
 }
 

@@ -8,7 +8,7 @@ use std::time::Duration;
 use curve_raft::{RaftHost, in_thread};
 use curve_types::VolumeId;
 use curve_wire::file::{ABANDONED_AFTER_S, ORPHAN_REPORT_PERIOD, now_ns};
-use curve_wire::proto::UnnamedFile;
+use curve_wire::proto::OrphanFile;
 use curve_wire::with_causes;
 use tokio::sync::mpsc;
 
@@ -87,7 +87,7 @@ fn partitions(table: &Table, inline_bytes_max: u64) -> Result<Vec<(VolumeId, u16
     let kept_since = seconds_ago(ORPHAN_REPORT_PERIOD.as_secs() as u32 + 1);
     for (file_system, number) in table.partitions().map_err(Abort::Read)? {
         let partition = table.partition(file_system, number);
-        let due_or_failed = |file: &Result<UnnamedFile, Abort>| {
+        let due_or_failed = |file: &Result<OrphanFile, Abort>| {
             !file.as_ref().is_ok_and(|file| file.kept_ns > kept_since)
         };
         let is_due = !garbage(&partition, number, 0, i64::MAX, 1)?.is_empty()

@@ -28,16 +28,16 @@ pub enum Key {
     /// The refcount of a block that has been copied.
     Shared(Ino, u64),
     /// An orphan, by inode number.
-    Unnamed(Ino, u64),
+    Orphan(Ino, u64),
     /// The liveness of a session that has taken file locks.
     Locker(Ino, u64),
     /// The write-back progress of a session.
-    Told(Ino, u64),
+    WriteBackProgress(Ino, u64),
     /// This partition's share of a quota whose directory is in another partition.
     QuotaShare(Ino, u64),
     /// A cross-partition mutation that this partition coordinates.
     Intent(Ino, u64),
-    Holds(Ino),
+    RecordLocks(Ino),
     /// A file marked for compaction, by inode number.
     Fragmented(Ino, u64),
     /// A file with inline data, by inode number; 0 for the partition's total.
@@ -69,15 +69,15 @@ const PART: u8 = 3;
 const BLOCK_COUNTER: u8 = 4;
 const RESERVATION: u8 = 5;
 const GARBAGE: u8 = 6;
-const UNNAMED: u8 = 7;
+const ORPHAN: u8 = 7;
 const LOCKS: u8 = 8;
 const LOCKER: u8 = 9;
 const QUOTA: u8 = 10;
 const SHARED: u8 = 11;
-const TOLD: u8 = 12;
+const WRITE_BACK_PROGRESS: u8 = 12;
 const QUOTA_SHARE: u8 = 13;
 const INTENT: u8 = 14;
-const HOLDS: u8 = 15;
+const RECORD_LOCKS: u8 = 15;
 const FRAGMENTED: u8 = 16;
 const INLINE: u8 = 17;
 const GRANTS: u8 = 18;
@@ -130,18 +130,18 @@ impl Key {
             | Self::Reservation(ino, _)
             | Self::Garbage(ino, _)
             | Self::Shared(ino, _)
-            | Self::Unnamed(ino, _)
+            | Self::Orphan(ino, _)
             | Self::Locker(ino, _)
             | Self::QuotaShare(ino, _)
             | Self::Intent(ino, _)
-            | Self::Holds(ino)
+            | Self::RecordLocks(ino)
             | Self::Fragmented(ino, _)
             | Self::Inline(ino, _)
             | Self::Grants(ino, _)
             | Self::FreeBlocks(ino, _)
             | Self::Cached(ino, _)
             | Self::Trash(ino, _)
-            | Self::Told(ino, _) => *ino,
+            | Self::WriteBackProgress(ino, _) => *ino,
         }
     }
 
@@ -152,14 +152,14 @@ impl Key {
             | Self::Xattrs(_)
             | Self::Locks(_)
             | Self::Quota(_)
-            | Self::Holds(_)
+            | Self::RecordLocks(_)
             | Self::BlockCounter(_) => 0,
             Self::Entries(_, hash) => hash.0,
             Self::Part(_, number)
             | Self::Reservation(_, number)
             | Self::Garbage(_, number)
             | Self::Shared(_, number)
-            | Self::Unnamed(_, number)
+            | Self::Orphan(_, number)
             | Self::Locker(_, number)
             | Self::QuotaShare(_, number)
             | Self::Intent(_, number)
@@ -169,7 +169,7 @@ impl Key {
             | Self::FreeBlocks(_, number)
             | Self::Cached(_, number)
             | Self::Trash(_, number)
-            | Self::Told(_, number) => *number,
+            | Self::WriteBackProgress(_, number) => *number,
         }
     }
 
@@ -184,14 +184,14 @@ impl Key {
             Self::Reservation(..) => (RESERVATION, true),
             Self::Garbage(..) => (GARBAGE, true),
             Self::Shared(..) => (SHARED, true),
-            Self::Unnamed(..) => (UNNAMED, true),
+            Self::Orphan(..) => (ORPHAN, true),
             Self::Locks(_) => (LOCKS, false),
             Self::Locker(..) => (LOCKER, true),
-            Self::Told(..) => (TOLD, true),
+            Self::WriteBackProgress(..) => (WRITE_BACK_PROGRESS, true),
             Self::Quota(_) => (QUOTA, false),
             Self::QuotaShare(..) => (QUOTA_SHARE, true),
             Self::Intent(..) => (INTENT, true),
-            Self::Holds(_) => (HOLDS, false),
+            Self::RecordLocks(_) => (RECORD_LOCKS, false),
             Self::Fragmented(..) => (FRAGMENTED, true),
             Self::Inline(..) => (INLINE, true),
             Self::Grants(..) => (GRANTS, true),
@@ -229,7 +229,7 @@ impl Key {
             BLOCK_COUNTER => (Self::BlockCounter(ino), is::<record::BlockCounter>(wire)),
             GARBAGE => (Self::Garbage(ino, number), is::<record::Garbage>(wire)),
             SHARED => (Self::Shared(ino, number), is::<record::Shared>(wire)),
-            UNNAMED => (Self::Unnamed(ino, number), is::<record::Unnamed>(wire)),
+            ORPHAN => (Self::Orphan(ino, number), is::<record::Orphan>(wire)),
             LOCKER => (Self::Locker(ino, number), is::<record::Locker>(wire)),
             QUOTA => (Self::Quota(ino), is::<record::Quota>(wire)),
             QUOTA_SHARE => (Self::QuotaShare(ino, number), is::<record::Quota>(wire)),
@@ -246,9 +246,9 @@ impl Key {
             Self::Reservation(ino, _) => Self::Reservation(ino, u64::MAX),
             Self::Garbage(ino, _) => Self::Garbage(ino, u64::MAX),
             Self::Shared(ino, _) => Self::Shared(ino, u64::MAX),
-            Self::Unnamed(ino, _) => Self::Unnamed(ino, u64::MAX),
+            Self::Orphan(ino, _) => Self::Orphan(ino, u64::MAX),
             Self::Locker(ino, _) => Self::Locker(ino, u64::MAX),
-            Self::Told(ino, _) => Self::Told(ino, u64::MAX),
+            Self::WriteBackProgress(ino, _) => Self::WriteBackProgress(ino, u64::MAX),
             Self::QuotaShare(ino, _) => Self::QuotaShare(ino, u64::MAX),
             Self::Intent(ino, _) => Self::Intent(ino, u64::MAX),
             Self::Fragmented(ino, _) => Self::Fragmented(ino, u64::MAX),

@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use curve_types::{Ino, SessionId, VolumeId};
 use curve_wire::file::LEASE;
-use curve_wire::proto::{Dropped, RenewLease};
+use curve_wire::proto::{Invalidation, RenewLease};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until, timeout_at};
@@ -86,7 +86,7 @@ struct Lease {
     /// Once `cached` is full: ranges in which every change is sent to the mount.
     cached_ranges: HashSet<u64>,
     /// Invalidations and recalls that the mount has not acknowledged.
-    pending: VecDeque<Dropped>,
+    pending: VecDeque<Invalidation>,
     /// Wakes the mount's long poll when `pending` grows, or when the lease is dropped.
     queued: watch::Sender<()>,
     /// The last invalidation that the mount has acknowledged. Delayed replies watch it.
@@ -132,13 +132,14 @@ impl Lease {
         }
     }
 
-    fn queue(&mut self, dropped: Dropped) {
-        self.pending.push_back(dropped);
+    fn queue(&mut self, invalidation: Invalidation) {
+        self.pending.push_back(invalidation);
         self.queued.send_replace(());
     }
 
-    fn acknowledge(&mut self, seen: u64) {
-        let count = self.pending.partition_point(|dropped| dropped.number <= seen);
+    fn acknowledge(&mut self, acknowledged: u64) {
+        let count =
+            self.pending.partition_point(|invalidation| invalidation.number <= acknowledged);
         if let Some(last) = self.pending.drain(..count).next_back() {
             self.acknowledged.send_replace(last.number);
         }
@@ -165,7 +166,7 @@ impl State {
         request: RenewLease,
         until: Instant,
     ) -> Option<watch::Receiver<()>> {
-        let RenewLease { number, is_new, seen, is_last } = request;
+        let RenewLease { number, is_new, acknowledged, is_last } = request;
         let begins = is_new && self.leases.get(&session).is_none_or(|entry| entry.number < number);
         if begins {
             let now = Instant::now();
@@ -181,7 +182,7 @@ impl State {
         }
         entry.until = entry.until.max(until);
         entry.is_last = is_last;
-        entry.acknowledge(seen);
+        entry.acknowledge(acknowledged);
         Some(entry.queued.subscribe())
     }
 
@@ -201,7 +202,7 @@ impl State {
                 if lease.cached.remove(ino) || lease.cached_ranges.contains(&(ino.0 / RANGE_LEN)) {
                     self.last_invalidation += 1;
                     let number = self.last_invalidation;
-                    lease.queue(Dropped { number, ino: ino.0, index, is_wanted: false });
+                    lease.queue(Invalidation { number, ino: ino.0, index, is_recall: false });
                 }
             }
             if self.last_invalidation > before {
@@ -346,7 +347,7 @@ impl Leases {
         if is_new {
             *last_invalidation += 1;
             let (number, ino, index) = (*last_invalidation, directory.0, *last_mutation);
-            lease.queue(Dropped { number, ino, index, is_wanted: true });
+            lease.queue(Invalidation { number, ino, index, is_recall: true });
         }
         true
     }
@@ -374,7 +375,7 @@ impl Leases {
         session: SessionId,
         request: RenewLease,
         received_at: Instant,
-    ) -> Option<Vec<Dropped>> {
+    ) -> Option<Vec<Invalidation>> {
         let mut queued = self.state.lock().renew(volume, session, request, received_at + LEASE)?;
         loop {
             let pending: Vec<_> = {

@@ -2,7 +2,7 @@
 //! deterministic, so every replica computes the same reply.
 //!
 //! A mutation arrives as a chunk write, where the chunk is the partition and the data is an encoded
-//! `Mutation`. The reply is a `MutationReply`.
+//! `Mutation`. The reply is an encoded `Response`.
 
 use std::io;
 use std::sync::Arc;
@@ -17,9 +17,8 @@ use curve_types::{ChunkKey, CopysetId, Epoch, SessionId, VolumeId};
 use curve_wire::chunk::{ChunkError, ChunkMessageError, ChunkReply, Command, Writer, encode_reply};
 use curve_wire::feature_level::unknown_command;
 use curve_wire::file::MUTATION_WINDOW;
-use curve_wire::proto::{Mutation, MutationReply, mutation::Kind};
+use curve_wire::file::mutation::{Kind, Mutation, Response};
 use parking_lot::{Mutex, RwLock};
-use prost::Message;
 
 use crate::deadlocks::WaitGraph;
 use crate::fetch_claims::FetchClaims;
@@ -184,12 +183,8 @@ fn apply_mutation(
     if writer.seq - writer.floor >= MUTATION_WINDOW {
         return Ok(Err(ChunkError::BadRequest));
     }
-    let len = data.len();
-    let mutation = Mutation::decode(data).map_err(|error| unknown_command(index, error))?;
-    if mutation.encoded_len() != len {
-        return Err(unknown_command(index, "it has unknown fields"));
-    }
-    if mutation.kind.is_none() {
+    let mutation = Mutation::decode_exact(data).map_err(|error| unknown_command(index, error))?;
+    if matches!(mutation.kind, Kind::Noop) {
         // Only announces a new incarnation of the session. Keep the previous one's cached replies.
         return Ok(Ok(Bytes::new()));
     }
@@ -199,11 +194,11 @@ fn apply_mutation(
     let records = table.partition(volume, partition).for_session(writer.session);
     let next_ino = records.next_inode()?;
     // Keep the cached replies while other mutations are in flight: duplicates may still arrive.
-    let ends_session =
-        matches!(mutation.kind, Some(Kind::EndSession(_))) && writer.floor == writer.seq;
+    let ends_session = matches!(mutation.kind, Kind::EndSession) && writer.floor == writer.seq;
     let tracker = ReadTracker::new(&records);
-    let Outcome { reply, written, last_allocated } = execute_command(&tracker, mutation, next_ino)?;
-    let reply = Bytes::from(MutationReply { index, ..reply }.encode_to_vec());
+    let Outcome { response, written, last_allocated } =
+        execute_command(&tracker, mutation, next_ino)?;
+    let reply = Response { index, ..response }.encode();
     let footprint = Footprint::new(tracker.into_items(), &written, Item::reply_to(writer));
     leases.invalidate(volume, writer.session, index, &footprint);
     let effect = Effect { inode: last_allocated, written, reply: reply.clone(), ends_session };

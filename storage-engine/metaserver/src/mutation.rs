@@ -1,10 +1,10 @@
 //! Executes one mutation against a partition's records, and implements create, setattr and xattrs.
 
 use curve_types::Ino;
+use curve_wire::file::mutation::{Granted, InodeNumbers, Kind, Mutation, Output, Response};
 use curve_wire::file::{APPEND_ONLY, IMMUTABLE, PARTITIONS_MAX};
 use curve_wire::proto::{
-    AllocateFile, FileName, MakeFile, Mutation, MutationReply, NoteAccess, RenameFile,
-    SetAttributes, SetQuota, SetXattr, mutation::Kind,
+    AllocateFile, FileName, MakeFile, NoteAccess, RenameFile, SetAttributes, SetQuota, SetXattr,
 };
 
 use crate::namespace::{self, check_name, update_directory};
@@ -27,77 +27,88 @@ pub fn execute(
     records: &dyn Records,
     mutation: Mutation,
     next_ino: Ino,
-) -> Result<(MutationReply, WriteSet), Abort> {
-    let mut all = Transaction::new(records);
-    let (t, now) = (&mut all, mutation.now_ns);
-    let (partition, mut reply) = (next_ino.partition(), MutationReply::default());
-    file_locks::check_session(t, partition, mutation.session)?;
-    let kind = mutation.kind.ok_or(Errno::EINVAL)?;
-    let is_deletion = matches!(kind, Kind::DeleteUnnamed(_) | Kind::DeleteClosed(_));
-    match kind {
-        Kind::Make(request) => {
-            t.inode_slack = trash::inode_slack(&request);
-            place(t, &request, next_ino).and_then(|ino| make(t, now, request, ino))
-        }
-        Kind::Unlink(request) => namespace::unlink(t, now, &request),
-        Kind::Rmdir(request) => namespace::rmdir(t, now, &request),
-        Kind::Rename(request) => rename(t, now, request, next_ino),
-        Kind::Link(request) => namespace::link(t, now, request),
-        Kind::SetAttributes(request) => set_attributes(t, now, &request),
-        Kind::NoteAccess(request) => note_access(t, now, &request),
-        Kind::SetXattr(request) => set_xattr(t, now, request),
-        Kind::RemoveXattr(request) => remove_xattr(t, now, &request),
-        Kind::MakeRoot(permissions) => make_root(t, now, permissions),
-        Kind::ReserveBlocks(request) => blocks::reserve(t, now, mutation.session, request.for_move)
-            .map(|(first, open)| (reply.first_block, reply.skipped_blocks) = (first, !open)),
-        Kind::Write(request) => {
-            content::write(t, now, mutation.session, request).map(|done| reply = done)
-        }
-        Kind::Pack(request) => inline::pack(t, now, request),
-        Kind::ReserveQuota(request) => grants::reserve(t, now, request).map(|n| reply.granted = n),
-        Kind::ExpireGrants(_) => grants::expire(t, now),
-        Kind::Compact(request) => content::compact(t, now, mutation.session, &request),
-        Kind::ForgetFragmented(file) => fragmented::unmark(t, &file),
-        Kind::CopyRange(request) => content::copy(t, now, &request).map(|done| reply = done),
-        Kind::ForgetBlocks(request) => blocks::forget(t, now, &request),
-        Kind::Allocate(request) => allocate(t, now, &request),
-        Kind::Lock(request) => file_locks::set(t, now, mutation.partitions, &request),
-        Kind::KeepLocks(_) => file_locks::keep_alive(t, now, partition, mutation.session),
-        Kind::EndSession(_) => {
-            file_locks::end(t, partition, mutation.session);
-            delegation::forget(t, partition, mutation.session);
-            Ok(())
-        }
-        Kind::KeepUnnamed(request) => orphans::keep_alive(t, now, &request.inos),
-        Kind::DeleteUnnamed(request) => orphans::delete(t, now, &request.inos),
-        Kind::DeleteClosed(request) => orphans::delete_closed(t, now, &request.files),
-        Kind::SetQuota(request) => quota::set(t, now, &request),
-        Kind::SetCeiling(ceiling) => quota::set_ceiling(t, ceiling),
-        Kind::AdmitCached(request) => cache_index::admit(t, now, request),
-        Kind::ForgetCached(request) => cache_index::forget(t, &request.blocks),
-        Kind::PinFile(request) => cache_index::pin_file(t, request),
-        Kind::RegisterTrash(request) => trash::register(t, request),
-        Kind::RemoveTree(request) => namespace::remove_tree(t, now, &request),
-        Kind::RepairInode(request) => repair::inode(t, now, &request, next_ino),
-        Kind::RepairEntry(request) => repair::entry(t, now, request),
-        Kind::Delegate(directory) => {
-            reply.first_inode = next_ino.0;
-            delegation::begin(t, Ino(directory))
-        }
-        Kind::GiveBack(directory) => delegation::end(t, Ino(directory), mutation.silent),
-        // Recalls normally bypass the log. Only a leader that was just elected may log one.
-        Kind::Want(_) => Ok(()),
-        Kind::All(_)
-        | Kind::Hold(_)
-        | Kind::Release(_)
-        | Kind::Settle(_)
-        | Kind::ForgetIntent(_) => Err(Errno::EINVAL.into()),
-    }?;
-    let attributes = |ino: &Ino| Ok(all.inode(*ino)?.attributes(*ino));
+) -> Result<(Response, WriteSet), Abort> {
+    let mut t = Transaction::new(records);
+    file_locks::check_session(&t, next_ino.partition(), mutation.session)?;
+    let is_deletion = matches!(mutation.kind, Kind::DeleteOrphans(_) | Kind::DeleteClosed(_));
+    let output = dispatch(&mut t, mutation, next_ino)?;
     // No mount needs the attributes of a deleted tree's inodes, and there may be many.
-    let changed = if is_deletion { &[] } else { all.changed() };
+    let changed = if is_deletion { &[] } else { t.changed() };
+    let attributes = |ino: &Ino| Ok(t.inode(*ino)?.attributes(*ino));
     let changed = changed.iter().map(attributes).collect::<Result<_, Abort>>()?;
-    Ok((MutationReply { changed, ..reply }, all.into_write_set()))
+    Ok((Response::applied(changed, output), t.into_write_set()))
+}
+
+fn dispatch(t: &mut Transaction<'_>, mutation: Mutation, next_ino: Ino) -> Result<Output, Abort> {
+    let Mutation { kind, now_ns: now, session, partitions, .. } = mutation;
+    let partition = next_ino.partition();
+    Ok(match kind {
+        Kind::MakeRoot(permissions) => make_root(t, now, permissions)?.into(),
+        Kind::Make(request) => place_and_make(t, now, request, next_ino)?.into(),
+        Kind::Link(request) => namespace::link(t, now, request)?.into(),
+        Kind::Unlink(request) => namespace::unlink(t, now, &request)?.into(),
+        Kind::Rmdir(request) => namespace::rmdir(t, now, &request)?.into(),
+        Kind::RemoveTree(request) => namespace::remove_tree(t, now, &request)?.into(),
+        Kind::Rename(request) => rename(t, now, request, next_ino)?.into(),
+        Kind::SetAttributes(request) => set_attributes(t, now, &request)?.into(),
+        Kind::NoteAccess(request) => note_access(t, now, &request)?.into(),
+        Kind::SetXattr(request) => set_xattr(t, now, request)?.into(),
+        Kind::RemoveXattr(request) => remove_xattr(t, now, &request)?.into(),
+        Kind::ReserveBlocks(request) => blocks::reserve(t, now, session, request.for_move)?.into(),
+        Kind::Write(request) => content::write(t, now, session, request)?.into(),
+        Kind::Allocate(request) => allocate(t, now, &request)?.into(),
+        Kind::CopyRange(request) => content::copy(t, now, &request)?.into(),
+        Kind::Compact(request) => content::compact(t, now, session, &request)?.into(),
+        Kind::Pack(request) => inline::pack(t, now, request)?.into(),
+        Kind::ForgetFragmented(file) => fragmented::unmark(t, &file)?.into(),
+        Kind::ForgetBlocks(request) => blocks::forget(t, now, &request)?.into(),
+        Kind::KeepOrphans(inos) => orphans::keep_alive(t, now, &inos)?.into(),
+        Kind::DeleteOrphans(inos) => orphans::delete(t, now, &inos)?.into(),
+        Kind::DeleteClosed(files) => orphans::delete_closed(t, now, &files)?.into(),
+        Kind::Lock(request) => file_locks::set(t, now, partitions, &request)?.into(),
+        Kind::KeepLocks => file_locks::keep_alive(t, now, partition, session)?.into(),
+        Kind::EndSession => {
+            file_locks::end(t, partition, session);
+            delegation::forget(t, partition, session);
+            Output::default()
+        }
+        Kind::SetQuota(request) => quota::set(t, now, &request)?.into(),
+        Kind::SetCeiling(ceiling) => quota::set_ceiling(t, ceiling)?.into(),
+        Kind::ReserveQuota(request) => Granted(grants::reserve(t, now, request)?).into(),
+        Kind::ExpireGrants => grants::expire(t, now)?.into(),
+        Kind::Delegate(ino) => {
+            delegation::begin(t, ino)?;
+            InodeNumbers { first: next_ino }.into()
+        }
+        Kind::ReturnDelegation(ino) => delegation::end(t, ino, t.records().session())?.into(),
+        Kind::RevokeDelegation(ino, owner) => delegation::end(t, ino, owner.0)?.into(),
+        // Recalls normally bypass the log. Only a leader that was just elected may log one.
+        Kind::Recall(_) => Output::default(),
+        Kind::RepairInode(request) => repair::inode(t, now, &request, next_ino)?.into(),
+        Kind::RepairEntry(request) => repair::entry(t, now, request)?.into(),
+        Kind::AdmitCached(request) => cache_index::admit(t, now, request)?.into(),
+        Kind::ForgetCached(blocks) => cache_index::forget(t, &blocks)?.into(),
+        Kind::PinFile(request) => cache_index::pin_file(t, request)?.into(),
+        Kind::RegisterTrash(request) => trash::register(t, request)?.into(),
+        // Earlier layers handle these wherever they are valid.
+        Kind::Noop
+        | Kind::Batch(_)
+        | Kind::LockRecords(..)
+        | Kind::ReleaseRecords(..)
+        | Kind::ResolveIntent(_)
+        | Kind::ForgetIntent(_) => return Err(Errno::EINVAL.into()),
+    })
+}
+
+fn place_and_make(
+    t: &mut Transaction<'_>,
+    now: i64,
+    request: MakeFile,
+    next_ino: Ino,
+) -> Result<(), Abort> {
+    t.inode_slack = trash::inode_slack(&request);
+    let ino = place(t, &request, next_ino)?;
+    make(t, now, request, ino)
 }
 
 fn rename(

@@ -40,7 +40,7 @@ impl OrphanReports {
         self.0.remove(&(partition, session));
     }
 
-    /// The age of the oldest report. Mounts that have been silent for the timeout do not count.
+    /// The age of the oldest report. Mounts that have sent none within the timeout do not count.
     pub fn age(&mut self, now: Instant, partition: ChunkKey) -> Duration {
         self.0.retain(|_, (_, [_, last])| now < *last + TIMEOUT);
         let mounts = self.0.iter().filter(|((of, _), _)| *of == partition);
@@ -55,7 +55,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_silent_mount_holds_back_the_age_until_it_times_out() {
+    fn an_unresponsive_mount_raises_the_report_age_until_it_times_out() {
         let (start, mut reports) = (Instant::now(), OrphanReports::default());
         let at = |seconds| start + Duration::from_secs(seconds);
         let key = ChunkKey { volume: VolumeId::from_bytes([1; 16]), index: ChunkIndex(0) };

@@ -1,13 +1,13 @@
-//! Orphans: inodes without links that a mount may still have open, stored as `Unnamed` records.
+//! Orphans: inodes without links that a mount may still have open, stored as `Orphan` records.
 //! Mounts send keep-alives for the orphans they have open; the others are deleted after a timeout,
 //! or once `orphan_reports` shows that no keep-alive is outstanding.
 
 use curve_types::Ino;
 use curve_wire::file::DELETING;
-use curve_wire::proto::UnnamedFile;
+use curve_wire::proto::OrphanFile;
 
 use crate::key::of_partition;
-use crate::record::{Inode, Locks, Unnamed, Xattrs};
+use crate::record::{Inode, Locks, Orphan, Xattrs};
 use crate::transaction::{Abort, Records, Transaction};
 use crate::{Key, content, namespace, quota};
 
@@ -17,48 +17,48 @@ pub const ORPHAN_TIMEOUT_NS: i64 = 120_000_000_000;
 const WRITTEN_MAX: usize = 1024;
 
 pub fn key(ino: Ino) -> Key {
-    Key::Unnamed(of_partition(ino.partition()), ino.number())
+    Key::Orphan(of_partition(ino.partition()), ino.number())
 }
 
-fn is_due(now: i64, orphan: &Unnamed) -> bool {
+fn is_due(now: i64, orphan: &Orphan) -> bool {
     orphan.kept_ns.saturating_add(ORPHAN_TIMEOUT_NS) <= now
 }
 
 /// Records that an inode has lost its last link, and when it was last known to be open.
 pub fn add(t: &mut Transaction<'_>, kept_ns: i64, ino: Ino, size: u64) {
-    t.put(key(ino), Some(&Unnamed { kept_ns, size, is_new: false }));
+    t.put(key(ino), Some(&Orphan { kept_ns, size, is_new: false }));
 }
 
 /// Records a file created without a name (`O_TMPFILE`).
 pub fn add_tmpfile(t: &mut Transaction<'_>, now: i64, ino: Ino) {
-    t.put(key(ino), Some(&Unnamed { kept_ns: now, size: 0, is_new: true }));
+    t.put(key(ino), Some(&Orphan { kept_ns: now, size: 0, is_new: true }));
 }
 
 pub fn may_be_linked(t: &Transaction<'_>, ino: Ino) -> Result<bool, Abort> {
-    Ok(t.get::<Unnamed>(key(ino))?.is_some_and(|orphan| orphan.is_new))
+    Ok(t.get::<Orphan>(key(ino))?.is_some_and(|orphan| orphan.is_new))
 }
 
 pub fn is_orphan(t: &Transaction<'_>, ino: Ino) -> Result<bool, Abort> {
-    Ok(t.get::<Unnamed>(key(ino))?.is_some())
+    Ok(t.get::<Orphan>(key(ino))?.is_some())
 }
 
 /// Removes the orphan record of an inode that has been linked or deleted.
 pub fn remove(t: &mut Transaction<'_>, ino: Ino) {
-    t.put::<Unnamed>(key(ino), None);
+    t.put::<Orphan>(key(ino), None);
 }
 
 /// Bytes by which a file has grown since it lost its last link.
 pub fn growth(t: &Transaction<'_>, ino: Ino, size: u64) -> Result<u64, Abort> {
-    let orphan = t.get::<Unnamed>(key(ino))?;
+    let orphan = t.get::<Orphan>(key(ino))?;
     Ok(orphan.map_or(0, |orphan| size.saturating_sub(orphan.size)))
 }
 
 /// Records a keep-alive for orphans that a mount has open.
 pub fn keep_alive(t: &mut Transaction<'_>, now: i64, inos: &[u64]) -> Result<(), Abort> {
     for ino in inos.iter().copied().map(Ino) {
-        let orphan = t.get::<Unnamed>(key(ino))?.filter(|orphan| orphan.kept_ns != DELETING);
+        let orphan = t.get::<Orphan>(key(ino))?.filter(|orphan| orphan.kept_ns != DELETING);
         if let Some(orphan) = orphan {
-            t.put(key(ino), Some(&Unnamed { kept_ns: now, ..orphan }));
+            t.put(key(ino), Some(&Orphan { kept_ns: now, ..orphan }));
         }
     }
     Ok(())
@@ -67,7 +67,7 @@ pub fn keep_alive(t: &mut Transaction<'_>, now: i64, inos: &[u64]) -> Result<(),
 /// Deletes the expired orphans among `inos`. A large one is deleted only partly and stays due.
 pub fn delete(t: &mut Transaction<'_>, now: i64, inos: &[u64]) -> Result<(), Abort> {
     for ino in inos.iter().copied().map(Ino) {
-        let due = t.get::<Unnamed>(key(ino))?.filter(|orphan| is_due(now, orphan));
+        let due = t.get::<Orphan>(key(ino))?.filter(|orphan| is_due(now, orphan));
         let Some(orphan) = due else { continue };
         let is_directory = t.inode(ino)?.is_directory();
         let is_gone = match is_directory {
@@ -75,7 +75,7 @@ pub fn delete(t: &mut Transaction<'_>, now: i64, inos: &[u64]) -> Result<(), Abo
             false => content::delete(t, now, ino)?,
         };
         if !is_gone {
-            let deleting = Unnamed { kept_ns: DELETING, is_new: false, ..orphan };
+            let deleting = Orphan { kept_ns: DELETING, is_new: false, ..orphan };
             t.put(key(ino), Some(&deleting));
             break;
         }
@@ -93,16 +93,12 @@ pub fn delete(t: &mut Transaction<'_>, now: i64, inos: &[u64]) -> Result<(), Abo
 }
 
 /// Like `delete`, for orphans that have had no keep-alive since they were listed.
-pub fn delete_closed(
-    t: &mut Transaction<'_>,
-    now: i64,
-    files: &[UnnamedFile],
-) -> Result<(), Abort> {
+pub fn delete_closed(t: &mut Transaction<'_>, now: i64, files: &[OrphanFile]) -> Result<(), Abort> {
     for file in files {
         let key = key(Ino(file.ino));
-        if let Some(orphan) = t.get::<Unnamed>(key)?.filter(|orphan| orphan.kept_ns == file.kept_ns)
+        if let Some(orphan) = t.get::<Orphan>(key)?.filter(|orphan| orphan.kept_ns == file.kept_ns)
         {
-            t.put(key, Some(&Unnamed { kept_ns: DELETING, is_new: false, ..orphan }));
+            t.put(key, Some(&Orphan { kept_ns: DELETING, is_new: false, ..orphan }));
         }
     }
     delete(t, now, &Vec::from_iter(files.iter().map(|file| file.ino)))
@@ -113,12 +109,12 @@ pub fn orphans_among(
     records: &dyn Records,
     now: i64,
     inos: &[u64],
-) -> Result<Vec<UnnamedFile>, Abort> {
+) -> Result<Vec<OrphanFile>, Abort> {
     let t = Transaction::new(records);
     let mut found = Vec::new();
     for ino in inos.iter().copied() {
-        let orphan = t.get::<Unnamed>(key(Ino(ino)))?;
-        found.extend(orphan.map(|orphan| UnnamedFile {
+        let orphan = t.get::<Orphan>(key(Ino(ino)))?;
+        found.extend(orphan.map(|orphan| OrphanFile {
             ino,
             is_due: is_due(now, &orphan),
             kept_ns: orphan.kept_ns,
@@ -133,11 +129,11 @@ pub fn orphans(
     partition: u16,
     from: u64,
     now: i64,
-) -> impl Iterator<Item = Result<UnnamedFile, Abort>> {
-    let first = Key::Unnamed(of_partition(partition), from);
-    Transaction::new(records).range::<Unnamed>(first).map(move |found| {
+) -> impl Iterator<Item = Result<OrphanFile, Abort>> {
+    let first = Key::Orphan(of_partition(partition), from);
+    Transaction::new(records).range::<Orphan>(first).map(move |found| {
         let (number, orphan) = found?;
         let ino = Ino::new(partition, number).0;
-        Ok(UnnamedFile { ino, is_due: is_due(now, &orphan), kept_ns: orphan.kept_ns })
+        Ok(OrphanFile { ino, is_due: is_due(now, &orphan), kept_ns: orphan.kept_ns })
     })
 }

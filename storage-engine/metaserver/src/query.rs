@@ -1,21 +1,22 @@
-//! Answers a query from a snapshot of a partition.
+//! Answers a read-only query from a snapshot of a partition.
 
 use std::io;
+use std::time::Duration;
 
 use curve_types::{Ino, SessionId, VolumeId};
-use curve_wire::file::{CONTENTS_MAX, ENTRIES_MAX, now_ns};
-use curve_wire::proto::{
-    FileAttributes, FileName, ListDirectory, MutationReply, Query, QueryReply, ReadFile,
-    query::Kind,
+use curve_wire::file::mutation::Response;
+use curve_wire::file::query::{
+    FileMap, Found, GarbagePage, HeldLock, OrphanPage, Page, ReadOnly, Reply, SessionReplies,
 };
-use prost::Message;
+use curve_wire::file::{CONTENTS_MAX, ENTRIES_MAX, IntentId, now_ns};
+use curve_wire::proto::{FileAttributes, ListDirectory, ReadFile};
 
 use crate::file_locks::BEFORE_ANY_TIMEOUT_NS;
 use crate::table::{Partition, Table};
 use crate::transaction::{Abort, Records};
 use crate::{
-    Errno, RecordView, attributes, borrowed, conflicting_lock, fragmented, garbage, inline, list,
-    look_up, orphans, orphans_among, parent, quota_of, quota_share, reserved, shared, slices,
+    RecordView, attributes, borrowed, conflicting_lock, fragmented, garbage, inline, list, look_up,
+    orphans, orphans_among, parent, quota_of, quota_share, reserved, shared, slices,
     stored_attributes, target, unfinished, xattr, xattr_names,
 };
 use crate::{file_pins, list_cached, trash};
@@ -37,14 +38,14 @@ pub struct Conditions {
     pub is_in_lock_grace: bool,
     /// Inline data above which cold files are packed.
     pub inline_bytes_max: u64,
-    pub reported_ago_ms: Option<u64>,
+    pub orphan_report_age: Option<Duration>,
 }
 
 /// The inode that a query is about, if its reply is cacheable.
-pub fn subject(query: &Query) -> Option<Ino> {
-    match &query.kind {
-        Some(Kind::LookUp(FileName { ino, .. }) | Kind::Attributes(ino)) => Some(Ino(*ino)),
-        Some(Kind::Read(ReadFile { ino, .. }) | Kind::List(ListDirectory { ino, .. })) => {
+pub fn subject(query: &ReadOnly) -> Option<Ino> {
+    match query {
+        ReadOnly::LookUp(ino, _) | ReadOnly::Attributes(ino) => Some(*ino),
+        ReadOnly::Read(ReadFile { ino, .. }) | ReadOnly::List(ListDirectory { ino, .. }) => {
             Some(Ino(*ino))
         }
         _ => None,
@@ -53,124 +54,122 @@ pub fn subject(query: &Query) -> Option<Ino> {
 
 /// Whether a reply can reveal a change of any inode, for example by omitting a deleted record.
 /// Garbage collection depends on this: no mount may still cache a slice of a block that is listed.
-pub fn is_scan(query: &Query) -> bool {
+pub fn is_scan(query: &ReadOnly) -> bool {
     !matches!(
-        query.kind,
-        Some(
-            Kind::LookUp(_)
-                | Kind::Attributes(_)
-                | Kind::List(_)
-                | Kind::Target(_)
-                | Kind::Xattr(_)
-                | Kind::XattrNames(_)
-                | Kind::Read(_)
-                | Kind::Lock(_)
-                | Kind::UnnamedOf(_)
-                | Kind::Quota(_)
-                | Kind::QuotaShare(_)
-                | Kind::Cached(_)
-                | Kind::FilePins(_)
-        )
+        query,
+        ReadOnly::LookUp(..)
+            | ReadOnly::Attributes(_)
+            | ReadOnly::List(_)
+            | ReadOnly::Target(_)
+            | ReadOnly::Xattr(..)
+            | ReadOnly::XattrNames(_)
+            | ReadOnly::Read(_)
+            | ReadOnly::Lock(_)
+            | ReadOnly::OrphansAmong(_)
+            | ReadOnly::Quota(_)
+            | ReadOnly::QuotaShare(_)
+            | ReadOnly::Cached(_)
+            | ReadOnly::FilePins(_)
     )
 }
 
-/// A session's cached replies. An agent that resumes the mount must give the kernel the same
-/// results.
-pub fn cached_replies(
-    table: &Table,
-    volume: VolumeId,
-    session: SessionId,
-) -> Result<QueryReply, Abort> {
-    let answers = table.replies(volume, session).map_err(Abort::Read)?;
-    let last_change = answers.last_key_value().map_or(0, |(number, _)| *number);
-    let mut answered = Vec::new();
-    for reply in answers.into_values() {
-        let reply = MutationReply::decode(reply);
-        let mut reply = reply.map_err(|error| Abort::Read(io::Error::other(error)))?;
-        crate::admission::report_refusals(&mut reply);
-        let several = std::mem::take(&mut reply.answers);
-        let all = [reply].into_iter().chain(several).filter(|reply| reply.asked != 0);
-        // Keep only the target inode, so that all replies fit into one frame.
-        answered.extend(all.map(|mut reply| {
-            reply.changed.truncate(1);
-            reply.records.clear();
-            reply
-        }));
+/// What a query can read.
+pub struct Source<'a> {
+    pub table: &'a Table,
+    pub volume: VolumeId,
+    /// A snapshot of the partition, for the requesting session.
+    pub snapshot: &'a Partition,
+    /// The same records, through the tracker of the query's reads.
+    pub records: &'a dyn Records,
+    pub conditions: Conditions,
+}
+
+pub fn run_query(source: &Source<'_>, query: ReadOnly) -> Result<Reply, Abort> {
+    let Source { records: stored, conditions, .. } = *source;
+    let view = &RecordView::new(stored, Vec::new())?;
+    let partition = stored.partition();
+    Ok(match query {
+        ReadOnly::LookUp(directory, name) => {
+            let ino = look_up(view, directory, &name)?;
+            Reply::LookUp(Found { ino, attributes: known(view, ino)? })
+        }
+        ReadOnly::Attributes(ino) => Reply::Attributes(attributes(view, ino)?),
+        ReadOnly::List(request) => Reply::List(page(view, request)?),
+        ReadOnly::Target(ino) => Reply::Target(target(view, ino)?),
+        ReadOnly::Xattr(ino, name) => Reply::Xattr(xattr(view, ino, &name)?),
+        ReadOnly::XattrNames(ino) => Reply::XattrNames(xattr_names(view, ino)?),
+        ReadOnly::Read(ReadFile { ino, at, len }) => Reply::Read(FileMap {
+            attributes: attributes(view, Ino(ino))?,
+            slices: slices(view, Ino(ino), at, len, SLICES_MAX)?,
+        }),
+        ReadOnly::Lock(request) => {
+            let now = if conditions.is_in_lock_grace { BEFORE_ANY_TIMEOUT_NS } else { now_ns() };
+            let held = conflicting_lock(view, now, stored.session(), &request)?;
+            Reply::Lock(held.map(|(lock, session)| HeldLock { lock, session: SessionId(session) }))
+        }
+        ReadOnly::Quota(ino) => {
+            Reply::Quota(Some(Ino(quota_of(view, ino)?)).filter(|ino| ino.0 != 0))
+        }
+        ReadOnly::QuotaShare(directory) => Reply::QuotaShare(quota_share(view, directory)?),
+        ReadOnly::CachedReplies => Reply::CachedReplies(cached_replies(source)?),
+        ReadOnly::Inodes(from) => Reply::Inodes(inodes(source.snapshot, from)?),
+        ReadOnly::Orphans(from) => {
+            let found = orphans(view, partition, from, now_ns()).take(FILES_MAX);
+            let orphans = found.collect::<Result<_, _>>()?;
+            Reply::Orphans(OrphanPage { orphans, report_age: conditions.orphan_report_age })
+        }
+        ReadOnly::OrphansAmong(inos) => {
+            Reply::OrphansAmong(orphans_among(stored, now_ns(), &inos)?)
+        }
+        ReadOnly::OrphanReportAge => Reply::OrphanReportAge(conditions.orphan_report_age),
+        ReadOnly::DueGarbage(from) => {
+            Reply::DueGarbage(garbage_since(view, from, seconds_ago(GRACE_S))?)
+        }
+        ReadOnly::AllGarbage(from) => Reply::AllGarbage(garbage_since(view, from, i64::MAX)?),
+        ReadOnly::Reserved(from) => Reply::Reserved(reserved(view, partition, from, BLOCKS_MAX)?),
+        ReadOnly::Shared(from) => Reply::Shared(shared(view, partition, from, BLOCKS_MAX)?),
+        ReadOnly::Intents(age_s) => {
+            let intents = unfinished(stored, seconds_ago(age_s))?;
+            Reply::Intents(intents.into_iter().map(IntentId).collect())
+        }
+        ReadOnly::Fragmented => Reply::Fragmented(fragmented(view, now_ns(), FILES_MAX)?),
+        ReadOnly::Packable => {
+            Reply::Packable(inline::packable(view, now_ns(), conditions.inline_bytes_max)?)
+        }
+        ReadOnly::Cached(request) => Reply::Cached(list_cached(view, now_ns(), &request)?),
+        ReadOnly::Trashes(from) => Reply::Trashes(trash::list(view, from, BLOCKS_MAX)?),
+        ReadOnly::FilePins(inos) => Reply::FilePins(file_pins(view, &inos)?),
+    })
+}
+
+/// An agent that resumes the mount must give the kernel the same results as its predecessor.
+fn cached_replies(source: &Source<'_>) -> Result<SessionReplies, Abort> {
+    let session = SessionId(source.records.session());
+    let cached = source.table.replies(source.volume, session).map_err(Abort::Read)?;
+    let last_sequence = cached.last_key_value().map_or(0, |(number, _)| *number);
+    let mut responses = Vec::new();
+    for raw in cached.into_values() {
+        let mut response =
+            Response::decode(raw).map_err(|error| Abort::Read(io::Error::other(error)))?;
+        crate::admission::report_refusals(&mut response);
+        let members = response.result.as_mut().map(|output| std::mem::take(&mut output.members));
+        let members = members.unwrap_or_default();
+        for mut response in [response].into_iter().chain(members) {
+            // Keep only the target inode, so that all responses fit into one frame.
+            response.changed.truncate(1);
+            if let Ok(output) = &mut response.result {
+                output.records.clear();
+            }
+            responses.extend(response.request_id.and(Some(response)));
+        }
     }
-    Ok(QueryReply { answered, last_change, ..QueryReply::default() })
+    Ok(SessionReplies { responses, last_sequence })
 }
 
 /// A page of all inodes, whether or not they are locked or delegated.
-pub fn inodes(stored: &Partition, from: u64) -> Result<QueryReply, Abort> {
-    let inos = stored.inodes(Ino(from), ENTRIES_MAX)?;
-    let inodes = inos.into_iter().map(|ino| stored_attributes(stored, ino));
-    Ok(QueryReply { inodes: inodes.collect::<Result<_, _>>()?, ..QueryReply::default() })
-}
-
-/// Runs any other query against a snapshot of a partition.
-pub fn run_query(
-    stored: &dyn Records,
-    query: Query,
-    conditions: Conditions,
-) -> Result<QueryReply, Abort> {
-    let (partition, number) = (&RecordView::new(stored, Vec::new())?, stored.partition());
-    let mut reply = QueryReply::default();
-    match query.kind.ok_or(Errno::EINVAL)? {
-        Kind::LookUp(FileName { ino, name }) => {
-            let found = look_up(partition, Ino(ino), &name)?;
-            (reply.ino, reply.attributes) = (found.0, known(partition, found)?);
-        }
-        Kind::Attributes(ino) => reply.attributes = Some(attributes(partition, Ino(ino))?),
-        Kind::List(request) => return page(partition, request),
-        Kind::Target(ino) => reply.value = target(partition, Ino(ino))?,
-        Kind::Xattr(FileName { ino, name }) => reply.value = xattr(partition, Ino(ino), &name)?,
-        Kind::XattrNames(ino) => reply.names = xattr_names(partition, Ino(ino))?,
-        Kind::Read(ReadFile { ino, at, len }) => {
-            reply.attributes = Some(attributes(partition, Ino(ino))?);
-            reply.slices = slices(partition, Ino(ino), at, len, SLICES_MAX)?;
-        }
-        Kind::Garbage(from) => return garbage_since(partition, from, seconds_ago(GRACE_S)),
-        Kind::Waiting(from) => return garbage_since(partition, from, i64::MAX),
-        Kind::Packable(_) => {
-            reply.packable = inline::packable(partition, now_ns(), conditions.inline_bytes_max)?
-        }
-        Kind::Reserved(from) => {
-            reply.blocks = reserved(partition, number, from, BLOCKS_MAX)?;
-        }
-        Kind::Shared(from) => {
-            reply.blocks = shared(partition, number, from, BLOCKS_MAX)?;
-        }
-        Kind::Lock(request) => {
-            let now = if conditions.is_in_lock_grace { BEFORE_ANY_TIMEOUT_NS } else { now_ns() };
-            if let Some((lock, session)) =
-                conflicting_lock(partition, now, stored.session(), &request)?
-            {
-                (reply.lock, reply.lock_session) = (Some(lock), session);
-            }
-        }
-        Kind::Answered(_)
-        | Kind::Inodes(_)
-        | Kind::Renew(_)
-        | Kind::ReportedOrphans(_)
-        | Kind::LockWait(_)
-        | Kind::ClaimFetch(_) => {
-            return Err(Errno::EINVAL.into());
-        }
-        Kind::Cached(request) => return list_cached(partition, now_ns(), &request),
-        Kind::FilePins(request) => reply.file_pins = file_pins(partition, &request.inos)?,
-        Kind::Trashes(from) => reply.blocks = trash::list(partition, from, BLOCKS_MAX)?,
-        Kind::Quota(ino) => reply.ino = quota_of(partition, Ino(ino))?,
-        Kind::QuotaShare(ino) => reply.quota_share = quota_share(partition, Ino(ino))?,
-        Kind::Unfinished(age_s) => reply.intents = unfinished(stored, seconds_ago(age_s))?,
-        Kind::Fragmented(_) => reply.fragmented = fragmented(partition, now_ns(), FILES_MAX)?,
-        Kind::UnnamedOf(request) => reply.unnamed = orphans_among(stored, now_ns(), &request.inos)?,
-        Kind::Unnamed(from) => {
-            reply.reported_ago_ms = conditions.reported_ago_ms;
-            let found = orphans(partition, number, from, now_ns());
-            reply.unnamed = found.take(FILES_MAX).collect::<Result<_, _>>()?;
-        }
-    }
-    Ok(reply)
+fn inodes(stored: &Partition, from: Ino) -> Result<Vec<FileAttributes>, Abort> {
+    let inos = stored.inodes(from, ENTRIES_MAX)?;
+    inos.into_iter().map(|ino| stored_attributes(stored, ino)).collect()
 }
 
 /// An inode's attributes, if they can be read now.
@@ -181,7 +180,7 @@ fn known(partition: &dyn Records, ino: Ino) -> Result<Option<FileAttributes>, Ab
     }
 }
 
-fn page(partition: &dyn Records, request: ListDirectory) -> Result<QueryReply, Abort> {
+fn page(partition: &dyn Records, request: ListDirectory) -> Result<Page, Abort> {
     let ListDirectory { ino, cookie, count_max, with_attributes, with_contents } = request;
     let count_max =
         count_max.clamp(1, if with_contents { CONTENTS_MAX } else { ENTRIES_MAX as u32 });
@@ -192,19 +191,12 @@ fn page(partition: &dyn Records, request: ListDirectory) -> Result<QueryReply, A
             entry.contents = inline::contents(partition, &file)?;
         }
     }
-    // The mount uses the directory's timestamp to tell whether pages are consistent.
-    let attributes = Some(attributes(partition, Ino(ino))?);
-    Ok(QueryReply {
-        ino: parent(partition, Ino(ino))?.0,
-        attributes,
-        entries,
-        ..QueryReply::default()
-    })
+    let directory = Some(attributes(partition, Ino(ino))?);
+    Ok(Page { parent: parent(partition, Ino(ino))?, directory, entries })
 }
 
-fn garbage_since(partition: &dyn Records, from: u64, since_ns: i64) -> Result<QueryReply, Abort> {
+fn garbage_since(partition: &dyn Records, from: u64, since_ns: i64) -> Result<GarbagePage, Abort> {
     let blocks = garbage(partition, partition.partition(), from, since_ns, BLOCKS_MAX)?;
-    let borrowed_blocks =
-        borrowed(partition, &blocks)?.into_iter().map(|(block, _)| block).collect();
-    Ok(QueryReply { blocks, borrowed_blocks, ..QueryReply::default() })
+    let borrowed = borrowed(partition, &blocks)?.into_iter().map(|(block, _)| block).collect();
+    Ok(GarbagePage { blocks, borrowed })
 }

@@ -12,8 +12,8 @@
 use curve_types::Ino;
 use curve_wire::feature_level::Feature;
 use curve_wire::file::lower_limit;
-use curve_wire::proto::QuotaCeiling;
-use curve_wire::proto::{Mutation, QuotaShare, SetQuota, mutation::Kind};
+use curve_wire::file::mutation::{Kind, Mutation};
+use curve_wire::proto::{QuotaCeiling, QuotaShare, SetQuota};
 
 use crate::key::of_partition;
 use crate::record::Ceiling;
@@ -79,11 +79,11 @@ fn usage(t: &Transaction<'_>, ino: Ino, inode: &Inode) -> Result<Usage, Abort> {
 /// that it applies to clients of every version, and every replica applies the same.
 pub fn mark_xattrs(mutation: &mut Mutation, feature_level: u32) {
     match &mut mutation.kind {
-        Some(Kind::SetXattr(request)) => {
+        Kind::SetXattr(request) => {
             request.is_charged = Feature::XattrQuota.is_enabled_at(feature_level);
         }
-        Some(Kind::All(all)) => {
-            all.changes.iter_mut().for_each(|change| mark_xattrs(change, feature_level));
+        Kind::Batch(members) => {
+            members.iter_mut().for_each(|member| mark_xattrs(member, feature_level));
         }
         _ => {}
     }

@@ -1,15 +1,15 @@
 //! The participant side of two-phase commit (see `two_phase`): exclusive locks on records, stored
-//! as `Holds`. A locked record can be neither read nor written. Nothing waits for a lock: on a
-//! conflict the client releases all its locks and retries, which rules out deadlock.
+//! as `RecordLocks`. A locked record can be neither read nor written. Nothing waits for a lock: on
+//! a conflict the client releases all its locks and retries, which rules out deadlock.
 
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use curve_wire::file::REMOTE_LOCKS_MAX;
-use curve_wire::proto::{FileRecord, IntentRecords};
+use curve_wire::proto::FileRecord;
 
 use crate::key::of_partition;
-use crate::record::{Hold, Holds};
+use crate::record::{RecordLock, RecordLocks};
 use crate::transaction::{Abort, Records, Transaction, WriteSet};
 use crate::{Errno, Key, blocks};
 
@@ -17,34 +17,34 @@ use crate::{Errno, Key, blocks};
 const LOCKED_MAX: usize = 2 * REMOTE_LOCKS_MAX;
 
 fn key(t: &Transaction<'_>) -> Key {
-    Key::Holds(of_partition(t.partition()))
+    Key::RecordLocks(of_partition(t.partition()))
 }
 
 /// All locks of the partition, oldest first.
-pub fn all(t: &Transaction<'_>) -> Result<Vec<Hold>, Abort> {
-    Ok(t.get::<Holds>(key(t))?.unwrap_or_default().holds)
+pub fn all(t: &Transaction<'_>) -> Result<Vec<RecordLock>, Abort> {
+    Ok(t.get::<RecordLocks>(key(t))?.unwrap_or_default().locks)
 }
 
-/// The records that a request may access: the partition's unlocked records, plus those borrowed
-/// from other partitions.
+/// The records that a request may access: the partition's unlocked records, plus those that other
+/// partitions have locked for its intent.
 pub struct RecordView<'a> {
     records: &'a dyn Records,
     /// The owning intent of each locked key.
     locked: BTreeMap<Bytes, u64>,
-    borrowed: BTreeMap<Key, Option<Bytes>>,
+    remote: BTreeMap<Key, Option<Bytes>>,
 }
 
 impl<'a> RecordView<'a> {
-    pub fn new(records: &'a dyn Records, borrowed: Vec<FileRecord>) -> Result<Self, Abort> {
-        let holds = all(&Transaction::new(records))?.into_iter();
+    pub fn new(records: &'a dyn Records, remote: Vec<FileRecord>) -> Result<Self, Abort> {
+        let locks = all(&Transaction::new(records))?.into_iter();
         let locked =
-            holds.flat_map(|hold| hold.keys.into_iter().map(move |key| (key, hold.intent)));
-        let borrowed =
-            borrowed.into_iter().map(|record| Ok((Key::from_record(&record)?, record.value)));
+            locks.flat_map(|lock| lock.keys.into_iter().map(move |key| (key, lock.intent)));
+        let remote =
+            remote.into_iter().map(|record| Ok((Key::from_record(&record)?, record.value)));
         Ok(Self {
             records,
             locked: locked.collect(),
-            borrowed: borrowed.collect::<Result<_, Abort>>()?,
+            remote: remote.collect::<Result<_, Abort>>()?,
         })
     }
 
@@ -63,7 +63,7 @@ impl<'a> RecordView<'a> {
 impl Records for RecordView<'_> {
     fn get(&self, key: Key) -> Result<Option<Bytes>, Abort> {
         if key.ino().partition() != self.partition() {
-            return self.borrowed.get(&key).cloned().ok_or_else(|| Abort::Remote(vec![key]));
+            return self.remote.get(&key).cloned().ok_or_else(|| Abort::Remote(vec![key]));
         }
         self.check_unlocked(key)?;
         self.records.get(key)
@@ -94,15 +94,15 @@ impl Records for RecordView<'_> {
 pub fn lock(
     t: &mut Transaction<'_>,
     now: i64,
-    request: IntentRecords,
+    intent: u64,
+    records: Vec<FileRecord>,
 ) -> Result<Vec<FileRecord>, Abort> {
-    let IntentRecords { intent, records } = request;
     if intent == 0 || !(1..=REMOTE_LOCKS_MAX).contains(&records.len()) {
         return Err(Errno::EINVAL.into());
     }
-    let mut holds = all(t)?;
-    if holds.iter().map(|hold| hold.keys.len()).sum::<usize>() + records.len() > LOCKED_MAX {
-        return Err(Abort::Locked(holds[0].intent));
+    let mut locks = all(t)?;
+    if locks.iter().map(|lock| lock.keys.len()).sum::<usize>() + records.len() > LOCKED_MAX {
+        return Err(Abort::Locked(locks[0].intent));
     }
     let (view, mut found) = (RecordView::new(t.records(), Vec::new())?, Vec::new());
     for record in &records {
@@ -116,21 +116,21 @@ pub fn lock(
         found.push(key.to_record(value));
     }
     let keys = records.into_iter().map(|record| record.key).collect();
-    holds.push(Hold { intent, since_ns: now, keys });
-    t.put(key(t), Some(&Holds { holds }));
+    locks.push(RecordLock { intent, since_ns: now, keys });
+    t.put(key(t), Some(&RecordLocks { locks }));
     Ok(found)
 }
 
 /// Applies an intent's writes and releases all its locks. Idempotent.
-pub fn release(t: &mut Transaction<'_>, request: IntentRecords) -> Result<(), Abort> {
-    let (own, holds): (Vec<_>, Vec<_>) =
-        all(t)?.into_iter().partition(|hold| hold.intent == request.intent);
+pub fn release(t: &mut Transaction<'_>, intent: u64, writes: Vec<FileRecord>) -> Result<(), Abort> {
+    let (own, locks): (Vec<_>, Vec<_>) =
+        all(t)?.into_iter().partition(|lock| lock.intent == intent);
     if own.is_empty() {
         return Ok(());
     }
-    for record in request.records {
+    for record in writes {
         // If a recovery lost the lock, the record may have changed since.
-        if !own.iter().any(|hold| hold.keys.contains(&record.key)) {
+        if !own.iter().any(|lock| lock.keys.contains(&record.key)) {
             continue;
         }
         match Key::from_record(&record)? {
@@ -138,6 +138,6 @@ pub fn release(t: &mut Transaction<'_>, request: IntentRecords) -> Result<(), Ab
             key => t.put_encoded(key, record.value),
         }
     }
-    t.put(key(t), (!holds.is_empty()).then_some(&Holds { holds }));
+    t.put(key(t), (!locks.is_empty()).then_some(&RecordLocks { locks }));
     Ok(())
 }

@@ -3,6 +3,7 @@
 
 use std::collections::{BTreeSet, HashMap};
 use std::io;
+use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 
@@ -13,25 +14,25 @@ use curve_diskserver::{authorize, leader};
 use curve_raft::{GroupHandle, RaftHost, in_thread};
 use curve_types::{ChunkKey, CopysetId, Ino, SessionId, VolumeId};
 use curve_wire::auth::Principal;
-use curve_wire::chunk::{ChunkError, Command, KIND_PROPOSE, Writer, decode_reply, encode_reply};
-use curve_wire::file::{BATCH_MUTATIONS_MAX, KIND_QUERY, QueryRequest, now_ns};
-use curve_wire::frame::Frame;
-use curve_wire::proto::{
-    LockFile, Mutation, MutationReply, QueryReply, RecordsFill, mutation::Kind as MutationKind,
-    query::Kind,
+use curve_wire::chunk::{
+    ChunkError, ChunkRange, Command, KIND_PROPOSE, Writer, decode_reply, encode_reply,
 };
+use curve_wire::file::mutation::{self, Failure, Kind, Mutation};
+use curve_wire::file::query::{self, LeaderUpdate, ReadOnly, Renewal, Reply};
+use curve_wire::file::{BATCH_MUTATIONS_MAX, Conflict, IntentId, KIND_QUERY, QueryRequest, now_ns};
+use curve_wire::frame::Frame;
+use curve_wire::proto::{LockFile, RecordsFill};
 use curve_wire::rpc::{Replier, Request, Service};
 use curve_wire::with_causes;
 use parking_lot::RwLock;
 use prometheus_client::metrics::counter::Counter;
-use prost::Message;
 
 use crate::admission::{self, ShortCopysets};
 use crate::delegation::owner;
 use crate::file_locks::is_contended;
 use crate::leases::{Delay, Item, ReadTracker};
 use crate::machine::Replica;
-use crate::query::{Conditions, cached_replies, inodes, is_scan, run_query, subject};
+use crate::query::{Conditions, Source, is_scan, run_query, subject};
 use crate::space::Space;
 use crate::table::Table;
 use crate::transaction::Abort;
@@ -96,14 +97,12 @@ impl Service for FileService {
 
 /// Refuses a mutation that not every replica could execute.
 fn decode_mutation(data: &Bytes) -> io::Result<Mutation> {
-    let mutation = Mutation::decode(data.clone())?;
-    let is_too_long = |kind: &MutationKind| matches!(kind, MutationKind::All(all) if all.changes.len() > BATCH_MUTATIONS_MAX);
-    if mutation.encoded_len() != data.len() {
-        Err(io::Error::other("the mutation is from a newer version"))
-    } else if mutation.kind.as_ref().is_some_and(is_too_long) {
-        Err(io::Error::other("the batch has too many mutations"))
-    } else {
-        Ok(mutation)
+    let mutation = Mutation::decode_exact(data.clone()).map_err(io::Error::other)?;
+    match &mutation.kind {
+        Kind::Batch(members) if members.len() > BATCH_MUTATIONS_MAX => {
+            Err(io::Error::other("the batch has too many mutations"))
+        }
+        _ => Ok(mutation),
     }
 }
 
@@ -114,8 +113,7 @@ impl FileService {
         match frame.header.kind {
             KIND_PROPOSE => self.propose(principal, copyset, &frame.body).await,
             KIND_QUERY => {
-                let reply = self.query(principal, copyset, &frame.body).await?;
-                Ok(encode_ok(&reply))
+                Ok(encode_ok(self.query(principal, copyset, &frame.body).await?.encode()))
             }
             kind => {
                 tracing::warn!(?principal, %copyset, kind, "rejected a frame of unknown kind");
@@ -148,126 +146,56 @@ impl FileService {
             ChunkError::BadRequest
         };
         let (header, payload) = Command::split(body).map_err(|error| malformed(&error))?;
-        let mut command =
-            Command::decode_parts(&header, payload).map_err(|error| malformed(&error))?;
+        let command = Command::decode_parts(&header, payload).map_err(|error| malformed(&error))?;
         authorize::command(principal, &command)?;
         let (group, replica) = self.group(copyset)?;
-        let (mut origin, mut may_be_refused, mut to_recall) = (None, false, BTreeSet::new());
-        if let Command::Write { range, writer, data } = &mut command {
-            {
-                let state = replica.state.read();
-                state.check_read(range.key.volume, writer.session, writer.epoch)?;
-            }
-            // The mutation is re-encoded below with the server's time: mounts' clocks are less
-            // reliable.
-            let mutation = decode_mutation(data).map_err(|error| malformed(&error))?;
-            if let Some(MutationKind::EndSession(_)) = mutation.kind {
-                replica.orphan_reports.lock().on_idle(range.key, writer.session);
-            }
-            origin = Some((range.key.volume, *writer, mutation.lease));
-            may_be_refused = !admission::has_invalid_xattr_name(&mutation);
-            let mut mutation = Mutation { silent: 0, ..mutation };
-            if let Some(MutationKind::Want(directory)) = mutation.kind
-                && group.watch().borrow().is_leader
-            {
-                replica
-                    .observe_term(&group, false)
-                    .map_err(|error| read_failed(copyset, &error))?;
-                let recalled = recall(&replica, range.key, writer.session, Ino(directory)).await;
-                match recalled.map_err(|error| read_failed(copyset, &error))? {
-                    Recall::NotNeeded => return Ok(recall_reply(0)),
-                    Recall::Pending => return Ok(recall_reply(directory)),
-                    Recall::Unresponsive(session) => {
-                        let kind = Some(MutationKind::GiveBack(directory));
-                        mutation = Mutation { silent: session.0, kind, ..mutation };
-                    }
-                }
-            }
-            // With an intent, an earlier step has already found that the holder timed out.
-            if let Some(MutationKind::Lock(lock)) = mutation.kind
-                && !lock.release
-                && mutation.intent == 0
-                && is_held_in_grace(&group, &replica, range.key, writer.session, &lock).await?
-            {
-                let (errno, asked) = (Errno::EAGAIN.0 as u32, mutation.asked);
-                return Ok(encode_ok(&MutationReply { errno, asked, ..MutationReply::default() }));
-            }
-            to_recall = self.admit(copyset, &mut mutation);
-            let (now_ns, session) = (now_ns(), writer.session.0);
-            let mut mutation = Mutation { now_ns, session, lease: 0, ..mutation };
-            crate::quota::mark_xattrs(&mut mutation, self.feature_level.load(Ordering::Relaxed));
-            *data = mutation.encode_to_vec().into();
-            range.len = data.len() as u32;
-        }
-        let (header, payload) = command.encode();
-        replica.observe_term(&group, false).map_err(|error| read_failed(copyset, &error))?;
-        let reply = leader::propose(&group, header, payload.into()).await;
-        let reply = observe_outcome(&group, &replica, reply)?;
-        let Some((volume, writer, lease)) = origin else { return Ok(reply) };
-        let delay = delay_for_mutation(&replica, volume, &writer, &to_recall);
-        let reply = if may_be_refused { report_refusals(reply) } else { reply };
-        let reply = if lease == 0 {
-            reply
-        } else {
-            register_in_lease(&replica, writer.session, lease, reply)
+        let Command::Write { range, writer, data } = command else {
+            return replicate(&group, &replica, command).await;
         };
+        replica.state.read().check_read(range.key.volume, writer.session, writer.epoch)?;
+        let mutation = decode_mutation(&data).map_err(|error| malformed(&error))?;
+        match screen(&group, &replica, range.key, writer.session, mutation).await? {
+            ControlFlow::Break(response) => Ok(encode_ok(response.encode())),
+            ControlFlow::Continue(mutation) => {
+                self.mutate(&group, &replica, range, writer, mutation).await
+            }
+        }
+    }
+
+    /// Logs a mutation, and returns its encoded reply once no mount can cache what it has changed.
+    async fn mutate(
+        &self,
+        group: &GroupHandle,
+        replica: &Replica,
+        range: ChunkRange,
+        writer: Writer,
+        mut mutation: Mutation,
+    ) -> Result<Bytes, ChunkError> {
+        let lease = mutation.lease.take();
+        let may_be_refused = !admission::has_invalid_xattr_name(&mutation);
+        let to_recall = self.admit(group.id(), &mut mutation);
+        // The clocks of mounts are less reliable than the server's.
+        mutation.now_ns = now_ns();
+        mutation.session = writer.session.0;
+        crate::quota::mark_xattrs(&mut mutation, self.feature_level.load(Ordering::Relaxed));
+        let data = Bytes::from(mutation.encode());
+        let range = ChunkRange { len: data.len() as u32, ..range };
+        let mut reply = replicate(group, replica, Command::Write { range, writer, data }).await?;
+        let delay = delay_for_mutation(replica, range.key.volume, &writer, &to_recall);
+        if let Ok(Ok(data)) = decode_reply(&reply)
+            && let Ok(mut response) = mutation::Response::decode(data)
+        {
+            // Also needed on a disk with room: this may be the response to an earlier attempt.
+            if may_be_refused {
+                admission::report_refusals(&mut response);
+            }
+            if let Some(lease) = lease {
+                register_in_lease(replica, writer.session, lease, &mut response);
+            }
+            reply = encode_ok(response.encode());
+        }
         delay.finish().await;
         Ok(reply)
-    }
-
-    /// Handles the queries that report to the leader instead of reading records.
-    async fn update_leader_state(
-        &self,
-        copyset: CopysetId,
-        replica: &Replica,
-        request: &QueryRequest,
-        now: Instant,
-    ) -> Option<QueryReply> {
-        let QueryRequest { partition, session, .. } = *request;
-        let (reports, mut reply) = (&replica.orphan_reports, QueryReply::default());
-        match *request.query.kind.as_ref()? {
-            Kind::Renew(renew) => {
-                if !renew.is_last {
-                    reports.lock().on_use(now, partition, session);
-                }
-                let dropped = replica.leases.renew(partition.volume, session, renew, now).await;
-                (reply.is_leased, reply.dropped) = (dropped.is_some(), dropped.unwrap_or_default());
-                let records = replica.table().partition(partition.volume, partition.index.0 as u16);
-                reply.accepts_inline = !self.space.is_short()
-                    && self.short.read().fill(copyset) == RecordsFill::Ample
-                    && inline::has_room(&records).unwrap_or(false);
-            }
-            Kind::ReportedOrphans(0) => reports.lock().on_idle(partition, session),
-            Kind::ReportedOrphans(number) => {
-                reports.lock().on_report(now, partition, session, number)
-            }
-            Kind::LockWait(wait) => {
-                if replica.lock_waits.lock().on_wait(now, session.0, wait) {
-                    reply.errno = Errno::EDEADLK.0 as u32;
-                }
-            }
-            Kind::ClaimFetch(claim) => {
-                let claimed =
-                    replica.fetch_claims.lock().on_claim(now, partition.volume, session, claim);
-                reply.errno = claimed.err().map_or(0, |errno| errno.0 as u32);
-            }
-            _ => return None,
-        }
-        Some(reply)
-    }
-
-    fn conditions(&self, replica: &Replica, request: &QueryRequest) -> Conditions {
-        let mut conditions = Conditions::default();
-        match request.query.kind {
-            Some(Kind::Lock(_)) => conditions.is_in_lock_grace = replica.leases.is_in_lock_grace(),
-            Some(Kind::Packable(_)) => conditions.inline_bytes_max = self.space.inline_bytes_max(),
-            Some(Kind::Unnamed(_)) if replica.leases.knows_all_mounts() => {
-                let age = replica.orphan_reports.lock().age(Instant::now(), request.partition);
-                conditions.reported_ago_ms = Some(age.as_millis() as u64);
-            }
-            _ => {}
-        }
-        conditions
     }
 
     async fn query(
@@ -275,8 +203,8 @@ impl FileService {
         principal: &Principal,
         copyset: CopysetId,
         body: &Bytes,
-    ) -> Result<QueryReply, ChunkError> {
-        let request = QueryRequest::decode(body).map_err(|error| {
+    ) -> Result<query::Response, ChunkError> {
+        let mut request = QueryRequest::decode(body).map_err(|error| {
             let error = with_causes(&error);
             tracing::warn!(?principal, %copyset, %error, "rejected a malformed query");
             ChunkError::BadRequest
@@ -285,76 +213,196 @@ impl FileService {
         let (group, replica) = self.group(copyset)?;
         let received_at = Instant::now();
         observe_outcome(&group, &replica, leader::barrier(&group).await)?;
-        let volume = request.partition.volume;
-        {
-            let state = replica.state.read();
-            state.check_read(volume, request.session, request.epoch)?;
-        }
+        replica.state.read().check_read(
+            request.partition.volume,
+            request.session,
+            request.epoch,
+        )?;
         let number =
             u16::try_from(request.partition.index.0).map_err(|_| ChunkError::BadRequest)?;
-        let (table, session, lease) = (replica.table(), request.session, request.query.lease);
-        if let Some(reply) =
-            self.update_leader_state(copyset, &replica, &request, received_at).await
-        {
-            return Ok(reply);
-        }
-        self.queries.inc();
-        let (subject, is_scan) = (subject(&request.query), is_scan(&request.query));
-        let is_point_read =
-            matches!(request.query.kind, Some(Kind::LookUp(_) | Kind::Attributes(_)));
-        let conditions = self.conditions(&replica, &request);
-        let find = move || read_records(&table, number, request, conditions);
-        // Point reads run inline, as they do for mutations: a thread handoff would cost more.
-        match if is_point_read { find() } else { in_thread(find).await } {
-            Ok((mut reply, read)) => {
-                if lease != 0 {
-                    let listed = reply.entries.iter().filter_map(|entry| entry.attributes.as_ref());
-                    let shown = reply.attributes.iter().chain(listed).map(|shown| Ino(shown.ino));
-                    let inos = shown.chain(subject).collect();
-                    reply.is_leased = replica.leases.register(session, lease, reply.index, &inos);
+        let result = match request.query.take() {
+            Some(query::Kind::ReadOnly(query)) => {
+                return self.read(copyset, &replica, request, number, query).await;
+            }
+            Some(query::Kind::LeaderUpdate(update)) => {
+                self.update_leader(copyset, &replica, &request, update, received_at).await
+            }
+            None => Err(Errno::EINVAL),
+        };
+        Ok(query::Response::of(result.map_err(|errno| query::Failure::Refused(errno.0))))
+    }
+
+    async fn update_leader(
+        &self,
+        copyset: CopysetId,
+        replica: &Replica,
+        request: &QueryRequest,
+        update: LeaderUpdate,
+        now: Instant,
+    ) -> Result<Reply, Errno> {
+        let QueryRequest { partition, session, .. } = *request;
+        let reports = &replica.orphan_reports;
+        match update {
+            LeaderUpdate::Renew(renew) => {
+                if !renew.is_last {
+                    reports.lock().on_use(now, partition, session);
                 }
-                let delay = match is_scan {
-                    true => replica.leases.delay_for_all(volume),
-                    false => replica.leases.delay_for(volume, &read),
-                };
-                delay.finish().await;
-                Ok(reply)
+                let invalidations =
+                    replica.leases.renew(partition.volume, session, renew, now).await;
+                let records = replica.table().partition(partition.volume, partition.index.0 as u16);
+                let accepts_inline = !self.space.is_short()
+                    && self.short.read().fill(copyset) == RecordsFill::Ample
+                    && inline::has_room(&records).unwrap_or(false);
+                Ok(Reply::Renew(Renewal { invalidations, accepts_inline }))
             }
-            // `read_records` has turned these into replies.
-            Err(Abort::Refused(_) | Abort::Delegated(_) | Abort::Locked(_) | Abort::Reserved) => {
-                Err(ChunkError::BadRequest)
+            LeaderUpdate::ReportOrphans(number) => {
+                reports.lock().on_report(now, partition, session, number.get());
+                Ok(Reply::ReportOrphans(()))
             }
-            // Mounts must send a query to the inode's own partition.
-            Err(Abort::Remote(_)) => Err(ChunkError::BadRequest),
-            Err(Abort::Read(error)) => Err(read_failed(copyset, &error)),
+            LeaderUpdate::ReportIdle => {
+                reports.lock().on_idle(partition, session);
+                Ok(Reply::ReportIdle(()))
+            }
+            LeaderUpdate::LockWait(wait) => {
+                let closes_cycle = replica.lock_waits.lock().on_wait(now, session.0, wait);
+                if closes_cycle { Err(Errno::EDEADLK) } else { Ok(Reply::LockWait(())) }
+            }
+            LeaderUpdate::ClaimFetch(claim) => {
+                let mut claims = replica.fetch_claims.lock();
+                claims.on_claim(now, partition.volume, session, claim).map(Reply::ClaimFetch)
+            }
         }
+    }
+
+    fn conditions(&self, replica: &Replica, partition: ChunkKey, query: &ReadOnly) -> Conditions {
+        let mut conditions = Conditions::default();
+        match query {
+            ReadOnly::Lock(_) => conditions.is_in_lock_grace = replica.leases.is_in_lock_grace(),
+            ReadOnly::Packable => conditions.inline_bytes_max = self.space.inline_bytes_max(),
+            ReadOnly::Orphans(_) | ReadOnly::OrphanReportAge
+                if replica.leases.knows_all_mounts() =>
+            {
+                let age = replica.orphan_reports.lock().age(Instant::now(), partition);
+                conditions.orphan_report_age = Some(age);
+            }
+            _ => {}
+        }
+        conditions
+    }
+
+    /// Serves a read-only query to partition `number`, once no mount can cache an older state.
+    async fn read(
+        &self,
+        copyset: CopysetId,
+        replica: &Replica,
+        request: QueryRequest,
+        number: u16,
+        query: ReadOnly,
+    ) -> Result<query::Response, ChunkError> {
+        self.queries.inc();
+        let QueryRequest { partition, session, lease, .. } = request;
+        let subject = subject(&query);
+        let is_scan = is_scan(&query);
+        let is_point_read = matches!(query, ReadOnly::LookUp(..) | ReadOnly::Attributes(_));
+        let conditions = self.conditions(replica, partition, &query);
+        let table = replica.table();
+        let find = move || read_records(copyset, &table, &request, number, query, conditions);
+        // Point reads run inline, as they do for mutations: a thread handoff would cost more.
+        let (mut response, read) = if is_point_read { find() } else { in_thread(find).await }?;
+        if let Some(lease) = lease {
+            let shown = response.result.iter().flat_map(Reply::cacheable);
+            let inos = shown.map(|shown| Ino(shown.ino)).chain(subject).collect();
+            response.is_leased = replica.leases.register(session, lease, response.index, &inos);
+        }
+        let delay = if is_scan {
+            replica.leases.delay_for_all(partition.volume)
+        } else {
+            replica.leases.delay_for(partition.volume, &read)
+        };
+        delay.finish().await;
+        Ok(response)
     }
 }
 
 /// Runs a query on a snapshot of a partition. Also returns what it has read.
 fn read_records(
+    copyset: CopysetId,
     table: &Table,
+    request: &QueryRequest,
     number: u16,
-    request: QueryRequest,
+    query: ReadOnly,
     conditions: Conditions,
-) -> Result<(QueryReply, Vec<Item>), Abort> {
+) -> Result<(query::Response, Vec<Item>), ChunkError> {
+    use query::Failure::{Conflict as Blocked, Refused};
     let volume = request.partition.volume;
-    let partition = table.partition(volume, number).for_session(request.session);
-    let index = partition.applied().map_err(Abort::Read)?;
-    let tracker = ReadTracker::new(&partition);
-    let found = match request.query.kind {
-        Some(Kind::Answered(_)) => cached_replies(table, volume, request.session),
-        Some(Kind::Inodes(from)) => inodes(&partition, from),
-        _ => run_query(&tracker, request.query, conditions),
+    let snapshot = &table.partition(volume, number).for_session(request.session);
+    let index = snapshot.applied().map_err(|error| read_failed(copyset, &error))?;
+    let tracker = ReadTracker::new(snapshot);
+    let source = Source { table, volume, snapshot, records: &tracker, conditions };
+    let result = match run_query(&source, query) {
+        Ok(reply) => Ok(reply),
+        Err(Abort::Refused(errno)) => Err(Refused(errno.0)),
+        Err(Abort::Delegated(ino)) => Err(Blocked(Conflict::Delegated(ino))),
+        Err(Abort::Locked(intent)) => Err(Blocked(Conflict::Locked(IntentId(intent)))),
+        // Mounts must send a query to the inode's own partition, and no query charges a quota.
+        Err(Abort::Remote(_) | Abort::Reserved) => return Err(ChunkError::BadRequest),
+        Err(Abort::Read(error)) => return Err(read_failed(copyset, &error)),
     };
-    let refused = |errno: Errno| QueryReply { errno: errno.0 as u32, ..QueryReply::default() };
-    let reply = match found {
-        Err(Abort::Refused(errno)) => refused(errno),
-        Err(Abort::Delegated(ino)) => QueryReply { delegated: ino.0, ..refused(Errno::EBUSY) },
-        Err(Abort::Locked(held_by)) => QueryReply { held_by, ..refused(Errno::EBUSY) },
-        found => found?,
-    };
-    Ok((QueryReply { index, ..reply }, tracker.into_items()))
+    Ok((query::Response { index, is_leased: false, result }, tracker.into_items()))
+}
+
+/// The leader's part in the few mutations that depend on its memory. Returns either the response,
+/// or the mutation to log.
+async fn screen(
+    group: &GroupHandle,
+    replica: &Replica,
+    key: ChunkKey,
+    session: SessionId,
+    mut mutation: Mutation,
+) -> Result<ControlFlow<mutation::Response, Mutation>, ChunkError> {
+    let failed = |error| read_failed(group.id(), &error);
+    match mutation.kind {
+        Kind::EndSession => replica.orphan_reports.lock().on_idle(key, session),
+        // A mount may end only its own delegations.
+        Kind::RevokeDelegation(ino, _) => mutation.kind = Kind::ReturnDelegation(ino),
+        Kind::Recall(ino) if group.watch().borrow().is_leader => {
+            replica.observe_term(group, false).map_err(failed)?;
+            match recall(replica, key, session, ino).await.map_err(failed)? {
+                Recall::NotNeeded => {
+                    return Ok(ControlFlow::Break(mutation::Response::applied(Vec::new(), ())));
+                }
+                Recall::Pending => {
+                    let conflict = Failure::Conflict(Conflict::Delegated(ino));
+                    return Ok(ControlFlow::Break(mutation::Response::failed(conflict)));
+                }
+                Recall::Unresponsive(owner) => mutation.kind = Kind::RevokeDelegation(ino, owner),
+            }
+        }
+        // With an intent, an earlier step has already found that the holder timed out.
+        Kind::Lock(lock)
+            if !lock.release
+                && mutation.intent.is_none()
+                && is_held_in_grace(group, replica, key, session, &lock).await? =>
+        {
+            let mut response = mutation::Response::failed(Failure::Refused(Errno::EAGAIN.0));
+            response.request_id = mutation.request_id;
+            return Ok(ControlFlow::Break(response));
+        }
+        _ => {}
+    }
+    Ok(ControlFlow::Continue(mutation))
+}
+
+/// Proposes a command, and returns its encoded reply once it is applied.
+async fn replicate(
+    group: &GroupHandle,
+    replica: &Replica,
+    command: Command,
+) -> Result<Bytes, ChunkError> {
+    let (header, payload) = command.encode();
+    replica.observe_term(group, false).map_err(|error| read_failed(group.id(), &error))?;
+    let reply = leader::propose(group, header, payload.into()).await;
+    observe_outcome(group, replica, reply)
 }
 
 /// Recalls the writer's own delegations in `to_recall`, and returns the delay of its reply.
@@ -445,39 +493,23 @@ async fn recall(
 }
 
 /// Encodes a successful reply.
-fn encode_ok(message: &impl Message) -> Bytes {
-    let (head, data) = encode_reply(&Ok(message.encode_to_vec().into()));
+fn encode_ok(message: Bytes) -> Bytes {
+    let (head, data) = encode_reply(&Ok(message));
     [head, data].concat().into()
 }
 
-/// The reply to a recall. `delegated` is the directory if the requester must retry, else 0.
-fn recall_reply(delegated: u64) -> Bytes {
-    let errno = if delegated == 0 { 0 } else { Errno::EBUSY.0 as u32 };
-    let reply = MutationReply { errno, delegated, ..MutationReply::default() };
-    encode_ok(&reply)
-}
-
-/// Also needed on a disk with room: the reply may be the cached one of an earlier attempt.
-fn report_refusals(raw: Bytes) -> Bytes {
-    let Ok(Ok(data)) = decode_reply(&raw) else { return raw };
-    let Ok(mut reply) = MutationReply::decode(data) else { return raw };
-    if admission::report_refusals(&mut reply) { encode_ok(&reply) } else { raw }
-}
-
-/// Registers a mutation's changed inodes under the lease, and sets `is_leased` in the reply.
-fn register_in_lease(replica: &Replica, session: SessionId, lease: u64, raw: Bytes) -> Bytes {
-    let Ok(Ok(data)) = decode_reply(&raw) else { return raw };
-    let Ok(reply) = MutationReply::decode(data) else { return raw };
-    let index = reply.index;
-    let register = |reply: MutationReply| {
-        let inos = reply.changed.iter().map(|changed| Ino(changed.ino)).collect();
-        let is_leased = replica.leases.register(session, lease, index, &inos);
-        MutationReply { is_leased, ..reply }
-    };
-    let MutationReply { answers, .. } = reply;
-    let answers = answers.into_iter().map(register).collect();
-    let reply = register(MutationReply { answers, ..reply });
-    encode_ok(&reply)
+/// Registers a mutation's changed inodes under the lease, and sets `is_leased` in the response.
+fn register_in_lease(
+    replica: &Replica,
+    session: SessionId,
+    lease: u64,
+    response: &mut mutation::Response,
+) {
+    let index = response.index;
+    response.for_each_mut(&mut |response| {
+        let inos = response.changed.iter().map(|changed| Ino(changed.ino)).collect();
+        response.is_leased = replica.leases.register(session, lease, index, &inos);
+    });
 }
 
 fn read_failed(copyset: CopysetId, error: &io::Error) -> ChunkError {

@@ -372,7 +372,7 @@ impl Table {
     }
 
     /// Deletes the cached replies from fenced epochs of one session, or of all sessions of a file
-    /// system. A session with no replies left also loses its `Told` and `Locker` records.
+    /// system. A session with no replies left also loses its write-back and `Locker` records.
     pub fn forget_sessions(
         &self,
         index: u64,
@@ -396,7 +396,9 @@ impl Table {
         let sessions: Vec<u64> = sessions.map(|(session, _)| session).collect();
         for partition in self.partitions()?.into_iter().filter(|(of, _)| *of == volume) {
             let all = of_partition(partition.1);
-            for name in sessions.iter().flat_map(|id| [Key::Told(all, *id), Key::Locker(all, *id)])
+            for name in sessions
+                .iter()
+                .flat_map(|id| [Key::WriteBackProgress(all, *id), Key::Locker(all, *id)])
             {
                 batch.remove(key(RECORD, volume, &[&name.encode()]));
             }

@@ -1,5 +1,6 @@
 //! The list of a file system's trash directories, which saves a search of the whole tree for them.
 
+use curve_types::Ino;
 use curve_wire::proto::{MakeFile, RegisterTrash};
 
 use crate::key::{Key, of_partition};
@@ -21,7 +22,7 @@ pub fn register(t: &mut Transaction<'_>, request: RegisterTrash) -> Result<(), A
     Ok(())
 }
 
-pub fn list(records: &dyn Records, from: u64, count_max: usize) -> Result<Vec<u64>, Abort> {
-    let found = records.range(Key::Trash(of_partition(records.partition()), from));
-    found.take(count_max).map(|found| Ok(found?.0)).collect()
+pub fn list(records: &dyn Records, from: Ino, count_max: usize) -> Result<Vec<Ino>, Abort> {
+    let found = records.range(Key::Trash(of_partition(records.partition()), from.0));
+    found.take(count_max).map(|found| Ok(Ino(found?.0))).collect()
 }

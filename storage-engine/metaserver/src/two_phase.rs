@@ -17,15 +17,16 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use curve_types::Ino;
-use curve_wire::file::PARTITIONS_MAX;
-use curve_wire::proto::{FileRecord, IntentRecords, Mutation, MutationReply, mutation::Kind};
+use curve_wire::file::mutation::{self as protocol, Failure, Kind, Mutation, Output, Response};
+use curve_wire::file::{IntentId, PARTITIONS_MAX};
+use curve_wire::proto::{FileRecord, IntentRecords};
 use prost::Message;
 
 use crate::key::of_partition;
 use crate::record::Intent;
 use crate::record_locks::{self, RecordView};
 use crate::transaction::{Abort, Records, Transaction, WriteSet, malformed};
-use crate::{Errno, Key, delegation, mutation, orphans};
+use crate::{Key, delegation, mutation, orphans};
 
 /// Intents per reply.
 const UNFINISHED_MAX: usize = 1024;
@@ -47,48 +48,52 @@ pub fn ino_in(partition: u16, next_ino: Ino) -> Option<Ino> {
 /// Computes one mutation's writes to this partition. `next_ino` numbers a new inode or intent.
 pub fn execute(
     records: &dyn Records,
-    mutation: Mutation,
+    mut mutation: Mutation,
     next_ino: Ino,
-) -> Result<(MutationReply, WriteSet), Abort> {
-    let (mut t, mut reply) = (Transaction::new(records), MutationReply::default());
-    match mutation.kind {
-        Some(Kind::Hold(request)) => {
-            reply.records = record_locks::lock(&mut t, mutation.now_ns, request)?
+) -> Result<(Response, WriteSet), Abort> {
+    let mut t = Transaction::new(records);
+    let output: Output = match mutation.kind {
+        Kind::LockRecords(intent, keys) => {
+            protocol::Records(record_locks::lock(&mut t, mutation.now_ns, intent.0, keys)?).into()
         }
-        Some(Kind::Release(request)) => record_locks::release(&mut t, request)?,
-        Some(Kind::Settle(intent)) => reply.records = resolve(&mut t, intent)?,
-        Some(Kind::ForgetIntent(intent)) => {
-            t.require([key(intent)])?;
-            t.put::<Intent>(key(intent), None);
+        Kind::ReleaseRecords(intent, writes) => {
+            record_locks::release(&mut t, intent.0, writes)?.into()
         }
-        _ if mutation.intent == 0 => return begin(records, mutation, next_ino),
-        _ => return decide(records, mutation),
-    }
-    Ok((reply, t.into_write_set()))
+        Kind::ResolveIntent(intent) => protocol::Records(resolve(&mut t, intent.0)?).into(),
+        Kind::ForgetIntent(intent) => forget(&mut t, intent.0)?.into(),
+        _ => {
+            return match mutation.intent.take() {
+                None => begin(records, mutation, next_ino),
+                Some(intent) => decide(records, mutation, intent),
+            };
+        }
+    };
+    Ok((Response::applied(Vec::new(), output), t.into_write_set()))
 }
 
 /// Executes the mutation and returns its writes to all partitions.
 fn attempt(
     records: &dyn Records,
-    mut mutation: Mutation,
+    remote: Vec<FileRecord>,
+    mutation: Mutation,
     next_ino: Ino,
-) -> Result<(MutationReply, WriteSet), Abort> {
-    let view = RecordView::new(records, std::mem::take(&mut mutation.borrowed))?;
+) -> Result<(Response, WriteSet), Abort> {
+    let view = RecordView::new(records, remote)?;
     let target = match &mutation.kind {
-        Some(Kind::Write(request)) => Some(request.ino),
-        Some(Kind::Allocate(request)) => Some(request.ino),
-        Some(Kind::SetAttributes(request)) => Some(request.ino),
+        Kind::Write(request) => Some(request.ino),
+        Kind::Allocate(request) => Some(request.ino),
+        Kind::SetAttributes(request) => Some(request.ino),
         _ => None,
     };
-    let (mut reply, written) = match mutation.done {
-        Some(done) => delegation::apply_write_back(&view, mutation, &done, next_ino),
+    let (mut response, written) = match mutation.write_back {
+        Some(write_back) => delegation::apply_write_back(&view, mutation, &write_back, next_ino),
         None => mutation::execute(&view, mutation, next_ino),
     }?;
     view.check_written(&written)?;
-    if let Some(ino) = target {
-        reply.before = Some(crate::attributes(&view, Ino(ino))?.version());
+    if let (Some(ino), Ok(output)) = (target, &mut response.result) {
+        output.before = Some(crate::attributes(&view, Ino(ino))?.version());
     }
-    Ok((reply, written))
+    Ok((response, written))
 }
 
 /// First attempt. Nearly all mutations are local and finish here; the others get an intent.
@@ -96,10 +101,10 @@ fn begin(
     records: &dyn Records,
     mutation: Mutation,
     next_ino: Ino,
-) -> Result<(MutationReply, WriteSet), Abort> {
-    let (since_ns, is_write_back) = (mutation.now_ns, mutation.done.is_some());
-    match attempt(records, Mutation { borrowed: Vec::new(), ..mutation }, next_ino) {
-        Err(Abort::Remote(keys)) if !is_write_back => {
+) -> Result<(Response, WriteSet), Abort> {
+    let Mutation { now_ns: since_ns, write_back, .. } = mutation;
+    match attempt(records, Vec::new(), mutation, next_ino) {
+        Err(Abort::Remote(keys)) if write_back.is_none() => {
             let intent = Intent { since_ns, decided: None }.encode_to_vec();
             Ok((needs(next_ino.0, keys), [(key(next_ino.0), Some(intent))].into()))
         }
@@ -107,13 +112,16 @@ fn begin(
     }
 }
 
-fn decide(records: &dyn Records, mutation: Mutation) -> Result<(MutationReply, WriteSet), Abort> {
-    let intent = mutation.intent;
+fn decide(
+    records: &dyn Records,
+    mutation: Mutation,
+    protocol::Intent { id: IntentId(intent), remote_records }: protocol::Intent,
+) -> Result<(Response, WriteSet), Abort> {
     let Some(Intent { since_ns, decided: None }) = Transaction::new(records).get(key(intent))?
     else {
         return Err(Abort::Locked(intent));
     };
-    let (reply, written) = match attempt(records, mutation, Ino(intent)) {
+    let (mut response, written) = match attempt(records, remote_records, mutation, Ino(intent)) {
         Err(Abort::Remote(keys)) => return Ok((needs(intent, keys), WriteSet::new())),
         outcome => outcome?,
     };
@@ -123,16 +131,25 @@ fn decide(records: &dyn Records, mutation: Mutation) -> Result<(MutationReply, W
     let remote = IntentRecords { intent, records: records.collect() };
     let decided = Some(remote.encode_to_vec().into());
     written.insert(key(intent), Some(Intent { since_ns, decided }.encode_to_vec()));
-    Ok((MutationReply { records: remote.records, ..reply }, written))
+    if let Ok(output) = &mut response.result {
+        output.records = remote.records;
+    }
+    Ok((response, written))
 }
 
-fn needs(intent: u64, keys: Vec<Key>) -> MutationReply {
+fn forget(t: &mut Transaction<'_>, intent: u64) -> Result<(), Abort> {
+    t.require([key(intent)])?;
+    t.put::<Intent>(key(intent), None);
+    Ok(())
+}
+
+fn needs(intent: u64, keys: Vec<Key>) -> Response {
     // The mutation often unlinks the inode it needs, so request its orphan record up front.
     let with_it = keys.iter().filter(|key| matches!(key, Key::Inode(_)));
     let mut all: BTreeSet<Key> = with_it.map(|key| orphans::key(key.ino())).collect();
     all.extend(keys);
-    let needs = all.iter().map(|key| key.to_record(None)).collect();
-    MutationReply { errno: Errno::EXDEV.0 as u32, intent, needs, ..MutationReply::default() }
+    let keys = all.iter().map(|key| key.to_record(None)).collect();
+    Response::failed(Failure::NeedsRemote { intent: IntentId(intent), keys })
 }
 
 /// Returns the remote writes of a committed intent. An undecided intent is aborted and has none.
@@ -149,8 +166,8 @@ fn resolve(t: &mut Transaction<'_>, intent: u64) -> Result<Vec<FileRecord>, Abor
 /// earlier. The list may be incomplete.
 pub fn unfinished(records: &dyn Records, since_ns: i64) -> Result<Vec<u64>, Abort> {
     let t = Transaction::new(records);
-    let holds = record_locks::all(&t)?.into_iter().filter(|hold| hold.since_ns <= since_ns);
-    let mut found: Vec<u64> = holds.map(|hold| hold.intent).collect();
+    let locks = record_locks::all(&t)?.into_iter().filter(|lock| lock.since_ns <= since_ns);
+    let mut found: Vec<u64> = locks.map(|lock| lock.intent).collect();
     for own in t.range::<Intent>(key(of_partition(t.partition()).0)).take(UNFINISHED_MAX) {
         let (number, intent) = own?;
         found.extend((intent.since_ns <= since_ns).then_some(Ino::new(t.partition(), number).0));

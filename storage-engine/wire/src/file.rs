@@ -3,7 +3,11 @@
 //! A file system is a volume in a metadata pool, and each partition is one of its chunks. A
 //! mutation is a `chunk::Command::Write` to the partition whose data is a `Mutation`; the reply is
 //! a `MutationReply`. A query is a `chunk::Read` of the partition followed by a `Query`; the reply
-//! is a `QueryReply`.
+//! is a `QueryReply`. Programs use the typed forms of these messages, in `mutation` and `query`.
+
+mod conflict;
+pub mod mutation;
+pub mod query;
 
 use std::ops::Range;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -13,10 +17,9 @@ use curve_types::{CHUNK_SIZE, ChunkKey, Epoch, SHARDS_PER_VOLUME, SessionId};
 use prost::{DecodeError, Message};
 use thiserror::Error;
 
+pub use self::conflict::{Conflict, IntentId};
 use crate::chunk::{ChunkMessageError, ChunkRange, Read};
-use crate::proto::{
-    FileAttributes, FileVersion, Mutation, MutationReply, Query, Slice, mutation, query,
-};
+use crate::proto::{self, FileAttributes, FileVersion, Slice};
 
 /// How far a session's newest mutation may be ahead of its oldest in-flight one. This many replies
 /// are cached per session.
@@ -91,14 +94,8 @@ pub fn lower_limit(one: u64, other: u64) -> u64 {
     if one == 0 || other == 0 { one.max(other) } else { one.min(other) }
 }
 
-impl From<query::Kind> for Query {
-    fn from(kind: query::Kind) -> Self {
-        Self { kind: Some(kind), ..Self::default() }
-    }
-}
-
-impl From<mutation::Kind> for Mutation {
-    fn from(kind: mutation::Kind) -> Self {
+impl From<proto::mutation::Kind> for proto::Mutation {
+    fn from(kind: proto::mutation::Kind) -> Self {
         Self { kind: Some(kind), ..Self::default() }
     }
 }
@@ -157,13 +154,6 @@ impl Slice {
     }
 }
 
-impl MutationReply {
-    /// Whether a delegation or a record lock blocked the mutation, so that it must be retried.
-    pub fn is_blocked(&self) -> bool {
-        self.delegated != 0 || self.held_by != 0
-    }
-}
-
 /// Why a query cannot be decoded.
 #[derive(Debug, Error)]
 pub enum FileMessageError {
@@ -179,7 +169,10 @@ pub struct QueryRequest {
     pub partition: ChunkKey,
     pub session: SessionId,
     pub epoch: Epoch,
-    pub query: Query,
+    /// The lease under which the mount wants to cache the reply.
+    pub lease: Option<u64>,
+    /// `None` for a query of a newer version.
+    pub query: Option<query::Kind>,
 }
 
 impl QueryRequest {
@@ -189,13 +182,20 @@ impl QueryRequest {
         Read { range, session: self.session, epoch: self.epoch }
     }
 
-    pub fn encode(&self) -> Bytes {
-        [&self.read().encode()[..], &self.query.encode_to_vec()].concat().into()
+    pub fn encode(self) -> Bytes {
+        let header = self.read().encode();
+        let query =
+            proto::Query { lease: self.lease.unwrap_or(0), kind: self.query.map(Into::into) };
+        [&header[..], &query.encode_to_vec()].concat().into()
     }
 
     pub fn decode(raw: &Bytes) -> Result<Self, FileMessageError> {
         let Read { range, session, epoch } = Read::decode(raw)?;
-        let query = Query::decode(raw.slice(Read::LEN..))?;
-        Ok(Self { partition: range.key, session, epoch, query })
+        let proto::Query { lease, kind } = proto::Query::decode(raw.slice(Read::LEN..))?;
+        let lease = (lease != 0).then_some(lease);
+        Ok(Self { partition: range.key, session, epoch, lease, query: kind.map(Into::into) })
     }
 }
+
+#[cfg(test)]
+mod tests;

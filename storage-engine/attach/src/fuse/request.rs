@@ -371,7 +371,7 @@ mod tests {
     }
 
     #[test]
-    fn newer_kernels_have_ranges_copied_as_older_ones() {
+    fn copy_requests_of_newer_kernels_are_served_like_older_ones() {
         for opcode in [fuse_opcode::FUSE_COPY_FILE_RANGE as u32, COPY_FILE_RANGE_64] {
             let header = fuse_in_header { opcode, ..fuse_in_header::default() };
             let args = fuse_copy_file_range_in { len: 7, ..fuse_copy_file_range_in::default() };

@@ -5,10 +5,10 @@ use std::sync::Arc;
 use bytes::Bytes;
 use curve_types::{ChunkIndex, ChunkKey, Ino, ShardId, ShardRange, chunk_shard};
 use curve_wire::chunk::{ChunkRange, Command, Writer};
+use curve_wire::file::mutation::{self, Mutation, Operation};
+use curve_wire::file::query::{self, Query};
 use curve_wire::file::{KIND_QUERY, MUTATION_WINDOW, PARTITIONS_MAX, QueryRequest};
-use curve_wire::proto::{Mutation, MutationReply, Mutations, Query, QueryReply, mutation, query};
 use futures::future::try_join_all;
-use prost::Message;
 use tokio::sync::Notify;
 
 use super::sequence::{Sequence, Ticket};
@@ -40,17 +40,19 @@ impl Files {
         let volume = Volume::connect(mds, session, options).await?;
         volume
             .shared
-            .fence_earlier_incarnations(|key, writer| write(key, writer, Mutation::default()))
+            .fence_earlier_incarnations(|key, writer| {
+                write(key, writer, Mutation::new(mutation::Noop))
+            })
             .await?;
         let sequences: Arc<[Sequence]> = (0..PARTITIONS_MAX).map(|_| Sequence::default()).collect();
         let after_fences = volume.shared.sequence.begin(ShardId(0), ShardRange::ALL).seq;
         sequences.iter().for_each(|sequence| sequence.skip_to(after_fences));
         let files = Self { volume, sequences, ended: Arc::default() };
-        let root = files.query(Ino::ROOT.partition(), query::Kind::Attributes(Ino::ROOT.0));
-        if root.await?.errno != 0 && !files.volume.shared.session.read_only {
+        let root = files.query(Ino::ROOT.partition(), query::Attributes(Ino::ROOT));
+        if root.await?.is_err() && !files.volume.shared.session.read_only {
             // Another mount may win the race; the reply then reports that the root exists.
-            let make = mutation::Kind::MakeRoot(ROOT_PERMISSIONS);
-            files.mutate(Ino::ROOT.partition(), make).await?;
+            let make = Mutation::new(mutation::MakeRoot(ROOT_PERMISSIONS));
+            files.send_mutation(Ino::ROOT.partition(), make).await?;
         }
         Ok(files)
     }
@@ -62,20 +64,21 @@ impl Files {
         session: Session,
         partitions: u16,
         options: VolumeOptions,
-    ) -> Result<(Self, Vec<MutationReply>), BlockError> {
+    ) -> Result<(Self, Vec<mutation::Response>), BlockError> {
         let files = Self::open(mds, session, options).await?;
-        let query = |partition| files.query(partition, query::Kind::Answered(true));
-        let (all, mut answered) = (try_join_all((0..partitions).map(query)).await?, Vec::new());
+        let query = |partition| files.query(partition, query::CachedReplies);
+        let all = try_join_all((0..partitions).map(query)).await?;
+        let mut responses = Vec::new();
         for (reply, sequence) in all.into_iter().zip(&*files.sequences) {
-            if reply.errno != 0 {
+            let Ok(reply) = reply else {
                 let why = "the metaserver version is too old to resume a mount".to_owned();
                 return Err(BlockError::Refused { why });
-            }
+            };
             // Continue the numbering: a reply is kept for `MUTATION_WINDOW` more mutations.
-            sequence.skip_to(reply.last_change);
-            answered.extend(reply.answered);
+            sequence.skip_to(reply.last_sequence);
+            responses.extend(reply.responses);
         }
-        Ok((files, answered))
+        Ok((files, responses))
     }
 
     pub fn session(&self) -> &Session {
@@ -108,28 +111,48 @@ impl Files {
     }
 
     /// Queries a partition. The reply reflects all mutations that completed earlier.
-    pub async fn query(
+    pub async fn query<Q: Query>(
         &self,
         partition: u16,
-        query: impl Into<Query>,
-    ) -> Result<QueryReply, BlockError> {
+        query: Q,
+    ) -> Result<Result<Q::Reply, query::Failure>, BlockError> {
+        Ok(self.send_query(partition, None, &query.into()).await?.into_reply::<Q>())
+    }
+
+    /// Like [`Self::query`], for a mount that wants to cache the reply under `lease`.
+    pub async fn send_query(
+        &self,
+        partition: u16,
+        lease: Option<u64>,
+        kind: &query::Kind,
+    ) -> Result<query::Response, BlockError> {
         let shared = &self.volume.shared;
         shared.termination.check()?;
-        let (session, epoch) = (shared.session.id, shared.session.epoch);
-        let (key, query) = (self.key(partition), query.into());
-        let head = QueryRequest { partition: key, session, epoch, query }.encode();
+        let Session { id: session, epoch, .. } = shared.session;
+        let key = self.key(partition);
+        let query = Some(kind.clone());
+        let head = QueryRequest { partition: key, session, epoch, lease, query }.encode();
         let request = Outgoing { kind: KIND_QUERY, key, head, payload: Bytes::new() };
         let outcome =
             shared.submitter.submit(&request, shared.deadline(), &shared.termination).await;
-        QueryReply::decode(outcome.answer?).map_err(malformed)
+        query::Response::decode(kind, outcome.answer?).map_err(malformed)
     }
 
-    /// Applies a mutation exactly once, however often the request is retried.
-    pub async fn mutate(
+    /// Applies an operation exactly once, however often the request is retried.
+    pub async fn mutate<O: Operation>(
         &self,
         partition: u16,
-        mutation: impl Into<Mutation>,
-    ) -> Result<MutationReply, BlockError> {
+        operation: O,
+    ) -> Result<Result<O::Reply, mutation::Failure>, BlockError> {
+        Ok(self.send_mutation(partition, Mutation::new(operation)).await?.into_reply::<O>())
+    }
+
+    /// Like [`Self::mutate`], with the operation's context and the whole response.
+    pub async fn send_mutation(
+        &self,
+        partition: u16,
+        mutation: Mutation,
+    ) -> Result<mutation::Response, BlockError> {
         let shared = &self.volume.shared;
         shared.termination.check()?;
         if shared.session.read_only {
@@ -139,29 +162,31 @@ impl Files {
         // Dropped after the ticket.
         let _ended = Ended(&self.ended);
         let ticket = self.ticket(key).await?;
-        let command = write(key, shared.writer(&ticket), mutation.into());
+        let command = write(key, shared.writer(&ticket), mutation);
         // The partition caches its replies, so a duplicate never takes effect again.
         let outcome = shared.propose(&command, key, shared.deadline()).await;
-        MutationReply::decode(outcome.answer?).map_err(malformed)
+        mutation::Response::decode(outcome.answer?).map_err(malformed)
     }
 
     /// Applies several mutations as one command and returns a reply for each. `lease` is the lease
     /// under which the mount would cache the replies.
-    pub async fn mutate_batch(
+    pub async fn send_batch(
         &self,
         partition: u16,
-        lease: u64,
-        changes: Vec<Mutation>,
-    ) -> Result<Vec<MutationReply>, BlockError> {
-        let count = changes.len();
-        let all = mutation::Kind::All(Mutations { changes });
-        let answer = self.mutate(partition, Mutation { lease, ..all.into() }).await?;
-        let MutationReply { index, answers, .. } = answer;
-        if answers.len() != count {
-            let why = format!("got {} replies to a batch of {count} mutations", answers.len());
+        lease: Option<u64>,
+        mutations: Vec<Mutation>,
+    ) -> Result<Vec<mutation::Response>, BlockError> {
+        let count = mutations.len();
+        let batch = Mutation { lease, ..Mutation::new(mutation::Batch(mutations)) };
+        let response = self.send_mutation(partition, batch).await?;
+        let index = response.index;
+        let mut members = response.into_reply::<mutation::Batch>().unwrap_or_default();
+        if members.len() != count {
+            let why = format!("got {} replies to a batch of {count} mutations", members.len());
             return Err(BlockError::Refused { why });
         }
-        Ok(answers.into_iter().map(|answer| MutationReply { index, ..answer }).collect())
+        members.iter_mut().for_each(|member| member.index = index);
+        Ok(members)
     }
 
     fn key(&self, partition: u16) -> ChunkKey {
@@ -194,10 +219,10 @@ impl Drop for Ended<'_> {
     }
 }
 
-/// Wraps a mutation in a log command. A mutation without a kind is a no-op.
-fn write(key: ChunkKey, writer: Writer, change: Mutation) -> Command {
+/// Wraps a mutation in a log command.
+fn write(key: ChunkKey, writer: Writer, mutation: Mutation) -> Command {
     // The leader overwrites the time. A nonzero value keeps the payload from being empty.
-    let data = Bytes::from(Mutation { now_ns: 1, ..change }.encode_to_vec());
+    let data = Bytes::from(Mutation { now_ns: 1, ..mutation }.encode());
     let range = ChunkRange { key, offset: 0, len: data.len() as u32 };
     Command::Write { range, writer, data }
 }

@@ -7,10 +7,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use curve_client::clock::now;
 use curve_types::Ino;
-use curve_wire::file::{DELEGATED_INODES, ENTRIES_MAX, now_ns};
-use curve_wire::proto::{
-    Done, FileAttributes, MakeFile, MutationReply, RemoveFile, RenameFile, mutation::Kind,
-};
+use curve_wire::file::mutation::{InodeNumbers, Kind, Response, WriteBack};
+use curve_wire::file::{ENTRIES_MAX, now_ns};
+use curve_wire::proto::{FileAttributes, MakeFile, RemoveFile, RenameFile};
 use tokio::time::timeout;
 
 use super::{Cache, CachedInode, Delegation, Slices, State};
@@ -54,20 +53,20 @@ impl State {
     pub(super) fn begin_delegation(
         &mut self,
         directory: Ino,
-        reply: &MutationReply,
+        numbers: InodeNumbers,
+        index: u64,
         is_leased: bool,
     ) {
         let (is_returning, cached) = (self.returning.contains(&directory), self.entry(directory));
-        if !is_leased || cached.shared_at >= reply.index || is_returning {
+        if !is_leased || cached.shared_at >= index || is_returning {
             if !self.delegated.contains_key(&directory) {
                 self.to_return.insert(directory);
             }
             return;
         }
         cached.shared_until = Duration::ZERO;
-        self.inode_numbers = reply.first_inode..reply.first_inode + DELEGATED_INODES;
-        self.delegated
-            .insert(directory, Delegation { used_at: now(), first_ino: reply.first_inode });
+        self.inode_numbers = numbers.range();
+        self.delegated.insert(directory, Delegation { used_at: now(), first_ino: numbers.first.0 });
         self.to_return.remove(&directory);
     }
 
@@ -130,8 +129,8 @@ impl State {
 }
 
 /// The write-back queue assigns the sequence number.
-fn done_at(at_ns: i64, ino: u64) -> Done {
-    Done { at_ns, ino, ..Done::default() }
+pub(super) fn write_back_at(at_ns: i64, ino: u64) -> WriteBack {
+    WriteBack { number: 0, at_ns, ino: Ino(ino), delegation: None, skips_recall: false }
 }
 
 /// The timestamp for a local mutation: later than the ctime of both inodes.
@@ -233,7 +232,7 @@ impl Cache {
     pub fn make(
         &self,
         args: &MakeFile,
-        enqueue: impl FnOnce(Done, Kind) -> io::Result<()>,
+        enqueue: impl FnOnce(WriteBack, Kind) -> io::Result<()>,
     ) -> io::Result<Option<FileAttributes>> {
         let (mut state, parent) = (self.state(), Ino(args.parent));
         let directory = state.delegated(parent).filter(|directory| !directory.has_xattrs);
@@ -243,7 +242,7 @@ impl Cache {
         let Some(directory) = directory else { return Ok(None) };
         let Some(ino) = state.inode_numbers.next() else { return Ok(None) };
         let time = next_time(&directory, &directory);
-        enqueue(done_at(time, ino), Kind::Make(args.clone()))?;
+        enqueue(write_back_at(time, ino), Kind::Make(args.clone()))?;
         let created = new_attributes(args, &directory, ino, time);
         let is_directory = is_directory(created.mode);
         if is_directory {
@@ -270,7 +269,7 @@ impl Cache {
         &self,
         args: &RemoveFile,
         is_rmdir: bool,
-        enqueue: impl FnOnce(Done, Kind) -> io::Result<()>,
+        enqueue: impl FnOnce(WriteBack, Kind) -> io::Result<()>,
     ) -> io::Result<bool> {
         let (mut state, parent) = (self.state(), Ino(args.parent));
         let directory = state.delegated(parent);
@@ -283,7 +282,7 @@ impl Cache {
         let Some((directory, removed)) = directory.zip(removed) else { return Ok(false) };
         let (time, ino) = (next_time(&directory, &removed), removed.ino);
         let kind = if is_rmdir { Kind::Rmdir } else { Kind::Unlink };
-        enqueue(done_at(time, ino), kind(args.clone()))?;
+        enqueue(write_back_at(time, ino), kind(args.clone()))?;
         state.delegated.remove(&Ino(ino));
         state.set_links(removed, time, 0);
         state.set_name(args.parent, &args.name, None);
@@ -295,7 +294,7 @@ impl Cache {
     pub fn rename(
         &self,
         args: &RenameFile,
-        enqueue: impl FnOnce(Done, Kind) -> io::Result<()>,
+        enqueue: impl FnOnce(WriteBack, Kind) -> io::Result<()>,
     ) -> io::Result<bool> {
         let (mut state, parent) = (self.state(), Ino(args.parent));
         let directory = state.delegated(parent);
@@ -306,7 +305,7 @@ impl Cache {
         let (time, ino) = (next_time(&directory, &moved), moved.ino);
         // If the delegation is revoked before write-back, another file may take the new name.
         let guarded = RenameFile { no_replace: true, ..args.clone() };
-        enqueue(done_at(time, ino), Kind::Rename(guarded))?;
+        enqueue(write_back_at(time, ino), Kind::Rename(guarded))?;
         state.set_links(moved, time, moved.links);
         state.set_name(args.parent, &args.name, None);
         state.set_name(args.parent, &args.new_name, Some(Ino(ino)));
@@ -352,9 +351,9 @@ impl Cache {
     }
 
     /// Applies the reply to a mutation that was written back, or lost.
-    pub fn on_written_back(&self, [parent, ino]: [Ino; 2], lease: u64, reply: &MutationReply) {
+    pub fn on_written_back(&self, [parent, ino]: [Ino; 2], lease: Option<u64>, reply: &Response) {
         let mut state = self.state();
-        if reply.errno != 0 || reply.exceeds_quota {
+        if !reply.result.as_ref().is_ok_and(|output| !output.exceeds_quota) {
             return state.reset();
         }
         if parent != ino && !state.delegated.contains_key(&parent) {
@@ -363,7 +362,7 @@ impl Cache {
             cached.min_index = cached.min_index.max(reply.index);
             cached.invalidate();
         }
-        let is_leased = reply.is_leased && lease == state.lease;
+        let is_leased = reply.is_leased && lease == Some(state.lease);
         let is_delegated = state.delegated.contains_key(&ino);
         let cached = state.entry(ino);
         let is_cached = is_leased && cached.min_index <= reply.index;
@@ -381,220 +380,4 @@ impl Cache {
 }
 
 #[cfg(test)]
-mod tests {
-    use std::sync::Arc;
-
-    use curve_wire::proto::{Dropped, FileName, ListDirectory, QueryReply, query};
-
-    use super::*;
-
-    const DIRECTORY: Ino = Ino(6);
-    const FIRST: Ino = Ino(100);
-
-    fn renew(cache: &Cache, dropped: Vec<Dropped>) -> Vec<Ino> {
-        let reply = QueryReply { is_leased: true, dropped, ..QueryReply::default() };
-        cache.on_renewed(&cache.renewal(), now(), reply)
-    }
-
-    /// The attributes of the empty directory.
-    fn attributes() -> FileAttributes {
-        FileAttributes { ino: DIRECTORY.0, links: 2, ..FileAttributes::default() }
-    }
-
-    /// Acquires the delegation, granted at a log index.
-    fn delegate(cache: &Arc<Cache>, index: u64) {
-        let guard = cache.begin_mutation(DIRECTORY, &Kind::Delegate(DIRECTORY.0));
-        let changed = vec![attributes()];
-        let (first_inode, is_leased) = (FIRST.0, true);
-        let reply =
-            MutationReply { changed, first_inode, index, is_leased, ..MutationReply::default() };
-        guard.complete(cache.lease(), &reply);
-    }
-
-    fn is_delegated(cache: &Cache) -> bool {
-        cache.state().delegated.contains_key(&DIRECTORY)
-    }
-
-    /// A cache with a delegated directory and no names.
-    fn cache() -> Arc<Cache> {
-        let cache = Arc::new(Cache::new(0, 0, Arc::default(), Arc::default()));
-        renew(&cache, Vec::new());
-        delegate(&cache, 10);
-        cache
-    }
-
-    fn make(cache: &Cache, name: &'static str) -> Option<Ino> {
-        let args = MakeFile { parent: DIRECTORY.0, name: name.into(), ..MakeFile::default() };
-        cache.make(&args, |_, _| Ok(())).expect("no error").map(|created| Ino(created.ino))
-    }
-
-    fn remove(cache: &Cache, name: &'static str, is_directory: bool) -> bool {
-        let args = RemoveFile { parent: DIRECTORY.0, name: name.into() };
-        cache.remove(&args, is_directory, |_, _| Ok(())).expect("no error")
-    }
-
-    fn unlink(cache: &Cache, name: &'static str) -> bool {
-        remove(cache, name, false)
-    }
-
-    fn rename(cache: &Cache, name: &'static str, new_name: &'static str) -> bool {
-        let (parent, name, new_name) = (DIRECTORY.0, name.into(), new_name.into());
-        let args =
-            RenameFile { parent, name, new_parent: parent, new_name, ..RenameFile::default() };
-        cache.rename(&args, |_, _| Ok(())).expect("no error")
-    }
-
-    /// Caches a negative lookup reply, with the directory's attributes at that time.
-    fn insert_missing(cache: &Cache, name: &'static str) {
-        let args = FileName { ino: DIRECTORY.0, name: name.into() };
-        let attributes = Some(attributes());
-        let (errno, index, is_leased) = (libc::ENOENT as u32, 11, true);
-        let reply = QueryReply { errno, attributes, index, is_leased, ..QueryReply::default() };
-        cache.insert_reply(cache.lease(), &query::Kind::LookUp(args), &reply);
-    }
-
-    #[test]
-    fn a_mutation_runs_locally_only_if_every_name_is_cached() {
-        let cache = cache();
-        assert!(make(&cache, "a").is_none() && !unlink(&cache, "a") && !rename(&cache, "a", "b"));
-        ["a", "b"].into_iter().for_each(|name| insert_missing(&cache, name));
-        assert_eq!((make(&cache, "a"), make(&cache, "a")), (Some(FIRST), None));
-        // A late reply to an earlier lookup.
-        insert_missing(&cache, "a");
-        assert_eq!(cache.look_up(DIRECTORY, b"a"), Some(Some(FIRST)));
-        assert_eq!(cache.attributes(DIRECTORY).map(|directory| directory.size), Some(1));
-        assert!(rename(&cache, "a", "b") && !rename(&cache, "a", "b"));
-        assert_eq!(cache.look_up(DIRECTORY, b"a"), Some(None));
-
-        let writing = cache.begin_mutation(FIRST, &Kind::Write(Default::default()));
-        assert!(!unlink(&cache, "b"), "a mutation of the file is in flight");
-        writing.complete(cache.lease(), &MutationReply { errno: 1, ..MutationReply::default() });
-        let guard = cache.begin_mutation(DIRECTORY, &Kind::RemoveXattr(FileName::default()));
-        assert!(make(&cache, "a").is_none(), "a mutation of the directory is in flight");
-        guard.complete(cache.lease(), &MutationReply { errno: 1, ..MutationReply::default() });
-        assert!(unlink(&cache, "b") && !unlink(&cache, "b"));
-        assert_eq!(cache.attributes(FIRST).map(|file| file.links), Some(0));
-        assert_eq!(cache.attributes(DIRECTORY).map(|directory| directory.size), Some(0));
-    }
-
-    #[test]
-    fn an_evicted_name_misses_and_other_names_are_still_free() {
-        let cache = cache();
-        cache.state().inodes.get_mut(&DIRECTORY).expect("it is cached").has_all_names = true;
-        for (name, is_last) in [("a", true), ("b", false)] {
-            let ino = make(&cache, name).expect("a free name");
-            assert!(is_last || (rename(&cache, name, "away") && rename(&cache, "away", name)));
-            cache.on_written_back(
-                [DIRECTORY, ino],
-                0,
-                &MutationReply { index: 12, ..MutationReply::default() },
-            );
-            let created =
-                MakeFile { parent: DIRECTORY.0, name: name.into(), ..MakeFile::default() };
-            cache.evict(&created, ino, 12, || is_last);
-        }
-        // A reply from before the creation.
-        insert_missing(&cache, "a");
-        let named = |name: &str| cache.look_up(DIRECTORY, name.as_bytes());
-        let expected = [None, Some(None), Some(Some(Ino(FIRST.0 + 1))), Some(None)];
-        assert_eq!(["a", "away", "b", "c"].map(named), expected);
-        assert!(make(&cache, "a").is_none() && make(&cache, "c").is_some());
-    }
-
-    #[test]
-    fn a_directory_is_removed_locally_once_it_is_empty() {
-        let cache = cache();
-        insert_missing(&cache, "a");
-        let mode = libc::S_IFDIR | 0o755;
-        let args = MakeFile { parent: DIRECTORY.0, name: "a".into(), mode, ..MakeFile::default() };
-        let make = |args: &MakeFile| cache.make(args, |_, _| Ok(())).expect("no error");
-        let created = make(&args).expect("a free name");
-        assert!(!unlink(&cache, "a"));
-        let below = MakeFile { parent: created.ino, name: "b".into(), ..args };
-        make(&below).expect("nothing is in a new directory");
-        assert_eq!(cache.attributes(DIRECTORY).map(|directory| directory.links), Some(3));
-        // The directory has been written back, but its entry has not.
-        let empty = MutationReply {
-            changed: vec![created],
-            index: 12,
-            is_leased: true,
-            ..Default::default()
-        };
-        cache.on_written_back([DIRECTORY, Ino(created.ino)], cache.lease(), &empty);
-        assert!(!remove(&cache, "a", true));
-        let below = RemoveFile { parent: created.ino, name: "b".into() };
-        assert!(cache.remove(&below, true, |_, _| Ok(())).expect("no error"));
-        assert!(remove(&cache, "a", true));
-        let removed = cache.attributes(Ino(created.ino)).expect("it may be open");
-        assert_eq!((removed.links, cache.look_up(DIRECTORY, b"a")), (0, Some(None)));
-    }
-
-    #[test]
-    fn replies_are_cached_once_all_local_mutations_are_written_back() {
-        let cache = cache();
-        insert_missing(&cache, "a");
-        insert_missing(&cache, "b");
-        make(&cache, "a").expect("a free name");
-        assert!(rename(&cache, "a", "b"));
-        let size = || cache.attributes(FIRST).map(|file| file.size);
-        let write_back = |size, index| {
-            let changed = vec![FileAttributes { ino: FIRST.0, size, ..FileAttributes::default() }];
-            let reply =
-                MutationReply { changed, index, is_leased: true, ..MutationReply::default() };
-            cache.on_written_back([DIRECTORY, FIRST], cache.lease(), &reply);
-        };
-        write_back(5, 12);
-        assert_eq!(size(), Some(0), "the rename is not written back yet");
-        write_back(5, 13);
-        assert_eq!(size(), Some(5));
-        cache.on_written_back(
-            [DIRECTORY, FIRST],
-            cache.lease(),
-            &MutationReply { index: 14, ..MutationReply::default() },
-        );
-        assert_eq!(size(), None, "the reply is not under the lease");
-        cache.on_written_back(
-            [DIRECTORY, FIRST],
-            cache.lease(),
-            &MutationReply { errno: 1, ..MutationReply::default() },
-        );
-        assert!(!is_delegated(&cache), "a lost mutation resets the cache");
-    }
-
-    #[test]
-    fn a_recalled_delegation_is_not_used_again() {
-        let cache = cache();
-        insert_missing(&cache, "a");
-        let recalled = Dropped { number: 1, ino: DIRECTORY.0, index: 12, is_wanted: true };
-        assert_eq!(renew(&cache, vec![recalled]), [DIRECTORY]);
-        let returning = cache.begin_mutation(DIRECTORY, &Kind::GiveBack(DIRECTORY.0));
-        assert!(!is_delegated(&cache) && make(&cache, "a").is_none());
-        delegate(&cache, 12);
-        assert!(!is_delegated(&cache), "it was recalled after the grant");
-        delegate(&cache, 13);
-        assert!(!is_delegated(&cache), "its return is in flight");
-        returning.complete(0, &MutationReply::default());
-        assert!(!cache.should_request_delegation(DIRECTORY));
-        delegate(&cache, 14);
-        assert!(is_delegated(&cache));
-        // The delegation is revoked because the mount was unresponsive.
-        let taken = Dropped { number: 2, index: 15, is_wanted: false, ..recalled };
-        assert_eq!(renew(&cache, vec![taken]), []);
-        assert!(!is_delegated(&cache));
-    }
-
-    #[test]
-    fn a_local_mutation_invalidates_the_listing() {
-        let cache = cache();
-        let page = ListDirectory { ino: DIRECTORY.0, count_max: 2, ..ListDirectory::default() };
-        let (attributes, index) = (Some(attributes()), 10);
-        let reply = QueryReply { attributes, index, is_leased: true, ..QueryReply::default() };
-        let insert = || cache.insert_reply(cache.lease(), &query::Kind::List(page), &reply);
-        insert();
-        assert!(cache.list(&page).is_some() && make(&cache, "new").is_some());
-        assert!(cache.list(&page).is_none());
-        // A late reply to an earlier query.
-        insert();
-        assert!(cache.list(&page).is_none());
-    }
-}
+mod tests;

@@ -107,12 +107,12 @@ impl State {
 #[cfg(test)]
 mod tests {
     use curve_wire::file::ENTRIES_MAX;
-    use curve_wire::proto::{DirectoryEntry, FileAttributes, ListDirectory, QueryReply, query};
+    use curve_wire::file::query::{self, Page, Reply};
+    use curve_wire::proto::{DirectoryEntry, FileAttributes, ListDirectory};
 
     use super::super::Cache;
-    use super::super::tests::cache;
+    use super::super::tests::{cache, insert_reply, renew};
     use super::*;
-    use curve_client::clock::now;
 
     /// A tenth more than the default budget holds.
     const FILES: u64 = 108_000;
@@ -120,11 +120,10 @@ mod tests {
     /// Lists all files with their attributes, and returns how many were cached.
     fn scan(cache: &Cache, per_directory: u64) -> usize {
         let attributes = |ino| Some(FileAttributes { ino, links: 1, ..FileAttributes::default() });
-        let leased = QueryReply { is_leased: true, ..QueryReply::default() };
         let mut hits = 0;
         for ino in (1..=FILES / per_directory).map(|n| n << 20) {
             for cookie in (0..per_directory).step_by(ENTRIES_MAX) {
-                cache.on_renewed(&cache.renewal(), now(), leased.clone());
+                renew(cache, &[]);
                 let args = ListDirectory {
                     ino,
                     cookie,
@@ -144,8 +143,8 @@ mod tests {
                     ..DirectoryEntry::default()
                 };
                 let entries = (cookie + 1..=per_directory).take(ENTRIES_MAX).map(entry).collect();
-                let reply = QueryReply { attributes: attributes(ino), entries, ..leased.clone() };
-                cache.insert_reply(cache.lease(), &query::Kind::List(args), &reply);
+                let page = Page { parent: Ino::ROOT, directory: attributes(ino), entries };
+                insert_reply(cache, query::List(args), 0, Reply::List(page));
             }
         }
         hits

@@ -10,8 +10,9 @@
 
 use bytes::Bytes;
 use curve_types::Ino;
+use curve_wire::file::query::Page;
 use curve_wire::file::{CONTENTS_MAX, ENTRIES_MAX, INLINE_LEN_MAX};
-use curve_wire::proto::{DirectoryEntry, ListDirectory, QueryReply, Slice};
+use curve_wire::proto::{DirectoryEntry, ListDirectory, Slice};
 
 use super::{Cache, CachedInode, Slices, State};
 
@@ -24,7 +25,7 @@ const WALK_GAP: usize = 8;
 /// A prefix of a directory's entries, or all of them.
 pub struct Listing {
     changed_ns: i64,
-    parent: u64,
+    parent: Ino,
     entries: Vec<Entry>,
     is_complete: bool,
 }
@@ -68,16 +69,19 @@ impl CachedInode {
     }
 
     /// Caches a page if it starts the listing, or continues it with the same ctime.
-    pub(super) fn insert_page(&mut self, args: &ListDirectory, reply: &QueryReply) {
-        let Some(changed_ns) = reply.attributes.map(|found| found.changed_ns) else { return };
+    pub(super) fn insert_page(&mut self, args: &ListDirectory, reply: &Page) {
+        let Some(changed_ns) = reply.directory.map(|found| found.changed_ns) else { return };
         self.misses = 0;
         let is_same = |listing: &Listing| listing.changed_ns == changed_ns;
         // The first page may have been fetched again just for its attributes.
         let begins = args.cookie == 0 && !self.listing.as_deref().is_some_and(is_same);
         if begins {
-            let (parent, entries) = (reply.ino, Vec::new());
-            self.listing =
-                Some(Box::new(Listing { changed_ns, parent, entries, is_complete: false }));
+            self.listing = Some(Box::new(Listing {
+                changed_ns,
+                parent: reply.parent,
+                entries: Vec::new(),
+                is_complete: false,
+            }));
         }
         let continues = |listing: &&mut Box<Listing>| {
             begins || (is_same(listing) && listing.ends_at(args.cookie))
@@ -93,7 +97,7 @@ impl CachedInode {
 
 impl Cache {
     /// The reply that a metaserver would give, if it is cached.
-    pub fn list(&self, args: &ListDirectory) -> Option<QueryReply> {
+    pub fn list(&self, args: &ListDirectory) -> Option<Page> {
         let mut state = self.state();
         let listing = state.valid(Ino(args.ino))?.listing()?;
         let first = listing.entries.partition_point(|entry| entry.cookie <= args.cookie);
@@ -115,7 +119,7 @@ impl Cache {
         for entry in here.filter(|_| args.with_attributes) {
             entry.attributes = Some(state.valid(Ino(entry.ino))?.attributes?);
         }
-        Some(QueryReply { ino: parent, entries, ..QueryReply::default() })
+        Some(Page { parent, directory: None, entries })
     }
 
     /// Whether the page after a cookie would be cached.
@@ -175,9 +179,9 @@ impl Cache {
 
 impl State {
     /// Caches the position and the contents of each inode that a page has attributes for.
-    pub(super) fn insert_listed(&mut self, directory: Ino, reply: &QueryReply) {
+    pub(super) fn insert_listed(&mut self, directory: Ino, reply: &Page, index: u64) {
         for entry in reply.entries.iter().filter(|entry| entry.attributes.is_some()) {
-            let Some(cached) = self.entry_at(entry.ino, reply.index) else { continue };
+            let Some(cached) = self.entry_at(entry.ino, index) else { continue };
             cached.listed_at = Some((directory, entry.cookie));
             if !entry.contents.is_empty() && cached.unflushed == 0 {
                 cached.slices = Slices::All(vec![Slice::inline(0, entry.contents.clone())]);
@@ -209,9 +213,10 @@ impl State {
 
 #[cfg(test)]
 mod tests {
-    use curve_wire::proto::{FileAttributes, query};
+    use curve_wire::file::query::{self, Reply};
+    use curve_wire::proto::FileAttributes;
 
-    use super::super::tests::cache;
+    use super::super::tests::{cache, insert_reply};
     use super::*;
 
     const DIRECTORY: u64 = 6;
@@ -223,18 +228,17 @@ mod tests {
     /// Caches a page with these entries after `cookie`, at this ctime.
     fn insert(cache: &Cache, cookie: u64, cookies: &[u64], changed_ns: i64) {
         let entry = |&cookie| DirectoryEntry { cookie, ino: cookie, ..DirectoryEntry::default() };
-        let reply = QueryReply {
-            attributes: Some(FileAttributes {
+        let reply = Page {
+            parent: Ino::ROOT,
+            directory: Some(FileAttributes {
                 ino: DIRECTORY,
                 links: 2,
                 changed_ns,
                 ..Default::default()
             }),
             entries: cookies.iter().map(entry).collect(),
-            is_leased: true,
-            ..QueryReply::default()
         };
-        cache.insert_reply(cache.lease(), &query::Kind::List(page(cookie)), &reply);
+        insert_reply(cache, query::List(page(cookie)), 0, Reply::List(reply));
     }
 
     fn listed(cache: &Cache, cookie: u64) -> Option<Vec<u64>> {
@@ -297,9 +301,8 @@ mod tests {
         let pages = [101, 102, 100 + PAGE, 105 + PAGE, 110 + PAGE].map(|ino| {
             let cache = cache();
             insert(&cache, 0, &Vec::from_iter(101..=110 + PAGE), 1);
-            let attributes = Some(FileAttributes { ino: 102, ..FileAttributes::default() });
-            let reply = QueryReply { attributes, is_leased: true, ..QueryReply::default() };
-            cache.insert_reply(cache.lease(), &query::Kind::Attributes(102), &reply);
+            let attributes = FileAttributes { ino: 102, ..FileAttributes::default() };
+            insert_reply(&cache, query::Attributes(Ino(102)), 0, Reply::Attributes(attributes));
             pages_for_misses(&cache, ino, 1).pop()
         });
         assert_eq!(pages, [None, Some(0), Some(100 + PAGE), Some(100 + PAGE), None]);

@@ -3,11 +3,11 @@
 
 use curve_client::clock::now;
 use curve_types::Ino;
+use curve_wire::file::mutation::{Changed, Kind, WriteBack};
 use curve_wire::file::{INLINE_LEN_MAX, now_ns};
-use curve_wire::proto::{
-    Done, FileAttributes, FileVersion, MutationReply, SetAttributes, WriteFile, mutation::Kind,
-};
+use curve_wire::proto::{FileAttributes, FileVersion, SetAttributes, WriteFile};
 
+use super::delegation::write_back_at;
 use super::{Cache, Slices, State};
 use crate::inode::is_directory;
 
@@ -15,6 +15,22 @@ use crate::inode::is_directory;
 /// data, or 64 slices.
 const QUEUED_COST_MAX: usize = 2 * INLINE_LEN_MAX;
 const SLICE_COST: usize = QUEUED_COST_MAX / 64;
+
+/// An operation that may be applied locally.
+#[derive(Clone, Copy)]
+pub enum Change<'a> {
+    Write(&'a WriteFile),
+    SetAttributes(&'a SetAttributes),
+}
+
+impl From<Change<'_>> for Kind {
+    fn from(change: Change<'_>) -> Self {
+        match change {
+            Change::Write(args) => Self::Write(args.clone()),
+            Change::SetAttributes(args) => Self::SetAttributes(*args),
+        }
+    }
+}
 
 impl State {
     /// The inode whose delegation covers this one.
@@ -33,22 +49,21 @@ impl Cache {
     pub fn change(
         &self,
         ino: Ino,
-        kind: &Kind,
-        enqueue: impl FnOnce(Done) -> bool,
-    ) -> Option<MutationReply> {
+        change: Change<'_>,
+        enqueue: impl FnOnce(WriteBack) -> bool,
+    ) -> Option<Changed> {
         let mut state = self.state();
         let delegation = state.delegation_of(ino)?;
         state.valid(delegation)?;
         let cached = state.valid(ino)?;
         let before = cached.attributes.filter(|found| found.flags == 0 && found.links > 0)?;
         let at_ns = now_ns().max(before.changed_ns + 1);
-        let (after, cost) = match kind {
-            Kind::Write(args) => (after_write(before, args, at_ns)?, cost(args)),
-            Kind::SetAttributes(args) => (after_set(before, args, at_ns)?, 0),
-            _ => return None,
+        let (after, cost) = match change {
+            Change::Write(args) => (after_write(before, args, at_ns)?, cost(args)),
+            Change::SetAttributes(args) => (after_set(before, args, at_ns)?, 0),
         };
-        let done = Done { at_ns, ino: ino.0, delegation: delegation.0, ..Done::default() };
-        if cached.queued_cost + cost > QUEUED_COST_MAX || !enqueue(done) {
+        let write_back = WriteBack { delegation: Some(delegation), ..write_back_at(at_ns, ino.0) };
+        if cached.queued_cost + cost > QUEUED_COST_MAX || !enqueue(write_back) {
             return None;
         }
         state.delegated.entry(delegation).and_modify(|delegation| delegation.used_at = now());
@@ -57,11 +72,7 @@ impl Cache {
         (cached.attributes, cached.slices) = (Some(after), Slices::Unknown);
         cached.queued_cost += cost;
         cached.unflushed += 1;
-        Some(MutationReply {
-            before: Some(before.version()),
-            changed: vec![after],
-            ..MutationReply::default()
-        })
+        Some(Changed { attributes: after, before: Some(before.version()) })
     }
 }
 

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use curve_types::Ino;
-use curve_wire::proto::MutationReply;
+use curve_wire::file::mutation::Response;
 
 use super::{ANY, Cache, CachedInode, NameAfter, Slices, State};
 use crate::inode::is_directory;
@@ -33,7 +33,7 @@ impl MutationGuard {
     }
 
     /// `lease` is the lease that the mutation was sent under.
-    pub fn complete(mut self, lease: u64, reply: &MutationReply) {
+    pub fn complete(mut self, lease: Option<u64>, reply: &Response) {
         self.has_reply = true;
         let mut state = self.cache.state();
         if self.returns_delegation {
@@ -43,13 +43,11 @@ impl MutationGuard {
         if self.resolves_doubt && self.number > state.in_doubt {
             state.in_doubt = 0;
         }
-        if reply.errno != 0 {
-            return;
-        }
-        state.charge(reply.changed.len() + reply.records.len() + self.names.len());
-        let is_leased = reply.is_leased && lease == state.lease;
-        if reply.first_inode != 0 {
-            state.begin_delegation(self.inos[0], reply, is_leased);
+        let Ok(output) = &reply.result else { return };
+        state.charge(reply.changed.len() + output.records.len() + self.names.len());
+        let is_leased = reply.is_leased && lease == Some(state.lease);
+        if let Some(numbers) = output.inode_numbers() {
+            state.begin_delegation(self.inos[0], numbers, reply.index, is_leased);
         }
         let changed = reply.changed.iter().map(|changed| Ino(changed.ino));
         for ino in self.inos.iter().copied().chain(changed).filter(|ino| *ino != ANY) {
@@ -86,7 +84,7 @@ impl MutationGuard {
         self.update_names(&mut state, reply);
     }
 
-    fn update_names(&self, state: &mut State, reply: &MutationReply) {
+    fn update_names(&self, state: &mut State, reply: &Response) {
         let created = reply.changed.first();
         let directories: BTreeSet<Ino> = self.names.iter().map(|(at, ..)| *at).collect();
         for directory in directories {

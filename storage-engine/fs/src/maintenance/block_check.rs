@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::future::ready;
 
 use curve_types::Ino;
-use curve_wire::proto::query::Kind;
+use curve_wire::file::query;
 use curve_wire::proto::{FileAttributes, Slice};
 use futures::{Stream, StreamExt, TryStreamExt, stream};
 use tokio::sync::Semaphore;
@@ -46,7 +46,7 @@ fn inodes(
 ) -> impl Stream<Item = Result<FileAttributes, FsError>> {
     let page = move |from| async move {
         let target = Ino::new(partition, 0);
-        let page = session.query(Request::INTERNAL, target, Kind::Inodes(from)).await?.inodes;
+        let page = session.query(Request::INTERNAL, target, query::Inodes(Ino(from))).await?;
         let next = page.last().map(|last| last.ino + 1);
         Ok::<_, FsError>(next.map(|next| (stream::iter(page).map(Ok), next)))
     };

@@ -8,8 +8,8 @@ use std::ops::ControlFlow;
 use std::time::Duration;
 
 use curve_types::Ino;
-use curve_wire::file::FRAGMENTED;
-use curve_wire::proto::{FileSlices, Slice, mutation, query};
+use curve_wire::file::{FRAGMENTED, mutation, query};
+use curve_wire::proto::{FileSlices, Slice};
 use futures::TryStreamExt;
 use tokio::time::{Instant, sleep};
 
@@ -45,12 +45,11 @@ pub async fn compact_partition(
         return Ok(());
     }
     let (target, deadline) = (Ino::new(partition, 0), Instant::now() + ROUND);
-    let reply = session.query(Request::INTERNAL, target, query::Kind::Fragmented(true)).await?;
-    for file in reply.fragmented {
+    for file in session.query(Request::INTERNAL, target, query::Fragmented).await? {
         match compact_file(data, Ino(file.ino), deadline).await {
             Ok(ControlFlow::Break(())) => break,
             Ok(ControlFlow::Continue(())) | Err(FsError::Refused(libc::ESTALE)) => {
-                let forget = mutation::Kind::ForgetFragmented(file);
+                let forget = mutation::ForgetFragmented(file);
                 session.mutate(Request::INTERNAL, target, forget).await?;
             }
             Err(error) => return Err(error),
@@ -67,8 +66,7 @@ pub async fn pack_partition(
 ) -> Result<(), FsError> {
     let (target, deadline) = (Ino::new(partition, 0), Instant::now() + ROUND);
     while session.placement.has_format_1() && Instant::now() < deadline {
-        let files =
-            session.query(Request::INTERNAL, target, query::Kind::Packable(true)).await?.packable;
+        let files = session.query(Request::INTERNAL, target, query::Packable).await?;
         if files.is_empty() {
             break;
         }

@@ -17,7 +17,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use curve_types::Ino;
-use curve_wire::proto::mutation;
+use curve_wire::file::mutation;
 use futures::TryFutureExt;
 use thiserror::Error;
 use tokio::sync::mpsc;
@@ -170,7 +170,7 @@ pub async fn repair(session: &MetadataSession, faults: &[Fault]) -> Vec<String> 
     for same in faults.chunk_by(|one, next| one.repair == next.repair) {
         let (ino, repair) = (same[0].problem.ino(), same[0].repair.clone());
         let failure = match session.mutate(Request::INTERNAL, ino, repair).await {
-            Ok(_) => None,
+            Ok(()) => None,
             Err(FsError::Refused(libc::EAGAIN | libc::ESTALE)) => {
                 Some("skipped, because it has changed since the check".to_owned())
             }

@@ -7,8 +7,10 @@ use std::time::Duration;
 use curve_client::clock::now;
 use curve_types::Ino;
 use curve_wire::file::MOVED_BLOCK;
+use curve_wire::file::mutation;
+use curve_wire::file::query::{self, GarbagePage};
 use curve_wire::file::{ABANDONED_AFTER_S, REMOTE_LOCKS_MAX};
-use curve_wire::proto::{ForgetBlocks, Inos, QueryReply, mutation, query};
+use curve_wire::proto::ForgetBlocks;
 use futures::TryStreamExt;
 
 use crate::blocks::BlockStore;
@@ -40,8 +42,7 @@ async fn collect_orphans(session: &MetadataSession, partition: u16) -> Result<()
     let target = Ino::new(partition, 0);
     let (mut from, mut has_waited) = (0, false);
     loop {
-        let orphans =
-            session.query(Request::INTERNAL, target, query::Kind::Unnamed(from)).await?.unnamed;
+        let orphans = session.query(Request::INTERNAL, target, query::Orphans(from)).await?.orphans;
         let Some(last) = orphans.last().map(|last| Ino(last.ino)) else { return Ok(()) };
         let due: Vec<u64> =
             orphans.into_iter().filter(|file| file.is_due).map(|file| file.ino).collect();
@@ -52,7 +53,7 @@ async fn collect_orphans(session: &MetadataSession, partition: u16) -> Result<()
             // If the metaservers were down, mounts could not report their open orphans.
             tokio::time::sleep(GRACE_PERIOD).await;
         } else {
-            let delete = mutation::Kind::DeleteUnnamed(Inos { inos: due });
+            let delete = mutation::DeleteOrphans(due);
             session.mutate(Request::INTERNAL, target, delete).await?;
         }
     }
@@ -67,7 +68,7 @@ async fn collect_blocks(
     let mut from = 0;
     loop {
         let listed_at = now();
-        let page = session.query(Request::INTERNAL, target, query::Kind::Garbage(from)).await?;
+        let page = session.query(Request::INTERNAL, target, query::DueGarbage(from)).await?;
         let Some(last) = page.blocks.last() else { return Ok(()) };
         from = last + 1;
         delete_page(session, store, target, page, listed_at).await?;
@@ -79,7 +80,7 @@ pub async fn delete_page(
     session: &Arc<MetadataSession>,
     store: &Arc<BlockStore>,
     target: Ino,
-    page: QueryReply,
+    page: GarbagePage,
     listed_at: Duration,
 ) -> Result<(), FsError> {
     let may_reuse = store.has_pool() && session.placement.has_format_1();
@@ -90,7 +91,7 @@ pub async fn delete_page(
         page.blocks.split_at(page.blocks.partition_point(|block| *block < MOVED_BLOCK));
     for blocks in first.chunks(REMOTE_LOCKS_MAX / 2).chain(moved.chunks(REMOTE_LOCKS_MAX / 2)) {
         let mut own = blocks.to_vec();
-        own.retain(|block| !page.borrowed_blocks.contains(block));
+        own.retain(|block| !page.borrowed.contains(block));
         if let Err(error) = CacheStore::new(session.clone(), store.clone()).forget(&own).await {
             tracing::debug!(%error, "deleted blocks stay in the shared cache until their eviction");
         }
@@ -99,8 +100,7 @@ pub async fn delete_page(
         if !is_fresh() {
             break;
         }
-        let forget =
-            mutation::Kind::ForgetBlocks(ForgetBlocks { blocks: blocks.to_vec(), may_reuse });
+        let forget = mutation::ForgetBlocks(ForgetBlocks { blocks: blocks.to_vec(), may_reuse });
         session.mutate(Request::INTERNAL, target, forget).await?;
     }
     Ok(())

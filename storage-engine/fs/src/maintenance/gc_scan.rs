@@ -3,12 +3,13 @@
 //! expired: no record refers to it, so only this scan finds it.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::convert::identity;
 
 use curve_types::Ino;
 use curve_wire::file::MOVED_BLOCK;
 use curve_wire::file::RESERVATION_TTL;
-use curve_wire::proto::query::Kind;
-use curve_wire::proto::{ReadFile, Slice, UnnamedFile};
+use curve_wire::file::query::{self, Query};
+use curve_wire::proto::{OrphanFile, ReadFile, Slice};
 use futures::stream::BoxStream;
 use futures::{StreamExt, TryStreamExt, stream};
 
@@ -39,20 +40,21 @@ pub async fn find_garbage(
     let orphans = list_orphans(session).await?.into_iter().map(|file| (file.ino, file.is_due));
     let mut blocks = BTreeMap::new();
     for partition in 0..session.placement.partition_count() {
-        for (query, is_due) in [(Kind::Waiting as fn(_) -> _, false), (Kind::Garbage, true)] {
-            let found = list_blocks(session, partition, query).await?;
-            blocks.extend(found.into_iter().map(|block| (block, is_due)));
-        }
+        let all = list_blocks(session, partition, query::AllGarbage, |page| page.blocks).await?;
+        blocks.extend(all.into_iter().map(|block| (block, false)));
+        let due = list_blocks(session, partition, query::DueGarbage, |page| page.blocks).await?;
+        blocks.extend(due.into_iter().map(|block| (block, true)));
     }
     Ok(Garbage { orphans: orphans.collect(), blocks, leaked: find_leaked(session, store).await? })
 }
 
-async fn list_orphans(session: &MetadataSession) -> Result<Vec<UnnamedFile>, FsError> {
+async fn list_orphans(session: &MetadataSession) -> Result<Vec<OrphanFile>, FsError> {
     let mut orphans = Vec::new();
     for partition in 0..session.placement.partition_count() {
         let (target, mut from) = (Ino::new(partition, 0), 0);
         loop {
-            let page = session.query(Request::INTERNAL, target, Kind::Unnamed(from)).await?.unnamed;
+            let page =
+                session.query(Request::INTERNAL, target, query::Orphans(from)).await?.orphans;
             let Some(last) = page.last() else { break };
             from = Ino(last.ino).number() + 1;
             orphans.extend(page);
@@ -80,15 +82,15 @@ async fn find_leaked(
         return Ok(BTreeMap::new());
     }
     // Numbers from here on may be reserved during the scan.
-    let reserved = list_blocks(session, Ino::ROOT.partition(), Kind::Reserved).await?;
+    let reserved = list_blocks(session, Ino::ROOT.partition(), query::Reserved, identity).await?;
     let end = reserved.into_iter().rfind(|block| *block < MOVED_BLOCK).unwrap_or(0);
     let mut live = BTreeSet::new();
     // Count the partitions after reading `end`: one that is added later has no number below it.
     for partition in 0..session.refresh_placement().await? {
-        live.extend(list_blocks(session, partition, Kind::Reserved).await?);
+        live.extend(list_blocks(session, partition, query::Reserved, identity).await?);
         mark_file_blocks(session, partition, &mut live).await?;
-        live.extend(list_blocks(session, partition, Kind::Shared).await?);
-        live.extend(list_blocks(session, partition, Kind::Waiting).await?);
+        live.extend(list_blocks(session, partition, query::Shared, identity).await?);
+        live.extend(list_blocks(session, partition, query::AllGarbage, |page| page.blocks).await?);
     }
     let is_live = |block: u64| {
         // A number gets the bit only when it is reserved.
@@ -112,7 +114,7 @@ async fn mark_file_blocks(
 ) -> Result<(), FsError> {
     let (target, mut from) = (Ino::new(partition, 0), 0);
     loop {
-        let page = session.query(Request::INTERNAL, target, Kind::Inodes(from)).await?.inodes;
+        let page = session.query(Request::INTERNAL, target, query::Inodes(Ino(from))).await?;
         let Some(last) = page.last() else { return Ok(()) };
         from = last.ino + 1;
         let files = page.iter().filter(|inode| !is_directory(inode.mode));
@@ -130,7 +132,7 @@ pub fn slices_of_file(
     ino: Ino,
 ) -> BoxStream<'_, Result<Vec<Slice>, FsError>> {
     let page = move |at| async move {
-        let rest = Kind::Read(ReadFile { ino: ino.0, at, len: u64::MAX - at });
+        let rest = query::Read(ReadFile { ino: ino.0, at, len: u64::MAX - at });
         let slices = match session.query(Request::INTERNAL, ino, rest).await {
             Err(FsError::Refused(libc::ESTALE)) => return Ok(None),
             reply => reply?.slices,
@@ -162,15 +164,16 @@ pub fn add_blocks(blocks: &mut BTreeMap<u64, u32>, slices: &[Slice]) {
 }
 
 /// All pages of a query for numbers. `query` takes the number to start from.
-pub async fn list_blocks(
+async fn list_blocks<Q: Query>(
     session: &MetadataSession,
     partition: u16,
-    query: fn(u64) -> Kind,
+    query: fn(u64) -> Q,
+    blocks_of: fn(Q::Reply) -> Vec<u64>,
 ) -> Result<Vec<u64>, FsError> {
     let (mut blocks, mut from) = (Vec::new(), 0);
     loop {
         let page =
-            session.query(Request::INTERNAL, Ino::new(partition, 0), query(from)).await?.blocks;
+            blocks_of(session.query(Request::INTERNAL, Ino::new(partition, 0), query(from)).await?);
         let Some(last) = page.last() else { return Ok(blocks) };
         from = last + 1;
         blocks.extend(page);

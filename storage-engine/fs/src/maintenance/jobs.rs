@@ -12,11 +12,11 @@ use bytes::Bytes;
 use curve_client::MdsClient;
 use curve_types::Ino;
 use curve_wire::feature_level::Feature;
-use curve_wire::file::WRITES_SETTLE_AFTER;
+use curve_wire::file::{WRITES_SETTLE_AFTER, mutation};
 use curve_wire::proto::policy_change::Kind as Report;
 use curve_wire::proto::{
     DataPolicy, FileSystemJobs, FileSystemUsage, Lifecycle, LifecycleCursor, LifecycleProgress,
-    LifecycleRun, SharedCache, Trash, Warmup, WarmupProgress, mutation,
+    LifecycleRun, SharedCache, Trash, Warmup, WarmupProgress,
 };
 use jiff::Timestamp;
 use parking_lot::Mutex;
@@ -272,7 +272,7 @@ impl Runner {
         if root.ceiling.unwrap_or_default() != ceiling {
             self.client
                 .session()
-                .mutate(Request::INTERNAL, Ino::ROOT, mutation::Kind::SetCeiling(ceiling))
+                .mutate(Request::INTERNAL, Ino::ROOT, mutation::SetCeiling(ceiling))
                 .await?;
         }
         let mut usage = FileSystemUsage { bytes: root.bytes, inodes: root.inodes, cached_bytes: 0 };

@@ -26,7 +26,7 @@ use super::rate_limit::RateLimit;
 use super::rules::{concerns, due_rule};
 use crate::blocks::BLOCK_LEN_MAX;
 use crate::data_path::{DataPath, Urgency, total_len};
-use crate::error::{FsError, if_exists, malformed};
+use crate::error::{FsError, if_exists};
 use crate::metadata::paths::{Entry, Position, resolve, walk_from};
 use crate::metadata::{MetadataClient, trash};
 use crate::request::Request;
@@ -200,8 +200,7 @@ impl Run<'_> {
         let (mut conflict_at, mut conflicts) = (0, 0);
         loop {
             let reply = self.data.slices(Request::INTERNAL, ino, at, u64::MAX).await?;
-            let attributes = reply.attributes.ok_or_else(malformed)?;
-            let file = Entry { path: listed.path.clone(), attributes };
+            let file = Entry { path: listed.path.clone(), attributes: reply.attributes };
             let is_due = due_rule(self.rules, &file, now_ns()).is_some();
             let Some(last) = reply.slices.last().filter(|_| is_due) else { return Ok(()) };
             at = last.end().next_multiple_of(BLOCK_LEN_MAX);

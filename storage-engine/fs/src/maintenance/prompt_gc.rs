@@ -10,7 +10,7 @@ use curve_client::clock::now;
 use curve_types::Ino;
 use curve_wire::file::DELETING;
 use curve_wire::file::ORPHAN_REPORT_PERIOD;
-use curve_wire::proto::{ClosedFiles, Inos, mutation, query::Kind};
+use curve_wire::file::{mutation, query};
 use tokio::time::{Instant, sleep};
 
 use super::gc::delete_page;
@@ -40,10 +40,9 @@ pub async fn collect(
 }
 
 async fn collect_orphans(session: &MetadataSession, target: Ino) -> Result<(), FsError> {
-    let query = |kind| session.query(Request::INTERNAL, target, kind);
     let (mut pages, mut from) = (Vec::new(), 0);
     while pages.len() < PAGES_MAX {
-        let page = query(Kind::Unnamed(from)).await?.unnamed;
+        let page = session.query(Request::INTERNAL, target, query::Orphans(from)).await?.orphans;
         let Some(last) = page.last() else { break };
         from = Ino(last.ino).number() + 1;
         pages.push(page);
@@ -55,14 +54,8 @@ async fn collect_orphans(session: &MetadataSession, target: Ino) -> Result<(), F
         // Large files are deleted in several steps.
         while !files.is_empty() {
             let inos = files.iter().map(|file| file.ino).collect();
-            session
-                .mutate(
-                    Request::INTERNAL,
-                    target,
-                    mutation::Kind::DeleteClosed(ClosedFiles { files }),
-                )
-                .await?;
-            files = query(Kind::UnnamedOf(Inos { inos })).await?.unnamed;
+            session.mutate(Request::INTERNAL, target, mutation::DeleteClosed(files)).await?;
+            files = session.query(Request::INTERNAL, target, query::OrphansAmong(inos)).await?;
             files.retain(|file| file.kept_ns == DELETING);
         }
     }
@@ -75,9 +68,8 @@ async fn wait_for_reports(session: &MetadataSession, target: Ino) -> Result<bool
     while since.elapsed() < 4 * ORPHAN_REPORT_PERIOD {
         sleep(POLL).await;
         let waited = since.elapsed();
-        let reply =
-            session.query(Request::INTERNAL, target, Kind::Unnamed(Ino::NUMBER_MAX)).await?;
-        let Some(ago) = reply.reported_ago_ms.map(Duration::from_millis) else { break };
+        let age = session.query(Request::INTERNAL, target, query::OrphanReportAge).await?;
+        let Some(ago) = age else { break };
         if ago.max(ORPHAN_REPORT_PERIOD) + OPEN_WITHIN < waited {
             return Ok(true);
         }
@@ -92,7 +84,7 @@ async fn collect_blocks(
 ) -> Result<(), FsError> {
     let (mut pages, mut from, listed_at) = (Vec::new(), 0, now());
     while pages.len() < PAGES_MAX {
-        let page = session.query(Request::INTERNAL, target, Kind::Waiting(from)).await?;
+        let page = session.query(Request::INTERNAL, target, query::AllGarbage(from)).await?;
         let Some(last) = page.blocks.last() else { break };
         from = last + 1;
         pages.push(page);

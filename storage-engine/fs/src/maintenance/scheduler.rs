@@ -4,7 +4,7 @@ use std::collections::HashSet;
 
 use curve_client::MdsClient;
 use curve_types::{Ino, VolumeId};
-use curve_wire::proto::mutation::Kind;
+use curve_wire::file::mutation;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tracing::Instrument;
@@ -74,7 +74,7 @@ async fn maintain(
 
 async fn expire_grants(session: &MetadataSession, partition: u16) -> Result<(), FsError> {
     if session.placement.has_data_writeback() {
-        session.mutate(Request::INTERNAL, Ino::new(partition, 0), Kind::ExpireGrants(true)).await?;
+        session.mutate(Request::INTERNAL, Ino::new(partition, 0), mutation::ExpireGrants).await?;
     }
     Ok(())
 }

@@ -7,23 +7,19 @@ use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 use curve_types::Ino;
-use curve_wire::file::{WRITES_SETTLE_AFTER, now_ns};
-use curve_wire::proto::mutation::Kind;
-use curve_wire::proto::{
-    FileAttributes, LifecycleRule, RegisterTrash, RenameFile, SetAttributes, query,
-};
+use curve_wire::file::{WRITES_SETTLE_AFTER, mutation, now_ns, query};
+use curve_wire::proto::{FileAttributes, LifecycleRule, RegisterTrash, RenameFile, SetAttributes};
 use futures::TryStreamExt;
 
 pub use self::selection::Scope;
 use self::selection::{database_of, select};
-use super::gc_scan::list_blocks;
 use super::rules::due_rule;
 use crate::error::{FsError, if_exists, malformed};
 use crate::inode::is_directory;
 use crate::metadata::access::Access;
 use crate::metadata::paths::{Entry, PathFinder, children, resolve, walk};
 use crate::metadata::trash::{Batch, Cause, REGISTRY, TRASH};
-use crate::metadata::{MetadataClient, tree};
+use crate::metadata::{MetadataClient, MetadataSession, tree};
 use crate::request::Request;
 
 const INTERNAL: Request = Request::INTERNAL;
@@ -71,17 +67,30 @@ pub struct Restored {
     pub left: usize,
 }
 
+/// All registered trash directories.
+async fn trash_directories(session: &MetadataSession) -> Result<Vec<Ino>, FsError> {
+    let mut all: Vec<Ino> = Vec::new();
+    loop {
+        let from = Ino(all.last().map_or(0, |last| last.0 + 1));
+        let page = session.query(INTERNAL, REGISTRY, query::Trashes(from)).await?;
+        if page.is_empty() {
+            return Ok(all);
+        }
+        all.extend(page);
+    }
+}
+
 /// All batches, each with its directory and its trash directory.
 async fn batches(client: &MetadataClient) -> Result<Vec<(Batch, Entry, Entry)>, FsError> {
     let (session, finder, mut found) = (client.session(), PathFinder::default(), Vec::new());
-    for ino in list_blocks(session, REGISTRY.partition(), query::Kind::Trashes).await? {
+    for Ino(ino) in trash_directories(session).await? {
         let Some(attributes) = if_exists(tree::attributes(session, INTERNAL, Ino(ino)).await)?
         else {
             session
                 .mutate(
                     INTERNAL,
                     REGISTRY,
-                    Kind::RegisterTrash(RegisterTrash { ino, remove: true }),
+                    mutation::RegisterTrash(RegisterTrash { ino, remove: true }),
                 )
                 .await?;
             continue;
@@ -352,7 +361,7 @@ async fn restore_entry(
             modified_ns,
             ..SetAttributes::default()
         };
-        session.mutate(INTERNAL, restored.ino(), Kind::SetAttributes(touch)).await?;
+        session.mutate(INTERNAL, restored.ino(), mutation::SetAttributes(touch)).await?;
     }
     move_back(client, parent, restored.name(), new_parent).await.map(|()| true)
 }
@@ -371,5 +380,5 @@ async fn move_back(
         no_replace: true,
         ..RenameFile::default()
     };
-    client.session().mutate(INTERNAL, parent, Kind::Rename(rename)).await.map(drop)
+    client.session().mutate(INTERNAL, parent, mutation::Rename(rename)).await
 }

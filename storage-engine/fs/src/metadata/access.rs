@@ -4,11 +4,12 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use curve_types::Ino;
-use curve_wire::proto::mutation::Kind;
-use curve_wire::proto::{FileAttributes, FileName, MakeFile, SetAttributes, SetXattr, query};
+use curve_wire::file::mutation::{self, Kind};
+use curve_wire::file::query;
+use curve_wire::proto::{FileAttributes, FileName, MakeFile, SetAttributes, SetXattr};
 
+use super::MetadataSession;
 use super::paths::child;
-use super::{MetadataSession, tree};
 use crate::error::{FsError, if_exists};
 use crate::request::Request;
 
@@ -34,10 +35,10 @@ impl Access {
             (*file, [None, None]);
         if has_xattrs {
             for (acl, name) in acls.iter_mut().zip(ACL_NAMES) {
-                let get = query::Kind::Xattr(FileName { ino, name: name.into() });
+                let get = query::Xattr(Ino(ino), name.into());
                 *acl = match session.query(request, Ino(ino), get).await {
                     Err(FsError::Refused(libc::ENODATA)) => None,
-                    reply => Some(reply?.value),
+                    reply => Some(reply?),
                 };
             }
         }
@@ -76,7 +77,7 @@ impl Access {
         let (permissions, uid, gid) =
             (Some(self.mode & !libc::S_IFMT), Some(self.uid), Some(self.gid));
         let set = SetAttributes { ino, permissions, uid, gid, ..SetAttributes::default() };
-        tree::target_attributes(&session.mutate(request, Ino(ino), Kind::SetAttributes(set)).await?)
+        Ok(session.mutate(request, Ino(ino), mutation::SetAttributes(set)).await?.attributes)
     }
 
     /// Returns the entry of this name, or creates such a directory.
@@ -101,9 +102,9 @@ impl Access {
             for_trash: true,
             ..MakeFile::default()
         };
-        match session.mutate(request, parent, Kind::Make(make)).await {
+        match session.mutate(request, parent, mutation::Make(make)).await {
             Err(FsError::Refused(libc::EEXIST)) => child(session, request, parent, name).await,
-            made => self.apply_to(session, request, tree::target_attributes(&made?)?).await,
+            made => self.apply_to(session, request, made?).await,
         }
     }
 }

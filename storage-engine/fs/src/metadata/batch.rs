@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use curve_client::Files;
 use curve_wire::file::BATCH_MUTATIONS_MAX;
-use curve_wire::proto::{Mutation, MutationReply, mutation::Kind};
+use curve_wire::file::mutation::{Kind, Mutation, Response};
 use futures::future::join_all;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
@@ -35,9 +35,9 @@ struct Queue {
 
 struct Caller {
     /// The lease under which the reply may be cached.
-    lease: u64,
+    lease: Option<u64>,
     guard: MutationGuard,
-    sender: oneshot::Sender<Result<MutationReply, FsError>>,
+    sender: oneshot::Sender<Result<Response, FsError>>,
 }
 
 /// Whether a mutation touches few records and executes quickly.
@@ -76,7 +76,7 @@ impl Batcher {
         self: &Arc<Self>,
         mutation: Mutation,
         guard: MutationGuard,
-    ) -> Result<MutationReply, FsError> {
+    ) -> Result<Response, FsError> {
         let (sender, receiver) = oneshot::channel();
         let caller = Caller { lease: mutation.lease, guard, sender };
         let batch = {
@@ -104,12 +104,14 @@ impl Batcher {
     async fn send(&self, mut batch: Vec<(Mutation, Caller)>) {
         batch.retain(|(_, caller)| !caller.sender.is_closed());
         let (mutations, mut callers): (Vec<_>, Vec<_>) = batch.into_iter().unzip();
-        let lease = callers.iter().map(|caller| caller.lease).max().unwrap_or_default();
+        let lease = callers.iter().filter_map(|caller| caller.lease).max();
         let (files, partition) = (&self.files, self.partition);
         let sending = async {
             match <[Mutation; 1]>::try_from(mutations) {
-                Ok([single]) => files.mutate(partition, single).await.map(|reply| vec![reply]),
-                Err(mutations) => files.mutate_batch(partition, lease, mutations).await,
+                Ok([single]) => {
+                    files.send_mutation(partition, single).await.map(|reply| vec![reply])
+                }
+                Err(mutations) => files.send_batch(partition, lease, mutations).await,
             }
         };
         let replies = tokio::select! {

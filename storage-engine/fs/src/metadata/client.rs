@@ -5,7 +5,8 @@ use std::sync::{Arc, Weak};
 use bytes::Bytes;
 use curve_client::{MdsClient, VolumeBy, VolumeOptions};
 use curve_types::Ino;
-use curve_wire::proto::{FileAttributes, FileQuota, MakeFile, RemoveFile, SetQuota, mutation};
+use curve_wire::file::mutation;
+use curve_wire::proto::{FileAttributes, FileQuota, MakeFile, RemoveFile, SetQuota};
 
 use super::paths;
 use super::quota::{self, Space};
@@ -85,8 +86,8 @@ impl MetadataClient {
 
     /// Removes a directory and all its contents.
     pub async fn remove_tree(&self, parent: Ino, name: Bytes) -> Result<(), FsError> {
-        let kind = mutation::Kind::RemoveTree(RemoveFile { parent: parent.0, name });
-        self.session().mutate(Request::INTERNAL, parent, kind).await.map(drop)
+        let kind = mutation::RemoveTree(RemoveFile { parent: parent.0, name });
+        self.session().mutate(Request::INTERNAL, parent, kind).await
     }
 
     /// The limits and usage of a directory, if it has a quota.
@@ -95,8 +96,7 @@ impl MetadataClient {
     }
 
     pub async fn set_quota(&self, args: SetQuota) -> Result<(), FsError> {
-        let (ino, kind) = (Ino(args.ino), mutation::Kind::SetQuota(args));
-        self.session().mutate(Request::INTERNAL, ino, kind).await.map(drop)
+        self.session().mutate(Request::INTERNAL, Ino(args.ino), mutation::SetQuota(args)).await
     }
 
     /// The space at an inode, limited by its enclosing quotas and by the file system's capacity.

@@ -5,8 +5,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use curve_types::Ino;
-use curve_wire::file::BATCH_MUTATIONS_MAX;
-use curve_wire::proto::{ListDirectory, mutation::Kind};
+use curve_wire::file::mutation::{Kind, Mutation};
+use curve_wire::file::{BATCH_MUTATIONS_MAX, Conflict};
+use curve_wire::proto::ListDirectory;
 use tokio::time::timeout;
 
 use super::session::{MetadataSession, Partition};
@@ -55,10 +56,12 @@ pub async fn return_unused(session: &MetadataSession, partition: u16) -> Result<
 /// Returns the delegations of directories, which must all be in one partition.
 pub async fn return_all(session: &MetadataSession, directories: &[Ino]) -> Result<(), FsError> {
     for chunk in directories.chunks(BATCH_MUTATIONS_MAX) {
-        transfer(session, Request::INTERNAL, chunk, Kind::GiveBack).await.inspect_err(|error| {
-            let (partition, count) = (chunk[0].partition(), chunk.len());
-            tracing::warn!(%error, partition, count, "failed to return directory delegations");
-        })?;
+        transfer(session, Request::INTERNAL, chunk, Kind::ReturnDelegation).await.inspect_err(
+            |error| {
+                let (partition, count) = (chunk[0].partition(), chunk.len());
+                tracing::warn!(%error, partition, count, "failed to return directory delegations");
+            },
+        )?;
     }
     Ok(())
 }
@@ -68,24 +71,25 @@ async fn transfer(
     session: &MetadataSession,
     request: Request,
     directories: &[Ino],
-    kind: fn(u64) -> Kind,
+    kind: fn(Ino) -> Kind,
 ) -> Result<(), FsError> {
     let partition = directories.first().map_or(0, |directory| directory.partition());
     let Partition { writeback, cache, .. } = session.partition(partition);
-    let begin = |directory: &Ino| cache.begin_mutation(*directory, &kind(directory.0));
+    let begin = |directory: &Ino| cache.begin_mutation(*directory, &kind(*directory));
     let guards: Vec<_> = directories.iter().map(begin).collect();
     // The guards keep further mutations in these directories out of the write-back queue.
     writeback.flush(directories).await?;
     let lease = cache.lease();
-    let mutations = directories.iter().map(|directory| kind(directory.0).into()).collect();
-    let replies = session.files.mutate_batch(partition, lease, mutations).await?;
+    let mutations = directories.iter().map(|directory| Mutation::new(kind(*directory))).collect();
+    let replies = session.files.send_batch(partition, lease, mutations).await?;
     for (guard, reply) in guards.into_iter().zip(&replies) {
         guard.complete(lease, reply);
     }
     for (directory, reply) in directories.iter().zip(replies) {
         // A recall is delivered only once, so retry a return that an intent has blocked.
-        if let (Kind::GiveBack(_), 1..) = (kind(directory.0), reply.held_by) {
-            session.mutate(request, *directory, kind(directory.0)).await?;
+        let is_return = matches!(kind(*directory), Kind::ReturnDelegation(_));
+        if is_return && matches!(reply.conflict(), Some(Conflict::Locked(_))) {
+            session.mutate(request, *directory, kind(*directory)).await?;
         }
     }
     Ok(())

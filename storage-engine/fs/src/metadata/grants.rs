@@ -8,7 +8,8 @@ use std::time::Duration;
 
 use curve_client::clock::now;
 use curve_types::Ino;
-use curve_wire::proto::{ReserveQuota, mutation::Kind};
+use curve_wire::file::mutation::{self, Mutation};
+use curve_wire::proto::ReserveQuota;
 use futures::future::join_all;
 use parking_lot::Mutex;
 use tokio::time::sleep;
@@ -120,12 +121,8 @@ impl Grants {
     }
 
     async fn send(&self, grant: &Grant, args: ReserveQuota) -> Result<u64, FsError> {
-        let kind = Kind::ReserveQuota(ReserveQuota { quota: grant.quota, ..args });
-        Ok(self
-            .session
-            .mutate(Request::INTERNAL, Ino::new(grant.partition, 0), kind)
-            .await?
-            .granted)
+        let reserve = mutation::ReserveQuota(ReserveQuota { quota: grant.quota, ..args });
+        Ok(self.session.mutate(Request::INTERNAL, Ino::new(grant.partition, 0), reserve).await?.0)
     }
 
     /// Includes what failed commits and a previous process have left.
@@ -139,8 +136,8 @@ impl Grants {
         let unchanged = ReserveQuota { quota: grant.quota, ..ReserveQuota::default() };
         let changes =
             [ReserveQuota { released: 1, ..unchanged }, ReserveQuota { needed: 1, ..unchanged }];
-        let changes = changes.map(|change| Kind::ReserveQuota(change).into()).into();
-        let _ = self.session.files.mutate_batch(grant.partition, 0, changes).await;
+        let changes = changes.map(|change| Mutation::new(mutation::ReserveQuota(change))).into();
+        let _ = self.session.files.send_batch(grant.partition, None, changes).await;
     }
 
     /// For a detach. Best effort: grants expire.

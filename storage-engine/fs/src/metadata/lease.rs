@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use curve_client::clock::now;
 use curve_types::Ino;
-use curve_wire::file::LEASE;
-use curve_wire::proto::{Inos, RenewLease, mutation, query};
+use curve_wire::file::{LEASE, mutation, query};
+use curve_wire::proto::RenewLease;
 use futures::future::join_all;
 use tokio::time::{sleep, timeout};
 
@@ -33,7 +33,7 @@ pub(super) async fn run(
         let Some((owner, session)) = tasks.keep_alive().zip(session.upgrade()) else { return };
         if cache.has_mutation_in_doubt() {
             // Any later mutation makes the partition reject the abandoned ones.
-            let no_op = mutation::Kind::KeepUnnamed(Inos::default());
+            let no_op = mutation::KeepOrphans(Vec::new());
             let _ = session.mutate(Request::INTERNAL, Ino::new(partition, 0), no_op).await;
         }
         if !cache.is_used() {
@@ -55,7 +55,8 @@ async fn renew(session: &Arc<MetadataSession>, partition: u16) -> Result<(), FsE
     }
     // Not through `query`, which waits for write-back: other mounts are blocked until this one has
     // processed its invalidations.
-    let reply = session.files.query(partition, query::Kind::Renew(renewal)).await?;
+    let reply = session.files.query(partition, query::Renew(renewal)).await?;
+    let reply = reply.unwrap_or(query::Renewal { invalidations: None, accepts_inline: false });
     let recalled = cache.on_renewed(&renewal, sent_at, reply);
     if !recalled.is_empty() {
         let this = session.clone();
@@ -76,7 +77,7 @@ async fn release(session: &MetadataSession, partition: u16) {
     let had_lease = cache.drop_lease();
     if had_lease {
         let is_last = session.partition(partition).writeback.flush(&[ANY]).await.is_ok();
-        let last = query::Kind::Renew(RenewLease { is_last, ..cache.renewal() });
+        let last = query::Renew(RenewLease { is_last, ..cache.renewal() });
         // After this long the lease has expired anyway.
         let _ =
             timeout(LEASE, session.query(Request::INTERNAL, Ino::new(partition, 0), last)).await;

@@ -4,7 +4,8 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use curve_types::Ino;
-use curve_wire::proto::{self, EndSession, mutation};
+use curve_wire::file::mutation;
+use curve_wire::proto;
 use futures::future::join_all;
 use tokio::time::{sleep, timeout};
 
@@ -70,7 +71,6 @@ async fn close_partition(session: &MetadataSession, partition: u16) {
     let unused = cache.unused_delegations(usize::MAX);
     let _ = timeout(DETACH_STEP_TIMEOUT, delegation::return_all(session, &unused)).await;
     // Otherwise the metaservers keep this session's recorded replies for a long time.
-    let end = mutation::Kind::EndSession(EndSession {});
-    let ending = session.mutate(Request::INTERNAL, Ino::new(partition, 0), end);
+    let ending = session.mutate(Request::INTERNAL, Ino::new(partition, 0), mutation::EndSession);
     let _ = timeout(DETACH_STEP_TIMEOUT, ending).await;
 }

@@ -10,8 +10,8 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use curve_types::Ino;
-use curve_wire::file::ENTRIES_MAX;
-use curve_wire::proto::{DirectoryEntry, FileAttributes, ListDirectory, query};
+use curve_wire::file::{ENTRIES_MAX, query};
+use curve_wire::proto::{DirectoryEntry, FileAttributes, ListDirectory};
 use futures::stream::{self, BoxStream, StreamExt, TryStreamExt};
 use lru::LruCache;
 use parking_lot::Mutex;
@@ -111,8 +111,8 @@ pub async fn follow(session: &Arc<MetadataSession>, path: &Path) -> Result<Entry
         if links > LINKS_MAX {
             return Err(FsError::Refused(libc::ELOOP));
         }
-        let kind = query::Kind::Target(attributes.ino);
-        let target = session.query(Request::INTERNAL, entry.ino(), kind).await?.value;
+        let target =
+            session.query(Request::INTERNAL, entry.ino(), query::Target(entry.ino())).await?;
         let target = Path::new(OsStr::from_bytes(&target));
         if target.is_absolute() {
             walked.truncate(1);
@@ -171,8 +171,7 @@ impl PathFinder {
             return Ok((parent, name));
         }
         let first = ListDirectory { ino: directory.0, count_max: 1, ..ListDirectory::default() };
-        let parent =
-            Ino(session.query(Request::INTERNAL, directory, query::Kind::List(first)).await?.ino);
+        let parent = session.query(Request::INTERNAL, directory, query::List(first)).await?.parent;
         let mut listing = Listing::after(parent, 0);
         while let Some(entry) = listing.next(session).await? {
             if entry.ino == directory.0 {
@@ -209,9 +208,8 @@ impl Listing {
                 with_attributes: true,
                 with_contents: false,
             };
-            let reply =
-                session.query(Request::INTERNAL, self.directory, query::Kind::List(list)).await;
-            self.page = if_exists(reply)?.unwrap_or_default().entries.into();
+            let reply = session.query(Request::INTERNAL, self.directory, query::List(list)).await;
+            self.page = if_exists(reply)?.map(|page| page.entries).unwrap_or_default().into();
             self.cookie =
                 self.page.back().map(|last| last.cookie).filter(|_| self.page.len() >= ENTRIES_MAX);
         }

@@ -4,8 +4,8 @@
 use std::time::Duration;
 
 use curve_types::Ino;
-use curve_wire::file::lower_limit;
-use curve_wire::proto::{self, FileQuota, QuotaShare, query};
+use curve_wire::file::{lower_limit, query};
+use curve_wire::proto::{self, FileQuota, QuotaShare};
 use futures::future::try_join_all;
 use tokio::time::timeout;
 
@@ -102,15 +102,15 @@ async fn enclosing(
     request: Request,
     ino: Ino,
 ) -> Result<Vec<FileQuota>, FsError> {
-    let mut next = Ino(session.query(request, ino, query::Kind::Quota(ino.0)).await?.ino);
+    let mut next = session.query(request, ino, query::Quota(ino)).await?;
     let mut quotas = Vec::new();
-    while next.0 != 0
-        && let Some(mut first) = share(session, request, next.partition(), next).await?
+    while let Some(directory) = next
+        && let Some(mut first) = share(session, request, directory.partition(), directory).await?
     {
         let ceiling = first.ceiling.unwrap_or_default();
         first.bytes_max = lower_limit(first.bytes_max, ceiling.bytes_max);
         first.inodes_max = lower_limit(first.inodes_max, ceiling.inodes_max);
-        let directory = std::mem::replace(&mut next, Ino(first.outer));
+        next = (first.outer != 0).then_some(Ino(first.outer));
         if (first.bytes_max, first.inodes_max) != (0, 0) {
             quotas.push(sum_shares(session, request, directory, first).await?);
         }
@@ -124,8 +124,7 @@ async fn share(
     partition: u16,
     directory: Ino,
 ) -> Result<Option<QuotaShare>, FsError> {
-    let kind = query::Kind::QuotaShare(directory.0);
-    Ok(session.query(request, Ino::new(partition, 0), kind).await?.quota_share)
+    session.query(request, Ino::new(partition, 0), query::QuotaShare(directory)).await
 }
 
 /// `first` is the share of the directory's own partition, which lists the other partitions.

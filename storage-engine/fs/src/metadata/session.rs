@@ -9,7 +9,9 @@ use std::time::Duration;
 use curve_client::{Files, MdsClient};
 use curve_types::Ino;
 use curve_wire::file::PARTITIONS_MAX;
-use curve_wire::proto::{self, Mutation, MutationReply, Query, QueryReply, mutation, query};
+use curve_wire::file::mutation::{self, Failure, Mutation, Operation, Response};
+use curve_wire::file::query::{self, Query, ReadOnly};
+use curve_wire::proto;
 use futures::future::try_join_all;
 use parking_lot::Mutex;
 
@@ -19,7 +21,7 @@ use super::two_phase::{self, ConflictRetry};
 use super::writeback::WritebackQueue;
 use crate::attachment::{Attachment, partition_count};
 use crate::cache::{ANY, Cache};
-use crate::error::{FsError, check_errno, malformed};
+use crate::error::FsError;
 use crate::kernel_cache::KernelCache;
 use crate::memory::MemoryBudget;
 use crate::metrics::AttachmentMetrics;
@@ -60,21 +62,23 @@ pub struct Partition {
 
 /// The latest replies that the partitions gave to the previous process, by request id.
 #[derive(Default)]
-pub struct PriorReplies(Mutex<HashMap<u64, VecDeque<MutationReply>>>);
+pub struct PriorReplies(Mutex<HashMap<u64, VecDeque<Response>>>);
 
 impl PriorReplies {
-    pub fn new(replies: Vec<MutationReply>) -> Self {
+    pub fn new(replies: Vec<Response>) -> Self {
         let mut all: HashMap<_, VecDeque<_>> = HashMap::new();
         // Space may have been freed since, so these mutations are executed again.
-        let was_over_quota = |reply: &MutationReply| reply.errno == libc::EDQUOT as u32;
+        let was_over_quota = |reply: &Response| reply.errno() == Some(libc::EDQUOT);
         for reply in replies.into_iter().filter(|reply| !was_over_quota(reply)) {
-            all.entry(reply.asked).or_default().push_back(reply);
+            if let Some(id) = reply.request_id {
+                all.entry(id).or_default().push_back(reply);
+            }
         }
         Self(Mutex::new(all))
     }
 
     /// Returns each reply once and in order, because a request may consist of several mutations.
-    fn take(&self, id: u64) -> Option<MutationReply> {
+    fn take(&self, id: u64) -> Option<Response> {
         self.0.lock().get_mut(&id)?.pop_front()
     }
 
@@ -170,67 +174,81 @@ impl MetadataSession {
     }
 
     /// Queries the partition of an inode.
-    pub async fn query(
+    pub async fn query<Q: Query>(
+        &self,
+        request: Request,
+        ino: Ino,
+        query: Q,
+    ) -> Result<Q::Reply, FsError> {
+        Ok(self.run_query(request, ino, query.into()).await?.into_reply::<Q>()?)
+    }
+
+    /// Retries after conflicts, and caches the response.
+    async fn run_query(
         &self,
         request: Request,
         ino: Ino,
         kind: query::Kind,
-    ) -> Result<QueryReply, FsError> {
+    ) -> Result<query::Response, FsError> {
         let mut retry = ConflictRetry::default();
         loop {
             // Read before the flush: only under this lease can the cache tell that a mutation
             // queued from now on is newer than the reply.
             let lease = self.lease(request, ino);
-            // A name with a queued mutation is always cached, so an uncached one needs no flush.
-            let is_unchanged = match &kind {
-                query::Kind::LookUp(args) => self.cache(ino).lacks_name(ino, &args.name),
-                _ => false,
-            };
-            if !is_unchanged {
-                self.writeback(ino).flush(&[ino]).await?;
-            }
-            if matches!(kind, query::Kind::LookUp(_) | query::Kind::List(_)) {
-                self.writeback(ino).flush_delegated_inodes().await?;
-            }
-            let query = Query { lease, kind: Some(kind.clone()) };
-            let mut reply = self.files.query(ino.partition(), query).await?;
-            // Or one cached name or file would keep the whole reply in memory.
-            if reply.entries.iter().any(|entry| !entry.contents.is_empty()) {
-                for entry in &mut reply.entries {
-                    (entry.name, entry.contents) =
-                        (entry.name.to_vec().into(), entry.contents.to_vec().into());
+            self.flush_before(ino, &kind).await?;
+            let mut response = self.files.send_query(ino.partition(), lease, &kind).await?;
+            match &mut response.result {
+                Err(query::Failure::Conflict(conflict)) => {
+                    Box::pin(retry.wait(&self.files, ino.partition(), *conflict)).await?;
+                    continue;
                 }
+                Ok(query::Reply::List(page)) => unshare_contents(page),
+                _ => {}
             }
-            if reply.delegated == 0 && reply.held_by == 0 {
-                self.cache(ino).insert_reply(lease, &kind, &reply);
-                return check_errno(reply.errno, reply);
-            }
-            let QueryReply { delegated, held_by, .. } = reply;
-            Box::pin(retry.wait(&self.files, ino.partition(), delegated, held_by)).await?;
+            self.cache(ino).insert_response(lease, &kind, &response);
+            return Ok(response);
         }
     }
 
+    /// Waits for the queued mutations that a query must reflect.
+    async fn flush_before(&self, ino: Ino, kind: &query::Kind) -> Result<(), FsError> {
+        // A name with a queued mutation is always cached, so an uncached one needs no flush.
+        let is_unchanged = match kind {
+            query::Kind::ReadOnly(ReadOnly::LookUp(_, name)) => {
+                self.cache(ino).lacks_name(ino, name)
+            }
+            _ => false,
+        };
+        if !is_unchanged {
+            self.writeback(ino).flush(&[ino]).await?;
+        }
+        if matches!(kind, query::Kind::ReadOnly(ReadOnly::LookUp(..) | ReadOnly::List(_))) {
+            self.writeback(ino).flush_delegated_inodes().await?;
+        }
+        Ok(())
+    }
+
     /// Executes a mutation in the partition of an inode. It must be safe to repeat after a crash.
-    pub fn mutate(
+    pub fn mutate<O: Operation>(
         &self,
         request: Request,
         ino: Ino,
-        kind: mutation::Kind,
-    ) -> impl Future<Output = Result<MutationReply, FsError>> {
-        self.mutate_with_id(request, ino, kind, 0)
+        operation: O,
+    ) -> impl Future<Output = Result<O::Reply, FsError>> {
+        self.mutate_with_id(request, ino, operation, None)
     }
 
     /// Executes the mutation of a request, or returns the reply that a previous process got for it.
-    pub async fn mutate_once(
+    pub async fn mutate_once<O: Operation>(
         &self,
         request: Request,
         ino: Ino,
-        kind: mutation::Kind,
-    ) -> Result<MutationReply, FsError> {
+        operation: O,
+    ) -> Result<O::Reply, FsError> {
         let prior = if request.is_resent { self.prior_replies.take(request.id) } else { None };
         match prior {
-            Some(reply) => check_errno(reply.errno, reply),
-            None => self.mutate_with_id(request, ino, kind, request.id).await,
+            Some(response) => Ok(response.into_reply::<O>()?),
+            None => self.mutate_with_id(request, ino, operation, request.kernel_id()).await,
         }
     }
 
@@ -239,38 +257,63 @@ impl MetadataSession {
         request.is_resent && self.prior_replies.contains(request.id)
     }
 
-    /// Executes a mutation. Unless `id` is 0, the partition records the reply under it for a
-    /// successor of this process.
-    pub async fn mutate_with_id(
+    /// Executes a mutation. The partition records the response under `request_id` for a successor
+    /// of this process.
+    pub async fn mutate_with_id<O: Operation>(
         &self,
         request: Request,
         ino: Ino,
-        kind: mutation::Kind,
-        id: u64,
-    ) -> Result<MutationReply, FsError> {
+        operation: O,
+        request_id: Option<u64>,
+    ) -> Result<O::Reply, FsError> {
+        let partitions = self.placement.partition_count().into();
+        let mutation = Mutation { request_id, partitions, ..Mutation::new(operation) };
+        Ok(self.run_mutation(request, ino, mutation).await?.into_reply::<O>()?)
+    }
+
+    /// Runs a two-phase commit if necessary, and retries for as long as a failure is transient.
+    async fn run_mutation(
+        &self,
+        request: Request,
+        ino: Ino,
+        mutation: Mutation,
+    ) -> Result<Response, FsError> {
         let mut has_unflushed =
             self.used_partitions().any(|used| self.partition(used).writeback.has_unflushed());
-        let partitions = self.placement.partition_count().into();
-        let mutation = Mutation { asked: id, partitions, ..kind.into() };
-        let (mut retry, mut polls) = (ConflictRetry::default(), 0..RESERVED_POLLS);
+        let mut retry = ConflictRetry::default();
+        let mut polls = 0..RESERVED_POLLS;
         loop {
-            let (from, reply) = match self.send(request, ino, mutation.clone()).await? {
-                reply if reply.intent == 0 => (ino.partition(), reply),
-                reply => {
+            let response = self.send(request, ino, mutation.clone()).await?;
+            let (from, response) = match response.result {
+                Err(Failure::NeedsRemote { intent, .. }) => {
                     let send = |request, ino, mutation| self.send(request, ino, mutation);
-                    let (files, mutation) = (&self.files, mutation.clone());
-                    Box::pin(two_phase::run(files, request, ino, mutation, reply, send)).await?
+                    let mutation = mutation.clone();
+                    Box::pin(two_phase::run(
+                        &self.files,
+                        request,
+                        ino,
+                        mutation,
+                        intent,
+                        response,
+                        send,
+                    ))
+                    .await?
                 }
+                _ => (ino.partition(), response),
             };
-            if reply.is_blocked() {
-                Box::pin(retry.wait(&self.files, from, reply.delegated, reply.held_by)).await?;
-            } else if reply.errno == libc::EDQUOT as u32 && std::mem::take(&mut has_unflushed) {
+            match response.result {
+                Err(Failure::Conflict(conflict)) => {
+                    Box::pin(retry.wait(&self.files, from, conflict)).await?
+                }
                 // Queued removals may free enough quota.
-                self.flush_writeback().await?;
-            } else if reply.is_reserved && polls.next().is_some() {
-                tokio::time::sleep(RESERVED_POLL).await;
-            } else {
-                return check_errno(reply.errno, reply);
+                Err(Failure::Refused(libc::EDQUOT) | Failure::QuotaReserved) if has_unflushed => {
+                    has_unflushed = false;
+                    self.flush_writeback().await?;
+                }
+                Err(Failure::QuotaReserved) if polls.next().is_some() => {
+                    tokio::time::sleep(RESERVED_POLL).await
+                }
+                _ => return Ok(response),
             }
         }
     }
@@ -281,26 +324,36 @@ impl MetadataSession {
         request: Request,
         ino: Ino,
         mutation: Mutation,
-    ) -> Result<MutationReply, FsError> {
-        let kind = mutation.kind.as_ref().ok_or_else(malformed)?;
+    ) -> Result<Response, FsError> {
         // Access times are sent in the background, but must not evict the inode from the cache.
-        let is_atime = matches!(kind, mutation::Kind::NoteAccess(_));
+        let is_atime = matches!(mutation.kind, mutation::Kind::NoteAccess(_));
         let lease = if is_atime { self.cache(ino).lease() } else { self.lease(request, ino) };
-        let guard = self.cache(ino).begin_mutation(ino, kind);
+        let guard = self.cache(ino).begin_mutation(ino, &mutation.kind);
         // The guard keeps further mutations of these inodes out of the write-back queue.
         self.writeback(ino).flush(guard.inos()).await?;
-        let is_small = batch::is_small(kind) && mutation.intent == 0;
+        let is_small = batch::is_small(&mutation.kind) && mutation.intent.is_none();
         let mutation = Mutation { lease, ..mutation };
         if is_small {
             return self.partition(ino.partition()).batcher.submit(mutation, guard).await;
         }
-        let reply = self.files.mutate(ino.partition(), mutation).await?;
-        guard.complete(lease, &reply);
-        Ok(reply)
+        let response = self.files.send_mutation(ino.partition(), mutation).await?;
+        guard.complete(lease, &response);
+        Ok(response)
     }
 
-    /// The lease under which a reply may be cached, or 0. Internal requests are one-offs.
-    fn lease(&self, request: Request, ino: Ino) -> u64 {
-        if request.is_internal() { 0 } else { self.cache(ino).lease() }
+    /// The lease under which a reply may be cached. Internal requests are one-offs.
+    fn lease(&self, request: Request, ino: Ino) -> Option<u64> {
+        if request.is_internal() { None } else { self.cache(ino).lease() }
+    }
+}
+
+/// Copies the names and contents of a page with contents out of the reply's buffer. Otherwise one
+/// cached name or file would keep the whole reply in memory.
+fn unshare_contents(page: &mut query::Page) {
+    if page.entries.iter().any(|entry| !entry.contents.is_empty()) {
+        for entry in &mut page.entries {
+            entry.name = entry.name.to_vec().into();
+            entry.contents = entry.contents.to_vec().into();
+        }
     }
 }

@@ -11,7 +11,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use curve_types::Ino;
-use curve_wire::proto::mutation::Kind;
+use curve_wire::file::mutation;
 use curve_wire::proto::{ExpectedFile, FileAttributes, RegisterTrash, RemoveFile, RenameFile};
 use jiff::Timestamp;
 
@@ -71,7 +71,7 @@ pub async fn put_as(
         if earlier.is_some_and(|it| it.ino == file.attributes.ino) {
             // A rename between two links of one file would do nothing, so the earlier link goes.
             let unlink = RemoveFile { parent: new_parent, name: file.name() };
-            if_exists(session.mutate(request, Ino(new_parent), Kind::Unlink(unlink)).await)?;
+            if_exists(session.mutate(request, Ino(new_parent), mutation::Unlink(unlink)).await)?;
         }
         let (name, new_name) = (file.name(), file.name());
         let rename = RenameFile {
@@ -83,7 +83,7 @@ pub async fn put_as(
             expected,
             ..RenameFile::default()
         };
-        return session.mutate_once(request, parent, Kind::Rename(rename)).await.map(drop);
+        return session.mutate_once(request, parent, mutation::Rename(rename)).await;
     }
     Err(FsError::Refused(libc::EPERM))
 }
@@ -146,7 +146,7 @@ async fn ensure_trash(
             no_replace: true,
             ..RenameFile::default()
         };
-        session.mutate(request, top.ino(), Kind::Rename(aside)).await?;
+        session.mutate(request, top.ino(), mutation::Rename(aside)).await?;
     }
 }
 
@@ -159,7 +159,7 @@ async fn mirror(
     batch: Bytes,
 ) -> Result<Option<Ino>, FsError> {
     if if_exists(tree::look_up(session, request, trash, batch.clone()).await)?.is_none() {
-        let register = Kind::RegisterTrash(RegisterTrash { ino: trash.0, remove: false });
+        let register = mutation::RegisterTrash(RegisterTrash { ino: trash.0, remove: false });
         session.mutate(request, REGISTRY, register).await?;
     }
     let mut at = trash;

@@ -5,12 +5,11 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use curve_types::Ino;
-use curve_wire::proto::{
-    FileAttributes, FileName, ListDirectory, MakeFile, MutationReply, QueryReply, mutation, query,
-};
+use curve_wire::file::{mutation, query};
+use curve_wire::proto::{FileAttributes, ListDirectory, MakeFile};
 
 use super::session::MetadataSession;
-use crate::error::{FsError, malformed};
+use crate::error::FsError;
 use crate::inode::{NAME_LEN_MAX, is_directory};
 use crate::request::Request;
 
@@ -22,8 +21,7 @@ pub async fn attributes(
     if let Some(cached) = session.metrics.count_lookup(session.cache(ino).attributes(ino)) {
         return Ok(cached);
     }
-    let reply = session.query(request, ino, query::Kind::Attributes(ino.0)).await?;
-    reply.attributes.ok_or_else(malformed)
+    session.query(request, ino, query::Attributes(ino)).await
 }
 
 /// Resolves a name. Also returns the inode's attributes if a metaserver has just sent them.
@@ -46,16 +44,15 @@ pub async fn look_up(
         Some(None) => return Err(FsError::Refused(libc::ENOENT)),
         None => {}
     }
-    let args = FileName { ino: parent.0, name };
-    let reply = session.query(request, parent, query::Kind::LookUp(args)).await;
+    let reply = session.query(request, parent, query::LookUp(parent, name)).await;
     match reply {
         _ if request.is_internal() => {}
         Ok(_) => session.files.throttle(1, 0).await,
         Err(_) => session.files.throttle_miss().await,
     }
     let reply = reply?;
-    stat_ahead(session, request, parent, Ino(reply.ino));
-    Ok((Ino(reply.ino), reply.attributes))
+    stat_ahead(session, request, parent, reply.ino);
+    Ok((reply.ino, reply.attributes))
 }
 
 /// Counts a cache miss for a directory entry, and prefetches a page of entries after enough misses.
@@ -63,7 +60,7 @@ fn stat_ahead(session: &Arc<MetadataSession>, request: Request, directory: Ino, 
     if let Some(page) = session.cache(directory).count_miss(directory, entry) {
         let this = session.clone();
         // Best effort: on failure the entries are fetched one by one.
-        let prefetch = async move { this.query(request, directory, query::Kind::List(page)).await };
+        let prefetch = async move { this.query(request, directory, query::List(page)).await };
         session.tasks.spawn(prefetch);
     }
 }
@@ -73,7 +70,7 @@ pub async fn list(
     session: &MetadataSession,
     request: Request,
     args: ListDirectory,
-) -> Result<QueryReply, FsError> {
+) -> Result<query::Page, FsError> {
     let ino = Ino(args.ino);
     if let Some(cached) = session.metrics.count_lookup(session.cache(ino).list(&args)) {
         return Ok(cached);
@@ -81,7 +78,7 @@ pub async fn list(
     session.files.throttle(1, 0).await;
     let count_max =
         if session.cache(ino).keeps_page(ino, args.cookie) { u32::MAX } else { args.count_max };
-    session.query(request, ino, query::Kind::List(ListDirectory { count_max, ..args })).await
+    session.query(request, ino, query::List(ListDirectory { count_max, ..args })).await
 }
 
 /// Walks a path from the root to a directory. Symbolic links are not followed.
@@ -107,11 +104,6 @@ pub async fn create(
     args: MakeFile,
 ) -> Result<FileAttributes, FsError> {
     let partition = if is_directory(args.mode) { session.placement.next_partition() } else { None };
-    let (parent, kind) = (Ino(args.parent), mutation::Kind::Make(MakeFile { partition, ..args }));
-    target_attributes(&session.mutate_once(request, parent, kind).await?)
-}
-
-/// The new attributes of the inode that a mutation was about.
-pub fn target_attributes(reply: &MutationReply) -> Result<FileAttributes, FsError> {
-    reply.changed.first().copied().ok_or_else(malformed)
+    let parent = Ino(args.parent);
+    session.mutate_once(request, parent, mutation::Make(MakeFile { partition, ..args })).await
 }

@@ -9,17 +9,16 @@ use std::time::Duration;
 
 use curve_client::Files;
 use curve_types::{Backoff, Ino};
-use curve_wire::file::{REMOTE_LOCKS_MAX, now_ns};
-use curve_wire::proto::{
-    FileRecord, IntentRecords, Mutation, MutationReply, mutation::Kind, query,
-};
+use curve_wire::file::mutation::{self, Failure, Intent, Mutation, Response};
+use curve_wire::file::{Conflict, IntentId, REMOTE_LOCKS_MAX, now_ns, query};
+use curve_wire::proto::FileRecord;
 use futures::TryFutureExt;
 use futures::future::join_all;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, timeout};
 use tracing::Instrument;
 
-use crate::error::{FsError, check_errno};
+use crate::error::FsError;
 use crate::request::Request;
 
 /// An intent that blocks an operation for this long is resolved. Longer than a live intent may
@@ -38,7 +37,7 @@ const RELEASE_WAIT: Duration = Duration::from_millis(100);
 /// Retry state of an operation that hit a locked record or another mount's delegation.
 pub struct ConflictRetry {
     /// Intents that blocked the operation recently, and when each first did.
-    blockers: BTreeMap<u64, Instant>,
+    blockers: BTreeMap<IntentId, Instant>,
     backoff: Backoff,
 }
 
@@ -49,23 +48,23 @@ impl Default for ConflictRetry {
 }
 
 impl ConflictRetry {
-    /// Waits until a retry is worthwhile. `delegated` and `held_by` are from the partition's reply.
+    /// Waits until a retry is worthwhile. `partition` has reported the conflict.
     pub async fn wait(
         &mut self,
         files: &Files,
         partition: u16,
-        delegated: u64,
-        held_by: u64,
+        conflict: Conflict,
     ) -> Result<(), FsError> {
-        if delegated != 0 {
-            return recall_delegation(files, Ino(delegated)).await;
-        }
-        let since = *self.blockers.entry(held_by).or_insert_with(Instant::now);
+        let intent = match conflict {
+            Conflict::Delegated(ino) => return recall_delegation(files, ino).await,
+            Conflict::Locked(intent) => intent,
+        };
+        let since = *self.blockers.entry(intent).or_insert_with(Instant::now);
         self.blockers.retain(|_, since| since.elapsed() < 2 * RESOLVE_AFTER);
         if since.elapsed() >= RESOLVE_AFTER {
-            self.blockers.remove(&held_by);
-            let writes = resolve(files, held_by).await?;
-            finish(files, held_by, [partition].into(), writes).await;
+            self.blockers.remove(&intent);
+            let writes = resolve(files, intent).await?;
+            finish(files, intent, [partition].into(), writes).await;
             return Ok(());
         }
         // Jitter from the clock, so that two conflicting clients do not retry in lockstep.
@@ -79,15 +78,12 @@ impl ConflictRetry {
 async fn recall_delegation(files: &Files, directory: Ino) -> Result<(), FsError> {
     let mut backoff = Backoff::new(RECALL_POLL_MIN, RECALL_POLL_MAX);
     loop {
-        let reply = files.mutate(directory.partition(), Kind::Want(directory.0)).await?;
-        if reply.held_by != 0 {
+        match files.mutate(directory.partition(), mutation::Recall(directory)).await? {
+            Err(Failure::Conflict(Conflict::Delegated(_))) => sleep(backoff.next_delay()).await,
             // The caller's retry will run into that intent and handle it.
-            return Ok(());
+            Err(Failure::Conflict(Conflict::Locked(_))) => return Ok(()),
+            recalled => return Ok(recalled?),
         }
-        if reply.delegated == 0 {
-            return check_errno(reply.errno, ());
-        }
-        sleep(backoff.next_delay()).await;
     }
 }
 
@@ -99,15 +95,14 @@ fn by_partition(records: Vec<FileRecord>) -> BTreeMap<u16, Vec<FileRecord>> {
     all
 }
 
-async fn step(files: &Files, partition: u16, kind: Kind) -> Result<MutationReply, FsError> {
-    let reply = files.mutate(partition, kind).await?;
-    check_errno(reply.errno, reply)
+async fn forget(files: &Files, intent: IntentId) -> Result<(), FsError> {
+    Ok(files.mutate(intent.coordinator(), mutation::ForgetIntent(intent)).await??)
 }
 
 /// Applies an intent's writes and releases its locks in all participants.
 async fn release(
     files: &Files,
-    intent: u64,
+    intent: IntentId,
     participants: BTreeSet<u16>,
     writes: Vec<FileRecord>,
 ) -> Result<(), FsError> {
@@ -116,21 +111,27 @@ async fn release(
         all.entry(participant).or_default();
     }
     let released = all.into_iter().map(|(partition, records)| {
-        step(files, partition, Kind::Release(IntentRecords { intent, records }))
+        files.mutate(partition, mutation::ReleaseRecords(intent, records))
     });
-    join_all(released).await.into_iter().try_for_each(|released| released.map(drop))
+    join_all(released).await.into_iter().try_for_each(|released| Ok(released??))
 }
 
 /// Runs the second phase of a committed or aborted intent. It continues in the background if it is
 /// slow, and the metaservers complete it if it fails. The records stay locked until then.
-async fn finish(files: &Files, intent: u64, participants: BTreeSet<u16>, writes: Vec<FileRecord>) {
+async fn finish(
+    files: &Files,
+    intent: IntentId,
+    participants: BTreeSet<u16>,
+    writes: Vec<FileRecord>,
+) {
     let (files, (releasing, released)) = (files.clone(), oneshot::channel::<()>());
     let steps = async move {
         release(&files, intent, participants, writes).await?;
         drop(releasing);
-        step(&files, Ino(intent).partition(), Kind::ForgetIntent(intent)).await
+        forget(&files, intent).await
     };
     let steps = steps.inspect_err(move |error| {
+        let IntentId(intent) = intent;
         tracing::warn!(%error, intent, "two-phase commit left for a metaserver to resolve");
     });
     tokio::spawn(steps.in_current_span());
@@ -138,65 +139,77 @@ async fn finish(files: &Files, intent: u64, participants: BTreeSet<u16>, writes:
 }
 
 /// Returns the writes of an intent that has committed, and aborts one that is undecided.
-async fn resolve(files: &Files, intent: u64) -> Result<Vec<FileRecord>, FsError> {
-    let writes = step(files, Ino(intent).partition(), Kind::Settle(intent)).await?.records;
-    tracing::info!(intent, written = writes.len(), "resolving a stalled two-phase commit");
+async fn resolve(files: &Files, intent: IntentId) -> Result<Vec<FileRecord>, FsError> {
+    let writes = files.mutate(intent.coordinator(), mutation::ResolveIntent(intent)).await??.0;
+    tracing::info!(
+        intent = intent.0,
+        written = writes.len(),
+        "resolving a stalled two-phase commit"
+    );
     Ok(writes)
 }
 
 /// Resolves a partition's intents that are at least `age_s` seconds old. A live mount whose intent
 /// is aborted retries its mutation.
 pub async fn resolve_all(files: &Files, partition: u16, age_s: u32) -> Result<(), FsError> {
-    for intent in files.query(partition, query::Kind::Unfinished(age_s)).await?.intents {
+    for intent in files.query(partition, query::Intents(age_s)).await?.unwrap_or_default() {
         release(files, intent, [partition].into(), resolve(files, intent).await?).await?;
-        step(files, Ino(intent).partition(), Kind::ForgetIntent(intent)).await?;
+        forget(files, intent).await?;
     }
     Ok(())
 }
 
-/// Completes a mutation after the partition of `ino` replied that it needs records of others.
-/// `send` sends one mutation to the partition of an inode.
+/// Completes a mutation after the partition of `ino` replied that it needs records of others for
+/// the intent `id`. `send` sends one mutation to the partition of an inode.
 ///
 /// Returns the last reply and the partition that gave it. After an error the intent may remain,
 /// for the next client that runs into it to resolve.
-pub async fn run<F: Future<Output = Result<MutationReply, FsError>>>(
+pub async fn run<F: Future<Output = Result<Response, FsError>>>(
     files: &Files,
     request: Request,
     ino: Ino,
     mutation: Mutation,
-    mut reply: MutationReply,
+    id: IntentId,
+    mut response: Response,
     send: impl Fn(Request, Ino, Mutation) -> F,
-) -> Result<(u16, MutationReply), FsError> {
-    let (intent, mut participants, mut from) = (reply.intent, BTreeSet::new(), ino.partition());
-    let mut mutation = Mutation { intent, ..mutation };
-    'locking: while reply.intent != 0 {
-        let mut needs = std::mem::take(&mut reply.needs);
-        needs.retain(|need| mutation.borrowed.iter().all(|has| has.key != need.key));
-        if needs.is_empty() || mutation.borrowed.len() + needs.len() > REMOTE_LOCKS_MAX {
-            // The reply carries EXDEV, which makes programs fall back to copying.
+) -> Result<(u16, Response), FsError> {
+    let mut intent = Intent { id, remote_records: Vec::new() };
+    let mut participants = BTreeSet::new();
+    let mut from = ino.partition();
+    'locking: while let Err(Failure::NeedsRemote { keys, .. }) = &mut response.result {
+        let mut keys = std::mem::take(keys);
+        keys.retain(|needed| intent.remote_records.iter().all(|locked| locked.key != needed.key));
+        if keys.is_empty() || intent.remote_records.len() + keys.len() > REMOTE_LOCKS_MAX {
+            // The failure becomes EXDEV, which makes programs fall back to copying.
+            let IntentId(intent) = id;
             tracing::warn!(%ino, intent, "two-phase commit aborted: cannot lock its records");
             break;
         }
-        for (partition, records) in by_partition(needs) {
-            let lock = Kind::Hold(IntentRecords { intent, records });
+        for (partition, keys) in by_partition(keys) {
+            let lock = Mutation::new(mutation::LockRecords(id, keys));
             // Sent without a lease, which evicts the locked inodes from this mount's cache.
-            let locked = match send(Request::INTERNAL, Ino::new(partition, 0), lock.into()).await {
-                Ok(locked) => locked,
+            let locked = match send(Request::INTERNAL, Ino::new(partition, 0), lock).await {
+                Ok(locked) => locked.into_reply::<mutation::LockRecords>(),
                 Err(error) => {
                     // Abort, so that the other participants need not wait for this partition.
-                    finish(files, intent, participants, Vec::new()).await;
+                    finish(files, id, participants, Vec::new()).await;
                     return Err(error);
                 }
             };
-            if locked.errno != 0 {
-                (from, reply) = (partition, locked);
-                break 'locking;
+            match locked {
+                Ok(records) => intent.remote_records.extend(records.0),
+                Err(failure) => {
+                    from = partition;
+                    response = Response::failed(failure);
+                    break 'locking;
+                }
             }
             participants.insert(partition);
-            mutation.borrowed.extend(locked.records);
         }
-        reply = send(request, ino, mutation.clone()).await?;
+        let mutation = Mutation { intent: Some(intent.clone()), ..mutation.clone() };
+        response = send(request, ino, mutation).await?;
     }
-    finish(files, intent, participants, std::mem::take(&mut reply.records)).await;
-    Ok((from, reply))
+    let writes = response.result.as_mut().map(|output| std::mem::take(&mut output.records));
+    finish(files, id, participants, writes.unwrap_or_default()).await;
+    Ok((from, response))
 }

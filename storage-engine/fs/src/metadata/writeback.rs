@@ -9,7 +9,7 @@ use std::time::Duration;
 use curve_client::{BlockError, Files};
 use curve_types::Ino;
 use curve_wire::file::BATCH_MUTATIONS_MAX;
-use curve_wire::proto::{Mutation, MutationReply, mutation::Kind};
+use curve_wire::file::mutation::{Failure, Kind, Mutation, Response};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
@@ -58,16 +58,16 @@ struct State {
 
 /// Whether a mutation read from a spool is one that a mount can have queued.
 pub fn is_valid(mutation: &Mutation) -> bool {
-    parent(mutation).is_some() && mutation.done.is_some()
+    parent(mutation).is_some() && mutation.write_back.is_some()
 }
 
 /// The delegated inode of a mutation, if its kind supports write-back.
-fn parent(mutation: &Mutation) -> Option<u64> {
+fn parent(mutation: &Mutation) -> Option<Ino> {
     match &mutation.kind {
-        Some(Kind::Make(args)) => Some(args.parent),
-        Some(Kind::Write(_) | Kind::SetAttributes(_)) => mutation.done.map(|done| done.delegation),
-        Some(Kind::Rename(args)) => Some(args.parent),
-        Some(Kind::Unlink(args) | Kind::Rmdir(args)) => Some(args.parent),
+        Kind::Make(args) => Some(Ino(args.parent)),
+        Kind::Write(_) | Kind::SetAttributes(_) => mutation.write_back?.delegation,
+        Kind::Rename(args) => Some(Ino(args.parent)),
+        Kind::Unlink(args) | Kind::Rmdir(args) => Some(Ino(args.parent)),
         _ => None,
     }
 }
@@ -75,7 +75,12 @@ fn parent(mutation: &Mutation) -> Option<u64> {
 /// The delegated inode and the target of a queued mutation, which may be the same.
 pub fn affected(mutation: &Mutation) -> [Ino; 2] {
     let parent = parent(mutation).expect("its kind supports write-back");
-    [parent, mutation.done.unwrap_or_default().ino].map(Ino)
+    [parent, mutation.write_back.expect("a queued mutation is a write-back").ino]
+}
+
+/// The inode whose data or attributes a queued mutation changes. `None` for a change of names.
+pub fn changed_file(mutation: &Mutation) -> Option<Ino> {
+    mutation.write_back.filter(|write_back| write_back.delegation.is_some()).map(|it| it.ino)
 }
 
 impl WritebackQueue {
@@ -116,9 +121,9 @@ impl WritebackQueue {
         let (mutation, spooled) = spool(number)?;
         state.last = number;
         state.last_by_inode.extend(affected(&mutation).map(|ino| (ino, number)));
-        if let Some(done) = mutation.done.filter(|done| done.delegation != 0) {
-            state.last_change.insert(Ino(done.ino), number);
-            if done.delegation == done.ino {
+        if let Some(ino) = changed_file(&mutation) {
+            state.last_change.insert(ino, number);
+            if parent(&mutation) == Some(ino) {
                 state.last_of_delegated = number;
             }
         }
@@ -192,14 +197,14 @@ impl WritebackQueue {
 
 /// Sends acknowledged mutations to their partition, retrying for as long as it is unavailable.
 /// Returns one reply for each; after a permanent failure the remaining ones get `EIO`.
-pub async fn send(files: &Files, mutations: &[Mutation], lease: u64) -> Vec<MutationReply> {
+pub async fn send(files: &Files, mutations: &[Mutation], lease: Option<u64>) -> Vec<Response> {
     let partition = mutations.first().map_or(0, |mutation| affected(mutation)[0].partition());
     let mut replies = Vec::with_capacity(mutations.len());
     while let Err(error) = send_remaining(files, partition, mutations, lease, &mut replies).await {
         let is_unavailable = matches!(error, FsError::Block(BlockError::Unavailable { .. }));
         if !is_unavailable || files.is_ended() {
             tracing::warn!(%error, partition, "metadata write-back failed");
-            let lost = MutationReply { errno: libc::EIO as u32, ..MutationReply::default() };
+            let lost = Response::failed(Failure::Refused(libc::EIO));
             replies.resize(mutations.len(), lost);
             break;
         }
@@ -213,18 +218,18 @@ async fn send_remaining(
     files: &Files,
     partition: u16,
     mutations: &[Mutation],
-    lease: u64,
-    replies: &mut Vec<MutationReply>,
+    lease: Option<u64>,
+    replies: &mut Vec<Response>,
 ) -> Result<(), FsError> {
     let mut retry = ConflictRetry::default();
     while replies.len() < mutations.len() {
         let remaining = mutations[replies.len()..].to_vec();
-        let received = files.mutate_batch(partition, lease, remaining).await?;
+        let received = files.send_batch(partition, lease, remaining).await?;
         for reply in received {
-            if reply.is_blocked() {
+            if let Some(conflict) = reply.conflict() {
                 // If the directory is delegated to another mount, this one was unresponsive for so
                 // long that its delegation was revoked.
-                retry.wait(files, partition, reply.delegated, reply.held_by).await?;
+                retry.wait(files, partition, conflict).await?;
                 break;
             }
             replies.push(reply);
@@ -234,10 +239,10 @@ async fn send_remaining(
 }
 
 /// Logs an acknowledged mutation that was not committed.
-pub fn log_lost(mutation: &Mutation, reply: &MutationReply) {
-    let error = io::Error::from_raw_os_error(reply.errno as i32);
-    match mutation.done.filter(|done| done.delegation != 0) {
-        Some(done) => tracing::warn!(done.ino, %error, "an acknowledged change to a file is lost"),
+pub fn log_lost(mutation: &Mutation, errno: i32) {
+    let error = io::Error::from_raw_os_error(errno);
+    match changed_file(mutation) {
+        Some(ino) => tracing::warn!(%ino, %error, "an acknowledged change to a file is lost"),
         None => {
             tracing::warn!(?mutation, %error, "an acknowledged create, rename or removal is lost")
         }

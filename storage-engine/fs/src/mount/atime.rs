@@ -4,8 +4,8 @@
 use std::collections::HashMap;
 
 use curve_types::Ino;
-use curve_wire::file::{BATCH_MUTATIONS_MAX, now_ns};
-use curve_wire::proto::{FileAttributes, NoteAccess, mutation};
+use curve_wire::file::{BATCH_MUTATIONS_MAX, mutation, now_ns};
+use curve_wire::proto::{FileAttributes, NoteAccess};
 use futures::{StreamExt, stream};
 use parking_lot::Mutex;
 
@@ -61,7 +61,7 @@ impl AccessTimes {
         let send = |ino| async move {
             let Some(update) = self.0.lock().get(&ino).copied() else { return };
             // Errors are expected: the inode may be gone, or its atime may have been set.
-            let kind = mutation::Kind::NoteAccess(update);
+            let kind = mutation::NoteAccess(update);
             let _ = session.mutate(Request::INTERNAL, Ino(ino), kind).await;
             self.on_sent(update);
         };

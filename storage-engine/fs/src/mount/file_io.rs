@@ -12,8 +12,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use curve_types::Ino;
+use curve_wire::file::mutation::{self, Copied, Rewrites};
 use curve_wire::file::{MTIME_REFRESH_AFTER, now_ns};
-use curve_wire::proto::{AllocateFile, CopyRange, WriteFile, mutation};
+use curve_wire::proto::{AllocateFile, CopyRange, WriteFile};
 
 use futures::{StreamExt, stream};
 use tokio::time::timeout;
@@ -191,13 +192,13 @@ impl FileIo {
             return Ok(before_ns);
         }
         let write = WriteFile { ino: ino.0, shown_ns, before_ns, ..WriteFile::default() };
-        let commit = self.session.mutate(request, ino, mutation::Kind::Write(write));
-        let reply = match Box::pin(commit).await {
+        let commit = self.session.mutate(request, ino, mutation::Write(write));
+        let written = match Box::pin(commit).await {
             Err(error) if request.is_from_page_cache && is_full(&error) => return Ok(before_ns),
             done => done?,
         };
-        self.open_files.own_writes.record(request.mount(), &reply);
-        Ok(reply.changed.first().map_or(shown_ns, |file| file.modified_ns))
+        self.open_files.own_writes.record(request.mount(), &written.file);
+        Ok(written.file.attributes.modified_ns)
     }
 
     /// Commits a file's buffered writes, or only queues them where a delegation allows.
@@ -285,9 +286,9 @@ impl FileIo {
         self.write_back_before_mutation(request, to).await;
         self.session.writeback(from).flush_changes(from).await?;
         // The source's cache entry stays valid.
-        let reply = self.session.mutate_once(request, to, mutation::Kind::CopyRange(args)).await?;
-        let copied = reply.copied;
-        if !reply.crowded.is_empty() || !reply.to_pack.is_empty() {
+        let Copied { len, rewrites } =
+            self.session.mutate_once(request, to, mutation::CopyRange(args)).await?;
+        if rewrites != Rewrites::default() {
             // Compact in the background: until the kernel has its answer, a successor would need
             // the partition's record of the copy, and further mutations push that record out. The
             // buffer lock makes the next copy or close wait for the compaction.
@@ -297,10 +298,10 @@ impl FileIo {
                     Some(file) => Some(file.buffer.lock().await),
                     None => None,
                 };
-                this.tidy(request, to, reply).await;
+                this.tidy(request, to, rewrites).await;
             });
         }
-        Ok(copied)
+        Ok(len)
     }
 
     pub async fn allocate(
@@ -311,8 +312,7 @@ impl FileIo {
         let (ino, end) = (Ino(args.ino), args.at.saturating_add(args.len));
         self.write_back_before_mutation(request, ino).await;
         let allocate = async |step| {
-            let reply =
-                self.session.mutate_once(request, ino, mutation::Kind::Allocate(step)).await;
+            let reply = self.session.mutate_once(request, ino, mutation::Allocate(step)).await;
             reply.map(|reply| self.open_files.own_writes.record(request.mount(), &reply))
         };
         if !args.clear || args.len <= CLEAR_LEN_MAX {

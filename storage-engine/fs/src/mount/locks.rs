@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use curve_client::BlockError;
 use curve_types::{Backoff, Ino};
-use curve_wire::file::PARTITIONS_MAX;
-use curve_wire::proto::{KeepLocks, LockFile, LockWait, mutation, query};
+use curve_wire::file::{PARTITIONS_MAX, mutation, query};
+use curve_wire::proto::{LockFile, LockWait};
 use futures::future::join_all;
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
@@ -134,7 +134,8 @@ impl Locks {
         request: Request,
         lock: LockFile,
     ) -> Result<Option<LockFile>, FsError> {
-        Ok(self.session.query(request, Ino(lock.ino), query::Kind::Lock(lock)).await?.lock)
+        let held = self.session.query(request, Ino(lock.ino), query::Lock(lock)).await?;
+        Ok(held.map(|held| held.lock))
     }
 
     /// Takes or releases a lock. Fails with `EAGAIN` on a conflict.
@@ -166,7 +167,7 @@ impl Locks {
                 flush_mapped.await?;
             }
             self.io.write_back(request, ino).await;
-            self.session.mutate(request, ino, mutation::Kind::Lock(lock)).await?;
+            self.session.mutate(request, ino, mutation::Lock(lock)).await?;
             file.inspect(|file| file.mapped.lock().note_lock(&lock));
             Ok(())
         };
@@ -219,15 +220,15 @@ impl Locks {
     /// Reports which owner blocks the lock. Best effort: the root's partition may be unavailable.
     async fn is_deadlocked(&self, request: Request, lock: LockFile) -> bool {
         let report = async {
-            let found = self.session.query(request, Ino(lock.ino), query::Kind::Lock(lock)).await?;
-            let Some(holder) = found.lock else { return Ok(found) };
+            let found = self.session.query(request, Ino(lock.ino), query::Lock(lock)).await?;
+            let Some(holder) = found else { return Ok(()) };
             let wait = LockWait {
                 owner: lock.owner,
                 request: request.id,
-                holder_session: found.lock_session,
-                holder_owner: holder.owner,
+                holder_session: holder.session.0,
+                holder_owner: holder.lock.owner,
             };
-            self.session.query(Request::INTERNAL, Ino::ROOT, query::Kind::LockWait(wait)).await
+            self.session.query(Request::INTERNAL, Ino::ROOT, query::LockWait(wait)).await
         };
         matches!(
             tokio::time::timeout(2 * RETRY_MAX, Box::pin(report)).await,
@@ -241,12 +242,14 @@ impl Locks {
         if !self.has_locked(partition).load(Ordering::Relaxed) {
             return Ok(());
         }
-        let keep = mutation::Kind::KeepLocks(KeepLocks {});
-        let kept = self.session.mutate(Request::INTERNAL, Ino::new(partition, 0), keep).await;
+        let kept = self
+            .session
+            .mutate(Request::INTERNAL, Ino::new(partition, 0), mutation::KeepLocks)
+            .await;
         if matches!(kept, Err(FsError::Refused(libc::ESTALE))) {
             self.session.files.fence();
         }
-        kept.map(drop)
+        kept
     }
 }
 

@@ -6,9 +6,11 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use curve_types::Ino;
+use curve_wire::file::mutation::{self, Changed, Kind};
+use curve_wire::file::query;
 use curve_wire::proto::{
     DirectoryEntry, FileAttributes, FileName, LinkFile, ListDirectory, MakeFile, RemoveFile,
-    RenameFile, SetAttributes, SetXattr, mutation::Kind, query,
+    RenameFile, SetAttributes, SetXattr,
 };
 
 use super::atime::AccessTimes;
@@ -17,6 +19,7 @@ use super::open_files::{OpenFile, OpenFiles};
 use super::own_writes::View;
 use super::trash::Trash;
 use super::writeback::Writeback;
+use crate::cache::Change;
 use crate::error::FsError;
 use crate::inode::NAME_LEN_MAX;
 use crate::inode::is_directory;
@@ -140,7 +143,7 @@ impl Namespace {
             }
         }
         // Metaservers do not store these two, and give no other entry their cookies.
-        let dots = [(1, ".", args.ino), (2, "..", reply.ino)]
+        let dots = [(1, ".", args.ino), (2, "..", reply.parent.0)]
             .into_iter()
             .filter(|(cookie, ..)| *cookie > args.cookie)
             .map(|(cookie, name, ino)| DirectoryEntry {
@@ -165,7 +168,7 @@ impl Namespace {
     pub async fn make(&self, request: Request, args: MakeFile) -> Result<FileAttributes, FsError> {
         let args = MakeFile { is_extended: self.session.placement.has_format_1(), ..args };
         let parent = Ino(args.parent);
-        let enqueue = |done, kind| self.writeback.enqueue(request, done, kind);
+        let enqueue = |write_back, kind| self.writeback.enqueue(request, write_back, kind);
         if (1..=NAME_LEN_MAX).contains(&args.name.len())
             && self.writeback.admit(request, parent).await
             && let Some(created) = self.session.cache(parent).make(&args, enqueue)?
@@ -195,7 +198,7 @@ impl Namespace {
                 return Ok(());
             }
         }
-        let enqueue = |done, kind| self.writeback.enqueue(request, done, kind);
+        let enqueue = |write_back, kind| self.writeback.enqueue(request, write_back, kind);
         if self.writeback.admit(request, parent).await
             && self.session.cache(parent).remove(&args, is_rmdir, enqueue)?
         {
@@ -209,7 +212,7 @@ impl Namespace {
 
     pub async fn rename(&self, request: Request, args: RenameFile) -> Result<(), FsError> {
         let parent = Ino(args.parent);
-        let enqueue = |done, kind| self.writeback.enqueue(request, done, kind);
+        let enqueue = |write_back, kind| self.writeback.enqueue(request, write_back, kind);
         if args.whiteout.is_some() {
             self.require_extended_inodes(libc::EINVAL)?;
         } else if args.parent == args.new_parent
@@ -220,7 +223,7 @@ impl Namespace {
         {
             return Ok(());
         }
-        self.session.mutate_once(request, parent, Kind::Rename(args)).await?;
+        self.session.mutate_once(request, parent, mutation::Rename(args)).await?;
         delegation::acquire_if_useful(&self.session, request, parent).await;
         Ok(())
     }
@@ -230,7 +233,8 @@ impl Namespace {
             // A file that gets its first name must appear with all its data or not at all.
             self.io.flush(request, Ino(args.ino)).await?;
         }
-        self.mutate(request, Ino(args.new_parent), Kind::Link(args)).await
+        let linked = self.session.mutate_once(request, Ino(args.new_parent), mutation::Link(args));
+        Ok(self.atime.overlay(linked.await?))
     }
 
     /// Commits buffered writes first, so that a truncation applies to them and they do not
@@ -249,7 +253,7 @@ impl Namespace {
             self.atime.discard(ino);
         }
         loop {
-            let changed = self.mutate(request, ino, Kind::SetAttributes(args)).await?;
+            let changed = self.atime.overlay(self.set_once(request, args).await?.attributes);
             // Large files are truncated in several steps.
             if args.size.is_none_or(|size| changed.size <= size) {
                 return Ok(changed);
@@ -257,27 +261,23 @@ impl Namespace {
         }
     }
 
-    /// Executes a request's mutation and returns the new attributes of its target.
-    async fn mutate(
-        &self,
-        request: Request,
-        ino: Ino,
-        kind: Kind,
-    ) -> Result<FileAttributes, FsError> {
+    /// Queues or executes one mutation for a change of attributes.
+    async fn set_once(&self, request: Request, args: SetAttributes) -> Result<Changed, FsError> {
+        let ino = Ino(args.ino);
         // Flags are set with an ioctl.
-        let is_setattr = matches!(kind, Kind::SetAttributes(args) if args.flags.is_none());
+        let is_setattr = args.flags.is_none();
         // The attributes of a new file are part of its creation, and `close` waits for them.
         let is_new = self.open_files.get(ino).is_some_and(|file| file.is_new());
         let may_queue = is_setattr && !request.is_resent && (is_new || request.is_write_back);
-        let reply =
-            match may_queue.then(|| self.writeback.try_change(request, ino, &kind)).flatten() {
-                Some(reply) => reply,
-                None => self.session.mutate_once(request, ino, kind).await?,
-            };
+        let queue = || self.writeback.try_change(request, ino, Change::SetAttributes(&args));
+        let changed = match may_queue.then(queue).flatten() {
+            Some(changed) => changed,
+            None => self.session.mutate_once(request, ino, mutation::SetAttributes(args)).await?,
+        };
         if is_setattr {
-            self.open_files.record_setattr(request.mount(), ino, &reply);
+            self.open_files.record_setattr(request.mount(), ino, &changed);
         }
-        Ok(self.atime.overlay(tree::target_attributes(&reply)?))
+        Ok(changed)
     }
 
     pub async fn note_access(&self, request: Request, ino: Ino, is_strict: bool) {
@@ -292,7 +292,7 @@ impl Namespace {
     }
 
     pub async fn link_target(&self, request: Request, ino: Ino) -> Result<Bytes, FsError> {
-        Ok(self.session.query(request, ino, query::Kind::Target(ino.0)).await?.value)
+        self.session.query(request, ino, query::Target(ino)).await
     }
 
     pub async fn xattr(&self, request: Request, ino: Ino, name: Bytes) -> Result<Bytes, FsError> {
@@ -313,15 +313,14 @@ impl Namespace {
         if has_none {
             return Err(FsError::Refused(libc::ENODATA));
         }
-        let args = FileName { ino: ino.0, name };
-        Ok(self.session.query(request, ino, query::Kind::Xattr(args)).await?.value)
+        self.session.query(request, ino, query::Xattr(ino, name)).await
     }
 
     pub async fn xattr_names(&self, request: Request, ino: Ino) -> Result<Vec<Bytes>, FsError> {
         if self.has_no_xattrs(ino) {
             return Ok(Vec::new());
         }
-        Ok(self.session.query(request, ino, query::Kind::XattrNames(ino.0)).await?.names)
+        self.session.query(request, ino, query::XattrNames(ino)).await
     }
 
     /// Answers from the cache only. This is a hot path: the kernel reads an xattr before each
@@ -331,7 +330,7 @@ impl Namespace {
     }
 
     pub async fn set_xattr(&self, request: Request, args: SetXattr) -> Result<(), FsError> {
-        self.session.mutate_once(request, Ino(args.ino), Kind::SetXattr(args)).await.map(drop)
+        self.session.mutate_once(request, Ino(args.ino), mutation::SetXattr(args)).await
     }
 
     pub async fn remove_xattr(
@@ -341,6 +340,6 @@ impl Namespace {
         name: Bytes,
     ) -> Result<(), FsError> {
         let args = FileName { ino: ino.0, name };
-        self.session.mutate_once(request, ino, Kind::RemoveXattr(args)).await.map(drop)
+        self.session.mutate_once(request, ino, mutation::RemoveXattr(args)).await
     }
 }

@@ -8,7 +8,8 @@ use std::time::Duration;
 
 use curve_client::clock::now;
 use curve_types::Ino;
-use curve_wire::proto::{FileAttributes, FileVersion, MutationReply};
+use curve_wire::file::mutation::Changed;
+use curve_wire::proto::{FileAttributes, FileVersion};
 use parking_lot::Mutex;
 
 use super::mapped_writes::MappedWrites;
@@ -251,13 +252,13 @@ impl OpenFiles {
         }
     }
 
-    pub fn record_setattr(&self, mount: u16, ino: Ino, reply: &MutationReply) {
+    pub fn record_setattr(&self, mount: u16, ino: Ino, change: &Changed) {
         let file = self.get(ino);
         let mut shown = file.as_ref().map(|file| file.shown.lock());
         let shown = shown.as_mut().and_then(|shown| Some(&mut shown.get_mut(&mount)?.0));
-        self.own_writes.record_setattr(mount, reply, shown.as_deref().copied());
-        if let Some((shown, changed)) = shown.zip(reply.changed.first()) {
-            shown.modified_ns = changed.modified_ns;
+        self.own_writes.record_setattr(mount, change, shown.as_deref().copied());
+        if let Some(shown) = shown {
+            shown.modified_ns = change.attributes.modified_ns;
         }
     }
 

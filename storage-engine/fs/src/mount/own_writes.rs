@@ -7,7 +7,8 @@
 
 use std::collections::HashMap;
 
-use curve_wire::proto::{FileAttributes, FileVersion, MutationReply};
+use curve_wire::file::mutation::Changed;
+use curve_wire::proto::{FileAttributes, FileVersion};
 use parking_lot::Mutex;
 
 /// About 4 MiB. Beyond it, all series are forgotten.
@@ -46,14 +47,14 @@ impl OwnWrites {
     }
 
     /// Records a change of contents.
-    pub fn record(&self, mount: u16, reply: &MutationReply) {
-        self.extend(mount, reply, |pages, _| pages.modified_ns);
+    pub fn record(&self, mount: u16, change: &Changed) {
+        self.extend(mount, change, |pages, _| pages.modified_ns);
     }
 
     /// From the reply to a `setattr`, the kernel takes the mtime without dropping pages. Unless
     /// they were current, by the version last `shown` to it, the next reply must have another.
-    pub fn record_setattr(&self, mount: u16, reply: &MutationReply, shown: Option<FileVersion>) {
-        self.extend(mount, reply, |pages, after| {
+    pub fn record_setattr(&self, mount: u16, change: &Changed, shown: Option<FileVersion>) {
+        self.extend(mount, change, |pages, after| {
             after.modified_ns.wrapping_sub(shown.is_some_and(|shown| shown != pages).into())
         });
     }
@@ -61,10 +62,10 @@ impl OwnWrites {
     fn extend(
         &self,
         mount: u16,
-        reply: &MutationReply,
+        change: &Changed,
         mtime: impl FnOnce(FileVersion, FileVersion) -> i64,
     ) {
-        let (Some(before), Some(changed)) = (reply.before, reply.changed.first()) else { return };
+        let Changed { attributes: changed, before: Some(before) } = *change else { return };
         let (pages, after) = (self.page_version(mount, changed.ino, before), changed.version());
         let before = FileVersion { modified_ns: mtime(pages, after), ..pages };
         let mut all = self.0.lock();

@@ -8,9 +8,9 @@ use std::sync::Arc;
 
 use curve_client::Files;
 use curve_wire::file::BATCH_MUTATIONS_MAX;
-use curve_wire::proto::{self, Mutation, MutationReply};
+use curve_wire::file::mutation::{Mutation, Response};
+use curve_wire::proto;
 use futures::future::try_join_all;
-use prost::Message;
 
 use super::mapped_writes::MappedWrites;
 use super::open_files::Table;
@@ -50,7 +50,7 @@ impl InitialState {
         files: &Files,
         info: &proto::FileSystem,
         spool: Arc<File>,
-        mut replies: Vec<MutationReply>,
+        mut replies: Vec<Response>,
     ) -> Result<Self, FsError> {
         let (spool, mut entries) = Spool::resume(spool, files.session().epoch.incarnation())?;
         // Otherwise resent requests would block on the previous process's intents.
@@ -61,7 +61,7 @@ impl InitialState {
         let queued =
             entries.extract_if(.., |spooled| spooled.entry.kind == Kind::Mutation).collect();
         let replayed = replay(files, &spool, queued, &mut entries).await?;
-        let lost_names = replayed.iter().filter(|reply| reply.errno != 0).count() as u64;
+        let lost_names = replayed.iter().filter(|reply| reply.result.is_err()).count() as u64;
         replies.extend(replayed);
         Ok(Self { lost_names, ..Self::rebuild(spool, entries, replies)? })
     }
@@ -69,7 +69,7 @@ impl InitialState {
     fn rebuild(
         spool: Spool,
         entries: Vec<Spooled>,
-        replies: Vec<MutationReply>,
+        replies: Vec<Response>,
     ) -> Result<Self, FsError> {
         let (mut state, mut buffered) = (Self::with_spool(spool), Vec::new());
         for spooled in entries {
@@ -87,8 +87,8 @@ impl InitialState {
                 buffered.push(spooled);
             }
         }
-        let committed = replies.iter().filter(|reply| reply.errno == 0).map(|reply| reply.asked);
-        let committed: HashSet<u64> = committed.collect();
+        let committed = replies.iter().filter(|reply| reply.result.is_ok());
+        let committed: HashSet<u64> = committed.filter_map(|reply| reply.request_id).collect();
         buffered.sort_by_key(|spooled| spooled.entry.batch);
         for spooled in buffered {
             if let Entry { kind: Kind::Lost, at: 1, ino, .. } = spooled.entry {
@@ -127,7 +127,7 @@ async fn replay(
     spool: &Spool,
     mut queued: Vec<Spooled>,
     entries: &mut Vec<Spooled>,
-) -> Result<Vec<MutationReply>, FsError> {
+) -> Result<Vec<Response>, FsError> {
     queued.sort_unstable_by_key(|spooled| (spooled.entry.ino.partition(), spooled.entry.at));
     let decode = |spooled| {
         let mutation = Mutation::decode(spool.read(spooled)?).ok();
@@ -140,19 +140,17 @@ async fn replay(
     let batches: Vec<_> = by_partition.flat_map(|all| all.chunks(BATCH_MUTATIONS_MAX)).collect();
     let mut mounts = Vec::from_iter(queued.iter().map(|spooled| spooled.entry.mount())).into_iter();
     for batch in batches {
-        let replies = writeback::send(files, batch, 0).await;
+        let replies = writeback::send(files, batch, None).await;
         // Spool the losses before the next batch: a partition records only its latest rejections.
         let outcomes = batch.iter().zip(&replies).zip(mounts.by_ref());
-        for ((mutation, reply), mount) in outcomes.filter(|((_, reply), _)| reply.errno != 0) {
-            writeback::log_lost(mutation, reply);
+        for ((mutation, reply), mount) in outcomes {
+            let Some(errno) = reply.errno() else { continue };
+            writeback::log_lost(mutation, errno);
             if entries.iter().all(|spooled| spooled.entry != mount_loss(mount)) {
                 entries.push(spool.put(mount_loss(mount), &[])?);
             }
             for ino in writeback::affected(mutation) {
-                let at = mutation
-                    .done
-                    .is_some_and(|done| done.delegation != 0 && done.ino == ino.0)
-                    .into();
+                let at = (writeback::changed_file(mutation) == Some(ino)).into();
                 entries.push(
                     spool.put(
                         Entry { at, ..Entry::marker(Kind::Lost, ino, libc::EIO as u64) },

@@ -1,14 +1,15 @@
 //! Builds the components of a mount and runs their periodic tasks.
 
 use std::collections::BTreeSet;
+use std::num::NonZeroU64;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use curve_client::clock::now;
 use curve_types::Ino;
-use curve_wire::file::ORPHAN_REPORT_PERIOD;
-use curve_wire::proto::{self, Inos, mutation, query};
+use curve_wire::file::{ORPHAN_REPORT_PERIOD, mutation, query};
+use curve_wire::proto;
 use tokio::time::sleep;
 
 use super::atime::AccessTimes;
@@ -118,12 +119,12 @@ impl Shared {
         let open: Vec<u64> =
             open.filter(|ino| ino.partition() == partition).map(|ino| ino.0).collect();
         for chunk in open.chunks(INOS_MAX) {
-            let kind = query::Kind::UnnamedOf(Inos { inos: chunk.to_vec() });
-            let orphans = session.query(Request::INTERNAL, target, kind).await?.unnamed;
+            let orphans = session
+                .query(Request::INTERNAL, target, query::OrphansAmong(chunk.to_vec()))
+                .await?;
             let inos: Vec<u64> = orphans.into_iter().map(|file| file.ino).collect();
             if !inos.is_empty() {
-                let keep = mutation::Kind::KeepUnnamed(Inos { inos });
-                session.mutate(Request::INTERNAL, target, keep).await?;
+                session.mutate(Request::INTERNAL, target, mutation::KeepOrphans(inos)).await?;
             }
         }
         let is_active = !open.is_empty() || session.cache(target).is_used();
@@ -131,8 +132,12 @@ impl Shared {
         if session.placement.has_data_writeback()
             && (is_active || was_active.load(Ordering::Relaxed))
         {
-            let number = if is_active { now().as_millis() as u64 } else { 0 };
-            session.query(Request::INTERNAL, target, query::Kind::ReportedOrphans(number)).await?;
+            if is_active {
+                let number = NonZeroU64::new(now().as_millis() as u64).unwrap_or(NonZeroU64::MIN);
+                session.query(Request::INTERNAL, target, query::ReportOrphans(number)).await?;
+            } else {
+                session.query(Request::INTERNAL, target, query::ReportIdle).await?;
+            }
             was_active.store(is_active, Ordering::Relaxed);
         }
         Ok(())

@@ -8,8 +8,8 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use curve_types::Ino;
-use curve_wire::file::now_ns;
-use curve_wire::proto::{ExpectedFile, FileAttributes, RemoveFile, mutation::Kind};
+use curve_wire::file::{mutation, now_ns};
+use curve_wire::proto::{ExpectedFile, FileAttributes, RemoveFile};
 use lru::LruCache;
 use parking_lot::Mutex;
 
@@ -190,7 +190,7 @@ impl Trash {
                 Err(FsError::Refused(libc::EDQUOT | libc::ENOSPC | libc::EPERM)) => {}
                 copied => copied?,
             }
-            session.mutate_once(request, Ino(args.parent), Kind::Rmdir(args.clone())).await?;
+            session.mutate_once(request, Ino(args.parent), mutation::Rmdir(args.clone())).await?;
         }
         self.removals.lock().on_removed(now_ns(), removal, &ancestors);
         Ok(true)

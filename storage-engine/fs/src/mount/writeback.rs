@@ -6,11 +6,11 @@ use std::sync::Arc;
 
 use curve_types::Ino;
 use curve_wire::feature_level::Feature;
-use curve_wire::proto::{Done, Mutation, MutationReply, mutation::Kind};
-use prost::Message;
+use curve_wire::file::mutation::{Changed, Kind, Mutation, WriteBack};
 
 use super::open_files::OpenFiles;
 use super::uncommitted::Uncommitted;
+use crate::cache::Change;
 use crate::metadata::{MetadataSession, Partition, writeback};
 use crate::request::Request;
 use crate::spool::{self, Entry};
@@ -45,37 +45,45 @@ impl Writeback {
     }
 
     /// Applies a write or a change of attributes locally and queues it, if a delegation allows.
-    pub fn try_change(&self, request: Request, ino: Ino, kind: &Kind) -> Option<MutationReply> {
+    pub fn try_change(&self, request: Request, ino: Ino, change: Change<'_>) -> Option<Changed> {
         let is_admitted = self.session.placement.has_data_writeback()
             && self.session.writeback(ino).has_room_for_write();
         let mount = self.open_files.get(ino).and_then(|file| file.mounts().first().copied());
-        self.session.cache(ino).change(ino, kind, |done| {
-            is_admitted && self.enqueue_for(mount.unwrap_or(0), request, done, kind.clone()).is_ok()
+        self.session.cache(ino).change(ino, change, |write_back| {
+            is_admitted
+                && self.enqueue_for(mount.unwrap_or(0), request, write_back, change.into()).is_ok()
         })
     }
 
     /// Spools a mutation, so that it survives a crash of this process, and queues it.
-    pub fn enqueue(&self, request: Request, done: Done, kind: Kind) -> io::Result<()> {
-        self.enqueue_for(request.mount(), request, done, kind)
+    pub fn enqueue(&self, request: Request, write_back: WriteBack, kind: Kind) -> io::Result<()> {
+        self.enqueue_for(request.mount(), request, write_back, kind)
     }
 
     /// The id of a write batch does not tell its `mount`.
-    fn enqueue_for(&self, mount: u16, request: Request, done: Done, kind: Kind) -> io::Result<()> {
+    fn enqueue_for(
+        &self,
+        mount: u16,
+        request: Request,
+        write_back: WriteBack,
+        kind: Kind,
+    ) -> io::Result<()> {
         let batch = mount.into();
-        let partition = Ino(done.ino).partition();
+        let partition = write_back.ino.partition();
         let skips_recall = matches!(kind, Kind::Rename(_) | Kind::Unlink(_))
             && self.session.placement.has_feature(Feature::WritebackWithoutRecall);
         let spool = |number| {
             self.uncommitted.check_may_buffer()?;
-            let done = Some(Done { number, skips_recall, ..done });
-            let mutation = Mutation { asked: request.id, done, ..kind.into() };
+            let write_back = Some(WriteBack { number, skips_recall, ..write_back });
+            let mutation =
+                Mutation { request_id: request.kernel_id(), write_back, ..Mutation::new(kind) };
             let [_, ino] = writeback::affected(&mutation);
             let entry = Entry {
                 at: number,
                 batch,
                 ..Entry::marker(spool::Kind::Mutation, ino, request.id)
             };
-            let spooled = self.uncommitted.spool.put(entry, &mutation.encode_to_vec())?;
+            let spooled = self.uncommitted.spool.put(entry, &mutation.clone().encode())?;
             Ok((mutation, spooled))
         };
         let start_flusher = || drop(self.session.tasks.spawn(self.clone().run_flusher(partition)));
@@ -84,8 +92,8 @@ impl Writeback {
 
     fn note_loss(&self, mutation: &Mutation, mount: u16) {
         let affected = writeback::affected(mutation);
-        if mutation.done.is_some_and(|done| done.delegation != 0) {
-            return self.open_files.note_lost_change(affected[1], mount);
+        if let Some(ino) = writeback::changed_file(mutation) {
+            return self.open_files.note_lost_change(ino, mount);
         }
         self.uncommitted.add_lost_name(mount);
         for file in affected.iter().filter_map(|ino| self.open_files.get(*ino)) {
@@ -100,17 +108,17 @@ impl Writeback {
             let (mutations, spooled): (Vec<_>, Vec<_>) = batch.into_iter().unzip();
             let mut directories = mutations.iter().map(|mutation| writeback::affected(mutation)[0]);
             let evicts = directories.any(|directory| cache.outgrows_memory(directory));
-            let lease = Some(cache.lease()).filter(|_| !evicts).unwrap_or(0);
+            let lease = cache.lease().filter(|_| !evicts);
             let replies = writeback::send(&self.session.files, &mutations, lease).await;
             for ((mutation, reply), spooled) in mutations.iter().zip(&replies).zip(&spooled) {
                 let affected = writeback::affected(mutation);
-                if reply.errno != 0 {
-                    writeback::log_lost(mutation, reply);
+                if let Some(errno) = reply.errno() {
+                    writeback::log_lost(mutation, errno);
                     self.note_loss(mutation, spooled.entry.mount());
                 }
                 cache.on_written_back(affected, lease, reply);
-                if let (Some(Kind::Make(args)), true) = (&mutation.kind, evicts) {
-                    let number = mutation.done.map(|done| done.number);
+                if let (Kind::Make(args), true) = (&mutation.kind, evicts) {
+                    let number = mutation.write_back.map(|write_back| write_back.number);
                     let is_last = || queue.last_unflushed(affected[1]) == number;
                     cache.evict(args, affected[1], reply.index, is_last);
                 }

@@ -8,9 +8,8 @@ use std::sync::Arc;
 
 use curve_types::Ino;
 use curve_wire::feature_level::Feature;
-use curve_wire::proto::{
-    DataPolicy, FilePins, FileSlices, Inos, SharedCache, Slice, mutation, query,
-};
+use curve_wire::file::{mutation, query};
+use curve_wire::proto::{DataPolicy, FilePins, FileSlices, SharedCache, Slice};
 
 use super::store::{CacheStore, is_active};
 use crate::blocks::BlockStore;
@@ -46,8 +45,7 @@ impl Pins {
         let Some(first) = inos.first().copied().filter(|_| has_feature) else {
             return Ok(Vec::new());
         };
-        let kind = query::Kind::FilePins(Inos { inos });
-        Ok(self.session.query(Request::INTERNAL, Ino(first), kind).await?.file_pins)
+        self.session.query(Request::INTERNAL, Ino(first), query::FilePins(inos)).await
     }
 
     /// Pins the data in a file's first `len` bytes that is not in the bucket yet. Does nothing
@@ -64,8 +62,8 @@ impl Pins {
         let mut pins = self.of_files(vec![ino.0]).await?.pop().unwrap_or_default().pins;
         pins.retain(|other| *other != pin && is_active(policy, *other));
         pins.push(pin);
-        let kind = mutation::Kind::PinFile(FilePins { ino: ino.0, pins, len });
-        self.session.mutate(Request::INTERNAL, ino, kind).await.map(drop)
+        let kind = mutation::PinFile(FilePins { ino: ino.0, pins, len });
+        self.session.mutate(Request::INTERNAL, ino, kind).await
     }
 
     /// The pins that a block with the data of these slices inherits. `None` if it needs none.

@@ -10,9 +10,10 @@ use std::sync::Arc;
 use bytes::Bytes;
 use curve_client::BlockError;
 use curve_types::Ino;
+use curve_wire::file::mutation::{self, Operation};
+use curve_wire::file::query::{self, CachePage, Query};
 use curve_wire::proto::{
-    AdmitCached, CachedBlock, CachedBlocks, ClaimFetch, DataPolicy, ListCached, QueryReply,
-    SharedCache, mutation, query,
+    AdmitCached, CachedBlock, ClaimFetch, DataPolicy, ListCached, SharedCache,
 };
 use futures::future::try_join_all;
 use tokio::time::{error::Elapsed, timeout};
@@ -61,18 +62,17 @@ impl CacheStore {
         self.blocks.shared_cache.volume(cache, &self.session.files.session().node).await
     }
 
-    async fn query(&self, kind: query::Kind) -> Result<QueryReply, FsError> {
-        timeout(CACHE_TIMEOUT, self.session.query(Request::INTERNAL, INDEX, kind))
+    async fn query<Q: Query>(&self, query: Q) -> Result<Q::Reply, FsError> {
+        timeout(CACHE_TIMEOUT, self.session.query(Request::INTERNAL, INDEX, query))
             .await
             .map_err(timed_out)?
     }
 
     /// The timeout keeps the write after an admission within `FILL_TIMEOUT` of it.
-    async fn mutate(&self, kind: mutation::Kind) -> Result<(), FsError> {
-        timeout(CACHE_TIMEOUT, self.session.mutate(Request::INTERNAL, INDEX, kind))
+    async fn mutate(&self, operation: impl Operation<Reply = ()>) -> Result<(), FsError> {
+        timeout(CACHE_TIMEOUT, self.session.mutate(Request::INTERNAL, INDEX, operation))
             .await
             .map_err(timed_out)?
-            .map(drop)
     }
 
     async fn list(
@@ -80,9 +80,9 @@ impl CacheStore {
         cache: &SharedCache,
         blocks: &[u64],
         count_max: u32,
-    ) -> Result<QueryReply, FsError> {
+    ) -> Result<CachePage, FsError> {
         let (generation, blocks) = (cache.generation, blocks.to_vec());
-        self.query(query::Kind::Cached(ListCached {
+        self.query(query::Cached(ListCached {
             generation,
             blocks,
             position: rand::random(),
@@ -92,7 +92,7 @@ impl CacheStore {
     }
 
     pub async fn claim(&self, block: u64, give_up: bool) -> Result<(), FsError> {
-        self.query(query::Kind::ClaimFetch(ClaimFetch { block, give_up })).await.map(drop)
+        self.query(query::ClaimFetch(ClaimFetch { block, give_up })).await
     }
 
     pub async fn read(
@@ -105,7 +105,7 @@ impl CacheStore {
     }
 
     pub async fn used_bytes(&self, cache: &SharedCache) -> Result<u64, FsError> {
-        Ok(self.list(cache, &[], 0).await?.cached_bytes)
+        Ok(self.list(cache, &[], 0).await?.total_bytes)
     }
 
     pub(super) async fn current_policy(&self) -> Result<DataPolicy, FsError> {
@@ -119,7 +119,7 @@ impl CacheStore {
         let (any, mut pins) =
             (SharedCache { generation: u64::MAX, ..SharedCache::default() }, BTreeSet::new());
         for blocks in blocks.chunks(SAMPLE as usize) {
-            let entries = self.list(&any, blocks, 0).await?.cached;
+            let entries = self.list(&any, blocks, 0).await?.blocks;
             pins.extend(entries.into_iter().flat_map(|entry| entry.pins));
         }
         Ok(pins)
@@ -127,7 +127,7 @@ impl CacheStore {
 
     /// Evicts a block that no other client can be inserting.
     pub(super) async fn remove(&self, cache: &SharedCache, block: u64) -> Result<(), FsError> {
-        self.evict(cache, self.list(cache, &[block], 0).await?.cached).await.map(drop)
+        self.evict(cache, self.list(cache, &[block], 0).await?.blocks).await.map(drop)
     }
 
     /// Returns false if there is no room.
@@ -157,7 +157,7 @@ impl CacheStore {
         pin: u64,
     ) -> Result<Option<Vec<u64>>, FsError> {
         let CachedBlock { bytes, mut pins, .. } =
-            self.list(cache, &[block], 0).await?.cached.pop().unwrap_or_default();
+            self.list(cache, &[block], 0).await?.blocks.pop().unwrap_or_default();
         pins.retain(|other| *other != pin && is_active(policy, *other));
         pins.push(pin);
         let is_cached = bytes > 0
@@ -181,7 +181,7 @@ impl CacheStore {
             pins: pins.to_vec(),
         };
         for _ in 0..ATTEMPTS_MAX {
-            match self.mutate(mutation::Kind::AdmitCached(admit.clone())).await {
+            match self.mutate(mutation::AdmitCached(admit.clone())).await {
                 Err(FsError::Refused(libc::ENOSPC)) if self.make_room(cache, bytes).await? => {}
                 Err(FsError::Refused(libc::ENOSPC)) => break,
                 admitted => return admitted.map(|()| true),
@@ -193,9 +193,8 @@ impl CacheStore {
     /// Evicts towards room for `bytes`. Returns false if nothing in its sample could be evicted.
     pub async fn make_room(&self, cache: &SharedCache, bytes: u64) -> Result<bool, FsError> {
         let _one_at_a_time = self.evicting.lock().await;
-        let QueryReply { cached: mut victims, cached_bytes, .. } =
-            self.list(cache, &[], SAMPLE).await?;
-        let mut excess = match (cached_bytes + bytes).saturating_sub(cache.size) {
+        let CachePage { blocks: mut victims, total_bytes } = self.list(cache, &[], SAMPLE).await?;
+        let mut excess = match (total_bytes + bytes).saturating_sub(cache.size) {
             0 => return Ok(true),
             excess => excess + cache.size / HEADROOM_DIVISOR,
         };
@@ -218,7 +217,7 @@ impl CacheStore {
         let blocks =
             Vec::from_iter(blocks.iter().copied().filter(|block| self.blocks.is_in_bucket(*block)));
         for blocks in blocks.chunks(SAMPLE as usize) {
-            let mut victims = self.list(&cache, blocks, 0).await?.cached;
+            let mut victims = self.list(&cache, blocks, 0).await?.blocks;
             victims.retain(|victim| !victim.is_new);
             self.evict(&cache, victims).await?;
         }
@@ -232,6 +231,6 @@ impl CacheStore {
         let volume = self.volume(cache).await?;
         let discards = try_join_all(blocks.iter().map(|it| volume.discard(it.block, it.bytes)));
         timeout(CACHE_TIMEOUT, discards).await.map_err(timed_out)??;
-        self.mutate(mutation::Kind::ForgetCached(CachedBlocks { blocks })).await.map(|()| true)
+        self.mutate(mutation::ForgetCached(blocks)).await.map(|()| true)
     }
 }

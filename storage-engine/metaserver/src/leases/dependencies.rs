@@ -1,4 +1,4 @@
-//! Decides which invalidations a reply waits for, so that a silent mount delays only the requests
+//! Decides which invalidations a reply waits for, so that a stalled mount delays only the requests
 //! that depend on what it caches.
 //!
 //! Two mutations *conflict* if one writes an item that the other reads or writes. A mutation is

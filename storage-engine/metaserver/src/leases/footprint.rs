@@ -33,10 +33,10 @@ impl Item {
             | Key::Entries(ino, _)
             | Key::Part(ino, _)
             | Key::Locks(ino) => Some(Self::Inode(ino)),
-            Key::Unnamed(all, number) => Some(Self::Inode(Ino::new(all.partition(), number))),
-            // An intent has writes for other partitions, `Told` the results of write-backs, and the
-            // other two decide when a block is deleted.
-            Key::Intent(..) | Key::Told(..) | Key::Shared(..) | Key::Garbage(..) => {
+            Key::Orphan(all, number) => Some(Self::Inode(Ino::new(all.partition(), number))),
+            // An intent has writes for other partitions, the progress has the results of
+            // write-backs, and the other two decide when a block is deleted.
+            Key::Intent(..) | Key::WriteBackProgress(..) | Key::Shared(..) | Key::Garbage(..) => {
                 Some(Self::Record(key))
             }
             // Unrelated files share these records, so nearly all mutations would conflict on them.
@@ -47,7 +47,7 @@ impl Item {
             | Key::Reservation(..)
             | Key::FreeBlocks(..)
             | Key::Locker(..)
-            | Key::Holds(_) => None,
+            | Key::RecordLocks(_) => None,
             // Indexes of the shared cache and of background work.
             Key::Cached(..) | Key::Fragmented(..) | Key::Inline(..) | Key::Trash(..) => None,
         }

@@ -39,7 +39,7 @@ fn is_delayed(leases: &Leases, item: Item) -> bool {
     !leases.delay_for(VolumeId::default(), &[item]).blockers.is_empty()
 }
 
-async fn renew(leases: &Leases, request: RenewLease) -> Option<Vec<Dropped>> {
+async fn renew(leases: &Leases, request: RenewLease) -> Option<Vec<Invalidation>> {
     leases.renew(VolumeId::default(), ONE, request, Instant::now()).await
 }
 
@@ -68,14 +68,14 @@ async fn a_mutation_waits_for_its_invalidations_to_be_acknowledged() {
     let delivered = async {
         let delivered = renew(&leases, request).await.expect("its lease");
         assert_eq!((delivered.len(), delivered[0].ino, delivered[0].index), (1, 5, 13));
-        let seen = delivered[0].number;
-        let next = renew(&leases, RenewLease { seen, ..request });
+        let acknowledged = delivered[0].number;
+        let next = renew(&leases, RenewLease { acknowledged, ..request });
         assert_eq!(next.await, Some(vec![]));
     };
     let changed = async {
         mutate(&leases, OTHER, 13, &[], &[5]);
         read(&leases, &[5, 6]).finish().await;
-        assert_eq!(Instant::now(), began, "it was told at once");
+        assert_eq!(Instant::now(), began, "the recall arrives at once");
     };
     tokio::join!(delivered, changed);
     // The mount stops responding.
@@ -92,14 +92,14 @@ async fn a_delegation_is_revoked_only_from_an_unresponsive_mount() {
     assert!(leases.recall(ONE, Ino(5)) && leases.recall(ONE, Ino(5)));
     let request = RenewLease { number: 1, ..RenewLease::default() };
     let delivered = renew(&leases, request).await.expect("its lease");
-    let [Dropped { number: seen, ino: 5, is_wanted: true, .. }] = delivered[..] else {
+    let [Invalidation { number: acknowledged, ino: 5, is_recall: true, .. }] = delivered[..] else {
         panic!("{delivered:?}")
     };
-    let renewed = RenewLease { seen, ..request };
+    let renewed = RenewLease { acknowledged, ..request };
     assert!(leases.recall(ONE, Ino(5)));
-    assert_eq!(renew(&leases, renewed).await, Some(vec![]), "it was told once");
+    assert_eq!(renew(&leases, renewed).await, Some(vec![]), "the recall is delivered once");
     tokio::time::advance(LEASE + REVOKE_AFTER).await;
-    assert!(!leases.recall(ONE, Ino(5)), "it is silent");
+    assert!(!leases.recall(ONE, Ino(5)), "the owner is unresponsive");
     assert_eq!(renew(&leases, renewed).await, None, "what it had is another's");
 
     let begin = RenewLease { number: 2, is_new: true, ..RenewLease::default() };
@@ -108,11 +108,11 @@ async fn a_delegation_is_revoked_only_from_an_unresponsive_mount() {
     for _ in 0..100 {
         mutate(&leases, ONE, 11, &[], &[5]);
         tokio::time::advance(RECALL_TIMEOUT / 2).await;
-        renew(&leases, RenewLease { number: 2, seen: u64::MAX, ..request }).await;
+        renew(&leases, RenewLease { number: 2, acknowledged: u64::MAX, ..request }).await;
         assert!(leases.recall(ONE, Ino(5)), "it still tells what it has done there");
     }
     tokio::time::advance(RECALL_TIMEOUT).await;
-    renew(&leases, RenewLease { number: 2, seen: u64::MAX, ..request }).await;
+    renew(&leases, RenewLease { number: 2, acknowledged: u64::MAX, ..request }).await;
     assert!(!leases.recall(ONE, Ino(5)), "it does not give it back");
     renew(&leases, RenewLease { number: 3, is_last: true, ..begin }).await;
     assert!(!leases.recall(ONE, Ino(5)), "it has nothing");
@@ -179,7 +179,7 @@ async fn a_new_leader_waits_for_the_previous_leases_to_expire() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_silent_mount_delays_exactly_the_replies_that_depend_on_its_cache() {
+async fn an_unresponsive_mount_delays_exactly_the_replies_that_depend_on_its_cache() {
     let leases = cached().await;
     let began = Instant::now();
     for (index, (read, written, waits, why)) in (11..).zip([
@@ -273,8 +273,8 @@ impl Stored {
         self.index += 1;
         let (tracker, item) = (ReadTracker::new(self), Item::Reply(OTHER, self.index));
         let mutation = Mutation { session: OTHER.0, now_ns: 1, ..mutation.into() };
-        let Outcome { reply, written, .. } =
-            execute_command(&tracker, mutation, Ino(self.index)).expect("read");
+        let Outcome { response, written, .. } =
+            execute_command(&tracker, mutation.into(), Ino(self.index)).expect("read");
         let footprint = Footprint::new(tracker.into_items(), &written, item);
         leases.invalidate(VolumeId::default(), OTHER, self.index, &footprint);
         for (key, record) in written {
@@ -283,7 +283,7 @@ impl Stored {
                 None => self.records.remove(&key),
             };
         }
-        (reply, is_delayed(leases, item))
+        (response.into(), is_delayed(leases, item))
     }
 }
 
@@ -320,7 +320,7 @@ async fn mutations_that_share_only_a_quota_do_not_wait_for_each_other() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_remote_writes_of_an_intent_are_withheld_until_its_commit_has_settled() {
+async fn the_remote_writes_of_an_intent_wait_for_the_invalidations_of_its_commit() {
     let (leases, mut stored, [a, _]) = two_directories().await;
     let remote = MakeFile { partition: Some(1), ..make(a, "d", libc::S_IFDIR) };
     // A directory leaves its parent's partition only if that has a quota or another maker.
@@ -331,16 +331,16 @@ async fn the_remote_writes_of_an_intent_are_withheld_until_its_commit_has_settle
     assert_ne!(reply.intent, 0, "{reply:?}");
     mutation.intent = reply.intent;
     while reply.intent != 0 {
-        mutation.borrowed.append(&mut reply.needs);
+        mutation.remote_records.append(&mut reply.needs);
         reply = stored.apply(&leases, mutation.clone()).0;
     }
-    let (resolved, waits) = stored.apply(&leases, Kind::Settle(mutation.intent));
+    let (resolved, waits) = stored.apply(&leases, Kind::ResolveIntent(mutation.intent));
     assert!(!resolved.records.is_empty() && waits, "{reply:?}");
 
     // As a participant, the partition withholds the records that it locks.
     let records = vec![Key::Inode(Ino(a)).to_record(None)];
-    let hold = IntentRecords { intent: Ino::new(1, 2).0, records };
-    assert!(stored.apply(&leases, Kind::Hold(hold)).1);
+    let lock = IntentRecords { intent: Ino::new(1, 2).0, records };
+    assert!(stored.apply(&leases, Kind::LockRecords(lock)).1);
 }
 
 #[derive(Clone, Debug)]
@@ -385,7 +385,8 @@ fn unsettled(log: &[Logged]) -> Vec<bool> {
 fn check_against_the_model(steps: Vec<Step>) {
     let (leases, mut log) = (Leases::default(), Vec::<Logged>::new());
     let acknowledge = |mount| {
-        let request = RenewLease { number: 1, is_new: true, seen: u64::MAX, is_last: false };
+        let request =
+            RenewLease { number: 1, is_new: true, acknowledged: u64::MAX, is_last: false };
         let until = Instant::now() + 3600 * LEASE;
         leases.state.lock().renew(VolumeId::default(), SessionId(mount), request, until);
     };

@@ -133,7 +133,7 @@ fn a_session_is_deleted_once_its_last_epoch_is_fenced() -> io::Result<()> {
     for (index, session, epoch) in [(1, 1, 1), (2, 2, 1), (3, 2, 2)] {
         let writer =
             Writer { session: SessionId(session), epoch: Epoch(epoch), seq: index, floor: 1 };
-        let known = [Key::Told(all, session), Key::Locker(all, session)];
+        let known = [Key::WriteBackProgress(all, session), Key::Locker(all, session)];
         let written = known.into_iter().map(|key| (key, Some(vec![7]))).collect();
         let (inode, reply) = (Some(Ino::new(2, index)), Bytes::new());
         let effect = Effect { inode, written, reply, ends_session: false };
@@ -141,7 +141,7 @@ fn a_session_is_deleted_once_its_last_epoch_is_fenced() -> io::Result<()> {
     }
     let left = || {
         let partition = table.partition(volume, 2);
-        let known = [1, 2].map(|id| [Key::Told(all, id), Key::Locker(all, id)]);
+        let known = [1, 2].map(|id| [Key::WriteBackProgress(all, id), Key::Locker(all, id)]);
         known.map(|known| known.map(|key| partition.get(key).expect("read").is_some()))
     };
     table.forget_sessions(4, volume, None, |_, epoch| epoch == Epoch(1))?;

@@ -21,8 +21,8 @@ use curve_wire::chunk::{
 };
 use curve_wire::file::{KIND_QUERY, LEASE, QueryRequest};
 use curve_wire::proto::{
-    Done, EndSession, FileName, ListDirectory, LockFile, MakeFile, Mutation, MutationReply,
-    Mutations, Query, QueryReply, RemoveFile, RenewLease, SetAttributes, mutation, query,
+    EndSession, FileName, ListDirectory, LockFile, MakeFile, Mutation, MutationReply, Mutations,
+    QueryReply, RemoveFile, RenewLease, SetAttributes, WriteBackTag, mutation, query,
 };
 use curve_wire::rpc::Connection;
 use prost::Message;
@@ -163,18 +163,18 @@ impl Rig {
         let deadline = tokio::time::Instant::now() + TIMEOUT;
         loop {
             let node = &self.nodes[self.leader().await?];
-            let asked = async {
+            let call = async {
                 let connection = Connection::open(&node.address, &credentials, node.device).await?;
                 let frame = connection.call(kind, COPYSET.0, body.clone(), Bytes::new()).await?;
                 anyhow::Ok(decode_reply(&frame.body)?)
             };
-            match asked.await {
+            match call.await {
                 Ok(Err(ChunkError::NotLeader { .. } | ChunkError::Unavailable)) | Err(_)
                     if tokio::time::Instant::now() < deadline =>
                 {
                     tokio::time::sleep(Duration::from_millis(25)).await;
                 }
-                answered => return answered,
+                reply => return reply,
             }
         }
     }
@@ -187,10 +187,10 @@ impl Rig {
     ) -> Result<MutationReply> {
         let kind = kind.into();
         let is_last = matches!(kind, Some(mutation::Kind::EndSession(_)));
-        let change = Mutation { asked: seq, kind, ..Mutation::default() };
+        let change = Mutation { request_id: seq, kind, ..Mutation::default() };
         let floor = if is_last { seq } else { seq.saturating_sub(10).max(1) };
-        let answer = self.propose(seq, floor, change.encode_to_vec().into()).await??;
-        Ok(MutationReply::decode(answer)?)
+        let reply = self.propose(seq, floor, change.encode_to_vec().into()).await??;
+        Ok(MutationReply::decode(reply)?)
     }
 
     async fn propose(&self, seq: u64, floor: u64, data: Bytes) -> Result<ChunkReply> {
@@ -225,9 +225,15 @@ impl Rig {
     }
 
     async fn query_under(&self, lease: u64, kind: query::Kind) -> Result<QueryReply> {
-        let query = Query { lease, kind: Some(kind) };
-        let request =
-            QueryRequest { partition: self.partition, session: SESSION, epoch: self.epoch, query };
+        let lease = (lease != 0).then_some(lease);
+        let query = Some(kind.into());
+        let request = QueryRequest {
+            partition: self.partition,
+            session: SESSION,
+            epoch: self.epoch,
+            lease,
+            query,
+        };
         Ok(QueryReply::decode(self.call(KIND_QUERY, request.encode()).await??)?)
     }
 
@@ -236,14 +242,14 @@ impl Rig {
         let (mut found, mut cookie) = (BTreeMap::new(), 0);
         loop {
             let ino = Ino::ROOT.0;
-            let asked = ListDirectory {
+            let request = ListDirectory {
                 ino,
                 cookie,
                 count_max: 7,
                 with_attributes: true,
                 with_contents: false,
             };
-            let reply = self.query(query::Kind::List(asked)).await?;
+            let reply = self.query(query::Kind::List(request)).await?;
             let Some(last) = reply.entries.last() else { return Ok(found) };
             cookie = last.cookie;
             for entry in reply.entries {
@@ -267,7 +273,7 @@ fn make(name: &str) -> mutation::Kind {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_change_that_outgrows_its_range_is_refused_and_stops_no_replica() -> Result<()> {
+async fn a_mutation_that_outgrows_its_range_is_refused_and_stops_no_replica() -> Result<()> {
     let mut rig = Rig::start().await?;
     let data = Bytes::from(Mutation::from(make("name")).encode_to_vec());
     let len = data.len() as u32;
@@ -297,11 +303,11 @@ async fn acknowledged_mutations_execute_once_whichever_server_dies() -> Result<(
                 rig.power_off(off).await?;
             }
             let name = format!("{round}-{number}");
-            let answer = rig.change(make(&name)).await?;
-            ensure!(answer.errno == 0, "{name}: {answer:?}");
+            let reply = rig.change(make(&name)).await?;
+            ensure!(reply.errno == 0, "{name}: {reply:?}");
             let again = rig.change_as(rig.seq, make(&name)).await?;
-            ensure!(again == answer, "{name}: {again:?}, and {answer:?} before");
-            expected.insert(Bytes::from(name), answer.changed[0].ino);
+            ensure!(again == reply, "{name}: {again:?}, and {reply:?} before");
+            expected.insert(Bytes::from(name), reply.changed[0].ino);
         }
         rig.power_on(off).await?;
         let gone = format!("{round}-0");
@@ -323,26 +329,29 @@ async fn acknowledged_mutations_execute_once_whichever_server_dies() -> Result<(
         ensure!(rig.list().await? == expected, "{number} has something else");
     }
     // Batches are deduplicated too.
-    let asked = rig.seq + 1;
-    let changes = ["some", "more", "some"].map(|name| Mutation { asked, ..make(name).into() });
-    let several = mutation::Kind::All(Mutations { changes: changes.into() });
-    let answer = rig.change(several.clone()).await?;
-    ensure!(answer.answers.iter().map(|a| a.errno).eq([0, 0, libc::EEXIST as u32]), "{answer:?}");
-    ensure!(rig.change_as(asked, several).await? == answer);
+    let request_id = rig.seq + 1;
+    let changes = ["some", "more", "some"].map(|name| Mutation { request_id, ..make(name).into() });
+    let several = mutation::Kind::Batch(Mutations { mutations: changes.into() });
+    let batch = rig.change(several.clone()).await?;
+    ensure!(batch.replies.iter().map(|a| a.errno).eq([0, 0, libc::EEXIST as u32]), "{batch:?}");
+    ensure!(rig.change_as(request_id, several).await? == batch);
     // An unknown field from a newer version must be rejected, not ignored.
     let unknown = [&Mutation::from(make("unknown")).encode_to_vec()[..], &[0x98, 0x06, 1]];
-    let refused = rig.propose(asked + 1, asked + 1, unknown.concat().into()).await?;
+    let refused = rig.propose(request_id + 1, request_id + 1, unknown.concat().into()).await?;
     ensure!(refused == Err(ChunkError::BadRequest), "{refused:?}");
     // An agent that resumes the mount can fetch the last replies.
     let last = rig.change(make("last")).await?;
     rig.epoch = rig.epoch.next_incarnation();
     rig.change_as(1, None).await?;
-    let reply = rig.query(query::Kind::Answered(true)).await?;
+    let reply = rig.query(query::Kind::CachedReplies(true)).await?;
     // They include the target inode only.
     let last = MutationReply { changed: last.changed[..1].to_vec(), ..last };
-    ensure!(reply.last_change == rig.seq && reply.answered.last() == Some(&last), "{reply:?}");
-    ensure!(reply.answered.is_sorted_by_key(|answer| answer.asked));
-    ensure!(reply.answered.len() as u64 == rig.seq - 1 + answer.answers.len() as u64);
+    ensure!(
+        reply.last_sequence == rig.seq && reply.cached_replies.last() == Some(&last),
+        "{reply:?}"
+    );
+    ensure!(reply.cached_replies.is_sorted_by_key(|reply| reply.request_id));
+    ensure!(reply.cached_replies.len() as u64 == rig.seq - 1 + batch.replies.len() as u64);
 
     let missing = FileName { ino: Ino::ROOT.0, name: Bytes::from_static(b"0-0") };
     let missing = rig.query(query::Kind::LookUp(missing)).await?;
@@ -351,8 +360,8 @@ async fn acknowledged_mutations_execute_once_whichever_server_dies() -> Result<(
     // Ending the session drops its replies, and late duplicates are rejected.
     let late = rig.seq;
     ensure!(rig.change(mutation::Kind::EndSession(EndSession {})).await?.errno == 0);
-    let reply = rig.query(query::Kind::Answered(true)).await?;
-    ensure!(reply.answered.is_empty(), "{reply:?}");
+    let reply = rig.query(query::Kind::CachedReplies(true)).await?;
+    ensure!(reply.cached_replies.is_empty(), "{reply:?}");
     ensure!(rig.change_as(late, make("late")).await.is_err());
     Ok(())
 }
@@ -395,27 +404,31 @@ async fn a_full_voter_stops_growth_but_not_removals_write_backs_or_duplicates() 
 
     let begin = RenewLease { number: 1, is_new: true, ..RenewLease::default() };
     rig.query(query::Kind::Renew(begin)).await?;
-    let done = Some(Done { number: 1, ino, ..Done::default() });
+    let done = Some(WriteBackTag { number: 1, ino, ..WriteBackTag::default() });
     let unlink = mutation::Kind::Unlink(RemoveFile { parent: Ino::ROOT.0, name: "old".into() });
-    let changes = [make("new").into(), unlink.into(), Mutation { done, ..make("local").into() }];
-    let batch = mutation::Kind::All(Mutations { changes: changes.into() });
+    let changes =
+        [make("new").into(), unlink.into(), Mutation { write_back: done, ..make("local").into() }];
+    let batch = mutation::Kind::Batch(Mutations { mutations: changes.into() });
     let reply = rig.change(batch).await?;
-    ensure!(reply.answers.iter().map(|it| it.errno).eq([ENOSPC, 0, 0]), "{reply:?}");
+    ensure!(reply.replies.iter().map(|it| it.errno).eq([ENOSPC, 0, 0]), "{reply:?}");
     ensure!(rig.list().await? == [(Bytes::from("local"), ino)].into());
     let renewed = rig.query(query::Kind::Renew(RenewLease { is_new: false, ..begin })).await?;
-    ensure!(renewed.dropped.iter().any(|it| it.is_wanted && it.ino == Ino::ROOT.0), "{renewed:?}");
+    ensure!(
+        renewed.invalidations.iter().any(|it| it.is_recall && it.ino == Ino::ROOT.0),
+        "{renewed:?}"
+    );
 
     ensure!(rig.change(make("new")).await?.errno == ENOSPC);
     set_full(&rig, &[]);
     ensure!(rig.change_as(rig.seq, make("new")).await?.errno == ENOSPC, "the same as before");
-    let answered = rig.query(query::Kind::Answered(true)).await?.answered;
-    ensure!(answered.last().is_some_and(|last| last.errno == ENOSPC));
+    let cached = rig.query(query::Kind::CachedReplies(true)).await?.cached_replies;
+    ensure!(cached.last().is_some_and(|last| last.errno == ENOSPC));
     ensure!(rig.change(make("new")).await?.errno == 0);
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_silent_mount_delays_only_the_requests_on_an_inode_that_it_caches() -> Result<()> {
+async fn an_unresponsive_mount_delays_only_the_requests_on_an_inode_that_it_caches() -> Result<()> {
     let mut rig = Rig::start().await?;
     ensure!(rig.change(mutation::Kind::MakeRoot(0o755)).await?.errno == 0);
     let cached = rig.change(make("cached")).await?.changed[0].ino;
@@ -437,7 +450,7 @@ async fn a_silent_mount_delays_only_the_requests_on_an_inode_that_it_caches() ->
         match number {
             1 => drop(rig.query(query::Kind::LookUp(name)).await?),
             2 => drop(rig.list().await?),
-            3 => drop(rig.query(query::Kind::Waiting(0)).await?),
+            3 => drop(rig.query(query::Kind::AllGarbage(0)).await?),
             _ => drop(rig.change(touch(cached)).await?),
         }
         ensure!(began.elapsed() >= LEASE, "request {number} did not wait");

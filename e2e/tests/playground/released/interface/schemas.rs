@@ -149,11 +149,53 @@ pub fn protobuf(source: &Path) -> Result<Facts> {
 
 /// Current and released names of messages. Message names do not appear on the wire.
 const RENAMED_MESSAGES: &[(&str, &str)] = &[
+    ("Invalidation", "Dropped"),
     ("Mutation", "FileChange"),
     ("MutationReply", "FileAnswer"),
     ("Mutations", "FileChanges"),
+    ("Orphan", "Unnamed"),
+    ("OrphanFile", "UnnamedFile"),
     ("Query", "FileQuestion"),
     ("QueryReply", "FileFacts"),
+    ("RecordLock", "Hold"),
+    ("RecordLocks", "Holds"),
+    ("WriteBackProgress", "Told"),
+    ("WriteBackTag", "Done"),
+];
+
+/// The current name of a message, and the current and released names of one of its fields.
+const RENAMED_FIELDS: &[(&str, &str, &str)] = &[
+    ("Invalidation", "is_recall", "is_wanted"),
+    ("Mutation", "batch", "all"),
+    ("Mutation", "delete_orphans", "delete_unnamed"),
+    ("Mutation", "keep_orphans", "keep_unnamed"),
+    ("Mutation", "lock_records", "hold"),
+    ("Mutation", "recall", "want"),
+    ("Mutation", "release_records", "release"),
+    ("Mutation", "remote_records", "borrowed"),
+    ("Mutation", "request_id", "asked"),
+    ("Mutation", "resolve_intent", "settle"),
+    ("Mutation", "return_delegation", "give_back"),
+    ("Mutation", "revoked_session", "silent"),
+    ("Mutation", "write_back", "done"),
+    ("MutationReply", "locked_by", "held_by"),
+    ("MutationReply", "replies", "answers"),
+    ("MutationReply", "request_id", "asked"),
+    ("MutationReply", "to_compact", "crowded"),
+    ("Mutations", "mutations", "changes"),
+    ("Query", "all_garbage", "waiting"),
+    ("Query", "cached_replies", "answered"),
+    ("Query", "due_garbage", "garbage"),
+    ("Query", "intents", "unfinished"),
+    ("Query", "orphans", "unnamed"),
+    ("Query", "orphans_among", "unnamed_of"),
+    ("QueryReply", "cached_replies", "answered"),
+    ("QueryReply", "invalidations", "dropped"),
+    ("QueryReply", "last_sequence", "last_change"),
+    ("QueryReply", "locked_by", "held_by"),
+    ("QueryReply", "orphans", "unnamed"),
+    ("RecordLocks", "locks", "holds"),
+    ("RenewLease", "acknowledged", "seen"),
 ];
 
 /// The dotted name that a message had in the release.
@@ -170,7 +212,10 @@ fn add_message(facts: &mut Facts, scope: &str, message: &DescriptorProto) {
         let kind = kind.unwrap_or_else(|| format!("{:?}", field.r#type()));
         let in_oneof = if field.oneof_index.is_some() { " in oneof" } else { "" };
         let (number, label) = (field.number(), field.label());
-        facts.add(format!("{name} {number} = {}: {label:?} {kind}{in_oneof}", field.name()));
+        let renamed =
+            RENAMED_FIELDS.iter().find(|it| (it.0, it.1) == (message.name(), field.name()));
+        let field_name = renamed.map_or(field.name(), |it| it.2);
+        facts.add(format!("{name} {number} = {field_name}: {label:?} {kind}{in_oneof}"));
     }
     message.nested_type.iter().for_each(|nested| add_message(facts, &name, nested));
     message.enum_type.iter().for_each(|values| add_enum(facts, &name, values));

@@ -4,7 +4,7 @@ use std::fmt;
 
 use bytes::Bytes;
 use curve_types::Ino;
-use curve_wire::proto::mutation;
+use curve_wire::file::mutation;
 
 /// What is wrong with a directory entry.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

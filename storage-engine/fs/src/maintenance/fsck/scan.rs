@@ -1,11 +1,9 @@
 //! The reads of fsck: the scan of a whole file system, and the recheck of single suspects.
 
 use curve_types::Ino;
-use curve_wire::file::ENTRIES_MAX;
-use curve_wire::proto::query::Kind;
-use curve_wire::proto::{
-    DirectoryEntry, FileAttributes, FileName, ListDirectory, QueryReply, mutation,
-};
+use curve_wire::file::query::{self, Page, Query};
+use curve_wire::file::{ENTRIES_MAX, mutation};
+use curve_wire::proto::{DirectoryEntry, FileAttributes, FileName, ListDirectory};
 use futures::{StreamExt, TryStreamExt, stream};
 use tokio::sync::mpsc;
 
@@ -27,7 +25,7 @@ pub trait Source {
     /// The current number, which can grow.
     async fn partition_count(&self) -> Result<u16, FsError>;
 
-    async fn ask(&self, ino: Ino, kind: Kind) -> Result<QueryReply, FsError>;
+    async fn read<Q: Query>(&self, ino: Ino, query: Q) -> Result<Q::Reply, FsError>;
 
     /// Completes or aborts a partition's two-phase commits of at least this age.
     async fn resolve_intents(&self, partition: u16, age_s: u32) -> Result<(), FsError>;
@@ -38,8 +36,8 @@ impl Source for MetadataSession {
         self.refresh_placement().await
     }
 
-    async fn ask(&self, ino: Ino, kind: Kind) -> Result<QueryReply, FsError> {
-        self.query(Request::INTERNAL, ino, kind).await
+    async fn read<Q: Query>(&self, ino: Ino, query: Q) -> Result<Q::Reply, FsError> {
+        self.query(Request::INTERNAL, ino, query).await
     }
 
     async fn resolve_intents(&self, partition: u16, age_s: u32) -> Result<(), FsError> {
@@ -79,7 +77,7 @@ async fn read_partition(
     };
     let (target, mut from, mut count) = (Ino::new(partition, 0), 0, 0);
     loop {
-        let page = source.ask(target, Kind::Inodes(from)).await?.inodes;
+        let page = source.read(target, query::Inodes(Ino(from))).await?;
         let Some(last) = page.last() else { break };
         from = last.ino + 1;
         count += page.len();
@@ -88,7 +86,7 @@ async fn read_partition(
     }
     from = 0;
     loop {
-        let page = source.ask(target, Kind::Unnamed(from)).await?.unnamed;
+        let page = source.read(target, query::Orphans(from)).await?.orphans;
         let Some(last) = page.last() else { return Ok(count) };
         from = Ino(last.ino).number() + 1;
         send(sink, page.iter().map(|orphan| (Ino(orphan.ino), Fact::Orphan)).collect()).await;
@@ -115,8 +113,8 @@ async fn list(
     };
     let (mut listed, mut cookie) = (Listed::default(), 0);
     while let Some(page) = list_page(source, directory, cookie, ENTRIES_MAX).await? {
-        let QueryReply { ino: parent, entries, .. } = page;
-        listed.parent = parent;
+        let Page { parent, entries, .. } = page;
+        listed.parent = parent.0;
         listed.entries += entries.len() as u64;
         listed.directories += entries.iter().filter(|it| is_directory(it.mode)).count() as u32;
         send(sink, entries.iter().map(fact).collect()).await;
@@ -135,10 +133,10 @@ async fn list_page(
     directory: Ino,
     cookie: u64,
     count_max: usize,
-) -> Result<Option<QueryReply>, FsError> {
+) -> Result<Option<Page>, FsError> {
     let (ino, count_max) = (directory.0, count_max as u32);
     let args = ListDirectory { ino, cookie, count_max, ..ListDirectory::default() };
-    match source.ask(directory, Kind::List(args)).await {
+    match source.read(directory, query::List(args)).await {
         Err(FsError::Refused(libc::ESTALE)) => Ok(None),
         reply => reply.map(Some),
     }
@@ -164,7 +162,7 @@ impl<'a, S: Source> Recheck<'a, S> {
     async fn changed_ns(&mut self, ino: Ino) -> Result<Option<i64>, FsError> {
         // A corrupt entry can name any partition.
         if ino.partition() < self.partition_count && self.page_end < Some(ino) {
-            self.page = self.source.ask(ino, Kind::Inodes(ino.0)).await?.inodes;
+            self.page = self.source.read(ino, query::Inodes(ino)).await?;
             let partition_end = Ino::new(ino.partition(), Ino::NUMBER_MAX);
             self.page_end = Some(self.page.last().map_or(partition_end, |last| Ino(last.ino)));
         }
@@ -192,7 +190,7 @@ impl<'a, S: Source> Recheck<'a, S> {
         }
         // After the inode, because a deletion removes the entry first.
         let page = list_page(self.source, directory, cookie.saturating_sub(1), 1).await?;
-        let mut entries = page.unwrap_or_default().entries.into_iter();
+        let mut entries = page.into_iter().flat_map(|page| page.entries);
         let entry = entries.find(|entry| entry.cookie == cookie && entry.ino == ino.0);
         Ok(entry.map(|DirectoryEntry { name, .. }| Fault {
             repair: mutation::Kind::RepairEntry(FileName { ino: directory.0, name: name.clone() }),

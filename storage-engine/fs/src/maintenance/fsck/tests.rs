@@ -4,10 +4,8 @@ use std::cell::{Cell, RefCell};
 
 use bytes::Bytes;
 use curve_wire::file::ENTRIES_MAX;
-use curve_wire::proto::query::Kind;
-use curve_wire::proto::{
-    DirectoryEntry, FileAttributes, FileName, QueryReply, RepairInode, UnnamedFile,
-};
+use curve_wire::file::query::{self, OrphanPage, Page, Query, ReadOnly, Reply};
+use curve_wire::proto::{DirectoryEntry, FileAttributes, FileName, OrphanFile, RepairInode};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
@@ -111,32 +109,40 @@ impl Tree {
         }
     }
 
-    fn answer(&self, partition: u16, kind: Kind) -> Result<QueryReply, FsError> {
-        let (mut reply, end) = (QueryReply::default(), Ino::new(partition, Ino::NUMBER_MAX).0);
-        match kind {
-            Kind::Inodes(from) => {
-                let inodes = self.inodes.range(from.max(Ino::new(partition, 0).0)..=end);
-                reply.inodes = inodes.map(|(_, inode)| *inode).take(16).collect();
+    fn reply(&self, partition: u16, query: ReadOnly) -> Result<Reply, FsError> {
+        let end = Ino::new(partition, Ino::NUMBER_MAX).0;
+        Ok(match query {
+            ReadOnly::Inodes(from) => {
+                let inodes = self.inodes.range(from.0.max(Ino::new(partition, 0).0)..=end);
+                Reply::Inodes(inodes.map(|(_, inode)| *inode).take(16).collect())
             }
-            Kind::Unnamed(from) => {
+            ReadOnly::Orphans(from) => {
                 let orphans = self.orphans.range(Ino::new(partition, from).0..=end).take(1);
-                let orphan = |ino: &u64| UnnamedFile { ino: *ino, ..UnnamedFile::default() };
-                reply.unnamed = orphans.map(orphan).collect();
+                let orphan = |ino: &u64| OrphanFile { ino: *ino, ..OrphanFile::default() };
+                Reply::Orphans(OrphanPage {
+                    orphans: orphans.map(orphan).collect(),
+                    report_age: None,
+                })
             }
-            Kind::List(args) => {
-                reply.ino = *self.parents.get(&args.ino).ok_or(FsError::Refused(libc::ESTALE))?;
+            ReadOnly::List(args) => {
+                let parent = *self.parents.get(&args.ino).ok_or(FsError::Refused(libc::ESTALE))?;
                 let entries = self.entries.range((args.ino, args.cookie + 1)..(args.ino + 1, 0));
                 let entries = entries.map(|(_, entry)| entry.clone());
-                reply.entries = entries.take(args.count_max as usize).collect();
+                let entries = entries.take(args.count_max as usize).collect();
+                Reply::List(Page { parent: Ino(parent), directory: None, entries })
             }
             other => panic!("{other:?}"),
-        }
-        Ok(reply)
+        })
     }
 }
 
+fn read_only(query: impl Query) -> ReadOnly {
+    let query::Kind::ReadOnly(query) = query.into() else { panic!("fsck only reads") };
+    query
+}
+
 /// Other clients, which get their turn before each query.
-type Load = Box<dyn FnMut(&mut Tree, u16, &Kind)>;
+type Load = Box<dyn FnMut(&mut Tree, u16, &ReadOnly)>;
 
 struct Simulated {
     tree: RefCell<Tree>,
@@ -149,12 +155,13 @@ impl Source for Simulated {
         Ok(PARTITIONS)
     }
 
-    async fn ask(&self, ino: Ino, kind: Kind) -> Result<QueryReply, FsError> {
+    async fn read<Q: Query>(&self, ino: Ino, query: Q) -> Result<Q::Reply, FsError> {
+        let kind = read_only(query);
         assert!(ino.partition() < PARTITIONS);
         tokio::task::yield_now().await;
         let tree = &mut self.tree.borrow_mut();
         self.load.borrow_mut()(tree, ino.partition(), &kind);
-        tree.answer(ino.partition(), kind)
+        Ok(Q::reply(tree.reply(ino.partition(), kind)?).unwrap())
     }
 
     async fn resolve_intents(&self, _partition: u16, _age_s: u32) -> Result<(), FsError> {
@@ -164,7 +171,7 @@ impl Source for Simulated {
 }
 
 impl Simulated {
-    fn new(tree: Tree, load: impl FnMut(&mut Tree, u16, &Kind) + 'static) -> Self {
+    fn new(tree: Tree, load: impl FnMut(&mut Tree, u16, &ReadOnly) + 'static) -> Self {
         let load: Load = Box::new(load);
         Self { tree: tree.into(), load: load.into(), has_scanned_twice: false.into() }
     }
@@ -302,7 +309,7 @@ async fn a_file_that_moves_into_a_directory_that_the_scan_missed_is_not_lost() {
     let mut key = Some((last, tree.last_cookie));
     // Partition 0 is done, and the scan has seen neither the file nor its old name.
     let simulated = Simulated::new(tree, move |tree, partition, kind| {
-        if let Some(key) = key.take_if(|_| partition == 0 && matches!(kind, Kind::Unnamed(_))) {
+        if let Some(key) = key.take_if(|_| partition == 0 && matches!(kind, ReadOnly::Orphans(_))) {
             let (ino, new) = (tree.unlink(key), tree.create(1, 0, DIRECTORY));
             tree.link(new, "moved", ino);
         }
@@ -350,21 +357,25 @@ impl Source for Generated {
         Ok(1)
     }
 
-    async fn ask(&self, _ino: Ino, kind: Kind) -> Result<QueryReply, FsError> {
-        let mut reply = QueryReply { ino: 1, ..QueryReply::default() };
-        if let Kind::Inodes(from) = kind {
-            let inos = (from.max(1)..=self.inode_count()).take(ENTRIES_MAX);
-            reply.inodes = inos.map(|ino| self.inode(ino)).collect();
-        } else if let Kind::List(args) = kind {
-            let stride = if args.ino == 1 { 1 } else { self.directories };
-            let entry = |cookie| {
-                let FileAttributes { ino, mode, .. } = self.inode(args.ino + cookie * stride);
-                DirectoryEntry { ino, mode, cookie, ..DirectoryEntry::default() }
-            };
-            let cookies = args.cookie + 1..=self.inode(args.ino).size;
-            reply.entries = cookies.take(args.count_max as usize).map(entry).collect();
-        }
-        Ok(reply)
+    async fn read<Q: Query>(&self, _ino: Ino, query: Q) -> Result<Q::Reply, FsError> {
+        let reply = match read_only(query) {
+            ReadOnly::Inodes(from) => {
+                let inos = (from.0.max(1)..=self.inode_count()).take(ENTRIES_MAX);
+                Reply::Inodes(inos.map(|ino| self.inode(ino)).collect())
+            }
+            ReadOnly::List(args) => {
+                let stride = if args.ino == 1 { 1 } else { self.directories };
+                let entry = |cookie| {
+                    let FileAttributes { ino, mode, .. } = self.inode(args.ino + cookie * stride);
+                    DirectoryEntry { ino, mode, cookie, ..DirectoryEntry::default() }
+                };
+                let cookies = args.cookie + 1..=self.inode(args.ino).size;
+                let entries = cookies.take(args.count_max as usize).map(entry).collect();
+                Reply::List(Page { parent: Ino::ROOT, directory: None, entries })
+            }
+            _ => Reply::Orphans(OrphanPage { orphans: Vec::new(), report_age: None }),
+        };
+        Ok(Q::reply(reply).unwrap())
     }
 
     async fn resolve_intents(&self, _partition: u16, _age_s: u32) -> Result<(), FsError> {

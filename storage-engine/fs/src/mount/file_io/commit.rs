@@ -12,15 +12,17 @@ use bytes::Bytes;
 use curve_client::clock::now;
 use curve_types::Ino;
 use curve_wire::feature_level::Feature;
-use curve_wire::file::{INLINE_LEN_MAX, RESERVATION_TTL};
-use curve_wire::proto::{MutationReply, Slice, WriteFile, mutation, query};
+use curve_wire::file::mutation::{self, Rewrites, Written};
+use curve_wire::file::{INLINE_LEN_MAX, RESERVATION_TTL, query};
+use curve_wire::proto::{Slice, WriteFile};
 use futures::future::{BoxFuture, try_join_all};
 use tokio::time::{sleep, timeout};
 
 use super::{FileIo, concat};
 use crate::blocks::BLOCK_LEN_MAX;
+use crate::cache::Change;
 use crate::data_path::{RESERVATION_USABLE_FOR, Urgency};
-use crate::error::{FsError, malformed};
+use crate::error::FsError;
 use crate::metadata::grants::Claim;
 use crate::metadata::{delegation, tree};
 use crate::mount::open_files::OpenFile;
@@ -105,10 +107,10 @@ impl FileIo {
     ) -> Result<(), FsError> {
         let mut batch = buffer.take();
         let result = match self.write_in_time(request, (ino, file), &batch).await {
-            Err(FsError::Refused(DELETED)) => Ok(MutationReply::default()),
-            Ok(reply) => {
+            Err(FsError::Refused(DELETED)) => Ok(Rewrites::default()),
+            Ok(rewrites) => {
                 batch.claim.take().into_iter().for_each(Claim::consume);
-                Ok(reply)
+                Ok(rewrites)
             }
             failed => failed,
         };
@@ -137,10 +139,10 @@ impl FileIo {
         Ok(())
     }
 
-    pub(super) async fn tidy(&self, request: Request, ino: Ino, reply: MutationReply) {
+    pub(super) async fn tidy(&self, request: Request, ino: Ino, rewrites: Rewrites) {
         tokio::select! {
             biased;
-            _ = timeout(TIDY_TIMEOUT, self.data.tidy(request, ino, reply)) => {}
+            _ = timeout(TIDY_TIMEOUT, self.data.tidy(request, ino, rewrites)) => {}
             _ = self.session.files.ended() => {}
         }
     }
@@ -151,7 +153,7 @@ impl FileIo {
         request: Request,
         (ino, file): (Ino, &OpenFile),
         batch: &Batch,
-    ) -> Result<MutationReply, FsError> {
+    ) -> Result<Rewrites, FsError> {
         let mut is_first = true;
         loop {
             let began = now();
@@ -207,26 +209,33 @@ impl FileIo {
         ino: Ino,
         batch: &Batch,
         write: WriteFile,
-    ) -> Result<MutationReply, FsError> {
+    ) -> Result<Rewrites, FsError> {
         let (shown_ns, before_ns) = batch.mtime().unwrap_or_default();
         let keeps_write_time =
             shown_ns != 0 && self.session.placement.has_feature(Feature::WriteTimes);
         let write = WriteFile { shown_ns, before_ns, keeps_write_time, ..write };
         let claimed = batch.claim.as_ref().map(Claim::bytes);
         let reserved = self.session.placement.has_data_writeback().then_some(claimed.unwrap_or(0));
-        let kind = mutation::Kind::Write(WriteFile { ino: ino.0, reserved, ..write });
+        let write = WriteFile { ino: ino.0, reserved, ..write };
         // A write-back is not checked against the quota, and its failure would hide behind an
         // earlier one.
         let has_failed = self.open_files.get(ino).is_some_and(|file| file.failure().is_some());
         let queued = claimed.filter(|_| !has_failed).and_then(|_| {
-            self.writeback.try_change(Request { id: batch.number, ..request }, ino, &kind)
+            self.writeback.try_change(
+                Request { id: batch.number, ..request },
+                ino,
+                Change::Write(&write),
+            )
         });
-        let reply = match queued {
-            Some(reply) => reply,
-            None => self.session.mutate_with_id(request, ino, kind, batch.number).await?,
+        let Written { file, rewrites } = match queued {
+            Some(file) => Written { file, rewrites: Rewrites::default() },
+            None => {
+                let write = mutation::Write(write);
+                self.session.mutate_with_id(request, ino, write, Some(batch.number)).await?
+            }
         };
-        batch.writer.inspect(|mount| self.open_files.own_writes.record(*mount, &reply));
-        Ok(reply)
+        batch.writer.inspect(|mount| self.open_files.own_writes.record(*mount, &file));
+        Ok(rewrites)
     }
 
     fn inline_write(&self, batch: &Batch) -> io::Result<WriteFile> {
@@ -247,7 +256,7 @@ impl FileIo {
         request: Request,
         (ino, file): (Ino, &OpenFile),
         batch: &Batch,
-    ) -> Result<MutationReply, FsError> {
+    ) -> Result<Rewrites, FsError> {
         if batch.memory <= INLINE_LEN_MAX
             && self.session.placement.has_format_1()
             && self.session.cache(ino).accepts_inline()
@@ -303,7 +312,7 @@ impl FileIo {
         batch: &Batch,
         write: WriteFile,
         began: Duration,
-    ) -> Result<MutationReply, FsError> {
+    ) -> Result<Rewrites, FsError> {
         let parts: BTreeSet<u64> =
             write.slices.iter().map(|slice| slice.at / BLOCK_LEN_MAX * BLOCK_LEN_MAX).collect();
         let (mut retry, mut compactions) = (Retry::new("commit"), 0..COMPACTION_ATTEMPTS);
@@ -352,8 +361,7 @@ impl FileIo {
     }
 
     pub(super) async fn committed_size(&self, request: Request, ino: Ino) -> Result<u64, FsError> {
-        let reply = self.session.query(request, ino, query::Kind::Attributes(ino.0)).await?;
-        Ok(reply.attributes.ok_or_else(malformed)?.size)
+        Ok(self.session.query(request, ino, query::Attributes(ino)).await?.size)
     }
 
     /// Uploads one block for each part. Each is in flight while the next is read from the spool.

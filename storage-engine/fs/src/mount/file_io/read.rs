@@ -5,12 +5,13 @@ use std::sync::Arc;
 use bytes::Bytes;
 use curve_client::clock::now;
 use curve_types::Ino;
-use curve_wire::proto::{QueryReply, Slice, query};
+use curve_wire::file::query::{self, FileMap};
+use curve_wire::proto::Slice;
 
 use super::{FileIo, concat};
 use crate::blocks::BLOCK_LEN_MAX;
 use crate::data_path::SLICES_VALID_FOR;
-use crate::error::{FsError, malformed};
+use crate::error::FsError;
 use crate::request::Request;
 
 /// For files up to this size, the whole slice list is fetched and cached.
@@ -63,7 +64,7 @@ impl FileIo {
         while from < end {
             let valid_until = now() + SLICES_VALID_FOR;
             let reply = self.cached_slices(request, ino, from, end).await?;
-            end = end.min(reply.attributes.ok_or_else(malformed)?.size.max(at));
+            end = end.min(reply.attributes.size.max(at));
             // The reply covers whole parts.
             let last = reply.slices.last().map(Slice::end);
             let covered_to = last.map_or(end, |last| last.next_multiple_of(BLOCK_LEN_MAX)).min(end);
@@ -94,14 +95,14 @@ impl FileIo {
         ino: Ino,
         from: u64,
         to: u64,
-    ) -> Result<QueryReply, FsError> {
+    ) -> Result<FileMap, FsError> {
         let cache = self.session.cache(ino);
         if let Some(cached) = cache.slices(ino, from, to) {
             return Ok(cached);
         }
         if self.session.placement.has_format_1()
             && let Some(page) = cache.page_with_contents(ino)
-            && self.session.query(request, Ino(page.ino), query::Kind::List(page)).await.is_ok()
+            && self.session.query(request, Ino(page.ino), query::List(page)).await.is_ok()
             && let Some(cached) = cache.slices(ino, from, to)
         {
             return Ok(cached);
@@ -129,7 +130,7 @@ impl FileIo {
         let mut at = from;
         loop {
             let reply = self.data.slices(request, ino, at, u64::MAX).await?;
-            let size = reply.attributes.ok_or_else(malformed)?.size;
+            let size = reply.attributes.size;
             if from >= size || (wants_data && (at >= size || reply.slices.is_empty())) {
                 return Err(FsError::Refused(libc::ENXIO));
             }

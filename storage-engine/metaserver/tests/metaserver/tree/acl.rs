@@ -36,8 +36,8 @@ fn named([owner, user, group, mask, others]: [u8; 5]) -> Bytes {
 
 /// Sets an xattr and returns the new mode.
 fn set(memory: &mut Memory, ino: Ino, name: Bytes, value: Bytes) -> Result<u32, Errno> {
-    let asked = SetXattr { ino: ino.0, name, value, ..SetXattr::default() };
-    memory.change(Kind::SetXattr(asked)).map(|answer| answer.changed[0].mode)
+    let request = SetXattr { ino: ino.0, name, value, ..SetXattr::default() };
+    memory.change(Kind::SetXattr(request)).map(|reply| reply.changed[0].mode)
 }
 
 fn remove(memory: &mut Memory, ino: Ino, name: Bytes) -> Result<(), Errno> {
@@ -78,8 +78,8 @@ fn new_inodes_use_the_default_acl_or_else_the_umask() {
         set(&mut memory, Ino::ROOT, DEFAULT, default.clone()).expect("set");
         let target = if mode & libc::S_IFMT == link { "nowhere" } else { "" };
         let (parent, name, target) = (Ino::ROOT.0, name.into(), target.into());
-        let asked = MakeFile { parent, name, mode, target, umask: 0o077, ..MakeFile::default() };
-        let made = memory.change(Kind::Make(asked)).expect("make").changed[0];
+        let request = MakeFile { parent, name, mode, target, umask: 0o077, ..MakeFile::default() };
+        let made = memory.change(Kind::Make(request)).expect("make").changed[0];
         assert_eq!(state(&memory, Ino(made.ino)), expected, "{mode:o} in {default:?}");
     }
 }
@@ -93,8 +93,8 @@ fn mode_and_acl_change_together() {
     assert_eq!(state(&memory, ino), (0o2760, vec![(ACCESS, long)]));
 
     let permissions = Some(0o604);
-    let asked = SetAttributes { ino: ino.0, permissions, ..SetAttributes::default() };
-    memory.change(Kind::SetAttributes(asked)).expect("chmod");
+    let request = SetAttributes { ino: ino.0, permissions, ..SetAttributes::default() };
+    memory.change(Kind::SetAttributes(request)).expect("chmod");
     let changed = named([6, 4, 1, 0, 4]);
     assert_eq!(state(&memory, ino), (0o604, vec![(ACCESS, changed.clone())]));
 
@@ -111,14 +111,14 @@ fn only_an_access_acl_drops_set_group_id() {
     let mut memory = Memory::new();
     let ino = memory.make(Ino::ROOT, "directory", libc::S_IFDIR | 0o2755).expect("make");
     for (name, mode) in [(DEFAULT, 0o2755), (ACCESS, 0o755)] {
-        let asked = SetXattr {
+        let request = SetXattr {
             ino: ino.0,
             name,
             value: plain([7, 5, 5]),
             drop_set_group_id: true,
             ..SetXattr::default()
         };
-        memory.change(Kind::SetXattr(asked)).expect("set");
+        memory.change(Kind::SetXattr(request)).expect("set");
         assert_eq!(state(&memory, ino).0, mode);
     }
 }

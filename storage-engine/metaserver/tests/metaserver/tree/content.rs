@@ -53,11 +53,11 @@ impl File {
             });
             from = to;
         }
-        let asked = WriteFile { ino: self.ino.0, slices: found, ..WriteFile::default() };
-        let answer = self.memory.change(Kind::Write(asked)).expect("write");
+        let request = WriteFile { ino: self.ino.0, slices: found, ..WriteFile::default() };
+        let reply = self.memory.change(Kind::Write(request)).expect("write");
         self.bytes.extend((at..at + len).map(|place| (place, value)));
         self.size = self.size.max(at + len);
-        assert_eq!(answer.changed[0].size, self.size);
+        assert_eq!(reply.changed[0].size, self.size);
     }
 
     /// Compacts a part as a mount does.
@@ -75,9 +75,9 @@ impl File {
         let block = self.upload(value);
         let after =
             Some(Slice { at, len: (end - at) as u32, block, offset: 0, ..Slice::default() });
-        let asked = CompactFile { updates_inode: true, ino: self.ino.0, before, after };
-        self.memory.change(Kind::Compact(asked.clone())).expect("compact");
-        assert_eq!(self.memory.change(Kind::Compact(asked)).map(|_| ()), Err(Errno::EAGAIN));
+        let request = CompactFile { updates_inode: true, ino: self.ino.0, before, after };
+        self.memory.change(Kind::Compact(request.clone())).expect("compact");
+        assert_eq!(self.memory.change(Kind::Compact(request)).map(|_| ()), Err(Errno::EAGAIN));
     }
 
     /// Compacts two slices while a third is appended.
@@ -87,13 +87,13 @@ impl File {
         self.write(self.size, 10, 7);
         let block = self.upload(7);
         let after = Some(Slice { len: first.len + second.len, block, offset: 0, ..first.clone() });
-        let asked = CompactFile { updates_inode: true, ino: self.ino.0, before: found, after };
-        self.memory.change(Kind::Compact(asked)).expect("compact");
+        let request = CompactFile { updates_inode: true, ino: self.ino.0, before: found, after };
+        self.memory.change(Kind::Compact(request)).expect("compact");
     }
 
     fn resize(&mut self, size: u64) {
-        let asked = SetAttributes { ino: self.ino.0, size: Some(size), ..Default::default() };
-        self.memory.change(Kind::SetAttributes(asked)).expect("truncate");
+        let request = SetAttributes { ino: self.ino.0, size: Some(size), ..Default::default() };
+        self.memory.change(Kind::SetAttributes(request)).expect("truncate");
         self.bytes.retain(|place, _| *place < size);
         self.size = size;
     }
@@ -144,7 +144,7 @@ fn step() -> impl Strategy<Value = Step> {
 
 proptest! {
     #[test]
-    fn the_last_write_counts_and_no_block_is_lost(steps in prop::collection::vec(step(), 1..80)) {
+    fn the_last_write_wins_and_no_block_leaks(steps in prop::collection::vec(step(), 1..80)) {
         let mut file = File::new();
         for step in steps {
             match step {
@@ -198,8 +198,8 @@ fn an_uploaded_block_is_garbage_only_once_its_reservation_expires() {
         file.memory.change(Kind::ReserveBlocks(ReserveBlocks::default())).expect("reserve");
         let unused = refusal(garbage(&file.memory, 0, 0, i64::MAX, usize::MAX)).expect("list");
         let slices = vec![Slice { at: 0, len: 5, block, offset: 0, ..Slice::default() }];
-        let asked = WriteFile { ino: file.ino.0, slices, ..WriteFile::default() };
-        let is_refused = file.memory.change(Kind::Write(asked)).is_err();
+        let request = WriteFile { ino: file.ino.0, slices, ..WriteFile::default() };
+        let is_refused = file.memory.change(Kind::Write(request)).is_err();
         assert_eq!((unused.contains(&block), is_refused), (is_over, is_over));
     }
 }
@@ -211,8 +211,8 @@ fn a_file_keeps_the_reported_mtime_unless_another_mount_changed_it() {
         let block = file.upload(1);
         let slices = vec![Slice { at: 0, len: 5, block, offset: 0, ..Slice::default() }];
         let ino = file.ino.0;
-        let asked = WriteFile { ino, slices, shown_ns, before_ns, ..WriteFile::default() };
-        let changed = file.memory.change(Kind::Write(asked)).expect("write").changed[0];
+        let request = WriteFile { ino, slices, shown_ns, before_ns, ..WriteFile::default() };
+        let changed = file.memory.change(Kind::Write(request)).expect("write").changed[0];
         assert!(changed.changed_ns >= changed.modified_ns);
         changed.modified_ns
     };
@@ -230,8 +230,8 @@ fn a_late_commit_stores_the_time_of_its_write_and_keeps_a_later_utime() {
     let write = |file: &mut File, before_ns, shown_ns| {
         let (ino, appended) = (file.ino.0, "data".into());
         let timed = WriteFile { shown_ns, before_ns, keeps_write_time: true, ..Default::default() };
-        let asked = WriteFile { ino, appended, ..timed };
-        file.memory.change(Kind::Write(asked)).expect("write").changed[0].version()
+        let request = WriteFile { ino, appended, ..timed };
+        file.memory.change(Kind::Write(request)).expect("write").changed[0].version()
     };
     let mut file = File::new();
     let created = attributes(&file.memory, file.ino).expect("it exists").modified_ns;
@@ -266,12 +266,12 @@ fn only_reserved_blocks_can_be_committed_and_only_once() {
             offset: 0,
             ..Slice::default()
         };
-        let asked = WriteFile {
+        let request = WriteFile {
             ino: file.ino.0,
             slices: slices.iter().map(slice).collect(),
             ..WriteFile::default()
         };
-        file.memory.change(Kind::Write(asked)).map(|answer| answer.changed[0].size)
+        file.memory.change(Kind::Write(request)).map(|reply| reply.changed[0].size)
     };
     assert_eq!(write(&mut file, &[(0, 3)]), Err(Errno::EINVAL), "not reserved");
     let block = file.upload(1);

@@ -85,8 +85,8 @@ impl Files {
             });
             from = to;
         }
-        let asked = WriteFile { ino: self.files[file].ino.0, slices, ..WriteFile::default() };
-        self.memory.change(Kind::Write(asked)).expect("write");
+        let request = WriteFile { ino: self.files[file].ino.0, slices, ..WriteFile::default() };
+        self.memory.change(Kind::Write(request)).expect("write");
         self.files[file].put(at..at + len, written);
     }
 
@@ -97,27 +97,27 @@ impl Files {
         len: u64,
     ) -> Result<MutationReply, Errno> {
         let [ino, new_ino] = [from, to].map(|file| self.files[file].ino.0);
-        let asked = CopyRange { ino, at, new_ino, new_at, len };
-        let answer = self.memory.change(Kind::CopyRange(asked))?;
-        if answer.copied > 0 {
-            let copied = moved(&self.files[from].content, at..at + answer.copied, new_at);
-            self.files[to].put(new_at..new_at + answer.copied, copied);
+        let request = CopyRange { ino, at, new_ino, new_at, len };
+        let reply = self.memory.change(Kind::CopyRange(request))?;
+        if reply.copied > 0 {
+            let copied = moved(&self.files[from].content, at..at + reply.copied, new_at);
+            self.files[to].put(new_at..new_at + reply.copied, copied);
         }
-        Ok(answer)
+        Ok(reply)
     }
 
     fn resize(&mut self, file: usize, size: u64) {
         let file = &mut self.files[file];
-        let asked = SetAttributes { ino: file.ino.0, size: Some(size), ..Default::default() };
-        self.memory.change(Kind::SetAttributes(asked)).expect("truncate");
+        let request = SetAttributes { ino: file.ino.0, size: Some(size), ..Default::default() };
+        self.memory.change(Kind::SetAttributes(request)).expect("truncate");
         file.content.retain(|at, _| *at < size);
         file.size = size;
     }
 
     fn clear(&mut self, file: usize, at: u64, len: u64) {
         let file = &mut self.files[file];
-        let asked = AllocateFile { ino: file.ino.0, at, len, keep_size: false, clear: true };
-        self.memory.change(Kind::Allocate(asked)).expect("clear");
+        let request = AllocateFile { ino: file.ino.0, at, len, keep_size: false, clear: true };
+        self.memory.change(Kind::Allocate(request)).expect("clear");
         file.put(at..at + len, Content::new());
     }
 
@@ -132,8 +132,8 @@ impl Files {
         let block = self.upload(content);
         let after =
             Some(Slice { at, len: (end - at) as u32, block, offset: 0, ..Slice::default() });
-        let asked = CompactFile { updates_inode: true, ino, before, after };
-        self.memory.change(Kind::Compact(asked)).expect("compact");
+        let request = CompactFile { updates_inode: true, ino, before, after };
+        self.memory.change(Kind::Compact(request)).expect("compact");
     }
 
     /// Deletes a file and creates a new one.
@@ -142,7 +142,7 @@ impl Files {
         self.memory.change(Kind::Unlink(removed)).expect("remove");
         self.memory.now_ns += ORPHAN_TIMEOUT_NS;
         let inos = vec![self.files[file].ino.0];
-        self.memory.change(Kind::DeleteUnnamed(Inos { inos })).expect("delete");
+        self.memory.change(Kind::DeleteOrphans(Inos { inos })).expect("delete");
         self.files[file] = File::make(&mut self.memory, file);
     }
 
@@ -232,7 +232,7 @@ proptest! {
                     let there_is = files.files[from.0].size.saturating_sub(from.1).min(len);
                     let overlaps = from.0 == to.0 && from.1.abs_diff(to.1) < there_is;
                     let expected = if overlaps { Err(Errno::EINVAL) } else { Ok(there_is) };
-                    let copied = files.copy(from, to, len).map(|answer| answer.copied);
+                    let copied = files.copy(from, to, len).map(|reply| reply.copied);
                     prop_assert_eq!(copied, expected);
                 }
                 Step::Resize((file, size)) => files.resize(file, size),
@@ -256,8 +256,8 @@ fn a_block_is_garbage_once_its_last_reference_is_dropped() {
         let mut files = Files::new();
         files.write(0, 10, 20, 1);
         for copy in [1, 2] {
-            let answer = files.copy((0, 0), (copy, 5), 100).expect("copy");
-            assert_eq!(answer.copied, 30, "there is no more");
+            let reply = files.copy((0, 0), (copy, 5), 100).expect("copy");
+            assert_eq!(reply.copied, 30, "there is no more");
         }
         for next in first..first + FILES {
             assert!(files.garbage().is_empty());
@@ -269,14 +269,14 @@ fn a_block_is_garbage_once_its_last_reference_is_dropped() {
 }
 
 #[test]
-fn copying_changes_its_target_alone_and_counts_as_writing_does() {
+fn a_copy_changes_only_its_target_and_is_charged_like_a_write() {
     let mut files = Files::new();
     files.write(0, 0, 10, 1);
     let source = |files: &Files| refusal(attributes(&files.memory, files.files[0].ino));
     let before = source(&files);
-    let answer = files.copy((0, 4), (1, 100), 50).expect("copy");
-    assert_eq!((answer.copied, answer.changed.len()), (6, 1));
-    let (changed, now) = (answer.changed[0], files.memory.now_ns);
+    let reply = files.copy((0, 4), (1, 100), 50).expect("copy");
+    assert_eq!((reply.copied, reply.changed.len()), (6, 1));
+    let (changed, now) = (reply.changed[0], files.memory.now_ns);
     assert_eq!((Ino(changed.ino), changed.size), (files.files[1].ino, 106));
     assert_eq!((changed.modified_ns, changed.changed_ns), (now, now));
     assert_eq!(source(&files), before);
@@ -290,7 +290,7 @@ fn copying_changes_its_target_alone_and_counts_as_writing_does() {
 }
 
 #[test]
-fn a_long_file_is_copied_by_several_changes() {
+fn a_long_file_is_copied_by_several_mutations() {
     let mut files = Files::new();
     (0..1500).for_each(|part| files.write(0, part * CHUNK_SIZE, 1, 1));
     let (mut at, mut changes) = (0, 0);
@@ -311,10 +311,10 @@ fn a_copy_with_too_many_slices_falls_back_to_copying_data() {
     files.resize(0, 2);
     let mut size = 2;
     while size < 2 * SLICES_MAX {
-        let answer = files.copy((0, 0), (0, size), size).expect("copy");
-        assert_eq!(answer.copied, size);
+        let reply = files.copy((0, 0), (0, size), size).expect("copy");
+        assert_eq!(reply.copied, size);
         size *= 2;
-        assert_eq!(answer.crowded.is_empty(), size / 2 <= 256);
+        assert_eq!(reply.to_compact.is_empty(), size / 2 <= 256);
     }
     assert_eq!(files.copy((0, 0), (0, size), 2).expect("no error").copied, 0);
     files.check();

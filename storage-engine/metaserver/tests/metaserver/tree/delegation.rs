@@ -6,8 +6,8 @@ use bytes::Bytes;
 use curve_types::Ino;
 use curve_wire::file::DELEGATED_INODES;
 use curve_wire::proto::{
-    Done, FileName, Inos, Mutation, MutationReply, RemoveFile, RenameFile, SetQuota, SetXattr,
-    mutation::Kind,
+    FileName, Inos, Mutation, MutationReply, RemoveFile, RenameFile, SetQuota, SetXattr,
+    WriteBackTag, mutation::Kind,
 };
 
 use curve_metaserver::{Abort, Errno, ORPHAN_TIMEOUT_NS, attributes, list, stored_attributes};
@@ -24,14 +24,19 @@ const OTHER: u64 = 2;
 fn delegated() -> (Memory, Ino, u64) {
     let mut memory = Memory::new();
     let directory = memory.make(Ino::ROOT, "directory", DIRECTORY).expect("a new name");
-    let answer = memory.change(Kind::Delegate(directory.0)).expect("not delegated");
-    (memory, directory, answer.first_inode)
+    let reply = memory.change(Kind::Delegate(directory.0)).expect("not delegated");
+    (memory, directory, reply.first_inode)
 }
 
 /// A write-back with this sequence number.
 fn done(number: u64, ino: u64, kind: Kind) -> Mutation {
-    let done = Some(Done { number, at_ns: 1_000_000 + number as i64, ino, ..Done::default() });
-    Mutation { done, ..kind.into() }
+    let done = Some(WriteBackTag {
+        number,
+        at_ns: 1_000_000 + number as i64,
+        ino,
+        ..WriteBackTag::default()
+    });
+    Mutation { write_back: done, ..kind.into() }
 }
 
 impl Memory {
@@ -72,8 +77,8 @@ fn creates_and_removals_are_written_back() {
         (first + 2, rmdir(below, "gone")),
     ];
     for (number, (ino, kind)) in (1..).zip(changes) {
-        let told = memory.write_back(number, ino, kind).expect("its directory").changed;
-        assert!(told.len() == 1 && told[0].ino == ino, "{told:?}");
+        let written_back = memory.write_back(number, ino, kind).expect("its directory").changed;
+        assert!(written_back.len() == 1 && written_back[0].ino == ino, "{written_back:?}");
     }
     let mut found = BTreeMap::new();
     memory.walk(Ino::ROOT, "", &mut found);
@@ -91,11 +96,11 @@ fn creates_and_removals_are_written_back() {
         (usual.0 + 1, making(directory, "of an unallocated number", FILE)),
         (Ino::new(7, 1).0, making(directory, "of another partition", FILE)),
         (first, making(directory, "of a number that is used", FILE)),
-        (first, Kind::GiveBack(directory.0)),
+        (first, Kind::ReturnDelegation(directory.0)),
     ];
     for (number, (ino, kind)) in (10..).zip(refused) {
-        let answer = memory.write_back(number, ino, kind.clone()).map(|_| ());
-        assert_eq!(answer, Err(Errno::EINVAL), "{kind:?}");
+        let reply = memory.write_back(number, ino, kind.clone()).map(|_| ());
+        assert_eq!(reply, Err(Errno::EINVAL), "{kind:?}");
     }
 }
 
@@ -107,8 +112,11 @@ fn a_queued_rename_or_removal_does_not_wait_for_the_delegation_of_its_file() {
     memory.as_other(|other| other.change(Kind::Delegate(file.0))).expect("not delegated");
     let mut write_back = |number, skips_recall, kind| {
         let mut mutation = done(number, file.0, kind);
-        mutation.done = mutation.done.map(|done| Done { skips_recall, ..done });
-        let links = memory.change_all(vec![mutation]).remove(0).map(|told| told.changed[0].links);
+        mutation.write_back = mutation.write_back.map(|done| WriteBackTag { skips_recall, ..done });
+        let links = memory
+            .change_all(vec![mutation])
+            .remove(0)
+            .map(|written_back| written_back.changed[0].links);
         (links, matches!(attributes(&memory, file), Err(Abort::Delegated(_))))
     };
     assert_eq!(write_back(1, false, renamed(directory, "a", "b")), (Err(Errno::EBUSY), true));
@@ -154,8 +162,8 @@ proptest! {
         let (mut once, directory, first) = delegated();
         let mut often = once.clone();
         let changes = write_backs(&steps, directory, first);
-        for answer in once.change_all(changes.clone()) {
-            answer.expect("no conflict");
+        for reply in once.change_all(changes.clone()) {
+            reply.expect("no conflict");
         }
         let mut known = 0;
         for (from, count) in resends.into_iter().chain([(0, changes.len())]) {
@@ -163,8 +171,8 @@ proptest! {
             let from = from.min(known);
             let to = (from + count).min(changes.len());
             if from < to {
-                for answer in often.change_all(changes[from..to].to_vec()) {
-                    answer.expect("no conflict");
+                for reply in often.change_all(changes[from..to].to_vec()) {
+                    reply.expect("no conflict");
                 }
             }
             known = known.max(to);
@@ -172,7 +180,7 @@ proptest! {
         let names = |memory: &Memory| list(memory, directory, 0, 9).expect("its directory");
         prop_assert_eq!(names(&once), names(&often));
         let links = |memory: &Memory| changes.iter().map(|change| {
-            let ino = Ino(change.done.expect("it has one").ino);
+            let ino = Ino(change.write_back.expect("it has one").ino);
             attributes(memory, ino).expect("it is there").links
         }).collect::<Vec<_>>();
         prop_assert_eq!(links(&once), links(&often));
@@ -187,12 +195,13 @@ fn blocked_write_backs_stay_in_order() {
         let makes = [(own, "a"), (directory, "b"), (own, "c")].into_iter().zip(0..);
         makes.map(|((at, name), n)| done(n + 1, first + n, making(at, name, FILE))).collect()
     };
-    memory.change(Kind::GiveBack(directory.0)).expect("it has it");
+    memory.change(Kind::ReturnDelegation(directory.0)).expect("it has it");
     memory.as_other(|memory| memory.change(Kind::Delegate(directory.0)).expect("not delegated"));
-    let answers: Vec<_> = memory.change_all(changes()).into_iter().map(|a| a.map(|_| ())).collect();
-    assert_eq!(answers, [Ok(()), Err(Errno::EBUSY), Err(Errno::EBUSY)]);
-    memory.as_other(|memory| memory.change(Kind::GiveBack(directory.0)).expect("it has it"));
-    memory.change_all(changes()).into_iter().for_each(|answer| drop(answer.expect("it is free")));
+    let replies: Vec<_> = memory.change_all(changes()).into_iter().map(|a| a.map(|_| ())).collect();
+    assert_eq!(replies, [Ok(()), Err(Errno::EBUSY), Err(Errno::EBUSY)]);
+    memory
+        .as_other(|memory| memory.change(Kind::ReturnDelegation(directory.0)).expect("it has it"));
+    memory.change_all(changes()).into_iter().for_each(|reply| drop(reply.expect("it is free")));
     let count = |directory| list(&memory, directory, 0, 9).expect("not delegated").len();
     assert_eq!((count(own), count(directory)), (2, 1));
 }
@@ -211,14 +220,14 @@ fn a_delegation_blocks_other_sessions_until_it_is_returned() {
         assert_eq!(memory.make(directory, "other", FILE), Err(Errno::EBUSY));
         assert_eq!(memory.change(Kind::Delegate(directory.0)).map(|_| ()), Err(Errno::EBUSY));
         // Only the owner can return the delegation.
-        memory.change(Kind::GiveBack(directory.0)).expect("nothing to do");
+        memory.change(Kind::ReturnDelegation(directory.0)).expect("nothing to do");
         assert!(attributes(memory, directory).is_err());
     });
-    memory.change(Kind::GiveBack(directory.0)).expect("it has it");
+    memory.change(Kind::ReturnDelegation(directory.0)).expect("it has it");
     memory.as_other(|memory| {
         assert_eq!(memory.look_up(directory, "below"), Ok(Ino(first)));
         memory.make(directory, "other", FILE).expect("not delegated");
-        assert!(attributes(memory, Ino(first)).is_err(), "this was not given back");
+        assert!(attributes(memory, Ino(first)).is_err(), "the delegation was not returned");
     });
     // A former owner's late write-back succeeds if nothing conflicts with it.
     memory
@@ -226,7 +235,7 @@ fn a_delegation_blocks_other_sessions_until_it_is_returned() {
         .expect("there is no such name");
     for refused in [Errno::EEXIST, Errno::ESTALE] {
         let taken = memory.write_back(3, first + 2, making(directory, "other", FILE));
-        assert_eq!(taken.map(|_| ()), Err(refused), "it stays so if it is told again");
+        assert_eq!(taken.map(|_| ()), Err(refused), "a resent write-back fails again");
     }
     // The name that it removed or renamed now refers to another file.
     memory.as_other(|memory| {
@@ -243,11 +252,14 @@ fn a_delegation_blocks_other_sessions_until_it_is_returned() {
 #[test]
 fn a_revocation_applies_only_to_the_named_session() {
     let (mut memory, directory, _) = delegated();
-    let give_back = |silent| Mutation { silent, ..Kind::GiveBack(directory.0).into() };
+    let return_delegation = |revoked_session| Mutation {
+        revoked_session,
+        ..Kind::ReturnDelegation(directory.0).into()
+    };
     memory.as_other(|memory| {
-        memory.change(give_back(3)).expect("nothing to do");
+        memory.change(return_delegation(3)).expect("nothing to do");
         assert!(attributes(memory, directory).is_err());
-        memory.change(give_back(1)).expect("taken");
+        memory.change(return_delegation(1)).expect("taken");
         memory.change(Kind::Delegate(directory.0)).expect("not delegated");
     });
     assert!(matches!(attributes(&memory, directory), Err(Abort::Delegated(_))));
@@ -260,8 +272,8 @@ fn a_write_back_reports_exceeding_a_quota_set_later() {
     memory.change(Kind::SetQuota(limit)).expect("there is less");
     for (number, exceeds) in [(1, false), (2, true)] {
         let name = if exceeds { "b" } else { "a" };
-        let told = memory.write_back(number, first + number, making(directory, name, FILE));
-        assert_eq!(told.expect("it is there").exceeds_quota, exceeds);
+        let written_back = memory.write_back(number, first + number, making(directory, name, FILE));
+        assert_eq!(written_back.expect("it is there").exceeds_quota, exceeds);
     }
     assert_eq!(memory.make(directory, "c", FILE), Err(Errno::EDQUOT));
 }
@@ -289,14 +301,14 @@ fn directories_with_xattrs_or_inode_quotas_are_not_delegated() {
 fn a_removed_tree_is_deleted_without_recalls() {
     let (mut memory, directory, first) = delegated();
     memory.write_back(1, first, making(directory, "below", DIRECTORY)).expect("its directory");
-    memory.change(Kind::GiveBack(directory.0)).expect("it has it");
+    memory.change(Kind::ReturnDelegation(directory.0)).expect("it has it");
     memory.as_other(|memory| {
         let tree = RemoveFile { parent: Ino::ROOT.0, name: "directory".into() };
         memory.change(Kind::RemoveTree(tree)).expect("not delegated");
         for ino in [directory.0, first] {
             memory.now_ns += ORPHAN_TIMEOUT_NS;
             let due = Inos { inos: vec![ino] };
-            memory.change(Kind::DeleteUnnamed(due)).expect("they are not open");
+            memory.change(Kind::DeleteOrphans(due)).expect("they are not open");
             assert!(matches!(attributes(memory, Ino(ino)), Err(Abort::Refused(Errno::ESTALE))));
         }
     });

@@ -6,7 +6,7 @@ use curve_metaserver::{COLD_AFTER_NS, Errno, Key, garbage, inline_bytes, packabl
 use curve_types::{CHUNK_SIZE, Ino};
 use curve_wire::file::INLINE_LEN_MAX;
 use curve_wire::proto::{
-    CopyRange, Done, FileSlices, Mutation, PackFiles, SetAttributes, Slice, WriteFile,
+    CopyRange, FileSlices, Mutation, PackFiles, SetAttributes, Slice, WriteBackTag, WriteFile,
     mutation::Kind,
 };
 use proptest::prelude::*;
@@ -173,9 +173,17 @@ fn a_write_back_after_a_revocation_overwrites_nothing() {
         }),
         append(ino, b"line".to_vec()),
     ];
-    let done =
-        |number| Some(Done { number, at_ns, ino: ino.0, delegation: ino.0, ..Done::default() });
-    let late = late.into_iter().zip(1..).map(|(kind, n)| Mutation { done: done(n), ..kind.into() });
+    let done = |number| {
+        Some(WriteBackTag {
+            number,
+            at_ns,
+            ino: ino.0,
+            delegation: ino.0,
+            ..WriteBackTag::default()
+        })
+    };
+    let late =
+        late.into_iter().zip(1..).map(|(kind, n)| Mutation { write_back: done(n), ..kind.into() });
     let sizes =
         memory.change_all(late.collect()).into_iter().map(|reply| Ok(reply?.changed[0].size));
     assert_eq!(Vec::from_iter(sizes), [Err(Errno::ESTALE), Err(Errno::ESTALE), Ok(9)]);

@@ -42,7 +42,7 @@ fn conflicts(model: &Model, step: &Step) -> bool {
     held.any(|held| held.is_some_and(|exclusive| exclusive || step.exclusive))
 }
 
-fn asked(ino: Ino, step: &Step) -> LockFile {
+fn request(ino: Ino, step: &Step) -> LockFile {
     let Step { owner, exclusive, release, .. } = *step;
     let (first, last) = (*step.range.start(), *step.range.end());
     LockFile { ino: ino.0, owner, first, last, exclusive, release, ..LockFile::default() }
@@ -57,9 +57,9 @@ proptest! {
         for step in &steps {
             memory.session = step.session;
             let in_the_way = conflicts(&model, step);
-            let found = conflicting_lock(&memory, memory.now_ns, step.session, &asked(ino, step));
+            let found = conflicting_lock(&memory, memory.now_ns, step.session, &request(ino, step));
             prop_assert_eq!(refusal(found).expect("look").is_some(), in_the_way);
-            let done = memory.change(Kind::Lock(asked(ino, step))).map(|_| ());
+            let done = memory.change(Kind::Lock(request(ino, step))).map(|_| ());
             if in_the_way && !step.release {
                 prop_assert_eq!(done, Err(Errno::EAGAIN));
                 continue;
@@ -74,7 +74,7 @@ proptest! {
 }
 
 #[test]
-fn a_session_that_is_silent_loses_its_locks_and_changes_nothing_more() {
+fn a_session_without_keep_alives_loses_its_locks_and_is_fenced() {
     let mut memory = Memory::new();
     let ino = memory.make(Ino::ROOT, "file", libc::S_IFREG | 0o644).expect("make");
     let whole = LockFile {

@@ -90,17 +90,18 @@ impl Memory {
         self.now_ns += 1;
         let count = changes.len() as i64;
         let changes = changes.into_iter().map(Into::into).collect();
-        let answer = self.execute(Kind::All(Mutations { changes }).into());
+        let reply = self.execute(Kind::Batch(Mutations { mutations: changes }).into());
         self.now_ns += count - 1;
-        answer.answers.into_iter().map(done).collect()
+        reply.replies.into_iter().map(done).collect()
     }
 
     pub fn execute(&mut self, change: Mutation) -> MutationReply {
         let (now_ns, session) = (self.now_ns, self.session);
         let (change, next_ino) =
             (Mutation { now_ns, session, ..change }, self.last_allocated.0 + 1);
-        let outcome = execute_command(self, change, Ino(next_ino)).expect("memory can be read");
-        let Outcome { reply: answer, written, last_allocated } = outcome;
+        let outcome =
+            execute_command(self, change.into(), Ino(next_ino)).expect("memory can be read");
+        let Outcome { response, written, last_allocated } = outcome;
         self.last_allocated = last_allocated.unwrap_or(self.last_allocated);
         for (key, record) in written {
             assert_eq!(key.ino().partition(), self.partition(), "{key:?}");
@@ -109,18 +110,18 @@ impl Memory {
                 None => self.records.remove(&key),
             };
         }
-        answer
+        response.into()
     }
 
     pub fn make(&mut self, parent: Ino, name: &str, mode: u32) -> Result<Ino, Errno> {
-        self.change(making(parent, name, mode)).map(|answer| Ino(answer.changed[0].ino))
+        self.change(making(parent, name, mode)).map(|reply| Ino(reply.changed[0].ino))
     }
 
     /// Takes the next reserved block number, as a mount does.
     pub fn next_block(&mut self) -> u64 {
         self.blocks.next().unwrap_or_else(|| {
-            let answer = self.change(Kind::ReserveBlocks(ReserveBlocks::default()));
-            let first = answer.expect("reserve").first_block;
+            let reply = self.change(Kind::ReserveBlocks(ReserveBlocks::default()));
+            let first = reply.expect("reserve").first_block;
             self.blocks = first + 1..first + 64;
             first
         })
@@ -159,8 +160,8 @@ pub fn making(parent: Ino, name: &str, mode: u32) -> Kind {
     })
 }
 
-pub fn done(answer: MutationReply) -> Result<MutationReply, Errno> {
-    if answer.errno == 0 { Ok(answer) } else { Err(Errno(answer.errno as i32)) }
+pub fn done(reply: MutationReply) -> Result<MutationReply, Errno> {
+    if reply.errno == 0 { Ok(reply) } else { Err(Errno(reply.errno as i32)) }
 }
 
 pub fn refusal<T>(result: Result<T, Abort>) -> Result<T, Errno> {

@@ -79,7 +79,7 @@ fn step() -> impl Strategy<Value = Step> {
 }
 
 /// The mutation that a mount sends for a step.
-fn asked(memory: &Memory, step: &Step) -> Result<Kind, Errno> {
+fn request(memory: &Memory, step: &Step) -> Result<Kind, Errno> {
     let bytes = |name: &str| Bytes::copy_from_slice(name.as_bytes());
     Ok(match step {
         Step::Make((path, name), kind) => making(memory.resolve(path)?, name, kind | 0o755),
@@ -108,8 +108,8 @@ fn asked(memory: &Memory, step: &Step) -> Result<Kind, Errno> {
 }
 
 fn do_ours(memory: &mut Memory, step: &Step) -> Result<(), Errno> {
-    let asked = asked(memory, step)?;
-    memory.change(asked).map(|_| ())
+    let request = request(memory, step)?;
+    memory.change(request).map(|_| ())
 }
 
 fn do_theirs(root: &Path, step: &Step) -> io::Result<()> {
@@ -165,11 +165,11 @@ proptest! {
     ) {
         let (mut one_by_one, mut together) = (Memory::new(), Memory::new());
         for steps in steps.chunks(BATCH_MUTATIONS_MAX) {
-            let kinds = steps.iter().filter_map(|step| asked(&one_by_one, step).ok());
+            let kinds = steps.iter().filter_map(|step| request(&one_by_one, step).ok());
             let kinds: Vec<Kind> = kinds.collect();
-            let answers = together.change_all(kinds.clone());
+            let replies = together.change_all(kinds.clone());
             let expected: Vec<_> = kinds.into_iter().map(|kind| one_by_one.change(kind)).collect();
-            prop_assert_eq!(answers, expected);
+            prop_assert_eq!(replies, expected);
             prop_assert_eq!(&together.records, &one_by_one.records);
         }
     }
@@ -201,8 +201,8 @@ fn a_listing_returns_stable_entries_despite_concurrent_changes() {
 fn children_of_a_set_group_id_directory_inherit_its_group() {
     let mut memory = Memory::new();
     let shared = memory.make(Ino::ROOT, "shared", libc::S_IFDIR | 0o2775).expect("make");
-    let asked = SetAttributes { ino: shared.0, gid: Some(42), ..SetAttributes::default() };
-    memory.change(Kind::SetAttributes(asked)).expect("chgrp");
+    let request = SetAttributes { ino: shared.0, gid: Some(42), ..SetAttributes::default() };
+    memory.change(Kind::SetAttributes(request)).expect("chgrp");
     let below = memory.make(shared, "below", libc::S_IFDIR | 0o755).expect("make");
     let below = attributes(&memory, below).expect("it is there");
     assert_eq!((below.gid, below.mode), (42, libc::S_IFDIR | 0o2755));
@@ -212,18 +212,18 @@ fn children_of_a_set_group_id_directory_inherit_its_group() {
 }
 
 #[test]
-fn attributes_change_as_asked_and_no_others() {
+fn setattr_changes_only_the_requested_attributes() {
     let mut memory = Memory::new();
     let ino = memory.make(Ino::ROOT, "tool", libc::S_IFREG | 0o6755).expect("make");
     let before = attributes(&memory, ino).expect("it is there");
-    let asked = SetAttributes {
+    let request = SetAttributes {
         ino: ino.0,
         uid: Some(7),
         size: Some(4096),
         drop_privileges: true,
         ..SetAttributes::default()
     };
-    let now = memory.change(Kind::SetAttributes(asked)).expect("change").changed.remove(0);
+    let now = memory.change(Kind::SetAttributes(request)).expect("change").changed.remove(0);
     let mode = libc::S_IFREG | 0o755;
     let (modified_ns, changed_ns) = (memory.now_ns, memory.now_ns);
     let expected = curve_wire::proto::FileAttributes {
@@ -249,9 +249,9 @@ fn extended_attributes_are_kept_up_to_their_limits() {
     let ino = memory.make(Ino::ROOT, "file", libc::S_IFREG).expect("make");
     let mut set = |name: &str, len: usize, must_exist, must_not_exist| {
         let (name, value) = (name.to_owned().into(), vec![7; len].into());
-        let asked =
+        let request =
             SetXattr { ino: ino.0, name, value, must_exist, must_not_exist, ..SetXattr::default() };
-        memory.change(Kind::SetXattr(asked)).map(|answer| answer.changed[0].has_xattrs)
+        memory.change(Kind::SetXattr(request)).map(|reply| reply.changed[0].has_xattrs)
     };
     assert_eq!(set("user.a", 10, true, false), Err(Errno::ENODATA));
     assert_eq!(set("user.a", 10, false, true), Ok(true));
@@ -261,8 +261,8 @@ fn extended_attributes_are_kept_up_to_their_limits() {
     assert_eq!(set("", 1, false, false), Err(Errno::ERANGE));
     assert_eq!(refusal(xattr(&memory, ino, b"user.a")).map(|value| value.len()), Ok(20));
     let removed = curve_wire::proto::FileName { ino: ino.0, name: "user.a".into() };
-    let answer = memory.change(Kind::RemoveXattr(removed)).expect("remove");
-    assert!(!answer.changed[0].has_xattrs);
+    let reply = memory.change(Kind::RemoveXattr(removed)).expect("remove");
+    assert!(!reply.changed[0].has_xattrs);
     assert_eq!(refusal(xattr(&memory, ino, b"user.a")), Err(Errno::ENODATA));
 }
 

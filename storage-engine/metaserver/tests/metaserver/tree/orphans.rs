@@ -2,12 +2,12 @@
 
 use curve_metaserver::{Errno, ORPHAN_TIMEOUT_NS, attributes, garbage, orphans};
 use curve_types::{CHUNK_SIZE, Ino};
-use curve_wire::proto::{Inos, LinkFile, RemoveFile, UnnamedFile, mutation::Kind};
+use curve_wire::proto::{Inos, LinkFile, OrphanFile, RemoveFile, mutation::Kind};
 
 use crate::tree::content::File;
 use crate::tree::memory::{Memory, refusal};
 
-fn listed(memory: &Memory) -> Vec<UnnamedFile> {
+fn listed(memory: &Memory) -> Vec<OrphanFile> {
     refusal(orphans(memory, 0, 0, memory.now_ns).collect()).expect("list")
 }
 
@@ -21,36 +21,36 @@ fn a_removed_file_stays_while_it_is_open_and_then_goes_with_its_blocks() {
     let removed = RemoveFile { parent: Ino::ROOT.0, name: "file".into() };
     memory.change(Kind::Unlink(removed)).expect("remove");
     let inos = || Inos { inos: vec![ino.0] };
-    let delete = |memory: &mut Memory| memory.change(Kind::DeleteUnnamed(inos())).expect("delete");
+    let delete = |memory: &mut Memory| memory.change(Kind::DeleteOrphans(inos())).expect("delete");
     let found = |memory: &Memory| refusal(attributes(memory, ino)).map(|found| found.links);
 
     memory.now_ns += ORPHAN_TIMEOUT_NS - 10;
     assert!(
-        matches!(listed(&memory)[..], [file @ UnnamedFile { is_due: false, .. }] if file.ino == ino.0)
+        matches!(listed(&memory)[..], [it @ OrphanFile { is_due: false, .. }] if it.ino == ino.0)
     );
-    memory.change(Kind::KeepUnnamed(inos())).expect("keep");
+    memory.change(Kind::KeepOrphans(inos())).expect("keep");
     memory.now_ns += ORPHAN_TIMEOUT_NS - 10;
     delete(&mut memory);
     assert_eq!(found(&memory), Ok(0), "it was open lately");
 
     memory.now_ns += 10;
     assert!(
-        matches!(listed(&memory)[..], [file @ UnnamedFile { is_due: true, .. }] if file.ino == ino.0)
+        matches!(listed(&memory)[..], [file @ OrphanFile { is_due: true, .. }] if file.ino == ino.0)
     );
     delete(&mut memory);
     assert_eq!(found(&memory), Ok(0), "some of it is left");
-    memory.change(Kind::KeepUnnamed(inos())).expect("too late");
+    memory.change(Kind::KeepOrphans(inos())).expect("too late");
     delete(&mut memory);
     assert_eq!(found(&memory), Err(Errno::ESTALE));
     assert_eq!(listed(&memory), []);
-    memory.change(Kind::KeepUnnamed(inos())).expect("too late");
+    memory.change(Kind::KeepOrphans(inos())).expect("too late");
     assert_eq!(listed(&memory), []);
     let unused = refusal(garbage(&memory, 0, 0, i64::MAX, usize::MAX)).expect("list");
     assert_eq!(unused.len() as u64, parts);
 }
 
 #[test]
-fn a_tmpfile_can_be_linked_only_if_it_never_was() {
+fn an_orphan_can_be_linked_only_if_it_is_a_new_tmpfile() {
     let mut memory = Memory::new();
     let ino = memory.make(Ino::ROOT, "", libc::S_IFREG | 0o600).expect("make");
     let links = |memory: &Memory| refusal(attributes(memory, ino)).map(|found| found.links);
@@ -58,7 +58,7 @@ fn a_tmpfile_can_be_linked_only_if_it_never_was() {
     assert_eq!(refusal(attributes(&memory, Ino::ROOT)).expect("the root").size, 0);
     assert_eq!(memory.make(Ino::ROOT, "", libc::S_IFDIR), Err(Errno::ENOENT));
 
-    memory.change(Kind::KeepUnnamed(Inos { inos: vec![ino.0] })).expect("keep");
+    memory.change(Kind::KeepOrphans(Inos { inos: vec![ino.0] })).expect("keep");
     let link = || LinkFile { ino: ino.0, new_parent: Ino::ROOT.0, new_name: "file".into() };
     memory.change(Kind::Link(link())).expect("link");
     assert_eq!(memory.look_up(Ino::ROOT, "file"), Ok(ino));

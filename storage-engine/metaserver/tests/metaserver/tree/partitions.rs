@@ -97,20 +97,19 @@ impl Compared {
     }
 
     fn step(&mut self, task: &mut Task, in_model: &Option<Kind>) {
-        let (Some(answer), Some(mut kind)) = (task.step(&mut self.cluster), in_model.clone())
-        else {
+        let (Some(reply), Some(mut kind)) = (task.step(&mut self.cluster), in_model.clone()) else {
             return;
         };
-        if let Kind::Make(asked) = &mut kind {
-            asked.partition = None;
+        if let Kind::Make(request) = &mut kind {
+            request.partition = None;
         }
         let expected = self.model.execute(kind.clone().into());
-        assert_eq!(answer.errno, expected.errno, "{kind:?}");
-        if let (Kind::Make(asked), 0) = (kind, answer.errno) {
-            for (made, answer) in [(&mut self.made, answer), (&mut self.made_in_model, expected)] {
-                let is_file = asked.mode == libc::S_IFREG;
+        assert_eq!(reply.errno, expected.errno, "{kind:?}");
+        if let (Kind::Make(request), 0) = (kind, reply.errno) {
+            for (made, reply) in [(&mut self.made, reply), (&mut self.made_in_model, expected)] {
+                let is_file = request.mode == libc::S_IFREG;
                 let all = if is_file { &mut made.files } else { &mut made.directories };
-                all.push(Ino(answer.changed[0].ino));
+                all.push(Ino(reply.changed[0].ino));
             }
         }
     }
@@ -160,7 +159,7 @@ proptest! {
             }
             both.look();
         }
-        both.cluster.settle_all();
+        both.cluster.resolve_all();
         both.look();
         let (mut cluster, model) = (both.cluster, Cluster(vec![both.model]));
         prop_assert_eq!(cluster.paths(), model.paths());
@@ -170,7 +169,7 @@ proptest! {
         for (name, kind) in NAMES.iter().flat_map(|name| [Kind::RemoveTree, Kind::Unlink].map(|kind| (name, kind))) {
             let _ = cluster.change_as(1, ROOT, kind(removing(ROOT, name)));
         }
-        cluster.delete_unnamed();
+        cluster.delete_orphans();
         prop_assert_eq!(cluster.count(|key| matches!(key, Key::Inode(_) | Key::Entries(..))), 1);
         prop_assert_eq!(cluster.used(ROOT), (0, 0));
     }
@@ -204,7 +203,7 @@ fn a_mutation_is_atomic_wherever_its_mount_and_its_resolver_crash() {
                 let mut resolving = Task::resolving(intent, found_in);
                 (0..second).for_each(|_| drop(resolving.step(&mut cluster)));
             }
-            cluster.settle_all();
+            cluster.resolve_all();
             let expected = if is_decided { &whole } else { &start };
             assert_eq!(
                 (cluster.paths(), cluster.used(ROOT)),
@@ -232,8 +231,8 @@ fn two_directories_never_move_into_each_other() {
             Task::new(1, from, Kind::Rename(renaming(from, "moves", to, "moved")))
         });
         let turns = (0..12).map(|bit| order >> bit & 1).chain([0, 1].repeat(12));
-        let answers = turns.filter_map(|turn: usize| tasks[turn].step(&mut cluster));
-        outcomes[answers.filter(|answer| answer.errno == 0).count()] += 1;
+        let replies = turns.filter_map(|turn: usize| tasks[turn].step(&mut cluster));
+        outcomes[replies.filter(|reply| reply.errno == 0).count()] += 1;
         assert_eq!(cluster.paths().len(), start.paths().len(), "all can be reached");
     }
     assert!(outcomes[1] > 0 && outcomes[2] == 0, "{outcomes:?}");
@@ -303,7 +302,7 @@ fn a_session_that_lost_a_lock_is_barred_in_every_partition() {
     let lock = Kind::Lock(LockFile { ino: files[1].0, exclusive: true, ..LockFile::default() });
     cluster.change(files[1], lock.clone());
     cluster.pass(LOCK_TIMEOUT_NS);
-    cluster.change_as(2, files[1], lock).expect("its owner is silent");
+    cluster.change_as(2, files[1], lock).expect("its owner is unresponsive");
     for file in files {
         assert_eq!(cluster.change_as(1, file, resizing(file, 1)), Err(Errno::ESTALE));
     }
@@ -327,9 +326,9 @@ fn records_that_cannot_be_read_are_refused() {
             FileRecord { ino: ROOT.0, key: key.to_vec().into(), value: Some(value.into()) };
         IntentRecords { intent: Ino::new(1, 5).0, records: vec![record] }
     };
-    assert_eq!(memory.change(Kind::Hold(carried(b"short", b""))), Err(Errno::EINVAL));
-    memory.change(Kind::Hold(carried(&key, b""))).expect("it is free");
-    assert_eq!(memory.change(Kind::Release(carried(&key, b"\xff"))), Err(Errno::EINVAL));
+    assert_eq!(memory.change(Kind::LockRecords(carried(b"short", b""))), Err(Errno::EINVAL));
+    memory.change(Kind::LockRecords(carried(&key, b""))).expect("it is free");
+    assert_eq!(memory.change(Kind::ReleaseRecords(carried(&key, b"\xff"))), Err(Errno::EINVAL));
 }
 
 #[test]

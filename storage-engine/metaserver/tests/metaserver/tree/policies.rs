@@ -3,10 +3,11 @@
 use curve_metaserver::{Errno, attributes, file_pins, list_cached, reserved};
 use curve_types::Ino;
 use curve_wire::file::MOVED_BLOCK;
+use curve_wire::file::query::CachePage;
 use curve_wire::proto::mutation::Kind;
 use curve_wire::proto::{
-    AdmitCached, CachedBlocks, ExpectedFile, FilePins, ListCached, NoteAccess, QueryReply,
-    RenameFile, ReserveBlocks,
+    AdmitCached, CachedBlocks, ExpectedFile, FilePins, ListCached, NoteAccess, RenameFile,
+    ReserveBlocks,
 };
 
 use crate::tree::memory::{Memory, refusal};
@@ -16,7 +17,7 @@ fn admit(memory: &mut Memory, generation: u64, block: u64) -> Result<(), Errno> 
     memory.change(Kind::AdmitCached(admit)).map(drop)
 }
 
-fn index(memory: &Memory, generation: u64) -> QueryReply {
+fn index(memory: &Memory, generation: u64) -> CachePage {
     let all = ListCached { generation, position: 1 << 63, count_max: 100, blocks: Vec::new() };
     refusal(list_cached(memory, memory.now_ns, &all)).expect("list")
 }
@@ -26,16 +27,16 @@ fn the_cache_index_counts_every_block_that_may_have_data() {
     let mut memory = Memory::new();
     let admitted = [0, 1, 2, 3].map(|block| admit(&mut memory, 1, block).err());
     assert_eq!(admitted, [None, None, None, Some(Errno::ENOSPC)]);
-    let blocks = index(&memory, 1).cached;
+    let blocks = index(&memory, 1).blocks;
     admit(&mut memory, 1, 2).expect("it is refilled during its eviction");
     memory.change(Kind::ForgetCached(CachedBlocks { blocks })).expect("forget");
-    assert_eq!(index(&memory, 1).cached_bytes, 10);
+    assert_eq!(index(&memory, 1).total_bytes, 10);
 
-    let blocks = index(&memory, 2).cached;
+    let blocks = index(&memory, 2).blocks;
     admit(&mut memory, 2, 7).expect("a new cache is empty");
     assert_eq!(admit(&mut memory, 1, 8), Err(Errno::ESTALE));
     memory.change(Kind::ForgetCached(CachedBlocks { blocks })).expect("forget");
-    assert_eq!((index(&memory, 2).cached.len(), index(&memory, 2).cached_bytes), (1, 10));
+    assert_eq!((index(&memory, 2).blocks.len(), index(&memory, 2).total_bytes), (1, 10));
 }
 
 #[test]
@@ -55,7 +56,7 @@ fn an_inode_keeps_its_pins_without_a_visible_change() {
 }
 
 #[test]
-fn pages_of_reserved_blocks_omit_nothing_before_those_for_moves() {
+fn listing_reserved_blocks_skips_none_below_the_reservations_for_moves() {
     let mut memory = Memory::new();
     for for_move in [true, false] {
         memory.change(Kind::ReserveBlocks(ReserveBlocks { for_move })).expect("reserve");

@@ -20,8 +20,8 @@ fn set(memory: &mut Memory, ino: Ino, bytes_max: u64, inodes_max: u64) -> Result
 }
 
 fn resize(memory: &mut Memory, ino: Ino, size: u64) -> Result<(), Errno> {
-    let asked = SetAttributes { ino: ino.0, size: Some(size), ..SetAttributes::default() };
-    memory.change(Kind::SetAttributes(asked)).map(drop)
+    let request = SetAttributes { ino: ino.0, size: Some(size), ..SetAttributes::default() };
+    memory.change(Kind::SetAttributes(request)).map(drop)
 }
 
 /// Sets an xattr in a batch, as a leader at this feature level proposes it.
@@ -34,11 +34,12 @@ fn set_xattr(
 ) -> Result<(), Errno> {
     let (name, value) = (name.into(), vec![1; len].into());
     // The leader overrides the client's choice.
-    let asked = SetXattr { ino: ino.0, name, value, is_charged: level < 2, ..SetXattr::default() };
-    let mut batch =
-        Mutation::from(Kind::All(Mutations { changes: vec![Kind::SetXattr(asked).into()] }));
+    let request =
+        SetXattr { ino: ino.0, name, value, is_charged: level < 2, ..SetXattr::default() };
+    let batch = Kind::Batch(Mutations { mutations: vec![Kind::SetXattr(request).into()] });
+    let mut batch = Mutation::from(batch).into();
     mark_xattrs(&mut batch, level);
-    done(memory.execute(batch).answers.remove(0)).map(drop)
+    done(memory.execute(batch.into()).replies.remove(0)).map(drop)
 }
 
 fn remove_xattr(memory: &mut Memory, ino: Ino, name: &'static str) -> Result<(), Errno> {
@@ -110,8 +111,8 @@ fn a_tree_grows_as_far_as_its_quota_and_no_further() {
     memory.make(plain, "file", libc::S_IFREG).expect("make");
     assert_eq!(set(&mut memory, plain, 0, 0), Err(Errno::ENOTEMPTY), "its usage is unknown");
     assert_eq!((quota(&memory, plain).ino, quota(&memory, plain).bytes), (Ino::ROOT.0, 1000));
-    let asked = LinkFile { ino: file.0, new_parent: outer.0, new_name: "link".into() };
-    assert_eq!(memory.change(Kind::Link(asked)), Err(Errno::EXDEV));
+    let request = LinkFile { ino: file.0, new_parent: outer.0, new_name: "link".into() };
+    assert_eq!(memory.change(Kind::Link(request)), Err(Errno::EXDEV));
 
     let tree = |parent: Ino, name: &'static str| {
         Kind::RemoveTree(RemoveFile { parent: parent.0, name: name.into() })
@@ -290,7 +291,7 @@ fn collect(memory: &mut Memory) -> bool {
     let found = found.expect("list");
     let inos: Vec<u64> = found.iter().filter(|file| file.is_due).map(|file| file.ino).collect();
     let is_due = !inos.is_empty();
-    memory.change(Kind::DeleteUnnamed(Inos { inos })).expect("delete");
+    memory.change(Kind::DeleteOrphans(Inos { inos })).expect("delete");
     is_due
 }
 

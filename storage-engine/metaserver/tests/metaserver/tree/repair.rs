@@ -46,20 +46,20 @@ impl Tree {
     }
 
     fn repair(&mut self, ino: Ino, names: u32, entries: u64, directories: u32) {
-        let asked = self.found(ino, names, entries, directories);
-        self.memory.change(Kind::RepairInode(asked)).expect("it is as it was found");
+        let request = self.found(ino, names, entries, directories);
+        self.memory.change(Kind::RepairInode(request)).expect("it is as it was found");
     }
 
     fn repair_entry(&mut self, directory: Ino, name: &'static str) -> Result<MutationReply, Errno> {
-        let asked = FileName { ino: directory.0, name: name.into() };
-        self.memory.change(Kind::RepairEntry(asked))
+        let request = FileName { ino: directory.0, name: name.into() };
+        self.memory.change(Kind::RepairEntry(request))
     }
 
     fn rename(&mut self, (from, name): (Ino, String), (to, new_name): (Ino, &str)) {
         let (new_parent, new_name) = (to.0, Bytes::copy_from_slice(new_name.as_bytes()));
         let (parent, name) = (from.0, name.into());
-        let asked = RenameFile { parent, name, new_parent, new_name, ..RenameFile::default() };
-        self.memory.change(Kind::Rename(asked)).expect("rename");
+        let request = RenameFile { parent, name, new_parent, new_name, ..RenameFile::default() };
+        self.memory.change(Kind::Rename(request)).expect("rename");
     }
 
     /// Bytes and inodes that count towards the quota.
@@ -136,7 +136,7 @@ fn a_removed_directory_is_deleted_despite_dangling_entries() {
     tree.memory.records.remove(&Key::Inode(fifo));
     let removed = RemoveFile { parent: team.0, name: "below".into() };
     tree.memory.change(Kind::RemoveTree(removed)).expect("remove");
-    let delete = Kind::DeleteUnnamed(Inos { inos: vec![below.0] });
+    let delete = Kind::DeleteOrphans(Inos { inos: vec![below.0] });
     tree.memory.change(delete).expect("delete");
     assert_eq!(refusal(attributes(&tree.memory, below)), Err(Errno::ESTALE));
 }
@@ -145,7 +145,7 @@ fn a_removed_directory_is_deleted_despite_dangling_entries() {
 fn repair_keeps_orphan_records_only_for_unlinked_inodes() {
     let mut tree = Tree::new();
     let (team, file) = (tree.team, tree.file);
-    let note = Key::Unnamed(Ino::new(0, 0), file.number());
+    let note = Key::Orphan(Ino::new(0, 0), file.number());
     tree.memory.records.insert(note, Bytes::new());
     tree.repair(file, 1, 0, 0);
     tree.memory.now_ns += ORPHAN_TIMEOUT_NS;
@@ -168,9 +168,9 @@ fn inodes_changed_since_the_scan_are_not_repaired() {
     let mut tree = Tree::new();
     let (team, file) = (tree.team, tree.file);
     // A scan that reads `below` before this rename and `team` after it misses the file.
-    let (asked, directory) = (tree.found(file, 0, 0, 0), tree.found(team, 1, 2, 1));
+    let (request, directory) = (tree.found(file, 0, 0, 0), tree.found(team, 1, 2, 1));
     tree.rename((team, "file".to_owned()), (tree.below, "moved"));
-    for late in [asked, directory] {
+    for late in [request, directory] {
         assert_eq!(tree.memory.change(Kind::RepairInode(late)), Err(Errno::EAGAIN));
     }
     assert_eq!(tree.paths(), ["/team", "/team/below", "/team/below/deep", "/team/below/moved"]);

@@ -39,7 +39,7 @@ impl Task {
 
     /// Resolves an intent that was found in partition `found_in`.
     pub fn resolving(intent: u64, found_in: u16) -> Self {
-        let mut task = Self::new(9, Ino(intent), Kind::Settle(intent));
+        let mut task = Self::new(9, Ino(intent), Kind::ResolveIntent(intent));
         (task.change.intent, task.participants) = (intent, [found_in].into());
         task
     }
@@ -53,28 +53,29 @@ impl Task {
         let (partition, kind) = self.next.pop_front()?;
         let memory = &mut cluster.0[usize::from(partition)];
         memory.session = self.session;
-        let mut answer = memory.execute(kind.clone().map_or(self.change.clone(), Into::into));
+        let mut reply = memory.execute(kind.clone().map_or(self.change.clone(), Into::into));
         match kind {
-            _ if answer.is_blocked() => self.end(&[]),
+            _ if reply.delegated != 0 || reply.locked_by != 0 => self.end(&[]),
             Some(kind) => {
-                assert_eq!(answer.errno, 0, "{kind:?}");
+                assert_eq!(reply.errno, 0, "{kind:?}");
                 self.participants.insert(partition);
-                self.change.borrowed.extend(answer.records);
+                self.change.remote_records.extend(reply.records);
             }
-            None if answer.intent == 0 => {
-                self.end(&answer.records);
-                return Some(answer);
+            None if reply.intent == 0 => {
+                self.end(&reply.records);
+                return Some(reply);
             }
             None => {
-                self.change.intent = answer.intent;
-                answer
-                    .needs
-                    .retain(|need| self.change.borrowed.iter().all(|has| has.key != need.key));
-                assert!(!answer.needs.is_empty());
+                self.change.intent = reply.intent;
+                reply.needs.retain(|need| {
+                    self.change.remote_records.iter().all(|has| has.key != need.key)
+                });
+                assert!(!reply.needs.is_empty());
                 let needs =
-                    (0..PARTITIONS).map(|other| (other, of(other, answer.intent, &answer.needs)));
+                    (0..PARTITIONS).map(|other| (other, of(other, reply.intent, &reply.needs)));
                 let needs = needs.filter(|(_, needs)| !needs.records.is_empty());
-                self.next = needs.map(|(other, needs)| (other, Some(Kind::Hold(needs)))).collect();
+                self.next =
+                    needs.map(|(other, needs)| (other, Some(Kind::LockRecords(needs)))).collect();
                 self.next.push_back((self.coordinator, None));
             }
         }
@@ -85,7 +86,7 @@ impl Task {
         let intent = self.change.intent;
         self.participants.extend(decided.iter().map(|record| Ino(record.ino).partition()));
         let release = |participant: &u16| {
-            (*participant, Some(Kind::Release(of(*participant, intent, decided))))
+            (*participant, Some(Kind::ReleaseRecords(of(*participant, intent, decided))))
         };
         self.next = self.participants.iter().map(release).collect();
         self.next
@@ -93,18 +94,18 @@ impl Task {
     }
 
     pub fn finish(&mut self, cluster: &mut Cluster) -> Option<MutationReply> {
-        let mut answer = None;
+        let mut reply = None;
         while !self.is_over() {
-            answer = self.step(cluster).or(answer);
+            reply = self.step(cluster).or(reply);
         }
-        answer
+        reply
     }
 }
 
 /// A mkdir that may be placed in `partition`.
 pub fn placing(parent: Ino, name: &str, partition: u16) -> Kind {
-    let Kind::Make(asked) = making(parent, name, libc::S_IFDIR) else { unreachable!("it makes") };
-    Kind::Make(MakeFile { partition: Some(partition.into()), ..asked })
+    let Kind::Make(request) = making(parent, name, libc::S_IFDIR) else { unreachable!("it makes") };
+    Kind::Make(MakeFile { partition: Some(partition.into()), ..request })
 }
 
 impl Cluster {
@@ -137,24 +138,24 @@ impl Cluster {
             .collect()
     }
 
-    pub fn settle_all(&mut self) {
+    pub fn resolve_all(&mut self) {
         for (intent, found_in) in self.unfinished() {
             Task::resolving(intent, found_in).finish(self);
         }
-        assert_eq!(self.count(|key| matches!(key, Key::Intent(..) | Key::Holds(_))), 0);
+        assert_eq!(self.count(|key| matches!(key, Key::Intent(..) | Key::RecordLocks(_))), 0);
     }
 
     pub fn pass(&mut self, time_ns: i64) {
         self.0.iter_mut().for_each(|memory| memory.now_ns += time_ns);
     }
 
-    pub fn delete_unnamed(&mut self) {
-        while self.count(|key| matches!(key, Key::Unnamed(..))) > 0 {
+    pub fn delete_orphans(&mut self) {
+        while self.count(|key| matches!(key, Key::Orphan(..))) > 0 {
             self.pass(ORPHAN_TIMEOUT_NS);
             for at in (0..PARTITIONS).map(|partition| Ino::new(partition, 0)) {
                 let found = orphans(self.at(at), at.partition(), 0, 0);
                 let inos = found.map(|file| file.expect("read").ino).collect();
-                self.change(at, Kind::DeleteUnnamed(Inos { inos }));
+                self.change(at, Kind::DeleteOrphans(Inos { inos }));
             }
         }
     }

@@ -10,7 +10,7 @@ use super::{ROOT, removing, renaming, resizing, spread};
 use crate::tree::memory::making;
 
 #[test]
-fn a_block_that_is_given_back_twice_stays_for_its_own_file() {
+fn returning_a_borrowed_block_twice_keeps_the_lenders_reference() {
     let (mut cluster, _, [own, copy, _]) = spread();
     let block = cluster.change(own, Kind::ReserveBlocks(ReserveBlocks::default())).first_block;
     let slices = vec![Slice { at: 0, len: 100, block, offset: 0, ..Slice::default() }];
@@ -30,7 +30,7 @@ fn a_block_that_is_given_back_twice_stays_for_its_own_file() {
 }
 
 #[test]
-fn a_quota_limits_a_partition_that_it_has_forgotten() {
+fn a_quota_limits_a_partition_whose_registration_was_lost() {
     let (mut cluster, ..) = spread();
     let team = cluster.make(ROOT, placing(ROOT, "team", 1));
     cluster.change(team, Kind::SetQuota(SetQuota { ino: team.0, bytes_max: 100, inodes_max: 0 }));
@@ -59,6 +59,6 @@ fn deleting_a_tree_skips_lost_and_moved_inodes() {
     cluster.change(b, Kind::Rename(renaming(b, "lost", c, "lost")));
     cluster.0[1] = before;
     cluster.change(ROOT, Kind::RemoveTree(removing(ROOT, "c")));
-    cluster.delete_unnamed();
+    cluster.delete_orphans();
     assert_eq!(attributes(&cluster.0[1], moved).expect("it has another name").links, 2);
 }
