@@ -8,7 +8,6 @@ mod gc;
 mod gc_scan;
 mod jobs;
 mod lifecycle;
-mod prompt_gc;
 mod rate_limit;
 mod rules;
 mod scheduler;
@@ -116,11 +115,14 @@ impl Maintenance {
         gc_scan::find_garbage(self.client.session(), self.client.blocks()).await
     }
 
-    /// Collects the garbage that is due in all partitions, and the leaked objects in `garbage`.
-    pub async fn delete_garbage(&self, garbage: &Garbage) -> Result<(), FsError> {
-        let (session, blocks) = (self.client.session(), self.client.blocks());
+    /// Runs the garbage collector in all partitions, and deletes the leaked objects in `garbage`.
+    /// Returns `garbage` with those items marked as due that are gone now.
+    pub async fn delete_garbage(&self, garbage: &Garbage) -> Result<Garbage, FsError> {
+        let session = self.client.session();
+        let blocks = self.client.blocks();
         let partitions = 0..session.placement.partition_count();
         try_join_all(partitions.map(|partition| gc::collect(session, blocks, partition))).await?;
-        gc::delete_blocks(blocks, garbage.leaked.keys().copied()).await
+        gc::delete_blocks(blocks, garbage.leaked.keys().copied()).await?;
+        gc_scan::mark_deleted(session, garbage).await
     }
 }

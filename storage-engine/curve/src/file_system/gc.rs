@@ -45,15 +45,12 @@ impl Sort {
     }
 }
 
-/// Finds garbage and prints a summary. Lists it if `is_dry`; otherwise deletes the items that are
-/// due.
+/// Finds garbage and prints a summary. Lists it if `is_dry`; otherwise runs the collector, and
+/// counts the items that it has deleted.
 pub async fn run(mds: &MdsClient, name: &str, is_dry: bool, format: Format) -> Result<()> {
     let work = async |file_system: &Maintenance| {
         let found = file_system.find_garbage().await?;
-        if !is_dry {
-            file_system.delete_garbage(&found).await?;
-        }
-        Ok(found)
+        Ok(if is_dry { found } else { file_system.delete_garbage(&found).await? })
     };
     let sorts = Sort::all(super::maintain(mds, name, work).await?);
     output::print(format, || to_json(&sorts, is_dry), || to_text(&sorts, is_dry))

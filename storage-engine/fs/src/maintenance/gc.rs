@@ -1,82 +1,139 @@
 //! Garbage collection in one partition: deletes orphans (inodes without a directory entry) that no
 //! mount has open, and blocks that no file references. Concurrent collectors are harmless.
+//!
+//! Each round lists its candidates, waits until no mount can be using them, and deletes them.
+//! `readiness` decides how long that takes. No clocks of different machines are compared.
+
+mod readiness;
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use curve_client::clock::now;
 use curve_types::Ino;
-use curve_wire::file::MOVED_BLOCK;
-use curve_wire::file::mutation;
 use curve_wire::file::query::{self, GarbagePage};
-use curve_wire::file::{ABANDONED_AFTER_S, REMOTE_LOCKS_MAX};
-use curve_wire::proto::ForgetBlocks;
+use curve_wire::file::{ABANDONED_AFTER_S, MOVED_BLOCK, REMOTE_LOCKS_MAX, mutation};
+use curve_wire::proto::{ForgetBlocks, OrphanFile};
 use futures::TryStreamExt;
+use tokio::time::sleep;
 
+use self::readiness::{BlockRule, OrphanRule};
 use crate::blocks::BlockStore;
 use crate::error::FsError;
-use crate::metadata::{KEEPALIVE_PERIOD, MetadataSession, two_phase};
+use crate::metadata::{MetadataSession, two_phase};
 use crate::request::Request;
 use crate::shared_cache::CacheStore;
 
-/// Within this time every live mount has reported its open orphans.
-const GRACE_PERIOD: Duration = Duration::from_secs(2 * KEEPALIVE_PERIOD.as_secs());
+/// Pages of candidates per round: 65,536 orphans, or a million blocks.
+const PAGES_MAX: usize = 256;
 /// A day after another collector has deleted a block, its number may be in use again.
 const LIST_USABLE_FOR: Duration = Duration::from_secs(3600);
 /// Low enough not to disturb foreground I/O.
 const DELETE_CONCURRENCY: usize = 8;
 
-/// Resolves the intents of dead mounts, then deletes the orphans and blocks that are due.
+/// Resolves the intents of dead mounts, then deletes the orphans and blocks that are ready.
 pub async fn collect(
-    session: &Arc<MetadataSession>,
-    blocks: &Arc<BlockStore>,
-    partition: u16,
-) -> Result<(), FsError> {
-    let resolved = two_phase::resolve_all(&session.files, partition, ABANDONED_AFTER_S).await;
-    let deleted = collect_orphans(session, partition).await;
-    // Continue after errors: the steps above can depend on another partition that is unavailable.
-    collect_blocks(session, blocks, partition).await.and(resolved).and(deleted)
-}
-
-async fn collect_orphans(session: &MetadataSession, partition: u16) -> Result<(), FsError> {
-    let target = Ino::new(partition, 0);
-    let (mut from, mut has_waited) = (0, false);
-    loop {
-        let orphans = session.query(Request::INTERNAL, target, query::Orphans(from)).await?.orphans;
-        let Some(last) = orphans.last().map(|last| Ino(last.ino)) else { return Ok(()) };
-        let due: Vec<u64> =
-            orphans.into_iter().filter(|file| file.is_due).map(|file| file.ino).collect();
-        // Large files are deleted in several steps, so advance only when none on this page is due.
-        if due.is_empty() {
-            from = last.number() + 1;
-        } else if !std::mem::replace(&mut has_waited, true) {
-            // If the metaservers were down, mounts could not report their open orphans.
-            tokio::time::sleep(GRACE_PERIOD).await;
-        } else {
-            let delete = mutation::DeleteOrphans(due);
-            session.mutate(Request::INTERNAL, target, delete).await?;
-        }
-    }
-}
-
-async fn collect_blocks(
     session: &Arc<MetadataSession>,
     store: &Arc<BlockStore>,
     partition: u16,
 ) -> Result<(), FsError> {
     let target = Ino::new(partition, 0);
-    let mut from = 0;
+    // Continue after errors: a step can depend on another partition that is unavailable.
+    let mut result = two_phase::resolve_all(&session.files, partition, ABANDONED_AFTER_S).await;
+    let mut next_orphan = Some(0);
     loop {
-        let listed_at = now();
-        let page = session.query(Request::INTERNAL, target, query::DueGarbage(from)).await?;
-        let Some(last) = page.blocks.last() else { return Ok(()) };
-        from = last + 1;
-        delete_page(session, store, target, page, listed_at).await?;
+        if let Some(from) = next_orphan.take() {
+            let round = collect_orphans(session, target, from).await;
+            result = result.and(round.map(|next| next_orphan = next));
+        }
+        // After each round of orphans, so that the space of a large tree returns as it is deleted.
+        let mut next_block = Some(0);
+        while let Some(from) = next_block.take() {
+            let round = collect_blocks(session, store, target, from).await;
+            result = round.map(|next| next_block = next).and(result);
+        }
+        if next_orphan.is_none() {
+            return result;
+        }
     }
 }
 
+/// One round, from an inode number on. Returns where the next must start, unless this was the last.
+async fn collect_orphans(
+    session: &MetadataSession,
+    target: Ino,
+    mut from: u64,
+) -> Result<Option<u64>, FsError> {
+    let mut pages = Vec::new();
+    while pages.len() < PAGES_MAX {
+        let page = session.query(Request::INTERNAL, target, query::Orphans(from)).await?.orphans;
+        let Some(last) = page.last() else { break };
+        from = Ino(last.ino).number() + 1;
+        pages.push(page);
+    }
+    let next = (pages.len() == PAGES_MAX).then_some(from);
+    let report_age = || session.query(Request::INTERNAL, target, query::OrphanReportAge);
+    let has_format_1 = session.placement.has_format_1();
+    if let Some(rule) = OrphanRule::wait(has_format_1, &pages, report_age).await? {
+        for page in pages {
+            delete_orphans(session, target, rule, page).await?;
+        }
+    }
+    Ok(next)
+}
+
+async fn delete_orphans(
+    session: &MetadataSession,
+    target: Ino,
+    rule: OrphanRule,
+    mut orphans: Vec<OrphanFile>,
+) -> Result<(), FsError> {
+    orphans.retain(|orphan| rule.admits(orphan));
+    // Large files are deleted in several steps.
+    while !orphans.is_empty() {
+        let inos = orphans.iter().map(|orphan| orphan.ino).collect();
+        session.mutate(Request::INTERNAL, target, rule.deletion(orphans)).await?;
+        orphans = session.query(Request::INTERNAL, target, query::OrphansAmong(inos)).await?;
+        orphans.retain(|orphan| rule.is_unfinished(orphan));
+    }
+    Ok(())
+}
+
+/// One round, from a block number on. Returns where the next must start, unless this was the last.
+async fn collect_blocks(
+    session: &Arc<MetadataSession>,
+    store: &Arc<BlockStore>,
+    target: Ino,
+    mut from: u64,
+) -> Result<Option<u64>, FsError> {
+    let rule = BlockRule::of(session.placement.has_format_1());
+    let listed_at = now();
+    let mut pages = Vec::new();
+    while pages.len() < PAGES_MAX {
+        let page = match rule {
+            BlockRule::AfterReads => {
+                session.query(Request::INTERNAL, target, query::AllGarbage(from)).await?
+            }
+            BlockRule::AfterGrace => {
+                session.query(Request::INTERNAL, target, query::DueGarbage(from)).await?
+            }
+        };
+        let Some(last) = page.blocks.last() else { break };
+        from = last + 1;
+        pages.push(page);
+    }
+    let next = (pages.len() == PAGES_MAX).then_some(from);
+    if !pages.is_empty() {
+        sleep(rule.delay()).await;
+    }
+    for page in pages {
+        delete_page(session, store, target, page, listed_at).await?;
+    }
+    Ok(next)
+}
+
 /// Deletes the blocks in the reply to a query for garbage, and then their records.
-pub async fn delete_page(
+async fn delete_page(
     session: &Arc<MetadataSession>,
     store: &Arc<BlockStore>,
     target: Ino,

@@ -48,6 +48,24 @@ pub async fn find_garbage(
     Ok(Garbage { orphans: orphans.collect(), blocks, leaked: find_leaked(session, store).await? })
 }
 
+/// Marks as due exactly those orphans and blocks of an earlier scan that no longer exist.
+pub async fn mark_deleted(session: &MetadataSession, found: &Garbage) -> Result<Garbage, FsError> {
+    let orphans: BTreeSet<u64> = list_orphans(session).await?.iter().map(|file| file.ino).collect();
+    let mut blocks = BTreeSet::new();
+    for partition in 0..session.placement.partition_count() {
+        blocks
+            .extend(list_blocks(session, partition, query::AllGarbage, |page| page.blocks).await?);
+    }
+    let mark = |found: &BTreeMap<u64, bool>, left: &BTreeSet<u64>| {
+        found.keys().map(|number| (*number, !left.contains(number))).collect()
+    };
+    Ok(Garbage {
+        orphans: mark(&found.orphans, &orphans),
+        blocks: mark(&found.blocks, &blocks),
+        leaked: found.leaked.clone(),
+    })
+}
+
 async fn list_orphans(session: &MetadataSession) -> Result<Vec<OrphanFile>, FsError> {
     let mut orphans = Vec::new();
     for partition in 0..session.placement.partition_count() {

@@ -9,7 +9,7 @@ use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tracing::Instrument;
 
-use super::{compaction, gc, prompt_gc};
+use super::{compaction, gc};
 use crate::data_path::DataPath;
 use crate::error::FsError;
 use crate::metadata::{MetadataClient, MetadataSession};
@@ -63,7 +63,6 @@ async fn maintain(
     let data = DataPath::new(session.clone(), blocks.clone());
     let results = [
         expire_grants(session, partition).await,
-        prompt_gc::collect(session, blocks, partition).await,
         gc::collect(session, blocks, partition).await,
         compaction::pack_partition(session, &data, partition).await,
         compaction::compact_partition(session, &data, partition).await,

@@ -1,0 +1,150 @@
+//! When garbage is ready for deletion, because no mount can be using it.
+//!
+//! In format 1 that takes seconds, because all mounts report their open orphans and check their
+//! slices again after a slow read. In format 0, and for orphans while a report is missing, the
+//! collector relies on timeouts of minutes.
+
+use std::time::Duration;
+
+use curve_wire::file::mutation::Kind;
+use curve_wire::file::{DELETING, ORPHAN_REPORT_PERIOD};
+use curve_wire::proto::OrphanFile;
+use tokio::time::{Instant, sleep};
+
+use crate::data_path::SLICES_VALID_FOR;
+use crate::error::FsError;
+use crate::metadata::KEEPALIVE_PERIOD;
+
+/// Within this time every live mount has sent keep-alives for its open orphans.
+const KEEPALIVES_WITHIN: Duration = Duration::from_secs(2 * KEEPALIVE_PERIOD.as_secs());
+/// How long the collector waits for the reports of all mounts.
+const REPORTS_WITHIN: Duration = Duration::from_secs(4 * ORPHAN_REPORT_PERIOD.as_secs());
+/// For an `open` that has looked up the file just before its removal.
+const OPEN_WITHIN: Duration = Duration::from_secs(2);
+const POLL: Duration = Duration::from_secs(1);
+
+/// The evidence that no mount has an orphan open.
+#[derive(Clone, Copy, PartialEq, Debug)]
+pub enum OrphanRule {
+    /// Since the listing, every mount has sent keep-alives for all its open orphans.
+    Reported,
+    /// The orphan's keep-alives had timed out at the listing, and mounts have had time to send one.
+    TimedOut,
+}
+
+impl OrphanRule {
+    /// Waits until a rule holds for orphans that have just been listed. `None` if none is ready.
+    /// `report_age` queries the partition for the age of its oldest report.
+    pub async fn wait<F: Future<Output = Result<Option<Duration>, FsError>>>(
+        has_format_1: bool,
+        pages: &[Vec<OrphanFile>],
+        report_age: impl Fn() -> F,
+    ) -> Result<Option<Self>, FsError> {
+        let listed_at = Instant::now();
+        while has_format_1 && !pages.is_empty() && listed_at.elapsed() < REPORTS_WITHIN {
+            sleep(POLL).await;
+            // Before the query, whose latency must not count as time that the reports cover.
+            let waited = listed_at.elapsed();
+            let Some(age) = report_age().await? else { break };
+            if age.max(ORPHAN_REPORT_PERIOD) + OPEN_WITHIN < waited {
+                return Ok(Some(Self::Reported));
+            }
+        }
+        if !pages.iter().flatten().any(|orphan| orphan.is_due) {
+            return Ok(None);
+        }
+        // If the metaservers were down, mounts could not send keep-alives.
+        sleep(KEEPALIVES_WITHIN).await;
+        Ok(Some(Self::TimedOut))
+    }
+
+    /// Whether a listed orphan is a candidate under this rule.
+    pub fn admits(self, orphan: &OrphanFile) -> bool {
+        self == Self::Reported || orphan.is_due
+    }
+
+    /// The mutation that deletes candidates. The partition skips those with a later keep-alive.
+    pub fn deletion(self, orphans: Vec<OrphanFile>) -> Kind {
+        match self {
+            Self::Reported => Kind::DeleteClosed(orphans),
+            Self::TimedOut => {
+                Kind::DeleteOrphans(orphans.iter().map(|orphan| orphan.ino).collect())
+            }
+        }
+    }
+
+    /// Whether a candidate that still exists after that mutation needs another.
+    pub fn is_unfinished(self, orphan: &OrphanFile) -> bool {
+        match self {
+            Self::Reported => orphan.kept_ns == DELETING,
+            Self::TimedOut => orphan.is_due,
+        }
+    }
+}
+
+/// The evidence that no mount is reading an unreferenced block.
+#[derive(Clone, Copy, PartialEq, Debug)]
+pub enum BlockRule {
+    /// All mounts check their slices again after a slow read, so every listed block is ready soon.
+    AfterReads,
+    /// The partition lists only the blocks that have been garbage for longer than any read takes.
+    AfterGrace,
+}
+
+impl BlockRule {
+    pub fn of(has_format_1: bool) -> Self {
+        if has_format_1 { Self::AfterReads } else { Self::AfterGrace }
+    }
+
+    /// The time from the end of the listing to the first deletion.
+    pub fn delay(self) -> Duration {
+        match self {
+            Self::AfterReads => 2 * SLICES_VALID_FOR,
+            Self::AfterGrace => Duration::ZERO,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const CLOSED: OrphanFile = OrphanFile { ino: 5, is_due: false, kept_ns: 9 };
+    const DUE: OrphanFile = OrphanFile { ino: 6, is_due: true, kept_ns: 1 };
+
+    /// The rule and the seconds until it holds, if the oldest report is always `age_s` old.
+    async fn wait(
+        has_format_1: bool,
+        orphan: OrphanFile,
+        age_s: Option<u64>,
+    ) -> (Option<OrphanRule>, u64) {
+        let began = Instant::now();
+        let age = || async { Ok(age_s.map(Duration::from_secs)) };
+        let rule = OrphanRule::wait(has_format_1, &[vec![orphan]], age).await.unwrap();
+        (rule, began.elapsed().as_secs())
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_orphan_is_ready_once_all_reports_began_after_the_listing() {
+        assert_eq!(wait(true, CLOSED, Some(0)).await, (Some(OrphanRule::Reported), 7));
+        assert_eq!(wait(true, CLOSED, Some(8)).await, (Some(OrphanRule::Reported), 11));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn without_reports_only_a_timed_out_orphan_is_ready_and_only_after_a_keep_alive_period() {
+        assert_eq!(wait(false, CLOSED, Some(0)).await, (None, 0));
+        assert_eq!(wait(true, CLOSED, None).await, (None, 1));
+        assert_eq!(wait(true, CLOSED, Some(100)).await, (None, 16));
+        assert_eq!(wait(false, DUE, Some(0)).await, (Some(OrphanRule::TimedOut), 30));
+        assert_eq!(wait(true, DUE, Some(100)).await, (Some(OrphanRule::TimedOut), 46));
+        assert!(OrphanRule::TimedOut.admits(&DUE) && !OrphanRule::TimedOut.admits(&CLOSED));
+    }
+
+    #[test]
+    fn a_deletion_is_not_repeated_for_an_orphan_with_a_new_keep_alive() {
+        let deleting = OrphanFile { kept_ns: DELETING, ..DUE };
+        for rule in [OrphanRule::Reported, OrphanRule::TimedOut] {
+            assert!(rule.is_unfinished(&deleting) && !rule.is_unfinished(&CLOSED));
+        }
+    }
+}
