@@ -235,6 +235,7 @@ impl State {
     fn insert_slices(&mut self, ino: Ino, map: &FileMap, index: u64) {
         let cached = self.entry_at(ino.0, index).filter(|cached| cached.unflushed == 0);
         let Some(cached) = cached else { return };
+        debug_assert!(map.slices.is_sorted_by(|one, next| one.end() <= next.at), "inode {ino}");
         let last = map.slices.last().map_or(0, |last| last.at / BLOCK_LEN_MAX + 1);
         // Unless the reply reaches the file's last part, it may be truncated.
         if last == map.attributes.size.div_ceil(BLOCK_LEN_MAX) {
@@ -502,6 +503,8 @@ impl Cache {
         self.kernel_cache.invalidate(&inos);
         for Invalidation { number, ino, index, is_recall } in invalidations {
             let ino = Ino(ino);
+            // Renewals are sequential, and each acknowledges all that the previous one has brought.
+            debug_assert!(state.acknowledged < number, "invalidation {number} is delivered again");
             state.acknowledged = state.acknowledged.max(number);
             let cached = state.entry(ino);
             cached.min_index = cached.min_index.max(index);

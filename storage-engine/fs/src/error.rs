@@ -72,7 +72,7 @@ pub fn if_exists<T>(result: Result<T, FsError>) -> Result<Option<T>, FsError> {
     }
 }
 
-/// The error for a reply that never came, or a spool entry that cannot be decoded.
+/// The error for a missing or invalid reply, or a spool entry that cannot be decoded.
 pub fn malformed() -> FsError {
     FsError::Refused(libc::EIO)
 }

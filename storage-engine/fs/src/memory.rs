@@ -77,7 +77,11 @@ impl MemoryBudget {
     }
 
     pub fn remove_dirty(&self, bytes: usize) {
-        self.dirty.fetch_sub(bytes, Ordering::Relaxed);
+        let before = self.dirty.fetch_sub(bytes, Ordering::Relaxed);
+        assert!(
+            bytes <= before,
+            "{bytes} dirty bytes are released, but only {before} were charged"
+        );
         self.cleaned.notify_waiters();
     }
 
@@ -116,7 +120,11 @@ impl MemoryBudget {
     }
 
     pub fn remove_cached(&self, count: usize) {
-        self.cached.fetch_sub(count, Ordering::Relaxed);
+        let before = self.cached.fetch_sub(count, Ordering::Relaxed);
+        assert!(
+            count <= before,
+            "{count} cache entries are released, but only {before} were charged"
+        );
     }
 }
 

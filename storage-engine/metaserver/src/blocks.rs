@@ -38,6 +38,19 @@ fn garbage_key(partition: u16, block: u64) -> Key {
     Key::Garbage(of_partition(partition), block)
 }
 
+fn put_refcount(t: &mut Transaction<'_>, partition: u16, block: u64, shared: &Shared) {
+    debug_assert!(
+        shared.borrowers.len() as u64 <= shared.parts,
+        "block {block} has fewer references than borrowers: {shared:?}"
+    );
+    t.put(shared_key(partition, block), Some(shared));
+}
+
+/// For assertions. A record that cannot be read counts as absent, so that they change no result.
+fn is_garbage(t: &Transaction<'_>, partition: u16, block: u64) -> bool {
+    matches!(t.get::<Garbage>(garbage_key(partition, block)), Ok(Some(_)))
+}
+
 impl Reservation {
     /// The blocks that may still be added to a file.
     fn blocks(&self, first: u64) -> impl Iterator<Item = u64> + use<> {
@@ -155,6 +168,10 @@ pub fn commit(
     let reservation: Option<Reservation> = t.get(key)?;
     let own = reservation.filter(|found| found.session == session && found.open & bit != 0);
     let mut reservation = own.ok_or(Errno::EINVAL)?;
+    debug_assert!(
+        !is_garbage(t, partition, block),
+        "block {block} is committed after it was freed"
+    );
     reservation.open &= !bit;
     t.put(key, (reservation.open != 0).then_some(&reservation));
     Ok(())
@@ -174,12 +191,16 @@ pub fn discard(
         // by reading the copy's target too early and its source too late.
         match t.get::<Shared>(key)? {
             Some(shared) if shared.parts > 1 => {
-                t.put(key, Some(&Shared { parts: shared.parts - 1, ..shared }));
+                put_refcount(t, partition, block, &Shared { parts: shared.parts - 1, ..shared });
                 continue;
             }
-            Some(shared) => t.put(key, shared.lender.and(Some(&Shared { parts: 0, ..shared }))),
+            Some(shared) => {
+                debug_assert!(shared.borrowers.is_empty(), "block {block} is freed while lent");
+                t.put(key, shared.lender.and(Some(&Shared { parts: 0, ..shared })));
+            }
             None => {}
         }
+        debug_assert!(!is_garbage(t, partition, block), "block {block} is freed twice");
         let garbage = Garbage { since_ns: now };
         t.put(garbage_key(partition, block), Some(&garbage));
     }
@@ -199,14 +220,23 @@ pub fn share(t: &mut Transaction<'_>, from: u16, block: u64) -> Result<(), Abort
                 lent.borrowers.push(t.partition().into());
                 lent.parts = lent.parts.saturating_add(1);
             }
-            t.put(shared_key(from, block), Some(&lent));
+            put_refcount(t, from, block, &lent);
             t.put(key, Some(&Shared { lender: Some(from.into()), ..alone }));
             return Ok(());
         }
         _ => {}
     }
     let shared = t.get(key)?.unwrap_or(alone);
-    t.put(key, Some(&Shared { parts: shared.parts.saturating_add(1), ..shared }));
+    debug_assert!(
+        !is_garbage(t, t.partition(), block),
+        "block {block} is copied after it was freed"
+    );
+    put_refcount(
+        t,
+        t.partition(),
+        block,
+        &Shared { parts: shared.parts.saturating_add(1), ..shared },
+    );
     Ok(())
 }
 
@@ -256,7 +286,7 @@ pub fn forget(t: &mut Transaction<'_>, now: i64, request: &ForgetBlocks) -> Resu
         if let Some(at) = lent.borrowers.iter().position(|other| *other == u32::from(t.partition()))
         {
             lent.borrowers.remove(at);
-            t.put(shared_key(lender, block), Some(&lent));
+            put_refcount(t, lender, block, &lent);
             discard(t, now, lender, [block].into())?;
         }
     }

@@ -63,6 +63,14 @@ pub fn part_at(t: &Transaction<'_>, ino: Ino, at: u64) -> Result<Vec<Slice>, Abo
     Ok(t.get::<Part>(Key::Part(ino, at / PART_LEN))?.unwrap_or_default().of_file(at / PART_LEN))
 }
 
+/// Whether slices are sorted, disjoint, not empty, and within the nth part.
+fn is_valid_part(slices: &[Slice], number: u64) -> bool {
+    let is_within = |slice: &Slice| {
+        slice.len > 0 && [slice.at, slice.end() - 1].iter().all(|at| at / PART_LEN == number)
+    };
+    slices.iter().all(is_within) && slices.is_sorted_by(|one, next| one.end() <= next.at)
+}
+
 fn moved_len(slices: &[Slice]) -> u64 {
     slices.iter().filter(|slice| slice.is_moved()).map(|slice| u64::from(slice.len)).sum()
 }
@@ -370,6 +378,7 @@ pub fn overlay(
     if left.len() > SLICES_MAX {
         return Err(Errno::ENOSPC.into());
     }
+    debug_assert!(is_valid_part(&left, range.start / PART_LEN), "inode {ino}: {left:?}");
     inline::count(t, now, ino, inline::len(&slices), inline::len(&left))?;
     if inode.born_ns != 0 {
         inode.data_len = (inode.data_len + total(&left)).saturating_sub(len_before);

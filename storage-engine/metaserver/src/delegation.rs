@@ -72,6 +72,7 @@ impl WriteBackProgress {
     /// Records the next write-back. Only the last batch can be resent, so older failures are
     /// dropped.
     pub fn record(mut self, number: u64, has_failed: bool) -> Self {
+        assert!(self.number < number, "write-back {number} is a duplicate");
         self.number = number;
         self.refused.retain(|refused| number - refused < BATCH_MUTATIONS_MAX as u64);
         self.refused.extend(has_failed.then_some(number));
@@ -143,6 +144,7 @@ pub fn apply_write_back(
     if suspended != 0 && changed[0].links > 0 {
         t.put_inode(ino, &Inode { delegated: suspended, ..t.inode(ino)? })?;
     }
+    orphans::debug_assert_recorded(t);
     Ok((Response::applied(changed, output), all.into_write_set()))
 }
 

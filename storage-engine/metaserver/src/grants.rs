@@ -42,6 +42,7 @@ pub fn reserve(t: &mut Transaction<'_>, now: i64, request: ReserveQuota) -> Resu
     // Most of the room stays for other sessions.
     let extra = wanted.min(quota::local_room(t, quota)? / 4);
     set(t, now, quota, bytes + extra)?;
+    debug_assert_eq!(own(t, quota)?, bytes + extra, "the stored grant differs from the reply");
     Ok(needed + extra)
 }
 

@@ -133,6 +133,8 @@ impl Lease {
     }
 
     fn queue(&mut self, invalidation: Invalidation) {
+        let last = self.pending.back().map_or(*self.acknowledged.borrow(), |last| last.number);
+        assert!(last < invalidation.number, "invalidation {} follows {last}", invalidation.number);
         self.pending.push_back(invalidation);
         self.queued.send_replace(());
     }
@@ -284,6 +286,8 @@ impl Leases {
         footprint: &Footprint,
     ) {
         let (state, inos) = (&mut *self.state.lock(), &footprint.invalidated);
+        // `register` relies on the order of `recent`.
+        assert!(state.last_mutation <= index, "mutation {index} follows {}", state.last_mutation);
         state.last_mutation = index;
         state.recent.extend(inos.iter().map(|ino| (*ino, index)));
         while state.recent.len() > RECENT_MAX {

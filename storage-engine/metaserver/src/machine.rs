@@ -65,6 +65,8 @@ pub struct MetadataMachine {
     changing: Arc<Mutex<()>>,
     /// The table's applied index at its last sync.
     synced: u64,
+    /// The index of the last command since the replica was opened or restored, or 0.
+    last_index: u64,
 }
 
 impl MetadataMachine {
@@ -87,7 +89,7 @@ impl MetadataMachine {
             fetch_claims: Arc::default(),
             table,
         };
-        Ok(Self { copyset, tables, replica, changing: Arc::default(), synced: 0 })
+        Ok(Self { copyset, tables, replica, changing: Arc::default(), synced: 0, last_index: 0 })
     }
 
     pub fn replica(&self) -> Replica {
@@ -198,11 +200,20 @@ fn apply_mutation(
     let tracker = ReadTracker::new(&records);
     let Outcome { response, written, last_allocated } =
         execute_command(&tracker, mutation, next_ino)?;
+    debug_assert!(
+        written.keys().all(|key| key.ino().partition() == partition),
+        "command {index} writes a record of another partition"
+    );
+    debug_assert!(
+        last_allocated.is_none_or(|last| last >= next_ino),
+        "command {index} moves the inode counter back from {next_ino}"
+    );
     let reply = Response { index, ..response }.encode();
     let footprint = Footprint::new(tracker.into_items(), &written, Item::reply_to(writer));
     leases.invalidate(volume, writer.session, index, &footprint);
     let effect = Effect { inode: last_allocated, written, reply: reply.clone(), ends_session };
     table.write(index, volume, writer, effect)?;
+    debug_assert_eq!(table.applied()?, index, "the table is not at the command that it wrote");
     Ok(Ok(reply))
 }
 
@@ -214,6 +225,8 @@ impl StateMachine for MetadataMachine {
         header: Bytes,
         payload: Bytes,
     ) -> io::Result<Answer> {
+        let last_index = std::mem::replace(&mut self.last_index, position.index);
+        assert!(last_index < position.index, "command {} follows {last_index}", position.index);
         let reply = match Command::decode_parts(&header, payload) {
             Ok(command) => self.execute(position.index, command)?,
             // The leader lengthens a change after validating it, so a client can get this logged.
@@ -247,6 +260,7 @@ impl StateMachine for MetadataMachine {
         let table = self.tables.open_table(self.copyset)?;
         let state = decode(state, &table)?;
         *self.replica.table.write() = table;
+        self.last_index = 0;
         self.change_state(|present| *present = state);
         Ok(())
     }

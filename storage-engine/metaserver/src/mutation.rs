@@ -32,6 +32,7 @@ pub fn execute(
     file_locks::check_session(&t, next_ino.partition(), mutation.session)?;
     let is_deletion = matches!(mutation.kind, Kind::DeleteOrphans(_) | Kind::DeleteClosed(_));
     let output = dispatch(&mut t, mutation, next_ino)?;
+    orphans::debug_assert_recorded(&t);
     // No mount needs the attributes of a deleted tree's inodes, and there may be many.
     let changed = if is_deletion { &[] } else { t.changed() };
     let attributes = |ino: &Ino| Ok(t.inode(*ino)?.attributes(*ino));

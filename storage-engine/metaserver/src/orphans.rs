@@ -47,6 +47,27 @@ pub fn remove(t: &mut Transaction<'_>, ino: Ino) {
     t.put::<Orphan>(key(ino), None);
 }
 
+/// Call at the end of a mutation. An inode that has lost its last link without an orphan record
+/// would leak, and one that has gained its first link but keeps that record would be deleted.
+/// Damage from before the mutation is left to fsck.
+pub fn debug_assert_recorded(t: &Transaction<'_>) {
+    if !cfg!(debug_assertions) {
+        return;
+    }
+    let stored = Transaction::new(t.records());
+    for &ino in t.changed() {
+        let lacks_links = |t: &Transaction<'_>| Some(t.stored_inode(ino).ok()?.links == 0);
+        if let (Some(is_unlinked), Ok(is_orphan)) = (lacks_links(t), is_orphan(t, ino))
+            && lacks_links(&stored).unwrap_or(false) != is_unlinked
+        {
+            assert_eq!(
+                is_unlinked, is_orphan,
+                "inode {ino}: its links and its orphan record differ"
+            );
+        }
+    }
+}
+
 /// Bytes by which a file has grown since it lost its last link.
 pub fn growth(t: &Transaction<'_>, ino: Ino, size: u64) -> Result<u64, Abort> {
     let orphan = t.get::<Orphan>(key(ino))?;

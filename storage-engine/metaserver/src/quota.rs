@@ -160,17 +160,23 @@ impl Shares {
         let (used, count, outer) = (self.used(), self.0.len() as i64, self.0[0].1.outer);
         let (bytes, inodes) =
             (left(bytes_max, used.0.saturating_add(self.reserved())), left(inodes_max, used.1));
+        let mut handed_out = 0;
         for (key, share) in self.0 {
             let is_local = key.ino().partition() == t.partition();
             let [bytes_room, inodes_room] = [bytes, inodes].map(|room| {
                 let each = room.max(0) / (2 * count);
                 if is_local { room - each * (count - 1) } else { each }
             });
+            handed_out += i128::from(bytes_room);
             t.put(
                 key,
                 Some(&Quota { outer, bytes_max, inodes_max, bytes_room, inodes_room, ..share }),
             );
         }
+        debug_assert!(
+            handed_out <= i128::from(bytes.max(0)),
+            "shares have {handed_out} of {bytes} bytes"
+        );
         (bytes, inodes)
     }
 }
@@ -221,6 +227,12 @@ fn add(t: &mut Transaction<'_>, directory: u64, change: Usage) -> Result<(), Abo
         let bytes = bytes.saturating_add(reserved);
         share.bytes_room = share.bytes_room.saturating_sub(bytes);
         share.inodes_room = share.inodes_room.saturating_sub(inodes);
+        // Only the sum of all shares is meaningful. The bytes wrap around for huge sparse files.
+        let is_sole_share = next.partition() == t.partition() && share.partitions.is_empty();
+        debug_assert!(
+            !is_sole_share || (share.inodes >= 0 && share.reserved >= 0),
+            "quota {next} releases more than it has counted: {share:?}"
+        );
         t.put(key(t.partition(), next), Some(&share));
         let Quota { outer, bytes_max, inodes_max, bytes_room, inodes_room, .. } = share;
         let inode_slack = t.inode_slack;

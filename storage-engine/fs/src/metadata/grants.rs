@@ -16,7 +16,7 @@ use tokio::time::sleep;
 
 use super::MetadataSession;
 use crate::cache::ANY;
-use crate::error::FsError;
+use crate::error::{FsError, malformed};
 use crate::request::Request;
 
 const RETURN_PERIOD: Duration = Duration::from_secs(1);
@@ -112,9 +112,13 @@ impl Grants {
             let granted = self
                 .send(grant, ReserveQuota { needed, wanted, ..ReserveQuota::default() })
                 .await?;
+            if granted < needed {
+                return Err(malformed());
+            }
             grant.unclaimed.fetch_add(granted, Ordering::Relaxed);
         }
-        grant.unclaimed.fetch_sub(more, Ordering::Relaxed);
+        let unclaimed = grant.unclaimed.fetch_sub(more, Ordering::Relaxed);
+        assert!(more <= unclaimed, "{more} bytes are claimed of a grant with {unclaimed} left");
         *demand = demand.saturating_add(more);
         claim.bytes += more;
         Ok(())

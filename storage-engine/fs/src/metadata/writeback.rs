@@ -119,6 +119,7 @@ impl WritebackQueue {
         let mut state = self.state.lock();
         let number = state.last + 1;
         let (mutation, spooled) = spool(number)?;
+        assert_eq!(mutation.write_back.map(|it| it.number), Some(number), "wrong sequence number");
         state.last = number;
         state.last_by_inode.extend(affected(&mutation).map(|ino| (ino, number)));
         if let Some(ino) = changed_file(&mutation) {
@@ -188,6 +189,12 @@ impl WritebackQueue {
         let mut state = self.state.lock();
         state.flushed += count as u64;
         let flushed = state.flushed;
+        // There is one flusher, so nothing is in flight now.
+        assert_eq!(
+            flushed + state.queued.len() as u64,
+            state.last,
+            "a write-back is unaccounted for"
+        );
         state.last_by_inode.retain(|_, last| *last > flushed);
         state.last_change.retain(|_, last| *last > flushed);
         drop(state);

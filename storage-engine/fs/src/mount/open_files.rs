@@ -118,7 +118,9 @@ impl OpenFile {
 
     /// Returns whether it was the last handle.
     fn drop_handle(&self) -> bool {
-        self.handles.fetch_sub(1, Ordering::Relaxed) == 1
+        let before = self.handles.fetch_sub(1, Ordering::Relaxed);
+        assert!(before > 0, "a file without handles is closed");
+        before == 1
     }
 
     pub fn may_have_locks(&self) -> bool {

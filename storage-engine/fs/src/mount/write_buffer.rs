@@ -94,6 +94,15 @@ impl Batch {
             .collect()
     }
 
+    /// Whether `memory` equals a recount, and the writes are disjoint and of one kind.
+    fn is_consistent(&self) -> bool {
+        let memory: usize = self.runs.values().chain(&self.appended).map(Spooled::memory).sum();
+        memory == self.memory
+            && (self.runs.is_empty() || self.appended.is_empty())
+            && self.runs.values().is_sorted_by(|one, next| one.end() <= next.entry.at)
+            && self.appended.is_sorted_by(|one, next| one.end() == next.entry.at)
+    }
+
     /// The data to append.
     pub fn appended(&self, spool: &Spool) -> io::Result<Bytes> {
         let mut all = BytesMut::with_capacity(self.appended_len() as usize);
@@ -124,6 +133,7 @@ impl WriteBuffer {
 
     /// Moves the batch to a buffer of its own, which `spawn` commits. Only one may be in flight.
     pub fn start_upload(&mut self, spawn: impl FnOnce(Self) -> Upload) {
+        assert!(self.upload.is_none(), "a second batch is committed in the background");
         self.upload_mtime_ns = self.batch.mtime().map(|(mtime, _)| mtime);
         self.upload = Some((self.end(), spawn(Self { batch: self.take(), ..Self::default() })));
     }
@@ -140,7 +150,9 @@ impl WriteBuffer {
 
     /// Tracks a commit whose caller was cancelled. `end` is that of its batch.
     pub fn leave_in_background(&mut self, end: u64, commit: Upload) {
-        (self.upload, self.is_upload_exclusive) = (Some((end, commit)), true);
+        assert!(self.upload.is_none(), "a second batch is committed in the background");
+        self.upload = Some((end, commit));
+        self.is_upload_exclusive = true;
     }
 
     /// Until this has returned, the buffer and the committed file together may lack writes.
@@ -287,6 +299,7 @@ impl WriteBuffer {
 
     /// Empties the buffer.
     pub fn take(&mut self) -> Batch {
+        debug_assert!(self.batch.is_consistent(), "batch {} is inconsistent", self.batch.number);
         std::mem::take(&mut self.batch)
     }
 
