@@ -20,7 +20,7 @@ impl Backlogs {
     pub fn of(view: ClusterView<'_>) -> Self {
         let sizes = Sizes::of(view);
         let (mut all, observed) = (Self::default(), &view.soft_state.devices);
-        for (id, copyset) in &view.state.copysets {
+        for (id, copyset) in view.state.copysets.iter() {
             let size = sizes.bytes(*id);
             for &voter in &copyset.voters {
                 let joining = copyset.joining.filter(|joining| joining.remove == voter);

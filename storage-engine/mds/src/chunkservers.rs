@@ -174,7 +174,7 @@ fn leaderless(node: &Node, pairs: &[(VolumeId, VolumeId)]) -> Option<CopysetId> 
     node.with_view(|view| {
         let volumes = pairs.iter().filter_map(|(id, _)| Some((*id, view.state.volumes.get(id)?)));
         volumes
-            .flat_map(|(id, volume)| view.state.copysets_of_volume(id, volume.pool))
+            .flat_map(|(id, volume)| view.state.copysets.of_volume(id, volume.pool))
             .find(|copyset| view.soft_state.leader_of(*copyset, view.now).is_none())
     })
 }
@@ -201,7 +201,7 @@ pub async fn usage(node: &Arc<Node>) -> BTreeMap<VolumeId, u64> {
     let mut queries = JoinSet::new();
     let mut volumes: BTreeMap<VolumeId, PoolId> = {
         let state = node.state.read();
-        for (id, copyset) in &state.copysets {
+        for (id, copyset) in state.copysets.iter() {
             let (node, id, pool) = (node.clone(), *id, copyset.pool);
             let is_complete = copyset.splitting.is_none();
             if state.pools[&pool].stores_volumes() {
@@ -284,7 +284,7 @@ fn spawn_commits(
         let Some(volume) = command.volume() else { return Ok(()) };
         let state = node.state.read();
         let found = state.volumes.get(&volume).ok_or(CommitError::Gone(volume))?;
-        state.copysets_of_volume(volume, found.pool)
+        state.copysets.of_volume(volume, found.pool)
     };
     for copyset in copysets {
         let (node, command) = (node.clone(), command.clone());

@@ -80,8 +80,8 @@ fn members(view: ClusterView<'_>, mds: &[Member]) -> Vec<MemberBuild> {
         build: build.cloned(),
     };
     let mut all: Vec<_> = mds.iter().map(|m| member("mds", &m.name, m.build.as_ref())).collect();
-    for (id, device) in &state.devices {
-        let is_replaced = view.is_out(*id) && state.copysets_on(*id).next().is_none();
+    for (id, device) in state.devices.iter() {
+        let is_replaced = view.is_out(*id) && state.copysets.on_device(*id).next().is_none();
         if !device.superseded && !is_replaced {
             // A server that is down may come back with another version.
             let build = soft_state.device_builds.get(id).filter(|_| view.is_up(*id));
@@ -124,7 +124,13 @@ mod tests {
         fn upgraded() -> Self {
             let (mut state, mut soft_state) = (State::default(), SoftState::default());
             state.devices.insert(DEVICE, Device { name: "cs-0".into(), ..Device::default() });
-            let mut volume = Volume::empty("data".into(), PoolId(1), 1 << 20, 0);
+            let mut volume = Volume::empty(
+                "data".into(),
+                crate::state::VolumeKind::Block { source: None },
+                PoolId(1),
+                1 << 20,
+                0,
+            );
             let (epoch, node) = (Epoch(1), "node1".to_owned());
             let session =
                 Session { epoch, node, read_only: false, shared: false, background: false };

@@ -164,7 +164,7 @@ struct Counts {
 impl Counts {
     fn of(view: ClusterView<'_>) -> Self {
         let mut counts = Self::default();
-        for (id, copyset) in &view.state.copysets {
+        for (id, copyset) in view.state.copysets.iter() {
             match view.condition(*id, copyset) {
                 Condition::Healthy => {
                     counts.healthy += 1;
@@ -229,7 +229,8 @@ fn mds_message(members: &[Member]) -> Option<String> {
 
 /// Reports a down device until all of its replicas have been rebuilt elsewhere.
 fn down_message(view: ClusterView<'_>) -> Option<String> {
-    let matters = |id: DeviceId| !view.is_out(id) || view.state.copysets_on(id).next().is_some();
+    let matters =
+        |id: DeviceId| !view.is_out(id) || view.state.copysets.on_device(id).next().is_some();
     let down: Vec<_> = current(view.state)
         .filter(|(id, _)| view.soft_state.is_down(*id, view.now) && matters(*id))
         .collect();
@@ -288,7 +289,10 @@ fn unknown_zone_message(state: &State) -> Option<String> {
     let matters = |(id, device): &(DeviceId, &Device)| {
         !device.has_zone()
             && (state.pools.values().any(|pool| is_by_zone(pool) && device.is_offered_to(pool))
-                || state.copysets_on(*id).any(|(_, found)| is_by_zone(&state.pools[&found.pool])))
+                || state
+                    .copysets
+                    .on_device(*id)
+                    .any(|(_, found)| is_by_zone(&state.pools[&found.pool])))
     };
     let shown = current(state).filter(matters);
     let shown: Vec<String> = shown.map(|(_, it)| format!("{} on {}", it.name, it.host)).collect();
@@ -335,7 +339,7 @@ fn is_stuck(view: ClusterView<'_>, id: DeviceId) -> bool {
 fn stuck_messages(view: ClusterView<'_>) -> impl Iterator<Item = String> {
     let stuck = current(view.state).filter(move |(id, _)| view.is_up(*id) && is_stuck(view, *id));
     stuck.map(move |(id, device)| {
-        let (name, left) = (&device.name, view.state.copysets_on(id).count());
+        let (name, left) = (&device.name, view.state.copysets.on_device(id).count());
         format!(
             "chunkserver {name} cannot be drained: other chunkservers cannot take all of its \
              {left} remaining replicas, for lack of space or of another failure domain: add a \
@@ -351,7 +355,7 @@ pub fn format_hms(silence: Duration) -> String {
 }
 
 fn pool_messages(view: ClusterView<'_>) -> Vec<String> {
-    let unready = |id| view.state.check_ready(id).err().map(|refusal| refusal.message);
+    let unready = |id| view.state.capacity().check_ready(id).err().map(|refusal| refusal.message);
     view.state.pools.keys().filter_map(|id| unready(*id)).collect()
 }
 
@@ -382,13 +386,14 @@ fn full_messages(view: ClusterView<'_>) -> Vec<String> {
 /// Whether a metaserver's lack of space makes a partition refuse new files.
 fn has_full_records(view: ClusterView<'_>) -> bool {
     view.soft_state.devices.iter().any(|(id, seen)| {
-        seen.records_fill() >= RecordsFill::Full && view.state.copysets_on(*id).next().is_some()
+        seen.records_fill() >= RecordsFill::Full
+            && view.state.copysets.on_device(*id).next().is_some()
     })
 }
 
 fn records_messages(view: ClusterView<'_>) -> Vec<String> {
     let short = |(id, device): (DeviceId, &Device)| {
-        view.state.copysets_on(id).next()?;
+        view.state.copysets.on_device(id).next()?;
         let disk = view.soft_state.devices.get(&id)?.records?;
         let (state, effect) = match disk.fill() {
             RecordsFill::Ample => return None,
@@ -450,8 +455,9 @@ fn device_status(
         out: view.is_out(id),
         capacity: device.capacity,
         used: seen.map_or(0, |seen| seen.used),
-        replicas: view.state.copysets_on(id).count() as u32,
-        leaders: view.state.copysets_on(id).filter(|(copyset, _)| leads(copyset)).count() as u32,
+        replicas: view.state.copysets.on_device(id).count() as u32,
+        leaders: view.state.copysets.on_device(id).filter(|(copyset, _)| leads(copyset)).count()
+            as u32,
         address: device.address.clone(),
         duty: device.duty.code() as i32,
         stuck: is_stuck(view, id),
@@ -485,8 +491,8 @@ fn pool_status(state: &State, id: PoolId, fill: &PoolUsage) -> proto::PoolStatus
         logical_capacity: fill.capacity,
         provisioned: fill.provisioned,
         used: fill.used,
-        copysets: state.copysets_of(id).count() as u32,
-        provisioned_limit: state.provisioned_limit(id),
+        copysets: state.copysets.of_pool(id).count() as u32,
+        provisioned_limit: state.capacity().provisioned_limit(id),
         fill: fill.health().into(),
     }
 }

@@ -76,7 +76,7 @@ async fn serve_as_leader(node: &Arc<Node>, term: u64) {
             tokio::time::sleep(RETRY_PAUSE).await;
         }
     }
-    for (name, id) in &node.state.read().members {
+    for (name, id) in node.state.read().members.iter() {
         node.peers.learn(*id, name);
     }
     node.begin_serving(term);
@@ -330,7 +330,7 @@ async fn wait_for_splits(node: &Node, volume: VolumeId) -> Result<Volume, Status
     let poll = || -> Result<Option<Volume>, Status> {
         let state = node.state.read();
         let found = state.volumes.get(&volume).ok_or_else(|| not_found("volume", volume))?;
-        Ok((!state.is_splitting(found.pool)).then(|| found.clone()))
+        Ok((!state.copysets.is_splitting(found.pool)).then(|| found.clone()))
     };
     let deadline = Instant::now() + SPLIT_TIMEOUT;
     loop {
@@ -385,8 +385,7 @@ pub async fn finish_fence(node: &Arc<Node>, volume: VolumeId) -> Result<(), Stat
 pub async fn finish_restoration(node: &Arc<Node>, volume: VolumeId) -> Result<(), Status> {
     let _lock = node.lock_volume(volume).await;
     let found = wait_for_splits(node, volume).await?;
-    let Some(snapshot) = found.restoring else { return Ok(()) };
-    let epoch = found.restoring_at.unwrap_or(found.epoch);
+    let Some((snapshot, epoch)) = found.pending_restore() else { return Ok(()) };
     chunkservers::restore(node, volume, snapshot, epoch).await.map_err(commit_status)?;
     let restored = log::Restored { volume_id: volume.to_wire(), epoch: epoch.0 };
     node.command(Kind::Restored(restored)).await?;
@@ -403,7 +402,7 @@ async fn finish_deletion(node: &Arc<Node>, volume: VolumeId) -> Result<(), Statu
 }
 
 async fn empty_bucket(node: &Arc<Node>, volume: VolumeId) -> Result<(), Status> {
-    let bucket = node.state.read().volumes.get(&volume).and_then(|volume| volume.bucket.clone());
+    let bucket = node.state.read().volumes.get(&volume).and_then(|volume| volume.bucket().cloned());
     let Some(bucket) = bucket else { return Ok(()) };
     let failed = |error: BucketError| Status::unavailable(error.to_string());
     Bucket::open(&bucket.into(), volume).map_err(failed)?.delete_all().await.map_err(failed)?;

@@ -6,7 +6,6 @@
 //! the gRPC services, and `membership` the bootstrap of the group itself.
 
 mod backlog;
-mod capacity;
 mod chunkservers;
 mod claims;
 mod copysets;

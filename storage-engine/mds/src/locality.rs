@@ -23,7 +23,7 @@ pub fn near_devices(
     let host = session.node.strip_suffix(".cli").unwrap_or(&session.node);
     let on_host = state.devices.values().find(|it| it.host == host && it.has_zone());
     let zone = on_host.map(|it| &it.zone).or(node_zones.get(host));
-    let copysets = state.copysets_with_data(id, volume.pool);
+    let copysets = state.copysets.with_data(id, volume);
     let mut voters =
         BTreeSet::from_iter(copysets.iter().flat_map(|id| &state.copysets[id].voters).copied());
     voters.retain(|id| view.is_up(*id) && view.slow(*id).is_none());

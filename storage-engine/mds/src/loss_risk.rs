@@ -29,7 +29,7 @@ pub struct LossRisks<'a> {
 impl<'a> LossRisks<'a> {
     pub fn of(view: ClusterView<'a>) -> Self {
         let evacuation = Evacuation::of(view);
-        let pools = view.state.volume_pools();
+        let pools = view.state.pools.for_volumes();
         let has_spare: BTreeMap<PoolId, bool> =
             pools.map(|(id, pool)| (id, has_spare(view, pool))).collect();
         // `None` if the space suffices; otherwise whether that is a warning.

@@ -18,7 +18,7 @@ use crate::chunkservers;
 use crate::health::cluster_status;
 use crate::loss_risk::LossRisks;
 use crate::node::Node;
-use crate::state::{Comparison, Volume};
+use crate::state::{Comparison, Volume, VolumeKind};
 use crate::view::ClusterView;
 
 /// The shortest time between two usage queries, each of which visits every chunk of the cluster.
@@ -187,7 +187,7 @@ fn write_loss_risks(out: &mut Exposition<'_>, view: ClusterView<'_>) -> fmt::Res
 fn write_volume_counts(out: &mut Exposition<'_>, view: ClusterView<'_>) -> fmt::Result {
     let state_of = |volume: &Volume| match volume {
         Volume { deleting: true, .. } => "deleting",
-        Volume { snapshot: Some(_), .. } => "snapshot",
+        Volume { kind: VolumeKind::Snapshot(_), .. } => "snapshot",
         _ if volume.sessions.is_empty() => "idle",
         _ => "attached",
     };
@@ -199,10 +199,7 @@ fn write_volume_counts(out: &mut Exposition<'_>, view: ClusterView<'_>) -> fmt::
 
 fn write_volumes(out: &mut Exposition<'_>, node: &Node, usage: &Usage) -> fmt::Result {
     let state = node.state.read();
-    let volumes = state
-        .volumes
-        .iter()
-        .filter(|(_, it)| !it.belongs_to_file_system() && it.snapshot.is_none() && !it.deleting);
+    let volumes = state.volumes.iter().filter(|(_, it)| it.is_block() && !it.deleting);
     let volumes = volumes.map(|(id, volume)| {
         let claim = node.claims.of(*id).unwrap_or_default();
         let labels = vec![
@@ -228,7 +225,7 @@ fn write_volumes(out: &mut Exposition<'_>, node: &Node, usage: &Usage) -> fmt::R
 }
 
 fn write_scrubs(out: &mut Exposition<'_>, view: ClusterView<'_>) -> fmt::Result {
-    let scrubs = || view.state.scrubs.copysets.values();
+    let scrubs = || view.state.scrubs.values();
     let states = [
         ("requested", count(scrubs(), |scrub| scrub.requested)),
         ("running", count(scrubs(), |scrub| scrub.running.is_some())),
@@ -248,6 +245,6 @@ fn write_scrubs(out: &mut Exposition<'_>, view: ClusterView<'_>) -> fmt::Result 
 }
 
 fn oldest_scrub_age_secs(view: ClusterView<'_>) -> u64 {
-    let last = view.state.scrubs.copysets.values().filter_map(|scrub| scrub.last.as_ref());
+    let last = view.state.scrubs.values().filter_map(|scrub| scrub.last.as_ref());
     last.map(|last| view.now_unix_ms.saturating_sub(last.began_unix_ms) / 1000).max().unwrap_or(0)
 }

@@ -139,7 +139,7 @@ impl Node {
 
     /// The MDS group, as its leader sees it.
     pub fn members(&self) -> Vec<Member> {
-        let members = self.state.read().members.clone();
+        let members = BTreeMap::clone(&self.state.read().members);
         let member = |(name, device): (String, DeviceId)| {
             let leader = device == self.device;
             let description = self
@@ -293,12 +293,12 @@ fn check_room(kind: &Kind, state: &State, bytes_max: u64) -> Result<(), Status> 
 fn estimated_bytes(volume: &Volume) -> usize {
     const NUMBERS_BYTES: usize = 72;
     const ATTACHMENT_BYTES: usize = 96;
-    let snapshot = volume.snapshot.as_ref().map_or(0, |it| it.volume_name.len() + it.name.len());
+    let snapshot = volume.snapshot().map_or(0, |it| it.volume_name.len() + it.name.len());
     let attachments = volume.sessions.len() + volume.publications.len();
     let directories: usize = volume.directories.keys().map(|path| path.len() + 16).sum();
-    let settings = volume.bucket.as_ref().map_or(0, Message::encoded_len)
-        + volume.policy.as_deref().map_or(0, Message::encoded_len);
-    let names = volume.name.len() + volume.tenant.len() + snapshot;
+    let settings = volume.bucket().map_or(0, Message::encoded_len)
+        + volume.policy().map_or(0, Message::encoded_len);
+    let names = volume.qualified_name().len() + volume.tenant.len() + snapshot;
     NUMBERS_BYTES + names + attachments * ATTACHMENT_BYTES + directories + settings
 }
 

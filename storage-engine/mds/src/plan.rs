@@ -88,7 +88,7 @@ pub fn plan(view: ClusterView<'_>) -> Plan {
     let wanted = |wanted: fn(&Volume) -> bool| {
         let volumes = view.state.volumes.iter().filter(|(_, volume)| wanted(volume));
         // See `State::may_split`.
-        let volumes = volumes.filter(|(_, volume)| !view.state.is_splitting(volume.pool));
+        let volumes = volumes.filter(|(_, volume)| !view.state.copysets.is_splitting(volume.pool));
         volumes.map(|(id, _)| *id).collect()
     };
     Plan {
@@ -96,16 +96,17 @@ pub fn plan(view: ClusterView<'_>) -> Plan {
         splits,
         fences: wanted(|volume| !volume.deleting && volume.needs_fence()),
         restorations: wanted(|volume| !volume.deleting && volume.restoring.is_some()),
-        deletions: wanted(|volume| volume.deleting && volume.bucket.is_none()),
-        buckets: wanted(|volume| volume.deleting && volume.bucket.is_some()),
+        deletions: wanted(|volume| volume.deleting && volume.bucket().is_none()),
+        buckets: wanted(|volume| volume.deleting && volume.bucket().is_some()),
     }
 }
 
 /// Aborts unfinished snapshots that a previous leader or a cancelled request left behind.
 fn plan_abandoned_snapshots(view: ClusterView<'_>) -> Option<Kind> {
     let left = |(id, volume): &(&VolumeId, &Volume)| {
-        let unready = volume.snapshot.as_ref().is_some_and(|snapshot| !snapshot.ready);
-        unready && !volume.deleting && !view.soft_state.snapshots_in_progress.contains(id)
+        volume.is_unready_snapshot()
+            && !volume.deleting
+            && !view.soft_state.snapshots_in_progress.contains(id)
     };
     let left: Vec<VolumeId> = view.state.volumes.iter().filter(left).map(|(id, _)| *id).collect();
     let ids = log::ids_to_wire(&left);
@@ -121,7 +122,7 @@ fn plan_forgotten_devices(view: ClusterView<'_>) -> impl Iterator<Item = Kind> {
             device.duty == Duty::Leave && seen.is_some_and(|seen| seen.replicas.is_empty())
         };
         (device.superseded || device.duty == Duty::Leave)
-            && view.state.copysets_on(**id).next().is_none()
+            && view.state.copysets.on_device(**id).next().is_none()
             && (view.soft_state.is_down(**id, view.now) || is_empty())
     };
     let forget = |(id, _): (&DeviceId, _)| Kind::ForgetDevice(log::WireId::to_wire(*id));

@@ -1,14 +1,14 @@
 //! Space used in each pool, and the thresholds of its health alerts. Pure.
 //!
-//! `capacity` accounts for provisioned sizes; this module accounts for bytes written.
+//! `Capacity` accounts for provisioned sizes; this module accounts for bytes written.
 
 use std::collections::BTreeMap;
 
 use curve_types::{ByteSize, DeviceId, PoolId, SHARDS_PER_POOL};
 use curve_wire::proto::{DeviceFill, Health};
 
-use crate::capacity::DeviceShare;
 use crate::sizes::Sizes;
+use crate::state::DeviceShare;
 use crate::view::{ClusterView, ObservedDevice};
 
 /// Warning threshold: leaves time to order and add devices.
@@ -38,10 +38,9 @@ pub struct PoolUsage {
 /// The bytes that can be written evenly to a pool of this capacity before its fullest device
 /// refuses writes.
 pub fn room(view: ClusterView<'_>, pool: PoolId, capacity: u64) -> Option<u64> {
-    let devices =
-        view.soft_state.devices.iter().filter(|(id, _)| {
-            view.state.copysets_on(**id).any(|(_, copyset)| copyset.pool == pool)
-        });
+    let devices = view.soft_state.devices.iter().filter(|(id, _)| {
+        view.state.copysets.on_device(**id).any(|(_, copyset)| copyset.pool == pool)
+    });
     let rooms = devices.filter_map(|(_, seen)| {
         let free = DeviceFill::Room.limit(seen.capacity).saturating_sub(seen.used);
         (u128::from(capacity) * u128::from(free)).checked_div(seen.capacity.into())
@@ -56,19 +55,19 @@ pub fn is_filling(view: ClusterView<'_>, pool: PoolId) -> bool {
         u128::from(seen.used) * 100 > u128::from(seen.capacity) * FILLING_PERCENT
     };
     let devices = &view.soft_state.devices;
-    let mut voters = view.state.copysets_of(pool).flat_map(|(_, copyset)| &copyset.voters);
+    let mut voters = view.state.copysets.of_pool(pool).flat_map(|(_, copyset)| &copyset.voters);
     devices.values().any(is_filling) && voters.any(|id| devices.get(id).is_some_and(is_filling))
 }
 
 /// The pool's capacity, given where its data is now. Further data may spread evenly over the
 /// shards, or follow the present data, as that of one huge volume does; the smaller result counts.
 fn capacity(view: ClusterView<'_>, sizes: &Sizes, pool: PoolId) -> u64 {
-    let even = view.state.logical_capacity(pool);
+    let even = view.state.capacity().logical(pool);
     if !sizes.covers(pool) {
         return even;
     }
     let mut stored = BTreeMap::<DeviceId, u64>::new();
-    for (id, copyset) in view.state.copysets_of(pool) {
+    for (id, copyset) in view.state.copysets.of_pool(pool) {
         for voter in &copyset.voters {
             *stored.entry(*voter).or_default() += sizes.bytes(id);
         }
@@ -82,7 +81,8 @@ fn capacity(view: ClusterView<'_>, sizes: &Sizes, pool: PoolId) -> u64 {
         let by_bytes = if is_predictive { total * usable / own as f64 } else { f64::INFINITY };
         by_shards.min(by_bytes) as u64
     };
-    let corrected = view.state.device_shares(pool).into_iter().map(bound).min().unwrap_or(0);
+    let corrected =
+        view.state.capacity().device_shares(pool).into_iter().map(bound).min().unwrap_or(0);
     if corrected.abs_diff(even) > even / 100 * CORRECTION_PERCENT_MIN { corrected } else { even }
 }
 
@@ -93,7 +93,7 @@ impl PoolUsage {
         let mut stored = BTreeMap::<PoolId, u128>::new();
         for (device, seen) in &view.soft_state.devices {
             let mut replicas = BTreeMap::<PoolId, u128>::new();
-            for (id, copyset) in state.copysets_on(*device) {
+            for (id, copyset) in state.copysets.on_device(*device) {
                 *replicas.entry(copyset.pool).or_default() += u128::from(sizes.bytes(id).max(1));
             }
             let all: u128 = replicas.values().sum();
@@ -103,11 +103,11 @@ impl PoolUsage {
         }
         let fill = |id: PoolId, replicas: u32| {
             let used = stored.get(&id).copied().unwrap_or(0) / u128::from(replicas.max(1));
-            let volumes = state.volumes.values().filter(|volume| volume.pool == id);
+            let volumes = state.volumes.in_pool(id);
             Self {
                 used: u64::try_from(used).unwrap_or(u64::MAX),
                 capacity: capacity(view, &sizes, id),
-                provisioned: state.provisioned(id),
+                provisioned: state.capacity().provisioned(id),
                 possible: volumes.fold(0, |sum, volume| sum.saturating_add(volume.size)),
             }
         };

@@ -11,7 +11,7 @@ use crate::view::ClusterView;
 /// Scrub status of a volume's copysets, or of all formed copysets.
 pub fn scrubs(view: ClusterView<'_>, volume: Option<(VolumeId, PoolId)>) -> proto::Scrubs {
     let state = view.state;
-    let of_volume = volume.map(|(id, pool)| state.copysets_of_volume(id, pool));
+    let of_volume = volume.map(|(id, pool)| state.copysets.of_volume(id, pool));
     let wanted = |(id, copyset): &(&CopysetId, &Copyset)| {
         copyset.active && of_volume.as_ref().is_none_or(|of_volume| of_volume.contains(id))
     };
@@ -27,7 +27,7 @@ pub fn scrubs(view: ClusterView<'_>, volume: Option<(VolumeId, PoolId)>) -> prot
 }
 
 fn copyset_scrub(view: ClusterView<'_>, id: CopysetId, copyset: &Copyset) -> proto::CopysetScrub {
-    let scrub = view.state.scrubs.copysets.get(&id);
+    let scrub = view.state.scrubs.get(&id);
     let running = |run: RunningScrub| proto::RunningScrub {
         began_unix_ms: run.began_unix_ms,
         requested: run.requested,
@@ -84,7 +84,7 @@ fn replica(
 /// Health messages for unrepaired findings. They remain until a later scrub is clean.
 pub fn finding_messages(state: &State) -> Vec<String> {
     let last = || {
-        let all = state.scrubs.copysets.iter();
+        let all = state.scrubs.iter();
         all.filter_map(|(id, scrub)| Some((*id, scrub.last.as_ref()?)))
     };
     let mut messages = Vec::new();

@@ -9,11 +9,13 @@ mod monitoring;
 mod peer;
 mod policy;
 mod scope;
+mod session;
 mod snapshot;
 mod state_copy;
 mod tenant;
 mod topology;
 mod volume;
+mod volume_reply;
 
 use std::sync::Arc;
 
@@ -24,7 +26,7 @@ use curve_wire::proto::{VolumeRef, volume_ref};
 use tonic::Status;
 
 use crate::log::WireId;
-use crate::node::{Node, not_found};
+use crate::node::{Node, not_found, status};
 use crate::state::Volume;
 
 pub use peer::PeerService;
@@ -46,7 +48,7 @@ impl Service {
         let state = self.0.state.read();
         match reference.and_then(|reference| reference.by.as_ref()) {
             Some(volume_ref::By::Name(name)) => {
-                let found = state.volume_by_name(name);
+                let found = state.volumes.by_name(name);
                 let (id, volume) = found
                     .filter(|(_, volume)| !volume.belongs_to_file_system())
                     .ok_or_else(|| not_found("volume", format_args!("{name:?}")))?;
@@ -54,8 +56,7 @@ impl Service {
             }
             Some(volume_ref::By::Id(raw)) => {
                 let id = volume_id(raw)?;
-                let found = state.volumes.get(&id).filter(|volume| !volume.deleting);
-                Ok(take(id, found.ok_or_else(|| not_found("volume", id))?))
+                Ok(take(id, state.volumes.live(id).map_err(status)?))
             }
             None => Err(Status::invalid_argument("volume is missing: expected its id or name")),
         }

@@ -28,7 +28,7 @@ impl Sizes {
             estimated: BTreeSet::new(),
             estimated_pools: BTreeSet::new(),
         };
-        for (id, copyset) in &view.state.copysets {
+        for (id, copyset) in view.state.copysets.iter() {
             // During a recovery only the survivor has the data.
             let complete = if copyset.recovering.is_some() { 1 } else { copyset.voters.len() };
             let live = copyset.voters.iter().take(complete).filter(|voter| view.is_up(**voter));
@@ -63,7 +63,7 @@ impl Sizes {
 
     /// The bytes that a pool stores, before replication.
     pub fn of_pool(&self, view: ClusterView<'_>, pool: PoolId) -> u64 {
-        view.state.copysets_of(pool).map(|(id, _)| self.bytes(id)).sum()
+        view.state.copysets.of_pool(pool).map(|(id, _)| self.bytes(id)).sum()
     }
 }
 

@@ -18,10 +18,10 @@ const COST_SECS_MAX: u64 = 128;
 /// Operations and bytes per second; 0: unlimited.
 fn limits(state: &State, volume: &Volume) -> [u64; 2] {
     let limits = state.tenants.get(&volume.tenant).and_then(|it| it.limits).unwrap_or_default();
-    match volume.kind() {
-        VolumeKind::Block => [limits.iops, limits.bytes],
-        VolumeKind::FileSystem => [limits.metadata_operations, limits.file_bytes],
-        VolumeKind::FileData | VolumeKind::FileCache => [0, 0],
+    match volume.kind {
+        _ if volume.has_file_data() => [0, 0],
+        VolumeKind::FileSystem(_) => [limits.metadata_operations, limits.file_bytes],
+        _ => [limits.iops, limits.bytes],
     }
 }
 
@@ -33,8 +33,10 @@ pub fn of(
     volume: &Volume,
 ) -> Option<TenantRates> {
     let [operations, bytes] = Some(limits(state, volume)).filter(|limits| *limits != [0, 0])?;
-    let alike = state.owned_by(&volume.tenant).filter(|other| other.kind() == volume.kind());
-    let sessions = alike.flat_map(|other| &other.sessions);
+    let alike = state.volumes.owned_by(&volume.tenant).filter(|(_, other)| {
+        !other.has_file_data() && other.is_file_system() == volume.is_file_system()
+    });
+    let sessions = alike.flat_map(|(_, other)| &other.sessions);
     let live =
         sessions.filter(|(id, session)| !session.background && soft_state.is_live(**id, now));
     Some(TenantRates { operations, bytes, sessions: live.count() as u64 })

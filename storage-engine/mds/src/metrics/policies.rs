@@ -11,7 +11,7 @@ use crate::state::State;
 pub fn write(out: &mut Exposition<'_>, state: &State) -> fmt::Result {
     let mut resources = Vec::new();
     for stored in [""].into_iter().chain(state.tenants.keys().map(String::as_str)) {
-        let status = state.tenant_status(stored);
+        let status = state.tenants.status(stored, &state.volumes);
         let tenant = status.tenant.unwrap_or_default();
         resources.extend(Resource::all(status.usage.unwrap_or_default(), tenant.quota).map(|it| {
             (vec![("tenant", tenant.name.clone()), ("resource", it.name.to_owned())], it)
@@ -28,8 +28,9 @@ pub fn write(out: &mut Exposition<'_>, state: &State) -> fmt::Result {
 
     let mut each = |name, help, of: fn(&DataPolicy) -> Option<u64>| {
         let series = state
+            .volumes
             .file_systems_after("")
-            .filter_map(|(_, it)| Some((it.display_name(), of(it.policy.as_ref()?)?)));
+            .filter_map(|(_, it)| Some((it.name.as_str(), of(it.policy()?)?)));
         out.gauges_by(name, help, "file_system", series)
     };
     each("curve_mds_shared_cache_size_bytes", "Size of a shared cache.", |it| {

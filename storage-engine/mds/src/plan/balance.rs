@@ -144,7 +144,7 @@ impl<'a> Moves<'a> {
             let kept = kept_devices(self.view, copyset, source);
             Movable { id, copyset, bytes: self.load.sizes.bytes(id), kept }
         };
-        self.view.state.copysets_of(pool).filter(is_movable).map(movable).collect()
+        self.view.state.copysets.of_pool(pool).filter(is_movable).map(movable).collect()
     }
 
     fn fits(&self, replica: &Movable<'_>, target: &Disk<'_>) -> bool {
@@ -169,7 +169,7 @@ pub fn is_pool_healthy(view: ClusterView<'_>, pool: PoolId) -> bool {
             && leader.is_some_and(|(_, report)| copyset.has_voters(&report.voters))
             && view.condition(id, copyset) == Condition::Healthy
     };
-    view.state.copysets_of(pool).all(in_order)
+    view.state.copysets.of_pool(pool).all(in_order)
 }
 
 /// Whether a running move from a live device is still worthwhile. Loads may have changed since it

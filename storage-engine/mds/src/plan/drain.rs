@@ -25,7 +25,7 @@ pub fn plan_drains(view: ClusterView<'_>) -> Vec<Kind> {
     let mut moves = joining().count();
     let mut commands = Vec::new();
     let mut leaving: BTreeMap<DeviceId, Vec<(CopysetId, &Copyset)>> = BTreeMap::new();
-    for (id, copyset) in &view.state.copysets {
+    for (id, copyset) in view.state.copysets.iter() {
         // A rescheduled chunkserver may move again during a rolling restart of the nodes.
         let stays = |voter| view.is_up_for(voter, Duration::MAX);
         let leaves = |voter: &&DeviceId| {

@@ -8,7 +8,7 @@ use crate::view::ClusterView;
 /// Succeeds if every copyset with a present or joining voter on the device has a quorum without it.
 /// The error names the first copyset that does not, and the reason.
 pub fn may_give_up(view: ClusterView<'_>, device: DeviceId) -> Result<(), String> {
-    for (id, copyset) in &view.state.copysets {
+    for (id, copyset) in view.state.copysets.iter() {
         if copyset.may_vote(device) {
             check(view, device, *id, copyset).map_err(|why| {
                 format!("copyset {id} may need its replica on device {device}: it {why}")
@@ -59,8 +59,8 @@ mod tests {
     use curve_types::{ClusterId, PoolId, ShardRange};
 
     use super::*;
-    use crate::log::{Command, WireId, answer, command::Kind};
-    use crate::state::{Cluster, Device, Joining, State};
+    use crate::log::{Command, FormCluster, WireId, answer, command::Kind};
+    use crate::state::{Device, Joining, State};
     use crate::view::{Heartbeat, LogEnd, Report, SoftState};
 
     const COPYSET: CopysetId = CopysetId(4);
@@ -78,7 +78,9 @@ mod tests {
     /// has no replica.
     fn cluster(voters: u8) -> (State, SoftState) {
         let (mut state, mut soft_state) = (State::default(), SoftState::begin(Duration::ZERO));
-        state.cluster = Some(Cluster { id: ClusterId::from_bytes([1; 16]), name: "demo".into() });
+        let cluster_id = ClusterId::from_bytes([1; 16]).to_wire();
+        let form = FormCluster { cluster_id, name: "demo".into(), members: Vec::new() };
+        state.apply(Command { kind: Some(Kind::FormCluster(form)), ..Command::default() });
         let all: Vec<DeviceId> = (1..=voters).map(device).collect();
         for n in (1..=voters).chain([9]) {
             let facts = Device { name: format!("cs-{n}"), ..Device::default() };

@@ -24,7 +24,7 @@ struct Share {
 /// Picks new preferred leaders. A device takes part in one transfer at a time.
 pub fn plan_first_voters(view: ClusterView<'_>) -> Vec<Kind> {
     let mut busy = BTreeSet::new();
-    for (id, copyset) in &view.state.copysets {
+    for (id, copyset) in view.state.copysets.iter() {
         let leader = view.soft_state.leader_of(*id, view.now).map(|(leader, _)| leader);
         let first = copyset.voters.first().copied();
         // Do not wait for a slow or draining device, which gets no leadership.
@@ -39,7 +39,7 @@ pub fn plan_first_voters(view: ClusterView<'_>) -> Vec<Kind> {
     let mut commands = Vec::new();
     for pool in view.state.pools.keys().filter(|pool| is_pool_healthy(view, **pool)) {
         let mut shares = shares(view, *pool);
-        for (id, copyset) in view.state.copysets_of(*pool) {
+        for (id, copyset) in view.state.copysets.of_pool(*pool) {
             let Some(to) = choose(view, copyset, &shares, &busy) else { continue };
             let from = copyset.voters[0];
             shares.entry(from).or_default().leaders -= 1;
@@ -57,7 +57,7 @@ fn prefer(id: CopysetId, device: DeviceId) -> Kind {
 
 fn shares(view: ClusterView<'_>, pool: PoolId) -> BTreeMap<DeviceId, Share> {
     let mut shares: BTreeMap<DeviceId, Share> = BTreeMap::new();
-    for (_, copyset) in view.state.copysets_of(pool) {
+    for (_, copyset) in view.state.copysets.of_pool(pool) {
         for voter in &copyset.voters {
             shares.entry(*voter).or_default().replicas += 1;
         }

@@ -40,15 +40,15 @@ impl Load {
             bytes: BTreeMap::new(),
             average_fills: BTreeMap::new(),
         };
-        for (id, copyset) in &view.state.copysets {
+        for (id, copyset) in view.state.copysets.iter() {
             copyset.voters.iter().for_each(|voter| load.add_bytes(*id, *voter));
         }
-        for (id, pool) in &view.state.pools {
+        for (id, pool) in view.state.pools.iter() {
             let bytes: f64 = view.candidates(pool).map(|(id, _)| load.bytes_on(id) as f64).sum();
             let capacity: f64 = view.candidates(pool).map(|(_, it)| it.capacity as f64).sum();
             load.average_fills.insert(*id, bytes / capacity.max(1.0));
         }
-        for (id, copyset) in &view.state.copysets {
+        for (id, copyset) in view.state.copysets.iter() {
             copyset.joining.iter().for_each(|joining| load.add_bytes(*id, joining.add));
         }
         load

@@ -26,14 +26,14 @@ pub fn heartbeat_response(
 ) -> proto::HeartbeatResponse {
     let state = view.state;
     let mut response = proto::HeartbeatResponse {
-        devices: (state.device_map_version > known_topology).then(|| device_map(state)),
+        devices: (state.devices.map_version() > known_topology).then(|| device_map(state)),
         scrubs: scrub_orders(view, device),
         feature_level: state.feature_level,
         ..Default::default()
     };
     // A copyset's leader knows only its own device's usage, so tell it about full followers.
     let neighbours = Neighbours::of(view, device);
-    for (id, copyset) in state.copysets_on(device) {
+    for (id, copyset) in state.copysets.on_device(device) {
         // The last report of a server that is down must not stop the others.
         let voters = copyset.voters.iter().filter(|voter| view.is_up(**voter));
         let voters = voters.filter_map(|voter| view.soft_state.devices.get(voter));
@@ -88,7 +88,7 @@ pub fn heartbeat_response(
 fn may_drop_replica(view: ClusterView<'_>, device: DeviceId, id: CopysetId, own: &Report) -> bool {
     let Some(copyset) = view.state.copysets.get(&id) else {
         // The new half of an unfinished split is not in the state yet.
-        return !view.state.may_have_missed(id)
+        return !view.state.copysets.may_have_missed(id)
             && view.state.copysets.values().all(|copyset| copyset.splitting != Some(id));
     };
     if copyset.void.contains(&device) {
@@ -229,5 +229,5 @@ pub fn device_map(state: &State) -> proto::DeviceMap {
         name: device.name.clone(),
     };
     let devices = state.devices.iter().map(address).collect();
-    proto::DeviceMap { version: state.device_map_version, devices }
+    proto::DeviceMap { version: state.devices.map_version(), devices }
 }

@@ -29,7 +29,7 @@ pub fn plan_new_copysets(view: ClusterView<'_>) -> Vec<Kind> {
         return Vec::new();
     }
     let mut load = ReplicaCounts::of(view);
-    let undivided = |id: &PoolId| view.state.copysets_of(*id).next().is_none();
+    let undivided = |id: &PoolId| view.state.copysets.of_pool(*id).next().is_none();
     let mut commands = Vec::new();
     for (id, pool) in view.state.pools.iter().filter(|(id, _)| undivided(id)) {
         let devices: Vec<_> = view.candidates(pool).collect();
@@ -97,7 +97,7 @@ impl ReplicaCounts {
     }
 
     pub fn of_pool(view: ClusterView<'_>, pool: PoolId) -> Self {
-        Self::count(view.state.copysets_of(pool).map(|(_, copyset)| copyset))
+        Self::count(view.state.copysets.of_pool(pool).map(|(_, copyset)| copyset))
     }
 
     fn count<'a>(copysets: impl Iterator<Item = &'a Copyset>) -> Self {

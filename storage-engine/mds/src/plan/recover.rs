@@ -80,7 +80,7 @@ pub fn plan_refills(view: ClusterView<'_>) -> Vec<Kind> {
 /// eligible for a new one.
 pub fn plan_settlements(view: ClusterView<'_>) -> Vec<Kind> {
     let mut commands = Vec::new();
-    for (id, copyset) in &view.state.copysets {
+    for (id, copyset) in view.state.copysets.iter() {
         let has_dropped = |device: &&DeviceId| {
             let seen = view.soft_state.devices.get(*device);
             let reports = seen.is_some_and(|seen| seen.replicas.contains_key(id));
@@ -111,7 +111,7 @@ pub fn recovery_orders(
         let (copyset, mds_term) = (id.0, term);
         due.then_some(proto::RecoverReplica { copyset, mds_term, expected_config_index })
     };
-    view.state.copysets_on(device).filter_map(order).collect()
+    view.state.copysets.on_device(device).filter_map(order).collect()
 }
 
 /// The survivor's next voters and learners, or `None` if no change is due.

@@ -16,7 +16,7 @@ use crate::view::ClusterView;
 /// Limit on concurrent rebuilds to one device, which leaves bandwidth for clients.
 const INCOMING_MAX: usize = 2;
 /// Rebuilds fill a device up to this. It is above the health warning and below the usable share
-/// (`capacity`), so that the device still accepts writes.
+/// (`Capacity`), so that the device still accepts writes.
 const REPAIR_FULL_PERCENT: u64 = 90;
 /// How long a device that has received a part of a replica may be silent before another takes over.
 const TRANSFER_GRACE: Duration = Duration::from_secs(120);
@@ -41,14 +41,14 @@ impl Incoming {
 pub fn plan_observations(view: ClusterView<'_>) -> Vec<Kind> {
     let mut formed = Vec::new();
     let mut commands = Vec::new();
-    for (id, copyset) in &view.state.copysets {
+    for (id, copyset) in view.state.copysets.iter() {
         let Some((_, report)) = view.valid_leader_of(*id, copyset) else { continue };
         if !copyset.active {
             formed.push(id.0);
         }
         // A restored state may lack splits. They are resumed one at a time.
         let is_missed = |left: &&CopysetId| {
-            view.state.may_have_missed(**left) && !view.state.copysets.contains_key(left)
+            view.state.copysets.may_have_missed(**left) && !view.state.copysets.contains_key(left)
         };
         if let Some(left) =
             report.left.iter().find(is_missed).filter(|_| copyset.splitting.is_none())
@@ -86,7 +86,7 @@ pub fn plan_replacements(view: ClusterView<'_>) -> Vec<Kind> {
     let mut commands = Vec::new();
     let mut incoming: BTreeMap<DeviceId, Incoming> = BTreeMap::new();
     let mut load = Load::of(view);
-    for (id, copyset) in &view.state.copysets {
+    for (id, copyset) in view.state.copysets.iter() {
         let Some(joining) = copyset.joining else { continue };
         if should_abort(view, &load, (*id, copyset), joining) {
             commands.push(Kind::AbandonReplacement(replacement(*id, joining)));
@@ -187,8 +187,9 @@ pub fn choose(
         |target: &Disk<'_>| is_eligible(pool, copyset, &kept, *target) && has_space(target.0);
     let fits: Vec<_> = view.candidates(pool).filter(fits).collect();
     let removed = view.state.devices.get(&remove);
-    let successor =
-        removed.filter(|device| device.superseded).and_then(|d| view.state.successor(d));
+    let successor = removed
+        .filter(|device| device.superseded)
+        .and_then(|d| view.state.devices.current(&d.name));
     if let Some(successor) = successor.filter(|id| fits.iter().any(|(device, _)| device == id)) {
         // Wait for the successor, or the data would be copied twice.
         return (!busy(successor)).then_some(successor);

@@ -37,7 +37,7 @@ pub fn is_paused(view: ClusterView<'_>) -> bool {
 
 /// Whether periodic scrubs may run now.
 pub fn is_open(view: ClusterView<'_>) -> bool {
-    let schedule = view.state.scrubs.schedule.as_ref();
+    let schedule = view.state.scrubs.schedule();
     schedule.is_none_or(|schedule| schedule.is_open(view.now_unix_ms / 1000))
 }
 
@@ -46,9 +46,9 @@ pub fn is_due(view: ClusterView<'_>, id: CopysetId) -> bool {
     let scrubs = &view.state.scrubs;
     // Shorten the period by the window, so that a scrub begun late in a weekly window is due when
     // the next one opens. A window longer than a day leaves time to catch up.
-    let window = scrubs.schedule.as_ref().map_or(0, |schedule| schedule.window_secs.min(DAY));
+    let window = scrubs.schedule().map_or(0, |schedule| schedule.window_secs.min(DAY));
     let period = PERIOD.as_secs().saturating_sub(window) * 1000;
-    let last = scrubs.copysets.get(&id).and_then(|scrub| scrub.last.as_ref());
+    let last = scrubs.get(&id).and_then(|scrub| scrub.last.as_ref());
     last.is_none_or(|last| view.now_unix_ms.saturating_sub(last.began_unix_ms) >= period)
 }
 
@@ -64,7 +64,7 @@ pub fn report(
 }
 
 fn running(view: ClusterView<'_>) -> Vec<(CopysetId, &Copyset, RunningScrub)> {
-    let scrubs = view.state.scrubs.copysets.iter();
+    let scrubs = view.state.scrubs.iter();
     let running =
         scrubs.filter_map(|(id, scrub)| Some((*id, view.state.copysets.get(id)?, scrub.running?)));
     running.collect()
@@ -126,7 +126,7 @@ fn plan_begins(view: ClusterView<'_>) -> Vec<Kind> {
 }
 
 fn is_requested(view: ClusterView<'_>, id: CopysetId) -> bool {
-    view.state.scrubs.copysets.get(&id).is_some_and(|scrub| scrub.requested)
+    view.state.scrubs.get(&id).is_some_and(|scrub| scrub.requested)
 }
 
 /// Chunkservers that are reading for a scrub selected by `counts`.
@@ -162,8 +162,8 @@ fn begin(mut taken: BTreeSet<DeviceId>, candidates: Vec<(CopysetId, &Copyset)>) 
 fn candidates(view: ClusterView<'_>) -> Vec<(CopysetId, &Copyset)> {
     let (state, open) = (view.state, is_open(view));
     let mut found = Vec::new();
-    for (id, copyset) in &state.copysets {
-        let scrub = state.scrubs.copysets.get(id);
+    for (id, copyset) in state.copysets.iter() {
+        let scrub = state.scrubs.get(id);
         let wanted = is_requested(view, *id) || open && is_due(view, *id);
         let settled = state.pools[&copyset.pool].stores_volumes()
             && copyset.active
@@ -188,7 +188,7 @@ pub fn scrub_orders(view: ClusterView<'_>, device: DeviceId) -> Vec<ScrubOrder> 
         .filter(|(id, _, run)| may_run(view, *run) && has_pending_read(view, device, *id, *run));
     // Several scrubs may be runnable when a window opens.
     let walk = walks.min_by_key(|(.., run)| (!run.requested, run.number)).map(|(id, ..)| *id);
-    let is_throttled = |run: RunningScrub| !run.requested && view.state.scrubs.schedule.is_none();
+    let is_throttled = |run: RunningScrub| !run.requested && view.state.scrubs.schedule().is_none();
     let order = |(id, copyset, run): (CopysetId, &Copyset, RunningScrub)| ScrubOrder {
         copyset: id.0,
         number: run.number,

@@ -31,7 +31,7 @@ const REPLICA_BYTES_MIN: u64 = 16 << 30;
 pub fn plan_splits(view: ClusterView<'_>) -> Vec<Option<Kind>> {
     let sizes = Sizes::of(view);
     let wants = |id: &PoolId| {
-        let copysets = view.state.copysets_of(*id).count() as u32;
+        let copysets = view.state.copysets.of_pool(*id).count() as u32;
         // A doubling is always completed, since `balance` takes copysets to have equal shards.
         copysets > 0
             && (!copysets.is_power_of_two() || copysets < wanted_count(view, &sizes, *id))
@@ -40,7 +40,7 @@ pub fn plan_splits(view: ClusterView<'_>) -> Vec<Option<Kind>> {
     };
     let mut busy = splitting_devices(view);
     let largest = |id: PoolId| {
-        let copysets = || view.state.copysets_of(id);
+        let copysets = || view.state.copysets.of_pool(id);
         let most = copysets().map(|(_, copyset)| copyset.shards.len()).max()?;
         let able = |copyset: &Copyset| {
             copyset.shards.len() == most
@@ -51,7 +51,7 @@ pub fn plan_splits(view: ClusterView<'_>) -> Vec<Option<Kind>> {
         busy.extend(&copyset.voters);
         Some(Kind::BeginSplit(first.0))
     };
-    view.state.volume_pools().map(|(id, _)| id).filter(wants).map(largest).collect()
+    view.state.pools.for_volumes().map(|(id, _)| id).filter(wants).map(largest).collect()
 }
 
 /// The number of copysets that the pool should have, a power of two.

@@ -329,7 +329,7 @@ impl World {
     }
 
     fn check(&self) {
-        for (id, copyset) in &self.state.copysets {
+        for (id, copyset) in self.state.copysets.iter() {
             let pool = &self.state.pools[&copyset.pool];
             let healthy = copyset.voters.len() == pool.replicas as usize;
             assert!(healthy || copyset.recovering.is_some());
@@ -361,7 +361,7 @@ impl World {
     }
 
     fn replicas_on(&self, n: u8) -> usize {
-        self.state.copysets_on(device(n)).count()
+        self.state.copysets.on_device(device(n)).count()
     }
 
     fn messages(&self) -> Vec<String> {
@@ -460,7 +460,7 @@ fn copysets_are_split_and_spread_as_devices_come() {
     ranges.sort_unstable();
     assert_eq!(ranges, (0..16).map(|n| (64, n * 64)).collect::<Vec<_>>());
     for n in 1..=6 {
-        assert_eq!(world.state.copysets_on(device(n)).count(), 8, "device {n}");
+        assert_eq!(world.state.copysets.on_device(device(n)).count(), 8, "device {n}");
         assert!((2..=3).contains(&world.led(device(n))), "device {n}");
     }
 }
@@ -567,7 +567,7 @@ fn a_lost_device_is_replaced_after_the_time_and_not_before() {
     assert!(world.conditions().contains(&Condition::Degraded { replicas: 2 }));
     world.settle(80);
     assert_eq!(world.conditions(), vec![Condition::Healthy; copysets]);
-    assert_eq!(world.state.copysets_on(device(1)).count(), 0);
+    assert_eq!(world.state.copysets.on_device(device(1)).count(), 0);
     assert_eq!(world.tick(), 0, "nothing is left to do");
 }
 
@@ -587,7 +587,7 @@ fn a_pool_of_a_class_stays_on_devices_of_it() {
     }
     world.settle(30);
     let used = |world: &World| -> Vec<u8> {
-        (1..=8).filter(|n| world.state.copysets_on(device(*n)).count() > 0).collect()
+        (1..=8).filter(|n| world.state.copysets.on_device(device(*n)).count() > 0).collect()
     };
     assert_eq!(used(&world), [1, 2, 3, 4]);
     world.alive.remove(&device(1));
@@ -618,7 +618,7 @@ fn copysets_that_can_lose_no_other_replica_are_repaired_first() {
     while world.state.copysets.values().all(|copyset| copyset.joining.is_none()) {
         world.tick();
     }
-    let waiting = world.state.copysets_on(device(1)).filter(|(_, c)| c.joining.is_none());
+    let waiting = world.state.copysets.on_device(device(1)).filter(|(_, c)| c.joining.is_none());
     let waiting: Vec<usize> = waiting.map(|(_, copyset)| copyset.voters.len()).collect();
     assert!(!waiting.is_empty(), "there was room for all");
     assert!(waiting.iter().all(|replicas| *replicas == 5), "{waiting:?}");
@@ -679,10 +679,10 @@ fn a_paused_balance_moves_nothing_to_a_new_device() {
     world.state.paused.insert(Scheduler::Balance);
     world.register(4, "cs-3", 4);
     world.settle(130);
-    assert_eq!(world.state.copysets_on(device(4)).count(), 0);
+    assert_eq!(world.state.copysets.on_device(device(4)).count(), 0);
     world.state.paused.clear();
     world.settle(130);
-    assert!(world.state.copysets_on(device(4)).count() > 0);
+    assert!(world.state.copysets.on_device(device(4)).count() > 0);
 }
 
 #[test]
@@ -869,7 +869,7 @@ fn a_wiped_device_is_rebuilt_under_its_new_identity() {
     assert_eq!(world.conditions(), [Condition::Degraded { replicas: 2 }; 8], "lost at once");
     world.settle(40);
     assert_eq!(world.conditions(), [Condition::Healthy; 8]);
-    assert_eq!(world.state.copysets_on(device(22)).count(), 8);
+    assert_eq!(world.state.copysets.on_device(device(22)).count(), 8);
     assert!(!world.state.devices.contains_key(&device(2)), "the old identity is forgotten");
 }
 
@@ -1001,7 +1001,7 @@ fn repair_stops_before_the_devices_that_are_left_are_full() {
     assert!(message.contains("can take the replicas of cs-0, for lack of space"), "{message}");
     world.settle(150);
     assert!(world.hosted.values().all(|replicas| replicas.len() <= 15));
-    let left = world.state.copysets_on(device(1)).count();
+    let left = world.state.copysets.on_device(device(1)).count();
     assert!((3..12).contains(&left), "{left} of 12 are left");
     assert!(!can_evacuate(world.view(), device(1)));
     assert_eq!(world.tick(), 0, "nothing can be done");
@@ -1021,7 +1021,7 @@ fn leaders_are_told_which_copysets_have_a_full_device() {
     };
     assert_eq!(full(&world), BTreeSet::new());
     world.soft_state.devices.get_mut(&device(2)).expect("heard").used = CAPACITY / 100 * 99;
-    let hosted = world.state.copysets_on(device(2)).map(|(id, _)| id).collect();
+    let hosted = world.state.copysets.on_device(device(2)).map(|(id, _)| id).collect();
     assert_eq!(full(&world), hosted);
 }
 

@@ -156,8 +156,8 @@ impl MdsAdmin for Service {
         self.0.confirm_leadership().await?;
         let mut copysets = self.0.with_view(copyset_statuses);
         if let Some(volume) = request.into_inner().volume {
-            let (id, pool) = self.volume(Some(&volume), |id, volume| (id, volume.pool))?;
-            let own = self.0.state.read().copysets_with_data(id, pool);
+            let (id, volume) = self.volume(Some(&volume), |id, volume| (id, volume.clone()))?;
+            let own = self.0.state.read().copysets.with_data(id, &volume);
             copysets.retain(|copyset| own.contains(&CopysetId(copyset.id)));
         }
         Ok(Response::new(ListCopysetsResponse { copysets }))

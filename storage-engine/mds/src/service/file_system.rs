@@ -23,7 +23,7 @@ use super::Service;
 use super::VIEWERS;
 use super::caller::Caller;
 use super::policy;
-use super::volume::{page_limit, volume_to_proto};
+use super::volume_reply::{page_limit, volume_to_proto};
 use crate::log::{self, WireId, answer, command::Kind};
 use crate::node::{not_found, status};
 use crate::pool_usage::{PoolUsage, room};
@@ -156,7 +156,7 @@ impl MdsFileSystem for Service {
         let (file_systems, more) = self.0.with_view(|view| {
             let usages = PoolUsage::of_pools(view);
             let mut after =
-                view.state.file_systems_after(&after_name).filter(|(_, it)| scope.has(it));
+                view.state.volumes.file_systems_after(&after_name).filter(|(_, it)| scope.has(it));
             let page = after.by_ref().take(page_limit(limit));
             let found = page.map(|(id, volume)| {
                 let mut found = describe(view, &usages, id, volume);
@@ -306,14 +306,14 @@ impl Service {
     }
 
     pub(super) fn id_of_file_system(&self, name: &str) -> Result<VolumeId, Status> {
-        let found = self.0.state.read().file_system_by_name(name).map(|(id, _)| id);
+        let found = self.0.state.read().volumes.file_system_by_name(name).map(|(id, _)| id);
         found.ok_or_else(|| not_found("file system", format_args!("{name:?}")))
     }
 
     /// A file system's id, and its bucket if it has one.
     fn find_bucket(&self, name: &str) -> Option<(VolumeId, Option<log::Bucket>)> {
         let state = self.0.state.read();
-        state.file_system_by_name(name).map(|(id, volume)| (id, volume.bucket.clone()))
+        state.volumes.file_system_by_name(name).map(|(id, volume)| (id, volume.bucket().cloned()))
     }
 
     fn file_system(&self, id: VolumeId) -> Result<Response<proto::FileSystem>, Status> {
@@ -336,7 +336,7 @@ fn open_partitions(view: ClusterView<'_>, id: VolumeId, volume: &Volume) -> Vec<
         let is_there = |voter: &&DeviceId| !view.soft_state.is_down(**voter, view.now);
         copyset.voters.iter().filter(is_there).count() >= copyset.quorum()
     };
-    let copysets = view.state.copysets_of_partitions(id, volume.pool);
+    let copysets = view.state.copysets.of_partitions(id, volume.pool);
     let all = (0..(volume.size / CHUNK_SIZE) as u32).zip(copysets);
     all.filter(|(_, id)| has_quorum(&view.state.copysets[id])).map(|(number, _)| number).collect()
 }
@@ -348,29 +348,31 @@ fn describe(
     volume: &Volume,
 ) -> proto::FileSystem {
     let open_partitions = open_partitions(view, id, volume);
-    let log::MountDefaults { memory, options } = volume.mount_defaults.clone().unwrap_or_default();
+    let settings = volume.file_system();
+    let log::MountDefaults { memory, options } =
+        settings.and_then(|it| it.mount_defaults.clone()).unwrap_or_default();
     let proto::Volume { id, size, created_unix_ms, mut sessions, .. } =
         volume_to_proto(view, id, volume);
     let is_background = |id: u64| volume.sessions.get(&SessionId(id)).is_some_and(|s| s.background);
     sessions.retain(|session| !is_background(session.id));
-    let data_volume = view.state.data_volume(volume);
+    let data_volume = view.state.volumes.data_volume(volume);
     let pool = data_volume.and_then(|id| Some(view.state.volumes.get(&id)?.pool));
     let rates = data_volume.and_then(|id| view.state.volumes.get(&id)).map(|data| {
         data.sessions.keys().filter_map(|id| view.soft_state.rates(*id, view.now)).sum()
     });
     let fill = pool.and_then(|id| usages.get(&id));
     let data_pool = pool.and_then(|id| view.state.pools.get(&id));
-    let unknown = if volume.bucket.is_some() { BUCKET_CAPACITY } else { 0 };
+    let unknown = if volume.bucket().is_some() { BUCKET_CAPACITY } else { 0 };
     proto::FileSystem {
         id,
-        name: volume.display_name().to_owned(),
+        name: volume.name.clone(),
         partitions: (size / CHUNK_SIZE) as u32,
         created_unix_ms,
         mounts: sessions,
         rates,
         open_partitions,
         feature_level: view.state.feature_level,
-        format: volume.format,
+        format: settings.map_or(0, |it| it.format),
         tenant: volume.tenant.clone(),
         policy: policy::summary(volume),
         room: pool.zip(fill).and_then(|(pool, fill)| room(view, pool, fill.capacity)),
@@ -379,6 +381,6 @@ fn describe(
         capacity: fill.map_or(unknown, |fill| fill.capacity),
         used: fill.map_or(0, |fill| fill.used),
         data_pool: data_pool.map(|pool| pool.name.clone()).unwrap_or_default(),
-        bucket: volume.bucket.clone().map(proto::Bucket::from),
+        bucket: volume.bucket().cloned().map(proto::Bucket::from),
     }
 }

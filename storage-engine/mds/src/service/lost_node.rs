@@ -50,7 +50,7 @@ pub async fn fence(
 /// The volumes that `node` has attached, and the age of its latest renewal.
 fn sessions_of(view: ClusterView<'_>, node: &str) -> (BTreeSet<VolumeId>, Option<u64>) {
     let (mut volumes, mut ages) = (BTreeSet::new(), Vec::new());
-    for (id, volume) in &view.state.volumes {
+    for (id, volume) in view.state.volumes.iter() {
         for (session, _) in volume.sessions.iter().filter(|(_, session)| session.node == node) {
             volumes.insert(*id);
             ages.push(view.soft_state.session_age(*session, view.now).as_millis() as u64);

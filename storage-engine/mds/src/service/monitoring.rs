@@ -81,7 +81,7 @@ impl MdsMonitoring for Service {
 }
 
 fn volume_of<'a>(state: &'a State, manifest: &Manifest) -> Option<&'a Volume> {
-    state.volumes.get(&volume_id(&manifest.volume_id).ok()?).filter(|volume| !volume.deleting)
+    state.volumes.live(volume_id(&manifest.volume_id).ok()?).ok()
 }
 
 impl Service {

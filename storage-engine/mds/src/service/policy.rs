@@ -66,21 +66,21 @@ impl Service {
 /// Each file system's jobs run on the leader of its first partition.
 pub fn jobs_of(view: ClusterView<'_>, metaserver: &str) -> Vec<FileSystemJobs> {
     let jobs = |(id, volume): (VolumeId, &Volume)| {
-        let policy = volume.policy.as_deref()?;
-        let first = *view.state.copysets_of_partitions(id, volume.pool).first()?;
+        let policy = volume.policy()?;
+        let first = *view.state.copysets.of_partitions(id, volume.pool).first()?;
         let (leader, _) = view.soft_state.leader_of(first, view.now)?;
         (view.state.devices.get(&leader)?.name == metaserver).then(|| FileSystemJobs {
             id: id.to_wire(),
             policy: Some(policy.clone()),
-            ceiling: Some(view.state.ceiling(volume)),
+            ceiling: Some(view.state.tenants.ceiling(id, &view.state.volumes)),
         })
     };
-    view.state.file_systems_after("").filter_map(jobs).collect()
+    view.state.volumes.file_systems_after("").filter_map(jobs).collect()
 }
 
 /// The policy for clients, which do not need the long lists of paths.
 pub fn summary(volume: &Volume) -> Option<DataPolicy> {
-    let mut policy = volume.policy.as_deref()?.clone();
+    let mut policy = volume.policy()?.clone();
     policy.warmups.iter_mut().for_each(|warmup| warmup.paths.clear());
     Some(policy)
 }

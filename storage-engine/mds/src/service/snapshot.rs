@@ -8,7 +8,7 @@ use curve_wire::proto::{
 use tonic::Status;
 
 use super::scope::Scope;
-use super::volume::{page_limit, volume_to_proto};
+use super::volume_reply::{page_limit, volume_to_proto};
 use super::{Service, volume_id};
 use crate::log::{self, WireId, command::Kind};
 use crate::node::{not_found, validate_request_id};
@@ -44,7 +44,7 @@ impl Service {
         let ListSnapshotsRequest { volume, after_name, limit } = request;
         let origin = self.origin(volume.as_ref())?;
         Ok(self.0.with_view(|view| {
-            let all = view.state.snapshots_after(&after_name);
+            let all = view.state.volumes.snapshots_after(&after_name);
             let mut after =
                 all.filter(|(_, it, snapshot)| scope.has(it) && origin.matches(snapshot));
             let page = after.by_ref().take(page_limit(limit));
@@ -62,8 +62,8 @@ impl Service {
             Some(volume_ref::By::Name(name)) => {
                 let origin = Origin::Name(name.clone());
                 let state = self.0.state.read();
-                let mut left = state.snapshots_after("");
-                let known = state.volume_by_name(name).is_some()
+                let mut left = state.volumes.snapshots_after("");
+                let known = state.volumes.by_name(name).is_some()
                     || left.any(|(.., snapshot)| origin.matches(snapshot));
                 let missing = || not_found("volume", format_args!("{name:?}"));
                 known.then_some(origin).ok_or_else(missing)

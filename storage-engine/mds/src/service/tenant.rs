@@ -17,6 +17,7 @@ use super::{Service, VIEWERS, volume_id};
 use crate::log::command::Kind;
 use crate::log::{self, WireId};
 use crate::node::{not_found, status};
+use crate::state::State;
 
 const WRITERS: [Role; 2] = [Role::Admin, Role::Operator];
 
@@ -41,7 +42,8 @@ impl MdsTenant for Service {
             };
             self.0.mutate(&request_id, Kind::SetTenant(set)).await?;
         }
-        Ok(Response::new(self.0.state.read().tenant_status(&name)))
+        let state = self.0.state.read();
+        Ok(Response::new(state.tenants.status(&name, &state.volumes)))
     }
 
     async fn list(
@@ -53,7 +55,7 @@ impl MdsTenant for Service {
         let names = [""].into_iter().chain(state.tenants.keys().map(String::as_str));
         let names = names.filter(|name| own.as_ref().is_none_or(|own| own == name));
         Ok(Response::new(ListTenantsResponse {
-            tenants: names.map(|name| state.tenant_status(name)).collect(),
+            tenants: names.map(|name| state.tenants.status(name, &state.volumes)).collect(),
         }))
     }
 
@@ -99,7 +101,7 @@ impl MdsTenant for Service {
             "" => volume_id(&request.volume_id)?,
             name => self.id_of_file_system(name)?,
         };
-        self.0.state.read().check_namespace(&request.namespace, id).map_err(status)?;
+        check_namespace(&self.0.state.read(), &request.namespace, id)?;
         Ok(Response::new(TenantDone {}))
     }
 
@@ -114,9 +116,7 @@ impl MdsTenant for Service {
         let id = volume_id(&file_system)?;
         let is_charged = {
             let state = self.0.state.read();
-            namespace
-                .map_or(Ok(()), |namespace| state.check_namespace(&namespace, id))
-                .map_err(status)?;
+            namespace.map_or(Ok(()), |namespace| check_namespace(&state, &namespace, id))?;
             state
                 .volumes
                 .get(&id)
@@ -160,9 +160,9 @@ impl Service {
             (Some(own), Some(_)) => Err(Status::permission_denied(format!(
                 "this credential acts only for tenant {own:?}"
             ))),
-            (None, Some(owner::By::Tenant(name))) => state.stored_tenant(&name).map_err(status),
+            (None, Some(owner::By::Tenant(name))) => state.tenants.resolve(&name).map_err(status),
             (None, Some(owner::By::Namespace(name))) => {
-                Ok(state.tenant_of_namespace(&name).to_owned())
+                Ok(state.tenants.of_namespace(&name).to_owned())
             }
             (None, None) => Ok(source
                 .and_then(|id| Some(state.volumes.get(&id)?.tenant.clone()))
@@ -175,7 +175,7 @@ impl Service {
         let (claims, state, mut adopted) = (self.0.claims.all(), self.0.state.read(), Vec::new());
         let joins = |claim: &&VolumeClaim| {
             tenant.namespaces.contains(&claim.namespace)
-                && state.tenant_of_namespace(&claim.namespace).is_empty()
+                && state.tenants.of_namespace(&claim.namespace).is_empty()
         };
         for VolumeClaim { volume_id: id, namespace, name } in claims.iter().filter(joins) {
             let volume = state
@@ -204,4 +204,9 @@ impl Service {
         }
         Ok(adopted)
     }
+}
+
+fn check_namespace(state: &State, namespace: &str, id: VolumeId) -> Result<(), Status> {
+    let volume = state.volumes.live(id).map_err(status)?;
+    state.tenants.check_namespace(namespace, volume).map_err(status)
 }

@@ -376,7 +376,8 @@ async fn a_deleted_volume_disappears_from_its_copysets() {
 async fn the_data_volume_of_a_file_system_cannot_be_deleted_or_snapshotted() {
     let mds = TestMds::start(OUT_AFTER).await;
     let id = curve_types::VolumeId::random();
-    let data = crate::state::Volume::empty("data/home".into(), curve_types::PoolId(1), 1 << 30, 0);
+    let kind = crate::state::VolumeKind::FileData;
+    let data = crate::state::Volume::empty("home".into(), kind, curve_types::PoolId(1), 1 << 30, 0);
     mds.node.state.write().volumes.insert(id, data);
     let volume = Some(VolumeRef { by: Some(proto::volume_ref::By::Id(id.to_wire())) });
     let mut admin = volumes(&mds, Role::Admin, "me");

@@ -1,8 +1,8 @@
-//! The `MdsVolume` service: volumes, publications and sessions.
+//! The `MdsVolume` service: volumes and publications. Its calls about sessions and snapshots are
+//! implemented in `session` and `snapshot`.
 
 use bytes::Bytes;
-use curve_types::{Epoch, LimitsChange, Portal, SessionId, VolumeId};
-use curve_wire::auth::{Principal, session_key};
+use curve_types::{LimitsChange, Portal, VolumeId};
 use curve_wire::pki::Role;
 use curve_wire::proto::mds_volume_server::MdsVolume;
 use curve_wire::proto::{
@@ -16,20 +16,13 @@ use curve_wire::proto::{
 use tonic::{Code, Request, Response, Status};
 
 use super::caller::Caller;
-use super::file_system::clients;
+use super::volume_reply::{page_limit, volume_to_proto};
 use super::{Service, VIEWERS, volume_id};
 use crate::chunkservers;
 use crate::leader::{finish_fence, finish_restoration};
-use crate::locality::near_devices;
 use crate::log::{self, WireId, answer, command::Kind};
-use crate::node::{check_cluster, cluster_id, not_found};
-use crate::state::VolumeKind;
-use crate::state::{DEFAULT_POOL, Session, Volume};
-use crate::tenant_rates;
-use crate::view::{ClusterView, SESSION_LEASE};
-
-/// Largest page of a list reply.
-const LIST_MAX: u32 = 1000;
+use crate::node::not_found;
+use crate::state::{DEFAULT_POOL, Volume};
 
 const OWNERS: [Role; 2] = [Role::Csi, Role::Admin];
 const SNAPSHOT_DELETERS: [Role; 3] = [Role::Csi, Role::Admin, Role::Operator];
@@ -77,7 +70,8 @@ impl MdsVolume for Service {
             let own = volume.publications.contains_key(&caller.name)
                 || volume.sessions.values().any(|session| session.node == caller.name);
             if caller.role == Role::Agent && !own {
-                let (name, node) = (&volume.name, &caller.name);
+                let name = volume.qualified_name();
+                let node = &caller.name;
                 let message = format!("volume {name:?} is not published to {node}");
                 return Err(Status::permission_denied(message));
             }
@@ -93,7 +87,8 @@ impl MdsVolume for Service {
         let (_, scope) = self.admit(&request, &VIEWERS).await?;
         let ListVolumesRequest { after_name, limit } = request.into_inner();
         let (volumes, more) = self.0.with_view(|view| {
-            let mut after = view.state.volumes_after(&after_name).filter(|(_, it)| scope.has(it));
+            let mut after =
+                view.state.volumes.blocks_after(&after_name).filter(|(_, it)| scope.has(it));
             let page = after.by_ref().take(page_limit(limit));
             let volumes = page.map(|(id, volume)| volume_to_proto(view, id, volume)).collect();
             (volumes, after.next().is_some())
@@ -144,7 +139,7 @@ impl MdsVolume for Service {
     ) -> Result<Response<DeleteVolumeResponse>, Status> {
         let (_, scope) = self.admit(&request, &SNAPSHOT_DELETERS).await?;
         // The operator deletes only the snapshots that backups leave behind.
-        let is_snapshot = |_, volume: &Volume| volume.snapshot.is_some();
+        let is_snapshot = |_, volume: &Volume| volume.snapshot().is_some();
         if scope.0.is_none()
             && !self.volume(request.get_ref().volume.as_ref(), is_snapshot).unwrap_or(false)
         {
@@ -199,55 +194,7 @@ impl MdsVolume for Service {
         request: Request<AttachRequest>,
     ) -> Result<Response<proto::Session>, Status> {
         let (caller, scope) = self.admit(&request, &ATTACHERS).await?;
-        let mut request = request.into_inner();
-        self.confine(&scope, request.volume.as_mut())?;
-        if caller.role == Role::Agent {
-            caller.require_name("node", &request.node)?;
-        }
-        // No Kubernetes node has such a name, so a tenant cannot keep a lost one looking alive.
-        if let Some(prefix) = scope.0.map(|tenant| tenant + "_")
-            && !request.node.starts_with(&prefix)
-        {
-            request.node.insert_str(0, &prefix);
-        }
-        let (volume, belongs_to_file_system, stripe_unit, has_tenant) =
-            self.volume(request.volume.as_ref(), |id, volume| {
-                (id, volume.belongs_to_file_system(), volume.stripe_unit, !volume.tenant.is_empty())
-            })?;
-        if stripe_unit.is_striped() && !request.knows_stripes {
-            let message = format!("the volume is striped: upgrade Curve on {}", request.node);
-            return Err(Status::failed_precondition(message));
-        }
-        // Version 0.1.0 checks no namespaces and keeps to no limits of a tenant.
-        if has_tenant && request.build.is_none() {
-            let message =
-                format!("the volume belongs to a tenant: upgrade Curve on {}", request.node);
-            return Err(Status::failed_precondition(message));
-        }
-        let background = [Role::Csi, Role::Operator, Role::Chunkserver].contains(&caller.role);
-        let scans_snapshot = (caller.role == Role::Csi && request.read_only && !request.force)
-            && self.volume(request.volume.as_ref(), |_, volume| volume.snapshot.is_some())?;
-        if background && !belongs_to_file_system && !scans_snapshot {
-            let message = format!("role {} may attach only file systems", caller.role.as_str());
-            return Err(Status::permission_denied(message));
-        }
-        let open = log::OpenSession {
-            volume_id: volume.to_wire(),
-            node: request.node,
-            read_only: request.read_only,
-            shared: request.shared,
-            force: request.force,
-            // File systems are shared and need no publication per node.
-            unpublished_allowed: matches!(caller.role, Role::Admin | Role::Tenant)
-                || belongs_to_file_system
-                || scans_snapshot,
-            live: self.live_sessions(volume),
-            background,
-        };
-        let build = proto::Build::reported(request.build);
-        let session = self.open_session(volume, &request.request_id, open, build).await?;
-        finish_fence(&self.0, volume).await?;
-        self.session_message(volume, session)
+        self.attach_volume(&caller, scope, request.into_inner()).await
     }
 
     async fn renew_session(
@@ -255,47 +202,7 @@ impl MdsVolume for Service {
         request: Request<RenewSessionRequest>,
     ) -> Result<Response<RenewSessionResponse>, Status> {
         let (caller, scope) = self.admit(&request, &ATTACHERS).await?;
-        let request = request.into_inner();
-        let (id, session) = (volume_id(&request.volume_id)?, SessionId(request.session));
-        let build = proto::Build::reported(request.build);
-        let (size, pool, limits, tenant_rates) = {
-            let state = self.0.state.read();
-            check_cluster(&state, &request.cluster_id)?;
-            let volume = state
-                .volumes
-                .get(&id)
-                .filter(|it| scope.has(it))
-                .ok_or_else(|| fenced(session, None))?;
-            let open = volume.sessions.get(&session);
-            let open = open.ok_or_else(|| fenced(session, Some(volume)))?;
-            if caller.role == Role::Agent {
-                caller.require_name("node of the session", &open.node)?;
-            }
-            // The file system may have been upgraded while this client was silent.
-            clients::admit(volume, &open.node, &build).map_err(|refusal| {
-                Status::not_found(format!("session {session} is fenced: {}", refusal.message()))
-            })?;
-            let rates = tenant_rates::of(&state, &self.0.soft_state(), self.0.now(), volume);
-            (
-                volume.size,
-                volume.pool,
-                Some(self.share_of_limits(volume, session)),
-                rates.filter(|_| !open.background),
-            )
-        };
-        let now = self.0.now();
-        self.0.soft_state().on_renewal(session, now, request.rates);
-        self.0.soft_state().session_builds.insert(session, build);
-        let lease_ms = SESSION_LEASE.as_millis() as u64;
-        Ok(Response::new(RenewSessionResponse {
-            size,
-            lease_ms,
-            limits,
-            claim: self.0.claims.of(id),
-            near: self.near_devices(id, session),
-            tenant_rates,
-            is_pool_filling: self.0.with_view(|view| crate::pool_usage::is_filling(view, pool)),
-        }))
+        self.renew(&caller, &scope, request.into_inner()).map(Response::new)
     }
 
     async fn detach(
@@ -303,20 +210,7 @@ impl MdsVolume for Service {
         request: Request<DetachRequest>,
     ) -> Result<Response<DetachResponse>, Status> {
         let (caller, scope) = self.admit(&request, &ATTACHERS).await?;
-        let request = request.into_inner();
-        let (id, session) = (volume_id(&request.volume_id)?, SessionId(request.session));
-        if caller.role == Role::Agent {
-            let state = self.0.state.read();
-            let open = state.volumes.get(&id).and_then(|volume| volume.sessions.get(&session));
-            if let Some(open) = open {
-                caller.require_name("node of the session", &open.node)?;
-            }
-        }
-        if !self.is_in_scope(&scope, id) {
-            return Ok(Response::new(DetachResponse {}));
-        }
-        let close = log::CloseSession { volume_id: id.to_wire(), session: session.0 };
-        self.0.mutate(&request.request_id, Kind::CloseSession(close)).await?;
+        self.close_session(&caller, &scope, request.into_inner()).await?;
         Ok(Response::new(DetachResponse {}))
     }
 
@@ -350,45 +244,13 @@ impl MdsVolume for Service {
 }
 
 impl Service {
-    /// Logs a session for a client that can use the volume, and records the client's build.
-    async fn open_session(
-        &self,
-        volume: VolumeId,
-        request_id: &Bytes,
-        open: log::OpenSession,
-        build: proto::Build,
-    ) -> Result<SessionId, Status> {
-        // A change that locks this client out checks the sessions under the same lock.
-        let _lock = match clients::is_outdated(&build) {
-            true => Some(self.0.lock_volume(volume).await),
-            false => None,
-        };
-        let node = open.node.clone();
-        self.admit_client(volume, &node, &build)?;
-        let answer = self.0.mutate(request_id, Kind::OpenSession(open)).await?;
-        let answer::Kind::Session(opened) = answer else {
-            return Err(Status::internal("unexpected reply from the MDS state machine"));
-        };
-        // A change whose caller has disconnected releases the lock while it is still in the log.
-        if let Err(refusal) = self.admit_client(volume, &node, &build) {
-            let close = log::CloseSession { volume_id: volume.to_wire(), session: opened.id };
-            self.0.command(Kind::CloseSession(close)).await?;
-            return Err(refusal);
-        }
-        let (session, now) = (SessionId(opened.id), self.0.now());
-        let mut soft_state = self.0.soft_state();
-        soft_state.on_renewal(session, now, None);
-        soft_state.session_builds.insert(session, build);
-        Ok(session)
-    }
-
     /// A file system's data volume must change only with its metadata. The state machine cannot
     /// check this, because version 0.1.0 applies such commands.
     pub(super) fn refuse_file_data(&self, id: VolumeId) -> Result<(), Status> {
         let state = self.0.state.read();
-        let live = state.volumes.get(&id).filter(|volume| !volume.deleting);
-        match live.map(|volume| VolumeKind::parse(&volume.name)) {
-            Some((VolumeKind::FileData | VolumeKind::FileCache, name)) => {
+        match state.volumes.live(id) {
+            Ok(volume) if volume.has_file_data() => {
+                let name = volume.unqualified_name();
                 Err(Status::invalid_argument(format!(
                     "volume {id} holds the data of file system {name:?}: use `curve fs`"
                 )))
@@ -405,7 +267,7 @@ impl Service {
             let mut live =
                 volume.sessions.iter().filter(|(id, _)| view.soft_state.is_live(**id, view.now));
             let portal = live.find_map(|(_, session)| Portal::of_node(&session.node))?;
-            let name = &volume.name;
+            let name = volume.qualified_name();
             Some(format!(
                 "volume {name:?} is served by the iSCSI gateway {portal}: stop exporting it first"
             ))
@@ -474,144 +336,5 @@ impl Service {
             Err(status) if status.code() == Code::NotFound => Ok(None),
             Err(status) => Err(status),
         }
-    }
-
-    pub(super) fn live_sessions(&self, volume: VolumeId) -> Vec<log::LiveSession> {
-        self.0.with_view(|view| {
-            let sessions = view.state.volumes.get(&volume).into_iter().flat_map(|v| &v.sessions);
-            sessions
-                .filter(|(id, _)| view.soft_state.is_live(**id, view.now))
-                .map(|(id, _)| log::LiveSession {
-                    id: id.0,
-                    age_ms: view.soft_state.session_age(*id, view.now).as_millis() as u64,
-                })
-                .collect()
-        })
-    }
-
-    /// One session's rate limits: live sessions share the volume's limits equally.
-    fn share_of_limits(&self, volume: &Volume, own: SessionId) -> proto::VolumeLimits {
-        let (soft_state, now) = (self.0.soft_state(), self.0.now());
-        let is_other = |id: &&SessionId| **id != own && soft_state.is_live(**id, now);
-        let others = volume.sessions.keys().filter(is_other).count();
-        volume.limits.shared_by(1 + others as u64).into()
-    }
-
-    fn near_devices(&self, volume: VolumeId, session: SessionId) -> Option<proto::NearDevices> {
-        self.0.with_view(|view| near_devices(view, &self.0.node_zones.read(), volume, session))
-    }
-
-    /// The session with its key, unless a newer attachment fenced it while its own fence was being
-    /// committed.
-    fn session_message(
-        &self,
-        volume_id: VolumeId,
-        id: SessionId,
-    ) -> Result<Response<proto::Session>, Status> {
-        let near = self.near_devices(volume_id, id);
-        let state = self.0.state.read();
-        let volume = state.volumes.get(&volume_id).ok_or_else(|| not_found("volume", volume_id))?;
-        let overtaken = || {
-            let message = format!("session {id} was fenced by a newer attachment: attach again");
-            Status::aborted(message)
-        };
-        let session = volume.sessions.get(&id).ok_or_else(overtaken)?;
-        let principal = Principal::Session {
-            session: id,
-            volume: volume_id,
-            epoch: session.epoch,
-            read_only: session.read_only,
-        };
-        let key = session_key(&self.0.chunkserver_key, &principal);
-        let rates = tenant_rates::of(&state, &self.0.soft_state(), self.0.now(), volume);
-        Ok(Response::new(proto::Session {
-            key: Bytes::copy_from_slice(&key.0),
-            limits: Some(self.share_of_limits(volume, id)),
-            cluster_id: cluster_id(&state)?.to_wire(),
-            feature_level: state.feature_level,
-            claim: self.0.claims.of(volume_id),
-            near,
-            tenant_rates: rates.filter(|_| !session.background),
-            ..session_without_key(volume_id, volume, id, session, 0)
-        }))
-    }
-}
-
-fn fenced(session: SessionId, volume: Option<&Volume>) -> Status {
-    let message = match volume {
-        None => format!("session {session} is fenced: its volume was deleted"),
-        Some(volume) => {
-            let (name, Epoch(epoch)) = (&volume.name, volume.epoch);
-            format!("session {session} is fenced: volume {name:?} is at epoch {epoch}")
-        }
-    };
-    Status::not_found(message)
-}
-
-fn session_without_key(
-    volume_id: VolumeId,
-    volume: &Volume,
-    id: SessionId,
-    session: &Session,
-    age_ms: u64,
-) -> proto::Session {
-    proto::Session {
-        id: id.0,
-        epoch: session.epoch.0,
-        key: Bytes::new(),
-        node: session.node.clone(),
-        volume_id: volume_id.to_wire(),
-        size: volume.size,
-        pool: volume.pool.0,
-        lease_ms: SESSION_LEASE.as_millis() as u64,
-        read_only: session.read_only,
-        last_seen_ms: age_ms,
-        limits: Some(volume.limits.into()),
-        stripe_unit: volume.stripe_unit.into(),
-        cluster_id: Bytes::new(),
-        rates: None,
-        feature_level: 0,
-        claim: None,
-        near: None,
-        tenant_rates: None,
-    }
-}
-
-/// Page size for a requested limit; 0 means the maximum.
-pub(super) fn page_limit(request: u32) -> usize {
-    if request == 0 { LIST_MAX as usize } else { request.min(LIST_MAX) as usize }
-}
-
-pub(super) fn volume_to_proto(
-    view: ClusterView<'_>,
-    id: VolumeId,
-    volume: &Volume,
-) -> proto::Volume {
-    let session = |(session, open): (&SessionId, &Session)| {
-        let age_ms = view.soft_state.session_age(*session, view.now).as_millis() as u64;
-        let rates = view.soft_state.rates(*session, view.now);
-        proto::Session { rates, ..session_without_key(id, volume, *session, open, age_ms) }
-    };
-    proto::Volume {
-        id: id.to_wire(),
-        name: volume.name.clone(),
-        pool: volume.pool.0,
-        pool_name: view.state.pools[&volume.pool].name.clone(),
-        size: volume.size,
-        epoch: volume.epoch.0,
-        sessions: volume.sessions.iter().map(session).collect(),
-        published_nodes: volume.publications.keys().cloned().collect(),
-        created_unix_ms: volume.created_unix_ms,
-        deleting: volume.deleting,
-        tenant: volume.tenant.clone(),
-        limits: Some(volume.limits.into()),
-        stripe_unit: volume.stripe_unit.into(),
-        snapshot: volume.snapshot.as_ref().map(|snapshot| proto::SnapshotInfo {
-            volume_id: snapshot.volume.to_wire(),
-            volume_name: snapshot.volume_name.clone(),
-            name: snapshot.name.clone(),
-            ready: snapshot.ready,
-        }),
-        source_id: volume.source.map(VolumeId::to_wire).unwrap_or_default(),
     }
 }

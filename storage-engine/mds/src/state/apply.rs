@@ -1,17 +1,15 @@
-//! Command dispatch and deduplication, and the commands about the MDS group itself.
+//! Command dispatch and deduplication, and the invariants that hold between commands.
 
-use bytes::Bytes;
-use curve_types::{ClusterId, DeviceId, VolumeId};
+use curve_types::ClusterId;
 use curve_wire::feature_level::Feature;
 
-use super::{Cluster, NAME_LEN_MAX, Pool, Reason, Refusal, State};
-use crate::log::{self, Answer, Command, Empty, WireId, answer, command::Kind};
+use super::refusal::{Applied, device_id, done, malformed, validate_name, volume_id};
+use super::{Cluster, Reason, Refusal, State};
+use crate::log::{self, Answer, Command, WireId, answer, command::Kind};
 
-/// The result of applying a command.
-pub(super) type Applied = Result<answer::Kind, Refusal>;
-
-/// Name of the pool that a new cluster has.
-pub const DEFAULT_POOL: &str = "default";
+/// Builds with debug assertions check the whole state at intervals that grow with its size, so that
+/// a command pays for about this many records.
+const RECORDS_CHECKED_PER_COMMAND: u64 = 64;
 
 impl State {
     /// Applies one log command. An invalid one is refused identically on every replica.
@@ -35,6 +33,9 @@ impl State {
                 if !request_id.is_empty() {
                     self.replies.insert(request_id, tag, answer.clone());
                 }
+                if cfg!(debug_assertions) && self.is_check_due() {
+                    self.check_invariants();
+                }
                 answer
             }
             Err(refusal) => refused(refusal),
@@ -42,62 +43,69 @@ impl State {
     }
 
     fn execute(&mut self, kind: Kind, now_unix_ms: u64) -> Applied {
+        let pools = &self.pools;
+        let devices = &self.devices;
         match kind {
             Kind::FormCluster(form) => self.form_cluster(form),
-            Kind::ReplaceMds(member) => self.replace_mds(member),
+            Kind::ReplaceMds(member) => {
+                self.members.set(member, self.has_feature(Feature::MdsGrowth))
+            }
             Kind::RegisterDevice(register) => self.register_device(register),
             Kind::ObserveDevice(facts) => self.observe_device(facts),
             Kind::ForgetDevice(id) => self.forget_device(device_id(&id)?),
             Kind::GiveUpDevice(id) => self.give_up_device(device_id(&id)?),
-            Kind::SetDuty(set) => self.set_duty(set),
+            Kind::SetDuty(set) => self.devices.set_duty(set),
             Kind::RecoverCopyset(recover) => self.recover_copyset(recover),
-            Kind::RefillCopyset(refill) => self.refill_copyset(refill),
-            Kind::SettleVoid(settle) => self.settle_void(settle),
+            Kind::RefillCopyset(refill) => self.copysets.refill(refill, pools, devices),
+            Kind::SettleVoid(settle) => self.copysets.settle_void(settle),
             Kind::RestoreCluster(copy) => self.restore_cluster(&copy),
             Kind::RestorePart(part) => self.restore_part(part),
             Kind::ResumeSplit(split) => self.resume_split(split),
             Kind::CreatePool(create) => self.create_pool(create),
             Kind::DeletePool(name) => self.delete_pool(&name),
-            Kind::AddCopysets(add) => self.add_copysets(add),
-            Kind::ActivateCopysets(ids) => self.activate_copysets(ids),
-            Kind::RecreateCopyset(recreate) => self.recreate_copyset(recreate),
-            Kind::BeginReplacement(replacement) => self.begin_replacement(replacement),
-            Kind::AbandonReplacement(replacement) => self.abandon_replacement(replacement),
-            Kind::ObserveMembership(observed) => self.observe_membership(observed),
+            Kind::AddCopysets(add) => self.copysets.create(add, pools, devices),
+            Kind::ActivateCopysets(ids) => self.copysets.activate(ids),
+            Kind::RecreateCopyset(recreate) => self.copysets.recreate(recreate, pools, devices),
+            Kind::BeginReplacement(begin) => self.copysets.begin_replacement(begin, pools, devices),
+            Kind::AbandonReplacement(abandon) => self.copysets.abandon_replacement(abandon),
+            Kind::ObserveMembership(observed) => self.copysets.observe_membership(observed),
             Kind::CreateVolume(create) => self.create_volume(create, now_unix_ms),
             Kind::CreateFileSystem(create) => self.create_file_system(create, now_unix_ms),
-            Kind::ChangeKeys(change) => self.change_keys(change),
-            Kind::SetMountDefaults(set) => self.set_mount_defaults(set),
-            Kind::UpgradeFileSystem(id) => self.upgrade_file_system(id),
+            Kind::ChangeKeys(change) => self.volumes.change_keys(change),
+            Kind::SetMountDefaults(set) => self.volumes.set_mount_defaults(set),
+            Kind::UpgradeFileSystem(id) => self.volumes.upgrade_file_system(id),
             Kind::SetTenant(set) => self.set_tenant(set),
-            Kind::DeleteTenant(name) => self.delete_tenant(&name),
+            Kind::DeleteTenant(name) => self.tenants.delete(&name, &self.volumes),
             Kind::Assign(assign) => self.assign(assign),
             Kind::ChargeDirectory(charge) => self.charge_directory(charge),
-            Kind::AddBucket(add) => self.add_bucket(add),
+            Kind::AddBucket(add) => self.volumes.add_bucket(add),
             Kind::ChangePolicy(change) => self.change_policy(change, now_unix_ms),
-            Kind::ForgetBucket(id) => self.forget_bucket(volume_id(&id)?),
+            Kind::ForgetBucket(id) => self.volumes.forget_bucket(volume_id(&id)?),
             Kind::ResizeVolume(resize) => self.resize_volume(resize),
-            Kind::DeleteVolume(delete) => self.delete_volume(delete),
-            Kind::ForgetVolume(id) => self.forget_volume(volume_id(&id)?),
-            Kind::Publish(publish) => self.publish(publish),
-            Kind::Unpublish(unpublish) => self.unpublish(unpublish),
-            Kind::OpenSession(open) => self.open_session(open),
-            Kind::CloseSession(close) => self.close_session(close),
-            Kind::Fenced(fenced) => self.fenced(fenced),
-            Kind::SetLimits(set) => self.set_limits(set),
+            Kind::DeleteVolume(delete) => self.volumes.delete(delete),
+            Kind::ForgetVolume(id) => self.volumes.forget(volume_id(&id)?),
+            Kind::Publish(publish) => self.volumes.publish(publish),
+            Kind::Unpublish(unpublish) => self.volumes.unpublish(unpublish),
+            Kind::OpenSession(open) => self.volumes.open_session(open),
+            Kind::CloseSession(close) => self.volumes.close_session(close),
+            Kind::Fenced(fenced) => self.volumes.fenced(fenced),
+            Kind::SetLimits(set) => self.volumes.set_limits(set),
             Kind::BeginSnapshots(begin) => self.begin_snapshots(begin, now_unix_ms),
-            Kind::SnapshotsReady(ids) => self.snapshots_ready(ids),
-            Kind::AbandonSnapshots(ids) => self.abandon_snapshots(ids),
-            Kind::Rollback(rollback) => self.roll_back(rollback),
-            Kind::Restored(restored) => self.restored(restored),
-            Kind::PreferLeader(prefer) => self.prefer_leader(prefer),
-            Kind::PauseSchedulers(pause) => self.pause_schedulers(pause),
-            Kind::SetScrubSchedule(set) => self.set_scrub_schedule(set),
+            Kind::SnapshotsReady(ids) => self.volumes.snapshots_ready(ids),
+            Kind::AbandonSnapshots(ids) => self.volumes.abandon_snapshots(ids),
+            Kind::Rollback(rollback) => self.volumes.roll_back(rollback),
+            Kind::Restored(restored) => self.volumes.restored(restored),
+            Kind::PreferLeader(prefer) => self.copysets.prefer_leader(prefer),
+            Kind::PauseSchedulers(pause) => self.paused.set(pause),
+            Kind::SetScrubSchedule(set) => self.scrubs.set_schedule(set),
             Kind::RequestScrub(request) => self.request_scrub(request),
-            Kind::BeginScrub(id) => self.begin_scrub(id, now_unix_ms),
-            Kind::EndScrub(end) => self.end_scrub(end, now_unix_ms),
+            Kind::BeginScrub(id) => {
+                self.copysets.find(id)?;
+                self.scrubs.begin(id, now_unix_ms)
+            }
+            Kind::EndScrub(end) => self.scrubs.end(end, now_unix_ms),
             Kind::BeginSplit(id) => self.begin_split(id),
-            Kind::FinishSplit(finish) => self.finish_split(finish),
+            Kind::FinishSplit(finish) => self.copysets.finish_split(finish),
             Kind::RaiseFeatureLevel(level) => {
                 self.feature_level = self.feature_level.max(level);
                 done()
@@ -113,82 +121,38 @@ impl State {
         let id = ClusterId::from_wire(&form.cluster_id).ok_or_else(|| malformed("cluster_id"))?;
         validate_name("cluster name", &form.name)?;
         for member in form.members {
-            let device = device_id(&member.device_id)?;
-            self.members.insert(member.name, device);
+            self.members.set(member, true)?;
         }
         self.cluster = Some(Cluster { id, name: form.name });
-        self.insert_pool(Pool::of_class(DEFAULT_POOL, ""));
+        self.pools.create_default();
         done()
     }
 
-    fn replace_mds(&mut self, member: log::MdsMember) -> Applied {
-        let device = device_id(&member.device_id)?;
-        let may_grow = self.has_feature(Feature::MdsGrowth);
-        if !may_grow && !self.members.contains_key(&member.name) {
-            let known: Vec<&str> = self.members.keys().map(String::as_str).collect();
-            let (name, known) = (&member.name, known.join(", "));
-            let message = format!("name is {name:?}: expected an MDS of this cluster: {known}");
-            return Err(Refusal::new(Reason::NotFound, message));
+    fn is_check_due(&self) -> bool {
+        let records = (self.devices.len() + self.copysets.len() + self.volumes.len()) as u64;
+        self.version.is_multiple_of(1 + records / RECORDS_CHECKED_PER_COMMAND)
+    }
+
+    /// Panics if the state is inconsistent. No command can make it so, but a damaged copy can, and
+    /// every replica would panic at the same log entry. So release builds never call this.
+    pub(super) fn check_invariants(&self) {
+        self.devices.check_invariants();
+        self.pools.check_invariants();
+        self.copysets.check_invariants(&self.pools);
+        self.volumes.check_invariants();
+        self.tenants.check_invariants();
+        self.scrubs.check_invariants();
+        for (id, volume) in self.volumes.iter() {
+            assert!(self.pools.contains_key(&volume.pool), "volume {id} has lost its pool");
+            let has_tenant = self.tenants.resolve(&volume.tenant).is_ok();
+            assert!(has_tenant || volume.deleting, "volume {id} has lost its tenant");
         }
-        self.members.insert(member.name, device);
-        done()
     }
-}
-
-pub(super) fn done() -> Applied {
-    Ok(answer::Kind::Done(Empty {}))
 }
 
 fn refused(refusal: Refusal) -> Answer {
     let Refusal { reason, message } = refusal;
     Answer { kind: Some(answer::Kind::Refused(log::Refusal { code: reason as u32, message })) }
-}
-
-pub(super) fn malformed(field: &str) -> Refusal {
-    Refusal::new(Reason::Invalid, format!("{field} must be 16 bytes that are not all zero"))
-}
-
-pub(super) fn device_id(raw: &Bytes) -> Result<DeviceId, Refusal> {
-    DeviceId::from_wire(raw).ok_or_else(|| malformed("device_id"))
-}
-
-pub(super) fn volume_id(raw: &Bytes) -> Result<VolumeId, Refusal> {
-    VolumeId::from_wire(raw).ok_or_else(|| malformed("volume id"))
-}
-
-/// Names appear in addresses, labels and file names: letters, digits, `-`, `_` and `.`, beginning
-/// and ending with a letter or digit.
-pub fn validate_name(field: &str, name: &str) -> Result<(), Refusal> {
-    let inner = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.');
-    let edge = |c: Option<char>| c.is_some_and(|c| c.is_ascii_alphanumeric());
-    let valid = name.len() <= NAME_LEN_MAX
-        && name.chars().all(inner)
-        && edge(name.chars().next())
-        && edge(name.chars().next_back());
-    if valid {
-        return Ok(());
-    }
-    let shown: String = name.chars().take(NAME_LEN_MAX).collect();
-    let message = format!(
-        "{field} is {shown:?}: expected 1 to {NAME_LEN_MAX} letters, digits, '-', '_' or '.', \
-         beginning and ending with a letter or digit"
-    );
-    Err(Refusal::new(Reason::Invalid, message))
-}
-
-impl Reason {
-    /// Inverse of `self as u32`.
-    pub fn from_code(code: u32) -> Self {
-        let all = [
-            Self::NotFound,
-            Self::AlreadyExists,
-            Self::Precondition,
-            Self::Exhausted,
-            Self::Forbidden,
-            Self::NotReady,
-        ];
-        all.into_iter().find(|reason| *reason as u32 == code).unwrap_or(Self::Invalid)
-    }
 }
 
 /// Identifies a command kind in the reply cache: its field number in `log.proto`.

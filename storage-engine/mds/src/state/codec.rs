@@ -1,5 +1,9 @@
 //! Serializes the state for checkpoints and Raft snapshots. Equal states give equal bytes.
+//!
+//! A stored volume has no kind: a prefix of its name marks the parts of file systems. Names chosen
+//! by users contain no slash, so they cannot collide with a prefixed one.
 
+use std::borrow::Cow;
 use std::mem::take;
 
 use bytes::Bytes;
@@ -12,8 +16,10 @@ use super::limits::{load_limits, store_limits};
 use super::pools::load_overcommit;
 use super::scrubs::{load_findings, store_findings};
 use super::{
-    Cluster, Copyset, Device, Duty, EndedScrub, FailureDomain, Joining, Pool, Publication,
-    ReplyCache, RunningScrub, Schedule, Scheduler, Scrub, Session, Snapshot, State, Volume,
+    Cluster, Copyset, Copysets, Device, Devices, Duty, EndedScrub, FailureDomain, FileSystem,
+    Joining, Members, PausedSchedulers, PendingRestore, Pool, Pools, Publication, ReplyCache,
+    RunningScrub, Schedule, Scheduler, Scrub, Scrubs, Session, Snapshot, State, Tenants, Volume,
+    VolumeKind, Volumes,
 };
 use crate::log::{self, StoredState, WireId, ids_from_wire, ids_to_wire};
 
@@ -23,6 +29,10 @@ const FORMAT: u32 = 2;
 /// The leading bits of a volume's random id select its piece of a copy. With 75,000 volumes and
 /// snapshots, a piece has about 18.
 const VOLUME_PIECE_BITS: u32 = 12;
+
+const FILE_SYSTEM_PREFIX: &str = "fs/";
+const FILE_DATA_PREFIX: &str = "data/";
+const FILE_CACHE_PREFIX: &str = "cache/";
 
 /// Why a stored state cannot be decoded.
 #[derive(Debug, Error)]
@@ -63,13 +73,18 @@ impl State {
         let scrubs = StoredState { scrubs: take(&mut rest.scrubs), ..StoredState::default() };
         let mut pieces = vec![Vec::new(); 1 << VOLUME_PIECE_BITS];
         let mut record = StoredState::default();
-        for (id, volume) in &self.volumes {
+        for (id, volume) in self.volumes.iter() {
             let number = u128::from_be_bytes(id.to_bytes()) >> (u128::BITS - VOLUME_PIECE_BITS);
             record.volumes = vec![store_volume((id, volume))];
             pieces[number as usize].extend(record.encode_to_vec());
         }
         pieces.extend([devices, copysets, scrubs, rest].iter().map(Message::encode_to_vec));
         pieces
+    }
+
+    /// Encodes a copy of the state in one piece.
+    pub fn to_copy(&self) -> Bytes {
+        self.to_pieces().concat().into()
     }
 
     fn store_without_volumes(&self) -> StoredState {
@@ -84,21 +99,21 @@ impl State {
             cluster_name: self.cluster.as_ref().map(|c| c.name.clone()).unwrap_or_default(),
             members: self.members.iter().map(store_member).collect(),
             devices: self.devices.iter().map(store_device).collect(),
-            device_map_version: self.device_map_version,
+            device_map_version: self.devices.map_version(),
             pools: self.pools.iter().map(store_pool).collect(),
             copysets: self.copysets.iter().map(store_copyset).collect(),
             volumes: Vec::new(),
-            next_pool: self.next_pool,
-            next_copyset: self.next_copyset,
-            next_session: self.next_session,
+            next_pool: self.pools.next_id(),
+            next_copyset: self.copysets.next_id(),
+            next_session: self.volumes.next_session(),
             answered: Vec::new(),
             restore_parts: Bytes::new(),
             paused_schedulers: self.paused.iter().map(ToString::to_string).collect(),
-            scrub_schedule: self.scrubs.schedule.as_ref().map(store_schedule),
-            next_scrub: self.scrubs.next_number,
-            scrubs: self.scrubs.copysets.iter().map(store_scrub).collect(),
+            scrub_schedule: self.scrubs.schedule().map(store_schedule),
+            next_scrub: self.scrubs.next_number(),
+            scrubs: self.scrubs.iter().map(store_scrub).collect(),
             version: self.version,
-            restorations: self.restorations.clone(),
+            restorations: self.copysets.restorations().to_vec(),
             tenants: self.tenants.values().cloned().collect(),
         }
     }
@@ -115,62 +130,32 @@ impl State {
         if stored.feature_level > SUPPORTED {
             return Err(DecodeError::FeatureLevel(stored.feature_level));
         }
-        let mut state = Self {
-            feature_level: stored.feature_level,
-            device_map_version: stored.device_map_version,
-            next_pool: stored.next_pool,
-            next_copyset: stored.next_copyset,
-            next_session: stored.next_session,
+        let state = Self {
+            cluster: load_cluster(&stored.cluster_id, stored.cluster_name)?,
+            members: load_members(stored.members)?,
+            devices: Devices::load(
+                load_all(stored.devices, load_device)?,
+                stored.device_map_version,
+            ),
+            pools: Pools::load(load_all(stored.pools, load_pool)?, stored.next_pool),
+            copysets: Copysets::load(
+                load_all(stored.copysets, load_copyset)?,
+                stored.next_copyset,
+                stored.restorations,
+            ),
+            volumes: Volumes::load(load_all(stored.volumes, load_volume)?, stored.next_session),
+            tenants: Tenants::load(stored.tenants),
+            paused: PausedSchedulers::load(load_all(stored.paused_schedulers, load_scheduler)?),
+            scrubs: Scrubs::load(
+                stored.scrub_schedule.map(load_schedule).transpose()?,
+                load_all(stored.scrubs, load_scrub)?,
+                stored.next_scrub.max(1),
+            ),
             version: stored.version,
-            restorations: stored.restorations,
+            feature_level: stored.feature_level,
             restore_parts: stored.restore_parts.into(),
-            tenants: stored.tenants.into_iter().map(|it| (it.name.clone(), it)).collect(),
-            ..Self::default()
+            replies: load_replies(stored.answered)?,
         };
-        if !stored.cluster_id.is_empty() {
-            let id = ClusterId::from_wire(&stored.cluster_id).ok_or(field("cluster_id"))?;
-            state.cluster = Some(Cluster { id, name: stored.cluster_name });
-        }
-        for member in stored.members {
-            let id = DeviceId::from_wire(&member.device_id).ok_or(field("members"))?;
-            state.members.insert(member.name, id);
-        }
-        for device in stored.devices {
-            let (id, device) = load_device(device)?;
-            state.devices.insert(id, device);
-        }
-        for pool in stored.pools {
-            let (id, pool) = load_pool(pool)?;
-            state.pools.insert(id, pool);
-        }
-        for copyset in stored.copysets {
-            let (id, copyset) = load_copyset(copyset)?;
-            state.copysets.insert(id, copyset);
-        }
-        for volume in stored.volumes {
-            let (id, volume) = load_volume(volume)?;
-            if !volume.deleting {
-                state.names.insert(volume.name.clone(), id);
-            }
-            state.volumes.insert(id, volume);
-        }
-        for name in stored.paused_schedulers {
-            state.paused.insert(Scheduler::from_name(&name).ok_or(field("paused scheduler"))?);
-        }
-        state.scrubs.next_number = stored.next_scrub.max(1);
-        if let Some(log::SetScrubSchedule { schedule, window_secs }) = stored.scrub_schedule {
-            let schedule = Schedule::new(&schedule, window_secs);
-            state.scrubs.schedule = Some(schedule.map_err(|_| field("scrub schedule"))?);
-        }
-        for scrub in stored.scrubs {
-            let (id, scrub) = load_scrub(scrub)?;
-            state.scrubs.copysets.insert(id, scrub);
-        }
-        let mut replies = ReplyCache::default();
-        for log::Answered { request_id, kind, answer } in stored.answered {
-            replies.insert(request_id, kind, answer.ok_or(field("answered"))?);
-        }
-        state.replies = replies;
         state.validate_references()?;
         Ok(state)
     }
@@ -188,6 +173,44 @@ impl State {
 
 fn field(name: &'static str) -> DecodeError {
     DecodeError::Field(name)
+}
+
+fn load_all<S, T, C: FromIterator<T>>(
+    stored: Vec<S>,
+    load: fn(S) -> Result<T, DecodeError>,
+) -> Result<C, DecodeError> {
+    stored.into_iter().map(load).collect()
+}
+
+fn load_cluster(id: &[u8], name: String) -> Result<Option<Cluster>, DecodeError> {
+    if id.is_empty() {
+        return Ok(None);
+    }
+    Ok(Some(Cluster { id: ClusterId::from_wire(id).ok_or(field("cluster_id"))?, name }))
+}
+
+fn load_members(stored: Vec<log::MdsMember>) -> Result<Members, DecodeError> {
+    let mut members = Members::default();
+    for member in stored {
+        members.set(member, true).map_err(|_| field("members"))?;
+    }
+    Ok(members)
+}
+
+fn load_scheduler(name: String) -> Result<Scheduler, DecodeError> {
+    Scheduler::from_name(&name).ok_or(field("paused scheduler"))
+}
+
+fn load_schedule(stored: log::SetScrubSchedule) -> Result<Schedule, DecodeError> {
+    Schedule::new(&stored.schedule, stored.window_secs).map_err(|_| field("scrub schedule"))
+}
+
+fn load_replies(stored: Vec<log::Answered>) -> Result<ReplyCache, DecodeError> {
+    let mut replies = ReplyCache::default();
+    for log::Answered { request_id, kind, answer } in stored {
+        replies.insert(request_id, kind, answer.ok_or(field("answered"))?);
+    }
+    Ok(replies)
 }
 
 fn store_member((name, id): (&String, &DeviceId)) -> log::MdsMember {
@@ -317,6 +340,58 @@ fn some_copyset(id: u32) -> Option<CopysetId> {
     (id != 0).then_some(CopysetId(id))
 }
 
+impl Volume {
+    /// The stored name, which is unique among live volumes of all kinds. Replies and refusals that
+    /// can concern any kind show it.
+    pub fn qualified_name(&self) -> Cow<'_, str> {
+        let prefix = match self.kind {
+            VolumeKind::Block { .. } | VolumeKind::Snapshot(_) => return self.name.as_str().into(),
+            VolumeKind::FileSystem(_) => FILE_SYSTEM_PREFIX,
+            VolumeKind::FileData => FILE_DATA_PREFIX,
+            VolumeKind::FileCache => FILE_CACHE_PREFIX,
+        };
+        format!("{prefix}{}", self.name).into()
+    }
+
+    /// Differs from `name` only for a snapshot of file data, whose name includes the qualified name
+    /// of its origin.
+    pub fn unqualified_name(&self) -> &str {
+        split_prefix(&self.name).1
+    }
+}
+
+/// The prefix of a stored name, which may be empty, and the rest.
+fn split_prefix(stored: &str) -> (&'static str, &str) {
+    let prefixes = [FILE_SYSTEM_PREFIX, FILE_DATA_PREFIX, FILE_CACHE_PREFIX];
+    let split = |prefix| Some((prefix, stored.strip_prefix(prefix)?));
+    prefixes.into_iter().find_map(split).unwrap_or(("", stored))
+}
+
+/// Takes the name and the fields of its kind out of a stored volume.
+fn load_kind(stored: &mut log::StoredVolume) -> Result<(String, VolumeKind), DecodeError> {
+    let (prefix, name) = split_prefix(&stored.name);
+    if let Some(log::StoredSnapshot { volume_id, volume_name, name, ready }) =
+        stored.snapshot.take()
+    {
+        let volume = VolumeId::from_wire(&volume_id).ok_or(field("snapshot"))?;
+        let snapshot =
+            Snapshot { volume, volume_name, name, ready, is_of_file_data: !prefix.is_empty() };
+        return Ok((take(&mut stored.name), VolumeKind::Snapshot(snapshot)));
+    }
+    let kind = match prefix {
+        FILE_SYSTEM_PREFIX => VolumeKind::FileSystem(Box::new(FileSystem {
+            bucket: stored.bucket.take(),
+            mount_defaults: stored.mount_defaults.take(),
+            format: stored.format,
+            policy: stored.policy.take(),
+        })),
+        FILE_DATA_PREFIX => VolumeKind::FileData,
+        FILE_CACHE_PREFIX => VolumeKind::FileCache,
+        _ => VolumeKind::Block { source: load_volume_id("source", &stored.source)? },
+    };
+    Ok((name.to_owned(), kind))
+}
+
 fn store_volume((id, volume): (&VolumeId, &Volume)) -> log::StoredVolume {
     let session = |(id, session): (&SessionId, &Session)| {
         let Session { epoch, node, read_only, shared, background } = session.clone();
@@ -326,9 +401,11 @@ fn store_volume((id, volume): (&VolumeId, &Volume)) -> log::StoredVolume {
         let Publication { read_only, shared } = *publication;
         log::Publish { volume_id: Bytes::new(), node: node.clone(), read_only, shared }
     };
+    let FileSystem { bucket, mount_defaults, format, policy } =
+        volume.file_system().cloned().unwrap_or_default();
     log::StoredVolume {
         id: id.to_wire(),
-        name: volume.name.clone(),
+        name: volume.qualified_name().into_owned(),
         pool: volume.pool.0,
         size: volume.size,
         epoch: volume.epoch.0,
@@ -341,28 +418,22 @@ fn store_volume((id, volume): (&VolumeId, &Volume)) -> log::StoredVolume {
         publications: volume.publications.iter().map(publication).collect(),
         limits: store_limits(volume.limits),
         stripe_unit: volume.stripe_unit.into(),
-        snapshot: volume.snapshot.as_ref().map(store_snapshot),
-        restoring: volume.restoring.map(VolumeId::to_wire).unwrap_or_default(),
-        source: volume.source.map(VolumeId::to_wire).unwrap_or_default(),
-        restoring_at: volume.restoring_at.unwrap_or_default().0,
-        bucket: volume.bucket.clone(),
-        mount_defaults: volume.mount_defaults.clone(),
-        format: volume.format,
+        snapshot: volume.snapshot().map(store_snapshot),
+        restoring: volume.restoring.map(|it| it.snapshot.to_wire()).unwrap_or_default(),
+        source: volume.source().map(VolumeId::to_wire).unwrap_or_default(),
+        restoring_at: volume.restoring.and_then(|it| it.began_at).unwrap_or_default().0,
+        bucket,
+        mount_defaults,
+        format,
         tenant: volume.tenant.clone(),
-        policy: volume.policy.as_deref().cloned(),
+        policy,
         directories: volume.directories.clone(),
     }
 }
 
 fn store_snapshot(snapshot: &Snapshot) -> log::StoredSnapshot {
-    let Snapshot { volume, volume_name, name, ready } = snapshot.clone();
+    let Snapshot { volume, volume_name, name, ready, .. } = snapshot.clone();
     log::StoredSnapshot { volume_id: volume.to_wire(), volume_name, name, ready }
-}
-
-fn load_snapshot(stored: log::StoredSnapshot) -> Result<Snapshot, DecodeError> {
-    let log::StoredSnapshot { volume_id, volume_name, name, ready } = stored;
-    let volume = VolumeId::from_wire(&volume_id).ok_or(field("snapshot"))?;
-    Ok(Snapshot { volume, volume_name, name, ready })
 }
 
 /// Empty input means `None`.
@@ -371,7 +442,7 @@ fn load_volume_id(name: &'static str, raw: &[u8]) -> Result<Option<VolumeId>, De
     (!raw.is_empty()).then(id).transpose()
 }
 
-fn load_volume(stored: log::StoredVolume) -> Result<(VolumeId, Volume), DecodeError> {
+fn load_volume(mut stored: log::StoredVolume) -> Result<(VolumeId, Volume), DecodeError> {
     let session = |stored: log::StoredSession| {
         let log::StoredSession { id, epoch, node, read_only, shared, background } = stored;
         (SessionId(id), Session { epoch: Epoch(epoch), node, read_only, shared, background })
@@ -380,8 +451,12 @@ fn load_volume(stored: log::StoredVolume) -> Result<(VolumeId, Volume), DecodeEr
         let log::Publish { node, read_only, shared, .. } = stored;
         (node, Publication { read_only, shared })
     };
+    let (name, kind) = load_kind(&mut stored)?;
+    let began_at = (stored.restoring_at > 0).then_some(Epoch(stored.restoring_at));
+    let restoring = load_volume_id("restoring", &stored.restoring)?;
     let volume = Volume {
-        name: stored.name,
+        name,
+        kind,
         pool: PoolId(stored.pool),
         size: stored.size,
         epoch: Epoch(stored.epoch),
@@ -394,15 +469,8 @@ fn load_volume(stored: log::StoredVolume) -> Result<(VolumeId, Volume), DecodeEr
         publications: stored.publications.into_iter().map(publication).collect(),
         limits: load_limits(stored.limits),
         stripe_unit: stored.stripe_unit.try_into().map_err(|_| field("stripe unit"))?,
-        snapshot: stored.snapshot.map(load_snapshot).transpose()?,
-        restoring: load_volume_id("restoring", &stored.restoring)?,
-        source: load_volume_id("source", &stored.source)?,
-        restoring_at: (stored.restoring_at > 0).then_some(Epoch(stored.restoring_at)),
-        bucket: stored.bucket,
-        mount_defaults: stored.mount_defaults,
-        format: stored.format,
+        restoring: restoring.map(|snapshot| PendingRestore { snapshot, began_at }),
         tenant: stored.tenant,
-        policy: stored.policy.map(Box::new),
         directories: stored.directories,
     };
     Ok((VolumeId::from_wire(&stored.id).ok_or(field("volume id"))?, volume))

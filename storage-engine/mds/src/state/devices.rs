@@ -1,55 +1,84 @@
-//! Commands about chunkservers' devices.
+//! The devices of chunkservers and metaservers.
 
-use curve_types::{ClusterId, DeviceId};
+use std::collections::{BTreeMap, BTreeSet};
 
-use super::apply::{Applied, device_id, done, validate_name};
-use super::{Device, Duty, Reason, Refusal, State};
-use crate::log::{DeviceFacts, RegisterDevice, SetDuty, WireId, answer};
+use curve_types::{DeviceId, METADATA_CLASS, ZONE_UNKNOWN};
 
-impl State {
-    /// Grants an id to a blank device or readmits a known one. Either way, any other device of that
-    /// name is superseded, since its process now runs on this one.
-    pub(super) fn register_device(&mut self, register: RegisterDevice) -> Applied {
-        let facts = register.facts.unwrap_or_default();
-        validate_name("name", &facts.name)?;
-        validate_name("host", &facts.host)?;
-        let id = device_id(&facts.device_id)?;
-        let Some(cluster) = &self.cluster else {
-            return Err(Refusal::new(Reason::Precondition, "the cluster is not formed yet"));
-        };
-        if !register.blank {
-            let claimed = ClusterId::from_wire(&register.cluster_id);
-            if claimed != Some(cluster.id) {
-                let claimed = claimed.map_or("none".to_owned(), |id| id.to_string());
-                let message = format!(
-                    "device {id} ({}) belongs to cluster {claimed}; this is cluster {:?}, {}: \
-                     return it to its cluster, or wipe it to use it here",
-                    facts.name, cluster.name, cluster.id
-                );
-                return Err(Refusal::new(Reason::Precondition, message));
-            }
-            if !self.devices.contains_key(&id) {
-                let reason = match self.restorations.is_empty() {
-                    true => "its replicas were rebuilt elsewhere:",
-                    false => {
-                        "or was added after the state that was restored, and may have the only \
-                         replicas of some data. If all copysets are healthy,"
-                    }
-                };
-                let message = format!(
-                    "device {id} ({}) is no longer part of cluster {:?}, {reason} wipe it so that \
-                     it joins as a new device",
-                    facts.name, cluster.name
-                );
-                return Err(Refusal::new(Reason::NotFound, message));
-            }
-        }
+use super::pools::{FailureDomain, Pool};
+use super::refusal::{Applied, Reason, Refusal, device_id, done};
+use crate::log::{DeviceFacts, SetDuty};
+
+/// A chunkserver's device, as of its last registration or heartbeat.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct Device {
+    pub name: String,
+    pub host: String,
+    /// Equals the host where no zone was given, and `ZONE_UNKNOWN` while the server awaits one.
+    pub zone: String,
+    pub class: String,
+    pub size: u64,
+    /// Bytes usable for chunk data; 0 until the first heartbeat.
+    pub capacity: u64,
+    pub address: String,
+    /// The device was wiped or removed: another one has registered under its name, or is about to.
+    pub superseded: bool,
+    pub duty: Duty,
+}
+
+/// A device's administrative state.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub enum Duty {
+    #[default]
+    Serve,
+    /// Move its replicas to other devices and place no new ones on it.
+    Drain,
+    /// Drain it, then remove it from the cluster.
+    Leave,
+}
+
+/// All registered devices. Of those with one name, all but the current one are superseded.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Devices {
+    by_id: BTreeMap<DeviceId, Device>,
+    map_version: u64,
+}
+
+read_access!(Devices, by_id: BTreeMap<DeviceId, Device>, writable in tests);
+
+impl Default for Devices {
+    fn default() -> Self {
+        Self::load(BTreeMap::new(), 1)
+    }
+}
+
+impl Devices {
+    pub(super) fn load(by_id: BTreeMap<DeviceId, Device>, map_version: u64) -> Self {
+        Self { by_id, map_version }
+    }
+
+    /// Increases whenever the device map changes.
+    pub fn map_version(&self) -> u64 {
+        self.map_version
+    }
+
+    /// The device that has this name and is not superseded.
+    pub fn current(&self, name: &str) -> Option<DeviceId> {
+        let found = self.by_id.iter().find(|(_, device)| !device.superseded && device.name == name);
+        found.map(|(id, _)| *id)
+    }
+
+    pub(super) fn find(&self, id: DeviceId) -> Result<&Device, Refusal> {
+        self.by_id.get(&id).ok_or_else(|| unknown_device(id))
+    }
+
+    /// Adds or updates a device. Any other device of that name is superseded, since its process now
+    /// runs on this one.
+    pub(super) fn register(&mut self, id: DeviceId, facts: DeviceFacts) {
         // A drain applies to the chunkserver, so a new disk inherits it, even if the previous disk
         // was already given up.
         let mut duty = Duty::Serve;
-        let is_current = |device: &Device| !device.superseded && device.name == facts.name;
-        let has_current = self.devices.values().any(is_current);
-        for (other, device) in &mut self.devices {
+        let has_current = self.current(&facts.name).is_some();
+        for (other, device) in &mut self.by_id {
             if *other != id && device.name == facts.name {
                 if device.superseded != has_current && device.duty == Duty::Drain {
                     duty = Duty::Drain;
@@ -57,110 +86,142 @@ impl State {
                 device.superseded = true;
             }
         }
-        // A cluster with a device cannot be restored.
-        self.restore_parts = Vec::new();
-        self.ensure_metadata_pool(&facts.device_class);
-        let known = self.devices.get(&id);
+        let known = self.by_id.get(&id);
         let capacity = known.map_or(facts.capacity, |device| device.capacity);
         let duty = known.map_or(duty, |device| device.duty);
         let device = Device { capacity, duty, ..device_of(facts) };
         if known != Some(&device) {
-            self.devices.insert(id, device);
-            self.device_map_version += 1;
+            self.by_id.insert(id, device);
+            self.map_version += 1;
         }
-        self.choose_metadata_domain();
-        self.add_partitions();
-        Ok(answer::Kind::DeviceId(id.to_wire()))
     }
 
     /// Adds a device that joined the cluster after this copy of its state was made. Replicas may
     /// have moved to it since, which their leaders then report.
-    pub fn adopt_device(&mut self, facts: DeviceFacts) {
-        let unknown = device_id(&facts.device_id).ok().filter(|id| !self.devices.contains_key(id));
+    pub fn adopt(&mut self, facts: DeviceFacts) {
+        let unknown = device_id(&facts.device_id).ok().filter(|id| !self.by_id.contains_key(id));
         let Some(id) = unknown else { return };
-        let replaced = self.devices.values_mut().filter(|device| device.name == facts.name);
+        let replaced = self.by_id.values_mut().filter(|device| device.name == facts.name);
         replaced.for_each(|device| device.superseded = true);
-        self.devices.insert(id, device_of(facts));
+        self.by_id.insert(id, device_of(facts));
     }
 
-    /// Marks a corrupt device as superseded before it is wiped. The leader has checked that the
-    /// other replicas are up; this rechecks that they have not been given up since.
-    pub(super) fn give_up_device(&mut self, id: DeviceId) -> Applied {
-        let stays = |other: &&DeviceId| {
-            **other != id && self.devices.get(*other).is_some_and(|device| !device.superseded)
-        };
-        let of_voters = self.copysets.iter().filter(|(_, copyset)| copyset.may_vote(id));
-        for (copyset, found) in of_voters {
-            if found.recovering.is_some()
-                || found.voters.iter().filter(stays).count() < found.quorum()
-            {
-                let message = format!("copyset {copyset} needs its replica on device {id}");
-                return Err(Refusal::new(Reason::Precondition, message));
-            }
-        }
-        if let Some(device) = self.devices.get_mut(&id) {
+    pub(super) fn supersede(&mut self, id: DeviceId) {
+        if let Some(device) = self.by_id.get_mut(&id) {
             device.superseded = true;
         }
-        done()
     }
 
     /// Records device properties that changed in a heartbeat.
-    pub(super) fn observe_device(&mut self, facts: DeviceFacts) -> Applied {
+    pub(super) fn observe(&mut self, facts: DeviceFacts) -> Result<(), Refusal> {
         let id = device_id(&facts.device_id)?;
-        let Some(device) = self.devices.get_mut(&id) else {
-            return Err(unknown_device(id));
-        };
-        let zone = zone_of(&facts);
-        let (host, address, capacity) = (facts.host, facts.address, facts.capacity);
-        *device = Device { host, zone, address, capacity, ..device.clone() };
-        self.device_map_version += 1;
-        self.choose_metadata_domain();
-        done()
+        let device = self.by_id.get_mut(&id).ok_or_else(|| unknown_device(id))?;
+        device.zone = zone_of(&facts);
+        device.host = facts.host;
+        device.address = facts.address;
+        device.capacity = facts.capacity;
+        self.map_version += 1;
+        Ok(())
     }
 
-    /// Sets the duty of the named chunkservers' current devices, all or none.
+    /// Sets the administrative state of the named chunkservers' current devices, all or none.
     pub(super) fn set_duty(&mut self, set: SetDuty) -> Applied {
         let duty = Duty::from_code(set.duty)?;
         let device = |name: &String| {
-            let current =
-                |device: &(&DeviceId, &Device)| !device.1.superseded && device.1.name == *name;
-            let found = self.devices.iter().find(current).map(|(id, _)| *id);
             let missing = || format!("there is no chunkserver {name:?}: see `curve disk list`");
-            found.ok_or_else(|| Refusal::new(Reason::NotFound, missing()))
+            self.current(name).ok_or_else(|| Refusal::new(Reason::NotFound, missing()))
         };
         let devices: Vec<DeviceId> =
             set.chunkservers.iter().map(device).collect::<Result<_, _>>()?;
         for id in devices {
-            self.devices.entry(id).and_modify(|device| device.duty = duty);
+            self.by_id.entry(id).and_modify(|device| device.duty = duty);
         }
         done()
     }
 
     /// Removes a superseded or leaving device that has no replicas left.
-    pub(super) fn forget_device(&mut self, id: DeviceId) -> Applied {
-        let device = self.devices.get(&id).ok_or_else(|| unknown_device(id))?;
+    pub(super) fn remove(&mut self, id: DeviceId, has_replicas: bool) -> Applied {
+        let device = self.find(id)?;
         let leaves = device.superseded || device.duty == Duty::Leave;
-        if !leaves || self.copysets_on(id).next().is_some() {
+        if !leaves || has_replicas {
             let message = format!("device {id} ({}) is still in use", device.name);
             return Err(Refusal::new(Reason::Precondition, message));
         }
-        self.devices.remove(&id);
-        self.device_map_version += 1;
+        self.by_id.remove(&id);
+        self.map_version += 1;
         done()
+    }
+
+    pub(super) fn leave_gap(&mut self, gap: u32) {
+        self.map_version = self.map_version.saturating_add(gap.into());
+    }
+
+    pub(super) fn check_invariants(&self) {
+        let mut names = BTreeSet::new();
+        for Device { name, .. } in self.by_id.values().filter(|device| !device.superseded) {
+            assert!(names.insert(name), "server {name:?} has two current devices");
+        }
     }
 }
 
-fn device_of(facts: DeviceFacts) -> Device {
-    Device {
-        zone: zone_of(&facts),
-        name: facts.name,
-        host: facts.host,
-        class: facts.device_class,
-        size: facts.size,
-        capacity: facts.capacity,
-        address: facts.address,
-        superseded: false,
-        duty: Duty::Serve,
+impl Device {
+    pub fn component(&self) -> &'static str {
+        if self.class == METADATA_CLASS { "metaserver" } else { "chunkserver" }
+    }
+
+    pub fn domain(&self, kind: FailureDomain) -> &str {
+        match kind {
+            FailureDomain::Host => &self.host,
+            FailureDomain::Zone => &self.zone,
+            FailureDomain::Disk => &self.name,
+        }
+    }
+
+    pub fn has_zone(&self) -> bool {
+        self.zone != ZONE_UNKNOWN
+    }
+
+    /// Whether both are known to be in one failure domain. Servers on one host learn their zone at
+    /// different times, so the host decides while either has none or only the default.
+    pub fn shares_domain(&self, other: &Self, kind: FailureDomain) -> bool {
+        if kind != FailureDomain::Zone {
+            return self.domain(kind) == other.domain(kind);
+        }
+        let lacks_zone = |device: &Self| !device.has_zone() || device.zone == device.host;
+        self.has_zone() && self.zone == other.zone
+            || self.host == other.host && (lacks_zone(self) || lacks_zone(other))
+    }
+
+    /// The zone to record when the server reports `zone` from `host`. A restarted server may not
+    /// know its zone yet, but its host has not moved. A zone that only repeats the host is a
+    /// default, and is kept only at feature level 0: after a rollback, version 0.1.0 would take all
+    /// unknown zones for one, and move replicas out of it.
+    pub fn zone_after_report(&self, host: &str, zone: String, level: u32) -> String {
+        let is_kept = self.host == host && (self.zone != host || level == 0);
+        match zone.as_str() {
+            "" => host.to_owned(),
+            ZONE_UNKNOWN if is_kept => self.zone.clone(),
+            _ => zone,
+        }
+    }
+
+    /// Whether the device is draining or leaving.
+    pub fn is_drained(&self) -> bool {
+        self.duty != Duty::Serve
+    }
+
+    /// Whether the pool may place replicas here.
+    pub fn suits(&self, pool: &Pool) -> bool {
+        self.is_offered_to(pool) && (pool.failure_domain != FailureDomain::Zone || self.has_zone())
+    }
+
+    /// Like `suits`, whatever the zone.
+    pub fn is_offered_to(&self, pool: &Pool) -> bool {
+        let is_of_class = match pool.class.as_str() {
+            "" => self.class != METADATA_CLASS,
+            class => class == self.class,
+        };
+        !self.superseded && !self.is_drained() && is_of_class
     }
 }
 
@@ -184,11 +245,25 @@ impl Duty {
     }
 }
 
+fn device_of(facts: DeviceFacts) -> Device {
+    Device {
+        zone: zone_of(&facts),
+        name: facts.name,
+        host: facts.host,
+        class: facts.device_class,
+        size: facts.size,
+        capacity: facts.capacity,
+        address: facts.address,
+        superseded: false,
+        duty: Duty::Serve,
+    }
+}
+
 fn zone_of(facts: &DeviceFacts) -> String {
     let zone = if facts.zone.is_empty() { &facts.host } else { &facts.zone };
     zone.clone()
 }
 
-pub(super) fn unknown_device(id: DeviceId) -> Refusal {
+fn unknown_device(id: DeviceId) -> Refusal {
     Refusal::new(Reason::NotFound, format!("device {id} is not registered"))
 }

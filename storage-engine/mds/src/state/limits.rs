@@ -2,21 +2,8 @@
 
 use curve_types::{LimitsChange, VolumeLimits};
 
-use super::apply::{Applied, volume_id};
-use super::{Reason, Refusal, State};
-use crate::log::{self, WireId, answer};
-
-impl State {
-    pub(super) fn set_limits(&mut self, set: log::SetLimits) -> Applied {
-        let id = volume_id(&set.volume_id)?;
-        let volume = self.live_volume(id)?;
-        let change = LimitsChange::from(set.change.unwrap_or_default());
-        let limits = change.apply_to(volume.limits);
-        validate_limits(limits)?;
-        volume.limits = limits;
-        Ok(answer::Kind::VolumeId(id.to_wire()))
-    }
-}
+use super::refusal::{Reason, Refusal};
+use crate::log;
 
 pub(super) fn validate_limits(limits: VolumeLimits) -> Result<(), Refusal> {
     for (name, kind, value) in limits.named() {

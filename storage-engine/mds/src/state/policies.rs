@@ -6,31 +6,30 @@ use curve_wire::policy::{WARMUP_PATH_BYTES_MAX, check_path, check_rate};
 use curve_wire::proto::policy_change::Kind;
 use curve_wire::proto::{DataPolicy, LifecycleRule, SharedCache, Warmup, WarmupProgress};
 
-use super::apply::{Applied, done, validate_name, volume_id};
-use super::file_systems::DATA_SIZE;
-use super::{Reason, Refusal, State, Volume, VolumeKind};
+use super::refusal::{Applied, invalid, validate_name, volume_id};
+use super::volumes::DATA_SIZE;
+use super::{Reason, Refusal, State, Volume, VolumeKind, Volumes};
 use crate::log;
 
 /// Room for a few of the largest blocks.
 const CACHE_SIZE_MIN: u64 = 16 << 20;
 const WARMUPS_MAX: usize = 64;
 
-pub(super) fn invalid(message: String) -> Refusal {
-    Refusal::new(Reason::Invalid, message)
-}
-
 impl State {
     pub(super) fn change_policy(&mut self, change: log::ChangePolicy, now_ms: u64) -> Applied {
         let id = volume_id(&change.volume_id)?;
-        let volume = self.found(id)?;
+        let volume = self.volumes.live(id)?;
         volume.check_format()?;
-        let mut policy = volume.policy.clone().unwrap_or_default();
+        let mut policy = volume.policy().cloned().unwrap_or_default();
         let kind = change.change.and_then(|change| change.kind);
         match kind.ok_or_else(|| invalid("change is missing".to_owned()))? {
-            Kind::Cache(cache) if cache.pool.is_empty() => self.remove_cache(&mut policy)?,
+            Kind::Cache(cache) if cache.pool.is_empty() => {
+                remove_cache(&mut policy, &mut self.volumes)?
+            }
             Kind::Cache(cache) => self.set_cache(id, &mut policy, cache, now_ms)?,
             Kind::Lifecycle(lifecycle) => {
-                let can_move = volume.bucket.is_some() && self.data_volume(volume).is_some();
+                let can_move =
+                    volume.bucket().is_some() && self.volumes.data_volume(volume).is_some();
                 lifecycle.validate(can_move).map_err(invalid)?;
                 if lifecycle.rules.iter().any(|rule| rule.expires) {
                     policy.trash.get_or_insert_default();
@@ -41,7 +40,7 @@ impl State {
                 (policy.lifecycle, policy.last_run) = (Some(lifecycle), None);
             }
             Kind::Trash(trash) => policy.trash = Some(trash),
-            Kind::StartWarmup(warmup) => self.start_warmup(&mut policy, warmup)?,
+            Kind::StartWarmup(warmup) => start_warmup(&mut policy, warmup, &self.volumes)?,
             Kind::RemoveWarmup(name) => policy.warmups.retain(|warmup| warmup.name != name),
             Kind::Progress(progress) => record_progress(&mut policy, progress),
             Kind::LifecycleProgress(progress) => {
@@ -52,17 +51,7 @@ impl State {
             Kind::LastRun(run) => (policy.last_run, policy.cursor) = (Some(run), None),
             Kind::Usage(usage) => policy.usage = Some(usage),
         }
-        self.live_volume(id)?.policy = Some(policy);
-        done()
-    }
-
-    fn remove_cache(&mut self, policy: &mut DataPolicy) -> Result<(), Refusal> {
-        if let Some(old) = policy.cache.take() {
-            self.begin_deletion(volume_id(&old.volume)?);
-        }
-        policy.warmups.clear();
-        policy.usage.iter_mut().for_each(|usage| usage.cached_bytes = 0);
-        Ok(())
+        self.volumes.set_policy(id, policy)
     }
 
     /// Keeps the cached data unless the pool changes.
@@ -73,58 +62,70 @@ impl State {
         cache: SharedCache,
         now_ms: u64,
     ) -> Result<(), Refusal> {
-        let file_system = self.found(id)?;
-        let (name, tenant) = (file_system.display_name(), file_system.tenant.clone());
-        if file_system.bucket.is_none() {
+        let file_system = self.volumes.live(id)?;
+        let name = file_system.name.clone();
+        let tenant = file_system.tenant.clone();
+        if file_system.bucket().is_none() {
             return Err(invalid(format!("file system {name:?} has no bucket to cache")));
         }
         if cache.size < CACHE_SIZE_MIN {
             let (size, min) = (ByteSize(cache.size), ByteSize(CACHE_SIZE_MIN));
             return Err(invalid(format!("cache size is {size}: expected {min} or more")));
         }
-        let (pool, name) = (self.pool_named(&cache.pool)?, VolumeKind::FileCache.stored_name(name));
+        let pool = self.pools.resolve(&cache.pool)?;
         if let Some(old) = policy.cache.as_mut().filter(|old| old.pool == cache.pool) {
             if cache.size > old.size {
-                self.check_capacity(pool, cache.size - old.size)?;
+                self.capacity().check_room(pool, cache.size - old.size)?;
             }
             old.size = cache.size;
             return Ok(());
         }
         let new = volume_id(&cache.volume)?;
-        self.check_ready(pool)?;
-        self.check_capacity(pool, cache.size)?;
-        self.remove_cache(policy)?;
-        self.insert_volume(new, Volume { tenant, ..Volume::empty(name, pool, DATA_SIZE, now_ms) });
+        self.capacity().check_ready(pool)?;
+        self.capacity().check_room(pool, cache.size)?;
+        self.volumes.check_new_ids(&[new])?;
+        remove_cache(policy, &mut self.volumes)?;
+        let empty = Volume::empty(name, VolumeKind::FileCache, pool, DATA_SIZE, now_ms);
+        self.volumes.add(new, Volume { tenant, ..empty });
         policy.cache = Some(SharedCache { generation: self.version, ..cache });
         Ok(())
     }
+}
 
-    fn start_warmup(&self, policy: &mut DataPolicy, warmup: Warmup) -> Result<(), Refusal> {
-        if policy.warmups.iter().any(|old| old.id == warmup.id) {
-            return Ok(());
-        }
-        validate_warmup(&warmup)?;
-        if policy.cache.is_none() {
-            let message = "the file system has no shared cache to warm up";
-            return Err(Refusal::new(Reason::Precondition, message));
-        }
-        let policies = self.file_systems_after("").filter_map(|(_, it)| it.policy.as_ref());
-        let all = policies.flat_map(|policy| &policy.warmups).chain([&warmup]);
-        let bytes: usize = all.flat_map(|warmup| &warmup.paths).map(|path| path.len()).sum();
-        policy.warmups.retain(|old| old.name != warmup.name);
-        let message = if bytes > WARMUP_PATH_BYTES_MAX {
-            format!(
-                "the paths of unfinished warm-ups have {bytes} bytes: expected at most \
-                 {WARMUP_PATH_BYTES_MAX}; store a longer list in the file system"
-            )
-        } else if policy.warmups.len() >= WARMUPS_MAX {
-            format!("the file system has {WARMUPS_MAX} warm-ups, which is the limit: remove some")
-        } else {
-            policy.warmups.push(Warmup { progress: None, ..warmup });
-            return Ok(());
-        };
-        Err(Refusal::new(Reason::Exhausted, message))
+fn remove_cache(policy: &mut DataPolicy, volumes: &mut Volumes) -> Result<(), Refusal> {
+    if let Some(old) = policy.cache.take() {
+        volumes.begin_deletion(volume_id(&old.volume)?);
     }
+    policy.warmups.clear();
+    policy.usage.iter_mut().for_each(|usage| usage.cached_bytes = 0);
+    Ok(())
+}
+
+fn start_warmup(policy: &mut DataPolicy, warmup: Warmup, volumes: &Volumes) -> Result<(), Refusal> {
+    if policy.warmups.iter().any(|old| old.id == warmup.id) {
+        return Ok(());
+    }
+    validate_warmup(&warmup)?;
+    if policy.cache.is_none() {
+        let message = "the file system has no shared cache to warm up";
+        return Err(Refusal::new(Reason::Precondition, message));
+    }
+    let policies = volumes.file_systems_after("").filter_map(|(_, it)| it.policy());
+    let all = policies.flat_map(|policy| &policy.warmups).chain([&warmup]);
+    let bytes: usize = all.flat_map(|warmup| &warmup.paths).map(|path| path.len()).sum();
+    policy.warmups.retain(|old| old.name != warmup.name);
+    let message = if bytes > WARMUP_PATH_BYTES_MAX {
+        format!(
+            "the paths of unfinished warm-ups have {bytes} bytes: expected at most \
+             {WARMUP_PATH_BYTES_MAX}; store a longer list in the file system"
+        )
+    } else if policy.warmups.len() >= WARMUPS_MAX {
+        format!("the file system has {WARMUPS_MAX} warm-ups, which is the limit: remove some")
+    } else {
+        policy.warmups.push(Warmup { progress: None, ..warmup });
+        return Ok(());
+    };
+    Err(Refusal::new(Reason::Exhausted, message))
 }
 
 /// A cursor is valid only for the rules of its run: others may apply to files that it has passed.

@@ -1,41 +1,21 @@
 //! Restores the state from a copy after every MDS has lost it.
 
-use bytes::Bytes;
-use curve_types::{CopysetId, Epoch};
-
-use super::apply::{Applied, done};
+use super::copysets::GAP;
+use super::refusal::{Applied, done};
 use super::{Reason, Refusal, State, decompress};
 use crate::log;
 
-/// A restore advances every counter by this, beyond any value that can have been allocated after
-/// the copy was made. The 32-bit counters allow 4,096 restores.
-const GAP: u32 = 1 << 20;
-/// One restore may use a quarter of those gaps.
+/// A restore advances every counter by `GAP`, beyond any value that can have been allocated after
+/// the copy was made. The 32-bit counters allow 4,096 gaps, and one restore may use a quarter.
 const GAPS_MAX: u64 = 1024;
 /// Bits reserved for the terms of one MDS group, including failed elections.
 const TERM_BITS: u32 = 24;
 
 impl State {
-    /// Encodes a copy of the state in one piece.
-    pub fn to_copy(&self) -> Bytes {
-        self.to_pieces().concat().into()
-    }
-
     /// Maps a Raft term to one that keeps increasing across restores, for servers that remember the
     /// highest term they have seen. The Raft term itself restarts at 1.
     pub fn term_of_cluster(&self, term: u64) -> u64 {
-        (self.restorations.len() as u64) << TERM_BITS | term
-    }
-
-    /// Whether the copyset may have been created after a restored copy was made. If so, it may have
-    /// the only copy of its data.
-    pub fn may_have_missed(&self, id: CopysetId) -> bool {
-        self.restorations.iter().any(|first| (*first..first.saturating_add(GAP)).contains(&id.0))
-    }
-
-    /// Whether the state was restored after this copyset id was allocated.
-    pub(super) fn is_restored_since(&self, id: CopysetId) -> bool {
-        self.restorations.last().is_some_and(|first| id.0 < first.saturating_add(GAP))
+        (self.copysets.restorations().len() as u64) << TERM_BITS | term
     }
 
     /// Checks that the cluster is empty, so that a restore loses nothing.
@@ -102,51 +82,14 @@ impl State {
         Ok(())
     }
 
-    /// Resumes a split that happened after the copy was made. The new copyset missed the fences
-    /// sent since the restore, so they are sent again.
-    pub(super) fn resume_split(&mut self, split: log::FinishSplit) -> Applied {
-        let left = CopysetId(split.left);
-        let is_known = self.copysets.contains_key(&left)
-            || self.copysets.values().any(|copyset| copyset.splitting == Some(left));
-        let is_missed = self.may_have_missed(left) && !is_known;
-        let copyset = self.copyset_mut(split.copyset)?;
-        if !is_missed || copyset.splitting.is_some() {
-            let message =
-                format!("copyset {left} is already known, or another split is in progress");
-            return Err(Refusal::new(Reason::Precondition, message));
-        }
-        // Only a stable copyset is split, so any move recorded in the copy had ended.
-        (copyset.splitting, copyset.joining) = (Some(left), None);
-        let pool = copyset.pool;
-        for volume in self.volumes.values_mut().filter(|volume| volume.pool == pool) {
-            volume.fenced_epoch = Epoch(0);
-        }
-        done()
-    }
-
-    /// Advances all counters, so that no value allocated after the copy was made is reused. Ends
-    /// all sessions, because it is unknown which were fenced since.
+    /// Advances all counters, so that no value allocated after the copy was made is reused.
     fn leave_gaps(&mut self) {
-        self.restorations.push(self.next_copyset);
-        self.next_copyset = self.next_copyset.saturating_add(GAP);
-        self.next_pool = self.next_pool.saturating_add(GAP);
-        let gap = u64::from(GAP);
-        self.next_session = self.next_session.saturating_add(gap);
-        self.scrubs.next_number = self.scrubs.next_number.saturating_add(gap);
-        self.device_map_version = self.device_map_version.saturating_add(gap);
-        self.version = self.version.saturating_add(gap);
-        for copyset in self.copysets.values_mut() {
-            copyset.first_members = false;
-        }
-        for volume in self.volumes.values_mut() {
-            if volume.restoring.is_some() {
-                // The restore may have finished and the volume been written since; at a new epoch
-                // the copysets would repeat it.
-                volume.restoring_at.get_or_insert(volume.epoch);
-            }
-            volume.raise_epoch();
-            volume.epoch = Epoch::of_attachment(volume.epoch.attachment() + gap);
-        }
+        self.devices.leave_gap(GAP);
+        self.pools.leave_gap(GAP);
+        self.copysets.leave_gap();
+        self.volumes.leave_gap(GAP);
+        self.scrubs.leave_gap(GAP);
+        self.version = self.version.saturating_add(GAP.into());
     }
 }
 

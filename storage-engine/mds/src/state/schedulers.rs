@@ -1,9 +1,9 @@
-//! The command that pauses and resumes schedulers.
+//! The schedulers, and which of them are paused.
 
+use std::collections::BTreeSet;
 use std::fmt;
 
-use super::apply::{Applied, done};
-use super::{Reason, Refusal, State};
+use super::refusal::{Applied, Reason, Refusal, done};
 use crate::log;
 
 /// A background activity of the MDS that an administrator can pause.
@@ -46,8 +46,18 @@ impl fmt::Display for Scheduler {
     }
 }
 
-impl State {
-    pub(super) fn pause_schedulers(&mut self, pause: log::PauseSchedulers) -> Applied {
+/// Paused schedulers start no new work.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct PausedSchedulers(BTreeSet<Scheduler>);
+
+read_access!(PausedSchedulers, 0: BTreeSet<Scheduler>, writable in tests);
+
+impl PausedSchedulers {
+    pub(super) fn load(paused: BTreeSet<Scheduler>) -> Self {
+        Self(paused)
+    }
+
+    pub(super) fn set(&mut self, pause: log::PauseSchedulers) -> Applied {
         let named = pause.schedulers.iter().map(|name| {
             Scheduler::from_name(name).ok_or_else(|| {
                 let known = Scheduler::ALL.map(Scheduler::name).join(", ");
@@ -61,8 +71,8 @@ impl State {
         }
         for scheduler in schedulers {
             match pause.paused {
-                true => self.paused.insert(scheduler),
-                false => self.paused.remove(&scheduler),
+                true => self.0.insert(scheduler),
+                false => self.0.remove(&scheduler),
             };
         }
         done()

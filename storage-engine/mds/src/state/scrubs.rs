@@ -4,18 +4,20 @@ use std::collections::BTreeMap;
 
 use curve_types::{CopysetId, DeviceId};
 
-use super::apply::{Applied, device_id, done, volume_id};
-use super::{Reason, Refusal, Schedule, Scheduler, State};
+use super::refusal::{Applied, Reason, Refusal, device_id, done};
+use super::schedule::Schedule;
 use crate::log::{self, answer};
 
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Scrubs {
     /// `None` allows scrubs at any time.
-    pub schedule: Option<Schedule>,
+    schedule: Option<Schedule>,
     /// Copysets with a requested, running or finished scrub.
-    pub copysets: BTreeMap<CopysetId, Scrub>,
-    pub(super) next_number: u64,
+    copysets: BTreeMap<CopysetId, Scrub>,
+    next_number: u64,
 }
+
+read_access!(Scrubs, copysets: BTreeMap<CopysetId, Scrub>);
 
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Scrub {
@@ -68,15 +70,7 @@ pub enum Comparison {
 
 impl Default for Scrubs {
     fn default() -> Self {
-        Self { schedule: None, copysets: BTreeMap::new(), next_number: 1 }
-    }
-}
-
-impl Scrubs {
-    /// The cron expression and the length of windows; empty and 0 without a schedule.
-    pub fn windows(&self) -> (String, u64) {
-        let windows = |schedule: &Schedule| (schedule.text.clone(), schedule.window_secs);
-        self.schedule.as_ref().map(windows).unwrap_or_default()
+        Self::load(None, BTreeMap::new(), 1)
     }
 }
 
@@ -100,37 +94,43 @@ impl EndedScrub {
     }
 }
 
-impl State {
-    pub(super) fn set_scrub_schedule(&mut self, set: log::SetScrubSchedule) -> Applied {
+impl Scrubs {
+    pub(super) fn load(
+        schedule: Option<Schedule>,
+        copysets: BTreeMap<CopysetId, Scrub>,
+        next_number: u64,
+    ) -> Self {
+        Self { schedule, copysets, next_number }
+    }
+
+    pub(super) fn next_number(&self) -> u64 {
+        self.next_number
+    }
+
+    pub fn schedule(&self) -> Option<&Schedule> {
+        self.schedule.as_ref()
+    }
+
+    /// The cron expression and the length of windows; empty and 0 without a schedule.
+    pub fn windows(&self) -> (String, u64) {
+        let windows = |schedule: &Schedule| (schedule.text.clone(), schedule.window_secs);
+        self.schedule.as_ref().map(windows).unwrap_or_default()
+    }
+
+    pub(super) fn set_schedule(&mut self, set: log::SetScrubSchedule) -> Applied {
         let log::SetScrubSchedule { schedule, window_secs } = set;
-        self.scrubs.schedule = match schedule.is_empty() {
+        self.schedule = match schedule.is_empty() {
             true => None,
             false => Some(Schedule::new(&schedule, window_secs)?),
         };
         done()
     }
 
-    /// Requests a scrub of a volume's copysets, or of all. A running requested scrub also serves
-    /// this request. A periodic one restarts, since it may already have passed the suspect blocks.
-    pub(super) fn request_scrub(&mut self, request: log::RequestScrub) -> Applied {
-        if self.paused.contains(&Scheduler::Scrub) {
-            let message =
-                "scrub is paused by command: resume it with `curve scheduler resume scrub`";
-            return Err(Refusal::new(Reason::Precondition, message));
-        }
-        let mut ids: Vec<CopysetId> = if request.volume_id.is_empty() {
-            self.copysets.keys().copied().collect()
-        } else {
-            let id = volume_id(&request.volume_id)?;
-            let pool = self.live_volume(id)?.pool;
-            self.copysets_of_volume(id, pool).into_iter().collect()
-        };
-        ids.retain(|id| {
-            let copyset = self.copysets.get(id).filter(|copyset| copyset.active);
-            copyset.is_some_and(|copyset| self.pools[&copyset.pool].stores_volumes())
-        });
+    /// A running requested scrub also serves this request. A periodic one restarts, since it may
+    /// already have passed the suspect blocks.
+    pub(super) fn request(&mut self, ids: Vec<CopysetId>) -> Applied {
         for id in &ids {
-            let scrub = self.scrubs.copysets.entry(*id).or_default();
+            let scrub = self.copysets.entry(*id).or_default();
             if !scrub.running.is_some_and(|running| running.requested) {
                 scrub.running = None;
                 scrub.requested = true;
@@ -140,23 +140,22 @@ impl State {
         Ok(answer::Kind::Copysets(log::CopysetIds { ids }))
     }
 
-    pub(super) fn begin_scrub(&mut self, id: u32, now_unix_ms: u64) -> Applied {
-        self.copyset_mut(id)?;
-        let scrub = self.scrubs.copysets.entry(CopysetId(id)).or_default();
+    pub(super) fn begin(&mut self, id: u32, now_unix_ms: u64) -> Applied {
+        let scrub = self.copysets.entry(CopysetId(id)).or_default();
         if scrub.running.is_some() {
             let message = format!("copyset {id} is being scrubbed");
             return Err(Refusal::new(Reason::Precondition, message));
         }
         let requested = std::mem::take(&mut scrub.requested);
-        let number = self.scrubs.next_number;
+        let number = self.next_number;
         scrub.running = Some(RunningScrub { number, began_unix_ms: now_unix_ms, requested });
-        self.scrubs.next_number += 1;
+        self.next_number += 1;
         done()
     }
 
-    pub(super) fn end_scrub(&mut self, end: log::EndScrub, now_unix_ms: u64) -> Applied {
+    pub(super) fn end(&mut self, end: log::EndScrub, now_unix_ms: u64) -> Applied {
         let log::EndScrub { copyset, number, index, replicas } = end;
-        let scrub = self.scrubs.copysets.get_mut(&CopysetId(copyset));
+        let scrub = self.copysets.get_mut(&CopysetId(copyset));
         let running = scrub.and_then(|scrub| {
             let running = scrub.running.filter(|running| running.number == number)?;
             Some((scrub, running.began_unix_ms))
@@ -173,9 +172,19 @@ impl State {
     }
 
     /// Drops the scrub state of deleted copysets.
-    pub(super) fn forget_scrubs(&mut self) {
-        let Self { scrubs, copysets, .. } = self;
-        scrubs.copysets.retain(|id, _| copysets.contains_key(id));
+    pub(super) fn retain(&mut self, exists: impl Fn(&CopysetId) -> bool) {
+        self.copysets.retain(|id, _| exists(id));
+    }
+
+    pub(super) fn leave_gap(&mut self, gap: u32) {
+        self.next_number = self.next_number.saturating_add(gap.into());
+    }
+
+    pub(super) fn check_invariants(&self) {
+        for RunningScrub { number, .. } in self.copysets.values().filter_map(|scrub| scrub.running)
+        {
+            assert!(number < self.next_number, "scrub number {number} will be allocated again");
+        }
     }
 }
 

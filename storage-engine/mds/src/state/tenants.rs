@@ -1,92 +1,80 @@
-//! Tenants: who owns each volume, and quotas.
+//! Tenants, their namespaces and their quotas.
 //!
 //! A block volume is charged with its size. A file system is charged with the sizes of its file
 //! volumes or with its reported usage, whichever is more. It cannot grow beyond its *ceiling*, the
 //! quota less all other charges, which its metaservers enforce.
 
+use std::collections::BTreeMap;
+
 use curve_types::VolumeId;
 use curve_wire::policy::{DEFAULT_TENANT, Resource, tenant_name};
 use curve_wire::proto::{QuotaCeiling, Tenant, TenantStatus, TenantUsage};
 
-use super::apply::{Applied, done, volume_id};
-use super::policies::invalid;
-use super::{Reason, Refusal, State, Volume, VolumeKind};
-use crate::log;
+use super::refusal::{Applied, Reason, Refusal, done, invalid};
+use super::volumes::{Volume, Volumes};
 
-fn sum(charges: impl Iterator<Item = TenantUsage>) -> TenantUsage {
-    charges.fold(TenantUsage::default(), |sum, more| TenantUsage {
-        bytes: sum.bytes.saturating_add(more.bytes),
-        volumes: sum.volumes + more.volumes,
-        snapshots: sum.snapshots + more.snapshots,
-        inodes: sum.inodes.saturating_add(more.inodes),
-    })
+/// All tenants but the default one, whose stored name is empty. Usage is not stored, but summed
+/// over a tenant's volumes.
+#[derive(Clone, PartialEq, Debug, Default)]
+pub struct Tenants {
+    by_name: BTreeMap<String, Tenant>,
+    /// The name of the tenant that each namespace belongs to. Derived.
+    by_namespace: BTreeMap<String, String>,
 }
 
-impl Volume {
-    fn charge(&self) -> TenantUsage {
-        let none = TenantUsage::default();
-        match self.kind() {
-            VolumeKind::Block if self.snapshot.is_some() => TenantUsage { snapshots: 1, ..none },
-            VolumeKind::Block => TenantUsage { bytes: self.size, volumes: 1, ..none },
-            VolumeKind::FileSystem => {
-                let used = self.policy.as_ref().and_then(|policy| policy.usage).unwrap_or_default();
-                let claimed = self.directories.values().copied().fold(0, u64::saturating_add);
-                let volumes = self.directories.len() as u64;
-                TenantUsage { bytes: claimed.max(used.bytes), volumes, inodes: used.inodes, ..none }
-            }
-            VolumeKind::FileData | VolumeKind::FileCache => none,
-        }
+read_access!(Tenants, by_name: BTreeMap<String, Tenant>);
+
+impl Tenants {
+    pub(super) fn load(tenants: impl IntoIterator<Item = Tenant>) -> Self {
+        let mut all = Self::default();
+        tenants.into_iter().for_each(|tenant| all.add(tenant));
+        all
     }
-}
 
-impl State {
     /// The stored form of a name that a user gave.
-    pub fn stored_tenant(&self, name: &str) -> Result<String, Refusal> {
+    pub fn resolve(&self, name: &str) -> Result<String, Refusal> {
         match name {
             "" | DEFAULT_TENANT => Ok(String::new()),
-            _ if self.tenants.contains_key(name) => Ok(name.to_owned()),
+            _ if self.by_name.contains_key(name) => Ok(name.to_owned()),
             _ => Err(Refusal::new(Reason::NotFound, format!("tenant {name:?} does not exist"))),
         }
     }
 
-    pub fn tenant_of_namespace(&self, namespace: &str) -> &str {
-        let mut all = self.tenants.values();
-        all.find(|tenant| tenant.namespaces.iter().any(|own| own == namespace))
-            .map_or("", |tenant| &tenant.name)
+    /// The stored name of the tenant that a namespace belongs to.
+    pub fn of_namespace(&self, namespace: &str) -> &str {
+        self.by_namespace.get(namespace).map_or("", String::as_str)
     }
 
-    pub fn check_namespace(&self, namespace: &str, id: VolumeId) -> Result<(), Refusal> {
-        let (volume, tenant) = (self.found(id)?, self.tenant_of_namespace(namespace));
+    /// Checks that the volume belongs to the tenant of the namespace.
+    pub fn check_namespace(&self, namespace: &str, volume: &Volume) -> Result<(), Refusal> {
+        let tenant = self.of_namespace(namespace);
         if volume.tenant == tenant {
             return Ok(());
         }
         let kind = if volume.is_file_system() { "file system" } else { "volume" };
-        let (name, tenant) = (volume.display_name(), tenant_name(tenant));
         let message = format!(
-            "{kind} {name:?} does not belong to tenant {tenant:?} of namespace {namespace}"
+            "{kind} {:?} does not belong to tenant {:?} of namespace {namespace}",
+            volume.display_name(),
+            tenant_name(tenant)
         );
         Err(Refusal::new(Reason::Precondition, message))
     }
 
-    pub fn owned_by<'a>(&'a self, tenant: &'a str) -> impl Iterator<Item = &'a Volume> {
-        self.volumes.values().filter(move |volume| volume.tenant == tenant && !volume.deleting)
-    }
-
-    pub fn tenant_status(&self, stored: &str) -> TenantStatus {
+    pub fn status(&self, stored: &str, volumes: &Volumes) -> TenantStatus {
         let default = || Tenant { name: DEFAULT_TENANT.to_owned(), ..Tenant::default() };
         TenantStatus {
-            tenant: Some(self.tenants.get(stored).cloned().unwrap_or_else(default)),
-            usage: Some(sum(self.owned_by(stored).map(Volume::charge))),
+            tenant: Some(self.by_name.get(stored).cloned().unwrap_or_else(default)),
+            usage: Some(usage(stored, volumes)),
         }
     }
 
-    pub fn ceiling(&self, file_system: &Volume) -> QuotaCeiling {
-        let Some(quota) = self.tenants.get(&file_system.tenant).and_then(|tenant| tenant.quota)
-        else {
+    pub fn ceiling(&self, file_system: VolumeId, volumes: &Volumes) -> QuotaCeiling {
+        let tenant = volumes.get(&file_system).and_then(|it| self.by_name.get(&it.tenant));
+        let Some(Tenant { name, quota: Some(quota), .. }) = tenant else {
             return QuotaCeiling::default();
         };
-        let others = self.owned_by(&file_system.tenant).filter(|it| it.name != file_system.name);
-        let others = sum(others.map(Volume::charge));
+        let others = volumes.owned_by(name).filter(|(id, _)| *id != file_system);
+        let others = total_charge(others.map(|(_, volume)| volume));
         let left = |max: Option<u64>, used| max.map_or(0, |max| max.saturating_sub(used).max(1));
         QuotaCeiling {
             bytes_max: left(quota.bytes, others.bytes),
@@ -94,9 +82,14 @@ impl State {
         }
     }
 
-    pub(super) fn check_quota(&self, name: &str, more: TenantUsage) -> Result<(), Refusal> {
-        let Some(tenant) = self.tenants.get(name) else { return Ok(()) };
-        let resources = Resource::all(sum(self.owned_by(name).map(Volume::charge)), tenant.quota);
+    pub(super) fn check_quota(
+        &self,
+        name: &str,
+        more: TenantUsage,
+        volumes: &Volumes,
+    ) -> Result<(), Refusal> {
+        let Some(tenant) = self.by_name.get(name) else { return Ok(()) };
+        let resources = Resource::all(usage(name, volumes), tenant.quota);
         for (resource, Resource { used: more, .. }) in
             resources.iter().zip(Resource::all(more, None))
         {
@@ -114,117 +107,92 @@ impl State {
         Ok(())
     }
 
-    /// A new volume must not reveal or copy another tenant's.
-    pub(super) fn check_new_owner(
-        &self,
-        create: &log::CreateVolume,
-        source: Option<VolumeId>,
-    ) -> Result<(), Refusal> {
-        let tenant = self.stored_tenant(&create.tenant)?;
-        let is_foreign = |volume: &Volume| volume.tenant != tenant;
-        let message = if source.and_then(|id| self.volumes.get(&id)).is_some_and(is_foreign) {
-            format!("the source does not belong to tenant {:?}", tenant_name(&tenant))
-        } else if self.volume_by_name(&create.name).is_some_and(|(_, volume)| is_foreign(volume)) {
-            format!("another tenant has a volume named {:?}: choose another name", create.name)
-        } else {
-            return Ok(());
+    /// Recounts after a change that `check_quota` has admitted. Only the resources in `added` must
+    /// be within the quota, which may have been lowered below the usage of the others.
+    pub(super) fn debug_assert_quota(&self, name: &str, added: TenantUsage, volumes: &Volumes) {
+        let Some(tenant) = self.by_name.get(name).filter(|_| cfg!(debug_assertions)) else {
+            return;
         };
-        Err(Refusal::new(Reason::Precondition, message))
+        let resources = Resource::all(usage(name, volumes), tenant.quota);
+        for (resource, added) in resources.iter().zip(Resource::all(added, None)) {
+            let is_within =
+                added.used == 0 || resource.quota.is_none_or(|max| resource.used <= max);
+            assert!(is_within, "tenant {name:?} was admitted to {resource} {}", resource.name);
+        }
     }
 
-    pub(super) fn set_tenant(&mut self, set: log::SetTenant) -> Applied {
-        let mut tenant = set.tenant.unwrap_or_default();
+    /// Checks the settings of a new or changed tenant. A namespace belongs to at most one tenant.
+    pub(super) fn validate(&self, tenant: &Tenant) -> Result<(), Refusal> {
         tenant.validate().map_err(invalid)?;
         for namespace in &tenant.namespaces {
-            let other = self.tenant_of_namespace(namespace);
+            let other = self.of_namespace(namespace);
             if !other.is_empty() && other != tenant.name {
                 let message =
                     format!("namespace {namespace} belongs to tenant {other:?}: remove it there");
                 return Err(Refusal::new(Reason::Precondition, message));
             }
         }
-        let adopted: Vec<_> =
-            set.adopted_volumes.iter().map(volume_id).collect::<Result<_, _>>()?;
-        for id in adopted {
-            self.give(&self.with_dependents(id), &tenant.name);
-        }
-        tenant.id = self.tenants.get(&tenant.name).map_or(self.version, |old| old.id);
-        self.tenants.insert(tenant.name.clone(), tenant);
-        done()
+        Ok(())
     }
 
-    pub(super) fn delete_tenant(&mut self, name: &str) -> Applied {
+    /// Stores a validated tenant. It keeps its id, or gets `new_id`.
+    pub(super) fn set(&mut self, tenant: Tenant, new_id: u64) {
+        let id = self.remove(&tenant.name).map_or(new_id, |old| old.id);
+        self.add(Tenant { id, ..tenant });
+    }
+
+    pub(super) fn delete(&mut self, name: &str, volumes: &Volumes) -> Applied {
         if name.is_empty() || name == DEFAULT_TENANT {
             return Err(invalid("the default tenant cannot be deleted".to_owned()));
         }
-        if let Some(volume) = self.owned_by(name).next() {
-            let (_, owned) = VolumeKind::parse(&volume.name);
+        if let Some((_, volume)) = volumes.owned_by(name).next() {
+            let owned = volume.unqualified_name();
             let message = format!(
                 "tenant {name:?} still owns {owned:?}: delete that, or assign it to another tenant"
             );
             return Err(Refusal::new(Reason::Precondition, message));
         }
-        self.tenants.remove(name);
+        self.remove(name);
         done()
     }
 
-    /// Fences the sessions of the previous owner, unless that is the default tenant.
-    pub(super) fn assign(&mut self, assign: log::Assign) -> Applied {
-        let (id, tenant) = (volume_id(&assign.volume_id)?, self.stored_tenant(&assign.tenant)?);
-        let volume = self.found(id)?;
-        if volume.tenant == tenant {
-            return done();
+    fn add(&mut self, tenant: Tenant) {
+        for namespace in &tenant.namespaces {
+            self.by_namespace.insert(namespace.clone(), tenant.name.clone());
         }
-        if volume.is_file_system() {
-            volume.check_format()?;
-        }
-        let (ids, needs_fence) = (self.with_dependents(id), !volume.tenant.is_empty());
-        if needs_fence {
-            for id in &ids {
-                self.check_usable(*id, true)?;
-            }
-            volume.check_unused(&assign.live_sessions)?;
-        }
-        self.check_quota(&tenant, sum(ids.iter().map(|id| self.volumes[id].charge())))?;
-        self.give(&ids, &tenant);
-        for id in ids.into_iter().filter(|_| needs_fence) {
-            self.live_volume(id)?.raise_epoch();
-        }
-        done()
+        self.by_name.insert(tenant.name.clone(), tenant);
     }
 
-    /// A volume with its snapshots, or a file system with its hidden volumes.
-    fn with_dependents(&self, id: VolumeId) -> Vec<VolumeId> {
-        let Ok(volume) = self.found(id) else { return Vec::new() };
-        let snapshots = self
-            .snapshots_after("")
-            .filter(|(_, it, _)| it.origin() == Some(id) && it.tenant == volume.tenant);
-        snapshots.map(|(id, ..)| id).chain(self.hidden_volumes(id)).chain([id]).collect()
+    fn remove(&mut self, name: &str) -> Option<Tenant> {
+        let tenant = self.by_name.remove(name)?;
+        for namespace in &tenant.namespaces {
+            self.by_namespace.remove(namespace);
+        }
+        Some(tenant)
     }
 
-    fn give(&mut self, ids: &[VolumeId], tenant: &str) {
-        for id in ids {
-            let Ok(volume) = self.live_volume(*id) else { continue };
-            tenant.clone_into(&mut volume.tenant);
-            if volume.is_file_system() {
-                volume.policy.get_or_insert_default();
+    pub(super) fn check_invariants(&self) {
+        assert!(
+            *self == Self::load(self.by_name.values().cloned()),
+            "the namespace index is stale"
+        );
+        for (name, tenant) in &self.by_name {
+            for namespace in &tenant.namespaces {
+                assert_eq!(self.of_namespace(namespace), name, "{namespace} has two tenants");
             }
         }
     }
+}
 
-    pub(super) fn charge_directory(&mut self, charge: log::ChargeDirectory) -> Applied {
-        let id = volume_id(&charge.volume_id)?;
-        let mut volume = self.found(id)?.clone();
-        let (before, old) = (volume.charge(), volume.directories.remove(&charge.name));
-        if charge.size > 0 {
-            volume.directories.insert(charge.name, charge.size.max(old.unwrap_or(0)));
-            let (bytes, volumes) = (volume.charge().bytes - before.bytes, old.is_none().into());
-            self.check_quota(
-                &volume.tenant,
-                TenantUsage { bytes, volumes, ..TenantUsage::default() },
-            )?;
-        }
-        *self.live_volume(id)? = volume;
-        done()
-    }
+fn usage(tenant: &str, volumes: &Volumes) -> TenantUsage {
+    total_charge(volumes.owned_by(tenant).map(|(_, volume)| volume))
+}
+
+pub(super) fn total_charge<'a>(volumes: impl Iterator<Item = &'a Volume>) -> TenantUsage {
+    volumes.map(Volume::charge).fold(TenantUsage::default(), |sum, more| TenantUsage {
+        bytes: sum.bytes.saturating_add(more.bytes),
+        volumes: sum.volumes + more.volumes,
+        snapshots: sum.snapshots + more.snapshots,
+        inodes: sum.inodes.saturating_add(more.inodes),
+    })
 }

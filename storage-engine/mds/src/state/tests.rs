@@ -1,8 +1,11 @@
 //! Commands, their replies and their effects on the state.
 
+use std::collections::BTreeMap;
+
 use bytes::Bytes;
 use curve_types::{
-    ClusterId, DeviceId, Epoch, LimitsChange, SHARDS_PER_POOL, ShardRange, VolumeId, VolumeLimits,
+    ClusterId, CopysetId, DeviceId, Epoch, LimitsChange, SHARDS_PER_POOL, SessionId, ShardRange,
+    VolumeId, VolumeLimits,
 };
 
 use super::*;
@@ -11,6 +14,7 @@ use crate::log::{self, WireId, answer, command::Kind, ids_to_wire};
 pub(crate) mod file_systems;
 mod format_2;
 mod overcommit;
+mod random_commands;
 mod restore;
 mod snapshots;
 
@@ -309,7 +313,7 @@ fn a_wiped_device_supersedes_its_old_identity() {
     let mut state = ready();
     apply(&mut state, register("cs-1", device(11), true, None)).expect("register");
     assert!(state.devices[&device(1)].superseded);
-    assert_eq!(state.successor(&state.devices[&device(1)]), Some(device(11)));
+    assert_eq!(state.devices.current("cs-1"), Some(device(11)));
     assert!(refusal(&mut state, Kind::ForgetDevice(device(1).to_wire())).1.contains("in use"));
     // The old disk is put back: it takes its name again.
     apply(&mut state, register("cs-1", device(1), false, Some(cluster()))).expect("register");
@@ -359,10 +363,10 @@ fn a_stale_finish_command_does_not_end_a_later_split() {
 fn a_recovered_copyset_is_fenced_again() {
     let mut state = with_volume();
     let id = *state.copysets.keys().next().expect("one");
-    let (volume, found) = state.volumes.iter_mut().next().expect("one");
-    found.raise_epoch();
+    let volume = volume(7);
+    state.volumes.end_sessions(volume).expect("live");
+    let found = state.volumes.get_mut(&volume).expect("there");
     found.fenced_epoch = found.epoch;
-    let volume = *volume;
     let epoch = found.epoch;
     let survivor = state.copysets[&id].voters[1];
     let recover = |survivor: DeviceId| {
@@ -609,7 +613,7 @@ fn deletion_waits_for_users_and_frees_the_name_at_once() {
     apply(&mut state, delete(vec![])).expect("its session has expired");
     apply(&mut state, delete(vec![])).expect("already done");
     apply(&mut state, create("data", 8, GIB)).expect("the name is free");
-    assert_eq!(state.provisioned(curve_types::PoolId(1)), 2 * GIB);
+    assert_eq!(state.capacity().provisioned(curve_types::PoolId(1)), 2 * GIB);
     apply(&mut state, Kind::ForgetVolume(volume(7).to_wire())).expect("forget");
     apply(&mut state, Kind::ForgetVolume(volume(8).to_wire())).expect("not deleted: kept");
     assert_eq!(state.volumes.keys().collect::<Vec<_>>(), [&volume(8)]);
@@ -620,9 +624,9 @@ fn capacity_is_what_the_fullest_device_can_hold() {
     let mut state = ready();
     let pool = curve_types::PoolId(1);
     // Every device has a replica of everything: 95 % of the smallest.
-    assert_eq!(state.logical_capacity(pool), 10 * GIB * 95 / 100);
+    assert_eq!(state.capacity().logical(pool), 10 * GIB * 95 / 100);
     state.devices.get_mut(&device(2)).expect("known").capacity = 4 * GIB;
-    assert_eq!(state.logical_capacity(pool), 4 * GIB * 95 / 100);
+    assert_eq!(state.capacity().logical(pool), 4 * GIB * 95 / 100);
     // A second pool on the same devices takes its share of them.
     let second = log::CreatePool {
         name: "second".to_owned(),
@@ -636,7 +640,7 @@ fn capacity_is_what_the_fullest_device_can_hold() {
     apply(&mut state, Kind::AddCopysets(add)).expect("copysets");
     apply(&mut state, create("data", 7, GIB)).expect("create");
     let second = curve_types::PoolId(2);
-    assert_eq!(state.logical_capacity(second), 4 * GIB * 95 / 100 - GIB);
+    assert_eq!(state.capacity().logical(second), 4 * GIB * 95 / 100 - GIB);
 }
 
 #[test]

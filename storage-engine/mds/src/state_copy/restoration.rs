@@ -167,7 +167,7 @@ impl Offer {
         if let Some(problem) = self.staleness(stamp).filter(|_| !allows_stale) {
             return Err(format!("the state of {age} ago {problem}, or pass --allow-stale"));
         }
-        self.devices.iter().for_each(|device| state.adopt_device(device.clone()));
+        self.devices.iter().for_each(|device| state.devices.adopt(device.clone()));
         let warning = format!(
             "cluster {:?} ({}) would be restored to its state of {age} ago, with {} volumes; {} \
              of its {} chunkservers are present. Later changes to its metadata, such as new or \

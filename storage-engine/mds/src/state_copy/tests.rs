@@ -11,7 +11,7 @@ use prost::Message;
 use super::*;
 use crate::health::Member;
 use crate::log::{self, WireId, answer, command::Kind};
-use crate::state::{Snapshot, State, Volume};
+use crate::state::{Snapshot, State, Volume, VolumeKind};
 use crate::view::SoftState;
 
 const HOUR_MS: u64 = 3_600_000;
@@ -34,16 +34,24 @@ fn formed(id: u8, level: u32) -> State {
 /// Cluster 1, with 14 snapshots of each volume, and names as CSI chooses them.
 pub fn cluster_of(volumes: usize, level: u32) -> State {
     let mut state = formed(1, level);
-    let record = |name| Volume::empty(name, PoolId(1), 10 << 30, 1_790_000_000_000);
+    let record = |name, kind| Volume::empty(name, kind, PoolId(1), 10 << 30, 1_790_000_000_000);
     for _ in 0..volumes {
         let (volume, volume_name) = (VolumeId::random(), format!("pvc-{}", VolumeId::random()));
         for _ in 0..14 {
             let name = format!("snapshot-{}", VolumeId::random());
-            let empty = record(format!("{volume_name}@{name}"));
-            let snapshot = Snapshot { volume, volume_name: volume_name.clone(), name, ready: true };
-            state.volumes.insert(VolumeId::random(), Volume { snapshot: Some(snapshot), ..empty });
+            let full_name = format!("{volume_name}@{name}");
+            let snapshot = Snapshot {
+                volume,
+                volume_name: volume_name.clone(),
+                name,
+                ready: true,
+                is_of_file_data: false,
+            };
+            state
+                .volumes
+                .insert(VolumeId::random(), record(full_name, VolumeKind::Snapshot(snapshot)));
         }
-        state.volumes.insert(volume, record(volume_name));
+        state.volumes.insert(volume, record(volume_name, VolumeKind::Block { source: None }));
     }
     state
 }
@@ -113,8 +121,10 @@ fn a_state_of_75_000_records_is_copied_by_its_changes_and_restored() {
     assert_eq!(first.size_problem(), None);
     let stored = first.update_from(0);
 
-    state.volumes.pop_first();
-    state.volumes.last_entry().expect("a volume").get_mut().size *= 2;
+    let first_id = *state.volumes.keys().next().expect("a volume");
+    let last_id = *state.volumes.keys().next_back().expect("a volume");
+    state.volumes.remove(first_id);
+    state.volumes.get_mut(&last_id).expect("a volume").size *= 2;
     state.version += 2;
     let began = Instant::now();
     let encoded = Encoded::of(&state, NOW_MS);
@@ -136,7 +146,7 @@ fn an_update_is_relative_only_to_a_copy_that_this_leader_made() {
     let mut state = cluster_of(1, 2);
     state.version = 10;
     let first = copy_of(&state, None);
-    state.volumes.clear();
+    state.volumes = Default::default();
     state.version = 20;
     let second = copy_of(&state, Some(&first));
     state.version = 30;
@@ -282,5 +292,5 @@ fn a_file_of_format_1_restores() {
     let file = file.expect("intact");
     assert_eq!(file.made_unix_ms, 1_790_000_000_000);
     let state = restored(offer(&[None]).plan(Some(&file), true, &[]));
-    assert_eq!(state.volume_by_name("data").map(|(_, volume)| volume.size), Some(1 << 30));
+    assert_eq!(state.volumes.by_name("data").map(|(_, volume)| volume.size), Some(1 << 30));
 }

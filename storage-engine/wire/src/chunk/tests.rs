@@ -1,5 +1,9 @@
 //! Round trips of chunk messages, and rejection of malformed ones.
 
+use bytes::Bytes;
+use curve_types::{ChunkIndex, CopysetId, DeviceId, ShardRange, VolumeId};
+
+use super::header::{OP_PEER_READ, OpHeader};
 use super::*;
 
 fn range(offset: u32, len: u32) -> ChunkRange {

@@ -88,7 +88,7 @@ impl Sim {
         self.soft_state.devices.retain(|id, _| self.alive.contains_key(id));
         for (id, since) in &self.alive {
             let mut replicas = BTreeMap::new();
-            for (copyset_id, copyset) in self.state.copysets_on(*id) {
+            for (copyset_id, copyset) in self.state.copysets.on_device(*id) {
                 let leader = copyset.voters.iter().find(|voter| self.alive.contains_key(voter));
                 let mut report = Report { term: 3, ..Report::default() };
                 if leader == Some(id) {
@@ -153,7 +153,7 @@ impl Sim {
     }
 
     fn replicas(&self, id: DeviceId) -> u64 {
-        self.state.copysets_on(id).count() as u64
+        self.state.copysets.on_device(id).count() as u64
     }
 
     /// Checks that a move, unlike a rebuild, improves the balance and starts only when no repair is
@@ -178,7 +178,7 @@ impl Sim {
         let (source, target) = (per_byte(remove, -1), per_byte(add, 1));
         assert!(source >= target * 0.999_999, "a move overshoots: {source} {target}");
         let pool = self.state.copysets[&CopysetId(*copyset)].pool;
-        for (_, copyset) in self.state.copysets_of(pool) {
+        for (_, copyset) in self.state.copysets.of_pool(pool) {
             assert!(copyset.voters.iter().all(|voter| self.alive.contains_key(voter)));
         }
     }
@@ -221,7 +221,8 @@ impl Sim {
 
     /// A device's fair share of a pool's leaderships, and its actual number.
     fn leads(&self, pool: PoolId, id: DeviceId) -> (f64, u64) {
-        let on: Vec<_> = self.state.copysets_on(id).filter(|(_, c)| c.pool == pool).collect();
+        let on: Vec<_> =
+            self.state.copysets.on_device(id).filter(|(_, c)| c.pool == pool).collect();
         let leads = on.iter().filter(|(_, copyset)| copyset.voters[0] == id).count();
         let share = on.len() as f64 / f64::from(self.state.pools[&pool].replicas);
         (share, leads as u64)
@@ -229,7 +230,7 @@ impl Sim {
 
     /// No copyset is led by a device that leads too many where another voter leads too few.
     fn check_leaders(&self, seed: u64) {
-        for (id, copyset) in &self.state.copysets {
+        for (id, copyset) in self.state.copysets.iter() {
             if !is_pool_healthy(self.view(), copyset.pool) {
                 continue;
             }
@@ -258,7 +259,7 @@ impl Sim {
 
     /// Checks that no remaining move would clearly improve the balance.
     fn check_even(&self, seed: u64) {
-        for (id, copyset) in &self.state.copysets {
+        for (id, copyset) in self.state.copysets.iter() {
             let pool = &self.state.pools[&copyset.pool];
             if !is_pool_healthy(self.view(), copyset.pool) {
                 continue;
@@ -275,7 +276,7 @@ impl Sim {
                     let domain = |id: &DeviceId| self.state.devices[id].domain(pool.failure_domain);
                     let clash = kept.map(domain).any(|other| other == domain(target));
                     let own = |device: &DeviceId| {
-                        let on = self.state.copysets_on(*device);
+                        let on = self.state.copysets.on_device(*device);
                         on.filter(|(_, other)| other.pool == copyset.pool).count() as u64
                     };
                     let gains = gains

@@ -113,7 +113,7 @@ impl World {
     fn record_heartbeat(&mut self) {
         for (id, server) in self.servers.iter().filter(|(_, server)| server.alive) {
             let mut replicas = BTreeMap::new();
-            for (copyset_id, copyset) in self.state.copysets_on(*id) {
+            for (copyset_id, copyset) in self.state.copysets.on_device(*id) {
                 let leader = copyset.voters.iter().find(|voter| self.servers[*voter].alive);
                 let scrub = server.reports.get(&copyset_id).copied();
                 let mut report = Report { term: 3, scrub, ..Report::default() };
@@ -181,7 +181,7 @@ impl World {
         let walks: Vec<_> = orders.iter().filter(|order| order.walk).collect();
         assert!(walks.len() <= 1, "{device} is to read several replicas: {walks:?}");
         for order in walks {
-            let scrub = &self.state.scrubs.copysets[&CopysetId(order.copyset)];
+            let scrub = &self.state.scrubs[&CopysetId(order.copyset)];
             let run = scrub.running.expect("it runs");
             let allowed = run.requested || is_open(self.view());
             assert!(allowed && !is_paused(self.view()), "outside of windows: {order:?}");
@@ -319,7 +319,7 @@ fn a_request_ignores_windows_and_goes_first_and_a_pause_stops_everything() {
         ..Default::default()
     }));
     let pool = world.state.volumes[&volume].pool;
-    let wanted = world.state.copysets_of_volume(volume, pool);
+    let wanted = world.state.copysets.of_volume(volume, pool);
     world.apply(Kind::RequestScrub(log::RequestScrub { volume_id: volume.to_wire() }));
     world.step();
     world.apply(Kind::PauseSchedulers(log::PauseSchedulers {
@@ -346,14 +346,14 @@ fn a_scrub_ends_with_what_its_replicas_found_and_says_which_differ() {
     let id = *world.state.copysets.keys().next().expect("one");
     world.differing.insert(id);
     world.run_days(3);
-    for (other, scrub) in &world.state.scrubs.copysets {
+    for (other, scrub) in world.state.scrubs.iter() {
         let last = scrub.last.as_ref().expect("scrubbed");
         let expected = if *other == id { Comparison::Differ } else { Comparison::Alike };
         assert_eq!(last.comparison(), expected);
         assert_eq!(last.replicas.len(), 3);
     }
     // A replica with a lost block has no digest, so the result is unknown if the others match.
-    let mut last = world.state.scrubs.copysets[&id].last.clone().expect("scrubbed");
+    let mut last = world.state.scrubs[&id].last.clone().expect("scrubbed");
     for findings in last.replicas.values_mut() {
         findings.digest = Some(7);
     }

@@ -113,7 +113,7 @@ fn one_huge_volume_fills_all_disks_evenly() {
     cluster.converge();
     assert!(cluster.fullest() < 40.0, "{}", cluster.fullest());
     assert!(check_capacity(&mut cluster) > 92.0);
-    let limit = cluster.world.state.provisioned_limit(PoolId(1));
+    let limit = cluster.world.state.capacity().provisioned_limit(PoolId(1));
     assert!(limit > cluster.share(92), "the shards are even too: {limit}");
     assert_eq!(cluster.aborts, 0);
 
@@ -168,7 +168,7 @@ fn late_moves(seed: u64, distort: impl Fn(&mut Cluster, &mut Rng)) -> usize {
     let disks = u64::from(hosts) + rng.below(10);
     let capacities = Vec::from_iter((0..disks).map(|_| (2 * TB) << rng.below(3)));
     let mut cluster = Cluster::new(hosts, &capacities);
-    let capacity = cluster.world.state.logical_capacity(PoolId(1));
+    let capacity = cluster.world.state.capacity().logical(PoolId(1));
     for shard in &mut cluster.shards {
         let weight = if rng.below(16) == 0 { 200 + rng.below(200) } else { rng.below(20) };
         *shard = capacity / 50_000 * weight;

@@ -38,10 +38,11 @@ pub fn plan_format(level: u32, client: &str, build: &Build) -> Result<Option<u32
 
 /// Refuses a client that cannot use the volume's format or bucket.
 pub fn admit(volume: &Volume, client: &str, build: &Build) -> Result<(), Status> {
-    if let Some(stored) = &volume.bucket {
+    let Some(file_system) = volume.file_system() else { return Ok(()) };
+    if let Some(stored) = &file_system.bucket {
         bucket::admit(&proto::Bucket::from(stored.clone()), client, build)?;
     }
-    admit_format(volume.format, client, build)
+    admit_format(file_system.format, client, build)
 }
 
 pub fn admit_format(format: u32, client: &str, build: &Build) -> Result<(), Status> {

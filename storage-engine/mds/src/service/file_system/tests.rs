@@ -10,7 +10,7 @@ use tonic::Code;
 use tonic::transport::Channel;
 
 use super::*;
-use crate::state::{State, VolumeKind};
+use crate::state::{FileSystem, VolumeKind};
 use crate::testing::{TestMds, formed_pool, request_id};
 
 /// An MDS at level 1 with the file system `a`, whose bucket is never contacted.
@@ -22,11 +22,9 @@ async fn with_file_system(layout: u32, options: Option<log::BucketOptions>) -> (
     let bucket = Some(log::Bucket { endpoint, layout, options, ..Default::default() });
     {
         let mut state = mds.node.state.write();
-        let (pool, _) = state.pool_by_name(DEFAULT_POOL).expect("formed");
-        let volume = Volume::empty(VolumeKind::FileSystem.stored_name("a"), pool, CHUNK_SIZE, 0);
-        state.volumes.insert(id, Volume { bucket, ..volume });
-        // Decoding indexes the name.
-        *state = State::decode(&state.encode()).expect("decode");
+        let (pool, _) = state.pools.by_name(DEFAULT_POOL).expect("formed");
+        let kind = VolumeKind::FileSystem(Box::new(FileSystem { bucket, ..FileSystem::default() }));
+        state.volumes.insert(id, Volume::empty("a".to_owned(), kind, pool, CHUNK_SIZE, 0));
     }
     (mds, id)
 }
@@ -130,7 +128,10 @@ async fn a_new_file_system_gets_a_format_that_its_creator_can_use() {
             let created = MdsFileSystemClient::new(channel).create(request).await;
             let created = created.map(|it| it.get_ref().format).map_err(|status| status.code());
             assert_eq!(created, format, "{name} at level {level}");
-            assert_eq!(mds.node.state.read().file_system_by_name(&name).is_some(), format.is_ok());
+            assert_eq!(
+                mds.node.state.read().volumes.file_system_by_name(&name).is_some(),
+                format.is_ok()
+            );
         }
     }
 }

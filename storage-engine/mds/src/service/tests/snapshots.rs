@@ -168,8 +168,8 @@ async fn a_freeze_timeout_aborts_all_snapshots_and_thaws_the_copysets() {
     assert!(started.elapsed() < Duration::from_secs(8));
     let left: Vec<VolumeId> = {
         let state = mds.node.state.read();
-        assert_eq!(state.snapshots_after("").count(), 0);
-        state.volumes.iter().filter(|(_, v)| v.snapshot.is_some()).map(|(id, _)| *id).collect()
+        assert_eq!(state.volumes.snapshots_after("").count(), 0);
+        state.volumes.iter().filter(|(_, v)| v.snapshot().is_some()).map(|(id, _)| *id).collect()
     };
     until("they are dropped", || mds.node.state.read().volumes.len() == 2).await;
     let thawed = servers.iter().flat_map(|server| server.told.commands.lock().clone().into_iter());
@@ -233,7 +233,7 @@ async fn snapshots_that_a_leader_leaves_unfinished_are_removed_by_the_next() {
     until("it is begun", || mds.node.state.read().volumes.len() == 2).await;
     // The leader does not abort a snapshot that it is still taking.
     tokio::time::sleep(Duration::from_millis(700)).await;
-    assert_eq!(mds.node.state.read().snapshots_after("").count(), 1);
+    assert_eq!(mds.node.state.read().volumes.snapshots_after("").count(), 1);
 
     mds.fail_over().await;
     beat(&mut servers).await;
@@ -320,7 +320,7 @@ async fn a_clone_that_was_interrupted_is_finished_by_the_next_leader() {
     beat(&mut servers).await;
     until("its data is there", || {
         let state = mds.node.state.read();
-        state.volume_by_name("copy").is_some_and(|(_, volume)| volume.restoring.is_none())
+        state.volumes.by_name("copy").is_some_and(|(_, volume)| volume.restoring.is_none())
     })
     .await;
     admin.attach(attach("copy", "node1")).await.expect("attach");

@@ -36,7 +36,7 @@ pub(crate) fn with_file_system() -> State {
         let [shard_first, shard_end] = [n, n + 1].map(|n| n * SHARDS_PER_POOL / 8);
         log::Placement { shard_first, shard_end, voters: voters.clone() }
     });
-    let (pool, _) = state.pool_by_name("metadata").expect("it came with the first");
+    let (pool, _) = state.pools.by_name("metadata").expect("it came with the first");
     let add = log::AddCopysets { pool: pool.0, placements: placements.collect() };
     apply(&mut state, Kind::AddCopysets(add)).expect("divided");
     let ids = state.copysets.keys().map(|id| id.0).collect();
@@ -69,17 +69,17 @@ fn file_systems_and_volumes_have_names_and_pools_of_their_own() {
     apply(&mut state, volume_in("a", "default")).expect("another kind of name");
     apply(&mut state, create("b", 4)).expect("created");
     let names = |found: Vec<(VolumeId, &Volume)>| -> Vec<String> {
-        found.iter().map(|(_, volume)| volume.display_name().to_owned()).collect()
+        found.iter().map(|(_, volume)| volume.display_name().into_owned()).collect()
     };
-    assert_eq!(names(state.volumes_after("").collect()), ["a"]);
-    assert_eq!(names(state.file_systems_after("").collect()), ["a", "b"]);
-    assert_eq!(names(state.file_systems_after("a").collect()), ["b"]);
+    assert_eq!(names(state.volumes.blocks_after("").collect()), ["a"]);
+    assert_eq!(names(state.volumes.file_systems_after("").collect()), ["a", "b"]);
+    assert_eq!(names(state.volumes.file_systems_after("a").collect()), ["b"]);
 }
 
 #[test]
 fn the_pool_of_metaservers_is_theirs_alone() {
     let mut state = with_file_system();
-    let pool = |name: &str| state.pool_by_name(name).expect("it exists").1.clone();
+    let pool = |name: &str| state.pools.by_name(name).expect("it exists").1.clone();
     let (metadata, default) = (pool("metadata"), pool("default"));
     let (metaserver, chunkserver) = (&state.devices[&device(11)], &state.devices[&device(1)]);
     assert!(metaserver.suits(&metadata) && !metaserver.suits(&default));
@@ -120,7 +120,7 @@ fn a_file_system_that_is_mounted_is_not_deleted() {
     let (_, message) = refusal(&mut state, delete(vec![1]));
     assert_eq!(message, "file system \"a\" is mounted on node1: unmount it there first");
     apply(&mut state, delete(Vec::new())).expect("the mount is gone");
-    assert!(state.file_system_by_name("a").is_none());
+    assert!(state.volumes.file_system_by_name("a").is_none());
     apply(&mut state, create("a", 2)).expect("the name is free");
 }
 
@@ -146,7 +146,7 @@ fn a_deleted_file_system_is_remembered_until_its_bucket_is_empty() {
     assert_eq!(refusal(&mut state, keys(1)).1, "\"a\" does not store its data in a bucket");
     apply(&mut state, keys(2)).expect("changed");
     let state_now = State::decode(&state.encode()).expect("it reads what it wrote");
-    let bucket = |state: &State| state.volumes[&volume(2)].bucket.clone();
+    let bucket = |state: &State| state.volumes[&volume(2)].bucket().cloned();
     let stored = bucket(&state_now).expect("in a bucket");
     assert_eq!((stored.secret_key.as_str(), stored.layout, stored.options), ("b", 1, options));
 
@@ -184,7 +184,10 @@ fn default_mount_memory_has_a_minimum() {
         refusal(&mut state, set(defaults(1 << 20))).1,
         "memory is 1 MiB: expected 256 MiB or more"
     );
-    assert_eq!(state.volumes[&volume(1)].mount_defaults, defaults(GIB));
+    assert_eq!(
+        state.volumes[&volume(1)].file_system().expect("created").mount_defaults,
+        defaults(GIB)
+    );
 }
 
 #[test]
@@ -206,7 +209,7 @@ fn a_lifecycle_cursor_lasts_until_its_run_ends_or_the_rules_change() {
         Change::LifecycleProgress(LifecycleProgress { rules: rules(path), cursor })
     };
     let mut state = with_file_system();
-    state.live_volume(volume(1)).expect("created").format = 1;
+    apply(&mut state, Kind::UpgradeFileSystem(volume(1).to_wire())).expect("upgraded");
     for (change, has_cursor, why) in [
         (set("/a", 0), false, "no run yet"),
         (report("/a"), true, "stored"),
@@ -219,7 +222,30 @@ fn a_lifecycle_cursor_lasts_until_its_run_ends_or_the_rules_change() {
         let change = Some(PolicyChange { kind: Some(change) });
         let command = log::ChangePolicy { volume_id: volume(1).to_wire(), change };
         apply(&mut state, Kind::ChangePolicy(command)).expect(why);
-        let policy = state.found(volume(1)).expect("created").policy.as_ref().expect("set");
+        let policy = state.volumes.live(volume(1)).expect("created").policy().expect("set");
         assert_eq!(policy.cursor.is_some(), has_cursor, "{why}");
     }
+}
+
+#[test]
+fn stored_names_keep_their_released_form() {
+    use prost::Message;
+
+    let mut state = with_file_system();
+    apply(&mut state, create("data", 2)).expect("created");
+    apply(&mut state, super::create("fs", 3, GIB)).expect("created");
+    // Version 0.1.0 logged snapshots of data volumes.
+    let snapshot = |of: u8| log::BeginSnapshot {
+        volume_id: volume(of).to_wire(),
+        name: "one".to_owned(),
+        snapshot_id: volume(of + 50).to_wire(),
+    };
+    let begin = log::BeginSnapshots { snapshots: vec![snapshot(3), snapshot(101)] };
+    apply(&mut state, Kind::BeginSnapshots(begin)).expect("begun");
+    let stored = log::StoredState::decode(state.encode()).expect("a message");
+    let names = Vec::from_iter(stored.volumes.iter().map(|volume| volume.name.as_str()));
+    assert_eq!(names, ["fs/a", "fs/data", "fs", "fs@one", "data/a", "data/data", "data/a@one"]);
+    assert_eq!(State::decode(&state.encode()).expect("its own bytes"), state);
+    let hidden = state.volumes.values().map(Volume::belongs_to_file_system);
+    assert_eq!(Vec::from_iter(hidden), [true, true, false, false, true, true, true]);
 }

@@ -25,7 +25,7 @@ fn resize(n: u8, size: u64) -> Kind {
 #[test]
 fn without_overcommit_volumes_have_no_more_than_the_capacity() {
     let mut state = ready();
-    assert_eq!(state.provisioned_limit(POOL), state.logical_capacity(POOL));
+    assert_eq!(state.capacity().provisioned_limit(POOL), state.capacity().logical(POOL));
     apply(&mut state, create("data", 7, 9 * GIB)).expect("fits");
     let (reason, message) = refusal(&mut state, create("more", 8, GIB));
     assert_eq!(reason, Reason::Exhausted);
@@ -39,8 +39,8 @@ fn without_overcommit_volumes_have_no_more_than_the_capacity() {
 fn volumes_are_made_and_grown_up_to_the_overcommit_and_not_beyond() {
     let mut state = ready();
     apply(&mut state, overcommit(200)).expect("raised");
-    assert!(state.logical_capacity(POOL).abs_diff(CAPACITY) < 4096);
-    assert_eq!(state.provisioned_limit(POOL), state.logical_capacity(POOL) * 2);
+    assert!(state.capacity().logical(POOL).abs_diff(CAPACITY) < 4096);
+    assert_eq!(state.capacity().provisioned_limit(POOL), state.capacity().logical(POOL) * 2);
     apply(&mut state, create("one", 7, 9 * GIB)).expect("fits");
     apply(&mut state, create("two", 8, 9 * GIB)).expect("is promised");
     apply(&mut state, resize(8, 10 * GIB)).expect("19 GiB in all");
@@ -95,14 +95,14 @@ fn a_pool_asked_for_again_changes_its_overcommit_and_nothing_else() {
     let mut state = ready();
     let first = apply(&mut state, pool("fast", 200)).expect("create");
     assert_eq!(apply(&mut state, pool("fast", 0)).expect("again"), first);
-    assert_eq!(state.pool_by_name("fast").expect("there").1.overcommit_percent, 200);
+    assert_eq!(state.pools.by_name("fast").expect("there").1.overcommit_percent, 200);
     assert_eq!(apply(&mut state, pool("fast", 150)).expect("lowered"), first);
-    assert_eq!(state.pool_by_name("fast").expect("there").1.overcommit_percent, 150);
+    assert_eq!(state.pools.by_name("fast").expect("there").1.overcommit_percent, 150);
     let Kind::CreatePool(other) = pool("fast", 300) else { unreachable!() };
     let other = Kind::CreatePool(log::CreatePool { replicas: 5, ..other });
     assert_eq!(refusal(&mut state, other).0, Reason::AlreadyExists);
     apply(&mut state, pool("slow", 0)).expect("create");
-    assert_eq!(state.pool_by_name("slow").expect("there").1.overcommit_percent, 100);
+    assert_eq!(state.pools.by_name("slow").expect("there").1.overcommit_percent, 100);
 }
 
 #[test]
@@ -114,9 +114,9 @@ fn a_pool_claims_its_provisioned_size_divided_by_its_overcommit() {
     apply(&mut state, Kind::AddCopysets(add)).expect("copysets");
     apply(&mut state, overcommit(200)).expect("raised");
     apply(&mut state, create("data", 7, 8 * GIB)).expect("create");
-    assert!(state.logical_capacity(PoolId(2)).abs_diff(CAPACITY - 4 * GIB) < 4096);
+    assert!(state.capacity().logical(PoolId(2)).abs_diff(CAPACITY - 4 * GIB) < 4096);
     apply(&mut state, overcommit(100)).expect("lowered");
-    assert!(state.logical_capacity(PoolId(2)).abs_diff(CAPACITY - 8 * GIB) < 4096);
+    assert!(state.capacity().logical(PoolId(2)).abs_diff(CAPACITY - 8 * GIB) < 4096);
 }
 
 #[test]

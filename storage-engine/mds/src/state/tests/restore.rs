@@ -31,25 +31,30 @@ fn ids_and_epochs_allocated_after_the_copy_are_not_reused() {
     }
     let mut state = restore(copy);
     assert_eq!(state.cluster, lost.cluster);
-    assert_eq!(state.members, BTreeMap::from([("mds-0".to_owned(), device(90))]));
+    assert_eq!(*state.members, BTreeMap::from([("mds-0".to_owned(), device(90))]));
     // Their members may have changed meanwhile.
     lost.copysets.values_mut().for_each(|copyset| copyset.first_members = false);
-    assert_eq!((&state.devices, &state.copysets), (&lost.devices, &lost.copysets));
+    assert_eq!((&*state.devices, &*state.copysets), (&*lost.devices, &*lost.copysets));
     let found = &state.volumes[&volume(7)];
     assert!(found.sessions.is_empty() && found.needs_fence());
     assert!(found.epoch > Epoch(last.epoch));
     let attach = open(&state, "node3");
     let first = opened(&mut state, attach);
     assert!(first.id > last.id && first.epoch > last.epoch);
-    assert!(state.version > lost.version && state.device_map_version > lost.device_map_version);
+    assert!(
+        state.version > lost.version && state.devices.map_version() > lost.devices.map_version()
+    );
     assert!(state.term_of_cluster(1) > lost.term_of_cluster(1000));
-    assert!(state.may_have_missed(CopysetId(9)) && !state.may_have_missed(CopysetId(8)));
+    assert!(
+        state.copysets.may_have_missed(CopysetId(9))
+            && !state.copysets.may_have_missed(CopysetId(8))
+    );
     assert_eq!(State::decode(&state.encode()).expect("its own bytes"), state);
     // And once more.
     let again = restore(state.to_copy());
     assert!(again.volumes[&volume(7)].epoch > state.volumes[&volume(7)].epoch);
     assert!(again.term_of_cluster(1) > state.term_of_cluster(1000));
-    assert!(again.may_have_missed(CopysetId(9)));
+    assert!(again.copysets.may_have_missed(CopysetId(9)));
 }
 
 #[test]
@@ -70,13 +75,13 @@ fn a_pending_rollback_keeps_its_epoch_across_a_restore() {
     apply(&mut lost, Kind::Rollback(rollback)).expect("roll back");
     let begun = lost.volumes[&volume(7)].epoch;
     let mut state = restore(restore(lost.to_copy()).to_copy());
-    assert_eq!(state.volumes[&volume(7)].restoring_at, Some(begun));
+    assert_eq!(state.volumes[&volume(7)].pending_restore(), Some((volume(20), begun)));
     let restored = |epoch: Epoch| {
         Kind::Restored(log::Restored { volume_id: volume_id.clone(), epoch: epoch.0 })
     };
     apply(&mut state, restored(begun)).expect("restored");
     let found = &state.volumes[&volume(7)];
-    assert_eq!((found.restoring, found.restoring_at, found.fenced_epoch), (None, None, begun));
+    assert_eq!((found.restoring, found.fenced_epoch), (None, begun));
     assert!(found.needs_fence(), "of those who attached it since");
 }
 

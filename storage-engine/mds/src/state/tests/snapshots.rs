@@ -79,14 +79,14 @@ fn a_snapshot_is_a_volume_that_is_listed_apart_and_takes_no_room() {
     let state = with_snapshot();
     let found = &state.volumes[&volume(20)];
     assert_eq!((&*found.name, found.size, found.created_unix_ms), ("data@one", GIB, 5));
-    let origin = found.snapshot.as_ref().expect("a snapshot");
+    let origin = found.snapshot().expect("a snapshot");
     assert_eq!((origin.volume, &*origin.volume_name, &*origin.name), (volume(7), "data", "one"));
-    assert_eq!(state.volume_by_name("data@one").map(|(id, _)| id), Some(volume(20)));
-    assert_eq!(state.volumes_after("").map(|(id, _)| id).collect::<Vec<_>>(), [volume(7)]);
-    let listed: Vec<_> = state.snapshots_after("data").map(|(id, ..)| id).collect();
+    assert_eq!(state.volumes.by_name("data@one").map(|(id, _)| id), Some(volume(20)));
+    assert_eq!(state.volumes.blocks_after("").map(|(id, _)| id).collect::<Vec<_>>(), [volume(7)]);
+    let listed: Vec<_> = state.volumes.snapshots_after("data").map(|(id, ..)| id).collect();
     assert_eq!(listed, [volume(20)]);
-    assert_eq!(state.snapshots_after("data@one").count(), 0);
-    assert_eq!(state.provisioned(POOL), GIB);
+    assert_eq!(state.volumes.snapshots_after("data@one").count(), 0);
+    assert_eq!(state.capacity().provisioned(POOL), GIB);
     assert_eq!(State::decode(&state.encode()).expect("its own bytes"), state);
 }
 
@@ -203,9 +203,9 @@ fn a_clone_is_usable_once_it_has_its_data() {
     let found = state.volumes[&volume(8)].clone();
     let first = Epoch::of_attachment(1);
     assert_eq!((found.size, found.epoch, found.fenced_epoch), (GIB, first, Epoch(0)));
-    assert_eq!((found.restoring, found.source), (Some(volume(20)), Some(volume(20))));
+    assert_eq!((restored_from(&found), found.source()), (Some(volume(20)), Some(volume(20))));
     assert!(!found.needs_fence(), "the restore is its fence");
-    assert_eq!(state.provisioned(POOL), 2 * GIB);
+    assert_eq!(state.capacity().provisioned(POOL), 2 * GIB);
     let sentence =
         "volume \"copy\" cannot be used yet: it is still being restored from \"data@one\"";
     for kind in [open_as(8, false), open_as(8, true), publish_as(8, false), begin(&[(8, "a", 30)])]
@@ -222,7 +222,7 @@ fn a_clone_is_usable_once_it_has_its_data() {
     assert!(state.volumes[&volume(8)].restoring.is_some());
     apply(&mut state, restored(8, first)).expect("restored");
     let found = &state.volumes[&volume(8)];
-    assert_eq!((found.restoring, found.fenced_epoch), (None, first));
+    assert_eq!((restored_from(found), found.fenced_epoch), (None, first));
     apply(&mut state, open_as(8, false)).expect("attach");
     apply(&mut state, delete(20)).expect("no volume needs it");
     // Retrying the clone succeeds although its source is deleted.
@@ -292,8 +292,8 @@ fn only_an_unused_volume_is_rolled_back() {
     apply_as(&mut state, request(1), rollback(7, 20)).expect("roll back");
     let epoch = before.next_attachment();
     let found = &state.volumes[&volume(7)];
-    assert_eq!((found.epoch, found.restoring, found.size), (epoch, Some(volume(20)), 2 * GIB));
-    assert!(found.sessions.is_empty() && found.source.is_none());
+    assert_eq!((found.epoch, restored_from(found), found.size), (epoch, Some(volume(20)), 2 * GIB));
+    assert!(found.sessions.is_empty() && found.source().is_none());
     // A retry changes nothing; a new rollback has to wait.
     apply_as(&mut state, request(1), rollback(7, 20)).expect("retry");
     assert_eq!(state.volumes[&volume(7)].epoch, epoch);
@@ -316,12 +316,16 @@ fn a_rollback_may_take_the_place_of_another() {
     assert_eq!(refusal(&mut state, rollback(7, 21)).0, Reason::NotReady);
     apply(&mut state, rollback(7, 20)).expect("to another");
     let found = &state.volumes[&volume(7)];
-    assert_eq!((found.epoch, found.restoring), (first.next_attachment(), Some(volume(20))));
+    assert_eq!((found.epoch, restored_from(found)), (first.next_attachment(), Some(volume(20))));
     apply(&mut state, restored(7, first)).expect("too late");
-    assert_eq!(state.volumes[&volume(7)].restoring, Some(volume(20)));
+    assert_eq!(restored_from(&state.volumes[&volume(7)]), Some(volume(20)));
     apply(&mut state, delete(21)).expect("no volume needs it");
     apply(&mut state, restored(7, first.next_attachment())).expect("restored");
     apply(&mut state, open_as(7, false)).expect("attach");
+}
+
+fn restored_from(volume: &Volume) -> Option<VolumeId> {
+    volume.restoring.map(|restore| restore.snapshot)
 }
 
 fn any_command() -> impl Strategy<Value = Kind> {
@@ -371,14 +375,14 @@ proptest! {
             let _ = apply(&mut state, command);
             prop_assert_eq!(&State::decode(&state.encode()).expect("its own bytes"), &state);
             for (id, found) in state.volumes.iter().filter(|(_, found)| !found.deleting) {
-                prop_assert_eq!(state.volume_by_name(&found.name).map(|(id, _)| id), Some(*id));
-                if let Some(from) = found.restoring {
+                prop_assert_eq!(state.volumes.by_name(&found.name).map(|(id, _)| id), Some(*id));
+                if let Some(from) = restored_from(found) {
                     let source = &state.volumes[&from];
-                    let taken = source.snapshot.as_ref().is_some_and(|snapshot| snapshot.ready);
+                    let taken = source.snapshot().is_some_and(|snapshot| snapshot.ready);
                     prop_assert!(taken && !source.deleting);
                     prop_assert!(found.sessions.is_empty() && found.publications.is_empty());
                 }
-                if found.snapshot.is_some() {
+                if found.snapshot().is_some() {
                     prop_assert!(found.sessions.values().all(|session| session.read_only));
                     prop_assert!(found.restoring.is_none() && found.name.contains('@'));
                 }

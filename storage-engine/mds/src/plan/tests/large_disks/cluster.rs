@@ -104,7 +104,7 @@ impl Cluster {
             true => self.size(copyset),
             false => self.size(copyset) / 2,
         };
-        self.world.state.copysets_on(id).map(stored).sum()
+        self.world.state.copysets.on_device(id).map(stored).sum()
     }
 
     /// The usage of the fullest live disk, in percent.
@@ -115,7 +115,7 @@ impl Cluster {
     }
 
     pub fn replicas_on(&self, n: u8) -> usize {
-        self.world.state.copysets_on(disk(n)).count()
+        self.world.state.copysets.on_device(disk(n)).count()
     }
 
     pub fn copysets(&self) -> usize {
@@ -131,7 +131,7 @@ impl Cluster {
     pub fn report(&mut self) {
         let mut reports: BTreeMap<DeviceId, (u64, BTreeMap<CopysetId, Report>)> =
             self.world.alive.keys().map(|id| (*id, Default::default())).collect();
-        for (id, copyset) in &self.world.state.copysets {
+        for (id, copyset) in self.world.state.copysets.iter() {
             let size = self.size(copyset);
             let shards = copyset.shards.first as usize..copyset.shards.end as usize;
             let counted = size + self.overcounted[shards].iter().sum::<u64>();

@@ -14,7 +14,7 @@ use std::collections::BTreeMap;
 
 use curve_types::{ByteSize, DeviceId, PoolId, SHARDS_PER_POOL};
 
-use crate::state::{Pool, Reason, Refusal, State, Volume};
+use super::{Copysets, Devices, Pool, Pools, Reason, Refusal, Volumes};
 
 const USABLE_PERCENT: u128 = 95;
 
@@ -26,29 +26,37 @@ pub struct DeviceShare {
     pub shards: u32,
 }
 
-impl State {
+/// The parts of the state that determine how much each pool can store.
+#[derive(Clone, Copy)]
+pub struct Capacity<'a> {
+    pub(super) devices: &'a Devices,
+    pub(super) pools: &'a Pools,
+    pub(super) copysets: &'a Copysets,
+    pub(super) volumes: &'a Volumes,
+}
+
+impl Capacity<'_> {
     /// Sum of the sizes of a pool's volumes, including those being deleted. Snapshots share blocks
-    /// with their volumes and are not counted; neither are file systems, but their shared caches are.
+    /// with their volumes and are not counted; neither are file systems, but their shared caches
+    /// are.
     pub fn provisioned(&self, pool: PoolId) -> u64 {
-        let counts = |volume: &&Volume| {
-            volume.pool == pool && volume.snapshot.is_none() && !volume.belongs_to_file_system()
-        };
+        let blocks = self.volumes.in_pool(pool).filter(|volume| volume.is_block());
         let name = self.pools.get(&pool).map(|pool| &pool.name);
         let caches =
-            self.file_systems_after("").filter_map(|(_, it)| it.policy.as_ref()?.cache.as_ref());
+            self.volumes.file_systems_after("").filter_map(|(_, it)| it.policy()?.cache.as_ref());
         let caches = caches.filter(|cache| Some(&cache.pool) == name).map(|cache| cache.size);
-        self.volumes.values().filter(counts).map(|volume| volume.size).chain(caches).sum()
+        blocks.map(|volume| volume.size).chain(caches).sum()
     }
 
     /// Limit on the total size of a pool's volumes.
     pub fn provisioned_limit(&self, pool: PoolId) -> u64 {
         let percent = self.pools.get(&pool).map_or(0, |pool| pool.overcommit_percent);
-        let limit = u128::from(self.logical_capacity(pool)) * u128::from(percent) / 100;
+        let limit = u128::from(self.logical(pool)) * u128::from(percent) / 100;
         u64::try_from(limit).unwrap_or(u64::MAX)
     }
 
     /// Bytes that a pool can store, before replication; 0 while it has no copysets.
-    pub fn logical_capacity(&self, pool: PoolId) -> u64 {
+    pub fn logical(&self, pool: PoolId) -> u64 {
         let bound = |share: &DeviceShare| {
             u128::from(share.usable) * u128::from(SHARDS_PER_POOL) / u128::from(share.shards.max(1))
         };
@@ -81,7 +89,7 @@ impl State {
     /// Number of the pool's shards that have a replica on each device.
     fn shards_on_devices(&self, pool: PoolId) -> BTreeMap<DeviceId, u32> {
         let mut shards = BTreeMap::new();
-        for (_, copyset) in self.copysets_of(pool) {
+        for (_, copyset) in self.copysets.of_pool(pool) {
             for voter in &copyset.voters {
                 // A superseded device does not limit capacity: its replicas will be rebuilt.
                 if self.devices.get(voter).is_some_and(|device| !device.superseded) {
@@ -92,7 +100,7 @@ impl State {
         shards
     }
 
-    pub(crate) fn check_capacity(&self, pool: PoolId, more: u64) -> Result<(), Refusal> {
+    pub(super) fn check_room(&self, pool: PoolId, more: u64) -> Result<(), Refusal> {
         let (limit, provisioned) = (self.provisioned_limit(pool), self.provisioned(pool));
         if provisioned.checked_add(more).is_some_and(|sum| sum <= limit) {
             return Ok(());
@@ -106,18 +114,16 @@ impl State {
             ByteSize(provisioned),
             ByteSize(limit),
             found.overcommit_percent,
-            ByteSize(self.logical_capacity(pool))
+            ByteSize(self.logical(pool))
         );
         Err(Refusal::new(Reason::Exhausted, message))
     }
 
     /// Volumes can be created only after every copyset of their pool has formed.
-    pub(crate) fn check_ready(&self, pool: PoolId) -> Result<(), Refusal> {
-        let total = self.copysets_of(pool).count();
-        let active = self.copysets_of(pool).filter(|(_, copyset)| copyset.active).count();
-        let Some(found) = self.pools.get(&pool) else {
-            return Err(Refusal::new(Reason::NotFound, format!("pool {pool} does not exist")));
-        };
+    pub fn check_ready(&self, pool: PoolId) -> Result<(), Refusal> {
+        let total = self.copysets.of_pool(pool).count();
+        let active = self.copysets.of_pool(pool).filter(|(_, copyset)| copyset.active).count();
+        let found = self.pools.find(pool)?;
         let name = &found.name;
         let message = match (total, active) {
             (0, _) => {

@@ -1,0 +1,258 @@
+//! The session calls of the `MdsVolume` service: attach, renew and detach.
+
+use bytes::Bytes;
+use curve_types::{Epoch, SessionId, VolumeId};
+use curve_wire::auth::{Principal, session_key};
+use curve_wire::pki::Role;
+use curve_wire::proto::{
+    self, AttachRequest, DetachRequest, RenewSessionRequest, RenewSessionResponse,
+};
+use tonic::{Response, Status};
+
+use super::caller::Caller;
+use super::file_system::clients;
+use super::scope::Scope;
+use super::volume_reply::session_without_key;
+use super::{Service, volume_id};
+use crate::leader::finish_fence;
+use crate::locality::near_devices;
+use crate::log::{self, WireId, answer, command::Kind};
+use crate::node::{check_cluster, cluster_id, not_found};
+use crate::state::Volume;
+use crate::tenant_rates;
+use crate::view::SESSION_LEASE;
+
+impl Service {
+    /// Replies once every copyset rejects the sessions that the new one displaces.
+    pub(super) async fn attach_volume(
+        &self,
+        caller: &Caller,
+        scope: Scope,
+        mut request: AttachRequest,
+    ) -> Result<Response<proto::Session>, Status> {
+        self.confine(&scope, request.volume.as_mut())?;
+        if caller.role == Role::Agent {
+            caller.require_name("node", &request.node)?;
+        }
+        // No Kubernetes node has such a name, so a tenant cannot keep a lost one looking alive.
+        if let Some(prefix) = scope.0.map(|tenant| tenant + "_")
+            && !request.node.starts_with(&prefix)
+        {
+            request.node.insert_str(0, &prefix);
+        }
+        let (volume, belongs_to_file_system, stripe_unit, has_tenant) =
+            self.volume(request.volume.as_ref(), |id, volume| {
+                (id, volume.belongs_to_file_system(), volume.stripe_unit, !volume.tenant.is_empty())
+            })?;
+        if stripe_unit.is_striped() && !request.knows_stripes {
+            let message = format!("the volume is striped: upgrade Curve on {}", request.node);
+            return Err(Status::failed_precondition(message));
+        }
+        // Version 0.1.0 checks no namespaces and keeps to no limits of a tenant.
+        if has_tenant && request.build.is_none() {
+            let message =
+                format!("the volume belongs to a tenant: upgrade Curve on {}", request.node);
+            return Err(Status::failed_precondition(message));
+        }
+        let background = [Role::Csi, Role::Operator, Role::Chunkserver].contains(&caller.role);
+        let scans_snapshot = (caller.role == Role::Csi && request.read_only && !request.force)
+            && self.volume(request.volume.as_ref(), |_, volume| volume.snapshot().is_some())?;
+        if background && !belongs_to_file_system && !scans_snapshot {
+            let message = format!("role {} may attach only file systems", caller.role.as_str());
+            return Err(Status::permission_denied(message));
+        }
+        let open = log::OpenSession {
+            volume_id: volume.to_wire(),
+            node: request.node,
+            read_only: request.read_only,
+            shared: request.shared,
+            force: request.force,
+            // File systems are shared and need no publication per node.
+            unpublished_allowed: matches!(caller.role, Role::Admin | Role::Tenant)
+                || belongs_to_file_system
+                || scans_snapshot,
+            live: self.live_sessions(volume),
+            background,
+        };
+        let build = proto::Build::reported(request.build);
+        let session = self.open_session(volume, &request.request_id, open, build).await?;
+        finish_fence(&self.0, volume).await?;
+        self.session_message(volume, session)
+    }
+
+    pub(super) fn renew(
+        &self,
+        caller: &Caller,
+        scope: &Scope,
+        request: RenewSessionRequest,
+    ) -> Result<RenewSessionResponse, Status> {
+        let id = volume_id(&request.volume_id)?;
+        let session = SessionId(request.session);
+        let build = proto::Build::reported(request.build);
+        let (size, pool, limits, tenant_rates) = {
+            let state = self.0.state.read();
+            check_cluster(&state, &request.cluster_id)?;
+            let volume = state
+                .volumes
+                .get(&id)
+                .filter(|it| scope.has(it))
+                .ok_or_else(|| fenced(session, None))?;
+            let open = volume.sessions.get(&session);
+            let open = open.ok_or_else(|| fenced(session, Some(volume)))?;
+            if caller.role == Role::Agent {
+                caller.require_name("node of the session", &open.node)?;
+            }
+            // The file system may have been upgraded while this client was silent.
+            clients::admit(volume, &open.node, &build).map_err(|refusal| {
+                Status::not_found(format!("session {session} is fenced: {}", refusal.message()))
+            })?;
+            let rates = tenant_rates::of(&state, &self.0.soft_state(), self.0.now(), volume);
+            (
+                volume.size,
+                volume.pool,
+                Some(self.share_of_limits(volume, session)),
+                rates.filter(|_| !open.background),
+            )
+        };
+        let now = self.0.now();
+        self.0.soft_state().on_renewal(session, now, request.rates);
+        self.0.soft_state().session_builds.insert(session, build);
+        let lease_ms = SESSION_LEASE.as_millis() as u64;
+        Ok(RenewSessionResponse {
+            size,
+            lease_ms,
+            limits,
+            claim: self.0.claims.of(id),
+            near: self.near_devices(id, session),
+            tenant_rates,
+            is_pool_filling: self.0.with_view(|view| crate::pool_usage::is_filling(view, pool)),
+        })
+    }
+
+    /// Succeeds if the session does not exist, or is outside the caller's scope.
+    pub(super) async fn close_session(
+        &self,
+        caller: &Caller,
+        scope: &Scope,
+        request: DetachRequest,
+    ) -> Result<(), Status> {
+        let id = volume_id(&request.volume_id)?;
+        let session = SessionId(request.session);
+        if caller.role == Role::Agent {
+            let state = self.0.state.read();
+            let open = state.volumes.get(&id).and_then(|volume| volume.sessions.get(&session));
+            if let Some(open) = open {
+                caller.require_name("node of the session", &open.node)?;
+            }
+        }
+        if !self.is_in_scope(scope, id) {
+            return Ok(());
+        }
+        let close = log::CloseSession { volume_id: id.to_wire(), session: session.0 };
+        self.0.mutate(&request.request_id, Kind::CloseSession(close)).await.map(drop)
+    }
+
+    /// Logs a session for a client that can use the volume, and records the client's build.
+    async fn open_session(
+        &self,
+        volume: VolumeId,
+        request_id: &Bytes,
+        open: log::OpenSession,
+        build: proto::Build,
+    ) -> Result<SessionId, Status> {
+        // A change that locks this client out checks the sessions under the same lock.
+        let _lock = match clients::is_outdated(&build) {
+            true => Some(self.0.lock_volume(volume).await),
+            false => None,
+        };
+        let node = open.node.clone();
+        self.admit_client(volume, &node, &build)?;
+        let answer = self.0.mutate(request_id, Kind::OpenSession(open)).await?;
+        let answer::Kind::Session(opened) = answer else {
+            return Err(Status::internal("unexpected reply from the MDS state machine"));
+        };
+        // A change whose caller has disconnected releases the lock while it is still in the log.
+        if let Err(refusal) = self.admit_client(volume, &node, &build) {
+            let close = log::CloseSession { volume_id: volume.to_wire(), session: opened.id };
+            self.0.command(Kind::CloseSession(close)).await?;
+            return Err(refusal);
+        }
+        let (session, now) = (SessionId(opened.id), self.0.now());
+        let mut soft_state = self.0.soft_state();
+        soft_state.on_renewal(session, now, None);
+        soft_state.session_builds.insert(session, build);
+        Ok(session)
+    }
+
+    pub(super) fn live_sessions(&self, volume: VolumeId) -> Vec<log::LiveSession> {
+        self.0.with_view(|view| {
+            let sessions = view.state.volumes.get(&volume).into_iter().flat_map(|v| &v.sessions);
+            sessions
+                .filter(|(id, _)| view.soft_state.is_live(**id, view.now))
+                .map(|(id, _)| log::LiveSession {
+                    id: id.0,
+                    age_ms: view.soft_state.session_age(*id, view.now).as_millis() as u64,
+                })
+                .collect()
+        })
+    }
+
+    /// One session's rate limits: live sessions share the volume's limits equally.
+    fn share_of_limits(&self, volume: &Volume, own: SessionId) -> proto::VolumeLimits {
+        let (soft_state, now) = (self.0.soft_state(), self.0.now());
+        let is_other = |id: &&SessionId| **id != own && soft_state.is_live(**id, now);
+        let others = volume.sessions.keys().filter(is_other).count();
+        volume.limits.shared_by(1 + others as u64).into()
+    }
+
+    fn near_devices(&self, volume: VolumeId, session: SessionId) -> Option<proto::NearDevices> {
+        self.0.with_view(|view| near_devices(view, &self.0.node_zones.read(), volume, session))
+    }
+
+    /// The session with its key, unless a newer attachment fenced it while its own fence was being
+    /// committed.
+    fn session_message(
+        &self,
+        volume_id: VolumeId,
+        id: SessionId,
+    ) -> Result<Response<proto::Session>, Status> {
+        let near = self.near_devices(volume_id, id);
+        let state = self.0.state.read();
+        let volume = state.volumes.get(&volume_id).ok_or_else(|| not_found("volume", volume_id))?;
+        let overtaken = || {
+            let message = format!("session {id} was fenced by a newer attachment: attach again");
+            Status::aborted(message)
+        };
+        let session = volume.sessions.get(&id).ok_or_else(overtaken)?;
+        let principal = Principal::Session {
+            session: id,
+            volume: volume_id,
+            epoch: session.epoch,
+            read_only: session.read_only,
+        };
+        let key = session_key(&self.0.chunkserver_key, &principal);
+        let rates = tenant_rates::of(&state, &self.0.soft_state(), self.0.now(), volume);
+        Ok(Response::new(proto::Session {
+            key: Bytes::copy_from_slice(&key.0),
+            limits: Some(self.share_of_limits(volume, id)),
+            cluster_id: cluster_id(&state)?.to_wire(),
+            feature_level: state.feature_level,
+            claim: self.0.claims.of(volume_id),
+            near,
+            tenant_rates: rates.filter(|_| !session.background),
+            ..session_without_key(volume_id, volume, id, session, 0)
+        }))
+    }
+}
+
+fn fenced(session: SessionId, volume: Option<&Volume>) -> Status {
+    let message = match volume {
+        None => format!("session {session} is fenced: its volume was deleted"),
+        Some(volume) => {
+            let name = volume.qualified_name();
+            let Epoch(epoch) = volume.epoch;
+            format!("session {session} is fenced: volume {name:?} is at epoch {epoch}")
+        }
+    };
+    Status::not_found(message)
+}
