@@ -53,7 +53,9 @@ pub(crate) struct Reservation {
 
 impl Drop for Reservation {
     fn drop(&mut self) {
-        self.ledger.lock().in_flight -= self.bytes;
+        let mut ledger = self.ledger.lock();
+        assert!(ledger.in_flight >= self.bytes, "more space was released than was reserved");
+        ledger.in_flight -= self.bytes;
     }
 }
 

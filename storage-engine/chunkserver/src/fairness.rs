@@ -290,6 +290,7 @@ impl State {
         let heaviest = self.volumes.values().map(|volume| volume.peak).max().unwrap_or(0);
         let (mut light, mut has_heavy_load) = (None, false);
         for volume in self.volumes.values_mut() {
+            debug_assert!(volume.costs_add_up(), "a volume's costs differ from its requests'");
             if volume.peak > 0 {
                 volume.heavy = volume.peak > LIGHT_COST_MAX.max(heaviest / LIGHT_DIVISOR);
                 has_heavy_load |= volume.heavy;
@@ -320,24 +321,33 @@ impl State {
 }
 
 impl Volume {
+    fn costs_add_up(&self) -> bool {
+        let in_flight: u64 = self.in_flight.values().map(|(_, cost)| cost).sum();
+        let queued: u64 = self.waiting.iter().map(|(request, _)| request.cost).sum();
+        in_flight == self.in_flight_cost && queued == self.queued_cost
+    }
+
     fn note_peak(&mut self) {
         self.peak = self.peak.max(self.in_flight_cost + self.queued_cost);
     }
 
     fn begin(&mut self, number: u64, cost: u64, now: Instant) {
-        self.in_flight.insert(number, (now, cost));
+        let replaced = self.in_flight.insert(number, (now, cost));
+        assert!(replaced.is_none(), "request {number} was started twice");
         self.in_flight_cost += cost;
         self.note_peak();
     }
 
     fn forget(&mut self, number: u64) {
         if let Some((_, cost)) = self.in_flight.remove(&number) {
+            assert!(self.in_flight_cost >= cost, "the cost of request {number} was not counted");
             self.in_flight_cost -= cost;
         }
     }
 
     fn take_waiting(&mut self) -> Option<oneshot::Sender<Permit>> {
         let (request, permit) = self.waiting.pop_front()?;
+        assert!(self.queued_cost >= request.cost, "the cost of a queued request was not counted");
         self.queued_cost -= request.cost;
         Some(permit)
     }

@@ -51,7 +51,8 @@ struct Busy {
 
 impl Drop for Busy {
     fn drop(&mut self) {
-        self.list.lock().remove(&self.copyset);
+        let was_busy = self.list.lock().remove(&self.copyset);
+        assert!(was_busy, "copyset {} had two operations in progress", self.copyset);
     }
 }
 

@@ -117,6 +117,7 @@ impl CopysetState {
         }
         let left = Self { moved: Vec::new(), ..self.clone() };
         self.moved.push((to, shards));
+        self.debug_assert_invariants();
         Ok(Some(left))
     }
 
@@ -159,6 +160,10 @@ impl CopysetState {
             // A new epoch restarts the session's sequence numbers.
             *seen = fresh;
         }
+        debug_assert!(
+            seen.epoch == writer.epoch || planted::has(Bug::IgnoreEpoch),
+            "a write of a fenced epoch was admitted"
+        );
         seen.floor = seen.floor.max(writer.floor);
         let stale = writer.seq < seen.floor;
         if fence.sessions.len() > SESSIONS_MAX {
@@ -207,7 +212,9 @@ impl CopysetState {
         }
         self.live(volume)?.frozen_for = Some(snapshot);
         let taken = Fence { snapshot_of: Some(volume), ..Fence::default() };
-        self.volumes.insert(snapshot, taken);
+        let replaced = self.volumes.insert(snapshot, taken);
+        assert!(replaced.is_none(), "snapshot {snapshot} has replaced the fence of a volume");
+        self.debug_assert_invariants();
         Ok(true)
     }
 
@@ -250,6 +257,7 @@ impl CopysetState {
         }
         fence.restored = epoch;
         fence.raise(epoch);
+        self.debug_assert_invariants();
         Ok(true)
     }
 
@@ -273,6 +281,27 @@ impl CopysetState {
             let oldest = self.deleted.pop_front().expect("longer than the limit");
             self.deleted_set.remove(&oldest);
         }
+        assert_eq!(self.deleted.len(), self.deleted_set.len(), "a tombstone is not indexed");
+    }
+
+    /// Visits every volume, so writes and fences do not call it. A damaged checkpoint or snapshot can
+    /// violate these invariants, so release builds do not check them.
+    fn debug_assert_invariants(&self) {
+        if !cfg!(debug_assertions) {
+            return;
+        }
+        for (volume, fence) in &self.volumes {
+            assert!(!self.deleted_set.contains(volume), "deleted volume {volume} has a fence");
+            assert!(fence.restored <= fence.min_epoch, "the restore of {volume} did not fence it");
+            assert!(fence.sessions.len() <= SESSIONS_MAX, "volume {volume} has too many sessions");
+            if let Some(snapshot) = fence.frozen_for {
+                let origin = self.volumes.get(&snapshot).and_then(|known| known.snapshot_of);
+                assert_eq!(origin, Some(*volume), "a volume is frozen for no snapshot of its own");
+            }
+        }
+        let mut moved = Vec::from_iter(self.moved.iter().map(|(_, shards)| *shards));
+        moved.sort_by_key(|shards| shards.first);
+        assert!(moved.is_sorted_by(|a, b| a.end <= b.first), "a shard was split off twice");
     }
 
     pub fn encode(&self) -> Bytes {

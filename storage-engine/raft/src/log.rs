@@ -71,7 +71,8 @@ pub(crate) struct Announced(Arc<InstallGate>);
 
 impl Drop for Announced {
     fn drop(&mut self) {
-        self.0.pending.fetch_sub(1, Ordering::AcqRel);
+        let pending = self.0.pending.fetch_sub(1, Ordering::AcqRel);
+        assert!(pending > 0, "more snapshots ended than were announced");
     }
 }
 
@@ -127,11 +128,12 @@ impl LogStore {
         // Recent entries are cached; older ones need a disk read.
         let recent = range.start + RECENT_ENTRIES >= self.next_index();
         let entries = if recent { read() } else { block_in_place(read) };
-        entries
-            .map_err(io::Error::other)?
-            .into_iter()
-            .map(|entry| from_log(entry).map_err(io::Error::from))
-            .collect()
+        let entries = entries.map_err(io::Error::other)?;
+        debug_assert!(
+            entries.is_sorted_by(|a, b| a.position.index + 1 == b.position.index),
+            "the log has a gap within {range:?}"
+        );
+        entries.into_iter().map(|entry| from_log(entry).map_err(io::Error::from)).collect()
     }
 }
 
@@ -222,6 +224,10 @@ impl RaftLogStorage<Types> for LogStore {
     }
 
     async fn save_vote(&mut self, vote: &Vote) -> io::Result<()> {
+        debug_assert!(
+            self.group.vote().is_none_or(|saved| saved.term <= vote.leader_id.term),
+            "the term goes back to that of vote {vote}"
+        );
         let (done, durable) = oneshot::channel();
         self.group.save_vote(stored_vote(vote), Box::new(|result| drop(done.send(result))));
         durable.await.map_err(io::Error::other)?.map_err(io::Error::other)?;

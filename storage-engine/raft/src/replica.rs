@@ -45,6 +45,17 @@ struct Applied {
     membership: StoredMembership,
 }
 
+impl Applied {
+    /// Entries and snapshots only advance the applied position. A faulty peer or a damaged log could
+    /// violate that, so release builds do not check it.
+    fn debug_assert_before(&self, next: LogPosition) {
+        if let Some(last) = self.last {
+            let advances = last.index < next.index && last.term <= next.term;
+            debug_assert!(advances, "the applied position goes back from {last} to {next}");
+        }
+    }
+}
+
 /// Applied state, shared by the apply task, the store's checkpoints and the snapshot receiver. Lock
 /// order: the store's apply lock first, then `applied`.
 pub(crate) struct Replica {
@@ -81,6 +92,11 @@ impl Replica {
         children: Children,
         make: impl FnOnce(&Group, Option<Bytes>) -> io::Result<Box<dyn StateMachine>>,
     ) -> io::Result<Arc<Self>> {
+        let purged = group.log_state().last_purged;
+        debug_assert!(
+            purged.map(|purged| purged.index) <= last.map(|last| last.index),
+            "the log is purged up to {purged:?}, beyond the applied entry {last:?}"
+        );
         let (membership, state) = decode_blob(blob)?;
         let machine = make(&group, state)?;
         let applied = Mutex::new(Applied { machine, last, membership });
@@ -134,6 +150,7 @@ impl Replica {
         let at = position(&entry.log_id);
         let apply = self.group.begin_apply(at.index).map_err(io::Error::other)?;
         let mut applied = self.lock();
+        applied.debug_assert_before(at);
         let answer = match entry.payload {
             EntryPayload::Blank => Bytes::new(),
             EntryPayload::Normal(command) => {
@@ -199,8 +216,12 @@ impl Replica {
     /// Called by the store as soon as an install is durable. The chunks are already replaced.
     fn switched(&self, meta: &SnapshotMeta, state: Bytes) -> io::Result<()> {
         let mut applied = self.lock();
+        let last = meta.last_log_id.as_ref().map(position);
+        if let Some(last) = last {
+            applied.debug_assert_before(last);
+        }
         applied.machine.restore(state)?;
-        applied.last = meta.last_log_id.as_ref().map(position);
+        applied.last = last;
         applied.membership = meta.last_membership.clone();
         Ok(())
     }

@@ -31,7 +31,8 @@ pub(crate) struct Admitted {
 
 impl Drop for Admitted {
     fn drop(&mut self) {
-        self.in_flight.fetch_sub(self.bytes, Ordering::AcqRel);
+        let reserved = self.in_flight.fetch_sub(self.bytes, Ordering::AcqRel);
+        assert!(reserved >= self.bytes, "more WAL space was released than was reserved");
     }
 }
 

@@ -65,6 +65,10 @@ impl Host {
         .await?;
         let alone = Membership::new_with_defaults(vec![BTreeSet::from([core.node()])], []);
         let log_id = LogId { leader_id, index: log_id(last).index + 1 };
+        debug_assert!(
+            applied.is_none_or(|applied| applied.index < log_id.index && applied.term < term),
+            "the recovery entry {log_id} does not follow the applied entry {applied:?}"
+        );
         let entry = Entry { log_id, payload: EntryPayload::Membership(alone) };
         durable(|done| group.append(vec![to_log(entry)], done)).await?;
         let (vote, log_state) = (group.vote(), group.log_state());
