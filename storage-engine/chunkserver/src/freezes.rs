@@ -14,9 +14,9 @@ use tracing::Instrument;
 
 use crate::service::Replicas;
 
-/// A freeze never expires sooner than this, even across leader changes. The MDS relies on half of
-/// it.
-const FREEZE_MAX: Duration = Duration::from_secs(10);
+/// A freeze never expires sooner than this, even across leader changes. The MDS counts on a freeze
+/// to last for half of this time.
+const FREEZE_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A thaw that has not committed by then is retried.
@@ -36,7 +36,7 @@ impl Freezes {
     fn on_poll(&mut self, now: Instant, led: Vec<Freeze>) -> Vec<Freeze> {
         let since = |freeze: Freeze| (freeze, self.since.get(&freeze).copied().unwrap_or(now));
         self.since = led.into_iter().map(since).collect();
-        let expired = self.since.iter().filter(|(_, since)| now - **since >= FREEZE_MAX);
+        let expired = self.since.iter().filter(|(_, since)| now - **since >= FREEZE_TIMEOUT);
         expired.map(|(freeze, _)| *freeze).collect()
     }
 }
@@ -82,7 +82,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_freeze_ends_when_its_leader_has_seen_it_for_long_enough() {
+    fn a_freeze_expires_after_the_timeout_under_one_leader() {
         let freeze = |n: u8| (CopysetId(1), VolumeId::from_bytes([n; 16]), VolumeId::default());
         let (mut freezes, start) = (Freezes::default(), Instant::now());
         let mut at = |secs: u64, led: &[Freeze]| {

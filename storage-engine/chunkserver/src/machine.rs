@@ -166,8 +166,8 @@ impl BlockMachine {
     fn split(&self, to: CopysetId, shards: ShardRange) -> Answer {
         match self.change_state(|state| state.split(to, shards)) {
             Err(error) => answer(&Err(error)),
-            Ok(left) => {
-                let split = left.map(|state| divide(to, shards, &state));
+            Ok(child) => {
+                let split = child.map(|state| describe_split(to, shards, &state));
                 Answer { split, ..answer(&Ok(Bytes::new())) }
             }
         }
@@ -179,7 +179,7 @@ fn answer(reply: &ChunkReply) -> Answer {
 }
 
 /// Describes the new copyset of a split, which takes `shards` and starts with `state`.
-fn divide(to: CopysetId, shards: ShardRange, state: &CopysetState) -> Split {
+fn describe_split(to: CopysetId, shards: ShardRange, state: &CopysetState) -> Split {
     let moves = Box::new(move |key: &ChunkKey| shards.contains(chunk_shard(*key)));
     Split { id: to, state: state.encode(), moves }
 }

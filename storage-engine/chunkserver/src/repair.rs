@@ -241,13 +241,13 @@ fn repaired_since(
 }
 
 async fn fetch_from_peer(handle: &GroupHandle, peer: DeviceId, wanted: PeerRead) -> PeerReply {
-    let asked = async {
+    let call = async {
         let connection = handle.dial(peer).await.map_err(|error| with_causes(&error))?;
         let request = wanted.encode();
         let answer = connection.call(KIND_PEER_READ, handle.id().0, request, Bytes::new());
         answer.await.map_err(|error| with_causes(&error))
     };
-    let frame = match tokio::time::timeout(PEER_TIMEOUT, asked).await {
+    let frame = match tokio::time::timeout(PEER_TIMEOUT, call).await {
         Ok(Ok(frame)) => frame,
         Ok(Err(error)) => {
             let (copyset, PeerRead { key, block }) = (handle.id(), wanted);

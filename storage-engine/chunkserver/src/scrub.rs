@@ -19,7 +19,7 @@ use tokio::sync::Notify;
 use tokio::time::Instant;
 use tracing::Instrument;
 
-use self::progress::{Found, Progress, Step, Visit};
+use self::progress::{Findings, Progress, Step, Visit};
 use crate::metrics::Metrics;
 use crate::repair::{FoundBy, Outcome, Repairer, blocking};
 use crate::service::{Replica, Replicas};
@@ -118,7 +118,7 @@ impl Scrubber {
             let keys = rotate_randomly(blocking(&replica.group, Group::chunk_keys).await?);
             return Ok(self.scrubs.with(|progress| progress.on_listed(step, keys)));
         };
-        let mut all = Found::default();
+        let mut all = Findings::default();
         let mut idle = if visit.tries > 0 { RETRY_PAUSE } else { Duration::ZERO };
         // A chunk that shares all its blocks needs no reads; a long run of such chunks must not
         // starve other tasks.
@@ -162,8 +162,8 @@ impl Scrubber {
         step: Step,
         visit: Visit,
         window: &[u16],
-    ) -> Result<Found, StoreError> {
-        let mut found = Found::default();
+    ) -> Result<Findings, StoreError> {
+        let mut found = Findings::default();
         let (Some(first), Some(last)) = (window.first(), window.last()) else { return Ok(found) };
         let (key, mut from, end) = (visit.key, u32::from(*first), u32::from(*last) + 1);
         while from < end {

@@ -159,16 +159,16 @@ impl DiskServer for BlockServer {
 
     fn is_split_pending(&self, from: CopysetId, copyset: CopysetId) -> bool {
         let Some(replica) = self.replicas.get(from) else { return false };
-        let has_left = replica.has_left(copyset);
-        if has_left {
+        let has_child = replica.has_child(copyset);
+        if has_child {
             // The state shows the split before the new group exists: wait for the apply to finish.
             replica.group.wait_for_apply();
         }
-        !has_left
+        !has_child
     }
 
-    fn left(&self, copyset: CopysetId) -> Vec<u32> {
-        self.replicas.get(copyset).map_or_else(Vec::new, |replica| replica.left())
+    fn children(&self, copyset: CopysetId) -> Vec<u32> {
+        self.replicas.get(copyset).map_or_else(Vec::new, |replica| replica.children())
     }
 
     fn scrub(&self, orders: Vec<ScrubOrder>) {

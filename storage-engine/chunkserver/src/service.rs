@@ -62,14 +62,14 @@ impl Replica {
     }
 
     /// Copysets split off from this one, oldest first, as of the applied index.
-    pub fn left(&self) -> Vec<u32> {
+    pub fn children(&self) -> Vec<u32> {
         let state = self.state.read();
-        state.left().map(|left| left.0).collect()
+        state.children().map(|child| child.0).collect()
     }
 
     /// Whether `copyset` was split off from this one, as of the applied index.
-    pub fn has_left(&self, copyset: CopysetId) -> bool {
-        self.state.read().has_left(copyset)
+    pub fn has_child(&self, copyset: CopysetId) -> bool {
+        self.state.read().has_child(copyset)
     }
 }
 
@@ -341,14 +341,14 @@ impl Inner {
         copyset: CopysetId,
         body: &[u8],
     ) -> Result<Bytes, ChunkError> {
-        let asked = Changes::decode(body).map_err(|error| {
+        let query = Changes::decode(body).map_err(|error| {
             tracing::warn!(?principal, %copyset, %error, "rejected a malformed changes request");
             ChunkError::BadRequest
         })?;
-        authorize::changes(&principal, &asked)?;
+        authorize::changes(&principal, &query)?;
         let (group, replica) = self.group(copyset)?;
         leader::barrier(&group).await?;
-        let Changes { key, base, session, epoch } = asked;
+        let Changes { key, base, session, epoch } = query;
         {
             let state = replica.state.read();
             state.check_read(key.volume, session, epoch)?;

@@ -85,7 +85,7 @@ mod tests {
     }
 
     #[test]
-    fn a_session_writes_only_what_it_was_given() {
+    fn a_session_writes_only_its_own_volume_and_epoch() {
         let volume = VolumeId::random();
         let own = SessionId(7);
         let principal = Principal::Session { session: own, volume, epoch: EPOCH, read_only: false };
@@ -121,7 +121,7 @@ mod tests {
     }
 
     #[test]
-    fn the_mds_fences_and_peers_do_nothing() {
+    fn the_mds_may_fence_and_peers_may_not_propose() {
         let volume = VolumeId::random();
         let mds = Principal::Mds { device: DeviceId::random() };
         let peer = Principal::Peer { device: DeviceId::random() };

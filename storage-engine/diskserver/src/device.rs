@@ -192,7 +192,7 @@ async fn open_admitted(
     admitted: Admitted,
     is_blank: bool,
 ) -> Result<(OpenDevice, MdsCopyStore), DeviceError> {
-    let Admitted { device, cluster, peer_key, void } = admitted;
+    let Admitted { device, cluster, peer_key, discarded } = admitted;
     let (name, path) = (options.name.clone(), options.device.clone());
     let shown = path.display();
     let store_error = |source| DeviceError::Store { path: path.clone(), source };
@@ -211,7 +211,7 @@ async fn open_admitted(
         disk.and_then(|disk| Store::open(disk, store_options))
     });
     let (store, mut recovered) = opened.await.map_err(store_error)?;
-    for group in recovered.extract_if(.., |found| void.contains(&found.group.id())) {
+    for group in recovered.extract_if(.., |found| discarded.contains(&found.group.id())) {
         let copyset = group.group.id();
         tracing::warn!(%copyset, "deleting a stale replica: its copyset was recovered without it");
         remove_replica(&store, copyset).await.map_err(store_error)?;
@@ -280,7 +280,7 @@ struct Admitted {
     cluster: ClusterId,
     peer_key: Key,
     /// Copysets that were force-recovered without this device; its replicas of them are stale.
-    void: Vec<CopysetId>,
+    discarded: Vec<CopysetId>,
 }
 
 pub(crate) fn request(options: &DiskServerOptions, size: u64) -> RegisterRequest {
@@ -361,7 +361,7 @@ fn admitted(answer: RegisterResponse) -> Result<Admitted, DeviceError> {
         device: DeviceId::from_bytes(id(&answer.device_id, "device_id")?),
         cluster: ClusterId::from_bytes(id(&answer.cluster_id, "cluster_id")?),
         peer_key: Key(key.map_err(|_| DeviceError::Answer { field: "peer_key" })?),
-        void: answer.void.into_iter().map(CopysetId).collect(),
+        discarded: answer.discarded.into_iter().map(CopysetId).collect(),
     })
 }
 

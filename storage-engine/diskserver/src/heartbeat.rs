@@ -139,7 +139,7 @@ fn request(
         replicas: reports
             .iter()
             .map(|report| ReplicaReport {
-                left: if report.is_leader { server.left(report.id) } else { Vec::new() },
+                children: if report.is_leader { server.children(report.id) } else { Vec::new() },
                 // A metaserver's records are not on its device.
                 bytes: bytes.get(&report.id).copied().filter(|_| records.is_none()),
                 ..replica(report, scrubs.remove(&report.id))
@@ -179,7 +179,7 @@ fn replica(report: &GroupReport, scrub: Option<ScrubReport>) -> ReplicaReport {
             incomplete: report.incomplete,
             config_index: report.newest_config.unwrap_or(0),
         }),
-        left: Vec::new(),
+        children: Vec::new(),
         snapshot_received: report.snapshot_received,
         bytes: None,
     }

@@ -101,7 +101,7 @@ pub trait DiskServer: Send + Sync + 'static {
     }
 
     /// Copysets that were split off `copyset`, oldest first.
-    fn left(&self, copyset: CopysetId) -> Vec<u32> {
+    fn children(&self, copyset: CopysetId) -> Vec<u32> {
         let _ = copyset;
         Vec::new()
     }

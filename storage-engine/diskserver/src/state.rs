@@ -55,12 +55,12 @@ struct Fence {
     restored: Epoch,
     frozen_for: Option<VolumeId>,
     snapshot_of: Option<VolumeId>,
-    sessions: BTreeMap<SessionId, Seen>,
+    sessions: BTreeMap<SessionId, SessionState>,
 }
 
 /// The highest epoch and sequence floor seen in a session's writes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-struct Seen {
+struct SessionState {
     epoch: Epoch,
     floor: u64,
 }
@@ -91,13 +91,13 @@ impl CopysetState {
     }
 
     /// Copysets that were split off this one, oldest first.
-    pub fn left(&self) -> impl Iterator<Item = CopysetId> + '_ {
-        self.moved.iter().map(|(left, _)| *left)
+    pub fn children(&self) -> impl Iterator<Item = CopysetId> + '_ {
+        self.moved.iter().map(|(child, _)| *child)
     }
 
     /// Whether `copyset` was split off this one.
-    pub fn has_left(&self, copyset: CopysetId) -> bool {
-        self.left().any(|left| left == copyset)
+    pub fn has_child(&self, copyset: CopysetId) -> bool {
+        self.children().any(|child| child == copyset)
     }
 
     /// Moves `shards` to the new copyset `to` and returns its initial state, or `None` if this
@@ -109,16 +109,16 @@ impl CopysetState {
         }
         let overlaps = |other: ShardRange| shards.first < other.end && other.first < shards.end;
         let is_valid = shards.first < shards.end && shards.end <= SHARDS_PER_POOL;
-        if !is_valid || self.has_left(to) || self.moved.iter().any(|(_, left)| overlaps(*left)) {
+        if !is_valid || self.has_child(to) || self.moved.iter().any(|(_, moved)| overlaps(*moved)) {
             return Err(ChunkError::BadRequest);
         }
         if self.frozen().next().is_some() {
             return Err(ChunkError::Frozen);
         }
-        let left = Self { moved: Vec::new(), ..self.clone() };
+        let child = Self { moved: Vec::new(), ..self.clone() };
         self.moved.push((to, shards));
         self.debug_assert_invariants();
-        Ok(Some(left))
+        Ok(Some(child))
     }
 
     /// Whether a session may read.
@@ -154,7 +154,7 @@ impl CopysetState {
     pub fn admit(&mut self, volume: VolumeId, writer: &Writer) -> Result<(), ChunkError> {
         self.check_write(volume, writer)?;
         let fence = self.volumes.entry(volume).or_default();
-        let fresh = Seen { epoch: writer.epoch, floor: writer.floor };
+        let fresh = SessionState { epoch: writer.epoch, floor: writer.floor };
         let seen = fence.sessions.entry(writer.session).or_insert(fresh);
         if writer.epoch > seen.epoch {
             // A new epoch restarts the session's sequence numbers.
@@ -188,7 +188,7 @@ impl CopysetState {
         let fence = self.live(volume)?;
         let own = fence.sessions.get(&session).map_or(fence.min_epoch, |seen| seen.epoch);
         if own < min_epoch {
-            fence.sessions.insert(session, Seen { epoch: min_epoch, floor: 0 });
+            fence.sessions.insert(session, SessionState { epoch: min_epoch, floor: 0 });
             if fence.sessions.len() > SESSIONS_MAX {
                 fence.evict_oldest_except(session);
             }
@@ -284,8 +284,8 @@ impl CopysetState {
         assert_eq!(self.deleted.len(), self.deleted_set.len(), "a tombstone is not indexed");
     }
 
-    /// Visits every volume, so writes and fences do not call it. A damaged checkpoint or snapshot can
-    /// violate these invariants, so release builds do not check them.
+    /// Visits every volume, so writes and fences do not call it. A damaged checkpoint or snapshot
+    /// can violate these invariants, so release builds do not check them.
     fn debug_assert_invariants(&self) {
         if !cfg!(debug_assertions) {
             return;
@@ -400,11 +400,13 @@ impl Fence {
         let some = |id: VolumeId| (!id.is_nil()).then_some(id);
         let frozen_for = some(input.volume("a fence")?);
         let snapshot_of = some(input.volume("a fence")?);
-        let mut sessions = BTreeMap::<SessionId, Seen>::new();
+        let mut sessions = BTreeMap::<SessionId, SessionState>::new();
         for _ in 0..input.u32("the sessions")? {
             let session = SessionId(input.u64("a session")?);
-            let seen =
-                Seen { epoch: Epoch(input.u64("a session")?), floor: input.u64("a session")? };
+            let seen = SessionState {
+                epoch: Epoch(input.u64("a session")?),
+                floor: input.u64("a session")?,
+            };
             if sessions.last_key_value().is_some_and(|(last, _)| *last >= session) {
                 return Err(StateError::Order("sessions"));
             }

@@ -459,7 +459,7 @@ fn device_status(
         leaders: view.state.copysets.on_device(id).filter(|(copyset, _)| leads(copyset)).count()
             as u32,
         address: device.address.clone(),
-        duty: device.duty.code() as i32,
+        duty: device.admin_state.code() as i32,
         stuck: is_stuck(view, id),
         io_path: seen.map(|seen| seen.io_path.clone()).unwrap_or_default(),
         records: seen.and_then(|seen| seen.records),

@@ -351,7 +351,7 @@ async fn finish_split(node: &Arc<Node>, id: CopysetId) -> Result<(), Status> {
     let found = found.ok_or_else(|| not_found("copyset", id))?;
     let Some((to, (_, shards))) = found.splitting.zip(found.shards.halves()) else { return Ok(()) };
     chunkservers::split(node, id, to, shards).await.map_err(commit_status)?;
-    node.command(Kind::FinishSplit(log::FinishSplit { copyset: id.0, left: to.0 })).await?;
+    node.command(Kind::FinishSplit(log::FinishSplit { copyset: id.0, child: to.0 })).await?;
     node.soft_state().split.insert(to, node.now());
     let (first, end) = (shards.first, shards.end);
     tracing::info!(copyset = %id, %to, first, end, "copyset split finished");

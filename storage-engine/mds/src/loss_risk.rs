@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use curve_types::{DeviceId, PoolId};
 
-use crate::plan::{Evacuation, Lack};
+use crate::plan::{Evacuation, Shortage};
 use crate::state::{FailureDomain, Pool};
 use crate::view::ClusterView;
 
@@ -34,7 +34,8 @@ impl<'a> LossRisks<'a> {
             pools.map(|(id, pool)| (id, has_spare(view, pool))).collect();
         // `None` if the space suffices; otherwise whether that is a warning.
         let warns = |lost: &[DeviceId]| {
-            let short = evacuation.lacks(lost).into_iter().filter(|(_, it)| *it == Lack::Space);
+            let short =
+                evacuation.shortages(lost).into_iter().filter(|(_, it)| *it == Shortage::Space);
             short.filter_map(|(pool, _)| has_spare.get(&pool).copied()).max()
         };
         let mut risks = Self::default();

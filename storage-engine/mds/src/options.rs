@@ -108,7 +108,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_peer_reads_as_name_and_two_addresses() {
+    fn a_peer_is_parsed_from_a_name_and_two_addresses() {
         let peer: Peer = "mds-0,mds-0.demo.svc:7100,[::1]:7101".parse().expect("peer");
         let expected = ("mds-0", "mds-0.demo.svc:7100", "[::1]:7101");
         assert_eq!((&*peer.name, &*peer.grpc, &*peer.raft), expected);
@@ -121,7 +121,7 @@ mod tests {
     }
 
     #[test]
-    fn members_must_be_an_odd_set_with_this_one_in_it() {
+    fn the_members_must_be_odd_in_number_and_include_this_mds() {
         let options = |name: &str, peers: &[&str]| MdsOptions {
             feature_level: None,
             name: name.to_owned(),

@@ -18,10 +18,10 @@ mod split;
 use curve_types::{CopysetId, DeviceId, VolumeId};
 
 use crate::log::{self, command::Kind};
-use crate::state::{Device, Duty, Scheduler, Volume};
+use crate::state::{AdminState, Device, Scheduler, Volume};
 use crate::view::ClusterView;
 
-pub use evacuation::{Evacuation, Lack, can_evacuate};
+pub use evacuation::{Evacuation, Shortage, can_evacuate};
 pub use give_up::may_give_up;
 pub use orders::{device_map, heartbeat_response};
 pub use recover::plan_recovery;
@@ -55,7 +55,7 @@ pub fn plan(view: ClusterView<'_>) -> Plan {
     if !paused(Scheduler::Repair) {
         commands.extend(recover::plan_refills(view));
     }
-    commands.extend(recover::plan_settlements(view));
+    commands.extend(recover::plan_drop_confirmations(view));
     let replacements = repair::plan_replacements(view);
     let begins = |command: &Kind| matches!(command, Kind::BeginReplacement(_));
     let is_paused_repair = |command: &Kind| paused(Scheduler::Repair) && begins(command);
@@ -119,9 +119,10 @@ fn plan_forgotten_devices(view: ClusterView<'_>) -> impl Iterator<Item = Kind> {
     let idle = move |(id, device): &(&DeviceId, &Device)| {
         let is_empty = || {
             let seen = view.soft_state.devices.get(id);
-            device.duty == Duty::Leave && seen.is_some_and(|seen| seen.replicas.is_empty())
+            device.admin_state == AdminState::Leave
+                && seen.is_some_and(|seen| seen.replicas.is_empty())
         };
-        (device.superseded || device.duty == Duty::Leave)
+        (device.superseded || device.admin_state == AdminState::Leave)
             && view.state.copysets.on_device(**id).next().is_none()
             && (view.soft_state.is_down(**id, view.now) || is_empty())
     };

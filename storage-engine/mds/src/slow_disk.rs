@@ -113,7 +113,7 @@ mod tests {
     }
 
     #[test]
-    fn a_stall_is_a_burst_and_idle_time_proves_nothing() {
+    fn a_stall_counts_as_a_burst_and_idle_time_is_ignored() {
         let mut latency = run(CommitLatency::default(), 0, 10, FAST);
         for second in 10..15 {
             let hanging = Duration::from_secs(second - 9);
@@ -141,7 +141,7 @@ mod tests {
     }
 
     #[test]
-    fn the_median_is_the_lower_one() {
+    fn the_median_of_an_even_count_is_the_lower_value() {
         let of = |ms: &[u64]| {
             let latency = |ms: &u64| CommitLatency {
                 mean: Some(Duration::from_millis(*ms)),

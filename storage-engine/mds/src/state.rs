@@ -59,7 +59,7 @@ pub use capacity::{Capacity, DeviceShare};
 pub use codec::DecodeError;
 pub use compression::{STATE_BYTES_MAX, compress, decompress};
 pub use copysets::{Copyset, Copysets, Joining};
-pub use devices::{Device, Devices, Duty};
+pub use devices::{AdminState, Device, Devices};
 pub use members::Members;
 pub use pools::{DEFAULT_POOL, FailureDomain, Pool, Pools};
 pub use refusal::{Reason, Refusal, validate_name};

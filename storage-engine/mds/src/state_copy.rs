@@ -85,7 +85,7 @@ pub fn copy_for(view: ClusterView<'_>, device: DeviceId, known: u64) -> Option<M
 fn stores_copy(view: ClusterView<'_>, device: DeviceId) -> bool {
     let mut hosts = BTreeSet::new();
     let up = view.state.devices.iter().filter(|(id, _)| view.is_up(**id));
-    let apart = up.filter(|(_, facts)| hosts.insert(&facts.host));
+    let apart = up.filter(|(_, device)| hosts.insert(&device.host));
     apart.take(COPY_HOSTS).any(|(id, _)| *id == device)
 }
 

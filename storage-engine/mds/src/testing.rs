@@ -250,7 +250,7 @@ impl rpc::Service for RecordingService {
 pub struct FakeChunkserver {
     pub name: String,
     pub device: DeviceId,
-    pub told: Arc<CommandLog>,
+    pub received: Arc<CommandLog>,
     pub address: String,
     client: proto::mds_device_client::MdsDeviceClient<Channel>,
     hosted: BTreeMap<u32, Vec<Bytes>>,
@@ -284,12 +284,12 @@ impl FakeChunkserver {
         let granted = client.register(request).await.expect("register").into_inner();
         let device = DeviceId::from_wire(&granted.device_id).expect("an id");
         assert_eq!(granted.peer_key[..], mds.chunkserver_key.0);
-        let told = Arc::new(CommandLog::default());
-        let service = Arc::new(RecordingService(told.clone()));
+        let received = Arc::new(CommandLog::default());
+        let service = Arc::new(RecordingService(received.clone()));
         let server =
             tokio::spawn(rpc::serve(listener.into(), device, mds.chunkserver_key.clone(), service));
         let (name, hosted, scrubs) = (name.to_owned(), BTreeMap::new(), BTreeMap::new());
-        Self { name, device, told, address, client, hosted, scrubs, digest: 7, server }
+        Self { name, device, received, address, client, hosted, scrubs, digest: 7, server }
     }
 
     pub async fn heartbeat(&mut self) -> proto::HeartbeatResponse {

@@ -41,7 +41,7 @@ pub struct Report {
     pub caught_up: BTreeSet<DeviceId>,
     pub config_index: u64,
     /// Copysets that were split from this one, oldest first.
-    pub left: Vec<CopysetId>,
+    pub children: Vec<CopysetId>,
     /// The leader according to this replica.
     pub leader_id: Option<DeviceId>,
     /// Progress of the latest scrub order that it received.
@@ -330,7 +330,7 @@ impl<'a> ClusterView<'a> {
         copyset: &Copyset,
     ) -> Option<(DeviceId, &'a Report)> {
         let all = self.soft_state.leaders_of(id, self.now);
-        let valid = all.filter(|(device, _)| !copyset.void.contains(device));
+        let valid = all.filter(|(device, _)| !copyset.discarded.contains(device));
         valid.max_by_key(|(_, report)| report.term)
     }
 

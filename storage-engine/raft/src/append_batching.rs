@@ -156,7 +156,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_commit_goes_with_the_next_entries_or_after_a_while() {
+    async fn the_commit_index_is_sent_with_the_next_entries_or_after_a_delay() {
         let (sender, mut receiver) = mpsc::channel(4);
         let requests = Box::pin(stream::poll_fn(move |context| receiver.poll_recv(context)));
         let mut sent = Box::pin(AppendBatcher::default().gather(requests));
@@ -211,7 +211,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn only_a_follower_that_was_not_needed_gets_batches_and_only_for_a_while() {
+    async fn only_a_non_quorum_follower_gets_batches_and_only_temporarily() {
         let requests = || vec![request(1, true), request(2, true), request(3, false)];
         assert_eq!(first(answered(0).await, requests()).await, (1, Duration::ZERO));
         let non_quorum = answered(1).await;

@@ -188,7 +188,7 @@ impl GroupCore {
         let is_leader = leads(&m);
         let committed = &m.committed_membership_config;
         let effective = &m.membership_config;
-        let shown = shown_config(&m).membership();
+        let shown = reported_config(&m).membership();
         let members = || effective.membership().nodes().map(|(id, _)| *id);
         let me = self.node();
         let caught_up = |id: &NodeId| is_leader && (*id == me || is_caught_up(&m, *id));
@@ -246,7 +246,7 @@ fn leads(m: &RaftMetrics) -> bool {
 /// The configuration to report: the committed one, matching the reported index. An uncommitted
 /// configuration may be rolled back, so its predecessor still counts. A group that is being
 /// initialized has none committed and reports its first.
-fn shown_config(m: &RaftMetrics) -> &StoredMembership {
+fn reported_config(m: &RaftMetrics) -> &StoredMembership {
     match m.committed_membership_config.log_id() {
         Some(_) => &m.committed_membership_config,
         None => &m.membership_config,
@@ -315,7 +315,7 @@ mod tests {
     fn a_configuration_is_reported_only_once_it_is_committed() {
         let mut metrics = RaftMetrics::new_initial(NodeId::from(1));
         let voters = |metrics: &RaftMetrics| -> Vec<NodeId> {
-            shown_config(metrics).membership().voter_ids().collect()
+            reported_config(metrics).membership().voter_ids().collect()
         };
         let nodes =
             |numbers: &[u64]| -> Vec<_> { numbers.iter().map(|n| NodeId::from(*n)).collect() };
@@ -330,7 +330,7 @@ mod tests {
     }
 
     #[test]
-    fn a_leader_reports_as_such_once_it_has_applied_an_entry_of_its_own() {
+    fn leadership_is_reported_once_an_entry_of_the_term_is_applied() {
         let mut metrics = RaftMetrics::new_initial(NodeId::from(1));
         metrics.state = ServerState::Leader;
         metrics.vote = Vote { leader_id: id(0).leader_id, committed: true };

@@ -92,7 +92,7 @@ async fn campaign_on_disconnect(core: &GroupCore, leader: LeaderId) {
         while core.has_lost(leader.node_id.0) {
             if may_campaign(core)
                 && core.vote_guard.may_replace(Instant::now())
-                && majority_lost_it(core, leader).await
+                && majority_has_lost_leader(core, leader).await
             {
                 campaign(core, leader).await;
             }
@@ -157,7 +157,7 @@ fn is_quorum(membership: &Membership, yes: &BTreeSet<NodeId>) -> bool {
     !configs.is_empty() && configs.iter().all(majority)
 }
 
-async fn majority_lost_it(core: &GroupCore, leader: LeaderId) -> bool {
+async fn majority_has_lost_leader(core: &GroupCore, leader: LeaderId) -> bool {
     let membership = core.membership();
     let last = core.group.log_state().last.map(log_id);
     let probe = Probe { leader, last }.encode();
@@ -237,7 +237,7 @@ mod tests {
     }
 
     #[test]
-    fn voters_take_turns_and_another_is_first_in_the_next_group() {
+    fn the_campaign_order_rotates_with_the_group_id() {
         let membership = Membership::new_with_defaults(vec![ids(&[1, 2, 3, 4])], []);
         let turns = |group| {
             [1, 3, 4].map(|me| turn(&membership, me.into(), Some(2.into()), CopysetId(group)))

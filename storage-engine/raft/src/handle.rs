@@ -50,7 +50,7 @@ impl Raft {
         T: Send + 'static,
         F: Future<Output = T> + Send + 'static,
     {
-        Call { metrics: self.metrics(), left: Some(call(self.0.clone()).boxed()) }
+        Call { metrics: self.metrics(), future: Some(call(self.0.clone()).boxed()) }
     }
 }
 
@@ -58,17 +58,17 @@ impl Raft {
 /// task. Boxed, because openraft's futures are 2 to 3 KiB, which every caller would have to copy.
 pub(crate) struct Call<T: Send + 'static> {
     metrics: MetricsReceiver,
-    left: Option<BoxFuture<'static, T>>,
+    future: Option<BoxFuture<'static, T>>,
 }
 
 impl<T: Send + 'static> Future for Call<T> {
     type Output = T;
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<T> {
-        let left = self.left.as_mut().expect("not polled again once it is done");
-        let done = left.poll_unpin(context);
+        let future = self.future.as_mut().expect("not polled again once it is done");
+        let done = future.poll_unpin(context);
         if done.is_ready() {
-            self.left = None;
+            self.future = None;
         }
         done
     }
@@ -76,10 +76,10 @@ impl<T: Send + 'static> Future for Call<T> {
 
 impl<T: Send + 'static> Drop for Call<T> {
     fn drop(&mut self) {
-        let Some(left) = self.left.take() else { return };
+        let Some(future) = self.future.take() else { return };
         let has_stopped = self.metrics.borrow_watched().running_state.is_err();
         if has_stopped && let Ok(runtime) = runtime::Handle::try_current() {
-            runtime.spawn(left);
+            runtime.spawn(future);
         }
     }
 }

@@ -12,14 +12,14 @@ use parking_lot::Mutex;
 /// A smaller increase is attributed to the delay between reading the two clocks.
 const SLEEP_MIN: Duration = Duration::from_millis(5);
 
-struct Seen {
+struct LastReading {
     /// Boot time minus monotonic time.
     distance: Duration,
     /// When the last suspend was detected.
     awake_since: Option<Instant>,
 }
 
-pub(crate) struct LeaseClock(Mutex<Seen>);
+pub(crate) struct LeaseClock(Mutex<LastReading>);
 
 fn distance() -> Option<Duration> {
     let monotonic: Duration = clock_gettime(ClockId::CLOCK_MONOTONIC).ok()?.into();
@@ -29,7 +29,10 @@ fn distance() -> Option<Duration> {
 
 impl LeaseClock {
     pub fn new() -> Self {
-        Self(Mutex::new(Seen { distance: distance().unwrap_or_default(), awake_since: None }))
+        Self(Mutex::new(LastReading {
+            distance: distance().unwrap_or_default(),
+            awake_since: None,
+        }))
     }
 
     /// Whether `age`, measured with the monotonic clock and ending now, includes no suspend.
@@ -40,7 +43,7 @@ impl LeaseClock {
     fn trusts_at(&self, age: Duration, distance: Duration, now: Instant) -> bool {
         let mut seen = self.0.lock();
         if distance > seen.distance + SLEEP_MIN {
-            *seen = Seen { distance, awake_since: Some(now) };
+            *seen = LastReading { distance, awake_since: Some(now) };
         }
         seen.awake_since.is_none_or(|since| now.saturating_duration_since(since) > age)
     }

@@ -93,7 +93,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_latest_of_one_term_counts() {
+    fn only_the_latest_acknowledgement_of_the_current_term_counts() {
         let acks = QuorumAcks::default();
         let (me, peer) = (NodeId::from(1), NodeId::from(2));
         let start = Instant::now();

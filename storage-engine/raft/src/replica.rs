@@ -46,8 +46,8 @@ struct Applied {
 }
 
 impl Applied {
-    /// Entries and snapshots only advance the applied position. A faulty peer or a damaged log could
-    /// violate that, so release builds do not check it.
+    /// Entries and snapshots only advance the applied position. A faulty peer or a damaged log
+    /// could violate that, so release builds do not check it.
     fn debug_assert_before(&self, next: LogPosition) {
         if let Some(last) = self.last {
             let advances = last.index < next.index && last.term <= next.term;

@@ -50,10 +50,10 @@ impl VoteGuard {
 
     /// Time until this replica may vote against its current leader.
     pub fn delay_left(&self, now: Instant) -> Duration {
-        self.left(&self.lock(), now)
+        self.remaining_delay(&self.lock(), now)
     }
 
-    fn left(&self, state: &State, now: Instant) -> Duration {
+    fn remaining_delay(&self, state: &State, now: Instant) -> Duration {
         let since = state.heard.map_or(self.started, |heard| heard.max(self.started));
         self.delay.saturating_sub(now.saturating_duration_since(since))
     }
@@ -72,7 +72,7 @@ impl VoteGuard {
     /// the vote delay. After success, call `reinstate` once the vote is decided.
     pub fn depose(&self, leader: LeaderId, now: Instant) -> bool {
         let mut state = self.lock();
-        if !self.left(&state, now).is_zero() {
+        if !self.remaining_delay(&state, now).is_zero() {
             return false;
         }
         match &mut state.deposed {

@@ -267,7 +267,7 @@ fn write(writer: Writer, fill: u8) -> Command {
 }
 
 #[test]
-fn a_fence_refuses_lower_epochs_for_good() {
+fn a_fence_refuses_lower_epochs_permanently() {
     let mut rig = Rig::new();
     let fence = |epoch| Command::Fence { volume: volume(1), min_epoch: Epoch(epoch) };
     assert_eq!(rig.run(&write(writer(5, 1, 1), 1)), Ok(Bytes::new()));
@@ -283,7 +283,7 @@ fn a_fence_refuses_lower_epochs_for_good() {
 }
 
 #[test]
-fn a_revoked_session_ends_alone_and_stays_ended() {
+fn a_revocation_is_permanent_and_affects_only_its_session() {
     let mut rig = Rig::new();
     let of = |session, epoch| Writer { session: SessionId(session), ..writer(epoch, 1, 1) };
     let revoke = Command::Revoke { volume: volume(1), session: SessionId(1), min_epoch: Epoch(8) };
@@ -319,7 +319,7 @@ fn a_delayed_duplicate_below_the_floor_is_stale() {
 }
 
 #[test]
-fn a_new_incarnation_fences_the_last_one_and_counts_afresh() {
+fn a_new_incarnation_fences_the_last_one_and_resets_the_sequence() {
     let mut rig = Rig::new();
     assert_eq!(rig.run(&write(writer(1, 90, 90), 1)), Ok(Bytes::new()));
     assert_eq!(rig.run(&write(writer(2, 1, 1), 2)), Ok(Bytes::new()));
@@ -363,7 +363,7 @@ fn a_split_moves_chunks_and_both_copysets_keep_the_fences() {
     let state = CopysetState::decode(&state).expect("valid");
     let fenced = Err(ChunkError::Fenced { min_epoch: Epoch(3) });
     assert_eq!(state.check_write(of, &writer(2, 9, 9)), fenced);
-    assert_eq!((state.check_moved(moved), state.has_left(id)), (Ok(()), false));
+    assert_eq!((state.check_moved(moved), state.has_child(id)), (Ok(()), false));
 
     let mut rig = rig.reopened();
     assert_eq!(rig.run(&to(moved, writer(3, 3, 1))), Err(ChunkError::Moved));
@@ -409,7 +409,7 @@ fn a_snapshot_freezes_until_it_is_thawed_and_is_taken_once() {
 }
 
 #[test]
-fn a_deleted_volume_does_not_come_back() {
+fn a_late_write_does_not_recreate_a_deleted_volume() {
     let mut rig = Rig::new();
     assert_eq!(rig.run(&write(writer(1, 1, 1), 1)), Ok(Bytes::new()));
     assert_eq!(rig.run(&Command::DeleteVolume { volume: volume(1) }), Ok(Bytes::new()));

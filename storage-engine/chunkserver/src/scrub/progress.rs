@@ -50,7 +50,7 @@ pub(super) struct Step {
 
 /// Corrupt blocks, counted by outcome.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub(super) struct Found {
+pub(super) struct Findings {
     pub repaired: u64,
     pub lost: u64,
     /// The repair timed out; a peer may still have a valid copy.
@@ -116,7 +116,7 @@ impl Progress {
     }
 
     /// Records the result of a visit. Returns true if it completed the copyset.
-    pub fn on_visited(&mut self, step: Step, found: Found) -> bool {
+    pub fn on_visited(&mut self, step: Step, found: Findings) -> bool {
         let Some(scrub) = self.of(step) else { return false };
         let Some(visit) = scrub.remaining.as_mut().and_then(VecDeque::pop_front) else {
             return false;
@@ -167,7 +167,7 @@ mod tests {
         ChunkKey { volume: VolumeId::default(), index: ChunkIndex(n) }
     }
 
-    fn visit(progress: &mut Progress, found: Found) -> bool {
+    fn visit(progress: &mut Progress, found: Findings) -> bool {
         let step = progress.next().expect("something to read");
         progress.on_read(step, 10, found.repaired);
         progress.on_visited(step, found)
@@ -181,7 +181,7 @@ mod tests {
         let step = progress.next().expect("ordered");
         assert_eq!((step.copyset, step.visit), (CopysetId(2), None));
         assert!(!progress.on_listed(step, vec![key(1), key(2)]));
-        assert!(!visit(&mut progress, Found::default()));
+        assert!(!visit(&mut progress, Findings::default()));
         // The scrub window has closed, and the other copyset is scrubbed on demand.
         progress.on_orders(vec![order(1, 8), ScrubOrder { walk: false, ..order(2, 7) }]);
         assert_eq!(progress.next().map(|step| step.copyset), Some(CopysetId(1)));
@@ -193,7 +193,7 @@ mod tests {
             progress.next().and_then(|step| step.visit).map(|visit| visit.key),
             Some(key(2))
         );
-        assert!(visit(&mut progress, Found::default()));
+        assert!(visit(&mut progress, Findings::default()));
         let report = progress.reports()[&CopysetId(2)];
         assert_eq!((report.chunks_read, report.chunks, report.bytes_read), (2, 2, 20));
         assert!(report.ended);
@@ -210,7 +210,7 @@ mod tests {
         let old = progress.next().expect("ordered");
         progress.on_orders(vec![order(1, 2)]);
         progress.on_read(old, 10, 0);
-        assert!(!progress.on_visited(old, Found::default()));
+        assert!(!progress.on_visited(old, Findings::default()));
         let report = progress.reports()[&CopysetId(1)];
         assert_eq!((report.number, report.bytes_read, report.ended), (2, 0, false));
         assert_eq!(progress.next().expect("ordered").visit, None);
@@ -222,9 +222,9 @@ mod tests {
         progress.on_orders(vec![order(1, 1)]);
         let step = progress.next().expect("ordered");
         progress.on_listed(step, vec![key(1), key(2)]);
-        let unrepaired = Found { repaired: 1, lost: 1, unrepaired: 1 };
+        let unrepaired = Findings { repaired: 1, lost: 1, unrepaired: 1 };
         assert!(!visit(&mut progress, unrepaired));
-        assert!(!visit(&mut progress, Found::default()));
+        assert!(!visit(&mut progress, Findings::default()));
         assert!(!visit(&mut progress, unrepaired));
         assert_eq!(progress.reports()[&CopysetId(1)].unrepaired, 0);
         assert!(visit(&mut progress, unrepaired), "the last try");

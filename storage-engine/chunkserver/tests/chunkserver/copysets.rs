@@ -263,7 +263,7 @@ async fn a_late_duplicate_and_an_earlier_incarnation_change_nothing() -> Result<
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn strangers_and_other_sessions_are_refused() -> Result<()> {
+async fn unauthorized_clients_and_other_sessions_are_refused() -> Result<()> {
     let rig = Rig::start(DEVICE).await?;
     let (own, other) = (VolumeId::random(), VolumeId::random());
     let principal = |volume| Principal::Session {
@@ -321,7 +321,7 @@ async fn strangers_and_other_sessions_are_refused() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_full_device_says_so_and_can_be_emptied() -> Result<()> {
+async fn a_full_device_returns_no_space_and_can_be_emptied() -> Result<()> {
     let rig = Rig::start(ByteSize(64 << 20)).await?;
     let id = VolumeId::random();
     let volume = rig.open(&rig.session(id, SIZE)?).await?;
@@ -417,7 +417,7 @@ async fn io_without_a_quorum_waits_and_then_fails_by_its_deadline() -> Result<()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_failed_sync_is_reported_and_the_others_go_on() -> Result<()> {
+async fn a_failed_sync_is_reported_and_the_other_replicas_continue() -> Result<()> {
     let rig = Rig::start(DEVICE).await?;
     let volume = rig.open(&rig.session(VolumeId::random(), SIZE)?).await?;
     volume.write(0, Bytes::from(vec![1; BLOCK])).await?;

@@ -245,7 +245,7 @@ fn fill(byte: u8, len: usize) -> Bytes {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_volume_lives_through_restarts_fences_and_deletion() -> Result<()> {
+async fn a_volume_is_written_across_restarts_then_fenced_and_deleted() -> Result<()> {
     // By IPv6, where the machine has it.
     let has_v6 = TcpListener::bind(LOOPBACK_V6).await.is_ok();
     let loopback = if has_v6 { LOOPBACK_V6 } else { LOOPBACK };

@@ -74,12 +74,13 @@ impl<'a> Moves<'a> {
     fn plan_by_bytes(&mut self, pool: PoolId, mut devices: Vec<Disk<'a>>) {
         devices.sort_by(|a, b| self.load.fill(*a, 0).total_cmp(&self.load.fill(*b, 0)));
         for &source in devices.iter().rev() {
-            if !self.may_give(source.0) || !self.load.is_overloaded(pool, source) {
+            if !self.may_be_source(source.0) || !self.load.is_overloaded(pool, source) {
                 continue;
             }
             let mut replicas = self.movable(pool, source.0);
             replicas.sort_by_key(|replica| Reverse(replica.bytes));
-            let targets: Vec<_> = devices.iter().filter(|(id, _)| self.may_take(*id)).collect();
+            let targets: Vec<_> =
+                devices.iter().filter(|(id, _)| self.may_be_target(*id)).collect();
             let found = replicas.iter().find_map(|replica| {
                 let target = targets.iter().find(|target| {
                     self.load.relieves(source, ***target, replica.bytes)
@@ -101,10 +102,11 @@ impl<'a> Moves<'a> {
             let improves = |target: &Disk<'_>| self.load.counts.improves_balance(source, *target);
             let targets = devices.iter().copied().take_while(improves);
             // Also balance within the pool, so that pools share each of their devices.
-            let wants =
-                |target: &Disk<'_>| self.may_take(target.0) && own.is_fuller(source, *target, 0);
+            let wants = |target: &Disk<'_>| {
+                self.may_be_target(target.0) && own.is_fuller(source, *target, 0)
+            };
             let targets: Vec<_> = targets.filter(wants).collect();
-            if !self.may_give(source.0) || targets.is_empty() {
+            if !self.may_be_source(source.0) || targets.is_empty() {
                 continue;
             }
             let mut replicas = self.movable(pool, source.0);
@@ -126,11 +128,11 @@ impl<'a> Moves<'a> {
         }
     }
 
-    fn may_give(&self, device: DeviceId) -> bool {
+    fn may_be_source(&self, device: DeviceId) -> bool {
         self.begun.len() < self.slots && !self.busy.contains(&device)
     }
 
-    fn may_take(&self, device: DeviceId) -> bool {
+    fn may_be_target(&self, device: DeviceId) -> bool {
         !self.busy.contains(&device) && self.view.is_up_for(device, UPTIME_MIN)
     }
 

@@ -15,7 +15,7 @@ use crate::view::ClusterView;
 
 /// Why a replica has no target.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Lack {
+pub enum Shortage {
     FailureDomain,
     Space,
 }
@@ -38,7 +38,7 @@ pub struct Evacuation<'a> {
 
 /// Whether other devices could take all replicas of `device` that are not already moving.
 pub fn can_evacuate(view: ClusterView<'_>, device: DeviceId) -> bool {
-    Evacuation::of(view).lacks(&[device]).is_empty()
+    Evacuation::of(view).shortages(&[device]).is_empty()
 }
 
 impl<'a> Evacuation<'a> {
@@ -56,25 +56,25 @@ impl<'a> Evacuation<'a> {
     }
 
     /// The pools in which a replica of the `lost` devices would have no target.
-    pub fn lacks(&self, lost: &[DeviceId]) -> BTreeMap<PoolId, Lack> {
+    pub fn shortages(&self, lost: &[DeviceId]) -> BTreeMap<PoolId, Shortage> {
         let mut targets = self.targets.clone();
         targets.retain(|target| !lost.contains(&target.id));
-        let mut lacks = BTreeMap::new();
+        let mut shortages = BTreeMap::new();
         for (bytes, copyset) in &self.copysets {
             let is_moving = |voter| copyset.joining.is_some_and(|it| it.remove == voter);
             let stays = |voter: &&DeviceId| lost.contains(voter) && !is_moving(**voter);
             let mut planned = None;
             for remove in copyset.voters.iter().filter(stays) {
-                if lacks.get(&copyset.pool) == Some(&Lack::Space) {
+                if shortages.get(&copyset.pool) == Some(&Shortage::Space) {
                     break;
                 }
                 let planned = planned.get_or_insert_with(|| (*copyset).clone());
-                if let Err(lack) = self.replace(&mut targets, planned, *remove, *bytes) {
-                    lacks.insert(copyset.pool, lack);
+                if let Err(shortage) = self.replace(&mut targets, planned, *remove, *bytes) {
+                    shortages.insert(copyset.pool, shortage);
                 }
             }
         }
-        lacks
+        shortages
     }
 
     fn replace(
@@ -83,10 +83,10 @@ impl<'a> Evacuation<'a> {
         copyset: &mut Copyset,
         remove: DeviceId,
         bytes: u64,
-    ) -> Result<(), Lack> {
+    ) -> Result<(), Shortage> {
         let pool = &self.view.state.pools[&copyset.pool];
         let kept = kept_devices(self.view, copyset, remove);
-        let mut best: Result<(f64, &mut Target<'_>), Lack> = Err(Lack::FailureDomain);
+        let mut best: Result<(f64, &mut Target<'_>), Shortage> = Err(Shortage::FailureDomain);
         for target in targets {
             let more = target.planned + bytes;
             let fill = target.used.saturating_add(more) as f64 / target.device.capacity as f64;
@@ -96,7 +96,7 @@ impl<'a> Evacuation<'a> {
             if is_candidate && has_space_for(self.view, target.id, more) {
                 best = Ok((fill, target));
             } else if is_candidate && best.is_err() {
-                best = Err(Lack::Space);
+                best = Err(Shortage::Space);
             }
         }
         let (_, target) = best?;

@@ -83,8 +83,8 @@ mod tests {
         state.apply(Command { kind: Some(Kind::FormCluster(form)), ..Command::default() });
         let all: Vec<DeviceId> = (1..=voters).map(device).collect();
         for n in (1..=voters).chain([9]) {
-            let facts = Device { name: format!("cs-{n}"), ..Device::default() };
-            state.devices.insert(device(n), facts);
+            let registered = Device { name: format!("cs-{n}"), ..Device::default() };
+            state.devices.insert(device(n), registered);
         }
         let copyset = Copyset {
             pool: PoolId(1),
@@ -97,7 +97,7 @@ mod tests {
             split_from: None,
             first_members: true,
             recovering: None,
-            void: Default::default(),
+            discarded: Default::default(),
         };
         state.copysets.insert(COPYSET, copyset);
         for n in 2..=voters {

@@ -91,7 +91,7 @@ fn may_drop_replica(view: ClusterView<'_>, device: DeviceId, id: CopysetId, own:
         return !view.state.copysets.may_have_missed(id)
             && view.state.copysets.values().all(|copyset| copyset.splitting != Some(id));
     };
-    if copyset.void.contains(&device) {
+    if copyset.discarded.contains(&device) {
         // Keep a discarded replica until the survivor has taken over, since the administrator may
         // still need its data.
         return copyset.recovering.is_none_or(|from| {

@@ -18,14 +18,14 @@ use crate::view::ClusterView;
 const COPYSETS_MIN: u32 = 8;
 /// A pool's copysets are created once no device has been added for this long, so that a starting
 /// cluster uses all of its devices.
-const SETTLE: Duration = Duration::from_secs(2);
+const QUIET_PERIOD: Duration = Duration::from_secs(2);
 /// A device of an unformed copyset is replaced after this long without a heartbeat. The group has
 /// no data yet, so nothing is lost.
 const FORM_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Creates copysets for pools that have none and have enough failure domains.
 pub fn plan_new_copysets(view: ClusterView<'_>) -> Vec<Kind> {
-    if view.now.saturating_sub(view.soft_state.devices_changed) < SETTLE {
+    if view.now.saturating_sub(view.soft_state.devices_changed) < QUIET_PERIOD {
         return Vec::new();
     }
     let mut load = ReplicaCounts::of(view);

@@ -29,7 +29,7 @@ pub fn plan_recovery(view: ClusterView<'_>, id: CopysetId) -> Result<log::Recove
     let usable = |device: &DeviceId| -> Option<&Report> {
         let report = view.soft_state.devices.get(device)?.replicas.get(&id)?;
         let is_there = view.is_up(*device) && !view.is_out(*device);
-        (is_there && !copyset.void.contains(device)).then_some(report)
+        (is_there && !copyset.discarded.contains(device)).then_some(report)
     };
     let reports = || copyset.voters.iter().filter_map(usable);
     let is_complete = |report: &&Report| report.log_end.is_some_and(|end| !end.incomplete);
@@ -76,9 +76,9 @@ pub fn plan_refills(view: ClusterView<'_>) -> Vec<Kind> {
     commands
 }
 
-/// Clears the void mark of devices that have dropped their discarded replica, which makes them
+/// Clears the mark of devices that have dropped their discarded replica, which makes them
 /// eligible for a new one.
-pub fn plan_settlements(view: ClusterView<'_>) -> Vec<Kind> {
+pub fn plan_drop_confirmations(view: ClusterView<'_>) -> Vec<Kind> {
     let mut commands = Vec::new();
     for (id, copyset) in view.state.copysets.iter() {
         let has_dropped = |device: &&DeviceId| {
@@ -86,10 +86,11 @@ pub fn plan_settlements(view: ClusterView<'_>) -> Vec<Kind> {
             let reports = seen.is_some_and(|seen| seen.replicas.contains_key(id));
             !view.state.devices.contains_key(*device) || view.is_up(**device) && !reports
         };
-        let devices: Vec<DeviceId> = copyset.void.iter().filter(has_dropped).copied().collect();
+        let devices: Vec<DeviceId> =
+            copyset.discarded.iter().filter(has_dropped).copied().collect();
         if !devices.is_empty() {
             let devices = ids_to_wire(&devices);
-            commands.push(Kind::SettleVoid(log::SettleVoid { copyset: id.0, devices }));
+            commands.push(Kind::ConfirmDropped(log::ConfirmDropped { copyset: id.0, devices }));
         }
     }
     commands

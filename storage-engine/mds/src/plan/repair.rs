@@ -47,13 +47,13 @@ pub fn plan_observations(view: ClusterView<'_>) -> Vec<Kind> {
             formed.push(id.0);
         }
         // A restored state may lack splits. They are resumed one at a time.
-        let is_missed = |left: &&CopysetId| {
-            view.state.copysets.may_have_missed(**left) && !view.state.copysets.contains_key(left)
+        let is_missed = |child: &&CopysetId| {
+            view.state.copysets.may_have_missed(**child) && !view.state.copysets.contains_key(child)
         };
-        if let Some(left) =
-            report.left.iter().find(is_missed).filter(|_| copyset.splitting.is_none())
+        if let Some(child) =
+            report.children.iter().find(is_missed).filter(|_| copyset.splitting.is_none())
         {
-            let split = log::FinishSplit { copyset: id.0, left: left.0 };
+            let split = log::FinishSplit { copyset: id.0, child: child.0 };
             commands.push(Kind::ResumeSplit(split));
             continue;
         }
@@ -217,6 +217,6 @@ pub fn is_eligible(
     (id, device): Disk<'_>,
 ) -> bool {
     !copyset.voters.contains(&id)
-        && !copyset.void.contains(&id)
+        && !copyset.discarded.contains(&id)
         && !kept.iter().any(|other| device.shares_domain(other, pool.failure_domain))
 }

@@ -118,9 +118,9 @@ fn plan_begins(view: ClusterView<'_>) -> Vec<Kind> {
     let (requested, due): (Vec<_>, Vec<_>) =
         candidates(view).into_iter().partition(|(id, _)| is_requested(view, *id));
     // Requested scrubs preempt periodic ones.
-    let mut begins = begin(taken(view, |run| run.requested), requested);
+    let mut begins = begin(busy_devices(view, |run| run.requested), requested);
     if begins.is_empty() {
-        begins = begin(taken(view, |_| true), due);
+        begins = begin(busy_devices(view, |_| true), due);
     }
     begins
 }
@@ -130,7 +130,10 @@ fn is_requested(view: ClusterView<'_>, id: CopysetId) -> bool {
 }
 
 /// Chunkservers that are reading for a scrub selected by `counts`.
-fn taken(view: ClusterView<'_>, counts: impl Fn(RunningScrub) -> bool) -> BTreeSet<DeviceId> {
+fn busy_devices(
+    view: ClusterView<'_>,
+    counts: impl Fn(RunningScrub) -> bool,
+) -> BTreeSet<DeviceId> {
     let mut taken = BTreeSet::new();
     let counted = running(view).into_iter().filter(|(.., run)| counts(*run));
     for (id, copyset, run) in counted.filter(|(.., run)| may_run(view, *run)) {

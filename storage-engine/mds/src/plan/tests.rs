@@ -34,7 +34,7 @@ struct Group {
     /// Target of the last leadership transfer.
     chosen: Option<DeviceId>,
     /// Copysets that were split from it.
-    left: Vec<CopysetId>,
+    children: Vec<CopysetId>,
 }
 
 /// A cluster that executes every order at once.
@@ -94,7 +94,7 @@ impl World {
     }
 
     fn register_class(&mut self, n: u8, name: &str, host: u8, class: &str) {
-        let facts = log::DeviceFacts {
+        let info = log::DeviceInfo {
             device_id: device(n).to_wire(),
             name: name.to_owned(),
             host: format!("host-{host}"),
@@ -106,7 +106,7 @@ impl World {
         };
         let (blank, cluster_id) = (true, Default::default());
         self.apply(Kind::RegisterDevice(log::RegisterDevice {
-            facts: Some(facts),
+            info: Some(info),
             blank,
             cluster_id,
         }));
@@ -165,7 +165,7 @@ impl World {
                     learners: group.learners.clone(),
                     caught_up: caught_up.collect(),
                     config_index: group.config_index,
-                    left: group.left.clone(),
+                    children: group.children.clone(),
                     ..report
                 };
             }
@@ -268,7 +268,7 @@ impl World {
     /// Restarts a chunkserver on another host.
     fn move_to(&mut self, n: u8, host: u8) {
         let found = &self.state.devices[&device(n)];
-        let facts = log::DeviceFacts {
+        let info = log::DeviceInfo {
             device_id: device(n).to_wire(),
             name: found.name.clone(),
             host: format!("host-{host}"),
@@ -276,7 +276,7 @@ impl World {
             capacity: found.capacity,
             ..Default::default()
         };
-        self.apply(Kind::ObserveDevice(facts));
+        self.apply(Kind::ObserveDevice(info));
     }
 
     /// Advances one second: live devices report, and the schedulers run.
@@ -307,23 +307,23 @@ impl World {
         if self.leader(id).is_none() {
             return;
         }
-        let left = self.state.copysets[&id].splitting.expect("begun");
-        let finish = Kind::FinishSplit(log::FinishSplit { copyset: id.0, left: left.0 });
-        if self.groups[&id].left.contains(&left) {
+        let child = self.state.copysets[&id].splitting.expect("begun");
+        let finish = Kind::FinishSplit(log::FinishSplit { copyset: id.0, child: child.0 });
+        if self.groups[&id].children.contains(&child) {
             return self.apply(finish);
         }
-        let group = Group { chosen: None, left: Vec::new(), ..self.groups[&id].clone() };
-        self.groups.get_mut(&id).expect("known").left.push(left);
+        let group = Group { chosen: None, children: Vec::new(), ..self.groups[&id].clone() };
+        self.groups.get_mut(&id).expect("known").children.push(child);
         for (device, hosted) in &mut self.hosted {
             if self.alive.contains_key(device) && hosted.contains(&id) {
-                hosted.insert(left);
+                hosted.insert(child);
             }
         }
-        self.groups.insert(left, group);
+        self.groups.insert(child, group);
         // A device that reports the new copyset before the MDS records it must keep it.
         for device in self.alive.keys().copied().collect::<Vec<_>>() {
             self.report(device);
-            assert!(!self.drops(device).contains(&left.0));
+            assert!(!self.drops(device).contains(&child.0));
         }
         self.apply(finish);
     }
@@ -355,9 +355,12 @@ impl World {
         all.map(|(id, copyset)| self.view().condition(*id, copyset)).collect()
     }
 
-    fn set_duty(&mut self, names: &[&str], duty: Duty) {
+    fn set_admin_state(&mut self, names: &[&str], admin_state: AdminState) {
         let chunkservers = names.iter().map(ToString::to_string).collect();
-        self.apply(Kind::SetDuty(log::SetDuty { chunkservers, duty: duty.code() }));
+        self.apply(Kind::SetAdminState(log::SetAdminState {
+            chunkservers,
+            admin_state: admin_state.code(),
+        }));
     }
 
     fn replicas_on(&self, n: u8) -> usize {
@@ -443,7 +446,7 @@ fn a_blank_replica_may_vote_until_its_copyset_has_had_other_members() {
 }
 
 #[test]
-fn copysets_are_split_and_spread_as_devices_come() {
+fn copysets_are_split_and_spread_as_devices_are_added() {
     let mut world = World::new(&[1, 2, 3]);
     world.settle(8);
     assert_eq!(world.conditions().len(), 8);
@@ -549,14 +552,14 @@ fn no_small_copyset_is_split_while_the_large_one_moves() {
 }
 
 #[test]
-fn two_hosts_are_too_few() {
+fn a_pool_gets_no_copysets_on_two_hosts() {
     let mut world = World::new(&[1, 2, 2, 1]);
     world.settle(10);
     assert!(world.state.copysets.is_empty());
 }
 
 #[test]
-fn a_lost_device_is_replaced_after_the_time_and_not_before() {
+fn a_down_device_is_replaced_only_after_the_out_timeout() {
     let mut world = World::new(&[1, 2, 3, 4]);
     world.settle(8);
     let copysets = world.state.copysets.len();
@@ -572,7 +575,7 @@ fn a_lost_device_is_replaced_after_the_time_and_not_before() {
 }
 
 #[test]
-fn a_pool_of_a_class_stays_on_devices_of_it() {
+fn a_pool_uses_only_devices_of_its_class() {
     let mut world = World::new(&[]);
     world.apply(Kind::DeletePool("default".to_owned()));
     world.apply(Kind::CreatePool(log::CreatePool {
@@ -625,7 +628,7 @@ fn copysets_that_can_lose_no_other_replica_are_repaired_first() {
 }
 
 #[test]
-fn a_slow_device_does_not_keep_a_new_one_from_leading() {
+fn a_new_device_gets_leaders_while_another_is_slow() {
     let mut world = World::new(&[1, 2, 3]);
     world.settle(60);
     world.commits.insert(device(2), Duration::from_millis(300));
@@ -657,7 +660,7 @@ fn a_slow_device_leads_nothing_until_it_is_healthy_again() {
 }
 
 #[test]
-fn a_paused_repair_begins_nothing_and_goes_on_later() {
+fn a_paused_repair_starts_no_rebuild_until_it_is_resumed() {
     let mut world = World::new(&[1, 2, 3, 4]);
     world.settle(8);
     world.state.paused.insert(Scheduler::Repair);
@@ -691,7 +694,7 @@ fn a_drained_device_is_emptied_while_all_copysets_stay_healthy() {
     world.settle(60);
     let (copysets, held) = (world.state.copysets.len(), world.replicas_on(1));
     assert!(held > 0 && world.led(device(1)) > 0);
-    world.set_duty(&["cs-0"], Duty::Drain);
+    world.set_admin_state(&["cs-0"], AdminState::Drain);
     let mut left = held;
     for second in 0..100 {
         world.tick();
@@ -705,17 +708,17 @@ fn a_drained_device_is_emptied_while_all_copysets_stay_healthy() {
     assert_eq!((left, world.tick()), (0, 0));
     assert_eq!(world.messages(), Vec::<String>::new());
     assert!(world.state.devices.contains_key(&device(1)), "it may be taken back");
-    world.set_duty(&["cs-0"], Duty::Serve);
+    world.set_admin_state(&["cs-0"], AdminState::Serve);
     world.settle(200);
     assert_eq!(world.replicas_on(1), held);
     assert!(world.led(device(1)) > 0);
 }
 
 #[test]
-fn a_drain_that_cannot_end_says_so_and_goes_on_when_a_host_is_added() {
+fn a_stuck_drain_is_reported_and_resumes_when_a_host_is_added() {
     let mut world = World::new(&[1, 2, 3]);
     world.settle(60);
-    world.set_duty(&["cs-0"], Duty::Drain);
+    world.set_admin_state(&["cs-0"], AdminState::Drain);
     world.settle(20);
     assert_eq!(world.replicas_on(1), 8);
     let said = "chunkserver cs-0 cannot be drained: other chunkservers cannot take all of its 8 \
@@ -728,53 +731,53 @@ fn a_drain_that_cannot_end_says_so_and_goes_on_when_a_host_is_added() {
 }
 
 #[test]
-fn a_drain_is_paused_and_taken_back_half_way() {
+fn a_running_drain_can_be_paused_and_cancelled() {
     let mut world = World::new(&[1, 2, 3, 4]);
     world.settle(60);
     let held = world.replicas_on(1);
     world.state.paused.insert(Scheduler::Drain);
-    world.set_duty(&["cs-0"], Duty::Drain);
+    world.set_admin_state(&["cs-0"], AdminState::Drain);
     world.settle(60);
     assert_eq!(world.replicas_on(1), held);
     world.state.paused.clear();
     while world.replicas_on(1) > held / 2 {
         world.tick();
     }
-    world.set_duty(&["cs-0"], Duty::Serve);
+    world.set_admin_state(&["cs-0"], AdminState::Serve);
     world.settle(200);
     assert_eq!(world.replicas_on(1), held);
     assert!(world.groups.values().all(|group| group.learners.is_empty()), "no learner is left");
 }
 
 #[test]
-fn a_replica_on_its_way_to_a_device_that_is_drained_goes_elsewhere() {
+fn a_move_to_a_draining_device_gets_another_target() {
     let mut world = World::new(&[1, 2, 3, 4, 5]);
     world.settle(60);
     let (id, _, old, new) = world.any_copyset();
     let copyset = world.state.copysets.get_mut(&id).expect("known");
     copyset.joining = Some(crate::state::Joining { add: new, remove: old });
     let name = world.state.devices[&new].name.clone();
-    world.set_duty(&[&name], Duty::Drain);
+    world.set_admin_state(&[&name], AdminState::Drain);
     world.tick();
     assert!(world.state.copysets[&id].joining.is_none_or(|joining| joining.add != new));
 }
 
 #[test]
-fn a_dead_device_that_is_to_leave_is_replaced_at_once() {
+fn a_dead_leaving_device_is_replaced_at_once() {
     let mut world = World::new(&[1, 2, 3, 4]);
     world.settle(60);
     world.alive.remove(&device(1));
-    world.set_duty(&["cs-0"], Duty::Leave);
+    world.set_admin_state(&["cs-0"], AdminState::Leave);
     world.settle(OUT_AFTER.as_secs() as usize - 5);
     assert!(!world.state.devices.contains_key(&device(1)));
     assert_eq!(world.conditions(), vec![Condition::Healthy; world.state.copysets.len()]);
 }
 
 #[test]
-fn a_device_that_is_to_leave_is_forgotten_once_it_is_empty() {
+fn a_leaving_device_is_removed_once_it_is_empty() {
     let mut world = World::new(&[1, 2, 3, 4]);
     world.settle(60);
-    world.set_duty(&["cs-0"], Duty::Leave);
+    world.set_admin_state(&["cs-0"], AdminState::Leave);
     while world.state.devices.contains_key(&device(1)) {
         assert!(world.now < Duration::from_secs(160), "{} are left", world.replicas_on(1));
         world.tick();
@@ -816,7 +819,7 @@ fn a_copyset_without_a_quorum_is_recovered_on_command() {
     world.tick();
     assert!((1..=2).all(|n| !world.hosted[&device(n)].contains(&first)));
     world.settle(200);
-    assert!(world.state.copysets.values().all(|copyset| copyset.void.is_empty()));
+    assert!(world.state.copysets.values().all(|copyset| copyset.discarded.is_empty()));
     assert_eq!(world.conditions(), vec![Condition::Healthy; copysets]);
     assert_eq!(world.tick(), 0);
 }
@@ -896,7 +899,7 @@ fn a_returned_device_ends_its_replacement() {
 }
 
 #[test]
-fn copysets_that_can_never_be_formed_are_started_over() {
+fn copysets_that_can_never_form_are_recreated() {
     let mut world = World::new(&[1, 2, 3, 4, 5]);
     world.settle(2);
     let due = plan(world.view());
@@ -911,7 +914,7 @@ fn copysets_that_can_never_be_formed_are_started_over() {
 }
 
 #[test]
-fn orders_come_from_what_the_leader_reports() {
+fn membership_orders_follow_the_leaders_report() {
     let mut world = World::new(&[1, 2, 3]);
     world.settle(8);
     // An unplanned learner is removed.
@@ -922,7 +925,7 @@ fn orders_come_from_what_the_leader_reports() {
 }
 
 #[test]
-fn a_replica_is_dropped_only_once_its_group_does_without_it() {
+fn a_replica_is_dropped_only_after_its_removal_from_the_group() {
     let mut world = World::new(&[1, 2, 3, 4]);
     world.settle(8);
     let (id, leader, old, new) = world.any_copyset();
@@ -989,7 +992,7 @@ fn a_replica_that_has_left_its_device_is_not_moved_again() {
 }
 
 #[test]
-fn repair_stops_before_the_devices_that_are_left_are_full() {
+fn repair_stops_before_the_remaining_devices_are_full() {
     let mut world = World::new(&[1, 2, 3, 4]);
     // Each device has 12 of 48 replicas: 70 %. Of a lost one's, three more fit on each, not four.
     world.replica_bytes = CAPACITY / 100 * 70 / 12;
@@ -1040,7 +1043,7 @@ fn leaders_get_no_more_credit_than_a_smaller_follower_has_room() {
 }
 
 #[test]
-fn a_full_records_disk_reaches_the_leaders_and_the_health() {
+fn a_full_records_disk_is_reported_to_leaders_and_in_the_status() {
     use curve_wire::proto::{Health, RecordsDisk, RecordsFill};
     let mut world = World::new(&[1, 2, 3, 4]);
     world.settle(8);
@@ -1087,7 +1090,7 @@ fn events() -> impl Strategy<Value = Vec<Event>> {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(crate::testing::clusters(64) as u32))]
     #[test]
-    fn domains_stay_apart_and_repair_ends(
+    fn replicas_stay_in_distinct_domains_and_repair_terminates(
         hosts in prop::collection::vec(1u8..6, 3..8),
         events in events(),
     ) {
@@ -1119,11 +1122,11 @@ proptest! {
                 }
                 Event::Drain(n) => {
                     let name = format!("cs-{}", usize::from(n) % hosts.len());
-                    world.set_duty(&[&name], Duty::Drain);
+                    world.set_admin_state(&[&name], AdminState::Drain);
                 }
                 Event::Undrain(n) => {
                     let name = format!("cs-{}", usize::from(n) % hosts.len());
-                    world.set_duty(&[&name], Duty::Serve);
+                    world.set_admin_state(&[&name], AdminState::Serve);
                 }
                 Event::Pass(seconds) => world.settle(usize::from(seconds)),
                 Event::Kill(_) | Event::Wipe(_) => {}
@@ -1132,7 +1135,7 @@ proptest! {
         }
         for (at, n) in current.iter().enumerate() {
             world.alive.insert(device(*n), String::new());
-            world.set_duty(&[&format!("cs-{at}")], Duty::Serve);
+            world.set_admin_state(&[&format!("cs-{at}")], AdminState::Serve);
         }
         world.settle(200);
         prop_assert!(world.conditions().iter().all(|c| *c == Condition::Healthy));

@@ -53,7 +53,7 @@ impl Cluster {
             split_from: None,
             first_members: true,
             recovering: None,
-            void: [].into(),
+            discarded: [].into(),
         };
         state.copysets.insert(CopysetId(1), copyset);
         Self { state, soft_state: SoftState::begin(Duration::ZERO) }

@@ -270,7 +270,7 @@ async fn a_single_mds_keeps_what_it_acknowledged_over_a_restart() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn three_mds_survive_the_loss_of_their_leader_and_take_a_wiped_one_back() {
+async fn three_mds_survive_a_leader_failure_and_readmit_a_wiped_member() {
     let mut cluster = Cluster::start_all(3).await;
     let (first, formed) = cluster.wait(|status| up(status) == 3).await;
     cluster.create_pool(first, "one").await;
@@ -372,7 +372,7 @@ async fn an_unauthenticated_client_is_refused_on_the_raft_and_metrics_ports() {
 }
 
 #[tokio::test]
-async fn a_file_that_is_not_ours_is_left_alone() {
+async fn a_foreign_device_file_is_not_overwritten() {
     let cluster = Cluster::prepare(1).await;
     let path = cluster.data_dir(0).join(DEVICE_FILE);
     std::fs::create_dir_all(cluster.data_dir(0)).expect("directory");
@@ -399,7 +399,7 @@ async fn a_file_that_is_not_ours_is_left_alone() {
 }
 
 #[tokio::test]
-async fn unusable_settings_are_named() {
+async fn invalid_options_are_named_in_the_error() {
     let cluster = Cluster::prepare(1).await;
     let options = cluster.options(0);
     let missing = MdsOptions { tls_dir: "/nonexistent".into(), ..options.clone() };

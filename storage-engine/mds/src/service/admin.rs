@@ -256,9 +256,9 @@ impl MdsAdmin for Service {
     ) -> Result<Response<SetDutyResponse>, Status> {
         Caller::require(&request, &WRITERS)?;
         let SetDutyRequest { chunkservers, duty, request_id } = request.into_inner();
-        let duty = u32::try_from(duty).unwrap_or(u32::MAX);
-        let set = log::SetDuty { chunkservers, duty };
-        self.0.mutate(&request_id, Kind::SetDuty(set)).await?;
+        let admin_state = u32::try_from(duty).unwrap_or(u32::MAX);
+        let set = log::SetAdminState { chunkservers, admin_state };
+        self.0.mutate(&request_id, Kind::SetAdminState(set)).await?;
         Ok(Response::new(SetDutyResponse {}))
     }
 }

@@ -34,61 +34,61 @@ impl MdsDevice for Service {
         request: Request<RegisterRequest>,
     ) -> Result<Response<RegisterResponse>, Status> {
         let caller = Caller::require(&request, &[Role::Chunkserver])?;
-        let mut asked = request.into_inner();
-        let copy = asked.copy.take();
-        caller.require_name("name", &asked.name)?;
-        validate_address(&asked.address)?;
-        let build = Build::reported(asked.build);
+        let mut request = request.into_inner();
+        let copy = request.copy.take();
+        caller.require_name("name", &request.name)?;
+        validate_address(&request.address)?;
+        let build = Build::reported(request.build);
         self.0.leader_term()?;
-        feature_level::admit(&self.0.state.read(), &asked.name, &build)?;
-        let blank = asked.device_id.is_empty();
-        let id = match DeviceId::from_wire(&asked.device_id) {
+        feature_level::admit(&self.0.state.read(), &request.name, &build)?;
+        let blank = request.device_id.is_empty();
+        let id = match DeviceId::from_wire(&request.device_id) {
             Some(id) => id,
             None if blank => DeviceId::random(),
-            None => return Err(bad_id("device_id", &asked.device_id)),
+            None => return Err(bad_id("device_id", &request.device_id)),
         };
         // Update now: the device's last heartbeat may have come from a newer build.
         self.0.soft_state().device_builds.insert(id, build);
         let known = self.0.state.read().devices.get(&id).cloned();
         let level = self.0.state.read().feature_level;
         let zone = match &known {
-            Some(known) => known.zone_after_report(&asked.host, asked.zone, level),
-            None => asked.zone,
+            Some(known) => known.zone_after_report(&request.host, request.zone, level),
+            None => request.zone,
         };
-        let facts = log::DeviceFacts {
+        let info = log::DeviceInfo {
             device_id: id.to_wire(),
-            name: asked.name.clone(),
-            host: asked.host,
+            name: request.name.clone(),
+            host: request.host,
             zone,
-            device_class: asked.device_class,
-            size: asked.size,
+            device_class: request.device_class,
+            size: request.size,
             capacity: 0,
-            address: asked.address,
+            address: request.address,
         };
-        let cluster_id = asked.cluster_id;
+        let cluster_id = request.cluster_id;
         let claimed = ClusterId::from_wire(&cluster_id);
-        let register = log::RegisterDevice { facts: Some(facts.clone()), blank, cluster_id };
-        let answer = self.0.mutate(&asked.request_id, Kind::RegisterDevice(register)).await;
+        let register = log::RegisterDevice { info: Some(info.clone()), blank, cluster_id };
+        let answer = self.0.mutate(&request.request_id, Kind::RegisterDevice(register)).await;
         if let Some(claimed) = claimed.filter(|_| is_refused(&answer)) {
             let now = self.0.now();
-            self.0.soft_state().foreign_servers.on_refused(facts, claimed, copy, now);
+            self.0.soft_state().foreign_servers.on_refused(info, claimed, copy, now);
         }
         let answer = answer?;
         let answer::Kind::DeviceId(granted) = answer else { return Err(unexpected()) };
         if known.is_none() {
             let mut soft_state = self.0.soft_state();
             soft_state.devices_changed = self.0.now();
-            tracing::info!(name = asked.name, device = %id, blank, "registered a device");
+            tracing::info!(name = request.name, device = %id, blank, "registered a device");
         }
         let cluster: ClusterId = cluster_id_of(self)?;
-        let is_void = |(_, copyset): &(&CopysetId, &Copyset)| copyset.void.contains(&id);
-        let void =
-            self.0.state.read().copysets.iter().filter(is_void).map(|(id, _)| id.0).collect();
+        let is_discarded = |(_, copyset): &(&CopysetId, &Copyset)| copyset.discarded.contains(&id);
+        let discarded =
+            self.0.state.read().copysets.iter().filter(is_discarded).map(|(id, _)| id.0).collect();
         Ok(Response::new(RegisterResponse {
             device_id: granted,
             cluster_id: cluster.to_wire(),
             peer_key: bytes::Bytes::copy_from_slice(&self.0.chunkserver_key.0),
-            void,
+            discarded,
         }))
     }
 
@@ -120,15 +120,15 @@ impl MdsDevice for Service {
         feature_level::admit(&self.0.state.read(), &known.name, &build)?;
         let level = self.0.state.read().feature_level;
         let zone = known.zone_after_report(&beat.host, beat.zone, level);
-        let facts = Device {
+        let reported = Device {
             host: beat.host,
             zone,
             address: beat.address,
             capacity: beat.capacity,
             ..known.clone()
         };
-        if facts != known {
-            self.0.command(Kind::ObserveDevice(facts_to_wire(id, facts))).await?;
+        if reported != known {
+            self.0.command(Kind::ObserveDevice(info_to_wire(id, reported))).await?;
         }
         self.0.soft_state().device_builds.insert(id, build);
         self.0.peers.discovery.record(id, &beat.listen_metrics);
@@ -207,8 +207,8 @@ fn unexpected() -> Status {
     Status::internal("unexpected reply from the MDS state machine")
 }
 
-fn facts_to_wire(id: DeviceId, device: Device) -> log::DeviceFacts {
-    log::DeviceFacts {
+fn info_to_wire(id: DeviceId, device: Device) -> log::DeviceInfo {
+    log::DeviceInfo {
         device_id: id.to_wire(),
         name: device.name,
         host: device.host,
@@ -239,7 +239,7 @@ fn reports_from_wire(raw: Vec<ReplicaReport>) -> Result<BTreeMap<CopysetId, Repo
             learners: ids("learners", &replica.learners)?.into_iter().collect(),
             caught_up: ids("caught_up", &replica.caught_up)?.into_iter().collect(),
             config_index: replica.config_index,
-            left: replica.left.into_iter().map(CopysetId).collect(),
+            children: replica.children.into_iter().map(CopysetId).collect(),
             leader_id: DeviceId::from_wire(&replica.leader_id),
             scrub: replica.scrub,
             log_end: replica.log_end.map(log_end),

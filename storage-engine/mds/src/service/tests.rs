@@ -77,7 +77,7 @@ fn publish(name: &str, node: &str) -> proto::PublishRequest {
 fn fences(servers: &[FakeChunkserver]) -> Vec<(u32, u64)> {
     let mut fences = Vec::new();
     for server in servers {
-        for (copyset, commands) in server.told.commands.lock().iter() {
+        for (copyset, commands) in server.received.commands.lock().iter() {
             fences.extend(commands.iter().filter_map(|command| match command {
                 Command::Fence { min_epoch, .. } => Some((*copyset, min_epoch.0)),
                 _ => None,
@@ -151,13 +151,13 @@ async fn attach_over_a_change_of_leader(
     request: proto::AttachRequest,
 ) -> proto::Session {
     for server in servers.iter() {
-        *server.told.refuse.lock() = Some(|_, _| Some(ChunkError::Unavailable));
+        *server.received.refuse.lock() = Some(|_, _| Some(ChunkError::Unavailable));
     }
     let call = admin.attach(request.clone());
     assert!(tokio::time::timeout(Duration::from_millis(400), call).await.is_err(), "it waits");
     mds.fail_over().await;
     for server in servers {
-        *server.told.refuse.lock() = None;
+        *server.received.refuse.lock() = None;
         server.heartbeat().await;
     }
     admin.attach(request).await.expect("retry").into_inner()
@@ -191,7 +191,7 @@ async fn a_revocation_that_was_interrupted_is_finished_by_the_next_leader() {
     assert_eq!(again.epoch, first.epoch, "the other node's session goes on");
     let mut told = std::collections::BTreeSet::new();
     for server in &servers {
-        for (copyset, commands) in server.told.commands.lock().iter() {
+        for (copyset, commands) in server.received.commands.lock().iter() {
             for command in commands {
                 if let Command::Revoke { session, min_epoch, .. } = command {
                     assert_eq!(*session, SessionId(first.id));
@@ -205,7 +205,7 @@ async fn a_revocation_that_was_interrupted_is_finished_by_the_next_leader() {
 }
 
 #[tokio::test]
-async fn an_agent_gets_what_was_published_to_its_node_and_nothing_else() {
+async fn an_agent_can_use_only_volumes_published_to_its_node() {
     let mds = TestMds::start(OUT_AFTER).await;
     let servers = formed_pool(&mds).await;
     let mut csi = volumes(&mds, Role::Csi, "controller");
@@ -241,7 +241,7 @@ async fn an_agent_gets_what_was_published_to_its_node_and_nothing_else() {
 }
 
 #[tokio::test]
-async fn a_client_that_knows_no_stripes_gets_no_striped_volume() {
+async fn a_client_without_stripe_support_cannot_attach_a_striped_volume() {
     let mds = TestMds::start(OUT_AFTER).await;
     let _servers = formed_pool(&mds).await;
     let mut admin = volumes(&mds, Role::Admin, "me");
@@ -365,7 +365,7 @@ async fn a_deleted_volume_disappears_from_its_copysets() {
     }
     let deletes: usize = servers
         .iter()
-        .flat_map(|server| server.told.commands.lock().clone().into_values())
+        .flat_map(|server| server.received.commands.lock().clone().into_values())
         .flatten()
         .filter(|command| matches!(command, Command::DeleteVolume { .. }))
         .count();
@@ -389,7 +389,7 @@ async fn the_data_volume_of_a_file_system_cannot_be_deleted_or_snapshotted() {
 }
 
 #[tokio::test]
-async fn roles_are_kept_apart() {
+async fn each_role_may_make_only_its_own_requests() {
     let mds = TestMds::start(OUT_AFTER).await;
     for role in
         [Role::Agent, Role::Chunkserver, Role::Metrics, Role::Operator, Role::Mds, Role::Viewer]
@@ -502,7 +502,7 @@ async fn a_watcher_receives_every_change_until_the_leader_changes() {
 }
 
 #[tokio::test]
-async fn status_says_what_is_wrong_with_numbers() {
+async fn status_messages_quantify_each_problem() {
     let mds = TestMds::start(OUT_AFTER).await;
     let mut admin = MdsAdminClient::new(mds.channel(Role::Admin, "me"));
     let status = async |admin: &mut MdsAdminClient<Channel>| {
@@ -544,7 +544,7 @@ async fn status_says_what_is_wrong_with_numbers() {
 }
 
 #[tokio::test]
-async fn pools_are_made_listed_and_deleted() {
+async fn pools_are_created_listed_and_deleted() {
     let mds = TestMds::start(OUT_AFTER).await;
     let mut admin = MdsAdminClient::new(mds.channel(Role::Operator, "operator"));
     let create = |replicas| proto::CreatePoolRequest {

@@ -16,7 +16,7 @@ use super::limits::{load_limits, store_limits};
 use super::pools::load_overcommit;
 use super::scrubs::{load_findings, store_findings};
 use super::{
-    Cluster, Copyset, Copysets, Device, Devices, Duty, EndedScrub, FailureDomain, FileSystem,
+    AdminState, Cluster, Copyset, Copysets, Device, Devices, EndedScrub, FailureDomain, FileSystem,
     Joining, Members, PausedSchedulers, PendingRestore, Pool, Pools, Publication, ReplyCache,
     RunningScrub, Schedule, Scheduler, Scrub, Scrubs, Session, Snapshot, State, Tenants, Volume,
     VolumeKind, Volumes,
@@ -218,9 +218,9 @@ fn store_member((name, id): (&String, &DeviceId)) -> log::MdsMember {
 }
 
 fn store_device((id, device): (&DeviceId, &Device)) -> log::StoredDevice {
-    let Device { name, host, zone, class, size, capacity, address, superseded, duty } =
+    let Device { name, host, zone, class, size, capacity, address, superseded, admin_state } =
         device.clone();
-    let facts = log::DeviceFacts {
+    let info = log::DeviceInfo {
         device_id: id.to_wire(),
         name,
         host,
@@ -230,22 +230,23 @@ fn store_device((id, device): (&DeviceId, &Device)) -> log::StoredDevice {
         capacity,
         address,
     };
-    log::StoredDevice { facts: Some(facts), superseded, duty: duty.code() }
+    log::StoredDevice { info: Some(info), superseded, admin_state: admin_state.code() }
 }
 
 fn load_device(stored: log::StoredDevice) -> Result<(DeviceId, Device), DecodeError> {
-    let facts = stored.facts.ok_or(field("device"))?;
-    let id = DeviceId::from_wire(&facts.device_id).ok_or(field("device id"))?;
+    let info = stored.info.ok_or(field("device"))?;
+    let id = DeviceId::from_wire(&info.device_id).ok_or(field("device id"))?;
     let device = Device {
-        name: facts.name,
-        host: facts.host,
-        zone: facts.zone,
-        class: facts.device_class,
-        size: facts.size,
-        capacity: facts.capacity,
-        address: facts.address,
+        name: info.name,
+        host: info.host,
+        zone: info.zone,
+        class: info.device_class,
+        size: info.size,
+        capacity: info.capacity,
+        address: info.address,
         superseded: stored.superseded,
-        duty: Duty::from_code(stored.duty).map_err(|_| field("duty"))?,
+        admin_state: AdminState::from_code(stored.admin_state)
+            .map_err(|_| field("administrative state"))?,
     };
     Ok((id, device))
 }
@@ -289,10 +290,10 @@ fn store_copyset((id, copyset): (&CopysetId, &Copyset)) -> log::StoredCopyset {
         splitting,
         split_from,
         recovering,
-        void,
+        discarded,
         first_members,
     } = copyset;
-    let void: Vec<DeviceId> = void.iter().copied().collect();
+    let discarded: Vec<DeviceId> = discarded.iter().copied().collect();
     log::StoredCopyset {
         id: id.0,
         pool: pool.0,
@@ -306,7 +307,7 @@ fn store_copyset((id, copyset): (&CopysetId, &Copyset)) -> log::StoredCopyset {
         splitting: splitting.unwrap_or_default().0,
         split_from: split_from.unwrap_or_default().0,
         recovering: *recovering,
-        void: ids_to_wire(&void),
+        discarded: ids_to_wire(&discarded),
         first_members: *first_members,
     }
 }
@@ -329,7 +330,10 @@ fn load_copyset(stored: log::StoredCopyset) -> Result<(CopysetId, Copyset), Deco
         splitting: some_copyset(stored.splitting),
         split_from: some_copyset(stored.split_from),
         recovering: stored.recovering,
-        void: ids_from_wire(&stored.void).ok_or(field("void"))?.into_iter().collect(),
+        discarded: ids_from_wire(&stored.discarded)
+            .ok_or(field("discarded"))?
+            .into_iter()
+            .collect(),
         first_members: stored.first_members,
     };
     Ok((CopysetId(stored.id), copyset))

@@ -230,7 +230,7 @@ impl Copysets {
             Some(format!("copyset {id} is being formed, moved, split or recovered"))
         } else if !copyset.voters.contains(&remove) || copyset.voters.contains(&add) {
             Some(format!("copyset {id} has no replica on {remove} or has one on {add}"))
-        } else if copyset.void.contains(&add) {
+        } else if copyset.discarded.contains(&add) {
             Some(format!("device {add} has not yet dropped its discarded replica of copyset {id}"))
         } else if clash {
             Some(format!("copyset {id} has a replica in {} {domain:?} already", kind.as_str()))
@@ -316,7 +316,7 @@ impl Copysets {
 
     /// Resumes a split that happened after a restored copy was made, and returns the pool.
     pub(super) fn resume_split(&mut self, split: log::FinishSplit) -> Result<PoolId, Refusal> {
-        let child = CopysetId(split.left);
+        let child = CopysetId(split.child);
         let is_known = self.by_id.contains_key(&child)
             || self.by_id.values().any(|copyset| copyset.splitting == Some(child));
         let is_missed = self.may_have_missed(child) && !is_known;
@@ -336,7 +336,7 @@ impl Copysets {
     /// entry. The command names the new copyset, so that a late one from a deposed leader cannot
     /// finish a later split.
     pub(super) fn finish_split(&mut self, finish: log::FinishSplit) -> Applied {
-        let log::FinishSplit { copyset: id, left: new } = finish;
+        let log::FinishSplit { copyset: id, child: new } = finish;
         let copyset = self.find_mut(id)?;
         let named = copyset.splitting.filter(|splitting| splitting.0 == new);
         let Some((new, (lower, upper))) = named.zip(copyset.shards.halves()) else {
@@ -361,7 +361,7 @@ impl Copysets {
     pub(super) fn recover(&mut self, recover: log::RecoverCopyset) -> Result<PoolId, Refusal> {
         let survivor = device_id(&recover.survivor)?;
         let copyset = self.find_mut(recover.copyset)?;
-        if !copyset.active || copyset.void.contains(&survivor) {
+        if !copyset.active || copyset.discarded.contains(&survivor) {
             let id = recover.copyset;
             let message =
                 format!("copyset {id} is not formed, or its replica on {survivor} was discarded");
@@ -369,7 +369,7 @@ impl Copysets {
         }
         let joining = copyset.joining.take().map(|joining| joining.add);
         let members = copyset.voters.drain(..).chain(joining);
-        copyset.void.extend(members.filter(|member| *member != survivor));
+        copyset.discarded.extend(members.filter(|member| *member != survivor));
         copyset.voters = vec![survivor];
         copyset.recovering = Some(recover.config_index);
         // The survivor may not have seen later configurations.
@@ -397,7 +397,7 @@ impl Copysets {
             && voters.first() == copyset.voters.first()
             && domains.len() == voters.len()
             && voters.len() <= pool.replicas as usize
-            && !voters.iter().any(|voter| copyset.void.contains(voter));
+            && !voters.iter().any(|voter| copyset.discarded.contains(voter));
         if !fits {
             let message = format!("copyset {id} cannot be rebuilt on these devices");
             return Err(Refusal::new(Reason::Precondition, message));
@@ -407,11 +407,11 @@ impl Copysets {
     }
 
     /// Records that these devices have dropped their discarded replica or left the cluster.
-    pub(super) fn settle_void(&mut self, settle: log::SettleVoid) -> Applied {
+    pub(super) fn confirm_dropped(&mut self, confirm: log::ConfirmDropped) -> Applied {
         let devices: Vec<DeviceId> =
-            ids_from_wire(&settle.devices).ok_or_else(|| malformed("devices"))?;
-        let copyset = self.find_mut(settle.copyset)?;
-        copyset.void.retain(|device| !devices.contains(device));
+            ids_from_wire(&confirm.devices).ok_or_else(|| malformed("devices"))?;
+        let copyset = self.find_mut(confirm.copyset)?;
+        copyset.discarded.retain(|device| !devices.contains(device));
         done()
     }
 

@@ -6,7 +6,7 @@ use curve_types::{DeviceId, METADATA_CLASS, ZONE_UNKNOWN};
 
 use super::pools::{FailureDomain, Pool};
 use super::refusal::{Applied, Reason, Refusal, device_id, done};
-use crate::log::{DeviceFacts, SetDuty};
+use crate::log::{DeviceInfo, SetAdminState};
 
 /// A chunkserver's device, as of its last registration or heartbeat.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -22,12 +22,12 @@ pub struct Device {
     pub address: String,
     /// The device was wiped or removed: another one has registered under its name, or is about to.
     pub superseded: bool,
-    pub duty: Duty,
+    pub admin_state: AdminState,
 }
 
 /// A device's administrative state.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub enum Duty {
+pub enum AdminState {
     #[default]
     Serve,
     /// Move its replicas to other devices and place no new ones on it.
@@ -73,23 +73,23 @@ impl Devices {
 
     /// Adds or updates a device. Any other device of that name is superseded, since its process now
     /// runs on this one.
-    pub(super) fn register(&mut self, id: DeviceId, facts: DeviceFacts) {
+    pub(super) fn register(&mut self, id: DeviceId, info: DeviceInfo) {
         // A drain applies to the chunkserver, so a new disk inherits it, even if the previous disk
         // was already given up.
-        let mut duty = Duty::Serve;
-        let has_current = self.current(&facts.name).is_some();
+        let mut admin_state = AdminState::Serve;
+        let has_current = self.current(&info.name).is_some();
         for (other, device) in &mut self.by_id {
-            if *other != id && device.name == facts.name {
-                if device.superseded != has_current && device.duty == Duty::Drain {
-                    duty = Duty::Drain;
+            if *other != id && device.name == info.name {
+                if device.superseded != has_current && device.admin_state == AdminState::Drain {
+                    admin_state = AdminState::Drain;
                 }
                 device.superseded = true;
             }
         }
         let known = self.by_id.get(&id);
-        let capacity = known.map_or(facts.capacity, |device| device.capacity);
-        let duty = known.map_or(duty, |device| device.duty);
-        let device = Device { capacity, duty, ..device_of(facts) };
+        let capacity = known.map_or(info.capacity, |device| device.capacity);
+        let admin_state = known.map_or(admin_state, |device| device.admin_state);
+        let device = Device { capacity, admin_state, ..device_of(info) };
         if known != Some(&device) {
             self.by_id.insert(id, device);
             self.map_version += 1;
@@ -98,12 +98,12 @@ impl Devices {
 
     /// Adds a device that joined the cluster after this copy of its state was made. Replicas may
     /// have moved to it since, which their leaders then report.
-    pub fn adopt(&mut self, facts: DeviceFacts) {
-        let unknown = device_id(&facts.device_id).ok().filter(|id| !self.by_id.contains_key(id));
+    pub fn adopt(&mut self, info: DeviceInfo) {
+        let unknown = device_id(&info.device_id).ok().filter(|id| !self.by_id.contains_key(id));
         let Some(id) = unknown else { return };
-        let replaced = self.by_id.values_mut().filter(|device| device.name == facts.name);
+        let replaced = self.by_id.values_mut().filter(|device| device.name == info.name);
         replaced.for_each(|device| device.superseded = true);
-        self.by_id.insert(id, device_of(facts));
+        self.by_id.insert(id, device_of(info));
     }
 
     pub(super) fn supersede(&mut self, id: DeviceId) {
@@ -113,20 +113,20 @@ impl Devices {
     }
 
     /// Records device properties that changed in a heartbeat.
-    pub(super) fn observe(&mut self, facts: DeviceFacts) -> Result<(), Refusal> {
-        let id = device_id(&facts.device_id)?;
+    pub(super) fn observe(&mut self, info: DeviceInfo) -> Result<(), Refusal> {
+        let id = device_id(&info.device_id)?;
         let device = self.by_id.get_mut(&id).ok_or_else(|| unknown_device(id))?;
-        device.zone = zone_of(&facts);
-        device.host = facts.host;
-        device.address = facts.address;
-        device.capacity = facts.capacity;
+        device.zone = zone_of(&info);
+        device.host = info.host;
+        device.address = info.address;
+        device.capacity = info.capacity;
         self.map_version += 1;
         Ok(())
     }
 
     /// Sets the administrative state of the named chunkservers' current devices, all or none.
-    pub(super) fn set_duty(&mut self, set: SetDuty) -> Applied {
-        let duty = Duty::from_code(set.duty)?;
+    pub(super) fn set_admin_state(&mut self, set: SetAdminState) -> Applied {
+        let admin_state = AdminState::from_code(set.admin_state)?;
         let device = |name: &String| {
             let missing = || format!("there is no chunkserver {name:?}: see `curve disk list`");
             self.current(name).ok_or_else(|| Refusal::new(Reason::NotFound, missing()))
@@ -134,7 +134,7 @@ impl Devices {
         let devices: Vec<DeviceId> =
             set.chunkservers.iter().map(device).collect::<Result<_, _>>()?;
         for id in devices {
-            self.by_id.entry(id).and_modify(|device| device.duty = duty);
+            self.by_id.entry(id).and_modify(|device| device.admin_state = admin_state);
         }
         done()
     }
@@ -142,7 +142,7 @@ impl Devices {
     /// Removes a superseded or leaving device that has no replicas left.
     pub(super) fn remove(&mut self, id: DeviceId, has_replicas: bool) -> Applied {
         let device = self.find(id)?;
-        let leaves = device.superseded || device.duty == Duty::Leave;
+        let leaves = device.superseded || device.admin_state == AdminState::Leave;
         if !leaves || has_replicas {
             let message = format!("device {id} ({}) is still in use", device.name);
             return Err(Refusal::new(Reason::Precondition, message));
@@ -207,7 +207,7 @@ impl Device {
 
     /// Whether the device is draining or leaving.
     pub fn is_drained(&self) -> bool {
-        self.duty != Duty::Serve
+        self.admin_state != AdminState::Serve
     }
 
     /// Whether the pool may place replicas here.
@@ -225,7 +225,7 @@ impl Device {
     }
 }
 
-impl Duty {
+impl AdminState {
     /// The value in both `log.proto` and `mds.proto`.
     pub fn code(self) -> u32 {
         match self {
@@ -238,29 +238,29 @@ impl Duty {
     /// Inverse of `code`.
     pub fn from_code(code: u32) -> Result<Self, Refusal> {
         let all = [Self::Serve, Self::Drain, Self::Leave];
-        all.into_iter().find(|duty| duty.code() == code).ok_or_else(|| {
+        all.into_iter().find(|admin_state| admin_state.code() == code).ok_or_else(|| {
             let message = format!("duty is {code}: expected 0 (serve), 1 (drain) or 2 (leave)");
             Refusal::new(Reason::Invalid, message)
         })
     }
 }
 
-fn device_of(facts: DeviceFacts) -> Device {
+fn device_of(info: DeviceInfo) -> Device {
     Device {
-        zone: zone_of(&facts),
-        name: facts.name,
-        host: facts.host,
-        class: facts.device_class,
-        size: facts.size,
-        capacity: facts.capacity,
-        address: facts.address,
+        zone: zone_of(&info),
+        name: info.name,
+        host: info.host,
+        class: info.device_class,
+        size: info.size,
+        capacity: info.capacity,
+        address: info.address,
         superseded: false,
-        duty: Duty::Serve,
+        admin_state: AdminState::Serve,
     }
 }
 
-fn zone_of(facts: &DeviceFacts) -> String {
-    let zone = if facts.zone.is_empty() { &facts.host } else { &facts.zone };
+fn zone_of(info: &DeviceInfo) -> String {
+    let zone = if info.zone.is_empty() { &info.host } else { &info.zone };
     zone.clone()
 }
 

@@ -7,15 +7,15 @@ use curve_types::{ClusterId, CopysetId, DeviceId, METADATA_CLASS, PoolId};
 use super::pools::METADATA_POOL;
 use super::refusal::{Applied, device_id, done, validate_name, volume_id};
 use super::{Device, FailureDomain, Reason, Refusal, Scheduler, State};
-use crate::log::{self, DeviceFacts, RegisterDevice, WireId, answer};
+use crate::log::{self, DeviceInfo, RegisterDevice, WireId, answer};
 
 impl State {
     /// Grants an id to a blank device or readmits a known one.
     pub(super) fn register_device(&mut self, register: RegisterDevice) -> Applied {
-        let facts = register.facts.unwrap_or_default();
-        validate_name("name", &facts.name)?;
-        validate_name("host", &facts.host)?;
-        let id = device_id(&facts.device_id)?;
+        let info = register.info.unwrap_or_default();
+        validate_name("name", &info.name)?;
+        validate_name("host", &info.host)?;
+        let id = device_id(&info.device_id)?;
         let Some(cluster) = &self.cluster else {
             return Err(Refusal::new(Reason::Precondition, "the cluster is not formed yet"));
         };
@@ -26,7 +26,7 @@ impl State {
                 let message = format!(
                     "device {id} ({}) belongs to cluster {claimed}; this is cluster {:?}, {}: \
                      return it to its cluster, or wipe it to use it here",
-                    facts.name, cluster.name, cluster.id
+                    info.name, cluster.name, cluster.id
                 );
                 return Err(Refusal::new(Reason::Precondition, message));
             }
@@ -41,24 +41,24 @@ impl State {
                 let message = format!(
                     "device {id} ({}) is no longer part of cluster {:?}, {reason} wipe it so that \
                      it joins as a new device",
-                    facts.name, cluster.name
+                    info.name, cluster.name
                 );
                 return Err(Refusal::new(Reason::NotFound, message));
             }
         }
         // A cluster with a device cannot be restored.
         self.restore_parts = Vec::new();
-        if facts.device_class == METADATA_CLASS {
+        if info.device_class == METADATA_CLASS {
             self.pools.ensure_metadata();
         }
-        self.devices.register(id, facts);
+        self.devices.register(id, info);
         self.choose_metadata_domain();
         self.add_partitions();
         Ok(answer::Kind::DeviceId(id.to_wire()))
     }
 
-    pub(super) fn observe_device(&mut self, facts: DeviceFacts) -> Applied {
-        self.devices.observe(facts)?;
+    pub(super) fn observe_device(&mut self, info: DeviceInfo) -> Applied {
+        self.devices.observe(info)?;
         self.choose_metadata_domain();
         done()
     }

@@ -101,7 +101,7 @@ fn refusal(state: &mut State, kind: Kind) -> (Reason, String) {
 }
 
 fn register(name: &str, id: DeviceId, blank: bool, of: Option<ClusterId>) -> Kind {
-    let facts = log::DeviceFacts {
+    let info = log::DeviceInfo {
         device_id: id.to_wire(),
         name: name.to_owned(),
         host: format!("host-of-{name}"),
@@ -111,7 +111,7 @@ fn register(name: &str, id: DeviceId, blank: bool, of: Option<ClusterId>) -> Kin
         ..Default::default()
     };
     let cluster_id = of.map(WireId::to_wire).unwrap_or_default();
-    Kind::RegisterDevice(log::RegisterDevice { facts: Some(facts), blank, cluster_id })
+    Kind::RegisterDevice(log::RegisterDevice { info: Some(info), blank, cluster_id })
 }
 
 fn form() -> Kind {
@@ -209,7 +209,7 @@ fn the_state_reads_back_from_its_bytes() {
 }
 
 #[test]
-fn a_retried_request_has_the_effect_of_one() {
+fn a_retried_request_is_applied_once() {
     let mut state = ready();
     let first = apply_as(&mut state, request(1), create("data", 7, GIB)).expect("create");
     // The retry carries another candidate for the id; the answer names the volume that exists.
@@ -287,7 +287,7 @@ fn bad_input_is_refused_by_name_and_value() {
 }
 
 #[test]
-fn a_volume_waits_for_its_pool() {
+fn a_volume_is_refused_until_its_pool_is_ready() {
     let mut state = State::default();
     apply(&mut state, form()).expect("form");
     apply(&mut state, register("cs-1", device(1), true, None)).expect("register");
@@ -325,19 +325,19 @@ fn a_wiped_device_supersedes_its_old_identity() {
 #[test]
 fn a_drain_outlasts_restarts_and_is_all_or_nothing() {
     let (mut state, _) = with_copyset();
-    let set = |names: &[&str], duty| {
+    let set = |names: &[&str], admin_state| {
         let chunkservers = names.iter().map(ToString::to_string).collect();
-        Kind::SetDuty(log::SetDuty { chunkservers, duty })
+        Kind::SetAdminState(log::SetAdminState { chunkservers, admin_state })
     };
     let (reason, message) = refusal(&mut state, set(&["cs-4", "cs-9"], 1));
     assert_eq!(reason, Reason::NotFound);
     assert!(message.contains("\"cs-9\""), "{message}");
     assert_eq!(refusal(&mut state, set(&["cs-4"], 3)).0, Reason::Invalid);
-    assert_eq!(state.devices[&device(4)].duty, Duty::Serve);
+    assert_eq!(state.devices[&device(4)].admin_state, AdminState::Serve);
     apply(&mut state, set(&["cs-4"], 1)).expect("drained");
     let again = register("cs-4", device(4), false, Some(cluster()));
     apply(&mut state, again).expect("it restarts");
-    assert_eq!(state.devices[&device(4)].duty, Duty::Drain);
+    assert_eq!(state.devices[&device(4)].admin_state, AdminState::Drain);
     assert_eq!(State::decode(&state.encode()).expect("valid"), state);
     let forget = || Kind::ForgetDevice(device(4).to_wire());
     assert_eq!(refusal(&mut state, forget()).0, Reason::Precondition, "it may be taken back");
@@ -350,7 +350,7 @@ fn a_stale_finish_command_does_not_end_a_later_split() {
     let (mut state, id) = with_copyset();
     let active = Kind::ActivateCopysets(log::CopysetIds { ids: vec![id.0] });
     apply(&mut state, active).expect("active");
-    let finish = |left| Kind::FinishSplit(log::FinishSplit { copyset: id.0, left });
+    let finish = |child| Kind::FinishSplit(log::FinishSplit { copyset: id.0, child });
     apply(&mut state, Kind::BeginSplit(id.0)).expect("begun");
     apply(&mut state, finish(2)).expect("split");
     apply(&mut state, Kind::BeginSplit(id.0)).expect("begun again");
@@ -375,11 +375,11 @@ fn a_recovered_copyset_is_fenced_again() {
     };
     apply(&mut state, recover(survivor)).expect("recovered");
     let copyset = &state.copysets[&id];
-    assert_eq!((copyset.voters.len(), copyset.void.len()), (1, 2));
+    assert_eq!((copyset.voters.len(), copyset.discarded.len()), (1, 2));
     assert!(state.volumes[&volume].epoch == epoch && epoch > Epoch(0));
     assert!(state.volumes[&volume].needs_fence());
     assert_eq!(State::decode(&state.encode()).expect("valid"), state);
-    let given_up = *copyset.void.first().expect("two");
+    let given_up = *copyset.discarded.first().expect("two");
     assert_eq!(refusal(&mut state, recover(given_up)).0, Reason::Precondition);
     // Without a new epoch, a revoked session could write again.
     state.volumes.get_mut(&volume).expect("there").revoked = 1;
@@ -423,7 +423,7 @@ fn a_replacement_keeps_failure_domains_apart() {
 /// Otherwise the copyset would wait forever to remove a voter that is already gone, blocking other
 /// replacements.
 #[test]
-fn a_replacement_ends_when_an_earlier_one_is_done_after_all() {
+fn a_replacement_ends_when_an_abandoned_one_turns_out_to_have_committed() {
     let mut state = ready();
     for n in [4, 5] {
         apply(&mut state, register(&format!("cs-{n}"), device(n), true, None)).expect("register");
@@ -436,7 +436,7 @@ fn a_replacement_ends_when_an_earlier_one_is_done_after_all() {
 }
 
 #[test]
-fn a_formed_copyset_is_never_started_over() {
+fn a_formed_copyset_is_never_recreated() {
     let mut state = ready();
     let voters = ids_to_wire(&[device(1), device(2), device(3)]);
     let recreate = Kind::RecreateCopyset(log::RecreateCopyset { copyset: 1, voters });
@@ -503,7 +503,7 @@ fn an_agent_attaches_only_what_is_published_to_its_node() {
 }
 
 #[test]
-fn shared_sessions_live_side_by_side_and_end_one_by_one() {
+fn shared_sessions_coexist_and_are_revoked_individually() {
     let mut state = with_volume();
     for node in ["node1", "node2"] {
         apply(&mut state, publish(node, true)).expect("publish");
@@ -569,7 +569,7 @@ fn too_many_revocations_raise_the_epoch() {
 }
 
 #[test]
-fn a_recorded_fence_never_goes_back_nor_beyond_the_epoch() {
+fn the_fenced_epoch_is_monotonic_and_at_most_the_epoch() {
     let mut state = with_volume();
     let attach = open(&state, "node1");
     let epoch = opened(&mut state, attach).epoch;
@@ -584,7 +584,7 @@ fn a_recorded_fence_never_goes_back_nor_beyond_the_epoch() {
 
 /// The pool's devices may be gone permanently, so the deletions would never finish.
 #[test]
-fn deleted_volumes_do_not_keep_their_pool() {
+fn volumes_being_deleted_do_not_block_the_deletion_of_their_pool() {
     let mut state = with_volume();
     let delete_pool = || Kind::DeletePool("default".to_owned());
     assert_eq!(refusal(&mut state, delete_pool()).0, Reason::Precondition);
@@ -620,7 +620,7 @@ fn deletion_waits_for_users_and_frees_the_name_at_once() {
 }
 
 #[test]
-fn capacity_is_what_the_fullest_device_can_hold() {
+fn capacity_is_limited_by_the_device_that_fills_first() {
     let mut state = ready();
     let pool = curve_types::PoolId(1);
     // Every device has a replica of everything: 95 % of the smallest.
@@ -690,7 +690,7 @@ fn limits_are_set_at_creation_and_changed_one_by_one() {
 }
 
 #[test]
-fn a_limit_that_makes_no_sense_is_refused_by_name_and_value() {
+fn an_invalid_limit_is_refused_by_name_and_value() {
     let mut state = with_volume();
     let none = LimitsChange::default;
     let cases = [

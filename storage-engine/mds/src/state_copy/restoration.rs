@@ -12,7 +12,7 @@ use super::pieces::unrestorable;
 use super::{ENTRY_BYTES_MAX, StateFile};
 use crate::feature_level;
 use crate::health::{Member, format_hms};
-use crate::log::{DeviceFacts, RestorePart, command::Kind};
+use crate::log::{DeviceInfo, RestorePart, command::Kind};
 use crate::state::{DecodeError, State, compress, decompress};
 use crate::view::{ClusterView, Moment};
 
@@ -28,19 +28,19 @@ const PART_BYTES: usize = 1 << 20;
 #[derive(Clone, Debug, Default)]
 pub struct ForeignServers {
     last_attempt: BTreeMap<String, Attempt>,
-    clusters: BTreeMap<ClusterId, Remains>,
+    clusters: BTreeMap<ClusterId, SavedState>,
 }
 
 #[derive(Clone, Debug)]
 struct Attempt {
-    device: DeviceFacts,
+    device: DeviceInfo,
     cluster: ClusterId,
     at: Moment,
 }
 
 /// What chunkservers have kept of their cluster's state. A version of 0 means nothing.
 #[derive(Clone, Debug, Default)]
-struct Remains {
+struct SavedState {
     /// The newest copy among them.
     copy: MdsCopy,
     /// The newest copy that any of them has heard of.
@@ -51,7 +51,7 @@ impl ForeignServers {
     /// Records a rejected registration.
     pub fn on_refused(
         &mut self,
-        device: DeviceFacts,
+        device: DeviceInfo,
         cluster: ClusterId,
         copy: Option<MdsCopy>,
         now: Moment,
@@ -60,15 +60,15 @@ impl ForeignServers {
         self.last_attempt.insert(device.name.clone(), Attempt { device, cluster, at: now });
         self.clusters.retain(|id, _| self.last_attempt.values().any(|it| it.cluster == *id));
         let Some(copy) = copy else { return };
-        let remains = self.clusters.entry(cluster).or_default();
+        let saved = self.clusters.entry(cluster).or_default();
         let own = MdsCopyStamp { version: copy.version, made_unix_ms: copy.made_unix_ms };
         for stamp in [own, copy.newest.unwrap_or_default()] {
-            if stamp.version > remains.newest.version {
-                remains.newest = stamp;
+            if stamp.version > saved.newest.version {
+                saved.newest = stamp;
             }
         }
-        if copy.version > remains.copy.version {
-            remains.copy = copy;
+        if copy.version > saved.copy.version {
+            saved.copy = copy;
         }
     }
 
@@ -102,8 +102,8 @@ pub fn foreign_servers_message(view: ClusterView<'_>) -> Option<String> {
 pub struct Offer {
     cluster: ClusterId,
     names: Vec<String>,
-    devices: Vec<DeviceFacts>,
-    remains: Remains,
+    devices: Vec<DeviceInfo>,
+    saved: SavedState,
     now_unix_ms: u64,
 }
 
@@ -130,7 +130,7 @@ impl Offer {
             cluster,
             devices: names.iter().map(|name| servers.last_attempt[*name].device.clone()).collect(),
             names: names.into_iter().map(str::to_owned).collect(),
-            remains: servers.clusters.get(&cluster).cloned().unwrap_or_default(),
+            saved: servers.clusters.get(&cluster).cloned().unwrap_or_default(),
             now_unix_ms: view.now_unix_ms,
         })
     }
@@ -145,7 +145,7 @@ impl Offer {
     ) -> Result<Restoration, String> {
         let (mut state, made_unix_ms) = match file {
             Some(file) => (decode_compressed(&file.compressed)?, file.made_unix_ms),
-            None => (self.decode_copy()?, self.remains.copy.made_unix_ms),
+            None => (self.decode_copy()?, self.saved.copy.made_unix_ms),
         };
         let cluster = state.cluster.clone().ok_or("the copy of the MDS state has no cluster")?;
         if cluster.id != self.cluster {
@@ -179,13 +179,13 @@ impl Offer {
             self.names.len(),
             state.devices.values().filter(|device| !device.superseded).count(),
         );
-        state.skip_to(self.remains.newest.version).map_err(|refusal| refusal.message)?;
+        state.skip_to(self.saved.newest.version).map_err(|refusal| refusal.message)?;
         let state_bytes = state.encode().len() as u64;
         Ok(Restoration { commands: commands(&state)?, warning, made_unix_ms, state_bytes })
     }
 
     fn decode_copy(&self) -> Result<State, String> {
-        let MdsCopy { version, state, pieces, .. } = &self.remains.copy;
+        let MdsCopy { version, state, pieces, .. } = &self.saved.copy;
         if *version == 0 {
             return Err(format!(
                 "none of the registering chunkservers ({}) has a copy of the state: start the \
@@ -201,7 +201,7 @@ impl Offer {
 
     /// The evidence that a state is outdated, and the remedy.
     fn staleness(&self, state: MdsCopyStamp) -> Option<String> {
-        let Remains { copy, newest } = &self.remains;
+        let SavedState { copy, newest } = &self.saved;
         let lag = Duration::from_millis(newest.made_unix_ms.saturating_sub(state.made_unix_ms));
         if copy.version > state.version {
             Some(format!(

@@ -74,7 +74,7 @@ fn offer(copies: &[Option<MdsCopy>]) -> Offer {
     for (number, copy) in copies.iter().enumerate() {
         let (name, cluster) = (format!("cs-{number}"), ClusterId::from_bytes([1; 16]));
         let device_id = DeviceId::from_bytes([number as u8 + 1; 16]).to_wire();
-        let device = log::DeviceFacts { device_id, name, ..log::DeviceFacts::default() };
+        let device = log::DeviceInfo { device_id, name, ..log::DeviceInfo::default() };
         soft_state.foreign_servers.on_refused(device, cluster, copy.clone(), now);
     }
     let (state, soft_state) = (&state, &soft_state);
@@ -213,9 +213,9 @@ fn a_device_that_joined_after_the_save_keeps_its_replicas() {
     let register = |id: u8| {
         let (name, host) = (format!("cs-{}", id - 1), "host".to_owned());
         let device_id = DeviceId::from_bytes([id; 16]).to_wire();
-        let facts = Some(log::DeviceFacts { device_id, name, host, ..Default::default() });
+        let info = Some(log::DeviceInfo { device_id, name, host, ..Default::default() });
         let cluster_id = ClusterId::from_bytes([1; 16]).to_wire();
-        Kind::RegisterDevice(log::RegisterDevice { facts, blank: false, cluster_id })
+        Kind::RegisterDevice(log::RegisterDevice { info, blank: false, cluster_id })
     };
     assert!(is_applied(&mut state, register(1)));
     assert!(!is_applied(&mut state, register(2)), "it was not waiting");

@@ -28,7 +28,7 @@ const REPLAY_WINDOW: Duration = Duration::from_secs(2);
 /// A lag that takes little of the budget slows writers after this time.
 const LASTING_LAG: Duration = Duration::from_secs(30);
 /// The pacer allows about this many entries per second, so a lower limit would achieve nothing.
-const FUTILE_RATE: f64 = 75.0;
+const RATE_MIN: f64 = 75.0;
 /// The writers' part of the replay rate.
 const REPLAY_PART: f64 = 0.75;
 
@@ -100,7 +100,7 @@ impl CatchUp {
             Some(last) => {
                 let written = index.saturating_sub(last.index) as f64;
                 let rate = written / (now - last.began).as_secs_f64();
-                self.entries_per_sec = (rate > FUTILE_RATE).then_some(rate / 2.0);
+                self.entries_per_sec = (rate > RATE_MIN).then_some(rate / 2.0);
             }
         }
     }

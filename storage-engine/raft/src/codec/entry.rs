@@ -159,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn a_configuration_cut_anywhere_is_refused() {
+    fn a_truncated_configuration_is_refused() {
         let membership = Membership::new_with_defaults(vec![ids(&[1, 2, 3])], ids(&[5]));
         let whole = to_log(entry(EntryPayload::Membership(membership)));
         for len in 0..whole.header.len() {

@@ -86,7 +86,7 @@ impl Receiver {
             let progress = self.progress.clone();
             let span = tracing::info_span!("receive_snapshot", group = %target.id(), %from);
             let task = async move {
-                let opening = Opening { from, head: frame.body, is_resumable, replier };
+                let opening = FirstRequest { from, head: frame.body, is_resumable, replier };
                 if let Err(error) = receive(&target, &metrics, &progress, opening, inbox).await {
                     tracing::warn!(error, "failed to receive a snapshot");
                 }
@@ -127,7 +127,7 @@ impl Receiver {
 }
 
 /// The first request of a transfer.
-struct Opening {
+struct FirstRequest {
     from: DeviceId,
     head: Bytes,
     is_resumable: bool,
@@ -146,7 +146,7 @@ async fn receive<T: Target>(
     target: &Arc<T>,
     metrics: &Metrics,
     progress: &Progress,
-    Opening { from, head, is_resumable, replier }: Opening,
+    FirstRequest { from, head, is_resumable, replier }: FirstRequest,
     inbox: mpsc::Receiver<Delivery>,
 ) -> Result<(), String> {
     let mut interrupted = progress.interrupted.lock().await;

@@ -189,7 +189,7 @@ async fn a_failed_replica_is_reported_and_a_dropped_one_is_not() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_group_without_a_quorum_keeps_no_other_waiting() {
+async fn a_group_without_a_quorum_does_not_block_other_groups() {
     let mut cluster = Cluster::with(3, QUICK, 256 << 20).await;
     cluster.form(3).await;
     cluster.put("key", "value").await;

@@ -110,7 +110,7 @@ async fn a_dropped_replica_leaves_nothing_and_can_be_recreated() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_change_that_a_leader_left_half_done_is_finished_by_the_next() {
+async fn the_next_leader_finishes_an_interrupted_membership_change() {
     let mut cluster = Cluster::start(4).await;
     cluster.form(3).await;
     cluster.put("key 0", "value 0").await;

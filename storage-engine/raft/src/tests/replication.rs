@@ -6,7 +6,7 @@ use super::cluster::{Cluster, GROUP, pairs, wait_for};
 use crate::{ProposeError, ReadError, ReadPolicy};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn every_replica_comes_to_the_same_state() {
+async fn all_replicas_converge_to_the_same_state() {
     let cluster = Cluster::start(3).await;
     cluster.form(3).await;
     let expected = pairs(0..50);
@@ -67,7 +67,7 @@ async fn a_leader_reads_by_asking_a_quorum() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_was_acknowledged_survives_power_loss_of_all() {
+async fn acknowledged_entries_survive_a_power_loss_of_all_replicas() {
     let mut cluster = Cluster::start(3).await;
     cluster.form(3).await;
     cluster.put_pairs(0..30).await;
@@ -119,7 +119,7 @@ async fn a_follower_that_missed_purged_entries_gets_a_snapshot() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn reports_say_what_the_mds_needs() {
+async fn reports_include_the_leader_and_the_membership() {
     let cluster = Cluster::start(3).await;
     cluster.form(3).await;
     cluster.put("key", "value").await;

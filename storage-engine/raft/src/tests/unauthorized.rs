@@ -82,7 +82,7 @@ async fn garbage_is_refused_and_disturbs_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_peer_cannot_speak_for_another() {
+async fn a_peer_cannot_impersonate_another() {
     let cluster = Cluster::start(1).await;
     cluster.form(1).await;
     let principal = Principal::Peer { device: DeviceId::random() };

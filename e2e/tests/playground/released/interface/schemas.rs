@@ -149,6 +149,8 @@ pub fn protobuf(source: &Path) -> Result<Facts> {
 
 /// Current and released names of messages. Message names do not appear on the wire.
 const RENAMED_MESSAGES: &[(&str, &str)] = &[
+    ("ConfirmDropped", "SettleVoid"),
+    ("DeviceInfo", "DeviceFacts"),
     ("Invalidation", "Dropped"),
     ("Mutation", "FileChange"),
     ("MutationReply", "FileAnswer"),
@@ -159,12 +161,16 @@ const RENAMED_MESSAGES: &[(&str, &str)] = &[
     ("QueryReply", "FileFacts"),
     ("RecordLock", "Hold"),
     ("RecordLocks", "Holds"),
+    ("SetAdminState", "SetDuty"),
     ("WriteBackProgress", "Told"),
     ("WriteBackTag", "Done"),
 ];
 
 /// The current name of a message, and the current and released names of one of its fields.
 const RENAMED_FIELDS: &[(&str, &str, &str)] = &[
+    ("Command", "confirm_dropped", "settle_void"),
+    ("Command", "set_admin_state", "set_duty"),
+    ("FinishSplit", "child", "left"),
     ("Invalidation", "is_recall", "is_wanted"),
     ("Mutation", "batch", "all"),
     ("Mutation", "delete_orphans", "delete_unnamed"),
@@ -195,7 +201,14 @@ const RENAMED_FIELDS: &[(&str, &str, &str)] = &[
     ("QueryReply", "locked_by", "held_by"),
     ("QueryReply", "orphans", "unnamed"),
     ("RecordLocks", "locks", "holds"),
+    ("RegisterDevice", "info", "facts"),
+    ("RegisterResponse", "discarded", "void"),
     ("RenewLease", "acknowledged", "seen"),
+    ("ReplicaReport", "children", "left"),
+    ("SetAdminState", "admin_state", "duty"),
+    ("StoredCopyset", "discarded", "void"),
+    ("StoredDevice", "admin_state", "duty"),
+    ("StoredDevice", "info", "facts"),
 ];
 
 /// The dotted name that a message had in the release.

@@ -61,7 +61,7 @@ impl Sim {
 
     fn join(&mut self, host: u64, capacity: u64) {
         let id = DeviceId::from_bytes([self.next; 16]);
-        let facts = log::DeviceFacts {
+        let info = log::DeviceInfo {
             device_id: id.to_wire(),
             name: format!("cs-{}", self.next),
             host: format!("host-{host}"),
@@ -73,8 +73,8 @@ impl Sim {
         };
         self.next += 1;
         let (blank, cluster_id) = (true, Default::default());
-        let facts = Some(facts);
-        self.apply(Kind::RegisterDevice(log::RegisterDevice { facts, blank, cluster_id }));
+        let info = Some(info);
+        self.apply(Kind::RegisterDevice(log::RegisterDevice { info, blank, cluster_id }));
         self.alive.insert(id, self.now);
     }
 
@@ -126,8 +126,8 @@ impl Sim {
             self.apply(command);
         }
         for copyset in splits {
-            let left = self.state.copysets[&copyset].splitting.expect("begun").0;
-            self.apply(Kind::FinishSplit(log::FinishSplit { copyset: copyset.0, left }));
+            let child = self.state.copysets[&copyset].splitting.expect("begun").0;
+            self.apply(Kind::FinishSplit(log::FinishSplit { copyset: copyset.0, child }));
         }
         self.check_limits();
         let joining = |(id, copyset): (&CopysetId, &Copyset)| Some((*id, copyset.joining?));

@@ -77,7 +77,7 @@ impl World {
 
     fn register(&mut self, n: u8) {
         let device = DeviceId::from_bytes([n; 16]);
-        let facts = log::DeviceFacts {
+        let info = log::DeviceInfo {
             device_id: device.to_wire(),
             name: format!("cs-{n}"),
             host: format!("host-{n}"),
@@ -86,8 +86,8 @@ impl World {
             address: "h:1".to_owned(),
             ..Default::default()
         };
-        let (facts, blank, cluster_id) = (Some(facts), true, Default::default());
-        self.apply(Kind::RegisterDevice(log::RegisterDevice { facts, blank, cluster_id }));
+        let (info, blank, cluster_id) = (Some(info), true, Default::default());
+        self.apply(Kind::RegisterDevice(log::RegisterDevice { info, blank, cluster_id }));
         self.servers.insert(device, Server { alive: true, ..Server::default() });
     }
 
@@ -341,7 +341,7 @@ fn a_request_ignores_windows_and_goes_first_and_a_pause_stops_everything() {
 }
 
 #[test]
-fn a_scrub_ends_with_what_its_replicas_found_and_says_which_differ() {
+fn a_scrub_records_its_findings_and_names_differing_replicas() {
     let mut world = World::new(9);
     let id = *world.state.copysets.keys().next().expect("one");
     world.differing.insert(id);

@@ -13,7 +13,7 @@ impl World {
     /// Records the zone of a heartbeat as the service does.
     pub fn report_zone(&mut self, n: u8, zone: &str) {
         let found = &self.state.devices[&device(n)];
-        self.apply(Kind::ObserveDevice(log::DeviceFacts {
+        self.apply(Kind::ObserveDevice(log::DeviceInfo {
             device_id: device(n).to_wire(),
             host: found.host.clone(),
             zone: found.zone_after_report(&found.host, zone.to_owned(), self.state.feature_level),

@@ -30,7 +30,7 @@ fn patience(snapshot_received: u64) -> Duration {
 }
 
 #[test]
-fn a_target_that_can_resume_is_given_time() {
+fn a_move_waits_for_a_target_that_can_resume_its_transfer() {
     assert!(patience(0) < Duration::from_secs(10));
     assert!(patience(1 << 20) >= OUT_AFTER);
 }

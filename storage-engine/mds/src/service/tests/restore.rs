@@ -3,7 +3,7 @@
 use super::*;
 
 #[tokio::test]
-async fn a_copy_that_a_chunkserver_kept_brings_the_cluster_back() {
+async fn the_cluster_is_restored_from_a_chunkservers_copy() {
     let lost = TestMds::start(OUT_AFTER).await;
     let mut servers = formed_pool(&lost).await;
     create(&mut volumes(&lost, Role::Admin, "me"), "data").await;
@@ -61,7 +61,7 @@ async fn a_copy_that_a_chunkserver_kept_brings_the_cluster_back() {
 }
 
 #[tokio::test]
-async fn a_large_saved_state_brings_the_cluster_back() {
+async fn the_cluster_is_restored_from_a_large_saved_state() {
     let lost = TestMds::start(OUT_AFTER).await;
     let save = async |mds: &TestMds, role| {
         let mut admin = MdsAdminClient::new(mds.channel(role, "me"));

@@ -17,7 +17,7 @@ fn about(command: &Command) -> Option<(&'static str, VolumeId, VolumeId)> {
 fn executed(servers: &[FakeChunkserver], wanted: (&'static str, VolumeId, VolumeId)) -> usize {
     let mut copysets = std::collections::BTreeSet::new();
     for server in servers {
-        for (copyset, commands) in server.told.commands.lock().iter() {
+        for (copyset, commands) in server.received.commands.lock().iter() {
             if commands.iter().any(|command| about(command) == Some(wanted)) {
                 copysets.insert(*copyset);
             }
@@ -28,7 +28,7 @@ fn executed(servers: &[FakeChunkserver], wanted: (&'static str, VolumeId, Volume
 
 fn refuse(servers: &[FakeChunkserver], refuse: Option<crate::testing::Refusing>) {
     for server in servers {
-        *server.told.refuse.lock() = refuse;
+        *server.received.refuse.lock() = refuse;
     }
 }
 
@@ -172,7 +172,8 @@ async fn a_freeze_timeout_aborts_all_snapshots_and_thaws_the_copysets() {
         state.volumes.iter().filter(|(_, v)| v.snapshot().is_some()).map(|(id, _)| *id).collect()
     };
     until("they are dropped", || mds.node.state.read().volumes.len() == 2).await;
-    let thawed = servers.iter().flat_map(|server| server.told.commands.lock().clone().into_iter());
+    let thawed =
+        servers.iter().flat_map(|server| server.received.commands.lock().clone().into_iter());
     let thawed = thawed.filter(|(_, commands)| {
         commands.iter().filter_map(about).any(|(step, of, _)| step == "thaw" && of == db)
     });
@@ -187,7 +188,7 @@ async fn a_freeze_timeout_aborts_all_snapshots_and_thaws_the_copysets() {
 }
 
 #[tokio::test]
-async fn a_freeze_that_ended_or_a_snapshot_that_is_gone_fails_the_attempt_at_once() {
+async fn an_expired_freeze_or_a_deleted_snapshot_fails_the_request_at_once() {
     let mds = TestMds::start(OUT_AFTER).await;
     let servers = formed_pool(&mds).await;
     let mut admin = volumes(&mds, Role::Admin, "me");
@@ -246,7 +247,7 @@ async fn snapshots_that_a_leader_leaves_unfinished_are_removed_by_the_next() {
 }
 
 #[tokio::test]
-async fn a_caller_that_goes_away_leaves_nothing_behind() {
+async fn a_cancelled_request_leaves_no_snapshot() {
     let mds = TestMds::start(OUT_AFTER).await;
     let servers = formed_pool(&mds).await;
     let mut admin = volumes(&mds, Role::Admin, "me");
@@ -327,7 +328,7 @@ async fn a_clone_that_was_interrupted_is_finished_by_the_next_leader() {
 }
 
 #[tokio::test]
-async fn a_clone_of_a_snapshot_that_a_copyset_lost_is_not_taken_for_empty() {
+async fn a_clone_does_not_finish_if_a_copyset_has_lost_the_snapshot() {
     let mds = TestMds::start(OUT_AFTER).await;
     let servers = formed_pool(&mds).await;
     let mut admin = volumes(&mds, Role::Admin, "me");
@@ -394,7 +395,7 @@ async fn nothing_is_frozen_while_a_copyset_has_no_leader() {
     let refused = admin.create_snapshots(snapshots_of(&[("db", "n")])).await;
     expect_refusal(refused, Code::Unavailable, "has no leader");
     for server in &servers {
-        let commands = server.told.commands.lock().clone();
+        let commands = server.received.commands.lock().clone();
         let froze = |command: &Command| matches!(command, Command::Snapshot { .. });
         assert!(!commands.values().flatten().any(froze));
     }

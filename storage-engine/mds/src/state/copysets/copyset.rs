@@ -28,7 +28,7 @@ pub struct Copyset {
     /// enough.
     pub recovering: Option<u64>,
     /// Devices whose replicas were discarded by a recovery but may still exist on disk.
-    pub void: BTreeSet<DeviceId>,
+    pub discarded: BTreeSet<DeviceId>,
 }
 
 /// A replica move or rebuild: `add` catches up as a learner, then replaces `remove`.
@@ -76,7 +76,7 @@ impl Copyset {
             split_from: None,
             first_members: true,
             recovering: None,
-            void: BTreeSet::new(),
+            discarded: BTreeSet::new(),
         }
     }
 

@@ -17,7 +17,7 @@ fn register_metaserver(state: &mut State, n: u8) {
     else {
         unreachable!("it registers")
     };
-    register.facts.as_mut().expect("facts").device_class = METADATA_CLASS.to_owned();
+    register.info.as_mut().expect("info").device_class = METADATA_CLASS.to_owned();
     apply(state, Kind::RegisterDevice(register)).expect("registered");
 }
 
@@ -77,7 +77,7 @@ fn file_systems_and_volumes_have_names_and_pools_of_their_own() {
 }
 
 #[test]
-fn the_pool_of_metaservers_is_theirs_alone() {
+fn the_metadata_pool_is_reserved_for_metaservers() {
     let mut state = with_file_system();
     let pool = |name: &str| state.pools.by_name(name).expect("it exists").1.clone();
     let (metadata, default) = (pool("metadata"), pool("default"));
@@ -161,7 +161,7 @@ fn a_deleted_file_system_is_remembered_until_its_bucket_is_empty() {
 }
 
 #[test]
-fn a_file_system_gets_partitions_with_its_metaservers_as_far_as_there_are_copysets() {
+fn partitions_grow_with_the_metaservers_up_to_the_number_of_copysets() {
     let mut state = with_file_system();
     let partitions = (13..=20).map(|n| {
         if n > 13 {

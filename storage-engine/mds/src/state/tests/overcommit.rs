@@ -23,7 +23,7 @@ fn resize(n: u8, size: u64) -> Kind {
 }
 
 #[test]
-fn without_overcommit_volumes_have_no_more_than_the_capacity() {
+fn without_overcommit_provisioning_is_limited_to_the_capacity() {
     let mut state = ready();
     assert_eq!(state.capacity().provisioned_limit(POOL), state.capacity().logical(POOL));
     apply(&mut state, create("data", 7, 9 * GIB)).expect("fits");
@@ -36,7 +36,7 @@ fn without_overcommit_volumes_have_no_more_than_the_capacity() {
 }
 
 #[test]
-fn volumes_are_made_and_grown_up_to_the_overcommit_and_not_beyond() {
+fn volumes_are_created_and_resized_up_to_the_overcommit_limit() {
     let mut state = ready();
     apply(&mut state, overcommit(200)).expect("raised");
     assert!(state.capacity().logical(POOL).abs_diff(CAPACITY) < 4096);
@@ -75,7 +75,7 @@ fn a_clone_counts_with_its_whole_size() {
 }
 
 #[test]
-fn a_lowered_overcommit_keeps_what_is_there_and_refuses_more() {
+fn a_lowered_overcommit_keeps_existing_volumes_and_refuses_new_ones() {
     let mut state = ready();
     apply(&mut state, overcommit(300)).expect("raised");
     apply(&mut state, create("data", 7, 20 * GIB)).expect("create");
@@ -91,7 +91,7 @@ fn a_lowered_overcommit_keeps_what_is_there_and_refuses_more() {
 }
 
 #[test]
-fn a_pool_asked_for_again_changes_its_overcommit_and_nothing_else() {
+fn creating_an_existing_pool_changes_only_its_overcommit() {
     let mut state = ready();
     let first = apply(&mut state, pool("fast", 200)).expect("create");
     assert_eq!(apply(&mut state, pool("fast", 0)).expect("again"), first);
@@ -120,7 +120,7 @@ fn a_pool_claims_its_provisioned_size_divided_by_its_overcommit() {
 }
 
 #[test]
-fn an_overcommit_outlasts_a_restart_and_older_bytes_have_none() {
+fn the_overcommit_is_stored_and_defaults_to_none_in_older_states() {
     let mut state = ready();
     apply(&mut state, overcommit(250)).expect("raised");
     let stored = state.encode();

@@ -75,7 +75,7 @@ fn with_snapshot() -> State {
 }
 
 #[test]
-fn a_snapshot_is_a_volume_that_is_listed_apart_and_takes_no_room() {
+fn a_snapshot_is_listed_separately_and_not_provisioned() {
     let state = with_snapshot();
     let found = &state.volumes[&volume(20)];
     assert_eq!((&*found.name, found.size, found.created_unix_ms), ("data@one", GIB, 5));
@@ -232,7 +232,7 @@ fn a_clone_is_usable_once_it_has_its_data() {
 }
 
 #[test]
-fn a_clone_may_be_larger_and_lies_in_its_snapshots_pool() {
+fn a_clone_may_be_larger_and_is_in_its_snapshots_pool() {
     let mut state = with_snapshot();
     let second = log::CreatePool {
         name: "second".to_owned(),
@@ -307,7 +307,7 @@ fn only_an_unused_volume_is_rolled_back() {
 
 /// A recovered copyset may lack the first snapshot, and would never finish that restore.
 #[test]
-fn a_rollback_may_take_the_place_of_another() {
+fn a_rollback_replaces_a_pending_one() {
     let mut state = with_snapshot();
     apply(&mut state, begin(&[(7, "two", 21)])).expect("begin");
     apply(&mut state, taken(&[21])).expect("taken");

@@ -72,7 +72,7 @@ fn frame_checksums_are_reused_only_for_the_final_payload() {
 }
 
 #[test]
-fn an_append_cut_or_grown_anywhere_is_refused() {
+fn a_truncated_or_padded_append_is_refused() {
     let whole = body(append());
     for len in 0..whole.len() {
         assert!(decode(whole.slice(..len)).is_err(), "{len} bytes");
@@ -107,7 +107,7 @@ fn no_garbage_makes_the_decoders_panic() {
 }
 
 #[test]
-fn entries_that_raft_would_choke_on_are_refused() {
+fn entries_that_violate_raft_invariants_are_refused() {
     let broken: [fn(&mut AppendRequest); 5] = [
         |a| a.entries[1].log_id.index = 9,
         |a| a.prev_log_id = Some(id(2, 5)),

@@ -61,7 +61,7 @@ impl Cluster {
 
     pub fn add_disk(&mut self, host: u8, capacity: u64) {
         let n = self.world.state.devices.len() as u8 + 1;
-        let facts = log::DeviceFacts {
+        let info = log::DeviceInfo {
             device_id: disk(n).to_wire(),
             name: format!("cs-{n}"),
             host: format!("host-{host}"),
@@ -70,8 +70,7 @@ impl Cluster {
             address: "h:1".to_owned(),
             ..Default::default()
         };
-        let register =
-            log::RegisterDevice { facts: Some(facts), blank: true, ..Default::default() };
+        let register = log::RegisterDevice { info: Some(info), blank: true, ..Default::default() };
         self.world.apply(Kind::RegisterDevice(register));
         self.world.alive.insert(disk(n), String::new());
     }
@@ -189,8 +188,8 @@ impl Cluster {
         let changing: Vec<_> = changing.map(|(id, it)| (*id, it.splitting, it.joining)).collect();
         for (id, splitting, joining) in changing {
             is_idle = false;
-            if let Some(left) = splitting {
-                let finish = log::FinishSplit { copyset: id.0, left: left.0 };
+            if let Some(child) = splitting {
+                let finish = log::FinishSplit { copyset: id.0, child: child.0 };
                 self.world.apply(Kind::FinishSplit(finish));
             }
             if let Some(joining) = joining.filter(|_| self.rng.below(3) > 0) {

@@ -95,7 +95,7 @@ impl Generator {
 
     fn device_command(&mut self, state: &State) -> Kind {
         let name = |it: &mut Self| format!("cs-{}", it.below(8));
-        let facts = log::DeviceFacts {
+        let info = log::DeviceInfo {
             device_id: self.device(state),
             name: name(self),
             host: format!("host-{}", self.below(8)),
@@ -108,21 +108,21 @@ impl Generator {
         let cluster_id = state.cluster.as_ref().map(|it| it.id.to_wire()).unwrap_or_default();
         match self.below(8) {
             0 | 1 => Kind::RegisterDevice(log::RegisterDevice {
-                facts: Some(log::DeviceFacts { device_id: self.new_id(), ..facts }),
+                info: Some(log::DeviceInfo { device_id: self.new_id(), ..info }),
                 blank: !self.one_in(6),
                 cluster_id,
             }),
             2 => Kind::RegisterDevice(log::RegisterDevice {
-                facts: Some(facts).filter(|_| !self.one_in(6)),
+                info: Some(info).filter(|_| !self.one_in(6)),
                 blank: self.one_in(2),
                 cluster_id,
             }),
-            3 => Kind::ObserveDevice(facts),
-            4 => Kind::GiveUpDevice(facts.device_id),
-            5 => Kind::ForgetDevice(facts.device_id),
-            _ => Kind::SetDuty(log::SetDuty {
+            3 => Kind::ObserveDevice(info),
+            4 => Kind::GiveUpDevice(info.device_id),
+            5 => Kind::ForgetDevice(info.device_id),
+            _ => Kind::SetAdminState(log::SetAdminState {
                 chunkservers: self.list(name),
-                duty: self.below(4) as u32,
+                admin_state: self.below(4) as u32,
             }),
         }
     }
@@ -163,17 +163,17 @@ impl Generator {
             }),
             7 => Kind::PreferLeader(log::PreferLeader { copyset, device: voter }),
             8 => Kind::BeginSplit(copyset),
-            9 => Kind::ResumeSplit(log::FinishSplit { copyset, left: other.1 }),
+            9 => Kind::ResumeSplit(log::FinishSplit { copyset, child: other.1 }),
             10 => Kind::RecoverCopyset(log::RecoverCopyset {
                 copyset,
                 survivor: self.device(state),
                 config_index: self.number(),
             }),
             11 => Kind::RefillCopyset(log::RecreateCopyset { copyset, voters }),
-            12 => Kind::SettleVoid(log::SettleVoid { copyset, devices: voters }),
+            12 => Kind::ConfirmDropped(log::ConfirmDropped { copyset, devices: voters }),
             _ => {
-                let (copyset, left) = self.pick_or(splits, other);
-                Kind::FinishSplit(log::FinishSplit { copyset, left })
+                let (copyset, child) = self.pick_or(splits, other);
+                Kind::FinishSplit(log::FinishSplit { copyset, child })
             }
         }
     }
