@@ -58,7 +58,7 @@ fn replies_and_stored_bytes_do_not_change() {
         });
     }
     let digest: String = digest.finalize()[..8].iter().map(|byte| format!("{byte:02x}")).collect();
-    assert_eq!(digest, "TODO");
+    assert_eq!(digest, "1722edc77cd5c544");
 }
 
 #[test]

@@ -26,13 +26,14 @@ impl Generator {
     }
 
     pub fn command(&mut self, state: &State) -> log::Command {
-        let kind = match self.below(16) {
+        let kind = match self.below(20) {
             0 => self.cluster_command(state),
             1 => self.device_command(state),
-            2 | 3 => self.copyset_command(state),
-            4..=7 => self.volume_command(state),
-            8..=10 => self.session_command(state),
-            11..=13 => self.file_system_command(state),
+            2..=4 => self.copyset_command(state),
+            5 | 6 => self.plain_creation(state),
+            7..=10 => self.volume_command(state),
+            11..=14 => self.session_command(state),
+            15..=17 => self.file_system_command(state),
             _ => self.tenant_command(state),
         };
         let request_id = if self.one_in(20) { vec![self.below(8) as u8; 16] } else { Vec::new() };
@@ -54,6 +55,11 @@ impl Generator {
             }),
             2 => Kind::ReplaceMds(member),
             3 => Kind::RaiseFeatureLevel(self.below(3) as u32),
+            4 if self.one_in(2) => Kind::CreatePool(log::CreatePool {
+                name: "fast".to_owned(),
+                replicas: 3,
+                ..Default::default()
+            }),
             4 => Kind::CreatePool(log::CreatePool {
                 name: self.text(&POOLS),
                 replicas: self.pick([3, 3, 3, 0, u32::MAX]),
@@ -128,7 +134,11 @@ impl Generator {
     }
 
     fn copyset_command(&mut self, state: &State) -> Kind {
-        let copyset = self.copyset(state);
+        let mut copyset = self.copyset(state);
+        if self.one_in(2) {
+            let changing = state.copysets.iter().filter(|(_, it)| !it.is_stable());
+            copyset = self.pick_or(changing.map(|(id, _)| id.0), copyset);
+        }
         let found = state.copysets.get(&curve_types::CopysetId(copyset));
         let voter =
             self.pick_or(found.iter().flat_map(|it| log::ids_to_wire(&it.voters)), Bytes::new());
@@ -147,7 +157,7 @@ impl Generator {
                 let mut placements = Vec::from_iter(ShardRange::divide(3).map(placement));
                 placements[2].shard_end =
                     self.pick([SHARDS_PER_POOL, SHARDS_PER_POOL, 0, u32::MAX]);
-                let pool = self.pick_or(state.pools.keys().map(|id| id.0), 9);
+                let pool = self.pick_or(state.pools.keys().map(|id| id.0).skip(2), 1);
                 Kind::AddCopysets(log::AddCopysets { pool, placements })
             }
             1 => Kind::ActivateCopysets(log::CopysetIds {
@@ -169,13 +179,41 @@ impl Generator {
                 survivor: self.device(state),
                 config_index: self.number(),
             }),
-            11 => Kind::RefillCopyset(log::RecreateCopyset { copyset, voters }),
+            11 => Kind::RefillCopyset(log::RecreateCopyset {
+                copyset,
+                voters: voters[..self.below(4) as usize].to_vec(),
+            }),
             12 => Kind::ConfirmDropped(log::ConfirmDropped { copyset, devices: voters }),
             _ => {
                 let (copyset, child) = self.pick_or(splits, other);
                 Kind::FinishSplit(log::FinishSplit { copyset, child })
             }
         }
+    }
+
+    /// A request for a volume or snapshot that only the state can make invalid.
+    fn plain_creation(&mut self, state: &State) -> Kind {
+        let name = self.text(&NAMES[..6]);
+        if self.one_in(2) {
+            let snapshot = log::BeginSnapshot {
+                volume_id: self.volume(state),
+                name,
+                snapshot_id: self.new_id(),
+            };
+            return Kind::BeginSnapshots(log::BeginSnapshots { snapshots: vec![snapshot] });
+        }
+        let snapshots = state.volumes.snapshots_after("").map(|(id, ..)| id.to_wire());
+        let snapshot = self.pick_or(snapshots, Bytes::new());
+        Kind::CreateVolume(log::CreateVolume {
+            volume_id: self.new_id(),
+            name,
+            pool: self.text(&POOLS[..5]),
+            size: self.pick([16 << 20, 64 << 20]),
+            source_id: if self.one_in(3) { snapshot } else { Bytes::new() },
+            tenant: self
+                .pick_or(state.tenants.keys().cloned().chain([String::new()]), "none".into()),
+            ..Default::default()
+        })
     }
 
     fn volume_command(&mut self, state: &State) -> Kind {
