@@ -51,15 +51,15 @@ spec:
                     description: |-
                       Of the CA: from four times `lifetime` to 3650d. A CA that is valid for longer is replaced. If
                       unset, a new CA gets 3650d.
-                    maxLength: 10
+                    maxLength: 32
                     nullable: true
-                    pattern: ^[1-9][0-9]*[smhd]$
+                    pattern: ^([0-9.]+ ?(s|secs?|seconds?|m|mins?|minutes?|h|hrs?|hours?|d|days?|w|weeks?) ?)+$
                     type: string
                   lifetime:
                     description: 'Of server and client certificates: 3m to 900d. Defaults to 365d.'
-                    maxLength: 10
+                    maxLength: 32
                     nullable: true
-                    pattern: ^[1-9][0-9]*[smhd]$
+                    pattern: ^([0-9.]+ ?(s|secs?|seconds?|m|mins?|minutes?|h|hrs?|hours?|d|days?|w|weeks?) ?)+$
                     type: string
                 type: object
               deletionPolicy:
@@ -983,12 +983,12 @@ spec:
                     description: |-
                       How long a chunkserver may be down before its replicas are rebuilt on other chunkservers:
                       10s to 168h.
-                    maxLength: 10
-                    pattern: ^[1-9][0-9]*[smh]$
+                    maxLength: 32
+                    pattern: ^([0-9.]+ ?(s|secs?|seconds?|m|mins?|minutes?|h|hrs?|hours?|d|days?|w|weeks?) ?)+$
                     type: string
                     x-kubernetes-validations:
                     - message: recovery.outAfter must be between 10s and 168h
-                      rule: duration(self) >= duration('10s') && duration(self) <= duration('168h')
+                      rule: '[double(''0'' + self.find(''[0-9.]+ ?s'').find(''[0-9.]+'')) * 1.0 + double(''0'' + self.find(''[0-9.]+ ?m'').find(''[0-9.]+'')) * 60.0 + double(''0'' + self.find(''[0-9.]+ ?h'').find(''[0-9.]+'')) * 3600.0 + double(''0'' + self.find(''[0-9.]+ ?d'').find(''[0-9.]+'')) * 86400.0 + double(''0'' + self.find(''[0-9.]+ ?w'').find(''[0-9.]+'')) * 604800.0].all(secs, secs >= 10.0 && secs <= 604800.0)'
                 type: object
                 x-kubernetes-validations:
                 - message: recovery.bandwidthLimit must be 16Mi or more
@@ -1025,12 +1025,12 @@ spec:
                   window:
                     default: 5h
                     description: 'Length of each scrub window: 1m to 168h.'
-                    maxLength: 10
-                    pattern: ^[1-9][0-9]*[smh]$
+                    maxLength: 32
+                    pattern: ^([0-9.]+ ?(s|secs?|seconds?|m|mins?|minutes?|h|hrs?|hours?|d|days?|w|weeks?) ?)+$
                     type: string
                     x-kubernetes-validations:
                     - message: scrub.window must be between 1m and 168h
-                      rule: duration(self) >= duration('1m') && duration(self) <= duration('168h')
+                      rule: '[double(''0'' + self.find(''[0-9.]+ ?s'').find(''[0-9.]+'')) * 1.0 + double(''0'' + self.find(''[0-9.]+ ?m'').find(''[0-9.]+'')) * 60.0 + double(''0'' + self.find(''[0-9.]+ ?h'').find(''[0-9.]+'')) * 3600.0 + double(''0'' + self.find(''[0-9.]+ ?d'').find(''[0-9.]+'')) * 86400.0 + double(''0'' + self.find(''[0-9.]+ ?w'').find(''[0-9.]+'')) * 604800.0].all(secs, secs >= 60.0 && secs <= 604800.0)'
                 required:
                 - schedule
                 type: object

@@ -30,7 +30,7 @@ use curve_csi::server::{self, SocketAccess};
 use curve_csi::snapshot_metadata::SnapshotMetadataService;
 use curve_csi::volumes::mds::MdsConnector;
 use curve_csi::{BLOCK_DRIVER, FILE_DRIVER, files, health, registration};
-use curve_types::parse_duration;
+use curve_types::{ParseDurationError, parse_duration};
 use curve_wire::telemetry::{self, MetricsPort, Registry};
 use curve_wire::tls::Certificates;
 use tokio::net::UnixListener;
@@ -126,11 +126,8 @@ struct MetricsArgs {
     metrics_tls_dir: Option<PathBuf>,
 }
 
-fn parse_interval(text: &str) -> Result<Duration, &'static str> {
-    let never = (text.trim() == "0").then_some(Duration::ZERO);
-    never
-        .or_else(|| parse_duration(text, 0.., "smhd"))
-        .ok_or("expected a duration such as 24h, or 0")
+fn parse_interval(text: &str) -> Result<Duration, ParseDurationError> {
+    parse_duration(text, 0..=u64::MAX)
 }
 
 #[tokio::main]

@@ -7,6 +7,7 @@ mod backup;
 mod cluster;
 mod cluster_status;
 mod data_policy;
+mod duration;
 mod file_system;
 mod iscsi_target;
 mod network;
@@ -23,7 +24,7 @@ pub use backup::{
 };
 pub use cluster::{
     Certificates, CurveCluster, CurveClusterSpec, DefaultDomain, DeletionPolicy, Image, Mds,
-    Metaserver, NodeSet, Placement, PullSecret, Recovery, Scrub,
+    Metaserver, NodeSet, OUT_AFTER_SECS, Placement, PullSecret, Recovery, SCRUB_WINDOW_SECS, Scrub,
 };
 pub use cluster_status::{
     CopysetCounts, CurveClusterStatus, NodeSetStatus, Operation, OperationKind, OperationState,

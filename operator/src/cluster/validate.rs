@@ -10,6 +10,7 @@ mod retained;
 mod storage;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use curve_types::{ByteSize, METADATA_CLASS, REPLICAS_MIN, parse_duration};
@@ -21,7 +22,7 @@ use super::authority::Lifetimes;
 use super::names::ClusterKey;
 use crate::crd::{
     CLUSTER_NAME_MAX, CurveCluster, DefaultDomain, DeletionPolicy, Image, Metaserver, NodeSet,
-    Placement, Quantity, Scrub,
+    OUT_AFTER_SECS, Placement, Quantity, SCRUB_WINDOW_SECS, Scrub,
 };
 use storage::{validate_directory, validate_host_devices, validate_log, validate_storage};
 
@@ -232,7 +233,11 @@ pub fn validate(cluster: &CurveCluster, own_image: &str) -> Result<ValidatedClus
             None => None,
         },
         node_sets,
-        out_after: validate_duration("spec.recovery.outAfter", &spec.recovery.out_after)?,
+        out_after: validate_duration(
+            "spec.recovery.outAfter",
+            &spec.recovery.out_after,
+            OUT_AFTER_SECS,
+        )?,
         recovery_rate: match &spec.recovery.bandwidth_limit {
             Some(limit) => Some(validate_size("spec.recovery.bandwidthLimit", limit)?),
             None => None,
@@ -361,15 +366,17 @@ fn validate_size(field: &str, size: &Quantity) -> Result<ByteSize, Invalid> {
     size.bytes().map_err(|error| Invalid { field: field.into(), problem: error.to_string() })
 }
 
-fn validate_duration(field: &str, text: &str) -> Result<Duration, Invalid> {
-    match parse_duration(text, 1..=u64::from(u32::MAX), "smh") {
-        Some(duration) => Ok(duration),
-        None => invalid(field, format!("{text:?} is not a duration such as 30s, 10m or 1h")),
-    }
+fn validate_duration(
+    field: &str,
+    text: &str,
+    accepted_secs: RangeInclusive<u64>,
+) -> Result<Duration, Invalid> {
+    parse_duration(text, accepted_secs)
+        .or_else(|error| invalid(field, format!("is {text:?}: {error}")))
 }
 
 fn validate_scrub(scrub: &Scrub) -> Result<ScrubWindows, Invalid> {
-    let window = validate_duration("spec.scrub.window", &scrub.window)?;
+    let window = validate_duration("spec.scrub.window", &scrub.window, SCRUB_WINDOW_SECS)?;
     Ok(ScrubWindows { schedule: scrub.schedule.clone(), window })
 }
 

@@ -1,14 +1,22 @@
 //! `CurveCluster`: one storage cluster.
 
 use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
 
+use curve_types::DURATION_PATTERN;
 use k8s_openapi::api::core::v1::{EnvVar, ResourceRequirements, Toleration};
 use kube::{CustomResource, KubeSchema};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+use super::duration::within;
 use super::quantity::at_least;
 use super::{CurveClusterStatus, Network, Quantity, Storage};
+
+/// The range of `recovery.outAfter`.
+pub const OUT_AFTER_SECS: RangeInclusive<u64> = 10..=168 * 3600;
+/// The range of `scrub.window`.
+pub const SCRUB_WINDOW_SECS: RangeInclusive<u64> = 60..=168 * 3600;
 
 /// Desired state of a storage cluster: its metadata service (MDS), chunkservers and metaservers.
 #[derive(CustomResource, KubeSchema, Clone, Debug, Deserialize, Serialize, PartialEq)]
@@ -150,13 +158,13 @@ pub struct CurveClusterSpec {
 pub struct Certificates {
     /// Of server and client certificates: 3m to 900d. Defaults to 365d.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[schemars(length(max = 10), regex(pattern = r"^[1-9][0-9]*[smhd]$"))]
+    #[schemars(length(max = 32), regex(pattern = DURATION_PATTERN))]
     pub lifetime: Option<String>,
 
     /// Of the CA: from four times `lifetime` to 3650d. A CA that is valid for longer is replaced. If
     /// unset, a new CA gets 3650d.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[schemars(length(max = 10), regex(pattern = r"^[1-9][0-9]*[smhd]$"))]
+    #[schemars(length(max = 32), regex(pattern = DURATION_PATTERN))]
     pub authority_lifetime: Option<String>,
 }
 
@@ -365,10 +373,9 @@ pub struct Recovery {
     /// How long a chunkserver may be down before its replicas are rebuilt on other chunkservers:
     /// 10s to 168h.
     #[serde(default = "Recovery::default_out_after")]
-    #[schemars(length(max = 10), regex(pattern = r"^[1-9][0-9]*[smh]$"))]
-    #[x_kube(validation = Rule::new(
-        "duration(self) >= duration('10s') && duration(self) <= duration('168h')"
-    ).message("recovery.outAfter must be between 10s and 168h"))]
+    #[schemars(length(max = 32), regex(pattern = DURATION_PATTERN))]
+    #[x_kube(validation = within(OUT_AFTER_SECS)
+        .message("recovery.outAfter must be between 10s and 168h"))]
     pub out_after: String,
 
     /// Rate limit, in bytes per second, for the rebuild traffic that each chunkserver and
@@ -408,10 +415,9 @@ pub struct Scrub {
 
     /// Length of each scrub window: 1m to 168h.
     #[serde(default = "Scrub::default_window")]
-    #[schemars(length(max = 10), regex(pattern = r"^[1-9][0-9]*[smh]$"))]
-    #[x_kube(validation = Rule::new(
-        "duration(self) >= duration('1m') && duration(self) <= duration('168h')"
-    ).message("scrub.window must be between 1m and 168h"))]
+    #[schemars(length(max = 32), regex(pattern = DURATION_PATTERN))]
+    #[x_kube(validation = within(SCRUB_WINDOW_SECS)
+        .message("scrub.window must be between 1m and 168h"))]
     pub window: String,
 }
 

@@ -1,14 +1,11 @@
 //! The parts of a `CurveFileSystem` about its shared cache, lifecycle rules and trash.
 
+use curve_types::DURATION_PATTERN;
 use kube::KubeSchema;
 use kube::core::{Message, Rule};
 use serde::{Deserialize, Serialize};
 
 use super::quantity::{Quantity, at_least};
-
-/// Numbers with units from seconds to weeks.
-const AGE: &str =
-    "^([0-9.]+ ?(s|secs?|seconds?|m|mins?|minutes?|h|hrs?|hours?|d|days?|w|weeks?) ?)+$";
 
 /// A cache of the bucket that all nodes share.
 #[derive(KubeSchema, Clone, Debug, Deserialize, Serialize, PartialEq)]
@@ -46,7 +43,7 @@ fn named(check: &str, problem: &str) -> Rule {
 #[x_kube(
     validation = named("self.path.startsWith('/')", "path must be absolute, such as /runs"),
     validation = named(
-        &format!("has(self.after) && self.after.matches('{AGE}')"),
+        &format!("has(self.after) && self.after.matches('{DURATION_PATTERN}')"),
         "after must be an age in s, m (minutes), h, d or w, such as 30d",
     ),
 )]
@@ -76,7 +73,7 @@ pub struct FileRule {
 pub struct FileTrash {
     /// How long files stay in the trash. Defaults to `7d`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[schemars(length(max = 32), regex(pattern = AGE))]
+    #[schemars(length(max = 32), regex(pattern = DURATION_PATTERN))]
     pub retention: Option<String>,
     /// `rm` moves files to the trash too.
     #[serde(default)]

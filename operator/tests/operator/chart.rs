@@ -246,6 +246,16 @@ fn a_value_that_does_not_exist_is_refused() {
 }
 
 #[test]
+fn the_trim_interval_is_a_duration_or_zero() {
+    let schema = std::fs::read_to_string(chart().join("values.schema.json")).expect("the schema");
+    assert!(schema.contains(curve_types::DURATION_PATTERN));
+    for (value, is_valid) in [("0", true), ("'0'", true), ("1d12h", true), ("24", false)] {
+        let values = format!("csi: {{node: {{trimInterval: {value}}}}}");
+        assert_eq!(render_file(&values).is_ok(), is_valid, "{value}");
+    }
+}
+
+#[test]
 fn the_storage_classes_can_be_left_out() {
     let objects = render(&["storageClass.create=false", "fileStorageClass.create=false"]);
     assert!(objects.expect("renders").iter().all(|object| object["kind"] != "StorageClass"));

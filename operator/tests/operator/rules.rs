@@ -292,3 +292,39 @@ fn host_devices_match_the_count_and_a_claim_keeps_its_mode() {
         assert!(refusals.contains(words) && refusals.is_empty() == words.is_empty(), "{refusals}");
     }
 }
+
+#[test]
+fn the_rule_of_a_duration_agrees_with_the_parser() {
+    let texts = [
+        "9s",
+        "10s",
+        "0.2m",
+        "59s",
+        "1m",
+        "10081m",
+        "168h",
+        "169h",
+        "1h30m",
+        "30 mins 1 hour",
+        "5 seconds",
+        "1.5d",
+        "7 days",
+        "6d25h",
+        "1w",
+        "1w1s",
+        ".5w",
+        "2 weeks",
+        "1..5h",
+    ];
+    for text in texts {
+        let scrub = json!({"schedule": "0 1 * * *", "window": text});
+        for (change, accepted) in [
+            (("/spec/recovery/outAfter", json!(text)), crd::OUT_AFTER_SECS),
+            (("/spec/scrub", scrub), crd::SCRUB_WINDOW_SECS),
+        ] {
+            let refusals = refusals("CurveCluster", &cluster(&[change]), None);
+            let parsed = curve_types::parse_duration(text, accepted);
+            assert_eq!(refusals.is_empty(), parsed.is_ok(), "{text}: {refusals:?}, {parsed:?}");
+        }
+    }
+}

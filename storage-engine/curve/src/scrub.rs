@@ -5,7 +5,7 @@ use std::time::Duration;
 use anyhow::{Result, ensure};
 use clap::Subcommand;
 use curve_client::MdsClient;
-use curve_types::{ByteSize, parse_duration};
+use curve_types::{ByteSize, ParseDurationError, parse_duration};
 use curve_wire::proto::{
     Comparison, CopysetScrub, EndedScrub, ReplicaScrub, RunningScrub, ScrubReport, Scrubs,
 };
@@ -96,10 +96,9 @@ pub fn run(args: Args) -> Result<()> {
     })
 }
 
-/// Parses a window length into seconds.
-fn parse_window(text: &str) -> Result<u64, String> {
-    let wrong = || format!("window is {text:?}: expected a number with s, m, h or d, such as 5h");
-    parse_duration(text, .., "smhd").map(|window| window.as_secs()).ok_or_else(wrong)
+/// Parses a window length into seconds. The MDS checks its range.
+fn parse_window(text: &str) -> Result<u64, ParseDurationError> {
+    parse_duration(text, 1..=u64::MAX).map(|window| window.as_secs())
 }
 
 async fn wait_for_end(mds: &MdsClient, volume: Option<&str>) -> Result<Scrubs> {
@@ -322,9 +321,10 @@ mod tests {
     fn a_window_has_a_unit() {
         assert_eq!(parse_window("5h"), Ok(18_000));
         assert_eq!(parse_window("1d"), Ok(86_400));
-        for text in ["", "5", "h", "5 h", "-1h", "5w", "99999999999999999999h"] {
-            let error = parse_window(text).expect_err(text);
-            assert!(error.contains("such as 5h"), "{error}");
+        assert_eq!(parse_window("1h 30m"), Ok(5400));
+        for text in ["", "0", "5", "h", "-1h", "5y", "99999999999999999999h"] {
+            let error = parse_window(text).expect_err(text).to_string();
+            assert!(error.contains("such as 10m"), "{error}");
         }
     }
 }

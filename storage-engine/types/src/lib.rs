@@ -21,7 +21,10 @@ pub mod planted;
 
 pub use backoff::Backoff;
 pub use cron::Cron;
-pub use duration::{parse_duration, parse_io_deadline};
+pub use duration::{
+    DURATION_PATTERN, DURATION_UNITS, ParseDurationError, duration_text, parse_duration,
+    parse_io_deadline,
+};
 pub use id::{ClusterId, CopysetId, DeviceId, Epoch, Ino, PoolId, SessionId, VolumeId};
 pub use iscsi::{ChapSecrets, ChapUser, ISCSI_PORT, ISCSI_TARGET_PREFIX, IscsiName, Portal};
 pub use layout::{

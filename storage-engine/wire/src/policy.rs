@@ -3,9 +3,9 @@
 
 use std::collections::BTreeSet;
 use std::fmt;
+use std::ops::RangeInclusive;
 
-use curve_types::{ByteSize, LimitKind, is_dns_label};
-use jiff::{Span, SpanRelativeTo};
+use curve_types::{ByteSize, LimitKind, duration_text, is_dns_label, parse_duration};
 
 use crate::proto::{
     Lifecycle, LifecycleRule, LifecycleRun, Tenant, TenantQuota, TenantUsage, Trash, Warmup,
@@ -16,37 +16,27 @@ use crate::proto::{
 pub const DEFAULT_TENANT: &str = "default";
 /// The paths of all unfinished warm-ups, which are part of the MDS's state.
 pub const WARMUP_PATH_BYTES_MAX: usize = 1 << 20;
+/// The ages of lifecycle rules and of files in the trash.
+pub const AGES_SECS: RangeInclusive<u64> = 1..=36_500 * DAY_SECS;
 const RULES_MAX: usize = 64;
 const NAMESPACES_MAX: usize = 1000;
 const PATH_LEN_MAX: usize = 4096;
 const DAY_SECS: u64 = 86_400;
-const AGE_SECS_MAX: u64 = 36_500 * DAY_SECS;
 const RETENTION_SECS_DEFAULT: u64 = 7 * DAY_SECS;
 const MOVE_RATE_DEFAULT: u64 = 32 << 20;
-const AGE_EXPECTED: &str =
-    "expected 1s to 36500d, with the units s, m (minutes), h, d or w, such as 30d or 1h30m";
 
 /// A stored tenant name as users see it.
 pub fn tenant_name(stored: &str) -> &str {
     if stored.is_empty() { DEFAULT_TENANT } else { stored }
 }
 
-/// Seconds. Months and years are refused, because their length varies.
+/// Parses an age into seconds. The error names the field.
 pub fn parse_age(field: &str, text: &str) -> Result<u64, String> {
-    let span = text.trim().parse::<Span>();
-    let duration = span.and_then(|span| span.to_duration(SpanRelativeTo::days_are_24_hours()));
-    let secs = duration.ok().and_then(|duration| u64::try_from(duration.as_secs()).ok());
-    secs.filter(|secs| (1..=AGE_SECS_MAX).contains(secs)).ok_or_else(|| match text.trim() {
-        "" => format!("{field} is missing: {AGE_EXPECTED}"),
-        _ => format!("{field} is {text:?}: {AGE_EXPECTED}"),
-    })
-}
-
-/// Inverse of `parse_age`, in the largest unit that is exact.
-pub fn age_text(secs: u64) -> String {
-    let mut units = [(DAY_SECS, 'd'), (3600, 'h'), (60, 'm')].into_iter();
-    let (length, unit) = units.find(|(length, _)| secs.is_multiple_of(*length)).unwrap_or((1, 's'));
-    format!("{}{unit}", secs / length)
+    match parse_duration(text, AGES_SECS) {
+        Ok(age) => Ok(age.as_secs()),
+        Err(error) if text.trim().is_empty() => Err(format!("{field} is missing: {error}")),
+        Err(error) => Err(format!("{field} is {text:?}: {error}")),
+    }
 }
 
 /// Requires a path from the root of the file system.
@@ -118,7 +108,7 @@ impl LifecycleRule {
                  directory includes everything below it"
             )));
         }
-        parse_age("after", &age_text(*after_secs)).map(drop).map_err(named)
+        parse_age("after", &duration_text(*after_secs)).map(drop).map_err(named)
     }
 }
 
@@ -269,7 +259,7 @@ mod tests {
             ("1.5h", "90m"),
             ("61s", "61s"),
         ] {
-            assert_eq!(parse_age("after", text).map(age_text).as_deref(), Ok(shown));
+            assert_eq!(parse_age("after", text).map(duration_text).as_deref(), Ok(shown));
         }
     }
 

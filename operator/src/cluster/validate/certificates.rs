@@ -3,10 +3,9 @@
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
-use curve_types::parse_duration;
 use curve_wire::feature_level::Feature;
 
-use super::{Invalid, invalid};
+use super::{Invalid, validate_duration};
 use crate::cluster::authority::{
     AUTHORITY_LIFETIME_DEFAULT, LIFETIME_DEFAULT, Lifetimes, ROTATION_LEAD,
 };
@@ -14,17 +13,26 @@ use crate::crd::CurveCluster;
 
 /// Kubelet takes up to 90 s to update a mounted Secret, which must fit into two thirds of a
 /// lifetime. Four of the longest fit into that of the default CA.
-const LIFETIMES: RangeInclusive<Duration> =
-    Duration::from_secs(180)..=Duration::from_secs(900 * 86_400);
+const LIFETIME_SECS: RangeInclusive<u64> = 180..=900 * 86_400;
 
 pub(super) fn validate_lifetimes(cluster: &CurveCluster) -> Result<Lifetimes, Invalid> {
     let wanted = cluster.spec.certificates.clone().unwrap_or_default();
-    let certificate = parse("lifetime", wanted.lifetime, LIFETIMES, "3m to 900d")?;
-    let certificate = certificate.unwrap_or(LIFETIME_DEFAULT);
-    let accepted = certificate * (ROTATION_LEAD + 1)..=AUTHORITY_LIFETIME_DEFAULT;
-    let expected = "from four times spec.certificates.lifetime (365d by default) to 3650d";
-    let authority = parse("authorityLifetime", wanted.authority_lifetime, accepted, expected)?;
+    let certificate = match &wanted.lifetime {
+        Some(text) => validate_duration("spec.certificates.lifetime", text, LIFETIME_SECS)?,
+        None => LIFETIME_DEFAULT,
+    };
+    let authority = wanted.authority_lifetime.map(|text| validate_authority(&text, certificate));
+    let authority = authority.transpose()?;
     Ok(lifetimes(cluster, certificate, authority))
+}
+
+fn validate_authority(text: &str, certificate: Duration) -> Result<Duration, Invalid> {
+    let min = certificate * (ROTATION_LEAD + 1);
+    let accepted = min.as_secs()..=AUTHORITY_LIFETIME_DEFAULT.as_secs();
+    validate_duration("spec.certificates.authorityLifetime", text, accepted).map_err(|mut error| {
+        error.problem += "; the minimum is four times spec.certificates.lifetime";
+        error
+    })
 }
 
 /// For a cluster whose spec may be invalid.
@@ -43,20 +51,4 @@ fn lifetimes(
     };
     let can_reload = level.is_none_or(|level| Feature::CertificateRotation.is_enabled_at(level));
     Lifetimes { certificate: can_reload.then_some(certificate), authority }
-}
-
-fn parse(
-    field: &str,
-    text: Option<String>,
-    accepted: RangeInclusive<Duration>,
-    expected: &str,
-) -> Result<Option<Duration>, Invalid> {
-    let Some(text) = text else { return Ok(None) };
-    match parse_duration(&text, 1.., "smhd").filter(|time| accepted.contains(time)) {
-        None => invalid(
-            &format!("spec.certificates.{field}"),
-            format!("is {text:?}: expected {expected}"),
-        ),
-        time => Ok(time),
-    }
 }

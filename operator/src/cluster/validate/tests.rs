@@ -94,6 +94,12 @@ fn an_invalid_spec_is_rejected_with_its_field() {
         (json!({"mds": {"replicas": 2}}), "spec.mds.replicas"),
         (json!({"recovery": {"outAfter": "soon"}}), "spec.recovery.outAfter"),
         (json!({"recovery": {"outAfter": ""}}), "spec.recovery.outAfter"),
+        (json!({"recovery": {"outAfter": "4d4d"}}), "spec.recovery.outAfter"),
+        (json!({"certificates": {"lifetime": "129w"}}), "spec.certificates.lifetime"),
+        (
+            json!({"certificates": {"lifetime": "2w", "authorityLifetime": "7w6d"}}),
+            "spec.certificates.authorityLifetime",
+        ),
         (json!({"recovery": {"bandwidthLimit": "fast"}}), "spec.recovery.bandwidthLimit"),
         (json!({"scrub": {"schedule": "0 1 * * *", "window": "long"}}), "spec.scrub.window"),
         (json!({"deletionPolicy": "Destroy"}), "spec.destroyConfirmation"),

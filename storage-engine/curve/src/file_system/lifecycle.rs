@@ -5,8 +5,8 @@ use std::collections::HashMap;
 use anyhow::{Error, Result, ensure};
 use curve_client::MdsClient;
 use curve_fs::{Entry, Maintenance};
-use curve_types::ByteSize;
-use curve_wire::policy::{RuleText, age_text};
+use curve_types::{ByteSize, duration_text};
+use curve_wire::policy::RuleText;
 use curve_wire::proto::{Lifecycle, LifecycleRule, LifecycleRun, policy_change};
 use futures::TryStreamExt;
 use serde_json::{Value, json};
@@ -154,7 +154,7 @@ fn to_json(lifecycle: &Lifecycle, last_run: Option<&LifecycleRun>) -> Value {
 
 fn to_text(lifecycle: &Lifecycle, last_run: Option<&LifecycleRun>) -> String {
     let rows = lifecycle.rules.iter().map(|rule| {
-        [&rule.name, rule.action(), &age_text(rule.after_secs), rule.since(), &rule.path]
+        [&rule.name, rule.action(), &duration_text(rule.after_secs), rule.since(), &rule.path]
             .map(str::to_owned)
             .to_vec()
     });

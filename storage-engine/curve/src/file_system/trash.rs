@@ -6,9 +6,9 @@ use anyhow::{Context, Result, bail, ensure};
 use clap::Subcommand;
 use curve_client::MdsClient;
 use curve_fs::{Maintenance, Restored, Scope, Trashed};
-use curve_types::ByteSize;
+use curve_types::{ByteSize, ParseDurationError, duration_text, parse_duration};
 use curve_wire::file::now_ns;
-use curve_wire::policy::{age_text, parse_age};
+use curve_wire::policy::AGES_SECS;
 use curve_wire::proto::policy_change;
 use serde_json::json;
 
@@ -23,7 +23,7 @@ pub enum Verb {
     Set {
         name: String,
         /// How long files stay in the trash, such as 12h or 30d. [default: 7d]
-        #[arg(long, value_name = "AGE", value_parser = |text: &str| parse_age("it", text))]
+        #[arg(long, value_name = "AGE", value_parser = parse_age)]
         retention: Option<u64>,
         /// Whether `rm` moves files to the trash. Mounts follow within 20 seconds.
         #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
@@ -46,7 +46,7 @@ pub enum Verb {
         name: String,
         path: PathBuf,
         /// Undo all removals in the directory within this time, such as 10m or 2d.
-        #[arg(long, value_name = "AGE", value_parser = |text: &str| parse_age("it", text))]
+        #[arg(long, value_name = "AGE", value_parser = parse_age)]
         since: Option<u64>,
         /// Restore every path in the directory, even temporary files such as database journals.
         #[arg(long, conflicts_with = "since")]
@@ -56,6 +56,10 @@ pub enum Verb {
     #[command(after_help = "Example:
   curve fs trash empty models")]
     Empty { name: String },
+}
+
+fn parse_age(text: &str) -> Result<u64, ParseDurationError> {
+    parse_duration(text, AGES_SECS).map(|age| age.as_secs())
 }
 
 pub async fn run(mds: &MdsClient, verb: Verb, format: Format) -> Result<()> {
@@ -71,7 +75,7 @@ pub async fn run(mds: &MdsClient, verb: Verb, format: Format) -> Result<()> {
                 || json!({"retention_secs": trash.kept_secs(), "on_delete": trash.on_delete});
             let which = if trash.on_delete { "expired and removed" } else { "expired" };
             output::print(format, json, || {
-                format!("{which} files are kept for {}\n", age_text(trash.kept_secs()))
+                format!("{which} files are kept for {}\n", duration_text(trash.kept_secs()))
             })
         }
         Verb::List { name, path } => {

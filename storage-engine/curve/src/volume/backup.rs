@@ -10,7 +10,7 @@ use curve_backup::{
 };
 use curve_bucket::Objects;
 use curve_client::{MdsClient, VolumeBy};
-use curve_types::parse_duration;
+use curve_types::{ParseDurationError, parse_duration};
 use curve_wire::proto;
 use tokio::sync::oneshot;
 
@@ -72,9 +72,8 @@ fn parse_source(text: &str) -> Result<(SeriesName, VolumeBy), &'static str> {
     Ok((series.parse()?, id.map_or(source.trim().into(), VolumeBy::Id)))
 }
 
-fn parse_age(text: &str) -> Result<Duration, &'static str> {
-    parse_duration(text, 1.., "smhd")
-        .ok_or("expected a positive integer and s, m, h or d, such as 20d")
+fn parse_age(text: &str) -> Result<Duration, ParseDurationError> {
+    parse_duration(text, 1..=u64::MAX)
 }
 
 fn print_warning(text: &str) {

@@ -5,6 +5,7 @@ use std::path::Path;
 
 use anyhow::{Context, Result};
 use curve_e2e::facts::Facts;
+use curve_types::DURATION_PATTERN;
 use prost_types::{DescriptorProto, EnumDescriptorProto};
 use serde_json::Value;
 
@@ -17,6 +18,10 @@ const PROTOS: [(&str, &[&str]); 3] = [
 /// The JSON schema keywords that determine the accepted values and the default.
 const CONSTRAINTS: [&str; 7] =
     ["type", "default", "required", "minimum", "maximum", "pattern", "maxLength"];
+/// Released constraints of durations. A field with `DURATION_PATTERN` and a greater length accepts
+/// all that they did.
+const NARROWER_DURATIONS: [&str; 3] =
+    [r#"pattern: "^[1-9][0-9]*[smh]$""#, r#"pattern: "^[1-9][0-9]*[smhd]$""#, "maxLength: 10"];
 
 fn yaml(path: &Path) -> Result<Value> {
     let text = fs::read_to_string(path).with_context(|| format!("read {}", path.display()))?;
@@ -65,6 +70,9 @@ fn add_schema(facts: &mut Facts, path: &str, schema: &Value) {
             }
             _ => {}
         }
+    }
+    if schema["pattern"] == DURATION_PATTERN && schema["maxLength"] == 32 {
+        NARROWER_DURATIONS.iter().for_each(|constraint| facts.add(format!("{path} {constraint}")));
     }
     items(&schema["enum"]).for_each(|value| facts.add(format!("{path} value: {value}")));
     for (name, field) in schema["properties"].as_object().into_iter().flatten() {
