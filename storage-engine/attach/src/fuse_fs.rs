@@ -4,6 +4,7 @@ mod attributes;
 mod caller;
 mod convert;
 mod file_io;
+pub mod handover;
 mod locks;
 mod metrics;
 mod options;

@@ -113,7 +113,7 @@ mod tests {
     use curve_wire::proto::BucketOptions;
 
     use super::*;
-    use crate::file_system::Verb;
+    use crate::command::fs::Verb;
 
     #[derive(Parser)]
     struct Command {

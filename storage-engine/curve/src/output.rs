@@ -1,6 +1,8 @@
 //! Output formatting: tables, JSON and errors.
 
 use anyhow::{Context, Result};
+use curve_report::inventory::Entry;
+use curve_report::text::id_text;
 use curve_wire::proto::IoRates;
 use serde_json::{Value, json};
 
@@ -40,24 +42,9 @@ pub fn table(head: &[&str], rows: &[Vec<String>]) -> String {
     text
 }
 
-/// Formats a count compactly: 640, 1.1k, 12k.
-pub fn count_text(count: u64) -> String {
-    match count {
-        ..1000 => count.to_string(),
-        1000..10_000 => format!("{:.1}k", count as f64 / 1e3),
-        10_000..1_000_000 => format!("{}k", count / 1000),
-        _ => format!("{:.1}M", count as f64 / 1e6),
-    }
-}
-
 /// Quotes text for a shell.
 pub fn shell_word(text: &str) -> String {
     format!("'{}'", text.replace('\'', r"'\''"))
-}
-
-/// Empty for 0, which means that there was no IO.
-pub fn latency_text(micros: u64) -> String {
-    if micros == 0 { String::new() } else { format!("{:.1} ms", micros as f64 / 1e3) }
 }
 
 pub fn rates_json(rates: &IoRates) -> Value {
@@ -69,6 +56,22 @@ pub fn rates_json(rates: &IoRates) -> Value {
         "written_bytes": written_bytes,
         "write_us_p99": write_us_p99,
         "read_us_p99": read_us_p99,
+    })
+}
+
+pub fn entry_json(entry: &Entry) -> Value {
+    let claims =
+        entry.claims.iter().map(|claim| json!({"namespace": claim.namespace, "name": claim.name}));
+    json!({
+        "name": entry.name,
+        "id": id_text(&entry.id),
+        "kind": entry.kind(),
+        "store": entry.store,
+        "size": entry.size,
+        "claims": Value::from_iter(claims),
+        "pods": entry.pods,
+        "nodes": entry.nodes,
+        "rates": entry.rates.as_ref().map(rates_json),
     })
 }
 
@@ -96,20 +99,6 @@ pub fn print_error(error: &anyhow::Error) {
     eprintln!("error: {error:#}");
 }
 
-/// Formats a binary UUID. Returns an empty string if it is nil or malformed.
-pub fn id_text(bytes: &[u8]) -> String {
-    match uuid::Uuid::from_slice(bytes) {
-        Ok(id) if !id.is_nil() => id.to_string(),
-        _ => String::new(),
-    }
-}
-
-/// `2026-01-31T12:34:56Z`
-pub fn time_text(unix_ms: u64) -> String {
-    let seconds = i64::try_from(unix_ms / 1000).unwrap_or(i64::MAX);
-    jiff::Timestamp::from_second(seconds).map_or_else(|_| String::new(), |time| time.to_string())
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -118,12 +107,5 @@ mod tests {
     fn columns_line_up() {
         let rows = [vec!["a".into(), "10 GiB".into()], vec!["longer".into(), String::new()]];
         assert_eq!(table(&["NAME", "SIZE"], &rows), "NAME    SIZE\na       10 GiB\nlonger\n");
-    }
-
-    #[test]
-    fn times_read_as_dates() {
-        assert_eq!(time_text(0), "1970-01-01T00:00:00Z");
-        assert_eq!(time_text(1_769_862_896_789), "2026-01-31T12:34:56Z");
-        assert_eq!(time_text(u64::MAX), "");
     }
 }

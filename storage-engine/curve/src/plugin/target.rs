@@ -17,7 +17,7 @@ use kube::{Api, Client, Config, ResourceExt};
 
 use super::Flags;
 use super::tunnel::Tunnel;
-use crate::no_cluster::NoCluster;
+use crate::connection::NoCluster;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 

@@ -1,0 +1,154 @@
+//! `curve backup`: the commands that need only the bucket, and no cluster.
+
+use anyhow::{Context, Result, ensure};
+use curve_backup::{Backup, BackupRef, Series, SeriesName};
+use curve_bucket::Objects;
+use curve_report::text::{id_text, time_text};
+use curve_types::ByteSize;
+use curve_wire::proto::Bucket;
+use serde_json::json;
+
+use crate::bucket_access::AccessArgs;
+use crate::lifetime;
+use crate::output::{self, Format, OutputArgs, print_error, table};
+use crate::progress;
+
+#[derive(clap::Args)]
+#[command(after_help = "Example:
+  curve backup list --bucket backups --endpoint https://minio.example.com")]
+pub struct Args {
+    #[command(flatten)]
+    output: OutputArgs,
+    #[command(subcommand)]
+    verb: Verb,
+}
+
+#[derive(clap::Subcommand)]
+enum Verb {
+    /// List backups, oldest first.
+    #[command(after_help = "Example:
+  curve backup list --bucket backups")]
+    List {
+        /// Only this series and those below it.
+        series: Option<SeriesName>,
+        #[command(flatten)]
+        bucket: BucketArgs,
+    },
+    /// Download a backup and verify its checksums.
+    #[command(after_help = "Example:
+  curve backup verify data --bucket backups")]
+    Verify {
+        /// Without a name, the latest backup of the series.
+        #[arg(value_name = "SERIES[@NAME]")]
+        backup: BackupRef,
+        #[command(flatten)]
+        bucket: BucketArgs,
+    },
+    /// Delete a backup, and the data that no other one needs. Succeeds if it does not exist.
+    #[command(after_help = "Example:
+  curve backup delete data@before-upgrade --bucket backups")]
+    Delete {
+        #[arg(value_name = "SERIES@NAME")]
+        backup: BackupRef,
+        #[command(flatten)]
+        bucket: BucketArgs,
+    },
+}
+
+/// Where backups are stored.
+#[derive(clap::Args)]
+pub struct BucketArgs {
+    /// S3 bucket of the backups.
+    #[arg(long)]
+    bucket: String,
+    /// S3 endpoint. Defaults to Amazon S3.
+    #[arg(long, value_name = "URL")]
+    endpoint: Option<String>,
+    /// Region of the bucket. [default: us-east-1]
+    #[arg(long)]
+    region: Option<String>,
+    /// Prefix for all object keys.
+    #[arg(long)]
+    prefix: Option<String>,
+    #[command(flatten)]
+    access: AccessArgs,
+}
+
+impl BucketArgs {
+    pub fn resolve(self) -> Result<Bucket> {
+        let [endpoint, region, prefix] =
+            [self.endpoint, self.region, self.prefix].map(Option::unwrap_or_default);
+        let mut bucket =
+            Bucket { name: self.bucket, endpoint, region, prefix, ..Bucket::default() };
+        curve_bucket::trim_location(&mut bucket);
+        self.access.apply(bucket)
+    }
+
+    pub async fn open(self) -> Result<Objects> {
+        Ok(Objects::open(&self.resolve()?).await?)
+    }
+}
+
+pub fn run(Args { output, verb }: Args) -> Result<()> {
+    lifetime::run_command(async move {
+        match verb {
+            Verb::List { series, bucket } => {
+                list(output.output, &bucket.open().await?, series).await
+            }
+            Verb::Verify { backup: BackupRef { series, name }, bucket } => {
+                let series = Series::new(&bucket.open().await?, series);
+                let backup = series.find(name.as_deref()).await?;
+                let name = series.name.clone();
+                series.with_progress(progress::transfer("verify")).verify(&backup.manifest).await?;
+                print(output.output, &[(name, backup)])
+            }
+            Verb::Delete { backup: BackupRef { series, name }, bucket } => {
+                let name =
+                    name.with_context(|| format!("backup is \"{series}\": expected SERIES@NAME"))?;
+                let series = Series::new(&bucket.open().await?, series)
+                    .with_warnings(|text| eprintln!("warning: {text}"));
+                series.delete(&name).await?;
+                if !series.collect_garbage().await.context("delete the backup's data")? {
+                    eprintln!(
+                        "a backup or restore is running or was killed: the next deletion frees the space"
+                    );
+                }
+                Ok(())
+            }
+        }
+    })
+}
+
+async fn list(format: Format, bucket: &Objects, under: Option<SeriesName>) -> Result<()> {
+    let (mut backups, mut unreadable) = (Vec::new(), 0);
+    for series in Series::all(bucket, under).await? {
+        let listing = series.list().await?;
+        backups.extend(listing.backups.into_iter().map(|backup| (series.name.clone(), backup)));
+        unreadable += listing.unreadable.len();
+        listing.unreadable.into_iter().for_each(|error| print_error(&error.into()));
+    }
+    print(format, &backups)?;
+    ensure!(unreadable == 0, "{unreadable} backups are unreadable");
+    Ok(())
+}
+
+pub fn print(format: Format, backups: &[(SeriesName, Backup)]) -> Result<()> {
+    let json = |(series, Backup { name, manifest }): &(SeriesName, Backup)| {
+        json!({
+            "series": series.to_string(),
+            "name": name,
+            "volume_id": id_text(&manifest.volume_id),
+            "created_unix_ms": manifest.created_unix_ms,
+            "size": manifest.size,
+            "uploaded": manifest.uploaded,
+        })
+    };
+    let row = |(series, Backup { name, manifest }): &(SeriesName, Backup)| {
+        let [size, uploaded] =
+            [manifest.size, manifest.uploaded].map(|bytes| ByteSize(bytes).to_string());
+        vec![format!("{series}@{name}"), time_text(manifest.created_unix_ms), size, uploaded]
+    };
+    let head = ["BACKUP", "CREATED", "SIZE", "UPLOADED"];
+    let text = || table(&head, &Vec::from_iter(backups.iter().map(row)));
+    output::print(format, || backups.iter().map(json).collect(), text)
+}

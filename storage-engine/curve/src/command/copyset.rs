@@ -1,0 +1,175 @@
+//! `curve copyset`.
+
+use anyhow::{Result, bail, ensure};
+use clap::Subcommand;
+use curve_report::text::health_name;
+use curve_wire::proto::{CopysetStatus, Health, ReplicaStatus};
+use serde_json::{Value, json};
+
+use crate::connection::ClusterArgs;
+use crate::lifetime;
+use crate::output::{self, OutputArgs, table};
+
+#[derive(clap::Args)]
+#[command(after_help = "Example:
+  curve copyset list")]
+pub struct Args {
+    #[command(flatten)]
+    cluster: ClusterArgs,
+    #[command(flatten)]
+    output: OutputArgs,
+    #[command(subcommand)]
+    verb: Verb,
+}
+
+#[derive(Subcommand)]
+enum Verb {
+    /// List copysets with their replicas and health.
+    #[command(after_help = "Example:
+  curve copyset list -o json | jq '.[] | select(.health == \"error\")'")]
+    List,
+    /// Recover copysets that have permanently lost their quorum from one surviving replica. Data
+    /// that only the other replicas had is lost, including acknowledged writes.
+    ///
+    /// The lost replicas must either never come back, or be started only while the MDS is
+    /// reachable, so that it can order them to discard their data.
+    #[command(after_help = "Example:
+  curve copyset recover 3 7                           # dry run
+  curve copyset recover --all --accept-data-loss")]
+    Recover {
+        /// Copyset IDs, as shown by `curve copyset list`.
+        #[arg(required_unless_present = "all", conflicts_with = "all")]
+        copysets: Vec<u32>,
+        /// Recover every unavailable copyset that has a surviving replica.
+        #[arg(long)]
+        all: bool,
+        /// Confirm the recovery. Without this flag, only report what would be lost.
+        #[arg(long)]
+        accept_data_loss: bool,
+    },
+}
+
+pub fn run(args: Args) -> Result<()> {
+    let Args { cluster, output, verb } = args;
+    lifetime::run_command(async move {
+        let mds = cluster.connect().await?;
+        let known = mds.list_copysets().await?;
+        let (asked, all, accepted) = match verb {
+            Verb::List => {
+                let json = || known.iter().map(copyset_json).collect();
+                return output::print(output.output, json, || list(&known));
+            }
+            Verb::Recover { copysets, all, accept_data_loss } => (copysets, all, accept_data_loss),
+        };
+        let chosen = choose(&known, &asked, all)?;
+        ensure!(accepted, "{}", warning(&chosen));
+        let ids: Vec<u32> = chosen.iter().map(|copyset| copyset.id).collect();
+        mds.recover_copysets(ids.clone()).await?;
+        let json = || json!({"recovered": ids});
+        let text =
+            || format!("recovering {} copysets; see `curve status` for progress\n", ids.len());
+        output::print(output.output, json, text)
+    })
+}
+
+/// Selects the copysets to recover: all recoverable ones, or those in `asked`.
+fn choose<'a>(
+    known: &'a [CopysetStatus],
+    asked: &[u32],
+    all: bool,
+) -> Result<Vec<&'a CopysetStatus>> {
+    if all {
+        let left = known.iter().filter(|copyset| !copyset.survivor.is_empty());
+        let left: Vec<_> = left.collect();
+        ensure!(!left.is_empty(), "there is no copyset to recover: see `curve copyset list`");
+        return Ok(left);
+    }
+    let find = |id: &u32| match known.iter().find(|copyset| copyset.id == *id) {
+        None => bail!("copyset {id} does not exist: see `curve copyset list`"),
+        Some(copyset) if !copyset.irrecoverable.is_empty() => bail!("{}", copyset.irrecoverable),
+        Some(copyset) if copyset.survivor.is_empty() => {
+            bail!("copyset {id} is available: there is nothing to recover")
+        }
+        Some(copyset) => Ok(copyset),
+    };
+    asked.iter().map(find).collect()
+}
+
+fn warning(chosen: &[&CopysetStatus]) -> String {
+    let mut text = "recovery can lose data; pass --accept-data-loss if the other replicas are \
+                    permanently lost:"
+        .to_owned();
+    for copyset in chosen {
+        let others = copyset.replicas.iter().filter(|replica| replica.name != copyset.survivor);
+        let others: Vec<&str> = others.map(|replica| replica.name.as_str()).collect();
+        text += &format!(
+            "\n  copyset {} would be recovered from {}; data held only by {} is lost",
+            copyset.id,
+            copyset.survivor,
+            others.join(" or ")
+        );
+    }
+    text
+}
+
+fn replica_text(replica: &ReplicaStatus) -> String {
+    let mark = match (replica.up, replica.leader) {
+        (_, true) => " (leader)",
+        (false, _) => " (down)",
+        _ => "",
+    };
+    format!("{}{mark}", replica.name)
+}
+
+pub fn list(copysets: &[CopysetStatus]) -> String {
+    let row = |copyset: &CopysetStatus| {
+        let replicas: Vec<String> = copyset.replicas.iter().map(replica_text).collect();
+        let state = match copyset.health() {
+            Health::Ok => "healthy",
+            Health::Warn => "degraded",
+            Health::Error | Health::Unknown => "unavailable",
+        };
+        let (id, shards) = (copyset.id.to_string(), copyset.shards.to_string());
+        vec![id, copyset.pool.clone(), shards, state.to_owned(), replicas.join(", ")]
+    };
+    let rows: Vec<_> = copysets.iter().map(row).collect();
+    table(&["ID", "POOL", "SHARDS", "STATE", "REPLICAS"], &rows)
+}
+
+pub fn copyset_json(copyset: &CopysetStatus) -> Value {
+    let replica = |replica: &ReplicaStatus| json!({"name": replica.name, "up": replica.up, "leader": replica.leader});
+    json!({
+        "id": copyset.id,
+        "pool": copyset.pool,
+        "shards": copyset.shards,
+        "health": health_name(copyset.health),
+        "replicas": copyset.replicas.iter().map(replica).collect::<Vec<_>>(),
+        "survivor": copyset.survivor,
+        "irrecoverable": copyset.irrecoverable,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_recovery_warning_names_the_survivor_and_the_lost_replicas() {
+        let replica = |name: &str, up| ReplicaStatus { name: name.to_owned(), up, leader: false };
+        let lost = CopysetStatus {
+            id: 3,
+            health: Health::Error.into(),
+            replicas: vec![replica("a", true), replica("b", false), replica("c", false)],
+            survivor: "a".to_owned(),
+            ..Default::default()
+        };
+        let whole = CopysetStatus { id: 4, health: Health::Ok.into(), ..Default::default() };
+        let known = [lost.clone(), whole];
+        assert!(list(&known).contains("unavailable  a, b (down), c (down)"), "{}", list(&known));
+        let chosen = choose(&known, &[], true).expect("one");
+        assert_eq!(chosen, [&lost]);
+        assert!(warning(&chosen).ends_with("recovered from a; data held only by b or c is lost"));
+        assert!(choose(&known, &[3, 4], false).is_err());
+        assert!(choose(&known, &[5], false).is_err());
+    }
+}

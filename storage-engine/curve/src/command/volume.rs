@@ -1,0 +1,397 @@
+//! `curve volume`.
+
+mod attach;
+mod backup;
+mod export;
+mod limits;
+mod locate;
+mod snapshot;
+
+use anyhow::Result;
+use clap::{ArgGroup, Subcommand};
+use curve_client::{CreateVolume, MdsClient, VolumeBy};
+use curve_report::inventory;
+use curve_report::text::{count_text, id_text, latency_text};
+use curve_types::{ByteSize, Epoch, StripeUnit, VolumeLimits};
+use curve_wire::policy::tenant_name;
+use curve_wire::proto::{self, IoRates};
+use serde_json::{Value, json};
+
+use self::limits::LimitArgs;
+use self::snapshot::SnapshotName;
+use crate::connection::ClusterArgs;
+use crate::lifetime;
+use crate::output::{self, Format, OutputArgs, rates_json, table};
+use crate::plugin::NamespaceOf;
+
+#[derive(clap::Args)]
+#[command(after_help = "Example:
+  curve volume create data --size 10Gi
+  curve volume attach data")]
+pub struct Args {
+    #[command(flatten)]
+    cluster: ClusterArgs,
+    #[command(flatten)]
+    output: OutputArgs,
+    #[command(subcommand)]
+    verb: Verb,
+}
+
+#[derive(Subcommand)]
+enum Verb {
+    /// Create a volume. Succeeds if one with the same name, pool, size and limits exists.
+    #[command(after_help = "Example:
+  curve volume create data --size 10Gi
+  curve volume create slow --size 10Gi --iops 500 --bytes-per-second 50Mi
+  curve volume create copy --from data@nightly")]
+    Create {
+        name: String,
+        /// Size, such as 512Mi or 1.5Ti; rounded up to a multiple of 512 bytes. With --from,
+        /// defaults to the snapshot's size.
+        #[arg(long, required_unless_present = "from")]
+        size: Option<ByteSize>,
+        /// Pool. Defaults to "default", or with --from to the snapshot's pool.
+        #[arg(long)]
+        pool: Option<String>,
+        /// Clone this snapshot. The time this takes does not depend on the amount of data.
+        #[arg(long, value_name = "VOLUME@SNAPSHOT")]
+        from: Option<SnapshotName>,
+        /// Consecutive bytes stored in one chunk before moving on to another disk: a power of two
+        /// from 64Ki to 4Mi (the default).
+        #[arg(long, value_name = "SIZE", conflicts_with = "from")]
+        stripe_unit: Option<StripeUnit>,
+        /// Owner. Defaults to the tenant of the credential or of the snapshot.
+        #[arg(long)]
+        tenant: Option<String>,
+        #[command(flatten)]
+        limits: LimitArgs,
+    },
+    /// List all volumes.
+    #[command(after_help = "Example:
+  curve volume list -o json | jq -r .[].name")]
+    List,
+    /// Show one volume.
+    #[command(after_help = "Example:
+  curve volume show data")]
+    Show { name: String },
+    /// Show the replicas, leaders and attachments of a claim, volume or file system.
+    #[command(after_help = "Example:
+  kubectl curve volume locate shop/data-postgres-0
+  curve volume locate data")]
+    Locate {
+        #[arg(value_name = "[NAMESPACE/]NAME")]
+        name: String,
+    },
+    /// Expand a volume, and its block device if it is attached on this machine.
+    #[command(after_help = "Example:
+  curve volume resize data --size 20Gi")]
+    Resize {
+        name: String,
+        /// New size; volumes cannot shrink.
+        #[arg(long)]
+        size: ByteSize,
+        #[command(flatten)]
+        state: attach::StateArgs,
+    },
+    /// Set a volume's IO rate limits; omitted limits are unchanged. Attached clients apply them
+    /// within ten seconds.
+    #[command(
+        group(ArgGroup::new("limit").required(true).multiple(true).args(limits::FLAGS)),
+        after_help = "Example:
+  curve volume set-qos data --write-iops 500 --bytes-per-second 100Mi --burst-seconds 30
+  curve volume set-qos data --write-iops unlimited"
+    )]
+    SetQos {
+        name: String,
+        #[command(flatten)]
+        limits: LimitArgs,
+    },
+    /// Delete a volume and its data, but not its snapshots. Succeeds if it does not exist.
+    #[command(after_help = "Example:
+  curve volume delete data")]
+    Delete {
+        #[arg(value_parser = no_snapshot)]
+        name: String,
+    },
+    /// Create, list and delete point-in-time snapshots.
+    #[command(after_help = "Example:
+  curve volume snapshot create data@before-upgrade
+  curve volume export data@before-upgrade --read-only --nbd unix:/tmp/old.sock")]
+    Snapshot {
+        #[command(subcommand)]
+        verb: snapshot::Verb,
+    },
+    /// Roll a detached volume back to one of its snapshots. Later writes are lost unless another
+    /// snapshot contains them.
+    #[command(after_help = "Example:
+  curve volume snapshot create data@before-rollback
+  curve volume rollback data@nightly")]
+    Rollback {
+        #[arg(value_name = "VOLUME@SNAPSHOT")]
+        snapshot: SnapshotName,
+    },
+    /// Copy volumes or snapshots to S3. Uploads only the blocks that changed since the latest backup
+    /// whose snapshot still exists.
+    #[command(after_help = "Example:
+  export AWS_ACCESS_KEY_ID=… AWS_SECRET_ACCESS_KEY=…
+  curve volume backup data --keep 7 --bucket backups --endpoint https://minio.example.com
+  curve volume backup data@before-upgrade --bucket backups")]
+    Backup(Box<backup::BackupArgs>),
+    /// Create a volume from a backup, which may be of another cluster.
+    #[command(after_help = "Example:
+  curve volume restore data --bucket backups
+  curve volume restore data@before-upgrade --name old-data --bucket backups")]
+    Restore(Box<backup::RestoreArgs>),
+    /// Serve a volume over NBD until SIGTERM.
+    #[command(after_help = "Example:
+  curve volume export data --nbd unix:/tmp/data.sock
+  nbdcopy image.raw 'nbd+unix:///data?socket=/tmp/data.sock'")]
+    Export(export::Args),
+    /// Attach a volume as a block device on this machine and print its path. Requires root.
+    #[command(after_help = "Example:
+  device=$(curve volume attach data) && mkfs.ext4 $device")]
+    Attach(attach::Args),
+    /// Detach a volume's block device from this machine.
+    #[command(after_help = "Example:
+  curve volume detach data")]
+    Detach {
+        name: String,
+        /// Fail all IO of the device first, including IO that waits. Unwritten data is lost.
+        #[arg(long)]
+        force: bool,
+        #[command(flatten)]
+        state: attach::StateArgs,
+    },
+}
+
+/// How a volume is attached.
+#[derive(clap::Args, Clone, Copy)]
+struct Mode {
+    /// Fence the volume's current attachments.
+    #[arg(long)]
+    force: bool,
+    /// Attach the volume read-only.
+    #[arg(long)]
+    read_only: bool,
+    /// Fail IO that has waited this long for the cluster, such as 10m. By default it waits until
+    /// the volume is fenced.
+    #[arg(long, value_name = "DURATION", value_parser = curve_types::parse_io_deadline)]
+    io_deadline: Option<std::time::Duration>,
+}
+
+/// Rounds up a size such as `1.1Gi`. The MDS refuses one that is too large to round.
+fn whole_sectors(size: ByteSize) -> u64 {
+    size.0.checked_next_multiple_of(512).unwrap_or(size.0)
+}
+
+pub fn run(args: Args) -> Result<()> {
+    let Args { cluster, output, verb } = args;
+    let format = output.output;
+    if matches!(verb, Verb::Attach(_) | Verb::Detach { .. }) {
+        cluster.path()?;
+    }
+    lifetime::run_command(async move {
+        let is_about_claim = matches!(verb, Verb::Locate { .. });
+        let found = cluster
+            .open(if is_about_claim { NamespaceOf::Claims } else { NamespaceOf::Cluster })
+            .await?;
+        let mds = found.mds.clone();
+        match verb {
+            Verb::Create { name, size, pool, from, stripe_unit, tenant, limits } => {
+                let owner = tenant.map(proto::owner::By::Tenant);
+                let limits = limits.change().apply_to(VolumeLimits::default());
+                let source = from.map(|snapshot| VolumeBy::from(&*snapshot.to_string()));
+                let (pool, size) = (pool.unwrap_or_default(), size.map_or(0, whole_sectors));
+                let stripe_unit = stripe_unit.unwrap_or_default();
+                let volume = CreateVolume { name, pool, size, limits, stripe_unit, source, owner };
+                let volume = mds.create_volume(volume).await?;
+                print_one(format, &volume, None)
+            }
+            Verb::Locate { name } => locate::run(&found, &name, format).await,
+            Verb::List => list(format, &mds).await,
+            Verb::Show { name } => {
+                let volume = mds.get_volume(&*name).await?;
+                let snapshots = mds.all_snapshots(Some(VolumeBy::from(&*name))).await?;
+                let used = inventory::usage(&mds).await.get(&volume.id).copied();
+                print_one(format, &volume, Some(&Data { snapshots, used }))
+            }
+            Verb::Resize { name, size, state } => {
+                let volume = mds.resize_volume(&*name, whole_sectors(size)).await?;
+                attach::resize(&state, &mds, &volume).await?;
+                print_one(format, &volume, None)
+            }
+            Verb::SetQos { name, limits } => {
+                let volume = mds.set_volume_limits(&*name, limits.change()).await?;
+                print_one(format, &volume, None)
+            }
+            Verb::Delete { name } => Ok(mds.delete_volume(&*name).await?),
+            Verb::Snapshot { verb } => snapshot::run(verb, format, &mds).await,
+            Verb::Rollback { snapshot } => {
+                let name = snapshot.to_string();
+                let volume = mds.rollback_volume(&*snapshot.volume, &*name).await?;
+                print_one(format, &volume, None)
+            }
+            Verb::Backup(args) => backup::back_up(*args, format, &mds).await,
+            Verb::Restore(args) => print_one(format, &backup::restore(*args, &mds).await?, None),
+            Verb::Export(args) => export::run(args, &mds).await,
+            Verb::Attach(args) => attach::attach(args, &cluster, &mds, format).await,
+            Verb::Detach { name, force, state } => attach::detach(&state, &mds, &name, force).await,
+        }
+    })
+}
+
+/// Details that only `list` and `show` fetch.
+struct Data {
+    snapshots: Vec<proto::Volume>,
+    /// Bytes in use; `None` while a copyset is unreachable.
+    used: Option<u64>,
+}
+
+async fn list(format: Format, mds: &MdsClient) -> Result<()> {
+    let volumes = inventory::volumes(mds).await?;
+    let (snapshots, used) = (mds.all_snapshots(None).await?, inventory::usage(mds).await);
+    let data_of = |volume: &proto::Volume| Data {
+        snapshots: snapshots
+            .iter()
+            .filter(|found| snapshot::is_of(found, volume))
+            .cloned()
+            .collect(),
+        used: used.get(&volume.id).copied(),
+    };
+    let json =
+        || volumes.iter().map(|volume| volume_json(volume, Some(&data_of(volume)))).collect();
+    output::print(format, json, || {
+        let row = |volume: &proto::Volume| {
+            let Data { snapshots, used } = data_of(volume);
+            let [iops, p99] = rates_text(volume);
+            vec![
+                volume.name.clone(),
+                ByteSize(volume.size).to_string(),
+                used.map_or_else(String::new, |used| ByteSize(used).to_string()),
+                volume.pool_name.clone(),
+                snapshots.len().to_string(),
+                attached_to(volume),
+                iops,
+                p99,
+            ]
+        };
+        let rows: Vec<Vec<String>> = volumes.iter().map(row).collect();
+        let head =
+            ["NAME", "SIZE", "USED", "POOL", "SNAPSHOTS", "ATTACHED TO", "IOPS r/w", "P99 WRITE"];
+        table(&head, &rows)
+    })
+}
+
+fn attached_to(volume: &proto::Volume) -> String {
+    let sessions = volume.sessions.iter();
+    let each = sessions.map(|s| format!("{} (epoch {})", s.node, Epoch(s.epoch).attachment()));
+    each.collect::<Vec<_>>().join(", ")
+}
+
+/// Formats the IOPS summed over all sessions, and the highest p99 write latency among them.
+fn rates_text(volume: &proto::Volume) -> [String; 2] {
+    let rates: Vec<_> = volume.sessions.iter().filter_map(|session| session.rates).collect();
+    if rates.is_empty() {
+        return Default::default();
+    }
+    let sum: IoRates = rates.into_iter().sum();
+    [
+        format!("{}/{}", count_text(sum.reads), count_text(sum.writes)),
+        latency_text(sum.write_us_p99),
+    ]
+}
+
+fn print_one(format: Format, volume: &proto::Volume, data: Option<&Data>) -> Result<()> {
+    output::print(
+        format,
+        || volume_json(volume, data),
+        || {
+            let size = ByteSize(volume.size);
+            let mut text = format!("{}  {size}  pool {}", volume.name, volume.pool_name);
+            text += &format!("\nid           {}", id_text(&volume.id));
+            if !volume.tenant.is_empty() {
+                text += &format!("\ntenant       {}", volume.tenant);
+            }
+            if volume.stripe_unit != 0 {
+                text += &format!("\nstripe unit  {}", ByteSize(volume.stripe_unit));
+            }
+            let attached = attached_to(volume);
+            if !attached.is_empty() {
+                text += &format!("\nattached to  {attached}");
+            }
+            let limits = limits::text(limits(volume));
+            if !limits.is_empty() {
+                text += &format!("\nlimits       {limits}");
+            }
+            if !volume.published_nodes.is_empty() {
+                text += &format!("\npublished to {}", volume.published_nodes.join(", "));
+            }
+            let Some(data) = data else { return text + "\n" };
+            if let Some(used) = data.used {
+                text += &format!("\nused         {}", ByteSize(used));
+            }
+            let names: Vec<&str> = data.snapshots.iter().map(|snapshot| &*snapshot.name).collect();
+            if !names.is_empty() {
+                text += &format!("\nsnapshots    {}", names.join(", "));
+            }
+            text + "\n"
+        },
+    )
+}
+
+fn limits(volume: &proto::Volume) -> VolumeLimits {
+    volume.limits.unwrap_or_default().into()
+}
+
+fn volume_json(volume: &proto::Volume, data: Option<&Data>) -> Value {
+    let sessions = volume.sessions.iter().map(|session| {
+        json!({
+            "id": session.id,
+            "node": session.node,
+            "epoch": session.epoch,
+            "read_only": session.read_only,
+            "last_seen_ms": session.last_seen_ms,
+            "rates": session.rates.as_ref().map(rates_json),
+        })
+    });
+    let mut json = json!({
+        "name": volume.name,
+        "id": id_text(&volume.id),
+        "size": volume.size,
+        "pool": volume.pool_name,
+        "tenant": tenant_name(&volume.tenant),
+        "epoch": volume.epoch,
+        "sessions": sessions.collect::<Vec<_>>(),
+        "published_nodes": volume.published_nodes,
+        "created_unix_ms": volume.created_unix_ms,
+        "deleting": volume.deleting,
+        "limits": limits::json(limits(volume)),
+        "stripe_unit": volume.stripe_unit,
+        "source_id": id_text(&volume.source_id),
+    });
+    if let Some(Data { snapshots, used }) = data {
+        let names = snapshots.iter().map(|snapshot| json!(snapshot.name));
+        json["snapshots"] = names.collect();
+        json["used"] = json!(used);
+    }
+    json
+}
+
+/// Rejects snapshot names in `volume delete`. Snapshots have their own delete command, so that a
+/// typo cannot delete the volume instead of a snapshot.
+fn no_snapshot(name: &str) -> Result<String, String> {
+    match name.contains('@') {
+        false => Ok(name.to_owned()),
+        true => {
+            Err(format!("it is a snapshot: delete it with `curve volume snapshot delete {name}`"))
+        }
+    }
+}
+
+/// The node name under which the CLI attaches volumes. It differs from the host name, which a
+/// Kubernetes node's agent uses, so that the CLI cannot take over that agent's volumes without
+/// `--force`.
+pub fn node_name() -> Result<String> {
+    let name = nix::unistd::gethostname()?;
+    Ok(format!("{}.cli", name.to_string_lossy()))
+}

@@ -1,0 +1,155 @@
+//! `curve volume backup` and `curve volume restore`.
+
+use std::num::NonZeroUsize;
+use std::time::Duration;
+
+use anyhow::{Context, Result, anyhow, bail, ensure};
+use clap::builder::NonEmptyStringValueParser;
+use curve_backup::{
+    BackupOptions, BackupRef, Series, SeriesName, restore_new, restore_over, snapshot_prefix,
+};
+use curve_bucket::Objects;
+use curve_client::{MdsClient, VolumeBy};
+use curve_types::{ParseDurationError, parse_duration};
+use curve_wire::proto;
+use tokio::sync::oneshot;
+
+use crate::command::backup::{BucketArgs, print};
+use crate::output::{Format, print_error};
+use crate::{lifetime, progress};
+
+#[derive(clap::Args)]
+pub struct BackupArgs {
+    /// A snapshot is backed up under its name. For a volume, a snapshot is taken and kept until the
+    /// next backup. SERIES is the directory in the bucket, and defaults to the volume's name.
+    #[arg(value_name = "[SERIES=]VOLUME[@SNAPSHOT]", required = true, value_parser = parse_source)]
+    sources: Vec<(SeriesName, VolumeBy)>,
+    /// Afterwards delete all but this many backups of each volume.
+    #[arg(long, value_name = "COUNT")]
+    keep: Option<NonZeroUsize>,
+    /// Upload all data, sharing none with earlier backups. Replaces a backup of the same snapshot.
+    #[arg(long)]
+    full: bool,
+    /// Upload data again instead of sharing objects of this age with earlier backups, such as 20d.
+    #[arg(long, value_name = "AGE", value_parser = parse_age)]
+    max_data_age: Option<Duration>,
+    /// Skip the volumes that already have a backup made with this ID, for retries.
+    #[arg(long, value_name = "ID", value_parser = NonEmptyStringValueParser::new())]
+    request_id: Option<String>,
+    /// Names the snapshots after this text instead of the destination. Set by the operator.
+    #[arg(long, hide = true)]
+    snapshot_owner: Option<String>,
+    #[command(flatten)]
+    bucket: BucketArgs,
+}
+
+#[derive(clap::Args)]
+pub struct RestoreArgs {
+    /// Without a name, the latest backup of the series.
+    #[arg(value_name = "SERIES[@NAME]")]
+    backup: BackupRef,
+    /// Name of the volume. Defaults to the last part of the series' name.
+    #[arg(long)]
+    name: Option<String>,
+    /// Pool of the new volume.
+    #[arg(long, default_value = "default")]
+    pool: String,
+    /// Replace all data of an existing, detached volume. Do not use it until this has succeeded.
+    #[arg(long, requires = "name", conflicts_with = "pool")]
+    overwrite: bool,
+    /// Overwrite without first checking that the whole backup is readable, which halves the download.
+    #[arg(long, requires = "overwrite")]
+    no_verify: bool,
+    #[command(flatten)]
+    bucket: BucketArgs,
+}
+
+fn parse_source(text: &str) -> Result<(SeriesName, VolumeBy), &'static str> {
+    let volume = text.split('@').next().unwrap_or(text);
+    let (series, source) = text.split_once('=').unwrap_or((volume, text));
+    // The operator knows only the IDs in volume handles.
+    let id = source.strip_prefix("id:").and_then(|id| id.parse().ok());
+    Ok((series.parse()?, id.map_or(source.trim().into(), VolumeBy::Id)))
+}
+
+fn parse_age(text: &str) -> Result<Duration, ParseDurationError> {
+    parse_duration(text, 1..=u64::MAX)
+}
+
+fn print_warning(text: &str) {
+    eprintln!("warning: {text}");
+}
+
+/// One failing volume does not keep the others from being backed up.
+pub async fn back_up(args: BackupArgs, format: Format, mds: &MdsClient) -> Result<()> {
+    let BackupArgs { sources, keep, full, max_data_age, request_id, snapshot_owner, bucket } = args;
+    let bucket = bucket.resolve()?;
+    let objects = Objects::open(&bucket).await?;
+    let (mut done, mut errors) = (Vec::new(), Vec::new());
+    for (name, source) in &sources {
+        let place =
+            format!("{} {} {}", bucket.endpoint, bucket.name, objects.path(&name.to_string()));
+        let options = BackupOptions {
+            // With milliseconds, because a name that is taken would select the earlier snapshot.
+            name: jiff::Timestamp::now().strftime("%Y%m%d-%H%M%S%.3f").to_string(),
+            snapshot_prefix: snapshot_prefix(snapshot_owner.as_ref().unwrap_or(&place)),
+            full,
+            data_age_max: max_data_age,
+            request_id: request_id.clone(),
+        };
+        let series = Series::new(&objects, name.clone())
+            .with_cluster(mds)
+            .with_warnings(|text| print_warning(&text))
+            .with_progress(progress::transfer(&format!("back up {name}")));
+        let work = async {
+            if keep.is_some() {
+                // Failed runs may have filled the bucket. An error here recurs below.
+                let _ = series.collect_garbage().await;
+            }
+            let backup = curve_backup::back_up(mds, &series, source.clone(), &options).await?;
+            done.push((name.clone(), backup.clone()));
+            let Some(keep) = keep else { return Ok(()) };
+            series.prune(&backup, keep.get()).await.context("delete old backups")
+        };
+        errors.extend(work.await.with_context(|| format!("back up {name}")).err());
+    }
+    if !done.is_empty() {
+        print(format, &done)?;
+    }
+    errors.iter().for_each(print_error);
+    ensure!(errors.is_empty(), "{} of {} backups failed", errors.len(), sources.len());
+    Ok(())
+}
+
+pub async fn restore(args: RestoreArgs, mds: &MdsClient) -> Result<proto::Volume> {
+    let RestoreArgs { backup, name, pool, overwrite, no_verify, bucket } = args;
+    let path = backup.series.to_string();
+    let name = name.as_deref().or(path.rsplit('/').next()).unwrap_or_default();
+    // The MDS would see the name only after the download.
+    curve_mds::validate_name("--name", name).map_err(|refusal| anyhow!(refusal.message))?;
+    let series = Series::new(&bucket.open().await?, backup.series)
+        .with_warnings(|text| print_warning(&text))
+        .with_progress(progress::transfer("restore"));
+    let backup = series.find(backup.name.as_deref()).await?;
+    let (cancel, cancelled) = oneshot::channel();
+    let first_signal = lifetime::stop_signal()?;
+    let signals = async {
+        first_signal.await;
+        let second_signal = lifetime::stop_signal()?;
+        let _ = cancel.send(());
+        eprintln!("cancelling the restore; interrupt again to skip the cleanup");
+        second_signal.await;
+        bail!("the restore was interrupted before its cleanup had finished")
+    };
+    let cancelled = async { _ = cancelled.await };
+    let work = async {
+        match overwrite {
+            true => restore_over(mds, &series, &backup, name, !no_verify, cancelled).await,
+            false => restore_new(mds, &series, &backup, name, &pool, cancelled).await,
+        }
+    };
+    tokio::select! {
+        volume = work => Ok(volume?),
+        interrupted = signals => interrupted,
+    }
+}
