@@ -18,14 +18,14 @@ use kube::{Api, Resource, ResourceExt};
 use serde_json::{Value, json};
 
 use self::plan::{CONDITION, Cause, LABEL_REVISION, Observed, Step};
-use crate::cluster::inventory::{pod_template, replicas};
-use crate::cluster::names::ClusterKey;
-use crate::cluster::status::Notice;
-use crate::cluster::{rollout, validate};
+use crate::cluster::{ClusterKey, validate};
 use crate::condition::whole_seconds;
 use crate::context::Context;
 use crate::crd::CurveCluster;
 use crate::not_ready::{NotReady, at};
+use crate::notice::Notice;
+use crate::pod::node_of;
+use crate::stateful_set::{is_observed, pod_template, replicas};
 
 pub const SELECTOR: &str = "app.kubernetes.io/name=curve,app.kubernetes.io/component=agent";
 /// On the DaemonSet: the chart's value `agent.updateStrategy`.
@@ -113,7 +113,7 @@ async fn outdated_cluster(context: &Context) -> Result<Option<ClusterKey>, NotRe
             let updated =
                 set.status.as_ref().and_then(|status| status.updated_replicas).unwrap_or(0);
             image(pod_template(set)) == wanted
-                && rollout::is_observed(set)
+                && is_observed(set)
                 && updated.unsigned_abs() >= replicas(set)
         };
         if !sets.map_err(at("list StatefulSets"))?.iter().all(is_updated) {
@@ -156,7 +156,7 @@ async fn apply(
 
 async fn delete(pod: &Pod, api: &Api<Pod>) -> Result<(), kube::Error> {
     // A pod without a node is deleted unchecked, so it must not have been scheduled since.
-    let is_unscheduled = crate::cluster::dereference::node_of(pod).is_none();
+    let is_unscheduled = node_of(pod).is_none();
     let resource_version = pod.resource_version().filter(|_| is_unscheduled);
     let only = Preconditions { uid: pod.uid(), resource_version };
     match api.delete(&pod.name_any(), &DeleteParams::default().preconditions(only)).await {

@@ -13,10 +13,9 @@ use kube::{Client, Resource, ResourceExt};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::cluster::apply::namespaced;
-use crate::cluster::names::FIELD_MANAGER;
-use crate::not_ready::read_cluster;
 use crate::not_ready::{NotReady, at};
+use crate::patch::FIELD_MANAGER;
+use crate::request::namespaced;
 
 /// The UID of the resource that an object was made for.
 pub const LABEL_OWNER: &str = "curve.io/backup-owner";

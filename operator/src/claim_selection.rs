@@ -10,8 +10,8 @@ use kube::core::Selector;
 use kube::{Api, Client, ResourceExt};
 
 use crate::backup::LABEL_OWNER;
-use crate::cluster::dependents::{BLOCK_DRIVER, source_on};
 use crate::crd::CurveCluster;
+use crate::dependents::{BLOCK_DRIVER, source_on};
 use crate::not_ready::NotReady::{self, Invalid, NothingSelected};
 use crate::not_ready::at;
 

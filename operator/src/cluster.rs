@@ -1,31 +1,29 @@
 //! Controller of `CurveCluster`: dereference -> validate -> build -> apply -> update_status.
 
 mod adapt;
-pub mod addresses;
+mod addresses;
 pub mod applied;
 pub mod apply;
-pub mod authority;
-pub mod build;
+mod build;
 mod configure;
 pub mod credentials;
-pub mod dependents;
-pub mod dereference;
-pub mod discovery;
-pub mod disruption;
+mod dereference;
+mod discovery;
+mod disruption;
 mod growth;
 pub mod health;
 mod host_network;
-pub mod inventory;
+mod inventory;
 mod job;
 pub mod names;
 mod operations;
-pub mod placement;
+mod placement;
 mod renewal;
-pub mod rollout;
-pub mod status;
+mod rollout;
+mod status;
 pub mod survey;
-pub(crate) mod target;
-pub mod teardown;
+mod target;
+mod teardown;
 mod users;
 pub mod validate;
 mod zones;
@@ -41,8 +39,12 @@ use kube::{Client, Resource, ResourceExt};
 use thiserror::Error;
 
 use crate::api::ApiError;
+use crate::certificates::CredentialsError;
 use crate::context::{Context, Settings};
 use crate::crd::{CurveCluster, CurveClusterStatus, Phase};
+use crate::labels::LABEL_HOSTNAME;
+use crate::notice::Notice;
+use crate::request::{RequestError, delete_exactly, namespaced};
 use adapt::Adapted;
 use build::BuildInputs;
 use configure::{ensure_default_pool, ensure_scrub_windows};
@@ -52,14 +54,17 @@ use discovery::Discovery;
 use disruption::Disruptions;
 use health::EngineStatus;
 use host_network::Unreachable;
-use names::{ClusterKey, FINALIZER, LABEL_HOSTNAME};
+use names::FINALIZER;
 use operations::{Inputs, Plan};
 use rollout::RolloutStep;
-use status::{Notice, StatusContext, StatusInputs};
+use status::{StatusContext, StatusInputs};
 use target::{query_engine, query_existing_engine};
 use validate::ValidatedCluster;
 
-pub use target::find_target;
+pub use build::image_pull_secrets;
+pub use build::secrets::client_toml;
+pub use names::ClusterKey;
+pub use target::{FindTargetError, find_authority, find_target};
 
 /// Requeue interval for a ready and healthy cluster.
 const REQUEUE_INTERVAL: Duration = Duration::from_secs(10);
@@ -72,7 +77,9 @@ pub enum ReconcileError {
     #[error(transparent)]
     Dereference(#[from] dereference::DereferenceError),
     #[error(transparent)]
-    Credentials(#[from] credentials::CredentialsError),
+    Credentials(#[from] CredentialsError),
+    #[error(transparent)]
+    Request(#[from] RequestError),
     #[error(transparent)]
     Apply(#[from] apply::ApplyError),
     #[error(transparent)]
@@ -88,7 +95,7 @@ pub async fn reconcile(
 ) -> Result<Action, ReconcileError> {
     let (key, client) = (ClusterKey::of(&cluster), &context.client);
     // Not the cached object: an outdated spec or status could discard the wrong storage.
-    let cluster = apply::namespaced(client, &*cluster).get_opt(&key.name).await;
+    let cluster = namespaced(client, &*cluster).get_opt(&key.name).await;
     let Some(cluster) = cluster.map_err(dereference::at("the CurveCluster"))? else {
         return Ok(Action::await_change());
     };
@@ -326,7 +333,7 @@ async fn restart(
     let client = &context.client;
     // The budget counts an unreachable server as available, and may be closed because of it.
     if let Some(pod) = observed.pod(pod).filter(|_| unreachable.contains_key(pod)) {
-        apply::delete_exactly(&apply::namespaced(client, pod), pod, Default::default()).await?;
+        delete_exactly(&namespaced(client, pod), pod, Default::default()).await?;
     } else if !apply::evict(client, &ClusterKey::of(cluster).namespace, pod).await? {
         let reason = format!("the PodDisruptionBudget blocks eviction of {pod}");
         return Ok(RolloutStep::Wait { reason });

@@ -7,11 +7,11 @@ use k8s_openapi::jiff::SignedDuration;
 use kube::Client;
 use kube::runtime::events::{Event, EventType, Recorder, Reporter};
 
+use crate::address_family::AddressFamily;
 use crate::api::ClusterApi;
 use crate::cluster::applied::History;
-use crate::cluster::build::AddressFamily;
-use crate::cluster::status::Notice;
 use crate::metrics::Metrics;
+use crate::notice::Notice;
 
 /// The operator's configuration.
 #[derive(Clone, Debug)]

@@ -37,7 +37,7 @@ pub use iscsi_target::{CurveIscsiTarget, CurveIscsiTargetStatus, IscsiVolume, Se
 pub use network::{AddressRanges, Network, NetworkProvider};
 pub use phase::Phase;
 pub use pool::{CurvePool, CurvePoolSpec, CurvePoolStatus, FailureDomain};
-pub use quantity::Quantity;
+pub use quantity::{Quantity, exact_quantity, quantity};
 pub use snapshot_schedule::{CurveSnapshotSchedule, CurveSnapshotScheduleStatus};
 pub use storage::{HostDevice, Storage, VolumeClaimTemplate, VolumeMode};
 pub use tenant::{CurveTenant, CurveTenantStatus, TenantUsed};

@@ -21,14 +21,13 @@ use kube::{Api, Resource, ResourceExt};
 use thiserror::Error;
 
 use crate::api::{ApiError, Target};
-use crate::cluster;
-use crate::cluster::dependents::{self, Scope};
-use crate::cluster::names::ClusterKey;
-use crate::cluster::status::Notice;
+use crate::cluster::{self, ClusterKey};
 use crate::context::Context;
 use crate::crd::{
     CurveCluster, CurveFileSystem, CurveFileSystemStatus, DeletionPolicy, FileData, Phase, Quantity,
 };
+use crate::dependents::{self, Scope};
+use crate::notice::Notice;
 use crate::patch;
 use plan::{Outcome, summarize};
 

@@ -9,11 +9,12 @@ use k8s_openapi::api::core::v1::{Node, Pod};
 use k8s_openapi::jiff::{SignedDuration, Timestamp};
 use serde_json::{Value, json};
 
-use crate::cluster::build::AddressFamily;
-use crate::cluster::credentials::{Credentials, bytes};
+use crate::address_family::AddressFamily;
+use crate::cluster::credentials::Credentials;
 use crate::cluster::validate::{ValidatedCluster, validate};
 use crate::context::Settings;
 use crate::crd::CurveCluster;
+use crate::secret::bytes;
 
 pub const OWN_IMAGE: &str = "registry.example/curve:0.1.0";
 

@@ -15,11 +15,11 @@ use k8s_openapi::jiff::Timestamp;
 use kube::runtime::controller::Action;
 use kube::{Resource, ResourceExt};
 
-use crate::cluster::status::Notice;
 use crate::condition::{ConditionState, set_ready};
 use crate::context::Context;
 use crate::crd::{CurveIscsiTarget, CurveIscsiTargetStatus, Phase, ServiceType};
 use crate::not_ready::{NotReady, at};
+use crate::notice::Notice;
 use crate::patch;
 
 /// The name of the CurveIscsiTarget that an object belongs to.

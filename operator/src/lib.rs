@@ -5,29 +5,40 @@
 //! One directory per controller, each a pipeline: dereference (client) -> validate (pure) ->
 //! build (pure) -> apply (client) -> update_status.
 
+pub mod address_family;
 mod agents;
 pub mod api;
+mod authority;
 mod backup;
+mod certificates;
 mod claim_selection;
 pub mod cluster;
 mod condition;
 pub mod context;
 pub mod crd;
+mod dependents;
 pub mod file_system;
 #[cfg(test)]
 mod fixtures;
 pub mod iscsi;
+mod labels;
 pub mod metrics;
+mod node;
 mod node_loss;
 pub mod node_tasks;
 pub mod not_ready;
+mod notice;
 mod object;
 mod patch;
+mod pod;
 pub mod pool;
+mod request;
 pub mod run;
 #[cfg(test)]
 mod scenario;
+mod secret;
 mod security;
 mod snapshot_schedule;
+mod stateful_set;
 mod tenant;
 mod warmup;

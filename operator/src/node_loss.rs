@@ -26,13 +26,15 @@ use kube::{Api, Client, Resource, ResourceExt};
 use serde_json::json;
 
 use self::eviction::{is_evictable, is_releasable, mark_disrupted};
-use crate::cluster::apply::{delete_exactly, namespaced};
-use crate::cluster::dependents::{BLOCK_DRIVER, claims_of, source_on};
-use crate::cluster::status::Notice;
-use crate::cluster::{find_target, placement};
+use crate::cluster::find_target;
 use crate::context::Context;
 use crate::crd::CurveCluster;
+use crate::dependents::{BLOCK_DRIVER, source_on};
+use crate::node::{self, unready_for};
 use crate::not_ready::{NotReady, at};
+use crate::notice::Notice;
+use crate::pod::claims_of;
+use crate::request::{delete_exactly, namespaced};
 
 /// Positions in the list of CurveClusters.
 type Clusters = BTreeSet<usize>;
@@ -53,7 +55,7 @@ struct Holdings {
 pub async fn reconcile(name: &str, timeout: Duration, context: &Context) -> Result<bool, NotReady> {
     let client = &context.client;
     let node = Api::<Node>::all(client.clone()).get_opt(name).await.map_err(at("read the Node"))?;
-    if node.as_ref().is_some_and(placement::is_ready) {
+    if node.as_ref().is_some_and(node::is_ready) {
         return Ok(true);
     }
     let clusters = Api::<CurveCluster>::all(client.clone()).list(&ListParams::default()).await;
@@ -77,7 +79,7 @@ pub async fn reconcile(name: &str, timeout: Duration, context: &Context) -> Resu
         silences.extend(silence);
         targets.push((index, target));
     }
-    let unready_for = node.as_ref().map(|node| placement::unready_for(node, Timestamp::now()));
+    let unready_for = node.as_ref().map(|node| unready_for(node, Timestamp::now()));
     if silences.into_iter().min().or(unready_for).is_some_and(|silence| silence < timeout) {
         return Ok(false);
     }
@@ -125,7 +127,7 @@ async fn release(
     }
     let nodes = Api::<Node>::all(client.clone());
     let node = nodes.get_opt(name).await.map_err(at("read the Node"))?;
-    let Some(node) = node.filter(|node| !placement::is_ready(node)) else { return Ok(()) };
+    let Some(node) = node.filter(|node| !node::is_ready(node)) else { return Ok(()) };
     let is_fenced = |entry: &&String| {
         held.mounted.iter().any(|(own, used)| own == *entry && fenced.contains(used))
     };

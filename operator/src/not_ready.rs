@@ -7,13 +7,13 @@ use kube::{Api, Client};
 use thiserror::Error;
 
 use crate::api::ApiError;
+use crate::cluster::FindTargetError;
 use crate::cluster::apply::ApplyError;
-use crate::cluster::status::Notice;
-use crate::cluster::target::FindTargetError;
 use crate::condition::{ConditionState, set_ready};
 use crate::context::Context;
 use crate::crd::CurveCluster;
 use crate::crd::Phase;
+use crate::notice::Notice;
 
 #[derive(Debug, Error)]
 pub enum NotReady {

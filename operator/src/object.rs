@@ -19,6 +19,14 @@ pub fn typed<K: DeserializeOwned + Serialize>(mut value: Value) -> K {
     object
 }
 
+/// 64-bit FNV-1a in hexadecimal. Used in object names, so it must never change.
+pub fn short_hash(text: &str) -> String {
+    let hash = text.bytes().fold(0xcbf2_9ce4_8422_2325_u64, |hash, byte| {
+        (hash ^ u64::from(byte)).wrapping_mul(0x0000_0100_0000_01b3)
+    });
+    format!("{hash:016x}")
+}
+
 fn strip_nulls(value: &mut Value) {
     match value {
         Value::Object(members) => {

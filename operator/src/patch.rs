@@ -4,12 +4,15 @@ use std::fmt::Debug;
 
 use k8s_openapi::NamespaceResourceScope;
 use kube::api::{Patch, PatchParams};
-use kube::{Api, Client, Resource, ResourceExt};
+use kube::{Client, Resource, ResourceExt};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
-use crate::cluster::names::FIELD_MANAGER;
+use crate::request::namespaced;
+
+/// Field manager of server-side apply.
+pub const FIELD_MANAGER: &str = "curve-operator";
 
 /// Adds or removes a finalizer. A separate field manager keeps this from touching fields set by
 /// other writers.
@@ -28,7 +31,10 @@ where
     }
     let patch = patch_of(object, json!({"finalizers": [finalizer]}), None);
     let manager = PatchParams::apply("curve-operator-finalizer").force();
-    api_of(client, object).patch(&object.name_any(), &manager, &Patch::Apply(patch)).await.map(drop)
+    namespaced(client, object)
+        .patch(&object.name_any(), &manager, &Patch::Apply(patch))
+        .await
+        .map(drop)
 }
 
 /// Like `set_finalizer`, but makes no request if the object is as wanted.
@@ -59,7 +65,7 @@ where
     K: Resource<DynamicType = (), Scope = NamespaceResourceScope>,
     K: Clone + Debug + DeserializeOwned,
 {
-    let (api, name) = (api_of(client, object), object.name_any());
+    let (api, name) = (namespaced(client, object), object.name_any());
     let there = api.get_opt(&name).await?.filter(|there| there.uid() == object.uid());
     let Some(there) = there else { return Ok(()) };
     let others = there.finalizers().iter().filter(|other| *other != finalizer);
@@ -84,7 +90,7 @@ where
 {
     let patch = patch_of(object, json!({}), Some(json!(status)));
     let manager = PatchParams::apply(FIELD_MANAGER).force();
-    let api = api_of(client, object);
+    let api = namespaced(client, object);
     api.patch_status(&object.name_any(), &manager, &Patch::Apply(patch)).await.map(drop)
 }
 
@@ -101,11 +107,4 @@ where
         patch["status"] = status;
     }
     patch
-}
-
-fn api_of<K>(client: &Client, object: &K) -> Api<K>
-where
-    K: Resource<DynamicType = (), Scope = NamespaceResourceScope>,
-{
-    Api::namespaced(client.clone(), &object.namespace().unwrap_or_default())
 }

@@ -14,11 +14,10 @@ use kube::{Api, Client, Resource, ResourceExt};
 use thiserror::Error;
 
 use crate::api::{ApiError, Target};
-use crate::cluster;
-use crate::cluster::names::ClusterKey;
-use crate::cluster::status::Notice;
+use crate::cluster::{self, ClusterKey};
 use crate::context::Context;
 use crate::crd::{CurveCluster, CurvePool, CurvePoolStatus, Phase};
+use crate::notice::Notice;
 use crate::patch;
 use plan::{Outcome, pool_spec, summarize};
 

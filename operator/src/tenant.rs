@@ -13,17 +13,17 @@ use kube::runtime::controller::Action;
 use kube::{Api, Resource, ResourceExt};
 use serde_json::json;
 
-use crate::cluster::build::secrets::client_toml;
-use crate::cluster::credentials::{bytes, keep_or_issue, text, tls_data};
-use crate::cluster::names::FIELD_MANAGER;
-use crate::cluster::status::quantity;
-use crate::cluster::target::{FindTargetError, find_authority, find_target};
+use crate::certificates::{keep_or_issue, tls_data};
 use crate::cluster::validate::validate;
+use crate::cluster::{FindTargetError, client_toml, find_authority, find_target};
 use crate::context::Context;
-use crate::crd::{CurveCluster, CurveTenant, CurveTenantStatus, Phase, Quantity, TenantUsed};
+use crate::crd::{
+    CurveCluster, CurveTenant, CurveTenantStatus, Phase, Quantity, TenantUsed, quantity,
+};
 use crate::not_ready::NotReady::{self, Invalid, Waiting};
 use crate::not_ready::{at, read_cluster, record};
-use crate::patch::{ensure_finalizer, write_status};
+use crate::patch::{FIELD_MANAGER, ensure_finalizer, write_status};
+use crate::secret::{bytes, text};
 
 /// Blocks deletion while the tenant owns anything.
 const FINALIZER: &str = "curve.io/tenant";

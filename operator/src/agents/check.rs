@@ -8,9 +8,9 @@ use k8s_openapi::jiff::{SignedDuration, Timestamp};
 use kube::{Resource, ResourceExt};
 use serde_json::json;
 
-use crate::cluster::dereference::node_of;
-use crate::cluster::names::LABEL_COMPONENT;
+use crate::labels::LABEL_COMPONENT;
 use crate::not_ready::NotReady;
+use crate::pod::node_of;
 
 pub const SELECTOR: &str = "app.kubernetes.io/name=curve,app.kubernetes.io/component=agent-check";
 /// The generation of the DaemonSet from whose template the check was built.

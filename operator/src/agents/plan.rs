@@ -9,9 +9,9 @@ use k8s_openapi::jiff::{SignedDuration, Timestamp};
 use kube::ResourceExt;
 
 use super::check::{self, Outcome, container_status};
-use crate::cluster::dereference::node_of;
-use crate::cluster::names::ClusterKey;
-use crate::cluster::placement;
+use crate::cluster::ClusterKey;
+use crate::node::{self, is_tolerated, unready_for};
+use crate::pod::node_of;
 
 /// The condition of an outdated agent's pod that says why it waits. It is only ever `False`.
 pub const CONDITION: &str = "curve.io/replaceable";
@@ -185,13 +185,13 @@ impl Observed<'_> {
 
     /// Why the node of `agent` would get no new agent.
     fn obstacle_on_node(&self, agent: &Pod) -> Option<String> {
-        let Some(node) = self.node(agent).filter(|node| placement::is_ready(node)) else {
+        let Some(node) = self.node(agent).filter(|node| node::is_ready(node)) else {
             return Some("the node is not ready".into());
         };
         let pod = self.set.spec.as_ref().and_then(|spec| spec.template.spec.as_ref());
         let tolerations = pod.and_then(|pod| pod.tolerations.as_deref()).unwrap_or_default();
         let mut taints = node.spec.iter().flat_map(|spec| spec.taints.iter().flatten());
-        let key = &taints.find(|taint| !placement::is_tolerated(taint, tolerations))?.key;
+        let key = &taints.find(|taint| !is_tolerated(taint, tolerations))?.key;
         Some(format!("a new agent would not tolerate the taint {key}: see csi.node.tolerations"))
     }
 
@@ -209,9 +209,7 @@ impl Observed<'_> {
         if let Some(key) = &self.outdated_cluster {
             return Some(format!("the servers of CurveCluster {key} are updated first"));
         }
-        let is_lost = |node| {
-            !placement::is_ready(node) && placement::unready_for(node, self.now) >= NODE_GRACE
-        };
+        let is_lost = |node| !node::is_ready(node) && unready_for(node, self.now) >= NODE_GRACE;
         let placed = || self.agents.iter().filter_map(|other| Some((other, self.node(other)?)));
         for (other, node) in placed().filter(|(_, node)| !is_lost(node)) {
             if is_ending(other) || self.is_updated(other) && !self.is_steady(other) {

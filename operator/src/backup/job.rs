@@ -11,11 +11,11 @@ use kube::api::ListParams;
 use kube::{Api, Client, ResourceExt};
 use serde_json::{Value, json};
 
-use crate::cluster::build::image_pull_secrets;
-use crate::cluster::names::LABEL_COMPONENT;
+use crate::cluster::image_pull_secrets;
 use crate::cluster::validate::validate;
 use crate::context::Settings;
 use crate::crd::{BackupBucket, CurveCluster};
+use crate::labels::LABEL_COMPONENT;
 use crate::not_ready::{NotReady, at};
 use crate::security;
 

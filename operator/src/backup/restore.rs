@@ -21,17 +21,15 @@ use kube::{Api, Client, Resource, ResourceExt};
 use serde_json::json;
 
 use super::{FINALIZER, LABEL_OWNER, apply, has_finalizer, job, read_cluster};
-use crate::cluster::apply::{delete_exactly, namespaced};
-use crate::cluster::dependents::BLOCK_DRIVER;
 use crate::cluster::find_target;
-use crate::cluster::inventory::is_bound;
-use crate::cluster::names::short_hash;
 use crate::context::Context;
 use crate::crd::{BackupBucket, CurveCluster, CurveRestore};
+use crate::dependents::{BLOCK_DRIVER, is_bound};
 use crate::not_ready::NotReady::{self, Invalid, Waiting};
 use crate::not_ready::{at, record};
-use crate::object::typed;
+use crate::object::{short_hash, typed};
 use crate::patch;
+use crate::request::{delete_exactly, namespaced};
 
 const REQUEUE_INTERVAL: Duration = Duration::from_secs(3);
 /// The scheduler sets it on a claim whose class waits for the first consumer.

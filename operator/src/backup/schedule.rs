@@ -15,7 +15,6 @@ use serde_json::json;
 
 use super::{FINALIZER, LABEL_OWNER, apply, has_finalizer, job, read_cluster};
 use crate::claim_selection::select;
-use crate::cluster::apply::delete_exactly;
 use crate::cluster::find_target;
 use crate::context::Context;
 use crate::crd::{CurveBackupSchedule, CurveBackupScheduleStatus, CurveCluster};
@@ -23,6 +22,7 @@ use crate::not_ready::NotReady::{self, Waiting};
 use crate::not_ready::{at, record};
 use crate::object::typed;
 use crate::patch;
+use crate::request::delete_exactly;
 
 /// Claims are polled, so a new one is missed by a run that starts within this time.
 const REQUEUE_INTERVAL: Duration = Duration::from_secs(30);

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
 use clap::{Parser, Subcommand};
-use curve_operator::cluster::build::AddressFamily;
+use curve_operator::address_family::AddressFamily;
 use curve_operator::context::Settings;
 use curve_operator::{node_tasks, run};
 use k8s_openapi::jiff::SignedDuration;

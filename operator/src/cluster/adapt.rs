@@ -4,14 +4,13 @@
 use curve_wire::feature_level::Feature;
 
 use super::dereference::{Observed, PodSecurityLevel, volume_path};
-use super::inventory::{
-    self, Server, claim_class, claim_templates, mds_peers, pod_template, requested_size,
-};
+use super::inventory::{self, Server, claim_class, claim_templates, mds_peers, requested_size};
 use super::placement;
 use super::validate::{
     self, Invalid, SetRole, ValidatedCluster, ValidatedSet, ValidatedStorage, VolumeKind,
 };
 use crate::crd::{CurveClusterStatus, Operation, OperationKind, OperationState};
+use crate::stateful_set::pod_template;
 
 pub struct Adapted {
     pub cluster: ValidatedCluster,

@@ -15,8 +15,9 @@ use serde_json::json;
 
 use super::apply::ApplyError;
 use super::dereference::Observed;
-use super::names::{LABEL_COMPONENT, MDS_GRPC_PORT};
+use super::names::MDS_GRPC_PORT;
 use super::validate::ValidatedCluster;
+use crate::labels::LABEL_COMPONENT;
 use crate::object::typed;
 
 pub const COMPONENT: &str = "mds-address";

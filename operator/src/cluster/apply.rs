@@ -6,7 +6,7 @@ use std::fmt::Debug;
 
 use k8s_openapi::NamespaceResourceScope;
 use k8s_openapi::api::core::v1::{PersistentVolume, Pod, Secret};
-use kube::api::{DeleteParams, EvictParams, Patch, PatchParams, PostParams, Preconditions};
+use kube::api::{DeleteParams, EvictParams, Patch, PatchParams};
 use kube::{Api, Client, Resource, ResourceExt};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -16,9 +16,10 @@ use thiserror::Error;
 use super::applied::{Applied, History};
 use super::build::ClusterObjects;
 use super::dereference::Observed;
-use super::names::{ClusterKey, FIELD_MANAGER, FINALIZER, Foreign};
+use super::names::{ClusterKey, FINALIZER, Foreign};
 use crate::crd::{CurveCluster, CurveClusterStatus};
-use crate::patch;
+use crate::patch::{self, FIELD_MANAGER};
+use crate::request::{self, namespaced};
 
 /// The API server refused a change.
 #[derive(Debug, Error)]
@@ -116,13 +117,6 @@ pub async fn apply(
         delete(&operator_secrets, name, &DeleteParams::background()).await?;
     }
     Ok(())
-}
-
-pub fn namespaced<K>(client: &Client, object: &K) -> Api<K>
-where
-    K: Resource<DynamicType = (), Scope = NamespaceResourceScope>,
-{
-    Api::namespaced(client.clone(), &object.namespace().unwrap_or_default())
 }
 
 fn cluster_wide<K: Resource<DynamicType = ()>>(client: &Client, _: &K) -> Api<K> {
@@ -275,24 +269,8 @@ where
     K: Clone + Debug + Serialize + DeserializeOwned,
 {
     let (kind, name) = (K::kind(&()).into_owned(), object.name_any());
-    match namespaced(client, object).create(&PostParams::default(), object).await {
-        Ok(_) => Ok(()),
-        Err(kube::Error::Api(status)) if status.code == 409 => Ok(()),
-        Err(source) => Err(ApplyError::Apply { kind, name, source }),
-    }
-}
-
-/// Deletes `object`, and fails with a conflict if another one has taken its name.
-pub async fn delete_exactly<K>(
-    api: &Api<K>,
-    object: &K,
-    params: DeleteParams,
-) -> Result<(), ApplyError>
-where
-    K: Resource<DynamicType = ()> + Clone + Debug + DeserializeOwned,
-{
-    let same = Preconditions { uid: object.uid(), resource_version: None };
-    delete(api, &object.name_any(), &params.preconditions(same)).await
+    let created = request::create(&namespaced(client, object), object).await;
+    created.map_err(|source| ApplyError::Apply { kind, name, source })
 }
 
 /// Deletes an object if it exists.
@@ -300,13 +278,12 @@ pub async fn delete<K>(api: &Api<K>, name: &str, params: &DeleteParams) -> Resul
 where
     K: Resource<DynamicType = ()> + Clone + Debug + DeserializeOwned,
 {
-    match api.delete(name, params).await {
-        Ok(_) => Ok(()),
-        Err(kube::Error::Api(status)) if status.code == 404 => Ok(()),
-        Err(source) => {
-            Err(ApplyError::Delete { kind: K::kind(&()).into_owned(), name: name.into(), source })
-        }
-    }
+    let deleted = request::delete(api, name, params).await;
+    deleted.map_err(|source| ApplyError::Delete {
+        kind: K::kind(&()).into(),
+        name: name.into(),
+        source,
+    })
 }
 
 /// Writes the status if it has changed.

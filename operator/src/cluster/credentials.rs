@@ -7,26 +7,22 @@
 //! outlives the cluster's own. A later CurveCluster of the same name starts from that copy.
 
 use std::collections::BTreeMap;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
-use curve_wire::pki::{Identity, PkiError, Role, Validity, generate_cluster_key};
+use curve_wire::pki::{Identity, Role, Validity, generate_cluster_key};
 use k8s_openapi::ByteString;
 use k8s_openapi::api::core::v1::Secret;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
-use kube::api::{ObjectMeta, Patch, PatchParams, PostParams};
 use kube::{Api, Client, ResourceExt};
-use serde_json::json;
-use thiserror::Error;
 
-use super::authority::{Authorities, Lifetimes};
 use super::dereference::Observed;
-use super::names::{ClusterKey, Foreign};
+use super::names::ClusterKey;
 use super::validate::ValidatedCluster;
+use crate::authority::Authorities;
+use crate::certificates::{CredentialsError, ensure_authority, keep_or_issue};
+use crate::secret::{bytes, text};
 
-/// Keys of the Secrets.
-const CA_CERT: &str = "ca.crt";
-const TLS_CERT: &str = "tls.crt";
-const TLS_KEY: &str = "tls.key";
+/// Key of the Secrets that have the cluster key.
 pub const CLUSTER_KEY: &str = "cluster.key";
 /// In the copy of the keys: the UID of the CurveCluster that wrote it.
 const OWNER_UID: &str = "owner-uid";
@@ -49,68 +45,6 @@ pub struct Credentials {
     pub agents: BTreeMap<String, Identity>,
 }
 
-/// Keys could not be read, generated or stored.
-#[derive(Debug, Error)]
-pub enum CredentialsError {
-    #[error("issue a certificate for {0}")]
-    Issue(String, #[source] PkiError),
-    #[error("store the CA in Secret {name}")]
-    StoreAuthority { name: String, source: kube::Error },
-    #[error(transparent)]
-    Foreign(#[from] Foreign),
-    #[error(
-        "Secret {name} has no readable {key}: restore it, or delete the Secret to generate a new CA"
-    )]
-    Damaged { name: String, key: &'static str },
-}
-
-/// Returns the CA stored in Secret `name`. A missing one is restored from `retained`, or generated.
-/// Every write is conditional, so racing operators end up with the same CA.
-pub async fn ensure_authority(
-    api: &Api<Secret>,
-    name: &str,
-    existing: Option<&Secret>,
-    retained: Option<&Secret>,
-    labels: BTreeMap<String, String>,
-    lifetimes: Lifetimes,
-) -> Result<Authorities, CredentialsError> {
-    let store = |source| CredentialsError::StoreAuthority { name: name.into(), source };
-    let generate = |source| CredentialsError::Issue(format!("CA {name}"), source);
-    if let Some(secret) = existing {
-        let old = read_authority(name, secret)?;
-        let new = old.clone().advance(name, lifetimes, SystemTime::now()).map_err(generate)?;
-        if new != old {
-            let metadata = json!({"resourceVersion": secret.resource_version()});
-            let patch = Patch::Merge(json!({"metadata": metadata, "data": new.entries()}));
-            api.patch(name, &PatchParams::default(), &patch).await.map_err(store)?;
-        }
-        return Ok(new);
-    }
-    let authority = match retained {
-        Some(secret) => read_authority(&secret.name_any(), secret)?,
-        None => Authorities::generate(name, lifetimes, SystemTime::now()).map_err(generate)?,
-    };
-    let secret = Secret {
-        metadata: ObjectMeta {
-            name: Some(name.into()),
-            labels: Some(labels.clone()),
-            ..ObjectMeta::default()
-        },
-        type_: Some("kubernetes.io/tls".into()),
-        data: Some(authority.data()),
-        ..Secret::default()
-    };
-    match api.create(&PostParams::default(), &secret).await {
-        Ok(_) => Ok(authority),
-        Err(kube::Error::Api(status)) if status.code == 409 => {
-            let there = api.get(name).await.map_err(store)?;
-            Foreign::refuse(&there, &labels)?;
-            read_authority(name, &there)
-        }
-        Err(source) => Err(store(source)),
-    }
-}
-
 /// The contents of the copy of the keys, for the CurveCluster with this UID.
 pub fn kept_keys_data(credentials: &Credentials, uid: &str) -> BTreeMap<String, ByteString> {
     let mut data = credentials.authority_data.clone();
@@ -123,11 +57,6 @@ pub fn kept_keys_data(credentials: &Credentials, uid: &str) -> BTreeMap<String, 
 /// count, so that deleting its CA Secret still replaces the CA.
 fn retained_keys<'a>(observed: &'a Observed, uid: &str) -> Option<&'a Secret> {
     observed.kept_keys.as_ref().filter(|secret| text(secret, OWNER_UID).as_deref() != Some(uid))
-}
-
-/// Parses the CA in `secret`.
-pub fn read_authority(name: &str, secret: &Secret) -> Result<Authorities, CredentialsError> {
-    Authorities::read(secret).map_err(|key| CredentialsError::Damaged { name: name.into(), key })
 }
 
 /// Ensures the cluster's CA, and collects its credentials.
@@ -178,48 +107,10 @@ pub fn gather_credentials(
     })
 }
 
-/// The identity in `secret` if it is still fresh, else a new one.
-pub fn keep_or_issue(
-    authority: &Authorities,
-    secret: Option<&Secret>,
-    (role, name): (Role, &str),
-    lifetime: Option<Duration>,
-) -> Result<Identity, CredentialsError> {
-    let kept = secret.and_then(|secret| {
-        Some(Identity {
-            ca_pem: text(secret, CA_CERT)?,
-            cert_pem: text(secret, TLS_CERT)?,
-            key_pem: text(secret, TLS_KEY)?,
-        })
-    });
-    authority
-        .keep_or_issue(kept, (role, name), lifetime, SystemTime::now())
-        .map_err(|source| CredentialsError::Issue(format!("{} {name}", role.as_str()), source))
-}
-
 /// When the first certificate in `pem` expires.
 pub fn expiry(pem: &str) -> Option<Time> {
     let Validity { issued, lifetime } = Validity::of(pem)?;
     (issued + lifetime).try_into().ok().map(Time)
-}
-
-/// The files of a TLS directory.
-pub fn tls_data(identity: &Identity) -> BTreeMap<String, ByteString> {
-    BTreeMap::from([
-        (CA_CERT.into(), bytes(&identity.ca_pem)),
-        (TLS_CERT.into(), bytes(&identity.cert_pem)),
-        (TLS_KEY.into(), bytes(&identity.key_pem)),
-    ])
-}
-
-/// Converts text to a Secret value.
-pub fn bytes(text: &str) -> ByteString {
-    ByteString(text.as_bytes().to_vec())
-}
-
-pub fn text(secret: &Secret, key: &str) -> Option<String> {
-    let value = secret.data.as_ref()?.get(key)?;
-    String::from_utf8(value.0.clone()).ok().filter(|text| !text.is_empty())
 }
 
 #[cfg(test)]

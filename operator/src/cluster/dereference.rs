@@ -15,9 +15,11 @@ use kube::api::ListParams;
 use kube::{Api, Client, Resource, ResourceExt};
 use thiserror::Error;
 
-use super::names::{ANNOTATION_DISCARD, ANNOTATION_NODE, ClusterKey, LABEL_COMPONENT};
+use super::names::{ANNOTATION_DISCARD, ANNOTATION_NODE, ClusterKey};
 use crate::context::Settings;
 use crate::crd::CurvePool;
+use crate::labels::LABEL_COMPONENT;
+use crate::pod::node_of;
 
 /// The state of the API server at the start of a reconciliation.
 #[derive(Debug, Default)]
@@ -249,9 +251,4 @@ pub fn volume_path(volume: &PersistentVolume) -> Option<&str> {
     let spec = volume.spec.as_ref()?;
     let local = spec.local.as_ref().map(|source| source.path.as_str());
     local.or_else(|| Some(spec.host_path.as_ref()?.path.as_str()))
-}
-
-/// The node that a pod is scheduled to.
-pub fn node_of(pod: &Pod) -> Option<&String> {
-    pod.spec.as_ref()?.node_name.as_ref()
 }

@@ -14,11 +14,11 @@ use kube::ResourceExt;
 use super::dereference::Observed;
 use super::health::{self, EngineStatus};
 use super::placement;
-use super::status::exact_quantity;
 use super::survey::{Survey, Surveys, Wanted};
 use super::teardown::erase::is_disk;
 use super::validate::{ValidatedCluster, ValidatedSet, ValidatedStorage, VolumeKind};
-use crate::crd::CurveClusterStatus;
+use crate::crd::{CurveClusterStatus, exact_quantity};
+use crate::node;
 use crate::node_tasks::Data;
 
 /// The condition that a cluster has until all its `hostPath` servers are placed. It is true if
@@ -78,7 +78,7 @@ fn unplaced<'a>(
 pub fn wanted(cluster: &ValidatedCluster, observed: &Observed, old: &CurveClusterStatus) -> Wanted {
     let mut wanted = Wanted::new();
     for server in unplaced(cluster, observed, old) {
-        let ready = observed.nodes.iter().filter(|node| placement::is_ready(node));
+        let ready = observed.nodes.iter().filter(|node| node::is_ready(node));
         for node in ready.filter(|node| placement::may_have_data(server.set, node)) {
             wanted.entry(node.name_any()).or_default().insert(server.path.to_owned());
         }

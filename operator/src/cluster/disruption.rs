@@ -12,12 +12,13 @@ use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use kube::ResourceExt;
 
-use super::dereference::{Observed, node_of};
+use super::dereference::Observed;
 use super::health::{self, EngineStatus};
 use super::placement::is_cordoned;
 use super::rollout::ready_since;
 use super::validate::{SetRole, ValidatedCluster, VolumeKind};
 use crate::crd::CurveClusterStatus;
+use crate::pod::node_of;
 
 /// How many pods a voluntary disruption may make unavailable.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

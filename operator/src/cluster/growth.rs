@@ -11,10 +11,9 @@ use super::adapt::Adapted;
 use super::dereference::Observed;
 use super::inventory::{self, capacity};
 use super::placement;
-use super::status::quantity;
 use super::survey::{Survey, Surveys, Wanted};
 use super::validate::{ValidatedCluster, ValidatedStorage, VolumeKind};
-use crate::crd::{Operation, OperationKind, OperationState};
+use crate::crd::{Operation, OperationKind, OperationState, quantity};
 
 /// One directory whose volume is smaller than the spec asks for.
 struct Growing {

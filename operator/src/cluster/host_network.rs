@@ -14,12 +14,12 @@ use k8s_openapi::api::core::v1::{Pod, PodSpec};
 use kube::ResourceExt;
 
 use super::apply::{self, ApplyError};
-use super::dereference::node_of;
 use super::health::EngineStatus;
-use super::inventory::pod_template;
 use super::names::{ANNOTATION_ADDRESS, ANNOTATION_METRICS_ADDRESS};
 use super::rollout::{RolloutStep, ready_since};
 use crate::context::Context;
+use crate::pod::node_of;
+use crate::stateful_set::pod_template;
 
 /// The flag that puts a server on the host network.
 pub const RANGES_FLAG: &str = "--address-ranges";

@@ -8,11 +8,14 @@ use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim, Pod, P
 use k8s_openapi::jiff::Timestamp;
 use kube::ResourceExt;
 
-use super::dereference::{Observed, node_of, pod_of_claim};
+use super::dereference::{Observed, pod_of_claim};
 use super::names::{ANNOTATION_BLANK, ANNOTATION_DEVICE_SIZE, ANNOTATION_DISCARD, ANNOTATION_NODE};
 use super::rollout;
 use super::validate::{SetRole, ValidatedCluster, ValidatedSet, VolumeKind};
 use crate::crd::CurveClusterStatus;
+use crate::dependents::is_bound;
+use crate::pod::node_of;
+use crate::stateful_set::replicas;
 
 /// One MDS, metaserver or chunkserver.
 #[derive(Debug)]
@@ -155,27 +158,15 @@ pub fn volumes_in_transition(
         .collect()
 }
 
-pub fn replicas(set: &StatefulSet) -> u32 {
-    set.spec.as_ref().and_then(|spec| spec.replicas).unwrap_or(0).unsigned_abs()
-}
-
 /// In the order of `ValidatedSet::stores`.
 pub fn claim_templates(set: &StatefulSet) -> &[PersistentVolumeClaim] {
     set.spec.as_ref().and_then(|spec| spec.volume_claim_templates.as_deref()).unwrap_or_default()
-}
-
-pub fn pod_template(set: &StatefulSet) -> Option<&PodSpec> {
-    set.spec.as_ref()?.template.spec.as_ref()
 }
 
 /// The size of the group that an MDS is configured for.
 pub fn mds_peers(pod: &PodSpec) -> u32 {
     let args = pod.containers.iter().flat_map(|container| container.args.iter().flatten());
     args.filter(|arg| *arg == "--peer").count() as u32
-}
-
-pub fn is_bound(claim: &PersistentVolumeClaim) -> bool {
-    claim.spec.as_ref().is_some_and(|spec| spec.volume_name.is_some())
 }
 
 pub fn claim_class(claim: &PersistentVolumeClaim) -> Option<&str> {

@@ -2,8 +2,9 @@
 
 use serde_json::{Value, json};
 
-use super::names::{ClusterKey, LABEL_COMPONENT};
+use super::names::ClusterKey;
 use crate::context::Settings;
+use crate::labels::LABEL_COMPONENT;
 use crate::security;
 
 /// Retries before a Job is reported as failed.

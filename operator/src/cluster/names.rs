@@ -7,16 +7,14 @@ use kube::{Resource, ResourceExt};
 use thiserror::Error;
 
 use super::validate::{SetRole, ValidatedCluster, ValidatedSet, ValidatedStorage, VolumeKind};
+use crate::labels::LABEL_COMPONENT;
 
-/// Field manager of server-side apply.
-pub const FIELD_MANAGER: &str = "curve-operator";
 /// Blocks deletion of a CurveCluster until the objects without an owner reference are cleaned up.
 pub const FINALIZER: &str = "curve.io/cluster";
 
 pub const LABEL_CLUSTER: &str = "curve.io/cluster";
 pub const LABEL_CLUSTER_NAMESPACE: &str = "curve.io/cluster-namespace";
 pub const LABEL_NODE_SET: &str = "curve.io/node-set";
-pub const LABEL_COMPONENT: &str = "app.kubernetes.io/component";
 /// On a local volume: the node that it is bound to.
 pub const ANNOTATION_NODE: &str = "curve.io/node";
 /// On a pod: the zone of its node, which the server reads through the downward API.
@@ -40,8 +38,6 @@ pub const LABEL_NON_ROOT: &str = "curve.io/non-root";
 pub const LABEL_TRIAL_OF: &str = "curve.io/trial-of";
 /// Name suffix of a local WAL volume; see `ValidatedCluster::volume_name`.
 const LOG_SUFFIX: &str = ".log";
-pub const LABEL_HOSTNAME: &str = "kubernetes.io/hostname";
-pub const LABEL_ZONE: &str = "topology.kubernetes.io/zone";
 
 /// Ports that the servers listen on.
 pub const MDS_GRPC_PORT: u16 = 7100;
@@ -294,12 +290,4 @@ pub fn claim_template(role: &SetRole, kind: VolumeKind) -> &'static str {
         (VolumeKind::Data, SetRole::Mds | SetRole::Metaserver) => "data",
         (VolumeKind::Data, SetRole::Chunkserver { .. }) => "device",
     }
-}
-
-/// 64-bit FNV-1a in hexadecimal. Used in object names, so it must never change.
-pub fn short_hash(text: &str) -> String {
-    let hash = text.bytes().fold(0xcbf2_9ce4_8422_2325_u64, |hash, byte| {
-        (hash ^ u64::from(byte)).wrapping_mul(0x0000_0100_0000_01b3)
-    });
-    format!("{hash:016x}")
 }

@@ -8,15 +8,17 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use k8s_openapi::api::apps::v1::StatefulSet;
-use k8s_openapi::api::core::v1::{Node, Taint, Toleration};
+use k8s_openapi::api::core::v1::{Node, Toleration};
 use k8s_openapi::jiff::Timestamp;
 use kube::ResourceExt;
 
-use super::dereference::{Observed, node_of};
+use super::dereference::Observed;
 use super::discovery::Discovery;
-use super::names::{LABEL_HOSTNAME, LABEL_ZONE};
 use super::validate::{SetRole, ValidatedCluster, ValidatedSet, ValidatedStorage, VolumeKind};
 use crate::crd::HostDevice;
+use crate::labels::{LABEL_HOSTNAME, LABEL_ZONE};
+use crate::node::{is_ready, is_tolerated, unready_for};
+use crate::pod::node_of;
 
 /// Distinct nodes that must be used before two chunkservers of a set may share one: with fewer, a
 /// pool of three replicas by host could not be formed.
@@ -170,15 +172,6 @@ pub fn is_down(name: &str, nodes: &[Node]) -> bool {
     !node.is_some_and(is_ready)
 }
 
-/// Time since the node's Ready condition last changed; zero if it has none.
-pub fn unready_for(node: &Node, now: Timestamp) -> Duration {
-    let conditions = node.status.iter().flat_map(|status| status.conditions.iter().flatten());
-    let since =
-        conditions.filter(|c| c.type_ == "Ready").filter_map(|c| c.last_transition_time.as_ref());
-    let longest = since.map(|time| now.duration_since(time.0).unsigned_abs()).max();
-    longest.unwrap_or_default()
-}
-
 struct Candidate {
     name: String,
     zone: String,
@@ -291,28 +284,6 @@ pub fn with_old_placement(set: &ValidatedSet, live: &StatefulSet) -> Option<Vali
     let same =
         old.node_selector == set.node_selector && old.tolerations == of_the_spec(&set.tolerations);
     (!same).then_some(old)
-}
-
-/// Whether kubelet reports the node as ready.
-pub fn is_ready(node: &Node) -> bool {
-    let conditions = node.status.iter().flat_map(|status| status.conditions.iter().flatten());
-    conditions.into_iter().any(|c| c.type_ == "Ready" && c.status == "True")
-}
-
-/// Whether a pod with these tolerations may run on a node with this taint. Ignores the taints that
-/// Kubernetes sets for node conditions, because readiness is checked separately.
-pub fn is_tolerated(taint: &Taint, tolerations: &[Toleration]) -> bool {
-    if taint.effect == "PreferNoSchedule" || taint.key.starts_with("node.kubernetes.io/") {
-        return true;
-    }
-    tolerations.iter().any(|toleration| {
-        let key = toleration.key.as_deref().unwrap_or("");
-        let exists = toleration.operator.as_deref() == Some("Exists");
-        let effect = toleration.effect.as_deref().unwrap_or("");
-        (key == taint.key || (key.is_empty() && exists))
-            && (effect.is_empty() || effect == taint.effect)
-            && (exists || toleration.value == taint.value)
-    })
 }
 
 /// How many pods of the set a node may take, so that they are spread evenly over all candidates.

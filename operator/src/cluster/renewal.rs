@@ -7,12 +7,15 @@ use kube::{Client, ResourceExt};
 use serde_json::json;
 
 use super::ReconcileError;
-use super::apply::{self, ApplyError, namespaced};
-use super::authority::Lifetimes;
+use super::apply::{self, ApplyError};
 use super::build::build_access;
-use super::credentials::{Credentials, ensure_authority, gather_credentials, tls_data};
+use super::credentials::{Credentials, gather_credentials};
 use super::dereference::Observed;
-use super::names::{ClusterKey, FIELD_MANAGER};
+use super::names::ClusterKey;
+use crate::authority::Lifetimes;
+use crate::certificates::{ensure_authority, tls_data};
+use crate::patch::FIELD_MANAGER;
+use crate::request::namespaced;
 
 /// Changes only the keys and certificates in the Secrets that exist, and adds those of new nodes.
 pub async fn renew(

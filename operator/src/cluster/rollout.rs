@@ -17,9 +17,10 @@ use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::jiff::{SignedDuration, Timestamp};
 use kube::ResourceExt;
 
-use super::dereference::node_of;
 use super::health::{self, EngineStatus};
 use super::names::{ANNOTATION_ZONE, LABEL_NODE_SET};
+use crate::pod::{error_lines, node_of};
+use crate::stateful_set::is_observed;
 
 /// A chunkserver whose last heartbeat precedes its pod's creation by this much had failed before
 /// the spec changed, for example from a bad disk. Longer than it takes to replace a pod.
@@ -156,12 +157,6 @@ impl PodView {
     }
 }
 
-/// Whether the StatefulSet controller has seen the current template.
-pub fn is_observed(set: &StatefulSet) -> bool {
-    let observed = set.status.as_ref().and_then(|status| status.observed_generation);
-    observed.is_some() && observed >= set.metadata.generation
-}
-
 fn views(set: &StatefulSet, pods: &[Pod]) -> Vec<PodView> {
     let revision = set.status.as_ref().and_then(|status| status.update_revision.as_ref());
     let mine = pods.iter().filter(|pod| {
@@ -233,7 +228,7 @@ pub fn failure(name: &str, pods: &[Pod]) -> String {
     let states = containers.into_iter().flatten().flat_map(|it| [&it.state, &it.last_state]);
     // Kubelet reports the end of the log.
     let mut logs = states.filter_map(|state| state.as_ref()?.terminated.as_ref()?.message.as_ref());
-    let error = logs.find_map(|log| log.lines().rev().find_map(|it| it.strip_prefix("error: ")));
+    let error = logs.find_map(|log| error_lines(log).next_back());
     error.map(|error| format!(" ({error})")).unwrap_or_default()
 }
 

@@ -22,10 +22,11 @@ use super::validate::{Invalid, ValidatedCluster};
 use crate::condition::{ConditionState, set_condition, set_ready, whole_seconds};
 use crate::crd::{
     CopysetCounts, CurveClusterStatus, NodeSetStatus, Operation, OperationKind, OperationState,
-    Phase, VersionCount,
+    Phase, VersionCount, quantity,
 };
+use crate::notice::Notice;
 
-pub use events::{Notice, plan_events};
+pub use events::plan_events;
 
 /// Type of the condition that a cluster has only if replicas may share a node.
 pub const SURVIVES_NODE_LOSS: &str = "SurvivesNodeLoss";
@@ -494,18 +495,6 @@ fn phase(
     } else {
         Phase::Progressing
     }
-}
-
-/// Formats bytes as a rounded Kubernetes quantity, for display.
-pub fn quantity(bytes: u64) -> String {
-    curve_types::ByteSize(bytes).to_string().replace(' ', "").replace("iB", "i")
-}
-
-/// Formats bytes as an exact Kubernetes quantity, with a suffix only if it divides evenly.
-pub fn exact_quantity(bytes: u64) -> String {
-    let units = [("Ti", 40), ("Gi", 30), ("Mi", 20)];
-    let fitting = units.iter().find(|(_, shift)| bytes > 0 && bytes.is_multiple_of(1 << shift));
-    fitting.map_or_else(|| bytes.to_string(), |(unit, shift)| format!("{}{unit}", bytes >> shift))
 }
 
 /// Indexes conditions by type.

@@ -12,11 +12,11 @@ use serde_json::{Value, json};
 
 use super::apply::ApplyError;
 use super::job::{Task, build_job};
-use super::names::{LABEL_COMPONENT, short_hash};
 use super::validate::ValidatedCluster;
 use crate::context::{Context, Settings};
+use crate::labels::LABEL_COMPONENT;
 use crate::node_tasks::Contents;
-use crate::object::typed;
+use crate::object::{short_hash, typed};
 
 const COMPONENT: &str = "survey";
 const LABEL_JOB: &str = "batch.kubernetes.io/job-name";

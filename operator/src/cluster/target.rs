@@ -9,14 +9,16 @@ use kube::api::ListParams;
 use kube::{Api, ResourceExt};
 use thiserror::Error;
 
-use super::authority::Authorities;
+use super::dereference;
 use super::health::EngineStatus;
-use super::names::{ClusterKey, LABEL_COMPONENT, MDS_GRPC_PORT};
+use super::names::{ClusterKey, MDS_GRPC_PORT};
 use super::validate::SetRole;
-use super::{credentials, dereference};
 use crate::api::Target;
+use crate::authority::Authorities;
+use crate::certificates::{CredentialsError, keep_or_issue, read_authority};
 use crate::context::Context;
 use crate::crd::CurveCluster;
+use crate::labels::LABEL_COMPONENT;
 
 /// The operator's certificate is issued for each reconciliation, and never stored.
 const OWN_LIFETIME: Duration = Duration::from_secs(3600);
@@ -29,7 +31,7 @@ pub enum FindTargetError {
     #[error(transparent)]
     Dereference(#[from] dereference::DereferenceError),
     #[error(transparent)]
-    Credentials(#[from] credentials::CredentialsError),
+    Credentials(#[from] CredentialsError),
 }
 
 /// Targets the MDS pods by IP address, which works even while cluster DNS is down.
@@ -37,7 +39,7 @@ pub fn mds_target(
     uid: &str,
     authority: &Authorities,
     pods: &[Pod],
-) -> Result<Target, credentials::CredentialsError> {
+) -> Result<Target, CredentialsError> {
     let mds = pods.iter().filter(|pod| {
         pod.labels().get(LABEL_COMPONENT).is_some_and(|label| label == SetRole::Mds.component())
     });
@@ -49,7 +51,7 @@ pub fn mds_target(
     Ok(Target {
         key: format!("{uid} {}", authority.origin),
         endpoints: mds.filter_map(address).collect(),
-        identity: credentials::keep_or_issue(authority, None, own, Some(OWN_LIFETIME))?,
+        identity: keep_or_issue(authority, None, own, Some(OWN_LIFETIME))?,
     })
 }
 
@@ -62,7 +64,7 @@ pub async fn find_authority(
         .await;
     let secret =
         secret.map_err(dereference::at("the CA Secret"))?.filter(|secret| key.owns(secret));
-    Ok(credentials::read_authority(&key.ca_secret(), &secret.ok_or(FindTargetError::NotYet)?)?)
+    Ok(read_authority(&key.ca_secret(), &secret.ok_or(FindTargetError::NotYet)?)?)
 }
 
 /// Resolves the MDS from the existing Secret and pods, even if the spec is invalid.

@@ -20,12 +20,14 @@ use kube::{Api, Client, Resource, ResourceExt};
 use serde::de::DeserializeOwned;
 use thiserror::Error;
 
-use super::dependents::{self, Scope};
 use super::dereference::Observed;
 use super::job::ATTEMPTS;
-use super::names::{ClusterKey, FIELD_MANAGER, LABEL_COMPONENT};
+use super::names::ClusterKey;
 use crate::context::Settings;
 use crate::crd::{CurveCluster, DeletionPolicy};
+use crate::dependents::{self, Scope};
+use crate::labels::LABEL_COMPONENT;
+use crate::patch::FIELD_MANAGER;
 
 use erase::{CLAIM_COMPONENT, EraseTarget, build_erase_job, directory_targets, disk_targets};
 

@@ -21,10 +21,10 @@ use parking_lot::Mutex;
 use serde_json::{Value, json};
 
 use self::mds::Service;
-use super::names::LABEL_COMPONENT;
 use super::validate::VolumeKind;
 use super::*;
 use crate::fixtures::{OWN_IMAGE, engine, nodes, settings, short_form};
+use crate::labels::LABEL_COMPONENT;
 use crate::metrics::Metrics;
 use crate::scenario::ApiServer;
 

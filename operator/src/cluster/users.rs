@@ -13,14 +13,16 @@ use k8s_openapi::api::storage::v1::VolumeAttachment;
 use kube::api::{DeleteParams, ListParams};
 use kube::{Api, Client, ResourceExt};
 
-use super::dependents::{self, Scope, claims_of, has_ended};
 use super::dereference::Observed;
 use super::health::EngineStatus;
-use super::names::{ClusterKey, LABEL_COMPONENT};
+use super::names::ClusterKey;
 use super::teardown::{TeardownError, at};
 use super::validate::SetRole;
 use super::{ReconcileError, apply};
 use crate::crd::{CurveCluster, CurveIscsiTarget, DeletionPolicy};
+use crate::dependents::{self, Scope};
+use crate::labels::LABEL_COMPONENT;
+use crate::pod::{claims_of, has_ended};
 
 /// Maximum number of users in a message.
 const NAMED_MAX: usize = 5;

@@ -18,8 +18,8 @@ use k8s_openapi::api::core::v1::{ResourceRequirements, Toleration};
 use thiserror::Error;
 
 use super::addresses::MdsAddresses;
-use super::authority::Lifetimes;
 use super::names::ClusterKey;
+use crate::authority::Lifetimes;
 use crate::crd::{
     CLUSTER_NAME_MAX, CurveCluster, DefaultDomain, DeletionPolicy, Image, Metaserver, NodeSet,
     OUT_AFTER_SECS, Placement, Quantity, SCRUB_WINDOW_SECS, Scrub,

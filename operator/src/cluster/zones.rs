@@ -3,8 +3,10 @@
 use kube::{Client, ResourceExt};
 
 use super::apply::{self, ApplyError};
-use super::dereference::{Observed, node_of};
-use super::names::{ANNOTATION_ZONE, LABEL_ZONE};
+use super::dereference::Observed;
+use super::names::ANNOTATION_ZONE;
+use crate::labels::LABEL_ZONE;
+use crate::pod::node_of;
 
 /// Updates the pods whose annotation differs from the label of their node.
 pub async fn annotate_pods(client: &Client, observed: &Observed) -> Result<(), ApplyError> {

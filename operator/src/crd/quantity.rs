@@ -40,6 +40,18 @@ impl Quantity {
     }
 }
 
+/// Formats bytes as a rounded Kubernetes quantity, for display.
+pub fn quantity(bytes: u64) -> String {
+    ByteSize(bytes).to_string().replace(' ', "").replace("iB", "i")
+}
+
+/// Formats bytes as an exact Kubernetes quantity, with a suffix only if it divides evenly.
+pub fn exact_quantity(bytes: u64) -> String {
+    let units = [("Ti", 40), ("Gi", 30), ("Mi", 20)];
+    let fitting = units.iter().find(|(_, shift)| bytes > 0 && bytes.is_multiple_of(1 << shift));
+    fitting.map_or_else(|| bytes.to_string(), |(unit, shift)| format!("{}{unit}", bytes >> shift))
+}
+
 impl fmt::Display for Quantity {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {

@@ -7,10 +7,9 @@ use curve_wire::proto::{Bucket, BucketOptions, CredentialSource, FileSystem, Mou
 use k8s_openapi::api::core::v1::Secret;
 use k8s_openapi::jiff::Timestamp;
 
-use crate::cluster::status::quantity;
 use crate::condition::{ConditionState, set_condition, set_ready};
-use crate::crd::Quantity;
 use crate::crd::{CurveFileSystem, CurveFileSystemStatus, Phase, S3Data};
+use crate::crd::{Quantity, quantity};
 
 /// Result of talking to the metadata service.
 #[derive(Debug)]

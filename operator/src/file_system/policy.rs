@@ -6,10 +6,9 @@ use curve_wire::proto::{DataPolicy, FileSystem, Lifecycle, SharedCache, Trash};
 use k8s_openapi::jiff::Timestamp;
 
 use crate::api::{ApiError, Target};
-use crate::cluster::status::quantity;
 use crate::condition::{ConditionState, set_condition};
 use crate::context::Context;
-use crate::crd::{CurveFileSystem, CurveFileSystemSpec, CurveFileSystemStatus, Quantity};
+use crate::crd::{CurveFileSystem, CurveFileSystemSpec, CurveFileSystemStatus, Quantity, quantity};
 
 const CONDITION: &str = "PolicySet";
 

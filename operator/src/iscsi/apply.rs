@@ -9,8 +9,8 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::{LABEL_TARGET, NotReady, at};
-use crate::cluster::names::FIELD_MANAGER;
 use crate::crd::CurveIscsiTarget;
+use crate::patch::FIELD_MANAGER;
 
 /// Makes `wanted` the target's only objects of their kind, and returns them as stored.
 pub async fn apply<K>(

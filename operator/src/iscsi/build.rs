@@ -11,10 +11,10 @@ use serde_json::{Value, json};
 
 use super::LABEL_TARGET;
 use super::dereference::Found;
-use crate::cluster::build::image_pull_secrets;
-use crate::cluster::names::{LABEL_COMPONENT, LABEL_HOSTNAME};
+use crate::cluster::image_pull_secrets;
 use crate::context::Settings;
 use crate::crd::CurveIscsiTarget;
+use crate::labels::{LABEL_COMPONENT, LABEL_HOSTNAME};
 use crate::object::typed;
 use crate::security;
 

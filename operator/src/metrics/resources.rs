@@ -7,7 +7,7 @@ use k8s_openapi::api::apps::v1::DaemonSet;
 use kube::ResourceExt;
 use kube::runtime::reflector::Store;
 
-use crate::cluster::names::ClusterKey;
+use crate::cluster::ClusterKey;
 use crate::crd::{CurveBackupSchedule, CurveCluster, Phase};
 
 pub struct Resources {

@@ -9,11 +9,11 @@ use kube::api::{Patch, PatchParams};
 use kube::{Client, ResourceExt};
 use serde_json::json;
 
-use crate::cluster::apply::namespaced;
-use crate::cluster::dependents::has_ended;
-use crate::cluster::placement;
 use crate::condition::whole_seconds;
+use crate::node::unready_for;
 use crate::not_ready::{NotReady, at};
+use crate::pod::has_ended;
+use crate::request::namespaced;
 
 const DISRUPTION_TARGET: &str = "DisruptionTarget";
 const REASON: &str = "DeletionByCurveNodeLoss";
@@ -25,7 +25,7 @@ const DEFAULT_TOLERATION_SECONDS: i64 = 300;
 pub fn is_releasable(pod: &Pod, node: Option<&Node>) -> bool {
     let now = Timestamp::now();
     let age = pod.creation_timestamp().map(|made| now.duration_since(made.0).unsigned_abs());
-    let is_new = age.zip(node).is_some_and(|(age, node)| age < placement::unready_for(node, now));
+    let is_new = age.zip(node).is_some_and(|(age, node)| age < unready_for(node, now));
     let status = pod.status.clone().unwrap_or_default();
     let is_pending = status.phase.as_deref() == Some("Pending");
     let is_begun =
@@ -53,7 +53,7 @@ pub fn is_evictable(pod: &Pod, node: &Node, now: Timestamp) -> bool {
     {
         None | Some(Some(..=DEFAULT_TOLERATION_SECONDS)) => true,
         Some(Some(seconds)) => {
-            placement::unready_for(node, now) >= Duration::from_secs(seconds.unsigned_abs())
+            unready_for(node, now) >= Duration::from_secs(seconds.unsigned_abs())
         }
         Some(None) => false,
     };

@@ -6,9 +6,8 @@ use k8s_openapi::jiff::Timestamp;
 use kube::ResourceExt;
 
 use crate::cluster::health;
-use crate::cluster::status::quantity;
 use crate::condition::{ConditionState, set_ready};
-use crate::crd::{CurvePool, CurvePoolStatus, FailureDomain, Phase};
+use crate::crd::{CurvePool, CurvePoolStatus, FailureDomain, Phase, quantity};
 
 /// Result of talking to the metadata service.
 #[derive(Debug)]

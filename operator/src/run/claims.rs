@@ -16,11 +16,11 @@ use kube::{Api, ResourceExt};
 use tokio::sync::Notify;
 
 use super::manifests::Saver;
-use crate::cluster::dependents::source_on;
-use crate::cluster::names::LABEL_ZONE;
-use crate::cluster::target::find_target;
+use crate::cluster::find_target;
 use crate::context::Context;
 use crate::crd::CurveCluster;
+use crate::dependents::source_on;
+use crate::labels::LABEL_ZONE;
 
 /// An MDS keeps the claims in memory, so it lacks them for this long after a restart.
 const PERIOD: Duration = Duration::from_secs(30);

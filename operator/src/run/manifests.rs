@@ -12,7 +12,7 @@ use kube::api::ObjectMeta;
 use parking_lot::Mutex;
 
 use super::claims::id_of;
-use crate::cluster::target::find_target;
+use crate::cluster::find_target;
 use crate::context::Context;
 use crate::crd::CurveCluster;
 

@@ -11,7 +11,7 @@ use kube::runtime::watcher::{self, Event};
 use kube::{Api, Client, ResourceExt};
 
 use super::lost_nodes::Readiness;
-use crate::cluster::placement::is_ready;
+use crate::node::is_ready;
 
 /// What placement, disruption budgets and zones depend on.
 #[derive(Debug, PartialEq)]

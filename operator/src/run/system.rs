@@ -9,9 +9,10 @@ use k8s_openapi::api::core::v1::Secret;
 use kube::api::{ObjectMeta, Patch, PatchParams};
 use kube::{Api, Client};
 
-use crate::cluster::authority::{LIFETIME_DEFAULT, Lifetimes};
-use crate::cluster::credentials::{ensure_authority, keep_or_issue, text, tls_data};
-use crate::cluster::names::FIELD_MANAGER;
+use crate::authority::{LIFETIME_DEFAULT, Lifetimes};
+use crate::certificates::{ensure_authority, keep_or_issue, tls_data};
+use crate::patch::FIELD_MANAGER;
+use crate::secret::text;
 
 const AUTHORITY: &str = "curve-system-ca";
 /// Mounted by the pods of the chart; a scraper may use it as its client certificate.

@@ -3,7 +3,7 @@
 use curve_types::Cron;
 use k8s_openapi::jiff::Timestamp;
 
-use crate::cluster::names::short_hash;
+use crate::object::short_hash;
 
 const ALIASES: [(&str, &str); 7] = [
     ("@hourly", "0 * * * *"),

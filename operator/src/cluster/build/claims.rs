@@ -7,11 +7,12 @@ use kube::ResourceExt;
 use serde_json::{Value, json};
 
 use crate::cluster::dereference::Observed;
-use crate::cluster::inventory::{claim_templates, pod_template};
+use crate::cluster::inventory::claim_templates;
 use crate::cluster::names::{LABEL_NON_ROOT, claim_template};
-use crate::cluster::status::exact_quantity;
 use crate::cluster::validate::{ValidatedCluster, ValidatedSet, ValidatedStorage, VolumeKind};
+use crate::crd::exact_quantity;
 use crate::security;
+use crate::stateful_set::pod_template;
 
 /// Those of an existing StatefulSet are immutable.
 pub fn templates(cluster: &ValidatedCluster, set: &ValidatedSet, observed: &Observed) -> Value {

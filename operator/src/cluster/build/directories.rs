@@ -15,9 +15,9 @@ use super::BuildInputs;
 use crate::cluster::dereference::volume_path;
 use crate::cluster::inventory::is_blank;
 use crate::cluster::job::{Task, build_job};
-use crate::cluster::names::{ANNOTATION_NODE, ClusterKey, short_hash};
+use crate::cluster::names::{ANNOTATION_NODE, ClusterKey};
 use crate::cluster::{placement, rollout};
-use crate::object::typed;
+use crate::object::{short_hash, typed};
 
 /// A pod that has not started for this long may be waiting for a directory that was lost, for
 /// example with the node's disk. Longer than an ordinary start.

@@ -7,10 +7,11 @@ use serde_json::{Value, json};
 use super::owner;
 use crate::cluster::disruption::Disruptions;
 use crate::cluster::names::{
-    CHUNKSERVER_METRICS_PORT, CHUNKSERVER_PORT, LABEL_CLUSTER, LABEL_COMPONENT, MDS_GRPC_PORT,
-    MDS_METRICS_PORT, MDS_RAFT_PORT,
+    CHUNKSERVER_METRICS_PORT, CHUNKSERVER_PORT, LABEL_CLUSTER, MDS_GRPC_PORT, MDS_METRICS_PORT,
+    MDS_RAFT_PORT,
 };
 use crate::cluster::validate::{SetRole, ValidatedCluster};
+use crate::labels::LABEL_COMPONENT;
 use crate::object::typed;
 
 /// One headless Service per set. It publishes a pod's DNS name before the pod is ready, because

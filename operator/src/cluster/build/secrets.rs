@@ -12,9 +12,11 @@ use kube::api::ObjectMeta;
 use serde_json::{from_value, json};
 
 use super::owner;
-use crate::cluster::credentials::{CLUSTER_KEY, Credentials, bytes, kept_keys_data, tls_data};
-use crate::cluster::names::LABEL_COMPONENT;
+use crate::certificates::tls_data;
+use crate::cluster::credentials::{CLUSTER_KEY, Credentials, kept_keys_data};
 use crate::cluster::validate::ValidatedCluster;
+use crate::labels::LABEL_COMPONENT;
+use crate::secret::bytes;
 
 /// Secrets in the cluster's namespace.
 ///

@@ -1,6 +1,7 @@
 use serde_json::Value;
 
 use super::*;
+use crate::address_family::AddressFamily;
 use crate::cluster::placement::Bindings;
 use crate::fixtures::{at, credentials, on_host_devices, settings, validated_with};
 

@@ -12,13 +12,12 @@ use serde_json::json;
 
 use crate::cluster::dereference::Observed;
 use crate::cluster::inventory::{formatted_size, is_blank};
-use crate::cluster::names::{
-    ANNOTATION_BLANK, ANNOTATION_DEVICE_SIZE, ANNOTATION_NODE, LABEL_HOSTNAME,
-};
+use crate::cluster::names::{ANNOTATION_BLANK, ANNOTATION_DEVICE_SIZE, ANNOTATION_NODE};
 use crate::cluster::placement::Bindings;
 use crate::cluster::rollout::ready_since;
-use crate::cluster::status::exact_quantity;
 use crate::cluster::validate::{ValidatedCluster, ValidatedSet, ValidatedStorage, VolumeKind};
+use crate::crd::exact_quantity;
+use crate::labels::LABEL_HOSTNAME;
 use crate::object::typed;
 
 /// A volume for every bound ordinal of every set with local storage.

@@ -7,19 +7,21 @@ use k8s_openapi::api::apps::v1::StatefulSet;
 use k8s_openapi::api::core::v1::{ResourceQuota, ServiceAccount};
 use serde_json::{Value, json};
 
-use super::{AddressFamily, BuildInputs, claims, image_pull_secrets, owner};
+use super::{BuildInputs, claims, image_pull_secrets, owner};
+use crate::address_family::AddressFamily;
 use crate::cluster::host_network::RANGES_FLAG;
 use crate::cluster::names::{
-    ANNOTATION_ZONE, CHUNKSERVER_METRICS_PORT, CHUNKSERVER_PORT, LABEL_HOSTNAME, LABEL_ZONE,
-    MDS_GRPC_PORT, MDS_METRICS_PORT, MDS_RAFT_PORT, claim_template,
+    ANNOTATION_ZONE, CHUNKSERVER_METRICS_PORT, CHUNKSERVER_PORT, MDS_GRPC_PORT, MDS_METRICS_PORT,
+    MDS_RAFT_PORT, claim_template,
 };
 use crate::cluster::placement::{Bindings, local_tolerations, pressure_tolerations};
-use crate::cluster::status::exact_quantity;
 use crate::cluster::validate::{
     HostNetwork, METASERVER_LOG_SIZE, SetRole, ValidatedCluster, ValidatedSet, ValidatedStorage,
     VolumeKind,
 };
 use crate::context::Settings;
+use crate::crd::exact_quantity;
+use crate::labels::{LABEL_HOSTNAME, LABEL_ZONE};
 use crate::object::typed;
 use crate::security;
 

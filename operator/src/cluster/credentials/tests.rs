@@ -1,4 +1,10 @@
+use std::time::SystemTime;
+
+use curve_wire::pki::CERT_FILE;
+
 use super::*;
+use crate::authority::Lifetimes;
+use crate::certificates::{read_authority, tls_data};
 use crate::fixtures::nodes;
 
 fn key() -> ClusterKey {
@@ -42,7 +48,7 @@ fn a_new_ca_reissues_every_certificate_but_keeps_the_cluster_key() {
     observed.secrets.insert("demo-mds-tls".into(), mds);
     let after = generate();
     let second = gather_credentials(&key(), &after, &observed, None).expect("credentials");
-    assert_eq!(bytes(&second.mds.ca_pem), after.data()[TLS_CERT]);
+    assert_eq!(bytes(&second.mds.ca_pem), after.data()[CERT_FILE]);
     assert_eq!(second.cluster_key, first.cluster_key);
     assert_ne!(second.authority, first.authority);
 }

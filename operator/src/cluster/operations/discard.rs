@@ -12,14 +12,15 @@ use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
 use kube::ResourceExt;
 
 use super::{Inputs, Step, replace};
-use crate::cluster::dereference::{node_of, volume_path};
+use crate::cluster::dereference::volume_path;
 use crate::cluster::inventory::{Server, Store};
-use crate::cluster::names::short_hash;
 use crate::cluster::placement;
 use crate::cluster::teardown::erase::{
     EraseTarget, build_erase_job, directory_targets, disk_targets,
 };
 use crate::cluster::validate::{ValidatedStorage, VolumeKind};
+use crate::object::short_hash;
+use crate::pod::node_of;
 
 /// Kubernetes removes a finished Job after this time, and a failed one is then repeated.
 const KEEP_SECONDS: i32 = 120;

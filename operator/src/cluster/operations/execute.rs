@@ -9,12 +9,12 @@ use serde_json::json;
 use super::Step;
 use crate::api::Target;
 use crate::cluster::ReconcileError;
-use crate::cluster::apply::{self, ApplyError, annotate, delete_exactly, namespaced};
+use crate::cluster::apply::{self, ApplyError, annotate};
 use crate::cluster::inventory::Store;
-use crate::cluster::names::{
-    ANNOTATION_BLANK, ANNOTATION_DEVICE_SIZE, ANNOTATION_DISCARD, FIELD_MANAGER,
-};
+use crate::cluster::names::{ANNOTATION_BLANK, ANNOTATION_DEVICE_SIZE, ANNOTATION_DISCARD};
 use crate::context::Context;
+use crate::patch::FIELD_MANAGER;
+use crate::request::{delete_exactly, namespaced};
 
 pub async fn execute(
     step: &Step<'_>,

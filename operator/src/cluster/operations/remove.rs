@@ -7,9 +7,10 @@ use curve_wire::proto::Duty;
 use kube::ResourceExt;
 
 use super::{Inputs, Plan, Progress, Step, capacity};
-use crate::cluster::inventory::{Server, replicas};
+use crate::cluster::inventory::Server;
 use crate::crd::OperationKind::Remove;
 use crate::crd::OperationState::{Draining, Refused, Waiting};
+use crate::stateful_set::replicas;
 
 pub fn plan<'a>(inputs: &Inputs<'a>, plan: &mut Plan<'a>) {
     let is_leaving = |server: &&Server<'_>| {

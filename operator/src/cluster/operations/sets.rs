@@ -4,12 +4,12 @@ use k8s_openapi::api::apps::v1::StatefulSet;
 use k8s_openapi::api::core::v1::PersistentVolumeClaim;
 
 use super::{Inputs, Plan, Step};
-use crate::cluster::inventory::{
-    claim_class, claim_templates, is_bound, mds_peers, replicas, requested_size,
-};
+use crate::cluster::inventory::{claim_class, claim_templates, mds_peers, requested_size};
 use crate::cluster::validate::{ValidatedSet, ValidatedStorage};
 use crate::crd::OperationKind::Add;
 use crate::crd::OperationState::{Rebuilding, Refused, Waiting};
+use crate::dependents::is_bound;
+use crate::stateful_set::replicas;
 
 pub fn plan<'a>(inputs: &Inputs<'a>, plan: &mut Plan<'a>) {
     grow_mds(inputs, plan);

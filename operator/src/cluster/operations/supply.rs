@@ -15,13 +15,13 @@ use super::{Inputs, Plan, Step};
 use crate::cluster::build::owner;
 use crate::cluster::inventory::{Server, capacity, claim_class};
 use crate::cluster::job::{Task, build_job};
-use crate::cluster::names::{LABEL_TRIAL_OF, short_hash};
+use crate::cluster::names::LABEL_TRIAL_OF;
 use crate::cluster::placement;
-use crate::cluster::status::exact_quantity;
 use crate::cluster::validate::{ValidatedSet, ValidatedStorage, VolumeKind};
 use crate::crd::OperationKind::Resize;
 use crate::crd::OperationState::{Draining, Waiting};
-use crate::object::typed;
+use crate::crd::exact_quantity;
+use crate::object::{short_hash, typed};
 use crate::security;
 
 const COMPONENT: &str = "trial";

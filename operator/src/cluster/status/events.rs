@@ -7,24 +7,7 @@ use super::{SURVIVES_NODE_LOSS, clock_time, conditions_by_type};
 use crate::crd::{
     CopysetCounts, CurveClusterStatus, Operation, OperationKind, OperationState, Phase,
 };
-
-/// A Kubernetes event to publish.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Notice {
-    pub warning: bool,
-    pub reason: &'static str,
-    pub message: String,
-}
-
-impl Notice {
-    pub fn normal(reason: &'static str, message: impl Into<String>) -> Self {
-        Self { warning: false, reason, message: message.into() }
-    }
-
-    pub fn warning(reason: &'static str, message: impl Into<String>) -> Self {
-        Self { warning: true, reason, message: message.into() }
-    }
-}
+use crate::notice::Notice;
 
 /// Condition types and reasons that raise a Warning event when they first appear.
 const WARNING_REASONS: [(&str, &str); 13] = [

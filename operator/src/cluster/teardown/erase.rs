@@ -9,9 +9,9 @@ use serde_json::json;
 
 use crate::cluster::dereference::volume_path;
 use crate::cluster::job::{Task, build_job};
-use crate::cluster::names::{ANNOTATION_NODE, ClusterKey, short_hash};
+use crate::cluster::names::{ANNOTATION_NODE, ClusterKey};
 use crate::context::Settings;
-use crate::object::typed;
+use crate::object::{short_hash, typed};
 use crate::security;
 
 /// Component label of the Jobs that erase a claim. They run in the cluster's namespace.

@@ -2,6 +2,7 @@
 
 use super::world::World;
 use super::*;
+use crate::labels::LABEL_HOSTNAME;
 
 const CLASS: &str = "/apis/storage.k8s.io/v1/storageclasses/fast";
 const ALL: [&str; 3] = ["demo-a-0", "demo-a-1", "demo-a-2"];
@@ -66,7 +67,7 @@ async fn without_a_provisioner_each_claim_waits_for_a_volume_that_its_server_can
     let mut world = World::start(3, spec("fast"), 2).await;
     let server = world.harness.server.clone();
     let offer = |name: &str, size: &str, node: &str| {
-        let on_node = json!({"key": names::LABEL_HOSTNAME, "operator": "In", "values": [node]});
+        let on_node = json!({"key": LABEL_HOSTNAME, "operator": "In", "values": [node]});
         let spec = json!({
             "storageClassName": "fast", "accessModes": ["ReadWriteOnce"],
             "capacity": {"storage": size},

@@ -4,6 +4,7 @@ use curve_wire::proto::FailureDomain;
 
 use super::*;
 use crate::fixtures::on_host_devices;
+use crate::labels::LABEL_ZONE;
 
 const MDS_POD: &str = "/api/v1/namespaces/curve/pods/demo-mds-0";
 
@@ -35,7 +36,7 @@ async fn a_pod_is_annotated_with_the_zone_of_its_node() {
     harness.edit(MDS_POD, |pod| pod["spec"] = json!({"nodeName": "node2", "containers": []}));
     for zone in ["a", "b"] {
         harness.edit("/api/v1/nodes/node2", |node| {
-            node["metadata"]["labels"][names::LABEL_ZONE] = json!(zone);
+            node["metadata"]["labels"][LABEL_ZONE] = json!(zone);
         });
         harness.reconcile().await;
         let pod = harness.server.get(MDS_POD).expect("the pod");

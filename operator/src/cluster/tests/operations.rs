@@ -4,6 +4,7 @@ use curve_wire::proto::Duty;
 
 use super::world::World;
 use super::*;
+use crate::labels::LABEL_HOSTNAME;
 
 fn set(name: &str, count: u32) -> Value {
     let directory = |path: &str| json!({"hostPath": format!("/{path}/{name}"), "size": "10Gi"});
@@ -127,7 +128,7 @@ async fn all_new_nodes_may_join_before_the_first_old_one_is_deleted() {
     let server = world.harness.server.clone();
     for name in ["new1", "new2", "new3"] {
         let mut node = json!(crate::fixtures::node(name, ""));
-        node["metadata"]["labels"][names::LABEL_HOSTNAME] = json!(format!("host-{name}"));
+        node["metadata"]["labels"][LABEL_HOSTNAME] = json!(format!("host-{name}"));
         server.put(&format!("/api/v1/nodes/{name}"), node);
     }
     for n in 1..=3 {

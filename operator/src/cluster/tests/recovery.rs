@@ -1,6 +1,7 @@
 //! Data that outlives its Kubernetes objects, and mistakes that must cost none.
 
 use super::*;
+use crate::secret::text;
 
 const NAMESPACE: &str = "/api/v1/namespaces/curve";
 
@@ -218,7 +219,7 @@ async fn the_address_services_need_no_dns_and_keep_the_servers_from_the_garbage_
     assert!(set.to_string().contains("[fd00::7]:7100,demo-mds-0."));
     let secret = harness.server.get("/api/v1/namespaces/curve-system/secrets/curve-curve-demo-csi");
     let secret = serde_json::from_value(secret.expect("there")).expect("a Secret");
-    assert!(credentials::text(&secret, "client.toml").expect("text").contains("[fd00::7]:7100"));
+    assert!(text(&secret, "client.toml").expect("text").contains("[fd00::7]:7100"));
     harness.edit(CLUSTER, |it| it["metadata"]["deletionTimestamp"] = json!("2026-01-01T00:00:00Z"));
     harness.reconcile().await;
     assert_eq!(harness.server.get(&service), None);

@@ -6,6 +6,7 @@ use std::collections::BTreeSet;
 use curve_wire::proto::{DeviceStatus, Duty, FeatureStatus, MdsStatus};
 
 use super::*;
+use crate::object::short_hash;
 
 const NAMESPACE: &str = "/api/v1/namespaces/curve";
 /// A device has at most one replica of each.
@@ -126,7 +127,7 @@ impl World {
     fn run_set(&mut self, path: &str) {
         let server = self.harness.server.clone();
         let mut set = server.get(path).expect("there");
-        let revision = names::short_hash(&set["spec"]["template"].to_string());
+        let revision = short_hash(&set["spec"]["template"].to_string());
         set["metadata"]["uid"] = set["metadata"]["name"].clone();
         set["status"] = json!({"observedGeneration": 1, "replicas": 1, "updateRevision": revision});
         server.put(path, set.clone());

@@ -6,9 +6,7 @@ use std::time::Duration;
 use curve_wire::feature_level::Feature;
 
 use super::{Invalid, validate_duration};
-use crate::cluster::authority::{
-    AUTHORITY_LIFETIME_DEFAULT, LIFETIME_DEFAULT, Lifetimes, ROTATION_LEAD,
-};
+use crate::authority::{AUTHORITY_LIFETIME_DEFAULT, LIFETIME_DEFAULT, Lifetimes, ROTATION_LEAD};
 use crate::crd::CurveCluster;
 
 /// Kubelet takes up to 90 s to update a mounted Secret, which must fit into two thirds of a

@@ -7,6 +7,7 @@ use k8s_openapi::api::core::v1::EnvVar;
 use super::{Invalid, invalid};
 use crate::cluster::names::ClusterKey;
 use crate::crd::CurveClusterSpec;
+use crate::labels::LABEL_COMPONENT;
 
 /// Variables that the operator sets and the servers' arguments depend on.
 const OWN_VARIABLES: [&str; 7] = [
@@ -38,9 +39,7 @@ pub(super) fn validate_pod_options(
 ) -> Result<PodOptions, Invalid> {
     let own_labels = key.labels();
     let is_reserved = |name: &&String| {
-        name.starts_with("curve.io/")
-            || own_labels.contains_key(*name)
-            || *name == crate::cluster::names::LABEL_COMPONENT
+        name.starts_with("curve.io/") || own_labels.contains_key(*name) || *name == LABEL_COMPONENT
     };
     for (field, map) in
         [("spec.podLabels", &spec.pod_labels), ("spec.podAnnotations", &spec.pod_annotations)]

@@ -13,8 +13,8 @@ use curve_wire::pki::{Authority, CERT_FILE, Identity, KEY_FILE, PkiError, Role, 
 use k8s_openapi::ByteString;
 use k8s_openapi::api::core::v1::Secret;
 
-use super::credentials::{bytes, text};
-use super::names::short_hash;
+use crate::object::short_hash;
+use crate::secret::{bytes, text};
 
 pub const LIFETIME_DEFAULT: Duration = Duration::from_secs(365 * 86_400);
 pub const AUTHORITY_LIFETIME_DEFAULT: Duration = Duration::from_secs(3650 * 86_400);

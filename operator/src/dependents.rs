@@ -1,11 +1,13 @@
 //! Finds the PersistentVolumes provisioned from a cluster or file system. They block its
 //! destruction, because pods may use them now or later.
 
-use k8s_openapi::api::core::v1::{CSIPersistentVolumeSource, PersistentVolume, Pod};
+use k8s_openapi::api::core::v1::{
+    CSIPersistentVolumeSource, PersistentVolume, PersistentVolumeClaim,
+};
 use kube::api::ListParams;
 use kube::{Api, Client, ResourceExt};
 
-use super::names::ClusterKey;
+use crate::cluster::ClusterKey;
 use crate::crd::CurveCluster;
 
 pub const BLOCK_DRIVER: &str = "block.csi.curve.io";
@@ -64,19 +66,8 @@ pub fn source_on<'a>(
     volume.spec.as_ref()?.csi.as_ref().filter(|source| scope.has(source))
 }
 
-/// The claims that a pod uses, including those of its ephemeral volumes.
-pub fn claims_of(pod: &Pod) -> Vec<String> {
-    let volumes = pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten());
-    let claims = volumes.filter_map(|volume| {
-        let named = volume.persistent_volume_claim.as_ref().map(|own| own.claim_name.clone());
-        named.or(volume.ephemeral.as_ref().map(|_| format!("{}-{}", pod.name_any(), volume.name)))
-    });
-    claims.collect()
-}
-
-pub fn has_ended(pod: &Pod) -> bool {
-    let phase = pod.status.as_ref().and_then(|status| status.phase.as_deref());
-    matches!(phase, Some("Succeeded" | "Failed"))
+pub fn is_bound(claim: &PersistentVolumeClaim) -> bool {
+    claim.spec.as_ref().is_some_and(|spec| spec.volume_name.is_some())
 }
 
 /// The message that explains why deletion is blocked, or `None` if there are no dependents.
