@@ -16,15 +16,16 @@ use kube::api::{DeleteParams, ListParams, Patch, PatchParams, PostParams, Precon
 use kube::runtime::controller::Action;
 use kube::{Api, Resource, ResourceExt};
 use serde_json::{Value, json};
+use thiserror::Error;
 
 use self::plan::{CONDITION, Cause, LABEL_REVISION, Observed, Step};
 use crate::cluster::{ClusterKey, validate};
 use crate::condition::whole_seconds;
 use crate::context::Context;
 use crate::crd::CurveCluster;
-use crate::not_ready::{NotReady, at};
 use crate::notice::Notice;
 use crate::pod::node_of;
+use crate::request::{RequestError, at};
 use crate::stateful_set::{is_observed, pod_template, replicas};
 
 pub const SELECTOR: &str = "app.kubernetes.io/name=curve,app.kubernetes.io/component=agent";
@@ -40,7 +41,15 @@ pub fn is_rolled(set: &DaemonSet) -> bool {
     set.annotations().get(ANNOTATION_STRATEGY).is_some_and(|value| value == "RollingUpdate")
 }
 
-pub async fn reconcile(set: &DaemonSet, context: &Context) -> Result<Action, NotReady> {
+#[derive(Debug, Error)]
+pub enum AgentsError {
+    #[error("DaemonSet {name} has no argument --state-dir")]
+    NoStateDir { name: String },
+    #[error(transparent)]
+    Request(#[from] RequestError),
+}
+
+pub async fn reconcile(set: &DaemonSet, context: &Context) -> Result<Action, AgentsError> {
     // Until then, the newest revision may be that of the previous template.
     let observed_generation = set.status.as_ref().and_then(|status| status.observed_generation);
     if observed_generation != set.metadata.generation {
@@ -83,7 +92,10 @@ pub async fn reconcile(set: &DaemonSet, context: &Context) -> Result<Action, Not
 }
 
 /// The hash with which the DaemonSet controller labels the pods of the current template.
-async fn newest_revision(set: &DaemonSet, context: &Context) -> Result<Option<String>, NotReady> {
+async fn newest_revision(
+    set: &DaemonSet,
+    context: &Context,
+) -> Result<Option<String>, RequestError> {
     let namespace = &context.settings.namespace;
     let api = Api::<ControllerRevision>::namespaced(context.client.clone(), namespace);
     let revisions = api.list(&ListParams::default().labels(SELECTOR)).await;
@@ -101,7 +113,7 @@ fn image(pod: Option<&PodSpec>) -> Option<String> {
 
 /// A cluster whose servers are not updated yet. Compares templates, because a cluster's status may
 /// predate the upgrade.
-async fn outdated_cluster(context: &Context) -> Result<Option<ClusterKey>, NotReady> {
+async fn outdated_cluster(context: &Context) -> Result<Option<ClusterKey>, RequestError> {
     let (client, own) = (&context.client, &context.settings.image);
     let clusters = Api::<CurveCluster>::all(client.clone()).list(&ListParams::default()).await;
     for cluster in clusters.map_err(at("list CurveClusters"))? {
@@ -128,8 +140,8 @@ async fn apply(
     set: &DaemonSet,
     api: &Api<Pod>,
     context: &Context,
-) -> Result<(), NotReady> {
-    match step {
+) -> Result<(), AgentsError> {
+    let applied = match step {
         Step::Check(agent) => {
             match api.create(&PostParams::default(), &check::build(set, agent)?).await {
                 // An admission policy or a quota refuses the pod.
@@ -151,7 +163,8 @@ async fn apply(
         Step::Clear(agent) => {
             patch_condition(agent, json!({"type": CONDITION, "$patch": "delete"}), api).await
         }
-    }
+    };
+    Ok(applied?)
 }
 
 async fn delete(pod: &Pod, api: &Api<Pod>) -> Result<(), kube::Error> {
@@ -172,7 +185,7 @@ async fn report(
     message: &str,
     api: &Api<Pod>,
     context: &Context,
-) -> Result<(), NotReady> {
+) -> Result<(), RequestError> {
     let (old, now) = (plan::condition(agent, cause), whole_seconds(Timestamp::now()));
     let since = old.and_then(|old| old.last_transition_time.as_ref()).map_or(now, |time| time.0);
     let condition = json!({
@@ -192,7 +205,11 @@ async fn report(
     Ok(())
 }
 
-async fn patch_condition(agent: &Pod, condition: Value, api: &Api<Pod>) -> Result<(), NotReady> {
+async fn patch_condition(
+    agent: &Pod,
+    condition: Value,
+    api: &Api<Pod>,
+) -> Result<(), RequestError> {
     let patch = Patch::Strategic(json!({"status": {"conditions": [condition]}}));
     match api.patch_status(&agent.name_any(), &PatchParams::default(), &patch).await {
         Err(kube::Error::Api(status)) if status.code == 404 => Ok(()),

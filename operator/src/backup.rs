@@ -1,6 +1,7 @@
 //! Controllers of `CurveBackupSchedule` and `CurveRestore`. Both run `curve` in Jobs in the
 //! cluster's namespace, where its credentials are.
 
+mod error;
 mod job;
 pub mod restore;
 pub mod schedule;
@@ -13,20 +14,16 @@ use kube::{Client, Resource, ResourceExt};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::not_ready::{NotReady, at};
+use self::error::BackupError;
 use crate::patch::FIELD_MANAGER;
-use crate::request::namespaced;
+use crate::request::{at, namespaced};
 
 /// The UID of the resource that an object was made for.
 pub const LABEL_OWNER: &str = "curve.io/backup-owner";
 const FINALIZER: &str = "curve.io/backup";
 
-fn has_finalizer(object: &impl Resource) -> bool {
-    object.finalizers().iter().any(|finalizer| finalizer == FINALIZER)
-}
-
 /// Refuses to take over another's object. Returns the object as stored.
-async fn apply<K>(client: &Client, object: K) -> Result<K, NotReady>
+async fn apply<K>(client: &Client, object: K) -> Result<K, BackupError>
 where
     K: Resource<DynamicType = (), Scope = NamespaceResourceScope>,
     K: Clone + Debug + Serialize + DeserializeOwned,
@@ -34,16 +31,13 @@ where
     let (api, name) = (namespaced(client, &object), object.name_any());
     let there = api.get_opt(&name).await.map_err(at("read an object"))?;
     if there.is_some_and(|there| !there.labels().contains_key(LABEL_OWNER)) {
-        return Err(NotReady::Invalid(format!(
-            "{} {name} exists already: delete it, or choose another name",
-            K::kind(&())
-        )));
+        return Err(BackupError::NameTaken { kind: K::kind(&()).into(), name });
     }
     match api.patch(&name, &PatchParams::apply(FIELD_MANAGER).force(), &Patch::Apply(object)).await
     {
         Err(kube::Error::Api(status)) if status.code == 422 => {
-            Err(NotReady::Invalid(status.message))
+            Err(BackupError::Rejected(status.message))
         }
-        applied => applied.map_err(at("apply an object")),
+        applied => Ok(applied.map_err(at("apply an object"))?),
     }
 }

@@ -8,15 +8,39 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 use kube::api::ListParams;
 use kube::core::Selector;
 use kube::{Api, Client, ResourceExt};
+use thiserror::Error;
 
 use crate::backup::LABEL_OWNER;
 use crate::crd::CurveCluster;
 use crate::dependents::{BLOCK_DRIVER, source_on};
-use crate::not_ready::NotReady::{self, Invalid, NothingSelected};
-use crate::not_ready::at;
+use crate::readiness::{NotReady, Reason};
+use crate::request::{RequestError, at};
 
 /// A backup has their names as arguments of one container, and an object holds 1.5 MiB.
 const CLAIMS_MAX: usize = 2000;
+
+#[derive(Debug, Error)]
+pub enum SelectError {
+    #[error("spec.selector: {0}")]
+    InvalidSelector(String),
+    #[error("spec.selector: selects {count} claims: expected at most {CLAIMS_MAX}")]
+    TooMany { count: usize },
+    /// `skipped` is empty, or a clause about the file volumes that match.
+    #[error("spec.selector matches no bound block claim of the cluster{skipped}")]
+    Nothing { skipped: String },
+    #[error(transparent)]
+    Request(#[from] RequestError),
+}
+
+impl NotReady for SelectError {
+    fn reason(&self) -> Reason {
+        match self {
+            Self::InvalidSelector(_) | Self::TooMany { .. } => Reason::InvalidSpec,
+            Self::Nothing { .. } => Reason::NothingSelected,
+            Self::Request(_) => Reason::Waiting,
+        }
+    }
+}
 
 #[derive(Default)]
 pub struct Selection {
@@ -28,15 +52,13 @@ pub struct Selection {
 
 impl Selection {
     /// The message of a schedule's Ready condition. Fails if there is nothing to protect.
-    pub fn describe(&self) -> Result<String, NotReady> {
+    pub fn describe(&self) -> Result<String, SelectError> {
         let skipped = self.skipped.first().map(|first| {
             format!("; {} file volumes, such as {first}, are left out", self.skipped.len())
         });
         let skipped = skipped.unwrap_or_default();
         match self.volumes.len() {
-            0 => Err(NothingSelected(format!(
-                "spec.selector matches no bound block claim of the cluster{skipped}"
-            ))),
+            0 => Err(SelectError::Nothing { skipped }),
             count => Ok(format!("{count} claims are selected{skipped}")),
         }
     }
@@ -48,8 +70,8 @@ pub async fn select(
     cluster: &CurveCluster,
     selector: &LabelSelector,
     namespaces: &[String],
-) -> Result<Selection, NotReady> {
-    let invalid = |why: String| Invalid(format!("spec.selector: {why}"));
+) -> Result<Selection, SelectError> {
+    let invalid = SelectError::InvalidSelector;
     let selector =
         Selector::try_from(selector.clone()).map_err(|error| invalid(error.to_string()))?;
     let claims = match Api::<PersistentVolumeClaim>::all(client.clone())
@@ -83,6 +105,6 @@ pub async fn select(
     }
     match selection.volumes.len() {
         ..=CLAIMS_MAX => Ok(selection),
-        count => Err(invalid(format!("selects {count} claims: expected at most {CLAIMS_MAX}"))),
+        count => Err(SelectError::TooMany { count }),
     }
 }

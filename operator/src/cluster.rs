@@ -3,7 +3,7 @@
 mod adapt;
 mod addresses;
 pub mod applied;
-pub mod apply;
+mod apply;
 mod build;
 mod configure;
 pub mod credentials;

@@ -200,3 +200,16 @@ pub fn credentials() -> Credentials {
         agents: [("node1".to_owned(), identity("node1"))].into(),
     }
 }
+
+/// A custom resource called `name` in the namespace `curve`, in its first generation.
+pub fn resource<K>(name: &str, spec: Value) -> K
+where
+    K: kube::Resource<DynamicType = ()> + serde::de::DeserializeOwned,
+{
+    let uid = "00000000-0000-0000-0000-000000000010";
+    let metadata = json!({"name": name, "namespace": "curve", "uid": uid, "generation": 1});
+    let object = json!({
+        "apiVersion": K::api_version(&()), "kind": K::kind(&()), "metadata": metadata, "spec": spec,
+    });
+    serde_json::from_value(object).expect("a valid spec")
+}

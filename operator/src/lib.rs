@@ -2,8 +2,9 @@
 //! tenants, warm-ups, iSCSI gateways, snapshots and backups. It also moves pods off lost nodes, and
 //! paces the update of agents.
 //!
-//! One directory per controller, each a pipeline: dereference (client) -> validate (pure) ->
-//! build (pure) -> apply (client) -> update_status.
+//! One directory per controller. That of `CurveCluster` is a pipeline: dereference (client) ->
+//! validate (pure) -> build (pure) -> apply (client) -> update_status. The others make their
+//! requests in the top module, decide in a pure `plan`, and have an error enum of their own.
 
 pub mod address_family;
 mod agents;
@@ -26,12 +27,12 @@ pub mod metrics;
 mod node;
 mod node_loss;
 pub mod node_tasks;
-pub mod not_ready;
 mod notice;
 mod object;
 mod patch;
 mod pod;
 pub mod pool;
+mod readiness;
 mod request;
 pub mod run;
 #[cfg(test)]

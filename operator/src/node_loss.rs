@@ -24,17 +24,26 @@ use k8s_openapi::jiff::Timestamp;
 use kube::api::{DeleteParams, ListParams, Patch, PatchParams};
 use kube::{Api, Client, Resource, ResourceExt};
 use serde_json::json;
+use thiserror::Error;
 
 use self::eviction::{is_evictable, is_releasable, mark_disrupted};
+use crate::api::ApiError;
 use crate::cluster::find_target;
 use crate::context::Context;
 use crate::crd::CurveCluster;
 use crate::dependents::{BLOCK_DRIVER, source_on};
 use crate::node::{self, unready_for};
-use crate::not_ready::{NotReady, at};
 use crate::notice::Notice;
 use crate::pod::claims_of;
-use crate::request::{delete_exactly, namespaced};
+use crate::request::{RequestError, at, delete_exactly, namespaced};
+
+#[derive(Debug, Error)]
+pub enum NodeLossError {
+    #[error("fence the node's sessions")]
+    Fence(#[source] ApiError),
+    #[error(transparent)]
+    Request(#[from] RequestError),
+}
 
 /// Positions in the list of CurveClusters.
 type Clusters = BTreeSet<usize>;
@@ -52,7 +61,11 @@ struct Holdings {
 }
 
 /// Releases the node's pods if it is lost. Returns true if it had nothing to release.
-pub async fn reconcile(name: &str, timeout: Duration, context: &Context) -> Result<bool, NotReady> {
+pub async fn reconcile(
+    name: &str,
+    timeout: Duration,
+    context: &Context,
+) -> Result<bool, NodeLossError> {
     let client = &context.client;
     let node = Api::<Node>::all(client.clone()).get_opt(name).await.map_err(at("read the Node"))?;
     if node.as_ref().is_some_and(node::is_ready) {
@@ -98,7 +111,7 @@ pub async fn reconcile(name: &str, timeout: Duration, context: &Context) -> Resu
     }
     for (_, target) in &targets {
         let fenced = context.api.fence_node(target, name, Some(timeout)).await;
-        fenced.map_err(|error| NotReady::Waiting(error.to_string()))?;
+        fenced.map_err(NodeLossError::Fence)?;
     }
     release(name, &held, &silent, context).await?;
     Ok(false)
@@ -109,7 +122,7 @@ async fn release(
     held: &Holdings,
     fenced: &Clusters,
     context: &Context,
-) -> Result<(), NotReady> {
+) -> Result<(), RequestError> {
     let client = &context.client;
     for (pod, _) in held.pods.iter().filter(|(_, used)| used.is_subset(fenced)) {
         // A Job waits for this phase before it applies its pod failure policy.
@@ -150,7 +163,7 @@ async fn read_holdings(
     name: &str,
     node: Option<&Node>,
     clusters: &[CurveCluster],
-) -> Result<Holdings, NotReady> {
+) -> Result<Holdings, RequestError> {
     let mut held = Holdings::default();
     let on_node = ListParams::default().fields(&format!("spec.nodeName={name}"));
     let pods = Api::<Pod>::all(client.clone()).list(&on_node).await.map_err(at("list pods"))?;
@@ -200,7 +213,7 @@ async fn cluster_of(
     client: &Client,
     volume: Option<String>,
     clusters: &[CurveCluster],
-) -> Result<Option<(usize, String)>, NotReady> {
+) -> Result<Option<(usize, String)>, RequestError> {
     let Some(name) = volume else { return Ok(None) };
     let volume = Api::<PersistentVolume>::all(client.clone()).get_opt(&name).await;
     let volume = volume.map_err(at("read a PersistentVolume"))?;
@@ -213,7 +226,7 @@ async fn cluster_of(
 }
 
 /// The attachments of Curve's block volumes that are not being deleted.
-pub async fn attachments(client: &Client) -> Result<Vec<VolumeAttachment>, NotReady> {
+pub async fn attachments(client: &Client) -> Result<Vec<VolumeAttachment>, RequestError> {
     let all = Api::<VolumeAttachment>::all(client.clone()).list(&ListParams::default()).await;
     let mut all = all.map_err(at("list VolumeAttachments"))?.items;
     all.retain(|one| {

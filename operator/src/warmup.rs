@@ -1,20 +1,24 @@
-//! Controller of `CurveWarmup`: hands the job to the MDS and reports its progress.
+//! Controller of `CurveWarmup`: hands the job to the MDS and reports its progress. The pure logic
+//! is in `plan`.
 
-use std::sync::Arc;
+mod plan;
+
 use std::time::Duration;
 
 use curve_wire::proto::policy_change::Kind as Change;
-use curve_wire::proto::{FileSystem, Warmup};
+use curve_wire::proto::{FileSystem, WarmupProgress};
+use k8s_openapi::jiff::Timestamp;
 use kube::runtime::controller::Action;
 use kube::{Api, ResourceExt};
+use thiserror::Error;
 
 use crate::api::{ApiError, Target};
-use crate::cluster::find_target;
+use crate::cluster::{FindTargetError, find_target};
 use crate::context::Context;
-use crate::crd::{CurveFileSystem, CurveWarmup, CurveWarmupStatus, Phase, Quantity};
-use crate::not_ready::NotReady::{self, Invalid, JobFailed, Waiting};
-use crate::not_ready::{at, read_cluster, record};
-use crate::patch::{ensure_finalizer, write_status};
+use crate::crd::{CurveFileSystem, CurveWarmup, Phase};
+use crate::patch::ensure_finalizer;
+use crate::readiness::{NotReady, Reason};
+use crate::request::{RequestError, at, read_cluster};
 
 /// Blocks deletion until the job is stopped and its data unpinned.
 const FINALIZER: &str = "curve.io/warmup";
@@ -22,49 +26,62 @@ const FINALIZER: &str = "curve.io/warmup";
 const REQUEUE_INTERVAL: Duration = Duration::from_secs(60);
 const REQUEUE_INTERVAL_SHORT: Duration = Duration::from_secs(3);
 
-pub async fn reconcile(
-    warmup: Arc<CurveWarmup>,
-    context: Arc<Context>,
-) -> Result<Action, NotReady> {
-    let (warmup, client) = (&*warmup, &context.client);
-    if warmup.metadata.deletion_timestamp.is_some() {
-        if let Some((target, found)) =
-            find(warmup, &context).await?.filter(|(_, it)| it.policy.is_some())
-        {
-            context
-                .api
-                .change_policy(&target, &found, Change::RemoveWarmup(warmup.name_any()))
-                .await?;
+#[derive(Debug, Error)]
+pub enum WarmupError {
+    /// The message names the field.
+    #[error("{0}")]
+    InvalidQuantity(String),
+    #[error("CurveFileSystem {name} is not ready in this namespace")]
+    NoFileSystem { name: String },
+    #[error("CurveFileSystem {name} has no cache.pool")]
+    NoCache { name: String },
+    #[error(transparent)]
+    FindTarget(#[from] FindTargetError),
+    #[error(transparent)]
+    Mds(#[from] ApiError),
+    #[error(transparent)]
+    Request(#[from] RequestError),
+}
+
+impl NotReady for WarmupError {
+    fn reason(&self) -> Reason {
+        match self {
+            Self::InvalidQuantity(_) => Reason::InvalidSpec,
+            Self::Mds(error) => error.reason(),
+            Self::NoFileSystem { .. }
+            | Self::NoCache { .. }
+            | Self::FindTarget(_)
+            | Self::Request(_) => Reason::Waiting,
         }
-        ensure_finalizer(client, warmup, FINALIZER, false)
-            .await
-            .map_err(at("remove the finalizer"))?;
+    }
+}
+
+pub async fn reconcile(warmup: &CurveWarmup, context: &Context) -> Result<Action, WarmupError> {
+    let client = &context.client;
+    if warmup.metadata.deletion_timestamp.is_some() {
+        remove(warmup, context).await?;
+        let removed = ensure_finalizer(client, warmup, FINALIZER, false).await;
+        removed.map_err(at("remove the finalizer"))?;
         return Ok(Action::await_change());
     }
     ensure_finalizer(client, warmup, FINALIZER, true).await.map_err(at("set the finalizer"))?;
-    let mut status = warmup.status.clone().unwrap_or_default();
-    let result = converge(warmup, &context, &mut status).await;
-    status.phase = record(warmup, &mut status.conditions, &result, &context).await;
-    status.observed_generation = warmup.metadata.generation;
-    if warmup.status.as_ref() != Some(&status) {
-        write_status(client, warmup, &status).await.map_err(at("write the status"))?;
-    }
-    Ok(Action::requeue(if status.phase == Phase::Pending {
-        REQUEUE_INTERVAL_SHORT
-    } else {
-        REQUEUE_INTERVAL
-    }))
+    let outcome = converge(warmup, context).await;
+    let report = plan::summarize(warmup, outcome, Timestamp::now());
+    report.write(warmup, warmup.status.as_ref(), context).await?;
+    let is_pending = report.status.phase == Phase::Pending;
+    Ok(Action::requeue(if is_pending { REQUEUE_INTERVAL_SHORT } else { REQUEUE_INTERVAL }))
 }
 
 /// `None` if the file system or its cluster does not exist.
 async fn find(
     warmup: &CurveWarmup,
     context: &Context,
-) -> Result<Option<(Target, FileSystem)>, NotReady> {
-    let (namespace, name) = (warmup.namespace().unwrap_or_default(), &warmup.spec.file_system);
-    let found =
-        Api::<CurveFileSystem>::namespaced(context.client.clone(), &namespace).get_opt(name).await;
-    let Some(file_system) = found.map_err(at("read the CurveFileSystem"))? else { return Ok(None) };
+) -> Result<Option<(Target, FileSystem)>, WarmupError> {
+    let namespace = warmup.namespace().unwrap_or_default();
+    let name = &warmup.spec.file_system;
+    let api = Api::<CurveFileSystem>::namespaced(context.client.clone(), &namespace);
+    let found = api.get_opt(name).await.map_err(at("read the CurveFileSystem"))?;
+    let Some(file_system) = found else { return Ok(None) };
     let cluster = read_cluster(&context.client, &namespace, &file_system.spec.cluster).await?;
     let Some(cluster) = cluster.filter(|it| it.metadata.deletion_timestamp.is_none()) else {
         return Ok(None);
@@ -76,50 +93,26 @@ async fn find(
     }
 }
 
+async fn remove(warmup: &CurveWarmup, context: &Context) -> Result<(), WarmupError> {
+    if let Some((target, found)) = find(warmup, context).await?
+        && found.policy.is_some()
+    {
+        context.api.change_policy(&target, &found, Change::RemoveWarmup(warmup.name_any())).await?;
+    }
+    Ok(())
+}
+
+/// Returns the job's progress, or `None` while it is queued.
 async fn converge(
     warmup: &CurveWarmup,
     context: &Context,
-    status: &mut CurveWarmupStatus,
-) -> Result<(&'static str, String), NotReady> {
-    let waiting =
-        |problem| Waiting(format!("CurveFileSystem {} {problem}", warmup.spec.file_system));
-    let wanted = plan(warmup).map_err(Invalid)?;
-    let (target, found) =
-        find(warmup, context).await?.ok_or_else(|| waiting("is not ready in this namespace"))?;
-    let policy = found.policy.as_ref().filter(|policy| policy.cache.is_some());
-    let job = policy
-        .ok_or_else(|| waiting("has no cache.pool"))?
-        .warmups
-        .iter()
-        .find(|it| it.id == wanted.id);
-    if job.is_none() {
-        context.api.change_policy(&target, &found, Change::StartWarmup(wanted)).await?;
+) -> Result<Option<WarmupProgress>, WarmupError> {
+    let request = plan::request(warmup).map_err(WarmupError::InvalidQuantity)?;
+    let missing = || WarmupError::NoFileSystem { name: warmup.spec.file_system.clone() };
+    let (target, found) = find(warmup, context).await?.ok_or_else(missing)?;
+    if let Some(job) = plan::find_job(&found, &request)? {
+        return Ok(job.progress.clone());
     }
-    let progress = job.and_then(|job| job.progress.clone());
-    status.progress = progress.as_ref().map(ToString::to_string).unwrap_or_default();
-    let progress = progress.ok_or_else(|| Waiting("queued".to_owned()))?;
-    match (progress.has_ended, progress.error.is_empty()) {
-        (true, true) => Ok(("Loaded", progress.to_string())),
-        (true, false) => Err(JobFailed(progress.error)),
-        (false, true) => Err(Waiting("loading".to_owned())),
-        (false, false) => Err(Waiting(format!("retrying: {}", progress.error))),
-    }
-}
-
-fn plan(warmup: &CurveWarmup) -> Result<Warmup, String> {
-    let (spec, uid) = (&warmup.spec, warmup.uid().and_then(|uid| uid.parse::<uuid::Uuid>().ok()));
-    Ok(Warmup {
-        name: warmup.name_any(),
-        id: uid
-            .unwrap_or_default()
-            .as_u64_pair()
-            .1
-            .wrapping_add_signed(warmup.metadata.generation.unwrap_or(1)),
-        paths: spec.paths.iter().map(|path| path.clone().into()).collect(),
-        file_list: spec.file_list.clone(),
-        bytes_per_second: Quantity::of_field("bytesPerSecond", spec.bytes_per_second.as_ref())?
-            .unwrap_or(0),
-        pin: spec.pin,
-        progress: None,
-    })
+    context.api.change_policy(&target, &found, Change::StartWarmup(request)).await?;
+    Ok(None)
 }

@@ -8,8 +8,8 @@ use k8s_openapi::jiff::{SignedDuration, Timestamp};
 use kube::{Resource, ResourceExt};
 use serde_json::json;
 
+use super::AgentsError;
 use crate::labels::LABEL_COMPONENT;
-use crate::not_ready::NotReady;
 use crate::pod::node_of;
 
 pub const SELECTOR: &str = "app.kubernetes.io/name=curve,app.kubernetes.io/component=agent-check";
@@ -43,14 +43,12 @@ pub fn is_current(check: &Pod, set: &DaemonSet) -> bool {
 }
 
 /// The check has no priority and no requests, so that it never preempts a pod.
-pub fn build(set: &DaemonSet, agent: &Pod) -> Result<Pod, NotReady> {
+pub fn build(set: &DaemonSet, agent: &Pod) -> Result<Pod, AgentsError> {
     let template = set.spec.clone().unwrap_or_default().template;
     let pod = template.spec.unwrap_or_default();
     let container = pod.containers.first().cloned().unwrap_or_default();
     let mut args = container.args.iter().flatten().skip_while(|arg| *arg != "--state-dir");
-    let state_dir = args.nth(1).ok_or_else(|| {
-        NotReady::Invalid(format!("DaemonSet {} has no argument --state-dir", set.name_any()))
-    })?;
+    let state_dir = args.nth(1).ok_or_else(|| AgentsError::NoStateDir { name: set.name_any() })?;
     let is_needed = |name: &String| VOLUMES.contains(&name.as_str());
     let volumes = pod.volumes.iter().flatten().filter(|volume| is_needed(&volume.name));
     let mounts = container.volume_mounts.iter().flatten().filter(|mount| is_needed(&mount.name));

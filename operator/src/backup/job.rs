@@ -11,12 +11,14 @@ use kube::api::ListParams;
 use kube::{Api, Client, ResourceExt};
 use serde_json::{Value, json};
 
+use super::BackupError;
 use crate::cluster::image_pull_secrets;
 use crate::cluster::validate::validate;
 use crate::context::Settings;
 use crate::crd::{BackupBucket, CurveCluster};
 use crate::labels::LABEL_COMPONENT;
-use crate::not_ready::{NotReady, at};
+use crate::pod::error_lines;
+use crate::request::at;
 use crate::security;
 
 const KEYS: [&str; 3] = ["AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", SESSION_TOKEN];
@@ -32,18 +34,21 @@ pub async fn read_secrets(
     client: &Client,
     namespace: &str,
     s3: &BackupBucket,
-) -> Result<BTreeMap<String, ByteString>, NotReady> {
+) -> Result<BTreeMap<String, ByteString>, BackupError> {
     let (api, mut found) = (Api::<Secret>::namespaced(client.clone(), namespace), BTreeMap::new());
     let ca = s3.ca_secret.as_ref().map(|name| (name, &[CA][..]));
     for (name, keys) in [(&s3.credentials_secret, &KEYS[..])].into_iter().chain(ca) {
-        let waiting = |problem: &str| {
-            NotReady::Waiting(format!("spec.s3: Secret {namespace}/{name} {problem}"))
-        };
+        let path = || format!("{namespace}/{name}");
         let secret = api.get_opt(name).await.map_err(at("read a Secret"))?;
-        let mut data = secret.ok_or_else(|| waiting("does not exist"))?.data.unwrap_or_default();
+        let mut data = secret
+            .ok_or_else(|| BackupError::NoSecret { secret: path() })?
+            .data
+            .unwrap_or_default();
         for key in keys {
             match data.remove_entry(*key) {
-                None if *key != SESSION_TOKEN => return Err(waiting(&format!("has no {key}"))),
+                None if *key != SESSION_TOKEN => {
+                    return Err(BackupError::NoKey { secret: path(), key });
+                }
                 entry => found.extend(entry),
             }
         }
@@ -57,9 +62,8 @@ pub fn spec(
     s3: &BackupBucket,
     mut args: Vec<String>,
     settings: &Settings,
-) -> Result<Value, NotReady> {
-    let invalid =
-        |error| NotReady::Waiting(format!("CurveCluster {}: {error}", cluster.name_any()));
+) -> Result<Value, BackupError> {
+    let invalid = |problem| BackupError::InvalidCluster { name: cluster.name_any(), problem };
     let cluster = validate(cluster, &settings.image).map_err(invalid)?;
     args.extend(bucket_flags(s3));
     let key = |name| {
@@ -137,7 +141,7 @@ pub fn has_failed(job: &Job) -> bool {
     has_condition(job, "Failed")
 }
 
-async fn newest_pod(client: &Client, job: &Job) -> Result<Option<Pod>, NotReady> {
+async fn newest_pod(client: &Client, job: &Job) -> Result<Option<Pod>, BackupError> {
     let own =
         ListParams::default().labels(&format!("{LABEL_JOB_UID}={}", job.uid().unwrap_or_default()));
     let api = Api::<Pod>::namespaced(client.clone(), &job.namespace().unwrap_or_default());
@@ -145,16 +149,42 @@ async fn newest_pod(client: &Client, job: &Job) -> Result<Option<Pod>, NotReady>
     Ok(pods.into_iter().max_by_key(ResourceExt::creation_timestamp))
 }
 
-/// Whether the newest pod has been pending for too long, or the Job has been without a pod. A
-/// healthy Job also has no ready pod between retries, and until its finished pod is counted.
-async fn is_start_overdue(client: &Client, job: &Job) -> Result<bool, NotReady> {
-    let is_overdue = |time: &Time| Timestamp::now().duration_since(time.0) > START_OVERDUE;
-    let idle = job.status.as_ref().filter(|own| own.ready.max(own.succeeded).unwrap_or(0) == 0);
-    if !idle.and_then(|own| own.start_time.as_ref()).is_some_and(is_overdue) {
-        return Ok(false);
+/// Whether the Job has succeeded. If it has given up, the error has the reason from its last pod.
+pub async fn has_succeeded(client: &Client, job: &Job) -> Result<bool, BackupError> {
+    let now = Timestamp::now();
+    let needs_pod = has_failed(job) || is_idle(job, now);
+    let pod = if needs_pod { newest_pod(client, job).await? } else { None };
+    judge(job, &pod.unwrap_or_default(), now)
+}
+
+/// `pod` is the newest one. It is empty if there is none, or if it does not matter.
+fn judge(job: &Job, pod: &Pod, now: Timestamp) -> Result<bool, BackupError> {
+    let path = format!("{}/{}", job.namespace().unwrap_or_default(), job.name_any());
+    if has_failed(job) {
+        let container = pod.status.as_ref().and_then(|it| it.container_statuses.as_ref()?.last());
+        let log = container.and_then(|it| it.state.as_ref()?.terminated.as_ref()?.message.as_ref());
+        // The last error of a backup only counts the earlier ones.
+        let why = log.and_then(|log| error_lines(log).next()).unwrap_or("see its pods");
+        return Err(BackupError::JobFailed { job: path, why: why.to_owned() });
     }
-    let pod = newest_pod(client, job).await?.unwrap_or_default();
-    Ok(match pod.status.as_ref().and_then(|status| status.phase.as_deref()) {
+    if is_idle(job, now) && is_start_overdue(job, pod, now) {
+        return Err(BackupError::JobNotStarted { job: path });
+    }
+    Ok(has_condition(job, "Complete"))
+}
+
+/// Whether the Job started long ago and has no ready pod. That also holds for a healthy Job between
+/// retries, and until its finished pod is counted.
+fn is_idle(job: &Job, now: Timestamp) -> bool {
+    let idle = job.status.as_ref().filter(|own| own.ready.max(own.succeeded).unwrap_or(0) == 0);
+    let start = idle.and_then(|own| own.start_time.as_ref());
+    start.is_some_and(|start| now.duration_since(start.0) > START_OVERDUE)
+}
+
+/// Whether the newest pod has been pending for too long, or the Job has been without a pod.
+fn is_start_overdue(job: &Job, pod: &Pod, now: Timestamp) -> bool {
+    let is_overdue = |time: &Time| now.duration_since(time.0) > START_OVERDUE;
+    match pod.status.as_ref().and_then(|status| status.phase.as_deref()) {
         Some("Running" | "Succeeded") => false,
         Some("Pending") => pod.creation_timestamp().as_ref().is_some_and(is_overdue),
         // The last pod ended when the Job controller last changed the status.
@@ -168,26 +198,41 @@ async fn is_start_overdue(client: &Client, job: &Job) -> Result<bool, NotReady> 
             let ended = ended.filter_map(|condition| condition.last_transition_time.as_ref());
             writes.filter_map(|it| it.time.as_ref()).chain(ended).all(is_overdue)
         }
-    })
+    }
 }
 
-/// Whether the Job has succeeded. If it has given up, the error has the reason from its last pod.
-pub async fn has_succeeded(client: &Client, job: &Job) -> Result<bool, NotReady> {
-    let (namespace, name) = (job.namespace().unwrap_or_default(), job.name_any());
-    if !has_failed(job) {
-        if is_start_overdue(client, job).await? {
-            let advice = "see its events, and delete it once the cause is corrected";
-            return Err(NotReady::JobFailed(format!(
-                "Job {namespace}/{name} has no running pod: {advice}"
-            )));
-        }
-        return Ok(has_condition(job, "Complete"));
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::fixtures;
+
+    fn judge_at(second: i64, job: Value, pod: Value) -> Result<bool, String> {
+        let metadata = json!({"namespace": "curve", "name": "run"});
+        let job = serde_json::from_value(json!({"metadata": metadata, "status": job}));
+        let metadata = json!({"creationTimestamp": fixtures::at(100).to_string()});
+        let pod = serde_json::from_value(json!({"metadata": metadata, "status": pod}));
+        let judged = judge(&job.expect("a Job"), &pod.expect("a Pod"), fixtures::at(second));
+        judged.map_err(|error| error.to_string())
     }
-    let last = newest_pod(client, job).await?;
-    let log =
-        last.and_then(|pod| pod.status?.container_statuses?.pop()?.state?.terminated?.message);
-    let reason =
-        log.iter().flat_map(|log| log.lines()).find_map(|line| line.strip_prefix("error: "));
-    let reason = reason.unwrap_or("see its pods");
-    Err(NotReady::JobFailed(format!("Job {namespace}/{name} failed: {reason}")))
+
+    #[test]
+    fn a_failed_job_reports_its_first_error() {
+        let failed = || json!({"conditions": [{"type": "Failed", "status": "True"}]});
+        let log = "warning: slow\nerror: no bucket\nerror: 1 of 2 backups failed\n";
+        let state = json!({"terminated": {"exitCode": 1, "message": log}});
+        let pod = json!({"containerStatuses": [{"state": state}]});
+        assert_eq!(judge_at(0, failed(), pod), Err("Job curve/run failed: no bucket".into()));
+        assert_eq!(
+            judge_at(0, failed(), json!({})),
+            Err("Job curve/run failed: see its pods".into())
+        );
+    }
+
+    #[test]
+    fn only_a_pod_that_stays_pending_fails_a_running_job() {
+        let started = || json!({"startTime": fixtures::at(0).to_string()});
+        assert_eq!(judge_at(400, started(), json!({"phase": "Pending"})), Ok(false));
+        assert!(judge_at(401, started(), json!({"phase": "Pending"})).is_err());
+        assert_eq!(judge_at(401, started(), json!({"phase": "Running"})), Ok(false));
+    }
 }

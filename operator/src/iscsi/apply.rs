@@ -8,16 +8,17 @@ use kube::{Api, Client, Resource, ResourceExt};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::{LABEL_TARGET, NotReady, at};
+use super::{IscsiError, LABEL_TARGET};
 use crate::crd::CurveIscsiTarget;
 use crate::patch::FIELD_MANAGER;
+use crate::request::at;
 
 /// Makes `wanted` the target's only objects of their kind, and returns them as stored.
 pub async fn apply<K>(
     client: &Client,
     target: &CurveIscsiTarget,
     wanted: Vec<K>,
-) -> Result<Vec<K>, NotReady>
+) -> Result<Vec<K>, IscsiError>
 where
     K: Resource<DynamicType = (), Scope = NamespaceResourceScope>,
     K: Clone + Debug + Serialize + DeserializeOwned,
@@ -31,10 +32,7 @@ where
         if own.iter().all(|known| known.name_any() != name)
             && api.get_opt(&name).await.map_err(at("read a gateway's object"))?.is_some()
         {
-            return Err(NotReady::Invalid(format!(
-                "{} {name} exists already: delete it, or rename this CurveIscsiTarget",
-                K::kind(&())
-            )));
+            return Err(IscsiError::NameTaken { kind: K::kind(&()).into(), name });
         }
         let applied = api.patch(&name, &manager, &Patch::Apply(object)).await;
         stored.push(applied.map_err(at("apply a gateway's object"))?);

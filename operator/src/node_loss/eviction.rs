@@ -11,9 +11,8 @@ use serde_json::json;
 
 use crate::condition::whole_seconds;
 use crate::node::unready_for;
-use crate::not_ready::{NotReady, at};
 use crate::pod::has_ended;
-use crate::request::namespaced;
+use crate::request::{RequestError, at, namespaced};
 
 const DISRUPTION_TARGET: &str = "DisruptionTarget";
 const REASON: &str = "DeletionByCurveNodeLoss";
@@ -73,7 +72,7 @@ pub async fn mark_disrupted(
     pod: &Pod,
     node: &str,
     phase: Option<&str>,
-) -> Result<(), NotReady> {
+) -> Result<(), RequestError> {
     let condition = json!({
         "type": DISRUPTION_TARGET,
         "status": "True",

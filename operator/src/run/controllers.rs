@@ -88,8 +88,12 @@ pub async fn run(context: Arc<Context>) {
         drive(Kind::Cluster, clusters, &context, cluster::reconcile),
         drive(Kind::Pool, of_all(&context), &context, pool::reconcile),
         drive(Kind::FileSystem, of_all(&context), &context, file_system::reconcile),
-        drive(Kind::Tenant, of_all(&context), &context, tenant::reconcile),
-        drive(Kind::Warmup, of_all(&context), &context, warmup::reconcile),
+        drive(Kind::Tenant, of_all(&context), &context, async |it, context| {
+            tenant::reconcile(&it, &context).await
+        }),
+        drive(Kind::Warmup, of_all(&context), &context, async |it, context| {
+            warmup::reconcile(&it, &context).await
+        }),
         drive(Kind::IscsiTarget, gateways, &context, async |it, context| {
             iscsi::reconcile(&it, &context).await
         }),
