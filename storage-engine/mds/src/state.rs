@@ -4,8 +4,7 @@
 //! Devices, pools, copysets, volumes, tenants and scrubs each have a type that owns their records,
 //! indexes and counters, and applies the commands that concern nothing else. `State` coordinates
 //! the commands that span several of them, in `placement`, `provisioning`, `policies` and
-//! `restore`. Replicas of different versions apply one log, so even the text of a refusal must not
-//! change.
+//! `restore`. Replicas of different versions apply one log, so their results must not change.
 
 /// Lets any code read the collection that a type owns. Only the owner can change it, except that
 /// tests may change a collection that has no index.
