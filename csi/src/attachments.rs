@@ -27,6 +27,8 @@ pub struct Attachment {
     pub waits_for_space: bool,
     /// A device of the pool is 75 % full.
     pub is_pool_filling: bool,
+    /// In a long outage its IO fails instead of waiting.
+    pub has_io_deadline: bool,
 }
 
 /// A request to mount a directory of a file system.

@@ -94,6 +94,7 @@ impl AttachService for Agent {
             fenced: false,
             waits_for_space: false,
             is_pool_filling: false,
+            has_io_deadline: io_deadline.is_some(),
         })
     }
 
@@ -121,15 +122,14 @@ impl AttachService for Agent {
             let handle = found.volume_handle.parse().map_err(|error| {
                 AttachError::Failed(format!("the agent listed an invalid attachment: {error}"))
             })?;
-            let waits_for_space = found.writes_waiting_for_space > 0;
-            let proto::Attachment { device, size, fenced, is_pool_filling, .. } = found;
             Ok(Attachment {
                 handle,
-                device: device.into(),
-                size,
-                fenced,
-                waits_for_space,
-                is_pool_filling,
+                device: found.device.into(),
+                size: found.size,
+                fenced: found.fenced,
+                waits_for_space: found.writes_waiting_for_space > 0,
+                is_pool_filling: found.is_pool_filling,
+                has_io_deadline: found.has_io_deadline,
             })
         };
         response.attachments.into_iter().map(read).collect()

@@ -200,9 +200,7 @@ async fn trim_range(
         if !progress.begin(interval, volume.size, used, Instant::now()) {
             return Ok(());
         }
-        // Freed blocks can be trimmed only once the journal has been committed. A routine pass
-        // leaves the latest to the next one, and so writes nothing to an idle file system.
-        if used.is_some() {
+        if commits_journal(&volume) {
             filesystem::commit_journal(&mount.path).await?;
         }
     }
@@ -212,6 +210,13 @@ async fn trim_range(
     progress.offset = Some(offset + len).filter(|next| *next < volume.size);
     progress.is_trimmed = progress.offset.is_none();
     Ok(())
+}
+
+/// Freed blocks can be trimmed only once the journal has been committed. A routine pass leaves the
+/// latest to the next one, and so writes nothing to an idle file system. Neither does a pass on a
+/// volume with an IO deadline, whose file system a failed write would make read-only.
+fn commits_journal(volume: &Attachment) -> bool {
+    volume.is_pool_filling && !volume.has_io_deadline
 }
 
 fn warn(volume: VolumeHandle, error: &CsiError) {
@@ -239,6 +244,22 @@ fn honours_ranges(mount: &Mount) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_a_volume_whose_writes_cannot_time_out_gets_a_journal_commit() {
+        let id = "8da399f2-c211-4722-9018-61318bbae6ac";
+        let volume = |is_pool_filling, has_io_deadline| Attachment {
+            handle: format!("1/{id}/{id}").parse().unwrap(),
+            device: "/dev/nbd0".into(),
+            size: 1 << 30,
+            fenced: false,
+            waits_for_space: false,
+            is_pool_filling,
+            has_io_deadline,
+        };
+        assert!(commits_journal(&volume(true, false)));
+        assert!(!commits_journal(&volume(true, true)) && !commits_journal(&volume(false, false)));
+    }
 
     #[test]
     fn a_volume_is_due_sooner_while_its_pool_fills_up() {

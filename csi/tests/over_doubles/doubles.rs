@@ -540,6 +540,7 @@ impl AttachService for LoopAgent {
             fenced: false,
             waits_for_space: false,
             is_pool_filling: false,
+            has_io_deadline: false,
         };
         attached.insert(handle, attachment.clone());
         Ok(attachment)

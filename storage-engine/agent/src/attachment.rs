@@ -317,6 +317,7 @@ impl Attachment {
             read_only: self.wanted.read_only,
             writes_waiting_for_space: self.volume.writes_waiting_for_space(),
             is_pool_filling: self.volume.is_pool_filling(),
+            has_io_deadline: self.wanted.io_deadline_secs.is_some(),
         }
     }
 }
