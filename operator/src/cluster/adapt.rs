@@ -26,8 +26,9 @@ pub fn adapt(
 ) -> Result<Adapted, Invalid> {
     check_seccomp_profiles(wanted, observed)?;
     check_host_network(wanted, observed)?;
-    check_classes(wanted, observed)?;
-    let (servers, mut bound_nodes) = (inventory::servers(wanted, observed), observed.bound_nodes());
+    let servers = inventory::servers(wanted, observed);
+    check_classes(wanted, &servers, observed)?;
+    let mut bound_nodes = observed.bound_nodes();
     let (mut cluster, mut misfits, mut refusals) = (wanted.clone(), Vec::new(), Vec::new());
     let sets =
         [&mut cluster.mds].into_iter().chain(&mut cluster.metaserver).chain(&mut cluster.node_sets);
@@ -110,8 +111,11 @@ fn check_host_network(cluster: &ValidatedCluster, observed: &Observed) -> Result
 }
 
 /// A mistyped StorageClass can be corrected, because none of its claims is bound.
-fn check_classes(cluster: &ValidatedCluster, observed: &Observed) -> Result<(), Invalid> {
-    let servers = inventory::servers(cluster, observed);
+fn check_classes(
+    cluster: &ValidatedCluster,
+    servers: &[Server<'_>],
+    observed: &Observed,
+) -> Result<(), Invalid> {
     for (index, set) in cluster.node_sets.iter().enumerate() {
         let name = cluster.set_name(set);
         if !servers.iter().any(|server| server.set_name == name && server.has_storage()) {

@@ -15,6 +15,7 @@ use kube::api::ListParams;
 use kube::{Api, Client, Resource, ResourceExt};
 use thiserror::Error;
 
+pub use self::supply::BindingMode;
 use super::names::{ANNOTATION_DISCARD, ANNOTATION_NODE, ClusterKey};
 use crate::context::Settings;
 use crate::crd::CurvePool;

@@ -1,6 +1,6 @@
 //! Reads what the StorageClasses of a cluster can supply, while its claims are growing.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use k8s_openapi::api::batch::v1::Job;
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
@@ -14,11 +14,18 @@ use crate::cluster::names::{ClusterKey, LABEL_TRIAL_OF};
 
 const NO_PROVISIONER: &str = "kubernetes.io/no-provisioner";
 
+/// When a provisioner chooses the zone or the node of a volume.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum BindingMode {
+    Immediate,
+    WaitForFirstConsumer,
+}
+
 /// The input of `operations::supply`.
 #[derive(Debug, Default)]
 pub struct Supply {
     /// The classes of the cluster's claims that exist and have a provisioner.
-    pub dynamic_classes: BTreeSet<String>,
+    pub dynamic_classes: BTreeMap<String, BindingMode>,
     /// The volumes that any claim may bind.
     pub available: Vec<PersistentVolume>,
     pub trials: Vec<PersistentVolumeClaim>,
@@ -46,9 +53,14 @@ pub async fn read(
     for name in BTreeSet::from_iter(claims.filter_map(claim_class)) {
         let class = Api::<StorageClass>::all(client.clone()).get_opt(name).await;
         let class = class.map_err(at("a StorageClass"))?;
-        if class.is_some_and(|class| class.provisioner != NO_PROVISIONER) {
-            supply.dynamic_classes.insert(name.to_owned());
-        }
+        let Some(class) = class.filter(|class| class.provisioner != NO_PROVISIONER) else {
+            continue;
+        };
+        let mode = match class.volume_binding_mode.as_deref() {
+            Some("WaitForFirstConsumer") => BindingMode::WaitForFirstConsumer,
+            _ => BindingMode::Immediate,
+        };
+        supply.dynamic_classes.insert(name.to_owned(), mode);
     }
     let all = ListParams::default();
     for volume in list::<PersistentVolume>(Api::all(client.clone()), &all, "volumes").await? {

@@ -13,6 +13,7 @@ use serde_json::{Value, json};
 
 use super::{Inputs, Plan, Step};
 use crate::cluster::build::owner;
+use crate::cluster::dereference::BindingMode;
 use crate::cluster::inventory::{Server, capacity, claim_class};
 use crate::cluster::job::{Task, build_job};
 use crate::cluster::names::LABEL_TRIAL_OF;
@@ -50,13 +51,13 @@ pub fn check<'a>(
             available.remove(index);
             continue;
         }
-        if !supply.dynamic_classes.contains(class) {
+        let Some(mode) = supply.dynamic_classes.get(class) else {
             return Err(format!(
                 "it keeps its data, because StorageClass {class:?} has neither a provisioner nor \
                  an available PersistentVolume of {size} for it"
             ));
-        }
-        run_trial(inputs, server, (kind, storage), plan)?;
+        };
+        run_trial(inputs, server, (kind, storage), *mode, plan)?;
     }
     Ok(())
 }
@@ -65,6 +66,7 @@ fn run_trial(
     inputs: &Inputs<'_>,
     server: &Server<'_>,
     (kind, storage): (VolumeKind, &ValidatedStorage),
+    mode: BindingMode,
     plan: &mut Plan<'_>,
 ) -> Result<(), String> {
     let (supply, name) = (&inputs.observed.supply, trial_name(server, kind, storage));
@@ -84,11 +86,11 @@ fn run_trial(
         plan.steps.push(Step::CreateClaim(build_claim(inputs, &name, storage)));
     }
     if job.is_none() {
-        plan.steps.push(Step::CreateJob(build_check(inputs, server, &name, storage)));
+        plan.steps.push(Step::CreateJob(build_check(inputs, server, &name, storage, mode)));
     }
     Err(format!(
-        "it keeps its data until the trial claim {name} has a volume of {size} on its node; list \
-         it in spec.replaceDisks to go on without a trial"
+        "it keeps its data until the trial claim {name} has a volume of {size}; list it in \
+         spec.replaceDisks to go on without a trial"
     ))
 }
 
@@ -187,12 +189,13 @@ fn build_claim(
     }))
 }
 
-/// Runs on the server's node. For a raw disk, it is enough that the pod can be scheduled there.
+/// For a raw disk, it is enough that the pod can be scheduled.
 fn build_check(
     inputs: &Inputs<'_>,
     server: &Server<'_>,
     name: &str,
     storage: &ValidatedStorage,
+    mode: BindingMode,
 ) -> Box<Job> {
     let needed = (storage.size().0 / 100 * FREE_PERCENT_MIN).to_string();
     let container = match storage.is_raw() {
@@ -209,11 +212,22 @@ fn build_check(
     job["spec"]["backoffLimit"] = json!(1);
     let pod = &mut job["spec"]["template"]["spec"];
     pod["securityContext"] = security::non_root_pod(false);
-    // `nodeName` would bypass the scheduler, which a class with `WaitForFirstConsumer` waits for.
-    pod["affinity"] = json!(server.node().map(|node| {
-        let on_node = json!({"key": "metadata.name", "operator": "In", "values": [node]});
-        let required = json!({"nodeSelectorTerms": [{"matchFields": [on_node]}]});
-        json!({"nodeAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": required}})
-    }));
+    pod["affinity"] = json!(server.node().map(|node| affinity(node, mode)));
     typed(job)
+}
+
+/// Runs the trial on the server's node, unless the provisioner has put the volume out of its reach.
+/// `nodeName` would bypass the scheduler, which a class with `WaitForFirstConsumer` waits for.
+fn affinity(node: &str, mode: BindingMode) -> Value {
+    let on_node = json!({"key": "metadata.name", "operator": "In", "values": [node]});
+    let term = json!({"matchFields": [on_node]});
+    let affinity = match mode {
+        BindingMode::WaitForFirstConsumer => json!({
+            "requiredDuringSchedulingIgnoredDuringExecution": {"nodeSelectorTerms": [term]},
+        }),
+        BindingMode::Immediate => json!({
+            "preferredDuringSchedulingIgnoredDuringExecution": [{"weight": 100, "preference": term}],
+        }),
+    };
+    json!({"nodeAffinity": affinity})
 }
