@@ -269,7 +269,7 @@ fn plan_rollout(
     now: Timestamp,
 ) -> RolloutStep {
     let (pods, down) = (&observed.pods, placement::pods_on_down_nodes(cluster, observed));
-    let network = host_network::Rollout { sets, pods, unreachable, own_node: &settings.node };
+    let network = host_network::Rollout { sets, pods, unreachable, own_node: &settings.node, now };
     network.plan(engine, |engine| {
         rollout::plan_rollout(sets, pods, engine, &down, settings.rollout_settle, now)
     })

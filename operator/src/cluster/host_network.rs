@@ -11,6 +11,7 @@ use curve_wire::proto::Health;
 use futures::StreamExt;
 use k8s_openapi::api::apps::v1::StatefulSet;
 use k8s_openapi::api::core::v1::{Pod, PodSpec};
+use k8s_openapi::jiff::{SignedDuration, Timestamp};
 use kube::ResourceExt;
 
 use super::apply::{self, ApplyError};
@@ -25,6 +26,9 @@ use crate::stateful_set::pod_template;
 pub const RANGES_FLAG: &str = "--address-ranges";
 /// Stays well below the usual limit of 1,024 descriptors.
 const CONNECTIONS_MAX: usize = 256;
+/// Until a server has been ready for this long, replicas that lag may be its own. They only have to
+/// fetch the writes that they missed during its restart.
+const CATCH_UP: SignedDuration = SignedDuration::from_secs(120);
 
 /// Why the operator cannot connect to a running server, by the name of its pod.
 pub type Unreachable = BTreeMap<String, String>;
@@ -91,6 +95,7 @@ pub struct Rollout<'a> {
     pub unreachable: &'a Unreachable,
     /// The operator's node.
     pub own_node: &'a str,
+    pub now: Timestamp,
 }
 
 impl Rollout<'_> {
@@ -112,12 +117,22 @@ impl Rollout<'_> {
         // An unreachable server explains these, and only its restart can end them.
         let mut excused = engine.clone();
         if let Ok(status) = &mut excused {
-            (status.copysets_lagging, status.copysets_unavailable) = (0, 0);
+            status.copysets_unavailable = 0;
+            if !self.pods.iter().any(|pod| self.may_be_catching_up(pod)) {
+                status.copysets_lagging = 0;
+            }
         }
         match plan(&excused) {
             RolloutStep::Restart { .. } => RolloutStep::Restart { pod: first.clone() },
             step => step,
         }
+    }
+
+    /// A server that only the operator cannot reach may still be part of a quorum, so it must not
+    /// stop while a reachable one catches up.
+    fn may_be_catching_up(&self, pod: &Pod) -> bool {
+        !self.unreachable.contains_key(&pod.name_any())
+            && ready_since(pod).is_some_and(|since| self.now.duration_since(since) < CATCH_UP)
     }
 
     /// A connection within the operator's node tests neither the network nor every firewall rule,

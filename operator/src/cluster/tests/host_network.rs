@@ -1,5 +1,7 @@
 //! Moving the servers to the host network and back, also with mistakes.
 
+use k8s_openapi::jiff::{SignedDuration, Timestamp};
+
 use super::world::{FOREIGN_RANGE, World};
 use super::*;
 
@@ -69,6 +71,29 @@ async fn a_cluster_that_is_unreachable_as_a_whole_is_healed_by_another_range() {
     world.engine(|status| status.copysets_unavailable = 8);
     world.stays_in("conditions", "3 servers are unreachable").await;
     world.edit(|spec| spec["network"] = network(&["192.0.2.0/24"]));
+    world.until(|world| chunkservers_with(world, "192.0.2.0/24").len() == 3).await;
+}
+
+#[tokio::test]
+async fn an_unreachable_server_keeps_running_while_a_restarted_one_catches_up() {
+    let mut world = World::start(3, json!({"network": network(&["198.51.100.0/24"])}), 3).await;
+    let set_ready_since = |world: &World, since: Timestamp| {
+        world.harness.edit(&format!("{PODS}/demo-default-0"), |pod| {
+            pod["status"]["conditions"][0]["lastTransitionTime"] = json!(since.to_string());
+        });
+    };
+    block(&world, Some("198.51.100."));
+    world.engine(|status| status.copysets_lagging = 8);
+    world.edit(|spec| spec["network"] = network(&["192.0.2.0/24"]));
+    let is_ready =
+        |world: &World| pod(world, "default-0")["status"]["conditions"][0]["status"] == "True";
+    world.until(|world| chunkservers_with(world, "192.0.2.0/24") == [0] && is_ready(world)).await;
+    set_ready_since(&world, Timestamp::now() - SignedDuration::from_secs(60));
+    world.stays_in("conditions", "paused: replicas of 8 copysets are catching up").await;
+    assert_eq!(chunkservers_with(&world, "192.0.2.0/24"), [0]);
+
+    // Now the lag is that of the unreachable servers.
+    set_ready_since(&world, Timestamp::now() - SignedDuration::from_secs(180));
     world.until(|world| chunkservers_with(world, "192.0.2.0/24").len() == 3).await;
 }
 
