@@ -56,7 +56,7 @@ pub fn start_file_user(ns: &str, node: Option<&str>) -> Result<FileClass> {
     Ok(class)
 }
 
-pub struct FileClass(String);
+pub struct FileClass(pub String);
 
 impl Drop for FileClass {
     fn drop(&mut self) {

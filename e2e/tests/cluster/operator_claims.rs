@@ -12,9 +12,30 @@ use crate::operator_lifecycle::own_cluster::OwnCluster;
 const SOON: Duration = Duration::from_secs(120);
 const CLAIM: &str = "pvc/device-small-claims-0";
 
+/// Gives the pool of `demo` room for the claim and its trial, until it is dropped.
+struct Overcommit;
+
+impl Overcommit {
+    fn raise() -> Result<Self> {
+        Self::set(200).map(|()| Self)
+    }
+
+    fn set(percent: u32) -> Result<()> {
+        let command = format!("curve pool set-overcommit default {percent}");
+        kubectl::exec("curve", "demo-mds-0", &command).map(drop)
+    }
+}
+
+impl Drop for Overcommit {
+    fn drop(&mut self) {
+        let _ = Self::set(100);
+    }
+}
+
 #[test]
 #[ignore = "long"]
 fn a_mistyped_class_or_size_costs_no_replica_and_can_be_corrected() -> Result<()> {
+    let _overcommit = Overcommit::raise()?;
     let cluster = OwnCluster::prepare("operator-mistyped")?;
     let ns = cluster.ns.as_str();
     let spec = |class: &str, size: &str| {
@@ -28,10 +49,9 @@ fn a_mistyped_class_or_size_costs_no_replica_and_can_be_corrected() -> Result<()
             ],
         })
     };
-    // The pool of `demo` must have room for the claim and its trial.
-    cluster.apply(&spec("curve-blokc", "768Mi"))?;
+    cluster.apply(&spec("curve-blokc", "1Gi"))?;
     kubectl::wait_field(ns, CLAIM, "{.spec.storageClassName}", "curve-blokc", SOON)?;
-    cluster.apply(&spec("curve-block", "768Mi"))?;
+    cluster.apply(&spec("curve-block", "1Gi"))?;
     cluster.wait_ready()?;
     let (sum, before) = (cluster.start_user(ns, None)?, devices(&cluster, "device_id")?);
 
@@ -39,12 +59,12 @@ fn a_mistyped_class_or_size_costs_no_replica_and_can_be_corrected() -> Result<()
     cluster.wait_operation(&["keeps its data until the trial claim", "8Ti"])?;
     let events = ["-n", ns, "get", "events", "--field-selector=reason=ProvisioningFailed"];
     kubectl::wait_words(&events, &["curve-trial-"], SOON)?;
-    cluster.apply(&spec("curve-block", "768Mi"))?;
+    cluster.apply(&spec("curve-block", "1Gi"))?;
     cluster.wait_ready()?;
     ensure!(devices(&cluster, "device_id")? == before, "a healthy disk was erased");
 
-    cluster.change("a larger claim", &spec("curve-block", "840Mi"), || Ok(()))?;
-    ensure!(kubectl::field(ns, CLAIM, "{.status.capacity.storage}")? == "840Mi");
+    cluster.change("a larger claim", &spec("curve-block", "1280Mi"), || Ok(()))?;
+    ensure!(kubectl::field(ns, CLAIM, "{.status.capacity.storage}")? == "1280Mi");
     OwnCluster::verify(ns, &sum)?;
     wait::until("the trials to be deleted", SOON, || {
         match kubectl::run(&["-n", ns, "get", "pvc,jobs", "-l", "curve.io/trial-of", "-o", "name"])

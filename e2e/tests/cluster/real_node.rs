@@ -59,7 +59,7 @@ fn run(kernel: &str, more: [Step; 2]) -> Result<()> {
     fixture.delete_pods(&["block", "files", "raw"])?;
     fixture
         .run("for _ in $(seq 60); do ls /sys/block/nbd*/pid || exit 0; sleep 1; done; exit 1")?;
-    let delete = ["-n", fixture.ns(), "delete", "--timeout=3m", "pvc"];
+    let delete = ["-n", fixture.ns(), "delete", "--timeout=3m", "--ignore-not-found", "pvc"];
     kubectl::run(&[&delete[..], &["block", "files", "raw", "filler"]].concat()).map(drop)
 }
 
@@ -173,7 +173,8 @@ fn agent_restarts(fixture: &mut Fixture, pods: &[&str]) -> Result<()> {
 /// Before Linux 6.9, the agent says that a file volume would fail, and so it does, without hanging.
 fn agent_restarts_without_resend(fixture: &mut Fixture) -> Result<()> {
     let sum = workload::write_random(fixture.ns(), "files", "/data/kept", 1)?;
-    let check = "curve health agent --socket /run/curve/agent.sock \
+    // The operator's check. It keeps running if the agent may be replaced.
+    let check = "timeout 60 curve health agent --socket /run/curve/agent.sock --reserve /dev/shm/reserved \
         --replaceable /var/lib/kubelet/plugins/block.csi.curve.io/agent 2>&1; true";
     let refusal = kubectl::exec(RELEASE_NAMESPACE, &fixture.wait_for_agent()?, check)?;
     ensure!(refusal.contains("drain this node"), "the agent is replaceable: {refusal}");

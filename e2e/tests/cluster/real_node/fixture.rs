@@ -11,6 +11,7 @@ use xtask::cluster::vm_node::VmNode;
 use xtask::deploy::{EXAMPLE_IMAGE, RELEASE_NAMESPACE};
 
 use crate::chart_upgrade::{helm, revision, upgrade};
+use crate::operator_changes::FileClass;
 use crate::operator_lifecycle::own_cluster::OwnCluster;
 
 /// Emulation makes everything about 15 times slower.
@@ -33,6 +34,7 @@ impl Drop for Revision {
 pub struct Fixture {
     shell: SerialShell,
     // The fields are dropped in order.
+    _files: FileClass,
     pub vm: VmNode,
     pub cluster: OwnCluster,
     _revision: Revision,
@@ -49,10 +51,11 @@ impl Fixture {
             "metaserver": {"storage": {"hostPath": "/var/lib/curve-e2e-own", "size": "2Gi"}},
             "nodeSets": [{"name": "disks", "count": 3, "device": OwnCluster::directory()}],
         }))?;
+        let files = FileClass(format!("{}-files", cluster.ns));
         kubectl::apply(&storage(&cluster.ns))?;
         let vm = VmNode::create(Cluster::open()?, kernel)?;
         let shell = SerialShell::connect(&vm.start()?).with_context(|| vm.console())?;
-        let mut fixture = Self { shell, vm, cluster, _revision: revision };
+        let mut fixture = Self { shell, _files: files, vm, cluster, _revision: revision };
         let release = fixture.run("uname -r; test -e /sys/fs/cgroup/cgroup.controllers")?;
         ensure!(release.starts_with(&format!("{kernel}.")), "the kernel is {release}");
         fixture.cluster.wait_ready()?;
@@ -126,12 +129,6 @@ impl Fixture {
         let text = |result: Result<String>| result.unwrap_or_else(|error| format!("{error:#}"));
         let events = xtask::command::tail(&text(events));
         format!("{events}\n{}\n{}", text(self.run(logs)), self.vm.console())
-    }
-}
-
-impl Drop for Fixture {
-    fn drop(&mut self) {
-        let _ = kubectl::run(&["delete", "storageclass", &format!("{}-files", self.ns())]);
     }
 }
 

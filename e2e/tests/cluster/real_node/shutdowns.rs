@@ -78,6 +78,11 @@ pub fn power_cut(fixture: &mut Fixture) -> Result<()> {
     start_writers(fixture, true)?;
     fixture.vm.cut_power()?;
     fixture.boot()?;
+    // The node's own ext4 can have stored the log's new size without the line that was being synced.
+    let trim = r"od -c /log/$HOSTNAME | tail -n 3; sed -i '/\x00/d' /log/$HOSTNAME";
+    for pod in MOUNTING {
+        println!("the log of {pod} ends with\n{}", fixture.wait_exec(pod, trim)?);
+    }
     check_files(fixture, false)
 }
 
