@@ -18,6 +18,7 @@ pub mod paths;
 pub mod progress;
 pub mod release;
 pub mod ship;
+pub mod sim;
 pub mod slow_s3;
 pub mod test;
 pub mod tools;

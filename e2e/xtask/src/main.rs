@@ -17,6 +17,7 @@ use xtask::packages;
 use xtask::paths::Paths;
 use xtask::progress::{Progress, Step, human};
 use xtask::ship;
+use xtask::sim::Workload;
 use xtask::test::{self, Part, Selection};
 use xtask::tools::{DEPLOYMENT_MODULES, Tools};
 use xtask::up::{self, external};
@@ -117,8 +118,11 @@ enum Commands {
     },
     /// Run the deterministic simulator with fault injection, one cluster per seed
     ///
-    /// To reproduce a failing seed: CURVE_LOG=info target/debug/curve-sim --seed N
+    /// To reproduce a failing seed: CURVE_LOG=info target/debug/curve-sim [--files] --seed N
     Sim {
+        /// Simulate a file system instead of block volumes
+        #[arg(long)]
+        files: bool,
         #[arg(long, default_value_t = 200)]
         seeds: u64,
         /// The first seed
@@ -300,8 +304,9 @@ fn run(command: Commands) -> Result<ExitCode> {
         }
         Commands::Kills { rounds, seed } => test::kills(&Paths::from_env()?, rounds, seed)?,
         Commands::Failover { rounds } => test::failover(&Paths::from_env()?, rounds)?,
-        Commands::Sim { seeds, first, release } => {
-            let outcome = test::simulate(&Paths::from_env()?, first, seeds, release)?;
+        Commands::Sim { files, seeds, first, release } => {
+            let workload = if files { Workload::Files } else { Workload::Blocks };
+            let outcome = workload.run(&Paths::from_env()?, first, seeds, release)?;
             return Ok(report(&[outcome]));
         }
         Commands::Bench(command) => bench(command)?,

@@ -21,11 +21,12 @@ use anyhow::{Context, Result, anyhow, ensure};
 use self::nextest::Binaries;
 use self::report::Report;
 use self::suites::Suite;
-use crate::check::{self, Outcome};
+use crate::check;
 use crate::cluster::record::ClusterLock;
 use crate::command::{self, Priority};
 use crate::paths::Paths;
-use crate::progress::{Progress, step};
+use crate::progress::step;
+use crate::sim::Workload;
 use crate::tools::Tools;
 use crate::{crates, deploy, packages, release};
 
@@ -35,6 +36,7 @@ pub const PROGRAMS_ENV: &str = "CURVE_PROGRAMS";
 pub const LONG_ENV: &str = "CURVE_LONG";
 /// Enough seeds to inject every kind of fault.
 const SIM_SEEDS: u64 = 30;
+const FILE_SIM_SEEDS: u64 = 8;
 /// The Go modules that tests without a cluster need.
 const LOCAL_MODULES: &[&str] = &["csi-sanity", "csi-spec", "sidecars", "versitygw"];
 
@@ -152,7 +154,8 @@ impl<'a> Run<'a> {
             });
             let unit_tests = self.build_unit_tests(Priority::Idle);
             let idle = scope.spawn(|| {
-                self.simulate(SIM_SEEDS, Priority::Idle);
+                self.simulate(Workload::Blocks, SIM_SEEDS, Priority::Idle);
+                self.simulate(Workload::Files, FILE_SIM_SEEDS, Priority::Idle);
                 self.check(Priority::Idle)
             });
             let suites = join(suites);
@@ -204,10 +207,9 @@ impl<'a> Run<'a> {
         Ok(())
     }
 
-    fn simulate(&self, seeds: u64, priority: Priority) {
-        let mut run = Command::new(self.programs.join(deploy::SIMULATOR));
-        run.args(["--seeds", &seeds.to_string()]);
-        self.report.add(check::part(self.paths, "simulation", &mut priority.apply(run)));
+    fn simulate(&self, workload: Workload, seeds: u64, priority: Priority) {
+        let run = workload.command(&self.programs, 1, seeds);
+        self.report.add(check::part(self.paths, workload.name(), &mut priority.apply(run)));
     }
 
     /// Runs a suite that needs no cluster; true if it passed.
@@ -239,15 +241,4 @@ pub fn kills(paths: &Paths, rounds: u64, seed: u64) -> Result<()> {
 /// Measures how long writes wait when processes die. Needs a quiet machine.
 pub fn failover(paths: &Paths, rounds: u32) -> Result<()> {
     watch(paths, "failover", &[("CURVE_FAILOVER_ROUNDS", rounds.to_string())])
-}
-
-/// Runs the simulator on `seeds` seeds.
-pub fn simulate(paths: &Paths, first: u64, seeds: u64, optimized: bool) -> Result<Outcome> {
-    let programs = Progress::new(1).stage("the simulator", |step| match optimized {
-        true => deploy::build_optimized(paths, deploy::SIMULATOR, step),
-        false => deploy::build_simulator(paths, step),
-    })?;
-    let mut run = Command::new(programs.join(deploy::SIMULATOR));
-    run.args(["--first", &first.to_string(), "--seeds", &seeds.to_string()]);
-    Ok(check::part(paths, "simulation", &mut run))
 }

@@ -34,7 +34,7 @@ use self::connection::{Connector, Environment};
 pub use self::error::BucketError;
 use self::error::{is_absent, is_misdirected_listing, is_transient, reason};
 pub use self::layout::Layout;
-pub use self::metrics::{BucketMetrics, RequestMetrics};
+pub use self::metrics::{BucketMetrics, RequestMetrics, simulate};
 pub use self::objects::{Object, Objects};
 use self::settings::{Settings, bad_certificates};
 pub use self::settings::{trim_access, trim_location};

@@ -1,6 +1,6 @@
 //! Counts S3 requests below the client's retries, so that a failing server shows before IO fails.
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Instant;
 
 use async_trait::async_trait;
@@ -53,12 +53,23 @@ pub struct BucketMetrics {
     pub shared_miss_bytes: Counter,
 }
 
+static SIMULATED: OnceLock<HttpClient> = OnceLock::new();
+
+/// Sends all S3 requests of this process to `server` instead of the network. Only the first call
+/// has an effect.
+pub fn simulate(server: impl HttpService + 'static) {
+    SIMULATED.get_or_init(|| HttpClient::new(server));
+}
+
 #[derive(Debug)]
 pub struct CountingConnector(pub Arc<BucketMetrics>);
 
 impl HttpConnector for CountingConnector {
     fn connect(&self, options: &ClientOptions) -> object_store::Result<HttpClient> {
-        let client = ReqwestConnector::default().connect(options)?;
+        let client = match SIMULATED.get() {
+            Some(client) => client.clone(),
+            None => ReqwestConnector::default().connect(options)?,
+        };
         Ok(HttpClient::new(CountingClient { client, metrics: self.0.clone() }))
     }
 }

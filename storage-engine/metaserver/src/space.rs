@@ -90,6 +90,9 @@ impl Space {
     /// The file system that contains `dir`.
     pub fn of(dir: PathBuf) -> Self {
         Self::new(move || {
+            if let Some((size, available)) = curve_store::simulate::space(&dir) {
+                return Ok(Disk { size, available });
+            }
             let found = statvfs(&dir)?;
             let bytes = |blocks| blocks * found.fragment_size();
             Ok(Disk { size: bytes(found.blocks()), available: bytes(found.blocks_available()) })

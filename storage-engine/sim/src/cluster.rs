@@ -1,5 +1,5 @@
-//! The simulated cluster: three MDS processes, chunkservers and clients, all running production
-//! code.
+//! The simulated cluster: three MDS processes, chunkservers, metaservers and clients, all running
+//! production code.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -7,22 +7,44 @@ use std::time::Duration;
 
 use anyhow::Result;
 use curve_client::MdsClient;
-use curve_diskserver::{DiskServerOptions, ReadPolicy, StoreOptions};
+use curve_diskserver::{DiskServerError, DiskServerOptions, ReadPolicy, StoreOptions};
 use curve_mds::MdsOptions;
-use curve_types::ByteSize;
+use curve_metaserver::MetaServerOptions;
+use curve_types::{ByteSize, METADATA_CLASS};
 use curve_wire::auth::Key;
 use curve_wire::pki::{Authority, CLUSTER_KEY_FILE, Identity, Role};
+use curve_wire::tls::Certificates;
+use tokio::sync::mpsc;
 
 use crate::hosts::Hosts;
-use crate::workload::Shared;
+use crate::network::Name;
+use crate::tally::Tally;
 
 pub const MDS: [&str; 3] = ["mds-0", "mds-1", "mds-2"];
 pub const CHUNKSERVERS: [&str; 4] = ["cs-0", "cs-1", "cs-2", "cs-3"];
-/// Starts after the others are in use, which triggers copyset splits.
-pub const NEWCOMER: &str = CHUNKSERVERS[3];
+pub const METASERVERS: [&str; 4] = ["ms-0", "ms-1", "ms-2", "ms-3"];
 
-pub fn servers() -> impl Iterator<Item = &'static str> {
-    MDS.into_iter().chain(CHUNKSERVERS)
+/// The servers of all topologies.
+pub fn all_servers() -> impl Iterator<Item = Name> {
+    MDS.into_iter().chain(CHUNKSERVERS).chain(METASERVERS)
+}
+
+/// The hosts of a simulation besides the MDS.
+#[derive(Clone, Copy)]
+pub struct Topology {
+    pub chunkservers: &'static [Name],
+    pub metaservers: &'static [Name],
+    pub clients: &'static [Name],
+}
+
+impl Topology {
+    pub fn servers(self) -> impl Iterator<Item = Name> {
+        MDS.iter().chain(self.chunkservers).chain(self.metaservers).copied()
+    }
+
+    pub fn everyone(self) -> impl Iterator<Item = Name> {
+        self.servers().chain(self.clients.iter().copied())
+    }
 }
 
 const GRPC: u16 = 9000;
@@ -34,7 +56,8 @@ const METRICS: u16 = 9003;
 const OUT_AFTER: Duration = Duration::from_secs(6);
 
 /// A cluster's certificates, stored in real files, and its processes' options.
-pub struct Files {
+pub struct Cluster {
+    pub topology: Topology,
     dir: PathBuf,
     read_policy: ReadPolicy,
     client: Identity,
@@ -48,12 +71,13 @@ fn endpoints() -> Vec<String> {
     MDS.iter().map(|name| format!("{name}:{GRPC}")).collect()
 }
 
-impl Files {
-    pub fn write(dir: &Path, read_policy: ReadPolicy) -> Result<Self> {
+impl Cluster {
+    pub fn write(dir: &Path, topology: Topology, read_policy: ReadPolicy) -> Result<Self> {
         let authority = Authority::generate("sim")?;
         let cluster_key = Key::random().to_hex();
         let roles = MDS.map(|name| (name, Role::Mds)).into_iter();
-        let roles = roles.chain(CHUNKSERVERS.map(|name| (name, Role::Chunkserver)));
+        let others = topology.chunkservers.iter().chain(topology.metaservers);
+        let roles = roles.chain(others.map(|name| (*name, Role::Chunkserver)));
         for (name, role) in roles {
             let dir = dir.join(name);
             std::fs::create_dir_all(&dir)?;
@@ -63,13 +87,19 @@ impl Files {
             }
         }
         let client = authority.issue(Role::Admin, "client")?;
-        Ok(Self { dir: dir.to_owned(), read_policy, client })
+        Ok(Self { topology, dir: dir.to_owned(), read_policy, client })
     }
 
-    /// The device of the MDS or chunkserver of that name.
+    /// The device of the server of that name.
     pub fn device(&self, name: &str) -> PathBuf {
         let file = if name.starts_with("mds") { "mds.device" } else { "device" };
         self.dir.join(name).join(file)
+    }
+
+    /// The directory of a metaserver's LSM trees. These are real files, which it changes only in
+    /// whole flushes and compactions.
+    pub fn records(&self, name: &str) -> PathBuf {
+        self.dir.join(name).join("records")
     }
 
     fn mds(&self, name: &str) -> Result<MdsOptions> {
@@ -90,7 +120,7 @@ impl Files {
         })
     }
 
-    fn chunkserver(&self, name: &str) -> DiskServerOptions {
+    fn disk_server(&self, name: &str) -> DiskServerOptions {
         DiskServerOptions {
             name: name.to_owned(),
             host: name.to_owned(),
@@ -125,29 +155,50 @@ impl Files {
         Client(self.client.clone())
     }
 
-    pub fn add_servers(&self, hosts: &mut Hosts, shared: &Shared) -> Result<()> {
+    pub fn add_servers(&self, hosts: &mut Hosts, tally: &Tally) -> Result<()> {
         for name in MDS {
-            let (options, shared) = (self.mds(name)?, shared.clone());
+            let (options, tally) = (self.mds(name)?, tally.clone());
             hosts.add(name, move || {
-                let (options, shared) = (options.clone(), shared.clone());
+                let (options, tally) = (options.clone(), tally.clone());
                 async move {
-                    ended(&shared, name, curve_mds::run(options, std::future::pending()).await);
+                    ended(&tally, name, curve_mds::run(options, std::future::pending()).await);
                 }
             });
         }
-        for name in CHUNKSERVERS {
-            let (options, shared) = (self.chunkserver(name), shared.clone());
+        for &name in self.topology.chunkservers {
+            let (options, tally) = (self.disk_server(name), tally.clone());
             hosts.add(name, move || {
-                let (options, shared) = (options.clone(), shared.clone());
+                let (options, tally) = (options.clone(), tally.clone());
                 async move {
                     let run = curve_chunkserver::run(options, std::future::pending());
-                    ended(&shared, name, run.await);
+                    ended(&tally, name, run.await);
                 }
             });
         }
-        hosts.stop(NEWCOMER);
+        for &name in self.topology.metaservers {
+            let device_class = METADATA_CLASS.to_owned();
+            let disk = DiskServerOptions { device_class, ..self.disk_server(name) };
+            let records = self.records(name);
+            let tally = tally.clone();
+            hosts.add(name, move || {
+                let run = run_metaserver(disk.clone(), records.clone());
+                let tally = tally.clone();
+                async move { ended(&tally, name, run.await) }
+            });
+        }
         Ok(())
     }
+}
+
+/// A metaserver with its background jobs.
+async fn run_metaserver(disk: DiskServerOptions, records: PathBuf) -> Result<(), DiskServerError> {
+    let certificates = Certificates::load(&disk.tls_dir).expect("the simulation has written them");
+    let mds = MdsClient::connect(&disk.mds, certificates).expect("the endpoints are valid");
+    let (gc_queue, due) = mpsc::channel(1);
+    tokio::spawn(curve_fs::run_jobs(mds.clone(), disk.name.clone()));
+    tokio::spawn(curve_fs::run_gc_scheduler(mds, disk.name.clone(), due));
+    let options = MetaServerOptions { disk, records, cache: ByteSize(1 << 20), gc_queue };
+    curve_metaserver::run(options, std::future::pending()).await
 }
 
 /// A client's credentials.
@@ -164,10 +215,10 @@ const DISK_FAULTS: [&str; 2] = ["Input/output error", "does not match its checks
 
 /// Records a process exit, which is a violation unless a disk fault caused it. The process is
 /// restarted later.
-fn ended<E: std::error::Error>(shared: &Shared, name: &str, outcome: Result<(), E>) {
+fn ended<E: std::error::Error>(tally: &Tally, name: &str, outcome: Result<(), E>) {
     let why = outcome.err().map(|error| curve_wire::with_causes(&error)).unwrap_or_default();
     tracing::warn!(name, why, "process exited");
     if !DISK_FAULTS.iter().any(|fault| why.contains(fault)) {
-        shared.violate(format!("{name} exited without a disk fault: {why}"));
+        tally.violate(format!("{name} exited without a disk fault: {why}"));
     }
 }

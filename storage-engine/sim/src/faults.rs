@@ -10,28 +10,28 @@ use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom, IteratorRandom};
 use rand::{Rng, SeedableRng};
 
-use crate::cluster::{CHUNKSERVERS, Files, servers};
+use crate::cluster::Cluster;
 use crate::hosts::Hosts;
 use crate::machine::Devices;
 use crate::network::{self, Link};
+use crate::tally::Tally;
 use crate::witness::Witnesses;
-use crate::workload::Shared;
-
-pub const CLIENTS: [&str; 2] = ["client-0", "client-1"];
 
 const POWER_LOST_AT_A_VOTE: &str = "power lost at a vote";
 const POWER_LOST_AT_A_SPLIT: &str = "power lost at a split";
 const WRITE_ANSWER_LOST: &str = "answer to a write lost";
 const WRITE_ERROR: &str = "write error";
+pub const CLIENT_KILLED: &str = "client killed";
+pub const CLOCK_JUMPED: &str = "wall clock jumped";
 const BIT_ROT: &str = "bit rot";
 const READ_ERROR: &str = "read error";
 
 /// Faults that are chosen at random.
-const DRAWN: [&str; 12] = [
+pub const DRAWN: [&str; 12] = [
     "process killed",
     "power lost",
     "power of all lost",
-    "client killed",
+    CLIENT_KILLED,
     "messages delayed",
     "messages lost",
     "answers lost",
@@ -39,7 +39,7 @@ const DRAWN: [&str; 12] = [
     WRITE_ERROR,
     BIT_ROT,
     READ_ERROR,
-    "wall clock jumped",
+    CLOCK_JUMPED,
 ];
 
 /// Counter names of all fault kinds.
@@ -59,9 +59,11 @@ enum Heal {
 
 pub struct Faults<'a> {
     rng: StdRng,
-    files: &'a Files,
+    /// The part of `DRAWN` that this run injects. Not empty.
+    drawn: Vec<&'static str>,
+    cluster: &'a Cluster,
     devices: &'a Devices,
-    shared: &'a Shared,
+    tally: &'a Tally,
     witnesses: &'a Witnesses,
     next: Duration,
     heals: Vec<(Duration, Heal)>,
@@ -74,10 +76,6 @@ pub struct Faults<'a> {
     /// The only device that gets bit rot and read errors: the system does not guarantee to survive
     /// two bad copies out of three.
     rotten: &'static str,
-}
-
-fn everyone() -> impl Iterator<Item = &'static str> {
-    servers().chain(CLIENTS)
 }
 
 fn time_out(one: &'static str, others: &[&'static str]) {
@@ -95,18 +93,20 @@ fn set_links(one: &'static str, others: &[&'static str], link: Link) {
 impl<'a> Faults<'a> {
     pub fn new(
         seed: u64,
-        files: &'a Files,
+        drawn: Vec<&'static str>,
+        cluster: &'a Cluster,
         devices: &'a Devices,
-        shared: &'a Shared,
+        tally: &'a Tally,
         witnesses: &'a Witnesses,
     ) -> Self {
         let mut rng = StdRng::seed_from_u64(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15));
-        let rotten = CHUNKSERVERS.choose(&mut rng).expect("there are some");
+        let rotten = cluster.topology.chunkservers.choose(&mut rng).expect("there are some");
         Self {
             rng,
-            files,
+            drawn,
+            cluster,
             devices,
-            shared,
+            tally,
             witnesses,
             next: Duration::ZERO,
             heals: Vec::new(),
@@ -119,7 +119,11 @@ impl<'a> Faults<'a> {
 
     fn some_others(&mut self, than: &str) -> Vec<&'static str> {
         let count = self.rng.random_range(1..6);
-        everyone().filter(|name| *name != than).choose_multiple(&mut self.rng, count)
+        self.cluster
+            .topology
+            .everyone()
+            .filter(|name| *name != than)
+            .choose_multiple(&mut self.rng, count)
     }
 
     fn after(&mut self, range_ms: std::ops::Range<u64>) -> Duration {
@@ -156,8 +160,8 @@ impl<'a> Faults<'a> {
             return;
         }
         let heal = now + self.after(5..50);
-        self.lose_messages((server, CLIENTS.to_vec()), true, now, heal);
-        self.shared.count(WRITE_ANSWER_LOST);
+        self.lose_messages((server, self.cluster.topology.clients.to_vec()), true, now, heal);
+        self.tally.count(WRITE_ANSWER_LOST);
         tracing::info!(kind = WRITE_ANSWER_LOST, server, "fault");
     }
 
@@ -169,9 +173,11 @@ impl<'a> Faults<'a> {
             return;
         }
         let is_its = |name: &&str| self.device_id(name) == Some(voter);
-        if let Some(name) = servers().find(|name| hosts.is_running(name) && is_its(name)) {
+        if let Some(name) =
+            self.cluster.topology.servers().find(|name| hosts.is_running(name) && is_its(name))
+        {
             self.lose_power(hosts, name);
-            self.shared.count(POWER_LOST_AT_A_VOTE);
+            self.tally.count(POWER_LOST_AT_A_VOTE);
             tracing::info!(kind = POWER_LOST_AT_A_VOTE, server = name, "fault");
         }
     }
@@ -187,10 +193,10 @@ impl<'a> Faults<'a> {
         if self.split_strikes.take_if(|at| *at <= now).is_none() {
             return;
         }
-        for name in CHUNKSERVERS {
+        for &name in self.cluster.topology.chunkservers {
             if hosts.is_running(name) && self.rng.random() {
                 self.lose_power(hosts, name);
-                self.shared.count(POWER_LOST_AT_A_SPLIT);
+                self.tally.count(POWER_LOST_AT_A_SPLIT);
                 tracing::info!(kind = POWER_LOST_AT_A_SPLIT, server = name, "fault");
             }
         }
@@ -198,20 +204,20 @@ impl<'a> Faults<'a> {
 
     /// Counts the write errors that have fired. One whose process was killed first does not count.
     fn count_write_errors(&mut self) {
-        let (files, devices, shared) = (self.files, self.devices, self.shared);
+        let (cluster, devices, tally) = (self.cluster, self.devices, self.tally);
         self.failing.retain(|(name, disk, at)| {
             let is_there =
-                devices.disk(&files.device(name)).is_some_and(|now| Arc::ptr_eq(&now, disk));
+                devices.disk(&cluster.device(name)).is_some_and(|now| Arc::ptr_eq(&now, disk));
             let has_struck = is_there && disk.operations() > *at;
             if has_struck {
-                shared.count(WRITE_ERROR);
+                tally.count(WRITE_ERROR);
             }
             is_there && !has_struck
         });
     }
 
     fn device_id(&self, name: &str) -> Option<DeviceId> {
-        let disk = self.devices.disk(&self.files.device(name))?;
+        let disk = self.devices.disk(&self.cluster.device(name))?;
         match inspect(&*disk) {
             Ok(DeviceState::Formatted(found)) => Some(found.device),
             _ => None,
@@ -233,7 +239,7 @@ impl<'a> Faults<'a> {
             let (_, action) = self.heals.remove(at);
             self.heal(hosts, action);
         }
-        for name in servers() {
+        for name in self.cluster.topology.servers() {
             let due =
                 |(_, action): &(Duration, Heal)| matches!(action, Heal::Start(n) if *n == name);
             if !hosts.is_running(name) && !self.heals.iter().any(due) {
@@ -247,8 +253,8 @@ impl<'a> Faults<'a> {
         match action {
             Heal::Start(name) => {
                 // A restart clears the disk faults of a process that exited by itself.
-                if servers().any(|server| server == name) {
-                    self.devices.lose_process(&self.files.device(name));
+                if self.cluster.topology.servers().any(|server| server == name) {
+                    self.devices.lose_process(&self.cluster.device(name));
                 }
                 hosts.start(name);
             }
@@ -260,7 +266,7 @@ impl<'a> Faults<'a> {
                 time_out(one, &others);
                 set_links(one, &others, Link::Open);
             }
-            Heal::SpeedUp(name) => self.devices.restore_latency(&self.files.device(name)),
+            Heal::SpeedUp(name) => self.devices.restore_latency(&self.cluster.device(name)),
         }
     }
 
@@ -270,17 +276,30 @@ impl<'a> Faults<'a> {
         self.heals.push((start, Heal::Start(name)));
     }
 
+    /// Kills a server for a long time, even if it was about to restart.
+    pub fn keep_down(&mut self, hosts: &mut Hosts, name: &'static str, start: Duration) {
+        self.heals.retain(|(_, action)| !matches!(action, Heal::Start(n) if *n == name));
+        self.devices.lose_process(&self.cluster.device(name));
+        self.kill(hosts, name, start);
+    }
+
+    /// Drops all messages to and from a host until `heal`.
+    pub fn cut_off(&mut self, name: &'static str, now: Duration, heal: Duration) {
+        let others = self.cluster.topology.everyone().filter(|other| *other != name).collect();
+        self.lose_messages((name, others), false, now, heal);
+    }
+
     /// Cuts a host's power. Its connections are not closed: peers notice through a timeout, or a
     /// reset once the host is back.
-    fn lose_power(&mut self, hosts: &mut Hosts, name: &'static str) {
+    pub fn lose_power(&mut self, hosts: &mut Hosts, name: &'static str) {
         // Do this first, so that nothing the process does while being dropped reaches the disk or
         // the network.
         let rng = &mut self.rng;
-        self.devices.lose_power(&self.files.device(name), || rng.random());
+        self.devices.lose_power(&self.cluster.device(name), || rng.random());
         network::lose_power(name);
         let now = hosts.now();
         let start = now + self.after(200..6000);
-        let others = everyone().filter(|other| *other != name).collect();
+        let others = self.cluster.topology.everyone().filter(|other| *other != name).collect();
         self.heals.push((start.min(now + SILENCE_MAX), Heal::TimeOut(name, others)));
         self.kill(hosts, name, start);
     }
@@ -319,7 +338,7 @@ impl<'a> Faults<'a> {
         // Mostly drop only replies to clients: a request cannot commit if messages between replicas
         // are lost.
         let others = match self.rng.random_bool(0.7) {
-            true => CLIENTS.to_vec(),
+            true => self.cluster.topology.clients.to_vec(),
             false => self.some_others(server),
         };
         self.lose_messages((server, others), true, now, heal);
@@ -329,7 +348,7 @@ impl<'a> Faults<'a> {
     /// batches that no WAL mark covers yet, where it is indistinguishable from a torn write and
     /// survival is not guaranteed.
     fn rot(&mut self, kind: &str) -> bool {
-        let Some(disk) = self.devices.disk(&self.files.device(self.rotten)) else { return false };
+        let Some(disk) = self.devices.disk(&self.cluster.device(self.rotten)) else { return false };
         let mut data = disk.find_where(|block| block.starts_with(b"CURVEPAT"));
         if kind == BIT_ROT {
             let synced = Arc::new(disk.after_crash(|| false));
@@ -346,28 +365,34 @@ impl<'a> Faults<'a> {
 
     fn inject(&mut self, hosts: &mut Hosts) {
         let now = hosts.now();
-        let kind = DRAWN[self.rng.random_range(0..DRAWN.len())];
-        let Some(server) = servers().filter(|name| hosts.is_running(name)).choose(&mut self.rng)
+        let kind = self.drawn[self.rng.random_range(0..self.drawn.len())];
+        let Some(server) = self
+            .cluster
+            .topology
+            .servers()
+            .filter(|name| hosts.is_running(name))
+            .choose(&mut self.rng)
         else {
             return;
         };
         match kind {
             "process killed" => {
-                self.devices.lose_process(&self.files.device(server));
+                self.devices.lose_process(&self.cluster.device(server));
                 let start = now + self.after(100..12_000);
                 self.kill(hosts, server, start);
             }
             "power lost" => self.lose_power(hosts, server),
             // Rare, because the cluster takes seconds to recover.
             "power of all lost" if self.rng.random_bool(0.3) => {
-                for name in servers() {
+                for name in self.cluster.topology.servers() {
                     self.heals
                         .retain(|(_, action)| !matches!(action, Heal::Start(n) if *n == name));
                     self.lose_power(hosts, name);
                 }
             }
-            "client killed" => {
-                let client = CLIENTS[self.rng.random_range(0..CLIENTS.len())];
+            CLIENT_KILLED => {
+                let clients = self.cluster.topology.clients;
+                let client = clients[self.rng.random_range(0..clients.len())];
                 if !hosts.is_running(client) {
                     return;
                 }
@@ -384,12 +409,12 @@ impl<'a> Faults<'a> {
             "answers lost" => self.lose_answers(server, now),
             "slow disk" => {
                 let latency = self.after(20..400);
-                self.devices.set_latency(&self.files.device(server), latency);
+                self.devices.set_latency(&self.cluster.device(server), latency);
                 let heal = now + self.after(500..5000);
                 self.heals.push((heal, Heal::SpeedUp(server)));
             }
             WRITE_ERROR => {
-                let Some(disk) = self.devices.disk(&self.files.device(server)) else { return };
+                let Some(disk) = self.devices.disk(&self.cluster.device(server)) else { return };
                 let at = disk.operations() + self.rng.random_range(0..4);
                 disk.fail_at(at);
                 self.failing.push((server, disk, at));
@@ -398,13 +423,14 @@ impl<'a> Faults<'a> {
                 return;
             }
             BIT_ROT | READ_ERROR if self.rot(kind) => {}
-            "wall clock jumped" => {
-                let host = everyone().choose(&mut self.rng).expect("there are some");
+            CLOCK_JUMPED => {
+                let host =
+                    self.cluster.topology.everyone().choose(&mut self.rng).expect("there are some");
                 hosts.jump_wall_clock(host, self.rng.random_range(-7200..7200));
             }
             _ => return,
         }
-        self.shared.count(kind);
+        self.tally.count(kind);
         tracing::info!(kind, server, "fault");
     }
 }

@@ -3,6 +3,7 @@
 //! A host runs only when a message arrives or one of its timers is due. Most hosts are idle most of
 //! the time, and stepping them all took two thirds of a simulation's time.
 
+use std::cell::RefCell;
 use std::time::Duration;
 
 use futures::future::LocalBoxFuture;
@@ -21,6 +22,17 @@ pub const TICK: Duration = Duration::from_millis(1);
 /// Range of clock speeds. Leases tolerate a 5% difference (`curve_raft::Timing`).
 const CLOCK_RATES: std::ops::Range<f64> = 0.976..1.024;
 
+thread_local! {
+    static WOKEN: RefCell<Vec<Name>> = const { RefCell::new(Vec::new()) };
+}
+
+/// Runs a host in the next step. Its runtime cannot notice that another host has woken a task.
+pub fn wake(name: Name) {
+    if network::host() != name {
+        WOKEN.with_borrow_mut(|woken| woken.push(name));
+    }
+}
+
 /// Creates a host's main future, on every start.
 type Software = Box<dyn Fn() -> LocalBoxFuture<'static, ()>>;
 
@@ -37,6 +49,8 @@ struct Process {
     main: JoinHandle<()>,
     /// When its next timer is due.
     wakes: Option<Duration>,
+    /// It does not run, but its kernel keeps receiving.
+    is_paused: bool,
 }
 
 /// All hosts of a simulation.
@@ -71,7 +85,7 @@ impl Host {
             let _inside = runtime.enter();
             runtime.spawn_local((self.software)())
         };
-        self.process = Some(Process { runtime, main, wakes: Some(now) });
+        self.process = Some(Process { runtime, main, wakes: Some(now), is_paused: false });
     }
 
     fn run(&mut self, messages: Vec<Message>, now: Duration) {
@@ -80,6 +94,9 @@ impl Host {
             // No process is running, so the kernel refuses or resets the connections.
             return network::deliver(messages);
         };
+        if process.is_paused {
+            return network::deliver(messages);
+        }
         let _span = tracing::info_span!("host", name = self.name).entered();
         let idle = process.runtime.block_on(async {
             network::deliver(messages);
@@ -127,6 +144,11 @@ impl Hosts {
         self.get(name).wall_offset_s += by_s;
     }
 
+    /// Lets time pass for everything that goes by wall clocks.
+    pub fn jump_all_wall_clocks(&mut self, by_s: i64) {
+        self.hosts.iter_mut().for_each(|host| host.wall_offset_s += by_s);
+    }
+
     /// Number of clocks that have drifted by at least `by`.
     pub fn drifted(&self, by: Duration) -> usize {
         let error = |host: &&Host| host.clock(self.now).abs_diff(self.now);
@@ -137,6 +159,15 @@ impl Hosts {
     pub fn stop(&mut self, name: Name) {
         let now = self.now;
         self.get(name).stop(now);
+    }
+
+    /// Like SIGSTOP and SIGCONT.
+    pub fn set_paused(&mut self, name: Name, is_paused: bool) {
+        let now = self.now;
+        if let Some(process) = &mut self.get(name).process {
+            process.is_paused = is_paused;
+            process.wakes = (!is_paused).then_some(now);
+        }
     }
 
     /// Starts or restarts the host's process.
@@ -165,9 +196,12 @@ impl Hosts {
     fn step(&mut self) {
         self.now += TICK;
         let mut arrivals = network::arrivals(self.now);
+        let woken = WOKEN.take();
         let is_due = |host: &&mut Host| {
             let wakes = host.process.as_ref().and_then(|process| process.wakes);
-            wakes.is_some_and(|at| at <= self.now) || arrivals.contains_key(host.name)
+            wakes.is_some_and(|at| at <= self.now)
+                || arrivals.contains_key(host.name)
+                || woken.contains(&host.name)
         };
         let mut due: Vec<_> = self.hosts.iter_mut().filter(is_due).collect();
         due.shuffle(&mut self.rng);

@@ -16,10 +16,9 @@ pub use crate::invariants::leaders::Leaders;
 pub use crate::invariants::promises::Promises;
 pub use crate::invariants::replicas::violations as unequal;
 pub use crate::invariants::space::violations as unaccounted;
-use crate::witness::Witnesses;
 
-/// Checks the history and the witnessed events, and returns all violations.
-pub fn violations(history: &History, witnesses: &Witnesses) -> Vec<String> {
+/// Checks the history of the block volumes, and returns all violations.
+pub fn violations(history: &History) -> Vec<String> {
     let (mut ops, attachments, snapshots) =
         (history.ops(), history.attachments(), history.snapshots());
     fencing::backdate_reads(&mut ops, &attachments);
@@ -29,7 +28,5 @@ pub fn violations(history: &History, witnesses: &Witnesses) -> Vec<String> {
     found.extend(fencing::violations(&ops, &attachments));
     found.extend(linearizability::violations(&ops, &attachments));
     found.extend(size::violations(&history.observations()));
-    found.extend(witnesses.promises.violations());
-    found.extend(witnesses.leaders.violations());
     found
 }

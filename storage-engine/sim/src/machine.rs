@@ -16,11 +16,15 @@ use tokio::time::Instant;
 /// Latency of a write and its sync on a healthy disk.
 const LATENCY: Duration = Duration::from_millis(1);
 
+const FILE_SYSTEM_SIZE: u64 = 16 << 30;
+
 /// All devices of the simulation, by path.
 #[derive(Clone, Default)]
 pub struct Devices {
     by_path: Arc<Mutex<BTreeMap<PathBuf, Device>>>,
     settling: Arc<AtomicBool>,
+    /// Directories whose file system another program has filled, with the bytes that it has left.
+    filled: Arc<Mutex<BTreeMap<PathBuf, u64>>>,
 }
 
 #[derive(Clone)]
@@ -79,12 +83,25 @@ impl Devices {
         *self.lock().get(path)?.usage.lock()
     }
 
+    /// Leaves `free` bytes on the file system of `dir`, or with `None` plenty.
+    pub fn fill(&self, dir: &Path, free: Option<u64>) {
+        match free {
+            Some(free) => self.filled.lock().insert(dir.to_owned(), free),
+            None => self.filled.lock().remove(dir),
+        };
+    }
+
     pub fn restore_latency(&self, path: &Path) {
         self.set_latency(path, LATENCY);
     }
 }
 
 impl Machine for Devices {
+    fn space(&self, dir: &Path) -> (u64, u64) {
+        let free = self.filled.lock().get(dir).copied();
+        (FILE_SYSTEM_SIZE, free.unwrap_or(FILE_SYSTEM_SIZE / 2))
+    }
+
     fn open_or_create(&self, path: &Path, len: u64) -> io::Result<Arc<dyn Disk>> {
         let mut devices = self.lock();
         let device = devices.entry(path.to_owned()).or_insert_with(|| Device {

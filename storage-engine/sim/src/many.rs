@@ -18,7 +18,7 @@ const CPU_MEAN_MAX: Duration = Duration::from_secs(6);
 
 /// Runs `seeds` seeds starting at `first`, optionally with a planted bug. The first seed runs twice
 /// to check determinism.
-pub fn run(first: u64, seeds: u64, bug: Option<&str>) -> Result<()> {
+pub fn run(first: u64, seeds: u64, has_files: bool, bug: Option<&str>) -> Result<()> {
     let workers = std::thread::available_parallelism()?.get();
     let (next, done, cpu_ms) = (AtomicU64::new(first), AtomicU64::new(0), AtomicU64::new(0));
     let totals: Mutex<BTreeMap<String, u64>> = Mutex::default();
@@ -32,7 +32,7 @@ pub fn run(first: u64, seeds: u64, bug: Option<&str>) -> Result<()> {
                     if seed >= first + seeds {
                         return;
                     }
-                    match one(seed, bug) {
+                    match one(seed, has_files, bug) {
                         Ok(report) => {
                             if seed == first {
                                 *digest.lock() = Some(report.digest);
@@ -64,12 +64,13 @@ pub fn run(first: u64, seeds: u64, bug: Option<&str>) -> Result<()> {
     let failed = failed.into_inner();
     ensure!(
         failed.is_empty(),
-        "{} of {seeds} seeds failed: {}; CURVE_LOG=info curve-sim --seed N runs one and shows more",
+        "{} of {seeds} seeds failed: {}; CURVE_LOG=info curve-sim{} --seed N runs one and shows more",
         failed.len(),
-        failed.join(", ")
+        failed.join(", "),
+        if has_files { " --files" } else { "" }
     );
     let once = digest.into_inner().context("no seed was run")?;
-    let again = one(first, bug)?.digest;
+    let again = one(first, has_files, bug)?.digest;
     ensure!(once == again, "seed {first} is not deterministic: digest {once}, then {again}");
     let cpu_mean = Duration::from_millis(cpu_ms.into_inner() / seeds);
     if seeds >= SEEDS_FOR_ALL_FAULTS {
@@ -82,10 +83,11 @@ pub fn run(first: u64, seeds: u64, bug: Option<&str>) -> Result<()> {
     Ok(())
 }
 
-fn one(seed: u64, bug: Option<&str>) -> Result<Report> {
+fn one(seed: u64, has_files: bool, bug: Option<&str>) -> Result<Report> {
     let program = std::env::current_exe().context("find this program")?;
     let output = Command::new(program)
         .args(["--seed", &seed.to_string()])
+        .args(has_files.then_some("--files"))
         .args(bug.map(|bug| format!("--bug={bug}")))
         .stdin(Stdio::null())
         .output()

@@ -443,7 +443,7 @@ impl Network for Simulated {
         let invalid = || io::Error::new(io::ErrorKind::InvalidInput, address.to_owned());
         let (host, port) = address.rsplit_once(':').ok_or_else(invalid)?;
         let port = port.parse().map_err(|_| invalid())?;
-        let host = crate::cluster::servers().find(|name| *name == host).ok_or_else(invalid)?;
+        let host = crate::cluster::all_servers().find(|name| *name == host).ok_or_else(invalid)?;
         loop {
             let connection = Connection::begin(host, port);
             let stream = connection.stream(0);

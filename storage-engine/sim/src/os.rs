@@ -14,7 +14,7 @@ use rand::rngs::StdRng;
 use rand::{RngCore, SeedableRng};
 
 /// Wall-clock time at which every simulation begins: 2026-01-01.
-const WALL_BEGIN_S: i64 = 1_767_225_600;
+pub const WALL_BEGIN_S: i64 = 1_767_225_600;
 
 static SIMULATED: AtomicBool = AtomicBool::new(false);
 /// The monotonic clock does not begin at zero: an `Instant` may be subtracted from.

@@ -10,7 +10,7 @@ use curve_types::{BLOCK_SIZE, CHUNK_SIZE};
 use futures::future::try_join_all;
 use tokio::time::{Instant, sleep};
 
-use crate::cluster::{CHUNKSERVERS, Files};
+use crate::cluster::{CHUNKSERVERS, Cluster};
 use crate::hosts::Hosts;
 use crate::machine::Devices;
 use crate::workload::{Shared, make};
@@ -30,26 +30,28 @@ const STEADY_FOR: Duration = Duration::from_secs(6);
 const POLL: Duration = Duration::from_millis(500);
 
 /// Runs the scenario on a healthy cluster, and leaves the cluster healthy.
-pub fn check(hosts: &mut Hosts, files: &Files, devices: &Devices, shared: &Shared) {
-    let (client, reported) = (files.client(), shared.clone());
+pub fn check(hosts: &mut Hosts, cluster: &Cluster, devices: &Devices, shared: &Shared) {
+    let (client, reported) = (cluster.client(), shared.clone());
     hosts.add(LOAD, move || {
         let (mds, shared) = (client.connect(), reported.clone());
         async move {
             match async { write_until_caught_up(mds?).await }.await {
-                Ok(()) => shared.count(CAUGHT_UP),
-                Err(error) => shared.violate(format!("progress: the load failed: {error:#}")),
+                Ok(()) => shared.tally.count(CAUGHT_UP),
+                Err(error) => shared.tally.violate(format!("progress: the load failed: {error:#}")),
             }
         }
     });
     hosts.run_until(POLL, |_| false);
-    let (server, device) = (CHUNKSERVERS[0], files.device(CHUNKSERVERS[0]));
+    let (server, device) = (CHUNKSERVERS[0], cluster.device(CHUNKSERVERS[0]));
     devices.lose_process(&device);
     hosts.stop(server);
     hosts.run_until(AWAY_FOR, |_| false);
     devices.set_checkpoint_time(&device, CHECKPOINT_TIME);
     hosts.start(server);
-    if !hosts.run_until(CAUGHT_UP_WITHIN, |_| shared.counted(CAUGHT_UP) > 0) {
-        shared.violate(format!("progress: {server} did not catch up in {CAUGHT_UP_WITHIN:?}"));
+    if !hosts.run_until(CAUGHT_UP_WITHIN, |_| shared.tally.counted(CAUGHT_UP) > 0) {
+        shared
+            .tally
+            .violate(format!("progress: {server} did not catch up in {CAUGHT_UP_WITHIN:?}"));
     }
     hosts.stop(LOAD);
     devices.set_checkpoint_time(&device, Duration::ZERO);

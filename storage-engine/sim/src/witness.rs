@@ -50,6 +50,10 @@ impl Witnesses {
         self.events.lock()
     }
 
+    pub fn violations(&self) -> Vec<String> {
+        [self.promises.violations(), self.leaders.violations()].concat()
+    }
+
     /// Counts of the `KINDS` that occurred.
     pub fn counts(&self) -> BTreeMap<&'static str, u64> {
         self.lock().counts.clone()

@@ -23,6 +23,7 @@ use rand::{Rng, SeedableRng};
 use crate::cluster::CHUNKSERVERS;
 use crate::history::{History, Kind};
 use crate::network;
+use crate::tally::Tally;
 
 /// The pool that every cluster starts with.
 const POOL: &str = "default";
@@ -59,6 +60,7 @@ pub fn kinds() -> impl Iterator<Item = &'static str> {
 #[derive(Clone, Default)]
 pub struct Shared {
     pub history: History,
+    pub tally: Tally,
     inner: Rc<RefCell<Inner>>,
 }
 
@@ -67,36 +69,13 @@ struct Inner {
     is_made: bool,
     stopping: bool,
     finished: bool,
-    /// Violations that a client detected directly.
-    violations: Vec<String>,
-    counters: BTreeMap<&'static str, u64>,
     /// When each attachment was acknowledged, by epoch.
     attached_at: BTreeMap<u64, Duration>,
 }
 
 impl Shared {
-    /// The counters in `kinds` are reported even if they stay zero.
-    pub fn new(kinds: impl Iterator<Item = &'static str>) -> Self {
-        let shared = Self::default();
-        shared.inner.borrow_mut().counters = kinds.map(|kind| (kind, 0)).collect();
-        shared
-    }
-
-    pub fn count(&self, what: &'static str) {
-        self.add(what, 1);
-    }
-
-    pub fn add(&self, what: &'static str, count: u64) {
-        *self.inner.borrow_mut().counters.entry(what).or_default() += count;
-    }
-
-    pub fn counted(&self, what: &'static str) -> u64 {
-        self.inner.borrow().counters.get(what).copied().unwrap_or(0)
-    }
-
-    pub fn counters(&self) -> BTreeMap<String, u64> {
-        let inner = self.inner.borrow();
-        inner.counters.iter().map(|(what, count)| ((*what).to_owned(), *count)).collect()
+    pub fn new(tally: Tally) -> Self {
+        Self { tally, ..Self::default() }
     }
 
     /// Chunks that the volume is known to have.
@@ -110,7 +89,7 @@ impl Shared {
     }
 
     pub fn has_written(&self) -> bool {
-        self.inner.borrow().counters.contains_key("writes")
+        self.tally.counted("writes") > 0
     }
 
     pub fn is_made(&self) -> bool {
@@ -129,14 +108,6 @@ impl Shared {
     /// Whether the final checks have finished.
     pub fn is_finished(&self) -> bool {
         self.inner.borrow().finished
-    }
-
-    pub fn violate(&self, what: String) {
-        self.inner.borrow_mut().violations.push(what);
-    }
-
-    pub fn violations(&self) -> Vec<String> {
-        self.inner.borrow().violations.clone()
     }
 }
 
@@ -213,7 +184,7 @@ async fn attach(mds: &MdsClient, shared: &Shared) -> Result<(Volume, u64)> {
     let epoch = session.epoch.0;
     shared.history.attached(epoch);
     shared.inner.borrow_mut().attached_at.insert(epoch, network::now());
-    shared.count("attachments");
+    shared.tally.count("attachments");
     Ok((open(mds, session).await?, epoch))
 }
 
@@ -252,11 +223,11 @@ async fn work(seed: u64, only_reads: bool, volume: &Volume, epoch: u64, shared: 
         };
         let done = done.await;
         if kind == Kind::Write && done.is_ok() && chunk >= CHUNKS {
-            shared.count("writes behind the old end");
+            shared.tally.count("writes behind the old end");
         }
         if let Err(error) = done {
             tracing::debug!(%error, epoch, "an operation failed");
-            shared.count("failed operations");
+            shared.tally.count("failed operations");
             if volume.is_ended() {
                 return;
             }
@@ -272,7 +243,7 @@ async fn write(volume: &Volume, first: u64, count: u64, epoch: u64, shared: &Sha
     let pending: Vec<_> = (first..first + count).map(begin).collect();
     volume.write(first * BLOCK_SIZE, fill(first, count, version)).await?;
     pending.iter().for_each(|op| history.end(op, version));
-    shared.count("writes");
+    shared.tally.count("writes");
     Ok(())
 }
 
@@ -288,7 +259,7 @@ async fn discard(
     let pending: Vec<_> = (first..first + count).map(begin).collect();
     volume.discard(first * BLOCK_SIZE, count * BLOCK_SIZE).await?;
     pending.iter().for_each(|op| history.end(op, 0));
-    shared.count(DISCARDS);
+    shared.tally.count(DISCARDS);
     Ok(())
 }
 
@@ -298,14 +269,16 @@ async fn read(volume: &Volume, first: u64, count: u64, epoch: u64, shared: &Shar
         (first..first + count).map(|block| history.begin(Kind::Read, block, 0, epoch)).collect();
     let fenced_for = shared.fenced_for(epoch);
     let found = versions(volume, first, count, shared).await?;
-    shared.add("reads after a fence", (!fenced_for.is_zero()).into());
+    shared.tally.add("reads after a fence", (!fenced_for.is_zero()).into());
     if fenced_for > FENCED_READS_FOR {
-        shared.violate(format!("fencing: epoch {epoch} could read {fenced_for:?} after its fence"));
+        shared
+            .tally
+            .violate(format!("fencing: epoch {epoch} could read {fenced_for:?} after its fence"));
     }
     for (op, version) in pending.iter().zip(found) {
         version.into_iter().for_each(|version| history.end(op, version));
     }
-    shared.count("reads");
+    shared.tally.count("reads");
     Ok(())
 }
 
@@ -321,7 +294,7 @@ async fn versions(
     let version = |(block, bytes)| match examine(block, bytes) {
         Ok(stamp) => Some(stamp.version),
         Err(error) => {
-            shared.violate(format!("data: {error}"));
+            shared.tally.violate(format!("data: {error}"));
             None
         }
     };

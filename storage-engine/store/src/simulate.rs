@@ -21,6 +21,8 @@ pub trait Machine: Send + Sync + 'static {
     fn open_or_create(&self, path: &Path, len: u64) -> io::Result<Arc<dyn Disk>>;
     /// Called when a store is opened on `disk`. The store has no threads; `steps` drives it.
     fn opened(&self, disk: &dyn Disk, steps: Steps) -> Waker;
+    /// The size and the free bytes of the file system that contains `dir`.
+    fn space(&self, dir: &Path) -> (u64, u64);
 }
 
 static SIMULATED: OnceLock<Box<dyn Machine>> = OnceLock::new();
@@ -33,6 +35,11 @@ pub fn simulate(machine: Box<dyn Machine>) -> bool {
 
 pub fn is_simulated() -> bool {
     SIMULATED.get().is_some()
+}
+
+/// See `Machine::space`. `None` outside a simulation.
+pub fn space(dir: &Path) -> Option<(u64, u64)> {
+    SIMULATED.get().map(|machine| machine.space(dir))
 }
 
 /// Opens the device at `path`, or creates it as a file of `len` bytes. See `FileDisk`.

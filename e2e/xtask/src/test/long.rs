@@ -16,8 +16,10 @@ use crate::command::{self, Priority};
 use crate::fuzz;
 use crate::paths::{Paths, write_atomically};
 use crate::ship::checks;
+use crate::sim::Workload;
 
 const SIM_SEEDS: u64 = 1000;
+const FILE_SIM_SEEDS: u64 = 2000;
 const FUZZ_EACH: Duration = Duration::from_secs(600);
 
 struct LongPart {
@@ -58,7 +60,8 @@ const PARTS: &[LongPart] = &[
     }),
     local("simulation", |run| {
         run.build_unit_tests(Priority::Normal)?;
-        run.simulate(SIM_SEEDS, Priority::Normal);
+        run.simulate(Workload::Blocks, SIM_SEEDS, Priority::Normal);
+        run.simulate(Workload::Files, FILE_SIM_SEEDS, Priority::Normal);
         Ok(())
     }),
     local("fuzzing", |run| {

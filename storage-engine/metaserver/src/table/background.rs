@@ -3,7 +3,7 @@
 
 use std::collections::HashMap;
 use std::io;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
@@ -122,6 +122,10 @@ pub(super) struct Background {
 impl Background {
     pub fn start(forest: &Arc<Forest>) -> io::Result<Self> {
         let mut this = Self { shared: forest.shared.clone(), threads: Vec::new() };
+        if curve_store::simulate::is_simulated() {
+            tokio::spawn(run_as_task(Arc::downgrade(forest)));
+            return Ok(this);
+        }
         this.spawn("records-flush", forest.clone(), run_flushes)?;
         this.spawn("records-compact", forest.clone(), run_compactions)?;
         Ok(this)
@@ -151,6 +155,22 @@ impl Drop for Background {
         for thread in self.threads.drain(..) {
             // The thread has caught its own panic.
             let _ = thread.join();
+        }
+    }
+}
+
+/// The work of both threads in a simulation, which has only one.
+async fn run_as_task(forest: Weak<Forest>) {
+    loop {
+        tokio::time::sleep(PERIOD).await;
+        let Some(forest) = forest.upgrade() else { return };
+        let step = || {
+            forest.flush_due()?;
+            forest.compact_due()?;
+            forest.reclaim_due()
+        };
+        if let Err(error) = step() {
+            return forest.shared.fail(&error);
         }
     }
 }

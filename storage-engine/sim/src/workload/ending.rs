@@ -36,8 +36,8 @@ async fn compare(mds: &MdsClient, shared: &Shared) -> Result<()> {
         ensure!(scrubs.len() == copysets.len(), "{} copysets by now", scrubs.len());
         if scrubs.iter().all(|scrub| !scrub.requested && scrub.running.is_none()) {
             ensure!(scrubs.iter().all(|scrub| scrub.last.is_some()), "a scrub that never ended");
-            unequal(&scrubs).into_iter().for_each(|found| shared.violate(found));
-            shared.add("copysets compared", scrubs.len() as u64);
+            unequal(&scrubs).into_iter().for_each(|found| shared.tally.violate(found));
+            shared.tally.add("copysets compared", scrubs.len() as u64);
             return Ok(());
         }
         tokio::time::sleep(RETRY).await;

@@ -26,7 +26,7 @@ pub async fn run(mut rng: StdRng, mds: &MdsClient, shared: &Shared) {
             tokio::time::sleep(RETRY).await;
         }
         shared.history.sized(asked, size);
-        shared.count("resizes");
+        shared.tally.count("resizes");
         if shared.is_stopping() {
             return;
         }

@@ -38,7 +38,7 @@ async fn one(rng: &mut StdRng, mds: &MdsClient, shared: &Shared) -> Result<()> {
     let taken = mds.create_snapshots([(VOLUME.into(), number.clone())]).await?;
     shared.history.end_snapshot(&name);
     taken.iter().for_each(|snapshot| shared.history.sized(begun, snapshot.size));
-    shared.count("snapshots taken");
+    shared.tally.count("snapshots taken");
     tokio::time::sleep(Duration::from_millis(rng.random_range(0..1500))).await;
     match rng.random_range(0..4) {
         0 => Ok(()),
@@ -46,7 +46,7 @@ async fn one(rng: &mut StdRng, mds: &MdsClient, shared: &Shared) -> Result<()> {
         _ => {
             read(&name, &name, mds, shared).await?;
             delete(mds, &name).await?;
-            shared.count("snapshots deleted");
+            shared.tally.count("snapshots deleted");
             Ok(())
         }
     }
@@ -65,7 +65,7 @@ async fn copy(name: &str, snapshot: &str, mds: &MdsClient, shared: &Shared) -> R
     };
     mds.create_volume(volume).await?;
     read(name, snapshot, mds, shared).await?;
-    shared.count("volumes cloned");
+    shared.tally.count("volumes cloned");
     mds.create_snapshots([(name.into(), "before".to_owned())]).await?;
     let options = AttachOptions { node: NODE.to_owned(), ..Default::default() };
     let session = mds.attach(name, &options).await?;
@@ -76,7 +76,7 @@ async fn copy(name: &str, snapshot: &str, mds: &MdsClient, shared: &Shared) -> R
     let before = format!("{name}@before");
     mds.rollback_volume(name, before.as_str()).await?;
     read(name, snapshot, mds, shared).await?;
-    shared.count("volumes rolled back");
+    shared.tally.count("volumes rolled back");
     delete(mds, name).await?;
     delete(mds, &before).await
 }
@@ -95,7 +95,7 @@ async fn read(volume: &str, snapshot: &str, mds: &MdsClient, shared: &Shared) ->
             shared.history.found_in(snapshot, block, version);
         }
     }
-    shared.count("snapshots read");
+    shared.tally.count("snapshots read");
     mds.detach(session_id, volume_id).await?;
     Ok(())
 }

@@ -1,0 +1,142 @@
+//! The course of a run with a file system.
+//!
+//! Each of three nodes has an `agent` with a `mount`, on which the programs of the workloads make
+//! `calls`. Each workload checks its own guarantees of `docs/consistency.md`. The `admin` host
+//! creates the file system, maintains it, and makes the final checks.
+
+mod admin;
+mod agent;
+mod appends;
+mod bucket;
+mod calls;
+mod ending;
+mod faults;
+mod features;
+mod locks;
+mod mount;
+mod project;
+mod races;
+mod replacements;
+mod scratch;
+mod tree;
+mod world;
+
+use std::rc::Rc;
+use std::time::Duration;
+
+use self::agent::Node;
+use self::faults::FileFaults;
+pub use self::world::revocations;
+use self::world::{Phase, World};
+use crate::cluster::{CHUNKSERVERS, METASERVERS, Topology};
+use crate::hosts::Hosts;
+use crate::run::{FORMED_WITHIN, Run};
+
+const NODES: [&str; 3] = ["node-0", "node-1", "node-2"];
+const ADMIN: &str = "admin";
+/// In every nth seed a fourth metaserver joins under load, which adds a partition and moves replicas.
+const NEWCOMER_EVERY: u64 = 3;
+
+/// A younger leader collects orphans only after a timeout, which most runs do not reach.
+const LEADERS_OLD_AFTER: Duration = Duration::from_secs(120);
+const QUIET_FOR: Duration = Duration::from_secs(4);
+/// Of each of the two periods of faults. A long outage may lie between them.
+const FAULTS_FOR: Duration = Duration::from_secs(12);
+/// Deadline for each step of the ending. It covers the lock of a crashed node, and the collection of
+/// orphans after a change of leader.
+const STEP_WITHIN: Duration = Duration::from_secs(400);
+/// More than the lifetime of a block reservation, and of any skew that the faults have caused.
+const AGING_SECS: i64 = 20 * 3600;
+
+pub fn topology(seed: u64) -> Topology {
+    let count = if seed.is_multiple_of(NEWCOMER_EVERY) { 4 } else { 3 };
+    Topology {
+        chunkservers: &CHUNKSERVERS[..3],
+        metaservers: &METASERVERS[..count],
+        clients: &NODES,
+    }
+}
+
+/// Returns the digest of the programs' calls.
+pub fn run(run: &Run, hosts: &mut Hosts) -> u64 {
+    let world = World::new(run.seed, run.tally.clone());
+    tracing::info!(features = ?world.features, "simulating a file system");
+    run.tally.expect(faults::kinds().chain(world::KINDS));
+    curve_bucket::simulate(world.bucket.clone());
+    // The faults start any server that is not running.
+    run.cluster.topology.metaservers[3..].iter().for_each(|name| hosts.stop(name));
+    let (client, shared) = (run.cluster.client(), world.clone());
+    hosts.add(ADMIN, move || admin::run(client.connect(), shared.clone()));
+    if !hosts.run_until(FORMED_WITHIN, |_| world.workloads.get().is_some()) {
+        run.tally.violate(format!("the cluster did not form within {FORMED_WITHIN:?}"));
+        return world.digest();
+    }
+    if world.features.has_old_leaders {
+        hosts.run_until(LEADERS_OLD_AFTER, |_| false);
+    }
+    world.phase.set(Phase::Working);
+    let nodes = Vec::from_iter(NODES.iter().map(|name| Node::new(name, &world)));
+    for node in &nodes {
+        let (client, shared) = (run.cluster.client(), node.clone());
+        hosts.add(node.name, move || shared.clone().run_agent(client.connect()));
+    }
+    let mut faults = FileFaults::new(run, &world, &nodes);
+    inject_faults(hosts, &world, &mut faults);
+    if finish(hosts, &world, &nodes, &mut faults) {
+        run.check_space(hosts);
+    }
+    run.tally.add(world::REVOKED, world.revocations());
+    run.tally.add(faults::LATE, world.bucket.late_requests());
+    world.digest()
+}
+
+fn inject_faults(hosts: &mut Hosts, world: &World, faults: &mut FileFaults<'_>) {
+    let run_for = |hosts: &mut Hosts, faults: &mut FileFaults<'_>, time, injects| {
+        hosts.run_until(time, |hosts| {
+            faults.tick(hosts, injects);
+            world.has_violation()
+        });
+    };
+    run_for(hosts, faults, QUIET_FOR, false);
+    run_for(hosts, faults, FAULTS_FOR, true);
+    if let Some(outage) = world.features.outage {
+        let time = faults.begin_outage(hosts, outage);
+        world.is_slow.set(true);
+        run_for(hosts, faults, time, false);
+        world.is_slow.set(false);
+    }
+    run_for(hosts, faults, FAULTS_FOR, true);
+    faults.stop(hosts);
+}
+
+/// Unmounts, and lets the admin check and delete everything. Returns whether all of that succeeded.
+fn finish(
+    hosts: &mut Hosts,
+    world: &World,
+    nodes: &[Rc<Node>],
+    faults: &mut FileFaults<'_>,
+) -> bool {
+    let mut wait_for = |hosts: &mut Hosts, step: &str, is_done: &dyn Fn() -> bool| {
+        let has_ended = hosts.run_until(STEP_WITHIN, |hosts| {
+            faults.tick(hosts, false);
+            if world.wants_aging.take() {
+                world.bucket.age(AGING_SECS);
+                hosts.jump_all_wall_clocks(AGING_SECS);
+            }
+            is_done() || world.has_violation()
+        });
+        if !has_ended {
+            let waiting: Vec<String> = nodes.iter().map(|node| node.describe()).collect();
+            let awaited = world.awaited.borrow();
+            world.tally.violate(format!("progress: {step} did not end: {awaited} {waiting:?}"));
+        }
+        !world.has_violation()
+    };
+    world.phase.set(Phase::Unmounting);
+    nodes.iter().for_each(|node| node.unmount());
+    if !wait_for(hosts, "unmounting", &|| nodes.iter().all(|node| node.is_unmounted())) {
+        return false;
+    }
+    world.phase.set(Phase::Checking);
+    wait_for(hosts, "checking", &|| world.phase.get() == Phase::Finished)
+}

@@ -1,0 +1,122 @@
+//! The checks after all faults have healed and all nodes have unmounted. They end by deleting every
+//! file, so that any block that remains is a leak.
+
+use std::time::Duration;
+
+use anyhow::{Result, ensure};
+use curve_fs::{Garbage, Maintenance, MetadataClient};
+use curve_types::Ino;
+use curve_wire::proto::policy_change::Kind as Policy;
+use curve_wire::proto::{self, Lifecycle, SharedCache};
+use tokio::time::sleep;
+
+use super::ADMIN;
+use super::admin::Admin;
+use super::calls::is_directory;
+use super::features::Trash;
+use super::mount::Mount;
+use super::tree::{self, Detail};
+use super::world::{FILE_SYSTEM, RESTORED};
+use crate::hosts::TICK;
+
+pub async fn run(admin: &Admin) -> Result<()> {
+    let world = &admin.world;
+    admin.retry("stop the policies", async || stop_policies(admin).await).await;
+    let attach = async || Ok(Maintenance::attach_briefly(&admin.mds, FILE_SYSTEM, ADMIN).await?);
+    let maintenance = admin.retry("attach", attach).await;
+    let attach = async || Ok(MetadataClient::attach_briefly(&admin.mds, FILE_SYSTEM, ADMIN).await?);
+    let client = admin.retry("attach", attach).await;
+    let check_and_empty = async |mount: &_| {
+        let workloads = world.workloads();
+        workloads.projects.check(world, mount).await.map_err(|error| error.context("model"))?;
+        workloads.log.check(world, mount).await?;
+        workloads.counter.check(mount).await?;
+        workloads.races.check(world, mount).await?;
+        workloads.versions.check(mount).await?;
+        let restored = workloads.scratch.check(mount, &maintenance).await?;
+        world.tally.add(RESTORED, restored as u64);
+        check_structure(&maintenance).await?;
+        // A file that has grown after its removal counts until it is collected.
+        if check_quota(mount, &client, Ino::ROOT).await.is_err() {
+            collect(admin, &maintenance).await;
+        }
+        for root in workloads.quotas.iter().rev() {
+            check_quota(mount, &client, *root).await?;
+        }
+        admin.retry("delete everything", async || delete_all(mount).await).await;
+        Ok(())
+    };
+    admin.with_mount(check_and_empty).await?;
+    let no_cache = async || admin.set_policy(Policy::Cache(SharedCache::default())).await;
+    admin.retry("remove the shared cache", no_cache).await;
+    collect(admin, &maintenance).await;
+    let left = world.bucket.keys();
+    ensure!(left.is_empty(), "space: the bucket still has {left:?}");
+    let used = client.quota(Ino::ROOT).await?.unwrap_or_default();
+    ensure!(
+        used.bytes == 0 && used.hole_bytes == 0 && used.moved_bytes == 0,
+        "quota: {used:?} is left"
+    );
+    check_structure(&maintenance).await
+}
+
+/// Waits until the metaservers have learned that nothing expires or goes to the trash any more.
+async fn stop_policies(admin: &Admin) -> Result<()> {
+    admin.set_policy(Policy::Lifecycle(Lifecycle::default())).await?;
+    if admin.world.features.trash != Trash::Off {
+        let trash = proto::Trash { retention_secs: 30 * 86_400, on_delete: false };
+        admin.set_policy(Policy::Trash(trash)).await?;
+        sleep(Duration::from_secs(5)).await;
+    }
+    Ok(())
+}
+
+async fn check_structure(maintenance: &Maintenance) -> Result<()> {
+    let (faults, _) = maintenance.check().await?;
+    ensure!(faults.is_empty(), "fsck: {}", faults[0]);
+    let lost = maintenance.check_blocks().await?;
+    ensure!(lost.is_empty(), "blocks: {lost:?}");
+    Ok(())
+}
+
+async fn check_quota(mount: &Mount, client: &MetadataClient, root: Ino) -> Result<()> {
+    let tree = tree::read(mount, root, Detail::Names).await?;
+    let files = tree.values().map(|found| &found.attributes).filter(|it| !is_directory(it));
+    let bytes: u64 = files.map(|file| file.size).sum();
+    // The directory itself is charged to the enclosing quota.
+    let inodes = tree.len() as u64 - 1;
+    let quota = client.quota(root).await?.unwrap_or_default();
+    let is_exact = (quota.bytes - quota.xattr_bytes, quota.inodes) == (bytes, inodes);
+    ensure!(is_exact, "quota: {root} has {bytes} bytes in {inodes} inodes: {quota:?}");
+    Ok(())
+}
+
+async fn delete_all(mount: &Mount) -> Result<()> {
+    let tree = tree::read(mount, Ino::ROOT, Detail::Names).await?;
+    let mut entries = Vec::new();
+    let mut unread = vec![Ino::ROOT];
+    while let Some(directory) = unread.pop() {
+        for (name, ino) in &tree[&directory].entries {
+            entries.push((directory, name, is_directory(&tree[ino].attributes)));
+            unread.push(*ino);
+        }
+    }
+    for (directory, name, is_directory) in entries.into_iter().rev() {
+        mount.remove(directory, name, is_directory).await?;
+    }
+    Ok(())
+}
+
+/// Lets time pass and runs the collector until no garbage is left.
+async fn collect(admin: &Admin, maintenance: &Maintenance) {
+    let round = async || {
+        admin.world.wants_aging.set(true);
+        sleep(2 * TICK).await;
+        let garbage = maintenance.find_garbage().await?;
+        maintenance.delete_garbage(&garbage).await?;
+        let Garbage { orphans, blocks, leaked } = &garbage;
+        ensure!(orphans.is_empty() && blocks.is_empty() && leaked.is_empty(), "{garbage:?}");
+        Ok(())
+    };
+    admin.retry("collect the garbage", round).await;
+}

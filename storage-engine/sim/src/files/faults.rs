@@ -1,0 +1,204 @@
+//! The faults of nodes, of the bucket and of the metaservers' disks, and outages of minutes. They
+//! come on top of a random subset of the faults that the block simulation has.
+
+use std::rc::Rc;
+use std::time::Duration;
+
+use rand::Rng;
+use rand::rngs::StdRng;
+use rand::seq::IndexedRandom;
+
+use super::agent::Node;
+use super::bucket::Health;
+use super::features::{Outage, Store};
+use super::world::World;
+use crate::cluster::MDS;
+use crate::faults::{self, CLIENT_KILLED, Faults};
+use crate::hosts::Hosts;
+use crate::network::Name;
+use crate::run::Run;
+
+const AGENT_KILLED: &str = "agent killed";
+const NODE_CRASHED: &str = "node crashed";
+const NODE_PAUSED: &str = "node paused";
+const NODE_CUT_OFF: &str = "node cut off";
+const REMOUNTED: &str = "node remounted";
+const BUCKET_SLOW: &str = "bucket slow";
+const BUCKET_FAILING: &str = "bucket failing";
+const RECORDS_FULL: &str = "records disk full";
+const OUTAGE: &str = "outage of minutes";
+pub const LATE: &str = "late bucket requests";
+
+const DRAWN: [&str; 8] = [
+    AGENT_KILLED,
+    NODE_CRASHED,
+    NODE_PAUSED,
+    NODE_CUT_OFF,
+    REMOUNTED,
+    BUCKET_SLOW,
+    BUCKET_FAILING,
+    RECORDS_FULL,
+];
+
+pub fn kinds() -> impl Iterator<Item = &'static str> {
+    DRAWN.into_iter().chain([OUTAGE, LATE])
+}
+
+/// Ends a fault.
+enum Heal {
+    Start(Name),
+    Continue(Name),
+    Bucket,
+    Empty(Name),
+}
+
+pub struct FileFaults<'a> {
+    run: &'a Run,
+    world: &'a World,
+    nodes: &'a [Rc<Node>],
+    servers: Faults<'a>,
+    rng: StdRng,
+    /// The part of `DRAWN` that this run injects. Not empty.
+    drawn: Vec<&'static str>,
+    next: Duration,
+    heals: Vec<(Duration, Heal)>,
+}
+
+impl<'a> FileFaults<'a> {
+    pub fn new(run: &'a Run, world: &'a World, nodes: &'a [Rc<Node>]) -> Self {
+        let mut rng = world.new_rng();
+        let mut subset = |all: Vec<&'static str>| {
+            let count = rng.random_range(1..=all.len());
+            Vec::from_iter(all.choose_multiple(&mut rng, count).copied())
+        };
+        let of_servers = faults::DRAWN.into_iter().filter(|kind| *kind != CLIENT_KILLED);
+        let servers = run.faults(subset(of_servers.collect()));
+        let drawn = subset(DRAWN.to_vec());
+        Self { run, world, nodes, servers, rng, drawn, next: Duration::ZERO, heals: Vec::new() }
+    }
+
+    fn after(&mut self, now: Duration, range_ms: std::ops::Range<u64>) -> Duration {
+        now + Duration::from_millis(self.rng.random_range(range_ms))
+    }
+
+    /// Heals the faults that are due, and if `injects`, adds one from time to time.
+    pub fn tick(&mut self, hosts: &mut Hosts, injects: bool) {
+        let now = hosts.now();
+        while let Some(at) = self.heals.iter().position(|(due, _)| *due <= now) {
+            let (_, action) = self.heals.remove(at);
+            self.heal(hosts, action);
+        }
+        if !injects {
+            return self.servers.heal_due(hosts);
+        }
+        self.servers.tick(hosts);
+        if now >= self.next {
+            self.next = self.after(now, 500..4000);
+            self.inject(hosts);
+        }
+    }
+
+    /// Heals all faults.
+    pub fn stop(&mut self, hosts: &mut Hosts) {
+        self.servers.stop(hosts);
+        for (_, action) in std::mem::take(&mut self.heals) {
+            self.heal(hosts, action);
+        }
+    }
+
+    fn heal(&self, hosts: &mut Hosts, action: Heal) {
+        match action {
+            Heal::Start(name) => hosts.start(name),
+            Heal::Continue(name) => hosts.set_paused(name, false),
+            Heal::Bucket => self.world.bucket.set_health(Health::Well),
+            Heal::Empty(name) => self.run.devices.fill(&self.run.cluster.records(name), None),
+        }
+    }
+
+    fn inject(&mut self, hosts: &mut Hosts) {
+        let now = hosts.now();
+        let kind = *self.drawn.choose(&mut self.rng).expect("not empty");
+        let node = self.nodes.choose(&mut self.rng).expect("not empty");
+        let name = node.name;
+        if !hosts.is_running(name) {
+            return;
+        }
+        // Mostly brief, and sometimes long enough for the revocation of a delegation.
+        let ms_max = if self.rng.random_bool(0.3) { 10_000 } else { 1500 };
+        let until = self.after(now, 10..ms_max);
+        match kind {
+            AGENT_KILLED => {
+                node.keep_spool();
+                hosts.stop(name);
+                self.heals.push((until, Heal::Start(name)));
+            }
+            NODE_CRASHED => {
+                self.servers.lose_power(hosts, name);
+                node.forget_mount();
+            }
+            NODE_PAUSED => {
+                hosts.set_paused(name, true);
+                self.heals.push((until, Heal::Continue(name)));
+            }
+            NODE_CUT_OFF => self.servers.cut_off(name, now, until),
+            REMOUNTED => node.unmount(),
+            BUCKET_SLOW | BUCKET_FAILING if self.world.features.store != Store::Pool => {
+                let health = if kind == BUCKET_SLOW { Health::Slow } else { Health::Failing };
+                self.world.bucket.set_health(health);
+                self.heals.push((until, Heal::Bucket));
+            }
+            RECORDS_FULL => {
+                let name = *self
+                    .run
+                    .cluster
+                    .topology
+                    .metaservers
+                    .choose(&mut self.rng)
+                    .expect("not empty");
+                // No room at all, or only for removals.
+                let free = if self.rng.random() { 0 } else { 700 << 20 };
+                self.run.devices.fill(&self.run.cluster.records(name), Some(free));
+                self.world.has_been_full.set(true);
+                self.heals.push((until + Duration::from_secs(2), Heal::Empty(name)));
+            }
+            _ => return,
+        }
+        self.run.tally.count(kind);
+        tracing::info!(kind, name, ?until, "fault");
+    }
+
+    /// Heals the other faults, and returns how long the outage lasts. One of the data outlasts the
+    /// retries of the S3 client and of a volume.
+    pub fn begin_outage(&mut self, hosts: &mut Hosts, outage: Outage) -> Duration {
+        self.stop(hosts);
+        let now = hosts.now();
+        let until = self
+            .after(now, if outage == Outage::Data { 190_000..230_000 } else { 65_000..200_000 });
+        let node = self.nodes.choose(&mut self.rng).expect("not empty");
+        let down = match outage {
+            Outage::Data => {
+                self.world.bucket.set_health(Health::Down);
+                self.heals.push((until, Heal::Bucket));
+                self.run.cluster.topology.chunkservers
+            }
+            Outage::Metaservers => self.run.cluster.topology.metaservers,
+            Outage::Mds => &MDS,
+            Outage::NodeCutOff | Outage::NodePaused => {
+                node.mount().inspect(|mount| mount.may_be_fenced.set(true));
+                if outage == Outage::NodeCutOff {
+                    self.servers.cut_off(node.name, now, until);
+                } else {
+                    hosts.set_paused(node.name, true);
+                    self.heals.push((until, Heal::Continue(node.name)));
+                }
+                &[]
+            }
+        };
+        for name in down {
+            self.servers.keep_down(hosts, name, until);
+        }
+        self.run.tally.count(OUTAGE);
+        tracing::info!(kind = OUTAGE, ?outage, name = node.name, ?until, "fault");
+        until - now
+    }
+}

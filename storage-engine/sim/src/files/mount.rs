@@ -1,0 +1,157 @@
+//! The kernel's side of a mount. As with FUSE, a call waits while the agent is down, and the next
+//! agent receives it again. The kernel's caches are not modelled.
+
+use std::any::Any;
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
+use std::rc::Rc;
+use std::time::Duration;
+
+use curve_fs::FileSystem;
+use futures::future::LocalBoxFuture;
+use rand::Rng;
+use tokio::sync::{Notify, oneshot, watch};
+use tokio::task::JoinSet;
+
+use super::world::{RESENT, World};
+use crate::hosts::{self, TICK};
+use crate::network::{self, Name};
+
+/// The agent has one mount for each attachment.
+const NUMBER: u16 = 1;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Status {
+    Mounted,
+    /// The unmount has succeeded, so all changes are durable.
+    Unmounted,
+    /// It has crashed or lost changes. Its last requests may still arrive.
+    Failed,
+    /// It has failed, and its successor has attached.
+    Fenced,
+}
+
+type Work = Rc<dyn Fn(FileSystem) -> LocalBoxFuture<'static, Box<dyn Any>>>;
+
+struct Call {
+    name: &'static str,
+    work: Work,
+    reply: oneshot::Sender<Box<dyn Any>>,
+    /// An agent has received it.
+    is_received: bool,
+}
+
+pub struct Mount {
+    pub node: Name,
+    pub since: Duration,
+    pub has_writeback: bool,
+    /// Its programs end, so that it can be unmounted.
+    pub is_stopping: Cell<bool>,
+    /// It has been silent for long enough to lose its locks, and then its attachment.
+    pub may_be_fenced: Cell<bool>,
+    /// It has changed something that another mount may have changed at the same time.
+    pub may_conflict: Cell<bool>,
+    /// How many agents have served it.
+    pub agents: Cell<u64>,
+    status: watch::Sender<Status>,
+    /// The unanswered calls, by number.
+    calls: RefCell<BTreeMap<u64, Call>>,
+    last_number: Cell<u64>,
+    called: Notify,
+}
+
+impl Mount {
+    pub fn new(node: Name, has_writeback: bool) -> Rc<Self> {
+        Rc::new(Self {
+            node,
+            since: network::now(),
+            has_writeback,
+            is_stopping: Cell::new(false),
+            may_be_fenced: Cell::new(false),
+            may_conflict: Cell::new(false),
+            agents: Cell::new(0),
+            status: watch::Sender::new(Status::Mounted),
+            calls: RefCell::default(),
+            last_number: Cell::new(0),
+            called: Notify::new(),
+        })
+    }
+
+    pub fn status(&self) -> Status {
+        *self.status.borrow()
+    }
+
+    pub fn set_status(&self, status: Status) {
+        self.status.send_replace(status);
+        self.calls.take();
+    }
+
+    /// Resolves once the mount can change nothing any more. Returns whether it has lost nothing.
+    pub async fn ended(&self) -> bool {
+        let mut status = self.status.subscribe();
+        let _ = status.wait_for(|it| matches!(it, Status::Unmounted | Status::Fenced)).await;
+        self.status() == Status::Unmounted
+    }
+
+    pub fn unanswered(&self) -> Vec<&'static str> {
+        self.calls.borrow().values().map(|call| call.name).collect()
+    }
+
+    /// Runs `work` in the agent, again after each restart. Never resolves if the mount ends first.
+    pub async fn call<T: 'static>(
+        &self,
+        name: &'static str,
+        work: impl AsyncFn(FileSystem) -> T + 'static,
+    ) -> T {
+        let work = Rc::new(work);
+        let work: Work = Rc::new(move |fs| {
+            let work = work.clone();
+            Box::pin(async move { Box::new(work(fs).await) as Box<dyn Any> })
+        });
+        let (reply, replied) = oneshot::channel();
+        self.last_number.set(self.last_number.get() + 1);
+        let call = Call { name, work, reply, is_received: false };
+        self.calls.borrow_mut().insert(self.last_number.get(), call);
+        self.called.notify_one();
+        hosts::wake(self.node);
+        match replied.await {
+            Ok(reply) => *reply.downcast().expect("the type that `work` returns"),
+            Err(_) => std::future::pending().await,
+        }
+    }
+
+    /// The agent's side. Never returns.
+    pub async fn serve(self: &Rc<Self>, fs: &FileSystem, world: &World) {
+        self.agents.set(self.agents.get() + 1);
+        let mut rng = world.new_rng();
+        let mut tasks = JoinSet::new();
+        let mut next = 0;
+        loop {
+            for (&number, call) in self.calls.borrow_mut().range_mut(next..) {
+                next = number + 1;
+                let is_resent = std::mem::replace(&mut call.is_received, true);
+                world.tally.add(RESENT, is_resent.into());
+                let fs = fs.for_request(NUMBER, number, is_resent);
+                let work = (call.work)(fs.with_write_back(self.has_writeback));
+                // The agent can then be killed between executing a call and answering it.
+                let is_late = rng.random_bool(0.1);
+                tasks.spawn_local(async move {
+                    let reply = work.await;
+                    if is_late {
+                        tokio::time::sleep(TICK).await;
+                    }
+                    (number, reply)
+                });
+            }
+            tokio::select! {
+                () = self.called.notified() => {}
+                Some(Ok((number, reply))) = tasks.join_next() => {
+                    world.record_call(number);
+                    if let Some(call) = self.calls.borrow_mut().remove(&number) {
+                        let _ = call.reply.send(reply);
+                    }
+                }
+            }
+        }
+    }
+}
