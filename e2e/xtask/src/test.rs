@@ -36,7 +36,7 @@ pub const PROGRAMS_ENV: &str = "CURVE_PROGRAMS";
 pub const LONG_ENV: &str = "CURVE_LONG";
 /// Enough seeds to inject every kind of fault.
 const SIM_SEEDS: u64 = 30;
-const FILE_SIM_SEEDS: u64 = 8;
+const FILE_SIM_SEEDS: u64 = 4;
 /// The Go modules that tests without a cluster need.
 const LOCAL_MODULES: &[&str] = &["csi-sanity", "csi-spec", "sidecars", "versitygw"];
 

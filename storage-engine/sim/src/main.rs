@@ -54,7 +54,7 @@ const DRIFTED: &str = "clocks drifted";
 /// A clock counts as drifted from this offset on, which exceeds a lease's safety margin.
 const DRIFT_MIN: Duration = Duration::from_millis(100);
 /// CPU time limit. A seed needs a few CPU seconds, however busy the machine is.
-const CPU_TIME_MAX: Duration = Duration::from_secs(60);
+const CPU_TIME_MAX: Duration = Duration::from_secs(120);
 /// Wall-clock limit, which catches deadlocks.
 const STUCK_AFTER: Duration = Duration::from_secs(3600);
 

@@ -12,9 +12,12 @@ use crate::Report;
 
 /// With fewer seeds a kind of fault may be missing by chance.
 const SEEDS_FOR_ALL_FAULTS: u64 = 20;
+/// The same for file systems, where each seed has only some kinds.
+const FILE_SEEDS_FOR_ALL_FAULTS: u64 = 100;
 /// Limit on the mean CPU time per seed, checked from `SEEDS_FOR_ALL_FAULTS` seeds on. The target is
 /// two seconds; the limit allows for a machine three times slower.
 const CPU_MEAN_MAX: Duration = Duration::from_secs(6);
+const FILE_CPU_MEAN_MAX: Duration = Duration::from_secs(25);
 
 /// Runs `seeds` seeds starting at `first`, optionally with a planted bug. The first seed runs twice
 /// to check determinism.
@@ -73,11 +76,15 @@ pub fn run(first: u64, seeds: u64, has_files: bool, bug: Option<&str>) -> Result
     let again = one(first, has_files, bug)?.digest;
     ensure!(once == again, "seed {first} is not deterministic: digest {once}, then {again}");
     let cpu_mean = Duration::from_millis(cpu_ms.into_inner() / seeds);
-    if seeds >= SEEDS_FOR_ALL_FAULTS {
+    let (seeds_for_all, cpu_mean_max) = match has_files {
+        true => (FILE_SEEDS_FOR_ALL_FAULTS, FILE_CPU_MEAN_MAX),
+        false => (SEEDS_FOR_ALL_FAULTS, CPU_MEAN_MAX),
+    };
+    if seeds >= seeds_for_all {
         let missing: Vec<&str> =
             totals.iter().filter(|(_, count)| **count == 0).map(|(what, _)| &**what).collect();
         ensure!(missing.is_empty(), "never happened in {seeds} seeds: {}", missing.join(", "));
-        ensure!(cpu_mean <= CPU_MEAN_MAX, "mean CPU time {cpu_mean:?} exceeds {CPU_MEAN_MAX:?}");
+        ensure!(cpu_mean <= cpu_mean_max, "mean CPU time {cpu_mean:?} exceeds {cpu_mean_max:?}");
     }
     println!("{seeds} seeds passed, with {cpu_mean:.2?} of CPU time each");
     Ok(())

@@ -19,10 +19,26 @@ const FINDINGS: [&str; 9] = [
     "it was acknowledged",
 ];
 
+/// How the simulation of a file system reports each of its bugs.
+const FILE_FINDINGS: [(&str, &[&str]); 9] = [
+    ("unmount-before-write-back", &["model: ", "is missing", "is lost"]),
+    ("discard-writes-in-outage", &["Input/output error", "unavailable", "S3"]),
+    ("repeat-resent-append", &["is repeated", "model: "]),
+    ("forget-open-orphans", &["Stale file handle"]),
+    ("skip-invalidation", &["model: "]),
+    ("copy-without-refcount", &["model: ", "blocks: "]),
+    ("leak-file-blocks", &["space: "]),
+    ("keep-orphan-quota", &["quota: "]),
+    ("break-locks-by-wall-clock", &["has the lock too", "fencing: ", "Stale file handle"]),
+];
+/// Some of these bugs need a combination of features and faults that few seeds have.
+const FILE_SEEDS: u64 = 200;
+
 /// The report of one seed.
-fn run(seed: u64, bug: Option<&str>) -> String {
+fn run(seed: u64, has_files: bool, bug: Option<&str>) -> String {
     let run = Command::new(env!("CARGO_BIN_EXE_curve-sim"))
         .args(["--seed", &seed.to_string()])
+        .args(has_files.then_some("--files"))
         .args(bug.map(|name| format!("--bug={name}")))
         .output()
         .expect("run the simulator");
@@ -32,19 +48,33 @@ fn run(seed: u64, bug: Option<&str>) -> String {
 }
 
 fn assert_found(name: &str) {
-    let found = (1..=SEEDS).find_map(|seed| {
-        let report = run(seed, Some(name));
-        FINDINGS.iter().any(|finding| report.contains(finding)).then_some((seed, report))
+    let of_files = FILE_FINDINGS.iter().find(|(bug, _)| *bug == name);
+    let has_files = of_files.is_some();
+    let (seeds, findings) = of_files.map_or((SEEDS, &FINDINGS[..]), |(_, own)| (FILE_SEEDS, own));
+    let found = (1..=seeds).find_map(|seed| {
+        let report = run(seed, has_files, Some(name));
+        findings.iter().any(|finding| report.contains(finding)).then_some((seed, report))
     });
-    let (seed, report) = found.unwrap_or_else(|| panic!("{name}: not within {SEEDS} seeds"));
+    let (seed, report) = found.unwrap_or_else(|| panic!("{name}: not within {seeds} seeds"));
     println!("{name} is found with seed {seed}: {report}");
-    let sound = run(seed, None);
+    let sound = run(seed, has_files, None);
     assert!(sound.ends_with("\"violations\":[]}"), "without a bug: {sound}");
 }
 
 #[test]
 fn a_planted_bug_is_found() {
     assert_found("acknowledge-before-sync");
+}
+
+#[test]
+fn a_planted_bug_of_a_file_system_is_found() {
+    assert_found("skip-invalidation");
+}
+
+#[test]
+#[ignore = "long"]
+fn every_planted_bug_of_a_file_system_is_found() {
+    Bug::OF_FILES.iter().for_each(|(name, _)| assert_found(name));
 }
 
 #[test]
