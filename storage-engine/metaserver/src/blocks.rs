@@ -29,6 +29,8 @@ const GRANT_LEN: u64 = 1 << 14;
 const BLOCKS_GAP: u64 = 1 << 24;
 /// Expired reservations reclaimed per new one. More than one, so that a backlog shrinks.
 const EXPIRE_BATCH: usize = 4;
+/// Expired reservations that the collector ends at a time, which writes up to 2,048 records.
+const COLLECT_BATCH: usize = 32;
 
 pub fn shared_key(partition: u16, block: u64) -> Key {
     Key::Shared(of_partition(partition), block)
@@ -69,17 +71,9 @@ pub fn reserve(
 ) -> Result<BlockReservation, Abort> {
     let (partition, tier) = (t.partition(), if for_move { MOVED_BLOCK } else { 0 });
     let oldest = t.range::<Reservation>(Key::Reservation(of_partition(partition), tier));
-    let kept_ns = RESERVATION_TTL.as_nanos() as i64;
-    let is_expired = |found: &Result<(u64, Reservation), Abort>| match found {
-        Ok((_, reservation)) => reservation.since_ns.saturating_add(kept_ns) <= now,
-        Err(_) => true,
-    };
-    let expired: Vec<_> =
-        oldest.take_while(is_expired).take(EXPIRE_BATCH).collect::<Result<_, Abort>>()?;
-    for (first, reservation) in expired {
-        discard(t, now, partition, reservation.blocks(first).collect())?;
-        t.put::<Reservation>(Key::Reservation(of_partition(partition), first), None);
-    }
+    let expired = oldest.take_while(|found| has_expired(found, now)).take(EXPIRE_BATCH);
+    let expired = expired.collect::<Result<_, Abort>>()?;
+    end_reservations(t, now, expired)?;
     // Objects are cached by number, so theirs are never reused.
     let reused = if for_move { None } else { free_blocks::take(t, now)? };
     let (first, open) = match reused {
@@ -89,6 +83,38 @@ pub fn reserve(
     let reservation = Reservation { session, open, since_ns: now };
     t.put(Key::Reservation(of_partition(partition), first), Some(&reservation));
     Ok(BlockReservation { first, reserved: open })
+}
+
+/// Also true for an error, which the caller then meets.
+fn has_expired(found: &Result<(u64, Reservation), Abort>, now: i64) -> bool {
+    let kept_ns = RESERVATION_TTL.as_nanos() as i64;
+    !found.as_ref().is_ok_and(|(_, reservation)| now < reservation.since_ns.saturating_add(kept_ns))
+}
+
+fn end_reservations(
+    t: &mut Transaction<'_>,
+    now: i64,
+    expired: Vec<(u64, Reservation)>,
+) -> Result<(), Abort> {
+    let partition = t.partition();
+    for (first, reservation) in expired {
+        discard(t, now, partition, reservation.blocks(first).collect())?;
+        t.put::<Reservation>(Key::Reservation(of_partition(partition), first), None);
+    }
+    Ok(())
+}
+
+/// Up to `COLLECT_BATCH` expired reservations, each with its first block.
+pub fn expired(records: &dyn Records, now: i64) -> Result<Vec<(u64, Reservation)>, Abort> {
+    let first = Key::Reservation(of_partition(records.partition()), 0);
+    let all = Transaction::new(records).range::<Reservation>(first);
+    all.filter(|found| has_expired(found, now)).take(COLLECT_BATCH).collect()
+}
+
+/// Without this, the uploads of a crashed mount would stay until the partition is written again.
+pub fn expire(t: &mut Transaction<'_>, now: i64) -> Result<(), Abort> {
+    let expired = expired(t.records(), now)?;
+    end_reservations(t, now, expired)
 }
 
 /// Allocates `count` consecutive block numbers and returns the first.

@@ -3,10 +3,12 @@
 //! handed to a file system client.
 
 use std::io;
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use curve_raft::{RaftHost, in_thread};
 use curve_types::VolumeId;
+use curve_wire::feature_level::Feature;
 use curve_wire::file::{ABANDONED_AFTER_S, ORPHAN_REPORT_PERIOD, now_ns};
 use curve_wire::proto::OrphanFile;
 use curve_wire::with_causes;
@@ -17,7 +19,7 @@ use crate::service::Replicas;
 use crate::space::Space;
 use crate::table::Table;
 use crate::transaction::Abort;
-use crate::{fragmented, garbage, grants, orphans, packable, unfinished};
+use crate::{blocks, fragmented, garbage, grants, orphans, packable, unfinished};
 
 const PERIOD: Duration = Duration::from_secs(10);
 /// Pause after each batch of removed records, to leave disk bandwidth for requests.
@@ -28,6 +30,7 @@ pub async fn scan(
     host: &RaftHost,
     replicas: &Replicas,
     space: &Space,
+    feature_level: &AtomicU32,
     gc_queue: &mpsc::Sender<(VolumeId, u16)>,
 ) {
     while !gc_queue.is_closed() {
@@ -40,7 +43,9 @@ pub async fn scan(
                 tracing::warn!(copyset = %led.id, %error, "failed to read metadata records");
             }
             let inline_bytes_max = space.inline_bytes_max();
-            let found = in_thread(move || partitions(&replica.table(), inline_bytes_max)).await;
+            let level = feature_level.load(Ordering::Relaxed);
+            let found =
+                in_thread(move || partitions(&replica.table(), inline_bytes_max, level)).await;
             match found {
                 Ok(found) => {
                     for partition in found {
@@ -81,7 +86,11 @@ async fn remove_deleted(table: Table) -> io::Result<()> {
     Ok(())
 }
 
-fn partitions(table: &Table, inline_bytes_max: u64) -> Result<Vec<(VolumeId, u16)>, Abort> {
+fn partitions(
+    table: &Table,
+    inline_bytes_max: u64,
+    feature_level: u32,
+) -> Result<Vec<(VolumeId, u16)>, Abort> {
     let (now, mut found) = (now_ns(), Vec::new());
     // An orphan with a newer keep-alive is open.
     let kept_since = seconds_ago(ORPHAN_REPORT_PERIOD.as_secs() as u32 + 1);
@@ -92,6 +101,8 @@ fn partitions(table: &Table, inline_bytes_max: u64) -> Result<Vec<(VolumeId, u16
         };
         let is_due = !garbage(&partition, number, 0, i64::MAX, 1)?.is_empty()
             || !packable(&partition, now, inline_bytes_max)?.is_empty()
+            || Feature::ReservationExpiry.is_enabled_at(feature_level)
+                && !blocks::expired(&partition, now)?.is_empty()
             || !grants::expired(&partition, now)?.is_empty()
             || !unfinished(&partition, seconds_ago(ABANDONED_AFTER_S))?.is_empty()
             || !fragmented(&partition, now, 1)?.is_empty()

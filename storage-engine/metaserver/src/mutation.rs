@@ -56,6 +56,7 @@ fn dispatch(t: &mut Transaction<'_>, mutation: Mutation, next_ino: Ino) -> Resul
         Kind::SetXattr(request) => set_xattr(t, now, request)?.into(),
         Kind::RemoveXattr(request) => remove_xattr(t, now, &request)?.into(),
         Kind::ReserveBlocks(request) => blocks::reserve(t, now, session, request.for_move)?.into(),
+        Kind::ExpireReservations => blocks::expire(t, now)?.into(),
         Kind::Write(request) => content::write(t, now, session, request)?.into(),
         Kind::Allocate(request) => allocate(t, now, &request)?.into(),
         Kind::CopyRange(request) => content::copy(t, now, &request)?.into(),

@@ -152,7 +152,7 @@ impl DiskServer for MetaServer {
         tokio::join!(
             note_running,
             rpc::serve(listener, self.device, self.peer_key.clone(), Arc::new(service)),
-            gc::scan(&self.host, &self.replicas, &self.space, &self.gc_queue),
+            gc::scan(&self.host, &self.replicas, &self.space, &self.feature_level, &self.gc_queue),
             gc::purge_deleted(&self.host, &self.replicas),
         );
     }

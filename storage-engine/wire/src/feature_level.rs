@@ -63,6 +63,8 @@ pub enum Feature {
     PagedStore,
     /// Every MDS keeps copies of the PersistentVolumes in a file.
     SavedManifests,
+    /// The collector ends expired block reservations, which otherwise only a new one does.
+    ReservationExpiry,
 }
 
 impl Feature {
@@ -90,6 +92,7 @@ impl Feature {
             | Self::ResumableSnapshots
             | Self::PagedStore
             | Self::SavedManifests
+            | Self::ReservationExpiry
             | Self::LifecycleCursor => 2,
         }
     }

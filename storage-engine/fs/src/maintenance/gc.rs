@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use curve_client::clock::now;
 use curve_types::Ino;
+use curve_wire::feature_level::Feature;
 use curve_wire::file::query::{self, GarbagePage};
 use curve_wire::file::{ABANDONED_AFTER_S, MOVED_BLOCK, REMOTE_LOCKS_MAX, mutation};
 use curve_wire::proto::{ForgetBlocks, OrphanFile};
@@ -31,7 +32,8 @@ const LIST_USABLE_FOR: Duration = Duration::from_secs(3600);
 /// Low enough not to disturb foreground I/O.
 const DELETE_CONCURRENCY: usize = 8;
 
-/// Resolves the intents of dead mounts, then deletes the orphans and blocks that are ready.
+/// Resolves the intents and ends the reservations of dead mounts, then deletes the orphans and
+/// blocks that are ready.
 pub async fn collect(
     session: &Arc<MetadataSession>,
     store: &Arc<BlockStore>,
@@ -40,6 +42,10 @@ pub async fn collect(
     let target = Ino::new(partition, 0);
     // Continue after errors: a step can depend on another partition that is unavailable.
     let mut result = two_phase::resolve_all(&session.files, partition, ABANDONED_AFTER_S).await;
+    if session.placement.has_feature(Feature::ReservationExpiry) {
+        let expired = session.mutate(Request::INTERNAL, target, mutation::ExpireReservations).await;
+        result = result.and(expired.map(drop));
+    }
     let mut next_orphan = Some(0);
     loop {
         if let Some(from) = next_orphan.take() {

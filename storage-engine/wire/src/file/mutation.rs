@@ -72,6 +72,8 @@ operations! {
     RemoveXattr(args: proto::FileName) -> ();
 
     ReserveBlocks(args: proto::ReserveBlocks) -> BlockReservation;
+    /// Turns the unused blocks of some expired reservations into garbage. Needs feature level 2.
+    ExpireReservations -> ();
     Write(args: proto::WriteFile) -> Written;
     Allocate(args: proto::AllocateFile) -> Changed;
     CopyRange(args: proto::CopyRange) -> Copied;

@@ -275,6 +275,7 @@ fn operations_keep_their_bytes() {
     check_mutation(Mutation::new(ResolveIntent(INTENT)), "c00209");
     check_mutation(Mutation::new(ForgetIntent(INTENT)), "c80209");
     check_mutation(Mutation::new(ExpireGrants), "e80201");
+    check_mutation(Mutation::new(ExpireReservations), "900901");
     check_mutation(Mutation::new(DeleteClosed(vec![Default::default()])), "fa02020a00");
     check_mutation(Mutation::new(ForgetCached(vec![Default::default()])), "8a03020a00");
 }

@@ -189,13 +189,18 @@ fn an_idle_fragmented_file_is_due_until_it_is_compacted() {
 
 #[test]
 fn an_uploaded_block_is_garbage_only_once_its_reservation_expires() {
+    expire_with(&Kind::ReserveBlocks(ReserveBlocks::default()));
+    expire_with(&Kind::ExpireReservations(true));
+}
+
+fn expire_with(expiry: &Kind) {
     let mut file = File::new();
     let reserved_for = RESERVATION_TTL.as_nanos() as i64;
     let blocks = [file.upload(1), file.upload(1)];
     for (block, later, is_over) in [(blocks[0], reserved_for - 100, false), (blocks[1], 100, true)]
     {
         file.memory.now_ns += later;
-        file.memory.change(Kind::ReserveBlocks(ReserveBlocks::default())).expect("reserve");
+        file.memory.change(expiry.clone()).expect("expire");
         let unused = refusal(garbage(&file.memory, 0, 0, i64::MAX, usize::MAX)).expect("list");
         let slices = vec![Slice { at: 0, len: 5, block, offset: 0, ..Slice::default() }];
         let request = WriteFile { ino: file.ino.0, slices, ..WriteFile::default() };

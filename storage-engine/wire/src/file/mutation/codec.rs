@@ -142,6 +142,7 @@ fn encode_kind(kind: Kind) -> Option<Wire> {
         Kind::DeleteClosed(files) => Wire::DeleteClosed(ClosedFiles { files }),
         Kind::KeepLocks => Wire::KeepLocks(proto::KeepLocks {}),
         Kind::ExpireGrants => Wire::ExpireGrants(true),
+        Kind::ExpireReservations => Wire::ExpireReservations(true),
         Kind::Delegate(ino) => Wire::Delegate(ino.0),
         Kind::ReturnDelegation(ino) | Kind::RevokeDelegation(ino, _) => {
             Wire::ReturnDelegation(ino.0)
@@ -198,6 +199,7 @@ fn decode_kind(wire: Wire, revoked: Option<SessionId>) -> Kind {
         Wire::DeleteClosed(ClosedFiles { files }) => Kind::DeleteClosed(files),
         Wire::KeepLocks(_) => Kind::KeepLocks,
         Wire::ExpireGrants(_) => Kind::ExpireGrants,
+        Wire::ExpireReservations(_) => Kind::ExpireReservations,
         Wire::Delegate(ino) => Kind::Delegate(Ino(ino)),
         Wire::ReturnDelegation(ino) => match revoked {
             Some(owner) => Kind::RevokeDelegation(Ino(ino), owner),
