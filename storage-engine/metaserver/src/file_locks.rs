@@ -5,9 +5,10 @@
 //! know that it lost the lock.
 //!
 //! No keep-alives arrive during an outage. So for `LOCK_TIMEOUT_NS` after it starts to serve, a
-//! leader refuses conflicting requests itself instead of logging them.
+//! leader refuses conflicting requests itself instead of logging them. It does the same while the
+//! holder is in `lock_keepalives`.
 
-use curve_types::Ino;
+use curve_types::{Ino, SessionId};
 use curve_wire::file::{PARTITIONS_MAX, REMOTE_LOCKS_MAX};
 use curve_wire::proto::LockFile;
 
@@ -201,11 +202,20 @@ pub fn set(
     Ok(())
 }
 
-/// Whether `set` would fail with `EAGAIN` if no session had timed out.
-pub fn is_contended(records: &dyn Records, request: &LockFile) -> Result<bool, Abort> {
-    let session = records.session();
-    check_session(&Transaction::new(records), records.partition(), session)?;
-    Ok(conflicting_lock(records, BEFORE_ANY_TIMEOUT_NS, session, request)?.is_some())
+/// The sessions whose locks would make `set` fail with `EAGAIN` if no session had timed out.
+pub fn holders(records: &dyn Records, request: &LockFile) -> Result<Vec<SessionId>, Abort> {
+    let t = Transaction::new(records);
+    let (ino, session) = (Ino(request.ino), records.session());
+    check_session(&t, records.partition(), session)?;
+    let new = Lock::new(session, request);
+    let Locks { locks } = t.get(Key::Locks(ino))?.unwrap_or_default();
+    let mut found = Vec::new();
+    for lock in locks.iter().filter(|lock| lock.blocks(&new)) {
+        if !is_breakable(&t, BEFORE_ANY_TIMEOUT_NS, ino, lock, session)? {
+            found.push(SessionId(lock.session));
+        }
+    }
+    Ok(found)
 }
 
 /// Finds a lock that conflicts with the request, as `F_GETLK` does, and its session.

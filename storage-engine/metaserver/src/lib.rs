@@ -3,7 +3,7 @@
 //! Server: `server` wires it up, `service` handles requests from mounts, `leases` keeps their
 //! caches coherent, `machine` is the Raft state machine, `table` its LSM tree, `gc` finds
 //! background work, `space` and `admission` keep the disk from filling up.
-//! The leader keeps `orphan_reports`, `deadlocks` and `fetch_claims` in memory.
+//! The leader keeps `orphan_reports`, `lock_keepalives`, `deadlocks` and `fetch_claims` in memory.
 //!
 //! Operations are pure functions over a `transaction` of `key`s and `record`s, and do not know
 //! which partition stores a record. A command passes through `batch`, `two_phase` (with
@@ -28,6 +28,7 @@ mod grants;
 mod inline;
 mod key;
 mod leases;
+mod lock_keepalives;
 mod machine;
 mod mutation;
 mod namespace;

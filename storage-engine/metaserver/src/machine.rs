@@ -23,6 +23,7 @@ use parking_lot::{Mutex, RwLock};
 use crate::deadlocks::WaitGraph;
 use crate::fetch_claims::FetchClaims;
 use crate::leases::{Footprint, Item, Leases, ReadTracker};
+use crate::lock_keepalives::LockKeepalives;
 use crate::orphan_reports::OrphanReports;
 use crate::table::{Effect, IncomingTable, IncrementalParts, SnapshotParts, Table, Tables};
 use crate::{Outcome, execute_command};
@@ -33,6 +34,7 @@ pub struct Replica {
     pub state: Arc<RwLock<CopysetState>>,
     pub leases: Arc<Leases>,
     pub orphan_reports: Arc<Mutex<OrphanReports>>,
+    pub lock_keepalives: Arc<Mutex<LockKeepalives>>,
     pub lock_waits: Arc<Mutex<WaitGraph>>,
     pub fetch_claims: Arc<Mutex<FetchClaims>>,
     table: Arc<RwLock<Table>>,
@@ -85,6 +87,7 @@ impl MetadataMachine {
             state,
             leases: Arc::default(),
             orphan_reports: Arc::default(),
+            lock_keepalives: Arc::default(),
             lock_waits: Arc::default(),
             fetch_claims: Arc::default(),
             table,

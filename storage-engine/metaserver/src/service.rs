@@ -12,6 +12,7 @@ use tokio::time::Instant;
 use bytes::Bytes;
 use curve_diskserver::{authorize, leader};
 use curve_raft::{GroupHandle, RaftHost, in_thread};
+use curve_types::planted::{self, Bug};
 use curve_types::{ChunkKey, CopysetId, Ino, SessionId, VolumeId};
 use curve_wire::auth::Principal;
 use curve_wire::chunk::{
@@ -29,7 +30,7 @@ use prometheus_client::metrics::counter::Counter;
 
 use crate::admission::{self, ShortCopysets};
 use crate::delegation::owner;
-use crate::file_locks::is_contended;
+use crate::file_locks::holders;
 use crate::leases::{Delay, Item, ReadTracker};
 use crate::machine::Replica;
 use crate::query::{Conditions, Source, is_scan, run_query, subject};
@@ -361,6 +362,9 @@ async fn screen(
     mut mutation: Mutation,
 ) -> Result<ControlFlow<mutation::Response, Mutation>, ChunkError> {
     let failed = |error| read_failed(group.id(), &error);
+    if matches!(mutation.kind, Kind::KeepLocks | Kind::Lock(_)) {
+        replica.lock_keepalives.lock().on_keepalive(Instant::now(), session);
+    }
     match mutation.kind {
         Kind::EndSession => replica.orphan_reports.lock().on_idle(key, session),
         // A mount may end only its own delegations.
@@ -375,14 +379,20 @@ async fn screen(
                     let conflict = Failure::Conflict(Conflict::Delegated(ino));
                     return Ok(ControlFlow::Break(mutation::Response::failed(conflict)));
                 }
-                Recall::Unresponsive(owner) => mutation.kind = Kind::RevokeDelegation(ino, owner),
+                Recall::Unresponsive(owner) => {
+                    tracing::info!(
+                        copyset = %group.id(), %ino, revoked = %owner,
+                        "revoking the delegation of an unresponsive mount"
+                    );
+                    mutation.kind = Kind::RevokeDelegation(ino, owner);
+                }
             }
         }
         // With an intent, an earlier step has already found that the holder timed out.
         Kind::Lock(lock)
             if !lock.release
                 && mutation.intent.is_none()
-                && is_held_in_grace(group, replica, key, session, &lock).await? =>
+                && is_held(group, replica, key, session, &lock).await? =>
         {
             let mut response = mutation::Response::failed(Failure::Refused(Errno::EAGAIN.0));
             response.request_id = mutation.request_id;
@@ -439,7 +449,7 @@ fn observe_outcome<T>(
 }
 
 /// Whether the request conflicts with a lock that must not time out yet; see `file_locks`.
-async fn is_held_in_grace(
+async fn is_held(
     group: &GroupHandle,
     replica: &Replica,
     key: ChunkKey,
@@ -448,16 +458,19 @@ async fn is_held_in_grace(
 ) -> Result<bool, ChunkError> {
     // Also keeps the request out of the log during an outage, where it would precede keep-alives.
     observe_outcome(group, replica, leader::barrier(group).await)?;
-    if !replica.leases.is_in_lock_grace() {
-        return Ok(false);
-    }
     let number = u16::try_from(key.index.0).map_err(|_| ChunkError::BadRequest)?;
     let partition = replica.table().partition(key.volume, number).for_session(requester);
-    match is_contended(&partition, request) {
-        Err(Abort::Read(error)) => Err(read_failed(group.id(), &error)),
+    let holders = match holders(&partition, request) {
+        Err(Abort::Read(error)) => return Err(read_failed(group.id(), &error)),
         // The state machine reports any other refusal.
-        found => Ok(found.unwrap_or(false)),
-    }
+        found => found.unwrap_or_default(),
+    };
+    let is_in_grace = replica.leases.is_in_lock_grace();
+    let keepalives = replica.lock_keepalives.lock();
+    let is_alive = |holder| {
+        keepalives.is_alive(Instant::now(), holder) && !planted::has(Bug::BreakLocksByWallClock)
+    };
+    Ok(holders.into_iter().any(|holder| is_in_grace || is_alive(holder)))
 }
 
 /// The result of recalling a directory's delegation.

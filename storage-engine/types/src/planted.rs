@@ -26,10 +26,29 @@ pub enum Bug {
     EndlessFollowerReads,
     /// A leader purges the log entries that the receiver of a snapshot needs next.
     PurgeBehindSnapshot,
+    /// An unmount succeeds without committing the queued changes.
+    UnmountBeforeWriteBack,
+    /// A mount gives up an upload in an outage.
+    DiscardWritesInOutage,
+    /// An agent repeats an append that its predecessor had buffered.
+    RepeatResentAppend,
+    /// A mount does not report the unlinked files that it has open.
+    ForgetOpenOrphans,
+    /// A metaserver does not invalidate the caches of other mounts.
+    SkipInvalidation,
+    /// A copy shares blocks without counting the new reference.
+    CopyWithoutRefcount,
+    /// The blocks that a write replaces never become garbage.
+    LeakFileBlocks,
+    /// The growth of an unlinked file is charged to its quota for ever.
+    KeepOrphanQuota,
+    /// A step of a metaserver's clock breaks the locks of live mounts.
+    BreakLocksByWallClock,
 }
 
 impl Bug {
-    pub const ALL: [(&str, Self); 11] = [
+    /// The bugs of block volumes, and of everything below them.
+    pub const OF_BLOCKS: [(&str, Self); 11] = [
         ("acknowledge-before-sync", Self::AcknowledgeBeforeSync),
         ("skip-vote-sync", Self::SkipVoteSync),
         ("reuse-block-before-checkpoint", Self::ReuseBlockBeforeCheckpoint),
@@ -41,6 +60,18 @@ impl Bug {
         ("ignore-read-index", Self::IgnoreReadIndex),
         ("endless-follower-reads", Self::EndlessFollowerReads),
         ("purge-behind-snapshot", Self::PurgeBehindSnapshot),
+    ];
+
+    pub const OF_FILES: [(&str, Self); 9] = [
+        ("unmount-before-write-back", Self::UnmountBeforeWriteBack),
+        ("discard-writes-in-outage", Self::DiscardWritesInOutage),
+        ("repeat-resent-append", Self::RepeatResentAppend),
+        ("forget-open-orphans", Self::ForgetOpenOrphans),
+        ("skip-invalidation", Self::SkipInvalidation),
+        ("copy-without-refcount", Self::CopyWithoutRefcount),
+        ("leak-file-blocks", Self::LeakFileBlocks),
+        ("keep-orphan-quota", Self::KeepOrphanQuota),
+        ("break-locks-by-wall-clock", Self::BreakLocksByWallClock),
     ];
 }
 
