@@ -10,6 +10,7 @@ use bytes::{Bytes, BytesMut};
 use curve_client::BlockError;
 use curve_client::clock::now;
 use curve_types::Ino;
+use curve_types::planted::{self, Bug};
 use curve_wire::file::mutation::{self, Kind, Rewrites};
 use curve_wire::file::query::{self, FileMap};
 use curve_wire::file::{PARTITIONS_MAX, RESERVATION_TTL};
@@ -219,6 +220,9 @@ impl DataPath {
             let waits = is_full(error) && waits_for_space();
             if waits {
                 self.full_until_s.store((now() + FULL_FOR).as_secs(), Ordering::Relaxed);
+            }
+            if planted::has(Bug::DiscardWritesInOutage) {
+                return waits;
             }
             // No answer to an upload is a verdict on its data.
             waits || is_outage(error) || matches!(error, FsError::Bucket(_))

@@ -38,6 +38,7 @@ use bytes::Bytes;
 use curve_bucket::DiskCache;
 use curve_client::{BlockError, MdsClient, VolumeBy};
 use curve_types::Ino;
+use curve_types::planted::{self, Bug};
 use curve_wire::proto::{
     self, DirectoryEntry, FileAttributes, FileVersion, LinkFile, ListDirectory, LockFile, MakeFile,
     RenameFile, SetAttributes, SetXattr,
@@ -272,6 +273,9 @@ impl FileSystem {
     async fn drain(&self) {
         let Shared { session, uncommitted, io, atime, .. } = &*self.shared;
         uncommitted.begin_detach();
+        if planted::has(Bug::UnmountBeforeWriteBack) {
+            return;
+        }
         io.write_back_all().await;
         // Losses are counted as they happen.
         let _ = session.flush_writeback().await;

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
+use curve_types::planted::{self, Bug};
 use curve_types::{CHUNK_SIZE, Ino};
 use curve_wire::file::mutation::{Copied, Rewrites};
 use curve_wire::file::{FRAGMENTED, INLINE_LEN_MAX};
@@ -218,7 +219,8 @@ pub fn copy(t: &mut Transaction<'_>, now: i64, request: &CopyRange) -> Result<Co
                 Err(Abort::Refused(Errno::ENOSPC)) => break,
                 added => added?,
             };
-        added.into_iter().try_for_each(|block| share(t, from.partition(), block))?;
+        let mut added = added.into_iter().filter(|_| !planted::has(Bug::CopyWithoutRefcount));
+        added.try_for_each(|block| share(t, from.partition(), block))?;
         copied = next;
     }
     if copied > 0 {
@@ -385,7 +387,9 @@ pub fn overlay(
     }
     inode.moved_len = (inode.moved_len + moved_len(&left)).saturating_sub(moved_len(&slices));
     let after = blocks_of(&left);
-    discard(t, now, ino.partition(), &before - &after)?;
+    if !planted::has(Bug::LeakFileBlocks) {
+        discard(t, now, ino.partition(), &before - &after)?;
+    }
     t.put(key, (!left.is_empty()).then_some(&Part::of_slices(left)));
     Ok(&after - &before)
 }

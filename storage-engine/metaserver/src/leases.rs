@@ -14,6 +14,7 @@ use std::collections::{BTreeSet, HashMap, HashSet, VecDeque};
 use std::io;
 use std::time::Duration;
 
+use curve_types::planted::{self, Bug};
 use curve_types::{Ino, SessionId, VolumeId};
 use curve_wire::file::LEASE;
 use curve_wire::proto::{Invalidation, RenewLease};
@@ -298,6 +299,9 @@ impl Leases {
             own.recalls.retain(|directory, _| !inos.contains(directory));
         }
         let now = Instant::now();
+        if planted::has(Bug::SkipInvalidation) {
+            return;
+        }
         let blockers = state.queue_invalidations(volume, session, index, inos);
         state.dependencies.on_mutation(now, volume, footprint, &blockers);
         // Drop long-expired leases with a large backlog. Their mounts must start new ones.

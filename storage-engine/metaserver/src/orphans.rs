@@ -3,6 +3,7 @@
 //! or once `orphan_reports` shows that no keep-alive is outstanding.
 
 use curve_types::Ino;
+use curve_types::planted::{self, Bug};
 use curve_wire::file::DELETING;
 use curve_wire::proto::OrphanFile;
 
@@ -100,7 +101,9 @@ pub fn delete(t: &mut Transaction<'_>, now: i64, inos: &[u64]) -> Result<(), Abo
             t.put(key(ino), Some(&deleting));
             break;
         }
-        quota::forget(t, ino)?;
+        if !planted::has(Bug::KeepOrphanQuota) {
+            quota::forget(t, ino)?;
+        }
         t.put::<Inode>(Key::Inode(ino), None);
         t.put::<Xattrs>(Key::Xattrs(ino), None);
         t.put::<Locks>(Key::Locks(ino), None);

@@ -19,6 +19,7 @@ mod races;
 mod replacements;
 mod scratch;
 mod tree;
+mod unmounts;
 mod world;
 
 use std::rc::Rc;

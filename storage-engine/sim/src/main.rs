@@ -77,7 +77,7 @@ struct Arguments {
     #[arg(long, default_value_t = 1)]
     first: u64,
     /// Inject a known bug into every seed
-    #[arg(long, value_parser = PossibleValuesParser::new(Bug::ALL.map(|(name, _)| name)))]
+    #[arg(long, value_parser = PossibleValuesParser::new(bugs().map(|(name, _)| name)))]
     bug: Option<String>,
 }
 
@@ -99,8 +99,8 @@ fn main() -> Result<ExitCode> {
         many::run(first, seeds, files, bug.as_deref())?;
         return Ok(ExitCode::SUCCESS);
     };
-    let planted = Bug::ALL.iter().find(|(name, _)| Some(*name) == bug.as_deref());
-    planted::plant(planted.map(|(_, bug)| *bug));
+    let planted = bugs().find(|(name, _)| Some(*name) == bug.as_deref());
+    planted::plant(planted.map(|(_, bug)| bug));
     let filter = EnvFilter::try_from_env("CURVE_LOG").unwrap_or(EnvFilter::new("off"));
     let log = tracing_subscriber::fmt::layer().with_writer(std::io::stderr).with_ansi(false);
     tracing_subscriber::registry().with(log.with_filter(filter)).with(files::revocations()).init();
@@ -119,6 +119,10 @@ fn main() -> Result<ExitCode> {
     let report = simulation.join().map_err(|_| anyhow!("the simulation panicked"))??;
     println!("{}", serde_json::to_string(&report)?);
     Ok(if report.violations.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+}
+
+fn bugs() -> impl Iterator<Item = (&'static str, Bug)> {
+    Bug::OF_BLOCKS.into_iter().chain(Bug::OF_FILES)
 }
 
 fn end_when_stuck() {

@@ -21,12 +21,12 @@ const FINDINGS: [&str; 9] = [
 
 /// How the simulation of a file system reports each of its bugs.
 const FILE_FINDINGS: [(&str, &[&str]); 9] = [
-    ("unmount-before-write-back", &["model: ", "is missing", "is lost"]),
+    ("unmount-before-write-back", &["unmount: "]),
     ("discard-writes-in-outage", &["Input/output error", "unavailable", "S3"]),
     ("repeat-resent-append", &["is repeated", "model: "]),
     ("forget-open-orphans", &["Stale file handle"]),
     ("skip-invalidation", &["model: "]),
-    ("copy-without-refcount", &["model: ", "blocks: "]),
+    ("copy-without-refcount", &["model: ", "blocks: ", "is freed twice"]),
     ("leak-file-blocks", &["space: "]),
     ("keep-orphan-quota", &["quota: "]),
     ("break-locks-by-wall-clock", &["has the lock too", "fencing: ", "Stale file handle"]),
@@ -34,7 +34,7 @@ const FILE_FINDINGS: [(&str, &[&str]); 9] = [
 /// Some of these bugs need a combination of features and faults that few seeds have.
 const FILE_SEEDS: u64 = 200;
 
-/// The report of one seed.
+/// The failed assertions and the report of one seed.
 fn run(seed: u64, has_files: bool, bug: Option<&str>) -> String {
     let run = Command::new(env!("CARGO_BIN_EXE_curve-sim"))
         .args(["--seed", &seed.to_string()])
@@ -42,8 +42,9 @@ fn run(seed: u64, has_files: bool, bug: Option<&str>) -> String {
         .args(bug.map(|name| format!("--bug={name}")))
         .output()
         .expect("run the simulator");
-    let report = String::from_utf8_lossy(&run.stdout).trim().to_owned();
-    assert!(report.contains("violations"), "{report}{}", String::from_utf8_lossy(&run.stderr));
+    let report = String::from_utf8_lossy(&run.stdout);
+    let report = format!("{}{}", String::from_utf8_lossy(&run.stderr), report.trim());
+    assert!(report.contains("violations"), "{report}");
     report
 }
 
@@ -81,6 +82,6 @@ fn every_planted_bug_of_a_file_system_is_found() {
 #[ignore = "long"]
 fn every_planted_bug_is_found() {
     // A run writes too little to reuse a freed block; the store's crash tests cover that bug.
-    let bugs = Bug::ALL.iter().filter(|(_, bug)| *bug != Bug::ReuseBlockBeforeCheckpoint);
+    let bugs = Bug::OF_BLOCKS.iter().filter(|(_, bug)| *bug != Bug::ReuseBlockBeforeCheckpoint);
     bugs.for_each(|(name, _)| assert_found(name));
 }

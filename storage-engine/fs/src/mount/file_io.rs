@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use curve_types::Ino;
+use curve_types::planted::{self, Bug};
 use curve_wire::file::mutation::{self, Copied, Rewrites};
 use curve_wire::file::{MTIME_REFRESH_AFTER, now_ns};
 use curve_wire::proto::{AllocateFile, CopyRange, WriteFile};
@@ -86,7 +87,10 @@ impl FileIo {
     ) -> Result<Admission, FsError> {
         let file = self.open_files.get(ino).ok_or(FsError::Refused(libc::EBADF))?;
         let mut buffer = file.buffer.lock().await;
-        if request.is_resent && buffer.was_appended(request.id) {
+        if request.is_resent
+            && buffer.was_appended(request.id)
+            && !planted::has(Bug::RepeatResentAppend)
+        {
             return file
                 .failure()
                 .map_or(Ok(Admission::WriteBack), |errno| Err(FsError::Refused(errno)));

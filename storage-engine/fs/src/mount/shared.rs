@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use curve_client::clock::now;
 use curve_types::Ino;
+use curve_types::planted::{self, Bug};
 use curve_wire::file::{ORPHAN_REPORT_PERIOD, mutation, query};
 use curve_wire::proto;
 use tokio::time::sleep;
@@ -123,7 +124,7 @@ impl Shared {
                 .query(Request::INTERNAL, target, query::OrphansAmong(chunk.to_vec()))
                 .await?;
             let inos: Vec<u64> = orphans.into_iter().map(|file| file.ino).collect();
-            if !inos.is_empty() {
+            if !inos.is_empty() && !planted::has(Bug::ForgetOpenOrphans) {
                 session.mutate(Request::INTERNAL, target, mutation::KeepOrphans(inos)).await?;
             }
         }

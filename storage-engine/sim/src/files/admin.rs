@@ -22,6 +22,7 @@ use super::project::{Project, Projects};
 use super::races::Races;
 use super::replacements::Versions;
 use super::scratch::{self, Scratch};
+use super::unmounts::Unmounts;
 use super::world::{FILE_SYSTEM, Phase, Workloads, World};
 use super::{ADMIN, bucket, ending};
 
@@ -160,6 +161,7 @@ impl Admin {
             races: Races::create(mount, mkdir("races", Some(1 << 40)).await?).await?,
             versions: Versions::new(mkdir("versions", None).await?),
             scratch: Scratch::new(mkdir(scratch::NAME, None).await?),
+            unmounts: Unmounts::new(mkdir("unpacked", None).await?),
             quotas,
         };
         client.detach().await;

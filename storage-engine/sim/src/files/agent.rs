@@ -22,7 +22,7 @@ use tokio::time::{sleep, timeout};
 use super::features::Trash;
 use super::mount::{Mount, Status};
 use super::world::{FILE_SYSTEM, Phase, World};
-use super::{appends, locks, project, races, replacements, scratch};
+use super::{appends, locks, project, races, replacements, scratch, unmounts};
 use crate::hosts;
 use crate::network::Name;
 
@@ -211,8 +211,7 @@ async fn run_programs(world: Rc<World>, mount: Rc<Mount>) {
         (features.trash == Trash::Lasting, Box::pin(scratch::run(new()))),
     ];
     join_all(all.into_iter().filter(|(is_enabled, _)| *is_enabled).map(|(_, run)| run)).await;
-    // The unmount then finds changes that are still queued.
-    project::run_once(new()).await;
+    unmounts::run(new()).await;
 }
 
 fn copy_sparse(from: &File) -> io::Result<File> {

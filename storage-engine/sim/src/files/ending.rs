@@ -33,6 +33,7 @@ pub async fn run(admin: &Admin) -> Result<()> {
         workloads.counter.check(mount).await?;
         workloads.races.check(world, mount).await?;
         workloads.versions.check(mount).await?;
+        workloads.unmounts.check(mount).await?;
         let restored = workloads.scratch.check(mount, &maintenance).await?;
         world.tally.add(RESTORED, restored as u64);
         check_structure(&maintenance).await?;

@@ -19,6 +19,7 @@ use crate::network::Name;
 use crate::run::Run;
 
 const AGENT_KILLED: &str = "agent killed";
+const KILLED_BEFORE_REPLY: &str = "agent killed before a reply";
 const NODE_CRASHED: &str = "node crashed";
 const NODE_PAUSED: &str = "node paused";
 const NODE_CUT_OFF: &str = "node cut off";
@@ -26,10 +27,11 @@ const REMOUNTED: &str = "node remounted";
 const BUCKET_SLOW: &str = "bucket slow";
 const BUCKET_FAILING: &str = "bucket failing";
 const RECORDS_FULL: &str = "records disk full";
+pub const CLOCKS_STEPPED: &str = "clocks of the metaservers stepped";
 const OUTAGE: &str = "outage of minutes";
 pub const LATE: &str = "late bucket requests";
 
-const DRAWN: [&str; 8] = [
+const DRAWN: [&str; 9] = [
     AGENT_KILLED,
     NODE_CRASHED,
     NODE_PAUSED,
@@ -38,10 +40,11 @@ const DRAWN: [&str; 8] = [
     BUCKET_SLOW,
     BUCKET_FAILING,
     RECORDS_FULL,
+    CLOCKS_STEPPED,
 ];
 
 pub fn kinds() -> impl Iterator<Item = &'static str> {
-    DRAWN.into_iter().chain([OUTAGE, LATE])
+    DRAWN.into_iter().chain([KILLED_BEFORE_REPLY, OUTAGE, LATE])
 }
 
 /// Ends a fault.
@@ -92,6 +95,7 @@ impl<'a> FileFaults<'a> {
             return self.servers.heal_due(hosts);
         }
         self.servers.tick(hosts);
+        self.kill_before_reply(hosts);
         if now >= self.next {
             self.next = self.after(now, 500..4000);
             self.inject(hosts);
@@ -115,6 +119,30 @@ impl<'a> FileFaults<'a> {
         }
     }
 
+    fn kill_agent(&mut self, hosts: &mut Hosts, node: &Node, start: Duration) {
+        node.keep_spool();
+        hosts.stop(node.name);
+        self.heals.push((start, Heal::Start(node.name)));
+    }
+
+    /// Occasionally kills an agent that has executed a change and not yet answered it. A randomly
+    /// timed kill rarely hits that millisecond.
+    fn kill_before_reply(&mut self, hosts: &mut Hosts) {
+        let now = hosts.now();
+        for node in self.nodes {
+            if node.mount().is_some_and(|mount| mount.held_back_at.get() == Some(now))
+                && self.drawn.contains(&AGENT_KILLED)
+                && hosts.is_running(node.name)
+                && self.rng.random_bool(0.15)
+            {
+                let start = self.after(now, 10..200);
+                self.kill_agent(hosts, node, start);
+                self.run.tally.count(KILLED_BEFORE_REPLY);
+                tracing::info!(kind = KILLED_BEFORE_REPLY, name = node.name, "fault");
+            }
+        }
+    }
+
     fn inject(&mut self, hosts: &mut Hosts) {
         let now = hosts.now();
         let kind = *self.drawn.choose(&mut self.rng).expect("not empty");
@@ -127,11 +155,7 @@ impl<'a> FileFaults<'a> {
         let ms_max = if self.rng.random_bool(0.3) { 10_000 } else { 1500 };
         let until = self.after(now, 10..ms_max);
         match kind {
-            AGENT_KILLED => {
-                node.keep_spool();
-                hosts.stop(name);
-                self.heals.push((until, Heal::Start(name)));
-            }
+            AGENT_KILLED => self.kill_agent(hosts, node, until),
             NODE_CRASHED => {
                 self.servers.lose_power(hosts, name);
                 node.forget_mount();
@@ -160,6 +184,12 @@ impl<'a> FileFaults<'a> {
                 self.run.devices.fill(&self.run.cluster.records(name), Some(free));
                 self.world.has_been_full.set(true);
                 self.heals.push((until + Duration::from_secs(2), Heal::Empty(name)));
+            }
+            // A correction of the time source, which outlasts the timeouts of locks and orphans.
+            CLOCKS_STEPPED => {
+                for name in self.run.cluster.topology.metaservers {
+                    hosts.jump_wall_clock(name, 150);
+                }
             }
             _ => return,
         }

@@ -8,6 +8,7 @@ use anyhow::{Result, ensure};
 use bytes::Bytes;
 use curve_fs::Position;
 use curve_types::Ino;
+use rand::Rng;
 
 use super::agent::Program;
 use super::calls::File;
@@ -73,7 +74,8 @@ impl Counter {
             mount
                 .write(file, Position::Offset(0), Bytes::copy_from_slice(&value.to_le_bytes()))
                 .await?;
-            program.pause(50).await;
+            let ms_max = if program.rng.random_bool(0.2) { 3000 } else { 50 };
+            program.pause(ms_max).await;
             Ok(value)
         };
         let result = result.await;

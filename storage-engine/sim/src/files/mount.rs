@@ -19,6 +19,8 @@ use crate::network::{self, Name};
 
 /// The agent has one mount for each attachment.
 const NUMBER: u16 = 1;
+/// The calls that must not be executed twice.
+const CHANGES: [&str; 7] = ["create", "mkdir", "remove", "rename", "link", "write", "copy"];
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Status {
@@ -53,6 +55,8 @@ pub struct Mount {
     pub may_conflict: Cell<bool>,
     /// How many agents have served it.
     pub agents: Cell<u64>,
+    /// When the agent last held back the reply to a change that it had executed.
+    pub held_back_at: Cell<Option<Duration>>,
     status: watch::Sender<Status>,
     /// The unanswered calls, by number.
     calls: RefCell<BTreeMap<u64, Call>>,
@@ -70,6 +74,7 @@ impl Mount {
             may_be_fenced: Cell::new(false),
             may_conflict: Cell::new(false),
             agents: Cell::new(0),
+            held_back_at: Cell::new(None),
             status: watch::Sender::new(Status::Mounted),
             calls: RefCell::default(),
             last_number: Cell::new(0),
@@ -135,9 +140,11 @@ impl Mount {
                 let work = (call.work)(fs.with_write_back(self.has_writeback));
                 // The agent can then be killed between executing a call and answering it.
                 let is_late = rng.random_bool(0.1);
+                let changed = CHANGES.contains(&call.name).then(|| self.clone());
                 tasks.spawn_local(async move {
                     let reply = work.await;
                     if is_late {
+                        changed.inspect(|mount| mount.held_back_at.set(Some(network::now())));
                         tokio::time::sleep(TICK).await;
                     }
                     (number, reply)

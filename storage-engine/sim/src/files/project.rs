@@ -177,17 +177,6 @@ pub async fn run(mut program: Program) {
     while program.pause(300).await {
         take_turn(&mut program, &mut open).await;
     }
-    release_all(&program, open).await;
-}
-
-/// Visits one tree.
-pub async fn run_once(mut program: Program) {
-    let mut open = Vec::new();
-    take_turn(&mut program, &mut open).await;
-    release_all(&program, open).await;
-}
-
-async fn release_all(program: &Program, open: Vec<OpenFile>) {
     for OpenFile { file, .. } in open {
         program.world.judge("project", &program.mount, program.mount.release(file).await);
     }

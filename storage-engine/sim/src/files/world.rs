@@ -18,6 +18,7 @@ use tracing_subscriber::registry::LookupSpan;
 
 use super::appends::Log;
 use super::bucket::Bucket;
+use super::faults::CLOCKS_STEPPED;
 use super::features::Features;
 use super::locks::Counter;
 use super::mount::{Mount, Status};
@@ -25,6 +26,7 @@ use super::project::Projects;
 use super::races::Races;
 use super::replacements::Versions;
 use super::scratch::Scratch;
+use super::unmounts::Unmounts;
 use crate::faults::CLOCK_JUMPED;
 use crate::network;
 use crate::tally::Tally;
@@ -81,6 +83,7 @@ pub struct Workloads {
     pub races: Races,
     pub versions: Versions,
     pub scratch: Scratch,
+    pub unmounts: Unmounts,
     /// The directories with a quota.
     pub quotas: Vec<Ino>,
 }
@@ -126,7 +129,7 @@ impl World {
     }
 
     pub fn has_clock_jumped(&self) -> bool {
-        self.tally.counted(CLOCK_JUMPED) > 0
+        self.tally.counted(CLOCK_JUMPED) + self.tally.counted(CLOCKS_STEPPED) > 0
     }
 
     pub fn revocations(&self) -> u64 {

@@ -33,7 +33,7 @@ fn planted_bugs_are_found() {
         Bug::EndlessFollowerReads,
         Bug::PurgeBehindSnapshot,
     ];
-    let bugs = Bug::ALL.iter().filter(|(_, bug)| !others.contains(bug));
+    let bugs = Bug::OF_BLOCKS.iter().filter(|(_, bug)| !others.contains(bug));
     for (name, bug) in bugs {
         plant(Some(*bug));
         let found = (0..SEEDS).find(|seed| is_found(*seed));
