@@ -13,7 +13,6 @@ mod report;
 mod suites;
 
 use std::path::PathBuf;
-use std::process::Command;
 use std::thread::{self, ScopedJoinHandle};
 
 use anyhow::{Context, Result, anyhow, ensure};
