@@ -18,7 +18,7 @@ use crate::cluster::inventory::{Server, capacity, claim_class};
 use crate::cluster::job::{Task, build_job};
 use crate::cluster::names::LABEL_TRIAL_OF;
 use crate::cluster::placement;
-use crate::cluster::validate::{ValidatedSet, ValidatedStorage, VolumeKind};
+use crate::cluster::validate::{ValidatedStorage, VolumeKind};
 use crate::crd::OperationKind::Resize;
 use crate::crd::OperationState::{Draining, Waiting};
 use crate::crd::exact_quantity;
@@ -45,7 +45,7 @@ pub fn check<'a>(
         let class = storage.class().or_else(|| claim_class(server.store(kind).claim?));
         let (class, size) = (class.unwrap_or_default(), exact_quantity(storage.size().0));
         let suits = |volume: &&PersistentVolume| {
-            fits(volume, class, storage) && is_in_reach(volume, inputs, server, set)
+            fits(volume, class, storage) && is_in_reach(volume, inputs, server)
         };
         if let Some(index) = available.iter().position(suits) {
             available.remove(index);
@@ -131,16 +131,10 @@ fn fits(volume: &PersistentVolume, class: &str, storage: &ValidatedStorage) -> b
         && capacity(volume) >= Some(storage.size())
 }
 
-/// Whether the server's next pod could use the volume: on its present node, or on one without a
-/// server of its set.
-fn is_in_reach(
-    volume: &PersistentVolume,
-    inputs: &Inputs<'_>,
-    server: &Server<'_>,
-    set: &ValidatedSet,
-) -> bool {
-    let affinity = volume.spec.as_ref().and_then(|it| it.node_affinity.as_ref()?.required.as_ref());
-    let Some(affinity) = affinity else { return true };
+/// The nodes that the server's next pod could run on: its present one, and those without a server of
+/// its set.
+fn open_nodes<'a>(inputs: &Inputs<'a>, server: &Server<'_>) -> Vec<&'a Node> {
+    let Some(set) = server.set else { return Vec::new() };
     let is_open = |node: &&Node| {
         let name = node.metadata.name.as_ref();
         let mut peers = inputs.servers.iter().filter(|other| other.set_name == server.set_name);
@@ -148,7 +142,13 @@ fn is_in_reach(
             || placement::is_usable(set, node)
                 && (set.shares_nodes || peers.all(|other| other.node() != name))
     };
-    let mut open = inputs.observed.nodes.iter().filter(is_open);
+    inputs.observed.nodes.iter().filter(is_open).collect()
+}
+
+fn is_in_reach(volume: &PersistentVolume, inputs: &Inputs<'_>, server: &Server<'_>) -> bool {
+    let affinity = volume.spec.as_ref().and_then(|it| it.node_affinity.as_ref()?.required.as_ref());
+    let Some(affinity) = affinity else { return true };
+    let mut open = open_nodes(inputs, server).into_iter();
     open.any(|node| affinity.node_selector_terms.iter().any(|term| selects(term, node)))
 }
 
@@ -212,22 +212,22 @@ fn build_check(
     job["spec"]["backoffLimit"] = json!(1);
     let pod = &mut job["spec"]["template"]["spec"];
     pod["securityContext"] = security::non_root_pod(false);
-    pod["affinity"] = json!(server.node().map(|node| affinity(node, mode)));
+    pod["affinity"] = json!(server.node().map(|node| affinity(inputs, server, node, mode)));
     typed(job)
 }
 
-/// Runs the trial on the server's node, unless the provisioner has put the volume out of its reach.
-/// `nodeName` would bypass the scheduler, which a class with `WaitForFirstConsumer` waits for.
-fn affinity(node: &str, mode: BindingMode) -> Value {
-    let on_node = json!({"key": "metadata.name", "operator": "In", "values": [node]});
-    let term = json!({"matchFields": [on_node]});
-    let affinity = match mode {
-        BindingMode::WaitForFirstConsumer => json!({
-            "requiredDuringSchedulingIgnoredDuringExecution": {"nodeSelectorTerms": [term]},
-        }),
-        BindingMode::Immediate => json!({
-            "preferredDuringSchedulingIgnoredDuringExecution": [{"weight": 100, "preference": term}],
-        }),
-    };
-    json!({"nodeAffinity": affinity})
+/// Runs the trial on the server's node, or where the server could follow a volume that was bound
+/// without regard to it. `nodeName` would bypass the scheduler, which `WaitForFirstConsumer` needs.
+fn affinity(inputs: &Inputs<'_>, server: &Server<'_>, own: &str, mode: BindingMode) -> Value {
+    // This field takes only one value for each term.
+    let on = |node: &str| json!({"matchFields": [{"key": "metadata.name", "operator": "In", "values": [node]}]});
+    let mut terms = vec![on(own)];
+    if mode == BindingMode::Immediate {
+        let names = open_nodes(inputs, server).into_iter().map(ResourceExt::name_any);
+        terms.extend(names.filter(|name| name != own).map(|name| on(&name)));
+    }
+    json!({"nodeAffinity": {
+        "requiredDuringSchedulingIgnoredDuringExecution": {"nodeSelectorTerms": terms},
+        "preferredDuringSchedulingIgnoredDuringExecution": [{"weight": 100, "preference": on(own)}],
+    }})
 }

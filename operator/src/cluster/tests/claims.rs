@@ -63,22 +63,20 @@ async fn claims_grow_only_after_a_trial_of_the_new_size() {
 }
 
 #[tokio::test]
-async fn a_trial_follows_a_volume_that_is_bound_without_regard_to_the_node() {
-    for (mode, rule) in
-        [("Immediate", "preferredDuring"), ("WaitForFirstConsumer", "requiredDuring")]
-    {
-        let mut world = World::start(3, spec("fast"), 1).await;
+async fn a_trial_runs_only_where_its_server_could_follow_the_volume() {
+    // Of five nodes, two have no server.
+    for (mode, nodes) in [("Immediate", 3), ("WaitForFirstConsumer", 1)] {
+        let mut world = World::start(5, spec("fast"), 1).await;
         add_class(&world, "disks.example.com");
         world.harness.edit(CLASS, |class| class["volumeBindingMode"] = json!(mode));
         set(&world, "size", "20Gi");
         world.stays_at("has a volume of 20Gi").await;
         let server = &world.harness.server;
         let job = server.get(&server.paths("/jobs/curve-trial-")[0]).expect("there");
-        let affinity = job["spec"]["template"]["spec"]["affinity"].to_string();
-        assert!(
-            affinity.contains(rule) && affinity.matches("Scheduling").count() == 1,
-            "{affinity}"
-        );
+        let affinity = &job["spec"]["template"]["spec"]["affinity"]["nodeAffinity"];
+        let terms =
+            &affinity["requiredDuringSchedulingIgnoredDuringExecution"]["nodeSelectorTerms"];
+        assert_eq!(terms.as_array().map(Vec::len), Some(nodes), "{affinity}");
     }
 }
 
