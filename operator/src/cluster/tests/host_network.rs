@@ -82,13 +82,13 @@ async fn an_unreachable_server_keeps_running_while_a_restarted_one_catches_up() 
             pod["status"]["conditions"][0]["lastTransitionTime"] = json!(since.to_string());
         });
     };
-    block(&world, Some("198.51.100."));
+    // At first both ranges are blocked, which stops the update at one server.
+    block(&world, Some("19"));
     world.engine(|status| status.copysets_lagging = 8);
     world.edit(|spec| spec["network"] = network(&["192.0.2.0/24"]));
-    let is_ready =
-        |world: &World| pod(world, "default-0")["status"]["conditions"][0]["status"] == "True";
-    world.until(|world| chunkservers_with(world, "192.0.2.0/24") == [0] && is_ready(world)).await;
+    world.stays_in("conditions", "cannot connect to demo-default-0 at 192.0.2.1").await;
     set_ready_since(&world, Timestamp::now() - SignedDuration::from_secs(60));
+    block(&world, Some("198.51.100."));
     world.stays_in("conditions", "paused: replicas of 8 copysets are catching up").await;
     assert_eq!(chunkservers_with(&world, "192.0.2.0/24"), [0]);
 
