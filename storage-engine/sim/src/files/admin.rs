@@ -169,7 +169,7 @@ impl Admin {
         Ok(())
     }
 
-    /// Returns when the checks begin. Only a fault that fsck finds is an error: the faults can make
+    /// Returns when the checks begin. Only a missing block is an error: the faults can make
     /// any command fail.
     async fn maintain(&self) -> Result<()> {
         let mut rng = self.world.new_rng();
@@ -203,9 +203,6 @@ impl Admin {
         else {
             return Ok(());
         };
-        if let Ok((faults, _)) = maintenance.check().await {
-            ensure!(faults.is_empty(), "fsck of a file system in use: {}", faults[0]);
-        }
         if let Ok(lost) = maintenance.check_blocks().await {
             ensure!(lost.is_empty(), "blocks of a file system in use: {lost:?}");
         }

@@ -36,7 +36,6 @@ pub async fn run(admin: &Admin) -> Result<()> {
         workloads.unmounts.check(mount).await?;
         let restored = workloads.scratch.check(mount, &maintenance).await?;
         world.tally.add(RESTORED, restored as u64);
-        check_structure(&maintenance).await?;
         // A file that has grown after its removal counts until it is collected.
         if check_quota(mount, &client, Ino::ROOT).await.is_err() {
             collect(admin, &maintenance).await;
@@ -44,6 +43,9 @@ pub async fn run(admin: &Admin) -> Result<()> {
         for root in workloads.quotas.iter().rev() {
             check_quota(mount, &client, *root).await?;
         }
+        // fsck sorts on threads of its own, which makes the timing of the rest vary.
+        world.close_digest();
+        check_structure(&maintenance).await?;
         admin.retry("delete everything", async || delete_all(mount).await).await;
         Ok(())
     };

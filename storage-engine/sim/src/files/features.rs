@@ -46,7 +46,7 @@ pub struct Features {
     pub has_locks: bool,
     pub has_races: bool,
     pub has_replacements: bool,
-    /// The admin runs fsck and the garbage collector during the faults.
+    /// The admin checks the blocks and runs the garbage collector during the faults.
     pub has_maintenance: bool,
     /// The cluster has been idle for minutes when the programs start.
     pub has_old_leaders: bool,

@@ -73,6 +73,7 @@ pub struct World {
     pub workloads: OnceCell<Workloads>,
     rng: RefCell<StdRng>,
     calls: RefCell<DefaultHasher>,
+    closed_digest: OnceCell<u64>,
 }
 
 /// The files that the programs work on, and what they should contain.
@@ -103,6 +104,7 @@ impl World {
             workloads: OnceCell::new(),
             rng: RefCell::new(rng),
             calls: RefCell::default(),
+            closed_digest: OnceCell::new(),
         })
     }
 
@@ -124,8 +126,13 @@ impl World {
         self.tally.count("calls");
     }
 
+    /// Leaves all further calls out of the digest.
+    pub fn close_digest(&self) {
+        self.closed_digest.get_or_init(|| self.digest());
+    }
+
     pub fn digest(&self) -> u64 {
-        self.calls.borrow().finish()
+        self.closed_digest.get().copied().unwrap_or_else(|| self.calls.borrow().finish())
     }
 
     pub fn has_clock_jumped(&self) -> bool {
