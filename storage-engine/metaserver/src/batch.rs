@@ -74,7 +74,7 @@ pub fn execute_command(
     let mut conflict = None;
     // Each mutation gets its own timestamp, because kernels detect changes by comparing times.
     for (member, now_ns) in members.into_iter().zip(mutation.now_ns..) {
-        let member = Mutation { now_ns, session: mutation.session, ..member };
+        let member = Mutation { now_ns, session: mutation.session, expired: None, ..member };
         let is_write_back = member.write_back.is_some();
         if let Some(conflict) = conflict.filter(|_| is_write_back) {
             responses.push(Response::failed(Failure::Conflict(conflict)));

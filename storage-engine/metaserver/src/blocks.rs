@@ -11,7 +11,7 @@ use curve_types::Ino;
 use curve_wire::file::MOVED_BLOCK;
 use curve_wire::file::RESERVATION_TTL;
 use curve_wire::file::mutation::BlockReservation;
-use curve_wire::proto::ForgetBlocks;
+use curve_wire::proto::{Expired, ForgetBlocks, RecordStamp};
 use prost::Message;
 
 use crate::key::of_partition;
@@ -29,8 +29,6 @@ const GRANT_LEN: u64 = 1 << 14;
 const BLOCKS_GAP: u64 = 1 << 24;
 /// Expired reservations reclaimed per new one. More than one, so that a backlog shrinks.
 const EXPIRE_BATCH: usize = 4;
-/// Expired reservations that the collector ends at a time, which writes up to 2,048 records.
-const COLLECT_BATCH: usize = 32;
 
 pub fn shared_key(partition: u16, block: u64) -> Key {
     Key::Shared(of_partition(partition), block)
@@ -61,8 +59,7 @@ impl Reservation {
     }
 }
 
-/// Reserves block numbers for a session's uploads. Unused blocks of expired reservations become
-/// garbage: their mounts are gone or have newer reservations.
+/// Reserves block numbers for a session's uploads.
 pub fn reserve(
     t: &mut Transaction<'_>,
     now: i64,
@@ -70,10 +67,6 @@ pub fn reserve(
     for_move: bool,
 ) -> Result<BlockReservation, Abort> {
     let (partition, tier) = (t.partition(), if for_move { MOVED_BLOCK } else { 0 });
-    let oldest = t.range::<Reservation>(Key::Reservation(of_partition(partition), tier));
-    let expired = oldest.take_while(|found| has_expired(found, now)).take(EXPIRE_BATCH);
-    let expired = expired.collect::<Result<_, Abort>>()?;
-    end_reservations(t, now, expired)?;
     // Objects are cached by number, so theirs are never reused.
     let reused = if for_move { None } else { free_blocks::take(t, now)? };
     let (first, open) = match reused {
@@ -85,36 +78,51 @@ pub fn reserve(
     Ok(BlockReservation { first, reserved: open })
 }
 
-/// Also true for an error, which the caller then meets.
-fn has_expired(found: &Result<(u64, Reservation), Abort>, now: i64) -> bool {
-    let kept_ns = RESERVATION_TTL.as_nanos() as i64;
-    !found.as_ref().is_ok_and(|(_, reservation)| now < reservation.since_ns.saturating_add(kept_ns))
+/// Below feature level 2, each new reservation ends a few old ones.
+pub fn expire_by_clock(t: &mut Transaction<'_>, now: i64, for_move: bool) -> Result<(), Abort> {
+    let tier = if for_move { MOVED_BLOCK } else { 0 };
+    let oldest = t.range::<Reservation>(Key::Reservation(of_partition(t.partition()), tier));
+    let mut expired = Vec::new();
+    for found in oldest.take(EXPIRE_BATCH) {
+        let (first, reservation) = found?;
+        if now < reservation.since_ns.saturating_add(RESERVATION_TTL.as_nanos() as i64) {
+            break;
+        }
+        expired.push((first, reservation));
+    }
+    expired.iter().try_for_each(|(first, reservation)| end(t, now, *first, reservation))
 }
 
-fn end_reservations(
-    t: &mut Transaction<'_>,
-    now: i64,
-    expired: Vec<(u64, Reservation)>,
-) -> Result<(), Abort> {
-    let partition = t.partition();
-    for (first, reservation) in expired {
-        discard(t, now, partition, reservation.blocks(first).collect())?;
-        t.put::<Reservation>(Key::Reservation(of_partition(partition), first), None);
+/// Ends the reservations that the leader has listed, unless they have changed hands since.
+pub fn expire(t: &mut Transaction<'_>, now: i64, expired: Option<&Expired>) -> Result<(), Abort> {
+    for stamp in expired.iter().flat_map(|expired| &expired.records) {
+        let found =
+            t.get::<Reservation>(Key::Reservation(of_partition(t.partition()), stamp.number))?;
+        if let Some(reservation) = found.filter(|found| found.since_ns == stamp.since_ns) {
+            end(t, now, stamp.number, &reservation)?;
+        }
     }
     Ok(())
 }
 
-/// Up to `COLLECT_BATCH` expired reservations, each with its first block.
-pub fn expired(records: &dyn Records, now: i64) -> Result<Vec<(u64, Reservation)>, Abort> {
-    let first = Key::Reservation(of_partition(records.partition()), 0);
-    let all = Transaction::new(records).range::<Reservation>(first);
-    all.filter(|found| has_expired(found, now)).take(COLLECT_BATCH).collect()
+/// The unused blocks become garbage: their mount is gone, or has a newer reservation.
+fn end(
+    t: &mut Transaction<'_>,
+    now: i64,
+    first: u64,
+    reservation: &Reservation,
+) -> Result<(), Abort> {
+    let partition = t.partition();
+    discard(t, now, partition, reservation.blocks(first).collect())?;
+    t.put::<Reservation>(Key::Reservation(of_partition(partition), first), None);
+    Ok(())
 }
 
-/// Without this, the uploads of a crashed mount would stay until the partition is written again.
-pub fn expire(t: &mut Transaction<'_>, now: i64) -> Result<(), Abort> {
-    let expired = expired(t.records(), now)?;
-    end_reservations(t, now, expired)
+/// Lists all reservations.
+pub fn stamps(records: &dyn Records) -> Result<Vec<RecordStamp>, Abort> {
+    let first = Key::Reservation(of_partition(records.partition()), 0);
+    let stamp = |(number, Reservation { since_ns, .. })| RecordStamp { number, since_ns };
+    Transaction::new(records).range(first).map(|found| found.map(stamp)).collect()
 }
 
 /// Allocates `count` consecutive block numbers and returns the first.

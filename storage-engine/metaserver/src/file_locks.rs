@@ -4,13 +4,15 @@
 //! keep-alives have stopped. That session is then barred from all mutations, because it may not
 //! know that it lost the lock.
 //!
-//! No keep-alives arrive during an outage. So for `LOCK_TIMEOUT_NS` after it starts to serve, a
-//! leader refuses conflicting requests itself instead of logging them. It does the same while the
-//! holder is in `lock_keepalives`.
+//! The leader decides which sessions have stopped (`timeouts`), and tries each request before it logs
+//! it. Below feature level 2 it cannot log its decision, and the state machine goes by wall clocks.
 
-use curve_types::{Ino, SessionId};
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use curve_types::Ino;
 use curve_wire::file::{PARTITIONS_MAX, REMOTE_LOCKS_MAX};
-use curve_wire::proto::LockFile;
+use curve_wire::proto::{Expired, LockFile};
 
 use crate::key::of_partition;
 use crate::record::{Lock, Locker, Locks};
@@ -19,11 +21,9 @@ use crate::{Errno, Key};
 
 /// Time without a keep-alive after which a lock can be broken: several keep-alive intervals.
 pub const LOCK_TIMEOUT_NS: i64 = 60_000_000_000;
-/// Time after which even non-conflicting locks are dropped to make room. Much longer, because the
-/// metaservers themselves may have been down.
+/// Time after which even non-conflicting locks are dropped to make room. Much longer, because no
+/// other mount is waiting for them.
 pub const ABANDONED_LOCK_TIMEOUT_NS: i64 = 3_600_000_000_000;
-/// A time at which no session has timed out.
-pub const BEFORE_ANY_TIMEOUT_NS: i64 = i64::MIN;
 /// Locks per file; they share one record.
 const LOCKS_MAX: usize = 1024;
 
@@ -55,27 +55,31 @@ pub fn end(t: &mut Transaction<'_>, partition: u16, session: u64) {
     t.put::<Locker>(locker(partition, session), None);
 }
 
-/// Whether the session has ended, lost a lock, or sent no keep-alive for `for_ns`.
-fn is_unresponsive(
-    t: &Transaction<'_>,
-    now: i64,
-    ino: Ino,
-    session: u64,
-    for_ns: i64,
-) -> Result<bool, Abort> {
+/// When a session last sent a keep-alive. `None` if it has ended or lost a lock.
+fn last_seen(t: &Transaction<'_>, ino: Ino, session: u64) -> Result<Option<i64>, Abort> {
     let seen = t.get::<Locker>(locker(ino.partition(), session))?;
-    Ok(seen.is_none_or(|seen| seen.is_over || seen.seen_ns.saturating_add(for_ns) <= now))
+    Ok(seen.filter(|seen| !seen.is_over).map(|seen| seen.seen_ns))
 }
 
-/// Whether the lock belongs to another session and may be broken.
+/// Whether the lock belongs to another session, which has ended or sent no keep-alive for `for_ns`.
 fn is_breakable(
     t: &Transaction<'_>,
-    now: i64,
+    (now, expired): (i64, Option<&Expired>),
     ino: Ino,
     lock: &Lock,
-    requester: u64,
+    for_ns: i64,
 ) -> Result<bool, Abort> {
-    Ok(lock.session != requester && is_unresponsive(t, now, ino, lock.session, LOCK_TIMEOUT_NS)?)
+    if lock.session == t.records().session() {
+        return Ok(false);
+    }
+    Ok(last_seen(t, ino, lock.session)?.is_none_or(|seen_ns| match expired {
+        Some(expired) => expired.sessions.contains(&lock.session),
+        None => seen_ns.saturating_add(for_ns) <= now,
+    }))
+}
+
+fn has_timed_out(silence: Duration, after_ns: i64) -> bool {
+    silence >= Duration::from_nanos(after_ns.unsigned_abs())
 }
 
 impl Lock {
@@ -136,6 +140,7 @@ fn break_locks(
 pub fn set(
     t: &mut Transaction<'_>,
     now: i64,
+    expired: Option<&Expired>,
     partitions: u32,
     request: &LockFile,
 ) -> Result<(), Abort> {
@@ -144,12 +149,12 @@ pub fn set(
     if request.first > request.last {
         return Err(Errno::EINVAL.into());
     }
-    let mut new = Lock::new(session, request);
+    let new = Lock::new(session, request);
     let Locks { mut locks } = t.get(Key::Locks(ino))?.unwrap_or_default();
     if !request.release {
         let mut lost = Vec::new();
         for lock in locks.iter().filter(|lock| lock.blocks(&new)) {
-            if !is_breakable(t, now, ino, lock, session)? {
+            if !is_breakable(t, (now, expired), ino, lock, LOCK_TIMEOUT_NS)? {
                 return Err(Errno::EAGAIN.into());
             }
             lost.push(lock.session);
@@ -157,6 +162,28 @@ pub fn set(
         break_locks(t, now, partitions, &lost, &mut locks)?;
         keep_alive(t, now, ino.partition(), session)?;
     }
+    let mut left = replace_range(locks, new, request.release);
+    if left.len() > LOCKS_MAX {
+        // Shared locks may never conflict, so those of long-dead mounts can accumulate.
+        let mut lost = Vec::new();
+        for lock in &left {
+            if !lost.contains(&lock.session)
+                && is_breakable(t, (now, expired), ino, lock, ABANDONED_LOCK_TIMEOUT_NS)?
+            {
+                lost.push(lock.session);
+            }
+        }
+        break_locks(t, now, partitions, &lost, &mut left)?;
+    }
+    if left.len() > LOCKS_MAX {
+        return Err(Errno::ENOLCK.into());
+    }
+    t.put(Key::Locks(ino), (!left.is_empty()).then_some(&Locks { locks: left }));
+    Ok(())
+}
+
+/// Removes the locks that the owner of `new` has in its range, and adds `new` unless `is_release`.
+fn replace_range(locks: Vec<Lock>, mut new: Lock, is_release: bool) -> Vec<Lock> {
     let mut left = Vec::with_capacity(locks.len() + 2);
     for lock in locks {
         if !lock.has_same_owner(&new) || !lock.overlaps(&new) {
@@ -170,7 +197,7 @@ pub fn set(
             left.push(Lock { first: new.last + 1, ..lock });
         }
     }
-    if !request.release {
+    if !is_release {
         // As in Linux, adjacent ranges are merged.
         left.retain(|lock| {
             let touches = lock.has_same_owner(&new)
@@ -184,58 +211,53 @@ pub fn set(
         });
         left.push(new);
     }
-    if left.len() > LOCKS_MAX {
-        // Shared locks may never conflict, so those of long-dead mounts can accumulate.
-        let mut lost = Vec::new();
-        for lock in &left {
-            let is_known = lock.session == session || lost.contains(&lock.session);
-            if !is_known && is_unresponsive(t, now, ino, lock.session, ABANDONED_LOCK_TIMEOUT_NS)? {
-                lost.push(lock.session);
-            }
-        }
-        break_locks(t, now, partitions, &lost, &mut left)?;
-    }
-    if left.len() > LOCKS_MAX {
-        return Err(Errno::ENOLCK.into());
-    }
-    t.put(Key::Locks(ino), (!left.is_empty()).then_some(&Locks { locks: left }));
-    Ok(())
+    left
 }
 
-/// The sessions whose locks would make `set` fail with `EAGAIN` if no session had timed out.
-pub fn holders(records: &dyn Records, request: &LockFile) -> Result<Vec<SessionId>, Abort> {
-    let t = Transaction::new(records);
-    let (ino, session) = (Ino(request.ino), records.session());
-    check_session(&t, records.partition(), session)?;
-    let new = Lock::new(session, request);
-    let Locks { locks } = t.get(Key::Locks(ino))?.unwrap_or_default();
-    let mut found = Vec::new();
-    for lock in locks.iter().filter(|lock| lock.blocks(&new)) {
-        if !is_breakable(&t, BEFORE_ANY_TIMEOUT_NS, ino, lock, session)? {
-            found.push(SessionId(lock.session));
-        }
-    }
-    Ok(found)
+/// The leader's trial of a request, given how long each session has been silent. Returns the
+/// sessions whose locks `set` may break, and its error if it would have to break others.
+pub fn try_set(
+    records: &dyn Records,
+    request: &LockFile,
+    silence: impl Fn(u64) -> Duration,
+) -> Result<(Vec<u64>, Option<Errno>), Abort> {
+    let mut t = Transaction::new(records);
+    check_session(&t, records.partition(), records.session())?;
+    let new = Lock::new(records.session(), request);
+    let Locks { locks } = t.get(Key::Locks(Ino(request.ino)))?.unwrap_or_default();
+    let is_silent = |lock: &&Lock| {
+        let is_in_the_way = lock.blocks(&new) && !request.release;
+        let after_ns = if is_in_the_way { LOCK_TIMEOUT_NS } else { ABANDONED_LOCK_TIMEOUT_NS };
+        has_timed_out(silence(lock.session), after_ns)
+    };
+    let sessions = BTreeSet::from_iter(locks.iter().filter(is_silent).map(|lock| lock.session));
+    let expired = Expired { sessions: Vec::from_iter(sessions), records: Vec::new() };
+    let refusal = match set(&mut t, 0, Some(&expired), 0, request) {
+        Err(Abort::Refused(errno @ (Errno::EAGAIN | Errno::ENOLCK))) => Some(errno),
+        tried => tried.map(|()| None)?,
+    };
+    Ok((expired.sessions, refusal))
 }
 
 /// Finds a lock that conflicts with the request, as `F_GETLK` does, and its session.
 pub fn conflicting_lock(
     records: &dyn Records,
-    now: i64,
-    session: u64,
     request: &LockFile,
+    silence: impl Fn(u64) -> Duration,
 ) -> Result<Option<(LockFile, u64)>, Abort> {
-    let (t, ino) = (Transaction::new(records), Ino(request.ino));
-    let new = Lock::new(session, request);
+    let t = Transaction::new(records);
+    let ino = Ino(request.ino);
+    let new = Lock::new(records.session(), request);
     let Locks { locks } = t.get(Key::Locks(ino))?.unwrap_or_default();
     for lock in locks.into_iter().filter(|lock| lock.blocks(&new)) {
-        if !is_breakable(&t, now, ino, &lock, session)? {
-            let Lock { owner, first, last, whole, exclusive, pid, .. } = lock;
-            let (ino, release) = (ino.0, false);
-            return Ok(Some((
-                LockFile { ino, owner, first, last, whole, exclusive, release, pid },
-                lock.session,
-            )));
+        let Lock { session, owner, first, last, whole, exclusive, pid } = lock;
+        let is_held = session == new.session
+            || last_seen(&t, ino, session)?.is_some()
+                && !has_timed_out(silence(session), LOCK_TIMEOUT_NS);
+        if is_held {
+            let held =
+                LockFile { ino: ino.0, owner, first, last, whole, exclusive, release: false, pid };
+            return Ok(Some((held, session)));
         }
     }
     Ok(None)

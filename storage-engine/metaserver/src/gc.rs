@@ -13,11 +13,14 @@ use curve_wire::file::{ABANDONED_AFTER_S, ORPHAN_REPORT_PERIOD, now_ns};
 use curve_wire::proto::OrphanFile;
 use curve_wire::with_causes;
 use tokio::sync::mpsc;
+use tokio::time::Instant;
 
+use crate::machine::Replica;
 use crate::query::seconds_ago;
 use crate::service::Replicas;
 use crate::space::Space;
 use crate::table::Table;
+use crate::timeouts::Expiring;
 use crate::transaction::Abort;
 use crate::{blocks, fragmented, garbage, grants, orphans, packable, unfinished};
 
@@ -35,18 +38,23 @@ pub async fn scan(
 ) {
     while !gc_queue.is_closed() {
         tokio::time::sleep(PERIOD).await;
-        for led in host.reports().into_iter().filter(|report| report.is_leader) {
-            let Some(replica) = replicas.get(led.id) else { continue };
-            if let Some(group) = host.group(led.id)
+        for report in host.reports() {
+            let Some(replica) = replicas.get(report.id) else { continue };
+            if let Some(group) = host.group(report.id)
                 && let Err(error) = replica.observe_term(&group, false)
             {
-                tracing::warn!(copyset = %led.id, %error, "failed to read metadata records");
+                tracing::warn!(copyset = %report.id, %error, "failed to read metadata records");
             }
             let inline_bytes_max = space.inline_bytes_max();
             let level = feature_level.load(Ordering::Relaxed);
-            let found =
-                in_thread(move || partitions(&replica.table(), inline_bytes_max, level)).await;
-            match found {
+            let found = in_thread(move || {
+                note_ages(&replica)?;
+                match report.is_leader {
+                    true => partitions(&replica, inline_bytes_max, level),
+                    false => Ok(Vec::new()),
+                }
+            });
+            match found.await {
                 Ok(found) => {
                     for partition in found {
                         // The outer loop ends once the receiver is gone.
@@ -55,7 +63,7 @@ pub async fn scan(
                 }
                 Err(error) => {
                     let error = with_causes(&error);
-                    tracing::warn!(copyset = %led.id, %error, "garbage collection scan failed");
+                    tracing::warn!(copyset = %report.id, %error, "garbage collection scan failed");
                 }
             }
         }
@@ -86,12 +94,26 @@ async fn remove_deleted(table: Table) -> io::Result<()> {
     Ok(())
 }
 
+fn note_ages(replica: &Replica) -> Result<(), Abort> {
+    let table = replica.table();
+    let mut found = Vec::new();
+    for (file_system, number) in table.partitions().map_err(Abort::Read)? {
+        let partition = table.partition(file_system, number);
+        found.push(((file_system, number, Expiring::Reservation), blocks::stamps(&partition)?));
+        found.push(((file_system, number, Expiring::Grant), grants::stamps(&partition)?));
+    }
+    replica.record_ages.lock().on_scan(Instant::now(), found);
+    Ok(())
+}
+
 fn partitions(
-    table: &Table,
+    replica: &Replica,
     inline_bytes_max: u64,
     feature_level: u32,
 ) -> Result<Vec<(VolumeId, u16)>, Abort> {
-    let (now, mut found) = (now_ns(), Vec::new());
+    let table = replica.table();
+    let now = now_ns();
+    let mut found = Vec::new();
     // An orphan with a newer keep-alive is open.
     let kept_since = seconds_ago(ORPHAN_REPORT_PERIOD.as_secs() as u32 + 1);
     for (file_system, number) in table.partitions().map_err(Abort::Read)? {
@@ -99,11 +121,16 @@ fn partitions(
         let due_or_failed = |file: &Result<OrphanFile, Abort>| {
             !file.as_ref().is_ok_and(|file| file.kept_ns > kept_since)
         };
-        let is_due = !garbage(&partition, number, 0, i64::MAX, 1)?.is_empty()
+        let has_expired = if Feature::LoggedTimeouts.is_enabled_at(feature_level) {
+            let ages = replica.record_ages.lock();
+            let expired = |kind| ages.expired(Instant::now(), (file_system, number, kind));
+            !expired(Expiring::Reservation).is_empty() || !expired(Expiring::Grant).is_empty()
+        } else {
+            grants::stamps(&partition)?.iter().any(|stamp| grants::has_expired_by_clock(stamp, now))
+        };
+        let is_due = has_expired
+            || !garbage(&partition, number, 0, i64::MAX, 1)?.is_empty()
             || !packable(&partition, now, inline_bytes_max)?.is_empty()
-            || Feature::ReservationExpiry.is_enabled_at(feature_level)
-                && !blocks::expired(&partition, now)?.is_empty()
-            || !grants::expired(&partition, now)?.is_empty()
             || !unfinished(&partition, seconds_ago(ABANDONED_AFTER_S))?.is_empty()
             || !fragmented(&partition, now, 1)?.is_empty()
             || orphans(&partition, number, 0, now).find(due_or_failed).transpose()?.is_some();

@@ -1,7 +1,7 @@
 //! Quota reservations. A mount obtains a *grant* before it accepts a write, and the commit of the
 //! write turns part of the grant into usage, so it cannot fail for lack of quota.
 
-use curve_wire::proto::ReserveQuota;
+use curve_wire::proto::{Expired, RecordStamp, ReserveQuota};
 
 use crate::key::of_partition;
 use crate::record::{Grant, Grants};
@@ -50,26 +50,43 @@ pub fn release(t: &mut Transaction<'_>, now: i64, quota: u64, bytes: u64) -> Res
     set(t, now, quota, own(t, quota)?.saturating_sub(bytes))
 }
 
+/// Lists all grants.
+pub fn stamps(records: &dyn Records) -> Result<Vec<RecordStamp>, Abort> {
+    let t = Transaction::new(records);
+    let mut stamps = Vec::new();
+    for found in t.range::<Grants>(key(&t, 0)) {
+        let (session, Grants { grants }) = found?;
+        stamps.extend(grants.iter().map(|grant| grant.stamp(session)));
+    }
+    Ok(stamps)
+}
+
 impl Grant {
-    fn is_expired(&self, now: i64) -> bool {
-        self.renewed_ns.saturating_add(GRANT_TIMEOUT_NS) <= now
+    fn stamp(&self, session: u64) -> RecordStamp {
+        RecordStamp { number: session, since_ns: self.renewed_ns }
     }
 }
 
-/// The sessions that have an expired grant.
-pub fn expired(records: &dyn Records, now: i64) -> Result<Vec<(u64, Grants)>, Abort> {
-    let t = Transaction::new(records);
-    let mut all = t.range::<Grants>(key(&t, 0)).collect::<Result<Vec<_>, _>>()?;
-    all.retain(|(_, all)| all.grants.iter().any(|grant| grant.is_expired(now)));
-    Ok(all)
+/// The rule below feature level 2.
+pub fn has_expired_by_clock(stamp: &RecordStamp, now: i64) -> bool {
+    stamp.since_ns.saturating_add(GRANT_TIMEOUT_NS) <= now
 }
 
-pub fn expire(t: &mut Transaction<'_>, now: i64) -> Result<(), Abort> {
-    for (session, Grants { mut grants }) in expired(t.records(), now)? {
-        grants
-            .extract_if(.., |grant| grant.is_expired(now))
-            .try_for_each(|grant| quota::reserve(t, grant.quota, -(grant.bytes as i64)))?;
-        t.put(key(t, session), (!grants.is_empty()).then_some(&Grants { grants }));
+pub fn expire(t: &mut Transaction<'_>, now: i64, expired: Option<&Expired>) -> Result<(), Abort> {
+    let has_expired = |stamp: RecordStamp| match expired {
+        Some(expired) => expired.records.contains(&stamp),
+        None => has_expired_by_clock(&stamp, now),
+    };
+    let all = t.range::<Grants>(key(t, 0)).collect::<Result<Vec<_>, _>>()?;
+    for (session, Grants { mut grants }) in all {
+        let ended =
+            Vec::from_iter(grants.extract_if(.., |grant| has_expired(grant.stamp(session))));
+        for grant in &ended {
+            quota::reserve(t, grant.quota, -(grant.bytes as i64))?;
+        }
+        if !ended.is_empty() {
+            t.put(key(t, session), (!grants.is_empty()).then_some(&Grants { grants }));
+        }
     }
     Ok(())
 }

@@ -24,7 +24,7 @@ use tokio::time::{Instant, sleep_until, timeout_at};
 
 use self::dependencies::{Blocker, Dependencies};
 pub use self::footprint::{Footprint, Item, ReadTracker};
-use crate::{LOCK_TIMEOUT_NS, ORPHAN_TIMEOUT_NS};
+use crate::ORPHAN_TIMEOUT_NS;
 
 /// Longest delay of a renewal's reply. Well within a lease, so that the next renewal is in time.
 const LONG_POLL_MAX: Duration = Duration::from_millis(300);
@@ -270,11 +270,9 @@ impl Leases {
         state.is_first || state.serving_since.is_some_and(|since| since.elapsed() >= timeout)
     }
 
-    /// Whether file locks are kept regardless of keep-alives, because their holders have not had a
-    /// full timeout to reach this leader.
-    pub fn is_in_lock_grace(&self) -> bool {
-        let timeout = Duration::from_nanos(LOCK_TIMEOUT_NS.unsigned_abs());
-        self.state.lock().serving_since.is_none_or(|since| since.elapsed() < timeout)
+    /// Since when mounts have been able to reach this leader without a break.
+    pub fn serving_since(&self) -> Option<Instant> {
+        self.state.lock().serving_since
     }
 
     /// Queues a mutation's invalidations for all other sessions, and records what depends on them.

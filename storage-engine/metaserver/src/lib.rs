@@ -3,7 +3,8 @@
 //! Server: `server` wires it up, `service` handles requests from mounts, `leases` keeps their
 //! caches coherent, `machine` is the Raft state machine, `table` its LSM tree, `gc` finds
 //! background work, `space` and `admission` keep the disk from filling up.
-//! The leader keeps `orphan_reports`, `lock_keepalives`, `deadlocks` and `fetch_claims` in memory.
+//! The leader keeps `orphan_reports`, `timeouts`, `deadlocks` and `fetch_claims` in memory, and
+//! `screen` applies that to mutations.
 //!
 //! Operations are pure functions over a `transaction` of `key`s and `record`s, and do not know
 //! which partition stores a record. A command passes through `batch`, `two_phase` (with
@@ -28,7 +29,6 @@ mod grants;
 mod inline;
 mod key;
 mod leases;
-mod lock_keepalives;
 mod machine;
 mod mutation;
 mod namespace;
@@ -40,10 +40,12 @@ mod read;
 mod record;
 mod record_locks;
 mod repair;
+mod screen;
 mod server;
 mod service;
 mod space;
 mod table;
+mod timeouts;
 mod transaction;
 mod trash;
 mod two_phase;
@@ -53,7 +55,7 @@ pub use blocks::{borrowed, garbage, reserved, shared};
 pub use cache_index::{file_pins, list_cached};
 pub use content::slices;
 pub use errno::Errno;
-pub use file_locks::{ABANDONED_LOCK_TIMEOUT_NS, LOCK_TIMEOUT_NS, conflicting_lock};
+pub use file_locks::{ABANDONED_LOCK_TIMEOUT_NS, LOCK_TIMEOUT_NS, conflicting_lock, try_set};
 pub use fragmented::{COMPACTION_DELAY_NS, fragmented};
 pub use free_blocks::{QUARANTINE_NS, REUSED_FROM};
 pub use grants::GRANT_TIMEOUT_NS;

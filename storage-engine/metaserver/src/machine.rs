@@ -6,6 +6,7 @@
 
 use std::io;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use curve_diskserver::CopysetState;
@@ -19,13 +20,14 @@ use curve_wire::feature_level::unknown_command;
 use curve_wire::file::MUTATION_WINDOW;
 use curve_wire::file::mutation::{Kind, Mutation, Response};
 use parking_lot::{Mutex, RwLock};
+use tokio::time::Instant;
 
 use crate::deadlocks::WaitGraph;
 use crate::fetch_claims::FetchClaims;
 use crate::leases::{Footprint, Item, Leases, ReadTracker};
-use crate::lock_keepalives::LockKeepalives;
 use crate::orphan_reports::OrphanReports;
 use crate::table::{Effect, IncomingTable, IncrementalParts, SnapshotParts, Table, Tables};
+use crate::timeouts::{LockKeepalives, RecordAges};
 use crate::{Outcome, execute_command};
 
 /// State shared between the state machine and the request handlers.
@@ -35,6 +37,7 @@ pub struct Replica {
     pub leases: Arc<Leases>,
     pub orphan_reports: Arc<Mutex<OrphanReports>>,
     pub lock_keepalives: Arc<Mutex<LockKeepalives>>,
+    pub record_ages: Arc<Mutex<RecordAges>>,
     pub lock_waits: Arc<Mutex<WaitGraph>>,
     pub fetch_claims: Arc<Mutex<FetchClaims>>,
     table: Arc<RwLock<Table>>,
@@ -43,6 +46,12 @@ pub struct Replica {
 impl Replica {
     pub fn table(&self) -> Table {
         self.table.read().clone()
+    }
+
+    /// How long a session could have sent this leader a keep-alive for its locks, and has not.
+    pub fn lock_silence(&self, session: SessionId) -> Duration {
+        let serving_since = self.leases.serving_since();
+        self.lock_keepalives.lock().silence(Instant::now(), serving_since, session)
     }
 
     /// Updates the lease state for the current term. Call it before acting as leader, and with
@@ -88,6 +97,7 @@ impl MetadataMachine {
             leases: Arc::default(),
             orphan_reports: Arc::default(),
             lock_keepalives: Arc::default(),
+            record_ages: Arc::default(),
             lock_waits: Arc::default(),
             fetch_claims: Arc::default(),
             table,

@@ -41,7 +41,8 @@ pub fn execute(
 }
 
 fn dispatch(t: &mut Transaction<'_>, mutation: Mutation, next_ino: Ino) -> Result<Output, Abort> {
-    let Mutation { kind, now_ns: now, session, partitions, .. } = mutation;
+    let Mutation { kind, now_ns: now, session, partitions, expired, .. } = mutation;
+    let expired = expired.as_ref();
     let partition = next_ino.partition();
     Ok(match kind {
         Kind::MakeRoot(permissions) => make_root(t, now, permissions)?.into(),
@@ -55,8 +56,13 @@ fn dispatch(t: &mut Transaction<'_>, mutation: Mutation, next_ino: Ino) -> Resul
         Kind::NoteAccess(request) => note_access(t, now, &request)?.into(),
         Kind::SetXattr(request) => set_xattr(t, now, request)?.into(),
         Kind::RemoveXattr(request) => remove_xattr(t, now, &request)?.into(),
-        Kind::ReserveBlocks(request) => blocks::reserve(t, now, session, request.for_move)?.into(),
-        Kind::ExpireReservations => blocks::expire(t, now)?.into(),
+        Kind::ReserveBlocks(request) => {
+            if expired.is_none() {
+                blocks::expire_by_clock(t, now, request.for_move)?;
+            }
+            blocks::reserve(t, now, session, request.for_move)?.into()
+        }
+        Kind::ExpireReservations => blocks::expire(t, now, expired)?.into(),
         Kind::Write(request) => content::write(t, now, session, request)?.into(),
         Kind::Allocate(request) => allocate(t, now, &request)?.into(),
         Kind::CopyRange(request) => content::copy(t, now, &request)?.into(),
@@ -67,7 +73,7 @@ fn dispatch(t: &mut Transaction<'_>, mutation: Mutation, next_ino: Ino) -> Resul
         Kind::KeepOrphans(inos) => orphans::keep_alive(t, now, &inos)?.into(),
         Kind::DeleteOrphans(inos) => orphans::delete(t, now, &inos)?.into(),
         Kind::DeleteClosed(files) => orphans::delete_closed(t, now, &files)?.into(),
-        Kind::Lock(request) => file_locks::set(t, now, partitions, &request)?.into(),
+        Kind::Lock(request) => file_locks::set(t, now, expired, partitions, &request)?.into(),
         Kind::KeepLocks => file_locks::keep_alive(t, now, partition, session)?.into(),
         Kind::EndSession => {
             file_locks::end(t, partition, session);
@@ -77,7 +83,7 @@ fn dispatch(t: &mut Transaction<'_>, mutation: Mutation, next_ino: Ino) -> Resul
         Kind::SetQuota(request) => quota::set(t, now, &request)?.into(),
         Kind::SetCeiling(ceiling) => quota::set_ceiling(t, ceiling)?.into(),
         Kind::ReserveQuota(request) => Granted(grants::reserve(t, now, request)?).into(),
-        Kind::ExpireGrants => grants::expire(t, now)?.into(),
+        Kind::ExpireGrants => grants::expire(t, now, expired)?.into(),
         Kind::Delegate(ino) => {
             delegation::begin(t, ino)?;
             InodeNumbers { first: next_ino }.into()

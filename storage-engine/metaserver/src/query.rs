@@ -11,7 +11,6 @@ use curve_wire::file::query::{
 use curve_wire::file::{CONTENTS_MAX, ENTRIES_MAX, IntentId, now_ns};
 use curve_wire::proto::{FileAttributes, ListDirectory, ReadFile};
 
-use crate::file_locks::BEFORE_ANY_TIMEOUT_NS;
 use crate::table::{Partition, Table};
 use crate::transaction::{Abort, Records};
 use crate::{
@@ -35,7 +34,6 @@ pub fn seconds_ago(seconds: u32) -> i64 {
 /// The leader's state, as far as a query depends on it.
 #[derive(Clone, Copy, Default)]
 pub struct Conditions {
-    pub is_in_lock_grace: bool,
     /// Inline data above which cold files are packed.
     pub inline_bytes_max: u64,
     pub orphan_report_age: Option<Duration>,
@@ -82,6 +80,8 @@ pub struct Source<'a> {
     /// The same records, through the tracker of the query's reads.
     pub records: &'a dyn Records,
     pub conditions: Conditions,
+    /// How long a session has sent no keep-alive for its locks.
+    pub lock_silence: &'a dyn Fn(u64) -> Duration,
 }
 
 pub fn run_query(source: &Source<'_>, query: ReadOnly) -> Result<Reply, Abort> {
@@ -103,8 +103,7 @@ pub fn run_query(source: &Source<'_>, query: ReadOnly) -> Result<Reply, Abort> {
             slices: slices(view, Ino(ino), at, len, SLICES_MAX)?,
         }),
         ReadOnly::Lock(request) => {
-            let now = if conditions.is_in_lock_grace { BEFORE_ANY_TIMEOUT_NS } else { now_ns() };
-            let held = conflicting_lock(view, now, stored.session(), &request)?;
+            let held = conflicting_lock(view, &request, source.lock_silence)?;
             Reply::Lock(held.map(|(lock, session)| HeldLock { lock, session: SessionId(session) }))
         }
         ReadOnly::Quota(ino) => {
@@ -129,7 +128,9 @@ pub fn run_query(source: &Source<'_>, query: ReadOnly) -> Result<Reply, Abort> {
         ReadOnly::Reserved(from) => Reply::Reserved(reserved(view, partition, from, BLOCKS_MAX)?),
         ReadOnly::Shared(from) => Reply::Shared(shared(view, partition, from, BLOCKS_MAX)?),
         ReadOnly::Intents(age_s) => {
-            let intents = unfinished(stored, seconds_ago(age_s))?;
+            // After a step of the clock, an intent can appear to begin in the future.
+            let since_ns = if age_s == 0 { i64::MAX } else { seconds_ago(age_s) };
+            let intents = unfinished(stored, since_ns)?;
             Reply::Intents(intents.into_iter().map(IntentId).collect())
         }
         ReadOnly::Fragmented => Reply::Fragmented(fragmented(view, now_ns(), FILES_MAX)?),

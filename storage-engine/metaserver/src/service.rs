@@ -12,30 +12,27 @@ use tokio::time::Instant;
 use bytes::Bytes;
 use curve_diskserver::{authorize, leader};
 use curve_raft::{GroupHandle, RaftHost, in_thread};
-use curve_types::planted::{self, Bug};
 use curve_types::{ChunkKey, CopysetId, Ino, SessionId, VolumeId};
 use curve_wire::auth::Principal;
 use curve_wire::chunk::{
     ChunkError, ChunkRange, Command, KIND_PROPOSE, Writer, decode_reply, encode_reply,
 };
-use curve_wire::file::mutation::{self, Failure, Kind, Mutation};
+use curve_wire::file::mutation::{self, Kind, Mutation};
 use curve_wire::file::query::{self, LeaderUpdate, ReadOnly, Renewal, Reply};
 use curve_wire::file::{BATCH_MUTATIONS_MAX, Conflict, IntentId, KIND_QUERY, QueryRequest, now_ns};
 use curve_wire::frame::Frame;
-use curve_wire::proto::{LockFile, RecordsFill};
+use curve_wire::proto::RecordsFill;
 use curve_wire::rpc::{Replier, Request, Service};
 use curve_wire::with_causes;
 use parking_lot::RwLock;
 use prometheus_client::metrics::counter::Counter;
 
 use crate::admission::{self, ShortCopysets};
-use crate::delegation::owner;
-use crate::file_locks::holders;
 use crate::leases::{Delay, Item, ReadTracker};
 use crate::machine::Replica;
 use crate::query::{Conditions, Source, is_scan, run_query, subject};
+use crate::screen::Screen;
 use crate::space::Space;
-use crate::table::Table;
 use crate::transaction::Abort;
 use crate::{Errno, inline};
 
@@ -155,7 +152,14 @@ impl FileService {
         };
         replica.state.read().check_read(range.key.volume, writer.session, writer.epoch)?;
         let mutation = decode_mutation(&data).map_err(|error| malformed(&error))?;
-        match screen(&group, &replica, range.key, writer.session, mutation).await? {
+        let screen = Screen {
+            group: &group,
+            replica: &replica,
+            partition: range.key,
+            session: writer.session,
+            feature_level: self.feature_level.load(Ordering::Relaxed),
+        };
+        match screen.run(mutation).await? {
             ControlFlow::Break(response) => Ok(encode_ok(response.encode())),
             ControlFlow::Continue(mutation) => {
                 self.mutate(&group, &replica, range, writer, mutation).await
@@ -278,7 +282,6 @@ impl FileService {
     fn conditions(&self, replica: &Replica, partition: ChunkKey, query: &ReadOnly) -> Conditions {
         let mut conditions = Conditions::default();
         match query {
-            ReadOnly::Lock(_) => conditions.is_in_lock_grace = replica.leases.is_in_lock_grace(),
             ReadOnly::Packable => conditions.inline_bytes_max = self.space.inline_bytes_max(),
             ReadOnly::Orphans(_) | ReadOnly::OrphanReportAge
                 if replica.leases.knows_all_mounts() =>
@@ -306,8 +309,8 @@ impl FileService {
         let is_scan = is_scan(&query);
         let is_point_read = matches!(query, ReadOnly::LookUp(..) | ReadOnly::Attributes(_));
         let conditions = self.conditions(replica, partition, &query);
-        let table = replica.table();
-        let find = move || read_records(copyset, &table, &request, number, query, conditions);
+        let own = replica.clone();
+        let find = move || read_records(copyset, &own, &request, number, query, conditions);
         // Point reads run inline, as they do for mutations: a thread handoff would cost more.
         let (mut response, read) = if is_point_read { find() } else { in_thread(find).await }?;
         if let Some(lease) = lease {
@@ -328,7 +331,7 @@ impl FileService {
 /// Runs a query on a snapshot of a partition. Also returns what it has read.
 fn read_records(
     copyset: CopysetId,
-    table: &Table,
+    replica: &Replica,
     request: &QueryRequest,
     number: u16,
     query: ReadOnly,
@@ -336,10 +339,12 @@ fn read_records(
 ) -> Result<(query::Response, Vec<Item>), ChunkError> {
     use query::Failure::{Conflict as Blocked, Refused};
     let volume = request.partition.volume;
+    let table = &replica.table();
     let snapshot = &table.partition(volume, number).for_session(request.session);
     let index = snapshot.applied().map_err(|error| read_failed(copyset, &error))?;
     let tracker = ReadTracker::new(snapshot);
-    let source = Source { table, volume, snapshot, records: &tracker, conditions };
+    let lock_silence = &|session| replica.lock_silence(SessionId(session));
+    let source = Source { table, volume, snapshot, records: &tracker, conditions, lock_silence };
     let result = match run_query(&source, query) {
         Ok(reply) => Ok(reply),
         Err(Abort::Refused(errno)) => Err(Refused(errno.0)),
@@ -350,57 +355,6 @@ fn read_records(
         Err(Abort::Read(error)) => return Err(read_failed(copyset, &error)),
     };
     Ok((query::Response { index, is_leased: false, result }, tracker.into_items()))
-}
-
-/// The leader's part in the few mutations that depend on its memory. Returns either the response,
-/// or the mutation to log.
-async fn screen(
-    group: &GroupHandle,
-    replica: &Replica,
-    key: ChunkKey,
-    session: SessionId,
-    mut mutation: Mutation,
-) -> Result<ControlFlow<mutation::Response, Mutation>, ChunkError> {
-    let failed = |error| read_failed(group.id(), &error);
-    if matches!(mutation.kind, Kind::KeepLocks | Kind::Lock(_)) {
-        replica.lock_keepalives.lock().on_keepalive(Instant::now(), session);
-    }
-    match mutation.kind {
-        Kind::EndSession => replica.orphan_reports.lock().on_idle(key, session),
-        // A mount may end only its own delegations.
-        Kind::RevokeDelegation(ino, _) => mutation.kind = Kind::ReturnDelegation(ino),
-        Kind::Recall(ino) if group.watch().borrow().is_leader => {
-            replica.observe_term(group, false).map_err(failed)?;
-            match recall(replica, key, session, ino).await.map_err(failed)? {
-                Recall::NotNeeded => {
-                    return Ok(ControlFlow::Break(mutation::Response::applied(Vec::new(), ())));
-                }
-                Recall::Pending => {
-                    let conflict = Failure::Conflict(Conflict::Delegated(ino));
-                    return Ok(ControlFlow::Break(mutation::Response::failed(conflict)));
-                }
-                Recall::Unresponsive(owner) => {
-                    tracing::info!(
-                        copyset = %group.id(), %ino, revoked = %owner,
-                        "revoking the delegation of an unresponsive mount"
-                    );
-                    mutation.kind = Kind::RevokeDelegation(ino, owner);
-                }
-            }
-        }
-        // With an intent, an earlier step has already found that the holder timed out.
-        Kind::Lock(lock)
-            if !lock.release
-                && mutation.intent.is_none()
-                && is_held(group, replica, key, session, &lock).await? =>
-        {
-            let mut response = mutation::Response::failed(Failure::Refused(Errno::EAGAIN.0));
-            response.request_id = mutation.request_id;
-            return Ok(ControlFlow::Break(response));
-        }
-        _ => {}
-    }
-    Ok(ControlFlow::Continue(mutation))
 }
 
 /// Proposes a command, and returns its encoded reply once it is applied.
@@ -433,7 +387,7 @@ fn delay_for_mutation(
 }
 
 /// Updates the leader's state with the outcome of a proposal or a barrier, and passes it on.
-fn observe_outcome<T>(
+pub fn observe_outcome<T>(
     group: &GroupHandle,
     replica: &Replica,
     outcome: Result<T, ChunkError>,
@@ -446,63 +400,6 @@ fn observe_outcome<T>(
     replica.observe_term(group, true).map_err(|error| read_failed(group.id(), &error))?;
     replica.leases.note_served();
     Ok(served)
-}
-
-/// Whether the request conflicts with a lock that must not time out yet; see `file_locks`.
-async fn is_held(
-    group: &GroupHandle,
-    replica: &Replica,
-    key: ChunkKey,
-    requester: SessionId,
-    request: &LockFile,
-) -> Result<bool, ChunkError> {
-    // Also keeps the request out of the log during an outage, where it would precede keep-alives.
-    observe_outcome(group, replica, leader::barrier(group).await)?;
-    let number = u16::try_from(key.index.0).map_err(|_| ChunkError::BadRequest)?;
-    let partition = replica.table().partition(key.volume, number).for_session(requester);
-    let holders = match holders(&partition, request) {
-        Err(Abort::Read(error)) => return Err(read_failed(group.id(), &error)),
-        // The state machine reports any other refusal.
-        found => found.unwrap_or_default(),
-    };
-    let is_in_grace = replica.leases.is_in_lock_grace();
-    let keepalives = replica.lock_keepalives.lock();
-    let is_alive = |holder| {
-        keepalives.is_alive(Instant::now(), holder) && !planted::has(Bug::BreakLocksByWallClock)
-    };
-    Ok(holders.into_iter().any(|holder| is_in_grace || is_alive(holder)))
-}
-
-/// The result of recalling a directory's delegation.
-enum Recall {
-    /// The directory is not delegated, or is delegated to the requester.
-    NotNeeded,
-    /// The owner has been asked to return it.
-    Pending,
-    /// The delegation can be revoked from this session.
-    Unresponsive(SessionId),
-}
-
-async fn recall(
-    replica: &Replica,
-    key: ChunkKey,
-    requester: SessionId,
-    directory: Ino,
-) -> io::Result<Recall> {
-    let Ok(number) = u16::try_from(key.index.0) else { return Ok(Recall::NotNeeded) };
-    let table = replica.table();
-    let found = in_thread(move || {
-        let owner = owner(&table.partition(key.volume, number), directory)?;
-        Ok(owner.map(|owner| (owner, table.has_session(key.volume, owner))))
-    });
-    match found.await {
-        Err(Abort::Read(error)) => Err(error),
-        Ok(Some((owner, is_known))) if owner != requester => {
-            let is_unresponsive = !is_known || !replica.leases.recall(owner, directory);
-            Ok(if is_unresponsive { Recall::Unresponsive(owner) } else { Recall::Pending })
-        }
-        _ => Ok(Recall::NotNeeded),
-    }
 }
 
 /// Encodes a successful reply.
@@ -525,7 +422,7 @@ fn register_in_lease(
     });
 }
 
-fn read_failed(copyset: CopysetId, error: &io::Error) -> ChunkError {
+pub fn read_failed(copyset: CopysetId, error: &io::Error) -> ChunkError {
     tracing::error!(%copyset, %error, "failed to read metadata records");
     ChunkError::Damaged
 }

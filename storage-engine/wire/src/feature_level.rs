@@ -63,8 +63,9 @@ pub enum Feature {
     PagedStore,
     /// Every MDS keeps copies of the PersistentVolumes in a file.
     SavedManifests,
-    /// The collector ends expired block reservations, which otherwise only a new one does.
-    ReservationExpiry,
+    /// The leader logs which locks, block reservations and quota grants have timed out, and the
+    /// collector ends reservations, which otherwise only a new one does.
+    LoggedTimeouts,
 }
 
 impl Feature {
@@ -92,7 +93,7 @@ impl Feature {
             | Self::ResumableSnapshots
             | Self::PagedStore
             | Self::SavedManifests
-            | Self::ReservationExpiry
+            | Self::LoggedTimeouts
             | Self::LifecycleCursor => 2,
         }
     }

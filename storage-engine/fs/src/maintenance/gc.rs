@@ -18,7 +18,7 @@ use curve_wire::proto::{ForgetBlocks, OrphanFile};
 use futures::TryStreamExt;
 use tokio::time::sleep;
 
-use self::readiness::{BlockRule, OrphanRule};
+use self::readiness::{BlockRule, OrphanRule, READS_WITHIN};
 use crate::blocks::BlockStore;
 use crate::error::FsError;
 use crate::metadata::{MetadataSession, two_phase};
@@ -42,7 +42,7 @@ pub async fn collect(
     let target = Ino::new(partition, 0);
     // Continue after errors: a step can depend on another partition that is unavailable.
     let mut result = two_phase::resolve_all(&session.files, partition, ABANDONED_AFTER_S).await;
-    if session.placement.has_feature(Feature::ReservationExpiry) {
+    if session.placement.has_feature(Feature::LoggedTimeouts) {
         let expired = session.mutate(Request::INTERNAL, target, mutation::ExpireReservations).await;
         result = result.and(expired.map(drop));
     }
@@ -130,7 +130,7 @@ async fn collect_blocks(
     }
     let next = (pages.len() == PAGES_MAX).then_some(from);
     if !pages.is_empty() {
-        sleep(rule.delay()).await;
+        sleep(READS_WITHIN).await;
     }
     for page in pages {
         delete_page(session, store, target, page, listed_at).await?;

@@ -142,24 +142,25 @@ async fn stale_replies_and_superseded_leases_are_not_cacheable() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_lock_grace_lasts_a_minute_from_the_first_request_served_after_an_outage() {
+async fn the_time_of_service_counts_from_the_first_request_served_after_an_outage() {
     let leases = cached().await;
+    let served_s = || leases.serving_since().map(|since| since.elapsed().as_secs());
     let elected = |leases: &Leases| leases.observe_term(2, true, || Ok(10)).expect("read");
     leases.note_served();
     for interrupt in [elected, Leases::note_outage] {
         interrupt(&leases);
-        for (seconds, is_in_grace) in [(600, true), (59, true), (1, false)] {
+        for (seconds, expected) in [(600, 0), (59, 59), (1, 60)] {
             for _ in 0..seconds {
                 tokio::time::advance(Duration::from_secs(1)).await;
                 leases.note_running();
             }
             leases.note_served();
-            assert_eq!(leases.is_in_lock_grace(), is_in_grace, "after {seconds} s");
+            assert_eq!(served_s(), Some(expected), "after {seconds} s");
         }
     }
     tokio::time::advance(Duration::from_secs(100)).await;
     leases.note_served();
-    assert!(leases.is_in_lock_grace(), "the process was stopped");
+    assert_eq!(served_s(), Some(0), "the process was stopped");
 }
 
 #[tokio::test(start_paused = true)]

@@ -150,6 +150,8 @@ pub struct Mutation {
     pub intent: Option<Intent>,
     /// The partition count of the file system.
     pub partitions: u32,
+    /// The leader's decision on timeouts. Without one, they go by `now_ns`.
+    pub expired: Option<proto::Expired>,
 }
 
 impl Mutation {
@@ -163,6 +165,7 @@ impl Mutation {
             write_back: None,
             intent: None,
             partitions: 0,
+            expired: None,
         }
     }
 }

@@ -276,6 +276,12 @@ fn operations_keep_their_bytes() {
     check_mutation(Mutation::new(ForgetIntent(INTENT)), "c80209");
     check_mutation(Mutation::new(ExpireGrants), "e80201");
     check_mutation(Mutation::new(ExpireReservations), "900901");
+    let records = vec![crate::proto::RecordStamp { number: 64, since_ns: 0 }];
+    let expired = Some(crate::proto::Expired { sessions: vec![3], records });
+    check_mutation(
+        Mutation { expired, ..Mutation::new(ExpireGrants) },
+        "e80201f20b070a010312020840",
+    );
     check_mutation(Mutation::new(DeleteClosed(vec![Default::default()])), "fa02020a00");
     check_mutation(Mutation::new(ForgetCached(vec![Default::default()])), "8a03020a00");
 }
@@ -286,6 +292,7 @@ fn the_context_of_a_mutation_keeps_its_bytes() {
     let write_back =
         WriteBack { number: 5, at_ns: 6, ino: INO, delegation: Some(Ino(8)), skips_recall: true };
     let mutation = Mutation {
+        expired: None,
         kind: Kind::KeepLocks,
         now_ns: 1,
         session: 2,

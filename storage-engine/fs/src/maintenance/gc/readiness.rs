@@ -21,6 +21,9 @@ const KEEPALIVES_WITHIN: Duration = Duration::from_secs(2 * KEEPALIVE_PERIOD.as_
 const REPORTS_WITHIN: Duration = Duration::from_secs(4 * ORPHAN_REPORT_PERIOD.as_secs());
 /// For an `open` that has looked up the file just before its removal.
 const OPEN_WITHIN: Duration = Duration::from_secs(2);
+/// The time from the end of a listing of blocks to the first deletion. Format 0 waits too, because
+/// its grace period goes by a wall clock.
+pub const READS_WITHIN: Duration = Duration::from_secs(2 * SLICES_VALID_FOR.as_secs());
 const POLL: Duration = Duration::from_secs(1);
 
 /// The evidence that no mount has an orphan open.
@@ -94,14 +97,6 @@ pub enum BlockRule {
 impl BlockRule {
     pub fn of(has_format_1: bool) -> Self {
         if has_format_1 { Self::AfterReads } else { Self::AfterGrace }
-    }
-
-    /// The time from the end of the listing to the first deletion.
-    pub fn delay(self) -> Duration {
-        match self {
-            Self::AfterReads => 2 * SLICES_VALID_FOR,
-            Self::AfterGrace => Duration::ZERO,
-        }
     }
 }
 

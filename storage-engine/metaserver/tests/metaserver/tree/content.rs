@@ -8,7 +8,8 @@ use curve_metaserver::{
 use curve_types::{CHUNK_SIZE, Ino};
 use curve_wire::file::{FRAGMENTED, RESERVATION_TTL};
 use curve_wire::proto::{
-    CompactFile, ForgetBlocks, ReserveBlocks, SetAttributes, Slice, WriteFile, mutation::Kind,
+    CompactFile, Expired, ForgetBlocks, Mutation, RecordStamp, ReserveBlocks, SetAttributes, Slice,
+    WriteFile, mutation::Kind,
 };
 use proptest::prelude::*;
 
@@ -189,24 +190,37 @@ fn an_idle_fragmented_file_is_due_until_it_is_compacted() {
 
 #[test]
 fn an_uploaded_block_is_garbage_only_once_its_reservation_expires() {
-    expire_with(&Kind::ReserveBlocks(ReserveBlocks::default()));
-    expire_with(&Kind::ExpireReservations(true));
-}
-
-fn expire_with(expiry: &Kind) {
     let mut file = File::new();
     let reserved_for = RESERVATION_TTL.as_nanos() as i64;
     let blocks = [file.upload(1), file.upload(1)];
     for (block, later, is_over) in [(blocks[0], reserved_for - 100, false), (blocks[1], 100, true)]
     {
         file.memory.now_ns += later;
-        file.memory.change(expiry.clone()).expect("expire");
+        file.memory.change(Kind::ReserveBlocks(ReserveBlocks::default())).expect("reserve");
         let unused = refusal(garbage(&file.memory, 0, 0, i64::MAX, usize::MAX)).expect("list");
         let slices = vec![Slice { at: 0, len: 5, block, offset: 0, ..Slice::default() }];
         let request = WriteFile { ino: file.ino.0, slices, ..WriteFile::default() };
         let is_refused = file.memory.change(Kind::Write(request)).is_err();
         assert_eq!((unused.contains(&block), is_refused), (is_over, is_over));
     }
+}
+
+#[test]
+fn with_the_leaders_list_the_clock_ends_no_reservation() {
+    let mut file = File::new();
+    let number = file.upload(1);
+    let since_ns = file.memory.now_ns;
+    file.memory.now_ns += 2 * RESERVATION_TTL.as_nanos() as i64;
+    let mut garbage_after = |kind: Kind, records: Vec<RecordStamp>| {
+        let expired = Some(Expired { sessions: Vec::new(), records });
+        file.memory.change(Mutation { expired, ..kind.into() }).expect("execute");
+        refusal(garbage(&file.memory, 0, 0, i64::MAX, usize::MAX)).expect("list").len()
+    };
+    assert_eq!(garbage_after(Kind::ReserveBlocks(ReserveBlocks::default()), Vec::new()), 0);
+    let earlier = RecordStamp { number, since_ns: since_ns - 1 };
+    assert_eq!(garbage_after(Kind::ExpireReservations(true), vec![earlier]), 0);
+    let listed = RecordStamp { number, since_ns };
+    assert_eq!(garbage_after(Kind::ExpireReservations(true), vec![listed]), 64);
 }
 
 #[test]

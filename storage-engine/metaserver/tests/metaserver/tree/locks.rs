@@ -1,10 +1,13 @@
 //! File locks conflict as in Linux, and can be broken once their owner is gone.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
-use curve_metaserver::{ABANDONED_LOCK_TIMEOUT_NS, Errno, LOCK_TIMEOUT_NS, conflicting_lock};
+use curve_metaserver::{
+    ABANDONED_LOCK_TIMEOUT_NS, Errno, LOCK_TIMEOUT_NS, conflicting_lock, try_set,
+};
 use curve_types::Ino;
-use curve_wire::proto::{KeepLocks, LockFile, mutation::Kind};
+use curve_wire::proto::{Expired, KeepLocks, LockFile, Mutation, mutation::Kind};
 use proptest::prelude::*;
 
 use crate::tree::memory::{Memory, refusal};
@@ -57,7 +60,7 @@ proptest! {
         for step in &steps {
             memory.session = step.session;
             let in_the_way = conflicts(&model, step);
-            let found = conflicting_lock(&memory, memory.now_ns, step.session, &request(ino, step));
+            let found = conflicting_lock(&memory, &request(ino, step), |_| Duration::ZERO);
             prop_assert_eq!(refusal(found).expect("look").is_some(), in_the_way);
             let done = memory.change(Kind::Lock(request(ino, step))).map(|_| ());
             if in_the_way && !step.release {
@@ -148,4 +151,38 @@ fn a_mount_does_not_break_its_own_locks() {
     memory.change(exclusive(1)).expect("lock");
     memory.now_ns += LOCK_TIMEOUT_NS;
     assert_eq!(memory.change(exclusive(2)).map(drop), Err(Errno::EAGAIN));
+}
+
+/// Tries a request as the leader does, and then executes it with the leader's decision.
+fn lock_after_silence(memory: &mut Memory, request: LockFile, seconds: u64) -> Result<(), Errno> {
+    let tried = try_set(memory, &request, |_| Duration::from_secs(seconds));
+    let (sessions, predicted) = refusal(tried).expect("try");
+    let expired = Some(Expired { sessions, records: Vec::new() });
+    let done = memory.change(Mutation { expired, ..Kind::Lock(request).into() }).map(drop);
+    assert_eq!(done.err(), predicted);
+    done
+}
+
+#[test]
+fn a_step_of_the_clock_neither_breaks_nor_keeps_a_lock() {
+    for step_ns in [2 * ABANDONED_LOCK_TIMEOUT_NS, -2 * ABANDONED_LOCK_TIMEOUT_NS] {
+        let mut memory = Memory::new();
+        let [full, locked] = ["full", "locked"]
+            .map(|name| memory.make(Ino::ROOT, name, libc::S_IFREG | 0o644).expect("make"));
+        let shared = |owner| LockFile { ino: full.0, owner, last: 9, ..LockFile::default() };
+        let exclusive = LockFile { ino: locked.0, exclusive: true, ..shared(0) };
+        (0..1024).for_each(|owner| drop(memory.change(Kind::Lock(shared(owner))).expect("lock")));
+        memory.session = 2;
+        memory.change(Kind::Lock(exclusive)).expect("lock");
+        memory.now_ns += step_ns;
+        memory.session = 3;
+        for (seconds, is_held) in [(59, true), (60, false)] {
+            let found = conflicting_lock(&memory, &exclusive, |_| Duration::from_secs(seconds));
+            assert_eq!(refusal(found).expect("look").is_some(), is_held);
+        }
+        assert_eq!(lock_after_silence(&mut memory, exclusive, 59), Err(Errno::EAGAIN));
+        assert_eq!(lock_after_silence(&mut memory, exclusive, 60), Ok(()));
+        assert_eq!(lock_after_silence(&mut memory, shared(0), 3599), Err(Errno::ENOLCK));
+        assert_eq!(lock_after_silence(&mut memory, shared(0), 3600), Ok(()));
+    }
 }

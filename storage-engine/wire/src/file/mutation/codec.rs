@@ -56,7 +56,7 @@ impl Mutation {
 
 impl From<Mutation> for proto::Mutation {
     fn from(mutation: Mutation) -> Self {
-        let Mutation { kind, now_ns, session, request_id, lease, write_back, intent, partitions } =
+        let Mutation { kind, now_ns, session, request_id, lease, write_back, intent, .. } =
             mutation;
         Self {
             now_ns,
@@ -73,7 +73,8 @@ impl From<Mutation> for proto::Mutation {
             }),
             intent: intent.as_ref().map_or(0, |intent| intent.id.0),
             remote_records: intent.map_or_else(Vec::new, |intent| intent.remote_records),
-            partitions,
+            partitions: mutation.partitions,
+            expired: mutation.expired,
             kind: encode_kind(kind),
         }
     }
@@ -98,6 +99,7 @@ impl From<proto::Mutation> for Mutation {
             }),
             intent: nonzero(wire.intent).map(|id| Intent { id: IntentId(id), remote_records }),
             partitions,
+            expired: wire.expired,
         }
     }
 }

@@ -1,0 +1,124 @@
+//! Measures the timeouts of file locks, block reservations and quota grants on the monotonic clock.
+//!
+//! Their records have the wall-clock time of a leader. A step of that clock, or a next leader whose
+//! clock differs, would end them while a mount still relies on them. So the leader decides which
+//! have expired, and logs that with the mutation.
+
+use std::collections::HashMap;
+use std::time::Duration;
+
+use curve_types::{SessionId, VolumeId};
+use curve_wire::file::RESERVATION_TTL;
+use curve_wire::proto::RecordStamp;
+use tokio::time::Instant;
+
+use crate::{ABANDONED_LOCK_TIMEOUT_NS, GRANT_TIMEOUT_NS};
+
+const KEEPALIVES_KEPT_FOR: Duration =
+    Duration::from_nanos(ABANDONED_LOCK_TIMEOUT_NS.unsigned_abs());
+/// Records that one mutation ends. For reservations that writes up to 2,048 records.
+const EXPIRED_MAX: usize = 32;
+
+/// When this replica last received a sign that a session still holds its file locks.
+#[derive(Default)]
+pub struct LockKeepalives(HashMap<SessionId, Instant>);
+
+impl LockKeepalives {
+    pub fn on_keepalive(&mut self, now: Instant, session: SessionId) {
+        if self.0.insert(session, now).is_none() {
+            self.0.retain(|_, last| now < *last + KEEPALIVES_KEPT_FOR);
+        }
+    }
+
+    pub fn on_end(&mut self, session: SessionId) {
+        self.0.remove(&session);
+    }
+
+    /// No keep-alives arrive during an outage, so only the time since `serving_since` counts.
+    pub fn silence(
+        &self,
+        now: Instant,
+        serving_since: Option<Instant>,
+        session: SessionId,
+    ) -> Duration {
+        let Some(serving_since) = serving_since else { return Duration::ZERO };
+        now - self.0.get(&session).map_or(serving_since, |last| serving_since.max(*last))
+    }
+}
+
+/// A kind of record that ends a fixed time after it was stamped.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
+pub enum Expiring {
+    /// By the first block number.
+    Reservation,
+    /// By session.
+    Grant,
+}
+
+impl Expiring {
+    fn lifetime(self) -> Duration {
+        match self {
+            Self::Reservation => RESERVATION_TTL,
+            Self::Grant => Duration::from_nanos(GRANT_TIMEOUT_NS.unsigned_abs()),
+        }
+    }
+}
+
+/// The records of one kind in one partition of a file system.
+pub type RecordSet = (VolumeId, u16, Expiring);
+
+/// When this replica first saw each record. Followers keep track too, so that a change of leader
+/// delays nothing.
+#[derive(Default)]
+pub struct RecordAges(HashMap<RecordSet, Vec<(RecordStamp, Instant)>>);
+
+impl RecordAges {
+    /// `found` has all records that exist. `now` must be a time after they were read.
+    pub fn on_scan(&mut self, now: Instant, found: Vec<(RecordSet, Vec<RecordStamp>)>) {
+        let mut before = std::mem::take(&mut self.0);
+        for (set, stamps) in found {
+            let known: HashMap<RecordStamp, Instant> =
+                before.remove(&set).into_iter().flatten().collect();
+            let dated = |stamp| (stamp, known.get(&stamp).copied().unwrap_or(now));
+            self.0.insert(set, stamps.into_iter().map(dated).collect());
+        }
+    }
+
+    pub fn expired(&self, now: Instant, set: RecordSet) -> Vec<RecordStamp> {
+        let all = self.0.get(&set).into_iter().flatten();
+        let expired = all.filter(|(_, seen_at)| *seen_at + set.2.lifetime() <= now);
+        expired.map(|(stamp, _)| *stamp).take(EXPIRED_MAX).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_session_is_silent_only_while_the_leader_serves() {
+        let start = Instant::now();
+        let at = |seconds| start + Duration::from_secs(seconds);
+        let mut keepalives = LockKeepalives::default();
+        keepalives.on_keepalive(at(20), SessionId(1));
+        let silence = |since, session| keepalives.silence(at(100), since, SessionId(session));
+        assert_eq!(silence(Some(at(0)), 1).as_secs(), 80);
+        assert_eq!(silence(Some(at(0)), 2).as_secs(), 100);
+        assert_eq!(silence(Some(at(90)), 1).as_secs(), 10);
+        assert_eq!(silence(None, 1).as_secs(), 0);
+    }
+
+    #[test]
+    fn a_record_ages_from_its_first_scan_whatever_its_stamp_says() {
+        let start = Instant::now();
+        let set = (VolumeId::from_bytes([1; 16]), 0, Expiring::Reservation);
+        let [ancient, future, renewed] = [(0, i64::MIN), (64, i64::MAX), (0, 5)]
+            .map(|(number, since_ns)| RecordStamp { number, since_ns });
+        let mut ages = RecordAges::default();
+        ages.on_scan(start, vec![(set, vec![ancient, future])]);
+        assert_eq!(ages.expired(start + RESERVATION_TTL / 2, set), []);
+        assert_eq!(ages.expired(start + RESERVATION_TTL, set), [ancient, future]);
+        ages.on_scan(start + RESERVATION_TTL / 2, vec![(set, vec![renewed, future])]);
+        assert_eq!(ages.expired(start + RESERVATION_TTL, set), [future]);
+    }
+}
