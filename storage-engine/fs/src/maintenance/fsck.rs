@@ -68,9 +68,9 @@ async fn check_within(
         return Ok((first, count));
     }
     tokio::time::sleep(PAUSE).await;
-    // An unfinished two-phase commit is not a fault.
+    // An unfinished two-phase commit is not a fault. Its age would depend on wall clocks.
     for partition in 0..source.partition_count().await? {
-        source.resolve_intents(partition, PAUSE.as_secs() as u32).await?;
+        source.resolve_intents(partition).await?;
     }
     // Only a scan finds all names of an inode: the first can miss one in a new directory.
     let suspects: BTreeSet<Ino> = first.iter().map(|fault| fault.problem.subject()).collect();
@@ -104,8 +104,8 @@ async fn collect_facts(
         let inodes = scan::read_inodes(source, &sink, sender).err_into();
         let (directories, count) = tokio::try_join!(directories, inodes)?;
         let (sender, receiver) = mpsc::channel(QUEUE_LEN);
-        let feed = in_thread(limits, move || {
-            directories.try_for_each(|row| pass_on(&sender, Fact::decode(row).0))
+        let feed = produce(limits, directories, sender, |sorted, emit| {
+            sorted.try_for_each(|row| emit(Fact::decode(row).0))
         });
         tokio::try_join!(feed, scan::read_entries(source, &sink, receiver).err_into())?;
         Ok(count)
@@ -119,14 +119,20 @@ fn sort_facts(
     is_wanted: impl Fn(Ino) -> bool + Send + 'static,
 ) -> (mpsc::Sender<Facts>, impl Future<Output = Result<Sorted, CheckError>>) {
     let (sender, mut receiver) = mpsc::channel::<Facts>(QUEUE_LEN);
-    let mut sorter = Sorter::new(limits.clone());
-    let sorted = in_thread(limits, move || {
-        while let Some(facts) = receiver.blocking_recv() {
-            let mut wanted = facts.into_iter().filter(|(ino, _)| is_wanted(*ino));
-            wanted.try_for_each(|(ino, fact)| sorter.push(fact.encode(ino)))?;
+    let limits = limits.clone();
+    let sorted = async move {
+        let mut sorter = Sorter::new(limits.clone());
+        while let Some(mut facts) = receiver.recv().await {
+            facts.retain(|(ino, _)| is_wanted(*ino));
+            let is_brief = sorter.has_room_for(facts.len());
+            let push = move || {
+                facts.into_iter().try_for_each(|(ino, fact)| sorter.push(fact.encode(ino)))?;
+                Ok(sorter)
+            };
+            sorter = run_blocking(&limits, is_brief, push).await?;
         }
-        sorter.finish()
-    });
+        run_blocking(&limits, sorter.is_small(), move || sorter.finish()).await
+    };
     (sender, sorted)
 }
 
@@ -138,7 +144,7 @@ async fn find_faults(
 ) -> Result<Vec<Fault>, CheckError> {
     let mut recheck = Recheck::new(source).await?;
     let (sender, mut receiver) = mpsc::channel(QUEUE_LEN);
-    let merge = in_thread(limits, move || suspects::find(&sorted, |it| pass_on(&sender, it)));
+    let merge = produce(limits, sorted, sender, |sorted, emit| suspects::find(sorted, emit));
     let mut faults = Vec::new();
     let confirm = async {
         while let Some(suspect) = receiver.recv().await {
@@ -150,17 +156,45 @@ async fn find_faults(
     Ok(faults)
 }
 
-/// Fails only to end a thread whose check has failed already.
-fn pass_on<T>(sender: &mpsc::Sender<T>, item: T) -> io::Result<()> {
-    sender.blocking_send(item).map_err(|_| io::ErrorKind::BrokenPipe.into())
+/// Sends what `visit` finds in the rows.
+async fn produce<T: Send + 'static>(
+    limits: &Limits,
+    sorted: Sorted,
+    sender: mpsc::Sender<T>,
+    visit: fn(&Sorted, &mut dyn FnMut(T) -> io::Result<()>) -> io::Result<()>,
+) -> Result<(), CheckError> {
+    if !sorted.is_small() {
+        // A send fails only to end a thread whose check has failed already.
+        let mut emit =
+            move |item| sender.blocking_send(item).map_err(|_| io::ErrorKind::BrokenPipe.into());
+        return run_blocking(limits, false, move || visit(&sorted, &mut emit)).await;
+    }
+    let collect = move || {
+        let mut items = Vec::new();
+        visit(&sorted, &mut |item| {
+            items.push(item);
+            Ok(())
+        })?;
+        Ok(items)
+    };
+    for item in run_blocking(limits, true, collect).await? {
+        // The receiver ends early only with an error, which ends the check.
+        let _ = sender.send(item).await;
+    }
+    Ok(())
 }
 
-/// Runs work on a temporary file.
-async fn in_thread<T: Send + 'static>(
+/// Runs work that may use a temporary file. Brief work needs no thread, so the check of a small file
+/// system is deterministic in the simulator.
+async fn run_blocking<T: Send + 'static>(
     limits: &Limits,
+    is_brief: bool,
     work: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> Result<T, CheckError> {
-    let done = spawn_blocking(work).await.expect("sorting does not panic");
+    let done = match is_brief {
+        true => work(),
+        false => spawn_blocking(work).await.expect("sorting does not panic"),
+    };
     done.map_err(|source| CheckError::Spill { directory: limits.directory.clone(), source })
 }
 

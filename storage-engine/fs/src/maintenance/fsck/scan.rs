@@ -27,8 +27,8 @@ pub trait Source {
 
     async fn read<Q: Query>(&self, ino: Ino, query: Q) -> Result<Q::Reply, FsError>;
 
-    /// Completes or aborts a partition's two-phase commits of at least this age.
-    async fn resolve_intents(&self, partition: u16, age_s: u32) -> Result<(), FsError>;
+    /// Completes or aborts all two-phase commits of a partition.
+    async fn resolve_intents(&self, partition: u16) -> Result<(), FsError>;
 }
 
 impl Source for MetadataSession {
@@ -40,8 +40,8 @@ impl Source for MetadataSession {
         self.query(Request::INTERNAL, ino, query).await
     }
 
-    async fn resolve_intents(&self, partition: u16, age_s: u32) -> Result<(), FsError> {
-        two_phase::resolve_all(&self.files, partition, age_s).await
+    async fn resolve_intents(&self, partition: u16) -> Result<(), FsError> {
+        two_phase::resolve_all(&self.files, partition, 0).await
     }
 }
 

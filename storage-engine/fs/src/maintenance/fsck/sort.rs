@@ -14,6 +14,8 @@ pub type Row = [u64; 4];
 const ROW_LEN: usize = size_of::<Row>();
 /// Of each read and write, unless memory allows less. Larger ones would be no faster.
 const IO_LEN: usize = 256 << 10;
+/// Sorting this many rows takes less than a millisecond.
+const SMALL_ROWS_MAX: usize = 8192;
 
 #[derive(Clone)]
 pub struct Limits {
@@ -42,6 +44,15 @@ pub enum Sorted {
 impl Sorter {
     pub fn new(limits: Limits) -> Self {
         Self { limits, rows: Vec::new(), file: None, spilled_rows: 0 }
+    }
+
+    /// Whether that many rows can be added without IO.
+    pub fn has_room_for(&self, count: usize) -> bool {
+        self.rows.len() + count <= self.limits.rows_max
+    }
+
+    pub fn is_small(&self) -> bool {
+        self.file.is_none() && self.rows.len() <= SMALL_ROWS_MAX
     }
 
     pub fn push(&mut self, row: Row) -> io::Result<()> {
@@ -80,6 +91,10 @@ impl Sorter {
 }
 
 impl Sorted {
+    pub fn is_small(&self) -> bool {
+        matches!(self, Self::InMemory(rows) if rows.len() <= SMALL_ROWS_MAX)
+    }
+
     /// Visits all rows in ascending order, until the first error.
     pub fn try_for_each(&self, mut visit: impl FnMut(Row) -> io::Result<()>) -> io::Result<()> {
         let (file, rows, run_rows) = match self {

@@ -164,7 +164,7 @@ impl Source for Simulated {
         Ok(Q::reply(tree.reply(ino.partition(), kind)?).unwrap())
     }
 
-    async fn resolve_intents(&self, _partition: u16, _age_s: u32) -> Result<(), FsError> {
+    async fn resolve_intents(&self, _partition: u16) -> Result<(), FsError> {
         self.has_scanned_twice.set(true);
         Ok(())
     }
@@ -378,7 +378,7 @@ impl Source for Generated {
         Ok(Q::reply(reply).unwrap())
     }
 
-    async fn resolve_intents(&self, _partition: u16, _age_s: u32) -> Result<(), FsError> {
+    async fn resolve_intents(&self, _partition: u16) -> Result<(), FsError> {
         panic!("no fault is suspected")
     }
 }
