@@ -3,14 +3,14 @@
 //! `AmazonS3Builder::build` falls back to the instance metadata service when it has no other
 //! credentials. The S3 client is therefore always given a provider, which takes precedence.
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use async_trait::async_trait;
 use object_store::aws::{
     AmazonS3, AmazonS3Builder, AmazonS3ConfigKey, AwsCredential, AwsCredentialProvider, Checksum,
 };
-use object_store::client::{HttpClient, HttpConnector};
+use object_store::client::{HttpClient, HttpConnector, HttpService, ReqwestConnector};
 use object_store::{
     BackoffConfig, ClientOptions, CredentialProvider, Error, RetryConfig, StaticCredentialProvider,
 };
@@ -30,6 +30,21 @@ const DEFAULT_METADATA_ENDPOINT: &str = "http://169.254.169.254";
 const TOKEN_FILE: &str = "AWS_WEB_IDENTITY_TOKEN_FILE";
 const ROLE_ARN: &str = "AWS_ROLE_ARN";
 const METADATA_ENDPOINT: &str = "AWS_EC2_METADATA_SERVICE_ENDPOINT";
+
+static SIMULATED: OnceLock<HttpClient> = OnceLock::new();
+
+/// Sends all S3 requests of this process to `server` instead of the network. Only the first call
+/// has an effect.
+pub fn simulate(server: impl HttpService + 'static) {
+    SIMULATED.get_or_init(|| HttpClient::new(server));
+}
+
+pub fn http_client(options: &ClientOptions) -> object_store::Result<HttpClient> {
+    match SIMULATED.get() {
+        Some(client) => Ok(client.clone()),
+        None => ReqwestConnector::default().connect(options),
+    }
+}
 
 /// What differs between the processes that use a bucket.
 #[derive(Clone, Default)]

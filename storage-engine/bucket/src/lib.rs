@@ -30,11 +30,12 @@ use object_store::path::Path;
 use object_store::{Error, ObjectMeta, ObjectStore, ObjectStoreExt, PutPayload};
 
 pub use self::cache::{DiskCache, DiskCacheOptions};
+pub use self::connection::simulate;
 use self::connection::{Connector, Environment};
 pub use self::error::BucketError;
 use self::error::{is_absent, is_misdirected_listing, is_transient, reason};
 pub use self::layout::Layout;
-pub use self::metrics::{BucketMetrics, RequestMetrics, simulate};
+pub use self::metrics::{BucketMetrics, RequestMetrics};
 pub use self::objects::{Object, Objects};
 use self::settings::{Settings, bad_certificates};
 pub use self::settings::{trim_access, trim_location};

@@ -1,16 +1,18 @@
 //! Counts S3 requests below the client's retries, so that a failing server shows before IO fails.
 
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 use std::time::Instant;
 
 use async_trait::async_trait;
 use http::{Method, StatusCode};
 use object_store::ClientOptions;
 use object_store::client::{
-    HttpClient, HttpConnector, HttpError, HttpRequest, HttpResponse, HttpService, ReqwestConnector,
+    HttpClient, HttpConnector, HttpError, HttpRequest, HttpResponse, HttpService,
 };
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::histogram::Histogram;
+
+use crate::connection::http_client;
 
 /// Seconds, from a reply out of memory to one that waited for an election.
 const LATENCY_BOUNDS: [f64; 9] = [0.000_1, 0.000_5, 0.002_5, 0.01, 0.025, 0.1, 0.5, 2.5, 30.0];
@@ -53,23 +55,12 @@ pub struct BucketMetrics {
     pub shared_miss_bytes: Counter,
 }
 
-static SIMULATED: OnceLock<HttpClient> = OnceLock::new();
-
-/// Sends all S3 requests of this process to `server` instead of the network. Only the first call
-/// has an effect.
-pub fn simulate(server: impl HttpService + 'static) {
-    SIMULATED.get_or_init(|| HttpClient::new(server));
-}
-
 #[derive(Debug)]
 pub struct CountingConnector(pub Arc<BucketMetrics>);
 
 impl HttpConnector for CountingConnector {
     fn connect(&self, options: &ClientOptions) -> object_store::Result<HttpClient> {
-        let client = match SIMULATED.get() {
-            Some(client) => client.clone(),
-            None => ReqwestConnector::default().connect(options)?,
-        };
+        let client = http_client(options)?;
         Ok(HttpClient::new(CountingClient { client, metrics: self.0.clone() }))
     }
 }

@@ -41,7 +41,7 @@ pub use error::FsError;
 pub use kernel_cache::Invalidate;
 pub use maintenance::{
     CheckError, Fault, Garbage, Maintenance, Restored, Scope, Trashed, TreeUsage, listed_paths,
-    run_gc_scheduler, run_jobs,
+    run_background_work,
 };
 pub use memory::RequestMemory;
 pub use metadata::paths::Entry;

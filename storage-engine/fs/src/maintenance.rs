@@ -24,9 +24,8 @@ use futures::stream::BoxStream;
 
 pub use self::fsck::{CheckError, Fault};
 pub use self::gc_scan::Garbage;
-pub use self::jobs::run_jobs;
 use self::lifecycle::Progress;
-pub use self::scheduler::run_gc_scheduler;
+pub use self::scheduler::run_background_work;
 pub use self::trash::{Restored, Scope, Trashed};
 pub use self::usage::TreeUsage;
 pub use self::warmup::listed_paths;

@@ -195,8 +195,7 @@ async fn run_metaserver(disk: DiskServerOptions, records: PathBuf) -> Result<(),
     let certificates = Certificates::load(&disk.tls_dir).expect("the simulation has written them");
     let mds = MdsClient::connect(&disk.mds, certificates).expect("the endpoints are valid");
     let (gc_queue, due) = mpsc::channel(1);
-    tokio::spawn(curve_fs::run_jobs(mds.clone(), disk.name.clone()));
-    tokio::spawn(curve_fs::run_gc_scheduler(mds, disk.name.clone(), due));
+    tokio::spawn(curve_fs::run_background_work(mds, disk.name.clone(), due));
     let options = MetaServerOptions { disk, records, cache: ByteSize(1 << 20), gc_queue };
     curve_metaserver::run(options, std::future::pending()).await
 }
@@ -211,7 +210,8 @@ impl Client {
 }
 
 /// Fragments of the error messages that injected disk faults cause.
-const DISK_FAULTS: [&str; 2] = ["Input/output error", "does not match its checksum"];
+const DISK_FAULTS: [&str; 3] =
+    ["Input/output error", "does not match its checksum", "the records disk is full"];
 
 /// Records a process exit, which is a violation unless a disk fault caused it. The process is
 /// restarted later.

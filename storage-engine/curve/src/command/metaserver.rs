@@ -52,8 +52,7 @@ pub fn run(args: Args) -> Result<()> {
         let disk = disk.options(METADATA_CLASS.to_owned(), TABLE_MEMORY).await?;
         let mds = MdsClient::connect(&disk.mds, Certificates::load(&disk.tls_dir)?)?;
         let (gc_queue, due) = mpsc::channel(1);
-        tokio::spawn(curve_fs::run_jobs(mds.clone(), disk.name.clone()));
-        let gc = curve_fs::run_gc_scheduler(mds, disk.name.clone(), due);
+        let gc = curve_fs::run_background_work(mds, disk.name.clone(), due);
         let options = MetaServerOptions { disk, records, cache, gc_queue };
         tokio::select! {
             // The scheduler returns when the server does, and must not hide the server's result.
