@@ -134,6 +134,13 @@ pub fn build_optimized(paths: &Paths, package: &str, step: &mut Step) -> Result<
     run_build(paths, cargo, "measure", step)
 }
 
+/// The `simulate` profile keeps the assertions.
+pub fn build_optimized_simulator(paths: &Paths, step: &mut Step) -> Result<PathBuf> {
+    let mut cargo = cargo(paths);
+    cargo.args(["build", "--package", SIMULATOR]);
+    run_build(paths, cargo, "simulate", step)
+}
+
 /// Builds an example of a package, and returns its path.
 pub fn build_example(
     paths: &Paths,

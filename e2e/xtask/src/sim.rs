@@ -35,7 +35,7 @@ impl Workload {
     /// Builds the simulator, and runs `seeds` seeds.
     pub fn run(self, paths: &Paths, first: u64, seeds: u64, optimized: bool) -> Result<Outcome> {
         let programs = Progress::new(1).stage("the simulator", |step| match optimized {
-            true => deploy::build_optimized(paths, deploy::SIMULATOR, step),
+            true => deploy::build_optimized_simulator(paths, step),
             false => deploy::build_simulator(paths, step),
         })?;
         Ok(check::part(paths, self.name(), &mut self.command(&programs, first, seeds)))

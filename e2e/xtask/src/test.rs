@@ -153,8 +153,8 @@ impl<'a> Run<'a> {
             });
             let unit_tests = self.build_unit_tests(Priority::Idle);
             let idle = scope.spawn(|| {
-                self.simulate(Workload::Blocks, SIM_SEEDS, Priority::Idle);
-                self.simulate(Workload::Files, FILE_SIM_SEEDS, Priority::Idle);
+                self.simulate(Workload::Blocks, SIM_SEEDS);
+                self.simulate(Workload::Files, FILE_SIM_SEEDS);
                 self.check(Priority::Idle)
             });
             let suites = join(suites);
@@ -206,9 +206,9 @@ impl<'a> Run<'a> {
         Ok(())
     }
 
-    fn simulate(&self, workload: Workload, seeds: u64, priority: Priority) {
+    fn simulate(&self, workload: Workload, seeds: u64) {
         let run = workload.command(&self.programs, 1, seeds);
-        self.report.add(check::part(self.paths, workload.name(), &mut priority.apply(run)));
+        self.report.add(check::part(self.paths, workload.name(), &mut Priority::Idle.apply(run)));
     }
 
     /// Runs a suite that needs no cluster; true if it passed.

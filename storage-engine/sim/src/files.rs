@@ -12,6 +12,7 @@ mod calls;
 mod ending;
 mod faults;
 mod features;
+mod full_pool;
 mod locks;
 mod mount;
 mod project;
@@ -25,12 +26,15 @@ mod world;
 use std::rc::Rc;
 use std::time::Duration;
 
+use curve_wire::file::RESERVATION_TTL;
+
 use self::agent::Node;
 use self::faults::FileFaults;
 pub use self::world::revocations;
 use self::world::{Phase, World};
 use crate::cluster::{CHUNKSERVERS, METASERVERS, Topology};
 use crate::hosts::Hosts;
+use crate::network::Name;
 use crate::run::{FORMED_WITHIN, Run};
 
 const NODES: [&str; 3] = ["node-0", "node-1", "node-2"];
@@ -40,13 +44,15 @@ const NEWCOMER_EVERY: u64 = 3;
 
 /// A younger leader collects orphans only after a timeout, which most runs do not reach.
 const LEADERS_OLD_AFTER: Duration = Duration::from_secs(120);
-const QUIET_FOR: Duration = Duration::from_secs(4);
-/// Of each of the two periods of faults. A long outage may lie between them.
-const FAULTS_FOR: Duration = Duration::from_secs(12);
+const QUIET_FOR: Duration = Duration::from_secs(1);
+/// While the admin only waits for the collector, its clock advances by this much more every
+/// `FAST_FORWARD_EVERY`.
+const FAST_FORWARD_BY: Duration = Duration::from_secs(2);
+const FAST_FORWARD_EVERY: Duration = Duration::from_millis(200);
 /// Deadline for each step of the ending. It covers the lock of a crashed node, and the collection of
 /// orphans after a change of leader.
 const STEP_WITHIN: Duration = Duration::from_secs(400);
-/// More than the lifetime of a block reservation, and of any skew that the faults have caused.
+/// More than the age of a leaked object, and than any skew that the faults have caused.
 const AGING_SECS: i64 = 20 * 3600;
 
 pub fn topology(seed: u64) -> Topology {
@@ -75,7 +81,7 @@ pub fn run(run: &Run, hosts: &mut Hosts) -> u64 {
     if world.features.has_old_leaders {
         hosts.run_until(LEADERS_OLD_AFTER, |_| false);
     }
-    world.phase.set(Phase::Working);
+    world.enter(Phase::Working);
     let nodes = Vec::from_iter(NODES.iter().map(|name| Node::new(name, &world)));
     for node in &nodes {
         let (client, shared) = (run.cluster.client(), node.clone());
@@ -83,7 +89,7 @@ pub fn run(run: &Run, hosts: &mut Hosts) -> u64 {
     }
     let mut faults = FileFaults::new(run, &world, &nodes);
     inject_faults(hosts, &world, &mut faults);
-    if finish(hosts, &world, &nodes, &mut faults) {
+    if finish(hosts, &world, &nodes, &mut faults, run.cluster.topology.metaservers) {
         run.check_space(hosts);
     }
     run.tally.add(world::REVOKED, world.revocations());
@@ -99,14 +105,14 @@ fn inject_faults(hosts: &mut Hosts, world: &World, faults: &mut FileFaults<'_>) 
         });
     };
     run_for(hosts, faults, QUIET_FOR, false);
-    run_for(hosts, faults, FAULTS_FOR, true);
+    run_for(hosts, faults, world.features.faults_for / 2, true);
     if let Some(outage) = world.features.outage {
         let time = faults.begin_outage(hosts, outage);
         world.is_slow.set(true);
         run_for(hosts, faults, time, false);
         world.is_slow.set(false);
     }
-    run_for(hosts, faults, FAULTS_FOR, true);
+    run_for(hosts, faults, world.features.faults_for / 2, true);
     faults.stop(hosts);
 }
 
@@ -116,6 +122,7 @@ fn finish(
     world: &World,
     nodes: &[Rc<Node>],
     faults: &mut FileFaults<'_>,
+    metaservers: &[Name],
 ) -> bool {
     let mut wait_for = |hosts: &mut Hosts, step: &str, is_done: &dyn Fn() -> bool| {
         let has_ended = hosts.run_until(STEP_WITHIN, |hosts| {
@@ -123,6 +130,13 @@ fn finish(
             if world.wants_aging.take() {
                 world.bucket.age(AGING_SECS);
                 hosts.jump_all_wall_clocks(AGING_SECS);
+            }
+            if world.wants_expiry.take() {
+                metaservers.iter().for_each(|name| hosts.suspend(name, RESERVATION_TTL));
+            }
+            let is_step = hosts.now().as_millis().is_multiple_of(FAST_FORWARD_EVERY.as_millis());
+            if is_step && world.is_collecting.get() {
+                hosts.suspend(ADMIN, FAST_FORWARD_BY);
             }
             is_done() || world.has_violation()
         });
@@ -133,11 +147,12 @@ fn finish(
         }
         !world.has_violation()
     };
-    world.phase.set(Phase::Unmounting);
+    world.enter(Phase::Unmounting);
     nodes.iter().for_each(|node| node.unmount());
     if !wait_for(hosts, "unmounting", &|| nodes.iter().all(|node| node.is_unmounted())) {
         return false;
     }
-    world.phase.set(Phase::Checking);
+    world.enter(Phase::Checking);
+    world.is_collecting.set(true);
     wait_for(hosts, "checking", &|| world.phase.get() == Phase::Finished)
 }

@@ -40,6 +40,8 @@ struct Host {
     name: Name,
     clock_rate: f64,
     wall_offset_s: i64,
+    /// Time that has passed for this host only.
+    suspended: Duration,
     software: Software,
     process: Option<Process>,
 }
@@ -68,7 +70,7 @@ impl Host {
 
     fn enter(&self, now: Duration) {
         network::enter(self.name);
-        os::set_clock(self.clock(now), self.wall_offset_s);
+        os::set_clock(self.clock(now) + self.suspended, self.wall_offset_s);
     }
 
     fn stop(&mut self, now: Duration) {
@@ -126,7 +128,14 @@ impl Hosts {
     {
         let software: Software = Box::new(move || Box::pin(software()));
         let clock_rate = self.rng.random_range(CLOCK_RATES);
-        let mut host = Host { name, clock_rate, wall_offset_s: 0, software, process: None };
+        let mut host = Host {
+            name,
+            clock_rate,
+            wall_offset_s: 0,
+            suspended: Duration::ZERO,
+            software,
+            process: None,
+        };
         host.start(self.now);
         self.hosts.push(host);
     }
@@ -147,6 +156,12 @@ impl Hosts {
     /// Lets time pass for everything that goes by wall clocks.
     pub fn jump_all_wall_clocks(&mut self, by_s: i64) {
         self.hosts.iter_mut().for_each(|host| host.wall_offset_s += by_s);
+    }
+
+    /// Advances all clocks of the host, as if it had been frozen for that long.
+    pub fn suspend(&mut self, name: Name, time: Duration) {
+        self.get(name).suspended += time;
+        self.set_paused(name, false);
     }
 
     /// Number of clocks that have drifted by at least `by`.

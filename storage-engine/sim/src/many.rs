@@ -13,11 +13,11 @@ use crate::Report;
 /// With fewer seeds a kind of fault may be missing by chance.
 const SEEDS_FOR_ALL_FAULTS: u64 = 20;
 /// The same for file systems, where each seed has only some kinds.
-const FILE_SEEDS_FOR_ALL_FAULTS: u64 = 100;
+const FILE_SEEDS_FOR_ALL_FAULTS: u64 = 200;
 /// Limit on the mean CPU time per seed, checked from `SEEDS_FOR_ALL_FAULTS` seeds on. The target is
 /// two seconds; the limit allows for a machine three times slower.
 const CPU_MEAN_MAX: Duration = Duration::from_secs(6);
-const FILE_CPU_MEAN_MAX: Duration = Duration::from_secs(25);
+const FILE_CPU_MEAN_MAX: Duration = Duration::from_secs(15);
 
 /// Runs `seeds` seeds starting at `first`, optionally with a planted bug. The first seed runs twice
 /// to check determinism.

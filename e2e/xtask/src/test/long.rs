@@ -59,9 +59,8 @@ const PARTS: &[LongPart] = &[
         Ok(())
     }),
     local("simulation", |run| {
-        run.build_unit_tests(Priority::Normal)?;
-        run.simulate(Workload::Blocks, SIM_SEEDS, Priority::Normal);
-        run.simulate(Workload::Files, FILE_SIM_SEEDS, Priority::Normal);
+        run.report.add(Workload::Blocks.run(run.paths, 1, SIM_SEEDS, true)?);
+        run.report.add(Workload::Files.run(run.paths, 1, FILE_SIM_SEEDS, true)?);
         Ok(())
     }),
     local("fuzzing", |run| {

@@ -24,7 +24,8 @@ use super::replacements::Versions;
 use super::scratch::{self, Scratch};
 use super::unmounts::Unmounts;
 use super::world::{FILE_SYSTEM, Phase, Workloads, World};
-use super::{ADMIN, bucket, ending};
+use super::{ADMIN, bucket, ending, full_pool};
+use crate::os;
 
 pub const POOL: &str = "default";
 pub const TIGHT_QUOTA: u64 = 250_000;
@@ -42,11 +43,17 @@ pub async fn run(mds: Result<MdsClient>, world: Rc<World>) {
     let run = async {
         admin.with_mount(async |mount| admin.create_files(mount).await).await?;
         admin.wait_for(Phase::Working).await;
-        admin.maintain().await?;
+        let fill = async {
+            if admin.world.features.has_full_pool {
+                full_pool::run(&admin).await;
+            }
+            Ok(())
+        };
+        tokio::try_join!(admin.maintain(), fill)?;
         ending::run(&admin).await
     };
     match run.await {
-        Ok(()) => admin.world.phase.set(Phase::Finished),
+        Ok(()) => admin.world.enter(Phase::Finished),
         Err(error) => admin.world.tally.violate(format!("{error:#}")),
     }
 }
@@ -54,6 +61,7 @@ pub async fn run(mds: Result<MdsClient>, world: Rc<World>) {
 impl Admin {
     /// Repeats a step until it succeeds. If it never does, its last error is reported.
     pub async fn retry<T>(&self, step: &str, attempt: impl AsyncFn() -> Result<T>) -> T {
+        tracing::info!(step, cpu_time = ?os::cpu_time(), "the admin begins a step");
         let mut pause = RETRY;
         loop {
             match attempt().await {
@@ -169,8 +177,8 @@ impl Admin {
         Ok(())
     }
 
-    /// Returns when the checks begin. Only a missing block is an error: the faults can make
-    /// any command fail.
+    /// Returns when the checks begin. Only a finding is an error: the faults can make any
+    /// command fail.
     async fn maintain(&self) -> Result<()> {
         let mut rng = self.world.new_rng();
         let mut is_collecting = self.world.features.has_maintenance;
@@ -203,6 +211,9 @@ impl Admin {
         else {
             return Ok(());
         };
+        if let Ok((faults, _)) = maintenance.check().await {
+            ensure!(faults.is_empty(), "fsck of a file system in use: {}", faults[0]);
+        }
         if let Ok(lost) = maintenance.check_blocks().await {
             ensure!(lost.is_empty(), "blocks of a file system in use: {lost:?}");
         }

@@ -51,7 +51,7 @@ pub struct Program {
 impl Program {
     /// Sleeps for up to `ms_max`. Returns false once the program has to end.
     pub async fn pause(&mut self, ms_max: u64) -> bool {
-        let factor = if self.world.is_slow.get() { 20 } else { 1 };
+        let factor = if self.world.is_slow.get() { 40 } else { 1 };
         let mut left = Duration::from_millis(self.rng.random_range(0..ms_max * factor));
         while !left.is_zero() && !self.mount.is_stopping.get() {
             let step = left.min(Duration::from_secs(1));

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
-use curve_fs::{FsError, Position, Write, WriteMode};
+use curve_fs::{FileSystem, FsError, Position, Write, WriteMode};
 use curve_types::Ino;
 use curve_wire::proto::{
     AllocateFile, CopyRange, FileAttributes, LinkFile, LockFile, MakeFile, RenameFile,
@@ -47,7 +47,7 @@ fn new_file(parent: Ino, name: &Name, mode: u32) -> MakeFile {
 
 impl Mount {
     pub async fn sleep(&self, time: Duration) {
-        self.call("sleep", async move |_| tokio::time::sleep(time).await).await;
+        self.call("sleep", time, async move |_| tokio::time::sleep(time).await).await;
     }
 
     /// As in the kernel, `ESTALE` repeats the lookup.
@@ -55,20 +55,22 @@ impl Mount {
         let mut retries = 0..1;
         loop {
             let own = name.clone();
-            match self.call("lookup", async move |fs| fs.look_up(parent, own.clone()).await).await {
+            let look_up = async move |fs: FileSystem| {
+                fs.look_up(parent, own.clone()).await.map(|found| found.attributes)
+            };
+            match self.call("lookup", (parent, name), look_up).await {
                 Err(FsError::Refused(libc::ENOENT)) => return Ok(None),
                 Err(FsError::Refused(libc::ESTALE)) if retries.next().is_some() => {}
                 found => {
-                    let found = found.with_context(|| format!("look up {parent}/{name:?}"))?;
-                    return Ok(Some(found.attributes));
+                    return found.map(Some).with_context(|| format!("look up {parent}/{name:?}"));
                 }
             }
         }
     }
 
     pub async fn stat(&self, ino: Ino) -> Result<FileAttributes> {
-        let view = self.call("stat", async move |fs| fs.view(ino).await).await;
-        Ok(view.with_context(|| format!("stat {ino}"))?.attributes)
+        let stat = async move |fs: FileSystem| fs.view(ino).await.map(|found| found.attributes);
+        self.call("stat", ino, stat).await.with_context(|| format!("stat {ino}"))
     }
 
     /// Lists a directory in pages of `count`. Fails if a name appears twice with the same inode.
@@ -77,11 +79,13 @@ impl Mount {
         let mut cookie = 0;
         loop {
             let with_attributes = count.is_multiple_of(2);
-            let list = async move |fs: curve_fs::FileSystem| {
+            let list = async move |fs: FileSystem| {
                 fs.list(directory, cookie, count, with_attributes).await
             };
-            let page =
-                self.call("list", list).await.with_context(|| format!("list {directory}"))?;
+            let page = self
+                .call("list", directory, list)
+                .await
+                .with_context(|| format!("list {directory}"))?;
             let Some(last) = page.last() else { return Ok(entries) };
             cookie = last.cookie;
             for entry in page.into_iter().filter(|entry| entry.name != "." && entry.name != "..") {
@@ -94,14 +98,15 @@ impl Mount {
 
     pub async fn mkdir(&self, parent: Ino, name: &Name) -> Result<Ino> {
         let args = new_file(parent, name, libc::S_IFDIR | 0o755);
-        let made = self.call("mkdir", async move |fs| fs.make(args.clone()).await).await;
+        let made =
+            self.call("mkdir", (parent, name), async move |fs| fs.make(args.clone()).await).await;
         Ok(Ino(made.with_context(|| format!("mkdir {parent}/{name:?}"))?.ino))
     }
 
     /// `open` with `O_CREAT | O_EXCL`.
     pub async fn create(&self, parent: Ino, name: &Name) -> Result<File> {
         let args = new_file(parent, name, libc::S_IFREG | 0o644);
-        let created = self.call("create", async move |fs| {
+        let created = self.call("create", (parent, name), async move |fs| {
             let ino = Ino(fs.make(args.clone()).await?.ino);
             Ok::<_, FsError>(File { ino, handle: fs.open_created(ino)? })
         });
@@ -115,7 +120,7 @@ impl Mount {
     }
 
     pub async fn open(&self, ino: Ino) -> Result<File> {
-        let opened = self.call("open", async move |fs| {
+        let opened = self.call("open", ino, async move |fs| {
             fs.view(ino).await?;
             fs.open_file(ino)
         });
@@ -124,7 +129,7 @@ impl Mount {
 
     pub async fn remove(&self, parent: Ino, name: &Name, is_directory: bool) -> Result<()> {
         let own = name.clone();
-        let removed = self.call("remove", async move |fs| match is_directory {
+        let removed = self.call("remove", (parent, name), async move |fs| match is_directory {
             true => fs.rmdir(parent, own.clone()).await,
             false => fs.unlink(parent, own.clone()).await,
         });
@@ -133,36 +138,41 @@ impl Mount {
 
     pub async fn rename(&self, args: RenameFile) -> Result<()> {
         let own = args.clone();
-        let renamed = self.call("rename", async move |fs| fs.rename(own.clone()).await).await;
+        let renamed =
+            self.call("rename", &args, async move |fs| fs.rename(own.clone()).await).await;
         renamed.with_context(|| format!("{args:?}"))
     }
 
     pub async fn link(&self, ino: Ino, parent: Ino, name: &Name) -> Result<()> {
         let args = LinkFile { ino: ino.0, new_parent: parent.0, new_name: name.clone() };
-        let linked = self.call("link", async move |fs| fs.link(args.clone()).await).await;
+        let linked = self
+            .call("link", (ino, parent, name), async move |fs| fs.link(args.clone()).await)
+            .await;
         linked.map(drop).with_context(|| format!("link {ino} as {parent}/{name:?}"))
     }
 
     pub async fn set_attributes(&self, args: SetAttributes) -> Result<()> {
-        let set = self.call("setattr", async move |fs| fs.set_attributes(args).await).await;
+        let set = self.call("setattr", args, async move |fs| fs.set_attributes(args).await).await;
         set.map(drop).with_context(|| format!("{args:?}"))
     }
 
     pub async fn set_xattr(&self, ino: Ino, value: Bytes) -> Result<()> {
         let args = SetXattr { ino: ino.0, name: XATTR, value, ..SetXattr::default() };
-        let set = self.call("setxattr", async move |fs| fs.set_xattr(args.clone()).await).await;
+        let set =
+            self.call("setxattr", ino, async move |fs| fs.set_xattr(args.clone()).await).await;
         set.with_context(|| format!("setxattr {ino}"))
     }
 
     pub async fn xattr(&self, ino: Ino) -> Result<Option<Bytes>> {
-        match self.call("getxattr", async move |fs| fs.xattr(ino, XATTR).await).await {
+        match self.call("getxattr", ino, async move |fs| fs.xattr(ino, XATTR).await).await {
             Err(FsError::Refused(libc::ENODATA)) => Ok(None),
             found => found.map(Some).with_context(|| format!("getxattr {ino}")),
         }
     }
 
     pub async fn read(&self, File { ino, .. }: File, at: u64, len: u32) -> Result<Bytes> {
-        let read = self.call("read", async move |fs| fs.read(ino, at, len).await).await;
+        let read =
+            self.call("read", (ino, at, len), async move |fs| fs.read(ino, at, len).await).await;
         read.with_context(|| format!("read {len} bytes at {at} of {ino}"))
     }
 
@@ -195,7 +205,7 @@ impl Mount {
         data: Bytes,
         mode: WriteMode,
     ) -> Result<()> {
-        let written = self.call("write", async move |fs| {
+        let written = self.call("write", (ino, position, data.len(), mode), async move |fs| {
             fs.write(ino, Write { position, data: &data, mode }, |_| pending()).await
         });
         written.await.map(drop).with_context(|| format!("write at {position:?} of {ino}"))
@@ -203,30 +213,30 @@ impl Mount {
 
     pub async fn punch_hole(&self, File { ino, .. }: File, at: u64, len: u64) -> Result<()> {
         let args = AllocateFile { ino: ino.0, at, len, keep_size: true, clear: true };
-        let punched = self.call("fallocate", async move |fs| fs.allocate(args).await).await;
+        let punched = self.call("fallocate", args, async move |fs| fs.allocate(args).await).await;
         punched.with_context(|| format!("{args:?}"))
     }
 
     /// Returns 0 if the caller has to read and write the data.
     pub async fn copy_range(&self, args: CopyRange) -> Result<u64> {
-        let copied = self.call("copy", async move |fs| fs.copy_range(args).await).await;
+        let copied = self.call("copy", args, async move |fs| fs.copy_range(args).await).await;
         copied.with_context(|| format!("{args:?}"))
     }
 
     /// Also for a directory.
     pub async fn fsync(&self, ino: Ino) -> Result<()> {
-        let synced = self.call("fsync", async move |fs| fs.fsync(ino).await).await;
+        let synced = self.call("fsync", ino, async move |fs| fs.fsync(ino).await).await;
         synced.with_context(|| format!("fsync {ino}"))
     }
 
     pub async fn syncfs(&self) -> Result<()> {
-        self.call("syncfs", async |fs| fs.sync_all().await).await.context("syncfs")
+        self.call("syncfs", (), async |fs| fs.sync_all().await).await.context("syncfs")
     }
 
     /// Closes one descriptor. The file stays open until `release`.
     pub async fn flush(&self, File { ino, handle }: File) -> Result<()> {
         let flushed =
-            self.call("close", async move |fs| fs.close(ino, handle, handle, pending()).await);
+            self.call("close", ino, async move |fs| fs.close(ino, handle, handle, pending()).await);
         flushed.await.map(drop).with_context(|| format!("close {ino}"))
     }
 
@@ -240,7 +250,8 @@ impl Mount {
     }
 
     async fn release_as(&self, File { ino, handle }: File, owner: Option<u64>) -> Result<()> {
-        let released = self.call("release", async move |fs| fs.release(ino, handle, owner).await);
+        let released =
+            self.call("release", ino, async move |fs| fs.release(ino, handle, owner).await);
         released.await.with_context(|| format!("release {ino}"))
     }
 
@@ -261,7 +272,7 @@ impl Mount {
             release,
             ..LockFile::default()
         };
-        let locked = self.call("lock", async move |fs| {
+        let locked = self.call("lock", lock, async move |fs| {
             fs.register_lock_owner(file.handle, &lock)?;
             fs.wait_for_lock(lock, ready(Ok(())), &CancellationToken::new()).await
         });

@@ -21,6 +21,7 @@ use crate::hosts::TICK;
 
 pub async fn run(admin: &Admin) -> Result<()> {
     let world = &admin.world;
+    world.is_collecting.set(false);
     admin.retry("stop the policies", async || stop_policies(admin).await).await;
     let attach = async || Ok(Maintenance::attach_briefly(&admin.mds, FILE_SYSTEM, ADMIN).await?);
     let maintenance = admin.retry("attach", attach).await;
@@ -43,8 +44,6 @@ pub async fn run(admin: &Admin) -> Result<()> {
         for root in workloads.quotas.iter().rev() {
             check_quota(mount, &client, *root).await?;
         }
-        // fsck sorts on threads of its own, which makes the timing of the rest vary.
-        world.close_digest();
         check_structure(&maintenance).await?;
         admin.retry("delete everything", async || delete_all(mount).await).await;
         Ok(())
@@ -52,6 +51,7 @@ pub async fn run(admin: &Admin) -> Result<()> {
     admin.with_mount(check_and_empty).await?;
     let no_cache = async || admin.set_policy(Policy::Cache(SharedCache::default())).await;
     admin.retry("remove the shared cache", no_cache).await;
+    expire_reservations(admin, &maintenance).await;
     collect(admin, &maintenance).await;
     let left = world.bucket.keys();
     ensure!(left.is_empty(), "space: the bucket still has {left:?}");
@@ -110,6 +110,21 @@ async fn delete_all(mount: &Mount) -> Result<()> {
     Ok(())
 }
 
+/// A metaserver notes a reservation in one scan, and ends it in a later one.
+async fn expire_reservations(admin: &Admin, maintenance: &Maintenance) {
+    for _ in 0..2 {
+        admin.world.wants_expiry.set(true);
+        sleep(Duration::from_secs(1)).await;
+    }
+    let collect_once = async || {
+        let garbage = maintenance.find_garbage().await?;
+        Ok(maintenance.delete_garbage(&garbage).await?)
+    };
+    admin.world.wants_aging.set(true);
+    admin.world.is_collecting.set(true);
+    admin.retry("end the reservations", collect_once).await;
+}
+
 /// Lets time pass and runs the collector until no garbage is left.
 async fn collect(admin: &Admin, maintenance: &Maintenance) {
     let round = async || {
@@ -121,5 +136,7 @@ async fn collect(admin: &Admin, maintenance: &Maintenance) {
         ensure!(orphans.is_empty() && blocks.is_empty() && leaked.is_empty(), "{garbage:?}");
         Ok(())
     };
+    admin.world.is_collecting.set(true);
     admin.retry("collect the garbage", round).await;
+    admin.world.is_collecting.set(false);
 }

@@ -97,7 +97,7 @@ impl<'a> FileFaults<'a> {
         self.servers.tick(hosts);
         self.kill_before_reply(hosts);
         if now >= self.next {
-            self.next = self.after(now, 500..4000);
+            self.next = self.after(now, 300..2500);
             self.inject(hosts);
         }
     }

@@ -1,6 +1,8 @@
 //! Each seed enables a random subset of the features and faults, so that every combination is
 //! tested, and none is always hidden by another.
 
+use std::time::Duration;
+
 use rand::Rng;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
@@ -46,10 +48,16 @@ pub struct Features {
     pub has_locks: bool,
     pub has_races: bool,
     pub has_replacements: bool,
-    /// The admin checks the blocks and runs the garbage collector during the faults.
+    /// Programs get signals, and repeat the interrupted calls.
+    pub has_signals: bool,
+    /// A block volume fills the pool.
+    pub has_full_pool: bool,
+    /// The admin runs fsck and the garbage collector during the faults.
     pub has_maintenance: bool,
     /// The cluster has been idle for minutes when the programs start.
     pub has_old_leaders: bool,
+    /// In two halves, between which the outage lies.
+    pub faults_for: Duration,
     pub outage: Option<Outage>,
 }
 
@@ -70,9 +78,12 @@ impl Features {
             has_locks: rng.random(),
             has_races: rng.random(),
             has_replacements: rng.random(),
+            has_signals: rng.random_bool(0.4),
+            has_full_pool: store != Store::Bucket && rng.random_bool(0.08),
             has_maintenance: rng.random_bool(0.3),
-            has_old_leaders: rng.random_bool(0.25),
-            outage: outage.filter(|_| rng.random_bool(0.3)),
+            has_old_leaders: rng.random_bool(0.05),
+            faults_for: Duration::from_secs(if rng.random_bool(0.03) { 30 } else { 8 }),
+            outage: outage.filter(|_| rng.random_bool(0.1)),
         }
     }
 }

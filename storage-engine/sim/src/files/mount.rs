@@ -4,6 +4,7 @@
 use std::any::Any;
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
+use std::fmt::Debug;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -13,14 +14,18 @@ use rand::Rng;
 use tokio::sync::{Notify, oneshot, watch};
 use tokio::task::JoinSet;
 
-use super::world::{RESENT, World};
+use super::world::{INTERRUPTED, RESENT, World};
 use crate::hosts::{self, TICK};
 use crate::network::{self, Name};
+use crate::tally::Tally;
 
 /// The agent has one mount for each attachment.
 const NUMBER: u16 = 1;
 /// The calls that must not be executed twice.
 const CHANGES: [&str; 7] = ["create", "mkdir", "remove", "rename", "link", "write", "copy"];
+/// The calls that a program repeats after a signal has cancelled them in the agent.
+const REPEATABLE: [&str; 8] =
+    ["lookup", "stat", "list", "getxattr", "read", "close", "fsync", "syncfs"];
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Status {
@@ -103,9 +108,10 @@ impl Mount {
     }
 
     /// Runs `work` in the agent, again after each restart. Never resolves if the mount ends first.
-    pub async fn call<T: 'static>(
+    pub async fn call<T: Debug + 'static>(
         &self,
         name: &'static str,
+        args: impl Debug,
         work: impl AsyncFn(FileSystem) -> T + 'static,
     ) -> T {
         let work = Rc::new(work);
@@ -115,14 +121,20 @@ impl Mount {
         });
         let (reply, replied) = oneshot::channel();
         self.last_number.set(self.last_number.get() + 1);
+        let number = self.last_number.get();
+        tracing::debug!("{} call {number}: {name} {args:?}", self.node);
         let call = Call { name, work, reply, is_received: false };
-        self.calls.borrow_mut().insert(self.last_number.get(), call);
+        self.calls.borrow_mut().insert(number, call);
         self.called.notify_one();
         hosts::wake(self.node);
-        match replied.await {
-            Ok(reply) => *reply.downcast().expect("the type that `work` returns"),
-            Err(_) => std::future::pending().await,
-        }
+        let Ok(reply) = replied.await else { return std::future::pending().await };
+        let reply: T = *reply.downcast().expect("the type that `work` returns");
+        tracing::debug!(
+            "{} call {number}: {name} returns {:.400}",
+            self.node,
+            format!("{reply:?}")
+        );
+        reply
     }
 
     /// The agent's side. Never returns.
@@ -137,7 +149,12 @@ impl Mount {
                 let is_resent = std::mem::replace(&mut call.is_received, true);
                 world.tally.add(RESENT, is_resent.into());
                 let fs = fs.for_request(NUMBER, number, is_resent);
-                let work = (call.work)(fs.with_write_back(self.has_writeback));
+                let fs = fs.with_write_back(self.has_writeback);
+                let is_signalled = world.features.has_signals
+                    && REPEATABLE.contains(&call.name)
+                    && rng.random_bool(0.3);
+                let signal_after = is_signalled.then(|| TICK * rng.random_range(0..12));
+                let work = execute(call.work.clone(), fs, signal_after, world.tally.clone());
                 // The agent can then be killed between executing a call and answering it.
                 let is_late = rng.random_bool(0.1);
                 let changed = CHANGES.contains(&call.name).then(|| self.clone());
@@ -161,4 +178,19 @@ impl Mount {
             }
         }
     }
+}
+
+async fn execute(
+    work: Work,
+    fs: FileSystem,
+    signal_after: Option<Duration>,
+    tally: Tally,
+) -> Box<dyn Any> {
+    if let Some(time) = signal_after {
+        match tokio::time::timeout(time, work(fs.clone())).await {
+            Ok(reply) => return reply,
+            Err(_) => tally.count(INTERRUPTED),
+        }
+    }
+    work(fs).await
 }

@@ -49,10 +49,15 @@ impl Versions {
     async fn publish(&self, mount: &Mount) -> Result<()> {
         let version = network::now().as_millis() as u64;
         let name = Name::from(format!("{}.{version}", mount.node));
-        let file = mount.create(self.directory, &name).await?;
+        let is_tmpfile = version.is_multiple_of(3);
+        let first_name = if is_tmpfile { Name::new() } else { name.clone() };
+        let file = mount.create(self.directory, &first_name).await?;
         let written = mount.write(file, Position::Offset(0), content(version)).await;
-        let synced = mount.fsync(file.ino).await;
-        written.and(synced).and(mount.close(file).await)?;
+        let mut done = written.and(mount.fsync(file.ino).await);
+        if is_tmpfile && done.is_ok() {
+            done = mount.link(file.ino, self.directory, &name).await;
+        }
+        done.and(mount.close(file).await)?;
         let parent = self.directory.0;
         let new_name = mount.node.into();
         mount
@@ -80,7 +85,9 @@ impl Versions {
                     .sleep(std::time::Duration::from_secs(u64::from(!mount.is_stopping.get())))
                     .await;
             }
-            program.world.tally.count(ORPHAN_READS);
+            let current = mount.look_up(self.directory, &node.into()).await;
+            let is_replaced = matches!(current, Ok(Some(found)) if found.ino != file.ino.0);
+            program.world.tally.add(ORPHAN_READS, is_replaced.into());
         }
         let data = mount.read_to_end(file).await;
         mount.release(file).await?;

@@ -28,8 +28,8 @@ use super::replacements::Versions;
 use super::scratch::Scratch;
 use super::unmounts::Unmounts;
 use crate::faults::CLOCK_JUMPED;
-use crate::network;
 use crate::tally::Tally;
+use crate::{network, os};
 
 pub const FILE_SYSTEM: &str = "files";
 
@@ -41,9 +41,21 @@ pub const SHARED_COPIES: &str = "copies that share blocks";
 pub const REFUSED: &str = "calls refused for space";
 pub const RECOVERED: &str = "trees checked after a loss";
 pub const RESTORED: &str = "files restored from the trash";
+pub const INTERRUPTED: &str = "calls interrupted";
+pub const POOL_FULL: &str = "pool full";
 /// A run of many seeds must reach each of these.
-pub const KINDS: [&str; 8] =
-    [REVOKED, RESENT, ACROSS_PARTITIONS, ORPHAN_READS, SHARED_COPIES, REFUSED, RECOVERED, RESTORED];
+pub const KINDS: [&str; 10] = [
+    REVOKED,
+    RESENT,
+    INTERRUPTED,
+    POOL_FULL,
+    ACROSS_PARTITIONS,
+    ORPHAN_READS,
+    SHARED_COPIES,
+    REFUSED,
+    RECOVERED,
+    RESTORED,
+];
 
 /// A revocation takes effect after it is logged, and a call begins before it has changed anything.
 const REVOCATION_MARGIN: Duration = Duration::from_secs(2);
@@ -68,12 +80,15 @@ pub struct World {
     pub has_been_full: Cell<bool>,
     /// The admin asks for all clocks to jump ahead, so that all garbage is due.
     pub wants_aging: Cell<bool>,
+    /// The admin asks for the lifetime of a block reservation to pass on the metaservers.
+    pub wants_expiry: Cell<bool>,
+    /// No node is mounted, and the admin runs the collector.
+    pub is_collecting: Cell<bool>,
     /// Why the admin's current step has not ended yet.
     pub awaited: RefCell<String>,
     pub workloads: OnceCell<Workloads>,
     rng: RefCell<StdRng>,
     calls: RefCell<DefaultHasher>,
-    closed_digest: OnceCell<u64>,
 }
 
 /// The files that the programs work on, and what they should contain.
@@ -100,12 +115,18 @@ impl World {
             is_slow: Cell::new(false),
             has_been_full: Cell::new(false),
             wants_aging: Cell::new(false),
+            wants_expiry: Cell::new(false),
+            is_collecting: Cell::new(false),
             awaited: RefCell::default(),
             workloads: OnceCell::new(),
             rng: RefCell::new(rng),
             calls: RefCell::default(),
-            closed_digest: OnceCell::new(),
         })
+    }
+
+    pub fn enter(&self, phase: Phase) {
+        tracing::info!(?phase, at = ?network::now(), cpu_time = ?os::cpu_time(), "next phase");
+        self.phase.set(phase);
     }
 
     pub fn workloads(&self) -> &Workloads {
@@ -126,13 +147,11 @@ impl World {
         self.tally.count("calls");
     }
 
-    /// Leaves all further calls out of the digest.
-    pub fn close_digest(&self) {
-        self.closed_digest.get_or_init(|| self.digest());
-    }
-
+    /// Covers all calls, and the time at which the run has ended.
     pub fn digest(&self) -> u64 {
-        self.closed_digest.get().copied().unwrap_or_else(|| self.calls.borrow().finish())
+        let mut hasher = self.calls.borrow().clone();
+        network::now().hash(&mut hasher);
+        hasher.finish()
     }
 
     pub fn has_clock_jumped(&self) -> bool {

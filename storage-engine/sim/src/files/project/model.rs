@@ -4,6 +4,7 @@
 //! the latest one. After a node has crashed, any of them is acceptable.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
@@ -68,6 +69,8 @@ pub struct Inode {
     pub changes: u64,
     /// `None` if the mtime has not been seen since the last change.
     pub mtime: Option<i64>,
+    /// The mounts that have looked it up, each by its node and the time at which it began.
+    pub known_to: Vec<(network::Name, Duration)>,
 }
 
 impl Inode {
@@ -145,6 +148,16 @@ impl Model {
 
     pub fn target(&self, directory: Ino, name: &Name) -> Option<Ino> {
         *self.inodes[&directory].entries.get(name)?.get()
+    }
+
+    /// The entries from the root down to one name of an inode.
+    pub fn path(&self, ino: Ino) -> Vec<(Ino, Name)> {
+        for (directory, inode) in &self.inodes {
+            if let Some((name, _)) = inode.entries.iter().find(|(_, it)| *it.get() == Some(ino)) {
+                return [self.path(*directory), vec![(*directory, name.clone())]].concat();
+            }
+        }
+        Vec::new()
     }
 
     pub fn links(&self, ino: Ino) -> u32 {

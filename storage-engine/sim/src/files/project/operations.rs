@@ -45,10 +45,11 @@ pub struct Visit<'a> {
 impl Visit<'_> {
     pub async fn run(&mut self) -> Result<()> {
         // A run of changes in one directory gets a delegation.
-        let directory = self.pick(true).context("the root is missing")?;
+        let directory = self.pick(true).await?.context("the root is missing")?;
         for _ in 0..self.program.rng.random_range(1..14) {
             let stays = self.program.rng.random_bool(0.8) && *self.inode(directory).has_name.get();
-            let directory = if stays { directory } else { self.pick(true).unwrap_or(directory) };
+            let directory =
+                if stays { directory } else { self.pick(true).await?.unwrap_or(directory) };
             self.operate(directory).await?;
             self.check_doubt()?;
         }
@@ -88,8 +89,18 @@ impl Visit<'_> {
         (self.project.model.root, self.project.generation)
     }
 
-    fn pick(&mut self, directory: bool) -> Option<Ino> {
-        self.project.model.named(directory).choose(&mut self.program.rng).copied()
+    /// A random directory or file. As in the kernel, a mount learns an inode's number from a path.
+    async fn pick(&mut self, is_directory: bool) -> Result<Option<Ino>> {
+        let named = self.project.model.named(is_directory);
+        let Some(&ino) = named.choose(&mut self.program.rng) else { return Ok(None) };
+        let mount = (self.node(), self.program.mount.since);
+        if !self.inode(ino).known_to.contains(&mount) {
+            for (directory, name) in self.project.model.path(ino) {
+                self.check_name(directory, &name).await?;
+            }
+            self.inode(ino).known_to.push(mount);
+        }
+        Ok(Some(ino))
     }
 
     /// The index of an open file of this tree.
@@ -118,14 +129,19 @@ impl Visit<'_> {
     /// Looks up a random name, as the kernel does before each change of one.
     async fn look_up(&mut self, directory: Ino) -> Result<(Name, Option<Ino>)> {
         let name = Name::from(*NAMES.choose(&mut self.program.rng).expect("not empty"));
-        let found = self.program.mount.look_up(directory, &name).await?;
+        let found = self.check_name(directory, &name).await?;
+        Ok((name, found))
+    }
+
+    async fn check_name(&mut self, directory: Ino, name: &Name) -> Result<Option<Ino>> {
+        let found = self.program.mount.look_up(directory, name).await?;
         let found = found.map(|attributes| Ino(attributes.ino));
-        let expected = self.project.model.target(directory, &name);
+        let expected = self.project.model.target(directory, name);
         ensure!(found == expected, "{directory}/{name:?} is {found:?}, not {expected:?}");
         if found.is_some_and(|ino| ino.partition() != directory.partition()) {
             self.program.world.tally.count(ACROSS_PARTITIONS);
         }
-        Ok((name, found))
+        Ok(found)
     }
 
     /// Closes the written files of this tree, and keeps a few of its files open.
@@ -239,7 +255,8 @@ impl Visit<'_> {
 
     async fn rename(&mut self, from: Ino) -> Result<()> {
         let (name, Some(ino)) = self.look_up(from).await? else { return Ok(()) };
-        let to = if self.program.rng.random() { from } else { self.pick(true).unwrap_or(from) };
+        let to =
+            if self.program.rng.random() { from } else { self.pick(true).await?.unwrap_or(from) };
         let (new_name, replaced) = self.look_up(to).await?;
         let exchange = replaced.is_some() && self.program.rng.random_bool(0.3);
         let model = &mut self.project.model;
@@ -274,7 +291,7 @@ impl Visit<'_> {
     }
 
     async fn link(&mut self, directory: Ino) -> Result<()> {
-        let Some(ino) = self.pick(false) else { return Ok(()) };
+        let Some(ino) = self.pick(false).await? else { return Ok(()) };
         let (name, None) = self.look_up(directory).await? else { return Ok(()) };
         self.check_attributes(ino).await?;
         self.begin_change()?;
@@ -292,7 +309,7 @@ impl Visit<'_> {
     }
 
     async fn stat(&mut self) -> Result<()> {
-        let Some(ino) = self.pick(false) else { return Ok(()) };
+        let Some(ino) = self.pick(false).await? else { return Ok(()) };
         self.check_attributes(ino).await?;
         let xattr = self.program.mount.xattr(ino).await?;
         ensure!(xattr == *self.inode(ino).xattr.get(), "the xattr of {ino} is {xattr:?}");
@@ -330,7 +347,7 @@ impl Visit<'_> {
     }
 
     async fn change_attributes(&mut self) -> Result<()> {
-        let Some(ino) = self.pick(false) else { return Ok(()) };
+        let Some(ino) = self.pick(false).await? else { return Ok(()) };
         self.check_attributes(ino).await?;
         self.begin_change()?;
         let node = self.node();
@@ -459,7 +476,7 @@ impl Visit<'_> {
     /// `copy_file_range` from another file, which the program opens for that.
     async fn copy(&mut self, index: usize) -> Result<()> {
         let target = self.open[index].file.ino;
-        let Some(ino) = self.pick(false).filter(|ino| *ino != target) else { return Ok(()) };
+        let Some(ino) = self.pick(false).await?.filter(|ino| *ino != target) else { return Ok(()) };
         let file = self.program.mount.open(ino).await?;
         let changes = self.inode(ino).changes;
         self.open.push(OpenFile { file, tree: self.tree(), is_dirty: false, changes });
