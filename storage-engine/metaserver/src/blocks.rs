@@ -28,7 +28,7 @@ const GRANT_LEN: u64 = 1 << 14;
 /// Block numbers skipped after a forced recovery. A volume has 2^32 of them.
 const BLOCKS_GAP: u64 = 1 << 24;
 /// Expired reservations reclaimed per new one. More than one, so that a backlog shrinks.
-const EXPIRE_BATCH: usize = 4;
+pub const EXPIRE_BATCH: usize = 4;
 
 pub fn shared_key(partition: u16, block: u64) -> Key {
     Key::Shared(of_partition(partition), block)
@@ -78,7 +78,7 @@ pub fn reserve(
     Ok(BlockReservation { first, reserved: open })
 }
 
-/// Below feature level 2, each new reservation ends a few old ones.
+/// The rule below feature level 2.
 pub fn expire_by_clock(t: &mut Transaction<'_>, now: i64, for_move: bool) -> Result<(), Abort> {
     let tier = if for_move { MOVED_BLOCK } else { 0 };
     let oldest = t.range::<Reservation>(Key::Reservation(of_partition(t.partition()), tier));

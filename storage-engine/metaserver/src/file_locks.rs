@@ -144,8 +144,20 @@ pub fn set(
     partitions: u32,
     request: &LockFile,
 ) -> Result<(), Abort> {
-    let (ino, session) = (Ino(request.ino), t.records().session());
-    t.inode(ino)?;
+    t.inode(Ino(request.ino))?;
+    change_locks(t, now, expired, partitions, request)
+}
+
+/// Does not read the inode, whose delegation or record lock may end before the request is applied.
+fn change_locks(
+    t: &mut Transaction<'_>,
+    now: i64,
+    expired: Option<&Expired>,
+    partitions: u32,
+    request: &LockFile,
+) -> Result<(), Abort> {
+    let ino = Ino(request.ino);
+    let session = t.records().session();
     if request.first > request.last {
         return Err(Errno::EINVAL.into());
     }
@@ -232,7 +244,7 @@ pub fn try_set(
     };
     let sessions = BTreeSet::from_iter(locks.iter().filter(is_silent).map(|lock| lock.session));
     let expired = Expired { sessions: Vec::from_iter(sessions), records: Vec::new() };
-    let refusal = match set(&mut t, 0, Some(&expired), 0, request) {
+    let refusal = match change_locks(&mut t, 0, Some(&expired), 0, request) {
         Err(Abort::Refused(errno @ (Errno::EAGAIN | Errno::ENOLCK))) => Some(errno),
         tried => tried.map(|()| None)?,
     };

@@ -123,8 +123,8 @@ fn partitions(
         };
         let has_expired = if Feature::LoggedTimeouts.is_enabled_at(feature_level) {
             let ages = replica.record_ages.lock();
-            let expired = |kind| ages.expired(Instant::now(), (file_system, number, kind));
-            !expired(Expiring::Reservation).is_empty() || !expired(Expiring::Grant).is_empty()
+            ages.has_expired((file_system, number, Expiring::Reservation))
+                || ages.has_expired((file_system, number, Expiring::Grant))
         } else {
             grants::stamps(&partition)?.iter().any(|stamp| grants::has_expired_by_clock(stamp, now))
         };

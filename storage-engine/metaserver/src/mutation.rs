@@ -57,8 +57,9 @@ fn dispatch(t: &mut Transaction<'_>, mutation: Mutation, next_ino: Ino) -> Resul
         Kind::SetXattr(request) => set_xattr(t, now, request)?.into(),
         Kind::RemoveXattr(request) => remove_xattr(t, now, &request)?.into(),
         Kind::ReserveBlocks(request) => {
-            if expired.is_none() {
-                blocks::expire_by_clock(t, now, request.for_move)?;
+            match expired {
+                Some(_) => blocks::expire(t, now, expired)?,
+                None => blocks::expire_by_clock(t, now, request.for_move)?,
             }
             blocks::reserve(t, now, session, request.for_move)?.into()
         }

@@ -15,12 +15,18 @@ use curve_wire::file::mutation::{Failure, Kind, Mutation, Response};
 use curve_wire::proto::{Expired, LockFile};
 use tokio::time::Instant;
 
+use crate::blocks::EXPIRE_BATCH;
 use crate::delegation::owner;
 use crate::machine::Replica;
 use crate::service::{observe_outcome, read_failed};
 use crate::timeouts::Expiring;
 use crate::transaction::Abort;
 use crate::{Errno, file_locks};
+
+/// Reservations that the collector ends at a time, which writes up to 2,048 records.
+const RESERVATIONS_MAX: usize = 32;
+/// The same for grants, each of which changes one record and its quotas.
+const GRANTS_MAX: usize = 1024;
 
 /// The leader of a partition, and the session whose mutation it has received.
 pub struct Screen<'a> {
@@ -86,9 +92,13 @@ impl Screen<'_> {
                 }
                 expired = Some(Expired { sessions, records: Vec::new() });
             }
-            Kind::ReserveBlocks(_) => expired = Some(Expired::default()),
-            Kind::ExpireReservations => expired = Some(self.expired(Expiring::Reservation)?),
-            Kind::ExpireGrants => expired = Some(self.expired(Expiring::Grant)?),
+            Kind::ReserveBlocks(_) => {
+                expired = Some(self.expired(Expiring::Reservation, EXPIRE_BATCH)?)
+            }
+            Kind::ExpireReservations => {
+                expired = Some(self.expired(Expiring::Reservation, RESERVATIONS_MAX)?)
+            }
+            Kind::ExpireGrants => expired = Some(self.expired(Expiring::Grant, GRANTS_MAX)?),
             _ => {}
         }
         mutation.expired =
@@ -100,9 +110,9 @@ impl Screen<'_> {
         u16::try_from(self.partition.index.0).map_err(|_| ChunkError::BadRequest)
     }
 
-    fn expired(&self, kind: Expiring) -> Result<Expired, ChunkError> {
+    fn expired(&self, kind: Expiring, count_max: usize) -> Result<Expired, ChunkError> {
         let set = (self.partition.volume, self.number()?, kind);
-        let records = self.replica.record_ages.lock().expired(Instant::now(), set);
+        let records = self.replica.record_ages.lock().take_expired(set, count_max);
         Ok(Expired { sessions: Vec::new(), records })
     }
 

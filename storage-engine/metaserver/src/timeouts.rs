@@ -16,8 +16,6 @@ use crate::{ABANDONED_LOCK_TIMEOUT_NS, GRANT_TIMEOUT_NS};
 
 const KEEPALIVES_KEPT_FOR: Duration =
     Duration::from_nanos(ABANDONED_LOCK_TIMEOUT_NS.unsigned_abs());
-/// Records that one mutation ends. For reservations that writes up to 2,048 records.
-const EXPIRED_MAX: usize = 32;
 
 /// When this replica last received a sign that a session still holds its file locks.
 #[derive(Default)]
@@ -70,24 +68,36 @@ pub type RecordSet = (VolumeId, u16, Expiring);
 /// When this replica first saw each record. Followers keep track too, so that a change of leader
 /// delays nothing.
 #[derive(Default)]
-pub struct RecordAges(HashMap<RecordSet, Vec<(RecordStamp, Instant)>>);
+pub struct RecordAges(HashMap<RecordSet, Ages>);
+
+#[derive(Default)]
+struct Ages {
+    seen_at: HashMap<RecordStamp, Instant>,
+    /// The expired records that no mutation has been given since the last scan.
+    due: Vec<RecordStamp>,
+}
 
 impl RecordAges {
     /// `found` has all records that exist. `now` must be a time after they were read.
     pub fn on_scan(&mut self, now: Instant, found: Vec<(RecordSet, Vec<RecordStamp>)>) {
         let mut before = std::mem::take(&mut self.0);
-        for (set, stamps) in found {
-            let known: HashMap<RecordStamp, Instant> =
-                before.remove(&set).into_iter().flatten().collect();
-            let dated = |stamp| (stamp, known.get(&stamp).copied().unwrap_or(now));
-            self.0.insert(set, stamps.into_iter().map(dated).collect());
+        for (set, mut stamps) in found {
+            let known = before.remove(&set).unwrap_or_default().seen_at;
+            let dated = |stamp: &RecordStamp| (*stamp, known.get(stamp).copied().unwrap_or(now));
+            let seen_at: HashMap<RecordStamp, Instant> = stamps.iter().map(dated).collect();
+            stamps.retain(|stamp| seen_at[stamp] + set.2.lifetime() <= now);
+            self.0.insert(set, Ages { seen_at, due: stamps });
         }
     }
 
-    pub fn expired(&self, now: Instant, set: RecordSet) -> Vec<RecordStamp> {
-        let all = self.0.get(&set).into_iter().flatten();
-        let expired = all.filter(|(_, seen_at)| *seen_at + set.2.lifetime() <= now);
-        expired.map(|(stamp, _)| *stamp).take(EXPIRED_MAX).collect()
+    pub fn has_expired(&self, set: RecordSet) -> bool {
+        self.0.get(&set).is_some_and(|ages| !ages.due.is_empty())
+    }
+
+    /// If their mutation fails, the next scan lists them again.
+    pub fn take_expired(&mut self, set: RecordSet, count_max: usize) -> Vec<RecordStamp> {
+        let Some(Ages { due, .. }) = self.0.get_mut(&set) else { return Vec::new() };
+        due.split_off(due.len().saturating_sub(count_max))
     }
 }
 
@@ -115,10 +125,13 @@ mod tests {
         let [ancient, future, renewed] = [(0, i64::MIN), (64, i64::MAX), (0, 5)]
             .map(|(number, since_ns)| RecordStamp { number, since_ns });
         let mut ages = RecordAges::default();
-        ages.on_scan(start, vec![(set, vec![ancient, future])]);
-        assert_eq!(ages.expired(start + RESERVATION_TTL / 2, set), []);
-        assert_eq!(ages.expired(start + RESERVATION_TTL, set), [ancient, future]);
-        ages.on_scan(start + RESERVATION_TTL / 2, vec![(set, vec![renewed, future])]);
-        assert_eq!(ages.expired(start + RESERVATION_TTL, set), [future]);
+        let mut expired_after = |halves: u32, stamps: &[RecordStamp]| {
+            ages.on_scan(start + RESERVATION_TTL / 2 * halves, vec![(set, stamps.to_vec())]);
+            [ages.take_expired(set, 1), ages.take_expired(set, 1)].concat()
+        };
+        assert_eq!(expired_after(0, &[ancient, future]), []);
+        assert_eq!(expired_after(1, &[ancient, future]), []);
+        assert_eq!(expired_after(2, &[ancient, future]), [future, ancient]);
+        assert_eq!(expired_after(2, &[renewed, future]), [future]);
     }
 }

@@ -210,7 +210,8 @@ fn with_the_leaders_list_the_clock_ends_no_reservation() {
     let mut file = File::new();
     let number = file.upload(1);
     let since_ns = file.memory.now_ns;
-    file.memory.now_ns += 2 * RESERVATION_TTL.as_nanos() as i64;
+    let reserved_for = RESERVATION_TTL.as_nanos() as i64;
+    file.memory.now_ns += 2 * reserved_for;
     let mut garbage_after = |kind: Kind, records: Vec<RecordStamp>| {
         let expired = Some(Expired { sessions: Vec::new(), records });
         file.memory.change(Mutation { expired, ..kind.into() }).expect("execute");
@@ -221,6 +222,8 @@ fn with_the_leaders_list_the_clock_ends_no_reservation() {
     assert_eq!(garbage_after(Kind::ExpireReservations(true), vec![earlier]), 0);
     let listed = RecordStamp { number, since_ns };
     assert_eq!(garbage_after(Kind::ExpireReservations(true), vec![listed]), 64);
+    let next = RecordStamp { number: number + 64, since_ns: since_ns + 2 * reserved_for + 1 };
+    assert_eq!(garbage_after(Kind::ReserveBlocks(ReserveBlocks::default()), vec![next]), 128);
 }
 
 #[test]

@@ -186,3 +186,16 @@ fn a_step_of_the_clock_neither_breaks_nor_keeps_a_lock() {
         assert_eq!(lock_after_silence(&mut memory, shared(0), 3600), Ok(()));
     }
 }
+
+/// The delegation may be returned before the request is applied.
+#[test]
+fn the_leader_finds_a_conflict_in_a_file_that_is_delegated() {
+    let mut memory = Memory::new();
+    let ino = memory.make(Ino::ROOT, "file", libc::S_IFREG | 0o644).expect("make");
+    let request = LockFile { ino: ino.0, exclusive: true, ..LockFile::default() };
+    memory.change(Kind::Lock(request)).expect("lock");
+    memory.change(Kind::Delegate(ino.0)).expect("delegate");
+    memory.session = 2;
+    let tried = refusal(try_set(&memory, &request, |_| Duration::ZERO));
+    assert_eq!(tried, Ok((Vec::new(), Some(Errno::EAGAIN))));
+}
