@@ -82,6 +82,7 @@ fn inject_faults(run: &Run, hosts: &mut Hosts, shared: &Shared) {
         shared.is_finished()
     });
     if has_healed {
+        run.drain(hosts);
         run.check_space(hosts);
     } else {
         run.tally.violate(format!("the cluster did not recover within {HEALED_WITHIN:?}"));

@@ -194,6 +194,11 @@ impl Cluster {
 async fn run_metaserver(disk: DiskServerOptions, records: PathBuf) -> Result<(), DiskServerError> {
     let certificates = Certificates::load(&disk.tls_dir).expect("the simulation has written them");
     let mds = MdsClient::connect(&disk.mds, certificates).expect("the endpoints are valid");
+    // A killed process has no descriptors left, but a simulated one may have leaked fjall's lock.
+    let lock = records.join("lock");
+    if std::fs::remove_file(&lock).is_ok() {
+        std::fs::write(lock, []).expect("the directory is writable");
+    }
     let (gc_queue, due) = mpsc::channel(1);
     tokio::spawn(curve_fs::run_background_work(mds, disk.name.clone(), due));
     let options = MetaServerOptions { disk, records, cache: ByteSize(1 << 20), gc_queue };

@@ -17,6 +17,7 @@ mod locks;
 mod mount;
 mod project;
 mod races;
+mod ranges;
 mod replacements;
 mod scratch;
 mod tree;
@@ -54,6 +55,9 @@ const FAST_FORWARD_EVERY: Duration = Duration::from_millis(200);
 const STEP_WITHIN: Duration = Duration::from_secs(400);
 /// More than the age of a leaked object, and than any skew that the faults have caused.
 const AGING_SECS: i64 = 20 * 3600;
+/// How often the lifetime of a reservation may pass again before a block counts as leaked. A job
+/// that was stalled can reserve blocks after all files are deleted.
+const EXTRA_EXPIRIES: usize = 3;
 
 pub fn topology(seed: u64) -> Topology {
     let count = if seed.is_multiple_of(NEWCOMER_EVERY) { 4 } else { 3 };
@@ -90,11 +94,22 @@ pub fn run(run: &Run, hosts: &mut Hosts) -> u64 {
     let mut faults = FileFaults::new(run, &world, &nodes);
     inject_faults(hosts, &world, &mut faults);
     if finish(hosts, &world, &nodes, &mut faults, run.cluster.topology.metaservers) {
-        run.check_space(hosts);
+        check_pool(run, hosts);
     }
     run.tally.add(world::REVOKED, world.revocations());
     run.tally.add(faults::LATE, world.bucket.late_requests());
     world.digest()
+}
+
+fn check_pool(run: &Run, hosts: &mut Hosts) {
+    for _ in 0..=EXTRA_EXPIRIES {
+        if run.drain(hosts) {
+            break;
+        }
+        let metaservers = run.cluster.topology.metaservers;
+        metaservers.iter().for_each(|name| hosts.suspend(name, RESERVATION_TTL));
+    }
+    run.check_space(hosts);
 }
 
 fn inject_faults(hosts: &mut Hosts, world: &World, faults: &mut FileFaults<'_>) {

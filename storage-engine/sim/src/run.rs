@@ -3,6 +3,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use curve_store::Usage;
+
 use crate::cluster::Cluster;
 use crate::faults::Faults;
 use crate::hosts::Hosts;
@@ -29,16 +31,23 @@ impl Run {
         Faults::new(self.seed, drawn, &self.cluster, &self.devices, &self.tally, &self.witnesses)
     }
 
-    /// Waits until deleted data is freed and checks space accounting. Skips a server that cannot
-    /// start because its WAL is corrupt.
-    pub fn check_space(&self, hosts: &mut Hosts) {
-        let usages = |hosts: &Hosts| -> BTreeMap<_, _> {
-            let running = self.cluster.topology.servers().filter(|name| hosts.is_running(name));
-            running.map(|name| (name, self.devices.usage(&self.cluster.device(name)))).collect()
-        };
+    /// Skips a server that cannot start because its WAL is corrupt.
+    fn usages(&self, hosts: &Hosts) -> BTreeMap<&'static str, Option<Usage>> {
+        let running = self.cluster.topology.servers().filter(|name| hosts.is_running(name));
+        running.map(|name| (name, self.devices.usage(&self.cluster.device(name)))).collect()
+    }
+
+    /// Returns whether all deleted data has been freed in time.
+    pub fn drain(&self, hosts: &mut Hosts) -> bool {
         self.devices.settle();
-        hosts.run_until(DRAINED_WITHIN, |hosts| invariants::unaccounted(&usages(hosts)).is_empty());
-        let usages = usages(hosts);
+        let is_drained =
+            |hosts: &mut Hosts| invariants::unaccounted(&self.usages(hosts)).is_empty();
+        hosts.run_until(DRAINED_WITHIN, is_drained)
+    }
+
+    /// Checks space accounting, after [`Self::drain`].
+    pub fn check_space(&self, hosts: &Hosts) {
+        let usages = self.usages(hosts);
         self.tally.add("devices accounted for", usages.len() as u64);
         invariants::unaccounted(&usages).into_iter().for_each(|found| self.tally.violate(found));
     }

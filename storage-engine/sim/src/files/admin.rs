@@ -20,6 +20,7 @@ use super::locks::Counter;
 use super::mount::Mount;
 use super::project::{Project, Projects};
 use super::races::Races;
+use super::ranges::Ranges;
 use super::replacements::Versions;
 use super::scratch::{self, Scratch};
 use super::unmounts::Unmounts;
@@ -167,6 +168,7 @@ impl Admin {
             log: Log::new(mount.touch(shared, &"log".into()).await?),
             counter: Counter::new(counter, self.world.new_rng().random()),
             races: Races::create(mount, mkdir("races", Some(1 << 40)).await?).await?,
+            ranges: Ranges::new(mount.touch(shared, &"ranges".into()).await?, shared),
             versions: Versions::new(mkdir("versions", None).await?),
             scratch: Scratch::new(mkdir(scratch::NAME, None).await?),
             unmounts: Unmounts::new(mkdir("unpacked", None).await?),

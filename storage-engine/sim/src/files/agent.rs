@@ -22,7 +22,7 @@ use tokio::time::{sleep, timeout};
 use super::features::Trash;
 use super::mount::{Mount, Status};
 use super::world::{FILE_SYSTEM, Phase, World};
-use super::{appends, locks, project, races, replacements, scratch, unmounts};
+use super::{appends, locks, project, races, ranges, replacements, scratch, unmounts};
 use crate::hosts;
 use crate::network::Name;
 
@@ -201,12 +201,13 @@ impl Node {
 async fn run_programs(world: Rc<World>, mount: Rc<Mount>) {
     let new = || Program { world: world.clone(), mount: mount.clone(), rng: world.new_rng() };
     let features = &world.features;
-    let all: [(bool, LocalBoxFuture<'_, ()>); 7] = [
+    let all: [(bool, LocalBoxFuture<'_, ()>); 8] = [
         (true, Box::pin(project::run(new()))),
         (true, Box::pin(project::run(new()))),
         (features.has_appends, Box::pin(appends::run(new()))),
         (features.has_locks, Box::pin(locks::run(new()))),
         (features.has_races, Box::pin(races::run(new()))),
+        (features.has_ranges, Box::pin(ranges::run(new()))),
         (features.has_replacements, Box::pin(replacements::run(new()))),
         (features.trash == Trash::Lasting, Box::pin(scratch::run(new()))),
     ];

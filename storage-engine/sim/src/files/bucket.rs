@@ -1,7 +1,7 @@
 //! An S3 server in memory, below the client's retries. Its requests can be slow, fail before or
 //! after they take effect, or take effect long after the client has given up.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
@@ -44,6 +44,8 @@ struct State {
     /// Requests that their clients have given up, and when they take effect.
     late: Vec<(Duration, Request)>,
     late_count: u64,
+    /// The keys that a late request has written.
+    late_keys: BTreeSet<String>,
     wall_offset_secs: i64,
 }
 
@@ -64,6 +66,7 @@ impl Bucket {
             objects: BTreeMap::new(),
             late: Vec::new(),
             late_count: 0,
+            late_keys: BTreeSet::new(),
             wall_offset_secs: 0,
         })))
     }
@@ -81,6 +84,12 @@ impl Bucket {
 
     pub fn keys(&self) -> Vec<String> {
         self.0.lock().objects.keys().cloned().collect()
+    }
+
+    /// A late upload can follow the deletion of its block, so only a scan finds that object.
+    pub fn keys_without_late_upload(&self) -> Vec<String> {
+        let state = self.0.lock();
+        state.objects.keys().filter(|key| !state.late_keys.contains(*key)).cloned().collect()
     }
 
     pub fn late_requests(&self) -> u64 {
@@ -173,6 +182,9 @@ impl State {
             }
             (Health::Failing, 2) => {
                 let due = now + Duration::from_millis(self.rng.random_range(0..90_000));
+                if request.method == Method::PUT {
+                    self.late_keys.insert(request.key.clone());
+                }
                 self.late.push((due, request));
                 self.late_count += 1;
                 return broken(HttpErrorKind::Interrupted);

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::future::{pending, ready};
+use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
@@ -14,7 +15,7 @@ use curve_wire::proto::{
 };
 use tokio_util::sync::CancellationToken;
 
-use super::mount::Mount;
+use super::mount::{Mount, NUMBER};
 
 /// The largest read that the kernel sends.
 const READ_MAX: u32 = 1 << 20;
@@ -272,6 +273,33 @@ impl Mount {
             release,
             ..LockFile::default()
         };
+        self.wait_for_lock(file, lock).await
+    }
+
+    /// `F_SETLKW`.
+    pub async fn lock_range(
+        &self,
+        file: File,
+        range: RangeInclusive<u64>,
+        exclusive: bool,
+    ) -> Result<()> {
+        let (first, last) = range.into_inner();
+        let all = LockFile { ino: file.ino.0, owner: file.handle, ..LockFile::default() };
+        self.wait_for_lock(file, LockFile { first, last, exclusive, ..all }).await
+    }
+
+    /// What the agent does for a volume that only one node may mount.
+    pub async fn lock_root(&self, root: Ino) -> Result<()> {
+        let locked = self.call("lock root", root, async move |fs| fs.lock_root(NUMBER, root).await);
+        locked.await.context("lock the root")
+    }
+
+    pub async fn unlock_root(&self) -> Result<()> {
+        let unlocked = self.call("unlock root", (), async |fs| fs.unlock_root(NUMBER).await);
+        unlocked.await.context("unlock the root")
+    }
+
+    async fn wait_for_lock(&self, file: File, lock: LockFile) -> Result<()> {
         let locked = self.call("lock", lock, async move |fs| {
             fs.register_lock_owner(file.handle, &lock)?;
             fs.wait_for_lock(lock, ready(Ok(())), &CancellationToken::new()).await

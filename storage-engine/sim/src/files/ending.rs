@@ -1,23 +1,26 @@
 //! The checks after all faults have healed and all nodes have unmounted. They end by deleting every
 //! file, so that any block that remains is a leak.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use curve_fs::{Garbage, Maintenance, MetadataClient};
+use curve_fs::{Garbage, Maintenance, MetadataClient, Position};
 use curve_types::Ino;
 use curve_wire::proto::policy_change::Kind as Policy;
 use curve_wire::proto::{self, Lifecycle, SharedCache};
 use tokio::time::sleep;
 
-use super::ADMIN;
 use super::admin::Admin;
 use super::calls::is_directory;
 use super::features::Trash;
 use super::mount::Mount;
 use super::tree::{self, Detail};
-use super::world::{FILE_SYSTEM, RESTORED};
+use super::world::{FILE_SYSTEM, RESTORED, pattern};
+use super::{ADMIN, EXTRA_EXPIRIES};
 use crate::hosts::TICK;
+
+const IDLE_LEN: usize = 50_000;
 
 pub async fn run(admin: &Admin) -> Result<()> {
     let world = &admin.world;
@@ -45,14 +48,29 @@ pub async fn run(admin: &Admin) -> Result<()> {
             check_quota(mount, &client, *root).await?;
         }
         check_structure(&maintenance).await?;
+        if world.features.has_idle_writer {
+            check_idle_writer(mount, &client, workloads.races.root).await?;
+        }
         admin.retry("delete everything", async || delete_all(mount).await).await;
         Ok(())
     };
     admin.with_mount(check_and_empty).await?;
     let no_cache = async || admin.set_policy(Policy::Cache(SharedCache::default())).await;
     admin.retry("remove the shared cache", no_cache).await;
-    expire_reservations(admin, &maintenance).await;
-    collect(admin, &maintenance).await;
+    for _ in 0..=EXTRA_EXPIRIES {
+        expire_reservations(admin, &maintenance).await;
+        collect(admin, &maintenance).await;
+        if world.bucket.keys_without_late_upload().is_empty() {
+            break;
+        }
+    }
+    let left = world.bucket.keys_without_late_upload();
+    ensure!(left.is_empty(), "space: the collector has left {left:?}");
+    if !world.bucket.keys().is_empty() {
+        let sweep =
+            async || Ok(maintenance.delete_garbage(&maintenance.find_garbage().await?).await?);
+        admin.retry("delete the leaked objects", sweep).await;
+    }
     let left = world.bucket.keys();
     ensure!(left.is_empty(), "space: the bucket still has {left:?}");
     let used = client.quota(Ino::ROOT).await?.unwrap_or_default();
@@ -94,6 +112,17 @@ async fn check_quota(mount: &Mount, client: &MetadataClient, root: Ino) -> Resul
     Ok(())
 }
 
+/// Data that a program neither closes nor syncs is committed within 15 s. `root` has a quota, and
+/// only empty files.
+async fn check_idle_writer(mount: &Mount, client: &MetadataClient, root: Ino) -> Result<()> {
+    let file = mount.create(root, &"idle".into()).await?;
+    mount.write(file, Position::Offset(0), pattern(0, IDLE_LEN)).await?;
+    sleep(Duration::from_millis(15_500)).await;
+    let bytes = client.quota(root).await?.unwrap_or_default().bytes;
+    ensure!(bytes == IDLE_LEN as u64, "durability: {bytes} bytes are committed after 15 s");
+    mount.close(file).await
+}
+
 async fn delete_all(mount: &Mount) -> Result<()> {
     let tree = tree::read(mount, Ino::ROOT, Detail::Names).await?;
     let mut entries = Vec::new();
@@ -116,13 +145,16 @@ async fn expire_reservations(admin: &Admin, maintenance: &Maintenance) {
         admin.world.wants_expiry.set(true);
         sleep(Duration::from_secs(1)).await;
     }
-    let collect_once = async || {
-        let garbage = maintenance.find_garbage().await?;
-        Ok(maintenance.delete_garbage(&garbage).await?)
-    };
     admin.world.wants_aging.set(true);
     admin.world.is_collecting.set(true);
-    admin.retry("end the reservations", collect_once).await;
+    admin.retry("end the reservations", async || collect_once(maintenance).await).await;
+}
+
+/// Returns the garbage that existed before. Leaves the objects that no record refers to.
+async fn collect_once(maintenance: &Maintenance) -> Result<Garbage> {
+    let garbage = Garbage { leaked: BTreeMap::new(), ..maintenance.find_garbage().await? };
+    maintenance.delete_garbage(&garbage).await?;
+    Ok(garbage)
 }
 
 /// Lets time pass and runs the collector until no garbage is left.
@@ -130,10 +162,8 @@ async fn collect(admin: &Admin, maintenance: &Maintenance) {
     let round = async || {
         admin.world.wants_aging.set(true);
         sleep(2 * TICK).await;
-        let garbage = maintenance.find_garbage().await?;
-        maintenance.delete_garbage(&garbage).await?;
-        let Garbage { orphans, blocks, leaked } = &garbage;
-        ensure!(orphans.is_empty() && blocks.is_empty() && leaked.is_empty(), "{garbage:?}");
+        let garbage = collect_once(maintenance).await?;
+        ensure!(garbage.orphans.is_empty() && garbage.blocks.is_empty(), "{garbage:?}");
         Ok(())
     };
     admin.world.is_collecting.set(true);

@@ -47,7 +47,10 @@ pub struct Features {
     pub has_appends: bool,
     pub has_locks: bool,
     pub has_races: bool,
+    pub has_ranges: bool,
     pub has_replacements: bool,
+    /// The ending checks that a file which stays open is committed in time.
+    pub has_idle_writer: bool,
     /// Programs get signals, and repeat the interrupted calls.
     pub has_signals: bool,
     /// A block volume fills the pool.
@@ -77,7 +80,9 @@ impl Features {
             has_appends: rng.random(),
             has_locks: rng.random(),
             has_races: rng.random(),
+            has_ranges: rng.random_bool(0.2),
             has_replacements: rng.random(),
+            has_idle_writer: rng.random_bool(0.05),
             has_signals: rng.random_bool(0.4),
             has_full_pool: store != Store::Bucket && rng.random_bool(0.08),
             has_maintenance: rng.random_bool(0.3),

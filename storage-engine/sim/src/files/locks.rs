@@ -12,7 +12,7 @@ use rand::Rng;
 
 use super::agent::Program;
 use super::calls::File;
-use super::mount::{Mount, Status};
+use super::mount::Mount;
 
 pub struct Counter {
     ino: Ino,
@@ -53,12 +53,8 @@ impl Counter {
         mount.lock(file, self.is_flock, false).await?;
         // The reply may have waited for so long that the lock has expired.
         mount.fsync(file.ino).await?;
-        let is_sound = |mount: &Mount| {
-            !mount.may_be_fenced.get()
-                && matches!(mount.status(), Status::Mounted | Status::Unmounted)
-        };
         let previous = self.holder.replace(Some((mount.clone(), false)));
-        let previous = previous.filter(|(other, _)| is_sound(other) && is_sound(&mount));
+        let previous = previous.filter(|(other, _)| other.keeps_locks() && mount.keeps_locks());
         let expected = self.written.get();
         if let Some((other, has_released)) = &previous {
             ensure!(has_released, "{} has the lock too", other.node);
@@ -66,7 +62,8 @@ impl Counter {
         let value = self.read(&mount, file).await;
         let result = async {
             let value = value?;
-            let is_exact = previous.is_some_and(|(other, _)| is_sound(&other) && is_sound(&mount));
+            let is_exact =
+                previous.is_some_and(|(other, _)| other.keeps_locks() && mount.keeps_locks());
             let is_exact = is_exact && !program.world.has_been_full.get();
             ensure!(value == expected || !is_exact, "the counter is {value}, not {expected}");
             let value = self.written.get() + 1;

@@ -20,7 +20,7 @@ use crate::network::{self, Name};
 use crate::tally::Tally;
 
 /// The agent has one mount for each attachment.
-const NUMBER: u16 = 1;
+pub const NUMBER: u16 = 1;
 /// The calls that must not be executed twice.
 const CHANGES: [&str; 7] = ["create", "mkdir", "remove", "rename", "link", "write", "copy"];
 /// The calls that a program repeats after a signal has cancelled them in the agent.
@@ -89,6 +89,11 @@ impl Mount {
 
     pub fn status(&self) -> Status {
         *self.status.borrow()
+    }
+
+    /// Whether no other mount may break its locks.
+    pub fn keeps_locks(&self) -> bool {
+        !self.may_be_fenced.get() && matches!(self.status(), Status::Mounted | Status::Unmounted)
     }
 
     pub fn set_status(&self, status: Status) {

@@ -120,9 +120,17 @@ impl Project {
 
     /// Waits until the tree's users have committed or lost their changes.
     async fn sync_users(&mut self, world: &World) {
-        if let Some(changing) = self.changing.take() {
+        let interrupted = self.changing.take();
+        let nodes = Vec::from_iter(self.users.iter().map(|user| user.node));
+        // The model knows a writer only by its node, and cannot tell how far a failed call has got.
+        let has_exact_facts = |node| {
+            interrupted.as_ref().is_none_or(|mount| mount.node != node)
+                && nodes.iter().filter(|other| **other == node).count() == 1
+        };
+        let is_first_attempt = self.tolerance == Tolerance::None;
+        if let Some(changing) = &interrupted {
             self.tolerate(Tolerance::Loss);
-            let mut others = self.users.iter().filter(|user| !Rc::ptr_eq(user, &changing));
+            let mut others = self.users.iter().filter(|user| !Rc::ptr_eq(user, changing));
             if others.any(|user| !world.is_visible(user, self.settled_at)) {
                 self.tolerate(Tolerance::Conflict);
                 self.users.iter().for_each(|user| user.may_conflict.set(true));
@@ -146,6 +154,12 @@ impl Project {
                 } else {
                     Tolerance::Loss
                 });
+            } else if is_first_attempt
+                && self.tolerance <= Tolerance::Loss
+                && !self.may_refuse(world)
+                && has_exact_facts(user.node)
+            {
+                self.model.sync_all(user.node);
             }
             self.users.pop();
         }

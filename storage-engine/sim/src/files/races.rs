@@ -25,7 +25,7 @@ const FILES: usize = 2;
 const STABLE: usize = 6;
 
 pub struct Races {
-    root: Ino,
+    pub root: Ino,
     /// The entries that are moved, directories first. Each keeps its name.
     moving: Vec<(Name, Ino)>,
     /// Who has created each contended name, and when that began.

@@ -24,6 +24,7 @@ use super::locks::Counter;
 use super::mount::{Mount, Status};
 use super::project::Projects;
 use super::races::Races;
+use super::ranges::Ranges;
 use super::replacements::Versions;
 use super::scratch::Scratch;
 use super::unmounts::Unmounts;
@@ -42,9 +43,11 @@ pub const REFUSED: &str = "calls refused for space";
 pub const RECOVERED: &str = "trees checked after a loss";
 pub const RESTORED: &str = "files restored from the trash";
 pub const INTERRUPTED: &str = "calls interrupted";
+pub const DEADLOCKS: &str = "deadlocks broken";
 pub const POOL_FULL: &str = "pool full";
 /// A run of many seeds must reach each of these.
-pub const KINDS: [&str; 10] = [
+pub const KINDS: [&str; 11] = [
+    DEADLOCKS,
     REVOKED,
     RESENT,
     INTERRUPTED,
@@ -97,6 +100,7 @@ pub struct Workloads {
     pub log: Log,
     pub counter: Counter,
     pub races: Races,
+    pub ranges: Ranges,
     pub versions: Versions,
     pub scratch: Scratch,
     pub unmounts: Unmounts,

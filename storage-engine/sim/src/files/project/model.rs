@@ -108,7 +108,7 @@ pub enum Tolerance {
     Loss,
     /// A write may have been refused, so that later appends are elsewhere in that file.
     Refusal,
-    /// Two mounts have changed the tree without seeing each other.
+    /// Two mounts have changed the tree without seeing each other, so any name may differ too.
     Conflict,
 }
 
@@ -208,8 +208,15 @@ impl Model {
         inode.permissions.sync(node);
         inode.has_name.sync(node);
         inode.entries.values_mut().for_each(|entry| entry.sync(node));
-        for child in inode.names().into_values() {
+        for child in inode.names().into_values().filter(|child| *child != NEW) {
             self.inode(child).has_name.sync(node);
+        }
+    }
+
+    /// Records a `syncfs`.
+    pub fn sync_all(&mut self, node: network::Name) {
+        for ino in Vec::from_iter(self.inodes.keys().copied()) {
+            self.sync(ino, node);
         }
     }
 
@@ -226,12 +233,10 @@ impl Model {
     /// Checks that each fact of `tree` has one of its possible values. A file in the trash counts as
     /// a link.
     pub fn check(&self, tree: &Tree, tolerance: Tolerance, has_trash: bool) -> Result<()> {
-        if tolerance == Tolerance::Conflict {
-            return Ok(());
-        }
         for (ino, inode) in &self.inodes {
             let is_durable = inode.has_name.values.iter().all(|has_name| *has_name);
-            ensure!(tree.contains_key(ino) || !is_durable, "inode {ino} is lost");
+            let may_be_lost = !is_durable || tolerance == Tolerance::Conflict;
+            ensure!(tree.contains_key(ino) || may_be_lost, "inode {ino} is lost");
         }
         for (ino, found) in tree {
             let Found { attributes, names, content, .. } = found;
@@ -253,7 +258,8 @@ impl Model {
     }
 
     fn check_inode(&self, inode: &Inode, found: &Found, tolerance: Tolerance) -> Result<()> {
-        for name in inode.entries.keys().chain(found.entries.keys()) {
+        let names = inode.entries.keys().chain(found.entries.keys());
+        for name in names.filter(|_| tolerance != Tolerance::Conflict) {
             let target = found.entries.get(name);
             let target = target.map(|ino| if self.inodes.contains_key(ino) { *ino } else { NEW });
             let possible = inode.entries.get(name).map_or(&[None][..], |entry| &entry.values);
@@ -263,13 +269,26 @@ impl Model {
         ensure!(inode.permissions.values.contains(&permissions), "its mode is {permissions:o}");
         ensure!(inode.xattr.values.contains(&found.xattr), "its xattr is {:?}", found.xattr);
         let versions = &inode.content.values;
-        if versions.contains(&found.content)
-            || tolerance == Tolerance::Refusal && versions.len() > 1
-        {
+        if versions.contains(&found.content) {
             return Ok(());
+        }
+        if tolerance >= Tolerance::Refusal && versions.len() > 1 {
+            return check_untouched(&found.content, versions);
         }
         check_mixture(&found.content, versions)
     }
+}
+
+/// Checks that `found` has the bytes that all versions agree on.
+fn check_untouched(found: &[u8], versions: &[Bytes]) -> Result<()> {
+    let len = versions.iter().map(Bytes::len).min().unwrap_or_default();
+    ensure!(found.len() >= len, "it has {} bytes, and never had fewer than {len}", found.len());
+    let is_lost = |at: &usize| {
+        found[*at] != versions[0][*at] && versions.iter().all(|it| it[*at] == versions[0][*at])
+    };
+    let lost = (0..len).find(is_lost);
+    ensure!(lost.is_none(), "byte {lost:?} has changed, though nothing has written it");
+    Ok(())
 }
 
 /// Checks that `found` has the size of one version, and each of its bytes that of one version.
