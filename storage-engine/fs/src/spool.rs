@@ -47,8 +47,8 @@ pub enum Kind {
     /// An append that has left the buffer, kept while request `id` may be resent.
     AppendDone = 4,
     /// An acknowledged change to the file was lost; `id` is the errno. With `at` 1, the entry is
-    /// kept until the file has been opened and closed. With inode 0, it is kept until the mount with
-    /// number `batch` has ended.
+    /// kept until the file has been opened and closed. With `at` 2, the change was refused before
+    /// it was acknowledged. With inode 0, it is kept until the mount with number `batch` has ended.
     Lost = 5,
     /// A `Mutation` by request `id` that awaits write-back. `at` is its sequence number. If `id`
     /// is that of a write batch, `batch` is the number of the mount.

@@ -16,7 +16,7 @@ use super::mapped_writes::MappedWrites;
 use super::own_writes::OwnWrites;
 use super::stall::Stall;
 use super::uncommitted::Uncommitted;
-use super::write_buffer::WriteBuffer;
+use super::write_buffer::{Failure, WriteBuffer};
 use crate::error::FsError;
 use crate::kernel_cache::KernelCache;
 use crate::memory::MemoryBudget;
@@ -129,6 +129,13 @@ impl OpenFile {
 
     pub fn note_lock(&self) {
         self.may_have_locks.store(true, Ordering::Relaxed);
+    }
+
+    pub fn note_failed_batch(&self, failure: Failure) {
+        match failure {
+            Failure::Lost(errno) => self.note_failure(errno),
+            Failure::Refused(errno) => self.note_error(errno),
+        }
     }
 
     /// Records that an acknowledged change to the file was lost.

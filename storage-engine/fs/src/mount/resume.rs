@@ -15,6 +15,7 @@ use futures::future::try_join_all;
 use super::mapped_writes::MappedWrites;
 use super::open_files::Table;
 use super::uncommitted::{is_mount_loss, mount_loss};
+use super::write_buffer::Failure;
 use crate::attachment::partition_count;
 use crate::error::{FsError, malformed};
 use crate::metadata::{PriorReplies, two_phase, writeback};
@@ -107,7 +108,7 @@ impl InitialState {
             };
             let file = Arc::get_mut(file).expect("the open file is not shared yet");
             if spooled.entry.kind == Kind::Lost {
-                file.note_failure(spooled.entry.id as i32);
+                file.note_failed_batch(Failure::of_marker(&spooled.entry));
             }
             let (buffer, is_committed) =
                 (file.buffer.get_mut(), committed.contains(&spooled.entry.batch));
@@ -174,4 +175,30 @@ pub fn count_uncommitted(spool: &File) -> io::Result<usize> {
             || is_mount_loss(entry)
     };
     Ok(entries.iter().filter(|spooled| is_uncommitted(&spooled.entry)).count())
+}
+
+#[cfg(test)]
+mod tests {
+    use curve_types::Ino;
+
+    use super::*;
+    use crate::mount::write_buffer::{Batch, WriteBuffer};
+
+    #[test]
+    fn a_refused_write_is_no_loss_for_the_next_process() -> Result<(), FsError> {
+        let ino = Ino(2);
+        let spool = Spool::new()?;
+        let _handle = spool.put(Entry::marker(Kind::Handle, ino, 1), &[])?;
+        let mut buffer = WriteBuffer::default();
+        for (failure, has_lost) in
+            [(Failure::Refused(libc::ENOSPC), false), (Failure::Lost(libc::ENOSPC), true)]
+        {
+            buffer.finish(&spool, ino, Batch::default(), Some(failure))?;
+            let (next, entries) = Spool::resume(spool.descriptor(), 1)?;
+            let state = InitialState::rebuild(next, entries, Vec::new())?;
+            let file = &state.open.files[&ino];
+            assert_eq!((file.failure(), file.has_lost()), (Some(libc::ENOSPC), has_lost));
+        }
+        Ok(())
+    }
 }

@@ -65,6 +65,32 @@ pub struct Batch {
     before_ns: Option<i64>,
 }
 
+/// Why a batch was dropped, with the errno.
+#[derive(Clone, Copy)]
+pub enum Failure {
+    Lost(i32),
+    /// None of its writes had been acknowledged, so the mount has lost nothing.
+    Refused(i32),
+}
+
+/// In `at` of a spool entry of `Kind::Lost`. A process of an earlier version takes it for a loss.
+const REFUSED: u64 = 2;
+
+impl Failure {
+    fn marker(self, ino: Ino) -> Entry {
+        let (at, errno) = match self {
+            Self::Lost(errno) => (0, errno),
+            Self::Refused(errno) => (REFUSED, errno),
+        };
+        Entry { at, ..Entry::marker(Kind::Lost, ino, errno as u64) }
+    }
+
+    pub fn of_marker(marker: &Entry) -> Self {
+        let errno = marker.id as i32;
+        if marker.at == REFUSED { Self::Refused(errno) } else { Self::Lost(errno) }
+    }
+}
+
 impl Batch {
     pub fn is_empty(&self) -> bool {
         self.runs.is_empty() && self.appended.is_empty()
@@ -303,18 +329,19 @@ impl WriteBuffer {
         std::mem::take(&mut self.batch)
     }
 
-    /// Removes a batch from the spool after it was committed, or lost with `errno`.
+    /// Removes a batch from the spool after it was committed, or has failed.
     pub fn finish(
         &mut self,
         spool: &Spool,
         ino: Ino,
         batch: Batch,
-        errno: Option<i32>,
+        failure: Option<Failure>,
     ) -> io::Result<()> {
-        let has_marker = self.markers.iter().any(|marker| marker.entry.kind == Kind::Lost);
-        let lost = errno.filter(|_| !has_marker).map(|errno| {
-            let marker = spool.put(Entry::marker(Kind::Lost, ino, errno as u64), &[])?;
-            self.markers.push(marker);
+        let is_new = |new: &Entry| {
+            self.markers.iter().all(|old| (old.entry.kind, old.entry.at) != (new.kind, new.at))
+        };
+        let lost = failure.map(|failure| failure.marker(ino)).filter(is_new).map(|marker| {
+            self.markers.push(spool.put(marker, &[])?);
             io::Result::Ok(())
         });
         // A mount that has appended again has received the replies to its earlier appends.
@@ -449,7 +476,7 @@ mod tests {
         // Requests before the last batch have been answered.
         resumed.append(&spool, INO, b"d", 4)?;
         let batch = resumed.take();
-        resumed.finish(&spool, INO, batch, Some(libc::ENOSPC))?;
+        resumed.finish(&spool, INO, batch, Some(Failure::Lost(libc::ENOSPC)))?;
         let (spool, mut resumed) = next(&spool, &[])?;
         assert!(resumed.batch.is_empty() && resumed.was_appended(4) && !resumed.was_appended(3));
         assert!(resumed.markers.iter().any(|marker| marker.entry.id == libc::ENOSPC as u64));

@@ -27,7 +27,7 @@ use crate::metadata::grants::Claim;
 use crate::metadata::{delegation, tree};
 use crate::mount::open_files::OpenFile;
 use crate::mount::stall::Extent;
-use crate::mount::write_buffer::{Batch, WriteBuffer, split_at_parts};
+use crate::mount::write_buffer::{Batch, Failure, WriteBuffer, split_at_parts};
 use crate::outage::{Retry, is_full, is_outage, unless_ended};
 use crate::request::Request;
 use crate::spool::Spooled;
@@ -115,21 +115,18 @@ impl FileIo {
             failed => failed,
         };
         self.session.memory.remove_dirty(batch.memory);
-        let errno = result.as_ref().err().map(FsError::errno);
-        match &result {
-            Ok(_) => {}
-            Err(error) if is_full(error) && file.stall.may_refuse() => {
-                file.note_error(error.errno())
+        let failure = result.as_ref().err().map(|error| {
+            if is_full(error) && file.stall.may_refuse() {
+                return Failure::Refused(error.errno());
             }
-            Err(error) => {
-                tracing::warn!(
-                    parent: self.session.tasks.span(), %error, %ino,
-                    "data write-back failed: buffered writes are lost"
-                );
-                file.note_failure(error.errno());
-            }
-        }
-        buffer.finish(&self.uncommitted.spool, ino, batch, errno)?;
+            tracing::warn!(
+                parent: self.session.tasks.span(), %error, %ino,
+                "data write-back failed: buffered writes are lost"
+            );
+            Failure::Lost(error.errno())
+        });
+        failure.inspect(|failure| file.note_failed_batch(*failure));
+        buffer.finish(&self.uncommitted.spool, ino, batch, failure)?;
         // Only after the batch has left the spool: a successor would need the partition's record
         // of the commit, and further mutations push that record out.
         self.tidy(request, ino, result?).await;
