@@ -12,7 +12,7 @@ use curve_wire::proto::{self, Lifecycle, SharedCache};
 use tokio::time::sleep;
 
 use super::admin::Admin;
-use super::calls::is_directory;
+use super::calls::{File, Name, is_directory};
 use super::features::Trash;
 use super::mount::Mount;
 use super::tree::{self, Detail};
@@ -20,6 +20,7 @@ use super::world::{FILE_SYSTEM, RESTORED, pattern};
 use super::{ADMIN, EXTRA_EXPIRIES};
 use crate::hosts::TICK;
 
+const IDLE_NAME: Name = Name::from_static(b"idle");
 const IDLE_LEN: usize = 50_000;
 
 pub async fn run(admin: &Admin) -> Result<()> {
@@ -49,7 +50,10 @@ pub async fn run(admin: &Admin) -> Result<()> {
         }
         check_structure(&maintenance).await?;
         if world.features.has_idle_writer {
-            check_idle_writer(mount, &client, workloads.races.root).await?;
+            let root = workloads.races.root;
+            let file = check_idle_writer(mount, &client, root).await?;
+            mount.remove(root, &IDLE_NAME, false).await?;
+            check_open_orphan(admin, mount, &maintenance, file).await?;
         }
         admin.retry("delete everything", async || delete_all(mount).await).await;
         Ok(())
@@ -114,12 +118,27 @@ async fn check_quota(mount: &Mount, client: &MetadataClient, root: Ino) -> Resul
 
 /// Data that a program neither closes nor syncs is committed within 15 s. `root` has a quota, and
 /// only empty files.
-async fn check_idle_writer(mount: &Mount, client: &MetadataClient, root: Ino) -> Result<()> {
-    let file = mount.create(root, &"idle".into()).await?;
+async fn check_idle_writer(mount: &Mount, client: &MetadataClient, root: Ino) -> Result<File> {
+    let file = mount.create(root, &IDLE_NAME).await?;
     mount.write(file, Position::Offset(0), pattern(0, IDLE_LEN)).await?;
     sleep(Duration::from_millis(15_500)).await;
     let bytes = client.quota(root).await?.unwrap_or_default().bytes;
     ensure!(bytes == IDLE_LEN as u64, "durability: {bytes} bytes are committed after 15 s");
+    Ok(file)
+}
+
+/// A removed file outlasts the collector while it is open, even if the clocks step meanwhile.
+async fn check_open_orphan(
+    admin: &Admin,
+    mount: &Mount,
+    maintenance: &Maintenance,
+    file: File,
+) -> Result<()> {
+    admin.world.wants_aging.set(true);
+    sleep(2 * TICK).await;
+    admin.retry("collect beside an orphan", async || collect_once(maintenance).await).await;
+    let data = mount.read_to_end(file).await?;
+    ensure!(data == pattern(0, IDLE_LEN), "orphans: an open file is damaged");
     mount.close(file).await
 }
 

@@ -49,7 +49,7 @@ pub struct Features {
     pub has_races: bool,
     pub has_ranges: bool,
     pub has_replacements: bool,
-    /// The ending checks that a file which stays open is committed in time.
+    /// The ending checks that a file which stays open is committed in time, and outlasts its removal.
     pub has_idle_writer: bool,
     /// Programs get signals, and repeat the interrupted calls.
     pub has_signals: bool,
