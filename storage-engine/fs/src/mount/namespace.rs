@@ -190,12 +190,17 @@ impl Namespace {
         let args = RemoveFile { parent: parent.0, name };
         // For a request that was executed, the code below returns the recorded reply.
         if self.trash.is_enabled() && !self.session.was_executed(request) {
-            let is_done = match is_rmdir {
-                true => Box::pin(self.trash.rmdir(request, &args)).await?,
-                false => Box::pin(self.trash.unlink(request, &args)).await?,
+            let moved = match is_rmdir {
+                true => Box::pin(self.trash.rmdir(request, &args)).await,
+                false => Box::pin(self.trash.unlink(request, &args)).await,
             };
-            if is_done {
-                return Ok(());
+            match moved {
+                Ok(true) => return Ok(()),
+                Ok(false) => {}
+                // What is missing may be a directory of the trash, which was just purged. `rm -f`
+                // would take `ENOENT` for success. The kernel looks the name up and repeats the call.
+                Err(FsError::Refused(libc::ENOENT)) => return Err(FsError::Refused(libc::ESTALE)),
+                Err(error) => return Err(error),
             }
         }
         let enqueue = |write_back, kind| self.writeback.enqueue(request, write_back, kind);

@@ -128,13 +128,24 @@ impl Mount {
         Ok(File { ino, handle: opened.await.with_context(|| format!("open {ino}"))? })
     }
 
+    /// As in the kernel, `ESTALE` repeats the lookup and the call.
     pub async fn remove(&self, parent: Ino, name: &Name, is_directory: bool) -> Result<()> {
-        let own = name.clone();
-        let removed = self.call("remove", (parent, name), async move |fs| match is_directory {
-            true => fs.rmdir(parent, own.clone()).await,
-            false => fs.unlink(parent, own.clone()).await,
-        });
-        removed.await.with_context(|| format!("remove {parent}/{name:?}"))
+        let attempt = async || {
+            let own = name.clone();
+            let remove = async move |fs: FileSystem| match is_directory {
+                true => fs.rmdir(parent, own.clone()).await,
+                false => fs.unlink(parent, own.clone()).await,
+            };
+            self.call("remove", (parent, name), remove).await
+        };
+        let removed = match attempt().await {
+            Err(FsError::Refused(libc::ESTALE)) => match self.look_up(parent, name).await? {
+                Some(_) => attempt().await,
+                None => Err(FsError::Refused(libc::ENOENT)),
+            },
+            removed => removed,
+        };
+        removed.with_context(|| format!("remove {parent}/{name:?}"))
     }
 
     pub async fn rename(&self, args: RenameFile) -> Result<()> {
