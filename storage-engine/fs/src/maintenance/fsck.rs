@@ -156,12 +156,14 @@ async fn find_faults(
     Ok(faults)
 }
 
+type Emit<'a, T> = &'a mut dyn FnMut(T) -> io::Result<()>;
+
 /// Sends what `visit` finds in the rows.
 async fn produce<T: Send + 'static>(
     limits: &Limits,
     sorted: Sorted,
     sender: mpsc::Sender<T>,
-    visit: fn(&Sorted, &mut dyn FnMut(T) -> io::Result<()>) -> io::Result<()>,
+    visit: fn(&Sorted, Emit<'_, T>) -> io::Result<()>,
 ) -> Result<(), CheckError> {
     if !sorted.is_small() {
         // A send fails only to end a thread whose check has failed already.
