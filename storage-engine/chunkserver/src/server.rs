@@ -53,7 +53,7 @@ impl BlockServer {
         timing: Timing,
         read_policy: ReadPolicy,
     ) -> Result<Self, HostError> {
-        let OpenDevice { device, peer_key, store, recovered } = opened;
+        let OpenDevice { device, peer_key, store, recovered, .. } = opened;
         let reaper = ReadReaper::start(&store);
         let replicas = Replicas::default();
         let addresses = Arc::new(AddressBook::default());

@@ -72,6 +72,8 @@ pub struct OpenDevice {
     pub device: DeviceId,
     /// Shared key that authenticates connections between devices.
     pub peer_key: Key,
+    /// That of the cluster, at the registration.
+    pub feature_level: u32,
     pub store: Store,
     pub recovered: Vec<RecoveredGroup>,
 }
@@ -192,7 +194,7 @@ async fn open_admitted(
     admitted: Admitted,
     is_blank: bool,
 ) -> Result<(OpenDevice, MdsCopyStore), DeviceError> {
-    let Admitted { device, cluster, peer_key, discarded } = admitted;
+    let Admitted { device, cluster, peer_key, feature_level, discarded } = admitted;
     let (name, path) = (options.name.clone(), options.device.clone());
     let shown = path.display();
     let store_error = |source| DeviceError::Store { path: path.clone(), source };
@@ -218,7 +220,7 @@ async fn open_admitted(
     }
     let copy = MdsCopyStore::open(&store, &mut recovered).map_err(store_error)?;
     tracing::info!(path = %shown, %device, copysets = recovered.len(), "opened the device");
-    Ok((OpenDevice { device, peer_key, store, recovered }, copy))
+    Ok((OpenDevice { device, peer_key, feature_level, store, recovered }, copy))
 }
 
 /// Waits until the MDS releases a device with a corrupt WAL or corrupt tables, then wipes it. The
@@ -279,6 +281,7 @@ struct Admitted {
     device: DeviceId,
     cluster: ClusterId,
     peer_key: Key,
+    feature_level: u32,
     /// Copysets that were force-recovered without this device; its replicas of them are stale.
     discarded: Vec<CopysetId>,
 }
@@ -361,6 +364,7 @@ fn admitted(answer: RegisterResponse) -> Result<Admitted, DeviceError> {
         device: DeviceId::from_bytes(id(&answer.device_id, "device_id")?),
         cluster: ClusterId::from_bytes(id(&answer.cluster_id, "cluster_id")?),
         peer_key: Key(key.map_err(|_| DeviceError::Answer { field: "peer_key" })?),
+        feature_level: answer.feature_level,
         discarded: answer.discarded.into_iter().map(CopysetId).collect(),
     })
 }

@@ -63,7 +63,7 @@ impl MetaServer {
         read_policy: ReadPolicy,
         gc_queue: mpsc::Sender<(VolumeId, u16)>,
     ) -> Result<Self, HostError> {
-        let OpenDevice { device, peer_key, store, recovered } = opened;
+        let OpenDevice { device, peer_key, feature_level, store, recovered } = opened;
         let space = Arc::new(Space::of(dir.clone()));
         let disk = space.clone();
         let tables = in_thread(move || Tables::open(&dir, cache.0, disk)).await;
@@ -90,7 +90,7 @@ impl MetaServer {
             space,
             short: Arc::default(),
             addresses,
-            feature_level: Arc::default(),
+            feature_level: Arc::new(feature_level.into()),
             gc_queue,
             queries,
         })

@@ -69,7 +69,7 @@ pub struct FileService {
     pub replicas: Replicas,
     pub space: Arc<Space>,
     pub short: Arc<RwLock<ShortCopysets>>,
-    /// The cluster's feature level; 0 until the first heartbeat has been answered.
+    /// The cluster's feature level, as of the registration or the last heartbeat.
     pub feature_level: Arc<AtomicU32>,
     /// Counts queries, excluding lease renewals.
     pub queries: Counter,

@@ -89,6 +89,7 @@ impl MdsDevice for Service {
             cluster_id: cluster.to_wire(),
             peer_key: bytes::Bytes::copy_from_slice(&self.0.chunkserver_key.0),
             discarded,
+            feature_level: self.0.state.read().feature_level,
         }))
     }
 

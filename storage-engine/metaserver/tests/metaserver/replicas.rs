@@ -99,8 +99,13 @@ impl Rig {
             self.nodes.iter().map(|node| (node.device, node.address.clone())).collect();
         let node = &mut self.nodes[number];
         let (store, recovered) = Store::open(node.disk.clone(), StoreOptions::default())?;
-        let opened =
-            OpenDevice { device: node.device, peer_key: self.peer_key.clone(), store, recovered };
+        let opened = OpenDevice {
+            device: node.device,
+            peer_key: self.peer_key.clone(),
+            feature_level: 0,
+            store,
+            recovered,
+        };
         let (records, cache) = (node.records.path().to_owned(), ByteSize(8 << 20));
         // No garbage collector runs.
         let (gc_queue, _) = mpsc::channel(1);
