@@ -333,8 +333,10 @@ impl Visit<'_> {
             "{found:?} should have mode {permissions}"
         );
         let has_trash = world.features.trash != Trash::Off;
+        // An open file keeps its last name until the removal is written back.
+        let is_unlink_queued = links == 0 && found.links == 1;
         ensure!(
-            found.links == links || has_trash && found.links > links,
+            found.links == links || has_trash && found.links > links || is_unlink_queued,
             "{found:?} has {links} names"
         );
         if has_exact_times {
