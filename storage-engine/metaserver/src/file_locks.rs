@@ -137,19 +137,10 @@ fn break_locks(
 }
 
 /// Takes or releases a lock, replacing the owner's existing locks on the range.
+///
+/// The caller checks the inode. The leader's trial must not, because its delegation or record lock
+/// may end before the request is applied.
 pub fn set(
-    t: &mut Transaction<'_>,
-    now: i64,
-    expired: Option<&Expired>,
-    partitions: u32,
-    request: &LockFile,
-) -> Result<(), Abort> {
-    t.inode(Ino(request.ino))?;
-    change_locks(t, now, expired, partitions, request)
-}
-
-/// Does not read the inode, whose delegation or record lock may end before the request is applied.
-fn change_locks(
     t: &mut Transaction<'_>,
     now: i64,
     expired: Option<&Expired>,
@@ -244,7 +235,7 @@ pub fn try_set(
     };
     let sessions = BTreeSet::from_iter(locks.iter().filter(is_silent).map(|lock| lock.session));
     let expired = Expired { sessions: Vec::from_iter(sessions), records: Vec::new() };
-    let refusal = match change_locks(&mut t, 0, Some(&expired), 0, request) {
+    let refusal = match set(&mut t, 0, Some(&expired), 0, request) {
         Err(Abort::Refused(errno @ (Errno::EAGAIN | Errno::ENOLCK))) => Some(errno),
         tried => tried.map(|()| None)?,
     };

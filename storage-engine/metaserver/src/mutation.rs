@@ -74,7 +74,10 @@ fn dispatch(t: &mut Transaction<'_>, mutation: Mutation, next_ino: Ino) -> Resul
         Kind::KeepOrphans(inos) => orphans::keep_alive(t, now, &inos)?.into(),
         Kind::DeleteOrphans(inos) => orphans::delete(t, now, &inos)?.into(),
         Kind::DeleteClosed(files) => orphans::delete_closed(t, now, &files)?.into(),
-        Kind::Lock(request) => file_locks::set(t, now, expired, partitions, &request)?.into(),
+        Kind::Lock(request) => {
+            t.inode(Ino(request.ino))?;
+            file_locks::set(t, now, expired, partitions, &request)?.into()
+        }
         Kind::KeepLocks => file_locks::keep_alive(t, now, partition, session)?.into(),
         Kind::EndSession => {
             file_locks::end(t, partition, session);
