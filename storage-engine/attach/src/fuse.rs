@@ -73,8 +73,9 @@ const WANTED: u32 = FUSE_ASYNC_READ
 /// kernel has checked that the file is not a running executable.
 const WANTED_UNLESS_SHARED: u32 = FUSE_ASYNC_DIO | FUSE_ATOMIC_O_TRUNC;
 /// Needed when other mounts can modify the same files.
-const WANTED_IF_SHARED: u32 =
-    FUSE_POSIX_LOCKS | FUSE_FLOCK_LOCKS | FUSE_AUTO_INVAL_DATA | WANTED_FOR_ACLS;
+const WANTED_IF_SHARED: u32 = FUSE_AUTO_INVAL_DATA | WANTED_FOR_ACLS;
+/// Without these, the kernel keeps file locks to itself.
+const WANTED_FOR_LOCKS: u32 = FUSE_POSIX_LOCKS | FUSE_FLOCK_LOCKS;
 /// The kernel enforces ACLs, leaves the umask to the server (which knows the directory's default
 /// ACL), and reports when set-group-ID must be cleared. Mounts created by older agents have none of
 /// these.
@@ -134,6 +135,8 @@ pub struct MountOptions<'a> {
     /// Whether a shared mount may be ID-mapped. The kernel then sends `UNKNOWN_ID` for all callers,
     /// even through mounts without a mapping.
     pub allows_idmap: bool,
+    /// Whether the server of a shared mount gets the requests for file locks.
+    pub serves_locks: bool,
 }
 
 /// A mount that is being served. Dropping it unmounts lazily, even if the mount is busy.
@@ -158,7 +161,8 @@ impl Session {
         runtime: Handle,
     ) -> io::Result<Self> {
         let device = OpenOptions::new().read(true).write(true).open("/dev/fuse")?;
-        let MountOptions { source, subtype, flags, is_shared, allows_idmap } = options;
+        let MountOptions { source, subtype, flags, is_shared, allows_idmap, serves_locks } =
+            options;
         let mut data =
             format!("fd={},rootmode=40000,user_id=0,group_id=0", device.as_fd().as_raw_fd());
         if *is_shared {
@@ -176,7 +180,8 @@ impl Session {
             true => {
                 let background = (server.memory().bytes / IO_LEN_MAX as usize * 3 / 4) as u16;
                 let wanted2 = HAS_SYNCFS | if *allows_idmap { ALLOW_IDMAP } else { 0 };
-                (WANTED_IF_SHARED | FUSE_INIT_EXT, wanted2, background)
+                let locks = if *serves_locks { WANTED_FOR_LOCKS } else { 0 };
+                (WANTED_IF_SHARED | locks | FUSE_INIT_EXT, wanted2, background)
             }
             false => (WANTED_UNLESS_SHARED, 0, BACKGROUND_MAX),
         };

@@ -133,8 +133,16 @@ impl Mount {
         allows_idmap: bool,
     ) -> io::Result<Session> {
         let flags = self.options.flags();
-        let options =
-            MountOptions { source: name, subtype: "curve", flags, is_shared: true, allows_idmap };
+        // A lock in a snapshot must not conflict with those of the current file.
+        let serves_locks = !self.fs.is_snapshot();
+        let options = MountOptions {
+            source: name,
+            subtype: "curve",
+            flags,
+            is_shared: true,
+            allows_idmap,
+            serves_locks,
+        };
         let session = Session::mount(server, mount_point, &options, Handle::current())?;
         self.register_invalidator(&session);
         if let Err(error) = read_ahead(mount_point) {

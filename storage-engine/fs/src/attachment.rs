@@ -4,15 +4,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use curve_client::{AttachOptions, BlockError, Files, MdsClient, Session, VolumeOptions};
-use curve_types::{SessionId, VolumeId};
-use curve_wire::file::PARTITIONS_MAX;
+use curve_types::{Ino, SessionId, VolumeId};
 use curve_wire::file::mutation::Response;
+use curve_wire::file::{PARTITIONS_MAX, query};
 use curve_wire::proto;
 use serde::{Deserialize, Serialize};
+use sha2::{Digest, Sha256};
 use tokio::time::timeout;
 
 use crate::blocks::BlockStore;
-use crate::error::FsError;
+use crate::error::{FsError, if_exists};
 use crate::volume::{end_session, volume_id};
 
 /// A new attachment has no data to lose, so it fails in an outage.
@@ -30,6 +31,19 @@ pub struct Sessions {
     files: Session,
     /// `None` if the data is in a bucket.
     data: Option<Session>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    snapshot: Option<AttachedSnapshot>,
+}
+
+/// The snapshot that an attachment shows instead of the current files.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct AttachedSnapshot {
+    id: u64,
+    pub name: String,
+    pub root: Ino,
+    /// Its usage, for `statfs`.
+    pub bytes: u64,
+    pub inodes: u64,
 }
 
 impl Sessions {
@@ -46,7 +60,11 @@ impl Sessions {
     /// requests that its predecessor still had in flight.
     pub fn next(&self) -> Self {
         let next = |session: &Session| session.clone().next_incarnation();
-        Self { files: next(&self.files), data: self.data.as_ref().map(next) }
+        Self {
+            files: next(&self.files),
+            data: self.data.as_ref().map(next),
+            snapshot: self.snapshot.clone(),
+        }
     }
 }
 
@@ -55,6 +73,7 @@ pub struct Attachment {
     pub mds: MdsClient,
     pub files: Files,
     pub blocks: Arc<BlockStore>,
+    pub snapshot: Option<AttachedSnapshot>,
 }
 
 pub fn partition_count(info: &proto::FileSystem) -> u16 {
@@ -74,7 +93,9 @@ impl Attachment {
             AttachOptions { node: node.to_owned(), shared: true, ..AttachOptions::default() };
         let blocks = BlockStore::attach(mds, info, &options).await?;
         match attach_files(mds, volume_id(&info.id)?, &options, metadata).await {
-            Ok(files) => Ok(Self { mds: mds.clone(), files, blocks: Arc::new(blocks) }),
+            Ok(files) => {
+                Ok(Self { mds: mds.clone(), files, blocks: Arc::new(blocks), snapshot: None })
+            }
             Err(error) => {
                 blocks.detach().await;
                 Err(error)
@@ -89,16 +110,37 @@ impl Attachment {
         info: &proto::FileSystem,
         sessions: &Sessions,
     ) -> Result<(Self, Vec<Response>), FsError> {
-        let Sessions { files, data } = sessions.clone();
+        let Sessions { files, data, snapshot } = sessions.clone();
         let blocks = Arc::new(BlockStore::resume(mds, info, data)?);
         let (files, replies) =
             Files::resume(mds.clone(), files, partition_count(info), mount_options()).await?;
-        Ok((Self { mds: mds.clone(), files, blocks }, replies))
+        let files = files.at_snapshot(snapshot.as_ref().map(|snapshot| snapshot.id));
+        Ok((Self { mds: mds.clone(), files, blocks, snapshot }, replies))
+    }
+
+    /// Shows a snapshot from now on. Returns false if there is none of this name.
+    pub async fn select_snapshot(&mut self, name: &str) -> Result<bool, FsError> {
+        let named = self.files.query(Ino::ROOT.partition(), query::SnapshotNamed(name.to_owned()));
+        let Some(found) = if_exists(named.await?.map_err(FsError::from))? else { return Ok(false) };
+        let proto::FileQuota { bytes, inodes, .. } = found.quota.unwrap_or_default();
+        self.snapshot = Some(AttachedSnapshot {
+            id: found.id,
+            name: found.name,
+            root: Ino(found.directory),
+            bytes,
+            inodes,
+        });
+        self.files = self.files.at_snapshot(Some(found.id));
+        Ok(true)
     }
 
     /// The sessions of the current incarnation.
     pub fn sessions(&self) -> Sessions {
-        Sessions { files: self.files.session().clone(), data: self.blocks.session().cloned() }
+        Sessions {
+            files: self.files.session().clone(),
+            data: self.blocks.session().cloned(),
+            snapshot: self.snapshot.clone(),
+        }
     }
 
     /// Resolves with the cause once the attachment has failed permanently.
@@ -122,6 +164,12 @@ impl Attachment {
 /// A node name that starts with `client` and is unique, so that it fences no other attachment.
 pub fn unique_node_name(client: &str) -> String {
     format!("{client}.{}", VolumeId::random())
+}
+
+/// Sixteen hexadecimal digits that stand for any text in a node name.
+pub fn digest(text: &str) -> String {
+    let first = Sha256::digest(text).into_iter().take(size_of::<u64>());
+    format!("{:016x}", first.fold(0, |all, byte| all << 8 | u64::from(byte)))
 }
 
 async fn attach_files(

@@ -3,7 +3,7 @@
 //!
 //! | entry point | used by | for |
 //! |---|---|---|
-//! | [`MetadataClient`] | operator, CSI controller, CLI | directories and quotas |
+//! | [`MetadataClient`] | operator, CSI controller, CLI | directories, quotas, snapshots and clones |
 //! | [`FileSystem`] | the FUSE server | a mount: namespace, file I/O, locks, crash recovery |
 //! | [`Maintenance`] | metaservers, CLI | fsck, garbage collection, compaction, data policies |
 //!
@@ -45,7 +45,8 @@ pub use maintenance::{
 };
 pub use memory::RequestMemory;
 pub use metadata::paths::Entry;
-pub use metadata::{MetadataClient, Space};
+pub use metadata::snapshots::SnapshotError;
+pub use metadata::{CloneRequest, MetadataClient, Space};
 pub use metrics::{AttachmentMetrics, FileSystemMetrics, Op};
 pub use mount::{Closed, FileSystem, Position, View, Wait, Write, WriteMode, Written};
 pub use request::MOUNTS_MAX;

@@ -11,6 +11,7 @@ mod lifecycle;
 mod rate_limit;
 mod rules;
 mod scheduler;
+mod snapshot_check;
 mod trash;
 mod usage;
 mod warmup;
@@ -30,8 +31,8 @@ pub use self::trash::{Restored, Scope, Trashed};
 pub use self::usage::TreeUsage;
 pub use self::warmup::listed_paths;
 use crate::error::FsError;
-use crate::metadata::MetadataClient;
 use crate::metadata::paths::Entry;
+use crate::metadata::{MetadataClient, snapshots};
 
 /// A file system that is attached for maintenance on demand.
 pub struct Maintenance {
@@ -59,9 +60,18 @@ impl Maintenance {
         fsck::check(self.client.session()).await
     }
 
-    /// Returns one line for each file whose blocks are missing. That cannot be repaired.
+    /// Returns one line for each snapshot that a partition has lost. That cannot be repaired.
+    pub async fn check_snapshots(&self) -> Result<Vec<String>, FsError> {
+        snapshot_check::check_partitions(self.client.session()).await
+    }
+
+    /// Returns one line for each file whose blocks are missing, and one for those of snapshots.
+    /// That cannot be repaired.
     pub async fn check_blocks(&self) -> Result<Vec<String>, FsError> {
-        block_check::check(self.client.session(), self.client.blocks()).await
+        let (session, blocks) = (self.client.session(), self.client.blocks());
+        let mut lines = block_check::check(session, blocks).await?;
+        lines.extend(snapshot_check::check_blocks(session, blocks).await?);
+        Ok(lines)
     }
 
     /// Repairs the faults that [`Self::check`] found, except in inodes that have changed since.
@@ -120,6 +130,7 @@ impl Maintenance {
         let session = self.client.session();
         let blocks = self.client.blocks();
         let partitions = 0..session.placement.partition_count();
+        try_join_all(partitions.clone().map(|it| snapshots::drop_unknown(session, it))).await?;
         try_join_all(partitions.map(|partition| gc::collect(session, blocks, partition))).await?;
         gc::delete_blocks(blocks, garbage.leaked.keys().copied()).await?;
         gc_scan::mark_deleted(session, garbage).await

@@ -3,11 +3,13 @@
 //!
 //! `session` routes queries and mutations to partitions, using `batch`, `placement`, `two_phase`
 //! and `writeback`. On top of it are `tree` and `quota`, then `paths`, `trash`, `delegation`,
-//! `grants`, `lease` and `lifecycle`. `client` is the interface for callers that do not mount.
+//! `grants`, `lease`, `lifecycle`, `snapshots` and `clone`. `client` is the interface for callers
+//! that do not mount.
 
 pub mod access;
 mod batch;
 mod client;
+mod clone;
 pub mod delegation;
 pub mod grants;
 pub mod lease;
@@ -16,12 +18,13 @@ pub mod paths;
 mod placement;
 pub mod quota;
 mod session;
+pub mod snapshots;
 pub mod trash;
 pub mod tree;
 pub mod two_phase;
 pub mod writeback;
 
-pub use self::client::MetadataClient;
+pub use self::client::{CloneRequest, MetadataClient};
 pub use self::lifecycle::KEEPALIVE_PERIOD;
 pub use self::quota::Space;
 pub use self::session::{MetadataSession, Partition, PriorReplies};

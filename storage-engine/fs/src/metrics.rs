@@ -82,7 +82,10 @@ impl AttachmentMetrics {
 
 /// Register once, and add each attachment.
 #[derive(Clone, Default)]
-pub struct FileSystemMetrics(Arc<Mutex<BTreeMap<VolumeId, Weak<AttachmentMetrics>>>>);
+pub struct FileSystemMetrics(Arc<Mutex<Attachments>>);
+
+/// By id and name, which differs for a snapshot.
+type Attachments = BTreeMap<(VolumeId, String), Weak<AttachmentMetrics>>;
 
 impl FileSystemMetrics {
     pub fn register(registry: &mut Registry) -> Self {
@@ -99,7 +102,7 @@ impl FileSystemMetrics {
     pub fn add(&self, attachment: &Arc<AttachmentMetrics>) {
         let mut all = self.0.lock();
         all.retain(|_, old| old.strong_count() > 0);
-        all.insert(attachment.id, Arc::downgrade(attachment));
+        all.insert((attachment.id, attachment.name.clone()), Arc::downgrade(attachment));
     }
 }
 

@@ -39,6 +39,8 @@ use curve_bucket::DiskCache;
 use curve_client::{BlockError, MdsClient, VolumeBy};
 use curve_types::Ino;
 use curve_types::planted::{self, Bug};
+use curve_wire::feature_level::Feature;
+use curve_wire::file::SNAPSHOT_NODE_INFIX;
 use curve_wire::proto::{
     self, DirectoryEntry, FileAttributes, FileVersion, LinkFile, ListDirectory, LockFile, MakeFile,
     RenameFile, SetAttributes, SetXattr,
@@ -53,11 +55,12 @@ pub use self::own_writes::View;
 use self::resume::InitialState;
 use self::shared::Shared;
 pub use self::write_protocol::{Closed, Position, Wait, Write, WriteMode, Written};
-use crate::attachment::{self, Attachment, Sessions};
+use crate::attachment::{self, AttachedSnapshot, Attachment, Sessions};
 use crate::error::FsError;
 use crate::kernel_cache::Invalidate;
 use crate::memory::RequestMemory;
 use crate::metadata::lifecycle::{self, DETACH_STEP_TIMEOUT};
+use crate::metadata::snapshots::SnapshotError;
 use crate::metadata::{Space, lease, quota, tree};
 use crate::metrics::AttachmentMetrics;
 use crate::outage::{Retry, unless_ended};
@@ -101,6 +104,31 @@ impl FileSystem {
         Ok(Self::start(attachment, info, state))
     }
 
+    /// Attaches a snapshot, read-only. Fences only an earlier attachment of the same snapshot by
+    /// the same `node`.
+    pub async fn attach_snapshot(
+        mds: &MdsClient,
+        info: &proto::FileSystem,
+        snapshot: &str,
+        node: &str,
+    ) -> Result<Self, SnapshotError> {
+        if !Feature::FileSnapshots.is_enabled_at(info.feature_level) {
+            return Err(SnapshotError::Level);
+        }
+        let state = InitialState::empty()?;
+        let node = format!("{node}{SNAPSHOT_NODE_INFIX}{}", attachment::digest(snapshot));
+        let mut attachment =
+            Attachment::open(mds, info, &node, attachment::mount_options()).await?;
+        let checked = attachment.blocks.check_credentials().await;
+        let error = match checked.and(attachment.select_snapshot(snapshot).await) {
+            Ok(true) => return Ok(Self::start(attachment, info, state)),
+            Ok(false) => SnapshotError::Missing(snapshot.to_owned()),
+            Err(error) => error.into(),
+        };
+        attachment.close().await;
+        Err(error)
+    }
+
     /// Takes over the attachment of a process that has exited or crashed.
     pub async fn resume(
         mds: &MdsClient,
@@ -140,6 +168,16 @@ impl FileSystem {
     /// The sessions with which the next process can resume this attachment.
     pub fn sessions(&self) -> Sessions {
         self.shared.attachment.sessions().next()
+    }
+
+    /// Whether this is a snapshot, whose files never change.
+    pub fn is_snapshot(&self) -> bool {
+        self.shared.attachment.snapshot.is_some()
+    }
+
+    /// The top directory. That of a snapshot is the directory that it was taken of.
+    pub fn root(&self) -> Ino {
+        self.shared.attachment.snapshot.as_ref().map_or(Ino::ROOT, |snapshot| snapshot.root)
     }
 
     pub fn mds(&self) -> &MdsClient {
@@ -379,7 +417,7 @@ impl FileSystem {
 
     /// The directory at a path from the root. Symbolic links are not followed.
     pub async fn directory(&self, path: &str) -> Result<Ino, FsError> {
-        tree::resolve_directory(path, |parent, name| {
+        tree::resolve_directory(self.root(), path, |parent, name| {
             self.look_up(parent, name).map_ok(|view| view.attributes)
         })
         .await
@@ -463,6 +501,9 @@ impl FileSystem {
 
     /// The space at an inode, limited by its enclosing quotas and by the file system's capacity.
     pub async fn space(&self, ino: Ino) -> Result<Space, FsError> {
+        if let Some(AttachedSnapshot { bytes, inodes, .. }) = self.shared.attachment.snapshot {
+            return Ok(Space { bytes, inodes, ..Space::default() });
+        }
         let session = &self.shared.session;
         let space = Retry::new("statfs").run(|| quota::space(session, self.request, ino));
         unless_ended(session.files.ended(), space).await

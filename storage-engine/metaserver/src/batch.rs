@@ -129,9 +129,12 @@ fn found<T>(result: Result<T, Abort>) -> io::Result<Option<T>> {
 }
 
 fn execute_one(records: &dyn Records, mutation: Mutation, next_ino: Ino) -> io::Result<Outcome> {
-    // Background scans cover only partitions that have allocated a number, and a lock may be the
-    // only thing that ever happens in this one.
-    let takes_number = matches!(mutation.kind, Kind::LockRecords(..));
+    // Background scans cover only partitions that have allocated a number, and a lock or a snapshot
+    // may be the only thing that ever happens in this one. A new snapshot needs one as its id.
+    let takes_number = matches!(
+        mutation.kind,
+        Kind::LockRecords(..) | Kind::BeginSnapshot | Kind::PrepareSnapshot(_)
+    );
     let request_id = mutation.request_id;
     let (mut response, written) = match two_phase::execute(records, mutation, next_ino) {
         Ok(executed) => executed,

@@ -1,8 +1,9 @@
 //! Block numbers: reservation, refcounts and garbage.
 //!
 //! A new block belongs to one part of one file. It gets a refcount only when it is copied into
-//! another part, and becomes garbage when the last reference goes. Only the partition that first
-//! received a block deletes it. Other partitions borrow it, and return it instead of deleting it.
+//! another part or a snapshot's version of one, and becomes garbage when the last reference goes.
+//! Only the partition that first received a block deletes it. Other partitions borrow it, and
+//! return it instead of deleting it.
 
 use std::collections::BTreeSet;
 
@@ -11,7 +12,7 @@ use curve_types::Ino;
 use curve_wire::file::MOVED_BLOCK;
 use curve_wire::file::RESERVATION_TTL;
 use curve_wire::file::mutation::BlockReservation;
-use curve_wire::proto::{Expired, ForgetBlocks, RecordStamp};
+use curve_wire::proto::{Expired, ForgetBlocks, RecordStamp, SharedBlock};
 use prost::Message;
 
 use crate::key::of_partition;
@@ -274,6 +275,34 @@ pub fn share(t: &mut Transaction<'_>, from: u16, block: u64) -> Result<(), Abort
     Ok(())
 }
 
+/// Adds the reference of a version that needs `len` bytes of a block. The same transaction has
+/// replaced the part, and may have dropped the block's last reference.
+pub fn retain(t: &mut Transaction<'_>, (block, len): (u64, u32)) -> Result<(), Abort> {
+    let partition = t.partition();
+    let parts = u64::from(!t.undo(garbage_key(partition, block)));
+    let mut shared =
+        t.get(shared_key(partition, block))?.unwrap_or(Shared { parts, ..Shared::default() });
+    shared.parts += 1;
+    shared.versions += 1;
+    shared.version_len = shared.version_len.max(len);
+    put_refcount(t, partition, block, &shared);
+    Ok(())
+}
+
+/// Drops the reference of a version.
+pub fn release(t: &mut Transaction<'_>, now: i64, block: u64) -> Result<(), Abort> {
+    let partition = t.partition();
+    let found = t.get::<Shared>(shared_key(partition, block))?;
+    // Without the reference, the block may belong to a file.
+    let Some(mut shared) = found.filter(|shared| shared.versions > 0) else { return Ok(()) };
+    shared.versions -= 1;
+    if shared.versions == 0 {
+        shared.version_len = 0;
+    }
+    put_refcount(t, partition, block, &shared);
+    discard(t, now, partition, [block].into())
+}
+
 /// Returns those garbage `blocks` that are borrowed, and so must not be deleted, each with its
 /// lender.
 pub fn borrowed(records: &dyn Records, blocks: &[u64]) -> Result<Vec<(u64, u16)>, Abort> {
@@ -298,6 +327,18 @@ pub fn shared(
     let t = Transaction::new(records);
     let found = t.range::<Shared>(Key::Shared(of_partition(partition), from));
     found.take(count_max).map(|found| Ok(found?.0)).collect()
+}
+
+/// Like `shared`, with the lengths that versions need.
+pub fn shared_blocks(
+    records: &dyn Records,
+    from: u64,
+    count_max: usize,
+) -> Result<Vec<SharedBlock>, Abort> {
+    let found = Transaction::new(records).range::<Shared>(shared_key(records.partition(), from));
+    let listed =
+        |(block, shared): (u64, Shared)| SharedBlock { block, snapshot_len: shared.version_len };
+    found.take(count_max).map(|found| found.map(listed)).collect()
 }
 
 /// Removes the garbage records of deleted blocks, and returns borrowed blocks to their lenders.

@@ -22,7 +22,7 @@ use crate::space::Space;
 use crate::table::Table;
 use crate::timeouts::Expiring;
 use crate::transaction::Abort;
-use crate::{blocks, fragmented, garbage, grants, orphans, packable, unfinished};
+use crate::{blocks, due_snapshots, fragmented, garbage, grants, orphans, packable, unfinished};
 
 const PERIOD: Duration = Duration::from_secs(10);
 /// Pause after each batch of removed records, to leave disk bandwidth for requests.
@@ -131,6 +131,7 @@ fn partitions(
         let is_due = has_expired
             || !garbage(&partition, number, 0, i64::MAX, 1)?.is_empty()
             || !packable(&partition, now, inline_bytes_max)?.is_empty()
+            || !due_snapshots(&partition, now)?.is_empty()
             || !unfinished(&partition, seconds_ago(ABANDONED_AFTER_S))?.is_empty()
             || !fragmented(&partition, now, 1)?.is_empty()
             || orphans(&partition, number, 0, now).find(due_or_failed).transpose()?.is_some();

@@ -62,6 +62,21 @@ pub fn count(
     if after > before.max(PART_BYTES_MAX) && !t.ignores_quotas {
         return Err(Errno::ENOSPC.into());
     }
+    update(t, now, ino, before, after)
+}
+
+/// Accounts for the copy of a stored part, whatever its size.
+pub fn add_part(t: &mut Transaction<'_>, now: i64, ino: Ino, len: usize) -> Result<(), Abort> {
+    if len == 0 { Ok(()) } else { update(t, now, ino, 0, len) }
+}
+
+fn update(
+    t: &mut Transaction<'_>,
+    now: i64,
+    ino: Ino,
+    before: usize,
+    after: usize,
+) -> Result<(), Abort> {
     for key in [ino.number(), TOTAL].map(|number| key(ino.partition(), number)) {
         let Inline { bytes, since_ns } = t.get(key)?.unwrap_or_default();
         let bytes = (bytes + after as u64).saturating_sub(before as u64);

@@ -50,6 +50,28 @@ pub enum Key {
     Cached(Ino, u64),
     /// A trash directory, by its inode.
     Trash(Ino, u64),
+    SnapshotState(Ino),
+    /// A snapshot, by its id.
+    Snapshot(Ino, u64),
+    /// A snapshot in the collector's queue, by its id.
+    SnapshotDue(Ino, u64),
+    SnapshotName(Ino, NameHash),
+    /// The snapshots of a quota directory, by its inode; 0 for all.
+    Scope(Ino, u64),
+    /// An earlier state of a record.
+    Version(Ino, VersionKey),
+    /// A version that a snapshot needs, by the snapshot's epoch and a serial number.
+    Retained(Ino, u64, u64),
+}
+
+/// The key of a version. Versions sort like the records that they are of, and then by age.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
+pub struct VersionKey {
+    pub(crate) ino: Ino,
+    pub(crate) kind: u8,
+    pub(crate) number: u64,
+    /// The epoch of the last snapshot that may see it.
+    pub(crate) death: u64,
 }
 
 /// The pseudo-inode under which partition-wide records are stored.
@@ -84,6 +106,15 @@ const GRANTS: u8 = 18;
 const FREE_BLOCKS: u8 = 19;
 const CACHED: u8 = 20;
 const TRASH: u8 = 21;
+const SNAPSHOT_STATE: u8 = 22;
+const SNAPSHOT: u8 = 23;
+const SNAPSHOT_DUE: u8 = 24;
+const SNAPSHOT_NAME: u8 = 25;
+const SCOPE: u8 = 26;
+const VERSION: u8 = 27;
+const RETAINED: u8 = 28;
+/// Occurs only in a `VersionKey`.
+const CLONE_LINK: u8 = 29;
 /// Cookie bits that distinguish colliding names.
 const SLOT_BITS: u32 = 3;
 /// Most names with the same hash in one directory.
@@ -116,6 +147,60 @@ impl NameHash {
     }
 }
 
+impl VersionKey {
+    /// `None` for the kinds of records that snapshots do not show.
+    pub(crate) fn of(key: Key, death: u64) -> Option<Self> {
+        let kind = match key {
+            Key::Inode(_) => INODE,
+            Key::Xattrs(_) => XATTRS,
+            Key::Entries(..) => ENTRIES,
+            Key::Part(..) => PART,
+            _ => return None,
+        };
+        Some(Self { ino: key.ino(), kind, number: key.number(), death })
+    }
+
+    /// The key of a `Quota` that has only the enclosing quota of a removed one.
+    pub(crate) fn removed_quota(directory: Ino) -> Self {
+        Self { ino: directory, kind: QUOTA, number: 0, death: 0 }
+    }
+
+    /// The key of a file's `CloneLink` for the clone whose directory is `top`.
+    pub(crate) fn clone_link(original: Ino, top: Ino) -> Self {
+        Self { ino: original, kind: CLONE_LINK, number: top.0, death: 0 }
+    }
+
+    pub(crate) fn is_part(self) -> bool {
+        self.kind == PART
+    }
+
+    pub(crate) fn stored_in(self, partition: u16) -> Key {
+        Key::Version(of_partition(partition), self)
+    }
+
+    /// Reads the end of an encoded `Key::Version`.
+    pub(crate) fn decode(encoded: &[u8]) -> Option<Self> {
+        let (rest, death) = encoded.split_last_chunk()?;
+        let (rest, number) = rest.split_last_chunk()?;
+        let (kind, rest) = rest.split_last()?;
+        let [ino, number, death] =
+            [rest.last_chunk()?, number, death].map(|it| u64::from_be_bytes(*it));
+        Some(Self { ino: Ino(ino), kind: *kind, number, death })
+    }
+
+    /// The entry for the list of a snapshot.
+    pub(crate) fn retained(self, birth: u64, scopes: Vec<u64>) -> record::Retained {
+        let Self { ino: Ino(ino), kind, number, death } = self;
+        record::Retained { ino, kind: kind.into(), number, death, birth, last_epoch: death, scopes }
+    }
+
+    /// Inverse of `retained`.
+    pub(crate) fn listed_in(retained: &record::Retained) -> Self {
+        let record::Retained { ino, kind, number, death, .. } = *retained;
+        Self { ino: Ino(ino), kind: kind as u8, number, death }
+    }
+}
+
 impl Key {
     /// The inode that the key belongs to, which determines its partition.
     pub fn ino(&self) -> Ino {
@@ -141,6 +226,13 @@ impl Key {
             | Self::FreeBlocks(ino, _)
             | Self::Cached(ino, _)
             | Self::Trash(ino, _)
+            | Self::SnapshotState(ino)
+            | Self::Snapshot(ino, _)
+            | Self::SnapshotDue(ino, _)
+            | Self::SnapshotName(ino, _)
+            | Self::Scope(ino, _)
+            | Self::Version(ino, _)
+            | Self::Retained(ino, ..)
             | Self::WriteBackProgress(ino, _) => *ino,
         }
     }
@@ -153,8 +245,10 @@ impl Key {
             | Self::Locks(_)
             | Self::Quota(_)
             | Self::RecordLocks(_)
+            | Self::SnapshotState(_)
             | Self::BlockCounter(_) => 0,
-            Self::Entries(_, hash) => hash.0,
+            Self::Entries(_, hash) | Self::SnapshotName(_, hash) => hash.0,
+            Self::Version(_, version) => version.death,
             Self::Part(_, number)
             | Self::Reservation(_, number)
             | Self::Garbage(_, number)
@@ -169,11 +263,16 @@ impl Key {
             | Self::FreeBlocks(_, number)
             | Self::Cached(_, number)
             | Self::Trash(_, number)
+            | Self::Snapshot(_, number)
+            | Self::SnapshotDue(_, number)
+            | Self::Scope(_, number)
+            | Self::Retained(_, _, number)
             | Self::WriteBackProgress(_, number) => *number,
         }
     }
 
-    /// Inode, kind and, for numbered kinds, the number; big-endian.
+    /// Inode, kind and, for numbered kinds, the number; big-endian. A version has the rest of its
+    /// key before that number, and a `Retained` its epoch.
     pub fn encode(&self) -> Vec<u8> {
         let (kind, is_numbered) = match self {
             Self::Inode(_) => (INODE, false),
@@ -198,10 +297,26 @@ impl Key {
             Self::FreeBlocks(..) => (FREE_BLOCKS, true),
             Self::Cached(..) => (CACHED, true),
             Self::Trash(..) => (TRASH, true),
+            Self::SnapshotState(_) => (SNAPSHOT_STATE, false),
+            Self::Snapshot(..) => (SNAPSHOT, true),
+            Self::SnapshotDue(..) => (SNAPSHOT_DUE, true),
+            Self::SnapshotName(..) => (SNAPSHOT_NAME, true),
+            Self::Scope(..) => (SCOPE, true),
+            Self::Version(..) => (VERSION, true),
+            Self::Retained(..) => (RETAINED, true),
         };
         let mut out = Vec::with_capacity(17);
         out.extend_from_slice(&self.ino().0.to_be_bytes());
         out.push(kind);
+        match self {
+            Self::Version(_, VersionKey { ino, kind, number, .. }) => {
+                out.extend_from_slice(&ino.0.to_be_bytes());
+                out.push(*kind);
+                out.extend_from_slice(&number.to_be_bytes());
+            }
+            Self::Retained(_, epoch, _) => out.extend_from_slice(&epoch.to_be_bytes()),
+            _ => {}
+        }
         if is_numbered {
             out.extend_from_slice(&self.number().to_be_bytes());
         }
@@ -257,6 +372,10 @@ impl Key {
             Self::FreeBlocks(ino, _) => Self::FreeBlocks(ino, u64::MAX),
             Self::Cached(ino, _) => Self::Cached(ino, u64::MAX),
             Self::Trash(ino, _) => Self::Trash(ino, u64::MAX),
+            Self::Snapshot(ino, _) => Self::Snapshot(ino, u64::MAX),
+            Self::SnapshotDue(ino, _) => Self::SnapshotDue(ino, u64::MAX),
+            Self::SnapshotName(ino, _) => Self::SnapshotName(ino, NameHash::LAST),
+            Self::Retained(ino, epoch, _) => Self::Retained(ino, epoch, u64::MAX),
             alone => alone,
         }
     }

@@ -270,6 +270,11 @@ impl Leases {
         state.is_first || state.serving_since.is_some_and(|since| since.elapsed() >= timeout)
     }
 
+    /// Whether the owners of an earlier leader's delegations have had the time to write back.
+    pub fn has_outlasted_delegations(&self) -> bool {
+        self.state.lock().grace_until.is_some_and(|until| until + REVOKE_AFTER <= Instant::now())
+    }
+
     /// Since when mounts have been able to reach this leader without a break.
     pub fn serving_since(&self) -> Option<Instant> {
         self.state.lock().serving_since

@@ -10,12 +10,14 @@
 //! which partition stores a record. A command passes through `batch`, `two_phase` (with
 //! `record_locks`) and `mutation`, which dispatches to `namespace`, `content`, `blocks`, `quota`
 //! and the rest. `delegation` applies write-backs, and `query` and `read` serve queries.
+//! `snapshots` keeps the old versions of what all those write, and `clone` copies them.
 
 mod acl;
 mod admission;
 mod batch;
 mod blocks;
 mod cache_index;
+mod clone;
 mod content;
 mod deadlocks;
 mod delegation;
@@ -43,6 +45,7 @@ mod repair;
 mod screen;
 mod server;
 mod service;
+mod snapshots;
 mod space;
 mod table;
 mod timeouts;
@@ -60,11 +63,13 @@ pub use fragmented::{COMPACTION_DELAY_NS, fragmented};
 pub use free_blocks::{QUARANTINE_NS, REUSED_FROM};
 pub use grants::GRANT_TIMEOUT_NS;
 pub use inline::{COLD_AFTER_NS, inline_bytes, packable};
-pub use key::{Key, NameHash};
+pub use key::{Key, NameHash, VersionKey};
 pub use orphans::{ORPHAN_TIMEOUT_NS, orphans, orphans_among};
 pub use quota::{mark_xattrs, quota_of, quota_share};
 pub use read::{attributes, list, look_up, parent, stored_attributes, target, xattr, xattr_names};
 pub use record_locks::RecordView;
 pub use server::{MetaServer, MetaServerOptions, run};
-pub use transaction::{Abort, Records, WriteSet};
+pub use snapshots::view::SnapshotView;
+pub use snapshots::{UNNAMED_TIMEOUT_NS, due_snapshots, snapshot_bytes};
+pub use transaction::{Abort, Records, Versions, WriteSet};
 pub use two_phase::unfinished;

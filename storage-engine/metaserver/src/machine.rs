@@ -26,6 +26,7 @@ use crate::deadlocks::WaitGraph;
 use crate::fetch_claims::FetchClaims;
 use crate::leases::{Footprint, Item, Leases, ReadTracker};
 use crate::orphan_reports::OrphanReports;
+use crate::snapshots::delegations::Delegations;
 use crate::table::{Effect, IncomingTable, IncrementalParts, SnapshotParts, Table, Tables};
 use crate::timeouts::{LockKeepalives, RecordAges};
 use crate::{Outcome, execute_command};
@@ -40,6 +41,7 @@ pub struct Replica {
     pub record_ages: Arc<Mutex<RecordAges>>,
     pub lock_waits: Arc<Mutex<WaitGraph>>,
     pub fetch_claims: Arc<Mutex<FetchClaims>>,
+    pub delegations: Arc<Delegations>,
     table: Arc<RwLock<Table>>,
 }
 
@@ -100,8 +102,10 @@ impl MetadataMachine {
             record_ages: Arc::default(),
             lock_waits: Arc::default(),
             fetch_claims: Arc::default(),
+            delegations: Arc::default(),
             table,
         };
+        replica.delegations.reset(replica.table().applied()? == 0);
         Ok(Self { copyset, tables, replica, changing: Arc::default(), synced: 0, last_index: 0 })
     }
 
@@ -139,14 +143,16 @@ impl MetadataMachine {
         }
         match command {
             Command::Write { range, writer, data } => {
-                let leases = &self.replica.leases;
-                return apply_mutation(&table, leases, index, range.key, &writer, data);
+                return apply_mutation(&table, &self.replica, index, range.key, &writer, data);
             }
             Command::Fence { volume, .. } => self.forget_sessions(&table, index, volume, None)?,
             Command::Revoke { volume, session, .. } => {
                 self.forget_sessions(&table, index, volume, Some(session))?;
             }
-            Command::DeleteVolume { volume } => block_in_place(|| table.delete(index, volume))?,
+            Command::DeleteVolume { volume } => {
+                self.replica.delegations.on_delete(volume);
+                block_in_place(|| table.delete(index, volume))?;
+            }
             _ => {}
         }
         Ok(Ok(Bytes::new()))
@@ -188,7 +194,7 @@ fn decode(blob: Bytes, table: &Table) -> io::Result<CopysetState> {
 /// Executes an admitted mutation, or returns the cached reply of a duplicate.
 fn apply_mutation(
     table: &Table,
-    leases: &Leases,
+    replica: &Replica,
     index: u64,
     ChunkKey { volume, index: partition }: ChunkKey,
     writer: &Writer,
@@ -223,7 +229,8 @@ fn apply_mutation(
     );
     let reply = Response { index, ..response }.encode();
     let footprint = Footprint::new(tracker.into_items(), &written, Item::reply_to(writer));
-    leases.invalidate(volume, writer.session, index, &footprint);
+    replica.leases.invalidate(volume, writer.session, index, &footprint);
+    replica.delegations.on_write(volume, &written);
     let effect = Effect { inode: last_allocated, written, reply: reply.clone(), ends_session };
     table.write(index, volume, writer, effect)?;
     debug_assert_eq!(table.applied()?, index, "the table is not at the command that it wrote");
@@ -273,6 +280,7 @@ impl StateMachine for MetadataMachine {
         let table = self.tables.open_table(self.copyset)?;
         let state = decode(state, &table)?;
         *self.replica.table.write() = table;
+        self.replica.delegations.reset(false);
         self.last_index = 0;
         self.change_state(|present| *present = state);
         Ok(())

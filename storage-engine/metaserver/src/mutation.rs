@@ -1,14 +1,18 @@
 //! Executes one mutation against a partition's records, and implements create, setattr and xattrs.
 
 use curve_types::Ino;
-use curve_wire::file::mutation::{Granted, InodeNumbers, Kind, Mutation, Output, Response};
+use curve_wire::file::mutation::{
+    Granted, InodeNumbers, Kind, Mutation, Numbers, Output, Response,
+};
 use curve_wire::file::{APPEND_ONLY, IMMUTABLE, PARTITIONS_MAX};
 use curve_wire::proto::{
     AllocateFile, FileName, MakeFile, NoteAccess, RenameFile, SetAttributes, SetQuota, SetXattr,
 };
 
+use crate::clone::clone_files;
 use crate::namespace::{self, check_name, update_directory};
 use crate::record::{Inode, PERMISSIONS, TYPE, Xattr, Xattrs};
+use crate::snapshots::{self, catalog, purge};
 use crate::transaction::{Abort, Records, Transaction, WriteSet};
 use crate::{
     Errno, acl, blocks, content, delegation, file_locks, fragmented, grants, inline, orphans,
@@ -30,11 +34,14 @@ pub fn execute(
 ) -> Result<(Response, WriteSet), Abort> {
     let mut t = Transaction::new(records);
     file_locks::check_session(&t, next_ino.partition(), mutation.session)?;
-    let is_deletion = matches!(mutation.kind, Kind::DeleteOrphans(_) | Kind::DeleteClosed(_));
+    let is_bulk = matches!(
+        mutation.kind,
+        Kind::DeleteOrphans(_) | Kind::DeleteClosed(_) | Kind::CloneFiles(_)
+    );
     let output = dispatch(&mut t, mutation, next_ino)?;
     orphans::debug_assert_recorded(&t);
-    // No mount needs the attributes of a deleted tree's inodes, and there may be many.
-    let changed = if is_deletion { &[] } else { t.changed() };
+    // No mount needs the attributes of a deleted or cloned tree's inodes, and there may be many.
+    let changed = if is_bulk { &[] } else { t.changed() };
     let attributes = |ino: &Ino| Ok(t.inode(*ino)?.attributes(*ino));
     let changed = changed.iter().map(attributes).collect::<Result<_, Abort>>()?;
     Ok((Response::applied(changed, output), t.into_write_set()))
@@ -102,13 +109,32 @@ fn dispatch(t: &mut Transaction<'_>, mutation: Mutation, next_ino: Ino) -> Resul
         Kind::ForgetCached(blocks) => cache_index::forget(t, &blocks)?.into(),
         Kind::PinFile(request) => cache_index::pin_file(t, request)?.into(),
         Kind::RegisterTrash(request) => trash::register(t, request)?.into(),
-        // Earlier layers handle these wherever they are valid.
-        Kind::Noop
-        | Kind::Batch(_)
-        | Kind::LockRecords(..)
-        | Kind::ReleaseRecords(..)
-        | Kind::ResolveIntent(_)
-        | Kind::ForgetIntent(_) => return Err(Errno::EINVAL.into()),
+        kind => return dispatch_snapshots(t, now, kind, next_ino),
+    })
+}
+
+fn dispatch_snapshots(
+    t: &mut Transaction<'_>,
+    now: i64,
+    kind: Kind,
+    next_ino: Ino,
+) -> Result<Output, Abort> {
+    Ok(match kind {
+        Kind::BeginSnapshot => {
+            snapshots::begin(t, now, next_ino)?;
+            Numbers(vec![next_ino.0]).into()
+        }
+        Kind::PrepareSnapshot(request) => snapshots::prepare(t, now, request)?.into(),
+        Kind::FreezeSnapshot(id) => Numbers(snapshots::freeze(t, now, id)?).into(),
+        Kind::CutSnapshot(id) => snapshots::cut(t, id)?.into(),
+        Kind::NameSnapshot(request) => catalog::add(t, request)?.into(),
+        Kind::DeleteSnapshot(name) => catalog::remove(t, &name)?.into(),
+        Kind::DropSnapshot(id) => snapshots::drop_snapshot(t, id)?.into(),
+        Kind::PurgeSnapshot(id) => purge::purge(t, now, id)?.into(),
+        Kind::ReserveInodes => InodeNumbers { first: next_ino }.into(),
+        Kind::CloneFiles(request) => Numbers(clone_files(t, now, request, next_ino)?).into(),
+        // Earlier layers handle batches and the steps of intents, wherever they are valid.
+        _ => return Err(Errno::EINVAL.into()),
     })
 }
 

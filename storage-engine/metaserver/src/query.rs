@@ -11,6 +11,8 @@ use curve_wire::file::query::{
 use curve_wire::file::{CONTENTS_MAX, ENTRIES_MAX, IntentId, now_ns};
 use curve_wire::proto::{FileAttributes, ListDirectory, ReadFile};
 
+use crate::blocks::shared_blocks;
+use crate::snapshots::{self, catalog};
 use crate::table::{Partition, Table};
 use crate::transaction::{Abort, Records};
 use crate::{
@@ -50,10 +52,9 @@ pub fn subject(query: &ReadOnly) -> Option<Ino> {
     }
 }
 
-/// Whether a reply can reveal a change of any inode, for example by omitting a deleted record.
-/// Garbage collection depends on this: no mount may still cache a slice of a block that is listed.
-pub fn is_scan(query: &ReadOnly) -> bool {
-    !matches!(
+/// Whether a query is about names, attributes or data, and so can read a snapshot.
+pub fn reads_tree(query: &ReadOnly) -> bool {
+    matches!(
         query,
         ReadOnly::LookUp(..)
             | ReadOnly::Attributes(_)
@@ -62,13 +63,25 @@ pub fn is_scan(query: &ReadOnly) -> bool {
             | ReadOnly::Xattr(..)
             | ReadOnly::XattrNames(_)
             | ReadOnly::Read(_)
-            | ReadOnly::Lock(_)
-            | ReadOnly::OrphansAmong(_)
-            | ReadOnly::Quota(_)
-            | ReadOnly::QuotaShare(_)
-            | ReadOnly::Cached(_)
-            | ReadOnly::FilePins(_)
     )
+}
+
+/// Whether a reply can reveal a change of any inode, for example by omitting a deleted record.
+/// Garbage collection depends on this: no mount may still cache a slice of a block that is listed.
+pub fn is_scan(query: &ReadOnly) -> bool {
+    !reads_tree(query)
+        && !matches!(
+            query,
+            ReadOnly::Lock(_)
+                | ReadOnly::OrphansAmong(_)
+                | ReadOnly::Quota(_)
+                | ReadOnly::QuotaShare(_)
+                | ReadOnly::Cached(_)
+                | ReadOnly::FilePins(_)
+                | ReadOnly::Snapshots(_)
+                | ReadOnly::SnapshotNamed(_)
+                | ReadOnly::DueSnapshots
+        )
 }
 
 /// What a query can read.
@@ -140,6 +153,11 @@ pub fn run_query(source: &Source<'_>, query: ReadOnly) -> Result<Reply, Abort> {
         ReadOnly::Cached(request) => Reply::Cached(list_cached(view, now_ns(), &request)?),
         ReadOnly::Trashes(from) => Reply::Trashes(trash::list(view, from, BLOCKS_MAX)?),
         ReadOnly::FilePins(inos) => Reply::FilePins(file_pins(view, &inos)?),
+        ReadOnly::Snapshots(from) => Reply::Snapshots(catalog::list(view, from)?),
+        ReadOnly::SnapshotNamed(name) => Reply::SnapshotNamed(catalog::named(view, &name)?),
+        ReadOnly::SnapshotIds(from) => Reply::SnapshotIds(snapshots::ids(view, from)?),
+        ReadOnly::DueSnapshots => Reply::DueSnapshots(snapshots::due_snapshots(view, now_ns())?),
+        ReadOnly::SharedBlocks(from) => Reply::SharedBlocks(shared_blocks(view, from, BLOCKS_MAX)?),
     })
 }
 

@@ -19,12 +19,13 @@ use crate::key::of_partition;
 use crate::record::Ceiling;
 use crate::record::{Inode, Quota, TYPE};
 use crate::transaction::{Abort, Records, Transaction};
-use crate::{Errno, Key, grants, orphans};
+use crate::{Errno, Key, grants, orphans, snapshots};
 
 /// Maximum nesting depth; a mutation updates every level.
-const NESTED_MAX: usize = 256;
+pub const NESTED_MAX: usize = 256;
 
-fn key(partition: u16, directory: Ino) -> Key {
+/// The key of a partition's share.
+pub fn key(partition: u16, directory: Ino) -> Key {
     match directory.partition() == partition {
         true => Key::Quota(directory),
         false => Key::QuotaShare(of_partition(partition), directory.0),
@@ -344,6 +345,8 @@ pub fn quota_of(records: &dyn Records, ino: Ino) -> Result<u64, Abort> {
 /// This partition's share of a directory's quota.
 pub fn quota_share(records: &dyn Records, directory: Ino) -> Result<Option<QuotaShare>, Abort> {
     let share = Transaction::new(records).get(key(records.partition(), directory))?;
+    let snapshot_bytes =
+        if directory == Ino::ROOT { snapshots::snapshot_bytes(records)? } else { 0 };
     Ok(share.map(|share| {
         let (bytes_max, inodes_max) = own_limits(&share);
         let Quota {
@@ -370,6 +373,7 @@ pub fn quota_share(records: &dyn Records, directory: Ino) -> Result<Option<Quota
             moved_bytes,
             xattr_bytes,
             ceiling,
+            snapshot_bytes,
         }
     }))
 }

@@ -1,5 +1,7 @@
 //! Record types, generated from `proto/record.proto`, and their accessors.
 
+use std::collections::BTreeMap;
+
 use curve_types::Ino;
 use curve_wire::proto::FileAttributes;
 
@@ -35,6 +37,22 @@ impl Inode {
             flags: self.flags,
             quota: self.quota,
         }
+    }
+}
+
+impl Part {
+    pub fn inline_len(&self) -> u64 {
+        self.slices.iter().map(|slice| slice.data.len() as u64).sum()
+    }
+
+    /// Its blocks, each with the length that it needs of them.
+    pub fn block_lens(&self) -> BTreeMap<u64, u32> {
+        let mut lens = BTreeMap::new();
+        for slice in self.slices.iter().filter(|slice| slice.data.is_empty()) {
+            let len = lens.entry(slice.block).or_default();
+            *len = slice.offset.saturating_add(slice.len).max(*len);
+        }
+        lens
     }
 }
 

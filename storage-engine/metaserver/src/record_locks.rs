@@ -8,9 +8,9 @@ use bytes::Bytes;
 use curve_wire::file::REMOTE_LOCKS_MAX;
 use curve_wire::proto::FileRecord;
 
-use crate::key::of_partition;
+use crate::key::{VersionKey, of_partition};
 use crate::record::{RecordLock, RecordLocks};
-use crate::transaction::{Abort, Records, Transaction, WriteSet};
+use crate::transaction::{Abort, Records, Transaction, Versions, WriteSet};
 use crate::{Errno, Key, blocks};
 
 /// Most records locked at a time. Their keys share one record, which every request reads.
@@ -87,6 +87,10 @@ impl Records for RecordView<'_> {
             true => self.records.range(from),
             false => Box::new(std::iter::once(Err(Errno::EXDEV.into()))),
         }
+    }
+
+    fn versions(&self, first: VersionKey, last: VersionKey) -> Versions<'_> {
+        self.records.versions(first, last)
     }
 }
 

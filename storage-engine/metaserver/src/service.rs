@@ -30,10 +30,11 @@ use prometheus_client::metrics::counter::Counter;
 use crate::admission::{self, ShortCopysets};
 use crate::leases::{Delay, Item, ReadTracker};
 use crate::machine::Replica;
-use crate::query::{Conditions, Source, is_scan, run_query, subject};
+use crate::query::{Conditions, Source, is_scan, reads_tree, run_query, subject};
 use crate::screen::Screen;
+use crate::snapshots::view::SnapshotView;
 use crate::space::Space;
-use crate::transaction::Abort;
+use crate::transaction::{Abort, Records};
 use crate::{Errno, inline};
 
 /// The replicas on this device, for the request handlers.
@@ -247,14 +248,20 @@ impl FileService {
     ) -> Result<Reply, Errno> {
         let QueryRequest { partition, session, .. } = *request;
         let reports = &replica.orphan_reports;
+        let place = (partition.volume, partition.index.0 as u16);
         match update {
             LeaderUpdate::Renew(renew) => {
+                // The mount's cache of a dropped snapshot must expire before its blocks are deleted.
+                if let Some(id) = request.snapshot {
+                    let records = replica.table().partition(place.0, place.1);
+                    SnapshotView::open(&records, id).map_err(|abort| refusal(copyset, abort))?;
+                }
                 if !renew.is_last {
                     reports.lock().on_use(now, partition, session);
                 }
                 let invalidations =
                     replica.leases.renew(partition.volume, session, renew, now).await;
-                let records = replica.table().partition(partition.volume, partition.index.0 as u16);
+                let records = replica.table().partition(place.0, place.1);
                 let accepts_inline = !self.space.is_short()
                     && self.short.read().fill(copyset) == RecordsFill::Ample
                     && inline::has_room(&records).unwrap_or(false);
@@ -275,6 +282,14 @@ impl FileService {
             LeaderUpdate::ClaimFetch(claim) => {
                 let mut claims = replica.fetch_claims.lock();
                 claims.on_claim(now, partition.volume, session, claim).map(Reply::ClaimFetch)
+            }
+            LeaderUpdate::Delegations(directory) => {
+                let (delegations, table) = (replica.delegations.clone(), replica.table());
+                if !delegations.is_complete() && !replica.leases.has_outlasted_delegations() {
+                    return Err(Errno::EAGAIN);
+                }
+                let found = in_thread(move || delegations.within(&table, place, directory)).await;
+                found.map(Reply::Delegations).map_err(|abort| refusal(copyset, abort))
             }
         }
     }
@@ -299,12 +314,13 @@ impl FileService {
         &self,
         copyset: CopysetId,
         replica: &Replica,
-        request: QueryRequest,
+        mut request: QueryRequest,
         number: u16,
         query: ReadOnly,
     ) -> Result<query::Response, ChunkError> {
         self.queries.inc();
-        let QueryRequest { partition, session, lease, .. } = request;
+        request.snapshot.take_if(|_| !reads_tree(&query));
+        let QueryRequest { partition, session, lease, snapshot, .. } = request;
         let subject = subject(&query);
         let is_scan = is_scan(&query);
         let is_point_read = matches!(query, ReadOnly::LookUp(..) | ReadOnly::Attributes(_));
@@ -313,6 +329,10 @@ impl FileService {
         let find = move || read_records(copyset, &own, &request, number, query, conditions);
         // Point reads run inline, as they do for mutations: a thread handoff would cost more.
         let (mut response, read) = if is_point_read { find() } else { in_thread(find).await }?;
+        if snapshot.is_some() {
+            // A snapshot never changes, so no writer has to wait for its readers.
+            return Ok(query::Response { is_leased: lease.is_some(), ..response });
+        }
         if let Some(lease) = lease {
             let shown = response.result.iter().flat_map(Reply::cacheable);
             let inos = shown.map(|shown| Ino(shown.ino)).chain(subject).collect();
@@ -344,8 +364,14 @@ fn read_records(
     let index = snapshot.applied().map_err(|error| read_failed(copyset, &error))?;
     let tracker = ReadTracker::new(snapshot);
     let lock_silence = &|session| replica.lock_silence(SessionId(session));
-    let source = Source { table, volume, snapshot, records: &tracker, conditions, lock_silence };
-    let result = match run_query(&source, query) {
+    let run = |records: &dyn Records| {
+        run_query(&Source { table, volume, snapshot, records, conditions, lock_silence }, query)
+    };
+    let found = match request.snapshot {
+        Some(id) => SnapshotView::open(snapshot, id).and_then(|view| run(&view)),
+        None => run(&tracker),
+    };
+    let result = match found {
         Ok(reply) => Ok(reply),
         Err(Abort::Refused(errno)) => Err(Refused(errno.0)),
         Err(Abort::Delegated(ino)) => Err(Blocked(Conflict::Delegated(ino))),
@@ -425,4 +451,13 @@ fn register_in_lease(
 pub fn read_failed(copyset: CopysetId, error: &io::Error) -> ChunkError {
     tracing::error!(%copyset, %error, "failed to read metadata records");
     ChunkError::Damaged
+}
+
+/// The error of a query that reads only unlocked, local records.
+fn refusal(copyset: CopysetId, abort: Abort) -> Errno {
+    if let Abort::Refused(errno) = abort {
+        return errno;
+    }
+    tracing::error!(%copyset, error = with_causes(&abort), "failed to read metadata records");
+    Errno(libc::EIO)
 }

@@ -51,9 +51,9 @@ pub use self::metrics::write_metrics;
 pub use self::transfer::SnapshotParts;
 use self::tree::{Batch, MEMTABLE_BYTES_MAX, Shared, Tree};
 use crate::blocks;
-use crate::key::{Key, of_partition};
+use crate::key::{Key, VersionKey, of_partition};
 use crate::space::Space;
-use crate::transaction::{Abort, Records, WriteSet};
+use crate::transaction::{Abort, Records, Versions, WriteSet};
 
 const APPLIED: u8 = 0;
 const RECORD: u8 = 1;
@@ -549,6 +549,16 @@ impl Records for Partition {
         Box::new(found.map(|found| {
             let (key, record) = found.into_inner().map_err(|error| Abort::Read(io_error(error)))?;
             Ok((number(&key[key.len() - 8..]).map_err(Abort::Read)?, Bytes::from(record)))
+        }))
+    }
+
+    fn versions(&self, first: VersionKey, last: VersionKey) -> Versions<'_> {
+        let key = |it: VersionKey| key(RECORD, self.volume, &[&it.stored_in(self.number).encode()]);
+        Box::new(self.snapshot.range(&self.records, key(first)..=key(last)).map(|found| {
+            let (key, record) = found.into_inner().map_err(|error| Abort::Read(io_error(error)))?;
+            let malformed = || io::Error::new(io::ErrorKind::InvalidData, "malformed version key");
+            let version = VersionKey::decode(&key).ok_or_else(|| Abort::Read(malformed()))?;
+            Ok((version, Bytes::from(record)))
         }))
     }
 }

@@ -9,7 +9,7 @@ use prost::Message;
 use thiserror::Error;
 
 use crate::Errno;
-use crate::key::{Key, NameHash, SLOTS};
+use crate::key::{Key, NameHash, SLOTS, VersionKey};
 use crate::quota;
 use crate::record::{Entries, Entry, Inode, Xattrs};
 
@@ -52,6 +52,18 @@ pub trait Records {
         &self,
         from: Key,
     ) -> Box<dyn DoubleEndedIterator<Item = Result<(u64, Bytes), Abort>> + '_>;
+
+    /// Iterates over the versions from `first` to `last`. Fails where records cannot be scanned.
+    fn versions(&self, _first: VersionKey, _last: VersionKey) -> Versions<'_> {
+        Box::new(std::iter::once(Err(Errno::EINVAL.into())))
+    }
+}
+
+/// Versions of records, in the order of their keys.
+pub type Versions<'a> = Box<dyn Iterator<Item = Result<(VersionKey, Bytes), Abort>> + 'a>;
+
+pub(crate) fn decode<R: Message + Default>(key: Key, record: Bytes) -> Result<R, Abort> {
+    R::decode(record).map_err(|error| malformed(key, &error))
 }
 
 pub(crate) fn malformed(key: Key, error: &prost::DecodeError) -> Abort {
@@ -86,6 +98,27 @@ impl<'a> Transaction<'a> {
             exceeds_quota: false,
             inode_slack: 0,
         }
+    }
+
+    /// Continues a mutation that has made these writes.
+    pub fn with_writes(records: &'a dyn Records, written: WriteSet) -> Self {
+        Self { written, ..Self::new(records) }
+    }
+
+    /// The written keys of this partition.
+    pub fn local_keys(&self) -> Vec<Key> {
+        let is_local = |key: &Key| key.ino().partition() == self.partition();
+        self.written.keys().copied().filter(is_local).collect()
+    }
+
+    /// A record that this transaction has stored.
+    pub fn written_mut(&mut self, key: Key) -> Option<&mut Vec<u8>> {
+        self.written.get_mut(&key)?.as_mut()
+    }
+
+    /// Withdraws a write. Returns whether it had stored a record.
+    pub fn undo(&mut self, key: Key) -> bool {
+        self.written_mut(key).is_some() && self.written.remove(&key).is_some()
     }
 
     pub fn records(&self) -> &'a dyn Records {

@@ -25,6 +25,7 @@ use prost::Message;
 use crate::key::of_partition;
 use crate::record::Intent;
 use crate::record_locks::{self, RecordView};
+use crate::snapshots::preserve::{Step, preserve};
 use crate::transaction::{Abort, Records, Transaction, WriteSet, malformed};
 use crate::{Key, delegation, mutation, orphans};
 
@@ -52,9 +53,12 @@ pub fn execute(
     next_ino: Ino,
 ) -> Result<(Response, WriteSet), Abort> {
     let mut t = Transaction::new(records);
+    let step =
+        if matches!(mutation.kind, Kind::LockRecords(..)) { Step::Lock } else { Step::Finish };
+    let now = mutation.now_ns;
     let output: Output = match mutation.kind {
         Kind::LockRecords(intent, keys) => {
-            protocol::Records(record_locks::lock(&mut t, mutation.now_ns, intent.0, keys)?).into()
+            protocol::Records(record_locks::lock(&mut t, now, intent.0, keys)?).into()
         }
         Kind::ReleaseRecords(intent, writes) => {
             record_locks::release(&mut t, intent.0, writes)?.into()
@@ -68,7 +72,8 @@ pub fn execute(
             };
         }
     };
-    Ok((Response::applied(Vec::new(), output), t.into_write_set()))
+    let written = preserve(records, now, step, t.into_write_set())?;
+    Ok((Response::applied(Vec::new(), output), written))
 }
 
 /// Executes the mutation and returns its writes to all partitions.
@@ -85,10 +90,12 @@ fn attempt(
         Kind::SetAttributes(request) => Some(request.ino),
         _ => None,
     };
+    let now = mutation.now_ns;
     let (mut response, written) = match mutation.write_back {
         Some(write_back) => delegation::apply_write_back(&view, mutation, &write_back, next_ino),
         None => mutation::execute(&view, mutation, next_ino),
     }?;
+    let written = preserve(records, now, Step::Mutation, written)?;
     view.check_written(&written)?;
     if let (Some(ino), Ok(output)) = (target, &mut response.result) {
         output.before = Some(crate::attributes(&view, Ino(ino))?.version());

@@ -66,6 +66,8 @@ pub enum Feature {
     /// The leader logs which locks, block reservations and quota grants have timed out, and the
     /// collector ends reservations, which otherwise only a new one does.
     LoggedTimeouts,
+    /// File systems have snapshots and clones.
+    FileSnapshots,
 }
 
 impl Feature {
@@ -94,6 +96,7 @@ impl Feature {
             | Self::PagedStore
             | Self::SavedManifests
             | Self::LoggedTimeouts
+            | Self::FileSnapshots
             | Self::LifecycleCursor => 2,
         }
     }

@@ -76,6 +76,19 @@ pub const FILL_TIMEOUT: Duration = Duration::from_secs(10);
 /// The smallest memory budget of a mount, in bytes.
 pub const MOUNT_MEMORY_MIN: u64 = 256 << 20;
 
+/// The longest pause of writers for a snapshot. A later change makes the attempt fail instead.
+pub const SNAPSHOT_FREEZE_MAX: Duration = Duration::from_millis(900);
+/// Snapshots per file system, and so the length of the lists that mutations consult.
+pub const SNAPSHOTS_MAX: usize = 16_384;
+/// Entries per `CloneFiles`; it stalls the partition meanwhile.
+pub const CLONED_ENTRIES_MAX: usize = 256;
+/// In the node name of a snapshot's attachment, this follows the name of the node, so that it does
+/// not fence the node's other attachments. No Kubernetes node has it in its name.
+pub const SNAPSHOT_NODE_INFIX: &str = "_snapshot.";
+/// What [`is_snapshot_name`] accepts, for error messages.
+pub const SNAPSHOT_NAME_RULE: &str =
+    "1 to 128 letters, digits, '.', '_' or '-', starting with a letter or digit";
+
 /// The inode flags of `chattr +i` and `chattr +a`, with Linux's values.
 pub const IMMUTABLE: u32 = 0x10;
 pub const APPEND_ONLY: u32 = 0x20;
@@ -92,6 +105,13 @@ pub fn now_ns() -> i64 {
 /// The stricter of two quota limits, where 0 means unlimited.
 pub fn lower_limit(one: u64, other: u64) -> u64 {
     if one == 0 || other == 0 { one.max(other) } else { one.min(other) }
+}
+
+/// Whether a snapshot of a file system may have this name.
+pub fn is_snapshot_name(name: &str) -> bool {
+    name.len() <= 128
+        && name.starts_with(|first: char| first.is_ascii_alphanumeric())
+        && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-".contains(&byte))
 }
 
 impl From<proto::mutation::Kind> for proto::Mutation {
@@ -171,6 +191,8 @@ pub struct QueryRequest {
     pub epoch: Epoch,
     /// The lease under which the mount wants to cache the reply.
     pub lease: Option<u64>,
+    /// The snapshot to read instead of the current files.
+    pub snapshot: Option<u64>,
     /// `None` for a query of a newer version.
     pub query: Option<query::Kind>,
 }
@@ -184,16 +206,20 @@ impl QueryRequest {
 
     pub fn encode(self) -> Bytes {
         let header = self.read().encode();
-        let query =
-            proto::Query { lease: self.lease.unwrap_or(0), kind: self.query.map(Into::into) };
+        let query = proto::Query {
+            lease: self.lease.unwrap_or(0),
+            snapshot: self.snapshot.unwrap_or(0),
+            kind: self.query.map(Into::into),
+        };
         [&header[..], &query.encode_to_vec()].concat().into()
     }
 
     pub fn decode(raw: &Bytes) -> Result<Self, FileMessageError> {
         let Read { range, session, epoch } = Read::decode(raw)?;
-        let proto::Query { lease, kind } = proto::Query::decode(raw.slice(Read::LEN..))?;
-        let lease = (lease != 0).then_some(lease);
-        Ok(Self { partition: range.key, session, epoch, lease, query: kind.map(Into::into) })
+        let proto::Query { lease, snapshot, kind } = proto::Query::decode(raw.slice(Read::LEN..))?;
+        let [lease, snapshot] = [lease, snapshot].map(|number| (number != 0).then_some(number));
+        let query = kind.map(Into::into);
+        Ok(Self { partition: range.key, session, epoch, lease, snapshot, query })
     }
 }
 

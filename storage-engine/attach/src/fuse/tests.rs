@@ -58,8 +58,14 @@ fn callers(script: &str, allows_idmap: bool) -> Vec<(u32, u32)> {
     let runtime = tokio::runtime::Runtime::new().expect("runtime");
     let (dir, owners) = (tempfile::tempdir().expect("directory"), Arc::default());
     let flags = MsFlags::empty();
-    let options =
-        MountOptions { source: "test", subtype: "test", flags, is_shared: true, allows_idmap };
+    let options = MountOptions {
+        source: "test",
+        subtype: "test",
+        flags,
+        is_shared: true,
+        allows_idmap,
+        serves_locks: true,
+    };
     let server = Owners(Arc::clone(&owners));
     let mut session =
         Session::mount(server, dir.path(), &options, runtime.handle().clone()).expect("mount");

@@ -102,6 +102,11 @@ impl Options {
         if flags.intersects(ATIME) { flags } else { flags | MsFlags::MS_STRICTATIME }
     }
 
+    /// These options with `ro`.
+    pub fn read_only(self) -> Self {
+        self.with_flags(self.flags() | MsFlags::MS_RDONLY)
+    }
+
     pub fn is_read_only(self) -> bool {
         self.flags().contains(MsFlags::MS_RDONLY)
     }

@@ -41,6 +41,7 @@ pub(super) fn mount(file: VolumeFile, mount_point: &Path, runtime: Handle) -> io
         flags,
         is_shared: false,
         allows_idmap: false,
+        serves_locks: false,
     };
     Session::mount(file, mount_point, &options, runtime)
 }

@@ -28,6 +28,8 @@ pub struct Files {
     sequences: Arc<[Sequence]>,
     /// Notified when a mutation finishes.
     ended: Arc<Notify>,
+    /// The snapshot whose names, attributes and slices queries return.
+    snapshot: Option<u64>,
 }
 
 impl Files {
@@ -47,7 +49,7 @@ impl Files {
         let sequences: Arc<[Sequence]> = (0..PARTITIONS_MAX).map(|_| Sequence::default()).collect();
         let after_fences = volume.shared.sequence.begin(ShardId(0), ShardRange::ALL).seq;
         sequences.iter().for_each(|sequence| sequence.skip_to(after_fences));
-        let files = Self { volume, sequences, ended: Arc::default() };
+        let files = Self { volume, sequences, ended: Arc::default(), snapshot: None };
         let root = files.query(Ino::ROOT.partition(), query::Attributes(Ino::ROOT));
         if root.await?.is_err() && !files.volume.shared.session.read_only {
             // Another mount may win the race; the reply then reports that the root exists.
@@ -79,6 +81,16 @@ impl Files {
             responses.extend(reply.responses);
         }
         Ok((files, responses))
+    }
+
+    /// The same session, whose queries read a snapshot. Mutations still change the current files.
+    pub fn at_snapshot(&self, snapshot: Option<u64>) -> Self {
+        Self { snapshot, ..self.clone() }
+    }
+
+    /// The snapshot that queries read.
+    pub fn snapshot(&self) -> Option<u64> {
+        self.snapshot
     }
 
     pub fn session(&self) -> &Session {
@@ -131,7 +143,8 @@ impl Files {
         let Session { id: session, epoch, .. } = shared.session;
         let key = self.key(partition);
         let query = Some(kind.clone());
-        let head = QueryRequest { partition: key, session, epoch, lease, query }.encode();
+        let snapshot = self.snapshot;
+        let head = QueryRequest { partition: key, session, epoch, lease, snapshot, query }.encode();
         let request = Outgoing { kind: KIND_QUERY, key, head, payload: Bytes::new() };
         let outcome =
             shared.submitter.submit(&request, shared.deadline(), &shared.termination).await;

@@ -7,6 +7,7 @@ mod du;
 mod gc;
 mod lifecycle;
 mod mount;
+mod snapshot;
 mod trash;
 mod warmup;
 
@@ -84,6 +85,21 @@ pub enum Verb {
   curve fs trash restore models /runs/42"
     )]
     Trash(trash::Verb),
+    /// Create, list and delete snapshots. `curve fs mount FILE_SYSTEM@SNAPSHOT` mounts one.
+    #[command(
+        subcommand,
+        after_help = "Example:
+  curve fs snapshot create models@nightly
+  curve fs mount models@nightly /mnt/nightly"
+    )]
+    Snapshot(snapshot::Verb),
+    /// Create a writable directory with the files of a snapshot, without copying their data.
+    ///
+    /// The directory gets a quota, and appears once it is complete. After an interruption, the same
+    /// command resumes.
+    #[command(after_help = "Example:
+  curve fs clone models@team-a-v1 /team-b")]
+    Clone(snapshot::CloneArgs),
     /// Show the size of directories, and how much of it is in the pool and in the bucket.
     ///
     /// Directories with a quota, and the root, are not walked.
@@ -114,8 +130,10 @@ pub enum Verb {
     /// Waits until an earlier mount of the same directory has committed its changes. Exits 1 if
     /// this mount has lost a change that it had acknowledged.
     #[command(after_help = "Example:
-  curve fs mount models /mnt/models --options noatime")]
+  curve fs mount models /mnt/models --options noatime
+  curve fs mount models@nightly /mnt/nightly")]
     Mount {
+        /// The file system, or FILE_SYSTEM@SNAPSHOT for a read-only mount of a snapshot.
         name: String,
         directory: PathBuf,
         /// Mount options, as in mount(8): ro, nosuid, noatime, remount, writeback, actimeo=SECONDS,
@@ -277,6 +295,8 @@ pub fn run(args: Args) -> Result<()> {
             Verb::Lifecycle(args) => return lifecycle::run(&mds, args, format).await,
             Verb::Trash(verb) => return trash::run(&mds, verb, format).await,
             Verb::Du(args) => return du::run(&mds, args, format).await,
+            Verb::Snapshot(verb) => return snapshot::run(&mds, verb, format).await,
+            Verb::Clone(args) => return snapshot::clone(&mds, args, format).await,
             Verb::SetKeys { name, access } => {
                 let found = mds.get_file_system(&*name).await?;
                 let wanted = access.apply(found.bucket.unwrap_or_default())?;
@@ -291,17 +311,8 @@ pub fn run(args: Args) -> Result<()> {
             }
             Verb::Quota(args) => return quota(&mds, args, format).await,
             Verb::Mount { name, directory, options, memory, cache, listen_metrics, .. } => {
-                let cache = cache.options();
-                return mount::run(
-                    &mds,
-                    &name,
-                    &directory,
-                    &options,
-                    memory,
-                    cache,
-                    listen_metrics,
-                )
-                .await;
+                let (at, cache) = (&directory, cache.options());
+                return mount::run(&mds, &name, at, &options, memory, cache, listen_metrics).await;
             }
             Verb::Show { name } => vec![mds.get_file_system(&*name).await?],
             Verb::List => inventory::file_systems(&mds).await?,
@@ -346,6 +357,7 @@ async fn check(
             (faults, inodes) = file_system.check().await?;
         }
         let mut faults: Vec<_> = faults.iter().map(ToString::to_string).collect();
+        faults.extend(file_system.check_snapshots().await?);
         if !metadata_only {
             faults.extend(file_system.check_blocks().await?);
         }

@@ -21,7 +21,7 @@ use tokio::time::sleep;
 use self::readiness::{BlockRule, OrphanRule, READS_WITHIN};
 use crate::blocks::BlockStore;
 use crate::error::FsError;
-use crate::metadata::{MetadataSession, two_phase};
+use crate::metadata::{MetadataSession, snapshots, two_phase};
 use crate::request::Request;
 use crate::shared_cache::CacheStore;
 
@@ -32,8 +32,8 @@ const LIST_USABLE_FOR: Duration = Duration::from_secs(3600);
 /// Low enough not to disturb foreground I/O.
 const DELETE_CONCURRENCY: usize = 8;
 
-/// Resolves the intents and ends the reservations of dead mounts, then deletes the orphans and
-/// blocks that are ready.
+/// Resolves the intents and ends the reservations of dead mounts, purges deleted snapshots, and
+/// then deletes the orphans and blocks that are ready.
 pub async fn collect(
     session: &Arc<MetadataSession>,
     store: &Arc<BlockStore>,
@@ -46,6 +46,7 @@ pub async fn collect(
         let expired = session.mutate(Request::INTERNAL, target, mutation::ExpireReservations).await;
         result = result.and(expired.map(drop));
     }
+    result = result.and(snapshots::collect(session, partition).await);
     let mut next_orphan = Some(0);
     loop {
         if let Some(from) = next_orphan.take() {

@@ -84,10 +84,10 @@ async fn list_orphans(session: &MetadataSession) -> Result<Vec<OrphanFile>, FsEr
 /// Mark and sweep, using about 12 bytes of memory per block.
 ///
 /// A block number goes through these states: reserved, referenced by one part of one file, shared
-/// until its last reference is dropped, garbage, and forgotten. It can skip states but never goes
-/// back; compaction uses a new number, and renames have no effect. A scan of the states in this
-/// order therefore sees every number that is not forgotten, despite concurrent writes, copies,
-/// compactions, removals and late commits.
+/// (also with snapshots) until its last reference is dropped, garbage, and forgotten.
+/// It can skip states but never goes back; compaction uses a new number, and renames have no
+/// effect. A scan of the states in this order therefore sees every number that is not forgotten,
+/// despite concurrent writes, copies, compactions, removals and late commits.
 ///
 /// All those states are recorded in the partition that reserved the number, which had previously
 /// obtained it from the root's partition.

@@ -267,15 +267,20 @@ impl Runner {
     }
 
     async fn account(&self) -> Result<(), FsError> {
-        let (policy, ceiling) = (self.policy(), self.jobs.borrow().ceiling.unwrap_or_default());
+        let (policy, mut ceiling) = (self.policy(), self.jobs.borrow().ceiling.unwrap_or_default());
         let root = self.client.quota(Ino::ROOT).await?.unwrap_or_default();
+        if ceiling.bytes_max != 0 {
+            // No quota counts the data that only snapshots hold, but the tenant's does.
+            ceiling.bytes_max = ceiling.bytes_max.saturating_sub(root.snapshot_bytes).max(1);
+        }
         if root.ceiling.unwrap_or_default() != ceiling {
             self.client
                 .session()
                 .mutate(Request::INTERNAL, Ino::ROOT, mutation::SetCeiling(ceiling))
                 .await?;
         }
-        let mut usage = FileSystemUsage { bytes: root.bytes, inodes: root.inodes, cached_bytes: 0 };
+        let bytes = root.bytes.saturating_add(root.snapshot_bytes);
+        let mut usage = FileSystemUsage { bytes, inodes: root.inodes, cached_bytes: 0 };
         if let Some(cache) = &policy.cache {
             usage.cached_bytes = self.cache_store().used_bytes(cache).await?;
         }

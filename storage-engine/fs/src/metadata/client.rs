@@ -1,4 +1,4 @@
-//! A short-lived client for directories and quotas, for programs that do not mount the file system.
+//! A short-lived client for directories, quotas and snapshots, for programs that do not mount.
 
 use std::sync::{Arc, Weak};
 
@@ -6,15 +6,16 @@ use bytes::Bytes;
 use curve_client::{MdsClient, VolumeBy, VolumeOptions};
 use curve_types::Ino;
 use curve_wire::file::mutation;
-use curve_wire::proto::{FileAttributes, FileQuota, MakeFile, RemoveFile, SetQuota};
+use curve_wire::proto::{FileAttributes, FileQuota, FileSnapshot, MakeFile, RemoveFile, SetQuota};
 
 use super::paths;
 use super::quota::{self, Space};
 use super::session::{MetadataSession, PriorReplies};
-use super::{delegation, lifecycle, tree};
-use crate::attachment::{Attachment, unique_node_name};
+use super::snapshots::{self, SnapshotError};
+use super::{clone, delegation, lifecycle, tree};
+use crate::attachment::{Attachment, digest, unique_node_name};
 use crate::blocks::BlockStore;
-use crate::error::FsError;
+use crate::error::{FsError, if_exists};
 use crate::request::Request;
 use crate::tasks::Tasks;
 
@@ -74,7 +75,7 @@ impl MetadataClient {
 
     /// The directory at a path from the root. Symbolic links are not followed.
     pub async fn directory(&self, path: &str) -> Result<Ino, FsError> {
-        tree::resolve_directory(path, |parent, name| self.look_up(parent, name)).await
+        tree::resolve_directory(Ino::ROOT, path, |parent, name| self.look_up(parent, name)).await
     }
 
     pub async fn make(&self, args: MakeFile) -> Result<FileAttributes, FsError> {
@@ -102,5 +103,143 @@ impl MetadataClient {
     /// The space at an inode, limited by its enclosing quotas and by the file system's capacity.
     pub async fn space(&self, ino: Ino) -> Result<Space, FsError> {
         quota::space(self.session(), Request::INTERNAL, ino).await
+    }
+}
+
+/// A writable copy of a snapshot.
+#[derive(Clone, Copy)]
+pub struct CloneRequest<'a> {
+    pub snapshot: &'a str,
+    /// Of the new directory, from the root.
+    pub path: &'a str,
+    /// Its quota; 0 for no limit, and `None` for that of the snapshot's directory.
+    pub bytes_max: Option<u64>,
+}
+
+/// The names of a path, as `tree::resolve_directory` reads them.
+fn names(path: &str) -> Vec<&str> {
+    path.split('/').filter(|name| !name.is_empty()).collect()
+}
+
+fn absolute(names: &[&str]) -> String {
+    format!("/{}", names.join("/"))
+}
+
+/// Snapshots and clones.
+impl MetadataClient {
+    async fn existing_directory(&self, path: &str) -> Result<Ino, SnapshotError> {
+        let found = if_exists(self.directory(path).await)?;
+        found.ok_or_else(|| SnapshotError::NoDirectory(path.to_owned()))
+    }
+
+    /// Snapshots the root or a quota directory, or returns its snapshot of that name. `volume` is
+    /// the file volume that needs it, or empty.
+    pub async fn create_snapshot(
+        &self,
+        name: &str,
+        path: &str,
+        volume: &str,
+    ) -> Result<FileSnapshot, SnapshotError> {
+        snapshots::check_new(self.session(), name)?;
+        let path = absolute(&names(path));
+        let directory = self.existing_directory(&path).await?;
+        if directory != Ino::ROOT && self.quota(directory).await?.is_none() {
+            return Err(SnapshotError::NoQuota(path));
+        }
+        let (name, volume) = (name.to_owned(), volume.to_owned());
+        let wanted =
+            FileSnapshot { name, directory: directory.0, path, volume, ..FileSnapshot::default() };
+        snapshots::create(self.session(), wanted).await
+    }
+
+    /// Gives a snapshot another name, which keeps it by itself, and returns that. Idempotent.
+    pub async fn keep_snapshot(
+        &self,
+        snapshot: &FileSnapshot,
+        name: &str,
+        volume: &str,
+    ) -> Result<FileSnapshot, SnapshotError> {
+        snapshots::check_new(self.session(), name)?;
+        let named =
+            FileSnapshot { name: name.to_owned(), volume: volume.to_owned(), ..snapshot.clone() };
+        match snapshots::add_name(self.session(), named.clone()).await {
+            Err(FsError::Refused(libc::ESTALE)) => {
+                Err(SnapshotError::Missing(snapshot.name.clone()))
+            }
+            Err(FsError::Refused(libc::EEXIST)) => match self.snapshot(name).await? {
+                Some(found) if found.id == snapshot.id => Ok(found),
+                Some(FileSnapshot { name, path, .. }) => Err(SnapshotError::Exists { name, path }),
+                None => Err(SnapshotError::Missing(name.to_owned())),
+            },
+            added => Ok(added.map(|()| named)?),
+        }
+    }
+
+    pub async fn snapshot(&self, name: &str) -> Result<Option<FileSnapshot>, FsError> {
+        snapshots::find(self.session(), name).await
+    }
+
+    /// All names of snapshots, oldest snapshot first.
+    pub async fn snapshots(&self) -> Result<Vec<FileSnapshot>, FsError> {
+        snapshots::list(self.session()).await
+    }
+
+    /// Removes a name, and returns whether it existed. A snapshot ends with its last name.
+    pub async fn delete_snapshot(&self, name: &str) -> Result<bool, FsError> {
+        snapshots::delete(self.session(), name).await
+    }
+
+    /// Creates a quota directory with the files of a snapshot, and returns its usage. It resumes an
+    /// interrupted clone to the same path, and fences one that is still running. `progress` gets
+    /// the number of files copied so far, and an estimate of their total.
+    pub async fn clone_snapshot(
+        mds: &MdsClient,
+        by: impl Into<VolumeBy>,
+        request: CloneRequest<'_>,
+        progress: impl Fn(u64, u64),
+    ) -> Result<FileQuota, SnapshotError> {
+        // Two clones must not overlap: one would go on filling the tree that the other has finished.
+        let node = format!("clone.{}", digest(&absolute(&names(request.path))));
+        let client = Self::attach(mds, by, &node).await?;
+        let cloned = client.clone_as(request, progress).await;
+        client.detach().await;
+        cloned
+    }
+
+    /// Removes what an interrupted clone to this path has left.
+    pub async fn discard_clone(&self, path: &str) -> Result<(), FsError> {
+        let names = names(path);
+        let Some((name, ancestors)) = names.split_last() else { return Ok(()) };
+        match if_exists(self.directory(&absolute(ancestors)).await)? {
+            Some(parent) => clone::discard(self.session(), parent, name.as_bytes()).await,
+            None => Ok(()),
+        }
+    }
+
+    async fn clone_as(
+        &self,
+        CloneRequest { snapshot, path, bytes_max }: CloneRequest<'_>,
+        progress: impl Fn(u64, u64),
+    ) -> Result<FileQuota, SnapshotError> {
+        let (names, exists) = (names(path), || SnapshotError::TargetExists(path.to_owned()));
+        let last = names.split_last().filter(|(name, _)| !matches!(**name, "." | ".."));
+        let (name, ancestors) = last.ok_or_else(exists)?;
+        let parent = self.existing_directory(&absolute(ancestors)).await?;
+        let missing = || SnapshotError::Missing(snapshot.to_owned());
+        let found = self.snapshot(snapshot).await?.ok_or_else(missing)?;
+        let quota = found.quota.unwrap_or_default();
+        let (bytes_max, inodes_max) = (bytes_max.unwrap_or(quota.bytes_max), quota.inodes_max);
+        let target = clone::Target { parent, name, bytes_max, inodes_max };
+        match clone::run(self.session(), &found, target, |copied| progress(copied, quota.inodes))
+            .await
+        {
+            Ok(()) => Ok(self.quota(self.directory(path).await?).await?.unwrap_or_default()),
+            Err(FsError::Refused(libc::EEXIST)) => Err(exists()),
+            Err(FsError::Refused(libc::ESTALE)) if self.snapshot(snapshot).await?.is_none() => {
+                clone::discard(self.session(), parent, name.as_bytes()).await?;
+                Err(missing())
+            }
+            Err(error) => Err(error.into()),
+        }
     }
 }

@@ -56,13 +56,15 @@ async fn renew(session: &Arc<MetadataSession>, partition: u16) -> Result<(), FsE
     // Not through `query`, which waits for write-back: other mounts are blocked until this one has
     // processed its invalidations.
     let reply = session.files.query(partition, query::Renew(renewal)).await?;
+    let refusal = reply.as_ref().err().copied();
     let reply = reply.unwrap_or(query::Renewal { invalidations: None, accepts_inline: false });
     let recalled = cache.on_renewed(&renewal, sent_at, reply);
     if !recalled.is_empty() {
         let this = session.clone();
         session.tasks.spawn(async move { delegation::return_all(&this, &recalled).await });
     }
-    Ok(())
+    // The mount's snapshot may be gone, so the next renewal must wait.
+    refusal.map_or(Ok(()), |refusal| Err(refusal.into()))
 }
 
 /// Releases all leases permanently, so that other mounts need not wait for a successor process.

@@ -81,6 +81,7 @@ async fn total_usage(session: &MetadataSession, request: Request) -> Result<File
 fn space_of(info: &proto::FileSystem, quotas: &[FileQuota], usage: &FileQuota) -> Space {
     let (capacity, free) = if info.data_pool.is_empty() {
         let used = usage.bytes.saturating_sub(usage.hole_bytes).saturating_sub(usage.xattr_bytes);
+        let used = used.saturating_add(usage.snapshot_bytes);
         // The capacity is nominal, so the bucket must never look full.
         let capacity = info.capacity.max(used.saturating_mul(2));
         (capacity, capacity - used)
@@ -154,6 +155,7 @@ fn total(directory: Ino, first: &QuotaShare, others: &[Option<QuotaShare>]) -> F
         hole_bytes: sum(|it| it.hole_bytes),
         moved_bytes: sum(|it| it.moved_bytes),
         xattr_bytes: sum(|it| it.xattr_bytes),
+        snapshot_bytes: sum(|it| it.snapshot_bytes as i64),
     }
 }
 

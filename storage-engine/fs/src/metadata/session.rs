@@ -96,6 +96,10 @@ impl MetadataSession {
         on_first_use: OnFirstUse,
     ) -> Self {
         let memory = info.mount_defaults.as_ref().map_or(0, |defaults| defaults.memory);
+        let name = match &attachment.snapshot {
+            Some(snapshot) => format!("{}@{}", info.name, snapshot.name),
+            None => info.name.clone(),
+        };
         Self {
             mds: attachment.mds.clone(),
             files: attachment.files.clone(),
@@ -105,7 +109,7 @@ impl MetadataSession {
             memory: Arc::new(MemoryBudget::new(memory)),
             metrics: AttachmentMetrics::new(
                 attachment.files.session().volume,
-                &info.name,
+                &name,
                 attachment.blocks.bucket_metrics.clone(),
             ),
             prior_replies,
@@ -278,6 +282,9 @@ impl MetadataSession {
         ino: Ino,
         mutation: Mutation,
     ) -> Result<Response, FsError> {
+        if self.files.snapshot().is_some() && !leaves_files_alone(&mutation.kind) {
+            return Err(FsError::Refused(libc::EROFS));
+        }
         let mut has_unflushed =
             self.used_partitions().any(|used| self.partition(used).writeback.has_unflushed());
         let mut retry = ConflictRetry::default();
@@ -345,6 +352,12 @@ impl MetadataSession {
     fn lease(&self, request: Request, ino: Ino) -> Option<u64> {
         if request.is_internal() { None } else { self.cache(ino).lease() }
     }
+}
+
+/// The mutations that the mount of a snapshot needs. Any other would change the current files.
+fn leaves_files_alone(kind: &mutation::Kind) -> bool {
+    use mutation::Kind::{AdmitCached, EndSession, ForgetCached, KeepOrphans};
+    matches!(kind, AdmitCached(_) | ForgetCached(_) | KeepOrphans(_) | EndSession)
 }
 
 /// Copies the names and contents of a page with contents out of the reply's buffer. Otherwise one

@@ -81,12 +81,13 @@ pub async fn list(
     session.query(request, ino, query::List(ListDirectory { count_max, ..args })).await
 }
 
-/// Walks a path from the root to a directory. Symbolic links are not followed.
+/// Walks a path from `root` to a directory. Symbolic links are not followed.
 pub async fn resolve_directory<F: Future<Output = Result<FileAttributes, FsError>>>(
+    root: Ino,
     path: &str,
     look_up: impl Fn(Ino, Bytes) -> F,
 ) -> Result<Ino, FsError> {
-    let mut at = Ino::ROOT;
+    let mut at = root;
     for name in path.split('/').filter(|name| !name.is_empty()) {
         let found = look_up(at, Bytes::copy_from_slice(name.as_bytes())).await?;
         if !is_directory(found.mode) {

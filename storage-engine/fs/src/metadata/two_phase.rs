@@ -75,7 +75,7 @@ impl ConflictRetry {
 }
 
 /// Recalls a directory's delegation from another mount and waits until it has been returned.
-async fn recall_delegation(files: &Files, directory: Ino) -> Result<(), FsError> {
+pub async fn recall_delegation(files: &Files, directory: Ino) -> Result<(), FsError> {
     let mut backoff = Backoff::new(RECALL_POLL_MIN, RECALL_POLL_MAX);
     loop {
         match files.mutate(directory.partition(), mutation::Recall(directory)).await? {
@@ -153,10 +153,15 @@ async fn resolve(files: &Files, intent: IntentId) -> Result<Vec<FileRecord>, FsE
 /// is aborted retries its mutation.
 pub async fn resolve_all(files: &Files, partition: u16, age_s: u32) -> Result<(), FsError> {
     for intent in files.query(partition, query::Intents(age_s)).await?.unwrap_or_default() {
-        release(files, intent, [partition].into(), resolve(files, intent).await?).await?;
-        forget(files, intent).await?;
+        resolve_one(files, partition, intent).await?;
     }
     Ok(())
+}
+
+/// Completes or aborts an intent that a partition has reported.
+pub async fn resolve_one(files: &Files, partition: u16, intent: IntentId) -> Result<(), FsError> {
+    release(files, intent, [partition].into(), resolve(files, intent).await?).await?;
+    forget(files, intent).await
 }
 
 /// Completes a mutation after the partition of `ino` replied that it needs records of others for

@@ -119,7 +119,8 @@ impl Shared {
         let open = self.open_files.all().into_iter().map(|(ino, _)| ino);
         let open: Vec<u64> =
             open.filter(|ino| ino.partition() == partition).map(|ino| ino.0).collect();
-        for chunk in open.chunks(INOS_MAX) {
+        // A snapshot keeps its own versions of the files that are open in it.
+        for chunk in open.chunks(INOS_MAX).filter(|_| self.attachment.snapshot.is_none()) {
             let orphans = session
                 .query(Request::INTERNAL, target, query::OrphansAmong(chunk.to_vec()))
                 .await?;

@@ -86,6 +86,10 @@ impl Trash {
         if !tree::attributes(&self.session, request, directory).await?.has_quota {
             return Ok(false);
         }
+        if self.session.files.snapshot().is_some() {
+            // A snapshot does not have the directories above its top, so no path can be found.
+            return Ok(true);
+        }
         Ok(!trash::is_in_trash(&self.paths.path_of(&self.session, request, directory).await?))
     }
 

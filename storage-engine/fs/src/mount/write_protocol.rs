@@ -74,6 +74,10 @@ impl FileSystem {
         write: Write<'_>,
         give_up: impl Fn(Wait) -> F,
     ) -> Result<Written, FsError> {
+        if self.is_snapshot() {
+            // After `remount,rw`. A buffered write would be acknowledged and then lost.
+            return Err(FsError::Refused(libc::EROFS));
+        }
         let written = self.buffer_and_commit(ino, write, give_up).await;
         if let (Err(error), WriteMode::Mapped) = (&written, write.mode) {
             self.shared.open_files.get(ino).inspect(|file| file.note_failure(error.errno()));

@@ -3,6 +3,7 @@
 use bytes::Bytes;
 use curve_types::{Epoch, SessionId, VolumeId};
 use curve_wire::auth::{Principal, session_key};
+use curve_wire::file::SNAPSHOT_NODE_INFIX;
 use curve_wire::pki::Role;
 use curve_wire::proto::{
     self, AttachRequest, DetachRequest, RenewSessionRequest, RenewSessionResponse,
@@ -22,6 +23,11 @@ use crate::state::Volume;
 use crate::tenant_rates;
 use crate::view::SESSION_LEASE;
 
+/// The node that a session's node name belongs to.
+fn host_of(node: &str) -> &str {
+    node.split_once(SNAPSHOT_NODE_INFIX).map_or(node, |(host, _)| host)
+}
+
 impl Service {
     /// Replies once every copyset rejects the sessions that the new one displaces.
     pub(super) async fn attach_volume(
@@ -32,7 +38,7 @@ impl Service {
     ) -> Result<Response<proto::Session>, Status> {
         self.confine(&scope, request.volume.as_mut())?;
         if caller.role == Role::Agent {
-            caller.require_name("node", &request.node)?;
+            caller.require_name("node", host_of(&request.node))?;
         }
         // No Kubernetes node has such a name, so a tenant cannot keep a lost one looking alive.
         if let Some(prefix) = scope.0.map(|tenant| tenant + "_")
@@ -100,7 +106,7 @@ impl Service {
             let open = volume.sessions.get(&session);
             let open = open.ok_or_else(|| fenced(session, Some(volume)))?;
             if caller.role == Role::Agent {
-                caller.require_name("node of the session", &open.node)?;
+                caller.require_name("node of the session", host_of(&open.node))?;
             }
             // The file system may have been upgraded while this client was silent.
             clients::admit(volume, &open.node, &build).map_err(|refusal| {
@@ -142,7 +148,7 @@ impl Service {
             let state = self.0.state.read();
             let open = state.volumes.get(&id).and_then(|volume| volume.sessions.get(&session));
             if let Some(open) = open {
-                caller.require_name("node of the session", &open.node)?;
+                caller.require_name("node of the session", host_of(&open.node))?;
             }
         }
         if !self.is_in_scope(scope, id) {

@@ -7,8 +7,8 @@ use bytes::Bytes;
 use curve_types::{Ino, SessionId};
 use curve_wire::chunk::Writer;
 
-use crate::Key;
-use crate::transaction::{Abort, Records, WriteSet};
+use crate::key::{Key, VersionKey};
+use crate::transaction::{Abort, Records, Versions, WriteSet};
 
 /// The unit of conflict between requests.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
@@ -50,6 +50,14 @@ impl Item {
             | Key::RecordLocks(_) => None,
             // Indexes of the shared cache and of background work.
             Key::Cached(..) | Key::Fragmented(..) | Key::Inline(..) | Key::Trash(..) => None,
+            // Snapshots never change, so their readers depend on no mount's cache.
+            Key::SnapshotState(_)
+            | Key::Snapshot(..)
+            | Key::SnapshotDue(..)
+            | Key::SnapshotName(..)
+            | Key::Scope(..)
+            | Key::Version(..)
+            | Key::Retained(..) => None,
         }
     }
 }
@@ -114,5 +122,9 @@ impl Records for ReadTracker<'_> {
     ) -> Box<dyn DoubleEndedIterator<Item = Result<(u64, Bytes), Abort>> + '_> {
         self.items.borrow_mut().extend(Item::of(from));
         self.records.range(from)
+    }
+
+    fn versions(&self, first: VersionKey, last: VersionKey) -> Versions<'_> {
+        self.records.versions(first, last)
     }
 }

@@ -233,6 +233,7 @@ impl Rig {
         let lease = (lease != 0).then_some(lease);
         let query = Some(kind.into());
         let request = QueryRequest {
+            snapshot: None,
             partition: self.partition,
             session: SESSION,
             epoch: self.epoch,

@@ -125,6 +125,22 @@ operations! {
     ForgetCached(blocks: Vec<proto::CachedBlock>) -> ();
     PinFile(pins: proto::FilePins) -> ();
     RegisterTrash(args: proto::RegisterTrash) -> ();
+
+    /// Allocates the id of a new snapshot. This and the rest need feature level 2.
+    BeginSnapshot -> Numbers;
+    PrepareSnapshot(args: proto::PrepareSnapshot) -> ();
+    /// Pauses changes to the snapshot's tree, and returns the intents that have locked records.
+    FreezeSnapshot(id: u64) -> Numbers;
+    /// Takes the partition's part of the snapshot, and ends the pause.
+    CutSnapshot(id: u64) -> ();
+    NameSnapshot(snapshot: proto::FileSnapshot) -> ();
+    DeleteSnapshot(name: String) -> ();
+    DropSnapshot(id: u64) -> ();
+    /// Frees some of a dropped snapshot's versions. Fails with `ENOENT` once nothing is left.
+    PurgeSnapshot(id: u64) -> ();
+    ReserveInodes -> InodeNumbers;
+    /// Returns the new inodes of the leading entries that are complete.
+    CloneFiles(args: proto::CloneFiles) -> Numbers;
 }
 
 /// For a caller that chooses among operations at run time, and needs only their success.
@@ -308,7 +324,7 @@ pub struct BlockReservation {
 #[derive(Clone, Copy, PartialEq, Debug)]
 pub struct Granted(pub u64);
 
-/// The `DELEGATED_INODES` numbers for the creates in delegated directories.
+/// The `DELEGATED_INODES` numbers for the creates in delegated directories, or for a clone.
 #[derive(Clone, Copy, PartialEq, Debug)]
 pub struct InodeNumbers {
     pub first: Ino,
@@ -323,3 +339,7 @@ impl InodeNumbers {
 /// Stored records with their values.
 #[derive(Clone, PartialEq, Debug)]
 pub struct Records(pub Vec<FileRecord>);
+
+/// Ids of snapshots or intents, or inodes, as the operation describes.
+#[derive(Clone, PartialEq, Debug)]
+pub struct Numbers(pub Vec<u64>);

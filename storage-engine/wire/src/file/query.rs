@@ -123,6 +123,16 @@ queries! {
         Trashes(from: Ino) -> Vec<Ino>;
         /// The pins of those of these files that have any.
         FilePins(inos: Vec<u64>) -> Vec<proto::FilePins>;
+        /// The named snapshots by their position, which the root's partition lists.
+        Snapshots(from: u64) -> Vec<proto::FileSnapshot>;
+        /// Fails with `ENOENT` if the root's partition lists no such snapshot.
+        SnapshotNamed(name: String) -> proto::FileSnapshot;
+        /// The snapshots that the partition knows, with or without a name.
+        SnapshotIds(from: u64) -> Vec<u64>;
+        /// Some snapshots that are dropped, or whose creator is gone.
+        DueSnapshots -> Vec<u64>;
+        /// Like [`Shared`], with the lengths that snapshots need.
+        SharedBlocks(from: u64) -> Vec<proto::SharedBlock>;
     }
 
     /// A query that changes the state in the leader's memory, which a new leader starts without.
@@ -137,6 +147,9 @@ queries! {
         /// Adds an edge to the wait-for graph in the root's partition. Fails with `EDEADLK`.
         LockWait(wait: proto::LockWait) -> ();
         ClaimFetch(claim: proto::ClaimFetch) -> ();
+        /// Some delegated inodes in the tree of a quota directory. Fails with `EAGAIN` while a new
+        /// leader may not know all.
+        Delegations(directory: Ino) -> Vec<Ino>;
     }
 }
 

@@ -35,6 +35,7 @@ fn check_query_request(query: query::Kind, lease: Option<u64>, expected: &str) {
         session: SessionId(1),
         epoch: Epoch::of_attachment(1),
         lease,
+        snapshot: None,
         query: Some(query),
     };
     let raw = request.clone().encode();
@@ -284,6 +285,35 @@ fn operations_keep_their_bytes() {
     );
     check_mutation(Mutation::new(DeleteClosed(vec![Default::default()])), "fa02020a00");
     check_mutation(Mutation::new(ForgetCached(vec![Default::default()])), "8a03020a00");
+}
+
+#[test]
+fn the_operations_and_queries_of_snapshots_keep_their_bytes() {
+    use mutation::*;
+    use query::Reply;
+    check_mutation(Mutation::new(BeginSnapshot), "800a01");
+    check_mutation(Mutation::new(PrepareSnapshot(Default::default())), "8a0a00");
+    check_mutation(Mutation::new(FreezeSnapshot(7)), "900a07");
+    check_mutation(Mutation::new(CutSnapshot(7)), "980a07");
+    check_mutation(Mutation::new(NameSnapshot(Default::default())), "a20a00");
+    check_mutation(Mutation::new(DeleteSnapshot("a".into())), "aa0a0161");
+    check_mutation(Mutation::new(DropSnapshot(7)), "b00a07");
+    check_mutation(Mutation::new(PurgeSnapshot(7)), "b80a07");
+    check_mutation(Mutation::new(ReserveInodes), "c00a01");
+    check_mutation(Mutation::new(CloneFiles(Default::default())), "ca0a00");
+    check_reply::<FreezeSnapshot>(Numbers(vec![8]), "820a0108");
+    let (named, blocks) = (proto::FileSnapshot::default, vec![Default::default()]);
+    check_query(query::Snapshots(7), "880a07", Reply::Snapshots(vec![named()]), "820a00");
+    check_query(
+        query::SnapshotNamed("a".into()),
+        "920a0161",
+        Reply::SnapshotNamed(named()),
+        "820a00",
+    );
+    check_query(query::SnapshotIds(7), "980a07", Reply::SnapshotIds(vec![8]), "8a0a0108");
+    check_query(query::DueSnapshots, "a00a01", Reply::DueSnapshots(vec![8]), "8a0a0108");
+    check_query(query::SharedBlocks(7), "a80a07", Reply::SharedBlocks(blocks), "920a00");
+    check_query(query::Delegations(INO), "b00a07", Reply::Delegations(vec![Ino(8)]), "8a0a0108");
 }
 
 #[test]

@@ -11,7 +11,7 @@ use curve_attach::fuse_fs::handover::{Claim, FORCE_SIGNAL, MountPoint, Process};
 use curve_attach::fuse_fs::{self, Mount};
 use curve_client::MdsClient;
 use curve_fs::{DiskCache, DiskCacheOptions, FileSystem, FileSystemMetrics};
-use curve_types::{ByteSize, Ino};
+use curve_types::ByteSize;
 use curve_wire::file::MOUNT_MEMORY_MIN;
 use curve_wire::telemetry::{self, MetricsPort, Registry};
 use tokio::signal::unix::{SignalKind, signal};
@@ -55,13 +55,9 @@ pub async fn run(
         cache.register_metrics(&mut registry);
     }
     let stop = lifetime::stop_signal()?;
-    let mut found = mds.get_file_system(name).await?;
-    let defaults = found.mount_defaults.get_or_insert_default();
-    defaults.memory = memory.map_or(defaults.memory, |memory| memory.0);
-    let options = options.or(&defaults.options).map_err(Error::msg)?;
     // Attaching fences an earlier session of the same name, whose process must be dead.
     let node = format!("{}.{:016x}", node_name()?, claim.id);
-    let file_system = FileSystem::attach_with_info(mds, &found, &node).await?;
+    let (file_system, options) = attach(mds, name, &node, options, memory).await?;
     FileSystemMetrics::register(&mut registry).add(file_system.metrics());
     let served = async {
         if let Some(cache) = &cache {
@@ -70,7 +66,7 @@ pub async fn run(
         }
         let mount = Mount {
             fs: file_system.clone(),
-            root: Ino::ROOT,
+            root: file_system.root(),
             number: 0,
             options,
             drop_pages: None,
@@ -107,6 +103,31 @@ pub async fn run(
     let detached = claim.answer_during(drain, || false).await;
     claim.finish(detached.is_ok());
     served.and(detached.map_err(Into::into))
+}
+
+/// Attaches `FILE_SYSTEM` or `FILE_SYSTEM@SNAPSHOT`. Also returns the effective options.
+async fn attach(
+    mds: &MdsClient,
+    name: &str,
+    node: &str,
+    options: fuse_fs::Options,
+    memory: Option<ByteSize>,
+) -> Result<(FileSystem, fuse_fs::Options)> {
+    let (name, snapshot) = split_snapshot(name);
+    let mut found = mds.get_file_system(name).await?;
+    let defaults = found.mount_defaults.get_or_insert_default();
+    defaults.memory = memory.map_or(defaults.memory, |memory| memory.0);
+    let options = options.or(&defaults.options).map_err(Error::msg)?;
+    Ok(match snapshot {
+        Some(snapshot) => {
+            (FileSystem::attach_snapshot(mds, &found, snapshot, node).await?, options.read_only())
+        }
+        None => (FileSystem::attach_with_info(mds, &found, node).await?, options),
+    })
+}
+
+fn split_snapshot(name: &str) -> (&str, Option<&str>) {
+    name.split_once('@').map_or((name, None), |(name, snapshot)| (name, Some(snapshot)))
 }
 
 /// The token is cancelled by `curve fs umount --force`.
@@ -177,6 +198,10 @@ pub fn remount(
 ) -> Result<()> {
     let words = Vec::from_iter(words.iter().filter(|word| *word != REMOUNT));
     let mut options = fuse_fs::Options::parse(&words).map_err(Error::msg)?;
+    let (name, snapshot) = split_snapshot(name);
+    if snapshot.is_some() {
+        options = options.read_only();
+    }
     if fuse_fs::clears_flags(directory, options)? {
         lifetime::run_command(async {
             let found = cluster.connect().await?.get_file_system(name).await?;

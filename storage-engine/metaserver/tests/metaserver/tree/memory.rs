@@ -5,8 +5,8 @@ use std::ops::Range;
 
 use bytes::Bytes;
 use curve_metaserver::{
-    Abort, Errno, Key, Outcome, Records, attributes, execute_command, look_up, quota_of,
-    quota_share,
+    Abort, Errno, Key, Outcome, Records, VersionKey, Versions, attributes, execute_command,
+    look_up, quota_of, quota_share,
 };
 use curve_types::Ino;
 use curve_wire::proto::{
@@ -46,6 +46,14 @@ impl Records for Memory {
     ) -> Box<dyn DoubleEndedIterator<Item = Result<(u64, Bytes), Abort>> + '_> {
         let found = self.records.range(from..=from.last_of_kind());
         Box::new(found.map(|(key, raw)| Ok((key.number(), raw.clone()))))
+    }
+
+    fn versions(&self, first: VersionKey, last: VersionKey) -> Versions<'_> {
+        let [first, last] = [first, last].map(|it| Key::Version(Ino::new(self.partition(), 0), it));
+        Box::new(self.records.range(first..=last).map(|(key, raw)| match key {
+            Key::Version(_, version) => Ok((*version, raw.clone())),
+            other => panic!("{other:?} is among the versions"),
+        }))
     }
 }
 

@@ -2,6 +2,7 @@
 
 mod cluster;
 mod recovery;
+mod snapshots;
 
 use curve_metaserver::{
     Abort, Errno, Key, LOCK_TIMEOUT_NS, RecordView, attributes, borrowed, garbage, look_up,

@@ -11,7 +11,7 @@ use thiserror::Error;
 
 use super::{
     BlockReservation, Changed, Copied, Failure, Granted, InodeNumbers, Intent, Kind, Mutation,
-    Records, Reply, Response, Rewrites, WriteBack, Written,
+    Numbers, Records, Reply, Response, Rewrites, WriteBack, Written,
 };
 use crate::file::{Conflict, IntentId};
 use crate::proto::mutation::Kind as Wire;
@@ -159,6 +159,16 @@ fn encode_kind(kind: Kind) -> Option<Wire> {
         Kind::ResolveIntent(intent) => Wire::ResolveIntent(intent.0),
         Kind::ForgetIntent(intent) => Wire::ForgetIntent(intent.0),
         Kind::ForgetCached(blocks) => Wire::ForgetCached(CachedBlocks { blocks }),
+        Kind::BeginSnapshot => Wire::BeginSnapshot(true),
+        Kind::ReserveInodes => Wire::ReserveInodes(true),
+        Kind::PrepareSnapshot(args) => Wire::PrepareSnapshot(args),
+        Kind::FreezeSnapshot(id) => Wire::FreezeSnapshot(id),
+        Kind::CutSnapshot(id) => Wire::CutSnapshot(id),
+        Kind::NameSnapshot(args) => Wire::NameSnapshot(args),
+        Kind::DeleteSnapshot(name) => Wire::DeleteSnapshot(name),
+        Kind::DropSnapshot(id) => Wire::DropSnapshot(id),
+        Kind::PurgeSnapshot(id) => Wire::PurgeSnapshot(id),
+        Kind::CloneFiles(args) => Wire::CloneFiles(args),
     })
 }
 
@@ -213,6 +223,16 @@ fn decode_kind(wire: Wire, revoked: Option<SessionId>) -> Kind {
         Wire::ResolveIntent(intent) => Kind::ResolveIntent(IntentId(intent)),
         Wire::ForgetIntent(intent) => Kind::ForgetIntent(IntentId(intent)),
         Wire::ForgetCached(CachedBlocks { blocks }) => Kind::ForgetCached(blocks),
+        Wire::BeginSnapshot(_) => Kind::BeginSnapshot,
+        Wire::ReserveInodes(_) => Kind::ReserveInodes,
+        Wire::PrepareSnapshot(args) => Kind::PrepareSnapshot(args),
+        Wire::FreezeSnapshot(id) => Kind::FreezeSnapshot(id),
+        Wire::CutSnapshot(id) => Kind::CutSnapshot(id),
+        Wire::NameSnapshot(args) => Kind::NameSnapshot(args),
+        Wire::DeleteSnapshot(name) => Kind::DeleteSnapshot(name),
+        Wire::DropSnapshot(id) => Kind::DropSnapshot(id),
+        Wire::PurgeSnapshot(id) => Kind::PurgeSnapshot(id),
+        Wire::CloneFiles(args) => Kind::CloneFiles(args),
     }
 }
 
@@ -237,6 +257,7 @@ pub struct Output {
     copied: u64,
     granted: u64,
     first_inode: u64,
+    numbers: Vec<u64>,
 }
 
 impl Output {
@@ -275,6 +296,7 @@ impl From<Response> for MutationReply {
                 copied: output.copied,
                 granted: output.granted,
                 first_inode: output.first_inode,
+                numbers: output.numbers,
                 ..wire
             },
             Err(Failure::Refused(_)) => wire,
@@ -313,6 +335,7 @@ impl From<MutationReply> for Response {
                 copied: wire.copied,
                 granted: wire.granted,
                 first_inode: wire.first_inode,
+                numbers: wire.numbers,
             })
         };
         Self { request_id: nonzero(request_id), index, is_leased, changed, result }
@@ -413,6 +436,18 @@ impl From<Records> for Output {
 impl Reply for Records {
     fn decode(_: Option<FileAttributes>, output: Output) -> Option<Self> {
         Some(Self(output.records))
+    }
+}
+
+impl From<Numbers> for Output {
+    fn from(Numbers(numbers): Numbers) -> Self {
+        Self { numbers, ..Self::default() }
+    }
+}
+
+impl Reply for Numbers {
+    fn decode(_: Option<FileAttributes>, output: Output) -> Option<Self> {
+        Some(Self(output.numbers))
     }
 }
 

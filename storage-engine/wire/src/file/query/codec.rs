@@ -28,6 +28,7 @@ impl From<Kind> for Wire {
             Kind::LeaderUpdate(LeaderUpdate::ReportIdle) => Self::ReportedOrphans(0),
             Kind::LeaderUpdate(LeaderUpdate::LockWait(wait)) => Self::LockWait(wait),
             Kind::LeaderUpdate(LeaderUpdate::ClaimFetch(claim)) => Self::ClaimFetch(claim),
+            Kind::LeaderUpdate(LeaderUpdate::Delegations(ino)) => Self::Delegations(ino.0),
         }
     }
 }
@@ -61,6 +62,11 @@ impl From<ReadOnly> for Wire {
             ReadOnly::Cached(selection) => Self::Cached(selection),
             ReadOnly::Trashes(from) => Self::Trashes(from.0),
             ReadOnly::FilePins(inos) => Self::FilePins(Inos { inos }),
+            ReadOnly::Snapshots(from) => Self::Snapshots(from),
+            ReadOnly::SnapshotNamed(name) => Self::SnapshotNamed(name),
+            ReadOnly::SnapshotIds(from) => Self::SnapshotIds(from),
+            ReadOnly::DueSnapshots => Self::DueSnapshots(true),
+            ReadOnly::SharedBlocks(from) => Self::SharedBlocks(from),
         }
     }
 }
@@ -75,6 +81,9 @@ impl From<Wire> for Kind {
             }
             Wire::LockWait(wait) => return Self::LeaderUpdate(LeaderUpdate::LockWait(wait)),
             Wire::ClaimFetch(claim) => return Self::LeaderUpdate(LeaderUpdate::ClaimFetch(claim)),
+            Wire::Delegations(ino) => {
+                return Self::LeaderUpdate(LeaderUpdate::Delegations(Ino(ino)));
+            }
             Wire::LookUp(FileName { ino, name }) => ReadOnly::LookUp(Ino(ino), name),
             Wire::Attributes(ino) => ReadOnly::Attributes(Ino(ino)),
             Wire::List(page) => ReadOnly::List(page),
@@ -100,6 +109,11 @@ impl From<Wire> for Kind {
             Wire::Cached(selection) => ReadOnly::Cached(selection),
             Wire::Trashes(from) => ReadOnly::Trashes(Ino(from)),
             Wire::FilePins(Inos { inos }) => ReadOnly::FilePins(inos),
+            Wire::Snapshots(from) => ReadOnly::Snapshots(from),
+            Wire::SnapshotNamed(name) => ReadOnly::SnapshotNamed(name),
+            Wire::SnapshotIds(from) => ReadOnly::SnapshotIds(from),
+            Wire::DueSnapshots(_) => ReadOnly::DueSnapshots,
+            Wire::SharedBlocks(from) => ReadOnly::SharedBlocks(from),
         })
     }
 }
@@ -170,6 +184,11 @@ fn encode_reply(reply: Reply, wire: &mut QueryReply) {
         }
         Reply::Trashes(inos) => wire.blocks = inos.iter().map(|ino| ino.0).collect(),
         Reply::FilePins(pins) => wire.file_pins = pins,
+        Reply::Snapshots(snapshots) => wire.snapshots = snapshots,
+        Reply::SnapshotNamed(snapshot) => wire.snapshots = vec![snapshot],
+        Reply::SnapshotIds(ids) | Reply::DueSnapshots(ids) => wire.numbers = ids,
+        Reply::SharedBlocks(blocks) => wire.shared_blocks = blocks,
+        Reply::Delegations(inos) => wire.numbers = inos.iter().map(|ino| ino.0).collect(),
         Reply::Renew(Renewal { invalidations, accepts_inline }) => {
             wire.is_leased = invalidations.is_some();
             wire.invalidations = invalidations.unwrap_or_default();
@@ -212,6 +231,9 @@ fn decode_update(update: &LeaderUpdate, wire: QueryReply) -> Reply {
         LeaderUpdate::ReportIdle => Reply::ReportIdle(()),
         LeaderUpdate::LockWait(_) => Reply::LockWait(()),
         LeaderUpdate::ClaimFetch(_) => Reply::ClaimFetch(()),
+        LeaderUpdate::Delegations(_) => {
+            Reply::Delegations(wire.numbers.into_iter().map(Ino).collect())
+        }
     }
 }
 
@@ -255,5 +277,10 @@ fn decode_read(query: &ReadOnly, wire: QueryReply) -> Option<Reply> {
         }
         ReadOnly::Trashes(_) => Reply::Trashes(blocks.into_iter().map(Ino).collect()),
         ReadOnly::FilePins(_) => Reply::FilePins(wire.file_pins),
+        ReadOnly::Snapshots(_) => Reply::Snapshots(wire.snapshots),
+        ReadOnly::SnapshotNamed(_) => Reply::SnapshotNamed(wire.snapshots.into_iter().next()?),
+        ReadOnly::SnapshotIds(_) => Reply::SnapshotIds(wire.numbers),
+        ReadOnly::DueSnapshots => Reply::DueSnapshots(wire.numbers),
+        ReadOnly::SharedBlocks(_) => Reply::SharedBlocks(wire.shared_blocks),
     })
 }
