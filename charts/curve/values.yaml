@@ -217,7 +217,9 @@ fileStorageClass:
 snapshotClass:
   create: true
   name: curve-block
-  # Make it this driver's default class, used by snapshots that name no class.
+  # Name of the VolumeSnapshotClass for file volumes.
+  fileName: curve-file
+  # Make each its driver's default class, used by snapshots that name no class.
   default: true
   deletionPolicy: Delete
 

@@ -3,7 +3,8 @@
 //! PersistentVolumes can name any directory or a whole file system.
 //!
 //! `controller` and `node` are the two services, `staging` mounts a directory on a node, `group`
-//! applies `fsGroup` to it, `condition` reports its health, and each other module is one RPC.
+//! applies `fsGroup` to it, `condition` reports its health, `snapshots` has the RPCs of those,
+//! and each other module is one RPC.
 
 mod condition;
 pub mod controller;
@@ -13,6 +14,7 @@ mod get_capacity;
 mod group;
 pub mod node;
 mod publish_volume;
+mod snapshots;
 mod staging;
 mod unpublish_volume;
 mod validate_capabilities;
@@ -33,6 +35,8 @@ use crate::parameters::{CLUSTER, parse_cluster, unknown_keys};
 const FILE_SYSTEM: &str = "fileSystem";
 /// Volume context key: the directory's path from the file system's root.
 const DIRECTORY: &str = "directory";
+/// Volume context key: the snapshot to mount, read-only. The directory then starts at its top.
+const SNAPSHOT: &str = "snapshot";
 /// Volume context key: single-node access modes are enforced. Volumes of release 0.1.0 lack it, and
 /// may be in use on several nodes. That release rejects unknown keys unless they have this prefix.
 const SINGLE_NODE: &str = "storage.kubernetes.io/curveSingleNode";
@@ -76,6 +80,8 @@ struct MountAccess {
     single_target: bool,
     /// The access mode allows only one node.
     single_node: bool,
+    /// The access mode allows no writes, whatever the mount options say.
+    is_reader: bool,
     /// The pod's `fsGroup`.
     group: Option<u32>,
     /// Mount options.
@@ -116,7 +122,13 @@ impl MountAccess {
                     // agent's mount itself must be read-only.
                     options.push(READ_ONLY.to_owned());
                 }
-                Ok(Self { single_target, single_node, group, options })
+                Ok(Self {
+                    single_target,
+                    single_node,
+                    is_reader: sharing.read_only,
+                    group,
+                    options,
+                })
             }
         }
     }

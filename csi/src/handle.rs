@@ -5,6 +5,7 @@ use std::fmt;
 use std::str::FromStr;
 
 use curve_types::{ClusterId, HANDLE_VERSION, ParseNameError, VolumeId, require_canonical};
+use curve_wire::file::is_snapshot_name;
 
 use crate::error::CsiError;
 use crate::volumes::Directory;
@@ -32,6 +33,14 @@ pub struct GroupHandle {
 pub struct DirectoryHandle {
     pub cluster: ClusterId,
     pub directory: Directory,
+}
+
+/// CSI `snapshot_id` of a snapshot in a file system: `1/CLUSTER_UUID/FILE_SYSTEM_UUID/@NAME`.
+#[derive(Clone, PartialEq, Eq, Hash, Debug)]
+pub struct FileSnapshotHandle {
+    pub cluster: ClusterId,
+    pub file_system: VolumeId,
+    pub name: String,
 }
 
 const SNAPSHOT_KIND: &str = "snapshot";
@@ -76,6 +85,38 @@ impl FromStr for DirectoryHandle {
         };
         require_canonical(handle, text, "directory handle", "1/CLUSTER_UUID/FILE_SYSTEM_UUID/NAME")
     }
+}
+
+impl fmt::Display for FileSnapshotHandle {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{HANDLE_VERSION}/{}/{}/@{}", self.cluster, self.file_system, self.name)
+    }
+}
+
+impl FromStr for FileSnapshotHandle {
+    type Err = ParseNameError;
+
+    fn from_str(text: &str) -> Result<Self, ParseNameError> {
+        let parse = || {
+            let [HANDLE_VERSION, cluster, file_system, name] = Vec::from_iter(text.split('/'))[..]
+            else {
+                return None;
+            };
+            let name = name.strip_prefix('@').filter(|name| is_snapshot_name(name))?.to_owned();
+            Some(Self {
+                cluster: cluster.parse().ok()?,
+                file_system: file_system.parse().ok()?,
+                name,
+            })
+        };
+        require_canonical(parse(), text, "snapshot handle", "1/CLUSTER_UUID/FILE_SYSTEM_UUID/@NAME")
+    }
+}
+
+/// Parses the ID of a file volume that must exist. A malformed ID is reported as not found.
+pub fn parse_directory_id(id: &str) -> Result<DirectoryHandle, CsiError> {
+    require_volume_id(id)?;
+    id.parse().map_err(|error| CsiError::Missing { what: format!("volume ({error})") })
 }
 
 /// Fails if the volume ID is empty.

@@ -17,6 +17,8 @@ const DIRECTORY_MAX: usize = 52;
 const GROUP_PREFIX: &str = "csi-group-";
 /// Name prefix reserved for the temporary snapshot used to clone a volume.
 const CLONE_PREFIX: &str = "csi-clone-";
+/// Name prefix reserved for the snapshot that a read-only file volume mounts.
+const VIEW_PREFIX: &str = "csi-view-";
 
 /// Validates the `name` field of a request.
 pub fn check(name: &str) -> Result<(), CsiError> {
@@ -55,6 +57,22 @@ pub fn directory(name: &str) -> String {
 pub fn snapshot(name: &str) -> String {
     let reserved = [GROUP_PREFIX, CLONE_PREFIX].iter().any(|prefix| name.starts_with(prefix));
     if reserved { hashed(name) } else { volume(name) }
+}
+
+/// Name of a file volume's snapshot, as it appears in the handle. Never has a reserved prefix.
+pub fn file_snapshot(name: &str) -> String {
+    let mut own = snapshot(name);
+    if own.len() >= DIRECTORY_MAX || own.starts_with(VIEW_PREFIX) {
+        own = hashed(name);
+        // The handle has one more character than that of a directory.
+        own.truncate(DIRECTORY_MAX - 1);
+    }
+    own
+}
+
+/// Name of the snapshot that the read-only file volume `directory` mounts.
+pub fn view(directory: &str) -> String {
+    format!("{VIEW_PREFIX}{directory}")
 }
 
 /// Name of a group snapshot, as it appears in the handle.

@@ -126,6 +126,46 @@ impl Directory {
     }
 }
 
+/// What a new file volume gets its files from. It is in the same file system.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum DirectorySource {
+    Snapshot(String),
+    Volume(Directory),
+}
+
+/// A file volume to create from a source.
+#[derive(Clone, Copy, Debug)]
+pub struct DirectoryCopy<'a> {
+    pub source: &'a DirectorySource,
+    /// Bytes.
+    pub size: u64,
+    /// No pod will write to it, so it can be a view.
+    pub is_read_only: bool,
+    /// Of the claim.
+    pub namespace: Option<&'a str>,
+}
+
+/// A file volume that exists.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Provisioned {
+    /// Bytes.
+    pub size: u64,
+    /// It has no directory: nodes mount the snapshot that `names::view` names.
+    pub is_view: bool,
+}
+
+/// A snapshot in a file system. It outlives the volume that it was taken of.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct FileSnapshotInfo {
+    pub file_system: VolumeId,
+    pub name: String,
+    /// The name of that volume; `None` for a snapshot of any other directory.
+    pub source: Option<String>,
+    /// The total size of its files.
+    pub bytes: u64,
+    pub created_unix_ms: u64,
+}
+
 /// Parent of all provisioned directories, at the root of each file system.
 const DIRECTORIES: &str = "volumes";
 
@@ -151,6 +191,13 @@ pub enum VolumeError {
     Untrusted(String),
     #[error("{0}")]
     Failed(String),
+}
+
+impl VolumeError {
+    /// Whether the provisioner takes it that no volume was created.
+    fn is_final(&self) -> bool {
+        matches!(self, Self::Missing(_) | Self::Refused(_) | Self::Invalid(_))
+    }
 }
 
 /// One cluster. Every method is idempotent.
@@ -213,6 +260,34 @@ pub trait VolumeService: Send + Sync {
     async fn resize_directory(&self, at: &Directory, size: u64) -> Result<(), VolumeError>;
     /// Deletes the directory recursively. Succeeds if it does not exist.
     async fn delete_directory(&self, at: &Directory) -> Result<(), VolumeError>;
+    /// Like `create_directory`, with the files of a source. Resumes an interrupted call.
+    async fn copy_directory(
+        &self,
+        at: &Directory,
+        copy: DirectoryCopy<'_>,
+    ) -> Result<Provisioned, VolumeError>;
+    /// `Exists` if the name is that of another volume's snapshot.
+    async fn snapshot_directory(
+        &self,
+        of: &Directory,
+        name: &str,
+    ) -> Result<FileSnapshotInfo, VolumeError>;
+    async fn file_snapshot(
+        &self,
+        file_system: VolumeId,
+        name: &str,
+    ) -> Result<Option<FileSnapshotInfo>, VolumeError>;
+    /// The snapshots in one file system, or in all.
+    async fn file_snapshots(
+        &self,
+        file_system: Option<VolumeId>,
+    ) -> Result<Vec<FileSnapshotInfo>, VolumeError>;
+    /// Succeeds if it does not exist.
+    async fn delete_file_snapshot(
+        &self,
+        file_system: VolumeId,
+        name: &str,
+    ) -> Result<(), VolumeError>;
 }
 
 /// Creates a `VolumeService` from a connection.

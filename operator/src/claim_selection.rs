@@ -46,7 +46,7 @@ impl NotReady for SelectError {
 pub struct Selection {
     /// By `NAMESPACE/CLAIM`.
     pub volumes: BTreeMap<String, VolumeId>,
-    /// The cluster's file volumes, which have no snapshots.
+    /// The cluster's file volumes, which schedules do not cover.
     skipped: Vec<String>,
 }
 

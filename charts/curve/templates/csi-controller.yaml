@@ -76,6 +76,9 @@ spec:
       {{- end }}
       {{- include "curve.sidecar" (dict "root" . "name" "file-provisioner" "socket" "file.sock" "image" $sidecars.provisioner "args" $provision) | nindent 6 }}
       {{- include "curve.sidecar" (dict "root" . "name" "file-resizer" "socket" "file.sock" "image" $sidecars.resizer "args" $resize) | nindent 6 }}
+      {{- if include "curve.snapshots" . }}
+      {{- include "curve.sidecar" (dict "root" . "name" "file-snapshotter" "socket" "file.sock" "image" $sidecars.snapshotter) | nindent 6 }}
+      {{- end }}
       {{- $metadata := .Values.snapshotMetadata | default dict }}
       {{- if $metadata.enabled }}
       # It keeps no state, so every replica serves. Its metrics would name snapshots to anyone.

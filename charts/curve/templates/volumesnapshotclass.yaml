@@ -11,6 +11,19 @@ metadata:
   {{- end }}
 driver: block.csi.curve.io
 deletionPolicy: {{ .Values.snapshotClass.deletionPolicy }}
+---
+apiVersion: snapshot.storage.k8s.io/v1
+kind: VolumeSnapshotClass
+metadata:
+  name: {{ .Values.snapshotClass.fileName | default "curve-file" }}
+  labels:
+    {{- include "curve.labels" (dict "root" . "component" "csi") | nindent 4 }}
+  {{- if .Values.snapshotClass.default }}
+  annotations:
+    snapshot.storage.kubernetes.io/is-default-class: "true"
+  {{- end }}
+driver: file.csi.curve.io
+deletionPolicy: {{ .Values.snapshotClass.deletionPolicy }}
 {{- end }}
 {{- if and .Values.snapshotClass.create (.Capabilities.APIVersions.Has "groupsnapshot.storage.k8s.io/v1") }}
 {{- /* Unlike that of a VolumeSnapshotClass, this deletionPolicy is immutable. */}}

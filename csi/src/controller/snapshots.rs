@@ -132,7 +132,8 @@ fn least_request(size: u64) -> u64 {
     if is_minimum { 0 } else { size.saturating_sub(SIZE_STEP - 1) }
 }
 
-fn timestamp(unix_ms: u64) -> Timestamp {
+/// Converts milliseconds since 1970.
+pub fn timestamp(unix_ms: u64) -> Timestamp {
     let nanos = (unix_ms % 1000 * 1_000_000) as i32;
     Timestamp { seconds: (unix_ms / 1000) as i64, nanos }
 }

@@ -8,11 +8,13 @@ use csi_proto::csi::v1::controller_server::Controller;
 use csi_proto::csi::v1::controller_service_capability::rpc::Type as Capability;
 use tonic::{Request, Response, Status};
 
-use super::{condition, create_volume, expand_volume, get_capacity, validate_capabilities};
+use super::{
+    condition, create_volume, expand_volume, get_capacity, snapshots, validate_capabilities,
+};
 use crate::clusters::{Cluster, Clusters};
 use crate::controller::capabilities;
 use crate::error::CsiError;
-use crate::handle::{DirectoryHandle, require_volume_id};
+use crate::handle::{DirectoryHandle, parse_directory_id, require_volume_id};
 use crate::identity::Readiness;
 use crate::rpc::{Rpcs, change};
 use crate::volumes::Directory;
@@ -32,9 +34,7 @@ impl Readiness for Context {
 impl Context {
     /// Looks up a directory by its CSI ID and returns it with its quota in bytes.
     pub(super) async fn directory(&self, id: &str) -> Result<(Cluster, Directory, u64), CsiError> {
-        let missing = |error| CsiError::Missing { what: format!("volume ({error})") };
-        require_volume_id(id)?;
-        let DirectoryHandle { cluster, directory } = id.parse().map_err(missing)?;
+        let DirectoryHandle { cluster, directory } = parse_directory_id(id)?;
         let cluster = self.clusters.by_id(cluster).await?;
         let at = &directory;
         let found = self.clusters.call(&cluster, "look up the directory", |service| async move {
@@ -74,8 +74,12 @@ impl ControllerService {
     }
 }
 
-const CAPABILITIES: [Capability; 6] = [
+const CAPABILITIES: [Capability; 10] = [
     Capability::CreateDeleteVolume,
+    Capability::CreateDeleteSnapshot,
+    Capability::GetSnapshot,
+    Capability::ListSnapshots,
+    Capability::CloneVolume,
     Capability::GetCapacity,
     Capability::ExpandVolume,
     Capability::GetVolume,
@@ -97,6 +101,39 @@ impl Controller for ControllerService {
         request: Request<csi::DeleteVolumeRequest>,
     ) -> Result<Response<csi::DeleteVolumeResponse>, Status> {
         change!(self, request, "DeleteVolume", volume_id, delete_volume)
+    }
+
+    async fn create_snapshot(
+        &self,
+        request: Request<csi::CreateSnapshotRequest>,
+    ) -> Result<Response<csi::CreateSnapshotResponse>, Status> {
+        change!(self, request, "CreateSnapshot", name, snapshots::create_snapshot)
+    }
+
+    async fn delete_snapshot(
+        &self,
+        request: Request<csi::DeleteSnapshotRequest>,
+    ) -> Result<Response<csi::DeleteSnapshotResponse>, Status> {
+        change!(self, request, "DeleteSnapshot", snapshot_id, snapshots::delete_snapshot)
+    }
+
+    async fn get_snapshot(
+        &self,
+        request: Request<csi::GetSnapshotRequest>,
+    ) -> Result<Response<csi::GetSnapshotResponse>, Status> {
+        let request = request.into_inner();
+        let snapshot = request.snapshot_id.clone();
+        self.rpcs
+            .read("GetSnapshot", &snapshot, snapshots::get_snapshot(&self.context, request))
+            .await
+    }
+
+    async fn list_snapshots(
+        &self,
+        request: Request<csi::ListSnapshotsRequest>,
+    ) -> Result<Response<csi::ListSnapshotsResponse>, Status> {
+        let work = snapshots::list_snapshots(&self.context, request.into_inner());
+        self.rpcs.read("ListSnapshots", "", work).await
     }
 
     async fn controller_expand_volume(

@@ -1,19 +1,23 @@
-//! CreateVolume: creates a directory with a quota of the requested size.
+//! CreateVolume: creates a directory with a quota of the requested size, empty or with the files of
+//! a snapshot or another volume. A read-only volume with such a source mounts a snapshot instead.
 
 use std::sync::Arc;
 
+use csi_proto::csi::v1::volume_content_source::Type;
 use csi_proto::csi::v1::{self as csi, CreateVolumeRequest, CreateVolumeResponse};
-use curve_types::ByteSize;
+use curve_types::{ByteSize, ClusterId, VolumeId};
 
 use super::controller::Context;
-use super::{DIRECTORY, FILE_SYSTEM, FileSystemRef, MountAccess, SINGLE_NODE};
+use super::{DIRECTORY, FILE_SYSTEM, FileSystemRef, MountAccess, SINGLE_NODE, SNAPSHOT, snapshots};
 use crate::error::CsiError;
-use crate::handle::DirectoryHandle;
+use crate::handle::{DirectoryHandle, parse_directory_id};
 use crate::names;
 use crate::parameters::CLAIM_NAMESPACE;
 use crate::parameters::CLUSTER;
 use crate::size::SizeRange;
-use crate::volumes::Directory;
+use crate::volumes::{Directory, DirectoryCopy, DirectorySource, Provisioned};
+
+const SOURCE_FIELD: &str = "volume_content_source";
 
 struct Plan {
     name: String,
@@ -22,13 +26,48 @@ struct Plan {
     size: u64,
     /// None of the access modes allows a second node.
     single_node: bool,
+    /// None of the access modes allows a write.
+    is_read_only: bool,
+    source: Option<Source>,
+}
+
+/// The content source of a new volume, and where it is.
+struct Source {
+    place: (ClusterId, VolumeId),
+    source: DirectorySource,
+}
+
+impl Source {
+    /// A malformed ID is reported as not found.
+    fn parse(source: &csi::VolumeContentSource) -> Result<Self, CsiError> {
+        Ok(match &source.r#type {
+            None => {
+                return Err(CsiError::invalid(
+                    SOURCE_FIELD,
+                    "names neither a snapshot nor a volume",
+                ));
+            }
+            Some(Type::Snapshot(named)) => {
+                let handle = snapshots::parse_existing(&named.snapshot_id)?;
+                let place = (handle.cluster, handle.file_system);
+                Self { place, source: DirectorySource::Snapshot(handle.name) }
+            }
+            Some(Type::Volume(named)) => {
+                let DirectoryHandle { cluster, directory } = parse_directory_id(&named.volume_id)?;
+                Self {
+                    place: (cluster, directory.file_system),
+                    source: DirectorySource::Volume(directory),
+                }
+            }
+        })
+    }
 }
 
 pub async fn create_volume(
     context: Arc<Context>,
     request: CreateVolumeRequest,
 ) -> Result<CreateVolumeResponse, CsiError> {
-    let Plan { name, place, range, size, single_node } = plan(&request)?;
+    let Plan { name, place, range, size, single_node, is_read_only, source } = plan(&request)?;
     let cluster = context.clusters.by_name(&place.cluster).await?;
     let file_system = place.file_system.as_str();
     let found = context.clusters.call(&cluster, "look up the file system", |service| async move {
@@ -36,10 +75,27 @@ pub async fn create_volume(
     });
     let directory = Directory { file_system: found.await.map_err(CsiError::or_not_yet)?, name };
     let (at, namespace) = (&directory, request.parameters.get(CLAIM_NAMESPACE).map(String::as_str));
-    let made = context.clusters.call(&cluster, "create the directory", |service| async move {
-        service.create_directory(at, size, namespace).await
+    if source.as_ref().is_some_and(|source| source.place != (cluster.id, at.file_system)) {
+        let reason = format!(
+            "is not in file system {file_system} of {}: use a StorageClass of the source's file system",
+            place.cluster
+        );
+        return Err(CsiError::invalid(SOURCE_FIELD, reason));
+    }
+    let copy = source.as_ref().map(|Source { source, .. }| DirectoryCopy {
+        source,
+        size,
+        is_read_only,
+        namespace,
     });
-    let quota = made.await?;
+    let made = context.clusters.call(&cluster, "create the directory", |service| async move {
+        if let Some(copy) = copy {
+            return service.copy_directory(at, copy).await;
+        }
+        let size = service.create_directory(at, size, namespace).await?;
+        Ok(Provisioned { size, is_view: false })
+    });
+    let Provisioned { size: quota, is_view } = made.await?;
     // The directory may exist from an earlier call with a different size.
     if !range.contains(quota) {
         let difference = format!("with {} instead of {}", ByteSize(quota), ByteSize(size));
@@ -48,13 +104,15 @@ pub async fn create_volume(
     let volume_context = [
         (CLUSTER.to_owned(), place.cluster.to_string()),
         (FILE_SYSTEM.to_owned(), place.file_system),
-        (DIRECTORY.to_owned(), directory.path()),
+        (DIRECTORY.to_owned(), if is_view { "/".to_owned() } else { directory.path() }),
     ];
     let single_node = single_node.then(|| (SINGLE_NODE.to_owned(), true.to_string()));
+    let snapshot = is_view.then(|| (SNAPSHOT.to_owned(), names::view(&directory.name)));
     let volume = csi::Volume {
         capacity_bytes: quota as i64,
         volume_id: DirectoryHandle { cluster: cluster.id, directory }.to_string(),
-        volume_context: volume_context.into_iter().chain(single_node).collect(),
+        volume_context: volume_context.into_iter().chain(single_node).chain(snapshot).collect(),
+        content_source: request.volume_content_source,
         ..csi::Volume::default()
     };
     Ok(CreateVolumeResponse { volume: Some(volume) })
@@ -63,10 +121,6 @@ pub async fn create_volume(
 fn plan(request: &CreateVolumeRequest) -> Result<Plan, CsiError> {
     names::check(&request.name)?;
     let accesses = MountAccess::parse_all(&request.volume_capabilities)?;
-    if request.volume_content_source.is_some() {
-        let reason = "file volumes cannot be cloned or restored: copy the data instead";
-        return Err(CsiError::invalid("volume_content_source", reason));
-    }
     if let Some(key) = request.mutable_parameters.keys().next() {
         let reason = format!("{key}: file volumes have no mutable parameters");
         return Err(CsiError::invalid("mutable_parameters", reason));
@@ -76,6 +130,8 @@ fn plan(request: &CreateVolumeRequest) -> Result<Plan, CsiError> {
         name: names::directory(&request.name),
         place: FileSystemRef::parse("parameters", &request.parameters, &[])?,
         single_node: accesses.iter().all(|access| access.single_node),
+        is_read_only: accesses.iter().all(|access| access.is_reader),
+        source: request.volume_content_source.as_ref().map(Source::parse).transpose()?,
         range,
         size: range.plan_create(None)?,
     })

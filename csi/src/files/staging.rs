@@ -9,7 +9,7 @@ use csi_proto::csi::v1::VolumeCapability;
 use curve_types::{MountInfo, parse_mountinfo};
 use curve_wire::with_causes;
 
-use super::{DIRECTORY, FileSystemRef, MountAccess, SINGLE_NODE};
+use super::{DIRECTORY, FileSystemRef, MountAccess, READ_ONLY, SINGLE_NODE, SNAPSHOT};
 use crate::attachments::{AttachError, FileMount};
 use crate::error::CsiError;
 use crate::handle::require_volume_id;
@@ -43,8 +43,12 @@ impl Staged {
     ) -> Result<Self, CsiError> {
         require_volume_id(volume_id)?;
         let path = parse_path("staging_target_path", staging_path)?;
-        let wanted = MountAccess::parse(capability)?;
-        let place = FileSystemRef::parse("volume_context", context, &[DIRECTORY])?;
+        let mut wanted = MountAccess::parse(capability)?;
+        let place = FileSystemRef::parse("volume_context", context, &[DIRECTORY, SNAPSHOT])?;
+        if let Some(snapshot) = context.get(SNAPSHOT) {
+            // As an option, which an earlier agent refuses instead of mounting the current files.
+            wanted.options.extend([format!("{SNAPSHOT}={snapshot}"), READ_ONLY.to_owned()]);
+        }
         let directory = context.get(DIRECTORY).cloned().unwrap_or_default();
         // The access modes of a PersistentVolume can be widened later; its attributes cannot change.
         let single_node = match context.get(SINGLE_NODE).map(String::as_str) {

@@ -1,5 +1,7 @@
 //! Manages the directories of file volumes through the metaservers.
 
+mod snapshots;
+
 use bytes::Bytes;
 use curve_client::{BlockError, MdsClient};
 use curve_fs::{FsError, MetadataClient};
@@ -9,6 +11,7 @@ use nix::libc;
 
 use super::mds::error;
 use super::{DIRECTORIES, Directory, VolumeError};
+use crate::names;
 
 /// Mode of a volume's directory. Any user may write: pods are isolated by mounting only their own
 /// directory.
@@ -60,21 +63,30 @@ impl Attached {
     }
 
     pub async fn size(&self, at: &Directory) -> Result<u64, FsError> {
+        if let Some(view) = self.view(at).await? {
+            return Ok(view.quota.unwrap_or_default().bytes_max);
+        }
         let ino = self.0.directory(&at.path()).await?;
         Ok(self.0.quota(ino).await?.map_or(0, |quota| quota.bytes_max))
     }
 
     pub async fn resize(&self, at: &Directory, size: u64) -> Result<(), FsError> {
+        if self.view(at).await?.is_some() {
+            // Nothing can be written to it, so it has no quota to raise.
+            return Ok(());
+        }
         let ino = self.0.directory(&at.path()).await?;
         // Keep any inode quota that an administrator has set.
         let inodes_max = self.0.quota(ino).await?.map_or(0, |quota| quota.inodes_max);
         self.0.set_quota(SetQuota { ino: ino.0, bytes_max: size, inodes_max }).await
     }
 
-    pub async fn delete(&self, name: &str) -> Result<(), FsError> {
+    pub async fn delete(&self, at: &Directory) -> Result<(), FsError> {
+        self.discard_copy(at).await?;
+        self.0.delete_snapshot(&names::view(&at.name)).await?;
         let removed = async {
             let parent = self.0.directory(DIRECTORIES).await?;
-            self.0.remove_tree(parent, Bytes::copy_from_slice(name.as_bytes())).await
+            self.0.remove_tree(parent, Bytes::copy_from_slice(at.name.as_bytes())).await
         };
         match removed.await {
             Err(FsError::Refused(libc::ENOENT)) => Ok(()),

@@ -13,8 +13,8 @@ use tokio::time::timeout;
 use super::directories::Attached;
 use super::snapshot_reader::SnapshotReader;
 use super::{
-    Connector, Directory, NewVolume, PoolHealth, PoolSpace, SnapshotInfo, SnapshotPage,
-    VolumeError, VolumeInfo, VolumePage, VolumeService,
+    Connector, Directory, DirectoryCopy, FileSnapshotInfo, NewVolume, PoolHealth, PoolSpace,
+    Provisioned, SnapshotInfo, SnapshotPage, VolumeError, VolumeInfo, VolumePage, VolumeService,
 };
 use crate::capability::Sharing;
 use crate::clusters::Connection;
@@ -199,14 +199,99 @@ impl VolumeService for Mds {
     }
 
     async fn delete_directory(&self, at: &Directory) -> Result<(), VolumeError> {
-        let attached = match Attached::new(&self.client, at.file_system).await {
-            // With the file system, its directories are gone.
-            Err(VolumeError::Missing(_)) => return Ok(()),
-            attached => attached?,
-        };
-        let deleted = attached.delete(&at.name).await;
+        let Some(attached) = self.attach_if_exists(at.file_system).await? else { return Ok(()) };
+        let deleted = attached.delete(at).await;
         attached.end(deleted).await?;
         self.client.charge_directory(at.file_system, &at.name, 0, None).await.map_err(error)
+    }
+
+    async fn copy_directory(
+        &self,
+        at: &Directory,
+        copy: DirectoryCopy<'_>,
+    ) -> Result<Provisioned, VolumeError> {
+        let charge = |size, namespace| {
+            self.client.charge_directory(at.file_system, &at.name, size, namespace)
+        };
+        charge(copy.size, copy.namespace).await.map_err(error)?;
+        let attached = Attached::new(&self.client, at.file_system).await?;
+        let copied = attached.copy(&self.client, at, copy).await;
+        let copied = attached.end(Ok(copied)).await?;
+        if copied.as_ref().is_err_and(VolumeError::is_final) {
+            charge(0, None).await.map_err(error)?;
+        }
+        copied
+    }
+
+    async fn snapshot_directory(
+        &self,
+        of: &Directory,
+        name: &str,
+    ) -> Result<FileSnapshotInfo, VolumeError> {
+        let attached = Attached::new(&self.client, of.file_system).await?;
+        let taken = attached.take_snapshot(of, name).await;
+        attached.end(Ok(taken)).await?
+    }
+
+    async fn file_snapshot(
+        &self,
+        file_system: VolumeId,
+        name: &str,
+    ) -> Result<Option<FileSnapshotInfo>, VolumeError> {
+        let Some(attached) = self.attach_if_exists(file_system).await? else { return Ok(None) };
+        let found = attached.snapshot(file_system, name).await;
+        attached.end(found).await
+    }
+
+    async fn file_snapshots(
+        &self,
+        file_system: Option<VolumeId>,
+    ) -> Result<Vec<FileSnapshotInfo>, VolumeError> {
+        let ids = match file_system {
+            Some(id) => vec![id],
+            None => self.file_systems().await?,
+        };
+        let mut all = Vec::new();
+        for id in ids {
+            let Some(attached) = self.attach_if_exists(id).await? else { continue };
+            let listed = attached.snapshots(id).await;
+            all.extend(attached.end(listed).await?);
+        }
+        Ok(all)
+    }
+
+    async fn delete_file_snapshot(
+        &self,
+        file_system: VolumeId,
+        name: &str,
+    ) -> Result<(), VolumeError> {
+        let Some(attached) = self.attach_if_exists(file_system).await? else { return Ok(()) };
+        let deleted = attached.delete_snapshot(name).await;
+        attached.end(deleted).await
+    }
+}
+
+impl Mds {
+    /// `None` if the file system is gone, and with it its directories and snapshots.
+    async fn attach_if_exists(&self, id: VolumeId) -> Result<Option<Attached>, VolumeError> {
+        match Attached::new(&self.client, id).await {
+            Err(VolumeError::Missing(_)) => Ok(None),
+            attached => attached.map(Some),
+        }
+    }
+
+    async fn file_systems(&self) -> Result<Vec<VolumeId>, VolumeError> {
+        let (mut ids, mut after) = (Vec::new(), String::new());
+        loop {
+            let page = self.client.list_file_systems(&after, 0).await.map_err(error)?;
+            for file_system in page.file_systems {
+                ids.push(volume_id("id of a file system", &file_system.id)?);
+                after = file_system.name;
+            }
+            if !page.more {
+                return Ok(ids);
+            }
+        }
     }
 }
 

@@ -35,8 +35,9 @@ use curve_csi::rpc::metrics::RpcMetrics;
 use curve_csi::server::{self, SocketAccess};
 use curve_csi::volumes::snapshot_reader::SnapshotReader;
 use curve_csi::volumes::{
-    Connector, Directory, NewVolume, PoolHealth, PoolSpace, SnapshotInfo, SnapshotPage,
-    VolumeError, VolumeInfo, VolumePage, VolumeService,
+    Connector, Directory, DirectoryCopy, DirectorySource, FileSnapshotInfo, NewVolume, PoolHealth,
+    PoolSpace, Provisioned, SnapshotInfo, SnapshotPage, VolumeError, VolumeInfo, VolumePage,
+    VolumeService,
 };
 use curve_csi::{BLOCK_DRIVER, FILE_DRIVER};
 use curve_types::{ClusterId, LimitsChange, VolumeId, VolumeLimits};
@@ -70,6 +71,7 @@ pub struct MemoryMds {
     modes: Mutex<HashMap<(VolumeId, String), Sharing>>,
     /// Each with its quota in bytes.
     directories: Mutex<HashMap<Directory, u64>>,
+    file_snapshots: Mutex<BTreeMap<String, FileSnapshotInfo>>,
     /// Health of the one pool.
     pub health: Mutex<PoolHealth>,
     /// If set, lookups fail with this error.
@@ -400,6 +402,57 @@ impl VolumeService for MemoryMds {
 
     async fn delete_directory(&self, at: &Directory) -> Result<(), VolumeError> {
         self.directories.lock().remove(at);
+        Ok(())
+    }
+
+    async fn copy_directory(
+        &self,
+        at: &Directory,
+        copy: DirectoryCopy<'_>,
+    ) -> Result<Provisioned, VolumeError> {
+        match copy.source {
+            DirectorySource::Volume(source) => drop(self.directory_size(source).await?),
+            DirectorySource::Snapshot(name) if self.file_snapshots.lock().contains_key(name) => {}
+            DirectorySource::Snapshot(name) => return Err(VolumeError::Missing(name.clone())),
+        }
+        let size = self.create_directory(at, copy.size, None).await?;
+        Ok(Provisioned { size, is_view: copy.is_read_only })
+    }
+
+    async fn snapshot_directory(
+        &self,
+        of: &Directory,
+        name: &str,
+    ) -> Result<FileSnapshotInfo, VolumeError> {
+        let new = FileSnapshotInfo {
+            file_system: of.file_system,
+            name: name.to_owned(),
+            source: Some(of.name.clone()),
+            bytes: self.directory_size(of).await?,
+            created_unix_ms: CREATED_UNIX_MS,
+        };
+        let found =
+            self.file_snapshots.lock().entry(name.to_owned()).or_insert(new.clone()).clone();
+        if found == new { Ok(found) } else { Err(VolumeError::Exists(name.to_owned())) }
+    }
+
+    async fn file_snapshot(
+        &self,
+        _: VolumeId,
+        name: &str,
+    ) -> Result<Option<FileSnapshotInfo>, VolumeError> {
+        Ok(self.file_snapshots.lock().get(name).cloned())
+    }
+
+    async fn file_snapshots(
+        &self,
+        _: Option<VolumeId>,
+    ) -> Result<Vec<FileSnapshotInfo>, VolumeError> {
+        Ok(self.file_snapshots.lock().values().cloned().collect())
+    }
+
+    async fn delete_file_snapshot(&self, _: VolumeId, name: &str) -> Result<(), VolumeError> {
+        self.file_snapshots.lock().remove(name);
         Ok(())
     }
 }

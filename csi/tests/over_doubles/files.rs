@@ -1,6 +1,7 @@
 //! Directories of file systems as volumes: what pods see, and what is refused.
 
 mod lifecycle;
+mod snapshots;
 
 use std::fs;
 use std::path::Path;

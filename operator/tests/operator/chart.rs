@@ -277,6 +277,8 @@ fn snapshots_are_served_where_the_cluster_has_their_api() {
     let args = &sidecar.expect("the snapshotter").1["args"];
     let elects = args.as_array().expect("args").iter().any(|arg| arg == "--leader-election");
     assert!(elects, "{args}");
+    assert_eq!(find(&objects, "VolumeSnapshotClass", "curve-file")["driver"], "file.csi.curve.io");
+    assert!(all.iter().any(|(name, _)| name == "curve-csi-controller/file-snapshotter"));
     assert!(rules(&objects).contains("volumesnapshotcontents/status"));
     let left_out = render_with_snapshots(&["snapshotClass.create=false"]).expect("renders");
     assert!(left_out.iter().all(|object| object["kind"] != "VolumeSnapshotClass"));

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use curve_attach::DeviceError;
 use curve_client::{BlockError, MdsError, MdsErrorKind};
-use curve_fs::FsError;
+use curve_fs::{FsError, SnapshotError};
 use curve_types::ClusterId;
 use curve_wire::with_causes;
 use thiserror::Error;
@@ -43,6 +43,8 @@ pub enum AgentError {
     Device(#[from] DeviceError),
     #[error("attach the file system")]
     Files(#[from] FsError),
+    #[error("attach the snapshot")]
+    Snapshot(#[source] SnapshotError),
     #[error("look up {path}")]
     Directory { path: String, source: FsError },
     #[error("mount option: {0}")]
@@ -78,6 +80,15 @@ pub enum AgentError {
     Lost(usize),
 }
 
+impl From<SnapshotError> for AgentError {
+    fn from(error: SnapshotError) -> Self {
+        match error {
+            SnapshotError::Failed(error) => Self::Files(error),
+            other => Self::Snapshot(other),
+        }
+    }
+}
+
 impl AgentError {
     /// Whether retrying a resume cannot succeed.
     pub fn is_final(&self) -> bool {
@@ -102,11 +113,14 @@ impl AgentError {
             Self::Name(_) | Self::MountOption(_) | Self::UnknownTransport(_) => {
                 Code::InvalidArgument
             }
-            Self::UnknownCluster(_) | Self::NotAttached(_) => Code::NotFound,
+            Self::UnknownCluster(_)
+            | Self::NotAttached(_)
+            | Self::Snapshot(SnapshotError::Missing(_)) => Code::NotFound,
             Self::OtherCluster { .. }
             | Self::OtherMode { .. }
             | Self::OtherMount { .. }
             | Self::NoNbd(_)
+            | Self::Snapshot(_)
             | Self::InUse { .. } => Code::FailedPrecondition,
             Self::Source(error) => match error {
                 SourceError::Fetch { .. } => Code::Unavailable,

@@ -50,6 +50,9 @@ pub(crate) struct MountSpec {
     pub file_system: String,
     /// Path from the file system's root.
     pub directory: String,
+    /// The snapshot to show instead. `directory` then starts at the snapshot's top.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub snapshot: Option<String>,
     #[serde(flatten)]
     pub options: Options,
 }
@@ -57,17 +60,18 @@ pub(crate) struct MountSpec {
 impl MountSpec {
     /// Mounts with the same key share an attachment.
     fn attached_as(&self) -> FilesKey {
-        (self.cluster.clone(), self.file_system.clone())
+        let snapshot = self.snapshot.as_ref().map(|name| format!("@{name}")).unwrap_or_default();
+        (self.cluster.clone(), self.file_system.clone() + &snapshot)
     }
 
     /// The source shown in the mount table.
     fn source(&self) -> String {
-        let Self { cluster, file_system, directory, .. } = self;
-        format!("{cluster}/{file_system}/{}", directory.trim_matches('/'))
+        let (cluster, file_system) = self.attached_as();
+        format!("{cluster}/{file_system}/{}", self.directory.trim_matches('/'))
     }
 }
 
-/// Cluster and file system name.
+/// The cluster, and `FILE_SYSTEM` or `FILE_SYSTEM@SNAPSHOT`.
 pub(crate) type FilesKey = (ClusterName, String);
 
 /// The state stored in the holder, from which the next agent resumes a file system attachment.
@@ -429,7 +433,11 @@ impl FileMounts {
         if let Some(existing) = existing.filter(|existing| !existing.file_system.is_ended()) {
             return Ok(existing);
         }
-        let file_system = FileSystem::attach(mds, &*wanted.file_system, node).await?;
+        let info = mds.get_file_system(&*wanted.file_system).await.map_err(FsError::from)?;
+        let file_system = match &wanted.snapshot {
+            Some(snapshot) => FileSystem::attach_snapshot(mds, &info, snapshot, node).await?,
+            None => FileSystem::attach_with_info(mds, &info, node).await?,
+        };
         self.set_up(&file_system);
         let attached = Arc::new(Attached::new(key, file_system, MountNumbers::default()));
         *slot = Some(Arc::downgrade(&attached));

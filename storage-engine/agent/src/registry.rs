@@ -47,6 +47,8 @@ const REFRESH_PERIOD: Duration = Duration::from_secs(15);
 const REREAD_EVERY: u64 = 40;
 /// Mount option: no other node may mount the directory with this option at the same time.
 const SINGLE_NODE: &str = "single_node";
+/// Mount option, followed by the name of a snapshot to mount. Earlier agents refuse it.
+const SNAPSHOT: &str = "snapshot=";
 
 /// Settings of an agent.
 pub struct AgentOptions<'a> {
@@ -241,11 +243,16 @@ impl Agent {
     ) -> Result<PathBuf, AgentError> {
         let proto::MountFilesRequest { volume_handle, cluster, file_system, directory, options } =
             request;
-        let (single_node, options): (Vec<_>, Vec<_>) =
+        let (single_node, mut options): (Vec<_>, Vec<_>) =
             options.into_iter().partition(|option| option == SINGLE_NODE);
+        let snapshot = options.extract_if(.., |option| option.starts_with(SNAPSHOT)).last();
+        let snapshot = snapshot.map(|option| option[SNAPSHOT.len()..].to_owned());
+        // No mount can change a snapshot, so none needs to exclude another.
+        let single_node = !single_node.is_empty() && snapshot.is_none();
         let options = fuse_fs::Options::parse(&options).map_err(AgentError::MountOption)?;
+        let options = if snapshot.is_some() { options.read_only() } else { options };
         let cluster = cluster.parse()?;
-        let wanted = MountSpec { cluster, file_system, directory, options };
+        let wanted = MountSpec { cluster, file_system, directory, snapshot, options };
         let shared = self.0.clone();
         run_to_end(mount_span(&volume_handle), async move {
             if *shared.stopping.borrow() {
@@ -254,7 +261,7 @@ impl Agent {
             let Shared { clusters, files, node, .. } = &*shared;
             let connection = clusters.connection(&wanted.cluster).await?;
             let mds = clusters.client(&wanted.cluster, &connection)?;
-            files.mount(volume_handle, wanted, !single_node.is_empty(), &mds, node).await
+            files.mount(volume_handle, wanted, single_node, &mds, node).await
         })
         .await
     }
