@@ -20,6 +20,7 @@ mod races;
 mod ranges;
 mod replacements;
 mod scratch;
+mod snapshots;
 mod tree;
 mod unmounts;
 mod world;

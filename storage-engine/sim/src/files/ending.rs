@@ -79,7 +79,10 @@ pub async fn run(admin: &Admin) -> Result<()> {
     ensure!(left.is_empty(), "space: the bucket still has {left:?}");
     let used = client.quota(Ino::ROOT).await?.unwrap_or_default();
     ensure!(
-        used.bytes == 0 && used.hole_bytes == 0 && used.moved_bytes == 0,
+        used.bytes == 0
+            && used.hole_bytes == 0
+            && used.moved_bytes == 0
+            && used.snapshot_bytes == 0,
         "quota: {used:?} is left"
     );
     check_structure(&maintenance).await

@@ -62,6 +62,8 @@ pub struct Features {
     /// In two halves, between which the outage lies.
     pub faults_for: Duration,
     pub outage: Option<Outage>,
+    /// The admin takes snapshots during the faults, and clones one afterwards.
+    pub has_snapshots: bool,
 }
 
 impl Features {
@@ -89,6 +91,7 @@ impl Features {
             has_old_leaders: rng.random_bool(0.05),
             faults_for: Duration::from_secs(if rng.random_bool(0.03) { 30 } else { 8 }),
             outage: outage.filter(|_| rng.random_bool(0.1)),
+            has_snapshots: rng.random_bool(0.3),
         }
     }
 }

@@ -20,6 +20,7 @@ use super::mount::Mount;
 use super::world::{ORPHAN_READS, pattern};
 use crate::network;
 
+#[derive(Clone)]
 pub struct Versions {
     directory: Ino,
     /// The last version of each node whose rename is durable.
