@@ -5,7 +5,7 @@
 //! know that it lost the lock.
 //!
 //! The leader decides which sessions have stopped (`timeouts`), and tries each request before it logs
-//! it. Below feature level 2 it cannot log its decision, and the state machine goes by wall clocks.
+//! it. Below feature level 2 the state machine goes by the request's time, which the leader chooses.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -16,6 +16,7 @@ use curve_wire::proto::{Expired, LockFile};
 
 use crate::key::of_partition;
 use crate::record::{Lock, Locker, Locks};
+use crate::timeouts::time_between;
 use crate::transaction::{Abort, Records, Transaction};
 use crate::{Errno, Key};
 
@@ -76,6 +77,11 @@ fn is_breakable(
         Some(expired) => expired.sessions.contains(&lock.session),
         None => seen_ns.saturating_add(for_ns) <= now,
     }))
+}
+
+/// The silence after which a lock gives way to a request.
+fn timeout_ns(lock: &Lock, new: &Lock, request: &LockFile) -> i64 {
+    if lock.blocks(new) && !request.release { LOCK_TIMEOUT_NS } else { ABANDONED_LOCK_TIMEOUT_NS }
 }
 
 fn has_timed_out(silence: Duration, after_ns: i64) -> bool {
@@ -228,11 +234,8 @@ pub fn try_set(
     check_session(&t, records.partition(), records.session())?;
     let new = Lock::new(records.session(), request);
     let Locks { locks } = t.get(Key::Locks(Ino(request.ino)))?.unwrap_or_default();
-    let is_silent = |lock: &&Lock| {
-        let is_in_the_way = lock.blocks(&new) && !request.release;
-        let after_ns = if is_in_the_way { LOCK_TIMEOUT_NS } else { ABANDONED_LOCK_TIMEOUT_NS };
-        has_timed_out(silence(lock.session), after_ns)
-    };
+    let is_silent =
+        |lock: &&Lock| has_timed_out(silence(lock.session), timeout_ns(lock, &new, request));
     let sessions = BTreeSet::from_iter(locks.iter().filter(is_silent).map(|lock| lock.session));
     let expired = Expired { sessions: Vec::from_iter(sessions), records: Vec::new() };
     let refusal = match set(&mut t, 0, Some(&expired), 0, request) {
@@ -240,6 +243,31 @@ pub fn try_set(
         tried => tried.map(|()| None)?,
     };
     Ok((expired.sessions, refusal))
+}
+
+/// The time closest to `now` at which `set`, without the leader's decision, breaks the locks of no
+/// session but the `silent` ones.
+pub fn time_for_lock(
+    records: &dyn Records,
+    now: i64,
+    request: &LockFile,
+    silent: &[u64],
+) -> Result<i64, Abort> {
+    let (t, ino) = (Transaction::new(records), Ino(request.ino));
+    let new = Lock::new(records.session(), request);
+    let Locks { locks } = t.get(Key::Locks(ino))?.unwrap_or_default();
+    // A request can split one lock and add another.
+    let may_overflow = locks.len() + 2 > LOCKS_MAX;
+    let mut deadlines = Vec::new();
+    for lock in locks.iter().filter(|lock| lock.session != new.session) {
+        let after_ns = timeout_ns(lock, &new, request);
+        if (may_overflow || after_ns == LOCK_TIMEOUT_NS)
+            && let Some(seen_ns) = last_seen(&t, ino, lock.session)?
+        {
+            deadlines.push((seen_ns.saturating_add(after_ns), silent.contains(&lock.session)));
+        }
+    }
+    Ok(time_between(now, &deadlines))
 }
 
 /// Finds a lock that conflicts with the request, as `F_GETLK` does, and its session.

@@ -99,7 +99,8 @@ fn note_ages(replica: &Replica) -> Result<(), Abort> {
     let mut found = Vec::new();
     for (file_system, number) in table.partitions().map_err(Abort::Read)? {
         let partition = table.partition(file_system, number);
-        found.push(((file_system, number, Expiring::Reservation), blocks::stamps(&partition)?));
+        let reservations = blocks::stamps(&partition, 0, usize::MAX)?;
+        found.push(((file_system, number, Expiring::Reservation), reservations));
         found.push(((file_system, number, Expiring::Grant), grants::stamps(&partition)?));
     }
     replica.record_ages.lock().on_scan(Instant::now(), found);
@@ -121,14 +122,11 @@ fn partitions(
         let due_or_failed = |file: &Result<OrphanFile, Abort>| {
             !file.as_ref().is_ok_and(|file| file.kept_ns > kept_since)
         };
-        let has_expired = if Feature::LoggedTimeouts.is_enabled_at(feature_level) {
-            let ages = replica.record_ages.lock();
-            ages.has_expired((file_system, number, Expiring::Reservation))
-                || ages.has_expired((file_system, number, Expiring::Grant))
-        } else {
-            grants::stamps(&partition)?.iter().any(|stamp| grants::has_expired_by_clock(stamp, now))
-        };
-        let is_due = has_expired
+        let has_expired =
+            |kind: Expiring| replica.record_ages.lock().has_expired((file_system, number, kind));
+        let ends_reservations = Feature::LoggedTimeouts.is_enabled_at(feature_level);
+        let is_due = has_expired(Expiring::Grant)
+            || (ends_reservations && has_expired(Expiring::Reservation))
             || !garbage(&partition, number, 0, i64::MAX, 1)?.is_empty()
             || !packable(&partition, now, inline_bytes_max)?.is_empty()
             || !due_snapshots(&partition, now)?.is_empty()

@@ -68,7 +68,7 @@ impl Grant {
 }
 
 /// The rule below feature level 2.
-pub fn has_expired_by_clock(stamp: &RecordStamp, now: i64) -> bool {
+fn has_expired_by_clock(stamp: &RecordStamp, now: i64) -> bool {
     stamp.since_ns.saturating_add(GRANT_TIMEOUT_NS) <= now
 }
 

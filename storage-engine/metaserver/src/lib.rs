@@ -58,7 +58,9 @@ pub use blocks::{borrowed, garbage, reserved, shared};
 pub use cache_index::{file_pins, list_cached};
 pub use content::slices;
 pub use errno::Errno;
-pub use file_locks::{ABANDONED_LOCK_TIMEOUT_NS, LOCK_TIMEOUT_NS, conflicting_lock, try_set};
+pub use file_locks::{
+    ABANDONED_LOCK_TIMEOUT_NS, LOCK_TIMEOUT_NS, conflicting_lock, time_for_lock, try_set,
+};
 pub use fragmented::{COMPACTION_DELAY_NS, fragmented};
 pub use free_blocks::{QUARANTINE_NS, REUSED_FROM};
 pub use grants::GRANT_TIMEOUT_NS;

@@ -10,18 +10,18 @@ use curve_types::planted::{self, Bug};
 use curve_types::{ChunkKey, Ino, SessionId};
 use curve_wire::chunk::ChunkError;
 use curve_wire::feature_level::Feature;
-use curve_wire::file::Conflict;
 use curve_wire::file::mutation::{Failure, Kind, Mutation, Response};
-use curve_wire::proto::{Expired, LockFile};
+use curve_wire::file::{Conflict, MOVED_BLOCK, now_ns};
+use curve_wire::proto::{Expired, LockFile, RecordStamp};
 use tokio::time::Instant;
 
-use crate::blocks::EXPIRE_BATCH;
+use crate::blocks::{self, EXPIRE_BATCH};
 use crate::delegation::owner;
 use crate::machine::Replica;
 use crate::service::{observe_outcome, read_failed};
 use crate::timeouts::Expiring;
 use crate::transaction::Abort;
-use crate::{Errno, file_locks};
+use crate::{Errno, file_locks, grants};
 
 /// Reservations that the collector ends at a time, which writes up to 2,048 records.
 const RESERVATIONS_MAX: usize = 32;
@@ -48,7 +48,21 @@ enum Recall {
 }
 
 impl Screen<'_> {
-    /// Returns either the response, or the mutation to log.
+    /// Whether the mutation's time is chosen from the records, which no other mutation with a
+    /// timeout may then change until it is applied.
+    pub fn needs_turn(&self, kind: &Kind) -> bool {
+        !self.logs_timeouts()
+            && matches!(
+                kind,
+                Kind::Lock(_) | Kind::KeepLocks | Kind::ReserveBlocks(_) | Kind::ExpireGrants
+            )
+    }
+
+    fn logs_timeouts(&self) -> bool {
+        Feature::LoggedTimeouts.is_enabled_at(self.feature_level)
+    }
+
+    /// Returns either the response, or the mutation to log, with its time.
     pub async fn run(
         &self,
         mut mutation: Mutation,
@@ -101,9 +115,49 @@ impl Screen<'_> {
             Kind::ExpireGrants => expired = Some(self.expired(Expiring::Grant, GRANTS_MAX)?),
             _ => {}
         }
-        mutation.expired =
-            expired.filter(|_| Feature::LoggedTimeouts.is_enabled_at(self.feature_level));
+        // The clocks of mounts are less reliable than the server's.
+        mutation.now_ns = now_ns();
+        mutation.expired = None;
+        match expired {
+            Some(expired) if !self.logs_timeouts() => {
+                mutation.now_ns = self.time_for(&mutation, &expired).await?;
+            }
+            expired => mutation.expired = expired,
+        }
         Ok(ControlFlow::Continue(mutation))
+    }
+
+    /// The time with which replicas that go by it end nothing that has not expired.
+    async fn time_for(&self, mutation: &Mutation, expired: &Expired) -> Result<i64, ChunkError> {
+        let Self { group, replica, session, .. } = *self;
+        // A lock's trial has waited already.
+        if !matches!(mutation.kind, Kind::Lock(_)) {
+            observe_outcome(group, replica, leader::barrier(group).await)?;
+        }
+        let (volume, number, now) = (self.partition.volume, self.number()?, mutation.now_ns);
+        let records = replica.table().partition(volume, number).for_session(session);
+        let by_age = |kind: Expiring, stamps: Vec<RecordStamp>| {
+            replica.record_ages.lock().time_for(now, (volume, number, kind), &stamps)
+        };
+        let time = match &mutation.kind {
+            Kind::Lock(lock) => file_locks::time_for_lock(&records, now, lock, &expired.sessions),
+            Kind::ReserveBlocks(request) => {
+                let tier = if request.for_move { MOVED_BLOCK } else { 0 };
+                let stamps = blocks::stamps(&records, tier, EXPIRE_BATCH);
+                stamps.map(|stamps| by_age(Expiring::Reservation, stamps))
+            }
+            Kind::ExpireGrants => {
+                // Also spares the grants that are logged meanwhile.
+                let fresh = RecordStamp { number: 0, since_ns: now };
+                let stamps = grants::stamps(&records);
+                stamps.map(|stamps| by_age(Expiring::Grant, [&stamps[..], &[fresh]].concat()))
+            }
+            _ => Ok(now),
+        };
+        match time {
+            Err(Abort::Read(error)) => Err(read_failed(group.id(), &error)),
+            time => time.map_err(|_| ChunkError::BadRequest),
+        }
     }
 
     fn number(&self) -> Result<u16, ChunkError> {

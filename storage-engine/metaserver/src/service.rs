@@ -7,6 +7,7 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 
+use tokio::sync::OwnedMutexGuard;
 use tokio::time::Instant;
 
 use bytes::Bytes;
@@ -160,10 +161,14 @@ impl FileService {
             session: writer.session,
             feature_level: self.feature_level.load(Ordering::Relaxed),
         };
+        let turn = match screen.needs_turn(&mutation.kind) {
+            true => Some(take_turn(&group, &replica, range, writer).await?),
+            false => None,
+        };
         match screen.run(mutation).await? {
             ControlFlow::Break(response) => Ok(encode_ok(response.encode())),
             ControlFlow::Continue(mutation) => {
-                self.mutate(&group, &replica, range, writer, mutation).await
+                self.mutate(&group, &replica, range, writer, mutation, turn).await
             }
         }
     }
@@ -176,17 +181,20 @@ impl FileService {
         range: ChunkRange,
         writer: Writer,
         mut mutation: Mutation,
+        mut turn: Option<Turn>,
     ) -> Result<Bytes, ChunkError> {
         let lease = mutation.lease.take();
         let may_be_refused = !admission::has_invalid_xattr_name(&mutation);
         let to_recall = self.admit(group.id(), &mut mutation);
-        // The clocks of mounts are less reliable than the server's.
-        mutation.now_ns = now_ns();
         mutation.session = writer.session.0;
         crate::quota::mark_xattrs(&mut mutation, self.feature_level.load(Ordering::Relaxed));
-        let data = Bytes::from(mutation.encode());
-        let range = ChunkRange { len: data.len() as u32, ..range };
-        let mut reply = replicate(group, replica, Command::Write { range, writer, data }).await?;
+        if let Some(is_unsettled) = &mut turn {
+            **is_unsettled = true;
+        }
+        let mut reply = replicate(group, replica, command_of(range, writer, mutation)).await?;
+        if let Some(mut is_unsettled) = turn {
+            *is_unsettled = false;
+        }
         let delay = delay_for_mutation(replica, range.key.volume, &writer, &to_recall);
         if let Ok(Ok(data)) = decode_reply(&reply)
             && let Ok(mut response) = mutation::Response::decode(data)
@@ -381,6 +389,31 @@ fn read_records(
         Err(Abort::Read(error)) => return Err(read_failed(copyset, &error)),
     };
     Ok((query::Response { index, is_leased: false, result }, tracker.into_items()))
+}
+
+/// See `Replica::timed_turn`.
+type Turn = OwnedMutexGuard<bool>;
+
+/// Waits until all earlier mutations with timeouts are applied, or never will be.
+async fn take_turn(
+    group: &GroupHandle,
+    replica: &Replica,
+    range: ChunkRange,
+    writer: Writer,
+) -> Result<Turn, ChunkError> {
+    let mut is_unsettled = replica.timed_turn.clone().lock_owned().await;
+    if *is_unsettled {
+        // A barrier would not wait for an entry that is not committed yet.
+        let noop = Mutation { now_ns: now_ns(), ..Mutation::new(Kind::Noop) };
+        replicate(group, replica, command_of(range, writer, noop)).await?;
+        *is_unsettled = false;
+    }
+    Ok(is_unsettled)
+}
+
+fn command_of(range: ChunkRange, writer: Writer, mutation: Mutation) -> Command {
+    let data = Bytes::from(mutation.encode());
+    Command::Write { range: ChunkRange { len: data.len() as u32, ..range }, writer, data }
 }
 
 /// Proposes a command, and returns its encoded reply once it is applied.

@@ -2,7 +2,8 @@
 //!
 //! Their records have the wall-clock time of a leader. A step of that clock, or a next leader whose
 //! clock differs, would end them while a mount still relies on them. So the leader decides which
-//! have expired, and logs that with the mutation.
+//! have expired, and logs that with the mutation. Below feature level 2, replicas compare the records
+//! with the mutation's time instead, so the leader logs a time that leads to its decision.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -16,6 +17,14 @@ use crate::{ABANDONED_LOCK_TIMEOUT_NS, GRANT_TIMEOUT_NS};
 
 const KEEPALIVES_KEPT_FOR: Duration =
     Duration::from_nanos(ABANDONED_LOCK_TIMEOUT_NS.unsigned_abs());
+
+/// The time closest to `now` that is before the deadline of every live record and, as far as that
+/// allows, not before that of an expired one. Each deadline says whether its record has expired.
+pub fn time_between(now: i64, deadlines: &[(i64, bool)]) -> i64 {
+    let of = |expired: bool| deadlines.iter().filter(move |it| it.1 == expired).map(|it| it.0);
+    let earliest = of(true).fold(now, i64::max);
+    of(false).map(|deadline| deadline.saturating_sub(1)).fold(earliest, i64::min)
+}
 
 /// When this replica last received a sign that a session still holds its file locks.
 #[derive(Default)]
@@ -94,6 +103,17 @@ impl RecordAges {
         self.0.get(&set).is_some_and(|ages| !ages.due.is_empty())
     }
 
+    /// The time for a mutation that ends those of these records whose stamps are too old for it.
+    pub fn time_for(&self, now: i64, set: RecordSet, stamps: &[RecordStamp]) -> i64 {
+        let (lifetime, ages) = (set.2.lifetime(), self.0.get(&set));
+        let deadline = |stamp: &RecordStamp| {
+            let seen_at = ages.and_then(|ages| ages.seen_at.get(stamp));
+            let has_expired = seen_at.is_some_and(|seen_at| seen_at.elapsed() >= lifetime);
+            (stamp.since_ns.saturating_add(lifetime.as_nanos() as i64), has_expired)
+        };
+        time_between(now, &Vec::from_iter(stamps.iter().map(deadline)))
+    }
+
     /// If their mutation fails, the next scan lists them again.
     pub fn take_expired(&mut self, set: RecordSet, count_max: usize) -> Vec<RecordStamp> {
         let Some(Ages { due, .. }) = self.0.get_mut(&set) else { return Vec::new() };
@@ -116,6 +136,18 @@ mod tests {
         assert_eq!(silence(Some(at(0)), 2).as_secs(), 100);
         assert_eq!(silence(Some(at(90)), 1).as_secs(), 10);
         assert_eq!(silence(None, 1).as_secs(), 0);
+    }
+
+    #[test]
+    fn the_logged_time_ends_no_record_that_is_young_by_the_monotonic_clock() {
+        let set = (VolumeId::from_bytes([1; 16]), 0, Expiring::Grant);
+        let stamps = [RecordStamp { number: 1, since_ns: 5 }];
+        let mut ages = RecordAges::default();
+        ages.on_scan(Instant::now(), vec![(set, stamps.to_vec())]);
+        assert_eq!(ages.time_for(7, set, &stamps), 7);
+        assert_eq!(ages.time_for(i64::MAX, set, &stamps), GRANT_TIMEOUT_NS + 4);
+        assert_eq!(time_between(0, &[(5, true), (9, false)]), 5);
+        assert_eq!(time_between(0, &[(9, true), (5, false)]), 4);
     }
 
     #[test]
