@@ -1,7 +1,7 @@
 //! The metadata layer: all communication with the metaservers. It knows nothing of open files or
 //! file data.
 //!
-//! `session` routes queries and mutations to partitions, using `batch`, `placement`, `two_phase`
+//! `session` routes queries and mutations to partitions, using `batch`, `clock`, `placement`, `two_phase`
 //! and `writeback`. On top of it are `tree` and `quota`, then `paths`, `trash`, `delegation`,
 //! `grants`, `lease`, `lifecycle`, `snapshots` and `clone`. `client` is the interface for callers
 //! that do not mount.
@@ -9,6 +9,7 @@
 pub mod access;
 mod batch;
 mod client;
+mod clock;
 mod clone;
 pub mod delegation;
 pub mod grants;

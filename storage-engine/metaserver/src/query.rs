@@ -81,6 +81,7 @@ pub fn is_scan(query: &ReadOnly) -> bool {
                 | ReadOnly::Snapshots(_)
                 | ReadOnly::SnapshotNamed(_)
                 | ReadOnly::DueSnapshots
+                | ReadOnly::Clock
         )
 }
 
@@ -155,6 +156,7 @@ pub fn run_query(source: &Source<'_>, query: ReadOnly) -> Result<Reply, Abort> {
         ReadOnly::FilePins(inos) => Reply::FilePins(file_pins(view, &inos)?),
         ReadOnly::Snapshots(from) => Reply::Snapshots(catalog::list(view, from)?),
         ReadOnly::SnapshotNamed(name) => Reply::SnapshotNamed(catalog::named(view, &name)?),
+        ReadOnly::Clock => Reply::Clock(now_ns()),
         ReadOnly::SnapshotIds(from) => Reply::SnapshotIds(snapshots::ids(view, from)?),
         ReadOnly::DueSnapshots => Reply::DueSnapshots(snapshots::due_snapshots(view, now_ns())?),
         ReadOnly::SharedBlocks(from) => Reply::SharedBlocks(shared_blocks(view, from, BLOCKS_MAX)?),

@@ -16,23 +16,19 @@ use crate::error::FsError;
 use crate::metadata::{MetadataClient, MetadataSession};
 use crate::request::Request;
 
-/// Everything that a metaserver does as a client: data policies, and the work for each partition that
-/// it sends to `due`. Returns once `due` closes.
-pub async fn run_background_work(
-    mds: MdsClient,
-    node: String,
-    due: mpsc::Receiver<(VolumeId, u16)>,
-) {
-    tokio::spawn(run_jobs(mds.clone(), node.clone()));
-    run_gc_scheduler(mds, node, due).await;
-}
-
+/// Everything that a metaserver does as a client, including the jobs of data policies.
+///
 /// Resolves abandoned intents, collects garbage and compacts files in each `(file system,
 /// partition)` received from `due`, unless that is already in progress. Each runs in its own task,
 /// so unreachable data in one does not delay the others.
 ///
 /// `node` names this metaserver in its attachments. Returns, aborting all tasks, once `due` closes.
-async fn run_gc_scheduler(mds: MdsClient, node: String, mut due: mpsc::Receiver<(VolumeId, u16)>) {
+pub async fn run_background_work(
+    mds: MdsClient,
+    node: String,
+    mut due: mpsc::Receiver<(VolumeId, u16)>,
+) {
+    tokio::spawn(run_jobs(mds.clone(), node.clone()));
     let (mut tasks, mut running) = (JoinSet::new(), HashSet::new());
     loop {
         tokio::select! {

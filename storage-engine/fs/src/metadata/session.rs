@@ -16,6 +16,7 @@ use futures::future::try_join_all;
 use parking_lot::Mutex;
 
 use super::batch::{self, Batcher};
+use super::clock::ServerClock;
 use super::placement::Placement;
 use super::two_phase::{self, ConflictRetry};
 use super::writeback::WritebackQueue;
@@ -41,6 +42,7 @@ pub struct MetadataSession {
     mds: MdsClient,
     pub files: Files,
     pub placement: Placement,
+    pub server_clock: ServerClock,
     /// Initialized on first use.
     partitions: Vec<OnceLock<Box<Partition>>>,
     pub kernel_cache: Arc<KernelCache>,
@@ -104,6 +106,7 @@ impl MetadataSession {
             mds: attachment.mds.clone(),
             files: attachment.files.clone(),
             placement: Placement::new(info, attachment.files.session().id),
+            server_clock: ServerClock::default(),
             partitions: (0..PARTITIONS_MAX).map(|_| OnceLock::new()).collect(),
             kernel_cache: Arc::default(),
             memory: Arc::new(MemoryBudget::new(memory)),

@@ -13,7 +13,6 @@ use bytes::Bytes;
 use curve_types::Ino;
 use curve_wire::file::mutation;
 use curve_wire::proto::{ExpectedFile, FileAttributes, RegisterTrash, RemoveFile, RenameFile};
-use jiff::Timestamp;
 
 pub use self::batch::{Batch, Cause, RemovalId};
 use super::access::Access;
@@ -57,7 +56,7 @@ pub async fn put_as(
     let ancestors = within_quota(ancestors);
     let parent = ancestors.last().ok_or(FsError::Refused(libc::EISDIR))?.ino();
     let trash = ensure_trash(session, request, &ancestors[0]).await?;
-    for (version, batch) in batch_names(cause) {
+    for (version, batch) in batch_names(session, cause).await? {
         let Some(Ino(new_parent)) = mirror(session, request, ancestors, trash, batch).await? else {
             continue;
         };
@@ -97,7 +96,7 @@ pub async fn put_copy(
 ) -> Result<(), FsError> {
     let directories = within_quota(directories);
     let trash = ensure_trash(session, request, &directories[0]).await?;
-    for (_, batch) in batch_names(cause) {
+    for (_, batch) in batch_names(session, cause).await? {
         if mirror(session, request, directories, trash, batch).await?.is_some() {
             return Ok(());
         }
@@ -110,10 +109,14 @@ fn within_quota(directories: &[Entry]) -> &[Entry] {
     &directories[directories.iter().rposition(|it| it.attributes.has_quota).unwrap_or(0)..]
 }
 
-/// The batches to try in turn, each with its version.
-fn batch_names(cause: Cause) -> impl Iterator<Item = (usize, Bytes)> {
-    let first = Batch::name(Timestamp::now(), cause);
-    (1..=VERSIONS_MAX + 1).map(move |version| {
+/// The batches to try in turn, each with its version. The purge goes by their names, so those must
+/// not depend on this node's clock.
+async fn batch_names(
+    session: &MetadataSession,
+    cause: Cause,
+) -> Result<impl Iterator<Item = (usize, Bytes)> + use<>, FsError> {
+    let first = Batch::name(session.server_clock.now(&session.files).await?, cause);
+    Ok((1..=VERSIONS_MAX + 1).map(move |version| {
         let name = match version {
             1 => first.clone(),
             ..=VERSIONS_MAX => format!("{first}.{version}"),
@@ -121,7 +124,7 @@ fn batch_names(cause: Cause) -> impl Iterator<Item = (usize, Bytes)> {
             _ => format!("{first}.{:08x}", rand::random::<u32>()),
         };
         (version, name.into())
-    })
+    }))
 }
 
 /// A user may have taken the name first.

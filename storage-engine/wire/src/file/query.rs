@@ -133,6 +133,8 @@ queries! {
         DueSnapshots -> Vec<u64>;
         /// Like [`Shared`], with the lengths that snapshots need.
         SharedBlocks(from: u64) -> Vec<proto::SharedBlock>;
+        /// The leader's wall clock, in Unix nanoseconds. Earlier versions fail with `EINVAL`.
+        Clock -> i64;
     }
 
     /// A query that changes the state in the leader's memory, which a new leader starts without.

@@ -66,6 +66,7 @@ impl From<ReadOnly> for Wire {
             ReadOnly::SnapshotNamed(name) => Self::SnapshotNamed(name),
             ReadOnly::SnapshotIds(from) => Self::SnapshotIds(from),
             ReadOnly::DueSnapshots => Self::DueSnapshots(true),
+            ReadOnly::Clock => Self::Clock(true),
             ReadOnly::SharedBlocks(from) => Self::SharedBlocks(from),
         }
     }
@@ -113,6 +114,7 @@ impl From<Wire> for Kind {
             Wire::SnapshotNamed(name) => ReadOnly::SnapshotNamed(name),
             Wire::SnapshotIds(from) => ReadOnly::SnapshotIds(from),
             Wire::DueSnapshots(_) => ReadOnly::DueSnapshots,
+            Wire::Clock(_) => ReadOnly::Clock,
             Wire::SharedBlocks(from) => ReadOnly::SharedBlocks(from),
         })
     }
@@ -188,6 +190,7 @@ fn encode_reply(reply: Reply, wire: &mut QueryReply) {
         Reply::SnapshotNamed(snapshot) => wire.snapshots = vec![snapshot],
         Reply::SnapshotIds(ids) | Reply::DueSnapshots(ids) => wire.numbers = ids,
         Reply::SharedBlocks(blocks) => wire.shared_blocks = blocks,
+        Reply::Clock(now_ns) => wire.now_ns = now_ns,
         Reply::Delegations(inos) => wire.numbers = inos.iter().map(|ino| ino.0).collect(),
         Reply::Renew(Renewal { invalidations, accepts_inline }) => {
             wire.is_leased = invalidations.is_some();
@@ -277,6 +280,7 @@ fn decode_read(query: &ReadOnly, wire: QueryReply) -> Option<Reply> {
         }
         ReadOnly::Trashes(_) => Reply::Trashes(blocks.into_iter().map(Ino).collect()),
         ReadOnly::FilePins(_) => Reply::FilePins(wire.file_pins),
+        ReadOnly::Clock => Reply::Clock(wire.now_ns),
         ReadOnly::Snapshots(_) => Reply::Snapshots(wire.snapshots),
         ReadOnly::SnapshotNamed(_) => Reply::SnapshotNamed(wire.snapshots.into_iter().next()?),
         ReadOnly::SnapshotIds(_) => Reply::SnapshotIds(wire.numbers),
