@@ -1,5 +1,6 @@
 # The file driver, for Kubernetes' external storage suite.
 StorageClass: {FromExistingClassName: curve-file}
+SnapshotClass: {FromExistingClassName: curve-file}
 DriverInfo:
   Name: file.csi.curve.io
   SupportedSizeRange: {Min: 320Mi}
@@ -17,7 +18,10 @@ DriverInfo:
     offlineExpansion: true
     onlineExpansion: true
     persistence: true
+    pvcDataSource: true
     readWriteOncePod: true
     RWX: true
+    snapshotDataSource: true
     volumeMountGroup: true
   StressTestOptions: {NumPods: 3, NumRestarts: 3}
+  VolumeSnapshotStressTestOptions: {NumPods: 2, NumSnapshots: 3}

@@ -296,6 +296,19 @@ tests:
         runbook: docs/alerts.md#curvebackupoverdue
 - interval: 1m
   input_series:
+  - {series: 'curve_mds_metadata_copy_timestamp_seconds{curve_cluster="a/b",file_system="f"}', values: 0+0x200}
+  - {series: 'curve_mds_metadata_copy_interval_seconds{curve_cluster="a/b",file_system="f"}', values: 3600+0x200}
+  alert_rule_test:
+  - {alertname: CurveMetadataCopyOverdue, eval_time: 149m}
+  - alertname: CurveMetadataCopyOverdue
+    eval_time: 180m
+    exp_alerts:
+    - exp_labels: {severity: warning, curve_cluster: a/b, file_system: f}
+      exp_annotations:
+        summary: The last metadata copy of file system f is 3h 0m 0s old.
+        runbook: docs/alerts.md#curvemetadatacopyoverdue
+- interval: 1m
+  input_series:
   - {series: 'curve_operator_updated_chunkservers{curve_cluster="a/b"}', values: 3+0x120}
   - {series: 'up{curve_cluster="a/b",curve_component="mds"}', values: 1+0x59 stale}
   alert_rule_test:

@@ -14,6 +14,7 @@ pub mod mount;
 pub mod node;
 pub mod playground;
 pub mod posix;
+pub mod postgres;
 pub mod prometheus;
 pub mod random;
 pub mod s3_proxy;

@@ -1,4 +1,4 @@
-# Backs up the objects of the namespace shop to Velero's bucket, and takes a snapshot of each block
+# Backs up the objects of the namespace shop to Velero's bucket, and takes a snapshot of each
 # claim. The snapshots stay in the Curve cluster. See docs/backups.md.
 apiVersion: velero.io/v1
 kind: Backup

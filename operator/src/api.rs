@@ -7,6 +7,7 @@ use async_trait::async_trait;
 use curve_client::{CreatePool, FileStore, VolumeBy};
 use curve_types::{ByteSize, VolumeId};
 use curve_wire::pki::Identity;
+use curve_wire::proto::RestoreFileSystemRequest;
 use curve_wire::proto::{ClusterStatus, Duty, FileSystem, MountDefaults, VolumeClaims};
 use curve_wire::proto::{SaveManifestsRequest, Tenant, TenantStatus, owner, policy_change};
 use thiserror::Error;
@@ -98,6 +99,12 @@ pub trait ClusterApi: Send + Sync + 'static {
         target: &Target,
         name: &str,
         store: FileStore,
+    ) -> Result<FileSystem, ApiError>;
+    /// Returns the named file system, beginning its restore if it does not exist.
+    async fn restore_file_system(
+        &self,
+        target: &Target,
+        request: RestoreFileSystemRequest,
     ) -> Result<FileSystem, ApiError>;
     async fn file_system(&self, target: &Target, name: &str) -> Result<FileSystem, ApiError>;
 

@@ -2,6 +2,7 @@
 //!
 //! As with pools, build and apply are one MDS call. The pure logic is in `plan`.
 
+mod copies;
 mod plan;
 mod policy;
 
@@ -177,7 +178,13 @@ async fn create(
     context: &Context,
 ) -> Result<Outcome, ApiError> {
     let name = file_system.name_any();
-    let found = context.api.create_file_system(target, &name, store).await?;
+    let found = match copies::restore_request(file_system, &store) {
+        Some(request) => context.api.restore_file_system(target, request).await?,
+        None => context.api.create_file_system(target, &name, store).await?,
+    };
+    if copies::pending_restore(&found).is_some() {
+        return Ok(Outcome::Restoring(found.into()));
+    }
     if let Some(tenant) =
         file_system.spec.tenant.clone().filter(|it| it != tenant_name(&found.tenant))
     {

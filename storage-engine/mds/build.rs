@@ -7,6 +7,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     tonic_prost_build::configure()
         .bytes(".")
         .btree_map(".")
+        .boxed(".curve.mds.v0.CreateFileSystem.policy")
         .extern_path(".curve.v1", "::curve_wire::proto")
         .compile_fds(descriptors)?;
     Ok(())

@@ -182,6 +182,15 @@ groups:
     annotations:
       summary: "A backup schedule has had no successful run for eight days."
       runbook: docs/alerts.md#curvebackupoverdue
+  - alert: CurveMetadataCopyOverdue
+    expr: |
+      time() - max by (curve_cluster, file_system) (curve_mds_metadata_copy_timestamp_seconds)
+      > 2 * max by (curve_cluster, file_system) (curve_mds_metadata_copy_interval_seconds)
+    for: 30m
+    labels: {severity: warning}
+    annotations:
+      summary: "The last metadata copy of file system {{ $labels.file_system }} is {{ $value | humanizeDuration }} old."
+      runbook: docs/alerts.md#curvemetadatacopyoverdue
   - alert: CurveClusterNotScraped
     expr: group by (curve_cluster) (curve_operator_updated_chunkservers) unless on (curve_cluster) up{curve_component="mds"}
     for: 30m

@@ -104,12 +104,17 @@ fn to_volume_error(failed: FsError) -> VolumeError {
         FsError::Refused(libc::EDQUOT) => {
             VolumeError::Refused("the directory's usage exceeds the requested size".to_owned())
         }
+        FsError::Refused(libc::EROFS) => VolumeError::Refused(
+            "the file system is read-only: another one owns the objects in its bucket".to_owned(),
+        ),
         FsError::Mds(failed) => error(failed),
         FsError::Bucket(_) | FsError::Block(BlockError::Unavailable { .. }) => {
             VolumeError::Unavailable(text)
         }
-        FsError::Block(_) | FsError::Refused(_) | FsError::Lost { .. } | FsError::NoRoomForPins => {
-            VolumeError::Failed(text)
-        }
+        FsError::Block(_)
+        | FsError::Refused(_)
+        | FsError::Lost { .. }
+        | FsError::LostMetadata(_)
+        | FsError::NoRoomForPins => VolumeError::Failed(text),
     }
 }

@@ -198,6 +198,7 @@ fn pods_on_two_nodes_share_a_directory() -> Result<()> {
     drop(server);
     let server = S3Server::start(&directory.path, S3_ADDRESS, NEW_KEYS)?;
     takes_new_keys(ns)?;
+    is_restored_from_its_bucket(ns, &server.endpoint())?;
     if is_long() {
         for (pod, node) in READERS {
             workload::pod(ns, pod, "archive", "Filesystem", Some(node))?;
@@ -356,6 +357,26 @@ fn takes_new_keys(ns: &str) -> Result<()> {
         let write = "dd if=/dev/zero of=/data/more bs=64k count=1 conv=fsync";
         kubectl::exec(ns, "archivist", write).map(drop).map_err(|error| error.to_string())
     })
+}
+
+/// A second file system shows the last metadata copy of `archive`, and deletes none of its objects.
+fn is_restored_from_its_bucket(ns: &str, endpoint: &str) -> Result<()> {
+    let patch = r#"{"spec":{"metadataCopies":{"every":"1 hour","keep":99}}}"#;
+    kubectl::run(&["-n", ns, "patch", "curvefilesystem/archive", "--type=merge", "-p", patch])?;
+    kubectl::exec(ns, "files-mds-0", "curve fs metadata-copies archive --now")?;
+    let restore = "  restore: {from: archive}\n";
+    kubectl::apply(&(in_bucket(ns, "restored", endpoint, "files", "keys") + restore))?;
+    wait_message(ns, "restored", "Writable", "restored from copy 1 of archive")?;
+    let volume = by_hand(ns, "restored", None, "ReadOnlyMany", "noatime");
+    kubectl::apply(&volume.replace("fileSystem: shared", "fileSystem: restored"))?;
+    workload::pod(ns, "restored", "restored", "Filesystem", None)?;
+    workload::wait_running(ns, "restored")?;
+    ensure!(kubectl::exec(ns, "restored", "cat /data/volumes/*/file")? == "kept\n".repeat(9999));
+    wait_message(ns, "archive", "MetadataCopied", "every 1h, keeping 99")?;
+    delete(ns, "pod", &["restored"])?;
+    delete(ns, "pvc", &["restored"])?;
+    kubectl::run(&["delete", "pv", &format!("{ns}-restored")])?;
+    delete(ns, "curvefilesystem", &["restored"])
 }
 
 /// Checks consistency between pods on two nodes. Only one metaserver is killed, because Kubernetes

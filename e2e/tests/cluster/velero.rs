@@ -25,6 +25,9 @@ const CLAIMS: [(&str, &str, &str, &str); 3] = [
     ("tiny", "Filesystem", "10Mi", "/data/x"),
 ];
 
+/// The name of a file claim, and of its pod.
+const SHARED: &str = "shared";
+
 /// Removes Velero on drop, and the cluster-scoped objects of its restores.
 struct Installation;
 
@@ -96,6 +99,27 @@ fn wait_gone(list: &str, volumes: &[String]) -> Result<()> {
     })
 }
 
+/// Gives the cluster `demo` the file system of the chart's class, and starts a pod with a claim of
+/// it. Returns the sum of its data.
+fn start_file_claim(ns: &str) -> Result<String> {
+    let in_demo = |args: &[&str]| kubectl::run(&[&["-n", engine::NAMESPACE], args].concat());
+    in_demo(&["patch", "curvecluster/demo", "--type=merge", r#"-p={"spec":{"metaserver":{}}}"#])?;
+    kubectl::apply(&format!(
+        "apiVersion: curve.io/v1alpha1
+kind: CurveFileSystem
+metadata: {{name: shared, namespace: {}}}
+spec: {{cluster: demo}}
+",
+        engine::NAMESPACE
+    ))?;
+    let file_system = "curvefilesystem/shared";
+    kubectl::wait_field(engine::NAMESPACE, file_system, "{.status.phase}", "Ready", DONE * 2)?;
+    workload::claim_of("curve-file", ns, SHARED, "Filesystem", "64Mi")?;
+    workload::pod(ns, SHARED, SHARED, "Filesystem", None)?;
+    workload::wait_running(ns, SHARED)?;
+    workload::write_random(ns, SHARED, "/data/x", MIB)
+}
+
 #[test]
 #[ignore = "long: it builds Velero"]
 fn a_deleted_namespace_is_restored_with_the_data_of_its_claims() -> Result<()> {
@@ -121,7 +145,9 @@ fn a_deleted_namespace_is_restored_with_the_data_of_its_claims() -> Result<()> {
         sums.push(workload::write_random(ns, name, path, MIB)?);
         volumes.push(kubectl::field(ns, &format!("pvc/{name}"), "{.spec.volumeName}")?);
     }
+    let shared_sum = start_file_claim(ns)?;
     manual::run(back_up)?;
+    workload::write_random(ns, SHARED, "/data/x", MIB)?;
     workload::write_random(ns, "files", "/data/x", MIB)?;
     kubectl::run(&["delete", "namespace", ns, "--timeout=3m"])?;
     wait_gone("volume", &volumes)?;
@@ -130,6 +156,11 @@ fn a_deleted_namespace_is_restored_with_the_data_of_its_claims() -> Result<()> {
 
     manual::run(restore)?;
     let compare = || {
+        workload::wait_running(ns, SHARED)?;
+        ensure!(
+            workload::sum_of(ns, SHARED, "/data/x", MIB)? == shared_sum,
+            "the file claim differs"
+        );
         CLAIMS.iter().zip(&sums).try_for_each(|((name, _, _, path), sum)| {
             workload::wait_running(ns, name)?;
             ensure!(workload::sum_of(ns, name, path, MIB)? == *sum, "the data of {name} differs");
@@ -139,5 +170,9 @@ fn a_deleted_namespace_is_restored_with_the_data_of_its_claims() -> Result<()> {
     compare()?;
     manual::run(delete)?;
     wait_gone("volume snapshot", &volumes)?;
+    wait::until("the file snapshot to be deleted", DONE, || {
+        let list = kubectl::exec(engine::NAMESPACE, "demo-mds-0", "curve fs snapshot list shared");
+        list.ok().filter(|list| !list.contains("/volumes/")).map(drop).ok_or("it exists".to_owned())
+    })?;
     compare()
 }

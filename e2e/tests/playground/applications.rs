@@ -1,9 +1,8 @@
 //! Runs demanding applications on two mounts of a file system while cluster processes are killed.
 
 use std::fs::{self, File};
-use std::os::unix::process::CommandExt;
-use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
+use std::path::Path;
+use std::process::Command;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
@@ -13,11 +12,11 @@ use curve_e2e::length::{is_long, short_or_long};
 use curve_e2e::mount::Mount;
 use curve_e2e::node::Process;
 use curve_e2e::playground::{Directory, Playground, run};
+use curve_e2e::postgres::Postgres;
 use curve_e2e::s3_proxy::S3Proxy;
 use curve_e2e::s3_server::{KEYS, S3Server, create_file_system};
 use curve_e2e::wait;
 use curve_types::{ChunkIndex, ChunkKey, Ino, chunk_shard};
-use nix::unistd::{User, chown};
 use serde_json::Value;
 use xtask::crates;
 use xtask::paths::Paths;
@@ -82,11 +81,9 @@ const S3_ADDRESSES: [&str; 2] = ["127.0.0.1:19010", "127.0.0.1:19011"];
 /// Interval between rounds that each kill a metaserver and a chunkserver. Both restart long before
 /// the next round.
 const KILL_PERIOD: Duration = Duration::from_secs(20);
-const DATABASE_UP: Duration = Duration::from_secs(60);
 /// Transactions to commit before PostgreSQL is killed; enough for some cluster processes to be
 /// killed meanwhile.
 const TRANSACTIONS: usize = 300;
-const DATABASE_WRITTEN: Duration = Duration::from_secs(120);
 
 #[test]
 fn applications_find_what_they_wrote_while_processes_die() -> Result<()> {
@@ -299,31 +296,15 @@ fn clone_and_build(directory: &Path, mount: &Path) -> Result<()> {
 /// node.
 fn recover_a_database(directory: &Path, here: &Path, there: &Path) -> Result<()> {
     let postgres = Postgres::new(directory)?;
-    let data = here.join("postgres");
-    fs::create_dir(&data)?;
-    chown(&data, Some(postgres.user.uid), Some(postgres.user.gid))?;
-    postgres.run("initdb", &["--auth=trust", "-D", &data.to_string_lossy()])?;
-    let mut server = postgres.serve(&data)?;
-    postgres.run("pgbench", &["--initialize", "--quiet"])?;
-    // Without `-n`, pgbench would first truncate `pgbench_history`.
-    let mut load = postgres.command("pgbench", &["-n", "--client=4", "--time=600", "--log"]);
-    let mut load = Process(load.stdout(Stdio::null()).stderr(Stdio::null()).spawn()?);
-    let done = || postgres.run("psql", &["-Atc", "select count(*) from pgbench_history"]);
-    wait::until("transactions", DATABASE_WRITTEN, || match done() {
-        Ok(count) if count.trim().parse().is_ok_and(|count: usize| count >= TRANSACTIONS) => Ok(()),
-        other => Err(format!("{other:?}")),
-    })?;
+    let (mut server, mut load) = postgres.start_under_load(&here.join("postgres"), TRANSACTIONS)?;
     server.0.kill()?;
     server.0.wait()?;
     // pgbench's clients lose their connections and exit.
     load.0.wait()?;
 
     let server = postgres.serve(&there.join("postgres"))?;
-    let balances = "select sum(abalance) = (select sum(bbalance) from pgbench_branches)
-        and sum(abalance) = (select sum(delta) from pgbench_history) from pgbench_accounts";
-    ensure!(postgres.run("psql", &["-Atc", balances])? == "t\n");
-    let kept = postgres.run("psql", &["-Atc", "select count(*) from pgbench_history"])?;
-    let kept: usize = kept.trim().parse()?;
+    postgres.check_balances()?;
+    let kept = postgres.committed()?;
     let acknowledged = postgres.acknowledged()?;
     ensure!(
         acknowledged >= TRANSACTIONS && kept >= acknowledged,
@@ -331,73 +312,4 @@ fn recover_a_database(directory: &Path, here: &Path, there: &Path) -> Result<()>
     );
     drop(server);
     Ok(())
-}
-
-/// Runs PostgreSQL's programs as an unprivileged user, because they refuse to run as root.
-struct Postgres {
-    user: User,
-    programs: PathBuf,
-    /// Contains the socket and pgbench's logs, which have one line per acknowledged transaction.
-    directory: PathBuf,
-}
-
-impl Postgres {
-    fn new(directory: &Path) -> Result<Self> {
-        let versions = fs::read_dir("/usr/lib/postgresql").context("is PostgreSQL installed?")?;
-        let versions = versions.map(|version| Ok(version?.path())).collect::<Result<Vec<_>>>()?;
-        let programs = versions.into_iter().max().context("no version of PostgreSQL")?.join("bin");
-        let user = User::from_name("postgres")?.context("there is no user postgres")?;
-        let directory = directory.join("socket");
-        fs::create_dir(&directory)?;
-        chown(&directory, Some(user.uid), Some(user.gid))?;
-        Ok(Self { user, programs, directory })
-    }
-
-    fn command(&self, program: &str, args: &[&str]) -> Command {
-        let mut command = Command::new(self.programs.join(program));
-        command.args(args).current_dir(&self.directory).env("PGHOST", &self.directory);
-        command.env("PGDATABASE", "postgres");
-        command.uid(self.user.uid.as_raw()).gid(self.user.gid.as_raw());
-        command
-    }
-
-    fn run(&self, program: &str, args: &[&str]) -> Result<String> {
-        let output = self.command(program, args).output()?;
-        let said = String::from_utf8_lossy(&output.stderr);
-        ensure!(output.status.success(), "{program}: {}: {said}", output.status);
-        Ok(String::from_utf8_lossy(&output.stdout).into_owned())
-    }
-
-    /// Starts the server and waits until it responds. Leftovers of a killed server may briefly
-    /// prevent the start.
-    fn serve(&self, data: &Path) -> Result<Process> {
-        let (data, socket) = (data.to_string_lossy(), self.directory.to_string_lossy());
-        let start = || {
-            let mut server = self.command("postgres", &["-D", &data, "-k", &socket, "-h", ""]);
-            let log = File::options().create(true).append(true).open(self.directory.join("log"))?;
-            anyhow::Ok(Process(server.stdout(Stdio::null()).stderr(log).spawn()?))
-        };
-        let mut server = start()?;
-        wait::until("PostgreSQL to answer", DATABASE_UP, || {
-            if !matches!(server.0.try_wait(), Ok(None)) {
-                server = start().map_err(|error| error.to_string())?;
-            }
-            self.run("pg_isready", &[]).map_err(|error| error.to_string())
-        })?;
-        Ok(server)
-    }
-
-    fn acknowledged(&self) -> Result<usize> {
-        let mut lines = 0;
-        for entry in fs::read_dir(&self.directory)? {
-            let path = entry?.path();
-            if path
-                .file_name()
-                .is_some_and(|name| name.to_string_lossy().starts_with("pgbench_log"))
-            {
-                lines += fs::read_to_string(path)?.lines().count();
-            }
-        }
-        Ok(lines)
-    }
 }

@@ -1,6 +1,9 @@
 //! Snapshots and clones of file systems, through the CLI and real mounts.
 
 use std::fs;
+use std::os::unix::fs::FileExt;
+use std::path::Path;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Instant;
 
 use anyhow::{Result, ensure};
@@ -8,6 +11,7 @@ use curve_e2e::length::short_or_long;
 use curve_e2e::mount::Mount;
 use curve_e2e::node::Node;
 use curve_e2e::playground::{Directory, Playground};
+use curve_e2e::postgres::Postgres;
 use nix::sys::signal::Signal;
 
 /// `tree DIRECTORY` prints everything that a snapshot and a clone must keep.
@@ -33,7 +37,8 @@ const CREATE: &str = r#"
     refused 'expected 1 to 128 letters' $CURVE fs snapshot create data@a/b
     mkdir nothing; refused 'snapshot "two" does not exist' $CURVE fs mount data@two nothing
     holds '.exclusive_bytes == 0 and (.snapshots | map(.name)) == ["one"]' fs snapshot list data
-    echo changed >a/v/x; rm -r a/v/d?; echo new >a/v/new
+    # After a change of leader, the blocks of a removed file are freed only minutes later.
+    echo changed >a/v/x; truncate -s 0 a/v/d1/big; rm -r a/v/d?; echo new >a/v/new
 "#;
 
 const READ_AND_CLONE: &str = r#"
@@ -56,7 +61,10 @@ const READ_AND_CLONE: &str = r#"
     soon holds '.exclusive_bytes == 0 and .snapshots == []' fs snapshot list data
     soon refused 'Stale file handle' ls one/d3
     cksum <a/copy/d1/big | diff sum -; $CURVE fs check data
-    $CURVE tenant set team --size 1Mi; another() { $CURVE fs snapshot create data@$RANDOM; }
+    another() { $CURVE fs snapshot create data@$RANDOM; }
+    $CURVE tenant set team --snapshots 1; another; refused 'quota of snapshots' another
+    soon holds '.[] | select(.name == "team") | .used.snapshots == 1' tenant list
+    $CURVE tenant set team --snapshots 999 --size 1Mi
     soon refused "tenant's quota" another
 "#;
 
@@ -85,6 +93,37 @@ for n in itertools.takewhile(lambda _: not os.path.exists("stop"), itertools.cou
     $CURVE fs check data
 "#;
 
+/// Each transaction moves money between two of many pages, in one database with a rollback journal
+/// and in one with a write-ahead log.
+const SQLITE: &str = r#"
+    mkdir a/db; $CURVE fs quota data /db --size 1Gi; rm stop
+    python3 -c '
+import os, random, sqlite3
+all = [sqlite3.connect("a/db/" + mode, isolation_level=None) for mode in ["delete", "wal"]]
+for db, mode in zip(all, ["delete", "wal"]):
+    db.executescript(f"""pragma journal_mode = {mode}; create table log(n); create table t(money, pad);
+        with recursive n(i) as (select 1 union select i + 1 from n limit 99)
+        insert into t select 0, randomblob(3000) from n""")
+for n in range(1, 1 << 30):
+    for db in all:
+        db.executescript(f"""begin; insert into log values({n});
+            update t set money = money + 1 where rowid = {random.randint(1, 99)};
+            update t set money = money - 1 where rowid = {random.randint(1, 99)}; commit""")
+    with open("committed", "a") as file: file.write(f"{n}\n")
+    if os.path.exists("stop"): break
+' & writer=$!
+    trap 'touch stop' EXIT; soon test -s committed
+    for round in $(seq $ROUNDS); do
+        before=$(tail -n 1 committed); $CURVE fs snapshot create data@db /db; $CURVE fs clone data@db /db-$round
+        for mode in delete wal; do
+            check="pragma integrity_check; select sum(money) from t; select count(*) >= $before from log"
+            test "$(sqlite3 a/db-$round/$mode "$check" | xargs)" = 'ok 0 1'
+        done
+        $CURVE fs snapshot delete data@db
+    done
+    touch stop; wait $writer
+"#;
+
 #[test]
 fn a_snapshot_stays_the_same_until_it_is_deleted_and_its_clone_outlives_it() -> Result<()> {
     let directory = Directory::create("file-snapshots")?;
@@ -96,6 +135,7 @@ fn a_snapshot_stays_the_same_until_it_is_deleted_and_its_clone_outlives_it() -> 
     let snapshot = Mount::new(&playground, "data@one", directory.path.join("one"))?;
     let rounds = format!("ROUNDS={}\n", short_or_long(2, 30));
     directory.bash(&[&rounds, UNDER_LOAD].concat())?;
+    directory.bash(&[&rounds, SQLITE].concat())?;
     directory.bash(&[&rounds, TREE, READ_AND_CLONE].concat())?;
     [snapshot, mount].into_iter().try_for_each(Mount::unmount)?;
     playground.stop()
@@ -128,13 +168,45 @@ fn an_agent_serves_a_snapshot_beside_the_current_files_across_a_crash() -> Resul
 
 #[test]
 #[ignore = "long"]
-fn a_snapshot_of_100_000_files_takes_under_two_seconds() -> Result<()> {
+fn postgres_recovers_from_snapshots_that_were_taken_under_load() -> Result<()> {
+    let directory = Directory::create("postgres-snapshot")?;
+    let playground = Playground::start_with_files(&directory)?;
+    directory.bash("$CURVE fs create data")?;
+    let mount = Mount::new(&playground, "data", directory.path.join("a"))?;
+    directory.bash("mkdir a/v; $CURVE fs quota data /v --size 1Gi")?;
+    let postgres = Postgres::new(&directory.path)?;
+    let (mut server, mut load) = postgres.start_under_load(&mount.at.join("v/data"), 100)?;
+    let mut committed = Vec::new();
+    for round in 0..5 {
+        committed.push(postgres.committed()?);
+        directory.bash(&format!("$CURVE fs snapshot create data@{round} /v; sleep 1"))?;
+    }
+    server.0.kill()?;
+    server.0.wait()?;
+    load.0.wait()?;
+    for (round, before) in committed.into_iter().enumerate() {
+        directory.bash(&format!("$CURVE fs clone data@{round} /{round}"))?;
+        let _server = postgres.serve(&mount.at.join(format!("{round}/data")))?;
+        postgres.check_balances()?;
+        let kept = postgres.committed()?;
+        ensure!(kept >= before, "snapshot {round} has {kept} of {before} transactions");
+    }
+    playground.curve(&["fs", "check", "data"])?;
+    drop(mount);
+    playground.stop()
+}
+
+/// Prints the figures of docs/performance.md. Clones double the tree, which is quicker than `touch`.
+#[test]
+#[ignore = "long"]
+fn a_snapshot_of_a_million_files_takes_under_two_seconds() -> Result<()> {
     const FILL: &str = r#"
         mkdir a/v; $CURVE fs quota data /v --size 1Gi
-        for n in $(seq 100); do mkdir a/v/$n; (cd a/v/$n; seq 999 | xargs touch); done
+        for n in $(seq 20); do mkdir a/v/$n; (cd a/v/$n; seq 780 | xargs touch); done
+        for n in 1 2 3; do $CURVE fs snapshot create data@$n /v; $CURVE fs clone data@$n /v/copy-$n; done
     "#;
     let directory = Directory::create("large-file-snapshot")?;
-    let playground = Playground::start_with_files(&directory)?;
+    let playground = Playground::start_with_bucket(&directory)?;
     directory.bash("$CURVE fs create data")?;
     let mount = Mount::new(&playground, "data", directory.path.join("a"))?;
     directory.bash(FILL)?;
@@ -142,11 +214,43 @@ fn a_snapshot_of_100_000_files_takes_under_two_seconds() -> Result<()> {
         let began = Instant::now();
         directory.bash(script).map(|_| began.elapsed().as_secs_f64())
     };
-    let snapshot = timed("$CURVE fs snapshot create data@one /v")?;
-    let clone = timed("holds '.files == 100000' fs clone data@one /copy")?;
-    println!("snapshot in {snapshot:.2} s; clone at {:.0} files per second", 100_000.0 / clone);
-    ensure!(snapshot < 2.0, "the snapshot took {snapshot} s");
-    directory.bash("$CURVE fs check data")?;
+    for round in 4..=7 {
+        let files = directory.bash("$CURVE fs quota data /v -o json | jq .files")?;
+        let files: f64 = files.trim().parse()?;
+        let create = format!("$CURVE fs snapshot create data@{round} /v");
+        let (snapshot, pause) = with_longest_pause(&mount.at.join("v/busy"), || timed(&create))?;
+        println!("{files} files: snapshot in {snapshot:.2} s, writes paused for {pause:.2} s");
+        ensure!(snapshot < 2.0 && pause < 1.0, "the snapshot took too long");
+        if round < 7 {
+            let clone = timed(&format!("$CURVE fs clone data@{round} /v/copy-{round}"))?;
+            println!("{files} files: clone at {:.0} files per second", files / clone);
+        }
+    }
+    let first = timed("$CURVE fs metadata-copies data --now")?;
+    let second = timed("touch a/v/1/1; $CURVE fs metadata-copies data --now")?;
+    let restore = timed("$CURVE fs restore other --from data")?;
+    println!("metadata copy in {first:.1} s, the next in {second:.1} s, restore in {restore:.1} s");
+    directory.bash("$CURVE fs check other --metadata-only")?;
     mount.unmount()?;
     playground.stop()
+}
+
+/// Commits changes of a file beside `work`. Also returns the seconds of the slowest one.
+fn with_longest_pause<T>(path: &Path, work: impl FnOnce() -> Result<T>) -> Result<(T, f64)> {
+    let (file, is_over) = (fs::File::create(path)?, AtomicBool::new(false));
+    std::thread::scope(|scope| {
+        let writer = scope.spawn(|| {
+            let mut longest = 0.0_f64;
+            while !is_over.load(Ordering::Relaxed) {
+                let began = Instant::now();
+                file.write_all_at(b"x", 0)?;
+                file.sync_all()?;
+                longest = longest.max(began.elapsed().as_secs_f64());
+            }
+            anyhow::Ok(longest)
+        });
+        let done = work();
+        is_over.store(true, Ordering::Relaxed);
+        Ok((done?, writer.join().expect("no panic")?))
+    })
 }

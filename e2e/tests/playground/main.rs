@@ -24,6 +24,7 @@ mod kernel;
 mod kills;
 mod lifecycle;
 mod local_reads;
+mod metadata_copies;
 mod metaservers;
 mod metrics;
 mod monitoring;

@@ -64,6 +64,22 @@ const LINKS_AND_OPEN_FILES: &str = r#"
     $CURVE fs check data
 "#;
 
+/// The purge goes by the names of the batches.
+const WRONG_CLOCK: &str = r#"
+    cc -shared -fPIC -o ahead.so -x c - <<<'#include <sys/syscall.h>
+        #include <time.h>
+        #include <unistd.h>
+        int clock_gettime(clockid_t clock, struct timespec *time) {
+            int result = syscall(SYS_clock_gettime, clock, time);
+            if (clock == CLOCK_REALTIME) time->tv_sec += 3 * 86400;
+            return result;
+        }'
+    mkdir c; LD_PRELOAD=$PWD/ahead.so $CURVE fs mount data c --background --log-file c.log
+    trap '$CURVE fs umount c' EXIT
+    mkdir a/z; $CURVE fs quota data /z --files 9; touch a/z/file; rm c/z/file
+    test "$(ls a/z/.curve-trash)" \< $(date -ud tomorrow +%FT%H)
+"#;
+
 #[test]
 fn a_restore_undoes_the_latest_removal_with_quotas_and_links() -> Result<()> {
     let directory = Directory::create("trash")?;
@@ -71,7 +87,7 @@ fn a_restore_undoes_the_latest_removal_with_quotas_and_links() -> Result<()> {
     directory.bash("$CURVE fs create data --pool default; $CURVE fs trash set data --on-delete")?;
     let [a, b] = ["a", "b"].map(|at| Mount::new(&playground, "data", directory.path.join(at)));
     let mounts = [a?, b?];
-    for script in [LATEST_REMOVAL, QUOTAS, LINKS_AND_OPEN_FILES] {
+    for script in [LATEST_REMOVAL, QUOTAS, LINKS_AND_OPEN_FILES, WRONG_CLOCK] {
         directory.bash(script)?;
     }
     mounts.into_iter().try_for_each(Mount::unmount)?;

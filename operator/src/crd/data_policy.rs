@@ -1,4 +1,4 @@
-//! The parts of a `CurveFileSystem` about its shared cache, lifecycle rules and trash.
+//! The parts of a `CurveFileSystem` about its shared cache, lifecycle rules, trash and metadata copies.
 
 use curve_types::DURATION_PATTERN;
 use kube::KubeSchema;
@@ -78,4 +78,37 @@ pub struct FileTrash {
     /// `rm` moves files to the trash too.
     #[serde(default)]
     pub on_delete: bool,
+}
+
+/// Copies of the metadata in the bucket, from which any cluster can restore the file system.
+#[derive(KubeSchema, Clone, Debug, Default, Deserialize, Serialize, PartialEq)]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
+pub struct MetadataCopies {
+    /// The time between copies, or `"off"`, which deletes all copies. Defaults to `1h`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(length(max = 32), regex(pattern = format!("^([Oo]ff)$|{DURATION_PATTERN}")))]
+    pub every: Option<String>,
+    /// The number of copies to keep, each with the blocks of its files. Defaults to 24, or to 2 with
+    /// a pool.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "Option<i32>", range(min = 1, max = 1000))]
+    pub keep: Option<u32>,
+}
+
+/// The metadata copy in `data.s3` that a file system starts from.
+#[derive(KubeSchema, Clone, Debug, Default, Deserialize, Serialize, PartialEq)]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
+pub struct FileRestore {
+    /// Name or id of the file system that made the copies. Defaults to the name of this object.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    #[schemars(length(max = 128))]
+    pub from: String,
+    /// Number of the copy. Defaults to the newest.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "Option<i64>", range(min = 1))]
+    pub copy: Option<u64>,
+    /// Become the owner of the objects, and so writable. This deletes all other copies, and makes
+    /// the previous owner read-only for good. It can be set later, and cannot be undone.
+    #[serde(default)]
+    pub take_over: bool,
 }

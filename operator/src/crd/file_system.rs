@@ -1,11 +1,11 @@
 //! `CurveFileSystem`: a shared file system of a cluster.
 
-use k8s_openapi::apimachinery::pkg::apis::meta::v1::Condition;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
 use kube::{CustomResource, KubeSchema};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::data_policy::{CachePool, FileLifecycle, FileTrash};
+use super::data_policy::{CachePool, FileLifecycle, FileRestore, FileTrash, MetadataCopies};
 use super::quantity::at_least;
 use super::{DeletionPolicy, Phase, Quantity};
 
@@ -28,6 +28,7 @@ const MOUNT_OPTION: &str =
     printcolumn(name = "DATA", type_ = "string", json_path = ".status.data"),
     printcolumn(name = "FREE", type_ = "string", json_path = ".status.free"),
     printcolumn(name = "MOUNTS", type_ = "integer", json_path = ".status.mounts"),
+    printcolumn(name = "METADATA COPY", type_ = "date", json_path = ".status.lastMetadataCopy", priority = 1),
     printcolumn(name = "AGE", type_ = "date", json_path = ".metadata.creationTimestamp"),
     validation = Rule::new(
         "self.metadata.name.size() <= 40 && \
@@ -43,6 +44,8 @@ const MOUNT_OPTION: &str =
          (has(oldSelf.data.pool) ? oldSelf.data.pool : has(oldSelf.data.s3) ? '' : 'default')"
     )
         .message("cluster and data are immutable, except that s3 can be added beside pool"),
+    validation = Rule::new("!has(self.restore) || (has(self.data.s3) && !has(self.data.pool))")
+        .message("restore needs data.s3, and no data.pool"),
     validation = at_least("quota", 1).message("quota must be 1Mi or more"),
 )]
 pub struct CurveFileSystemSpec {
@@ -69,6 +72,13 @@ pub struct CurveFileSystemSpec {
     /// Keeps expired files for a time, and optionally removed ones.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub trash: Option<FileTrash>,
+    /// Copies of the metadata in the bucket. If unset, the schedule is unchanged; a file system that
+    /// is created with a bucket makes one every hour.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub metadata_copies: Option<MetadataCopies>,
+    /// Creates the file system from a metadata copy in the bucket, read-only by default.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub restore: Option<FileRestore>,
     /// The CurveTenant whose namespaces may use the file system. If unset, the owner is unchanged; at
     /// first that is `default`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -224,6 +234,9 @@ pub struct CurveFileSystemStatus {
     /// The result of the last run of the lifecycle rules.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub lifecycle: String,
+    /// The instant that the last metadata copy in the bucket shows.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub last_metadata_copy: Option<Time>,
     /// Number of nodes that have the file system mounted.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(with = "Option<i32>")]
@@ -231,7 +244,8 @@ pub struct CurveFileSystemStatus {
     /// Generation of the spec that this status describes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub observed_generation: Option<i64>,
-    /// Conditions of type Ready, QuotaSet and, with a shared cache, rules or a trash, PolicySet.
+    /// Conditions of type Ready and QuotaSet; PolicySet with a shared cache, rules, a trash or a
+    /// schedule of copies; MetadataCopied while it makes copies; Writable after a restore.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(extend(
         "x-kubernetes-list-type" = "map",

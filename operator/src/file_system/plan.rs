@@ -24,6 +24,8 @@ pub enum Outcome {
         /// Why the shared cache, the lifecycle rules or the trash could not be set.
         refused_policy: Option<String>,
     },
+    /// It exists, but cannot be used until its restore is complete.
+    Restoring(Box<FileSystem>),
     Deleted,
 }
 
@@ -115,6 +117,10 @@ pub fn summarize(
         Outcome::Deleted => {
             (Phase::Deleting, ConditionState::no("Deleted", "the file system is deleted"))
         }
+        Outcome::Restoring(found) => {
+            (status.id, status.data) = (id(found), FileStore::of(found).to_string());
+            super::copies::restore_state(found)
+        }
         Outcome::Created { found, refused_quota, .. } => {
             let nodes: BTreeSet<&str> =
                 found.mounts.iter().map(|mount| mount.node.as_str()).collect();
@@ -144,6 +150,7 @@ pub fn summarize(
     }
     if let Outcome::Created { found, refused_policy, .. } = outcome {
         super::policy::summarize(file_system, found, refused_policy.as_deref(), &mut status, now);
+        super::copies::summarize(found, generation, &mut status, now);
     }
     status
 }

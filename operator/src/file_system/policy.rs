@@ -1,10 +1,12 @@
-//! Applies the shared cache, the lifecycle rules and the trash of a CurveFileSystem.
+//! Applies the shared cache, the lifecycle rules, the trash and the schedule of metadata copies of a
+//! CurveFileSystem.
 
 use curve_wire::policy::{RuleText, parse_age};
 use curve_wire::proto::policy_change::Kind as Change;
 use curve_wire::proto::{DataPolicy, FileSystem, Lifecycle, SharedCache, Trash};
 use k8s_openapi::jiff::Timestamp;
 
+use super::copies::plan_schedule;
 use crate::api::{ApiError, Target};
 use crate::condition::{ConditionState, set_condition};
 use crate::context::Context;
@@ -20,9 +22,12 @@ pub async fn apply(
     context: &Context,
 ) -> Result<Option<String>, ApiError> {
     let (policy, mut refusal) = (found.policy.clone().unwrap_or_default(), None);
-    for planned in
-        [plan_trash(spec, &policy), plan_lifecycle(spec, &policy), plan_cache(spec, &policy)]
-    {
+    for planned in [
+        plan_trash(spec, &policy),
+        plan_lifecycle(spec, &policy),
+        plan_cache(spec, &policy),
+        plan_schedule(spec, found),
+    ] {
         let done = match planned {
             // Files must not expire to a trash that keeps them for less than was asked.
             Ok(Some(Change::Lifecycle(new)))
@@ -100,7 +105,11 @@ pub fn summarize(
     let has_cache = spec.cache.as_ref().is_some_and(|cache| cache.pool.is_some());
     let state = match refusal {
         Some(reason) => ConditionState::no("Refused", reason),
-        None if has_cache || spec.lifecycle.is_some() || spec.trash.is_some() => {
+        None if has_cache
+            || spec.lifecycle.is_some()
+            || spec.trash.is_some()
+            || spec.metadata_copies.is_some() =>
+        {
             ConditionState::yes("Set", "as in the spec")
         }
         None => return status.conditions.retain(|condition| condition.type_ != CONDITION),

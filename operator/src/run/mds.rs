@@ -164,6 +164,14 @@ impl ClusterApi for MdsConnections {
         }
     }
 
+    async fn restore_file_system(
+        &self,
+        target: &Target,
+        request: proto::RestoreFileSystemRequest,
+    ) -> Result<proto::FileSystem, ApiError> {
+        self.client(target)?.restore_file_system(request).await.map_err(to_api_error)
+    }
+
     async fn file_system(
         &self,
         target: &Target,

@@ -130,9 +130,10 @@ impl AgentError {
             Self::Open(error) | Self::Size(error) => block_code(error),
             Self::Files(error) | Self::Directory { source: error, .. } => match error {
                 FsError::Refused(libc::ENOENT | libc::ENOTDIR) => Code::NotFound,
-                FsError::Refused(_) | FsError::Lost { .. } | FsError::NoRoomForPins => {
-                    Code::Internal
-                }
+                FsError::Refused(_)
+                | FsError::Lost { .. }
+                | FsError::LostMetadata(_)
+                | FsError::NoRoomForPins => Code::Internal,
                 FsError::Bucket(_) => Code::Unavailable,
                 FsError::Block(error) => block_code(error),
                 FsError::Mds(error) => mds_code(error),

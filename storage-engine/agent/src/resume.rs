@@ -70,7 +70,7 @@ pub(crate) fn check_format(state: &[u8], known: u64) -> Result<(), String> {
 #[serde(untagged)]
 pub(crate) enum AnyKept {
     Volume(Kept),
-    Files(KeptFiles),
+    Files(Box<KeptFiles>),
     Mount(KeptMount),
 }
 
@@ -97,7 +97,7 @@ impl AllKept {
             AnyKept::Mount(kept) => self.mounts.push((kept, device)),
             AnyKept::Files(kept) => {
                 FileSystem::uncommitted_in(&device).map_err(|error| error.to_string())?;
-                self.files.push((kept, device));
+                self.files.push((*kept, device));
             }
         }
         Ok(())

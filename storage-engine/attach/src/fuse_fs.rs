@@ -132,7 +132,8 @@ impl Mount {
         mount_point: &Path,
         allows_idmap: bool,
     ) -> io::Result<Session> {
-        let flags = self.options.flags();
+        let options = if self.fs.is_read_only() { self.options.read_only() } else { self.options };
+        let flags = options.flags();
         // A lock in a snapshot must not conflict with those of the current file.
         let serves_locks = !self.fs.is_snapshot();
         let options = MountOptions {
@@ -189,7 +190,7 @@ fn to_errno(fs: &FileSystem, inode: u64, error: FsError) -> Errno {
             tracing::warn!(file_system = %id(), inode, %error, "MDS request failed");
             Errno::EIO
         }
-        FsError::Lost { .. } => Errno::EIO,
+        FsError::Lost { .. } | FsError::LostMetadata(_) => Errno::EIO,
         FsError::NoRoomForPins => Errno::ENOSPC,
     }
 }

@@ -85,7 +85,7 @@ impl Probe {
         self.step(WRITE, deadline, bucket.put(PROBE_BLOCK, Bytes::from_static(PROBE_DATA))).await?;
         let found = self.read_and_list(deadline).await;
         let deadline = Instant::now() + DELETE_TIMEOUT;
-        found.and(self.step(DELETE, deadline, bucket.delete(PROBE_BLOCK)).await)
+        found.and(self.step(DELETE, deadline, bucket.remove(&bucket.object(PROBE_BLOCK))).await)
     }
 
     async fn read_and_list(&self, deadline: Instant) -> Result<(), BucketError> {

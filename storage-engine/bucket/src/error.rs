@@ -23,6 +23,12 @@ pub enum BucketError {
     Silent { bucket: String, after: Duration },
     #[error("object {object} is corrupt: checksum mismatch or truncated")]
     Damaged { object: Path },
+    #[error("object {object} is missing")]
+    Missing { object: Path },
+    #[error("object {object} has format {format}: read it with a newer version of Curve")]
+    Format { object: Path, format: u32 },
+    #[error("another file system has taken over the objects under {root}")]
+    Displaced { root: Path },
     #[error("object {object} is in an archive storage class: restore it in S3 first")]
     Archived { object: Path },
     /// A step of the bucket check failed.

@@ -6,10 +6,13 @@
 mod cache;
 mod check;
 mod connection;
+mod copies;
+mod envelope;
 mod error;
 mod layout;
 mod metrics;
 mod objects;
+mod ownership;
 mod settings;
 #[cfg(test)]
 mod tests;
@@ -32,11 +35,13 @@ use object_store::{Error, ObjectMeta, ObjectStore, ObjectStoreExt, PutPayload};
 pub use self::cache::{DiskCache, DiskCacheOptions};
 pub use self::connection::simulate;
 use self::connection::{Connector, Environment};
+pub use self::copies::{Copies, find_copies};
 pub use self::error::BucketError;
 use self::error::{is_absent, is_misdirected_listing, is_transient, reason};
 pub use self::layout::Layout;
 pub use self::metrics::{BucketMetrics, RequestMetrics};
 pub use self::objects::{Object, Objects};
+use self::ownership::{OWNER, Ownership};
 use self::settings::{Settings, bad_certificates};
 pub use self::settings::{trim_access, trim_location};
 
@@ -59,7 +64,10 @@ pub struct Bucket {
     /// The common prefix of its objects.
     root: Path,
     layout: Layout,
+    /// The id in the names and checksums of the objects. After a restore, it is that of the
+    /// original file system.
     file_system: VolumeId,
+    ownership: Ownership,
     /// The endpoint, if it may itself be the URL of a bucket. Version 0.1.0 accepted that, and then
     /// stored the objects in that bucket, with `name` as their first prefix.
     nested: Option<String>,
@@ -78,7 +86,10 @@ impl Bucket {
     ) -> Result<Self, BucketError> {
         let settings = Settings::of_stored(at)?;
         let environment = Environment { metrics, ..Environment::of_process() };
-        Self::connect(settings, &environment, &file_system.to_string(), file_system, RETRY_TIMEOUT)
+        let origin = at.origin[..].try_into().map_or(file_system, VolumeId::from_bytes);
+        let bucket =
+            Self::connect(settings, &environment, &origin.to_string(), origin, RETRY_TIMEOUT)?;
+        Ok(Self { ownership: Ownership::new(file_system, origin), ..bucket })
     }
 
     fn connect(
@@ -104,6 +115,7 @@ impl Bucket {
             root: prefix.join(directory),
             layout,
             file_system,
+            ownership: Ownership::new(file_system, file_system),
             nested: (layout == Layout::Flat).then_some(endpoint),
         })
     }
@@ -218,19 +230,58 @@ impl Bucket {
         Err(BucketError::Damaged { object })
     }
 
-    /// Succeeds if the block is absent.
+    /// Succeeds if the block is absent. Leaves it alone if another file system owns the objects.
     pub async fn delete(&self, block: u64) -> Result<(), BucketError> {
-        self.ignore_absent(self.store.delete(&self.object(block)).await)
+        self.remove_if_owner(&self.object(block)).await
     }
 
-    /// Deletes all objects of the file system.
+    /// Deletes all objects of the file system, unless another one owns them.
     pub async fn delete_all(&self) -> Result<(), BucketError> {
-        let found = self.list().await?;
+        if !self.is_owner().await? {
+            return Ok(());
+        }
+        // No restore must find a copy whose blocks are gone. A nested bucket has no copies.
+        let copies = self.copies();
+        for number in copies.numbers().await.unwrap_or_default() {
+            copies.delete(number).await?;
+        }
+        let (found, owner) = (self.list().await?, &self.objects().path(OWNER));
         // Not `delete_stream`: it preserves order, so one slow response would stall the rest.
         let delete = |object: ObjectMeta| async move {
-            self.ignore_absent(self.store.delete(&object.location).await)
+            match object.location == *owner {
+                true => Ok(()),
+                false => self.remove_if_owner(&object.location).await,
+            }
         };
-        found.try_for_each_concurrent(REQUESTS_MAX, delete).await
+        found.try_for_each_concurrent(REQUESTS_MAX, delete).await?;
+        self.remove_if_owner(owner).await
+    }
+
+    async fn remove_if_owner(&self, object: &Path) -> Result<(), BucketError> {
+        if self.is_owner().await? { self.remove(object).await } else { Ok(()) }
+    }
+
+    async fn remove(&self, object: &Path) -> Result<(), BucketError> {
+        self.ignore_absent(self.store.delete(object).await)
+    }
+
+    /// Whether this file system may delete objects, as of a few seconds ago.
+    pub async fn is_owner(&self) -> Result<bool, BucketError> {
+        self.ownership.check(&self.objects()).await
+    }
+
+    /// Makes this file system the owner. Returns the first block number that it may use: far above
+    /// `unused`, and above those of every earlier owner. Idempotent.
+    pub async fn take_over(&self, unused: u64) -> Result<u64, BucketError> {
+        self.ownership.take(&self.objects(), unused).await
+    }
+
+    pub fn copies(&self) -> Copies<'_> {
+        Copies::new(self)
+    }
+
+    fn objects(&self) -> Objects {
+        Objects::under(self.name.clone(), self.store.clone(), self.root.clone())
     }
 
     /// Lists leaked blocks, which are unneeded and at least `age` old, with their object sizes.

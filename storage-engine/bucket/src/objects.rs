@@ -1,4 +1,4 @@
-//! Whole objects by key, for backups. The caller verifies what it reads.
+//! Whole objects by key, for backups and metadata copies. The caller verifies what it reads.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -56,8 +56,12 @@ impl Objects {
     }
 
     pub fn new(store: Arc<dyn ObjectStore>) -> Self {
-        let (bucket, checksumming) = (store.to_string(), store.clone());
-        Self { bucket, store, checksumming, needs_checksums: Arc::default(), root: Path::default() }
+        Self::under(store.to_string(), store, Path::default())
+    }
+
+    pub(crate) fn under(bucket: String, store: Arc<dyn ObjectStore>, root: Path) -> Self {
+        let checksumming = store.clone();
+        Self { bucket, store, checksumming, needs_checksums: Arc::default(), root }
     }
 
     pub fn directory(&self, key: &str) -> Self {

@@ -16,7 +16,7 @@ use curve_wire::file::MOVED_BLOCK;
 use curve_wire::proto;
 
 pub use self::cache_volume::{CACHE_TIMEOUT, CacheAttachment, CacheVolume, stored_len};
-use self::open_bucket::OpenBucket;
+pub use self::open_bucket::OpenBucket;
 use self::pool_volume::PoolVolume;
 use crate::error::{FsError, malformed};
 use crate::volume::{end_session, volume_id};

@@ -26,6 +26,11 @@ pub enum FsError {
     Lost { names: u64, files: u64 },
     #[error("the data is pinned, but the shared cache is full: enlarge it, or remove a warm-up")]
     NoRoomForPins,
+    #[error(
+        "the bucket has metadata copy {0}, of which the metaservers know nothing: they have lost \
+         records; restore it with `curve fs restore`, or turn copies off to delete it"
+    )]
+    LostMetadata(u64),
 }
 
 impl FsError {
@@ -39,7 +44,8 @@ impl FsError {
         match self {
             Self::Refused(errno) => *errno,
             Self::Block(BlockError::NoSpace) | Self::NoRoomForPins => libc::ENOSPC,
-            Self::Block(_) | Self::Bucket(_) | Self::Mds(_) | Self::Lost { .. } => libc::EIO,
+            Self::Block(_) | Self::Bucket(_) | Self::Mds(_) => libc::EIO,
+            Self::Lost { .. } | Self::LostMetadata(_) => libc::EIO,
         }
     }
 }

@@ -3,6 +3,7 @@
 
 mod block_check;
 mod compaction;
+mod copies;
 mod fsck;
 mod gc;
 mod gc_scan;

@@ -175,6 +175,11 @@ impl FileSystem {
         self.shared.attachment.snapshot.is_some()
     }
 
+    /// Whether nothing can be written: this is a snapshot, or another file system owns the objects.
+    pub fn is_read_only(&self) -> bool {
+        self.is_snapshot() || self.shared.session.placement.is_read_only()
+    }
+
     /// The top directory. That of a snapshot is the directory that it was taken of.
     pub fn root(&self) -> Ino {
         self.shared.attachment.snapshot.as_ref().map_or(Ino::ROOT, |snapshot| snapshot.root)

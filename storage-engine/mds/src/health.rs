@@ -73,6 +73,8 @@ pub fn cluster_status(view: ClusterView<'_>, members: &[Member]) -> proto::Clust
     // The administrator chose these, so they leave the health alone and block no rollout.
     messages.extend(single_host_message(state));
     messages.extend(risks.notes.messages());
+    // No rollout can mend a bucket, so these do not block one either.
+    messages.extend(copy_messages(state));
     proto::ClusterStatus {
         cluster_name: state.cluster.as_ref().map(|c| c.name.clone()).unwrap_or_default(),
         cluster_id: state.cluster.as_ref().map(|c| c.id.to_wire()).unwrap_or_default(),
@@ -99,6 +101,18 @@ pub fn cluster_status(view: ClusterView<'_>, members: &[Member]) -> proto::Clust
         scrub_window_secs,
         features: Some(feature_level::status(view, members)),
     }
+}
+
+/// The file systems whose metadata is no longer copied to their bucket.
+fn copy_messages(state: &State) -> impl Iterator<Item = String> {
+    state.volumes.file_systems_after("").filter_map(|(_, volume)| {
+        let (name, policy) = (&volume.name, volume.policy()?);
+        if policy.is_displaced {
+            return Some(format!("file system {name} is read-only: a restore has taken it over"));
+        }
+        let error = &policy.copy_status.as_ref()?.error;
+        (!error.is_empty()).then(|| format!("file system {name} cannot copy its metadata: {error}"))
+    })
 }
 
 fn paused(state: &State) -> Vec<String> {

@@ -46,7 +46,7 @@ macro_rules! twins {
     };
 }
 
-twins!(Bucket { name, endpoint, region, prefix, access_key, secret_key, layout }, options);
+twins!(Bucket { name, endpoint, region, prefix, access_key, secret_key, layout, origin }, options);
 twins!(BucketOptions {
     virtual_hosted,
     ca_certificates,

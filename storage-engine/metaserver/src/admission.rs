@@ -48,6 +48,7 @@ fn refused_from(kind: &Kind) -> Option<RecordsFill> {
         | Kind::CopyRange(_)
         | Kind::BeginSnapshot
         | Kind::CloneFiles(_)
+        | Kind::ImportRecords(_)
         | Kind::Delegate(_) => Some(RecordsFill::Full),
         // `write` has accepted this data already, and its block map is small.
         Kind::Write(_) | Kind::AdmitCached(_) => Some(RecordsFill::Exhausted),

@@ -340,8 +340,11 @@ pub fn shared_blocks(
     count_max: usize,
 ) -> Result<Vec<SharedBlock>, Abort> {
     let found = Transaction::new(records).range::<Shared>(shared_key(records.partition(), from));
-    let listed =
-        |(block, shared): (u64, Shared)| SharedBlock { block, snapshot_len: shared.version_len };
+    let listed = |(block, shared): (u64, Shared)| SharedBlock {
+        block,
+        snapshot_len: shared.version_len,
+        lender: shared.lender,
+    };
     found.take(count_max).map(|found| found.map(listed)).collect()
 }
 

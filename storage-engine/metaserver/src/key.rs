@@ -115,6 +115,8 @@ const VERSION: u8 = 27;
 const RETAINED: u8 = 28;
 /// Occurs only in a `VersionKey`.
 const CLONE_LINK: u8 = 29;
+/// Occurs only in a `VersionKey`.
+const CHANGED: u8 = 30;
 /// Cookie bits that distinguish colliding names.
 const SLOT_BITS: u32 = 3;
 /// Most names with the same hash in one directory.
@@ -160,7 +162,7 @@ impl VersionKey {
         Some(Self { ino: key.ino(), kind, number: key.number(), death })
     }
 
-    /// The key of a `Quota` that has only the enclosing quota of a removed one.
+    /// The key of a `Quota` that has the limits and the enclosing quota of a removed one.
     pub(crate) fn removed_quota(directory: Ino) -> Self {
         Self { ino: directory, kind: QUOTA, number: 0, death: 0 }
     }
@@ -168,6 +170,22 @@ impl VersionKey {
     /// The key of a file's `CloneLink` for the clone whose directory is `top`.
     pub(crate) fn clone_link(original: Ino, top: Ino) -> Self {
         Self { ino: original, kind: CLONE_LINK, number: top.0, death: 0 }
+    }
+
+    /// The key of the `Changed` record of a range of inodes, for the snapshot of an epoch.
+    pub(crate) fn changed(epoch: u64, range: u64) -> Self {
+        Self { ino: Ino(0), kind: CHANGED, number: epoch, death: range }
+    }
+
+    /// Inverse of `of`.
+    pub(crate) fn record(self) -> Option<Key> {
+        Some(match self.kind {
+            INODE => Key::Inode(self.ino),
+            XATTRS => Key::Xattrs(self.ino),
+            ENTRIES => Key::Entries(self.ino, NameHash(self.number)),
+            PART => Key::Part(self.ino, self.number),
+            _ => return None,
+        })
     }
 
     pub(crate) fn is_part(self) -> bool {
@@ -321,6 +339,14 @@ impl Key {
             out.extend_from_slice(&self.number().to_be_bytes());
         }
         out
+    }
+
+    /// Inverse of `encode`, for the kinds of records that snapshots show.
+    pub(crate) fn decode_shown(encoded: &[u8]) -> Option<Self> {
+        let (ino, rest) = encoded.split_first_chunk()?;
+        let (kind, rest) = rest.split_first()?;
+        let number = rest.first_chunk().map_or(0, |number| u64::from_be_bytes(*number));
+        VersionKey { ino: Ino(u64::from_be_bytes(*ino)), kind: *kind, number, death: 0 }.record()
     }
 
     /// The wire form in which a mount forwards a record to another partition.

@@ -10,7 +10,8 @@
 //! which partition stores a record. A command passes through `batch`, `two_phase` (with
 //! `record_locks`) and `mutation`, which dispatches to `namespace`, `content`, `blocks`, `quota`
 //! and the rest. `delegation` applies write-backs, and `query` and `read` serve queries.
-//! `snapshots` keeps the old versions of what all those write, and `clone` copies them.
+//! `snapshots` keeps the old versions of what all those write, and `clone` copies them. `export`
+//! and `import` take them to and from a metadata copy.
 
 mod acl;
 mod admission;
@@ -22,12 +23,14 @@ mod content;
 mod deadlocks;
 mod delegation;
 mod errno;
+mod export;
 mod fetch_claims;
 mod file_locks;
 mod fragmented;
 mod free_blocks;
 mod gc;
 mod grants;
+mod import;
 mod inline;
 mod key;
 mod leases;
@@ -54,10 +57,11 @@ mod trash;
 mod two_phase;
 
 pub use batch::{Outcome, execute_command};
-pub use blocks::{borrowed, garbage, reserved, shared};
+pub use blocks::{borrowed, garbage, reserved, shared, shared_blocks};
 pub use cache_index::{file_pins, list_cached};
 pub use content::slices;
 pub use errno::Errno;
+pub use export::export;
 pub use file_locks::{
     ABANDONED_LOCK_TIMEOUT_NS, LOCK_TIMEOUT_NS, conflicting_lock, time_for_lock, try_set,
 };
@@ -71,7 +75,8 @@ pub use quota::{mark_xattrs, quota_of, quota_share};
 pub use read::{attributes, list, look_up, parent, stored_attributes, target, xattr, xattr_names};
 pub use record_locks::RecordView;
 pub use server::{MetaServer, MetaServerOptions, run};
+pub use snapshots::changes::changed_ranges;
 pub use snapshots::view::SnapshotView;
 pub use snapshots::{UNNAMED_TIMEOUT_NS, due_snapshots, snapshot_bytes};
-pub use transaction::{Abort, Records, Versions, WriteSet};
+pub use transaction::{Abort, Records, Scan, Versions, WriteSet};
 pub use two_phase::unfinished;

@@ -18,7 +18,7 @@ use crate::{
     Errno, acl, blocks, content, delegation, file_locks, fragmented, grants, inline, orphans,
     quota, repair, two_phase,
 };
-use crate::{cache_index, trash};
+use crate::{cache_index, import, trash};
 
 /// Longest symbolic link target: Linux's `PATH_MAX` without the NUL.
 const TARGET_LEN_MAX: usize = 4095;
@@ -36,7 +36,10 @@ pub fn execute(
     file_locks::check_session(&t, next_ino.partition(), mutation.session)?;
     let is_bulk = matches!(
         mutation.kind,
-        Kind::DeleteOrphans(_) | Kind::DeleteClosed(_) | Kind::CloneFiles(_)
+        Kind::DeleteOrphans(_)
+            | Kind::DeleteClosed(_)
+            | Kind::CloneFiles(_)
+            | Kind::ImportRecords(_)
     );
     let output = dispatch(&mut t, mutation, next_ino)?;
     orphans::debug_assert_recorded(&t);
@@ -133,6 +136,10 @@ fn dispatch_snapshots(
         Kind::PurgeSnapshot(id) => purge::purge(t, now, id)?.into(),
         Kind::ReserveInodes => InodeNumbers { first: next_ino }.into(),
         Kind::CloneFiles(request) => Numbers(clone_files(t, now, request, next_ino)?).into(),
+        Kind::SkipNumbers(unused) => {
+            InodeNumbers { first: import::skip_numbers(t, unused, next_ino)? }.into()
+        }
+        Kind::ImportRecords(batch) => import::import(t, now, batch)?.into(),
         // Earlier layers handle batches and the steps of intents, wherever they are valid.
         _ => return Err(Errno::EINVAL.into()),
     })

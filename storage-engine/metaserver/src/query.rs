@@ -20,7 +20,7 @@ use crate::{
     orphans, orphans_among, parent, quota_of, quota_share, reserved, shared, slices,
     stored_attributes, target, unfinished, xattr, xattr_names,
 };
-use crate::{file_pins, list_cached, trash};
+use crate::{changed_ranges, export, file_pins, list_cached, trash};
 
 /// Slices per reply. A part is never split across replies.
 const SLICES_MAX: usize = 4096;
@@ -82,6 +82,8 @@ pub fn is_scan(query: &ReadOnly) -> bool {
                 | ReadOnly::SnapshotNamed(_)
                 | ReadOnly::DueSnapshots
                 | ReadOnly::Clock
+                | ReadOnly::ExportRecords(_)
+                | ReadOnly::ChangedRanges(_)
         )
 }
 
@@ -156,6 +158,11 @@ pub fn run_query(source: &Source<'_>, query: ReadOnly) -> Result<Reply, Abort> {
         ReadOnly::FilePins(inos) => Reply::FilePins(file_pins(view, &inos)?),
         ReadOnly::Snapshots(from) => Reply::Snapshots(catalog::list(view, from)?),
         ReadOnly::SnapshotNamed(name) => Reply::SnapshotNamed(catalog::named(view, &name)?),
+        ReadOnly::ExportRecords(range) => {
+            let next_ino = source.snapshot.next_inode().map_err(Abort::Read)?;
+            Reply::ExportRecords(export(source.snapshot, &range, next_ino)?)
+        }
+        ReadOnly::ChangedRanges(page) => Reply::ChangedRanges(changed_ranges(view, page)?),
         ReadOnly::Clock => Reply::Clock(now_ns()),
         ReadOnly::SnapshotIds(from) => Reply::SnapshotIds(snapshots::ids(view, from)?),
         ReadOnly::DueSnapshots => Reply::DueSnapshots(snapshots::due_snapshots(view, now_ns())?),

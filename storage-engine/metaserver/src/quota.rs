@@ -328,6 +328,12 @@ fn own_limits(share: &Quota) -> (u64, u64) {
         .map_or((share.bytes_max, share.inodes_max), |it| (it.own_bytes_max, it.own_inodes_max))
 }
 
+/// A share's own limits and its enclosing quota, without any usage.
+pub fn limits(share: &Quota) -> Quota {
+    let (bytes_max, inodes_max) = own_limits(share);
+    Quota { outer: share.outer, bytes_max, inodes_max, ..Quota::default() }
+}
+
 /// Deletes the quota of a removed directory and releases its usage from the enclosing quotas.
 pub fn remove(t: &mut Transaction<'_>, ino: Ino) -> Result<(), Abort> {
     let Some(shares) = Shares::of(t, ino)? else { return Ok(()) };

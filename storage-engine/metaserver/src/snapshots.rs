@@ -2,7 +2,8 @@
 //!
 //! Each cut starts a new *epoch* of the partition. `preserve` stamps records with the epoch of their
 //! last change, and saves a record's old *version* if a snapshot in its `scope` can see it. `view`
-//! reads a snapshot, `purge` frees the versions of a dropped one, and `catalog` keeps the names.
+//! reads a snapshot, `purge` frees the versions of a dropped one, `catalog` keeps the names, and
+//! `changes` tells a metadata copy what it must read again.
 //!
 //! A client takes a snapshot in these steps, each in all partitions before the next:
 //!
@@ -16,6 +17,7 @@
 //!    The root's partition is cut first: a drop that follows then also follows every `prepare`.
 
 pub mod catalog;
+pub mod changes;
 pub mod delegations;
 pub mod preserve;
 pub mod purge;
@@ -84,7 +86,7 @@ pub fn begin(t: &mut Transaction<'_>, now: i64, id: Ino) -> Result<(), Abort> {
 }
 
 pub fn prepare(t: &mut Transaction<'_>, now: i64, request: PrepareSnapshot) -> Result<(), Abort> {
-    let PrepareSnapshot { id, directory } = request;
+    let PrepareSnapshot { id, directory, tracks_changes } = request;
     let mut state = state(t)?;
     state.pending.retain(|pending| !pending.is_abandoned(now));
     let is_new = match t.get::<Snapshot>(key(t, id))? {
@@ -97,7 +99,13 @@ pub fn prepare(t: &mut Transaction<'_>, now: i64, request: PrepareSnapshot) -> R
     if !is_new || state.pending.len() >= PENDING_MAX {
         return Err(Errno::EAGAIN.into());
     }
-    state.pending.push(PendingSnapshot { id, directory, since_ns: now, is_frozen: false });
+    state.pending.push(PendingSnapshot {
+        id,
+        directory,
+        since_ns: now,
+        is_frozen: false,
+        tracks_changes,
+    });
     put_state(t, &state);
     Ok(())
 }
@@ -121,7 +129,8 @@ pub fn freeze(t: &mut Transaction<'_>, now: i64, id: u64) -> Result<Vec<u64>, Ab
 pub fn cut(t: &mut Transaction<'_>, id: u64) -> Result<(), Abort> {
     let mut state = state(t)?;
     let at = state.pending.iter().position(|pending| pending.id == id && pending.is_frozen);
-    let PendingSnapshot { directory, .. } = state.pending.remove(at.ok_or(Errno::EAGAIN)?);
+    let PendingSnapshot { directory, tracks_changes, .. } =
+        state.pending.remove(at.ok_or(Errno::EAGAIN)?);
     // No lock is granted during a freeze, so this one belongs to an unresolved intent.
     if !record_locks::all(t)?.is_empty() {
         return Err(Errno::EAGAIN.into());
@@ -135,6 +144,9 @@ pub fn cut(t: &mut Transaction<'_>, id: u64) -> Result<(), Abort> {
     }
     state.epoch += 1;
     state.count += 1;
+    if tracks_changes {
+        changes::track(&mut state);
+    }
     t.put(key(t, id), Some(&Snapshot { directory, epoch: state.epoch, ..Snapshot::default() }));
     scope::add(t, directory, state.epoch)?;
     put_state(t, &state);
@@ -150,6 +162,9 @@ pub fn drop_snapshot(t: &mut Transaction<'_>, id: u64) -> Result<(), Abort> {
     let Some(snapshot) = t.get::<Snapshot>(key(t, id))? else { return Ok(()) };
     if snapshot.names > 0 {
         return Err(Errno::EBUSY.into());
+    }
+    if state.tracking.extract_if(.., |epoch| *epoch == snapshot.epoch).count() > 0 {
+        put_state(t, &state);
     }
     scope::remove(t, snapshot.directory, snapshot.epoch)?;
     t.put(key(t, id), Some(&Snapshot { is_dropped: true, ..snapshot }));

@@ -53,7 +53,7 @@ use self::tree::{Batch, MEMTABLE_BYTES_MAX, Shared, Tree};
 use crate::blocks;
 use crate::key::{Key, VersionKey, of_partition};
 use crate::space::Space;
-use crate::transaction::{Abort, Records, Versions, WriteSet};
+use crate::transaction::{Abort, Records, Scan, Versions, WriteSet};
 
 const APPLIED: u8 = 0;
 const RECORD: u8 = 1;
@@ -560,6 +560,16 @@ impl Records for Partition {
             let version = VersionKey::decode(&key).ok_or_else(|| Abort::Read(malformed()))?;
             Ok((version, Bytes::from(record)))
         }))
+    }
+
+    fn scan(&self, from: Key) -> Scan<'_> {
+        let last = Key::Part(Ino::new(self.number, Ino::NUMBER_MAX), u64::MAX);
+        let [first, last] = [from, last].map(|it| key(RECORD, self.volume, &[&it.encode()]));
+        let found = self.snapshot.range(&self.records, first..=last).map(|found| {
+            let (key, record) = found.into_inner().map_err(|error| Abort::Read(io_error(error)))?;
+            Ok(Key::decode_shown(&key[17..]).map(|key| (key, Bytes::from(record))))
+        });
+        Box::new(found.filter_map(Result::transpose))
     }
 }
 

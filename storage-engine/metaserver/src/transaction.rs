@@ -57,7 +57,16 @@ pub trait Records {
     fn versions(&self, _first: VersionKey, _last: VersionKey) -> Versions<'_> {
         Box::new(std::iter::once(Err(Errno::EINVAL.into())))
     }
+
+    /// Iterates over the inodes, extended attributes, entries and parts from `from` on, in the order
+    /// of their encoded keys. Fails where records cannot be scanned.
+    fn scan(&self, _from: Key) -> Scan<'_> {
+        Box::new(std::iter::once(Err(Errno::EINVAL.into())))
+    }
 }
+
+/// Records of several inodes and kinds.
+pub type Scan<'a> = Box<dyn Iterator<Item = Result<(Key, Bytes), Abort>> + 'a>;
 
 /// Versions of records, in the order of their keys.
 pub type Versions<'a> = Box<dyn Iterator<Item = Result<(VersionKey, Bytes), Abort>> + 'a>;

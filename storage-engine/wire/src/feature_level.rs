@@ -68,6 +68,8 @@ pub enum Feature {
     LoggedTimeouts,
     /// File systems have snapshots and clones.
     FileSnapshots,
+    /// File systems store copies of their metadata in their buckets, and can be restored from them.
+    MetadataCopies,
 }
 
 impl Feature {
@@ -97,6 +99,7 @@ impl Feature {
             | Self::SavedManifests
             | Self::LoggedTimeouts
             | Self::FileSnapshots
+            | Self::MetadataCopies
             | Self::LifecycleCursor => 2,
         }
     }

@@ -1,6 +1,8 @@
 //! Parses and validates tenants and data policies, alike for the CLI, the operator and the MDS.
 //! Errors are messages for users.
 
+mod copies;
+
 use std::collections::BTreeSet;
 use std::fmt;
 use std::ops::RangeInclusive;

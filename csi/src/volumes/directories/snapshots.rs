@@ -6,6 +6,7 @@
 use curve_client::{BlockError, MdsClient};
 use curve_fs::{CloneRequest, FsError, MetadataClient, SnapshotError};
 use curve_types::{ByteSize, Ino, VolumeId};
+use curve_wire::file::COPY_SNAPSHOT_PREFIX;
 use curve_wire::proto::{FileQuota, FileSnapshot};
 use nix::libc;
 
@@ -20,12 +21,13 @@ impl From<SnapshotError> for VolumeError {
     fn from(error: SnapshotError) -> Self {
         let text = error.to_string();
         match error {
-            SnapshotError::Name(_) => Self::Invalid(text),
+            SnapshotError::Name(_) | SnapshotError::Reserved(_) => Self::Invalid(text),
             SnapshotError::NoDirectory(_) | SnapshotError::Missing(_) => Self::Missing(text),
             SnapshotError::Exists { .. } | SnapshotError::TargetExists(_) => Self::Exists(text),
             SnapshotError::Level | SnapshotError::NoQuota(_) => Self::Refused(text),
             SnapshotError::TooMany
             | SnapshotError::OverQuota
+            | SnapshotError::OverCount
             | SnapshotError::Failed(FsError::Refused(libc::ENOSPC)) => Self::Full(text),
             // Another controller has taken a clone over.
             SnapshotError::Unsettled
@@ -75,8 +77,11 @@ impl Attached {
     }
 
     pub async fn delete_snapshot(&self, name: &str) -> Result<(), FsError> {
-        // No handle may delete a name that a volume needs.
-        if self.0.snapshot(name).await?.is_some_and(|found| found.volume.is_empty()) {
+        // No handle may delete a name that a volume or a metadata copy needs.
+        let is_users = |found: FileSnapshot| {
+            found.volume.is_empty() && !found.name.starts_with(COPY_SNAPSHOT_PREFIX)
+        };
+        if self.0.snapshot(name).await?.is_some_and(is_users) {
             self.0.delete_snapshot(name).await?;
         }
         Ok(())

@@ -142,6 +142,14 @@ impl ClusterApi for Service {
         Ok(FileSystem::default())
     }
 
+    async fn restore_file_system(
+        &self,
+        _: &Target,
+        _: curve_wire::proto::RestoreFileSystemRequest,
+    ) -> Result<FileSystem, ApiError> {
+        Ok(FileSystem::default())
+    }
+
     async fn file_system(&self, _: &Target, _: &str) -> Result<FileSystem, ApiError> {
         Ok(FileSystem::default())
     }

@@ -11,7 +11,8 @@ use curve_wire::proto::{
     ListFileSystemsResponse, MountDefaults, SetMountDefaultsRequest,
 };
 use curve_wire::proto::{
-    ChangePolicyRequest, FileSystemJobs, ListJobsRequest, PolicyChange, policy_change,
+    ChangePolicyRequest, FileSystemJobs, ListCopiesRequest, ListJobsRequest, MetadataCopy,
+    PolicyChange, RestoreFileSystemRequest, policy_change,
 };
 
 use super::leader::ANSWER_BYTES_MAX;
@@ -85,6 +86,57 @@ impl MdsClient {
             MdsFileSystemClient::new(channel).create(request).await
         })
         .await
+    }
+
+    /// The metadata copies under a bucket's prefix: all of the file system whose name or id is
+    /// `source`, or the newest of each if that is empty.
+    pub async fn list_copies(
+        &self,
+        bucket: Bucket,
+        source: &str,
+    ) -> Result<Vec<MetadataCopy>, MdsError> {
+        let request = ListCopiesRequest { bucket: Some(bucket), source: source.to_owned() };
+        let reply = self.call_fencing("list copies", request, |channel, request| async move {
+            MdsFileSystemClient::new(channel).list_copies(request).await
+        });
+        Ok(reply.await?.copies)
+    }
+
+    /// Begins to restore a file system, whose policy then shows the progress. If it is that restore
+    /// already, updates its keys, and has it take the objects over if that is asked for.
+    pub async fn restore_file_system(
+        &self,
+        wanted: RestoreFileSystemRequest,
+    ) -> Result<FileSystem, MdsError> {
+        const STEP: &str = "restore file system";
+        let mut found = match self.get_file_system(&*wanted.name).await {
+            Err(error) if error.kind == MdsErrorKind::NotFound => {
+                let request = RestoreFileSystemRequest { request_id: request_id(), ..wanted };
+                let reply = self.call_fencing(STEP, request, |channel, request| async move {
+                    MdsFileSystemClient::new(channel).restore(request).await
+                });
+                return reply.await;
+            }
+            found => found?,
+        };
+        let RestoreFileSystemRequest { name, bucket, source, copy, takes_over, .. } = wanted;
+        let (store, there) = (FileStore { pool: None, bucket }, FileStore::of(&found));
+        let restore = found.policy.clone().unwrap_or_default().restore.unwrap_or_default();
+        let source = Some(source.trim()).filter(|source| !source.is_empty()).unwrap_or(&name);
+        let is_wanted = |it: &MetadataCopy| it.is_of(source) && [0, it.number].contains(&copy);
+        if !restore.copy.as_ref().is_some_and(is_wanted) || !there.is_same_place(&store) {
+            let message = format!(
+                "file system {name:?} exists, and is not a restore of that copy: choose another name"
+            );
+            return Err(MdsError { step: STEP, kind: MdsErrorKind::AlreadyExists, message });
+        }
+        if let Some(bucket) = store.bucket.clone().filter(|_| !there.has_same_access(&store)) {
+            found = self.set_bucket_access(&name, bucket).await?;
+        }
+        if takes_over && !restore.takes_over {
+            found = self.change_policy(&found.id, policy_change::Kind::TakeOver(true)).await?;
+        }
+        Ok(found)
     }
 
     /// Gives a file system in a pool a bucket for lifecycle moves.

@@ -2,11 +2,13 @@
 
 pub mod background;
 mod cache;
+mod copies;
 mod create;
 mod du;
 mod gc;
 mod lifecycle;
 mod mount;
+mod restore;
 mod snapshot;
 mod trash;
 mod warmup;
@@ -100,6 +102,24 @@ pub enum Verb {
     #[command(after_help = "Example:
   curve fs clone models@team-a-v1 /team-b")]
     Clone(snapshot::CloneArgs),
+    /// Show or change how often the metadata is copied to the bucket, or copy it now.
+    ///
+    /// `curve fs restore` brings a copy up in any cluster. Each copy keeps the blocks of its files,
+    /// also after those are deleted.
+    #[command(after_help = "Example:
+  curve fs metadata-copies archive
+  curve fs metadata-copies archive --every 6h --keep 28
+  curve fs metadata-copies archive --now")]
+    MetadataCopies(copies::Args),
+    /// Create a file system from a metadata copy in a bucket, also in a new cluster.
+    ///
+    /// It is read-only unless it takes the objects over. The cluster continues if this command is
+    /// interrupted, and repeating it waits again.
+    #[command(after_help = "Example:
+  export AWS_ACCESS_KEY_ID=… AWS_SECRET_ACCESS_KEY=…
+  curve fs restore --list --bucket curve --endpoint https://minio.example.com
+  curve fs restore archive --bucket curve --endpoint https://minio.example.com --take-over")]
+    Restore(restore::Args),
     /// Show the size of directories, and how much of it is in the pool and in the bucket.
     ///
     /// Directories with a quota, and the root, are not walked.
@@ -297,6 +317,8 @@ pub fn run(args: Args) -> Result<()> {
             Verb::Du(args) => return du::run(&mds, args, format).await,
             Verb::Snapshot(verb) => return snapshot::run(&mds, verb, format).await,
             Verb::Clone(args) => return snapshot::clone(&mds, args, format).await,
+            Verb::MetadataCopies(args) => return copies::run(&mds, args, format).await,
+            Verb::Restore(args) => return restore::run(&mds, args, default_bucket, format).await,
             Verb::SetKeys { name, access } => {
                 let found = mds.get_file_system(&*name).await?;
                 let wanted = access.apply(found.bucket.unwrap_or_default())?;
@@ -440,10 +462,11 @@ fn to_table(found: &[proto::FileSystem]) -> String {
         let partitions = file_system.partitions.to_string();
         let created = time_text(file_system.created_unix_ms);
         let (name, store) = (file_system.name.clone(), FileStore::of(file_system).to_string());
-        vec![name, store, partitions, created, mounts(file_system).join(",")]
+        let copied = copies::age_text(file_system);
+        vec![name, store, partitions, created, copied, mounts(file_system).join(",")]
     };
     let rows: Vec<_> = found.iter().map(row).collect();
-    table(&["NAME", "DATA", "PARTITIONS", "CREATED", "MOUNTED ON"], &rows)
+    table(&["NAME", "DATA", "PARTITIONS", "CREATED", "METADATA COPY", "MOUNTED ON"], &rows)
 }
 
 fn to_json(file_system: &proto::FileSystem) -> Value {
@@ -470,5 +493,7 @@ fn to_json(file_system: &proto::FileSystem) -> Value {
         "tenant": tenant_name(&file_system.tenant),
         "created": time_text(file_system.created_unix_ms),
         "mounted_on": mounts(file_system),
+        "read_only": file_system.policy.as_ref().is_some_and(proto::DataPolicy::is_read_only),
+        "metadata_copies": copies::to_json(file_system),
     })
 }

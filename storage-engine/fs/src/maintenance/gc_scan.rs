@@ -13,6 +13,7 @@ use curve_wire::proto::{OrphanFile, ReadFile, Slice};
 use futures::stream::BoxStream;
 use futures::{StreamExt, TryStreamExt, stream};
 
+use super::copies;
 use crate::blocks::{BLOCK_LEN_MAX, BlockStore};
 use crate::error::FsError;
 use crate::inode::is_directory;
@@ -96,9 +97,11 @@ async fn find_leaked(
     store: &BlockStore,
 ) -> Result<BTreeMap<u64, u64>, FsError> {
     // A pool cannot leak: chunkservers reject late writes from a fenced client.
-    if !store.has_bucket() {
+    // The objects of a read-only file system belong to another one.
+    if !store.has_bucket() || session.placement.is_read_only() {
         return Ok(BTreeMap::new());
     }
+    copies::check_not_lost(session, store).await?;
     // Numbers from here on may be reserved during the scan.
     let reserved = list_blocks(session, Ino::ROOT.partition(), query::Reserved, identity).await?;
     let end = reserved.into_iter().rfind(|block| *block < MOVED_BLOCK).unwrap_or(0);

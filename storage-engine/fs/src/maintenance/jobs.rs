@@ -1,8 +1,10 @@
-//! Executes data policies inside a metaserver: warm-ups, lifecycle rules, purges of the trash, and
-//! the accounting for tenants. The MDS assigns the file systems and stores the reports.
+//! Executes data policies inside a metaserver: warm-ups, lifecycle rules, purges of the trash,
+//! metadata copies, restores, and the accounting for tenants. The MDS assigns the file systems and stores the reports.
 //!
 //! After a crash, a change of leader or an MDS outage, a lifecycle run resumes from a cursor that
-//! the MDS stores. The other jobs keep no state, and start over.
+//! the MDS stores. So does a restore. The other jobs keep no state there.
+
+mod copies;
 
 use std::collections::HashMap;
 use std::future::pending;
@@ -21,14 +23,14 @@ use curve_wire::proto::{
 use jiff::Timestamp;
 use parking_lot::Mutex;
 use tokio::sync::watch;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 use tracing::Instrument;
 
 use super::lifecycle::Progress;
 use super::warmup::{self, WarmupError};
 use super::{lifecycle, trash};
 use crate::error::FsError;
-use crate::metadata::MetadataClient;
+use crate::metadata::{MetadataClient, snapshots};
 use crate::request::Request;
 use crate::shared_cache::CacheStore;
 use crate::volume::volume_id;
@@ -40,6 +42,8 @@ const CURSOR_PERIOD: Duration = Duration::from_secs(5);
 const RETRY: Duration = Duration::from_secs(10);
 /// Covers the writes that were still buffered at the previous check, and a change of leader.
 const RECHECK_MARGIN: Duration = Duration::from_secs(60);
+/// The pause between two counts of the snapshots, for each one that they must list.
+const COUNT_PAUSE: Duration = Duration::from_millis(5);
 const WARMUP_ATTEMPTS: u32 = 5;
 
 /// The pause between scans for things of this age.
@@ -82,15 +86,22 @@ async fn serve(mds: MdsClient, node: String, mut jobs: watch::Receiver<FileSyste
             _ = jobs.wait_for(|_| false) => {}
             _ = runner.client.session().files.ended() => {}
             _ = runner.client.blocks().ended() => {}
-            () = runner.follow(|policy| Some((next_warmup(policy)?.id, policy.cache.clone())), |_| runner.warm_up()) => {}
-            () = runner.follow(|policy| policy.lifecycle.clone(), |it| runner.apply_rules(it)) => {}
-            () = runner.follow(|policy| policy.trash, |it| runner.purge(it)) => {}
+            () = runner.follow(|policy| Some((next_warmup(policy).filter(|_| !policy.is_loading())?.id, policy.cache.clone())), |_| runner.warm_up()) => {}
+            () = runner.follow(|policy| writable(policy)?.lifecycle.clone(), |it| runner.apply_rules(it)) => {}
+            () = runner.follow(|policy| writable(policy)?.trash, |it| runner.purge(it)) => {}
+            () = runner.follow(|policy| writable(policy)?.copies, |it| runner.copy_metadata(it)) => {}
+            () = runner.follow(|policy| Some(policy.restore.as_ref()?.takes_over), |_| runner.restore()) => {}
+            () = runner.follow(|policy| writable(policy)?.last_copy().map(drop), |()| runner.watch_owner()) => {}
             () = runner.follow(|policy| policy.cache.clone(), |it| runner.shrink_cache(it)) => {}
             () = runner.keep_accounts() => {}
         }
     };
     Box::pin(all).instrument(tracing::info_span!("jobs", %file_system)).await;
     runner.client.detach().await;
+}
+
+fn writable(policy: &DataPolicy) -> Option<&DataPolicy> {
+    Some(policy).filter(|policy| !policy.is_read_only())
 }
 
 fn next_warmup(policy: &DataPolicy) -> Option<&Warmup> {
@@ -258,16 +269,20 @@ impl Runner {
     }
 
     async fn keep_accounts(&self) {
-        let mut jobs = self.jobs.clone();
+        let (mut jobs, mut counted) = (self.jobs.clone(), None);
         while jobs.changed().await.is_ok() {
-            if let Err(error) = self.account().await {
+            if let Err(error) = self.account(&mut counted).await {
                 tracing::warn!(%error, "failed to update the usage and the quota ceiling");
             }
         }
     }
 
-    async fn account(&self) -> Result<(), FsError> {
+    /// `counted` is the last number of snapshots, and until when it stands.
+    async fn account(&self, counted: &mut Option<(u64, Instant)>) -> Result<(), FsError> {
         let (policy, mut ceiling) = (self.policy(), self.jobs.borrow().ceiling.unwrap_or_default());
+        if policy.is_loading() {
+            return Ok(());
+        }
         let root = self.client.quota(Ino::ROOT).await?.unwrap_or_default();
         if ceiling.bytes_max != 0 {
             // No quota counts the data that only snapshots hold, but the tenant's does.
@@ -280,7 +295,12 @@ impl Runner {
                 .await?;
         }
         let bytes = root.bytes.saturating_add(root.snapshot_bytes);
-        let mut usage = FileSystemUsage { bytes, inodes: root.inodes, cached_bytes: 0 };
+        if counted.is_none_or(|(_, until)| until <= Instant::now()) {
+            let count = snapshots::count_charged(self.client.session()).await?;
+            *counted = Some((count, Instant::now() + COUNT_PAUSE * count as u32));
+        }
+        let snapshots = counted.map_or(0, |(count, _)| count);
+        let mut usage = FileSystemUsage { bytes, inodes: root.inodes, cached_bytes: 0, snapshots };
         if let Some(cache) = &policy.cache {
             usage.cached_bytes = self.cache_store().used_bytes(cache).await?;
         }

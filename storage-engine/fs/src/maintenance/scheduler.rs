@@ -64,13 +64,17 @@ async fn maintain(
 ) -> Result<(), FsError> {
     let client = MetadataClient::attach(mds, file_system, &format!("{node}.{partition}")).await?;
     let (session, blocks) = (client.session(), client.blocks());
-    let data = DataPath::new(session.clone(), blocks.clone());
-    let results = [
-        expire_grants(session, partition).await,
-        gc::collect(session, blocks, partition).await,
-        compaction::pack_partition(session, &data, partition).await,
-        compaction::compact_partition(session, &data, partition).await,
-    ];
+    let mut results = Vec::new();
+    // Until a restore has loaded all records, refcounts are too low.
+    if !session.placement.is_loading() {
+        results.push(expire_grants(session, partition).await);
+        results.push(gc::collect(session, blocks, partition).await);
+    }
+    if !session.placement.is_read_only() {
+        let data = DataPath::new(session.clone(), blocks.clone());
+        results.push(compaction::pack_partition(session, &data, partition).await);
+        results.push(compaction::compact_partition(session, &data, partition).await);
+    }
     client.detach().await;
     results.into_iter().collect()
 }

@@ -73,7 +73,7 @@ async fn missing_among(
     blocks: Vec<SharedBlock>,
 ) -> Result<BTreeSet<u64>, FsError> {
     let needed = stream::iter(blocks.into_iter().filter(|shared| shared.snapshot_len > 0));
-    let checks = needed.map(|SharedBlock { block, snapshot_len }| async move {
+    let checks = needed.map(|SharedBlock { block, snapshot_len, .. }| async move {
         Ok::<_, FsError>((!store.has(block, snapshot_len).await?).then_some(block))
     });
     let results: Vec<_> = checks.buffer_unordered(CONCURRENCY).try_collect().await?;

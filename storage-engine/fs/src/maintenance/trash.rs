@@ -68,7 +68,7 @@ pub struct Restored {
 }
 
 /// All registered trash directories.
-async fn trash_directories(session: &MetadataSession) -> Result<Vec<Ino>, FsError> {
+pub async fn trash_directories(session: &MetadataSession) -> Result<Vec<Ino>, FsError> {
     let mut all: Vec<Ino> = Vec::new();
     loop {
         let from = Ino(all.last().map_or(0, |last| last.0 + 1));

@@ -184,8 +184,10 @@ impl MetadataClient {
         snapshots::list(self.session()).await
     }
 
-    /// Removes a name, and returns whether it existed. A snapshot ends with its last name.
+    /// Removes a name, and returns whether it existed. A snapshot ends with its last name. Fails
+    /// with `EPERM` for that of a metadata copy.
     pub async fn delete_snapshot(&self, name: &str) -> Result<bool, FsError> {
+        snapshots::check_not_reserved(name).map_err(|_| FsError::Refused(libc::EPERM))?;
         snapshots::delete(self.session(), name).await
     }
 

@@ -44,6 +44,21 @@ impl Placement {
         self.0.lock().info.format >= FILE_SYSTEM_FORMAT_1
     }
 
+    /// Whether the objects in the bucket belong to another file system.
+    pub fn is_read_only(&self) -> bool {
+        self.0.lock().info.policy.as_ref().is_some_and(proto::DataPolicy::is_read_only)
+    }
+
+    /// Whether a restore has not loaded all records yet.
+    pub fn is_loading(&self) -> bool {
+        self.0.lock().info.policy.as_ref().is_some_and(proto::DataPolicy::is_loading)
+    }
+
+    /// The snapshots that the tenant's quota leaves for this file system.
+    pub fn snapshots_max(&self) -> Option<u64> {
+        self.0.lock().info.snapshots_max
+    }
+
     /// The data pool's room and capacity, in bytes.
     pub fn pool_room(&self) -> Option<(u64, u64)> {
         let info = &self.0.lock().info;

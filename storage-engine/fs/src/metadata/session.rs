@@ -168,10 +168,14 @@ impl MetadataSession {
 
     /// Updates `placement` from the MDS and returns the current number of partitions.
     pub async fn refresh_placement(&self) -> Result<u16, FsError> {
+        Ok(partition_count(&self.refresh_info().await?))
+    }
+
+    /// Like [`Self::fetch_info`], and updates `placement`.
+    pub async fn refresh_info(&self) -> Result<proto::FileSystem, FsError> {
         let info = self.fetch_info().await?;
-        let count = partition_count(&info);
-        self.placement.update(info);
-        Ok(count)
+        self.placement.update(info.clone());
+        Ok(info)
     }
 
     /// Waits for all mutations that are queued for write-back now, in every partition.
@@ -285,7 +289,9 @@ impl MetadataSession {
         ino: Ino,
         mutation: Mutation,
     ) -> Result<Response, FsError> {
-        if self.files.snapshot().is_some() && !leaves_files_alone(&mutation.kind) {
+        if (self.files.snapshot().is_some() && !leaves_files_alone(&mutation.kind))
+            || (changes_files(&mutation.kind) && self.placement.is_read_only())
+        {
             return Err(FsError::Refused(libc::EROFS));
         }
         let mut has_unflushed =
@@ -361,6 +367,31 @@ impl MetadataSession {
 fn leaves_files_alone(kind: &mutation::Kind) -> bool {
     use mutation::Kind::{AdmitCached, EndSession, ForgetCached, KeepOrphans};
     matches!(kind, AdmitCached(_) | ForgetCached(_) | KeepOrphans(_) | EndSession)
+}
+
+/// The mutations that a read-only file system refuses. It needs the others to be loaded, to be
+/// taken over and to serve locks.
+fn changes_files(kind: &mutation::Kind) -> bool {
+    use mutation::Kind;
+    matches!(
+        kind,
+        Kind::Make(_)
+            | Kind::Link(_)
+            | Kind::Unlink(_)
+            | Kind::Rmdir(_)
+            | Kind::RemoveTree(_)
+            | Kind::Rename(_)
+            | Kind::SetAttributes(_)
+            | Kind::NoteAccess(_)
+            | Kind::SetXattr(_)
+            | Kind::RemoveXattr(_)
+            | Kind::ReserveBlocks(_)
+            | Kind::Write(_)
+            | Kind::Allocate(_)
+            | Kind::CopyRange(_)
+            | Kind::Delegate(_)
+            | Kind::CloneFiles(_)
+    )
 }
 
 /// Copies the names and contents of a page with contents out of the reply's buffer. Otherwise one

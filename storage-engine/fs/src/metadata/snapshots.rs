@@ -7,8 +7,8 @@ use curve_types::{Backoff, Ino};
 use curve_wire::feature_level::Feature;
 use curve_wire::file::mutation::{self, Operation};
 use curve_wire::file::{
-    IntentId, SNAPSHOT_FREEZE_MAX, SNAPSHOT_NAME_RULE, SNAPSHOTS_MAX, is_snapshot_name, now_ns,
-    query,
+    COPY_SNAPSHOT_PREFIX, IntentId, SNAPSHOT_FREEZE_MAX, SNAPSHOT_NAME_RULE, SNAPSHOTS_MAX,
+    is_snapshot_name, now_ns, query,
 };
 use curve_wire::proto::{FileSnapshot, PrepareSnapshot};
 use futures::future::{join_all, try_join_all};
@@ -63,6 +63,13 @@ pub enum SnapshotError {
         "the files and snapshots exceed the tenant's quota of bytes: delete some, or raise the quota"
     )]
     OverQuota,
+    #[error("the tenant's quota of snapshots is used up: delete some, or raise the quota")]
+    OverCount,
+    #[error(
+        "snapshot name is {0:?}: those that start with {COPY_SNAPSHOT_PREFIX:?} belong to metadata \
+         copies; see `curve fs metadata-copies`"
+    )]
+    Reserved(String),
     #[error(
         "in {ATTEMPTS} attempts, not all partitions answered within a pause of \
          {SNAPSHOT_FREEZE_MAX:?}: check the metaservers with `curve status`"
@@ -99,7 +106,27 @@ pub fn check_new(session: &MetadataSession, name: &str) -> Result<(), SnapshotEr
     if !is_snapshot_name(name) {
         return Err(SnapshotError::Name(name.to_owned()));
     }
+    check_not_reserved(name)?;
     if has_snapshots(session) { Ok(()) } else { Err(SnapshotError::Level) }
+}
+
+/// Refuses the name of a snapshot that keeps the blocks of a metadata copy.
+pub fn check_not_reserved(name: &str) -> Result<(), SnapshotError> {
+    if is_of_copy(name) { Err(SnapshotError::Reserved(name.to_owned())) } else { Ok(()) }
+}
+
+fn is_of_copy(name: &str) -> bool {
+    name.starts_with(COPY_SNAPSHOT_PREFIX)
+}
+
+/// Whether a name counts towards the tenant's quota of snapshots.
+fn is_charged(snapshot: &FileSnapshot) -> bool {
+    snapshot.volume.is_empty() && !is_of_copy(&snapshot.name)
+}
+
+/// The number of snapshots that count towards the tenant's quota.
+pub async fn count_charged(session: &MetadataSession) -> Result<u64, FsError> {
+    Ok(list(session).await?.into_iter().filter(is_charged).count() as u64)
 }
 
 /// Takes the snapshot that `wanted` describes by its name, directory, path and volume. If that name
@@ -117,7 +144,9 @@ pub async fn create(
             }
             None => {}
         }
-        check_tenant(session).await?;
+        if !is_of_copy(&wanted.name) {
+            check_tenant(session, &wanted).await?;
+        }
         match attempt(session, wanted.clone()).await {
             Err(FsError::Refused(libc::EAGAIN | libc::ESTALE | libc::EEXIST)) => {
                 sleep(pause.next_delay()).await;
@@ -133,7 +162,12 @@ pub async fn create(
 }
 
 /// No quota limits overwrites, so each further snapshot could keep another copy of all files.
-async fn check_tenant(session: &MetadataSession) -> Result<(), SnapshotError> {
+async fn check_tenant(session: &MetadataSession, new: &FileSnapshot) -> Result<(), SnapshotError> {
+    if let Some(max) = session.placement.snapshots_max().filter(|_| is_charged(new))
+        && count_charged(session).await? >= max
+    {
+        return Err(SnapshotError::OverCount);
+    }
     let root = quota::get(session, Request::INTERNAL, Ino::ROOT).await?.unwrap_or_default();
     // The ceiling is already less by what only snapshots hold.
     let bytes_max = root.ceiling.unwrap_or_default().bytes_max;
@@ -154,8 +188,8 @@ async fn attempt(session: &MetadataSession, wanted: FileSnapshot) -> Result<File
 async fn take(session: &MetadataSession, wanted: FileSnapshot) -> Result<FileSnapshot, FsError> {
     let FileSnapshot { id, directory, .. } = wanted;
     let count = session.refresh_placement().await?;
-    broadcast(session, 0..count, mutation::PrepareSnapshot(PrepareSnapshot { id, directory }))
-        .await?;
+    let prepare = PrepareSnapshot { id, directory, tracks_changes: is_of_copy(&wanted.name) };
+    broadcast(session, 0..count, mutation::PrepareSnapshot(prepare)).await?;
     let recalls = (0..count).map(|partition| recall_all(session, partition, Ino(directory)));
     let recalled = timeout(RECALL_TIMEOUT, try_join_all(recalls)).await;
     recalled.map_err(|_| FsError::Refused(libc::EAGAIN))??;

@@ -74,7 +74,7 @@ impl FileSystem {
         write: Write<'_>,
         give_up: impl Fn(Wait) -> F,
     ) -> Result<Written, FsError> {
-        if self.is_snapshot() {
+        if self.is_read_only() {
             // After `remount,rw`. A buffered write would be acknowledged and then lost.
             return Err(FsError::Refused(libc::EROFS));
         }

@@ -1,4 +1,4 @@
-//! Metrics of tenants, shared caches and lifecycle rules.
+//! Metrics of tenants, shared caches, lifecycle rules and metadata copies.
 
 use std::fmt;
 
@@ -43,5 +43,21 @@ pub fn write(out: &mut Exposition<'_>, state: &State) -> fmt::Result {
         "curve_mds_lifecycle_failed",
         "1 if the last run of the lifecycle rules had an error.",
         |it| Some((!it.last_run.as_ref()?.error.is_empty()).into()),
+    )?;
+    each(
+        "curve_mds_metadata_copy_interval_seconds",
+        "How often a file system stores a copy of its metadata in its bucket.",
+        |it| Some(it.active_copies()?.every_secs),
+    )?;
+    let times = state.volumes.file_systems_after("").filter_map(|(_, it)| {
+        let policy = it.policy().filter(|policy| policy.active_copies().is_some())?;
+        let unix_ms = policy.last_copy().map_or(it.created_unix_ms, |copy| copy.created_unix_ms);
+        Some((it.name.as_str(), unix_ms / 1000))
+    });
+    out.gauges_by(
+        "curve_mds_metadata_copy_timestamp_seconds",
+        "The time of a file system's last metadata copy, or of its creation if it has none.",
+        "file_system",
+        times,
     )
 }

@@ -2,20 +2,21 @@
 
 mod bucket;
 pub(super) mod clients;
+pub(super) mod restore;
 #[cfg(test)]
 mod tests;
 
 use std::collections::BTreeMap;
 
-use curve_bucket::{Bucket, BucketError};
+use curve_bucket::{Bucket, BucketError, Objects, find_copies};
 use curve_types::{CHUNK_SIZE, DeviceId, PoolId, SessionId, VolumeId};
 use curve_wire::feature_level::{FILE_SYSTEM_FORMAT_1, Feature};
 use curve_wire::pki::Role;
 use curve_wire::proto::mds_file_system_server::MdsFileSystem;
 use curve_wire::proto::{
-    self, Build, ChangeKeysRequest, CreateFileSystemRequest, DeleteFileSystemRequest,
-    DeleteFileSystemResponse, FileSystemRef, ListFileSystemsRequest, ListFileSystemsResponse,
-    MountDefaults, SetMountDefaultsRequest,
+    self, Build, ChangeKeysRequest, CopySchedule, CreateFileSystemRequest, DataPolicy,
+    DeleteFileSystemRequest, DeleteFileSystemResponse, FileSystemRef, ListFileSystemsRequest,
+    ListFileSystemsResponse, MountDefaults, SetMountDefaultsRequest,
 };
 use tonic::{Request, Response, Status};
 
@@ -60,13 +61,20 @@ impl MdsFileSystem for Service {
                 (None, Some(self.plan_bucket(&name, bucket).await?))
             }
         };
+        let level = self.feature_level();
+        let format = clients::plan_format(level, &client, &build)?;
+        let has_copies = (bucket.is_some() || for_moves.is_some())
+            && format.is_some_and(|format| format >= FILE_SYSTEM_FORMAT_1)
+            && Feature::MetadataCopies.is_enabled_at(level);
+        let copies = Some(CopySchedule::default_for(bucket.is_none()));
         let create = log::CreateFileSystem {
             volume_id: id.to_wire(),
             name,
             data_volume_id: VolumeId::random().to_wire(),
             data_pool: if data_pool.is_empty() { DEFAULT_POOL.to_owned() } else { data_pool },
             bucket,
-            format: clients::plan_format(self.feature_level(), &client, &build)?,
+            format,
+            policy: has_copies.then(|| DataPolicy { copies, ..DataPolicy::default() }.into()),
         };
         let answer::Kind::VolumeId(id) =
             self.0.mutate(&request_id, Kind::CreateFileSystem(create)).await?
@@ -110,6 +118,25 @@ impl MdsFileSystem for Service {
         request: Request<proto::ChangePolicyRequest>,
     ) -> Result<Response<proto::FileSystem>, Status> {
         self.file_system(self.log_policy_change(request).await?)
+    }
+
+    async fn list_copies(
+        &self,
+        request: Request<proto::ListCopiesRequest>,
+    ) -> Result<Response<proto::ListCopiesResponse>, Status> {
+        Caller::require(&request, &restore::ROLES)?;
+        let proto::ListCopiesRequest { bucket, source } = request.into_inner();
+        let bucket = bucket::plan_new(bucket.unwrap_or_default(), self.feature_level())?;
+        let copies = find_copies(&bucket, source.trim()).await.map_err(unusable)?;
+        Ok(Response::new(proto::ListCopiesResponse { copies }))
+    }
+
+    async fn restore(
+        &self,
+        request: Request<proto::RestoreFileSystemRequest>,
+    ) -> Result<Response<proto::FileSystem>, Status> {
+        Caller::require(&request, &restore::ROLES)?;
+        self.file_system(self.log_restore(request.into_inner()).await?)
     }
 
     async fn list_jobs(
@@ -188,7 +215,11 @@ impl MdsFileSystem for Service {
             if bucket::level_needed(&planned) > level_before {
                 self.admit_mounts(id, |node, build| bucket::admit(&planned, node, build))?;
             }
-            Bucket::check_existing(&planned, &name).await.map_err(unusable)?;
+            let checked = match self.is_read_only(id) {
+                true => Objects::open(&planned).await.map(drop),
+                false => Bucket::check_existing(&planned, &name).await,
+            };
+            checked.map_err(unusable)?;
             new = planned.into();
         }
         let log::Bucket { access_key, secret_key, options, .. } = new;
@@ -243,7 +274,7 @@ impl MdsFileSystem for Service {
         self.0.confirm_leadership().await?;
         let DeleteFileSystemRequest { name, request_id } = request.into_inner();
         if let Some((id, bucket)) = self.find_bucket(&name) {
-            if let Some(bucket) = bucket
+            if let Some(bucket) = bucket.filter(|_| !self.is_read_only(id))
                 && let Err(error) = Bucket::check_existing(&bucket.into(), &name).await
                 && error.is_denied()
             {
@@ -259,6 +290,12 @@ impl MdsFileSystem for Service {
 impl Service {
     fn feature_level(&self) -> u32 {
         self.0.state.read().feature_level
+    }
+
+    /// Such a file system needs no permission to write to its bucket.
+    fn is_read_only(&self, id: VolumeId) -> bool {
+        let state = self.0.state.read();
+        state.volumes.get(&id).and_then(Volume::policy).is_some_and(DataPolicy::is_read_only)
     }
 
     /// Checks that the bucket is usable.
@@ -375,6 +412,7 @@ fn describe(
         format: settings.map_or(0, |it| it.format),
         tenant: volume.tenant.clone(),
         policy: policy::summary(volume),
+        snapshots_max: view.state.tenants.snapshots_max(volume, &view.state.volumes),
         room: pool.zip(fill).and_then(|(pool, fill)| room(view, pool, fill.capacity)),
         mount_defaults: Some(MountDefaults { memory, options }),
         data_volume: data_volume.map(VolumeId::to_wire).unwrap_or_default(),

@@ -14,13 +14,19 @@ use crate::log::{self, WireId};
 use crate::state::Volume;
 use crate::view::ClusterView;
 
+pub const COPIES: (Feature, &str) = (Feature::MetadataCopies, "metadata copies");
+
 impl Service {
     /// Also confirms leadership. `features` names the request in the error.
     pub(super) async fn require_policy_level(&self, features: &str) -> Result<(), Status> {
         self.require_level_of(Feature::Policies, features).await
     }
 
-    async fn require_level_of(&self, feature: Feature, features: &str) -> Result<(), Status> {
+    pub(super) async fn require_level_of(
+        &self,
+        feature: Feature,
+        features: &str,
+    ) -> Result<(), Status> {
         self.0.confirm_leadership().await?;
         let needed = feature.level();
         match self.0.state.read().feature_level {
@@ -46,6 +52,13 @@ impl Service {
             Some(Change::LifecycleProgress(_)) => {
                 roles[1] = Role::Chunkserver;
                 needs = (Feature::LifecycleCursor, "the cursors of lifecycle runs");
+            }
+            Some(Change::CopyStatus(_) | Change::RestoreProgress(_) | Change::Displaced(_)) => {
+                roles[1] = Role::Chunkserver;
+                needs = COPIES;
+            }
+            Some(Change::Copies(_) | Change::RequestCopy(_) | Change::TakeOver(_)) => {
+                needs = COPIES
             }
             Some(Change::Cache(cache)) => cache.volume = VolumeId::random().to_wire(),
             _ => {}

@@ -11,7 +11,7 @@ use curve_wire::proto::{
 use tonic::{Response, Status};
 
 use super::caller::Caller;
-use super::file_system::clients;
+use super::file_system::{clients, restore};
 use super::scope::Scope;
 use super::volume_reply::session_without_key;
 use super::{Service, volume_id};
@@ -59,6 +59,10 @@ impl Service {
             let message =
                 format!("the volume belongs to a tenant: upgrade Curve on {}", request.node);
             return Err(Status::failed_precondition(message));
+        }
+        // Only the metaserver that loads it may see a file system half restored.
+        if caller.role != Role::Chunkserver {
+            self.volume(request.volume.as_ref(), |_, volume| restore::check_usable(volume))??;
         }
         let background = [Role::Csi, Role::Operator, Role::Chunkserver].contains(&caller.role);
         let scans_snapshot = (caller.role == Role::Csi && request.read_only && !request.force)

@@ -1,5 +1,7 @@
-//! The data policies of file systems: shared cache, warm-ups, lifecycle rules and trash. The MDS
-//! stores them; mounts and one metaserver execute them.
+//! The data policies of file systems: shared cache, warm-ups, lifecycle rules, trash and metadata
+//! copies. The MDS stores them; mounts and one metaserver execute them.
+
+mod copies;
 
 use curve_types::{ByteSize, VolumeId};
 use curve_wire::policy::{WARMUP_PATH_BYTES_MAX, check_path, check_rate};
@@ -21,6 +23,7 @@ impl State {
         let volume = self.volumes.live(id)?;
         volume.check_format()?;
         let mut policy = volume.policy().cloned().unwrap_or_default();
+        let access_before = (policy.is_loading(), policy.is_displaced);
         let kind = change.change.and_then(|change| change.kind);
         match kind.ok_or_else(|| invalid("change is missing".to_owned()))? {
             Kind::Cache(cache) if cache.pool.is_empty() => {
@@ -50,6 +53,16 @@ impl State {
             }
             Kind::LastRun(run) => (policy.last_run, policy.cursor) = (Some(run), None),
             Kind::Usage(usage) => policy.usage = Some(usage),
+            Kind::Copies(schedule) => copies::set_schedule(volume, &mut policy, schedule)?,
+            Kind::RequestCopy(_) => copies::request(volume, &mut policy)?,
+            Kind::CopyStatus(status) => policy.copy_status = Some(status),
+            Kind::TakeOver(_) => copies::take_over(volume, &mut policy)?,
+            Kind::RestoreProgress(progress) => copies::record_progress(&mut policy, progress),
+            Kind::Displaced(_) => policy.is_displaced = true,
+        }
+        // Fences a loader that has lost its job, and the mounts that may no longer write.
+        if (policy.is_loading(), policy.is_displaced) != access_before {
+            self.volumes.end_sessions(id)?;
         }
         self.volumes.set_policy(id, policy)
     }

@@ -4,6 +4,7 @@
 use curve_types::{ByteSize, CHUNK_SIZE, Epoch, PoolId, VOLUME_SIZE_MAX, VolumeId};
 use curve_wire::feature_level::{FILE_SYSTEM_FORMAT_1, Feature};
 use curve_wire::policy::tenant_name;
+use curve_wire::proto::DataPolicy;
 use curve_wire::proto::TenantUsage;
 
 use super::limits::{load_limits, validate_limits};
@@ -209,6 +210,7 @@ impl State {
             data_pool,
             bucket,
             format,
+            policy,
         } = create;
         validate_name("name of the file system", &name)?;
         let id = volume_id(&id)?;
@@ -222,6 +224,8 @@ impl State {
             return Err(Refusal::new(Reason::Precondition, message));
         };
         self.capacity().check_ready(pool)?;
+        let policy = policy.map(|policy| *policy);
+        let partitions = self.partitions_for(id, pool, policy.as_ref())?;
         if bucket.is_some() {
             self.volumes.check_new_ids(&[id])?;
         } else {
@@ -233,13 +237,37 @@ impl State {
                 Volume::empty(name.clone(), VolumeKind::FileData, data_pool, DATA_SIZE, now_ms);
             self.volumes.add(data_id, data);
         }
-        let size = self.partitions_wanted(id, pool) * CHUNK_SIZE;
+        let size = partitions * CHUNK_SIZE;
         let newest = if self.has_feature(Feature::InlineData) { FILE_SYSTEM_FORMAT_1 } else { 0 };
-        let settings =
-            FileSystem { bucket, format: format.unwrap_or(newest), ..FileSystem::default() };
+        let settings = FileSystem {
+            bucket,
+            format: format.unwrap_or(newest),
+            policy,
+            ..FileSystem::default()
+        };
         let kind = VolumeKind::FileSystem(Box::new(settings));
         self.volumes.add(id, Volume::empty(name, kind, pool, size, now_ms));
         Ok(answer::Kind::VolumeId(id.to_wire()))
+    }
+
+    /// The partitions of a new file system. A restored one needs those of its copy.
+    fn partitions_for(
+        &self,
+        file_system: VolumeId,
+        pool: PoolId,
+        policy: Option<&DataPolicy>,
+    ) -> Result<u64, Refusal> {
+        let copy = policy.and_then(|policy| policy.restore.as_ref()?.copy.as_ref());
+        let needed = copy.map_or(0, |copy| u64::from(copy.partitions));
+        let possible = self.copysets.of_partitions(file_system, pool).len() as u64;
+        if needed > possible {
+            let message = format!(
+                "the copy has {needed} partitions, but the metaservers can host {possible}: add \
+                 metaservers"
+            );
+            return Err(Refusal::new(Reason::Precondition, message));
+        }
+        Ok(self.partitions_wanted(file_system, pool).max(needed))
     }
 
     /// Enough partitions for each metaserver to lead one. More would only increase cross-partition

@@ -82,6 +82,13 @@ impl Tenants {
         }
     }
 
+    /// The snapshots that the quota leaves for a file system, including those that it has.
+    pub fn snapshots_max(&self, file_system: &Volume, volumes: &Volumes) -> Option<u64> {
+        let max = self.by_name.get(&file_system.tenant)?.quota?.snapshots?;
+        let all = usage(&file_system.tenant, volumes).snapshots;
+        Some(max.saturating_sub(all.saturating_sub(file_system.charge().snapshots)))
+    }
+
     pub(super) fn check_quota(
         &self,
         name: &str,
@@ -192,7 +199,7 @@ pub(super) fn total_charge<'a>(volumes: impl Iterator<Item = &'a Volume>) -> Ten
     volumes.map(Volume::charge).fold(TenantUsage::default(), |sum, more| TenantUsage {
         bytes: sum.bytes.saturating_add(more.bytes),
         volumes: sum.volumes + more.volumes,
-        snapshots: sum.snapshots + more.snapshots,
+        snapshots: sum.snapshots.saturating_add(more.snapshots),
         inodes: sum.inodes.saturating_add(more.inodes),
     })
 }

@@ -13,11 +13,11 @@ use curve_types::Ino;
 use curve_wire::file::SNAPSHOT_FREEZE_MAX;
 use prost::Message;
 
-use super::{put_state, scope, state, state_key};
+use super::{changes, put_state, scope, state, state_key};
 use crate::key::{VersionKey, of_partition};
 use crate::record::{Inode, Part, Quota, Retained, Shared, SnapshotState, Stamp};
 use crate::transaction::{Abort, Records, Transaction, WriteSet, decode};
-use crate::{Errno, Key, blocks};
+use crate::{Errno, Key, blocks, quota};
 
 /// What a freeze does to a command.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -114,8 +114,10 @@ impl Preserver<'_> {
         };
         let inode: Inode = decode(key, raw.clone())?;
         let scopes = scope::of(&self.stored, &inode)?;
-        // No path leads to an orphan, so later snapshots need not keep its data.
-        let death = if inode.links == 0 { birth(key, &raw)? } else { self.state.epoch };
+        // No path leads to an orphan, so later snapshots need not keep its data. They do keep the
+        // entries of a removed tree, which a metadata copy needs to account for all links.
+        let is_needed = inode.links > 0 || inode.is_directory();
+        let death = if is_needed { self.state.epoch } else { birth(key, &raw)? };
         let epoch = scope::newest(&self.t, &scopes, death)?;
         Ok(new.insert(Some(Owner { scopes, death, epoch })).clone())
     }
@@ -150,8 +152,7 @@ impl Preserver<'_> {
 
     fn record(&mut self, key: Key) -> Result<(), Abort> {
         let Some(Owner { scopes, death, epoch }) = self.owner(key.ino())? else {
-            self.stamp(key, self.state.epoch);
-            return Ok(());
+            return self.note_change(key);
         };
         let old = self.stored.records().get(key)?;
         if let Some(old) = &old
@@ -163,7 +164,7 @@ impl Preserver<'_> {
         if self.step != Step::Finish {
             self.check_freezes(&scopes)?;
         }
-        self.stamp(key, self.state.epoch);
+        self.note_change(key)?;
         let Some((old, version)) = old.zip(VersionKey::of(key, death)) else { return Ok(()) };
         let birth = birth(key, &old)?;
         if birth >= epoch {
@@ -179,6 +180,11 @@ impl Preserver<'_> {
         Ok(())
     }
 
+    fn note_change(&mut self, key: Key) -> Result<(), Abort> {
+        self.stamp(key, self.state.epoch);
+        changes::note(&mut self.t, &mut self.state, key.ino())
+    }
+
     /// Protobuf merges concatenated messages, and the record types skip the stamp's field.
     fn stamp(&mut self, key: Key, epoch: u64) {
         if let Some(record) = self.t.written_mut(key) {
@@ -186,18 +192,17 @@ impl Preserver<'_> {
         }
     }
 
-    /// Remembers the enclosing quota of a removed one, whose files are deleted later.
+    /// Remembers the limits and the enclosing quota of a removed one, whose files are deleted later.
     fn quota(&mut self, key: Key, directory: Ino) -> Result<(), Abort> {
         if self.t.written_mut(key).is_some() {
             return Ok(());
         }
         let epoch = scope::newest(&self.t, &[scope::ANY], self.state.epoch)?;
-        let Some(Quota { outer, .. }) = self.stored.get(key)?.filter(|_| epoch != 0) else {
+        let Some(quota) = self.stored.get::<Quota>(key)?.filter(|_| epoch != 0) else {
             return Ok(());
         };
         let version = VersionKey::removed_quota(directory);
-        self.t
-            .put(version.stored_in(self.t.partition()), Some(&Quota { outer, ..Quota::default() }));
+        self.t.put(version.stored_in(self.t.partition()), Some(&quota::limits(&quota)));
         let retained = Retained { last_epoch: epoch, ..version.retained(0, vec![scope::ANY]) };
         retain(&mut self.t, &mut self.state, epoch, &retained);
         Ok(())

@@ -6,13 +6,14 @@
 use std::iter::{Peekable, once};
 
 use bytes::Bytes;
+use curve_types::Ino;
 use prost::Message;
 
 use super::preserve::birth;
 use super::readable;
 use crate::key::VersionKey;
 use crate::record::Inode;
-use crate::transaction::{Abort, Records, Transaction, decode};
+use crate::transaction::{Abort, Records, Transaction, Versions, decode};
 use crate::{Errno, Key};
 
 /// Reads of one snapshot. They meet neither delegations nor record locks.
@@ -30,6 +31,36 @@ impl<'a> SnapshotView<'a> {
     /// The partition's epoch that began with the snapshot.
     pub(crate) fn epoch(&self) -> u64 {
         self.epoch
+    }
+
+    /// Iterates over all current records and versions from a key on, each with its value if the
+    /// snapshot sees it. A key may therefore repeat, but has at most one value.
+    pub(crate) fn candidates(
+        &self,
+        from: VersionKey,
+    ) -> impl Iterator<Item = Result<(Key, Option<Bytes>), Abort>> {
+        let last = VersionKey { ino: Ino::new(self.partition(), Ino::NUMBER_MAX), ..from };
+        let current = from.record().into_iter().flat_map(|from| self.records.scan(from));
+        let current = current.map(|found| {
+            let (key, record) = found?;
+            Ok((VersionKey::of(key, u64::MAX).ok_or(Errno::EINVAL)?, record))
+        });
+        let sources: [Versions<'_>; 2] = [Box::new(current), self.records.versions(from, last)];
+        let mut sources = sources.map(Iterator::peekable);
+        let merged = std::iter::from_fn(move || {
+            // An error has no key, and so comes first.
+            let keys = sources.iter_mut().enumerate().filter_map(|(at, source)| {
+                Some((source.peek()?.as_ref().ok().map(|(key, _)| *key), at))
+            });
+            keys.min().and_then(|(_, at)| sources[at].next())
+        });
+        let seen = merged.map(|found| {
+            let (version, record) = found?;
+            let Some(key) = version.record() else { return Ok(None) };
+            let alive = Some(record).filter(|_| version.death >= self.epoch);
+            Ok(Some((key, self.if_born(key, alive)?)))
+        });
+        seen.filter_map(Result::transpose)
     }
 
     fn if_born(&self, key: Key, record: Option<Bytes>) -> Result<Option<Bytes>, Abort> {

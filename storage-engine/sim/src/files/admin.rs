@@ -119,6 +119,12 @@ impl Admin {
         if self.mds.get_file_system(FILE_SYSTEM).await.is_err() {
             self.mds.create_file_system(FILE_SYSTEM, store).await?;
         }
+        let found = self.mds.get_file_system(FILE_SYSTEM).await?;
+        if let Some(copies) = found.policy.and_then(|policy| policy.copies) {
+            // They would keep blocks once the clocks skip hours, and the bucket must become empty.
+            self.set_policy(Policy::Copies(proto::CopySchedule { every_secs: 0, ..copies }))
+                .await?;
+        }
         if features.has_shared_cache {
             let cache = SharedCache { pool: POOL.into(), size: 16 << 20, ..SharedCache::default() };
             self.set_policy(Policy::Cache(cache)).await?;

@@ -141,6 +141,9 @@ operations! {
     ReserveInodes -> InodeNumbers;
     /// Returns the new inodes of the leading entries that are complete.
     CloneFiles(args: proto::CloneFiles) -> Numbers;
+    /// Keeps the partition from allocating lower numbers.
+    SkipNumbers(unused: proto::UnusedNumbers) -> InodeNumbers;
+    ImportRecords(batch: proto::RecordBatch) -> ();
 }
 
 /// For a caller that chooses among operations at run time, and needs only their success.

@@ -133,6 +133,9 @@ queries! {
         DueSnapshots -> Vec<u64>;
         /// Like [`Shared`], with the lengths that snapshots need.
         SharedBlocks(from: u64) -> Vec<proto::SharedBlock>;
+        ExportRecords(range: proto::ExportRecords) -> proto::ExportedRecords;
+        /// The first inode of each range that may have changed since a snapshot.
+        ChangedRanges(page: proto::ChangedRanges) -> Vec<u64>;
         /// The leader's wall clock, in Unix nanoseconds. Earlier versions fail with `EINVAL`.
         Clock -> i64;
     }

@@ -301,6 +301,13 @@ fn the_operations_and_queries_of_snapshots_keep_their_bytes() {
     check_mutation(Mutation::new(PurgeSnapshot(7)), "b80a07");
     check_mutation(Mutation::new(ReserveInodes), "c00a01");
     check_mutation(Mutation::new(CloneFiles(Default::default())), "ca0a00");
+    check_mutation(Mutation::new(SkipNumbers(Default::default())), "d20a00");
+    check_mutation(Mutation::new(ImportRecords(Default::default())), "da0a00");
+    let exported = Reply::ExportRecords(Default::default());
+    check_query(query::ExportRecords(Default::default()), "ba0a00", exported, "9a0a00");
+    let changed = Reply::ChangedRanges(vec![8]);
+    check_query(query::ChangedRanges(Default::default()), "c20a00", changed, "8a0a0108");
+    check_query(query::Clock, "f00b01", Reply::Clock(1), "f10b0100000000000000");
     check_reply::<FreezeSnapshot>(Numbers(vec![8]), "820a0108");
     let (named, blocks) = (proto::FileSnapshot::default, vec![Default::default()]);
     check_query(query::Snapshots(7), "880a07", Reply::Snapshots(vec![named()]), "820a00");

@@ -43,7 +43,7 @@ pub struct BucketArgs {
 
 impl BucketArgs {
     /// `default` is the bucket of client.toml.
-    fn or(self, default: Option<BucketConfig>, file_system: &str) -> Result<Option<Bucket>> {
+    pub fn or(self, default: Option<BucketConfig>, file_system: &str) -> Result<Option<Bucket>> {
         let Self { bucket, endpoint, region, prefix, access } = self;
         let Some(name) = bucket else { return Ok(default.map(|bucket| bucket.at(file_system))) };
         let [endpoint, region, prefix] = [endpoint, region, prefix].map(Option::unwrap_or_default);

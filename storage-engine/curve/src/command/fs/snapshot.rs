@@ -8,6 +8,7 @@ use curve_client::MdsClient;
 use curve_fs::{CloneRequest, FsError, MetadataClient, SnapshotError};
 use curve_report::text::time_text;
 use curve_types::{ByteSize, Ino};
+use curve_wire::file::COPY_SNAPSHOT_PREFIX;
 use curve_wire::proto::FileSnapshot;
 use nix::libc;
 use serde_json::{Value, json};
@@ -111,6 +112,7 @@ pub async fn run(mds: &MdsClient, verb: Verb, format: Format) -> Result<()> {
             )
         }
         Verb::Delete { snapshot: SnapshotName { file_system, name } } => {
+            ensure!(!name.starts_with(COPY_SNAPSHOT_PREFIX), SnapshotError::Reserved(name));
             let delete = async |client: &MetadataClient| Ok(client.delete_snapshot(&name).await?);
             ensure!(with_client(mds, &file_system, delete).await?, SnapshotError::Missing(name));
             Ok(())

@@ -6,12 +6,16 @@ use curve_wire::proto::{Bucket, BucketOptions, Build, ChangeKeysRequest};
 use tonic::Status;
 
 pub fn level_needed(bucket: &Bucket) -> u32 {
+    if !bucket.origin.is_empty() {
+        return Feature::MetadataCopies.level();
+    }
     let is_original = bucket.layout == Layout::Flat as u32 && bucket.options.is_none();
     if is_original { 0 } else { Feature::BucketOptions.level() }
 }
 
 /// A new file system gets the newest layout that both the cluster and its creator support.
 pub fn plan_new(mut bucket: Bucket, level: u32) -> Result<Bucket, Status> {
+    bucket.origin.clear();
     trim_location(&mut bucket);
     trim_access(&mut bucket);
     let newest =

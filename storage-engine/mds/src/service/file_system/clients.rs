@@ -1,7 +1,7 @@
 //! Decides which format a new file system gets, and which clients may use a file system. Pure.
 
 use curve_wire::feature_level::{FILE_SYSTEM_FORMAT_1, Feature};
-use curve_wire::proto::{self, Build};
+use curve_wire::proto::{self, Build, DataPolicy};
 use http::uri::Scheme;
 use tonic::{Request, Status};
 
@@ -41,6 +41,14 @@ pub fn admit(volume: &Volume, client: &str, build: &Build) -> Result<(), Status>
     let Some(file_system) = volume.file_system() else { return Ok(()) };
     if let Some(stored) = &file_system.bucket {
         bucket::admit(&proto::Bucket::from(stored.clone()), client, build)?;
+    }
+    let is_read_only = file_system.policy.as_ref().is_some_and(DataPolicy::is_read_only);
+    if is_read_only && !Feature::MetadataCopies.is_enabled_at(build.feature_level) {
+        return Err(Status::failed_precondition(format!(
+            "the file system is read-only, which version {} on {client} would ignore: upgrade \
+             Curve there",
+            build.version
+        )));
     }
     admit_format(file_system.format, client, build)
 }

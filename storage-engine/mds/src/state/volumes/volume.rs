@@ -209,7 +209,8 @@ impl Volume {
                 let used = self.policy().and_then(|policy| policy.usage).unwrap_or_default();
                 let claimed = self.directories.values().copied().fold(0, u64::saturating_add);
                 let volumes = self.directories.len() as u64;
-                TenantUsage { bytes: claimed.max(used.bytes), volumes, inodes: used.inodes, ..none }
+                let (inodes, snapshots) = (used.inodes, used.snapshots);
+                TenantUsage { bytes: claimed.max(used.bytes), volumes, inodes, snapshots }
             }
             VolumeKind::FileData | VolumeKind::FileCache => none,
         }

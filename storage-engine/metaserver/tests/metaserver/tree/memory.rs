@@ -5,7 +5,7 @@ use std::ops::Range;
 
 use bytes::Bytes;
 use curve_metaserver::{
-    Abort, Errno, Key, Outcome, Records, VersionKey, Versions, attributes, execute_command,
+    Abort, Errno, Key, Outcome, Records, Scan, VersionKey, Versions, attributes, execute_command,
     look_up, quota_of, quota_share,
 };
 use curve_types::Ino;
@@ -22,7 +22,7 @@ pub struct Memory {
     pub now_ns: i64,
     /// The requesting session.
     pub session: u64,
-    last_allocated: Ino,
+    pub last_allocated: Ino,
     /// Reserved block numbers not yet used.
     blocks: Range<u64>,
 }
@@ -54,6 +54,16 @@ impl Records for Memory {
             Key::Version(_, version) => Ok((*version, raw.clone())),
             other => panic!("{other:?} is among the versions"),
         }))
+    }
+
+    fn scan(&self, from: Key) -> Scan<'_> {
+        let mut found = Vec::from_iter(self.records.clone());
+        found.retain(|(key, _)| {
+            matches!(key, Key::Inode(_) | Key::Xattrs(_) | Key::Entries(..) | Key::Part(..))
+                && key.encode() >= from.encode()
+        });
+        found.sort_by_key(|(key, _)| key.encode());
+        Box::new(found.into_iter().map(Ok))
     }
 }
 

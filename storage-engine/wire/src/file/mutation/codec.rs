@@ -169,6 +169,8 @@ fn encode_kind(kind: Kind) -> Option<Wire> {
         Kind::DropSnapshot(id) => Wire::DropSnapshot(id),
         Kind::PurgeSnapshot(id) => Wire::PurgeSnapshot(id),
         Kind::CloneFiles(args) => Wire::CloneFiles(args),
+        Kind::SkipNumbers(args) => Wire::SkipNumbers(args),
+        Kind::ImportRecords(args) => Wire::ImportRecords(args),
     })
 }
 
@@ -233,6 +235,8 @@ fn decode_kind(wire: Wire, revoked: Option<SessionId>) -> Kind {
         Wire::DropSnapshot(id) => Kind::DropSnapshot(id),
         Wire::PurgeSnapshot(id) => Kind::PurgeSnapshot(id),
         Wire::CloneFiles(args) => Kind::CloneFiles(args),
+        Wire::SkipNumbers(args) => Kind::SkipNumbers(args),
+        Wire::ImportRecords(args) => Kind::ImportRecords(args),
     }
 }
 

@@ -67,6 +67,8 @@ impl From<ReadOnly> for Wire {
             ReadOnly::SnapshotIds(from) => Self::SnapshotIds(from),
             ReadOnly::DueSnapshots => Self::DueSnapshots(true),
             ReadOnly::Clock => Self::Clock(true),
+            ReadOnly::ExportRecords(range) => Self::ExportRecords(range),
+            ReadOnly::ChangedRanges(page) => Self::ChangedRanges(page),
             ReadOnly::SharedBlocks(from) => Self::SharedBlocks(from),
         }
     }
@@ -115,6 +117,8 @@ impl From<Wire> for Kind {
             Wire::SnapshotIds(from) => ReadOnly::SnapshotIds(from),
             Wire::DueSnapshots(_) => ReadOnly::DueSnapshots,
             Wire::Clock(_) => ReadOnly::Clock,
+            Wire::ExportRecords(range) => ReadOnly::ExportRecords(range),
+            Wire::ChangedRanges(page) => ReadOnly::ChangedRanges(page),
             Wire::SharedBlocks(from) => ReadOnly::SharedBlocks(from),
         })
     }
@@ -191,6 +195,8 @@ fn encode_reply(reply: Reply, wire: &mut QueryReply) {
         Reply::SnapshotIds(ids) | Reply::DueSnapshots(ids) => wire.numbers = ids,
         Reply::SharedBlocks(blocks) => wire.shared_blocks = blocks,
         Reply::Clock(now_ns) => wire.now_ns = now_ns,
+        Reply::ExportRecords(exported) => wire.exported = Some(exported),
+        Reply::ChangedRanges(ranges) => wire.numbers = ranges,
         Reply::Delegations(inos) => wire.numbers = inos.iter().map(|ino| ino.0).collect(),
         Reply::Renew(Renewal { invalidations, accepts_inline }) => {
             wire.is_leased = invalidations.is_some();
@@ -281,6 +287,8 @@ fn decode_read(query: &ReadOnly, wire: QueryReply) -> Option<Reply> {
         ReadOnly::Trashes(_) => Reply::Trashes(blocks.into_iter().map(Ino).collect()),
         ReadOnly::FilePins(_) => Reply::FilePins(wire.file_pins),
         ReadOnly::Clock => Reply::Clock(wire.now_ns),
+        ReadOnly::ExportRecords(_) => Reply::ExportRecords(wire.exported?),
+        ReadOnly::ChangedRanges(_) => Reply::ChangedRanges(wire.numbers),
         ReadOnly::Snapshots(_) => Reply::Snapshots(wire.snapshots),
         ReadOnly::SnapshotNamed(_) => Reply::SnapshotNamed(wire.snapshots.into_iter().next()?),
         ReadOnly::SnapshotIds(_) => Reply::SnapshotIds(wire.numbers),

@@ -314,6 +314,12 @@ impl Generator {
                 data_pool: self.text(&POOLS),
                 bucket: bucket.filter(|_| self.one_in(2)),
                 format: self.pick([None, Some(0), Some(1), Some(u32::MAX)]),
+                policy: self.one_in(4).then(|| {
+                    Box::new(proto::DataPolicy {
+                        restore: Some(Default::default()),
+                        ..Default::default()
+                    })
+                }),
             }),
             1 => Kind::UpgradeFileSystem(file_system),
             2 => Kind::AddBucket(log::AddBucket { volume_id, bucket }),
@@ -377,6 +383,7 @@ impl Generator {
                 bytes: self.pick(SIZES),
                 inodes: self.number(),
                 cached_bytes: self.number(),
+                snapshots: self.below(3),
             }),
             _ => return None,
         })

@@ -1,5 +1,6 @@
 //! Snapshots and clones across partitions. `model` has the randomized test.
 
+mod copies;
 mod model;
 
 use std::collections::BTreeMap;
@@ -7,7 +8,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use curve_metaserver::{
     Abort, Errno, Key, Records, SnapshotView, UNNAMED_TIMEOUT_NS, attributes, due_snapshots,
-    garbage, list, shared, slices, snapshot_bytes, xattr, xattr_names,
+    garbage, list, shared, shared_blocks, slices, snapshot_bytes, xattr, xattr_names,
 };
 use curve_types::{CHUNK_SIZE, Ino};
 use curve_wire::file::SNAPSHOT_FREEZE_MAX;
@@ -36,7 +37,11 @@ fn all_partitions() -> impl Iterator<Item = Ino> {
 }
 
 fn preparing(id: u64, directory: Ino) -> Kind {
-    Kind::PrepareSnapshot(PrepareSnapshot { id, directory: directory.0 })
+    Kind::PrepareSnapshot(PrepareSnapshot {
+        id,
+        directory: directory.0,
+        tracks_changes: directory == ROOT,
+    })
 }
 
 fn naming(id: u64, name: &str) -> Kind {

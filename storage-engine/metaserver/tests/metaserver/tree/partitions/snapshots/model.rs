@@ -268,6 +268,22 @@ impl World {
         }
     }
 
+    /// Each snapshot of the root can be restored, and differs from the current state only where it
+    /// has tracked changes.
+    fn check_copies(&self) {
+        let all = Vec::from_iter(self.named.iter().filter(|(_, top, _)| *top == ROOT));
+        for (id, _, expected) in &all {
+            Cluster::import(&self.cluster.export(*id)).check_restored(expected);
+        }
+        let tracked =
+            all.iter().filter_map(|(id, ..)| Some((*id, self.cluster.changed(*id).ok()?)));
+        for (id, changed) in tracked {
+            let mut cluster = self.cluster.clone();
+            let now = cluster.snapshot(ROOT, "now");
+            assert_eq!(cluster.export_except(id, &changed), cluster.export_except(now, &changed));
+        }
+    }
+
     fn collect_all(&mut self) {
         while self
             .cluster
@@ -301,6 +317,7 @@ proptest! {
         }
         world.settle();
         world.cluster.pass(UNNAMED_TIMEOUT_NS);
+        world.check_copies();
         world.collect_all();
         world.cluster.paths();
         world.check_blocks(&world.cluster.tree(None, ROOT).expect("read"));

@@ -1,0 +1,139 @@
+//! `curve fs restore`.
+
+use anyhow::{Context, Result, ensure};
+use curve_client::{BucketConfig, MdsClient};
+use curve_report::text::time_text;
+use curve_types::ByteSize;
+use curve_wire::proto::{FileSystem, FileSystemRestore, MetadataCopy, RestoreFileSystemRequest};
+use serde_json::{Value, json};
+use tokio::time::sleep;
+
+use super::copies::POLL;
+use super::create::BucketArgs;
+use crate::output::{self, Format, table};
+use crate::progress;
+
+#[derive(clap::Args)]
+pub struct Args {
+    /// Name of the new file system.
+    #[arg(required_unless_present = "list")]
+    name: Option<String>,
+    /// Name or id of the file system that made the copies. [default: NAME]
+    #[arg(long, value_name = "FILE_SYSTEM")]
+    from: Option<String>,
+    /// Number of the copy. [default: the newest]
+    #[arg(long, value_name = "NUMBER", value_parser = clap::value_parser!(u64).range(1..))]
+    copy: Option<u64>,
+    /// Become the owner of the objects, and so writable. This deletes all other copies, and makes
+    /// the previous owner read-only for good.
+    #[arg(long)]
+    take_over: bool,
+    /// Only list the copies of that file system, or without a name the newest copy of each.
+    #[arg(long, conflicts_with_all = ["copy", "take_over"])]
+    list: bool,
+    #[command(flatten)]
+    bucket: BucketArgs,
+}
+
+pub async fn run(
+    mds: &MdsClient,
+    args: Args,
+    default: Option<BucketConfig>,
+    format: Format,
+) -> Result<()> {
+    let Args { name, from, copy, take_over, list, bucket } = args;
+    let name = name.unwrap_or_default();
+    let source = from.unwrap_or_else(|| name.clone());
+    let bucket = bucket.or(default, &source)?;
+    let bucket = bucket.context("--bucket is missing, and client.toml names none")?;
+    if list {
+        let all = mds.list_copies(bucket, &source).await?;
+        return output::print(format, || all.iter().map(to_json).collect(), || to_table(&all));
+    }
+    let request = RestoreFileSystemRequest {
+        name: name.clone(),
+        bucket: Some(bucket),
+        source,
+        copy: copy.unwrap_or(0),
+        takes_over: take_over,
+        ..RestoreFileSystemRequest::default()
+    };
+    let restored = wait(mds, mds.restore_file_system(request).await?).await?;
+    let policy = restored.policy.unwrap_or_default();
+    ensure!(!policy.is_displaced, "another restore has taken the objects of {name} over since");
+    let is_read_only = policy.is_read_only();
+    let copy = policy.restore.and_then(|restore| restore.copy).unwrap_or_default();
+    if copy.has_pool {
+        eprintln!(
+            "warning: {} also had data in a pool, which is not in the bucket; `curve fs check {name}` \
+             lists the files that cannot be read",
+            copy.name
+        );
+    }
+    output::print(
+        format,
+        || json!({"name": name, "read_only": is_read_only, "copy": to_json(&copy)}),
+        || {
+            let (files, at) = (copy.inodes, time_text(copy.created_unix_ms));
+            let access = match is_read_only {
+                true => "It is read-only: repeat the command with --take-over to make it writable.",
+                false => "It owns the objects in the bucket.",
+            };
+            format!("{name} has {files} files and directories as of {at}. {access}\n")
+        },
+    )
+}
+
+fn restore_of(file_system: &FileSystem) -> FileSystemRestore {
+    file_system.policy.as_ref().and_then(|policy| policy.restore.clone()).unwrap_or_default()
+}
+
+async fn wait(mds: &MdsClient, mut found: FileSystem) -> Result<FileSystem> {
+    let (bar, id) = (progress::percent("restoring"), found.id.clone());
+    loop {
+        ensure!(found.id == id, "{} was deleted meanwhile", found.name);
+        let restore = restore_of(&found);
+        if restore.is_complete() {
+            return Ok(found);
+        }
+        let progress = restore.progress.clone().unwrap_or_default();
+        ensure!(
+            !progress.has_failed,
+            "{restore}; the cluster keeps trying until you run `curve fs delete {}`",
+            found.name
+        );
+        bar.set_length(progress.total_segments.max(1));
+        bar.set_position(progress.segments);
+        bar.set_message(progress.error);
+        sleep(POLL).await;
+        found = mds.get_file_system(&*found.name).await?;
+    }
+}
+
+fn to_json(copy: &MetadataCopy) -> Value {
+    json!({
+        "file_system": copy.name,
+        "id": copy.origin_id().to_string(),
+        "number": copy.number,
+        "created": (!copy.is_corrupt()).then(|| time_text(copy.created_unix_ms)),
+        "bytes": copy.bytes,
+        "files": copy.inodes,
+        "has_pool": copy.has_pool,
+        "corrupt": copy.is_corrupt(),
+    })
+}
+
+fn to_table(all: &[MetadataCopy]) -> String {
+    let row = |copy: &MetadataCopy| {
+        vec![
+            copy.name.escape_debug().to_string(),
+            copy.origin_id().to_string(),
+            copy.number.to_string(),
+            if copy.is_corrupt() { "corrupt".to_owned() } else { time_text(copy.created_unix_ms) },
+            ByteSize(copy.bytes).to_string(),
+            copy.inodes.to_string(),
+        ]
+    };
+    let rows = Vec::from_iter(all.iter().map(row));
+    table(&["FILE SYSTEM", "ID", "COPY", "CREATED", "SIZE", "FILES"], &rows)
+}

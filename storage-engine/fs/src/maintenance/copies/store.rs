@@ -1,0 +1,92 @@
+//! The requests for metadata copies, with the bucket's current keys.
+
+use curve_bucket::BucketError;
+use curve_wire::proto::{CopyObject, MetadataCopy};
+use futures::{TryStreamExt, stream};
+use prost::Message;
+
+use crate::blocks::{BlockStore, OpenBucket};
+use crate::error::FsError;
+
+const DELETE_CONCURRENCY: usize = 8;
+
+#[derive(Clone, Copy)]
+pub struct CopyStore<'a>(&'a OpenBucket);
+
+impl<'a> CopyStore<'a> {
+    pub async fn of(blocks: &'a BlockStore) -> Result<Self, FsError> {
+        blocks.bucket().await.map(Self)
+    }
+
+    pub async fn list(self) -> Result<Vec<MetadataCopy>, FsError> {
+        self.0.request(|bucket| async move { bucket.copies().list().await }).await
+    }
+
+    pub async fn require(self, copy: &MetadataCopy) -> Result<(), FsError> {
+        self.0.request(|bucket| async move { bucket.copies().require(copy).await }).await
+    }
+
+    pub async fn commit(self, copy: &MetadataCopy) -> Result<MetadataCopy, FsError> {
+        self.0.request(|bucket| async move { bucket.copies().commit(copy.clone()).await }).await
+    }
+
+    pub async fn delete(self, number: u64) -> Result<(), FsError> {
+        self.0.request(|bucket| async move { bucket.copies().delete(number).await }).await
+    }
+
+    pub async fn list_objects(self) -> Result<Vec<CopyObject>, FsError> {
+        self.0.request(|bucket| async move { bucket.copies().list_objects().await }).await
+    }
+
+    pub async fn put(
+        self,
+        copy: u64,
+        message: &impl Message,
+        exists: impl Fn(&CopyObject) -> bool + Copy,
+    ) -> Result<CopyObject, FsError> {
+        self.0
+            .request(
+                |bucket| async move { bucket.copies().put_object(copy, message, exists).await },
+            )
+            .await
+    }
+
+    pub async fn get<M: Message + Default + 'static>(
+        self,
+        object: &CopyObject,
+    ) -> Result<M, FsError> {
+        self.0.request(|bucket| async move { bucket.copies().get_object(object).await }).await
+    }
+
+    /// `None` if the object is missing or corrupt.
+    pub async fn get_if_intact<M: Message + Default + 'static>(
+        self,
+        object: &CopyObject,
+    ) -> Result<Option<M>, FsError> {
+        match self.get(object).await {
+            Err(FsError::Bucket(
+                error @ (BucketError::Missing { .. } | BucketError::Damaged { .. }),
+            )) => {
+                tracing::warn!(%error, "a metadata copy is damaged");
+                Ok(None)
+            }
+            found => found.map(Some),
+        }
+    }
+
+    pub async fn delete_objects(self, objects: Vec<CopyObject>) -> Result<(), FsError> {
+        let delete = |object: CopyObject| async move {
+            let object = &object;
+            self.0
+                .request(|bucket| async move { bucket.copies().delete_object(object).await })
+                .await
+        };
+        let all = stream::iter(objects.into_iter().map(Ok));
+        all.try_for_each_concurrent(DELETE_CONCURRENCY, delete).await
+    }
+
+    /// Returns the first block number that the new owner may use.
+    pub async fn take_over(self, unused: u64) -> Result<u64, FsError> {
+        self.0.request(|bucket| async move { bucket.take_over(unused).await }).await
+    }
+}

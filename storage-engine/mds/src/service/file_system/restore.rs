@@ -1,0 +1,131 @@
+//! Creates a file system from a metadata copy in a bucket. A metaserver then loads it.
+//!
+//! It gets an id of its own, and refers to the objects by that of their origin. So it can exist
+//! beside the original, and can be deleted and restored again.
+
+use std::collections::BTreeSet;
+
+use curve_bucket::{Bucket, find_copies};
+use curve_types::VolumeId;
+use curve_wire::feature_level::FILE_SYSTEM_FORMAT_1;
+use curve_wire::pki::Role;
+use curve_wire::proto::{
+    self, CopySchedule, DataPolicy, FileSystemRestore, MetadataCopy, RestoreFileSystemRequest,
+};
+use tonic::Status;
+
+use super::{bucket, unusable};
+use crate::log::{self, WireId, answer, command::Kind};
+use crate::node::status;
+use crate::service::policy::COPIES;
+use crate::service::{Service, volume_id};
+use crate::state::{Volume, validate_name};
+
+pub const ROLES: [Role; 2] = [Role::Admin, Role::Operator];
+
+impl Service {
+    /// Returns the new file system's id.
+    pub(super) async fn log_restore(
+        &self,
+        request: RestoreFileSystemRequest,
+    ) -> Result<VolumeId, Status> {
+        let RestoreFileSystemRequest { name, request_id, bucket, source, copy, takes_over } =
+            request;
+        self.require_level_of(COPIES.0, COPIES.1).await?;
+        validate_name("name of the file system", &name).map_err(status)?;
+        let source = Some(source.trim()).filter(|source| !source.is_empty()).unwrap_or(&name);
+        let at = bucket::plan_new(bucket.unwrap_or_default(), self.feature_level())?;
+        let copy = choose(find_copies(&at, source).await.map_err(unusable)?, source, copy)?;
+        let at = proto::Bucket { layout: copy.layout, origin: copy.origin.clone(), ..at };
+        if takes_over {
+            Bucket::check(&at, &name).await.map_err(unusable)?;
+        }
+        let policy = DataPolicy {
+            copies: Some(CopySchedule::default_for(false)),
+            restore: Some(FileSystemRestore { copy: Some(copy), takes_over, progress: None }),
+            ..DataPolicy::default()
+        };
+        let create = log::CreateFileSystem {
+            volume_id: VolumeId::random().to_wire(),
+            name,
+            bucket: Some(at.into()),
+            format: Some(FILE_SYSTEM_FORMAT_1),
+            policy: Some(policy.into()),
+            ..log::CreateFileSystem::default()
+        };
+        match self.0.mutate(&request_id, Kind::CreateFileSystem(create)).await? {
+            answer::Kind::VolumeId(id) => volume_id(&id),
+            _ => Err(Status::internal("unexpected reply from the MDS state machine")),
+        }
+    }
+}
+
+/// Picks a copy by its number, or the newest for 0. Never falls back to an older one.
+fn choose(mut found: Vec<MetadataCopy>, source: &str, number: u64) -> Result<MetadataCopy, Status> {
+    let origins = BTreeSet::from_iter(found.iter().map(|copy| copy.origin_id().to_string()));
+    if origins.len() > 1 {
+        let ids = Vec::from_iter(origins).join(", ");
+        let message = format!(
+            "source is {source:?}, which has been the name of several file \
+                               systems: expected one of the ids {ids}"
+        );
+        return Err(Status::invalid_argument(message));
+    }
+    let (Some(oldest), Some(newest)) = (found.first(), found.last()) else {
+        return Err(Status::invalid_argument(format!(
+            "source is {source:?}: expected a file system that has metadata copies under this \
+             prefix; see `curve fs restore --list`"
+        )));
+    };
+    let range = format!("{} to {}", oldest.number, newest.number);
+    found.retain(|copy| number == 0 || copy.number == number);
+    match found.pop() {
+        Some(copy) if copy.is_corrupt() => Err(Status::failed_precondition(format!(
+            "the header of copy {} is corrupt: choose another one from {range}",
+            copy.number
+        ))),
+        Some(copy) => Ok(copy),
+        None => Err(Status::invalid_argument(format!("copy is {number}: expected {range}"))),
+    }
+}
+
+/// Refuses a file system whose restore is in progress. One whose takeover has failed can be read.
+pub fn check_usable(volume: &Volume) -> Result<(), Status> {
+    let Some(restore) = volume.policy().and_then(|policy| policy.restore.as_ref()) else {
+        return Ok(());
+    };
+    let progress = restore.progress.clone().unwrap_or_default();
+    if restore.is_complete() || (progress.is_loaded && !progress.error.is_empty()) {
+        return Ok(());
+    }
+    Err(Status::failed_precondition(format!("file system {:?} is {restore}", volume.name)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn copy(origin: u8, number: u64, is_intact: bool) -> MetadataCopy {
+        let (origin, index) = (vec![origin; 16].into(), is_intact.then(Default::default));
+        MetadataCopy { origin, number, index, ..MetadataCopy::default() }
+    }
+
+    #[test]
+    fn a_restore_never_guesses_its_copy() {
+        let chosen = |found: &[MetadataCopy], number| {
+            let chosen = choose(found.to_vec(), "data", number);
+            chosen.map(|copy| copy.number).map_err(|status| status.message().to_owned())
+        };
+        let all = [copy(1, 3, true), copy(1, 4, true), copy(1, 5, false)];
+        assert_eq!((chosen(&all[..2], 0), chosen(&all, 3)), (Ok(4), Ok(3)));
+        for (found, number, words) in [
+            (&all[..], 0, "copy 5 is corrupt"),
+            (&all, 9, "expected 3 to 5"),
+            (&[], 0, "source is \"data\""),
+            (&[copy(1, 3, true), copy(2, 4, true)], 0, "several"),
+        ] {
+            let error = chosen(found, number).expect_err(words);
+            assert!(error.contains(words), "{error}");
+        }
+    }
+}
