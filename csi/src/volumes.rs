@@ -194,9 +194,9 @@ pub enum VolumeError {
 }
 
 impl VolumeError {
-    /// Whether the provisioner takes it that no volume was created.
+    /// Whether the provisioner may take it that no volume was created.
     fn is_final(&self) -> bool {
-        matches!(self, Self::Missing(_) | Self::Refused(_) | Self::Invalid(_))
+        !matches!(self, Self::Exists(_) | Self::Unavailable(_) | Self::Untrusted(_))
     }
 }
 

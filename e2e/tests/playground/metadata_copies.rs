@@ -50,7 +50,7 @@ const COPY: &str = r#"
     rm a/old; echo new >a/new; tree a/v >expected
     holds '.copies == 2 and .last.age_secs < 30' fs metadata-copies data --now
     stored() { cat buckets/files/*/metadata/segments/$1-* | wc -c; }
-    test $(stored 1) -gt 4500000; test $(stored 2) -lt 25000000
+    test $(stored 1) -gt 4500000; test $(stored 2) -lt 2500000
     refused 'belong to metadata copies' $CURVE fs snapshot delete data@metadata-copy-1
     if grep -rq "$AWS_SECRET_ACCESS_KEY" buckets; then false; fi
     holds 'map(.number) == [1, 2]' fs restore data --list $bucket
@@ -65,6 +65,7 @@ const READ_ONLY: &str = r#"
     mount -i -o remount,rw b; refused 'Read-only' rm b/old; refused 'Read-only' tee b/old <<<lost
     refused 'is read-only' $CURVE fs metadata-copies earlier --now
     objects . >before; holds '.left_over.found == 0' fs gc earlier
+    refused 'the newest is 2' restore earlier --from data --take-over
 "#;
 
 /// Creates numbered files in directories of several partitions, until the cluster is gone.
@@ -104,6 +105,8 @@ const COMPARE: &str = r#"
     segment=$(ls -S buckets/files/*/metadata/segments/* | head -n 1); cp $segment intact
     echo damage 1<>$segment; refused "${segment##*/} is corrupt" restore broken --from data
     refused 'is loading copy' $CURVE fs mount broken b
+    $CURVE fs delete broken; holds '.skipped_segments == 1' fs restore broken --from data --skip-damaged $bucket
+    refused 'inconsistencies found' $CURVE fs check broken --metadata-only
     $CURVE fs delete broken; cp intact $segment
 
     restore heir --from data; holds '.read_only == false' fs restore heir --from data --take-over $bucket
@@ -115,6 +118,11 @@ const COMPARE: &str = r#"
 const HEIR: &str = r#"
     objects . >before; soon $CURVE fs delete data; $CURVE fs gc heir; $CURVE fs check heir
     cmp second b/second; yes data | head -c $SIZE | cmp - b/v/d4/copy
+    # As after a loss of metadata, the bucket has a copy without a snapshot.
+    $CURVE fs metadata-copies heir --keep 1 --now; cp -r buckets/files/*/metadata/copies saved
+    $CURVE fs metadata-copies heir --now; cp saved/* buckets/files/*/metadata/copies
+    refused 'lost its snapshot' $CURVE fs gc heir; refused 'lost its snapshot' $CURVE fs metadata-copies heir --now
+    $CURVE status | grep -q 'heir cannot copy its metadata'
     holds '.every_secs == null' fs metadata-copies heir --every off
     soon holds '.snapshots == []' fs snapshot list heir; soon holds '. == []' fs restore --list $bucket
 "#;

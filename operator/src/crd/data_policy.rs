@@ -111,4 +111,7 @@ pub struct FileRestore {
     /// the previous owner read-only for good. It can be set later, and cannot be undone.
     #[serde(default)]
     pub take_over: bool,
+    /// Leave out the files in parts of the copy that are missing or corrupt, instead of failing.
+    #[serde(default)]
+    pub skip_damaged: bool,
 }

@@ -35,6 +35,7 @@ pub fn restore_request(
         source: restore.from.clone(),
         copy: restore.copy.unwrap_or(0),
         takes_over: restore.take_over,
+        skips_damaged: restore.skip_damaged,
         ..RestoreFileSystemRequest::default()
     })
 }

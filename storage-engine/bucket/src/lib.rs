@@ -237,9 +237,14 @@ impl Bucket {
 
     /// Deletes all objects of the file system, unless another one owns them.
     pub async fn delete_all(&self) -> Result<(), BucketError> {
-        if !self.is_owner().await? {
-            return Ok(());
-        }
+        match self.is_owner().await {
+            // An earlier attempt has deleted everything.
+            Err(BucketError::Missing { .. }) if self.list().await?.next().await.is_none() => {
+                return Ok(());
+            }
+            Ok(false) => return Ok(()),
+            verdict => verdict?,
+        };
         // No restore must find a copy whose blocks are gone. A nested bucket has no copies.
         let copies = self.copies();
         for number in copies.numbers().await.unwrap_or_default() {
@@ -270,10 +275,16 @@ impl Bucket {
         self.ownership.check(&self.objects()).await
     }
 
-    /// Makes this file system the owner. Returns the first block number that it may use: far above
-    /// `unused`, and above those of every earlier owner. Idempotent.
-    pub async fn take_over(&self, unused: u64) -> Result<u64, BucketError> {
-        self.ownership.take(&self.objects(), unused).await
+    /// The file system that may delete objects.
+    pub async fn owner(&self) -> Result<VolumeId, BucketError> {
+        self.ownership.owner(&self.objects()).await
+    }
+
+    /// Makes this file system the owner in place of `from`. Returns the first block number that it
+    /// may use: far above `unused`, and above those of every earlier owner. Idempotent.
+    pub async fn take_over(&self, from: VolumeId, unused: u64) -> Result<u64, BucketError> {
+        let taken = self.ownership.take(&self.objects(), from, unused).await?;
+        taken.ok_or_else(|| BucketError::Displaced { root: self.root.clone() })
     }
 
     pub fn copies(&self) -> Copies<'_> {

@@ -13,7 +13,9 @@ use tokio::time::Instant;
 use crate::error::lacks_permission;
 use crate::{BucketError, Objects, envelope};
 
-pub const OWNER: &str = "metadata/owner";
+pub const OWNER: &str = "metadata/owner/current";
+/// Lets a listing find that object alone.
+const OWNER_DIRECTORY: &str = "metadata/owner";
 /// Less than a collector waits between finding garbage and deleting it. So an owner that is
 /// displaced while it still keeps a copy deletes none of that copy's blocks.
 const VERDICT_VALID_FOR: Duration = Duration::from_secs(2);
@@ -36,10 +38,17 @@ pub struct Ownership {
 }
 
 async fn read(objects: &Objects) -> Result<Option<Owner>, BucketError> {
-    match envelope::get(objects, OWNER, None).await {
-        // Amazon S3 answers so for a missing object if the client may not list the whole bucket.
+    let found = envelope::get(objects, OWNER, None).await;
+    // Amazon S3 answers so for a missing object if the client may not list the whole bucket.
+    if !matches!(&found, Err(BucketError::Request { error, .. }) if lacks_permission(error)) {
+        return found;
+    }
+    match objects.directory(OWNER_DIRECTORY).list().await {
+        Ok(listed) if !listed.is_empty() => found,
+        Ok(_) => Ok(None),
+        // Version 0.1.0 needed no listings. Without them there are no copies to take over.
         Err(BucketError::Request { error, .. }) if lacks_permission(&error) => Ok(None),
-        found => found,
+        Err(error) => Err(error),
     }
 }
 
@@ -53,10 +62,17 @@ impl Ownership {
         self.own
     }
 
-    fn is_own(&self, owner: &Owner) -> bool {
-        owner.file_system[..] == self.own.to_bytes()
+    fn id_in(&self, owner: Option<&Owner>) -> VolumeId {
+        let id = owner.map(|owner| owner.file_system[..].try_into().unwrap_or_default());
+        id.map_or(self.origin, VolumeId::from_bytes)
     }
 
+    pub async fn owner(&self, objects: &Objects) -> Result<VolumeId, BucketError> {
+        Ok(self.id_in(read(objects).await?.as_ref()))
+    }
+
+    /// False only if the bucket names another owner. A restore that finds no name gets an error: if
+    /// it has taken over, the server's answer is wrong.
     pub async fn check(&self, objects: &Objects) -> Result<bool, BucketError> {
         // Counts from the call, so that callers who have queued share the next request.
         let called_at = Instant::now();
@@ -68,24 +84,35 @@ impl Ownership {
         }
         let began_at = Instant::now();
         let owner = read(objects).await?;
-        let is_owner = owner.map_or(self.own == self.origin, |owner| self.is_own(&owner));
+        if owner.is_none() && self.own != self.origin {
+            return Err(BucketError::Missing { object: objects.path(OWNER) });
+        }
+        let is_owner = self.id_in(owner.as_ref()) == self.own;
         *verdict = Some((is_owner, began_at));
         Ok(is_owner)
     }
 
-    pub async fn take(&self, objects: &Objects, unused: u64) -> Result<u64, BucketError> {
+    /// `None` if the owner is neither `from` nor this file system.
+    pub async fn take(
+        &self,
+        objects: &Objects,
+        from: VolumeId,
+        unused: u64,
+    ) -> Result<Option<u64>, BucketError> {
         let mut verdict = self.verdict.lock().await;
         *verdict = None;
-        let previous = read(objects).await?.unwrap_or_default();
-        if self.is_own(&previous) {
-            return Ok(previous.first_block);
+        let previous = read(objects).await?;
+        let (owner, first_block) =
+            (self.id_in(previous.as_ref()), previous.map_or(0, |it| it.first_block));
+        if owner != from {
+            return Ok((owner == self.own).then_some(first_block));
         }
         // Ids are random, so two file systems that take over at once get different numbers.
         let [.., a, b, c, d] = self.own.to_bytes();
         let gap = BLOCKS_GAP + u64::from(u32::from_le_bytes([a, b, c, d]));
-        let first_block = previous.first_block.max(unused).saturating_add(gap);
+        let first_block = first_block.max(unused).saturating_add(gap);
         let owner = Owner { file_system: self.own.to_bytes().to_vec().into(), first_block };
         objects.put(OWNER, envelope::seal(&owner).await).await?;
-        Ok(first_block)
+        Ok(Some(first_block))
     }
 }

@@ -212,3 +212,33 @@ async fn only_old_unneeded_blocks_are_left_over() {
     assert_eq!(left(Duration::ZERO).await, [(1, len), (3, len)].into());
     assert_eq!(left(Duration::from_secs(3600)).await, [].into());
 }
+
+#[tokio::test(start_paused = true)]
+async fn only_the_owner_deletes_and_a_late_takeover_displaces_no_other_heir() {
+    let (store, data) = (Arc::new(InMemory::new()), data());
+    let original = bucket(&store, "root");
+    let origin = original.file_system;
+    let [heir, late] = [1, 2].map(|id| Bucket {
+        ownership: Ownership::new(VolumeId::from_bytes([id; 16]), origin),
+        ..bucket(&store, "root")
+    });
+    original.put(7, data.clone()).await.expect("put");
+    assert!(original.is_owner().await.expect("no object names another"));
+    assert!(heir.delete(7).await.is_err() && heir.delete_all().await.is_err());
+    let first_block = heir.take_over(origin, 64).await.expect("take over");
+    assert!(first_block > 1 << 32);
+    assert_eq!(heir.take_over(origin, 64).await.expect("again"), first_block);
+    assert!(matches!(late.take_over(origin, 64).await, Err(BucketError::Displaced { .. })));
+    tokio::time::advance(Duration::from_secs(3)).await;
+    for displaced in [&original, &late] {
+        displaced.delete(7).await.expect("skipped");
+        displaced.delete_all().await.expect("skipped");
+        assert!(displaced.copies().commit(Default::default()).await.is_err());
+    }
+    assert_eq!(heir.get(7, 0, data.len() as u32, None).await.expect("it is there"), data);
+    for _ in 0..2 {
+        heir.delete_all().await.expect("delete");
+        tokio::time::advance(Duration::from_secs(3)).await;
+    }
+    assert!(store.list(None).next().await.is_none());
+}

@@ -27,8 +27,8 @@ pub enum FsError {
     #[error("the data is pinned, but the shared cache is full: enlarge it, or remove a warm-up")]
     NoRoomForPins,
     #[error(
-        "the bucket has metadata copy {0}, of which the metaservers know nothing: they have lost \
-         records; restore it with `curve fs restore`, or turn copies off to delete it"
+        "the bucket has metadata copy {0}, but the metaservers have lost its snapshot and probably \
+         files: restore it with `curve fs restore`, or turn copies off to delete it"
     )]
     LostMetadata(u64),
 }

@@ -46,12 +46,13 @@ fn refused_from(kind: &Kind) -> Option<RecordsFill> {
         | Kind::Link(_)
         | Kind::SetXattr(_)
         | Kind::CopyRange(_)
-        | Kind::BeginSnapshot
         | Kind::CloneFiles(_)
         | Kind::ImportRecords(_)
         | Kind::Delegate(_) => Some(RecordsFill::Full),
         // `write` has accepted this data already, and its block map is small.
         Kind::Write(_) | Kind::AdmitCached(_) => Some(RecordsFill::Exhausted),
+        // Only a new metadata copy lets go of the records that the old ones keep.
+        Kind::BeginSnapshot => Some(RecordsFill::Exhausted),
         _ => None,
     }
 }

@@ -82,8 +82,8 @@ pub const SNAPSHOT_FREEZE_MAX: Duration = Duration::from_millis(900);
 pub const SNAPSHOTS_MAX: usize = 16_384;
 /// Entries per `CloneFiles`; it stalls the partition meanwhile.
 pub const CLONED_ENTRIES_MAX: usize = 256;
-/// Inode numbers per range whose changes a snapshot tracks: about 2 MiB of records if all are used.
-pub const CHANGED_RANGE_LEN: u64 = 4096;
+/// Inode numbers per range whose changes a snapshot tracks: about 100 KiB of records if all are used.
+pub const CHANGED_RANGE_LEN: u64 = 256;
 /// Precedes the number of a metadata copy in the name of the snapshot that keeps its blocks.
 pub const COPY_SNAPSHOT_PREFIX: &str = "metadata-copy-";
 /// In the node name of a snapshot's attachment, this follows the name of the node, so that it does

@@ -119,14 +119,19 @@ impl MdsClient {
             }
             found => found?,
         };
-        let RestoreFileSystemRequest { name, bucket, source, copy, takes_over, .. } = wanted;
+        let RestoreFileSystemRequest {
+            name, bucket, source, copy, takes_over, skips_damaged, ..
+        } = wanted;
         let (store, there) = (FileStore { pool: None, bucket }, FileStore::of(&found));
         let restore = found.policy.clone().unwrap_or_default().restore.unwrap_or_default();
         let source = Some(source.trim()).filter(|source| !source.is_empty()).unwrap_or(&name);
         let is_wanted = |it: &MetadataCopy| it.is_of(source) && [0, it.number].contains(&copy);
-        if !restore.copy.as_ref().is_some_and(is_wanted) || !there.is_same_place(&store) {
+        if !restore.copy.as_ref().is_some_and(is_wanted)
+            || !there.is_same_place(&store)
+            || skips_damaged != restore.skips_damaged
+        {
             let message = format!(
-                "file system {name:?} exists, and is not a restore of that copy: choose another name"
+                "file system {name:?} exists, and is not that restore: delete it, or choose another name"
             );
             return Err(MdsError { step: STEP, kind: MdsErrorKind::AlreadyExists, message });
         }
@@ -134,9 +139,31 @@ impl MdsClient {
             found = self.set_bucket_access(&name, bucket).await?;
         }
         if takes_over && !restore.takes_over {
+            if copy == 0 {
+                self.require_newest(store.bucket, restore.copy.unwrap_or_default()).await?;
+            }
             found = self.change_policy(&found.id, policy_change::Kind::TakeOver(true)).await?;
         }
         Ok(found)
+    }
+
+    /// A takeover deletes the later copies, which the user may not know of.
+    async fn require_newest(
+        &self,
+        bucket: Option<Bucket>,
+        copy: MetadataCopy,
+    ) -> Result<(), MdsError> {
+        let origin = copy.origin_id().to_string();
+        let all = self.list_copies(bucket.unwrap_or_default(), &origin).await?;
+        let Some(newest) = all.last().filter(|newest| newest.number > copy.number) else {
+            return Ok(());
+        };
+        let message = format!(
+            "it was restored from copy {}, but the newest is {}: delete it and restore that one, \
+             or name copy {0} to discard the later ones",
+            copy.number, newest.number
+        );
+        Err(MdsError { step: "take over", kind: MdsErrorKind::FailedPrecondition, message })
     }
 
     /// Gives a file system in a pool a bucket for lifecycle moves.

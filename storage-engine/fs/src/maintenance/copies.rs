@@ -28,7 +28,7 @@ pub struct Copies<'a> {
     valid: Vec<MetadataCopy>,
     /// The numbers of those that are corrupt, or whose blocks no snapshot keeps.
     invalid: Vec<u64>,
-    /// The oldest copy of this file system, if it has no snapshot.
+    /// The newest copy whose snapshot a partition has lost.
     lost: Option<u64>,
     snapshots: BTreeMap<u64, FileSnapshot>,
     /// All indexes and segments in the bucket.
@@ -58,6 +58,21 @@ pub async fn check_not_lost(session: &MetadataSession, blocks: &BlockStore) -> R
     Copies::list(session, blocks, &policy).await?.require_records()
 }
 
+/// The numbers of the snapshots that some partition lacks.
+async fn incomplete_snapshots(
+    session: &MetadataSession,
+    all: &BTreeMap<u64, FileSnapshot>,
+) -> Result<HashSet<u64>, FsError> {
+    let mut incomplete = HashSet::new();
+    for partition in 0..all.values().map(|it| it.partitions).max().unwrap_or(0) {
+        let known = snapshots::ids(session, partition as u16).await?;
+        let is_lost =
+            |it: &FileSnapshot| partition < it.partitions && known.binary_search(&it.id).is_err();
+        incomplete.extend(all.iter().filter(|(_, it)| is_lost(it)).map(|(number, _)| *number));
+    }
+    Ok(incomplete)
+}
+
 impl<'a> Copies<'a> {
     pub async fn list(
         session: &'a MetadataSession,
@@ -73,18 +88,17 @@ impl<'a> Copies<'a> {
         let objects = HashSet::from_iter(store.list_objects().await?);
         let restored = policy.restore.as_ref().and_then(|restore| restore.copy.as_ref());
         let (mut valid, mut invalid, mut lost) = (Vec::new(), Vec::new(), None);
+        let incomplete = incomplete_snapshots(session, &snapshots).await?;
         for copy in headers {
-            let is_own = is_written_by(session, &copy);
-            let has_snapshot = snapshots.contains_key(&copy.number);
-            if has_snapshot && (is_own || Some(&copy) == restored) {
+            if !is_written_by(session, &copy) && Some(&copy) != restored {
+                invalid.push(copy.number);
+            } else if snapshots.contains_key(&copy.number) && !incomplete.contains(&copy.number) {
                 valid.push(copy);
-                continue;
+            } else if store.has(&copy).await? {
+                // Otherwise it has been deleted since the listing, and then its snapshot.
+                lost = Some(copy.number);
+                invalid.push(copy.number);
             }
-            // A forced recovery may lose the newest snapshot, but leaves the older ones.
-            if is_own && valid.is_empty() {
-                lost = lost.or(Some(copy.number));
-            }
-            invalid.push(copy.number);
         }
         Ok(Self { session, store, valid, invalid, lost, snapshots, objects })
     }
@@ -158,8 +172,6 @@ impl<'a> Copies<'a> {
     pub async fn keep(&mut self, count: usize) -> Result<(), FsError> {
         let old = self.valid.drain(..self.valid.len().saturating_sub(count));
         self.invalid.extend(old.map(|copy| copy.number));
-        // Newest first: a crash must not leave a copy without a snapshot as the oldest one.
-        self.invalid.sort_unstable();
         while let Some(number) = self.invalid.pop() {
             self.store.delete(number).await?;
         }
@@ -174,7 +186,10 @@ impl<'a> Copies<'a> {
         unused.retain(|object| object.copy < end);
         for index in self.valid.iter().filter_map(|copy| copy.index.as_ref()) {
             unused.remove(index);
-            let index = self.store.get_if_intact::<CopyIndex>(index).await?.unwrap_or_default();
+            // The server may find it again, so no segment that it might name can go.
+            let Some(index) = self.store.get_if_intact::<CopyIndex>(index).await? else {
+                return Ok(());
+            };
             for entry in index.partitions.iter().flat_map(|partition| &partition.segments) {
                 entry.object.as_ref().map(|object| unused.remove(object));
             }

@@ -155,7 +155,8 @@ async fn delete_page(
         page.blocks.split_at(page.blocks.partition_point(|block| *block < MOVED_BLOCK));
     for blocks in first.chunks(REMOTE_LOCKS_MAX / 2).chain(moved.chunks(REMOTE_LOCKS_MAX / 2)) {
         let mut own = blocks.to_vec();
-        own.retain(|block| !page.borrowed.contains(block));
+        // The objects of a read-only file system belong to another one.
+        own.retain(|block| !page.borrowed.contains(block) && !session.placement.is_read_only());
         if let Err(error) = CacheStore::new(session.clone(), store.clone()).forget(&own).await {
             tracing::debug!(%error, "deleted blocks stay in the shared cache until their eviction");
         }

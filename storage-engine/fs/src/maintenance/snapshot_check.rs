@@ -27,7 +27,11 @@ pub async fn check_partitions(session: &MetadataSession) -> Result<Vec<String>, 
             let found = snapshots::find(session, &snapshot.name).await?;
             if found.is_some_and(|found| found.id == snapshot.id) {
                 let name = &snapshot.name;
-                lines.push(format!("partition {partition} has lost snapshot {name}: delete it"));
+                let remedy = match snapshots::check_not_reserved(name) {
+                    Ok(()) => "delete it",
+                    Err(_) => "restore that metadata copy, or turn copies off",
+                };
+                lines.push(format!("partition {partition} has lost snapshot {name}: {remedy}"));
             }
         }
     }

@@ -171,6 +171,7 @@ impl State {
     /// sessions.
     pub(super) fn recover_copyset(&mut self, recover: log::RecoverCopyset) -> Applied {
         let pool = self.copysets.recover(recover)?;
+        self.volumes.fail_restores(pool);
         self.volumes.replace_revocations(pool);
         self.volumes.repeat_fences(pool);
         done()

@@ -186,7 +186,10 @@ impl Volumes {
         volume.deleting = true;
         volume.sessions.clear();
         if let Some(file_system) = volume.file_system_mut() {
-            file_system.policy = None;
+            // The objects are another file system's, even if a takeover has got halfway.
+            if file_system.policy.take().is_some_and(|policy| policy.is_read_only()) {
+                file_system.bucket = None;
+            }
         }
     }
 

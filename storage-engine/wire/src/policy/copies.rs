@@ -83,11 +83,16 @@ impl FileSystemRestore {
 impl fmt::Display for FileSystemRestore {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let MetadataCopy { number, name, .. } = self.copy.clone().unwrap_or_default();
-        let RestoreProgress { segments, total_segments, is_loaded, error, .. } =
-            self.progress.clone().unwrap_or_default();
+        let RestoreProgress {
+            segments, total_segments, is_loaded, error, skipped_segments, ..
+        } = self.progress.clone().unwrap_or_default();
         let copy = format!("copy {number} of {name}");
         if self.is_complete() {
-            return write!(f, "restored from {copy}");
+            write!(f, "restored from {copy}")?;
+            return match skipped_segments {
+                0 => Ok(()),
+                count => write!(f, ", without {count} damaged segments"),
+            };
         }
         match is_loaded {
             true => write!(f, "taking over the objects of {copy}")?,

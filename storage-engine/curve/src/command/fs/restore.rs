@@ -28,8 +28,11 @@ pub struct Args {
     /// the previous owner read-only for good.
     #[arg(long)]
     take_over: bool,
+    /// Leave out the files in parts of the copy that are missing or corrupt, instead of failing.
+    #[arg(long)]
+    skip_damaged: bool,
     /// Only list the copies of that file system, or without a name the newest copy of each.
-    #[arg(long, conflicts_with_all = ["copy", "take_over"])]
+    #[arg(long, conflicts_with_all = ["copy", "take_over", "skip_damaged"])]
     list: bool,
     #[command(flatten)]
     bucket: BucketArgs,
@@ -41,7 +44,7 @@ pub async fn run(
     default: Option<BucketConfig>,
     format: Format,
 ) -> Result<()> {
-    let Args { name, from, copy, take_over, list, bucket } = args;
+    let Args { name, from, copy, take_over, skip_damaged, list, bucket } = args;
     let name = name.unwrap_or_default();
     let source = from.unwrap_or_else(|| name.clone());
     let bucket = bucket.or(default, &source)?;
@@ -56,13 +59,26 @@ pub async fn run(
         source,
         copy: copy.unwrap_or(0),
         takes_over: take_over,
+        skips_damaged: skip_damaged,
         ..RestoreFileSystemRequest::default()
     };
     let restored = wait(mds, mds.restore_file_system(request).await?).await?;
+    report(&name, restored, format)
+}
+
+fn report(name: &str, restored: FileSystem, format: Format) -> Result<()> {
     let policy = restored.policy.unwrap_or_default();
     ensure!(!policy.is_displaced, "another restore has taken the objects of {name} over since");
     let is_read_only = policy.is_read_only();
-    let copy = policy.restore.and_then(|restore| restore.copy).unwrap_or_default();
+    let restore = policy.restore.unwrap_or_default();
+    let copy = restore.copy.unwrap_or_default();
+    let skipped = restore.progress.unwrap_or_default().skipped_segments;
+    if skipped > 0 {
+        eprintln!(
+            "warning: the files in {skipped} damaged segments are missing; `curve fs check {name}` \
+             lists their names, and after a takeover `--repair` removes them"
+        );
+    }
     if copy.has_pool {
         eprintln!(
             "warning: {} also had data in a pool, which is not in the bucket; `curve fs check {name}` \
@@ -72,14 +88,16 @@ pub async fn run(
     }
     output::print(
         format,
-        || json!({"name": name, "read_only": is_read_only, "copy": to_json(&copy)}),
+        || json!({"name": name, "read_only": is_read_only, "skipped_segments": skipped, "copy": to_json(&copy)}),
         || {
             let (files, at) = (copy.inodes, time_text(copy.created_unix_ms));
             let access = match is_read_only {
                 true => "It is read-only: repeat the command with --take-over to make it writable.",
                 false => "It owns the objects in the bucket.",
             };
-            format!("{name} has {files} files and directories as of {at}. {access}\n")
+            format!(
+                "{name} is restored from a copy of {files} files and directories as of {at}.\n{access}\n"
+            )
         },
     )
 }
@@ -99,7 +117,7 @@ async fn wait(mds: &MdsClient, mut found: FileSystem) -> Result<FileSystem> {
         let progress = restore.progress.clone().unwrap_or_default();
         ensure!(
             !progress.has_failed,
-            "{restore}; the cluster keeps trying until you run `curve fs delete {}`",
+            "{restore}; to start over, run `curve fs delete {}`, which leaves the bucket alone",
             found.name
         );
         bar.set_length(progress.total_segments.max(1));

@@ -226,7 +226,7 @@ mod tests {
             first: ino.map(|ino| FileRecord { ino, ..FileRecord::default() }),
             ..SegmentEntry::default()
         };
-        let segments = [None, Some(5000), Some(8192), Some(20_000)].map(starting_at);
+        let segments = [None, Some(300), Some(512), Some(2000)].map(starting_at);
         let affected = |range: u64| {
             let changed = BTreeSet::from([range]);
             Vec::from_iter(
@@ -234,7 +234,7 @@ mod tests {
             )
         };
         assert_eq!(
-            [0, 4096, 8192, 12_288, 1 << 40].map(affected),
+            [0, 256, 512, 768, 1 << 40].map(affected),
             [&[0][..], &[0, 1], &[1, 2], &[2], &[3]]
         );
     }

@@ -1,6 +1,7 @@
 //! The requests for metadata copies, with the bucket's current keys.
 
 use curve_bucket::BucketError;
+use curve_types::VolumeId;
 use curve_wire::proto::{CopyObject, MetadataCopy};
 use futures::{TryStreamExt, stream};
 use prost::Message;
@@ -24,6 +25,13 @@ impl<'a> CopyStore<'a> {
 
     pub async fn require(self, copy: &MetadataCopy) -> Result<(), FsError> {
         self.0.request(|bucket| async move { bucket.copies().require(copy).await }).await
+    }
+
+    pub async fn has(self, copy: &MetadataCopy) -> Result<bool, FsError> {
+        match self.require(copy).await {
+            Err(FsError::Bucket(BucketError::Missing { .. })) => Ok(false),
+            found => found.map(|()| true),
+        }
     }
 
     pub async fn commit(self, copy: &MetadataCopy) -> Result<MetadataCopy, FsError> {
@@ -86,7 +94,7 @@ impl<'a> CopyStore<'a> {
     }
 
     /// Returns the first block number that the new owner may use.
-    pub async fn take_over(self, unused: u64) -> Result<u64, FsError> {
-        self.0.request(|bucket| async move { bucket.take_over(unused).await }).await
+    pub async fn take_over(self, from: VolumeId, unused: u64) -> Result<u64, FsError> {
+        self.0.request(|bucket| async move { bucket.take_over(from, unused).await }).await
     }
 }

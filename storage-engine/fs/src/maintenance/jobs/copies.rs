@@ -4,7 +4,9 @@ use std::time::Duration;
 
 use curve_wire::file::now_ns;
 use curve_wire::proto::policy_change::Kind as Report;
-use curve_wire::proto::{CopySchedule, CopyStatus, MetadataCopy, RestoreProgress};
+use curve_wire::proto::{
+    CopySchedule, CopyStatus, FileSystemRestore, MetadataCopy, RestoreProgress,
+};
 use parking_lot::Mutex;
 use tokio::time::sleep;
 
@@ -78,9 +80,9 @@ impl Runner {
         let (session, blocks) = (self.client.session(), self.client.blocks());
         let mut copies = Copies::list(session, blocks, &self.policy()).await?;
         let keep = if schedule.is_on() { schedule.keep as usize } else { 0 };
-        if schedule.is_on() {
-            copies.require_records()?;
-        }
+        let records = if schedule.is_on() { copies.require_records() } else { Ok(()) };
+        status.has_lost_records = records.is_err();
+        records?;
         let updated = async {
             if schedule.is_on() {
                 copies.resume().await?;
@@ -111,20 +113,22 @@ impl Runner {
         }
     }
 
-    /// Makes one attempt, and returns whether the restore is complete.
+    /// Makes one attempt, and returns whether none is left to make.
     async fn continue_restore(&self) -> Result<bool, FsError> {
         // Not the last poll's state: this attachment may be newer than the end of the load.
         let policy = self.client.session().refresh_info().await?.policy.unwrap_or_default();
-        let Some(state) = policy.restore.clone().filter(|it| !it.is_complete()) else {
+        let Some(state) =
+            policy.restore.clone().filter(|it| !it.is_complete() && !it.has_lost_records)
+        else {
             return Ok(true);
         };
-        let (copy, progress) = (state.copy.unwrap_or_default(), state.progress.unwrap_or_default());
+        let progress = state.progress.clone().unwrap_or_default();
         let is_loaded = progress.is_loaded;
         let progress =
             Mutex::new(RestoreProgress { error: String::new(), has_failed: false, ..progress });
         let done = match is_loaded {
-            true => restore::take_over(&self.client, &copy, &policy).await,
-            false => self.load(&copy, &progress).await.map_err(SnapshotError::from),
+            true => restore::take_over(&self.client, &state, &policy).await,
+            false => self.load(&state, &progress).await.map_err(SnapshotError::from),
         };
         let mut progress = progress.into_inner();
         match &done {
@@ -146,7 +150,7 @@ impl Runner {
 
     async fn load(
         &self,
-        copy: &MetadataCopy,
+        state: &FileSystemRestore,
         progress: &Mutex<RestoreProgress>,
     ) -> Result<(), FsError> {
         let reports = async {
@@ -157,7 +161,7 @@ impl Runner {
             }
         };
         tokio::select! {
-            loaded = restore::load(&self.client, copy, progress) => loaded,
+            loaded = restore::load(&self.client, state, progress) => loaded,
             never = reports => never,
         }
     }

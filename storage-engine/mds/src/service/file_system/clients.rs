@@ -42,11 +42,15 @@ pub fn admit(volume: &Volume, client: &str, build: &Build) -> Result<(), Status>
     if let Some(stored) = &file_system.bucket {
         bucket::admit(&proto::Bucket::from(stored.clone()), client, build)?;
     }
-    let is_read_only = file_system.policy.as_ref().is_some_and(DataPolicy::is_read_only);
-    if is_read_only && !Feature::MetadataCopies.is_enabled_at(build.feature_level) {
+    // Its `curve fs gc` would take the blocks of the lost files for garbage.
+    let has_lost_records =
+        |it: &DataPolicy| it.copy_status.as_ref().is_some_and(|it| it.has_lost_records);
+    let needs_care =
+        file_system.policy.as_ref().is_some_and(|it| it.is_read_only() || has_lost_records(it));
+    if needs_care && !Feature::MetadataCopies.is_enabled_at(build.feature_level) {
         return Err(Status::failed_precondition(format!(
-            "the file system is read-only, which version {} on {client} would ignore: upgrade \
-             Curve there",
+            "the file system is read-only or has lost records, which version {} on {client} would \
+             ignore: upgrade Curve there",
             build.version
         )));
     }

@@ -29,8 +29,15 @@ impl Service {
         &self,
         request: RestoreFileSystemRequest,
     ) -> Result<VolumeId, Status> {
-        let RestoreFileSystemRequest { name, request_id, bucket, source, copy, takes_over } =
-            request;
+        let RestoreFileSystemRequest {
+            name,
+            request_id,
+            bucket,
+            source,
+            copy,
+            takes_over,
+            skips_damaged,
+        } = request;
         self.require_level_of(COPIES.0, COPIES.1).await?;
         validate_name("name of the file system", &name).map_err(status)?;
         let source = Some(source.trim()).filter(|source| !source.is_empty()).unwrap_or(&name);
@@ -40,13 +47,22 @@ impl Service {
         if takes_over {
             Bucket::check(&at, &name).await.map_err(unusable)?;
         }
+        let id = VolumeId::random();
+        let owner = Bucket::open(&at, id).map_err(unusable)?.owner().await.map_err(unusable)?;
+        let restore = FileSystemRestore {
+            copy: Some(copy),
+            takes_over,
+            previous_owner: owner.to_wire(),
+            skips_damaged,
+            ..FileSystemRestore::default()
+        };
         let policy = DataPolicy {
             copies: Some(CopySchedule::default_for(false)),
-            restore: Some(FileSystemRestore { copy: Some(copy), takes_over, progress: None }),
+            restore: Some(restore),
             ..DataPolicy::default()
         };
         let create = log::CreateFileSystem {
-            volume_id: VolumeId::random().to_wire(),
+            volume_id: id.to_wire(),
             name,
             bucket: Some(at.into()),
             format: Some(FILE_SYSTEM_FORMAT_1),

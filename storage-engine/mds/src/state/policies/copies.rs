@@ -47,6 +47,7 @@ pub fn take_over(volume: &Volume, policy: &mut DataPolicy) -> Result<(), Refusal
 pub fn record_progress(policy: &mut DataPolicy, progress: RestoreProgress) {
     let stage = |it: &RestoreProgress| (it.owns_objects, it.is_loaded, it.segments);
     if let Some(restore) = &mut policy.restore
+        && !restore.has_lost_records
         && restore.progress.as_ref().is_none_or(|old| stage(old) <= stage(&progress))
     {
         restore.progress = Some(progress);

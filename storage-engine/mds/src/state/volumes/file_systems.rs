@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use curve_types::{ByteSize, CHUNK_SIZE, VolumeId};
+use curve_types::{ByteSize, CHUNK_SIZE, PoolId, VolumeId};
 use curve_wire::feature_level::FILE_SYSTEM_FORMAT_1;
 use curve_wire::file::MOUNT_MEMORY_MIN;
 use curve_wire::proto::DataPolicy;
@@ -122,6 +122,18 @@ impl Volumes {
     pub(in crate::state) fn set_policy(&mut self, id: VolumeId, policy: DataPolicy) -> Applied {
         self.configure(id, |it| it.policy = Some(policy))?;
         done()
+    }
+
+    /// Fails the restores that are loading into a pool, which may have lost some of their records.
+    pub(in crate::state) fn fail_restores(&mut self, pool: PoolId) {
+        let volumes = self.by_id.values_mut().filter(|volume| volume.pool == pool);
+        let policies = volumes.filter_map(|volume| volume.file_system_mut()?.policy.as_mut());
+        for restore in policies.filter(|it| it.is_loading()).filter_map(|it| it.restore.as_mut()) {
+            restore.has_lost_records = true;
+            let progress = restore.progress.get_or_insert_default();
+            progress.error = "a forced recovery may have lost records: restore it anew".to_owned();
+            progress.has_failed = true;
+        }
     }
 
     pub(in crate::state) fn set_directories(

@@ -168,7 +168,7 @@ fn a_large_directory_is_exported_in_pages_and_only_the_last_two_snapshots_track_
     assert_eq!(cluster.changed(first), Ok(BTreeSet::new()));
     cluster.change(files[2], resizing(files[2], 1));
     cluster.snapshot(ROOT, "second");
-    assert_eq!(cluster.changed(first), Ok([Ino::new(2, 0).0].into()));
+    assert_eq!(cluster.changed(first), Ok([files[2].0 - files[2].0 % CHANGED_RANGE_LEN].into()));
     cluster.snapshot(ROOT, "third");
     assert_eq!(cluster.changed(first), Err(Errno::ESTALE));
     let pages = cluster.export(first);
