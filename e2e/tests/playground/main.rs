@@ -15,6 +15,7 @@ mod demo;
 mod drain;
 mod failover;
 mod feature_level;
+mod file_backups;
 mod file_snapshots;
 mod files;
 mod full_pool;

@@ -1,7 +1,10 @@
 //! Errors of backups and restores.
 
+use std::path::PathBuf;
+
 use curve_bucket::BucketError;
 use curve_client::{BlockError, MdsError};
+use curve_fs::{FsError, SnapshotError};
 use thiserror::Error;
 
 #[derive(Debug, Error)]
@@ -16,7 +19,7 @@ pub enum BackupError {
     Missing(String),
     #[error("object {0} is malformed")]
     Malformed(String),
-    #[error("{object} has format {format}, but this version reads up to format 2: upgrade Curve")]
+    #[error("{object} has format {format}, but this version reads up to format 3: upgrade Curve")]
     NewerFormat { object: String, format: u32 },
     #[error("there is no backup {0}: see `curve backup list`")]
     NotFound(String),
@@ -32,6 +35,29 @@ pub enum BackupError {
     Overwritten { name: String, source: Box<Self> },
     #[error("volume {name:?} {problem}")]
     Target { name: String, problem: String },
+    #[error(transparent)]
+    Snapshot(#[from] SnapshotError),
+    #[error("the snapshot was deleted during its backup")]
+    SnapshotDeleted,
+    #[error("access the file system")]
+    FileSystem(#[from] FsError),
+    #[error("file {path:?}")]
+    File { path: PathBuf, source: FsError },
+    #[error("directory {path:?} {problem}")]
+    Directory { path: String, problem: String },
+    #[error("keep the table of hard links in the temporary directory")]
+    LinkTable(#[source] std::io::Error),
+    /// `first` describes the first of them.
+    #[error("the backup is damaged in {count} places, first: {first}")]
+    Damaged { count: u64, first: String },
+    #[error("{path:?} was not restored, but its intact files are in {staging:?}")]
+    Incomplete { path: String, staging: String, source: Box<Self> },
+    #[error("backup {0} has files: use `curve backup restore`, or a claim of a file StorageClass")]
+    HasFiles(String),
+    #[error(
+        "backup {0} has a volume: use `curve volume restore`, or a claim of a block StorageClass"
+    )]
+    HasVolume(String),
 }
 
 impl BackupError {

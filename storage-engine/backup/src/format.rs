@@ -7,6 +7,7 @@ use prost::Message;
 use sha2::{Digest, Sha256};
 
 use crate::BackupError;
+use crate::files::PageRef;
 
 pub const SEGMENT: u64 = 4 << 20;
 /// The part of a volume whose changes and layers are in memory at a time, and the most that an
@@ -22,6 +23,8 @@ pub enum Format {
     Flat = 1,
     /// The index lists windows.
     Windowed = 2,
+    /// A backup of files. Its index lists the pages of a catalog.
+    Files = 3,
 }
 
 #[derive(Clone, PartialEq, Message)]
@@ -44,6 +47,27 @@ pub struct Manifest {
     pub uploaded: u64,
     #[prost(string, tag = "9")]
     pub request_id: String,
+    /// Present in a backup of files.
+    #[prost(message, optional, tag = "10")]
+    pub tree: Option<Tree>,
+}
+
+/// The totals and the quota of a directory tree.
+#[derive(Clone, Copy, PartialEq, Message)]
+pub struct Tree {
+    /// Inodes of all types.
+    #[prost(uint64, tag = "1")]
+    pub files: u64,
+    /// Those that are not directories and have several names.
+    #[prost(uint64, tag = "2")]
+    pub linked_files: u64,
+    /// Bytes that are not holes.
+    #[prost(uint64, tag = "3")]
+    pub data_len: u64,
+    #[prost(uint64, tag = "4")]
+    pub bytes_max: u64,
+    #[prost(uint64, tag = "5")]
+    pub inodes_max: u64,
 }
 
 /// A backup that has begun.
@@ -56,6 +80,9 @@ pub struct Intent {
     pub manifest: Manifest,
     #[prost(bool, tag = "3")]
     pub is_full: bool,
+    /// The start of a catalog of files whose objects are all stored.
+    #[prost(message, repeated, tag = "4")]
+    pub pages: Vec<PageRef>,
 }
 
 #[derive(Clone, PartialEq, Message)]
@@ -143,7 +170,7 @@ pub fn unseal<M: Message + Default>(sealed: &[u8], object: String) -> Result<M, 
     let body = sealed.split_last_chunk::<SHA256_LEN>().map(|(body, _)| body);
     let parts = body.and_then(|body| body.strip_prefix(MAGIC)?.split_first_chunk());
     match parts.map(|(format, message)| (u32::from_le_bytes(*format), message)) {
-        Some((format, _)) if format > Format::Windowed as u32 => {
+        Some((format, _)) if format > Format::Files as u32 => {
             Err(BackupError::NewerFormat { object, format })
         }
         Some((1.., message)) => M::decode(message).or(Err(BackupError::Malformed(object))),
@@ -152,17 +179,21 @@ pub fn unseal<M: Message + Default>(sealed: &[u8], object: String) -> Result<M, 
 }
 
 /// The key of an object under `_data/`.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub struct Key {
     pub run: u64,
     pub part: Part,
 }
 
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub enum Part {
     /// Of the segment with this number.
     Layer(u64),
     Window(u64),
+    /// Data of files.
+    Pack(u64),
+    /// Of a catalog of files.
+    Page(u64),
     Index,
 }
 
@@ -175,6 +206,14 @@ impl Key {
         Self { run, part: Part::Window(number) }
     }
 
+    pub fn pack(run: u64, number: u64) -> Self {
+        Self { run, part: Part::Pack(number) }
+    }
+
+    pub fn page(run: u64, number: u64) -> Self {
+        Self { run, part: Part::Page(number) }
+    }
+
     pub fn index(run: u64) -> Self {
         Self { run, part: Part::Index }
     }
@@ -183,8 +222,11 @@ impl Key {
     pub fn parse(text: &str) -> Option<Self> {
         let number = |text: &str| text.parse().ok().filter(|n| *n <= u64::MAX / SEGMENT);
         let (run, part) = text.split_once('/')?;
-        let part = match part.strip_prefix("window.") {
-            Some(window) => Part::Window(number(window)?),
+        let part = match part.split_once('.') {
+            Some(("window", window)) => Part::Window(number(window)?),
+            Some(("pack", pack)) => Part::Pack(number(pack)?),
+            Some(("page", page)) => Part::Page(number(page)?),
+            Some(_) => return None,
             None if part == "index" => Part::Index,
             None => Part::Layer(number(part)?),
         };
@@ -199,6 +241,8 @@ impl fmt::Display for Key {
         match self.part {
             Part::Layer(segment) => write!(f, "{run:016x}/{segment}"),
             Part::Window(number) => write!(f, "{run:016x}/window.{number}"),
+            Part::Pack(number) => write!(f, "{run:016x}/pack.{number}"),
+            Part::Page(number) => write!(f, "{run:016x}/page.{number}"),
             Part::Index => write!(f, "{run:016x}/index"),
         }
     }

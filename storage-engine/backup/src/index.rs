@@ -17,7 +17,7 @@ use crate::{BackupError, Manifest, Series};
 /// Windows that are read ahead. Each takes up to 300 KiB of memory.
 const WINDOWS_IN_FLIGHT: usize = 16;
 /// By default, Amazon S3 does not move smaller objects to another storage class.
-const ARCHIVED_LEN_MIN: u32 = 128 << 10;
+pub const ARCHIVED_LEN_MIN: u32 = 128 << 10;
 
 pub struct Index<'a> {
     series: &'a Series,

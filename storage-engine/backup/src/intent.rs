@@ -19,7 +19,8 @@ fn key(intent: &Intent) -> String {
 impl Series {
     /// A run calls this before it writes any data.
     pub(crate) async fn announce(&self, intent: &Intent) -> Result<(), BackupError> {
-        Ok(self.intents.put(&key(intent), seal(Format::Windowed, intent)).await?)
+        let format = if intent.manifest.tree.is_some() { Format::Files } else { Format::Windowed };
+        Ok(self.intents.put(&key(intent), seal(format, intent)).await?)
     }
 
     /// The backups that are running or were interrupted, oldest snapshot first.

@@ -8,7 +8,9 @@ use roaring::RoaringTreemap;
 
 use crate::format::{Key, Part};
 
-/// The bits of a run's objects. Layers have those below the first window's.
+/// The bits of a run's objects. Layers have those below the first pack's.
+const FIRST_PACK_BIT: u64 = 1 << 60;
+const FIRST_PAGE_BIT: u64 = 1 << 61;
 const FIRST_WINDOW_BIT: u64 = 1 << 62;
 const INDEX_BIT: u64 = 1 << 63;
 
@@ -83,6 +85,8 @@ impl Inventory {
 fn bit(part: Part) -> u64 {
     match part {
         Part::Layer(segment) => segment,
+        Part::Pack(number) => FIRST_PACK_BIT | number,
+        Part::Page(number) => FIRST_PAGE_BIT | number,
         Part::Window(number) => FIRST_WINDOW_BIT | number,
         Part::Index => INDEX_BIT,
     }
@@ -90,7 +94,9 @@ fn bit(part: Part) -> u64 {
 
 fn part(bit: u64) -> Part {
     match bit {
-        ..FIRST_WINDOW_BIT => Part::Layer(bit),
+        ..FIRST_PACK_BIT => Part::Layer(bit),
+        FIRST_PACK_BIT..FIRST_PAGE_BIT => Part::Pack(bit - FIRST_PACK_BIT),
+        FIRST_PAGE_BIT..FIRST_WINDOW_BIT => Part::Page(bit - FIRST_PAGE_BIT),
         FIRST_WINDOW_BIT..INDEX_BIT => Part::Window(bit - FIRST_WINDOW_BIT),
         INDEX_BIT.. => Part::Index,
     }
@@ -103,13 +109,13 @@ mod tests {
     #[test]
     fn every_listed_key_is_returned_as_it_was_spelled() {
         let run = "00000000000000a1";
-        let parts = ["0", "524287", "window.0", "window.2047", "index"];
+        let parts = ["0", "524287", "pack.0", "page.9", "window.0", "window.2047", "index"];
         let unknown = ["007", "+7", "window.", "4611686018427387904", "index/0"];
         let mut keys = Vec::from_iter(parts.iter().chain(&unknown).map(|it| format!("{run}/{it}")));
         keys.push("A1/0".to_owned());
         let mut inventory = Inventory::default();
         for key in &keys {
-            let object = Object { key: key.clone(), modified: SystemTime::UNIX_EPOCH };
+            let object = Object { key: key.clone(), len: 0, modified: SystemTime::UNIX_EPOCH };
             inventory.insert(object, key.ends_with("87"));
         }
         assert_eq!(Vec::from_iter(inventory.keys()), keys);

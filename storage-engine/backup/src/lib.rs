@@ -1,9 +1,11 @@
-//! Incremental backups of volume snapshots in S3. `FORMAT.md` describes the objects.
+//! Incremental backups of snapshots in S3. `FORMAT.md` describes the objects.
 //!
 //! `series` and `index` read backups, `upload` writes one, `intent` lets it resume, and `retention`
-//! deletes them. `volume` and `restore` connect these to a cluster.
+//! deletes them. `volume` and `restore` connect these to a cluster. `files` does all but the
+//! deletion for the snapshots of file systems.
 
 mod error;
+mod files;
 mod format;
 mod index;
 mod intent;
@@ -19,7 +21,8 @@ mod upload;
 mod volume;
 
 pub use self::error::BackupError;
-pub use self::format::Manifest;
+pub use self::files::{FileSource, FileTarget, back_up_files, restore_files};
+pub use self::format::{Manifest, Tree};
 pub use self::name::{BackupRef, SeriesName, snapshot_prefix};
 pub use self::restore::{restore_new, restore_over};
 pub use self::series::{Backup, Series};

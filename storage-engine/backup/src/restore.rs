@@ -39,6 +39,7 @@ pub async fn restore_new(
     pool: &str,
     cancel: impl Future<Output = ()>,
 ) -> Result<proto::Volume, BackupError> {
+    check_is_volume(series, backup)?;
     let mut restore = Restore { mds, series, backup, cancel: pin!(cancel) };
     let id = short_hash(&format!("{name} {pool} {}", backup.manifest.run));
     let staging = format!("restoring-{id:016x}");
@@ -61,6 +62,7 @@ pub async fn restore_over(
     verifies: bool,
     cancel: impl Future<Output = ()>,
 ) -> Result<proto::Volume, BackupError> {
+    check_is_volume(series, backup)?;
     let (volume, manifest) = (mds.get_volume(name).await?, &backup.manifest);
     let refusal = |problem| Err(BackupError::Target { name: name.to_owned(), problem });
     if let Some(node) = volume.published_nodes.first() {
@@ -88,10 +90,41 @@ pub async fn restore_over(
     }
 }
 
+fn check_is_volume(series: &Series, backup: &Backup) -> Result<(), BackupError> {
+    match backup.manifest.tree {
+        Some(_) => Err(BackupError::HasFiles(format!("{}@{}", series.name, backup.name))),
+        None => Ok(()),
+    }
+}
+
 async fn download(series: &Series, backup: &Backup, target: &Volume) -> Result<(), BackupError> {
     let write = async |(offset, data)| Ok(target.write(offset, data).await?);
     let index = Index::read(series, &backup.manifest).await?;
     series.read(&index, backup.manifest.size).try_for_each_concurrent(WRITES_IN_FLIGHT, write).await
+}
+
+/// Runs `work` while a marker keeps retention away from the backup, unless `cancel` resolves first.
+pub async fn while_marked(
+    series: &Series,
+    Backup { name, manifest }: &Backup,
+    cancel: impl Future<Output = ()>,
+    work: impl Future<Output = Result<(), BackupError>>,
+) -> Result<(), BackupError> {
+    let marker = RestoreMarker::write(series, manifest.run).await;
+    let checked_work = async {
+        if series.find(Some(name)).await?.manifest != *manifest {
+            return Err(BackupError::Replaced(format!("{}@{name}", series.name)));
+        }
+        work.await
+    };
+    let result = tokio::select! {
+        biased;
+        () = cancel => Err(BackupError::Cancelled),
+        result = checked_work => result,
+        never = marker.keep() => match never {},
+    };
+    marker.delete().await;
+    result
 }
 
 struct Restore<'a> {
@@ -176,29 +209,19 @@ impl Restore<'_> {
         volume: &proto::Volume,
         work: impl AsyncFnOnce(&Volume) -> Result<(), BackupError>,
     ) -> Result<(), BackupError> {
-        let (mds, series, Backup { name, manifest }) = (self.mds, self.series, self.backup);
+        let (mds, series, backup) = (self.mds, self.series, self.backup);
+        let manifest = &backup.manifest;
         // A repeated restore fences the interrupted one, but no other user.
         for session in volume.sessions.iter().filter(|it| it.node.starts_with(RESTORE_PREFIX)) {
             mds.detach(SessionId(session.id), id_of(&volume.id)).await?;
         }
         let attach = AttachOptions { node: restore_node(manifest.run), ..AttachOptions::default() };
         let protected = async |target: &Volume| {
-            let marker = RestoreMarker::write(series, manifest.run).await;
             let checked_work = async {
-                if series.find(Some(name)).await?.manifest != *manifest {
-                    return Err(BackupError::Replaced(format!("{}@{name}", series.name)));
-                }
                 series.check_present(manifest).await?;
                 work(target).await
             };
-            let result = tokio::select! {
-                biased;
-                () = &mut self.cancel => Err(BackupError::Cancelled),
-                result = checked_work => result,
-                never = marker.keep() => match never {},
-            };
-            marker.delete().await;
-            result
+            while_marked(series, backup, &mut self.cancel, checked_work).await
         };
         attached(mds, volume, &attach, protected).await
     }

@@ -11,6 +11,7 @@ use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
 use curve_client::{MdsClient, MdsError};
+use curve_wire::proto::Session;
 use futures::{StreamExt, TryStreamExt, stream};
 use tokio::time::timeout;
 
@@ -18,7 +19,7 @@ use crate::format::{Key, random_run};
 use crate::index::Index;
 use crate::inventory::Inventory;
 use crate::series::REQUESTS_MAX;
-use crate::{Backup, BackupError, Manifest, Series};
+use crate::{Backup, BackupError, Manifest, Series, files};
 
 /// The marker of a process that was killed is in effect for this long. Many times the retry timeout
 /// of one request.
@@ -113,14 +114,24 @@ impl Activity {
 
 /// The runs whose backups are being restored into a cluster.
 async fn restored_into(mds: &MdsClient) -> Result<Vec<u64>, MdsError> {
+    let run_of = |session: &Session| {
+        let is_recent = Duration::from_millis(session.last_seen_ms) < MARKER_LIFETIME;
+        restored_run(&session.node).filter(|_| is_recent)
+    };
     let (mut runs, mut after) = (Vec::new(), String::new());
     loop {
         let mut page = mds.list_volumes(&after, 0).await?;
-        let sessions = page.volumes.iter().flat_map(|volume| &volume.sessions);
-        let recent = sessions
-            .filter(|session| Duration::from_millis(session.last_seen_ms) < MARKER_LIFETIME);
-        runs.extend(recent.filter_map(|session| restored_run(&session.node)));
+        runs.extend(page.volumes.iter().flat_map(|volume| &volume.sessions).filter_map(run_of));
         match page.volumes.pop() {
+            Some(last) if page.more => after = last.name,
+            _ => break,
+        }
+    }
+    after.clear();
+    loop {
+        let mut page = mds.list_file_systems(&after, 0).await?;
+        runs.extend(page.file_systems.iter().flat_map(|found| &found.mounts).filter_map(run_of));
+        match page.file_systems.pop() {
             Some(last) if page.more => after = last.name,
             _ => return Ok(runs),
         }
@@ -163,8 +174,12 @@ impl Series {
     pub(crate) async fn collect_garbage_at(&self, now: SystemTime) -> Result<bool, BackupError> {
         let mut garbage = self.inventory(None).await?;
         let before = self.list().await?.complete()?;
+        let mut pages = HashSet::new();
         for Backup { manifest, .. } in &before {
-            self.spare(manifest, &mut garbage).await?;
+            match manifest.tree {
+                Some(_) => files::spare(self, manifest, &mut garbage, &mut pages).await?,
+                None => self.spare(manifest, &mut garbage).await?,
+            }
         }
         self.spare_unfinished(&mut garbage, now).await?;
         if garbage.keys().next().is_none() {

@@ -12,7 +12,7 @@ use futures::{Stream, StreamExt, TryStreamExt, stream};
 use crate::format::{Key, SEGMENT, Segment, is_intact, sha256, unseal};
 use crate::index::Index;
 use crate::inventory::Inventory;
-use crate::{BackupError, Manifest, SEGMENTS_IN_FLIGHT, SeriesName, layer};
+use crate::{BackupError, Manifest, SEGMENTS_IN_FLIGHT, SeriesName, files, layer};
 
 const MANIFESTS: &str = "_backups";
 /// Concurrent requests without much data.
@@ -208,13 +208,19 @@ impl Series {
 
     /// Checks that the bucket has every object of a backup, and that the oldest are readable.
     pub(crate) async fn check_present(&self, manifest: &Manifest) -> Result<(), BackupError> {
+        if manifest.tree.is_some() {
+            return files::check_present(self, manifest).await;
+        }
         let index = Index::read(self, manifest).await?;
         let missing = index.survey(&self.inventory(None).await?).await?;
         missing.first.map_or(Ok(()), |key| Err(BackupError::Missing(self.path(key))))
     }
 
-    /// Downloads and checks everything that a restore needs.
+    /// Downloads and checks everything that a restore needs. Warns of each damaged file.
     pub async fn verify(&self, manifest: &Manifest) -> Result<(), BackupError> {
+        if manifest.tree.is_some() {
+            return files::verify(self, manifest).await;
+        }
         let index = Index::read(self, manifest).await?;
         self.read(&index, manifest.size).try_for_each(|_| std::future::ready(Ok(()))).await
     }

@@ -72,6 +72,20 @@ impl Source for World {
     }
 }
 
+/// Stores the objects of a fixture.
+pub async fn load(bucket: &Objects, fixture: &str) {
+    for line in fixture.lines() {
+        let (key, words) = line.split_once(' ').expect("a key");
+        let data = words.split(' ').flat_map(|word| {
+            let (hex, count) = word.split_once('*').unwrap_or((word, "1"));
+            let byte = |at| u8::from_str_radix(&hex[at..at + 2], 16).expect("hex");
+            Vec::from_iter((0..hex.len()).step_by(2).map(byte))
+                .repeat(count.parse().expect("count"))
+        });
+        bucket.put(key, data.collect()).await.expect("put");
+    }
+}
+
 impl World {
     fn new() -> Self {
         let bucket = Objects::new(Arc::new(InMemory::new()));
@@ -125,16 +139,7 @@ impl World {
 
     /// A fixture was encoded from `FORMAT.md`. A line is a key and words `HEX` or `HEX*COUNT`.
     async fn load(&self, fixture: &str) {
-        for line in fixture.lines() {
-            let (key, words) = line.split_once(' ').expect("a key");
-            let data = words.split(' ').flat_map(|word| {
-                let (hex, count) = word.split_once('*').unwrap_or((word, "1"));
-                let byte = |at| u8::from_str_radix(&hex[at..at + 2], 16).expect("hex");
-                Vec::from_iter((0..hex.len()).step_by(2).map(byte))
-                    .repeat(count.parse().expect("count"))
-            });
-            self.bucket.put(key, data.collect()).await.expect("put");
-        }
+        load(&self.bucket, fixture).await;
     }
 
     async fn restore(&self, name: Option<&str>) -> Result<Image, BackupError> {
@@ -322,10 +327,10 @@ async fn retention_spares_other_volumes_and_the_data_of_a_newer_format() {
     world.series.prune(&Backup { name: "new".into(), manifest }, 1).await.expect("prune");
     assert_eq!(world.series.find(None).await.expect("kept"), old);
 
-    let newer = [&b"CURVEBAK\x03\0\0\0"[..], &sha256(b"CURVEBAK\x03\0\0\0")].concat();
+    let newer = [&b"CURVEBAK\x04\0\0\0"[..], &sha256(b"CURVEBAK\x04\0\0\0")].concat();
     world.series.manifests.put(&old.name, newer.into()).await.expect("put");
     let error = world.series.collect_garbage().await.expect_err("unreadable");
-    assert!(matches!(error, BackupError::NewerFormat { format: 3, .. }), "{error}");
+    assert!(matches!(error, BackupError::NewerFormat { format: 4, .. }), "{error}");
     assert_eq!(world.objects().await.len(), 4);
 }
 

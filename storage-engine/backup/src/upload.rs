@@ -56,25 +56,40 @@ pub async fn upload(
     backup: Backup,
     options: UploadOptions<'_>,
 ) -> Result<Backup, BackupError> {
-    let run = random_run();
+    let intent = new_intent(backup, options.bases.is_empty());
+    let windows = async {
+        let (index, uploaded) =
+            Upload::begin(series, source, &intent, options).await?.all().await?;
+        Ok((index, Manifest { uploaded, ..intent.manifest.clone() }))
+    };
+    commit(series, &intent, options.format, windows).await
+}
+
+/// The intent of a new run.
+pub fn new_intent(backup: Backup, is_full: bool) -> Intent {
+    let manifest = Manifest { run: random_run(), ..backup.manifest };
+    Intent { name: backup.name, manifest, is_full, pages: Vec::new() }
+}
+
+/// Runs `store` under the run's marker, and then writes the index and the manifest that it returns.
+pub async fn commit(
+    series: &Series,
+    intent: &Intent,
+    format: Format,
+    store: impl Future<Output = Result<(Bytes, Manifest), BackupError>>,
+) -> Result<Backup, BackupError> {
+    let run = intent.manifest.run;
     let mut marker = Marker { series, key: format!("{run:016x}"), written: SystemTime::now() };
     marker.renew().await?;
-    let intent = Intent {
-        name: backup.name,
-        manifest: Manifest { run, ..backup.manifest },
-        is_full: options.bases.is_empty(),
-    };
     let work = async {
-        let windows = async { Upload::begin(series, source, &intent, options).await?.all().await };
-        let (index, uploaded) = tokio::select! {
-            done = windows => done?,
+        let (index, manifest) = tokio::select! {
+            done = store => done?,
             error = marker.keep() => return Err(error),
         };
-        let manifest =
-            Manifest { index_sha256: sha256(&index), uploaded, ..intent.manifest.clone() };
+        let manifest = Manifest { index_sha256: sha256(&index), ..manifest };
         series.data.put(&Key::index(run).to_string(), index).await?;
         marker.renew().await?;
-        series.manifests.put(&intent.name, seal(options.format, &manifest)).await?;
+        series.manifests.put(&intent.name, seal(format, &manifest)).await?;
         // After a failure, the records expire.
         let _ = series.forget(|other| other.manifest.snapshot_id == manifest.snapshot_id).await;
         Ok(Backup { name: intent.name.clone(), manifest })
@@ -185,7 +200,7 @@ impl<'a> Upload<'a> {
             uploaded += own.map(|(_, layer)| u64::from(layer.len)).sum::<u64>();
             index.extend(match self.format {
                 Format::Flat => window.encode_to_vec(),
-                Format::Windowed => {
+                Format::Windowed | Format::Files => {
                     StoredIndex { segments: Vec::new(), windows: vec![reference] }.encode_to_vec()
                 }
             });

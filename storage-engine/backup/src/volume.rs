@@ -83,7 +83,7 @@ async fn resume(
     let intents = series.unfinished().await?;
     let snapshots = mds.all_snapshots(Some(volume.into())).await?;
     let found = resumable(&intents, &snapshots, latest, &options.snapshot_prefix);
-    let Some((Intent { name, manifest, is_full }, snapshot)) = found else { return Ok(None) };
+    let Some((Intent { name, manifest, is_full, .. }, snapshot)) = found else { return Ok(None) };
     (series.warn)(format!("resuming the interrupted backup {}@{name}", series.name));
     let options = BackupOptions {
         full: options.full || *is_full,
@@ -151,7 +151,7 @@ async fn back_up_snapshot(
         Existing::Done(backup) => {
             // Its run may have been killed before it removed its intent.
             let _ = series.forget(|intent| intent.manifest.run == backup.manifest.run).await;
-            return Ok(backup);
+            return Ok(*backup);
         }
         Existing::Replace => true,
         Existing::Absent => false,
@@ -199,13 +199,13 @@ async fn back_up_snapshot(
 }
 
 /// What the bucket has under the name of a new backup.
-enum Existing {
+pub enum Existing {
     Absent,
     Replace,
-    Done(Backup),
+    Done(Box<Backup>),
 }
 
-async fn find_existing(
+pub async fn find_existing(
     series: &Series,
     name: &str,
     snapshot_id: &Bytes,
@@ -229,7 +229,7 @@ async fn find_existing(
         return Ok(Existing::Replace);
     }
     match series.check_present(&backup.manifest).await {
-        Ok(()) => Ok(Existing::Done(backup)),
+        Ok(()) => Ok(Existing::Done(backup.into())),
         Err(error) if error.is_damage() => Ok(Existing::Replace),
         Err(error) => Err(error),
     }

@@ -1,5 +1,6 @@
 //! Whole objects by key, for backups and metadata copies. The caller verifies what it reads.
 
+use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, SystemTime};
@@ -32,6 +33,7 @@ pub struct Objects {
 
 pub struct Object {
     pub key: String,
+    pub len: u64,
     /// By the server's clock.
     pub modified: SystemTime,
 }
@@ -107,6 +109,25 @@ impl Objects {
         Err(BucketError::Damaged { object })
     }
 
+    /// `None` if the object is absent. Returns fewer bytes if it ends before the range does.
+    pub async fn get_range(
+        &self,
+        key: &str,
+        range: Range<u64>,
+    ) -> Result<Option<Bytes>, BucketError> {
+        let object = self.path(key);
+        match self.store.get_range(&object, range.clone()).await {
+            Ok(data) => Ok(Some(data)),
+            Err(Error::NotFound { .. }) => Ok(None),
+            Err(error) if is_archived(&error) => Err(BucketError::Archived { object }),
+            // Servers differ in how they refuse a range that starts after the end.
+            Err(error) => match self.store.head(&object).await {
+                Ok(found) if found.size <= range.start => Ok(Some(Bytes::new())),
+                _ => Err(self.failed(error)),
+            },
+        }
+    }
+
     /// Succeeds if the object is absent.
     pub async fn delete(&self, key: &str) -> Result<(), BucketError> {
         match self.store.delete(&self.path(key)).await {
@@ -124,6 +145,7 @@ impl Objects {
     pub fn scan(&self) -> impl Stream<Item = Result<Object, BucketError>> {
         let describe = |found: ObjectMeta| Object {
             key: self.relative(&found.location),
+            len: found.size,
             modified: found.last_modified.into(),
         };
         let found = self.store.list(Some(&self.root)).map_ok(describe);

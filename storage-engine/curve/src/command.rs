@@ -53,7 +53,7 @@ pub enum Command {
     Demo(demo::Args),
     /// Create, list, resize, delete, export, attach, back up and restore volumes.
     Volume(volume::Args),
-    /// List, verify and delete the backups in an S3 bucket.
+    /// Back up and restore file systems, and list, verify and delete all backups in an S3 bucket.
     Backup(backup::Args),
     /// Create, list, mount and delete file systems.
     Fs(fs::Args),

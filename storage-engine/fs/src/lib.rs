@@ -6,10 +6,11 @@
 //! | [`MetadataClient`] | operator, CSI controller, CLI | directories, quotas, snapshots and clones |
 //! | [`FileSystem`] | the FUSE server | a mount: namespace, file I/O, locks, crash recovery |
 //! | [`Maintenance`] | metaservers, CLI | fsck, garbage collection, compaction, data policies |
+//! | [`SnapshotReader`], [`TreeWriter`] | backups | copying trees out and in |
 //!
 //! A module imports only from the layers listed after its own:
 //!
-//! 1. `mount` and `maintenance`, which do not import each other.
+//! 1. `mount`, `maintenance` and `transfer`, which do not import each other.
 //! 2. `data_path`: reads, uploads and compacts the blocks of a file; below it, `shared_cache`.
 //! 3. `metadata`: queries and mutations, batching, write-back, two-phase commit, leases.
 //! 4. `attachment` (MDS sessions) and `cache` (attributes and directory entries).
@@ -33,6 +34,7 @@ mod request;
 mod shared_cache;
 mod spool;
 mod tasks;
+mod transfer;
 mod volume;
 
 pub use attachment::Sessions;
@@ -50,3 +52,4 @@ pub use metadata::{CloneRequest, MetadataClient, Space};
 pub use metrics::{AttachmentMetrics, FileSystemMetrics, Op};
 pub use mount::{Closed, FileSystem, Position, View, Wait, Write, WriteMode, Written};
 pub use request::MOUNTS_MAX;
+pub use transfer::{SnapshotReader, TreeWriter};

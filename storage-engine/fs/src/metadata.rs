@@ -10,7 +10,7 @@ pub mod access;
 mod batch;
 mod client;
 mod clock;
-mod clone;
+pub mod clone;
 pub mod delegation;
 pub mod grants;
 pub mod lease;

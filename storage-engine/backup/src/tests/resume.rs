@@ -78,7 +78,11 @@ async fn a_backup_of_format_1_starts_over() {
 async fn a_finished_run_that_left_its_intent_is_not_resumed() {
     let mut world = World { is_full: true, ..World::with_windows() };
     let Backup { name, manifest } = world.back_up(&scattered(1)).await;
-    world.series.announce(&Intent { name, manifest, is_full: true }).await.expect("put");
+    world
+        .series
+        .announce(&Intent { name, manifest, is_full: true, ..Intent::default() })
+        .await
+        .expect("put");
     assert_eq!(world.finish().await, 8);
 }
 
@@ -151,7 +155,8 @@ fn a_volume_resumes_only_a_newer_backup_with_its_own_snapshot() {
         created_unix_ms: id.into(),
         ..Manifest::default()
     };
-    let intent = |id: u8| Intent { name: id.to_string(), manifest: manifest(id), is_full: false };
+    let intent =
+        |id: u8| Intent { name: id.to_string(), manifest: manifest(id), ..Intent::default() };
     let snapshot = |id: u8, name: &str| {
         let mut snapshot = proto::Volume { id: vec![id].into(), ..proto::Volume::default() };
         snapshot.snapshot.get_or_insert_default().name = name.to_owned();

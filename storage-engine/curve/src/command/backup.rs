@@ -1,4 +1,6 @@
-//! `curve backup`: the commands that need only the bucket, and no cluster.
+//! `curve backup`. Except for those in `files`, its commands need only the bucket, and no cluster.
+
+mod files;
 
 use anyhow::{Context, Result, ensure};
 use curve_backup::{Backup, BackupRef, Series, SeriesName};
@@ -25,6 +27,20 @@ pub struct Args {
 
 #[derive(clap::Subcommand)]
 enum Verb {
+    /// Copy file systems or their directories to S3. Uploads only what changed since the latest
+    /// backup.
+    #[command(after_help = "Example:
+  export AWS_ACCESS_KEY_ID=… AWS_SECRET_ACCESS_KEY=…
+  curve backup create models --keep 7 --bucket backups --endpoint https://minio.example.com
+  curve backup create models/team-a models@before-upgrade --bucket backups")]
+    Create(Box<files::CreateArgs>),
+    /// Create a directory with the files of a backup, which may be of another cluster.
+    ///
+    /// The directory gets a quota, and appears once it is complete. For a block volume, use
+    /// `curve volume restore`.
+    #[command(after_help = "Example:
+  curve backup restore models/team-a models/team-a-restored --bucket backups")]
+    Restore(Box<files::RestoreArgs>),
     /// List backups, oldest first.
     #[command(after_help = "Example:
   curve backup list --bucket backups")]
@@ -34,7 +50,7 @@ enum Verb {
         #[command(flatten)]
         bucket: BucketArgs,
     },
-    /// Download a backup and verify its checksums.
+    /// Download a backup and verify its checksums. Names each damaged file.
     #[command(after_help = "Example:
   curve backup verify data --bucket backups")]
     Verify {
@@ -92,11 +108,14 @@ impl BucketArgs {
 pub fn run(Args { output, verb }: Args) -> Result<()> {
     lifetime::run_command(async move {
         match verb {
+            Verb::Create(args) => files::create(*args, output.output).await,
+            Verb::Restore(args) => files::restore(*args, output.output).await,
             Verb::List { series, bucket } => {
                 list(output.output, &bucket.open().await?, series).await
             }
             Verb::Verify { backup: BackupRef { series, name }, bucket } => {
-                let series = Series::new(&bucket.open().await?, series);
+                let series = Series::new(&bucket.open().await?, series)
+                    .with_warnings(|text| eprintln!("warning: {text}"));
                 let backup = series.find(name.as_deref()).await?;
                 let name = series.name.clone();
                 series.with_progress(progress::transfer("verify")).verify(&backup.manifest).await?;
@@ -141,14 +160,16 @@ pub fn print(format: Format, backups: &[(SeriesName, Backup)]) -> Result<()> {
             "created_unix_ms": manifest.created_unix_ms,
             "size": manifest.size,
             "uploaded": manifest.uploaded,
+            "files": manifest.tree.map(|tree| tree.files),
         })
     };
     let row = |(series, Backup { name, manifest }): &(SeriesName, Backup)| {
         let [size, uploaded] =
             [manifest.size, manifest.uploaded].map(|bytes| ByteSize(bytes).to_string());
-        vec![format!("{series}@{name}"), time_text(manifest.created_unix_ms), size, uploaded]
+        let files = manifest.tree.map_or("-".to_owned(), |tree| tree.files.to_string());
+        vec![format!("{series}@{name}"), time_text(manifest.created_unix_ms), size, uploaded, files]
     };
-    let head = ["BACKUP", "CREATED", "SIZE", "UPLOADED"];
+    let head = ["BACKUP", "CREATED", "SIZE", "UPLOADED", "FILES"];
     let text = || table(&head, &Vec::from_iter(backups.iter().map(row)));
     output::print(format, || backups.iter().map(json).collect(), text)
 }

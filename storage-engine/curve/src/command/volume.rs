@@ -1,7 +1,7 @@
 //! `curve volume`.
 
 mod attach;
-mod backup;
+pub mod backup;
 mod export;
 mod limits;
 mod locate;

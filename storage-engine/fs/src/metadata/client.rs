@@ -13,7 +13,7 @@ use super::quota::{self, Space};
 use super::session::{MetadataSession, PriorReplies};
 use super::snapshots::{self, SnapshotError};
 use super::{clone, delegation, lifecycle, tree};
-use crate::attachment::{Attachment, digest, unique_node_name};
+use crate::attachment::{Attachment, unique_node_name};
 use crate::blocks::BlockStore;
 use crate::error::{FsError, if_exists};
 use crate::request::Request;
@@ -44,8 +44,18 @@ impl MetadataClient {
         by: impl Into<VolumeBy>,
         node: &str,
     ) -> Result<Self, FsError> {
+        Self::attach_with(mds, by, node, VolumeOptions::default()).await
+    }
+
+    /// Like [`Self::attach`], with the options of the session with the metaservers.
+    pub(crate) async fn attach_with(
+        mds: &MdsClient,
+        by: impl Into<VolumeBy>,
+        node: &str,
+        options: VolumeOptions,
+    ) -> Result<Self, FsError> {
         let info = mds.get_file_system(by).await?;
-        let attachment = Attachment::open(mds, &info, node, VolumeOptions::default()).await?;
+        let attachment = Attachment::open(mds, &info, node, options).await?;
         let shared = Arc::new_cyclic(|owner: &Weak<Shared>| {
             let tasks = Tasks::new(owner.clone(), &info.name);
             let session = lifecycle::open(&attachment, &info, PriorReplies::default(), tasks, drop);
@@ -200,8 +210,7 @@ impl MetadataClient {
         request: CloneRequest<'_>,
         progress: impl Fn(u64, u64),
     ) -> Result<FileQuota, SnapshotError> {
-        // Two clones must not overlap: one would go on filling the tree that the other has finished.
-        let node = format!("clone.{}", digest(&absolute(&names(request.path))));
+        let node = clone::node_name(&absolute(&names(request.path)));
         let client = Self::attach(mds, by, &node).await?;
         let cloned = client.clone_as(request, progress).await;
         client.detach().await;

@@ -12,7 +12,8 @@ use bytes::Bytes;
 use curve_types::Ino;
 use curve_wire::file::{CLONED_ENTRIES_MAX, ENTRIES_MAX, mutation, query};
 use curve_wire::proto::{
-    CloneFiles, FileName, FileSnapshot, ListDirectory, MakeFile, RemoveFile, RenameFile, SetQuota,
+    CloneFiles, FileAttributes, FileName, FileSnapshot, ListDirectory, MakeFile, RemoveFile,
+    RenameFile, SetQuota,
 };
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
@@ -21,12 +22,13 @@ use tokio::sync::Mutex;
 use super::session::MetadataSession;
 use super::trash::TRASH;
 use super::{paths, tree};
+use crate::attachment::digest;
 use crate::error::{FsError, if_exists, malformed};
 use crate::inode::is_directory;
 use crate::request::Request;
 
 /// Precedes the clone's name in that of its staging directory.
-const STAGING_PREFIX: &str = ".curve-clone.";
+pub const STAGING_PREFIX: &str = ".curve-clone.";
 const STAGING_MODE: u32 = libc::S_IFDIR | 0o700;
 /// Pages in progress. Their mutations share the syncs of the log.
 const CONCURRENCY: usize = 32;
@@ -91,7 +93,7 @@ pub async fn discard(session: &MetadataSession, parent: Ino, name: &[u8]) -> Res
     if_exists(session.mutate(Request::INTERNAL, parent, remove).await).map(drop)
 }
 
-async fn make_staging(
+pub async fn make_staging(
     session: &Arc<MetadataSession>,
     parent: Ino,
     name: Bytes,
@@ -109,8 +111,21 @@ async fn make_staging(
         made => made?,
     };
     // A user who could add files to it would have them filled with the snapshot's data.
-    let is_private = is_directory(found.mode) && found.uid == 0 && found.mode & 0o077 == 0;
-    if is_private { Ok(Ino(found.ino)) } else { Err(FsError::Refused(libc::EACCES)) }
+    if is_private(&found) { Ok(Ino(found.ino)) } else { Err(FsError::Refused(libc::EACCES)) }
+}
+
+fn is_private(found: &FileAttributes) -> bool {
+    is_directory(found.mode) && found.uid == 0 && found.mode & 0o077 == 0
+}
+
+pub fn is_staging(name: &[u8], attributes: &FileAttributes) -> bool {
+    name.starts_with(STAGING_PREFIX.as_bytes()) && is_private(attributes)
+}
+
+/// The node that fills the directory with this absolute path. Two clones must not overlap: one would
+/// go on filling the tree that the other has finished.
+pub fn node_name(path: &str) -> String {
+    format!("clone.{}", digest(path))
 }
 
 struct Cloner<'a> {

@@ -1,4 +1,4 @@
-//! `curve volume backup` and `curve volume restore`.
+//! `curve volume backup` and `curve volume restore`, and what the commands for files share with them.
 
 use std::num::NonZeroUsize;
 use std::time::Duration;
@@ -6,12 +6,15 @@ use std::time::Duration;
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use clap::builder::NonEmptyStringValueParser;
 use curve_backup::{
-    BackupOptions, BackupRef, Series, SeriesName, restore_new, restore_over, snapshot_prefix,
+    BackupError, BackupOptions, BackupRef, FileSource, Series, SeriesName, back_up_files,
+    restore_new, restore_over, snapshot_prefix,
 };
 use curve_bucket::Objects;
 use curve_client::{MdsClient, VolumeBy};
 use curve_types::{ParseDurationError, parse_duration};
 use curve_wire::proto;
+use futures::FutureExt;
+use futures::future::BoxFuture;
 use tokio::sync::oneshot;
 
 use crate::command::backup::{BucketArgs, print};
@@ -24,7 +27,18 @@ pub struct BackupArgs {
     /// next backup. SERIES is the directory in the bucket, and defaults to the volume's name.
     #[arg(value_name = "[SERIES=]VOLUME[@SNAPSHOT]", required = true, value_parser = parse_source)]
     sources: Vec<(SeriesName, VolumeBy)>,
-    /// Afterwards delete all but this many backups of each volume.
+    #[command(flatten)]
+    run: RunArgs,
+}
+
+pub enum Source {
+    Volume(VolumeBy),
+    Files(FileSource),
+}
+
+#[derive(clap::Args)]
+pub struct RunArgs {
+    /// Afterwards delete all but this many backups of each source.
     #[arg(long, value_name = "COUNT")]
     keep: Option<NonZeroUsize>,
     /// Upload all data, sharing none with earlier backups. Replaces a backup of the same snapshot.
@@ -33,7 +47,7 @@ pub struct BackupArgs {
     /// Upload data again instead of sharing objects of this age with earlier backups, such as 20d.
     #[arg(long, value_name = "AGE", value_parser = parse_age)]
     max_data_age: Option<Duration>,
-    /// Skip the volumes that already have a backup made with this ID, for retries.
+    /// Skip the sources that already have a backup made with this ID, for retries.
     #[arg(long, value_name = "ID", value_parser = NonEmptyStringValueParser::new())]
     request_id: Option<String>,
     /// Names the snapshots after this text instead of the destination. Set by the operator.
@@ -64,25 +78,39 @@ pub struct RestoreArgs {
     bucket: BucketArgs,
 }
 
-fn parse_source(text: &str) -> Result<(SeriesName, VolumeBy), &'static str> {
+pub fn parse_source(text: &str) -> Result<(SeriesName, VolumeBy), &'static str> {
     let volume = text.split('@').next().unwrap_or(text);
     let (series, source) = text.split_once('=').unwrap_or((volume, text));
-    // The operator knows only the IDs in volume handles.
-    let id = source.strip_prefix("id:").and_then(|id| id.parse().ok());
-    Ok((series.parse()?, id.map_or(source.trim().into(), VolumeBy::Id)))
+    Ok((series.parse()?, volume_by(source)))
+}
+
+/// A name, or `id:UUID`. The operator knows only the IDs in volume handles.
+pub fn volume_by(text: &str) -> VolumeBy {
+    let id = text.strip_prefix("id:").and_then(|id| id.parse().ok());
+    id.map_or(text.trim().into(), VolumeBy::Id)
 }
 
 fn parse_age(text: &str) -> Result<Duration, ParseDurationError> {
     parse_duration(text, 1..=u64::MAX)
 }
 
-fn print_warning(text: &str) {
+pub fn print_warning(text: &str) {
     eprintln!("warning: {text}");
 }
 
-/// One failing volume does not keep the others from being backed up.
 pub async fn back_up(args: BackupArgs, format: Format, mds: &MdsClient) -> Result<()> {
-    let BackupArgs { sources, keep, full, max_data_age, request_id, snapshot_owner, bucket } = args;
+    let sources = args.sources.into_iter().map(|(series, by)| (series, Source::Volume(by)));
+    back_up_all(sources.collect(), args.run, format, mds).await
+}
+
+/// One failing source does not keep the others from being backed up.
+pub async fn back_up_all(
+    sources: Vec<(SeriesName, Source)>,
+    args: RunArgs,
+    format: Format,
+    mds: &MdsClient,
+) -> Result<()> {
+    let RunArgs { keep, full, max_data_age, request_id, snapshot_owner, bucket } = args;
     let bucket = bucket.resolve()?;
     let objects = Objects::open(&bucket).await?;
     let (mut done, mut errors) = (Vec::new(), Vec::new());
@@ -106,7 +134,12 @@ pub async fn back_up(args: BackupArgs, format: Format, mds: &MdsClient) -> Resul
                 // Failed runs may have filled the bucket. An error here recurs below.
                 let _ = series.collect_garbage().await;
             }
-            let backup = curve_backup::back_up(mds, &series, source.clone(), &options).await?;
+            let backup = match source {
+                Source::Volume(by) => {
+                    curve_backup::back_up(mds, &series, by.clone(), &options).await?
+                }
+                Source::Files(files) => back_up_files(mds, &series, files, &options).await?,
+            };
             done.push((name.clone(), backup.clone()));
             let Some(keep) = keep else { return Ok(()) };
             series.prune(&backup, keep.get()).await.context("delete old backups")
@@ -131,6 +164,17 @@ pub async fn restore(args: RestoreArgs, mds: &MdsClient) -> Result<proto::Volume
         .with_warnings(|text| print_warning(&text))
         .with_progress(progress::transfer("restore"));
     let backup = series.find(backup.name.as_deref()).await?;
+    let work = async |cancelled| match overwrite {
+        true => restore_over(mds, &series, &backup, name, !no_verify, cancelled).await,
+        false => restore_new(mds, &series, &backup, name, &pool, cancelled).await,
+    };
+    cancellable(work).await
+}
+
+/// Runs a restore, whose argument resolves on the first stop signal. The second one ends it at once.
+pub async fn cancellable<T>(
+    restore: impl AsyncFnOnce(BoxFuture<'static, ()>) -> Result<T, BackupError>,
+) -> Result<T> {
     let (cancel, cancelled) = oneshot::channel();
     let first_signal = lifetime::stop_signal()?;
     let signals = async {
@@ -141,15 +185,8 @@ pub async fn restore(args: RestoreArgs, mds: &MdsClient) -> Result<proto::Volume
         second_signal.await;
         bail!("the restore was interrupted before its cleanup had finished")
     };
-    let cancelled = async { _ = cancelled.await };
-    let work = async {
-        match overwrite {
-            true => restore_over(mds, &series, &backup, name, !no_verify, cancelled).await,
-            false => restore_new(mds, &series, &backup, name, &pool, cancelled).await,
-        }
-    };
     tokio::select! {
-        volume = work => Ok(volume?),
+        restored = restore(cancelled.map(drop).boxed()) => Ok(restored?),
         interrupted = signals => interrupted,
     }
 }

@@ -1,0 +1,344 @@
+//! Backs up the file systems of a cluster, and restores into them.
+
+use std::ops::Range;
+use std::sync::Arc;
+
+use async_trait::async_trait;
+use bytes::Bytes;
+use curve_client::{MdsClient, VolumeBy};
+use curve_fs::{FsError, MetadataClient, SnapshotError, SnapshotReader, TreeWriter};
+use curve_types::{ByteSize, Ino};
+use curve_wire::feature_level::Feature;
+use curve_wire::proto::{DirectoryEntry, FileAttributes, FileSnapshot, MakeFile, Slice};
+
+use super::{Change, Snapshot, Source, Target, UploadOptions, extract, upload};
+use crate::format::{sha256, short_hash};
+use crate::restore::while_marked;
+use crate::retention::restore_node;
+use crate::volume::{Existing, find_existing, id_of};
+use crate::{Backup, BackupError, BackupOptions, Manifest, Series, Tree};
+
+/// The most that an interrupted backup uploads again, apart from the rest of a page.
+const CHECKPOINT_LEN: u64 = 1 << 30;
+/// A backup whose session was renewed this recently is taken to be running.
+const RUNNING_MS: u64 = 60_000;
+
+/// What a backup of files reads.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum FileSource {
+    /// The root or a directory with a quota, by its path. The backup takes a snapshot of it.
+    Directory(VolumeBy, String),
+    /// An existing snapshot, by its name.
+    Snapshot(VolumeBy, String),
+}
+
+/// The directory that a restore creates.
+#[derive(Clone, Debug)]
+pub struct FileTarget {
+    pub file_system: VolumeBy,
+    pub path: String,
+    /// Its quota; 0 for no limit. `None` for that of the directory it replaces, or of the backup.
+    pub bytes_max: Option<u64>,
+    /// It replaces a directory with a quota, which must exist.
+    pub replaces: bool,
+}
+
+/// Backs up a snapshot under its name, or a directory through a new snapshot.
+pub async fn back_up_files(
+    mds: &MdsClient,
+    series: &Series,
+    source: &FileSource,
+    options: &BackupOptions,
+) -> Result<Backup, BackupError> {
+    let (by, name) = match source {
+        FileSource::Directory(by, _) => {
+            (by, format!("{}{}", options.snapshot_prefix, options.name))
+        }
+        FileSource::Snapshot(by, name) => (by, name.clone()),
+    };
+    let info = mds.get_file_system(by.clone()).await?;
+    if !Feature::FileSnapshots.is_enabled_at(info.feature_level) {
+        return Err(SnapshotError::Level.into());
+    }
+    let reader = SnapshotReader::attach(mds, id_of(&info.id).into(), &reader_node(&name)).await?;
+    let run = Run { mds, series, options, file_system: info.id, reader: Arc::new(reader) };
+    let result = match source {
+        FileSource::Directory(_, path) => run.back_up_directory(path, &name).await,
+        FileSource::Snapshot(..) => match run.client().snapshot(&name).await {
+            Ok(Some(snapshot)) => run.back_up(&snapshot, &name).await,
+            Ok(None) => Err(SnapshotError::Missing(name).into()),
+            Err(error) => Err(error.into()),
+        },
+    };
+    run.client().detach().await;
+    result
+}
+
+/// How the node name of a backup starts that reads the snapshot with this name.
+fn reader_node(snapshot: &str) -> String {
+    format!("backup.{:016x}", short_hash(snapshot))
+}
+
+/// With its time, because a file system that is recovered from a copy can repeat an id.
+fn snapshot_id(snapshot: &FileSnapshot) -> Bytes {
+    [snapshot.id.to_be_bytes(), snapshot.created_ns.to_be_bytes()].concat().into()
+}
+
+struct Run<'a> {
+    mds: &'a MdsClient,
+    series: &'a Series,
+    options: &'a BackupOptions,
+    file_system: Bytes,
+    reader: Arc<SnapshotReader>,
+}
+
+impl Run<'_> {
+    fn client(&self) -> &MetadataClient {
+        self.reader.client()
+    }
+
+    /// Stands for a directory as the ID of a volume does.
+    fn volume_id(&self, directory: u64) -> Bytes {
+        sha256(&[&self.file_system[..], &directory.to_be_bytes()].concat()).slice(..16)
+    }
+
+    async fn back_up_directory(&self, path: &str, snapshot: &str) -> Result<Backup, BackupError> {
+        let Ino(directory) = match self.client().directory(path).await {
+            Err(error) if error.is_missing() => {
+                return Err(SnapshotError::NoDirectory(path.to_owned()).into());
+            }
+            found => found?,
+        };
+        let volume_id = self.volume_id(directory);
+        let mut earlier = self.series.list().await?.backups;
+        earlier.retain(|backup| backup.manifest.volume_id == volume_id);
+        let request_id = self.options.request_id.as_ref();
+        if let Some(done) = earlier.iter().find(|it| Some(&it.manifest.request_id) == request_id) {
+            return Ok(done.clone());
+        }
+        // Failing runs must not pile up snapshots.
+        self.release_snapshots(directory, earlier.last()).await?;
+        let snapshot = self.client().create_snapshot(snapshot, path, "").await?;
+        let backup = self.back_up(&snapshot, &self.options.name).await?;
+        self.release_snapshots(directory, Some(&backup)).await?;
+        Ok(backup)
+    }
+
+    /// Deletes the snapshots that backups of a directory have taken, except that of `kept` and
+    /// those that are being read.
+    async fn release_snapshots(
+        &self,
+        directory: u64,
+        kept: Option<&Backup>,
+    ) -> Result<(), BackupError> {
+        // In this order, because a backup attaches before it takes its snapshot.
+        let snapshots = self.client().snapshots().await?;
+        let mut sessions = self.mds.get_file_system(id_of(&self.file_system)).await?.mounts;
+        sessions.retain(|session| session.last_seen_ms < RUNNING_MS);
+        for snapshot in snapshots {
+            let node = reader_node(&snapshot.name);
+            if snapshot.directory == directory
+                && snapshot.name.starts_with(&self.options.snapshot_prefix)
+                && kept.is_none_or(|kept| kept.manifest.snapshot_id != snapshot_id(&snapshot))
+                && !sessions.iter().any(|session| session.node.starts_with(&node))
+            {
+                self.client().delete_snapshot(&snapshot.name).await?;
+            }
+        }
+        Ok(())
+    }
+
+    async fn back_up(&self, snapshot: &FileSnapshot, name: &str) -> Result<Backup, BackupError> {
+        let (series, options) = (self.series, self.options);
+        let replaces = match find_existing(series, name, &snapshot_id(snapshot), options).await? {
+            Existing::Done(backup) => return Ok(*backup),
+            Existing::Replace => true,
+            Existing::Absent => false,
+        };
+        let quota = snapshot.quota.unwrap_or_default();
+        let (bytes_max, inodes_max) = (quota.bytes_max, quota.inodes_max);
+        let manifest = Manifest {
+            volume_id: self.volume_id(snapshot.directory),
+            snapshot_id: snapshot_id(snapshot),
+            // An estimate of the data, for the progress.
+            size: quota.bytes.saturating_sub(quota.hole_bytes),
+            created_unix_ms: (snapshot.created_ns / 1_000_000).max(0) as u64,
+            request_id: options.request_id.clone().unwrap_or_default(),
+            tree: Some(Tree { bytes_max, inodes_max, ..Tree::default() }),
+            ..Manifest::default()
+        };
+        let snapshots = self.client().snapshots().await?;
+        let options = UploadOptions {
+            snapshots: &Vec::from_iter(snapshots.iter().map(|it| (snapshot_id(it), it.id))),
+            is_full: options.full,
+            age_max: options.data_age_max,
+            checkpoint_len: CHECKPOINT_LEN,
+        };
+        let (source, top) = (self.reader.clone(), Ino(snapshot.directory));
+        let tree = Snapshot { source, id: snapshot.id, top };
+        let backup = Backup { name: name.to_owned(), manifest };
+        let backup = upload(series, tree, backup, options).await?;
+        if replaces {
+            // After a failure, the next deletion frees the data of the replaced backup.
+            let _ = series.collect_garbage().await;
+        }
+        Ok(backup)
+    }
+}
+
+/// Creates a directory with the files of a backup, unless `cancel` resolves first. The path changes
+/// only once all of them are restored.
+pub async fn restore_files(
+    mds: &MdsClient,
+    series: &Series,
+    backup: &Backup,
+    target: &FileTarget,
+    cancel: impl Future<Output = ()>,
+) -> Result<(), BackupError> {
+    let has_volume = || BackupError::HasVolume(format!("{}@{}", series.name, backup.name));
+    let tree = backup.manifest.tree.ok_or_else(has_volume)?;
+    let by = &target.file_system;
+    if !Feature::FileSnapshots.is_enabled_at(mds.get_file_system(by.clone()).await?.feature_level) {
+        return Err(
+            target.refusal(format!("needs feature level {}", Feature::FileSnapshots.level()))
+        );
+    }
+    let writer = match TreeWriter::attach(mds, by.clone(), &target.path).await {
+        Err(FsError::Refused(libc::EINVAL)) => {
+            return Err(target.refusal("cannot be restored: expected a path that ends with a name"));
+        }
+        attached => Arc::new(attached?),
+    };
+    let work = async {
+        let limits = target.limits(&writer, backup.manifest.size, tree).await?;
+        // This session shows the restore to retention even if the keys cannot write a marker.
+        let node = restore_node(backup.manifest.run);
+        let witness = MetadataClient::attach_briefly(mds, by.clone(), &node).await?;
+        let filled = fill(series, backup, target, &writer, limits, cancel).await;
+        witness.detach().await;
+        filled
+    };
+    let result = work.await;
+    writer.detach().await;
+    result
+}
+
+async fn fill(
+    series: &Series,
+    backup: &Backup,
+    target: &FileTarget,
+    writer: &Arc<TreeWriter>,
+    (bytes_max, inodes_max): (u64, u64),
+    cancel: impl Future<Output = ()>,
+) -> Result<(), BackupError> {
+    let work = async {
+        let top = writer.begin(bytes_max, inodes_max).await?;
+        let files = extract::run(series, &backup.manifest, writer.clone(), top);
+        while_marked(series, backup, cancel, files).await?;
+        Ok(writer.commit(target.replaces).await?)
+    };
+    let result = work.await;
+    let staging = writer.staging_path();
+    if let Err(damage @ BackupError::Damaged { .. }) = result {
+        let path = target.path.clone();
+        return Err(BackupError::Incomplete { path, staging, source: damage.into() });
+    }
+    if let Err(error) = writer.discard().await {
+        (series.warn)(format!("cannot remove the temporary {staging:?}: {error}"));
+    }
+    result
+}
+
+impl FileTarget {
+    fn refusal(&self, problem: impl Into<String>) -> BackupError {
+        BackupError::Directory { path: self.path.clone(), problem: problem.into() }
+    }
+
+    /// Checks the target before the download, and returns the limits of its bytes and inodes.
+    async fn limits(
+        &self,
+        writer: &TreeWriter,
+        size: u64,
+        tree: Tree,
+    ) -> Result<(u64, u64), BackupError> {
+        let existing = match writer.existing().await {
+            Err(error) if error.is_missing() => return Err(self.refusal("has no parent directory")),
+            existing => existing?,
+        };
+        let (bytes_max, inodes_max) = match (existing, self.replaces) {
+            (None, false) => (tree.bytes_max, tree.inodes_max),
+            (Some(Some(quota)), true) => (quota.bytes_max, quota.inodes_max),
+            (Some(_), false) => {
+                return Err(self.refusal("exists: choose another path, or pass --overwrite"));
+            }
+            (None, true) => return Err(self.refusal("does not exist, so it cannot be overwritten")),
+            (Some(None), true) => {
+                return Err(self.refusal("has no quota, so it cannot be overwritten"));
+            }
+        };
+        let bytes_max = self.bytes_max.unwrap_or(bytes_max);
+        if bytes_max != 0 && bytes_max < size {
+            let [quota, size] = [bytes_max, size].map(ByteSize);
+            return Err(
+                self.refusal(format!("has a quota of {quota}, but the backup needs {size}"))
+            );
+        }
+        Ok((bytes_max, inodes_max))
+    }
+}
+
+#[async_trait]
+impl Source for SnapshotReader {
+    async fn exists(&self, snapshot: u64) -> Result<bool, FsError> {
+        Ok(self.client().snapshots().await?.iter().any(|named| named.id == snapshot))
+    }
+
+    async fn attributes(&self, snapshot: u64, ino: Ino) -> Result<FileAttributes, FsError> {
+        Self::attributes(self, snapshot, ino).await
+    }
+
+    async fn list(
+        &self,
+        snapshot: u64,
+        ino: Ino,
+        cookie: u64,
+    ) -> Result<(Vec<DirectoryEntry>, Option<u64>), FsError> {
+        Self::list(self, snapshot, ino, cookie).await
+    }
+
+    async fn target(&self, snapshot: u64, ino: Ino) -> Result<Bytes, FsError> {
+        Self::target(self, snapshot, ino).await
+    }
+
+    async fn xattrs(&self, snapshot: u64, ino: Ino) -> Result<Vec<(Bytes, Bytes)>, FsError> {
+        Self::xattrs(self, snapshot, ino).await
+    }
+
+    async fn slices(&self, snapshot: u64, ino: Ino, of: Range<u64>) -> Result<Vec<Slice>, FsError> {
+        Self::slices(self, snapshot, ino, of).await
+    }
+
+    async fn read(&self, slice: &Slice) -> Result<Bytes, FsError> {
+        Self::read(self, slice).await
+    }
+}
+
+#[async_trait]
+impl Target for TreeWriter {
+    async fn make(&self, args: MakeFile) -> Result<Ino, FsError> {
+        Self::make(self, args).await
+    }
+
+    async fn write(&self, ino: Ino, pieces: Vec<(u64, Bytes)>) -> Result<(), FsError> {
+        Self::write(self, ino, pieces).await
+    }
+
+    async fn change(&self, change: Change) -> Result<(), FsError> {
+        match change {
+            Change::Link(args) => self.link(args).await,
+            Change::Unlink(args) => self.unlink(args).await,
+            Change::Xattr(args) => self.set_xattr(args).await,
+            Change::Attributes(args) => self.set_attributes(args).await,
+        }
+    }
+}

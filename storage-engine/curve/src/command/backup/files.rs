@@ -1,0 +1,128 @@
+//! `curve backup create` and `curve backup restore`, for file systems and their directories.
+
+use anyhow::Result;
+use curve_backup::{BackupRef, FileSource, FileTarget, Series, SeriesName, restore_files};
+use curve_client::VolumeBy;
+use curve_types::ByteSize;
+
+use super::{BucketArgs, print};
+use crate::command::volume::backup::{
+    RunArgs, Source, back_up_all, cancellable, parse_source, print_warning, volume_by,
+};
+use crate::connection::ClusterArgs;
+use crate::output::Format;
+use crate::progress;
+
+#[derive(clap::Args)]
+pub struct CreateArgs {
+    /// A file system, a directory with a quota, or a snapshot, which is backed up under its name.
+    /// For the first two, a snapshot is taken and kept until the next backup. SERIES is the
+    /// directory in the bucket, and defaults to the source without its snapshot.
+    #[arg(value_name = "[SERIES=]FILE_SYSTEM[/DIRECTORY|@SNAPSHOT]", required = true)]
+    #[arg(value_parser = parse_files)]
+    sources: Vec<(SeriesName, FileSource)>,
+    /// First back up this block volume, as `curve volume backup` does.
+    #[arg(long, value_name = "[SERIES=]VOLUME[@SNAPSHOT]", value_parser = parse_source)]
+    volume: Vec<(SeriesName, VolumeBy)>,
+    #[command(flatten)]
+    run: RunArgs,
+    #[command(flatten)]
+    cluster: ClusterArgs,
+}
+
+#[derive(clap::Args)]
+pub struct RestoreArgs {
+    /// Without a name, the latest backup of the series.
+    #[arg(value_name = "SERIES[@NAME]")]
+    backup: BackupRef,
+    /// The new directory. Its parent must exist.
+    #[arg(value_name = "FILE_SYSTEM/DIRECTORY", value_parser = parse_directory)]
+    directory: (VolumeBy, String),
+    /// Limit on the total size of its files; 0 for no limit. [default: that of the backup, or of the
+    /// directory that is overwritten]
+    #[arg(long, value_name = "SIZE")]
+    size: Option<ByteSize>,
+    /// Replace an existing directory with a quota, and delete its files, once the restore is
+    /// complete. Unmount it first.
+    #[arg(long)]
+    overwrite: bool,
+    #[command(flatten)]
+    bucket: BucketArgs,
+    #[command(flatten)]
+    cluster: ClusterArgs,
+}
+
+fn parse_files(text: &str) -> Result<(SeriesName, FileSource), &'static str> {
+    let (series, text) = text.split_once('=').map_or((None, text), |(one, rest)| (Some(one), rest));
+    let (file_system, rest) = text.split_at(text.find(['/', '@']).unwrap_or(text.len()));
+    let (by, snapshot) = (volume_by(file_system), rest.strip_prefix('@'));
+    if file_system.is_empty() || snapshot == Some("") {
+        return Err("expected FILE_SYSTEM, FILE_SYSTEM/DIRECTORY or FILE_SYSTEM@SNAPSHOT");
+    }
+    let series = match series {
+        Some(series) => series.parse()?,
+        None => snapshot.map_or(text, |_| file_system).parse().map_err(
+            |_| "the source is no valid name of a series: put one before it, as in data=SOURCE",
+        )?,
+    };
+    Ok(match snapshot {
+        Some(name) => (series, FileSource::Snapshot(by, name.to_owned())),
+        None => (series, FileSource::Directory(by, rest.to_owned())),
+    })
+}
+
+fn parse_directory(text: &str) -> Result<(VolumeBy, String), &'static str> {
+    match text.trim_end_matches('/').split_once('/') {
+        Some((file_system, path)) if !file_system.is_empty() => {
+            Ok((volume_by(file_system), format!("/{path}")))
+        }
+        _ => Err("expected a directory below the root, for example models/restored"),
+    }
+}
+
+pub async fn create(args: CreateArgs, format: Format) -> Result<()> {
+    let CreateArgs { sources, volume, run, cluster } = args;
+    let volumes = volume.into_iter().map(|(series, by)| (series, Source::Volume(by)));
+    let files = sources.into_iter().map(|(series, files)| (series, Source::Files(files)));
+    back_up_all(volumes.chain(files).collect(), run, format, &cluster.connect().await?).await
+}
+
+pub async fn restore(args: RestoreArgs, format: Format) -> Result<()> {
+    let RestoreArgs { backup, directory: (file_system, path), size, overwrite, bucket, cluster } =
+        args;
+    let mds = cluster.connect().await?;
+    let series = Series::new(&bucket.open().await?, backup.series)
+        .with_warnings(|text| print_warning(&text))
+        .with_progress(progress::transfer("restore"));
+    let backup = series.find(backup.name.as_deref()).await?;
+    let bytes_max = size.map(|size| size.0);
+    let target = FileTarget { file_system, path, bytes_max, replaces: overwrite };
+    cancellable(|cancelled| restore_files(&mds, &series, &backup, &target, cancelled)).await?;
+    let name = series.name.clone();
+    // This erases the progress bar.
+    drop(series);
+    print(format, &[(name, backup)])
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_source_is_a_file_system_a_directory_or_a_snapshot() {
+        let directory = |path: &str| FileSource::Directory("models".into(), path.to_owned());
+        for (text, series, source) in [
+            ("models", "models", directory("")),
+            ("models/a/b/", "models/a/b", directory("/a/b/")),
+            ("odd=models/a b@c=d", "odd", directory("/a b@c=d")),
+            ("models@v1", "models", FileSource::Snapshot("models".into(), "v1".to_owned())),
+        ] {
+            assert_eq!(parse_files(text), Ok((series.parse().expect("valid"), source)), "{text}");
+        }
+        for text in ["", "/a", "models@", "models/a b", "_x=models", "x="] {
+            assert!(parse_files(text).is_err(), "{text}");
+        }
+        assert_eq!(parse_directory("models/a/b/"), Ok(("models".into(), "/a/b".to_owned())));
+        assert!(["models", "models/", "/a"].iter().all(|text| parse_directory(text).is_err()));
+    }
+}

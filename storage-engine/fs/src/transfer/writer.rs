@@ -1,0 +1,180 @@
+//! Fills a new quota directory. As a clone does, it grows in a staging directory that only root can
+//! enter, and gets its name once it is complete.
+
+use bytes::Bytes;
+use curve_client::{MdsClient, VolumeBy};
+use curve_types::Ino;
+use curve_wire::file::{INLINE_LEN_MAX, mutation};
+use curve_wire::proto::{
+    FileName, FileQuota, LinkFile, MakeFile, RemoveFile, RenameFile, SetAttributes, SetQuota,
+    SetXattr, Slice, WriteFile,
+};
+
+use super::{attach, in_time};
+use crate::data_path::DataPath;
+use crate::error::{FsError, if_exists};
+use crate::metadata::{MetadataClient, clone, tree};
+use crate::request::Request;
+
+/// The name of the new directory within its staging directory.
+const TOP: &str = "restore";
+const PRIVATE: u32 = 0o700;
+const ACLS: [&str; 2] = ["system.posix_acl_access", "system.posix_acl_default"];
+
+pub struct TreeWriter {
+    client: MetadataClient,
+    data: DataPath,
+    /// The path of the new directory's parent, without a final slash.
+    ancestors: String,
+    name: String,
+}
+
+/// The new directory as a whole.
+impl TreeWriter {
+    /// Fences an earlier writer or clone of the same path, which starts at the root. Fails with
+    /// `EINVAL` unless the path ends with a name.
+    pub async fn attach(mds: &MdsClient, by: VolumeBy, path: &str) -> Result<Self, FsError> {
+        let mut names = Vec::from_iter(path.split('/').filter(|name| !name.is_empty()));
+        let name = names.pop().filter(|name| !matches!(*name, "." | ".."));
+        let name = name.ok_or(FsError::Refused(libc::EINVAL))?.to_owned();
+        let ancestors = String::from_iter(names.iter().flat_map(|name| ["/", *name]));
+        let client = attach(mds, by, &clone::node_name(&format!("{ancestors}/{name}"))).await?;
+        let data = DataPath::new(client.session().clone(), client.blocks().clone());
+        Ok(Self { client, data, ancestors, name })
+    }
+
+    pub async fn detach(&self) {
+        self.client.detach().await;
+    }
+
+    /// Where the files are until [`Self::commit`].
+    pub fn staging_path(&self) -> String {
+        format!("{}/{}{}/{TOP}", self.ancestors, clone::STAGING_PREFIX, self.name)
+    }
+
+    /// `None` if nothing has the path, and otherwise its own quota, if it has one.
+    pub async fn existing(&self) -> Result<Option<Option<FileQuota>>, FsError> {
+        let parent = self.client.directory(&self.ancestors).await?;
+        match if_exists(self.client.look_up(parent, self.name.clone().into()).await)? {
+            Some(found) if found.has_quota => Ok(Some(self.client.quota(Ino(found.ino)).await?)),
+            found => Ok(found.map(|_| None)),
+        }
+    }
+
+    /// Removes the staging directory with all its files.
+    pub async fn discard(&self) -> Result<(), FsError> {
+        self.client.discard_clone(&format!("{}/{}", self.ancestors, self.name)).await
+    }
+
+    async fn staging(&self) -> Result<(Ino, Ino), FsError> {
+        let parent = self.client.directory(&self.ancestors).await?;
+        let name = format!("{}{}", clone::STAGING_PREFIX, self.name);
+        Ok((parent, clone::make_staging(self.client.session(), parent, name.into()).await?))
+    }
+
+    /// Discards an earlier attempt, and returns an empty directory with these limits.
+    pub async fn begin(&self, bytes_max: u64, inodes_max: u64) -> Result<Ino, FsError> {
+        self.discard().await?;
+        let (_, Ino(parent)) = self.staging().await?;
+        let mode = libc::S_IFDIR | PRIVATE;
+        let make = MakeFile { parent, name: TOP.into(), mode, ..MakeFile::default() };
+        let Ino(ino) = self.make(make).await?;
+        // It may have inherited ACLs and set-group-ID, which all its files would inherit in turn.
+        for name in ACLS {
+            self.mutate(ino, mutation::RemoveXattr(FileName { ino, name: name.into() })).await?;
+        }
+        let permissions = Some(PRIVATE);
+        self.set_attributes(SetAttributes { ino, permissions, ..SetAttributes::default() }).await?;
+        self.client.set_quota(SetQuota { ino, bytes_max, inodes_max }).await?;
+        Ok(Ino(ino))
+    }
+
+    /// Gives the directory its name. With `replaces`, that moves the directory of this name to the
+    /// staging directory in the same step. Call [`Self::discard`] afterwards.
+    pub async fn commit(&self, replaces: bool) -> Result<(), FsError> {
+        let (parent, staging) = self.staging().await?;
+        let rename = RenameFile {
+            parent: staging.0,
+            name: TOP.into(),
+            new_parent: parent.0,
+            new_name: self.name.clone().into(),
+            exchange: replaces,
+            no_replace: !replaces,
+            ..RenameFile::default()
+        };
+        self.mutate(staging.0, mutation::Rename(rename)).await
+    }
+}
+
+/// Its files. Each change is committed when its call returns.
+impl TreeWriter {
+    async fn mutate<O: mutation::Operation>(&self, ino: u64, operation: O) -> Result<(), FsError> {
+        let session = self.client.session();
+        session.files.throttle(1, 0).await;
+        session.mutate(Request::INTERNAL, Ino(ino), operation).await.map(drop)
+    }
+
+    pub async fn make(&self, args: MakeFile) -> Result<Ino, FsError> {
+        let session = self.client.session();
+        session.files.throttle(1, 0).await;
+        let args = MakeFile { is_extended: session.placement.has_format_1(), ..args };
+        Ok(Ino(tree::create(session, Request::INTERNAL, args).await?.ino))
+    }
+
+    pub async fn link(&self, args: LinkFile) -> Result<(), FsError> {
+        self.mutate(args.new_parent, mutation::Link(args)).await
+    }
+
+    pub async fn unlink(&self, args: RemoveFile) -> Result<(), FsError> {
+        self.mutate(args.parent, mutation::Unlink(args)).await
+    }
+
+    pub async fn set_xattr(&self, args: SetXattr) -> Result<(), FsError> {
+        self.mutate(args.ino, mutation::SetXattr(args)).await
+    }
+
+    pub async fn set_attributes(&self, args: SetAttributes) -> Result<(), FsError> {
+        self.mutate(args.ino, mutation::SetAttributes(args)).await
+    }
+
+    /// Writes the data of one 4 MiB part, given as ascending offsets with their bytes. The gaps
+    /// remain holes.
+    pub async fn write(&self, ino: Ino, pieces: Vec<(u64, Bytes)>) -> Result<(), FsError> {
+        let session = self.client.session();
+        let data = Vec::from_iter(pieces.iter().map(|(_, data)| &data[..])).concat();
+        let data = Bytes::from(data);
+        session.files.throttle(0, data.len() as u64).await;
+        let cache = session.cache(ino);
+        // Only the renewals of a lease tell whether the partition has room for inline data.
+        cache.lease();
+        let is_inline = data.len() <= INLINE_LEN_MAX
+            && session.placement.has_format_1()
+            && cache.accepts_inline();
+        let mut slices = block_slices(&pieces);
+        if is_inline {
+            let bytes = |it: &Slice| data.slice(it.offset as usize..(it.offset + it.len) as usize);
+            slices = slices.iter().map(|slice| Slice::inline(slice.at, bytes(slice))).collect();
+        } else {
+            let (request, partition) = (Request::INTERNAL, ino.partition());
+            let upload = self.data.upload_until_done(request, partition, (0, data), || false);
+            let block = in_time(upload).await?.block;
+            slices.iter_mut().for_each(|slice| slice.block = block);
+        }
+        let write = mutation::Write(WriteFile { ino: ino.0, slices, ..WriteFile::default() });
+        session.mutate(Request::INTERNAL, ino, write).await.map(drop)
+    }
+}
+
+/// The slices of pieces that follow each other in one block. Adjacent pieces share a slice.
+fn block_slices(pieces: &[(u64, Bytes)]) -> Vec<Slice> {
+    let (mut slices, mut offset) = (Vec::<Slice>::new(), 0);
+    for (at, data) in pieces {
+        let len = data.len() as u32;
+        match slices.last_mut() {
+            Some(last) if last.end() == *at => last.len += len,
+            _ => slices.push(Slice { at: *at, len, offset, ..Slice::default() }),
+        }
+        offset += len;
+    }
+    slices
+}
