@@ -32,7 +32,7 @@ spec:
     name: v1alpha1
     schema:
       openAPIV3Schema:
-        description: Backs up block volume claims to S3 on a schedule.
+        description: Backs up block and file claims to S3 on a schedule.
         properties:
           spec:
             description: Which claims are backed up, when and where.
@@ -241,6 +241,12 @@ spec:
                 x-kubernetes-list-map-keys:
                 - type
                 x-kubernetes-list-type: map
+              fileSystems:
+                default: []
+                description: IDs of the file systems that may have snapshots of this schedule.
+                items:
+                  type: string
+                type: array
               lastSuccessfulTime:
                 description: When a run last backed up all its claims.
                 format: date-time

@@ -15,6 +15,8 @@ pub const CLUSTER: &str = "cluster";
 pub const POOL: &str = "pool";
 /// The provisioner adds this parameter.
 pub const CLAIM_NAMESPACE: &str = "csi.storage.k8s.io/pvc/namespace";
+/// Its name, from the same source.
+pub const CLAIM_NAME: &str = "csi.storage.k8s.io/pvc/name";
 /// Key in the StorageClass parameters and the volume context.
 pub const IO_DEADLINE: &str = "ioDeadline";
 const STRIPE_UNIT: &str = "stripeUnit";

@@ -85,6 +85,16 @@ pub trait ClusterApi: Send + Sync + 'static {
         except: &[VolumeId],
     ) -> Result<(), ApiError>;
 
+    /// Deletes a file system's snapshots whose names start with `prefix`, except those of the
+    /// directories with these paths. Succeeds if the file system does not exist.
+    async fn delete_file_snapshots(
+        &self,
+        target: &Target,
+        file_system: VolumeId,
+        prefix: &str,
+        except: &[&str],
+    ) -> Result<(), ApiError>;
+
     /// Succeeds if the pool does not exist.
     async fn delete_pool(&self, target: &Target, name: &str) -> Result<(), ApiError>;
     /// `None` if the volume does not exist.

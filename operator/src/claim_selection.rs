@@ -1,9 +1,13 @@
 //! The claims of a cluster that a schedule selects.
 
 use std::collections::BTreeMap;
+use std::fmt;
 
-use curve_types::{VolumeHandle, VolumeId};
-use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
+use curve_types::{HANDLE_VERSION, VolumeHandle, VolumeId};
+use curve_wire::feature_level::Feature;
+use k8s_openapi::api::core::v1::{
+    CSIPersistentVolumeSource, PersistentVolume, PersistentVolumeClaim,
+};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 use kube::api::ListParams;
 use kube::core::Selector;
@@ -12,7 +16,7 @@ use thiserror::Error;
 
 use crate::backup::LABEL_OWNER;
 use crate::crd::CurveCluster;
-use crate::dependents::{BLOCK_DRIVER, source_on};
+use crate::dependents::{BLOCK_DRIVER, FILE_DRIVER, source_on};
 use crate::readiness::{NotReady, Reason};
 use crate::request::{RequestError, at};
 
@@ -26,7 +30,7 @@ pub enum SelectError {
     #[error("spec.selector: selects {count} claims: expected at most {CLAIMS_MAX}")]
     TooMany { count: usize },
     /// `skipped` is empty, or a clause about the file volumes that match.
-    #[error("spec.selector matches no bound block claim of the cluster{skipped}")]
+    #[error("spec.selector matches no bound claim of the cluster{skipped}")]
     Nothing { skipped: String },
     #[error(transparent)]
     Request(#[from] RequestError),
@@ -42,11 +46,66 @@ impl NotReady for SelectError {
     }
 }
 
+/// The storage of a claim.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Volume {
+    Block(VolumeId),
+    Files(FileVolume),
+}
+
+/// A file volume that the CSI driver has provisioned.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct FileVolume {
+    pub file_system: VolumeId,
+    /// The path of its directory.
+    pub directory: String,
+    /// The snapshot that a read-only volume has instead of a directory.
+    pub snapshot: Option<String>,
+}
+
+impl FileVolume {
+    /// `None` for a static PersistentVolume, whose directory may have no quota.
+    pub fn of(source: &CSIPersistentVolumeSource) -> Option<Self> {
+        let fields = Vec::from_iter(source.volume_handle.split('/'));
+        let (FILE_DRIVER, &[HANDLE_VERSION, _, file_system, _]) = (&*source.driver, &fields[..])
+        else {
+            return None;
+        };
+        let attributes = source.volume_attributes.as_ref()?;
+        Some(Self {
+            file_system: file_system.parse().ok()?,
+            directory: attributes.get("directory")?.clone(),
+            snapshot: attributes.get("snapshot").cloned(),
+        })
+    }
+}
+
+/// Unique to the volume. `curve` accepts it after `id:`.
+impl fmt::Display for Volume {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Block(id) => write!(f, "{id}"),
+            Self::Files(FileVolume { file_system, snapshot: Some(name), .. }) => {
+                write!(f, "{file_system}@{name}")
+            }
+            Self::Files(FileVolume { file_system, directory, .. }) => {
+                write!(f, "{file_system}{directory}")
+            }
+        }
+    }
+}
+
+/// Whether the cluster can snapshot, back up and restore file volumes.
+pub fn has_file_snapshots(cluster: &CurveCluster) -> bool {
+    let level = cluster.status.as_ref().and_then(|status| status.feature_level);
+    Feature::FileSnapshots.is_enabled_at(level.unwrap_or(0))
+}
+
 #[derive(Default)]
 pub struct Selection {
     /// By `NAMESPACE/CLAIM`.
-    pub volumes: BTreeMap<String, VolumeId>,
-    /// The cluster's file volumes, which schedules do not cover.
+    pub volumes: BTreeMap<String, Volume>,
+    /// The file volumes that are static, or all of them below their feature level.
     skipped: Vec<String>,
 }
 
@@ -54,7 +113,12 @@ impl Selection {
     /// The message of a schedule's Ready condition. Fails if there is nothing to protect.
     pub fn describe(&self) -> Result<String, SelectError> {
         let skipped = self.skipped.first().map(|first| {
-            format!("; {} file volumes, such as {first}, are left out", self.skipped.len())
+            format!(
+                "; {} file volumes, such as {first}, are left out: they are static, or the \
+                 cluster is below feature level {}",
+                self.skipped.len(),
+                Feature::FileSnapshots.level()
+            )
         });
         let skipped = skipped.unwrap_or_default();
         match self.volumes.len() {
@@ -96,11 +160,13 @@ pub async fn select(
             && !claim.labels().contains_key(LABEL_OWNER);
         let Some(source) = source.filter(|_| is_wanted) else { continue };
         let name = format!("{namespace}/{}", claim.name_any());
-        match source.volume_handle.parse::<VolumeHandle>() {
-            Ok(handle) if source.driver == BLOCK_DRIVER => {
-                _ = selection.volumes.insert(name, handle.volume)
-            }
-            _ => selection.skipped.push(name),
+        let volume = match source.volume_handle.parse::<VolumeHandle>() {
+            Ok(handle) if source.driver == BLOCK_DRIVER => Some(Volume::Block(handle.volume)),
+            _ => FileVolume::of(source).filter(|_| has_file_snapshots(cluster)).map(Volume::Files),
+        };
+        match volume {
+            Some(volume) => _ = selection.volumes.insert(name, volume),
+            None => selection.skipped.push(name),
         }
     }
     match selection.volumes.len() {

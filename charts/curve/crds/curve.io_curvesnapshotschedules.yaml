@@ -32,7 +32,7 @@ spec:
     name: v1alpha1
     schema:
       openAPIV3Schema:
-        description: Takes VolumeSnapshots of block volume claims on a schedule, and deletes old ones.
+        description: Takes VolumeSnapshots of claims on a schedule, and deletes old ones.
         properties:
           spec:
             description: Which claims get snapshots, when, and how many are kept.
@@ -41,6 +41,12 @@ spec:
                 description: Name of the CurveCluster in this namespace.
                 maxLength: 30
                 minLength: 1
+                type: string
+              fileVolumeSnapshotClassName:
+                description: Class of the snapshots of file claims. Defaults to the driver's default class.
+                maxLength: 253
+                minLength: 1
+                nullable: true
                 type: string
               keep:
                 default: 7
@@ -94,7 +100,7 @@ spec:
                 description: Take no further snapshots, and delete none.
                 type: boolean
               volumeSnapshotClassName:
-                description: Class of the snapshots. Defaults to the driver's default class.
+                description: Class of the snapshots of block claims. Defaults to the driver's default class.
                 maxLength: 253
                 minLength: 1
                 nullable: true

@@ -12,12 +12,13 @@ use super::{DIRECTORY, FILE_SYSTEM, FileSystemRef, MountAccess, SINGLE_NODE, SNA
 use crate::error::CsiError;
 use crate::handle::{DirectoryHandle, parse_directory_id};
 use crate::names;
-use crate::parameters::CLAIM_NAMESPACE;
-use crate::parameters::CLUSTER;
+use crate::parameters::{CLAIM_NAME, CLAIM_NAMESPACE, CLUSTER};
 use crate::size::SizeRange;
 use crate::volumes::{Directory, DirectoryCopy, DirectorySource, Provisioned};
 
 const SOURCE_FIELD: &str = "volume_content_source";
+/// Starts the name of the claim that the operator fills for a CurveRestore.
+const STAGING_CLAIM_PREFIX: &str = "curve-restore-";
 
 struct Plan {
     name: String,
@@ -74,7 +75,7 @@ pub async fn create_volume(
         service.file_system(file_system).await
     });
     let directory = Directory { file_system: found.await.map_err(CsiError::or_not_yet)?, name };
-    let (at, namespace) = (&directory, request.parameters.get(CLAIM_NAMESPACE).map(String::as_str));
+    let (at, namespace) = (&directory, user_namespace(&request, &place));
     if source.as_ref().is_some_and(|source| source.place != (cluster.id, at.file_system)) {
         let reason = format!(
             "is not in file system {file_system} of {}: use a StorageClass of the source's file system",
@@ -118,6 +119,18 @@ pub async fn create_volume(
     Ok(CreateVolumeResponse { volume: Some(volume) })
 }
 
+/// The namespace whose tenant must own the file system. The operator's staging claim is in the
+/// cluster's namespace on behalf of another, which the operator has checked.
+fn user_namespace<'a>(request: &'a CreateVolumeRequest, place: &FileSystemRef) -> Option<&'a str> {
+    let namespace = request.parameters.get(CLAIM_NAMESPACE)?;
+    let is_staging = *namespace == place.cluster.namespace
+        && request
+            .parameters
+            .get(CLAIM_NAME)
+            .is_some_and(|it| it.starts_with(STAGING_CLAIM_PREFIX));
+    (!is_staging).then_some(namespace)
+}
+
 fn plan(request: &CreateVolumeRequest) -> Result<Plan, CsiError> {
     names::check(&request.name)?;
     let accesses = MountAccess::parse_all(&request.volume_capabilities)?;
@@ -135,4 +148,25 @@ fn plan(request: &CreateVolumeRequest) -> Result<Plan, CsiError> {
         range,
         size: range.plan_create(None)?,
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_staging_claim_in_the_namespace_of_the_cluster_skips_the_tenant_check() {
+        let cluster = "curve/demo".parse().expect("valid");
+        let place = FileSystemRef { cluster, file_system: "shared".to_owned() };
+        for (namespace, name, checked) in [
+            ("curve", "curve-restore-1", None),
+            ("curve", "data", Some("curve")),
+            ("shop", "curve-restore-1", Some("shop")),
+        ] {
+            let pairs = [(CLAIM_NAMESPACE, namespace), (CLAIM_NAME, name)];
+            let parameters = pairs.map(|(key, value)| (key.to_owned(), value.to_owned())).into();
+            let request = CreateVolumeRequest { parameters, ..CreateVolumeRequest::default() };
+            assert_eq!(user_namespace(&request, &place), checked, "{namespace}/{name}");
+        }
+    }
 }

@@ -8,7 +8,7 @@ use crate::api::ApiError;
 use crate::claim_selection::SelectError;
 use crate::cluster::FindTargetError;
 use crate::cluster::validate::Invalid;
-use crate::dependents::BLOCK_DRIVER;
+use crate::dependents::{BLOCK_DRIVER, FILE_DRIVER};
 use crate::readiness::{NotReady, Reason};
 use crate::request::RequestError;
 
@@ -48,7 +48,9 @@ pub enum BackupError {
     InvalidBackup { text: String, why: String },
     #[error("no claim in this namespace has it as its dataSourceRef")]
     NoClaim,
-    #[error("storageClassName of claim {claim} is {class:?}: expected a class of {BLOCK_DRIVER}")]
+    #[error(
+        "storageClassName of claim {claim} is {class:?}: expected a class of {BLOCK_DRIVER} or {FILE_DRIVER}"
+    )]
     ForeignClass { claim: String, class: String },
     #[error("CurveCluster {cluster} does not exist")]
     NoClusterOfClass { cluster: String },
@@ -58,6 +60,12 @@ pub enum BackupError {
     ByteQuota { tenant: String, max: ByteSize, requested: ByteSize, used: ByteSize },
     #[error("tenant {tenant:?} would exceed its quota of {max} volumes")]
     VolumeQuota { tenant: String, max: u64 },
+    #[error(
+        "file system {file_system:?} does not belong to tenant {tenant:?} of namespace {namespace}"
+    )]
+    ForeignFileSystem { file_system: String, tenant: String, namespace: String },
+    #[error("file claims can be restored from feature level 2: see `curve feature-level show`")]
+    FeatureLevel,
     #[error("{staging} got the existing PersistentVolume {volume}, which is not overwritten")]
     ExistingVolume { staging: String, volume: String },
     #[error("a claim is bound to {volume}, which does not have the backup")]
@@ -80,6 +88,7 @@ impl NotReady for BackupError {
             | Self::Rejected(_)
             | Self::InvalidBackup { .. }
             | Self::ForeignClass { .. }
+            | Self::ForeignFileSystem { .. }
             | Self::ByteQuota { .. }
             | Self::VolumeQuota { .. }
             | Self::ExistingVolume { .. }
@@ -94,6 +103,7 @@ impl NotReady for BackupError {
             | Self::ReleaseSnapshots(_)
             | Self::Stopping
             | Self::NoClaim
+            | Self::FeatureLevel
             | Self::NoClusterOfClass { .. }
             | Self::Populating { .. }
             | Self::FindTarget(_)

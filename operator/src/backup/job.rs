@@ -1,4 +1,4 @@
-//! The Jobs that run `curve volume backup` and `restore`, their S3 credentials, and their results.
+//! The Jobs that run `curve` for backups and restores, their S3 credentials, and their results.
 
 use std::collections::BTreeMap;
 
@@ -56,10 +56,11 @@ pub async fn read_secrets(
     Ok(found)
 }
 
-/// The spec of a Job that runs `curve volume ARGS`, in which `$(JOB_UID)` is the Job's UID.
+/// The spec of a Job that runs `curve NOUN ARGS`, in which `$(JOB_UID)` is the Job's UID.
 pub fn spec(
     cluster: &CurveCluster,
     s3: &BackupBucket,
+    noun: &str,
     mut args: Vec<String>,
     settings: &Settings,
 ) -> Result<Value, BackupError> {
@@ -98,7 +99,7 @@ pub fn spec(
                     "name": "backup",
                     "image": cluster.image,
                     "imagePullPolicy": cluster.pull_policy,
-                    "command": ["/usr/bin/curve", "volume"],
+                    "command": ["/usr/bin/curve", noun],
                     "args": args,
                     "env": env,
                     "resources": {"requests": {"cpu": "50m", "memory": "256Mi"}},
@@ -139,6 +140,11 @@ fn has_condition(job: &Job, kind: &str) -> bool {
 /// Whether the Job has given up.
 pub fn has_failed(job: &Job) -> bool {
     has_condition(job, "Failed")
+}
+
+/// Whether the Job will run no further pod.
+pub fn has_ended(job: &Job) -> bool {
+    has_failed(job) || has_condition(job, "Complete")
 }
 
 async fn newest_pod(client: &Client, job: &Job) -> Result<Option<Pod>, BackupError> {

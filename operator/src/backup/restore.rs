@@ -18,13 +18,14 @@ use k8s_openapi::jiff::Timestamp;
 use kube::api::{DeleteParams, ListParams, Patch, PatchParams};
 use kube::runtime::controller::Action;
 use kube::{Api, Client, Resource, ResourceExt};
-use serde_json::json;
+use serde_json::{Value, json};
 
 use super::{BackupError, FINALIZER, LABEL_OWNER, apply, job};
+use crate::claim_selection::{FileVolume, has_file_snapshots};
 use crate::cluster::find_target;
 use crate::context::Context;
 use crate::crd::{CurveCluster, CurveRestore};
-use crate::dependents::{BLOCK_DRIVER, is_bound};
+use crate::dependents::{BLOCK_DRIVER, FILE_DRIVER, is_bound};
 use crate::object::typed;
 use crate::patch::ensure_finalizer;
 use crate::request::{RequestError, at, delete_exactly, namespaced, read_cluster};
@@ -91,7 +92,7 @@ async fn populate(
 ) -> Result<Step, BackupError> {
     let client = &context.client;
     let name = staging_name(restore, claim);
-    let cluster = cluster_of(client, claim).await?;
+    let (cluster, file_system) = storage_of(client, claim).await?;
     let namespace = cluster.namespace().unwrap_or_default();
     let path = format!("{namespace}/{name}");
     let run = Api::<Job>::namespaced(client.clone(), &namespace).get_opt(&name).await;
@@ -111,7 +112,7 @@ async fn populate(
         return Ok(step);
     }
     if staging.is_none() {
-        check_quota(claim, &cluster, context).await?;
+        check_tenant(claim, &cluster, file_system.as_deref(), context).await?;
     }
     let own_namespace = restore.namespace().unwrap_or_default();
     let keys = job::read_secrets(client, &own_namespace, &restore.spec.s3).await?;
@@ -133,12 +134,7 @@ async fn populate(
     let secret = json!({"apiVersion": "v1", "kind": "Secret", "metadata": metadata, "data": keys});
     apply::<Secret>(client, typed(secret)).await?;
     let Some(run) = run else {
-        let job = plan::build_job(restore, &cluster, &metadata, volume_name, &context.settings)?;
-        // The staging claim's namespace has another tenant than the user's.
-        let owner = owner::By::Namespace(own_namespace);
-        let target = find_target(&cluster, context).await?;
-        context.api.assign(&target, volume_name.as_str().into(), owner).await?;
-        apply(client, job).await?;
+        start_job(restore, &cluster, &metadata, (volume_name, &volume), context).await?;
         return Ok(Step::Restoring(path));
     };
     if !job::has_succeeded(client, &run).await? {
@@ -146,6 +142,25 @@ async fn populate(
     }
     hand_over(client, restore, volume_name, &volume, claim).await?;
     Ok(Step::Binding)
+}
+
+async fn start_job(
+    restore: &CurveRestore,
+    cluster: &CurveCluster,
+    metadata: &Value,
+    (name, volume): (&str, &PersistentVolume),
+    context: &Context,
+) -> Result<(), BackupError> {
+    let files = volume.spec.as_ref().and_then(|spec| FileVolume::of(spec.csi.as_ref()?));
+    // A file volume has the tenant of its file system.
+    let needs_tenant = files.is_none();
+    let job = plan::build_job(restore, cluster, metadata, name, files, &context.settings)?;
+    if needs_tenant {
+        // The staging claim's namespace has another tenant than the user's.
+        let owner = owner::By::Namespace(restore.namespace().unwrap_or_default());
+        context.api.assign(&find_target(cluster, context).await?, name.into(), owner).await?;
+    }
+    apply(&context.client, job).await.map(drop)
 }
 
 /// Reserves the filled volume for the user's claim.
@@ -166,15 +181,26 @@ async fn hand_over(
     patched.map(drop).map_err(at("bind the PersistentVolume to the claim"))
 }
 
-/// Refuses a claim that its tenant has no quota for, before a volume is provisioned for it.
-async fn check_quota(
+/// Refuses a claim that its tenant has no quota for, or whose file system is another tenant's,
+/// before a volume is provisioned for it. The CSI driver sees only the staging claim's namespace.
+async fn check_tenant(
     claim: &PersistentVolumeClaim,
     cluster: &CurveCluster,
+    file_system: Option<&str>,
     context: &Context,
 ) -> Result<(), BackupError> {
-    let tenants = context.api.tenants(&find_target(cluster, context).await?).await;
-    // An MDS of 0.1.0 has no tenants. The assignment of the volume enforces the quota anyway.
-    plan::check_quota(claim, tenants.unwrap_or_default())
+    let target = find_target(cluster, context).await?;
+    let tenants = context.api.tenants(&target).await;
+    let Some(name) = file_system else {
+        // An MDS of 0.1.0 has no tenants. The assignment of the volume enforces the quota anyway.
+        return plan::check_quota(claim, tenants.unwrap_or_default());
+    };
+    if !has_file_snapshots(cluster) {
+        return Err(BackupError::FeatureLevel);
+    }
+    let (tenants, owner) = (tenants?, context.api.file_system(&target, name).await?.tenant);
+    plan::check_owner(claim, name, &owner, &tenants)?;
+    plan::check_quota(claim, tenants)
 }
 
 /// The volume of a claim that Kubernetes has bound to an available or named one, which it does
@@ -252,10 +278,11 @@ async fn release_failed(
     delete_staging(client, staging).await
 }
 
-async fn cluster_of(
+/// The cluster of a claim's class, and for a file claim the name of its file system.
+async fn storage_of(
     client: &Client,
     claim: &PersistentVolumeClaim,
-) -> Result<CurveCluster, BackupError> {
+) -> Result<(CurveCluster, Option<String>), BackupError> {
     let name =
         claim.spec.as_ref().and_then(|spec| spec.storage_class_name.as_deref()).unwrap_or_default();
     let class = match name {
@@ -265,13 +292,20 @@ async fn cluster_of(
             .await
             .map_err(at("read the StorageClass"))?,
     };
-    let class = class.filter(|class| class.provisioner == BLOCK_DRIVER);
-    let cluster =
-        class.and_then(|class| class.parameters?.get("cluster")?.parse::<ClusterName>().ok());
-    let cluster = cluster.ok_or_else(|| BackupError::ForeignClass {
+    let storage = class.and_then(|class| {
+        let mut parameters = class.parameters?;
+        let file_system = match &*class.provisioner {
+            BLOCK_DRIVER => None,
+            FILE_DRIVER => Some(parameters.remove("fileSystem")?),
+            _ => return None,
+        };
+        Some((parameters.get("cluster")?.parse::<ClusterName>().ok()?, file_system))
+    });
+    let (cluster, file_system) = storage.ok_or_else(|| BackupError::ForeignClass {
         claim: claim.name_any(),
         class: name.to_owned(),
     })?;
     let found = read_cluster(client, &cluster.namespace, &cluster.name).await?;
-    found.ok_or_else(|| BackupError::NoClusterOfClass { cluster: cluster.to_string() })
+    let missing = || BackupError::NoClusterOfClass { cluster: cluster.to_string() };
+    Ok((found.ok_or_else(missing)?, file_system))
 }

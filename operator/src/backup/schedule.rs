@@ -3,10 +3,10 @@
 
 mod plan;
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use curve_backup::snapshot_prefix;
-use curve_types::VolumeId;
 use curve_wire::with_causes;
 use k8s_openapi::api::batch::v1::{CronJob, Job};
 use k8s_openapi::jiff::Timestamp;
@@ -15,7 +15,7 @@ use kube::runtime::controller::Action;
 use kube::{Api, ResourceExt};
 
 use super::{BackupError, FINALIZER, LABEL_OWNER, apply, job};
-use crate::claim_selection::select;
+use crate::claim_selection::{FileVolume, Volume, select};
 use crate::cluster::find_target;
 use crate::context::Context;
 use crate::crd::{CurveBackupSchedule, CurveBackupScheduleStatus, CurveCluster};
@@ -65,12 +65,19 @@ async fn converge(
         apply(client, plan::build(schedule, &cluster, volumes, &context.settings)?).await?;
     status.claims = volumes.len() as i32;
     status.last_successful_time = cron_job.status.and_then(|own| own.last_successful_time);
+    let selected = Vec::from_iter(volumes.values());
+    let file_systems = || file_volumes(&selected).map(|volume| volume.file_system.to_string());
+    let known: BTreeSet<String> = status.file_systems.drain(..).chain(file_systems()).collect();
+    status.file_systems.extend(known);
     job::read_secrets(client, &namespace, &spec.s3).await?;
-    release_snapshots(schedule, &cluster, &Vec::from_iter(volumes.values().copied()), context)
-        .await?;
 
     let jobs = Api::<Job>::namespaced(client.clone(), &namespace).list(&own(schedule)).await;
     let mut jobs = jobs.map_err(at("list Jobs"))?.items;
+    release_snapshots(schedule, &cluster, &status.file_systems, &selected, context).await?;
+    // A Job that is still running may yet snapshot a claim that is no longer selected.
+    if jobs.iter().all(job::has_ended) {
+        status.file_systems.retain(|known| file_systems().any(|id| id == *known));
+    }
     jobs.sort_by_key(ResourceExt::creation_timestamp);
     let mut message = selection.describe()?;
     for run in jobs.iter().rev() {
@@ -86,17 +93,36 @@ fn own(schedule: &CurveBackupSchedule) -> ListParams {
     ListParams::default().labels(&format!("{LABEL_OWNER}={}", schedule.uid().unwrap_or_default()))
 }
 
+fn file_volumes<'a>(volumes: &[&'a Volume]) -> impl Iterator<Item = &'a FileVolume> {
+    volumes.iter().filter_map(|volume| match volume {
+        Volume::Block(_) => None,
+        Volume::Files(files) => Some(files),
+    })
+}
+
+/// Deletes the schedule's snapshots of all block volumes and in these file systems.
 async fn release_snapshots(
     schedule: &CurveBackupSchedule,
     cluster: &CurveCluster,
-    except: &[VolumeId],
+    file_systems: &[String],
+    except: &[&Volume],
     context: &Context,
 ) -> Result<(), BackupError> {
     let waiting = BackupError::ReleaseSnapshots;
     let target =
         find_target(cluster, context).await.map_err(|error| waiting(with_causes(&error)))?;
-    let deleted =
-        context.api.delete_snapshots(&target, &snapshot_prefix(&schedule.name_any()), except).await;
+    let prefix = snapshot_prefix(&schedule.name_any());
+    let blocks = Vec::from_iter(except.iter().filter_map(|volume| match volume {
+        Volume::Block(id) => Some(*id),
+        Volume::Files(_) => None,
+    }));
+    let mut deleted = context.api.delete_snapshots(&target, &prefix, &blocks).await;
+    for id in file_systems.iter().filter_map(|id| id.parse().ok()) {
+        let own = file_volumes(except).filter(|volume| volume.file_system == id);
+        let paths = Vec::from_iter(own.map(|volume| &*volume.directory));
+        deleted =
+            deleted.and(context.api.delete_file_snapshots(&target, id, &prefix, &paths).await);
+    }
     deleted.map_err(|error| waiting(error.to_string()))
 }
 
@@ -116,7 +142,8 @@ async fn finalize(
         return Err(BackupError::Stopping);
     }
     if let Some(cluster) = cluster.filter(|cluster| cluster.metadata.deletion_timestamp.is_none()) {
-        release_snapshots(schedule, &cluster, &[], context).await?;
+        let file_systems = schedule.status.as_ref().map_or(&[][..], |own| &own.file_systems);
+        release_snapshots(schedule, &cluster, file_systems, &[], context).await?;
     }
     let removed = set_finalizer(&context.client, schedule, FINALIZER, false).await;
     Ok(removed.map_err(at("remove the finalizer"))?)

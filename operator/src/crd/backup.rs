@@ -13,7 +13,7 @@ use super::{Phase, Placement};
     group = "curve.io",
     version = "v1alpha1",
     kind = "CurveBackupSchedule",
-    doc = "Backs up block volume claims to S3 on a schedule.",
+    doc = "Backs up block and file claims to S3 on a schedule.",
     namespaced,
     status = "CurveBackupScheduleStatus",
     derive = "PartialEq",
@@ -143,6 +143,10 @@ pub struct CurveBackupScheduleStatus {
     /// When a run last backed up all its claims.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub last_successful_time: Option<Time>,
+
+    /// IDs of the file systems that may have snapshots of this schedule.
+    #[serde(default)]
+    pub file_systems: Vec<String>,
 }
 
 /// The backup that claims are filled from.

@@ -13,7 +13,7 @@ use super::Phase;
     group = "curve.io",
     version = "v1alpha1",
     kind = "CurveSnapshotSchedule",
-    doc = "Takes VolumeSnapshots of block volume claims on a schedule, and deletes old ones.",
+    doc = "Takes VolumeSnapshots of claims on a schedule, and deletes old ones.",
     namespaced,
     status = "CurveSnapshotScheduleStatus",
     derive = "PartialEq",
@@ -52,10 +52,15 @@ pub struct CurveSnapshotScheduleSpec {
     #[serde(default)]
     pub suspend: bool,
 
-    /// Class of the snapshots. Defaults to the driver's default class.
+    /// Class of the snapshots of block claims. Defaults to the driver's default class.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(min = 1, max = 253))]
     pub volume_snapshot_class_name: Option<String>,
+
+    /// Class of the snapshots of file claims. Defaults to the driver's default class.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(length(min = 1, max = 253))]
+    pub file_volume_snapshot_class_name: Option<String>,
 }
 
 const fn default_keep() -> i32 {

@@ -112,6 +112,33 @@ impl ClusterApi for MdsConnections {
         Ok(())
     }
 
+    async fn delete_file_snapshots(
+        &self,
+        target: &Target,
+        file_system: VolumeId,
+        prefix: &str,
+        except: &[&str],
+    ) -> Result<(), ApiError> {
+        let unreachable = |error: FsError| ApiError::Unreachable(error.to_string());
+        let client = self.client(target)?;
+        let attached = match MetadataClient::attach_briefly(&client, file_system, "operator").await
+        {
+            Err(FsError::Mds(error)) if error.kind == MdsErrorKind::NotFound => return Ok(()),
+            attached => attached.map_err(unreachable)?,
+        };
+        let work = async {
+            for snapshot in attached.snapshots().await? {
+                if snapshot.name.starts_with(prefix) && !except.contains(&&*snapshot.path) {
+                    attached.delete_snapshot(&snapshot.name).await?;
+                }
+            }
+            Ok(())
+        };
+        let done = work.await;
+        attached.detach().await;
+        done.map_err(unreachable)
+    }
+
     async fn delete_pool(&self, target: &Target, name: &str) -> Result<(), ApiError> {
         match self.client(target)?.delete_pool(name).await {
             Err(error) if error.kind == MdsErrorKind::NotFound => Ok(()),

@@ -3,13 +3,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use curve_types::{Cron, VolumeId};
+use curve_types::Cron;
 use k8s_openapi::jiff::{SignedDuration, Timestamp};
 use kube::ResourceExt;
 use kube::api::{ApiResource, DynamicObject, GroupVersionKind};
 use serde_json::json;
 
 use super::{SnapshotScheduleError, timing};
+use crate::claim_selection::Volume;
 use crate::crd::{CurveSnapshotSchedule, CurveSnapshotScheduleStatus, Phase};
 use crate::object::typed;
 
@@ -47,7 +48,7 @@ pub struct Run {
 pub fn plan<'a>(
     schedule: &CurveSnapshotSchedule,
     cron: &Cron,
-    volumes: &BTreeMap<String, VolumeId>,
+    volumes: &BTreeMap<String, Volume>,
     snapshots: &'a [DynamicObject],
     now: Timestamp,
 ) -> Plan<'a> {
@@ -132,15 +133,19 @@ fn check_run(snapshots: &[&DynamicObject], time: Timestamp, now: Timestamp) -> L
 
 fn plan_run(
     schedule: &CurveSnapshotSchedule,
-    volumes: &BTreeMap<String, VolumeId>,
+    volumes: &BTreeMap<String, Volume>,
     existing: &[&DynamicObject],
     time: Timestamp,
 ) -> Run {
     let stamp = timing::stamp(time);
     let of_run = existing.iter().filter(|snapshot| snapshot.name_any().ends_with(&stamp));
     let done: BTreeSet<String> = of_run.filter_map(|snapshot| claim_of(snapshot)).collect();
-    let build = |(claim, volume): (&String, &VolumeId)| {
+    let build = |(claim, volume): (&String, &Volume)| {
         let (namespace, claim) = claim.split_once('/')?;
+        let class = match volume {
+            Volume::Block(_) => &schedule.spec.volume_snapshot_class_name,
+            Volume::Files(_) => &schedule.spec.file_volume_snapshot_class_name,
+        };
         Some(typed(json!({
             "apiVersion": resource().api_version,
             "kind": resource().kind,
@@ -152,7 +157,7 @@ fn plan_run(
             },
             "spec": {
                 "source": {"persistentVolumeClaimName": claim},
-                "volumeSnapshotClassName": schedule.spec.volume_snapshot_class_name,
+                "volumeSnapshotClassName": class,
             },
         })))
     };
@@ -181,9 +186,9 @@ mod tests {
         schedule
     }
 
-    fn volumes(claims: &[&str]) -> BTreeMap<String, VolumeId> {
+    fn volumes(claims: &[&str]) -> BTreeMap<String, Volume> {
         let id = "00000000-0000-0000-0000-000000000001".parse().expect("an ID");
-        claims.iter().map(|claim| (format!("app/{claim}"), id)).collect()
+        claims.iter().map(|claim| (format!("app/{claim}"), Volume::Block(id))).collect()
     }
 
     fn snapshot(claim: &str, time: i64, is_ready: bool) -> DynamicObject {

@@ -4,6 +4,7 @@ use std::fmt;
 
 use curve_backup::BackupRef;
 use curve_types::ByteSize;
+use curve_wire::policy::tenant_name;
 use curve_wire::proto::TenantStatus;
 use k8s_openapi::api::batch::v1::Job;
 use k8s_openapi::api::core::v1::{
@@ -14,6 +15,7 @@ use kube::ResourceExt;
 use serde_json::{Value, json};
 
 use crate::backup::{BackupError, job};
+use crate::claim_selection::{FileVolume, Volume};
 use crate::context::Settings;
 use crate::crd::{BackupBucket, CurveCluster, CurveRestore, CurveRestoreStatus};
 use crate::object::{short_hash, typed};
@@ -100,6 +102,24 @@ pub fn check_quota(
     }
 }
 
+/// Fails unless the tenant of the claim's namespace is the file system's `owner`.
+pub fn check_owner(
+    claim: &PersistentVolumeClaim,
+    file_system: &str,
+    owner: &str,
+    tenants: &[TenantStatus],
+) -> Result<(), BackupError> {
+    let namespace = claim.namespace().unwrap_or_default();
+    let mut tenants = tenants.iter().filter_map(|status| status.tenant.as_ref());
+    let own = tenants.find(|tenant| tenant.namespaces.contains(&namespace));
+    let tenant = tenant_name(own.map_or("", |tenant| &tenant.name));
+    if tenant == tenant_name(owner) {
+        return Ok(());
+    }
+    let (file_system, tenant) = (file_system.to_owned(), tenant.to_owned());
+    Err(BackupError::ForeignFileSystem { file_system, tenant, namespace })
+}
+
 /// Kubernetes prefers an available volume to a new one, and that may have data.
 pub fn check_new(volume: &str, staging: &PersistentVolumeClaim) -> Result<(), BackupError> {
     if volume.ends_with(&staging.uid().unwrap_or_default()) {
@@ -168,12 +188,13 @@ pub fn staging_claim(claim: &PersistentVolumeClaim, metadata: &Value) -> Value {
     staging
 }
 
-/// The Job has the name of the Secret with its credentials.
+/// The Job has the name of the Secret with its credentials. `files` is set for a file claim.
 pub fn build_job(
     restore: &CurveRestore,
     cluster: &CurveCluster,
     metadata: &Value,
     volume_name: &str,
+    files: Option<FileVolume>,
     settings: &Settings,
 ) -> Result<Job, BackupError> {
     let s3 = restore.spec.s3.clone();
@@ -183,11 +204,30 @@ pub fn build_job(
         credentials_secret: name.to_owned(),
         ..s3
     };
-    let args =
-        ["restore", &restore.spec.backup, "--overwrite", "--no-verify", "--name", volume_name]
-            .map(String::from);
-    let spec = job::spec(cluster, &s3, args.into(), settings)?;
+    let mut args = Vec::from(["restore", &restore.spec.backup, "--overwrite"].map(String::from));
+    let spec = match files {
+        Some(files) => {
+            args.push(format!("id:{}", Volume::Files(files)));
+            with_temporary_directory(job::spec(cluster, &s3, "backup", args, settings)?)
+        }
+        None => {
+            args.extend(["--no-verify", "--name", volume_name].map(String::from));
+            job::spec(cluster, &s3, "volume", args, settings)?
+        }
+    };
     Ok(typed(json!({"apiVersion": "batch/v1", "kind": "Job", "metadata": metadata, "spec": spec})))
+}
+
+/// A restore of files keeps a large table of hard links there.
+fn with_temporary_directory(mut job: Value) -> Value {
+    let pod = &mut job["template"]["spec"];
+    if let Some(volumes) = pod["volumes"].as_array_mut() {
+        volumes.push(json!({"name": "tmp", "emptyDir": {}}));
+    }
+    if let Some(mounts) = pod["containers"][0]["volumeMounts"].as_array_mut() {
+        mounts.push(json!({"name": "tmp", "mountPath": "/tmp"}));
+    }
+    job
 }
 
 #[cfg(test)]

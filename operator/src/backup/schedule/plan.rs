@@ -2,12 +2,12 @@
 
 use std::collections::BTreeMap;
 
-use curve_types::VolumeId;
 use k8s_openapi::api::batch::v1::CronJob;
 use kube::{Resource, ResourceExt};
 use serde_json::json;
 
 use crate::backup::{BackupError, LABEL_OWNER, job};
+use crate::claim_selection::Volume;
 use crate::context::Settings;
 use crate::crd::{CurveBackupSchedule, CurveCluster};
 use crate::object::typed;
@@ -16,16 +16,23 @@ use crate::object::typed;
 pub fn build(
     schedule: &CurveBackupSchedule,
     cluster: &CurveCluster,
-    volumes: &BTreeMap<String, VolumeId>,
+    volumes: &BTreeMap<String, Volume>,
     settings: &Settings,
 ) -> Result<CronJob, BackupError> {
     let name = schedule.name_any();
     let spec = &schedule.spec;
-    let mut args = vec!["backup".into(), "--request-id=$(JOB_UID)".into()];
+    // Without file claims, it is a command that the images of earlier releases have.
+    let has_files = volumes.values().any(|volume| matches!(volume, Volume::Files(_)));
+    let [noun, verb] = if has_files { ["backup", "create"] } else { ["volume", "backup"] };
+    let mut args = vec![verb.into(), "--request-id=$(JOB_UID)".into()];
     args.extend([format!("--keep={}", spec.keep), format!("--snapshot-owner={name}")]);
     args.extend(spec.max_data_age_days.map(|days| format!("--max-data-age={days}d")));
-    args.extend(volumes.iter().map(|(claim, id)| format!("{name}/{claim}=id:{id}")));
-    let mut job = job::spec(cluster, &spec.s3, args, settings)?;
+    args.extend(volumes.iter().map(|(claim, volume)| {
+        let flag = if has_files && matches!(volume, Volume::Block(_)) { "--volume=" } else { "" };
+        // Kubelet would expand `$(NAME)`.
+        format!("{flag}{name}/{claim}=id:{volume}").replace('$', "$$")
+    }));
+    let mut job = job::spec(cluster, &spec.s3, noun, args, settings)?;
     if let Some(placement) = &spec.placement {
         job["template"]["spec"]["nodeSelector"] = json!(placement.node_selector);
         job["template"]["spec"]["tolerations"] = json!(placement.tolerations);
@@ -64,7 +71,8 @@ mod tests {
             "cluster": "demo", "schedule": "@daily", "selector": {}, "keep": 3, "maxDataAgeDays": 20,
             "s3": {"bucket": "b", "credentialsSecret": "keys"},
         });
-        let volumes = claims.iter().map(|claim| (claim.to_string(), ID.parse().expect("an ID")));
+        let volume = Volume::Block(ID.parse().expect("an ID"));
+        let volumes = claims.iter().map(|claim| (claim.to_string(), volume.clone()));
         let cluster = cluster_with(json!({}));
         json!(
             build(&resource("nightly", spec), &cluster, &volumes.collect(), &settings())

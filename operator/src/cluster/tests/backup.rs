@@ -2,7 +2,7 @@
 
 use curve_wire::proto::{Tenant, TenantQuota, TenantStatus, TenantUsage, owner};
 
-use super::node_loss::add_claim;
+use super::node_loss::{FILE_SYSTEM, add_claim, add_file_claim, file_source, reach_level_2};
 use super::*;
 use crate::backup::{restore, schedule};
 
@@ -68,6 +68,64 @@ async fn a_schedule_follows_its_claims_and_leaves_no_snapshots() {
     assert_eq!((cron_job().await, spared()), (Value::Null, None));
     assert_eq!((cron_job().await, spared()), (Value::Null, Some(0)));
     assert_eq!(read::<Value>(&harness, SCHEDULE)["metadata"]["finalizers"], json!([]));
+}
+
+/// The command line of a Job with this spec.
+fn command(job: &Value) -> String {
+    let container = &job["template"]["spec"]["containers"][0];
+    let words = ["command", "args"].map(|key| container[key].as_array().expect("a list").iter());
+    Vec::from_iter(words.into_iter().flatten().filter_map(Value::as_str)).join(" ")
+}
+
+#[tokio::test]
+async fn a_schedule_covers_file_claims_from_level_2_and_releases_their_snapshots() {
+    let harness = Harness::running().await;
+    add_claim(&harness, "db", "block.csi.curve.io");
+    ["files", "view"].into_iter().for_each(|name| add_file_claim(&harness, name));
+    harness.edit("/api/v1/persistentvolumes/view", |it| {
+        it["spec"]["csi"]["volumeAttributes"] = json!({"directory": "/", "snapshot": "csi-view-a"});
+    });
+    let s3 = s3(&harness, "curve");
+    let spec = json!({"cluster": "demo", "selector": {}, "schedule": "@daily", "s3": s3});
+    let metadata = json!({"name": "nightly", "namespace": "curve", "uid": "s"});
+    harness.server.put(SCHEDULE, json!({"metadata": metadata, "spec": spec}));
+    let spared = async || {
+        schedule::reconcile(&read(&harness, SCHEDULE), &harness.context).await.expect("reconciles");
+        harness.service.spared_directories.lock().take()
+    };
+    let line = || {
+        let path = "/apis/batch/v1/namespaces/curve/cronjobs/nightly-backup";
+        command(&read::<Value>(&harness, path)["spec"]["jobTemplate"]["spec"])
+    };
+    assert_eq!(spared().await, None);
+    assert!(line().starts_with("/usr/bin/curve volume backup") && !line().contains(FILE_SYSTEM));
+
+    reach_level_2(&harness);
+    assert_eq!(spared().await.expect("released"), ["/volumes/files", "/"]);
+    for words in [
+        "/usr/bin/curve backup create ".to_owned(),
+        " --volume=nightly/app/db=id:0101".to_owned(),
+        format!(" nightly/app/files=id:{FILE_SYSTEM}/volumes/files "),
+        format!(" nightly/app/view=id:{FILE_SYSTEM}@csi-view-a "),
+    ] {
+        assert!(line().contains(&words), "{words}: {}", line());
+    }
+
+    // The file system is visited until no Job can take another snapshot there.
+    let job = "/apis/batch/v1/namespaces/curve/jobs/running";
+    let labels = json!({"curve.io/backup-owner": "s"});
+    harness.server.put(job, json!({"metadata": {"name": "running", "labels": labels}}));
+    let select = |labels| harness.edit(SCHEDULE, |it| it["spec"]["selector"] = labels);
+    select(json!({"matchLabels": {"name": "db"}}));
+    assert_eq!([spared().await, spared().await], [Some(Vec::new()), Some(Vec::new())]);
+    harness.server.remove(job);
+    assert_eq!([spared().await, spared().await], [Some(Vec::new()), None]);
+
+    select(json!({}));
+    spared().await;
+    harness
+        .edit(SCHEDULE, |it| it["metadata"]["deletionTimestamp"] = json!("2026-01-01T00:00:00Z"));
+    assert_eq!([spared().await, spared().await], [None, Some(Vec::new())]);
 }
 
 const CLAIM: &str = "/api/v1/namespaces/app/persistentvolumeclaims/data";
@@ -149,6 +207,48 @@ async fn a_claim_gets_its_volume_only_after_the_restore_has_succeeded() {
     assert_eq!(staged(&harness)["persistentVolumeReclaimPolicy"], "Retain");
     harness.edit(CLAIM, |it| it["spec"]["volumeName"] = json!("available"));
     assert_eq!(phase(&harness).await, "Failed", "the claim has not got the backup");
+}
+
+#[tokio::test]
+async fn a_file_claim_is_restored_only_in_a_file_system_of_its_tenant() {
+    let harness = with_restore().await;
+    let parameters = json!({"cluster": "curve/demo", "fileSystem": "shared"});
+    let class = json!({"provisioner": "file.csi.curve.io", "parameters": parameters});
+    harness.server.put("/apis/storage.k8s.io/v1/storageclasses/files", class);
+    harness.edit(CLAIM, |it| it["spec"]["storageClassName"] = json!("files"));
+    let says = async |words: &str, claims| {
+        phase(&harness).await;
+        let status = read::<Value>(&harness, RESTORE)["status"].to_string();
+        assert!(status.contains(words), "{status}");
+        assert_eq!(temporaries(&harness), [claims, 0]);
+    };
+    says("feature level 2", 0).await;
+    reach_level_2(&harness);
+    *harness.service.file_system_tenant.lock() = "team".into();
+    says("does not belong to tenant", 0).await;
+    let tenant =
+        Tenant { name: "team".into(), namespaces: vec!["app".into()], ..Default::default() };
+    *harness.service.tenants.lock() = vec![TenantStatus { tenant: Some(tenant), usage: None }];
+    harness.service.file_system_tenant.lock().clear();
+    says("does not belong to tenant", 0).await;
+    *harness.service.file_system_tenant.lock() = "team".into();
+    says("is not bound yet", 1).await;
+
+    let spec = json!({"claimRef": {"uid": "staged"}, "csi": file_source("pvc-staged")});
+    harness.server.put(STAGED, json!({"spec": spec}));
+    harness.edit(&harness.server.paths("claims/curve-restore-")[0], |it| {
+        (it["metadata"]["uid"], it["spec"]["volumeName"]) = (json!("staged"), json!("pvc-staged"))
+    });
+    assert_eq!(phase(&harness).await, "Pending");
+    let job = read::<Value>(&harness, &harness.server.paths("jobs/curve-restore-")[0]);
+    let expected =
+        format!("curve backup restore a/b --overwrite id:{FILE_SYSTEM}/volumes/pvc-staged ");
+    assert!(command(&job["spec"]).contains(&expected) && job.to_string().contains("/tmp"), "{job}");
+    assert_eq!(*harness.service.assigned_to.lock(), None);
+    assert_eq!(staged(&harness)["claimRef"]["uid"], "staged");
+    end_job(&harness, "Complete");
+    phase(&harness).await;
+    assert_eq!(staged(&harness)["claimRef"]["uid"], "data");
 }
 
 #[tokio::test]

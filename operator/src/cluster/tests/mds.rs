@@ -18,6 +18,10 @@ pub struct Service {
     pub silence: Mutex<Option<Duration>>,
     /// The volumes that the last `delete_snapshots` spared.
     pub spared: Mutex<Option<Vec<VolumeId>>>,
+    /// The directories that the last `delete_file_snapshots` spared.
+    pub spared_directories: Mutex<Option<Vec<String>>>,
+    /// The owner of every file system.
+    pub file_system_tenant: Mutex<String>,
     pub status: Mutex<Option<ClusterStatus>>,
     /// Connections to the addresses with this prefix time out.
     pub blocked: Mutex<Option<String>>,
@@ -107,6 +111,17 @@ impl ClusterApi for Service {
         Ok(())
     }
 
+    async fn delete_file_snapshots(
+        &self,
+        _: &Target,
+        _: VolumeId,
+        _: &str,
+        except: &[&str],
+    ) -> Result<(), ApiError> {
+        *self.spared_directories.lock() = Some(except.iter().map(|it| it.to_string()).collect());
+        Ok(())
+    }
+
     async fn delete_pool(&self, _: &Target, _: &str) -> Result<(), ApiError> {
         Ok(())
     }
@@ -151,7 +166,7 @@ impl ClusterApi for Service {
     }
 
     async fn file_system(&self, _: &Target, _: &str) -> Result<FileSystem, ApiError> {
-        Ok(FileSystem::default())
+        Ok(FileSystem { tenant: self.file_system_tenant.lock().clone(), ..FileSystem::default() })
     }
 
     async fn change_policy(

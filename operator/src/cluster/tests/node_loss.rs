@@ -20,6 +20,29 @@ pub fn add_claim(harness: &Harness, name: &str, driver: &str) {
     );
 }
 
+pub const FILE_SYSTEM: &str = "02020202-0202-0202-0202-020202020202";
+
+/// The CSI source of a file volume that the driver has provisioned.
+pub fn file_source(name: &str) -> Value {
+    json!({
+        "driver": "file.csi.curve.io",
+        "volumeHandle": format!("1/07070707-0707-0707-0707-070707070707/{FILE_SYSTEM}/{name}"),
+        "volumeAttributes": {"directory": format!("/volumes/{name}")},
+    })
+}
+
+/// Like `add_claim`, with a provisioned file volume.
+pub fn add_file_claim(harness: &Harness, name: &str) {
+    add_claim(harness, name, "file.csi.curve.io");
+    let path = format!("/api/v1/persistentvolumes/{name}");
+    harness.edit(&path, |it| it["spec"]["csi"] = file_source(name));
+}
+
+pub fn reach_level_2(harness: &Harness) {
+    let cluster = "/apis/curve.io/v1alpha1/namespaces/curve/curveclusters/demo";
+    harness.edit(cluster, |it| it["status"]["featureLevel"] = json!(2));
+}
+
 async fn with_unready_node(silent_seconds: u64) -> Harness {
     let harness = Harness::running().await;
     let pods = [

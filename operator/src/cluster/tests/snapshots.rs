@@ -1,6 +1,6 @@
 //! Snapshot schedules.
 
-use super::node_loss::add_claim;
+use super::node_loss::{FILE_SYSTEM, add_claim, add_file_claim, reach_level_2};
 use super::*;
 
 const SCHEDULE: &str = "/apis/curve.io/v1alpha1/namespaces/curve/curvesnapshotschedules/yearly";
@@ -56,4 +56,35 @@ async fn a_schedule_deletes_an_old_snapshot_only_once_a_new_one_is_ready() {
     harness.server.put(&format!("{SNAPSHOTS}/{name}"), earlier);
     run().await;
     assert_eq!(harness.server.paths(SNAPSHOTS).len(), 3);
+}
+
+#[tokio::test]
+async fn block_and_file_claims_get_snapshots_of_their_own_classes() {
+    let harness = Harness::running().await;
+    reach_level_2(&harness);
+    add_claim(&harness, "db", "block.csi.curve.io");
+    add_file_claim(&harness, "files");
+    add_claim(&harness, "static", "file.csi.curve.io");
+    let spec = json!({
+        "cluster": "demo", "selector": {}, "schedule": "@yearly",
+        "volumeSnapshotClassName": "block", "fileVolumeSnapshotClassName": "file",
+    });
+    let metadata = json!({
+        "name": "yearly", "namespace": "curve", "creationTimestamp": "2020-06-01T00:00:00Z",
+    });
+    harness.server.put(SCHEDULE, json!({"metadata": metadata, "spec": spec}));
+    let get = |path: &str| harness.server.get(path).expect("there");
+    let schedule = serde_json::from_value(get(SCHEDULE)).expect("a schedule");
+    crate::snapshot_schedule::reconcile(&schedule, &harness.context).await.expect("reconciles");
+
+    let taken = Vec::from_iter(harness.server.paths(SNAPSHOTS).iter().map(|path| get(path)));
+    let classes = Vec::from_iter(taken.iter().map(|it| &it["spec"]["volumeSnapshotClassName"]));
+    assert_eq!(classes, ["block", "file"]);
+    let volume = &taken[1]["metadata"]["annotations"]["curve.io/volume"];
+    assert_eq!(*volume, format!("{FILE_SYSTEM}/volumes/files"));
+    let status = get(SCHEDULE)["status"].to_string();
+    assert!(
+        status.contains("2 claims are selected; 1 file volumes, such as app/static"),
+        "{status}"
+    );
 }
