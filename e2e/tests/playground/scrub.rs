@@ -7,9 +7,11 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use curve_e2e::metrics::scrape;
+use curve_e2e::mount::Mount;
 use curve_e2e::playground::{Directory, Playground, run};
 use curve_e2e::wait;
 use curve_wire::pki::Role;
+use rustix::fs::{XattrFlags, setxattr};
 use serde_json::Value;
 
 /// Fills the block that will be corrupted. No other block contains this pattern.
@@ -117,5 +119,75 @@ fn a_manual_scrub_repairs_and_reports_corruption() -> Result<()> {
     let refused = playground.curve(&["scrub", "start"]);
     let said = format!("{:#}", refused.err().context("a paused scrub was started")?);
     ensure!(said.contains("curve scheduler resume scrub"), "{said}");
+    playground.stop()
+}
+
+/// Scrubs everything, and returns the results for the metadata copysets.
+fn scrub_metadata(playground: &Playground) -> Result<Vec<Value>> {
+    let text = playground.curve(&["scrub", "start", "--wait", "-o", "json"])?;
+    let all: Value = serde_json::from_str(&text)?;
+    let copysets = all["copysets"].as_array().context("copysets")?.iter();
+    Ok(copysets.filter(|it| it["pool"] == "metadata").map(|it| it["last"].clone()).collect())
+}
+
+/// Changes one record in the largest table of a metaserver that does not run.
+fn change_a_record(records: &Path) -> Result<()> {
+    let database = fjall::Database::builder(records).open()?;
+    let open = |name: &str| database.keyspace(name, fjall::KeyspaceCreateOptions::default);
+    let tables: Result<Vec<_>, _> =
+        database.list_keyspace_names().iter().map(|n| open(n)).collect();
+    let table = tables?.into_iter().max_by_key(fjall::Keyspace::disk_space).context("a table")?;
+    for found in table.prefix([1]) {
+        let (key, record) = found.into_inner()?;
+        if let Some(at) = record.windows(PATTERN.len()).position(|part| part == PATTERN) {
+            let mut record = record.to_vec();
+            record[at] ^= 1;
+            table.insert(key, record)?;
+            return Ok(database.persist(fjall::PersistMode::SyncAll)?);
+        }
+    }
+    anyhow::bail!("no record in {} has the pattern", records.display())
+}
+
+#[test]
+#[ignore = "long: the metaserver's own tests have a short form"]
+fn a_scrub_reports_metadata_replicas_that_differ() -> Result<()> {
+    let directory = Directory::create("scrub-metadata")?;
+    let playground = Playground::start_with_files(&directory)?;
+    playground.curve(&["fs", "create", "shared"])?;
+    let mount = Mount::new(&playground, "shared", directory.path.join("mnt"))?;
+    // These fill a quarter of the log, which causes a checkpoint. Without one, a start discards
+    // the records.
+    let filler = PATTERN.repeat((60 << 10) / PATTERN.len());
+    for number in 0..320 {
+        let path = mount.at.join(number.to_string());
+        std::fs::write(&path, "")?;
+        setxattr(&path, "user.filler", &filler, XattrFlags::empty())?;
+    }
+    mount.unmount()?;
+    playground.stop()?;
+
+    change_a_record(&directory.path.join("playground/metaserver-1/records"))?;
+    let playground = Playground::start(&directory, &[])?;
+    let mount = Mount::new(&playground, "shared", directory.path.join("mnt"))?;
+    let results = std::thread::scope(|scope| {
+        let scrub = scope.spawn(|| scrub_metadata(&playground));
+        while !scrub.is_finished() {
+            std::fs::create_dir(mount.at.join("busy"))?;
+            std::fs::remove_dir(mount.at.join("busy"))?;
+            std::thread::sleep(Duration::from_millis(100));
+        }
+        scrub.join().expect("no panic")
+    })?;
+    mount.unmount()?;
+    let found: Vec<_> = results.iter().filter(|last| last["replicas"] != "alike").collect();
+    ensure!(found.len() == 1 && found[0]["replicas"] == "differ", "{found:?}");
+    let messages = playground.status()?["messages"].to_string();
+    ensure!(messages.contains("metaserver-1 disagrees with the majority"), "{messages}");
+    let ports = playground.ports()?;
+    let port = ports.iter().find(|port| port.process == "mds-0" && port.kind == "metrics");
+    let tls = playground.dir().join("tls/admin");
+    let metrics = scrape(port.context("its metrics")?.address, Role::Mds, &tls)?;
+    ensure!(metrics.sum("curve_mds_scrub_findings", "differing") == Some(1.0));
     playground.stop()
 }

@@ -95,6 +95,11 @@ impl CopysetState {
         self.moved.iter().map(|(child, _)| *child)
     }
 
+    /// The most recently deleted volumes.
+    pub fn deleted(&self) -> impl Iterator<Item = VolumeId> + '_ {
+        self.deleted.iter().copied()
+    }
+
     /// Whether `copyset` was split off this one.
     pub fn has_child(&self, copyset: CopysetId) -> bool {
         self.children().any(|child| child == copyset)

@@ -1,5 +1,7 @@
 //! Builds the reply to `curve scrub status` and the health messages about scrubs. Pure.
 
+use std::collections::BTreeSet;
+
 use curve_types::{CopysetId, DeviceId, PoolId, VolumeId};
 use curve_wire::proto;
 
@@ -83,10 +85,51 @@ fn replica(
 
 /// Health messages for unrepaired findings. They remain until a later scrub is clean.
 pub fn finding_messages(state: &State) -> Vec<String> {
-    let last = || {
-        let all = state.scrubs.iter();
-        all.filter_map(|(id, scrub)| Some((*id, scrub.last.as_ref()?)))
+    let all = state.scrubs.iter().filter_map(|(id, scrub)| Some((*id, scrub.last.as_ref()?)));
+    let (blocks, metadata): (Vec<_>, Vec<_>) = all.partition(|(id, _)| {
+        state.copysets.get(id).is_none_or(|copyset| state.pools[&copyset.pool].stores_volumes())
+    });
+    [block_messages(&blocks), metadata_messages(state, &metadata)].concat()
+}
+
+fn metadata_messages(state: &State, scrubs: &[(CopysetId, &EndedScrub)]) -> Vec<String> {
+    let (mut differing, mut suspects, mut unreadable) = (Vec::new(), Vec::new(), Vec::new());
+    for (id, last) in scrubs {
+        if last.comparison() == Comparison::Differ {
+            differing.push(id.to_string());
+            suspects.extend(last.minority());
+        }
+        let replicas = last.replicas.iter().filter(|(_, found)| found.unrepaired > 0);
+        unreadable.extend(replicas.map(|(device, _)| *device));
+    }
+    let names = |devices: Vec<DeviceId>| {
+        let name = |id| state.devices.get(&id).map_or_else(|| id.to_string(), |it| it.name.clone());
+        Vec::from_iter(devices.into_iter().map(name).collect::<BTreeSet<_>>()).join(", ")
     };
+    let mut messages = Vec::new();
+    if !differing.is_empty() {
+        let suspects = match suspects.is_empty() {
+            true => "no majority agrees".to_owned(),
+            false => format!("{} disagrees with the majority", names(suspects)),
+        };
+        messages.push(format!(
+            "replicas of {} metadata copysets ({}) have different records, and {suspects}: see \
+             `curve scrub status -o json`; this is a bug, please report it",
+            differing.len(),
+            differing.join(", ")
+        ));
+    }
+    if !unreadable.is_empty() {
+        messages.push(format!(
+            "scrub found unreadable records on {}: replace the disk, then run `curve scrub start`",
+            names(unreadable)
+        ));
+    }
+    messages
+}
+
+fn block_messages(scrubs: &[(CopysetId, &EndedScrub)]) -> Vec<String> {
+    let last = || scrubs.iter();
     let mut messages = Vec::new();
     let differ: Vec<_> = last()
         .filter(|(_, last)| last.comparison() == Comparison::Differ)

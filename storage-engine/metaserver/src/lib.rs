@@ -2,7 +2,8 @@
 //!
 //! Server: `server` wires it up, `service` handles requests from mounts, `leases` keeps their
 //! caches coherent, `machine` is the Raft state machine, `table` its LSM tree, `gc` finds
-//! background work, `space` and `admission` keep the disk from filling up.
+//! background work, `scrub` hashes the records, `space` and `admission` keep the disk from
+//! filling up.
 //! The leader keeps `orphan_reports`, `timeouts`, `deadlocks` and `fetch_claims` in memory, and
 //! `screen` applies that to mutations.
 //!
@@ -46,6 +47,7 @@ mod record;
 mod record_locks;
 mod repair;
 mod screen;
+mod scrub;
 mod server;
 mod service;
 mod snapshots;

@@ -26,6 +26,7 @@ use crate::deadlocks::WaitGraph;
 use crate::fetch_claims::FetchClaims;
 use crate::leases::{Footprint, Item, Leases, ReadTracker};
 use crate::orphan_reports::OrphanReports;
+use crate::scrub::DigestSlot;
 use crate::snapshots::delegations::Delegations;
 use crate::table::{Effect, IncomingTable, IncrementalParts, SnapshotParts, Table, Tables};
 use crate::timeouts::{LockKeepalives, RecordAges};
@@ -45,6 +46,7 @@ pub struct Replica {
     pub lock_waits: Arc<Mutex<WaitGraph>>,
     pub fetch_claims: Arc<Mutex<FetchClaims>>,
     pub delegations: Arc<Delegations>,
+    pub digest: Arc<Mutex<DigestSlot>>,
     table: Arc<RwLock<Table>>,
 }
 
@@ -107,6 +109,7 @@ impl MetadataMachine {
             lock_waits: Arc::default(),
             fetch_claims: Arc::default(),
             delegations: Arc::default(),
+            digest: Arc::default(),
             table,
         };
         replica.delegations.reset(replica.table().applied()? == 0);
@@ -140,6 +143,7 @@ impl MetadataMachine {
                 self.change_state(|state| state.delete(*volume));
                 Ok(())
             }
+            Command::Digest { by_table: false, .. } => Ok(()),
             _ => Err(ChunkError::BadRequest),
         };
         if decided.is_err() || is_replay {
@@ -156,6 +160,11 @@ impl MetadataMachine {
             Command::DeleteVolume { volume } => {
                 self.replica.delegations.on_delete(volume);
                 block_in_place(|| table.delete(index, volume))?;
+            }
+            // Not reached in a replay, in which the records are ahead of this index.
+            Command::Digest { scrub, .. } => {
+                let scan = table.begin_digest(self.replica.state.read().deleted());
+                self.replica.digest.lock().begin(scrub, index, scan);
             }
             _ => {}
         }
@@ -358,3 +367,6 @@ impl SnapshotSink for SnapshotReceiver {
         self.tables.apply_delta(&self.current, delta)
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -18,7 +18,7 @@ use curve_store::Store;
 use curve_types::{ByteSize, CopysetId, DeviceId, VolumeId};
 use curve_wire::auth::Key;
 use curve_wire::net::Listener;
-use curve_wire::proto::{DeviceFill, RecordsDisk};
+use curve_wire::proto::{DeviceFill, RecordsDisk, ScrubOrder, ScrubReport};
 use curve_wire::rpc;
 use curve_wire::telemetry::Registry;
 use curve_wire::telemetry::on_scrape;
@@ -29,6 +29,7 @@ use tokio::sync::mpsc;
 use crate::admission::ShortCopysets;
 use crate::gc;
 use crate::machine::MetadataMachine;
+use crate::scrub::Scrubber;
 use crate::service::{FileService, Replicas};
 use crate::space::Space;
 use crate::table::{self, Tables};
@@ -50,6 +51,7 @@ pub struct MetaServer {
     feature_level: Arc<AtomicU32>,
     gc_queue: mpsc::Sender<(VolumeId, u16)>,
     queries: Counter,
+    scrubber: Scrubber,
 }
 
 impl MetaServer {
@@ -81,6 +83,7 @@ impl MetaServer {
         let host = RaftHost::start(options, factory(replicas.clone(), tables.clone())).await?;
         let queries = Counter::default();
         Ok(Self {
+            scrubber: Scrubber::new(host.clone(), replicas.clone()),
             device,
             peer_key,
             store,
@@ -154,6 +157,7 @@ impl DiskServer for MetaServer {
             rpc::serve(listener, self.device, self.peer_key.clone(), Arc::new(service)),
             gc::scan(&self.host, &self.replicas, &self.space, &self.feature_level, &self.gc_queue),
             gc::purge_deleted(&self.host, &self.replicas),
+            self.scrubber.run(&self.space),
         );
     }
 
@@ -180,6 +184,14 @@ impl DiskServer for MetaServer {
             full: select(|space| space.fill != DeviceFill::Room),
             exhausted: select(|space| space.is_exhausted),
         };
+    }
+
+    fn scrub(&self, orders: Vec<ScrubOrder>) {
+        self.scrubber.order(orders);
+    }
+
+    fn scrub_reports(&self) -> BTreeMap<CopysetId, ScrubReport> {
+        self.scrubber.reports()
     }
 
     fn records_disk(&self) -> Option<RecordsDisk> {

@@ -22,6 +22,7 @@
 mod background;
 mod ballast;
 mod changes;
+mod digest;
 mod directory;
 mod gaps;
 mod incremental;
@@ -46,6 +47,7 @@ use parking_lot::Mutex;
 
 use self::background::{Background, Forest};
 use self::ballast::Ballast;
+pub use self::digest::DigestScan;
 pub use self::incremental::{IncomingTable, IncrementalParts};
 pub use self::metrics::write_metrics;
 pub use self::transfer::SnapshotParts;
@@ -574,4 +576,4 @@ impl Records for Partition {
 }
 
 #[cfg(test)]
-mod tests;
+pub mod tests;

@@ -70,6 +70,8 @@ pub enum Feature {
     FileSnapshots,
     /// File systems store copies of their metadata in their buckets, and can be restored from them.
     MetadataCopies,
+    /// Metaservers compute digests of their records, so scrubs cover metadata pools.
+    MetadataScrub,
 }
 
 impl Feature {
@@ -100,6 +102,7 @@ impl Feature {
             | Self::LoggedTimeouts
             | Self::FileSnapshots
             | Self::MetadataCopies
+            | Self::MetadataScrub
             | Self::LifecycleCursor => 2,
         }
     }

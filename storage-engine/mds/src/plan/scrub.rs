@@ -1,6 +1,8 @@
 //! Scrub scheduling: which copysets to scrub next, the orders for their chunkservers, and when a
 //! scrub is complete. A chunkserver reads one replica at a time. Requested scrubs go first, then
 //! the copyset whose last scrub is oldest.
+//!
+//! A metaserver reads its replica by computing the digest, so there the digest is ordered first.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -168,7 +170,7 @@ fn candidates(view: ClusterView<'_>) -> Vec<(CopysetId, &Copyset)> {
     for (id, copyset) in state.copysets.iter() {
         let scrub = state.scrubs.get(id);
         let wanted = is_requested(view, *id) || open && is_due(view, *id);
-        let settled = state.pools[&copyset.pool].stores_volumes()
+        let settled = state.is_scrubbed(copyset.pool)
             && copyset.active
             && copyset.joining.is_none()
             && view.condition(*id, copyset) == Condition::Healthy;
@@ -185,12 +187,7 @@ fn candidates(view: ClusterView<'_>) -> Vec<(CopysetId, &Copyset)> {
 /// Scrub orders for the replicas on a device.
 pub fn scrub_orders(view: ClusterView<'_>, device: DeviceId) -> Vec<ScrubOrder> {
     let own = running(view).into_iter().filter(|(_, copyset, _)| copyset.voters.contains(&device));
-    let own: Vec<_> = own.collect();
-    let walks = own
-        .iter()
-        .filter(|(id, _, run)| may_run(view, *run) && has_pending_read(view, device, *id, *run));
-    // Several scrubs may be runnable when a window opens.
-    let walk = walks.min_by_key(|(.., run)| (!run.requested, run.number)).map(|(id, ..)| *id);
+    let walk = next_read(view, device);
     let is_throttled = |run: RunningScrub| !run.requested && view.state.scrubs.schedule().is_none();
     let order = |(id, copyset, run): (CopysetId, &Copyset, RunningScrub)| ScrubOrder {
         copyset: id.0,
@@ -199,11 +196,23 @@ pub fn scrub_orders(view: ClusterView<'_>, device: DeviceId) -> Vec<ScrubOrder> 
         period_secs: if is_throttled(run) { READ_PERIOD.as_secs() } else { 0 },
         digest: may_run(view, run) && wants_digest(view, device, id, copyset, run),
     };
-    own.into_iter().map(order).collect()
+    own.map(order).collect()
+}
+
+/// The replica that a device reads now.
+fn next_read(view: ClusterView<'_>, device: DeviceId) -> Option<CopysetId> {
+    let walks = running(view).into_iter().filter(|(id, copyset, run)| {
+        copyset.voters.contains(&device)
+            && may_run(view, *run)
+            && has_pending_read(view, device, *id, *run)
+    });
+    // Several scrubs may be runnable when a window opens.
+    walks.min_by_key(|(.., run)| (!run.requested, run.number)).map(|(id, ..)| id)
 }
 
 /// Whether to order a digest: only after all voters have read their replicas, so that corrupt
-/// blocks are repaired, and only until all have a digest at the same index.
+/// blocks are repaired, and only until all have a digest at the same index. Metaservers must instead
+/// be free to read this copyset.
 fn wants_digest(
     view: ClusterView<'_>,
     device: DeviceId,
@@ -212,7 +221,11 @@ fn wants_digest(
     run: RunningScrub,
 ) -> bool {
     let leads = view.soft_state.leader_of(id, view.now).is_some_and(|(leader, _)| leader == device);
-    let owed = copyset.voters.iter().any(|voter| has_pending_read(view, *voter, id, run));
+    let stores_volumes = view.state.pools[&copyset.pool].stores_volumes();
+    let owed = copyset.voters.iter().any(|voter| {
+        has_pending_read(view, *voter, id, run)
+            && (stores_volumes || next_read(view, *voter) != Some(id))
+    });
     // A digest is useless if one voter misses it.
     let healthy = view.condition(id, copyset) == Condition::Healthy;
     // A new digest would replace the one that the faster voters already have.

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use curve_types::{ClusterId, CopysetId, DeviceId, METADATA_CLASS, PoolId};
+use curve_wire::feature_level::Feature;
 
 use super::pools::METADATA_POOL;
 use super::refusal::{Applied, device_id, done, validate_name, volume_id};
@@ -193,8 +194,13 @@ impl State {
         };
         ids.retain(|id| {
             let copyset = self.copysets.get(id).filter(|copyset| copyset.active);
-            copyset.is_some_and(|copyset| self.pools[&copyset.pool].stores_volumes())
+            copyset.is_some_and(|copyset| self.is_scrubbed(copyset.pool))
         });
         self.scrubs.request(ids)
+    }
+
+    /// Whether the servers of a pool execute scrub orders.
+    pub fn is_scrubbed(&self, pool: PoolId) -> bool {
+        self.pools[&pool].stores_volumes() || self.has_feature(Feature::MetadataScrub)
     }
 }

@@ -170,8 +170,7 @@ impl Pools {
 }
 
 impl Pool {
-    /// Whether its copysets store blocks rather than metadata. Only such pools are split and
-    /// scrubbed.
+    /// Whether its copysets store blocks rather than metadata. Only such pools are split.
     pub fn stores_volumes(&self) -> bool {
         self.class != METADATA_CLASS
     }

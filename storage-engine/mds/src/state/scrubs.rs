@@ -52,7 +52,8 @@ pub struct Findings {
     pub repaired: u64,
     /// No replica has an intact copy.
     pub lost: u64,
-    /// A replica may have an intact copy, but none supplied it in time.
+    /// A replica may have an intact copy, but none supplied it in time. For a metaserver: 1 if its
+    /// records are unreadable.
     pub unrepaired: u64,
     /// `None` if a block was lost, which makes a comparison meaningless.
     pub digest: Option<u64>,
@@ -86,6 +87,15 @@ impl EndedScrub {
         } else {
             Comparison::Unknown
         }
+    }
+
+    /// The replicas whose digest differs from the one that a majority has.
+    pub fn minority(&self) -> Vec<DeviceId> {
+        let digests = || self.replicas.iter().filter_map(|(id, found)| Some((*id, found.digest?)));
+        let count = |digest: u64| digests().filter(|(_, other)| *other == digest).count();
+        let majority = digests().find(|(_, digest)| 2 * count(*digest) > self.replicas.len());
+        let differs = |digest: u64| majority.is_some_and(|(_, common)| common != digest);
+        digests().filter(|(_, digest)| differs(*digest)).map(|(id, _)| id).collect()
     }
 
     /// Sum over all replicas.

@@ -1,6 +1,8 @@
 //! Three metaservers in one process, with power failures: acknowledged mutations are durable and
 //! executed exactly once.
 
+mod scrub;
+
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::time::Duration;

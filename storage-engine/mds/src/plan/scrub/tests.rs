@@ -385,3 +385,44 @@ fn no_digest_is_ordered_while_a_voter_computes_one() {
     assert!(!is_ordered(true));
     assert!(is_ordered(false), "a voter that has restarted needs another");
 }
+
+#[test]
+fn metadata_copysets_are_scrubbed_from_level_2_and_one_at_a_time() {
+    let mut world = World::new(1);
+    world.state = crate::state::tests::file_systems::with_file_system();
+    let alive = |id: &DeviceId| (*id, Server { alive: true, ..Server::default() });
+    world.servers = world.state.devices.keys().map(alive).collect();
+    let (pool, _) = world.state.pools.by_name("metadata").expect("the pool");
+    let ids: Vec<_> = world.state.copysets.of_pool(pool).map(|(id, _)| id).collect();
+    let voters = world.state.copysets[&ids[0]].voters.clone();
+    let mut run = |level| {
+        world.apply(Kind::RaiseFeatureLevel(level));
+        world.apply(Kind::RequestScrub(log::RequestScrub::default()));
+        world.record_heartbeat();
+        plan_scrubs(world.view()).into_iter().for_each(|command| world.apply(command));
+        let orders = scrub_orders(world.view(), voters[0]).into_iter();
+        orders.map(|order| (order.copyset, order.walk, order.digest)).collect::<Vec<_>>()
+    };
+    assert_eq!(run(1), []);
+    assert_eq!(run(2), [(ids[0].0, true, true)]);
+
+    // A second scrub gets no digest while the metaservers read for the first.
+    world.apply(Kind::BeginScrub(ids[1].0));
+    assert!(!scrub_orders(world.view(), voters[0])[1].digest);
+    for (id, digests) in ids.iter().zip([[Some(7), Some(8), Some(7)], [Some(7), Some(7), None]]) {
+        let number = world.state.scrubs[id].running.expect("it runs").number;
+        for (voter, value) in voters.iter().zip(digests) {
+            let (digest, unrepaired) = (Some(TableDigest { index: 9, value }), value.is_none());
+            let unrepaired = unrepaired.into();
+            let report =
+                ScrubReport { number, ended: true, digest, unrepaired, ..Default::default() };
+            world.servers.get_mut(voter).expect("known").reports.insert(*id, report);
+        }
+    }
+    world.record_heartbeat();
+    plan_scrubs(world.view()).into_iter().for_each(|command| world.apply(command));
+    let messages = crate::scrubs::finding_messages(&world.state);
+    assert_eq!(messages.len(), 2, "{messages:?}");
+    assert!(messages[0].contains("different records, and ms-12 disagrees"), "{messages:?}");
+    assert!(messages[1].contains("unreadable records on ms-13:"), "{messages:?}");
+}
