@@ -1034,6 +1034,22 @@ spec:
                 required:
                 - schedule
                 type: object
+              security:
+                description: Protection of data on the network.
+                nullable: true
+                properties:
+                  dataEncryption:
+                    description: |-
+                      `Required` encrypts all data and Raft connections with TLS 1.3, and refuses plain ones. It
+                      needs feature level 2, and can change while volumes are in use. If `security` is unset, the
+                      mode last set with `curve encryption` applies.
+                    enum:
+                    - Disabled
+                    - Required
+                    type: string
+                required:
+                - dataEncryption
+                type: object
               serviceAccountAnnotations:
                 additionalProperties:
                   type: string
@@ -1129,6 +1145,9 @@ spec:
                 - unavailable
                 - whole
                 type: object
+              dataEncryption:
+                description: 'Encryption of data and Raft connections: `Disabled`, `Enabling` or `Required`.'
+                type: string
               disks:
                 description: Chunkservers that are up out of the desired number, for example `2/3`.
                 type: string

@@ -4,6 +4,7 @@ cluster:
   create: true
   name: main
   spec:
+    security: {dataEncryption: Required}
     mds:
       replicas: 3
       placement: {nodeSelector: {storage: curve}}

@@ -47,7 +47,7 @@ use crate::notice::Notice;
 use crate::request::{RequestError, delete_exactly, namespaced};
 use adapt::Adapted;
 use build::BuildInputs;
-use configure::{ensure_default_pool, ensure_scrub_windows};
+use configure::{ensure_default_pool, ensure_encryption, ensure_scrub_windows};
 use credentials::Credentials;
 use dereference::Observed;
 use discovery::Discovery;
@@ -201,6 +201,7 @@ async fn converge(
     }
     zones::annotate_pods(client, observed).await?;
     let unreachable = &host_network::inspect(&observed.pods, &mut engine, context).await?;
+    let encryption_pending = ensure_encryption(api, &target, &engine, validated).await;
     let scrub_refused = ensure_scrub_windows(api, &target, &engine, validated).await;
 
     let (engine, now) = (&engine, Timestamp::now());
@@ -249,6 +250,7 @@ async fn converge(
         misfits,
         unreachable,
         scrub_refused: scrub_refused.as_deref(),
+        encryption_pending: encryption_pending.as_deref(),
         rollout: &rollout,
         operations: &[&refusals[..], &plan.operations].concat(),
     };

@@ -23,8 +23,9 @@ pub use backup::{
     BackupBucket, CurveBackupSchedule, CurveBackupScheduleStatus, CurveRestore, CurveRestoreStatus,
 };
 pub use cluster::{
-    Certificates, CurveCluster, CurveClusterSpec, DefaultDomain, DeletionPolicy, Image, Mds,
-    Metaserver, NodeSet, OUT_AFTER_SECS, Placement, PullSecret, Recovery, SCRUB_WINDOW_SECS, Scrub,
+    Certificates, CurveCluster, CurveClusterSpec, DataEncryption, DefaultDomain, DeletionPolicy,
+    Image, Mds, Metaserver, NodeSet, OUT_AFTER_SECS, Placement, PullSecret, Recovery,
+    SCRUB_WINDOW_SECS, Scrub,
 };
 pub use cluster_status::{
     CopysetCounts, CurveClusterStatus, NodeSetStatus, Operation, OperationKind, OperationState,

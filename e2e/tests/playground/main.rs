@@ -13,6 +13,7 @@ mod csi_sanity;
 mod csi_snapshot_metadata;
 mod demo;
 mod drain;
+mod encryption;
 mod failover;
 mod feature_level;
 mod file_backups;

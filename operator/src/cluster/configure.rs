@@ -1,13 +1,15 @@
-//! Applies the parts of a spec that are stored in the MDS: the default pool and the scrub schedule.
+//! Applies the parts of a spec that are stored in the MDS: the default pool, the scrub schedule and
+//! the encryption of connections.
 
 use curve_client::CreatePool;
-use curve_wire::proto::FailureDomain;
+use curve_wire::proto::{EncryptionMode, FailureDomain};
 use kube::ResourceExt;
 
 use super::dereference::Observed;
 use super::health::EngineStatus;
 use super::validate::ValidatedCluster;
 use crate::api::{ApiError, ClusterApi, Target};
+use crate::crd::DataEncryption;
 
 /// Name of the pool that a cluster has without any CurvePool.
 const DEFAULT_POOL: &str = "default";
@@ -72,5 +74,28 @@ pub async fn ensure_scrub_windows(
             tracing::warn!(%error, "failed to set the scrub schedule; will retry");
             None
         }
+    }
+}
+
+/// Applies `spec.security.dataEncryption`, if set. Returns why it is not in effect yet.
+pub async fn ensure_encryption(
+    api: &dyn ClusterApi,
+    target: &Target,
+    engine: &EngineStatus,
+    validated: &ValidatedCluster,
+) -> Option<String> {
+    let is_wanted = validated.data_encryption? == DataEncryption::Required;
+    let status = engine.as_ref().ok()?.encryption.clone().unwrap_or_default();
+    if status.mode().is_on() != is_wanted {
+        return Some(match api.set_encryption(target, is_wanted).await {
+            Ok(()) => "the connections are being replaced".to_owned(),
+            Err(ApiError::Refused(why)) => why,
+            Err(error) => error.to_string(),
+        });
+    }
+    match (status.mode(), status.waiting_for.as_str()) {
+        (EncryptionMode::Enabling, "") => Some("the connections are being replaced".to_owned()),
+        (EncryptionMode::Enabling, obstacles) => Some(obstacles.to_owned()),
+        (EncryptionMode::Disabled | EncryptionMode::Required, _) => None,
     }
 }

@@ -54,6 +54,8 @@ pub struct StatusInputs<'a> {
     pub unreachable: &'a Unreachable,
     /// Why the MDS rejected `spec.scrub`.
     pub scrub_refused: Option<&'a str>,
+    /// Why `spec.security.dataEncryption` is not in effect yet.
+    pub encryption_pending: Option<&'a str>,
     pub rollout: &'a RolloutStep,
     pub operations: &'a [Operation],
 }
@@ -263,6 +265,8 @@ fn update_from_engine(
     status.versions = features.version_counts().into_iter().map(count).collect();
     status.feature_level = Some(features.level);
     status.feature_level_blocked_by = features.blocked_by;
+    let encryption = engine.encryption.as_ref();
+    status.data_encryption = encryption.map_or_else(String::new, |it| format!("{:?}", it.mode()));
     if let Ok(id) = uuid::Uuid::from_slice(&engine.cluster_id) {
         status.cluster_id = id.to_string();
     }
@@ -394,7 +398,10 @@ fn progressing(cluster: &ValidatedCluster, inputs: &StatusInputs<'_>) -> Conditi
         wanted.iter().filter(|name| !registered.contains(*name)).map(String::as_str).collect();
     match (inputs.context.engine, missing.len()) {
         (Err(_), _) => ConditionState::yes("Starting", "the MDS is not up"),
-        (Ok(_), 0) => ConditionState::no("UpToDate", "all pods run the current spec"),
+        (Ok(_), 0) => match inputs.encryption_pending {
+            Some(why) => ConditionState::yes("EncryptionPending", why),
+            None => ConditionState::no("UpToDate", "all pods run the current spec"),
+        },
         (Ok(_), n) => ConditionState::yes(
             "Creating",
             format!(

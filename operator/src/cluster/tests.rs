@@ -312,6 +312,39 @@ async fn scrubs_run_when_the_spec_says_and_a_refusal_is_shown() {
 }
 
 #[tokio::test]
+async fn a_cluster_is_progressing_until_the_encryption_of_its_spec_is_in_effect() {
+    use curve_wire::proto::{EncryptionMode, EncryptionStatus};
+    let harness = Harness::new(3);
+    harness.reconcile().await;
+    harness.start_pods();
+    let serve = |mode: EncryptionMode| {
+        let encryption = Some(EncryptionStatus { mode: mode.into(), ..Default::default() });
+        harness.serve(ClusterStatus { encryption, ..engine() });
+    };
+    let settle = async |wanted: serde_json::Value| {
+        harness.edit(CLUSTER, |cluster| cluster["spec"]["security"] = wanted.clone());
+        harness.reconcile().await;
+        harness.reconcile().await;
+        let shown = harness.status()["dataEncryption"].clone();
+        let (reason, message) = harness.condition("Progressing");
+        format!("{shown} {reason}: {message}").replace('"', "")
+    };
+    let required = json!({"dataEncryption": "Required"});
+    harness.serve(engine());
+    assert!(
+        settle(required.clone()).await.contains("EncryptionPending: encrypted connections need")
+    );
+    serve(EncryptionMode::Disabled);
+    let pending = "Enabling EncryptionPending: client node1 runs 0.2.0";
+    assert_eq!(settle(required.clone()).await, pending);
+    serve(EncryptionMode::Required);
+    assert!(settle(required).await.starts_with("Required UpToDate"));
+    assert!(settle(json!(null)).await.starts_with("Required UpToDate"));
+    let disabled = settle(json!({"dataEncryption": "Disabled"})).await;
+    assert!(disabled.starts_with("Disabled UpToDate"), "{disabled}");
+}
+
+#[tokio::test]
 async fn a_user_defined_pool_suppresses_the_default_pool() {
     let harness = Harness::new(3);
     let pool = json!({

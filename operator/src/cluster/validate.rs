@@ -21,8 +21,8 @@ use super::addresses::MdsAddresses;
 use super::names::ClusterKey;
 use crate::authority::Lifetimes;
 use crate::crd::{
-    CLUSTER_NAME_MAX, CurveCluster, DefaultDomain, DeletionPolicy, Image, Metaserver, NodeSet,
-    OUT_AFTER_SECS, Placement, Quantity, SCRUB_WINDOW_SECS, Scrub,
+    CLUSTER_NAME_MAX, CurveCluster, DataEncryption, DefaultDomain, DeletionPolicy, Image,
+    Metaserver, NodeSet, OUT_AFTER_SECS, Placement, Quantity, SCRUB_WINDOW_SECS, Scrub,
 };
 use storage::{validate_directory, validate_host_devices, validate_log, validate_storage};
 
@@ -69,6 +69,7 @@ pub struct ValidatedCluster {
     /// The same while a server has client IO.
     pub busy_recovery_rate: Option<ByteSize>,
     pub scrub: Option<ScrubWindows>,
+    pub data_encryption: Option<DataEncryption>,
     /// Upper bound on the cluster's feature level.
     pub feature_level: Option<u32>,
     pub lifetimes: Lifetimes,
@@ -247,6 +248,7 @@ pub fn validate(cluster: &CurveCluster, own_image: &str) -> Result<ValidatedClus
             None => None,
         },
         scrub: spec.scrub.as_ref().map(validate_scrub).transpose()?,
+        data_encryption: spec.security.as_ref().map(|security| security.data_encryption),
         feature_level: spec.feature_level,
         lifetimes: certificates::validate_lifetimes(cluster)?,
         replace_disks: spec.replace_disks.iter().map(|name| name.trim().to_owned()).collect(),

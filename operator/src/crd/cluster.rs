@@ -135,6 +135,10 @@ pub struct CurveClusterSpec {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub scrub: Option<Scrub>,
 
+    /// Protection of data on the network.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub security: Option<Security>,
+
     /// The highest feature level that the cluster may use. Set it to the current level before an
     /// upgrade to keep a rollback possible. If absent, the level rises as soon as every server and
     /// client supports the next one. A level is never lowered. A change restarts the MDS pods.
@@ -425,6 +429,22 @@ impl Scrub {
     fn default_window() -> String {
         "5h".into()
     }
+}
+
+/// Protection of data on the network.
+#[derive(JsonSchema, Clone, Debug, Deserialize, Serialize, PartialEq)]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
+pub struct Security {
+    /// `Required` encrypts all data and Raft connections with TLS 1.3, and refuses plain ones. It
+    /// needs feature level 2, and can change while volumes are in use. If `security` is unset, the
+    /// mode last set with `curve encryption` applies.
+    pub data_encryption: DataEncryption,
+}
+
+#[derive(JsonSchema, Clone, Copy, Debug, Deserialize, Serialize, PartialEq, Eq)]
+pub enum DataEncryption {
+    Disabled,
+    Required,
 }
 
 /// Whether data is retained or erased when the object is deleted.

@@ -38,6 +38,9 @@ pub struct CurveClusterStatus {
     /// Why the feature level is below the highest that the MDS leader supports.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub feature_level_blocked_by: String,
+    /// Encryption of data and Raft connections: `Disabled`, `Enabling` or `Required`.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub data_encryption: String,
     /// The versions that servers and clients run.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub versions: Vec<VersionCount>,

@@ -63,6 +63,10 @@ impl ClusterApi for MdsConnections {
         set.map_err(to_api_error)
     }
 
+    async fn set_encryption(&self, target: &Target, enabled: bool) -> Result<(), ApiError> {
+        self.client(target)?.set_encryption(enabled).await.map_err(to_api_error)
+    }
+
     async fn set_duty(
         &self,
         target: &Target,

@@ -14,6 +14,7 @@ use curve_raft::{
 use curve_store::Store;
 use curve_types::{CopysetId, DeviceId};
 use curve_wire::auth::Key;
+use curve_wire::encryption::Encryption;
 use curve_wire::feature_level::Feature;
 use curve_wire::net::Listener;
 use curve_wire::proto::{ScrubOrder, ScrubReport};
@@ -35,6 +36,7 @@ use crate::service::{BlockService, Replica, Replicas};
 pub struct BlockServer {
     device: DeviceId,
     peer_key: Key,
+    encryption: Encryption,
     store: Store,
     host: RaftHost,
     replicas: Replicas,
@@ -53,7 +55,7 @@ impl BlockServer {
         timing: Timing,
         read_policy: ReadPolicy,
     ) -> Result<Self, HostError> {
-        let OpenDevice { device, peer_key, store, recovered, .. } = opened;
+        let OpenDevice { device, peer_key, encryption, store, recovered, .. } = opened;
         let reaper = ReadReaper::start(&store);
         let replicas = Replicas::default();
         let addresses = Arc::new(AddressBook::default());
@@ -62,6 +64,7 @@ impl BlockServer {
             store: store.clone(),
             recovered,
             peer_key: peer_key.clone(),
+            encryption: encryption.clone(),
             resolver: addresses.clone(),
             timing,
             read_policy,
@@ -76,6 +79,7 @@ impl BlockServer {
         Ok(Self {
             device,
             peer_key,
+            encryption,
             store,
             host,
             replicas,
@@ -135,7 +139,13 @@ impl DiskServer for BlockServer {
             self.metrics.clone(),
         );
         self.metrics.set_serving(true);
-        let served = rpc::serve(listener, self.device, self.peer_key.clone(), Arc::new(service));
+        let served = rpc::serve(
+            listener,
+            self.device,
+            self.peer_key.clone(),
+            self.encryption.clone(),
+            Arc::new(service),
+        );
         tokio::join!(served, scrubber.run(), expire(self.host.clone(), self.replicas.clone()));
     }
 

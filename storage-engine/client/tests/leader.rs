@@ -29,6 +29,13 @@ impl MdsAdmin for Script {
         Err(Status::unimplemented("not scripted"))
     }
 
+    async fn set_encryption(
+        &self,
+        _: Request<curve_wire::proto::SetEncryptionRequest>,
+    ) -> Result<Response<curve_wire::proto::SetEncryptionResponse>, Status> {
+        Err(Status::unimplemented("not scripted"))
+    }
+
     async fn create_pool(
         &self,
         request: Request<CreatePoolRequest>,

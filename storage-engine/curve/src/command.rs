@@ -8,6 +8,7 @@ mod copyset;
 mod dashboard;
 mod demo;
 mod disk;
+mod encryption;
 mod feature_level;
 pub mod fs;
 mod health;
@@ -71,6 +72,8 @@ pub enum Command {
     Scheduler(scheduler::Args),
     /// Verify checksums, repair corrupt blocks and compare replicas.
     Scrub(scrub::Args),
+    /// Turn TLS for data and Raft connections on or off.
+    Encryption(encryption::Args),
     /// Show the versions in use, and hold or release the cluster's feature level.
     FeatureLevel(feature_level::Args),
     /// Show cluster health, capacity and IO rates.
@@ -109,6 +112,7 @@ impl Command {
             Self::Disk(args) => disk::run(args),
             Self::Scheduler(args) => scheduler::run(args),
             Self::Scrub(args) => scrub::run(args),
+            Self::Encryption(args) => encryption::run(args),
             Self::FeatureLevel(args) => feature_level::run(args),
             Self::Status(args) => status::run(args),
             Self::Top(args) => top::run(args),

@@ -18,6 +18,8 @@ use curve_store::{
 };
 use curve_types::{ByteSize, ClusterId, CopysetId, DeviceId};
 use curve_wire::auth::Key;
+use curve_wire::encryption::Encryption;
+use curve_wire::pki::Role;
 use curve_wire::proto::{Build, RegisterRequest, RegisterResponse};
 use thiserror::Error;
 
@@ -74,6 +76,8 @@ pub struct OpenDevice {
     pub peer_key: Key,
     /// That of the cluster, at the registration.
     pub feature_level: u32,
+    /// Starts in the mode that the MDS named at the registration.
+    pub encryption: Encryption,
     pub store: Store,
     pub recovered: Vec<RecoveredGroup>,
 }
@@ -95,7 +99,7 @@ pub(crate) async fn open(
     let size = raw::usable_len(&*disks.data);
     if let Some(Superblock { device, cluster, .. }) = found {
         let admitted = register_again(options, mds, device, cluster, disks.clone()).await?;
-        match open_admitted(options, disks.clone(), admitted, false).await {
+        match open_admitted(options, mds, disks.clone(), admitted, false).await {
             Err(DeviceError::Store { source: StoreError::Corrupt { what }, .. }) => {
                 wipe_corrupt(options, mds, disks.clone(), (device, cluster), &what).await?;
             }
@@ -103,7 +107,7 @@ pub(crate) async fn open(
         }
     }
     let admitted = register_blank(options, mds, size).await?;
-    open_admitted(options, disks, admitted, true).await
+    open_admitted(options, mds, disks, admitted, true).await
 }
 
 /// Opens and inspects the device without formatting it. The superblock is `None` if it is blank.
@@ -190,11 +194,15 @@ pub fn erase_device(path: &Path, cluster: ClusterId) -> Result<(), DeviceError> 
 /// Opens the store, after formatting the device if it is blank.
 async fn open_admitted(
     options: &DiskServerOptions,
+    mds: &MdsClient,
     Disks { data, log }: Disks,
     admitted: Admitted,
     is_blank: bool,
 ) -> Result<(OpenDevice, MdsCopyStore), DeviceError> {
-    let Admitted { device, cluster, peer_key, feature_level, discarded } = admitted;
+    let Admitted { device, cluster, peer_key, feature_level, encryption_mode, discarded } =
+        admitted;
+    let encryption = Encryption::new(mds.certificates().clone(), Role::Chunkserver);
+    encryption.set_mode(encryption_mode);
     let (name, path) = (options.name.clone(), options.device.clone());
     let shown = path.display();
     let store_error = |source| DeviceError::Store { path: path.clone(), source };
@@ -220,7 +228,7 @@ async fn open_admitted(
     }
     let copy = MdsCopyStore::open(&store, &mut recovered).map_err(store_error)?;
     tracing::info!(path = %shown, %device, copysets = recovered.len(), "opened the device");
-    Ok((OpenDevice { device, peer_key, feature_level, store, recovered }, copy))
+    Ok((OpenDevice { device, peer_key, feature_level, encryption, store, recovered }, copy))
 }
 
 /// Waits until the MDS releases a device with a corrupt WAL or corrupt tables, then wipes it. The
@@ -282,6 +290,7 @@ struct Admitted {
     cluster: ClusterId,
     peer_key: Key,
     feature_level: u32,
+    encryption_mode: i32,
     /// Copysets that were force-recovered without this device; its replicas of them are stale.
     discarded: Vec<CopysetId>,
 }
@@ -365,6 +374,7 @@ fn admitted(answer: RegisterResponse) -> Result<Admitted, DeviceError> {
         cluster: ClusterId::from_bytes(id(&answer.cluster_id, "cluster_id")?),
         peer_key: Key(key.map_err(|_| DeviceError::Answer { field: "peer_key" })?),
         feature_level: answer.feature_level,
+        encryption_mode: answer.encryption,
         discarded: answer.discarded.into_iter().map(CopysetId).collect(),
     })
 }

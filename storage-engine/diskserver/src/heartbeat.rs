@@ -9,6 +9,7 @@ use bytes::Bytes;
 use curve_client::{MdsClient, MdsErrorKind};
 use curve_raft::GroupReport;
 use curve_types::{BLOCK_SIZE, DeviceId};
+use curve_wire::encryption::Encryption;
 use curve_wire::proto::{
     Build, DeviceMap, HeartbeatRequest, LogEnd, RegisterRequest, ReplicaReport, ScrubReport,
 };
@@ -31,9 +32,11 @@ pub(crate) async fn send_heartbeats(
     options: DiskServerOptions,
     mds: MdsClient,
     copy: Arc<MdsCopyStore>,
+    encryption: Encryption,
 ) {
     let sizes = ReplicaSizes::default();
-    tokio::join!(sizes.refresh(server.store()), report(server.clone(), options, mds, copy, &sizes));
+    let reports = report(server.clone(), options, mds, copy, encryption, &sizes);
+    tokio::join!(sizes.refresh(server.store()), reports);
 }
 
 async fn report(
@@ -41,6 +44,7 @@ async fn report(
     options: DiskServerOptions,
     mds: MdsClient,
     copy: Arc<MdsCopyStore>,
+    encryption: Encryption,
     sizes: &ReplicaSizes,
 ) {
     let mds = mds.with_deadline(DEADLINE);
@@ -60,7 +64,8 @@ async fn report(
         // device falls too far behind.
         let means = speeds.iter().zip(&before).map(|(now, before)| now.mean_since(before));
         let commit = means.max().flatten();
-        let request = request(&*server, &options, &reports, sizes, commit, copy.version());
+        let mut request = request(&*server, &options, &reports, sizes, commit, copy.version());
+        request.encryption = Some(encryption.report());
         match mds.heartbeat(request).await {
             Ok(response) => {
                 if std::mem::take(&mut failing) {
@@ -70,6 +75,7 @@ async fn report(
                     let version = devices.version;
                     server.addresses().replace(version, addresses(devices));
                 }
+                encryption.set_mode(response.encryption);
                 server.host().set_feature_level(response.feature_level);
                 server.on_feature_level(response.feature_level);
                 orders.execute(response.host, response.drop).await;
@@ -152,6 +158,7 @@ fn request(
         listen_metrics: options.listen_metrics.to_string(),
         io_path: server.store().io_path().to_owned(),
         records,
+        encryption: None,
     }
 }
 

@@ -319,6 +319,7 @@ mod tests {
             store,
             recovered,
             peer_key: Key::random(),
+            encryption: Default::default(),
             resolver: Arc::new(AddressBook::default()),
             timing: Timing::default(),
             read_policy: ReadPolicy::default(),

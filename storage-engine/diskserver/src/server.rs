@@ -152,7 +152,7 @@ where
         opened = device::open(&options, &mds).instrument(span) => opened?,
         () = &mut shutdown => return Ok(()),
     };
-    let device = opened.device;
+    let (device, encryption) = (opened.device, opened.encryption.clone());
     let server = Arc::new(start(opened).await?);
     server.host().limit_recovery(options.recovery_rate_max.map(|rate| rate.0));
     if let Some(rate) = options.busy_recovery_rate {
@@ -162,8 +162,9 @@ where
 
     let mut registry = Registry::default();
     server.register_metrics(&mut registry);
-    let heartbeats = send_heartbeats(server.clone(), options.clone(), mds, Arc::new(copy))
-        .instrument(tracing::info_span!("heartbeat", %device));
+    let heartbeats =
+        send_heartbeats(server.clone(), options.clone(), mds, Arc::new(copy), encryption)
+            .instrument(tracing::info_span!("heartbeat", %device));
     let mut data_plane = Box::pin(server.serve(listeners.data));
     let outcome = tokio::select! {
         () = &mut data_plane => return Ok(()),

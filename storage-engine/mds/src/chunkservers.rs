@@ -10,6 +10,8 @@ use curve_wire::auth::{Credentials, Key, Principal};
 use curve_wire::chunk::{
     ChunkError, ChunkReply, Command, KIND_PROPOSE, KIND_USAGE, Usage, decode_reply,
 };
+use curve_wire::encryption::Encryption;
+use curve_wire::pki::Role;
 use curve_wire::rpc::Connection;
 use curve_wire::with_causes;
 use thiserror::Error;
@@ -59,8 +61,9 @@ pub struct Chunkservers {
 }
 
 impl Chunkservers {
-    pub fn new(device: DeviceId, chunkserver_key: Key) -> Self {
-        let credentials = Credentials::peer(Principal::Mds { device }, &chunkserver_key);
+    pub fn new(device: DeviceId, chunkserver_key: Key, encryption: &Encryption) -> Self {
+        let credentials = Credentials::peer(Principal::Mds { device }, &chunkserver_key)
+            .with(encryption.towards(Role::Chunkserver));
         Self { credentials, connections: Mutex::new(BTreeMap::new()) }
     }
 

@@ -5,12 +5,13 @@
 
 use std::collections::BTreeSet;
 
+use curve_types::DeviceId;
 use curve_wire::feature_level::SUPPORTED;
 use curve_wire::proto::{Build, FeatureStatus, MemberBuild};
 use tonic::Status;
 
 use crate::health::Member;
-use crate::state::State;
+use crate::state::{Device, State};
 use crate::view::ClusterView;
 
 /// Most members named in one message.
@@ -64,30 +65,46 @@ fn blocker(state: &State, status: &FeatureStatus) -> Option<String> {
         }
         Some(_) => None,
     };
-    let mut behind: Vec<String> = status.members.iter().filter_map(describe).collect();
-    if behind.len() > NAMED_MAX {
-        let more = behind.drain(NAMED_MAX..).count();
-        behind.push(format!("and {more} more"));
+    let behind: Vec<String> = status.members.iter().filter_map(describe).collect();
+    (!behind.is_empty()).then(|| enumerate(behind))
+}
+
+/// Joins the first few statements about members, and counts the others.
+pub fn enumerate(mut statements: Vec<String>) -> String {
+    if statements.len() > NAMED_MAX {
+        let more = statements.drain(NAMED_MAX..).count();
+        statements.push(format!("and {more} more"));
     }
-    (!behind.is_empty()).then(|| behind.join(", "))
+    statements.join(", ")
+}
+
+fn member(role: &str, name: &str, build: Option<&Build>) -> MemberBuild {
+    MemberBuild { role: role.to_owned(), name: name.to_owned(), build: build.cloned() }
 }
 
 fn members(view: ClusterView<'_>, mds: &[Member]) -> Vec<MemberBuild> {
+    let mds = mds.iter().map(|m| member("mds", &m.name, m.build.as_ref()));
+    let devices = devices(view).map(|(id, device)| {
+        // A server that is down may come back with another version.
+        let build = view.soft_state.device_builds.get(&id).filter(|_| view.is_up(id));
+        member(device.component(), &device.name, build)
+    });
+    mds.chain(devices).chain(clients(view)).collect()
+}
+
+/// The devices that may hold data.
+pub fn devices(view: ClusterView<'_>) -> impl Iterator<Item = (DeviceId, &Device)> {
+    let all = view.state.devices.iter().map(|(id, device)| (*id, device));
+    all.filter(move |(id, device)| {
+        let is_replaced = view.is_out(*id) && view.state.copysets.on_device(*id).next().is_none();
+        !device.superseded && !is_replaced
+    })
+}
+
+/// The clients with a live session, once for each node and build.
+pub fn clients(view: ClusterView<'_>) -> Vec<MemberBuild> {
     let ClusterView { state, soft_state, now, .. } = view;
-    let member = |role: &str, name: &str, build: Option<&Build>| MemberBuild {
-        role: role.to_owned(),
-        name: name.to_owned(),
-        build: build.cloned(),
-    };
-    let mut all: Vec<_> = mds.iter().map(|m| member("mds", &m.name, m.build.as_ref())).collect();
-    for (id, device) in state.devices.iter() {
-        let is_replaced = view.is_out(*id) && state.copysets.on_device(*id).next().is_none();
-        if !device.superseded && !is_replaced {
-            // A server that is down may come back with another version.
-            let build = soft_state.device_builds.get(id).filter(|_| view.is_up(*id));
-            all.push(member(device.component(), &device.name, build));
-        }
-    }
+    let mut all = Vec::new();
     let mut listed = BTreeSet::new();
     for (id, session) in state.volumes.values().flat_map(|volume| &volume.sessions) {
         let build = soft_state.session_builds.get(id);
@@ -100,28 +117,28 @@ fn members(view: ClusterView<'_>, mds: &[Member]) -> Vec<MemberBuild> {
 }
 
 #[cfg(test)]
-mod tests {
+pub mod tests {
     use std::time::Duration;
 
-    use curve_types::{DeviceId, Epoch, PoolId, SessionId, VolumeId};
+    use curve_types::{Epoch, PoolId, SessionId, VolumeId};
 
     use super::*;
-    use crate::state::{Device, Session, Volume};
+    use crate::state::{Session, Volume};
     use crate::view::{DOWN_AFTER, Heartbeat, SESSION_LEASE, SoftState};
 
-    const DEVICE: DeviceId = DeviceId::from_bytes([1; 16]);
-    const SESSION: SessionId = SessionId(1);
+    pub const DEVICE: DeviceId = DeviceId::from_bytes([1; 16]);
+    pub const SESSION: SessionId = SessionId(1);
 
-    struct Cluster {
-        state: State,
-        soft_state: SoftState,
-        mds: Member,
-        now: Duration,
+    pub struct Cluster {
+        pub state: State,
+        pub soft_state: SoftState,
+        pub mds: Member,
+        pub now: Duration,
     }
 
     impl Cluster {
         /// One MDS, one chunkserver and one client, all of this build.
-        fn upgraded() -> Self {
+        pub fn upgraded() -> Self {
             let (mut state, mut soft_state) = (State::default(), SoftState::default());
             state.devices.insert(DEVICE, Device { name: "cs-0".into(), ..Device::default() });
             let mut volume = Volume::empty(
@@ -140,15 +157,26 @@ mod tests {
             soft_state.device_builds.insert(DEVICE, Build::own());
             soft_state.session_builds.insert(SESSION, Build::own());
             let (name, build) = ("mds-0".to_owned(), Some(Build::own()));
-            let mds = Member { name, device: DEVICE, up: true, leader: true, build, hold: None };
+            let mds = Member {
+                name,
+                device: DEVICE,
+                up: true,
+                leader: true,
+                build,
+                hold: None,
+                encryption: None,
+            };
             Self { state, soft_state, mds, now: Duration::ZERO }
         }
 
-        fn evaluate(&self) -> (Option<u32>, String) {
-            let Self { state, soft_state, mds, now } = self;
+        pub fn view(&self) -> ClusterView<'_> {
+            let Self { state, soft_state, now, .. } = self;
             let out_after = Duration::from_secs(600);
-            let view = ClusterView { state, soft_state, now: *now, now_unix_ms: 0, out_after };
-            let mds = std::slice::from_ref(mds);
+            ClusterView { state, soft_state, now: *now, now_unix_ms: 0, out_after }
+        }
+
+        fn evaluate(&self) -> (Option<u32>, String) {
+            let (view, mds) = (self.view(), std::slice::from_ref(&self.mds));
             (plan_raise(view, mds), status(view, mds).blocked_by)
         }
     }

@@ -31,6 +31,8 @@ pub struct Member {
     pub build: Option<proto::Build>,
     /// Its feature level hold.
     pub hold: Option<u32>,
+    /// `None` while the MDS is down.
+    pub encryption: Option<proto::EncryptionReport>,
 }
 
 pub fn cluster_status(view: ClusterView<'_>, members: &[Member]) -> proto::ClusterStatus {
@@ -100,6 +102,7 @@ pub fn cluster_status(view: ClusterView<'_>, members: &[Member]) -> proto::Clust
         scrub_schedule,
         scrub_window_secs,
         features: Some(feature_level::status(view, members)),
+        encryption: Some(crate::encryption::status(view, members)),
     }
 }
 

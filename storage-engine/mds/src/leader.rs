@@ -100,6 +100,9 @@ async fn step(node: &Arc<Node>, tasks: &Tasks) {
     let raise = node.with_view(|view| feature_level::plan_raise(view, &members));
     // Raise the level first, while the reports that justify it are fresh.
     due.commands.splice(0..0, raise.map(Kind::RaiseFeatureLevel));
+    if node.with_view(|view| crate::encryption::may_require(view, &members)) {
+        due.commands.insert(0, Kind::SetEncryption(proto::EncryptionMode::Required.into()));
+    }
     {
         let state = node.state.read();
         node.soft_state().retain_known(&state);
@@ -165,6 +168,7 @@ fn log_command(command: &Kind) {
             tracing::warn!(snapshots = ids.len(), "aborting unfinished snapshots");
         }
         Kind::RaiseFeatureLevel(level) => tracing::info!(to = level, "raising the feature level"),
+        Kind::SetEncryption(_) => tracing::info!("requiring TLS on data and Raft connections"),
         Kind::BeginScrub(copyset) => tracing::info!(copyset, "scrubbing a copyset"),
         Kind::EndScrub(end) => log_scrub_result(end),
         _ => {}
@@ -453,6 +457,7 @@ fn topology(view: ClusterView<'_>, version: u64) -> proto::Topology {
         cluster_id: state.cluster.as_ref().map(|c| c.id.to_wire()).unwrap_or_default(),
         devices: Some(device_map(state)),
         copysets: copysets.map(info).collect(),
+        encryption: state.encryption.into(),
     }
 }
 

@@ -10,6 +10,8 @@ mod chunkservers;
 mod claims;
 mod copysets;
 mod discovery;
+mod encryption;
+mod encryption_file;
 mod feature_level;
 mod feature_level_hold;
 mod health;

@@ -10,6 +10,7 @@ use bytes::Bytes;
 use curve_raft::{ProposeError, ReadError};
 use curve_types::{DeviceId, VolumeId};
 use curve_wire::auth::Key;
+use curve_wire::encryption::Encryption;
 use curve_wire::proto;
 use parking_lot::RwLock;
 use parking_lot::{Mutex, MutexGuard};
@@ -35,6 +36,8 @@ pub struct Node {
     pub hold: FeatureLevelHold,
     /// Authenticates chunkservers to each other; session keys are derived from it.
     pub chunkserver_key: Key,
+    /// Of this process's own connections.
+    pub encryption: Encryption,
     pub state: SharedState,
     /// A longer state would not fit into a checkpoint or a Raft snapshot.
     pub state_bytes_max: u64,
@@ -66,6 +69,7 @@ pub struct Parts {
     pub hold: FeatureLevelHold,
     pub manifests: ManifestFile,
     pub cluster_key: Key,
+    pub encryption: Encryption,
     pub state: SharedState,
     pub state_bytes_max: u64,
     pub peers: Arc<Peers>,
@@ -81,6 +85,7 @@ impl Node {
             hold,
             manifests,
             cluster_key,
+            encryption,
             state,
             state_bytes_max,
             peers,
@@ -93,7 +98,8 @@ impl Node {
             cluster_name,
             out_after,
             hold,
-            chunkservers: Chunkservers::new(device, chunkserver_key.clone()),
+            chunkservers: Chunkservers::new(device, chunkserver_key.clone(), &encryption),
+            encryption,
             chunkserver_key,
             state,
             peers,
@@ -146,6 +152,10 @@ impl Node {
                 .peers
                 .last_description(&name)
                 .filter(|description| description.device_id == device.to_wire());
+            let encryption = match leader {
+                true => Some(self.encryption.report()),
+                false => description.as_ref().and_then(|description| description.encryption),
+            };
             let (build, hold) = match description {
                 _ if leader => (Some(proto::Build::own()), self.hold.level()),
                 Some(description) => (
@@ -154,7 +164,7 @@ impl Node {
                 ),
                 None => (None, None),
             };
-            Member { name, device, up: build.is_some(), leader, build, hold }
+            Member { name, device, up: build.is_some(), leader, build, hold, encryption }
         };
         members.into_iter().map(member).collect()
     }

@@ -15,8 +15,9 @@ use curve_raft::{
 use curve_types::{ByteSize, ClusterId, CopysetId, DeviceId};
 use curve_wire::MDS_MEMBERS_HEADER;
 use curve_wire::auth::Key;
+use curve_wire::encryption::Encryption;
 use curve_wire::net::{self, Listener};
-use curve_wire::pki::{CLUSTER_KEY_FILE, PkiError};
+use curve_wire::pki::{CLUSTER_KEY_FILE, PkiError, Role};
 use curve_wire::proto::mds_admin_server::MdsAdminServer;
 use curve_wire::proto::mds_device_server::MdsDeviceServer;
 use curve_wire::proto::mds_file_system_server::MdsFileSystemServer;
@@ -32,6 +33,7 @@ use thiserror::Error;
 use tokio::sync::Mutex;
 use tonic::service::Routes;
 
+use crate::encryption_file::EncryptionFile;
 use crate::feature_level_hold::FeatureLevelHold;
 use crate::leader::lead;
 use crate::manifests::ManifestFile;
@@ -72,6 +74,8 @@ pub enum RunError {
     CreateDir { path: PathBuf, source: std::io::Error },
     #[error("read the feature level hold in {path}")]
     Hold { path: PathBuf, source: std::io::Error },
+    #[error("read the encryption mode in {path}")]
+    Encryption { path: PathBuf, source: std::io::Error },
     #[error("open the device file {path}")]
     OpenDevice { path: PathBuf, source: std::io::Error },
     #[error("the device file {path} {what}")]
@@ -133,9 +137,13 @@ pub async fn serve(
     let peers = Arc::new(Peers::new(&options.name, &options.peers, &identity)?);
     let hold = FeatureLevelHold::load(&options.data_dir, options.feature_level)
         .map_err(|source| RunError::Hold { path: options.data_dir.clone(), source })?;
+    let encryption_file = EncryptionFile::load(&options.data_dir)
+        .map_err(|source| RunError::Encryption { path: options.data_dir.clone(), source })?;
+    let encryption = Encryption::new(identity.clone(), Role::Mds);
+    encryption.set_mode(encryption_file.mode.into());
     let state = SharedState::default();
     let (host, device, state_bytes_max) =
-        start_host(&options, &peers, &cluster_key, &state).await?;
+        start_host(&options, &peers, &cluster_key, &encryption, &state).await?;
     peers.discovery.record(device, &options.listen_metrics.to_string());
     tracing::info!(name = options.name, %device, "MDS started");
 
@@ -148,10 +156,6 @@ pub async fn serve(
         node: node.clone(),
         joining: Mutex::new(()),
     };
-    let group: GroupHandle = match host.group(CopysetId::MDS) {
-        Some(group) => group,
-        None => host.create_group(CopysetId::MDS).await?,
-    };
     let parts = Parts {
         device,
         cluster_name: options.cluster_name.clone(),
@@ -159,19 +163,21 @@ pub async fn serve(
         hold,
         manifests: ManifestFile::new(&options.data_dir),
         cluster_key: cluster_key.clone(),
+        encryption: encryption.clone(),
         state,
         state_bytes_max,
         peers,
-        group: Arc::new(RaftGroup { host: host.clone(), group }),
+        group: Arc::new(RaftGroup { host: host.clone(), group: mds_group(&host).await? }),
     };
     let mds = Node::new(parts);
     let _ = node.set(mds.clone());
     let Listeners { grpc, raft, metrics } = listeners;
     // The Raft port stays open during the shutdown, to hear from the new leader.
     let (mut raft_port, frames) = (tokio::task::JoinSet::new(), Arc::new(Frames(host.clone())));
-    raft_port.spawn(rpc::serve(raft, device, cluster_key.mds_peer_key(), frames));
+    raft_port.spawn(rpc::serve(raft, device, cluster_key.mds_peer_key(), encryption, frames));
     let outcome = tokio::select! {
         served = serve_all(&mds, &host, grpc, metrics, &identity, peer_service) => served,
+        () = encryption_file.follow(&mds.state, &mds.encryption) => Ok(()),
         () = shutdown => Ok(()),
     };
     mds.end_serving();
@@ -182,6 +188,13 @@ pub async fn serve(
     raft_port.shutdown().await;
     tracing::info!(name = options.name, "MDS stopped");
     outcome
+}
+
+async fn mds_group(host: &RaftHost) -> Result<GroupHandle, HostError> {
+    match host.group(CopysetId::MDS) {
+        Some(group) => Ok(group),
+        None => host.create_group(CopysetId::MDS).await,
+    }
 }
 
 /// Runs all servers and loops concurrently. Returns only when one of them fails.
@@ -290,6 +303,7 @@ async fn start_host(
     options: &MdsOptions,
     peers: &Arc<Peers>,
     cluster_key: &Key,
+    encryption: &Encryption,
     state: &SharedState,
 ) -> Result<(RaftHost, DeviceId, u64), RunError> {
     let (store, recovered, device) = {
@@ -303,6 +317,7 @@ async fn start_host(
         store,
         recovered,
         peer_key: cluster_key.mds_peer_key(),
+        encryption: encryption.clone(),
         resolver: peers.clone(),
         timing: Timing::default(),
         read_policy: options.read_policy,

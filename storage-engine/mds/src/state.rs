@@ -53,6 +53,7 @@ mod volumes;
 
 use curve_types::ClusterId;
 use curve_wire::feature_level::Feature;
+use curve_wire::proto::EncryptionMode;
 
 pub use capacity::{Capacity, DeviceShare};
 pub use codec::DecodeError;
@@ -92,6 +93,8 @@ pub struct State {
     pub version: u64,
     /// Every server supports it. Never lowered.
     pub feature_level: u32,
+    /// Of data and Raft connections.
+    pub encryption: EncryptionMode,
     /// The parts of a large copy that an unfinished restore has logged.
     restore_parts: Vec<u8>,
     replies: ReplyCache,

@@ -157,6 +157,7 @@ impl TestMds {
             cluster_name: "demo".to_owned(),
             out_after,
             cluster_key: cluster_key.clone(),
+            encryption: Default::default(),
             state,
             state_bytes_max: u64::MAX,
             peers: Arc::new(Peers::new("mds-0", &[peer], &(&identity).into()).expect("peers")),
@@ -286,8 +287,13 @@ impl FakeChunkserver {
         assert_eq!(granted.peer_key[..], mds.chunkserver_key.0);
         let received = Arc::new(CommandLog::default());
         let service = Arc::new(RecordingService(received.clone()));
-        let server =
-            tokio::spawn(rpc::serve(listener.into(), device, mds.chunkserver_key.clone(), service));
+        let server = tokio::spawn(rpc::serve(
+            listener.into(),
+            device,
+            mds.chunkserver_key.clone(),
+            Default::default(),
+            service,
+        ));
         let (name, hosted, scrubs) = (name.to_owned(), BTreeMap::new(), BTreeMap::new());
         Self { name, device, received, address, client, hosted, scrubs, digest: 7, server }
     }

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use curve_types::{CopysetId, DeviceId, SessionId, VolumeId};
-use curve_wire::proto::{Build, IoRates, RecordsDisk, RecordsFill, ScrubReport};
+use curve_wire::proto::{Build, EncryptionReport, IoRates, RecordsDisk, RecordsFill, ScrubReport};
 
 use crate::slow_disk::CommitLatency;
 use crate::state::{Copyset, Device, Joining, Pool, Scheduler, State};
@@ -122,6 +122,7 @@ pub struct SoftState {
     /// The build that each server and client last reported.
     pub device_builds: BTreeMap<DeviceId, Build>,
     pub session_builds: BTreeMap<SessionId, Build>,
+    pub device_encryption: BTreeMap<DeviceId, EncryptionReport>,
     /// When a new device last registered.
     pub devices_changed: Moment,
     /// Snapshots that this leader is taking. Any other unready snapshot is abandoned.
@@ -230,6 +231,7 @@ impl SoftState {
     /// Drops entries of devices, sessions and copysets that no longer exist.
     pub fn retain_known(&mut self, state: &State) {
         self.devices.retain(|id, _| state.devices.contains_key(id));
+        self.device_encryption.retain(|id, _| state.devices.contains_key(id));
         let open: BTreeSet<SessionId> =
             state.volumes.values().flat_map(|volume| volume.sessions.keys().copied()).collect();
         self.sessions.retain(|id, _| open.contains(id));

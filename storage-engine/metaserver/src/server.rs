@@ -17,6 +17,7 @@ use curve_raft::{
 use curve_store::Store;
 use curve_types::{ByteSize, CopysetId, DeviceId, VolumeId};
 use curve_wire::auth::Key;
+use curve_wire::encryption::Encryption;
 use curve_wire::net::Listener;
 use curve_wire::proto::{DeviceFill, RecordsDisk, ScrubOrder, ScrubReport};
 use curve_wire::rpc;
@@ -41,6 +42,7 @@ const FAILURE_POLL: Duration = Duration::from_secs(1);
 pub struct MetaServer {
     device: DeviceId,
     peer_key: Key,
+    encryption: Encryption,
     store: Store,
     host: RaftHost,
     replicas: Replicas,
@@ -65,7 +67,7 @@ impl MetaServer {
         read_policy: ReadPolicy,
         gc_queue: mpsc::Sender<(VolumeId, u16)>,
     ) -> Result<Self, HostError> {
-        let OpenDevice { device, peer_key, feature_level, store, recovered } = opened;
+        let OpenDevice { device, peer_key, feature_level, encryption, store, recovered } = opened;
         let space = Arc::new(Space::of(dir.clone()));
         let disk = space.clone();
         let tables = in_thread(move || Tables::open(&dir, cache.0, disk)).await;
@@ -76,6 +78,7 @@ impl MetaServer {
             store: store.clone(),
             recovered,
             peer_key: peer_key.clone(),
+            encryption: encryption.clone(),
             resolver: addresses.clone(),
             timing,
             read_policy,
@@ -86,6 +89,7 @@ impl MetaServer {
             scrubber: Scrubber::new(host.clone(), replicas.clone()),
             device,
             peer_key,
+            encryption,
             store,
             host,
             replicas,
@@ -154,7 +158,13 @@ impl DiskServer for MetaServer {
         };
         tokio::join!(
             note_running,
-            rpc::serve(listener, self.device, self.peer_key.clone(), Arc::new(service)),
+            rpc::serve(
+                listener,
+                self.device,
+                self.peer_key.clone(),
+                self.encryption.clone(),
+                Arc::new(service)
+            ),
             gc::scan(&self.host, &self.replicas, &self.space, &self.feature_level, &self.gc_queue),
             gc::purge_deleted(&self.host, &self.replicas),
             self.scrubber.run(&self.space),

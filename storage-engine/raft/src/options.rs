@@ -9,6 +9,7 @@ use bytes::Bytes;
 use curve_store::{Group, LogPosition, RecoveredGroup, Store};
 use curve_types::{CopysetId, DeviceId};
 use curve_wire::auth::Key;
+use curve_wire::encryption::Encryption;
 
 use crate::StateMachine;
 
@@ -70,6 +71,7 @@ pub struct HostOptions {
     pub recovered: Vec<RecoveredGroup>,
     /// Shared key that authenticates peers.
     pub peer_key: Key,
+    pub encryption: Encryption,
     pub resolver: Arc<dyn Resolve>,
     pub timing: Timing,
     pub read_policy: ReadPolicy,

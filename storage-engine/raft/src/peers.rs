@@ -21,6 +21,8 @@ use crate::Resolve;
 use crate::metrics::{Label, Metrics};
 
 const DIAL_TIMEOUT: Duration = Duration::from_secs(1);
+/// When encryption is enabled, all connections of a busy server are dialled at once.
+const TLS_DIAL_TIMEOUT: Duration = Duration::from_secs(3);
 /// Reconnect back-off: doubles with each failure up to the maximum, with jitter.
 const BACKOFF_MIN: Duration = Duration::from_millis(100);
 const BACKOFF_MAX: Duration = Duration::from_secs(1);
@@ -50,8 +52,8 @@ impl Lane {
 pub enum DialError {
     #[error("no address is known for {0}")]
     NoAddress(DeviceId),
-    #[error("connecting to {address} timed out after {DIAL_TIMEOUT:?}")]
-    Timeout { address: String },
+    #[error("connecting to {address} timed out after {timeout:?}")]
+    Timeout { address: String, timeout: Duration },
     #[error("connect to the peer")]
     Rpc(#[from] RpcError),
 }
@@ -171,9 +173,10 @@ impl Peers {
     pub async fn dial(&self, device: DeviceId) -> Result<Connection, DialError> {
         let address = self.resolver.address(device).ok_or(DialError::NoAddress(device))?;
         let open = Connection::open(&address, &self.credentials, device);
-        match tokio::time::timeout(DIAL_TIMEOUT, open).await {
+        let timeout = if self.credentials.uses_tls() { TLS_DIAL_TIMEOUT } else { DIAL_TIMEOUT };
+        match tokio::time::timeout(timeout, open).await {
             Ok(result) => Ok(result?),
-            Err(_) => Err(DialError::Timeout { address }),
+            Err(_) => Err(DialError::Timeout { address, timeout }),
         }
     }
 }
@@ -191,12 +194,21 @@ async fn keep(
         match peers.dial(device).await {
             Ok(connection) => {
                 let (connection, since) = (Arc::new(connection), Instant::now());
+                // A retired connection serves until its successor is there, so no leader seems lost.
+                connection.hold(true);
                 state.send_modify(|s| {
-                    (s.connection, s.failures) = (Some(connection.clone()), 0);
+                    s.failures = 0;
+                    if let Some(retired) = s.connection.replace(connection.clone()) {
+                        retired.hold(false);
+                        // It stays open for the replies that are on their way.
+                        tokio::spawn(async move { retired.closed().await });
+                    }
                 });
                 let metrics = peers.metrics.clone();
                 drop(peers);
-                connection.closed().await;
+                if connection.retired().await {
+                    continue;
+                }
                 state.send_modify(|s| {
                     (s.connection, s.down_since) = (None, Instant::now());
                 });
@@ -210,7 +222,12 @@ async fn keep(
                 peers.metrics.connection_errors.get_or_create(&kind).inc();
                 let error = with_causes(&error);
                 tracing::debug!(%device, lane = lane.name(), error, "failed to connect to a peer");
-                state.send_modify(|s| s.failures = s.failures.saturating_add(1));
+                state.send_modify(|s| {
+                    s.failures = s.failures.saturating_add(1);
+                    if s.connection.take_if(|retired| retired.is_lost()).is_some() {
+                        s.down_since = Instant::now();
+                    }
+                });
             }
         }
         let delay = backoff.next_delay().mul_f64(rand::rng().random_range(0.5..1.0));

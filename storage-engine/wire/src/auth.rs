@@ -12,6 +12,10 @@
 //! the welcome up to its proof. Keys form a tree under the cluster key: peers use the peer key and
 //! a session uses HMAC(peer key, its claim). A chunkserver can thus derive every session key
 //! locally, and a session cannot claim more than it was granted.
+//!
+//! Inside TLS, each proof also covers the session's channel binding, so that it is worthless in any
+//! other session. A server that requires TLS answers a plain hello with a welcome that has the magic
+//! `CRVT` and is otherwise zero.
 
 use std::time::Duration;
 
@@ -21,15 +25,21 @@ use sha2::Sha256;
 use thiserror::Error;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
+use crate::encryption::Encryption;
+
 /// How long a connection may stay unauthenticated.
 pub const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 const HELLO_MAGIC: &[u8; 4] = b"CRVH";
 const WELCOME_MAGIC: &[u8; 4] = b"CRVW";
+const TLS_REQUIRED_MAGIC: &[u8; 4] = b"CRVT";
 const VERSION: u8 = 1;
 const CLAIM_LEN: usize = 65;
 const HELLO_LEN: usize = 4 + 1 + CLAIM_LEN + 32;
 const WELCOME_SIGNED_LEN: usize = 4 + 1 + 16 + 32;
 const WELCOME_LEN: usize = WELCOME_SIGNED_LEN + 32;
+
+/// The magic and the version.
+type Prefix = [u8; 5];
 
 /// A 32-byte secret, redacted in `Debug` output.
 #[derive(Clone, PartialEq, Eq)]
@@ -158,22 +168,33 @@ pub fn session_key(peer_key: &Key, principal: &Principal) -> Key {
     claim_key(peer_key, &principal.encode())
 }
 
-/// A caller's identity and key.
+/// A caller's identity and key, and whether it uses TLS.
 #[derive(Clone, Debug)]
 pub struct Credentials {
     pub principal: Principal,
     key: Key,
+    pub(crate) encryption: Encryption,
 }
 
 impl Credentials {
     /// Credentials for a process that knows the peer key.
     pub fn peer(principal: Principal, peer_key: &Key) -> Self {
-        Self { principal, key: claim_key(peer_key, &principal.encode()) }
+        Self::session(principal, claim_key(peer_key, &principal.encode()))
     }
 
     /// Credentials for a session, with the key that the MDS issued.
     pub fn session(principal: Principal, key: Key) -> Self {
-        Self { principal, key }
+        Self { principal, key, encryption: Encryption::default() }
+    }
+
+    /// Whether a new connection would use TLS.
+    pub fn uses_tls(&self) -> bool {
+        self.encryption.mode().is_on()
+    }
+
+    /// Makes connections follow the cluster's encryption mode.
+    pub fn with(self, encryption: Encryption) -> Self {
+        Self { encryption, ..self }
     }
 }
 
@@ -186,6 +207,10 @@ pub enum HandshakeError {
     Io(#[from] std::io::Error),
     #[error("the peer does not speak the Curve handshake, version {VERSION}")]
     Protocol,
+    #[error("TLS handshake")]
+    Tls(#[source] std::io::Error),
+    #[error("the cluster requires TLS, which needs Curve 0.3.0, but the connection is plain")]
+    TlsRequired,
     #[error("the peer claims an unknown kind of principal")]
     UnknownPrincipal,
     #[error("authentication of {claim} failed: wrong key")]
@@ -194,23 +219,13 @@ pub enum HandshakeError {
     WrongDevice { found: DeviceId, expected: DeviceId },
 }
 
-/// Client side of the handshake. Fails unless the server is device `expected`.
-pub async fn connect<S>(
+/// Client side of the handshake. Fails unless the server is device `expected`. `binding` is that of
+/// the TLS session, or empty. The caller limits the time.
+pub(crate) async fn connect<S>(
     stream: &mut S,
     credentials: &Credentials,
     expected: DeviceId,
-) -> Result<(), HandshakeError>
-where
-    S: AsyncRead + AsyncWrite + Unpin,
-{
-    let steps = connect_steps(stream, credentials, expected);
-    tokio::time::timeout(HANDSHAKE_TIMEOUT, steps).await.map_err(|_| HandshakeError::Timeout)?
-}
-
-async fn connect_steps<S>(
-    stream: &mut S,
-    credentials: &Credentials,
-    expected: DeviceId,
+    binding: &[u8],
 ) -> Result<(), HandshakeError>
 where
     S: AsyncRead + AsyncWrite + Unpin,
@@ -220,22 +235,25 @@ where
     hello[4] = VERSION;
     hello[5..5 + CLAIM_LEN].copy_from_slice(&credentials.principal.encode());
     hello[5 + CLAIM_LEN..].copy_from_slice(&rand::random::<[u8; 32]>());
-    stream.write_all(&hello).await?;
+    send(stream, &hello).await?;
 
     let mut welcome = [0; WELCOME_LEN];
     stream.read_exact(&mut welcome).await?;
+    if &welcome[..4] == TLS_REQUIRED_MAGIC {
+        return Err(HandshakeError::TlsRequired);
+    }
     if &welcome[..4] != WELCOME_MAGIC || welcome[4] != VERSION {
         return Err(HandshakeError::Protocol);
     }
     let (signed, proof) = welcome.split_at(WELCOME_SIGNED_LEN);
-    if !credentials.key.verify(&[b"server", &hello, signed], proof) {
+    if !credentials.key.verify(&[b"server", &hello, signed, binding], proof) {
         return Err(HandshakeError::BadProof { claim: "the server" });
     }
     let found = DeviceId::from_bytes(signed[5..21].try_into().expect("16 bytes"));
     if found != expected {
         return Err(HandshakeError::WrongDevice { found, expected });
     }
-    stream.write_all(&credentials.key.derive(&[b"client", &hello, signed]).0).await?;
+    send(stream, &credentials.key.derive(&[b"client", &hello, signed, binding]).0).await?;
     let mut accepted = [0; 1];
     stream.read_exact(&mut accepted).await?;
     if accepted != [1] {
@@ -244,34 +262,55 @@ where
     Ok(())
 }
 
-/// Server side of the handshake. Returns the authenticated caller.
-pub async fn accept<S>(
-    stream: &mut S,
-    device: DeviceId,
-    peer_key: &Key,
-) -> Result<Principal, HandshakeError>
-where
-    S: AsyncRead + AsyncWrite + Unpin,
-{
-    let steps = accept_steps(stream, device, peer_key);
-    tokio::time::timeout(HANDSHAKE_TIMEOUT, steps).await.map_err(|_| HandshakeError::Timeout)?
+/// Reads the start of a hello, or of a TLS handshake.
+pub(crate) async fn read_prefix(stream: &mut (impl AsyncRead + Unpin)) -> std::io::Result<Prefix> {
+    let mut prefix = Prefix::default();
+    stream.read_exact(&mut prefix).await?;
+    Ok(prefix)
 }
 
-async fn accept_steps<S>(
+/// Checks the prefix first, so that a foreign protocol is rejected after its first bytes.
+async fn read_hello(
+    stream: &mut (impl AsyncRead + Unpin),
+    prefix: Prefix,
+) -> Result<[u8; HELLO_LEN], HandshakeError> {
+    if &prefix[..4] != HELLO_MAGIC || prefix[4] != VERSION {
+        return Err(HandshakeError::Protocol);
+    }
+    let mut hello = [0; HELLO_LEN];
+    hello[..5].copy_from_slice(&prefix);
+    stream.read_exact(&mut hello[5..]).await?;
+    Ok(hello)
+}
+
+async fn send(stream: &mut (impl AsyncWrite + Unpin), bytes: &[u8]) -> std::io::Result<()> {
+    stream.write_all(bytes).await?;
+    stream.flush().await
+}
+
+/// Tells the caller of a plain connection to use TLS.
+pub(crate) async fn demand_tls<S>(stream: &mut S, prefix: Prefix) -> Result<(), HandshakeError>
+where
+    S: AsyncRead + AsyncWrite + Unpin,
+{
+    read_hello(stream, prefix).await?;
+    let mut welcome = [0; WELCOME_LEN];
+    welcome[..4].copy_from_slice(TLS_REQUIRED_MAGIC);
+    Ok(send(stream, &welcome).await?)
+}
+
+/// Server side of the handshake, after `read_prefix`. Returns the authenticated caller.
+pub(crate) async fn accept<S>(
     stream: &mut S,
+    prefix: Prefix,
     device: DeviceId,
     peer_key: &Key,
+    binding: &[u8],
 ) -> Result<Principal, HandshakeError>
 where
     S: AsyncRead + AsyncWrite + Unpin,
 {
-    let mut hello = [0; HELLO_LEN];
-    // Check the magic first, so that a foreign protocol is rejected after its first bytes.
-    stream.read_exact(&mut hello[..5]).await?;
-    if &hello[..4] != HELLO_MAGIC || hello[4] != VERSION {
-        return Err(HandshakeError::Protocol);
-    }
-    stream.read_exact(&mut hello[5..]).await?;
+    let hello = read_hello(stream, prefix).await?;
     let claim: [u8; CLAIM_LEN] = hello[5..5 + CLAIM_LEN].try_into().expect("claim length");
     let principal = Principal::decode(&claim).ok_or(HandshakeError::UnknownPrincipal)?;
     let key = claim_key(peer_key, &claim);
@@ -281,16 +320,16 @@ where
     welcome[4] = VERSION;
     welcome[5..21].copy_from_slice(&device.to_bytes());
     welcome[21..WELCOME_SIGNED_LEN].copy_from_slice(&rand::random::<[u8; 32]>());
-    let proof = key.derive(&[b"server", &hello, &welcome[..WELCOME_SIGNED_LEN]]);
+    let proof = key.derive(&[b"server", &hello, &welcome[..WELCOME_SIGNED_LEN], binding]);
     welcome[WELCOME_SIGNED_LEN..].copy_from_slice(&proof.0);
-    stream.write_all(&welcome).await?;
+    send(stream, &welcome).await?;
 
     let mut confirm = [0; 32];
     stream.read_exact(&mut confirm).await?;
-    if !key.verify(&[b"client", &hello, &welcome[..WELCOME_SIGNED_LEN]], &confirm) {
+    if !key.verify(&[b"client", &hello, &welcome[..WELCOME_SIGNED_LEN], binding], &confirm) {
         return Err(HandshakeError::BadProof { claim: "the caller" });
     }
-    stream.write_all(&[1]).await?;
+    send(stream, &[1]).await?;
     Ok(principal)
 }
 
@@ -306,12 +345,13 @@ mod tests {
     ) -> (Result<(), HandshakeError>, Result<Principal, HandshakeError>) {
         let (mut near, mut far) = tokio::io::duplex(1024);
         let client = async move {
-            let result = connect(&mut near, &credentials, expected).await;
+            let result = connect(&mut near, &credentials, expected, &[]).await;
             drop(near);
             result
         };
         let server = async move {
-            let result = accept(&mut far, device, key).await;
+            let prefix = read_prefix(&mut far).await?;
+            let result = accept(&mut far, prefix, device, key, &[]).await;
             drop(far);
             result
         };
@@ -372,7 +412,8 @@ mod tests {
     async fn a_stranger_is_refused_at_its_first_bytes() {
         let (mut near, mut far) = tokio::io::duplex(1024);
         near.write_all(b"GET / HTTP/1.1\r\n").await.expect("write");
-        let refused = accept(&mut far, DeviceId::random(), &Key::random()).await;
+        let prefix = read_prefix(&mut far).await.expect("read");
+        let refused = accept(&mut far, prefix, DeviceId::random(), &Key::random(), &[]).await;
         assert!(matches!(refused, Err(HandshakeError::Protocol)));
     }
 

@@ -72,6 +72,8 @@ pub enum Feature {
     MetadataCopies,
     /// Metaservers compute digests of their records, so scrubs cover metadata pools.
     MetadataScrub,
+    /// Data and Raft connections can use TLS. It also needs the support of every client.
+    DataEncryption,
 }
 
 impl Feature {
@@ -103,6 +105,7 @@ impl Feature {
             | Self::FileSnapshots
             | Self::MetadataCopies
             | Self::MetadataScrub
+            | Self::DataEncryption
             | Self::LifecycleCursor => 2,
         }
     }

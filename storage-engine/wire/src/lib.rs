@@ -1,14 +1,15 @@
 //! Protocols and authentication between Curve processes.
 //!
 //! Control plane: protobuf over tonic with mutual TLS (`proto`, `tls`, `pki`). Data plane: frames
-//! over TCP (`frame`, `chunk`) on connections authenticated by a key handshake (`auth`, `rpc`).
-//! Both run over `net`. `telemetry` serves metrics and sets up logs, the same for every process. No
-//! storage, no placement, no retry policy lives here.
+//! over TCP (`frame`, `chunk`) on connections authenticated by a key handshake (`auth`, `rpc`),
+//! optionally inside TLS (`encryption`). Both run over `net`. `telemetry` serves metrics and sets up
+//! logs, the same for every process. No storage, no placement, no retry policy lives here.
 
 pub mod auth;
 mod causes;
 pub mod chunk;
 pub mod descriptors;
+pub mod encryption;
 pub mod feature_level;
 pub mod file;
 pub mod fill;

@@ -1,5 +1,6 @@
-//! Mutual TLS for the control plane and the metrics port. Every handshake uses the process's
-//! current certificates, so they rotate without a restart. Open connections are not affected.
+//! Mutual TLS for the control plane, the metrics port and encrypted data connections. Every
+//! handshake uses the process's current certificates, so they rotate without a restart. Open
+//! connections are not affected.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -12,7 +13,7 @@ use parking_lot::Mutex;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use rustls::server::WebPkiClientVerifier;
-use rustls::{ClientConfig, RootCertStore, ServerConfig};
+use rustls::{ClientConfig, RootCertStore, ServerConfig, SupportedProtocolVersion};
 use thiserror::Error;
 use tokio_rustls::{TlsAcceptor, TlsConnector, client, server};
 use tonic::transport::{Channel, Endpoint, Uri};
@@ -48,6 +49,8 @@ pub fn install_crypto_provider() {
 pub enum Protocol {
     Grpc,
     Http1,
+    /// Frames of the data plane. No older release speaks it, so it requires TLS 1.3.
+    Data,
 }
 
 impl Protocol {
@@ -55,6 +58,15 @@ impl Protocol {
         match self {
             Self::Grpc => vec![b"h2".to_vec()],
             Self::Http1 => Vec::new(),
+            Self::Data => vec![b"curve/1".to_vec()],
+        }
+    }
+
+    fn versions(self) -> &'static [&'static SupportedProtocolVersion] {
+        const TLS13_ONLY: &[&SupportedProtocolVersion] = &[&rustls::version::TLS13];
+        match self {
+            Self::Grpc | Self::Http1 => rustls::DEFAULT_VERSIONS,
+            Self::Data => TLS13_ONLY,
         }
     }
 }
@@ -86,7 +98,7 @@ impl Certificates {
             return;
         }
         // The files are read one by one, so a certificate and its key can be of two generations.
-        match server_config(identity) {
+        match server_config(identity, Protocol::Grpc) {
             Ok(_) => current.clone_from(identity),
             Err(error) => {
                 let error = with_causes(&error);
@@ -108,7 +120,7 @@ impl Certificates {
 
     /// Fails if no handshake could succeed.
     pub fn check(&self) -> Result<(), TlsError> {
-        server_config(&self.current()).map(drop)
+        server_config(&self.current(), Protocol::Grpc).map(drop)
     }
 
     /// Requires a client certificate of a trusted CA.
@@ -117,8 +129,7 @@ impl Certificates {
         stream: Stream,
         protocol: Protocol,
     ) -> io::Result<server::TlsStream<Stream>> {
-        let mut config = server_config(&self.current()).map_err(io::Error::other)?;
-        config.alpn_protocols = protocol.alpn();
+        let config = server_config(&self.current(), protocol).map_err(io::Error::other)?;
         TlsAcceptor::from(Arc::new(config)).accept(stream).await
     }
 
@@ -129,9 +140,16 @@ impl Certificates {
         role: Role,
         protocol: Protocol,
     ) -> io::Result<client::TlsStream<Stream>> {
-        let stream = net::connect(address).await?;
-        let mut config = client_config(&self.current()).map_err(io::Error::other)?;
-        config.alpn_protocols = protocol.alpn();
+        self.connect_over(net::connect(address).await?, role, protocol).await
+    }
+
+    pub(crate) async fn connect_over(
+        &self,
+        stream: Stream,
+        role: Role,
+        protocol: Protocol,
+    ) -> io::Result<client::TlsStream<Stream>> {
+        let config = client_config(&self.current(), protocol).map_err(io::Error::other)?;
         let name = ServerName::try_from(role.server_name()).map_err(io::Error::other)?;
         TlsConnector::from(Arc::new(config)).connect(name, stream).await
     }
@@ -191,15 +209,21 @@ fn parse(identity: &Identity) -> Result<Parsed, TlsError> {
     Ok((roots, chain, key))
 }
 
-fn server_config(identity: &Identity) -> Result<ServerConfig, TlsError> {
+fn server_config(identity: &Identity, protocol: Protocol) -> Result<ServerConfig, TlsError> {
     let (roots, chain, key) = parse(identity)?;
     let verifier = WebPkiClientVerifier::builder(Arc::new(roots)).build()?;
-    Ok(ServerConfig::builder().with_client_cert_verifier(verifier).with_single_cert(chain, key)?)
+    let builder = ServerConfig::builder_with_protocol_versions(protocol.versions());
+    let mut config = builder.with_client_cert_verifier(verifier).with_single_cert(chain, key)?;
+    config.alpn_protocols = protocol.alpn();
+    Ok(config)
 }
 
-fn client_config(identity: &Identity) -> Result<ClientConfig, TlsError> {
+fn client_config(identity: &Identity, protocol: Protocol) -> Result<ClientConfig, TlsError> {
     let (roots, chain, key) = parse(identity)?;
-    Ok(ClientConfig::builder().with_root_certificates(roots).with_client_auth_cert(chain, key)?)
+    let builder = ClientConfig::builder_with_protocol_versions(protocol.versions());
+    let mut config = builder.with_root_certificates(roots).with_client_auth_cert(chain, key)?;
+    config.alpn_protocols = protocol.alpn();
+    Ok(config)
 }
 
 #[cfg(test)]

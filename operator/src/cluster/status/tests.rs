@@ -41,6 +41,7 @@ impl Harness {
             misfits: &[],
             unreachable: &Default::default(),
             scrub_refused: None,
+            encryption_pending: None,
             rollout: &self.rollout,
             operations: &[],
         };

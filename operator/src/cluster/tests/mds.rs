@@ -69,6 +69,19 @@ impl ClusterApi for Service {
         Ok(())
     }
 
+    async fn set_encryption(&self, _: &Target, enabled: bool) -> Result<(), ApiError> {
+        use curve_wire::proto::{EncryptionMode, EncryptionStatus};
+        let mut status = self.status.lock();
+        let status = status.as_mut().expect("the MDS is up");
+        if status.encryption.is_none() {
+            return Err(ApiError::Refused("encrypted connections need feature level 2".into()));
+        }
+        let mode = if enabled { EncryptionMode::Enabling } else { EncryptionMode::Disabled };
+        let waiting_for = if enabled { "client node1 runs 0.2.0" } else { "" }.to_owned();
+        status.encryption = Some(EncryptionStatus { mode: mode.into(), waiting_for });
+        Ok(())
+    }
+
     async fn set_duty(&self, _: &Target, servers: Vec<String>, duty: Duty) -> Result<(), ApiError> {
         let mut status = self.status.lock();
         let devices = status.iter_mut().flat_map(|status| &mut status.devices);

@@ -24,7 +24,14 @@ pub async fn start(args: &Args, disk: Arc<dyn Disk>) -> Result<Arc<BlockServer>>
     let (store, recovered) = in_thread(|| Store::open(disk, options)).await?;
     let device = store.superblock().device;
     let peer_key = Key::from_hex(&"07".repeat(32)).context("the key is malformed")?;
-    let opened = OpenDevice { device, peer_key, feature_level: 0, store, recovered };
+    let opened = OpenDevice {
+        device,
+        peer_key,
+        feature_level: 0,
+        encryption: Default::default(),
+        store,
+        recovered,
+    };
     let server = BlockServer::start(opened, Timing::default(), ReadPolicy::default()).await?;
     server.host().set_feature_level(SUPPORTED);
     server.on_feature_level(SUPPORTED);

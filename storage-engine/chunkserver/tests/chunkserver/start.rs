@@ -58,7 +58,14 @@ fn timing() -> Timing {
 async fn start(disk: Arc<FileDisk>) -> Result<BlockServer> {
     let (store, recovered) = in_thread(|| Store::open(disk, StoreOptions::default())).await?;
     let device = store.superblock().device;
-    let opened = OpenDevice { device, peer_key: Key::random(), feature_level: 0, store, recovered };
+    let opened = OpenDevice {
+        device,
+        peer_key: Key::random(),
+        feature_level: 0,
+        encryption: Default::default(),
+        store,
+        recovered,
+    };
     Ok(BlockServer::start(opened, timing(), ReadPolicy::default()).await?)
 }
 

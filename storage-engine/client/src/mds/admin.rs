@@ -9,8 +9,8 @@ use curve_wire::proto::{
     FenceNodeRequest, GetScrubsRequest, GetStatusRequest, HoldFeatureLevelRequest,
     ListCopysetsRequest, ListPoolsRequest, PauseSchedulersRequest, Pool, PoolStatus,
     RecoverCopysetsRequest, RestoreClusterFromFileRequest, RestoreClusterRequest,
-    RestoreClusterResponse, SaveClusterRequest, Scrubs, SetDutyRequest, SetScrubScheduleRequest,
-    StartScrubRequest, VolumeRef,
+    RestoreClusterResponse, SaveClusterRequest, Scrubs, SetDutyRequest, SetEncryptionRequest,
+    SetScrubScheduleRequest, StartScrubRequest, VolumeRef,
 };
 
 use super::leader::ANSWER_BYTES_MAX;
@@ -186,6 +186,16 @@ impl MdsClient {
         let request = SetScrubScheduleRequest { schedule, window_secs, request_id };
         self.call("set scrub schedule", request, |channel, request| async move {
             MdsAdminClient::new(channel).set_scrub_schedule(request).await
+        })
+        .await?;
+        Ok(())
+    }
+
+    /// Turns TLS for data and Raft connections on or off. The status shows the progress.
+    pub async fn set_encryption(&self, enabled: bool) -> Result<(), MdsError> {
+        let request = SetEncryptionRequest { enabled, request_id: request_id() };
+        self.call("set the encryption", request, |channel, request| async move {
+            MdsAdminClient::new(channel).set_encryption(request).await
         })
         .await?;
         Ok(())

@@ -7,6 +7,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use curve_types::{Backoff, CopysetId, DeviceId, PoolId, ShardId, ShardRange};
+use curve_wire::encryption::Encryption;
+use curve_wire::pki::Role;
 use curve_wire::proto::mds_topology_client::MdsTopologyClient;
 use curve_wire::proto::{CopysetInfo, Topology, WatchRequest};
 use tokio::sync::watch;
@@ -96,6 +98,8 @@ fn device_id(bytes: &Bytes) -> Option<DeviceId> {
 /// Follows the map until dropped.
 pub(crate) struct TopologyWatch {
     map: watch::Receiver<Arc<TopologyMap>>,
+    /// For connections to the devices, in the mode of the newest map.
+    pub encryption: Encryption,
     task: JoinHandle<()>,
 }
 
@@ -108,8 +112,9 @@ impl Drop for TopologyWatch {
 impl TopologyWatch {
     pub fn start(mds: MdsClient) -> Arc<Self> {
         let (sender, map) = watch::channel(Arc::new(TopologyMap::default()));
-        let task = tokio::spawn(follow(mds, sender));
-        Arc::new(Self { map, task })
+        let encryption = Encryption::new(mds.certificates().clone(), Role::Chunkserver);
+        let task = tokio::spawn(follow(mds, sender, encryption.clone()));
+        Arc::new(Self { map, encryption, task })
     }
 
     pub fn current(&self) -> Arc<TopologyMap> {
@@ -121,7 +126,7 @@ impl TopologyWatch {
     }
 }
 
-async fn follow(mds: MdsClient, sender: watch::Sender<Arc<TopologyMap>>) {
+async fn follow(mds: MdsClient, sender: watch::Sender<Arc<TopologyMap>>, encryption: Encryption) {
     let mut backoff = Backoff::new(PAUSE_FIRST, PAUSE_MAX);
     loop {
         for channel in mds.channels() {
@@ -131,7 +136,7 @@ async fn follow(mds: MdsClient, sender: watch::Sender<Arc<TopologyMap>>) {
             let mut stream = answer.into_inner();
             while let Ok(Some(topology)) = stream.message().await {
                 backoff.reset();
-                accept(&sender, topology);
+                accept(&sender, &encryption, topology);
             }
             tracing::debug!("MDS topology stream ended; reconnecting");
         }
@@ -141,12 +146,14 @@ async fn follow(mds: MdsClient, sender: watch::Sender<Arc<TopologyMap>>) {
 
 /// Publishes a map unless it is stale. An older version comes from a deposed leader, and a map
 /// without devices from an MDS group that has lost its state.
-fn accept(sender: &watch::Sender<Arc<TopologyMap>>, topology: Topology) {
+fn accept(sender: &watch::Sender<Arc<TopologyMap>>, encryption: &Encryption, topology: Topology) {
+    let mode = topology.encryption;
     let map = TopologyMap::of(topology);
     sender.send_if_modified(|current| {
         let lost = map.addresses.is_empty() && !current.addresses.is_empty();
         let newer = map.version >= current.version && !lost;
         if newer {
+            encryption.set_mode(mode);
             *current = Arc::new(map);
         }
         newer

@@ -9,6 +9,7 @@ use curve_wire::auth::Credentials;
 use curve_wire::rpc::Connection;
 use curve_wire::with_causes;
 use parking_lot::Mutex;
+use tokio::sync::OwnedMutexGuard;
 use tokio::time::Instant;
 
 pub(super) struct Connections {
@@ -16,15 +17,13 @@ pub(super) struct Connections {
     slots: Mutex<HashMap<DeviceId, Arc<Slot>>>,
 }
 
-type Slot = tokio::sync::Mutex<State>;
-
 #[derive(Default)]
-struct State {
-    open: Option<Arc<Connection>>,
-    /// The last connection failure. It is returned to callers that queued during the attempt, and
-    /// after a timeout also to those within `TIMEOUT_BACKOFF`. An unresponsive device thus costs
+struct Slot {
+    open: Mutex<Option<Arc<Connection>>>,
+    /// Locked during a dial. The last failure is returned to callers that queued during the attempt,
+    /// and after a timeout also to those within `TIMEOUT_BACKOFF`. An unresponsive device thus costs
     /// one timeout, not one per request.
-    failed: Option<Failure>,
+    failed: Arc<tokio::sync::Mutex<Option<Failure>>>,
 }
 
 struct Failure {
@@ -39,36 +38,41 @@ const CONNECT_WAIT: Duration = Duration::from_millis(250);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 const TIMEOUT_BACKOFF: Duration = Duration::from_secs(2);
 
-impl State {
+impl Slot {
     async fn connect(
-        &mut self,
-        credentials: &Credentials,
-        device: DeviceId,
-        address: String,
+        self: Arc<Self>,
+        mut failed: OwnedMutexGuard<Option<Failure>>,
+        credentials: Credentials,
+        (device, address): (DeviceId, String),
         asked: Instant,
     ) -> Result<Arc<Connection>, String> {
-        if let Some(open) = self.open.as_ref().filter(|open| !open.is_closed()) {
+        self.open.lock().take_if(|open| open.is_lost());
+        let open = self.open.lock().clone();
+        if let Some(open) = open.as_ref().filter(|open| !open.is_closed()) {
             return Ok(open.clone());
         }
-        self.open = None;
-        let known = self.failed.as_ref().filter(|failed| failed.address == address);
+        let known = failed.as_ref().filter(|failed| failed.address == address);
         if let Some(failed) = known.filter(|failed| failed.until >= asked) {
             return Err(failed.why.clone());
         }
-        let dial = Connection::open(&address, credentials, device);
+        let dial = Connection::open(&address, &credentials, device);
         let (until, why) =
             match tokio::time::timeout(CONNECT_TIMEOUT + curve_wire::net::setup_time(), dial).await
             {
                 Ok(Ok(connection)) => {
-                    self.failed = None;
-                    return Ok(self.open.insert(Arc::new(connection)).clone());
+                    *failed = None;
+                    return Ok(self.open.lock().insert(Arc::new(connection)).clone());
+                }
+                // Requests do not back off while the retired connection serves them.
+                Ok(Err(error)) if open.is_some() => {
+                    (Instant::now() + TIMEOUT_BACKOFF, with_causes(&error))
                 }
                 Ok(Err(error)) => (Instant::now(), with_causes(&error)),
                 Err(_) => {
                     (Instant::now() + TIMEOUT_BACKOFF, format!("connection to {address} timed out"))
                 }
             };
-        self.failed = Some(Failure { address, until, why: why.clone() });
+        *failed = Some(Failure { address, until, why: why.clone() });
         Err(why)
     }
 }
@@ -87,15 +91,23 @@ impl Connections {
     /// message.
     pub async fn get(&self, device: DeviceId, address: &str) -> Result<Arc<Connection>, String> {
         let (asked, slot) = (Instant::now(), self.slot(device));
-        let open = slot.try_lock().ok().and_then(|state| state.open.clone());
-        if let Some(open) = open.filter(|open| !open.is_closed()) {
-            return Ok(open);
+        let open = slot.open.lock().clone();
+        let dial = |failed| {
+            let (credentials, to) = (self.credentials.clone(), (device, address.to_owned()));
+            tokio::spawn(slot.clone().connect(failed, credentials, to, asked))
+        };
+        match open {
+            Some(open) if !open.is_closed() => return Ok(open),
+            // The encryption mode has changed. No request waits for the successor.
+            Some(retired) if !retired.is_lost() => {
+                drop(slot.failed.clone().try_lock_owned().map(dial));
+                return Ok(retired);
+            }
+            _ => {}
         }
         let connected = async {
-            let mut state = slot.lock_owned().await;
-            let (credentials, address) = (self.credentials.clone(), address.to_owned());
-            let dial = async move { state.connect(&credentials, device, address, asked).await };
-            tokio::spawn(dial).await.unwrap_or_else(|error| Err(error.to_string()))
+            let failed = slot.failed.clone().lock_owned().await;
+            dial(failed).await.unwrap_or_else(|error| Err(error.to_string()))
         };
         // Boxed: connecting is rare, and this future would enlarge that of every request.
         let waited = Box::pin(tokio::time::timeout(CONNECT_WAIT, connected)).await;

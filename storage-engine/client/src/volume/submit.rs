@@ -101,7 +101,7 @@ impl Submitter {
         credentials: Credentials,
         retries: Counter,
     ) -> Self {
-        let connections = Connections::new(credentials);
+        let connections = Connections::new(credentials.with(topology.encryption.clone()));
         Self {
             pool,
             topology,

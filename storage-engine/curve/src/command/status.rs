@@ -9,8 +9,8 @@ use curve_wire::proto::{self, Duty};
 use serde_json::{Value, json};
 
 use crate::command::disk::duty_name;
-use crate::command::feature_level;
 use crate::command::pool::pool_json;
+use crate::command::{encryption, feature_level};
 use crate::connection::ClusterArgs;
 use crate::lifetime;
 use crate::output::{self, OutputArgs, rates_json};
@@ -72,6 +72,7 @@ fn status_text(status: &proto::ClusterStatus) -> String {
     }
     lines.extend(status.devices.iter().filter_map(records_line));
     lines.push(clients_line(status));
+    lines.extend(status.encryption.as_ref().map(encryption::summary));
     lines.extend(status.features.as_ref().map(feature_level::summary));
     lines.join("\n") + "\n"
 }
@@ -165,6 +166,7 @@ pub fn status_json(status: &proto::ClusterStatus) -> Value {
         "moves": status.moves.map(backlog),
         "rates": rates_json(&status.rates.unwrap_or_default()),
         "paused_schedulers": status.paused_schedulers,
+        "encryption": status.encryption.as_ref().map(encryption::to_json),
         "features": status.features.as_ref().map(feature_level::to_json),
     })
 }

@@ -29,6 +29,7 @@ pub fn heartbeat_response(
         devices: (state.devices.map_version() > known_topology).then(|| device_map(state)),
         scrubs: scrub_orders(view, device),
         feature_level: state.feature_level,
+        encryption: state.encryption.into(),
         ..Default::default()
     };
     // A copyset's leader knows only its own device's usage, so tell it about full followers.

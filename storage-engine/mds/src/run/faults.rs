@@ -111,6 +111,7 @@ async fn run_mds(disk: Arc<FaultyDisk>, state: &SharedState, count: usize) -> Op
         store: store.clone(),
         recovered,
         peer_key: Key::random(),
+        encryption: Default::default(),
         resolver: Arc::new(NoPeers),
         timing,
         read_policy: ReadPolicy::Lease,

@@ -2,17 +2,18 @@
 
 use bytes::Bytes;
 use curve_types::{CopysetId, DeviceId, PoolId};
+use curve_wire::feature_level::Feature;
 use curve_wire::pki::Role;
 use curve_wire::proto::mds_admin_server::MdsAdmin;
 use curve_wire::proto::{
-    ClusterStatus, CreatePoolRequest, DeletePoolRequest, DeletePoolResponse, FenceNodeRequest,
-    FenceNodeResponse, GetScrubsRequest, GetStatusRequest, HoldFeatureLevelRequest,
-    HoldFeatureLevelResponse, ListCopysetsRequest, ListCopysetsResponse, ListPoolsRequest,
-    ListPoolsResponse, PauseSchedulersRequest, PauseSchedulersResponse, Pool,
+    ClusterStatus, CreatePoolRequest, DeletePoolRequest, DeletePoolResponse, EncryptionMode,
+    FenceNodeRequest, FenceNodeResponse, GetScrubsRequest, GetStatusRequest,
+    HoldFeatureLevelRequest, HoldFeatureLevelResponse, ListCopysetsRequest, ListCopysetsResponse,
+    ListPoolsRequest, ListPoolsResponse, PauseSchedulersRequest, PauseSchedulersResponse, Pool,
     RecoverCopysetsRequest, RecoverCopysetsResponse, RestoreClusterFromFileRequest,
     RestoreClusterRequest, RestoreClusterResponse, SaveClusterRequest, SaveClusterResponse, Scrubs,
-    SetDutyRequest, SetDutyResponse, SetScrubScheduleRequest, SetScrubScheduleResponse,
-    StartScrubRequest, StartScrubResponse,
+    SetDutyRequest, SetDutyResponse, SetEncryptionRequest, SetEncryptionResponse,
+    SetScrubScheduleRequest, SetScrubScheduleResponse, StartScrubRequest, StartScrubResponse,
 };
 use tonic::{Request, Response, Status};
 
@@ -146,6 +147,22 @@ impl MdsAdmin for Service {
         let set = log::SetScrubSchedule { schedule, window_secs };
         self.0.mutate(&request_id, Kind::SetScrubSchedule(set)).await?;
         Ok(Response::new(SetScrubScheduleResponse {}))
+    }
+
+    async fn set_encryption(
+        &self,
+        request: Request<SetEncryptionRequest>,
+    ) -> Result<Response<SetEncryptionResponse>, Status> {
+        let caller = Caller::require(&request, &WRITERS)?;
+        self.0.confirm_leadership().await?;
+        let SetEncryptionRequest { enabled, request_id } = request.into_inner();
+        if enabled != self.0.state.read().encryption.is_on() {
+            self.require_level_of(Feature::DataEncryption, "encrypted connections").await?;
+            let mode = if enabled { EncryptionMode::Enabling } else { EncryptionMode::Disabled };
+            self.0.mutate(&request_id, Kind::SetEncryption(mode.into())).await?;
+            tracing::warn!(%caller, mode = mode.name(), "changed the encryption of connections");
+        }
+        Ok(Response::new(SetEncryptionResponse {}))
     }
 
     async fn list_copysets(

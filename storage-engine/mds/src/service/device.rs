@@ -90,6 +90,7 @@ impl MdsDevice for Service {
             peer_key: bytes::Bytes::copy_from_slice(&self.0.chunkserver_key.0),
             discarded,
             feature_level: self.0.state.read().feature_level,
+            encryption: self.0.state.read().encryption.into(),
         }))
     }
 
@@ -132,6 +133,7 @@ impl MdsDevice for Service {
             self.0.command(Kind::ObserveDevice(info_to_wire(id, reported))).await?;
         }
         self.0.soft_state().device_builds.insert(id, build);
+        self.0.soft_state().device_encryption.insert(id, beat.encryption.unwrap_or_default());
         self.0.peers.discovery.record(id, &beat.listen_metrics);
         self.record_heartbeat(id, heartbeat);
         let term = self.0.state.read().term_of_cluster(term);

@@ -315,6 +315,7 @@ impl Service {
         build: &Build,
     ) -> Result<(), Status> {
         let state = self.0.state.read();
+        crate::encryption::admit(&state, client, build)?;
         state.volumes.get(&id).map_or(Ok(()), |volume| clients::admit(volume, client, build))
     }
 

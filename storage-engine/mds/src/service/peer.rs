@@ -50,6 +50,7 @@ impl MdsPeer for PeerService {
             voters: ids_to_wire(&voters),
             build: Some(Build::own()),
             feature_level_hold: self.node.get().and_then(|node| node.hold.level()),
+            encryption: self.node.get().map(|node| node.encryption.report()),
             metrics_listeners: self
                 .node
                 .get()

@@ -113,7 +113,12 @@ impl Service {
                 caller.require_name("node of the session", host_of(&open.node))?;
             }
             // The file system may have been upgraded while this client was silent.
-            clients::admit(volume, &open.node, &build).map_err(|refusal| {
+            let mut admitted = clients::admit(volume, &open.node, &build);
+            // Until TLS is required, an old client holds the switch up and keeps its session.
+            if state.encryption == proto::EncryptionMode::Required {
+                admitted = admitted.and(crate::encryption::admit(&state, &open.node, &build));
+            }
+            admitted.map_err(|refusal| {
                 Status::not_found(format!("session {session} is fenced: {}", refusal.message()))
             })?;
             let rates = tenant_rates::of(&state, &self.0.soft_state(), self.0.now(), volume);

@@ -2,6 +2,7 @@
 
 use curve_types::ClusterId;
 use curve_wire::feature_level::Feature;
+use curve_wire::proto::EncryptionMode;
 
 use super::refusal::{Applied, device_id, done, malformed, validate_name, volume_id};
 use super::{Cluster, Reason, Refusal, State};
@@ -106,11 +107,27 @@ impl State {
             Kind::EndScrub(end) => self.scrubs.end(end, now_unix_ms),
             Kind::BeginSplit(id) => self.begin_split(id),
             Kind::FinishSplit(finish) => self.copysets.finish_split(finish),
+            Kind::SetEncryption(mode) => self.set_encryption(mode),
             Kind::RaiseFeatureLevel(level) => {
                 self.feature_level = self.feature_level.max(level);
                 done()
             }
         }
+    }
+
+    /// `Required` is reached only through `Enabling`, and left only for `Disabled`.
+    fn set_encryption(&mut self, mode: i32) -> Applied {
+        match (self.encryption, mode.try_into().map_err(|_| malformed("encryption mode"))?) {
+            (EncryptionMode::Required, EncryptionMode::Enabling) => {}
+            (EncryptionMode::Disabled, EncryptionMode::Required) => {
+                return Err(Refusal::new(
+                    Reason::Precondition,
+                    "encryption was disabled meanwhile",
+                ));
+            }
+            (_, mode) => self.encryption = mode,
+        }
+        done()
     }
 
     fn form_cluster(&mut self, form: log::FormCluster) -> Applied {
@@ -214,5 +231,6 @@ fn kind_tag(kind: &Kind) -> u32 {
         Kind::ChargeDirectory(_) => 70,
         Kind::AddBucket(_) => 71,
         Kind::ChangePolicy(_) => 72,
+        Kind::SetEncryption(_) => 170,
     }
 }

@@ -95,6 +95,7 @@ impl State {
                 FORMAT_WITHOUT_LEVEL
             },
             feature_level: self.feature_level,
+            encryption: self.encryption.into(),
             cluster_id: self.cluster.as_ref().map(|c| c.id.to_wire()).unwrap_or_default(),
             cluster_name: self.cluster.as_ref().map(|c| c.name.clone()).unwrap_or_default(),
             members: self.members.iter().map(store_member).collect(),
@@ -153,6 +154,7 @@ impl State {
             ),
             version: stored.version,
             feature_level: stored.feature_level,
+            encryption: stored.encryption.try_into().map_err(|_| field("encryption mode"))?,
             restore_parts: stored.restore_parts.into(),
             replies: load_replies(stored.answered)?,
         };

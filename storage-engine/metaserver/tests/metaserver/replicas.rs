@@ -105,6 +105,7 @@ impl Rig {
             device: node.device,
             peer_key: self.peer_key.clone(),
             feature_level: 0,
+            encryption: Default::default(),
             store,
             recovered,
         };

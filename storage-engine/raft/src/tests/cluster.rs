@@ -329,6 +329,7 @@ impl Cluster {
             store: store.clone(),
             recovered,
             peer_key: self.key.clone(),
+            encryption: Default::default(),
             resolver: Arc::new(Routes {
                 proxies: node.proxies.clone(),
                 addresses: self.addresses.clone(),
@@ -341,7 +342,13 @@ impl Cluster {
         let address = listener.local_addr().expect("address").to_string();
         self.addresses.0.lock().insert(node.device, address);
         let frames = Arc::new(Frames(host.clone()));
-        let server = tokio::spawn(serve(listener.into(), node.device, self.key.clone(), frames));
+        let server = tokio::spawn(serve(
+            listener.into(),
+            node.device,
+            self.key.clone(),
+            Default::default(),
+            frames,
+        ));
         node.running = Some(Running { host, store, server });
     }
 

@@ -5,13 +5,16 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use curve_types::{DeviceId, Payload};
+use tokio::io::AsyncReadExt;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 
 use super::IN_FLIGHT_MAX;
 use super::transport::{FrameReader, Outgoing, WRITE_QUEUE, write_frames};
-use crate::auth::{self, Key, Principal};
+use crate::auth::{self, HandshakeError, Key, Principal};
+use crate::encryption::{Encryption, TLS_FIRST_BYTE};
 use crate::frame::{Direction, Frame};
 use crate::net::{Listener, Stream};
+use crate::proto::EncryptionMode;
 use crate::with_causes;
 
 /// Most connections in the handshake at once. Further ones wait in the listen backlog, so that
@@ -62,6 +65,7 @@ pub async fn serve<S: Service>(
     listener: Listener,
     device: DeviceId,
     peer_key: Key,
+    encryption: Encryption,
     service: Arc<S>,
 ) {
     let handshakes = Arc::new(Semaphore::new(HANDSHAKES_MAX));
@@ -71,18 +75,70 @@ pub async fn serve<S: Service>(
         let permit = handshakes.clone().acquire_owned().await.expect("never closed");
         let (stream, address) = listener.accept().await;
         let (peer_key, service) = (peer_key.clone(), service.clone());
+        let encryption = encryption.clone();
         connections.spawn(async move {
-            let mut stream = stream;
-            let shaken = auth::accept(&mut stream, device, &peer_key).await;
+            let steps = Box::pin(handshake(stream, device, &peer_key, &encryption));
+            let shaken = tokio::time::timeout(auth::HANDSHAKE_TIMEOUT, steps).await;
             drop(permit);
-            match shaken {
-                Ok(principal) => serve_connection(stream, address, principal, service).await,
+            match shaken.unwrap_or(Err(HandshakeError::Timeout)) {
+                Ok(Accepted { stream, principal, is_tls }) => {
+                    let served = serve_connection(stream, address, principal, service);
+                    if is_tls {
+                        served.await
+                    } else {
+                        until_tls_is_required(served, &encryption).await
+                    }
+                }
                 Err(error) => {
                     let error = with_causes(&error);
                     tracing::warn!(%address, %error, "data-plane handshake failed");
                 }
             }
         });
+    }
+}
+
+struct Accepted {
+    stream: Stream,
+    principal: Principal,
+    is_tls: bool,
+}
+
+async fn handshake(
+    mut stream: Stream,
+    device: DeviceId,
+    peer_key: &Key,
+    encryption: &Encryption,
+) -> Result<Accepted, HandshakeError> {
+    let prefix = auth::read_prefix(&mut stream).await?;
+    if prefix[0] == TLS_FIRST_BYTE {
+        let (read, write) = stream.into_split();
+        let whole = Stream::new(Box::new(std::io::Cursor::new(prefix).chain(read)), write);
+        let (mut stream, binding) = encryption.accept(whole).await.map_err(HandshakeError::Tls)?;
+        let prefix = auth::read_prefix(&mut stream).await?;
+        let principal = auth::accept(&mut stream, prefix, device, peer_key, &binding).await?;
+        return Ok(Accepted { stream, principal, is_tls: true });
+    }
+    if encryption.mode() == EncryptionMode::Required {
+        auth::demand_tls(&mut stream, prefix).await?;
+        return Err(HandshakeError::TlsRequired);
+    }
+    let principal = auth::accept(&mut stream, prefix, device, peer_key, &[]).await?;
+    Ok(Accepted { stream, principal, is_tls: false })
+}
+
+/// Serves a plain connection. It has a task of its own, so that no request pays for this wait.
+async fn until_tls_is_required(
+    served: impl Future<Output = ()> + Send + 'static,
+    encryption: &Encryption,
+) {
+    let _counted = encryption.count_plain();
+    let mut task = tokio::task::JoinSet::new();
+    task.spawn(served);
+    tokio::select! {
+        biased;
+        () = encryption.wait_for(|mode| mode == EncryptionMode::Required) => {}
+        _ = task.join_next() => {}
     }
 }
 
@@ -95,7 +151,9 @@ async fn serve_connection<S: Service>(
     let (read_half, write_half) = stream.into_split();
     let (queue, queued) = mpsc::channel(WRITE_QUEUE);
     let permits = Arc::new(Semaphore::new(IN_FLIGHT_MAX));
-    let writer = tokio::spawn(write_frames(write_half, queued, permits.clone()));
+    // The writer ends with this future, also if that is dropped.
+    let mut writer = tokio::task::JoinSet::new();
+    writer.spawn(write_frames(write_half, queued, permits.clone()));
     let mut frames = FrameReader::new(read_half);
     loop {
         let frame = match frames.next().await {
@@ -120,5 +178,4 @@ async fn serve_connection<S: Service>(
         };
         service.on_request(Request { principal, frame }, replier);
     }
-    writer.abort();
 }

@@ -82,7 +82,8 @@ pub(super) async fn write_frames<W>(
             }
             next = if gather.len() < GATHER_BYTES { queue.try_recv().ok() } else { None };
         }
-        if write_all(&mut socket, &mut gather).await.is_err() {
+        // TLS keeps what the socket did not take at once. For TCP, a flush does nothing.
+        if write_all(&mut socket, &mut gather).await.is_err() || socket.flush().await.is_err() {
             return;
         }
     }

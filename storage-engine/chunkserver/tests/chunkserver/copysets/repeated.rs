@@ -70,7 +70,13 @@ async fn an_overlapping_write_waits_until_a_duplicate_cannot_apply() -> Result<(
     let (peer_key, device, script) = (Key::random(), DeviceId::random(), Arc::<Script>::default());
     let listener = TcpListener::bind("127.0.0.1:0").await?;
     let address = listener.local_addr()?.to_string();
-    tokio::spawn(serve(listener.into(), device, peer_key.clone(), script.clone()));
+    tokio::spawn(serve(
+        listener.into(),
+        device,
+        peer_key.clone(),
+        Default::default(),
+        script.clone(),
+    ));
     let authority = Authority::generate("test")?;
     let mds = Arc::new(FakeMds::new(topology(vec![(device, address)])));
     mds.set_size(SIZE);

@@ -108,7 +108,14 @@ impl Rig {
         let node = &mut self.nodes[number];
         let (store, recovered) = Store::open(node.disk.clone(), StoreOptions::default())?;
         let (device, peer_key) = (node.device, self.peer_key.clone());
-        let opened = OpenDevice { device, peer_key, feature_level: 0, store, recovered };
+        let opened = OpenDevice {
+            device,
+            peer_key,
+            feature_level: 0,
+            encryption: Default::default(),
+            store,
+            recovered,
+        };
         let server = Arc::new(BlockServer::start(opened, timing(), ReadPolicy::Lease).await?);
         server.addresses().replace(1, addresses);
         let serving = {
@@ -418,5 +425,6 @@ pub fn topology(servers: Vec<(DeviceId, String)>) -> proto::Topology {
         cluster_id: Bytes::new(),
         devices: Some(proto::DeviceMap { version: 1, devices }),
         copysets: copysets.collect(),
+        ..Default::default()
     }
 }

@@ -1,0 +1,192 @@
+//! What a capture of a playground's network shows, while encryption is switched under load.
+
+use std::collections::BTreeSet;
+use std::io::BufRead;
+use std::os::fd::{AsRawFd, OwnedFd};
+use std::path::Path;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, ensure};
+use curve_client::{BlockDevice, Volume};
+use curve_e2e::load::{Load, attach, open, verify};
+use curve_e2e::mount::Mount;
+use curve_e2e::playground::{Directory, Playground, run};
+use curve_wire::proto::mds_volume_client::MdsVolumeClient;
+use curve_wire::proto::{
+    AttachRequest, Build, DetachRequest, RenewSessionRequest, Session, VolumeRef, volume_ref,
+};
+use curve_wire::tls::endpoint;
+use nix::sched::{CloneFlags, unshare};
+use nix::sys::socket::{self, AddressFamily, MsgFlags, SockFlag, SockProtocol, SockType, sockopt};
+use tokio::task::block_in_place;
+use tonic::transport::Channel;
+use tonic::{Code, Response, Status};
+
+const LIMIT: Duration = Duration::from_secs(60);
+const POLL: Duration = Duration::from_millis(100);
+/// One marker for each kind of traffic. A volume's name travels between the MDS.
+const MARKERS: [&str; 4] = ["marker-block", "marker-content", "marker-name", "marker-volume"];
+
+/// Keeps every packet of this test's own network namespace.
+struct Capture(OwnedFd);
+
+impl Capture {
+    fn start() -> Result<Self> {
+        let (family, flags) =
+            (AddressFamily::Packet, SockFlag::SOCK_NONBLOCK | SockFlag::SOCK_CLOEXEC);
+        let socket = socket::socket(family, SockType::Raw, flags, SockProtocol::EthAll)?;
+        socket::setsockopt(&socket, sockopt::RcvBufForce, &(256 << 20))?;
+        Ok(Self(socket))
+    }
+
+    fn markers(self) -> Result<BTreeSet<&'static str>> {
+        // The search is slower than the traffic, so it starts after the capture has ended.
+        let (mut captured, mut packet) = (Vec::new(), vec![0; 1 << 17]);
+        while let Ok(len) = socket::recv(self.0.as_raw_fd(), &mut packet, MsgFlags::empty()) {
+            captured.extend_from_slice(&packet[..len]);
+        }
+        drop(self);
+        ensure!(captured.len() > 3 * 128 * 1024, "only {} bytes were captured", captured.len());
+        let (mut found, mut rest) = (BTreeSet::new(), &captured[..]);
+        while rest.skip_until(b'm')? > 0 {
+            if rest.starts_with(b"arker-") {
+                found.extend(MARKERS.iter().find(|it| rest.starts_with(&it.as_bytes()[1..])));
+            }
+        }
+        Ok(found)
+    }
+}
+
+/// Sends all markers on their way, and returns those that were seen on the network.
+async fn visible_markers(
+    playground: &Playground,
+    volume: &Volume,
+    mount: &Path,
+    round: u32,
+) -> Result<BTreeSet<&'static str>> {
+    let filled = |marker: &str| marker.bytes().cycle().take(128 << 10).collect::<Vec<_>>();
+    let capture = Capture::start()?;
+    volume.write(0, filled(MARKERS[0]).into()).await?;
+    ensure!(volume.read(0, 128 << 10).await? == filled(MARKERS[0]));
+    block_in_place(|| {
+        let path = mount.join(format!("{}-{round}", MARKERS[2]));
+        std::fs::write(&path, filled(MARKERS[1]))?;
+        std::fs::File::open(&path)?.sync_all()?;
+        playground.curve(&[
+            "volume",
+            "create",
+            &format!("{}-{round}", MARKERS[3]),
+            "--size",
+            "4Mi",
+        ])?;
+        capture.markers()
+    })
+}
+
+/// Sends a request to each MDS in turn, until the leader has answered.
+async fn ask<T>(
+    members: &[Channel],
+    send: impl AsyncFn(MdsVolumeClient<Channel>) -> Result<Response<T>, Status>,
+) -> Result<T> {
+    for channel in members.iter().cycle().take(600) {
+        match send(MdsVolumeClient::new(channel.clone())).await {
+            Err(status) if status.code() == Code::Unavailable => tokio::time::sleep(POLL).await,
+            reply => return Ok(reply?.into_inner()),
+        }
+    }
+    anyhow::bail!("no MDS leads")
+}
+
+/// A client of version 0.2.0 holds the switch up until it detaches, and cannot attach again.
+async fn enable_despite_an_old_client(playground: &Playground) -> Result<()> {
+    let config = curve_client::ClientConfig::load(&playground.config())?;
+    let certificates = config.certificates()?;
+    let channel = |address: &String| Ok(certificates.mds_channel(&endpoint(address)?));
+    let members = &config.mds.iter().map(channel).collect::<Result<Vec<_>>>()?;
+    let build = || Some(Build { version: "0.2.0".into(), feature_level: 1 });
+    let attach = async |id: u8| {
+        let volume = Some(VolumeRef { by: Some(volume_ref::By::Name("marker-volume-0".into())) });
+        let (node, request_id) = ("old".into(), vec![id; 16].into());
+        let request =
+            AttachRequest { volume, node, request_id, build: build(), ..Default::default() };
+        ask(members, async |mut mds| mds.attach(request.clone()).await).await
+    };
+    let Session { id: session, volume_id, cluster_id, .. } = attach(1).await?;
+    let detach =
+        DetachRequest { session, volume_id: volume_id.clone(), request_id: vec![2; 16].into() };
+    let renew = RenewSessionRequest { session, volume_id, cluster_id, rates: None, build: build() };
+    let (began, mut said) = (Instant::now(), String::new());
+    while said != "encryption enabling: client old runs 0.2.0\n" {
+        ensure!(began.elapsed() < LIMIT && !said.contains("required"), "{said}");
+        ask(members, async |mut mds| mds.renew_session(renew.clone()).await).await?;
+        tokio::time::sleep(5 * POLL).await;
+        said = block_in_place(|| playground.curve(&["encryption", "enable"]))?;
+    }
+    ask(members, async |mut mds| mds.detach(detach.clone()).await).await?;
+    let refused = attach(3).await.err().context("an old client attached")?.to_string();
+    ensure!(refused.contains("cannot encrypt data connections"), "{refused}");
+    let said = block_in_place(|| playground.curve(&["encryption", "enable", "--wait"]))?;
+    ensure!(said == "encryption required\n", "{said}");
+    Ok(())
+}
+
+#[test]
+fn encryption_hides_data_from_the_network_and_is_switched_under_load() -> Result<()> {
+    unshare(CloneFlags::CLONE_NEWNET).context("create a network namespace (needs root)")?;
+    run("ip", &["link", "set", "lo", "up"])?;
+    let directory = Directory::create("encryption")?;
+    let playground =
+        Playground::start(&directory, &["--device-size", "1Gi", "--metaservers", "3"])?;
+    playground.curve(&["volume", "create", "data", "--size", "256Mi"])?;
+    playground.curve(&["volume", "create", "marked", "--size", "4Mi"])?;
+    playground.curve(&["fs", "create", "shared"])?;
+    let mount = Mount::new(&playground, "shared", directory.path.join("mnt"))?;
+    tokio::runtime::Runtime::new()?.block_on(switch(&playground, &mount.at))?;
+    mount.unmount()?;
+    playground.stop()
+}
+
+async fn switch(playground: &Playground, mount: &Path) -> Result<()> {
+    let (data, marked) = (open(playground).await?, attach(playground, "marked").await?);
+    let visible = async |round| visible_markers(playground, &marked, mount, round).await;
+    let found = visible(0).await?;
+    ensure!(found == MARKERS.into(), "without encryption, only {found:?} are visible");
+
+    let mut load = Load::start_paced(&data, Arc::default());
+    load.progress(20).await?;
+    enable_despite_an_old_client(playground).await?;
+    load.progress(20).await?;
+    println!("the slowest write during the switch took {:?}", load.take_slowest());
+    let ledger = load.finish().await?;
+    let found = visible(1).await?;
+    ensure!(found.is_empty(), "with encryption, {found:?} are visible");
+    if !curve_e2e::length::is_long() {
+        return verify(&data, &ledger).await;
+    }
+
+    // Restarted servers of every kind come back encrypted.
+    block_in_place(|| {
+        playground.kill_children(&["mds-0", "mds-1", "mds-2", "chunkserver-0", "metaserver-0"])?;
+        playground.wait_healthy(LIMIT)
+    })?;
+    let found = visible(2).await?;
+    ensure!(found.is_empty(), "after restarts, {found:?} are visible");
+
+    let mut load = Load::start_paced(&data, ledger);
+    block_in_place(|| playground.curve(&["encryption", "disable"]))?;
+    // Longer than it takes to retire the encrypted connections.
+    tokio::time::sleep(Duration::from_secs(6)).await;
+    load.progress(20).await?;
+    let ledger = load.finish().await?;
+    let mut round = 3;
+    while visible(round).await? != MARKERS.into() {
+        ensure!(round < 30, "the connections are not replaced");
+        tokio::time::sleep(Duration::from_secs(2)).await;
+        round += 1;
+    }
+    verify(&data, &ledger).await?;
+    let content = std::fs::read(mount.join("marker-name-1"))?;
+    ensure!(content.len() == 128 << 10 && content.starts_with(MARKERS[1].as_bytes()));
+    Ok(())
+}

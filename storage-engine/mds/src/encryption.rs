@@ -1,0 +1,141 @@
+//! Decides when TLS becomes required on data and Raft connections, and which clients may attach
+//! meanwhile. Pure.
+//!
+//! While the mode is `Enabling`, every process replaces its plain connections. It becomes `Required`
+//! once no server has one left and no client is too old for TLS, so that the step cuts nothing off.
+
+use curve_wire::feature_level::Feature;
+use curve_wire::proto::{Build, EncryptionMode, EncryptionReport, EncryptionStatus};
+use tonic::Status;
+
+use crate::feature_level;
+use crate::health::Member;
+use crate::state::State;
+use crate::view::ClusterView;
+
+pub fn status(view: ClusterView<'_>, mds: &[Member]) -> EncryptionStatus {
+    let mode = view.state.encryption;
+    let obstacles = match mode {
+        EncryptionMode::Disabled => Vec::new(),
+        EncryptionMode::Enabling => [old_clients(view), servers(view, mds)].concat(),
+        EncryptionMode::Required => servers(view, mds),
+    };
+    EncryptionStatus { mode: mode.into(), waiting_for: feature_level::enumerate(obstacles) }
+}
+
+/// Whether servers may now refuse plain connections.
+pub fn may_require(view: ClusterView<'_>, mds: &[Member]) -> bool {
+    view.state.encryption == EncryptionMode::Enabling && status(view, mds).waiting_for.is_empty()
+}
+
+/// Refuses a client that has no TLS for data connections, if encryption is on.
+pub fn admit(state: &State, client: &str, build: &Build) -> Result<(), Status> {
+    if !state.encryption.is_on() || has_tls(build) {
+        return Ok(());
+    }
+    Err(Status::failed_precondition(format!(
+        "{client} runs version {}, which cannot encrypt data connections as this cluster \
+         requires: upgrade Curve there",
+        build.version
+    )))
+}
+
+fn has_tls(build: &Build) -> bool {
+    Feature::DataEncryption.is_enabled_at(build.feature_level)
+}
+
+fn old_clients(view: ClusterView<'_>) -> Vec<String> {
+    let clients = feature_level::clients(view).into_iter();
+    let obstacles = clients.filter_map(|client| match &client.build {
+        None => Some(format!("client {} has not reported", client.name)),
+        Some(build) if has_tls(build) => None,
+        Some(build) => Some(format!("client {} runs {}", client.name, build.version)),
+    });
+    obstacles.collect()
+}
+
+fn servers(view: ClusterView<'_>, mds: &[Member]) -> Vec<String> {
+    let mode = view.state.encryption;
+    let mds = mds.iter().map(|member| ("mds", &member.name, member.encryption));
+    let devices = feature_level::devices(view).map(|(id, device)| {
+        let report = view.soft_state.device_encryption.get(&id).filter(|_| view.is_up(id));
+        (device.component(), &device.name, report.copied())
+    });
+    let obstacle = |(role, name, report): (&str, &String, Option<EncryptionReport>)| match report {
+        // A server learns the mode when it starts, and its peers refuse plain connections by now.
+        None if mode == EncryptionMode::Required => None,
+        None => Some(format!("{role} {name} has not reported")),
+        Some(report) if report.mode() != mode => Some(format!("{role} {name} has not switched")),
+        Some(EncryptionReport { plain_connections: 0, .. }) => None,
+        Some(EncryptionReport { plain_connections, .. }) => {
+            Some(format!("{role} {name} has {plain_connections} plain connections"))
+        }
+    };
+    mds.chain(devices).filter_map(obstacle).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::feature_level::tests::{Cluster, DEVICE, SESSION};
+    use crate::log::command::Kind;
+    use crate::view::DOWN_AFTER;
+
+    fn report(mode: EncryptionMode, plain_connections: u32) -> EncryptionReport {
+        EncryptionReport { mode: mode.into(), plain_connections }
+    }
+
+    #[test]
+    fn tls_is_required_only_once_nothing_would_be_cut_off() {
+        type Change = fn(&mut Cluster);
+        let cases: [(Change, &str); 6] = [
+            (|_| {}, ""),
+            (|c| c.mds.encryption = Some(Default::default()), "mds mds-0 has not switched"),
+            (|c| c.now = DOWN_AFTER * 2, "chunkserver cs-0 has not reported"),
+            (
+                |c| {
+                    _ = c.soft_state.device_encryption.insert(DEVICE, report(c.state.encryption, 2))
+                },
+                "chunkserver cs-0 has 2 plain connections",
+            ),
+            (|c| c.soft_state.session_builds.clear(), "client node1 has not reported"),
+            (
+                |c| drop(c.soft_state.session_builds.insert(SESSION, Build::reported(None))),
+                "client node1 runs 0.1.0",
+            ),
+        ];
+        for (change, waiting_for) in cases {
+            let mut cluster = Cluster::upgraded();
+            let switched = report(EncryptionMode::Enabling, 0);
+            cluster.state.encryption = EncryptionMode::Enabling;
+            cluster.mds.encryption = Some(switched);
+            cluster.soft_state.device_encryption.insert(DEVICE, switched);
+            change(&mut cluster);
+            let mds = std::slice::from_ref(&cluster.mds);
+            assert_eq!(status(cluster.view(), mds).waiting_for, waiting_for);
+            assert_eq!(may_require(cluster.view(), mds), waiting_for.is_empty());
+        }
+    }
+
+    #[test]
+    fn the_mode_changes_in_order_and_is_stored() {
+        use EncryptionMode::{Disabled, Enabling, Required};
+        let mut state = State::default();
+        let steps = [
+            (Required, Disabled),
+            (Enabling, Enabling),
+            (Required, Required),
+            (Enabling, Required),
+            (Disabled, Disabled),
+        ];
+        for (asked, expected) in steps {
+            let kind = Some(Kind::SetEncryption(asked.into()));
+            state.apply(crate::log::Command { kind, ..Default::default() });
+            assert_eq!(State::decode(&state.encode()).expect("its own bytes").encryption, expected);
+            assert!(admit(&state, "node1", &Build::own()).is_ok());
+            assert_eq!(admit(&state, "node1", &Build::reported(None)).is_err(), expected.is_on());
+        }
+        // Format 2 with only field 170.
+        assert_eq!(State::decode(b"\x08\x02\xd0\x0a\x02").expect("valid").encryption, Required);
+    }
+}
