@@ -96,7 +96,36 @@ fn a_tenant_uses_only_its_own_storage_within_its_quota() -> Result<()> {
         ids_do_not_cross_tenants(&playground.mds()?, &red).await
     })?;
     directory.bash(QUOTAS)?;
+    Runtime::new()?.block_on(a_revocation_ends_a_credential(&directory, &playground))?;
     playground.stop()
+}
+
+async fn a_revocation_ends_a_credential(
+    directory: &Directory,
+    playground: &Playground,
+) -> Result<()> {
+    let config = ClientConfig::load(&directory.path.join("blue/client.toml"))?;
+    let (blue, admin) =
+        (MdsClient::connect(&config.mds, config.certificates()?)?, playground.mds()?);
+    let mut volumes = Vec::new();
+    for mds in [&blue, &admin] {
+        let session = mds.attach("blue", &shared("node")).await?;
+        let volume = curve_client::Volume::open(mds.clone(), session).await?;
+        volume.write(0, vec![1; 4096].into()).await?;
+        volumes.push(volume);
+    }
+    directory.bash(
+        "refused 'role tenant may not' $CURVE tenant revoke blue --config blue/client.toml
+        refused 'does not exist' $CURVE tenant revoke typo
+        refused 'has no credential' $CURVE tenant revoke default
+        $CURVE tenant revoke blue
+        refused 'was revoked' $CURVE volume list --config blue/client.toml
+        $CURVE tenant credential blue --ca-dir playground/tls --out new
+        $CURVE volume show blue --config new/client.toml; $CURVE volume list --config red/client.toml",
+    )?;
+    let read = volumes[0].read(0, 4096).await;
+    ensure!(matches!(read, Err(curve_client::BlockError::Fenced)), "{read:?}");
+    Ok(volumes[1].write(0, vec![2; 4096].into()).await?)
 }
 
 async fn ids_do_not_cross_tenants(admin: &MdsClient, red: &MdsClient) -> Result<()> {

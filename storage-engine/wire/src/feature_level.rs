@@ -74,6 +74,8 @@ pub enum Feature {
     MetadataScrub,
     /// Data and Raft connections can use TLS. It also needs the support of every client.
     DataEncryption,
+    /// The MDS logs the revocation of a tenant's credentials.
+    TenantRevocation,
 }
 
 impl Feature {
@@ -106,6 +108,7 @@ impl Feature {
             | Self::MetadataCopies
             | Self::MetadataScrub
             | Self::DataEncryption
+            | Self::TenantRevocation
             | Self::LifecycleCursor => 2,
         }
     }

@@ -6,8 +6,8 @@ use curve_types::VolumeId;
 use curve_wire::proto::mds_tenant_client::MdsTenantClient;
 use curve_wire::proto::{
     AssignRequest, ChargeDirectoryRequest, CheckNamespaceRequest, DeleteTenantRequest,
-    ListTenantsRequest, Owner, SetTenantRequest, TakeTokensRequest, Tenant, TenantDone,
-    TenantStatus, owner,
+    ListTenantsRequest, Owner, RevokeTenantRequest, SetTenantRequest, TakeTokensRequest, Tenant,
+    TenantDone, TenantStatus, owner,
 };
 use tonic::{Code, Response, Status};
 
@@ -50,6 +50,16 @@ impl MdsClient {
         let request = DeleteTenantRequest { name: name.to_owned(), request_id: request_id() };
         self.call("delete tenant", request, |channel, request| async move {
             MdsTenantClient::new(channel).delete(request).await
+        })
+        .await
+        .map(drop)
+    }
+
+    /// Ends the tenant's current credentials, and fences their sessions.
+    pub async fn revoke_tenant(&self, name: &str) -> Result<(), MdsError> {
+        let request = RevokeTenantRequest { name: name.to_owned(), request_id: request_id() };
+        self.call_fencing("revoke the credentials", request, |channel, request| async move {
+            MdsTenantClient::new(channel).revoke(request).await
         })
         .await
         .map(drop)

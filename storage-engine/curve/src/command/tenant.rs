@@ -73,6 +73,12 @@ enum Verb {
         #[arg(long, value_name = "DIR")]
         out: PathBuf,
     },
+    /// End all credentials of a tenant, and fence the attachments and mounts that use them.
+    ///
+    /// Pods are not affected. On Kubernetes, the operator then renews the Secret curve-tenant-NAME.
+    #[command(after_help = "Example:
+  curve tenant revoke vision")]
+    Revoke { name: String },
     /// Delete a tenant that owns nothing, which ends its credentials. Succeeds if it does not exist.
     #[command(after_help = "Example:
   curve tenant delete vision")]
@@ -189,6 +195,7 @@ pub fn run(Args { cluster, output, verb }: Args) -> Result<()> {
             Verb::Credential { name, ca_dir, out } => {
                 return write_credential(&find(&all, &name)?.0, &cluster.load()?, &ca_dir, &out);
             }
+            Verb::Revoke { name } => return Ok(mds.revoke_tenant(&name).await?),
             Verb::Delete { name } => return Ok(mds.delete_tenant(&name).await?),
         };
         output::print(

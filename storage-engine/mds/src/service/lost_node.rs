@@ -11,7 +11,7 @@ use tonic::Status;
 use crate::leader::finish_fence;
 use crate::log::{self, WireId, command::Kind};
 use crate::node::{Node, status};
-use crate::state::validate_name;
+use crate::state::{Volume, validate_name};
 use crate::view::ClusterView;
 
 /// Volumes that are fenced at a time. Each sends one command to each of its copysets.
@@ -36,15 +36,23 @@ pub async fn fence(
         tracing::warn!(node, volume = %id, "fencing the session of a lost node");
     }
     // All pending fences: an interrupted call leaves some whose sessions are already gone.
+    finish_fences(mds, |_| true).await?;
+    Ok(FenceNodeResponse { silent_ms })
+}
+
+/// Commits the pending fences of the volumes that `is_wanted` selects.
+pub async fn finish_fences(
+    mds: &Arc<Node>,
+    is_wanted: impl Fn(&Volume) -> bool,
+) -> Result<(), Status> {
     let pending: Vec<VolumeId> = mds.with_view(|view| {
-        let volumes = view.state.volumes.iter();
+        let volumes = view.state.volumes.iter().filter(|(_, volume)| is_wanted(volume));
         let pending = volumes.filter(|(_, volume)| !volume.deleting && volume.needs_fence());
         pending.map(|(id, _)| *id).collect()
     });
     let fences = stream::iter(pending).map(|id| finish_fence(mds, id));
     let results: Vec<_> = fences.buffer_unordered(VOLUMES_IN_FLIGHT).collect().await;
-    results.into_iter().try_for_each(|result| result.map(drop))?;
-    Ok(FenceNodeResponse { silent_ms })
+    results.into_iter().try_for_each(|result| result.map(drop))
 }
 
 /// The volumes that `node` has attached, and the age of its latest renewal.

@@ -40,7 +40,7 @@ impl Service {
         match self.0.state.read().tenants.get(name) {
             Some(tenant) if tenant.subject() == caller.name => Ok(Scope(Some(name.to_owned()))),
             _ => Err(Status::permission_denied(format!(
-                "this credential's tenant {name:?} was deleted"
+                "this credential was revoked, or its tenant {name:?} was deleted"
             ))),
         }
     }

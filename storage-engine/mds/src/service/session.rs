@@ -19,7 +19,7 @@ use crate::leader::finish_fence;
 use crate::locality::near_devices;
 use crate::log::{self, WireId, answer, command::Kind};
 use crate::node::{check_cluster, cluster_id, not_found};
-use crate::state::Volume;
+use crate::state::{Tenants, Volume};
 use crate::tenant_rates;
 use crate::view::SESSION_LEASE;
 
@@ -40,8 +40,8 @@ impl Service {
         if caller.role == Role::Agent {
             caller.require_name("node", host_of(&request.node))?;
         }
-        // No Kubernetes node has such a name, so a tenant cannot keep a lost one looking alive.
-        if let Some(prefix) = scope.0.map(|tenant| tenant + "_")
+        // So a tenant cannot keep a lost Kubernetes node looking alive.
+        if let Some(prefix) = scope.0.as_deref().map(Tenants::node_prefix)
             && !request.node.starts_with(&prefix)
         {
             request.node.insert_str(0, &prefix);
@@ -87,6 +87,8 @@ impl Service {
         let build = proto::Build::reported(request.build);
         let session = self.open_session(volume, &request.request_id, open, build).await?;
         finish_fence(&self.0, volume).await?;
+        // A revocation that was logged just before the session has not ended it.
+        self.scope(caller)?;
         self.session_message(volume, session)
     }
 

@@ -2,12 +2,13 @@
 
 use bytes::Bytes;
 use curve_types::VolumeId;
+use curve_wire::feature_level::Feature;
 use curve_wire::pki::Role;
 use curve_wire::proto::mds_tenant_server::MdsTenant;
 use curve_wire::proto::{
     AssignRequest, ChargeDirectoryRequest, CheckNamespaceRequest, DeleteTenantRequest,
-    ListTenantsRequest, ListTenantsResponse, Owner, SetTenantRequest, TakeTokensRequest,
-    TakeTokensResponse, Tenant, TenantDone, TenantStatus, VolumeClaim, owner,
+    ListTenantsRequest, ListTenantsResponse, Owner, RevokeTenantRequest, SetTenantRequest,
+    TakeTokensRequest, TakeTokensResponse, Tenant, TenantDone, TenantStatus, VolumeClaim, owner,
 };
 use tonic::{Request, Response, Status};
 
@@ -67,6 +68,19 @@ impl MdsTenant for Service {
         self.require_policy_level("tenants").await?;
         let DeleteTenantRequest { name, request_id } = request.into_inner();
         self.0.mutate(&request_id, Kind::DeleteTenant(name)).await?;
+        Ok(Response::new(TenantDone {}))
+    }
+
+    async fn revoke(
+        &self,
+        request: Request<RevokeTenantRequest>,
+    ) -> Result<Response<TenantDone>, Status> {
+        let caller = Caller::require(&request, &WRITERS)?;
+        self.require_level_of(Feature::TenantRevocation, "revocations").await?;
+        let RevokeTenantRequest { name, request_id } = request.into_inner();
+        self.0.mutate(&request_id, Kind::RevokeTenant(name.clone())).await?;
+        tracing::warn!(%caller, tenant = name, "revoked the credentials of a tenant");
+        super::lost_node::finish_fences(&self.0, |volume| volume.tenant == name).await?;
         Ok(Response::new(TenantDone {}))
     }
 

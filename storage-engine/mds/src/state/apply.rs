@@ -77,6 +77,7 @@ impl State {
             Kind::UpgradeFileSystem(id) => self.volumes.upgrade_file_system(id),
             Kind::SetTenant(set) => self.set_tenant(set),
             Kind::DeleteTenant(name) => self.tenants.delete(&name, &self.volumes),
+            Kind::RevokeTenant(name) => self.revoke_tenant(&name),
             Kind::Assign(assign) => self.assign(assign),
             Kind::ChargeDirectory(charge) => self.charge_directory(charge),
             Kind::AddBucket(add) => self.volumes.add_bucket(add),
@@ -232,5 +233,6 @@ fn kind_tag(kind: &Kind) -> u32 {
         Kind::AddBucket(_) => 71,
         Kind::ChangePolicy(_) => 72,
         Kind::SetEncryption(_) => 170,
+        Kind::RevokeTenant(_) => 171,
     }
 }

@@ -7,6 +7,7 @@ use curve_wire::policy::tenant_name;
 use curve_wire::proto::DataPolicy;
 use curve_wire::proto::TenantUsage;
 
+use super::Tenants;
 use super::limits::{load_limits, validate_limits};
 use super::refusal::{Applied, done, validate_name, volume_id};
 use super::tenants::total_charge;
@@ -297,6 +298,17 @@ impl State {
             self.volumes.transfer(&self.volumes.with_dependents(id), &tenant.name);
         }
         self.tenants.set(tenant, self.version);
+        done()
+    }
+
+    /// Gives the tenant a new id, which its certificates must name, and ends the sessions that they
+    /// have opened. Those of agents continue.
+    pub(super) fn revoke_tenant(&mut self, name: &str) -> Applied {
+        self.tenants.change_id(name, self.version)?;
+        let owned: Vec<_> = self.volumes.owned_by(name).map(|(id, _)| id).collect();
+        for id in owned {
+            self.volumes.end_sessions_of(id, &Tenants::node_prefix(name));
+        }
         done()
     }
 

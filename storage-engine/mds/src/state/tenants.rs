@@ -40,6 +40,12 @@ impl Tenants {
         }
     }
 
+    /// The start of the node names of the sessions that a tenant's credentials open. No Kubernetes
+    /// node has such a name.
+    pub fn node_prefix(tenant: &str) -> String {
+        format!("{tenant}_")
+    }
+
     /// The stored name of the tenant that a namespace belongs to.
     pub fn of_namespace(&self, namespace: &str) -> &str {
         self.by_namespace.get(namespace).map_or("", String::as_str)
@@ -146,6 +152,13 @@ impl Tenants {
     pub(super) fn set(&mut self, tenant: Tenant, new_id: u64) {
         let id = self.remove(&tenant.name).map_or(new_id, |old| old.id);
         self.add(Tenant { id, ..tenant });
+    }
+
+    pub(super) fn change_id(&mut self, name: &str, new_id: u64) -> Result<(), Refusal> {
+        let stored = self.resolve(name)?;
+        let no_credential = || invalid("the default tenant has no credential".to_owned());
+        self.by_name.get_mut(&stored).ok_or_else(no_credential)?.id = new_id;
+        Ok(())
     }
 
     pub(super) fn delete(&mut self, name: &str, volumes: &Volumes) -> Applied {

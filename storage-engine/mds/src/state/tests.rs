@@ -550,6 +550,21 @@ fn shared_sessions_coexist_and_are_revoked_individually() {
 }
 
 #[test]
+fn ending_a_tenants_sessions_raises_the_epoch_unless_another_client_has_one() {
+    for (background, raises) in [(true, true), (false, false)] {
+        let mut state = with_volume();
+        let other = log::OpenSession { shared: true, background, ..open(&state, "other") };
+        opened(&mut state, other);
+        let own = log::OpenSession { shared: true, ..open(&state, "red_node") };
+        let before = opened(&mut state, own).epoch;
+        state.volumes.end_sessions_of(volume(7), "red_");
+        let after = &state.volumes[&volume(7)];
+        assert_eq!((after.epoch.0 > before, after.sessions.len()), (raises, usize::from(!raises)));
+        assert!(after.needs_fence());
+    }
+}
+
+#[test]
 fn too_many_revocations_raise_the_epoch() {
     let mut state = with_volume();
     let attach = |state: &mut State, node: &str| {

@@ -408,6 +408,7 @@ impl Generator {
                     adopted_volumes: self.list(|it| it.volume(state)),
                 })
             }
+            2 if self.pick([true, false]) => Kind::RevokeTenant(name),
             2 => Kind::DeleteTenant(name),
             3..=5 => Kind::Assign(log::Assign {
                 volume_id,
