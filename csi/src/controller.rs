@@ -57,6 +57,16 @@ impl Context {
         let info = found.await?;
         Ok((handle, cluster, info))
     }
+
+    pub(crate) async fn check_tenant(
+        &self,
+        cluster: &Cluster,
+        id: curve_types::VolumeId,
+        change: claims::Change<'_>,
+    ) -> Result<(), CsiError> {
+        let storage = claims::Storage::Volume(id);
+        claims::check_tenant(self.claims.as_ref(), (&self.clusters, cluster), storage, change).await
+    }
 }
 
 #[async_trait]

@@ -157,8 +157,9 @@ async fn run_controller(args: ControllerArgs) -> anyhow::Result<()> {
             }
         };
     let clusters = || Clusters::new(source.clone(), Arc::new(MdsConnector));
+    let file_context =
+        Arc::new(files::controller::Context { clusters: clusters(), claims: claims.clone() });
     let context = Arc::new(controller::Context { clusters: clusters(), nodes, claims });
-    let file_context = Arc::new(files::controller::Context { clusters: clusters() });
     let port = args.metrics.bind().await?;
     let (rpcs, registry) = instruments();
     let service = ControllerService::new(rpcs.clone(), context.clone());

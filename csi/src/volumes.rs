@@ -209,6 +209,8 @@ pub trait VolumeService: Send + Sync {
     async fn create(&self, volume: NewVolume<'_>) -> Result<VolumeInfo, VolumeError>;
     /// `Missing` also for the id of a snapshot.
     async fn get(&self, id: VolumeId) -> Result<VolumeInfo, VolumeError>;
+    /// The tenants of all namespaces, and of this volume or file system.
+    async fn owners(&self, id: VolumeId) -> Result<curve_client::Owners, VolumeError>;
     async fn get_by_name(&self, name: &str) -> Result<VolumeInfo, VolumeError>;
     /// At most `limit` volumes whose names are greater than `after`.
     async fn list(&self, after: &str, limit: u32) -> Result<VolumePage, VolumeError>;

@@ -51,6 +51,8 @@ pub trait ClusterApi: Send + Sync + 'static {
         schedule: &str,
         window_secs: u64,
     ) -> Result<(), ApiError>;
+    /// The tenants of all namespaces and block volumes.
+    async fn owners(&self, target: &Target) -> Result<curve_client::Owners, ApiError>;
     async fn set_encryption(&self, target: &Target, enabled: bool) -> Result<(), ApiError>;
     /// Drains or removes chunkservers and metaservers, or returns them to service.
     async fn set_duty(

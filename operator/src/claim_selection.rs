@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
+use curve_client::Owners;
 use curve_types::{HANDLE_VERSION, VolumeHandle, VolumeId};
 use curve_wire::feature_level::Feature;
 use k8s_openapi::api::core::v1::{
@@ -29,7 +30,7 @@ pub enum SelectError {
     InvalidSelector(String),
     #[error("spec.selector: selects {count} claims: expected at most {CLAIMS_MAX}")]
     TooMany { count: usize },
-    /// `skipped` is empty, or a clause about the file volumes that match.
+    /// `skipped` is empty, or clauses about the matching claims that are left out.
     #[error("spec.selector matches no bound claim of the cluster{skipped}")]
     Nothing { skipped: String },
     #[error(transparent)]
@@ -107,9 +108,20 @@ pub struct Selection {
     pub volumes: BTreeMap<String, Volume>,
     /// The file volumes that are static, or all of them below their feature level.
     skipped: Vec<String>,
+    /// Claims whose volume belongs to another tenant than their namespace.
+    foreign: Vec<String>,
 }
 
 impl Selection {
+    /// Leaves out the claims that a static PersistentVolume has given another tenant's volume.
+    pub fn retain_own(&mut self, owners: &Owners) {
+        let is_foreign = |name: &String, volume: &mut Volume| {
+            let (Volume::Block(id) | Volume::Files(FileVolume { file_system: id, .. })) = volume;
+            !owners.allow(name.split('/').next().unwrap_or_default(), *id)
+        };
+        self.foreign = self.volumes.extract_if(.., is_foreign).map(|(name, _)| name).collect();
+    }
+
     /// The message of a schedule's Ready condition. Fails if there is nothing to protect.
     pub fn describe(&self) -> Result<String, SelectError> {
         let skipped = self.skipped.first().map(|first| {
@@ -120,7 +132,11 @@ impl Selection {
                 Feature::FileSnapshots.level()
             )
         });
-        let skipped = skipped.unwrap_or_default();
+        let foreign = self.foreign.first().map(|first| {
+            let count = self.foreign.len();
+            format!("; {count} claims with another tenant's volume, such as {first}, are left out")
+        });
+        let skipped = skipped.unwrap_or_default() + &foreign.unwrap_or_default();
         match self.volumes.len() {
             0 => Err(SelectError::Nothing { skipped }),
             count => Ok(format!("{count} claims are selected{skipped}")),

@@ -66,18 +66,20 @@ spec:
       {{- /* Volumes are accessible from every node, so there is no need to pin them to a topology. */}}
       {{- $capacity := list "--enable-capacity" "--capacity-for-immediate-binding" "--capacity-ownerref-level=2" "--capacity-poll-interval=1m" }}
       {{- $provision := concat (list "--extra-create-metadata" "--immediate-topology=false") $capacity }}
+      {{- /* The namespace of a snapshot decides its tenant. */}}
+      {{- $snapshot := list "--extra-create-metadata" }}
       {{- /* Volumes support online expansion. */}}
       {{- $resize := list "--handle-volume-inuse-error=false" }}
       {{- include "curve.sidecar" (dict "root" . "name" "provisioner" "socket" "csi.sock" "image" $sidecars.provisioner "args" $provision) | nindent 6 }}
       {{- include "curve.sidecar" (dict "root" . "name" "attacher" "socket" "csi.sock" "image" $sidecars.attacher) | nindent 6 }}
       {{- include "curve.sidecar" (dict "root" . "name" "resizer" "socket" "csi.sock" "image" $sidecars.resizer "args" $resize) | nindent 6 }}
       {{- if include "curve.snapshots" . }}
-      {{- include "curve.sidecar" (dict "root" . "name" "snapshotter" "socket" "csi.sock" "image" $sidecars.snapshotter) | nindent 6 }}
+      {{- include "curve.sidecar" (dict "root" . "name" "snapshotter" "socket" "csi.sock" "image" $sidecars.snapshotter "args" $snapshot) | nindent 6 }}
       {{- end }}
       {{- include "curve.sidecar" (dict "root" . "name" "file-provisioner" "socket" "file.sock" "image" $sidecars.provisioner "args" $provision) | nindent 6 }}
       {{- include "curve.sidecar" (dict "root" . "name" "file-resizer" "socket" "file.sock" "image" $sidecars.resizer "args" $resize) | nindent 6 }}
       {{- if include "curve.snapshots" . }}
-      {{- include "curve.sidecar" (dict "root" . "name" "file-snapshotter" "socket" "file.sock" "image" $sidecars.snapshotter) | nindent 6 }}
+      {{- include "curve.sidecar" (dict "root" . "name" "file-snapshotter" "socket" "file.sock" "image" $sidecars.snapshotter "args" $snapshot) | nindent 6 }}
       {{- end }}
       {{- $metadata := .Values.snapshotMetadata | default dict }}
       {{- if $metadata.enabled }}

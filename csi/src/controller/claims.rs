@@ -1,14 +1,28 @@
-//! Looks up what the PersistentVolumeClaim of a dynamically provisioned volume requests.
+//! Looks up the PersistentVolumeClaims of a volume: what they request, and whose they are.
 
-use curve_types::ByteSize;
-use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
-use kube::Api;
+use std::collections::{BTreeMap, HashMap};
 
-use crate::clusters::SourceError;
+use curve_types::{ByteSize, VolumeId};
+use k8s_openapi::api::core::v1::{ObjectReference, PersistentVolume, PersistentVolumeClaim};
+use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
+use kube::api::ListParams;
+use kube::{Api, ResourceExt};
+
+use crate::clusters::{Cluster, Clusters, SourceError};
 use crate::error::CsiError;
-use crate::handle::VolumeHandle;
+use crate::handle::{DirectoryHandle, VolumeHandle};
+
+/// PersistentVolumes per request, which bounds the memory of a listing.
+const PAGE: u32 = 500;
+
+/// The parameters that the snapshotter adds with `--extra-create-metadata`.
+const SNAPSHOT_NAMESPACES: [&str; 2] = [
+    "csi.storage.k8s.io/volumesnapshot/namespace",
+    "csi.storage.k8s.io/volumegroupsnapshot/namespace",
+];
 
 /// The claims of the Kubernetes cluster.
+#[derive(Clone)]
 pub struct Claims {
     client: kube::Client,
 }
@@ -26,20 +40,156 @@ impl Claims {
         let found = found.map_err(unreadable(format!("PersistentVolume {name}")))?;
         let spec = found.and_then(|volume| volume.spec).unwrap_or_default();
         let is_same = spec.csi.is_some_and(|csi| csi.volume_handle == handle.to_string());
-        let bound = spec.claim_ref.filter(|_| is_same).unwrap_or_default();
+        Ok(self.claim(spec.claim_ref.filter(|_| is_same)).await?.and_then(requested))
+    }
+
+    async fn claim(
+        &self,
+        bound: Option<ObjectReference>,
+    ) -> Result<Option<PersistentVolumeClaim>, CsiError> {
+        let bound = bound.unwrap_or_default();
         let Some((namespace, name)) = bound.namespace.zip(bound.name) else { return Ok(None) };
         let claims = Api::<PersistentVolumeClaim>::namespaced(self.client.clone(), &namespace);
         let found = claims.get_opt(&name).await;
         let found =
             found.map_err(unreadable(format!("PersistentVolumeClaim {namespace}/{name}")))?;
         // A released volume still names its deleted claim, whose name may have been reused.
-        Ok(found.filter(|claim| claim.metadata.uid == bound.uid).and_then(requested))
+        Ok(found.filter(|claim| claim.metadata.uid == bound.uid))
+    }
+
+    async fn volumes(
+        &self,
+        is_wanted: impl Fn(&PersistentVolume) -> bool,
+    ) -> Result<Vec<PersistentVolume>, CsiError> {
+        let api = Api::<PersistentVolume>::all(self.client.clone());
+        let (mut found, mut params) = (Vec::new(), ListParams::default().limit(PAGE));
+        loop {
+            let page = api.list(&params).await.map_err(unreadable("PersistentVolumes".into()))?;
+            found.extend(page.items.into_iter().filter(&is_wanted));
+            params.continue_token = page.metadata.continue_.filter(|token| !token.is_empty());
+            if params.continue_token.is_none() {
+                return Ok(found);
+            }
+        }
+    }
+
+    /// Whether Kubernetes could be requesting `change` on behalf of this PersistentVolume.
+    async fn may_request(
+        &self,
+        volume: PersistentVolume,
+        change: Change<'_>,
+    ) -> Result<bool, CsiError> {
+        let spec = volume.spec.unwrap_or_default();
+        Ok(match change {
+            Change::Snapshot { .. } => true,
+            Change::Delete => {
+                spec.persistent_volume_reclaim_policy.as_deref() == Some("Delete")
+                    && volume.status.and_then(|status| status.phase).as_deref() != Some("Bound")
+            }
+            Change::Expand => self.claim(spec.claim_ref).await?.is_some_and(|claim| {
+                let sizes = requested(claim).zip(storage(spec.capacity));
+                sizes.is_none_or(|(requested, capacity)| requested > capacity)
+            }),
+            Change::Modify => self.claim(spec.claim_ref).await?.is_some_and(|claim| {
+                let class = claim.spec.and_then(|spec| spec.volume_attributes_class_name);
+                class != spec.volume_attributes_class_name
+                    || claim.status.is_some_and(|status| status.modify_volume_status.is_some())
+            }),
+        })
     }
 }
 
+/// What a CSI request does to existing storage.
+#[derive(Clone, Copy)]
+pub enum Change<'a> {
+    /// The namespace is that of the VolumeSnapshot, if the sidecar has passed it.
+    Snapshot {
+        namespace: Option<&'a str>,
+    },
+    Expand,
+    Modify,
+    Delete,
+}
+
+impl<'a> Change<'a> {
+    /// A snapshot or group snapshot with these parameters.
+    pub fn snapshot(parameters: &'a HashMap<String, String>) -> Self {
+        let namespace = SNAPSHOT_NAMESPACES.iter().find_map(|key| parameters.get(*key));
+        Self::Snapshot { namespace: namespace.map(String::as_str) }
+    }
+}
+
+/// What a volume handle names.
+#[derive(Clone, Copy)]
+pub enum Storage<'a> {
+    Volume(VolumeId),
+    Directory(&'a crate::volumes::Directory),
+}
+
+impl Storage<'_> {
+    fn has_handle(self, text: &str) -> bool {
+        match self {
+            Self::Volume(id) => text.parse::<VolumeHandle>().is_ok_and(|it| it.volume == id),
+            Self::Directory(at) => {
+                text.parse::<DirectoryHandle>().is_ok_and(|it| it.directory == *at)
+            }
+        }
+    }
+}
+
+/// Refuses a change that a namespace of another tenant may have requested. Only the request for a
+/// snapshot names its namespace; the others are matched with the PersistentVolumes of the storage.
+pub async fn check_tenant(
+    claims: Option<&Claims>,
+    (clusters, cluster): (&Clusters, &Cluster),
+    storage: Storage<'_>,
+    change: Change<'_>,
+) -> Result<(), CsiError> {
+    let Some(claims) = claims else { return Ok(()) };
+    let id = match storage {
+        Storage::Volume(id) => id,
+        Storage::Directory(at) => at.file_system,
+    };
+    let owners = clusters
+        .call(cluster, "look up the tenant", |service| async move { service.owners(id).await });
+    let owners = owners.await?;
+    if owners.is_empty() {
+        return Ok(());
+    }
+    if let Change::Snapshot { namespace: Some(namespace) } = change {
+        let reason = format!("the tenant of namespace {namespace} does not own this storage");
+        return if owners.allow(namespace, id) {
+            Ok(())
+        } else {
+            Err(CsiError::Precondition { reason })
+        };
+    }
+    let foreign_namespace = |volume: &PersistentVolume| {
+        let spec = volume.spec.as_ref()?;
+        let namespace = spec.claim_ref.as_ref()?.namespace.as_ref()?;
+        let is_same = storage.has_handle(&spec.csi.as_ref()?.volume_handle);
+        (is_same && !owners.allow(namespace, id)).then(|| namespace.clone())
+    };
+    for volume in claims.volumes(|volume| foreign_namespace(volume).is_some()).await? {
+        let (name, namespace) = (volume.name_any(), foreign_namespace(&volume).unwrap_or_default());
+        if claims.may_request(volume, change).await? {
+            return Err(CsiError::Precondition {
+                reason: format!(
+                    "PersistentVolume {name} offers this storage to namespace {namespace}, whose tenant \
+                     does not own it: remove that PersistentVolume, or run `curve tenant assign`"
+                ),
+            });
+        }
+    }
+    Ok(())
+}
+
 fn requested(claim: PersistentVolumeClaim) -> Option<u64> {
-    let requests = claim.spec?.resources?.requests?;
-    requests.get("storage")?.0.parse::<ByteSize>().ok().map(|size| size.0)
+    storage(claim.spec?.resources?.requests)
+}
+
+fn storage(resources: Option<BTreeMap<String, Quantity>>) -> Option<u64> {
+    resources?.get("storage")?.0.parse::<ByteSize>().ok().map(|size| size.0)
 }
 
 fn unreadable(place: String) -> impl FnOnce(kube::Error) -> CsiError {

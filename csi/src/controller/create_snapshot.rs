@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use csi_proto::csi::v1::{CreateSnapshotRequest, CreateSnapshotResponse};
 
+use super::claims::Change;
 use super::{Context, snapshots};
 use crate::clusters::Cluster;
 use crate::error::CsiError;
@@ -28,7 +29,11 @@ pub async fn create_snapshot(
     let found = snapshots::named(&context, &cluster, &plan.name).await?;
     let info = match existing_result(&plan, found)? {
         Some(info) => info,
-        None => take(&context, &cluster, &plan).await?,
+        None => {
+            let change = Change::snapshot(&request.parameters);
+            context.check_tenant(&cluster, plan.source.volume, change).await?;
+            take(&context, &cluster, &plan).await?
+        }
     };
     let snapshot = snapshots::with_restore_size(&context, cluster.id, &info).await?;
     Ok(CreateSnapshotResponse { snapshot: Some(snapshot) })

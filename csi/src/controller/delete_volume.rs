@@ -5,6 +5,7 @@ use std::sync::Arc;
 use csi_proto::csi::v1::{DeleteVolumeRequest, DeleteVolumeResponse};
 
 use super::Context;
+use super::claims::Change;
 use crate::error::CsiError;
 use crate::handle::{VolumeHandle, require_volume_id};
 
@@ -18,6 +19,7 @@ pub async fn delete_volume(
         return Ok(DeleteVolumeResponse {});
     };
     let cluster = context.clusters.by_id(handle.cluster).await?;
+    context.check_tenant(&cluster, handle.volume, Change::Delete).await?;
     let delete = context.clusters.call(&cluster, "delete the volume", |service| async move {
         service.delete(handle.volume).await
     });

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use csi_proto::csi::v1::{ControllerExpandVolumeRequest, ControllerExpandVolumeResponse};
 
 use super::Context;
+use super::claims::Change;
 use crate::capability::Access;
 use crate::error::CsiError;
 use crate::handle::require_volume_id;
@@ -23,6 +24,7 @@ pub async fn expand_volume(
     let (handle, cluster, info) = context.volume(&request.volume_id).await?;
     let mut size = range.plan_expand(info.size)?;
     if size > info.size {
+        context.check_tenant(&cluster, handle.volume, Change::Expand).await?;
         let resize = context.clusters.call(&cluster, "resize the volume", |service| async move {
             service.resize(handle.volume, size).await
         });

@@ -13,6 +13,7 @@ use super::{
 };
 use crate::clusters::{Cluster, Clusters};
 use crate::controller::capabilities;
+use crate::controller::claims::{Change, Claims, Storage, check_tenant};
 use crate::error::CsiError;
 use crate::handle::{DirectoryHandle, parse_directory_id, require_volume_id};
 use crate::identity::Readiness;
@@ -22,6 +23,8 @@ use crate::volumes::Directory;
 /// State shared by the controller RPCs.
 pub struct Context {
     pub clusters: Clusters,
+    /// `None` without Kubernetes.
+    pub claims: Option<Claims>,
 }
 
 #[async_trait]
@@ -32,6 +35,21 @@ impl Readiness for Context {
 }
 
 impl Context {
+    pub(super) async fn check_tenant(
+        &self,
+        cluster: &Cluster,
+        at: &Directory,
+        change: Change<'_>,
+    ) -> Result<(), CsiError> {
+        check_tenant(
+            self.claims.as_ref(),
+            (&self.clusters, cluster),
+            Storage::Directory(at),
+            change,
+        )
+        .await
+    }
+
     /// Looks up a directory by its CSI ID and returns it with its quota in bytes.
     pub(super) async fn directory(&self, id: &str) -> Result<(Cluster, Directory, u64), CsiError> {
         let DirectoryHandle { cluster, directory } = parse_directory_id(id)?;
@@ -53,6 +71,7 @@ async fn delete_volume(
     require_volume_id(&request.volume_id)?;
     if let Ok(DirectoryHandle { cluster, directory }) = request.volume_id.parse() {
         let (cluster, at) = (context.clusters.by_id(cluster).await?, &directory);
+        context.check_tenant(&cluster, at, Change::Delete).await?;
         let delete =
             context.clusters.call(&cluster, "delete the directory", |service| async move {
                 service.delete_directory(at).await

@@ -6,6 +6,7 @@ use csi_proto::csi::v1::{ControllerExpandVolumeRequest, ControllerExpandVolumeRe
 
 use super::MountAccess;
 use super::controller::Context;
+use crate::controller::claims::Change;
 use crate::error::CsiError;
 use crate::handle::require_volume_id;
 use crate::size::SizeRange;
@@ -22,6 +23,7 @@ pub async fn expand_volume(
     let (cluster, directory, before) = context.directory(&request.volume_id).await?;
     let (at, size) = (&directory, range.plan_expand(before)?);
     if size > before {
+        context.check_tenant(&cluster, at, Change::Expand).await?;
         let step = "raise the directory's quota";
         let resize = context.clusters.call(&cluster, step, |service| async move {
             service.resize_directory(at, size).await

@@ -8,6 +8,7 @@ use curve_types::ClusterId;
 
 use super::controller::Context;
 use crate::clusters::Cluster;
+use crate::controller::claims::Change;
 use crate::controller::page::{self, Token};
 use crate::controller::snapshots::{require_snapshot_id, timestamp};
 use crate::error::CsiError;
@@ -49,6 +50,7 @@ pub async fn create_snapshot(
     let DirectoryHandle { cluster, directory } = parse_directory_id(&request.source_volume_id)?;
     let cluster = context.clusters.by_id(cluster).await?;
     let (of, name) = (&directory, &names::file_snapshot(&request.name));
+    context.check_tenant(&cluster, of, Change::snapshot(&request.parameters)).await?;
     let taken = context.clusters.call(&cluster, "take the snapshot", |service| async move {
         service.snapshot_directory(of, name).await
     });

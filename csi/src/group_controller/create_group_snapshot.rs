@@ -10,6 +10,7 @@ use futures::future::try_join_all;
 
 use super::to_csi;
 use crate::clusters::Cluster;
+use crate::controller::claims::Change;
 use crate::controller::{Context, snapshots};
 use crate::error::CsiError;
 use crate::handle::{GroupHandle, parse_volume_id};
@@ -30,8 +31,12 @@ pub async fn create_group_snapshot(
     let plan = plan(&request)?;
     let cluster = context.clusters.by_id(plan.group.cluster).await?;
     let found = snapshots::named(&context, &cluster, &names::member(&plan.group.name)).await?;
-    let members =
-        if is_done(&plan, &found)? { found } else { take(&context, &cluster, &plan).await? };
+    let change = Change::snapshot(&request.parameters);
+    let members = if is_done(&plan, &found)? {
+        found
+    } else {
+        take(&context, &cluster, &plan, change).await?
+    };
     let created =
         members.iter().map(|info| snapshots::with_restore_size(&context, cluster.id, info));
     let created = try_join_all(created).await?;
@@ -97,7 +102,11 @@ async fn take(
     context: &Context,
     cluster: &Cluster,
     plan: &Plan,
+    change: Change<'_>,
 ) -> Result<Vec<SnapshotInfo>, CsiError> {
+    for volume in &plan.volumes {
+        context.check_tenant(cluster, *volume, change).await?;
+    }
     let name = names::member(&plan.group.name);
     let wanted: Vec<(VolumeId, &str)> =
         plan.volumes.iter().map(|volume| (*volume, name.as_str())).collect();

@@ -58,6 +58,10 @@ impl VolumeService for Mds {
         volume_info(self.client.get_volume(id).await.map_err(error)?)
     }
 
+    async fn owners(&self, id: VolumeId) -> Result<curve_client::Owners, VolumeError> {
+        self.client.owners_with(id).await.map_err(error)
+    }
+
     async fn get_by_name(&self, name: &str) -> Result<VolumeInfo, VolumeError> {
         volume_info(self.client.get_volume(name).await.map_err(error)?)
     }

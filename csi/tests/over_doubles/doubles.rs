@@ -74,6 +74,8 @@ pub struct MemoryMds {
     file_snapshots: Mutex<BTreeMap<String, FileSnapshotInfo>>,
     /// Health of the one pool.
     pub health: Mutex<PoolHealth>,
+    /// The tenant of each namespace. With any, the tenant `red` owns all storage.
+    pub tenants: Mutex<HashMap<String, String>>,
     /// If set, lookups fail with this error.
     refusal: Option<VolumeError>,
     /// A failure to inject into the next call of one method.
@@ -208,6 +210,12 @@ impl MemoryMds {
 impl VolumeService for MemoryMds {
     async fn cluster_id(&self) -> Result<ClusterId, VolumeError> {
         Err(VolumeError::Failed("the connection names the cluster".to_owned()))
+    }
+
+    async fn owners(&self, id: VolumeId) -> Result<curve_client::Owners, VolumeError> {
+        let namespaces = self.tenants.lock().clone();
+        let volumes = namespaces.keys().map(|_| (id, "red".to_owned())).collect();
+        Ok(curve_client::Owners { namespaces, volumes })
     }
 
     async fn create(&self, volume: NewVolume<'_>) -> Result<VolumeInfo, VolumeError> {
@@ -710,7 +718,8 @@ impl Driver {
         let limit = NodeInfo { volumes_max: Some(VOLUMES_MAX) };
         let nodes =
             Box::new(ListedNodes([(NODE.to_owned(), limit), ("node-2".to_owned(), limit)].into()));
-        let context = Arc::new(controller::Context { clusters: clusters(), nodes, claims });
+        let context =
+            Arc::new(controller::Context { clusters: clusters(), nodes, claims: claims.clone() });
         let rpcs = Rpcs::new(RpcMetrics::register(&mut Default::default()));
         let router = Server::builder()
             .add_service(IdentityServer::new(IdentityService::new(
@@ -751,7 +760,7 @@ impl Driver {
             .add_service(identity(FILE_DRIVER))
             .add_service(NodeServer::new(service));
         let file_node = NodeClient::new(serve(&dir.path().join("file-node.sock"), router));
-        let file_context = Arc::new(files::controller::Context { clusters: clusters() });
+        let file_context = Arc::new(files::controller::Context { clusters: clusters(), claims });
         let service = files::controller::ControllerService::new(rpcs.clone(), file_context);
         let router = Server::builder()
             .add_service(identity(FILE_DRIVER))

@@ -8,3 +8,4 @@ mod groups;
 mod node;
 mod sanity;
 mod snapshots;
+mod tenants;

@@ -153,9 +153,12 @@ fn a_tenant_gets_its_quota_and_policies_and_nothing_of_others() -> Result<()> {
     kubectl::wait_field(home, "curvetenant/team", "{.status.used.volumes}", "2", SOON)?;
     ensure!(!kubectl::field(home, "secret/curve-tenant-team", r"{.data.tls\.crt}")?.is_empty());
     all.refuses_crossings()?;
-    directory.bash(&format!("delete() {{ kubectl delete --timeout=4m \"$@\"; }}
-        for ns in {home} {team}; do delete -n $ns pod,pvc,volumesnapshot,curvewarmup --all; done
-        delete pv/{home}-{{mounted,raw,files}} volumesnapshotcontent/{home} sc/{home}-{{block,file}}"))?;
+    directory.bash(&format!(
+        "delete() {{ kubectl delete --timeout=4m \"$@\"; }}
+        empty() {{ delete -n $1 pod,pvc,volumesnapshot,curvewarmup --all; }}
+        empty {home}; delete pv/{home}-{{mounted,raw,files}} volumesnapshotcontent/{home}
+        empty {team}; delete sc/{home}-{{block,file}}"
+    ))?;
     kubectl::wait_field(home, "curvetenant/team", "{.status.used.volumes}", "0", SOON)?;
     kubectl::run(&["-n", home, "delete", "curvecluster,curvetenant", "--all", "--timeout=4m"])
         .map(drop)
@@ -199,6 +202,8 @@ impl Namespaces<'_> {
         let (Self { home, team }, refusal) = (self, &["does not belong to tenant \"default\""]);
         self.claim(home, "dynamic", "file", "1Mi")?;
         kubectl::wait_event(home, "dynamic", refusal, SOON)?;
+        self.apply(SNAPSHOT, &[])?;
+        kubectl::wait_field(team, "volumesnapshot/one", "{.status.readyToUse}", "true", SOON)?;
         let volume = kubectl::field(team, "pvc/block", "pv/{.spec.volumeName}")?;
         let handle = &*kubectl::field(team, &volume, "{.spec.csi.volumeHandle}")?;
         for (name, mode, driver, handle, more) in [
@@ -221,8 +226,6 @@ impl Namespaces<'_> {
             kubectl::wait_event(home, name, refusal, SOON)?;
             workload::delete_pod(home, name)?;
         }
-        self.apply(SNAPSHOT, &[])?;
-        kubectl::wait_field(team, "volumesnapshot/one", "{.status.readyToUse}", "true", SOON)?;
         let content = kubectl::field(
             team,
             "volumesnapshot/one",

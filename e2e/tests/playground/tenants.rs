@@ -143,6 +143,10 @@ async fn ids_do_not_cross_tenants(admin: &MdsClient, red: &MdsClient) -> Result<
 
     // What the CSI driver asks for a pod, a restored snapshot and a file volume.
     for (namespace, is_owner) in [("red-ns", false), ("other", false), ("blue-ns", true)] {
+        ensure!(admin.owners().await?.allow(namespace, id(&volume.id)?) == is_owner);
+        for id in [id(&volume.id)?, id(&files.id)?] {
+            ensure!(admin.owners_with(id).await?.allow(namespace, id) == is_owner);
+        }
         for file_system in ["", "blue"].map(String::from) {
             let check = CheckNamespaceRequest {
                 namespace: namespace.into(),

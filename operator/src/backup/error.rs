@@ -38,6 +38,8 @@ pub enum BackupError {
     NoCluster { name: String },
     #[error("delete the snapshots of earlier backups: {0}")]
     ReleaseSnapshots(String),
+    #[error("look up the tenants of the volumes: {0}")]
+    FindOwners(String),
     #[error("its Jobs are stopping")]
     Stopping,
     #[error(transparent)]
@@ -101,6 +103,7 @@ impl NotReady for BackupError {
             | Self::InvalidCluster { .. }
             | Self::NoCluster { .. }
             | Self::ReleaseSnapshots(_)
+            | Self::FindOwners(_)
             | Self::Stopping
             | Self::NoClaim
             | Self::FeatureLevel

@@ -7,6 +7,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use curve_backup::snapshot_prefix;
+use curve_client::Owners;
 use curve_wire::with_causes;
 use k8s_openapi::api::batch::v1::{CronJob, Job};
 use k8s_openapi::jiff::Timestamp;
@@ -59,7 +60,8 @@ async fn converge(
     let namespace = schedule.namespace().unwrap_or_default();
     let cluster = cluster.ok_or_else(|| BackupError::NoCluster { name: spec.cluster.clone() })?;
     ensure_finalizer(client, schedule, FINALIZER, true).await.map_err(at("set the finalizer"))?;
-    let selection = select(client, &cluster, &spec.selector, &spec.namespaces).await?;
+    let mut selection = select(client, &cluster, &spec.selector, &spec.namespaces).await?;
+    selection.retain_own(&find_owners(&cluster, context).await?);
     let volumes = &selection.volumes;
     let cron_job =
         apply(client, plan::build(schedule, &cluster, volumes, &context.settings)?).await?;
@@ -91,6 +93,13 @@ async fn converge(
 
 fn own(schedule: &CurveBackupSchedule) -> ListParams {
     ListParams::default().labels(&format!("{LABEL_OWNER}={}", schedule.uid().unwrap_or_default()))
+}
+
+async fn find_owners(cluster: &CurveCluster, context: &Context) -> Result<Owners, BackupError> {
+    let waiting = BackupError::FindOwners;
+    let target =
+        find_target(cluster, context).await.map_err(|error| waiting(with_causes(&error)))?;
+    context.api.owners(&target).await.map_err(|error| waiting(error.to_string()))
 }
 
 fn file_volumes<'a>(volumes: &[&'a Volume]) -> impl Iterator<Item = &'a FileVolume> {

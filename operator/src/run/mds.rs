@@ -63,6 +63,10 @@ impl ClusterApi for MdsConnections {
         set.map_err(to_api_error)
     }
 
+    async fn owners(&self, target: &Target) -> Result<curve_client::Owners, ApiError> {
+        self.client(target)?.owners().await.map_err(to_api_error)
+    }
+
     async fn set_encryption(&self, target: &Target, enabled: bool) -> Result<(), ApiError> {
         self.client(target)?.set_encryption(enabled).await.map_err(to_api_error)
     }

@@ -18,6 +18,7 @@ pub use admin::CreatePool;
 pub use error::{MdsError, MdsErrorKind};
 pub use file_systems::FileStore;
 pub use leader::MdsClient;
+pub use tenants::Owners;
 pub(crate) use topology::{Route, TopologyWatch};
 pub use volumes::{AttachOptions, CreateVolume, VolumeBy};
 

@@ -59,6 +59,13 @@ async fn a_schedule_follows_its_claims_and_leaves_no_snapshots() {
     );
     assert_eq!(spared(), Some(1));
 
+    // The namespace belongs to a tenant, but the volume does not.
+    harness.service.owners.lock().namespaces.insert("app".into(), "red".into());
+    assert!(!cron_job().await.to_string().contains("app/db"));
+    let status = read::<Value>(&harness, SCHEDULE)["status"].to_string();
+    assert!(status.contains("1 claims with another tenant's volume, such as app/db"), "{status}");
+    harness.service.owners.lock().namespaces.clear();
+
     harness.edit(SCHEDULE, |it| it["spec"]["selector"] = json!({"matchLabels": {"name": "none"}}));
     assert_eq!((&cron_job().await["spec"]["suspend"], spared()), (&json!(true), Some(0)));
     let ready = &read::<Value>(&harness, SCHEDULE)["status"]["conditions"][0];

@@ -27,6 +27,7 @@ pub struct Service {
     pub blocked: Mutex<Option<String>>,
     pub assigned_to: Mutex<Option<owner::By>>,
     pub tenants: Mutex<Vec<TenantStatus>>,
+    pub owners: Mutex<curve_client::Owners>,
     pub created: Mutex<Vec<CreatePool>>,
     /// Each scrub schedule that was set, with its window in seconds.
     pub scrubs: Mutex<Vec<(String, u64)>>,
@@ -67,6 +68,10 @@ impl ClusterApi for Service {
         let status = status.as_mut().expect("who is asked answers");
         (status.scrub_schedule, status.scrub_window_secs) = (schedule.to_owned(), window_secs);
         Ok(())
+    }
+
+    async fn owners(&self, _: &Target) -> Result<curve_client::Owners, ApiError> {
+        Ok(self.owners.lock().clone())
     }
 
     async fn set_encryption(&self, _: &Target, enabled: bool) -> Result<(), ApiError> {

@@ -1,31 +1,118 @@
 //! Calls of the `MdsTenant` service.
 
+use std::collections::HashMap;
 use std::time::Duration;
 
 use curve_types::VolumeId;
+use curve_wire::policy::DEFAULT_TENANT;
 use curve_wire::proto::mds_tenant_client::MdsTenantClient;
 use curve_wire::proto::{
     AssignRequest, ChargeDirectoryRequest, CheckNamespaceRequest, DeleteTenantRequest,
     ListTenantsRequest, Owner, RevokeTenantRequest, SetTenantRequest, TakeTokensRequest, Tenant,
-    TenantDone, TenantStatus, owner,
+    TenantStatus, owner,
 };
 use tonic::{Code, Response, Status};
 
 use super::leader::ANSWER_BYTES_MAX;
 use super::volumes::id_bytes;
-use super::{MdsClient, MdsError, VolumeBy, request_id};
+use super::{MdsClient, MdsError, MdsErrorKind, VolumeBy, request_id};
 
 /// An MDS of version 0.1.0 has only the default tenant, so there is nothing to check or charge.
-fn unless_unimplemented(
-    reply: Result<Response<TenantDone>, Status>,
-) -> Result<Response<TenantDone>, Status> {
+fn unless_unimplemented<T: Default>(
+    reply: Result<Response<T>, Status>,
+) -> Result<Response<T>, Status> {
     match reply {
-        Err(status) if status.code() == Code::Unimplemented => Ok(Response::new(TenantDone {})),
+        Err(status) if status.code() == Code::Unimplemented => Ok(Response::new(T::default())),
         reply => reply,
     }
 }
 
+/// The tenants of namespaces and of some volumes or file systems. Those of the default tenant are
+/// not listed.
+#[derive(Clone, Default, Debug)]
+pub struct Owners {
+    pub namespaces: HashMap<String, String>,
+    pub volumes: HashMap<VolumeId, String>,
+}
+
+impl Owners {
+    /// Whether every namespace may use every volume, as in a cluster without tenants.
+    pub fn is_empty(&self) -> bool {
+        self.namespaces.is_empty() && self.volumes.is_empty()
+    }
+
+    /// Whether the volume and the namespace belong to one tenant.
+    pub fn allow(&self, namespace: &str, volume: VolumeId) -> bool {
+        self.namespaces.get(namespace) == self.volumes.get(&volume)
+    }
+
+    fn add(&mut self, id: &[u8], tenant: String) {
+        if let Some(id) = id.try_into().ok().filter(|_| !tenant.is_empty()) {
+            self.volumes.insert(VolumeId::from_bytes(id), tenant);
+        }
+    }
+}
+
 impl MdsClient {
+    /// Only the namespaces. `None` if the cluster has no tenant but the default one.
+    async fn owners_of_namespaces(&self) -> Result<Option<Owners>, MdsError> {
+        let reply =
+            self.call("list tenants", ListTenantsRequest {}, |channel, request| async move {
+                let mut client =
+                    MdsTenantClient::new(channel).max_decoding_message_size(ANSWER_BYTES_MAX);
+                unless_unimplemented(client.list(request).await)
+            });
+        let tenants = reply.await?.tenants.into_iter().filter_map(|status| status.tenant);
+        let mut owners = None::<Owners>;
+        for Tenant { name, namespaces, .. } in tenants.filter(|it| it.name != DEFAULT_TENANT) {
+            let own = namespaces.into_iter().map(|namespace| (namespace, name.clone()));
+            owners.get_or_insert_default().namespaces.extend(own);
+        }
+        Ok(owners)
+    }
+
+    /// The owners of all namespaces, and of one volume or file system. Empty if it does not exist.
+    pub async fn owners_with(&self, id: VolumeId) -> Result<Owners, MdsError> {
+        let Some(mut owners) = self.owners_of_namespaces().await? else {
+            return Ok(Owners::default());
+        };
+        match self.get_volume(id).await {
+            Ok(volume) => owners.add(&volume.id, volume.tenant),
+            Err(error) if error.kind == MdsErrorKind::NotFound => return Ok(Owners::default()),
+            Err(error) => return Err(error),
+        }
+        Ok(owners)
+    }
+
+    /// The owners of all namespaces, block volumes and file systems.
+    pub async fn owners(&self) -> Result<Owners, MdsError> {
+        let Some(mut owners) = self.owners_of_namespaces().await? else {
+            return Ok(Owners::default());
+        };
+        let mut after = String::new();
+        loop {
+            let page = self.list_volumes(&after, 0).await?;
+            for volume in page.volumes {
+                owners.add(&volume.id, volume.tenant);
+                after = volume.name;
+            }
+            if !page.more {
+                break;
+            }
+        }
+        after.clear();
+        loop {
+            let page = self.list_file_systems(&after, 0).await?;
+            for file_system in page.file_systems {
+                owners.add(&file_system.id, file_system.tenant);
+                after = file_system.name;
+            }
+            if !page.more {
+                return Ok(owners);
+            }
+        }
+    }
+
     /// Creates a tenant, or replaces all its settings.
     pub async fn set_tenant(&self, tenant: Tenant) -> Result<TenantStatus, MdsError> {
         let request = SetTenantRequest { tenant: Some(tenant), request_id: request_id() };
