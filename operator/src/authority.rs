@@ -115,7 +115,19 @@ impl Authorities {
     pub fn keep_or_issue(
         &self,
         old: Option<Identity>,
-        (role, name): (Role, &str),
+        subject: (Role, &str),
+        lifetime: Option<Duration>,
+        now: SystemTime,
+    ) -> Result<Identity, PkiError> {
+        self.keep_or_issue_with_volumes(old, subject, &[], lifetime, now)
+    }
+
+    /// As `keep_or_issue`, for a gateway. `old` must list the same volumes.
+    pub fn keep_or_issue_with_volumes(
+        &self,
+        old: Option<Identity>,
+        subject: (Role, &str),
+        volumes: &[curve_types::VolumeId],
         lifetime: Option<Duration>,
         now: SystemTime,
     ) -> Result<Identity, PkiError> {
@@ -138,7 +150,10 @@ impl Authorities {
             }
             _ => {
                 let validity = lifetime.map(|lifetime| Validity { issued: now, lifetime });
-                Ok(Identity { ca_pem, ..self.signer.issue_for(role, name, validity)? })
+                Ok(Identity {
+                    ca_pem,
+                    ..self.signer.issue_with_volumes(subject, volumes, validity)?
+                })
             }
         }
     }

@@ -94,16 +94,18 @@ pub fn keep_or_issue(
     (role, name): (Role, &str),
     lifetime: Option<Duration>,
 ) -> Result<Identity, CredentialsError> {
-    let kept = secret.and_then(|secret| {
-        Some(Identity {
-            ca_pem: text(secret, CA_CERT)?,
-            cert_pem: text(secret, TLS_CERT)?,
-            key_pem: text(secret, TLS_KEY)?,
-        })
-    });
+    let kept = secret.and_then(identity_in);
     authority
         .keep_or_issue(kept, (role, name), lifetime, SystemTime::now())
         .map_err(|source| CredentialsError::Issue(format!("{} {name}", role.as_str()), source))
+}
+
+pub fn identity_in(secret: &Secret) -> Option<Identity> {
+    Some(Identity {
+        ca_pem: text(secret, CA_CERT)?,
+        cert_pem: text(secret, TLS_CERT)?,
+        key_pem: text(secret, TLS_KEY)?,
+    })
 }
 
 /// The files of a TLS directory.

@@ -1,8 +1,9 @@
 //! Controller of `CurveIscsiTarget`: dereference -> build -> apply -> plan the status. The resource
-//! owns its Deployments and Services, so deleting it needs no finalizer.
+//! owns its Deployments, Services and Secret, so deleting it needs no finalizer.
 
 mod apply;
 mod build;
+mod credential;
 mod dereference;
 mod plan;
 
@@ -99,7 +100,9 @@ async fn converge(target: &CurveIscsiTarget, context: &Context) -> Result<Outcom
         services.iter().map(|service| plan::address(service, target.spec.service.type_));
     let mut addresses = addresses.collect::<Result<Vec<_>, _>>()?;
     let portal = addresses.remove(0);
-    let deployments = build::deployments(target, &found, &portal, &addresses, &context.settings);
+    let secret = credential::ensure(target, &found, context).await?;
+    let deployments =
+        build::deployments(target, (&found, &secret), &portal, &addresses, &context.settings);
     let deployments = apply::apply(&context.client, target, deployments).await?;
     let targets = found.volumes.into_iter().map(|volume| volume.target).collect();
     Ok(Outcome { portal, targets, skipped: found.skipped, deployments })

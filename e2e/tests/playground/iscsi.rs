@@ -5,9 +5,11 @@ use std::os::unix::fs::FileExt;
 use std::process::Command;
 
 use anyhow::{Result, bail, ensure};
+use curve_client::{AttachOptions, ClientConfig, MdsClient};
 use curve_e2e::iscsi::{MUTUAL_PASSWORD, PASSWORD, TARGET, gateway, url};
 use curve_e2e::length::short_or_long;
 use curve_e2e::playground::{Directory, Frozen, Playground, run};
+use curve_wire::pki::{Authority, Role};
 use nix::unistd::Pid;
 use serde_json::Value;
 
@@ -90,8 +92,9 @@ fn a_sparse_image_survives_redirects_and_the_takeover_from_a_hung_gateway() -> R
     file.set_len(64 << 20)?;
     let data: Vec<u8> = (0..5_u32 << 18).flat_map(|number| (!number).to_le_bytes()).collect();
     file.write_all_at(&data, 30 << 20)?;
-    let first = gateway(&directory, &playground, 3260, &[])?;
-    let second = gateway(&directory, &playground, 3261, &[])?;
+    let config = tokio::runtime::Runtime::new()?.block_on(confined_credential(&playground))?;
+    let first = gateway(&directory, &playground, 3260, &["--config", &config])?;
+    let second = gateway(&directory, &playground, 3261, &["--config", &config])?;
     let compare = |port, owner: &str| {
         run("qemu-img", &["compare", "-f", "raw", "-F", "raw", image, &url(port)])?;
         let shown = playground.curve(&["volume", "show", "data"])?;
@@ -121,6 +124,41 @@ fn a_sparse_image_survives_redirects_and_the_takeover_from_a_hung_gateway() -> R
     let totals = run("nbdinfo", &["--map", "--totals", &nbd])?;
     ensure!(totals.trim().starts_with(&(6 << 20).to_string()), "{totals}");
     Ok(())
+}
+
+/// Issues the certificate that the operator gives to gateways for the volume `data`, checks what it
+/// is refused, and returns the path of its client.toml.
+async fn confined_credential(playground: &Playground) -> Result<String> {
+    playground.curve(&["volume", "create", "other", "--size", "4Mi"])?;
+    let (admin, dir) = (playground.mds()?, playground.dir().join("tls/gateway"));
+    let id = curve_types::VolumeId::from_bytes(admin.get_volume("data").await?.id[..].try_into()?);
+    let read = |name: &str| std::fs::read_to_string(playground.dir().join("tls").join(name));
+    // As many volumes as a CurveIscsiTarget can have.
+    let mut volumes = Vec::from_iter((1..256).map(|_| curve_types::VolumeId::random()));
+    volumes.push(id);
+    let authority = Authority::from_pem(&read("ca.crt")?, &read("ca.key")?);
+    authority.issue_with_volumes((Role::Gateway, "vms"), &volumes, None)?.save(&dir)?;
+    let path = dir.join("client.toml");
+    std::fs::write(&path, std::fs::read_to_string(playground.config())?.replace("tls/admin", "."))?;
+    let config = ClientConfig::load(&path)?;
+    let mds = MdsClient::connect(&config.mds, config.certificates()?)?;
+
+    let on = |node: &str| AttachOptions { node: node.into(), ..Default::default() };
+    let own = "iscsi_127.0.0.1_3260";
+    refused(mds.get_volume("other").await.map_err(Into::into), "does not list")?;
+    refused(mds.attach("other", &on(own)).await.map_err(Into::into), "does not list")?;
+    refused(mds.attach("data", &on("node")).await.map_err(Into::into), "only for iSCSI")?;
+    let forced = AttachOptions { force: true, ..on(own) };
+    refused(mds.attach("data", &forced).await.map_err(Into::into), "may not force")?;
+    refused(mds.delete_volume("data").await.map_err(Into::into), "role gateway may not")?;
+    refused(mds.list_volumes("", 0).await.map_err(Into::into), "role gateway may not")?;
+    let session = admin.attach("data", &on("node")).await?;
+    for node in ["node", ""] {
+        refused(mds.unpublish_volume("data", node).await.map_err(Into::into), "only for iSCSI")?;
+    }
+    refused(mds.detach(session.id, id).await.map_err(Into::into), "only for iSCSI")?;
+    admin.detach(session.id, id).await?;
+    Ok(path.display().to_string())
 }
 
 /// Offsets and lengths.

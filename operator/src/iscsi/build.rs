@@ -68,10 +68,10 @@ pub fn services(target: &CurveIscsiTarget) -> Vec<Service> {
     std::iter::once(None).chain((0..target.spec.gateways).map(Some)).map(service).collect()
 }
 
-/// One for each of `addresses`, if there is a volume to serve.
+/// One for each of `addresses`, if there is a volume to serve. `secret` has their certificate.
 pub fn deployments(
     target: &CurveIscsiTarget,
-    found: &Found,
+    (found, secret): (&Found, &str),
     portal: &Portal,
     addresses: &[Portal],
     settings: &Settings,
@@ -97,7 +97,7 @@ pub fn deployments(
                 "selector": {"matchLabels": selector(target, Some(index))},
                 "template": {
                     "metadata": {"labels": labels(target, Some(index))},
-                    "spec": pod_spec(target, found, index, &args, settings),
+                    "spec": pod_spec(target, (found, secret), index, &args, settings),
                 },
             },
         }))
@@ -117,14 +117,14 @@ fn tolerations(target: &CurveIscsiTarget) -> Vec<Value> {
 
 fn pod_spec(
     target: &CurveIscsiTarget,
-    found: &Found,
+    (found, secret): (&Found, &str),
     index: i32,
     args: &[String],
     settings: &Settings,
 ) -> Value {
     let (spec, cluster) = (&target.spec, &found.cluster);
     let chap = spec.chap_secret.clone().map(|secret| ("chap", secret, CHAP_DIR));
-    let secrets = [("client", cluster.key().admin_secret(), CLIENT_DIR)].into_iter().chain(chap);
+    let secrets = [("client", secret.to_owned(), CLIENT_DIR)].into_iter().chain(chap);
     let (volumes, mounts): (Vec<_>, Vec<_>) = secrets
         .map(|(name, secret, dir)| {
             let volume =

@@ -16,6 +16,7 @@ use crate::request::{at, read_cluster};
 
 pub struct Found {
     pub cluster: ValidatedCluster,
+    pub feature_level: u32,
     pub initiators: Vec<IscsiName>,
     /// Start of the target names.
     pub prefix: String,
@@ -49,11 +50,20 @@ pub async fn dereference(
     let cluster = cluster.ok_or_else(|| not_ready("not found in this namespace".into()))?;
     let mds =
         find_target(&cluster, context).await.map_err(|error| not_ready(with_causes(&error)))?;
+    let feature_level =
+        cluster.status.as_ref().and_then(|status| status.feature_level).unwrap_or(0);
     let cluster = validate(&cluster, &context.settings.image)
         .map_err(|error| not_ready(error.to_string()))?;
 
     let prefix = format!("{ISCSI_TARGET_PREFIX}:{namespace}.{}", target.name_any());
-    let mut found = Found { cluster, initiators, prefix, volumes: Vec::new(), skipped: Vec::new() };
+    let mut found = Found {
+        cluster,
+        feature_level,
+        initiators,
+        prefix,
+        volumes: Vec::new(),
+        skipped: Vec::new(),
+    };
     for entry in &spec.volumes {
         let added = match identify(client, &namespace, entry).await {
             // A failed lookup must not take a volume away from its initiators.

@@ -31,7 +31,12 @@ pub fn iscsi(data: &[u8]) {
     let authentication =
         if first % 2 == 0 { Authentication::None } else { Authentication::Chap(CHAP_DIR.into()) };
     let access = Access { authentication, initiators: Vec::new() };
-    let server = Server { targets: Arc::new(Zeroes), access, portals: Vec::new() };
+    let server = Server {
+        targets: Arc::new(Zeroes),
+        access,
+        portals: Vec::new(),
+        memory: Default::default(),
+    };
     let (read, write) = (Box::new(Cursor::new(rest.to_vec())), Box::new(tokio::io::sink()));
     let served = server.serve_connection(read, write, "gateway".parse().expect("a host name"));
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build();

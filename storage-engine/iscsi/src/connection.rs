@@ -54,11 +54,15 @@ pub async fn serve(
     read: ReadHalf,
     write: WriteHalf,
     local: Portal,
+    on_login: impl FnOnce(),
 ) -> Result<(), ConnectionError> {
     let mut connection = Connection { receiver: Receiver::new(read), sender: Sender::new(write) };
     let login = timeout(LOGIN_TIMEOUT, connection.log_in(server, local)).await;
     match login.map_err(|_| ConnectionError::LoginTimeout)?? {
-        Some((session, nexus)) => connection.run(session, nexus.as_deref()).await,
+        Some((session, nexus)) => {
+            on_login();
+            connection.run(session, nexus.as_deref()).await
+        }
         None => Ok(()),
     }
 }
@@ -126,7 +130,10 @@ impl Connection {
         self.sender.framing = login.parameters.framing;
         let portals = if server.portals.is_empty() { vec![local] } else { server.portals.clone() };
         let discovery = Discovery::new(names, portals);
-        Ok(Some((Session::new(login.parameters, login.numbers, discovery, nexus.is_none()), nexus)))
+        let (is_discovery, memory) = (nexus.is_none(), server.memory.clone());
+        let session =
+            Session::new(login.parameters, login.numbers, discovery, is_discovery, memory);
+        Ok(Some((session, nexus)))
     }
 
     async fn redirect<T>(

@@ -8,6 +8,7 @@
 mod access;
 mod connection;
 mod gateway;
+mod limits;
 mod login;
 mod lun;
 mod pdu;
@@ -19,6 +20,7 @@ mod text;
 pub use access::{Access, Authentication};
 pub use connection::ConnectionError;
 pub use gateway::Gateway;
+pub use limits::Memory;
 pub use lun::Lun;
 pub use server::{Route, Server, Targets};
 

@@ -74,6 +74,17 @@ impl Cdb {
             || matches!(self.opcode(), WRITE_SAME_10 | WRITE_SAME_16 | COMPARE_AND_WRITE | UNMAP)
     }
 
+    /// The memory that the command needs beside its write data. Short replies are not counted.
+    pub fn buffer_len(self) -> usize {
+        let len = match self.opcode() {
+            READ_6 | READ_10 | READ_12 | READ_16 | VERIFY_10 | VERIFY_12 | VERIFY_16
+            | WRITE_SAME_10 | WRITE_SAME_16 => self.extent().1 * SECTOR,
+            SERVICE_ACTION_IN => self.number(10..14),
+            _ => 0,
+        };
+        len.min(TRANSFER_LEN_MAX.into()) as usize
+    }
+
     /// Whether a pending unit attention fails this command.
     pub fn reports_attention(self) -> bool {
         !matches!(self.opcode(), INQUIRY | REPORT_LUNS | REQUEST_SENSE)

@@ -12,7 +12,8 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
 use tracing::Instrument;
 
-use crate::{Access, ConnectionError, Lun, connection};
+use crate::limits::{LOGINS_PER_ADDRESS, LoginSlot, Logins, REFUSAL_PENALTY};
+use crate::{Access, ConnectionError, Lun, Memory, connection};
 
 /// Enough for 256 volumes with 16 initiators each. Further connections are closed at once.
 const CONNECTIONS_MAX: usize = 4096;
@@ -46,12 +47,14 @@ pub struct Server {
     pub access: Access,
     /// The addresses that discovery reports. If empty, the one that the initiator connected to.
     pub portals: Vec<Portal>,
+    pub memory: Memory,
 }
 
 impl Server {
     /// Never returns. Dropping the future closes all connections.
     pub async fn serve(self, listener: TcpListener) {
         let (server, mut connections) = (Arc::new(self), JoinSet::new());
+        let mut logins = Logins::default();
         loop {
             let accepted = listener.accept().await;
             while connections.try_join_next().is_some() {}
@@ -60,9 +63,13 @@ impl Server {
                     tracing::warn!(%peer, "refused a connection: {CONNECTIONS_MAX} are open");
                 }
                 Ok((stream, peer)) => {
+                    let Some(slot) = logins.begin(peer.ip()) else {
+                        tracing::warn!(%peer, "refused a connection: {LOGINS_PER_ADDRESS} of its address are logging in");
+                        continue;
+                    };
                     let server = server.clone();
                     let connection = async move {
-                        if let Err(error) = server.serve_tcp(stream).await {
+                        if let Err(error) = server.serve_tcp(stream, slot).await {
                             tracing::warn!(error = with_causes(&error), "iSCSI connection failed");
                         }
                     };
@@ -76,7 +83,7 @@ impl Server {
         }
     }
 
-    async fn serve_tcp(&self, stream: TcpStream) -> Result<(), ConnectionError> {
+    async fn serve_tcp(&self, stream: TcpStream, slot: LoginSlot) -> Result<(), ConnectionError> {
         let keepalive = TcpKeepalive::new()
             .with_time(KEEPALIVE_PERIOD)
             .with_interval(KEEPALIVE_PERIOD)
@@ -85,7 +92,14 @@ impl Server {
             stream.set_nodelay(true).and(SockRef::from(&stream).set_tcp_keepalive(&keepalive));
         let local = configured.and(stream.local_addr()).map_err(ConnectionError::Read)?;
         let (read, write) = stream.into_split();
-        self.serve_connection(Box::new(read), Box::new(write), local.into()).await
+        let mut slot = Some(slot);
+        let (read, write) = (Box::new(read), Box::new(write));
+        let served = connection::serve(self, read, write, local.into(), || slot = None).await;
+        // Any failure counts: a caller could close its socket before the refusal is written.
+        if served.is_err() && slot.is_some() {
+            tokio::time::sleep(REFUSAL_PENALTY).await;
+        }
+        served
     }
 
     /// Serves one connection, which the initiator made to `local`.
@@ -95,6 +109,6 @@ impl Server {
         write: WriteHalf,
         local: Portal,
     ) -> Result<(), ConnectionError> {
-        connection::serve(self, read, write, local).await
+        connection::serve(self, read, write, local, || {}).await
     }
 }

@@ -13,13 +13,17 @@ pub use self::discovery::Discovery;
 pub use self::numbers::Numbers;
 use self::numbers::WINDOW;
 use self::transfer::{Receiving, WRITES, expected_len};
+use crate::limits::{Memory, Reservation, Share};
 use crate::login::Parameters;
 use crate::pdu::ProtocolError::{self, Violation};
 use crate::pdu::{FINAL, Header, NO_TAG, Pdu, field, opcode};
-use crate::scsi::{Reply, Sense, TRANSFER_LEN_MAX};
+use crate::scsi::{Cdb, Reply, Sense, TRANSFER_LEN_MAX};
 
 /// Immediate requests are not bound by the window, so they need a limit of their own.
 const OUTSTANDING_MAX: usize = WINDOW as usize + 16;
+
+/// The SCSI status on which an initiator sends the command again later.
+const BUSY: u8 = 0x08;
 
 const ABORT_TASK: u8 = 1;
 const ABORT_TASK_SET: u8 = 2;
@@ -65,6 +69,9 @@ pub struct Session {
     discovery: Discovery,
     is_discovery: bool,
     tasks: HashMap<u32, Task>,
+    memory: Share,
+    /// For the data of each task.
+    reservations: HashMap<u32, Reservation>,
     drains: usize,
     last_transfer_tag: u32,
     /// The transfer tag of the ping that the initiator has not answered yet.
@@ -79,6 +86,7 @@ impl Session {
         numbers: Numbers,
         discovery: Discovery,
         is_discovery: bool,
+        memory: Memory,
     ) -> Self {
         Self {
             parameters,
@@ -86,6 +94,8 @@ impl Session {
             discovery,
             is_discovery,
             tasks: HashMap::new(),
+            memory: Share::of(memory),
+            reservations: HashMap::new(),
             drains: 0,
             last_transfer_tag: 0,
             ping: None,
@@ -159,7 +169,13 @@ impl Session {
 
     pub fn on_done(&mut self, done: Done) {
         match done {
-            Done::Command(command, result) => {
+            Done::Command(command, mut result) => {
+                // Read data occupies memory until it has been sent.
+                if let (Some(reservation), Ok(Reply::Data(data))) =
+                    (self.reservations.remove(&command.tag()), &mut result)
+                {
+                    *data = reservation.attach(std::mem::take(data));
+                }
                 if let Some(Task::Running) = self.tasks.remove(&command.tag()) {
                     self.complete(&command, result);
                 }
@@ -185,6 +201,13 @@ impl Session {
             self.complete(&pdu.header, Err(Sense::INVALID_FIELD));
             return Ok(None);
         }
+        // The expected length of a read does not bound what its command allocates.
+        let bytes = len as usize + Cdb(pdu.header.cdb()).buffer_len();
+        let Some(reservation) = self.memory.reserve(bytes) else {
+            self.respond(pdu.header.response(FINAL).with_scsi_status(BUSY), Bytes::new());
+            return Ok(None);
+        };
+        self.reservations.insert(tag, reservation);
         if pdu.data.len() == len as usize {
             self.tasks.insert(tag, Task::Running);
             return Ok(Some(Work::Command { pdu, resets }));
@@ -223,6 +246,7 @@ impl Session {
         let command = Pdu { header: task.command, data: task.data.split().freeze() };
         if task.is_corrupt {
             self.tasks.remove(&tag);
+            self.reservations.remove(&tag);
             self.complete(&command.header, Err(Sense::PROTOCOL_CRC_ERROR));
             return None;
         }
@@ -255,6 +279,7 @@ impl Session {
                     function == ABORT_TASK && *tag != referenced
                         || !matches!(std::mem::replace(task, Task::Aborted), Task::Receiving(_))
                 });
+                self.reservations.retain(|tag, _| self.tasks.contains_key(tag));
                 return Some(self.drain(header.response(FINAL), function >= LOGICAL_UNIT_RESET));
             }
             TASK_REASSIGN => REASSIGNMENT_NOT_SUPPORTED,

@@ -43,7 +43,7 @@ fn target(authentication: Authentication) -> (Arc<Server>, Arc<MemoryDevice>) {
     device.first_block_delay_ms.store(SLOW.as_millis() as u64, Ordering::SeqCst);
     let targets = Arc::new(OneLun(Lun::new(device.clone(), VolumeId::from_bytes([7; 16]))));
     let access = Access { authentication, initiators: Vec::new() };
-    (Arc::new(Server { targets, access, portals: Vec::new() }), device)
+    (Arc::new(Server { targets, access, portals: Vec::new(), memory: Default::default() }), device)
 }
 
 struct Initiator {
@@ -390,4 +390,56 @@ fn digests_detect_every_flipped_bit() {
         damaged[bit / 8] ^= 1 << (bit % 8);
         assert!(!matches!(framing.decode(&mut damaged), Ok(Some(_))), "bit {bit}");
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_command_is_busy_while_other_sessions_have_the_memory() {
+    let mut server = Arc::into_inner(target(Authentication::None).0).unwrap();
+    server.memory = crate::Memory::of(2048);
+    let server = Arc::new(server);
+    let mut stalled = Initiator::open(&server, 1).await;
+    let mut other = Initiator::open(&server, 2).await;
+    let mut read = async || {
+        other.command(&[0x28, 0, 0, 0, 0, 8, 0, 0, 4], 2048, &[]).await;
+        let Pdu { header, data } = other.receive().await.unwrap();
+        while header.0[3] == 0 && other.receive().await.unwrap().header.flags() & 1 == 0 {}
+        (header.0[3], data.is_empty())
+    };
+    assert_eq!([read().await, read().await], [(0, false); 2]);
+    stalled.command(WRITE_4, 2048, &[1; 512]).await;
+    assert_eq!(stalled.receive().await.unwrap().header.opcode(), opcode::READY_TO_TRANSFER);
+    assert_eq!(read().await, (0x08, true));
+    drop(stalled);
+    sleep(Duration::from_millis(1)).await;
+    assert_eq!(read().await, (0, false));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_read_is_charged_what_its_command_names() {
+    let mut server = Arc::into_inner(target(Authentication::None).0).unwrap();
+    server.memory = crate::Memory::of(1024);
+    let mut initiator = Initiator::open(&Arc::new(server), 1).await;
+    initiator.command(&[0x28, 0, 0, 0, 0, 8, 0, 0, 4], 512, &[]).await;
+    assert_eq!(initiator.receive().await.unwrap().header.0[3], 0x08);
+}
+
+#[tokio::test]
+async fn one_address_has_a_limited_number_of_unfinished_logins() {
+    use tokio::net::{TcpListener, TcpStream};
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = listener.local_addr().unwrap();
+    tokio::spawn(Arc::into_inner(target(Authentication::None).0).unwrap().serve(listener));
+    let mut waiting = Vec::new();
+    let connect = async || {
+        let (read, write) = TcpStream::connect(address).await.unwrap().into_split();
+        let (sender, receiver) = (Sender::new(Box::new(write)), Receiver::new(Box::new(read)));
+        Initiator { sender, receiver, next: 0 }
+    };
+    for _ in 0..crate::limits::LOGINS_PER_ADDRESS {
+        waiting.push(connect().await);
+    }
+    let began = Instant::now();
+    assert!(connect().await.receive().await.is_none() && began.elapsed() < SLOW);
+    assert_eq!(waiting[0].login(LAST_STAGE, 1, NORMAL).await.get(field::LOGIN_STATUS), 0);
+    assert_eq!(connect().await.login(LAST_STAGE, 2, NORMAL).await.get(field::LOGIN_STATUS), 0);
 }

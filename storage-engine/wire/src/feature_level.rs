@@ -76,6 +76,8 @@ pub enum Feature {
     DataEncryption,
     /// The MDS logs the revocation of a tenant's credentials.
     TenantRevocation,
+    /// Every MDS knows the role `gateway`, so iSCSI gateways need no `admin` certificate.
+    GatewayRole,
 }
 
 impl Feature {
@@ -109,6 +111,7 @@ impl Feature {
             | Self::MetadataScrub
             | Self::DataEncryption
             | Self::TenantRevocation
+            | Self::GatewayRole
             | Self::LifecycleCursor => 2,
         }
     }

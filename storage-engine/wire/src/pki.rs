@@ -2,16 +2,19 @@
 //!
 //! A certificate's organization is the role, its common name the process or node; its DNS name is
 //! `ROLE.curve.internal`, which clients verify instead of an address, since pods change theirs.
+//! A gateway's certificate has a further DNS name for each of its volumes.
 
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use curve_types::VolumeId;
 use rcgen::{
     BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
     KeyUsagePurpose,
 };
 use thiserror::Error;
+use x509_parser::extensions::GeneralName;
 
 /// File names inside a TLS directory, those of a Kubernetes TLS Secret.
 pub const CA_FILE: &str = "ca.crt";
@@ -22,6 +25,9 @@ pub const CLUSTER_KEY_FILE: &str = "cluster.key";
 
 /// Certificates are backdated by this much, for machines whose clock is behind.
 const BACKDATE: Duration = Duration::from_secs(3600);
+
+/// Follows a volume's id in the DNS names of a gateway's certificate.
+const VOLUME_SUFFIX: &str = ".volume.curve.internal";
 
 /// When a certificate was issued, and for how long.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -78,10 +84,12 @@ pub enum Role {
     Metrics,
     /// May use the volumes and file systems of one tenant.
     Tenant,
+    /// An iSCSI gateway. May attach the volumes that its certificate lists.
+    Gateway,
 }
 
 impl Role {
-    const ALL: [Self; 9] = [
+    const ALL: [Self; 10] = [
         Self::Mds,
         Self::Chunkserver,
         Self::Agent,
@@ -91,6 +99,7 @@ impl Role {
         Self::Viewer,
         Self::Metrics,
         Self::Tenant,
+        Self::Gateway,
     ];
 
     pub fn as_str(self) -> &'static str {
@@ -104,6 +113,7 @@ impl Role {
             Self::Viewer => "viewer",
             Self::Metrics => "metrics",
             Self::Tenant => "tenant",
+            Self::Gateway => "gateway",
         }
     }
 
@@ -135,7 +145,7 @@ pub enum PkiError {
     Parse,
     #[error(
         "role {0:?} is not one of mds, chunkserver, agent, csi, operator, admin, viewer, metrics, \
-         tenant"
+         tenant, gateway"
     )]
     UnknownRole(String),
 }
@@ -205,9 +215,25 @@ impl Authority {
         name: &str,
         validity: Option<Validity>,
     ) -> Result<Identity, PkiError> {
+        self.issue_with_volumes((role, name), &[], validity)
+    }
+
+    /// As `issue_for`. Only the role `gateway` has use for `volumes`.
+    pub fn issue_with_volumes(
+        &self,
+        (role, name): (Role, &str),
+        volumes: &[VolumeId],
+        validity: Option<Validity>,
+    ) -> Result<Identity, PkiError> {
+        let mut names = vec![role.server_name()];
+        if role == Role::Gateway {
+            // Scrapers know gateways by this name. It grants no permission.
+            names.push(Role::Admin.server_name());
+        }
+        names.extend(volumes.iter().map(|id| format!("{id}{VOLUME_SUFFIX}")));
         let issuer = Issuer::from_ca_cert_pem(&self.cert_pem, KeyPair::from_pem(&self.key_pem)?)?;
         let key = KeyPair::generate()?;
-        let mut params = CertificateParams::new(vec![role.server_name()])?;
+        let mut params = CertificateParams::new(names)?;
         params.distinguished_name.push(DnType::OrganizationName, role.as_str());
         params.distinguished_name.push(DnType::CommonName, name);
         params.extended_key_usages =
@@ -284,6 +310,18 @@ pub fn peer_identity(der: &[u8]) -> Result<(Role, String), PkiError> {
         return Err(PkiError::Parse);
     };
     Ok((organization.parse()?, name.to_owned()))
+}
+
+/// Returns the volumes that a verified client certificate (DER) lists.
+pub fn peer_volumes(der: &[u8]) -> Result<Vec<VolumeId>, PkiError> {
+    let (_, cert) = x509_parser::parse_x509_certificate(der).map_err(|_| PkiError::Parse)?;
+    let extension = cert.subject_alternative_name().map_err(|_| PkiError::Parse)?;
+    let names = extension.iter().flat_map(|extension| &extension.value.general_names);
+    let volume = |name: &GeneralName<'_>| match name {
+        GeneralName::DNSName(name) => name.strip_suffix(VOLUME_SUFFIX)?.parse().ok(),
+        _ => None,
+    };
+    Ok(names.filter_map(volume).collect())
 }
 
 #[cfg(test)]

@@ -165,7 +165,9 @@ async fn serve_scrape(
     };
     // Metrics name the volumes of all tenants.
     let certificate = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
-    if certificate.is_some_and(|der| matches!(peer_identity(der), Ok((Role::Tenant, _)))) {
+    if certificate
+        .is_some_and(|der| matches!(peer_identity(der), Ok((Role::Tenant | Role::Gateway, _))))
+    {
         return;
     }
     let service = service_fn(move |request: Request<Incoming>| {

@@ -72,3 +72,37 @@ async fn a_deleted_cluster_waits_for_its_targets() {
     harness.reconcile().await;
     assert!(harness.status().to_string().contains("CurveIscsiTarget vms"), "{}", harness.status());
 }
+
+#[tokio::test]
+async fn gateways_get_a_certificate_for_only_their_volumes() {
+    const SECRET: &str = "/api/v1/namespaces/curve/secrets/vms-iscsi-tls";
+    let harness = with_target().await;
+    reconcile_target(&harness).await;
+    for path in harness.server.paths("/services/vms-iscsi") {
+        let status = json!({"loadBalancer": {"ingress": [{"ip": "192.0.2.1"}]}});
+        harness.edit(&path, |service| service["status"] = status);
+    }
+    let at_level = async |level: u32| {
+        harness.edit(CLUSTER, |cluster| cluster["status"]["featureLevel"] = json!(level));
+        reconcile_target(&harness).await;
+        let pod = &harness.server.get(GATEWAY).unwrap()["spec"]["template"]["spec"];
+        pod["volumes"][0]["secret"]["secretName"].clone()
+    };
+    let listed = || {
+        let secret = serde_json::from_value(harness.server.get(SECRET).unwrap()).unwrap();
+        let pem = crate::certificates::identity_in(&secret).unwrap().cert_pem;
+        let base64: String = pem.lines().filter(|line| !line.starts_with('-')).collect();
+        let der: k8s_openapi::ByteString = serde_json::from_value(json!(base64)).unwrap();
+        assert_eq!(curve_wire::pki::peer_identity(&der.0).unwrap().0.as_str(), "gateway");
+        curve_wire::pki::peer_volumes(&der.0).unwrap()
+    };
+    assert_eq!(at_level(1).await, "demo-admin");
+    assert_eq!(at_level(2).await, "vms-iscsi-tls");
+    assert_eq!(listed(), [curve_types::VolumeId::from_bytes([1; 16])]);
+    let before = harness.server.get(SECRET);
+    reconcile_target(&harness).await;
+    assert_eq!(harness.server.get(SECRET), before);
+    harness.edit(TARGET, |target| target["spec"]["volumes"] = json!([{"volume": "gone"}]));
+    reconcile_target(&harness).await;
+    assert_eq!(listed(), []);
+}

@@ -108,7 +108,12 @@ async fn serve(args: Serve, cluster: &ClusterArgs) -> Result<()> {
     let options =
         VolumeOptions { metrics: VolumeMetrics::register(&mut registry), ..Default::default() };
     let gateway = Arc::new(Gateway::new(&mds, portal, &volumes, options));
-    let server = Server { targets: gateway.clone(), access, portals: args.portal };
+    let server = Server {
+        targets: gateway.clone(),
+        access,
+        portals: args.portal,
+        memory: Default::default(),
+    };
     // The connections stay open until the gateway has seen which volumes are in use.
     let mut serving = std::pin::pin!(server.serve(listener));
     let ended = tokio::select! {

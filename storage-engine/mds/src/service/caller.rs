@@ -1,14 +1,23 @@
 //! Authenticates callers by their client certificate and checks their role.
 
-use curve_wire::pki::{Role, peer_identity};
+use curve_types::{Portal, VolumeId};
+use curve_wire::file::SNAPSHOT_NODE_INFIX;
+use curve_wire::pki::{Role, peer_identity, peer_volumes};
 use tonic::{Request, Status};
 
 /// Wildcard name in a certificate that is shared by all processes of a role.
 const ANY_NAME: &str = "*";
 
+/// The node that a session's node name belongs to.
+pub fn host_of(node: &str) -> &str {
+    node.split_once(SNAPSHOT_NODE_INFIX).map_or(node, |(host, _)| host)
+}
+
 pub struct Caller {
     pub role: Role,
     pub name: String,
+    /// Those that a gateway may use.
+    volumes: Vec<VolumeId>,
 }
 
 impl std::fmt::Display for Caller {
@@ -26,7 +35,11 @@ impl Caller {
             first.ok_or_else(|| Status::unauthenticated("a client certificate is required"))?;
         let (role, name) = peer_identity(certificate)
             .map_err(|error| Status::unauthenticated(error.to_string()))?;
-        Ok(Self { role, name })
+        let volumes = match role {
+            Role::Gateway => peer_volumes(certificate).unwrap_or_default(),
+            _ => Vec::new(),
+        };
+        Ok(Self { role, name, volumes })
     }
 
     /// Like `of`, but fails unless the caller has one of `roles`.
@@ -42,6 +55,30 @@ impl Caller {
             allowed.join(", ")
         );
         Err(Status::permission_denied(message))
+    }
+
+    /// A gateway may use only the volumes in its certificate, and act only for the `node` of a
+    /// gateway. Other roles pass.
+    pub fn confine_gateway(&self, volume: VolumeId, node: Option<&str>) -> Result<(), Status> {
+        let message = match node {
+            _ if self.role != Role::Gateway => return Ok(()),
+            _ if !self.volumes.contains(&volume) => {
+                format!("the certificate of {self} does not list volume {volume}")
+            }
+            Some(node) if Portal::of_node(node).is_none() => {
+                format!("node is {node:?}: {self} may act only for iSCSI gateways")
+            }
+            _ => return Ok(()),
+        };
+        Err(Status::permission_denied(message))
+    }
+
+    /// Whether the caller may renew or close a session of `node`.
+    pub fn require_session(&self, volume: VolumeId, node: &str) -> Result<(), Status> {
+        match self.role {
+            Role::Agent => self.require_name("node of the session", host_of(node)),
+            _ => self.confine_gateway(volume, Some(node)),
+        }
     }
 
     /// A process may act only under its own name, and an agent only for its own node.

@@ -3,14 +3,13 @@
 use bytes::Bytes;
 use curve_types::{Epoch, SessionId, VolumeId};
 use curve_wire::auth::{Principal, session_key};
-use curve_wire::file::SNAPSHOT_NODE_INFIX;
 use curve_wire::pki::Role;
 use curve_wire::proto::{
     self, AttachRequest, DetachRequest, RenewSessionRequest, RenewSessionResponse,
 };
 use tonic::{Response, Status};
 
-use super::caller::Caller;
+use super::caller::{Caller, host_of};
 use super::file_system::{clients, restore};
 use super::scope::Scope;
 use super::volume_reply::session_without_key;
@@ -22,11 +21,6 @@ use crate::node::{check_cluster, cluster_id, not_found};
 use crate::state::{Tenants, Volume};
 use crate::tenant_rates;
 use crate::view::SESSION_LEASE;
-
-/// The node that a session's node name belongs to.
-fn host_of(node: &str) -> &str {
-    node.split_once(SNAPSHOT_NODE_INFIX).map_or(node, |(host, _)| host)
-}
 
 impl Service {
     /// Replies once every copyset rejects the sessions that the new one displaces.
@@ -50,6 +44,12 @@ impl Service {
             self.volume(request.volume.as_ref(), |id, volume| {
                 (id, volume.belongs_to_file_system(), volume.stripe_unit, !volume.tenant.is_empty())
             })?;
+        caller.confine_gateway(volume, Some(&request.node))?;
+        if caller.role == Role::Gateway && (request.force || request.shared) {
+            return Err(Status::permission_denied(
+                "a gateway may not force or share an attachment",
+            ));
+        }
         if stripe_unit.is_striped() && !request.knows_stripes {
             let message = format!("the volume is striped: upgrade Curve on {}", request.node);
             return Err(Status::failed_precondition(message));
@@ -78,7 +78,7 @@ impl Service {
             shared: request.shared,
             force: request.force,
             // File systems are shared and need no publication per node.
-            unpublished_allowed: matches!(caller.role, Role::Admin | Role::Tenant)
+            unpublished_allowed: matches!(caller.role, Role::Admin | Role::Tenant | Role::Gateway)
                 || belongs_to_file_system
                 || scans_snapshot,
             live: self.live_sessions(volume),
@@ -111,9 +111,7 @@ impl Service {
                 .ok_or_else(|| fenced(session, None))?;
             let open = volume.sessions.get(&session);
             let open = open.ok_or_else(|| fenced(session, Some(volume)))?;
-            if caller.role == Role::Agent {
-                caller.require_name("node of the session", host_of(&open.node))?;
-            }
+            caller.require_session(id, &open.node)?;
             // The file system may have been upgraded while this client was silent.
             let mut admitted = clients::admit(volume, &open.node, &build);
             // Until TLS is required, an old client holds the switch up and keeps its session.
@@ -155,12 +153,10 @@ impl Service {
     ) -> Result<(), Status> {
         let id = volume_id(&request.volume_id)?;
         let session = SessionId(request.session);
-        if caller.role == Role::Agent {
-            let state = self.0.state.read();
-            let open = state.volumes.get(&id).and_then(|volume| volume.sessions.get(&session));
-            if let Some(open) = open {
-                caller.require_name("node of the session", host_of(&open.node))?;
-            }
+        if let Some(open) =
+            self.0.state.read().volumes.get(&id).and_then(|it| it.sessions.get(&session))
+        {
+            caller.require_session(id, &open.node)?;
         }
         if !self.is_in_scope(scope, id) {
             return Ok(());

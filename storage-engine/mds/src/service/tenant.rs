@@ -147,10 +147,12 @@ impl MdsTenant for Service {
         &self,
         request: Request<TakeTokensRequest>,
     ) -> Result<Response<TakeTokensResponse>, Status> {
-        let caller = Caller::require(&request, &[Role::Admin, Role::Agent, Role::Tenant])?;
+        let caller =
+            Caller::require(&request, &[Role::Admin, Role::Agent, Role::Tenant, Role::Gateway])?;
         self.0.leader_term()?;
         let (scope, request) = (self.scope(&caller)?, request.into_inner());
         let (id, state) = (volume_id(&request.volume_id)?, self.0.state.read());
+        caller.confine_gateway(id, None)?;
         let volume = state.volumes.get(&id).filter(|volume| scope.has(volume));
         let volume = volume.ok_or_else(|| not_found("volume", id))?;
         let buckets = &mut self.0.soft_state().tenant_buckets;

@@ -11,8 +11,8 @@ use tonic::{Request, Response, Status};
 
 use super::Service;
 
-const WATCHERS: [Role; 5] =
-    [Role::Agent, Role::Admin, Role::Csi, Role::Operator, Role::Chunkserver];
+const WATCHERS: [Role; 6] =
+    [Role::Agent, Role::Admin, Role::Csi, Role::Operator, Role::Chunkserver, Role::Gateway];
 
 #[tonic::async_trait]
 impl MdsTopology for Service {

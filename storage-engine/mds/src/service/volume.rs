@@ -28,9 +28,10 @@ const OWNERS: [Role; 2] = [Role::Csi, Role::Admin];
 const SNAPSHOT_DELETERS: [Role; 3] = [Role::Csi, Role::Admin, Role::Operator];
 /// The last three roles attach only file systems: to create directories, set quotas and collect
 /// garbage. The role `csi` may also open a snapshot read-only, to list its changed blocks.
-const ATTACHERS: [Role; 5] =
-    [Role::Agent, Role::Admin, Role::Csi, Role::Operator, Role::Chunkserver];
-const READERS: [Role; 5] = [Role::Csi, Role::Admin, Role::Operator, Role::Agent, Role::Viewer];
+const ATTACHERS: [Role; 6] =
+    [Role::Agent, Role::Gateway, Role::Admin, Role::Csi, Role::Operator, Role::Chunkserver];
+const READERS: [Role; 6] =
+    [Role::Gateway, Role::Csi, Role::Admin, Role::Operator, Role::Agent, Role::Viewer];
 
 #[tonic::async_trait]
 impl MdsVolume for Service {
@@ -67,6 +68,7 @@ impl MdsVolume for Service {
         let (caller, scope) = self.admit(&request, &READERS).await?;
         self.confine(&scope, Some(request.get_mut()))?;
         let id = self.volume(Some(request.get_ref()), |id, volume| {
+            caller.confine_gateway(id, None)?;
             let own = volume.publications.contains_key(&caller.name)
                 || volume.sessions.values().any(|session| session.node == caller.name);
             if caller.role == Role::Agent && !own {
@@ -178,10 +180,11 @@ impl MdsVolume for Service {
         &self,
         request: Request<UnpublishRequest>,
     ) -> Result<Response<UnpublishResponse>, Status> {
-        Caller::require(&request, &OWNERS)?;
+        let caller = Caller::require(&request, &[&OWNERS[..], &[Role::Gateway]].concat())?;
         self.0.confirm_leadership().await?;
         let UnpublishRequest { volume, node, request_id } = request.into_inner();
         if let Some(id) = self.volume_if_any(volume.as_ref())? {
+            caller.confine_gateway(id, Some(&node))?;
             let unpublish = log::Unpublish { volume_id: id.to_wire(), node };
             self.0.mutate(&request_id, Kind::Unpublish(unpublish)).await?;
             finish_fence(&self.0, id).await?;
