@@ -29,6 +29,10 @@ spec:
     - jsonPath: .status.mounts
       name: MOUNTS
       type: integer
+    - jsonPath: .status.lastMetadataCopy
+      name: METADATA COPY
+      priority: 1
+      type: date
     - jsonPath: .metadata.creationTimestamp
       name: AGE
       type: date
@@ -231,6 +235,28 @@ spec:
                     maxItems: 64
                     type: array
                 type: object
+              metadataCopies:
+                description: |-
+                  Copies of the metadata in the bucket. If unset, the schedule is unchanged; a file system that
+                  is created with a bucket makes one every hour.
+                nullable: true
+                properties:
+                  every:
+                    description: The time between copies, or `"off"`, which deletes all copies. Defaults to `1h`.
+                    maxLength: 32
+                    nullable: true
+                    pattern: ^([Oo]ff)$|^([0-9.]+ ?(s|secs?|seconds?|m|mins?|minutes?|h|hrs?|hours?|d|days?|w|weeks?) ?)+$
+                    type: string
+                  keep:
+                    description: |-
+                      The number of copies to keep, each with the blocks of its files. Defaults to 24, or to 2 with
+                      a pool.
+                    format: int32
+                    maximum: 1000.0
+                    minimum: 1.0
+                    nullable: true
+                    type: integer
+                type: object
               mountOptions:
                 description: |-
                   Default mount options, in addition to those of each volume. A change affects only new
@@ -246,6 +272,31 @@ spec:
                 nullable: true
                 pattern: ^\+?([0-9]+(\.[0-9]*)?|\.[0-9]+)([KMGTPE]i|[numkMGTPE]|[eE][+-]?[0-9]{1,2})?$
                 x-kubernetes-int-or-string: true
+              restore:
+                description: Creates the file system from a metadata copy in the bucket, read-only by default.
+                nullable: true
+                properties:
+                  copy:
+                    description: Number of the copy. Defaults to the newest.
+                    format: int64
+                    minimum: 1.0
+                    nullable: true
+                    type: integer
+                  from:
+                    description: Name or id of the file system that made the copies. Defaults to the name of this object.
+                    maxLength: 128
+                    type: string
+                  skipDamaged:
+                    default: false
+                    description: Leave out the files in parts of the copy that are missing or corrupt, instead of failing.
+                    type: boolean
+                  takeOver:
+                    default: false
+                    description: |-
+                      Become the owner of the objects, and so writable. This deletes all other copies, and makes
+                      the previous owner read-only for good. It can be set later, and cannot be undone.
+                    type: boolean
+                type: object
               tenant:
                 description: |-
                   The CurveTenant whose namespaces may use the file system. If unset, the owner is unchanged; at
@@ -275,6 +326,8 @@ spec:
             x-kubernetes-validations:
             - message: cluster and data are immutable, except that s3 can be added beside pool
               rule: 'self.cluster == oldSelf.cluster && (has(self.data.s3) || !has(oldSelf.data.s3)) && (has(self.data.pool) ? self.data.pool : has(self.data.s3) ? '''' : ''default'') == (has(oldSelf.data.pool) ? oldSelf.data.pool : has(oldSelf.data.s3) ? '''' : ''default'')'
+            - message: restore needs data.s3, and no data.pool
+              rule: '!has(self.restore) || (has(self.data.s3) && !has(self.data.pool))'
             - message: quota must be 1Mi or more
               rule: '!has(self.quota) || (type(self.quota) == int ? self.quota >= 1048576 : !quantity(self.quota).isLessThan(quantity(''1Mi'')))'
           status:
@@ -287,7 +340,9 @@ spec:
                 description: Usage of the shared cache.
                 type: string
               conditions:
-                description: Conditions of type Ready, QuotaSet and, with a shared cache, rules or a trash, PolicySet.
+                description: |-
+                  Conditions of type Ready and QuotaSet; PolicySet with a shared cache, rules, a trash or a
+                  schedule of copies; MetadataCopied while it makes copies; Writable after a restore.
                 items:
                   description: Condition contains details for one aspect of the current state of this API Resource.
                   properties:
@@ -330,6 +385,11 @@ spec:
                 type: string
               id:
                 description: UUID of the file system. It changes if the file system is recreated.
+                type: string
+              lastMetadataCopy:
+                description: The instant that the last metadata copy in the bucket shows.
+                format: date-time
+                nullable: true
                 type: string
               lifecycle:
                 description: The result of the last run of the lifecycle rules.

@@ -61,11 +61,18 @@ const RESTORE: &str = r#"
     # As a CurveRestore does, in the pool, and from a snapshot that a user has taken.
     $CURVE fs snapshot create cold@named /copy; $CURVE backup create named=cold@named $S3
     holds '.[0].name == "named"' backup create named=cold@named $S3
+    holds '.[0].series == "cold/copy"' backup create cold@named $S3
     refused 'has no quota' $CURVE backup restore named data/plain --overwrite $S3
     $CURVE fs quota data /plain --size 64Mi; touch a/plain/old
     $CURVE backup restore named data/plain --overwrite $S3; sleep 1; tree a/plain | diff -a expected -
     holds '.bytes_max == 67108864' fs quota data /plain
     $CURVE fs check data; $CURVE fs check cold
+
+    # Neither the tenant's quota nor a new directory at its path keeps a backup's snapshot for ever.
+    $CURVE backup create data/plain $S3; $CURVE backup restore named data/plain --overwrite $S3
+    $CURVE backup create data/plain $S3; holds '.snapshots | length == 2' fs snapshot list data
+    $CURVE tenant create team --snapshots 9; $CURVE tenant assign team --file-system data
+    $CURVE tenant set team --snapshots 2; $CURVE backup create data/plain $S3
 "#;
 
 #[test]

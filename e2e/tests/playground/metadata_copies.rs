@@ -47,14 +47,16 @@ const COPY: &str = r#"
     # Inline data makes for several segments, in a range of inodes that does not change.
     mkdir a/v/inline; (cd a/v/inline; touch empty{1..256}); for n in $(seq 150); do head -c 30K /dev/urandom >a/v/inline/$n; done
     holds '.last.number == 1' fs metadata-copies data --keep 2 --now
-    rm a/old; echo new >a/new; tree a/v >expected
+    rm a/old; echo new >a/new
     holds '.copies == 2 and .last.age_secs < 30' fs metadata-copies data --now
+    # Not earlier, because it changes access times.
+    tree a/v >expected
     stored() { cat buckets/files/*/metadata/segments/$1-* | wc -c; }
     test $(stored 1) -gt 4500000; test $(stored 2) -lt 2500000
     refused 'belong to metadata copies' $CURVE fs snapshot delete data@metadata-copy-1
     if grep -rq "$AWS_SECRET_ACCESS_KEY" buckets; then false; fi
     holds 'map(.number) == [1, 2]' fs restore data --list $bucket
-    refused 'is not a restore' restore data
+    refused 'is not that restore' restore data
     refused 'expected 1 to 2' restore earlier --from data --copy 3
     holds '.read_only' fs restore earlier --from data --copy 1 $bucket
 "#;
@@ -187,7 +189,8 @@ fn a_cluster_that_is_destroyed_during_writes_is_restored_from_its_bucket() -> Re
 /// `CURVE_FIXTURES=write` records it, which is only for a new format.
 #[test]
 fn a_copy_of_format_1_is_restored_and_files_that_were_in_a_pool_are_named() -> Result<()> {
-    let fixture = Paths::from_env()?.repo.join("e2e/fixtures/metadata-copy-1.tar.xz");
+    let fixture =
+        Paths::from_env()?.repo.join("storage-engine/bucket/fixtures/metadata-copy-1.tar.xz");
     let site = Site::new("metadata-copy-format", "1M")?;
     let playground = Playground::start_with_files(&site.directory)?;
     if std::env::var("CURVE_FIXTURES").as_deref() == Ok("write") {

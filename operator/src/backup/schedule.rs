@@ -75,9 +75,10 @@ async fn converge(
 
     let jobs = Api::<Job>::namespaced(client.clone(), &namespace).list(&own(schedule)).await;
     let mut jobs = jobs.map_err(at("list Jobs"))?.items;
-    release_snapshots(schedule, &cluster, &status.file_systems, &selected, context).await?;
+    let released =
+        release_snapshots(schedule, &cluster, &status.file_systems, &selected, context).await;
     // A Job that is still running may yet snapshot a claim that is no longer selected.
-    if jobs.iter().all(job::has_ended) {
+    if released.is_ok() && jobs.iter().all(job::has_ended) {
         status.file_systems.retain(|known| file_systems().any(|id| id == *known));
     }
     jobs.sort_by_key(ResourceExt::creation_timestamp);
@@ -88,7 +89,8 @@ async fn converge(
             break;
         }
     }
-    Ok(Readiness::ready("Scheduled", message))
+    // Last, because the outage that prevents it must not hide the Jobs that it makes fail.
+    released.map(|()| Readiness::ready("Scheduled", message))
 }
 
 fn own(schedule: &CurveBackupSchedule) -> ListParams {

@@ -209,7 +209,7 @@ impl Series {
     /// Checks that the bucket has every object of a backup, and that the oldest are readable.
     pub(crate) async fn check_present(&self, manifest: &Manifest) -> Result<(), BackupError> {
         if manifest.tree.is_some() {
-            return files::check_present(self, manifest).await;
+            return files::check_present(self, manifest, None).await;
         }
         let index = Index::read(self, manifest).await?;
         let missing = index.survey(&self.inventory(None).await?).await?;

@@ -228,7 +228,14 @@ pub async fn find_existing(
     if options.full && !is_retry {
         return Ok(Existing::Replace);
     }
-    match series.check_present(&backup.manifest).await {
+    let checked = match backup.manifest.tree {
+        // A schedule backs up the one snapshot of a read-only claim for as long as that exists.
+        Some(_) => {
+            crate::files::check_present(series, &backup.manifest, options.data_age_max).await
+        }
+        None => series.check_present(&backup.manifest).await,
+    };
+    match checked {
         Ok(()) => Ok(Existing::Done(backup.into())),
         Err(error) if error.is_damage() => Ok(Existing::Replace),
         Err(error) => Err(error),

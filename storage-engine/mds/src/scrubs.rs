@@ -94,9 +94,11 @@ pub fn finding_messages(state: &State) -> Vec<String> {
 
 fn metadata_messages(state: &State, scrubs: &[(CopysetId, &EndedScrub)]) -> Vec<String> {
     let (mut differing, mut suspects, mut unreadable) = (Vec::new(), Vec::new(), Vec::new());
+    let mut all_have_majority = true;
     for (id, last) in scrubs {
         if last.comparison() == Comparison::Differ {
             differing.push(id.to_string());
+            all_have_majority &= !last.minority().is_empty();
             suspects.extend(last.minority());
         }
         let replicas = last.replicas.iter().filter(|(_, found)| found.unrepaired > 0);
@@ -108,9 +110,10 @@ fn metadata_messages(state: &State, scrubs: &[(CopysetId, &EndedScrub)]) -> Vec<
     };
     let mut messages = Vec::new();
     if !differing.is_empty() {
-        let suspects = match suspects.is_empty() {
-            true => "no majority agrees".to_owned(),
-            false => format!("{} disagrees with the majority", names(suspects)),
+        // A replaced server copies from the others, so it is named only if it is the sole suspect.
+        let suspects = match all_have_majority && suspects.iter().all(|it| *it == suspects[0]) {
+            true => format!("{} disagrees with the majority", names(suspects)),
+            false => "no single metaserver is at fault".to_owned(),
         };
         messages.push(format!(
             "replicas of {} metadata copysets ({}) have different records, and {suspects}: see \

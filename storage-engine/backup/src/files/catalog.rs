@@ -2,6 +2,7 @@
 
 use std::collections::HashSet;
 use std::pin::pin;
+use std::time::Duration;
 
 use bytes::Bytes;
 use curve_bucket::Objects;
@@ -11,6 +12,7 @@ use prost::Message;
 use super::Task;
 use super::format::{Page, PageList, PageRef, Record};
 use crate::format::{Key, sha256, unseal};
+use crate::index::ARCHIVED_LEN_MIN;
 use crate::inventory::Inventory;
 use crate::{BackupError, Manifest, Series};
 
@@ -72,15 +74,37 @@ impl ValidPage {
     }
 }
 
-/// Checks that the catalog is readable, and that the bucket has all its packs.
-pub async fn check_present(series: &Series, manifest: &Manifest) -> Result<(), BackupError> {
-    let (catalog, present) =
-        (Catalog::read(series, manifest).await?, series.inventory(None).await?);
+/// Checks that the catalog is readable, and that the bucket has all its packs. Objects of `age_max`
+/// count as missing. Also reads from the packs that a lifecycle rule would archive first.
+pub async fn check_present(
+    series: &Series,
+    manifest: &Manifest,
+    age_max: Option<Duration>,
+) -> Result<(), BackupError> {
+    let catalog = Catalog::read(series, manifest).await?;
+    let present = series.inventory(age_max).await?;
+    let require = |key: Key| match present.is_shareable(key) {
+        true => Ok(()),
+        false => Err(BackupError::Missing(series.path(key))),
+    };
+    catalog.pages.iter().try_for_each(|page| require(page.key()))?;
+    let mut oldest: [Option<Key>; 2] = [None, None];
     let mut pages = pin!(catalog.all());
     while let Some(page) = pages.try_next().await? {
-        if let Some(key) = page.packs().find(|key| !present.contains(*key)) {
-            return Err(BackupError::Missing(series.path(key)));
+        for record in &page.records {
+            let Record::Chunk(chunk) = record else { continue };
+            require(chunk.key())?;
+            let written = present.first_written(chunk.run);
+            for (len_min, oldest) in [0, ARCHIVED_LEN_MIN].into_iter().zip(&mut oldest) {
+                let is_older = oldest.is_none_or(|key| written < present.first_written(key.run));
+                if is_older && chunk.offset + u64::from(chunk.len) >= len_min.into() {
+                    *oldest = Some(chunk.key());
+                }
+            }
         }
+    }
+    for key in oldest.into_iter().flatten() {
+        series.data.get_range(&key.to_string(), 0..1).await?;
     }
     Ok(())
 }

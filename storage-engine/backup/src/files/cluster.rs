@@ -1,7 +1,9 @@
 //! Backs up the file systems of a cluster, and restores into them.
 
 use std::ops::Range;
+use std::path::Path;
 use std::sync::Arc;
+use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -10,6 +12,7 @@ use curve_fs::{FsError, MetadataClient, SnapshotError, SnapshotReader, TreeWrite
 use curve_types::{ByteSize, Ino};
 use curve_wire::feature_level::Feature;
 use curve_wire::proto::{DirectoryEntry, FileAttributes, FileSnapshot, MakeFile, Slice};
+use tokio::time::{Instant, sleep};
 
 use super::{Change, Snapshot, Source, Target, UploadOptions, extract, upload};
 use crate::format::{sha256, short_hash};
@@ -22,6 +25,9 @@ use crate::{Backup, BackupError, BackupOptions, Manifest, Series, Tree};
 const CHECKPOINT_LEN: u64 = 1 << 30;
 /// A backup whose session was renewed this recently is taken to be running.
 const RUNNING_MS: u64 = 60_000;
+/// Longer than that, and than the purge of a snapshot takes to show in the tenant's usage.
+const QUOTA_WAIT: Duration = Duration::from_secs(120);
+const QUOTA_POLL: Duration = Duration::from_secs(2);
 
 /// What a backup of files reads.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -117,18 +123,41 @@ impl Run<'_> {
             return Ok(done.clone());
         }
         // Failing runs must not pile up snapshots.
-        self.release_snapshots(directory, earlier.last()).await?;
-        let snapshot = self.client().create_snapshot(snapshot, path, "").await?;
+        self.release_snapshots(directory, path, earlier.last()).await?;
+        let snapshot = self.take_snapshot(directory, path, snapshot).await?;
         let backup = self.back_up(&snapshot, &self.options.name).await?;
-        self.release_snapshots(directory, Some(&backup)).await?;
+        self.release_snapshots(directory, path, Some(&backup)).await?;
         Ok(backup)
     }
 
-    /// Deletes the snapshots that backups of a directory have taken, except that of `kept` and
-    /// those that are being read.
+    /// The snapshots of earlier runs may be what exceeds the tenant's quota, and only a backup
+    /// releases them. This one is incremental without them too.
+    async fn take_snapshot(
+        &self,
+        directory: u64,
+        path: &str,
+        name: &str,
+    ) -> Result<FileSnapshot, BackupError> {
+        let give_up_at = Instant::now() + QUOTA_WAIT;
+        loop {
+            match self.client().create_snapshot(name, path, "").await {
+                Err(SnapshotError::OverQuota | SnapshotError::OverCount)
+                    if Instant::now() < give_up_at =>
+                {
+                    self.release_snapshots(directory, path, None).await?;
+                    sleep(QUOTA_POLL).await;
+                }
+                taken => return Ok(taken?),
+            }
+        }
+    }
+
+    /// Deletes the snapshots that backups have taken of a directory, or of an earlier one at its
+    /// path, except that of `kept` and those that are being read.
     async fn release_snapshots(
         &self,
         directory: u64,
+        path: &str,
         kept: Option<&Backup>,
     ) -> Result<(), BackupError> {
         // In this order, because a backup attaches before it takes its snapshot.
@@ -137,7 +166,8 @@ impl Run<'_> {
         sessions.retain(|session| session.last_seen_ms < RUNNING_MS);
         for snapshot in snapshots {
             let node = reader_node(&snapshot.name);
-            if snapshot.directory == directory
+            let is_at_path = Path::new(&snapshot.path) == Path::new("/").join(path);
+            if (snapshot.directory == directory || is_at_path)
                 && snapshot.name.starts_with(&self.options.snapshot_prefix)
                 && kept.is_none_or(|kept| kept.manifest.snapshot_id != snapshot_id(&snapshot))
                 && !sessions.iter().any(|session| session.node.starts_with(&node))

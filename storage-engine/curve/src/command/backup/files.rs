@@ -1,26 +1,31 @@
 //! `curve backup create` and `curve backup restore`, for file systems and their directories.
 
-use anyhow::Result;
+use anyhow::{Result, anyhow};
 use curve_backup::{BackupRef, FileSource, FileTarget, Series, SeriesName, restore_files};
-use curve_client::VolumeBy;
+use curve_client::{MdsClient, VolumeBy};
+use curve_fs::MetadataClient;
 use curve_types::ByteSize;
 
 use super::{BucketArgs, print};
 use crate::command::volume::backup::{
     RunArgs, Source, back_up_all, cancellable, parse_source, print_warning, volume_by,
 };
+use crate::command::volume::node_name;
 use crate::connection::ClusterArgs;
 use crate::output::Format;
 use crate::progress;
+
+const NO_SERIES: &str =
+    "the source is no valid name of a series: put one before it, as in data=SOURCE";
 
 #[derive(clap::Args)]
 pub struct CreateArgs {
     /// A file system, a directory with a quota, or a snapshot, which is backed up under its name.
     /// For the first two, a snapshot is taken and kept until the next backup. SERIES is the
-    /// directory in the bucket, and defaults to the source without its snapshot.
+    /// directory in the bucket, and defaults to the file system and the directory.
     #[arg(value_name = "[SERIES=]FILE_SYSTEM[/DIRECTORY|@SNAPSHOT]", required = true)]
     #[arg(value_parser = parse_files)]
-    sources: Vec<(SeriesName, FileSource)>,
+    sources: Vec<Files>,
     /// First back up this block volume, as `curve volume backup` does.
     #[arg(long, value_name = "[SERIES=]VOLUME[@SNAPSHOT]", value_parser = parse_source)]
     volume: Vec<(SeriesName, VolumeBy)>,
@@ -52,23 +57,46 @@ pub struct RestoreArgs {
     cluster: ClusterArgs,
 }
 
-fn parse_files(text: &str) -> Result<(SeriesName, FileSource), &'static str> {
+#[derive(Clone, PartialEq, Debug)]
+struct Files {
+    series: SeriesName,
+    source: FileSource,
+    /// The user has named no series.
+    is_default: bool,
+}
+
+impl Files {
+    /// The snapshot of a directory goes to the series of that directory, or it would become the
+    /// latest backup of the whole file system.
+    async fn series(&self, mds: &MdsClient) -> Result<SeriesName> {
+        let (FileSource::Snapshot(by, name), true) = (&self.source, self.is_default) else {
+            return Ok(self.series.clone());
+        };
+        let client = MetadataClient::attach_briefly(mds, by.clone(), &node_name()?).await?;
+        let found = client.snapshot(name).await;
+        client.detach().await;
+        let path = found?.map(|snapshot| snapshot.path).unwrap_or_default();
+        format!("{}{path}", self.series).parse().map_err(|_| anyhow!(NO_SERIES))
+    }
+}
+
+fn parse_files(text: &str) -> Result<Files, &'static str> {
     let (series, text) = text.split_once('=').map_or((None, text), |(one, rest)| (Some(one), rest));
     let (file_system, rest) = text.split_at(text.find(['/', '@']).unwrap_or(text.len()));
     let (by, snapshot) = (volume_by(file_system), rest.strip_prefix('@'));
     if file_system.is_empty() || snapshot == Some("") {
         return Err("expected FILE_SYSTEM, FILE_SYSTEM/DIRECTORY or FILE_SYSTEM@SNAPSHOT");
     }
+    let is_default = series.is_none();
     let series = match series {
         Some(series) => series.parse()?,
-        None => snapshot.map_or(text, |_| file_system).parse().map_err(
-            |_| "the source is no valid name of a series: put one before it, as in data=SOURCE",
-        )?,
+        None => snapshot.map_or(text, |_| file_system).parse().map_err(|_| NO_SERIES)?,
     };
-    Ok(match snapshot {
-        Some(name) => (series, FileSource::Snapshot(by, name.to_owned())),
-        None => (series, FileSource::Directory(by, rest.to_owned())),
-    })
+    let source = match snapshot {
+        Some(name) => FileSource::Snapshot(by, name.to_owned()),
+        None => FileSource::Directory(by, rest.to_owned()),
+    };
+    Ok(Files { series, source, is_default })
 }
 
 fn parse_directory(text: &str) -> Result<(VolumeBy, String), &'static str> {
@@ -83,8 +111,11 @@ fn parse_directory(text: &str) -> Result<(VolumeBy, String), &'static str> {
 pub async fn create(args: CreateArgs, format: Format) -> Result<()> {
     let CreateArgs { sources, volume, run, cluster } = args;
     let volumes = volume.into_iter().map(|(series, by)| (series, Source::Volume(by)));
-    let files = sources.into_iter().map(|(series, files)| (series, Source::Files(files)));
-    back_up_all(volumes.chain(files).collect(), run, format, &cluster.connect().await?).await
+    let (mut all, mds) = (Vec::from_iter(volumes), cluster.connect().await?);
+    for files in sources {
+        all.push((files.series(&mds).await?, Source::Files(files.source)));
+    }
+    back_up_all(all, run, format, &mds).await
 }
 
 pub async fn restore(args: RestoreArgs, format: Format) -> Result<()> {
@@ -117,7 +148,8 @@ mod tests {
             ("odd=models/a b@c=d", "odd", directory("/a b@c=d")),
             ("models@v1", "models", FileSource::Snapshot("models".into(), "v1".to_owned())),
         ] {
-            assert_eq!(parse_files(text), Ok((series.parse().expect("valid"), source)), "{text}");
+            let parsed = parse_files(text).map(|files| (files.series, files.source));
+            assert_eq!(parsed, Ok((series.parse().expect("valid"), source)), "{text}");
         }
         for text in ["", "/a", "models@", "models/a b", "_x=models", "x="] {
             assert!(parse_files(text).is_err(), "{text}");
