@@ -161,6 +161,8 @@ impl Site {
 fn a_cluster_that_is_destroyed_during_writes_is_restored_from_its_bucket() -> Result<()> {
     let site = Site::new("metadata-copies", "9M")?;
     let lost = Playground::start_with_files(&site.directory)?;
+    // A new leader finishes the interrupted copy before it makes its own, which shifts the numbers.
+    lost.curve(&["scheduler", "pause", "leaders"])?;
     site.bash("$CURVE fs create data $bucket")?;
     let mount = site.mount(&lost, "data", "a")?;
     site.bash(&[FILL, COPY].concat())?;
