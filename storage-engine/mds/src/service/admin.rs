@@ -117,7 +117,7 @@ impl MdsAdmin for Service {
             Some(volume) => self.volume(Some(&volume), |id, _| id.to_wire())?,
             None => Bytes::new(),
         };
-        let request = log::RequestScrub { volume_id };
+        let request = log::RequestScrub { volume_id, with_metadata: true };
         let answer = self.0.mutate(&request_id, Kind::RequestScrub(request)).await?;
         let answer::Kind::Copysets(copysets) = answer else {
             return Err(Status::internal("unexpected reply from the MDS state machine"));

@@ -194,7 +194,8 @@ impl State {
         };
         ids.retain(|id| {
             let copyset = self.copysets.get(id).filter(|copyset| copyset.active);
-            copyset.is_some_and(|copyset| self.is_scrubbed(copyset.pool))
+            let is_wanted = |pool| request.with_metadata || self.pools[&pool].stores_volumes();
+            copyset.is_some_and(|copyset| is_wanted(copyset.pool) && self.is_scrubbed(copyset.pool))
         });
         self.scrubs.request(ids)
     }

@@ -320,7 +320,8 @@ fn a_request_ignores_windows_and_goes_first_and_a_pause_stops_everything() {
     }));
     let pool = world.state.volumes[&volume].pool;
     let wanted = world.state.copysets.of_volume(volume, pool);
-    world.apply(Kind::RequestScrub(log::RequestScrub { volume_id: volume.to_wire() }));
+    let request = log::RequestScrub { volume_id: volume.to_wire(), with_metadata: true };
+    world.apply(Kind::RequestScrub(request));
     world.step();
     world.apply(Kind::PauseSchedulers(log::PauseSchedulers {
         schedulers: vec!["scrub".to_owned()],

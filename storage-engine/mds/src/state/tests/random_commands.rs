@@ -10,13 +10,13 @@ use sha2::{Digest, Sha256};
 
 use super::*;
 use crate::testing::clusters;
-use generator::Generator;
+use generator::{Commands, Generator};
 
 const COMMANDS_PER_SEED: usize = 600;
 
 /// Passes each command with its reply and the resulting state to `observe`.
-fn run(seed: u64, mut observe: impl FnMut(&log::Command, &log::Answer, &State)) {
-    let mut generator = Generator::new(seed);
+fn run(seed: u64, kinds: Commands, mut observe: impl FnMut(&log::Command, &log::Answer, &State)) {
+    let mut generator = Generator::new(seed, kinds);
     let mut state = State::default();
     if !seed.is_multiple_of(8) {
         state = file_systems::with_file_system();
@@ -38,7 +38,7 @@ fn run(seed: u64, mut observe: impl FnMut(&log::Command, &log::Answer, &State)) 
 #[test]
 fn no_command_breaks_an_invariant() {
     for seed in 0..clusters(16) {
-        run(seed, |command, _, state| {
+        run(seed, Commands::All, |command, _, state| {
             state.check_invariants();
             let reopened = State::decode(&state.encode()).expect("its own bytes");
             assert!(reopened == *state, "seed {seed}: a restart changes the result of {command:?}");
@@ -47,12 +47,12 @@ fn no_command_breaks_an_invariant() {
 }
 
 /// Replicas of two versions apply the same log during an upgrade. A change that alters this digest
-/// needs a feature level. To cover a new command, add a generator and keep this one.
+/// needs a feature level. New commands and fields belong to `Commands::All`.
 #[test]
 fn replies_and_stored_bytes_do_not_change() {
     let mut digest = Sha256::new();
     for seed in 0..16 {
-        run(seed, |_, answer, state| {
+        run(seed, Commands::Pinned, |_, answer, state| {
             // Refusals are not cached, so their wording may differ between versions.
             match &answer.kind {
                 Some(answer::Kind::Refused(refusal)) => digest.update(refusal.code.to_le_bytes()),

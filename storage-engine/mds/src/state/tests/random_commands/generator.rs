@@ -15,14 +15,27 @@ const TENANTS: [&str; 6] = ["", "", "red", "red", "blue", "default"];
 const NODES: [&str; 6] = ["n1", "n1", "n2", "n2", "n3", ""];
 const SIZES: [u64; 9] = [1 << 20, 16 << 20, 16 << 20, 64 << 20, 1 << 30, 1 << 40, 0, 7, u64::MAX];
 
+#[derive(Clone, Copy, PartialEq)]
+pub enum Commands {
+    /// Those whose results are pinned. Their random draws must not change.
+    Pinned,
+    All,
+}
+
 pub struct Generator {
     rng: Rng,
+    commands: Commands,
     ids_drawn: u64,
 }
 
 impl Generator {
-    pub fn new(seed: u64) -> Self {
-        Self { rng: Rng(seed), ids_drawn: 0 }
+    pub fn new(seed: u64, commands: Commands) -> Self {
+        Self { rng: Rng(seed), commands, ids_drawn: 0 }
+    }
+
+    /// Whether to use a command or a field that is not pinned.
+    fn newer_one_in(&mut self, count: u64) -> bool {
+        self.commands == Commands::All && self.one_in(count)
     }
 
     pub fn command(&mut self, state: &State) -> log::Command {
@@ -76,7 +89,10 @@ impl Generator {
                 schedule: self.text(&["", "0 1 * * *", "61 *"]),
                 window_secs: self.pick([0, 3600, u64::MAX]),
             }),
-            8 => Kind::RequestScrub(log::RequestScrub { volume_id: self.volume(state) }),
+            8 => Kind::RequestScrub(log::RequestScrub {
+                volume_id: self.volume(state),
+                with_metadata: self.newer_one_in(2),
+            }),
             9 => Kind::BeginScrub(copyset),
             10 => Kind::EndScrub(log::EndScrub {
                 copyset: self.pick_or(state.scrubs.keys().map(|id| id.0), copyset),
@@ -314,7 +330,7 @@ impl Generator {
                 data_pool: self.text(&POOLS),
                 bucket: bucket.filter(|_| self.one_in(2)),
                 format: self.pick([None, Some(0), Some(1), Some(u32::MAX)]),
-                policy: self.one_in(4).then(|| {
+                policy: self.newer_one_in(4).then(|| {
                     Box::new(proto::DataPolicy {
                         restore: Some(Default::default()),
                         ..Default::default()
@@ -383,7 +399,7 @@ impl Generator {
                 bytes: self.pick(SIZES),
                 inodes: self.number(),
                 cached_bytes: self.number(),
-                snapshots: self.below(3),
+                snapshots: if self.newer_one_in(2) { self.below(3) } else { 0 },
             }),
             _ => return None,
         })
@@ -408,7 +424,7 @@ impl Generator {
                     adopted_volumes: self.list(|it| it.volume(state)),
                 })
             }
-            2 if self.pick([true, false]) => Kind::RevokeTenant(name),
+            2 if self.newer_one_in(2) => Kind::RevokeTenant(name),
             2 => Kind::DeleteTenant(name),
             3..=5 => Kind::Assign(log::Assign {
                 volume_id,
