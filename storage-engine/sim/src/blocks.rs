@@ -8,8 +8,12 @@ use crate::run::{FORMED_WITHIN, Run};
 use crate::workload::{self, Shared};
 use crate::{faults, invariants, progress, witness};
 
-pub const TOPOLOGY: Topology =
-    Topology { chunkservers: &CHUNKSERVERS, metaservers: &[], clients: &["client-0", "client-1"] };
+pub const TOPOLOGY: Topology = Topology {
+    chunkservers: &CHUNKSERVERS,
+    metaservers: &[],
+    clients: &["client-0", "client-1"],
+    admins: &[],
+};
 /// Starts after the others are in use, which triggers copyset splits.
 const NEWCOMER: &str = CHUNKSERVERS[3];
 

@@ -35,6 +35,8 @@ pub struct Topology {
     pub chunkservers: &'static [Name],
     pub metaservers: &'static [Name],
     pub clients: &'static [Name],
+    /// Hosts that get no faults of their own, but connect to the servers.
+    pub admins: &'static [Name],
 }
 
 impl Topology {

@@ -299,7 +299,9 @@ impl<'a> Faults<'a> {
         network::lose_power(name);
         let now = hosts.now();
         let start = now + self.after(200..6000);
-        let others = self.cluster.topology.everyone().filter(|other| *other != name).collect();
+        let topology = self.cluster.topology;
+        let peers = topology.everyone().chain(topology.admins.iter().copied());
+        let others = peers.filter(|other| *other != name).collect();
         self.heals.push((start.min(now + SILENCE_MAX), Heal::TimeOut(name, others)));
         self.kill(hosts, name, start);
     }

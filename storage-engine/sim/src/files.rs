@@ -66,6 +66,7 @@ pub fn topology(seed: u64) -> Topology {
         chunkservers: &CHUNKSERVERS[..3],
         metaservers: &METASERVERS[..count],
         clients: &NODES,
+        admins: &[ADMIN],
     }
 }
 
