@@ -131,7 +131,9 @@ impl Volumes {
         for restore in policies.filter(|it| it.is_loading()).filter_map(|it| it.restore.as_mut()) {
             restore.has_lost_records = true;
             let progress = restore.progress.get_or_insert_default();
-            progress.error = "a forced recovery may have lost records: restore it anew".to_owned();
+            progress.error =
+                "a forced recovery may have lost records: delete the file system and restore again"
+                    .to_owned();
             progress.has_failed = true;
         }
     }
