@@ -85,16 +85,17 @@ END
 "#;
 
 /// The write is still in a mapped page when its file expires, so the mtime does not show it.
+/// The rule for `/l*` must not match the directory: the metaserver may run it at any time.
 const LATE_WRITER: &str = r#"
-    mkdir a/late; echo old | tee a/late/idle >a/late/mapped; touch -d '40 days ago' a/late/*
+    mkdir a/tardy; echo old | tee a/tardy/idle >a/tardy/mapped; touch -d '40 days ago' a/tardy/*
     python3 - <<END
 import mmap, subprocess
-with open("a/late/mapped", "r+b") as file, mmap.mmap(file.fileno(), 0) as pages:
+with open("a/tardy/mapped", "r+b") as file, mmap.mmap(file.fileno(), 0) as pages:
     pages[:3] = b"new"
-    rule = "--rule late --path /late --after 1m --action expire --run"
+    rule = "--rule tardy --path /tardy --after 1m --action expire --run"
     subprocess.run(["$CURVE", "fs", "lifecycle", "data", *rule.split()], check=True)
 END
-    soon grep -qx new b/late/mapped; test ! -e b/late/idle
+    soon grep -qx new b/tardy/mapped; test ! -e b/tardy/idle
 "#;
 
 /// The warm-up has nothing to load: one file is in the pool and the other is inline.
