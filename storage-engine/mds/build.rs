@@ -8,6 +8,8 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         .bytes(".")
         .btree_map(".")
         .boxed(".curve.mds.v0.CreateFileSystem.policy")
+        .boxed(".curve.mds.v0.CreateFileSystem.key")
+        .boxed(".curve.mds.v0.CreateVolume.key")
         .extern_path(".curve.v1", "::curve_wire::proto")
         .compile_fds(descriptors)?;
     Ok(())

@@ -19,8 +19,10 @@ pub enum BackupError {
     Missing(String),
     #[error("object {0} is malformed")]
     Malformed(String),
-    #[error("{object} has format {format}, but this version reads up to format 3: upgrade Curve")]
+    #[error("{object} has format {format}, but this version reads up to format 4: upgrade Curve")]
     NewerFormat { object: String, format: u32 },
+    #[error("a backup is encrypted: pass --config for a cluster that has master key {0}")]
+    NeedsCluster(String),
     #[error("there is no backup {0}: see `curve backup list`")]
     NotFound(String),
     #[error("backup {0} exists and is of another snapshot: delete it, or use another name")]

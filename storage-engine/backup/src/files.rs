@@ -38,7 +38,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio_util::task::AbortOnDropHandle;
 
 pub use self::catalog::{check_present, spare};
-pub use self::cluster::{FileSource, FileTarget, back_up_files, restore_files};
+pub use self::cluster::{FileSource, FileTarget, Replaced, back_up_files, restore_files};
 pub use self::format::PageRef;
 use crate::format::Format;
 use crate::upload::{commit, new_intent};
@@ -114,6 +114,7 @@ async fn upload(
     backup: Backup,
     options: UploadOptions<'_>,
 ) -> Result<Backup, BackupError> {
+    let series = &series.unlock(&backup.manifest).await?;
     let intent = new_intent(backup, options.is_full);
     let work = async {
         let survey = survey::run(series, &intent, &options).await?;

@@ -3,6 +3,7 @@
 use std::fmt;
 
 use bytes::Bytes;
+use curve_wire::proto::WrappedKey;
 use prost::Message;
 use sha2::{Digest, Sha256};
 
@@ -25,6 +26,15 @@ pub enum Format {
     Windowed = 2,
     /// A backup of files. Its index lists the pages of a catalog.
     Files = 3,
+    /// As format 2 or 3, but the data objects are encrypted.
+    Encrypted = 4,
+}
+
+impl Format {
+    /// The format of a manifest, or of an intent that contains it.
+    pub fn of(self, manifest: &Manifest) -> Self {
+        if manifest.key.is_some() { Self::Encrypted } else { self }
+    }
 }
 
 #[derive(Clone, PartialEq, Message)]
@@ -50,6 +60,9 @@ pub struct Manifest {
     /// Present in a backup of files.
     #[prost(message, optional, tag = "10")]
     pub tree: Option<Tree>,
+    /// Present in an encrypted backup.
+    #[prost(message, optional, tag = "11")]
+    pub key: Option<WrappedKey>,
 }
 
 /// The totals and the quota of a directory tree.
@@ -170,7 +183,7 @@ pub fn unseal<M: Message + Default>(sealed: &[u8], object: String) -> Result<M, 
     let body = sealed.split_last_chunk::<SHA256_LEN>().map(|(body, _)| body);
     let parts = body.and_then(|body| body.strip_prefix(MAGIC)?.split_first_chunk());
     match parts.map(|(format, message)| (u32::from_le_bytes(*format), message)) {
-        Some((format, _)) if format > Format::Files as u32 => {
+        Some((format, _)) if format > Format::Encrypted as u32 => {
             Err(BackupError::NewerFormat { object, format })
         }
         Some((1.., message)) => M::decode(message).or(Err(BackupError::Malformed(object))),

@@ -20,7 +20,7 @@ impl Series {
     /// A run calls this before it writes any data.
     pub(crate) async fn announce(&self, intent: &Intent) -> Result<(), BackupError> {
         let format = if intent.manifest.tree.is_some() { Format::Files } else { Format::Windowed };
-        Ok(self.intents.put(&key(intent), seal(format, intent)).await?)
+        Ok(self.intents.put(&key(intent), seal(format.of(&intent.manifest), intent)).await?)
     }
 
     /// The backups that are running or were interrupted, oldest snapshot first.

@@ -10,6 +10,7 @@ mod format;
 mod index;
 mod intent;
 mod inventory;
+mod keys;
 mod layer;
 mod name;
 mod restore;
@@ -21,7 +22,7 @@ mod upload;
 mod volume;
 
 pub use self::error::BackupError;
-pub use self::files::{FileSource, FileTarget, back_up_files, restore_files};
+pub use self::files::{FileSource, FileTarget, Replaced, back_up_files, restore_files};
 pub use self::format::{Manifest, Tree};
 pub use self::name::{BackupRef, SeriesName, snapshot_prefix};
 pub use self::restore::{restore_new, restore_over};

@@ -40,6 +40,7 @@ pub async fn restore_new(
     cancel: impl Future<Output = ()>,
 ) -> Result<proto::Volume, BackupError> {
     check_is_volume(series, backup)?;
+    let series = &series.clone().with_cluster(mds).unlock(&backup.manifest).await?;
     let mut restore = Restore { mds, series, backup, cancel: pin!(cancel) };
     let id = short_hash(&format!("{name} {pool} {}", backup.manifest.run));
     let staging = format!("restoring-{id:016x}");
@@ -63,6 +64,7 @@ pub async fn restore_over(
     cancel: impl Future<Output = ()>,
 ) -> Result<proto::Volume, BackupError> {
     check_is_volume(series, backup)?;
+    let series = &series.clone().with_cluster(mds).unlock(&backup.manifest).await?;
     let (volume, manifest) = (mds.get_volume(name).await?, &backup.manifest);
     let refusal = |problem| Err(BackupError::Target { name: name.to_owned(), problem });
     if let Some(node) = volume.published_nodes.first() {
@@ -71,6 +73,9 @@ pub async fn restore_over(
     if volume.size < manifest.size {
         let [size, needed] = [volume.size, manifest.size].map(ByteSize);
         return refusal(format!("has {size}, but the backup needs {needed}"));
+    }
+    if manifest.key.is_some() && volume.master_key.is_empty() {
+        (series.warn)(format!("the backup is encrypted, but volume {name:?} is not"));
     }
     let mut is_changed = false;
     let overwrite = async |target: &Volume| {
@@ -157,6 +162,7 @@ impl Restore<'_> {
             limits: VolumeLimits::default(),
             stripe_unit: backup.manifest.stripe_unit.try_into().unwrap_or_default(),
             source: None,
+            encrypted: backup.manifest.key.is_some(),
         };
         if optional(mds.get_volume(&*complete).await)?.is_none() {
             let volume = mds.create_volume(create.clone()).await?;

@@ -176,9 +176,10 @@ impl Series {
         let before = self.list().await?.complete()?;
         let mut pages = HashSet::new();
         for Backup { manifest, .. } in &before {
+            let series = &self.unlock(manifest).await?;
             match manifest.tree {
-                Some(_) => files::spare(self, manifest, &mut garbage, &mut pages).await?,
-                None => self.spare(manifest, &mut garbage).await?,
+                Some(_) => files::spare(series, manifest, &mut garbage, &mut pages).await?,
+                None => series.spare(manifest, &mut garbage).await?,
             }
         }
         self.spare_unfinished(&mut garbage, now).await?;
@@ -195,6 +196,7 @@ impl Series {
         }
         let deletions = stream::iter(garbage.keys()).map(async |key| self.data.delete(&key).await);
         deletions.buffer_unordered(REQUESTS_MAX).try_collect::<()>().await?;
+        self.delete_unused_keys(&before).await?;
         Ok(true)
     }
 

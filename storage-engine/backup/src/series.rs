@@ -9,24 +9,30 @@ use curve_bucket::{BucketError, Objects};
 use curve_client::MdsClient;
 use futures::{Stream, StreamExt, TryStreamExt, stream};
 
-use crate::format::{Key, SEGMENT, Segment, is_intact, sha256, unseal};
+use crate::format::{Key, SEGMENT, Segment, is_intact, unseal};
 use crate::index::Index;
 use crate::inventory::Inventory;
+use crate::keys::Ciphers;
 use crate::{BackupError, Manifest, SEGMENTS_IN_FLIGHT, SeriesName, files, layer};
 
 const MANIFESTS: &str = "_backups";
 /// Concurrent requests without much data.
 pub const REQUESTS_MAX: usize = 32;
 
+#[derive(Clone)]
 pub struct Series {
     pub name: SeriesName,
     pub(crate) manifests: Objects,
+    /// Those of an encrypted backup are readable only after `unlock`.
     pub(crate) data: Objects,
+    pub(crate) keys: Objects,
+    pub(crate) ciphers: Ciphers,
     pub(crate) markers: Objects,
     pub(crate) intents: Objects,
     pub(crate) progress: Progress,
     pub(crate) warn: Arc<dyn Fn(String) + Send + Sync>,
-    /// The cluster whose sessions show retention the restores that cannot write a marker.
+    /// The cluster that unwraps keys, and whose sessions show retention the restores that cannot
+    /// write a marker.
     pub(crate) cluster: Option<MdsClient>,
 }
 
@@ -64,6 +70,8 @@ impl Series {
             cluster: None,
             manifests: part(MANIFESTS),
             data: part("_data"),
+            keys: part("_keys"),
+            ciphers: Ciphers::default(),
             markers: part("_running"),
             intents: part("_unfinished"),
             name,
@@ -79,7 +87,8 @@ impl Series {
         Self { warn: Arc::new(warn), ..self }
     }
 
-    /// Makes retention also spare the backups that are being restored into this cluster.
+    /// Lets the series read encrypted backups whose master key this cluster has. Makes retention
+    /// also spare the backups that are being restored into it.
     pub fn with_cluster(self, mds: &MdsClient) -> Self {
         Self { cluster: Some(mds.clone()), ..self }
     }
@@ -168,7 +177,7 @@ impl Series {
     }
 
     pub(crate) async fn object(&self, key: Key, sum: &Bytes) -> Result<Bytes, BackupError> {
-        let found = self.data.get(&key.to_string(), |data| sha256(data) == sum).await?;
+        let found = self.data.get(&key.to_string(), |data| self.data.digest(data) == sum).await?;
         found.ok_or_else(|| BackupError::Missing(self.path(key)))
     }
 
@@ -211,18 +220,20 @@ impl Series {
         if manifest.tree.is_some() {
             return files::check_present(self, manifest, None).await;
         }
-        let index = Index::read(self, manifest).await?;
+        let series = &self.unlock(manifest).await?;
+        let index = Index::read(series, manifest).await?;
         let missing = index.survey(&self.inventory(None).await?).await?;
         missing.first.map_or(Ok(()), |key| Err(BackupError::Missing(self.path(key))))
     }
 
     /// Downloads and checks everything that a restore needs. Warns of each damaged file.
     pub async fn verify(&self, manifest: &Manifest) -> Result<(), BackupError> {
+        let series = &self.unlock(manifest).await?;
         if manifest.tree.is_some() {
-            return files::verify(self, manifest).await;
+            return files::verify(series, manifest).await;
         }
-        let index = Index::read(self, manifest).await?;
-        self.read(&index, manifest.size).try_for_each(|_| std::future::ready(Ok(()))).await
+        let index = Index::read(series, manifest).await?;
+        series.read(&index, manifest.size).try_for_each(|_| std::future::ready(Ok(()))).await
     }
 
     /// Deletes a backup, finished or not, if it exists. Its data stays until `collect_garbage`.

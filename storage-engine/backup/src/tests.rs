@@ -144,8 +144,9 @@ impl World {
 
     async fn restore(&self, name: Option<&str>) -> Result<Image, BackupError> {
         let manifest = self.series.find(name).await?.manifest;
-        let index = Index::read(&self.series, &manifest).await?;
-        let extents: Vec<_> = self.series.read(&index, manifest.size).try_collect().await?;
+        let series = self.series.unlock(&manifest).await?;
+        let index = Index::read(&series, &manifest).await?;
+        let extents: Vec<_> = series.read(&index, manifest.size).try_collect().await?;
         let mut image = Image::new();
         for (offset, data) in extents {
             for (number, block) in (offset / BLOCK..).zip(data.chunks(BLOCK as usize)) {
@@ -327,10 +328,10 @@ async fn retention_spares_other_volumes_and_the_data_of_a_newer_format() {
     world.series.prune(&Backup { name: "new".into(), manifest }, 1).await.expect("prune");
     assert_eq!(world.series.find(None).await.expect("kept"), old);
 
-    let newer = [&b"CURVEBAK\x04\0\0\0"[..], &sha256(b"CURVEBAK\x04\0\0\0")].concat();
+    let newer = [&b"CURVEBAK\x05\0\0\0"[..], &sha256(b"CURVEBAK\x05\0\0\0")].concat();
     world.series.manifests.put(&old.name, newer.into()).await.expect("put");
     let error = world.series.collect_garbage().await.expect_err("unreadable");
-    assert!(matches!(error, BackupError::NewerFormat { format: 4, .. }), "{error}");
+    assert!(matches!(error, BackupError::NewerFormat { format: 5, .. }), "{error}");
     assert_eq!(world.objects().await.len(), 4);
 }
 
@@ -364,6 +365,22 @@ async fn format_1_is_the_base_of_format_2() {
     }
     assert!(world.series.collect_garbage().await.expect("collect"));
     assert_eq!(world.restore(None).await.expect("restored"), *world.open());
+}
+
+#[tokio::test]
+async fn format_4_restores_with_its_key_and_has_no_garbage() {
+    let world = World::new();
+    world.load(include_str!("tests/format_4.txt")).await;
+    let before = world.objects().await;
+    let error = world.restore(None).await.expect_err("no key");
+    assert!(matches!(&error, BackupError::NeedsCluster(name) if name == "file:new"), "{error}");
+    assert!(world.series.collect_garbage().await.is_err());
+    let key = curve_crypto::SecretKey::from_slice(&[1; 32]).expect("a key");
+    let cipher = Arc::new(curve_crypto::UnitCipher::new(&key));
+    world.series.ciphers.lock().insert(key.id().to_vec().into(), cipher);
+    assert_eq!(world.restore(None).await.expect("restored"), Image::from([(9, 4)]));
+    assert!(world.series.collect_garbage().await.expect("collect"));
+    assert!(world.objects().await == before);
 }
 
 #[tokio::test]

@@ -17,7 +17,7 @@ use prost::Message;
 
 use crate::format::{
     Format, Intent, Key, Layer, SEGMENT, Segment, StoredIndex, WINDOW, Window, WindowRef,
-    is_intact, random_run, seal, sha256, unseal,
+    is_intact, random_run, seal, unseal,
 };
 use crate::index::Index;
 use crate::inventory::Inventory;
@@ -56,6 +56,7 @@ pub async fn upload(
     backup: Backup,
     options: UploadOptions<'_>,
 ) -> Result<Backup, BackupError> {
+    let series = &series.unlock(&backup.manifest).await?;
     let intent = new_intent(backup, options.bases.is_empty());
     let windows = async {
         let (index, uploaded) =
@@ -86,10 +87,10 @@ pub async fn commit(
             done = store => done?,
             error = marker.keep() => return Err(error),
         };
-        let manifest = Manifest { index_sha256: sha256(&index), ..manifest };
+        let manifest = Manifest { index_sha256: series.data.digest(&index), ..manifest };
         series.data.put(&Key::index(run).to_string(), index).await?;
         marker.renew().await?;
-        series.manifests.put(&intent.name, seal(format, &manifest)).await?;
+        series.manifests.put(&intent.name, seal(format.of(&manifest), &manifest)).await?;
         // After a failure, the records expire.
         let _ = series.forget(|other| other.manifest.snapshot_id == manifest.snapshot_id).await;
         Ok(Backup { name: intent.name.clone(), manifest })
@@ -200,7 +201,7 @@ impl<'a> Upload<'a> {
             uploaded += own.map(|(_, layer)| u64::from(layer.len)).sum::<u64>();
             index.extend(match self.format {
                 Format::Flat => window.encode_to_vec(),
-                Format::Windowed | Format::Files => {
+                Format::Windowed | Format::Files | Format::Encrypted => {
                     StoredIndex { segments: Vec::new(), windows: vec![reference] }.encode_to_vec()
                 }
             });
@@ -240,7 +241,7 @@ impl<'a> Upload<'a> {
         segments.sort_by_key(|segment| segment.number);
         let window = Window { segments };
         let sealed = seal(Format::Windowed, &window);
-        let reference = reference(self.run, number, &sealed, &window);
+        let reference = self.reference(self.run, number, &sealed, &window);
         self.series.data.put(&Key::window(self.run, number).to_string(), sealed).await?;
         Ok(Some((reference, window)))
     }
@@ -282,7 +283,7 @@ impl<'a> Upload<'a> {
                 Err(_) => return Ok(None),
             }
         }
-        Ok(Some((reference(run, number, &sealed, &window), window)))
+        Ok(Some((self.reference(run, number, &sealed, &window), window)))
     }
 
     async fn segment(
@@ -311,15 +312,17 @@ impl<'a> Upload<'a> {
         });
         let data = layer::encode(&reads.buffered(READS_IN_FLIGHT).try_collect::<Vec<_>>().await?);
         if !(layers.is_empty() && layer::stores_nothing(&data)) {
-            layers.push(Layer { run: self.run, len: data.len() as u32, sha256: sha256(&data) });
+            let sha256 = self.series.data.digest(&data);
+            layers.push(Layer { run: self.run, len: data.len() as u32, sha256 });
             self.series.data.put(&Key::layer(self.run, number).to_string(), data).await?;
         }
         Ok(Segment { number, layers })
     }
-}
 
-fn reference(run: u64, number: u64, sealed: &[u8], window: &Window) -> WindowRef {
-    WindowRef { number, run, sha256: sha256(sealed), segment_count: window.segments.len() as u32 }
+    fn reference(&self, run: u64, number: u64, sealed: &[u8], window: &Window) -> WindowRef {
+        let sha256 = self.series.data.digest(sealed);
+        WindowRef { number, run, sha256, segment_count: window.segments.len() as u32 }
+    }
 }
 
 /// The index of the previous backup, if all its windows and its oldest layers are readable.

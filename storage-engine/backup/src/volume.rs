@@ -181,10 +181,14 @@ async fn back_up_snapshot(
         request_id: options.request_id.clone().unwrap_or_default(),
         ..Manifest::default()
     };
-    let backup = Backup { name: name.to_owned(), manifest };
+    let mut backup = Backup { name: name.to_owned(), manifest };
     let node = format!("backup.{:016x}", random_run());
     let attach = AttachOptions { node, read_only: true, ..AttachOptions::default() };
     let work = async |source: &Volume| {
+        if source.session().is_encrypted() {
+            let key = mds.data_key(source.session()).await?;
+            backup.manifest.key = Some(series.store_key(key).await?);
+        }
         let is_windowed = Feature::WindowedBackups.is_enabled_at(source.session().feature_level);
         let format = if is_windowed { Format::Windowed } else { Format::Flat };
         let options = UploadOptions { bases: &bases, age_max: options.data_age_max, format };

@@ -5,8 +5,10 @@
 
 use std::collections::BTreeSet;
 use std::fmt::Write;
+use std::sync::Arc;
 
 use bytes::Bytes;
+use curve_crypto::UnitCipher;
 use curve_types::VolumeId;
 use curve_wire::proto::{self, CopyObject, MetadataCopy};
 use futures::{StreamExt, TryStreamExt, stream};
@@ -161,13 +163,15 @@ impl<'a> Copies<'a> {
         &self,
         copy: u64,
         message: &impl Message,
+        cipher: Option<Arc<UnitCipher>>,
         exists: impl Fn(&CopyObject) -> bool,
     ) -> Result<CopyObject, BucketError> {
         let sealed = envelope::seal(message).await;
-        let object = CopyObject { copy, sha256: Bytes::copy_from_slice(envelope::digest(&sealed)) };
+        let objects = self.objects.with_cipher(cipher);
+        let object = CopyObject { copy, sha256: envelope::digest(&objects, &sealed) };
         if !exists(&object) {
             self.require_owner().await?;
-            self.objects.put(&object_key(&object), sealed).await?;
+            objects.put(&object_key(&object), sealed).await?;
         }
         Ok(object)
     }
@@ -175,9 +179,10 @@ impl<'a> Copies<'a> {
     pub async fn get_object<M: Message + Default + 'static>(
         &self,
         object: &CopyObject,
+        cipher: Option<Arc<UnitCipher>>,
     ) -> Result<M, BucketError> {
-        let key = object_key(object);
-        let found = envelope::get(&self.objects, &key, Some(&object.sha256)).await?;
+        let (key, objects) = (object_key(object), self.objects.with_cipher(cipher));
+        let found = envelope::get(&objects, &key, Some(&object.sha256)).await?;
         found.ok_or_else(|| BucketError::Missing { object: self.objects.path(&key) })
     }
 

@@ -33,15 +33,16 @@ pub async fn seal(message: &impl Message) -> Bytes {
     sealed.await.expect("compression does not panic")
 }
 
-/// The digest of a sealed object.
-pub fn digest(sealed: &[u8]) -> &[u8] {
-    &sealed[DIGEST_AT..FORMAT_AT]
+/// The digest that names a sealed object. It is keyed if the object is encrypted.
+pub fn digest(objects: &Objects, sealed: &[u8]) -> Bytes {
+    let digest = &sealed[DIGEST_AT..FORMAT_AT];
+    if objects.is_encrypted() { objects.digest(digest) } else { Bytes::copy_from_slice(digest) }
 }
 
 fn is_intact(sealed: &[u8]) -> bool {
     sealed.len() >= BODY_AT
         && sealed.starts_with(&MAGIC)
-        && Sha256::digest(&sealed[FORMAT_AT..])[..] == *digest(sealed)
+        && Sha256::digest(&sealed[FORMAT_AT..])[..] == sealed[DIGEST_AT..FORMAT_AT]
 }
 
 /// `None` if the object is absent. It must have the `expected` digest, if one is given.
@@ -50,8 +51,9 @@ pub async fn get<M: Message + Default + 'static>(
     key: &str,
     expected: Option<&[u8]>,
 ) -> Result<Option<M>, BucketError> {
-    let is_valid =
-        |sealed: &[u8]| is_intact(sealed) && expected.is_none_or(|it| it == digest(sealed));
+    let is_valid = |sealed: &[u8]| {
+        is_intact(sealed) && expected.is_none_or(|it| it == digest(objects, sealed))
+    };
     let Some(sealed) = objects.get(key, is_valid).await? else { return Ok(None) };
     let object = objects.path(key);
     let format = u32::from_le_bytes(sealed[FORMAT_AT..BODY_AT].try_into().expect("four bytes"));

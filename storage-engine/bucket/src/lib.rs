@@ -48,6 +48,8 @@ pub use self::settings::{trim_access, trim_location};
 /// Bytes per checksum, and therefore the granularity of reads.
 const UNIT: usize = 64 << 10;
 const CHECKSUM: usize = size_of::<u32>();
+/// A whole chunk, and room for the overhead of its encryption.
+const BLOCK_LEN_MAX: usize = CHUNK_SIZE as usize + UNIT;
 /// Concurrent requests. Small files are bound by the server's latency, not by bandwidth.
 const REQUESTS_MAX: usize = 32;
 /// How long a failing or unresponsive server is retried.
@@ -194,7 +196,7 @@ impl Bucket {
 
     /// Reads and verifies a block's whole object, and returns it with its checksums.
     pub async fn get_object(&self, block: u64) -> Result<Bytes, BucketError> {
-        let whole = Part { bytes: 0..1, ..Part::new(block, 0, CHUNK_SIZE as u32) };
+        let whole = Part { bytes: 0..1, ..Part::new(block, 0, BLOCK_LEN_MAX as u32) };
         Ok(self.within(RETRY_TIMEOUT, self.get_verified(&whole)).await?.1)
     }
 

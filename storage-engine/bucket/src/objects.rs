@@ -6,10 +6,13 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
+use curve_crypto::{Context, UnitCipher};
+use curve_types::ciphertext;
 use curve_wire::proto;
 use futures::{Stream, TryStreamExt};
 use object_store::path::Path;
 use object_store::{Error, ObjectMeta, ObjectStore, ObjectStoreExt};
+use sha2::{Digest, Sha256};
 
 use crate::connection::{Connector, Environment};
 use crate::error::{is_archived, is_transient, needs_checksum};
@@ -29,6 +32,7 @@ pub struct Objects {
     /// Set when the server first refuses an upload without a checksum.
     needs_checksums: Arc<AtomicBool>,
     root: Path,
+    cipher: Option<Arc<UnitCipher>>,
 }
 
 pub struct Object {
@@ -50,6 +54,7 @@ impl Objects {
                 checksumming: Arc::new(connector.with_checksums().connect(&settings.url)?),
                 needs_checksums: Arc::default(),
                 root: settings.prefix.clone(),
+                cipher: None,
             })
         };
         let failed = |error| BucketError::Request { bucket: settings.name.clone(), error };
@@ -63,11 +68,34 @@ impl Objects {
 
     pub(crate) fn under(bucket: String, store: Arc<dyn ObjectStore>, root: Path) -> Self {
         let checksumming = store.clone();
-        Self { bucket, store, checksumming, needs_checksums: Arc::default(), root }
+        Self { bucket, store, checksumming, needs_checksums: Arc::default(), root, cipher: None }
     }
 
     pub fn directory(&self, key: &str) -> Self {
         Self { root: self.path(key), ..self.clone() }
+    }
+
+    /// The same directory, whose objects are encrypted with `cipher` if there is one. An object is
+    /// bound to its relative key, so the directory can be copied to another prefix.
+    pub fn with_cipher(&self, cipher: Option<Arc<UnitCipher>>) -> Self {
+        Self { cipher, ..self.clone() }
+    }
+
+    /// The SHA-256 of an object's content, or its HMAC if the directory is encrypted.
+    pub fn digest(&self, data: &[u8]) -> Bytes {
+        match &self.cipher {
+            Some(cipher) => cipher.digest(data).into(),
+            None => Bytes::copy_from_slice(&Sha256::digest(data)),
+        }
+    }
+
+    pub(crate) fn is_encrypted(&self) -> bool {
+        self.cipher.is_some()
+    }
+
+    fn decrypt(&self, key: &str, stored: Bytes) -> Option<Bytes> {
+        let Some(cipher) = &self.cipher else { return Some(stored) };
+        cipher.decrypt(Context::Object(key), &stored).map(Bytes::from)
     }
 
     /// The full key of an object.
@@ -76,6 +104,10 @@ impl Objects {
     }
 
     pub async fn put(&self, key: &str, data: Bytes) -> Result<(), BucketError> {
+        let data = match &self.cipher {
+            Some(cipher) => cipher.encrypt(Context::Object(key), &data).into(),
+            None => data,
+        };
         let mut more = 1..TRIES_MAX;
         loop {
             let has_checksum = self.needs_checksums.load(Ordering::Relaxed);
@@ -98,8 +130,9 @@ impl Objects {
     ) -> Result<Option<Bytes>, BucketError> {
         let object = self.path(key);
         for _ in 0..TRIES_MAX {
-            match async { self.store.get(&object).await?.bytes().await }.await {
-                Ok(data) if valid(&data) => return Ok(Some(data)),
+            let stored = async { self.store.get(&object).await?.bytes().await }.await;
+            match stored.map(|stored| self.decrypt(key, stored)) {
+                Ok(Some(data)) if valid(&data) => return Ok(Some(data)),
                 Ok(_) => {}
                 Err(Error::NotFound { .. }) => return Ok(None),
                 Err(error) if is_archived(&error) => return Err(BucketError::Archived { object }),
@@ -110,7 +143,20 @@ impl Objects {
     }
 
     /// `None` if the object is absent. Returns fewer bytes if it ends before the range does.
+    /// Ciphertext that is not authentic reads as zeroes.
     pub async fn get_range(
+        &self,
+        key: &str,
+        range: Range<u64>,
+    ) -> Result<Option<Bytes>, BucketError> {
+        let Some(cipher) = &self.cipher else { return self.get_stored_range(key, range).await };
+        let range = range.start as usize..range.end as usize;
+        let span = ciphertext::span(&range);
+        let units = self.get_stored_range(key, span.start as u64..span.end as u64).await?;
+        Ok(units.map(|units| cipher.salvage_range(Context::Object(key), &range, &units).into()))
+    }
+
+    async fn get_stored_range(
         &self,
         key: &str,
         range: Range<u64>,

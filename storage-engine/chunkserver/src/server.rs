@@ -13,7 +13,7 @@ use curve_raft::{
 };
 use curve_store::Store;
 use curve_types::{CopysetId, DeviceId};
-use curve_wire::auth::Key;
+use curve_wire::auth::SharedKey;
 use curve_wire::encryption::Encryption;
 use curve_wire::feature_level::Feature;
 use curve_wire::net::Listener;
@@ -35,7 +35,7 @@ use crate::service::{BlockService, Replica, Replicas};
 /// An open device with its running copysets. The caller supplies the listener.
 pub struct BlockServer {
     device: DeviceId,
-    peer_key: Key,
+    peer_key: SharedKey,
     encryption: Encryption,
     store: Store,
     host: RaftHost,

@@ -16,8 +16,8 @@ mod volume;
 pub use config::{BucketConfig, ClientConfig, ConfigError};
 pub use device::{BlockDevice, BlockError};
 pub use mds::{
-    AttachOptions, CreatePool, CreateVolume, FileStore, MdsClient, MdsError, MdsErrorKind, Owners,
-    VolumeBy,
+    AttachOptions, CreatePool, CreateVolume, DataKey, FileStore, MdsClient, MdsError, MdsErrorKind,
+    Owners, VolumeBy,
 };
 pub use session::{Session, SessionError};
 pub use volume::{FailureHook, Files, Volume, VolumeMetrics, VolumeOptions};

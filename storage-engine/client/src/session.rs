@@ -40,8 +40,22 @@ pub struct Session {
     /// In effect until the first renewal. Not stored.
     #[serde(skip)]
     pub near: Box<proto::NearDevices>,
-    /// 64 hexadecimal digits.
-    key: String,
+    #[serde(flatten)]
+    keys: Keys,
+}
+
+/// In hexadecimal digits. The data key is not among them, so it never reaches a node's disk.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(untagged)]
+enum Keys {
+    Plain {
+        key: String,
+    },
+    /// It has no field `key`, so an agent that would write plain text cannot resume the session.
+    Encrypted {
+        session_key: String,
+        key_ticket: String,
+    },
 }
 
 /// The MDS sent a malformed session.
@@ -85,7 +99,10 @@ impl TryFrom<proto::Session> for Session {
             claim: from.claim.map(Box::new),
             tenant_rates: from.tenant_rates.map(Box::new),
             near: Box::new(from.near.unwrap_or_default()),
-            key: Key(key).to_hex(),
+            keys: match from.key_ticket.map(hex::encode) {
+                None => Keys::Plain { key: Key(key).to_hex() },
+                Some(key_ticket) => Keys::Encrypted { session_key: Key(key).to_hex(), key_ticket },
+            },
         })
     }
 }
@@ -98,13 +115,26 @@ impl Session {
         self
     }
 
+    pub fn is_encrypted(&self) -> bool {
+        self.key_ticket().is_some()
+    }
+
+    /// Present if the volume is encrypted, and empty for a background session.
+    pub(crate) fn key_ticket(&self) -> Option<Vec<u8>> {
+        match &self.keys {
+            Keys::Plain { .. } => None,
+            Keys::Encrypted { key_ticket, .. } => Some(hex::decode(key_ticket).unwrap_or_default()),
+        }
+    }
+
     pub(crate) fn lease(&self) -> Duration {
         Duration::from_millis(self.lease_ms)
     }
 
     /// Credentials that authenticate this session to a chunkserver.
     pub(crate) fn credentials(&self) -> Result<Credentials, SessionError> {
-        let key = Key::from_hex(&self.key).ok_or(SessionError { field: "key" })?;
+        let (Keys::Plain { key } | Keys::Encrypted { session_key: key, .. }) = &self.keys;
+        let key = Key::from_hex(key).ok_or(SessionError { field: "key" })?;
         let principal = Principal::Session {
             session: self.id,
             volume: self.volume,
@@ -112,5 +142,25 @@ impl Session {
             read_only: self.read_only,
         };
         Ok(Credentials::session(principal, key))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_stored_session_of_an_encrypted_volume_is_unreadable_for_earlier_agents() {
+        let id = "01010101-0101-0101-0101-010101010101";
+        let stored = serde_json::json!({
+            "cluster": id, "id": 3, "volume": id, "epoch": 4, "pool": 1, "size": 1048576,
+            "node": "node1", "lease_ms": 10000, "read_only": false,
+            "session_key": "07".repeat(32), "key_ticket": "0a0b",
+        });
+        let session: Session = serde_json::from_value(stored).expect("a session");
+        assert_eq!(session.key_ticket(), Some(vec![10, 11]));
+        assert!(session.credentials().is_ok());
+        let written = serde_json::json!(session);
+        assert!(written.get("key").is_none() && written["key_ticket"] == "0a0b", "{written}");
     }
 }

@@ -3,6 +3,7 @@
 
 mod changes;
 mod connections;
+mod encryption;
 mod files;
 mod follower_reads;
 mod leader_cache;
@@ -29,7 +30,9 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::{Bytes, BytesMut};
+use curve_crypto::SectorCipher;
 use curve_types::{BLOCK_SIZE, CHUNK_SIZE, ChunkIndex, ChunkKey, ShardRange, chunk_shard};
+use curve_wire::auth::SharedKey;
 use curve_wire::chunk::{ChunkRange, Command, KIND_PROPOSE, KIND_READ, Read, Writer};
 use futures::future::join_all;
 use parking_lot::Mutex;
@@ -122,6 +125,10 @@ impl Drop for LeaseTask {
 struct Shared {
     mds: MdsClient,
     session: Session,
+    /// Authenticates new connections. Renewals keep it current.
+    session_key: SharedKey,
+    /// Of an encrypted block volume, unless the session is a background one.
+    cipher: Option<SectorCipher>,
     options: VolumeOptions,
     /// Bytes; only grows.
     size: AtomicU64,
@@ -154,7 +161,11 @@ impl Volume {
         session: Session,
         options: VolumeOptions,
     ) -> Result<Self, BlockError> {
-        let volume = Self::connect(mds, session, options).await?;
+        let cipher = match session.key_ticket().is_some_and(|ticket| !ticket.is_empty()) {
+            true => Some(SectorCipher::new(&mds.data_key(&session).await?.key)),
+            false => None,
+        };
+        let volume = Self::connect(mds, session, cipher, options).await?;
         // A discard of less than a block does nothing.
         let barrier = |key, writer| {
             let range = ChunkRange { key, offset: 0, len: BARRIER_LEN };
@@ -168,10 +179,12 @@ impl Volume {
     async fn connect(
         mds: MdsClient,
         session: Session,
+        cipher: Option<SectorCipher>,
         options: VolumeOptions,
     ) -> Result<Self, BlockError> {
         let refused = |error: crate::SessionError| BlockError::Refused { why: error.to_string() };
         let credentials = session.credentials().map_err(refused)?;
+        let session_key = credentials.key.clone();
         let metrics = options.metrics.of(session.volume);
         metrics.set_claim(session.claim.as_deref());
         let topology = mds.topology();
@@ -192,6 +205,8 @@ impl Volume {
             in_flight_blocks_max: blocks as u32,
             mds,
             session,
+            session_key,
+            cipher,
             options,
             submitter,
             metrics,
@@ -424,13 +439,21 @@ impl Shared {
         }
         drop(self.admit(Direction::Read, len).await?);
         let _reservation = self.reserve(len).await;
+        match self.cipher()? {
+            Some(cipher) => self.read_decrypted(cipher, &range).await,
+            None => self.read_stored(&range).await,
+        }
+    }
+
+    /// Reads the bytes that the chunkservers have.
+    async fn read_stored(&self, range: &Range<u64>) -> Result<Bytes, BlockError> {
         let deadline = self.deadline();
-        let pieces = self.pieces(&range, true);
+        let pieces = self.pieces(range, true);
         if let [piece] = &pieces[..] {
             return self.read_piece(piece, deadline).await;
         }
         let parts = join_all(pieces.iter().map(|piece| self.read_piece(piece, deadline))).await;
-        let mut data = BytesMut::with_capacity(len as usize);
+        let mut data = BytesMut::with_capacity((range.end - range.start) as usize);
         for part in parts {
             data.extend_from_slice(&part?);
         }

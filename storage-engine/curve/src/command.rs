@@ -14,6 +14,7 @@ pub mod fs;
 mod health;
 mod holder;
 mod iscsi;
+mod keys;
 mod mds;
 mod metaserver;
 mod must_gather;
@@ -74,6 +75,9 @@ pub enum Command {
     Scrub(scrub::Args),
     /// Turn TLS for data and Raft connections on or off.
     Encryption(encryption::Args),
+    /// Show the keys that protect data at rest, and the progress of a rotation. Fails if one is
+    /// missing.
+    Keys(keys::Args),
     /// Show the versions in use, and hold or release the cluster's feature level.
     FeatureLevel(feature_level::Args),
     /// Show cluster health, capacity and IO rates.
@@ -113,6 +117,7 @@ impl Command {
             Self::Scheduler(args) => scheduler::run(args),
             Self::Scrub(args) => scrub::run(args),
             Self::Encryption(args) => encryption::run(args),
+            Self::Keys(args) => keys::run(args),
             Self::FeatureLevel(args) => feature_level::run(args),
             Self::Status(args) => status::run(args),
             Self::Top(args) => top::run(args),

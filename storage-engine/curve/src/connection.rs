@@ -73,6 +73,14 @@ impl ClusterArgs {
         Ok(self.open(NamespaceOf::Cluster).await?.mds)
     }
 
+    /// `None` if no cluster is selected.
+    pub async fn connect_if_given(&self) -> Result<Option<MdsClient>> {
+        match plugin::flags().is_some() || self.config.is_some() {
+            true => self.connect().await.map(Some),
+            false => Ok(None),
+        }
+    }
+
     pub async fn open(&self, namespace: NamespaceOf) -> Result<Cluster> {
         let Some(flags) = plugin::flags() else {
             return Ok(Cluster { mds: connect(&self.load()?)?, kubernetes: None });

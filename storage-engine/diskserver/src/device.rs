@@ -17,7 +17,7 @@ use curve_store::{
     format_with_log, inspect, simulate::open_or_create, with_log,
 };
 use curve_types::{ByteSize, ClusterId, CopysetId, DeviceId};
-use curve_wire::auth::Key;
+use curve_wire::auth::{Key, SharedKey};
 use curve_wire::encryption::Encryption;
 use curve_wire::pki::Role;
 use curve_wire::proto::{Build, RegisterRequest, RegisterResponse};
@@ -73,7 +73,7 @@ pub enum DeviceError {
 pub struct OpenDevice {
     pub device: DeviceId,
     /// Shared key that authenticates connections between devices.
-    pub peer_key: Key,
+    pub peer_key: SharedKey,
     /// That of the cluster, at the registration.
     pub feature_level: u32,
     /// Starts in the mode that the MDS named at the registration.
@@ -228,6 +228,7 @@ async fn open_admitted(
     }
     let copy = MdsCopyStore::open(&store, &mut recovered).map_err(store_error)?;
     tracing::info!(path = %shown, %device, copysets = recovered.len(), "opened the device");
+    let peer_key = peer_key.into();
     Ok((OpenDevice { device, peer_key, feature_level, encryption, store, recovered }, copy))
 }
 

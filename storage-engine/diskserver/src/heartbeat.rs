@@ -9,6 +9,7 @@ use bytes::Bytes;
 use curve_client::{MdsClient, MdsErrorKind};
 use curve_raft::GroupReport;
 use curve_types::{BLOCK_SIZE, DeviceId};
+use curve_wire::auth::SharedKey;
 use curve_wire::encryption::Encryption;
 use curve_wire::proto::{
     Build, DeviceMap, HeartbeatRequest, LogEnd, RegisterRequest, ReplicaReport, ScrubReport,
@@ -33,9 +34,10 @@ pub(crate) async fn send_heartbeats(
     mds: MdsClient,
     copy: Arc<MdsCopyStore>,
     encryption: Encryption,
+    peer_key: SharedKey,
 ) {
     let sizes = ReplicaSizes::default();
-    let reports = report(server.clone(), options, mds, copy, encryption, &sizes);
+    let reports = report(server.clone(), options, mds, copy, encryption, peer_key, &sizes);
     tokio::join!(sizes.refresh(server.store()), reports);
 }
 
@@ -45,6 +47,7 @@ async fn report(
     mds: MdsClient,
     copy: Arc<MdsCopyStore>,
     encryption: Encryption,
+    peer_key: SharedKey,
     sizes: &ReplicaSizes,
 ) {
     let mds = mds.with_deadline(DEADLINE);
@@ -76,6 +79,7 @@ async fn report(
                     server.addresses().replace(version, addresses(devices));
                 }
                 encryption.set_mode(response.encryption);
+                peer_key.follow(&response.peer_key);
                 server.host().set_feature_level(response.feature_level);
                 server.on_feature_level(response.feature_level);
                 orders.execute(response.host, response.drop).await;

@@ -318,7 +318,7 @@ mod tests {
             device,
             store,
             recovered,
-            peer_key: Key::random(),
+            peer_key: Key::random().into(),
             encryption: Default::default(),
             resolver: Arc::new(AddressBook::default()),
             timing: Timing::default(),

@@ -153,6 +153,7 @@ where
         () = &mut shutdown => return Ok(()),
     };
     let (device, encryption) = (opened.device, opened.encryption.clone());
+    let peer_key = opened.peer_key.clone();
     let server = Arc::new(start(opened).await?);
     server.host().limit_recovery(options.recovery_rate_max.map(|rate| rate.0));
     if let Some(rate) = options.busy_recovery_rate {
@@ -163,7 +164,7 @@ where
     let mut registry = Registry::default();
     server.register_metrics(&mut registry);
     let heartbeats =
-        send_heartbeats(server.clone(), options.clone(), mds, Arc::new(copy), encryption)
+        send_heartbeats(server.clone(), options.clone(), mds, Arc::new(copy), encryption, peer_key)
             .instrument(tracing::info_span!("heartbeat", %device));
     let mut data_plane = Box::pin(server.serve(listeners.data));
     let outcome = tokio::select! {

@@ -94,6 +94,7 @@ impl Attachment {
         let blocks = BlockStore::attach(mds, info, &options).await?;
         match attach_files(mds, volume_id(&info.id)?, &options, metadata).await {
             Ok(files) => {
+                blocks.encryption.set_session(files.session());
                 Ok(Self { mds: mds.clone(), files, blocks: Arc::new(blocks), snapshot: None })
             }
             Err(error) => {
@@ -112,6 +113,9 @@ impl Attachment {
     ) -> Result<(Self, Vec<Response>), FsError> {
         let Sessions { files, data, snapshot } = sessions.clone();
         let blocks = Arc::new(BlockStore::resume(mds, info, data)?);
+        blocks.encryption.set_session(&files);
+        // Commits of inline data would not wait for the key.
+        blocks.encryption.cipher().await?;
         let (files, replies) =
             Files::resume(mds.clone(), files, partition_count(info), mount_options()).await?;
         let files = files.at_snapshot(snapshot.as_ref().map(|snapshot| snapshot.id));

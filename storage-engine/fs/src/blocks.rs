@@ -1,8 +1,11 @@
 //! Stores file data. Each block is a chunk of a hidden volume, or an object in an S3 bucket. In a
-//! file system with both, the block's number tells which.
+//! file system with both, the block's number tells which. Blocks are encrypted here, so the pool,
+//! the bucket and both caches see only ciphertext.
 
 mod cache_volume;
+mod encryption;
 mod open_bucket;
+mod pool_layout;
 mod pool_volume;
 
 use std::ops::Range;
@@ -11,11 +14,14 @@ use std::sync::{Arc, OnceLock};
 use bytes::Bytes;
 use curve_bucket::{Bucket, BucketMetrics, DiskCache};
 use curve_client::{AttachOptions, BlockDevice, BlockError, MdsClient, Session};
-use curve_types::{CHUNK_SIZE, VolumeId};
+use curve_crypto::Context;
+use curve_types::{CHUNK_SIZE, VolumeId, ciphertext};
 use curve_wire::file::MOVED_BLOCK;
 use curve_wire::proto;
+use futures::future::{join_all, try_join_all};
 
 pub use self::cache_volume::{CACHE_TIMEOUT, CacheAttachment, CacheVolume, stored_len};
+pub use self::encryption::Encryption;
 pub use self::open_bucket::OpenBucket;
 use self::pool_volume::PoolVolume;
 use crate::error::{FsError, malformed};
@@ -33,6 +39,7 @@ pub struct BlockStore {
     pub bucket_metrics: Arc<OnceLock<Arc<BucketMetrics>>>,
     disk_cache: OnceLock<Arc<DiskCache>>,
     pub shared_cache: CacheAttachment,
+    pub encryption: Encryption,
 }
 
 impl BlockStore {
@@ -87,6 +94,7 @@ impl BlockStore {
             bucket_metrics: Arc::default(),
             disk_cache: OnceLock::new(),
             shared_cache: CacheAttachment::new(mds.clone()),
+            encryption: Encryption::new(mds.clone(), !file_system.master_key.is_empty()),
         };
         if let Some(at) = &file_system.bucket {
             store.open_bucket(at)?;
@@ -109,9 +117,10 @@ impl BlockStore {
         self.open_bucket(&info.bucket.ok_or_else(malformed)?)
     }
 
-    /// Fails if this process cannot get credentials for the bucket. Without this check, a mount
-    /// would buffer writes that it can never upload.
+    /// Fails if this process cannot get the data key, or credentials for the bucket. Without this
+    /// check, a mount would buffer writes that it can never upload.
     pub async fn check_credentials(&self) -> Result<(), FsError> {
+        self.encryption.cipher().await?;
         let Some(open) = self.bucket.get() else { return Ok(()) };
         Ok(open.current().check_credentials().await?)
     }
@@ -163,9 +172,18 @@ impl BlockStore {
 
     /// Returns once the block is durable.
     pub async fn put(&self, block: u64, data: Bytes) -> Result<(), FsError> {
+        let data = match self.encryption.cipher().await? {
+            Some(cipher) => cipher.encrypt_padded(Context::Block(block), &data).into(),
+            None => data,
+        };
         if let Some(pool) = self.volume_of(block) {
-            let volume = pool.volume().await?;
-            return Ok(volume.write(block * BLOCK_LEN_MAX, data).await?);
+            let (volume, mut rest) = (pool.volume().await?, data);
+            let extents = self.extents(block, 0..rest.len() as u64)?;
+            let write =
+                |at: Range<u64>| volume.write(at.start, rest.split_to(len_of(&at) as usize));
+            // No write is abandoned, or it could land after a retry.
+            let written = join_all(extents.map(write)).await;
+            return Ok(written.into_iter().collect::<Result<(), _>>()?);
         }
         let data = &data;
         self.bucket()
@@ -181,9 +199,41 @@ impl BlockStore {
         (offset, len): (u32, u32),
         shared: impl Fn(Range<u64>) -> F + Copy,
     ) -> Result<Bytes, FsError> {
+        let cipher = self.encryption.cipher().await?;
+        let range = offset as usize..offset as usize + len as usize;
+        let stored = self.stored_range(&range);
+        let stored =
+            self.get_stored(block, (stored.start as u32, stored.len() as u32), shared).await?;
+        match cipher {
+            Some(cipher) => encryption::decrypt(cipher, Context::Block(block), &range, &stored),
+            None => Ok(stored),
+        }
+    }
+
+    /// The stored bytes that are needed to read a range of a block.
+    fn stored_range(&self, range: &Range<usize>) -> Range<usize> {
+        if self.encryption.is_on() { ciphertext::span(range) } else { range.clone() }
+    }
+
+    fn extents(
+        &self,
+        block: u64,
+        range: Range<u64>,
+    ) -> Result<impl Iterator<Item = Range<u64>> + use<>, BlockError> {
+        pool_layout::extents(block, range, self.encryption.is_on())
+    }
+
+    async fn get_stored<F: Future<Output = Option<Bytes>>>(
+        &self,
+        block: u64,
+        (offset, len): (u32, u32),
+        shared: impl Fn(Range<u64>) -> F + Copy,
+    ) -> Result<Bytes, FsError> {
         if let Some(pool) = self.volume_of(block) {
             let volume = pool.volume().await?;
-            return Ok(volume.read(block * BLOCK_LEN_MAX + u64::from(offset), len).await?);
+            let extents = self.extents(block, offset.into()..u64::from(offset) + u64::from(len))?;
+            let read = try_join_all(extents.map(|at| volume.read(at.start, len_of(&at) as u32)));
+            return Ok(concat(read.await?));
         }
         let cache = self.disk_cache.get();
         let get = |bucket: Arc<Bucket>| async move {
@@ -199,10 +249,15 @@ impl BlockStore {
 
     /// Whether a block exists and has at least `len` bytes.
     pub async fn has(&self, block: u64, len: u32) -> Result<bool, FsError> {
+        let len = self.stored_range(&(0..len as usize)).end as u32;
         if let Some(pool) = self.volume_of(block) {
             let volume = pool.volume().await?;
-            let end = block * BLOCK_LEN_MAX + u64::from(len);
-            return Ok(!volume.changes_in(end - 1..end, None).await?.is_empty());
+            for Range { end, .. } in self.extents(block, 0..len.into())? {
+                if volume.changes_in(end - 1..end, None).await?.is_empty() {
+                    return Ok(false);
+                }
+            }
+            return Ok(true);
         }
         self.bucket().await?.request(|bucket| async move { bucket.has(block, len).await }).await
     }
@@ -210,8 +265,22 @@ impl BlockStore {
     pub async fn delete(&self, block: u64) -> Result<(), FsError> {
         if let Some(pool) = self.volume_of(block) {
             let volume = pool.volume().await?;
-            return Ok(volume.discard(block * BLOCK_LEN_MAX, BLOCK_LEN_MAX).await?);
+            let chunks = if self.encryption.is_on() { 2 } else { 1 };
+            // A block whose number is too high was never stored.
+            for chunk in self.extents(block, 0..chunks * CHUNK_SIZE).into_iter().flatten() {
+                volume.discard(chunk.start, CHUNK_SIZE).await?;
+            }
+            return Ok(());
         }
         self.bucket().await?.request(|bucket| async move { bucket.delete(block).await }).await
     }
+}
+
+fn len_of(range: &Range<u64>) -> u64 {
+    range.end - range.start
+}
+
+/// Does not copy a single piece.
+pub fn concat(pieces: Vec<Bytes>) -> Bytes {
+    if let [whole] = &pieces[..] { whole.clone() } else { pieces.concat().into() }
 }

@@ -22,7 +22,7 @@ use tokio::sync::Mutex;
 use tokio::time::timeout;
 
 use crate::blocks::BLOCK_LEN_MAX;
-use crate::blocks::BlockStore;
+use crate::blocks::{BlockStore, Encryption};
 use crate::error::FsError;
 use crate::metadata::MetadataSession;
 use crate::outage::{Retry, is_full, is_outage, unless_ended};
@@ -195,10 +195,14 @@ impl DataPath {
 
     async fn get(&self, slice: &Slice) -> Result<Bytes, FsError> {
         if slice.is_inline() {
-            return Ok(slice.data.clone());
+            return self.encryption().inline_data(slice).await;
         }
         let shared = |range| self.shared_cache.read(slice.block, range).boxed();
         self.blocks.get(slice.block, (slice.offset, slice.len), shared).await
+    }
+
+    pub fn encryption(&self) -> &Encryption {
+        &self.blocks.encryption
     }
 
     /// In a pool a deleted block reads as zeroes; in a bucket the read fails.
@@ -264,8 +268,12 @@ impl DataPath {
 
     /// Moves inline slices of one partition's files into a new block.
     pub async fn pack(&self, request: Request, files: Vec<FileSlices>) -> Result<(), FsError> {
-        let data: Vec<&[u8]> =
-            files.iter().flat_map(|file| &file.slices).map(|slice| &slice.data[..]).collect();
+        let mut data = Vec::new();
+        for file in &files {
+            for slice in &file.slices {
+                data.push(self.encryption().inline_data(slice).await?);
+            }
+        }
         let Some(ino) = files.first().map(|file| Ino(file.ino)).filter(|_| !data.is_empty()) else {
             return Ok(());
         };

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use curve_types::{CopysetId, DeviceId, Epoch, PoolId, SessionId, ShardRange, VolumeId};
-use curve_wire::auth::{Credentials, Key, Principal};
+use curve_wire::auth::{Credentials, Principal, SharedKey};
 use curve_wire::chunk::{
     ChunkError, ChunkReply, Command, KIND_PROPOSE, KIND_USAGE, Usage, decode_reply,
 };
@@ -61,8 +61,8 @@ pub struct Chunkservers {
 }
 
 impl Chunkservers {
-    pub fn new(device: DeviceId, chunkserver_key: Key, encryption: &Encryption) -> Self {
-        let credentials = Credentials::peer(Principal::Mds { device }, &chunkserver_key)
+    pub fn new(device: DeviceId, chunkserver_key: SharedKey, encryption: &Encryption) -> Self {
+        let credentials = Credentials::peer(Principal::Mds { device }, chunkserver_key)
             .with(encryption.towards(Role::Chunkserver));
         Self { credentials, connections: Mutex::new(BTreeMap::new()) }
     }

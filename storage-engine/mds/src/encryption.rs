@@ -17,7 +17,10 @@ pub fn status(view: ClusterView<'_>, mds: &[Member]) -> EncryptionStatus {
     let mode = view.state.encryption;
     let obstacles = match mode {
         EncryptionMode::Disabled => Vec::new(),
-        EncryptionMode::Enabling => [old_clients(view), servers(view, mds)].concat(),
+        EncryptionMode::Enabling => {
+            [feature_level::clients_without(view, Feature::DataEncryption), servers(view, mds)]
+                .concat()
+        }
         EncryptionMode::Required => servers(view, mds),
     };
     EncryptionStatus { mode: mode.into(), waiting_for: feature_level::enumerate(obstacles) }
@@ -42,16 +45,6 @@ pub fn admit(state: &State, client: &str, build: &Build) -> Result<(), Status> {
 
 fn has_tls(build: &Build) -> bool {
     Feature::DataEncryption.is_enabled_at(build.feature_level)
-}
-
-fn old_clients(view: ClusterView<'_>) -> Vec<String> {
-    let clients = feature_level::clients(view).into_iter();
-    let obstacles = clients.filter_map(|client| match &client.build {
-        None => Some(format!("client {} has not reported", client.name)),
-        Some(build) if has_tls(build) => None,
-        Some(build) => Some(format!("client {} runs {}", client.name, build.version)),
-    });
-    obstacles.collect()
 }
 
 fn servers(view: ClusterView<'_>, mds: &[Member]) -> Vec<String> {

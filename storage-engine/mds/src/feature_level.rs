@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 
 use curve_types::DeviceId;
-use curve_wire::feature_level::SUPPORTED;
+use curve_wire::feature_level::{Feature, SUPPORTED};
 use curve_wire::proto::{Build, FeatureStatus, MemberBuild};
 use tonic::Status;
 
@@ -114,6 +114,16 @@ pub fn clients(view: ClusterView<'_>) -> Vec<MemberBuild> {
         }
     }
     all
+}
+
+/// One statement for each client with a session that may lack a feature.
+pub fn clients_without(view: ClusterView<'_>, feature: Feature) -> Vec<String> {
+    let obstacles = clients(view).into_iter().filter_map(|client| match &client.build {
+        None => Some(format!("client {} has not reported", client.name)),
+        Some(build) if feature.is_enabled_at(build.feature_level) => None,
+        Some(build) => Some(format!("client {} runs {}", client.name, build.version)),
+    });
+    obstacles.collect()
 }
 
 #[cfg(test)]

@@ -57,6 +57,8 @@ pub fn cluster_status(view: ClusterView<'_>, members: &[Member]) -> proto::Clust
     messages.extend(finding_messages(state));
     messages.extend(paused_message(state));
     messages.extend(size_message(view));
+    let keys = view.soft_state.keys.clone();
+    messages.extend(keys.iter().flat_map(|keys| keys.problems.clone()));
     let pools: Vec<_> = usages.iter().map(|(id, fill)| pool_status(state, *id, fill)).collect();
     let nearly_full = pools.iter().any(|pool| pool.fill() == proto::Health::Error);
     let (scrub_schedule, scrub_window_secs) = state.scrubs.windows();
@@ -103,6 +105,7 @@ pub fn cluster_status(view: ClusterView<'_>, members: &[Member]) -> proto::Clust
         scrub_window_secs,
         features: Some(feature_level::status(view, members)),
         encryption: Some(crate::encryption::status(view, members)),
+        keys,
     }
 }
 

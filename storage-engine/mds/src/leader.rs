@@ -16,6 +16,7 @@ use tracing::{Instrument, Span, info_span};
 
 use crate::chunkservers::{self, CommitError};
 use crate::feature_level;
+use crate::keys::rotation;
 use crate::log::{self, WireId, command::Kind, ids_to_wire};
 use crate::membership;
 use crate::node::{Node, not_found};
@@ -80,6 +81,11 @@ async fn serve_as_leader(node: &Arc<Node>, term: u64) {
         node.peers.learn(*id, name);
     }
     node.begin_serving(term);
+    // Apart from the schedulers, which must not wait for Vault.
+    tokio::join!(schedule(node, term), rotation::lead(node));
+}
+
+async fn schedule(node: &Arc<Node>, term: u64) {
     let tasks = Tasks::default();
     let mut versions = 0u64;
     loop {
@@ -409,7 +415,8 @@ async fn empty_bucket(node: &Arc<Node>, volume: VolumeId) -> Result<(), Status> 
     let bucket = node.state.read().volumes.get(&volume).and_then(|volume| volume.bucket().cloned());
     let Some(bucket) = bucket else { return Ok(()) };
     let failed = |error: BucketError| Status::unavailable(error.to_string());
-    Bucket::open(&bucket.into(), volume).map_err(failed)?.delete_all().await.map_err(failed)?;
+    let bucket = node.cluster_keys.open(&bucket)?;
+    Bucket::open(&bucket, volume).map_err(failed)?.delete_all().await.map_err(failed)?;
     node.command(Kind::ForgetBucket(volume.to_wire())).await?;
     tracing::info!(%volume, "deleted a file system's objects from its bucket");
     Ok(())

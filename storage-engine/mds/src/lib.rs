@@ -15,6 +15,7 @@ mod encryption_file;
 mod feature_level;
 mod feature_level_hold;
 mod health;
+mod keys;
 mod leader;
 mod locality;
 mod log;
@@ -42,6 +43,7 @@ mod testing;
 mod view;
 
 pub use curve_raft::ReadPolicy;
+pub use keys::{MasterKeyOptions, VaultOptions};
 pub use options::{
     DEVICE_SIZE_DEFAULT, MdsOptions, OUT_AFTER_DEFAULT, OptionsError, ParsePeerError, Peer,
 };

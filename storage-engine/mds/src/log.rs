@@ -4,6 +4,8 @@
 use bytes::Bytes;
 use curve_types::{ClusterId, DeviceId, VolumeId};
 use curve_wire::proto;
+use prost::Message;
+use sha2::{Digest, Sha256};
 
 tonic::include_proto!("curve.mds.v0");
 
@@ -33,20 +35,19 @@ wire_id!(ClusterId, DeviceId, VolumeId);
 
 /// Converts between a message of the log and its twin in the protocol, which have the same fields.
 macro_rules! twins {
-    ($name:ident { $($field:ident),* } $(, $nested:ident)?) => {
-        twins!(proto::$name => $name { $($field),* } $($nested)?);
-        twins!($name => proto::$name { $($field),* } $($nested)?);
+    ($name:ident { $($field:ident),* }) => {
+        twins!(proto::$name => $name { $($field),* });
+        twins!($name => proto::$name { $($field),* });
     };
-    ($from:ty => $to:ty { $($field:ident),* } $($nested:ident)?) => {
+    ($from:ty => $to:ty { $($field:ident),* }) => {
         impl From<$from> for $to {
             fn from(from: $from) -> Self {
-                Self { $($field: from.$field,)* $($nested: from.$nested.map(Into::into))? }
+                Self { $($field: from.$field,)* }
             }
         }
     };
 }
 
-twins!(Bucket { name, endpoint, region, prefix, access_key, secret_key, layout, origin }, options);
 twins!(BucketOptions {
     virtual_hosted,
     ca_certificates,
@@ -56,6 +57,63 @@ twins!(BucketOptions {
     role_arn,
     sts_endpoint
 });
+
+/// Its secrets stay in plain text; see `ClusterKeys::seal`.
+impl From<proto::Bucket> for Bucket {
+    fn from(from: proto::Bucket) -> Self {
+        let proto::Bucket {
+            name,
+            endpoint,
+            region,
+            prefix,
+            access_key,
+            secret_key,
+            layout,
+            options,
+            origin,
+        } = from;
+        let (options, sealed) = (options.map(Into::into), None);
+        Self {
+            name,
+            endpoint,
+            region,
+            prefix,
+            access_key,
+            secret_key,
+            layout,
+            options,
+            origin,
+            sealed,
+        }
+    }
+}
+
+/// Without its sealed secrets; see `ClusterKeys::open`.
+impl From<Bucket> for proto::Bucket {
+    fn from(from: Bucket) -> Self {
+        let Bucket {
+            name,
+            endpoint,
+            region,
+            prefix,
+            access_key,
+            secret_key,
+            layout,
+            options,
+            origin,
+            sealed: _,
+        } = from;
+        let options = options.map(Into::into);
+        Self { name, endpoint, region, prefix, access_key, secret_key, layout, options, origin }
+    }
+}
+
+impl Bucket {
+    /// Lets a command depend on the stored bucket without logging its secrets again.
+    pub fn sha256(&self) -> Bytes {
+        Bytes::copy_from_slice(&Sha256::digest(self.encode_to_vec()))
+    }
+}
 
 /// All ids of a list, or None if one is malformed.
 pub fn ids_from_wire<I: WireId>(raw: &[Bytes]) -> Option<Vec<I>> {

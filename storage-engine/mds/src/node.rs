@@ -9,7 +9,6 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use bytes::Bytes;
 use curve_raft::{ProposeError, ReadError};
 use curve_types::{DeviceId, VolumeId};
-use curve_wire::auth::Key;
 use curve_wire::encryption::Encryption;
 use curve_wire::proto;
 use parking_lot::RwLock;
@@ -22,6 +21,7 @@ use crate::chunkservers::Chunkservers;
 use crate::claims::Claims;
 use crate::feature_level_hold::FeatureLevelHold;
 use crate::health::Member;
+use crate::keys::{ClusterKeys, MasterKeys};
 use crate::log::{Answer, Command, WireId, answer, command::Kind};
 use crate::manifests::ManifestFile;
 use crate::peers::Peers;
@@ -34,8 +34,8 @@ pub struct Node {
     pub cluster_name: String,
     pub out_after: Duration,
     pub hold: FeatureLevelHold,
-    /// Authenticates chunkservers to each other; session keys are derived from it.
-    pub chunkserver_key: Key,
+    pub cluster_keys: ClusterKeys,
+    pub master_keys: MasterKeys,
     /// Of this process's own connections.
     pub encryption: Encryption,
     pub state: SharedState,
@@ -68,7 +68,8 @@ pub struct Parts {
     pub out_after: Duration,
     pub hold: FeatureLevelHold,
     pub manifests: ManifestFile,
-    pub cluster_key: Key,
+    pub cluster_keys: ClusterKeys,
+    pub master_keys: MasterKeys,
     pub encryption: Encryption,
     pub state: SharedState,
     pub state_bytes_max: u64,
@@ -84,23 +85,24 @@ impl Node {
             out_after,
             hold,
             manifests,
-            cluster_key,
+            cluster_keys,
+            master_keys,
             encryption,
             state,
             state_bytes_max,
             peers,
             group,
         } = parts;
-        let chunkserver_key = cluster_key.chunkserver_peer_key();
         Arc::new(Self {
             device,
             state_bytes_max,
             cluster_name,
             out_after,
             hold,
-            chunkservers: Chunkservers::new(device, chunkserver_key.clone(), &encryption),
+            chunkservers: Chunkservers::new(device, cluster_keys.chunkservers.clone(), &encryption),
             encryption,
-            chunkserver_key,
+            cluster_keys,
+            master_keys,
             state,
             peers,
             group,
@@ -118,6 +120,11 @@ impl Node {
 
     pub fn now(&self) -> Moment {
         self.started.elapsed()
+    }
+
+    /// The names of all keys that this process has.
+    pub fn key_names(&self) -> Vec<String> {
+        [self.cluster_keys.names(), self.master_keys.names()].concat()
     }
 
     pub fn soft_state(&self) -> MutexGuard<'_, SoftState> {
@@ -307,7 +314,8 @@ fn estimated_bytes(volume: &Volume) -> usize {
     let attachments = volume.sessions.len() + volume.publications.len();
     let directories: usize = volume.directories.keys().map(|path| path.len() + 16).sum();
     let settings = volume.bucket().map_or(0, Message::encoded_len)
-        + volume.policy().map_or(0, Message::encoded_len);
+        + volume.policy().map_or(0, Message::encoded_len)
+        + volume.key.as_deref().map_or(0, Message::encoded_len);
     let names = volume.qualified_name().len() + volume.tenant.len() + snapshot;
     NUMBERS_BYTES + names + attachments * ATTACHMENT_BYTES + directories + settings
 }

@@ -9,6 +9,8 @@ use curve_raft::ReadPolicy;
 use curve_types::ByteSize;
 use thiserror::Error;
 
+use crate::MasterKeyOptions;
+
 /// Default size of the device file: enough for two copies of the metadata of some hundred thousand
 /// volumes, and a log.
 pub const DEVICE_SIZE_DEFAULT: ByteSize = ByteSize(256 << 20);
@@ -33,6 +35,7 @@ pub struct MdsOptions {
     pub read_policy: ReadPolicy,
     /// The cluster's feature level is not raised above this.
     pub feature_level: Option<u32>,
+    pub master_key: MasterKeyOptions,
 }
 
 /// `NAME,GRPC_HOST:PORT,RAFT_HOST:PORT`
@@ -124,6 +127,7 @@ mod tests {
     fn the_members_must_be_odd_in_number_and_include_this_mds() {
         let options = |name: &str, peers: &[&str]| MdsOptions {
             feature_level: None,
+            master_key: MasterKeyOptions::default(),
             name: name.to_owned(),
             data_dir: PathBuf::new(),
             device_size: DEVICE_SIZE_DEFAULT,

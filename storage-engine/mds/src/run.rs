@@ -14,13 +14,14 @@ use curve_raft::{
 };
 use curve_types::{ByteSize, ClusterId, CopysetId, DeviceId};
 use curve_wire::MDS_MEMBERS_HEADER;
-use curve_wire::auth::Key;
+use curve_wire::auth::SharedKey;
 use curve_wire::encryption::Encryption;
 use curve_wire::net::{self, Listener};
-use curve_wire::pki::{CLUSTER_KEY_FILE, PkiError, Role};
+use curve_wire::pki::{PkiError, Role};
 use curve_wire::proto::mds_admin_server::MdsAdminServer;
 use curve_wire::proto::mds_device_server::MdsDeviceServer;
 use curve_wire::proto::mds_file_system_server::MdsFileSystemServer;
+use curve_wire::proto::mds_keys_server::MdsKeysServer;
 use curve_wire::proto::mds_monitoring_server::MdsMonitoringServer;
 use curve_wire::proto::mds_peer_server::MdsPeerServer;
 use curve_wire::proto::mds_tenant_server::MdsTenantServer;
@@ -35,6 +36,7 @@ use tonic::service::Routes;
 
 use crate::encryption_file::EncryptionFile;
 use crate::feature_level_hold::FeatureLevelHold;
+use crate::keys::{ClusterKeys, KeyError, MasterKeys, rotation};
 use crate::leader::lead;
 use crate::manifests::ManifestFile;
 use crate::membership::{form_or_join, keep_polling};
@@ -64,10 +66,8 @@ pub enum RunError {
     Options(#[from] OptionsError),
     #[error("load the certificates")]
     Pki(#[from] PkiError),
-    #[error("read {path}")]
-    ReadKey { path: PathBuf, source: std::io::Error },
-    #[error("{path} does not contain 64 hexadecimal digits")]
-    BadKey { path: PathBuf },
+    #[error(transparent)]
+    ClusterKey(#[from] KeyError),
     #[error("configure the MDS peers")]
     Peers(#[from] PeerAddressError),
     #[error("create the data directory {path}")]
@@ -133,7 +133,8 @@ pub async fn serve(
 ) -> Result<(), RunError> {
     options.validate()?;
     let identity = Certificates::load(&options.tls_dir)?;
-    let cluster_key = read_cluster_key(&options.tls_dir)?;
+    let cluster_keys = ClusterKeys::load(&options.tls_dir)?;
+    let peer_key = cluster_keys.mds_peers.clone();
     let peers = Arc::new(Peers::new(&options.name, &options.peers, &identity)?);
     let hold = FeatureLevelHold::load(&options.data_dir, options.feature_level)
         .map_err(|source| RunError::Hold { path: options.data_dir.clone(), source })?;
@@ -143,7 +144,7 @@ pub async fn serve(
     encryption.set_mode(encryption_file.mode.into());
     let state = SharedState::default();
     let (host, device, state_bytes_max) =
-        start_host(&options, &peers, &cluster_key, &encryption, &state).await?;
+        start_host(&options, &peers, &peer_key, &encryption, &state).await?;
     peers.discovery.record(device, &options.listen_metrics.to_string());
     tracing::info!(name = options.name, %device, "MDS started");
 
@@ -162,7 +163,8 @@ pub async fn serve(
         out_after: options.out_after,
         hold,
         manifests: ManifestFile::new(&options.data_dir),
-        cluster_key: cluster_key.clone(),
+        cluster_keys,
+        master_keys: MasterKeys::new(&options.master_key, &options.tls_dir),
         encryption: encryption.clone(),
         state,
         state_bytes_max,
@@ -174,7 +176,7 @@ pub async fn serve(
     let Listeners { grpc, raft, metrics } = listeners;
     // The Raft port stays open during the shutdown, to hear from the new leader.
     let (mut raft_port, frames) = (tokio::task::JoinSet::new(), Arc::new(Frames(host.clone())));
-    raft_port.spawn(rpc::serve(raft, device, cluster_key.mds_peer_key(), encryption, frames));
+    raft_port.spawn(rpc::serve(raft, device, peer_key, encryption, frames));
     let outcome = tokio::select! {
         served = serve_all(&mds, &host, grpc, metrics, &identity, peer_service) => served,
         () = encryption_file.follow(&mds.state, &mds.encryption) => Ok(()),
@@ -226,6 +228,7 @@ async fn serve_all(
         served = grpc => Ok(served?),
         joined = membership => Ok(joined?),
         () = lead(node.clone()) => Ok(()),
+        () = rotation::follow_file(node) => Ok(()),
         () = usage.refresh(node) => Ok(()),
         failure = replica_failure(node) => Err(RunError::ReplicaFailed(failure)),
     }
@@ -244,6 +247,7 @@ pub(crate) fn leader_routes(node: &Arc<Node>) -> Routes {
             MdsMonitoringServer::new(service.clone()).max_decoding_message_size(CLAIMS_BYTES_MAX),
         )
         .add_service(MdsVolumeServer::new(service.clone()))
+        .add_service(MdsKeysServer::new(service.clone()))
         .add_service(MdsTenantServer::new(service.clone()))
         .add_service(MdsFileSystemServer::new(service))
 }
@@ -302,7 +306,7 @@ impl rpc::Service for Frames {
 async fn start_host(
     options: &MdsOptions,
     peers: &Arc<Peers>,
-    cluster_key: &Key,
+    peer_key: &SharedKey,
     encryption: &Encryption,
     state: &SharedState,
 ) -> Result<(RaftHost, DeviceId, u64), RunError> {
@@ -316,7 +320,7 @@ async fn start_host(
         device,
         store,
         recovered,
-        peer_key: cluster_key.mds_peer_key(),
+        peer_key: peer_key.clone(),
         encryption: encryption.clone(),
         resolver: peers.clone(),
         timing: Timing::default(),
@@ -375,13 +379,6 @@ fn load_device(disk: Arc<dyn Disk>, path: &Path, name: &str) -> Result<Opened, R
     let device = superblock.device;
     let (store, recovered) = Store::open(disk, StoreOptions::default()).map_err(store_error)?;
     Ok((store, recovered, device))
-}
-
-fn read_cluster_key(dir: &Path) -> Result<Key, RunError> {
-    let path = dir.join(CLUSTER_KEY_FILE);
-    let text = std::fs::read_to_string(&path)
-        .map_err(|source| RunError::ReadKey { path: path.clone(), source })?;
-    Key::from_hex(&text).ok_or(RunError::BadKey { path })
 }
 
 #[cfg(test)]

@@ -4,6 +4,7 @@ mod admin;
 mod caller;
 mod device;
 mod file_system;
+mod keys;
 mod lost_node;
 mod monitoring;
 mod peer;

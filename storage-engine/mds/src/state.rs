@@ -55,6 +55,8 @@ use curve_types::ClusterId;
 use curve_wire::feature_level::Feature;
 use curve_wire::proto::EncryptionMode;
 
+use crate::log::ClusterKeySwitch;
+
 pub use capacity::{Capacity, DeviceShare};
 pub use codec::DecodeError;
 pub use compression::{STATE_BYTES_MAX, compress, decompress};
@@ -95,6 +97,8 @@ pub struct State {
     pub feature_level: u32,
     /// Of data and Raft connections.
     pub encryption: EncryptionMode,
+    /// `None` until the first rotation.
+    pub cluster_key: Option<ClusterKeySwitch>,
     /// The parts of a large copy that an unfinished restore has logged.
     restore_parts: Vec<u8>,
     replies: ReplyCache,

@@ -12,7 +12,7 @@ use curve_raft::{ChangeError, GroupReport, Leadership, ProposeError, ReadError};
 use curve_types::{CopysetId, DeviceId};
 use curve_wire::auth::{Key, Principal};
 use curve_wire::chunk::{ChunkError, Command, KIND_PROPOSE, encode_reply};
-use curve_wire::pki::{Authority, Identity, Role};
+use curve_wire::pki::{Authority, CLUSTER_KEY_FILE, Identity, Role};
 use curve_wire::rpc::{self, Replier, Request};
 use curve_wire::{proto, tls};
 use parking_lot::Mutex;
@@ -20,6 +20,7 @@ use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tonic::transport::Channel;
 
+use crate::keys::{ClusterKeys, MasterKeys};
 use crate::leader::lead;
 use crate::log::WireId;
 
@@ -117,6 +118,8 @@ pub struct TestMds {
     pub authority: Authority,
     pub address: SocketAddr,
     pub node: Arc<Node>,
+    /// Has `cluster.key`, and can be given `master.key`.
+    pub key_dir: std::path::PathBuf,
     pub chunkserver_key: Key,
     group: Arc<SingleNodeGroup>,
     tasks: Vec<tokio::task::JoinHandle<()>>,
@@ -150,13 +153,16 @@ impl TestMds {
             raft: "127.0.0.1:1".to_owned(),
         };
         let (cluster_key, data_dir) = (Key::random(), tempfile::tempdir().expect("directory"));
+        let key_dir = data_dir.path().to_owned();
+        std::fs::write(key_dir.join(CLUSTER_KEY_FILE), cluster_key.to_hex()).expect("write");
         let node = Node::new(Parts {
             hold: crate::feature_level_hold::FeatureLevelHold::default(),
             manifests: crate::manifests::ManifestFile::new(data_dir.path()),
             device,
             cluster_name: "demo".to_owned(),
             out_after,
-            cluster_key: cluster_key.clone(),
+            cluster_keys: ClusterKeys::load(&key_dir).expect("a key"),
+            master_keys: MasterKeys::new(&Default::default(), &key_dir),
             encryption: Default::default(),
             state,
             state_bytes_max: u64::MAX,
@@ -170,8 +176,15 @@ impl TestMds {
         });
         let leading = tokio::spawn(lead(node.clone()));
         let chunkserver_key = cluster_key.chunkserver_peer_key();
-        let mds =
-            Self { authority, address, node, chunkserver_key, group, tasks: vec![serve, leading] };
+        let mds = Self {
+            authority,
+            address,
+            node,
+            key_dir,
+            chunkserver_key,
+            group,
+            tasks: vec![serve, leading],
+        };
         mds.wait_leading().await;
         mds
     }

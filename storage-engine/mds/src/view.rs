@@ -123,6 +123,8 @@ pub struct SoftState {
     pub device_builds: BTreeMap<DeviceId, Build>,
     pub session_builds: BTreeMap<SessionId, Build>,
     pub device_encryption: BTreeMap<DeviceId, EncryptionReport>,
+    /// As of the last round of `keys::rotation`.
+    pub keys: Option<curve_wire::proto::KeyStatus>,
     /// When a new device last registered.
     pub devices_changed: Moment,
     /// Snapshots that this leader is taking. Any other unready snapshot is abandoned.

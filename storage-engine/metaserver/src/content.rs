@@ -42,6 +42,8 @@ impl Part {
             let at = number * PART_LEN + u64::from(at);
             if data.is_empty() {
                 Slice { at, len, block, offset, data }
+            } else if data.len() > len as usize {
+                Slice { len, offset, ..Slice::inline(at, data) }
             } else {
                 Slice::inline(at, data)
             }
@@ -114,12 +116,18 @@ pub fn write(
         return Err(Errno::EAGAIN.into());
     }
     let (size, times) = (inode.size, times_after(&inode, now, &request));
-    let (appended, boundary) =
-        (Slice::inline(size, request.appended), size.next_multiple_of(PART_LEN));
+    let appended = match request.is_appended_encrypted {
+        true => Slice::encrypted(size, request.appended),
+        false => Slice::inline(size, request.appended),
+    };
+    if !appended.has_valid_data() {
+        return Err(Errno::EINVAL.into());
+    }
+    let boundary = size.next_multiple_of(PART_LEN);
     request.slices.extend(
         [0..boundary, boundary..u64::MAX].into_iter().filter_map(|side| appended.clip(side)),
     );
-    if inline::len(&request.slices) > INLINE_LEN_MAX {
+    if inline::plain_len(&request.slices) > INLINE_LEN_MAX {
         return Err(Errno::EINVAL.into());
     }
     // A new block may appear in only one part, because only copies are refcounted.
@@ -154,7 +162,7 @@ pub fn write(
 fn check_slice(slice: &Slice) -> Result<(), Errno> {
     i64::try_from(slice.end()).map_err(|_| Errno::EFBIG)?;
     let fits = |from: u64| from + u64::from(slice.len) <= PART_LEN;
-    let has_len = slice.len > 0 && (!slice.is_inline() || slice.data.len() == slice.len as usize);
+    let has_len = slice.len > 0 && slice.has_valid_data();
     (has_len && fits(slice.at % PART_LEN) && fits(slice.offset.into()))
         .then_some(())
         .ok_or(Errno::EINVAL)

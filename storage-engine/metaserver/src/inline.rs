@@ -37,10 +37,16 @@ pub fn len(slices: &[Slice]) -> usize {
     slices.iter().map(|slice| slice.data.len()).sum()
 }
 
-/// Joins adjacent inline slices, so that appends do not fragment a file.
+/// Like `len`, without the overhead of encryption.
+pub fn plain_len(slices: &[Slice]) -> usize {
+    slices.iter().map(|slice| slice.data.len().min(slice.len as usize)).sum()
+}
+
+/// Joins adjacent inline slices, so that appends do not fragment a file. Ciphertext cannot be joined.
 pub fn merge(slices: &mut Vec<Slice>) {
     slices.dedup_by(|next, last| {
-        let joins = last.is_inline() && next.is_inline() && last.end() == next.at;
+        let is_plain = |slice: &Slice| slice.is_inline() && !slice.is_encrypted();
+        let joins = is_plain(last) && is_plain(next) && last.end() == next.at;
         if joins {
             *last = Slice::inline(last.at, [&last.data[..], &next.data].concat().into());
         }
@@ -101,8 +107,12 @@ pub fn contents(records: &dyn Records, file: &FileAttributes) -> Result<Bytes, A
     if file.size > INLINE_LEN_MAX as u64 {
         return Ok(Bytes::new());
     }
-    let data = part_at(&Transaction::new(records), Ino(file.ino), 0)?.pop().map(|slice| slice.data);
-    Ok(data.filter(|data| data.len() as u64 == file.size).unwrap_or_default())
+    let last = part_at(&Transaction::new(records), Ino(file.ino), 0)?.pop();
+    let is_whole = |slice: &Slice| {
+        let has_no_rest = *slice == Slice::encrypted(0, slice.data.clone());
+        u64::from(slice.len) == file.size && (has_no_rest || !slice.is_encrypted())
+    };
+    Ok(last.filter(is_whole).map(|slice| slice.data).unwrap_or_default())
 }
 
 /// The slices for one pack, from the oldest cold files, if the partition has more than `bytes_max`.
@@ -140,7 +150,7 @@ pub fn pack(t: &mut Transaction<'_>, now: i64, request: PackFiles) -> Result<(),
     for FileSlices { ino, slices } in files {
         for slice in slices {
             parts += replace(t, now, Ino(ino), &slice, (block, offset))?;
-            offset += slice.data.len() as u32;
+            offset += plain_len(&[slice]) as u32;
         }
     }
     match parts {

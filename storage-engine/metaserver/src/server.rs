@@ -16,7 +16,7 @@ use curve_raft::{
 };
 use curve_store::Store;
 use curve_types::{ByteSize, CopysetId, DeviceId, VolumeId};
-use curve_wire::auth::Key;
+use curve_wire::auth::SharedKey;
 use curve_wire::encryption::Encryption;
 use curve_wire::net::Listener;
 use curve_wire::proto::{DeviceFill, RecordsDisk, ScrubOrder, ScrubReport};
@@ -41,7 +41,7 @@ const FAILURE_POLL: Duration = Duration::from_secs(1);
 /// An open device with its copysets. The caller supplies the listener.
 pub struct MetaServer {
     device: DeviceId,
-    peer_key: Key,
+    peer_key: SharedKey,
     encryption: Encryption,
     store: Store,
     host: RaftHost,

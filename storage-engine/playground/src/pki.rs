@@ -6,13 +6,16 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
 use curve_wire::pki::{
-    Authority, CLUSTER_KEY_FILE, KEY_FILE, Role, generate_cluster_key, write_private,
+    Authority, CLUSTER_KEY_FILE, KEY_FILE, MASTER_KEY_FILE, Role, generate_cluster_key,
+    write_private,
 };
 
 use crate::plan::Plan;
 
 /// Name of the certificate used by the CLI and the playground itself.
 pub const ADMIN: &str = "admin";
+/// Every MDS has a link to these files in `DIR/tls/`, so that one edit rotates a key.
+const KEY_FILES: [&str; 2] = [CLUSTER_KEY_FILE, MASTER_KEY_FILE];
 
 pub fn tls_dir(dir: &Path, name: &str) -> PathBuf {
     dir.join("tls").join(name)
@@ -21,7 +24,9 @@ pub fn tls_dir(dir: &Path, name: &str) -> PathBuf {
 /// Creates missing certificates and keeps existing ones.
 pub fn make_certificates(dir: &Path, plan: &Plan) -> Result<()> {
     let authority = authority(dir)?;
-    let cluster_key = read_or_make(&dir.join("tls").join(CLUSTER_KEY_FILE), generate_cluster_key)?;
+    for path in KEY_FILES.map(|file| dir.join("tls").join(file)).iter().filter(|it| !it.exists()) {
+        write_private(path, &generate_cluster_key())?;
+    }
     let issue = |role, name: &str| -> Result<PathBuf> {
         let tls_dir = tls_dir(dir, name);
         // The key is written last.
@@ -32,7 +37,7 @@ pub fn make_certificates(dir: &Path, plan: &Plan) -> Result<()> {
     };
     for mds in &plan.mds {
         let tls_dir = issue(Role::Mds, &mds.name)?;
-        write_private(&tls_dir.join(CLUSTER_KEY_FILE), &cluster_key)?;
+        KEY_FILES.iter().try_for_each(|file| link_to_parent(&tls_dir, file))?;
     }
     for server in plan.disk_servers() {
         issue(Role::Chunkserver, &server.name)?;
@@ -57,9 +62,11 @@ fn authority(dir: &Path) -> Result<Authority> {
     Ok(Authority::from_pem(&read(&cert)?, &read(&key)?))
 }
 
-fn read_or_make(path: &Path, make: impl FnOnce() -> String) -> Result<String> {
-    if !path.exists() {
-        write_private(path, &make())?;
-    }
-    std::fs::read_to_string(path).with_context(|| format!("read {}", path.display()))
+fn link_to_parent(dir: &Path, file: &str) -> Result<()> {
+    let (link, new) = (dir.join(file), dir.join(file).with_extension("new"));
+    // A killed start may have left it.
+    let _ = std::fs::remove_file(&new);
+    std::os::unix::fs::symlink(Path::new("..").join(file), &new)
+        .and_then(|()| std::fs::rename(&new, &link))
+        .with_context(|| format!("create the link {}", link.display()))
 }

@@ -165,7 +165,7 @@ impl RaftHost {
         let config = raft_config(&options.timing)?;
         let metrics = Metrics::new();
         let principal = Principal::Peer { device: options.device };
-        let credentials = Credentials::peer(principal, &options.peer_key).with(options.encryption);
+        let credentials = Credentials::peer(principal, options.peer_key).with(options.encryption);
         let peers = Peers::new(credentials, options.resolver, metrics.clone());
         let rate_limiters = Arc::new(RateLimiters::new(&options.store, &metrics));
         let snapshots = Sender::new(peers.clone(), metrics.clone(), rate_limiters.clone());

@@ -8,7 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use curve_store::{Group, LogPosition, RecoveredGroup, Store};
 use curve_types::{CopysetId, DeviceId};
-use curve_wire::auth::Key;
+use curve_wire::auth::SharedKey;
 use curve_wire::encryption::Encryption;
 
 use crate::StateMachine;
@@ -70,7 +70,7 @@ pub struct HostOptions {
     /// The groups returned by `Store::open`.
     pub recovered: Vec<RecoveredGroup>,
     /// Shared key that authenticates peers.
-    pub peer_key: Key,
+    pub peer_key: SharedKey,
     pub encryption: Encryption,
     pub resolver: Arc<dyn Resolve>,
     pub timing: Timing,

@@ -12,7 +12,7 @@ use curve_mds::MdsOptions;
 use curve_metaserver::MetaServerOptions;
 use curve_types::{ByteSize, METADATA_CLASS};
 use curve_wire::auth::Key;
-use curve_wire::pki::{Authority, CLUSTER_KEY_FILE, Identity, Role};
+use curve_wire::pki::{Authority, CLUSTER_KEY_FILE, Identity, MASTER_KEY_FILE, Role};
 use curve_wire::tls::Certificates;
 use tokio::sync::mpsc;
 
@@ -77,6 +77,7 @@ impl Cluster {
     pub fn write(dir: &Path, topology: Topology, read_policy: ReadPolicy) -> Result<Self> {
         let authority = Authority::generate("sim")?;
         let cluster_key = Key::random().to_hex();
+        let master_key = Key::random().to_hex();
         let roles = MDS.map(|name| (name, Role::Mds)).into_iter();
         let others = topology.chunkservers.iter().chain(topology.metaservers);
         let roles = roles.chain(others.map(|name| (*name, Role::Chunkserver)));
@@ -86,6 +87,7 @@ impl Cluster {
             authority.issue(role, name)?.save(&dir)?;
             if role == Role::Mds {
                 std::fs::write(dir.join(CLUSTER_KEY_FILE), &cluster_key)?;
+                std::fs::write(dir.join(MASTER_KEY_FILE), &master_key)?;
             }
         }
         let client = authority.issue(Role::Admin, "client")?;
@@ -107,6 +109,7 @@ impl Cluster {
     fn mds(&self, name: &str) -> Result<MdsOptions> {
         let peer = |name: &str| format!("{name},{name}:{GRPC},{name}:{RAFT}").parse();
         Ok(MdsOptions {
+            master_key: Default::default(),
             feature_level: None,
             name: name.to_owned(),
             data_dir: self.dir.join(name),

@@ -128,6 +128,7 @@ pub async fn make(mds: &MdsClient, name: &str, size: u64) -> Result<()> {
         limits: VolumeLimits::default(),
         stripe_unit: StripeUnit::default(),
         source: None,
+        encrypted: false,
     };
     mds.create_volume(volume).await?;
     Ok(())

@@ -17,6 +17,7 @@ mod size;
 mod stripe;
 mod token_bucket;
 
+pub mod ciphertext;
 pub mod planted;
 
 pub use backoff::Backoff;

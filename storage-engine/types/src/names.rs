@@ -73,6 +73,14 @@ impl fmt::Display for ClusterName {
     }
 }
 
+impl ClusterName {
+    /// The ServiceAccount that may read a node's connection Secret. Only the node's name can contain
+    /// dots, so the chart's admission policy can tell whose account it is.
+    pub fn node_account(&self, node: &str) -> String {
+        format!("curve.{}.{}.node.{node}", self.namespace, self.name)
+    }
+}
+
 impl FromStr for ClusterName {
     type Err = ParseNameError;
 

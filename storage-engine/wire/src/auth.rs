@@ -24,6 +24,7 @@ use hmac::{Hmac, KeyInit, Mac};
 use sha2::Sha256;
 use thiserror::Error;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
+use tokio::sync::watch;
 
 use crate::encryption::Encryption;
 
@@ -168,23 +169,73 @@ pub fn session_key(peer_key: &Key, principal: &Principal) -> Key {
     claim_key(peer_key, &principal.encode())
 }
 
+/// A key that a rotation of the cluster key replaces. Clones share it.
+#[derive(Clone, Debug)]
+pub struct SharedKey(watch::Sender<Key>);
+
+impl From<Key> for SharedKey {
+    fn from(key: Key) -> Self {
+        Self(watch::Sender::new(key))
+    }
+}
+
+impl From<&Key> for SharedKey {
+    fn from(key: &Key) -> Self {
+        key.clone().into()
+    }
+}
+
+impl SharedKey {
+    pub fn get(&self) -> Key {
+        self.0.borrow().clone()
+    }
+
+    /// Follows a key from the MDS. An older MDS sends none, which changes nothing.
+    pub fn follow(&self, raw: &[u8]) {
+        let Ok(key) = raw.try_into().map(Key) else { return };
+        if self.0.send_if_modified(|current| std::mem::replace(current, key.clone()) != key) {
+            tracing::info!("following a new cluster key");
+        }
+    }
+
+    /// Resolves once `used` has not been the key for `delay`.
+    pub(crate) async fn outdates(&self, used: &Key, delay: Duration) {
+        loop {
+            // It cannot fail, because `self` is a sender.
+            let _ = self.0.subscribe().wait_for(|current| current != used).await;
+            tokio::time::sleep(delay).await;
+            if self.get() != *used {
+                return;
+            }
+        }
+    }
+}
+
 /// A caller's identity and key, and whether it uses TLS.
 #[derive(Clone, Debug)]
 pub struct Credentials {
     pub principal: Principal,
-    key: Key,
+    pub key: SharedKey,
+    /// `key` is the peer key, from which the claim's key is derived.
+    is_peer_key: bool,
     pub(crate) encryption: Encryption,
 }
 
 impl Credentials {
     /// Credentials for a process that knows the peer key.
-    pub fn peer(principal: Principal, peer_key: &Key) -> Self {
-        Self::session(principal, claim_key(peer_key, &principal.encode()))
+    pub fn peer(principal: Principal, peer_key: impl Into<SharedKey>) -> Self {
+        let key = peer_key.into();
+        Self { principal, key, is_peer_key: true, encryption: Encryption::default() }
     }
 
     /// Credentials for a session, with the key that the MDS issued.
     pub fn session(principal: Principal, key: Key) -> Self {
-        Self { principal, key, encryption: Encryption::default() }
+        Self { principal, key: key.into(), is_peer_key: false, encryption: Encryption::default() }
+    }
+
+    fn claim_key(&self) -> Key {
+        let key = self.key.get();
+        if self.is_peer_key { claim_key(&key, &self.principal.encode()) } else { key }
     }
 
     /// Whether a new connection would use TLS.
@@ -246,14 +297,15 @@ where
         return Err(HandshakeError::Protocol);
     }
     let (signed, proof) = welcome.split_at(WELCOME_SIGNED_LEN);
-    if !credentials.key.verify(&[b"server", &hello, signed, binding], proof) {
+    let key = credentials.claim_key();
+    if !key.verify(&[b"server", &hello, signed, binding], proof) {
         return Err(HandshakeError::BadProof { claim: "the server" });
     }
     let found = DeviceId::from_bytes(signed[5..21].try_into().expect("16 bytes"));
     if found != expected {
         return Err(HandshakeError::WrongDevice { found, expected });
     }
-    send(stream, &credentials.key.derive(&[b"client", &hello, signed, binding]).0).await?;
+    send(stream, &key.derive(&[b"client", &hello, signed, binding]).0).await?;
     let mut accepted = [0; 1];
     stream.read_exact(&mut accepted).await?;
     if accepted != [1] {

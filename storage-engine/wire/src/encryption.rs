@@ -23,8 +23,8 @@ pub(crate) const TLS_FIRST_BYTE: u8 = 22;
 const EXPORTER_LABEL: &[u8] = b"EXPORTER-Channel-Binding";
 /// rustls reads 4 KiB at a time, which would cost a system call each.
 const READ_BUFFER: usize = 64 << 10;
-/// Clients learn a mode at once, but servers only with their next heartbeat.
-const SERVERS_FOLLOW_WITHIN: Duration = Duration::from_secs(5);
+/// Clients may learn a mode or a key at once, but servers only with their next heartbeat.
+pub(crate) const SERVERS_FOLLOW_WITHIN: Duration = Duration::from_secs(5);
 
 /// A value that both ends of one TLS session share, and that differs in any other session.
 pub(crate) type Binding = [u8; 32];

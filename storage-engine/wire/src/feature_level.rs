@@ -78,6 +78,11 @@ pub enum Feature {
     TenantRevocation,
     /// Every MDS knows the role `gateway`, so iSCSI gateways need no `admin` certificate.
     GatewayRole,
+    /// The MDS stores wrapped data keys and encrypted S3 keys, and metaservers store encrypted inline
+    /// data. Backups of encrypted data have format 4.
+    EncryptionAtRest,
+    /// Servers and clients follow a change of the cluster key.
+    ClusterKeyRotation,
 }
 
 impl Feature {
@@ -112,6 +117,8 @@ impl Feature {
             | Self::DataEncryption
             | Self::TenantRevocation
             | Self::GatewayRole
+            | Self::EncryptionAtRest
+            | Self::ClusterKeyRotation
             | Self::LifecycleCursor => 2,
         }
     }

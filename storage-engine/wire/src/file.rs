@@ -13,6 +13,7 @@ use std::ops::Range;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
+use curve_types::ciphertext;
 use curve_types::{CHUNK_SIZE, ChunkKey, Epoch, SHARDS_PER_VOLUME, SessionId};
 use prost::{DecodeError, Message};
 use thiserror::Error;
@@ -151,8 +152,35 @@ impl Slice {
         Self { at, len: data.len() as u32, block: NO_BLOCK, offset: 0, data }
     }
 
+    /// Inline data that is all of a message's ciphertext.
+    pub fn encrypted(at: u64, data: Bytes) -> Self {
+        let len = ciphertext::plain_len(data.len()).unwrap_or(0) as u32;
+        Self { len, ..Self::inline(at, data) }
+    }
+
     pub fn is_inline(&self) -> bool {
         !self.data.is_empty()
+    }
+
+    /// Whether its inline data is ciphertext.
+    pub fn is_encrypted(&self) -> bool {
+        self.data.len() > self.len as usize
+    }
+
+    /// Its bytes in the block, or in the plain text of its inline data.
+    pub fn source_range(&self) -> Range<usize> {
+        self.offset as usize..self.offset as usize + self.len as usize
+    }
+
+    /// Whether its inline data has all of its bytes and, if it is ciphertext, no unit too many.
+    pub fn has_valid_data(&self) -> bool {
+        if !self.is_encrypted() {
+            return !self.is_inline() || self.data.len() == self.len as usize;
+        }
+        let range = self.source_range();
+        let span = ciphertext::span(&range);
+        let has_all = ciphertext::plain_len(self.data.len()).is_some_and(|len| len >= range.end);
+        has_all && span.start == 0 && self.data.len() <= span.end
     }
 
     pub fn is_moved(&self) -> bool {
@@ -169,6 +197,14 @@ impl Slice {
         let (at, end) = (self.at.max(range.start), self.end().min(range.end));
         let (skipped, len) =
             ((at - self.at) as usize, end.checked_sub(at).filter(|len| *len > 0)? as usize);
+        if self.is_encrypted() {
+            let start = self.offset as usize + skipped;
+            let span = ciphertext::span(&(start..start + len));
+            let [from, to] = [span.start, span.end].map(|at| at.min(self.data.len()));
+            let offset = (start % ciphertext::PAYLOAD_LEN) as u32;
+            let data = self.data.slice(from..to);
+            return Some(Self { at, len: len as u32, block: NO_BLOCK, offset, data });
+        }
         Some(match self.is_inline() {
             true => Self::inline(at, self.data.slice(skipped..skipped + len)),
             false => {

@@ -22,6 +22,8 @@ pub const CERT_FILE: &str = "tls.crt";
 pub const KEY_FILE: &str = "tls.key";
 /// In the same directory, for an MDS only: 64 hexadecimal digits.
 pub const CLUSTER_KEY_FILE: &str = "cluster.key";
+/// File name and Secret key of the master keys, which only the MDS has.
+pub const MASTER_KEY_FILE: &str = "master.key";
 
 /// Certificates are backdated by this much, for machines whose clock is behind.
 const BACKDATE: Duration = Duration::from_secs(3600);

@@ -11,7 +11,7 @@ use prost::Message;
 
 use super::Task;
 use super::format::{Page, PageList, PageRef, Record};
-use crate::format::{Key, sha256, unseal};
+use crate::format::{Key, unseal};
 use crate::index::ARCHIVED_LEN_MIN;
 use crate::inventory::Inventory;
 use crate::{BackupError, Manifest, Series};
@@ -57,7 +57,7 @@ impl Catalog {
 async fn read_page(data: Objects, page: PageRef) -> Result<ValidPage, BackupError> {
     let key = page.key().to_string();
     let path = || String::from(data.path(&key));
-    let sealed = data.get(&key, |sealed| sha256(sealed) == page.sha256).await?;
+    let sealed = data.get(&key, |sealed| data.digest(sealed) == page.sha256).await?;
     let sealed = sealed.ok_or_else(|| BackupError::Missing(path()))?;
     let Page { ancestors, records } = unseal(&sealed, path())?;
     let records = records.into_iter().map(|stored| stored.record.filter(Record::is_valid));
@@ -81,6 +81,7 @@ pub async fn check_present(
     manifest: &Manifest,
     age_max: Option<Duration>,
 ) -> Result<(), BackupError> {
+    let series = &series.unlock(manifest).await?;
     let catalog = Catalog::read(series, manifest).await?;
     let present = series.inventory(age_max).await?;
     let require = |key: Key| match present.is_shareable(key) {

@@ -46,7 +46,15 @@ pub struct FileTarget {
     /// Its quota; 0 for no limit. `None` for that of the directory it replaces, or of the backup.
     pub bytes_max: Option<u64>,
     /// It replaces a directory with a quota, which must exist.
-    pub replaces: bool,
+    pub replaces: Option<Replaced>,
+}
+
+/// What becomes of the directory that a restore replaces.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Replaced {
+    /// It is renamed, so a mount that still uses it loses no write.
+    Kept,
+    Deleted,
 }
 
 /// Backs up a snapshot under its name, or a directory through a new snapshot.
@@ -180,6 +188,10 @@ impl Run<'_> {
 
     async fn back_up(&self, snapshot: &FileSnapshot, name: &str) -> Result<Backup, BackupError> {
         let (series, options) = (self.series, self.options);
+        let key = match self.reader.data_key().await? {
+            Some(key) => Some(series.store_key(key).await?),
+            None => None,
+        };
         let replaces = match find_existing(series, name, &snapshot_id(snapshot), options).await? {
             Existing::Done(backup) => return Ok(*backup),
             Existing::Replace => true,
@@ -195,6 +207,7 @@ impl Run<'_> {
             created_unix_ms: (snapshot.created_ns / 1_000_000).max(0) as u64,
             request_id: options.request_id.clone().unwrap_or_default(),
             tree: Some(Tree { bytes_max, inodes_max, ..Tree::default() }),
+            key,
             ..Manifest::default()
         };
         let snapshots = self.client().snapshots().await?;
@@ -228,7 +241,12 @@ pub async fn restore_files(
     let has_volume = || BackupError::HasVolume(format!("{}@{}", series.name, backup.name));
     let tree = backup.manifest.tree.ok_or_else(has_volume)?;
     let by = &target.file_system;
-    if !Feature::FileSnapshots.is_enabled_at(mds.get_file_system(by.clone()).await?.feature_level) {
+    let series = &series.clone().with_cluster(mds).unlock(&backup.manifest).await?;
+    let info = mds.get_file_system(by.clone()).await?;
+    if backup.manifest.key.is_some() && info.master_key.is_empty() {
+        (series.warn)(format!("the backup is encrypted, but file system {:?} is not", info.name));
+    }
+    if !Feature::FileSnapshots.is_enabled_at(info.feature_level) {
         return Err(
             target.refusal(format!("needs feature level {}", Feature::FileSnapshots.level()))
         );
@@ -265,7 +283,19 @@ async fn fill(
         let top = writer.begin(bytes_max, inodes_max).await?;
         let files = extract::run(series, &backup.manifest, writer.clone(), top);
         while_marked(series, backup, cancel, files).await?;
-        Ok(writer.commit(target.replaces).await?)
+        match target.replaces {
+            None => writer.commit().await?,
+            Some(Replaced::Deleted) => writer.commit_and_delete_old().await?,
+            Some(Replaced::Kept) => {
+                if let Some(kept) = writer.commit_and_keep_old().await? {
+                    (series.warn)(format!(
+                        "the replaced files are in {kept:?}: restart the pods and mounts that use \
+                         them, and then remove it"
+                    ));
+                }
+            }
+        }
+        Ok(())
     };
     let result = work.await;
     let staging = writer.staging_path();
@@ -295,7 +325,7 @@ impl FileTarget {
             Err(error) if error.is_missing() => return Err(self.refusal("has no parent directory")),
             existing => existing?,
         };
-        let (bytes_max, inodes_max) = match (existing, self.replaces) {
+        let (bytes_max, inodes_max) = match (existing, self.replaces.is_some()) {
             (None, false) => (tree.bytes_max, tree.inodes_max),
             (Some(Some(quota)), true) => (quota.bytes_max, quota.inodes_max),
             (Some(_), false) => {

@@ -15,7 +15,7 @@ use tokio::sync::mpsc;
 use super::format::{Chunk, Node, Page, PageList, PageRef, Record, StoredRecord};
 use super::scan::{Piece, Step};
 use super::{Snapshot, Task, path_of};
-use crate::format::{Format, Intent, Key, seal, sha256};
+use crate::format::{Format, Intent, Key, seal};
 use crate::{BackupError, Manifest, Series, Tree};
 
 /// A pack ends before it would exceed this. 100 TB are then six million objects.
@@ -193,7 +193,7 @@ impl Store<'_> {
         }
         let sealed = seal(Format::Files, &take(&mut self.page));
         (self.page_len, self.page_has_node) = (0, false);
-        let sha256 = sha256(&sealed).to_vec();
+        let sha256 = self.series.data.digest(&sealed).to_vec();
         let page = match self.shared_pages.remove(&sha256) {
             Some(shared) => shared,
             None => {

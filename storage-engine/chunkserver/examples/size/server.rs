@@ -26,7 +26,7 @@ pub async fn start(args: &Args, disk: Arc<dyn Disk>) -> Result<Arc<BlockServer>>
     let peer_key = Key::from_hex(&"07".repeat(32)).context("the key is malformed")?;
     let opened = OpenDevice {
         device,
-        peer_key,
+        peer_key: peer_key.into(),
         feature_level: 0,
         encryption: Default::default(),
         store,

@@ -60,7 +60,7 @@ async fn start(disk: Arc<FileDisk>) -> Result<BlockServer> {
     let device = store.superblock().device;
     let opened = OpenDevice {
         device,
-        peer_key: Key::random(),
+        peer_key: Key::random().into(),
         feature_level: 0,
         encryption: Default::default(),
         store,

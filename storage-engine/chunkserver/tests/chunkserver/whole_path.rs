@@ -89,6 +89,7 @@ impl Cluster {
         let (grpc_at, raft_at) = (grpc.local_addr()?, raft.local_addr()?);
         let endpoint = grpc_at.to_string();
         let options = MdsOptions {
+            master_key: Default::default(),
             feature_level: None,
             name: "mds-0".into(),
             data_dir: dir.path().join("mds"),
@@ -221,6 +222,7 @@ impl Cluster {
         self.client.create_pool(pool).await?;
         self.wait_whole().await?;
         let volume = CreateVolume {
+            encrypted: false,
             owner: None,
             name: "v".into(),
             pool: "default".into(),

@@ -28,12 +28,14 @@ const BUCKET_LAYOUT: u32 = 1;
 pub struct FileStore {
     pub pool: Option<String>,
     pub bucket: Option<Bucket>,
+    pub encrypted: bool,
 }
 
 impl FileStore {
     pub fn of(file_system: &FileSystem) -> Self {
         let pool = Some(file_system.data_pool.clone()).filter(|pool| !pool.is_empty());
-        Self { pool, bucket: file_system.bucket.clone() }
+        let encrypted = !file_system.master_key.is_empty();
+        Self { pool, bucket: file_system.bucket.clone(), encrypted }
     }
 
     /// Whether both name the same pool and objects. The MDS trims the values that it is given.
@@ -77,13 +79,17 @@ impl MdsClient {
         if let Some(bucket) = &store.bucket {
             self.require_options("create file system", bucket).await?;
         }
-        let data_pool = store.pool.unwrap_or_default();
+        let (data_pool, encrypted) = (store.pool.unwrap_or_default(), store.encrypted);
         let bucket = store.bucket.map(|bucket| Bucket { layout: BUCKET_LAYOUT, ..bucket });
         let (name, request_id) = (name.to_owned(), request_id());
         let build = Some(Build::own());
         let request = CreateFileSystemRequest { name, request_id, data_pool, bucket, build };
         self.call("create file system", request, |channel, request| async move {
-            MdsFileSystemClient::new(channel).create(request).await
+            let mut client = MdsFileSystemClient::new(channel);
+            match encrypted {
+                true => client.create_encrypted(request).await,
+                false => client.create(request).await,
+            }
         })
         .await
     }
@@ -122,7 +128,8 @@ impl MdsClient {
         let RestoreFileSystemRequest {
             name, bucket, source, copy, takes_over, skips_damaged, ..
         } = wanted;
-        let (store, there) = (FileStore { pool: None, bucket }, FileStore::of(&found));
+        let there = FileStore::of(&found);
+        let store = FileStore { pool: None, bucket, encrypted: there.encrypted };
         let restore = found.policy.clone().unwrap_or_default().restore.unwrap_or_default();
         let source = Some(source.trim()).filter(|source| !source.is_empty()).unwrap_or(&name);
         let is_wanted = |it: &MetadataCopy| it.is_of(source) && [0, it.number].contains(&copy);
@@ -313,7 +320,7 @@ mod tests {
     use super::*;
 
     fn in_bucket(bucket: Bucket) -> FileStore {
-        FileStore { pool: None, bucket: Some(bucket) }
+        FileStore { pool: None, bucket: Some(bucket), encrypted: false }
     }
 
     #[test]

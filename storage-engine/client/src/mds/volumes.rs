@@ -63,6 +63,8 @@ pub struct CreateVolume {
     pub source: Option<VolumeBy>,
     /// By default the tenant of the caller or of the source.
     pub owner: Option<owner::By>,
+    /// A clone of an encrypted snapshot is encrypted in any case.
+    pub encrypted: bool,
 }
 
 /// How a volume is attached.
@@ -79,7 +81,8 @@ pub struct AttachOptions {
 impl MdsClient {
     /// Creates a volume, or returns the existing one if name and properties match.
     pub async fn create_volume(&self, volume: CreateVolume) -> Result<Volume, MdsError> {
-        let CreateVolume { name, pool, size, limits, stripe_unit, source, owner } = volume;
+        let CreateVolume { name, pool, size, limits, stripe_unit, source, owner, encrypted } =
+            volume;
         let (limits, source) = (Some(limits.into()), source.map(VolumeRef::from));
         let request_id = request_id();
         let request = CreateVolumeRequest {
@@ -93,7 +96,11 @@ impl MdsClient {
             owner: owner.map(|by| Owner { by: Some(by) }),
         };
         self.call_fencing("create volume", request, |channel, request| async move {
-            MdsVolumeClient::new(channel).create(request).await
+            let mut client = MdsVolumeClient::new(channel);
+            match encrypted {
+                true => client.create_encrypted(request).await,
+                false => client.create(request).await,
+            }
         })
         .await
     }
@@ -285,6 +292,7 @@ impl MdsClient {
             request_id,
             shared,
             knows_stripes: true,
+            knows_encryption: true,
             build: Some(Build::own()),
         };
         let session = self

@@ -98,7 +98,7 @@ impl Connections {
         };
         match open {
             Some(open) if !open.is_closed() => return Ok(open),
-            // The encryption mode has changed. No request waits for the successor.
+            // The key or the encryption mode has changed. No request waits for the successor.
             Some(retired) if !retired.is_lost() => {
                 drop(slot.failed.clone().try_lock_owned().map(dial));
                 return Ok(retired);

@@ -39,7 +39,7 @@ impl Files {
         session: Session,
         options: VolumeOptions,
     ) -> Result<Self, BlockError> {
-        let volume = Volume::connect(mds, session, options).await?;
+        let volume = Volume::connect(mds, session, None, options).await?;
         volume
             .shared
             .fence_earlier_incarnations(|key, writer| {

@@ -1,4 +1,5 @@
-//! Renews a session's lease at the MDS, which also reports a new size, new rate limits or fencing.
+//! Renews a session's lease at the MDS, which also reports a new size, new rate limits, a new
+//! key or fencing.
 //!
 //! An unreachable MDS does not stop IO: copysets enforce fencing, which does not depend on time.
 
@@ -20,6 +21,10 @@ pub(super) async fn keep_alive(volume: Weak<Shared>) {
     let mut period = PERIOD_MIN;
     if let Some(shared) = volume.upgrade() {
         period = renewal_period(shared.session.lease());
+        // The stored key of a resumed session may be older than the cluster key.
+        if shared.session.epoch.incarnation() > 0 {
+            renew(&shared, period).await;
+        }
     }
     loop {
         tokio::time::sleep(period).await;
@@ -44,6 +49,7 @@ pub(super) async fn renew(shared: &Shared, deadline: Duration) -> Option<Duratio
     match mds.renew_session(&shared.session, shared.metrics.take_rates()).await {
         Ok(answer) => {
             shared.grow(answer.size);
+            shared.session_key.follow(&answer.key);
             shared.followers.lock().near = answer.near.unwrap_or_default();
             shared.tenant_throttle.set(answer.tenant_rates);
             shared.is_pool_filling.store(answer.is_pool_filling, Ordering::Relaxed);

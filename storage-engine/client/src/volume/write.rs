@@ -108,8 +108,26 @@ impl Shared {
         locked: RangeGuard,
         access: ReserveAccess,
     ) -> Result<(), BlockError> {
-        let (locked, failed) = (&Arc::new(locked), &AtomicBool::new(false));
+        let locked = &Arc::new(locked);
         let _reservation = self.reserve(change.data_len().unwrap_or(BLOCK_SIZE)).await;
+        let Some(cipher) = self.cipher()? else {
+            return self.change_stored(range, change, locked, access).await;
+        };
+        for (range, change) in self.encrypt(cipher, range, change).await? {
+            self.change_stored(&range, &change, locked, access).await?;
+        }
+        Ok(())
+    }
+
+    /// Changes the bytes that the chunkservers have.
+    async fn change_stored(
+        &self,
+        range: &Range<u64>,
+        change: &Change,
+        locked: &Arc<RangeGuard>,
+        access: ReserveAccess,
+    ) -> Result<(), BlockError> {
+        let failed = &AtomicBool::new(false);
         let pieces = stream::iter(self.pieces(range, change.data_len().is_some()));
         let due = pieces.take_while(|_| ready(!failed.load(Ordering::Relaxed)));
         let sent = due.map(|piece| async move {

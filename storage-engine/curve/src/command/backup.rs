@@ -1,4 +1,5 @@
-//! `curve backup`. Except for those in `files`, its commands need only the bucket, and no cluster.
+//! `curve backup`. Except for those in `files`, its commands need only the bucket, and a cluster only
+//! for the key of an encrypted backup.
 
 mod files;
 
@@ -11,6 +12,7 @@ use curve_wire::proto::Bucket;
 use serde_json::json;
 
 use crate::bucket_access::AccessArgs;
+use crate::connection::ClusterArgs;
 use crate::lifetime;
 use crate::output::{self, Format, OutputArgs, print_error, table};
 use crate::progress;
@@ -59,6 +61,8 @@ enum Verb {
         backup: BackupRef,
         #[command(flatten)]
         bucket: BucketArgs,
+        #[command(flatten)]
+        cluster: ClusterArgs,
     },
     /// Delete a backup, and the data that no other one needs. Succeeds if it does not exist.
     #[command(after_help = "Example:
@@ -68,6 +72,8 @@ enum Verb {
         backup: BackupRef,
         #[command(flatten)]
         bucket: BucketArgs,
+        #[command(flatten)]
+        cluster: ClusterArgs,
     },
 }
 
@@ -113,19 +119,17 @@ pub fn run(Args { output, verb }: Args) -> Result<()> {
             Verb::List { series, bucket } => {
                 list(output.output, &bucket.open().await?, series).await
             }
-            Verb::Verify { backup: BackupRef { series, name }, bucket } => {
-                let series = Series::new(&bucket.open().await?, series)
-                    .with_warnings(|text| eprintln!("warning: {text}"));
+            Verb::Verify { backup: BackupRef { series, name }, bucket, cluster } => {
+                let series = open_series(bucket, series, &cluster).await?;
                 let backup = series.find(name.as_deref()).await?;
                 let name = series.name.clone();
                 series.with_progress(progress::transfer("verify")).verify(&backup.manifest).await?;
                 print(output.output, &[(name, backup)])
             }
-            Verb::Delete { backup: BackupRef { series, name }, bucket } => {
+            Verb::Delete { backup: BackupRef { series, name }, bucket, cluster } => {
                 let name =
                     name.with_context(|| format!("backup is \"{series}\": expected SERIES@NAME"))?;
-                let series = Series::new(&bucket.open().await?, series)
-                    .with_warnings(|text| eprintln!("warning: {text}"));
+                let series = open_series(bucket, series, &cluster).await?;
                 series.delete(&name).await?;
                 if !series.collect_garbage().await.context("delete the backup's data")? {
                     eprintln!(
@@ -138,10 +142,28 @@ pub fn run(Args { output, verb }: Args) -> Result<()> {
     })
 }
 
+/// Contacts the cluster only if the series has an encrypted backup.
+async fn open_series(
+    bucket: BucketArgs,
+    name: SeriesName,
+    cluster: &ClusterArgs,
+) -> Result<Series> {
+    let series = Series::new(&bucket.open().await?, name);
+    let series = series.with_warnings(|text| eprintln!("warning: {text}"));
+    if series.list().await?.backups.iter().all(|backup| backup.manifest.key.is_none()) {
+        return Ok(series);
+    }
+    Ok(match cluster.connect_if_given().await? {
+        Some(mds) => series.with_cluster(&mds),
+        None => series,
+    })
+}
+
 async fn list(format: Format, bucket: &Objects, under: Option<SeriesName>) -> Result<()> {
     let (mut backups, mut unreadable) = (Vec::new(), 0);
     for series in Series::all(bucket, under).await? {
-        let listing = series.list().await?;
+        let mut listing = series.list().await?;
+        series.refresh_keys(&mut listing.backups).await?;
         backups.extend(listing.backups.into_iter().map(|backup| (series.name.clone(), backup)));
         unreadable += listing.unreadable.len();
         listing.unreadable.into_iter().for_each(|error| print_error(&error.into()));
@@ -161,6 +183,8 @@ pub fn print(format: Format, backups: &[(SeriesName, Backup)]) -> Result<()> {
             "size": manifest.size,
             "uploaded": manifest.uploaded,
             "files": manifest.tree.map(|tree| tree.files),
+            "encrypted": manifest.key.is_some(),
+            "master_key": manifest.key.as_ref().map(|key| &key.master_key),
         })
     };
     let row = |(series, Backup { name, manifest }): &(SeriesName, Backup)| {

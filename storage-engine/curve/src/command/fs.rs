@@ -490,6 +490,8 @@ fn to_json(file_system: &proto::FileSystem) -> Value {
         "bucket": bucket,
         "partitions": file_system.partitions,
         "format": file_system.format,
+        "encrypted": !file_system.master_key.is_empty(),
+        "master_key": super::keys::name_or_null(&file_system.master_key),
         "tenant": tenant_name(&file_system.tenant),
         "created": time_text(file_system.created_unix_ms),
         "mounted_on": mounts(file_system),

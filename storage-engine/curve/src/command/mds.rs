@@ -5,7 +5,10 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::Result;
-use curve_mds::{DEVICE_SIZE_DEFAULT, MdsOptions, OUT_AFTER_DEFAULT, Peer, ReadPolicy};
+use curve_mds::{
+    DEVICE_SIZE_DEFAULT, MasterKeyOptions, MdsOptions, OUT_AFTER_DEFAULT, Peer, ReadPolicy,
+    VaultOptions,
+};
 use curve_types::ByteSize;
 
 use crate::lifetime;
@@ -53,6 +56,49 @@ pub struct Args {
     /// Do not raise the cluster's feature level above this, so that a rollback stays possible.
     #[arg(long, value_name = "LEVEL", env = "CURVE_FEATURE_LEVEL")]
     feature_level: Option<u32>,
+    #[command(flatten)]
+    master_key: MasterKeyArgs,
+}
+
+#[derive(clap::Args)]
+struct MasterKeyArgs {
+    /// Master keys for encrypted volumes, one per line, the current one first. [default: master.key
+    /// in --tls-dir]
+    #[arg(long, value_name = "FILE", env = "CURVE_MASTER_KEY_FILE")]
+    master_key_file: Option<PathBuf>,
+    /// Wrap data keys with Vault's transit engine instead.
+    #[arg(long, value_name = "URL", env = "CURVE_VAULT_ADDRESS", requires = "vault_token_file")]
+    vault_address: Option<String>,
+    /// File with a Vault token. It is read for each request.
+    #[arg(long, value_name = "FILE", env = "CURVE_VAULT_TOKEN_FILE", requires = "vault_address")]
+    vault_token_file: Option<PathBuf>,
+    /// Path of the transit engine.
+    #[arg(long, value_name = "PATH", env = "CURVE_VAULT_MOUNT", default_value = "transit")]
+    vault_mount: String,
+    /// Name of the transit key.
+    #[arg(long, value_name = "NAME", env = "CURVE_VAULT_KEY", default_value = "curve")]
+    vault_key: String,
+    /// Vault namespace.
+    #[arg(long, value_name = "NAME", env = "CURVE_VAULT_NAMESPACE")]
+    vault_namespace: Option<String>,
+    /// CA certificates of Vault, in place of the system's.
+    #[arg(long, value_name = "FILE", env = "CURVE_VAULT_CA_FILE")]
+    vault_ca_file: Option<PathBuf>,
+}
+
+impl From<MasterKeyArgs> for MasterKeyOptions {
+    fn from(args: MasterKeyArgs) -> Self {
+        let vault = args.vault_address.zip(args.vault_token_file);
+        let vault = vault.map(|(address, token_file)| VaultOptions {
+            address,
+            token_file,
+            mount: args.vault_mount,
+            key: args.vault_key,
+            namespace: args.vault_namespace,
+            ca_file: args.vault_ca_file,
+        });
+        Self { file: args.master_key_file, vault }
+    }
 }
 
 /// A size that is displayed without a space, as it is typed on a command line.
@@ -77,6 +123,7 @@ pub fn run(args: Args) -> Result<()> {
     let options = MdsOptions {
         name: args.name,
         feature_level: args.feature_level,
+        master_key: args.master_key.into(),
         data_dir: args.data_dir,
         device_size: args.device_size.0,
         peers: args.peers,

@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 
 use crate::command::disk::duty_name;
 use crate::command::pool::pool_json;
-use crate::command::{encryption, feature_level};
+use crate::command::{encryption, feature_level, keys};
 use crate::connection::ClusterArgs;
 use crate::lifetime;
 use crate::output::{self, OutputArgs, rates_json};
@@ -167,6 +167,7 @@ pub fn status_json(status: &proto::ClusterStatus) -> Value {
         "rates": rates_json(&status.rates.unwrap_or_default()),
         "paused_schedulers": status.paused_schedulers,
         "encryption": status.encryption.as_ref().map(encryption::to_json),
+        "keys": status.keys.as_ref().map(keys::to_json),
         "features": status.features.as_ref().map(feature_level::to_json),
     })
 }

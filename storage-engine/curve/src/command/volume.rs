@@ -63,6 +63,9 @@ enum Verb {
         /// Owner. Defaults to the tenant of the credential or of the snapshot.
         #[arg(long)]
         tenant: Option<String>,
+        /// Encrypt it with a key of its own. A clone of an encrypted snapshot is always encrypted.
+        #[arg(long)]
+        encrypted: bool,
         #[command(flatten)]
         limits: LimitArgs,
     },
@@ -197,13 +200,22 @@ pub fn run(args: Args) -> Result<()> {
             .await?;
         let mds = found.mds.clone();
         match verb {
-            Verb::Create { name, size, pool, from, stripe_unit, tenant, limits } => {
+            Verb::Create { name, size, pool, from, stripe_unit, tenant, encrypted, limits } => {
                 let owner = tenant.map(proto::owner::By::Tenant);
                 let limits = limits.change().apply_to(VolumeLimits::default());
                 let source = from.map(|snapshot| VolumeBy::from(&*snapshot.to_string()));
                 let (pool, size) = (pool.unwrap_or_default(), size.map_or(0, whole_sectors));
                 let stripe_unit = stripe_unit.unwrap_or_default();
-                let volume = CreateVolume { name, pool, size, limits, stripe_unit, source, owner };
+                let volume = CreateVolume {
+                    name,
+                    pool,
+                    size,
+                    limits,
+                    stripe_unit,
+                    source,
+                    owner,
+                    encrypted,
+                };
                 let volume = mds.create_volume(volume).await?;
                 print_one(format, &volume, None)
             }
@@ -312,6 +324,9 @@ fn print_one(format: Format, volume: &proto::Volume, data: Option<&Data>) -> Res
             if !volume.tenant.is_empty() {
                 text += &format!("\ntenant       {}", volume.tenant);
             }
+            if !volume.master_key.is_empty() {
+                text += &format!("\nencrypted    under {}", volume.master_key);
+            }
             if volume.stripe_unit != 0 {
                 text += &format!("\nstripe unit  {}", ByteSize(volume.stripe_unit));
             }
@@ -367,6 +382,8 @@ fn volume_json(volume: &proto::Volume, data: Option<&Data>) -> Value {
         "deleting": volume.deleting,
         "limits": limits::json(limits(volume)),
         "stripe_unit": volume.stripe_unit,
+        "encrypted": !volume.master_key.is_empty(),
+        "master_key": super::keys::name_or_null(&volume.master_key),
         "source_id": id_text(&volume.source_id),
     });
     if let Some(Data { snapshots, used }) = data {

@@ -184,7 +184,10 @@ impl State {
             let Some(cached) = self.entry_at(entry.ino, index) else { continue };
             cached.listed_at = Some((directory, entry.cookie));
             if !entry.contents.is_empty() && cached.unflushed == 0 {
-                cached.slices = Slices::All(vec![Slice::inline(0, entry.contents.clone())]);
+                let size = entry.attributes.map_or(0, |file| file.size);
+                // The contents are longer than the file if they are ciphertext.
+                let whole = Slice { len: size as u32, ..Slice::inline(0, entry.contents.clone()) };
+                cached.slices = Slices::All(vec![whole]);
             }
         }
     }

@@ -2,7 +2,7 @@
 //! see the inode: it is delegated itself, or was created in a directory that has stayed delegated.
 
 use curve_client::clock::now;
-use curve_types::Ino;
+use curve_types::{Ino, ciphertext};
 use curve_wire::file::mutation::{Changed, Kind, WriteBack};
 use curve_wire::file::{INLINE_LEN_MAX, now_ns};
 use curve_wire::proto::{FileAttributes, FileVersion, SetAttributes, WriteFile};
@@ -87,7 +87,10 @@ fn after_write(mut file: FileAttributes, args: &WriteFile, time: i64) -> Option<
     if args.slices.iter().any(|slice| slice.at < file.size || !slice.is_inline()) {
         return None;
     }
-    let appended = args.appended.len() as u64;
+    let appended = match args.is_appended_encrypted {
+        true => ciphertext::plain_len(args.appended.len())? as u64,
+        false => args.appended.len() as u64,
+    };
     file.size = args.slices.last().map_or(file.size + appended, |last| last.end());
     file.data_len += appended + args.slices.iter().map(|slice| u64::from(slice.len)).sum::<u64>();
     let has_time = args.shown_ns != 0 && args.before_ns == file.modified_ns;

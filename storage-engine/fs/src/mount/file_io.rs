@@ -10,7 +10,6 @@ mod read;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use curve_types::Ino;
 use curve_types::planted::{self, Bug};
 use curve_wire::file::mutation::{self, Copied, Rewrites};
@@ -320,7 +319,17 @@ impl FileIo {
             reply.map(|reply| self.open_files.own_writes.record(request.mount(), &reply))
         };
         if !args.clear || args.len <= CLEAR_LEN_MAX {
-            return allocate(args).await;
+            return match allocate(args).await {
+                // A hole within encrypted inline data stores one unit twice, which may not fit.
+                Err(FsError::Refused(libc::ENOSPC))
+                    if args.clear && self.data.encryption().is_on() =>
+                {
+                    let rewrites = Rewrites { to_pack: vec![args.at], ..Rewrites::default() };
+                    self.tidy(request, ino, rewrites).await;
+                    allocate(args).await
+                }
+                done => done,
+            };
         }
         // There is nothing to clear past the end of the file, however long the range is.
         let data_end = self.committed_size(request, ino).await?.min(end);
@@ -335,9 +344,4 @@ impl FileIo {
             false => allocate(AllocateFile { at, len: end - at, clear: false, ..args }).await,
         }
     }
-}
-
-/// Does not copy a single piece.
-fn concat(pieces: Vec<Bytes>) -> Bytes {
-    if let [whole] = &pieces[..] { whole.clone() } else { pieces.concat().into() }
 }

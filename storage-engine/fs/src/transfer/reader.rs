@@ -3,7 +3,7 @@
 use std::ops::Range;
 
 use bytes::Bytes;
-use curve_client::{MdsClient, VolumeBy};
+use curve_client::{DataKey, MdsClient, VolumeBy};
 use curve_types::Ino;
 use curve_wire::file::ENTRIES_MAX;
 use curve_wire::file::query::{self, Query};
@@ -31,6 +31,11 @@ impl SnapshotReader {
     /// The same attachment, for taking and deleting snapshots, and for detaching.
     pub fn client(&self) -> &MetadataClient {
         &self.client
+    }
+
+    /// `None` if the file system is not encrypted.
+    pub async fn data_key(&self) -> Result<Option<DataKey>, FsError> {
+        self.client.blocks().encryption.data_key().await
     }
 
     async fn query<Q: Query>(&self, snapshot: u64, ino: Ino, what: Q) -> Result<Q::Reply, FsError> {
@@ -106,7 +111,7 @@ impl SnapshotReader {
     pub async fn read(&self, slice: &Slice) -> Result<Bytes, FsError> {
         self.client.session().files.throttle(0, slice.len.into()).await;
         if slice.is_inline() {
-            return Ok(slice.data.clone());
+            return self.client.blocks().encryption.inline_data(slice).await;
         }
         let (blocks, uncached) = (self.client.blocks(), |_| std::future::ready(None));
         let get = || blocks.get(slice.block, (slice.offset, slice.len), uncached);

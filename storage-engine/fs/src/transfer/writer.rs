@@ -18,6 +18,8 @@ use crate::request::Request;
 
 /// The name of the new directory within its staging directory.
 const TOP: &str = "restore";
+/// Leaves room for a suffix within the 255 bytes of a name.
+const KEPT_STEM_LEN_MAX: usize = 200;
 const PRIVATE: u32 = 0o700;
 const ACLS: [&str; 2] = ["system.posix_acl_access", "system.posix_acl_default"];
 
@@ -89,20 +91,57 @@ impl TreeWriter {
         Ok(Ino(ino))
     }
 
-    /// Gives the directory its name. With `replaces`, that moves the directory of this name to the
-    /// staging directory in the same step. Call [`Self::discard`] afterwards.
-    pub async fn commit(&self, replaces: bool) -> Result<(), FsError> {
+    /// Gives the directory its name, which must be free. Call [`Self::discard`] afterwards.
+    pub async fn commit(&self) -> Result<(), FsError> {
+        self.move_out(&self.name).await.map(drop)
+    }
+
+    /// Like [`Self::commit`], in place of an existing directory, which is deleted with the staging
+    /// directory. Mounts that still use it lose their writes.
+    pub async fn commit_and_delete_old(&self) -> Result<(), FsError> {
+        let (parent, staging) = self.staging().await?;
+        self.exchange(staging, TOP, parent).await
+    }
+
+    /// Like [`Self::commit`], in place of an existing directory. Mounts may still write to that, so
+    /// it is kept under another name, unless it is empty. Returns its path if it is kept.
+    pub async fn commit_and_keep_old(&self) -> Result<Option<String>, FsError> {
+        let time = jiff::Timestamp::now().strftime("%Y%m%d-%H%M%S%.3f");
+        let stem = &self.name[..self.name.floor_char_boundary(KEPT_STEM_LEN_MAX)];
+        let kept = format!("{stem}.replaced-{time}");
+        // In this order, so that the old directory is never in the staging directory.
+        let parent = self.move_out(&kept).await?;
+        self.exchange(parent, &kept, parent).await?;
+        let old = RemoveFile { parent: parent.0, name: kept.clone().into() };
+        let removed = self.mutate(parent.0, mutation::Rmdir(old)).await;
+        Ok(removed.is_err().then(|| format!("{}/{kept}", self.ancestors)))
+    }
+
+    /// Moves the new directory beside the staging directory. Returns their parent.
+    async fn move_out(&self, name: &str) -> Result<Ino, FsError> {
         let (parent, staging) = self.staging().await?;
         let rename = RenameFile {
             parent: staging.0,
             name: TOP.into(),
             new_parent: parent.0,
-            new_name: self.name.clone().into(),
-            exchange: replaces,
-            no_replace: !replaces,
+            new_name: name.to_owned().into(),
+            no_replace: true,
             ..RenameFile::default()
         };
-        self.mutate(staging.0, mutation::Rename(rename)).await
+        self.mutate(staging.0, mutation::Rename(rename)).await.map(|()| parent)
+    }
+
+    /// Swaps the entry `name` of the directory `from` with the target.
+    async fn exchange(&self, from: Ino, name: &str, parent: Ino) -> Result<(), FsError> {
+        let rename = RenameFile {
+            parent: from.0,
+            name: name.to_owned().into(),
+            new_parent: parent.0,
+            new_name: self.name.clone().into(),
+            exchange: true,
+            ..RenameFile::default()
+        };
+        self.mutate(from.0, mutation::Rename(rename)).await
     }
 }
 
@@ -152,8 +191,10 @@ impl TreeWriter {
             && cache.accepts_inline();
         let mut slices = block_slices(&pieces);
         if is_inline {
-            let bytes = |it: &Slice| data.slice(it.offset as usize..(it.offset + it.len) as usize);
-            slices = slices.iter().map(|slice| Slice::inline(slice.at, bytes(slice))).collect();
+            for slice in &mut slices {
+                let bytes = data.slice(slice.source_range());
+                *slice = self.data.encryption().inline_slice(slice.at, bytes).await?;
+            }
         } else {
             let (request, partition) = (Request::INTERNAL, ino.partition());
             let upload = self.data.upload_until_done(request, partition, (0, data), || false);

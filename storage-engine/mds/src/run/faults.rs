@@ -110,7 +110,7 @@ async fn run_mds(disk: Arc<FaultyDisk>, state: &SharedState, count: usize) -> Op
         device,
         store: store.clone(),
         recovered,
-        peer_key: Key::random(),
+        peer_key: Key::random().into(),
         encryption: Default::default(),
         resolver: Arc::new(NoPeers),
         timing,

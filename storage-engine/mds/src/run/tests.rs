@@ -86,6 +86,7 @@ impl Cluster {
             peer.grpc.clone_from(&proxy.address);
         }
         MdsOptions {
+            master_key: Default::default(),
             feature_level: None,
             data_dir: self.data_dir(n),
             device_size: self.device_size,

@@ -84,10 +84,11 @@ impl MdsDevice for Service {
         let is_discarded = |(_, copyset): &(&CopysetId, &Copyset)| copyset.discarded.contains(&id);
         let discarded =
             self.0.state.read().copysets.iter().filter(is_discarded).map(|(id, _)| id.0).collect();
+        let peer_key = self.peer_key();
         Ok(Response::new(RegisterResponse {
             device_id: granted,
             cluster_id: cluster.to_wire(),
-            peer_key: bytes::Bytes::copy_from_slice(&self.0.chunkserver_key.0),
+            peer_key,
             discarded,
             feature_level: self.0.state.read().feature_level,
             encryption: self.0.state.read().encryption.into(),
@@ -138,7 +139,9 @@ impl MdsDevice for Service {
         self.record_heartbeat(id, heartbeat);
         let term = self.0.state.read().term_of_cluster(term);
         super::state_copy::refresh(&self.0);
+        let peer_key = self.peer_key();
         let response = self.0.with_view(|view| HeartbeatResponse {
+            peer_key,
             copy: copy_for(view, id, beat.copy_version),
             ..heartbeat_response(view, id, beat.known_topology, term)
         });
@@ -172,6 +175,10 @@ impl MdsDevice for Service {
 }
 
 impl Service {
+    fn peer_key(&self) -> bytes::Bytes {
+        self.0.cluster_keys.chunkserver_key(&self.0.state.read()).0.to_vec().into()
+    }
+
     /// Records a heartbeat in the soft state. Wakes the leader loop if leadership or membership
     /// changed, or a scrub finished.
     fn record_heartbeat(&self, id: DeviceId, heartbeat: Heartbeat) {

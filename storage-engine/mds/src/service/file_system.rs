@@ -2,6 +2,7 @@
 
 mod bucket;
 pub(super) mod clients;
+mod create;
 pub(super) mod restore;
 #[cfg(test)]
 mod tests;
@@ -14,9 +15,9 @@ use curve_wire::feature_level::{FILE_SYSTEM_FORMAT_1, Feature};
 use curve_wire::pki::Role;
 use curve_wire::proto::mds_file_system_server::MdsFileSystem;
 use curve_wire::proto::{
-    self, Build, ChangeKeysRequest, CopySchedule, CreateFileSystemRequest, DataPolicy,
-    DeleteFileSystemRequest, DeleteFileSystemResponse, FileSystemRef, ListFileSystemsRequest,
-    ListFileSystemsResponse, MountDefaults, SetMountDefaultsRequest,
+    self, Build, ChangeKeysRequest, CreateFileSystemRequest, DataPolicy, DeleteFileSystemRequest,
+    DeleteFileSystemResponse, FileSystemRef, ListFileSystemsRequest, ListFileSystemsResponse,
+    MountDefaults, SetMountDefaultsRequest,
 };
 use tonic::{Request, Response, Status};
 
@@ -25,10 +26,10 @@ use super::VIEWERS;
 use super::caller::Caller;
 use super::policy;
 use super::volume_reply::{page_limit, volume_to_proto};
-use crate::log::{self, WireId, answer, command::Kind};
+use crate::log::{self, WireId, command::Kind};
 use crate::node::{not_found, status};
 use crate::pool_usage::{PoolUsage, room};
-use crate::state::{Copyset, DEFAULT_POOL, Volume, validate_name};
+use crate::state::{Copyset, Volume, validate_name};
 use crate::view::ClusterView;
 
 const OWNERS: [Role; 3] = [Role::Csi, Role::Admin, Role::Operator];
@@ -45,54 +46,14 @@ impl MdsFileSystem for Service {
         &self,
         request: Request<CreateFileSystemRequest>,
     ) -> Result<Response<proto::FileSystem>, Status> {
-        let client = Caller::require(&request, &OWNERS)?.to_string();
-        let build = clients::creator(&request, request.get_ref().build.clone());
-        let CreateFileSystemRequest { name, request_id, data_pool, bucket, .. } =
-            request.into_inner();
-        self.0.confirm_leadership().await?;
-        let id = VolumeId::random();
-        let (bucket, for_moves) = match bucket {
-            None => (None, None),
-            Some(bucket) if data_pool.is_empty() => {
-                (Some(self.plan_bucket(&name, bucket).await?), None)
-            }
-            Some(bucket) => {
-                self.require_policy_level(TIERED).await?;
-                (None, Some(self.plan_bucket(&name, bucket).await?))
-            }
-        };
-        let level = self.feature_level();
-        let format = clients::plan_format(level, &client, &build)?;
-        let has_copies = (bucket.is_some() || for_moves.is_some())
-            && format.is_some_and(|format| format >= FILE_SYSTEM_FORMAT_1)
-            && Feature::MetadataCopies.is_enabled_at(level);
-        let copies = Some(CopySchedule::default_for(bucket.is_none()));
-        let create = log::CreateFileSystem {
-            volume_id: id.to_wire(),
-            name,
-            data_volume_id: VolumeId::random().to_wire(),
-            data_pool: if data_pool.is_empty() { DEFAULT_POOL.to_owned() } else { data_pool },
-            bucket,
-            format,
-            policy: has_copies.then(|| DataPolicy { copies, ..DataPolicy::default() }.into()),
-        };
-        let answer::Kind::VolumeId(id) =
-            self.0.mutate(&request_id, Kind::CreateFileSystem(create)).await?
-        else {
-            return Err(Status::internal("unexpected reply from the MDS state machine"));
-        };
-        if for_moves.is_some() {
-            self.0
-                .command(Kind::AddBucket(log::AddBucket {
-                    volume_id: id.clone(),
-                    bucket: for_moves,
-                }))
-                .await?;
-        }
-        let id = super::volume_id(&id)?;
-        // The cluster may have reached level 1 just before the command was applied.
-        self.admit_client(id, &client, &build)?;
-        self.file_system(id)
+        self.file_system(self.log_creation(request, false).await?)
+    }
+
+    async fn create_encrypted(
+        &self,
+        request: Request<CreateFileSystemRequest>,
+    ) -> Result<Response<proto::FileSystem>, Status> {
+        self.file_system(self.log_creation(request, true).await?)
     }
 
     async fn add_bucket(
@@ -103,7 +64,11 @@ impl MdsFileSystem for Service {
         self.require_policy_level(TIERED).await?;
         let CreateFileSystemRequest { name, request_id, bucket, .. } = request.into_inner();
         let id = self.id_of_file_system(&name)?;
-        let bucket = Some(self.plan_bucket(&name, bucket.unwrap_or_default()).await?);
+        let planned = self.plan_bucket(&name, bucket.unwrap_or_default()).await?;
+        // A repeated request must log the same bucket, but its ciphertext differs each time.
+        let open = |bucket: &log::Bucket| self.0.cluster_keys.open(bucket).ok();
+        let stored = self.find_bucket(&name).and_then(|(_, stored)| stored);
+        let bucket = Some(stored.filter(|it| open(it) == open(&planned)).unwrap_or(planned));
         self.0
             .mutate(
                 &request_id,
@@ -164,6 +129,10 @@ impl MdsFileSystem for Service {
                 if name.is_empty() { id.to_string() } else { format!("{name:?}") },
             ));
         }
+        // The other roles need the reply to set new keys. A mount must wait for those.
+        if ![Role::Admin, Role::Operator, Role::Viewer].contains(&caller.role) {
+            self.check_secrets(id)?;
+        }
         let mut found = self.file_system(id)?;
         if caller.role == Role::Viewer {
             found.get_mut().bucket.iter_mut().for_each(bucket::redact);
@@ -209,7 +178,7 @@ impl MdsFileSystem for Service {
         let _no_outdated_client_attaches = self.0.lock_volume(id).await;
         // The state machine refuses a file system without a bucket.
         let mut new = log::Bucket::default();
-        if let Some(old) = old.map(proto::Bucket::from) {
+        if let Some(old) = old.map(|stored| self.open_or_blank(stored)) {
             let level_before = bucket::level_needed(&old);
             let planned = bucket::plan_change(old, request, self.feature_level())?;
             if bucket::level_needed(&planned) > level_before {
@@ -220,10 +189,11 @@ impl MdsFileSystem for Service {
                 false => Bucket::check_existing(&planned, &name).await,
             };
             checked.map_err(unusable)?;
-            new = planned.into();
+            new = self.seal(planned);
         }
-        let log::Bucket { access_key, secret_key, options, .. } = new;
-        let change = log::ChangeKeys { volume_id: id.to_wire(), access_key, secret_key, options };
+        let log::Bucket { access_key, secret_key, options, sealed, .. } = new;
+        let change =
+            log::ChangeKeys { volume_id: id.to_wire(), access_key, secret_key, options, sealed };
         self.0.mutate(&request_id, Kind::ChangeKeys(change)).await?;
         self.file_system(id)
     }
@@ -275,7 +245,8 @@ impl MdsFileSystem for Service {
         let DeleteFileSystemRequest { name, request_id } = request.into_inner();
         if let Some((id, bucket)) = self.find_bucket(&name) {
             if let Some(bucket) = bucket.filter(|_| !self.is_read_only(id))
-                && let Err(error) = Bucket::check_existing(&bucket.into(), &name).await
+                && let Err(error) =
+                    Bucket::check_existing(&self.0.cluster_keys.open(&bucket)?, &name).await
                 && error.is_denied()
             {
                 // Its objects could not be deleted, and keys cannot be changed after deletion.
@@ -304,7 +275,23 @@ impl Service {
         self.0.confirm_leadership().await?;
         let planned = bucket::plan_new(bucket, self.feature_level())?;
         Bucket::check(&planned, name).await.map_err(unusable)?;
-        Ok(planned.into())
+        Ok(self.seal(planned))
+    }
+
+    fn seal(&self, bucket: proto::Bucket) -> log::Bucket {
+        self.0.cluster_keys.seal(&self.0.state.read(), bucket)
+    }
+
+    /// The secrets stay empty if their cluster key is gone.
+    fn open_or_blank(&self, stored: log::Bucket) -> proto::Bucket {
+        self.0.cluster_keys.open(&stored).unwrap_or_else(|_| stored.into())
+    }
+
+    fn check_secrets(&self, id: VolumeId) -> Result<(), Status> {
+        let state = self.0.state.read();
+        let Some(stored) = state.volumes.get(&id).and_then(Volume::bucket) else { return Ok(()) };
+        let opened = self.0.cluster_keys.open(stored);
+        opened.map(drop).map_err(|error| Status::unavailable(format!("file system {id}: {error}")))
     }
 
     /// Refuses a client that cannot use the volume as it is now.
@@ -357,7 +344,11 @@ impl Service {
     fn file_system(&self, id: VolumeId) -> Result<Response<proto::FileSystem>, Status> {
         let found = self.0.with_view(|view| {
             let volume = view.state.volumes.get(&id).filter(|volume| volume.is_file_system())?;
-            Some(describe(view, &PoolUsage::of_pools(view), id, volume))
+            let bucket = volume.bucket().cloned().map(|stored| self.open_or_blank(stored));
+            Some(proto::FileSystem {
+                bucket,
+                ..describe(view, &PoolUsage::of_pools(view), id, volume)
+            })
         });
         found.map(Response::new).ok_or_else(|| not_found("file system", id))
     }
@@ -412,6 +403,7 @@ fn describe(
         feature_level: view.state.feature_level,
         format: settings.map_or(0, |it| it.format),
         tenant: volume.tenant.clone(),
+        master_key: volume.master_key(),
         policy: policy::summary(volume),
         snapshots_max: view.state.tenants.snapshots_max(volume, &view.state.volumes),
         room: pool.zip(fill).and_then(|(pool, fill)| room(view, pool, fill.capacity)),

@@ -3,6 +3,7 @@
 use bytes::Bytes;
 use curve_types::{Epoch, SessionId, VolumeId};
 use curve_wire::auth::{Principal, session_key};
+use curve_wire::feature_level::Feature;
 use curve_wire::pki::Role;
 use curve_wire::proto::{
     self, AttachRequest, DetachRequest, RenewSessionRequest, RenewSessionResponse,
@@ -11,6 +12,7 @@ use tonic::{Response, Status};
 
 use super::caller::{Caller, host_of};
 use super::file_system::{clients, restore};
+use super::keys::could_open;
 use super::scope::Scope;
 use super::volume_reply::session_without_key;
 use super::{Service, volume_id};
@@ -18,7 +20,7 @@ use crate::leader::finish_fence;
 use crate::locality::near_devices;
 use crate::log::{self, WireId, answer, command::Kind};
 use crate::node::{check_cluster, cluster_id, not_found};
-use crate::state::{Tenants, Volume};
+use crate::state::{Session, State, Tenants, Volume};
 use crate::tenant_rates;
 use crate::view::SESSION_LEASE;
 
@@ -40,9 +42,9 @@ impl Service {
         {
             request.node.insert_str(0, &prefix);
         }
-        let (volume, belongs_to_file_system, stripe_unit, has_tenant) =
-            self.volume(request.volume.as_ref(), |id, volume| {
-                (id, volume.belongs_to_file_system(), volume.stripe_unit, !volume.tenant.is_empty())
+        let (volume, belongs_to_file_system, is_supported) = self
+            .volume(request.volume.as_ref(), |id, volume| {
+                (id, volume.belongs_to_file_system(), check_support(volume, &request))
             })?;
         caller.confine_gateway(volume, Some(&request.node))?;
         if caller.role == Role::Gateway && (request.force || request.shared) {
@@ -50,16 +52,7 @@ impl Service {
                 "a gateway may not force or share an attachment",
             ));
         }
-        if stripe_unit.is_striped() && !request.knows_stripes {
-            let message = format!("the volume is striped: upgrade Curve on {}", request.node);
-            return Err(Status::failed_precondition(message));
-        }
-        // Version 0.1.0 checks no namespaces and keeps to no limits of a tenant.
-        if has_tenant && request.build.is_none() {
-            let message =
-                format!("the volume belongs to a tenant: upgrade Curve on {}", request.node);
-            return Err(Status::failed_precondition(message));
-        }
+        is_supported?;
         // Only the metaserver that loads it may see a file system half restored.
         if caller.role != Role::Chunkserver {
             self.volume(request.volume.as_ref(), |_, volume| restore::check_usable(volume))??;
@@ -71,6 +64,7 @@ impl Service {
             let message = format!("role {} may attach only file systems", caller.role.as_str());
             return Err(Status::permission_denied(message));
         }
+        let key_ticket = self.key_ticket(volume, background).await?;
         let open = log::OpenSession {
             volume_id: volume.to_wire(),
             node: request.node,
@@ -89,7 +83,7 @@ impl Service {
         finish_fence(&self.0, volume).await?;
         // A revocation that was logged just before the session has not ended it.
         self.scope(caller)?;
-        self.session_message(volume, session)
+        self.session_message(volume, session, key_ticket)
     }
 
     pub(super) fn renew(
@@ -101,7 +95,7 @@ impl Service {
         let id = volume_id(&request.volume_id)?;
         let session = SessionId(request.session);
         let build = proto::Build::reported(request.build);
-        let (size, pool, limits, tenant_rates) = {
+        let (size, pool, limits, tenant_rates, key) = {
             let state = self.0.state.read();
             check_cluster(&state, &request.cluster_id)?;
             let volume = state
@@ -118,6 +112,7 @@ impl Service {
             if state.encryption == proto::EncryptionMode::Required {
                 admitted = admitted.and(crate::encryption::admit(&state, &open.node, &build));
             }
+            admitted = admitted.and(check_session_key(&state, session, &build));
             admitted.map_err(|refusal| {
                 Status::not_found(format!("session {session} is fenced: {}", refusal.message()))
             })?;
@@ -127,6 +122,8 @@ impl Service {
                 volume.pool,
                 Some(self.share_of_limits(volume, session)),
                 rates.filter(|_| !open.background),
+                could_open(caller, scope, volume, open)
+                    .then(|| self.session_key(&state, id, session, open)),
             )
         };
         let now = self.0.now();
@@ -140,6 +137,7 @@ impl Service {
             claim: self.0.claims.of(id),
             near: self.near_devices(id, session),
             tenant_rates,
+            key: key.unwrap_or_default(),
             is_pool_filling: self.0.with_view(|view| crate::pool_usage::is_filling(view, pool)),
         })
     }
@@ -222,12 +220,20 @@ impl Service {
         self.0.with_view(|view| near_devices(view, &self.0.node_zones.read(), volume, session))
     }
 
+    fn session_key(&self, state: &State, volume: VolumeId, id: SessionId, open: &Session) -> Bytes {
+        let Session { epoch, read_only, .. } = *open;
+        let principal = Principal::Session { session: id, volume, epoch, read_only };
+        let key = session_key(&self.0.cluster_keys.chunkserver_key(state), &principal);
+        Bytes::copy_from_slice(&key.0)
+    }
+
     /// The session with its key, unless a newer attachment fenced it while its own fence was being
     /// committed.
     fn session_message(
         &self,
         volume_id: VolumeId,
         id: SessionId,
+        key_ticket: Option<Bytes>,
     ) -> Result<Response<proto::Session>, Status> {
         let near = self.near_devices(volume_id, id);
         let state = self.0.state.read();
@@ -237,16 +243,10 @@ impl Service {
             Status::aborted(message)
         };
         let session = volume.sessions.get(&id).ok_or_else(overtaken)?;
-        let principal = Principal::Session {
-            session: id,
-            volume: volume_id,
-            epoch: session.epoch,
-            read_only: session.read_only,
-        };
-        let key = session_key(&self.0.chunkserver_key, &principal);
         let rates = tenant_rates::of(&state, &self.0.soft_state(), self.0.now(), volume);
         Ok(Response::new(proto::Session {
-            key: Bytes::copy_from_slice(&key.0),
+            key: self.session_key(&state, volume_id, id, session),
+            key_ticket,
             limits: Some(self.share_of_limits(volume, id)),
             cluster_id: cluster_id(&state)?.to_wire(),
             feature_level: state.feature_level,
@@ -256,6 +256,36 @@ impl Service {
             ..session_without_key(volume_id, volume, id, session, 0)
         }))
     }
+}
+
+/// Refuses a client that is too old to use the volume correctly.
+fn check_support(volume: &Volume, request: &AttachRequest) -> Result<(), Status> {
+    let property = if volume.stripe_unit.is_striped() && !request.knows_stripes {
+        "is striped"
+    } else if volume.key.is_some() && !request.knows_encryption {
+        "is encrypted"
+    } else if !volume.tenant.is_empty() && request.build.is_none() {
+        // Version 0.1.0 checks no namespaces and keeps to no limits of a tenant.
+        "belongs to a tenant"
+    } else {
+        return Ok(());
+    };
+    let message = format!("the volume {property}: upgrade Curve on {}", request.node);
+    Err(Status::failed_precondition(message))
+}
+
+/// Refuses an old client that was silent while the cluster key changed. It could never reconnect.
+fn check_session_key(
+    state: &State,
+    session: SessionId,
+    build: &proto::Build,
+) -> Result<(), Status> {
+    let is_stale = state.cluster_key.as_ref().is_some_and(|it| session.0 < it.first_session);
+    if !is_stale || Feature::ClusterKeyRotation.is_enabled_at(build.feature_level) {
+        return Ok(());
+    }
+    let message = format!("version {} cannot follow the new cluster key", build.version);
+    Err(Status::failed_precondition(message))
 }
 
 fn fenced(session: SessionId, volume: Option<&Volume>) -> Status {

@@ -39,26 +39,14 @@ impl MdsVolume for Service {
         &self,
         request: Request<CreateVolumeRequest>,
     ) -> Result<Response<proto::Volume>, Status> {
-        let (_, scope) = self.admit(&request, &OWNERS).await?;
-        let mut request = request.into_inner();
-        self.confine(&scope, request.source.as_mut())?;
-        let source = self.source_id(request.source.as_ref())?;
-        let pool = match source {
-            None if request.pool.is_empty() => DEFAULT_POOL.to_owned(),
-            _ => request.pool,
-        };
-        let id = source.map_or_else(VolumeId::random, VolumeId::random_colocated_with);
-        let create = log::CreateVolume {
-            volume_id: id.to_wire(),
-            name: request.name,
-            pool,
-            stripe_unit: request.stripe_unit,
-            size: request.size,
-            limits: request.limits.map(|limits| LimitsChange::from(limits).into()),
-            source_id: source.map(VolumeId::to_wire).unwrap_or_default(),
-            tenant: self.tenant_for(&scope, request.owner, source)?,
-        };
-        self.restored_answer(&request.request_id, Kind::CreateVolume(create)).await
+        self.create_volume(request, false).await
+    }
+
+    async fn create_encrypted(
+        &self,
+        request: Request<CreateVolumeRequest>,
+    ) -> Result<Response<proto::Volume>, Status> {
+        self.create_volume(request, true).await
     }
 
     async fn get(
@@ -247,6 +235,52 @@ impl MdsVolume for Service {
 }
 
 impl Service {
+    async fn create_volume(
+        &self,
+        request: Request<CreateVolumeRequest>,
+        is_encrypted: bool,
+    ) -> Result<Response<proto::Volume>, Status> {
+        let (_, scope) = self.admit(&request, &OWNERS).await?;
+        let mut request = request.into_inner();
+        self.confine(&scope, request.source.as_mut())?;
+        let source = self.source_id(request.source.as_ref())?;
+        let pool = match source {
+            None if request.pool.is_empty() => DEFAULT_POOL.to_owned(),
+            _ => request.pool,
+        };
+        let id = source.map_or_else(VolumeId::random, VolumeId::random_colocated_with);
+        let tenant = self.tenant_for(&scope, request.owner, source)?;
+        let key = match (is_encrypted, source) {
+            (true, None) => Some(self.new_data_key(&tenant).await?),
+            (true, Some(source)) => self.require_encrypted(source).map(|()| None)?,
+            (false, _) => None,
+        };
+        let create = log::CreateVolume {
+            volume_id: id.to_wire(),
+            name: request.name,
+            pool,
+            stripe_unit: request.stripe_unit,
+            size: request.size,
+            limits: request.limits.map(|limits| LimitsChange::from(limits).into()),
+            source_id: source.map(VolumeId::to_wire).unwrap_or_default(),
+            tenant,
+            key,
+        };
+        self.restored_answer(&request.request_id, Kind::CreateVolume(create)).await
+    }
+
+    /// A clone shares the blocks of its source. If that is gone, the request is a retry or fails.
+    fn require_encrypted(&self, source: VolumeId) -> Result<(), Status> {
+        match self.0.state.read().volumes.get(&source).filter(|source| source.key.is_none()) {
+            None => Ok(()),
+            Some(plain) => Err(Status::invalid_argument(format!(
+                "source {:?} is not encrypted, so its clone cannot be: copy the data, or restore a \
+                 backup into an encrypted volume",
+                plain.name
+            ))),
+        }
+    }
+
     /// A file system's data volume must change only with its metadata. The state machine cannot
     /// check this, because version 0.1.0 applies such commands.
     pub(super) fn refuse_file_data(&self, id: VolumeId) -> Result<(), Status> {

@@ -38,6 +38,7 @@ pub(super) fn volume_to_proto(
         created_unix_ms: volume.created_unix_ms,
         deleting: volume.deleting,
         tenant: volume.tenant.clone(),
+        master_key: volume.master_key(),
         limits: Some(volume.limits.into()),
         stripe_unit: volume.stripe_unit.into(),
         snapshot: volume.snapshot().map(|snapshot| proto::SnapshotInfo {
@@ -76,5 +77,6 @@ pub(super) fn session_without_key(
         claim: None,
         near: None,
         tenant_rates: None,
+        key_ticket: None,
     }
 }

@@ -48,9 +48,7 @@ impl State {
         let devices = &self.devices;
         match kind {
             Kind::FormCluster(form) => self.form_cluster(form),
-            Kind::ReplaceMds(member) => {
-                self.members.set(member, self.has_feature(Feature::MdsGrowth))
-            }
+            Kind::ReplaceMds(member) => self.replace_mds(member),
             Kind::RegisterDevice(register) => self.register_device(register),
             Kind::ObserveDevice(info) => self.observe_device(info),
             Kind::ForgetDevice(id) => self.forget_device(device_id(&id)?),
@@ -101,19 +99,36 @@ impl State {
             Kind::PauseSchedulers(pause) => self.paused.set(pause),
             Kind::SetScrubSchedule(set) => self.scrubs.set_schedule(set),
             Kind::RequestScrub(request) => self.request_scrub(request),
-            Kind::BeginScrub(id) => {
-                self.copysets.find(id)?;
-                self.scrubs.begin(id, now_unix_ms)
-            }
+            Kind::BeginScrub(id) => self.begin_scrub(id, now_unix_ms),
             Kind::EndScrub(end) => self.scrubs.end(end, now_unix_ms),
             Kind::BeginSplit(id) => self.begin_split(id),
             Kind::FinishSplit(finish) => self.copysets.finish_split(finish),
             Kind::SetEncryption(mode) => self.set_encryption(mode),
-            Kind::RaiseFeatureLevel(level) => {
-                self.feature_level = self.feature_level.max(level);
-                done()
-            }
+            Kind::RewrapKeys(rewrap) => self.volumes.rewrap_keys(rewrap),
+            Kind::ResealBucket(reseal) => self.volumes.reseal_bucket(reseal),
+            Kind::SwitchClusterKey(name) => self.switch_cluster_key(name),
+            Kind::RaiseFeatureLevel(level) => self.raise_feature_level(level),
         }
+    }
+
+    fn replace_mds(&mut self, member: log::MdsMember) -> Applied {
+        self.members.set(member, self.has_feature(Feature::MdsGrowth))
+    }
+
+    fn begin_scrub(&mut self, copyset: u32, now_unix_ms: u64) -> Applied {
+        self.copysets.find(copyset)?;
+        self.scrubs.begin(copyset, now_unix_ms)
+    }
+
+    fn raise_feature_level(&mut self, level: u32) -> Applied {
+        self.feature_level = self.feature_level.max(level);
+        done()
+    }
+
+    fn switch_cluster_key(&mut self, name: String) -> Applied {
+        let first_session = self.volumes.next_session();
+        self.cluster_key = Some(log::ClusterKeySwitch { name, first_session });
+        done()
     }
 
     /// `Required` is reached only through `Enabling`, and left only for `Disabled`.
@@ -234,5 +249,8 @@ fn kind_tag(kind: &Kind) -> u32 {
         Kind::ChangePolicy(_) => 72,
         Kind::SetEncryption(_) => 170,
         Kind::RevokeTenant(_) => 171,
+        Kind::RewrapKeys(_) => 200,
+        Kind::ResealBucket(_) => 201,
+        Kind::SwitchClusterKey(_) => 202,
     }
 }

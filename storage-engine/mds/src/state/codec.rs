@@ -96,6 +96,7 @@ impl State {
             },
             feature_level: self.feature_level,
             encryption: self.encryption.into(),
+            cluster_key: self.cluster_key.clone(),
             cluster_id: self.cluster.as_ref().map(|c| c.id.to_wire()).unwrap_or_default(),
             cluster_name: self.cluster.as_ref().map(|c| c.name.clone()).unwrap_or_default(),
             members: self.members.iter().map(store_member).collect(),
@@ -155,6 +156,7 @@ impl State {
             version: stored.version,
             feature_level: stored.feature_level,
             encryption: stored.encryption.try_into().map_err(|_| field("encryption mode"))?,
+            cluster_key: stored.cluster_key,
             restore_parts: stored.restore_parts.into(),
             replies: load_replies(stored.answered)?,
         };
@@ -434,6 +436,7 @@ fn store_volume((id, volume): (&VolumeId, &Volume)) -> log::StoredVolume {
         tenant: volume.tenant.clone(),
         policy,
         directories: volume.directories.clone(),
+        key: volume.key.as_deref().cloned(),
     }
 }
 
@@ -478,6 +481,7 @@ fn load_volume(mut stored: log::StoredVolume) -> Result<(VolumeId, Volume), Deco
         restoring: restoring.map(|snapshot| PendingRestore { snapshot, began_at }),
         tenant: stored.tenant,
         directories: stored.directories,
+        key: stored.key.map(Box::new),
     };
     Ok((VolumeId::from_wire(&stored.id).ok_or(field("volume id"))?, volume))
 }

@@ -27,6 +27,11 @@ impl State {
         if let Some((existing, found)) = self.volumes.by_name(&volume.name) {
             let properties =
                 |it: &Volume| (it.pool, it.size, it.stripe_unit, it.limits, it.source());
+            if found.key.is_some() != volume.key.is_some() {
+                let problem = if found.key.is_some() { "encrypted" } else { "not encrypted" };
+                let message = format!("volume {:?} exists, and is {problem}", found.name);
+                return Err(Refusal::new(Reason::AlreadyExists, message));
+            }
             if properties(found) == properties(&volume) {
                 return Ok(answer::Kind::VolumeId(existing.to_wire()));
             }
@@ -78,8 +83,8 @@ impl State {
             (None, _) => (self.pools.resolve(&create.pool)?, create.size),
         };
         validate_size(size)?;
-        let stripe_unit = cloned
-            .or_else(|| self.volumes.get(&source?))
+        let model = cloned.or_else(|| self.volumes.get(&source?));
+        let stripe_unit = model
             .map_or_else(|| create.stripe_unit.try_into(), |model| Ok(model.stripe_unit))
             .map_err(|error| Refusal::new(Reason::Invalid, error.to_string()))?;
         let volume = Volume {
@@ -89,6 +94,7 @@ impl State {
             stripe_unit,
             restoring: source.map(|snapshot| PendingRestore { snapshot, began_at: None }),
             tenant: create.tenant,
+            key: model.map_or(create.key, |model| model.key.clone()),
             ..Volume::empty(create.name, VolumeKind::Block { source }, pool, size, now_ms)
         };
         Ok((id, volume))
@@ -212,6 +218,7 @@ impl State {
             bucket,
             format,
             policy,
+            key,
         } = create;
         validate_name("name of the file system", &name)?;
         let id = volume_id(&id)?;
@@ -247,7 +254,7 @@ impl State {
             ..FileSystem::default()
         };
         let kind = VolumeKind::FileSystem(Box::new(settings));
-        self.volumes.add(id, Volume::empty(name, kind, pool, size, now_ms));
+        self.volumes.add(id, Volume { key, ..Volume::empty(name, kind, pool, size, now_ms) });
         Ok(answer::Kind::VolumeId(id.to_wire()))
     }
 

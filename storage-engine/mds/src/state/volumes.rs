@@ -4,6 +4,7 @@
 
 mod file_systems;
 mod index;
+mod keys;
 mod sessions;
 mod snapshots;
 mod volume;

@@ -103,7 +103,7 @@ impl Rig {
         let (store, recovered) = Store::open(node.disk.clone(), StoreOptions::default())?;
         let opened = OpenDevice {
             device: node.device,
-            peer_key: self.peer_key.clone(),
+            peer_key: self.peer_key.clone().into(),
             feature_level: 0,
             encryption: Default::default(),
             store,

@@ -328,7 +328,7 @@ impl Cluster {
             device: node.device,
             store: store.clone(),
             recovered,
-            peer_key: self.key.clone(),
+            peer_key: self.key.clone().into(),
             encryption: Default::default(),
             resolver: Arc::new(Routes {
                 proxies: node.proxies.clone(),

@@ -115,6 +115,7 @@ impl Admin {
         let store = FileStore {
             pool: (features.store != Store::Bucket).then(|| POOL.to_owned()),
             bucket: (features.store != Store::Pool).then_some(bucket),
+            encrypted: features.is_encrypted,
         };
         if self.mds.get_file_system(FILE_SYSTEM).await.is_err() {
             self.mds.create_file_system(FILE_SYSTEM, store).await?;

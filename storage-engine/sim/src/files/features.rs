@@ -64,6 +64,7 @@ pub struct Features {
     pub outage: Option<Outage>,
     /// The admin takes snapshots during the faults, and clones one afterwards.
     pub has_snapshots: bool,
+    pub is_encrypted: bool,
 }
 
 impl Features {
@@ -92,6 +93,7 @@ impl Features {
             faults_for: Duration::from_secs(if rng.random_bool(0.03) { 30 } else { 8 }),
             outage: outage.filter(|_| rng.random_bool(0.1)),
             has_snapshots: rng.random_bool(0.3),
+            is_encrypted: rng.random_bool(0.3),
         }
     }
 }

@@ -62,6 +62,7 @@ async fn copy(name: &str, snapshot: &str, mds: &MdsClient, shared: &Shared) -> R
         limits: VolumeLimits::default(),
         stripe_unit: StripeUnit::default(),
         source: Some(snapshot.into()),
+        encrypted: false,
     };
     mds.create_volume(volume).await?;
     read(name, snapshot, mds, shared).await?;

@@ -13,8 +13,8 @@ use tokio::task::AbortHandle;
 
 use super::transport::{FrameReader, Outgoing, WRITE_QUEUE, write_frames};
 use super::{IN_FLIGHT_MAX, RpcError};
-use crate::auth::{self, Credentials, HandshakeError};
-use crate::encryption::Encryption;
+use crate::auth::{self, Credentials, HandshakeError, Key};
+use crate::encryption::SERVERS_FOLLOW_WITHIN;
 use crate::frame::{BODY_LEN_MAX, Direction, Frame};
 use crate::net;
 
@@ -51,7 +51,7 @@ const RETIRED_IDLE: Duration = Duration::from_secs(3);
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Phase {
     Open,
-    /// It does not match the encryption mode, and serves only until it is replaced.
+    /// Its key or its encryption mode is outdated, so it serves only until it is replaced.
     Retired,
     Closed,
 }
@@ -146,19 +146,20 @@ impl Connection {
         expected: DeviceId,
     ) -> Result<Self, RpcError> {
         let mut is_tls = credentials.uses_tls();
+        let key = credentials.key.get();
         loop {
             match dial(address, credentials, expected, is_tls).await {
                 Err(RpcError::Handshake { source: HandshakeError::TlsRequired, .. }) if !is_tls => {
                     is_tls = true;
                 }
                 dialled => {
-                    return Ok(Self::start(dialled?, credentials.encryption.clone(), is_tls));
+                    return Ok(Self::start(dialled?, credentials.clone(), key, is_tls));
                 }
             }
         }
     }
 
-    fn start(stream: net::Stream, encryption: Encryption, is_tls: bool) -> Self {
+    fn start(stream: net::Stream, credentials: Credentials, key: Key, is_tls: bool) -> Self {
         let (read_half, write_half) = stream.into_split();
         let (queue, queued) = mpsc::channel(WRITE_QUEUE);
         let shared = Arc::new(Shared {
@@ -183,7 +184,11 @@ impl Connection {
         });
         let (own, tasks) = (shared.clone(), [writer.clone(), reader.abort_handle()]);
         let retirer = tokio::spawn(async move {
-            encryption.outdates(is_tls).await;
+            tokio::select! {
+                biased;
+                () = credentials.encryption.outdates(is_tls) => {}
+                () = credentials.key.outdates(&key, SERVERS_FOLLOW_WITHIN) => {}
+            }
             own.retire(tasks).await;
         });
         let tasks = [writer, reader.abort_handle(), retirer.abort_handle()];

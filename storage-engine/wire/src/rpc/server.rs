@@ -2,6 +2,7 @@
 
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use curve_types::{DeviceId, Payload};
@@ -10,7 +11,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 
 use super::IN_FLIGHT_MAX;
 use super::transport::{FrameReader, Outgoing, WRITE_QUEUE, write_frames};
-use crate::auth::{self, HandshakeError, Key, Principal};
+use crate::auth::{self, HandshakeError, Key, Principal, SharedKey};
 use crate::encryption::{Encryption, TLS_FIRST_BYTE};
 use crate::frame::{Direction, Frame};
 use crate::net::{Listener, Stream};
@@ -20,6 +21,9 @@ use crate::with_causes;
 /// Most connections in the handshake at once. Further ones wait in the listen backlog, so that
 /// unauthenticated peers cannot exhaust memory or descriptors.
 const HANDSHAKES_MAX: usize = 128;
+/// How long a connection outlives the key that authenticated it. Its caller replaces it once it has
+/// the new key, which kubelet may take two minutes to give to an MDS.
+const OLD_KEY_GRACE: Duration = Duration::from_secs(300);
 
 /// A request and its authenticated sender.
 pub struct Request {
@@ -64,10 +68,11 @@ pub trait Service: Send + Sync + 'static {
 pub async fn serve<S: Service>(
     listener: Listener,
     device: DeviceId,
-    peer_key: Key,
+    peer_key: impl Into<SharedKey>,
     encryption: Encryption,
     service: Arc<S>,
 ) {
+    let peer_key: SharedKey = peer_key.into();
     let handshakes = Arc::new(Semaphore::new(HANDSHAKES_MAX));
     let mut connections = tokio::task::JoinSet::new();
     loop {
@@ -77,16 +82,21 @@ pub async fn serve<S: Service>(
         let (peer_key, service) = (peer_key.clone(), service.clone());
         let encryption = encryption.clone();
         connections.spawn(async move {
-            let steps = Box::pin(handshake(stream, device, &peer_key, &encryption));
+            let key = peer_key.get();
+            let steps = Box::pin(handshake(stream, device, &key, &encryption));
             let shaken = tokio::time::timeout(auth::HANDSHAKE_TIMEOUT, steps).await;
             drop(permit);
             match shaken.unwrap_or(Err(HandshakeError::Timeout)) {
                 Ok(Accepted { stream, principal, is_tls }) => {
-                    let served = serve_connection(stream, address, principal, service);
-                    if is_tls {
-                        served.await
-                    } else {
-                        until_tls_is_required(served, &encryption).await
+                    // It has a task of its own, so that no request pays for the other waits.
+                    let mut task = tokio::task::JoinSet::new();
+                    task.spawn(serve_connection(stream, address, principal, service));
+                    let _counted = (!is_tls).then(|| encryption.count_plain());
+                    tokio::select! {
+                        biased;
+                        () = encryption.wait_for(|it| it == EncryptionMode::Required), if !is_tls => {}
+                        () = peer_key.outdates(&key, OLD_KEY_GRACE) => {}
+                        _ = task.join_next() => {}
                     }
                 }
                 Err(error) => {
@@ -125,21 +135,6 @@ async fn handshake(
     }
     let principal = auth::accept(&mut stream, prefix, device, peer_key, &[]).await?;
     Ok(Accepted { stream, principal, is_tls: false })
-}
-
-/// Serves a plain connection. It has a task of its own, so that no request pays for this wait.
-async fn until_tls_is_required(
-    served: impl Future<Output = ()> + Send + 'static,
-    encryption: &Encryption,
-) {
-    let _counted = encryption.count_plain();
-    let mut task = tokio::task::JoinSet::new();
-    task.spawn(served);
-    tokio::select! {
-        biased;
-        () = encryption.wait_for(|mode| mode == EncryptionMode::Required) => {}
-        _ = task.join_next() => {}
-    }
 }
 
 async fn serve_connection<S: Service>(

@@ -110,7 +110,7 @@ impl Rig {
         let (device, peer_key) = (node.device, self.peer_key.clone());
         let opened = OpenDevice {
             device,
-            peer_key,
+            peer_key: peer_key.into(),
             feature_level: 0,
             encryption: Default::default(),
             store,

@@ -1,26 +1,61 @@
 //! Reads cluster connections from the Secrets that the operator writes into the agent's namespace,
-//! one per cluster and node: `curve-NAMESPACE-NAME-node-NODE`. An operator-managed Role lets the
-//! agent read these Secrets and no others.
+//! one per cluster and node: `curve-NAMESPACE-NAME-node-NODE`.
+//!
+//! All agents share one ServiceAccount, so that may not read them. Each Secret has an account of its
+//! own, and an admission policy gives an agent a token only for the accounts of its node.
 
 use anyhow::{Context, Result};
 use async_trait::async_trait;
 use curve_agent::{ClusterName, Connection, ConnectionSource, SourceError};
-use k8s_openapi::api::core::v1::Secret;
-use kube::Api;
+use k8s_openapi::api::authentication::v1::{TokenRequest, TokenRequestSpec};
+use k8s_openapi::api::core::v1::{Secret, ServiceAccount};
+use kube::api::PostParams;
+use kube::config::AuthInfo;
+use kube::{Api, Client, Config};
+
+/// The shortest lifetime that the API server accepts.
+const TOKEN_SECONDS: i64 = 600;
 
 pub struct Secrets {
-    api: Api<Secret>,
+    client: Client,
+    config: Config,
     namespace: String,
     node: String,
 }
 
 impl Secrets {
     pub async fn connect(namespace: &str, node: &str) -> Result<Self> {
-        let client = kube::Client::try_default().await;
-        let client = client
-            .context("connect to the Kubernetes API (outside a pod, pass --connection-dir)")?;
+        const STEP: &str = "connect to the Kubernetes API (outside a pod, pass --connection-dir)";
+        let config = Config::infer().await.context(STEP)?;
+        let client = Client::try_from(config.clone()).context(STEP)?;
         let (namespace, node) = (namespace.to_owned(), node.to_owned());
-        Ok(Self { api: Api::namespaced(client, &namespace), namespace, node })
+        Ok(Self { client, config, namespace, node })
+    }
+
+    async fn read(&self, cluster: &ClusterName, name: &str) -> Result<Option<Secret>, kube::Error> {
+        let accounts = Api::<ServiceAccount>::namespaced(self.client.clone(), &self.namespace);
+        let spec =
+            TokenRequestSpec { expiration_seconds: Some(TOKEN_SECONDS), ..Default::default() };
+        let request = TokenRequest { spec: spec.into(), ..TokenRequest::default() };
+        let account = cluster.node_account(&self.node);
+        let client = match accounts
+            .create_token_request(&account, &PostParams::default(), &request)
+            .await
+        {
+            Ok(issued) => {
+                let token = issued.status.and_then(|status| Option::<String>::from(status.token));
+                let auth_info = AuthInfo { token: token.map(Into::into), ..AuthInfo::default() };
+                let mut config = self.config.clone();
+                config.auth_info = auth_info;
+                Client::try_from(config)?
+            }
+            // An operator of version 0.2.0 grants the Secrets to the shared account.
+            Err(kube::Error::Api(status)) if [403, 404].contains(&status.code) => {
+                self.client.clone()
+            }
+            Err(error) => return Err(error),
+        };
+        Api::namespaced(client, &self.namespace).get_opt(name).await
     }
 }
 
@@ -28,7 +63,7 @@ impl Secrets {
 impl ConnectionSource for Secrets {
     async fn find(&self, cluster: &ClusterName) -> Result<Option<Connection>, SourceError> {
         let name = format!("curve-{}-{}-node-{}", cluster.namespace, cluster.name, self.node);
-        match self.api.get_opt(&name).await {
+        match self.read(cluster, &name).await {
             Ok(Some(secret)) => load(cluster, &secret).map(Some),
             Ok(None) => Ok(None),
             // No Role grants access to the Secret: the cluster does not exist or has not started.

@@ -1,7 +1,9 @@
 //! `curve backup create` and `curve backup restore`, for file systems and their directories.
 
 use anyhow::{Result, anyhow};
-use curve_backup::{BackupRef, FileSource, FileTarget, Series, SeriesName, restore_files};
+use curve_backup::{
+    BackupRef, FileSource, FileTarget, Replaced, Series, SeriesName, restore_files,
+};
 use curve_client::{MdsClient, VolumeBy};
 use curve_fs::MetadataClient;
 use curve_types::ByteSize;
@@ -47,10 +49,13 @@ pub struct RestoreArgs {
     /// directory that is overwritten]
     #[arg(long, value_name = "SIZE")]
     size: Option<ByteSize>,
-    /// Replace an existing directory with a quota, and delete its files, once the restore is
-    /// complete. Unmount it first.
+    /// Replace an existing directory with a quota once the restore is complete. Unless it is empty, it
+    /// is kept as DIRECTORY.replaced-TIME, where its mounts go on using it.
     #[arg(long)]
     overwrite: bool,
+    /// Delete the replaced directory, with whatever its mounts still write. Set by the operator.
+    #[arg(long, requires = "overwrite", hide = true)]
+    delete_replaced: bool,
     #[command(flatten)]
     bucket: BucketArgs,
     #[command(flatten)]
@@ -119,15 +124,24 @@ pub async fn create(args: CreateArgs, format: Format) -> Result<()> {
 }
 
 pub async fn restore(args: RestoreArgs, format: Format) -> Result<()> {
-    let RestoreArgs { backup, directory: (file_system, path), size, overwrite, bucket, cluster } =
-        args;
+    let replaced = if args.delete_replaced { Replaced::Deleted } else { Replaced::Kept };
+    let RestoreArgs {
+        backup,
+        directory: (file_system, path),
+        size,
+        overwrite,
+        bucket,
+        cluster,
+        ..
+    } = args;
     let mds = cluster.connect().await?;
     let series = Series::new(&bucket.open().await?, backup.series)
         .with_warnings(|text| print_warning(&text))
         .with_progress(progress::transfer("restore"));
     let backup = series.find(backup.name.as_deref()).await?;
     let bytes_max = size.map(|size| size.0);
-    let target = FileTarget { file_system, path, bytes_max, replaces: overwrite };
+    let target =
+        FileTarget { file_system, path, bytes_max, replaces: overwrite.then_some(replaced) };
     cancellable(|cancelled| restore_files(&mds, &series, &backup, &target, cancelled)).await?;
     let name = series.name.clone();
     // This erases the progress bar.

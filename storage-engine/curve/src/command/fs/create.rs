@@ -17,6 +17,9 @@ pub struct CreateArgs {
     /// The tenant that owns it.
     #[arg(long)]
     tenant: Option<String>,
+    /// Encrypt the contents of files with a key of its own.
+    #[arg(long)]
+    encrypted: bool,
     #[command(flatten)]
     bucket: BucketArgs,
 }
@@ -59,9 +62,9 @@ pub async fn create(
     args: CreateArgs,
     default: Option<BucketConfig>,
 ) -> Result<FileSystem> {
-    let CreateArgs { name, pool, tenant, bucket } = args;
+    let CreateArgs { name, pool, tenant, encrypted, bucket } = args;
     let bucket = bucket.or(default.filter(|_| pool.is_none()), &name)?;
-    let store = FileStore { pool, bucket };
+    let store = FileStore { pool, bucket, encrypted };
     let Some(tenant) = tenant else { return Ok(mds.create_file_system(&name, store).await?) };
     tenant::find(&mds.tenants().await?, &tenant)?;
     if let Ok(existing) = mds.get_file_system(&*name).await {

@@ -6,25 +6,28 @@ use curve_wire::proto::{CopyObject, MetadataCopy};
 use futures::{TryStreamExt, stream};
 use prost::Message;
 
-use crate::blocks::{BlockStore, OpenBucket};
+use crate::blocks::{BlockStore, Encryption, OpenBucket};
 use crate::error::FsError;
 
 const DELETE_CONCURRENCY: usize = 8;
 
 #[derive(Clone, Copy)]
-pub struct CopyStore<'a>(&'a OpenBucket);
+pub struct CopyStore<'a> {
+    bucket: &'a OpenBucket,
+    encryption: &'a Encryption,
+}
 
 impl<'a> CopyStore<'a> {
     pub async fn of(blocks: &'a BlockStore) -> Result<Self, FsError> {
-        blocks.bucket().await.map(Self)
+        Ok(Self { bucket: blocks.bucket().await?, encryption: &blocks.encryption })
     }
 
     pub async fn list(self) -> Result<Vec<MetadataCopy>, FsError> {
-        self.0.request(|bucket| async move { bucket.copies().list().await }).await
+        self.bucket.request(|bucket| async move { bucket.copies().list().await }).await
     }
 
     pub async fn require(self, copy: &MetadataCopy) -> Result<(), FsError> {
-        self.0.request(|bucket| async move { bucket.copies().require(copy).await }).await
+        self.bucket.request(|bucket| async move { bucket.copies().require(copy).await }).await
     }
 
     pub async fn has(self, copy: &MetadataCopy) -> Result<bool, FsError> {
@@ -35,15 +38,19 @@ impl<'a> CopyStore<'a> {
     }
 
     pub async fn commit(self, copy: &MetadataCopy) -> Result<MetadataCopy, FsError> {
-        self.0.request(|bucket| async move { bucket.copies().commit(copy.clone()).await }).await
+        let key = self.encryption.data_key().await?.map(|key| key.wrapped);
+        let copy = &MetadataCopy { key, ..copy.clone() };
+        self.bucket
+            .request(|bucket| async move { bucket.copies().commit(copy.clone()).await })
+            .await
     }
 
     pub async fn delete(self, number: u64) -> Result<(), FsError> {
-        self.0.request(|bucket| async move { bucket.copies().delete(number).await }).await
+        self.bucket.request(|bucket| async move { bucket.copies().delete(number).await }).await
     }
 
     pub async fn list_objects(self) -> Result<Vec<CopyObject>, FsError> {
-        self.0.request(|bucket| async move { bucket.copies().list_objects().await }).await
+        self.bucket.request(|bucket| async move { bucket.copies().list_objects().await }).await
     }
 
     pub async fn put(
@@ -52,10 +59,11 @@ impl<'a> CopyStore<'a> {
         message: &impl Message,
         exists: impl Fn(&CopyObject) -> bool + Copy,
     ) -> Result<CopyObject, FsError> {
-        self.0
-            .request(
-                |bucket| async move { bucket.copies().put_object(copy, message, exists).await },
-            )
+        let cipher = self.encryption.cipher().await?;
+        self.bucket
+            .request(|bucket| async move {
+                bucket.copies().put_object(copy, message, cipher.cloned(), exists).await
+            })
             .await
     }
 
@@ -63,7 +71,12 @@ impl<'a> CopyStore<'a> {
         self,
         object: &CopyObject,
     ) -> Result<M, FsError> {
-        self.0.request(|bucket| async move { bucket.copies().get_object(object).await }).await
+        let cipher = self.encryption.cipher().await?;
+        self.bucket
+            .request(
+                |bucket| async move { bucket.copies().get_object(object, cipher.cloned()).await },
+            )
+            .await
     }
 
     /// `None` if the object is missing or corrupt.
@@ -85,7 +98,7 @@ impl<'a> CopyStore<'a> {
     pub async fn delete_objects(self, objects: Vec<CopyObject>) -> Result<(), FsError> {
         let delete = |object: CopyObject| async move {
             let object = &object;
-            self.0
+            self.bucket
                 .request(|bucket| async move { bucket.copies().delete_object(object).await })
                 .await
         };
@@ -95,6 +108,6 @@ impl<'a> CopyStore<'a> {
 
     /// Returns the first block number that the new owner may use.
     pub async fn take_over(self, from: VolumeId, unused: u64) -> Result<u64, FsError> {
-        self.0.request(|bucket| async move { bucket.take_over(from, unused).await }).await
+        self.bucket.request(|bucket| async move { bucket.take_over(from, unused).await }).await
     }
 }

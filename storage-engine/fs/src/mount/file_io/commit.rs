@@ -2,7 +2,6 @@
 //! otherwise after uploading it as blocks. A commit outlasts any outage, and its caller.
 
 use std::collections::BTreeSet;
-use std::io;
 use std::ops::Range;
 use std::pin::pin;
 use std::sync::Arc;
@@ -18,8 +17,8 @@ use curve_wire::proto::{Slice, WriteFile};
 use futures::future::{BoxFuture, try_join_all};
 use tokio::time::{sleep, timeout};
 
-use super::{FileIo, concat};
-use crate::blocks::BLOCK_LEN_MAX;
+use super::FileIo;
+use crate::blocks::{BLOCK_LEN_MAX, concat};
 use crate::cache::Change;
 use crate::data_path::{RESERVATION_USABLE_FOR, Urgency};
 use crate::error::FsError;
@@ -235,15 +234,21 @@ impl FileIo {
         Ok(rewrites)
     }
 
-    fn inline_write(&self, batch: &Batch) -> io::Result<WriteFile> {
-        let spool = &self.uncommitted.spool;
-        let slices = batch
-            .written()
-            .into_iter()
-            .map(|(run, piece)| Ok(Slice::inline(piece.start, spool.read_range(run, piece)?)));
+    async fn inline_write(&self, batch: &Batch) -> Result<WriteFile, FsError> {
+        let (spool, encryption) = (&self.uncommitted.spool, self.data.encryption());
+        let mut slices = Vec::new();
+        for (run, piece) in batch.written() {
+            slices.push(encryption.inline_slice(piece.start, spool.read_range(run, piece)?).await?);
+        }
+        let appended = match batch.appended_len() {
+            0 => Slice::default(),
+            _ => encryption.inline_slice(0, batch.appended(spool)?).await?,
+        };
+        let is_appended_encrypted = appended.is_encrypted();
         Ok(WriteFile {
-            slices: slices.collect::<io::Result<_>>()?,
-            appended: batch.appended(spool)?,
+            slices,
+            appended: appended.data,
+            is_appended_encrypted,
             ..WriteFile::default()
         })
     }
@@ -258,7 +263,7 @@ impl FileIo {
             && self.session.placement.has_format_1()
             && self.session.cache(ino).accepts_inline()
         {
-            match self.send(request, ino, batch, self.inline_write(batch)?).await {
+            match self.send(request, ino, batch, self.inline_write(batch).await?).await {
                 // A part has too much inline data, or too many slices.
                 Err(FsError::Refused(libc::ENOSPC)) => {}
                 Err(error) if self.waits_for_quota(batch, &error) => {}

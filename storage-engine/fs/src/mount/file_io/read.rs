@@ -8,8 +8,8 @@ use curve_types::Ino;
 use curve_wire::file::query::{self, FileMap};
 use curve_wire::proto::Slice;
 
-use super::{FileIo, concat};
-use crate::blocks::BLOCK_LEN_MAX;
+use super::FileIo;
+use crate::blocks::{BLOCK_LEN_MAX, concat};
 use crate::data_path::SLICES_VALID_FOR;
 use crate::error::FsError;
 use crate::request::Request;

@@ -11,6 +11,7 @@ use curve_wire::feature_level::FILE_SYSTEM_FORMAT_1;
 use curve_wire::pki::Role;
 use curve_wire::proto::{
     self, CopySchedule, DataPolicy, FileSystemRestore, MetadataCopy, RestoreFileSystemRequest,
+    WrappedKey,
 };
 use tonic::Status;
 
@@ -42,7 +43,9 @@ impl Service {
         validate_name("name of the file system", &name).map_err(status)?;
         let source = Some(source.trim()).filter(|source| !source.is_empty()).unwrap_or(&name);
         let at = bucket::plan_new(bucket.unwrap_or_default(), self.feature_level())?;
-        let copy = choose(find_copies(&at, source).await.map_err(unusable)?, source, copy)?;
+        let copies = find_copies(&at, source).await.map_err(unusable)?;
+        let copy = choose(copies.clone(), source, copy)?;
+        let key = self.key_of_copy(&copy, &copies).await?;
         let at = proto::Bucket { layout: copy.layout, origin: copy.origin.clone(), ..at };
         if takes_over {
             Bucket::check(&at, &name).await.map_err(unusable)?;
@@ -64,7 +67,8 @@ impl Service {
         let create = log::CreateFileSystem {
             volume_id: id.to_wire(),
             name,
-            bucket: Some(at.into()),
+            bucket: Some(self.seal(at)),
+            key,
             format: Some(FILE_SYSTEM_FORMAT_1),
             policy: Some(policy.into()),
             ..log::CreateFileSystem::default()
@@ -73,6 +77,23 @@ impl Service {
             answer::Kind::VolumeId(id) => volume_id(&id),
             _ => Err(Status::internal("unexpected reply from the MDS state machine")),
         }
+    }
+
+    /// The data key of a copy, in a wrapping that this cluster can open. After a rotation of the
+    /// master key, a newer copy has the same key in the new wrapping.
+    async fn key_of_copy(
+        &self,
+        copy: &MetadataCopy,
+        all: &[MetadataCopy],
+    ) -> Result<Option<Box<WrappedKey>>, Status> {
+        let Some(own) = &copy.key else { return Ok(None) };
+        let mut newer = all.iter().rev().filter_map(|it| it.key.as_ref());
+        let newest = newer.find(|key| key.id == own.id).unwrap_or(own);
+        let usable = match self.0.master_keys.unwrap(newest).await {
+            Ok(_) => newest,
+            Err(error) => self.0.master_keys.unwrap(own).await.map(|_| own).or(Err(error))?,
+        };
+        Ok(Some(Box::new(usable.clone())))
     }
 }
 

@@ -89,7 +89,7 @@ impl Volumes {
     }
 
     pub(in crate::state) fn change_keys(&mut self, change: log::ChangeKeys) -> Applied {
-        let log::ChangeKeys { volume_id: id, access_key, secret_key, options } = change;
+        let log::ChangeKeys { volume_id: id, access_key, secret_key, options, sealed } = change;
         let volume = self.live_mut(volume_id(&id)?)?;
         let Some(bucket) = volume.file_system_mut().and_then(|it| it.bucket.as_mut()) else {
             let message =
@@ -99,6 +99,7 @@ impl Volumes {
         bucket.access_key = access_key;
         bucket.secret_key = secret_key;
         bucket.options = options;
+        bucket.sealed = sealed;
         Ok(answer::Kind::VolumeId(id))
     }
 

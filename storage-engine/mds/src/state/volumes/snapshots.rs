@@ -288,6 +288,7 @@ impl Volume {
         Self {
             stripe_unit: self.stripe_unit,
             tenant: self.tenant.clone(),
+            key: self.key.clone(),
             ..Self::empty(full_name, VolumeKind::Snapshot(snapshot), self.pool, self.size, now_ms)
         }
     }

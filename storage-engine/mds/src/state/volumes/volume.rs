@@ -4,7 +4,7 @@ use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 
 use curve_types::{Epoch, PoolId, SessionId, StripeUnit, VolumeId, VolumeLimits};
-use curve_wire::proto::{DataPolicy, TenantUsage};
+use curve_wire::proto::{DataPolicy, TenantUsage, WrappedKey};
 
 use super::file_systems::FileSystem;
 use super::sessions::{Publication, Session};
@@ -45,6 +45,9 @@ pub struct Volume {
     /// The sizes of the file volumes that were provisioned in a tenant's file system. The log
     /// accepts them for every kind, but only a file system is charged for them.
     pub directories: BTreeMap<String, u64>,
+    /// The data key of an encrypted volume or file system. Snapshots and clones inherit it with the
+    /// chunks. Only its wrapping changes.
+    pub key: Option<Box<WrappedKey>>,
 }
 
 #[derive(Clone, PartialEq, Debug)]
@@ -114,7 +117,13 @@ impl Volume {
             restoring: None,
             tenant: String::new(),
             directories: BTreeMap::new(),
+            key: None,
         }
+    }
+
+    /// The name of the master key that wraps its data key; empty if it is not encrypted.
+    pub fn master_key(&self) -> String {
+        self.key.as_ref().map(|key| key.master_key.clone()).unwrap_or_default()
     }
 
     pub fn is_block(&self) -> bool {

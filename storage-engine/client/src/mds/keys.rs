@@ -1,0 +1,56 @@
+//! MDS calls for the data keys of encrypted volumes, file systems and backups.
+
+use curve_crypto::SecretKey;
+use curve_wire::proto::mds_keys_client::MdsKeysClient;
+use curve_wire::proto::{self, GetDataKeyRequest, WrappedKey};
+
+use super::volumes::id_bytes;
+use super::{MdsClient, MdsError, MdsErrorKind};
+use crate::{BlockError, Session};
+
+/// A data key, and the form in which it may be stored.
+#[derive(Clone, Debug)]
+pub struct DataKey {
+    pub key: SecretKey,
+    pub wrapped: WrappedKey,
+}
+
+impl DataKey {
+    fn of_reply(step: &'static str, reply: proto::DataKey) -> Result<Self, MdsError> {
+        let wrapped = reply.wrapped.unwrap_or_default();
+        let key = SecretKey::from_slice(&reply.key).filter(|key| key.id()[..] == wrapped.id);
+        let key = key.ok_or_else(|| MdsError::malformed(step, "the key does not match its id"))?;
+        Ok(Self { key, wrapped })
+    }
+}
+
+impl MdsClient {
+    /// The data key of a session's volume or file system. A missing master key counts as an outage,
+    /// so that a resumed attachment waits for it instead of losing its writes.
+    pub async fn data_key(&self, session: &Session) -> Result<DataKey, BlockError> {
+        const STEP: &str = "get the data key";
+        let request = GetDataKeyRequest {
+            volume_id: id_bytes(session.volume),
+            session: session.id.0,
+            ticket: session.key_ticket().unwrap_or_default().into(),
+        };
+        let reply = self.call_fencing(STEP, request, |channel, request| async move {
+            MdsKeysClient::new(channel).get_data_key(request).await
+        });
+        let key = reply.await.and_then(|reply| DataKey::of_reply(STEP, reply));
+        key.map_err(|error| match error.kind {
+            MdsErrorKind::NotFound => BlockError::Fenced,
+            MdsErrorKind::PermissionDenied => BlockError::Refused { why: error.to_string() },
+            _ => BlockError::Unavailable { last: error.to_string() },
+        })
+    }
+
+    /// Decrypts the data key of a backup.
+    pub async fn unwrap_key(&self, wrapped: WrappedKey) -> Result<DataKey, MdsError> {
+        const STEP: &str = "unwrap the data key";
+        let reply = self.call_fencing(STEP, wrapped, |channel, request| async move {
+            MdsKeysClient::new(channel).unwrap_key(request).await
+        });
+        DataKey::of_reply(STEP, reply.await?)
+    }
+}

@@ -1,0 +1,142 @@
+//! The keys in `cluster.key`, newest first, and what is derived from them or encrypted with them.
+//!
+//! MDS peers use the newest key as soon as they read it, because a replica that cannot connect would
+//! never learn of a switch from the log. Everything else uses the *active* key, which the log names.
+
+use std::mem::take;
+use std::path::{Path, PathBuf};
+
+use bytes::Bytes;
+use curve_crypto::{Context, SecretKey, UnitCipher};
+use curve_wire::auth::{Key, SharedKey};
+use curve_wire::feature_level::Feature;
+use curve_wire::pki::CLUSTER_KEY_FILE;
+use curve_wire::proto::{self, WrappedKey};
+use parking_lot::RwLock;
+use prost::Message;
+
+use super::KeyError;
+use super::file::{self, NamedKey};
+use crate::log;
+use crate::state::State;
+
+const KIND: &str = "cluster";
+const SECRETS: Context<'static> = Context::Secret("bucket");
+const TICKET: Context<'static> = Context::Secret("ticket");
+
+pub struct ClusterKeys {
+    path: PathBuf,
+    /// Never empty. It stays as it is while the file is unreadable.
+    keys: RwLock<Vec<NamedKey>>,
+    /// For connections between MDS processes.
+    pub mds_peers: SharedKey,
+    /// For the MDS's own connections to chunkservers.
+    pub chunkservers: SharedKey,
+}
+
+fn root(named: &NamedKey) -> Key {
+    Key(*named.key.expose())
+}
+
+/// Moves the secrets out of a bucket.
+fn take_secrets(bucket: &mut log::Bucket) -> log::BucketSecrets {
+    let options =
+        bucket.options.as_mut().map(|it| (take(&mut it.session_token), take(&mut it.proxy)));
+    let (session_token, proxy) = options.unwrap_or_default();
+    let (access_key, secret_key) = (take(&mut bucket.access_key), take(&mut bucket.secret_key));
+    log::BucketSecrets { access_key, secret_key, session_token, proxy }
+}
+
+impl ClusterKeys {
+    pub fn load(tls_dir: &Path) -> Result<Self, KeyError> {
+        let path = tls_dir.join(CLUSTER_KEY_FILE);
+        let keys = file::read(&path, KIND)?;
+        let mds_peers = root(&keys[0]).mds_peer_key().into();
+        let chunkservers = root(&keys[0]).chunkserver_peer_key().into();
+        Ok(Self { path, keys: RwLock::new(keys), mds_peers, chunkservers })
+    }
+
+    /// Reads the file again, and makes this process's connections follow it and the state.
+    pub fn reload(&self, state: &State) -> Result<(), KeyError> {
+        let read = file::read(&self.path, KIND).map(|keys| *self.keys.write() = keys);
+        self.mds_peers.follow(&root(&self.keys.read()[0]).mds_peer_key().0);
+        self.chunkservers.follow(&self.chunkserver_key(state).0);
+        read
+    }
+
+    /// Newest first.
+    pub fn names(&self) -> Vec<String> {
+        self.keys.read().iter().map(|key| key.name.clone()).collect()
+    }
+
+    /// Before the first switch, the oldest key is active. The newest is if the file lacks the one that
+    /// the state names.
+    fn active(&self, state: &State) -> NamedKey {
+        let keys = self.keys.read();
+        let found = match &state.cluster_key {
+            Some(switch) => keys.iter().find(|key| key.name == switch.name),
+            None => keys.last(),
+        };
+        found.unwrap_or(&keys[0]).clone()
+    }
+
+    pub fn active_name(&self, state: &State) -> String {
+        self.active(state).name
+    }
+
+    /// Authenticates chunkservers to each other; session keys are derived from it.
+    pub fn chunkserver_key(&self, state: &State) -> Key {
+        root(&self.active(state)).chunkserver_peer_key()
+    }
+
+    /// The form in which a bucket is logged and stored.
+    pub fn seal(&self, state: &State, bucket: proto::Bucket) -> log::Bucket {
+        let mut bucket = log::Bucket::from(bucket);
+        if state.has_feature(Feature::EncryptionAtRest) {
+            let NamedKey { name, key } = self.active(state);
+            let secrets = take_secrets(&mut bucket).encode_to_vec();
+            let ciphertext = UnitCipher::new(&key).encrypt(SECRETS, &secrets).into();
+            let sealed = log::SealedSecrets { cluster_key: name, ciphertext };
+            bucket.sealed = (!secrets.is_empty()).then_some(sealed);
+        }
+        bucket
+    }
+
+    /// Whether a stored bucket has secrets in plain text, or under another key than the active one.
+    pub fn needs_sealing(&self, state: &State, stored: &log::Bucket) -> bool {
+        match &stored.sealed {
+            Some(sealed) => sealed.cluster_key != self.active_name(state),
+            None => take_secrets(&mut stored.clone()) != log::BucketSecrets::default(),
+        }
+    }
+
+    /// Inverse of `seal`.
+    pub fn open(&self, stored: &log::Bucket) -> Result<proto::Bucket, KeyError> {
+        let mut bucket = proto::Bucket::from(stored.clone());
+        let Some(log::SealedSecrets { cluster_key, ciphertext }) = &stored.sealed else {
+            return Ok(bucket);
+        };
+        let keys = self.keys.read();
+        let key = keys.iter().find(|key| key.name == *cluster_key);
+        let plain = key.and_then(|it| UnitCipher::new(&it.key).decrypt(SECRETS, ciphertext));
+        let secrets = plain.and_then(|plain| log::BucketSecrets::decode(&plain[..]).ok());
+        let secrets = secrets.ok_or_else(|| KeyError::SealedBucket(cluster_key.clone()))?;
+        (bucket.access_key, bucket.secret_key) = (secrets.access_key, secrets.secret_key);
+        if let Some(options) = &mut bucket.options {
+            (options.session_token, options.proxy) = (secrets.session_token, secrets.proxy);
+        }
+        Ok(bucket)
+    }
+
+    /// A data key in a form that a session can keep on its node, and that needs no master key.
+    pub fn issue_ticket(&self, state: &State, key: &SecretKey) -> Bytes {
+        UnitCipher::new(&self.active(state).key).encrypt(TICKET, key.expose()).into()
+    }
+
+    /// `None` unless it is a ticket for this data key, from one of the cluster keys.
+    pub fn redeem_ticket(&self, ticket: &[u8], wrapped: &WrappedKey) -> Option<SecretKey> {
+        let keys = self.keys.read();
+        let plain = keys.iter().find_map(|it| UnitCipher::new(&it.key).decrypt(TICKET, ticket))?;
+        SecretKey::from_slice(&plain).filter(|key| key.id()[..] == wrapped.id)
+    }
+}

@@ -1,0 +1,201 @@
+//! Moves the replicated state to the newest keys, and reports what is wrong with them.
+//!
+//! A key is used for the state only once every MDS that is up has it, so a failover finds it too.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use bytes::Bytes;
+use curve_wire::feature_level::Feature;
+use curve_wire::proto::{KeyStatus, MasterKeyUse, WrappedKey};
+use tokio::time::sleep;
+
+use super::KeyError;
+use crate::feature_level;
+use crate::log::{self, WireId, command::Kind};
+use crate::node::Node;
+use crate::view::ClusterView;
+
+const RELOAD_PERIOD: Duration = Duration::from_secs(2);
+/// Each round makes up to three requests to Vault, besides those for rewrapping.
+const ROUND_PERIOD: Duration = Duration::from_secs(5);
+const ROUNDS_PER_TOKEN_RENEWAL: u64 = 12;
+/// Data keys per command. Each command scans all volumes.
+const BATCH: usize = 256;
+/// Failures per round and master key, after which its other data keys wait for the next round.
+const FAILURES_MAX: usize = 4;
+
+/// The data keys under one master key.
+#[derive(Default)]
+struct Group {
+    keys: BTreeMap<Bytes, WrappedKey>,
+    volumes: u64,
+}
+
+/// Follows `cluster.key`. Runs in every MDS until it is dropped.
+pub async fn follow_file(node: &Node) {
+    let mut was_readable = true;
+    loop {
+        let reloaded = node.cluster_keys.reload(&node.state.read());
+        let is_readable = reloaded.is_ok();
+        if let (Err(error), true) = (reloaded, was_readable) {
+            tracing::warn!(%error, "keeping the cluster keys that were read before");
+        }
+        was_readable = is_readable;
+        sleep(RELOAD_PERIOD).await;
+    }
+}
+
+/// Runs in the leader until it is dropped.
+pub async fn lead(node: &Node) {
+    for round in 0_u64.. {
+        let mut status = KeyStatus::default();
+        switch_cluster_key(node, &mut status).await;
+        seal_buckets(node, &mut status).await;
+        rewrap_data_keys(node, &mut status).await;
+        let before = node.soft_state().keys.replace(status.clone()).unwrap_or_default();
+        for problem in status.problems.iter().filter(|it| !before.problems.contains(it)) {
+            tracing::warn!(problem, "found a problem with the keys");
+        }
+        if round.is_multiple_of(ROUNDS_PER_TOKEN_RENEWAL) {
+            node.master_keys.renew_token().await;
+        }
+        sleep(ROUND_PERIOD).await;
+    }
+}
+
+/// Returns whether the command was committed. The next round plans a failed one again.
+async fn commit(node: &Node, command: Kind) -> bool {
+    let failure = node.command(command).await.err();
+    failure
+        .inspect(|it| tracing::warn!(error = it.message(), "failed to commit a change of keys"))
+        .is_none()
+}
+
+/// One statement for each MDS that is up and lacks a key.
+fn peers_without(node: &Node, key: &str) -> Vec<String> {
+    let others = node.peers.others().into_iter();
+    let lacking = others.filter(|(_, peer)| {
+        peer.as_ref().is_some_and(|peer| peer.key_names.iter().all(|name| name != key))
+    });
+    lacking.map(|(name, _)| format!("mds {name} does not have {key}")).collect()
+}
+
+/// The clients that would keep their old session keys, and so could not reconnect.
+fn old_clients(view: ClusterView<'_>) -> Vec<String> {
+    let level = view.state.feature_level;
+    if !Feature::ClusterKeyRotation.is_enabled_at(level) {
+        return vec![format!("the cluster is at feature level {level}")];
+    }
+    feature_level::clients_without(view, Feature::ClusterKeyRotation)
+}
+
+async fn switch_cluster_key(node: &Node, status: &mut KeyStatus) {
+    let active = || node.cluster_keys.active_name(&node.state.read());
+    let newest = node.cluster_keys.names().swap_remove(0);
+    if newest != active() {
+        let obstacles = [node.with_view(old_clients), peers_without(node, &newest)].concat();
+        if obstacles.is_empty() && commit(node, Kind::SwitchClusterKey(newest.clone())).await {
+            tracing::info!(key = newest, "switched to a new cluster key");
+        }
+        status.rotation_waiting_for = feature_level::enumerate(obstacles);
+    }
+    status.cluster_key = active();
+}
+
+/// Encrypts the S3 keys that are stored in plain text, or under an earlier cluster key.
+async fn seal_buckets(node: &Node, status: &mut KeyStatus) {
+    let (keys, mut commands, mut problems) = (&node.cluster_keys, Vec::new(), Vec::new());
+    {
+        let state = node.state.read();
+        let volumes = state.volumes.iter().filter(|_| state.has_feature(Feature::EncryptionAtRest));
+        for (id, volume) in volumes {
+            let Some(stored) = volume.bucket().filter(|it| keys.needs_sealing(&state, it)) else {
+                continue;
+            };
+            match keys.open(stored) {
+                Ok(bucket) => commands.push(Kind::ResealBucket(log::ResealBucket {
+                    volume_id: id.to_wire(),
+                    old_sha256: stored.sha256(),
+                    bucket: Some(keys.seal(&state, bucket)),
+                })),
+                // Its keys can no longer be set, and the task that empties its bucket reports that.
+                Err(_) if volume.deleting => {}
+                Err(error) => problems.push(format!("file system {}: {error}", volume.name)),
+            }
+        }
+    }
+    for command in commands {
+        commit(node, command).await;
+    }
+    status.problems.extend((!problems.is_empty()).then(|| feature_level::enumerate(problems)));
+}
+
+/// By the name of the master key.
+fn groups(node: &Node) -> BTreeMap<String, Group> {
+    let (state, mut groups) = (node.state.read(), BTreeMap::<String, Group>::new());
+    for key in state.volumes.values().filter(|it| !it.deleting).filter_map(|it| it.key.as_deref()) {
+        let group = groups.entry(key.master_key.clone()).or_default();
+        group.keys.entry(key.id.clone()).or_insert_with(|| key.clone());
+        group.volumes += 1;
+    }
+    groups
+}
+
+async fn rewrap_data_keys(node: &Node, status: &mut KeyStatus) {
+    let keys = &node.master_keys;
+    let before = groups(node);
+    match keys.current().await {
+        Ok(current) => status.master_key = current,
+        // Without encrypted data, a cluster needs no master key.
+        Err(KeyError::NoMasterKey(_)) => {}
+        Err(error) => status.problems.push(format!("no data key can be made: {error}")),
+    }
+    let lacking = keys.names().first().map(|key| peers_without(node, key)).unwrap_or_default();
+    let may_rewrap = !status.master_key.is_empty() && lacking.is_empty();
+    for (name, group) in &before {
+        let checked = match group.keys.values().next() {
+            Some(_) if may_rewrap && *name != status.master_key => rewrap(node, group).await,
+            // One key shows whether the master key is still there, and still the same.
+            Some(sample) => keys.unwrap(sample).await.map(drop),
+            None => Ok(()),
+        };
+        if let Err(error) = checked {
+            let count = group.volumes;
+            status.problems.push(format!("{count} encrypted volumes cannot be attached: {error}"));
+        }
+    }
+    if !lacking.is_empty() && !before.is_empty() {
+        status.problems.push(feature_level::enumerate(lacking));
+    }
+    let in_file = keys.names_in_file().unwrap_or_default().into_iter().map(|name| (name, 0));
+    let mut counts = BTreeMap::from_iter(in_file);
+    counts.extend(groups(node).into_iter().map(|(name, group)| (name, group.volumes)));
+    let uses = counts.into_iter().map(|(name, volumes)| MasterKeyUse { name, volumes });
+    status.master_keys = uses.collect();
+}
+
+/// Wraps the keys of a group with the current master key. Returns the first failure.
+async fn rewrap(node: &Node, group: &Group) -> Result<(), KeyError> {
+    let (master_keys, mut failures) = (&node.master_keys, Vec::new());
+    for batch in Vec::from_iter(group.keys.values()).chunks(BATCH) {
+        let mut keys = Vec::new();
+        for old in batch {
+            match async { master_keys.wrap(&master_keys.unwrap(old).await?).await }.await {
+                Ok(new) => keys.push(new),
+                Err(error) => failures.push(error),
+            }
+            if failures.len() >= FAILURES_MAX {
+                break;
+            }
+        }
+        let count = keys.len();
+        if count > 0 && commit(node, Kind::RewrapKeys(log::RewrapKeys { keys })).await {
+            tracing::info!(count, "wrapped data keys with the current master key");
+        }
+        if failures.len() >= FAILURES_MAX {
+            break;
+        }
+    }
+    failures.into_iter().next().map_or(Ok(()), Err)
+}

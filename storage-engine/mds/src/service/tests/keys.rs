@@ -1,0 +1,104 @@
+//! Who gets a data key, and when.
+
+use curve_wire::pki::MASTER_KEY_FILE;
+use curve_wire::proto::mds_keys_client::MdsKeysClient;
+use curve_wire::proto::mds_tenant_client::MdsTenantClient;
+
+use super::*;
+
+fn new_volume(name: &str) -> proto::CreateVolumeRequest {
+    let (name, request_id) = (name.to_owned(), request_id());
+    proto::CreateVolumeRequest { name, size: MIB * 4, request_id, ..Default::default() }
+}
+
+fn attach_encrypted(name: &str, node: &str) -> proto::AttachRequest {
+    proto::AttachRequest { knows_encryption: true, ..attach(name, node) }
+}
+
+fn key_request(session: &proto::Session) -> proto::GetDataKeyRequest {
+    let volume_id = session.volume_id.clone();
+    proto::GetDataKeyRequest { volume_id, session: session.id, ..Default::default() }
+}
+
+fn keys(mds: &TestMds, role: Role, name: &str) -> MdsKeysClient<Channel> {
+    MdsKeysClient::new(mds.channel(role, name))
+}
+
+async fn with_master_key() -> (TestMds, Vec<FakeChunkserver>) {
+    let mds = TestMds::start(OUT_AFTER).await;
+    let servers = formed_pool(&mds).await;
+    mds.node.state.write().feature_level = 2;
+    std::fs::write(mds.key_dir.join(MASTER_KEY_FILE), "01".repeat(32)).expect("write");
+    (mds, servers)
+}
+
+#[tokio::test]
+async fn an_encrypted_volume_needs_level_2_a_new_client_and_its_master_key() {
+    let (mds, servers) = with_master_key().await;
+    let mut admin = volumes(&mds, Role::Admin, "me");
+    mds.node.state.write().feature_level = 1;
+    let early = admin.create_encrypted(new_volume("data")).await;
+    expect_refusal(early, Code::FailedPrecondition, "feature level");
+    mds.node.state.write().feature_level = 2;
+    admin.create_encrypted(new_volume("data")).await.expect("create");
+    let old_client = admin.attach(attach("data", "node1")).await;
+    expect_refusal(old_client, Code::FailedPrecondition, "encrypted");
+    let session =
+        admin.attach(attach_encrypted("data", "node1")).await.expect("attach").into_inner();
+
+    std::fs::write(mds.key_dir.join(MASTER_KEY_FILE), "02".repeat(32)).expect("write");
+    let before = fences(&servers);
+    let force = proto::AttachRequest { force: true, ..attach_encrypted("data", "node2") };
+    expect_refusal(admin.attach(force).await, Code::FailedPrecondition, "is missing");
+    assert_eq!(fences(&servers), before);
+    let mut keys = keys(&mds, Role::Admin, "me");
+    let request = key_request(&session);
+    expect_refusal(
+        keys.get_data_key(request.clone()).await,
+        Code::FailedPrecondition,
+        "is missing",
+    );
+    let ticket = session.key_ticket.expect("a ticket");
+    keys.get_data_key(proto::GetDataKeyRequest { ticket, ..request }).await.expect("a key");
+}
+
+#[tokio::test]
+async fn only_the_node_of_a_session_gets_its_key() {
+    let (mds, _servers) = with_master_key().await;
+    let mut admin = volumes(&mds, Role::Admin, "me");
+    admin.create_encrypted(new_volume("data")).await.expect("create");
+    admin.publish(publish("data", "node1")).await.expect("publish");
+    let session =
+        volumes(&mds, Role::Agent, "node1").attach(attach_encrypted("data", "node1")).await;
+    let request = key_request(&session.expect("attach").into_inner());
+    let key = keys(&mds, Role::Agent, "node1").get_data_key(request.clone()).await;
+    let wrapped = key.expect("a key").into_inner().wrapped.expect("its wrapping");
+    for role in [Role::Agent, Role::Chunkserver, Role::Csi, Role::Operator, Role::Viewer] {
+        let mut other = keys(&mds, role, "node2");
+        let got = other.get_data_key(request.clone()).await.expect_err("refused");
+        let unwrapped = other.unwrap_key(wrapped.clone()).await.expect_err("refused");
+        assert_eq!([got.code(), unwrapped.code()], [Code::PermissionDenied; 2], "{role:?}");
+    }
+}
+
+#[tokio::test]
+async fn a_tenant_gets_only_its_own_keys() {
+    let (mds, _servers) = with_master_key().await;
+    let mut subjects = Vec::new();
+    for name in ["red", "blue"] {
+        let tenant = Some(proto::Tenant { name: name.to_owned(), ..Default::default() });
+        let request = proto::SetTenantRequest { tenant, request_id: request_id() };
+        MdsTenantClient::new(mds.channel(Role::Admin, "me")).set(request).await.expect("set");
+        subjects.push(mds.node.state.read().tenants.get(name).expect("a tenant").subject());
+    }
+    let mut owner = volumes(&mds, Role::Tenant, &subjects[0]);
+    owner.create_encrypted(new_volume("data")).await.expect("create");
+    let session =
+        owner.attach(attach_encrypted("data", "host")).await.expect("attach").into_inner();
+    let [mut red, mut blue] = [0, 1].map(|n| keys(&mds, Role::Tenant, &subjects[n]));
+    let key = red.get_data_key(key_request(&session)).await.expect("a key").into_inner();
+    let wrapped = key.wrapped.expect("its wrapping");
+    assert_eq!(red.unwrap_key(wrapped.clone()).await.expect("a key").into_inner().key, key.key);
+    expect_refusal(blue.get_data_key(key_request(&session)).await, Code::NotFound, "session");
+    expect_refusal(blue.unwrap_key(wrapped).await, Code::PermissionDenied, "another tenant");
+}
