@@ -16,6 +16,7 @@ pub mod modify_volume;
 pub mod nodes;
 pub mod page;
 pub mod publish_volume;
+pub(crate) mod snapshot_contents;
 pub mod snapshots;
 pub mod unpublish_volume;
 pub mod validate_capabilities;

@@ -19,6 +19,8 @@ pub const CLAIM_NAMESPACE: &str = "csi.storage.k8s.io/pvc/namespace";
 pub const CLAIM_NAME: &str = "csi.storage.k8s.io/pvc/name";
 /// Key in the StorageClass parameters and the volume context.
 pub const IO_DEADLINE: &str = "ioDeadline";
+/// Key in the StorageClass parameters of both drivers.
+pub const ENCRYPTED: &str = "encrypted";
 const STRIPE_UNIT: &str = "stripeUnit";
 /// The pool that the operator creates for a cluster without any CurvePool.
 const POOL_DEFAULT: &str = "default";
@@ -34,6 +36,7 @@ pub struct Parameters {
     pub pool: String,
     pub limits: LimitsChange,
     pub stripe_unit: StripeUnit,
+    pub encrypted: bool,
 }
 
 impl Parameters {
@@ -41,13 +44,14 @@ impl Parameters {
     /// map names no cluster.
     pub fn parse(map: &HashMap<String, String>) -> Result<Option<Self>, CsiError> {
         let is_known = |key: &str| {
-            [CLUSTER, POOL, STRIPE_UNIT, IO_DEADLINE].contains(&key) || limits::is_limit(key)
+            [CLUSTER, POOL, STRIPE_UNIT, IO_DEADLINE, ENCRYPTED].contains(&key)
+                || limits::is_limit(key)
         };
         if let Some(unknown) = unknown_keys(map, is_known) {
             let reason = format!(
                 "unknown parameter {unknown}; valid parameters: {CLUSTER} (NAMESPACE/NAME of the \
-                 CurveCluster), {POOL} (default {POOL_DEFAULT}), {STRIPE_UNIT}, {IO_DEADLINE}, {} \
-                 and {KUBERNETES_PREFIX}*",
+                 CurveCluster), {POOL} (default {POOL_DEFAULT}), {STRIPE_UNIT}, {IO_DEADLINE}, \
+                 {ENCRYPTED}, {} and {KUBERNETES_PREFIX}*",
                 limits::known()
             );
             return Err(CsiError::invalid("parameters", reason));
@@ -58,13 +62,14 @@ impl Parameters {
             .map_or(Ok(StripeUnit::default()), |text| text.parse())
             .map_err(|error| CsiError::invalid("parameters", format!("{STRIPE_UNIT}: {error}")))?;
         parse_io_deadline("parameters", map)?;
+        let encrypted = parse_encrypted(map)?;
         let Some(cluster) = map.get(CLUSTER) else { return Ok(None) };
         let cluster = parse_cluster("parameters", cluster)?;
         let pool = map.get(POOL).map_or(POOL_DEFAULT, String::as_str);
         if pool.is_empty() {
             return Err(CsiError::invalid("parameters", "pool is empty: name one or leave it out"));
         }
-        Ok(Some(Self { cluster, pool: pool.to_owned(), limits, stripe_unit }))
+        Ok(Some(Self { cluster, pool: pool.to_owned(), limits, stripe_unit, encrypted }))
     }
 
     /// As `parse`, where a cluster must be named.
@@ -99,6 +104,17 @@ pub fn unknown_keys(
     let mut unknown: Vec<&str> = map.keys().map(String::as_str).filter(unknown).collect();
     unknown.sort_unstable();
     (!unknown.is_empty()).then(|| unknown.join(", "))
+}
+
+/// Whether the parameters ask for encryption.
+pub fn parse_encrypted(map: &HashMap<String, String>) -> Result<bool, CsiError> {
+    let Some(text) = map.get(ENCRYPTED) else { return Ok(false) };
+    text.trim().to_ascii_lowercase().parse().map_err(|_| {
+        CsiError::invalid(
+            "parameters",
+            format!("{ENCRYPTED} is {text:?}: expected \"true\" or \"false\""),
+        )
+    })
 }
 
 /// The time after which waiting IO fails, if the map sets one.
@@ -137,6 +153,16 @@ mod tests {
         );
         let given = map(&[("cluster", "curve/demo"), ("pool", "fast")]);
         assert_eq!(Parameters::require(&given).expect("known").pool, "fast");
+    }
+
+    #[test]
+    fn encrypted_is_true_or_false() {
+        let read =
+            |text| Parameters::require(&map(&[("cluster", "curve/demo"), ("encrypted", text)]));
+        let accepted = ["true", " True", "false"].map(|text| read(text).expect(text).encrypted);
+        assert_eq!(accepted, [true, true, false]);
+        let error = read("luks").expect_err("refused").to_string();
+        assert!(error.contains("encrypted is \"luks\": expected \"true\""), "{error}");
     }
 
     /// Every key of release 0.1.0 for block volumes. Add keys in another test.

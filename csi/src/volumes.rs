@@ -29,6 +29,7 @@ pub struct VolumeInfo {
     pub deleting: bool,
     pub limits: VolumeLimits,
     pub stripe_unit: StripeUnit,
+    pub encrypted: bool,
     /// The snapshot it was created from, which may have been deleted since.
     pub source: Option<VolumeId>,
 }
@@ -73,6 +74,8 @@ pub struct NewVolume<'a> {
     pub limits: VolumeLimits,
     /// Ignored if there is a source.
     pub stripe_unit: StripeUnit,
+    /// A clone of an encrypted snapshot is encrypted in any case.
+    pub encrypted: bool,
     /// Snapshot to clone. It must be in the same pool and no larger than `size`.
     pub source: Option<VolumeId>,
     /// Of the claim; selects the tenant.
@@ -247,6 +250,7 @@ pub trait VolumeService: Send + Sync {
     async fn pools(&self) -> Result<Vec<PoolSpace>, VolumeError>;
     async fn pool_health(&self) -> Result<Vec<PoolHealth>, VolumeError>;
     async fn file_system(&self, name: &str) -> Result<VolumeId, VolumeError>;
+    async fn is_file_system_encrypted(&self, id: VolumeId) -> Result<bool, VolumeError>;
     /// Bytes that can still be written to a file system: within its quota, and within its pool.
     async fn free_bytes(&self, file_system: VolumeId) -> Result<u64, VolumeError>;
     /// Creates a directory with a quota of `size` bytes. Returns its quota, which may differ if the

@@ -12,8 +12,8 @@ use crate::clusters::{Cluster, Clusters, SourceError};
 use crate::error::CsiError;
 use crate::handle::{DirectoryHandle, VolumeHandle};
 
-/// PersistentVolumes per request, which bounds the memory of a listing.
-const PAGE: u32 = 500;
+/// Objects per request, which bounds the memory of a listing.
+pub(super) const PAGE: u32 = 500;
 
 /// The parameters that the snapshotter adds with `--extra-create-metadata`.
 const SNAPSHOT_NAMESPACES: [&str; 2] = [
@@ -24,7 +24,7 @@ const SNAPSHOT_NAMESPACES: [&str; 2] = [
 /// The claims of the Kubernetes cluster.
 #[derive(Clone)]
 pub struct Claims {
-    client: kube::Client,
+    pub(super) client: kube::Client,
 }
 
 impl Claims {
@@ -192,6 +192,6 @@ fn storage(resources: Option<BTreeMap<String, Quantity>>) -> Option<u64> {
     resources?.get("storage")?.0.parse::<ByteSize>().ok().map(|size| size.0)
 }
 
-fn unreadable(place: String) -> impl FnOnce(kube::Error) -> CsiError {
+pub(super) fn unreadable(place: String) -> impl FnOnce(kube::Error) -> CsiError {
     |source| CsiError::Claim(SourceError::Kubernetes { place, source: Box::new(source) })
 }

@@ -107,9 +107,19 @@ async fn create_or_find(
         .call(cluster, "create the volume", |service| async move {
             let (name, pool) = (plan.name.as_str(), plan.parameters.pool.as_str());
             let limits = plan.limits(VolumeLimits::default());
-            let (stripe_unit, namespace) = (plan.parameters.stripe_unit, plan.namespace.as_deref());
+            let Parameters { stripe_unit, encrypted, .. } = plan.parameters;
+            let namespace = plan.namespace.as_deref();
             service
-                .create(NewVolume { name, pool, size, limits, stripe_unit, source, namespace })
+                .create(NewVolume {
+                    name,
+                    pool,
+                    size,
+                    limits,
+                    stripe_unit,
+                    encrypted,
+                    source,
+                    namespace,
+                })
                 .await
         })
         .await;
@@ -144,6 +154,8 @@ fn check_existing(plan: &Plan, size: u64, found: &VolumeInfo) -> Result<(), CsiE
         format!("with {} instead of {}", ByteSize(found.size), ByteSize(size))
     } else if found.source.is_none() && found.stripe_unit != plan.parameters.stripe_unit {
         format!("with stripe unit {} instead of {}", found.stripe_unit, plan.parameters.stripe_unit)
+    } else if plan.parameters.encrypted && !found.encrypted {
+        "without encryption".to_owned()
     } else if plan.limits(found.limits) != found.limits {
         format!("with limits {} instead of {}", found.limits, plan.limits(found.limits))
     } else {

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use csi_proto::csi::v1::{DeleteSnapshotRequest, DeleteSnapshotResponse};
 
+use super::snapshot_contents::SNAPSHOT;
 use super::{Context, snapshots};
 use crate::error::CsiError;
 use crate::handle::SnapshotHandle;
@@ -28,6 +29,10 @@ pub async fn delete_snapshot(
         let reason = format!("is part of group snapshot {group}, which must be deleted as a whole");
         return Err(CsiError::invalid("snapshot_id", reason));
     }
+    let is_same =
+        |text: &str| text.parse::<SnapshotHandle>().is_ok_and(|it| it.snapshot == handle.snapshot);
+    let at = (&context.clusters, &cluster);
+    SNAPSHOT.check_deletion(context.claims.as_ref(), at, handle.snapshot, is_same).await?;
     let delete = context.clusters.call(&cluster, "delete the snapshot", |service| async move {
         service.delete(handle.snapshot).await
     });

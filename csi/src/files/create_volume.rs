@@ -9,10 +9,11 @@ use curve_types::{ByteSize, ClusterId, VolumeId};
 
 use super::controller::Context;
 use super::{DIRECTORY, FILE_SYSTEM, FileSystemRef, MountAccess, SINGLE_NODE, SNAPSHOT, snapshots};
+use crate::clusters::Cluster;
 use crate::error::CsiError;
 use crate::handle::{DirectoryHandle, parse_directory_id};
 use crate::names;
-use crate::parameters::{CLAIM_NAME, CLAIM_NAMESPACE, CLUSTER};
+use crate::parameters::{CLAIM_NAME, CLAIM_NAMESPACE, CLUSTER, ENCRYPTED, parse_encrypted};
 use crate::size::SizeRange;
 use crate::volumes::{Directory, DirectoryCopy, DirectorySource, Provisioned};
 
@@ -27,6 +28,7 @@ struct Plan {
     size: u64,
     /// None of the access modes allows a second node.
     single_node: bool,
+    encrypted: bool,
     /// None of the access modes allows a write.
     is_read_only: bool,
     source: Option<Source>,
@@ -68,13 +70,17 @@ pub async fn create_volume(
     context: Arc<Context>,
     request: CreateVolumeRequest,
 ) -> Result<CreateVolumeResponse, CsiError> {
-    let Plan { name, place, range, size, single_node, is_read_only, source } = plan(&request)?;
+    let Plan { name, place, range, size, single_node, is_read_only, source, encrypted } =
+        plan(&request)?;
     let cluster = context.clusters.by_name(&place.cluster).await?;
     let file_system = place.file_system.as_str();
     let found = context.clusters.call(&cluster, "look up the file system", |service| async move {
         service.file_system(file_system).await
     });
     let directory = Directory { file_system: found.await.map_err(CsiError::or_not_yet)?, name };
+    if encrypted {
+        require_encryption(&context, &cluster, file_system, directory.file_system).await?;
+    }
     let (at, namespace) = (&directory, user_namespace(&request, &place));
     if source.as_ref().is_some_and(|source| source.place != (cluster.id, at.file_system)) {
         let reason = format!(
@@ -119,6 +125,26 @@ pub async fn create_volume(
     Ok(CreateVolumeResponse { volume: Some(volume) })
 }
 
+/// A file volume is encrypted only if its whole file system is.
+async fn require_encryption(
+    context: &Context,
+    cluster: &Cluster,
+    name: &str,
+    id: VolumeId,
+) -> Result<(), CsiError> {
+    let found = context.clusters.call(cluster, "look up the file system", |service| async move {
+        service.is_file_system_encrypted(id).await
+    });
+    if found.await? {
+        return Ok(());
+    }
+    let reason = format!(
+        "{ENCRYPTED} is \"true\", but file system {name} is not encrypted: expected a CurveFileSystem \
+         with `encrypted: true`"
+    );
+    Err(CsiError::invalid("parameters", reason))
+}
+
 /// The namespace whose tenant must own the file system. The operator's staging claim is in the
 /// cluster's namespace on behalf of another, which the operator has checked.
 fn user_namespace<'a>(request: &'a CreateVolumeRequest, place: &FileSystemRef) -> Option<&'a str> {
@@ -141,7 +167,8 @@ fn plan(request: &CreateVolumeRequest) -> Result<Plan, CsiError> {
     let range = SizeRange::parse(request.capacity_range)?;
     Ok(Plan {
         name: names::directory(&request.name),
-        place: FileSystemRef::parse("parameters", &request.parameters, &[])?,
+        place: FileSystemRef::parse("parameters", &request.parameters, &[ENCRYPTED])?,
+        encrypted: parse_encrypted(&request.parameters)?,
         single_node: accesses.iter().all(|access| access.single_node),
         is_read_only: accesses.iter().all(|access| access.is_reader),
         source: request.volume_content_source.as_ref().map(Source::parse).transpose()?,

@@ -10,6 +10,7 @@ use super::controller::Context;
 use crate::clusters::Cluster;
 use crate::controller::claims::Change;
 use crate::controller::page::{self, Token};
+use crate::controller::snapshot_contents::SNAPSHOT;
 use crate::controller::snapshots::{require_snapshot_id, timestamp};
 use crate::error::CsiError;
 use crate::handle::{DirectoryHandle, FileSnapshotHandle, parse_directory_id};
@@ -65,6 +66,12 @@ pub async fn delete_snapshot(
     require_snapshot_id(&request.snapshot_id)?;
     if let Ok(FileSnapshotHandle { cluster, file_system, name }) = &request.snapshot_id.parse() {
         let cluster = context.clusters.by_id(*cluster).await?;
+        let is_same = |text: &str| {
+            text.parse::<FileSnapshotHandle>()
+                .is_ok_and(|it| it.file_system == *file_system && it.name == *name)
+        };
+        let at = (&context.clusters, &cluster);
+        SNAPSHOT.check_deletion(context.claims.as_ref(), at, *file_system, is_same).await?;
         let delete = context.clusters.call(&cluster, "delete the snapshot", |service| async move {
             service.delete_file_snapshot(*file_system, name).await
         });

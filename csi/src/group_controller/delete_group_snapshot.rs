@@ -7,6 +7,7 @@ use csi_proto::csi::v1::{DeleteVolumeGroupSnapshotRequest, DeleteVolumeGroupSnap
 
 use super::{members, require_group_id};
 use crate::controller::Context;
+use crate::controller::snapshot_contents::GROUP_SNAPSHOT;
 use crate::error::CsiError;
 use crate::handle::GroupHandle;
 
@@ -20,7 +21,13 @@ pub async fn delete_group_snapshot(
         return Ok(DeleteVolumeGroupSnapshotResponse {});
     };
     let cluster = context.clusters.by_id(group.cluster).await?;
-    for member in members(&context, &cluster, &group, &request.snapshot_ids).await? {
+    let members = members(&context, &cluster, &group, &request.snapshot_ids).await?;
+    let is_same = |text: &str| text.parse::<GroupHandle>().is_ok_and(|it| it == group);
+    for member in &members {
+        let at = (&context.clusters, &cluster);
+        GROUP_SNAPSHOT.check_deletion(context.claims.as_ref(), at, member.id, is_same).await?;
+    }
+    for member in members {
         let step = "delete a snapshot of the group";
         let delete = context
             .clusters

@@ -46,11 +46,13 @@ impl VolumeService for Mds {
     }
 
     async fn create(&self, volume: NewVolume<'_>) -> Result<VolumeInfo, VolumeError> {
-        let NewVolume { name, pool, size, limits, stripe_unit, source, namespace } = volume;
+        let NewVolume { name, pool, size, limits, stripe_unit, encrypted, source, namespace } =
+            volume;
         let owner = namespace.map(|name| proto::owner::By::Namespace(name.to_owned()));
         let (name, pool) = (name.to_owned(), pool.to_owned());
         let source = source.map(VolumeBy::from);
-        let volume = CreateVolume { name, pool, size, limits, stripe_unit, source, owner };
+        let volume =
+            CreateVolume { name, pool, size, limits, stripe_unit, source, owner, encrypted };
         volume_info(self.client.create_volume(volume).await.map_err(error)?)
     }
 
@@ -159,6 +161,10 @@ impl VolumeService for Mds {
     async fn file_system(&self, name: &str) -> Result<VolumeId, VolumeError> {
         let found = self.client.get_file_system(name).await.map_err(error)?;
         volume_id("id of a file system", &found.id)
+    }
+
+    async fn is_file_system_encrypted(&self, id: VolumeId) -> Result<bool, VolumeError> {
+        Ok(!self.client.get_file_system(id).await.map_err(error)?.master_key.is_empty())
     }
 
     async fn free_bytes(&self, file_system: VolumeId) -> Result<u64, VolumeError> {
@@ -329,6 +335,7 @@ fn volume_info(volume: proto::Volume) -> Result<VolumeInfo, VolumeError> {
         deleting: volume.deleting,
         limits: volume.limits.unwrap_or_default().into(),
         stripe_unit,
+        encrypted: !volume.master_key.is_empty(),
         source: source.map(|bytes| volume_id("source id", bytes)).transpose()?,
     })
 }

@@ -220,7 +220,7 @@ impl VolumeService for MemoryMds {
 
     async fn create(&self, volume: NewVolume<'_>) -> Result<VolumeInfo, VolumeError> {
         self.begin("create")?;
-        let NewVolume { name, pool, size, limits, stripe_unit, source, .. } = volume;
+        let NewVolume { name, pool, size, limits, stripe_unit, encrypted, source, .. } = volume;
         if pool != "default" {
             return Err(VolumeError::Missing(format!("pool is {pool:?}: expected one of default")));
         }
@@ -241,6 +241,7 @@ impl VolumeService for MemoryMds {
             deleting: false,
             limits,
             stripe_unit,
+            encrypted,
             source,
         };
         if let Some(source) = source {
@@ -376,6 +377,10 @@ impl VolumeService for MemoryMds {
 
     async fn pool_health(&self) -> Result<Vec<PoolHealth>, VolumeError> {
         Ok(vec![PoolHealth { name: "default".to_owned(), ..self.health.lock().clone() }])
+    }
+
+    async fn is_file_system_encrypted(&self, _: VolumeId) -> Result<bool, VolumeError> {
+        Ok(false)
     }
 
     async fn file_system(&self, name: &str) -> Result<VolumeId, VolumeError> {
