@@ -14,6 +14,7 @@ mod network;
 mod phase;
 mod pool;
 mod quantity;
+mod security;
 mod snapshot_schedule;
 mod storage;
 mod tenant;
@@ -23,9 +24,8 @@ pub use backup::{
     BackupBucket, CurveBackupSchedule, CurveBackupScheduleStatus, CurveRestore, CurveRestoreStatus,
 };
 pub use cluster::{
-    Certificates, CurveCluster, CurveClusterSpec, DataEncryption, DefaultDomain, DeletionPolicy,
-    Image, Mds, Metaserver, NodeSet, OUT_AFTER_SECS, Placement, PullSecret, Recovery,
-    SCRUB_WINDOW_SECS, Scrub,
+    Certificates, CurveCluster, CurveClusterSpec, DefaultDomain, DeletionPolicy, Image, Mds,
+    Metaserver, NodeSet, OUT_AFTER_SECS, Placement, PullSecret, Recovery, SCRUB_WINDOW_SECS, Scrub,
 };
 pub use cluster_status::{
     CopysetCounts, CurveClusterStatus, NodeSetStatus, Operation, OperationKind, OperationState,
@@ -39,6 +39,7 @@ pub use network::{AddressRanges, Network, NetworkProvider};
 pub use phase::Phase;
 pub use pool::{CurvePool, CurvePoolSpec, CurvePoolStatus, FailureDomain};
 pub use quantity::{Quantity, exact_quantity, quantity};
+pub use security::{DataEncryption, MasterKey, Security, Vault};
 pub use snapshot_schedule::{CurveSnapshotSchedule, CurveSnapshotScheduleStatus};
 pub use storage::{HostDevice, Storage, VolumeClaimTemplate, VolumeMode};
 pub use tenant::{CurveTenant, CurveTenantStatus, TenantUsed};

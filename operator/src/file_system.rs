@@ -25,7 +25,8 @@ use crate::api::{ApiError, Target};
 use crate::cluster::{self, ClusterKey};
 use crate::context::Context;
 use crate::crd::{
-    CurveCluster, CurveFileSystem, CurveFileSystemStatus, DeletionPolicy, FileData, Phase, Quantity,
+    CurveCluster, CurveFileSystem, CurveFileSystemSpec, CurveFileSystemStatus, DeletionPolicy,
+    Phase, Quantity,
 };
 use crate::dependents::{self, Scope};
 use crate::notice::Notice;
@@ -152,14 +153,14 @@ async fn execute(
         // The stored credentials may have expired. Pass on the current ones for the next attempt.
         if let Err(ApiError::Refused(_)) = deleted
             && let Ok(store @ FileStore { bucket: Some(_), .. }) =
-                find_store(&spec.data, &namespace, context).await?
+                find_store(spec, &namespace, context).await?
             && let Err(error) = context.api.create_file_system(&target, &name, store).await
         {
             tracing::warn!(file_system = name, %error, "failed to update the bucket credentials");
         }
         deleted.map(|()| Outcome::Deleted)
     } else {
-        let store = match find_store(&spec.data, &namespace, context).await? {
+        let store = match find_store(spec, &namespace, context).await? {
             Ok(store) => store,
             Err(missing) => return Ok(Outcome::Refused(missing)),
         };
@@ -182,6 +183,12 @@ async fn create(
         Some(request) => context.api.restore_file_system(target, request).await?,
         None => context.api.create_file_system(target, &name, store).await?,
     };
+    // A retained or restored file system may differ from the spec.
+    if file_system.spec.encrypted && found.master_key.is_empty() {
+        let problem =
+            format!("encrypted is true, but file system {name} exists without encryption");
+        return Err(ApiError::Refused(problem));
+    }
     if copies::pending_restore(&found).is_some() {
         return Ok(Outcome::Restoring(found.into()));
     }
@@ -223,13 +230,14 @@ async fn set_quota(
 
 /// Resolves the pool or bucket for file data. The inner error describes missing credentials.
 async fn find_store(
-    data: &FileData,
+    spec: &CurveFileSystemSpec,
     namespace: &str,
     context: &Context,
 ) -> Result<Result<FileStore, String>, FileSystemError> {
+    let (data, encrypted) = (&spec.data, spec.encrypted);
     let Some(s3) = &data.s3 else {
         let pool = data.pool.clone().or_else(|| Some(DEFAULT_POOL.into()));
-        return Ok(Ok(FileStore { pool, bucket: None }));
+        return Ok(Ok(FileStore { pool, bucket: None, encrypted }));
     };
     let api: Api<Secret> = Api::namespaced(context.client.clone(), namespace);
     let mut secrets = BTreeMap::new();
@@ -239,6 +247,9 @@ async fn find_store(
             found.map_err(|source| FileSystemError::ReadSecret { name: name.clone(), source })?;
         secrets.extend(found.map(|secret| (name.clone(), secret)));
     }
-    Ok(plan::bucket(s3, &secrets)
-        .map(|bucket| FileStore { pool: data.pool.clone(), bucket: Some(bucket) }))
+    Ok(plan::bucket(s3, &secrets).map(|bucket| FileStore {
+        pool: data.pool.clone(),
+        bucket: Some(bucket),
+        encrypted,
+    }))
 }

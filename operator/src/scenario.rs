@@ -164,14 +164,15 @@ fn is_object(path: &str) -> bool {
 }
 
 fn list(objects: &BTreeMap<String, Value>, path: &str, query: &str) -> Value {
-    let labels: Vec<(String, String)> = query
+    let labels: Vec<(String, Value)> = query
         .split('&')
         .filter_map(|part| part.strip_prefix("labelSelector="))
         .flat_map(|selector| {
             let selector = selector.replace("%3D", "=").replace("%2F", "/").replace("%2C", ",");
             let pairs = selector.split(',').map(ToOwned::to_owned).collect::<Vec<_>>();
-            pairs.into_iter().filter_map(|pair| {
-                pair.split_once('=').map(|(key, value)| (key.to_owned(), value.to_owned()))
+            pairs.into_iter().filter_map(|pair| match pair.strip_prefix("%21") {
+                Some(absent) => Some((absent.to_owned(), Value::Null)),
+                None => pair.split_once('=').map(|(key, value)| (key.to_owned(), value.into())),
             })
         })
         .collect();

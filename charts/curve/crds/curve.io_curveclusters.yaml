@@ -1035,20 +1035,87 @@ spec:
                 - schedule
                 type: object
               security:
-                description: Protection of data on the network.
+                description: Protection of data on the network and at rest.
                 nullable: true
                 properties:
+                  clusterKeyGeneration:
+                    description: |-
+                      Raise it to rotate the cluster key while volumes are in use. Defaults to 1. It takes effect
+                      from feature level 2 on, and lowering it changes nothing.
+                    format: int32
+                    maximum: 1000.0
+                    minimum: 1.0
+                    nullable: true
+                    type: integer
                   dataEncryption:
                     description: |-
                       `Required` encrypts all data and Raft connections with TLS 1.3, and refuses plain ones. It
-                      needs feature level 2, and can change while volumes are in use. If `security` is unset, the
-                      mode last set with `curve encryption` applies.
+                      needs feature level 2, and can change while volumes are in use. If unset, the mode last set
+                      with `curve encryption` applies.
                     enum:
                     - Disabled
                     - Required
+                    - null
+                    nullable: true
                     type: string
-                required:
-                - dataEncryption
+                  masterKey:
+                    description: Wraps the keys of encrypted volumes and file systems. A change restarts the MDS pods.
+                    nullable: true
+                    properties:
+                      secretName:
+                        description: |-
+                          A Secret in the cluster's namespace. Its key `master.key` has one key of 32 bytes per line, in
+                          hexadecimal or base64, the current one first. Without it, encrypted data is lost.
+                        maxLength: 253
+                        minLength: 1
+                        nullable: true
+                        type: string
+                      vault:
+                        description: The transit engine of Vault or OpenBao.
+                        nullable: true
+                        properties:
+                          address:
+                            description: For example https://vault.example.com:8200.
+                            maxLength: 2048
+                            pattern: ^https?://[^@\s]+$
+                            type: string
+                          caSecret:
+                            description: A Secret in the cluster's namespace, whose `ca.crt` is trusted in place of the system's CAs.
+                            maxLength: 253
+                            minLength: 1
+                            nullable: true
+                            type: string
+                          key:
+                            description: Name of the transit key. Defaults to `curve`.
+                            maxLength: 128
+                            nullable: true
+                            pattern: ^[A-Za-z0-9_][A-Za-z0-9_.-]*$
+                            type: string
+                          mount:
+                            description: Path of the transit engine. Defaults to `transit`.
+                            maxLength: 253
+                            minLength: 1
+                            nullable: true
+                            type: string
+                          namespace:
+                            description: The Vault namespace.
+                            maxLength: 253
+                            minLength: 1
+                            nullable: true
+                            type: string
+                          tokenSecret:
+                            description: A Secret in the cluster's namespace, with the key `token`. The MDS renews a periodic token.
+                            maxLength: 253
+                            minLength: 1
+                            type: string
+                        required:
+                        - address
+                        - tokenSecret
+                        type: object
+                    type: object
+                    x-kubernetes-validations:
+                    - message: set secretName or vault
+                      rule: has(self.secretName) || has(self.vault)
                 type: object
               serviceAccountAnnotations:
                 additionalProperties:

@@ -185,6 +185,11 @@ spec:
                 - Retain
                 - Destroy
                 type: string
+              encrypted:
+                description: |-
+                  Encrypts the contents of files. Needs `spec.security.masterKey` of the cluster. Immutable. A
+                  restore is encrypted if its copy is.
+                type: boolean
               lifecycle:
                 description: Rules that move old data to the bucket, or expire files.
                 nullable: true
@@ -328,6 +333,8 @@ spec:
               rule: 'self.cluster == oldSelf.cluster && (has(self.data.s3) || !has(oldSelf.data.s3)) && (has(self.data.pool) ? self.data.pool : has(self.data.s3) ? '''' : ''default'') == (has(oldSelf.data.pool) ? oldSelf.data.pool : has(oldSelf.data.s3) ? '''' : ''default'')'
             - message: restore needs data.s3, and no data.pool
               rule: '!has(self.restore) || (has(self.data.s3) && !has(self.data.pool))'
+            - message: encrypted is immutable
+              rule: (has(self.encrypted) && self.encrypted) == (has(oldSelf.encrypted) && oldSelf.encrypted)
             - message: quota must be 1Mi or more
               rule: '!has(self.quota) || (type(self.quota) == int ? self.quota >= 1048576 : !quantity(self.quota).isLessThan(quantity(''1Mi'')))'
           status:

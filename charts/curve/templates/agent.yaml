@@ -1,7 +1,8 @@
 {{- $scope := dict "root" . "component" "agent" "values" .Values.agent }}
 {{- $plugin := printf "%s/plugins/block.csi.curve.io" .Values.csi.kubeletDir }}
 {{- $transport := .Values.agent.transport | default "auto" }}
-# The operator grants this account access to the nodes' connection Secrets, by name.
+# The operator lets this account request tokens for the accounts that read the nodes' connection
+# Secrets; see agent-tokens.yaml.
 apiVersion: v1
 kind: ServiceAccount
 metadata:

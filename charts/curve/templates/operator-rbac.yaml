@@ -117,6 +117,13 @@ rules:
 - apiGroups: [""]
   resources: [secrets]
   verbs: [list]
+# Each node's Secret has an account. The operator can grant tokens for them only if it may make them.
+- apiGroups: [""]
+  resources: [serviceaccounts]
+  verbs: [list, delete]
+- apiGroups: [""]
+  resources: [serviceaccounts/token]
+  verbs: [create]
 - apiGroups: [rbac.authorization.k8s.io]
   resources: [roles, rolebindings]
   verbs: [get, list, create, patch, delete]

@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 use thiserror::Error;
 
 use super::applied::{Applied, History};
-use super::build::ClusterObjects;
+use super::build::{Access, ClusterObjects};
 use super::dereference::Observed;
 use super::names::{ClusterKey, FINALIZER, Foreign};
 use crate::crd::{CurveCluster, CurveClusterStatus};
@@ -63,16 +63,13 @@ pub async fn apply(
         disruption_budgets,
         kept_keys,
         connections,
-        roles,
-        role_bindings,
+        access: Access { accounts, roles, role_bindings },
     } = objects;
-    // There are no connections until the cluster's ID is known.
-    let is_stale = |name: &&String| {
-        !connections.is_empty() && connections.iter().all(|wanted| wanted.name_any() != **name)
-    };
-    let of_deleted_nodes: Vec<&String> = observed.connections.keys().filter(is_stale).collect();
-    let operator_secrets =
-        Api::<Secret>::namespaced(client.clone(), &kept_keys.namespace().unwrap_or_default());
+    // Those of deleted nodes.
+    let stale_connections = unwanted(observed.connections.values(), &connections);
+    let stale_accounts = unwanted(&observed.node_accounts, &accounts);
+    let stale_roles = unwanted(&observed.roles, &roles);
+    let stale_bindings = unwanted(&observed.role_bindings, &role_bindings);
     let are_kept = observed.kept_keys.as_ref().is_some_and(|there| there.data == kept_keys.data);
     let kept_keys = Vec::from_iter((!are_kept).then_some(kept_keys));
     let quota = Vec::from_iter(quota);
@@ -95,6 +92,7 @@ pub async fn apply(
     let stateful_sets = writer.changed(namespaced, stateful_sets, &observed.stateful_sets).await?;
     let known_connections = observed.connections.values();
     let connections = writer.changed(namespaced, connections, known_connections).await?;
+    let accounts = writer.changed(namespaced, accounts, &observed.node_accounts).await?;
     let roles = writer.changed(namespaced, roles, &observed.roles).await?;
     let role_bindings = writer.changed(namespaced, role_bindings, &observed.role_bindings).await?;
 
@@ -110,11 +108,35 @@ pub async fn apply(
     writer.apply(budgets).await?;
     writer.apply(stateful_sets).await?;
     writer.apply(connections).await?;
+    writer.apply(accounts).await?;
     writer.apply(roles).await?;
     writer.apply(role_bindings).await?;
     history.put(key, writer.next);
-    for name in of_deleted_nodes {
-        delete(&operator_secrets, name, &DeleteParams::background()).await?;
+    delete_all(client, stale_bindings).await?;
+    delete_all(client, stale_roles).await?;
+    delete_all(client, stale_accounts).await?;
+    delete_all(client, stale_connections).await
+}
+
+/// The existing objects that are not wanted. None while nothing is wanted: there are no connections
+/// until the cluster's ID is known.
+fn unwanted<'a, K: Resource>(
+    existing: impl IntoIterator<Item = &'a K>,
+    wanted: &[K],
+) -> Vec<&'a K> {
+    let names = BTreeSet::from_iter(wanted.iter().map(ResourceExt::name_any));
+    let is_unwanted = |object: &&K| !names.is_empty() && !names.contains(&object.name_any());
+    existing.into_iter().filter(is_unwanted).collect()
+}
+
+async fn delete_all<K>(client: &Client, objects: Vec<&K>) -> Result<(), ApplyError>
+where
+    K: Resource<DynamicType = (), Scope = NamespaceResourceScope>,
+    K: Clone + Debug + DeserializeOwned,
+{
+    for object in objects {
+        delete(&namespaced(client, object), &object.name_any(), &DeleteParams::background())
+            .await?;
     }
     Ok(())
 }

@@ -3,6 +3,7 @@
 mod access;
 mod claims;
 mod directories;
+mod master_key;
 mod network;
 pub(crate) mod secrets;
 mod volumes;
@@ -16,7 +17,6 @@ use k8s_openapi::api::core::v1::{
     PersistentVolume, ResourceQuota, Secret, Service, ServiceAccount,
 };
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
-use k8s_openapi::api::rbac::v1::{Role, RoleBinding};
 use k8s_openapi::jiff::Timestamp;
 use kube::ResourceExt;
 use serde_json::{Value, json};
@@ -28,7 +28,7 @@ use super::placement::Bindings;
 use super::validate::ValidatedCluster;
 use crate::context::Settings;
 
-pub use access::build_access;
+pub use access::{Access, build_access};
 pub use directories::build_directory_jobs;
 pub use network::{build_disruption_budgets, build_services};
 pub use secrets::{build_connections, build_kept_keys, build_pull_secrets, build_secrets};
@@ -51,8 +51,7 @@ pub struct ClusterObjects {
     pub kept_keys: Secret,
     /// Created in the operator's namespace, as are the Roles that grant access to them.
     pub connections: Vec<Secret>,
-    pub roles: Vec<Role>,
-    pub role_bindings: Vec<RoleBinding>,
+    pub access: Access,
 }
 
 /// Inputs to the build step other than the spec.
@@ -89,7 +88,11 @@ pub fn build(cluster: &ValidatedCluster, inputs: &BuildInputs<'_>) -> ClusterObj
     let connections = inputs.cluster_id.map_or_else(Vec::new, |id| {
         build_connections(cluster, inputs.credentials, id, operator_namespace)
     });
-    let (roles, role_bindings) = build_access(&key, &connections, operator_namespace);
+    let nodes = Vec::from_iter(inputs.credentials.agents.keys().map(String::as_str));
+    let access = match connections.is_empty() {
+        true => Access::default(),
+        false => build_access(&key, &nodes, &inputs.observed.old_agents, operator_namespace),
+    };
     let mut secrets = build_secrets(cluster, inputs.credentials);
     secrets.extend(build_pull_secrets(cluster, &inputs.observed.pull_secrets, operator_namespace));
     let mut volumes = build_volumes(cluster, inputs.bindings, inputs.hostnames, inputs.observed);
@@ -105,8 +108,7 @@ pub fn build(cluster: &ValidatedCluster, inputs: &BuildInputs<'_>) -> ClusterObj
         disruption_budgets: build_disruption_budgets(cluster, &inputs.disruptions),
         kept_keys: build_kept_keys(cluster, inputs.credentials, operator_namespace),
         connections,
-        roles,
-        role_bindings,
+        access,
     }
 }
 

@@ -70,8 +70,17 @@ pub async fn ensure(
     let (existing, retained) = (observed.secrets.get(&name), retained_keys(observed, &cluster.uid));
     let authority =
         ensure_authority(&api, &name, existing, retained, key.labels(), lifetimes).await?;
-    let credentials = gather_credentials(&key, &authority, observed, lifetimes.certificate)?;
+    let mut credentials = gather_credentials(&key, &authority, observed, lifetimes.certificate)?;
+    rotate(&mut credentials.cluster_key, cluster.cluster_key_generation);
     Ok((authority, credentials))
+}
+
+/// Puts new keys in front until the file has `generation` of them. The earlier ones authenticate
+/// nothing, but decrypt the S3 keys in saved states.
+fn rotate(keys: &mut String, generation: u32) {
+    for _ in keys.split_whitespace().count()..generation as usize {
+        keys.insert_str(0, &format!("{}\n", generate_cluster_key().trim()));
+    }
 }
 
 /// Collects the cluster's credentials, reusing those in `observed` that are still fresh.

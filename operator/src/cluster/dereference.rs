@@ -2,10 +2,11 @@
 
 mod supply;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use k8s_openapi::api::apps::v1::StatefulSet;
 use k8s_openapi::api::batch::v1::Job;
+use k8s_openapi::api::core::v1::ServiceAccount;
 use k8s_openapi::api::core::v1::{
     Namespace, Node, PersistentVolume, PersistentVolumeClaim, Pod, Secret, Service,
 };
@@ -21,6 +22,9 @@ use crate::context::Settings;
 use crate::crd::CurvePool;
 use crate::labels::LABEL_COMPONENT;
 use crate::pod::node_of;
+
+/// The chart sets it on agents that read their Secrets with the accounts of their nodes.
+const LABEL_NODE_ACCOUNT: &str = "curve.io/node-account";
 
 /// The state of the API server at the start of a reconciliation.
 #[derive(Debug, Default)]
@@ -57,6 +61,10 @@ pub struct Observed {
     /// Roles that grant access to the connection Secrets.
     pub roles: Vec<Role>,
     pub role_bindings: Vec<RoleBinding>,
+    /// The accounts that may read the nodes' connection Secrets.
+    pub node_accounts: Vec<ServiceAccount>,
+    /// The nodes whose agent is too old to use its node's account.
+    pub old_agents: BTreeSet<String>,
 }
 
 /// The Pod Security level that the cluster's namespace enforces.
@@ -139,6 +147,8 @@ pub async fn dereference(
         role_bindings: list(role_bindings, &mine, "RoleBindings").await?,
         ..Observed::default()
     };
+    observed.node_accounts = node_accounts(client, key, operator_namespace).await?;
+    observed.old_agents = old_agents(client, operator_namespace).await?;
     observed.stranded_volumes = stranded_volumes(client, &observed).await?;
     observed.supply = supply::read(client, key, &observed).await?;
     if observed.volumes.iter().any(|volume| volume.annotations().contains_key(ANNOTATION_DISCARD)) {
@@ -146,6 +156,29 @@ pub async fn dereference(
             list(Api::namespaced(client.clone(), operator_namespace), &mine, "Jobs").await?;
     }
     Ok(observed)
+}
+
+async fn node_accounts(
+    client: &Client,
+    key: &ClusterKey,
+    operator_namespace: &str,
+) -> Result<Vec<ServiceAccount>, DereferenceError> {
+    let api = Api::<ServiceAccount>::namespaced(client.clone(), operator_namespace);
+    let mut all =
+        list(api, &ListParams::default().labels(&key.selector()), "ServiceAccounts").await?;
+    // If the cluster is in the operator's namespace, the list has its servers' accounts too.
+    all.retain(|account| account.name_any().contains('.'));
+    Ok(all)
+}
+
+async fn old_agents(
+    client: &Client,
+    operator_namespace: &str,
+) -> Result<BTreeSet<String>, DereferenceError> {
+    let selector = format!("{},!{LABEL_NODE_ACCOUNT}", crate::agents::SELECTOR);
+    let api = Api::<Pod>::namespaced(client.clone(), operator_namespace);
+    let agents = list(api, &ListParams::default().labels(&selector), "the agents").await?;
+    Ok(agents.iter().filter_map(node_of).cloned().collect())
 }
 
 fn pod_security_level(namespace: &Namespace) -> PodSecurityLevel {

@@ -143,7 +143,7 @@ impl ClusterKey {
         format!("curve-{}-{}-node-{node}", self.namespace, self.name)
     }
 
-    /// In the operator's namespace. Grants access to the connection Secrets of all nodes.
+    /// In the operator's namespace. Lets agents request tokens for the accounts of the nodes.
     pub fn node_role(&self) -> String {
         format!("curve-{}-{}-node", self.namespace, self.name)
     }

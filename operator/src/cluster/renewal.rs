@@ -8,7 +8,7 @@ use serde_json::json;
 
 use super::ReconcileError;
 use super::apply::{self, ApplyError};
-use super::build::build_access;
+use super::build::{Access, build_access};
 use super::credentials::{Credentials, gather_credentials};
 use super::dereference::Observed;
 use super::names::ClusterKey;
@@ -68,7 +68,6 @@ async fn connect_new_nodes(
 ) -> Result<(), ReconcileError> {
     let Some(model) = observed.connections.get(&key.csi_secret()) else { return Ok(()) };
     let ObjectMeta { namespace, labels, .. } = model.metadata.clone();
-    let mut secrets = Vec::new();
     for (node, identity) in &credentials.agents {
         let (name, mut data) = (key.node_secret(node), model.data.clone().unwrap_or_default());
         data.extend(tls_data(identity));
@@ -82,17 +81,34 @@ async fn connect_new_nodes(
         if !observed.connections.contains_key(&name) {
             apply::create(client, &secret).await?;
         }
-        secrets.push(secret);
     }
-    let (roles, _) = build_access(key, &secrets, &namespace.unwrap_or_default());
+    let nodes = Vec::from_iter(credentials.agents.keys().map(String::as_str));
+    let Access { accounts, roles, role_bindings } =
+        build_access(key, &nodes, &observed.old_agents, &namespace.unwrap_or_default());
+    for account in accounts.iter().filter(|it| is_missing(*it, &observed.node_accounts)) {
+        apply::create(client, account).await?;
+    }
     for role in roles {
         let name = role.name_any();
-        if observed.roles.iter().any(|live| live.name_any() == name && live.rules != role.rules) {
+        if is_missing(&role, &observed.roles) {
+            apply::create(client, &role).await?;
+        } else if observed
+            .roles
+            .iter()
+            .any(|live| live.name_any() == name && live.rules != role.rules)
+        {
             let manager = PatchParams::apply(FIELD_MANAGER).force();
             let applied =
                 namespaced(client, &role).patch(&name, &manager, &Patch::Apply(&role)).await;
             applied.map_err(|source| ApplyError::Apply { kind: "Role".into(), name, source })?;
         }
     }
+    for binding in role_bindings.iter().filter(|it| is_missing(*it, &observed.role_bindings)) {
+        apply::create(client, binding).await?;
+    }
     Ok(())
+}
+
+fn is_missing<K: kube::Resource>(wanted: &K, existing: &[K]) -> bool {
+    existing.iter().all(|live| live.meta().name != wanted.meta().name)
 }

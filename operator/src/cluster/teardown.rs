@@ -13,6 +13,7 @@ use std::collections::BTreeSet;
 use k8s_openapi::NamespaceResourceScope;
 use k8s_openapi::api::apps::v1::StatefulSet;
 use k8s_openapi::api::batch::v1::Job;
+use k8s_openapi::api::core::v1::ServiceAccount;
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim, Secret, Service};
 use k8s_openapi::api::rbac::v1::{Role, RoleBinding};
 use kube::api::{DeleteParams, ListParams, Patch, PatchParams, PropagationPolicy};
@@ -57,6 +58,7 @@ pub struct TeardownPlan {
     pub delete_services: Vec<String>,
     pub delete_role_bindings: Vec<String>,
     pub delete_roles: Vec<String>,
+    pub delete_node_accounts: Vec<String>,
     /// In the operator's namespace: connections, and with `Destroy` the copy of the keys.
     pub delete_connections: Vec<String>,
     pub erase: Vec<EraseTarget>,
@@ -107,6 +109,7 @@ pub fn plan_teardown(
     plan.delete_services = observed.address_services.iter().map(ResourceExt::name_any).collect();
     plan.delete_role_bindings = observed.role_bindings.iter().map(ResourceExt::name_any).collect();
     plan.delete_roles = observed.roles.iter().map(ResourceExt::name_any).collect();
+    plan.delete_node_accounts = observed.node_accounts.iter().map(ResourceExt::name_any).collect();
     plan.delete_connections = observed.connections.keys().cloned().collect();
     if !destroy {
         return plan;
@@ -199,6 +202,7 @@ pub async fn execute(
         delete_services,
         delete_role_bindings,
         delete_roles,
+        delete_node_accounts,
         delete_connections,
         erase,
         delete_claims,
@@ -212,6 +216,7 @@ pub async fn execute(
     delete_all::<Service>(client, &key.namespace, delete_services).await?;
     delete_all::<RoleBinding>(client, operator_namespace, delete_role_bindings).await?;
     delete_all::<Role>(client, operator_namespace, delete_roles).await?;
+    delete_all::<ServiceAccount>(client, operator_namespace, delete_node_accounts).await?;
     delete_all::<Secret>(client, operator_namespace, delete_connections).await?;
     for target in erase {
         let job = build_erase_job(key, target, settings, is_restricted);

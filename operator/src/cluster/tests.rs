@@ -242,27 +242,40 @@ async fn each_account_may_read_its_own_connections_and_no_other_secret() {
     harness.serve(engine());
     harness.reconcile().await;
     let rbac = "/apis/rbac.authorization.k8s.io/v1/namespaces/curve-system";
-    let nodes = ["node1", "node2", "node3"].map(|node| format!("curve-curve-demo-node-{node}"));
-    for (name, account, secrets) in [
-        ("curve-curve-demo-csi", "curve-csi-controller", json!(["curve-curve-demo-csi"])),
-        ("curve-curve-demo-node", "curve-agent", json!(nodes)),
+    let accounts = ["node1", "node2", "node3"].map(|node| format!("curve.curve.demo.node.{node}"));
+    let rule = |verb: &str, resource: &str, names: &[&str]| json!({"apiGroups": [""], "resources": [resource], "resourceNames": names, "verbs": [verb]});
+    let read = |secret: &str| rule("get", "secrets", &[secret]);
+    let tokens = |count| {
+        rule("create", "serviceaccounts/token", &accounts.each_ref().map(String::as_str)[..count])
+    };
+    let rules = |name: &str| {
+        harness.server.get(&format!("{rbac}/roles/{name}")).expect(name)["rules"].clone()
+    };
+    for (name, account, rule) in [
+        ("curve-curve-demo-csi", "curve-csi-controller", read("curve-curve-demo-csi")),
+        ("curve-curve-demo-node", "curve-agent", tokens(3)),
+        (&accounts[1], &accounts[1], read("curve-curve-demo-node-node2")),
     ] {
-        let role = harness.server.get(&format!("{rbac}/roles/{name}")).expect(name);
-        let rules = json!([{
-            "apiGroups": [""], "resources": ["secrets"], "resourceNames": secrets, "verbs": ["get"],
-        }]);
-        assert_eq!(role["rules"], rules);
+        assert_eq!(rules(name), json!([rule]));
         let binding = harness.server.get(&format!("{rbac}/rolebindings/{name}")).expect(name);
         assert_eq!(binding["roleRef"]["name"], *name);
         assert_eq!(binding["subjects"].as_array().map(Vec::len), Some(1));
         assert_eq!(binding["subjects"][0]["name"], *account);
     }
-    assert_eq!(harness.server.paths("/roles/").len(), 2);
+    assert_eq!(harness.server.paths("/roles/").len(), 5);
 
+    // Only an agent of an earlier version needs its Secret through the shared account.
+    for (node, label) in [("node1", "other"), ("node2", "curve.io/node-account")] {
+        let labels = json!({"app.kubernetes.io/name": "curve", "app.kubernetes.io/component": "agent", label: "true"});
+        let metadata = json!({"name": node, "namespace": "curve-system", "labels": labels});
+        let pod = json!({"metadata": metadata, "spec": {"nodeName": node, "containers": []}});
+        harness.server.put(&format!("/api/v1/namespaces/curve-system/pods/{node}"), pod);
+    }
     harness.server.remove("/api/v1/nodes/node3");
     harness.reconcile().await;
-    let role = harness.server.get(&format!("{rbac}/roles/curve-curve-demo-node")).expect("there");
-    assert_eq!(role["rules"][0]["resourceNames"], json!(nodes[..2]), "the node has left");
+    let expected = json!([tokens(2), read("curve-curve-demo-node-node1")]);
+    assert_eq!(rules("curve-curve-demo-node"), expected, "node3 has left");
+    assert_eq!(harness.server.paths(&accounts[2]), [] as [&str; 0]);
     assert_eq!(harness.server.paths("/secrets/curve-curve-demo-node-").len(), 2);
 }
 

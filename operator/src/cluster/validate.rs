@@ -14,6 +14,7 @@ use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use curve_types::{ByteSize, METADATA_CLASS, REPLICAS_MIN, parse_duration};
+use curve_wire::feature_level::Feature;
 use k8s_openapi::api::core::v1::{ResourceRequirements, Toleration};
 use thiserror::Error;
 
@@ -22,7 +23,7 @@ use super::names::ClusterKey;
 use crate::authority::Lifetimes;
 use crate::crd::{
     CLUSTER_NAME_MAX, CurveCluster, DataEncryption, DefaultDomain, DeletionPolicy, Image,
-    Metaserver, NodeSet, OUT_AFTER_SECS, Placement, Quantity, SCRUB_WINDOW_SECS, Scrub,
+    MasterKey, Metaserver, NodeSet, OUT_AFTER_SECS, Placement, Quantity, SCRUB_WINDOW_SECS, Scrub,
 };
 use storage::{validate_directory, validate_host_devices, validate_log, validate_storage};
 
@@ -70,6 +71,9 @@ pub struct ValidatedCluster {
     pub busy_recovery_rate: Option<ByteSize>,
     pub scrub: Option<ScrubWindows>,
     pub data_encryption: Option<DataEncryption>,
+    pub master_key: Option<MasterKey>,
+    /// The number of cluster keys that it should have had so far.
+    pub cluster_key_generation: u32,
     /// Upper bound on the cluster's feature level.
     pub feature_level: Option<u32>,
     pub lifetimes: Lifetimes,
@@ -248,13 +252,22 @@ pub fn validate(cluster: &CurveCluster, own_image: &str) -> Result<ValidatedClus
             None => None,
         },
         scrub: spec.scrub.as_ref().map(validate_scrub).transpose()?,
-        data_encryption: spec.security.as_ref().map(|security| security.data_encryption),
+        data_encryption: spec.security.as_ref().and_then(|security| security.data_encryption),
+        master_key: spec.security.as_ref().and_then(|security| security.master_key.clone()),
+        cluster_key_generation: cluster_key_generation(cluster),
         feature_level: spec.feature_level,
         lifetimes: certificates::validate_lifetimes(cluster)?,
         replace_disks: spec.replace_disks.iter().map(|name| name.trim().to_owned()).collect(),
         run_as_non_root: spec.run_as_non_root,
         addresses: MdsAddresses::default(),
     })
+}
+
+/// An MDS below the feature level could not start with several keys in its file.
+fn cluster_key_generation(cluster: &CurveCluster) -> u32 {
+    let level = cluster.status.as_ref().and_then(|status| status.feature_level).unwrap_or(0);
+    let wanted = cluster.spec.security.as_ref().and_then(|it| it.cluster_key_generation);
+    wanted.filter(|_| Feature::ClusterKeyRotation.is_enabled_at(level)).unwrap_or(1)
 }
 
 fn validate_mds(cluster: &CurveCluster, first: &ValidatedSet) -> Result<ValidatedSet, Invalid> {

@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use super::duration::within;
 use super::quantity::at_least;
-use super::{CurveClusterStatus, Network, Quantity, Storage};
+use super::{CurveClusterStatus, Network, Quantity, Security, Storage};
 
 /// The range of `recovery.outAfter`.
 pub const OUT_AFTER_SECS: RangeInclusive<u64> = 10..=168 * 3600;
@@ -135,7 +135,7 @@ pub struct CurveClusterSpec {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub scrub: Option<Scrub>,
 
-    /// Protection of data on the network.
+    /// Protection of data on the network and at rest.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub security: Option<Security>,
 
@@ -429,22 +429,6 @@ impl Scrub {
     fn default_window() -> String {
         "5h".into()
     }
-}
-
-/// Protection of data on the network.
-#[derive(JsonSchema, Clone, Debug, Deserialize, Serialize, PartialEq)]
-#[serde(rename_all = "camelCase", deny_unknown_fields)]
-pub struct Security {
-    /// `Required` encrypts all data and Raft connections with TLS 1.3, and refuses plain ones. It
-    /// needs feature level 2, and can change while volumes are in use. If `security` is unset, the
-    /// mode last set with `curve encryption` applies.
-    pub data_encryption: DataEncryption,
-}
-
-#[derive(JsonSchema, Clone, Copy, Debug, Deserialize, Serialize, PartialEq, Eq)]
-pub enum DataEncryption {
-    Disabled,
-    Required,
 }
 
 /// Whether data is retained or erased when the object is deleted.

@@ -46,6 +46,9 @@ const MOUNT_OPTION: &str =
         .message("cluster and data are immutable, except that s3 can be added beside pool"),
     validation = Rule::new("!has(self.restore) || (has(self.data.s3) && !has(self.data.pool))")
         .message("restore needs data.s3, and no data.pool"),
+    validation = Rule::new(
+        "(has(self.encrypted) && self.encrypted) == (has(oldSelf.encrypted) && oldSelf.encrypted)"
+    ).message("encrypted is immutable"),
     validation = at_least("quota", 1).message("quota must be 1Mi or more"),
 )]
 pub struct CurveFileSystemSpec {
@@ -57,6 +60,11 @@ pub struct CurveFileSystemSpec {
     /// to a bucket. A bucket can be added, and its credentials, addressing, CA and proxy changed.
     #[serde(default)]
     pub data: FileData,
+
+    /// Encrypts the contents of files. Needs `spec.security.masterKey` of the cluster. Immutable. A
+    /// restore is encrypted if its copy is.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub encrypted: bool,
 
     /// Limit on the total size of all files, for example 100Gi. Unlimited if unset.
     #[serde(default, skip_serializing_if = "Option::is_none")]

@@ -207,7 +207,8 @@ pub fn build_job(
     let mut args = Vec::from(["restore", &restore.spec.backup, "--overwrite"].map(String::from));
     let spec = match files {
         Some(files) => {
-            args.push(format!("id:{}", Volume::Files(files)));
+            // No pod has used the staging claim, so a repeated Job may delete its files.
+            args.extend([format!("id:{}", Volume::Files(files)), "--delete-replaced".to_owned()]);
             with_temporary_directory(job::spec(cluster, &s3, "backup", args, settings)?)
         }
         None => {

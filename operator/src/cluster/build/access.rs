@@ -1,63 +1,104 @@
 //! RBAC for a cluster's connection Secrets. Each Role lists its Secrets by name, so the agents and
 //! the CSI controller cannot read any other Secret in the operator's namespace.
+//!
+//! RBAC cannot tell the agents apart, because they share a ServiceAccount. So each node's Secret has
+//! an account of its own. Agents may request tokens for those, and the chart's admission policy
+//! `curve-agent-tokens` restricts each agent to the account of its node.
 
-use k8s_openapi::api::core::v1::Secret;
+use std::collections::BTreeSet;
+
+use curve_types::ClusterName;
+use k8s_openapi::api::core::v1::ServiceAccount;
 use k8s_openapi::api::rbac::v1::{Role, RoleBinding};
-use kube::ResourceExt;
-use serde_json::json;
+use serde_json::{Value, json};
 
 use crate::cluster::names::ClusterKey;
 use crate::object::typed;
 
-/// The chart's ServiceAccounts that read connection Secrets.
+/// The chart's ServiceAccounts.
 const CSI_ACCOUNT: &str = "curve-csi-controller";
 const AGENT_ACCOUNT: &str = "curve-agent";
 
-/// Builds the Roles and RoleBindings for `connections`. They have no owner reference, because owner
+/// These objects are in the operator's namespace. They have no owner reference, because owner
 /// references cannot cross namespaces.
+#[derive(Debug, Default)]
+pub struct Access {
+    pub accounts: Vec<ServiceAccount>,
+    pub roles: Vec<Role>,
+    pub role_bindings: Vec<RoleBinding>,
+}
+
+/// `None` without names: such a rule would cover all objects.
+fn rule(verb: &str, resource: &str, names: Vec<String>) -> Option<Value> {
+    (!names.is_empty()).then(|| {
+        json!({"apiGroups": [""], "resources": [resource], "resourceNames": names, "verbs": [verb]})
+    })
+}
+
+/// The agents on `old_agents` know only the shared account, which may read their Secrets until they
+/// are replaced.
 pub fn build_access(
     key: &ClusterKey,
-    connections: &[Secret],
+    nodes: &[&str],
+    old_agents: &BTreeSet<String>,
     operator_namespace: &str,
-) -> (Vec<Role>, Vec<RoleBinding>) {
-    let names = connections.iter().map(ResourceExt::name_any);
-    let (csi, agents): (Vec<_>, Vec<_>) = names.partition(|name| *name == key.csi_secret());
-    let accounts = [(key.csi_secret(), CSI_ACCOUNT, csi), (key.node_role(), AGENT_ACCOUNT, agents)];
-    // A rule without names would be a rule over all Secrets.
-    let accounts = accounts.into_iter().filter(|(_, _, secrets)| !secrets.is_empty());
-    let pairs = accounts.map(|(name, account, secrets)| {
-        let metadata = json!({
-            "name": name,
-            "namespace": operator_namespace,
-            "labels": key.labels(),
-        });
-        let role = typed(json!({
+) -> Access {
+    let cluster = ClusterName { namespace: key.namespace.clone(), name: key.name.clone() };
+    let metadata =
+        |name: &str| json!({"name": name, "namespace": operator_namespace, "labels": key.labels()});
+    let accounts = Vec::from_iter(nodes.iter().map(|node| cluster.node_account(node)));
+    let old = nodes.iter().filter(|node| old_agents.contains(**node));
+    let mut access = Access::default();
+    access.grant(
+        metadata(&key.csi_secret()),
+        CSI_ACCOUNT,
+        [rule("get", "secrets", vec![key.csi_secret()])],
+    );
+    let shared = [
+        rule("create", "serviceaccounts/token", accounts.clone()),
+        rule("get", "secrets", old.map(|node| key.node_secret(node)).collect()),
+    ];
+    access.grant(metadata(&key.node_role()), AGENT_ACCOUNT, shared);
+    for (node, account) in nodes.iter().zip(&accounts) {
+        access.accounts.push(typed(json!({
+            "apiVersion": "v1",
+            "kind": "ServiceAccount",
+            "metadata": metadata(account),
+            "automountServiceAccountToken": false,
+        })));
+        access.grant(
+            metadata(account),
+            account,
+            [rule("get", "secrets", vec![key.node_secret(node)])],
+        );
+    }
+    access
+}
+
+impl Access {
+    /// Adds a Role and its RoleBinding, unless there is no rule.
+    fn grant(
+        &mut self,
+        metadata: Value,
+        account: &str,
+        rules: impl IntoIterator<Item = Option<Value>>,
+    ) {
+        let rules = Vec::from_iter(rules.into_iter().flatten());
+        if rules.is_empty() {
+            return;
+        }
+        self.roles.push(typed(json!({
             "apiVersion": "rbac.authorization.k8s.io/v1",
             "kind": "Role",
             "metadata": metadata,
-            "rules": [{
-                "apiGroups": [""],
-                "resources": ["secrets"],
-                "resourceNames": secrets,
-                "verbs": ["get"],
-            }],
-        }));
-        let binding = typed(json!({
+            "rules": rules,
+        })));
+        self.role_bindings.push(typed(json!({
             "apiVersion": "rbac.authorization.k8s.io/v1",
             "kind": "RoleBinding",
             "metadata": metadata,
-            "roleRef": {
-                "apiGroup": "rbac.authorization.k8s.io",
-                "kind": "Role",
-                "name": name,
-            },
-            "subjects": [{
-                "kind": "ServiceAccount",
-                "name": account,
-                "namespace": operator_namespace,
-            }],
-        }));
-        (role, binding)
-    });
-    pairs.unzip()
+            "roleRef": {"apiGroup": "rbac.authorization.k8s.io", "kind": "Role", "name": metadata["name"]},
+            "subjects": [{"kind": "ServiceAccount", "name": account, "namespace": metadata["namespace"]}],
+        })));
+    }
 }

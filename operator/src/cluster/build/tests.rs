@@ -35,8 +35,7 @@ fn all(objects: ClusterObjects) -> BTreeMap<String, Value> {
         stateful_sets,
         disruption_budgets,
         connections,
-        roles,
-        role_bindings,
+        access: Access { accounts, roles, role_bindings },
     } = objects;
     let mut all = Vec::new();
     all.extend(service_accounts.iter().map(to_value));
@@ -49,6 +48,7 @@ fn all(objects: ClusterObjects) -> BTreeMap<String, Value> {
     all.extend(stateful_sets.iter().map(to_value));
     all.extend(disruption_budgets.iter().map(to_value));
     all.extend(connections.iter().map(to_value));
+    all.extend(accounts.iter().map(to_value));
     all.extend(roles.iter().map(to_value));
     all.extend(role_bindings.iter().map(to_value));
     let named = |object: Value| {

@@ -7,6 +7,7 @@ use k8s_openapi::api::apps::v1::StatefulSet;
 use k8s_openapi::api::core::v1::{ResourceQuota, ServiceAccount};
 use serde_json::{Value, json};
 
+use super::master_key::KeyAccess;
 use super::{BuildInputs, claims, image_pull_secrets, owner};
 use crate::address_family::AddressFamily;
 use crate::cluster::host_network::RANGES_FLAG;
@@ -233,6 +234,9 @@ fn container(cluster: &ValidatedCluster, set: &ValidatedSet, family: AddressFami
                 env.push(json!({"name": "CURVE_FEATURE_LEVEL", "value": level.to_string()}));
             }
             mounts.push(json!({"name": "client", "mountPath": CLIENT_DIR, "readOnly": true}));
+            let keys = KeyAccess::of(cluster.master_key.as_ref());
+            env.extend(keys.env);
+            mounts.extend(keys.mounts);
             let ports =
                 [("grpc", MDS_GRPC_PORT), ("raft", MDS_RAFT_PORT), ("metrics", MDS_METRICS_PORT)];
             (mds_args(cluster, set, family), ports.to_vec())
@@ -450,6 +454,7 @@ fn pod_volumes(cluster: &ValidatedCluster, set: &ValidatedSet) -> Vec<Value> {
         SetRole::Mds => {
             volumes.push(secret("tls", key.mds_secret()));
             volumes.push(secret("client", key.admin_secret()));
+            volumes.extend(KeyAccess::of(cluster.master_key.as_ref()).volumes);
         }
         SetRole::Metaserver | SetRole::Chunkserver { .. } => {
             volumes.push(secret("tls", key.chunkserver_secret()));

@@ -58,3 +58,16 @@ fn an_authority_that_cannot_be_read_is_not_replaced() {
     let error = read_authority("demo-ca", &Secret::default()).err().expect("damaged");
     assert!(error.to_string().contains("demo-ca has no readable tls.crt"), "{error}");
 }
+
+#[test]
+fn a_higher_generation_puts_a_new_cluster_key_before_the_old_ones() {
+    let first = generate_cluster_key();
+    let mut keys = first.clone();
+    rotate(&mut keys, 1);
+    assert_eq!(keys, first);
+    rotate(&mut keys, 2);
+    let second = keys.clone();
+    assert!(second.lines().count() == 2 && second.ends_with(&format!("\n{first}")), "{second}");
+    [2, 1].into_iter().for_each(|generation| rotate(&mut keys, generation));
+    assert_eq!(keys, second);
+}

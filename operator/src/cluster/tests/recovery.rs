@@ -197,7 +197,12 @@ async fn a_node_that_joins_while_the_spec_is_invalid_can_connect() {
     let role = harness.server.paths("/roles/curve-curve-demo-node").remove(0);
     let names = &harness.server.get(&role).expect("there")["rules"][0]["resourceNames"];
     let nodes = ["late", "node1", "node2", "node3"];
-    assert_eq!(*names, json!(nodes.map(|node| format!("curve-curve-demo-node-{node}"))));
+    assert_eq!(*names, json!(nodes.map(|node| format!("curve.curve.demo.node.{node}"))));
+    assert_eq!(
+        harness.server.paths("/curve.curve.demo.node.late").len(),
+        3,
+        "account, Role and binding"
+    );
     harness.server.take_writes();
     harness.reconcile().await;
     assert_eq!(harness.server.take_writes(), [] as [&str; 0]);
