@@ -168,6 +168,11 @@ pub struct Playground {
 impl Playground {
     /// Starts or restarts the playground in `directory`, and waits until it reports ready.
     pub fn start(directory: &Directory, args: &[&str]) -> Result<Self> {
+        Self::start_with(directory, &[], args)
+    }
+
+    /// Like `start`, with additional environment variables for all its processes.
+    pub fn start_with(directory: &Directory, env: &[(&str, &str)], args: &[&str]) -> Result<Self> {
         let dir = directory.path.join("playground");
         let log_path = directory.path.join("playground.log");
         let log = std::fs::OpenOptions::new().create(true).append(true).open(&log_path)?;
@@ -175,6 +180,7 @@ impl Playground {
             .args(["playground", "start", "--dir"])
             .arg(&dir)
             .args(args)
+            .envs(env.iter().copied())
             .stdin(Stdio::null())
             .stdout(Stdio::piped())
             .stderr(log)

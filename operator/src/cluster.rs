@@ -99,7 +99,7 @@ pub async fn reconcile(
     let Some(cluster) = cluster.map_err(dereference::at("the CurveCluster"))? else {
         return Ok(Action::await_change());
     };
-    let observed = dereference::dereference(client, &key, &context.settings).await?;
+    let observed = dereference::dereference(client, &key, &cluster, &context.settings).await?;
     let old = cluster.status.clone().unwrap_or_default();
     let generation = cluster.metadata.generation;
     let deleted = cluster.metadata.deletion_timestamp.is_some();

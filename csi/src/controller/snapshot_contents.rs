@@ -37,12 +37,12 @@ pub const GROUP_SNAPSHOT: ContentKind = ContentKind {
 };
 
 impl ContentKind {
-    /// The handle and the namespace of a static content that asks for the deletion of its snapshot.
+    /// The handle and the namespace of a static content that is being deleted. Its policy may have
+    /// changed since the request, and with `Retain` it is gone within moments.
     fn deletion<'a>(&self, content: &'a DynamicObject) -> Option<(&'a str, &'a str)> {
         let text = |pointer| content.data.pointer(pointer).and_then(Value::as_str);
         let is_deleted = content.metadata.deletion_timestamp.is_some();
-        let asks = is_deleted && text("/spec/deletionPolicy") == Some("Delete");
-        text(self.static_handle).zip(text(self.namespace)).filter(|_| asks)
+        text(self.static_handle).zip(text(self.namespace)).filter(|_| is_deleted)
     }
 
     /// The name and the namespace of each content that asks to delete a snapshot that `is_same`.

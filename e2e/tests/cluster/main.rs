@@ -18,6 +18,7 @@ mod csi_snapshot_metadata;
 mod csi_snapshots;
 mod csi_volumes;
 mod databases;
+mod encryption;
 mod kubectl_plugin;
 mod monitoring;
 mod operator_access;

@@ -156,7 +156,7 @@ fn a_tenant_gets_its_quota_and_policies_and_nothing_of_others() -> Result<()> {
     directory.bash(&format!(
         "delete() {{ kubectl delete --timeout=4m \"$@\"; }}
         empty() {{ delete -n $1 pod,pvc,volumesnapshot,curvewarmup --all; }}
-        empty {home}; delete pv/{home}-{{mounted,raw,files}} volumesnapshotcontent/{home}
+        empty {home}; delete pv/{home}-{{mounted,raw,files}}
         empty {team}; delete sc/{home}-{{block,file}}"
     ))?;
     kubectl::wait_field(home, "curvetenant/team", "{.status.used.volumes}", "0", SOON)?;
@@ -235,6 +235,24 @@ impl Namespaces<'_> {
             STATIC_SNAPSHOT,
             &[("HANDLE", &kubectl::field(team, &content, "{.status.snapshotHandle}")?)],
         )?;
-        kubectl::wait_event(home, "restored", refusal, SOON)
+        kubectl::wait_event(home, "restored", refusal, SOON)?;
+        self.refuses_the_deletion_of_the_snapshot()
+    }
+
+    fn refuses_the_deletion_of_the_snapshot(&self) -> Result<()> {
+        let (home, content) = (self.home, &format!("volumesnapshotcontent/{}", self.home));
+        let set_policy = |policy: &str| {
+            let patch = format!(r#"{{"spec": {{"deletionPolicy": "{policy}"}}}}"#);
+            kubectl::run(&["patch", content, "--type=merge", "-p", &patch])
+        };
+        set_policy("Delete")?;
+        kubectl::run(&["-n", home, "delete", "pvc/restored"])?;
+        kubectl::run(&["-n", home, "delete", "volumesnapshot/one", "--wait=false"])?;
+        kubectl::wait_event("default", home, &["whose tenant does not own it"], SOON)?;
+        set_policy("Retain")?;
+        kubectl::run(&["wait", "--for=delete", content, "--timeout=4m"])?;
+        let snapshots = kubectl::exec(home, "own-mds-0", "curve volume snapshot list")?;
+        ensure!(snapshots.contains("snapshot-"), "{snapshots}");
+        Ok(())
     }
 }

@@ -77,14 +77,30 @@ fn start_load(device: &str) -> Result<Child> {
 }
 
 #[test]
+#[ignore = "long"]
 fn volume_io_survives_agent_crashes_and_restarts() -> Result<()> {
+    restart_under_volume_load(&[])
+}
+
+#[test]
+fn encrypted_volume_io_survives_agent_crashes_and_restarts() -> Result<()> {
+    restart_under_volume_load(&["--encrypted"])
+}
+
+/// An attachment that is resumed needs no master key.
+fn remove_master_key(playground: &Playground) -> Result<()> {
+    Ok(fs::remove_file(playground.dir().join("tls/master.key"))?)
+}
+
+fn restart_under_volume_load(flags: &[&str]) -> Result<()> {
     let directory = Directory::create("agent")?;
     let playground = Playground::start_small(&directory)?;
-    playground.curve(&["volume", "create", "data", "--size", "16Mi"])?;
+    playground.curve(&[&["volume", "create", "data", "--size", "16Mi"], flags].concat())?;
     let node = Node::create(&directory)?;
     let (holder, agent) = (node.start_holder()?, node.start_agent()?);
     let state = node.at("");
     let device = playground.curve(&["volume", "attach", "data", "--state-dir", &state])?;
+    remove_master_key(&playground)?;
     let (mut agent, mut holder) = end_agents(&node, start_load(device.trim())?, agent, holder)?;
 
     // The device is unchanged, and detaching leaves no mounts behind.
@@ -329,19 +345,20 @@ fn use_files() -> Result<()> {
 
 #[test]
 fn file_io_survives_agent_crashes_and_restarts() -> Result<()> {
-    restart_under_file_load(&[])
+    restart_under_file_load(&[], &[])
 }
 
 #[test]
 #[ignore = "long"]
 fn write_back_survives_agent_crashes_and_restarts() -> Result<()> {
-    restart_under_file_load(&["writeback"])
+    restart_under_file_load(&[], &["writeback"])?;
+    restart_under_file_load(&["--encrypted"], &["writeback"])
 }
 
-fn restart_under_file_load(options: &[&str]) -> Result<()> {
+fn restart_under_file_load(flags: &[&str], options: &[&str]) -> Result<()> {
     let directory = Directory::create("agent-files")?;
     let playground = Playground::start_with_files(&directory)?;
-    playground.curve(&["fs", "create", "shared"])?;
+    playground.curve(&[&["fs", "create", "shared"], flags].concat())?;
     playground.curve(&["volume", "create", "data", "--size", "16Mi"])?;
     let node = Node::create(&directory)?;
     let (holder, agent) = (node.start_holder()?, node.start_agent()?);
@@ -350,6 +367,7 @@ fn restart_under_file_load(options: &[&str]) -> Result<()> {
     playground.curve(&["volume", "attach", "data", "--state-dir", &state])?;
 
     let mounted = node.mount_with("test", options)?;
+    remove_master_key(&playground)?;
     let load = Command::new(env::current_exe()?)
         .args(["--ignored", "--exact", "agent::use_files"])
         .env("CURVE_TEST_MOUNT", &mounted)

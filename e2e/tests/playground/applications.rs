@@ -94,12 +94,15 @@ fn applications_find_what_they_wrote_while_processes_die() -> Result<()> {
     let args = ["--device-size", &room, "--mds", "1", "--metaservers", "3"];
     let playground = Playground::start(&directory, &args)?;
     playground.curve(&["fs", "create", "pool"])?;
+    playground.curve(&["fs", "create", "secret", "--encrypted"])?;
+    let secret = Mount::new(&playground, "secret", directory.path.join("secret"))?;
     let proxy = create_in_bucket(&playground, &server, "bucket")?;
     let bucket = Mount::new(&playground, "bucket", directory.path.join("bucket"))?;
-    run_all(&playground, &directory.path, "pool", &[&bucket.at])?;
+    run_all(&playground, &directory.path, "pool", &[&bucket.at, &secret.at])?;
     proxy.ensure_harmful()?;
     playground.curve(&["fs", "check", "bucket"])?;
-    bucket.unmount()?;
+    playground.curve(&["fs", "check", "secret"])?;
+    [bucket, secret].into_iter().try_for_each(Mount::unmount)?;
     playground.stop()
 }
 

@@ -158,8 +158,16 @@ async fn ids_do_not_cross_tenants(admin: &MdsClient, red: &MdsClient) -> Result<
         let (pool, size, limits, stripe_unit) = Default::default();
         let (source, owner) =
             (Some("blue@one".into()), Some(owner::By::Namespace(namespace.into())));
-        let clone =
-            CreateVolume { name: "clone".into(), pool, size, limits, stripe_unit, source, owner };
+        let clone = CreateVolume {
+            name: "clone".into(),
+            pool,
+            size,
+            limits,
+            stripe_unit,
+            source,
+            owner,
+            encrypted: false,
+        };
         ensure!(admin.create_volume(clone).await.is_ok() == is_owner);
         ensure!(
             admin.charge_directory(id(&files.id)?, "pvc", 1, Some(namespace)).await.is_ok()

@@ -17,6 +17,7 @@ pub const KUBERNETES: Package =
 pub const MINIO: Package = Package::new("minio-server", "2025.01.20.14.49.07");
 /// Debian's build lacks Kubernetes service discovery.
 pub const PROMETHEUS: Package = Package::new("prometheus", "2.34.0");
+pub const VAULT: Package = Package::new("vault", "2.0.1");
 
 #[derive(Debug, Clone, Copy)]
 pub struct Package {

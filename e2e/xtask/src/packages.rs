@@ -36,6 +36,7 @@ const PACKAGES: &[&str] = &[
     "jq",
     "libnbd-bin",
     "python3",
+    "python3-cryptography",
     "qemu-utils",
     "strace",
     "util-linux-extra",

@@ -99,6 +99,7 @@ impl<'a> Run<'a> {
                 step("virtual machine", |step| crate::vm::image(paths, step))?;
                 if selection.long {
                     crate::conda::MINIO.install(paths)?;
+                    crate::conda::VAULT.install(paths)?;
                 }
             }
             Ok((tools, crates::NEXTEST.install(paths)?))

@@ -79,6 +79,9 @@ pub async fn apply(
         there.is_none_or(|there| there.data != wanted.data)
     });
     let connections: Vec<Secret> = changed.collect();
+    let accounts = differing(accounts, &observed.node_accounts, |_| &());
+    let roles = differing(roles, &observed.roles, |role| &role.rules);
+    let role_bindings = differing(role_bindings, &observed.role_bindings, |it| &it.subjects);
 
     let mut writer = Writer { client, key, last: history.take(key), next: Applied::default() };
     let service_accounts = writer.changed(namespaced, service_accounts, []).await?;
@@ -108,14 +111,26 @@ pub async fn apply(
     writer.apply(budgets).await?;
     writer.apply(stateful_sets).await?;
     writer.apply(connections).await?;
-    writer.apply(accounts).await?;
     writer.apply(roles).await?;
     writer.apply(role_bindings).await?;
+    // Last, because an agent relies on its node's account once that exists.
+    writer.apply(accounts).await?;
     history.put(key, writer.next);
     delete_all(client, stale_bindings).await?;
     delete_all(client, stale_roles).await?;
     delete_all(client, stale_accounts).await?;
     delete_all(client, stale_connections).await
+}
+
+/// The wanted objects that are missing, or whose `content` differs.
+fn differing<K: Resource, C: PartialEq>(
+    mut wanted: Vec<K>,
+    existing: &[K],
+    content: fn(&K) -> &C,
+) -> Vec<K> {
+    let existing = BTreeMap::from_iter(existing.iter().map(|it| (it.name_any(), content(it))));
+    wanted.retain(|it| existing.get(&it.name_any()) != Some(&content(it)));
+    wanted
 }
 
 /// The existing objects that are not wanted. None while nothing is wanted: there are no connections

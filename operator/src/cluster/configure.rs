@@ -2,7 +2,7 @@
 //! the encryption of connections.
 
 use curve_client::CreatePool;
-use curve_wire::proto::{EncryptionMode, FailureDomain};
+use curve_wire::proto::{ClusterStatus, EncryptionMode, FailureDomain};
 use kube::ResourceExt;
 
 use super::dereference::Observed;
@@ -97,5 +97,20 @@ pub async fn ensure_encryption(
         (EncryptionMode::Enabling, "") => Some("the connections are being replaced".to_owned()),
         (EncryptionMode::Enabling, obstacles) => Some(obstacles.to_owned()),
         (EncryptionMode::Disabled | EncryptionMode::Required, _) => None,
+    }
+}
+
+/// Why `spec.security.clusterKeyGeneration` is not in effect yet.
+pub fn pending_rotation(cluster: &ValidatedCluster, engine: &ClusterStatus) -> Option<String> {
+    let (generation, keys) =
+        (cluster.cluster_key_generation, engine.keys.clone().unwrap_or_default());
+    if generation == 1 {
+        None
+    } else if !cluster.can_rotate_cluster_key {
+        Some("the cluster key can be rotated only from feature level 2 on".to_owned())
+    } else if keys.cluster_key_count < generation {
+        Some("the MDS leader has not read the new cluster key yet".to_owned())
+    } else {
+        Some(keys.rotation_waiting_for).filter(|why| !why.is_empty())
     }
 }

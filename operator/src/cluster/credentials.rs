@@ -9,7 +9,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use curve_wire::pki::{Identity, Role, Validity, generate_cluster_key};
+use curve_wire::pki::{Identity, MASTER_KEY_FILE, Role, Validity, generate_cluster_key};
 use k8s_openapi::ByteString;
 use k8s_openapi::api::core::v1::Secret;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
@@ -35,6 +35,8 @@ pub struct Credentials {
     /// Certificate and key of the CA.
     pub authority_data: BTreeMap<String, ByteString>,
     pub cluster_key: String,
+    /// Kept only so that it outlives the cluster's namespace, as retained data does.
+    pub master_key: Option<ByteString>,
     pub mds: Identity,
     pub chunkserver: Identity,
     pub admin: Identity,
@@ -49,6 +51,7 @@ pub struct Credentials {
 pub fn kept_keys_data(credentials: &Credentials, uid: &str) -> BTreeMap<String, ByteString> {
     let mut data = credentials.authority_data.clone();
     data.insert(CLUSTER_KEY.into(), bytes(&credentials.cluster_key));
+    data.extend(credentials.master_key.clone().map(|key| (MASTER_KEY_FILE.into(), key)));
     data.insert(OWNER_UID.into(), bytes(uid));
     data
 }
@@ -71,7 +74,9 @@ pub async fn ensure(
     let authority =
         ensure_authority(&api, &name, existing, retained, key.labels(), lifetimes).await?;
     let mut credentials = gather_credentials(&key, &authority, observed, lifetimes.certificate)?;
-    rotate(&mut credentials.cluster_key, cluster.cluster_key_generation);
+    if cluster.can_rotate_cluster_key {
+        rotate(&mut credentials.cluster_key, cluster.cluster_key_generation);
+    }
     Ok((authority, credentials))
 }
 
@@ -98,14 +103,13 @@ pub fn gather_credentials(
     for node in observed.nodes.iter().map(ResourceExt::name_any) {
         agents.insert(node.clone(), identity(key.node_secret(&node), Role::Agent, &node)?);
     }
-    let mut with_key =
-        observed.secrets.get(&key.mds_secret()).into_iter().chain(&observed.kept_keys);
+    let kept_master_key =
+        || observed.kept_keys.as_ref()?.data.as_ref()?.get(MASTER_KEY_FILE).cloned();
     Ok(Credentials {
         authority: authority.origin.clone(),
         authority_data: authority.data(),
-        cluster_key: with_key
-            .find_map(|secret| text(secret, CLUSTER_KEY))
-            .unwrap_or_else(generate_cluster_key),
+        cluster_key: cluster_keys(key, observed).unwrap_or_else(generate_cluster_key),
+        master_key: observed.master_key.clone().or_else(kept_master_key),
         mds: identity(key.mds_secret(), Role::Mds, "*")?,
         chunkserver: identity(key.chunkserver_secret(), Role::Chunkserver, "*")?,
         admin: identity(key.admin_secret(), Role::Admin, "admin")?,
@@ -114,6 +118,13 @@ pub fn gather_credentials(
         csi: identity(key.csi_secret(), Role::Csi, "curve-csi")?,
         agents,
     })
+}
+
+fn cluster_keys(key: &ClusterKey, observed: &Observed) -> Option<String> {
+    let own = observed.secrets.get(&key.mds_secret()).and_then(|secret| text(secret, CLUSTER_KEY));
+    let kept = observed.kept_keys.as_ref().and_then(|secret| text(secret, CLUSTER_KEY));
+    // The MDS Secret may have been restored from before a rotation.
+    kept.filter(|kept| own.as_ref().is_none_or(|own| kept.ends_with(own))).or(own)
 }
 
 /// When the first certificate in `pem` expires.

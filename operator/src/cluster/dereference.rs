@@ -4,6 +4,9 @@ mod supply;
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use curve_wire::feature_level::Feature;
+use curve_wire::pki::MASTER_KEY_FILE;
+use k8s_openapi::ByteString;
 use k8s_openapi::api::apps::v1::StatefulSet;
 use k8s_openapi::api::batch::v1::Job;
 use k8s_openapi::api::core::v1::ServiceAccount;
@@ -19,7 +22,7 @@ use thiserror::Error;
 pub use self::supply::BindingMode;
 use super::names::{ANNOTATION_DISCARD, ANNOTATION_NODE, ClusterKey};
 use crate::context::Settings;
-use crate::crd::CurvePool;
+use crate::crd::{CurveCluster, CurvePool};
 use crate::labels::LABEL_COMPONENT;
 use crate::pod::node_of;
 
@@ -63,7 +66,9 @@ pub struct Observed {
     pub role_bindings: Vec<RoleBinding>,
     /// The accounts that may read the nodes' connection Secrets.
     pub node_accounts: Vec<ServiceAccount>,
-    /// The nodes whose agent is too old to use its node's account.
+    /// The content of the user's Secret with the master key.
+    pub master_key: Option<ByteString>,
+    /// The nodes whose agent is too old to use its node's account, or may be after a rollback.
     pub old_agents: BTreeSet<String>,
 }
 
@@ -88,6 +93,7 @@ pub struct DereferenceError {
 pub async fn dereference(
     client: &Client,
     key: &ClusterKey,
+    cluster: &CurveCluster,
     settings: &Settings,
 ) -> Result<Observed, DereferenceError> {
     let (namespace, operator_namespace) = (key.namespace.as_str(), settings.namespace.as_str());
@@ -148,7 +154,11 @@ pub async fn dereference(
         ..Observed::default()
     };
     observed.node_accounts = node_accounts(client, key, operator_namespace).await?;
-    observed.old_agents = old_agents(client, operator_namespace).await?;
+    observed.master_key = master_key(&secrets, cluster).await?;
+    observed.old_agents = match cluster.has_feature(Feature::EncryptionAtRest) {
+        true => old_agents(client, operator_namespace).await?,
+        false => observed.nodes.iter().map(ResourceExt::name_any).collect(),
+    };
     observed.stranded_volumes = stranded_volumes(client, &observed).await?;
     observed.supply = supply::read(client, key, &observed).await?;
     if observed.volumes.iter().any(|volume| volume.annotations().contains_key(ANNOTATION_DISCARD)) {
@@ -156,6 +166,16 @@ pub async fn dereference(
             list(Api::namespaced(client.clone(), operator_namespace), &mine, "Jobs").await?;
     }
     Ok(observed)
+}
+
+async fn master_key(
+    secrets: &Api<Secret>,
+    cluster: &CurveCluster,
+) -> Result<Option<ByteString>, DereferenceError> {
+    let source = cluster.spec.security.as_ref().and_then(|it| it.master_key.as_ref());
+    let Some(name) = source.and_then(|it| it.secret_name.as_ref()) else { return Ok(None) };
+    let secret = secrets.get_opt(name).await.map_err(at("the master key's Secret"))?;
+    Ok(secret.and_then(|secret| secret.data?.remove(MASTER_KEY_FILE)))
 }
 
 async fn node_accounts(

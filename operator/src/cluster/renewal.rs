@@ -85,9 +85,6 @@ async fn connect_new_nodes(
     let nodes = Vec::from_iter(credentials.agents.keys().map(String::as_str));
     let Access { accounts, roles, role_bindings } =
         build_access(key, &nodes, &observed.old_agents, &namespace.unwrap_or_default());
-    for account in accounts.iter().filter(|it| is_missing(*it, &observed.node_accounts)) {
-        apply::create(client, account).await?;
-    }
     for role in roles {
         let name = role.name_any();
         if is_missing(&role, &observed.roles) {
@@ -105,6 +102,9 @@ async fn connect_new_nodes(
     }
     for binding in role_bindings.iter().filter(|it| is_missing(*it, &observed.role_bindings)) {
         apply::create(client, binding).await?;
+    }
+    for account in accounts.iter().filter(|it| is_missing(*it, &observed.node_accounts)) {
+        apply::create(client, account).await?;
     }
     Ok(())
 }

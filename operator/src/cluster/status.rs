@@ -13,6 +13,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
 use k8s_openapi::jiff::{SignedDuration, Timestamp};
 use kube::ResourceExt;
 
+use super::configure::pending_rotation;
 use super::discovery::{self, Discovery};
 use super::health::{self, EngineStatus};
 use super::host_network::Unreachable;
@@ -398,9 +399,10 @@ fn progressing(cluster: &ValidatedCluster, inputs: &StatusInputs<'_>) -> Conditi
         wanted.iter().filter(|name| !registered.contains(*name)).map(String::as_str).collect();
     match (inputs.context.engine, missing.len()) {
         (Err(_), _) => ConditionState::yes("Starting", "the MDS is not up"),
-        (Ok(_), 0) => match inputs.encryption_pending {
-            Some(why) => ConditionState::yes("EncryptionPending", why),
-            None => ConditionState::no("UpToDate", "all pods run the current spec"),
+        (Ok(engine), 0) => match (inputs.encryption_pending, pending_rotation(cluster, engine)) {
+            (Some(why), _) => ConditionState::yes("EncryptionPending", why),
+            (None, Some(why)) => ConditionState::yes("KeyRotationPending", why),
+            (None, None) => ConditionState::no("UpToDate", "all pods run the current spec"),
         },
         (Ok(_), n) => ConditionState::yes(
             "Creating",

@@ -74,6 +74,8 @@ pub struct ValidatedCluster {
     pub master_key: Option<MasterKey>,
     /// The number of cluster keys that it should have had so far.
     pub cluster_key_generation: u32,
+    /// An MDS below the feature level could not start with several keys in its file.
+    pub can_rotate_cluster_key: bool,
     /// Upper bound on the cluster's feature level.
     pub feature_level: Option<u32>,
     pub lifetimes: Lifetimes,
@@ -254,20 +256,18 @@ pub fn validate(cluster: &CurveCluster, own_image: &str) -> Result<ValidatedClus
         scrub: spec.scrub.as_ref().map(validate_scrub).transpose()?,
         data_encryption: spec.security.as_ref().and_then(|security| security.data_encryption),
         master_key: spec.security.as_ref().and_then(|security| security.master_key.clone()),
-        cluster_key_generation: cluster_key_generation(cluster),
+        cluster_key_generation: spec
+            .security
+            .as_ref()
+            .and_then(|it| it.cluster_key_generation)
+            .unwrap_or(1),
+        can_rotate_cluster_key: cluster.has_feature(Feature::ClusterKeyRotation),
         feature_level: spec.feature_level,
         lifetimes: certificates::validate_lifetimes(cluster)?,
         replace_disks: spec.replace_disks.iter().map(|name| name.trim().to_owned()).collect(),
         run_as_non_root: spec.run_as_non_root,
         addresses: MdsAddresses::default(),
     })
-}
-
-/// An MDS below the feature level could not start with several keys in its file.
-fn cluster_key_generation(cluster: &CurveCluster) -> u32 {
-    let level = cluster.status.as_ref().and_then(|status| status.feature_level).unwrap_or(0);
-    let wanted = cluster.spec.security.as_ref().and_then(|it| it.cluster_key_generation);
-    wanted.filter(|_| Feature::ClusterKeyRotation.is_enabled_at(level)).unwrap_or(1)
 }
 
 fn validate_mds(cluster: &CurveCluster, first: &ValidatedSet) -> Result<ValidatedSet, Invalid> {

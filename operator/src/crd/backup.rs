@@ -173,6 +173,10 @@ pub struct CurveRestoreSpec {
 
     /// Where the backup is.
     pub s3: BackupBucket,
+
+    /// Allows an encrypted backup to fill a claim that is not encrypted.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub decrypt: bool,
 }
 
 /// Observed state of the restore. It is Ready once all claims that refer to it are filled.

@@ -1,8 +1,18 @@
 //! `spec.security` of a CurveCluster.
 
+use curve_wire::feature_level::Feature;
 use kube::KubeSchema;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
+
+use super::CurveCluster;
+
+impl CurveCluster {
+    /// By the feature level in its status.
+    pub fn has_feature(&self, feature: Feature) -> bool {
+        feature.is_enabled_at(self.status.as_ref().and_then(|it| it.feature_level).unwrap_or(0))
+    }
+}
 
 /// Protection of data on the network and at rest.
 #[derive(JsonSchema, Clone, Debug, Default, Deserialize, Serialize, PartialEq)]

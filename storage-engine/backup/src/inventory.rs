@@ -74,6 +74,14 @@ impl Inventory {
         self.runs.remove(&run).is_some_and(|run| !run.present.is_empty())
     }
 
+    /// Removes the runs that had begun when the last object of `run` was written.
+    pub fn remove_runs_until(&mut self, run: u64) {
+        let end = self.last_written(run);
+        for objects in self.runs.values_mut().filter(|objects| objects.first_written <= end) {
+            objects.present.clear();
+        }
+    }
+
     pub fn keys(&self) -> impl Iterator<Item = String> {
         let known = self.runs.iter().flat_map(|(run, objects)| {
             objects.present.iter().map(|bit| Key { run: *run, part: part(bit) }.to_string())

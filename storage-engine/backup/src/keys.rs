@@ -28,6 +28,25 @@ impl Series {
         Ok(key.wrapped)
     }
 
+    /// Whether an encrypted backup may be restored into a target that is not encrypted.
+    pub fn with_decryption(self, may_decrypt: bool) -> Self {
+        Self { may_decrypt, ..self }
+    }
+
+    /// `master_key` is that of the target, or empty.
+    pub(crate) fn check_decryption(
+        &self,
+        manifest: &Manifest,
+        master_key: &str,
+    ) -> Result<(), String> {
+        if manifest.key.is_none() || !master_key.is_empty() || self.may_decrypt {
+            return Ok(());
+        }
+        let remedy =
+            "choose an encrypted target, or set --decrypt (in a CurveRestore, spec.decrypt)";
+        Err(format!("is not encrypted, but the backup is: {remedy}"))
+    }
+
     /// The same series, for the data objects of one backup.
     pub(crate) async fn unlock(&self, manifest: &Manifest) -> Result<Self, BackupError> {
         let cipher = match &manifest.key {

@@ -74,8 +74,8 @@ pub async fn restore_over(
         let [size, needed] = [volume.size, manifest.size].map(ByteSize);
         return refusal(format!("has {size}, but the backup needs {needed}"));
     }
-    if manifest.key.is_some() && volume.master_key.is_empty() {
-        (series.warn)(format!("the backup is encrypted, but volume {name:?} is not"));
+    if let Err(problem) = series.check_decryption(manifest, &volume.master_key) {
+        return refusal(problem);
     }
     let mut is_changed = false;
     let overwrite = async |target: &Volume| {

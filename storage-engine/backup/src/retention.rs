@@ -175,8 +175,16 @@ impl Series {
         let mut garbage = self.inventory(None).await?;
         let before = self.list().await?.complete()?;
         let mut pages = HashSet::new();
-        for Backup { manifest, .. } in &before {
-            let series = &self.unlock(manifest).await?;
+        for Backup { name, manifest } in &before {
+            let series = &match self.unlock(manifest).await {
+                Err(BackupError::Mds(error)) => {
+                    let backup = format!("{}@{name}", self.name);
+                    (self.warn)(format!("no data up to backup {backup} can be freed: {error}"));
+                    garbage.remove_runs_until(manifest.run);
+                    continue;
+                }
+                unlocked => unlocked?,
+            };
             match manifest.tree {
                 Some(_) => files::spare(series, manifest, &mut garbage, &mut pages).await?,
                 None => series.spare(manifest, &mut garbage).await?,

@@ -147,8 +147,18 @@ async fn back_up_snapshot(
     options: &BackupOptions,
     resumed: Option<&Backup>,
 ) -> Result<Backup, BackupError> {
+    let node = format!("backup.{:016x}", random_run());
+    let attach = AttachOptions { node, read_only: true, ..AttachOptions::default() };
+    let store_key = async |source: &Volume| match source.session().is_encrypted() {
+        true => series.store_key(mds.data_key(source.session()).await?).await.map(Some),
+        false => Ok(None),
+    };
     let replaces = match find_existing(series, name, &snapshot.id, options).await? {
         Existing::Done(backup) => {
+            // The master key may have been rotated since.
+            if backup.manifest.key.is_some() {
+                attached(mds, snapshot, &attach, store_key).await?;
+            }
             // Its run may have been killed before it removed its intent.
             let _ = series.forget(|intent| intent.manifest.run == backup.manifest.run).await;
             return Ok(*backup);
@@ -182,13 +192,8 @@ async fn back_up_snapshot(
         ..Manifest::default()
     };
     let mut backup = Backup { name: name.to_owned(), manifest };
-    let node = format!("backup.{:016x}", random_run());
-    let attach = AttachOptions { node, read_only: true, ..AttachOptions::default() };
     let work = async |source: &Volume| {
-        if source.session().is_encrypted() {
-            let key = mds.data_key(source.session()).await?;
-            backup.manifest.key = Some(series.store_key(key).await?);
-        }
+        backup.manifest.key = store_key(source).await?;
         let is_windowed = Feature::WindowedBackups.is_enabled_at(source.session().feature_level);
         let format = if is_windowed { Format::Windowed } else { Format::Flat };
         let options = UploadOptions { bases: &bases, age_max: options.data_age_max, format };

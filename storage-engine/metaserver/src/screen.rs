@@ -12,7 +12,7 @@ use curve_wire::chunk::ChunkError;
 use curve_wire::feature_level::Feature;
 use curve_wire::file::mutation::{Failure, Kind, Mutation, Response};
 use curve_wire::file::{Conflict, MOVED_BLOCK, now_ns};
-use curve_wire::proto::{Expired, LockFile, RecordStamp};
+use curve_wire::proto::{Expired, LockFile, RecordStamp, Slice};
 use tokio::time::Instant;
 
 use crate::blocks::{self, EXPIRE_BATCH};
@@ -93,6 +93,16 @@ impl Screen<'_> {
                         mutation.kind = Kind::RevokeDelegation(ino, owner);
                     }
                 }
+            }
+            // A replica of an earlier version would refuse what this one applies.
+            Kind::Write(ref write)
+                if !Feature::EncryptionAtRest.is_enabled_at(self.feature_level)
+                    && (write.is_appended_encrypted
+                        || write.slices.iter().any(Slice::is_encrypted)) =>
+            {
+                let refused = Response::failed(Failure::Refused(Errno::EINVAL.0));
+                let request_id = mutation.request_id;
+                return Ok(ControlFlow::Break(Response { request_id, ..refused }));
             }
             Kind::KeepLocks => replica.lock_keepalives.lock().on_keepalive(Instant::now(), session),
             Kind::Lock(_) if planted::has(Bug::BreakLocksByWallClock) => {}

@@ -25,7 +25,7 @@ pub fn tls_dir(dir: &Path, name: &str) -> PathBuf {
 pub fn make_certificates(dir: &Path, plan: &Plan) -> Result<()> {
     let authority = authority(dir)?;
     for path in KEY_FILES.map(|file| dir.join("tls").join(file)).iter().filter(|it| !it.exists()) {
-        write_private(path, &generate_cluster_key())?;
+        write_private(path, &format!("{}\n", generate_cluster_key()))?;
     }
     let issue = |role, name: &str| -> Result<PathBuf> {
         let tls_dir = tls_dir(dir, name);

@@ -37,7 +37,8 @@ pub fn check_bundle_and_backup(directory: &Directory) -> Result<()> {
         grep -q shop volumes.json
         grep -q curve_chunkserver_serving metrics/chunkserver-0.txt
         test -s logs/mds-0.log
-        ! grep -rF -e {key} -e 'PRIVATE KEY' -e "$(cat ../playground/tls/cluster.key)" .
+        ! grep -rF -e {key} -e 'PRIVATE KEY' -e "$(cat ../playground/tls/cluster.key)" \
+            -e "$(cat ../playground/tls/master.key)" .
         "#
         ))
         .map(drop)

@@ -205,6 +205,7 @@ pub fn build_job(
         ..s3
     };
     let mut args = Vec::from(["restore", &restore.spec.backup, "--overwrite"].map(String::from));
+    args.extend(restore.spec.decrypt.then(|| "--decrypt".to_owned()));
     let spec = match files {
         Some(files) => {
             // No pod has used the staging claim, so a repeated Job may delete its files.

@@ -243,9 +243,8 @@ pub async fn restore_files(
     let by = &target.file_system;
     let series = &series.clone().with_cluster(mds).unlock(&backup.manifest).await?;
     let info = mds.get_file_system(by.clone()).await?;
-    if backup.manifest.key.is_some() && info.master_key.is_empty() {
-        (series.warn)(format!("the backup is encrypted, but file system {:?} is not", info.name));
-    }
+    let checked = series.check_decryption(&backup.manifest, &info.master_key);
+    checked.map_err(|problem| target.refusal(problem))?;
     if !Feature::FileSnapshots.is_enabled_at(info.feature_level) {
         return Err(
             target.refusal(format!("needs feature level {}", Feature::FileSnapshots.level()))

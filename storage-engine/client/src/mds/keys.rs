@@ -32,6 +32,7 @@ impl MdsClient {
         let request = GetDataKeyRequest {
             volume_id: id_bytes(session.volume),
             session: session.id.0,
+            cluster_id: session.cluster.to_bytes().to_vec().into(),
             ticket: session.key_ticket().unwrap_or_default().into(),
         };
         let reply = self.call_fencing(STEP, request, |channel, request| async move {

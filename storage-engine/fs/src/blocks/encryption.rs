@@ -68,6 +68,7 @@ impl Encryption {
     pub async fn inline_data(&self, slice: &Slice) -> Result<Bytes, FsError> {
         match self.cipher().await? {
             Some(cipher) => decrypt(cipher, Context::Inline, &slice.source_range(), &slice.data),
+            None if slice.is_encrypted() => Err(BlockError::Damaged.into()),
             None => Ok(slice.data.clone()),
         }
     }

@@ -108,27 +108,42 @@ impl TreeWriter {
     pub async fn commit_and_keep_old(&self) -> Result<Option<String>, FsError> {
         let time = jiff::Timestamp::now().strftime("%Y%m%d-%H%M%S%.3f");
         let stem = &self.name[..self.name.floor_char_boundary(KEPT_STEM_LEN_MAX)];
-        let kept = format!("{stem}.replaced-{time}");
-        // In this order, so that the old directory is never in the staging directory.
-        let parent = self.move_out(&kept).await?;
-        self.exchange(parent, &kept, parent).await?;
-        let old = RemoveFile { parent: parent.0, name: kept.clone().into() };
-        let removed = self.mutate(parent.0, mutation::Rmdir(old)).await;
-        Ok(removed.is_err().then(|| format!("{}/{kept}", self.ancestors)))
+        // A process that is killed here leaves this name, which claims to be neither directory. The old
+        // one must never be in the staging directory, because that is deleted.
+        let (swap, kept) = (format!("{stem}.swapping-{time}"), format!("{stem}.replaced-{time}"));
+        let parent = self.move_out(&swap).await?;
+        let exchanged = self.exchange(parent, &swap, parent).await;
+        if let Err(FsError::Refused(_)) = exchanged {
+            let (_, staging) = self.staging().await?;
+            self.rename((parent, &swap), (staging, TOP)).await?;
+        }
+        exchanged?;
+        let old = RemoveFile { parent: parent.0, name: swap.clone().into() };
+        if self.mutate(parent.0, mutation::Rmdir(old)).await.is_ok() {
+            return Ok(None);
+        }
+        let renamed = self.rename((parent, &swap), (parent, &kept)).await;
+        Ok(Some(format!("{}/{}", self.ancestors, if renamed.is_ok() { kept } else { swap })))
     }
 
     /// Moves the new directory beside the staging directory. Returns their parent.
     async fn move_out(&self, name: &str) -> Result<Ino, FsError> {
         let (parent, staging) = self.staging().await?;
+        self.rename((staging, TOP), (parent, name)).await.map(|()| parent)
+    }
+
+    /// Fails if the new name exists.
+    async fn rename(&self, from: (Ino, &str), to: (Ino, &str)) -> Result<(), FsError> {
+        let ((parent, name), (new_parent, new_name)) = (from, to);
         let rename = RenameFile {
-            parent: staging.0,
-            name: TOP.into(),
-            new_parent: parent.0,
-            new_name: name.to_owned().into(),
+            parent: parent.0,
+            name: name.to_owned().into(),
+            new_parent: new_parent.0,
+            new_name: new_name.to_owned().into(),
             no_replace: true,
             ..RenameFile::default()
         };
-        self.mutate(staging.0, mutation::Rename(rename)).await.map(|()| parent)
+        self.mutate(parent.0, mutation::Rename(rename)).await
     }
 
     /// Swaps the entry `name` of the directory `from` with the target.

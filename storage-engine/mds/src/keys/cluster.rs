@@ -26,8 +26,11 @@ const TICKET: Context<'static> = Context::Secret("ticket");
 
 pub struct ClusterKeys {
     path: PathBuf,
-    /// Never empty. It stays as it is while the file is unreadable.
+    /// Those of the file, followed by those that it had earlier while this process ran.
     keys: RwLock<Vec<NamedKey>>,
+    /// The first and the last line of the file at the start of this process.
+    newest_at_start: NamedKey,
+    oldest_at_start: NamedKey,
     /// For connections between MDS processes.
     pub mds_peers: SharedKey,
     /// For the MDS's own connections to chunkservers.
@@ -53,15 +56,23 @@ impl ClusterKeys {
         let keys = file::read(&path, KIND)?;
         let mds_peers = root(&keys[0]).mds_peer_key().into();
         let chunkservers = root(&keys[0]).chunkserver_peer_key().into();
-        Ok(Self { path, keys: RwLock::new(keys), mds_peers, chunkservers })
+        let (newest_at_start, oldest_at_start) = (keys[0].clone(), keys[keys.len() - 1].clone());
+        let keys = RwLock::new(keys);
+        Ok(Self { path, keys, newest_at_start, oldest_at_start, mds_peers, chunkservers })
     }
 
     /// Reads the file again, and makes this process's connections follow it and the state.
     pub fn reload(&self, state: &State) -> Result<(), KeyError> {
-        let read = file::read(&self.path, KIND).map(|keys| *self.keys.write() = keys);
+        let read = file::read(&self.path, KIND).map(|keys| self.put_first(keys));
         self.mds_peers.follow(&root(&self.keys.read()[0]).mds_peer_key().0);
         self.chunkservers.follow(&self.chunkserver_key(state).0);
         read
+    }
+
+    fn put_first(&self, first: Vec<NamedKey>) {
+        let mut keys = self.keys.write();
+        keys.retain(|known| first.iter().all(|key| key.name != known.name));
+        keys.splice(..0, first);
     }
 
     /// Newest first.
@@ -69,15 +80,12 @@ impl ClusterKeys {
         self.keys.read().iter().map(|key| key.name.clone()).collect()
     }
 
-    /// Before the first switch, the oldest key is active. The newest is if the file lacks the one that
-    /// the state names.
+    /// The key that the state names. No edit of the file changes it, even if the state names no key
+    /// or a lost one.
     fn active(&self, state: &State) -> NamedKey {
+        let Some(switch) = &state.cluster_key else { return self.oldest_at_start.clone() };
         let keys = self.keys.read();
-        let found = match &state.cluster_key {
-            Some(switch) => keys.iter().find(|key| key.name == switch.name),
-            None => keys.last(),
-        };
-        found.unwrap_or(&keys[0]).clone()
+        keys.iter().find(|key| key.name == switch.name).unwrap_or(&self.newest_at_start).clone()
     }
 
     pub fn active_name(&self, state: &State) -> String {
@@ -138,5 +146,30 @@ impl ClusterKeys {
         let keys = self.keys.read();
         let plain = keys.iter().find_map(|it| UnitCipher::new(&it.key).decrypt(TICKET, ticket))?;
         SecretKey::from_slice(&plain).filter(|key| key.id()[..] == wrapped.id)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_log_changes_the_active_key() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let write = |lines: &[u8]| {
+            let text = String::from_iter(lines.iter().map(|byte| hex::encode([*byte; 32]) + "\n"));
+            std::fs::write(dir.path().join(CLUSTER_KEY_FILE), text).expect("write");
+        };
+        write(&[1]);
+        let (keys, mut state) = (ClusterKeys::load(dir.path()).expect("a key"), State::default());
+        let first = keys.active_name(&state);
+        for logged in [None, Some(first.clone()), Some("cluster:lost".to_owned())] {
+            state.cluster_key = logged.map(|name| log::ClusterKeySwitch { name, first_session: 0 });
+            for lines in [&[1, 2][..], &[3, 1], &[4]] {
+                write(lines);
+                keys.reload(&state).expect("readable");
+                assert_eq!(keys.active_name(&state), first, "{lines:?}");
+            }
+        }
     }
 }

@@ -92,8 +92,11 @@ fn old_clients(view: ClusterView<'_>) -> Vec<String> {
 
 async fn switch_cluster_key(node: &Node, status: &mut KeyStatus) {
     let active = || node.cluster_keys.active_name(&node.state.read());
-    let newest = node.cluster_keys.names().swap_remove(0);
-    if newest != active() {
+    let names = node.cluster_keys.names();
+    let newest = names[0].clone();
+    if is_active_key_unlogged(node) {
+        commit(node, Kind::SwitchClusterKey(active())).await;
+    } else if newest != active() {
         let obstacles = [node.with_view(old_clients), peers_without(node, &newest)].concat();
         if obstacles.is_empty() && commit(node, Kind::SwitchClusterKey(newest.clone())).await {
             tracing::info!(key = newest, "switched to a new cluster key");
@@ -101,6 +104,18 @@ async fn switch_cluster_key(node: &Node, status: &mut KeyStatus) {
         status.rotation_waiting_for = feature_level::enumerate(obstacles);
     }
     status.cluster_key = active();
+    status.cluster_key_count = names.len() as u32;
+    if newest != status.cluster_key && status.rotation_waiting_for.is_empty() {
+        status.rotation_waiting_for = "the switch is not logged yet".to_owned();
+    }
+}
+
+/// Until it is logged, an MDS that restarts with an edited file could choose another key.
+fn is_active_key_unlogged(node: &Node) -> bool {
+    let state = node.state.read();
+    let logged = state.cluster_key.as_ref().map(|switch| &switch.name);
+    state.has_feature(Feature::ClusterKeyRotation)
+        && logged != Some(&node.cluster_keys.active_name(&state))
 }
 
 /// Encrypts the S3 keys that are stored in plain text, or under an earlier cluster key.

@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicI64, Ordering::Relaxed};
 
 use bytes::Bytes;
 use curve_raft::{ReadPolicy, Resolve};
+use curve_wire::auth::Key;
 use prost::Message;
 
 use super::*;

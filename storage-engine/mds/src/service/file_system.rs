@@ -65,10 +65,7 @@ impl MdsFileSystem for Service {
         let CreateFileSystemRequest { name, request_id, bucket, .. } = request.into_inner();
         let id = self.id_of_file_system(&name)?;
         let planned = self.plan_bucket(&name, bucket.unwrap_or_default()).await?;
-        // A repeated request must log the same bucket, but its ciphertext differs each time.
-        let open = |bucket: &log::Bucket| self.0.cluster_keys.open(bucket).ok();
-        let stored = self.find_bucket(&name).and_then(|(_, stored)| stored);
-        let bucket = Some(stored.filter(|it| open(it) == open(&planned)).unwrap_or(planned));
+        let bucket = Some(self.stored_or(&name, planned));
         self.0
             .mutate(
                 &request_id,

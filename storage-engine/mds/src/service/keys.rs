@@ -12,7 +12,7 @@ use super::caller::Caller;
 use super::scope::Scope;
 use super::{Service, volume_id};
 use crate::keys::Unwrapped;
-use crate::node::not_found;
+use crate::node::{check_cluster, not_found};
 use crate::state::{Session, Tenants, Volume};
 
 /// Metaservers have the role `chunkserver`. They rewrite file data and copy metadata.
@@ -43,7 +43,8 @@ impl MdsKeys for Service {
         request: Request<GetDataKeyRequest>,
     ) -> Result<Response<DataKey>, Status> {
         let (caller, scope) = self.admit(&request, &DATA_USERS).await?;
-        let GetDataKeyRequest { volume_id: id, session, ticket } = request.into_inner();
+        let GetDataKeyRequest { volume_id: id, session, ticket, cluster_id } = request.into_inner();
+        check_cluster(&self.0.state.read(), &cluster_id)?;
         let wrapped = self.key_of_session(&caller, &scope, volume_id(&id)?, SessionId(session))?;
         let key = match self.0.cluster_keys.redeem_ticket(&ticket, &wrapped) {
             Some(key) => key,
@@ -96,7 +97,37 @@ impl Service {
     pub(super) async fn new_data_key(&self, tenant: &str) -> Result<Box<WrappedKey>, Status> {
         self.require_level_of(Feature::EncryptionAtRest, "encrypted volumes and file systems")
             .await?;
-        Ok(Box::new(self.0.master_keys.generate(tenant).await?))
+        let new = self.0.master_keys.generate(tenant).await?;
+        // Another Vault may have another key of the same name. No setting would open the data of both.
+        if let Some(earlier) =
+            self.find_key(|it| it.key.as_ref().is_some_and(|key| key.master_key == new.master_key))
+        {
+            self.0.master_keys.unwrap(&earlier).await?;
+        }
+        Ok(Box::new(new))
+    }
+
+    /// The data key of the first volume that matches.
+    fn find_key(&self, matches: impl Fn(&Volume) -> bool) -> Option<Box<WrappedKey>> {
+        self.0.state.read().volumes.values().find(|it| !it.deleting && matches(it))?.key.clone()
+    }
+
+    /// A mount attaches the volume with its file system's blocks first.
+    async fn check_key_of_file_data(&self, id: VolumeId) -> Result<(), Status> {
+        let data = self
+            .0
+            .state
+            .read()
+            .volumes
+            .get(&id)
+            .filter(|it| it.has_file_data())
+            .map(|it| it.name.clone());
+        if let Some(name) = data
+            && let Some(key) = self.find_key(|it| it.is_file_system() && it.name == name)
+        {
+            self.0.master_keys.unwrap(&key).await?;
+        }
+        Ok(())
     }
 
     /// The ticket for a new session; `None` if the volume is not encrypted. It is made before the
@@ -107,7 +138,12 @@ impl Service {
         is_background: bool,
     ) -> Result<Option<Bytes>, Status> {
         let wrapped = self.0.state.read().volumes.get(&id).and_then(|volume| volume.key.clone());
-        let Some(wrapped) = wrapped else { return Ok(None) };
+        let Some(wrapped) = wrapped else {
+            if !is_background {
+                self.check_key_of_file_data(id).await?;
+            }
+            return Ok(None);
+        };
         if is_background {
             return Ok(Some(Bytes::new()));
         }

@@ -126,7 +126,8 @@ impl State {
     }
 
     fn switch_cluster_key(&mut self, name: String) -> Applied {
-        let first_session = self.volumes.next_session();
+        // The first entry only records the key that all sessions already have.
+        let first_session = self.cluster_key.as_ref().map_or(0, |_| self.volumes.next_session());
         self.cluster_key = Some(log::ClusterKeySwitch { name, first_session });
         done()
     }

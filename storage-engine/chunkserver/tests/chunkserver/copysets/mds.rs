@@ -77,6 +77,13 @@ impl MdsVolume for Served {
         not_here()
     }
 
+    async fn create_encrypted(
+        &self,
+        _: Request<CreateVolumeRequest>,
+    ) -> Result<Response<Volume>, Status> {
+        not_here()
+    }
+
     async fn get(&self, _: Request<VolumeRef>) -> Result<Response<Volume>, Status> {
         not_here()
     }

@@ -56,6 +56,9 @@ pub struct RestoreArgs {
     /// Delete the replaced directory, with whatever its mounts still write. Set by the operator.
     #[arg(long, requires = "overwrite", hide = true)]
     delete_replaced: bool,
+    /// Allow an encrypted backup to be restored into a file system that is not encrypted.
+    #[arg(long)]
+    decrypt: bool,
     #[command(flatten)]
     bucket: BucketArgs,
     #[command(flatten)]
@@ -130,6 +133,7 @@ pub async fn restore(args: RestoreArgs, format: Format) -> Result<()> {
         directory: (file_system, path),
         size,
         overwrite,
+        decrypt,
         bucket,
         cluster,
         ..
@@ -137,6 +141,7 @@ pub async fn restore(args: RestoreArgs, format: Format) -> Result<()> {
     let mds = cluster.connect().await?;
     let series = Series::new(&bucket.open().await?, backup.series)
         .with_warnings(|text| print_warning(&text))
+        .with_decryption(decrypt)
         .with_progress(progress::transfer("restore"));
     let backup = series.find(backup.name.as_deref()).await?;
     let bytes_max = size.map(|size| size.0);

@@ -74,6 +74,9 @@ pub struct RestoreArgs {
     /// Overwrite without first checking that the whole backup is readable, which halves the download.
     #[arg(long, requires = "overwrite")]
     no_verify: bool,
+    /// Allow an encrypted backup to overwrite a volume that is not encrypted.
+    #[arg(long, requires = "overwrite")]
+    decrypt: bool,
     #[command(flatten)]
     bucket: BucketArgs,
 }
@@ -155,13 +158,14 @@ pub async fn back_up_all(
 }
 
 pub async fn restore(args: RestoreArgs, mds: &MdsClient) -> Result<proto::Volume> {
-    let RestoreArgs { backup, name, pool, overwrite, no_verify, bucket } = args;
+    let RestoreArgs { backup, name, pool, overwrite, no_verify, decrypt, bucket } = args;
     let path = backup.series.to_string();
     let name = name.as_deref().or(path.rsplit('/').next()).unwrap_or_default();
     // The MDS would see the name only after the download.
     curve_mds::validate_name("--name", name).map_err(|refusal| anyhow!(refusal.message))?;
     let series = Series::new(&bucket.open().await?, backup.series)
         .with_warnings(|text| print_warning(&text))
+        .with_decryption(decrypt)
         .with_progress(progress::transfer("restore"));
     let backup = series.find(backup.name.as_deref()).await?;
     let work = async |cancelled| match overwrite {

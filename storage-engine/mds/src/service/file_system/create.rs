@@ -43,7 +43,7 @@ impl Service {
         let copies = Some(CopySchedule::default_for(bucket.is_none()));
         let create = log::CreateFileSystem {
             volume_id: id.to_wire(),
-            name,
+            name: name.clone(),
             data_volume_id: VolumeId::random().to_wire(),
             data_pool: if data_pool.is_empty() { DEFAULT_POOL.to_owned() } else { data_pool },
             bucket,
@@ -56,11 +56,11 @@ impl Service {
         else {
             return Err(Status::internal("unexpected reply from the MDS state machine"));
         };
-        if for_moves.is_some() {
+        if let Some(planned) = for_moves {
             self.0
                 .command(Kind::AddBucket(log::AddBucket {
                     volume_id: id.clone(),
-                    bucket: for_moves,
+                    bucket: Some(self.stored_or(&name, planned)),
                 }))
                 .await?;
         }
@@ -68,5 +68,12 @@ impl Service {
         // The cluster may have reached level 1 just before the command was applied.
         self.admit_client(id, &client, &build)?;
         Ok(id)
+    }
+
+    /// A repeated request must log the same bucket, but its ciphertext differs each time.
+    pub(super) fn stored_or(&self, name: &str, planned: log::Bucket) -> log::Bucket {
+        let open = |bucket: &log::Bucket| self.0.cluster_keys.open(bucket).ok();
+        let stored = self.find_bucket(name).and_then(|(_, stored)| stored);
+        stored.filter(|it| open(it) == open(&planned)).unwrap_or(planned)
     }
 }

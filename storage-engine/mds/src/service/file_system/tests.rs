@@ -10,7 +10,8 @@ use tonic::Code;
 use tonic::transport::Channel;
 
 use super::*;
-use crate::state::{FileSystem, VolumeKind};
+use crate::log::answer;
+use crate::state::{DEFAULT_POOL, FileSystem, VolumeKind};
 use crate::testing::{TestMds, formed_pool, request_id};
 
 /// An MDS at level 1 with the file system `a`, whose bucket is never contacted.

@@ -16,8 +16,8 @@ fn attach_encrypted(name: &str, node: &str) -> proto::AttachRequest {
 }
 
 fn key_request(session: &proto::Session) -> proto::GetDataKeyRequest {
-    let volume_id = session.volume_id.clone();
-    proto::GetDataKeyRequest { volume_id, session: session.id, ..Default::default() }
+    let (volume_id, cluster_id) = (session.volume_id.clone(), session.cluster_id.clone());
+    proto::GetDataKeyRequest { volume_id, cluster_id, session: session.id, ..Default::default() }
 }
 
 fn keys(mds: &TestMds, role: Role, name: &str) -> MdsKeysClient<Channel> {
@@ -58,6 +58,8 @@ async fn an_encrypted_volume_needs_level_2_a_new_client_and_its_master_key() {
         Code::FailedPrecondition,
         "is missing",
     );
+    let foreign = proto::GetDataKeyRequest { cluster_id: request_id(), ..request.clone() };
+    expect_refusal(keys.get_data_key(foreign).await, Code::Unavailable, "another cluster");
     let ticket = session.key_ticket.expect("a ticket");
     keys.get_data_key(proto::GetDataKeyRequest { ticket, ..request }).await.expect("a key");
 }

@@ -140,6 +140,7 @@ fn a_deleted_file_system_is_remembered_until_its_bucket_is_empty() {
             volume_id: volume(id).to_wire(),
             access_key,
             secret_key,
+            sealed: None,
             options: options.clone(),
         })
     };

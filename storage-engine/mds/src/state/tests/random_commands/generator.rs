@@ -244,6 +244,7 @@ impl Generator {
             log::VolumeLimits { iops: Some(self.pick([0, 500, u64::MAX])), ..Default::default() };
         match self.below(16) {
             0..=3 => Kind::CreateVolume(log::CreateVolume {
+                key: None,
                 volume_id: self.new_id(),
                 name: self.text(&NAMES),
                 pool: self.text(&POOLS),
@@ -324,6 +325,7 @@ impl Generator {
         let bucket = Some(log::Bucket { name: self.text(&NAMES), ..Default::default() });
         match self.below(12) {
             0 => Kind::CreateFileSystem(log::CreateFileSystem {
+                key: None,
                 volume_id: self.new_id(),
                 name: self.text(&NAMES),
                 data_volume_id: self.new_id(),
