@@ -38,6 +38,9 @@ spec:
                 maxLength: 1024
                 minLength: 1
                 type: string
+              decrypt:
+                description: Allows an encrypted backup to fill a claim that is not encrypted.
+                type: boolean
               s3:
                 description: Where the backup is.
                 properties:

@@ -111,7 +111,7 @@ key = unwrap(read("buckets/backups/secret/_keys/*")[12:-32])
 def xts(sector): return Cipher(algorithms.AES(derive(key, b"curve xts", 64)), modes.XTS(sector.to_bytes(16, "little")))
 image = read("secret.image")
 start = xts(8).encryptor().update(image[4096:4608])
-with open(glob.glob("playground/chunkserver-0/*.device")[0], "rb") as file:
+with open("playground/chunkserver-0/device", "rb") as file:
     device = mmap.mmap(file.fileno(), 0, prot=mmap.PROT_READ)
     at = device.find(start)
     block = [xts(n).decryptor().update(sector) for n, sector in enumerate(pieces(device[at:at + 4096], 512), 8)]

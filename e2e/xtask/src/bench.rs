@@ -4,6 +4,7 @@ mod background;
 pub mod block;
 mod ceph;
 mod device;
+mod encryption;
 mod fio;
 pub mod fs;
 mod iscsi;

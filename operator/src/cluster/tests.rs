@@ -11,6 +11,7 @@ mod mds;
 mod node_loss;
 mod operations;
 mod recovery;
+mod security;
 mod snapshots;
 mod world;
 
@@ -231,52 +232,6 @@ async fn a_cluster_whose_service_answers_gets_a_pool_connections_and_becomes_rea
     }
     let created = harness.service.created.lock().len();
     assert_eq!(created, 1);
-}
-
-#[tokio::test]
-async fn each_account_may_read_its_own_connections_and_no_other_secret() {
-    let harness = Harness::new(3);
-    harness.reconcile().await;
-    assert_eq!(harness.server.paths("/roles/"), [] as [&str; 0], "nothing to read yet");
-    harness.start_pods();
-    harness.serve(engine());
-    harness.reconcile().await;
-    let rbac = "/apis/rbac.authorization.k8s.io/v1/namespaces/curve-system";
-    let accounts = ["node1", "node2", "node3"].map(|node| format!("curve.curve.demo.node.{node}"));
-    let rule = |verb: &str, resource: &str, names: &[&str]| json!({"apiGroups": [""], "resources": [resource], "resourceNames": names, "verbs": [verb]});
-    let read = |secret: &str| rule("get", "secrets", &[secret]);
-    let tokens = |count| {
-        rule("create", "serviceaccounts/token", &accounts.each_ref().map(String::as_str)[..count])
-    };
-    let rules = |name: &str| {
-        harness.server.get(&format!("{rbac}/roles/{name}")).expect(name)["rules"].clone()
-    };
-    for (name, account, rule) in [
-        ("curve-curve-demo-csi", "curve-csi-controller", read("curve-curve-demo-csi")),
-        ("curve-curve-demo-node", "curve-agent", tokens(3)),
-        (&accounts[1], &accounts[1], read("curve-curve-demo-node-node2")),
-    ] {
-        assert_eq!(rules(name), json!([rule]));
-        let binding = harness.server.get(&format!("{rbac}/rolebindings/{name}")).expect(name);
-        assert_eq!(binding["roleRef"]["name"], *name);
-        assert_eq!(binding["subjects"].as_array().map(Vec::len), Some(1));
-        assert_eq!(binding["subjects"][0]["name"], *account);
-    }
-    assert_eq!(harness.server.paths("/roles/").len(), 5);
-
-    // Only an agent of an earlier version needs its Secret through the shared account.
-    for (node, label) in [("node1", "other"), ("node2", "curve.io/node-account")] {
-        let labels = json!({"app.kubernetes.io/name": "curve", "app.kubernetes.io/component": "agent", label: "true"});
-        let metadata = json!({"name": node, "namespace": "curve-system", "labels": labels});
-        let pod = json!({"metadata": metadata, "spec": {"nodeName": node, "containers": []}});
-        harness.server.put(&format!("/api/v1/namespaces/curve-system/pods/{node}"), pod);
-    }
-    harness.server.remove("/api/v1/nodes/node3");
-    harness.reconcile().await;
-    let expected = json!([tokens(2), read("curve-curve-demo-node-node1")]);
-    assert_eq!(rules("curve-curve-demo-node"), expected, "node3 has left");
-    assert_eq!(harness.server.paths(&accounts[2]), [] as [&str; 0]);
-    assert_eq!(harness.server.paths("/secrets/curve-curve-demo-node-").len(), 2);
 }
 
 #[tokio::test]

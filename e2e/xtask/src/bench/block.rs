@@ -13,7 +13,7 @@ use super::playground::{Playground, REPLICAS, Running};
 use super::processes::{self, Used};
 use super::report::{self, Round, Row, head};
 use super::scratch::Scratch;
-use super::{background, device, iscsi, layouts, locality, neighbours};
+use super::{background, device, encryption, iscsi, layouts, locality, neighbours};
 
 pub(super) const WORKS: [Work; 7] = [
     Work::new("4k write QD1", "randwrite", "4k", 1).synced(),
@@ -38,6 +38,8 @@ pub enum Part {
     Locality,
     /// Servers without io_uring, on block devices, and with log devices; only on request
     Layouts,
+    /// A device and a file with and without all encryption; only on request, and needs root
+    Encryption,
     /// One volume through the NBD socket, compared with the raw disk
     Speed,
     /// CPU and memory usage with an attached, idle volume
@@ -109,6 +111,9 @@ pub fn run(mut options: Options) -> Result<()> {
     drop((export, playground));
     if options.parts.contains(&Part::Layouts) {
         layouts::measure(options)?;
+    }
+    if options.parts.contains(&Part::Encryption) {
+        encryption::measure(options)?;
     }
     Ok(())
 }

@@ -32,7 +32,18 @@ pub struct Device<'a> {
 
 impl<'a> Device<'a> {
     pub fn attach(playground: &'a Playground, node: &'a str, size: u64) -> Result<Self> {
-        playground.curve(&["volume", "create", node, "--size", &size.to_string()])?;
+        Self::attach_with(playground, node, size, &[])
+    }
+
+    /// `flags` are those of `curve volume create`.
+    pub fn attach_with(
+        playground: &'a Playground,
+        node: &'a str,
+        size: u64,
+        flags: &[&str],
+    ) -> Result<Self> {
+        playground
+            .curve(&[&["volume", "create", node, "--size", &size.to_string()], flags].concat())?;
         let link = playground.dir().join(node);
         let device =
             Self { playground, node, state: format!("--state-dir={}.agent", link.display()), link };

@@ -12,7 +12,8 @@ fn new_volume(name: &str) -> proto::CreateVolumeRequest {
 }
 
 fn attach_encrypted(name: &str, node: &str) -> proto::AttachRequest {
-    proto::AttachRequest { knows_encryption: true, ..attach(name, node) }
+    let build = Some(proto::Build { version: "0.3.0".to_owned(), feature_level: 2 });
+    proto::AttachRequest { knows_encryption: true, build, ..attach(name, node) }
 }
 
 fn key_request(session: &proto::Session) -> proto::GetDataKeyRequest {

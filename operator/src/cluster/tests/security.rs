@@ -1,0 +1,109 @@
+//! Who may read which credential, and what becomes of the cluster's keys.
+
+use curve_wire::proto::{FeatureStatus, KeyStatus};
+
+use super::*;
+
+const KEPT: &str = "/api/v1/namespaces/curve-system/secrets/curve.curve.demo.keys";
+const OF_MDS: &str = "/api/v1/namespaces/curve/secrets/demo-mds-tls";
+
+/// The level takes effect in the reconciliation after the one that puts it into the status.
+async fn serve_level_2(harness: &Harness, keys: KeyStatus) {
+    let features = Some(FeatureStatus { level: 2, ..FeatureStatus::default() });
+    harness.serve(ClusterStatus { features, keys: Some(keys), ..engine() });
+    harness.reconcile().await;
+    harness.reconcile().await;
+}
+
+fn key_in(harness: &Harness, secret: &str, name: &str) -> Value {
+    harness.server.get(secret).expect(secret)["data"][name].clone()
+}
+
+#[tokio::test]
+async fn each_account_may_read_its_own_connections_and_no_other_secret() {
+    let harness = Harness::new(3);
+    harness.reconcile().await;
+    assert_eq!(harness.server.paths("/roles/"), [] as [&str; 0], "nothing to read yet");
+    harness.start_pods();
+    harness.serve(engine());
+    harness.reconcile().await;
+    let rbac = "/apis/rbac.authorization.k8s.io/v1/namespaces/curve-system";
+    let accounts = ["node1", "node2", "node3"].map(|node| format!("curve.curve.demo.node.{node}"));
+    let rule = |verb: &str, resource: &str, names: &[&str]| json!({"apiGroups": [""], "resources": [resource], "resourceNames": names, "verbs": [verb]});
+    let read = |secret: &str| rule("get", "secrets", &[secret]);
+    let tokens = |count| {
+        rule("create", "serviceaccounts/token", &accounts.each_ref().map(String::as_str)[..count])
+    };
+    let rules = |name: &str| {
+        harness.server.get(&format!("{rbac}/roles/{name}")).expect(name)["rules"].clone()
+    };
+    let shared = rules("curve-curve-demo-node");
+    let readable = shared[1]["resourceNames"].as_array().map(Vec::len);
+    assert_eq!(readable, Some(3), "the agents may still be rolled back");
+    serve_level_2(&harness, KeyStatus::default()).await;
+    for (name, account, rule) in [
+        ("curve-curve-demo-csi", "curve-csi-controller", read("curve-curve-demo-csi")),
+        ("curve-curve-demo-node", "curve-agent", tokens(3)),
+        (&accounts[1], &accounts[1], read("curve-curve-demo-node-node2")),
+    ] {
+        assert_eq!(rules(name), json!([rule]));
+        let binding = harness.server.get(&format!("{rbac}/rolebindings/{name}")).expect(name);
+        assert_eq!(binding["roleRef"]["name"], *name);
+        assert_eq!(binding["subjects"].as_array().map(Vec::len), Some(1));
+        assert_eq!(binding["subjects"][0]["name"], *account);
+    }
+    assert_eq!(harness.server.paths("/roles/").len(), 5);
+
+    // Only an agent of an earlier version needs its Secret through the shared account.
+    for (node, label) in [("node1", "other"), ("node2", "curve.io/node-account")] {
+        let labels = json!({"app.kubernetes.io/name": "curve", "app.kubernetes.io/component": "agent", label: "true"});
+        let metadata = json!({"name": node, "namespace": "curve-system", "labels": labels});
+        let pod = json!({"metadata": metadata, "spec": {"nodeName": node, "containers": []}});
+        harness.server.put(&format!("/api/v1/namespaces/curve-system/pods/{node}"), pod);
+    }
+    harness.server.remove("/api/v1/nodes/node3");
+    harness.reconcile().await;
+    let expected = json!([tokens(2), read("curve-curve-demo-node-node1")]);
+    assert_eq!(rules("curve-curve-demo-node"), expected, "node3 has left");
+    assert_eq!(harness.server.paths(&accounts[2]), [] as [&str; 0]);
+    assert_eq!(harness.server.paths("/secrets/curve-curve-demo-node-").len(), 2);
+}
+
+#[tokio::test]
+async fn a_rotation_of_the_cluster_key_is_pending_until_the_mds_has_switched() {
+    let harness = Harness::running().await;
+    let first = key_in(&harness, OF_MDS, "cluster.key");
+    harness.edit(CLUSTER, |it| it["spec"]["security"] = json!({"clusterKeyGeneration": 2}));
+    harness.reconcile().await;
+    assert!(harness.condition("Progressing").1.contains("only from feature level 2"));
+    assert_eq!(key_in(&harness, OF_MDS, "cluster.key"), first);
+    for (cluster_key_count, waits, expected) in
+        [(1, "", "KeyRotationPending"), (2, "a client", "KeyRotationPending"), (2, "", "UpToDate")]
+    {
+        let rotation_waiting_for = waits.to_owned();
+        let keys = KeyStatus { cluster_key_count, rotation_waiting_for, ..KeyStatus::default() };
+        serve_level_2(&harness, keys).await;
+        assert_eq!(harness.condition("Progressing").0, expected);
+    }
+    let both = key_in(&harness, OF_MDS, "cluster.key");
+    assert_ne!(both, first);
+
+    // As after a restore of the namespace from before the rotation.
+    harness.edit(OF_MDS, |it| it["data"]["cluster.key"] = first.clone());
+    harness.reconcile().await;
+    assert_eq!(key_in(&harness, OF_MDS, "cluster.key"), both);
+    assert_eq!(key_in(&harness, KEPT, "cluster.key"), both);
+}
+
+#[tokio::test]
+async fn the_copy_of_the_master_key_outlasts_its_secret() {
+    let harness = Harness::running().await;
+    let secret = "/api/v1/namespaces/curve/secrets/mine";
+    harness.server.put(secret, json!({"data": {"master.key": "YQ=="}}));
+    let security = json!({"masterKey": {"secretName": "mine"}});
+    harness.edit(CLUSTER, |it| it["spec"]["security"] = security.clone());
+    harness.reconcile().await;
+    harness.server.remove(secret);
+    harness.reconcile().await;
+    assert_eq!(key_in(&harness, KEPT, "master.key"), "YQ==");
+}
