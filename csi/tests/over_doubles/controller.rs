@@ -339,6 +339,21 @@ async fn a_volume_is_striped_as_its_storage_class_says() {
 }
 
 #[tokio::test]
+async fn a_volume_is_encrypted_as_its_storage_class_says() {
+    let mut driver = Driver::start();
+    let request = |name, encrypted| {
+        let mut request = create_request(name, MIB, block(Mode::SingleNodeWriter));
+        request.parameters.extend(map(&[("encrypted", encrypted)]));
+        request
+    };
+    let id = driver.create(request("pvc-1", "true")).await;
+    assert_eq!(driver.create(request("pvc-1", "true")).await, id);
+    driver.create(request("pvc-2", "false")).await;
+    let error = driver.controller.create_volume(request("pvc-2", "true")).await.expect_err("plain");
+    assert!(error.message().contains("without encryption"), "{error}");
+}
+
+#[tokio::test]
 async fn an_expansion_beyond_the_pool_has_a_code_that_lets_the_claim_ask_for_less() {
     let mut driver = Driver::start();
     let id = driver.create(create_request("pvc-1", MIB, block(Mode::SingleNodeWriter))).await;

@@ -123,6 +123,7 @@ async fn invalid_file_volume_requests_are_rejected() {
     cases[1].0.volume_capabilities = vec![mount("ext4", Mode::MultiNodeMultiWriter)];
     for (key, value, words) in [
         ("pool", "fast", "unknown pool"),
+        ("encrypted", "true", "is not encrypted"),
         ("fileSystem", "", "fileSystem, the name of a CurveFileSystem"),
         ("fileSystem", "shred", "\"shred\" does not exist"),
     ] {

@@ -114,7 +114,7 @@ fn encrypted_claims_wait_for_their_master_key_and_outlast_rotations() -> Result<
     for (pod, sum) in DRIVERS.iter().zip(sums) {
         ensure!(workload::sum_of(home, pod, "/data/file", 2)? == sum, "the data of {pod} differs");
     }
-    for objects in ["pod/block pod/file", "pvc --all", "curvecluster/own"] {
+    for objects in ["pod/block pod/file", "pvc/block pvc/file pvc/wrong", "curvecluster/own"] {
         let delete = ["-n", home, "delete", "--timeout=4m"].into_iter().chain(objects.split(' '));
         kubectl::run(&Vec::from_iter(delete))?;
     }

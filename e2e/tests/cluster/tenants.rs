@@ -248,9 +248,24 @@ impl Namespaces<'_> {
         set_policy("Delete")?;
         kubectl::run(&["-n", home, "delete", "pvc/restored"])?;
         kubectl::run(&["-n", home, "delete", "volumesnapshot/one", "--wait=false"])?;
-        kubectl::wait_event("default", home, &["whose tenant does not own it"], SOON)?;
+        // The snapshotter's event leaves the reason out.
+        let logs =
+            "-n curve-system logs -l app.kubernetes.io/component=csi-controller --all-containers";
+        let logs = Vec::from_iter(logs.split(' ').chain(["--tail=200"]));
+        kubectl::wait_words(&logs, &[&format!("{home}, whose tenant does not own it")], SOON)?;
         set_policy("Retain")?;
         kubectl::run(&["wait", "--for=delete", content, "--timeout=4m"])?;
+        // After a failed restore, the provisioner would take minutes to remove its finalizer.
+        let unprotect = r#"{"metadata": {"finalizers": null}}"#;
+        let _ = kubectl::run(&[
+            "-n",
+            home,
+            "patch",
+            "volumesnapshot/one",
+            "--type=merge",
+            "-p",
+            unprotect,
+        ]);
         let snapshots = kubectl::exec(home, "own-mds-0", "curve volume snapshot list")?;
         ensure!(snapshots.contains("snapshot-"), "{snapshots}");
         Ok(())

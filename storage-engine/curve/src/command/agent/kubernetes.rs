@@ -38,23 +38,22 @@ impl Secrets {
             TokenRequestSpec { expiration_seconds: Some(TOKEN_SECONDS), ..Default::default() };
         let request = TokenRequest { spec: spec.into(), ..TokenRequest::default() };
         let account = cluster.node_account(&self.node);
-        let client = match accounts
-            .create_token_request(&account, &PostParams::default(), &request)
-            .await
-        {
-            Ok(issued) => {
-                let token = issued.status.and_then(|status| Option::<String>::from(status.token));
-                let auth_info = AuthInfo { token: token.map(Into::into), ..AuthInfo::default() };
-                let mut config = self.config.clone();
-                config.auth_info = auth_info;
-                Client::try_from(config)?
-            }
-            // An operator of version 0.2.0 grants the Secrets to the shared account.
-            Err(kube::Error::Api(status)) if [403, 404].contains(&status.code) => {
-                self.client.clone()
-            }
-            Err(error) => return Err(error),
-        };
+        let client =
+            match accounts.create_token_request(&account, &PostParams::default(), &request).await {
+                Ok(issued) => {
+                    let token = issued.status.and_then(|status| status.token);
+                    let auth_info =
+                        AuthInfo { token: token.map(Into::into), ..AuthInfo::default() };
+                    let mut config = self.config.clone();
+                    config.auth_info = auth_info;
+                    Client::try_from(config)?
+                }
+                // An operator of version 0.2.0 grants the Secrets to the shared account.
+                Err(kube::Error::Api(status)) if [403, 404].contains(&status.code) => {
+                    self.client.clone()
+                }
+                Err(error) => return Err(error),
+            };
         Api::namespaced(client, &self.namespace).get_opt(name).await
     }
 }
