@@ -446,7 +446,7 @@ mod tests {
     async fn another_cluster_is_refused_by_both_sides() {
         let device = DeviceId::random();
         let principal = Principal::Peer { device };
-        let credentials = Credentials::peer(principal, &Key::random());
+        let credentials = Credentials::peer(principal, Key::random());
         let (client, server) = shake(credentials, device, device, &Key::random()).await;
         assert!(matches!(client, Err(HandshakeError::BadProof { .. })));
         assert!(server.is_err());

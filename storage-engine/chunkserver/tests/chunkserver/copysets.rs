@@ -272,7 +272,7 @@ async fn unauthorized_clients_and_other_sessions_are_refused() -> Result<()> {
         epoch: Epoch::of_attachment(7),
         read_only: false,
     };
-    let stranger = Credentials::peer(Principal::Mds { device: DeviceId::random() }, &Key::random());
+    let stranger = Credentials::peer(Principal::Mds { device: DeviceId::random() }, Key::random());
     let refused = Connection::open(rig.address(0), &stranger, rig.device(0)).await;
     ensure!(refused.is_err(), "a stranger got a connection");
     // A session key is only valid for its own principal.
