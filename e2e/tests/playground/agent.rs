@@ -27,6 +27,7 @@ const UNDER_LOAD: Duration = Duration::from_secs(1);
 const LOAD: Duration = Duration::from_secs(15);
 /// Minimum number of restarts for a meaningful test.
 const ENDS_MIN: usize = 4;
+const MASTER_KEY: &str = "tls/master.key";
 
 /// Restarts the agent repeatedly until `load` exits, and checks that `load` succeeded.
 fn end_agents(
@@ -87,9 +88,11 @@ fn encrypted_volume_io_survives_agent_crashes_and_restarts() -> Result<()> {
     restart_under_volume_load(&["--encrypted"])
 }
 
-/// An attachment that is resumed needs no master key.
-fn remove_master_key(playground: &Playground) -> Result<()> {
-    Ok(fs::remove_file(playground.dir().join("tls/master.key"))?)
+/// An attachment that is resumed needs no master key. Returns where the key is now.
+fn remove_master_key(playground: &Playground) -> Result<PathBuf> {
+    let removed = playground.dir().join("removed.key");
+    fs::rename(playground.dir().join(MASTER_KEY), &removed)?;
+    Ok(removed)
 }
 
 fn restart_under_volume_load(flags: &[&str]) -> Result<()> {
@@ -367,7 +370,7 @@ fn restart_under_file_load(flags: &[&str], options: &[&str]) -> Result<()> {
     playground.curve(&["volume", "attach", "data", "--state-dir", &state])?;
 
     let mounted = node.mount_with("test", options)?;
-    remove_master_key(&playground)?;
+    let removed = remove_master_key(&playground)?;
     let load = Command::new(env::current_exe()?)
         .args(["--ignored", "--exact", "agent::use_files"])
         .env("CURVE_TEST_MOUNT", &mounted)
@@ -375,6 +378,7 @@ fn restart_under_file_load(flags: &[&str], options: &[&str]) -> Result<()> {
         .spawn()?;
     let (mut agent, mut holder) = end_agents(&node, load, agent, holder)?;
 
+    fs::rename(removed, playground.dir().join(MASTER_KEY))?;
     playground.curve(&["fs", "check", "shared"])?;
     // Only `lines` was not removed by the load.
     let left: Vec<_> = fs::read_dir(&mounted)?.collect::<Result<_, _>>()?;
