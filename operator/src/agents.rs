@@ -41,6 +41,24 @@ pub fn is_rolled(set: &DaemonSet) -> bool {
     set.annotations().get(ANNOTATION_STRATEGY).is_some_and(|value| value == "RollingUpdate")
 }
 
+/// Whether an agent certainly reads its Secrets with the account of its node, as all after 0.2 do.
+/// A chart can start the image of an earlier release, so only the image tells. Its repository is
+/// ignored, because an admission webhook may have changed that.
+pub fn uses_node_account(agent: &Pod, own_image: &str) -> bool {
+    let Some(image) = image(agent.spec.as_ref()) else { return false };
+    let Some(tag) = tag_or_digest(&image) else { return image == own_image };
+    let mut numbers = tag.trim_start_matches('v').splitn(3, '.').map(str::parse::<u32>);
+    match (numbers.next(), numbers.next()) {
+        (Some(Ok(major)), Some(Ok(minor))) if (major, minor) > (0, 2) => true,
+        _ => tag_or_digest(own_image) == Some(tag),
+    }
+}
+
+fn tag_or_digest(image: &str) -> Option<&str> {
+    let name = image.rsplit('/').next()?;
+    name.split_once(':')?.1.split('@').next()
+}
+
 #[derive(Debug, Error)]
 pub enum AgentsError {
     #[error("DaemonSet {name} has no argument --state-dir")]

@@ -44,10 +44,6 @@ annotations:
 {{- $own := include "curve.labels" . -}}
 labels:
   {{- $own | nindent 2 }}
-  {{- if eq .component "agent" }}
-  {{- /* The operator lets only agents without it read Secrets with their shared account. */}}
-  curve.io/node-account: "true"
-  {{- end }}
   {{- range $key, $value := .values.podLabels }}
   {{- if hasKey (fromYaml $own) $key }}
   {{- fail (printf "podLabels of %s has %q, which the chart sets: use another key" $.component $key) }}

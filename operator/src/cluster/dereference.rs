@@ -21,13 +21,11 @@ use thiserror::Error;
 
 pub use self::supply::BindingMode;
 use super::names::{ANNOTATION_DISCARD, ANNOTATION_NODE, ClusterKey};
+use crate::agents;
 use crate::context::Settings;
 use crate::crd::{CurveCluster, CurvePool};
 use crate::labels::LABEL_COMPONENT;
 use crate::pod::node_of;
-
-/// The chart sets it on agents that read their Secrets with the accounts of their nodes.
-const LABEL_NODE_ACCOUNT: &str = "curve.io/node-account";
 
 /// The state of the API server at the start of a reconciliation.
 #[derive(Debug, Default)]
@@ -156,7 +154,7 @@ pub async fn dereference(
     observed.node_accounts = node_accounts(client, key, operator_namespace).await?;
     observed.master_key = master_key(&secrets, cluster).await?;
     observed.old_agents = match cluster.has_feature(Feature::EncryptionAtRest) {
-        true => old_agents(client, operator_namespace).await?,
+        true => old_agents(client, settings).await?,
         false => observed.nodes.iter().map(ResourceExt::name_any).collect(),
     };
     observed.stranded_volumes = stranded_volumes(client, &observed).await?;
@@ -193,12 +191,12 @@ async fn node_accounts(
 
 async fn old_agents(
     client: &Client,
-    operator_namespace: &str,
+    settings: &Settings,
 ) -> Result<BTreeSet<String>, DereferenceError> {
-    let selector = format!("{},!{LABEL_NODE_ACCOUNT}", crate::agents::SELECTOR);
-    let api = Api::<Pod>::namespaced(client.clone(), operator_namespace);
-    let agents = list(api, &ListParams::default().labels(&selector), "the agents").await?;
-    Ok(agents.iter().filter_map(node_of).cloned().collect())
+    let api = Api::<Pod>::namespaced(client.clone(), &settings.namespace);
+    let all = list(api, &ListParams::default().labels(agents::SELECTOR), "the agents").await?;
+    let old = all.iter().filter(|agent| !agents::uses_node_account(agent, &settings.image));
+    Ok(old.filter_map(node_of).cloned().collect())
 }
 
 fn pod_security_level(namespace: &Namespace) -> PodSecurityLevel {

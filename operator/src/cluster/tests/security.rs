@@ -55,16 +55,25 @@ async fn each_account_may_read_its_own_connections_and_no_other_secret() {
     assert_eq!(harness.server.paths("/roles/").len(), 5);
 
     // Only an agent of an earlier version needs its Secret through the shared account.
-    for (node, label) in [("node1", "other"), ("node2", "curve.io/node-account")] {
-        let labels = json!({"app.kubernetes.io/name": "curve", "app.kubernetes.io/component": "agent", label: "true"});
-        let metadata = json!({"name": node, "namespace": "curve-system", "labels": labels});
-        let pod = json!({"metadata": metadata, "spec": {"nodeName": node, "containers": []}});
-        harness.server.put(&format!("/api/v1/namespaces/curve-system/pods/{node}"), pod);
-    }
     harness.server.remove("/api/v1/nodes/node3");
-    harness.reconcile().await;
-    let expected = json!([tokens(2), read("curve-curve-demo-node-node1")]);
-    assert_eq!(rules("curve-curve-demo-node"), expected, "node3 has left");
+    let mirrored = format!("mirror.example.com:5000/{OWN_IMAGE}@sha256:01");
+    for (old, current) in [
+        ("curve:0.2.0", OWN_IMAGE),
+        ("curve@sha256:02", &mirrored),
+        ("example.com:5000/curve", "curve:v0.3.1-rc.1"),
+    ] {
+        for (node, image) in [("node1", old), ("node2", current)] {
+            let labels =
+                json!({"app.kubernetes.io/name": "curve", "app.kubernetes.io/component": "agent"});
+            let metadata = json!({"name": node, "namespace": "curve-system", "labels": labels});
+            let spec = json!({"nodeName": node, "containers": [{"name": "agent", "image": image}]});
+            let path = format!("/api/v1/namespaces/curve-system/pods/{node}");
+            harness.server.put(&path, json!({"metadata": metadata, "spec": spec}));
+        }
+        harness.reconcile().await;
+        let expected = json!([tokens(2), read("curve-curve-demo-node-node1")]);
+        assert_eq!(rules("curve-curve-demo-node"), expected, "{old} and {current}");
+    }
     assert_eq!(harness.server.paths(&accounts[2]), [] as [&str; 0]);
     assert_eq!(harness.server.paths("/secrets/curve-curve-demo-node-").len(), 2);
 }
