@@ -254,18 +254,31 @@ impl World {
             assert_eq!(&tree, expected, "snapshot {id} has changed");
             self.check_blocks(&tree);
             // A partial mutation would leave a wrong count.
+            let links = self.count_links(*id, &tree);
             for (path, File { attributes, .. }) in &tree {
                 let is_child =
                     |other: &&String| other.rsplit_once('/').is_some_and(|it| it.0 == path);
-                let names = tree.values().filter(|other| other.attributes.ino == attributes.ino);
                 match attributes.mode & libc::S_IFMT {
                     libc::S_IFDIR => {
                         assert_eq!(tree.keys().filter(is_child).count() as u64, attributes.size)
                     }
-                    _ => assert_eq!(names.count() as u32, attributes.links, "{path}"),
+                    _ => assert_eq!(links[&attributes.ino], attributes.links, "{path}"),
                 }
             }
         }
+    }
+
+    /// The number of names of each inode. Those in a removed tree count until it is collected.
+    fn count_links(&self, snapshot: u64, tree: &Tree) -> BTreeMap<u64, u32> {
+        let in_tree = tree.values().map(|file| Ino(file.attributes.ino));
+        let mut links = BTreeMap::new();
+        for ino in BTreeSet::from_iter(in_tree.chain(self.made.directories.iter().copied())) {
+            let entries = self.cluster.read(Some(snapshot), ino, |it| list(it, ino, 0, usize::MAX));
+            for entry in entries.unwrap_or_default() {
+                *links.entry(entry.ino).or_default() += 1;
+            }
+        }
+        links
     }
 
     /// Each snapshot of the root can be restored, and differs from the current state only where it
