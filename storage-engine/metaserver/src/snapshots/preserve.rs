@@ -136,6 +136,17 @@ impl Preserver<'_> {
         Ok(())
     }
 
+    /// A new inode waits for a freeze too: its name may be in a partition that is already cut.
+    fn check_creation(&mut self, key: Key) -> Result<(), Abort> {
+        if self.step == Step::Finish || self.state.pending.is_empty() {
+            return Ok(());
+        }
+        let Key::Inode(_) = key else { return Ok(()) };
+        let Some(inode) = self.t.get::<Inode>(key)? else { return Ok(()) };
+        let scopes = scope::of(&self.t, &inode)?;
+        self.check_freezes(&scopes)
+    }
+
     /// Whether a write leaves everything that a snapshot shows as it is. Refuses new delegations.
     fn is_unchanged(&mut self, key: Key, old: &Bytes, scopes: &[u64]) -> Result<bool, Abort> {
         let Key::Inode(_) = key else { return Ok(false) };
@@ -152,6 +163,7 @@ impl Preserver<'_> {
 
     fn record(&mut self, key: Key) -> Result<(), Abort> {
         let Some(Owner { scopes, death, epoch }) = self.owner(key.ino())? else {
+            self.check_creation(key)?;
             return self.note_change(key);
         };
         let old = self.stored.records().get(key)?;

@@ -246,6 +246,19 @@ fn a_snapshot_keeps_its_removed_tree_but_no_other_tree_and_no_orphan() {
 }
 
 #[test]
+fn a_clone_waits_for_the_cut_of_its_own_partition_after_that_of_its_parent() {
+    let mut cluster = Cluster::new();
+    let (volume, ..) = cluster.volume("volume", 1);
+    let snapshot = cluster.snapshot(volume, "source");
+    let first_inode = cluster.change(volume, Kind::ReserveInodes(true)).first_inode;
+    let id = cluster.freeze(ROOT);
+    cluster.change(ROOT, Kind::CutSnapshot(id));
+    let entries = vec![FileName { ino: volume.0, name: "clone".into() }];
+    let request = CloneFiles { snapshot, parent: ROOT.0, entries, first_inode, is_top: true };
+    assert!(cluster.is_blocked(volume, Kind::CloneFiles(request)));
+}
+
+#[test]
 fn a_freeze_blocks_only_its_tree_and_a_late_write_fails_the_cut() {
     let mut cluster = Cluster::new();
     let [(frozen, file, _), (_, other, _)] = ["a", "b"].map(|name| cluster.volume(name, 1));

@@ -202,7 +202,13 @@ impl World {
         let top = FileName { ino: directory.0, name: format!("clone {}", self.clones).into() };
         let copy = self.cluster.clone_tree(*id, ROOT, top, true);
         let tree = self.cluster.tree(None, copy).expect("read");
-        assert_eq!(as_cloned(&tree), as_cloned(expected));
+        // A clone lacks the links in removed trees.
+        let mut cloned = expected.clone();
+        for file in cloned.values_mut().filter(|file| file.attributes.mode == libc::S_IFREG) {
+            let names = expected.values().filter(|it| it.attributes.ino == file.attributes.ino);
+            file.attributes.links = names.count() as u32;
+        }
+        assert_eq!(as_cloned(&tree), as_cloned(&cloned));
         for File { attributes, .. } in tree.values() {
             let is_file = attributes.mode == libc::S_IFREG;
             let all = if is_file { &mut self.made.files } else { &mut self.made.directories };
