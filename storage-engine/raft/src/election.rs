@@ -129,7 +129,9 @@ async fn campaign_on_timeout(core: &GroupCore, vote: &Vote, members: &Membership
             continue;
         }
         // openraft ensures that only a voter of the committed or a later configuration campaigns.
-        if core.has_complete_log() && core.raft.elect(true).await.is_err() {
+        // Its pre-vote would make the only voter wait for a longer lease than a leader can have.
+        let needs_pre_vote = !alone || !core.vote_guard.may_replace(Instant::now());
+        if core.has_complete_log() && core.raft.elect(needs_pre_vote).await.is_err() {
             return;
         }
         (since, timeout) = (Instant::now(), random());

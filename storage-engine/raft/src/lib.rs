@@ -24,6 +24,7 @@ mod metrics;
 mod network;
 mod options;
 mod peers;
+mod purge;
 mod quorum_ack;
 mod rate_limit;
 mod replica;

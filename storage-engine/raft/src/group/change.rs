@@ -17,6 +17,7 @@ type Ids = BTreeSet<NodeId>;
 
 /// A change commits two entries, the second with a majority of the new voters.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(20);
+const PURGE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Builds the openraft request. It is validated here against the current metrics, and again by
 /// openraft against the configuration at the time it executes.
@@ -123,7 +124,24 @@ pub(super) async fn change(
         return Err(ChangeError::InProgress);
     };
     let request = core.with_metrics(|metrics| plan(metrics, expected, &voters, &learners))?;
+    let membership = core.membership();
+    let adds_learner = learners.iter().any(|id| membership.get_node(id).is_none());
+    if adds_learner && membership.voter_ids().count() == 1 && expected > 0 {
+        purge_configurations(core, expected).await?;
+    }
     execute(core, expected, request).await
+}
+
+/// A new learner may once have been the only voter. If it replayed that configuration, it would
+/// elect itself, so it must start from a snapshot instead.
+async fn purge_configurations(core: &GroupCore, upto: u64) -> Result<(), ChangeError> {
+    core.request_purge(upto).await;
+    let mut metrics = core.metrics.clone();
+    let is_purged = |m: &RaftMetrics| m.purged.is_some_and(|purged| purged.index >= upto);
+    match tokio::time::timeout(PURGE_TIMEOUT, metrics.wait_until(is_purged)).await {
+        Ok(Ok(_)) => Ok(()),
+        _ => Err(ChangeError::InProgress),
+    }
 }
 
 async fn execute(

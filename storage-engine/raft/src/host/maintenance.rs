@@ -15,7 +15,7 @@ use super::Host;
 use super::children::start_children;
 use crate::GroupHandle;
 use crate::catch_up::{plan_holds, throttle_writers};
-use crate::core::{GroupCore, RaftMetrics};
+use crate::core::GroupCore;
 use crate::group::change::finish_joint_change;
 use crate::peers::Lane;
 
@@ -24,8 +24,6 @@ const PERIODIC_INTERVAL: Duration = Duration::from_secs(1);
 /// A purge keeps `1 / KEPT_DIVISOR` of the store's purge threshold (in entries) in each log, for
 /// members that lag slightly.
 const KEPT_DIVISOR: u64 = 128;
-/// Time allowed for openraft to register a triggered snapshot.
-const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Minimum interval between purges; the store's requests in between are coalesced.
 const PURGE_INTERVAL: Duration = Duration::from_millis(200);
 /// Interval at which write limits are adjusted while there are any.
@@ -143,24 +141,7 @@ async fn purge(core: &Arc<GroupCore>, keep: u64, hold: Option<u64>) -> bool {
     let Some(applied) = core.replica.applied() else { return false };
     let first_kept = (applied.index + 1).saturating_sub(keep).min(hold.unwrap_or(u64::MAX));
     let Some(upto) = first_kept.checked_sub(1) else { return false };
-    let purged = core.group.log_state().last_purged;
-    if purged.is_some_and(|purged| purged.index >= upto) {
-        return false;
-    }
-    let purged = core.raft.call(move |raft| async move {
-        raft.trigger().snapshot().await?;
-        let noted = raft.wait(Some(SNAPSHOT_TIMEOUT));
-        let at_least = |m: &RaftMetrics| m.snapshot.is_some_and(|snapshot| snapshot.index >= upto);
-        if noted.metrics(at_least, "snapshot noted").await.is_err() {
-            return Ok(());
-        }
-        raft.trigger().purge_log(upto).await
-    });
-    if let Err(error) = purged.await {
-        tracing::warn!(group = %core.id, %error, "failed to purge the Raft log");
-        return false;
-    }
-    true
+    core.request_purge(upto).await
 }
 
 /// If this replica is the leader, transfers leadership to a reachable, caught-up voter.

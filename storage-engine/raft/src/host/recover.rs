@@ -22,12 +22,10 @@ impl RaftHost {
     pub async fn force_recover(&self, id: CopysetId, expected: u64) -> Result<(), HostError> {
         let _one_at_a_time = self.host.changing.lock().await;
         let core = self.host.get(id).ok_or(HostError::NoGroup(id))?;
-        let me = BTreeSet::from([core.node()]);
-        if core.membership().get_joint_config() == &vec![me] {
-            return Ok(());
-        }
         if core.is_blank() || core.report().newest_config != Some(expected) {
-            return Err(HostError::Outdated(id));
+            let me = BTreeSet::from([core.node()]);
+            let is_done = core.membership().get_joint_config() == &vec![me];
+            return if is_done { Ok(()) } else { Err(HostError::Outdated(id)) };
         }
         core.stop().await;
         let restarted = self.host.restart_alone(&core).await;

@@ -162,3 +162,30 @@ async fn a_replica_whose_drop_was_cancelled_is_recreated_blank() {
     assert!(group.core.is_blank(), "{:?}", group.core.report());
     assert!(cluster.map(0).is_empty());
 }
+
+/// Makes `to`, which has no replica, the only voter in place of `from`.
+async fn move_only_voter(cluster: &Cluster, from: usize, to: usize) {
+    cluster.host(to).create_group(GROUP).await.expect("created");
+    let [old, new] = [from, to].map(|node| cluster.devices(&[node]));
+    let (group, index) = (cluster.group(from), report(cluster, from).config_index);
+    let added = group.change_membership(index.expect("a configuration"), old, new.clone()).await;
+    wait_for("it to catch up", || new.is_subset(&report(cluster, from).caught_up).then_some(()))
+        .await;
+    assert!(!report(cluster, to).is_leader);
+    group.change_membership(added.expect("a learner"), new, BTreeSet::new()).await.expect("moved");
+    wait_for("it to lead", || report(cluster, to).is_leader.then_some(())).await;
+    cluster.host(from).drop_group(GROUP).await.expect("dropped");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_former_only_voter_returns_without_replaying_its_own_configuration() {
+    let cluster = Cluster::start(2).await;
+    cluster.form(1).await;
+    cluster.put_pairs(0..200).await;
+    move_only_voter(&cluster, 0, 1).await;
+    let moved = report(&cluster, 1).config_index;
+    move_only_voter(&cluster, 1, 0).await;
+    let purged = cluster.group(0).core.group.log_state().last_purged;
+    assert!(purged.map(|purged| purged.index) >= moved, "{purged:?}, {moved:?}");
+    cluster.agree(&[0], &pairs(0..200)).await;
+}

@@ -118,3 +118,23 @@ async fn a_replica_with_unrecoverable_entries_leads_after_forced_recovery() {
     expected.insert("last".into(), "value".into());
     cluster.agree(&[follower, behind, blank], &recovered(expected)).await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_only_voter_leads_again_after_it_gives_up_its_corrupt_entries() {
+    let mut cluster = Cluster::start(1).await;
+    cluster.form(1).await;
+    for n in 0..6 {
+        cluster.put(&format!("key {n}"), &value(n)).await;
+    }
+    // Before the idle WAL is marked, corruption looks like a torn write.
+    tokio::time::sleep(Duration::from_millis(400)).await;
+    cluster.kill(0).await;
+    let disk = &cluster.nodes[0].disk;
+    disk.find(value(3).as_bytes()).iter().for_each(|at| disk.flip_bit(at + 100, 1));
+    cluster.restart(0).await;
+    assert!(report(&cluster, 0).incomplete);
+    let expected = report(&cluster, 0).newest_config.expect("a configuration");
+    cluster.host(0).force_recover(GROUP, expected).await.expect("recovered");
+    wait_for("it to lead", || report(&cluster, 0).is_leader.then_some(())).await;
+    cluster.put("last", "value").await;
+}
