@@ -68,6 +68,12 @@ const READ_AND_CLONE: &str = r#"
     soon refused "tenant's quota" another
 "#;
 
+/// Path walks in a snapshot need no reply of its mount, whose process is `$SERVER`.
+const CACHED: &str = r#"
+    look() { test -s one/d3/7 && test ! -e one/d3/missing; }; export -f look; look
+    trap 'kill -CONT $SERVER' EXIT; kill -STOP $SERVER; sleep 0.1; timeout -s KILL 10 bash -c look
+"#;
+
 /// A program with queued write-backs creates numbered files in directories of several partitions.
 /// Each snapshot must have all that it had closed, and no gap.
 const UNDER_LOAD: &str = r#"
@@ -133,6 +139,7 @@ fn a_snapshot_stays_the_same_until_it_is_deleted_and_its_clone_outlives_it() -> 
     let mount = Mount::with_options(&playground, "data", at, &options)?;
     directory.bash(&[TREE, CREATE].concat())?;
     let snapshot = Mount::new(&playground, "data@one", directory.path.join("one"))?;
+    directory.bash(&format!("SERVER={}{CACHED}", snapshot.pid()))?;
     let rounds = format!("ROUNDS={}\n", short_or_long(2, 30));
     directory.bash(&[&rounds, UNDER_LOAD].concat())?;
     directory.bash(&[&rounds, SQLITE].concat())?;

@@ -24,8 +24,8 @@ use curve_wire::proto::{
     FileAttributes, FileOwner, LinkFile, MakeFile, RenameFile, SetAttributes, SetXattr,
 };
 use fuse_abi::linux::{
-    FATTR_MTIME, FATTR_SIZE, FOPEN_KEEP_CACHE, FUSE_ROOT_ID, fuse_create_in, fuse_lseek_in,
-    fuse_mkdir_in, fuse_mknod_in, fuse_open_in, fuse_read_in, fuse_release_in,
+    FATTR_MTIME, FATTR_SIZE, FOPEN_KEEP_CACHE, FOPEN_NOFLUSH, FUSE_ROOT_ID, fuse_create_in,
+    fuse_lseek_in, fuse_mkdir_in, fuse_mknod_in, fuse_open_in, fuse_read_in, fuse_release_in,
 };
 use nix::errno::Errno;
 use nix::mount::{MntFlags, MsFlags, umount2};
@@ -292,6 +292,11 @@ impl Mount {
         }
         let view = fs.view(ino).await?;
         attributes::check_open(&view.attributes, args.flags as i32)?;
+        if fs.is_snapshot() {
+            // Its pages never become stale, and a close has no data to commit or locks to release.
+            let flags = FOPEN_KEEP_CACHE | FOPEN_NOFLUSH;
+            return Ok(Reply::Opened { handle: fs.open_file(ino)?, flags });
+        }
         if args.flags as i32 & libc::O_ACCMODE != libc::O_RDONLY {
             fs.note_writer(ino);
         }
@@ -360,7 +365,10 @@ impl Mount {
         caller.wait(until, Box::pin(execute(request, caller.clone()))).await
     }
 
-    async fn execute(self, request: Request, caller: Caller) -> Result<Reply, FsError> {
+    async fn execute(mut self, request: Request, caller: Caller) -> Result<Reply, FsError> {
+        if self.fs.is_snapshot() {
+            self.options = self.options.for_snapshot();
+        }
         let caller = &caller;
         let Request { id, is_resent, inode, uid, gid, pid, operation, .. } = request;
         let fs = self.fs.for_request(self.number, id, is_resent).with_thread(pid);

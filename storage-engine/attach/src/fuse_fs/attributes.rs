@@ -12,7 +12,7 @@ use curve_fs::{FileSystem, FsError, View};
 use curve_types::Ino;
 use curve_wire::file::{APPEND_ONLY, IMMUTABLE};
 use curve_wire::proto::{FileAttributes, SetAttributes};
-use fuse_abi::linux::{FATTR_ATIME_NOW, FATTR_MTIME_NOW, fuse_setattr_in};
+use fuse_abi::linux::{FATTR_ATIME_NOW, FATTR_MTIME_NOW, fuse_attr, fuse_setattr_in};
 
 use super::Mount;
 use super::caller::Caller;
@@ -33,7 +33,14 @@ impl Mount {
         ino: Ino,
         name: Bytes,
     ) -> Result<Reply, FsError> {
-        let (found, attributes) = self.for_kernel(fs, fs.look_up(ino, name).await?);
+        let view = match fs.look_up(ino, name).await {
+            // Inode 0 lets the kernel cache that the name does not exist.
+            Err(FsError::Refused(libc::ENOENT)) if fs.is_snapshot() => {
+                return Ok(Reply::Entry(fuse_attr::default(), self.options.ttl(0)));
+            }
+            found => found?,
+        };
+        let (found, attributes) = self.for_kernel(fs, view);
         Ok(Reply::Entry(to_attr(&found), Ttl { attributes, ..self.options.ttl(found.mode) }))
     }
 

@@ -107,6 +107,12 @@ impl Options {
         self.with_flags(self.flags() | MsFlags::MS_RDONLY)
     }
 
+    /// These options for a snapshot. Nothing in it changes, so the timeout only bounds how long
+    /// names and attributes outlast its deletion.
+    pub(super) fn for_snapshot(self) -> Self {
+        Self { actimeo: self.actimeo.or(Some(ACTIMEO_MAX)), ..self.read_only() }
+    }
+
     pub fn is_read_only(self) -> bool {
         self.flags().contains(MsFlags::MS_RDONLY)
     }
