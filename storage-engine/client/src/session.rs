@@ -116,7 +116,7 @@ impl Session {
     }
 
     pub fn is_encrypted(&self) -> bool {
-        self.key_ticket().is_some()
+        matches!(self.keys, Keys::Encrypted { .. })
     }
 
     /// Present if the volume is encrypted, and empty for a background session.
