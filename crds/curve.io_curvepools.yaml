@@ -49,6 +49,10 @@ spec:
           spec:
             description: Desired state of a storage pool. The pool has the name of this object.
             properties:
+              allowSingleReplica:
+                description: Accepts that with one replica, each volume lies on one disk and is lost with it.
+                nullable: true
+                type: boolean
               cluster:
                 description: Name of the CurveCluster in the same namespace. Immutable.
                 maxLength: 30
@@ -81,19 +85,21 @@ spec:
                 type: integer
               replicas:
                 default: 3
-                description: 'Number of replicas of all data: 3 to 7. Immutable.'
+                description: 'Number of replicas of all data: 3, 5 or 7, or 1 for local volumes. Immutable.'
                 format: int32
                 maximum: 7.0
                 type: integer
                 x-kubernetes-validations:
                 - message: 'replicas must be 3 or more: with two, the loss of one leaves no majority'
-                  rule: self >= 3
+                  rule: self >= 3 || self == 1
             required:
             - cluster
             type: object
             x-kubernetes-validations:
             - message: 'only overcommitPercent can be changed, all other fields are immutable: create another pool and move the volumes'
               rule: self.cluster == oldSelf.cluster && self.replicas == oldSelf.replicas && self.failureDomain == oldSelf.failureDomain && has(self.deviceClass) == has(oldSelf.deviceClass) && (!has(self.deviceClass) || self.deviceClass == oldSelf.deviceClass)
+            - message: 'replicas must be 3 or more, unless allowSingleReplica is true: with one, each volume is lost with its disk'
+              rule: self.replicas != 1 || (has(self.allowSingleReplica) && self.allowSingleReplica)
           status:
             default:
               observedGeneration: -1

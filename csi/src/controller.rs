@@ -27,6 +27,7 @@ use async_trait::async_trait;
 use csi_proto::csi::v1::controller_server::Controller;
 use csi_proto::csi::v1::controller_service_capability::rpc::Type as Capability;
 use csi_proto::csi::v1::{self as csi, ControllerServiceCapability, controller_service_capability};
+use curve_types::LOCAL_VOLUME_LABEL_PREFIX;
 use tonic::{Request, Response, Status};
 
 use self::claims::Claims;
@@ -89,14 +90,18 @@ fn to_csi(
     info: &VolumeInfo,
     context: std::collections::HashMap<String, String>,
 ) -> csi::Volume {
+    // A topology becomes the PersistentVolume's immutable node affinity, and autoscalers start no
+    // node for a label that they do not know. So only a local volume has one.
+    let own_node = |_| {
+        let label = format!("{LOCAL_VOLUME_LABEL_PREFIX}{}", info.id);
+        csi::Topology { segments: [(label, TOPOLOGY_VALUE.to_owned())].into() }
+    };
     csi::Volume {
         capacity_bytes: info.size as i64,
         volume_id: handle.to_string(),
         volume_context: context,
         content_source: None,
-        // A topology would become the PersistentVolume's immutable node affinity, and autoscalers
-        // start no node for a label that they do not know.
-        accessible_topology: Vec::new(),
+        accessible_topology: info.local.iter().map(own_node).collect(),
     }
 }
 

@@ -9,6 +9,7 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use curve_types::{ClusterId, LimitsChange, StripeUnit, VolumeId, VolumeLimits};
+use curve_wire::proto::LocalPlacement;
 use thiserror::Error;
 
 use self::snapshot_reader::SnapshotReader;
@@ -32,6 +33,8 @@ pub struct VolumeInfo {
     pub encrypted: bool,
     /// The snapshot it was created from, which may have been deleted since.
     pub source: Option<VolumeId>,
+    /// Only for a volume of a pool with one replica.
+    pub local: Option<LocalPlacement>,
 }
 
 /// A snapshot as the MDS knows it: it outlives the volume that it was taken of.
@@ -80,6 +83,8 @@ pub struct NewVolume<'a> {
     pub source: Option<VolumeId>,
     /// Of the claim; selects the tenant.
     pub namespace: Option<&'a str>,
+    /// The node that the claim's pod is scheduled to, which gets a local volume.
+    pub node: Option<&'a str>,
 }
 
 /// Volumes in the order of their names.

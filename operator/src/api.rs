@@ -1,5 +1,6 @@
 //! The MDS operations that the controllers use.
 
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::Duration;
 
@@ -100,6 +101,9 @@ pub trait ClusterApi: Send + Sync + 'static {
 
     /// Succeeds if the pool does not exist.
     async fn delete_pool(&self, target: &Target, name: &str) -> Result<(), ApiError>;
+    /// The host of each local volume.
+    async fn local_hosts(&self, target: &Target) -> Result<BTreeMap<VolumeId, String>, ApiError>;
+
     /// `None` if the volume does not exist.
     async fn find_volume(
         &self,

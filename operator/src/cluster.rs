@@ -15,6 +15,7 @@ pub mod health;
 mod host_network;
 mod inventory;
 mod job;
+mod local_attachments;
 pub mod names;
 mod operations;
 mod placement;
@@ -200,6 +201,7 @@ async fn converge(
         engine = query_engine(&target, context).await;
     }
     zones::annotate_pods(client, observed).await?;
+    local_attachments::tolerate_cordons(client, observed, &engine).await?;
     let unreachable = &host_network::inspect(&observed.pods, &mut engine, context).await?;
     let encryption_pending = ensure_encryption(api, &target, &engine, validated).await;
     let scrub_refused = ensure_scrub_windows(api, &target, &engine, validated).await;

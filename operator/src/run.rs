@@ -2,6 +2,7 @@
 
 pub(crate) mod claims;
 mod controllers;
+mod local_volumes;
 mod lost_nodes;
 mod manifests;
 mod mds;

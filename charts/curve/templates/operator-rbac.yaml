@@ -42,7 +42,7 @@ rules:
 - apiGroups: [""]
   resources: [pods]
   # delete: servers whose storage is discarded, outdated agents, and the pods of a lost node.
-  # patch: sets the zone annotation.
+  # patch: sets the zone annotation, and lets a chunkserver return to a cordoned node.
   verbs: [list, patch, delete]
 # A rolling update goes through eviction, so that it respects disruption budgets.
 - apiGroups: [""]
@@ -50,7 +50,8 @@ rules:
   verbs: [create]
 - apiGroups: [""]
   resources: [nodes]
-  verbs: [get, list, watch]
+  # patch: the labels that keep pods with their local volumes.
+  verbs: [get, list, watch, patch]
 {{- if dig "enabled" true (.Values.nodeLoss | default dict) }}
 # Marking the pods of a lost node as disrupted, and detaching their fenced volumes.
 - apiGroups: [""]

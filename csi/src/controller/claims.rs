@@ -15,6 +15,7 @@ use crate::handle::{DirectoryHandle, VolumeHandle};
 /// Objects per request, which bounds the memory of a listing.
 pub(super) const PAGE: u32 = 500;
 
+const ANNOTATION_SELECTED_NODE: &str = "volume.kubernetes.io/selected-node";
 /// The parameters that the snapshotter adds with `--extra-create-metadata`.
 const SNAPSHOT_NAMESPACES: [&str; 2] = [
     "csi.storage.k8s.io/volumesnapshot/namespace",
@@ -43,16 +44,34 @@ impl Claims {
         Ok(self.claim(spec.claim_ref.filter(|_| is_same)).await?.and_then(requested))
     }
 
+    /// The node that the scheduler has chosen for the first pod of a claim that is not bound yet.
+    /// The CSI request does not tell it, because all nodes have the same topology.
+    pub async fn selected_node(
+        &self,
+        namespace: &str,
+        name: &str,
+    ) -> Result<Option<String>, CsiError> {
+        let claim = self.named(namespace, name).await?;
+        Ok(claim.and_then(|claim| claim.metadata.annotations?.remove(ANNOTATION_SELECTED_NODE)))
+    }
+
+    async fn named(
+        &self,
+        namespace: &str,
+        name: &str,
+    ) -> Result<Option<PersistentVolumeClaim>, CsiError> {
+        let claims = Api::<PersistentVolumeClaim>::namespaced(self.client.clone(), namespace);
+        let found = claims.get_opt(name).await;
+        found.map_err(unreadable(format!("PersistentVolumeClaim {namespace}/{name}")))
+    }
+
     async fn claim(
         &self,
         bound: Option<ObjectReference>,
     ) -> Result<Option<PersistentVolumeClaim>, CsiError> {
         let bound = bound.unwrap_or_default();
         let Some((namespace, name)) = bound.namespace.zip(bound.name) else { return Ok(None) };
-        let claims = Api::<PersistentVolumeClaim>::namespaced(self.client.clone(), &namespace);
-        let found = claims.get_opt(&name).await;
-        let found =
-            found.map_err(unreadable(format!("PersistentVolumeClaim {namespace}/{name}")))?;
+        let found = self.named(&namespace, &name).await?;
         // A released volume still names its deleted claim, whose name may have been reused.
         Ok(found.filter(|claim| claim.metadata.uid == bound.uid))
     }

@@ -1,7 +1,8 @@
-//! The condition of a volume in its cluster. A volume is spread over the copysets of its pool, so
-//! it shares the pool's health.
+//! The condition of a volume in its cluster. A replicated volume is spread over the copysets of its
+//! pool, so it shares the pool's health. A local one depends on its own disk.
 
 use csi_proto::csi::v1::VolumeCondition;
+use curve_wire::proto::{LocalPlacement, LocalState};
 
 use super::Context;
 use crate::clusters::Cluster;
@@ -19,11 +20,20 @@ pub fn of(volume: &VolumeInfo, pools: &[PoolHealth]) -> VolumeCondition {
     let pool = pools.iter().find(|pool| pool.name == volume.pool);
     let problem = match volume.deleting {
         true => Some("the volume is being deleted".to_owned()),
-        false => pool.and_then(problem),
+        false => volume.local.as_ref().map_or_else(|| pool.and_then(problem), local_problem),
     };
     let abnormal = problem.is_some();
     let message = problem.unwrap_or_else(|| "all replicas are available".to_owned());
     VolumeCondition { abnormal, message }
+}
+
+fn local_problem(place: &LocalPlacement) -> Option<String> {
+    let problem = match place.state() {
+        LocalState::Available => return None,
+        LocalState::Unavailable => "is unavailable, and its IO waits",
+        LocalState::Lost => "is lost",
+    };
+    Some(format!("its only replica, on {}, {problem}: see `curve status`", place.chunkserver))
 }
 
 fn problem(pool: &PoolHealth) -> Option<String> {

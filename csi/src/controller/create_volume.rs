@@ -13,8 +13,7 @@ use crate::capability::{Access, FsType};
 use crate::clusters::Cluster;
 use crate::error::CsiError;
 use crate::handle::VolumeHandle;
-use crate::parameters::CLAIM_NAMESPACE;
-use crate::parameters::{CLUSTER, IO_DEADLINE, Parameters};
+use crate::parameters::{CLAIM_NAME, CLAIM_NAMESPACE, CLUSTER, IO_DEADLINE, Parameters};
 use crate::size::SizeRange;
 use crate::volumes::{NewVolume, VolumeError, VolumeInfo};
 use crate::{limits, names};
@@ -28,6 +27,8 @@ struct Plan {
     fs_type: Option<FsType>,
     source: Option<Source>,
     namespace: Option<String>,
+    /// See `NewVolume::node`.
+    node: Option<String>,
 }
 
 impl Plan {
@@ -41,7 +42,11 @@ pub async fn create_volume(
     context: Arc<Context>,
     request: CreateVolumeRequest,
 ) -> Result<CreateVolumeResponse, CsiError> {
-    let plan = plan(&request)?;
+    let mut plan = plan(&request)?;
+    let claim = plan.namespace.as_ref().zip(request.parameters.get(CLAIM_NAME));
+    if let Some((claims, (namespace, name))) = context.claims.as_ref().zip(claim) {
+        plan.node = claims.selected_node(namespace, name).await?;
+    }
     let cluster = context.clusters.by_name(&plan.parameters.cluster).await?;
     let info = match plan.source {
         None => {
@@ -78,6 +83,7 @@ fn plan(request: &CreateVolumeRequest) -> Result<Plan, CsiError> {
         fs_type,
         source,
         namespace,
+        node: None,
     })
 }
 
@@ -119,6 +125,7 @@ async fn create_or_find(
                     encrypted,
                     source,
                     namespace,
+                    node: plan.node.as_deref(),
                 })
                 .await
         })

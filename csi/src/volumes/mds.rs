@@ -46,13 +46,17 @@ impl VolumeService for Mds {
     }
 
     async fn create(&self, volume: NewVolume<'_>) -> Result<VolumeInfo, VolumeError> {
-        let NewVolume { name, pool, size, limits, stripe_unit, encrypted, source, namespace } =
-            volume;
-        let owner = namespace.map(|name| proto::owner::By::Namespace(name.to_owned()));
-        let (name, pool) = (name.to_owned(), pool.to_owned());
-        let source = source.map(VolumeBy::from);
-        let volume =
-            CreateVolume { name, pool, size, limits, stripe_unit, source, owner, encrypted };
+        let volume = CreateVolume {
+            name: volume.name.to_owned(),
+            pool: volume.pool.to_owned(),
+            size: volume.size,
+            limits: volume.limits,
+            stripe_unit: volume.stripe_unit,
+            source: volume.source.map(VolumeBy::from),
+            owner: volume.namespace.map(|name| proto::owner::By::Namespace(name.to_owned())),
+            encrypted: volume.encrypted,
+            host: volume.node.unwrap_or_default().to_owned(),
+        };
         volume_info(self.client.create_volume(volume).await.map_err(error)?)
     }
 
@@ -337,6 +341,7 @@ fn volume_info(volume: proto::Volume) -> Result<VolumeInfo, VolumeError> {
         stripe_unit,
         encrypted: !volume.master_key.is_empty(),
         source: source.map(|bytes| volume_id("source id", bytes)).transpose()?,
+        local: volume.local,
     })
 }
 

@@ -243,6 +243,7 @@ impl VolumeService for MemoryMds {
             stripe_unit,
             encrypted,
             source,
+            local: None,
         };
         if let Some(source) = source {
             let snapshots = self.snapshots.lock();

@@ -14,6 +14,7 @@ use xtask::image::clients::CloudNativePg;
 use xtask::progress::step;
 
 use crate::chaos_move::Isolated;
+use crate::local_volumes::{self, LocalPool};
 
 const DONE: Duration = Duration::from_secs(300);
 const PG: &str = "clusters.postgresql.cnpg.io/pg";
@@ -48,7 +49,8 @@ struct Installation {
 }
 
 impl Installation {
-    fn create(cluster: &Cluster) -> Result<Self> {
+    /// The volumes are like those of the StorageClass `model`.
+    fn create(cluster: &Cluster, model: &str) -> Result<Self> {
         let built = step("CloudNativePG", |step| {
             let built = CloudNativePg::build(&cluster.paths, step)?;
             images::load_extra(cluster, &[built.operator.clone(), built.postgres.clone()], step)?;
@@ -69,7 +71,7 @@ impl Installation {
             .replace("kubectl ", &format!("kubectl -n {} ", namespace.0));
         let (_, section) = page.split_once("## CloudNativePG").context("no such section")?;
         let this = Self { blocks: manual::sh_blocks(section), namespace, directory };
-        this.install_operator(&built.manifest)?;
+        this.install_operator(&built.manifest, model)?;
         this.create_client(&built.postgres.name)?;
         manual::run(&this.blocks[0])?;
         this.client("pgbench -qi")?;
@@ -80,14 +82,14 @@ impl Installation {
         self.directory.path.join("operator.yaml").display().to_string()
     }
 
-    fn install_operator(&self, manifest: &str) -> Result<()> {
+    fn install_operator(&self, manifest: &str, model: &str) -> Result<()> {
         // The API server reaches the operator's webhook through a node's kube-proxy.
         let (netns, services) = (network::CONTROL_PLANE_NETNS, network::SERVICE_RANGE);
         manual::run(&format!(
             "ip -n {netns} route replace {services} via {}",
             network::node_ip(1)
         ))?;
-        let class = kubectl::run(&["get", "storageclass/curve-block", "-o", "json"])?;
+        let class = kubectl::run(&["get", "storageclass", model, "-o", "json"])?;
         let mut class: Value = serde_json::from_str(&class)?;
         class["metadata"] = json!({"name": CLASS});
         class["parameters"]["csi.storage.k8s.io/fstype"] = "xfs".into();
@@ -198,7 +200,7 @@ impl Drop for Installation {
 #[ignore = "long: it builds CloudNativePG"]
 fn the_loss_of_the_primarys_node_loses_no_commit_and_the_instance_returns() -> Result<()> {
     let cluster = Cluster::open()?;
-    let pg = Installation::create(&cluster)?;
+    let pg = Installation::create(&cluster, "curve-block")?;
     let (ns, lost) = (&pg.namespace.0, pg.primary()?);
     let node = engine::node_of(ns, &lost)?;
     ensure!(node != STABLE_NODE, "the primary {lost} runs on {node}");
@@ -231,7 +233,7 @@ fn the_loss_of_the_primarys_node_loses_no_commit_and_the_instance_returns() -> R
 #[test]
 #[ignore = "long: it builds CloudNativePG"]
 fn volumes_grow_under_load_and_a_snapshot_recovers_a_new_cluster() -> Result<()> {
-    let pg = Installation::create(&Cluster::open()?)?;
+    let pg = Installation::create(&Cluster::open()?, "curve-block")?;
     let (ns, grow, back_up, recover) =
         (&pg.namespace.0, &pg.blocks[1], &pg.blocks[2], &pg.blocks[3]);
     let started = || -> Result<Vec<String>> {
@@ -264,4 +266,30 @@ fn volumes_grow_under_load_and_a_snapshot_recovers_a_new_cluster() -> Result<()>
         "the recovered cluster changed its source"
     );
     kubectl::wait_field(ns, PG, "{.status.readyInstances}", "3", DONE)
+}
+
+#[test]
+#[ignore = "long: it builds CloudNativePG"]
+fn instances_on_local_volumes_outlast_the_restart_of_the_primarys_chunkserver() -> Result<()> {
+    let _pool = LocalPool::create()?;
+    let pg = Installation::create(&Cluster::open()?, local_volumes::CLASS)?;
+    let (ns, primary) = (&pg.namespace.0, pg.primary()?);
+    let mut chunkserver = String::new();
+    for instance in INSTANCES {
+        let volume = kubectl::field(ns, &format!("pvc/{instance}"), "{.spec.volumeName}")?;
+        let mds = ["-n", engine::NAMESPACE, "exec", "demo-mds-0", "--", "curve", "volume", "show"];
+        let shown = kubectl::run(&[&mds[..], &[&volume, "-o", "json"]].concat())?;
+        let place = serde_json::from_str::<Value>(&shown)?["local"].take();
+        ensure!(place["host"] == engine::node_of(ns, instance)?, "{instance} uses {place}");
+        if instance == primary {
+            chunkserver = place["chunkserver"].as_str().context("a chunkserver")?.to_owned();
+        }
+    }
+    pg.client(LOAD)?;
+    pg.wait_commits()?;
+    engine::kill_chunkserver(&chunkserver)?;
+    pg.wait_commits()?;
+    engine::wait_settled(DONE)?;
+    ensure!(pg.primary()? == primary, "the pause caused a failover");
+    pg.stop_and_verify().map(drop)
 }

@@ -12,7 +12,7 @@ use crate::operator_lifecycle::own_cluster::OwnCluster;
 const NOTICED: Duration = Duration::from_secs(120);
 
 /// Uncordons the node on drop.
-struct Cordoned<'a>(&'a str);
+pub struct Cordoned<'a>(pub &'a str);
 
 impl Drop for Cordoned<'_> {
     fn drop(&mut self) {

@@ -28,6 +28,7 @@ mod keys;
 mod kills;
 mod lifecycle;
 mod local_reads;
+mod local_volumes;
 mod metadata_copies;
 mod metaservers;
 mod metrics;

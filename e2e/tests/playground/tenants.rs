@@ -167,6 +167,7 @@ async fn ids_do_not_cross_tenants(admin: &MdsClient, red: &MdsClient) -> Result<
             source,
             owner,
             encrypted: false,
+            host: String::new(),
         };
         ensure!(admin.create_volume(clone).await.is_ok() == is_owner);
         ensure!(

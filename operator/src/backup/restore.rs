@@ -84,6 +84,16 @@ async fn converge(
     plan::most_urgent(obstacles).map_or(Ok(()), Err)
 }
 
+/// Makes the scheduler select a node for the claim again.
+async fn reschedule(
+    client: &Client,
+    claim: &PersistentVolumeClaim,
+) -> Result<PersistentVolumeClaim, RequestError> {
+    let patch = Patch::Merge(json!({"metadata": {"annotations": {plan::SELECTED_NODE: null}}}));
+    let (api, name) = (namespaced(client, claim), claim.name_any());
+    api.patch(&name, &PatchParams::default(), &patch).await.map_err(at("reschedule the claim"))
+}
+
 /// Takes the next step, and returns what the claim is waiting for.
 async fn populate(
     restore: &CurveRestore,
@@ -114,6 +124,10 @@ async fn populate(
     if staging.is_none() {
         check_tenant(claim, &cluster, file_system.as_deref(), context).await?;
     }
+    let claim = &match staging.is_some_and(|staging| plan::is_node_refused(claim, &staging)) {
+        true => reschedule(client, claim).await?,
+        false => claim.clone(),
+    };
     let own_namespace = restore.namespace().unwrap_or_default();
     let keys = job::read_secrets(client, &own_namespace, &restore.spec.s3).await?;
     let mut metadata =

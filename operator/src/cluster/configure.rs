@@ -46,6 +46,7 @@ pub async fn ensure_default_pool(
         },
         device_class: String::new(),
         overcommit_percent: None,
+        allows_single_replica: false,
     };
     // A new cluster refuses `disk` for a few seconds, until it has raised its feature level.
     let made = api.create_pool(target, &pool).await;

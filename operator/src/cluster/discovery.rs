@@ -212,7 +212,7 @@ fn is_new_to(engine: &EngineStatus, pod: &str) -> bool {
     engine.as_ref().is_ok_and(|status| {
         let is_complete = status.health() != Health::Unknown && !status.has_foreign_servers;
         is_complete
-            && status.copysets_whole + status.copysets_degraded + status.copysets_unavailable > 0
+            && health::has_storage(status)
             && !health::registered(status).contains(pod)
             && status.mds.iter().all(|mds| mds.name != pod)
     })

@@ -14,6 +14,7 @@ use kube::ResourceExt;
 
 use super::dereference::Observed;
 use super::health::{self, EngineStatus};
+use super::local_attachments::has_returned;
 use super::placement::is_cordoned;
 use super::rollout::ready_since;
 use super::validate::{SetRole, ValidatedCluster, VolumeKind};
@@ -37,6 +38,8 @@ struct Server {
     /// Where it runs, or where its data is. Unknown for an unscheduled MDS on a user's claim.
     node: Option<String>,
     down: bool,
+    /// It was evicted, and runs only so that its local volumes can be detached.
+    has_returned: bool,
     /// It has never registered, or its replicas were rebuilt elsewhere.
     expendable: bool,
 }
@@ -51,6 +54,7 @@ pub fn plan_disruptions(
     let (one, replaced) = match engine {
         Err(_) => (u32::from(old.cluster_id.is_empty()), 0),
         Ok(status) if health::reason_not_to_stop(status).is_some() => (0, 0),
+        Ok(_) if observed.pods.iter().any(|pod| has_returned(pod, observed)) => (0, 0),
         // The budget counts a permanently lost pod as unavailable, so add one for each.
         Ok(status) => (1, health::replaced(status).len() as u32),
     };
@@ -104,11 +108,12 @@ fn servers(
             || device.is_some_and(|device| !device.up);
         let is_empty = match is_mds {
             true => status.is_some_and(|status| ordinal as usize >= status.mds.len()),
-            false => device.is_none_or(|device| device.out && device.replicas == 0),
+            false => device.is_none_or(|device| health::is_replaced(device)),
         };
         Server {
             node: node.cloned(),
             down: reported_down || !pod.is_some_and(is_serving),
+            has_returned: pod.is_some_and(|pod| has_returned(pod, observed)),
             expendable: status.is_some() && is_empty,
             name,
             is_mds,
@@ -128,7 +133,8 @@ fn draining_node(servers: &[Server], observed: &Observed) -> Option<String> {
             || servers.iter().filter(|server| !server.down && server.node.as_ref() == Some(node));
         // An MDS without a known node can only have come from a node that has no other.
         let has_mds = running().any(|server| server.is_mds);
-        let mut damage = servers.iter().filter(|server| server.down && !server.expendable);
+        let is_damage = |server: &&Server| server.down && !server.expendable || server.has_returned;
+        let mut damage = servers.iter().filter(is_damage);
         running().next().is_some()
             && damage.all(|server| {
                 server.node.as_ref().map_or(server.is_mds && !has_mds, |own| own == node)
@@ -152,7 +158,7 @@ fn damage_is_confined(
             // `servers` lacks those that are being removed.
             let mut elsewhere = status.devices.iter().filter(|device| device.host != node);
             !health::has_pool_by_disk(status)
-                && elsewhere.all(|device| device.up || device.replicas == 0)
+                && elsewhere.all(|device| device.up || device.replicas == device.local_replicas)
                 && status.copysets_lagging == 0
                 && status.copysets_unavailable == 0
                 && status.copysets_degraded <= explained

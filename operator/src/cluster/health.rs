@@ -28,9 +28,10 @@ fn by_name(status: &ClusterStatus) -> BTreeMap<&str, &DeviceStatus> {
     devices
 }
 
-/// Whether the chunkserver is marked out and all its replicas were rebuilt elsewhere.
-fn is_replaced(device: &DeviceStatus) -> bool {
-    device.out && device.replicas == 0
+/// Whether the chunkserver is marked out and all its replicas were rebuilt elsewhere. Its local
+/// volumes cannot be, and do not depend on any other server.
+pub fn is_replaced(device: &DeviceStatus) -> bool {
+    device.out && device.replicas == device.local_replicas
 }
 
 /// Names of all chunkservers and metaservers that ever registered.
@@ -91,6 +92,16 @@ pub fn reason_not_to_stop(status: &ClusterStatus) -> Option<String> {
         return None;
     }
     Some(format!("chunkserver {} is down", missing.join(", ")))
+}
+
+pub fn has_local_pool(status: &ClusterStatus) -> bool {
+    status.pools.iter().filter_map(|found| found.pool.as_ref()).any(|pool| pool.replicas == 1)
+}
+
+/// Whether the cluster can store data. An MDS that has lost its state reports that it cannot.
+pub fn has_storage(status: &ClusterStatus) -> bool {
+    let CopysetCounts { whole, degraded, unavailable } = copysets(status);
+    whole + degraded + unavailable > 0 || has_local_pool(status)
 }
 
 /// Whether replicas of the same data may share a node in some pool.

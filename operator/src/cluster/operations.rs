@@ -188,17 +188,30 @@ impl<'a> Inputs<'a> {
 
     /// Whether the cluster has all acknowledged data without a server that is down.
     fn check_dispensable(&self, server: &Server<'_>) -> Result<&'a ClusterStatus, String> {
-        if server.is_mds() { self.status() } else { self.check_quorums() }
+        if server.is_mds() {
+            return self.status();
+        }
+        self.check_no_local_volumes(server)?;
+        self.check_quorums()
+    }
+
+    fn check_no_local_volumes(&self, server: &Server<'_>) -> Result<(), String> {
+        match self.device(server).map_or(0, |device| device.local_replicas) {
+            0 => Ok(()),
+            count => Err(format!(
+                "it has the only copy of {count} local volumes: move them, or delete them with \
+                 their snapshots (`curve volume list`)"
+            )),
+        }
     }
 
     /// Whether the servers that are up have all acknowledged data, as a leader with a quorum does.
     fn check_quorums(&self) -> Result<&'a ClusterStatus, String> {
         let status = self.status()?;
-        match (status.copysets_unavailable, status.copysets_whole + status.copysets_degraded) {
-            // An MDS that has lost its state looks the same.
-            (0, 0) => Err("the cluster has no copysets yet".into()),
-            (0, _) => Ok(status),
-            (count, _) => Err(format!("{count} copysets have no quorum")),
+        match status.copysets_unavailable {
+            0 if super::health::has_storage(status) => Ok(status),
+            0 => Err("the cluster has no copysets yet".into()),
+            count => Err(format!("{count} copysets have no quorum")),
         }
     }
 }

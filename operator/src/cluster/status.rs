@@ -337,7 +337,7 @@ fn available(context: &StatusContext<'_>) -> ConditionState {
         let message = format!("{unavailable} of {all} copysets have no quorum");
         return ConditionState::no("CopysetsUnavailable", message);
     }
-    if all == 0 {
+    if !health::has_storage(engine) {
         let up = health::up(engine).len();
         let message = format!("no pool has copysets yet; {up} chunkservers are up");
         return ConditionState::no("NoPoolYet", message);

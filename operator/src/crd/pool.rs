@@ -43,19 +43,28 @@ use super::Phase;
         "only overcommitPercent can be changed, all other fields are immutable: create another \
          pool and move the volumes"
     ),
+    validation = Rule::new(
+        "self.replicas != 1 || (has(self.allowSingleReplica) && self.allowSingleReplica)"
+    ).message(
+        "replicas must be 3 or more, unless allowSingleReplica is true: with one, each volume is \
+         lost with its disk"
+    ),
 )]
 pub struct CurvePoolSpec {
     /// Name of the CurveCluster in the same namespace. Immutable.
     #[schemars(length(min = 1, max = 30))]
     pub cluster: String,
 
-    /// Number of replicas of all data: 3 to 7. Immutable.
+    /// Number of replicas of all data: 3, 5 or 7, or 1 for local volumes. Immutable.
     #[serde(default = "CurvePoolSpec::default_replicas")]
     #[schemars(range(max = 7))]
-    #[x_kube(validation = Rule::new("self >= 3").message(
+    #[x_kube(validation = Rule::new("self >= 3 || self == 1").message(
         "replicas must be 3 or more: with two, the loss of one leaves no majority"
     ))]
     pub replicas: i32,
+    /// Accepts that with one replica, each volume lies on one disk and is lost with it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub allow_single_replica: Option<bool>,
 
     /// Each replica is placed in a different failure domain of this kind. Immutable.
     #[serde(default)]

@@ -31,6 +31,7 @@ pub fn pool_spec(pool: &CurvePool) -> CreatePool {
         },
         device_class: pool.spec.device_class.clone().unwrap_or_default(),
         overcommit_percent: Some(pool.spec.overcommit_percent.unsigned_abs()),
+        allows_single_replica: pool.spec.allow_single_replica.unwrap_or(false),
     }
 }
 
@@ -76,7 +77,8 @@ fn describe(
     status.used = quantity(found.used);
     status.provisioned = quantity(found.provisioned);
     status.copysets = Some(found.copysets);
-    if found.copysets > 0 {
+    // A local pool gets its copysets with its volumes.
+    if found.copysets > 0 || pool.spec.replicas == 1 && found.logical_capacity > 0 {
         let limit = quantity(found.provisioned_limit);
         let message = format!("{} copysets, provisioning limit {limit}", found.copysets);
         return (Phase::Ready, ConditionState::yes("Serving", message));

@@ -1,6 +1,6 @@
 //! Tells each cluster's MDS which claims are bound to its volumes, for metrics, the CLI and
-//! tenants, and in which zone each node is, for reads from near replicas. `manifests` follows the
-//! same watch.
+//! tenants, and in which zone each node is, for reads from near replicas. `manifests` and
+//! `local_volumes` follow the same watch.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,6 +15,7 @@ use kube::runtime::{WatchStreamExt, watcher};
 use kube::{Api, ResourceExt};
 use tokio::sync::Notify;
 
+use super::local_volumes;
 use super::manifests::Saver;
 use crate::cluster::find_target;
 use crate::context::Context;
@@ -56,6 +57,10 @@ pub async fn run(clusters: Store<CurveCluster>, context: &Context) {
         let saver = Saver::default();
         loop {
             let (volumes, nodes) = (volumes.state(), nodes.state());
+            if let Err(error) = local_volumes::label(&clusters.state(), &volumes, context).await {
+                let error = curve_wire::with_causes(&error);
+                tracing::warn!(error, "failed to label the nodes of local volumes");
+            }
             join_all(clusters.state().iter().map(async |cluster| {
                 // The cluster's status reports an MDS that is down.
                 if let Err(error) = publish(cluster, &volumes, &nodes, context).await {

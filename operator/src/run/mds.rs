@@ -1,6 +1,6 @@
 //! `ClusterApi` implemented with `MdsClient`.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::net::SocketAddr;
 use std::time::Duration;
 
@@ -151,6 +151,22 @@ impl ClusterApi for MdsConnections {
         match self.client(target)?.delete_pool(name).await {
             Err(error) if error.kind == MdsErrorKind::NotFound => Ok(()),
             answer => answer.map_err(to_api_error),
+        }
+    }
+
+    async fn local_hosts(&self, target: &Target) -> Result<BTreeMap<VolumeId, String>, ApiError> {
+        let client = self.client(target)?;
+        let (mut hosts, mut after) = (BTreeMap::new(), String::new());
+        loop {
+            let page = client.list_volumes(&after, 0).await.map_err(to_api_error)?;
+            for volume in page.volumes {
+                let id = volume.id[..].try_into().ok().map(VolumeId::from_bytes);
+                hosts.extend(id.zip(volume.local.map(|place| place.host)));
+                after = volume.name;
+            }
+            if !page.more {
+                return Ok(hosts);
+            }
         }
     }
 

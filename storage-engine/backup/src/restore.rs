@@ -163,6 +163,7 @@ impl Restore<'_> {
             stripe_unit: backup.manifest.stripe_unit.try_into().unwrap_or_default(),
             source: None,
             encrypted: backup.manifest.key.is_some(),
+            host: String::new(),
         };
         if optional(mds.get_volume(&*complete).await)?.is_none() {
             let volume = mds.create_volume(create.clone()).await?;

@@ -174,6 +174,7 @@ fn pool() -> CreatePool {
         failure_domain: FailureDomain::Host,
         device_class: String::new(),
         overcommit_percent: None,
+        allows_single_replica: false,
     }
 }
 

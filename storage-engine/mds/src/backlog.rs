@@ -25,6 +25,9 @@ impl Backlogs {
             for &voter in &copyset.voters {
                 let joining = copyset.joining.filter(|joining| joining.remove == voter);
                 let backlog = if view.is_out(voter) {
+                    if view.state.is_local(copyset) {
+                        continue;
+                    }
                     &mut all.rebuild
                 } else if joining.is_some() || view.is_drained(voter) {
                     &mut all.moves

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use curve_types::{CopysetId, DeviceId, Epoch, PoolId, SessionId, ShardRange, VolumeId};
+use curve_types::{CopysetId, DeviceId, Epoch, SessionId, ShardRange, VolumeId};
 use curve_wire::auth::{Credentials, Principal, SharedKey};
 use curve_wire::chunk::{
     ChunkError, ChunkReply, Command, KIND_PROPOSE, KIND_USAGE, Usage, decode_reply,
@@ -177,7 +177,7 @@ fn leaderless(node: &Node, pairs: &[(VolumeId, VolumeId)]) -> Option<CopysetId> 
     node.with_view(|view| {
         let volumes = pairs.iter().filter_map(|(id, _)| Some((*id, view.state.volumes.get(id)?)));
         volumes
-            .flat_map(|(id, volume)| view.state.copysets.of_volume(id, volume.pool))
+            .flat_map(|(id, volume)| view.state.copysets.of_volume(id, volume))
             .find(|copyset| view.soft_state.leader_of(*copyset, view.now).is_none())
     })
 }
@@ -198,23 +198,23 @@ pub async fn thaw(node: &Arc<Node>, pairs: &[(VolumeId, VolumeId)]) {
     }
 }
 
-/// Used bytes of each volume, before replication. Omits the volumes of a pool in which a copyset
+/// Used bytes of each volume, before replication. Omits the volumes that may be in a copyset that
 /// does not reply or is being split, since the new half cannot be queried yet.
 pub async fn usage(node: &Arc<Node>) -> BTreeMap<VolumeId, u64> {
     let mut queries = JoinSet::new();
-    let mut volumes: BTreeMap<VolumeId, PoolId> = {
+    let mut volumes: BTreeMap<VolumeId, u32> = {
         let state = node.state.read();
         for (id, copyset) in state.copysets.iter() {
-            let (node, id, pool) = (node.clone(), *id, copyset.pool);
+            let (node, id, route) = (node.clone(), *id, state.route_of(*id, copyset));
             let is_complete = copyset.splitting.is_none();
-            if state.pools[&pool].stores_volumes() {
+            if state.pools[&copyset.pool].stores_volumes() {
                 queries.spawn(async move {
                     let usage = tokio::time::timeout(USAGE_TIMEOUT, usage_in(&node, id));
-                    (pool, if is_complete { usage.await.ok().flatten() } else { None })
+                    (route, if is_complete { usage.await.ok().flatten() } else { None })
                 });
             }
         }
-        state.volumes.iter().map(|(id, volume)| (*id, volume.pool)).collect()
+        state.volumes.iter().map(|(id, volume)| (*id, volume.route())).collect()
     };
     let mut used = Usage::default();
     while let Some(answered) = queries.join_next().await {
@@ -222,7 +222,7 @@ pub async fn usage(node: &Arc<Node>) -> BTreeMap<VolumeId, u64> {
             (_, Some(Usage(part))) => {
                 part.into_iter().for_each(|(id, bytes)| *used.0.entry(id).or_default() += bytes);
             }
-            (silent, None) => volumes.retain(|_, pool| *pool != silent),
+            (silent, None) => volumes.retain(|_, route| *route != silent),
         }
     }
     volumes.into_keys().map(|id| (id, used.0.get(&id).copied().unwrap_or_default())).collect()
@@ -287,7 +287,7 @@ fn spawn_commits(
         let Some(volume) = command.volume() else { return Ok(()) };
         let state = node.state.read();
         let found = state.volumes.get(&volume).ok_or(CommitError::Gone(volume))?;
-        state.copysets.of_volume(volume, found.pool)
+        state.copysets.of_volume(volume, found)
     };
     for copyset in copysets {
         let (node, command) = (node.clone(), command.clone());

@@ -9,6 +9,7 @@ use curve_wire::proto::{self, RecordsFill};
 
 use crate::backlog::Backlogs;
 use crate::feature_level;
+use crate::local_volumes;
 use crate::log::WireId;
 use crate::loss_risk::LossRisks;
 use crate::plan::can_evacuate;
@@ -40,11 +41,13 @@ pub fn cluster_status(view: ClusterView<'_>, members: &[Member]) -> proto::Clust
     let counts = Counts::of(view);
     let usages = PoolUsage::of_pools(view);
     let risks = LossRisks::of(view);
+    let (local_health, local_messages) = local_volumes::problems(view);
     let mut messages = Vec::new();
     messages.extend(foreign_servers_message(view));
     messages.extend(mds_message(members));
     messages.extend(down_message(view));
     messages.extend(counts.messages(view));
+    messages.extend(local_messages);
     messages.extend(colocation_message(view));
     messages.extend(unknown_zone_message(state));
     messages.extend(stuck_messages(view));
@@ -60,14 +63,14 @@ pub fn cluster_status(view: ClusterView<'_>, members: &[Member]) -> proto::Clust
     let keys = view.soft_state.keys.clone();
     messages.extend(keys.iter().flat_map(|keys| keys.problems.clone()));
     let pools: Vec<_> = usages.iter().map(|(id, fill)| pool_status(state, *id, fill)).collect();
-    let nearly_full = pools.iter().any(|pool| pool.fill() == proto::Health::Error);
+    let worst = pools.iter().map(|pool| pool.fill()).fold(local_health, Ord::max);
     let (scrub_schedule, scrub_window_secs) = state.scrubs.windows();
     let clients = Clients::count(view);
     let backlogs = Backlogs::of(view);
     let health = if is_awaiting_heartbeats(view) {
         messages = vec!["a new MDS leader is waiting for the chunkservers to report".to_owned()];
         proto::Health::Unknown
-    } else if counts.unavailable > 0 || nearly_full || has_full_records(view) {
+    } else if counts.unavailable > 0 || worst == proto::Health::Error || has_full_records(view) {
         proto::Health::Error
     } else if !messages.is_empty() {
         proto::Health::Warn
@@ -86,9 +89,7 @@ pub fn cluster_status(view: ClusterView<'_>, members: &[Member]) -> proto::Clust
         health: health.into(),
         messages,
         mds: members.iter().map(mds_status).collect(),
-        devices: current(state)
-            .map(|(id, device)| device_status(view, id, device, &backlogs))
-            .collect(),
+        devices: device_statuses(view, &backlogs),
         pools,
         copysets_whole: counts.healthy,
         copysets_degraded: counts.degraded,
@@ -184,11 +185,11 @@ struct Counts {
 impl Counts {
     fn of(view: ClusterView<'_>) -> Self {
         let mut counts = Self::default();
-        for (id, copyset) in view.state.copysets.iter() {
-            match view.condition(*id, copyset) {
+        for (id, copyset) in view.state.replicated_copysets() {
+            match view.condition(id, copyset) {
                 Condition::Healthy => {
                     counts.healthy += 1;
-                    counts.lagging += u32::from(view.soft_state.is_lagging(*id, view.now));
+                    counts.lagging += u32::from(view.soft_state.is_lagging(id, view.now));
                 }
                 Condition::Degraded { .. } => counts.degraded += 1,
                 Condition::Unavailable => counts.unavailable += 1,
@@ -454,6 +455,15 @@ fn mds_status(member: &Member) -> proto::MdsStatus {
     }
 }
 
+fn device_statuses(view: ClusterView<'_>, backlogs: &Backlogs) -> Vec<proto::DeviceStatus> {
+    let attachments = local_volumes::attachments(view);
+    let status = |(id, device)| proto::DeviceStatus {
+        local_attachments: attachments.get(&id).copied().unwrap_or(0),
+        ..device_status(view, id, device, backlogs)
+    };
+    current(view.state).map(status).collect()
+}
+
 fn device_status(
     view: ClusterView<'_>,
     id: DeviceId,
@@ -485,6 +495,8 @@ fn device_status(
         records: seen.and_then(|seen| seen.records),
         slow: view.is_up(id) && view.slow(id).is_some(),
         bytes_to_copy: backlogs.bytes.get(&id).copied().unwrap_or(0),
+        local_replicas: view.state.local_copysets_on(id) as u32,
+        local_attachments: 0,
     }
 }
 

@@ -17,6 +17,7 @@ mod feature_level_hold;
 mod health;
 mod keys;
 mod leader;
+mod local_volumes;
 mod locality;
 mod log;
 mod loss_risk;

@@ -7,6 +7,7 @@ mod evacuation;
 mod give_up;
 mod leaders;
 mod load;
+mod local;
 mod orders;
 mod placement;
 mod recover;
@@ -17,14 +18,17 @@ mod split;
 
 use curve_types::{CopysetId, DeviceId, VolumeId};
 
-use crate::log::{self, command::Kind};
+use crate::local_volumes::is_unavailable;
+use crate::log::{self, WireId, command::Kind};
 use crate::state::{AdminState, Device, Scheduler, Volume};
 use crate::view::ClusterView;
 
 pub use evacuation::{Evacuation, Shortage, can_evacuate};
 pub use give_up::may_give_up;
+pub use local::{place as place_local, place_moved};
 pub use orders::{device_map, heartbeat_response};
 pub use recover::plan_recovery;
+pub use repair::replacement;
 pub use scrub::{is_due, is_open, report as scrub_report};
 
 /// What the leader should do now.
@@ -85,8 +89,13 @@ pub fn plan(view: ClusterView<'_>) -> Plan {
     commands.extend(scrub::plan_scrubs(view));
     commands.extend(plan_forgotten_devices(view));
     commands.extend(plan_abandoned_snapshots(view));
+    commands.extend(local::plan_failed_creations(view));
+    let forgettable = local::forgettable(view);
+    commands.extend(forgettable.iter().map(|id| Kind::ForgetVolume(id.to_wire())));
     let wanted = |wanted: fn(&Volume) -> bool| {
         let volumes = view.state.volumes.iter().filter(|(_, volume)| wanted(volume));
+        let volumes =
+            volumes.filter(|(id, it)| !forgettable.contains(id) && !is_unavailable(view, it));
         // See `State::may_split`.
         let volumes = volumes.filter(|(_, volume)| !view.state.copysets.is_splitting(volume.pool));
         volumes.map(|(id, _)| *id).collect()
@@ -119,14 +128,17 @@ fn plan_forgotten_devices(view: ClusterView<'_>) -> impl Iterator<Item = Kind> {
     let idle = move |(id, device): &(&DeviceId, &Device)| {
         let is_empty = || {
             let seen = view.soft_state.devices.get(id);
+            // It never drops those that a restored state does not know.
+            let copysets = &view.state.copysets;
+            let is_unknown = |id| copysets.may_have_missed(id) && !copysets.contains_key(&id);
             device.admin_state == AdminState::Leave
-                && seen.is_some_and(|seen| seen.replicas.is_empty())
+                && seen.is_some_and(|seen| seen.replicas.keys().copied().all(is_unknown))
         };
         (device.superseded || device.admin_state == AdminState::Leave)
             && view.state.copysets.on_device(**id).next().is_none()
             && (view.soft_state.is_down(**id, view.now) || is_empty())
     };
-    let forget = |(id, _): (&DeviceId, _)| Kind::ForgetDevice(log::WireId::to_wire(*id));
+    let forget = |(id, _): (&DeviceId, _)| Kind::ForgetDevice(id.to_wire());
     view.state.devices.iter().filter(idle).map(forget)
 }
 

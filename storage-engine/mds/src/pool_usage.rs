@@ -63,7 +63,7 @@ pub fn is_filling(view: ClusterView<'_>, pool: PoolId) -> bool {
 /// shards, or follow the present data, as that of one huge volume does; the smaller result counts.
 fn capacity(view: ClusterView<'_>, sizes: &Sizes, pool: PoolId) -> u64 {
     let even = view.state.capacity().logical(pool);
-    if !sizes.covers(pool) {
+    if !sizes.covers(pool) || view.state.pools[&pool].is_local() {
         return even;
     }
     let mut stored = BTreeMap::<DeviceId, u64>::new();

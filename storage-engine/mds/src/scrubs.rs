@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use curve_types::{CopysetId, DeviceId, PoolId, VolumeId};
+use curve_types::{CopysetId, DeviceId};
 use curve_wire::proto;
 
 use crate::log::WireId;
@@ -10,10 +10,9 @@ use crate::plan::{is_due, is_open, scrub_report};
 use crate::state::{Comparison, Copyset, EndedScrub, Findings, RunningScrub, Scheduler, State};
 use crate::view::ClusterView;
 
-/// Scrub status of a volume's copysets, or of all formed copysets.
-pub fn scrubs(view: ClusterView<'_>, volume: Option<(VolumeId, PoolId)>) -> proto::Scrubs {
+/// Scrub status of these copysets, or of all formed ones.
+pub fn scrubs(view: ClusterView<'_>, of_volume: Option<BTreeSet<CopysetId>>) -> proto::Scrubs {
     let state = view.state;
-    let of_volume = volume.map(|(id, pool)| state.copysets.of_volume(id, pool));
     let wanted = |(id, copyset): &(&CopysetId, &Copyset)| {
         copyset.active && of_volume.as_ref().is_none_or(|of_volume| of_volume.contains(id))
     };

@@ -5,6 +5,7 @@ mod caller;
 mod device;
 mod file_system;
 mod keys;
+mod local;
 mod lost_node;
 mod monitoring;
 mod peer;

@@ -37,6 +37,7 @@ mod compression;
 mod copysets;
 mod devices;
 mod limits;
+mod local;
 mod members;
 mod placement;
 mod policies;
@@ -62,6 +63,7 @@ pub use codec::DecodeError;
 pub use compression::{STATE_BYTES_MAX, compress, decompress};
 pub use copysets::{Copyset, Copysets, Joining};
 pub use devices::{AdminState, Device, Devices};
+pub use local::LOCAL_COPYSETS_MAX;
 pub use members::Members;
 pub use pools::{DEFAULT_POOL, FailureDomain, Pool, Pools};
 pub use refusal::{Reason, Refusal, validate_name};
@@ -97,7 +99,7 @@ pub struct State {
     pub feature_level: u32,
     /// Of data and Raft connections.
     pub encryption: EncryptionMode,
-    /// `None` until the first rotation.
+    /// `None` below feature level 2.
     pub cluster_key: Option<ClusterKeySwitch>,
     /// The parts of a large copy that an unfinished restore has logged.
     restore_parts: Vec<u8>,

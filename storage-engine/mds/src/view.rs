@@ -312,6 +312,13 @@ impl<'a> ClusterView<'a> {
         self.is_wiped(id) || self.soft_state.silence(id, self.now) > timeout
     }
 
+    /// Whether the local volumes on the device are given up: it was wiped, or it is being taken out
+    /// of service and has been down for long. Any other device may still return.
+    pub fn is_lost(&self, id: DeviceId) -> bool {
+        let is_silent = self.soft_state.silence(id, self.now) > self.timeout();
+        self.is_wiped(id) || self.is_drained(id) && is_silent
+    }
+
     pub fn is_drained(&self, id: DeviceId) -> bool {
         self.state.devices.get(&id).is_some_and(Device::is_drained)
     }

@@ -62,7 +62,8 @@ async fn check(mds: &MdsClient, plan: &Plan) -> Result<Found, String> {
         create_pool(mds).await?;
         return Err("the default pool is being created".to_owned());
     };
-    let copysets: u32 = status.pools.iter().map(|pool| pool.copysets).sum();
+    let replicated = status.pools.iter().filter(|it| it.pool.iter().any(|pool| pool.replicas > 1));
+    let copysets: u32 = replicated.map(|pool| pool.copysets).sum();
     if pool.copysets == 0 || status.copysets_whole != copysets {
         let whole = status.copysets_whole;
         return Err(format!("{whole} of {copysets} copysets are healthy"));
@@ -96,6 +97,7 @@ async fn create_pool(mds: &MdsClient) -> Result<(), String> {
         failure_domain: FailureDomain::Host,
         device_class: String::new(),
         overcommit_percent: None,
+        allows_single_replica: false,
     };
     match mds.create_pool(pool).await {
         Err(error) if error.kind != MdsErrorKind::AlreadyExists => Err(error.to_string()),

@@ -129,6 +129,7 @@ pub async fn make(mds: &MdsClient, name: &str, size: u64) -> Result<()> {
         stripe_unit: StripeUnit::default(),
         source: None,
         encrypted: false,
+        host: String::new(),
     };
     mds.create_volume(volume).await?;
     Ok(())

@@ -44,6 +44,9 @@ pub use token_bucket::TokenBucket;
 
 /// Fewest replicas a pool may have: with two, the loss of one leaves no majority.
 pub const REPLICAS_MIN: u32 = 3;
+/// With a local volume's id appended, the label of the Kubernetes nodes on which its pods may run.
+/// A PersistentVolume's node affinity is immutable, but this label follows the volume.
+pub const LOCAL_VOLUME_LABEL_PREFIX: &str = "volume.curve.io/";
 /// Device class of metaservers' devices, and of no others.
 pub const METADATA_CLASS: &str = "metadata";
 /// The zone that a server reports while it waits to be told its own. An empty zone means "the host"

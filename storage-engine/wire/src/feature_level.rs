@@ -83,6 +83,8 @@ pub enum Feature {
     EncryptionAtRest,
     /// Servers and clients follow a change of the cluster key.
     ClusterKeyRotation,
+    /// Pools can have one replica, and each of their volumes a copyset of its own.
+    LocalVolumes,
 }
 
 impl Feature {
@@ -119,6 +121,7 @@ impl Feature {
             | Self::GatewayRole
             | Self::EncryptionAtRest
             | Self::ClusterKeyRotation
+            | Self::LocalVolumes
             | Self::LifecycleCursor => 2,
         }
     }

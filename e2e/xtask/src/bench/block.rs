@@ -28,11 +28,11 @@ pub(super) const WORKS: [Work; 7] = [
 /// The parts of the benchmark.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, ValueEnum)]
 pub enum Part {
-    /// An attached device, as pods use it, compared with the raw disk; needs root
+    /// A replicated and a local volume, attached as for pods, and the raw disk; needs root
     Device,
     /// The same with Ceph RBD beside them; only on request
     Ceph,
-    /// pgbench on ext4 on an attached device; needs root
+    /// pgbench on ext4 on those volumes; needs root
     Postgres,
     /// Reads from the local replica and from leaders on other nodes; only on request
     Locality,
@@ -75,7 +75,7 @@ pub fn run(mut options: Options) -> Result<()> {
     preallocate(&raw, options.volume_size, 0x5a)?;
     let wanted = |part| options.parts.is_empty() || options.parts.contains(&part);
     // Space for three times the volume size, the log, checkpoints, and blocks awaiting reuse.
-    let size_min = if wanted(Part::Postgres) { 4 << 30 } else { 1 << 30 };
+    let size_min = if wanted(Part::Postgres) { 6 << 30 } else { 1 << 30 };
     let device_size = (options.volume_size * 5).max(size_min);
     let playground = Playground::start(&options.curve, &options.dir, device_size, 0)?;
     let socket = options.dir.join("bench.sock");

@@ -24,8 +24,7 @@ const DATABASE_SIZE: u64 = 2 << 30;
 /// A new volume with an agent of its own. Detached and deleted on drop.
 pub struct Device<'a> {
     playground: &'a Playground,
-    /// Also the name of the volume.
-    node: &'a str,
+    name: &'a str,
     state: String,
     link: PathBuf,
 }
@@ -42,14 +41,31 @@ impl<'a> Device<'a> {
         size: u64,
         flags: &[&str],
     ) -> Result<Self> {
+        Self::attach_named(playground, node, node, size, flags)
+    }
+
+    /// A volume with one replica, on the node that attaches it.
+    fn attach_local(playground: &'a Playground, size: u64) -> Result<Self> {
+        playground.curve(&["pool", "create", "local", "--replicas=1", "--allow-single-replica"])?;
+        let flags = ["--pool=local", "--host", STORAGE_NODE];
+        Self::attach_named(playground, "local", STORAGE_NODE, size, &flags)
+    }
+
+    fn attach_named(
+        playground: &'a Playground,
+        name: &'a str,
+        node: &str,
+        size: u64,
+        flags: &[&str],
+    ) -> Result<Self> {
         playground
-            .curve(&[&["volume", "create", node, "--size", &size.to_string()], flags].concat())?;
-        let link = playground.dir().join(node);
+            .curve(&[&["volume", "create", name, "--size", &size.to_string()], flags].concat())?;
+        let link = playground.dir().join(name);
         let device =
-            Self { playground, node, state: format!("--state-dir={}.agent", link.display()), link };
+            Self { playground, name, state: format!("--state-dir={}.agent", link.display()), link };
         let path = in_namespace(CloneFlags::CLONE_NEWUTS, || {
             nix::unistd::sethostname(node)?;
-            playground.curve(&["volume", "attach", node, &device.state])
+            playground.curve(&["volume", "attach", name, &device.state])
         })?;
         symlink(path.trim(), &device.link)?;
         Ok(device)
@@ -63,9 +79,9 @@ impl<'a> Device<'a> {
 impl Drop for Device<'_> {
     fn drop(&mut self) {
         let _ = fs::remove_file(&self.link);
-        let detached = self.playground.curve(&["volume", "detach", self.node, &self.state]);
+        let detached = self.playground.curve(&["volume", "detach", self.name, &self.state]);
         if let Err(error) =
-            detached.and_then(|_| self.playground.curve(&["volume", "delete", self.node]))
+            detached.and_then(|_| self.playground.curve(&["volume", "delete", self.name]))
         {
             eprintln!("warning: {error:#}");
         }
@@ -90,9 +106,13 @@ pub fn on_new_thread<T: Send>(work: impl FnOnce() -> Result<T> + Send) -> Result
 
 pub fn measure(options: &Options, playground: &Playground, raw: &Path) -> Result<()> {
     let device = Device::attach(playground, STORAGE_NODE, options.volume_size)?;
+    let local = Device::attach_local(playground, options.volume_size)?;
     let ceph = options.parts.contains(&Part::Ceph).then(|| Ceph::start(options)).transpose()?;
-    let mut targets =
-        vec![("raw file", Target::RawFile(raw)), ("attached device", device.target())];
+    let mut targets = vec![
+        ("raw file", Target::RawFile(raw)),
+        ("attached device", device.target()),
+        ("local volume", local.target()),
+    ];
     targets.extend(ceph.iter().map(|ceph| ("Ceph RBD", Target::Rbd(&ceph.config))));
     compare(options, &targets)
 }
@@ -132,19 +152,42 @@ fn run(options: &Options, work: &Work, target: &Target<'_>) -> Result<[f64; 3]> 
     Ok([figures.iops, figures.p99_us, cpu_us / figures.ios])
 }
 
+/// ext4 on a device. Unmounted on drop.
+struct Ext4(PathBuf);
+
+impl Ext4 {
+    fn mount(device: &Device<'_>) -> Result<Self> {
+        let at = device.link.with_extension("ext4");
+        command::output(Command::new("mkfs.ext4").arg(&device.link))?;
+        command::output(Command::new("mount").arg("--mkdir").args([&device.link, &at]))?;
+        Ok(Self(at))
+    }
+}
+
+impl Drop for Ext4 {
+    fn drop(&mut self) {
+        if let Err(error) = command::output(Command::new("umount").arg(&self.0)) {
+            eprintln!("warning: {error:#}");
+        }
+    }
+}
+
 pub fn measure_postgres(options: &Options, playground: &Playground) -> Result<()> {
-    let (device, at) =
-        (Device::attach(playground, STORAGE_NODE, DATABASE_SIZE)?, options.dir.join("ext4"));
-    command::output(Command::new("mkfs.ext4").arg(&device.link))?;
-    command::output(Command::new("mount").arg("--mkdir").args([&device.link, &at]))?;
-    let round = |_| Ok([postgres::rates(&at)?, postgres::rates(&options.dir)?]);
-    let rounds = (0..options.rounds).map(round).collect::<Result<Vec<_>>>();
-    command::output(Command::new("umount").arg(&at))?;
-    let rounds = rounds?;
-    println!("\nper second            volume   local  ratio");
+    let replicated = Device::attach(playground, STORAGE_NODE, DATABASE_SIZE)?;
+    let local = Device::attach_local(playground, DATABASE_SIZE)?;
+    let mounts = [Ext4::mount(&replicated)?, Ext4::mount(&local)?];
+    let directories = [&options.dir, &mounts[0].0, &mounts[1].0];
+    let round = |_| directories.iter().map(|directory| postgres::rates(directory)).collect();
+    let rounds: Vec<Vec<_>> = (0..options.rounds).map(round).collect::<Result<_>>()?;
+    println!("\nper second              disk  volume  ratio  local volume  ratio");
     for (at, work) in postgres::WORKS.iter().enumerate() {
-        let [volume, local] = [0, 1].map(|side| median(rounds.iter().map(|round| round[side][at])));
-        println!("{work:20} {volume:7.0} {local:7.0} {:6.2}", volume / local);
+        let [disk, volume, local] =
+            [0, 1, 2].map(|side| median(rounds.iter().map(|round| round[side][at])));
+        let ratios = [volume / disk, local / disk];
+        println!(
+            "{work:20} {disk:7.0} {volume:7.0} {:6.2} {local:13.0} {:6.2}",
+            ratios[0], ratios[1]
+        );
     }
     Ok(())
 }

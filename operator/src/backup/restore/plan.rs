@@ -22,7 +22,9 @@ use crate::object::{short_hash, typed};
 use crate::readiness::{NotReady, Readiness, Reason, Report};
 
 /// The scheduler sets it on a claim whose class waits for the first consumer.
-const SELECTED_NODE: &str = "volume.kubernetes.io/selected-node";
+pub const SELECTED_NODE: &str = "volume.kubernetes.io/selected-node";
+/// A copy of `SELECTED_NODE` on a staging claim, which the provisioner leaves alone.
+const OFFERED_NODE: &str = "curve.io/offered-node";
 
 /// What a claim is waiting for, with the `NAMESPACE/NAME` of its staging claim and Job.
 #[derive(Debug, PartialEq, Eq)]
@@ -183,9 +185,17 @@ pub fn staging_claim(claim: &PersistentVolumeClaim, metadata: &Value) -> Value {
         "metadata": metadata,
         "spec": spec,
     });
-    staging["metadata"]["annotations"] =
-        json!({SELECTED_NODE: claim.annotations().get(SELECTED_NODE)});
+    let node = claim.annotations().get(SELECTED_NODE);
+    staging["metadata"]["annotations"] = json!({SELECTED_NODE: node, OFFERED_NODE: node});
     staging
+}
+
+/// Whether the provisioner has asked for another node than the one selected for `claim`.
+pub fn is_node_refused(claim: &PersistentVolumeClaim, staging: &PersistentVolumeClaim) -> bool {
+    let node = claim.annotations().get(SELECTED_NODE);
+    node.is_some()
+        && staging.annotations().get(OFFERED_NODE) == node
+        && !staging.annotations().contains_key(SELECTED_NODE)
 }
 
 /// The Job has the name of the Secret with its credentials. `files` is set for a file claim.
@@ -258,6 +268,18 @@ mod tests {
         assert!(check("other", Some(0), Some(0)).is_ok());
         assert!(matches!(check("app", Some(2 << 30), None), Err(BackupError::ByteQuota { .. })));
         assert!(matches!(check("app", None, Some(1)), Err(BackupError::VolumeQuota { .. })));
+    }
+
+    #[test]
+    fn a_node_is_refused_once_the_provisioner_has_removed_it_from_the_staging_claim() {
+        let stage = |claim: &_| typed(staging_claim(claim, &json!({"name": "staging"})));
+        let mut scheduled = claim();
+        scheduled.annotations_mut().insert(SELECTED_NODE.to_owned(), "node1".to_owned());
+        assert!(!is_node_refused(&scheduled, &stage(&claim())));
+        let mut staging = stage(&scheduled);
+        assert!(!is_node_refused(&scheduled, &staging));
+        staging.annotations_mut().remove(SELECTED_NODE);
+        assert!(is_node_refused(&scheduled, &staging));
     }
 
     #[test]

@@ -91,6 +91,22 @@ fn what_is_down_on_the_drained_node_does_not_hold_up_the_rest_of_it() {
 }
 
 #[test]
+fn a_server_that_returned_for_its_local_volumes_holds_up_the_drain_of_other_nodes() {
+    let mut drain = Drain::new(3);
+    let mut pods = drain.observed.pods.iter_mut();
+    let pod = pods.find(|pod| pod.name_any() == "demo-default-0").expect("a pod");
+    let tolerations = crate::cluster::local_attachments::missing_tolerations(pod);
+    let spec = pod.spec.get_or_insert_default();
+    (spec.node_name, spec.tolerations) = (Some("node1".to_owned()), Some(tolerations));
+    drain.cordon(1, true);
+    assert_eq!(drain.settle(), ON_NODE1);
+    assert!(was_closed(&drain.cluster, &drain.observed));
+    drain.cordon(0, false);
+    drain.settle();
+    assert!(!was_closed(&drain.cluster, &drain.observed));
+}
+
+#[test]
 fn damage_anywhere_else_keeps_the_budget_closed() {
     let cases: [fn(&mut Drain); 7] = [
         |drain| drain.cordon(0, false),

@@ -94,6 +94,13 @@ fn replace_failed<'a>(
         return Err("it is down".into());
     }
     relocate::check_stays_down(inputs, server)?;
+    if let Err(why) = inputs.check_no_local_volumes(server) {
+        // The MDS then fails their IO, so that their pods can stop.
+        if inputs.device(server).is_some_and(|device| device.duty() == Duty::Serve) {
+            plan.steps.push(Step::SetDuty(vec![server.name.clone()], Duty::Drain));
+        }
+        return Err(why);
+    }
     let is_directory =
         server.set.is_some_and(|set| matches!(set.storage, ValidatedStorage::HostPath { .. }));
     if is_directory
@@ -129,7 +136,10 @@ fn replace_running<'a>(
     if let Some(device) = inputs.device(server) {
         let moving = Ok((Draining, format!("{} replicas are left to move", device.replicas)));
         if device.duty() == Duty::Serve {
-            if capacity::check(inputs.status()?, &[server.name.as_str()].into(), false).is_ok() {
+            let status = inputs.status()?;
+            let has_room = capacity::check(status, &[server.name.as_str()].into(), false).is_ok();
+            // Even a drain that gets stuck moves local volumes away, and keeps new ones off it.
+            if has_room || health::has_local_pool(status) {
                 plan.steps.push(Step::SetDuty(vec![server.name.clone()], Duty::Drain));
                 return moving;
             }
@@ -139,6 +149,7 @@ fn replace_running<'a>(
             return moving;
         }
     }
+    inputs.check_no_local_volumes(server)?;
     plan.closes_budgets = true;
     if !disruption::was_closed(inputs.cluster, inputs.observed) {
         return Err("closing the disruption budgets".into());

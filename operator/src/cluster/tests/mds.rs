@@ -145,6 +145,13 @@ impl ClusterApi for Service {
     }
 
     /// Knows every id, and the name `Disk_1`.
+    async fn local_hosts(
+        &self,
+        target: &Target,
+    ) -> Result<std::collections::BTreeMap<VolumeId, String>, ApiError> {
+        self.status(target).await.map(|_| Default::default())
+    }
+
     async fn find_volume(
         &self,
         target: &Target,

@@ -89,6 +89,18 @@ async fn no_disk_is_erased_while_the_other_replicas_are_in_doubt() {
 }
 
 #[tokio::test]
+async fn a_disk_with_a_local_volume_that_cannot_move_is_not_erased() {
+    let mut world = World::start(3, json!({}), 5).await;
+    world.engine(|status| status.devices[1].local_replicas = 1);
+    world.edit(|spec| spec["replaceDisks"] = json!(["demo-default-1"]));
+    world.stays_at("it has the only copy of 1 local volumes").await;
+    assert_eq!(world.erased, [] as [&str; 0]);
+    world.engine(|status| status.devices[1].local_replicas = 0);
+    world.settle().await;
+    assert_eq!(world.erased, ["demo-default-1"]);
+}
+
+#[tokio::test]
 async fn running_servers_that_are_both_marked_stop_one_after_the_other() {
     let mut world = World::start(3, json!({}), 9).await;
     for n in 0..2 {

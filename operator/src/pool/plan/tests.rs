@@ -24,6 +24,7 @@ fn defaults_are_three_replicas_on_different_hosts() {
         failure_domain: proto::FailureDomain::Host,
         device_class: String::new(),
         overcommit_percent: Some(100),
+        allows_single_replica: false,
     };
     assert_eq!(spec, expected);
 }

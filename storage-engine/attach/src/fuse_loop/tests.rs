@@ -189,3 +189,25 @@ fn the_device_of_a_dead_process_is_cleaned_up() {
     }
     attached.front.detach().expect("nothing is left to detach");
 }
+
+/// The floor of an attached device: the loop device and FUSE, without a client or a server.
+#[test]
+#[ignore = "a measurement"]
+fn the_speed_of_a_device_in_memory() {
+    let attached = attach(256 * MIB, "floor");
+    let file = format!("--filename={}", attached.node());
+    let works = [
+        "--rw=randwrite --bs=4k --iodepth=1",
+        "--rw=randwrite --bs=4k --iodepth=32",
+        "--rw=randread --bs=4k --iodepth=1",
+        "--rw=randread --bs=4k --iodepth=32",
+        "--rw=write --bs=1M --iodepth=8",
+    ];
+    for work in works {
+        let common = "--name=floor --ioengine=libaio --direct=1 --time_based --runtime=3";
+        let args = Vec::from_iter(common.split(' ').chain(work.split(' ')).chain([&*file]));
+        let report = run("fio", &args).expect("fio");
+        let rate = report.lines().find(|line| line.contains("IOPS=")).expect("a rate");
+        println!("{work}: {}", rate.trim());
+    }
+}

@@ -218,11 +218,13 @@ impl Cluster {
             failure_domain: FailureDomain::Host,
             device_class: String::new(),
             overcommit_percent: None,
+            allows_single_replica: false,
         };
         self.client.create_pool(pool).await?;
         self.wait_whole().await?;
         let volume = CreateVolume {
             encrypted: false,
+            host: String::new(),
             owner: None,
             name: "v".into(),
             pool: "default".into(),

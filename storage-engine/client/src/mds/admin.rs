@@ -17,7 +17,7 @@ use super::leader::ANSWER_BYTES_MAX;
 use super::{MdsClient, MdsError, VolumeBy, request_id};
 
 /// Parameters of a new pool.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct CreatePool {
     pub name: String,
     pub replicas: u32,
@@ -27,6 +27,8 @@ pub struct CreatePool {
     /// Limit on the total size of the pool's volumes, as a percentage of its capacity. `None` means
     /// 100 for a new pool and no change for an existing one.
     pub overcommit_percent: Option<u32>,
+    /// Confirms that one replica is meant.
+    pub allows_single_replica: bool,
 }
 
 impl MdsClient {
@@ -48,6 +50,7 @@ impl MdsClient {
             device_class: pool.device_class,
             request_id: request_id(),
             overcommit_percent: pool.overcommit_percent.unwrap_or_default(),
+            allows_single_replica: pool.allows_single_replica,
         };
         self.call("create pool", request, |channel, request| async move {
             MdsAdminClient::new(channel).create_pool(request).await

@@ -6,9 +6,9 @@ use curve_wire::proto::mds_volume_client::MdsVolumeClient;
 use curve_wire::proto::{
     AttachRequest, Build, CreateSnapshotsRequest, CreateVolumeRequest, DeleteVolumeRequest,
     DetachRequest, GetUsageRequest, IoRates, ListSnapshotsRequest, ListVolumesRequest,
-    ListVolumesResponse, NewSnapshot, PublishRequest, RenewSessionRequest, RenewSessionResponse,
-    ResizeVolumeRequest, RollbackRequest, SetLimitsRequest, UnpublishRequest, Volume, VolumeRef,
-    VolumeUsage, volume_ref,
+    ListVolumesResponse, MoveVolumeRequest, NewSnapshot, PublishRequest, RenewSessionRequest,
+    RenewSessionResponse, ResizeVolumeRequest, RollbackRequest, SetLimitsRequest, UnpublishRequest,
+    Volume, VolumeRef, VolumeUsage, volume_ref,
 };
 use curve_wire::proto::{Owner, owner};
 
@@ -65,6 +65,8 @@ pub struct CreateVolume {
     pub owner: Option<owner::By>,
     /// A clone of an encrypted snapshot is encrypted in any case.
     pub encrypted: bool,
+    /// Where a local volume is to be. Empty means where there is most room.
+    pub host: String,
 }
 
 /// How a volume is attached.
@@ -81,7 +83,7 @@ pub struct AttachOptions {
 impl MdsClient {
     /// Creates a volume, or returns the existing one if name and properties match.
     pub async fn create_volume(&self, volume: CreateVolume) -> Result<Volume, MdsError> {
-        let CreateVolume { name, pool, size, limits, stripe_unit, source, owner, encrypted } =
+        let CreateVolume { name, pool, size, limits, stripe_unit, source, owner, encrypted, host } =
             volume;
         let (limits, source) = (Some(limits.into()), source.map(VolumeRef::from));
         let request_id = request_id();
@@ -94,6 +96,7 @@ impl MdsClient {
             stripe_unit: stripe_unit.into(),
             source,
             owner: owner.map(|by| Owner { by: Some(by) }),
+            host,
         };
         self.call_fencing("create volume", request, |channel, request| async move {
             let mut client = MdsVolumeClient::new(channel);
@@ -195,6 +198,19 @@ impl MdsClient {
         let request = RollbackRequest { volume, snapshot, request_id: request_id() };
         self.call_fencing("roll back volume", request, |channel, request| async move {
             MdsVolumeClient::new(channel).rollback(request).await
+        })
+        .await
+    }
+
+    /// Starts to move a local volume to another host.
+    pub async fn move_volume(
+        &self,
+        volume: impl Into<VolumeBy>,
+        host: &str,
+    ) -> Result<Volume, MdsError> {
+        let request = MoveVolumeRequest { volume: Some(volume.into().into()), host: host.into() };
+        self.call("move volume", request, |channel, request| async move {
+            MdsVolumeClient::new(channel).r#move(request).await
         })
         .await
     }

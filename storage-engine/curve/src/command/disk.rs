@@ -21,6 +21,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// How long a drain must stay stuck before `--wait` fails. A newly elected MDS leader has not heard
 /// from any chunkserver yet, and a chunkserver may be restarting.
 const STUCK_AFTER: Duration = Duration::from_secs(15);
+/// Longer than a restart of a chunkserver.
+const DEAD_AFTER: Duration = Duration::from_secs(60);
 /// For the progress bar: the membership change of a replica takes about as long as copying this.
 const REPLICA_WORK_BYTES: u64 = 64 << 20;
 
@@ -133,6 +135,14 @@ async fn wait_until_empty(mds: &MdsClient, names: &[String], duty: Duty) -> Resu
         bar.set_message(backlog_text(Backlog { replicas: left, bytes }));
         if left == 0 && (duty == Duty::Drain || own.is_empty()) {
             return Ok(());
+        }
+        let is_dead = |disk: &&&DeviceStatus| u128::from(disk.silent_ms) > DEAD_AFTER.as_millis();
+        if let Some(disk) = own.iter().filter(is_dead).find(|disk| disk.local_replicas > 0) {
+            bail!(
+                "{} is down and has the only copy of local volumes: start it, or delete the \
+                 volumes that `curve status` names",
+                disk.name
+            );
         }
         let stuck = own.iter().find(|disk| disk.stuck);
         stuck_since = stuck.and(stuck_since.or_else(|| Some(Instant::now())));

@@ -28,12 +28,16 @@ pub struct Args {
 enum Verb {
     /// Create a pool.
     #[command(after_help = "Example:
-  curve pool create fast --replicas 3 --failure-domain zone --device-class nvme")]
+  curve pool create fast --replicas 3 --failure-domain zone --device-class nvme
+  curve pool create local --replicas 1 --allow-single-replica")]
     Create {
         name: String,
-        /// Number of replicas; at least 3.
+        /// Number of replicas: 3, 5 or 7, or 1 for local volumes.
         #[arg(long, default_value_t = REPLICAS_MIN)]
         replicas: u32,
+        /// Accept that with --replicas 1, each volume is lost with its disk.
+        #[arg(long)]
+        allow_single_replica: bool,
         /// Failure domain; each replica is placed in a different one.
         #[arg(long, value_enum, default_value_t)]
         failure_domain: Domain,
@@ -89,10 +93,28 @@ pub fn run(args: Args) -> Result<()> {
     lifetime::run_command(async move {
         let mds = cluster.connect().await?;
         match verb {
-            Verb::Create { name, replicas, failure_domain, device_class, overcommit_percent } => {
-                let failure_domain = failure_domain.into();
-                let pool =
-                    CreatePool { name, replicas, failure_domain, device_class, overcommit_percent };
+            Verb::Create {
+                name,
+                replicas,
+                allow_single_replica,
+                failure_domain,
+                device_class,
+                overcommit_percent,
+            } => {
+                if replicas == 1 && !allow_single_replica {
+                    bail!(
+                        "replicas is 1, so each volume is lost with its disk: expected 3, 5 or 7, \
+                         or --allow-single-replica"
+                    );
+                }
+                let pool = CreatePool {
+                    name,
+                    replicas,
+                    failure_domain: failure_domain.into(),
+                    device_class,
+                    overcommit_percent,
+                    allows_single_replica: allow_single_replica,
+                };
                 mds.create_pool(pool).await?;
             }
             Verb::SetOvercommit { name, percent } => {
@@ -123,6 +145,7 @@ fn with_overcommit(pools: &[proto::PoolStatus], name: &str, percent: u32) -> Res
         failure_domain: pool.failure_domain(),
         device_class: pool.device_class.clone(),
         overcommit_percent: Some(percent),
+        allows_single_replica: pool.replicas == 1,
     })
 }
 
@@ -215,6 +238,7 @@ mod tests {
             failure_domain: proto::FailureDomain::Zone,
             device_class: "nvme".into(),
             overcommit_percent: Some(300),
+            allows_single_replica: false,
         };
         assert_eq!(with_overcommit(&pools(), "fast", 300).expect("known"), expected);
         let error = with_overcommit(&pools(), "fats", 300).expect_err("unknown").to_string();

@@ -4,6 +4,7 @@ mod attach;
 pub mod backup;
 mod export;
 mod limits;
+mod local;
 mod locate;
 mod snapshot;
 
@@ -66,6 +67,10 @@ enum Verb {
         /// Encrypt it with a key of its own. A clone of an encrypted snapshot is always encrypted.
         #[arg(long)]
         encrypted: bool,
+        /// In a pool with one replica: the host to store it on. Defaults to the disk with the most
+        /// room. A clone is on the disk of its source.
+        #[arg(long, conflicts_with = "from")]
+        host: Option<String>,
         #[command(flatten)]
         limits: LimitArgs,
     },
@@ -84,6 +89,19 @@ enum Verb {
     Locate {
         #[arg(value_name = "[NAMESPACE/]NAME")]
         name: String,
+    },
+    /// Move a local volume to another host while it stays in use. Its snapshots and clones move
+    /// with it.
+    #[command(after_help = "Example:
+  curve volume move data --host node2 --wait")]
+    Move {
+        name: String,
+        /// As in `curve disk list`.
+        #[arg(long)]
+        host: String,
+        /// Wait until it has arrived.
+        #[arg(long)]
+        wait: bool,
     },
     /// Expand a volume, and its block device if it is attached on this machine.
     #[command(after_help = "Example:
@@ -200,7 +218,17 @@ pub fn run(args: Args) -> Result<()> {
             .await?;
         let mds = found.mds.clone();
         match verb {
-            Verb::Create { name, size, pool, from, stripe_unit, tenant, encrypted, limits } => {
+            Verb::Create {
+                name,
+                size,
+                pool,
+                from,
+                stripe_unit,
+                tenant,
+                encrypted,
+                host,
+                limits,
+            } => {
                 let owner = tenant.map(proto::owner::By::Tenant);
                 let limits = limits.change().apply_to(VolumeLimits::default());
                 let source = from.map(|snapshot| VolumeBy::from(&*snapshot.to_string()));
@@ -215,9 +243,12 @@ pub fn run(args: Args) -> Result<()> {
                     source,
                     owner,
                     encrypted,
+                    host: host.unwrap_or_default(),
                 };
-                let volume = mds.create_volume(volume).await?;
-                print_one(format, &volume, None)
+                print_one(format, &mds.create_volume(volume).await?, None)
+            }
+            Verb::Move { name, host, wait } => {
+                print_one(format, &local::move_to(&mds, &name, &host, wait).await?, None)
             }
             Verb::Locate { name } => locate::run(&found, &name, format).await,
             Verb::List => list(format, &mds).await,
@@ -280,7 +311,7 @@ async fn list(format: Format, mds: &MdsClient) -> Result<()> {
                 volume.name.clone(),
                 ByteSize(volume.size).to_string(),
                 used.map_or_else(String::new, |used| ByteSize(used).to_string()),
-                volume.pool_name.clone(),
+                local::pool_text(volume),
                 snapshots.len().to_string(),
                 attached_to(volume),
                 iops,
@@ -326,6 +357,9 @@ fn print_one(format: Format, volume: &proto::Volume, data: Option<&Data>) -> Res
             }
             if !volume.master_key.is_empty() {
                 text += &format!("\nencrypted    under {}", volume.master_key);
+            }
+            if let Some(place) = &volume.local {
+                text += &format!("\nstored on    {}", local::text(place));
             }
             if volume.stripe_unit != 0 {
                 text += &format!("\nstripe unit  {}", ByteSize(volume.stripe_unit));
@@ -385,6 +419,7 @@ fn volume_json(volume: &proto::Volume, data: Option<&Data>) -> Value {
         "encrypted": !volume.master_key.is_empty(),
         "master_key": super::keys::name_or_null(&volume.master_key),
         "source_id": id_text(&volume.source_id),
+        "local": volume.local.as_ref().map(local::json),
     });
     if let Some(Data { snapshots, used }) = data {
         let names = snapshots.iter().map(|snapshot| json!(snapshot.name));

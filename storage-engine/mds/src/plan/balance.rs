@@ -37,7 +37,8 @@ pub fn plan_moves(view: ClusterView<'_>) -> Vec<Kind> {
         slots: MOVES_MAX.saturating_sub(joining().count()),
         begun: Vec::new(),
     };
-    for (id, pool) in view.state.pools.iter().filter(|(id, _)| is_pool_healthy(view, **id)) {
+    let replicated = view.state.pools.iter().filter(|(_, pool)| !pool.is_local());
+    for (id, pool) in replicated.filter(|(id, _)| is_pool_healthy(view, **id)) {
         let devices: Vec<_> = view.candidates(pool).collect();
         // With estimated sizes, a move could overshoot and be undone again and again.
         if moves.load.sizes.covers(*id) {

@@ -11,6 +11,7 @@ use curve_types::{CopysetId, DeviceId};
 
 use super::balance::MOVES_MAX;
 use super::load::Load;
+use super::local;
 use super::repair::{choose, has_space_for, replacement};
 use crate::log::command::Kind;
 use crate::state::{Copyset, Joining};
@@ -59,7 +60,10 @@ pub fn plan_drains(view: ClusterView<'_>) -> Vec<Kind> {
             let bytes = load.sizes.bytes(id);
             let has_space = |target| has_space_for(view, target, bytes);
             let is_busy = |target| busy.contains(&target);
-            let add = choose(view, &load, (id, copyset), *device, has_space, is_busy)?;
+            let add = match view.state.is_local(copyset) {
+                true => local::drain_target(view, id, has_space).filter(|add| !is_busy(*add))?,
+                false => choose(view, &load, (id, copyset), *device, has_space, is_busy)?,
+            };
             Some((id, Joining { add, remove: *device }))
         });
         let Some((id, joining)) = found else { continue };

@@ -10,7 +10,7 @@ use curve_types::{CopysetId, DeviceId, PoolId};
 
 use super::load::Load;
 use super::repair::{has_space_for, is_eligible, kept_devices};
-use crate::state::{Copyset, Device};
+use crate::state::{Copyset, Device, LOCAL_COPYSETS_MAX};
 use crate::view::ClusterView;
 
 /// Why a replica has no target.
@@ -27,6 +27,7 @@ struct Target<'a> {
     used: u64,
     /// Bytes that are planned for it and not yet part of `used`.
     planned: u64,
+    local_copysets: usize,
 }
 
 pub struct Evacuation<'a> {
@@ -45,11 +46,19 @@ impl<'a> Evacuation<'a> {
     pub fn of(view: ClusterView<'a>) -> Self {
         let load = Load::of(view);
         let sized = |(id, copyset): (&CopysetId, &'a Copyset)| (load.sizes.bytes(*id), copyset);
-        let mut copysets: Vec<_> = view.state.copysets.iter().map(sized).collect();
+        // A local volume can be drained from a disk that is up, but never rebuilt.
+        let is_draining = |voter: &DeviceId| view.is_up(*voter) && view.is_drained(*voter);
+        let is_movable = |(_, copyset): &(&CopysetId, &Copyset)| {
+            !view.state.is_local(copyset) || copyset.voters.iter().all(is_draining)
+        };
+        let mut copysets: Vec<_> =
+            view.state.copysets.iter().filter(is_movable).map(sized).collect();
         copysets.sort_by_key(|(bytes, _)| Reverse(*bytes));
         let target = |(id, device): (&DeviceId, &'a Device)| {
             let used = view.soft_state.devices[id].used;
-            Target { id: *id, device, used, planned: load.bytes_on(*id).saturating_sub(used) }
+            let planned = load.bytes_on(*id).saturating_sub(used);
+            let local_copysets = view.state.local_copysets_on(*id);
+            Target { id: *id, device, used, planned, local_copysets }
         };
         let live = view.state.devices.iter().filter(|(id, it)| it.capacity > 0 && view.is_up(**id));
         Self { view, copysets, targets: live.map(target).collect() }
@@ -93,7 +102,8 @@ impl<'a> Evacuation<'a> {
             let is_candidate = best.as_ref().ok().is_none_or(|(lowest, _)| fill < *lowest)
                 && target.device.suits(pool)
                 && is_eligible(pool, copyset, &kept, (target.id, target.device));
-            if is_candidate && has_space_for(self.view, target.id, more) {
+            let has_slot = !pool.is_local() || target.local_copysets < LOCAL_COPYSETS_MAX;
+            if is_candidate && has_slot && has_space_for(self.view, target.id, more) {
                 best = Ok((fill, target));
             } else if is_candidate && best.is_err() {
                 best = Err(Shortage::Space);
@@ -101,6 +111,7 @@ impl<'a> Evacuation<'a> {
         }
         let (_, target) = best?;
         target.planned += bytes;
+        target.local_copysets += usize::from(pool.is_local());
         copyset.voters.retain(|voter| *voter != remove);
         copyset.voters.push(target.id);
         Ok(())

@@ -163,7 +163,8 @@ fn may_promote(
     report.caught_up.contains(&joining.add) && (!view.is_move(joining) || healthy())
 }
 
-/// Whether the leader is the replica to be removed now.
+/// Whether the leader is the replica to be removed now, and has a successor. The only voter of a
+/// local volume removes itself, and its successor is elected once its lease has ended.
 fn leaves(
     view: ClusterView<'_>,
     id: CopysetId,
@@ -174,7 +175,9 @@ fn leaves(
     let due = |joining: Joining| {
         joining.remove == leader && may_promote(view, id, copyset, joining, report)
     };
-    copyset.has_voters(&report.voters) && copyset.joining.is_some_and(due)
+    !view.state.is_local(copyset)
+        && copyset.has_voters(&report.voters)
+        && copyset.joining.is_some_and(due)
 }
 
 /// Transfers leadership from a replica that is being removed to a remaining voter.

@@ -21,7 +21,7 @@ const COPYSETS_MIN: u32 = 8;
 const QUIET_PERIOD: Duration = Duration::from_secs(2);
 /// A device of an unformed copyset is replaced after this long without a heartbeat. The group has
 /// no data yet, so nothing is lost.
-const FORM_TIMEOUT: Duration = Duration::from_secs(30);
+pub const FORM_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Creates copysets for pools that have none and have enough failure domains.
 pub fn plan_new_copysets(view: ClusterView<'_>) -> Vec<Kind> {
@@ -31,7 +31,7 @@ pub fn plan_new_copysets(view: ClusterView<'_>) -> Vec<Kind> {
     let mut load = ReplicaCounts::of(view);
     let undivided = |id: &PoolId| view.state.copysets.of_pool(*id).next().is_none();
     let mut commands = Vec::new();
-    for (id, pool) in view.state.pools.iter().filter(|(id, _)| undivided(id)) {
+    for (id, pool) in view.state.pools.iter().filter(|(id, it)| !it.is_local() && undivided(id)) {
         let devices: Vec<_> = view.candidates(pool).collect();
         let count = copyset_count(devices.len() as u32);
         let placements: Option<Vec<log::Placement>> = ShardRange::divide(count)
@@ -63,10 +63,12 @@ pub fn plan_recreations(view: ClusterView<'_>) -> Vec<Kind> {
         !copyset.active && left < copyset.quorum()
     };
     let mut commands = Vec::new();
-    for (id, copyset) in view.state.copysets.iter().filter(|(_, copyset)| cannot_form(copyset)) {
+    for (id, copyset) in
+        view.state.replicated_copysets().filter(|(_, copyset)| cannot_form(copyset))
+    {
         let pool = &view.state.pools[&copyset.pool];
         let devices: Vec<_> = view.candidates(pool).collect();
-        if let Some(voters) = load.place(pool, &devices, seed_of(*id)) {
+        if let Some(voters) = load.place(pool, &devices, seed_of(id)) {
             let voters = ids_to_wire(&voters);
             let recreate = log::RecreateCopyset { copyset: id.0, voters };
             commands.push(Kind::RecreateCopyset(recreate));
@@ -92,8 +94,9 @@ pub struct ReplicaCounts {
 }
 
 impl ReplicaCounts {
+    /// Omits local volumes, whose number says nothing about a device's share of new data.
     pub fn of(view: ClusterView<'_>) -> Self {
-        Self::count(view.state.copysets.values())
+        Self::count(view.state.replicated_copysets().map(|(_, copyset)| copyset))
     }
 
     pub fn of_pool(view: ClusterView<'_>, pool: PoolId) -> Self {

@@ -36,7 +36,12 @@ pub fn plan_recovery(view: ClusterView<'_>, id: CopysetId) -> Result<log::Recove
     // A replica that never had a log votes for any candidate that has one.
     let is_new = |report: &&Report| copyset.first_members && report.log_end.is_none();
     let votes = reports().filter(|report| is_complete(report) || is_new(report)).count();
-    if votes >= copyset.quorum() && reports().any(|report| is_complete(&report)) {
+    let has_quorum = match view.state.is_local(copyset) {
+        // In an interrupted move, the only recorded voter may depend on the target.
+        true => view.valid_leader_of(id, copyset).is_some(),
+        false => votes >= copyset.quorum() && reports().any(|report| is_complete(&report)),
+    };
+    if has_quorum {
         return Err(format!("copyset {id} has a quorum of its replicas: it needs no recovery"));
     }
     let devices = view.state.devices.keys();

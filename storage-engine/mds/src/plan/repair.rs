@@ -95,6 +95,7 @@ pub fn plan_replacements(view: ClusterView<'_>) -> Vec<Kind> {
         }
     }
     let stable = view.state.copysets.iter().filter(|(_, copyset)| copyset.is_stable());
+    let stable = stable.filter(|(_, copyset)| !view.state.is_local(copyset));
     let mut due: Vec<_> = stable.collect();
     // Rebuild slots are limited, so start with the copysets closest to losing their quorum. Among
     // those the largest go first, while there is the most room.
@@ -149,6 +150,17 @@ fn should_abort(
     let gone = view.soft_state.is_down(joining.add, view.now) && !may_resume
         || view.is_out(joining.add)
         || view.is_drained(joining.add);
+    if view.state.is_local(copyset) {
+        // The target may have become the only voter unobserved. The move stays on record, which
+        // protects its disk, until one of the two shows that it has not.
+        return match view.valid_leader_of(id, copyset) {
+            Some((_, leads)) => gone && leads.voters == [joining.remove],
+            None => {
+                let silence = view.soft_state.silence(joining.remove, view.now);
+                view.is_lost(joining.add) || view.is_up(joining.add) && silence > TRANSFER_GRACE
+            }
+        };
+    }
     let wanted = || {
         view.is_drained(joining.remove)
             || view.shares_failure_domain(copyset, joining.remove)

@@ -34,6 +34,7 @@ pub fn plan_splits(view: ClusterView<'_>) -> Vec<Option<Kind>> {
         let copysets = view.state.copysets.of_pool(*id).count() as u32;
         // A doubling is always completed, since `balance` takes copysets to have equal shards.
         copysets > 0
+            && !view.state.pools[id].is_local()
             && (!copysets.is_power_of_two() || copysets < wanted_count(view, &sizes, *id))
             && view.state.may_split(*id).is_ok()
             && is_pool_healthy(view, *id)

@@ -15,6 +15,7 @@ use crate::view::{Condition, Heartbeat, LogEnd, Report, SoftState};
 
 mod domains;
 mod large_disks;
+mod local;
 mod rebuilds;
 mod zone_loss;
 
@@ -240,7 +241,8 @@ impl World {
         assert_eq!(change.mds_term, TERM);
         assert_eq!(self.leader(id), Some(leader), "orders go to leaders");
         let stays = change.voters.is_empty() || change.voters.contains(&leader.to_wire());
-        assert!(stays, "no leader is told to take itself out");
+        let is_local = self.state.is_local(&self.state.copysets[&id]);
+        assert!(stays || is_local, "no leader is told to take itself out");
         let wanted: Vec<DeviceId> = ids_from_wire(&change.voters).expect("ids");
         let add: Vec<DeviceId> = ids_from_wire(&change.add_learners).expect("ids");
         let group = self.groups.get_mut(&id).expect("led");

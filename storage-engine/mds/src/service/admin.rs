@@ -58,12 +58,16 @@ impl MdsAdmin for Service {
     ) -> Result<Response<Pool>, Status> {
         Caller::require(&request, &WRITERS)?;
         let request = request.into_inner();
+        if request.replicas == 1 && request.allows_single_replica {
+            self.require_level_of(Feature::LocalVolumes, "pools with one replica").await?;
+        }
         let create = log::CreatePool {
             name: request.name,
             replicas: request.replicas,
             failure_domain: u32::try_from(request.failure_domain).unwrap_or(u32::MAX),
             device_class: request.device_class,
             overcommit_percent: request.overcommit_percent,
+            allows_single_replica: request.allows_single_replica,
         };
         let answer = self.0.mutate(&request.request_id, Kind::CreatePool(create)).await?;
         let answer::Kind::Pool(id) = answer else {
@@ -132,10 +136,11 @@ impl MdsAdmin for Service {
         Caller::require(&request, &VIEWERS)?;
         self.0.confirm_leadership().await?;
         let volume = request.into_inner().volume;
-        let volume =
-            volume.map(|volume| self.volume(Some(&volume), |id, volume| (id, volume.pool)));
+        let volume = volume.map(|volume| self.volume(Some(&volume), |id, it| (id, it.clone())));
         let volume = volume.transpose()?;
-        Ok(Response::new(self.0.with_view(|view| scrubs(view, volume))))
+        Ok(Response::new(self.0.with_view(|view| {
+            scrubs(view, volume.map(|(id, volume)| view.state.copysets.of_volume(id, &volume)))
+        })))
     }
 
     async fn set_scrub_schedule(

@@ -9,6 +9,7 @@ use futures::{StreamExt, stream};
 use tonic::Status;
 
 use crate::leader::finish_fence;
+use crate::local_volumes::is_unavailable;
 use crate::log::{self, WireId, command::Kind};
 use crate::node::{Node, status};
 use crate::state::{Volume, validate_name};
@@ -36,17 +37,18 @@ pub async fn fence(
         tracing::warn!(node, volume = %id, "fencing the session of a lost node");
     }
     // All pending fences: an interrupted call leaves some whose sessions are already gone.
-    finish_fences(mds, |_| true).await?;
+    // Those of the node's own local volumes cannot finish, and precede any new attachment.
+    finish_fences(mds, |view, volume| !is_unavailable(view, volume)).await?;
     Ok(FenceNodeResponse { silent_ms })
 }
 
 /// Commits the pending fences of the volumes that `is_wanted` selects.
 pub async fn finish_fences(
     mds: &Arc<Node>,
-    is_wanted: impl Fn(&Volume) -> bool,
+    is_wanted: impl Fn(ClusterView<'_>, &Volume) -> bool,
 ) -> Result<(), Status> {
     let pending: Vec<VolumeId> = mds.with_view(|view| {
-        let volumes = view.state.volumes.iter().filter(|(_, volume)| is_wanted(volume));
+        let volumes = view.state.volumes.iter().filter(|(_, volume)| is_wanted(view, volume));
         let pending = volumes.filter(|(_, volume)| !volume.deleting && volume.needs_fence());
         pending.map(|(id, _)| *id).collect()
     });

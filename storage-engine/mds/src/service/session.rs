@@ -53,6 +53,7 @@ impl Service {
             ));
         }
         is_supported?;
+        self.refuse_lost(volume)?;
         // Only the metaserver that loads it may see a file system half restored.
         if caller.role != Role::Chunkserver {
             self.volume(request.volume.as_ref(), |_, volume| restore::check_usable(volume))??;
@@ -126,6 +127,10 @@ impl Service {
                     .then(|| self.session_key(&state, id, session, open)),
             )
         };
+        // Otherwise its IO would wait for ever, and its pod could not stop.
+        if let Some(loss) = self.loss_of(id) {
+            return Err(Status::not_found(format!("session {session} is fenced: {loss}")));
+        }
         let now = self.0.now();
         self.0.soft_state().on_renewal(session, now, request.rates);
         self.0.soft_state().session_builds.insert(session, build);

@@ -75,6 +75,7 @@ impl Service {
     pub(super) fn rollback_command(&self, request: &RollbackRequest) -> Result<Kind, Status> {
         let id = self.volume(request.volume.as_ref(), |id, _| id)?;
         self.refuse_file_data(id)?;
+        self.refuse_lost(id)?;
         let snapshot = self.volume(request.snapshot.as_ref(), |id, _| id)?;
         let live_sessions = self.live_sessions(id).into_iter().map(|live| live.id).collect();
         let (volume_id, snapshot_id) = (id.to_wire(), snapshot.to_wire());

@@ -80,7 +80,11 @@ impl MdsTenant for Service {
         let RevokeTenantRequest { name, request_id } = request.into_inner();
         self.0.mutate(&request_id, Kind::RevokeTenant(name.clone())).await?;
         tracing::warn!(%caller, tenant = name, "revoked the credentials of a tenant");
-        super::lost_node::finish_fences(&self.0, |volume| volume.tenant == name).await?;
+        // Nothing can write to a local volume that is lost.
+        super::lost_node::finish_fences(&self.0, |view, volume| {
+            volume.tenant == name && crate::local_volumes::loss(view, volume).is_none()
+        })
+        .await?;
         Ok(Response::new(TenantDone {}))
     }
 

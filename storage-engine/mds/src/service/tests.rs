@@ -555,6 +555,7 @@ async fn pools_are_created_listed_and_deleted() {
         device_class: "nvme".to_owned(),
         request_id: request_id(),
         overcommit_percent: 0,
+        allows_single_replica: false,
     };
     expect_refusal(admin.create_pool(create(2)).await, Code::InvalidArgument, "replicas is 2");
     let pool = admin.create_pool(create(3)).await.expect("create").into_inner();

@@ -175,7 +175,9 @@ impl MdsVolume for Service {
             caller.confine_gateway(id, Some(&node))?;
             let unpublish = log::Unpublish { volume_id: id.to_wire(), node };
             self.0.mutate(&request_id, Kind::Unpublish(unpublish)).await?;
-            finish_fence(&self.0, id).await?;
+            if !self.is_local_and_unavailable(id) {
+                finish_fence(&self.0, id).await?;
+            }
         }
         Ok(Response::new(UnpublishResponse {}))
     }
@@ -232,6 +234,18 @@ impl MdsVolume for Service {
         let command = self.rollback_command(&request)?;
         self.restored_answer(&request.request_id, command).await
     }
+
+    async fn r#move(
+        &self,
+        request: Request<proto::MoveVolumeRequest>,
+    ) -> Result<Response<proto::Volume>, Status> {
+        Caller::require(&request, &[Role::Admin])?;
+        self.0.confirm_leadership().await?;
+        let request = request.into_inner();
+        let id = self.volume(request.volume.as_ref(), |id, _| id)?;
+        self.move_volume(id, &request.host).await?;
+        self.volume_message(id)
+    }
 }
 
 impl Service {
@@ -244,6 +258,7 @@ impl Service {
         let mut request = request.into_inner();
         self.confine(&scope, request.source.as_mut())?;
         let source = self.source_id(request.source.as_ref())?;
+        source.map_or(Ok(()), |source| self.refuse_lost(source))?;
         let pool = match source {
             None if request.pool.is_empty() => DEFAULT_POOL.to_owned(),
             _ => request.pool,
@@ -255,6 +270,10 @@ impl Service {
             (true, Some(source)) => self.require_encrypted(source).map(|()| None)?,
             (false, _) => None,
         };
+        let device = match source {
+            None => self.local_device(&request.name, &pool, &request.host, request.size)?,
+            Some(_) => Bytes::new(),
+        };
         let create = log::CreateVolume {
             volume_id: id.to_wire(),
             name: request.name,
@@ -265,6 +284,7 @@ impl Service {
             source_id: source.map(VolumeId::to_wire).unwrap_or_default(),
             tenant,
             key,
+            device,
         };
         self.restored_answer(&request.request_id, Kind::CreateVolume(create)).await
     }
@@ -333,7 +353,7 @@ impl Service {
         }
     }
 
-    /// Like `volume_answer`, but waits until a pending restore from a snapshot has finished.
+    /// Like `volume_answer`, but waits until the volume is usable.
     async fn restored_answer(
         &self,
         request_id: &Bytes,
@@ -341,10 +361,10 @@ impl Service {
     ) -> Result<Response<proto::Volume>, Status> {
         let answer = self.volume_answer(request_id, kind).await?;
         let id = volume_id(&answer.get_ref().id)?;
-        if self.0.state.read().volumes.get(&id).is_some_and(|volume| volume.restoring.is_none()) {
-            return Ok(answer);
+        self.wait_until_formed(id).await?;
+        if self.0.state.read().volumes.get(&id).is_some_and(|volume| volume.restoring.is_some()) {
+            finish_restoration(&self.0, id).await?;
         }
-        finish_restoration(&self.0, id).await?;
         self.volume_message(id)
     }
 

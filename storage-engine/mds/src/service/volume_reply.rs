@@ -4,6 +4,7 @@ use bytes::Bytes;
 use curve_types::{SessionId, VolumeId};
 use curve_wire::proto;
 
+use crate::local_volumes;
 use crate::log::WireId;
 use crate::state::{Session, Volume};
 use crate::view::{ClusterView, SESSION_LEASE};
@@ -47,6 +48,7 @@ pub(super) fn volume_to_proto(
             name: snapshot.name.clone(),
             ready: snapshot.ready,
         }),
+        local: local_volumes::placement(view, volume),
         source_id: volume.source().map(VolumeId::to_wire).unwrap_or_default(),
     }
 }
@@ -65,7 +67,7 @@ pub(super) fn session_without_key(
         node: session.node.clone(),
         volume_id: volume_id.to_wire(),
         size: volume.size,
-        pool: volume.pool.0,
+        pool: volume.route(),
         lease_ms: SESSION_LEASE.as_millis() as u64,
         read_only: session.read_only,
         last_seen_ms: age_ms,

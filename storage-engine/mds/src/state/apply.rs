@@ -83,7 +83,7 @@ impl State {
             Kind::ForgetBucket(id) => self.volumes.forget_bucket(volume_id(&id)?),
             Kind::ResizeVolume(resize) => self.resize_volume(resize),
             Kind::DeleteVolume(delete) => self.volumes.delete(delete),
-            Kind::ForgetVolume(id) => self.volumes.forget(volume_id(&id)?),
+            Kind::ForgetVolume(id) => self.forget_volume(volume_id(&id)?),
             Kind::Publish(publish) => self.volumes.publish(publish),
             Kind::Unpublish(unpublish) => self.volumes.unpublish(unpublish),
             Kind::OpenSession(open) => self.volumes.open_session(open),
@@ -176,6 +176,7 @@ impl State {
         self.volumes.check_invariants();
         self.tenants.check_invariants();
         self.scrubs.check_invariants();
+        self.check_local_invariants();
         for (id, volume) in self.volumes.iter() {
             assert!(self.pools.contains_key(&volume.pool), "volume {id} has lost its pool");
             let has_tenant = self.tenants.resolve(&volume.tenant).is_ok();

@@ -9,12 +9,14 @@
 //!
 //! Volumes are thin-provisioned, so a pool may provision more than its capacity, up to its
 //! overcommit ratio. On shared devices a pool claims its provisioned bytes divided by that ratio.
+//!
+//! A local volume is on one device, so the limit of a local pool applies to each device.
 
 use std::collections::BTreeMap;
 
 use curve_types::{ByteSize, DeviceId, PoolId, SHARDS_PER_POOL};
 
-use super::{Copysets, Devices, Pool, Pools, Reason, Refusal, Volumes};
+use super::{Copysets, Devices, Pools, Reason, Refusal, Volume, Volumes};
 
 const USABLE_PERCENT: u128 = 95;
 
@@ -57,6 +59,11 @@ impl Capacity<'_> {
 
     /// Bytes that a pool can store, before replication; 0 while it has no copysets.
     pub fn logical(&self, pool: PoolId) -> u64 {
+        if let Some(local) = self.pools.get(&pool).filter(|pool| pool.is_local()) {
+            let claims = self.claims_of_others(pool);
+            let devices = self.devices.iter().filter(|(_, device)| device.suits(local));
+            return devices.map(|(id, _)| self.usable(*id, &claims)).fold(0, u64::saturating_add);
+        }
         let bound = |share: &DeviceShare| {
             u128::from(share.usable) * u128::from(SHARDS_PER_POOL) / u128::from(share.shards.max(1))
         };
@@ -66,24 +73,64 @@ impl Capacity<'_> {
 
     /// The devices that have replicas of the pool.
     pub fn device_shares(&self, pool: PoolId) -> BTreeMap<DeviceId, DeviceShare> {
-        let mut elsewhere: BTreeMap<DeviceId, u128> = BTreeMap::new();
-        for (other, Pool { overcommit_percent, .. }) in
-            self.pools.iter().filter(|(id, _)| **id != pool)
-        {
-            let claim =
-                u128::from(self.provisioned(*other)) * 100 / u128::from(*overcommit_percent);
-            for (device, shards) in self.shards_on_devices(*other) {
-                let share = claim * u128::from(shards) / u128::from(SHARDS_PER_POOL);
-                *elsewhere.entry(device).or_default() += share;
-            }
-        }
+        let claims = self.claims_of_others(pool);
         let share = |(device, shards): (DeviceId, u32)| {
-            let capacity = self.devices.get(&device).map_or(0, |device| device.capacity);
-            let usable = u128::from(capacity) * USABLE_PERCENT / 100;
-            let free = usable.saturating_sub(elsewhere.get(&device).copied().unwrap_or(0));
-            (device, DeviceShare { usable: free as u64, shards })
+            (device, DeviceShare { usable: self.usable(device, &claims), shards })
         };
         self.shards_on_devices(pool).into_iter().map(share).collect()
+    }
+
+    /// The bytes that a local pool can still provision on each device.
+    pub fn local_rooms(&self, pool: PoolId) -> BTreeMap<DeviceId, u64> {
+        let claims = self.claims_of_others(pool);
+        let provisioned = self.provisioned_on_devices(pool);
+        let percent = u128::from(self.pools[&pool].overcommit_percent);
+        let room = |device: &DeviceId| {
+            let limit = u128::from(self.usable(*device, &claims)) * percent / 100;
+            let room = limit.saturating_sub(provisioned.get(device).copied().unwrap_or(0));
+            (*device, u64::try_from(room).unwrap_or(u64::MAX))
+        };
+        self.devices.keys().map(room).collect()
+    }
+
+    fn usable(&self, device: DeviceId, claims: &BTreeMap<DeviceId, u128>) -> u64 {
+        let capacity = self.devices.get(&device).map_or(0, |device| device.capacity);
+        let usable = u128::from(capacity) * USABLE_PERCENT / 100;
+        usable.saturating_sub(claims.get(&device).copied().unwrap_or(0)) as u64
+    }
+
+    /// The bytes that all other pools claim on each device.
+    fn claims_of_others(&self, pool: PoolId) -> BTreeMap<DeviceId, u128> {
+        let mut claims: BTreeMap<DeviceId, u128> = BTreeMap::new();
+        for (id, other) in self.pools.iter().filter(|(id, _)| **id != pool) {
+            let percent = u128::from(other.overcommit_percent);
+            if other.is_local() {
+                for (device, bytes) in self.provisioned_on_devices(*id) {
+                    *claims.entry(device).or_default() += bytes * 100 / percent;
+                }
+                continue;
+            }
+            let claim = u128::from(self.provisioned(*id)) * 100 / percent;
+            for (device, shards) in self.shards_on_devices(*id) {
+                let share = claim * u128::from(shards) / u128::from(SHARDS_PER_POOL);
+                *claims.entry(device).or_default() += share;
+            }
+        }
+        claims
+    }
+
+    /// The sizes of a local pool's volumes on each device. A moving one counts on both.
+    fn provisioned_on_devices(&self, pool: PoolId) -> BTreeMap<DeviceId, u128> {
+        let mut sizes = BTreeMap::new();
+        for volume in self.volumes.in_pool(pool).filter(|volume| volume.is_block()) {
+            let Some(copyset) = volume.local_copyset.map(|id| &self.copysets[&id]) else {
+                continue;
+            };
+            for device in copyset.voters.iter().copied().chain(copyset.joining.map(|it| it.add)) {
+                *sizes.entry(device).or_default() += u128::from(volume.size);
+            }
+        }
+        sizes
     }
 
     /// Number of the pool's shards that have a replica on each device.
@@ -98,6 +145,35 @@ impl Capacity<'_> {
             }
         }
         shards
+    }
+
+    /// Checks that `more` bytes can be provisioned where the volume is.
+    pub(super) fn check_growth(&self, volume: &Volume, more: u64) -> Result<(), Refusal> {
+        match volume.local_copyset {
+            Some(id) => self.check_local_room(volume.pool, self.copysets[&id].voters[0], more),
+            None => self.check_room(volume.pool, more),
+        }
+    }
+
+    pub(super) fn check_local_room(
+        &self,
+        pool: PoolId,
+        device: DeviceId,
+        more: u64,
+    ) -> Result<(), Refusal> {
+        let name = &self.devices.find(device)?.name;
+        let room = self.local_rooms(pool)[&device];
+        if more <= room {
+            return Ok(());
+        }
+        let message = format!(
+            "pool {:?} is full on chunkserver {name}: {} requested, but only {} can still be \
+             provisioned there",
+            self.pools[&pool].name,
+            ByteSize(more),
+            ByteSize(room)
+        );
+        Err(Refusal::new(Reason::Exhausted, message))
     }
 
     pub(super) fn check_room(&self, pool: PoolId, more: u64) -> Result<(), Refusal> {
@@ -126,6 +202,7 @@ impl Capacity<'_> {
         let found = self.pools.find(pool)?;
         let name = &found.name;
         let message = match (total, active) {
+            _ if found.is_local() => return Ok(()),
             (0, _) => {
                 let domains: std::collections::BTreeSet<&str> = self
                     .devices

@@ -168,9 +168,13 @@ impl State {
     fn validate_references(&self) -> Result<(), DecodeError> {
         let pools = self.copysets.values().map(|copyset| copyset.pool);
         let pools = pools.chain(self.volumes.values().map(|volume| volume.pool));
-        match pools.into_iter().all(|pool| self.pools.contains_key(&pool)) {
+        if !pools.into_iter().all(|pool| self.pools.contains_key(&pool)) {
+            return Err(field("pool reference"));
+        }
+        let has_voter = |id| self.copysets.get(&id).is_some_and(|it| !it.voters.is_empty());
+        match self.volumes.values().filter_map(|volume| volume.local_copyset).all(has_voter) {
             true => Ok(()),
-            false => Err(field("pool reference")),
+            false => Err(field("copyset reference")),
         }
     }
 }
@@ -263,6 +267,7 @@ fn store_pool((id, pool): (&PoolId, &Pool)) -> log::StoredPool {
         failure_domain: failure_domain.code(),
         device_class: class,
         overcommit_percent,
+        allows_single_replica: pool.is_local(),
     };
     log::StoredPool { id: id.0, spec: Some(spec) }
 }
@@ -437,6 +442,7 @@ fn store_volume((id, volume): (&VolumeId, &Volume)) -> log::StoredVolume {
         policy,
         directories: volume.directories.clone(),
         key: volume.key.as_deref().cloned(),
+        local_copyset: volume.local_copyset.unwrap_or_default().0,
     }
 }
 
@@ -482,6 +488,7 @@ fn load_volume(mut stored: log::StoredVolume) -> Result<(VolumeId, Volume), Deco
         tenant: stored.tenant,
         directories: stored.directories,
         key: stored.key.map(Box::new),
+        local_copyset: some_copyset(stored.local_copyset),
     };
     Ok((VolumeId::from_wire(&stored.id).ok_or(field("volume id"))?, volume))
 }

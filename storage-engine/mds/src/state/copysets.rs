@@ -22,7 +22,8 @@ use crate::log::{self, ids_from_wire};
 /// The ids that a restore from a copy skips. The lost cluster may have allocated them.
 pub(super) const GAP: u32 = 1 << 20;
 
-/// The copysets of all pools. Those of one pool, if it has any, cover each shard exactly once.
+/// The copysets of all pools. Those of a replicated pool, if it has any, cover each shard exactly
+/// once. Each one of a local pool has all shards of its own volumes.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Copysets {
     by_id: BTreeMap<CopysetId, Copyset>,
@@ -69,8 +70,8 @@ impl Copysets {
     }
 
     /// Every copyset that may store a chunk of the volume, regardless of its size.
-    pub fn of_volume(&self, volume: VolumeId, pool: PoolId) -> BTreeSet<CopysetId> {
-        self.of_chunks(volume, pool, SHARDS_PER_VOLUME)
+    pub fn of_volume(&self, id: VolumeId, volume: &Volume) -> BTreeSet<CopysetId> {
+        self.of_chunks(id, volume, SHARDS_PER_VOLUME)
     }
 
     /// Like `of_volume`, but omits those that a small volume does not reach.
@@ -79,14 +80,17 @@ impl Copysets {
         if volume.stripe_unit == StripeUnit::default() {
             chunks = chunks.min(volume.size.div_ceil(CHUNK_SIZE));
         }
-        self.of_chunks(id, volume.pool, chunks as u32)
+        self.of_chunks(id, volume, chunks as u32)
     }
 
-    fn of_chunks(&self, volume: VolumeId, pool: PoolId, count: u32) -> BTreeSet<CopysetId> {
+    fn of_chunks(&self, id: VolumeId, volume: &Volume, count: u32) -> BTreeSet<CopysetId> {
+        if let Some(copyset) = volume.local_copyset {
+            return [copyset].into();
+        }
         let shards: Vec<_> = (0..count)
-            .map(|index| chunk_shard(ChunkKey { volume, index: ChunkIndex(index) }))
+            .map(|index| chunk_shard(ChunkKey { volume: id, index: ChunkIndex(index) }))
             .collect();
-        self.of_pool(pool)
+        self.of_pool(volume.pool)
             .filter(|(_, copyset)| shards.iter().any(|shard| copyset.shards.contains(*shard)))
             .map(|(id, _)| id)
             .collect()
@@ -175,6 +179,17 @@ impl Copysets {
         }
         debug_assert!(self.covers_pool(id), "new copysets do not cover pool {id}");
         done()
+    }
+
+    /// Creates the copyset of a new local volume.
+    pub(super) fn create_local(&mut self, pool: PoolId, device: DeviceId) -> CopysetId {
+        let id = self.allocate_id();
+        self.add(id, Copyset::planned(pool, ShardRange::ALL, vec![device]));
+        id
+    }
+
+    pub(super) fn remove_local(&mut self, id: CopysetId) {
+        self.by_id.remove(&id);
     }
 
     pub(super) fn activate(&mut self, ids: log::CopysetIds) -> Applied {
@@ -453,7 +468,8 @@ impl Copysets {
     pub(super) fn check_invariants(&self, pools: &Pools) {
         for pool in BTreeSet::from_iter(self.by_id.values().map(|copyset| copyset.pool)) {
             assert!(pools.contains_key(&pool), "pool {pool} is gone but has copysets");
-            assert!(self.covers_pool(pool), "pool {pool} has a shard in no copyset or in two");
+            let is_covered = pools[&pool].is_local() || self.covers_pool(pool);
+            assert!(is_covered, "pool {pool} has a shard in no copyset or in two");
         }
         for (id, copyset) in &self.by_id {
             assert!((1..self.next_id).contains(&id.0), "copyset id {id} was never allocated");

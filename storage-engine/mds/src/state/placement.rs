@@ -189,8 +189,7 @@ impl State {
             self.copysets.keys().copied().collect()
         } else {
             let id = volume_id(&request.volume_id)?;
-            let pool = self.volumes.live(id)?.pool;
-            self.copysets.of_volume(id, pool).into_iter().collect()
+            self.copysets.of_volume(id, self.volumes.live(id)?).into_iter().collect()
         };
         ids.retain(|id| {
             let copyset = self.copysets.get(id).filter(|copyset| copyset.active);

@@ -85,7 +85,7 @@ impl State {
             let (size, min) = (ByteSize(cache.size), ByteSize(CACHE_SIZE_MIN));
             return Err(invalid(format!("cache size is {size}: expected {min} or more")));
         }
-        let pool = self.pools.resolve(&cache.pool)?;
+        let pool = self.pools.resolve_replicated(&cache.pool)?;
         if let Some(old) = policy.cache.as_mut().filter(|old| old.pool == cache.pool) {
             if cache.size > old.size {
                 self.capacity().check_room(pool, cache.size - old.size)?;

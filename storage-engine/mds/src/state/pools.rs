@@ -93,6 +93,19 @@ impl Pools {
         found.map(|(id, _)| id).ok_or_else(missing)
     }
 
+    /// Like `resolve`, for the blocks of a file system.
+    pub(super) fn resolve_replicated(&self, name: &str) -> Result<PoolId, Refusal> {
+        let id = self.resolve(name)?;
+        if self.by_id[&id].is_local() {
+            let message = format!(
+                "pool is {name:?}, which has one replica and stores only block volumes: expected \
+                 a pool with 3 or more replicas"
+            );
+            return Err(Refusal::new(Reason::Invalid, message));
+        }
+        Ok(id)
+    }
+
     /// Like `resolve`, but an empty name means `default`.
     pub(super) fn resolve_or(&self, name: &str, default: PoolId) -> Result<PoolId, Refusal> {
         if name.is_empty() { Ok(default) } else { self.resolve(name) }
@@ -175,6 +188,11 @@ impl Pool {
         self.class != METADATA_CLASS
     }
 
+    /// Whether it stores local volumes, each of which has one replica in a copyset of its own.
+    pub fn is_local(&self) -> bool {
+        self.replicas == 1
+    }
+
     /// With three replicas on different hosts, and no overcommit.
     fn of_class(name: &str, class: &str) -> Self {
         Self {
@@ -233,13 +251,19 @@ fn validate_pool(create: log::CreatePool, feature_level: u32) -> Result<Pool, Re
         );
         return Err(Refusal::new(Reason::Invalid, message));
     }
+    let is_local = create.replicas == 1 && create.allows_single_replica;
     let pool = Pool {
-        replicas: validate_replicas(create.replicas)?,
+        replicas: if is_local { 1 } else { validate_replicas(create.replicas)? },
         failure_domain: FailureDomain::from_code(create.failure_domain)?,
         class: create.device_class,
         overcommit_percent: load_overcommit(create.overcommit_percent)?,
         name: create.name,
     };
+    if is_local && pool.failure_domain != FailureDomain::Host {
+        let domain = pool.failure_domain.as_str();
+        let message = format!("failure_domain is {domain}: expected host with one replica");
+        return Err(Refusal::new(Reason::Invalid, message));
+    }
     let is_by_disk = pool.failure_domain == FailureDomain::Disk;
     if is_by_disk && !Feature::DiskDomain.is_enabled_at(feature_level) {
         let needed = Feature::DiskDomain.level();

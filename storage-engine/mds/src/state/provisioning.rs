@@ -9,7 +9,7 @@ use curve_wire::proto::TenantUsage;
 
 use super::Tenants;
 use super::limits::{load_limits, validate_limits};
-use super::refusal::{Applied, done, validate_name, volume_id};
+use super::refusal::{Applied, device_id, done, validate_name, volume_id};
 use super::tenants::total_charge;
 use super::volumes::DATA_SIZE;
 use super::{FileSystem, PendingRestore, Reason, Refusal, State, Volume, VolumeKind};
@@ -23,7 +23,8 @@ const SECTOR: u64 = 512;
 impl State {
     /// Succeeds with the existing id if the same volume was created before.
     pub(super) fn create_volume(&mut self, create: log::CreateVolume, now_ms: u64) -> Applied {
-        let (id, volume) = self.plan_volume(create, now_ms)?;
+        let device = create.device.clone();
+        let (id, mut volume) = self.plan_volume(create, now_ms)?;
         if let Some((existing, found)) = self.volumes.by_name(&volume.name) {
             let properties =
                 |it: &Volume| (it.pool, it.size, it.stripe_unit, it.limits, it.source());
@@ -51,8 +52,16 @@ impl State {
         let charge = volume.charge();
         self.capacity().check_ready(volume.pool)?;
         self.tenants.check_quota(&tenant, charge, &self.volumes)?;
-        self.capacity().check_room(volume.pool, volume.size)?;
+        let needs_copyset = self.pools[&volume.pool].is_local() && volume.local_copyset.is_none();
+        let device = needs_copyset.then(|| device_id(&device)).transpose()?;
+        match device {
+            Some(device) => self.check_local_target(volume.pool, device, volume.size)?,
+            None => self.capacity().check_growth(&volume, volume.size)?,
+        }
         self.volumes.check_new_ids(&[id])?;
+        if let Some(device) = device {
+            volume.local_copyset = Some(self.copysets.create_local(volume.pool, device));
+        }
         self.volumes.add(id, volume);
         self.tenants.debug_assert_quota(&tenant, charge, &self.volumes);
         Ok(answer::Kind::VolumeId(id.to_wire()))
@@ -95,6 +104,7 @@ impl State {
             restoring: source.map(|snapshot| PendingRestore { snapshot, began_at: None }),
             tenant: create.tenant,
             key: model.map_or(create.key, |model| model.key.clone()),
+            local_copyset: model.and_then(|model| model.local_copyset),
             ..Volume::empty(create.name, VolumeKind::Block { source }, pool, size, now_ms)
         };
         Ok((id, volume))
@@ -171,7 +181,7 @@ impl State {
         let more = TenantUsage { bytes: resize.size - volume.size, ..TenantUsage::default() };
         if more.bytes > 0 {
             self.tenants.check_quota(&tenant, more, &self.volumes)?;
-            self.capacity().check_room(volume.pool, more.bytes)?;
+            self.capacity().check_growth(volume, more.bytes)?;
         }
         self.volumes.grow(id, resize.size);
         self.tenants.debug_assert_quota(&tenant, more, &self.volumes);
@@ -238,7 +248,7 @@ impl State {
             self.volumes.check_new_ids(&[id])?;
         } else {
             let data_id = volume_id(&data_volume_id)?;
-            let data_pool = self.pools.resolve(&data_pool)?;
+            let data_pool = self.pools.resolve_replicated(&data_pool)?;
             self.capacity().check_ready(data_pool)?;
             self.volumes.check_new_ids(&[id, data_id])?;
             let data =

@@ -13,6 +13,7 @@ use crate::log::{self, WireId, answer, command::Kind, ids_to_wire};
 
 pub(crate) mod file_systems;
 mod format_2;
+mod local;
 mod overcommit;
 mod random_commands;
 mod restore;
@@ -244,6 +245,7 @@ fn bad_input_is_refused_by_name_and_value() {
             failure_domain,
             device_class: class.to_owned(),
             overcommit_percent: 0,
+            allows_single_replica: false,
         })
     };
     let overcommit = |overcommit_percent| {

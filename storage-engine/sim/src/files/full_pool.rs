@@ -40,6 +40,7 @@ async fn create(admin: &Admin) -> Result<()> {
         failure_domain: FailureDomain::Host,
         device_class: String::new(),
         overcommit_percent: Some(300),
+        allows_single_replica: false,
     };
     admin.mds.create_pool(pool).await?;
     make(&admin.mds, VOLUME, SIZE).await

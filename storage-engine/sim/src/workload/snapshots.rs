@@ -63,6 +63,7 @@ async fn copy(name: &str, snapshot: &str, mds: &MdsClient, shared: &Shared) -> R
         stripe_unit: StripeUnit::default(),
         source: Some(snapshot.into()),
         encrypted: false,
+        host: String::new(),
     };
     mds.create_volume(volume).await?;
     read(name, snapshot, mds, shared).await?;

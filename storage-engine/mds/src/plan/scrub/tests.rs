@@ -318,8 +318,7 @@ fn a_request_ignores_windows_and_goes_first_and_a_pause_stops_everything() {
         size: 1 << 30,
         ..Default::default()
     }));
-    let pool = world.state.volumes[&volume].pool;
-    let wanted = world.state.copysets.of_volume(volume, pool);
+    let wanted = world.state.copysets.of_volume(volume, &world.state.volumes[&volume]);
     let request = log::RequestScrub { volume_id: volume.to_wire(), with_metadata: true };
     world.apply(Kind::RequestScrub(request));
     world.step();

@@ -289,6 +289,7 @@ impl Volume {
             stripe_unit: self.stripe_unit,
             tenant: self.tenant.clone(),
             key: self.key.clone(),
+            local_copyset: self.local_copyset,
             ..Self::empty(full_name, VolumeKind::Snapshot(snapshot), self.pool, self.size, now_ms)
         }
     }

@@ -3,7 +3,7 @@
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 
-use curve_types::{Epoch, PoolId, SessionId, StripeUnit, VolumeId, VolumeLimits};
+use curve_types::{CopysetId, Epoch, PoolId, SessionId, StripeUnit, VolumeId, VolumeLimits};
 use curve_wire::proto::{DataPolicy, TenantUsage, WrappedKey};
 
 use super::file_systems::FileSystem;
@@ -48,6 +48,8 @@ pub struct Volume {
     /// The data key of an encrypted volume or file system. Snapshots and clones inherit it with the
     /// chunks. Only its wrapping changes.
     pub key: Option<Box<WrappedKey>>,
+    /// The one copyset of a local volume. Its snapshots and clones share it, as they share blocks.
+    pub local_copyset: Option<CopysetId>,
 }
 
 #[derive(Clone, PartialEq, Debug)]
@@ -118,6 +120,7 @@ impl Volume {
             tenant: String::new(),
             directories: BTreeMap::new(),
             key: None,
+            local_copyset: None,
         }
     }
 

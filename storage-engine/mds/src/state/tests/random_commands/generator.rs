@@ -79,6 +79,7 @@ impl Generator {
                 failure_domain: self.below(5) as u32,
                 device_class: self.text(&["", "", "", METADATA_CLASS]),
                 overcommit_percent: self.pick([0, 100, 2000, u32::MAX]),
+                allows_single_replica: false,
             }),
             5 => Kind::DeletePool(self.text(&POOLS[2..])),
             6 => Kind::PauseSchedulers(log::PauseSchedulers {
@@ -253,6 +254,7 @@ impl Generator {
                 source_id: if self.one_in(3) { snapshot_id } else { Bytes::new() },
                 stripe_unit: self.pick([0, 0, 0, 0, 64 << 10, 3]),
                 tenant: self.text(&TENANTS),
+                device: Bytes::new(),
             }),
             4 => Kind::ResizeVolume(log::ResizeVolume { volume_id, size: self.pick(SIZES) }),
             5 => Kind::SetLimits(log::SetLimits { volume_id, change: Some(limits) }),

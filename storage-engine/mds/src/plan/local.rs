@@ -1,0 +1,123 @@
+//! Chooses the disks of local volumes, and removes the copysets of deleted ones. A local volume
+//! moves only when its disk is drained, or on request: it belongs on the node of its pod.
+
+use std::cmp::Reverse;
+use std::collections::BTreeSet;
+
+use curve_types::{ByteSize, CopysetId, DeviceId, PoolId, VolumeId};
+use curve_wire::proto::DeviceFill;
+
+use super::placement::FORM_TIMEOUT;
+use super::repair::has_space_for;
+use crate::log::{self, WireId, command::Kind};
+use crate::sizes::Sizes;
+use crate::state::{Device, LOCAL_COPYSETS_MAX};
+use crate::view::ClusterView;
+
+struct Target<'a> {
+    id: DeviceId,
+    device: &'a Device,
+    /// Bytes that the pool can still provision on it.
+    room: u64,
+}
+
+/// The disks that can take another local volume. An empty `host` means any.
+fn targets<'a>(view: ClusterView<'a>, pool: PoolId, host: &str) -> Vec<Target<'a>> {
+    let rooms = view.state.capacity().local_rooms(pool);
+    let is_usable = |(id, device): &(DeviceId, &Device)| {
+        (host.is_empty() || device.host == host)
+            && view.soft_state.devices[id].fill() == DeviceFill::Room
+            && view.state.local_copysets_on(*id) < LOCAL_COPYSETS_MAX
+    };
+    let usable = view.candidates(&view.state.pools[&pool]).filter(is_usable);
+    usable.map(|(id, device)| Target { id, device, room: rooms[&id] }).collect()
+}
+
+/// The disk with the most room for a new volume of `size` bytes, or why there is none.
+pub fn place(
+    view: ClusterView<'_>,
+    pool: PoolId,
+    host: &str,
+    size: u64,
+) -> Result<DeviceId, String> {
+    choose_on(view, pool, host, size, |_| true)
+}
+
+/// Like `place`, for the volumes of an existing copyset.
+pub fn place_moved(view: ClusterView<'_>, id: CopysetId, host: &str) -> Result<DeviceId, String> {
+    let bytes = Sizes::of(view).bytes(id);
+    let has_space = |target| has_space_for(view, target, bytes);
+    choose_on(view, view.state.copysets[&id].pool, host, provisioned(view, id), has_space)
+}
+
+fn choose_on(
+    view: ClusterView<'_>,
+    pool: PoolId,
+    host: &str,
+    size: u64,
+    has_space: impl Fn(DeviceId) -> bool,
+) -> Result<DeviceId, String> {
+    let name = &view.state.pools[&pool].name;
+    let place = if host.is_empty() { String::new() } else { format!(" on host {host:?}") };
+    let targets = targets(view, pool, host).into_iter().filter(|target| has_space(target.id));
+    match targets.max_by_key(|target| (target.room, target.id)) {
+        Some(best) if best.room >= size => Ok(best.id),
+        Some(best) => Err(format!(
+            "pool {name:?} is full{place}: {} requested, but at most {} can still be provisioned \
+             on one disk",
+            ByteSize(size),
+            ByteSize(best.room)
+        )),
+        None => Err(format!(
+            "pool {name:?} has no chunkserver{place} that is up, is not draining, has free space \
+             and has fewer than {LOCAL_COPYSETS_MAX} local volumes: see `curve disk list`"
+        )),
+    }
+}
+
+fn provisioned(view: ClusterView<'_>, id: CopysetId) -> u64 {
+    let own = view.state.volumes.values().filter(|volume| volume.local_copyset == Some(id));
+    own.filter(|volume| volume.is_block()).map(|volume| volume.size).fold(0, u64::saturating_add)
+}
+
+/// Where a drain moves a copyset: preferably to a disk that can provision its volumes, and among
+/// those to one of the same host, where its pod is.
+pub fn drain_target(
+    view: ClusterView<'_>,
+    id: CopysetId,
+    has_space: impl Fn(DeviceId) -> bool,
+) -> Option<DeviceId> {
+    let copyset = &view.state.copysets[&id];
+    let host = &view.state.devices.get(&copyset.voters[0])?.host;
+    let size = provisioned(view, id);
+    let rank = |it: &Target<'_>| (it.room < size, it.device.host != *host, Reverse(it.room), it.id);
+    let targets = targets(view, copyset.pool, "").into_iter().filter(|it| has_space(it.id));
+    targets.min_by_key(rank).map(|target| target.id)
+}
+
+/// Deleted volumes whose copyset has no live one. The disk drops the whole replica, so they need no
+/// command in the copyset, which may be lost.
+pub fn forgettable(view: ClusterView<'_>) -> BTreeSet<VolumeId> {
+    let volumes = &view.state.volumes;
+    let live = volumes.values().filter(|volume| !volume.deleting);
+    let in_use = BTreeSet::from_iter(live.filter_map(|volume| volume.local_copyset));
+    let is_unused = |copyset| !in_use.contains(&copyset);
+    let unused = volumes.iter().filter(|(_, volume)| volume.local_copyset.is_some_and(is_unused));
+    unused.map(|(id, _)| *id).collect()
+}
+
+/// Deletes the volumes whose disk failed before their copyset formed. Their creation has not
+/// succeeded, and no client could reach them. A restored state cannot tell that.
+pub fn plan_failed_creations(view: ClusterView<'_>) -> Vec<Kind> {
+    let has_failed = |id: CopysetId| {
+        let copyset = &view.state.copysets[&id];
+        let is_silent = view.soft_state.silence(copyset.voters[0], view.now) > FORM_TIMEOUT;
+        !copyset.active && copyset.first_members && is_silent
+    };
+    let live = view.state.volumes.iter().filter(|(_, volume)| !volume.deleting);
+    let failed = live.filter(|(_, volume)| volume.local_copyset.is_some_and(has_failed));
+    let delete = |(id, _): (&VolumeId, _)| {
+        Kind::DeleteVolume(log::DeleteVolume { volume_id: id.to_wire(), live_sessions: Vec::new() })
+    };
+    failed.map(delete).collect()
+}
