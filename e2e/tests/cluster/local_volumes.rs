@@ -16,6 +16,9 @@ pub struct LocalPool;
 
 impl LocalPool {
     pub fn create() -> Result<Self> {
+        // That of an earlier test stays until its volumes are deleted.
+        let earlier = ["delete", "curvepool/local", "--ignore-not-found", "--timeout=2m"];
+        kubectl::run(&[&["-n", engine::NAMESPACE][..], &earlier].concat())?;
         kubectl::apply(&manual::read("examples/local-volumes.yaml")?)?;
         kubectl::wait_field(
             engine::NAMESPACE,
