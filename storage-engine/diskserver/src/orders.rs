@@ -377,6 +377,7 @@ mod tests {
             newest_config: None,
             config_index: Some(4),
             changing: false,
+            is_change_stuck: false,
             voters: [a, b].into(),
             learners: [c].into(),
             caught_up: BTreeSet::new(),

@@ -74,21 +74,21 @@ pub fn attachments(view: ClusterView<'_>) -> BTreeMap<DeviceId, u32> {
 /// One message for each disk whose local volumes cannot be used, and the worst health among them.
 pub fn problems(view: ClusterView<'_>) -> (Health, Vec<String>) {
     let mut affected = BTreeMap::<DeviceId, Vec<&Volume>>::new();
+    let mut is_any_out = false;
     for volume in view.state.volumes.values().filter(|volume| !volume.deleting) {
         let Some(id) = volume.local_copyset else { continue };
         let copyset = &view.state.copysets[&id];
-        // A new copyset has no leader yet, and that of a finished move has just changed.
-        let is_in_transition = !copyset.active || copyset.joining.is_some();
         let device = awaited_device(view, copyset);
-        let is_expected = is_in_transition && view.is_up(device) && view.is_up(copyset.voters[0]);
-        if !is_expected && is_unavailable(view, volume) {
+        let is_forming = !copyset.active && copyset.first_members && view.is_up(device);
+        if !is_forming && is_unavailable(view, volume) {
             affected.entry(device).or_default().push(volume);
+            is_any_out |= view.is_out(device) || view.is_out(copyset.voters[0]);
         }
     }
-    let health = match affected.keys().map(|device| view.is_out(*device)).max() {
-        None => Health::Ok,
-        Some(false) => Health::Warn,
-        Some(true) => Health::Error,
+    let health = match (affected.is_empty(), is_any_out) {
+        (true, _) => Health::Ok,
+        (false, false) => Health::Warn,
+        (false, true) => Health::Error,
     };
     let messages = affected.into_iter().map(|(device, volumes)| message(view, device, volumes));
     (health, messages.collect())

@@ -95,6 +95,7 @@ impl Replication for SingleNodeGroup {
             newest_config: None,
             config_index: Some(1),
             changing: false,
+            is_change_stuck: false,
             voters: BTreeSet::from([self.device]),
             learners: BTreeSet::new(),
             caught_up: BTreeSet::new(),

@@ -376,7 +376,7 @@ impl<'a> ClusterView<'a> {
         !self.is_wiped(id) && self.is_up(id) && reported()
     }
 
-    fn is_wiped(&self, id: DeviceId) -> bool {
+    pub fn is_wiped(&self, id: DeviceId) -> bool {
         self.state.devices.get(&id).is_none_or(|device| device.superseded)
     }
 

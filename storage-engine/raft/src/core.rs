@@ -17,6 +17,7 @@ use tokio::task::AbortHandle;
 use tokio::time::Instant;
 
 use crate::catch_up::CatchUps;
+use crate::election::is_quorum;
 use crate::handle::Raft;
 use crate::host::children::Children;
 use crate::inbox::Delivery;
@@ -193,8 +194,11 @@ impl GroupCore {
         let me = self.node();
         let caught_up = |id: &NodeId| is_leader && (*id == me || is_caught_up(&m, *id));
         let reachable = |id: &NodeId| is_leader && (*id == me || self.is_reachable(&m, *id));
+        let is_change_stuck = effective.log_id() != committed.log_id()
+            && !is_quorum(effective.membership(), &members().filter(reachable).collect());
         GroupReport {
             id: self.id,
+            is_change_stuck,
             term: m.current_term,
             leader: m.current_leader.map(|id| id.0),
             is_leader,

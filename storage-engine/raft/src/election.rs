@@ -153,7 +153,7 @@ fn may_campaign(core: &GroupCore) -> bool {
 }
 
 /// Whether `yes` is a majority of every voter set of the configuration.
-fn is_quorum(membership: &Membership, yes: &BTreeSet<NodeId>) -> bool {
+pub(crate) fn is_quorum(membership: &Membership, yes: &BTreeSet<NodeId>) -> bool {
     let configs = membership.get_joint_config();
     let majority = |config: &BTreeSet<NodeId>| config.intersection(yes).count() * 2 > config.len();
     !configs.is_empty() && configs.iter().all(majority)

@@ -96,6 +96,8 @@ pub struct GroupReport {
     pub newest_config: Option<u64>,
     /// A membership change is in progress (joint, or not yet committed).
     pub changing: bool,
+    /// That change cannot commit, because too few of its voters are reachable.
+    pub is_change_stuck: bool,
     pub voters: BTreeSet<DeviceId>,
     pub learners: BTreeSet<DeviceId>,
     /// Members that lag by at most `CAUGHT_UP_LAG` unpurged entries. Empty except on the leader.
@@ -113,6 +115,6 @@ impl GroupReport {
     /// lost its quorum still reports `is_leader`, but cannot commit.
     pub fn has_quorum(&self) -> bool {
         let answering = self.voters.intersection(&self.reachable).count();
-        self.is_leader && answering > self.voters.len() / 2
+        self.is_leader && answering > self.voters.len() / 2 && !self.is_change_stuck
     }
 }

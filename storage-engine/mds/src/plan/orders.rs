@@ -39,7 +39,9 @@ pub fn heartbeat_response(
         let voters = copyset.voters.iter().filter(|voter| view.is_up(**voter));
         let voters = voters.filter_map(|voter| view.soft_state.devices.get(voter));
         let records = voters.map(|seen| seen.records_fill()).max().unwrap_or_default();
-        let forms = !copyset.active && copyset.voters.contains(&device);
+        // A restored state cannot tell whether a local volume has formed and moved since.
+        let may_form = copyset.first_members || !state.is_local(copyset);
+        let forms = !copyset.active && may_form && copyset.voters.contains(&device);
         let (fill, credit) = neighbours.space(copyset);
         response.host.push(proto::HostCopyset {
             copyset: id.0,

@@ -21,7 +21,9 @@ pub fn plan_recovery(view: ClusterView<'_>, id: CopysetId) -> Result<log::Recove
     };
     let unreported =
         |voter: &&DeviceId| !view.is_up(**voter) && !view.soft_state.is_down(**voter, view.now);
-    if copyset.voters.iter().any(|voter| unreported(&voter)) {
+    // The target of a move may have become a voter.
+    let target = copyset.joining.map(|joining| joining.add);
+    if copyset.voters.iter().chain(&target).any(|voter| unreported(&voter)) {
         return Err(format!(
             "not all replicas of copyset {id} have reported to the MDS leader yet"
         ));

@@ -154,10 +154,15 @@ fn should_abort(
         // The target may have become the only voter unobserved. The move stays on record, which
         // protects its disk, until one of the two shows that it has not.
         return match view.valid_leader_of(id, copyset) {
-            Some((_, leads)) => gone && leads.voters == [joining.remove],
+            Some((_, leads)) => {
+                let newest = leads.log_end.map(|end| end.config_index);
+                gone && leads.voters == [joining.remove] && newest == Some(leads.config_index)
+            }
             None => {
+                let is_blank =
+                    view.is_up(joining.add) && report.is_none_or(|it| it.log_end.is_none());
                 let silence = view.soft_state.silence(joining.remove, view.now);
-                view.is_lost(joining.add) || view.is_up(joining.add) && silence > TRANSFER_GRACE
+                view.is_wiped(joining.add) || is_blank && silence > TRANSFER_GRACE
             }
         };
     }

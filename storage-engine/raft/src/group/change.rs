@@ -138,9 +138,16 @@ async fn purge_configurations(core: &GroupCore, upto: u64) -> Result<(), ChangeE
     core.request_purge(upto).await;
     let mut metrics = core.metrics.clone();
     let is_purged = |m: &RaftMetrics| m.purged.is_some_and(|purged| purged.index >= upto);
-    match tokio::time::timeout(PURGE_TIMEOUT, metrics.wait_until(is_purged)).await {
-        Ok(Ok(_)) => Ok(()),
-        _ => Err(ChangeError::InProgress),
+    let purged = tokio::time::timeout(PURGE_TIMEOUT, metrics.wait_until(is_purged)).await;
+    if !matches!(purged, Ok(Ok(_))) {
+        return Err(ChangeError::InProgress);
+    }
+    // Without a checkpoint, a restart would bring the entries back.
+    let (done, durable) = tokio::sync::oneshot::channel();
+    core.shared.store.checkpoint(Box::new(|result| drop(done.send(result))));
+    match durable.await {
+        Ok(Ok(())) => Ok(()),
+        _ => Err(ChangeError::Unknown { reason: "the checkpoint before the change failed" }),
     }
 }
 

@@ -189,3 +189,36 @@ async fn a_former_only_voter_returns_without_replaying_its_own_configuration() {
     assert!(purged.map(|purged| purged.index) >= moved, "{purged:?}, {moved:?}");
     cluster.agree(&[0], &pairs(0..200)).await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_restart_does_not_bring_back_the_configuration_of_a_former_only_voter() {
+    let mut cluster = Cluster::start(2).await;
+    cluster.form(1).await;
+    cluster.put_pairs(0..20).await;
+    move_only_voter(&cluster, 0, 1).await;
+    let moved = report(&cluster, 1).config_index;
+    let [former, voter] = [0, 1].map(|node| cluster.devices(&[node]));
+    let index = moved.expect("a configuration");
+    cluster.group(1).change_membership(index, voter, former).await.expect("a learner");
+    cluster.kill(1).await;
+    cluster.restart(1).await;
+    let purged = cluster.group(1).core.group.log_state().last_purged;
+    assert!(purged.map(|purged| purged.index) >= moved, "{purged:?}, {moved:?}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_only_voter_has_no_quorum_once_its_successor_dies_in_the_change() {
+    let mut cluster = Cluster::start(2).await;
+    cluster.form(1).await;
+    cluster.put_pairs(0..5).await;
+    cluster.host(1).create_group(GROUP).await.expect("created");
+    let [old, new] = [0, 1].map(|node| cluster.devices(&[node]));
+    let (group, index) = (cluster.group(0), report(&cluster, 0).config_index);
+    let added = group.change_membership(index.expect("a configuration"), old, new.clone()).await;
+    wait_for("it to catch up", || new.is_subset(&report(&cluster, 0).caught_up).then_some(()))
+        .await;
+    cluster.kill(1).await;
+    let change = group.change_membership(added.expect("a learner"), new, BTreeSet::new());
+    assert!(tokio::time::timeout(Duration::from_millis(300), change).await.is_err());
+    wait_for("it to lose its quorum", || (!report(&cluster, 0).has_quorum()).then_some(())).await;
+}
