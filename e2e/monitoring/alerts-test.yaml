@@ -15,6 +15,18 @@ tests:
         runbook: docs/alerts.md#curvedataunavailable
 - interval: 1m
   input_series:
+  - {series: 'curve_mds_local_volumes_unavailable{curve_cluster="a/b"}', values: 0+0x59 2+0x60}
+  alert_rule_test:
+  - {alertname: CurveLocalVolumeUnavailable, eval_time: 64m}
+  - alertname: CurveLocalVolumeUnavailable
+    eval_time: 70m
+    exp_alerts:
+    - exp_labels: {severity: critical, curve_cluster: a/b}
+      exp_annotations:
+        summary: a/b has local volumes that are unavailable or lost.
+        runbook: docs/alerts.md#curvelocalvolumeunavailable
+- interval: 1m
+  input_series:
   - {series: 'curve_mds_copysets{curve_cluster="a/b",state="degraded"}', values: 0+0x59 2+0x60}
   alert_rule_test:
   - {alertname: CurveDataDegraded, eval_time: 74m}

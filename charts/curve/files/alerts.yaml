@@ -10,6 +10,13 @@ groups:
     annotations:
       summary: "{{ $labels.curve_cluster }} has copysets without a quorum, and IO to them waits."
       runbook: docs/alerts.md#curvedataunavailable
+  - alert: CurveLocalVolumeUnavailable
+    expr: max by (curve_cluster) (last_over_time(curve_mds_local_volumes_unavailable[2m])) > 0
+    for: 5m
+    labels: {severity: critical}
+    annotations:
+      summary: "{{ $labels.curve_cluster }} has local volumes that are unavailable or lost."
+      runbook: docs/alerts.md#curvelocalvolumeunavailable
   - alert: CurveDataDegraded
     expr: |
       max by (curve_cluster) (last_over_time(curve_mds_copysets{state="degraded"}[2m])) > 0

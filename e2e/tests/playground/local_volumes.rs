@@ -7,7 +7,9 @@ use anyhow::{Context, Result, ensure};
 use curve_client::BlockDevice;
 use curve_client::pattern::Ledger;
 use curve_e2e::load::{Load, attach, open, verify};
+use curve_e2e::metrics::scrape;
 use curve_e2e::playground::{Directory, Playground};
+use curve_wire::pki::Role;
 use tokio::task::block_in_place;
 
 /// The target waits for the lease of the source to end, and the client must then find it.
@@ -62,6 +64,14 @@ const DELETE: &str = r#"
     soon holds 'map(select(.pool == "local")) | length == 2' copyset list
 "#;
 
+fn unavailable_volumes(playground: &Playground) -> Result<Option<f64>> {
+    let mut ports = playground.ports()?.into_iter();
+    let port = ports.find(|port| port.process == "mds-0" && port.kind == "metrics");
+    let tls = playground.dir().join("tls/admin");
+    let metrics = scrape(port.context("its port")?.address, Role::Mds, &tls)?;
+    Ok(metrics.sum("curve_mds_local_volumes_unavailable", ""))
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn a_local_volume_outlasts_restarts_and_moves_and_is_lost_only_with_its_disk() -> Result<()> {
     let directory = Directory::create("local")?;
@@ -88,6 +98,7 @@ async fn a_local_volume_outlasts_restarts_and_moves_and_is_lost_only_with_its_di
     let read = tokio::time::timeout(Duration::from_secs(60), volume.read(0, 4096)).await;
     ensure!(read.context("a read of a lost volume hangs")?.is_err());
     bash(LOST)?;
+    ensure!(block_in_place(|| unavailable_volumes(&playground))? == Some(4.0));
     let restored = attach(&playground, "restored").await?;
     verify(&restored, &ledger).await?;
     attach(&playground, "other").await?.write(0, vec![1; 4096].into()).await?;

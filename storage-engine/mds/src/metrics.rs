@@ -16,6 +16,7 @@ use tokio::sync::Notify;
 
 use crate::chunkservers;
 use crate::health::cluster_status;
+use crate::local_volumes::is_unavailable;
 use crate::loss_risk::LossRisks;
 use crate::node::Node;
 use crate::state::{Comparison, Volume, VolumeKind};
@@ -70,6 +71,9 @@ pub fn register(node: &Arc<Node>, registry: &mut Registry) -> Arc<Usage> {
             write_servers(out, &status)?;
             write_pools(out, &status.pools)?;
             node.with_view(|view| write_loss_risks(out, view))?;
+            let help = "Local volumes and their snapshots that are unavailable or lost.";
+            let unavailable = node.with_view(count_unavailable_local_volumes);
+            out.gauge("curve_mds_local_volumes_unavailable", help, unavailable)?;
         }
         node.with_view(|view| write_scrubs(out, view).and(write_volume_counts(out, view)))?;
         policies::write(out, &node.state.read())?;
@@ -80,6 +84,10 @@ pub fn register(node: &Arc<Node>, registry: &mut Registry) -> Arc<Usage> {
 
 fn count<T>(all: impl IntoIterator<Item = T>, wanted: impl Fn(T) -> bool) -> u64 {
     all.into_iter().map(|one| u64::from(wanted(one))).sum()
+}
+
+fn count_unavailable_local_volumes(view: ClusterView<'_>) -> u64 {
+    count(view.state.volumes.values(), |volume| !volume.deleting && is_unavailable(view, volume))
 }
 
 fn write_replication(out: &mut Exposition<'_>, status: &ClusterStatus) -> fmt::Result {
