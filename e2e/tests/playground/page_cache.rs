@@ -67,11 +67,16 @@ fn only_the_writes_of_other_mounts_invalidate_pages() -> Result<()> {
     let one = Mount::new(&playground, "data", directory.path.join("one"))?;
     let other = Mount::new(&playground, "data", directory.path.join("other"))?;
     own_writes(&one.at.join("own"), &other.at.join("own"))?;
-    buffered_reads(&one.at.join("buffered"), &other.at.join("buffered"))?;
-    run("python3", &["-c", UNDER_LOCKS, &one.at.to_string_lossy(), &other.at.to_string_lossy()])?;
-    write_times(&one.at.join("timed"), &other.at.join("timed"))?;
+    check_locks_and_times(&one, &other)?;
     [one, other].into_iter().try_for_each(Mount::unmount)?;
     playground.stop()
+}
+
+/// The checks that hold with any mount options.
+pub fn check_locks_and_times(one: &Mount, other: &Mount) -> Result<()> {
+    buffered_reads(&one.at.join("buffered"), &other.at.join("buffered"))?;
+    run("python3", &["-c", UNDER_LOCKS, &one.at.to_string_lossy(), &other.at.to_string_lossy()])?;
+    write_times(&one.at.join("timed"), &other.at.join("timed"))
 }
 
 fn own_writes(here: &Path, there: &Path) -> Result<()> {

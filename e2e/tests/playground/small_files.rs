@@ -31,6 +31,20 @@ done
 seq -f %050g 100 | cmp - b/copy
 "#;
 
+/// Mid-sized files, in a directory that becomes delegated.
+const MID_SIZED: &str = r#"
+mkdir mid; for n in {1..8}; do head -c $((n * 40000)) /dev/urandom >mid/$n; done
+tar -cf mid.tar --owner 7 --group 8 --mode 751 --mtime 2020-01-01 -C mid .
+"#;
+
+/// Runs while no upload can finish. The other mount must wait for the data.
+const WITHOUT_UPLOADS: &str = r#"
+mkdir w/queued; touch w/queued/empty-{1..5}
+timeout 20 tar -xf mid.tar -C w/queued
+[ "$(stat -c '%s %u %a' w/queued/8)" = '320000 7 751' ]
+status=0; timeout -s KILL 1 stat b/queued/8 || status=$?; [ $status = 137 ]
+"#;
+
 fn metaserver_sum(playground: &Playground, metric: &str) -> Result<f64> {
     let ports = playground
         .ports()?
@@ -77,6 +91,12 @@ fn small_files_need_no_blocks_and_other_mounts_see_them_whole() -> Result<()> {
     }
     ensure!(metaserver_sum(&playground, "curve_metaserver_inline_bytes")? > 15e6);
     directory.bash(COHERENCE)?;
+
+    directory.bash(MID_SIZED)?;
+    let frozen = playground.freeze_child("s3")?;
+    directory.bash(WITHOUT_UPLOADS)?;
+    drop(frozen);
+    directory.bash("tar -df mid.tar -C b/queued; tar -df mid.tar -C w/queued")?;
 
     // More than one write buffer is accepted while no upload can finish.
     let frozen = playground.freeze_child("s3")?;

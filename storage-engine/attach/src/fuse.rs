@@ -72,8 +72,6 @@ const WANTED: u32 = FUSE_ASYNC_READ
 /// concurrently, which reorders appends. `FUSE_ATOMIC_O_TRUNC` truncates during open, before the
 /// kernel has checked that the file is not a running executable.
 const WANTED_UNLESS_SHARED: u32 = FUSE_ASYNC_DIO | FUSE_ATOMIC_O_TRUNC;
-/// Needed when other mounts can modify the same files.
-const WANTED_IF_SHARED: u32 = FUSE_AUTO_INVAL_DATA | WANTED_FOR_ACLS;
 /// Without these, the kernel keeps file locks to itself.
 const WANTED_FOR_LOCKS: u32 = FUSE_POSIX_LOCKS | FUSE_FLOCK_LOCKS;
 /// The kernel enforces ACLs, leaves the umask to the server (which knows the directory's default
@@ -137,6 +135,8 @@ pub struct MountOptions<'a> {
     pub allows_idmap: bool,
     /// Whether the server of a shared mount gets the requests for file locks.
     pub serves_locks: bool,
+    /// Whether the kernel checks a file's mtime before each read of its cached pages.
+    pub revalidates_pages: bool,
 }
 
 /// A mount that is being served. Dropping it unmounts lazily, even if the mount is busy.
@@ -161,8 +161,7 @@ impl Session {
         runtime: Handle,
     ) -> io::Result<Self> {
         let device = OpenOptions::new().read(true).write(true).open("/dev/fuse")?;
-        let MountOptions { source, subtype, flags, is_shared, allows_idmap, serves_locks } =
-            options;
+        let MountOptions { source, subtype, flags, is_shared, .. } = options;
         let mut data =
             format!("fd={},rootmode=40000,user_id=0,group_id=0", device.as_fd().as_raw_fd());
         if *is_shared {
@@ -179,9 +178,10 @@ impl Session {
             // Read-ahead may use three quarters of the budget; the rest is for other requests.
             true => {
                 let background = (server.memory().bytes / IO_LEN_MAX as usize * 3 / 4) as u16;
-                let wanted2 = HAS_SYNCFS | if *allows_idmap { ALLOW_IDMAP } else { 0 };
-                let locks = if *serves_locks { WANTED_FOR_LOCKS } else { 0 };
-                (WANTED_IF_SHARED | locks | FUSE_INIT_EXT, wanted2, background)
+                let wanted2 = HAS_SYNCFS | if options.allows_idmap { ALLOW_IDMAP } else { 0 };
+                let locks = if options.serves_locks { WANTED_FOR_LOCKS } else { 0 };
+                let pages = if options.revalidates_pages { FUSE_AUTO_INVAL_DATA } else { 0 };
+                (WANTED_FOR_ACLS | locks | pages | FUSE_INIT_EXT, wanted2, background)
             }
             false => (WANTED_UNLESS_SHARED, 0, BACKGROUND_MAX),
         };
@@ -240,6 +240,10 @@ impl Session {
         move |node| device.upgrade().inspect(|device| device.invalidate_attributes(node)).is_some()
     }
 
+    pub fn page_cache(&self) -> PageCache {
+        PageCache(Arc::downgrade(&self.device))
+    }
+
     /// The `/dev/fuse` descriptor. The mount stays alive while any process has it open.
     pub fn descriptor(&self) -> Arc<File> {
         self.device.file.clone()
@@ -269,8 +273,8 @@ impl Session {
     }
 
     /// Resolves once the mount is gone.
-    pub async fn ended(&self) {
-        self.gone.cancelled().await;
+    pub fn ended(&self) -> impl Future<Output = ()> + use<> {
+        self.gone.clone().cancelled_owned()
     }
 
     /// Unmounts, waiting up to `RELEASE_TIMEOUT` while the mount is busy. Blocks. Idempotent.

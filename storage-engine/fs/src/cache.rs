@@ -6,6 +6,7 @@
 
 mod delegation;
 mod eviction;
+mod kernel_grants;
 mod listing;
 mod local_changes;
 mod mutation_guard;
@@ -37,10 +38,6 @@ use crate::tasks::wait_until;
 /// The part of a lease that is relied on. Clock rates may differ by a tenth, and the kernel uses
 /// cached attributes slightly longer.
 const LEASE_USABLE_FOR: Duration = LEASE.saturating_sub(Duration::from_millis(120));
-/// The kernel may cache attributes only if the lease lasts this much longer, because its timeout
-/// starts when it receives the reply, which may be late. A lease that is renewed every 300 ms
-/// always has this much left.
-const KERNEL_CACHE_MARGIN: Duration = Duration::from_millis(200);
 /// A cache that is unused for this long releases its lease.
 const IDLE: Duration = Duration::from_secs(5);
 
@@ -116,6 +113,8 @@ struct CachedInode {
     slices: Slices,
     /// Mutations of this inode that await write-back.
     unflushed: u32,
+    /// This mount has created the inode, and the leader does not know yet that it is cached here.
+    is_untracked: bool,
     /// The directory in which this mount created the file locally, while it has no name elsewhere.
     created_in: Option<Ino>,
     /// The cost of the writes queued since the last synchronous one; see `local_changes`.
@@ -180,6 +179,7 @@ impl State {
         (self.inodes, self.evicted_index) = (HashMap::new(), 0);
         self.to_return.extend(self.delegated.drain().map(|(directory, _)| directory));
         self.kernel_cache.invalidate_all();
+        self.kernel_cache.exclusive.recall_all(self.partition);
     }
 
     /// Counts new entries against the memory budget, and evicts others if it is exceeded.
@@ -282,22 +282,6 @@ impl Cache {
 
     pub fn attributes(&self, ino: Ino) -> Option<FileAttributes> {
         self.state().valid(ino)?.attributes
-    }
-
-    /// How long the kernel may cache the attributes that it is about to receive for a mount.
-    pub fn grant_to_kernel(&self, mount: u16, attributes: &FileAttributes) -> Duration {
-        let ino = Ino(attributes.ino);
-        let mut state = self.state();
-        let lasts =
-            state.expires_at.is_some_and(|expires_at| now() + KERNEL_CACHE_MARGIN < expires_at);
-        // If they differ from the cache, they are stale or include buffered writes.
-        let accessed_ns = attributes.accessed_ns;
-        let is_same = |cached| FileAttributes { accessed_ns, ..cached } == *attributes;
-        let is_cached = |cached: &CachedInode| cached.attributes.is_some_and(is_same);
-        match lasts && state.valid(ino).is_some_and(is_cached) {
-            true => self.kernel_cache.grant(mount, ino),
-            false => Duration::ZERO,
-        }
     }
 
     /// `Some(None)` if the name is known not to exist, `None` on a cache miss.
@@ -515,6 +499,7 @@ impl Cache {
             } else {
                 cached.invalidate();
                 state.delegated.remove(&ino);
+                self.kernel_cache.exclusive.recall(ino);
             }
         }
         state.expires_at = Some(sent_at + LEASE_USABLE_FOR);

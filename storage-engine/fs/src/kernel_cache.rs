@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 use curve_types::Ino;
 use parking_lot::{Mutex, MutexGuard};
 
+use crate::exclusive::{ENTRY_TTL, ExclusiveGrants};
 use crate::request::mount_of;
 
 /// The kernel rounds this up to its timer granularity, to 20 ms at most.
@@ -28,7 +29,17 @@ pub type Invalidate = dyn Fn(Ino) -> bool + Send + Sync;
 
 /// Covers all mounts that share an attachment, keyed by mount number.
 #[derive(Default)]
-pub struct KernelCache(Mutex<State>);
+pub struct KernelCache {
+    state: Mutex<State>,
+    pub exclusive: ExclusiveGrants,
+}
+
+/// How long the kernel may cache a directory entry, and the attributes that come with it.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct EntryTtl {
+    pub name: Duration,
+    pub attributes: Duration,
+}
 
 #[derive(Default)]
 struct State {
@@ -72,7 +83,7 @@ impl State {
 
 impl KernelCache {
     fn state(&self) -> MutexGuard<'_, State> {
-        self.0.lock()
+        self.state.lock()
     }
 
     pub fn add_kernel(&self, mount: u16, callback: Arc<Invalidate>) {
@@ -107,6 +118,16 @@ impl KernelCache {
             }
             None => Duration::ZERO,
         }
+    }
+
+    /// Like `grant`, for the attributes in an entry of an exclusive mount. The kernel may not have
+    /// the inode yet and so miss an invalidation, but a recall outlasts the timeout.
+    pub fn grant_with_entry(&self, mount: u16, ino: Ino) -> Duration {
+        if !self.exclusive.grant(mount, ino) {
+            return Duration::ZERO;
+        }
+        self.note_reference(mount, ino);
+        if self.grant(mount, ino).is_zero() { Duration::ZERO } else { ENTRY_TTL }
     }
 
     /// On return, no mount's kernel cache has granted attributes of these inodes.

@@ -15,13 +15,14 @@
 //! 3. `metadata`: queries and mutations, batching, write-back, two-phase commit, leases.
 //! 4. `attachment` (MDS sessions) and `cache` (attributes and directory entries).
 //! 5. `blocks`, `kernel_cache`, `memory`, `metrics` and `spool`.
-//! 6. `outage` and `volume`, then `error`, `inode`, `request` and `tasks`.
+//! 6. `exclusive`, `outage` and `volume`, then `error`, `inode`, `request` and `tasks`.
 
 mod attachment;
 mod blocks;
 mod cache;
 mod data_path;
 mod error;
+mod exclusive;
 mod inode;
 mod kernel_cache;
 mod maintenance;
@@ -40,7 +41,8 @@ mod volume;
 pub use attachment::Sessions;
 pub use curve_bucket::{DiskCache, DiskCacheOptions};
 pub use error::FsError;
-pub use kernel_cache::Invalidate;
+pub use exclusive::ChangeGuard;
+pub use kernel_cache::{EntryTtl, Invalidate};
 pub use maintenance::{
     CheckError, Fault, Garbage, Maintenance, Restored, Scope, Trashed, TreeUsage, listed_paths,
     run_background_work,

@@ -23,6 +23,7 @@ pub mod snapshots;
 pub mod trash;
 pub mod tree;
 pub mod two_phase;
+pub mod uploads;
 pub mod writeback;
 
 pub use self::client::{CloneRequest, MetadataClient};

@@ -1,6 +1,7 @@
 //! A mounted file system. [`FileSystem`] is the interface for the FUSE server; it only sequences
 //! attach and detach, and forwards everything else to the component that owns the state.
-//! `write_protocol` has `write`, `close` and `fsync`, and `file_calls` the other calls on open files.
+//! `write_protocol` has `write`, `close` and `fsync`, `file_calls` the other calls on open files,
+//! and `kernel_calls` those for the kernel's caches.
 //!
 //! From the top, each importing only from later lines:
 //!
@@ -14,6 +15,7 @@
 mod atime;
 mod file_calls;
 mod file_io;
+mod kernel_calls;
 mod locks;
 mod mapped_writes;
 mod namespace;
@@ -42,8 +44,8 @@ use curve_types::planted::{self, Bug};
 use curve_wire::feature_level::Feature;
 use curve_wire::file::SNAPSHOT_NODE_INFIX;
 use curve_wire::proto::{
-    self, DirectoryEntry, FileAttributes, FileVersion, LinkFile, ListDirectory, LockFile, MakeFile,
-    RenameFile, SetAttributes, SetXattr,
+    self, DirectoryEntry, FileAttributes, LinkFile, ListDirectory, LockFile, MakeFile, RenameFile,
+    SetAttributes, SetXattr,
 };
 use futures::TryFutureExt;
 use futures::future::join_all;
@@ -57,7 +59,6 @@ use self::shared::Shared;
 pub use self::write_protocol::{Closed, Position, Wait, Write, WriteMode, Written};
 use crate::attachment::{self, AttachedSnapshot, Attachment, Sessions};
 use crate::error::FsError;
-use crate::kernel_cache::Invalidate;
 use crate::memory::RequestMemory;
 use crate::metadata::lifecycle::{self, DETACH_STEP_TIMEOUT};
 use crate::metadata::snapshots::SnapshotError;
@@ -327,74 +328,6 @@ impl FileSystem {
         let _ = timeout(DETACH_STEP_TIMEOUT, io.grants.return_all()).await;
         let _ = timeout(DETACH_STEP_TIMEOUT, io.data.shared_cache.flush()).await;
         lifecycle::close(session).await;
-    }
-}
-
-/// The kernel's attribute and page caches.
-impl FileSystem {
-    /// Registers the callback that invalidates attributes in the kernel cache of one mount.
-    pub fn add_kernel(&self, mount: u16, invalidate: Arc<Invalidate>) {
-        self.shared.session.kernel_cache.add_kernel(mount, invalidate);
-    }
-
-    /// Records that the kernel has referred to an inode by number, so it can receive invalidations.
-    pub fn note_kernel_reference(&self, ino: Ino) {
-        self.shared.session.kernel_cache.note_reference(self.request.mount(), ino);
-    }
-
-    /// How long the kernel may cache the attributes that it is about to receive.
-    pub fn grant_to_kernel(&self, attributes: &FileAttributes) -> Duration {
-        let cache = self.shared.session.cache(Ino(attributes.ino));
-        cache.grant_to_kernel(self.request.mount(), attributes)
-    }
-
-    /// Invalidates an inode's attributes in the kernel, whatever their timeout.
-    pub fn invalidate_in_kernel(&self, ino: Ino) {
-        self.shared.session.kernel_cache.invalidate_in(self.request.mount(), ino);
-    }
-
-    /// Whether the kernel may keep the cached pages of a file that it is opening, because the file
-    /// is unchanged since it last dropped them. Otherwise it must drop them now.
-    pub fn may_keep_pages(&self, ino: Ino, pages: FileVersion) -> bool {
-        let kernel_cache = &self.shared.session.kernel_cache;
-        self.failure(ino).is_none() && kernel_cache.open(self.request.id, ino, pages.changed_ns)
-    }
-
-    /// Whether an open file is unchanged, except by this mount, since the kernel dropped its pages.
-    pub fn has_current_pages(&self, ino: Ino, pages: FileVersion) -> bool {
-        let kernel_cache = &self.shared.session.kernel_cache;
-        self.failure(ino).is_none()
-            && kernel_cache.has_current_pages(self.request.mount(), ino, pages.changed_ns)
-    }
-
-    pub fn note_dropped_pages(&self, ino: Ino, pages: FileVersion) {
-        let kernel_cache = &self.shared.session.kernel_cache;
-        kernel_cache.note_dropped_pages(self.request.mount(), ino, pages.changed_ns);
-    }
-
-    /// Records the flags with which a file was opened.
-    pub fn note_open_flags(&self, ino: Ino, flags: i32) {
-        if flags & libc::O_ACCMODE == libc::O_RDWR {
-            self.shared.open_files.get(ino).inspect(|file| file.mapped.lock().may_be_mapped = true);
-        }
-    }
-
-    /// Whether a file may have a shared writable mapping.
-    pub fn may_be_mapped(&self, ino: Ino) -> bool {
-        self.shared.open_files.get(ino).is_some_and(|file| file.mapped.lock().may_be_mapped)
-    }
-
-    pub fn note_handle_use(&self, handle: u64, ino: Ino) {
-        if self.failure(ino).is_none() {
-            self.shared.session.kernel_cache.note_use(handle, ino);
-        }
-    }
-
-    /// Records that the kernel gets attributes of this page version. Returns false if the file is
-    /// open and the kernel may have another.
-    pub fn show_to_kernel(&self, ino: Ino, pages: FileVersion) -> bool {
-        let file = self.shared.open_files.get(ino);
-        file.is_none_or(|file| file.show(self.request.mount(), pages))
     }
 }
 

@@ -39,7 +39,7 @@ const PAGE_LEN: u64 = 4096;
 pub enum Kind {
     /// The file is open with handle `id`.
     Handle = 1,
-    /// Data for file offset `at`.
+    /// Data for file offset `at`. `id` has the bits of a `Seal`, which older versions ignore.
     Written = 2,
     /// Data to append, after the batch's entries with a lower `at`. Request `id` added the last of
     /// it.

@@ -9,6 +9,7 @@ mod agent;
 mod appends;
 mod bucket;
 mod calls;
+mod dentries;
 mod ending;
 mod faults;
 mod features;

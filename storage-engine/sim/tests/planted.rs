@@ -20,7 +20,7 @@ const FINDINGS: [&str; 9] = [
 ];
 
 /// How the simulation of a file system reports each of its bugs.
-const FILE_FINDINGS: [(&str, &[&str]); 9] = [
+const FILE_FINDINGS: [(&str, &[&str]); 11] = [
     ("unmount-before-write-back", &["unmount: "]),
     ("discard-writes-in-outage", &["Input/output error", "unavailable", "S3"]),
     ("repeat-resent-append", &["is repeated", "model: "]),
@@ -30,6 +30,8 @@ const FILE_FINDINGS: [(&str, &[&str]); 9] = [
     ("leak-file-blocks", &["space: "]),
     ("keep-orphan-quota", &["quota: "]),
     ("break-locks-by-wall-clock", &["has the lock too", "fencing: ", "Stale file handle"]),
+    ("skip-kernel-recall", &["model: ", "replacements: "]),
+    ("return-before-upload", &["model: "]),
 ];
 /// Some of these bugs need a combination of features and faults that few seeds have.
 const FILE_SEEDS: u64 = 200;

@@ -76,7 +76,8 @@ impl Options {
     /// much again for the log, checkpoints and a volume.
     fn device_size(&self) -> u64 {
         let database = if self.parts.contains(&Part::Postgres) { 1 << 30 } else { 0 };
-        let written = self.file_size.max(database) + metadata::bytes_written(self.files);
+        // The database is loaded on two mounts.
+        let written = self.file_size.max(2 * database) + metadata::bytes_written(self.files);
         (2 * (u64::from(self.rounds) * written + self.file_size)).max(1 << 30)
     }
 }

@@ -3,7 +3,7 @@
 //! The kernel drops a file's pages whenever it sees another mtime (`FUSE_AUTO_INVAL_DATA`), also
 //! after its own writes. So replies that only the kernel uses have the mtime of the page version,
 //! and are not cached. `stat` gets the true mtime in a reply that the kernel passes on but does not
-//! store, because an invalidation has overtaken it.
+//! store, because an invalidation has overtaken it. [`super::exclusive`] mounts need none of this.
 
 use std::time::Duration;
 
@@ -12,7 +12,9 @@ use curve_fs::{FileSystem, FsError, View};
 use curve_types::Ino;
 use curve_wire::file::{APPEND_ONLY, IMMUTABLE};
 use curve_wire::proto::{FileAttributes, SetAttributes};
-use fuse_abi::linux::{FATTR_ATIME_NOW, FATTR_MTIME_NOW, fuse_attr, fuse_setattr_in};
+use fuse_abi::linux::{
+    FATTR_ATIME_NOW, FATTR_MTIME, FATTR_MTIME_NOW, FATTR_SIZE, fuse_attr, fuse_setattr_in,
+};
 
 use super::Mount;
 use super::caller::Caller;
@@ -31,15 +33,24 @@ impl Mount {
         &self,
         fs: &FileSystem,
         ino: Ino,
+        caller: &Caller,
         name: Bytes,
     ) -> Result<Reply, FsError> {
-        let view = match fs.look_up(ino, name).await {
+        let view = match fs.look_up(ino, name.clone()).await {
             // Inode 0 lets the kernel cache that the name does not exist.
             Err(FsError::Refused(libc::ENOENT)) if fs.is_snapshot() => {
                 return Ok(Reply::Entry(fuse_attr::default(), self.options.ttl(0)));
             }
             found => found?,
         };
+        if self.options.exclusive {
+            self.drop_stale_pages(fs, &caller.pages, &view).await?;
+            let mut ttl = self.entry_ttl(fs, (ino, &name), &view.committed);
+            if ttl.attributes.is_zero() {
+                ttl.attributes = self.exclusive_ttl(fs, &view);
+            }
+            return Ok(Reply::Entry(to_attr(&view.attributes), ttl));
+        }
         let (found, attributes) = self.for_kernel(fs, view);
         Ok(Reply::Entry(to_attr(&found), Ttl { attributes, ..self.options.ttl(found.mode) }))
     }
@@ -48,11 +59,16 @@ impl Mount {
         &self,
         fs: &FileSystem,
         ino: Ino,
+        caller: &Caller,
         handle: Option<u64>,
     ) -> Result<(FileAttributes, Duration), FsError> {
         let view = fs.view(ino).await?;
         fs.note_kernel_reference(ino);
         handle.inspect(|handle| fs.note_handle_use(*handle, ino));
+        if self.options.exclusive {
+            self.drop_stale_pages(fs, &caller.pages, &view).await?;
+            return Ok((view.attributes, self.exclusive_ttl(fs, &view)));
+        }
         if handle.is_some() || !view.has_own_writes() {
             return Ok(self.for_kernel(fs, view));
         }
@@ -61,6 +77,23 @@ impl Mount {
             fs.invalidate_in_kernel(ino);
         }
         Ok((view.attributes, Duration::ZERO))
+    }
+
+    pub(super) async fn set_attributes(
+        &self,
+        fs: &FileSystem,
+        ino: Ino,
+        caller: &Caller,
+        args: &fuse_setattr_in,
+    ) -> Result<Reply, FsError> {
+        // A later write-back of mapped pages would replace the mtime. A truncation must not wait
+        // for one, because the kernel suspends the file's writes until it has a reply.
+        let sets_mtime = args.valid & (FATTR_MTIME | FATTR_SIZE) == FATTR_MTIME;
+        if sets_mtime && fs.may_be_mapped(ino) {
+            self.flush_mapped(ino, caller).await?;
+        }
+        let changed = set(fs, ino, caller, args).await?;
+        Ok(Reply::Attributes(to_attr(&changed), self.options.cached_for()))
     }
 
     fn for_kernel(&self, fs: &FileSystem, view: View) -> (FileAttributes, Duration) {
@@ -76,7 +109,7 @@ impl Mount {
 
 /// Linux clears set-group-ID without group-execute when a user outside the group changes the file,
 /// but its FUSE client does not. Before a write or an allocation it sends an empty request instead.
-pub async fn set(
+async fn set(
     fs: &FileSystem,
     ino: Ino,
     caller: &Caller,

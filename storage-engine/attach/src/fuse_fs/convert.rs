@@ -11,8 +11,9 @@ use fuse_abi::linux::{
     fuse_sx_time,
 };
 
-use super::Options;
-use crate::fuse::{DirEntry, Listing, Reply, UNKNOWN_ID, fuse_attr, fuse_file_lock, fuse_kstatfs};
+use crate::fuse::{
+    DirEntry, Listing, Reply, Ttl, UNKNOWN_ID, fuse_attr, fuse_file_lock, fuse_kstatfs,
+};
 
 pub const PERMISSIONS: u32 = 0o7777;
 
@@ -160,11 +161,11 @@ pub fn listing(
     entries: &[DirectoryEntry],
     size: u32,
     with_attributes: bool,
-    options: Options,
+    ttl: impl Fn(&[u8], &FileAttributes) -> Ttl,
 ) -> Listing {
     let mut listing = Listing::new(size, with_attributes);
     for DirectoryEntry { cookie, name, ino, mode, attributes, .. } in entries {
-        let attributes = attributes.as_ref().map(|known| (to_attr(known), options.ttl(*mode)));
+        let attributes = attributes.as_ref().map(|known| (to_attr(known), ttl(name, known)));
         let entry = DirEntry { inode: *ino, cookie: *cookie, mode: *mode, name, attributes };
         if !listing.add(&entry) {
             break;

@@ -39,6 +39,9 @@ pub struct Options {
     /// `close` may return before the commit.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(super) writeback: bool,
+    /// Other mounts rarely change the files, so the kernel caches more and a recall takes longer.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(super) exclusive: bool,
     /// Seconds after which a call or an unmount stops waiting for the storage.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     io_deadline_secs: Option<u64>,
@@ -59,12 +62,14 @@ impl Options {
             match (FLAGS.iter().find(|(name, _)| *name == word), seconds) {
                 (Some((_, flag)), _) => options.flags |= flag.bits(),
                 _ if word == "writeback" => options.writeback = true,
+                _ if word == "exclusive" => options.exclusive = true,
                 (_, Some(..=ACTIMEO_MAX)) => options.actimeo = seconds,
                 _ => {
                     let names = FLAGS.map(|(name, _)| name).join(", ");
                     return Err(format!(
                         "{word:?} is not a supported mount option: expected rw, {names}, \
-                         writeback, io-deadline=DURATION, actimeo=SECONDS (0 to {ACTIMEO_MAX})"
+                         writeback, exclusive, io-deadline=DURATION, actimeo=SECONDS \
+                         (0 to {ACTIMEO_MAX})"
                     ));
                 }
             }
@@ -81,6 +86,7 @@ impl Options {
             flags,
             actimeo: self.actimeo.or(defaults.actimeo),
             writeback: self.writeback || defaults.writeback,
+            exclusive: self.exclusive,
             io_deadline_secs: self.io_deadline_secs,
         })
     }
@@ -107,10 +113,15 @@ impl Options {
         self.with_flags(self.flags() | MsFlags::MS_RDONLY)
     }
 
+    /// These options with `exclusive`.
+    pub fn exclusive(self) -> Self {
+        Self { exclusive: true, ..self }
+    }
+
     /// These options for a snapshot. Nothing in it changes, so the timeout only bounds how long
     /// names and attributes outlast its deletion.
     pub(super) fn for_snapshot(self) -> Self {
-        Self { actimeo: self.actimeo.or(Some(ACTIMEO_MAX)), ..self.read_only() }
+        Self { actimeo: self.actimeo.or(Some(ACTIMEO_MAX)), exclusive: false, ..self.read_only() }
     }
 
     pub fn is_read_only(self) -> bool {
@@ -127,6 +138,11 @@ impl Options {
         let may_be_old = mode & libc::S_IFMT == libc::S_IFDIR || self.is_read_only();
         let attributes = self.cached_for();
         Ttl { name: if may_be_old { attributes } else { Duration::ZERO }, attributes }
+    }
+
+    /// Whether the kernel caches entries under grants, and not for a fixed time.
+    pub(super) fn has_entry_grants(self) -> bool {
+        self.exclusive && self.cached_for().is_zero()
     }
 
     pub(super) fn cached_for(self) -> Duration {

@@ -44,6 +44,24 @@ impl State {
 }
 
 impl Cache {
+    /// Calls `begin` with the delegation that covers a file of this size, under the cache's lock.
+    pub fn under_delegation<T>(
+        &self,
+        ino: Ino,
+        size: u64,
+        begin: impl FnOnce(Ino) -> Option<T>,
+    ) -> Option<T> {
+        let mut state = self.state();
+        let delegation = state.delegation_of(ino)?;
+        state.valid(delegation)?;
+        let file = state.valid(ino)?.attributes?;
+        if file.flags != 0 || file.links == 0 || file.size != size {
+            return None;
+        }
+        state.delegated.entry(delegation).and_modify(|delegation| delegation.used_at = now());
+        begin(delegation)
+    }
+
     /// Applies a write or a change of attributes, if `enqueue` accepts it under the cache's lock.
     /// Returns the reply that the partition will give. On `None` it must be sent synchronously.
     pub fn change(

@@ -89,6 +89,21 @@ fn the_kernel_may_cache_only_valid_attributes() {
 }
 
 #[test]
+fn an_exclusive_kernel_caches_only_current_names_until_they_are_recalled() {
+    let cache = cache();
+    let grants = |name: &[u8], ino| !cache.grant_name(0, DIRECTORY, name, ino).is_zero();
+    assert!(!grants(b"name", FILE), "the name is not cached");
+    insert(&cache, 10, 1);
+    assert!(grants(b"name", FILE) && !grants(b"name", Ino(7)) && !grants(b"other", FILE));
+    renew(&cache, &[Invalidation { number: 1, ino: DIRECTORY.0, index: 11, is_recall: true }]);
+    assert!(grants(b"name", FILE), "the recall of a delegation changes nothing");
+    renew(&cache, &[Invalidation { number: 2, ino: DIRECTORY.0, index: 12, is_recall: false }]);
+    insert(&cache, 12, 1);
+    assert_eq!(cache.look_up(DIRECTORY, b"name"), Some(Some(FILE)));
+    assert!(!grants(b"name", FILE));
+}
+
+#[test]
 fn inodes_with_a_mutation_in_flight_bypass_the_cache() {
     let cache = cache();
     insert(&cache, 10, 1);

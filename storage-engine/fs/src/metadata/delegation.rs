@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use curve_types::Ino;
+use curve_types::planted::{self, Bug};
 use curve_wire::file::mutation::{Kind, Mutation};
 use curve_wire::file::{BATCH_MUTATIONS_MAX, Conflict};
 use curve_wire::proto::ListDirectory;
@@ -77,7 +78,10 @@ async fn transfer(
     let Partition { writeback, cache, .. } = session.partition(partition);
     let begin = |directory: &Ino| cache.begin_mutation(*directory, &kind(*directory));
     let guards: Vec<_> = directories.iter().map(begin).collect();
-    // The guards keep further mutations in these directories out of the write-back queue.
+    // The guards keep further uploads and mutations in these directories from being queued.
+    if !planted::has(Bug::ReturnBeforeUpload) {
+        session.uploads.wait_for(directories).await;
+    }
     writeback.flush(directories).await?;
     let lease = cache.lease();
     let mutations = directories.iter().map(|directory| Mutation::new(kind(*directory))).collect();

@@ -49,7 +49,10 @@ pub(super) async fn run(
 
 async fn renew(session: &Arc<MetadataSession>, partition: u16) -> Result<(), FsError> {
     let cache = &session.partition(partition).cache;
-    let (sent_at, renewal) = (now(), cache.renewal());
+    let renewal = cache.renewal();
+    // The renewal tells the leader that the kernel no longer caches what was invalidated.
+    session.kernel_cache.exclusive.wait_for_recalls(partition).await;
+    let sent_at = now();
     if session.are_leases_stopped() {
         return Err(FsError::Refused(libc::ESHUTDOWN));
     }
@@ -78,7 +81,10 @@ async fn release(session: &MetadataSession, partition: u16) {
     let cache = &session.partition(partition).cache;
     let had_lease = cache.drop_lease();
     if had_lease {
-        let is_last = session.partition(partition).writeback.flush(&[ANY]).await.is_ok();
+        session.kernel_cache.exclusive.wait_for_recalls(partition).await;
+        // After the last renewal, the leader revokes delegations without waiting for their return.
+        let is_last = timeout(LEASE, session.uploads.wait_for_all()).await.is_ok()
+            && session.partition(partition).writeback.flush(&[ANY]).await.is_ok();
         let last = query::Renew(RenewLease { is_last, ..cache.renewal() });
         // After this long the lease has expired anyway.
         let _ =

@@ -19,6 +19,7 @@ use super::batch::{self, Batcher};
 use super::clock::ServerClock;
 use super::placement::Placement;
 use super::two_phase::{self, ConflictRetry};
+use super::uploads::Uploads;
 use super::writeback::WritebackQueue;
 use crate::attachment::{Attachment, partition_count};
 use crate::cache::{ANY, Cache};
@@ -45,6 +46,7 @@ pub struct MetadataSession {
     pub server_clock: ServerClock,
     /// Initialized on first use.
     partitions: Vec<OnceLock<Box<Partition>>>,
+    pub uploads: Arc<Uploads>,
     pub kernel_cache: Arc<KernelCache>,
     pub memory: Arc<MemoryBudget>,
     pub metrics: Arc<AttachmentMetrics>,
@@ -108,6 +110,7 @@ impl MetadataSession {
             placement: Placement::new(info, attachment.files.session().id),
             server_clock: ServerClock::default(),
             partitions: (0..PARTITIONS_MAX).map(|_| OnceLock::new()).collect(),
+            uploads: Arc::default(),
             kernel_cache: Arc::default(),
             memory: Arc::new(MemoryBudget::new(memory)),
             metrics: AttachmentMetrics::new(
@@ -293,6 +296,10 @@ impl MetadataSession {
             || (changes_files(&mutation.kind) && self.placement.is_read_only())
         {
             return Err(FsError::Refused(libc::EROFS));
+        }
+        if let mutation::Kind::Rename(args) = &mutation.kind {
+            // A file that leaves its delegated directory must have its data by then.
+            self.uploads.wait_for(&[Ino(args.parent), Ino(args.new_parent)]).await;
         }
         let mut has_unflushed =
             self.used_partitions().any(|used| self.partition(used).writeback.has_unflushed());

@@ -96,7 +96,7 @@ impl Namespace {
     fn view_of(&self, request: Request, committed: FileAttributes) -> View {
         let own_writes = &self.open_files.own_writes;
         let pages = own_writes.page_version(request.mount(), committed.ino, committed.version());
-        View { attributes: self.atime.overlay(committed), pages }
+        View { attributes: self.atime.overlay(committed), committed, pages }
     }
 
     /// Fails with `errno` below the feature level.
@@ -243,7 +243,7 @@ impl Namespace {
     }
 
     /// Commits buffered writes first, so that a truncation applies to them and they do not
-    /// overwrite a new mtime.
+    /// overwrite a new mtime. An upload that `close` will queue is the exception.
     pub async fn set_attributes(
         &self,
         request: Request,
@@ -253,9 +253,15 @@ impl Namespace {
         if args.flags.is_some() {
             self.require_extended_inodes(libc::EOPNOTSUPP)?;
         }
-        self.io.write_back_before_mutation(request, ino).await;
+        let overtaking = self.io.overtake(request, &args)?;
+        if overtaking.is_none() {
+            self.io.write_back_before_mutation(request, ino).await;
+        }
         if args.accessed_ns.is_some() {
             self.atime.discard(ino);
+        }
+        if let Some(changed) = overtaking {
+            return Ok(self.atime.overlay(changed));
         }
         loop {
             let changed = self.atime.overlay(self.set_once(request, args).await?.attributes);

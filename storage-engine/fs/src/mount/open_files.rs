@@ -53,6 +53,8 @@ pub struct OpenFile {
     handles: AtomicUsize,
     /// The mounts that have opened it, and that must report a loss.
     mounts: Mutex<BTreeSet<u16>>,
+    /// The mounts that have opened it for reading.
+    readers: Mutex<BTreeSet<u16>>,
     pub stall: Stall,
     error_count: AtomicU64,
     /// By mount: the page version that the kernel was last given, and when it will have it.
@@ -84,6 +86,19 @@ impl OpenFile {
             *shown = (pages, now() + SHOWN_AFTER);
         }
         is_known && shown.1 <= now()
+    }
+
+    /// Whether the kernel's pages have all writes of this page version.
+    pub fn has_shown(&self, mount: u16, pages: FileVersion) -> bool {
+        self.shown.lock().get(&mount).is_some_and(|shown| shown.0.modified_ns == pages.modified_ns)
+    }
+
+    pub fn note_reader(&self, mount: u16) {
+        self.readers.lock().insert(mount);
+    }
+
+    pub fn may_read(&self, mount: u16) -> bool {
+        self.readers.lock().contains(&mount)
     }
 
     /// Locks the buffer, once no batch is being committed in the background.
@@ -160,7 +175,7 @@ impl OpenFile {
         self.failure().inspect(|_| self.is_unreported.store(false, Ordering::Relaxed))
     }
 
-    fn is_reported(&self) -> bool {
+    pub fn is_reported(&self) -> bool {
         !self.is_unreported.load(Ordering::Relaxed)
     }
 
@@ -247,6 +262,15 @@ impl OpenFiles {
         let mut table = self.table.lock();
         table.files.get(&ino).inspect(|file| file.note_error(libc::EIO));
         self.uncommitted.add_lost_file([mount]);
+        self.put_loss_marker(&mut table, ino);
+    }
+
+    /// Keeps a file's loss for the next process that opens it.
+    pub fn keep_loss(&self, ino: Ino) {
+        self.put_loss_marker(&mut self.table.lock(), ino);
+    }
+
+    fn put_loss_marker(&self, table: &mut Table, ino: Ino) {
         if let hash_map::Entry::Vacant(new) = table.lost.entry(ino) {
             match self
                 .uncommitted

@@ -29,6 +29,8 @@ struct Series {
 pub struct View {
     /// With the effects of buffered writes and of reads.
     pub attributes: FileAttributes,
+    /// Without those effects.
+    pub committed: FileAttributes,
     /// Stays the same while only this mount writes.
     pub pages: FileVersion,
 }

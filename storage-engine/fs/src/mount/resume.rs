@@ -19,6 +19,7 @@ use super::write_buffer::Failure;
 use crate::attachment::partition_count;
 use crate::error::{FsError, malformed};
 use crate::metadata::{PriorReplies, two_phase, writeback};
+use crate::request::mount_of;
 use crate::spool::{Entry, Kind, Spool, Spooled};
 
 /// The state that a mount starts with.
@@ -32,6 +33,7 @@ pub struct InitialState {
     pub lost_names: u64,
     /// One entry for each mount that has lost a change.
     pub mount_losses: Vec<Spooled>,
+    pub has_predecessor: bool,
 }
 
 impl InitialState {
@@ -42,7 +44,15 @@ impl InitialState {
 
     fn with_spool(spool: Spool) -> Self {
         let (open, prior_replies) = (Table::default(), PriorReplies::default());
-        Self { spool, open, prior_replies, dirty_bytes: 0, lost_names: 0, mount_losses: Vec::new() }
+        Self {
+            spool,
+            open,
+            prior_replies,
+            dirty_bytes: 0,
+            lost_names: 0,
+            mount_losses: Vec::new(),
+            has_predecessor: false,
+        }
     }
 
     /// For a resumed attachment. `replies` are the partitions' latest replies to the previous
@@ -64,7 +74,7 @@ impl InitialState {
         let replayed = replay(files, &spool, queued, &mut entries).await?;
         let lost_names = replayed.iter().filter(|reply| reply.result.is_err()).count() as u64;
         replies.extend(replayed);
-        Ok(Self { lost_names, ..Self::rebuild(spool, entries, replies)? })
+        Ok(Self { lost_names, has_predecessor: true, ..Self::rebuild(spool, entries, replies)? })
     }
 
     fn rebuild(
@@ -78,6 +88,7 @@ impl InitialState {
                 let file = state.open.files.entry(spooled.entry.ino).or_default();
                 file.add_handle(spooled.entry.id);
                 file.note_lock();
+                file.note_reader(mount_of(spooled.entry.id));
                 *file.mapped.lock() = MappedWrites::resumed();
                 state.open.handles.insert(spooled.entry.id, spooled);
             } else if spooled.entry.kind == Kind::LockOwner {

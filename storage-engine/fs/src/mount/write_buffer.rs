@@ -65,6 +65,15 @@ pub struct Batch {
     before_ns: Option<i64>,
 }
 
+/// Why a batch takes no more writes. It has a single run then, whose spool entry has this bit.
+#[derive(Clone, Copy)]
+pub enum Seal {
+    /// A later `utime` has been queued, which the commit must not undo.
+    KeepsMtime = 1,
+    /// `close` has returned. The commit must not overwrite what other mounts have written since.
+    Closed = 2,
+}
+
 /// Why a batch was dropped, with the errno.
 #[derive(Clone, Copy)]
 pub enum Failure {
@@ -98,10 +107,27 @@ impl Batch {
 
     /// The mtime of these writes, and the mtime before them.
     pub fn mtime(&self) -> Option<(i64, i64)> {
+        if self.has_seal(Seal::KeepsMtime) {
+            // Any change has overtaken such a write, whatever the clocks say.
+            return Some((1, i64::MIN));
+        }
         let before = self.before_ns?;
         // The two always differ, because the kernel invalidates its pages when the mtime changes.
         let is_ahead = (self.until_ns..self.until_ns + CLOCK_AHEAD_MAX_NS).contains(&before);
         Some((if is_ahead { before + 1 } else { self.until_ns }, before))
+    }
+
+    pub fn has_seal(&self, seal: Seal) -> bool {
+        self.seals() & seal as u64 != 0
+    }
+
+    fn seals(&self) -> u64 {
+        self.runs.values().next().map_or(0, |run| run.entry.id)
+    }
+
+    /// The offset of the first write that is no append, or 0.
+    pub fn start(&self) -> u64 {
+        self.runs.keys().next().copied().unwrap_or(0)
     }
 
     /// The end of the last write that is no append, or 0.
@@ -145,7 +171,25 @@ impl WriteBuffer {
         let Batch { runs, appended, memory, .. } = &self.batch;
         let is_alike =
             if is_append { runs.is_empty() && self.upload.is_none() } else { appended.is_empty() };
-        !self.is_upload_exclusive && is_alike && memory + len <= DIRTY_MAX && runs.len() < RUNS_MAX
+        let is_open = !self.is_upload_exclusive && self.batch.seals() == 0;
+        is_open && is_alike && memory + len <= DIRTY_MAX && runs.len() < RUNS_MAX
+    }
+
+    /// The batch, if it is a single run that has its quota, and no other is being committed.
+    pub fn single_run(&self) -> Option<&Batch> {
+        let Batch { runs, claim, .. } = &self.batch;
+        (runs.len() == 1 && claim.is_some() && self.upload.is_none()).then_some(&self.batch)
+    }
+
+    pub fn has_seal(&self, seal: Seal) -> bool {
+        self.batch.has_seal(seal)
+    }
+
+    /// The caller has checked [`Self::single_run`].
+    pub fn seal(&mut self, spool: &Spool, seal: Seal) -> io::Result<()> {
+        assert_eq!(self.batch.runs.len(), 1, "only a single run can be sealed atomically");
+        let seals = self.batch.seals() | seal as u64;
+        self.batch.runs.values_mut().try_for_each(|run| spool.extend(run, &[], seals).map(drop))
     }
 
     /// Whether no write is buffered or being committed in the background.
@@ -154,7 +198,7 @@ impl WriteBuffer {
     }
 
     pub fn may_upload_in_background(&self) -> bool {
-        (1..=BACKGROUND_RUNS_MAX).contains(&self.batch.runs.len())
+        (1..=BACKGROUND_RUNS_MAX).contains(&self.batch.runs.len()) && self.batch.seals() == 0
     }
 
     /// Moves the batch to a buffer of its own, which `spawn` commits. Only one may be in flight.
@@ -411,128 +455,4 @@ pub fn split_at_parts(mut rest: Range<u64>) -> impl Iterator<Item = Range<u64>> 
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::request::request_id;
-
-    const INO: Ino = Ino(2);
-
-    fn written(batch: &Batch, spool: &Spool) -> io::Result<Vec<(u64, Bytes)>> {
-        let pieces = batch.written().into_iter();
-        pieces.map(|(run, piece)| Ok((piece.start, spool.read_range(run, piece)?))).collect()
-    }
-
-    #[test]
-    fn later_writes_replace_earlier_ones_and_do_not_mix_with_appends() -> io::Result<()> {
-        let (spool, mut buffer) = (Spool::new()?, WriteBuffer::default());
-        for (at, data) in [(10, "abc"), (13, "de"), (100, "x")] {
-            buffer.add(&spool, INO, at, data.as_bytes())?;
-        }
-        for (at, data) in [(12, "Z"), (8, "123"), (99, "456")] {
-            buffer.add(&spool, INO, at, data.as_bytes())?;
-        }
-        assert_eq!(buffer.read(&spool, 9..13)?, [(10, "3bZ".into()), (9, "2".into())]);
-        assert!(!buffer.has_room(1, true));
-        let batch = buffer.take();
-        assert_eq!(
-            written(&batch, &spool)?,
-            [(8, "12".into()), (10, "3bZde".into()), (99, "4".into()), (100, "56".into())]
-        );
-        buffer.append(&spool, INO, b"a", 1)?;
-        buffer.append(&spool, INO, b"b", 2)?;
-        assert!(!buffer.has_room(1, false));
-        let batch = buffer.take();
-        assert_eq!((batch.appended(&spool)?, written(&batch, &spool)?), ("ab".into(), vec![]));
-        Ok(())
-    }
-
-    /// The state that a successor would recover from `before`, if `batches` were committed.
-    fn next(before: &Spool, batches: &[u64]) -> io::Result<(Spool, WriteBuffer)> {
-        let (spool, found) = Spool::resume(before.descriptor(), 1)?;
-        let mut buffer = WriteBuffer::default();
-        for found in found {
-            let is_committed = batches.contains(&found.entry.batch);
-            buffer.resume(&spool, found, is_committed)?;
-        }
-        Ok((spool, buffer))
-    }
-
-    #[test]
-    fn the_next_process_commits_buffered_appends_exactly_once() -> io::Result<()> {
-        let (spool, mut buffer) = (Spool::new()?, WriteBuffer::default());
-        let other_mount = request_id(1, 2);
-        buffer.append(&spool, INO, b"a", 1)?;
-        buffer.append(&spool, INO, b"b", other_mount)?;
-        let (spool, mut resumed) = next(&spool, &[])?;
-        assert!(resumed.was_appended(1) && resumed.was_appended(other_mount));
-        assert!(!resumed.was_appended(1) && !resumed.was_appended(3));
-        assert_eq!(resumed.batch.appended(&spool)?, "ab");
-        resumed.append(&spool, INO, b"c", 3)?;
-        // The process dies after the commit, before it receives the reply.
-        let number = resumed.take().number;
-        let (spool, mut resumed) = next(&spool, &[number])?;
-        assert!(resumed.batch.is_empty() && resumed.was_appended(other_mount));
-        assert!(resumed.was_appended(3));
-        // Requests before the last batch have been answered.
-        resumed.append(&spool, INO, b"d", 4)?;
-        let batch = resumed.take();
-        resumed.finish(&spool, INO, batch, Some(Failure::Lost(libc::ENOSPC)))?;
-        let (spool, mut resumed) = next(&spool, &[])?;
-        assert!(resumed.batch.is_empty() && resumed.was_appended(4) && !resumed.was_appended(3));
-        assert!(resumed.markers.iter().any(|marker| marker.entry.id == libc::ENOSPC as u64));
-        resumed.close(&spool)?;
-        assert!(next(&spool, &[])?.1.markers.is_empty());
-        Ok(())
-    }
-
-    #[test]
-    fn an_append_keeps_the_markers_of_other_mounts() -> io::Result<()> {
-        let (spool, mut buffer) = (Spool::new()?, WriteBuffer::default());
-        for id in [1, request_id(1, 2)] {
-            buffer.append(&spool, INO, b"a", id)?;
-            let batch = buffer.take();
-            buffer.finish(&spool, INO, batch, None)?;
-        }
-        let (_, mut resumed) = next(&spool, &[])?;
-        assert!(resumed.was_appended(1) && resumed.was_appended(request_id(1, 2)));
-        Ok(())
-    }
-
-    #[tokio::test]
-    async fn no_write_joins_a_cancelled_commit() -> Result<(), FsError> {
-        let (spool, mut buffer) = (Spool::new()?, WriteBuffer::default());
-        buffer.append(&spool, INO, b"a", 1)?;
-        let committing = buffer.split_off();
-        buffer.leave_in_background(0, tokio::spawn(async { (committing, Ok(())) }));
-        assert!(!buffer.is_idle() && !buffer.has_room(1, false) && !buffer.has_room(1, true));
-        buffer.wait_for_upload().await?;
-        assert!(buffer.is_idle() && buffer.has_room(1, false));
-        Ok(())
-    }
-
-    #[test]
-    fn the_number_of_runs_in_a_batch_is_limited() -> io::Result<()> {
-        let (spool, mut buffer) = (Spool::new()?, WriteBuffer::default());
-        let mut added = 0;
-        while buffer.has_room(1, false) {
-            buffer.add(&spool, INO, added * 2, b"x")?;
-            added += 1;
-        }
-        assert_eq!(added, RUNS_MAX as u64);
-        Ok(())
-    }
-
-    #[test]
-    fn runs_are_split_at_part_boundaries() -> io::Result<()> {
-        let (spool, mut buffer) = (Spool::new()?, WriteBuffer::default());
-        let whole = Bytes::from(vec![7; BLOCK_LEN_MAX as usize]);
-        buffer.add(&spool, INO, BLOCK_LEN_MAX - 1, &[b"a", &whole[..], b"z"].concat())?;
-        let expected = [
-            (BLOCK_LEN_MAX - 1, "a".into()),
-            (BLOCK_LEN_MAX, whole),
-            (2 * BLOCK_LEN_MAX, "z".into()),
-        ];
-        assert!(written(&buffer.take(), &spool)? == expected);
-        Ok(())
-    }
-}
+mod tests;

@@ -60,7 +60,7 @@ pub enum Written {
 /// How far the writes to a closed file have got. In either case every later `open` sees them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Closed {
-    /// With the `writeback` option: their commit may still be queued under a delegation.
+    /// With the `writeback` option: their upload and commit may still be queued under a delegation.
     Queued,
     Committed,
 }
@@ -146,8 +146,12 @@ impl FileSystem {
         let this = self.clone();
         let mut work = Box::pin(async move {
             let locks = &this.shared.locks;
+            this.set_new(ino, false);
             let unlocked = locks.release_ranges(this.request, ino, handle, lock_owner).await;
-            let closed = this.publish(ino).await?;
+            let closed = match this.shared.io.queue_upload(this.request, ino)? {
+                true => Closed::Queued,
+                false => this.publish(ino).await?,
+            };
             unlocked.map(|()| closed)
         });
         let error = tokio::select! {
@@ -177,10 +181,16 @@ impl FileSystem {
         };
         // Release both kinds of lock first and together: the kernel may reuse the lock owner ID.
         let (whole, ranges) = tokio::join!(whole, locks.release_description(self.request, handle));
+        self.set_new(ino, false);
         // No program gets the result, so a failure counts as unreported.
         let _ = self.publish(ino).await;
+        let open_files = &self.shared.open_files;
+        let is_unreported = open_files.get(ino).is_some_and(|file| !file.is_reported());
+        if is_unreported && self.request.is_write_back {
+            open_files.keep_loss(ino);
+        }
         drop(released);
-        self.shared.open_files.close(handle).await?;
+        open_files.close(handle).await?;
         whole.and(ranges)
     }
 
@@ -200,8 +210,11 @@ impl FileSystem {
 
     /// Optional: does the write-back with which `set_attributes`, `allocate` and `copy_range` begin.
     /// Unlike those calls, it can be cancelled without leaving the change in doubt.
-    pub async fn prepare_change(&self, ino: Ino) {
-        self.shared.io.write_back_before_mutation(self.request, ino).await;
+    pub async fn prepare_change(&self, ino: Ino, changes_data: bool) {
+        let io = &self.shared.io;
+        if changes_data || !io.may_overtake(self.request, ino) {
+            io.write_back_before_mutation(self.request, ino).await;
+        }
     }
 
     /// For mounts with `sync` or `dirsync`: waits until a change of an inode's attributes or entries
@@ -220,7 +233,6 @@ impl FileSystem {
 
     /// Makes the file's writes visible to every later `open`.
     async fn publish(&self, ino: Ino) -> Result<Closed, FsError> {
-        self.set_new(ino, false);
         let io = &self.shared.io;
         if self.request.is_write_back {
             io.start_write_back(self.request, ino).await.map(|()| Closed::Queued)

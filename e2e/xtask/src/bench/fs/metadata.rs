@@ -14,13 +14,18 @@ const PROCESSES: [usize; 3] = [1, 4, 8];
 const LOOKS: u32 = 5;
 
 /// Each workload depends on the files that the previous ones leave.
-const WORKS: [Work; 12] = [
+const WORKS: [Work; 13] = [
     Work::new("create", Action::Create),
     Work { times: LOOKS, ..Work::new("stat", Action::Stat) },
     Work {
         times: LOOKS,
-        through: Through::Lazy,
+        through: Through::Warm("ro,actimeo=60"),
         ..Work::new("stat, ro and actimeo", Action::Stat)
+    },
+    Work {
+        times: LOOKS,
+        through: Through::Warm("exclusive"),
+        ..Work::new("stat, exclusive", Action::Stat)
     },
     Work { through: Through::Cold, ..Work::new("stat, uncached", Action::Stat) },
     Work::new("write 4 KiB", Action::Write),
@@ -46,8 +51,8 @@ enum Through {
     Same,
     /// A new mount with cold caches. The local baseline is still cached.
     Cold,
-    /// A mount with `actimeo` and a warm kernel attribute cache.
-    Lazy,
+    /// A new mount with these options, after one pass has filled its caches.
+    Warm(&'static str),
 }
 
 impl Work {
@@ -81,14 +86,11 @@ fn round(bench: &Bench, work: &Work, processes: usize, mount: &Path) -> Result<R
     let curve = match work.through {
         Through::Same => worker::measure(task, processes, mount)?,
         Through::Cold => worker::measure(task, processes, &bench.mount("other")?.at)?,
-        Through::Lazy => {
-            let lazy = bench.playground.mount(
-                NAME,
-                bench.dir.join("other"),
-                &["--options", "ro,actimeo=60"],
-            )?;
-            worker::measure(task, processes, &lazy.at)?;
-            worker::measure(task, processes, &lazy.at)?
+        Through::Warm(options) => {
+            let mount =
+                bench.playground.mount(NAME, bench.dir.join("other"), &["--options", options])?;
+            worker::measure(task, processes, &mount.at)?;
+            worker::measure(task, processes, &mount.at)?
         }
     };
     let beside = worker::measure(task, processes, &bench.local)?;

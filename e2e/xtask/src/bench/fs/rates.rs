@@ -16,15 +16,15 @@ pub struct Round {
 /// All rounds of one workload.
 #[derive(Debug, Serialize)]
 pub struct Row {
-    work: &'static str,
+    work: String,
     unit: &'static str,
     /// Keyed by the number of concurrent processes.
     rounds: BTreeMap<usize, Vec<Round>>,
 }
 
 impl Row {
-    pub fn new(work: &'static str, unit: &'static str) -> Self {
-        Self { work, unit, rounds: BTreeMap::new() }
+    pub fn new(work: impl Into<String>, unit: &'static str) -> Self {
+        Self { work: work.into(), unit, rounds: BTreeMap::new() }
     }
 
     pub fn add(&mut self, processes: usize, round: Round) {
@@ -43,7 +43,7 @@ impl Row {
             [few, .., many] => format!(" {:>7.2}", curve(many) / curve(few)),
             _ => String::new(),
         };
-        format!("{:<24}{}{gain}", self.work, cells.collect::<String>())
+        format!("{:<32}{}{gain}", self.work, cells.collect::<String>())
     }
 }
 
@@ -58,7 +58,7 @@ pub fn print(rows: &[Row]) {
         [fewest, .., most] => format!(" {:>7}", format!("{most}/{fewest}")),
         _ => String::new(),
     };
-    println!("\n{unit:<24}{}{gain}", heads.collect::<String>());
+    println!("\n{unit:<32}{}{gain}", heads.collect::<String>());
     rows.iter().for_each(|row| println!("{}", row.line()));
     println!();
 }

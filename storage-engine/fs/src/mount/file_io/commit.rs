@@ -26,7 +26,7 @@ use crate::metadata::grants::Claim;
 use crate::metadata::{delegation, tree};
 use crate::mount::open_files::OpenFile;
 use crate::mount::stall::Extent;
-use crate::mount::write_buffer::{Batch, Failure, WriteBuffer, split_at_parts};
+use crate::mount::write_buffer::{Batch, Failure, Seal, WriteBuffer, split_at_parts};
 use crate::outage::{Retry, is_full, is_outage, unless_ended};
 use crate::request::Request;
 use crate::spool::Spooled;
@@ -101,8 +101,19 @@ impl FileIo {
     pub(super) async fn commit(
         &self,
         request: Request,
+        file: (Ino, &OpenFile),
+        buffer: &mut WriteBuffer,
+    ) -> Result<(), FsError> {
+        self.commit_then(request, file, buffer, || {}).await
+    }
+
+    /// Like `commit`. Calls `on_done` once the batch is committed or lost, before further work.
+    pub(super) async fn commit_then(
+        &self,
+        request: Request,
         (ino, file): (Ino, &OpenFile),
         buffer: &mut WriteBuffer,
+        on_done: impl FnOnce(),
     ) -> Result<(), FsError> {
         let mut batch = buffer.take();
         let result = match self.write_in_time(request, (ino, file), &batch).await {
@@ -126,6 +137,7 @@ impl FileIo {
         });
         failure.inspect(|failure| file.note_failed_batch(*failure));
         buffer.finish(&self.uncommitted.spool, ino, batch, failure)?;
+        on_done();
         // Only after the batch has left the spool: a successor would need the partition's record
         // of the commit, and further mutations push that record out.
         self.tidy(request, ino, result?).await;
@@ -280,8 +292,13 @@ impl FileIo {
             let upload = self.upload_written(request, (ino, file), written);
             let upload = async { tokio::try_join!(queue.flush(&inos), upload) };
             let ((), slices) = self.watch_stall((ino, file), batch, upload).await?;
-            let write = WriteFile { slices, ..WriteFile::default() };
-            return self.commit_slices(request, (ino, file), batch, write, began).await;
+            let if_size = batch.has_seal(Seal::Closed).then(|| batch.start());
+            let write = WriteFile { slices, if_size, ..WriteFile::default() };
+            return match self.commit_slices(request, (ino, file), batch, write, began).await {
+                // The delegation was revoked, and another mount has written the file.
+                Err(FsError::Refused(libc::EAGAIN)) => Err(FsError::Refused(libc::EIO)),
+                done => done,
+            };
         }
         let (appended, mut uploaded) = (batch.appended(&self.uncommitted.spool)?, Vec::new());
         loop {

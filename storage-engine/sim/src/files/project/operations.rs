@@ -60,7 +60,8 @@ impl Visit<'_> {
         let choice = self.program.rng.random_range(0..100);
         let open = self.pick_open();
         match (choice, open) {
-            (0..25, _) => self.open_or_create(directory).await,
+            (0..20, _) => self.open_or_create(directory).await,
+            (20..25, _) => self.extract(directory).await,
             (25..29, _) => self.mkdir(directory).await,
             (29..37, _) => self.remove(directory).await,
             (37..45, _) => self.rename(directory).await,
@@ -204,26 +205,55 @@ fn expect_not_empty(result: Result<()>) -> Result<()> {
 impl Visit<'_> {
     async fn open_or_create(&mut self, directory: Ino) -> Result<()> {
         let (name, found) = self.look_up(directory).await?;
+        if found.is_some_and(|ino| self.inode(ino).is_directory) {
+            return Ok(());
+        }
+        let index = self.open_name(directory, &name, found).await?;
+        match self.program.rng.random_bool(if found.is_none() { 0.9 } else { 0.4 }) {
+            true => self.write(index).await,
+            false => self.read(index).await,
+        }
+    }
+
+    /// Writes a new file that is too large to be inline, sets its attributes and closes it, as `tar`
+    /// does.
+    async fn extract(&mut self, directory: Ino) -> Result<()> {
+        let (name, None) = self.look_up(directory).await? else { return Ok(()) };
+        let index = self.open_name(directory, &name, None).await?;
+        let file = self.begin_write(index).await?;
+        let len = self.program.rng.random_range(INLINE_LEN_MAX + 1..2 * INLINE_LEN_MAX);
+        let (data, node) = (pattern(self.program.rng.random(), len), self.node());
+        self.inode(file.ino).write(0, &data, node);
+        self.program.mount.write(file, Position::Offset(0), data).await?;
+        self.end_change()?;
+        for _ in 0..self.program.rng.random_range(0..3) {
+            self.change_attributes_of(file.ino).await?;
+        }
+        self.flush(index).await
+    }
+
+    /// Opens the file that was `found`, or creates one. Returns its index.
+    async fn open_name(
+        &mut self,
+        directory: Ino,
+        name: &Name,
+        found: Option<Ino>,
+    ) -> Result<usize> {
         let file = match found {
-            Some(ino) if self.inode(ino).is_directory => return Ok(()),
             Some(ino) => self.program.mount.open(ino).await?,
             None => {
                 self.begin_change()?;
                 let node = self.node();
-                self.project.model.set_targets(&[(directory, &name, Some(NEW))], node);
-                let file = self.program.mount.create(directory, &name).await?;
-                self.project.model.add((directory, &name), file.ino, false)?;
+                self.project.model.set_targets(&[(directory, name, Some(NEW))], node);
+                let file = self.program.mount.create(directory, name).await?;
+                self.project.model.add((directory, name), file.ino, false)?;
                 file
             }
         };
         let changes = self.inode(file.ino).changes;
         self.open.push(OpenFile { file, tree: self.tree(), is_dirty: found.is_none(), changes });
         self.end_change()?;
-        let index = self.open.len() - 1;
-        match self.program.rng.random_bool(if found.is_none() { 0.9 } else { 0.4 }) {
-            true => self.write(index).await,
-            false => self.read(index).await,
-        }
+        Ok(self.open.len() - 1)
     }
 
     async fn mkdir(&mut self, directory: Ino) -> Result<()> {
@@ -350,6 +380,10 @@ impl Visit<'_> {
 
     async fn change_attributes(&mut self) -> Result<()> {
         let Some(ino) = self.pick(false).await? else { return Ok(()) };
+        self.change_attributes_of(ino).await
+    }
+
+    async fn change_attributes_of(&mut self, ino: Ino) -> Result<()> {
         self.check_attributes(ino).await?;
         self.begin_change()?;
         let node = self.node();

@@ -1,0 +1,160 @@
+//! The calls of [`FileSystem`] that keep the kernel's caches coherent.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use curve_types::Ino;
+use curve_wire::proto::{FileAttributes, FileVersion, RenameFile};
+
+use super::{FileSystem, View};
+use crate::error::FsError;
+use crate::exclusive::{ChangeGuard, sleep_until};
+use crate::kernel_cache::{EntryTtl, Invalidate};
+use crate::metadata::tree;
+
+/// The kernel's attribute and page caches.
+impl FileSystem {
+    /// Registers the callback that invalidates attributes in the kernel cache of one mount.
+    pub fn add_kernel(&self, mount: u16, invalidate: Arc<Invalidate>) {
+        self.shared.session.kernel_cache.add_kernel(mount, invalidate);
+    }
+
+    /// Records that the kernel has referred to an inode by number, so it can receive invalidations.
+    pub fn note_kernel_reference(&self, ino: Ino) {
+        self.shared.session.kernel_cache.note_reference(self.request.mount(), ino);
+    }
+
+    /// How long the kernel may cache the attributes that it is about to receive.
+    pub fn grant_to_kernel(&self, attributes: &FileAttributes) -> Duration {
+        let cache = self.shared.session.cache(Ino(attributes.ino));
+        cache.grant_to_kernel(self.request.mount(), attributes)
+    }
+
+    /// Invalidates an inode's attributes in the kernel, whatever their timeout.
+    pub fn invalidate_in_kernel(&self, ino: Ino) {
+        self.shared.session.kernel_cache.invalidate_in(self.request.mount(), ino);
+    }
+
+    /// Whether the kernel may keep the cached pages of a file that it is opening, because the file
+    /// is unchanged since it last dropped them. Otherwise it must drop them now.
+    pub fn may_keep_pages(&self, ino: Ino, pages: FileVersion) -> bool {
+        let kernel_cache = &self.shared.session.kernel_cache;
+        self.failure(ino).is_none() && kernel_cache.open(self.request.id, ino, pages.changed_ns)
+    }
+
+    /// Whether an open file is unchanged, except by this mount, since the kernel dropped its pages.
+    pub fn has_current_pages(&self, ino: Ino, pages: FileVersion) -> bool {
+        let kernel_cache = &self.shared.session.kernel_cache;
+        self.failure(ino).is_none()
+            && kernel_cache.has_current_pages(self.request.mount(), ino, pages.changed_ns)
+    }
+
+    pub fn note_dropped_pages(&self, ino: Ino, pages: FileVersion) {
+        let kernel_cache = &self.shared.session.kernel_cache;
+        kernel_cache.note_dropped_pages(self.request.mount(), ino, pages.changed_ns);
+    }
+
+    /// Records the flags with which a file was opened.
+    pub fn note_open_flags(&self, ino: Ino, flags: i32) {
+        let Some(file) = self.shared.open_files.get(ino) else { return };
+        if flags & libc::O_ACCMODE == libc::O_RDWR {
+            file.mapped.lock().may_be_mapped = true;
+        }
+        if flags & libc::O_ACCMODE != libc::O_WRONLY {
+            file.note_reader(self.request.mount());
+        }
+    }
+
+    /// Whether a file may have a shared writable mapping.
+    pub fn may_be_mapped(&self, ino: Ino) -> bool {
+        self.shared.open_files.get(ino).is_some_and(|file| file.mapped.lock().may_be_mapped)
+    }
+
+    pub fn note_handle_use(&self, handle: u64, ino: Ino) {
+        if self.failure(ino).is_none() {
+            self.shared.session.kernel_cache.note_use(handle, ino);
+        }
+    }
+
+    /// Records that the kernel gets attributes of this page version. Returns false if the file is
+    /// open and the kernel may have another.
+    pub fn show_to_kernel(&self, ino: Ino, pages: FileVersion) -> bool {
+        let file = self.shared.open_files.get(ino);
+        file.is_none_or(|file| file.show(self.request.mount(), pages))
+    }
+}
+
+/// Exclusive mounts, whose kernel caches directory entries and does not revalidate pages.
+impl FileSystem {
+    /// How long the kernel may cache an entry that it is about to receive.
+    pub fn grant_entry(&self, directory: Ino, name: &[u8], found: &FileAttributes) -> EntryTtl {
+        let session = &self.shared.session;
+        let (mount, ino) = (self.request.mount(), Ino(found.ino));
+        let name = session.cache(directory).grant_name(mount, directory, name, ino);
+        if name.is_zero() {
+            return EntryTtl::default();
+        }
+        EntryTtl { name, attributes: session.cache(ino).grant_with_entry(mount, found) }
+    }
+
+    /// Any mount must call this before it changes inodes, because an exclusive mount of the same
+    /// attachment may have them in its kernel.
+    pub async fn begin_change<'a>(&'a self, inos: &'a [Ino]) -> ChangeGuard<'a> {
+        self.shared.session.kernel_cache.exclusive.begin_change(self.request.mount(), inos).await
+    }
+
+    /// Like [`Self::rename`]. The kernel moves a cached entry together with its timeout, so a recall
+    /// of the new directory must wait for that too.
+    pub async fn rename_cached(&self, args: RenameFile) -> Result<(), FsError> {
+        let from = (Ino(args.parent), args.name.clone());
+        let to = (Ino(args.new_parent), args.new_name.clone());
+        let directions = [Some((&from, &to)), args.exchange.then_some((&to, &from))];
+        let mut moves = Vec::new();
+        for ((directory, name), to) in directions.into_iter().flatten().filter(|_| from.0 != to.0) {
+            let moved = self.shared.session.cache(*directory).look_up(*directory, name).flatten();
+            moves.push((*directory, moved, to));
+        }
+        self.rename(args).await?;
+        for (directory, moved, to) in moves {
+            let ends_at = self.shared.session.kernel_cache.exclusive.grant_ends_at(directory);
+            if let Some(ends_at) = ends_at
+                && !self.grant_moved(moved, to).await
+            {
+                sleep_until(ends_at).await;
+            }
+        }
+        Ok(())
+    }
+
+    async fn grant_moved(&self, moved: Option<Ino>, (directory, name): &(Ino, Bytes)) -> bool {
+        let Some(moved) = moved else { return false };
+        let session = &self.shared.session;
+        // This puts the new name into the cache. An error leaves it out.
+        let _ = tree::look_up(session, self.request, *directory, name.clone()).await;
+        let cache = session.cache(*directory);
+        !cache.grant_name(self.request.mount(), *directory, name, moved).is_zero()
+    }
+
+    /// The regular files that this mount has open for reading.
+    pub fn files_with_readers(&self) -> Vec<Ino> {
+        let all = self.shared.open_files.all().into_iter();
+        let mount = self.request.mount();
+        all.filter(|(_, file)| file.may_read(mount)).map(|(ino, _)| ino).collect()
+    }
+
+    /// Whether a process of this mount can read a file's cached pages without opening it again.
+    pub fn has_reader(&self, ino: Ino) -> bool {
+        self.shared.open_files.get(ino).is_some_and(|file| file.may_read(self.request.mount()))
+    }
+
+    /// Whether a reader could get pages that lack another mount's changes. After they are dropped,
+    /// call [`Self::show_to_kernel`].
+    pub fn has_stale_pages(&self, view: &View) -> bool {
+        let mount = self.request.mount();
+        let is_regular = view.attributes.mode & libc::S_IFMT == libc::S_IFREG;
+        self.shared.open_files.get(Ino(view.attributes.ino)).is_some_and(|file| {
+            is_regular && file.may_read(mount) && !file.has_shown(mount, view.pages)
+        })
+    }
+}
