@@ -234,10 +234,10 @@ impl Session {
     }
 
     /// Returns a callback that invalidates the kernel's cached attributes of an inode. The callback
-    /// returns false once the mount is gone.
-    pub fn invalidator(&self) -> impl Fn(u64) -> bool + use<> {
+    /// returns whether the kernel has the inode, or `None` once the mount is gone.
+    pub fn invalidator(&self) -> impl Fn(u64) -> Option<bool> + use<> {
         let device = Arc::downgrade(&self.device);
-        move |node| device.upgrade().inspect(|device| device.invalidate_attributes(node)).is_some()
+        move |node| device.upgrade().map(|device| device.invalidate_attributes(node))
     }
 
     pub fn page_cache(&self) -> PageCache {

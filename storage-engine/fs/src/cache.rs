@@ -483,8 +483,14 @@ impl Cache {
             return recalled;
         };
         // Must precede the next renewal, which acknowledges these invalidations.
-        let inos: Vec<Ino> = invalidations.iter().map(|it| Ino(it.ino)).collect();
-        self.kernel_cache.invalidate(&inos);
+        let inos = |is_recall| {
+            let selected = invalidations.iter().filter(|it| it.is_recall == is_recall);
+            Vec::from_iter(selected.map(|it| Ino(it.ino)))
+        };
+        self.kernel_cache.recall(&inos(false));
+        // The return of a delegation changes nothing that the kernel has.
+        self.kernel_cache.invalidate(&inos(true));
+        let count = invalidations.len();
         for Invalidation { number, ino, index, is_recall } in invalidations {
             let ino = Ino(ino);
             // Renewals are sequential, and each acknowledges all that the previous one has brought.
@@ -499,12 +505,11 @@ impl Cache {
             } else {
                 cached.invalidate();
                 state.delegated.remove(&ino);
-                self.kernel_cache.exclusive.recall(ino);
             }
         }
         state.expires_at = Some(sent_at + LEASE_USABLE_FOR);
         state.accepts_inline = reply.accepts_inline;
-        state.charge(inos.len());
+        state.charge(count);
         recalled
     }
 }

@@ -29,7 +29,6 @@ pub struct ExclusiveGrants(Mutex<State>);
 
 #[derive(Default)]
 struct State {
-    /// For a directory, a grant covers its entries. For any inode, it covers the attributes.
     grants: HashMap<Ino, Grant>,
     /// The size of `grants` at which old ones are swept next.
     sweep_at: usize,
@@ -42,9 +41,18 @@ struct State {
     predecessor_ends_at: Duration,
 }
 
+/// What the kernel caches of an inode.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Cached {
+    Attributes,
+    /// The entries of a directory, and perhaps its attributes.
+    Names,
+}
+
 #[derive(Clone, Copy)]
 struct Grant {
     mount: u16,
+    cached: Cached,
     ends_at: Duration,
 }
 
@@ -88,7 +96,7 @@ impl State {
 impl ExclusiveGrants {
     /// Whether a mount's kernel may cache an inode for `ENTRY_TTL`. The caller must hold the lock of
     /// the cache that has the inode, so that no invalidation is processed in between.
-    pub fn grant(&self, mount: u16, ino: Ino) -> bool {
+    pub fn grant(&self, mount: u16, ino: Ino, cached: Cached) -> bool {
         let now = now();
         let mut state = self.0.lock();
         let is_shared = state.shared_until.get(&mount).is_some_and(|until| now < *until)
@@ -102,7 +110,8 @@ impl ExclusiveGrants {
             state.sweep_at = 2 * state.grants.len();
         }
         let ends_at = now + RECALLED_AFTER;
-        state.grants.insert(ino, Grant { mount, ends_at });
+        let cached = state.live(ino).map_or(cached, |earlier| earlier.cached.max(cached));
+        state.grants.insert(ino, Grant { mount, cached, ends_at });
         state.partitions.entry(ino.partition()).or_default().last_grant_ends_at = ends_at;
         true
     }
@@ -112,10 +121,14 @@ impl ExclusiveGrants {
         self.0.lock().live(ino).map(|grant| grant.ends_at)
     }
 
-    /// Starts the recall of an inode that another client is changing.
-    pub fn recall(&self, ino: Ino) {
+    /// Starts the recall of an inode that another client is changing. Attributes need none if a
+    /// mount's kernel has confirmed their invalidation.
+    pub fn recall(&self, ino: Ino, has_confirmed: impl FnOnce(u16) -> bool) {
         let mut state = self.0.lock();
         let Some(grant) = state.live(ino) else { return };
+        if grant.cached == Cached::Attributes && has_confirmed(grant.mount) {
+            return;
+        }
         let ends_at = state.recall(grant);
         let partition = state.partitions.entry(ino.partition()).or_default();
         partition.recall_ends_at = partition.recall_ends_at.max(ends_at);
@@ -162,7 +175,7 @@ impl ExclusiveGrants {
 }
 
 /// Does not yield if the time has passed.
-pub async fn sleep_until(time: Duration) {
+async fn sleep_until(time: Duration) {
     let left = time.saturating_sub(now());
     if !left.is_zero() {
         tokio::time::sleep(left).await;
@@ -182,13 +195,14 @@ mod tests {
     async fn a_recall_outlasts_the_grant_and_stops_further_ones() {
         let grants = ExclusiveGrants::default();
         let began = now();
-        assert!(grants.grant(1, DIRECTORY));
-        grants.recall(OTHER);
+        assert!(grants.grant(1, DIRECTORY, Cached::Names));
+        assert!(grants.grant(1, OTHER, Cached::Attributes));
+        grants.recall(OTHER, |_| true);
         assert!(grants.wait_for_recalls(0).now_or_never().is_some());
-        assert!(grants.grant(1, DIRECTORY));
-        grants.recall(DIRECTORY);
-        assert!(!grants.grant(1, OTHER));
-        assert!(grants.grant(2, OTHER), "other mounts keep their grants");
+        assert!(grants.grant(1, DIRECTORY, Cached::Names));
+        grants.recall(DIRECTORY, |_| true);
+        assert!(!grants.grant(1, OTHER, Cached::Names));
+        assert!(grants.grant(2, Ino(7), Cached::Names), "other mounts keep their grants");
         assert!(grants.wait_for_recalls(1).now_or_never().is_some());
         grants.wait_for_recalls(0).await;
         assert!(now() >= began + RECALLED_AFTER);
@@ -197,7 +211,7 @@ mod tests {
     #[tokio::test]
     async fn a_lease_is_given_up_only_after_its_grants() {
         let grants = ExclusiveGrants::default();
-        assert!(grants.grant(1, DIRECTORY));
+        assert!(grants.grant(1, DIRECTORY, Cached::Names));
         grants.recall_all(0);
         assert!(grants.wait_for_recalls(0).now_or_never().is_none());
     }
@@ -206,12 +220,12 @@ mod tests {
     async fn the_mounts_of_an_attachment_recall_from_each_other() {
         let grants = ExclusiveGrants::default();
         let changing = grants.begin_change(2, &[OTHER]).await;
-        assert!(!grants.grant(1, OTHER));
+        assert!(!grants.grant(1, OTHER, Cached::Names));
         drop(changing);
-        assert!(grants.grant(1, OTHER));
-        assert!(!grants.grant(2, OTHER));
+        assert!(grants.grant(1, OTHER, Cached::Names));
+        assert!(!grants.grant(2, OTHER, Cached::Names));
         assert!(grants.begin_change(1, &[OTHER]).now_or_never().is_some());
         assert!(grants.begin_change(2, &[OTHER]).now_or_never().is_none());
-        assert!(!grants.grant(1, DIRECTORY));
+        assert!(!grants.grant(1, DIRECTORY, Cached::Names));
     }
 }

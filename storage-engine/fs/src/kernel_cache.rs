@@ -4,14 +4,14 @@
 //! receiving them, so it is allowed to cache them very briefly. They are invalidated before any
 //! change becomes visible.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use curve_types::Ino;
 use parking_lot::{Mutex, MutexGuard};
 
-use crate::exclusive::{ENTRY_TTL, ExclusiveGrants};
+use crate::exclusive::{Cached, ENTRY_TTL, ExclusiveGrants};
 use crate::request::mount_of;
 
 /// The kernel rounds this up to its timer granularity, to 20 ms at most.
@@ -23,9 +23,9 @@ const SWEEP_MIN: usize = 10_000;
 /// Files whose pages may stay cached from one open to the next. Beyond this, all are read again.
 const PAGE_CACHED_FILES_MAX: usize = 100_000;
 
-/// Invalidates an inode's attributes in the kernel, for one mount. Returns false once the mount is
-/// gone.
-pub type Invalidate = dyn Fn(Ino) -> bool + Send + Sync;
+/// Invalidates an inode's attributes in the kernel, for one mount. Returns whether the kernel has
+/// the inode, or `None` once the mount is gone.
+pub type Invalidate = dyn Fn(Ino) -> Option<bool> + Send + Sync;
 
 /// Covers all mounts that share an attachment, keyed by mount number.
 #[derive(Default)]
@@ -48,6 +48,8 @@ struct State {
     referenced: HashMap<(u16, Ino), Reference>,
     /// The size of `referenced` at which old entries are swept next.
     sweep_at: usize,
+    /// The kernel may have an ACL of some inode.
+    has_acls: bool,
     /// Each file's ctime when the kernel last dropped its pages. The cached pages are no older.
     pages: HashMap<(u16, Ino), i64>,
     /// The same by handle, until it is used: the kernel drops the pages after the reply to
@@ -67,17 +69,22 @@ impl Reference {
 }
 
 impl State {
-    fn invalidate(&mut self, inos: &[Ino]) {
+    /// Returns the mounts and inodes for which the kernel has confirmed the invalidation.
+    fn invalidate(&mut self, inos: &[Ino]) -> Vec<(u16, Ino)> {
+        let mut confirmed = Vec::new();
         let Self { kernels, referenced, .. } = self;
         kernels.retain(|mount, callback| {
             inos.iter().all(|ino| match referenced.get_mut(&(*mount, *ino)) {
                 Some(found) if found.is_granted && found.is_recent() => {
                     found.is_granted = false;
-                    callback(*ino)
+                    let has_inode = callback(*ino);
+                    confirmed.extend((has_inode == Some(true)).then_some((*mount, *ino)));
+                    has_inode.is_some()
                 }
                 _ => true,
             })
         });
+        confirmed
     }
 }
 
@@ -123,11 +130,26 @@ impl KernelCache {
     /// Like `grant`, for the attributes in an entry of an exclusive mount. The kernel may not have
     /// the inode yet and so miss an invalidation, but a recall outlasts the timeout.
     pub fn grant_with_entry(&self, mount: u16, ino: Ino) -> Duration {
-        if !self.exclusive.grant(mount, ino) {
+        // A lookup under a new name leaves a cached ACL in place, until the attributes expire.
+        if self.state().has_acls || !self.exclusive.grant(mount, ino, Cached::Attributes) {
             return Duration::ZERO;
         }
         self.note_reference(mount, ino);
         if self.grant(mount, ino).is_zero() { Duration::ZERO } else { ENTRY_TTL }
+    }
+
+    /// Records that the kernel may cache an ACL from now on.
+    pub fn note_acl(&self) {
+        self.state().has_acls = true;
+    }
+
+    /// Invalidates inodes that another client is changing, and starts the recall of what exclusive
+    /// mounts still cache of them.
+    pub fn recall(&self, inos: &[Ino]) {
+        let confirmed: HashSet<(u16, Ino)> = self.state().invalidate(inos).into_iter().collect();
+        for ino in inos {
+            self.exclusive.recall(*ino, |mount| confirmed.contains(&(mount, *ino)));
+        }
     }
 
     /// On return, no mount's kernel cache has granted attributes of these inodes.
@@ -216,7 +238,7 @@ mod tests {
     #[test]
     fn tracking_a_reference_takes_amortized_constant_time() {
         let cache = KernelCache::default();
-        cache.add_kernel(0, Arc::new(|_| true));
+        cache.add_kernel(0, Arc::new(|_| Some(true)));
         (0..300_000).for_each(|ino| cache.note_reference(0, Ino(ino)));
         assert_eq!(cache.grant(0, Ino(299_999)), ATTRIBUTE_TTL);
     }
@@ -229,7 +251,7 @@ mod tests {
             let invalidated = invalidated.clone();
             let callback = move |ino| {
                 invalidated.lock().push((mount, ino));
-                mount == 0
+                (mount == 0).then_some(true)
             };
             cache.add_kernel(mount, Arc::new(callback));
         }

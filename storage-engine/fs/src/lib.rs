@@ -52,6 +52,6 @@ pub use metadata::paths::Entry;
 pub use metadata::snapshots::SnapshotError;
 pub use metadata::{CloneRequest, MetadataClient, Space};
 pub use metrics::{AttachmentMetrics, FileSystemMetrics, Op};
-pub use mount::{Closed, FileSystem, Position, View, Wait, Write, WriteMode, Written};
+pub use mount::{Closed, FileSystem, PageDrops, Position, View, Wait, Write, WriteMode, Written};
 pub use request::MOUNTS_MAX;
 pub use transfer::{SnapshotReader, TreeWriter};

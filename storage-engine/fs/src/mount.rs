@@ -53,6 +53,8 @@ use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
 use self::namespace::Namespace;
+use self::open_files::Opened;
+pub use self::open_files::PageDrops;
 pub use self::own_writes::View;
 use self::resume::InitialState;
 use self::shared::Shared;
@@ -492,7 +494,7 @@ impl FileSystem {
     /// directories to itself.
     pub async fn lock_root(&self, mount: u16, root: Ino) -> Result<(), FsError> {
         let owner = root_handle(mount);
-        self.shared.open_files.open(owner, root)?;
+        self.shared.open_files.open(owner, root, Opened::default())?;
         let lock = LockFile { ino: root.0, owner, exclusive: true, ..LockFile::default() };
         self.register_lock_owner(owner, &lock)?;
         self.shared.locks.set(self.request, lock).await

@@ -37,7 +37,8 @@ const PAGE_LEN: u64 = 4096;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Kind {
-    /// The file is open with handle `id`.
+    /// The file is open with handle `id`. `at` and `batch` hold an `Opened`, which older versions
+    /// ignore.
     Handle = 1,
     /// Data for file offset `at`. `id` has the bits of a `Seal`, which older versions ignore.
     Written = 2,

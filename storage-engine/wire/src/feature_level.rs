@@ -44,6 +44,8 @@ pub enum Feature {
     CreatorFormat,
     /// A commit stores the time of its last write however late it is, and keeps a later `utime`.
     WriteTimes,
+    /// Agents make FUSE connections that rely on their server to drop stale pages.
+    ExclusiveMounts,
     /// The write-back of a rename or removal does not wait for the file's delegation.
     WritebackWithoutRecall,
     /// Chunkservers store the MDS state in compressed pieces, and a restore logs it in parts.
@@ -104,6 +106,7 @@ impl Feature {
             | Self::FollowerReads => 1,
             Self::CreatorFormat
             | Self::WriteTimes
+            | Self::ExclusiveMounts
             | Self::WritebackWithoutRecall
             | Self::LargeStateCopies
             | Self::WindowedBackups

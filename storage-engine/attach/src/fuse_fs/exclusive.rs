@@ -4,11 +4,13 @@
 //! notice another mount's writes. The server drops the pages instead: at `open` and at a lock as in
 //! every mount, before it shows the new mtime, and otherwise within `CHECK_PERIOD`.
 
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use curve_fs::{FileSystem, FsError, View};
 use curve_types::Ino;
 use curve_wire::proto::FileAttributes;
+use futures::{FutureExt, StreamExt, stream};
 use tokio::time::{sleep, timeout};
 
 use super::Mount;
@@ -16,6 +18,7 @@ use crate::fuse::{PageCache, Session, Ttl};
 
 /// While a file is open for reading, this also keeps its partition's lease in use.
 const CHECK_PERIOD: Duration = Duration::from_secs(1);
+const CHECK_CONCURRENCY: usize = 64;
 /// The request number of those checks. No kernel counts this far.
 const CHECK_REQUEST: u64 = u64::MAX - 1;
 
@@ -27,9 +30,11 @@ impl Mount {
         let watch = async move {
             loop {
                 sleep(CHECK_PERIOD).await;
-                for ino in fs.files_with_readers() {
-                    mount.check_pages(&fs, &pages, ino).await;
-                }
+                // A file whose partition or data is unavailable must not hold up the others.
+                let check =
+                    |ino| timeout(CHECK_PERIOD, mount.check_pages(&fs, &pages, ino)).map(drop);
+                let files = stream::iter(fs.idle_files_with_readers());
+                files.for_each_concurrent(CHECK_CONCURRENCY, check).await;
             }
         };
         tokio::spawn(async move {
@@ -43,18 +48,23 @@ impl Mount {
     /// Call after an append. The kernel has put the data where it believes the file to end, but
     /// another mount's append may be committed first.
     pub(super) fn drop_appended_pages(&self, fs: &FileSystem, pages: &PageCache, ino: Ino) {
-        if fs.has_reader(ino) {
-            // The pages are locked until the write has its reply.
-            let (mount, fs, pages) = (self.clone(), fs.clone(), pages.clone());
-            tokio::spawn(async move { mount.check_pages(&fs, &pages, ino).await });
+        let Some(drops) = fs.page_drops(ino) else { return };
+        if drops.is_queued.swap(true, Ordering::SeqCst) {
+            return;
         }
+        // In a task, because the pages are locked until the write has its reply.
+        let (mount, fs, pages) = (self.clone(), fs.clone(), pages.clone());
+        tokio::spawn(async move {
+            drop(drops.running.lock().await);
+            drops.is_queued.store(false, Ordering::SeqCst);
+            mount.check_pages(&fs, &pages, ino).await;
+        });
     }
 
     async fn check_pages(&self, fs: &FileSystem, pages: &PageCache, ino: Ino) {
-        // A file whose partition is unavailable must not hold up the others.
-        let Ok(Ok(view)) = timeout(CHECK_PERIOD, fs.view(ino)).await else { return };
-        if let Err(error) = self.drop_stale_pages(fs, pages, &view).await {
-            tracing::debug!(%error, %ino, "failed to drop stale pages");
+        let check = async { self.drop_stale_pages(fs, pages, &fs.view(ino).await?).await };
+        if let Err(error) = check.await {
+            tracing::debug!(%error, %ino, "failed to check the cached pages of a file");
         }
     }
 
@@ -64,13 +74,25 @@ impl Mount {
         pages: &PageCache,
         view: &View,
     ) -> Result<(), FsError> {
-        if fs.has_stale_pages(view) {
-            let ino = Ino(view.attributes.ino);
-            pages.drop(ino.0, self.drop_pages.clone()).await?;
-            fs.note_dropped_pages(ino, view.pages);
-            fs.show_to_kernel(ino, view.pages);
+        let ino = Ino(view.attributes.ino);
+        let Some(drops) = fs.has_stale_pages(view).then(|| fs.page_drops(ino)).flatten() else {
+            return Ok(());
+        };
+        let running = drops.running.clone().lock_owned().await;
+        if !fs.has_stale_pages(view) {
+            return Ok(());
         }
-        Ok(())
+        // In a task, because the drop cannot be cancelled.
+        let (fs, pages, version) = (fs.clone(), pages.clone(), view.pages);
+        let elsewhere = self.drop_pages.clone();
+        let dropping = tokio::spawn(async move {
+            pages.drop(ino.0, elsewhere).await?;
+            fs.note_dropped_pages(ino, version);
+            fs.show_to_kernel(ino, version);
+            drop(running);
+            Ok(())
+        });
+        dropping.await.map_err(|_| FsError::Refused(libc::EIO))?
     }
 
     /// The timeout of attributes. They may include buffered writes, because the kernel invalidates

@@ -71,9 +71,12 @@ impl Mount {
             self.note_access(fs, ino, false).await;
         }
         let flags = if is_kept { FOPEN_KEEP_CACHE } else { 0 };
-        let handle = fs.open_file(ino)?;
+        let handle = match self.options.exclusive {
+            true => fs.open_with_pages(ino, args.flags as i32, view.pages)?,
+            false => fs.open_file(ino)?,
+        };
         fs.note_open_flags(ino, args.flags as i32);
-        if is_kept || self.options.exclusive {
+        if is_kept {
             fs.show_to_kernel(ino, view.pages);
         }
         Ok(Reply::Opened { handle, flags })

@@ -86,7 +86,7 @@ impl Options {
             flags,
             actimeo: self.actimeo.or(defaults.actimeo),
             writeback: self.writeback || defaults.writeback,
-            exclusive: self.exclusive,
+            exclusive: self.exclusive || defaults.exclusive,
             io_deadline_secs: self.io_deadline_secs,
         })
     }
@@ -113,9 +113,12 @@ impl Options {
         self.with_flags(self.flags() | MsFlags::MS_RDONLY)
     }
 
-    /// These options with `exclusive`.
-    pub fn exclusive(self) -> Self {
-        Self { exclusive: true, ..self }
+    pub fn is_exclusive(self) -> bool {
+        self.exclusive
+    }
+
+    pub fn with_exclusive(self, exclusive: bool) -> Self {
+        Self { exclusive, ..self }
     }
 
     /// These options for a snapshot. Nothing in it changes, so the timeout only bounds how long

@@ -7,7 +7,7 @@ use curve_types::Ino;
 use curve_wire::proto::FileAttributes;
 
 use super::{Cache, CachedInode, State};
-use crate::exclusive::ENTRY_TTL;
+use crate::exclusive::{Cached, ENTRY_TTL};
 
 /// The lease must outlast a timeout by this much, because the kernel starts the timeout when it
 /// receives the reply, which may be late. A lease that is renewed every 300 ms always has 280 left.
@@ -48,7 +48,11 @@ impl Cache {
         let ino = Ino(attributes.ino);
         let mut state = self.state();
         match state.valid_for(ino, ENTRY_TTL) {
-            Some(cached) if cached.has_attributes(attributes) && !cached.is_untracked => {
+            Some(cached)
+                if cached.has_attributes(attributes)
+                    && !cached.is_untracked
+                    && !attributes.has_xattrs =>
+            {
                 self.kernel_cache.grant_with_entry(mount, ino)
             }
             _ => Duration::ZERO,
@@ -61,7 +65,7 @@ impl Cache {
         let is_cached = state
             .valid_for(directory, ENTRY_TTL)
             .is_some_and(|cached| cached.named(name) == Some(Some(ino)) && !cached.is_untracked);
-        match is_cached && self.kernel_cache.exclusive.grant(mount, directory) {
+        match is_cached && self.kernel_cache.exclusive.grant(mount, directory, Cached::Names) {
             true => ENTRY_TTL,
             false => Duration::ZERO,
         }

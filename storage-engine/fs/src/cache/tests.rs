@@ -74,7 +74,7 @@ fn a_stale_reply_does_not_refill_an_invalidated_entry() {
 #[test]
 fn the_kernel_may_cache_only_valid_attributes() {
     let cache = cache();
-    cache.kernel_cache.add_kernel(0, Arc::new(|_| true));
+    cache.kernel_cache.add_kernel(0, Arc::new(|_| Some(true)));
     cache.kernel_cache.note_reference(0, FILE);
     let grants = |size| cache.grant_to_kernel(0, &attributes(size)) > Duration::ZERO;
     assert!(!grants(1), "the inode is not cached");

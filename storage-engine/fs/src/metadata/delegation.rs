@@ -13,11 +13,14 @@ use tokio::time::timeout;
 
 use super::session::{MetadataSession, Partition};
 use super::tree;
+use super::uploads::Upload;
 use crate::error::FsError;
 use crate::request::Request;
 
 /// Several times as long as it takes to acquire a delegation and list the directory.
 const ACQUIRE_WAIT: Duration = Duration::from_millis(100);
+/// A third of the time after which a leader revokes a delegation that it has recalled.
+const KEEP_PERIOD: Duration = Duration::from_secs(10);
 
 /// Call after a synchronous change. Requests a delegation if this mount appears to be the only
 /// one that changes the inode.
@@ -45,11 +48,40 @@ pub async fn acquire_if_useful(session: &Arc<MetadataSession>, request: Request,
     let _ = timeout(ACQUIRE_WAIT, acquiring).await;
 }
 
+fn has_uploads(session: &MetadataSession, directory: Ino) -> bool {
+    session.uploads.any(|upload| upload.is_under(directory))
+}
+
 pub async fn return_unused(session: &MetadataSession, partition: u16) -> Result<(), FsError> {
     loop {
-        match &session.partition(partition).cache.unused_delegations(BATCH_MUTATIONS_MAX)[..] {
-            [] => return Ok(()),
-            unused => return_all(session, unused).await?,
+        let mut unused = session.partition(partition).cache.unused_delegations(BATCH_MUTATIONS_MAX);
+        unused.retain(|directory| !has_uploads(session, *directory));
+        if unused.is_empty() {
+            return Ok(());
+        }
+        return_all(session, &unused).await?;
+    }
+}
+
+/// Returns recalled delegations in the background. One with uploads must not hold up the others.
+pub fn return_recalled(session: &Arc<MetadataSession>, recalled: Vec<Ino>) {
+    let (slow, quick): (Vec<Ino>, Vec<Ino>) =
+        recalled.into_iter().partition(|directory| has_uploads(session, *directory));
+    let groups = slow.into_iter().map(|directory| vec![directory]).chain([quick]);
+    for directories in groups.filter(|directories| !directories.is_empty()) {
+        let this = session.clone();
+        session.tasks.spawn(async move { return_all(&this, &directories).await });
+    }
+}
+
+/// Waits for the uploads under these delegations, however long the data's storage is unavailable.
+async fn wait_for_uploads(session: &MetadataSession, partition: u16, directories: &[Ino]) {
+    let is_awaited = |upload: Upload| directories.iter().any(|ino| upload.is_under(*ino));
+    while timeout(KEEP_PERIOD, session.uploads.wait_for(is_awaited)).await.is_err() {
+        // Any mutation of the inode by its owner restarts the timeout of a recall.
+        let keep = directories.iter().map(|ino| Mutation::new(Kind::Delegate(*ino))).collect();
+        if let Err(error) = session.files.send_batch(partition, None, keep).await {
+            tracing::debug!(%error, partition, "failed to keep delegations during an upload");
         }
     }
 }
@@ -79,8 +111,9 @@ async fn transfer(
     let begin = |directory: &Ino| cache.begin_mutation(*directory, &kind(*directory));
     let guards: Vec<_> = directories.iter().map(begin).collect();
     // The guards keep further uploads and mutations in these directories from being queued.
-    if !planted::has(Bug::ReturnBeforeUpload) {
-        session.uploads.wait_for(directories).await;
+    let is_return = matches!(kind(Ino::ROOT), Kind::ReturnDelegation(_));
+    if is_return && !planted::has(Bug::ReturnBeforeUpload) {
+        wait_for_uploads(session, partition, directories).await;
     }
     writeback.flush(directories).await?;
     let lease = cache.lease();
@@ -91,7 +124,6 @@ async fn transfer(
     }
     for (directory, reply) in directories.iter().zip(replies) {
         // A recall is delivered only once, so retry a return that an intent has blocked.
-        let is_return = matches!(kind(*directory), Kind::ReturnDelegation(_));
         if is_return && matches!(reply.conflict(), Some(Conflict::Locked(_))) {
             session.mutate(request, *directory, kind(*directory)).await?;
         }

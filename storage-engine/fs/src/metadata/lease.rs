@@ -36,7 +36,8 @@ pub(super) async fn run(
             let no_op = mutation::KeepOrphans(Vec::new());
             let _ = session.mutate(Request::INTERNAL, Ino::new(partition, 0), no_op).await;
         }
-        if !cache.is_used() {
+        // Without a lease, the leader would revoke the delegation of an upload.
+        if !cache.is_used() && !session.uploads.any(|upload| upload.file.partition() == partition) {
             release(&session, partition).await;
             drop((session, owner));
             let _ = timeout(IDLE_POLL, cache.wait_until_used()).await;
@@ -61,11 +62,7 @@ async fn renew(session: &Arc<MetadataSession>, partition: u16) -> Result<(), FsE
     let reply = session.files.query(partition, query::Renew(renewal)).await?;
     let refusal = reply.as_ref().err().copied();
     let reply = reply.unwrap_or(query::Renewal { invalidations: None, accepts_inline: false });
-    let recalled = cache.on_renewed(&renewal, sent_at, reply);
-    if !recalled.is_empty() {
-        let this = session.clone();
-        session.tasks.spawn(async move { delegation::return_all(&this, &recalled).await });
-    }
+    delegation::return_recalled(session, cache.on_renewed(&renewal, sent_at, reply));
     // The mount's snapshot may be gone, so the next renewal must wait.
     refusal.map_or(Ok(()), |refusal| Err(refusal.into()))
 }
@@ -83,7 +80,8 @@ async fn release(session: &MetadataSession, partition: u16) {
     if had_lease {
         session.kernel_cache.exclusive.wait_for_recalls(partition).await;
         // After the last renewal, the leader revokes delegations without waiting for their return.
-        let is_last = timeout(LEASE, session.uploads.wait_for_all()).await.is_ok()
+        let uploaded = session.uploads.wait_for(|upload| upload.file.partition() == partition);
+        let is_last = timeout(LEASE, uploaded).await.is_ok()
             && session.partition(partition).writeback.flush(&[ANY]).await.is_ok();
         let last = query::Renew(RenewLease { is_last, ..cache.renewal() });
         // After this long the lease has expired anyway.

@@ -297,10 +297,6 @@ impl MetadataSession {
         {
             return Err(FsError::Refused(libc::EROFS));
         }
-        if let mutation::Kind::Rename(args) = &mutation.kind {
-            // A file that leaves its delegated directory must have its data by then.
-            self.uploads.wait_for(&[Ino(args.parent), Ino(args.new_parent)]).await;
-        }
         let mut has_unflushed =
             self.used_partitions().any(|used| self.partition(used).writeback.has_unflushed());
         let mut retry = ConflictRetry::default();
@@ -352,7 +348,10 @@ impl MetadataSession {
         let is_atime = matches!(mutation.kind, mutation::Kind::NoteAccess(_));
         let lease = if is_atime { self.cache(ino).lease() } else { self.lease(request, ino) };
         let guard = self.cache(ino).begin_mutation(ino, &mutation.kind);
-        // The guard keeps further mutations of these inodes out of the write-back queue.
+        // The guard keeps further uploads and mutations of these inodes from being queued.
+        if may_leave_directory(&mutation.kind) {
+            self.uploads.wait_for(|upload| upload.is_among(guard.inos())).await;
+        }
         self.writeback(ino).flush(guard.inos()).await?;
         let is_small = batch::is_small(&mutation.kind) && mutation.intent.is_none();
         let mutation = Mutation { lease, ..mutation };
@@ -367,6 +366,15 @@ impl MetadataSession {
     /// The lease under which a reply may be cached. Internal requests are one-offs.
     fn lease(&self, request: Request, ino: Ino) -> Option<u64> {
         if request.is_internal() { None } else { self.cache(ino).lease() }
+    }
+}
+
+/// Whether other mounts may reach a file afterwards without a recall of its directory.
+fn may_leave_directory(kind: &mutation::Kind) -> bool {
+    match kind {
+        mutation::Kind::Rename(args) => args.parent != args.new_parent,
+        mutation::Kind::LockRecords(..) => true,
+        _ => false,
     }
 }
 

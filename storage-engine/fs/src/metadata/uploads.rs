@@ -22,9 +22,29 @@ pub struct Uploads {
 
 #[derive(Default)]
 struct State {
-    /// The delegated inode of each upload, by sequence number.
-    running: BTreeMap<u64, Ino>,
+    /// By sequence number.
+    running: BTreeMap<u64, Upload>,
     next: u64,
+}
+
+#[derive(Clone, Copy)]
+pub struct Upload {
+    pub file: Ino,
+    /// The delegated inode. `ANY` for the upload of a previous process.
+    pub delegation: Ino,
+}
+
+impl Upload {
+    /// Whether the delegation of an inode may be what covers the file.
+    pub fn is_under(self, ino: Ino) -> bool {
+        self.delegation == ino || self.delegation == ANY && self.file.partition() == ino.partition()
+    }
+
+    /// Whether a mutation that affects these inodes may affect the file.
+    pub fn is_among(self, inos: &[Ino]) -> bool {
+        inos.contains(&self.file)
+            || inos.contains(&ANY) && inos.iter().any(|ino| self.is_under(*ino))
+    }
 }
 
 /// An upload that lasts until this is dropped.
@@ -41,31 +61,32 @@ impl Drop for QueuedUpload {
 }
 
 impl Uploads {
-    /// `delegation` may be `ANY`. Returns `None` if too many uploads are running.
-    pub fn begin(self: &Arc<Self>, delegation: Ino) -> Option<QueuedUpload> {
+    /// Returns `None` if too many uploads are running.
+    pub fn begin(self: &Arc<Self>, upload: Upload) -> Option<QueuedUpload> {
         let mut state = self.state.lock();
         if state.running.len() >= UPLOADS_MAX {
             return None;
         }
         let number = state.next;
         state.next += 1;
-        state.running.insert(number, delegation);
+        state.running.insert(number, upload);
         Some(QueuedUpload { uploads: self.clone(), number })
     }
 
-    /// Waits for the uploads that are running now under the delegations of these inodes.
-    pub async fn wait_for(&self, inos: &[Ino]) {
-        self.wait_for_matching(|delegation| delegation == ANY || inos.contains(&delegation)).await;
+    pub fn any(&self, matches: impl Fn(Upload) -> bool) -> bool {
+        self.state.lock().running.values().any(|upload| matches(*upload))
     }
 
-    /// Waits for all uploads that are running now.
-    pub async fn wait_for_all(&self) {
-        self.wait_for_matching(|_| true).await;
+    /// How many uploads have ended so far.
+    pub fn ended_count(&self) -> u64 {
+        let state = self.state.lock();
+        state.next - state.running.len() as u64
     }
 
-    async fn wait_for_matching(&self, is_awaited: impl Fn(Ino) -> bool) {
+    /// Waits for the matching uploads that are running now.
+    pub async fn wait_for(&self, matches: impl Fn(Upload) -> bool) {
         let next = self.state.lock().next;
-        let have_ended = || !self.state.lock().running.range(..next).any(|(_, it)| is_awaited(*it));
+        let have_ended = || !self.state.lock().running.range(..next).any(|(_, it)| matches(*it));
         wait_until(&self.ended, have_ended).await;
     }
 }

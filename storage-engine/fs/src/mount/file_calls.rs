@@ -5,14 +5,19 @@ use curve_types::Ino;
 use curve_wire::proto::{AllocateFile, CopyRange};
 
 use super::FileSystem;
+use super::open_files::Opened;
 use crate::error::FsError;
 
 impl FileSystem {
     /// Opens a file or a directory and returns the handle.
     pub fn open_file(&self, ino: Ino) -> Result<u64, FsError> {
+        self.open_handle(ino, Opened::default())
+    }
+
+    pub(super) fn open_handle(&self, ino: Ino, opened: Opened) -> Result<u64, FsError> {
         // Starts the partition's periodic tasks, which report open files to it.
         self.shared.session.partition(ino.partition());
-        self.shared.open_files.open(self.request.id, ino)?;
+        self.shared.open_files.open(self.request.id, ino, opened)?;
         Ok(self.request.id)
     }
 

@@ -23,10 +23,9 @@ use tokio::time::timeout;
 use self::pool_room::PoolRoom;
 use super::open_files::{OpenFile, OpenFiles};
 use super::uncommitted::Uncommitted;
-use super::write_buffer::{Seal, WriteBuffer};
+use super::write_buffer::WriteBuffer;
 use super::writeback::Writeback;
 
-use crate::cache::ANY;
 use crate::data_path::DataPath;
 use crate::error::FsError;
 use crate::metadata::grants::Grants;
@@ -231,17 +230,10 @@ impl FileIo {
     /// Starts to commit the writes of a previous process, whose claims on the grants are unknown.
     pub fn commit_recovered(self: &Arc<Self>) {
         self.grants.set_unknown_claims(true);
-        let is_closed = |file: &OpenFile| {
-            file.buffer.try_lock().is_ok_and(|buffer| buffer.has_seal(Seal::Closed))
-        };
-        // The delegations of the previous process are unknown too, and no closed file may be seen
-        // without its data.
-        let has_closed = self.open_files.all().iter().any(|(_, file)| is_closed(file));
-        let upload = has_closed.then(|| self.session.uploads.begin(ANY));
+        self.queue_recovered_uploads();
         let this = self.clone();
         self.session.tasks.spawn(async move {
             this.write_back_all().await;
-            drop(upload);
             this.grants.set_unknown_claims(false);
         });
     }

@@ -4,14 +4,22 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use curve_client::clock::now;
 use curve_types::Ino;
+use curve_wire::feature_level::Feature;
 use curve_wire::proto::{FileAttributes, FileVersion, RenameFile};
+use tokio::time::sleep;
 
+use super::open_files::{OpenFile, Opened, PageDrops};
 use super::{FileSystem, View};
 use crate::error::FsError;
-use crate::exclusive::{ChangeGuard, sleep_until};
+use crate::exclusive::ChangeGuard;
+use crate::inode::is_directory;
 use crate::kernel_cache::{EntryTtl, Invalidate};
 use crate::metadata::tree;
+
+/// About the time for which a mutation keeps a directory out of the cache.
+const GRANT_RETRY_DELAY: Duration = Duration::from_millis(5);
 
 /// The kernel's attribute and page caches.
 impl FileSystem {
@@ -91,6 +99,10 @@ impl FileSystem {
     pub fn grant_entry(&self, directory: Ino, name: &[u8], found: &FileAttributes) -> EntryTtl {
         let session = &self.shared.session;
         let (mount, ino) = (self.request.mount(), Ino(found.ino));
+        // The kernel may wait for an open file's pages before it starts the entry's timeout.
+        if !is_directory(found.mode) && self.shared.open_files.get(ino).is_some() {
+            return EntryTtl::default();
+        }
         let name = session.cache(directory).grant_name(mount, directory, name, ino);
         if name.is_zero() {
             return EntryTtl::default();
@@ -110,18 +122,19 @@ impl FileSystem {
         let from = (Ino(args.parent), args.name.clone());
         let to = (Ino(args.new_parent), args.new_name.clone());
         let directions = [Some((&from, &to)), args.exchange.then_some((&to, &from))];
+        let session = &self.shared.session;
+        let grants = &session.kernel_cache.exclusive;
         let mut moves = Vec::new();
         for ((directory, name), to) in directions.into_iter().flatten().filter(|_| from.0 != to.0) {
-            let moved = self.shared.session.cache(*directory).look_up(*directory, name).flatten();
-            moves.push((*directory, moved, to));
+            // The kernel has locked both directories, but a lookup may still renew an entry.
+            let found = tree::look_up(session, self.request, *directory, name.clone()).await;
+            moves.push((*directory, found.ok().map(|(ino, _)| ino), to));
         }
         self.rename(args).await?;
         for (directory, moved, to) in moves {
-            let ends_at = self.shared.session.kernel_cache.exclusive.grant_ends_at(directory);
-            if let Some(ends_at) = ends_at
-                && !self.grant_moved(moved, to).await
-            {
-                sleep_until(ends_at).await;
+            let ends_at = grants.grant_ends_at(directory).unwrap_or_default();
+            while now() < ends_at && !self.grant_moved(moved, to).await {
+                sleep(GRANT_RETRY_DELAY).await;
             }
         }
         Ok(())
@@ -136,16 +149,38 @@ impl FileSystem {
         !cache.grant_name(self.request.mount(), *directory, name, moved).is_zero()
     }
 
-    /// The regular files that this mount has open for reading.
-    pub fn files_with_readers(&self) -> Vec<Ino> {
-        let all = self.shared.open_files.all().into_iter();
-        let mount = self.request.mount();
-        all.filter(|(_, file)| file.may_read(mount)).map(|(ino, _)| ino).collect()
+    /// Whether an agent may make exclusive mounts. One of an earlier version could not resume them.
+    pub fn allows_exclusive_mounts(&self) -> bool {
+        self.shared.session.placement.has_feature(Feature::ExclusiveMounts)
     }
 
-    /// Whether a process of this mount can read a file's cached pages without opening it again.
-    pub fn has_reader(&self, ino: Ino) -> bool {
-        self.shared.open_files.get(ino).is_some_and(|file| file.may_read(self.request.mount()))
+    /// Like [`Self::open_file`], in an exclusive mount whose kernel has these pages, or drops them.
+    pub fn open_with_pages(
+        &self,
+        ino: Ino,
+        flags: i32,
+        pages: FileVersion,
+    ) -> Result<u64, FsError> {
+        let is_write_only = flags & libc::O_ACCMODE == libc::O_WRONLY;
+        let handle =
+            self.open_handle(ino, Opened { mtime_ns: pages.modified_ns, is_write_only })?;
+        self.show_to_kernel(ino, pages);
+        Ok(handle)
+    }
+
+    /// The files that this mount has open for reading. Leaves out those with a commit in flight,
+    /// whose writers [`Self::view`] would hold up.
+    pub fn idle_files_with_readers(&self) -> Vec<Ino> {
+        let is_idle = |file: &OpenFile| file.buffer.try_lock().is_ok_and(|it| !it.is_uploading());
+        let all = self.shared.open_files.all().into_iter();
+        let read = all.filter(|(_, file)| file.may_read(self.request.mount()) && is_idle(file));
+        read.map(|(ino, _)| ino).collect()
+    }
+
+    /// Serializes the work on the pages of a file that this mount has open for reading.
+    pub fn page_drops(&self, ino: Ino) -> Option<Arc<PageDrops>> {
+        let file = self.shared.open_files.get(ino)?;
+        file.may_read(self.request.mount()).then(|| file.page_drops.clone())
     }
 
     /// Whether a reader could get pages that lack another mount's changes. After they are dropped,

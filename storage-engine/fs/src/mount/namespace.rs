@@ -99,6 +99,12 @@ impl Namespace {
         View { attributes: self.atime.overlay(committed), committed, pages }
     }
 
+    /// Whether the reply to a query has all of this attachment's writes to a file. `uploaded` is the
+    /// number of queued uploads that had ended before the query.
+    fn is_complete(&self, ino: Ino, uploaded: u64) -> bool {
+        self.open_files.get(ino).is_none() && self.session.uploads.ended_count() == uploaded
+    }
+
     /// Fails with `errno` below the feature level.
     fn require_extended_inodes(&self, errno: i32) -> Result<(), FsError> {
         self.session.placement.has_extended_inodes().then_some(()).ok_or(FsError::Refused(errno))
@@ -110,8 +116,9 @@ impl Namespace {
         parent: Ino,
         name: Bytes,
     ) -> Result<View, FsError> {
+        let uploaded = self.session.uploads.ended_count();
         let view = match tree::look_up(&self.session, request, parent, name.clone()).await? {
-            (_, Some(attributes)) if self.open_files.get(Ino(attributes.ino)).is_none() => {
+            (_, Some(attributes)) if self.is_complete(Ino(attributes.ino), uploaded) => {
                 self.view_of(request, attributes)
             }
             (ino, _) => self.view(request, ino).await?,
@@ -130,6 +137,7 @@ impl Namespace {
         if args.cookie == 0 {
             self.trash.on_list(request, Ino(args.ino));
         }
+        let uploaded = self.session.uploads.ended_count();
         let mut reply = tree::list(&self.session, request, args).await?;
         let is_trash = |entry: &DirectoryEntry| entry.name == TRASH && is_directory(entry.mode);
         if let Some(at) = reply.entries.iter().position(is_trash)
@@ -155,8 +163,7 @@ impl Namespace {
             });
         // Open files may have buffered writes. The kernel requests their attributes separately.
         let entries = reply.entries.into_iter().map(|mut entry| {
-            let committed =
-                entry.attributes.filter(|_| self.open_files.get(Ino(entry.ino)).is_none());
+            let committed = entry.attributes.filter(|_| self.is_complete(Ino(entry.ino), uploaded));
             let view = committed.map(|committed| self.view_of(request, committed));
             entry.attributes =
                 view.filter(|view| !view.has_own_writes()).map(|view| view.attributes);
@@ -265,6 +272,10 @@ impl Namespace {
         }
         loop {
             let changed = self.atime.overlay(self.set_once(request, args).await?.attributes);
+            if request.is_resent && args.size.is_none() {
+                // The previous process may have queued the change ahead of the file's data.
+                return Ok(self.view(request, ino).await?.attributes);
+            }
             // Large files are truncated in several steps.
             if args.size.is_none_or(|size| changed.size <= size) {
                 return Ok(changed);
@@ -324,7 +335,12 @@ impl Namespace {
         if has_none {
             return Err(FsError::Refused(libc::ENODATA));
         }
-        self.session.query(request, ino, query::Xattr(ino, name)).await
+        let is_acl = name.starts_with(b"system.posix_acl_");
+        let value = self.session.query(request, ino, query::Xattr(ino, name)).await?;
+        if is_acl {
+            self.session.kernel_cache.note_acl();
+        }
+        Ok(value)
     }
 
     pub async fn xattr_names(&self, request: Request, ino: Ino) -> Result<Vec<Bytes>, FsError> {

@@ -47,6 +47,29 @@ pub struct Table {
     pub lock_owners: BTreeMap<(u64, u64), Spooled>,
 }
 
+/// What the next process must know about a handle of an exclusive mount to keep the file's pages.
+#[derive(Clone, Copy, Default)]
+pub struct Opened {
+    /// That of the kernel's page version; 0 if it is unknown.
+    pub mtime_ns: i64,
+    pub is_write_only: bool,
+}
+
+impl Opened {
+    fn entry(self, ino: Ino, handle: u64) -> Entry {
+        let marker = Entry::marker(Kind::Handle, ino, handle);
+        Entry { at: self.mtime_ns as u64, batch: self.is_write_only.into(), ..marker }
+    }
+}
+
+/// Dropping a file's pages blocks a thread, so only one drop may run at a time.
+#[derive(Default)]
+pub struct PageDrops {
+    pub running: Arc<tokio::sync::Mutex<()>>,
+    /// A task waits to check the pages, so no other has to.
+    pub is_queued: AtomicBool,
+}
+
 /// An inode that has at least one handle.
 #[derive(Default)]
 pub struct OpenFile {
@@ -55,6 +78,7 @@ pub struct OpenFile {
     mounts: Mutex<BTreeSet<u16>>,
     /// The mounts that have opened it for reading.
     readers: Mutex<BTreeSet<u16>>,
+    pub page_drops: Arc<PageDrops>,
     pub stall: Stall,
     error_count: AtomicU64,
     /// By mount: the page version that the kernel was last given, and when it will have it.
@@ -91,6 +115,18 @@ impl OpenFile {
     /// Whether the kernel's pages have all writes of this page version.
     pub fn has_shown(&self, mount: u16, pages: FileVersion) -> bool {
         self.shown.lock().get(&mount).is_some_and(|shown| shown.0.modified_ns == pages.modified_ns)
+    }
+
+    /// Adds a handle of a previous process. The handles of a mount must come in ascending order.
+    pub fn resume_handle(&self, entry: &Entry) {
+        let mount = mount_of(entry.id);
+        self.add_handle(entry.id);
+        if entry.batch == 0 {
+            self.note_reader(mount);
+        }
+        if entry.at != 0 {
+            self.show(mount, FileVersion { modified_ns: entry.at as i64, changed_ns: 0 });
+        }
     }
 
     pub fn note_reader(&self, mount: u16) {
@@ -207,11 +243,11 @@ impl OpenFiles {
     }
 
     /// Does nothing if the handle exists, which is the case for a resent request.
-    pub fn open(&self, handle: u64, ino: Ino) -> Result<(), FsError> {
+    pub fn open(&self, handle: u64, ino: Ino, opened: Opened) -> Result<(), FsError> {
         let mut table = self.table.lock();
         let Table { files, handles, lost, .. } = &mut *table;
         if let hash_map::Entry::Vacant(new) = handles.entry(handle) {
-            new.insert(self.uncommitted.spool.put(Entry::marker(Kind::Handle, ino, handle), &[])?);
+            new.insert(self.uncommitted.spool.put(opened.entry(ino, handle), &[])?);
             let file = files.entry(ino).or_default();
             file.add_handle(handle);
             if lost.contains_key(&ino) {

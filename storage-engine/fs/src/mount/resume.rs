@@ -19,7 +19,6 @@ use super::write_buffer::Failure;
 use crate::attachment::partition_count;
 use crate::error::{FsError, malformed};
 use crate::metadata::{PriorReplies, two_phase, writeback};
-use crate::request::mount_of;
 use crate::spool::{Entry, Kind, Spool, Spooled};
 
 /// The state that a mount starts with.
@@ -79,16 +78,18 @@ impl InitialState {
 
     fn rebuild(
         spool: Spool,
-        entries: Vec<Spooled>,
+        mut entries: Vec<Spooled>,
         replies: Vec<Response>,
     ) -> Result<Self, FsError> {
         let (mut state, mut buffered) = (Self::with_spool(spool), Vec::new());
+        entries.sort_by_key(|spooled| {
+            (spooled.entry.kind == Kind::Handle).then_some(spooled.entry.id)
+        });
         for spooled in entries {
             if spooled.entry.kind == Kind::Handle {
                 let file = state.open.files.entry(spooled.entry.ino).or_default();
-                file.add_handle(spooled.entry.id);
+                file.resume_handle(&spooled.entry);
                 file.note_lock();
-                file.note_reader(mount_of(spooled.entry.id));
                 *file.mapped.lock() = MappedWrites::resumed();
                 state.open.handles.insert(spooled.entry.id, spooled);
             } else if spooled.entry.kind == Kind::LockOwner {

@@ -55,6 +55,11 @@ impl Stall {
         self.may_refuse.store(may_refuse, Ordering::Relaxed);
     }
 
+    /// Call when a `utime` has followed the uncommitted writes.
+    pub fn keep_mtime(&self) {
+        self.written_ns.store(i64::MIN, Ordering::Relaxed);
+    }
+
     pub fn may_refuse(&self) -> bool {
         self.may_refuse.load(Ordering::Relaxed)
     }

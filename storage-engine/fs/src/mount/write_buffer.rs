@@ -197,6 +197,10 @@ impl WriteBuffer {
         self.batch.is_empty() && self.upload.is_none()
     }
 
+    pub fn is_uploading(&self) -> bool {
+        self.upload.as_ref().is_some_and(|(_, task)| !task.is_finished())
+    }
+
     pub fn may_upload_in_background(&self) -> bool {
         (1..=BACKGROUND_RUNS_MAX).contains(&self.batch.runs.len()) && self.batch.seals() == 0
     }

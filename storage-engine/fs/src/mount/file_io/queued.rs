@@ -10,8 +10,9 @@ use curve_wire::proto::{FileAttributes, SetAttributes};
 
 use super::FileIo;
 use crate::blocks::BLOCK_LEN_MAX;
-use crate::cache::Change;
+use crate::cache::{ANY, Change};
 use crate::error::FsError;
+use crate::metadata::uploads::Upload;
 use crate::mount::open_files::OpenFile;
 use crate::mount::write_buffer::{Seal, WriteBuffer};
 use crate::request::Request;
@@ -61,6 +62,7 @@ impl FileIo {
         }
         if args.modified_ns.is_some() {
             buffer.seal(&self.uncommitted.spool, Seal::KeepsMtime)?;
+            file.stall.keep_mtime();
         }
         let queued = self.writeback.try_change(request, ino, Change::SetAttributes(args));
         Ok(queued.map(|changed| {
@@ -71,11 +73,25 @@ impl FileIo {
         }))
     }
 
+    /// Starts the commits of the files that a previous process has closed.
+    pub(super) fn queue_recovered_uploads(self: &Arc<Self>) {
+        for (ino, file) in self.open_files.all() {
+            if file.buffer.try_lock().is_ok_and(|buffer| buffer.has_seal(Seal::Closed)) {
+                let upload = self.session.uploads.begin(Upload { file: ino, delegation: ANY });
+                let this = self.clone();
+                self.session.tasks.spawn(async move {
+                    this.write_back(Request::INTERNAL, ino).await;
+                    drop(upload);
+                });
+            }
+        }
+    }
+
     /// Starts the commit of a file that is being closed. Returns false if `close` must wait for it.
     pub fn queue_upload(self: &Arc<Self>, request: Request, ino: Ino) -> Result<bool, FsError> {
         let Some(file) = self.open_files.get(ino) else { return Ok(false) };
         let Ok(mut buffer) = file.buffer.try_lock() else { return Ok(false) };
-        let begin = |delegation| self.session.uploads.begin(delegation);
+        let begin = |delegation| self.session.uploads.begin(Upload { file: ino, delegation });
         let Some(upload) = self.if_queueable(request, (ino, &file), &buffer, begin) else {
             return Ok(false);
         };
