@@ -25,6 +25,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use curve_fs::RequestMemory;
+use curve_wire::rpc::short_path;
 use fuse_abi::linux::{
     FUSE_ASYNC_DIO, FUSE_ASYNC_READ, FUSE_ATOMIC_O_TRUNC, FUSE_AUTO_INVAL_DATA, FUSE_BIG_WRITES,
     FUSE_DO_READDIRPLUS, FUSE_DONT_MASK, FUSE_FLOCK_LOCKS, FUSE_INIT_EXT,
@@ -515,7 +516,14 @@ impl<S: Server> Dispatcher<'_, S> {
             drop(permit);
         });
         let is_begun = is_ordered || inline && size <= SMALL_REQUEST;
-        let left = if is_begun { poll_once(handler, runtime) } else { Some(handler) };
+        let left = match is_begun {
+            // The programs wait for nothing else, so this thread can wait for the reply itself.
+            true if !S::REPLIES_FROM_MEMORY && waiting.lock().is_empty() => {
+                short_path::allow(&device.file, || poll_once(handler, runtime))
+            }
+            true => poll_once(handler, runtime),
+            false => Some(handler),
+        };
         let (Some(left), waiting) = (left, waiting.clone()) else { return true };
         waiting.lock().insert(header.unique, interrupted);
         runtime.spawn(async move {

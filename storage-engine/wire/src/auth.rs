@@ -40,7 +40,7 @@ const WELCOME_SIGNED_LEN: usize = 4 + 1 + 16 + 32;
 const WELCOME_LEN: usize = WELCOME_SIGNED_LEN + 32;
 
 /// The magic and the version.
-type Prefix = [u8; 5];
+pub(crate) type Prefix = [u8; 5];
 
 /// A 32-byte secret, redacted in `Debug` output.
 #[derive(Clone, PartialEq, Eq)]

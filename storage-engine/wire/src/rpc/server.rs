@@ -6,12 +6,14 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use curve_types::{DeviceId, Payload};
+use futures::future::BoxFuture;
 use tokio::io::AsyncReadExt;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 
-use super::IN_FLIGHT_MAX;
+use super::polled::PolledSocket;
 use super::transport::{FrameReader, Outgoing, WRITE_QUEUE, write_frames};
-use crate::auth::{self, HandshakeError, Key, Principal, SharedKey};
+use super::{IN_FLIGHT_MAX, short_path};
+use crate::auth::{self, HandshakeError, Key, Prefix, Principal, SharedKey};
 use crate::encryption::{Encryption, TLS_FIRST_BYTE};
 use crate::frame::{Direction, Frame};
 use crate::net::{Listener, Stream};
@@ -57,11 +59,19 @@ impl Replier {
     }
 }
 
+/// The head and the payload of a reply.
+pub type Answer = BoxFuture<'static, (Bytes, Payload)>;
+
 /// A request handler.
 pub trait Service: Send + Sync + 'static {
     /// Called in the order of arrival on each connection and must not block: work that waits goes
     /// into a task that owns the `Replier`.
     fn on_request(&self, request: Request, replier: Replier);
+
+    /// Called on the thread of a [`short_path`]. `None` closes that connection.
+    fn on_short_path(&self, _request: Request) -> Option<Answer> {
+        None
+    }
 }
 
 /// Serves `listener` until the future is dropped.
@@ -74,23 +84,30 @@ pub async fn serve<S: Service>(
 ) {
     let peer_key: SharedKey = peer_key.into();
     let handshakes = Arc::new(Semaphore::new(HANDSHAKES_MAX));
+    let threads = Arc::new(Semaphore::new(short_path::THREADS_MAX));
     let mut connections = tokio::task::JoinSet::new();
     loop {
         while connections.try_join_next().is_some() {}
         let permit = handshakes.clone().acquire_owned().await.expect("never closed");
         let (stream, address) = listener.accept().await;
         let (peer_key, service) = (peer_key.clone(), service.clone());
-        let encryption = encryption.clone();
+        let (encryption, threads) = (encryption.clone(), threads.clone());
         connections.spawn(async move {
             let key = peer_key.get();
             let steps = Box::pin(handshake(stream, device, &key, &encryption));
             let shaken = tokio::time::timeout(auth::HANDSHAKE_TIMEOUT, steps).await;
             drop(permit);
             match shaken.unwrap_or(Err(HandshakeError::Timeout)) {
-                Ok(Accepted { stream, principal, is_tls }) => {
+                Ok((Accepted { stream, principal, is_tls }, polled)) => {
                     // It has a task of its own, so that no request pays for the other waits.
                     let mut task = tokio::task::JoinSet::new();
-                    task.spawn(serve_connection(stream, address, principal, service));
+                    match polled.map(|socket| (socket, threads.try_acquire_owned())) {
+                        None => task.spawn(serve_connection(stream, address, principal, service)),
+                        Some((socket, Ok(thread))) => {
+                            task.spawn(short_path::serve((socket, stream), principal, service, thread))
+                        }
+                        Some((_, Err(_))) => return,
+                    };
                     let _counted = (!is_tls).then(|| encryption.count_plain());
                     tokio::select! {
                         biased;
@@ -114,13 +131,33 @@ struct Accepted {
     is_tls: bool,
 }
 
+/// Also returns the socket if the connection is a short path.
 async fn handshake(
     mut stream: Stream,
     device: DeviceId,
     peer_key: &Key,
     encryption: &Encryption,
-) -> Result<Accepted, HandshakeError> {
+) -> Result<(Accepted, Option<PolledSocket>), HandshakeError> {
     let prefix = auth::read_prefix(&mut stream).await?;
+    if prefix != short_path::PREFIX {
+        return Ok((accept((stream, prefix), device, peer_key, encryption).await?, None));
+    }
+    let socket = PolledSocket::new(stream)?;
+    let steps = async {
+        let mut stream = socket.stream();
+        let prefix = auth::read_prefix(&mut stream).await?;
+        accept((stream, prefix), device, peer_key, encryption).await
+    };
+    let accepted = socket.run(steps).await??;
+    Ok((accepted, Some(socket)))
+}
+
+async fn accept(
+    (mut stream, prefix): (Stream, Prefix),
+    device: DeviceId,
+    peer_key: &Key,
+    encryption: &Encryption,
+) -> Result<Accepted, HandshakeError> {
     if prefix[0] == TLS_FIRST_BYTE {
         let (read, write) = stream.into_split();
         let whole = Stream::new(Box::new(std::io::Cursor::new(prefix).chain(read)), write);
