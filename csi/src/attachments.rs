@@ -62,6 +62,13 @@ pub enum AttachError {
     Failed(String),
 }
 
+/// The settings of a device that its volume's context gives.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct DeviceOptions {
+    pub io_deadline: Option<Duration>,
+    pub write_cache: bool,
+}
+
 /// The agent of this node. Every method is idempotent.
 #[async_trait]
 pub trait AttachService: Send + Sync {
@@ -71,7 +78,7 @@ pub trait AttachService: Send + Sync {
         cluster: &ClusterName,
         handle: VolumeHandle,
         sharing: Sharing,
-        io_deadline: Option<Duration>,
+        options: DeviceOptions,
     ) -> Result<Attachment, AttachError>;
     /// Succeeds if the volume is not attached. Detaches it but fails if writes to it had failed.
     async fn detach(&self, handle: VolumeHandle) -> Result<(), AttachError>;

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use curve_types::{LimitsChange, StripeUnit};
 
+use crate::attachments::DeviceOptions;
 use crate::error::CsiError;
 use crate::handle::ClusterName;
 use crate::limits;
@@ -19,6 +20,8 @@ pub const CLAIM_NAMESPACE: &str = "csi.storage.k8s.io/pvc/namespace";
 pub const CLAIM_NAME: &str = "csi.storage.k8s.io/pvc/name";
 /// Key in the StorageClass parameters and the volume context.
 pub const IO_DEADLINE: &str = "ioDeadline";
+/// Key in the StorageClass parameters and the volume context.
+pub const WRITE_CACHE: &str = "writeCache";
 /// Key in the StorageClass parameters of both drivers.
 pub const ENCRYPTED: &str = "encrypted";
 const STRIPE_UNIT: &str = "stripeUnit";
@@ -44,14 +47,14 @@ impl Parameters {
     /// map names no cluster.
     pub fn parse(map: &HashMap<String, String>) -> Result<Option<Self>, CsiError> {
         let is_known = |key: &str| {
-            [CLUSTER, POOL, STRIPE_UNIT, IO_DEADLINE, ENCRYPTED].contains(&key)
+            [CLUSTER, POOL, STRIPE_UNIT, IO_DEADLINE, WRITE_CACHE, ENCRYPTED].contains(&key)
                 || limits::is_limit(key)
         };
         if let Some(unknown) = unknown_keys(map, is_known) {
             let reason = format!(
                 "unknown parameter {unknown}; valid parameters: {CLUSTER} (NAMESPACE/NAME of the \
                  CurveCluster), {POOL} (default {POOL_DEFAULT}), {STRIPE_UNIT}, {IO_DEADLINE}, \
-                 {ENCRYPTED}, {} and {KUBERNETES_PREFIX}*",
+                 {WRITE_CACHE}, {ENCRYPTED}, {} and {KUBERNETES_PREFIX}*",
                 limits::known()
             );
             return Err(CsiError::invalid("parameters", reason));
@@ -61,7 +64,7 @@ impl Parameters {
             .get(STRIPE_UNIT)
             .map_or(Ok(StripeUnit::default()), |text| text.parse())
             .map_err(|error| CsiError::invalid("parameters", format!("{STRIPE_UNIT}: {error}")))?;
-        parse_io_deadline("parameters", map)?;
+        parse_device_options("parameters", map)?;
         let encrypted = parse_encrypted(map)?;
         let Some(cluster) = map.get(CLUSTER) else { return Ok(None) };
         let cluster = parse_cluster("parameters", cluster)?;
@@ -108,17 +111,30 @@ pub fn unknown_keys(
 
 /// Whether the parameters ask for encryption.
 pub fn parse_encrypted(map: &HashMap<String, String>) -> Result<bool, CsiError> {
-    let Some(text) = map.get(ENCRYPTED) else { return Ok(false) };
+    parse_flag("parameters", map, ENCRYPTED)
+}
+
+fn parse_flag(
+    field: &'static str,
+    map: &HashMap<String, String>,
+    key: &str,
+) -> Result<bool, CsiError> {
+    let Some(text) = map.get(key) else { return Ok(false) };
     text.trim().to_ascii_lowercase().parse().map_err(|_| {
-        CsiError::invalid(
-            "parameters",
-            format!("{ENCRYPTED} is {text:?}: expected \"true\" or \"false\""),
-        )
+        CsiError::invalid(field, format!("{key} is {text:?}: expected \"true\" or \"false\""))
     })
 }
 
+pub fn parse_device_options(
+    field: &'static str,
+    map: &HashMap<String, String>,
+) -> Result<DeviceOptions, CsiError> {
+    let io_deadline = parse_io_deadline(field, map)?;
+    Ok(DeviceOptions { io_deadline, write_cache: parse_flag(field, map, WRITE_CACHE)? })
+}
+
 /// The time after which waiting IO fails, if the map sets one.
-pub fn parse_io_deadline(
+fn parse_io_deadline(
     field: &'static str,
     map: &HashMap<String, String>,
 ) -> Result<Option<Duration>, CsiError> {
@@ -193,6 +209,14 @@ mod tests {
             burst_seconds: Some(7),
         };
         assert_eq!(read.limits, limits);
+    }
+
+    #[test]
+    fn the_write_cache_is_off_unless_it_is_asked_for() {
+        let read = |pairs| parse_device_options("parameters", &map(pairs)).map(|it| it.write_cache);
+        assert!(!read(&[]).expect("valid") && read(&[("writeCache", "True")]).expect("valid"));
+        let error = read(&[("writeCache", "on")]).expect_err("invalid").to_string();
+        assert!(error.contains("writeCache is \"on\""), "{error}");
     }
 
     #[test]

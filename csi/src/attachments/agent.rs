@@ -10,7 +10,7 @@ use curve_wire::staging_lock::StagingLock;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Status};
 
-use super::{AttachError, AttachService, Attachment, FileMount};
+use super::{AttachError, AttachService, Attachment, DeviceOptions, FileMount};
 use crate::capability::Sharing;
 use crate::handle::{ClusterName, VolumeHandle};
 
@@ -73,8 +73,9 @@ impl AttachService for Agent {
         cluster: &ClusterName,
         handle: VolumeHandle,
         sharing: Sharing,
-        io_deadline: Option<Duration>,
+        options: DeviceOptions,
     ) -> Result<Attachment, AttachError> {
+        let DeviceOptions { io_deadline, write_cache } = options;
         let request = proto::AttachBlockRequest {
             transport: String::new(),
             cluster: cluster.to_string(),
@@ -82,6 +83,7 @@ impl AttachService for Agent {
             read_only: sharing.read_only,
             shared: sharing.shared,
             io_deadline_secs: io_deadline.map_or(0, |deadline| deadline.as_secs()),
+            write_cache,
         };
         let _lock = self.lock_for_staging().await?;
         let response = self.client.clone().attach_block(request).await;

@@ -13,7 +13,9 @@ use crate::capability::{Access, FsType};
 use crate::clusters::Cluster;
 use crate::error::CsiError;
 use crate::handle::VolumeHandle;
-use crate::parameters::{CLAIM_NAME, CLAIM_NAMESPACE, CLUSTER, IO_DEADLINE, Parameters};
+use crate::parameters::{
+    CLAIM_NAME, CLAIM_NAMESPACE, CLUSTER, IO_DEADLINE, Parameters, WRITE_CACHE,
+};
 use crate::size::SizeRange;
 use crate::volumes::{NewVolume, VolumeError, VolumeInfo};
 use crate::{limits, names};
@@ -56,10 +58,11 @@ pub async fn create_volume(
         Some(source) => source::create_from(&context, &cluster, &plan, source).await?,
     };
     let handle = VolumeHandle { cluster: cluster.id, volume: info.id };
-    let io_deadline = request.parameters.get(IO_DEADLINE);
-    let io_deadline = io_deadline.map(|text| (IO_DEADLINE.to_owned(), text.clone()));
+    let for_node = [IO_DEADLINE, WRITE_CACHE]
+        .into_iter()
+        .filter_map(|key| request.parameters.get(key).map(|text| (key.to_owned(), text.clone())));
     let cluster = (CLUSTER.to_owned(), plan.parameters.cluster.to_string());
-    let remembered = std::iter::once(cluster).chain(io_deadline).collect();
+    let remembered = std::iter::once(cluster).chain(for_node).collect();
     let mut volume = to_csi(handle, &info, remembered);
     volume.content_source = request.volume_content_source;
     Ok(CreateVolumeResponse { volume: Some(volume) })

@@ -8,7 +8,6 @@
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::Duration;
 
 use csi_proto::csi::v1::{NodeStageVolumeRequest, NodeStageVolumeResponse};
 use curve_wire::with_causes;
@@ -19,11 +18,12 @@ use super::mount_options::MountOptions;
 use super::mounts::{self, DeviceNumber, MountPoint, MountTable};
 use super::{Context, blocking, parse_path};
 use crate::attachments::AttachError;
+use crate::attachments::DeviceOptions;
 use crate::capability::{Access, FsType, Sharing, VolumeMode};
 use crate::controller::publish_volume::{MAY_REPLAY, READ_ONLY};
 use crate::error::CsiError;
 use crate::handle::{ClusterName, VolumeHandle, parse_volume_id, require_volume_id};
-use crate::parameters::{CLUSTER, parse_cluster, parse_io_deadline};
+use crate::parameters::{CLUSTER, parse_cluster, parse_device_options};
 
 struct Plan {
     handle: VolumeHandle,
@@ -33,7 +33,7 @@ struct Plan {
     sharing: Sharing,
     /// The volume is published writable, although `sharing` is read-only.
     may_replay: bool,
-    io_deadline: Option<Duration>,
+    options: DeviceOptions,
 }
 
 pub async fn stage_volume(
@@ -68,22 +68,13 @@ fn parse(request: &NodeStageVolumeRequest) -> Result<Plan, CsiError> {
     let is_set = |key| request.publish_context.get(key).is_some_and(|value| value == "true");
     let read_only = access.sharing.read_only || is_set(READ_ONLY);
     let sharing = Sharing { read_only, ..access.sharing };
-    let io_deadline = parse_io_deadline("volume_context", &request.volume_context)?;
-    Ok(Plan {
-        handle,
-        cluster,
-        staging,
-        access,
-        sharing,
-        may_replay: is_set(MAY_REPLAY),
-        io_deadline,
-    })
+    let options = parse_device_options("volume_context", &request.volume_context)?;
+    Ok(Plan { handle, cluster, staging, access, sharing, may_replay: is_set(MAY_REPLAY), options })
 }
 
 /// Returns the volume's device.
 async fn attach(context: &Context, plan: &Plan, sharing: Sharing) -> Result<PathBuf, CsiError> {
-    let attached =
-        context.agent.attach(&plan.cluster, plan.handle, sharing, plan.io_deadline).await;
+    let attached = context.agent.attach(&plan.cluster, plan.handle, sharing, plan.options).await;
     Ok(attached.map_err(CsiError::attach("attach the volume"))?.device)
 }
 

@@ -576,7 +576,7 @@ impl AttachService for LoopAgent {
         _cluster: &ClusterName,
         handle: VolumeHandle,
         sharing: Sharing,
-        _io_deadline: Option<std::time::Duration>,
+        _options: curve_csi::attachments::DeviceOptions,
     ) -> Result<Attachment, AttachError> {
         let size = self.size(handle)?;
         let published = self.mds.mode(handle.volume);

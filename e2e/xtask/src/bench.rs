@@ -1,5 +1,6 @@
 //! `cargo xtask bench`: Curve's performance against a local baseline measured in the same run.
 
+mod archive;
 mod background;
 pub mod block;
 mod ceph;

@@ -8,8 +8,10 @@ use std::time::Duration;
 use curve_attach::DeviceError;
 use curve_attach::fuse_loop::FuseLoop;
 use curve_attach::nbd::{KernelNbd, NbdDriver};
+use curve_attach::write_cache::WriteCache;
 use curve_client::{
-    AttachOptions, FailureHook, MdsClient, Session, Volume, VolumeMetrics, VolumeOptions,
+    AttachOptions, BlockDevice, FailureHook, MdsClient, Session, Volume, VolumeMetrics,
+    VolumeOptions,
 };
 use curve_types::{SessionId, VolumeId};
 use curve_wire::{proto, with_causes};
@@ -22,6 +24,7 @@ use crate::nbd_state::backend;
 use crate::record::{Record, StateDir};
 use crate::resume::{remove_from_holder, store_in_holder};
 use crate::transport::{Transport, Transports};
+use crate::write_cache::{self, KeptCache};
 use crate::{AgentError, ClusterName, VolumeHandle, blocking};
 
 /// If detaching takes longer, the session is left to expire.
@@ -41,6 +44,8 @@ pub(crate) struct AttachSpec {
     /// disk, and then need manual repair.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub io_deadline_secs: Option<u64>,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub write_cache: bool,
 }
 
 impl AttachSpec {
@@ -85,6 +90,7 @@ pub(crate) struct Attachment {
     wanted: AttachSpec,
     mds: MdsClient,
     volume: Volume,
+    cache: Option<Arc<WriteCache>>,
     front: Device,
     state: Arc<StateDir>,
     /// Keeps the device open across agent restarts.
@@ -108,6 +114,22 @@ fn volume_options(
     }
 }
 
+/// The descriptors that the holder has kept of an attachment.
+#[derive(Clone, Default)]
+pub(crate) struct Descriptors {
+    /// The FUSE connection of a loop device. An NBD device has none.
+    pub device: Option<Arc<File>>,
+    pub write_cache: Option<Arc<File>>,
+}
+
+/// What the kernel's requests go to.
+fn served(volume: &Volume, cache: Option<&Arc<WriteCache>>) -> Arc<dyn BlockDevice> {
+    match cache {
+        Some(cache) => cache.clone(),
+        None => Arc::new(volume.clone()),
+    }
+}
+
 impl Attachment {
     pub async fn open(
         wanted: AttachSpec,
@@ -127,13 +149,17 @@ impl Attachment {
             let options = volume_options(&wanted, metrics, state);
             let volume = Volume::open_with(mds.clone(), session.clone(), options);
             let volume = volume.await.map_err(AgentError::Open)?;
+            let create_cache =
+                || write_cache::create(&volume, driver.is_some() && holder.is_none());
+            let cache = wanted.write_cache.then(create_cache).transpose()?;
+            let served = (served(&volume, cache.as_ref()), &session);
             let front = match driver {
-                Some(driver) => Device::Nbd(make_nbd(driver, &volume, &wanted, state).await?),
-                None => Device::FuseLoop(make_loop(&volume, &wanted, state).await?),
+                Some(driver) => Device::Nbd(make_nbd(driver, served, &wanted, state).await?),
+                None => Device::FuseLoop(make_loop(served, &wanted, state).await?),
             };
-            Ok((volume, front))
+            Ok((volume, cache, front))
         };
-        let (volume, front) = match opening.await {
+        let (volume, cache, front) = match opening.await {
             Ok(opened) => opened,
             Err(error) => {
                 end_session(&mds, session.id, session.volume).await;
@@ -142,17 +168,16 @@ impl Attachment {
             }
         };
         let (state, holder) = (state.clone(), holder.cloned());
-        let attachment = Self { wanted, mds, volume, front, state, holder };
+        let attachment = Self { wanted, mds, volume, cache, front, state, holder };
         attachment.hand_over().await;
         attachment.report("volume attached");
         Ok(attachment)
     }
 
-    /// Resumes a previous agent's attachment, with the FUSE descriptor if it is a loop device.
-    /// That agent's in-flight requests are rejected from now on.
+    /// Resumes a previous agent's attachment. Its in-flight requests are rejected from now on.
     pub async fn resume(
         kept: &Kept,
-        held: Option<&Arc<File>>,
+        held: &Descriptors,
         context: AttachContext<'_>,
     ) -> Result<Self, AgentError> {
         let AttachContext { mds, state, metrics, holder, transports, .. } = context;
@@ -163,9 +188,11 @@ impl Attachment {
         // The volume may have been expanded since it was attached.
         volume.refresh_size().await.map_err(AgentError::Size)?;
         let name = kept.session.volume;
-        let (served, mount_point) = (Arc::new(volume.clone()), state.mount_point(name));
+        let resume_cache = || write_cache::resume(&volume, held.write_cache.as_ref());
+        let cache = wanted.write_cache.then(resume_cache).transpose()?;
+        let (served, mount_point) = (served(&volume, cache.as_ref()), state.mount_point(name));
         let runtime = Handle::current();
-        let front = if let Some(held) = held {
+        let front = if let Some(held) = &held.device {
             let (node, held) = (kept.device.clone(), held.try_clone().map_err(AgentError::Mount)?);
             let resume = move || {
                 FuseLoop::resume(served, &mount_point, &name.to_string(), runtime, &node, held)
@@ -177,13 +204,17 @@ impl Attachment {
             Device::Nbd(blocking(resume).await?)
         };
         let (state, holder) = (state.clone(), holder.cloned());
-        let attachment = Self { wanted, mds, volume, front, state, holder };
+        let attachment = Self { wanted, mds, volume, cache, front, state, holder };
         attachment.report("volume resumed");
         Ok(attachment)
     }
 
-    /// Gives the FUSE descriptor and the resume state to the holder.
+    /// Gives the write cache, the FUSE descriptor and the resume state to the holder.
     async fn hand_over(&self) {
+        let spool = self.cache.as_ref().and_then(|cache| cache.spool());
+        if let Some((holder, spool)) = self.holder.as_ref().zip(spool) {
+            write_cache::hand_over(holder, self.volume.session(), spool).await;
+        }
         let Device::FuseLoop(front) = &self.front else { return };
         let Some((holder, held)) = self.holder.as_ref().zip(front.descriptor()) else {
             return;
@@ -201,6 +232,7 @@ impl Attachment {
     /// Stops serving the device and leaves it to the next agent.
     pub fn leave(self) {
         self.front.leave();
+        self.cache.inspect(|cache| cache.leave());
     }
 
     fn report(&self, event: &'static str) {
@@ -271,7 +303,8 @@ impl Attachment {
     /// failed. Returns `self` with the error if the device is busy.
     pub async fn detach(self) -> Result<u64, Box<(Self, AgentError)>> {
         // The kernel's calls would block for as long as IO waits.
-        if persists(|| self.volume.is_busy()).await {
+        if !self.empty_cache().await || persists(|| self.volume.is_busy()).await {
+            self.cache.iter().for_each(|cache| cache.set_write_through(false));
             let error = DeviceError::Busy { path: self.front.path().to_owned() };
             return Err(Box::new((self, error.into())));
         }
@@ -282,6 +315,7 @@ impl Attachment {
         })
         .await;
         if let Err(error) = released {
+            attachment.cache.iter().for_each(|cache| cache.set_write_through(false));
             return Err(Box::new((attachment, error.into())));
         }
         attachment.report("volume detached");
@@ -289,10 +323,20 @@ impl Attachment {
         let session = attachment.volume.session();
         if let Some(holder) = &attachment.holder {
             remove_from_holder(holder, session.volume.to_string()).await;
+            if attachment.cache.is_some() {
+                remove_from_holder(holder, KeptCache::of(session).holder_key()).await;
+            }
         }
         end_session(&attachment.mds, session.id, session.volume).await;
         remove_record(&attachment.state, session);
         Ok(attachment.volume.failed_writes())
+    }
+
+    /// Returns false if cached writes still wait. The volume counts those that have failed.
+    async fn empty_cache(&self) -> bool {
+        let Some(cache) = &self.cache else { return true };
+        cache.set_write_through(true);
+        tokio::time::timeout(IDLE_TIMEOUT, cache.flush()).await.is_ok()
     }
 
     /// Fails all further IO and closes the session, but leaves the device to the node's shutdown.
@@ -305,7 +349,6 @@ impl Attachment {
     }
 
     pub fn describe(&self) -> proto::Attachment {
-        use curve_client::BlockDevice;
         proto::Attachment {
             cluster: self.wanted.cluster.to_string(),
             volume_handle: self.wanted.handle.to_string(),
@@ -336,18 +379,16 @@ async fn persists(condition: impl Fn() -> bool) -> bool {
 
 async fn make_nbd(
     driver: &NbdDriver,
-    volume: &Volume,
+    (served, session): (Arc<dyn BlockDevice>, &Session),
     wanted: &AttachSpec,
     state: &Arc<StateDir>,
 ) -> Result<KernelNbd, AgentError> {
-    let (driver, volume, wanted, state) =
-        (driver.clone(), volume.clone(), wanted.clone(), state.clone());
+    let (driver, wanted, state) = (driver.clone(), wanted.clone(), state.clone());
+    let next = session.clone().next_incarnation();
     blocking(move || {
         // Write the state first, so that a crash cannot leave a device that no agent resumes.
-        let next = volume.session().clone().next_incarnation();
         state.nbd.write(&wanted, &next)?;
-        let attached =
-            KernelNbd::attach(&driver, &backend(&next), Arc::new(volume), &Handle::current());
+        let attached = KernelNbd::attach(&driver, &backend(&next), served, &Handle::current());
         if attached.is_err() {
             state.nbd.clean_up(&driver, &next)?;
         }
@@ -357,12 +398,11 @@ async fn make_nbd(
 }
 
 async fn make_loop(
-    volume: &Volume,
+    (served, session): (Arc<dyn BlockDevice>, &Session),
     wanted: &AttachSpec,
     state: &Arc<StateDir>,
 ) -> Result<FuseLoop, AgentError> {
-    let id = volume.session().volume;
-    let (volume, state) = (volume.clone(), state.clone());
+    let (id, state) = (session.volume, state.clone());
     let (cluster, volume_handle) = (wanted.cluster.to_string(), wanted.handle.to_string());
     blocking(move || {
         let (name, runtime) = (id.to_string(), Handle::current());
@@ -372,7 +412,7 @@ async fn make_loop(
             let record = Record { cluster, volume_handle, device: device.to_owned() };
             Ok(state.write(id, &record)?)
         };
-        FuseLoop::attach(Arc::new(volume), &state.mount_point(id), &name, runtime, persist)
+        FuseLoop::attach(served, &state.mount_point(id), &name, runtime, persist)
     })
     .await
 }

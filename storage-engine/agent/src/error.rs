@@ -39,6 +39,8 @@ pub enum AgentError {
     UnknownTransport(String),
     #[error("transport nbd is unavailable: {0}")]
     NoNbd(String),
+    #[error("the write cache is unavailable: {0}")]
+    NoWriteCache(String),
     #[error("manage the block device")]
     Device(#[from] DeviceError),
     #[error("attach the file system")]
@@ -103,7 +105,7 @@ impl AgentError {
             Self::Files(FsError::Refused(_)) => true,
             Self::Files(FsError::Mds(error)) => error.kind == MdsErrorKind::NotFound,
             Self::Device(DeviceError::Nbd { .. }) => false,
-            Self::Device(_) => true,
+            Self::Device(_) | Self::NoWriteCache(_) => true,
             _ => false,
         }
     }
@@ -120,6 +122,7 @@ impl AgentError {
             | Self::OtherMode { .. }
             | Self::OtherMount { .. }
             | Self::NoNbd(_)
+            | Self::NoWriteCache(_)
             | Self::Snapshot(_)
             | Self::InUse { .. } => Code::FailedPrecondition,
             Self::Source(error) => match error {

@@ -28,6 +28,7 @@ mod service;
 mod shutdown;
 mod slots;
 mod transport;
+mod write_cache;
 
 pub use connection::{Connection, ConnectionDir, ConnectionSource, SourceError};
 pub use curve_types::{ClusterName, ParseNameError, VolumeHandle};

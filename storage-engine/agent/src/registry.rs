@@ -209,11 +209,15 @@ impl Agent {
             shared,
             transport,
             io_deadline_secs,
+            write_cache,
         } = request;
         let transport = (!transport.is_empty()).then(|| transport.parse()).transpose()?;
         let (cluster, handle) = (cluster.parse()?, volume_handle.parse()?);
         let io_deadline_secs = Some(io_deadline_secs).filter(|secs| *secs > 0);
-        let wanted = AttachSpec { cluster, handle, read_only, shared, io_deadline_secs };
+        // Other nodes would not see the cached writes.
+        let write_cache = write_cache && !shared && !read_only;
+        let wanted =
+            AttachSpec { cluster, handle, read_only, shared, io_deadline_secs, write_cache };
         let shared = self.0.clone();
         run_to_end(volume_span(handle), async move { shared.attach(wanted, transport).await }).await
     }

@@ -11,7 +11,7 @@ use curve_attach::fuse;
 use curve_wire::proto::NodeReport;
 use curve_wire::telemetry::Exposition;
 
-use crate::holder::Holder;
+use crate::holder::{Held, Holder};
 use crate::record::{FuseMounts, LOCK_FILE, StateDir};
 use crate::resume::AnyKept;
 use crate::{Transport, nbd_state};
@@ -72,10 +72,12 @@ pub fn check_replaceable(state_dir: &Path, holder_socket: &Path) -> Result<(), S
     }
     let FuseMounts { volumes, files } =
         FuseMounts::count(state_dir).map_err(|error| curve_wire::with_causes(&error))?;
+    let is_cache = |held: &&Held| matches!(AnyKept::parse(&held.state), Ok(AnyKept::Cache(_)));
+    let held = held.len() - held.iter().filter(is_cache).count();
     let cause = match volumes + files {
         0 => return Ok(()),
         _ if !fuse::has_resend() => "the kernel cannot resend FUSE requests (Linux 6.9 can)",
-        _ if held.len() < volumes + files => "the holder is not running or lacks their descriptors",
+        _ if held < volumes + files => "the holder is not running or lacks their descriptors",
         _ => return Ok(()),
     };
     Err(format!(

@@ -10,6 +10,7 @@ use std::path::PathBuf;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use curve_attach::write_cache::WriteCache;
 use curve_client::MdsErrorKind;
 use curve_fs::FileSystem;
 use curve_types::VolumeId;
@@ -20,11 +21,12 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tracing::Instrument;
 
-use crate::attachment::{Attachment, Kept};
+use crate::attachment::{Attachment, Descriptors, Kept};
 use crate::files::{KeptFiles, KeptMount};
 use crate::holder::{Held, Holder};
 use crate::nbd_state::backend;
 use crate::registry::{Shared, volume_span};
+use crate::write_cache::{self, KeptCache};
 use crate::{AgentError, ClusterName, StateError, Transport, VolumeHandle, blocking, device};
 
 /// Delay between attempts to resume.
@@ -72,6 +74,7 @@ pub(crate) enum AnyKept {
     Volume(Kept),
     Files(Box<KeptFiles>),
     Mount(KeptMount),
+    Cache(KeptCache),
 }
 
 impl AnyKept {
@@ -87,6 +90,7 @@ pub(crate) struct AllKept {
     volumes: Vec<(Kept, File)>,
     files: Vec<(KeptFiles, File)>,
     mounts: Vec<(KeptMount, File)>,
+    caches: Vec<(KeptCache, Arc<File>)>,
 }
 
 impl AllKept {
@@ -95,6 +99,11 @@ impl AllKept {
         match AnyKept::parse(state)? {
             AnyKept::Volume(kept) => self.volumes.push((kept, device)),
             AnyKept::Mount(kept) => self.mounts.push((kept, device)),
+            AnyKept::Cache(kept) => {
+                let spool = Arc::new(device);
+                WriteCache::has_writes(&spool).map_err(|error| error.to_string())?;
+                self.caches.push((kept, spool));
+            }
             AnyKept::Files(kept) => {
                 FileSystem::uncommitted_in(&device).map_err(|error| error.to_string())?;
                 self.files.push((*kept, device));
@@ -196,31 +205,38 @@ impl Shared {
     /// Resumes all attachments in the background. Until one is resumed, its IO and attach calls
     /// wait.
     pub(crate) fn resume(self: &Arc<Self>, kept: AllKept, nbd: Vec<Kept>) {
-        let AllKept { volumes, files, mounts } = kept;
+        let AllKept { volumes, files, mounts, mut caches } = kept;
         let loops = volumes.into_iter().map(|(kept, device)| (kept, Some(device)));
         let mut volumes: Vec<_> = loops.chain(nbd.into_iter().map(|kept| (kept, None))).collect();
         volumes.sort_by_key(|(kept, _)| std::cmp::Reverse(kept.session.id));
-        volumes.into_iter().for_each(|(kept, device)| self.resume_volume(kept, device));
+        for (kept, device) in volumes {
+            let own = caches.extract_if(.., |(cache, _)| *cache == KeptCache::of(&kept.session));
+            let write_cache = own.last().map(|(_, spool)| spool);
+            self.resume_volume(kept, Descriptors { device: device.map(Arc::new), write_cache });
+        }
+        // The previous agent was killed while it attached or detached these volumes.
+        for ((cache, _), holder) in caches.into_iter().zip(self.holder.iter().cycle().cloned()) {
+            tokio::spawn(async move { remove_from_holder(&holder, cache.holder_key()).await });
+        }
         self.resume_files(files, mounts);
     }
 
-    /// `device` is the FUSE descriptor of a loop device; an NBD device has none.
-    fn resume_volume(self: &Arc<Self>, kept: Kept, device: Option<File>) {
+    fn resume_volume(self: &Arc<Self>, kept: Kept, held: Descriptors) {
         let handle = kept.wanted.handle;
         let Ok(slot) = self.slot(handle).try_lock_owned() else {
             // A newer session of this volume is being resumed, so this one is fenced.
             let shared = self.clone();
-            tokio::spawn(async move { shared.tear_down(kept, device.map(Arc::new)).await });
+            tokio::spawn(async move { shared.tear_down(kept, held).await });
             return;
         };
         let (name, cancelled) = (handle.to_string(), CancellationToken::new());
         self.resuming.lock().insert(name.clone(), cancelled.clone());
         let nbd_path = || self.transports.nbd().ok()?.path_of(&backend(&kept.session)).ok()?;
-        let path = if device.is_some() { Some(kept.device.clone()) } else { nbd_path() };
+        let path = if held.device.is_some() { Some(kept.device.clone()) } else { nbd_path() };
         self.paused_devices.lock().extend(path.map(|path| (name.clone(), path)));
         let shared = self.clone();
         let resume = async move {
-            shared.keep_resuming(kept, device.map(Arc::new), slot, cancelled).await;
+            shared.keep_resuming(kept, held, slot, cancelled).await;
             shared.resuming.lock().remove(&name);
             shared.paused_devices.lock().remove(&name);
         };
@@ -230,7 +246,7 @@ impl Shared {
     async fn keep_resuming(
         &self,
         mut kept: Kept,
-        device: Option<Arc<File>>,
+        held: Descriptors,
         mut slot: OwnedMutexGuard<Option<Attachment>>,
         cancelled: CancellationToken,
     ) {
@@ -238,7 +254,7 @@ impl Shared {
         let deadline = kept.wanted.io_deadline_secs.map(Duration::from_secs);
         let (mut stopping, mut lost_since) = (self.stopping.subscribe(), None);
         loop {
-            match self.try_resume(&mut kept, device.as_ref()).await {
+            match self.try_resume(&mut kept, &held).await {
                 // A stopping agent leaves the device to the next one.
                 Ok(attachment) if *stopping.borrow() => return attachment.leave(),
                 Ok(attachment) => {
@@ -267,12 +283,20 @@ impl Shared {
                 _ = stopping.wait_for(|stopping| *stopping) => return,
             }
         }
-        self.tear_down(kept, device).await;
+        self.tear_down(kept, held).await;
     }
 
     /// Fails the IO of a device that will not be resumed.
-    async fn tear_down(&self, kept: Kept, device: Option<Arc<File>>) {
+    async fn tear_down(&self, kept: Kept, held: Descriptors) {
+        let Descriptors { device, write_cache } = held;
         let (state, volume) = (self.state.clone(), kept.volume());
+        let is_empty = |spool| WriteCache::has_writes(&spool).is_ok_and(|has_writes| !has_writes);
+        if kept.wanted.write_cache && !write_cache.is_some_and(is_empty) {
+            state.losses.record_failed_writes(kept.wanted.handle);
+        }
+        if let Some(holder) = self.holder.as_ref().filter(|_| kept.wanted.write_cache) {
+            remove_from_holder(holder, KeptCache::of(&kept.session).holder_key()).await;
+        }
         let cleaned = if let Some((holder, device)) = self.holder.as_ref().zip(device) {
             // Close every copy of the descriptor, or IO on the device would hang forever.
             drop(device);
@@ -290,12 +314,15 @@ impl Shared {
     async fn try_resume(
         &self,
         kept: &mut Kept,
-        device: Option<&Arc<File>>,
+        held: &Descriptors,
     ) -> Result<Attachment, AgentError> {
+        if let Some((holder, spool)) = self.holder.as_ref().zip(held.write_cache.clone()) {
+            write_cache::hand_over(holder, &kept.session, spool).await;
+        }
         // Store the next incarnation before using this one. Two agents with the same incarnation
         // would reuse sequence numbers, and the second agent's writes would be taken for retries.
         let next = kept.next();
-        if let Some((holder, device)) = self.holder.as_ref().zip(device) {
+        if let Some((holder, device)) = self.holder.as_ref().zip(held.device.as_ref()) {
             let stored = store_in_holder(holder, next.volume().to_string(), &next, device.clone());
             stored.await.map_err(AgentError::Holder)?;
         } else {
@@ -304,7 +331,7 @@ impl Shared {
         }
         let own = std::mem::replace(kept, next);
         let mds = self.clusters.client_to_resume(&own.wanted.cluster).await?;
-        Attachment::resume(&own, device, self.context(mds)).await
+        Attachment::resume(&own, held, self.context(mds)).await
     }
 
     /// Resends all entries to the holder and returns whether it has them all.

@@ -46,6 +46,8 @@ pub enum Feature {
     WriteTimes,
     /// Agents make FUSE connections that rely on their server to drop stale pages.
     ExclusiveMounts,
+    /// Agents leave cached writes of block volumes to their successors.
+    WriteCaches,
     /// The write-back of a rename or removal does not wait for the file's delegation.
     WritebackWithoutRecall,
     /// Chunkservers store the MDS state in compressed pieces, and a restore logs it in parts.
@@ -107,6 +109,7 @@ impl Feature {
             Self::CreatorFormat
             | Self::WriteTimes
             | Self::ExclusiveMounts
+            | Self::WriteCaches
             | Self::WritebackWithoutRecall
             | Self::LargeStateCopies
             | Self::WindowedBackups

@@ -34,6 +34,8 @@ pub enum Part {
     Ceph,
     /// pgbench on ext4 on those volumes; needs root
     Postgres,
+    /// fio, an untar and pgbench with the write cache; runs only if it is named
+    Cache,
     /// Reads from the local replica and from leaders on other nodes; only on request
     Locality,
     /// Servers without io_uring, on block devices, and with log devices; only on request
@@ -75,7 +77,11 @@ pub fn run(mut options: Options) -> Result<()> {
     preallocate(&raw, options.volume_size, 0x5a)?;
     let wanted = |part| options.parts.is_empty() || options.parts.contains(&part);
     // Space for three times the volume size, the log, checkpoints, and blocks awaiting reuse.
-    let size_min = if wanted(Part::Postgres) { 6 << 30 } else { 1 << 30 };
+    let size_min = if wanted(Part::Postgres) || options.parts.contains(&Part::Cache) {
+        6 << 30
+    } else {
+        1 << 30
+    };
     let device_size = (options.volume_size * 5).max(size_min);
     let playground = Playground::start(&options.curve, &options.dir, device_size, 0)?;
     let socket = options.dir.join("bench.sock");
@@ -89,6 +95,9 @@ pub fn run(mut options: Options) -> Result<()> {
     }
     if wanted(Part::Postgres) {
         device::measure_postgres(options, &playground)?;
+    }
+    if options.parts.contains(&Part::Cache) {
+        device::measure_cache(options, &playground)?;
     }
     if options.parts.contains(&Part::Locality) {
         locality::measure(options, &playground)?;

@@ -5,10 +5,12 @@ use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::thread;
+use std::time::Instant;
 
 use anyhow::{Context, Result, anyhow};
 use nix::sched::{CloneFlags, unshare};
 
+use super::archive;
 use super::block::{Options, Part, WORKS, fill_target};
 use super::ceph::Ceph;
 use super::fio::{self, Target, Work};
@@ -19,6 +21,7 @@ use crate::command;
 
 /// The node of a playground's first chunkserver.
 pub const STORAGE_NODE: &str = "host-1";
+const ARCHIVED_FILES: u32 = 8000;
 const DATABASE_SIZE: u64 = 2 << 30;
 
 /// A new volume with an agent of its own. Detached and deleted on drop.
@@ -41,14 +44,18 @@ impl<'a> Device<'a> {
         size: u64,
         flags: &[&str],
     ) -> Result<Self> {
-        Self::attach_named(playground, node, node, size, flags)
+        Self::attach_named(playground, node, node, size, (flags, &[]))
     }
 
     /// A volume with one replica, on the node that attaches it.
     fn attach_local(playground: &'a Playground, size: u64) -> Result<Self> {
         playground.curve(&["pool", "create", "local", "--replicas=1", "--allow-single-replica"])?;
         let flags = ["--pool=local", "--host", STORAGE_NODE];
-        Self::attach_named(playground, "local", STORAGE_NODE, size, &flags)
+        Self::attach_named(playground, "local", STORAGE_NODE, size, (&flags, &[]))
+    }
+
+    fn attach_cached(playground: &'a Playground, size: u64) -> Result<Self> {
+        Self::attach_named(playground, "cached", STORAGE_NODE, size, (&[], &["--write-cache"]))
     }
 
     fn attach_named(
@@ -56,7 +63,7 @@ impl<'a> Device<'a> {
         name: &'a str,
         node: &str,
         size: u64,
-        flags: &[&str],
+        (flags, attach_flags): (&[&str], &[&str]),
     ) -> Result<Self> {
         playground
             .curve(&[&["volume", "create", name, "--size", &size.to_string()], flags].concat())?;
@@ -65,7 +72,7 @@ impl<'a> Device<'a> {
             Self { playground, name, state: format!("--state-dir={}.agent", link.display()), link };
         let path = in_namespace(CloneFlags::CLONE_NEWUTS, || {
             nix::unistd::sethostname(node)?;
-            playground.curve(&["volume", "attach", name, &device.state])
+            playground.curve(&[&["volume", "attach", name, &device.state], attach_flags].concat())
         })?;
         symlink(path.trim(), &device.link)?;
         Ok(device)
@@ -170,6 +177,33 @@ impl Drop for Ext4 {
             eprintln!("warning: {error:#}");
         }
     }
+}
+
+/// Compares a volume with and without the write cache: raw, and with an untar and pgbench on ext4.
+pub fn measure_cache(options: &Options, playground: &Playground) -> Result<()> {
+    let plain = Device::attach(playground, STORAGE_NODE, DATABASE_SIZE)?;
+    let cached = Device::attach_cached(playground, DATABASE_SIZE)?;
+    compare(options, &[("attached device", plain.target()), ("write cache", cached.target())])?;
+    let mounts = [Ext4::mount(&plain)?, Ext4::mount(&cached)?];
+    let archive = archive::make(playground.dir(), ARCHIVED_FILES)?;
+    let rates = |at: &Path| -> Result<[f64; 2]> {
+        let began = Instant::now();
+        let untar = ["-ec", "tar -xf \"$0\"; sync -f tree"];
+        command::output(Command::new("sh").args(untar).arg(&archive).current_dir(at))?;
+        let files = f64::from(ARCHIVED_FILES) / began.elapsed().as_secs_f64();
+        fs::remove_dir_all(at.join("tree"))?;
+        let rates = [files, postgres::rates(at)?[0]];
+        nix::unistd::syncfs(File::open(at)?)?;
+        Ok(rates)
+    };
+    let round = |_| mounts.iter().map(|mount| rates(&mount.0)).collect();
+    let rounds: Vec<Vec<_>> = (0..options.rounds).map(round).collect::<Result<_>>()?;
+    println!("\nper second            volume  write cache  ratio");
+    for (at, work) in ["untar, files", postgres::WORKS[0]].iter().enumerate() {
+        let [plain, cached] = [0, 1].map(|side| median(rounds.iter().map(|round| round[side][at])));
+        println!("{work:20} {plain:7.0} {cached:12.0} {:6.2}", cached / plain);
+    }
+    Ok(())
 }
 
 pub fn measure_postgres(options: &Options, playground: &Playground) -> Result<()> {

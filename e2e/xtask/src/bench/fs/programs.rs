@@ -10,11 +10,11 @@ use anyhow::Result;
 
 use super::rates::{Round, Row, print};
 use super::{Bench, NAME};
+use crate::bench::archive;
 use crate::bench::playground::Mount;
 use crate::bench::postgres::{WORKS, rates};
 use crate::command;
 
-const FILES_PER_DIRECTORY: u32 = 12;
 const PAGE: u64 = 8 << 10;
 const REWRITTEN_LEN: u64 = 64 << 20;
 const REWRITES: [&str; 2] = ["8 KiB read", "8 KiB write + read"];
@@ -22,17 +22,6 @@ const SHARED_AND_EXCLUSIVE: [&str; 2] = ["rw", "exclusive"];
 
 fn shell(directory: &Path, script: &str) -> Result<String> {
     command::output(Command::new("sh").args(["-ec", script]).current_dir(directory))
-}
-
-/// Most files have a few KiB, and every sixteenth 96 KiB: 11 KiB on average.
-fn make_archive(bench: &Bench) -> Result<()> {
-    for n in 0..bench.options.files {
-        let directory = bench.dir.join(format!("tree/{}", n / FILES_PER_DIRECTORY));
-        fs::create_dir_all(&directory)?;
-        let len = if n % 16 == 0 { 96 << 10 } else { n % 16 * 700 };
-        fs::write(directory.join(n.to_string()), "one line\n".repeat(len as usize / 9))?;
-    }
-    shell(&bench.dir, "tar -cf tree.tar tree --remove-files").map(drop)
 }
 
 /// A row that is named after the program and the mount options.
@@ -51,7 +40,7 @@ impl Bench {
 
 /// Each program gets a new mount.
 pub fn measure(bench: &Bench) -> Result<Vec<Row>> {
-    make_archive(bench)?;
+    archive::make(&bench.dir, bench.options.files)?;
     let count = bench.options.files;
     let untar = "tar -xf ../tree.tar; sync -f tree";
     let append = format!("for n in $(seq {count}); do echo $n >>tree/log; done");

@@ -42,6 +42,10 @@ pub struct Args {
     /// that coordinates access to a shared disk; ext4 and XFS do not.
     #[arg(long)]
     shared: bool,
+    /// Complete writes in this machine's memory, and make them durable at a flush, as a disk with a
+    /// volatile cache does. Writes that were not flushed are lost if the machine crashes.
+    #[arg(long, conflicts_with_all = ["shared", "read_only"])]
+    write_cache: bool,
     /// Have the background agent serve metrics over mutual TLS at this address, using the client
     /// certificate. Fails if an agent is already running without this address.
     #[arg(long, value_name = "ADDR")]
@@ -68,7 +72,7 @@ pub async fn attach(
     mds: &MdsClient,
     format: Format,
 ) -> Result<()> {
-    let Args { name, mode, state, transport, shared, listen_metrics } = args;
+    let Args { name, mode, state, transport, shared, write_cache, listen_metrics } = args;
     ensure!(
         nix::unistd::geteuid().is_root(),
         "attaching a block device needs root: run it with sudo"
@@ -87,6 +91,7 @@ pub async fn attach(
         shared,
         transport: transport.map_or("", Transport::as_str).to_owned(),
         io_deadline_secs: mode.io_deadline.map_or(0, |deadline| deadline.as_secs()),
+        write_cache,
     };
     let attached = agent::client(&state.socket(), CALL_TIMEOUT).attach_block(request).await;
     let attached = attached.map_err(refusal)?.into_inner();

@@ -1,0 +1,74 @@
+//! The write cache of an attachment, and its entry in the holder.
+//!
+//! An agent that does not know such an entry refuses to start, so none serves a device without the
+//! writes that its predecessor has acknowledged.
+
+use std::fs::File;
+use std::sync::Arc;
+
+use curve_attach::write_cache::{ShouldBypass, WriteCache};
+use curve_client::{Session, Volume};
+use curve_types::{SessionId, VolumeId};
+use curve_wire::feature_level::Feature;
+use serde::{Deserialize, Serialize};
+
+use crate::AgentError;
+use crate::holder::Holder;
+use crate::resume::store_in_holder;
+
+/// The state that goes with a cache's spool.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct KeptCache {
+    write_cache_of: (VolumeId, SessionId),
+}
+
+impl KeptCache {
+    pub fn of(session: &Session) -> Self {
+        Self { write_cache_of: (session.volume, session.id) }
+    }
+
+    /// The entry's name in the holder.
+    pub fn holder_key(self) -> String {
+        let (volume, session) = self.write_cache_of;
+        format!("write cache {volume} {session}")
+    }
+}
+
+/// In a pool that is nearly full, a cached write that waits for space would hold up every flush, and
+/// so the deletions that free the space.
+fn bypass_when_filling(volume: &Volume) -> ShouldBypass {
+    let volume = volume.clone();
+    Box::new(move || volume.is_pool_filling())
+}
+
+/// `outlives_spool` says that the device would survive this process, but the spool would not.
+pub(crate) fn create(volume: &Volume, outlives_spool: bool) -> Result<Arc<WriteCache>, AgentError> {
+    if !Feature::WriteCaches.is_enabled_at(volume.session().feature_level) {
+        return Err(AgentError::NoWriteCache("it needs feature level 2".to_owned()));
+    }
+    if outlives_spool {
+        let why = "an NBD device needs a holder for it: use the transport fuse-loop";
+        return Err(AgentError::NoWriteCache(why.to_owned()));
+    }
+    let cache = WriteCache::new(Arc::new(volume.clone()), bypass_when_filling(volume));
+    cache.map(Arc::new).map_err(|error| AgentError::NoWriteCache(error.to_string()))
+}
+
+pub(crate) fn resume(
+    volume: &Volume,
+    spool: Option<&Arc<File>>,
+) -> Result<Arc<WriteCache>, AgentError> {
+    let spool =
+        spool.ok_or_else(|| AgentError::NoWriteCache("the holder has lost it".to_owned()))?;
+    let cache =
+        WriteCache::resume(Arc::new(volume.clone()), bypass_when_filling(volume), spool.clone());
+    cache.map(Arc::new).map_err(|error| AgentError::NoWriteCache(error.to_string()))
+}
+
+/// Also makes this agent resend the spool if the holder restarts.
+pub(crate) async fn hand_over(holder: &Arc<Holder>, session: &Session, spool: Arc<File>) {
+    let kept = KeptCache::of(session);
+    if let Err(error) = store_in_holder(holder, kept.holder_key(), &kept, spool).await {
+        tracing::warn!(volume = %session.volume, %error, "failed to hand the write cache to the holder");
+    }
+}
