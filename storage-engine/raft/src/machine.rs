@@ -53,8 +53,7 @@ pub trait StateMachine: Send + 'static {
 
     /// Called instead of `apply` for the entry of a forced recovery (`RaftHost::force_recover`).
     /// Entries that only other replicas had are lost. So are the old log's entries from this index
-    /// on, which may already have been applied. The default does nothing. It is not called for a
-    /// replica that was the only voter before.
+    /// on, which may already have been applied. The default does nothing.
     fn recovered(&mut self, position: LogPosition) -> io::Result<()> {
         let _ = position;
         Ok(())

@@ -27,6 +27,7 @@ use crate::metrics::Metrics;
 use crate::snapshot::Destination;
 use crate::types::{
     Entry, LogId, Membership, SnapshotMeta, StoredMembership, Types, log_id, position,
+    recovery_log_id,
 };
 use crate::witness::notify;
 use crate::{Answer, NoParts, SnapshotSource, Split, StateMachine};
@@ -166,7 +167,7 @@ impl Replica {
                     let voters = || voters.iter().map(|id| id.0).collect();
                     notify(|witness| witness.configured(self.group.id(), at.index, voters()));
                 }
-                if is_recovery(applied.membership.membership(), &membership) {
+                if is_recovery(at, applied.membership.membership(), &membership) {
                     applied.machine.recovered(at)?;
                 }
                 applied.membership = StoredMembership::new(Some(entry.log_id), membership);
@@ -227,12 +228,15 @@ impl Replica {
     }
 }
 
-/// Whether `next` was written by `RaftHost::force_recover`. In a normal change, the preceding
-/// configuration already contains the new voter set.
-fn is_recovery(last: &Membership, next: &Membership) -> bool {
-    let planned = last.get_joint_config().last();
-    matches!(&next.get_joint_config()[..], [alone] if alone.len() == 1
-        && planned.is_some_and(|planned| planned != alone))
+/// Whether `RaftHost::force_recover` wrote the configuration `next` at this position.
+///
+/// Version 0.2.0 and earlier did not mark that entry. Their recoveries show in the voters: in a
+/// normal change, the preceding configuration already contains the new voter set.
+fn is_recovery(at: LogPosition, last: &Membership, next: &Membership) -> bool {
+    let [alone] = &next.get_joint_config()[..] else { return false };
+    let Some(planned) = last.get_joint_config().last() else { return false };
+    let is_marked = log_id(at) == recovery_log_id(at.term, at.index);
+    alone.len() == 1 && (is_marked || planned != alone)
 }
 
 /// The state machine that openraft owns.
@@ -349,5 +353,26 @@ impl RaftSnapshotBuilder<Types> for Builder {
         let meta = SnapshotMeta { last_log_id: applied.map(log_id), last_membership };
         let snapshot = SnapshotData::Outgoing { state: Bytes::new(), parts: Box::new(NoParts) };
         Ok(Snapshot { meta, snapshot })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::types::NodeId;
+
+    #[test]
+    fn unmarked_entries_of_released_versions_keep_their_meaning() {
+        let members = |sets: &[&[u64]]| {
+            let voters = sets.iter().map(|set| set.iter().copied().map(NodeId::from).collect());
+            Membership::new_with_defaults(voters.collect(), [])
+        };
+        let unmarked = LogPosition { term: 3, node: NodeId::from(1).0, index: 9 };
+        let alone = members(&[&[1]]);
+        assert!(is_recovery(unmarked, &members(&[&[1, 2, 3]]), &alone));
+        assert!(!is_recovery(unmarked, &members(&[&[2], &[1]]), &alone));
+        assert!(!is_recovery(unmarked, &alone, &alone));
+        assert!(is_recovery(position(&recovery_log_id(3, 9)), &alone, &alone));
+        assert!(!is_recovery(position(&recovery_log_id(0, 0)), &Membership::default(), &alone));
     }
 }

@@ -68,6 +68,12 @@ pub(crate) fn log_id(position: LogPosition) -> LogId {
     LogId { leader_id, index: position.index }
 }
 
+/// The id of the entry that a forced recovery appends. No leader has written that entry, so its id
+/// names no device. That marks it without a new format, which an older version could not read.
+pub(crate) fn recovery_log_id(term: u64, index: u64) -> LogId {
+    LogId { leader_id: LeaderId { term, node_id: NodeId::default() }, index }
+}
+
 pub(crate) fn stored_vote(vote: &Vote) -> curve_store::Vote {
     let node = Some(vote.leader_id.node_id.0);
     curve_store::Vote { term: vote.leader_id.term, node, committed: vote.committed }

@@ -10,7 +10,7 @@ use openraft::EntryPayload;
 use super::{Host, HostError, RaftHost, durable};
 use crate::codec::entry::to_log;
 use crate::core::GroupCore;
-use crate::types::{Entry, LeaderId, LogId, Membership, Vote, log_id, stored_vote};
+use crate::types::{Entry, LeaderId, Membership, Vote, recovery_log_id, stored_vote};
 
 impl RaftHost {
     /// Makes this replica the only member of its group, provided that the newest configuration in
@@ -62,7 +62,7 @@ impl Host {
         })
         .await?;
         let alone = Membership::new_with_defaults(vec![BTreeSet::from([core.node()])], []);
-        let log_id = LogId { leader_id, index: log_id(last).index + 1 };
+        let log_id = recovery_log_id(term, last.index + 1);
         debug_assert!(
             applied.is_none_or(|applied| applied.index < log_id.index && applied.term < term),
             "the recovery entry {log_id} does not follow the applied entry {applied:?}"

@@ -138,3 +138,29 @@ async fn the_only_voter_leads_again_after_it_gives_up_its_corrupt_entries() {
     wait_for("it to lead", || report(&cluster, 0).is_leader.then_some(())).await;
     cluster.put("last", "value").await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_state_machine_of_the_only_voter_learns_of_every_recovery() {
+    let mut cluster = Cluster::start(1).await;
+    cluster.form(1).await;
+    cluster.put_pairs(0..3).await;
+    for _ in 0..2 {
+        cluster.put(RECOVERED, "not yet").await;
+        let expected = report(&cluster, 0).newest_config.expect("a configuration");
+        cluster.host(0).force_recover(GROUP, expected).await.expect("recovered");
+        cluster.agree(&[0], &recovered(pairs(0..3))).await;
+        cluster.kill(0).await;
+        cluster.restart(0).await;
+        cluster.agree(&[0], &recovered(pairs(0..3))).await;
+    }
+    // Adding a learner keeps the voters too, but is no recovery.
+    cluster.put(RECOVERED, "not again").await;
+    let learner = cluster.add().await;
+    cluster.host(learner).create_group(GROUP).await.expect("created");
+    let config = report(&cluster, 0).config_index.expect("committed");
+    let (voters, learners) = (cluster.devices(&[0]), cluster.devices(&[learner]));
+    cluster.group(0).change_membership(config, voters, learners).await.expect("added");
+    let mut expected = pairs(0..3);
+    expected.insert(RECOVERED.into(), "not again".into());
+    cluster.agree(&[0, learner], &expected).await;
+}
