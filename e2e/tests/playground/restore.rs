@@ -113,6 +113,29 @@ async fn a_cluster_comes_back_from_a_saved_file() -> Result<()> {
     playground.stop()
 }
 
+#[test]
+fn local_volumes_that_a_restored_state_lacks_are_reported_until_their_disk_is_replaced()
+-> Result<()> {
+    let directory = Directory::create("restore-local")?;
+    let playground = Playground::start_small(&directory)?;
+    directory.bash(
+        "$CURVE pool create local --replicas 1 --allow-single-replica
+        $CURVE cluster save saved.mds
+        $CURVE volume create later --pool local --size 16Mi --host host-1",
+    )?;
+    lose_all_mds(&playground)?;
+    wait_for_registrations(&playground)?;
+    directory.bash(
+        r#"$CURVE cluster restore --from saved.mds --accept-data-loss --allow-stale
+        soon holds 'any(.messages[]; contains("chunkserver-0 on host-1 has 1 local volumes"))' status
+        soon holds '.copysets_degraded + .copysets_unavailable == 0' status"#,
+    )?;
+    std::fs::remove_file(playground.dir().join("chunkserver-0/device"))?;
+    playground.kill_child("chunkserver-0")?;
+    playground.wait_healthy(WITHIN)?;
+    playground.stop()
+}
+
 fn wait_for_registrations(playground: &Playground) -> Result<()> {
     wait::until("the chunkservers to ask for their cluster", WITHIN, || {
         let status = playground.status().map_err(|error| format!("{error:#}"))?;

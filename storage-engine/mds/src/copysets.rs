@@ -39,7 +39,7 @@ fn status(view: ClusterView<'_>, id: CopysetId, copyset: &Copyset) -> CopysetSta
         pool: view.state.pools[&copyset.pool].name.clone(),
         shards: copyset.shards.len(),
         health: health.into(),
-        replicas: copyset.voters.iter().map(replica).collect(),
+        replicas: view.state.possible_leaders(copyset).iter().map(replica).collect(),
         survivor: survivor.unwrap_or_default(),
         irrecoverable: irrecoverable.unwrap_or_default(),
     }

@@ -48,6 +48,7 @@ pub fn cluster_status(view: ClusterView<'_>, members: &[Member]) -> proto::Clust
     messages.extend(down_message(view));
     messages.extend(counts.messages(view));
     messages.extend(local_messages);
+    messages.extend(local_volumes::orphan_messages(view));
     messages.extend(colocation_message(view));
     messages.extend(unknown_zone_message(state));
     messages.extend(stuck_messages(view));

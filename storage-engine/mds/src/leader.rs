@@ -21,7 +21,7 @@ use crate::log::{self, WireId, command::Kind, ids_to_wire};
 use crate::membership;
 use crate::node::{Node, not_found};
 use crate::plan::{device_map, plan};
-use crate::state::{Copyset, State, Volume};
+use crate::state::{Copyset, Volume};
 use crate::view::ClusterView;
 
 /// Interval between scheduler runs when nothing wakes the loop.
@@ -445,13 +445,6 @@ fn publish_topology(node: &Node, version: u64) {
     });
 }
 
-/// A local volume's target is listed too, so that clients find it if the move ends while the MDS
-/// is down.
-fn possible_leaders(state: &State, copyset: &Copyset) -> Vec<DeviceId> {
-    let target = copyset.joining.filter(|_| state.is_local(copyset)).map(|joining| joining.add);
-    copyset.voters.iter().copied().chain(target).collect()
-}
-
 fn topology(view: ClusterView<'_>, version: u64) -> proto::Topology {
     let state = view.state;
     let copysets = state.copysets.iter().filter(|(_, copyset)| copyset.active);
@@ -460,7 +453,7 @@ fn topology(view: ClusterView<'_>, version: u64) -> proto::Topology {
         pool: state.route_of(*id, copyset),
         shard_first: copyset.shards.first,
         shard_end: copyset.shards.end,
-        voters: ids_to_wire(&possible_leaders(state, copyset)),
+        voters: ids_to_wire(&state.possible_leaders(copyset)),
         leader: view
             .valid_leader_of(*id, copyset)
             .map(|(leader, _)| leader.to_wire())

@@ -2,11 +2,11 @@
 
 use std::collections::BTreeMap;
 
-use curve_types::{CopysetId, DeviceId};
+use curve_types::{ByteSize, CopysetId, DeviceId};
 use curve_wire::proto::{Health, LocalPlacement, LocalState};
 
 use crate::state::{Copyset, Volume};
-use crate::view::{ClusterView, Condition};
+use crate::view::{ClusterView, Condition, Report};
 
 /// A message names this many volumes.
 const NAMES_MAX: usize = 10;
@@ -109,4 +109,30 @@ fn message(view: ClusterView<'_>, device: DeviceId, mut volumes: Vec<&Volume>) -
     };
     let server = view.state.devices.get(&device).map_or("", |device| &device.name);
     format!("the local volumes on chunkserver {server} ({}) {effect}", names.join(", "))
+}
+
+/// The local volumes on a device that were created after the state that was restored. Only the
+/// reports of their copysets tell of them, and those name no volume.
+pub fn orphans(view: ClusterView<'_>, device: DeviceId) -> Vec<(CopysetId, &Report)> {
+    let replicas = view.soft_state.devices.get(&device).into_iter().flat_map(|seen| &seen.replicas);
+    let missed = replicas.filter(|(id, _)| view.state.copysets.is_missed(**id));
+    missed.filter(|(_, report)| report.voters == [device]).map(|(id, it)| (*id, it)).collect()
+}
+
+/// One message for each disk that has `orphans`.
+pub fn orphan_messages(view: ClusterView<'_>) -> impl Iterator<Item = String> {
+    let current = view.state.devices.iter().filter(|(_, device)| !device.superseded);
+    current.filter_map(move |(id, device)| {
+        let orphans = orphans(view, *id);
+        let sizes = orphans.iter().filter_map(|(_, report)| report.bytes);
+        let bytes = ByteSize(sizes.fold(0, u64::saturating_add));
+        let (name, host, count) = (&device.name, &device.host, orphans.len());
+        (count > 0).then(|| {
+            format!(
+                "chunkserver {name} on {host} has {count} local volumes with {bytes} that are \
+                 newer than the restored MDS state: restore a newer state to use them, or replace \
+                 the disk to discard them"
+            )
+        })
+    })
 }

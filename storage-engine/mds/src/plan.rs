@@ -129,8 +129,7 @@ fn plan_forgotten_devices(view: ClusterView<'_>) -> impl Iterator<Item = Kind> {
         let is_empty = || {
             let seen = view.soft_state.devices.get(id);
             // It never drops those that a restored state does not know.
-            let copysets = &view.state.copysets;
-            let is_unknown = |id| copysets.may_have_missed(id) && !copysets.contains_key(&id);
+            let is_unknown = |id| view.state.copysets.is_missed(id);
             device.admin_state == AdminState::Leave
                 && seen.is_some_and(|seen| seen.replicas.keys().copied().all(is_unknown))
         };

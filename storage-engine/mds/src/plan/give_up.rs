@@ -2,14 +2,21 @@
 
 use curve_types::{CopysetId, DeviceId};
 
+use crate::local_volumes::orphans;
 use crate::state::Copyset;
 use crate::view::ClusterView;
 
 /// Succeeds if every copyset with a present or joining voter on the device has a quorum without it.
 /// The error names the first copyset that does not, and the reason.
 pub fn may_give_up(view: ClusterView<'_>, device: DeviceId) -> Result<(), String> {
+    if let Some((id, _)) = orphans(view, device).first() {
+        return Err(format!(
+            "copyset {id} has its only replica on device {device}: it is a local volume that is \
+             newer than the restored MDS state"
+        ));
+    }
     for (id, copyset) in view.state.copysets.iter() {
-        if copyset.may_vote(device) {
+        if copyset.is_on(device) {
             check(view, device, *id, copyset).map_err(|why| {
                 format!("copyset {id} may need its replica on device {device}: it {why}")
             })?;

@@ -19,11 +19,8 @@ pub fn plan_recovery(view: ClusterView<'_>, id: CopysetId) -> Result<log::Recove
     let Some(copyset) = view.state.copysets.get(&id).filter(|copyset| copyset.active) else {
         return Err(format!("copyset {id} does not exist or is not formed yet"));
     };
-    let unreported =
-        |voter: &&DeviceId| !view.is_up(**voter) && !view.soft_state.is_down(**voter, view.now);
-    // The target of a move may have become a voter.
-    let target = copyset.joining.map(|joining| joining.add);
-    if copyset.voters.iter().chain(&target).any(|voter| unreported(&voter)) {
+    let is_unreported = |member| !view.is_up(member) && !view.soft_state.is_down(member, view.now);
+    if copyset.members().any(is_unreported) {
         return Err(format!(
             "not all replicas of copyset {id} have reported to the MDS leader yet"
         ));

@@ -47,9 +47,7 @@ pub fn plan_observations(view: ClusterView<'_>) -> Vec<Kind> {
             formed.push(id.0);
         }
         // A restored state may lack splits. They are resumed one at a time.
-        let is_missed = |child: &&CopysetId| {
-            view.state.copysets.may_have_missed(**child) && !view.state.copysets.contains_key(child)
-        };
+        let is_missed = |child: &&CopysetId| view.state.copysets.is_missed(**child);
         if let Some(child) =
             report.children.iter().find(is_missed).filter(|_| copyset.splitting.is_none())
         {
@@ -94,17 +92,16 @@ pub fn plan_replacements(view: ClusterView<'_>) -> Vec<Kind> {
             incoming.entry(joining.add).or_default().add(load.sizes.bytes(*id));
         }
     }
-    let stable = view.state.copysets.iter().filter(|(_, copyset)| copyset.is_stable());
-    let stable = stable.filter(|(_, copyset)| !view.state.is_local(copyset));
+    let stable = view.state.replicated_copysets().filter(|(_, copyset)| copyset.is_stable());
     let mut due: Vec<_> = stable.collect();
     // Rebuild slots are limited, so start with the copysets closest to losing their quorum. Among
     // those the largest go first, while there is the most room.
     due.sort_by_cached_key(|(id, copyset)| {
-        (failures_tolerated(view, copyset), Reverse(load.sizes.bytes(**id)))
+        (failures_tolerated(view, copyset), Reverse(load.sizes.bytes(*id)))
     });
     for (id, copyset) in due {
         // A move needs a leader; planning one without would only take a slot from other copysets.
-        let Some((_, report)) = view.soft_state.leader_of(*id, view.now) else { continue };
+        let Some((_, report)) = view.soft_state.leader_of(id, view.now) else { continue };
         // A change is in progress or not yet recorded, so the replica to replace is unknown.
         if !copyset.has_voters(&report.voters) {
             continue;
@@ -112,20 +109,20 @@ pub fn plan_replacements(view: ClusterView<'_>) -> Vec<Kind> {
         let Some(remove) = copyset.voters.iter().find(|voter| view.is_out(**voter)) else {
             continue;
         };
-        let bytes = load.sizes.bytes(*id);
+        let bytes = load.sizes.bytes(id);
         let has_space = |device: DeviceId| has_space_for(view, device, bytes);
         let busy = |device: DeviceId| {
             let now = incoming.get(&device).copied().unwrap_or_default();
             let all = now.bytes.saturating_add(bytes);
             now.replicas >= INCOMING_MAX || !has_space_for(view, device, all)
         };
-        let Some(add) = choose(view, &load, (*id, copyset), *remove, has_space, busy) else {
+        let Some(add) = choose(view, &load, (id, copyset), *remove, has_space, busy) else {
             continue;
         };
         incoming.entry(add).or_default().add(bytes);
-        load.add_replica(*id, add);
+        load.add_replica(id, add);
         let joining = Joining { add, remove: *remove };
-        commands.push(Kind::BeginReplacement(replacement(*id, joining)));
+        commands.push(Kind::BeginReplacement(replacement(id, joining)));
     }
     commands
 }

@@ -126,7 +126,7 @@ impl Capacity<'_> {
             let Some(copyset) = volume.local_copyset.map(|id| &self.copysets[&id]) else {
                 continue;
             };
-            for device in copyset.voters.iter().copied().chain(copyset.joining.map(|it| it.add)) {
+            for device in copyset.members() {
                 *sizes.entry(device).or_default() += u128::from(volume.size);
             }
         }

@@ -121,6 +121,11 @@ impl Copysets {
         self.restorations.iter().any(|first| (*first..first.saturating_add(GAP)).contains(&id.0))
     }
 
+    /// Whether a replica of this copyset belongs to one that a restored state lacks.
+    pub fn is_missed(&self, id: CopysetId) -> bool {
+        self.may_have_missed(id) && !self.by_id.contains_key(&id)
+    }
+
     /// Whether the state was restored after this copyset id was allocated.
     fn is_restored_since(&self, id: CopysetId) -> bool {
         self.restorations.last().is_some_and(|first| id.0 < first.saturating_add(GAP))
@@ -382,9 +387,9 @@ impl Copysets {
                 format!("copyset {id} is not formed, or its replica on {survivor} was discarded");
             return Err(Refusal::new(Reason::Precondition, message));
         }
-        let joining = copyset.joining.take().map(|joining| joining.add);
-        let members = copyset.voters.drain(..).chain(joining);
-        copyset.discarded.extend(members.filter(|member| *member != survivor));
+        let others = Vec::from_iter(copyset.members().filter(|member| *member != survivor));
+        copyset.discarded.extend(others);
+        copyset.joining = None;
         copyset.voters = vec![survivor];
         copyset.recovering = Some(recover.config_index);
         // The survivor may not have seen later configurations.
@@ -435,7 +440,7 @@ impl Copysets {
         let stays = |other: &&DeviceId| {
             **other != id && devices.get(*other).is_some_and(|device| !device.superseded)
         };
-        for (copyset, found) in self.by_id.iter().filter(|(_, copyset)| copyset.may_vote(id)) {
+        for (copyset, found) in self.on_device(id) {
             if found.recovering.is_some()
                 || found.voters.iter().filter(stays).count() < found.quorum()
             {

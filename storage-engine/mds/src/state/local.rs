@@ -11,7 +11,7 @@ use super::{Copyset, State, Volume};
 
 /// Per disk. Each is a Raft group, and an entry in the topology of every client.
 pub const LOCAL_COPYSETS_MAX: usize = 128;
-/// Marks the numbers that `route_of` derives from copysets. Pool ids stay far below it.
+/// Marks the numbers that `route` derives from copysets. Pool ids stay far below it.
 const LOCAL_ROUTE: u32 = 1 << 31;
 
 impl State {
@@ -37,7 +37,13 @@ impl State {
     /// The number under which clients find a copyset in the topology. They take it for a pool's
     /// id, so clients of every version can use a local volume.
     pub fn route_of(&self, id: CopysetId, copyset: &Copyset) -> u32 {
-        if self.is_local(copyset) { LOCAL_ROUTE | id.0 } else { copyset.pool.0 }
+        route(copyset.pool, self.is_local(copyset).then_some(id))
+    }
+
+    /// The replicas that clients and administrators are told of. They include the target of a local
+    /// volume, which becomes its only voter before the state records that.
+    pub fn possible_leaders(&self, copyset: &Copyset) -> Vec<DeviceId> {
+        if self.is_local(copyset) { copyset.members().collect() } else { copyset.voters.clone() }
     }
 
     /// Whether the device can take a new local volume of this size.
@@ -82,6 +88,10 @@ impl State {
 impl Volume {
     /// The `State::route_of` its copysets.
     pub fn route(&self) -> u32 {
-        self.local_copyset.map_or(self.pool.0, |copyset| LOCAL_ROUTE | copyset.0)
+        route(self.pool, self.local_copyset)
     }
+}
+
+fn route(pool: PoolId, local_copyset: Option<CopysetId>) -> u32 {
+    local_copyset.map_or(pool.0, |copyset| LOCAL_ROUTE | copyset.0)
 }

@@ -1,23 +1,38 @@
-//! Moves of a local volume from device 1 to device 2, one of which fails meanwhile.
+//! Local volumes: moves from device 1 to device 2, one of which fails meanwhile; the limit of a
+//! disk; and a restore of an older state.
 
 use super::*;
+use crate::copysets::copyset_statuses;
+use crate::health::cluster_status;
 use crate::local_volumes::problems;
-use crate::state::Joining;
+use crate::state::{Joining, LOCAL_COPYSETS_MAX};
 
-/// The target has become a learner.
-fn moving() -> (World, CopysetId) {
+/// Two disks, which are too few for the default pool, and a local pool.
+fn with_local_pool() -> World {
     let mut world = World::new(&[1, 2]);
+    world.apply(Kind::DeletePool("default".to_owned()));
     world.apply(Kind::RaiseFeatureLevel(2));
     let pool = log::CreatePool { name: "local".to_owned(), replicas: 1, ..Default::default() };
     world.apply(Kind::CreatePool(log::CreatePool { allows_single_replica: true, ..pool }));
-    world.apply(Kind::CreateVolume(log::CreateVolume {
-        volume_id: VolumeId::from_bytes([7; 16]).to_wire(),
-        name: "db".to_owned(),
+    world
+}
+
+/// Creates a volume on device 1.
+fn create(name: &str, n: u8) -> Kind {
+    Kind::CreateVolume(log::CreateVolume {
+        volume_id: VolumeId::from_bytes([n; 16]).to_wire(),
+        name: name.to_owned(),
         pool: "local".to_owned(),
-        size: 1 << 30,
+        size: 1 << 20,
         device: device(1).to_wire(),
         ..Default::default()
-    }));
+    })
+}
+
+/// The target has become a learner.
+fn moving() -> (World, CopysetId) {
+    let mut world = with_local_pool();
+    world.apply(create("db", 7));
     run(&mut world, 5);
     let (id, _) = world.state.local_copysets().next().expect("a copyset");
     let joining = Joining { add: device(2), remove: device(1) };
@@ -74,4 +89,74 @@ fn the_source_can_be_recovered_if_the_target_never_returns() {
     source.replicas.get_mut(&id).expect("it keeps its replica").log_end = log_end;
     let recovery = plan_recovery(world.view(), id).expect("it has no leader");
     assert_eq!(recovery.survivor, device(1).to_wire());
+}
+
+#[test]
+fn the_copyset_of_a_moving_volume_lists_its_target() {
+    let (world, _) = stranded();
+    let replicas = copyset_statuses(world.view()).remove(0).replicas;
+    let listed = Vec::from_iter(replicas.iter().map(|replica| (replica.name.as_str(), replica.up)));
+    assert_eq!(listed, [("cs-0", true), ("cs-1", false)]);
+}
+
+#[test]
+fn a_cluster_with_only_a_local_pool_is_healthy() {
+    let mut world = with_local_pool();
+    world.apply(create("db", 7));
+    run(&mut world, 10);
+    let status = cluster_status(world.view(), &[]);
+    assert_eq!((status.health(), &status.messages[..]), (proto::Health::Ok, &[][..]));
+    assert_eq!((status.copysets_whole, status.devices[0].local_replicas), (0, 1));
+    assert_eq!(world.pass(), 0);
+}
+
+#[test]
+fn a_disk_at_the_limit_takes_no_more_volumes_and_its_report_names_only_a_few() {
+    let mut world = with_local_pool();
+    world.replica_bytes = 1 << 20;
+    for n in 1..=LOCAL_COPYSETS_MAX as u8 {
+        world.apply(create(&format!("db-{n:03}"), n));
+    }
+    run(&mut world, 5);
+    let (pool, _) = world.state.pools.by_name("local").expect("the pool");
+    let refusal = place_local(world.view(), pool, "host-1", 1 << 20).expect_err("at the limit");
+    assert!(refusal.contains("has fewer than 128 local volumes"), "{refusal}");
+    assert_eq!(place_local(world.view(), pool, "", 1 << 20), Ok(device(2)));
+    let late = log::Command { kind: Some(create("late", 200)), ..Default::default() };
+    assert!(matches!(world.state.apply(late).kind, Some(log::answer::Kind::Refused(_))));
+
+    world.alive.remove(&device(1));
+    run(&mut world, 10);
+    let (health, messages) = problems(world.view());
+    assert_eq!((health, messages.len()), (proto::Health::Warn, 1));
+    let end = "db-010, and 118 more in `curve volume list`) wait until it is back";
+    assert!(messages[0].ends_with(end), "{messages:?}");
+}
+
+#[test]
+fn volumes_that_a_restored_state_lacks_are_reported_and_kept_until_their_disk_is_replaced() {
+    let mut world = with_local_pool();
+    let copy = world.state.to_copy();
+    world.apply(create("db", 7));
+    world.apply(create("logs", 8));
+    run(&mut world, 5);
+    world.state = State::default();
+    let (cluster_id, name) = (ClusterId::from_bytes([2; 16]).to_wire(), "new".to_owned());
+    world.apply(Kind::FormCluster(log::FormCluster { cluster_id, name, members: Vec::new() }));
+    world.apply(Kind::RestoreCluster(copy));
+    world.soft_state = SoftState::begin(world.now);
+    run(&mut world, 300);
+    let seen = world.soft_state.devices.get_mut(&device(1)).expect("it reports");
+    seen.replicas.values_mut().for_each(|report| report.bytes = Some(1 << 30));
+    let status = cluster_status(world.view(), &[]);
+    assert_eq!((status.health(), status.messages.len()), (proto::Health::Warn, 1));
+    let start = "chunkserver cs-0 on host-1 has 2 local volumes with 2 GiB that are newer";
+    assert!(status.messages[0].starts_with(start), "{:?}", status.messages);
+    assert!(world.dropped.is_empty());
+    assert!(may_give_up(world.view(), device(1)).is_err());
+
+    world.alive.remove(&device(1));
+    world.register(3, "cs-0", 1);
+    run(&mut world, 10);
+    assert_eq!(cluster_status(world.view(), &[]).messages, [""; 0]);
 }

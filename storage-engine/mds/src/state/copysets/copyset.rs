@@ -39,19 +39,20 @@ pub struct Joining {
 }
 
 impl Copyset {
-    /// Whether the device has a present or joining replica.
+    /// The voters and the target of a move, which may have been promoted without a leader reporting
+    /// it yet.
+    pub fn members(&self) -> impl Iterator<Item = DeviceId> {
+        self.voters.iter().copied().chain(self.joining.map(|joining| joining.add))
+    }
+
+    /// Whether the device is one of the `members`.
     pub fn is_on(&self, device: DeviceId) -> bool {
-        self.voters.contains(&device) || self.joining.is_some_and(|joining| joining.add == device)
+        self.members().any(|member| member == device)
     }
 
     /// Whether these are its voters, in any order.
     pub fn has_voters(&self, voters: &[DeviceId]) -> bool {
         voters.len() == self.voters.len() && voters.iter().all(|id| self.voters.contains(id))
-    }
-
-    /// Whether the device is a voter, or may have been promoted without a leader reporting it yet.
-    pub fn may_vote(&self, device: DeviceId) -> bool {
-        self.voters.contains(&device) || self.joining.is_some_and(|joining| joining.add == device)
     }
 
     pub fn quorum(&self) -> usize {
