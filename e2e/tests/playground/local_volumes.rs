@@ -106,3 +106,22 @@ async fn a_local_volume_outlasts_restarts_and_moves_and_is_lost_only_with_its_di
     bash(DELETE)?;
     playground.stop()
 }
+
+#[test]
+#[ignore = "long"]
+fn the_wait_for_a_move_fails_if_its_source_stays_down() -> Result<()> {
+    let directory = Directory::create("local-stalled")?;
+    let playground = Playground::start_small(&directory)?;
+    directory.bash(
+        "$CURVE pool create local --replicas 1 --allow-single-replica
+        $CURVE volume create data --pool local --size 16Mi --host host-1",
+    )?;
+    // The MDS accepts the move, because it notices the silence only after five seconds.
+    let frozen = playground.freeze_child("chunkserver-0")?;
+    directory.bash(
+        "refused 'chunkserver-0, which is down' $CURVE volume move data --host host-2 --wait",
+    )?;
+    drop(frozen);
+    directory.bash(r#"soon holds '.local.host == "host-2"' volume show data"#)?;
+    playground.stop()
+}

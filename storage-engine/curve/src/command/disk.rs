@@ -22,7 +22,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// from any chunkserver yet, and a chunkserver may be restarting.
 const STUCK_AFTER: Duration = Duration::from_secs(15);
 /// Longer than a restart of a chunkserver.
-const DEAD_AFTER: Duration = Duration::from_secs(60);
+pub(super) const DEAD_AFTER: Duration = Duration::from_secs(60);
 /// For the progress bar: the membership change of a replica takes about as long as copying this.
 const REPLICA_WORK_BYTES: u64 = 64 << 20;
 
