@@ -45,35 +45,7 @@ enum Verb {
   curve volume create data --size 10Gi
   curve volume create slow --size 10Gi --iops 500 --bytes-per-second 50Mi
   curve volume create copy --from data@nightly")]
-    Create {
-        name: String,
-        /// Size, such as 512Mi or 1.5Ti; rounded up to a multiple of 512 bytes. With --from,
-        /// defaults to the snapshot's size.
-        #[arg(long, required_unless_present = "from")]
-        size: Option<ByteSize>,
-        /// Pool. Defaults to "default", or with --from to the snapshot's pool.
-        #[arg(long)]
-        pool: Option<String>,
-        /// Clone this snapshot. The time this takes does not depend on the amount of data.
-        #[arg(long, value_name = "VOLUME@SNAPSHOT")]
-        from: Option<SnapshotName>,
-        /// Consecutive bytes stored in one chunk before moving on to another disk: a power of two
-        /// from 64Ki to 4Mi (the default).
-        #[arg(long, value_name = "SIZE", conflicts_with = "from")]
-        stripe_unit: Option<StripeUnit>,
-        /// Owner. Defaults to the tenant of the credential or of the snapshot.
-        #[arg(long)]
-        tenant: Option<String>,
-        /// Encrypt it with a key of its own. A clone of an encrypted snapshot is always encrypted.
-        #[arg(long)]
-        encrypted: bool,
-        /// In a pool with one replica: the host to store it on. Defaults to the disk with the most
-        /// room. A clone is on the disk of its source.
-        #[arg(long, conflicts_with = "from")]
-        host: Option<String>,
-        #[command(flatten)]
-        limits: LimitArgs,
-    },
+    Create(CreateArgs),
     /// List all volumes.
     #[command(after_help = "Example:
   curve volume list -o json | jq -r .[].name")]
@@ -185,6 +157,53 @@ enum Verb {
     },
 }
 
+#[derive(clap::Args)]
+struct CreateArgs {
+    name: String,
+    /// Size, such as 512Mi or 1.5Ti; rounded up to a multiple of 512 bytes. With --from,
+    /// defaults to the snapshot's size.
+    #[arg(long, required_unless_present = "from")]
+    size: Option<ByteSize>,
+    /// Pool. Defaults to "default", or with --from to the snapshot's pool.
+    #[arg(long)]
+    pool: Option<String>,
+    /// Clone this snapshot. The time this takes does not depend on the amount of data.
+    #[arg(long, value_name = "VOLUME@SNAPSHOT")]
+    from: Option<SnapshotName>,
+    /// Consecutive bytes stored in one chunk before moving on to another disk: a power of two
+    /// from 64Ki to 4Mi (the default).
+    #[arg(long, value_name = "SIZE", conflicts_with = "from")]
+    stripe_unit: Option<StripeUnit>,
+    /// Owner. Defaults to the tenant of the credential or of the snapshot.
+    #[arg(long)]
+    tenant: Option<String>,
+    /// Encrypt it with a key of its own. A clone of an encrypted snapshot is always encrypted.
+    #[arg(long)]
+    encrypted: bool,
+    /// In a pool with one replica: the host to store it on. Defaults to the disk with the most
+    /// room. A clone is on the disk of its source.
+    #[arg(long, conflicts_with = "from")]
+    host: Option<String>,
+    #[command(flatten)]
+    limits: LimitArgs,
+}
+
+impl From<CreateArgs> for CreateVolume {
+    fn from(args: CreateArgs) -> Self {
+        Self {
+            name: args.name,
+            pool: args.pool.unwrap_or_default(),
+            size: args.size.map_or(0, whole_sectors),
+            limits: args.limits.change().apply_to(VolumeLimits::default()),
+            stripe_unit: args.stripe_unit.unwrap_or_default(),
+            source: args.from.map(|snapshot| VolumeBy::from(&*snapshot.to_string())),
+            owner: args.tenant.map(proto::owner::By::Tenant),
+            encrypted: args.encrypted,
+            host: args.host.unwrap_or_default(),
+        }
+    }
+}
+
 /// How a volume is attached.
 #[derive(clap::Args, Clone, Copy)]
 struct Mode {
@@ -218,35 +237,7 @@ pub fn run(args: Args) -> Result<()> {
             .await?;
         let mds = found.mds.clone();
         match verb {
-            Verb::Create {
-                name,
-                size,
-                pool,
-                from,
-                stripe_unit,
-                tenant,
-                encrypted,
-                host,
-                limits,
-            } => {
-                let owner = tenant.map(proto::owner::By::Tenant);
-                let limits = limits.change().apply_to(VolumeLimits::default());
-                let source = from.map(|snapshot| VolumeBy::from(&*snapshot.to_string()));
-                let (pool, size) = (pool.unwrap_or_default(), size.map_or(0, whole_sectors));
-                let stripe_unit = stripe_unit.unwrap_or_default();
-                let volume = CreateVolume {
-                    name,
-                    pool,
-                    size,
-                    limits,
-                    stripe_unit,
-                    source,
-                    owner,
-                    encrypted,
-                    host: host.unwrap_or_default(),
-                };
-                print_one(format, &mds.create_volume(volume).await?, None)
-            }
+            Verb::Create(args) => print_one(format, &mds.create_volume(args.into()).await?, None),
             Verb::Move { name, host, wait } => {
                 print_one(format, &local::move_to(&mds, &name, &host, wait).await?, None)
             }
