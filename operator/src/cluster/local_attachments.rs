@@ -11,18 +11,10 @@ use serde_json::json;
 
 use super::dereference::Observed;
 use super::health::EngineStatus;
-use super::placement::is_cordoned;
-use super::validate::SetRole;
-use crate::labels::LABEL_COMPONENT;
+use super::placement::{CORDON_TAINTS, is_cordoned};
+use super::target::is_mds;
 use crate::pod::node_of;
 use crate::request::{RequestError, at, namespaced};
-
-/// The taints with which `kubectl`, Karpenter and the cluster autoscaler cordon a node.
-const CORDON_TAINTS: [&str; 3] = [
-    "node.kubernetes.io/unschedulable",
-    "karpenter.sh/disrupted",
-    "ToBeDeletedByClusterAutoscaler",
-];
 
 pub async fn tolerate_cordons(
     client: &Client,
@@ -48,9 +40,6 @@ fn needed_pods<'a>(observed: &'a Observed, engine: &EngineStatus) -> Vec<&'a Pod
     let cordoned = observed.nodes.iter().filter(|node| is_cordoned(node));
     let mut labels = cordoned.flat_map(|node| node.labels().keys());
     let has_local_volumes = labels.any(|label| label.starts_with(LOCAL_VOLUME_LABEL_PREFIX));
-    let is_mds = |pod: &Pod| {
-        pod.labels().get(LABEL_COMPONENT).is_some_and(|label| label == SetRole::Mds.component())
-    };
     observed.pods.iter().filter(|pod| has_local_volumes && is_mds(pod)).collect()
 }
 
@@ -79,4 +68,34 @@ pub fn missing_tolerations(pod: &Pod) -> Vec<Toleration> {
     let mut missing = Vec::from(CORDON_TAINTS.map(toleration));
     missing.retain(|toleration| !own.contains(toleration));
     missing
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::fixtures::{engine, nodes, pod};
+    use crate::labels::LABEL_COMPONENT;
+
+    fn needed(observed: &Observed, engine: &EngineStatus) -> Vec<String> {
+        needed_pods(observed, engine).into_iter().map(ResourceExt::name_any).collect()
+    }
+
+    #[test]
+    fn the_only_mds_returns_to_a_drained_node_with_local_volumes_and_then_the_chunkserver() {
+        let mut mds = pod("demo-mds", 0, "new");
+        mds.labels_mut().insert(LABEL_COMPONENT.into(), "mds".into());
+        let pods = vec![mds, pod("demo-default", 0, "new"), pod("demo-default", 1, "new")];
+        let mut observed = Observed { nodes: nodes(2), pods, ..Observed::default() };
+        let (label, down) = (format!("{LOCAL_VOLUME_LABEL_PREFIX}1"), Err("refused".to_owned()));
+        observed.nodes[0].spec.get_or_insert_default().unschedulable = Some(true);
+        observed.nodes[1].labels_mut().insert(label.clone(), "true".into());
+        assert!(needed(&observed, &down).is_empty(), "the drained node has no local volume");
+        observed.nodes[0].labels_mut().insert(label, "true".into());
+        assert_eq!(needed(&observed, &down), ["demo-mds-0"]);
+
+        let mut status = engine();
+        assert!(needed(&observed, &Ok(status.clone())).is_empty(), "no volume is attached");
+        status.devices[0].local_attachments = 1;
+        assert_eq!(needed(&observed, &Ok(status)), ["demo-default-0"]);
+    }
 }

@@ -31,6 +31,13 @@ const NAMES_SHOWN: usize = 8;
 /// node has started.
 const STARTUP_TAINTS: [&str; 3] = ["not-ready", "uninitialized", "unregistered"];
 
+/// The taints with which `kubectl`, Karpenter and the cluster autoscaler cordon a node.
+pub const CORDON_TAINTS: [&str; 3] = [
+    "node.kubernetes.io/unschedulable",
+    "karpenter.sh/disrupted",
+    "ToBeDeletedByClusterAutoscaler",
+];
+
 /// Ordinal of a pod -> name of its node.
 pub type Bindings = BTreeMap<u32, String>;
 
@@ -197,11 +204,11 @@ pub fn is_usable(set: &ValidatedSet, node: &Node) -> bool {
     candidate(set, node).is_some_and(|candidate| candidate.ready)
 }
 
-/// Karpenter drains a node without cordoning it, and sets a taint instead.
+/// Autoscalers drain a node without marking it unschedulable, and only set a taint.
 pub fn is_cordoned(node: &Node) -> bool {
     node.spec.as_ref().is_some_and(|spec| {
         spec.unschedulable == Some(true)
-            || spec.taints.iter().flatten().any(|taint| taint.key == "karpenter.sh/disrupted")
+            || spec.taints.iter().flatten().any(|taint| CORDON_TAINTS.contains(&taint.key.as_str()))
     })
 }
 

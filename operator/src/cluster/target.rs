@@ -34,15 +34,17 @@ pub enum FindTargetError {
     Credentials(#[from] CredentialsError),
 }
 
+pub fn is_mds(pod: &Pod) -> bool {
+    pod.labels().get(LABEL_COMPONENT).is_some_and(|label| label == SetRole::Mds.component())
+}
+
 /// Targets the MDS pods by IP address, which works even while cluster DNS is down.
 pub fn mds_target(
     uid: &str,
     authority: &Authorities,
     pods: &[Pod],
 ) -> Result<Target, CredentialsError> {
-    let mds = pods.iter().filter(|pod| {
-        pod.labels().get(LABEL_COMPONENT).is_some_and(|label| label == SetRole::Mds.component())
-    });
+    let mds = pods.iter().filter(|pod| is_mds(pod));
     let address = |pod: &Pod| {
         let ip: IpAddr = pod.status.as_ref()?.pod_ip.as_ref()?.parse().ok()?;
         Some(SocketAddr::new(ip, MDS_GRPC_PORT).to_string())

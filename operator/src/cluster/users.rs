@@ -16,12 +16,11 @@ use kube::{Api, Client, ResourceExt};
 use super::dereference::Observed;
 use super::health::EngineStatus;
 use super::names::ClusterKey;
+use super::target::is_mds;
 use super::teardown::{TeardownError, at};
-use super::validate::SetRole;
 use super::{ReconcileError, apply};
 use crate::crd::{CurveCluster, CurveIscsiTarget, DeletionPolicy};
 use crate::dependents::{self, Scope};
-use crate::labels::LABEL_COMPONENT;
 use crate::pod::{claims_of, has_ended};
 
 /// Maximum number of users in a message.
@@ -91,10 +90,7 @@ async fn iscsi_targets(client: &Client, key: &ClusterKey) -> Result<Vec<String>,
 /// A cluster that has stopped is of no use to its users, and holding it would only keep it from
 /// being recreated.
 fn can_serve(observed: &Observed) -> bool {
-    let is_live_mds = |pod: &Pod| {
-        pod.metadata.deletion_timestamp.is_none()
-            && pod.labels().get(LABEL_COMPONENT).is_some_and(|is| is == SetRole::Mds.component())
-    };
+    let is_live_mds = |pod: &Pod| pod.metadata.deletion_timestamp.is_none() && is_mds(pod);
     observed.pods.iter().any(is_live_mds) && !observed.stateful_sets.is_empty()
 }
 

@@ -61,6 +61,14 @@ impl Drain {
         }
     }
 
+    /// Lets a pod run on node1 in spite of its cordon.
+    fn bring_back(&mut self, name: &str) {
+        let pod = self.observed.pods.iter_mut().find(|pod| pod.name_any() == name).expect("a pod");
+        let tolerations = crate::cluster::local_attachments::missing_tolerations(pod);
+        let spec = pod.spec.get_or_insert_default();
+        (spec.node_name, spec.tolerations) = (Some("node1".to_owned()), Some(tolerations));
+    }
+
     /// One reconciliation. Returns the exempt pods.
     fn round(&mut self, engine: &EngineStatus) -> Vec<String> {
         let old = CurveClusterStatus { cluster_id: "known".into(), ..Default::default() };
@@ -93,17 +101,25 @@ fn what_is_down_on_the_drained_node_does_not_hold_up_the_rest_of_it() {
 #[test]
 fn a_server_that_returned_for_its_local_volumes_holds_up_the_drain_of_other_nodes() {
     let mut drain = Drain::new(3);
-    let mut pods = drain.observed.pods.iter_mut();
-    let pod = pods.find(|pod| pod.name_any() == "demo-default-0").expect("a pod");
-    let tolerations = crate::cluster::local_attachments::missing_tolerations(pod);
-    let spec = pod.spec.get_or_insert_default();
-    (spec.node_name, spec.tolerations) = (Some("node1".to_owned()), Some(tolerations));
+    drain.bring_back("demo-default-0");
     drain.cordon(1, true);
     assert_eq!(drain.settle(), ON_NODE1);
     assert!(was_closed(&drain.cluster, &drain.observed));
     drain.cordon(0, false);
     drain.settle();
     assert!(!was_closed(&drain.cluster, &drain.observed));
+}
+
+#[test]
+fn a_server_that_returned_to_a_node_with_the_taint_of_an_autoscaler_closes_the_budget() {
+    for key in ["karpenter.sh/disrupted", "ToBeDeletedByClusterAutoscaler"] {
+        let mut drain = Drain::new(3);
+        let spec = json!({"taints": [{"key": key, "effect": "NoSchedule"}]});
+        drain.observed.nodes[0].spec = serde_json::from_value(spec).expect("a NodeSpec");
+        drain.bring_back("demo-default-0");
+        assert_eq!(drain.settle(), ON_NODE1, "{key}");
+        assert!(was_closed(&drain.cluster, &drain.observed), "{key}");
+    }
 }
 
 #[test]

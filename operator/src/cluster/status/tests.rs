@@ -310,3 +310,14 @@ fn a_second_reconciliation_changes_nothing() {
     assert_eq!(first, second);
     assert!(events.is_empty());
 }
+
+#[test]
+fn a_cluster_with_only_a_local_pool_is_available() {
+    for (replicas, available) in [(3, "False"), (1, "True")] {
+        let mut status = engine();
+        status.copysets_whole = 0;
+        status.pools[0].pool.as_mut().expect("a pool").replicas = replicas;
+        let (status, _) = Harness { engine: Ok(status), ..Harness::healthy() }.reconcile();
+        assert_eq!(condition(&status, "Available").0, available, "{replicas} replicas");
+    }
+}
