@@ -106,6 +106,8 @@ pub struct PoolSpace {
     pub capacity: u64,
     /// Sum of the volumes' sizes.
     pub provisioned: u64,
+    /// It has one replica, so each volume lies on one node.
+    pub is_local: bool,
 }
 
 /// The state of one pool's copysets and disks.

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, HashMap};
 
-use curve_types::{ByteSize, VolumeId};
+use curve_types::{ANNOTATION_SELECTED_NODE, ByteSize, VolumeId};
 use k8s_openapi::api::core::v1::{ObjectReference, PersistentVolume, PersistentVolumeClaim};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use kube::api::ListParams;
@@ -15,7 +15,6 @@ use crate::handle::{DirectoryHandle, VolumeHandle};
 /// Objects per request, which bounds the memory of a listing.
 pub(super) const PAGE: u32 = 500;
 
-const ANNOTATION_SELECTED_NODE: &str = "volume.kubernetes.io/selected-node";
 /// The parameters that the snapshotter adds with `--extra-create-metadata`.
 const SNAPSHOT_NAMESPACES: [&str; 2] = [
     "csi.storage.k8s.io/volumesnapshot/namespace",

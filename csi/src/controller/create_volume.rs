@@ -8,7 +8,7 @@ use csi_proto::csi::v1::{CreateVolumeRequest, CreateVolumeResponse, TopologyRequ
 use curve_types::{ByteSize, LimitsChange, VolumeId, VolumeLimits};
 
 use self::source::Source;
-use super::{Context, to_csi, topology};
+use super::{Context, get_capacity, to_csi, topology};
 use crate::capability::{Access, FsType};
 use crate::clusters::Cluster;
 use crate::error::CsiError;
@@ -45,14 +45,11 @@ pub async fn create_volume(
     request: CreateVolumeRequest,
 ) -> Result<CreateVolumeResponse, CsiError> {
     let mut plan = plan(&request)?;
-    let claim = plan.namespace.as_ref().zip(request.parameters.get(CLAIM_NAME));
-    if let Some((claims, (namespace, name))) = context.claims.as_ref().zip(claim) {
-        plan.node = claims.selected_node(namespace, name).await?;
-    }
     let cluster = context.clusters.by_name(&plan.parameters.cluster).await?;
     let info = match plan.source {
         None => {
             let size = plan.range.plan_create(plan.fs_type.map(FsType::as_str))?;
+            plan.node = selected_node(&context, &cluster, &plan, &request).await?;
             create_or_find(&context, &cluster, &plan, size, None).await?
         }
         Some(source) => source::create_from(&context, &cluster, &plan, source).await?,
@@ -66,6 +63,25 @@ pub async fn create_volume(
     let mut volume = to_csi(handle, &info, remembered);
     volume.content_source = request.volume_content_source;
     Ok(CreateVolumeResponse { volume: Some(volume) })
+}
+
+/// The node for a new local volume. The claim of a replicated volume is not read.
+async fn selected_node(
+    context: &Context,
+    cluster: &Cluster,
+    plan: &Plan,
+    request: &CreateVolumeRequest,
+) -> Result<Option<String>, CsiError> {
+    let claim = plan.namespace.as_ref().zip(request.parameters.get(CLAIM_NAME));
+    let Some((claims, (namespace, name))) = context.claims.as_ref().zip(claim) else {
+        return Ok(None);
+    };
+    // A pool that is missing now may be local by the time the volume is created.
+    let pools = get_capacity::pools(context, cluster).await?;
+    if pools.iter().any(|pool| pool.name == plan.parameters.pool && !pool.is_local) {
+        return Ok(None);
+    }
+    claims.selected_node(namespace, name).await
 }
 
 fn plan(request: &CreateVolumeRequest) -> Result<Plan, CsiError> {

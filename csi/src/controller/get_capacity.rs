@@ -48,7 +48,10 @@ pub async fn get_capacity(
     })
 }
 
-async fn pools(context: &Context, cluster: &Cluster) -> Result<Vec<PoolSpace>, CsiError> {
+pub(super) async fn pools(
+    context: &Context,
+    cluster: &Cluster,
+) -> Result<Vec<PoolSpace>, CsiError> {
     let step = "list its pools";
     context.clusters.call(cluster, step, |service| async move { service.pools().await }).await
 }

@@ -74,6 +74,10 @@ pub struct MemoryMds {
     file_snapshots: Mutex<BTreeMap<String, FileSnapshotInfo>>,
     /// Health of the one pool.
     pub health: Mutex<PoolHealth>,
+    /// Whether that pool has one replica.
+    pub is_local: Mutex<bool>,
+    /// The node that the last new volume was meant for.
+    pub node: Mutex<Option<String>>,
     /// The tenant of each namespace. With any, the tenant `red` owns all storage.
     pub tenants: Mutex<HashMap<String, String>>,
     /// If set, lookups fail with this error.
@@ -221,6 +225,7 @@ impl VolumeService for MemoryMds {
     async fn create(&self, volume: NewVolume<'_>) -> Result<VolumeInfo, VolumeError> {
         self.begin("create")?;
         let NewVolume { name, pool, size, limits, stripe_unit, encrypted, source, .. } = volume;
+        *self.node.lock() = volume.node.map(str::to_owned);
         if pool != "default" {
             return Err(VolumeError::Missing(format!("pool is {pool:?}: expected one of default")));
         }
@@ -373,7 +378,8 @@ impl VolumeService for MemoryMds {
         self.answer()?;
         let volumes = self.volumes.lock();
         let provisioned = volumes.values().map(|volume| volume.size).sum();
-        Ok(vec![PoolSpace { name: "default".to_owned(), capacity: POOL_CAPACITY, provisioned }])
+        let (name, is_local) = ("default".to_owned(), *self.is_local.lock());
+        Ok(vec![PoolSpace { name, capacity: POOL_CAPACITY, provisioned, is_local }])
     }
 
     async fn pool_health(&self) -> Result<Vec<PoolHealth>, VolumeError> {

@@ -5,6 +5,7 @@ mod controller;
 mod doubles;
 mod files;
 mod groups;
+mod local_volumes;
 mod node;
 mod sanity;
 mod snapshots;

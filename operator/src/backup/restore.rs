@@ -9,7 +9,7 @@ mod plan;
 
 use std::time::Duration;
 
-use curve_types::ClusterName;
+use curve_types::{ANNOTATION_SELECTED_NODE, ClusterName};
 use curve_wire::proto::owner;
 use k8s_openapi::api::batch::v1::Job;
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim, Secret};
@@ -89,7 +89,8 @@ async fn reschedule(
     client: &Client,
     claim: &PersistentVolumeClaim,
 ) -> Result<PersistentVolumeClaim, RequestError> {
-    let patch = Patch::Merge(json!({"metadata": {"annotations": {plan::SELECTED_NODE: null}}}));
+    let patch =
+        Patch::Merge(json!({"metadata": {"annotations": {ANNOTATION_SELECTED_NODE: null}}}));
     let (api, name) = (namespaced(client, claim), claim.name_any());
     api.patch(&name, &PatchParams::default(), &patch).await.map_err(at("reschedule the claim"))
 }

@@ -47,6 +47,8 @@ pub const REPLICAS_MIN: u32 = 3;
 /// With a local volume's id appended, the label of the Kubernetes nodes on which its pods may run.
 /// A PersistentVolume's node affinity is immutable, but this label follows the volume.
 pub const LOCAL_VOLUME_LABEL_PREFIX: &str = "volume.curve.io/";
+/// The Kubernetes scheduler sets it on a claim whose class waits for the first consumer.
+pub const ANNOTATION_SELECTED_NODE: &str = "volume.kubernetes.io/selected-node";
 /// Device class of metaservers' devices, and of no others.
 pub const METADATA_CLASS: &str = "metadata";
 /// The zone that a server reports while it waits to be told its own. An empty zone means "the host"

@@ -3,7 +3,7 @@
 use std::fmt;
 
 use curve_backup::BackupRef;
-use curve_types::ByteSize;
+use curve_types::{ANNOTATION_SELECTED_NODE, ByteSize};
 use curve_wire::policy::tenant_name;
 use curve_wire::proto::TenantStatus;
 use k8s_openapi::api::batch::v1::Job;
@@ -21,9 +21,7 @@ use crate::crd::{BackupBucket, CurveCluster, CurveRestore, CurveRestoreStatus};
 use crate::object::{short_hash, typed};
 use crate::readiness::{NotReady, Readiness, Reason, Report};
 
-/// The scheduler sets it on a claim whose class waits for the first consumer.
-pub const SELECTED_NODE: &str = "volume.kubernetes.io/selected-node";
-/// A copy of `SELECTED_NODE` on a staging claim, which the provisioner leaves alone.
+/// A copy of `ANNOTATION_SELECTED_NODE` on a staging claim, which the provisioner leaves alone.
 const OFFERED_NODE: &str = "curve.io/offered-node";
 
 /// What a claim is waiting for, with the `NAMESPACE/NAME` of its staging claim and Job.
@@ -185,17 +183,18 @@ pub fn staging_claim(claim: &PersistentVolumeClaim, metadata: &Value) -> Value {
         "metadata": metadata,
         "spec": spec,
     });
-    let node = claim.annotations().get(SELECTED_NODE);
-    staging["metadata"]["annotations"] = json!({SELECTED_NODE: node, OFFERED_NODE: node});
+    let node = claim.annotations().get(ANNOTATION_SELECTED_NODE);
+    staging["metadata"]["annotations"] =
+        json!({ANNOTATION_SELECTED_NODE: node, OFFERED_NODE: node});
     staging
 }
 
 /// Whether the provisioner has asked for another node than the one selected for `claim`.
 pub fn is_node_refused(claim: &PersistentVolumeClaim, staging: &PersistentVolumeClaim) -> bool {
-    let node = claim.annotations().get(SELECTED_NODE);
+    let node = claim.annotations().get(ANNOTATION_SELECTED_NODE);
     node.is_some()
         && staging.annotations().get(OFFERED_NODE) == node
-        && !staging.annotations().contains_key(SELECTED_NODE)
+        && !staging.annotations().contains_key(ANNOTATION_SELECTED_NODE)
 }
 
 /// The Job has the name of the Secret with its credentials. `files` is set for a file claim.
@@ -274,11 +273,11 @@ mod tests {
     fn a_node_is_refused_once_the_provisioner_has_removed_it_from_the_staging_claim() {
         let stage = |claim: &_| typed(staging_claim(claim, &json!({"name": "staging"})));
         let mut scheduled = claim();
-        scheduled.annotations_mut().insert(SELECTED_NODE.to_owned(), "node1".to_owned());
+        scheduled.annotations_mut().insert(ANNOTATION_SELECTED_NODE.to_owned(), "node1".to_owned());
         assert!(!is_node_refused(&scheduled, &stage(&claim())));
         let mut staging = stage(&scheduled);
         assert!(!is_node_refused(&scheduled, &staging));
-        staging.annotations_mut().remove(SELECTED_NODE);
+        staging.annotations_mut().remove(ANNOTATION_SELECTED_NODE);
         assert!(is_node_refused(&scheduled, &staging));
     }
 

@@ -1,0 +1,35 @@
+//! The node on which a volume is created.
+
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use csi_proto::csi::v1::volume_capability::access_mode::Mode;
+use curve_types::ANNOTATION_SELECTED_NODE;
+use http::{Request, Response};
+use kube::client::Body;
+use serde_json::json;
+
+use crate::doubles::{Driver, MIB, block, create_request};
+
+#[tokio::test]
+async fn only_the_claim_of_a_local_volume_is_read_for_its_node() {
+    for (is_local, expected) in [(false, (0, None)), (true, (1, Some("node2".to_owned())))] {
+        let reads = Arc::new(AtomicUsize::new(0));
+        let counted = reads.clone();
+        let api = tower::service_fn(move |_: Request<Body>| {
+            counted.fetch_add(1, Ordering::Relaxed);
+            let claim = json!({"metadata": {"annotations": {ANNOTATION_SELECTED_NODE: "node2"}}});
+            let response = Response::new(Body::from(claim.to_string().into_bytes()));
+            std::future::ready(Ok::<_, Infallible>(response))
+        });
+        let mut driver = Driver::start_on_kubernetes(kube::Client::new(api, "default"));
+        *driver.mds.is_local.lock() = is_local;
+        let mut request = create_request("data", 8 * MIB, block(Mode::SingleNodeWriter));
+        for (key, value) in [("namespace", "shop"), ("name", "data")] {
+            request.parameters.insert(format!("csi.storage.k8s.io/pvc/{key}"), value.to_owned());
+        }
+        driver.create(request).await;
+        assert_eq!((reads.load(Ordering::Relaxed), driver.mds.node.lock().clone()), expected);
+    }
+}
