@@ -101,8 +101,12 @@ pub trait ClusterApi: Send + Sync + 'static {
 
     /// Succeeds if the pool does not exist.
     async fn delete_pool(&self, target: &Target, name: &str) -> Result<(), ApiError>;
-    /// The host of each local volume.
-    async fn local_hosts(&self, target: &Target) -> Result<BTreeMap<VolumeId, String>, ApiError>;
+    /// The hosts of these local volumes, without those that do not exist.
+    async fn local_hosts(
+        &self,
+        target: &Target,
+        ids: &[VolumeId],
+    ) -> Result<BTreeMap<VolumeId, String>, ApiError>;
 
     /// `None` if the volume does not exist.
     async fn find_volume(

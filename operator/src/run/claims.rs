@@ -1,6 +1,6 @@
 //! Tells each cluster's MDS which claims are bound to its volumes, for metrics, the CLI and
 //! tenants, and in which zone each node is, for reads from near replicas. `manifests` and
-//! `local_volumes` follow the same watch.
+//! `local_volumes` follow the same watches.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -41,23 +41,21 @@ pub async fn run(clusters: Store<CurveCluster>, context: &Context) {
                 Err(error) => tracing::warn!(%error, "failed to watch PersistentVolumes"),
             });
     let (nodes, writer) = reflector::store();
-    let watch_nodes = watcher(
-        Api::<Node>::all(context.client.clone()),
-        watcher::Config::default().labels(LABEL_ZONE),
-    )
-    .default_backoff()
-    .modify(|node| (node.status, node.metadata.managed_fields) = (None, None))
-    .reflect(writer)
-    .for_each(async |event| {
-        _ = event.inspect_err(|error| tracing::warn!(%error, "failed to watch nodes"))
-    });
+    let watch_nodes = watcher(Api::<Node>::all(context.client.clone()), watcher::Config::default())
+        .default_backoff()
+        .modify(|node| (node.status, node.metadata.managed_fields) = (None, None))
+        .reflect(writer)
+        .for_each(async |event| {
+            _ = event.inspect_err(|error| tracing::warn!(%error, "failed to watch nodes"))
+        });
     let publish_all = async {
-        // An incomplete list would remove claims.
-        let _ = volumes.wait_until_ready().await;
+        // An incomplete list would remove claims or zones.
+        let _ = tokio::join!(volumes.wait_until_ready(), nodes.wait_until_ready());
         let saver = Saver::default();
         loop {
             let (volumes, nodes) = (volumes.state(), nodes.state());
-            if let Err(error) = local_volumes::label(&clusters.state(), &volumes, context).await {
+            let labelled = local_volumes::label(&clusters.state(), &volumes, &nodes, context).await;
+            if let Err(error) = labelled {
                 let error = curve_wire::with_causes(&error);
                 tracing::warn!(error, "failed to label the nodes of local volumes");
             }

@@ -34,6 +34,7 @@ struct LocalVolume {
 pub async fn label(
     clusters: &[Arc<CurveCluster>],
     volumes: &[Arc<PersistentVolume>],
+    nodes: &[Arc<Node>],
     context: &Context,
 ) -> Result<(), RequestError> {
     let volumes = find_hosts(clusters, volumes, context).await;
@@ -44,13 +45,13 @@ pub async fn label(
         let listed = Api::<Pod>::namespaced(client.clone(), namespace).list(&all).await;
         pods.extend(listed.map_err(at("list the pods of local volumes"))?);
     }
-    let (wanted, nodes) = (wanted_labels(&volumes, &pods), Api::<Node>::all(client.clone()));
-    for node in nodes.list_metadata(&all).await.map_err(at("list Nodes"))? {
+    let (wanted, api) = (wanted_labels(&volumes, &pods), Api::<Node>::all(client.clone()));
+    for node in nodes {
         let name = node.name_any();
         let labels = changes(node.labels(), wanted.get(name.as_str()), &volumes);
         if !labels.is_empty() {
             let patch = Patch::Merge(json!({"metadata": {"labels": labels}}));
-            let patched = nodes.patch_metadata(&name, &PatchParams::default(), &patch).await;
+            let patched = api.patch_metadata(&name, &PatchParams::default(), &patch).await;
             patched.map_err(at("label a Node"))?;
         }
     }
@@ -64,11 +65,12 @@ async fn find_hosts(
 ) -> Vec<LocalVolume> {
     let mut local = Vec::from_iter(volumes.iter().filter_map(|it| Some((it, parse(it)?))));
     for cluster in clusters {
-        if local.iter().all(|(volume, _)| id_of(cluster, volume).is_none()) {
+        let ids = Vec::from_iter(local.iter().filter_map(|(volume, _)| id_of(cluster, volume)));
+        if ids.is_empty() {
             continue;
         }
         // The cluster's status reports an MDS that is down.
-        let Some(hosts) = hosts_in(cluster, context).await else { continue };
+        let Some(hosts) = hosts_in(cluster, &ids, context).await else { continue };
         for (volume, found) in &mut local {
             if let Some(id) = id_of(cluster, volume) {
                 found.host = hosts.get(&id).cloned();
@@ -78,8 +80,12 @@ async fn find_hosts(
     local.into_iter().map(|(_, found)| found).collect()
 }
 
-async fn hosts_in(cluster: &CurveCluster, context: &Context) -> Option<BTreeMap<VolumeId, String>> {
-    context.api.local_hosts(&find_target(cluster, context).await.ok()?).await.ok()
+async fn hosts_in(
+    cluster: &CurveCluster,
+    ids: &[VolumeId],
+    context: &Context,
+) -> Option<BTreeMap<VolumeId, String>> {
+    context.api.local_hosts(&find_target(cluster, context).await.ok()?, ids).await.ok()
 }
 
 /// `None` unless the volume has an affinity to a local volume's label.

@@ -10,9 +10,13 @@ use curve_fs::{FsError, MetadataClient};
 use curve_types::{ByteSize, Ino, VolumeId};
 use curve_wire::proto::{self, ClusterStatus, Duty, SetQuota, VolumeClaims};
 use curve_wire::proto::{Tenant, TenantStatus, owner, policy_change};
+use futures::future::join_all;
 use parking_lot::Mutex;
 
 use crate::api::{ApiError, CALL_TIMEOUT, ClusterApi, Target};
+
+/// Concurrent lookups of volumes. A thousand then take a few dozen round trips.
+const LOOKUPS_AT_ONCE: usize = 32;
 
 /// Lazily created MDS clients, one per cluster.
 #[derive(Default)]
@@ -154,20 +158,24 @@ impl ClusterApi for MdsConnections {
         }
     }
 
-    async fn local_hosts(&self, target: &Target) -> Result<BTreeMap<VolumeId, String>, ApiError> {
+    async fn local_hosts(
+        &self,
+        target: &Target,
+        ids: &[VolumeId],
+    ) -> Result<BTreeMap<VolumeId, String>, ApiError> {
         let client = self.client(target)?;
-        let (mut hosts, mut after) = (BTreeMap::new(), String::new());
-        loop {
-            let page = client.list_volumes(&after, 0).await.map_err(to_api_error)?;
-            for volume in page.volumes {
-                let id = volume.id[..].try_into().ok().map(VolumeId::from_bytes);
-                hosts.extend(id.zip(volume.local.map(|place| place.host)));
-                after = volume.name;
-            }
-            if !page.more {
-                return Ok(hosts);
+        let mut hosts = BTreeMap::new();
+        for ids in ids.chunks(LOOKUPS_AT_ONCE) {
+            let replies = join_all(ids.iter().map(|id| client.get_volume(*id))).await;
+            for (id, reply) in ids.iter().zip(replies) {
+                match reply {
+                    Ok(volume) => hosts.extend(volume.local.map(|place| (*id, place.host))),
+                    Err(error) if error.kind == MdsErrorKind::NotFound => {}
+                    Err(error) => return Err(to_api_error(error)),
+                }
             }
         }
+        Ok(hosts)
     }
 
     async fn find_volume(

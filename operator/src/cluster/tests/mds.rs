@@ -144,14 +144,15 @@ impl ClusterApi for Service {
         Ok(())
     }
 
-    /// Knows every id, and the name `Disk_1`.
     async fn local_hosts(
         &self,
         target: &Target,
+        _: &[VolumeId],
     ) -> Result<std::collections::BTreeMap<VolumeId, String>, ApiError> {
         self.status(target).await.map(|_| Default::default())
     }
 
+    /// Knows every id, and the name `Disk_1`.
     async fn find_volume(
         &self,
         target: &Target,
