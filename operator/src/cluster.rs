@@ -39,7 +39,7 @@ use kube::runtime::controller::Action;
 use kube::{Client, Resource, ResourceExt};
 use thiserror::Error;
 
-use crate::api::ApiError;
+use crate::api::{ApiError, Target};
 use crate::certificates::CredentialsError;
 use crate::context::{Context, Settings};
 use crate::crd::{CurveCluster, CurveClusterStatus, Phase};
@@ -188,7 +188,7 @@ async fn converge(
     context: &Context,
 ) -> Result<CurveClusterStatus, ReconcileError> {
     let generation = cluster.metadata.generation;
-    let (client, api, settings) = (&context.client, context.api.as_ref(), &context.settings);
+    let (client, settings) = (&context.client, &context.settings);
     adapted.cluster.addresses = addresses::ensure(client, &adapted.cluster, observed).await?;
     let wanted = growth::wanted(&adapted.cluster, observed);
     let surveys = survey::run(&adapted.cluster, generation, &wanted, context).await?;
@@ -196,17 +196,10 @@ async fn converge(
     let Adapted { cluster: validated, misfits, refusals } = &adapted;
     let (authority, credentials) = credentials::ensure(client, validated, observed).await?;
     let target = target::mds_target(&validated.uid, &authority, &observed.pods)?;
-    let mut engine = query_engine(&target, context).await;
-    if ensure_default_pool(api, &target, &engine, validated, observed).await {
-        engine = query_engine(&target, context).await;
-    }
-    zones::annotate_pods(client, observed).await?;
-    local_attachments::tolerate_cordons(client, observed, &engine).await?;
-    let unreachable = &host_network::inspect(&observed.pods, &mut engine, context).await?;
-    let encryption_pending = ensure_encryption(api, &target, &engine, validated).await;
-    let scrub_refused = ensure_scrub_windows(api, &target, &engine, validated).await;
+    let Contact { engine, unreachable, encryption_pending, scrub_refused } =
+        &contact_engine(&target, validated, observed, context).await?;
 
-    let (engine, now) = (&engine, Timestamp::now());
+    let now = Timestamp::now();
     let plan_rollout = |sets: &[StatefulSet]| {
         plan_rollout(validated, sets, observed, (engine, unreachable), settings, now)
     };
@@ -234,15 +227,7 @@ async fn converge(
     }
 
     let sets = read_back(client, validated).await?;
-    let rollout = match plan_rollout(&sets) {
-        RolloutStep::Restart { .. } if plan.closes_budgets => {
-            RolloutStep::Wait { reason: "a disk is being replaced".into() }
-        }
-        RolloutStep::Restart { pod } => {
-            restart(cluster, &pod, observed, unreachable, context).await?
-        }
-        step => step,
-    };
+    let rollout = roll_out(cluster, plan_rollout(&sets), &inputs, &plan, context).await?;
     let inputs = StatusInputs {
         context: StatusContext { generation, old, engine, now },
         stateful_sets: &sets,
@@ -262,6 +247,53 @@ async fn converge(
         authority_expires: credentials::expiry(&credentials.mds.ca_pem),
         ..status::summarize(validated, &inputs)
     })
+}
+
+/// What one round has learned from the running cluster.
+struct Contact {
+    engine: EngineStatus,
+    unreachable: Unreachable,
+    encryption_pending: Option<String>,
+    scrub_refused: Option<String>,
+}
+
+/// Queries and configures the MDS, and updates the running pods.
+async fn contact_engine(
+    target: &Target,
+    cluster: &ValidatedCluster,
+    observed: &Observed,
+    context: &Context,
+) -> Result<Contact, ReconcileError> {
+    let (client, api) = (&context.client, context.api.as_ref());
+    let mut engine = query_engine(target, context).await;
+    if ensure_default_pool(api, target, &engine, cluster, observed).await {
+        engine = query_engine(target, context).await;
+    }
+    zones::annotate_pods(client, observed).await?;
+    local_attachments::tolerate_cordons(client, observed, &engine).await?;
+    let unreachable = host_network::inspect(&observed.pods, &mut engine, context).await?;
+    let encryption_pending = ensure_encryption(api, target, &engine, cluster).await;
+    let scrub_refused = ensure_scrub_windows(api, target, &engine, cluster).await;
+    Ok(Contact { engine, unreachable, encryption_pending, scrub_refused })
+}
+
+/// Executes a step of the rollout, and returns the step that was taken.
+async fn roll_out(
+    cluster: &CurveCluster,
+    step: RolloutStep,
+    inputs: &Inputs<'_>,
+    plan: &Plan<'_>,
+    context: &Context,
+) -> Result<RolloutStep, ReconcileError> {
+    match step {
+        RolloutStep::Restart { .. } if plan.closes_budgets => {
+            Ok(RolloutStep::Wait { reason: "a disk is being replaced".into() })
+        }
+        RolloutStep::Restart { pod } => {
+            restart(cluster, &pod, inputs.observed, inputs.unreachable, context).await
+        }
+        step => Ok(step),
+    }
 }
 
 fn plan_rollout(
