@@ -6,7 +6,7 @@ use crate::cluster::{CHUNKSERVERS, Topology};
 use crate::hosts::Hosts;
 use crate::run::{FORMED_WITHIN, Run};
 use crate::workload::{self, Shared};
-use crate::{faults, invariants, progress, witness};
+use crate::{faults, invariants, local, progress, witness};
 
 pub const TOPOLOGY: Topology = Topology {
     chunkservers: &CHUNKSERVERS,
@@ -34,6 +34,9 @@ pub fn run(run: &Run, hosts: &mut Hosts) -> u64 {
     let tally = &run.tally;
     tally.expect(faults::kinds().chain(witness::KINDS).chain(workload::kinds()));
     tally.expect([SPLIT, progress::CAUGHT_UP]);
+    if local::is_local(run.seed) {
+        tally.expect(local::kinds());
+    }
     hosts.stop(NEWCOMER);
     let shared = Shared::new(tally.clone());
     add_clients(run, hosts, &shared);
@@ -69,13 +72,19 @@ fn inject_faults(run: &Run, hosts: &mut Hosts, shared: &Shared) {
         progress::check(hosts, &run.cluster, &run.devices, shared);
     }
     hosts.start(NEWCOMER);
-    let mut faults = run.faults(faults::DRAWN.to_vec());
-    hosts.run_until(QUIET_FOR, |hosts| {
+    let (drawn, quiet_for, faults_for) = match local::is_local(run.seed) {
+        true => (local::drawn(), local::STRIKES_FOR, local::FAULTS_FOR),
+        false => (faults::DRAWN.to_vec(), QUIET_FOR, FAULTS_FOR),
+    };
+    let (mut faults, mut strikes) = (run.faults(drawn), local::Strikes::new(run, shared));
+    hosts.run_until(quiet_for, |hosts| {
         faults.tick_quietly(hosts);
+        strikes.tick(&mut faults, hosts);
         false
     });
-    hosts.run_until(FAULTS_FOR, |hosts| {
+    hosts.run_until(faults_for, |hosts| {
         faults.tick(hosts);
+        strikes.tick(&mut faults, hosts);
         false
     });
     faults.stop(hosts);

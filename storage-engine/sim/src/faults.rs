@@ -23,8 +23,8 @@ const WRITE_ANSWER_LOST: &str = "answer to a write lost";
 const WRITE_ERROR: &str = "write error";
 pub const CLIENT_KILLED: &str = "client killed";
 pub const CLOCK_JUMPED: &str = "wall clock jumped";
-const BIT_ROT: &str = "bit rot";
-const READ_ERROR: &str = "read error";
+pub const BIT_ROT: &str = "bit rot";
+pub const READ_ERROR: &str = "read error";
 
 /// Faults that are chosen at random.
 pub const DRAWN: [&str; 12] = [

@@ -10,6 +10,7 @@ mod files;
 mod history;
 mod hosts;
 mod invariants;
+mod local;
 mod machine;
 mod many;
 mod network;

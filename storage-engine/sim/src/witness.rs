@@ -43,6 +43,7 @@ struct Events {
     answerer: Option<Name>,
     /// Copysets created by splits.
     left: BTreeSet<CopysetId>,
+    local_configurations: u64,
 }
 
 impl Witnesses {
@@ -62,6 +63,11 @@ impl Witnesses {
     /// A server that has answered a new write since the last call.
     pub fn take_answerer(&self) -> Option<Name> {
         self.lock().answerer.take()
+    }
+
+    /// How often a replica has applied a configuration with one voter.
+    pub fn local_configurations(&self) -> u64 {
+        self.lock().local_configurations
     }
 
     /// Number of splits applied, at least on their leaders.
@@ -109,6 +115,7 @@ impl Witness for Witnesses {
 
     fn configured(&self, group: CopysetId, index: u64, voters: BTreeSet<DeviceId>) {
         let mut events = self.lock();
+        events.local_configurations += u64::from(voters.len() == 1);
         let newest = events.voters.entry(group).or_insert_with(|| (index, voters.clone()));
         if newest.0 < index && std::mem::replace(newest, (index, voters.clone())).1 != voters {
             tracing::debug!(%group, index, ?voters, "members changed");

@@ -1,7 +1,9 @@
 //! Clients that write and read one volume, each fencing the one before it. The first of them also
-//! takes snapshots, makes the volume larger, and in the end reads, compares and deletes everything.
+//! takes snapshots, makes the volume larger, moves it if it is local, and in the end reads,
+//! compares and deletes everything.
 
 mod ending;
+pub mod moves;
 mod resizes;
 mod snapshots;
 
@@ -22,7 +24,8 @@ use rand::{Rng, SeedableRng};
 
 use crate::cluster::CHUNKSERVERS;
 use crate::history::{History, Kind};
-use crate::network;
+use crate::local;
+use crate::network::{self, Name};
 use crate::tally::Tally;
 
 /// The pool that every cluster starts with.
@@ -71,6 +74,8 @@ struct Inner {
     finished: bool,
     /// When each attachment was acknowledged, by epoch.
     attached_at: BTreeMap<u64, Duration>,
+    /// The source and the target of the local volume's latest move.
+    last_move: Option<[Name; 2]>,
 }
 
 impl Shared {
@@ -86,6 +91,10 @@ impl Shared {
     fn fenced_for(&self, epoch: u64) -> Duration {
         let since = self.inner.borrow().attached_at.range(epoch + 1..).map(|(_, at)| *at).min();
         since.map_or(Duration::ZERO, |since| network::now() - since)
+    }
+
+    pub fn last_move(&self) -> Option<[Name; 2]> {
+        self.inner.borrow().last_move
     }
 
     pub fn has_written(&self) -> bool {
@@ -120,10 +129,14 @@ async fn retry(step: &str, what: impl AsyncFn() -> Result<()>) {
 }
 
 pub async fn make(mds: &MdsClient, name: &str, size: u64) -> Result<()> {
+    make_in(mds, POOL, name, size).await
+}
+
+async fn make_in(mds: &MdsClient, pool: &str, name: &str, size: u64) -> Result<()> {
     let volume = CreateVolume {
         owner: None,
         name: name.to_owned(),
-        pool: POOL.to_owned(),
+        pool: pool.to_owned(),
         size,
         limits: VolumeLimits::default(),
         stripe_unit: StripeUnit::default(),
@@ -145,15 +158,23 @@ pub async fn run(number: u64, seed: u64, mds: MdsClient, shared: Shared) {
         }
         return use_volume(rng, &mds, &shared).await;
     }
+    let is_local = local::is_local(seed);
     if !shared.is_made() {
         let asked = shared.history.now();
-        retry("make the volume", async || make(&mds, VOLUME, CHUNKS * CHUNK_SIZE).await).await;
+        let pool = if is_local { moves::make_pool(&mds).await } else { POOL };
+        let make = async || make_in(&mds, pool, VOLUME, CHUNKS * CHUNK_SIZE).await;
+        retry("make the volume", make).await;
         shared.history.sized(asked, CHUNKS * CHUNK_SIZE);
         shared.inner.borrow_mut().is_made = true;
     }
     let snapshots = snapshots::run(StdRng::from_rng(&mut rng), &mds, &shared);
     let resizes = resizes::run(StdRng::from_rng(&mut rng), &mds, &shared);
-    tokio::join!(use_volume(rng, &mds, &shared), snapshots, resizes);
+    if is_local {
+        let moves = moves::run(StdRng::from_rng(&mut rng), &mds, &shared);
+        tokio::join!(use_volume(rng, &mds, &shared), snapshots, resizes, moves);
+    } else {
+        tokio::join!(use_volume(rng, &mds, &shared), snapshots, resizes);
+    }
     ending::run(&mds, &shared).await;
     shared.inner.borrow_mut().finished = true;
 }

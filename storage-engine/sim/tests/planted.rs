@@ -5,6 +5,9 @@ use std::process::Command;
 use curve_types::planted::Bug;
 
 const SEEDS: u64 = 12;
+/// This bug needs a local volume, which three seeds in sixteen have. One in eight of those finds it.
+const LOCAL_BUG: &str = "keep-old-configurations";
+const LOCAL_SEEDS: u64 = 400;
 /// Violations that count as a detection: a broken invariant, or a device missing data that its WAL
 /// marks show as acknowledged. A slow cluster or a panicking task does not count.
 const FINDINGS: [&str; 9] = [
@@ -54,7 +57,9 @@ fn assert_found(name: &str) {
     let of_files = FILE_FINDINGS.iter().find(|(bug, _)| *bug == name);
     let has_files = of_files.is_some();
     let (seeds, findings) = of_files.map_or((SEEDS, &FINDINGS[..]), |(_, own)| (FILE_SEEDS, own));
-    let found = (1..=seeds).find_map(|seed| {
+    let seeds = if name == LOCAL_BUG { LOCAL_SEEDS } else { seeds };
+    let is_suited = |seed: &u64| name != LOCAL_BUG || seed % 16 >= 13;
+    let found = (1..=seeds).filter(is_suited).find_map(|seed| {
         let report = run(seed, has_files, Some(name));
         findings.iter().any(|finding| report.contains(finding)).then_some((seed, report))
     });

@@ -26,6 +26,8 @@ pub enum Bug {
     EndlessFollowerReads,
     /// A leader purges the log entries that the receiver of a snapshot needs next.
     PurgeBehindSnapshot,
+    /// The target of a local volume's move replays configurations in which it was the only voter.
+    KeepOldConfigurations,
     /// An unmount succeeds without committing the queued changes.
     UnmountBeforeWriteBack,
     /// A mount gives up an upload in an outage.
@@ -52,7 +54,7 @@ pub enum Bug {
 
 impl Bug {
     /// The bugs of block volumes, and of everything below them.
-    pub const OF_BLOCKS: [(&str, Self); 11] = [
+    pub const OF_BLOCKS: [(&str, Self); 12] = [
         ("acknowledge-before-sync", Self::AcknowledgeBeforeSync),
         ("skip-vote-sync", Self::SkipVoteSync),
         ("reuse-block-before-checkpoint", Self::ReuseBlockBeforeCheckpoint),
@@ -64,6 +66,7 @@ impl Bug {
         ("ignore-read-index", Self::IgnoreReadIndex),
         ("endless-follower-reads", Self::EndlessFollowerReads),
         ("purge-behind-snapshot", Self::PurgeBehindSnapshot),
+        ("keep-old-configurations", Self::KeepOldConfigurations),
     ];
 
     pub const OF_FILES: [(&str, Self); 11] = [

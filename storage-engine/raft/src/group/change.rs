@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use curve_types::planted::{self, Bug};
 use openraft::async_runtime::WatchReceiver;
 use openraft::errors::{ChangeMembershipError, ClientWriteError, RaftError};
 use openraft::raft::ChangeMembershipRequest;
@@ -135,6 +136,9 @@ pub(super) async fn change(
 /// A new learner may once have been the only voter. If it replayed that configuration, it would
 /// elect itself, so it must start from a snapshot instead.
 async fn purge_configurations(core: &GroupCore, upto: u64) -> Result<(), ChangeError> {
+    if planted::has(Bug::KeepOldConfigurations) {
+        return Ok(());
+    }
     core.request_purge(upto).await;
     let mut metrics = core.metrics.clone();
     let is_purged = |m: &RaftMetrics| m.purged.is_some_and(|purged| purged.index >= upto);
