@@ -4,7 +4,9 @@ use std::process::Command;
 
 use curve_types::planted::Bug;
 
-const SEEDS: u64 = 12;
+/// Most bugs show with the first seed, but only about one in thirteen reads from a follower that
+/// has missed a fence.
+const SEEDS: u64 = 48;
 /// This bug needs a local volume, which three seeds in sixteen have. One in eight of those finds it.
 const LOCAL_BUG: &str = "keep-old-configurations";
 const LOCAL_SEEDS: u64 = 400;
