@@ -106,12 +106,40 @@ fn an_nbd_device_outlives_its_agent_and_grows_trims_and_is_fenced() -> Result<()
     vm.refused(&write, "Operation not permitted")?;
     vm.run(&format!("dumpe2fs -h {DEVICE}"))?;
 
+    cached_writes(vm)?;
+
     let from_new_pod =
         format!("unshare --uts sh -c 'hostname new; {HEALTH} --replaceable /run/curve-local'");
     vm.run(&format!(
         "{from_new_pod}; {DETACH}; modprobe -a loop fuse; {ATTACH} --transport fuse-loop"
     ))?;
     vm.refused(&from_new_pod, "cannot resend FUSE requests")
+}
+
+/// The kernel must send flushes, and a cached device survives a kill, and a stop without a holder.
+fn cached_writes(vm: &mut Vm) -> Result<()> {
+    const HOLDER: &str = "--holder-socket /run/holder.sock";
+    let write = format!(
+        "head -c 8k /dev/urandom | tee /run/data | dd of={DEVICE} bs=8k oflag=direct iflag=fullblock"
+    );
+    let check = format!("dd if={DEVICE} bs=8k count=1 iflag=direct | cmp - /run/data");
+    vm.run(DETACH)?;
+    vm.refused(&format!("{ATTACH} --write-cache"), "needs a holder")?;
+    stop_agent(vm, "TERM")?;
+    vm.run(
+        "curve holder --socket /run/holder.sock >/dev/console 2>&1 &
+        echo $! > /run/holder.pid; until [ -S /run/holder.sock ]; do sleep 0.3; done",
+    )?;
+    start_agent(vm, HOLDER)?;
+    ensure!(vm.run(&format!("{ATTACH} --write-cache"))? == DEVICE);
+    ensure!(vm.run("cd /sys/block/nbd0/queue; echo $(cat write_cache fua)")? == "write back 1");
+    vm.run(&write)?;
+    stop_agent(vm, "KILL")?;
+    start_agent(vm, HOLDER)?;
+    vm.run(&format!("{check}; {write}; kill -KILL $(</run/holder.pid)"))?;
+    stop_agent(vm, "TERM")?;
+    start_agent(vm, "")?;
+    vm.run(&check).map(drop)
 }
 
 #[test]

@@ -15,7 +15,7 @@ soon holds 'all(.devices[]; .io_path | IN("io_uring", "aio", "sync"))' status
 ln -s $(unshare --uts sh -c 'hostname host-1; $CURVE volume attach data --state-dir agent') device
 "#;
 const WRITE: &str = "head -c 16M /dev/urandom >data; dd if=data of=device bs=1M oflag=direct";
-const READ: &str = "dd if=device bs=16k iflag=direct | cmp - data";
+const READ: &str = "dd if=device bs=8k iflag=direct | cmp - data";
 const PATIENCE: Duration = Duration::from_secs(90);
 
 fn short_reads(playground: &Playground) -> Result<f64> {

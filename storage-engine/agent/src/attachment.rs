@@ -80,6 +80,10 @@ impl Kept {
         Self { session: self.session.clone().next_incarnation(), ..self.clone() }
     }
 
+    pub fn cache(&self) -> KeptCache {
+        KeptCache::new(self.wanted.handle, &self.session)
+    }
+
     pub fn volume(&self) -> VolumeId {
         self.session.volume
     }
@@ -144,14 +148,16 @@ impl Attachment {
             force: false,
         };
         let session = mds.attach(wanted.handle.volume, &options).await?;
+        let kept_cache = KeptCache::new(wanted.handle, &session);
         let opening = async {
             let driver = transports.choose(transport, session.feature_level)?;
             let options = volume_options(&wanted, metrics, state);
             let volume = Volume::open_with(mds.clone(), session.clone(), options);
             let volume = volume.await.map_err(AgentError::Open)?;
-            let create_cache =
-                || write_cache::create(&volume, driver.is_some() && holder.is_none());
-            let cache = wanted.write_cache.then(create_cache).transpose()?;
+            let cache = match wanted.write_cache {
+                true => Some(open_cache(&volume, kept_cache, holder, driver.is_some()).await?),
+                false => None,
+            };
             let served = (served(&volume, cache.as_ref()), &session);
             let front = match driver {
                 Some(driver) => Device::Nbd(make_nbd(driver, served, &wanted, state).await?),
@@ -162,6 +168,9 @@ impl Attachment {
         let (volume, cache, front) = match opening.await {
             Ok(opened) => opened,
             Err(error) => {
+                if let Some(holder) = holder.filter(|_| wanted.write_cache) {
+                    remove_from_holder(holder, kept_cache.holder_key()).await;
+                }
                 end_session(&mds, session.id, session.volume).await;
                 remove_record(state, &session);
                 return Err(error);
@@ -209,12 +218,8 @@ impl Attachment {
         Ok(attachment)
     }
 
-    /// Gives the write cache, the FUSE descriptor and the resume state to the holder.
+    /// Gives the FUSE descriptor and the resume state to the holder.
     async fn hand_over(&self) {
-        let spool = self.cache.as_ref().and_then(|cache| cache.spool());
-        if let Some((holder, spool)) = self.holder.as_ref().zip(spool) {
-            write_cache::hand_over(holder, self.volume.session(), spool).await;
-        }
         let Device::FuseLoop(front) = &self.front else { return };
         let Some((holder, held)) = self.holder.as_ref().zip(front.descriptor()) else {
             return;
@@ -242,6 +247,22 @@ impl Attachment {
 
     pub fn clients(&self) -> (MdsClient, Volume) {
         (self.mds.clone(), self.volume.clone())
+    }
+
+    pub fn cache(&self) -> Option<Arc<WriteCache>> {
+        self.cache.clone()
+    }
+
+    /// Lets the next agent resume an NBD device without the spool, which no holder keeps. Best effort.
+    pub async fn give_up_cache(&self) {
+        let is_emptied = self.empty_cache().await;
+        if self.cache.as_ref().is_some_and(|cache| is_emptied && cache.is_empty()) {
+            let wanted = AttachSpec { write_cache: false, ..self.wanted.clone() };
+            let next = self.volume.session().clone().next_incarnation();
+            if let Err(error) = self.state.nbd.write(&wanted, &next) {
+                tracing::warn!(error = with_causes(&error), "failed to give up the write cache");
+            }
+        }
     }
 
     pub fn transport(&self) -> Transport {
@@ -324,7 +345,8 @@ impl Attachment {
         if let Some(holder) = &attachment.holder {
             remove_from_holder(holder, session.volume.to_string()).await;
             if attachment.cache.is_some() {
-                remove_from_holder(holder, KeptCache::of(session).holder_key()).await;
+                let kept = KeptCache::new(attachment.wanted.handle, session);
+                remove_from_holder(holder, kept.holder_key()).await;
             }
         }
         end_session(&attachment.mds, session.id, session.volume).await;
@@ -342,6 +364,9 @@ impl Attachment {
     /// Fails all further IO and closes the session, but leaves the device to the node's shutdown.
     pub async fn abandon(self) {
         self.report("volume released");
+        if self.cache.as_ref().is_some_and(|cache| !cache.is_empty()) {
+            self.state.losses.record_failed_writes(self.wanted.handle);
+        }
         self.volume.close();
         let (mds, session) = (self.mds.clone(), self.volume.session().clone());
         self.leave();
@@ -363,6 +388,22 @@ impl Attachment {
             has_io_deadline: self.wanted.io_deadline_secs.is_some(),
         }
     }
+}
+
+/// The holder gets the spool before the device exists, so that no successor finds only the device.
+async fn open_cache(
+    volume: &Volume,
+    kept: KeptCache,
+    holder: Option<&Arc<Holder>>,
+    is_nbd: bool,
+) -> Result<Arc<WriteCache>, AgentError> {
+    let cache = write_cache::create(volume, is_nbd && holder.is_none())?;
+    // This also fetches whether the pool is nearly full.
+    volume.refresh_size().await.map_err(AgentError::Size)?;
+    if let Some((holder, spool)) = holder.zip(cache.spool()) {
+        write_cache::hand_over(holder, kept, spool).await;
+    }
+    Ok(cache)
 }
 
 /// Waits for `condition` to end, and returns true if it still holds after `IDLE_TIMEOUT`.
@@ -404,12 +445,13 @@ async fn make_loop(
 ) -> Result<FuseLoop, AgentError> {
     let (id, state) = (session.volume, state.clone());
     let (cluster, volume_handle) = (wanted.cluster.to_string(), wanted.handle.to_string());
+    let write_cache = wanted.write_cache;
     blocking(move || {
         let (name, runtime) = (id.to_string(), Handle::current());
         // Write the record first, so that a crash cannot leave a device that no record names.
         let persist = |device: &Path| -> Result<(), AgentError> {
             let (cluster, volume_handle) = (cluster.clone(), volume_handle.clone());
-            let record = Record { cluster, volume_handle, device: device.to_owned() };
+            let record = Record { cluster, volume_handle, device: device.to_owned(), write_cache };
             Ok(state.write(id, &record)?)
         };
         FuseLoop::attach(served, &state.mount_point(id), &name, runtime, persist)

@@ -18,6 +18,8 @@ use crate::transport::Transports;
 
 pub(crate) const DIR: &str = "nbd";
 const FORMAT: u64 = 1;
+/// An agent that reads only format 1 would serve the device without its cached writes.
+const FORMAT_WITH_CACHE: u64 = 2;
 
 #[derive(Serialize, Deserialize)]
 struct Stored {
@@ -56,7 +58,8 @@ impl NbdState {
     pub fn write(&self, wanted: &AttachSpec, session: &Session) -> Result<(), StateError> {
         let path = self.0.join(backend(session));
         let temporary = path.with_extension("new");
-        let stored = Stored { format: FORMAT, wanted: wanted.clone(), session: session.clone() };
+        let format = if wanted.write_cache { FORMAT_WITH_CACHE } else { FORMAT };
+        let stored = Stored { format, wanted: wanted.clone(), session: session.clone() };
         let text = serde_json::to_vec(&stored).expect("strings and numbers are serializable");
         fs::write(&temporary, text).map_err(at("write", &temporary))?;
         fs::rename(&temporary, &path).map_err(at("write", &path))
@@ -95,7 +98,7 @@ impl NbdState {
 }
 
 fn parse(text: &[u8]) -> Result<Kept, String> {
-    check_format(text, FORMAT)?;
+    check_format(text, FORMAT..=FORMAT_WITH_CACHE)?;
     let Stored { wanted, session, .. } = serde_json::from_slice(text).map_err(|e| e.to_string())?;
     Ok(Kept { wanted, session, device: PathBuf::new() })
 }
@@ -115,7 +118,19 @@ mod tests {
             let fixture: serde_json::Value = serde_json::from_str(text).expect("JSON");
             assert_eq!(serde_json::json!(Stored { format: 1, wanted, session }), fixture);
         }
-        assert!(parse(br#"{"format": 2}"#).expect_err("newer").contains("format is 2"));
+        assert!(parse(br#"{"format": 3}"#).expect_err("newer").contains("format is 3"));
+    }
+
+    #[test]
+    fn a_device_with_a_write_cache_has_format_2() {
+        const FORMAT_2: &str = include_str!("../fixtures/nbd-state-2.json");
+        let Kept { wanted, session, .. } = parse(FORMAT_2.as_bytes()).expect("format 2");
+        assert!(wanted.write_cache);
+        let dir = tempfile::tempdir().expect("directory");
+        NbdState::open(dir.path().into()).expect("open").write(&wanted, &session).expect("write");
+        let written = fs::read_to_string(dir.path().join(backend(&session))).expect("read");
+        let json = |text| serde_json::from_str::<serde_json::Value>(text).expect("JSON");
+        assert_eq!(json(&written), json(FORMAT_2));
     }
 
     #[test]

@@ -49,6 +49,8 @@ pub(crate) struct Record {
     pub cluster: String,
     pub volume_handle: String,
     pub device: PathBuf,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub write_cache: bool,
 }
 
 /// The locked state directory.
@@ -165,7 +167,7 @@ impl StateDir {
             let volume = name.to_str().and_then(|name| name.parse().ok());
             let Some(volume) = volume.filter(|volume| !kept.contains(volume)) else { continue };
             // The kernel drops the dirty pages of a device that is still in use.
-            if let Some(record) = self.read(volume).filter(|it| is_written(&it.device, volume)) {
+            if let Some(record) = self.read(volume).filter(|it| is_written(it, volume)) {
                 self.losses.record(&record.volume_handle)?;
             }
             self.clean_up_one(volume)?;
@@ -192,12 +194,12 @@ impl StateDir {
     }
 }
 
-/// Whether a loop device still is the volume's, is writable, and is in use.
-fn is_written(device: &Path, volume: VolumeId) -> bool {
+/// Whether a loop device still is the volume's, is writable, and is in use or has had a cache.
+fn is_written(Record { device, write_cache, .. }: &Record, volume: VolumeId) -> bool {
     let flag = Path::new("/sys/block").join(device.file_name().unwrap_or_default()).join("ro");
     fuse_loop::LoopDevice::at(device).is_some_and(|found| found.has(volume.to_string().as_ref()))
         && std::fs::read_to_string(flag).is_ok_and(|is_read_only| is_read_only.trim() == "0")
-        && crate::device::is_in_use(device)
+        && (*write_cache || crate::device::is_in_use(device))
 }
 
 /// The number of FUSE mounts in a state directory.
@@ -237,7 +239,12 @@ mod tests {
     use curve_attach::memory::MemoryDevice;
 
     fn record(device: &Path) -> Record {
-        Record { cluster: "a/b".into(), volume_handle: "x".into(), device: device.to_owned() }
+        Record {
+            cluster: "a/b".into(),
+            volume_handle: "x".into(),
+            device: device.to_owned(),
+            write_cache: false,
+        }
     }
 
     #[test]

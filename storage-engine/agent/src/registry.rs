@@ -115,7 +115,8 @@ pub(crate) struct Shared {
     /// Resumes in progress, by volume handle. A detach or unmount cancels them.
     pub(crate) resuming: Mutex<HashMap<String, CancellationToken>>,
     /// The block devices among them.
-    pub(crate) paused_devices: Mutex<HashMap<String, PathBuf>>,
+    /// Each comes with whether it has cached writes.
+    pub(crate) paused_devices: Mutex<HashMap<String, (PathBuf, bool)>>,
     pub(crate) files: FileMounts,
     attached: watch::Sender<usize>,
     pub(crate) stopping: watch::Sender<bool>,
@@ -516,7 +517,12 @@ impl Shared {
 fn check_same(existing: &Attachment, wanted: &AttachSpec) -> Result<(), AgentError> {
     let has = existing.wanted();
     if (has.read_only, has.shared) == (wanted.read_only, wanted.shared) {
-        return Ok(());
+        return match has.write_cache && !wanted.write_cache {
+            true => {
+                Err(AgentError::OtherMode { handle: wanted.handle, existing: "with a write cache" })
+            }
+            false => Ok(()),
+        };
     }
     let existing = match (has.read_only, has.shared) {
         (true, true) => "read-only and shared",

@@ -6,6 +6,7 @@ mod files;
 use std::collections::BTreeSet;
 use std::fs::File;
 use std::io;
+use std::ops::RangeInclusive;
 use std::path::PathBuf;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -58,11 +59,11 @@ struct Versioned {
 }
 
 /// The error says why this build cannot read `state`.
-pub(crate) fn check_format(state: &[u8], known: u64) -> Result<(), String> {
+pub(crate) fn check_format(state: &[u8], known: RangeInclusive<u64>) -> Result<(), String> {
     match serde_json::from_slice(state).map_err(|error| error.to_string())? {
-        Versioned { format } if format == known => Ok(()),
+        Versioned { format } if known.contains(&format) => Ok(()),
         Versioned { format } => {
-            Err(format!("its format is {format}, but this build reads format {known}"))
+            Err(format!("its format is {format}, but this build reads format {}", known.end()))
         }
     }
 }
@@ -79,7 +80,7 @@ pub(crate) enum AnyKept {
 
 impl AnyKept {
     pub fn parse(state: &[u8]) -> Result<Self, String> {
-        check_format(state, 0)?;
+        check_format(state, 0..=0)?;
         serde_json::from_slice(state).map_err(|_| "its fields are unknown".to_owned())
     }
 }
@@ -191,10 +192,12 @@ impl Shared {
         answer.err().is_none_or(|error| error.kind != MdsErrorKind::Unavailable)
     }
 
-    /// Whether the volume's device waits to be resumed and is open or mounted.
+    /// Whether the volume's device waits to be resumed and is open or mounted, or has cached writes.
     pub(crate) async fn is_paused_in_use(&self, handle: VolumeHandle) -> bool {
         let paused = self.paused_devices.lock().get(&handle.to_string()).cloned();
-        blocking(move || paused.is_some_and(|path| device::is_in_use(&path))).await
+        let is_in_use =
+            |(path, has_writes): (PathBuf, bool)| has_writes || device::is_in_use(&path);
+        blocking(move || paused.is_some_and(is_in_use)).await
     }
 
     /// Cancels a resume in progress for this handle, which then tears the attachment down.
@@ -210,12 +213,16 @@ impl Shared {
         let mut volumes: Vec<_> = loops.chain(nbd.into_iter().map(|kept| (kept, None))).collect();
         volumes.sort_by_key(|(kept, _)| std::cmp::Reverse(kept.session.id));
         for (kept, device) in volumes {
-            let own = caches.extract_if(.., |(cache, _)| *cache == KeptCache::of(&kept.session));
+            let own = caches.extract_if(.., |(cache, _)| *cache == kept.cache());
             let write_cache = own.last().map(|(_, spool)| spool);
             self.resume_volume(kept, Descriptors { device: device.map(Arc::new), write_cache });
         }
-        // The previous agent was killed while it attached or detached these volumes.
-        for ((cache, _), holder) in caches.into_iter().zip(self.holder.iter().cycle().cloned()) {
+        // The devices of these are gone.
+        for ((cache, spool), holder) in caches.into_iter().zip(self.holder.iter().cycle().cloned())
+        {
+            if write_cache::has_writes(&spool) {
+                self.state.losses.record_failed_writes(cache.handle());
+            }
             tokio::spawn(async move { remove_from_holder(&holder, cache.holder_key()).await });
         }
         self.resume_files(files, mounts);
@@ -233,7 +240,8 @@ impl Shared {
         self.resuming.lock().insert(name.clone(), cancelled.clone());
         let nbd_path = || self.transports.nbd().ok()?.path_of(&backend(&kept.session)).ok()?;
         let path = if held.device.is_some() { Some(kept.device.clone()) } else { nbd_path() };
-        self.paused_devices.lock().extend(path.map(|path| (name.clone(), path)));
+        let has_writes = held.write_cache.as_ref().is_some_and(write_cache::has_writes);
+        self.paused_devices.lock().extend(path.map(|path| (name.clone(), (path, has_writes))));
         let shared = self.clone();
         let resume = async move {
             shared.keep_resuming(kept, held, slot, cancelled).await;
@@ -290,12 +298,11 @@ impl Shared {
     async fn tear_down(&self, kept: Kept, held: Descriptors) {
         let Descriptors { device, write_cache } = held;
         let (state, volume) = (self.state.clone(), kept.volume());
-        let is_empty = |spool| WriteCache::has_writes(&spool).is_ok_and(|has_writes| !has_writes);
-        if kept.wanted.write_cache && !write_cache.is_some_and(is_empty) {
+        if kept.wanted.write_cache && write_cache.as_ref().is_none_or(write_cache::has_writes) {
             state.losses.record_failed_writes(kept.wanted.handle);
         }
         if let Some(holder) = self.holder.as_ref().filter(|_| kept.wanted.write_cache) {
-            remove_from_holder(holder, KeptCache::of(&kept.session).holder_key()).await;
+            remove_from_holder(holder, kept.cache().holder_key()).await;
         }
         let cleaned = if let Some((holder, device)) = self.holder.as_ref().zip(device) {
             // Close every copy of the descriptor, or IO on the device would hang forever.
@@ -317,7 +324,7 @@ impl Shared {
         held: &Descriptors,
     ) -> Result<Attachment, AgentError> {
         if let Some((holder, spool)) = self.holder.as_ref().zip(held.write_cache.clone()) {
-            write_cache::hand_over(holder, &kept.session, spool).await;
+            write_cache::hand_over(holder, kept.cache(), spool).await;
         }
         // Store the next incarnation before using this one. Two agents with the same incarnation
         // would reuse sequence numbers, and the second agent's writes would be taken for retries.
@@ -351,6 +358,9 @@ impl Shared {
         if let Some(attachment) =
             slot.take_if(|found| is_kept || found.transport() == Transport::Nbd)
         {
+            if !is_kept {
+                attachment.give_up_cache().await;
+            }
             attachment.leave();
         }
         slot.is_none()

@@ -5,7 +5,7 @@ use std::fs::File;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use curve_client::Volume;
+use curve_client::{BlockDevice, Volume};
 use curve_wire::with_causes;
 use futures::future::join_all;
 use tokio::time::{Instant, sleep, timeout};
@@ -64,13 +64,25 @@ async fn release_volume(shared: &Shared, host: &Host, handle: VolumeHandle, limi
         }
         return;
     };
-    // The number of a device that was detached externally may belong to another device by now.
-    let served = attachment.as_ref().filter(|attachment| attachment.has_device());
-    let served = served.map(|served| (served.describe().device, served.clients().1));
+    let served = attachment.as_ref().map(|served| {
+        // The number of a device that was detached externally may belong to another device by now.
+        let device = served.has_device().then(|| served.describe().device);
+        (device, served.cache(), served.clients().1)
+    });
     drop(attachment);
-    if let Some((device, volume)) = served {
+    if let Some((device, cache, volume)) = served {
+        let store = async {
+            if let Some(device) = device {
+                write_back(host, device.into()).await;
+            }
+            if let Some(cache) = cache {
+                cache.set_write_through(true);
+                // `abandon` records the loss of what remains.
+                let _ = cache.flush().await;
+            }
+        };
         tokio::select! {
-            () = write_back(host, device.into()) => {}
+            () = store => {}
             () = fail_when_late(&volume, limit) => {}
         }
     }

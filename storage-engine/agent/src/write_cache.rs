@@ -8,29 +8,33 @@ use std::sync::Arc;
 
 use curve_attach::write_cache::{ShouldBypass, WriteCache};
 use curve_client::{Session, Volume};
-use curve_types::{SessionId, VolumeId};
+use curve_types::SessionId;
 use curve_wire::feature_level::Feature;
 use serde::{Deserialize, Serialize};
 
-use crate::AgentError;
 use crate::holder::Holder;
 use crate::resume::store_in_holder;
+use crate::{AgentError, VolumeHandle};
 
 /// The state that goes with a cache's spool.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct KeptCache {
-    write_cache_of: (VolumeId, SessionId),
+    write_cache_of: VolumeHandle,
+    session: SessionId,
 }
 
 impl KeptCache {
-    pub fn of(session: &Session) -> Self {
-        Self { write_cache_of: (session.volume, session.id) }
+    pub fn new(handle: VolumeHandle, session: &Session) -> Self {
+        Self { write_cache_of: handle, session: session.id }
+    }
+
+    pub fn handle(self) -> VolumeHandle {
+        self.write_cache_of
     }
 
     /// The entry's name in the holder.
     pub fn holder_key(self) -> String {
-        let (volume, session) = self.write_cache_of;
-        format!("write cache {volume} {session}")
+        format!("write cache {} {}", self.write_cache_of.volume, self.session)
     }
 }
 
@@ -65,10 +69,14 @@ pub(crate) fn resume(
     cache.map(Arc::new).map_err(|error| AgentError::NoWriteCache(error.to_string()))
 }
 
+/// An unreadable spool may have writes.
+pub(crate) fn has_writes(spool: &Arc<File>) -> bool {
+    WriteCache::has_writes(spool).unwrap_or(true)
+}
+
 /// Also makes this agent resend the spool if the holder restarts.
-pub(crate) async fn hand_over(holder: &Arc<Holder>, session: &Session, spool: Arc<File>) {
-    let kept = KeptCache::of(session);
+pub(crate) async fn hand_over(holder: &Arc<Holder>, kept: KeptCache, spool: Arc<File>) {
     if let Err(error) = store_in_holder(holder, kept.holder_key(), &kept, spool).await {
-        tracing::warn!(volume = %session.volume, %error, "failed to hand the write cache to the holder");
+        tracing::warn!(handle = %kept.handle(), %error, "failed to hand the write cache to the holder");
     }
 }

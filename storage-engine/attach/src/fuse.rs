@@ -91,8 +91,10 @@ const NOTIFY_RESEND: i32 = 7;
 /// The first protocol version whose structures have their current sizes.
 const MINOR_VERSION_MIN: u32 = 23;
 /// Largest request, including the data to be read, that is handled inline. Copying more takes too
-/// long.
-const SMALL_REQUEST: usize = 8 << 10;
+/// long. A page of PostgreSQL fits, with the headers.
+const SMALL_REQUEST: usize = (8 << 10) + 128;
+/// The same where the inline work is all there is, and copying costs less than waking a thread.
+const INLINE_FROM_MEMORY: usize = 64 << 10;
 /// Roughly the time for a caller to wake up after a reply and send its next request.
 const SPIN_TIME: Duration = Duration::from_micros(50);
 /// How long an unmount waits for a busy mount before detaching it lazily.
@@ -515,7 +517,8 @@ impl<S: Server> Dispatcher<'_, S> {
             pending.reply(server.handle(request).await);
             drop(permit);
         });
-        let is_begun = is_ordered || inline && size <= SMALL_REQUEST;
+        let inline_max = if S::REPLIES_FROM_MEMORY { INLINE_FROM_MEMORY } else { SMALL_REQUEST };
+        let is_begun = is_ordered || inline && size <= inline_max;
         let left = match is_begun {
             // The programs wait for nothing else, so this thread can wait for the reply itself.
             true if !S::REPLIES_FROM_MEMORY && waiting.lock().is_empty() => {

@@ -18,7 +18,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use bytes::Bytes;
 use curve_client::{BlockDevice, BlockError};
-use futures::future::join_all;
+use futures::{StreamExt, stream};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 use tokio::task::AbortHandle;
@@ -29,6 +29,8 @@ use self::spool::Spool;
 
 /// How long a batch stays open if nothing waits for it.
 const LINGER: Duration = Duration::from_millis(5);
+/// As many as the kernel's queue would send without a cache.
+const WRITES_IN_FLIGHT: usize = 128;
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// Says whether writes must bypass the cache for now.
@@ -107,6 +109,12 @@ impl WriteCache {
     pub fn has_writes(spool: &Arc<File>) -> io::Result<bool> {
         let (_, _, batches) = Spool::load(spool.clone())?;
         Ok(batches.iter().any(|batch| !batch.is_empty()))
+    }
+
+    /// Whether the volume has all writes.
+    pub fn is_empty(&self) -> bool {
+        let state = self.shared.state.lock();
+        state.open.is_empty() && state.closed.is_empty()
     }
 
     /// The cached writes survive for as long as any process has this file open. `None` after `leave`.
@@ -245,9 +253,10 @@ impl Shared {
     }
 
     async fn store(&self, closed: &Extents) -> Result<(), BlockError> {
-        let writes = closed.merged().into_iter().map(|(at, data)| self.volume.write(at, data));
+        let writes = stream::iter(closed.merged()).map(|(at, data)| self.volume.write(at, data));
         // All must have ended before the batch is stored again.
-        Result::<(), _>::from_iter(join_all(writes).await)?;
+        let results: Vec<_> = writes.buffer_unordered(WRITES_IN_FLIGHT).collect().await;
+        Result::<(), _>::from_iter(results)?;
         self.volume.flush().await?;
         let state = &mut *self.state.lock();
         // Before any flush returns: a successor must not repeat these writes after later ones.
@@ -274,6 +283,10 @@ impl BlockDevice for WriteCache {
 
     fn read_only(&self) -> bool {
         false
+    }
+
+    fn has_volatile_cache(&self) -> bool {
+        true
     }
 
     async fn read(&self, offset: u64, len: u32) -> Result<Bytes, BlockError> {

@@ -35,14 +35,20 @@ pub enum BlockError {
     Closed,
 }
 
-/// A block device. Every method may be called concurrently. A write that returned Ok is durable;
-/// overlapping writes in flight take effect in the order in which they were called.
+/// A block device. Every method may be called concurrently. A write that returned Ok is durable,
+/// unless the device has a volatile cache. Overlapping writes in flight take effect in the order in
+/// which they were called.
 #[async_trait]
 pub trait BlockDevice: Send + Sync {
     /// Size in bytes. May grow while the device is open.
     fn size(&self) -> u64;
     /// True if every write is refused.
     fn read_only(&self) -> bool;
+    /// True if a write is durable only after a later flush.
+    fn has_volatile_cache(&self) -> bool {
+        false
+    }
+
     /// Reads exactly `len` bytes. Unwritten ranges read as zeroes.
     async fn read(&self, offset: u64, len: u32) -> Result<Bytes, BlockError>;
     /// Writes `data`. Each aligned 4 KiB block is written atomically.

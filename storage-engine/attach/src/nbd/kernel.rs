@@ -25,7 +25,8 @@ use super::connection::{End, transmit};
 use super::driver::{Device, NbdDriver};
 use super::negotiation::Negotiation;
 use super::protocol::{
-    EXPORT_HAS_FLAGS, EXPORT_READ_ONLY, EXPORT_SEND_TRIM, EXPORT_SEND_WRITE_ZEROES,
+    EXPORT_HAS_FLAGS, EXPORT_READ_ONLY, EXPORT_SEND_FLUSH, EXPORT_SEND_FUA, EXPORT_SEND_TRIM,
+    EXPORT_SEND_WRITE_ZEROES,
 };
 use super::server::SEND_BUFFER;
 use crate::DeviceError;
@@ -58,11 +59,14 @@ impl KernelNbd {
         volume: Arc<dyn BlockDevice>,
         runtime: &Handle,
     ) -> Result<Self, DeviceError> {
-        // No flush flag: an acknowledged write is durable, so the device is write-through.
-        let flags = match volume.read_only() {
+        let mut flags = match volume.read_only() {
             true => EXPORT_HAS_FLAGS | EXPORT_READ_ONLY,
             false => EXPORT_HAS_FLAGS | EXPORT_SEND_TRIM | EXPORT_SEND_WRITE_ZEROES,
         };
+        // Without these the device is write-through, and the kernel completes flushes itself.
+        if volume.has_volatile_cache() {
+            flags |= EXPORT_SEND_FLUSH | EXPORT_SEND_FUA;
+        }
         let (own, kernel) = socket_pair().map_err(at("connect"))?;
         let device =
             driver.connect(backend, volume.size(), flags, &kernel).map_err(at("connect"))?;
