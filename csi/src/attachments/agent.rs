@@ -198,7 +198,8 @@ mod tests {
         let handle = format!("1/{id}/{id}").parse().expect("a handle");
         let sharing = Sharing { read_only: false, shared: false };
         let mounted = agent.mount(files).await.map(drop);
-        let attached = agent.attach(&cluster, handle, sharing, None).await.map(drop);
+        let attached =
+            agent.attach(&cluster, handle, sharing, DeviceOptions::default()).await.map(drop);
         for result in [mounted, attached] {
             let is_held = |text: &str| text.contains("the agent is being replaced");
             assert!(matches!(result, Err(AttachError::Unavailable(text)) if is_held(&text)));

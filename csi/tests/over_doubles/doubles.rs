@@ -19,7 +19,7 @@ use csi_proto::csi::v1::volume_capability::{AccessMode, AccessType, BlockVolume,
 use csi_proto::csi::v1::{
     CapacityRange, ControllerPublishVolumeRequest, CreateVolumeRequest, VolumeCapability,
 };
-use curve_csi::attachments::{AttachError, AttachService, Attachment, FileMount};
+use curve_csi::attachments::{AttachError, AttachService, Attachment, DeviceOptions, FileMount};
 use curve_csi::capability::Sharing;
 use curve_csi::clusters::{Clusters, Connection, ConnectionSource, SourceError};
 use curve_csi::controller::claims::Claims;
@@ -523,6 +523,8 @@ pub struct LoopAgent {
     mds: Arc<MemoryMds>,
     dir: PathBuf,
     attached: Mutex<HashMap<VolumeHandle, Attachment>>,
+    /// Those of the last attach.
+    pub last_options: Mutex<DeviceOptions>,
     /// Where directories are mounted, by their volumes.
     mounted: Mutex<HashMap<String, PathBuf>>,
 }
@@ -582,8 +584,9 @@ impl AttachService for LoopAgent {
         _cluster: &ClusterName,
         handle: VolumeHandle,
         sharing: Sharing,
-        _options: curve_csi::attachments::DeviceOptions,
+        options: DeviceOptions,
     ) -> Result<Attachment, AttachError> {
+        *self.last_options.lock() = options;
         let size = self.size(handle)?;
         let published = self.mds.mode(handle.volume);
         if published.is_none_or(|mode| mode.read_only && !sharing.read_only) {
@@ -751,6 +754,7 @@ impl Driver {
             mds: mds.clone(),
             dir: volumes,
             attached: Mutex::default(),
+            last_options: Mutex::default(),
             mounted: Mutex::default(),
         });
         let controller = serve(&dir.path().join("controller.sock"), router);

@@ -473,3 +473,32 @@ async fn the_condition_reports_a_fenced_attachment() {
     volume.unstage().await;
     assert!(condition.abnormal && condition.message.contains("fenced"), "{condition:?}");
 }
+
+#[tokio::test]
+async fn the_parameters_of_a_device_reach_the_agent_through_the_volume_context() {
+    require_root();
+    let mut driver = Driver::start();
+    let capability = mount("ext4", Mode::SingleNodeWriter);
+    let mut request = create_request("pvc-1", 32 * MIB, capability.clone());
+    let parameters = [("writeCache", "true"), ("ioDeadline", "10m")];
+    request.parameters.extend(parameters.map(|(key, value)| (key.to_owned(), value.to_owned())));
+    let made = driver.controller.create_volume(request).await.expect("made").into_inner();
+    let volume = made.volume.expect("a volume");
+    driver.publish(&volume.volume_id, &capability).await;
+    let staging = driver.path("staging");
+    std::fs::create_dir(&staging).expect("mkdir");
+    let request = NodeStageVolumeRequest {
+        volume_id: volume.volume_id.clone(),
+        staging_target_path: staging.clone(),
+        volume_capability: Some(capability),
+        volume_context: volume.volume_context,
+        ..Default::default()
+    };
+    driver.node.node_stage_volume(request).await.expect("staged");
+    let options = *driver.agent.last_options.lock();
+    let request =
+        NodeUnstageVolumeRequest { volume_id: volume.volume_id, staging_target_path: staging };
+    driver.node.node_unstage_volume(request).await.expect("unstaged");
+    assert!(options.write_cache);
+    assert_eq!(options.io_deadline.map(|deadline| deadline.as_secs()), Some(600));
+}

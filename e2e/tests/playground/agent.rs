@@ -80,12 +80,18 @@ fn start_load(device: &str) -> Result<Child> {
 #[test]
 #[ignore = "long"]
 fn volume_io_survives_agent_crashes_and_restarts() -> Result<()> {
-    restart_under_volume_load(&[])
+    restart_under_volume_load(&[], &[])
+}
+
+#[test]
+#[ignore = "long"]
+fn cached_volume_io_survives_agent_crashes_and_restarts() -> Result<()> {
+    restart_under_volume_load(&["--encrypted"], &["--write-cache"])
 }
 
 #[test]
 fn encrypted_volume_io_survives_agent_crashes_and_restarts() -> Result<()> {
-    restart_under_volume_load(&["--encrypted"])
+    restart_under_volume_load(&["--encrypted"], &[])
 }
 
 /// An attachment that is resumed needs no master key. Returns where the key is now.
@@ -95,19 +101,20 @@ fn remove_master_key(playground: &Playground) -> Result<PathBuf> {
     Ok(removed)
 }
 
-fn restart_under_volume_load(flags: &[&str]) -> Result<()> {
+fn restart_under_volume_load(flags: &[&str], attach_flags: &[&str]) -> Result<()> {
     let directory = Directory::create("agent")?;
     let playground = Playground::start_small(&directory)?;
     playground.curve(&[&["volume", "create", "data", "--size", "16Mi"], flags].concat())?;
     let node = Node::create(&directory)?;
     let (holder, agent) = (node.start_holder()?, node.start_agent()?);
     let state = node.at("");
-    let device = playground.curve(&["volume", "attach", "data", "--state-dir", &state])?;
+    let attach = [&["volume", "attach", "data", "--state-dir", &state], attach_flags].concat();
+    let device = playground.curve(&attach)?;
     remove_master_key(&playground)?;
     let (mut agent, mut holder) = end_agents(&node, start_load(device.trim())?, agent, holder)?;
 
     // The device is unchanged, and detaching leaves no mounts behind.
-    let listed = playground.curve(&["volume", "attach", "data", "--state-dir", &state])?;
+    let listed = playground.curve(&attach)?;
     ensure!(listed == device, "{device} has become {listed}");
     playground.curve(&["volume", "detach", "data", "--state-dir", &state])?;
     agent.end(Signal::SIGTERM)?;
@@ -355,7 +362,7 @@ fn file_io_survives_agent_crashes_and_restarts() -> Result<()> {
 #[ignore = "long"]
 fn write_back_survives_agent_crashes_and_restarts() -> Result<()> {
     restart_under_file_load(&[], &["writeback"])?;
-    restart_under_file_load(&["--encrypted"], &["writeback"])
+    restart_under_file_load(&["--encrypted"], &["writeback", "exclusive"])
 }
 
 fn restart_under_file_load(flags: &[&str], options: &[&str]) -> Result<()> {

@@ -21,7 +21,9 @@ fn cached_writes_survive_the_agent_and_a_flush_waits_for_the_volume() -> Result<
     let node = Node::create(&directory)?;
     let state = format!("--state-dir={}", node.at(""));
     let attach = |flags: &str| {
-        directory.bash(&format!("path=$($CURVE volume attach data {state} {flags}); ln -sf $path device"))
+        directory.bash(&format!(
+            "path=$($CURVE volume attach data {state} {flags}); ln -sf $path device"
+        ))
     };
     let detach = || playground.curve(&["volume", "detach", "data", &state]);
     let freeze = || ["chunkserver-0", "chunkserver-1"].map(|name| playground.freeze_child(name));

@@ -351,10 +351,11 @@ impl Attachment {
         }
         end_session(&attachment.mds, session.id, session.volume).await;
         remove_record(&attachment.state, session);
-        Ok(attachment.volume.failed_writes())
+        let has_cached_writes = attachment.cache.is_some_and(|cache| !cache.is_empty());
+        Ok(attachment.volume.failed_writes().max(has_cached_writes.into()))
     }
 
-    /// Returns false if cached writes still wait. The volume counts those that have failed.
+    /// Returns false if cached writes still wait, and true if they are stored or have failed.
     async fn empty_cache(&self) -> bool {
         let Some(cache) = &self.cache else { return true };
         cache.set_write_through(true);

@@ -155,6 +155,7 @@ impl Mount {
     /// Takes over a dead process's mount from its descriptor.
     pub fn resume(self, device: File, mount_point: &Path) -> io::Result<Session> {
         let mount = self.with_effective_options();
+        mount.fs.note_resumed_kernel(mount.number);
         let session = Session::resume(mount.clone(), device, mount_point, Handle::current())?;
         mount.keep_coherent(&session);
         Ok(session)

@@ -48,8 +48,8 @@ struct State {
     referenced: HashMap<(u16, Ino), Reference>,
     /// The size of `referenced` at which old entries are swept next.
     sweep_at: usize,
-    /// The kernel may have an ACL of some inode.
-    has_acls: bool,
+    /// The mounts whose kernel may have an ACL of some inode.
+    with_acls: HashSet<u16>,
     /// Each file's ctime when the kernel last dropped its pages. The cached pages are no older.
     pages: HashMap<(u16, Ino), i64>,
     /// The same by handle, until it is used: the kernel drops the pages after the reply to
@@ -131,16 +131,17 @@ impl KernelCache {
     /// the inode yet and so miss an invalidation, but a recall outlasts the timeout.
     pub fn grant_with_entry(&self, mount: u16, ino: Ino) -> Duration {
         // A lookup under a new name leaves a cached ACL in place, until the attributes expire.
-        if self.state().has_acls || !self.exclusive.grant(mount, ino, Cached::Attributes) {
+        let has_acls = self.state().with_acls.contains(&mount);
+        if has_acls || !self.exclusive.grant(mount, ino, Cached::Attributes) {
             return Duration::ZERO;
         }
         self.note_reference(mount, ino);
         if self.grant(mount, ino).is_zero() { Duration::ZERO } else { ENTRY_TTL }
     }
 
-    /// Records that the kernel may cache an ACL from now on.
-    pub fn note_acl(&self) {
-        self.state().has_acls = true;
+    /// Records that a mount's kernel may cache an ACL from now on.
+    pub fn note_acl(&self, mount: u16) {
+        self.state().with_acls.insert(mount);
     }
 
     /// Invalidates inodes that another client is changing, and starts the recall of what exclusive

@@ -363,6 +363,15 @@ impl Leases {
         true
     }
 
+    /// Restarts the timeout of a recall, because the owner waits for an upload under the delegation.
+    pub fn extend_recall(&self, session: SessionId, directory: Ino) {
+        let mut state = self.state.lock();
+        let lease = state.leases.get_mut(&session);
+        if let Some(since) = lease.and_then(|lease| lease.recalls.get_mut(&directory)) {
+            *since = Instant::now();
+        }
+    }
+
     /// The delay of a reply that reveals `items`. Call it after reading them.
     pub fn delay_for(&self, volume: VolumeId, items: &[Item]) -> Delay {
         let state = self.state.lock();

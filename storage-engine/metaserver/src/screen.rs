@@ -104,6 +104,8 @@ impl Screen<'_> {
                 let request_id = mutation.request_id;
                 return Ok(ControlFlow::Break(Response { request_id, ..refused }));
             }
+            // The owner is alive, even if the mutation is refused.
+            Kind::Delegate(ino) => replica.leases.extend_recall(session, ino),
             Kind::KeepLocks => replica.lock_keepalives.lock().on_keepalive(Instant::now(), session),
             Kind::Lock(_) if planted::has(Bug::BreakLocksByWallClock) => {}
             Kind::Lock(lock) => {

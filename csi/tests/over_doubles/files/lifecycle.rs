@@ -59,7 +59,7 @@ impl AttachService for Agent {
         _: &ClusterName,
         _: VolumeHandle,
         _: Sharing,
-        _: Option<std::time::Duration>,
+        _: curve_csi::attachments::DeviceOptions,
     ) -> Result<Attachment, AttachError> {
         unreachable!("a call for block volumes")
     }

@@ -90,7 +90,12 @@ async fn the_first_of_many_readers_replays_the_journal_while_no_other_is_attache
 async fn a_writable_attachment_left_by_an_interrupted_replay_is_released() {
     let mut volume = unclean_clone("ext4", Mode::MultiNodeReaderOnly, false).await;
     let (cluster, handle) = (CLUSTER.parse().expect("name"), volume.id.parse().expect("handle"));
-    volume.driver.agent.attach(&cluster, handle, Sharing::default(), None).await.expect("attached");
+    volume
+        .driver
+        .agent
+        .attach(&cluster, handle, Sharing::default(), Default::default())
+        .await
+        .expect("attached");
     volume.stage().await.expect_err("attached in another mode");
     check_readable(&mut volume).await;
 }

@@ -18,6 +18,10 @@ use crate::fuse::{PageCache, Session, Ttl};
 
 /// While a file is open for reading, this also keeps its partition's lease in use.
 const CHECK_PERIOD: Duration = Duration::from_secs(1);
+/// A file that is being committed is checked only in every nth round, because its writer then waits.
+const BUSY_CHECK_ROUNDS: u64 = 5;
+/// Appends within this time share one check.
+const APPEND_CHECK_DELAY: Duration = Duration::from_millis(2);
 const CHECK_CONCURRENCY: usize = 64;
 /// The request number of those checks. No kernel counts this far.
 const CHECK_REQUEST: u64 = u64::MAX - 1;
@@ -28,12 +32,12 @@ impl Mount {
         let (mount, pages, ended) = (self.clone(), session.page_cache(), session.ended());
         let fs = self.fs.for_request(self.number, CHECK_REQUEST, false);
         let watch = async move {
-            loop {
+            for round in 1_u64.. {
                 sleep(CHECK_PERIOD).await;
                 // A file whose partition or data is unavailable must not hold up the others.
                 let check =
                     |ino| timeout(CHECK_PERIOD, mount.check_pages(&fs, &pages, ino)).map(drop);
-                let files = stream::iter(fs.idle_files_with_readers());
+                let files = stream::iter(fs.files_with_readers(round % BUSY_CHECK_ROUNDS != 0));
                 files.for_each_concurrent(CHECK_CONCURRENCY, check).await;
             }
         };
@@ -55,6 +59,9 @@ impl Mount {
         // In a task, because the pages are locked until the write has its reply.
         let (mount, fs, pages) = (self.clone(), fs.clone(), pages.clone());
         tokio::spawn(async move {
+            sleep(APPEND_CHECK_DELAY).await;
+            // Waits for any commit and any drop, so that checks do not pile up behind them.
+            let _ = fs.view(ino).await;
             drop(drops.running.lock().await);
             drops.is_queued.store(false, Ordering::SeqCst);
             mount.check_pages(&fs, &pages, ino).await;

@@ -78,10 +78,12 @@ pub fn return_recalled(session: &Arc<MetadataSession>, recalled: Vec<Ino>) {
 async fn wait_for_uploads(session: &MetadataSession, partition: u16, directories: &[Ino]) {
     let is_awaited = |upload: Upload| directories.iter().any(|ino| upload.is_under(*ino));
     while timeout(KEEP_PERIOD, session.uploads.wait_for(is_awaited)).await.is_err() {
-        // Any mutation of the inode by its owner restarts the timeout of a recall.
-        let keep = directories.iter().map(|ino| Mutation::new(Kind::Delegate(*ino))).collect();
-        if let Err(error) = session.files.send_batch(partition, None, keep).await {
-            tracing::debug!(%error, partition, "failed to keep delegations during an upload");
+        for ino in directories.iter().filter(|ino| has_uploads(session, **ino)) {
+            // The request restarts the timeout of a recall, whatever its result.
+            let keep = Mutation::new(Kind::Delegate(*ino));
+            if let Err(error) = session.files.send_mutation(partition, keep).await {
+                tracing::debug!(%error, %ino, "failed to keep a delegation during an upload");
+            }
         }
     }
 }

@@ -70,7 +70,7 @@ impl FileSystem {
             file.mapped.lock().may_be_mapped = true;
         }
         if flags & libc::O_ACCMODE != libc::O_WRONLY {
-            file.note_reader(self.request.mount());
+            file.note_reader(self.request.id);
         }
     }
 
@@ -149,6 +149,11 @@ impl FileSystem {
         !cache.grant_name(self.request.mount(), *directory, name, moved).is_zero()
     }
 
+    /// Call for a mount that a previous process has served.
+    pub fn note_resumed_kernel(&self, mount: u16) {
+        self.shared.session.kernel_cache.note_acl(mount);
+    }
+
     /// Whether an agent may make exclusive mounts. One of an earlier version could not resume them.
     pub fn allows_exclusive_mounts(&self) -> bool {
         self.shared.session.placement.has_feature(Feature::ExclusiveMounts)
@@ -168,12 +173,14 @@ impl FileSystem {
         Ok(handle)
     }
 
-    /// The files that this mount has open for reading. Leaves out those with a commit in flight,
-    /// whose writers [`Self::view`] would hold up.
-    pub fn idle_files_with_readers(&self) -> Vec<Ino> {
+    /// The files that this mount has open for reading. `only_idle` leaves out those with a commit in
+    /// flight, whose writers [`Self::view`] would hold up.
+    pub fn files_with_readers(&self, only_idle: bool) -> Vec<Ino> {
         let is_idle = |file: &OpenFile| file.buffer.try_lock().is_ok_and(|it| !it.is_uploading());
         let all = self.shared.open_files.all().into_iter();
-        let read = all.filter(|(_, file)| file.may_read(self.request.mount()) && is_idle(file));
+        let read = all.filter(|(_, file)| {
+            file.may_read(self.request.mount()) && (!only_idle || is_idle(file))
+        });
         read.map(|(ino, _)| ino).collect()
     }
 

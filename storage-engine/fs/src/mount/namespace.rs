@@ -338,7 +338,7 @@ impl Namespace {
         let is_acl = name.starts_with(b"system.posix_acl_");
         let value = self.session.query(request, ino, query::Xattr(ino, name)).await?;
         if is_acl {
-            self.session.kernel_cache.note_acl();
+            self.session.kernel_cache.note_acl(request.mount());
         }
         Ok(value)
     }

@@ -20,7 +20,7 @@ use super::write_buffer::{Failure, WriteBuffer};
 use crate::error::FsError;
 use crate::kernel_cache::KernelCache;
 use crate::memory::MemoryBudget;
-use crate::request::mount_of;
+use crate::request::{mount_of, request_id, root_handle};
 use crate::spool::{Entry, Kind, Spooled};
 
 /// Until the caller has woken up and processed a reply, an invalidation makes it discard the reply.
@@ -76,8 +76,8 @@ pub struct OpenFile {
     handles: AtomicUsize,
     /// The mounts that have opened it, and that must report a loss.
     mounts: Mutex<BTreeSet<u16>>,
-    /// The mounts that have opened it for reading.
-    readers: Mutex<BTreeSet<u16>>,
+    /// The handles that are open for reading.
+    readers: Mutex<BTreeSet<u64>>,
     pub page_drops: Arc<PageDrops>,
     pub stall: Stall,
     error_count: AtomicU64,
@@ -122,19 +122,19 @@ impl OpenFile {
         let mount = mount_of(entry.id);
         self.add_handle(entry.id);
         if entry.batch == 0 {
-            self.note_reader(mount);
+            self.note_reader(entry.id);
         }
         if entry.at != 0 {
             self.show(mount, FileVersion { modified_ns: entry.at as i64, changed_ns: 0 });
         }
     }
 
-    pub fn note_reader(&self, mount: u16) {
-        self.readers.lock().insert(mount);
+    pub fn note_reader(&self, handle: u64) {
+        self.readers.lock().insert(handle);
     }
 
     pub fn may_read(&self, mount: u16) -> bool {
-        self.readers.lock().contains(&mount)
+        self.readers.lock().range(request_id(mount, 0)..=root_handle(mount)).next().is_some()
     }
 
     /// Locks the buffer, once no batch is being committed in the background.
@@ -168,7 +168,8 @@ impl OpenFile {
     }
 
     /// Returns whether it was the last handle.
-    fn drop_handle(&self) -> bool {
+    fn drop_handle(&self, handle: u64) -> bool {
+        self.readers.lock().remove(&handle);
         let before = self.handles.fetch_sub(1, Ordering::Relaxed);
         assert!(before > 0, "a file without handles is closed");
         before == 1
@@ -270,7 +271,7 @@ impl OpenFiles {
                 table.files.get(&ino).is_some_and(|file| file.failure().is_some());
             self.kernel_cache.close(handle, ino, has_lost_writes);
             spool.remove(closed)?;
-            let is_last = table.files.get(&ino).is_some_and(|file| file.drop_handle());
+            let is_last = table.files.get(&ino).is_some_and(|file| file.drop_handle(handle));
             let closed = if is_last { table.files.remove(&ino) } else { None };
             // Under the lock, so that `detach` sees either the open file or the loss.
             if let Some(file) = closed.as_ref().filter(|file| file.has_lost()) {

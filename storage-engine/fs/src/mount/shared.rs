@@ -92,7 +92,6 @@ impl Shared {
         session.memory.add_dirty(dirty_bytes);
         if has_predecessor {
             session.kernel_cache.exclusive.recall_from_predecessor();
-            session.kernel_cache.note_acl();
         }
 
         let uncommitted = Arc::new(Uncommitted::new(spool, lost_names, mount_losses));

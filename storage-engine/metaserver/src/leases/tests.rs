@@ -111,6 +111,12 @@ async fn a_delegation_is_revoked_only_from_an_unresponsive_mount() {
         renew(&leases, RenewLease { number: 2, acknowledged: u64::MAX, ..request }).await;
         assert!(leases.recall(ONE, Ino(5)), "it still tells what it has done there");
     }
+    for _ in 0..3 {
+        leases.extend_recall(ONE, Ino(5));
+        tokio::time::advance(RECALL_TIMEOUT / 2).await;
+        renew(&leases, RenewLease { number: 2, acknowledged: u64::MAX, ..request }).await;
+        assert!(leases.recall(ONE, Ino(5)), "it still waits for an upload");
+    }
     tokio::time::advance(RECALL_TIMEOUT).await;
     renew(&leases, RenewLease { number: 2, acknowledged: u64::MAX, ..request }).await;
     assert!(!leases.recall(ONE, Ino(5)), "it does not give it back");
