@@ -116,7 +116,9 @@ fn start_s3(buckets: &Path) -> Result<(Running, String)> {
     fs::create_dir_all(buckets.join("curve"))?;
     let address = TcpListener::bind("127.0.0.1:0")?.local_addr()?.to_string();
     let mut server = Command::new(tools.dir("versitygw").join("versitygw"));
-    server.args(["--access", KEY, "--secret", KEY, "--port", &address, "--quiet", "posix"]);
+    server.args(["--access", KEY, "--secret", KEY, "--port", &address, "--quiet"]);
+    // Unlike S3 and other servers, it closes each connection by default.
+    server.args(["--keep-alive", "posix"]);
     let server = Running::start(server.arg(buckets))?;
     wait_until("waiting for the S3 server", STARTS_WITHIN, || {
         Ok(TcpStream::connect(&address).map(drop).map_err(|error| error.to_string()))
