@@ -14,6 +14,7 @@ mod ending;
 mod faults;
 mod features;
 mod full_pool;
+mod handovers;
 mod locks;
 mod mount;
 mod project;

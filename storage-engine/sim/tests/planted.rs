@@ -35,8 +35,8 @@ const FILE_FINDINGS: [(&str, &[&str]); 11] = [
     ("leak-file-blocks", &["space: "]),
     ("keep-orphan-quota", &["quota: "]),
     ("break-locks-by-wall-clock", &["has the lock too", "fencing: ", "Stale file handle"]),
-    ("skip-kernel-recall", &["model: ", "replacements: "]),
-    ("return-before-upload", &["model: "]),
+    ("skip-kernel-recall", &["outlasts its removal", "model: "]),
+    ("return-before-upload", &["a closed file has", "model: "]),
 ];
 /// Some of these bugs need a combination of features and faults that few seeds have.
 const FILE_SEEDS: u64 = 200;

@@ -83,12 +83,21 @@ impl Admin {
 
     /// Mounts, runs `work`, and unmounts.
     pub async fn with_mount(&self, work: impl AsyncFnOnce(&Rc<Mount>) -> Result<()>) -> Result<()> {
-        let attach = async || Ok(FileSystem::attach(&self.mds, FILE_SYSTEM, ADMIN).await?);
+        self.with_mount_as(ADMIN, &Mount::new(ADMIN, false), work).await
+    }
+
+    /// Two mounts at a time need different values of `host`, or the second fences the first.
+    pub async fn with_mount_as(
+        &self,
+        host: &str,
+        mount: &Rc<Mount>,
+        work: impl AsyncFnOnce(&Rc<Mount>) -> Result<()>,
+    ) -> Result<()> {
+        let attach = async || Ok(FileSystem::attach(&self.mds, FILE_SYSTEM, host).await?);
         let fs = self.retry("mount", attach).await;
-        let mount = Mount::new(ADMIN, false);
         tokio::select! {
             biased;
-            done = work(&mount) => done?,
+            done = work(mount) => done?,
             () = mount.serve(&fs, &self.world) => {}
         }
         Ok(fs.detach(pending()).await?)

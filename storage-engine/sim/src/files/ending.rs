@@ -17,7 +17,7 @@ use super::features::Trash;
 use super::mount::Mount;
 use super::tree::{self, Detail};
 use super::world::{FILE_SYSTEM, RESTORED, pattern};
-use super::{ADMIN, EXTRA_EXPIRIES};
+use super::{ADMIN, EXTRA_EXPIRIES, handovers};
 use crate::hosts::TICK;
 
 const IDLE_NAME: Name = Name::from_static(b"idle");
@@ -31,6 +31,7 @@ pub async fn run(admin: &Admin) -> Result<()> {
     let maintenance = admin.retry("attach", attach).await;
     let attach = async || Ok(MetadataClient::attach_briefly(&admin.mds, FILE_SYSTEM, ADMIN).await?);
     let client = admin.retry("attach", attach).await;
+    handovers::check(admin).await?;
     let check_and_empty = async |mount: &_| {
         let workloads = world.workloads();
         workloads.projects.check(world, mount).await.map_err(|error| error.context("model"))?;

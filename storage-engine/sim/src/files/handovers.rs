@@ -1,0 +1,89 @@
+//! One mount uses a file the moment after another has. The programs rarely hit these moments: they
+//! share all directories, so their mounts soon stop caching in the kernel, and queue few uploads.
+
+use std::rc::Rc;
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use curve_fs::Position;
+use curve_types::Ino;
+use tokio::time::sleep;
+
+use super::admin::Admin;
+use super::bucket::Health;
+use super::calls::Name;
+use super::features::Store;
+use super::mount::Mount;
+use super::world::pattern;
+
+const FILES: u64 = 8;
+const FILE_LEN: usize = 100_000;
+/// Longer than a metaserver waits for a recalled delegation.
+const OUTAGE: Duration = Duration::from_secs(40);
+
+pub async fn check(admin: &Admin) -> Result<()> {
+    let features = &admin.world.features;
+    if !features.has_exclusive_mounts && !features.has_writeback {
+        return Ok(());
+    }
+    let owner = Mount::new(super::ADMIN, features.has_writeback);
+    owner.is_exclusive.set(features.has_exclusive_mounts);
+    let with_owner = async |owner: &Rc<Mount>| {
+        let with_both = async |other: &Rc<Mount>| {
+            let directory = owner.mkdir(Ino::ROOT, &"handovers".into()).await?;
+            check_uploads(admin, owner, other, directory).await?;
+            check_removals(owner, other, directory).await
+        };
+        admin.with_mount(with_both).await
+    };
+    admin.with_mount_as("owner", &owner, with_owner).await.context("handovers")
+}
+
+fn name(number: u64) -> Name {
+    Name::from(number.to_string())
+}
+
+/// A closed file is whole on the other mount, although its upload may be queued behind an outage of
+/// the bucket.
+async fn check_uploads(admin: &Admin, owner: &Mount, other: &Mount, directory: Ino) -> Result<()> {
+    let write = async |number| {
+        let file = owner.create(directory, &name(number)).await?;
+        owner.write(file, Position::Offset(0), pattern(number, FILE_LEN)).await?;
+        owner.flush(file).await?;
+        anyhow::Ok(file)
+    };
+    // These earn the delegation.
+    for number in 1..FILES {
+        owner.release(write(number).await?).await?;
+    }
+    admin.world.bucket.set_health(Health::Down);
+    let heal = async {
+        if owner.has_writeback && admin.world.features.store == Store::Bucket {
+            sleep(OUTAGE).await;
+        }
+        admin.world.bucket.set_health(Health::Well);
+        Ok(())
+    };
+    let read = async {
+        let found = other.look_up(directory, &name(0)).await?;
+        let data = other.read_file(Ino(found.context("a closed file is missing")?.ino)).await?;
+        ensure!(data == pattern(0, FILE_LEN), "a closed file has {} bytes", data.len());
+        Ok(())
+    };
+    let write_and_read = async {
+        let file = write(0).await?;
+        // The kernel does not wait for a release.
+        tokio::try_join!(owner.release(file), read)
+    };
+    tokio::try_join!(write_and_read, heal).map(drop)
+}
+
+/// A name that the other mount has removed is gone, although the owner's kernel may have cached it.
+async fn check_removals(owner: &Mount, other: &Mount, directory: Ino) -> Result<()> {
+    for name in (0..FILES).map(name) {
+        ensure!(owner.look_up(directory, &name).await?.is_some(), "{name:?} is missing");
+        other.remove(directory, &name, false).await?;
+        ensure!(owner.look_up(directory, &name).await?.is_none(), "{name:?} outlasts its removal");
+    }
+    Ok(())
+}
