@@ -205,8 +205,10 @@ fn pods_on_two_nodes_share_a_directory() -> Result<()> {
         }
         keeps_its_promises(ns, READERS.map(|(pod, _)| pod), 0)?;
     }
+    is_warmed_up(ns)?;
     is_destroyed_once_unused(ns)?;
     server.wait_empty("files", SOON)?;
+    has_a_tenant_until_it_is_deleted(ns)?;
     is_measured(ns)?;
     if is_long() {
         kubectl::exec(ns, "one", "rm /data/large")?;
@@ -394,6 +396,42 @@ fn keeps_its_promises(ns: &str, pods: [&str; 2], victim: u32) -> Result<()> {
         }
         Ok(())
     })
+}
+
+/// A warm-up waits for the file system to get a cache, and then loads the claim's two files.
+fn is_warmed_up(ns: &str) -> Result<()> {
+    kubectl::apply(&format!(
+        "apiVersion: curve.io/v1alpha1
+kind: CurveWarmup
+metadata: {{name: all, namespace: {ns}}}
+spec: {{fileSystem: archive, paths: [/volumes], pin: true}}
+"
+    ))?;
+    let status = ["-n", ns, "get", "curvewarmup/all", "-o", "jsonpath={.status}"];
+    kubectl::wait_words(&status, &["archive has no cache.pool"], SOON)?;
+    let patch = r#"{"spec":{"cache":{"pool":{"name":"default","size":"32Mi"}}}}"#;
+    kubectl::run(&["-n", ns, "patch", "curvefilesystem/archive", "--type=merge", "-p", patch])?;
+    kubectl::wait_words(&status, &["Loaded", "2 of 2 files"], SOON)?;
+    delete(ns, "curvewarmup", &["all"])
+}
+
+fn has_a_tenant_until_it_is_deleted(ns: &str) -> Result<()> {
+    kubectl::apply(&format!(
+        "apiVersion: curve.io/v1alpha1
+kind: CurveTenant
+metadata: {{name: team, namespace: {ns}}}
+spec: {{cluster: files, namespaces: [{ns}-team], quota: {{bytes: 100Mi}}}}
+"
+    ))?;
+    kubectl::wait_field(ns, "curvetenant/team", "{.status.phase}", "Ready", SOON)?;
+    ensure!(!kubectl::field(ns, "secret/curve-tenant-team", r"{.data.tls\.crt}")?.is_empty());
+    let list = || kubectl::exec(ns, "files-mds-0", "curve tenant list");
+    let tenants = list()?;
+    ensure!(tenants.contains("team") && tenants.contains("100 MiB"), "{tenants}");
+    delete(ns, "curvetenant", &["team"])?;
+    let tenants = list()?;
+    ensure!(!tenants.contains("team"), "{tenants}");
+    Ok(())
 }
 
 fn is_destroyed_once_unused(ns: &str) -> Result<()> {
