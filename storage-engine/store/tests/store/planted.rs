@@ -32,6 +32,7 @@ fn planted_bugs_are_found() {
         Bug::IgnoreReadIndex,
         Bug::EndlessFollowerReads,
         Bug::PurgeBehindSnapshot,
+        Bug::KeepOldConfigurations,
     ];
     let bugs = Bug::OF_BLOCKS.iter().filter(|(_, bug)| !others.contains(bug));
     for (name, bug) in bugs {
