@@ -107,10 +107,19 @@ impl Node {
     pub fn mount_with(&self, handle: &str, options: &[&str]) -> Result<PathBuf> {
         Runtime::new()?.block_on(async {
             let mut agent = AgentClient::connect(self.endpoint()).await?;
-            let known = agent.list_attachments(ListAttachmentsRequest {}).await?.into_inner();
+            // A restarted agent lists a volume only once it has resumed it.
+            let began = std::time::Instant::now();
+            let cluster = loop {
+                let known = agent.list_attachments(ListAttachmentsRequest {}).await?.into_inner();
+                if let Some(attachment) = known.attachments.first() {
+                    break attachment.cluster.clone();
+                }
+                anyhow::ensure!(began.elapsed() < SERVING, "the agent lists no volume");
+                tokio::time::sleep(SERVING / 100).await;
+            };
             let request = MountFilesRequest {
                 volume_handle: handle.into(),
-                cluster: known.attachments[0].cluster.clone(),
+                cluster,
                 file_system: "shared".into(),
                 options: options.iter().map(ToString::to_string).collect(),
                 ..MountFilesRequest::default()
