@@ -105,6 +105,17 @@ impl GroupCore {
         read(&self.metrics.borrow_watched())
     }
 
+    /// Waits until Raft has published its stored state. Before that, the metrics have no vote and
+    /// no members. A full WAL can delay this.
+    pub async fn wait_until_started(&self) {
+        let mut metrics = self.metrics.clone();
+        while !self.is_blank() && self.with_metrics(|m| m.last_log_index.is_none()) {
+            if metrics.changed().await.is_err() {
+                return;
+            }
+        }
+    }
+
     pub fn vote(&self) -> Vote {
         self.with_metrics(|m| m.vote)
     }

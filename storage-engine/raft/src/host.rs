@@ -10,14 +10,14 @@ use curve_types::{CopysetId, DeviceId};
 use curve_wire::auth::{Credentials, Principal};
 use curve_wire::rpc::{Replier, Request};
 use curve_wire::with_causes;
-use futures::future::BoxFuture;
+use futures::future::{BoxFuture, join_all};
 use openraft::errors::{Fatal, InitializeError, RaftError};
 use parking_lot::{Mutex, RwLock};
 use prometheus_client::registry::Registry;
 use thiserror::Error;
 use tokio::sync::{Notify, Semaphore, mpsc, oneshot, watch};
 use tokio::task::AbortHandle;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 
 use crate::blocking::block_in_place;
 use crate::catch_up::CatchUps;
@@ -42,6 +42,9 @@ use crate::vote_guard::VoteGuard;
 use crate::wal_admission::WalAdmission;
 use crate::witness::{ReplicaId, notify};
 use crate::{Factory, GroupHandle, GroupReport, HostOptions, Leadership, Timing};
+
+/// How long a start waits for groups to publish their state. It must not hang on a full WAL.
+const START_WAIT: Duration = Duration::from_secs(5);
 
 pub(crate) mod children;
 mod corruption;
@@ -201,6 +204,9 @@ impl RaftHost {
             host.insert(core);
         }
         maintenance::start(&host);
+        let groups = Vec::from_iter(host.groups.read().values().cloned());
+        let started = join_all(groups.iter().map(|core| core.wait_until_started()));
+        let _ = timeout(START_WAIT, started).await;
         Ok(Self { host })
     }
 

@@ -6,8 +6,9 @@ use std::sync::Arc;
 use curve_store::RecoveredGroup;
 use curve_types::CopysetId;
 use openraft::EntryPayload;
+use tokio::time::timeout;
 
-use super::{Host, HostError, RaftHost, durable};
+use super::{Host, HostError, RaftHost, START_WAIT, durable};
 use crate::codec::entry::to_log;
 use crate::core::GroupCore;
 use crate::types::{Entry, LeaderId, Membership, Vote, recovery_log_id, stored_vote};
@@ -73,7 +74,8 @@ impl Host {
         let found = RecoveredGroup { group, vote, log_state, applied, state };
         let started = self.start_group(found).await?;
         tracing::warn!(group = %core.id, ?last, "force-recovered as the only member");
-        self.groups.write().insert(core.id, started);
+        self.groups.write().insert(core.id, started.clone());
+        let _ = timeout(START_WAIT, started.wait_until_started()).await;
         Ok(())
     }
 }

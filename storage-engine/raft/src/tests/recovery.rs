@@ -139,6 +139,19 @@ async fn the_only_voter_leads_again_after_it_gives_up_its_corrupt_entries() {
     cluster.put("last", "value").await;
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn a_replica_reports_its_configuration_as_soon_as_its_host_has_started() {
+    let mut cluster = Cluster::start(1).await;
+    cluster.form(1).await;
+    cluster.put_pairs(0..3).await;
+    let before = report(&cluster, 0).newest_config;
+    for _ in 0..20 {
+        cluster.kill(0).await;
+        cluster.restart(0).await;
+        assert_eq!(report(&cluster, 0).newest_config, before);
+    }
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_state_machine_of_the_only_voter_learns_of_every_recovery() {
     let mut cluster = Cluster::start(1).await;
