@@ -101,16 +101,20 @@ pub(crate) struct Attachment {
     holder: Option<Arc<Holder>>,
 }
 
+/// Records a loss at once, because this agent may be killed before the detach.
+fn loss_recorder(wanted: &AttachSpec, state: &StateDir) -> FailureHook {
+    let (losses, handle, once) = (state.losses.clone(), wanted.handle, Once::new());
+    FailureHook(Arc::new(move || once.call_once(|| losses.record_failed_writes(handle))))
+}
+
 fn volume_options(
     wanted: &AttachSpec,
     metrics: &VolumeMetrics,
     state: &Arc<StateDir>,
 ) -> VolumeOptions {
-    // The loss is recorded at once, because this agent may be killed before the detach.
-    let (losses, handle, once) = (state.losses.clone(), wanted.handle, Once::new());
-    let record_loss = move || once.call_once(|| losses.record_failed_writes(handle));
     VolumeOptions {
-        on_failed_write: Some(FailureHook(Arc::new(record_loss))),
+        // A write cache repeats failed writes, and reports losses itself.
+        on_failed_write: (!wanted.write_cache).then(|| loss_recorder(wanted, state)),
         io_deadline: wanted.io_deadline(),
         waits_for_space: true,
         metrics: metrics.clone(),
@@ -155,7 +159,13 @@ impl Attachment {
             let volume = Volume::open_with(mds.clone(), session.clone(), options);
             let volume = volume.await.map_err(AgentError::Open)?;
             let cache = match wanted.write_cache {
-                true => Some(open_cache(&volume, kept_cache, holder, driver.is_some()).await?),
+                true => {
+                    let outlives_spool = driver.is_some() && holder.is_none();
+                    let on_failure = loss_recorder(&wanted, state);
+                    let cache = write_cache::create(&volume, outlives_spool, on_failure)?;
+                    prepare_cache(&volume, &cache, kept_cache, holder).await?;
+                    Some(cache)
+                }
                 false => None,
             };
             let served = (served(&volume, cache.as_ref()), &session);
@@ -197,7 +207,9 @@ impl Attachment {
         // The volume may have been expanded since it was attached.
         volume.refresh_size().await.map_err(AgentError::Size)?;
         let name = kept.session.volume;
-        let resume_cache = || write_cache::resume(&volume, held.write_cache.as_ref());
+        let resume_cache = || {
+            write_cache::resume(&volume, held.write_cache.as_ref(), loss_recorder(&wanted, state))
+        };
         let cache = wanted.write_cache.then(resume_cache).transpose()?;
         let (served, mount_point) = (served(&volume, cache.as_ref()), state.mount_point(name));
         let runtime = Handle::current();
@@ -351,15 +363,17 @@ impl Attachment {
         }
         end_session(&attachment.mds, session.id, session.volume).await;
         remove_record(&attachment.state, session);
-        let has_cached_writes = attachment.cache.is_some_and(|cache| !cache.is_empty());
-        Ok(attachment.volume.failed_writes().max(has_cached_writes.into()))
+        Ok(match attachment.cache {
+            Some(cache) => cache.failed_writes().max((!cache.is_empty()).into()),
+            None => attachment.volume.failed_writes(),
+        })
     }
 
     /// Returns false if cached writes still wait, and true if they are stored or have failed.
     async fn empty_cache(&self) -> bool {
         let Some(cache) = &self.cache else { return true };
         cache.set_write_through(true);
-        tokio::time::timeout(IDLE_TIMEOUT, cache.flush()).await.is_ok()
+        tokio::time::timeout(IDLE_TIMEOUT, cache.drain()).await.is_ok()
     }
 
     /// Fails all further IO and closes the session, but leaves the device to the node's shutdown.
@@ -392,19 +406,18 @@ impl Attachment {
 }
 
 /// The holder gets the spool before the device exists, so that no successor finds only the device.
-async fn open_cache(
+async fn prepare_cache(
     volume: &Volume,
+    cache: &WriteCache,
     kept: KeptCache,
     holder: Option<&Arc<Holder>>,
-    is_nbd: bool,
-) -> Result<Arc<WriteCache>, AgentError> {
-    let cache = write_cache::create(volume, is_nbd && holder.is_none())?;
+) -> Result<(), AgentError> {
     // This also fetches whether the pool is nearly full.
     volume.refresh_size().await.map_err(AgentError::Size)?;
     if let Some((holder, spool)) = holder.zip(cache.spool()) {
         write_cache::hand_over(holder, kept, spool).await;
     }
-    Ok(cache)
+    Ok(())
 }
 
 /// Waits for `condition` to end, and returns true if it still holds after `IDLE_TIMEOUT`.

@@ -218,12 +218,13 @@ impl Shared {
             self.resume_volume(kept, Descriptors { device: device.map(Arc::new), write_cache });
         }
         // The devices of these are gone.
-        for ((cache, spool), holder) in caches.into_iter().zip(self.holder.iter().cycle().cloned())
-        {
+        for (cache, spool) in caches {
             if write_cache::has_writes(&spool) {
                 self.state.losses.record_failed_writes(cache.handle());
             }
-            tokio::spawn(async move { remove_from_holder(&holder, cache.holder_key()).await });
+            if let Some(holder) = self.holder.clone() {
+                tokio::spawn(async move { remove_from_holder(&holder, cache.holder_key()).await });
+            }
         }
         self.resume_files(files, mounts);
     }

@@ -7,7 +7,7 @@ use std::fs::File;
 use std::sync::Arc;
 
 use curve_attach::write_cache::{ShouldBypass, WriteCache};
-use curve_client::{Session, Volume};
+use curve_client::{FailureHook, Session, Volume};
 use curve_types::SessionId;
 use curve_wire::feature_level::Feature;
 use serde::{Deserialize, Serialize};
@@ -46,7 +46,11 @@ fn bypass_when_filling(volume: &Volume) -> ShouldBypass {
 }
 
 /// `outlives_spool` says that the device would survive this process, but the spool would not.
-pub(crate) fn create(volume: &Volume, outlives_spool: bool) -> Result<Arc<WriteCache>, AgentError> {
+pub(crate) fn create(
+    volume: &Volume,
+    outlives_spool: bool,
+    on_failure: FailureHook,
+) -> Result<Arc<WriteCache>, AgentError> {
     if !Feature::WriteCaches.is_enabled_at(volume.session().feature_level) {
         return Err(AgentError::NoWriteCache("it needs feature level 2".to_owned()));
     }
@@ -55,18 +59,21 @@ pub(crate) fn create(volume: &Volume, outlives_spool: bool) -> Result<Arc<WriteC
         return Err(AgentError::NoWriteCache(why.to_owned()));
     }
     let cache = WriteCache::new(Arc::new(volume.clone()), bypass_when_filling(volume));
-    cache.map(Arc::new).map_err(|error| AgentError::NoWriteCache(error.to_string()))
+    let cache = cache.map_err(|error| AgentError::NoWriteCache(error.to_string()))?;
+    Ok(Arc::new(cache.with_failure_hook(on_failure)))
 }
 
 pub(crate) fn resume(
     volume: &Volume,
     spool: Option<&Arc<File>>,
+    on_failure: FailureHook,
 ) -> Result<Arc<WriteCache>, AgentError> {
     let spool =
         spool.ok_or_else(|| AgentError::NoWriteCache("the holder has lost it".to_owned()))?;
     let cache =
         WriteCache::resume(Arc::new(volume.clone()), bypass_when_filling(volume), spool.clone());
-    cache.map(Arc::new).map_err(|error| AgentError::NoWriteCache(error.to_string()))
+    let cache = cache.map_err(|error| AgentError::NoWriteCache(error.to_string()))?;
+    Ok(Arc::new(cache.with_failure_hook(on_failure)))
 }
 
 /// An unreadable spool may have writes.

@@ -13,11 +13,12 @@ use std::fs::File;
 use std::io;
 use std::ops::Range;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use curve_client::{BlockDevice, BlockError};
+use curve_client::{BlockDevice, BlockError, FailureHook};
 use futures::{StreamExt, stream};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
@@ -40,6 +41,8 @@ pub struct WriteCache {
     shared: Arc<Shared>,
     should_bypass: ShouldBypass,
     task: AbortHandle,
+    failed_writes: AtomicU64,
+    on_failed_write: Option<FailureHook>,
 }
 
 struct Shared {
@@ -102,13 +105,35 @@ impl WriteCache {
             progress: watch::Sender::new(Progress { stored, failures: 0, last_error: None }),
         });
         let task = tokio::spawn(shared.clone().store_batches()).abort_handle();
-        Ok(Self { shared, should_bypass, task })
+        Ok(Self { shared, should_bypass, task, failed_writes: 0.into(), on_failed_write: None })
     }
 
-    /// Whether a spool has writes that may be missing from the volume. Fails if it is unreadable.
-    pub fn has_writes(spool: &Arc<File>) -> io::Result<bool> {
-        let (_, _, batches) = Spool::load(spool.clone())?;
-        Ok(batches.iter().any(|batch| !batch.is_empty()))
+    /// Calls `hook` for each request that [`Self::failed_writes`] counts.
+    pub fn with_failure_hook(mut self, hook: FailureHook) -> Self {
+        self.on_failed_write = Some(hook);
+        self
+    }
+
+    /// The number of writes that have failed for their callers, and of flushes that have left
+    /// writes behind. A failed attempt to store a batch does not count, because it is repeated.
+    pub fn failed_writes(&self) -> u64 {
+        self.failed_writes.load(Ordering::Relaxed)
+    }
+
+    fn count_failure(&self) {
+        self.failed_writes.fetch_add(1, Ordering::Relaxed);
+        self.on_failed_write.iter().for_each(|FailureHook(hook)| hook());
+    }
+
+    /// Waits until the volume has all earlier writes, or an attempt to store them has failed.
+    pub async fn drain(&self) -> Result<(), BlockError> {
+        self.write_back(0, u64::MAX).await
+    }
+
+    /// Whether a spool has writes that may be missing from the volume. Fails if its headers are
+    /// unreadable.
+    pub fn has_writes(spool: &File) -> io::Result<bool> {
+        spool::has_writes(spool)
     }
 
     /// Whether the volume has all writes.
@@ -137,6 +162,19 @@ impl WriteCache {
     /// Waits until the cache has no earlier writes in a range.
     async fn write_back(&self, offset: u64, len: u64) -> Result<(), BlockError> {
         self.shared.write_back(offset..offset.saturating_add(len)).await
+    }
+
+    async fn write_pieces(&self, offset: u64, data: Bytes) -> Result<(), BlockError> {
+        let (len, size) = (data.len() as u64, self.size());
+        if offset.checked_add(len).is_none_or(|end| end > size) {
+            return Err(BlockError::OutOfRange { offset, len, size });
+        }
+        // A volume has nothing to flush, but fails if it is fenced.
+        self.shared.volume.flush().await?;
+        for (at, piece) in pieces(offset, data) {
+            self.write_piece(at, piece).await?;
+        }
+        Ok(())
     }
 
     async fn write_piece(&self, offset: u64, data: Bytes) -> Result<(), BlockError> {
@@ -308,20 +346,11 @@ impl BlockDevice for WriteCache {
     }
 
     async fn write(&self, offset: u64, data: Bytes) -> Result<(), BlockError> {
-        let (len, size) = (data.len() as u64, self.size());
-        if offset.checked_add(len).is_none_or(|end| end > size) {
-            return Err(BlockError::OutOfRange { offset, len, size });
-        }
-        // A volume has nothing to flush, but fails if it is fenced.
-        self.shared.volume.flush().await?;
-        for (at, piece) in pieces(offset, data) {
-            self.write_piece(at, piece).await?;
-        }
-        Ok(())
+        self.write_pieces(offset, data).await.inspect_err(|_| self.count_failure())
     }
 
     async fn flush(&self) -> Result<(), BlockError> {
-        self.write_back(0, u64::MAX).await?;
+        self.drain().await.inspect_err(|_| self.count_failure())?;
         self.shared.volume.flush().await
     }
 
@@ -331,8 +360,11 @@ impl BlockDevice for WriteCache {
     }
 
     async fn write_zeroes(&self, offset: u64, len: u64) -> Result<(), BlockError> {
-        self.write_back(offset, len).await?;
-        self.shared.volume.write_zeroes(offset, len).await
+        let zero = async {
+            self.write_back(offset, len).await?;
+            self.shared.volume.write_zeroes(offset, len).await
+        };
+        zero.await.inspect_err(|_| self.count_failure())
     }
 
     async fn allocated(&self, offset: u64, len: u64) -> Result<Vec<Range<u64>>, BlockError> {

@@ -53,16 +53,31 @@ pub fn create() -> io::Result<Arc<File>> {
     Ok(Arc::new(file))
 }
 
-/// The number of a half's batch, the length of its records, and its writes.
-fn read_half(file: &File, at: u64) -> io::Result<(u64, u64, Extents)> {
+pub fn has_writes(file: &File) -> io::Result<bool> {
+    let [(_, even), (_, odd)] = [read_header(file, 0)?, read_header(file, HALF_LEN)?];
+    Ok(even + odd > 0)
+}
+
+/// The number of a half's batch, and the length of its records.
+fn read_header(file: &File, at: u64) -> io::Result<(u64, u64)> {
     let mut header = [0; HEADER_LEN as usize];
     file.read_exact_at(&mut header, at)?;
     let mut fields = &header[..];
     let (version, number, len) = (fields.get_u64_le(), fields.get_u64_le(), fields.get_u64_le());
-    if version != VERSION || len > HALF_LEN - HEADER_LEN || half(number) != at {
+    if version != VERSION {
         let what = format!("the write cache has version {version}, but this build reads {VERSION}");
         return Err(invalid(what));
     }
+    if len > HALF_LEN - HEADER_LEN || half(number) != at {
+        let what = format!("the write cache has a corrupt header: batch {number}, length {len}");
+        return Err(invalid(what));
+    }
+    Ok((number, len))
+}
+
+/// The same with the batch's writes.
+fn read_half(file: &File, at: u64) -> io::Result<(u64, u64, Extents)> {
+    let (number, len) = read_header(file, at)?;
     let mut records = vec![0; len as usize];
     file.read_exact_at(&mut records, at + HEADER_LEN)?;
     let (mut records, mut writes) = (Bytes::from(records), Extents::default());

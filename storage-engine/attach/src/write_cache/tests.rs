@@ -203,3 +203,24 @@ async fn a_spool_of_version_1_is_resumed() {
     spool.write_all_at(&[2], 0).unwrap();
     assert!(WriteCache::has_writes(&spool).unwrap_err().to_string().contains("version 2"));
 }
+
+#[tokio::test]
+async fn only_failures_that_reach_a_caller_count_as_failed_writes() {
+    let (volume, cache) = start();
+    let reported = Arc::new(AtomicUsize::new(0));
+    let count = reported.clone();
+    let hook = FailureHook(Arc::new(move || _ = count.fetch_add(1, Ordering::SeqCst)));
+    let cache = cache.with_failure_hook(hook);
+    let failures = || (cache.failed_writes(), reported.load(Ordering::SeqCst));
+    let outage = Some(Err(BlockError::Unavailable { last: "deadline".to_owned() }));
+    volume.outcome.send_replace(outage.clone());
+    cache.write(0, filled(1, 512)).await.unwrap();
+    cache.drain().await.unwrap_err();
+    volume.outcome.send_replace(Some(Ok(())));
+    cache.flush().await.unwrap();
+    assert_eq!(failures(), (0, 0));
+    volume.outcome.send_replace(outage);
+    cache.write(0, filled(2, 512)).await.unwrap();
+    cache.flush().await.unwrap_err();
+    assert_eq!(failures(), (1, 1));
+}
