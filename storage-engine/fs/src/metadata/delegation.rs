@@ -38,7 +38,7 @@ pub async fn acquire_if_useful(session: &Arc<MetadataSession>, request: Request,
             return;
         }
         // If it is denied, mutations simply stay synchronous.
-        let _ = transfer(&this, request, &[directory], Kind::Delegate).await;
+        let _ = transfer(&this, request, &[directory], Transfer::Acquire).await;
         if this.cache(directory).lacks_names(directory) {
             let (ino, count_max) = (directory.0, u32::MAX);
             let all = ListDirectory { ino, cookie: 0, count_max, ..ListDirectory::default() };
@@ -79,7 +79,8 @@ async fn wait_for_uploads(session: &MetadataSession, partition: u16, directories
     let is_awaited = |upload: Upload| directories.iter().any(|ino| upload.is_under(*ino));
     while timeout(KEEP_PERIOD, session.uploads.wait_for(is_awaited)).await.is_err() {
         for ino in directories.iter().filter(|ino| has_uploads(session, **ino)) {
-            // The request restarts the timeout of a recall, whatever its result.
+            // The request restarts the timeout of a recall, whatever its result. If it acquires a
+            // revoked delegation again, the cache does not use that, and the caller returns it.
             let keep = Mutation::new(Kind::Delegate(*ino));
             if let Err(error) = session.files.send_mutation(partition, keep).await {
                 tracing::debug!(%error, %ino, "failed to keep a delegation during an upload");
@@ -91,7 +92,7 @@ async fn wait_for_uploads(session: &MetadataSession, partition: u16, directories
 /// Returns the delegations of directories, which must all be in one partition.
 pub async fn return_all(session: &MetadataSession, directories: &[Ino]) -> Result<(), FsError> {
     for chunk in directories.chunks(BATCH_MUTATIONS_MAX) {
-        transfer(session, Request::INTERNAL, chunk, Kind::ReturnDelegation).await.inspect_err(
+        transfer(session, Request::INTERNAL, chunk, Transfer::Return).await.inspect_err(
             |error| {
                 let (partition, count) = (chunk[0].partition(), chunk.len());
                 tracing::warn!(%error, partition, count, "failed to return directory delegations");
@@ -101,19 +102,25 @@ pub async fn return_all(session: &MetadataSession, directories: &[Ino]) -> Resul
     Ok(())
 }
 
-/// Acquires or returns delegations, depending on `kind`.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Transfer {
+    Acquire,
+    Return,
+}
+
 async fn transfer(
     session: &MetadataSession,
     request: Request,
     directories: &[Ino],
-    kind: fn(Ino) -> Kind,
+    transfer: Transfer,
 ) -> Result<(), FsError> {
+    let is_return = transfer == Transfer::Return;
+    let kind: fn(Ino) -> Kind = if is_return { Kind::ReturnDelegation } else { Kind::Delegate };
     let partition = directories.first().map_or(0, |directory| directory.partition());
     let Partition { writeback, cache, .. } = session.partition(partition);
     let begin = |directory: &Ino| cache.begin_mutation(*directory, &kind(*directory));
     let guards: Vec<_> = directories.iter().map(begin).collect();
     // The guards keep further uploads and mutations in these directories from being queued.
-    let is_return = matches!(kind(Ino::ROOT), Kind::ReturnDelegation(_));
     if is_return && !planted::has(Bug::ReturnBeforeUpload) {
         wait_for_uploads(session, partition, directories).await;
     }
