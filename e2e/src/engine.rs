@@ -83,6 +83,13 @@ pub fn find_processes(namespace: &str, program: &str, words: &[&str]) -> Result<
     processes(program, chosen)
 }
 
+/// The processes of `program` in one pod.
+pub fn find_in_pod(namespace: &str, program: &str, pod: &str) -> Result<Vec<Pid>> {
+    let mut found = find_processes(namespace, program, &[])?;
+    found.retain(|pid| is_in_pod(&Path::new("/proc").join(pid.to_string()), pod));
+    Ok(found)
+}
+
 /// Kills with SIGKILL the processes of `program` in the pod of that name; returns how many.
 pub fn kill_in_pod(program: &str, pod: &str) -> Result<usize> {
     Ok(kill_all(processes(program, |process, _| is_in_pod(process, pod))?))
@@ -108,7 +115,8 @@ fn is_in_pod(process: &Path, pod: &str) -> bool {
     environment.split(|byte| *byte == 0).any(|variable| variable == name.as_bytes())
 }
 
-fn kill_all(processes: Vec<Pid>) -> usize {
+/// Sends SIGKILL, and returns the number of processes that got it.
+pub fn kill_all(processes: Vec<Pid>) -> usize {
     processes.into_iter().filter(|pid| kill(*pid, Signal::SIGKILL).is_ok()).count()
 }
 

@@ -37,5 +37,6 @@ mod operator_network;
 mod operator_refusals;
 mod real_node;
 mod scale;
+mod soak;
 mod tenants;
 mod velero;

@@ -223,6 +223,8 @@ enum TestPart {
     Install,
     /// Kubernetes' external storage suite on the local cluster
     Conformance(TestName),
+    /// All features at once under random faults, for 30 minutes on the local cluster
+    Soak,
 }
 
 #[derive(clap::Args)]
@@ -291,6 +293,7 @@ fn run(command: Commands) -> Result<ExitCode> {
                 Some(TestPart::Playground(TestName { name })) => (Part::Playground, name),
                 Some(TestPart::CsiSanity) => (Part::CsiSanity, None),
                 Some(TestPart::E2e(TestName { name })) => (Part::EndToEnd, name),
+                Some(TestPart::Soak) => (Part::Soak, None),
                 Some(TestPart::Upgrade) => (Part::Upgrade, None),
                 Some(TestPart::Install) => (Part::Install, None),
                 Some(TestPart::Conformance(TestName { name })) => (Part::Conformance, name),

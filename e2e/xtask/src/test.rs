@@ -49,6 +49,7 @@ pub enum Part {
     Upgrade,
     Install,
     Conformance,
+    Soak,
 }
 
 #[derive(Debug, Clone)]
@@ -127,6 +128,10 @@ impl<'a> Run<'a> {
                 let _lock = ClusterLock::take()?;
                 self.build_programs()?;
                 self.conformance()
+            }
+            Part::Soak => {
+                let _lock = ClusterLock::take()?;
+                self.soak(&self.build_programs()?).and(self.remove_cluster_in_ci())
             }
             Part::Upgrade => {
                 let _lock = ClusterLock::take()?;

@@ -45,6 +45,7 @@ const PARTS: &[LongPart] = &[
         let binaries = run.build_programs()?;
         run.cluster_suite(&run.start_cluster()?, &binaries).and(run.remove_cluster())
     }),
+    on_cluster("soak", |run| run.soak(&run.build_programs()?).and(run.remove_cluster())),
     on_cluster("upgrade", |run| run.upgrade()),
     on_cluster("install", |run| run.on_new_cluster(&suites::INSTALL, &run.build_programs()?)),
     on_cluster("conformance", |run| {

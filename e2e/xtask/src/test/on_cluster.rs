@@ -43,6 +43,12 @@ impl Run<'_> {
         self.suite_on(cluster, &suites::CLUSTER, binaries).map(drop)
     }
 
+    pub(super) fn soak(&self, binaries: &Binaries) -> Result<()> {
+        let cluster = self.start_cluster()?;
+        self.install(&cluster)?;
+        self.suite_on(&cluster, &suites::SOAK, binaries).map(drop)
+    }
+
     /// CI leaves the machine as it found it.
     pub(super) fn remove_cluster_in_ci(&self) -> Result<()> {
         if !is_ci() {

@@ -53,8 +53,15 @@ pub const CSI_SANITY: Suite = Suite {
 
 pub const CLUSTER: Suite = Suite {
     name: "cluster",
-    filter: "binary_id(curve-e2e::cluster)",
+    filter: "binary_id(curve-e2e::cluster) and not test(/^soak::/)",
     threads: Some(3),
+    long_env: &[],
+};
+
+pub const SOAK: Suite = Suite {
+    name: "soak",
+    filter: "binary_id(curve-e2e::cluster) and test(/^soak::/)",
+    threads: Some(1),
     long_env: &[],
 };
 

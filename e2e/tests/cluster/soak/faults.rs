@@ -1,0 +1,62 @@
+//! Injects one fault at a time. No process of `node1` is killed, so that a leak in it shows.
+
+use std::thread::sleep;
+use std::time::Duration;
+
+use anyhow::{Result, ensure};
+use curve_e2e::playground::Frozen;
+use curve_e2e::random::Random;
+use curve_e2e::{engine, kubectl};
+use xtask::cluster::Cluster;
+use xtask::deploy::RELEASE_NAMESPACE;
+
+use super::site::Site;
+
+const SERVERS: [&str; 3] = ["chunkserver", "metaserver", "mds"];
+/// Longer than leases and elections, and shorter than Kubernetes' patience with a node.
+const OUTAGE: Duration = Duration::from_secs(15);
+
+/// Returns a description of the fault, once it has ended.
+pub fn inject(site: &Site, random: &mut Random) -> Result<String> {
+    let server = SERVERS[random.below(SERVERS.len() as u64) as usize];
+    let (victim, any) = (2 + random.below(2) as u8, 1 + random.below(3) as u8);
+    let ns = site.namespace();
+    Ok(match random.below(8) {
+        0..=2 => kill(ns, server, victim)?,
+        3 | 4 => kill(RELEASE_NAMESPACE, "agent", victim)?,
+        5 | 6 => {
+            let pod = pod_on(ns, server, any)?;
+            let frozen = engine::find_in_pod(ns, "curve", &pod)?.into_iter().map(Frozen::new);
+            let frozen = frozen.collect::<Result<Vec<_>>>()?;
+            ensure!(!frozen.is_empty(), "{pod} has no process");
+            sleep(OUTAGE);
+            format!("{pod} was frozen")
+        }
+        _ => {
+            let cluster = Cluster::open()?;
+            cluster.connect_node(any, false)?;
+            sleep(OUTAGE);
+            cluster.connect_node(any, true)?;
+            format!("node{any} was disconnected")
+        }
+    })
+}
+
+fn pod_on(namespace: &str, component: &str, node: u8) -> Result<String> {
+    let mut pods = kubectl::pods(namespace, &[])?;
+    pods.retain(|pod| pod.component == component && pod.node == format!("node{node}"));
+    ensure!(pods.len() == 1, "expected one {component} on node{node}: {pods:?}");
+    Ok(pods.remove(0).name)
+}
+
+/// Also deletes the pod, because kubelet would delay repeated restarts by minutes.
+fn kill(namespace: &str, component: &str, node: u8) -> Result<String> {
+    let pod = pod_on(namespace, component, node)?;
+    let killed = engine::kill_all(engine::find_in_pod(namespace, "curve", &pod)?);
+    ensure!(killed > 0, "{pod} has no process");
+    kubectl::run(&["-n", namespace, "delete", "pod", &pod, "--timeout=2m"])?;
+    curve_e2e::wait::until("the successor", super::site::SOON, || {
+        pod_on(namespace, component, node).map_err(|error| error.to_string())
+    })?;
+    Ok(format!("the {component} of node{node} was killed"))
+}

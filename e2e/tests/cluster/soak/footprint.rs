@@ -1,0 +1,94 @@
+//! The memory and the descriptors of the processes that live through the whole soak.
+
+use std::collections::BTreeMap;
+use std::fs;
+
+use anyhow::{Result, ensure};
+use curve_e2e::engine;
+use nix::unistd::Pid;
+use xtask::deploy::RELEASE_NAMESPACE;
+use xtask::image::catalog::CURVE_PROGRAMS;
+
+const EXPECTED: [&str; 7] = [
+    "curve agent",
+    "curve chunkserver",
+    "curve holder",
+    "curve mds",
+    "curve metaserver",
+    "curve-csi",
+    "curve-operator",
+];
+/// A figure may grow by a tenth and by this much: in KiB of memory, and in descriptors.
+const SLACK: [u64; 2] = [8 << 10, 8];
+
+#[derive(Default)]
+pub struct Footprints {
+    /// By process: its anonymous and shared memory in KiB, and its open descriptors.
+    samples: BTreeMap<(String, Pid), Vec<[u64; 2]>>,
+    rounds: usize,
+}
+
+/// `None` if the process has exited.
+fn measure(pid: Pid) -> Option<(String, [u64; 2])> {
+    let read = |name: &str| fs::read_to_string(format!("/proc/{pid}/{name}")).ok();
+    let (status, command) = (read("status")?, read("cmdline")?);
+    let kib = |key: &str| {
+        let value = status.lines().find_map(|line| line.strip_prefix(key))?;
+        value.split_whitespace().next()?.parse::<u64>().ok()
+    };
+    let memory = kib("RssAnon:")? + kib("RssShmem:")? + kib("VmSwap:")?;
+    let descriptors = fs::read_dir(format!("/proc/{pid}/fd")).ok()?.count() as u64;
+    let words = Vec::from_iter(command.split('\0').take(2));
+    let name = format!("{} {}", words.first()?.rsplit('/').next()?, words.get(1)?);
+    Some((name, [memory, descriptors]))
+}
+
+impl Footprints {
+    pub fn sample(&mut self, namespace: &str) -> Result<()> {
+        self.rounds += 1;
+        for (namespace, program) in CURVE_PROGRAMS
+            .iter()
+            .map(|program| (RELEASE_NAMESPACE, *program))
+            .chain([(namespace, "curve")])
+        {
+            for pid in engine::find_processes(namespace, program, &[])? {
+                if let Some((name, sample)) = measure(pid) {
+                    self.samples.entry((name, pid)).or_default().push(sample);
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Compares the medians of the middle and the last third. Caches fill during the first.
+    pub fn check_flat(mut self) -> Result<()> {
+        let third = self.rounds / 3;
+        ensure!(third > 0, "{} rounds are too few", self.rounds);
+        self.samples.retain(|_, samples| samples.len() == self.rounds);
+        for expected in EXPECTED {
+            let has_lived = self.samples.keys().any(|(name, _)| name.starts_with(expected));
+            ensure!(has_lived, "no {expected} has lived through the soak");
+        }
+        let mut growing = Vec::new();
+        for ((name, pid), samples) in &self.samples {
+            let medians = [0, 1].map(|figure| {
+                [0, self.rounds - 2 * third, self.rounds - third].map(|start| {
+                    let mut values =
+                        Vec::from_iter(samples[start..][..third].iter().map(|it| it[figure]));
+                    values.sort_unstable();
+                    values[third / 2]
+                })
+            });
+            let line =
+                format!("{name} ({pid}): {:?} KiB, {:?} descriptors", medians[0], medians[1]);
+            println!("{line}");
+            let grows =
+                |([_, middle, last], slack): (&[u64; 3], u64)| *last > middle + middle / 10 + slack;
+            if medians.iter().zip(SLACK).any(grows) {
+                growing.push(line);
+            }
+        }
+        ensure!(growing.is_empty(), "these have grown: {growing:#?}");
+        Ok(())
+    }
+}
