@@ -34,6 +34,9 @@ spec:
       hostNetwork: true
       dnsPolicy: ClusterFirstWithHostNet
       {{- end }}
+      {{- if .Values.agent.hostPID }}
+      hostPID: true
+      {{- end }}
       terminationGracePeriodSeconds: 60
       {{- include "curve.pullSecrets" . | nindent 6 }}
       containers:

@@ -236,7 +236,8 @@ impl KeptMount {
             Arc::new(move |device, node| holder.drop_pages(device, node))
         });
         let fs = attached.file_system.clone();
-        Mount { fs, root: self.root, number: self.number, options: self.options(), drop_pages }
+        let (root, number, options) = (self.root, self.number, self.options());
+        Mount { fs, root, number, options, drop_pages, entry_grants: Arc::default() }
     }
 
     pub fn options(&self) -> Options {

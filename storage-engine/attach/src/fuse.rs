@@ -117,6 +117,9 @@ pub trait Server: Send + Sync + 'static {
     /// Requests run concurrently and may complete in any order.
     fn handle(&self, request: Request) -> impl Future<Output = Result<Reply, Errno>> + Send + '_;
 
+    /// Called once the kernel has the reply to a request, and has woken its caller.
+    fn on_replied(&self, _thread: u32, _request: u64) {}
+
     /// The memory budget for requests in flight. By default it is not shared with other mounts.
     fn memory(&self) -> RequestMemory {
         RequestMemory::new(MEMORY_MAX)
@@ -514,7 +517,9 @@ impl<S: Server> Dispatcher<'_, S> {
                     () = request.interrupted.cancelled(), if S::IS_INTERRUPTIBLE => {}
                 }
             }
+            let (thread, id) = (request.pid, request.id);
             pending.reply(server.handle(request).await);
+            server.on_replied(thread, id);
             drop(permit);
         });
         let inline_max = if S::REPLIES_FROM_MEMORY { INLINE_FROM_MEMORY } else { SMALL_REQUEST };

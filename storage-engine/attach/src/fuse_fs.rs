@@ -3,14 +3,17 @@
 mod attributes;
 mod caller;
 mod convert;
+mod entry_grants;
 mod exclusive;
 mod file_io;
 pub mod handover;
+mod late_callers;
 mod locks;
 mod metrics;
 mod operations;
 mod options;
 mod remount;
+mod thread_state;
 
 use std::fs::{self, File};
 use std::io;
@@ -27,6 +30,7 @@ use nix::sys::statfs::{FUSE_SUPER_MAGIC, statfs};
 use tokio::runtime::Handle;
 
 use self::caller::{Caller, Until};
+pub use self::entry_grants::EntryGrants;
 pub use self::options::Options;
 use self::remount::Remountable;
 pub use self::remount::{clears_flags, remount};
@@ -98,6 +102,7 @@ pub struct Mount {
     pub options: Options,
     /// Set if the mount must survive this process.
     pub drop_pages: Option<DropPagesElsewhere>,
+    pub entry_grants: Arc<EntryGrants>,
 }
 
 impl Mount {
@@ -167,7 +172,7 @@ impl Mount {
         let node = move |ino: Ino| if ino == root { FUSE_ROOT_ID } else { ino.0 };
         self.fs.add_kernel(self.number, Arc::new(move |ino| invalidate(node(ino))));
         if self.options.exclusive {
-            self.watch_pages(session);
+            self.watch_kernel_caches(session);
         }
     }
 }
@@ -204,6 +209,9 @@ impl Server for Mount {
     const IS_INTERRUPTIBLE: bool = true;
 
     async fn handle(&self, request: Request) -> Result<Reply, Errno> {
+        if self.options.has_entry_grants() {
+            self.entry_grants.on_request(request.pid);
+        }
         let inode = self.ino(request.inode).0;
         let (op, began) = (metrics::classify(&request.operation), Instant::now());
         let (id, must_sync) = (request.id, self.must_sync(&request.operation));
@@ -217,6 +225,12 @@ impl Server for Mount {
         let reply = reply.map_err(|error| to_errno(&self.fs, inode, error));
         metrics::record(self.fs.metrics(), op, began, &reply);
         reply
+    }
+
+    fn on_replied(&self, thread: u32, request: u64) {
+        if self.options.has_entry_grants() {
+            self.entry_grants.on_sent(thread, request);
+        }
     }
 
     fn memory(&self) -> RequestMemory {

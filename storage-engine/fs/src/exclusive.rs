@@ -14,8 +14,10 @@ use parking_lot::Mutex;
 
 /// The timeout of an entry in the kernel. Renewing it costs a thousandth of this time.
 pub const ENTRY_TTL: Duration = Duration::from_millis(50);
-/// A recall ends this long after the last grant. The kernel starts a timeout only when its caller
-/// has woken up, so this is as long as a lease allows.
+/// A granted entry stays true for at least this long, even if the lease is not renewed.
+pub const GRANT_TERM: Duration = Duration::from_millis(250);
+/// A recall ends this long after the last grant. The time beyond the term is a margin for the
+/// callers of a crashed process, which its successor cannot watch.
 const RECALLED_AFTER: Duration = Duration::from_millis(500);
 /// After a recall, a mount gets no grants for this long. That bounds the share of time in which
 /// other mounts wait.

@@ -16,7 +16,8 @@ use crate::request::mount_of;
 
 /// The kernel rounds this up to its timer granularity, to 20 ms at most.
 const ATTRIBUTE_TTL: Duration = Duration::from_nanos(1);
-/// After this long, the kernel no longer uses granted attributes and may have evicted the inode.
+/// After this long, the kernel may have evicted an inode. It can still use granted attributes,
+/// because their timeout starts only when the caller runs.
 const RECENT_FOR: Duration = Duration::from_secs(1);
 /// With fewer references than this, old ones are not swept.
 const SWEEP_MIN: usize = 10_000;
@@ -75,7 +76,7 @@ impl State {
         let Self { kernels, referenced, .. } = self;
         kernels.retain(|mount, callback| {
             inos.iter().all(|ino| match referenced.get_mut(&(*mount, *ino)) {
-                Some(found) if found.is_granted && found.is_recent() => {
+                Some(found) if found.is_granted => {
                     found.is_granted = false;
                     let has_inode = callback(*ino);
                     confirmed.extend((has_inode == Some(true)).then_some((*mount, *ino)));
@@ -85,6 +86,17 @@ impl State {
             })
         });
         confirmed
+    }
+
+    /// Forgets old references, and invalidates what was granted for them.
+    fn sweep(&mut self) {
+        let Self { kernels, referenced, .. } = self;
+        for ((mount, ino), old) in referenced.extract_if(|_, reference| !reference.is_recent()) {
+            if let Some(callback) = kernels.get(&mount).filter(|_| old.is_granted) {
+                callback(ino);
+            }
+        }
+        self.sweep_at = 2 * self.referenced.len();
     }
 }
 
@@ -102,8 +114,7 @@ impl KernelCache {
     pub fn note_reference(&self, mount: u16, ino: Ino) {
         let mut state = self.state();
         if state.referenced.len() >= state.sweep_at.max(SWEEP_MIN) {
-            state.referenced.retain(|_, reference| reference.is_recent());
-            state.sweep_at = 2 * state.referenced.len();
+            state.sweep();
         }
         let reference = state.referenced.entry((mount, ino));
         reference.or_insert(Reference { since: Instant::now(), is_granted: false }).since =
@@ -209,10 +220,7 @@ impl KernelCache {
 
     pub fn invalidate_all(&self) {
         let mut state = self.state();
-        let granted = state
-            .referenced
-            .iter()
-            .filter(|(_, reference)| reference.is_granted && reference.is_recent());
+        let granted = state.referenced.iter().filter(|(_, reference)| reference.is_granted);
         let granted: Vec<Ino> = granted.map(|((_, ino), _)| *ino).collect();
         state.invalidate(&granted);
     }
@@ -242,6 +250,26 @@ mod tests {
         cache.add_kernel(0, Arc::new(|_| Some(true)));
         (0..300_000).for_each(|ino| cache.note_reference(0, Ino(ino)));
         assert_eq!(cache.grant(0, Ino(299_999)), ATTRIBUTE_TTL);
+    }
+
+    #[test]
+    fn old_grants_are_invalidated_by_a_change_or_a_sweep() {
+        let (cache, invalidated) = (KernelCache::default(), Arc::new(Mutex::new(Vec::new())));
+        let seen = invalidated.clone();
+        let callback = move |ino| {
+            seen.lock().push(ino);
+            Some(true)
+        };
+        cache.add_kernel(0, Arc::new(callback));
+        for ino in [FILE, OTHER] {
+            cache.note_reference(0, ino);
+            assert_eq!(cache.grant(0, ino), ATTRIBUTE_TTL);
+        }
+        cache.state().referenced.values_mut().for_each(|it| it.since -= RECENT_FOR);
+        cache.invalidate(&[FILE]);
+        assert_eq!(*invalidated.lock(), [FILE]);
+        cache.state().sweep();
+        assert_eq!(*invalidated.lock(), [FILE, OTHER]);
     }
 
     #[test]

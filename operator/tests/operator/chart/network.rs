@@ -70,6 +70,15 @@ fn each_port_is_open_only_to_its_users() {
 }
 
 #[test]
+fn agents_see_the_processes_of_their_node_unless_that_is_turned_off() {
+    for (values, expected) in [(json!({}), true), (json!({"agent": {"hostPID": false}}), false)] {
+        let objects = render_file(&values.to_string()).expect("renders");
+        let pod = &find(&objects, "DaemonSet", "curve-agent")["spec"]["template"]["spec"];
+        assert_eq!(pod["hostPID"] == true, expected);
+    }
+}
+
+#[test]
 fn clients_on_the_host_network_are_admitted_only_if_there_are_any() {
     let device = json!({"hostPath": "/data", "size": "1Gi"});
     let sets = json!([{"name": "a", "count": 3, "device": device}]);

@@ -45,7 +45,7 @@ impl Mount {
         };
         if self.options.exclusive {
             self.drop_stale_pages(fs, &caller.pages, &view).await?;
-            let mut ttl = self.entry_ttl(fs, (ino, &name), &view.committed);
+            let mut ttl = self.with_entry_ttls(fs, caller, ino, |ttl| ttl(&name, &view.committed));
             if ttl.attributes.is_zero() {
                 ttl.attributes = self.exclusive_ttl(fs, &view);
             }
@@ -67,6 +67,7 @@ impl Mount {
         handle.inspect(|handle| fs.note_handle_use(*handle, ino));
         if self.options.exclusive {
             self.drop_stale_pages(fs, &caller.pages, &view).await?;
+            self.entry_grants.wait_until_open(&view.attributes).await;
             return Ok((view.attributes, self.exclusive_ttl(fs, &view)));
         }
         if handle.is_some() || !view.has_own_writes() {

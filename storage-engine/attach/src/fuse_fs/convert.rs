@@ -161,7 +161,7 @@ pub fn listing(
     entries: &[DirectoryEntry],
     size: u32,
     with_attributes: bool,
-    ttl: impl Fn(&[u8], &FileAttributes) -> Ttl,
+    mut ttl: impl FnMut(&Bytes, &FileAttributes) -> Ttl,
 ) -> Listing {
     let mut listing = Listing::new(size, with_attributes);
     for DirectoryEntry { cookie, name, ino, mode, attributes, .. } in entries {

@@ -7,6 +7,7 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use bytes::Bytes;
 use curve_fs::{FileSystem, FsError, View};
 use curve_types::Ino;
 use curve_wire::proto::FileAttributes;
@@ -14,6 +15,7 @@ use futures::{FutureExt, StreamExt, stream};
 use tokio::time::{sleep, timeout};
 
 use super::Mount;
+use super::caller::Caller;
 use crate::fuse::{PageCache, Session, Ttl};
 
 /// While a file is open for reading, this also keeps its partition's lease in use.
@@ -27,11 +29,12 @@ const CHECK_CONCURRENCY: usize = 64;
 const CHECK_REQUEST: u64 = u64::MAX - 1;
 
 impl Mount {
-    /// Checks the pages of open files until the mount is gone.
-    pub(super) fn watch_pages(&self, session: &Session) {
+    /// Checks the pages of open files, and the callers that got entries, until the mount is gone.
+    pub(super) fn watch_kernel_caches(&self, session: &Session) {
         let (mount, pages, ended) = (self.clone(), session.page_cache(), session.ended());
         let fs = self.fs.for_request(self.number, CHECK_REQUEST, false);
-        let watch = async move {
+        let (grants, granting) = (self.entry_grants.clone(), fs.clone());
+        let watch_pages = async move {
             for round in 1_u64.. {
                 sleep(CHECK_PERIOD).await;
                 // A file whose partition or data is unavailable must not hold up the others.
@@ -44,7 +47,8 @@ impl Mount {
         tokio::spawn(async move {
             tokio::select! {
                 () = ended => {}
-                () = watch => {}
+                () = watch_pages => {}
+                () = grants.watch(&granting) => {}
             }
         });
     }
@@ -106,22 +110,28 @@ impl Mount {
     /// them itself when it writes.
     pub(super) fn exclusive_ttl(&self, fs: &FileSystem, view: &View) -> Duration {
         match self.options.cached_for() {
+            Duration::ZERO if self.entry_grants.is_closed(&view.committed) => Duration::ZERO,
             Duration::ZERO => fs.grant_to_kernel(&view.committed),
             fixed => fixed,
         }
     }
 
-    /// The timeouts of a directory entry with these committed attributes, in any mount.
-    pub(super) fn entry_ttl(
+    /// Builds a reply with entries of a directory, in any mount. `build` gets a function that
+    /// returns the timeouts of an entry with given committed attributes.
+    pub(super) fn with_entry_ttls<T>(
         &self,
         fs: &FileSystem,
-        (directory, name): (Ino, &[u8]),
-        found: &FileAttributes,
-    ) -> Ttl {
-        if !self.options.has_entry_grants() {
-            return self.options.ttl(found.mode);
-        }
-        let granted = fs.grant_entry(directory, name, found);
-        Ttl { name: granted.name, attributes: granted.attributes }
+        caller: &Caller,
+        directory: Ino,
+        build: impl FnOnce(&mut dyn FnMut(&Bytes, &FileAttributes) -> Ttl) -> T,
+    ) -> T {
+        let has_grants = self.options.has_entry_grants();
+        let grants = has_grants.then(|| self.entry_grants.for_reply(fs, caller, directory));
+        let Some(mut grants) = grants.flatten() else {
+            return build(&mut |_, found| self.options.ttl(found.mode));
+        };
+        let reply = build(&mut |name, found| grants.grant(name, found));
+        grants.track();
+        reply
     }
 }

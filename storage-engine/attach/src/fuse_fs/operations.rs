@@ -162,7 +162,7 @@ impl Mount {
             }
             Operation::Opendir => Ok(Reply::Opened { handle: fs.open_file(ino)?, flags: 0 }),
             Operation::Readdir { cookie, size, with_attributes } => {
-                self.list(fs, ino, cookie, size, with_attributes).await
+                self.list(fs, ino, caller, cookie, size, with_attributes).await
             }
             Operation::Releasedir(fuse_release_in { fh, .. }) => {
                 fs.release_unused(fh).await.map(done)
@@ -177,6 +177,7 @@ impl Mount {
         &self,
         fs: &FileSystem,
         ino: Ino,
+        caller: &Caller,
         cookie: u64,
         size: u32,
         with_attributes: bool,
@@ -184,15 +185,19 @@ impl Mount {
         let count = Listing::entries_max(size, with_attributes);
         let entries = fs.list(ino, cookie, count, with_attributes).await?;
         self.note_access(fs, ino, true).await;
-        let ttl = |name: &[u8], found: &FileAttributes| self.entry_ttl(fs, (ino, name), found);
-        Ok(Reply::Listed(listing(&entries, size, with_attributes, ttl)))
+        let listed = self
+            .with_entry_ttls(fs, caller, ino, |ttl| listing(&entries, size, with_attributes, ttl));
+        Ok(Reply::Listed(listed))
     }
 
     async fn rename(&self, fs: &FileSystem, args: RenameFile) -> Result<(), FsError> {
-        match self.options.has_entry_grants() {
-            true => fs.rename_cached(args).await,
-            false => fs.rename(args).await,
+        if !self.options.has_entry_grants() {
+            return fs.rename(args).await;
         }
+        let (from, to) = (Ino(args.parent), Ino(args.new_parent));
+        fs.rename_cached(args).await?;
+        self.entry_grants.on_rename(from, to);
+        Ok(())
     }
 
     /// Handles file data, lock and extended attribute operations.

@@ -7,11 +7,11 @@ use curve_types::Ino;
 use curve_wire::proto::FileAttributes;
 
 use super::{Cache, CachedInode, State};
-use crate::exclusive::{Cached, ENTRY_TTL};
+use crate::exclusive::{Cached, ENTRY_TTL, GRANT_TERM};
 
 /// The lease must outlast a timeout by this much, because the kernel starts the timeout when it
 /// receives the reply, which may be late. A lease that is renewed every 300 ms always has 280 left.
-const MARGIN: Duration = Duration::from_millis(200);
+const MARGIN: Duration = GRANT_TERM.saturating_sub(ENTRY_TTL);
 
 impl State {
     /// An inode's entry, if the lease covers a timeout of the kernel that begins now.

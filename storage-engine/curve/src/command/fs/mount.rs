@@ -70,6 +70,7 @@ pub async fn run(
             number: 0,
             options,
             drop_pages: None,
+            entry_grants: Default::default(),
         };
         let mut session = mount
             .mount(name, directory)

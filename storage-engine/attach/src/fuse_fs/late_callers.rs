@@ -1,0 +1,222 @@
+//! Keeps a caller that runs late from reviving a stale name in an exclusive mount.
+//!
+//! The kernel starts an entry's timeout when the caller runs again, which on an overloaded node can
+//! be after the grant has ended. So each reply is tracked until its caller is known to have run, and
+//! its grants are renewed meanwhile. If that fails, the directory is *closed*: the kernel needs a
+//! directory's attributes before it uses a name in it, and gets none until the entry has expired.
+//!
+//! Does no IO. Times are from `curve_client::clock::now`.
+
+use std::collections::HashMap;
+use std::time::Duration;
+
+use bytes::Bytes;
+use curve_fs::{ENTRY_TTL, GRANT_TERM};
+use curve_types::Ino;
+use curve_wire::proto::FileAttributes;
+
+use super::thread_state::ThreadState;
+
+/// The kernel rounds a timeout up by two timer ticks at most.
+const LIFETIME: Duration = ENTRY_TTL.saturating_add(Duration::from_millis(20));
+/// A caller that has used this much CPU time has handled even a large listing.
+const HANDLING_TIME: Duration = Duration::from_millis(2);
+/// A caller that is blocked for this long is taken to wait for something else, which may be the
+/// closed directory.
+const BLOCKED_MAX: Duration = Duration::from_secs(5);
+
+/// A directory entry that the kernel may cache.
+#[derive(Clone)]
+pub(super) struct Entry {
+    pub name: Bytes,
+    pub found: FileAttributes,
+    pub has_attribute_grant: bool,
+}
+
+/// A reply with grants.
+pub(super) struct Granted {
+    pub request: u64,
+    pub directory: Ino,
+    pub entries: Vec<Entry>,
+    /// Not later than the first of the grants, or of their last renewals.
+    pub at: Duration,
+}
+
+struct Reply {
+    granted: Granted,
+    /// Its own directory, and those to which a rename may have moved its entries.
+    directories: Vec<Ino>,
+    is_sent: bool,
+    /// When the caller was first looked at, and its CPU time then.
+    first_seen: Option<(Duration, Duration)>,
+}
+
+impl Reply {
+    /// Whether the grants outlast a timeout that starts now.
+    fn is_covered(&self, now: Duration) -> bool {
+        now + LIFETIME <= self.granted.at + GRANT_TERM
+    }
+
+    fn is_handled(&mut self, now: Duration, caller: ThreadState) -> bool {
+        let (ThreadState::Runnable(used) | ThreadState::Blocked(used)) = caller else {
+            return true;
+        };
+        let (since, used_before) = *self.first_seen.get_or_insert((now, used));
+        used >= used_before + HANDLING_TIME
+            || matches!(caller, ThreadState::Blocked(_)) && now >= since + BLOCKED_MAX
+    }
+}
+
+#[derive(Default)]
+pub(super) struct LateCallers {
+    /// By thread: its last reply, unless it is known to have handled that.
+    replies: HashMap<u32, Reply>,
+    /// Directories with an entry whose timeout has started late, and when that has expired.
+    expiring: Vec<(Ino, Duration)>,
+}
+
+impl LateCallers {
+    pub(super) fn on_granted(&mut self, thread: u32, granted: Granted) {
+        let directories = vec![granted.directory];
+        let reply = Reply { granted, directories, is_sent: false, first_seen: None };
+        self.replies.insert(thread, reply);
+    }
+
+    pub(super) fn on_sent(&mut self, thread: u32, request: u64) {
+        if let Some(reply) = self.reply(thread, request) {
+            reply.is_sent = true;
+        }
+    }
+
+    /// A thread that sends a request has handled its last reply.
+    pub(super) fn on_handled(&mut self, now: Duration, thread: u32) {
+        if let Some(reply) = self.replies.remove(&thread).filter(|reply| !reply.is_covered(now)) {
+            self.expiring.extend(reply.directories.iter().map(|ino| (*ino, now + LIFETIME)));
+        }
+    }
+
+    /// The kernel moves an entry together with its timeout.
+    pub(super) fn on_rename(&mut self, from: Ino, to: Ino) {
+        for Reply { directories, .. } in self.replies.values_mut() {
+            if directories.contains(&from) && !directories.contains(&to) {
+                directories.push(to);
+            }
+        }
+        let moved = self.expiring.iter().filter(|(ino, _)| *ino == from && from != to);
+        let until = moved.map(|(_, until)| *until).max();
+        self.expiring.extend(until.map(|until| (to, until)));
+    }
+
+    /// Whether the kernel must not get a directory's attributes now.
+    pub(super) fn is_closed(&self, now: Duration, directory: Ino) -> bool {
+        self.expiring.iter().any(|(ino, until)| *ino == directory && now < *until)
+            || self
+                .replies
+                .values()
+                .any(|it| !it.is_covered(now) && it.directories.contains(&directory))
+    }
+
+    /// The thread and request of each reply that was sent and is at least this old. `None` if
+    /// nothing is tracked.
+    pub(super) fn due(&mut self, now: Duration, age: Duration) -> Option<Vec<(u32, u64)>> {
+        self.expiring.retain(|(_, until)| now < *until);
+        let due = self.replies.iter().filter(|(_, it)| it.is_sent && it.granted.at + age <= now);
+        let due = due.map(|(thread, reply)| (*thread, reply.granted.request)).collect();
+        (!self.replies.is_empty() || !self.expiring.is_empty()).then_some(due)
+    }
+
+    /// Handles what `/proc` has shown of a caller. Returns the directories that are closed because
+    /// of it.
+    pub(super) fn on_seen(
+        &mut self,
+        now: Duration,
+        (thread, request): (u32, u64),
+        caller: ThreadState,
+        renew: impl Fn(Ino, &Entry) -> bool,
+    ) -> Vec<Ino> {
+        let Some(reply) = self.reply(thread, request) else { return Vec::new() };
+        let is_handled = reply.is_handled(now, caller);
+        let Granted { directory, entries, .. } = &reply.granted;
+        if !(is_handled && reply.is_covered(now)) && entries.iter().all(|it| renew(*directory, it))
+        {
+            reply.granted.at = now;
+        }
+        let closed = if reply.is_covered(now) { Vec::new() } else { reply.directories.clone() };
+        if is_handled {
+            self.on_handled(now, thread);
+        }
+        closed
+    }
+
+    fn reply(&mut self, thread: u32, request: u64) -> Option<&mut Reply> {
+        self.replies.get_mut(&thread).filter(|reply| reply.granted.request == request)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const DIRECTORY: Ino = Ino(5);
+    const OTHER: Ino = Ino(6);
+    const CALLER: (u32, u64) = (7, 1);
+
+    fn ms(count: u64) -> Duration {
+        Duration::from_millis(count)
+    }
+
+    fn granted() -> LateCallers {
+        let entry =
+            Entry { name: "a".into(), found: Default::default(), has_attribute_grant: true };
+        let mut callers = LateCallers::default();
+        let (thread, request) = CALLER;
+        let granted = Granted { request, directory: DIRECTORY, entries: vec![entry], at: ms(0) };
+        callers.on_granted(thread, granted);
+        assert_eq!(callers.due(ms(50), ms(50)), Some(vec![]), "it still waits for the reply");
+        callers.on_sent(thread, request);
+        assert_eq!(callers.due(ms(50), ms(50)), Some(vec![CALLER]));
+        callers
+    }
+
+    #[test]
+    fn a_caller_that_has_run_in_time_is_forgotten() {
+        let mut callers = granted();
+        callers.on_handled(ms(180), CALLER.0);
+        assert_eq!(callers.due(ms(180), ms(0)), None);
+        let mut callers = granted();
+        callers.on_seen(ms(50), CALLER, ThreadState::Idle, |_, _| panic!("no renewal is needed"));
+        assert_eq!(callers.due(ms(50), ms(0)), None);
+    }
+
+    #[test]
+    fn a_starved_caller_closes_the_directory_once_its_name_has_changed() {
+        let (mut callers, starved) = (granted(), ThreadState::Runnable(ms(9)));
+        assert_eq!(callers.on_seen(ms(1000), CALLER, starved, |_, _| true), []);
+        assert!(!callers.is_closed(ms(1180), DIRECTORY));
+        assert_eq!(callers.on_seen(ms(60_000), CALLER, starved, |_, _| false), [DIRECTORY]);
+        assert!(callers.is_closed(ms(60_000), DIRECTORY) && !callers.is_closed(ms(60_000), OTHER));
+        callers.on_rename(DIRECTORY, OTHER);
+        callers.on_seen(ms(61_000), CALLER, ThreadState::Runnable(ms(11)), |_, _| false);
+        for directory in [DIRECTORY, OTHER] {
+            assert!(callers.is_closed(ms(61_069), directory));
+            assert!(!callers.is_closed(ms(61_070), directory));
+        }
+        assert_eq!(callers.due(ms(61_070), ms(0)), None);
+    }
+
+    #[test]
+    fn a_directory_closes_even_if_the_caller_is_never_looked_at() {
+        assert!(granted().is_closed(ms(181), DIRECTORY));
+    }
+
+    #[test]
+    fn a_blocked_caller_closes_the_directory_for_a_limited_time() {
+        let (mut callers, blocked) = (granted(), ThreadState::Blocked(ms(9)));
+        for at in [50, 5000] {
+            callers.on_seen(ms(at), CALLER, blocked, |_, _| false);
+        }
+        assert!(callers.is_closed(ms(6000), DIRECTORY));
+        callers.on_seen(ms(6000), CALLER, blocked, |_, _| false);
+        assert!(!callers.is_closed(ms(6070), DIRECTORY));
+    }
+}
