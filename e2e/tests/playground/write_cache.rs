@@ -27,7 +27,7 @@ fn cached_writes_survive_the_agent_and_a_flush_waits_for_the_volume() -> Result<
     };
     let detach = || playground.curve(&["volume", "detach", "data", &state]);
     let freeze = || ["chunkserver-0", "chunkserver-1"].map(|name| playground.freeze_child(name));
-    let (_holder, mut agent) = (node.start_holder()?, node.start_agent()?);
+    let (mut holder, mut agent) = (node.start_holder()?, node.start_agent()?);
     ensure!(attach("--write-cache --shared").is_err(), "a shared attachment has a cache");
 
     attach("--write-cache")?;
@@ -41,7 +41,7 @@ fn cached_writes_survive_the_agent_and_a_flush_waits_for_the_volume() -> Result<
     // A detach stores what no flush has.
     directory.bash("head -c 12M /dev/urandom >data; dd if=data of=device bs=1M oflag=direct")?;
     agent.end(Signal::SIGTERM)?;
-    let _agent = node.start_agent()?;
+    agent = node.start_agent()?;
     attach("--write-cache")?;
     directory.bash("dd if=/dev/zero of=data bs=4k count=1 conv=notrunc")?;
     directory.bash("dd if=data of=device bs=4k count=1 oflag=direct")?;
@@ -56,5 +56,17 @@ fn cached_writes_survive_the_agent_and_a_flush_waits_for_the_volume() -> Result<
     let error = format!("{:?}", detach());
     ensure!(error.contains("writes to it had failed"), "{error}");
     drop(frozen);
+
+    // Without a holder, a stopping agent detaches the volume itself.
+    attach("--write-cache --io-deadline 1s")?;
+    let frozen = Result::<Vec<_>>::from_iter(freeze())?;
+    directory.bash("dd if=data of=device bs=4k count=1 oflag=direct")?;
+    holder.end(Signal::SIGKILL)?;
+    agent.end(Signal::SIGTERM)?;
+    drop(frozen);
+    let _agent = node.start_agent()?;
+    attach("")?;
+    let error = format!("{:?}", detach());
+    ensure!(error.contains("writes to it had failed"), "{error}");
     playground.stop()
 }

@@ -353,6 +353,8 @@ impl Attachment {
         }
         attachment.report("volume detached");
         attachment.volume.close();
+        // Before the spool goes: not every caller passes on the result.
+        attachment.record_cached_writes();
         let session = attachment.volume.session();
         if let Some(holder) = &attachment.holder {
             remove_from_holder(holder, session.volume.to_string()).await;
@@ -369,6 +371,13 @@ impl Attachment {
         })
     }
 
+    /// Records the writes that are still in the cache as lost.
+    fn record_cached_writes(&self) {
+        if self.cache.as_ref().is_some_and(|cache| !cache.is_empty()) {
+            self.state.losses.record_failed_writes(self.wanted.handle);
+        }
+    }
+
     /// Returns false if cached writes still wait, and true if they are stored or have failed.
     async fn empty_cache(&self) -> bool {
         let Some(cache) = &self.cache else { return true };
@@ -379,9 +388,7 @@ impl Attachment {
     /// Fails all further IO and closes the session, but leaves the device to the node's shutdown.
     pub async fn abandon(self) {
         self.report("volume released");
-        if self.cache.as_ref().is_some_and(|cache| !cache.is_empty()) {
-            self.state.losses.record_failed_writes(self.wanted.handle);
-        }
+        self.record_cached_writes();
         self.volume.close();
         let (mds, session) = (self.mds.clone(), self.volume.session().clone());
         self.leave();
