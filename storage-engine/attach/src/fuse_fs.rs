@@ -209,9 +209,6 @@ impl Server for Mount {
     const IS_INTERRUPTIBLE: bool = true;
 
     async fn handle(&self, request: Request) -> Result<Reply, Errno> {
-        if self.options.has_entry_grants() {
-            self.entry_grants.on_request(request.pid);
-        }
         let inode = self.ino(request.inode).0;
         let (op, began) = (metrics::classify(&request.operation), Instant::now());
         let (id, must_sync) = (request.id, self.must_sync(&request.operation));

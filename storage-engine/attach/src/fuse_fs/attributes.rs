@@ -62,12 +62,11 @@ impl Mount {
         caller: &Caller,
         handle: Option<u64>,
     ) -> Result<(FileAttributes, Duration), FsError> {
-        let view = fs.view(ino).await?;
+        let view = self.entry_grants.view_when_open(fs, ino).await?;
         fs.note_kernel_reference(ino);
         handle.inspect(|handle| fs.note_handle_use(*handle, ino));
         if self.options.exclusive {
             self.drop_stale_pages(fs, &caller.pages, &view).await?;
-            self.entry_grants.wait_until_open(&view.attributes).await;
             return Ok((view.attributes, self.exclusive_ttl(fs, &view)));
         }
         if handle.is_some() || !view.has_own_writes() {

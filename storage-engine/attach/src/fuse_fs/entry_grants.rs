@@ -1,22 +1,24 @@
 //! Gives directory entries to the kernel of an exclusive mount, and watches their callers for
 //! [`super::late_callers`].
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
 use curve_client::clock::now;
-use curve_fs::FileSystem;
+use curve_fs::{FileSystem, FsError, View};
 use curve_types::Ino;
 use curve_wire::proto::FileAttributes;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
+use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 
 use super::caller::Caller;
 use super::late_callers::{Entry, Granted, LateCallers};
 use super::thread_state::{ThreadState, cpu_time};
-use crate::fuse::Ttl;
+use crate::fuse::{Operation, Ttl};
 
 /// Several checks fit into the term of a grant.
 const CHECK_PERIOD: Duration = Duration::from_millis(30);
@@ -57,8 +59,15 @@ impl EntryGrants {
         Some(ReplyGrants { grants: self, fs, thread, granted })
     }
 
-    pub(super) fn on_request(&self, thread: u32) {
-        self.callers.lock().on_handled(now(), thread);
+    /// A thread that sends a request has handled its last reply.
+    pub(super) fn on_request(&self, fs: &FileSystem, thread: u32, operation: &Operation) {
+        use Operation::*;
+        // The kernel may have queued these in the background, before that reply.
+        if matches!(operation, Read(_) | Write { .. } | Release(_) | Releasedir(_)) {
+            return;
+        }
+        let stale = self.callers.lock().on_handled(now(), thread);
+        stale.into_iter().for_each(|ino| fs.invalidate_in_kernel(ino));
     }
 
     pub(super) fn on_sent(&self, thread: u32, request: u64) {
@@ -77,20 +86,30 @@ impl EntryGrants {
             && self.callers.lock().is_closed(now(), Ino(found.ino))
     }
 
-    pub(super) async fn wait_until_open(&self, found: &FileAttributes) {
-        while self.is_closed(found) {
+    /// An inode's attributes, once the kernel may get them.
+    pub(super) async fn view_when_open(&self, fs: &FileSystem, ino: Ino) -> Result<View, FsError> {
+        loop {
+            let view = fs.view(ino).await?;
+            if !self.is_closed(&view.attributes) {
+                return Ok(view);
+            }
             sleep(OPEN_POLL).await;
         }
     }
 
     /// Runs for as long as the mount exists, and sleeps while no reply is tracked.
-    pub(super) async fn watch(&self, fs: &FileSystem) {
+    pub(super) async fn watch(self: Arc<Self>, fs: FileSystem) {
         loop {
             sleep(CHECK_PERIOD).await;
             let due = self.callers.lock().due(now(), CHECK_PERIOD);
-            match due {
-                Some(due) => due.into_iter().for_each(|reply| self.check(fs, reply)),
-                None => self.granted.notified().await,
+            let Some(due) = due else {
+                self.granted.notified().await;
+                continue;
+            };
+            if !due.is_empty() {
+                let (this, fs) = (self.clone(), fs.clone());
+                let check = move || due.into_iter().for_each(|reply| this.check(&fs, reply));
+                let _ = spawn_blocking(check).await;
             }
         }
     }
@@ -101,10 +120,8 @@ impl EntryGrants {
             !(ttl.name.is_zero() || entry.has_attribute_grant && ttl.attributes.is_zero())
         };
         let caller = ThreadState::of(thread);
-        let closed = self.callers.lock().on_seen(now(), (thread, request), caller, renew);
-        for directory in closed {
-            fs.invalidate_in_kernel(directory);
-        }
+        let stale = self.callers.lock().on_seen(now(), (thread, request), caller, renew);
+        stale.into_iter().for_each(|ino| fs.invalidate_in_kernel(ino));
     }
 }
 

@@ -33,7 +33,7 @@ impl Mount {
     pub(super) fn watch_kernel_caches(&self, session: &Session) {
         let (mount, pages, ended) = (self.clone(), session.page_cache(), session.ended());
         let fs = self.fs.for_request(self.number, CHECK_REQUEST, false);
-        let (grants, granting) = (self.entry_grants.clone(), fs.clone());
+        let watch_callers = self.entry_grants.clone().watch(fs.clone());
         let watch_pages = async move {
             for round in 1_u64.. {
                 sleep(CHECK_PERIOD).await;
@@ -48,7 +48,7 @@ impl Mount {
             tokio::select! {
                 () = ended => {}
                 () = watch_pages => {}
-                () = grants.watch(&granting) => {}
+                () = watch_callers => {}
             }
         });
     }

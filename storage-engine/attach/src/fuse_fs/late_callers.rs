@@ -22,7 +22,7 @@ const LIFETIME: Duration = ENTRY_TTL.saturating_add(Duration::from_millis(20));
 /// A caller that has used this much CPU time has handled even a large listing.
 const HANDLING_TIME: Duration = Duration::from_millis(2);
 /// A caller that is blocked for this long is taken to wait for something else, which may be the
-/// closed directory.
+/// closed directory. Its stack shows that sooner, if it is readable.
 const BLOCKED_MAX: Duration = Duration::from_secs(5);
 
 /// A directory entry that the kernel may cache.
@@ -47,6 +47,8 @@ struct Reply {
     /// Its own directory, and those to which a rename may have moved its entries.
     directories: Vec<Ino>,
     is_sent: bool,
+    /// Whether the attributes of its directories have been invalidated since its last renewal.
+    has_invalidated: bool,
     /// When the caller was first looked at, and its CPU time then.
     first_seen: Option<(Duration, Duration)>,
 }
@@ -78,7 +80,13 @@ pub(super) struct LateCallers {
 impl LateCallers {
     pub(super) fn on_granted(&mut self, thread: u32, granted: Granted) {
         let directories = vec![granted.directory];
-        let reply = Reply { granted, directories, is_sent: false, first_seen: None };
+        let reply = Reply {
+            granted,
+            directories,
+            is_sent: false,
+            has_invalidated: false,
+            first_seen: None,
+        };
         self.replies.insert(thread, reply);
     }
 
@@ -88,11 +96,14 @@ impl LateCallers {
         }
     }
 
-    /// A thread that sends a request has handled its last reply.
-    pub(super) fn on_handled(&mut self, now: Duration, thread: u32) {
-        if let Some(reply) = self.replies.remove(&thread).filter(|reply| !reply.is_covered(now)) {
-            self.expiring.extend(reply.directories.iter().map(|ino| (*ino, now + LIFETIME)));
-        }
+    /// Call when a thread is known to have handled its last reply. Returns the inodes whose
+    /// attributes must be invalidated, because it may have stored stale ones.
+    pub(super) fn on_handled(&mut self, now: Duration, thread: u32) -> Vec<Ino> {
+        let late = self.replies.remove(&thread).filter(|reply| !reply.is_covered(now));
+        let Some(Reply { granted, directories, .. }) = late else { return Vec::new() };
+        self.expiring.extend(directories.iter().map(|ino| (*ino, now + LIFETIME)));
+        let stored = granted.entries.iter().filter(|entry| entry.has_attribute_grant);
+        stored.map(|entry| Ino(entry.found.ino)).collect()
     }
 
     /// The kernel moves an entry together with its timeout.
@@ -125,8 +136,9 @@ impl LateCallers {
         (!self.replies.is_empty() || !self.expiring.is_empty()).then_some(due)
     }
 
-    /// Handles what `/proc` has shown of a caller. Returns the directories that are closed because
-    /// of it.
+    /// Handles what `/proc` has shown of a caller. Returns the inodes whose attributes must be
+    /// invalidated. A directory is among them only once, because an invalidation makes the kernel
+    /// discard the replies to the requests that wait for it to open.
     pub(super) fn on_seen(
         &mut self,
         now: Duration,
@@ -140,12 +152,17 @@ impl LateCallers {
         if !(is_handled && reply.is_covered(now)) && entries.iter().all(|it| renew(*directory, it))
         {
             reply.granted.at = now;
+            reply.has_invalidated = false;
         }
-        let closed = if reply.is_covered(now) { Vec::new() } else { reply.directories.clone() };
+        let mut stale = Vec::new();
+        if !reply.is_covered(now) && !reply.has_invalidated {
+            reply.has_invalidated = true;
+            stale.extend(&reply.directories);
+        }
         if is_handled {
-            self.on_handled(now, thread);
+            stale.extend(self.on_handled(now, thread));
         }
-        closed
+        stale
     }
 
     fn reply(&mut self, thread: u32, request: u64) -> Option<&mut Reply> {
@@ -159,6 +176,7 @@ mod tests {
 
     const DIRECTORY: Ino = Ino(5);
     const OTHER: Ino = Ino(6);
+    const FILE: Ino = Ino(9);
     const CALLER: (u32, u64) = (7, 1);
 
     fn ms(count: u64) -> Duration {
@@ -166,8 +184,11 @@ mod tests {
     }
 
     fn granted() -> LateCallers {
-        let entry =
-            Entry { name: "a".into(), found: Default::default(), has_attribute_grant: true };
+        let entry = Entry {
+            name: "a".into(),
+            found: FileAttributes { ino: FILE.0, ..Default::default() },
+            has_attribute_grant: true,
+        };
         let mut callers = LateCallers::default();
         let (thread, request) = CALLER;
         let granted = Granted { request, directory: DIRECTORY, entries: vec![entry], at: ms(0) };
@@ -181,10 +202,11 @@ mod tests {
     #[test]
     fn a_caller_that_has_run_in_time_is_forgotten() {
         let mut callers = granted();
-        callers.on_handled(ms(180), CALLER.0);
+        assert_eq!(callers.on_handled(ms(180), CALLER.0), []);
         assert_eq!(callers.due(ms(180), ms(0)), None);
         let mut callers = granted();
-        callers.on_seen(ms(50), CALLER, ThreadState::Idle, |_, _| panic!("no renewal is needed"));
+        callers
+            .on_seen(ms(50), CALLER, ThreadState::Elsewhere, |_, _| panic!("no renewal is needed"));
         assert_eq!(callers.due(ms(50), ms(0)), None);
     }
 
@@ -195,8 +217,10 @@ mod tests {
         assert!(!callers.is_closed(ms(1180), DIRECTORY));
         assert_eq!(callers.on_seen(ms(60_000), CALLER, starved, |_, _| false), [DIRECTORY]);
         assert!(callers.is_closed(ms(60_000), DIRECTORY) && !callers.is_closed(ms(60_000), OTHER));
+        assert_eq!(callers.on_seen(ms(60_030), CALLER, starved, |_, _| false), []);
         callers.on_rename(DIRECTORY, OTHER);
-        callers.on_seen(ms(61_000), CALLER, ThreadState::Runnable(ms(11)), |_, _| false);
+        let has_run = ThreadState::Runnable(ms(11));
+        assert_eq!(callers.on_seen(ms(61_000), CALLER, has_run, |_, _| false), [FILE]);
         for directory in [DIRECTORY, OTHER] {
             assert!(callers.is_closed(ms(61_069), directory));
             assert!(!callers.is_closed(ms(61_070), directory));

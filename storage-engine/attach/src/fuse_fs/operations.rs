@@ -86,6 +86,9 @@ impl Mount {
         let Request { id, is_resent, inode, uid, gid, pid, operation, .. } = request;
         let fs = self.fs.for_request(self.number, id, is_resent).with_thread(pid);
         let (fs, ino) = (&fs.with_write_back(self.options.writeback), self.ino(inode));
+        if self.options.has_entry_grants() {
+            self.entry_grants.on_request(fs, pid, &operation);
+        }
         let changed = self.changed_by(ino, &operation);
         let _changing = fs.begin_change(&changed).await;
         self.execute_on_names(fs, (ino, FileOwner { uid, gid }), &caller, operation).await

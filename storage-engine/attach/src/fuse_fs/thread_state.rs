@@ -1,12 +1,12 @@
-//! Reads from `/proc` whether a thread runs.
+//! Reads from `/proc` whether a thread may still be handling a FUSE reply with directory entries.
 
 use std::fs;
 use std::time::Duration;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum ThreadState {
-    /// It has exited, or it waits in a way that the handling of a FUSE reply never does.
-    Idle,
+    /// It has exited, sleeps interruptibly, or is in another part of the kernel.
+    Elsewhere,
     /// It runs or waits for a CPU, and has used this much CPU time.
     Runnable(Duration),
     /// It sleeps uninterruptibly, for example for memory, and has used this much CPU time.
@@ -27,16 +27,32 @@ pub(super) fn cpu_time(thread: u32) -> Option<Duration> {
     (fields.nth(1)? != "0").then_some(used)
 }
 
+/// Whether a kernel stack shows that its thread is not handling entries. That of a thread on a CPU
+/// is empty.
+fn is_elsewhere(stack: &str) -> bool {
+    let handles_entries = |frame: &str| {
+        frame.contains("fuse_")
+            && ["lookup", "revalidate", "readdir"].iter().any(|word| frame.contains(word))
+    };
+    let has_symbols = stack.contains("+0x");
+    has_symbols && !stack.lines().any(handles_entries)
+}
+
 impl ThreadState {
+    /// Blocks while the thread is in `execve`.
     pub(super) fn of(thread: u32) -> Self {
         let status = read(thread, "status").unwrap_or_default();
         let state = status.lines().find_map(|line| line.strip_prefix("State:"));
-        let waits_for_lock = || read(thread, "wchan").is_some_and(|name| name.contains("rwsem"));
-        match (state.and_then(|state| state.trim_start().chars().next()), cpu_time(thread)) {
-            (Some('R'), Some(used)) => Self::Runnable(used),
-            (Some('D'), Some(used)) if !waits_for_lock() => Self::Blocked(used),
-            _ => Self::Idle,
+        let state = match state.and_then(|state| state.trim_start().chars().next()) {
+            Some('R') => Self::Runnable,
+            Some('D') => Self::Blocked,
+            _ => return Self::Elsewhere,
+        };
+        // Only the node's root user may read a stack.
+        if read(thread, "stack").is_some_and(|stack| is_elsewhere(&stack)) {
+            return Self::Elsewhere;
         }
+        cpu_time(thread).map_or(Self::Elsewhere, state)
     }
 }
 
@@ -47,12 +63,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_running_thread_is_told_from_one_that_has_exited_or_is_unknown() {
-        let own = nix::unistd::gettid().as_raw() as u32;
-        assert!(matches!(ThreadState::of(own), ThreadState::Runnable(_)));
+    fn a_thread_that_has_exited_or_is_unknown_is_elsewhere() {
+        assert!(cpu_time(nix::unistd::gettid().as_raw() as u32).is_some());
         let mut child = Command::new("true").spawn().unwrap();
         child.wait().unwrap();
-        assert_eq!(ThreadState::of(child.id()), ThreadState::Idle);
+        assert_eq!(ThreadState::of(child.id()), ThreadState::Elsewhere);
         assert_eq!(cpu_time(0), None);
+    }
+
+    #[test]
+    fn only_a_stack_with_symbols_and_without_a_fuse_lookup_is_elsewhere() {
+        let woken = "[<0>] request_wait_answer+0x1/0x2\n[<0>] fuse_dentry_revalidate+0x1/0x2\n";
+        for stack in ["", "[<0>] 0xffffffff81000000\n", woken] {
+            assert!(!is_elsewhere(stack), "{stack}");
+        }
+        assert!(is_elsewhere("[<0>] lookup_slow+0x1/0x2\n[<0>] fuse_fsync+0x1/0x2\n"));
     }
 }
