@@ -34,7 +34,7 @@ spec:
       hostNetwork: true
       dnsPolicy: ClusterFirstWithHostNet
       {{- end }}
-      {{- if .Values.agent.hostPID }}
+      {{- if dig "hostPID" true .Values.agent }}
       hostPID: true
       {{- end }}
       terminationGracePeriodSeconds: 60

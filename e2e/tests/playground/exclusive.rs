@@ -110,7 +110,9 @@ fn starve_a_lookup(
             ready.wait();
             may_spin.wait();
             let deadline = Instant::now() + Duration::from_secs(3);
-            while !is_removed.load(Ordering::SeqCst) && Instant::now() < deadline {}
+            while !is_removed.load(Ordering::SeqCst) && Instant::now() < deadline {
+                std::hint::spin_loop();
+            }
             prepared
         });
         ready.wait();
