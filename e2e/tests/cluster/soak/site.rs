@@ -88,7 +88,7 @@ impl Site {
             "security": {"dataEncryption": "Required", "masterKey": {"secretName": "master-key"}},
             "mds": {"storage": storage("512Mi")},
             "metaserver": {"storage": storage("2Gi")},
-            "nodeSets": [{"name": "disks", "count": 3, "device": storage("4Gi")}],
+            "nodeSets": [{"name": "disks", "count": 3, "device": storage("3Gi")}],
         }))?;
         site.cluster.wait_ready()?;
         let ns = site.namespace();
