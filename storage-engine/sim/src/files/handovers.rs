@@ -20,11 +20,16 @@ const FILES: u64 = 8;
 const FILE_LEN: usize = 100_000;
 /// Longer than a metaserver waits for a recalled delegation.
 const OUTAGE: Duration = Duration::from_secs(40);
+/// Metaservers refuse new files until they have seen that their disks have room again.
+const ROOM_NOTICED_WITHIN: Duration = Duration::from_secs(10);
 
 pub async fn check(admin: &Admin) -> Result<()> {
     let features = &admin.world.features;
     if !features.has_exclusive_mounts && !features.has_writeback {
         return Ok(());
+    }
+    if admin.world.has_been_full.get() {
+        sleep(ROOM_NOTICED_WITHIN).await;
     }
     let owner = Mount::new(super::ADMIN, features.has_writeback);
     owner.is_exclusive.set(features.has_exclusive_mounts);

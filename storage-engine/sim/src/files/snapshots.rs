@@ -18,6 +18,7 @@ use tokio::time::{sleep, timeout};
 use super::ADMIN;
 use super::admin::Admin;
 use super::calls::is_directory;
+use super::features::Trash;
 use super::mount::Mount;
 use super::tree::{self, Detail};
 use super::world::{FILE_SYSTEM, Phase};
@@ -55,7 +56,7 @@ pub async fn run(admin: &Admin) -> Result<()> {
     }
     for (name, expected) in &kept {
         with_snapshot(admin, name, async |mount, root| {
-            check_counts(mount, root).await?;
+            check_counts(mount, root, world.features.trash == Trash::Brief).await?;
             compare(name, &contents(mount, root).await?, expected)
         })
         .await?;
@@ -140,15 +141,17 @@ fn compare(name: &str, found: &Contents, expected: &Contents) -> Result<()> {
     Ok(())
 }
 
-/// Half of a mutation across partitions would leave a wrong count.
-async fn check_counts(mount: &Mount, root: Ino) -> Result<()> {
+/// Half of a mutation across partitions would leave a wrong count. A purge of the trash unlinks a
+/// whole directory first, and its names count as links until the collector has removed them.
+async fn check_counts(mount: &Mount, root: Ino, is_trash_purged: bool) -> Result<()> {
     for (ino, found) in tree::read(mount, root, Detail::Names).await? {
         let (stored, counted) = match is_directory(&found.attributes) {
             true => (found.attributes.size, found.entries.len() as u64),
             false => (found.attributes.links.into(), found.names.into()),
         };
+        let may_have_purged_names = is_trash_purged && !is_directory(&found.attributes);
         ensure!(
-            stored == counted,
+            stored == counted || may_have_purged_names && stored > counted,
             "inode {ino} counts {stored} names or entries, but has {counted}"
         );
     }
