@@ -58,6 +58,8 @@ const FAST_FORWARD_EVERY: Duration = Duration::from_millis(200);
 const STEP_WITHIN: Duration = Duration::from_secs(400);
 /// More than the age of a leaked object, and than any skew that the faults have caused.
 const AGING_SECS: i64 = 20 * 3600;
+/// More than the timeout of an orphan.
+const CLOCK_STEP_SECS: i64 = 150;
 /// How often the lifetime of a reservation may pass again before a block counts as leaked. A job
 /// that was stalled can reserve blocks after all files are deleted.
 const EXTRA_EXPIRIES: usize = 3;
@@ -149,6 +151,9 @@ fn finish(
             if world.wants_aging.take() {
                 world.bucket.age(AGING_SECS);
                 hosts.jump_all_wall_clocks(AGING_SECS);
+            }
+            if world.wants_clock_step.take() {
+                hosts.jump_all_wall_clocks(CLOCK_STEP_SECS);
             }
             if world.wants_expiry.take() {
                 metaservers.iter().for_each(|name| hosts.suspend(name, RESERVATION_TTL));

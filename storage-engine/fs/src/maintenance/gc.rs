@@ -18,7 +18,7 @@ use curve_wire::proto::{ForgetBlocks, OrphanFile};
 use futures::TryStreamExt;
 use tokio::time::sleep;
 
-use self::readiness::{BlockRule, OrphanRule, READS_WITHIN};
+use self::readiness::{BlockRule, OrphanRule, READS_WITHIN, without_keep_alive};
 use crate::blocks::BlockStore;
 use crate::error::FsError;
 use crate::metadata::{MetadataSession, snapshots, two_phase};
@@ -96,6 +96,11 @@ async fn delete_orphans(
     mut orphans: Vec<OrphanFile>,
 ) -> Result<(), FsError> {
     orphans.retain(|orphan| rule.admits(orphan));
+    if !orphans.is_empty() {
+        let inos = orphans.iter().map(|orphan| orphan.ino).collect();
+        let current = session.query(Request::INTERNAL, target, query::OrphansAmong(inos)).await?;
+        orphans = without_keep_alive(&orphans, current);
+    }
     // Large files are deleted in several steps.
     while !orphans.is_empty() {
         let inos = orphans.iter().map(|orphan| orphan.ino).collect();

@@ -22,6 +22,8 @@ use crate::hosts::TICK;
 
 const IDLE_NAME: Name = Name::from_static(b"idle");
 const IDLE_LEN: usize = 50_000;
+/// Much shorter than the period of keep-alives, so that a step follows the last one.
+const STEP_PERIOD: Duration = Duration::from_millis(250);
 
 pub async fn run(admin: &Admin) -> Result<()> {
     let world = &admin.world;
@@ -140,7 +142,17 @@ async fn check_open_orphan(
 ) -> Result<()> {
     admin.world.wants_aging.set(true);
     sleep(2 * TICK).await;
-    admin.retry("collect beside an orphan", async || collect_once(maintenance).await).await;
+    let keep_stepping = async {
+        loop {
+            sleep(STEP_PERIOD).await;
+            admin.world.wants_clock_step.set(true);
+        }
+    };
+    tokio::select! {
+        biased;
+        _ = admin.retry("collect beside an orphan", async || collect_once(maintenance).await) => {}
+        () = keep_stepping => {}
+    }
     let data = mount.read_to_end(file).await?;
     ensure!(data == pattern(0, IDLE_LEN), "orphans: an open file is damaged");
     mount.close(file).await

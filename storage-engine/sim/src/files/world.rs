@@ -83,6 +83,8 @@ pub struct World {
     pub has_been_full: Cell<bool>,
     /// The admin asks for all clocks to jump ahead, so that all garbage is due.
     pub wants_aging: Cell<bool>,
+    /// Asks for a step of the wall clocks beyond the timeout of orphans.
+    pub wants_clock_step: Cell<bool>,
     /// The admin asks for the lifetime of a block reservation to pass on the metaservers.
     pub wants_expiry: Cell<bool>,
     /// No node is mounted, and the admin runs the collector.
@@ -119,6 +121,7 @@ impl World {
             is_slow: Cell::new(false),
             has_been_full: Cell::new(false),
             wants_aging: Cell::new(false),
+            wants_clock_step: Cell::new(false),
             wants_expiry: Cell::new(false),
             is_collecting: Cell::new(false),
             awaited: RefCell::default(),

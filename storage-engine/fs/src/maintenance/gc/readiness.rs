@@ -4,6 +4,7 @@
 //! slices again after a slow read. In format 0, and for orphans while a report is missing, the
 //! collector relies on timeouts of minutes.
 
+use std::collections::HashMap;
 use std::time::Duration;
 
 use curve_wire::file::mutation::Kind;
@@ -66,7 +67,7 @@ impl OrphanRule {
         self == Self::Reported || orphan.is_due
     }
 
-    /// The mutation that deletes candidates. The partition skips those with a later keep-alive.
+    /// The mutation that deletes candidates.
     pub fn deletion(self, orphans: Vec<OrphanFile>) -> Kind {
         match self {
             Self::Reported => Kind::DeleteClosed(orphans),
@@ -83,6 +84,14 @@ impl OrphanRule {
             Self::TimedOut => orphan.is_due,
         }
     }
+}
+
+/// Those of the `current` orphans that have had no keep-alive since they were `listed`. Only they
+/// may be in a deletion: the partition also deletes by its wall clock, which can step at any time.
+pub fn without_keep_alive(listed: &[OrphanFile], mut current: Vec<OrphanFile>) -> Vec<OrphanFile> {
+    let kept_ns = HashMap::<u64, i64>::from_iter(listed.iter().map(|it| (it.ino, it.kept_ns)));
+    current.retain(|it| it.kept_ns == DELETING || kept_ns.get(&it.ino) == Some(&it.kept_ns));
+    current
 }
 
 /// The evidence that no mount is reading an unreferenced block.
@@ -133,6 +142,14 @@ mod tests {
         assert_eq!(wait(false, DUE, Some(0)).await, (Some(OrphanRule::TimedOut), 30));
         assert_eq!(wait(true, DUE, Some(100)).await, (Some(OrphanRule::TimedOut), 46));
         assert!(OrphanRule::TimedOut.admits(&DUE) && !OrphanRule::TimedOut.admits(&CLOSED));
+    }
+
+    #[test]
+    fn an_orphan_with_a_new_keep_alive_is_spared_even_if_the_clock_makes_it_due() {
+        let kept = OrphanFile { kept_ns: 2, ..DUE };
+        assert_eq!(without_keep_alive(&[CLOSED, DUE], vec![CLOSED, kept]), [CLOSED]);
+        let deleting = OrphanFile { kept_ns: DELETING, ..DUE };
+        assert_eq!(without_keep_alive(&[DUE], vec![deleting]), [deleting]);
     }
 
     #[test]
