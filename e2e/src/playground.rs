@@ -15,6 +15,7 @@ use nix::unistd::Pid;
 use serde_json::Value;
 use xtask::deploy;
 use xtask::paths::Paths;
+use xtask::scratch::{self, Scratch};
 
 use crate::length::short_or_long;
 use crate::wait;
@@ -95,6 +96,7 @@ impl Drop for Running {
 pub struct Directory {
     pub path: PathBuf,
     name: String,
+    scratch: Scratch,
     /// Allows one playground at a time, because concurrent ones would only compete for CPU.
     _turn: MutexGuard<'static, ()>,
 }
@@ -113,10 +115,8 @@ impl Directory {
     pub fn create(name: &str) -> Result<Self> {
         static TURN: Mutex<()> = Mutex::new(());
         let turn = TURN.lock().unwrap_or_else(PoisonError::into_inner);
-        // The path is short because it contains Unix sockets, and avoids /tmp, which may be tmpfs.
-        let path = PathBuf::from(format!("/var/tmp/curve-{name}-{}", std::process::id()));
-        std::fs::create_dir_all(&path).with_context(|| format!("create {}", path.display()))?;
-        Ok(Self { path, name: name.to_owned(), _turn: turn })
+        let scratch = Scratch::create(Path::new(scratch::TESTS_DIR), name)?;
+        Ok(Self { path: scratch.path.clone(), name: name.to_owned(), scratch, _turn: turn })
     }
 
     /// Saves the logs until the test's next run, so that a rare failure can be diagnosed from one
@@ -142,8 +142,10 @@ impl Drop for Directory {
         if let Err(error) = self.keep_logs() {
             eprintln!("the logs in {} are not kept: {error:#}", self.path.display());
         }
-        if std::env::var_os("CURVE_E2E_KEEP").is_none() {
-            let _ = std::fs::remove_dir_all(&self.path);
+        if std::env::var_os("CURVE_E2E_KEEP").is_some()
+            && let Err(error) = self.scratch.keep()
+        {
+            eprintln!("{error:#}");
         }
     }
 }

@@ -22,6 +22,7 @@ fn rows(report: &Path) -> Result<Vec<Value>> {
 fn left_in(directory: &Path) -> Result<Vec<PathBuf>> {
     let entries = std::fs::read_dir(directory)?.map(|entry| entry.map(|e| e.path()));
     let mut left: Vec<_> = entries.collect::<Result<_, _>>()?;
+    left.retain(|path| !path.ends_with(xtask::scratch::MARKER));
     left.sort();
     Ok(left)
 }

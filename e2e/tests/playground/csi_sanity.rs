@@ -4,12 +4,13 @@
 use std::collections::BTreeSet;
 use std::fs;
 use std::io::{BufRead, BufReader};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
-use curve_e2e::{playground, wait};
+use curve_e2e::playground::{self, Directory};
+use curve_e2e::wait;
 use curve_wire::pki::{Authority, Role};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
@@ -66,15 +67,14 @@ struct Stack {
     node: Running,
     agent: Running,
     playground: Running,
-    dir: PathBuf,
+    directory: Directory,
 }
 
 impl Stack {
     fn start() -> Result<Self> {
         let bin = playground::binaries()?;
-        // The path must be short, because it contains Unix sockets.
-        let dir = std::env::temp_dir().join(format!("curve-sanity-{}", std::process::id()));
-        fs::create_dir_all(dir.join("log")).context("make the test's directory")?;
+        let directory = Directory::create("sanity")?;
+        let dir = directory.path.clone();
         let playground = start_playground(&bin, &dir)?;
         let cluster = dir.join("playground");
         write_connection(&cluster, &dir.join("csi/curve/demo"), Role::Csi, "curve-csi")?;
@@ -117,7 +117,7 @@ impl Stack {
                 }
             })?;
         }
-        Ok(Self { controller, node, agent, playground, dir })
+        Ok(Self { controller, node, agent, playground, directory })
     }
 
     /// Every process must exit cleanly on SIGTERM and leave no mounts or devices behind.
@@ -127,16 +127,16 @@ impl Stack {
             process.stop()?;
         }
         let mounts = fs::read_to_string("/proc/self/mountinfo").context("read the mount table")?;
-        let dir = self.dir.display().to_string();
+        let dir = self.directory.path.display().to_string();
         let left: Vec<&str> = mounts.lines().filter(|line| line.contains(&dir)).collect();
         ensure!(left.is_empty(), "left mounted: {left:?}");
-        fs::remove_dir_all(&self.dir).context("remove the test's directory")
+        Ok(())
     }
 }
 
 /// A command whose output goes to a file of the test's directory.
 fn logged(binary: &Path, dir: &Path, name: &str) -> Result<Command> {
-    let log = fs::File::create(dir.join("log").join(name)).context("make a log file")?;
+    let log = fs::File::create(dir.join(format!("{name}.log"))).context("make a log file")?;
     let mut command = Command::new(binary);
     command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
     Ok(command)
@@ -154,9 +154,8 @@ fn start_playground(bin: &Path, dir: &Path) -> Result<Running> {
     let stdout = playground.child.stdout.take().context("the playground's stdout")?;
     let mut line = String::new();
     BufReader::new(stdout).read_line(&mut line).context("read the playground's stdout")?;
-    let ready: Value = serde_json::from_str(&line).with_context(|| {
-        format!("the playground said {line:?}; its log is in {}", dir.display())
-    })?;
+    let ready: Value =
+        serde_json::from_str(&line).with_context(|| format!("the playground said {line:?}"))?;
     ensure!(ready["ready"] == true, "the playground is not ready: {line}");
     let mut create = logged(&bin.join("curve"), dir, "create")?;
     create.args(["fs", "create", FILE_SYSTEM]);
@@ -182,7 +181,7 @@ pub fn write_connection(cluster: &Path, to: &Path, role: Role, name: &str) -> Re
 
 /// Runs the suite and checks its report. `driver` is the prefix of the socket names.
 fn run_suite(stack: &Stack, driver: &str, access_type: &str) -> Result<()> {
-    let at = |name: &str| stack.dir.join(name);
+    let at = |name: &str| stack.directory.path.join(name);
     let parameters = at("parameters.yaml");
     let is_block = driver.is_empty();
     let file_system = if is_block { String::new() } else { format!("fileSystem: {FILE_SYSTEM}\n") };
@@ -210,10 +209,7 @@ fn run_suite(stack: &Stack, driver: &str, access_type: &str) -> Result<()> {
     let output = suite.output().with_context(|| format!("run {binary:?}"))?;
     if !output.status.success() {
         let text = String::from_utf8_lossy(&output.stdout);
-        bail!(
-            "csi-sanity with {access_type} volumes; logs are in {}:\n{text}",
-            at("log").display()
-        );
+        bail!("csi-sanity with {access_type} volumes:\n{text}");
     }
     let passed = judge(&fs::read_to_string(&report).context("read the report")?, is_block)?;
     println!("csi-sanity, {driver}{access_type}: {passed} passed");

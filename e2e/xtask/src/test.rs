@@ -12,7 +12,7 @@ mod on_cluster;
 mod report;
 mod suites;
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::thread::{self, ScopedJoinHandle};
 
 use anyhow::{Context, Result, anyhow, ensure};
@@ -27,7 +27,7 @@ use crate::paths::Paths;
 use crate::progress::step;
 use crate::sim::Workload;
 use crate::tools::Tools;
-use crate::{crates, deploy, packages, release};
+use crate::{crates, deploy, packages, release, scratch};
 
 /// Names the directory of up-to-date programs, so that a test need not ask cargo.
 pub const PROGRAMS_ENV: &str = "CURVE_PROGRAMS";
@@ -36,6 +36,8 @@ pub const LONG_ENV: &str = "CURVE_LONG";
 /// Enough seeds to inject every kind of fault.
 const SIM_SEEDS: u64 = 30;
 const FILE_SIM_SEEDS: u64 = 4;
+/// The devices of the playgrounds that run at once.
+const PLAYGROUNDS_GB: u64 = 30;
 /// The Go modules that tests without a cluster need.
 const LOCAL_MODULES: &[&str] = &["csi-sanity", "csi-spec", "sidecars", "versitygw"];
 
@@ -105,6 +107,11 @@ impl<'a> Run<'a> {
             }
             Ok((tools, crates::NEXTEST.install(paths)?))
         })?;
+        let tests_dir = Path::new(scratch::TESTS_DIR);
+        scratch::remove_abandoned(tests_dir)?;
+        if matches!(part, Part::All { .. } | Part::Playground) && selection.name.is_none() {
+            scratch::ensure_free_space(tests_dir, PLAYGROUNDS_GB)?;
+        }
         let programs = deploy::target_dir(paths)?.join("debug");
         Ok(Run { paths, selection, report, tools, nextest, programs })
     }

@@ -12,7 +12,7 @@ use super::fio::{self, Target, Work};
 use super::playground::{Playground, REPLICAS, Running};
 use super::processes::{self, Used};
 use super::report::{self, Round, Row, head};
-use super::scratch::Scratch;
+use super::scratch;
 use super::{background, device, encryption, iscsi, layouts, locality, neighbours};
 
 pub(super) const WORKS: [Work; 7] = [
@@ -70,8 +70,8 @@ pub struct Options {
 
 /// Measures and prints; the JSON file gets every round of `Part::Speed`.
 pub fn run(mut options: Options) -> Result<()> {
-    let scratch = Scratch::create(&options.dir)?;
-    options.dir.clone_from(&scratch.0);
+    let scratch = scratch::on_disk(&options.dir)?;
+    options.dir.clone_from(&scratch.path);
     let options = &options;
     let raw = options.dir.join("raw.img");
     preallocate(&raw, options.volume_size, 0x5a)?;

@@ -23,7 +23,7 @@ use nix::unistd::syncfs;
 
 use super::playground::{Mount, Playground};
 use super::report;
-use super::scratch::Scratch;
+use super::scratch;
 
 const NAME: &str = "bench";
 const METASERVERS: u32 = 3;
@@ -112,8 +112,8 @@ impl Bench {
 
 /// Measures and prints; the JSON file gets every round.
 pub fn run(options: Options) -> Result<()> {
-    let scratch = Scratch::create(&options.dir)?;
-    let dir = scratch.0.clone();
+    let scratch = scratch::on_disk(&options.dir)?;
+    let dir = scratch.path.clone();
     let local = dir.join("local");
     fs::create_dir(&local).with_context(|| format!("create {}", local.display()))?;
     let playground = Playground::start(&options.curve, &dir, options.device_size(), METASERVERS)?;

@@ -6,7 +6,7 @@ use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
 
-use super::scratch::Scratch;
+use super::scratch;
 use crate::deploy;
 use crate::paths::Paths;
 use crate::progress::Progress;
@@ -39,9 +39,9 @@ pub fn run(options: &Options) -> Result<()> {
         deploy::build_example(&paths, "curve-chunkserver", "size", !options.debug, step)
     })?;
     for size in &options.sizes {
-        let scratch = Scratch::create(&options.dir)?;
+        let scratch = scratch::on_disk(&options.dir)?;
         let mut command = Command::new(&program);
-        command.arg("--dir").arg(&scratch.0).arg(format!("--size={size}"));
+        command.arg("--dir").arg(&scratch.path).arg(format!("--size={size}"));
         command.arg(format!("--seconds={}", options.seconds));
         command.arg(format!("--copysets={}", options.copysets));
         command.arg(format!("--changed-percent={}", options.changed_percent));

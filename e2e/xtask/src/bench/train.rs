@@ -16,7 +16,7 @@ use serde::Serialize;
 
 use super::playground::{Mount, Playground, Running};
 use super::report::{self, median};
-use super::scratch::Scratch;
+use super::scratch;
 use crate::command::{self, wait_until};
 use crate::packages;
 use crate::paths::Paths;
@@ -84,11 +84,11 @@ pub fn run(
         DataSet { name: "shards", files: 2, file_len: sizes.shard_mib << 20 },
     ];
     let largest = sets.iter().map(|data| data.files * data.file_len).fold(16 << 20, u64::max);
-    let scratch = Scratch::create(dir)?;
-    let (_server, address) = start_s3(&scratch.0.join("buckets"))?;
+    let scratch = scratch::on_disk(dir)?;
+    let (_server, address) = start_s3(&scratch.path.join("buckets"))?;
     let bench = Bench {
-        dir: scratch.0.clone(),
-        playground: Playground::start(curve, &scratch.0, (2 * largest).max(1 << 30), 3)?,
+        dir: scratch.path.clone(),
+        playground: Playground::start(curve, &scratch.path, (2 * largest).max(1 << 30), 3)?,
         s3: SlowS3::start(&address, DELAY, sizes.mib_per_second << 20)?,
         cache_size: largest + largest / 8,
     };

@@ -12,6 +12,7 @@ use serde::Deserialize;
 use super::{Cluster, network};
 use crate::command::{self, wait_until};
 use crate::paths::Paths;
+use crate::scratch::{mounts_below, unmount_below};
 
 /// Processes in the middle of disk IO need a moment even after SIGKILL.
 const KILL_LIMIT: Duration = Duration::from_secs(60);
@@ -26,7 +27,7 @@ pub fn processes_and_namespaces(cluster: &Cluster) -> Result<()> {
     }
     network::delete_host_link()?;
     detach_orphaned_loops(&cluster.paths)?;
-    unmount_below(&cluster.paths)?;
+    unmount_below(&cluster.paths.state)?;
     cluster.cgroups.remove(None);
     let _ = fs::remove_dir_all(cluster.paths.state.join("run"));
     verify_nothing_left(cluster)
@@ -138,24 +139,6 @@ fn mounted_devices() -> Vec<String> {
     devices
 }
 
-fn mounts_below(paths: &Paths) -> Vec<String> {
-    let prefix = format!("{}/", paths.state.display());
-    let text = fs::read_to_string("/proc/self/mounts").unwrap_or_default();
-    text.lines()
-        .filter_map(|line| line.split(' ').nth(1))
-        .filter(|target| target.starts_with(&prefix))
-        .map(String::from)
-        .collect()
-}
-
-fn unmount_below(paths: &Paths) -> Result<()> {
-    // In reverse order, because later mounts may cover earlier ones.
-    for target in mounts_below(paths).iter().rev() {
-        command::output(Command::new("umount").args(["--lazy", target]))?;
-    }
-    Ok(())
-}
-
 /// Fails with the list of leaked resources, so that a leak is noticed before the next start.
 fn verify_nothing_left(cluster: &Cluster) -> Result<()> {
     let mut left = Vec::new();
@@ -166,7 +149,8 @@ fn verify_nothing_left(cluster: &Cluster) -> Result<()> {
     if network::host_link_exists() {
         left.push("the link into the cluster's network".into());
     }
-    left.extend(mounts_below(&cluster.paths).iter().map(|target| format!("mount {target}")));
+    let mounts = mounts_below(&cluster.paths.state);
+    left.extend(mounts.iter().map(|target| format!("mount {}", target.display())));
     left.extend(orphaned_loops(&cluster.paths)?.iter().map(|device| device.name.clone()));
     if !left.is_empty() {
         bail!("could not remove: {}", left.join(", "));

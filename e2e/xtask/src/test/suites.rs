@@ -19,7 +19,7 @@ pub const UNIT: Suite = Suite {
     name: "unit and integration",
     filter: "not (package(curve-e2e) and kind(test))",
     // Many unit tests wait for timers, so run more of them than there are processors.
-    threads: Some(4),
+    threads: Some(6),
     long_env: &[("CURVE_STORE_SEEDS", "2000")],
 };
 

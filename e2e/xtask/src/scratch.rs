@@ -1,0 +1,203 @@
+//! Directories for the files of tests and benchmarks. A playground preallocates gigabytes, so the
+//! directories of a run that was killed must not stay: a few of them fill the disk.
+
+use std::fs::{self, File};
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use anyhow::{Context, Result, ensure};
+use nix::sys::statvfs::statvfs;
+
+use crate::command;
+
+/// Where tests keep their files. The path is short because they include Unix sockets, and is not
+/// /tmp, which may be tmpfs.
+pub const TESTS_DIR: &str = "/var/tmp";
+const PREFIX: &str = "curve-";
+/// Marks a directory as disposable. Its owner holds a lock on this file.
+pub const MARKER: &str = ".scratch";
+
+/// A directory that is removed on drop, or by `remove_abandoned` if its process is killed.
+#[derive(Debug)]
+pub struct Scratch {
+    pub path: PathBuf,
+    _marker: File,
+}
+
+impl Scratch {
+    pub fn create(within: &Path, name: &str) -> Result<Self> {
+        let path = within.join(format!("{PREFIX}{name}-{}", std::process::id()));
+        let context = || format!("create {}", path.display());
+        fs::create_dir_all(within).with_context(context)?;
+        remove_abandoned(within)?;
+        fs::create_dir_all(&path).with_context(context)?;
+        // The marker gets its name only once it is locked.
+        let unnamed = path.join(MARKER).with_extension("new");
+        let marker = File::create(&unnamed).with_context(context)?;
+        marker.lock().with_context(context)?;
+        fs::rename(&unnamed, path.join(MARKER)).with_context(context)?;
+        Ok(Self { path, _marker: marker })
+    }
+
+    /// Leaves the directory to the user, who must remove it.
+    pub fn keep(&self) -> Result<()> {
+        fs::remove_file(self.path.join(MARKER))
+            .with_context(|| format!("keep {}", self.path.display()))
+    }
+}
+
+impl Drop for Scratch {
+    fn drop(&mut self) {
+        if self.path.join(MARKER).exists()
+            && let Err(error) = remove(&self.path)
+        {
+            eprintln!("{} stays until the next run: {error:#}", self.path.display());
+        }
+    }
+}
+
+/// Removes the scratch directories in `within` whose process has ended.
+pub fn remove_abandoned(within: &Path) -> Result<()> {
+    for entry in fs::read_dir(within).with_context(|| format!("list {}", within.display()))? {
+        let entry = entry?;
+        let is_candidate =
+            entry.file_name().to_string_lossy().starts_with(PREFIX) && entry.file_type()?.is_dir();
+        if is_candidate
+            && let Ok(marker) = File::open(entry.path().join(MARKER))
+            && marker.try_lock().is_ok()
+            && let Err(error) = remove(&entry.path())
+        {
+            eprintln!("{} is abandoned, but stays: {error:#}", entry.path().display());
+        }
+    }
+    Ok(())
+}
+
+/// Fails unless the file system of `dir` has `gigabytes` free.
+pub fn ensure_free_space(dir: &Path, gigabytes: u64) -> Result<()> {
+    let stats = statvfs(dir).with_context(|| format!("statvfs {}", dir.display()))?;
+    let free = stats.blocks_available() * stats.fragment_size() / 1_000_000_000;
+    let dir = dir.display();
+    ensure!(free >= gigabytes, "the tests need {gigabytes} GB in {dir}, but {free} GB are free");
+    Ok(())
+}
+
+/// Removes the directory with the loop devices and mounts in it. The marker goes last, so that an
+/// interrupted removal is repeated.
+fn remove(dir: &Path) -> Result<()> {
+    let dir = fs::canonicalize(dir).context("resolve the path")?;
+    detach_loops_below(&dir);
+    unmount_below(&dir)?;
+    for entry in fs::read_dir(&dir).context("list it")? {
+        let entry = entry?;
+        let removed = match entry.file_type()?.is_dir() {
+            true => fs::remove_dir_all(entry.path()),
+            false if entry.file_name() == MARKER => Ok(()),
+            false => fs::remove_file(entry.path()),
+        };
+        removed.with_context(|| format!("remove {}", entry.path().display()))?;
+    }
+    fs::remove_dir_all(&dir).context("remove it")
+}
+
+/// A loop device keeps its backing file allocated. One that is in use is detached on its last close.
+fn detach_loops_below(dir: &Path) {
+    for device in fs::read_dir("/sys/block").into_iter().flatten().flatten() {
+        let backing = fs::read_to_string(device.path().join("loop/backing_file"));
+        if backing.is_ok_and(|file| Path::new(file.trim_end()).starts_with(dir)) {
+            let node = Path::new("/dev").join(device.file_name());
+            // It may have been detached since the listing.
+            let _ = command::output(Command::new("losetup").arg("--detach").arg(node));
+        }
+    }
+}
+
+/// The mount points in `dir`, in the order in which they were mounted.
+pub fn mounts_below(dir: &Path) -> Vec<PathBuf> {
+    let table = fs::read_to_string("/proc/self/mounts").unwrap_or_default();
+    let targets = table.lines().filter_map(|line| line.split(' ').nth(1));
+    let targets = targets.map(|target| PathBuf::from(target.replace("\\040", " ")));
+    targets.filter(|target| target.starts_with(dir) && target != dir).collect()
+}
+
+pub fn unmount_below(dir: &Path) -> Result<()> {
+    // In reverse order, because later mounts may cover earlier ones.
+    for target in mounts_below(dir).iter().rev() {
+        // Resolving the path would hang on a FUSE mount whose server does not answer.
+        command::output(Command::new("umount").args(["--lazy", "--no-canonicalize"]).arg(target))?;
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// What a killed process leaves: the directory, with a marker that nobody has locked.
+    fn abandoned(within: &Path, name: &str) -> PathBuf {
+        let dir = within.join(name);
+        fs::create_dir_all(dir.join("playground")).unwrap();
+        fs::write(dir.join(MARKER), "").unwrap();
+        fs::write(dir.join("playground/device"), vec![0; 1 << 20]).unwrap();
+        dir
+    }
+
+    #[test]
+    fn only_abandoned_directories_are_removed() {
+        let within = tempfile::tempdir().unwrap();
+        let within = within.path();
+        let live = Scratch::create(within, "live").unwrap();
+        let kept = Scratch::create(within, "kept").unwrap();
+        kept.keep().unwrap();
+        let kept_path = kept.path.clone();
+        drop(kept);
+        let dead = abandoned(within, "curve-dead-1");
+        let users = within.join("curve-mine-7");
+        fs::create_dir(&users).unwrap();
+        let elsewhere = abandoned(within, "other");
+        std::os::unix::fs::symlink(&elsewhere, within.join("curve-link-2")).unwrap();
+
+        remove_abandoned(within).unwrap();
+        assert!(!dead.exists());
+        assert!(live.path.exists());
+        assert!(kept_path.exists());
+        assert!(users.exists());
+        assert!(elsewhere.join("playground/device").exists());
+
+        let live_path = live.path.clone();
+        drop(live);
+        assert!(!live_path.exists());
+    }
+
+    #[test]
+    fn mounts_and_loop_devices_go_with_their_directory() {
+        let within = tempfile::tempdir().unwrap();
+        let dead = abandoned(within.path(), "curve-dead-1");
+        let source = within.path().join("source");
+        fs::create_dir(&source).unwrap();
+        fs::write(source.join("file"), "data").unwrap();
+        let target = dead.join("a mount");
+        fs::create_dir(&target).unwrap();
+        command::output(Command::new("mount").arg("--bind").arg(&source).arg(&target)).unwrap();
+        let device = dead.join("playground/device");
+        command::output(Command::new("losetup").arg("--find").arg(&device)).unwrap();
+
+        remove_abandoned(within.path()).unwrap();
+        assert!(!dead.exists());
+        assert_eq!(fs::read_to_string(source.join("file")).unwrap(), "data");
+        let backing_files = || command::output(Command::new("losetup").arg("--list"));
+        command::wait_until("the detach", std::time::Duration::from_secs(30), || {
+            let list = backing_files()?;
+            Ok(if list.contains(dead.to_str().unwrap()) { Err(list) } else { Ok(()) })
+        })
+        .unwrap();
+    }
+
+    #[test]
+    fn a_disk_without_enough_space_is_named() {
+        let dir = Path::new(TESTS_DIR);
+        ensure_free_space(dir, 0).unwrap();
+        let error = ensure_free_space(dir, 1 << 40).unwrap_err().to_string();
+        assert!(error.starts_with("the tests need 1099511627776 GB in /var/tmp, but "), "{error}");
+    }
+}
