@@ -77,7 +77,12 @@ struct Run<'a> {
 /// True if everything passed.
 pub fn test(selection: &Selection) -> Result<bool> {
     let (paths, report) = (Paths::from_env()?, Report::new());
-    let ran = Run::prepare(&paths, selection, &report).and_then(|run| run.selected());
+    let ran = Run::prepare(&paths, selection, &report).and_then(|run| {
+        match selection.whole_long_part() {
+            Some(name) => run.recorded(name, |run| run.selected()),
+            None => run.selected(),
+        }
+    });
     if let Err(error) = ran {
         report.abort(&error);
     }

@@ -10,7 +10,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use anyhow::{Context, Result};
 use serde::{Deserialize, Serialize};
 
-use super::{Run, suites};
+use super::{Part, Run, Selection, suites};
 use crate::cluster::record::ClusterLock;
 use crate::command::{self, Priority};
 use crate::fuzz;
@@ -71,6 +71,25 @@ const PARTS: &[LongPart] = &[
     }),
 ];
 
+impl Selection {
+    /// The name of the long part, if exactly one is selected with all of its tests.
+    pub(super) fn whole_long_part(&self) -> Option<&'static str> {
+        if !self.long || self.name.is_some() {
+            return None;
+        }
+        match self.part {
+            Part::All { .. } | Part::CsiSanity => None,
+            Part::Unit => Some("unit"),
+            Part::Playground => Some("playground"),
+            Part::EndToEnd => Some("e2e"),
+            Part::Soak => Some("soak"),
+            Part::Upgrade => Some("upgrade"),
+            Part::Install => Some("install"),
+            Part::Conformance => Some("conformance"),
+        }
+    }
+}
+
 #[derive(Debug, Serialize, Deserialize)]
 struct Pass {
     commit: String,
@@ -129,28 +148,35 @@ impl Run<'_> {
     /// Long tests check latencies against the documented limits, so the parts run one at a time.
     pub(super) fn all_long_parts(&self, with_cluster: bool) -> Result<()> {
         let _lock = with_cluster.then(ClusterLock::take).transpose()?;
-        let (mut passes, commit) = (Passes::load(self.paths), clean_commit(self.paths));
+        let commit = clean_commit(self.paths);
         if commit.is_none() {
             println!("The checkout differs from its commit, so no pass will be recorded.");
         }
-        for part in passes.due(commit.as_deref()) {
-            if part.needs_cluster && !with_cluster {
-                continue;
+        for part in Passes::load(self.paths).due(commit.as_deref()) {
+            if with_cluster || !part.needs_cluster {
+                self.recorded(part.name, part.run)?;
             }
-            let failures = self.report.failures();
-            let ran = (part.run)(self).inspect_err(|error| self.report.abort(error));
-            if ran.is_err() || self.report.failures() > failures {
-                passes.0.remove(part.name);
-            } else if let Some(commit) =
-                clean_commit(self.paths).filter(|it| Some(it) == commit.as_ref())
-            {
-                let now = SystemTime::now().duration_since(UNIX_EPOCH).context("read the clock")?;
-                passes.0.insert(part.name.to_owned(), Pass { commit, unix_secs: now.as_secs() });
-            }
-            passes.save(self.paths)?;
         }
-        passes.print(self.paths);
+        Passes::load(self.paths).print(self.paths);
         Ok(())
+    }
+
+    /// Runs one part and records its result. A failure of the part goes into the report.
+    pub(super) fn recorded(&self, name: &str, run: fn(&Run<'_>) -> Result<()>) -> Result<()> {
+        assert!(PARTS.iter().any(|part| part.name == name), "{name} is not a long part");
+        let commit = clean_commit(self.paths);
+        let failures = self.report.failures();
+        let ran = run(self).inspect_err(|error| self.report.abort(error));
+        let mut passes = Passes::load(self.paths);
+        if ran.is_err() || self.report.failures() > failures {
+            passes.0.remove(name);
+        } else if let Some(commit) =
+            clean_commit(self.paths).filter(|it| Some(it) == commit.as_ref())
+        {
+            let now = SystemTime::now().duration_since(UNIX_EPOCH).context("read the clock")?;
+            passes.0.insert(name.to_owned(), Pass { commit, unix_secs: now.as_secs() });
+        }
+        passes.save(self.paths)
     }
 }
 
@@ -174,5 +200,16 @@ mod tests {
         }
         assert_eq!(due(&passes, Some("new")), ["install", "fuzzing", "unit"]);
         assert_eq!(due(&passes, None).len(), PARTS.len());
+    }
+
+    #[test]
+    fn a_part_that_runs_alone_counts_only_in_its_long_form_with_all_tests() {
+        let select = |part, name: Option<&str>, long| {
+            Selection { part, name: name.map(String::from), long }.whole_long_part()
+        };
+        assert_eq!(select(Part::EndToEnd, None, true), Some("e2e"));
+        assert_eq!(select(Part::EndToEnd, Some("velero"), true), None);
+        assert_eq!(select(Part::EndToEnd, None, false), None);
+        assert_eq!(select(Part::CsiSanity, None, true), None);
     }
 }
