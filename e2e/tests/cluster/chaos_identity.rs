@@ -68,6 +68,7 @@ fn a_wiped_device_rejoins_with_a_new_id_without_data_loss() -> Result<()> {
 }
 
 #[test]
+#[ignore = "long: a test of the MDS readmits a wiped member too"]
 fn a_wiped_mds_rejoins_with_a_new_id() -> Result<()> {
     let before = engine::wait_healthy(RECOVERED)?;
     let id_of = |status: &serde_json::Value| {

@@ -50,6 +50,7 @@ fn probe(ip: &IpAddr, ports: &BTreeSet<u16>) -> String {
 }
 
 #[test]
+#[ignore = "long: playground tests send malformed input to every port too"]
 fn every_port_of_every_pod_rejects_unauthenticated_clients() -> Result<()> {
     engine::wait_settled(RECOVERED)?;
     let namespace = Namespace::create("chaos-strangers")?;

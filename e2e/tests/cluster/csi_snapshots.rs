@@ -149,6 +149,7 @@ fn a_snapshot_keeps_the_old_data_and_a_clone_has_the_new_and_deletion_leaves_not
 }
 
 #[test]
+#[ignore = "long: a volume with a file system is restored too"]
 fn a_raw_volume_is_restored_byte_by_byte() -> Result<()> {
     engine::wait_healthy(READY)?;
     let namespace = Namespace::create("csi-snap-raw")?;

@@ -204,7 +204,7 @@ impl<'a> Run<'a> {
 
     /// This builds the simulator too, because it has a test.
     fn build_unit_tests(&self, priority: Priority) -> Result<Binaries> {
-        self.report.stage("build unit tests", || self.list_binaries("unit", &[], priority))
+        self.report.stage("build unit tests", || self.list_binaries("unit", &["--tests"], priority))
     }
 
     /// Must precede `build_programs`: both write their programs to the same directory.

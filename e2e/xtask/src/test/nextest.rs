@@ -28,7 +28,7 @@ impl Run<'_> {
         command
     }
 
-    /// Builds the workspace's test binaries that `targets` select; all of them if it is empty.
+    /// Builds the workspace's test binaries that `targets` select.
     pub(super) fn list_binaries(
         &self,
         name: &str,

@@ -34,7 +34,7 @@ pub const RANDOM_CLUSTERS: Suite = Suite {
 pub const PLAYGROUND: Suite = Suite {
     name: "playground",
     filter: "binary_id(curve-e2e::playground)",
-    threads: Some(5),
+    threads: Some(6),
     long_env: &[
         ("CURVE_FAILOVER_ROUNDS", "20"),
         ("CURVE_FILES", "2000000"),
