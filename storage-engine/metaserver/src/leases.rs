@@ -17,6 +17,7 @@ use std::time::Duration;
 use curve_types::planted::{self, Bug};
 use curve_types::{Ino, SessionId, VolumeId};
 use curve_wire::file::LEASE;
+use curve_wire::file::ORPHAN_TIMEOUT;
 use curve_wire::proto::{Invalidation, RenewLease};
 use parking_lot::Mutex;
 use tokio::sync::watch;
@@ -24,7 +25,6 @@ use tokio::time::{Instant, sleep_until, timeout_at};
 
 use self::dependencies::{Blocker, Dependencies};
 pub use self::footprint::{Footprint, Item, ReadTracker};
-use crate::ORPHAN_TIMEOUT_NS;
 
 /// Longest delay of a renewal's reply. Well within a lease, so that the next renewal is in time.
 const LONG_POLL_MAX: Duration = Duration::from_millis(300);
@@ -265,9 +265,8 @@ impl Leases {
 
     /// Whether every mount with open files has had the time to make itself known to this leader.
     pub fn knows_all_mounts(&self) -> bool {
-        let (state, timeout) =
-            (self.state.lock(), Duration::from_nanos(ORPHAN_TIMEOUT_NS.unsigned_abs()));
-        state.is_first || state.serving_since.is_some_and(|since| since.elapsed() >= timeout)
+        let state = self.state.lock();
+        state.is_first || state.serving_since.is_some_and(|since| since.elapsed() >= ORPHAN_TIMEOUT)
     }
 
     /// Whether the owners of an earlier leader's delegations have had the time to write back.

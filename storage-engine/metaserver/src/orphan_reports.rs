@@ -5,11 +5,8 @@ use std::collections::HashMap;
 use std::time::Duration;
 
 use curve_types::{ChunkKey, SessionId};
+use curve_wire::file::ORPHAN_TIMEOUT;
 use tokio::time::Instant;
-
-use crate::ORPHAN_TIMEOUT_NS;
-
-const TIMEOUT: Duration = Duration::from_nanos(ORPHAN_TIMEOUT_NS.unsigned_abs());
 
 /// By partition and session: the last report's number, and when the last two arrived. A mount
 /// begins its keep-alives after the previous report, so they cover the files open at that time.
@@ -42,7 +39,7 @@ impl OrphanReports {
 
     /// The age of the oldest report. Mounts that have sent none within the timeout do not count.
     pub fn age(&mut self, now: Instant, partition: ChunkKey) -> Duration {
-        self.0.retain(|_, (_, [_, last])| now < *last + TIMEOUT);
+        self.0.retain(|_, (_, [_, last])| now < *last + ORPHAN_TIMEOUT);
         let mounts = self.0.iter().filter(|((of, _), _)| *of == partition);
         mounts.map(|(_, (_, [covered, _]))| now - *covered).max().unwrap_or_default()
     }

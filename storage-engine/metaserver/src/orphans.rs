@@ -4,7 +4,7 @@
 
 use curve_types::Ino;
 use curve_types::planted::{self, Bug};
-use curve_wire::file::DELETING;
+use curve_wire::file::{DELETING, ORPHAN_TIMEOUT};
 use curve_wire::proto::OrphanFile;
 
 use crate::key::of_partition;
@@ -12,8 +12,7 @@ use crate::record::{Inode, Locks, Orphan, Xattrs};
 use crate::transaction::{Abort, Records, Transaction};
 use crate::{Key, content, namespace, quota};
 
-/// Several keep-alive intervals, with time to spare for an agent restart.
-pub const ORPHAN_TIMEOUT_NS: i64 = 120_000_000_000;
+pub const ORPHAN_TIMEOUT_NS: i64 = ORPHAN_TIMEOUT.as_nanos() as i64;
 /// A mutation stops deleting after this many writes; it stalls the partition meanwhile.
 const WRITTEN_MAX: usize = 1024;
 

@@ -66,6 +66,9 @@ pub const MTIME_REFRESH_AFTER: Duration = Duration::from_secs(5);
 /// A file with an older mtime has no buffered writes, unless their commit is failing. The sum of
 /// [`MTIME_REFRESH_AFTER`], the 15 seconds for which a write stays buffered, and time to commit it.
 pub const WRITES_SETTLE_AFTER: Duration = Duration::from_secs(25);
+/// An orphan without keep-alives is deleted after several of their periods, with time to spare for
+/// an agent restart.
+pub const ORPHAN_TIMEOUT: Duration = Duration::from_secs(120);
 /// How often a mount reports its open orphans.
 pub const ORPHAN_REPORT_PERIOD: Duration = Duration::from_secs(4);
 /// The block number of inline slices. No store has it, so a client that ignores `data` fails.

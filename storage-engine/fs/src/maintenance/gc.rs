@@ -79,14 +79,18 @@ async fn collect_orphans(
         pages.push(page);
     }
     let next = (pages.len() == PAGES_MAX).then_some(from);
-    let report_age = || session.query(Request::INTERNAL, target, query::OrphanReportAge);
-    let has_format_1 = session.placement.has_format_1();
-    if let Some(rule) = OrphanRule::wait(has_format_1, &pages, report_age).await? {
+    if let Some(rule) = OrphanRule::wait(&pages, || report_age(session, target)).await? {
         for page in pages {
             delete_orphans(session, target, rule, page).await?;
         }
     }
     Ok(next)
+}
+
+/// In format 0 not every mount reports, so the query only shows that the partition answers.
+async fn report_age(session: &MetadataSession, target: Ino) -> Result<Option<Duration>, FsError> {
+    let age = session.query(Request::INTERNAL, target, query::OrphanReportAge).await?;
+    Ok(age.filter(|_| session.placement.has_format_1()))
 }
 
 async fn delete_orphans(
@@ -104,8 +108,9 @@ async fn delete_orphans(
     // Large files are deleted in several steps.
     while !orphans.is_empty() {
         let inos = orphans.iter().map(|orphan| orphan.ino).collect();
-        session.mutate(Request::INTERNAL, target, rule.deletion(orphans)).await?;
-        orphans = session.query(Request::INTERNAL, target, query::OrphansAmong(inos)).await?;
+        session.mutate(Request::INTERNAL, target, rule.deletion(orphans.clone())).await?;
+        let current = session.query(Request::INTERNAL, target, query::OrphansAmong(inos)).await?;
+        orphans = without_keep_alive(&orphans, current);
         orphans.retain(|orphan| rule.is_unfinished(orphan));
     }
     Ok(())

@@ -8,16 +8,13 @@ use std::collections::HashMap;
 use std::time::Duration;
 
 use curve_wire::file::mutation::Kind;
-use curve_wire::file::{DELETING, ORPHAN_REPORT_PERIOD};
+use curve_wire::file::{DELETING, ORPHAN_REPORT_PERIOD, ORPHAN_TIMEOUT};
 use curve_wire::proto::OrphanFile;
 use tokio::time::{Instant, sleep};
 
 use crate::data_path::SLICES_VALID_FOR;
 use crate::error::FsError;
-use crate::metadata::KEEPALIVE_PERIOD;
 
-/// Within this time every live mount has sent keep-alives for its open orphans.
-const KEEPALIVES_WITHIN: Duration = Duration::from_secs(2 * KEEPALIVE_PERIOD.as_secs());
 /// How long the collector waits for the reports of all mounts.
 const REPORTS_WITHIN: Duration = Duration::from_secs(4 * ORPHAN_REPORT_PERIOD.as_secs());
 /// For an `open` that has looked up the file just before its removal.
@@ -32,34 +29,40 @@ const POLL: Duration = Duration::from_secs(1);
 pub enum OrphanRule {
     /// Since the listing, every mount has sent keep-alives for all its open orphans.
     Reported,
-    /// The orphan's keep-alives had timed out at the listing, and mounts have had time to send one.
+    /// The orphan was due at the listing, and mounts have had a whole timeout to send a keep-alive.
     TimedOut,
 }
 
 impl OrphanRule {
     /// Waits until a rule holds for orphans that have just been listed. `None` if none is ready.
-    /// `report_age` queries the partition for the age of its oldest report.
+    /// `report_age` queries the partition for the age of its oldest report, if it has reports.
     pub async fn wait<F: Future<Output = Result<Option<Duration>, FsError>>>(
-        has_format_1: bool,
         pages: &[Vec<OrphanFile>],
         report_age: impl Fn() -> F,
     ) -> Result<Option<Self>, FsError> {
         let listed_at = Instant::now();
-        while has_format_1 && !pages.is_empty() && listed_at.elapsed() < REPORTS_WITHIN {
+        let due = || pages.iter().flatten().filter(|orphan| orphan.is_due);
+        // The partition's wall clock may have stepped, so the whole timeout must pass here too.
+        let needs_timeout = due().any(|orphan| orphan.kept_ns != DELETING);
+        let patience = match needs_timeout {
+            true => ORPHAN_TIMEOUT,
+            false if pages.is_empty() => Duration::ZERO,
+            false => REPORTS_WITHIN,
+        };
+        // Counts polls and not time: mounts cannot send keep-alives while a query is blocked.
+        for _ in 0..patience.as_secs() / POLL.as_secs() {
             sleep(POLL).await;
             // Before the query, whose latency must not count as time that the reports cover.
             let waited = listed_at.elapsed();
-            let Some(age) = report_age().await? else { break };
-            if age.max(ORPHAN_REPORT_PERIOD) + OPEN_WITHIN < waited {
-                return Ok(Some(Self::Reported));
+            match report_age().await? {
+                Some(age) if age.max(ORPHAN_REPORT_PERIOD) + OPEN_WITHIN < waited => {
+                    return Ok(Some(Self::Reported));
+                }
+                None if !needs_timeout => break,
+                _ => {}
             }
         }
-        if !pages.iter().flatten().any(|orphan| orphan.is_due) {
-            return Ok(None);
-        }
-        // If the metaservers were down, mounts could not send keep-alives.
-        sleep(KEEPALIVES_WITHIN).await;
-        Ok(Some(Self::TimedOut))
+        Ok(due().next().map(|_| Self::TimedOut))
     }
 
     /// Whether a listed orphan is a candidate under this rule.
@@ -117,31 +120,40 @@ mod tests {
     const DUE: OrphanFile = OrphanFile { ino: 6, is_due: true, kept_ns: 1 };
 
     /// The rule and the seconds until it holds, if the oldest report is always `age_s` old.
-    async fn wait(
-        has_format_1: bool,
-        orphan: OrphanFile,
-        age_s: Option<u64>,
-    ) -> (Option<OrphanRule>, u64) {
+    async fn wait(orphan: OrphanFile, age_s: Option<u64>) -> (Option<OrphanRule>, u64) {
         let began = Instant::now();
         let age = || async { Ok(age_s.map(Duration::from_secs)) };
-        let rule = OrphanRule::wait(has_format_1, &[vec![orphan]], age).await.unwrap();
+        let rule = OrphanRule::wait(&[vec![orphan]], age).await.unwrap();
         (rule, began.elapsed().as_secs())
     }
 
     #[tokio::test(start_paused = true)]
     async fn an_orphan_is_ready_once_all_reports_began_after_the_listing() {
-        assert_eq!(wait(true, CLOSED, Some(0)).await, (Some(OrphanRule::Reported), 7));
-        assert_eq!(wait(true, CLOSED, Some(8)).await, (Some(OrphanRule::Reported), 11));
+        assert_eq!(wait(CLOSED, Some(0)).await, (Some(OrphanRule::Reported), 7));
+        assert_eq!(wait(CLOSED, Some(8)).await, (Some(OrphanRule::Reported), 11));
+        assert_eq!(wait(DUE, Some(50)).await, (Some(OrphanRule::Reported), 53));
     }
 
     #[tokio::test(start_paused = true)]
-    async fn without_reports_only_a_timed_out_orphan_is_ready_and_only_after_a_keep_alive_period() {
-        assert_eq!(wait(false, CLOSED, Some(0)).await, (None, 0));
-        assert_eq!(wait(true, CLOSED, None).await, (None, 1));
-        assert_eq!(wait(true, CLOSED, Some(100)).await, (None, 16));
-        assert_eq!(wait(false, DUE, Some(0)).await, (Some(OrphanRule::TimedOut), 30));
-        assert_eq!(wait(true, DUE, Some(100)).await, (Some(OrphanRule::TimedOut), 46));
+    async fn without_reports_only_a_due_orphan_is_ready_and_only_after_a_whole_timeout() {
+        assert_eq!(wait(CLOSED, None).await, (None, 1));
+        assert_eq!(wait(CLOSED, Some(100)).await, (None, 16));
+        assert_eq!(wait(DUE, None).await, (Some(OrphanRule::TimedOut), 120));
+        assert_eq!(wait(DUE, Some(200)).await, (Some(OrphanRule::TimedOut), 120));
         assert!(OrphanRule::TimedOut.admits(&DUE) && !OrphanRule::TimedOut.admits(&CLOSED));
+        let deleting = OrphanFile { kept_ns: DELETING, ..DUE };
+        assert_eq!(wait(deleting, None).await, (Some(OrphanRule::TimedOut), 1));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_outage_does_not_count_towards_the_timeout() {
+        let began = Instant::now();
+        let age = || async {
+            tokio::time::sleep_until(began + Duration::from_secs(601)).await;
+            Ok(None)
+        };
+        let rule = OrphanRule::wait(&[vec![DUE]], age).await.unwrap();
+        assert_eq!((rule, began.elapsed().as_secs()), (Some(OrphanRule::TimedOut), 720));
     }
 
     #[test]
