@@ -126,12 +126,12 @@ pub fn test_command(paths: &Paths) -> Command {
     cargo
 }
 
-/// Builds one package with the `measure` profile, which is nearly as fast as a release and rebuilds
-/// much sooner. Measuring the engine needs no operator and no CSI driver.
+/// Builds one package with the profile of the image. Measuring the engine needs no operator and no
+/// CSI driver.
 pub fn build_optimized(paths: &Paths, package: &str, step: &mut Step) -> Result<PathBuf> {
     let mut cargo = cargo(paths);
     cargo.args(["build", "--package", package, "--bins"]);
-    run_build(paths, cargo, "measure", step)
+    run_build(paths, cargo, "release", step)
 }
 
 /// The `simulate` profile keeps the assertions.
@@ -153,7 +153,7 @@ pub fn build_example(
     cargo.args(["build", "--example", example]);
     let directory = if is_optimized {
         cargo.args(["--package", package]);
-        run_build(paths, cargo, "measure", step)?
+        run_build(paths, cargo, "release", step)?
     } else {
         // With the features of the tests, whose libraries it then shares.
         cargo.arg("--workspace");
