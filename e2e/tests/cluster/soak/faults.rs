@@ -1,4 +1,5 @@
 //! Injects one fault at a time. No process of `node1` is killed, so that a leak in it shows.
+//! For the same reason the leading operator stays connected: it exits when it loses its Lease.
 
 use std::thread::sleep;
 use std::time::Duration;
@@ -33,13 +34,20 @@ pub fn inject(site: &Site, random: &mut Random) -> Result<String> {
             format!("{pod} was frozen")
         }
         _ => {
+            let is_spared = node_of_leading_operator()? == format!("node{any}");
+            let node = if is_spared { any % 3 + 1 } else { any };
             let cluster = Cluster::open()?;
-            cluster.connect_node(any, false)?;
+            cluster.connect_node(node, false)?;
             sleep(OUTAGE);
-            cluster.connect_node(any, true)?;
-            format!("node{any} was disconnected")
+            cluster.connect_node(node, true)?;
+            format!("node{node} was disconnected")
         }
     })
+}
+
+fn node_of_leading_operator() -> Result<String> {
+    let pod = kubectl::field(RELEASE_NAMESPACE, "lease/curve-operator", "{.spec.holderIdentity}")?;
+    engine::node_of(RELEASE_NAMESPACE, &pod)
 }
 
 fn pod_on(namespace: &str, component: &str, node: u8) -> Result<String> {

@@ -65,10 +65,6 @@ impl Footprints {
         let third = self.rounds / 3;
         ensure!(third > 0, "{} rounds are too few", self.rounds);
         self.samples.retain(|_, samples| samples.len() == self.rounds);
-        for expected in EXPECTED {
-            let has_lived = self.samples.keys().any(|(name, _)| name.starts_with(expected));
-            ensure!(has_lived, "no {expected} has lived through the soak");
-        }
         let mut growing = Vec::new();
         for ((name, pid), samples) in &self.samples {
             let medians = [0, 1].map(|figure| {
@@ -87,6 +83,10 @@ impl Footprints {
             if medians.iter().zip(SLACK).any(grows) {
                 growing.push(line);
             }
+        }
+        for expected in EXPECTED {
+            let has_lived = self.samples.keys().any(|(name, _)| name.starts_with(expected));
+            ensure!(has_lived, "no {expected} has lived through the soak");
         }
         ensure!(growing.is_empty(), "these have grown: {growing:#?}");
         Ok(())
