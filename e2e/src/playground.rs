@@ -96,7 +96,7 @@ impl Drop for Running {
 pub struct Directory {
     pub path: PathBuf,
     name: String,
-    scratch: Scratch,
+    _scratch: Scratch,
     /// Allows one playground at a time, because concurrent ones would only compete for CPU.
     _turn: MutexGuard<'static, ()>,
 }
@@ -116,7 +116,15 @@ impl Directory {
         static TURN: Mutex<()> = Mutex::new(());
         let turn = TURN.lock().unwrap_or_else(PoisonError::into_inner);
         let scratch = Scratch::create(Path::new(scratch::TESTS_DIR), name)?;
-        Ok(Self { path: scratch.path.clone(), name: name.to_owned(), scratch, _turn: turn })
+        if std::env::var_os("CURVE_E2E_KEEP").is_some() {
+            scratch.keep()?;
+        }
+        Ok(Self {
+            path: scratch.path.clone(),
+            name: name.to_owned(),
+            _scratch: scratch,
+            _turn: turn,
+        })
     }
 
     /// Saves the logs until the test's next run, so that a rare failure can be diagnosed from one
@@ -141,11 +149,6 @@ impl Drop for Directory {
     fn drop(&mut self) {
         if let Err(error) = self.keep_logs() {
             eprintln!("the logs in {} are not kept: {error:#}", self.path.display());
-        }
-        if std::env::var_os("CURVE_E2E_KEEP").is_some()
-            && let Err(error) = self.scratch.keep()
-        {
-            eprintln!("{error:#}");
         }
     }
 }

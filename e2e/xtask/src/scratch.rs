@@ -1,12 +1,15 @@
 //! Directories for the files of tests and benchmarks. A playground preallocates gigabytes, so the
 //! directories of a run that was killed must not stay: a few of them fill the disk.
 
-use std::fs::{self, File};
+use std::fs::{self, File, Metadata};
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
 use nix::sys::statvfs::statvfs;
+use nix::unistd::geteuid;
 
 use crate::command;
 
@@ -30,7 +33,7 @@ impl Scratch {
         let context = || format!("create {}", path.display());
         fs::create_dir_all(within).with_context(context)?;
         remove_abandoned(within)?;
-        fs::create_dir_all(&path).with_context(context)?;
+        fs::create_dir(&path).with_context(context)?;
         // The marker gets its name only once it is locked.
         let unnamed = path.join(MARKER).with_extension("new");
         let marker = File::create(&unnamed).with_context(context)?;
@@ -56,13 +59,13 @@ impl Drop for Scratch {
     }
 }
 
-/// Removes the scratch directories in `within` whose process has ended.
+/// Removes this user's scratch directories in `within` whose process has ended.
 pub fn remove_abandoned(within: &Path) -> Result<()> {
     for entry in fs::read_dir(within).with_context(|| format!("list {}", within.display()))? {
         let entry = entry?;
-        let is_candidate =
-            entry.file_name().to_string_lossy().starts_with(PREFIX) && entry.file_type()?.is_dir();
-        if is_candidate
+        let is_ours = |it: Metadata| it.is_dir() && it.uid() == geteuid().as_raw();
+        if entry.file_name().as_bytes().starts_with(PREFIX.as_bytes())
+            && entry.metadata().is_ok_and(is_ours)
             && let Ok(marker) = File::open(entry.path().join(MARKER))
             && marker.try_lock().is_ok()
             && let Err(error) = remove(&entry.path())
@@ -113,19 +116,25 @@ fn detach_loops_below(dir: &Path) {
 }
 
 /// The mount points in `dir`, in the order in which they were mounted.
-pub fn mounts_below(dir: &Path) -> Vec<PathBuf> {
-    let table = fs::read_to_string("/proc/self/mounts").unwrap_or_default();
+pub fn mounts_below(dir: &Path) -> Result<Vec<PathBuf>> {
+    let table = fs::read("/proc/self/mounts").context("read the mount table")?;
+    let table = String::from_utf8_lossy(&table);
     let targets = table.lines().filter_map(|line| line.split(' ').nth(1));
     let targets = targets.map(|target| PathBuf::from(target.replace("\\040", " ")));
-    targets.filter(|target| target.starts_with(dir) && target != dir).collect()
+    Ok(targets.filter(|target| target.starts_with(dir) && target != dir).collect())
 }
 
+/// Fails unless no mount remains, so that a removal cannot reach into another file system.
 pub fn unmount_below(dir: &Path) -> Result<()> {
     // In reverse order, because later mounts may cover earlier ones.
-    for target in mounts_below(dir).iter().rev() {
+    for target in mounts_below(dir)?.iter().rev() {
         // Resolving the path would hang on a FUSE mount whose server does not answer.
-        command::output(Command::new("umount").args(["--lazy", "--no-canonicalize"]).arg(target))?;
+        let mut umount = Command::new("umount");
+        // A mount can disappear with its peer, or when its server exits.
+        let _ = command::output(umount.args(["--lazy", "--no-canonicalize"]).arg(target));
     }
+    let left = mounts_below(dir)?;
+    ensure!(left.is_empty(), "could not unmount {left:?}");
     Ok(())
 }
 
@@ -154,6 +163,8 @@ mod tests {
         let dead = abandoned(within, "curve-dead-1");
         let users = within.join("curve-mine-7");
         fs::create_dir(&users).unwrap();
+        let foreign = abandoned(within, "curve-foreign-3");
+        std::os::unix::fs::chown(&foreign, Some(65534), None).unwrap();
         let elsewhere = abandoned(within, "other");
         std::os::unix::fs::symlink(&elsewhere, within.join("curve-link-2")).unwrap();
 
@@ -162,6 +173,8 @@ mod tests {
         assert!(live.path.exists());
         assert!(kept_path.exists());
         assert!(users.exists());
+        assert!(foreign.exists());
+        assert!(Scratch::create(within, "kept").is_err());
         assert!(elsewhere.join("playground/device").exists());
 
         let live_path = live.path.clone();

@@ -54,6 +54,15 @@ pub enum Part {
     Soak,
 }
 
+impl Part {
+    fn needs_cluster(self) -> bool {
+        !matches!(
+            self,
+            Part::All { cluster: false } | Part::Unit | Part::Playground | Part::CsiSanity
+        )
+    }
+}
+
 #[derive(Debug, Clone)]
 pub struct Selection {
     pub part: Part,
@@ -78,6 +87,7 @@ struct Run<'a> {
 pub fn test(selection: &Selection) -> Result<bool> {
     let (paths, report) = (Paths::from_env()?, Report::new());
     let ran = Run::prepare(&paths, selection, &report).and_then(|run| {
+        let _lock = selection.part.needs_cluster().then(ClusterLock::take).transpose()?;
         match selection.whole_long_part() {
             Some(name) => run.recorded(name, |run| run.selected()),
             None => run.selected(),
@@ -95,11 +105,7 @@ impl<'a> Run<'a> {
         let part = selection.part;
         let (tools, nextest) = report.stage("tools", || {
             packages::install()?;
-            let has_cluster = !matches!(
-                part,
-                Part::All { cluster: false } | Part::Unit | Part::Playground | Part::CsiSanity
-            );
-            let modules = if has_cluster { &[] } else { LOCAL_MODULES };
+            let modules = if part.needs_cluster() { &[] } else { LOCAL_MODULES };
             let tools = step("Go programs", |step| Tools::ensure(paths, step, modules))?;
             if matches!(part, Part::All { .. } | Part::Playground) {
                 crates::FSX.install(paths)?;
@@ -128,32 +134,18 @@ impl<'a> Run<'a> {
             Part::Unit => self.unit(&self.build_unit_tests(Priority::Normal)?),
             Part::Playground => self.suite(&suites::PLAYGROUND, &self.build_programs()?).map(drop),
             Part::CsiSanity => self.suite(&suites::CSI_SANITY, &self.build_programs()?).map(drop),
-            Part::EndToEnd => {
-                let _lock = ClusterLock::take()?;
-                self.end_to_end(&self.start_cluster()?, &self.build_programs()?)
-            }
-            Part::Install => {
-                let _lock = ClusterLock::take()?;
-                self.on_new_cluster(&suites::INSTALL, &self.build_programs()?)
-            }
+            Part::EndToEnd => self.end_to_end(&self.start_cluster()?, &self.build_programs()?),
+            Part::Install => self.on_new_cluster(&suites::INSTALL, &self.build_programs()?),
             Part::Conformance => {
-                let _lock = ClusterLock::take()?;
                 self.build_programs()?;
                 self.conformance()
             }
-            Part::Soak => {
-                let _lock = ClusterLock::take()?;
-                self.soak(&self.build_programs()?).and(self.remove_cluster_in_ci())
-            }
-            Part::Upgrade => {
-                let _lock = ClusterLock::take()?;
-                self.upgrade()
-            }
+            Part::Soak => self.soak(&self.build_programs()?).and(self.remove_cluster_in_ci()),
+            Part::Upgrade => self.upgrade(),
         }
     }
 
     fn all_with_idle_work(&self, with_cluster: bool) -> Result<()> {
-        let _lock = with_cluster.then(ClusterLock::take).transpose()?;
         let (cluster, e2e) = thread::scope(|scope| {
             let starting = with_cluster.then(|| scope.spawn(|| self.start_cluster()));
             let e2e = self.build_programs();

@@ -149,7 +149,7 @@ fn verify_nothing_left(cluster: &Cluster) -> Result<()> {
     if network::host_link_exists() {
         left.push("the link into the cluster's network".into());
     }
-    let mounts = mounts_below(&cluster.paths.state);
+    let mounts = mounts_below(&cluster.paths.state)?;
     left.extend(mounts.iter().map(|target| format!("mount {}", target.display())));
     left.extend(orphaned_loops(&cluster.paths)?.iter().map(|device| device.name.clone()));
     if !left.is_empty() {

@@ -11,7 +11,6 @@ use anyhow::{Context, Result};
 use serde::{Deserialize, Serialize};
 
 use super::{Part, Run, Selection, suites};
-use crate::cluster::record::ClusterLock;
 use crate::command::{self, Priority};
 use crate::fuzz;
 use crate::paths::{Paths, write_atomically};
@@ -135,8 +134,14 @@ impl Passes {
     }
 }
 
-/// The commit that is checked out, unless files differ from it.
-fn clean_commit(paths: &Paths) -> Option<String> {
+/// The commit that a pass counts for. `None` if files differ from it, or if the environment
+/// overrides the length of a test.
+fn tested_commit(paths: &Paths) -> Option<String> {
+    let suites = [suites::UNIT, suites::RANDOM_CLUSTERS, suites::PLAYGROUND, suites::SOAK];
+    let mut lengths = suites.iter().flat_map(|suite| suite.long_env);
+    if lengths.any(|(name, _)| std::env::var_os(name).is_some()) {
+        return None;
+    }
     let git = |args: &[&str]| {
         command::output(Command::new("git").current_dir(&paths.repo).args(args)).ok()
     };
@@ -147,10 +152,9 @@ fn clean_commit(paths: &Paths) -> Option<String> {
 impl Run<'_> {
     /// Long tests check latencies against the documented limits, so the parts run one at a time.
     pub(super) fn all_long_parts(&self, with_cluster: bool) -> Result<()> {
-        let _lock = with_cluster.then(ClusterLock::take).transpose()?;
-        let commit = clean_commit(self.paths);
+        let commit = tested_commit(self.paths);
         if commit.is_none() {
-            println!("The checkout differs from its commit, so no pass will be recorded.");
+            println!("No pass will be recorded: files are changed, or a variable sets a length.");
         }
         for part in Passes::load(self.paths).due(commit.as_deref()) {
             if with_cluster || !part.needs_cluster {
@@ -164,14 +168,14 @@ impl Run<'_> {
     /// Runs one part and records its result. A failure of the part goes into the report.
     pub(super) fn recorded(&self, name: &str, run: fn(&Run<'_>) -> Result<()>) -> Result<()> {
         assert!(PARTS.iter().any(|part| part.name == name), "{name} is not a long part");
-        let commit = clean_commit(self.paths);
+        let commit = tested_commit(self.paths);
         let failures = self.report.failures();
         let ran = run(self).inspect_err(|error| self.report.abort(error));
         let mut passes = Passes::load(self.paths);
         if ran.is_err() || self.report.failures() > failures {
             passes.0.remove(name);
         } else if let Some(commit) =
-            clean_commit(self.paths).filter(|it| Some(it) == commit.as_ref())
+            tested_commit(self.paths).filter(|it| Some(it) == commit.as_ref())
         {
             let now = SystemTime::now().duration_since(UNIX_EPOCH).context("read the clock")?;
             passes.0.insert(name.to_owned(), Pass { commit, unix_secs: now.as_secs() });

@@ -62,7 +62,7 @@ pub const SOAK: Suite = Suite {
     name: "soak",
     filter: "binary_id(curve-e2e::cluster) and test(/^soak::/)",
     threads: Some(1),
-    long_env: &[],
+    long_env: &[("CURVE_SOAK_MINUTES", "30")],
 };
 
 pub const UPGRADE: Suite = Suite {
