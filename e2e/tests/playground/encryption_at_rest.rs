@@ -53,13 +53,15 @@ def inflated(data):
     for found in re.finditer(b"\x1f\x8b\x08\x00", data):
         try: yield zlib.decompressobj(31).decompress(data[found.start():][:1 << 22])
         except zlib.error: pass
+# A checksum inside a marker can look like the end of another one, so only known paths count.
+marker = rb"MARKER-(secret|plain-(?:volume|pool|inline|append|object|copy))"
 found = set()
 for place in "playground", "buckets/files", "buckets/backups", "cache", "state":
     paths = [os.path.join(at, name) for at, _, names in os.walk(place) for name in names] or [place]
     for path in filter(lambda path: "/tls/" not in path and os.path.isfile(path), paths):
         for data in written(path):
             for text in data, *inflated(data):
-                found |= {f"{place} {it.decode()}" for it in set(re.findall(rb"MARKER-([a-z]+-[a-z]+)\.", text))}
+                found |= {f"{place} {it.decode()}" for it in set(re.findall(marker, text))}
                 found |= {f"{path} key-{n}" for n, secret in enumerate(secrets) if secret in text}
 print(*sorted(found), sep="\n")
 END

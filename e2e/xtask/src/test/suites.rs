@@ -34,7 +34,8 @@ pub const RANDOM_CLUSTERS: Suite = Suite {
 pub const PLAYGROUND: Suite = Suite {
     name: "playground",
     filter: "binary_id(curve-e2e::playground)",
-    threads: Some(6),
+    // More would save no time on two processors, and each needs up to 7 GB of disk.
+    threads: Some(5),
     long_env: &[
         ("CURVE_FAILOVER_ROUNDS", "20"),
         ("CURVE_FILES", "2000000"),
