@@ -70,8 +70,7 @@ impl GroupCore {
         if !self.is_valid_sender(&request.vote, from) {
             return Err((replier, Refusal::Unauthorized));
         }
-        let len = if request.entries.is_empty() { 0 } else { len };
-        let Some(reservation) = self.admit_bytes(len) else {
+        let Some(reservation) = self.admit_entries(request.entries.len(), len) else {
             return Err((replier, Refusal::Busy));
         };
         if !self.vote_guard.admit_leader(&request.vote.leader_id, Instant::now()) {
@@ -88,9 +87,12 @@ impl GroupCore {
         message::is_sender(vote, from) && self.may_lead(from)
     }
 
-    /// Reserves WAL space for an append. A heartbeat (`len` 0) needs none and is always admitted.
-    fn admit_bytes(&self, len: usize) -> Option<Option<Admitted>> {
-        if len == 0 { Some(None) } else { self.shared.wal_admission.admit_append(len).map(Some) }
+    /// Reserves WAL space for an append. A heartbeat needs none and is always admitted.
+    fn admit_entries(&self, count: usize, len: usize) -> Option<Option<Admitted>> {
+        match count {
+            0 => Some(None),
+            _ => self.shared.wal_admission.admit_append(count, len).map(Some),
+        }
     }
 
     fn on_vote(

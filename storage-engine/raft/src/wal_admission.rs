@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use curve_store::Store;
+use curve_store::{LogEntry, Store};
 
 /// Proposals are rejected above this WAL usage, in sixteenths.
 const PROPOSE_LIMIT: u64 = 12;
@@ -42,19 +42,19 @@ impl WalAdmission {
     }
 
     pub fn admit_proposal(&self, bytes: usize) -> Option<Admitted> {
-        self.admit(bytes, PROPOSE_LIMIT)
+        self.admit(1, bytes, PROPOSE_LIMIT)
     }
 
-    pub fn admit_append(&self, bytes: usize) -> Option<Admitted> {
-        self.admit(bytes, APPEND_LIMIT)
+    pub fn admit_append(&self, entries: usize, bytes: usize) -> Option<Admitted> {
+        self.admit(entries, bytes, APPEND_LIMIT)
     }
 
     pub fn is_urgent(&self) -> bool {
         self.store.usage().log_sixteenths() >= URGENT
     }
 
-    fn admit(&self, bytes: usize, sixteenths: u64) -> Option<Admitted> {
-        let bytes = bytes as u64;
+    fn admit(&self, entries: usize, bytes: usize, sixteenths: u64) -> Option<Admitted> {
+        let bytes = (bytes + entries * LogEntry::WAL_OVERHEAD_MAX) as u64;
         let usage = self.store.usage();
         let before = self.in_flight.fetch_add(bytes, Ordering::AcqRel);
         let admitted = Admitted { in_flight: self.in_flight.clone(), bytes };

@@ -153,3 +153,24 @@ async fn a_leader_without_followers_reports_no_quorum() {
     }
     wait_for("one without", || (!has_quorum(&cluster)).then_some(())).await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_burst_of_small_entries_is_admitted_only_as_far_as_the_wal_can_reserve_it() {
+    const BURST: usize = 5000;
+    let mut cluster = Cluster::start(3).await;
+    cluster.form(3).await;
+    let group = cluster.group(cluster.leader().await);
+    let blocks = cluster.wal_len as usize / 4096;
+    let admission = &group.core.shared.wal_admission;
+    let admitted: Vec<_> = (0..BURST).map_while(|_| admission.admit_proposal(1)).collect();
+    assert!((blocks / 2..blocks).contains(&admitted.len()), "{}", admitted.len());
+    drop(admitted);
+    assert!(admission.admit_append(blocks, blocks).is_none());
+
+    let puts = (0..BURST).map(|_| group.propose("key 0".into(), "value 0".into()));
+    for put in futures::future::join_all(puts).await {
+        assert!(!matches!(put, Err(crate::ProposeError::Stopped)));
+    }
+    cluster.put("key 0", "value 0").await;
+    cluster.agree(&[0, 1, 2], &pairs(0..1)).await;
+}

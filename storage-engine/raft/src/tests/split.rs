@@ -25,9 +25,14 @@ async fn put_to_owners(cluster: &Cluster, range: Range<usize>) {
 
 /// Appends `count` entries to a group's log.
 async fn fill(group: &GroupHandle, count: usize, value: Bytes) {
-    let puts = (0..count).map(|_| group.propose("filler".into(), value.clone()));
-    for put in futures::future::join_all(puts).await {
-        put.expect("committed");
+    // The reservations of more entries at once would fill the WAL.
+    const AT_ONCE: usize = 200;
+    for first in (0..count).step_by(AT_ONCE) {
+        let puts = first..count.min(first + AT_ONCE);
+        let puts = puts.map(|_| group.propose("filler".into(), value.clone()));
+        for put in futures::future::join_all(puts).await {
+            put.expect("committed");
+        }
     }
 }
 

@@ -16,6 +16,9 @@ pub(crate) const BATCH_HEADER_LEN: usize = 4 + 4 + 6 * 8 + 4 + 4 + 4;
 const RECORD_HEADER_LEN: usize = 16;
 /// Term, node, index, header length, payload length.
 const ENTRY_FIELDS_LEN: usize = 32 + 4 + 4;
+/// The headers and the padding of an entry that has a batch of its own.
+pub(crate) const ENTRY_OVERHEAD_MAX: usize =
+    BATCH_HEADER_LEN + RECORD_HEADER_LEN + ENTRY_FIELDS_LEN + BLOCK_SIZE as usize;
 /// A batch is closed once it is this long. Larger batches gain no throughput and add latency for
 /// their first record.
 pub(crate) const BATCH_SOFT_MAX: usize = 1 << 20;
