@@ -157,7 +157,7 @@ async fn a_leader_without_followers_reports_no_quorum() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_burst_of_small_entries_is_admitted_only_as_far_as_the_wal_can_reserve_it() {
     const BURST: usize = 5000;
-    let mut cluster = Cluster::start(3).await;
+    let cluster = Cluster::start(3).await;
     cluster.form(3).await;
     let group = cluster.group(cluster.leader().await);
     let blocks = cluster.wal_len as usize / 4096;
@@ -169,7 +169,7 @@ async fn a_burst_of_small_entries_is_admitted_only_as_far_as_the_wal_can_reserve
 
     let puts = (0..BURST).map(|_| group.propose("key 0".into(), "value 0".into()));
     for put in futures::future::join_all(puts).await {
-        assert!(!matches!(put, Err(crate::ProposeError::Stopped)));
+        assert!(!matches!(put, Err(ProposeError::Stopped)));
     }
     cluster.put("key 0", "value 0").await;
     cluster.agree(&[0, 1, 2], &pairs(0..1)).await;
