@@ -222,18 +222,21 @@ fn roll(ns: &str) -> Result<()> {
     Ok(())
 }
 
+/// The name of the pod that holds the operator's Lease.
+pub fn leading_operator() -> Result<String> {
+    kubectl::field(RELEASE_NAMESPACE, "lease/curve-operator", "{.spec.holderIdentity}")
+}
+
 /// Kills the leading operator before it can release its Lease, deletes its pod, and waits for the
 /// other replica to take over.
 pub fn kill_leading_operator() -> Result<()> {
-    let holder =
-        || kubectl::field(RELEASE_NAMESPACE, "lease/curve-operator", "{.spec.holderIdentity}");
-    let leader = holder()?;
+    let leader = leading_operator()?;
     let killed = engine::kill_in_pod("curve-operator", &leader)?;
     ensure!(killed == 1, "killed {killed} processes of {leader}, expected 1");
     let now = ["--grace-period=0", "--force", "--wait=false"];
     let delete = ["-n", RELEASE_NAMESPACE, "delete", "pod", &leader];
     kubectl::run(&[&delete[..], &now].concat())?;
-    wait::until("another operator to lead", Duration::from_secs(60), || match holder() {
+    wait::until("another operator to lead", Duration::from_secs(60), || match leading_operator() {
         Ok(now) if now != leader && !now.is_empty() => Ok(()),
         other => Err(format!("{other:?}")),
     })

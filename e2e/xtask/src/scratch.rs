@@ -142,7 +142,7 @@ pub fn unmount_below(dir: &Path) -> Result<()> {
 mod tests {
     use super::*;
 
-    /// What a killed process leaves: the directory, with a marker that nobody has locked.
+    /// Creates the directory of a killed process: its marker exists, but is not locked.
     fn abandoned(within: &Path, name: &str) -> PathBuf {
         let dir = within.join(name);
         fs::create_dir_all(dir.join("playground")).unwrap();

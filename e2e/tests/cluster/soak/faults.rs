@@ -12,6 +12,7 @@ use xtask::cluster::Cluster;
 use xtask::deploy::RELEASE_NAMESPACE;
 
 use super::site::Site;
+use crate::operator_lifecycle::leading_operator;
 
 const SERVERS: [&str; 3] = ["chunkserver", "metaserver", "mds"];
 /// Longer than leases and elections, and shorter than Kubernetes' patience with a node.
@@ -34,8 +35,8 @@ pub fn inject(site: &Site, random: &mut Random) -> Result<String> {
             format!("{pod} was frozen")
         }
         _ => {
-            let is_spared = node_of_leading_operator()? == format!("node{any}");
-            let node = if is_spared { any % 3 + 1 } else { any };
+            let spared = engine::node_of(RELEASE_NAMESPACE, &leading_operator()?)?;
+            let node = if spared == format!("node{any}") { any % 3 + 1 } else { any };
             let cluster = Cluster::open()?;
             cluster.connect_node(node, false)?;
             sleep(OUTAGE);
@@ -43,11 +44,6 @@ pub fn inject(site: &Site, random: &mut Random) -> Result<String> {
             format!("node{node} was disconnected")
         }
     })
-}
-
-fn node_of_leading_operator() -> Result<String> {
-    let pod = kubectl::field(RELEASE_NAMESPACE, "lease/curve-operator", "{.spec.holderIdentity}")?;
-    engine::node_of(RELEASE_NAMESPACE, &pod)
 }
 
 fn pod_on(namespace: &str, component: &str, node: u8) -> Result<String> {
