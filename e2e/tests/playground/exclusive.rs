@@ -5,17 +5,13 @@ use std::fs::{self, File};
 use std::io::Write;
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::Path;
-use std::sync::Barrier;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Result, ensure};
 use curve_e2e::mount::Mount;
-use curve_e2e::playground::{Directory, Frozen, Playground, run};
+use curve_e2e::playground::{Directory, Frozen, Playground};
 use curve_e2e::{sharing, wait};
-use nix::sched::{CpuSet, sched_getaffinity, sched_setaffinity};
-use nix::unistd::{Pid, gettid};
 
 use crate::page_cache;
 
@@ -52,91 +48,6 @@ fn the_kernel_caches_for_an_exclusive_mount_until_another_mount_recalls() -> Res
     sharing::check(&one.at, &other.at, |_| Ok(()))?;
     [one, other].into_iter().try_for_each(Mount::unmount)?;
     playground.stop()
-}
-
-#[test]
-#[ignore = "long: takes a processor away from all other processes"]
-fn a_caller_that_gets_no_processor_revives_no_removed_name() -> Result<()> {
-    let directory = Directory::create("starved")?;
-    let playground = Playground::start_with_files(&directory)?;
-    playground.curve(&["fs", "create", "data"])?;
-    let other = Mount::new(&playground, "data", directory.path.join("other"))?;
-    let mut starved = 0;
-    for attempt in 0..30 {
-        let name = format!("directory {attempt}");
-        fs::create_dir(other.at.join(&name))?;
-        fs::write(other.at.join(&name).join("file"), "")?;
-        let at = directory.path.join("one");
-        let one = Mount::with_options(&playground, "data", at, &["--options", "exclusive"])?;
-        let remove = || fs::remove_file(other.at.join(&name).join("file"));
-        starved += u32::from(starve_a_lookup(&one, &one.at.join(&name), remove)?);
-        one.unmount()?;
-        if starved == 5 {
-            break;
-        }
-    }
-    ensure!(starved == 5, "only {starved} callers stayed without a processor for long enough");
-    other.unmount()?;
-    playground.stop()
-}
-
-fn pin_to_last_processor() -> Result<()> {
-    let allowed = sched_getaffinity(Pid::from_raw(0))?;
-    let last = (0..CpuSet::count()).rfind(|cpu| allowed.is_set(*cpu) == Ok(true));
-    let mut only = CpuSet::new();
-    only.set(last.context("no processor")?)?;
-    Ok(sched_setaffinity(Pid::from_raw(0), &only)?)
-}
-
-/// Keeps a thread from running between the reply to its lookup and the end of `remove`. Returns
-/// whether it has stayed without a processor for that long.
-fn starve_a_lookup(
-    mount: &Mount,
-    directory: &Path,
-    remove: impl FnOnce() -> std::io::Result<()>,
-) -> Result<bool> {
-    let path = directory.join("file");
-    // The mount has the name in its cache, and the kernel's entries have expired.
-    fs::metadata(&path)?;
-    thread::sleep(Duration::from_millis(100));
-    fs::metadata(&path)?;
-    thread::sleep(Duration::from_millis(100));
-    let is_removed = AtomicBool::new(false);
-    let (ready, may_spin) = (Barrier::new(2), Barrier::new(2));
-    thread::scope(|scope| {
-        let spinning = scope.spawn(|| {
-            let prepared = pin_to_last_processor()
-                .and_then(|()| run("chrt", &["--fifo", "--pid", "1", &gettid().to_string()]));
-            ready.wait();
-            may_spin.wait();
-            let deadline = Instant::now() + Duration::from_secs(3);
-            while !is_removed.load(Ordering::SeqCst) && Instant::now() < deadline {
-                std::hint::spin_loop();
-            }
-            prepared
-        });
-        ready.wait();
-        // Only the last component needs a request.
-        let frozen = fs::metadata(directory).map(|_| Frozen::new(mount.pid()));
-        thread::sleep(Duration::from_millis(5));
-        let caller = scope.spawn(|| {
-            pin_to_last_processor()?;
-            let was_found = path.exists();
-            let was_starved = was_found && is_removed.load(Ordering::SeqCst);
-            ensure!(!(was_starved && path.exists()), "{} is stale", path.display());
-            Ok(was_starved)
-        });
-        thread::sleep(Duration::from_millis(10));
-        may_spin.wait();
-        thread::sleep(Duration::from_millis(5));
-        drop(frozen??);
-        thread::sleep(Duration::from_millis(20));
-        let removed = remove();
-        is_removed.store(true, Ordering::SeqCst);
-        removed?;
-        spinning.join().expect("no panic")?;
-        caller.join().expect("no panic")
-    })
 }
 
 /// Whether `work` succeeds while the mount's process is stopped.

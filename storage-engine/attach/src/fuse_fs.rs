@@ -12,6 +12,7 @@ mod locks;
 mod metrics;
 mod operations;
 mod options;
+mod predecessor;
 mod remount;
 mod thread_state;
 
@@ -161,6 +162,9 @@ impl Mount {
     pub fn resume(self, device: File, mount_point: &Path) -> io::Result<Session> {
         let mount = self.with_effective_options();
         mount.fs.note_resumed_kernel(mount.number);
+        if mount.options.has_entry_grants() {
+            mount.entry_grants.on_resume();
+        }
         let session = Session::resume(mount.clone(), device, mount_point, Handle::current())?;
         mount.keep_coherent(&session);
         Ok(session)

@@ -16,8 +16,8 @@ use parking_lot::Mutex;
 pub const ENTRY_TTL: Duration = Duration::from_millis(50);
 /// A granted entry stays true for at least this long, even if the lease is not renewed.
 pub const GRANT_TERM: Duration = Duration::from_millis(250);
-/// A recall ends this long after the last grant. The time beyond the term is a margin for the
-/// callers of a crashed process, which its successor cannot watch.
+/// A recall ends this long after the last grant. The time beyond the term is a margin for a
+/// successor that cannot see the callers, because it runs in another PID namespace.
 const RECALLED_AFTER: Duration = Duration::from_millis(500);
 /// After a recall, a mount gets no grants for this long. That bounds the share of time in which
 /// other mounts wait.

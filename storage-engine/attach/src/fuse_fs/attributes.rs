@@ -47,7 +47,7 @@ impl Mount {
             self.drop_stale_pages(fs, &caller.pages, &view).await?;
             let mut ttl = self.with_entry_ttls(fs, caller, ino, |ttl| ttl(&name, &view.committed));
             if ttl.attributes.is_zero() {
-                ttl.attributes = self.exclusive_ttl(fs, &view);
+                ttl.attributes = self.exclusive_ttl(fs, caller, &view);
             }
             return Ok(Reply::Entry(to_attr(&view.attributes), ttl));
         }
@@ -67,7 +67,7 @@ impl Mount {
         handle.inspect(|handle| fs.note_handle_use(*handle, ino));
         if self.options.exclusive {
             self.drop_stale_pages(fs, &caller.pages, &view).await?;
-            return Ok((view.attributes, self.exclusive_ttl(fs, &view)));
+            return Ok((view.attributes, self.exclusive_ttl(fs, caller, &view)));
         }
         if handle.is_some() || !view.has_own_writes() {
             return Ok(self.for_kernel(fs, view));

@@ -10,18 +10,19 @@ use curve_client::clock::now;
 use curve_fs::{FileSystem, FsError, View};
 use curve_types::Ino;
 use curve_wire::proto::FileAttributes;
-use parking_lot::Mutex;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 
 use super::caller::Caller;
 use super::late_callers::{Entry, Granted, LateCallers};
+use super::predecessor;
 use super::thread_state::{ThreadState, cpu_time};
 use crate::fuse::{Operation, Ttl};
 
 /// Several checks fit into the term of a grant.
-const CHECK_PERIOD: Duration = Duration::from_millis(30);
+pub(super) const CHECK_PERIOD: Duration = Duration::from_millis(30);
 const OPEN_POLL: Duration = Duration::from_millis(5);
 
 /// The state of one mount.
@@ -30,33 +31,88 @@ pub struct EntryGrants {
     callers: Mutex<LateCallers>,
     /// Set once `/proc` has shown a caller, and so is that of the mount's PID namespace.
     sees_callers: AtomicBool,
+    /// Whether another process has served the mount before.
+    is_resumed: AtomicBool,
     granted: Notify,
 }
 
 /// Collects the entries of one reply.
 pub(super) struct ReplyGrants<'a> {
     grants: &'a EntryGrants,
+    /// Held until the reply is tracked, so that no other reply grants anything in conflict with it.
+    callers: MutexGuard<'a, LateCallers>,
     fs: &'a FileSystem,
     thread: u32,
+    allows_names: bool,
     granted: Granted,
 }
 
+fn as_directory(found: &FileAttributes) -> Option<Ino> {
+    (found.mode & libc::S_IFMT == libc::S_IFDIR).then_some(Ino(found.ino))
+}
+
 impl EntryGrants {
+    /// Closes all directories until the entries of the previous process have expired.
+    pub(super) fn on_resume(&self) {
+        self.is_resumed.store(true, Ordering::SeqCst);
+        tokio::spawn(predecessor::wait_for_entries_to_expire());
+    }
+
+    fn waits_for_predecessor(&self) -> bool {
+        self.is_resumed.load(Ordering::SeqCst) && !predecessor::entries_have_expired()
+    }
+
     /// `None` for a caller that cannot be watched, such as one in another PID namespace.
+    fn watched_thread(&self, caller: &Caller) -> Option<u32> {
+        let thread = Some(caller.pid).filter(|thread| *thread != 0)?;
+        if !self.sees_callers.load(Ordering::Relaxed) {
+            cpu_time(thread)?;
+            self.sees_callers.store(true, Ordering::Relaxed);
+        }
+        Some(thread)
+    }
+
+    /// `None` for a caller that cannot be watched.
     pub(super) fn for_reply<'a>(
         &'a self,
         fs: &'a FileSystem,
         caller: &Caller,
         directory: Ino,
     ) -> Option<ReplyGrants<'a>> {
-        let thread = Some(caller.pid).filter(|thread| *thread != 0)?;
-        if !self.sees_callers.load(Ordering::Relaxed) {
-            cpu_time(thread)?;
-            self.sees_callers.store(true, Ordering::Relaxed);
-        }
+        let thread = self.watched_thread(caller)?;
+        let callers = self.callers.lock();
+        let allows_names = callers.allows_names(directory);
         let granted =
             Granted { request: caller.request, directory, entries: Vec::new(), at: now() };
-        Some(ReplyGrants { grants: self, fs, thread, granted })
+        Some(ReplyGrants { grants: self, callers, fs, thread, allows_names, granted })
+    }
+
+    /// The timeout of committed attributes that the kernel gets without a granted entry.
+    pub(super) fn grant_attributes(
+        &self,
+        fs: &FileSystem,
+        caller: &Caller,
+        found: &FileAttributes,
+    ) -> Duration {
+        let Some(directory) = as_directory(found) else { return fs.grant_to_kernel(found) };
+        if self.waits_for_predecessor() {
+            return Duration::ZERO;
+        }
+        let Some(thread) = self.watched_thread(caller) else {
+            // An untracked reply is safe only in a mount that grants no names at all.
+            let grants_names = self.sees_callers.load(Ordering::Relaxed);
+            return if grants_names { Duration::ZERO } else { fs.grant_to_kernel(found) };
+        };
+        let mut callers = self.callers.lock();
+        if !callers.allows_attributes(now(), directory) {
+            return Duration::ZERO;
+        }
+        let ttl = fs.grant_to_kernel(found);
+        if !ttl.is_zero() {
+            callers.on_attributes_granted(now(), (thread, caller.request), directory);
+            self.granted.notify_one();
+        }
+        ttl
     }
 
     /// A thread that sends a request has handled its last reply.
@@ -74,16 +130,23 @@ impl EntryGrants {
         self.callers.lock().on_sent(thread, request);
     }
 
-    pub(super) fn on_rename(&self, from: Ino, to: Ino) {
+    pub(super) fn on_rename(&self, fs: &FileSystem, from: Ino, to: Ino) {
         let mut callers = self.callers.lock();
         callers.on_rename(from, to);
         callers.on_rename(to, from);
+        // After an invalidation, the kernel discards the attributes in all earlier replies.
+        for directory in [from, to] {
+            if callers.has_names_in(directory) && !callers.allows_names(directory) {
+                fs.invalidate_in_kernel(directory);
+            }
+        }
     }
 
     /// Whether the kernel must not get these attributes now.
-    pub(super) fn is_closed(&self, found: &FileAttributes) -> bool {
-        found.mode & libc::S_IFMT == libc::S_IFDIR
-            && self.callers.lock().is_closed(now(), Ino(found.ino))
+    fn is_closed(&self, found: &FileAttributes) -> bool {
+        as_directory(found).is_some_and(|directory| {
+            self.waits_for_predecessor() || self.callers.lock().is_closed(now(), directory)
+        })
     }
 
     /// An inode's attributes, once the kernel may get them.
@@ -128,8 +191,14 @@ impl EntryGrants {
 impl ReplyGrants<'_> {
     /// The timeouts of an entry with these committed attributes.
     pub(super) fn grant(&mut self, name: &Bytes, found: &FileAttributes) -> Ttl {
+        if !self.allows_names {
+            return Ttl { name: Duration::ZERO, attributes: Duration::ZERO };
+        }
         let mut ttl = self.fs.grant_entry(self.granted.directory, name, found);
-        if self.grants.is_closed(found) {
+        let withholds = |directory| {
+            self.grants.waits_for_predecessor() || !self.callers.allows_attributes(now(), directory)
+        };
+        if as_directory(found).is_some_and(withholds) {
             ttl.attributes = Duration::ZERO;
         }
         if !ttl.name.is_zero() {
@@ -141,9 +210,9 @@ impl ReplyGrants<'_> {
     }
 
     /// Call before the reply is sent.
-    pub(super) fn track(self) {
+    pub(super) fn track(mut self) {
         if !self.granted.entries.is_empty() {
-            self.grants.callers.lock().on_granted(self.thread, self.granted);
+            self.callers.on_granted(self.thread, self.granted);
             self.grants.granted.notify_one();
         }
     }

@@ -108,10 +108,9 @@ impl Mount {
 
     /// The timeout of attributes. They may include buffered writes, because the kernel invalidates
     /// them itself when it writes.
-    pub(super) fn exclusive_ttl(&self, fs: &FileSystem, view: &View) -> Duration {
+    pub(super) fn exclusive_ttl(&self, fs: &FileSystem, caller: &Caller, view: &View) -> Duration {
         match self.options.cached_for() {
-            Duration::ZERO if self.entry_grants.is_closed(&view.committed) => Duration::ZERO,
-            Duration::ZERO => fs.grant_to_kernel(&view.committed),
+            Duration::ZERO => self.entry_grants.grant_attributes(fs, caller, &view.committed),
             fixed => fixed,
         }
     }

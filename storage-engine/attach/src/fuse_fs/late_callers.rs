@@ -5,6 +5,9 @@
 //! its grants are renewed meanwhile. If that fails, the directory is *closed*: the kernel needs a
 //! directory's attributes before it uses a name in it, and gets none until the entry has expired.
 //!
+//! A server that is stopped or dead can do neither. So the attributes of a directory and a name in
+//! it are never in tracked replies at the same time, and a new path walk cannot find both revived.
+//!
 //! Does no IO. Times are from `curve_client::clock::now`.
 
 use std::collections::HashMap;
@@ -15,15 +18,10 @@ use curve_fs::{ENTRY_TTL, GRANT_TERM};
 use curve_types::Ino;
 use curve_wire::proto::FileAttributes;
 
-use super::thread_state::ThreadState;
+use super::thread_state::{Progress, ThreadState};
 
 /// The kernel rounds a timeout up by two timer ticks at most.
-const LIFETIME: Duration = ENTRY_TTL.saturating_add(Duration::from_millis(20));
-/// A caller that has used this much CPU time has handled even a large listing.
-const HANDLING_TIME: Duration = Duration::from_millis(2);
-/// A caller that is blocked for this long is taken to wait for something else, which may be the
-/// closed directory. Its stack shows that sooner, if it is readable.
-const BLOCKED_MAX: Duration = Duration::from_secs(5);
+pub(super) const LIFETIME: Duration = ENTRY_TTL.saturating_add(Duration::from_millis(20));
 
 /// A directory entry that the kernel may cache.
 #[derive(Clone)]
@@ -44,28 +42,37 @@ pub(super) struct Granted {
 
 struct Reply {
     granted: Granted,
-    /// Its own directory, and those to which a rename may have moved its entries.
+    /// The directory of its entries, and those to which a rename may have moved them.
     directories: Vec<Ino>,
+    /// A directory whose attributes it grants without an entry.
+    attributes: Option<Ino>,
     is_sent: bool,
     /// Whether the attributes of its directories have been invalidated since its last renewal.
     has_invalidated: bool,
-    /// When the caller was first looked at, and its CPU time then.
-    first_seen: Option<(Duration, Duration)>,
+    progress: Progress,
 }
 
 impl Reply {
+    fn new(granted: Granted) -> Self {
+        let directories = granted.entries.first().map(|_| granted.directory).into_iter().collect();
+        Self {
+            granted,
+            directories,
+            attributes: None,
+            is_sent: false,
+            has_invalidated: false,
+            progress: Progress::default(),
+        }
+    }
+
     /// Whether the grants outlast a timeout that starts now.
     fn is_covered(&self, now: Duration) -> bool {
         now + LIFETIME <= self.granted.at + GRANT_TERM
     }
 
-    fn is_handled(&mut self, now: Duration, caller: ThreadState) -> bool {
-        let (ThreadState::Runnable(used) | ThreadState::Blocked(used)) = caller else {
-            return true;
-        };
-        let (since, used_before) = *self.first_seen.get_or_insert((now, used));
-        used >= used_before + HANDLING_TIME
-            || matches!(caller, ThreadState::Blocked(_)) && now >= since + BLOCKED_MAX
+    fn grants_attributes_of(&self, directory: Ino) -> bool {
+        let has_them = |entry: &Entry| entry.has_attribute_grant && entry.found.ino == directory.0;
+        self.attributes == Some(directory) || self.granted.entries.iter().any(has_them)
     }
 }
 
@@ -79,15 +86,34 @@ pub(super) struct LateCallers {
 
 impl LateCallers {
     pub(super) fn on_granted(&mut self, thread: u32, granted: Granted) {
-        let directories = vec![granted.directory];
-        let reply = Reply {
-            granted,
-            directories,
-            is_sent: false,
-            has_invalidated: false,
-            first_seen: None,
-        };
-        self.replies.insert(thread, reply);
+        self.replies.insert(thread, Reply::new(granted));
+    }
+
+    /// Call for a directory's attributes that a reply grants without an entry, after `on_granted`.
+    pub(super) fn on_attributes_granted(
+        &mut self,
+        now: Duration,
+        (thread, request): (u32, u64),
+        directory: Ino,
+    ) {
+        if self.reply(thread, request).is_none() {
+            self.on_granted(thread, Granted { request, directory, entries: Vec::new(), at: now });
+        }
+        self.reply(thread, request).expect("it is tracked").attributes = Some(directory);
+    }
+
+    /// Whether the kernel may cache the names in a directory.
+    pub(super) fn allows_names(&self, directory: Ino) -> bool {
+        !self.replies.values().any(|reply| reply.grants_attributes_of(directory))
+    }
+
+    /// Whether the kernel may cache a directory's attributes.
+    pub(super) fn allows_attributes(&self, now: Duration, directory: Ino) -> bool {
+        !self.is_closed(now, directory) && !self.has_names_in(directory)
+    }
+
+    pub(super) fn has_names_in(&self, directory: Ino) -> bool {
+        self.replies.values().any(|reply| reply.directories.contains(&directory))
     }
 
     pub(super) fn on_sent(&mut self, thread: u32, request: u64) {
@@ -147,7 +173,7 @@ impl LateCallers {
         renew: impl Fn(Ino, &Entry) -> bool,
     ) -> Vec<Ino> {
         let Some(reply) = self.reply(thread, request) else { return Vec::new() };
-        let is_handled = reply.is_handled(now, caller);
+        let is_handled = reply.progress.has_handled_reply(now, caller);
         let Granted { directory, entries, .. } = &reply.granted;
         if !(is_handled && reply.is_covered(now)) && entries.iter().all(|it| renew(*directory, it))
         {
@@ -231,6 +257,23 @@ mod tests {
     #[test]
     fn a_directory_closes_even_if_the_caller_is_never_looked_at() {
         assert!(granted().is_closed(ms(181), DIRECTORY));
+    }
+
+    #[test]
+    fn a_directorys_attributes_and_its_names_are_never_both_in_flight() {
+        let mut callers = granted();
+        assert!(!callers.allows_attributes(ms(1), DIRECTORY));
+        assert!(callers.allows_attributes(ms(1), OTHER));
+        assert!(callers.allows_names(DIRECTORY));
+        assert!(!callers.allows_names(FILE), "the entry has attributes");
+        callers.on_attributes_granted(ms(1), CALLER, OTHER);
+        assert!(!callers.allows_names(OTHER) && callers.has_names_in(DIRECTORY));
+        callers.on_handled(ms(2), CALLER.0);
+        assert!(callers.allows_attributes(ms(2), DIRECTORY) && callers.allows_names(OTHER));
+
+        callers.on_attributes_granted(ms(3), CALLER, DIRECTORY);
+        assert!(!callers.allows_names(DIRECTORY));
+        assert!(callers.allows_attributes(ms(60_000), DIRECTORY), "attributes close nothing");
     }
 
     #[test]

@@ -199,7 +199,7 @@ impl Mount {
         }
         let (from, to) = (Ino(args.parent), Ino(args.new_parent));
         fs.rename_cached(args).await?;
-        self.entry_grants.on_rename(from, to);
+        self.entry_grants.on_rename(fs, from, to);
         Ok(())
     }
 

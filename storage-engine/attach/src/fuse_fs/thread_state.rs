@@ -1,7 +1,14 @@
 //! Reads from `/proc` whether a thread may still be handling a FUSE reply with directory entries.
 
 use std::fs;
+use std::path::Path;
 use std::time::Duration;
+
+/// A caller that has used this much CPU time has handled even a large listing.
+const HANDLING_TIME: Duration = Duration::from_millis(2);
+/// A caller that is blocked for this long is taken to wait for something else, which may be the
+/// closed directory. Its stack shows that sooner, if it is readable.
+pub(super) const BLOCKED_MAX: Duration = Duration::from_secs(5);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum ThreadState {
@@ -11,6 +18,24 @@ pub(super) enum ThreadState {
     Runnable(Duration),
     /// It sleeps uninterruptibly, for example for memory, and has used this much CPU time.
     Blocked(Duration),
+}
+
+/// Follows a thread that has been sent a reply.
+#[derive(Default)]
+pub(super) struct Progress {
+    /// When the thread was first looked at, and its CPU time then.
+    first_seen: Option<(Duration, Duration)>,
+}
+
+impl Progress {
+    pub(super) fn has_handled_reply(&mut self, now: Duration, state: ThreadState) -> bool {
+        let (ThreadState::Runnable(used) | ThreadState::Blocked(used)) = state else {
+            return true;
+        };
+        let (since, used_before) = *self.first_seen.get_or_insert((now, used));
+        used >= used_before + HANDLING_TIME
+            || matches!(state, ThreadState::Blocked(_)) && now >= since + BLOCKED_MAX
+    }
 }
 
 fn read(thread: u32, name: &str) -> Option<String> {
@@ -38,12 +63,28 @@ fn is_elsewhere(stack: &str) -> bool {
     has_symbols && !stack.lines().any(handles_entries)
 }
 
+/// The letter that `ps` shows as a thread's state.
+fn state_letter(thread: u32) -> Option<char> {
+    let status = read(thread, "status")?;
+    status.lines().find_map(|line| line.strip_prefix("State:"))?.trim_start().chars().next()
+}
+
+/// The IDs of the processes or threads in a directory of `/proc`.
+fn ids_in(directory: impl AsRef<Path>) -> impl Iterator<Item = u32> {
+    let entries = fs::read_dir(directory).into_iter().flatten().flatten();
+    entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok())
+}
+
+/// All threads that are runnable or sleep uninterruptibly.
+pub(super) fn busy_threads() -> Vec<u32> {
+    let threads = ids_in("/proc").flat_map(|process| ids_in(format!("/proc/{process}/task")));
+    threads.filter(|thread| matches!(state_letter(*thread), Some('R' | 'D'))).collect()
+}
+
 impl ThreadState {
     /// Blocks while the thread is in `execve`.
     pub(super) fn of(thread: u32) -> Self {
-        let status = read(thread, "status").unwrap_or_default();
-        let state = status.lines().find_map(|line| line.strip_prefix("State:"));
-        let state = match state.and_then(|state| state.trim_start().chars().next()) {
+        let state = match state_letter(thread) {
             Some('R') => Self::Runnable,
             Some('D') => Self::Blocked,
             _ => return Self::Elsewhere,
@@ -69,6 +110,12 @@ mod tests {
         child.wait().unwrap();
         assert_eq!(ThreadState::of(child.id()), ThreadState::Elsewhere);
         assert_eq!(cpu_time(0), None);
+    }
+
+    #[test]
+    fn a_running_thread_is_busy_even_if_it_is_not_the_first_of_its_process() {
+        let is_busy = || busy_threads().contains(&(nix::unistd::gettid().as_raw() as u32));
+        assert!(std::thread::spawn(is_busy).join().unwrap());
     }
 
     #[test]
