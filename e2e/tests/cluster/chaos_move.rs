@@ -38,16 +38,9 @@ fn loop_devices(namespace: &str, claim: &str) -> Result<Vec<String>> {
     let handle = kubectl::run(&["get", "pv", &volume, "-o", "jsonpath={.spec.csi.volumeHandle}"])?;
     // The agent's file is named by the volume's id, the last part of the handle.
     let id = handle.rsplit('/').next().context("a volume handle")?;
-    let mut found = Vec::new();
-    for entry in std::fs::read_dir("/sys/block").context("list /sys/block")? {
-        let entry = entry?;
-        // An unbound loop device has no such attribute.
-        let file = std::fs::read_to_string(entry.path().join("loop/backing_file"));
-        if file.is_ok_and(|file| file.trim_end().ends_with(id)) {
-            found.push(format!("/dev/{}", entry.file_name().to_string_lossy()));
-        }
-    }
-    Ok(found)
+    let mut devices = xtask::scratch::loop_devices()?;
+    devices.retain(|(_, file)| file.to_string_lossy().ends_with(id));
+    Ok(devices.iter().map(|(device, _)| device.display().to_string()).collect())
 }
 
 /// Starts a Job on node3 that tolerates no failure, except for disruptions.

@@ -154,11 +154,9 @@ fn a_bad_mount_option_is_named_and_leaves_no_device() -> Result<()> {
     workload::delete_pod(ns, "origin")?;
     // The nodes share this machine's kernel, and a device's backing file is named after its volume.
     wait::until("the loop device to be gone", READY, || {
-        let devices = std::fs::read_dir("/sys/block").map_err(|error| error.to_string())?;
-        let file = |device: std::fs::DirEntry| {
-            std::fs::read_to_string(device.path().join("loop/backing_file")).ok()
-        };
-        devices.flatten().filter_map(file).find(|file| file.contains(volume)).map_or(Ok(()), Err)
+        let devices = xtask::scratch::loop_devices().map_err(|error| error.to_string())?;
+        let mut files = devices.iter().map(|(_, file)| file.display().to_string());
+        files.find(|file| file.contains(volume)).map_or(Ok(()), Err)
     })
 }
 

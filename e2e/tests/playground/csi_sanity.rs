@@ -5,15 +5,13 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::io::{BufRead, BufReader};
 use std::path::Path;
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
-use curve_e2e::playground::{self, Directory};
+use curve_e2e::playground::{self, Directory, Running};
 use curve_e2e::wait;
 use curve_wire::pki::{Authority, Role};
-use nix::sys::signal::{Signal, kill};
-use nix::unistd::Pid;
 use serde_json::Value;
 
 const NODE: &str = "sanity-node";
@@ -23,43 +21,8 @@ const SKIPPED: &str = include_str!("csi_sanity_skipped.txt");
 /// The node's attach limit, which the suite tries to exceed.
 const VOLUMES_MAX: u32 = 4;
 const READY: Duration = Duration::from_secs(60);
-const STOPPED: Duration = Duration::from_secs(30);
 const VOLUME_BYTES: u64 = 64 << 20;
 const EXPANDED_BYTES: u64 = 128 << 20;
-
-/// A process that gets SIGTERM on drop, and SIGKILL if that fails.
-struct Running {
-    name: &'static str,
-    child: Child,
-}
-
-impl Running {
-    fn start(name: &'static str, command: &mut Command) -> Result<Self> {
-        let child = command.spawn().with_context(|| format!("start {name}"))?;
-        Ok(Self { name, child })
-    }
-
-    fn stop(&mut self) -> Result<()> {
-        kill(Pid::from_raw(self.child.id() as i32), Signal::SIGTERM).context("send SIGTERM")?;
-        let status = wait::until(&format!("{} to end", self.name), STOPPED, || {
-            match self.child.try_wait() {
-                Ok(Some(status)) => Ok(status),
-                other => Err(format!("{other:?}")),
-            }
-        })?;
-        ensure!(status.success(), "{} ended with {status} after SIGTERM", self.name);
-        Ok(())
-    }
-}
-
-impl Drop for Running {
-    fn drop(&mut self) {
-        if matches!(self.child.try_wait(), Ok(None)) && self.stop().is_err() {
-            let _ = self.child.kill();
-            let _ = self.child.wait();
-        }
-    }
-}
 
 /// The stack, in the order in which it must be stopped.
 struct Stack {
@@ -81,7 +44,6 @@ impl Stack {
         write_connection(&cluster, &dir.join("agent/curve/demo"), Role::Agent, NODE)?;
         let at = |path: &str| dir.join(path);
         let agent = Running::start(
-            "agent",
             logged(&bin.join("curve"), &dir, "agent")?
                 .args(["agent", "--node", NODE, "--socket"])
                 .arg(at("agent.sock"))
@@ -92,7 +54,6 @@ impl Stack {
         )?;
         let endpoint = |name: &str| format!("unix:{}", at(name).display());
         let controller = Running::start(
-            "controller",
             logged(&bin.join("curve-csi"), &dir, "controller")?
                 .args(["controller", "--endpoint", &endpoint("controller.sock")])
                 .args(["--file-endpoint", &endpoint("file-controller.sock")])
@@ -100,7 +61,6 @@ impl Stack {
                 .arg(at("csi")),
         )?;
         let node = Running::start(
-            "node",
             logged(&bin.join("curve-csi"), &dir, "node")?
                 .args(["node", "--endpoint", &endpoint("node.sock"), "--node-id", NODE])
                 .args(["--file-endpoint", &endpoint("file-node.sock")])
@@ -146,12 +106,11 @@ fn start_playground(bin: &Path, dir: &Path) -> Result<Running> {
     let mut command = logged(&bin.join("curve"), dir, "playground")?;
     command.args(["playground", "start", "--mds", "1", "--chunkservers", "3"]);
     command.args(["--metaservers", "3"]);
-    command
-        .args(["--device-size", "1GiB", "--dir"])
-        .arg(dir.join("playground"))
-        .stdout(Stdio::piped());
-    let mut playground = Running::start("playground", &mut command)?;
-    let stdout = playground.child.stdout.take().context("the playground's stdout")?;
+    command.args(["--device-size", "1GiB", "--dir"]).arg(dir.join("playground"));
+    let (stdout, writer) = std::io::pipe().context("create a pipe")?;
+    let playground = Running::start(command.stdout(writer))?;
+    // The read ends when the playground exits only if no other writer is left.
+    drop(command);
     let mut line = String::new();
     BufReader::new(stdout).read_line(&mut line).context("read the playground's stdout")?;
     let ready: Value =

@@ -225,6 +225,14 @@ enum TestPart {
     Conformance(TestName),
     /// All features at once under random faults, for 30 minutes on the local cluster
     Soak,
+    /// The formatter, clippy, cargo-deny and shellcheck
+    Lints,
+    /// The workflows, the Dockerfile, and a type check for arm64
+    Packaging,
+    /// The simulator, with block volumes and with file systems
+    Simulation,
+    /// Every fuzz target, for ten minutes each
+    Fuzzing,
 }
 
 #[derive(clap::Args)]
@@ -294,6 +302,10 @@ fn run(command: Commands) -> Result<ExitCode> {
                 Some(TestPart::CsiSanity) => (Part::CsiSanity, None),
                 Some(TestPart::E2e(TestName { name })) => (Part::EndToEnd, name),
                 Some(TestPart::Soak) => (Part::Soak, None),
+                Some(TestPart::Lints) => (Part::Lints, None),
+                Some(TestPart::Packaging) => (Part::Packaging, None),
+                Some(TestPart::Simulation) => (Part::Simulation, None),
+                Some(TestPart::Fuzzing) => (Part::Fuzzing, None),
                 Some(TestPart::Upgrade) => (Part::Upgrade, None),
                 Some(TestPart::Install) => (Part::Install, None),
                 Some(TestPart::Conformance(TestName { name })) => (Part::Conformance, name),

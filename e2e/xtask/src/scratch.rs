@@ -103,14 +103,22 @@ fn remove(dir: &Path) -> Result<()> {
     fs::remove_dir_all(&dir).context("remove it")
 }
 
+/// The loop devices that are bound, each with its backing file.
+pub fn loop_devices() -> Result<Vec<(PathBuf, PathBuf)>> {
+    let devices = fs::read_dir("/sys/block").context("list /sys/block")?.flatten();
+    let with_file = |device: fs::DirEntry| {
+        let file = fs::read_to_string(device.path().join("loop/backing_file")).ok()?;
+        Some((Path::new("/dev").join(device.file_name()), PathBuf::from(file.trim_end())))
+    };
+    Ok(devices.filter_map(with_file).collect())
+}
+
 /// A loop device keeps its backing file allocated. One that is in use is detached on its last close.
 fn detach_loops_below(dir: &Path) {
-    for device in fs::read_dir("/sys/block").into_iter().flatten().flatten() {
-        let backing = fs::read_to_string(device.path().join("loop/backing_file"));
-        if backing.is_ok_and(|file| Path::new(file.trim_end()).starts_with(dir)) {
-            let node = Path::new("/dev").join(device.file_name());
+    for (device, file) in loop_devices().unwrap_or_default() {
+        if file.starts_with(dir) {
             // It may have been detached since the listing.
-            let _ = command::output(Command::new("losetup").arg("--detach").arg(node));
+            let _ = command::output(Command::new("losetup").arg("--detach").arg(device));
         }
     }
 }

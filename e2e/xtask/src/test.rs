@@ -14,6 +14,7 @@ mod suites;
 
 use std::path::{Path, PathBuf};
 use std::thread::{self, ScopedJoinHandle};
+use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, ensure};
 
@@ -25,17 +26,16 @@ use crate::cluster::record::ClusterLock;
 use crate::command::{self, Priority};
 use crate::paths::Paths;
 use crate::progress::step;
+use crate::ship::checks;
 use crate::sim::Workload;
 use crate::tools::Tools;
-use crate::{crates, deploy, packages, release, scratch};
+use crate::{crates, deploy, fuzz, packages, release, scratch};
 
 /// Names the directory of up-to-date programs, so that a test need not ask cargo.
 pub const PROGRAMS_ENV: &str = "CURVE_PROGRAMS";
 /// Set with `--long`: tests then run their long form.
 pub const LONG_ENV: &str = "CURVE_LONG";
-/// Enough seeds to inject every kind of fault.
-const SIM_SEEDS: u64 = 30;
-const FILE_SIM_SEEDS: u64 = 4;
+const FUZZ_EACH: Duration = Duration::from_secs(600);
 /// The devices of the playgrounds that run at once.
 const PLAYGROUNDS_GB: u64 = 30;
 /// The Go modules that tests without a cluster need.
@@ -52,14 +52,16 @@ pub enum Part {
     Install,
     Conformance,
     Soak,
+    Lints,
+    Packaging,
+    Simulation,
+    Fuzzing,
 }
 
 impl Part {
     fn needs_cluster(self) -> bool {
-        !matches!(
-            self,
-            Part::All { cluster: false } | Part::Unit | Part::Playground | Part::CsiSanity
-        )
+        use Part::*;
+        matches!(self, All { cluster: true } | EndToEnd | Upgrade | Install | Conformance | Soak)
     }
 }
 
@@ -89,8 +91,8 @@ pub fn test(selection: &Selection) -> Result<bool> {
     let ran = Run::prepare(&paths, selection, &report).and_then(|run| {
         let _lock = selection.part.needs_cluster().then(ClusterLock::take).transpose()?;
         match selection.whole_long_part() {
-            Some(name) => run.recorded(name, |run| run.selected()),
-            None => run.selected(),
+            Some(name) => run.recorded(name, selection.part),
+            None => run.part(selection.part),
         }
     });
     if let Err(error) = ran {
@@ -127,8 +129,8 @@ impl<'a> Run<'a> {
         Ok(Run { paths, selection, report, tools, nextest, programs })
     }
 
-    fn selected(&self) -> Result<()> {
-        match self.selection.part {
+    fn part(&self, part: Part) -> Result<()> {
+        match part {
             Part::All { cluster } if self.selection.long => self.all_long_parts(cluster),
             Part::All { cluster } => self.all_with_idle_work(cluster),
             Part::Unit => self.unit(&self.build_unit_tests(Priority::Normal)?),
@@ -142,6 +144,25 @@ impl<'a> Run<'a> {
             }
             Part::Soak => self.soak(&self.build_programs()?).and(self.remove_cluster_in_ci()),
             Part::Upgrade => self.upgrade(),
+            Part::Lints => self.check(Priority::Normal),
+            Part::Packaging => {
+                for check in [checks::workflows, checks::arm64, checks::dockerfile] {
+                    self.report.add(check(self.paths));
+                }
+                Ok(())
+            }
+            Part::Simulation => {
+                for workload in [Workload::Blocks, Workload::Files] {
+                    let long = self.selection.long;
+                    self.report.add(workload.run(self.paths, 1, seeds(workload, long), long)?);
+                }
+                Ok(())
+            }
+            Part::Fuzzing => {
+                let outcomes = fuzz::fuzz(self.paths, None, FUZZ_EACH)?;
+                outcomes.into_iter().for_each(|outcome| self.report.add(outcome));
+                Ok(())
+            }
         }
     }
 
@@ -163,8 +184,8 @@ impl<'a> Run<'a> {
             });
             let unit_tests = self.build_unit_tests(Priority::Idle);
             let idle = scope.spawn(|| {
-                self.simulate(Workload::Blocks, SIM_SEEDS);
-                self.simulate(Workload::Files, FILE_SIM_SEEDS);
+                self.simulate(Workload::Blocks);
+                self.simulate(Workload::Files);
                 self.check(Priority::Idle)
             });
             let suites = join(suites);
@@ -216,14 +237,24 @@ impl<'a> Run<'a> {
         Ok(())
     }
 
-    fn simulate(&self, workload: Workload, seeds: u64) {
-        let run = workload.command(&self.programs, 1, seeds);
+    fn simulate(&self, workload: Workload) {
+        let run = workload.command(&self.programs, 1, seeds(workload, false));
         self.report.add(check::part(self.paths, workload.name(), &mut Priority::Idle.apply(run)));
     }
 
     /// Runs a suite that needs no cluster; true if it passed.
     fn suite(&self, suite: &Suite, binaries: &Binaries) -> Result<bool> {
         self.run_suite(suite, self.suite_command(suite, binaries))
+    }
+}
+
+fn seeds(workload: Workload, long: bool) -> u64 {
+    match (workload, long) {
+        // Enough to inject every kind of fault.
+        (Workload::Blocks, false) => 30,
+        (Workload::Blocks, true) => 1000,
+        (Workload::Files, false) => 4,
+        (Workload::Files, true) => 2000,
     }
 }
 

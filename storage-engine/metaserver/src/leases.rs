@@ -16,8 +16,7 @@ use std::time::Duration;
 
 use curve_types::planted::{self, Bug};
 use curve_types::{Ino, SessionId, VolumeId};
-use curve_wire::file::LEASE;
-use curve_wire::file::ORPHAN_TIMEOUT;
+use curve_wire::file::{LEASE, ORPHAN_TIMEOUT};
 use curve_wire::proto::{Invalidation, RenewLease};
 use parking_lot::Mutex;
 use tokio::sync::watch;

@@ -5,87 +5,38 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::path::PathBuf;
 use std::process::Command;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context, Result};
 use serde::{Deserialize, Serialize};
 
 use super::{Part, Run, Selection, suites};
-use crate::command::{self, Priority};
-use crate::fuzz;
+use crate::command;
 use crate::paths::{Paths, write_atomically};
-use crate::ship::checks;
-use crate::sim::Workload;
 
-const SIM_SEEDS: u64 = 1000;
-const FILE_SIM_SEEDS: u64 = 2000;
-const FUZZ_EACH: Duration = Duration::from_secs(600);
+/// The name in the record, and the part. Each builds what it needs, so that they can run in any
+/// order.
+type LongPart = (&'static str, Part);
 
-struct LongPart {
-    name: &'static str,
-    needs_cluster: bool,
-    run: fn(&Run<'_>) -> Result<()>,
-}
-
-const fn local(name: &'static str, run: fn(&Run<'_>) -> Result<()>) -> LongPart {
-    LongPart { name, needs_cluster: false, run }
-}
-
-const fn on_cluster(name: &'static str, run: fn(&Run<'_>) -> Result<()>) -> LongPart {
-    LongPart { name, needs_cluster: true, run }
-}
-
-/// Each builds what it needs, so that they can run in any order.
 const PARTS: &[LongPart] = &[
-    local("lints", |run| run.check(Priority::Normal)),
-    local("unit", |run| run.unit(&run.build_unit_tests(Priority::Normal)?)),
-    local("playground", |run| run.suite(&suites::PLAYGROUND, &run.build_programs()?).map(drop)),
-    on_cluster("e2e", |run| {
-        let binaries = run.build_programs()?;
-        run.cluster_suite(&run.start_cluster()?, &binaries).and(run.remove_cluster())
-    }),
-    on_cluster("soak", |run| run.soak(&run.build_programs()?).and(run.remove_cluster())),
-    on_cluster("upgrade", |run| run.upgrade()),
-    on_cluster("install", |run| run.on_new_cluster(&suites::INSTALL, &run.build_programs()?)),
-    on_cluster("conformance", |run| {
-        run.build_programs()?;
-        run.remove_cluster()?;
-        run.conformance()
-    }),
-    local("packaging", |run| {
-        for check in [checks::workflows, checks::arm64, checks::dockerfile] {
-            run.report.add(check(run.paths));
-        }
-        Ok(())
-    }),
-    local("simulation", |run| {
-        run.report.add(Workload::Blocks.run(run.paths, 1, SIM_SEEDS, true)?);
-        run.report.add(Workload::Files.run(run.paths, 1, FILE_SIM_SEEDS, true)?);
-        Ok(())
-    }),
-    local("fuzzing", |run| {
-        let outcomes = fuzz::fuzz(run.paths, None, FUZZ_EACH)?;
-        outcomes.into_iter().for_each(|outcome| run.report.add(outcome));
-        Ok(())
-    }),
+    ("lints", Part::Lints),
+    ("unit", Part::Unit),
+    ("playground", Part::Playground),
+    ("e2e", Part::EndToEnd),
+    ("soak", Part::Soak),
+    ("upgrade", Part::Upgrade),
+    ("install", Part::Install),
+    ("conformance", Part::Conformance),
+    ("packaging", Part::Packaging),
+    ("simulation", Part::Simulation),
+    ("fuzzing", Part::Fuzzing),
 ];
 
 impl Selection {
     /// The name of the long part, if exactly one is selected with all of its tests.
     pub(super) fn whole_long_part(&self) -> Option<&'static str> {
-        if !self.long || self.name.is_some() {
-            return None;
-        }
-        match self.part {
-            Part::All { .. } | Part::CsiSanity => None,
-            Part::Unit => Some("unit"),
-            Part::Playground => Some("playground"),
-            Part::EndToEnd => Some("e2e"),
-            Part::Soak => Some("soak"),
-            Part::Upgrade => Some("upgrade"),
-            Part::Install => Some("install"),
-            Part::Conformance => Some("conformance"),
-        }
+        let (name, _) = PARTS.iter().find(|(_, part)| *part == self.part)?;
+        (self.long && self.name.is_none()).then_some(name)
     }
 }
 
@@ -115,20 +66,20 @@ impl Passes {
     }
 
     /// The parts that have not passed at `commit`: first those without a pass, then the oldest.
-    fn due(&self, commit: Option<&str>) -> Vec<&'static LongPart> {
-        let has_passed = |part: &LongPart| {
-            self.0.get(part.name).is_some_and(|pass| Some(pass.commit.as_str()) == commit)
-        };
-        let mut due: Vec<&LongPart> = PARTS.iter().filter(|part| !has_passed(part)).collect();
-        due.sort_by_key(|part| self.0.get(part.name).map(|pass| pass.unix_secs));
+    fn due(&self, commit: Option<&str>) -> Vec<LongPart> {
+        let has_passed =
+            |name: &str| self.0.get(name).is_some_and(|pass| Some(pass.commit.as_str()) == commit);
+        let mut due = PARTS.to_vec();
+        due.retain(|(name, _)| !has_passed(name));
+        due.sort_by_key(|(name, _)| self.0.get(*name).map(|pass| pass.unix_secs));
         due
     }
 
     fn print(&self, paths: &Paths) {
         println!("\n{:<28} passed at", "long part");
-        for part in PARTS {
-            let commit = self.0.get(part.name).map_or("-", |pass| &pass.commit);
-            println!("{:<28} {commit}", part.name);
+        for (name, _) in PARTS {
+            let commit = self.0.get(*name).map_or("-", |pass| &pass.commit);
+            println!("{name:<28} {commit}");
         }
         println!("To repeat them all, remove {}.", Self::path(paths).display());
     }
@@ -156,9 +107,14 @@ impl Run<'_> {
         if commit.is_none() {
             println!("No pass will be recorded: files are changed, or a variable sets a length.");
         }
-        for part in Passes::load(self.paths).due(commit.as_deref()) {
-            if with_cluster || !part.needs_cluster {
-                self.recorded(part.name, part.run)?;
+        for (name, part) in Passes::load(self.paths).due(commit.as_deref()) {
+            if !part.needs_cluster() {
+                self.recorded(name, part)?;
+            } else if with_cluster {
+                // Some parts change their cluster for good, and the next may need the disk space.
+                self.remove_cluster()?;
+                self.recorded(name, part)?;
+                self.remove_cluster()?;
             }
         }
         Passes::load(self.paths).print(self.paths);
@@ -166,11 +122,11 @@ impl Run<'_> {
     }
 
     /// Runs one part and records its result. A failure of the part goes into the report.
-    pub(super) fn recorded(&self, name: &str, run: fn(&Run<'_>) -> Result<()>) -> Result<()> {
-        assert!(PARTS.iter().any(|part| part.name == name), "{name} is not a long part");
+    pub(super) fn recorded(&self, name: &str, part: Part) -> Result<()> {
+        assert!(PARTS.contains(&(name, part)), "{name} is not a long part");
         let commit = tested_commit(self.paths);
         let failures = self.report.failures();
-        let ran = run(self).inspect_err(|error| self.report.abort(error));
+        let ran = self.part(part).inspect_err(|error| self.report.abort(error));
         let mut passes = Passes::load(self.paths);
         if ran.is_err() || self.report.failures() > failures {
             passes.0.remove(name);
@@ -191,11 +147,11 @@ mod tests {
     #[test]
     fn a_run_continues_with_the_parts_that_have_not_passed() {
         let mut passes = Passes::default();
-        for (unix_secs, part) in (0..).zip(PARTS.iter().rev()) {
-            passes.0.insert(part.name.to_owned(), Pass { commit: "new".to_owned(), unix_secs });
+        for (unix_secs, (name, _)) in (0..).zip(PARTS.iter().rev()) {
+            passes.0.insert(name.to_string(), Pass { commit: "new".to_owned(), unix_secs });
         }
         let due = |passes: &Passes, commit| -> Vec<&str> {
-            passes.due(commit).iter().map(|part| part.name).collect()
+            passes.due(commit).iter().map(|(name, _)| *name).collect()
         };
         assert!(due(&passes, Some("new")).is_empty());
         passes.0.remove("install");
@@ -214,6 +170,7 @@ mod tests {
         assert_eq!(select(Part::EndToEnd, None, true), Some("e2e"));
         assert_eq!(select(Part::EndToEnd, Some("velero"), true), None);
         assert_eq!(select(Part::EndToEnd, None, false), None);
+        assert_eq!(select(Part::Packaging, None, true), Some("packaging"));
         assert_eq!(select(Part::CsiSanity, None, true), None);
     }
 }
