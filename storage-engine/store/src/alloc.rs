@@ -245,10 +245,13 @@ impl Allocator {
         self.withheld.into()
     }
 
-    /// Prevents an allocated block from being reused. Returns the number of unreadable blocks.
-    pub fn note_unreadable(&mut self, block: u32) -> usize {
+    /// Prevents an allocated block from being reused.
+    pub fn note_unreadable(&mut self, block: u32) {
         self.unreadable.insert(block);
-        self.unreadable.len()
+    }
+
+    pub fn is_unreadable(&self, block: u32) -> bool {
+        self.unreadable.contains(&block)
     }
 
     fn is_owned_by(&self, block: u32, owner: BlockOwner) -> bool {
@@ -387,7 +390,8 @@ mod tests {
         for owner in [Table, Log] {
             let mut allocator = Allocator::new(3);
             assert_eq!(allocator.take_run(3, owner), Some((0, 3)));
-            assert_eq!((allocator.note_unreadable(1), allocator.note_unreadable(1)), (1, 1));
+            allocator.note_unreadable(1);
+            assert!(allocator.is_unreadable(1) && !allocator.is_unreadable(2));
             (0..3).for_each(|block| allocator.release(block, owner));
             assert_eq!((allocator.free_blocks(), allocator.logged_blocks()), (2, 0));
             assert_eq!(allocator.withheld_blocks(), 1);

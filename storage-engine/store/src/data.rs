@@ -32,9 +32,10 @@ const RECLAIM_PART: u64 = 32;
 const RECLAIM_BLOCKS_MAX: u64 = 2 << 20;
 const JOURNAL_LEN_MAX: u64 = 1 << 20;
 
-/// Up to this many unreadable blocks are treated as corrupt and repaired from peers: a scratch
-/// costs a few adjacent blocks. A disk that loses more during one process's lifetime is failing.
-const UNREADABLE_MAX: usize = 16;
+/// A scratch costs a few adjacent blocks. A disk on which more are repaired from peers during one
+/// process's lifetime is failing. Blocks without another copy do not count: the disk must then stay
+/// in service, so that the rest of that data can be moved off it.
+const REPAIRED_UNREADABLE_MAX: u32 = 16;
 
 /// With a separate WAL device, payloads up to this length are written inline, so that the commit
 /// waits for that device only. They reach the data area later, in bulk. For longer payloads the
@@ -63,6 +64,8 @@ pub(crate) struct DataArea {
     pub pinned: AtomicU64,
     /// Sequence number for the next lost block; see `BlockAddr::lost`.
     pub losses: AtomicU32,
+    /// Unreadable blocks that have been repaired from peers.
+    repaired_unreadable: AtomicU32,
     /// Latency of the writes of the flusher and of installs.
     writes: Mutex<Commits>,
     /// Held for each of those writes, since `writes` times one at a time.
@@ -85,6 +88,7 @@ impl DataArea {
             pending: AtomicU64::new(0),
             pinned: AtomicU64::new(0),
             losses: AtomicU32::new(1),
+            repaired_unreadable: AtomicU32::new(0),
             writes: Mutex::default(),
             writing: Mutex::default(),
         }
@@ -209,11 +213,12 @@ impl DataArea {
             let block = run[at].block;
             let offset = self.device_offset(block);
             if let Err(source) = self.device.disk().read_at(bytes, offset) {
-                let is_block_lost = is_media_error(&source) && self.may_lose(block);
+                let is_block_lost = is_media_error(&source);
                 let error = StoreError::io("read data", offset, source);
                 if !is_block_lost {
                     return Err(self.device.fail(error));
                 }
+                self.alloc.lock().note_unreadable(block);
                 tracing::error!(device_block = block, %error, "data block is unreadable");
                 return Ok(Some(at));
             }
@@ -221,10 +226,17 @@ impl DataArea {
         Ok(None)
     }
 
-    /// Records an unreadable block. Returns false once the disk has too many to stay in service.
-    fn may_lose(&self, block: u32) -> bool {
-        let mut alloc = self.alloc.lock();
-        alloc.note_unreadable(block) <= UNREADABLE_MAX
+    /// Call after a repair. Fails the device once it has needed too many for unreadable blocks.
+    pub fn note_repaired(&self, block: u32) -> Result<(), StoreError> {
+        if !self.alloc.lock().is_unreadable(block) {
+            return Ok(());
+        }
+        let count = self.repaired_unreadable.fetch_add(1, Ordering::Relaxed) + 1;
+        if count <= REPAIRED_UNREADABLE_MAX {
+            return Ok(());
+        }
+        let source = io::Error::other(format!("{count} blocks have been unreadable"));
+        Err(self.device.fail(StoreError::io("read data", self.device_offset(block), source)))
     }
 
     /// Writes to newly allocated blocks, in runs as long as free space allows, and reports each

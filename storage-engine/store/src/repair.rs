@@ -77,6 +77,9 @@ impl Group {
         space
             .edit(key, 0, |chunk| chunk.write(at, InMemory { bytes, written, disk_addr: None }))?;
         drop(apply);
+        if let Location::Device(addr) = was {
+            self.core().data.note_repaired(addr.block)?;
+        }
         self.core().maintenance.request_checkpoint();
         Ok(Repair::Done)
     }

@@ -204,7 +204,7 @@ fn refused_everything(store: &Store, group: &Group) {
 }
 
 #[test]
-fn a_few_blocks_that_the_disk_cannot_read_are_damage_and_more_fail_the_store() {
+fn unreadable_blocks_without_another_copy_leave_the_rest_readable() {
     let disk = sim(SIZE, 1 << 20);
     let (store, _) = open(&disk);
     let group = durable(|done| store.create_group(GROUP, done)).expect("create");
@@ -213,19 +213,16 @@ fn a_few_blocks_that_the_disk_cannot_read_are_damage_and_more_fail_the_store() {
     group.begin_apply(1).expect("apply").write(key, 0, data).expect("write");
     crate::rig::checkpoint(&store).expect("checkpoint");
     let data_at = u64::from_le_bytes(disk.peek(88, 8).try_into().expect("eight bytes"));
-    for lost in (0..16).rev() {
+    for lost in (0..30).rev() {
         disk.fail_reads_of(data_at + u64::from(lost) * 4096);
         for offset in [0, lost * 4096] {
             let read = group.read(key, offset, 40 * 4096 - offset);
             let found = matches!(read, Err(StoreError::BadBlock { block, .. }) if block == lost);
             assert!(found, "{lost}: {read:?}");
         }
-        assert_eq!(group.read(key, 16 * 4096, 24 * 4096).expect("the others")[0], 1);
+        assert_eq!(group.read(key, 30 * 4096, 10 * 4096).expect("the others")[0], 1);
     }
     assert!(store.failure().is_none());
-    disk.fail_reads_of(data_at + 30 * 4096);
-    assert!(matches!(group.read(key, 30 * 4096, 4096), Err(StoreError::Io { .. })));
-    assert!(store.failure().is_some());
 }
 
 #[test]

@@ -112,6 +112,22 @@ fn an_unreadable_block_is_repaired_to_a_new_address() {
 }
 
 #[test]
+fn the_seventeenth_repair_of_an_unreadable_block_fails_the_store() {
+    let node = damaged();
+    let repair = || node.group.repair(&node.view(), node.key, BLOCK, 5, bytes());
+    // The first repair is of the flipped bit, and does not count.
+    for _ in 0..=16 {
+        assert_eq!(repair().expect("repair"), Repair::Done);
+        checkpoint(&node.store).expect("checkpoint");
+        node.disk.find(&bytes()).into_iter().for_each(|at| node.disk.fail_reads_of(at));
+        assert!(node.is_damaged());
+    }
+    assert!(node.store.failure().is_none());
+    assert!(matches!(repair(), Err(StoreError::Io { .. })));
+    assert!(node.store.failure().is_some());
+}
+
+#[test]
 fn bytes_that_differ_are_refused() {
     each_format(|| {
         let node = damaged();
