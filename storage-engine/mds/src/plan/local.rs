@@ -7,12 +7,16 @@ use std::collections::BTreeSet;
 use curve_types::{ByteSize, CopysetId, DeviceId, PoolId, VolumeId};
 use curve_wire::proto::DeviceFill;
 
+use super::load::Load;
 use super::placement::FORM_TIMEOUT;
-use super::repair::has_space_for;
+use super::repair::{TRANSFER_GRACE, has_space_for, is_target_gone};
 use crate::log::{self, WireId, command::Kind};
-use crate::sizes::Sizes;
-use crate::state::{Device, LOCAL_COPYSETS_MAX};
-use crate::view::ClusterView;
+use crate::state::{Copyset, Device, Joining, LOCAL_COPYSETS_MAX};
+use crate::view::{ClusterView, Report};
+
+/// A move ends if it would fill its target beyond this. Moves begin well below it, and a disk
+/// refuses the copy somewhat above it.
+const TARGET_FULL_PERCENT: u64 = 94;
 
 struct Target<'a> {
     id: DeviceId,
@@ -45,8 +49,11 @@ pub fn place(
 
 /// Like `place`, for the volumes of an existing copyset.
 pub fn place_moved(view: ClusterView<'_>, id: CopysetId, host: &str) -> Result<DeviceId, String> {
-    let bytes = Sizes::of(view).bytes(id);
-    let has_space = |target| has_space_for(view, target, bytes);
+    let load = Load::of(view);
+    let has_space = |target| {
+        let incoming = load.bytes_on(target).saturating_sub(view.soft_state.devices[&target].used);
+        has_space_for(view, target, incoming + load.sizes.bytes(id))
+    };
     choose_on(view, view.state.copysets[&id].pool, host, provisioned(view, id), has_space)
 }
 
@@ -93,6 +100,43 @@ pub fn drain_target(
     let rank = |it: &Target<'_>| (it.room < size, it.device.host != *host, Reverse(it.room), it.id);
     let targets = targets(view, copyset.pool, "").into_iter().filter(|it| has_space(it.id));
     targets.min_by_key(rank).map(|target| target.id)
+}
+
+/// Whether a move cannot finish, because its target is gone or has no room for the rest of the copy.
+/// `leads` is the source's report.
+pub(super) fn is_doomed(
+    view: ClusterView<'_>,
+    load: &Load,
+    (id, joining): (CopysetId, Joining),
+    leads: &Report,
+) -> bool {
+    let is_full = view.soft_state.devices.get(&joining.add).is_some_and(|seen| {
+        let needed = seen.used.max(load.bytes_on(joining.add));
+        seen.capacity > 0 && needed > seen.share_of_capacity(TARGET_FULL_PERCENT)
+    });
+    is_target_gone(view, id, joining) || is_full && !leads.caught_up.contains(&joining.add)
+}
+
+/// The target may have become the only voter unobserved, or may still do so by an order in flight.
+/// The move stays on record, which protects its disk, until one of the two shows that it cannot.
+pub(super) fn should_abort(
+    view: ClusterView<'_>,
+    load: &Load,
+    (id, copyset): (CopysetId, &Copyset),
+    joining: Joining,
+) -> bool {
+    let Some((_, leads)) = view.valid_leader_of(id, copyset) else {
+        let seen = view.soft_state.devices.get(&joining.add);
+        let report = seen.and_then(|seen| seen.replicas.get(&id));
+        let is_blank = view.is_up(joining.add) && report.is_none_or(|it| it.log_end.is_none());
+        let silence = view.soft_state.silence(joining.remove, view.now);
+        return view.is_wiped(joining.add) || is_blank && silence > TRANSFER_GRACE;
+    };
+    let newest = leads.log_end.map(|end| end.config_index);
+    is_doomed(view, load, (id, joining), leads)
+        && leads.voters == [joining.remove]
+        && !leads.learners.contains(&joining.add)
+        && newest == Some(leads.config_index)
 }
 
 /// Deleted volumes whose copyset has no live one. The disk drops the whole replica, so they need no

@@ -6,6 +6,8 @@ use std::time::Duration;
 use curve_types::{CopysetId, DeviceId};
 use curve_wire::proto;
 
+use super::load::Load;
+use super::local;
 use super::recover::{next_members, recovery_orders};
 use super::scrub::scrub_orders;
 use super::space::Neighbours;
@@ -134,7 +136,11 @@ fn plan_change(
         let (voters, learners) = next_members(view, copyset, report)?;
         return order(voters, learners);
     }
-    match copyset.joining {
+    let is_doomed = |joining: &Joining| {
+        view.state.is_local(copyset)
+            && local::is_doomed(view, &Load::of(view), (id, *joining), report)
+    };
+    match copyset.joining.filter(|joining| !is_doomed(joining)) {
         Some(joining) if !report.learners.contains(&joining.add) => {
             order(Vec::new(), vec![joining.add])
         }
@@ -146,7 +152,7 @@ fn plan_change(
             order(copyset.voters.iter().map(exchange).collect(), Vec::new())
         }
         Some(_) => None,
-        // Remove the learner of an aborted move.
+        // Remove the learner of an aborted or doomed move.
         None if !report.learners.is_empty() => order(copyset.voters.clone(), Vec::new()),
         None => None,
     }
@@ -162,7 +168,9 @@ fn may_promote(
     report: &Report,
 ) -> bool {
     let healthy = || view.condition(id, copyset) == Condition::Healthy;
-    report.caught_up.contains(&joining.add) && (!view.is_move(joining) || healthy())
+    // A leader counts a learner as caught up for as long as little is written, even a dead one.
+    let is_usable = view.is_up(joining.add) && !view.is_drained(joining.add);
+    is_usable && report.caught_up.contains(&joining.add) && (!view.is_move(joining) || healthy())
 }
 
 /// Whether the leader is the replica to be removed now, and has a successor. The only voter of a

@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use curve_types::{CopysetId, DeviceId};
 
-use super::balance;
 use super::load::{Disk, Load};
+use super::{balance, local};
 use crate::log::{self, WireId, command::Kind, ids_to_wire};
 use crate::state::{Copyset, Device, Joining, Pool};
 use crate::view::ClusterView;
@@ -19,7 +19,7 @@ const INCOMING_MAX: usize = 2;
 /// (`Capacity`), so that the device still accepts writes.
 const REPAIR_FULL_PERCENT: u64 = 90;
 /// How long a device that has received a part of a replica may be silent before another takes over.
-const TRANSFER_GRACE: Duration = Duration::from_secs(120);
+pub(super) const TRANSFER_GRACE: Duration = Duration::from_secs(120);
 
 /// Replicas being copied to one device.
 #[derive(Clone, Copy, Default)]
@@ -141,27 +141,8 @@ fn should_abort(
     (id, copyset): (CopysetId, &Copyset),
     joining: Joining,
 ) -> bool {
-    let report = view.soft_state.devices.get(&joining.add).and_then(|seen| seen.replicas.get(&id));
-    let may_resume = report.is_some_and(|report| report.snapshot_received > 0)
-        && view.soft_state.silence(joining.add, view.now) < TRANSFER_GRACE;
-    let gone = view.soft_state.is_down(joining.add, view.now) && !may_resume
-        || view.is_out(joining.add)
-        || view.is_drained(joining.add);
     if view.state.is_local(copyset) {
-        // The target may have become the only voter unobserved. The move stays on record, which
-        // protects its disk, until one of the two shows that it has not.
-        return match view.valid_leader_of(id, copyset) {
-            Some((_, leads)) => {
-                let newest = leads.log_end.map(|end| end.config_index);
-                gone && leads.voters == [joining.remove] && newest == Some(leads.config_index)
-            }
-            None => {
-                let is_blank =
-                    view.is_up(joining.add) && report.is_none_or(|it| it.log_end.is_none());
-                let silence = view.soft_state.silence(joining.remove, view.now);
-                view.is_wiped(joining.add) || is_blank && silence > TRANSFER_GRACE
-            }
-        };
+        return local::should_abort(view, load, (id, copyset), joining);
     }
     let wanted = || {
         view.is_drained(joining.remove)
@@ -169,7 +150,17 @@ fn should_abort(
             || balance::still_improves_balance(view, load, (id, copyset), joining)
     };
     let blocks_repair = || copyset.voters.iter().any(|voter| view.is_out(*voter));
-    gone || view.is_move(joining) && (blocks_repair() || !wanted())
+    is_target_gone(view, id, joining) || view.is_move(joining) && (blocks_repair() || !wanted())
+}
+
+/// Whether the target of a move is out, draining, or down with nothing to resume.
+pub(super) fn is_target_gone(view: ClusterView<'_>, id: CopysetId, joining: Joining) -> bool {
+    let report = view.soft_state.devices.get(&joining.add).and_then(|seen| seen.replicas.get(&id));
+    let may_resume = report.is_some_and(|report| report.snapshot_received > 0)
+        && view.soft_state.silence(joining.add, view.now) < TRANSFER_GRACE;
+    view.soft_state.is_down(joining.add, view.now) && !may_resume
+        || view.is_out(joining.add)
+        || view.is_drained(joining.add)
 }
 
 pub fn replacement(id: CopysetId, joining: Joining) -> log::Replacement {

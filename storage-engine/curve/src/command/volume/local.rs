@@ -53,8 +53,8 @@ pub async fn move_to(mds: &MdsClient, name: &str, host: &str, wait: bool) -> Res
             Progress::Moving => tokio::time::sleep(POLL_INTERVAL).await,
             Progress::Arrived => return Ok(volume),
             Progress::Aborted => bail!(
-                "the move was aborted because a chunkserver went down or is being drained; the \
-                 volume is still on {}",
+                "the move was aborted because a chunkserver went down, is being drained or ran \
+                 out of space; the volume is still on {}",
                 place.host
             ),
             Progress::Stalled => {

@@ -5,6 +5,7 @@ use super::*;
 use crate::copysets::copyset_statuses;
 use crate::health::cluster_status;
 use crate::local_volumes::problems;
+use crate::plan::repair::plan_replacements;
 use crate::state::{Joining, LOCAL_COPYSETS_MAX};
 
 /// Two disks, which are too few for the default pool, and a local pool.
@@ -67,6 +68,67 @@ fn a_move_is_aborted_if_its_target_dies_as_a_learner() {
     assert_eq!(world.state.copysets[&id].joining, None);
     assert_eq!(problems(world.view()), (proto::Health::Ok, Vec::new()));
     assert!(plan_recovery(world.view(), id).is_err());
+}
+
+/// The source's heartbeat, without executing the orders in the response.
+fn orders_for_source(world: &mut World) -> Vec<proto::ChangeMembership> {
+    world.report(device(1));
+    heartbeat_response(world.view(), device(1), 0, TERM).changes
+}
+
+#[test]
+fn a_new_leader_promotes_only_a_target_that_it_has_heard_from() {
+    let (mut world, _) = moving();
+    world.soft_state = SoftState::begin(world.now);
+    assert_eq!(orders_for_source(&mut world), []);
+    world.report(device(2));
+    assert_eq!(orders_for_source(&mut world)[0].voters, [device(2).to_wire()]);
+}
+
+#[test]
+fn a_move_stays_on_record_while_a_promotion_of_its_drained_target_is_in_flight() {
+    let (mut world, id) = moving();
+    let promotion = orders_for_source(&mut world).remove(0);
+    world.set_admin_state(&["cs-1"], AdminState::Drain);
+    assert_eq!(plan_replacements(world.view()), []);
+    world.change(device(1), promotion);
+    assert_eq!(world.state.local_copysets_on(device(2)), 1);
+    assert_eq!(world.groups[&id].voters, [device(2)]);
+}
+
+#[test]
+fn a_move_is_aborted_if_its_target_cannot_take_the_rest() {
+    let (mut world, id) = moving();
+    for _ in 0..2 {
+        world.report(device(1));
+        let source = world.soft_state.devices.get_mut(&device(1)).expect("it reports");
+        let leads = source.replicas.get_mut(&id).expect("it leads");
+        leads.caught_up.remove(&device(2));
+        leads.bytes = Some(CAPACITY / 100 * 96);
+        let response = heartbeat_response(world.view(), device(1), 0, TERM);
+        world.obey(device(1), response);
+        for command in plan_replacements(world.view()) {
+            world.apply(command);
+        }
+    }
+    assert_eq!(world.state.copysets[&id].joining, None);
+    assert_eq!(world.groups[&id].voters, [device(1)]);
+}
+
+#[test]
+fn a_move_needs_room_beside_those_that_have_begun() {
+    let (mut world, moving_id) = moving();
+    world.apply(create("logs", 8));
+    let mut ids = world.state.local_copysets().map(|(id, _)| id);
+    let id = ids.find(|id| *id != moving_id).expect("a second copyset");
+    drop(ids);
+    world.hosted.get_mut(&device(1)).expect("known").insert(id);
+    for (percent, fits) in [(40, true), (46, false)] {
+        world.report(device(1));
+        let source = world.soft_state.devices.get_mut(&device(1)).expect("it reports");
+        source.replicas.values_mut().for_each(|it| it.bytes = Some(CAPACITY / 100 * percent));
+        assert_eq!(place_moved(world.view(), id, "host-2").is_ok(), fits, "{percent} %");
+    }
 }
 
 #[test]
