@@ -103,7 +103,8 @@ impl Mount {
             CopyFileRange(args) => vec![self.ino(args.nodeid_out)],
             Unlink { .. } | Rmdir { .. } | Setattr(_) | Write { .. } | Fallocate(_) => vec![ino],
             Setxattr { .. } | Removexattr { .. } | Ioctl { .. } => vec![ino],
-            // The kernel caches no missing names, so a new one makes no entry stale.
+            // A new name makes no entry stale, but changes the directory's attributes.
+            Create { .. } | Mkdir { .. } | Mknod { .. } | Symlink { .. } => vec![ino],
             _ => Vec::new(),
         }
     }

@@ -2,6 +2,8 @@
 //!
 //! The successor does not know them, so it watches every thread that could be one.
 
+use std::time::Duration;
+
 use curve_client::clock::now;
 use futures::future::join_all;
 use tokio::sync::OnceCell;
@@ -11,6 +13,8 @@ use tokio::time::{sleep, timeout};
 use super::entry_grants::CHECK_PERIOD;
 use super::late_callers::LIFETIME;
 use super::thread_state::{BLOCKED_MAX, Progress, ThreadState, busy_threads};
+
+const WARN_AFTER: Duration = Duration::from_secs(1);
 
 /// All resumed mounts of a process have the same predecessor, and share one scan of `/proc`.
 static EXPIRED: OnceCell<()> = OnceCell::const_new();
@@ -32,11 +36,15 @@ pub(super) async fn wait_for_entries_to_expire() {
 
 async fn wait_for_thread(thread: u32) {
     let mut progress = Progress::default();
+    let mut warn_at = Some(now() + WARN_AFTER);
     // The state of a thread that hangs in `execve` cannot be read, and it handles no entries.
     let read_state = || timeout(BLOCKED_MAX, spawn_blocking(move || ThreadState::of(thread)));
     while let Ok(Ok(state)) = read_state().await
         && !progress.has_handled_reply(now(), state)
     {
+        if warn_at.take_if(|at| *at <= now()).is_some() {
+            tracing::warn!(thread, "exclusive mounts wait for a stalled thread to finish a lookup");
+        }
         sleep(CHECK_PERIOD).await;
     }
 }

@@ -1,4 +1,4 @@
-//! Reads from `/proc` whether a thread may still be handling a FUSE reply with directory entries.
+//! Reads from `/proc` whether a thread may still be handling a FUSE reply with a cache timeout.
 
 use std::fs;
 use std::path::Path;
@@ -52,15 +52,21 @@ pub(super) fn cpu_time(thread: u32) -> Option<Duration> {
     (fields.nth(1)? != "0").then_some(used)
 }
 
-/// Whether a kernel stack shows that its thread is not handling entries. That of a thread on a CPU
+/// Whether a kernel stack shows that its thread is not handling a reply. That of a thread on a CPU
 /// is empty.
-fn is_elsewhere(stack: &str) -> bool {
-    let handles_entries = |frame: &str| {
-        frame.contains("fuse_")
-            && ["lookup", "revalidate", "readdir"].iter().any(|word| frame.contains(word))
+fn is_elsewhere(stack: &str, is_runnable: bool) -> bool {
+    let is_in = |words: &[&str]| {
+        let mut frames = stack.lines().filter(|frame| frame.contains("fuse_"));
+        frames.any(|frame| words.iter().any(|word| frame.contains(word)))
+    };
+    let stores_entries = is_in(&["lookup", "revalidate", "readdir"]);
+    let handles_reply = match is_runnable {
+        true => stores_entries || is_in(&["getattr", "statx"]),
+        // A reply wakes its caller, and storing a directory's attributes never blocks.
+        false => stores_entries && !stack.contains("request_wait_answer"),
     };
     let has_symbols = stack.contains("+0x");
-    has_symbols && !stack.lines().any(handles_entries)
+    has_symbols && !handles_reply
 }
 
 /// The letter that `ps` shows as a thread's state.
@@ -84,16 +90,17 @@ pub(super) fn busy_threads() -> Vec<u32> {
 impl ThreadState {
     /// Blocks while the thread is in `execve`.
     pub(super) fn of(thread: u32) -> Self {
-        let state = match state_letter(thread) {
-            Some('R') => Self::Runnable,
-            Some('D') => Self::Blocked,
+        let is_runnable = match state_letter(thread) {
+            Some('R') => true,
+            Some('D') => false,
             _ => return Self::Elsewhere,
         };
         // Only the node's root user may read a stack.
-        if read(thread, "stack").is_some_and(|stack| is_elsewhere(&stack)) {
+        if read(thread, "stack").is_some_and(|stack| is_elsewhere(&stack, is_runnable)) {
             return Self::Elsewhere;
         }
-        cpu_time(thread).map_or(Self::Elsewhere, state)
+        cpu_time(thread)
+            .map_or(Self::Elsewhere, if is_runnable { Self::Runnable } else { Self::Blocked })
     }
 }
 
@@ -119,11 +126,14 @@ mod tests {
     }
 
     #[test]
-    fn only_a_stack_with_symbols_and_without_a_fuse_lookup_is_elsewhere() {
+    fn only_a_stack_with_symbols_and_without_the_handling_of_a_reply_is_elsewhere() {
         let woken = "[<0>] request_wait_answer+0x1/0x2\n[<0>] fuse_dentry_revalidate+0x1/0x2\n";
         for stack in ["", "[<0>] 0xffffffff81000000\n", woken] {
-            assert!(!is_elsewhere(stack), "{stack}");
+            assert!(!is_elsewhere(stack, true), "{stack}");
         }
-        assert!(is_elsewhere("[<0>] lookup_slow+0x1/0x2\n[<0>] fuse_fsync+0x1/0x2\n"));
+        assert!(is_elsewhere("[<0>] lookup_slow+0x1/0x2\n[<0>] fuse_fsync+0x1/0x2\n", true));
+        assert!(is_elsewhere(woken, false), "it has no reply yet");
+        assert!(!is_elsewhere("[<0>] shrink_node+0x1/0x2\n[<0>] fuse_lookup+0x1/0x2\n", false));
+        assert!(!is_elsewhere("[<0>] fuse_do_getattr+0x1/0x2\n", true));
     }
 }
