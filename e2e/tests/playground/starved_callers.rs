@@ -14,9 +14,8 @@ use curve_e2e::node::Node;
 use curve_e2e::playground::{Directory, Frozen, Playground, run};
 use nix::sched::{CpuSet, sched_getaffinity, sched_setaffinity};
 use nix::sys::signal::Signal;
-use nix::sys::statfs::statfs;
 use nix::unistd::{Pid, gettid};
-use rustix::fs::{AtFlags, StatxFlags, statx};
+use rustix::fs::{AtFlags, CWD, StatxFlags, statx};
 
 const STARVED_MAX: Duration = Duration::from_secs(20);
 
@@ -134,9 +133,10 @@ fn prepare_caches(directory: &Path) -> Result<()> {
         fs::metadata(directory.join("file"))?;
         thread::sleep(Duration::from_millis(100));
     }
-    fs::metadata(directory)?;
+    // `fs::metadata` would ask for the birth time, whose reply has a shorter timeout.
+    statx(CWD, directory, AtFlags::empty(), StatxFlags::INO)?;
     // A further request shows the mount that this thread has handled its reply.
-    statfs(directory)?;
+    ensure!(!directory.with_file_name("missing").exists());
     Ok(())
 }
 
