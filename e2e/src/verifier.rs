@@ -10,7 +10,7 @@ use crate::{kubectl, wait};
 const STOPPED: Duration = Duration::from_secs(120);
 const FIO: &str = "fio --name=verify --filename=/data/load --size=8M --rw=randwrite --bs=4k \
     --iodepth=4 --ioengine=libaio --direct=1 --rate_iops=40 --verify=crc32c --verify_backlog=64 \
-    --verify_fatal=1 --time_based --runtime=3600 --output-format=json --output=/tmp/fio.json";
+    --verify_fatal=1 --time_based --runtime=1d --output-format=json --output=/tmp/fio.json";
 
 pub fn start(ns: &str, pod: &str) -> Result<()> {
     let job = format!("rm -f /tmp/fio.*; ({FIO}; touch /tmp/fio.ended) >/tmp/fio.log 2>&1 &");

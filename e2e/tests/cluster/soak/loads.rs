@@ -40,6 +40,12 @@ until [ -e /tmp/stop ]; do
   echo $n >/tmp/rounds; sleep 2
 done"#;
 
+/// Sends 512 MiB of inline data through the metaservers. The loads alone would fill their caches so
+/// slowly that it looks like a leak.
+const FILL_CACHES: &str = "
+fio --name=fill --filename=/data/fill --size=8M --loops=64 --rw=randwrite --bs=32k --direct=1 \
+  --verify=crc32c --verify_backlog=64 --verify_state_save=0 >/dev/null && rm /data/fill";
+
 /// A file may be removed while it is read.
 const READ: &str = r#"
 n=0
@@ -95,6 +101,7 @@ pub fn start(site: &Site) -> Result<()> {
     }
     workload::pod(ns, READER, "writeback", "Filesystem", Some("node1"))?;
     pods().try_for_each(|pod| workload::wait_running(ns, pod))?;
+    kubectl::exec(ns, "writeback", FILL_CACHES)?;
     for Load { name, file_bytes_max, .. } in LOADS {
         verifier::start(ns, name)?;
         run_in_background(site, name, &WRITE.replace("BYTES", &file_bytes_max.to_string()))?;
