@@ -78,7 +78,8 @@ pub fn run(mut options: Options) -> Result<()> {
     let wanted = |part| options.parts.is_empty() || options.parts.contains(&part);
     // Space for three times the volume size, the log, checkpoints, and blocks awaiting reuse.
     let size_min = if wanted(Part::Postgres) || options.parts.contains(&Part::Cache) {
-        6 << 30
+        // Two volumes for databases lie beside the benchmark's own.
+        2 * options.volume_size + 3 * device::DATABASE_SIZE
     } else {
         1 << 30
     };

@@ -22,7 +22,7 @@ use crate::command;
 /// The node of a playground's first chunkserver.
 pub const STORAGE_NODE: &str = "host-1";
 const ARCHIVED_FILES: u32 = 8000;
-const DATABASE_SIZE: u64 = 2 << 30;
+pub const DATABASE_SIZE: u64 = 2 << 30;
 
 /// A new volume with an agent of its own. Detached and deleted on drop.
 pub struct Device<'a> {
