@@ -14,7 +14,7 @@ use crate::log::{self, WireId, command::Kind};
 use crate::state::{Copyset, Device, Joining, LOCAL_COPYSETS_MAX};
 use crate::view::{ClusterView, Report};
 
-/// A move ends if it would fill its target beyond this. Moves begin well below it, and a disk
+/// A move ends once its target is fuller than this. Moves begin well below it, and a disk
 /// refuses the copy somewhat above it.
 const TARGET_FULL_PERCENT: u64 = 94;
 
@@ -102,17 +102,17 @@ pub fn drain_target(
     targets.min_by_key(rank).map(|target| target.id)
 }
 
-/// Whether a move cannot finish, because its target is gone or has no room for the rest of the copy.
+/// Whether a move cannot finish, because its target is gone or is nearly full.
 /// `leads` is the source's report.
 pub(super) fn is_doomed(
     view: ClusterView<'_>,
-    load: &Load,
-    (id, joining): (CopysetId, Joining),
+    id: CopysetId,
+    joining: Joining,
     leads: &Report,
 ) -> bool {
+    // No forecast from `Load`: it can count arriving bytes twice on a disk that has snapshots.
     let is_full = view.soft_state.devices.get(&joining.add).is_some_and(|seen| {
-        let needed = seen.used.max(load.bytes_on(joining.add));
-        seen.capacity > 0 && needed > seen.share_of_capacity(TARGET_FULL_PERCENT)
+        seen.capacity > 0 && seen.used > seen.share_of_capacity(TARGET_FULL_PERCENT)
     });
     is_target_gone(view, id, joining) || is_full && !leads.caught_up.contains(&joining.add)
 }
@@ -121,7 +121,6 @@ pub(super) fn is_doomed(
 /// The move stays on record, which protects its disk, until one of the two shows that it cannot.
 pub(super) fn should_abort(
     view: ClusterView<'_>,
-    load: &Load,
     (id, copyset): (CopysetId, &Copyset),
     joining: Joining,
 ) -> bool {
@@ -133,7 +132,7 @@ pub(super) fn should_abort(
         return view.is_wiped(joining.add) || is_blank && silence > TRANSFER_GRACE;
     };
     let newest = leads.log_end.map(|end| end.config_index);
-    is_doomed(view, load, (id, joining), leads)
+    is_doomed(view, id, joining, leads)
         && leads.voters == [joining.remove]
         && !leads.learners.contains(&joining.add)
         && newest == Some(leads.config_index)

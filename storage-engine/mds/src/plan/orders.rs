@@ -6,7 +6,6 @@ use std::time::Duration;
 use curve_types::{CopysetId, DeviceId};
 use curve_wire::proto;
 
-use super::load::Load;
 use super::local;
 use super::recover::{next_members, recovery_orders};
 use super::scrub::scrub_orders;
@@ -137,8 +136,7 @@ fn plan_change(
         return order(voters, learners);
     }
     let is_doomed = |joining: &Joining| {
-        view.state.is_local(copyset)
-            && local::is_doomed(view, &Load::of(view), (id, *joining), report)
+        view.state.is_local(copyset) && local::is_doomed(view, id, *joining, report)
     };
     match copyset.joining.filter(|joining| !is_doomed(joining)) {
         Some(joining) if !report.learners.contains(&joining.add) => {

@@ -142,7 +142,7 @@ fn should_abort(
     joining: Joining,
 ) -> bool {
     if view.state.is_local(copyset) {
-        return local::should_abort(view, load, (id, copyset), joining);
+        return local::should_abort(view, (id, copyset), joining);
     }
     let wanted = || {
         view.is_drained(joining.remove)

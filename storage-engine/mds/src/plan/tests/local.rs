@@ -104,7 +104,8 @@ fn a_move_is_aborted_if_its_target_cannot_take_the_rest() {
         let source = world.soft_state.devices.get_mut(&device(1)).expect("it reports");
         let leads = source.replicas.get_mut(&id).expect("it leads");
         leads.caught_up.remove(&device(2));
-        leads.bytes = Some(CAPACITY / 100 * 96);
+        let target = world.soft_state.devices.get_mut(&device(2)).expect("it reports");
+        target.used = CAPACITY / 100 * 95;
         let response = heartbeat_response(world.view(), device(1), 0, TERM);
         world.obey(device(1), response);
         for command in plan_replacements(world.view()) {
