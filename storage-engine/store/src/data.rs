@@ -212,18 +212,23 @@ impl DataArea {
         for (at, bytes) in bytes.chunks_exact_mut(BLOCK_SIZE as usize).enumerate() {
             let block = run[at].block;
             let offset = self.device_offset(block);
-            if let Err(source) = self.device.disk().read_at(bytes, offset) {
-                let is_block_lost = is_media_error(&source);
-                let error = StoreError::io("read data", offset, source);
-                if !is_block_lost {
-                    return Err(self.device.fail(error));
-                }
+            let read = |bytes: &mut [u8]| self.device.disk().read_at(bytes, offset);
+            let Err(source) = read(bytes) else { continue };
+            // A move would turn a passing fault of the whole disk into lost blocks.
+            if !is_media_error(&source) || !self.can_read_superblock() {
+                return Err(self.device.fail(StoreError::io("read data", offset, source)));
+            }
+            if let Err(error) = read(bytes) {
                 self.alloc.lock().note_unreadable(block);
-                tracing::error!(device_block = block, %error, "data block is unreadable");
+                tracing::error!(device_block = block, offset, %error, "data block is unreadable");
                 return Ok(Some(at));
             }
         }
         Ok(None)
+    }
+
+    fn can_read_superblock(&self) -> bool {
+        self.device.disk().read_at(&mut AlignedBuf::take(BLOCK_SIZE as usize), 0).is_ok()
     }
 
     /// Call after a repair. Fails the device once it has needed too many for unreadable blocks.

@@ -223,6 +223,10 @@ fn unreadable_blocks_without_another_copy_leave_the_rest_readable() {
         assert_eq!(group.read(key, 30 * 4096, 10 * 4096).expect("the others")[0], 1);
     }
     assert!(store.failure().is_none());
+    // A disk that cannot read its superblock either has more than bad sectors.
+    disk.fail_reads_of(0);
+    assert!(matches!(group.read(key, 0, 4096), Err(StoreError::Io { .. })));
+    assert!(store.failure().is_some());
 }
 
 #[test]
