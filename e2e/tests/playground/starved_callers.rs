@@ -81,6 +81,67 @@ fn no_name_is_revived_after_an_agent_crash() -> Result<()> {
     playground.stop()
 }
 
+/// Lists a directory into a page of a mapped file, whose mount is stopped. The kernel copies each
+/// entry to that page before it stores the entry.
+const LIST_INTO_MAPPED_FILE: &str = r#"
+import ctypes, mmap, os, signal, sys, threading, time
+directory, removed, mapped, server, advice = sys.argv[1:]
+libc = ctypes.CDLL(None)
+with open(mapped, "wb") as file:
+    file.truncate(4096)
+view = mmap.mmap(os.open(mapped, os.O_RDWR), 4096)
+view.madvise(getattr(mmap, advice))
+buffer = ctypes.byref(ctypes.c_char.from_buffer(view))
+opened = os.open(directory, os.O_RDONLY)
+found = []
+
+def look_up():
+    found.append(os.access("file", os.F_OK, dir_fd=opened))
+
+def list_and_look_up():
+    assert libc.getdents64(opened, buffer, 4096) > 0
+    look_up()
+
+os.kill(int(server), signal.SIGSTOP)
+try:
+    listing = threading.Thread(target=list_and_look_up)
+    listing.start()
+    time.sleep(0.5)
+    os.remove(removed)
+    time.sleep(7)
+    assert listing.is_alive(), "the listing was not blocked"
+finally:
+    os.kill(int(server), signal.SIGCONT)
+listing.join()
+assert found == [False], "the name is stale"
+"#;
+
+#[test]
+#[ignore = "long"]
+fn no_name_is_revived_by_a_listing_that_was_blocked_for_seconds() -> Result<()> {
+    let directory = Directory::create("blocked")?;
+    let playground = Playground::start_with_files(&directory)?;
+    playground.curve(&["fs", "create", "data"])?;
+    playground.curve(&["fs", "create", "slow"])?;
+    let slow = Mount::new(&playground, "slow", directory.path.join("slow"))?;
+    let other = Mount::new(&playground, "data", directory.path.join("other"))?;
+    fs::write(directory.path.join("list.py"), LIST_INTO_MAPPED_FILE)?;
+    // A fault sleeps uninterruptibly with readahead, and interruptibly without.
+    for advice in ["MADV_NORMAL", "MADV_RANDOM"] {
+        let at = directory.path.join("one");
+        let one = Mount::with_options(&playground, "data", at, &["--options", "exclusive"])?;
+        directory.bash(&format!(
+            "mkdir other/{advice}; touch other/{advice}/file; stat one/{advice}/file
+            python3 list.py one/{advice} other/{advice}/file slow/{advice} {} {advice}",
+            slow.pid()
+        ))?;
+        one.unmount()?;
+    }
+    other.unmount()?;
+    slow.unmount()?;
+    playground.stop()
+}
+
 /// Removes an attempt's file through another mount.
 type Remove<'a> = &'a dyn Fn() -> Result<()>;
 

@@ -42,6 +42,7 @@ pub use attachment::Sessions;
 pub use curve_bucket::{DiskCache, DiskCacheOptions};
 pub use error::FsError;
 pub use exclusive::{ChangeGuard, ENTRY_TTL, GRANT_TERM};
+pub use inode::is_directory;
 pub use kernel_cache::{EntryTtl, Invalidate};
 pub use maintenance::{
     CheckError, Fault, Garbage, Maintenance, Restored, Scope, Trashed, TreeUsage, listed_paths,

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use curve_client::clock::now;
-use curve_fs::{FileSystem, FsError, View};
+use curve_fs::{FileSystem, FsError, View, is_directory};
 use curve_types::Ino;
 use curve_wire::proto::FileAttributes;
 use parking_lot::{Mutex, MutexGuard};
@@ -18,7 +18,7 @@ use tokio::time::sleep;
 use super::caller::Caller;
 use super::late_callers::{Entry, Granted, LateCallers};
 use super::predecessor;
-use super::thread_state::{ThreadState, cpu_time};
+use super::thread_state::{ThreadState, can_read_stacks, cpu_time};
 use crate::fuse::{Operation, Ttl};
 
 /// Several checks fit into the term of a grant.
@@ -48,7 +48,7 @@ pub(super) struct ReplyGrants<'a> {
 }
 
 fn as_directory(found: &FileAttributes) -> Option<Ino> {
-    (found.mode & libc::S_IFMT == libc::S_IFDIR).then_some(Ino(found.ino))
+    is_directory(found.mode).then_some(Ino(found.ino))
 }
 
 impl EntryGrants {
@@ -64,7 +64,7 @@ impl EntryGrants {
 
     /// `None` for a caller that cannot be watched, such as one in another PID namespace.
     fn watched_thread(&self, caller: &Caller) -> Option<u32> {
-        let thread = Some(caller.pid).filter(|thread| *thread != 0)?;
+        let thread = Some(caller.pid).filter(|thread| *thread != 0 && can_read_stacks())?;
         if !self.sees_callers.load(Ordering::Relaxed) {
             cpu_time(thread)?;
             self.sees_callers.store(true, Ordering::Relaxed);

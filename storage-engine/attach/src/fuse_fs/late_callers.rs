@@ -109,7 +109,11 @@ impl LateCallers {
 
     /// Whether the kernel may cache a directory's attributes.
     pub(super) fn allows_attributes(&self, now: Duration, directory: Ino) -> bool {
-        !self.is_closed(now, directory) && !self.has_names_in(directory)
+        !self.is_expiring(now, directory) && !self.has_names_in(directory)
+    }
+
+    fn is_expiring(&self, now: Duration, directory: Ino) -> bool {
+        self.expiring.iter().any(|(ino, until)| *ino == directory && now < *until)
     }
 
     pub(super) fn has_names_in(&self, directory: Ino) -> bool {
@@ -146,7 +150,7 @@ impl LateCallers {
 
     /// Whether the kernel must not get a directory's attributes now.
     pub(super) fn is_closed(&self, now: Duration, directory: Ino) -> bool {
-        self.expiring.iter().any(|(ino, until)| *ino == directory && now < *until)
+        self.is_expiring(now, directory)
             || self
                 .replies
                 .values()
@@ -277,7 +281,7 @@ mod tests {
     }
 
     #[test]
-    fn a_blocked_caller_closes_the_directory_for_a_limited_time() {
+    fn a_blocked_caller_with_an_unreadable_stack_closes_the_directory_for_a_limited_time() {
         let (mut callers, blocked) = (granted(), ThreadState::Blocked(ms(9)));
         for at in [50, 5000] {
             callers.on_seen(ms(at), CALLER, blocked, |_, _| false);
