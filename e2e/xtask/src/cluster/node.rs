@@ -126,7 +126,8 @@ pub fn start(cluster: &Cluster, index: u8) -> Result<()> {
         words(&format!(
             "kubelet --config=/var/lib/kubelet/config.yaml \
              --kubeconfig=/var/lib/kubelet/kubeconfig --hostname-override={hostname} \
-             --node-ip={} --node-labels=topology.kubernetes.io/zone=zone{index}",
+             --node-ip={} --node-labels=topology.kubernetes.io/zone=zone{index} \
+             --housekeeping-interval=60s",
             node_ip(index)
         )),
     )?;
