@@ -60,22 +60,49 @@ fn damage(device: &Path) -> Result<usize> {
     Ok(found)
 }
 
+/// Writes the block that `damage` looks for to the volume `data`.
+fn write_pattern(directory: &Directory, playground: &Playground) -> Result<()> {
+    let socket = directory.path.join("nbd.sock");
+    let pattern = directory.path.join("pattern");
+    std::fs::write(&pattern, PATTERN.repeat(BLOCK / PATTERN.len()))?;
+    let _export = playground.export("data", &socket)?;
+    let uri = format!("nbd+unix:///data?socket={}", socket.display());
+    let special = format!("write -s {} 1M 4k", pattern.display());
+    let args = ["-f", "raw", "-c", "write -P 0xaa 0 1M", "-c", &special, "-c", "flush", &uri];
+    let said = run("qemu-io", &args)?;
+    ensure!(!said.contains("failed"), "{said}");
+    Ok(())
+}
+
+#[test]
+fn a_move_and_a_drain_report_the_blocks_that_a_local_volume_has_lost() -> Result<()> {
+    let directory = Directory::create("scrub-moved")?;
+    let playground = Playground::start_small(&directory)?;
+    directory.bash(
+        "$CURVE pool create local --replicas 1 --allow-single-replica
+        $CURVE pool delete default
+        $CURVE volume create data --pool local --size 16Mi --host host-1",
+    )?;
+    write_pattern(&directory, &playground)?;
+    playground.stop_child("chunkserver-0")?;
+    wait_serving(&playground, "chunkserver-0")?;
+    playground.wait_healthy(LIMIT)?;
+    ensure!(damage(&playground.dir().join("chunkserver-0/device"))? > 0);
+    directory.bash(
+        r#"refused '1 blocks of 4 KiB are unreadable' $CURVE volume move data --host host-2 --wait
+        holds '.local.host == "host-2"' volume show data
+        holds '.health == "warn" and any(.messages[]; contains("(local volumes: data)"))' status
+        refused '1 blocks of 4 KiB are unreadable' $CURVE disk drain chunkserver-1 --wait"#,
+    )?;
+    playground.stop()
+}
+
 #[test]
 fn a_manual_scrub_repairs_and_reports_corruption() -> Result<()> {
     let directory = Directory::create("scrub")?;
     let playground = Playground::start(&directory, &["--device-size", "512Mi"])?;
     playground.curve(&["volume", "create", "data", "--size", "64Mi"])?;
-    let socket = directory.path.join("nbd.sock");
-    let pattern = directory.path.join("pattern");
-    std::fs::write(&pattern, PATTERN.repeat(BLOCK / PATTERN.len()))?;
-    {
-        let _export = playground.export("data", &socket)?;
-        let uri = format!("nbd+unix:///data?socket={}", socket.display());
-        let special = format!("write -s {} 1M 4k", pattern.display());
-        let args = ["-f", "raw", "-c", "write -P 0xaa 0 1M", "-c", &special, "-c", "flush", &uri];
-        let said = run("qemu-io", &args)?;
-        ensure!(!said.contains("failed"), "{said}");
-    }
+    write_pattern(&directory, &playground)?;
     playground.curve(&["scrub", "start", "--volume", "data", "--wait"])?;
     let before = scrubs(&playground)?;
     for scrub in before["copysets"].as_array().context("copysets")? {

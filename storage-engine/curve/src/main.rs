@@ -8,6 +8,7 @@ mod command;
 mod connection;
 mod disk_server;
 mod lifetime;
+mod moved_volumes;
 mod node_directories;
 mod output;
 mod plugin;

@@ -94,12 +94,17 @@ pub fn problems(view: ClusterView<'_>) -> (Health, Vec<String>) {
     (health, messages.collect())
 }
 
-fn message(view: ClusterView<'_>, device: DeviceId, mut volumes: Vec<&Volume>) -> String {
+/// Lists volumes for a message, snapshots last.
+pub fn names(mut volumes: Vec<&Volume>) -> String {
     volumes.sort_by_key(|volume| (!volume.is_block(), &volume.name));
     let mut names = Vec::from_iter(volumes.iter().take(NAMES_MAX).map(|it| it.name.clone()));
     if volumes.len() > NAMES_MAX {
         names.push(format!("and {} more in `curve volume list`", volumes.len() - NAMES_MAX));
     }
+    names.join(", ")
+}
+
+fn message(view: ClusterView<'_>, device: DeviceId, volumes: Vec<&Volume>) -> String {
     let effect = if view.is_lost(device) {
         "are lost with its disk: delete them, and restore them from a backup"
     } else if view.is_up(device) {
@@ -108,7 +113,7 @@ fn message(view: ClusterView<'_>, device: DeviceId, mut volumes: Vec<&Volume>) -
         "wait until it is back"
     };
     let server = view.state.devices.get(&device).map_or("", |device| &device.name);
-    format!("the local volumes on chunkserver {server} ({}) {effect}", names.join(", "))
+    format!("the local volumes on chunkserver {server} ({}) {effect}", names(volumes))
 }
 
 /// The local volumes on a device that were created after the state that was restored. Only the

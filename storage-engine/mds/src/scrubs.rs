@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use curve_types::{CopysetId, DeviceId};
 use curve_wire::proto;
 
+use crate::local_volumes;
 use crate::log::WireId;
 use crate::plan::{is_due, is_open, scrub_report};
 use crate::state::{Comparison, Copyset, EndedScrub, Findings, RunningScrub, Scheduler, State};
@@ -88,7 +89,7 @@ pub fn finding_messages(state: &State) -> Vec<String> {
     let (blocks, metadata): (Vec<_>, Vec<_>) = all.partition(|(id, _)| {
         state.copysets.get(id).is_none_or(|copyset| state.pools[&copyset.pool].stores_volumes())
     });
-    [block_messages(&blocks), metadata_messages(state, &metadata)].concat()
+    [block_messages(state, &blocks), metadata_messages(state, &metadata)].concat()
 }
 
 fn metadata_messages(state: &State, scrubs: &[(CopysetId, &EndedScrub)]) -> Vec<String> {
@@ -130,7 +131,19 @@ fn metadata_messages(state: &State, scrubs: &[(CopysetId, &EndedScrub)]) -> Vec<
     messages
 }
 
-fn block_messages(scrubs: &[(CopysetId, &EndedScrub)]) -> Vec<String> {
+/// Names the local volumes in the copysets that have lost blocks. Empty if there are none.
+fn damaged_local_volumes(state: &State, scrubs: &[(CopysetId, &EndedScrub)]) -> String {
+    let damaged = scrubs.iter().filter(|(_, last)| last.total(|found| found.lost) > 0);
+    let damaged = BTreeSet::from_iter(damaged.map(|(id, _)| *id));
+    let live = state.volumes.values().filter(|volume| !volume.deleting);
+    let volumes = live.filter(|it| it.local_copyset.is_some_and(|id| damaged.contains(&id)));
+    match Vec::from_iter(volumes) {
+        volumes if volumes.is_empty() => String::new(),
+        volumes => format!(" (local volumes: {})", local_volumes::names(volumes)),
+    }
+}
+
+fn block_messages(state: &State, scrubs: &[(CopysetId, &EndedScrub)]) -> Vec<String> {
     let last = || scrubs.iter();
     let mut messages = Vec::new();
     let differ: Vec<_> = last()
@@ -149,8 +162,9 @@ fn block_messages(scrubs: &[(CopysetId, &EndedScrub)]) -> Vec<String> {
     let lost = count(|found| found.lost);
     if lost > 0 {
         messages.push(format!(
-            "scrub found {lost} corrupt blocks with no intact replica: restore the affected data \
-             from a backup"
+            "scrub found {lost} corrupt blocks with no intact replica{}: restore the affected data \
+             from a backup",
+            damaged_local_volumes(state, scrubs)
         ));
     }
     let unrepaired = count(|found| found.unrepaired);

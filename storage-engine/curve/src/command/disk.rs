@@ -13,6 +13,7 @@ use curve_wire::proto::{Backlog, DeviceStatus, Duty};
 use crate::command::status::device_json;
 use crate::connection::ClusterArgs;
 use crate::lifetime;
+use crate::moved_volumes;
 use crate::output::{self, OutputArgs, table};
 use crate::progress;
 
@@ -22,7 +23,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// from any chunkserver yet, and a chunkserver may be restarting.
 const STUCK_AFTER: Duration = Duration::from_secs(15);
 /// Longer than a restart of a chunkserver.
-pub(super) const DEAD_AFTER: Duration = Duration::from_secs(60);
+pub const DEAD_AFTER: Duration = Duration::from_secs(60);
 /// For the progress bar: the membership change of a replica takes about as long as copying this.
 const REPLICA_WORK_BYTES: u64 = 64 << 20;
 
@@ -52,7 +53,7 @@ enum Verb {
         /// Chunkserver names.
         #[arg(required = true)]
         names: Vec<String>,
-        /// Wait until the disks hold no replicas.
+        /// Wait until the disks hold no replicas. Fails if a local volume has lost blocks.
         #[arg(long)]
         wait: bool,
     },
@@ -73,7 +74,7 @@ enum Verb {
         /// Chunkserver names.
         #[arg(required = true)]
         names: Vec<String>,
-        /// Wait until the disks are removed.
+        /// Wait until the disks are removed. Fails if a local volume has lost blocks.
         #[arg(long)]
         wait: bool,
     },
@@ -109,8 +110,14 @@ pub fn run(args: Args) -> Result<()> {
     };
     lifetime::run_command(async move {
         let mds = cluster.connect().await?;
+        if !wait {
+            mds.set_duty(names, duty).await?;
+            return Ok(());
+        }
+        let local = moved_volumes::copysets_to_verify(&mds, &names).await?;
         mds.set_duty(names.clone(), duty).await?;
-        if wait { wait_until_empty(&mds, &names, duty).await } else { Ok(()) }
+        wait_until_empty(&mds, &names, duty).await?;
+        moved_volumes::verify(&mds, &local).await
     })
 }
 

@@ -102,14 +102,16 @@ fn parse_window(text: &str) -> Result<u64, ParseDurationError> {
     parse_duration(text, 1..=u64::MAX).map(|window| window.as_secs())
 }
 
+/// Whether a requested scrub of the copyset has yet to end.
+pub fn is_requested(scrub: &CopysetScrub) -> bool {
+    scrub.requested || scrub.running.as_ref().is_some_and(|running| running.requested)
+}
+
 async fn wait_for_end(mds: &MdsClient, volume: Option<&str>) -> Result<Scrubs> {
     let bar = progress::percent("scrub");
     loop {
         let scrubs = mds.scrubs(volume).await?;
-        let asked = |scrub: &&CopysetScrub| {
-            scrub.requested || scrub.running.as_ref().is_some_and(|running| running.requested)
-        };
-        let left: Vec<_> = scrubs.copysets.iter().filter(asked).collect();
+        let left: Vec<_> = scrubs.copysets.iter().filter(|scrub| is_requested(scrub)).collect();
         let (all, running) =
             (scrubs.copysets.len(), left.iter().filter_map(|scrub| scrub.running.as_ref()));
         let done = all - left.len();
@@ -135,7 +137,7 @@ fn state(scrubs: &Scrubs, scrub: &CopysetScrub) -> &'static str {
 }
 
 /// Percentage of chunks read, averaged over the replicas.
-fn percent_read(running: &RunningScrub) -> u64 {
+pub fn percent_read(running: &RunningScrub) -> u64 {
     let parts = running.replicas.iter().map(|replica| match replica.report {
         Some(report) if report.ended => 100,
         Some(report) => (report.chunks_read * 100).checked_div(report.chunks).unwrap_or(0),
@@ -152,7 +154,7 @@ fn comparison(last: &EndedScrub) -> &'static str {
     }
 }
 
-fn total(replicas: &[ReplicaScrub], of: impl Fn(ScrubReport) -> u64) -> u64 {
+pub fn total(replicas: &[ReplicaScrub], of: impl Fn(ScrubReport) -> u64) -> u64 {
     replicas.iter().filter_map(|replica| replica.report).map(of).sum()
 }
 

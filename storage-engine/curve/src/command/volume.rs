@@ -71,7 +71,7 @@ enum Verb {
         /// As in `curve disk list`.
         #[arg(long)]
         host: String,
-        /// Wait until it has arrived.
+        /// Wait until it has arrived and is scrubbed. Fails if it has lost blocks.
         #[arg(long)]
         wait: bool,
     },

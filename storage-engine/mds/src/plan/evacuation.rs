@@ -56,7 +56,7 @@ impl<'a> Evacuation<'a> {
         copysets.sort_by_key(|(bytes, _)| Reverse(*bytes));
         let target = |(id, device): (&DeviceId, &'a Device)| {
             let used = view.soft_state.devices[id].used;
-            let planned = load.bytes_on(*id).saturating_sub(used);
+            let planned = load.incoming(view, *id);
             let local_copysets = view.state.local_copysets_on(*id);
             Target { id: *id, device, used, planned, local_copysets }
         };

@@ -74,6 +74,11 @@ impl Load {
         self.bytes.get(&device).copied().unwrap_or(0)
     }
 
+    /// Bytes that are planned for the device, and not yet part of the usage that it reports.
+    pub fn incoming(&self, view: ClusterView<'_>, device: DeviceId) -> u64 {
+        self.bytes_on(device).saturating_sub(view.soft_state.devices[&device].used)
+    }
+
     /// The used share of the device, from 0 to 1, with `more` bytes.
     pub fn fill(&self, (id, device): Disk<'_>, more: u64) -> f64 {
         (self.bytes_on(id) + more) as f64 / device.capacity.max(1) as f64

@@ -8,6 +8,7 @@ use curve_wire::proto::{CopysetStatus, LocalPlacement, LocalState, Volume, Volum
 use serde_json::{Value, json};
 
 use crate::command::disk::DEAD_AFTER;
+use crate::moved_volumes;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -46,24 +47,25 @@ pub async fn move_to(mds: &MdsClient, name: &str, host: &str, wait: bool) -> Res
     if !wait {
         return Ok(volume);
     }
+    let own = Some(VolumeRef { by: Some(volume_ref::By::Id(volume.id.clone())) });
     let mut followed = Move { host, unavailable_since: None };
     loop {
         let place = volume.local.clone().unwrap_or_default();
         match followed.on_placement(Instant::now(), &place) {
             Progress::Moving => tokio::time::sleep(POLL_INTERVAL).await,
-            Progress::Arrived => return Ok(volume),
+            Progress::Arrived => break,
             Progress::Aborted => bail!(
                 "the move was aborted because a chunkserver went down, is being drained or ran \
                  out of space; the volume is still on {}",
                 place.host
             ),
-            Progress::Stalled => {
-                let own = VolumeRef { by: Some(volume_ref::By::Id(volume.id)) };
-                bail!(stall_text(&place, &mds.copysets(Some(own)).await?));
-            }
+            Progress::Stalled => bail!(stall_text(&place, &mds.copysets(own).await?)),
         }
         volume = mds.get_volume(name).await?;
     }
+    let copysets = mds.copysets(own).await?.iter().map(|copyset| copyset.id).collect();
+    moved_volumes::verify(mds, &copysets).await?;
+    Ok(volume)
 }
 
 /// Names the chunkservers that a move waits for. `copysets` lists its source and its target.

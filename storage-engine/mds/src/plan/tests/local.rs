@@ -5,7 +5,7 @@ use super::*;
 use crate::copysets::copyset_statuses;
 use crate::health::cluster_status;
 use crate::local_volumes::problems;
-use crate::plan::repair::plan_replacements;
+use crate::plan::repair::{plan_observations, plan_replacements};
 use crate::state::{Joining, LOCAL_COPYSETS_MAX};
 
 /// Two disks, which are too few for the default pool, and a local pool.
@@ -68,6 +68,18 @@ fn a_move_is_aborted_if_its_target_dies_as_a_learner() {
     assert_eq!(world.state.copysets[&id].joining, None);
     assert_eq!(problems(world.view()), (proto::Health::Ok, Vec::new()));
     assert!(plan_recovery(world.view(), id).is_err());
+}
+
+#[test]
+fn a_scrub_is_requested_before_the_end_of_a_move_is_recorded() {
+    let (mut world, id) = moving();
+    world.heartbeat(device(1));
+    world.report(device(2));
+    let commands = plan_observations(world.view());
+    assert!(matches!(commands[..], [Kind::RequestScrub(_), Kind::ObserveMembership(_)]));
+    commands.into_iter().for_each(|command| drop(world.apply(command)));
+    assert!(world.state.scrubs[&id].requested);
+    assert_eq!(plan_observations(world.view()), []);
 }
 
 /// The source's heartbeat, without executing the orders in the response.
