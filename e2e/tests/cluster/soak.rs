@@ -10,8 +10,8 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context, Result, ensure};
-use curve_e2e::random::Random;
 
+use self::faults::Faults;
 use self::footprint::Footprints;
 use self::site::{Ballast, SCHEDULES, Site};
 
@@ -36,11 +36,11 @@ fn verified_data_outlasts_random_faults_in_a_nearly_full_pool_and_nothing_leaks(
     let mut ballast = Ballast::create(&site)?;
     site.start_schedules()?;
 
-    let (mut random, mut footprints) = (Random(seed), Footprints::default());
+    let (mut faults, mut footprints) = (Faults::new(seed), Footprints::default());
     let mut successes = SCHEDULES.map(|_| BTreeSet::new());
     let began = Instant::now();
     while began.elapsed() < length {
-        let fault = faults::inject(&site, &mut random)?;
+        let fault = faults.inject_next(&site)?;
         site.wait_repaired().with_context(|| format!("after: {fault}"))?;
         std::thread::sleep(QUIET);
         loads::check_running(&site).with_context(|| format!("after: {fault}"))?;

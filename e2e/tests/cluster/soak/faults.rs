@@ -14,19 +14,56 @@ use xtask::deploy::RELEASE_NAMESPACE;
 use super::site::Site;
 use crate::operator_lifecycle::leading_operator;
 
-const SERVERS: [&str; 3] = ["chunkserver", "metaserver", "mds"];
+#[derive(Clone, Copy)]
+enum Fault {
+    KillServer(&'static str),
+    KillAgent,
+    Freeze(&'static str),
+    Disconnect,
+}
+
+const FAULTS: [Fault; 9] = [
+    Fault::KillServer("chunkserver"),
+    Fault::KillServer("metaserver"),
+    Fault::KillServer("mds"),
+    Fault::KillAgent,
+    Fault::KillAgent,
+    Fault::Freeze("chunkserver"),
+    Fault::Freeze("metaserver"),
+    Fault::Freeze("mds"),
+    Fault::Disconnect,
+];
 /// Longer than leases and elections, and shorter than Kubernetes' patience with a node.
 const OUTAGE: Duration = Duration::from_secs(15);
 
-/// Returns a description of the fault, once it has ended.
-pub fn inject(site: &Site, random: &mut Random) -> Result<String> {
-    let server = SERVERS[random.below(SERVERS.len() as u64) as usize];
+/// Injects all of `FAULTS` in a random order before it repeats one, so that no run lacks a kind.
+pub struct Faults {
+    random: Random,
+    left: Vec<Fault>,
+}
+
+impl Faults {
+    pub fn new(seed: u64) -> Self {
+        Self { random: Random(seed), left: Vec::new() }
+    }
+
+    /// Returns a description of the fault, once it has ended.
+    pub fn inject_next(&mut self, site: &Site) -> Result<String> {
+        if self.left.is_empty() {
+            self.left.extend(FAULTS);
+        }
+        let next = self.random.below(self.left.len() as u64) as usize;
+        inject(site, self.left.swap_remove(next), &mut self.random)
+    }
+}
+
+fn inject(site: &Site, fault: Fault, random: &mut Random) -> Result<String> {
     let (victim, any) = (2 + random.below(2) as u8, 1 + random.below(3) as u8);
     let ns = site.namespace();
-    Ok(match random.below(8) {
-        0..=2 => kill(ns, server, victim)?,
-        3 | 4 => kill(RELEASE_NAMESPACE, "agent", victim)?,
-        5 | 6 => {
+    Ok(match fault {
+        Fault::KillServer(server) => kill(ns, server, victim)?,
+        Fault::KillAgent => kill(RELEASE_NAMESPACE, "agent", victim)?,
+        Fault::Freeze(server) => {
             let pod = pod_on(ns, server, any)?;
             let frozen = engine::find_in_pod(ns, "curve", &pod)?.into_iter().map(Frozen::new);
             let frozen = frozen.collect::<Result<Vec<_>>>()?;
@@ -34,7 +71,7 @@ pub fn inject(site: &Site, random: &mut Random) -> Result<String> {
             sleep(OUTAGE);
             format!("{pod} was frozen")
         }
-        _ => {
+        Fault::Disconnect => {
             let spared = engine::node_of(RELEASE_NAMESPACE, &leading_operator()?)?;
             let node = if spared == format!("node{any}") { any % 3 + 1 } else { any };
             let cluster = Cluster::open()?;

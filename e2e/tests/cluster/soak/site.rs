@@ -87,7 +87,8 @@ impl Site {
         site.cluster.apply(&json!({
             "security": {"dataEncryption": "Required", "masterKey": {"secretName": "master-key"}},
             "mds": {"storage": storage("512Mi")},
-            "metaserver": {"storage": storage("2Gi")},
+            // The smallest cache, which is full sooner.
+            "metaserver": {"storage": storage("2Gi"), "resources": {"requests": {"memory": "432Mi"}}},
             "nodeSets": [{"name": "disks", "count": 3, "device": storage("3Gi")}],
         }))?;
         site.cluster.wait_ready()?;
