@@ -199,13 +199,13 @@ fn pods_on_two_nodes_share_a_directory() -> Result<()> {
     let server = S3Server::start(&directory.path, S3_ADDRESS, NEW_KEYS)?;
     takes_new_keys(ns)?;
     is_restored_from_its_bucket(ns, &server.endpoint())?;
+    is_warmed_up(ns)?;
     if is_long() {
         for (pod, node) in READERS {
             workload::pod(ns, pod, "archive", "Filesystem", Some(node))?;
         }
         keeps_its_promises(ns, READERS.map(|(pod, _)| pod), 0)?;
     }
-    is_warmed_up(ns)?;
     is_destroyed_once_unused(ns)?;
     server.wait_empty("files", SOON)?;
     has_a_tenant_until_it_is_deleted(ns)?;
