@@ -77,7 +77,7 @@ fn a_scrub_is_requested_before_the_end_of_a_move_is_recorded() {
     world.report(device(2));
     let commands = plan_observations(world.view());
     assert!(matches!(commands[..], [Kind::RequestScrub(_), Kind::ObserveMembership(_)]));
-    commands.into_iter().for_each(|command| drop(world.apply(command)));
+    commands.into_iter().for_each(|command| world.apply(command));
     assert!(world.state.scrubs[&id].requested);
     assert_eq!(plan_observations(world.view()), []);
 }
