@@ -159,10 +159,27 @@ fn delete(ns: &str, kind: &str, names: &[&str]) -> Result<()> {
     kubectl::run(&[&args[..], names].concat()).map(drop)
 }
 
+/// Deletes the static PersistentVolumes on drop. After a failure they would keep the cluster, whose
+/// pods cannot be evicted from a terminating namespace, and so fail later tests.
+struct StaticVolumes<'a>(&'a str);
+
+impl Drop for StaticVolumes<'_> {
+    fn drop(&mut self) {
+        if std::env::var_os("CURVE_E2E_KEEP").is_some() {
+            return;
+        }
+        for name in BY_HAND.iter().chain(&["restored"]) {
+            let volume = format!("{}-{name}", self.0);
+            let _ = kubectl::run(&["delete", "pv", &volume, "--ignore-not-found", "--wait=false"]);
+        }
+    }
+}
+
 #[test]
 fn pods_on_two_nodes_share_a_directory() -> Result<()> {
     let namespace = Namespace::create("csi-files")?;
     let ns = &namespace.0;
+    let _volumes = StaticVolumes(ns);
     kubectl::apply(&cluster(ns))?;
     kubectl::apply(&secret(ns, "keys", KEYS))?;
     let directory = Directory::create("archive")?;
