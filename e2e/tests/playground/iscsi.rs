@@ -1,8 +1,10 @@
 //! The iSCSI gateway against libiscsi and QEMU. `kernel` tests it against open-iscsi.
 
 use std::fs::File;
+use std::net::{Shutdown, TcpListener, TcpStream};
 use std::os::unix::fs::FileExt;
 use std::process::Command;
+use std::{io, thread};
 
 use anyhow::{Result, bail, ensure};
 use curve_client::{AttachOptions, ClientConfig, MdsClient};
@@ -123,6 +125,42 @@ fn a_sparse_image_survives_redirects_and_the_takeover_from_a_hung_gateway() -> R
     ensure!(found == [(0, 2 << 20), (31 << 20, 4 << 20)], "{found:?}");
     let totals = run("nbdinfo", &["--map", "--totals", &nbd])?;
     ensure!(totals.trim().starts_with(&(6 << 20).to_string()), "{totals}");
+    Ok(())
+}
+
+/// Copies one direction of a connection in the background.
+fn relay(one: &TcpStream, other: &TcpStream) -> Result<()> {
+    let (mut from, mut to) = (one.try_clone()?, other.try_clone()?);
+    thread::spawn(move || {
+        let _ = io::copy(&mut from, &mut to);
+        to.shutdown(Shutdown::Write)
+    });
+    Ok(())
+}
+
+#[test]
+fn a_login_succeeds_if_another_gateway_gets_the_volume_during_authentication() -> Result<()> {
+    let (directory, playground) = start("iscsi-race", &[])?;
+    let _first = gateway(&directory, &playground, 3260, &[])?;
+    let _second = gateway(&directory, &playground, 3261, &[])?;
+    let proxy = TcpListener::bind("127.0.0.1:0")?;
+    let delayed = url(proxy.local_addr()?.port());
+    thread::spawn(move || -> Result<()> {
+        for (number, initiator) in proxy.incoming().enumerate() {
+            let (initiator, gateway) = (initiator?, TcpStream::connect("127.0.0.1:3260")?);
+            relay(&initiator, &gateway)?;
+            if number == 0 {
+                // The gateway's first response shows that it has found no owner.
+                gateway.peek(&mut [0])?;
+                run("qemu-io", &["-f", "raw", "-c", "write -P 7 0 4k", &url(3261)])?;
+            }
+            relay(&gateway, &initiator)?;
+        }
+        Ok(())
+    });
+    run("timeout", &["60", "qemu-io", "-f", "raw", "-c", "read -P 7 0 4k", &delayed])?;
+    let shown = playground.curve(&["volume", "show", "data"])?;
+    ensure!(shown.contains("iscsi_127.0.0.1_3261"), "{shown}");
     Ok(())
 }
 

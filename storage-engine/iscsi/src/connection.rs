@@ -77,7 +77,7 @@ impl Connection {
         }
     }
 
-    /// `None` if the initiator left or was redirected.
+    /// `None` if the initiator left or was sent to another gateway.
     async fn log_in(
         &mut self,
         server: &Server,
@@ -88,13 +88,16 @@ impl Connection {
         let mut login =
             Login::new(&server.access, Chap::new(secrets, rand::random()), request.header);
         let mut answered = login.on_request(&request);
-        // libiscsi can follow a redirect only before it has authenticated.
-        if let (Ok(_), Some(target)) = (&answered, &login.target)
-            && let Some(portal) = server.targets.owner(target).await
-        {
-            return self.redirect(login, &portal).await;
-        }
+        let mut may_redirect = true;
         let last = loop {
+            // libiscsi can follow a redirect only before it has authenticated.
+            if let (Ok(_), Some(target)) = (&answered, &login.target)
+                && std::mem::take(&mut may_redirect)
+                && let Some(portal) = server.targets.owner(target).await
+            {
+                self.sender.send(login.reject(Status::MovedTemporarily, Some(&portal))).await?;
+                return Ok(None);
+            }
             match answered {
                 Ok(answer) if answer.ends_login() => break answer,
                 Ok(answer) => self.sender.send(login.respond(answer, 0)).await?,
@@ -103,6 +106,7 @@ impl Connection {
             let Some(request) = self.login_request().await? else { return Ok(None) };
             answered = login.on_request(&request);
         };
+        let session_id = rand::random_range(1..=u16::MAX);
         // Only an authenticated initiator can list targets or cause a takeover.
         let (names, nexus) = match login.target.clone() {
             None => (server.targets.names(), None),
@@ -115,7 +119,12 @@ impl Connection {
                     );
                     (vec![target], Some(lun.open(&login.initiator, login.isid()).await))
                 }
-                Route::Redirect(portal) => return self.redirect(login, &portal).await,
+                // It is too late for a redirect, and libiscsi does not retry a refused first login.
+                // After a successful one, initiators reconnect, and are then redirected in time.
+                Route::Elsewhere => {
+                    self.sender.send(login.respond(last, session_id)).await?;
+                    return Ok(None);
+                }
                 Route::NotFound => {
                     let cause = format!("target {target:?} does not exist");
                     return self.refuse(login, Refusal(Status::NotFound, cause)).await;
@@ -125,7 +134,7 @@ impl Connection {
                 }
             },
         };
-        self.sender.send(login.respond(last, rand::random_range(1..=u16::MAX))).await?;
+        self.sender.send(login.respond(last, session_id)).await?;
         self.receiver.framing = login.parameters.framing;
         self.sender.framing = login.parameters.framing;
         let portals = if server.portals.is_empty() { vec![local] } else { server.portals.clone() };
@@ -134,14 +143,6 @@ impl Connection {
         let session =
             Session::new(login.parameters, login.numbers, discovery, is_discovery, memory);
         Ok(Some((session, nexus)))
-    }
-
-    async fn redirect<T>(
-        &mut self,
-        mut login: Login<'_>,
-        portal: &Portal,
-    ) -> Result<Option<T>, ConnectionError> {
-        self.sender.send(login.reject(Status::MovedTemporarily, Some(portal))).await.map(|()| None)
     }
 
     async fn refuse<T>(

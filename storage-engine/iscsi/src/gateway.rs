@@ -97,7 +97,7 @@ impl Gateway {
             return Ok(Route::Serve(lun));
         }
         match self.find_owner(export.id, began).await? {
-            Owner::Live(owner) => return Ok(Route::Redirect(owner)),
+            Owner::Live(_) => return Ok(Route::Elsewhere),
             Owner::Silent(owner) => {
                 tracing::warn!(volume = %export.id, %owner, "fencing a silent gateway");
                 // Unlike a forced attach, this cannot fence a client that has come since.
@@ -110,7 +110,7 @@ impl Gateway {
             // Another gateway may have been faster.
             Err(error) if error.kind == MdsErrorKind::FailedPrecondition => {
                 return match self.find_owner(export.id, began).await? {
-                    Owner::Live(owner) => Ok(Route::Redirect(owner)),
+                    Owner::Live(_) => Ok(Route::Elsewhere),
                     Owner::Silent(_) | Owner::None => Err(error.into()),
                 };
             }

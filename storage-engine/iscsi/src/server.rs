@@ -25,7 +25,8 @@ const KEEPALIVE_PERIOD: Duration = Duration::from_secs(5);
 /// The answer to a login.
 pub enum Route {
     Serve(Arc<Lun>),
-    Redirect(Portal),
+    /// Another gateway has become the owner during the login.
+    Elsewhere,
     NotFound,
     /// The initiator should retry.
     Unavailable(String),
