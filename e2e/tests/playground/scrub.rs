@@ -89,10 +89,18 @@ fn a_move_and_a_drain_report_the_blocks_that_a_local_volume_has_lost() -> Result
     playground.wait_healthy(LIMIT)?;
     ensure!(damage(&playground.dir().join("chunkserver-0/device"))? > 0);
     directory.bash(
-        r#"refused '1 blocks of 4 KiB are unreadable' $CURVE volume move data --host host-2 --wait
+        r#"$CURVE scheduler pause scrub
+        refused 'because scrubs are paused' $CURVE volume move data --host host-2 --wait
+        $CURVE scheduler resume scrub
+        lost='1 blocks of 4 KiB are unreadable'
+        refused "$lost" $CURVE volume move data --host host-2 --wait
         holds '.local.host == "host-2"' volume show data
         holds '.health == "warn" and any(.messages[]; contains("(local volumes: data)"))' status
-        refused '1 blocks of 4 KiB are unreadable' $CURVE disk drain chunkserver-1 --wait"#,
+        refused "$lost" $CURVE disk drain chunkserver-1 --wait
+        refused "$lost" $CURVE disk drain chunkserver-1 --wait
+        refused "$lost" $CURVE disk replace chunkserver-1 --wait
+        $CURVE volume delete data
+        soon $CURVE disk drain chunkserver-0 --wait"#,
     )?;
     playground.stop()
 }

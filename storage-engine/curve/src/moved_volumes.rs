@@ -1,59 +1,56 @@
 //! Waits for the scrub that the MDS requests when a local volume has moved. Blocks that the old disk
 //! could not read do not stop a move, so only this scrub tells whether the volume is whole.
 
-use std::collections::BTreeSet;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use anyhow::{Result, ensure};
 use curve_client::MdsClient;
-use curve_wire::proto::{CopysetScrub, CopysetStatus, Health};
+use curve_types::METADATA_CLASS;
+use curve_wire::proto::{CopysetScrub, CopysetStatus, Health, Scrubs, VolumeRef, volume_ref};
 
 use crate::command::disk::DEAD_AFTER;
-use crate::command::scrub::{is_requested, percent_read, total};
-use crate::progress;
+use crate::command::scrub::{is_requested, total, wait_for_end};
 
-const POLL_INTERVAL: Duration = Duration::from_millis(500);
-
-/// The IDs of the local copysets that a drain of these chunkservers must verify. One whose scrub
-/// is pending may have left them just before.
-pub async fn copysets_to_verify(mds: &MdsClient, chunkservers: &[String]) -> Result<BTreeSet<u32>> {
-    let pools = Vec::from_iter(mds.list_pools().await?.into_iter().filter_map(|it| it.pool));
-    let is_local = |copyset: &CopysetStatus| {
-        pools.iter().any(|pool| pool.name == copyset.pool && pool.replicas == 1)
-    };
-    let local = Vec::from_iter(mds.copysets(None).await?.into_iter().filter(is_local));
-    if local.is_empty() {
-        return Ok(BTreeSet::new());
-    }
-    let pending = mds.scrubs(None).await?.copysets.into_iter().filter(is_requested);
-    let pending = BTreeSet::from_iter(pending.map(|scrub| scrub.copyset));
-    let is_wanted = |copyset: &&CopysetStatus| {
-        pending.contains(&copyset.id)
-            || copyset.replicas.iter().any(|replica| chunkservers.contains(&replica.name))
-    };
-    Ok(local.iter().filter(is_wanted).map(|copyset| copyset.id).collect())
+/// Whether any of these servers stores volumes, as opposed to file system metadata.
+pub async fn has_chunkserver(mds: &MdsClient, names: &[String]) -> Result<bool> {
+    let disks = mds.status().await?.devices;
+    Ok(disks.iter().any(|disk| names.contains(&disk.name) && disk.device_class != METADATA_CLASS))
 }
 
-/// Fails if one of the copysets has lost blocks, or stays unavailable before its scrub has ended.
-pub async fn verify(mds: &MdsClient, copysets: &BTreeSet<u32>) -> Result<()> {
-    if copysets.is_empty() {
+/// Fails if any local volume has lost blocks, or cannot be checked. The MDS does not record where a
+/// volume has been, so a drain checks them all, and can then be repeated.
+pub async fn verify_all(mds: &MdsClient) -> Result<()> {
+    let pools = mds.list_pools().await?.into_iter().filter_map(|status| status.pool);
+    let local = Vec::from_iter(pools.filter(|pool| pool.replicas == 1).map(|pool| pool.name));
+    if local.is_empty() {
         return Ok(());
     }
-    let bar = progress::percent("verify");
-    bar.set_length(100 * copysets.len() as u64);
+    verify(mds, None, |scrub| local.contains(&scrub.pool)).await
+}
+
+/// Fails if the volume has lost blocks, or cannot be checked.
+pub async fn verify_volume(mds: &MdsClient, name: &str) -> Result<()> {
+    verify(mds, Some(name), |_| true).await
+}
+
+async fn verify(
+    mds: &MdsClient,
+    volume: Option<&str>,
+    is_wanted: impl Fn(&CopysetScrub) -> bool,
+) -> Result<()> {
+    let by_name = volume.map(|name| VolumeRef { by: Some(volume_ref::By::Name(name.to_owned())) });
     let mut available_at = Instant::now();
-    loop {
-        let mut scrubs = mds.scrubs(None).await?;
-        scrubs.copysets.retain(|scrub| copysets.contains(&scrub.copyset));
-        let pending = Vec::from_iter(scrubs.copysets.iter().filter(|scrub| is_requested(scrub)));
-        let statuses = mds.copysets(None).await?;
-        if scrubs.paused || pending.is_empty() {
-            return ensure_whole(&scrubs.copysets, &statuses);
-        }
-        let read = pending.iter().filter_map(|scrub| scrub.running.as_ref()).map(percent_read);
-        bar.set_position(100 * (copysets.len() - pending.len()) as u64 + read.sum::<u64>());
-        let is_pending = |it: &&CopysetStatus| pending.iter().any(|scrub| scrub.copyset == it.id);
-        if statuses.iter().filter(is_pending).all(|it| it.health() != Health::Error) {
+    let can_end = async |scrubs: &Scrubs| {
+        ensure!(
+            !scrubs.paused,
+            "the data has moved, but is not checked for lost blocks, because scrubs are paused: \
+             run `curve scheduler resume scrub`; `curve status` then reports any that the scrub finds"
+        );
+        let is_pending = |status: &CopysetStatus| {
+            scrubs.copysets.iter().any(|scrub| scrub.copyset == status.id && is_requested(scrub))
+        };
+        let statuses = mds.copysets(by_name.clone()).await?;
+        if !statuses.iter().any(|status| status.health() == Health::Error && is_pending(status)) {
             available_at = Instant::now();
         }
         ensure!(
@@ -61,31 +58,16 @@ pub async fn verify(mds: &MdsClient, copysets: &BTreeSet<u32>) -> Result<()> {
             "the data has moved, but cannot be checked for lost blocks, because it is unavailable: \
              see `curve status`"
         );
-        tokio::time::sleep(POLL_INTERVAL).await;
-    }
-}
-
-fn ensure_whole(scrubs: &[CopysetScrub], statuses: &[CopysetStatus]) -> Result<()> {
-    let is_on_current_disk = |scrub: &CopysetScrub| {
-        let scrubbed = scrub.last.iter().flat_map(|last| &last.replicas);
-        let status = statuses.iter().find(|status| status.id == scrub.copyset);
-        let current = status.and_then(|status| status.replicas.first());
-        current.is_none_or(|current| scrubbed.into_iter().any(|it| it.name == current.name))
+        Ok(())
     };
-    // Scrubs are paused, or the MDS is from a version that requests none.
-    if !scrubs.iter().all(is_on_current_disk) {
-        eprintln!(
-            "warning: the data has not been checked for lost blocks on its current disk: run \
-             `curve scrub start --wait`"
-        );
-    }
-    let ended = scrubs.iter().filter_map(|scrub| scrub.last.as_ref());
+    let scrubs = wait_for_end(mds, volume, is_wanted, can_end).await?;
+    let ended = scrubs.copysets.iter().filter_map(|scrub| scrub.last.as_ref());
     let unreadable = ended.map(|last| total(&last.replicas, |it| it.lost + it.unrepaired));
     let unreadable: u64 = unreadable.sum();
     ensure!(
         unreadable == 0,
         "the data has moved, but {unreadable} blocks of 4 KiB are unreadable: `curve status` names \
-         the volumes; restore them from a backup"
+         the local volumes; restore them from a backup"
     );
     Ok(())
 }

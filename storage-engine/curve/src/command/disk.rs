@@ -114,10 +114,13 @@ pub fn run(args: Args) -> Result<()> {
             mds.set_duty(names, duty).await?;
             return Ok(());
         }
-        let local = moved_volumes::copysets_to_verify(&mds, &names).await?;
+        let has_chunkserver = moved_volumes::has_chunkserver(&mds, &names).await?;
         mds.set_duty(names.clone(), duty).await?;
         wait_until_empty(&mds, &names, duty).await?;
-        moved_volumes::verify(&mds, &local).await
+        if has_chunkserver {
+            moved_volumes::verify_all(&mds).await?;
+        }
+        Ok(())
     })
 }
 

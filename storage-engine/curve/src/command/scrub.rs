@@ -84,7 +84,8 @@ pub fn run(args: Args) -> Result<()> {
                 let copysets = mds.start_scrub(volume.as_deref()).await?;
                 ensure!(!copysets.is_empty(), "there is no copyset to scrub yet");
                 if wait {
-                    print(wait_for_end(&mds, volume.as_deref()).await?)?;
+                    let ended = wait_for_end(&mds, volume.as_deref(), |_| true, async |_| Ok(()));
+                    print(ended.await?)?;
                 }
             }
             Verb::Status { volume } => print(mds.scrubs(volume.as_deref()).await?)?,
@@ -107,10 +108,17 @@ pub fn is_requested(scrub: &CopysetScrub) -> bool {
     scrub.requested || scrub.running.as_ref().is_some_and(|running| running.requested)
 }
 
-async fn wait_for_end(mds: &MdsClient, volume: Option<&str>) -> Result<Scrubs> {
+/// Waits for the requested scrubs of the wanted copysets, unless `can_end` fails meanwhile.
+pub async fn wait_for_end(
+    mds: &MdsClient,
+    volume: Option<&str>,
+    is_wanted: impl Fn(&CopysetScrub) -> bool,
+    mut can_end: impl AsyncFnMut(&Scrubs) -> Result<()>,
+) -> Result<Scrubs> {
     let bar = progress::percent("scrub");
     loop {
-        let scrubs = mds.scrubs(volume).await?;
+        let mut scrubs = mds.scrubs(volume).await?;
+        scrubs.copysets.retain(&is_wanted);
         let left: Vec<_> = scrubs.copysets.iter().filter(|scrub| is_requested(scrub)).collect();
         let (all, running) =
             (scrubs.copysets.len(), left.iter().filter_map(|scrub| scrub.running.as_ref()));
@@ -121,6 +129,7 @@ async fn wait_for_end(mds: &MdsClient, volume: Option<&str>) -> Result<Scrubs> {
         if left.is_empty() {
             return Ok(scrubs);
         }
+        can_end(&scrubs).await?;
         tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
@@ -137,7 +146,7 @@ fn state(scrubs: &Scrubs, scrub: &CopysetScrub) -> &'static str {
 }
 
 /// Percentage of chunks read, averaged over the replicas.
-pub fn percent_read(running: &RunningScrub) -> u64 {
+fn percent_read(running: &RunningScrub) -> u64 {
     let parts = running.replicas.iter().map(|replica| match replica.report {
         Some(report) if report.ended => 100,
         Some(report) => (report.chunks_read * 100).checked_div(report.chunks).unwrap_or(0),

@@ -10,7 +10,6 @@ use curve_wire::proto::DeviceFill;
 use super::load::Load;
 use super::placement::FORM_TIMEOUT;
 use super::repair::{TRANSFER_GRACE, has_space_for, is_target_gone};
-use super::scrub;
 use crate::log::{self, WireId, command::Kind};
 use crate::state::{Copyset, Device, Joining, LOCAL_COPYSETS_MAX};
 use crate::view::{ClusterView, Report};
@@ -135,18 +134,6 @@ pub(super) fn should_abort(
         && leads.voters == [joining.remove]
         && !leads.learners.contains(&joining.add)
         && newest == Some(leads.config_index)
-}
-
-/// Requests the scrub of a local copyset that has moved. Blocks that the source could not read are
-/// lost on the target, and only a scrub tells the health of that.
-pub(super) fn plan_verification(view: ClusterView<'_>, id: CopysetId) -> Option<Kind> {
-    if !view.state.is_local(&view.state.copysets[&id]) || scrub::is_paused(view) {
-        return None;
-    }
-    let mut live = view.state.volumes.iter().filter(|(_, volume)| !volume.deleting);
-    let (volume, _) = live.find(|(_, volume)| volume.local_copyset == Some(id))?;
-    let request = log::RequestScrub { volume_id: volume.to_wire(), with_metadata: false };
-    Some(Kind::RequestScrub(request))
 }
 
 /// Deleted volumes whose copyset has no live one. The disk drops the whole replica, so they need no

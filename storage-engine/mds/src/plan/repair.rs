@@ -66,8 +66,6 @@ pub fn plan_observations(view: ClusterView<'_>) -> Vec<Kind> {
         }
         let has_changed = !copyset.has_voters(&report.voters) || copyset.recovering.is_some();
         if has_changed && report.config_index > copyset.config_index {
-            // First, so that a client that sees the new host also sees the request.
-            commands.extend(local::plan_verification(view, *id));
             commands.push(Kind::ObserveMembership(log::ObservedMembership {
                 copyset: id.0,
                 config_index: report.config_index,

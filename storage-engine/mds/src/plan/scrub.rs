@@ -51,12 +51,7 @@ pub fn is_due(view: ClusterView<'_>, id: CopysetId) -> bool {
     let window = scrubs.schedule().map_or(0, |schedule| schedule.window_secs.min(DAY));
     let period = PERIOD.as_secs().saturating_sub(window) * 1000;
     let last = scrubs.get(&id).and_then(|scrub| scrub.last.as_ref());
-    // A local copyset that has moved while scrubs were paused has no request.
-    let local = view.state.copysets.get(&id).filter(|copyset| view.state.is_local(copyset));
-    last.is_none_or(|last| {
-        view.now_unix_ms.saturating_sub(last.began_unix_ms) >= period
-            || local.is_some_and(|copyset| !last.replicas.contains_key(&copyset.voters[0]))
-    })
+    last.is_none_or(|last| view.now_unix_ms.saturating_sub(last.began_unix_ms) >= period)
 }
 
 /// The voter's latest report on scrub `number`.

@@ -67,7 +67,7 @@ impl State {
             Kind::RecreateCopyset(recreate) => self.copysets.recreate(recreate, pools, devices),
             Kind::BeginReplacement(begin) => self.copysets.begin_replacement(begin, pools, devices),
             Kind::AbandonReplacement(abandon) => self.copysets.abandon_replacement(abandon),
-            Kind::ObserveMembership(observed) => self.copysets.observe_membership(observed),
+            Kind::ObserveMembership(observed) => self.observe_membership(observed),
             Kind::CreateVolume(create) => self.create_volume(create, now_unix_ms),
             Kind::CreateFileSystem(create) => self.create_file_system(create, now_unix_ms),
             Kind::ChangeKeys(change) => self.volumes.change_keys(change),

@@ -171,11 +171,29 @@ impl State {
     /// fenced again, and a volume with revoked sessions gets a new epoch, which ends all of its
     /// sessions.
     pub(super) fn recover_copyset(&mut self, recover: log::RecoverCopyset) -> Applied {
+        let id = CopysetId(recover.copyset);
         let pool = self.copysets.recover(recover)?;
+        if self.pools[&pool].is_local() {
+            // The survivor may be the target of a move.
+            self.scrubs.restart(id);
+        }
         self.volumes.fail_restores(pool);
         self.volumes.replace_revocations(pool);
         self.volumes.repeat_fences(pool);
         done()
+    }
+
+    /// Records a copyset's voters. A local copyset that has moved is scrubbed, as soon as scrubs are
+    /// not paused: blocks that its old disk could not read are lost, and only a scrub reports them.
+    pub(super) fn observe_membership(&mut self, observed: log::ObservedMembership) -> Applied {
+        let id = CopysetId(observed.copyset);
+        let local = self.copysets.get(&id).filter(|copyset| self.is_local(copyset));
+        let before = local.map(|copyset| copyset.voters.clone());
+        let answer = self.copysets.observe_membership(observed)?;
+        if before.is_some_and(|before| before != self.copysets[&id].voters) {
+            self.scrubs.restart(id);
+        }
+        Ok(answer)
     }
 
     /// Requests a scrub of a volume's copysets, or of all.

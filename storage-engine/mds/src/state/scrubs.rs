@@ -140,14 +140,20 @@ impl Scrubs {
     /// already have passed the suspect blocks.
     pub(super) fn request(&mut self, ids: Vec<CopysetId>) -> Applied {
         for id in &ids {
-            let scrub = self.copysets.entry(*id).or_default();
-            if !scrub.running.is_some_and(|running| running.requested) {
-                scrub.running = None;
-                scrub.requested = true;
+            let running = self.copysets.get(id).and_then(|scrub| scrub.running);
+            if !running.is_some_and(|running| running.requested) {
+                self.restart(*id);
             }
         }
         let ids = ids.into_iter().map(|id| id.0).collect();
         Ok(answer::Kind::Copysets(log::CopysetIds { ids }))
+    }
+
+    /// Requests a new scrub. The findings of a running one are discarded.
+    pub(super) fn restart(&mut self, id: CopysetId) {
+        let scrub = self.copysets.entry(id).or_default();
+        scrub.running = None;
+        scrub.requested = true;
     }
 
     pub(super) fn begin(&mut self, id: u32, now_unix_ms: u64) -> Applied {

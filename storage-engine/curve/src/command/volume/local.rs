@@ -63,8 +63,7 @@ pub async fn move_to(mds: &MdsClient, name: &str, host: &str, wait: bool) -> Res
         }
         volume = mds.get_volume(name).await?;
     }
-    let copysets = mds.copysets(own).await?.iter().map(|copyset| copyset.id).collect();
-    moved_volumes::verify(mds, &copysets).await?;
+    moved_volumes::verify_volume(mds, name).await?;
     Ok(volume)
 }
 

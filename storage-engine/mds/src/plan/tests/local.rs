@@ -71,15 +71,29 @@ fn a_move_is_aborted_if_its_target_dies_as_a_learner() {
 }
 
 #[test]
-fn a_scrub_is_requested_before_the_end_of_a_move_is_recorded() {
+fn the_end_of_a_move_requests_a_new_scrub_even_if_scrubs_are_paused() {
     let (mut world, id) = moving();
+    world.apply(Kind::RequestScrub(log::RequestScrub::default()));
+    world.apply(Kind::BeginScrub(id.0));
+    let schedulers = vec!["scrub".to_owned()];
+    world.apply(Kind::PauseSchedulers(log::PauseSchedulers { schedulers, paused: true }));
     world.heartbeat(device(1));
     world.report(device(2));
-    let commands = plan_observations(world.view());
-    assert!(matches!(commands[..], [Kind::RequestScrub(_), Kind::ObserveMembership(_)]));
-    commands.into_iter().for_each(|command| world.apply(command));
+    for command in plan_observations(world.view()) {
+        world.apply(command);
+    }
+    assert_eq!(world.state.copysets[&id].voters, [device(2)]);
+    let scrub = &world.state.scrubs[&id];
+    assert!(scrub.requested && scrub.running.is_none());
+}
+
+#[test]
+fn a_recovery_from_the_target_of_a_move_requests_a_scrub() {
+    let (mut world, id) = moving();
+    let survivor = device(2).to_wire();
+    let recover = log::RecoverCopyset { copyset: id.0, survivor, ..Default::default() };
+    world.apply(Kind::RecoverCopyset(recover));
     assert!(world.state.scrubs[&id].requested);
-    assert_eq!(plan_observations(world.view()), []);
 }
 
 /// The source's heartbeat, without executing the orders in the response.
