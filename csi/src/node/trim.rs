@@ -236,9 +236,8 @@ async fn staged_mount(volume: &Attachment) -> Result<Option<Mount>, CsiError> {
 /// Before Linux 6.10, XFS discards every free extent that overlaps a range in whole, which may be
 /// a quarter of the volume.
 fn honours_ranges(mount: &Mount) -> bool {
-    let release = std::fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
-    let mut numbers = release.split(['.', '-']).map(|part| part.trim().parse::<u32>().unwrap_or(0));
-    mount.fs_type != "xfs" || (numbers.next(), numbers.next()) >= (Some(6), Some(10))
+    let release = std::fs::read_to_string(curve_types::KERNEL_RELEASE_FILE).unwrap_or_default();
+    mount.fs_type != "xfs" || curve_types::kernel_version(&release) >= (6, 10)
 }
 
 #[cfg(test)]

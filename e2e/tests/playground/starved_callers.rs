@@ -1,8 +1,11 @@
 //! The kernel starts a cache timeout when the caller runs again. A caller that gets no processor
 //! after its reply must not revive a removed name in an exclusive mount.
 
-use std::fs::{self, File};
+use std::fs::{self, File, Permissions};
+use std::io::Read;
+use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
+use std::process::{Command, Stdio};
 use std::sync::Barrier;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
@@ -10,8 +13,8 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
 use curve_e2e::mount::Mount;
-use curve_e2e::node::Node;
-use curve_e2e::playground::{Directory, Frozen, Playground, run};
+use curve_e2e::node::{Node, Process};
+use curve_e2e::playground::{Directory, Frozen, Playground, binary, run};
 use nix::sched::{CpuSet, sched_getaffinity, sched_setaffinity};
 use nix::sys::signal::Signal;
 use nix::unistd::{Pid, gettid};
@@ -55,65 +58,86 @@ fn no_name_is_revived_while_the_mount_is_stopped() -> Result<()> {
 fn no_name_is_revived_after_an_agent_crash() -> Result<()> {
     let directory = Directory::create("starved-agent")?;
     let playground = Playground::start_with_files(&directory)?;
-    playground.curve(&["fs", "create", "shared"])?;
-    playground.curve(&["volume", "create", "data", "--size", "16Mi"])?;
-    let node = Node::create(&directory)?;
-    let (mut holder, mut agent) = (node.start_holder()?, node.start_agent()?);
-    // Attaching a volume gives the agent the cluster's connection.
-    let state = node.at("");
-    playground.curve(&["volume", "attach", "data", "--state-dir", &state])?;
-    let other = Mount::new(&playground, "shared", directory.path.join("other"))?;
-    repeat(&other, |name, remove| {
-        let mounted = node.mount_with("test", &["exclusive"])?;
-        let server = Pid::from_raw(agent.0.id() as i32);
-        let was_starved = starve(server, &mounted.join(name), &[look_up_file], || {
-            agent.end(Signal::SIGKILL)?;
-            agent = node.start_agent()?;
-            remove()
-        })?;
-        node.unmount("test")?;
-        Ok(was_starved)
+    with_agent(&directory, &playground, |node, agent, other| {
+        repeat(other, |name, remove| {
+            let mounted = node.mount_with("test", &["exclusive"])?;
+            let server = Pid::from_raw(agent.0.id() as i32);
+            let was_starved = starve(server, &mounted.join(name), &[look_up_file], || {
+                agent.end(Signal::SIGKILL)?;
+                *agent = node.start_agent()?;
+                remove()
+            })?;
+            node.unmount("test")?;
+            Ok(was_starved)
+        })
     })?;
-    other.unmount()?;
-    playground.curve(&["volume", "detach", "data", "--state-dir", &state])?;
-    agent.end(Signal::SIGTERM)?;
-    holder.end(Signal::SIGTERM)?;
     playground.stop()
 }
 
-/// Lists a directory into a page of a mapped file, whose mount is stopped. The kernel copies each
-/// entry to that page before it stores the entry.
+/// Lists a directory into a page of a mapped file, whose mount it stops until its input ends. The
+/// kernel copies each entry to that page before it stores the entry.
 const LIST_INTO_MAPPED_FILE: &str = r#"
 import ctypes, mmap, os, signal, sys, threading, time
-directory, removed, mapped, server, advice = sys.argv[1:]
+directory, mapped, server, advice = sys.argv[1:]
 libc = ctypes.CDLL(None)
 with open(mapped, "wb") as file:
     file.truncate(4096)
 view = mmap.mmap(os.open(mapped, os.O_RDWR), 4096)
 view.madvise(getattr(mmap, advice))
 buffer = ctypes.byref(ctypes.c_char.from_buffer(view))
+os.stat(f"{directory}/file")
 opened = os.open(directory, os.O_RDONLY)
 found = []
 
-def look_up():
-    found.append(os.access("file", os.F_OK, dir_fd=opened))
-
 def list_and_look_up():
     assert libc.getdents64(opened, buffer, 4096) > 0
-    look_up()
+    found.append(os.access("file", os.F_OK, dir_fd=opened))
 
 os.kill(int(server), signal.SIGSTOP)
 try:
     listing = threading.Thread(target=list_and_look_up)
     listing.start()
     time.sleep(0.5)
-    os.remove(removed)
-    time.sleep(7)
+    print("blocked", flush=True)
+    sys.stdin.read()
     assert listing.is_alive(), "the listing was not blocked"
 finally:
     os.kill(int(server), signal.SIGCONT)
 listing.join()
 assert found == [False], "the name is stale"
+"#;
+
+/// Runs `meanwhile`, which must remove `file`, while a listing of its directory is blocked in a page
+/// fault on the mount `slow`. Fails if the listing revives the name.
+fn block_listing(
+    directory: &Path,
+    slow: &Mount,
+    advice: &str,
+    meanwhile: impl FnOnce() -> Result<()>,
+) -> Result<()> {
+    let mapped = slow.at.join(directory.file_name().context("a name")?);
+    let mut python = Command::new("python3");
+    python.args(["-c", LIST_INTO_MAPPED_FILE]).args([directory, &mapped]);
+    python.args([&slow.pid().to_string(), advice]).stdin(Stdio::piped()).stdout(Stdio::piped());
+    let mut python = python.spawn()?;
+    python.stdout.as_mut().context("its output")?.read_exact(&mut [0; "blocked\n".len()])?;
+    let result = meanwhile();
+    let status = python.wait()?;
+    result?;
+    ensure!(status.success(), "the listing of {} failed", directory.display());
+    Ok(())
+}
+
+/// Runs `$CURVE` in a Landlock domain, from which it may not trace other processes.
+const CONFINE: &str = r#"#!/usr/bin/env python3
+import ctypes, os, struct, sys
+CREATE_RULESET, RESTRICT_SELF, SCOPE_ABSTRACT_UNIX_SOCKET = 444, 446, 1
+libc = ctypes.CDLL(None)
+rules = struct.pack("QQQ", 0, 0, SCOPE_ABSTRACT_UNIX_SOCKET)
+ruleset = libc.syscall(CREATE_RULESET, rules, len(rules), 0)
+if ruleset < 0 or libc.syscall(RESTRICT_SELF, ruleset, 0) != 0:
+    print("not confined: this needs Landlock and Linux 6.12", file=sys.stderr)
+os.execv("$CURVE", sys.argv)
 "#;
 
 #[test]
@@ -125,21 +149,76 @@ fn no_name_is_revived_by_a_listing_that_was_blocked_for_seconds() -> Result<()> 
     playground.curve(&["fs", "create", "slow"])?;
     let slow = Mount::new(&playground, "slow", directory.path.join("slow"))?;
     let other = Mount::new(&playground, "data", directory.path.join("other"))?;
-    fs::write(directory.path.join("list.py"), LIST_INTO_MAPPED_FILE)?;
+    let (curve, confined) = (binary()?, directory.path.join("confined"));
+    fs::write(&confined, CONFINE.replace("$CURVE", &curve.display().to_string()))?;
+    fs::set_permissions(&confined, Permissions::from_mode(0o755))?;
     // A fault sleeps uninterruptibly with readahead, and interruptibly without.
-    for advice in ["MADV_NORMAL", "MADV_RANDOM"] {
-        let at = directory.path.join("one");
-        let one = Mount::with_options(&playground, "data", at, &["--options", "exclusive"])?;
-        directory.bash(&format!(
-            "mkdir other/{advice}; touch other/{advice}/file; stat one/{advice}/file
-            python3 list.py one/{advice} other/{advice}/file slow/{advice} {} {advice}",
-            slow.pid()
-        ))?;
+    for (name, program, advice) in [
+        ("readahead", curve, "MADV_NORMAL"),
+        ("random", curve, "MADV_RANDOM"),
+        ("confined", &confined, "MADV_NORMAL"),
+    ] {
+        let (at, options) = (directory.path.join("one"), ["--options", "exclusive"]);
+        let process = xtask::mount::start(program, &playground.config(), "data", &at, &options)?;
+        let one = Mount { process, at };
+        directory.bash(&format!("mkdir other/{name}; touch other/{name}/file"))?;
+        block_listing(&one.at.join(name), &slow, advice, || {
+            fs::remove_file(other.at.join(name).join("file"))?;
+            thread::sleep(Duration::from_secs(7));
+            Ok(())
+        })?;
         one.unmount()?;
     }
     other.unmount()?;
     slow.unmount()?;
     playground.stop()
+}
+
+#[test]
+fn after_an_agent_crash_only_its_own_mount_waits_for_a_blocked_listing() -> Result<()> {
+    let directory = Directory::create("blocked-agent")?;
+    let playground = Playground::start_with_files(&directory)?;
+    playground.curve(&["fs", "create", "slow"])?;
+    let slow = Mount::new(&playground, "slow", directory.path.join("slow"))?;
+    with_agent(&directory, &playground, |node, agent, other| {
+        directory.bash("mkdir other/listed other/unrelated; touch other/listed/file")?;
+        let listed = node.mount_with("listed", &["exclusive"])?.join("listed");
+        let unrelated = node.mount_with("unrelated", &["exclusive"])?.join("unrelated");
+        block_listing(&listed, &slow, "MADV_NORMAL", || {
+            agent.end(Signal::SIGKILL)?;
+            *agent = node.start_agent()?;
+            run("timeout", &["20", "stat", &unrelated.display().to_string()])?;
+            fs::remove_file(other.at.join("listed/file"))?;
+            thread::sleep(Duration::from_millis(500));
+            Ok(())
+        })?;
+        node.unmount("listed")?;
+        node.unmount("unrelated")
+    })?;
+    slow.unmount()?;
+    playground.stop()
+}
+
+/// Runs `test` with an agent that can mount the file system `shared`, and another mount of that.
+fn with_agent(
+    directory: &Directory,
+    playground: &Playground,
+    test: impl FnOnce(&Node, &mut Process, &Mount) -> Result<()>,
+) -> Result<()> {
+    playground.curve(&["fs", "create", "shared"])?;
+    playground.curve(&["volume", "create", "data", "--size", "16Mi"])?;
+    let node = Node::create(directory)?;
+    let (mut holder, mut agent) = (node.start_holder()?, node.start_agent()?);
+    // Attaching a volume gives the agent the cluster's connection.
+    let state = node.at("");
+    playground.curve(&["volume", "attach", "data", "--state-dir", &state])?;
+    let other = Mount::new(playground, "shared", directory.path.join("other"))?;
+    test(&node, &mut agent, &other)?;
+    other.unmount()?;
+    playground.curve(&["volume", "detach", "data", "--state-dir", &state])?;
+    agent.end(Signal::SIGTERM)?;
+    holder.end(Signal::SIGTERM)?;
+    Ok(())
 }
 
 /// Removes an attempt's file through another mount.

@@ -163,7 +163,7 @@ impl Mount {
         let mount = self.with_effective_options();
         mount.fs.note_resumed_kernel(mount.number);
         if mount.options.has_entry_grants() {
-            mount.entry_grants.on_resume();
+            mount.entry_grants.on_resume()?;
         }
         let session = Session::resume(mount.clone(), device, mount_point, Handle::current())?;
         mount.keep_coherent(&session);

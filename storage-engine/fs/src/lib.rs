@@ -55,4 +55,5 @@ pub use metadata::{CloneRequest, MetadataClient, Space};
 pub use metrics::{AttachmentMetrics, FileSystemMetrics, Op};
 pub use mount::{Closed, FileSystem, PageDrops, Position, View, Wait, Write, WriteMode, Written};
 pub use request::MOUNTS_MAX;
+pub use spool::CallerTable;
 pub use transfer::{SnapshotReader, TreeWriter};

@@ -6,9 +6,12 @@
 //! |---|---|---|
 //! | 0 | 64 bytes | entry: `Kind`, inode, id, batch, at, len (8 bytes each); zero if free |
 //! | 2^40 | 16 MiB | the entry's data |
+//! | 2^59 + 2^30 × mount | 4 bytes | a thread ID of the [`CallerTable`], which older versions ignore |
 //!
 //! Numbers are little-endian. An entry never crosses a page, so a kill cannot tear it, and it is
 //! written after its data.
+
+mod callers;
 
 use std::fs::File;
 use std::io;
@@ -25,6 +28,7 @@ use nix::sys::memfd::{MFdFlags, memfd_create};
 use nix::unistd::{Whence, lseek64};
 use parking_lot::{Mutex, MutexGuard};
 
+pub use self::callers::CallerTable;
 use crate::request::mount_of;
 
 const ENTRY_LEN: usize = 64;
@@ -173,12 +177,8 @@ impl Spool {
     pub fn resume(file: Arc<File>, incarnation: u64) -> io::Result<(Self, Vec<Spooled>)> {
         let (mut found, mut slots, mut page) = (Vec::new(), Slots::default(), [0; 4096]);
         let mut at = 0;
-        loop {
-            at = match lseek64(&file, at as i64, Whence::SeekData) {
-                Ok(data) if (data as u64) < DATA_OFFSET => data as u64,
-                Ok(_) | Err(Errno::ENXIO) => break,
-                Err(errno) => return Err(errno.into()),
-            };
+        while let Some(data) = next_data(&file, at)?.filter(|data| *data < DATA_OFFSET) {
+            at = data;
             file.read_exact_at(&mut page, at)?;
             for (slot, raw) in (at / ENTRY_LEN as u64..).zip(page.chunks_exact(ENTRY_LEN)) {
                 let Some(entry) = Entry::decode(raw)? else { continue };
@@ -259,27 +259,35 @@ impl Spool {
     pub fn finish_append(&self, mut spooled: Spooled) -> io::Result<Spooled> {
         let before = spooled.entry;
         self.set(&mut spooled, Entry { kind: Kind::AppendDone, len: 0, ..before })?;
-        self.punch_hole(spooled.data(), before.len)?;
+        punch_hole(&self.file, spooled.data(), before.len)?;
         Ok(spooled)
     }
 
     pub fn remove(&self, spooled: Spooled) -> io::Result<()> {
         let free = [0; FIELDS * 8];
         self.file.write_all_at(&free, spooled.slot * ENTRY_LEN as u64)?;
-        self.punch_hole(spooled.data(), spooled.entry.len)?;
+        punch_hole(&self.file, spooled.data(), spooled.entry.len)?;
         self.slots().free.push(spooled.slot);
         Ok(())
     }
+}
 
-    /// Frees data pages. The entry must be updated first, or after a crash it would describe
-    /// zeroes.
-    fn punch_hole(&self, at: u64, len: u64) -> io::Result<()> {
-        if len == 0 {
-            return Ok(());
-        }
-        let mode = FallocateFlags::FALLOC_FL_PUNCH_HOLE | FallocateFlags::FALLOC_FL_KEEP_SIZE;
-        let len = len.next_multiple_of(PAGE_LEN);
-        Ok(fallocate(&*self.file, mode, at as i64, len as i64)?)
+/// Frees data pages. An entry must be updated first, or after a crash it would describe zeroes.
+fn punch_hole(file: &File, at: u64, len: u64) -> io::Result<()> {
+    if len == 0 {
+        return Ok(());
+    }
+    let mode = FallocateFlags::FALLOC_FL_PUNCH_HOLE | FallocateFlags::FALLOC_FL_KEEP_SIZE;
+    let len = len.next_multiple_of(PAGE_LEN);
+    Ok(fallocate(file, mode, at as i64, len as i64)?)
+}
+
+/// The first offset from `at` on that is not in a hole.
+fn next_data(file: &File, at: u64) -> io::Result<Option<u64>> {
+    match lseek64(file, at as i64, Whence::SeekData) {
+        Ok(data) => Ok(Some(data as u64)),
+        Err(Errno::ENXIO) => Ok(None),
+        Err(errno) => Err(errno.into()),
     }
 }
 

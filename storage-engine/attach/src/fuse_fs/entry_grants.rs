@@ -1,13 +1,14 @@
 //! Gives directory entries to the kernel of an exclusive mount, and watches their callers for
 //! [`super::late_callers`].
 
+use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
 use curve_client::clock::now;
-use curve_fs::{FileSystem, FsError, View, is_directory};
+use curve_fs::{CallerTable, FileSystem, FsError, View, is_directory};
 use curve_types::Ino;
 use curve_wire::proto::FileAttributes;
 use parking_lot::{Mutex, MutexGuard};
@@ -18,7 +19,7 @@ use tokio::time::sleep;
 use super::caller::Caller;
 use super::late_callers::{Entry, Granted, LateCallers};
 use super::predecessor;
-use super::thread_state::{ThreadState, can_read_stacks, cpu_time};
+use super::thread_state::{ThreadState, can_watch};
 use crate::fuse::{Operation, Ttl};
 
 /// Several checks fit into the term of a grant.
@@ -26,14 +27,16 @@ pub(super) const CHECK_PERIOD: Duration = Duration::from_millis(30);
 const OPEN_POLL: Duration = Duration::from_millis(5);
 
 /// The state of one mount.
-#[derive(Default)]
 pub struct EntryGrants {
     callers: Mutex<LateCallers>,
+    /// Has every thread of `callers`, for the next process. Locked after `callers`.
+    table: Mutex<CallerTable>,
     /// Set once `/proc` has shown a caller, and so is that of the mount's PID namespace.
     sees_callers: AtomicBool,
-    /// Whether another process has served the mount before.
-    is_resumed: AtomicBool,
-    granted: Notify,
+    /// Whether the kernel may still use entries of a previous process.
+    waits_for_predecessor: AtomicBool,
+    /// Wakes `watch` when the table gets a thread.
+    has_caller: Notify,
 }
 
 /// Collects the entries of one reply.
@@ -52,24 +55,54 @@ fn as_directory(found: &FileAttributes) -> Option<Ino> {
 }
 
 impl EntryGrants {
+    pub fn new(fs: &FileSystem, mount: u16) -> Arc<Self> {
+        Arc::new(Self {
+            callers: Mutex::default(),
+            table: Mutex::new(fs.caller_table(mount)),
+            sees_callers: AtomicBool::new(false),
+            waits_for_predecessor: AtomicBool::new(false),
+            has_caller: Notify::new(),
+        })
+    }
+
     /// Closes all directories until the entries of the previous process have expired.
-    pub(super) fn on_resume(&self) {
-        self.is_resumed.store(true, Ordering::SeqCst);
-        tokio::spawn(predecessor::wait_for_entries_to_expire());
+    pub(super) fn on_resume(self: &Arc<Self>) -> io::Result<()> {
+        let callers = self.table.lock().inherit()?;
+        self.waits_for_predecessor.store(true, Ordering::SeqCst);
+        let this = Arc::downgrade(self);
+        tokio::spawn(async move {
+            predecessor::wait_for_entries_to_expire(callers).await;
+            if let Some(this) = this.upgrade() {
+                this.table.lock().remove_inherited();
+                this.waits_for_predecessor.store(false, Ordering::SeqCst);
+            }
+        });
+        Ok(())
+    }
+
+    /// Call when the kernel has closed the mount's connection.
+    pub(super) fn on_closed(&self) {
+        if let Err(error) = self.table.lock().clear() {
+            tracing::warn!(%error, "failed to free the caller table of a mount");
+        }
     }
 
     fn waits_for_predecessor(&self) -> bool {
-        self.is_resumed.load(Ordering::SeqCst) && !predecessor::entries_have_expired()
+        self.waits_for_predecessor.load(Ordering::SeqCst)
     }
 
+    /// Adds a thread to the table, where it stays at least until the returned lock is released.
     /// `None` for a caller that cannot be watched, such as one in another PID namespace.
-    fn watched_thread(&self, caller: &Caller) -> Option<u32> {
-        let thread = Some(caller.pid).filter(|thread| *thread != 0 && can_read_stacks())?;
-        if !self.sees_callers.load(Ordering::Relaxed) {
-            cpu_time(thread)?;
-            self.sees_callers.store(true, Ordering::Relaxed);
+    fn record(&self, thread: u32) -> Option<MutexGuard<'_, LateCallers>> {
+        if !can_watch(thread) {
+            return None;
         }
-        Some(thread)
+        self.sees_callers.store(true, Ordering::Relaxed);
+        let callers = self.callers.lock();
+        if self.table.lock().insert(thread).ok()? {
+            self.has_caller.notify_one();
+        }
+        Some(callers)
     }
 
     /// `None` for a caller that cannot be watched.
@@ -79,8 +112,8 @@ impl EntryGrants {
         caller: &Caller,
         directory: Ino,
     ) -> Option<ReplyGrants<'a>> {
-        let thread = self.watched_thread(caller)?;
-        let callers = self.callers.lock();
+        let thread = caller.pid;
+        let callers = self.record(thread)?;
         let allows_names = callers.allows_names(directory);
         let granted =
             Granted { request: caller.request, directory, entries: Vec::new(), at: now() };
@@ -98,19 +131,17 @@ impl EntryGrants {
         if self.waits_for_predecessor() {
             return Duration::ZERO;
         }
-        let Some(thread) = self.watched_thread(caller) else {
+        let Some(mut callers) = self.record(caller.pid) else {
             // An untracked reply is safe only in a mount that grants no names at all.
             let grants_names = self.sees_callers.load(Ordering::Relaxed);
             return if grants_names { Duration::ZERO } else { fs.grant_to_kernel(found) };
         };
-        let mut callers = self.callers.lock();
         if !callers.allows_attributes(now(), directory) {
             return Duration::ZERO;
         }
         let ttl = fs.grant_to_kernel(found);
         if !ttl.is_zero() {
-            callers.on_attributes_granted(now(), (thread, caller.request), directory);
-            self.granted.notify_one();
+            callers.on_attributes_granted(now(), (caller.pid, caller.request), directory);
         }
         ttl
     }
@@ -164,9 +195,8 @@ impl EntryGrants {
     pub(super) async fn watch(self: Arc<Self>, fs: FileSystem) {
         loop {
             sleep(CHECK_PERIOD).await;
-            let due = self.callers.lock().due(now(), CHECK_PERIOD);
-            let Some(due) = due else {
-                self.granted.notified().await;
+            let Some(due) = self.due() else {
+                self.has_caller.notified().await;
                 continue;
             };
             if !due.is_empty() {
@@ -175,6 +205,13 @@ impl EntryGrants {
                 let _ = spawn_blocking(check).await;
             }
         }
+    }
+
+    /// The replies to check. `None` if nothing is tracked, and the table is empty.
+    fn due(&self) -> Option<Vec<(u32, u64)>> {
+        let mut callers = self.callers.lock();
+        self.table.lock().retain(|thread| callers.is_tracked(thread));
+        callers.due(now(), CHECK_PERIOD)
     }
 
     fn check(&self, fs: &FileSystem, (thread, request): (u32, u64)) {
@@ -213,7 +250,6 @@ impl ReplyGrants<'_> {
     pub(super) fn track(mut self) {
         if !self.granted.entries.is_empty() {
             self.callers.on_granted(self.thread, self.granted);
-            self.grants.granted.notify_one();
         }
     }
 }

@@ -33,7 +33,8 @@ impl Mount {
     pub(super) fn watch_kernel_caches(&self, session: &Session) {
         let (mount, pages, ended) = (self.clone(), session.page_cache(), session.ended());
         let fs = self.fs.for_request(self.number, CHECK_REQUEST, false);
-        let watch_callers = self.entry_grants.clone().watch(fs.clone());
+        let grants = self.entry_grants.clone();
+        let watch_callers = grants.clone().watch(fs.clone());
         let watch_pages = async move {
             for round in 1_u64.. {
                 sleep(CHECK_PERIOD).await;
@@ -46,7 +47,7 @@ impl Mount {
         };
         tokio::spawn(async move {
             tokio::select! {
-                () = ended => {}
+                () = ended => grants.on_closed(),
                 () = watch_pages => {}
                 () = watch_callers => {}
             }

@@ -120,6 +120,10 @@ impl LateCallers {
         self.replies.values().any(|reply| reply.directories.contains(&directory))
     }
 
+    pub(super) fn is_tracked(&self, thread: u32) -> bool {
+        self.replies.contains_key(&thread)
+    }
+
     pub(super) fn on_sent(&mut self, thread: u32, request: u64) {
         if let Some(reply) = self.reply(thread, request) {
             reply.is_sent = true;
@@ -177,7 +181,7 @@ impl LateCallers {
         renew: impl Fn(Ino, &Entry) -> bool,
     ) -> Vec<Ino> {
         let Some(reply) = self.reply(thread, request) else { return Vec::new() };
-        let is_handled = reply.progress.has_handled_reply(now, caller);
+        let is_handled = reply.progress.has_handled_reply(caller);
         let Granted { directory, entries, .. } = &reply.granted;
         if !(is_handled && reply.is_covered(now)) && entries.iter().all(|it| renew(*directory, it))
         {
@@ -278,16 +282,5 @@ mod tests {
         callers.on_attributes_granted(ms(3), CALLER, DIRECTORY);
         assert!(!callers.allows_names(DIRECTORY));
         assert!(callers.allows_attributes(ms(60_000), DIRECTORY), "attributes close nothing");
-    }
-
-    #[test]
-    fn a_blocked_caller_with_an_unreadable_stack_closes_the_directory_for_a_limited_time() {
-        let (mut callers, blocked) = (granted(), ThreadState::Blocked(ms(9)));
-        for at in [50, 5000] {
-            callers.on_seen(ms(at), CALLER, blocked, |_, _| false);
-        }
-        assert!(callers.is_closed(ms(6000), DIRECTORY));
-        callers.on_seen(ms(6000), CALLER, blocked, |_, _| false);
-        assert!(!callers.is_closed(ms(6070), DIRECTORY));
     }
 }

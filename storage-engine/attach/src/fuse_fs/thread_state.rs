@@ -1,17 +1,15 @@
 //! Reads from `/proc` whether a thread may still be handling a FUSE reply with a cache timeout.
 
-use std::fs;
-use std::path::Path;
+use std::fs::{self, File};
+use std::io::{self, Read};
 use std::sync::LazyLock;
 use std::time::Duration;
 
+use curve_types::{KERNEL_RELEASE_FILE, kernel_version};
+
 /// A caller that has used this much CPU time has handled even a large listing.
 const HANDLING_TIME: Duration = Duration::from_millis(2);
-/// A caller that is blocked for this long, and whose stack is unreadable, is taken to wait for
-/// something else, which may be the closed directory.
-pub(super) const BLOCKED_MAX: Duration = Duration::from_secs(5);
-/// From `linux/capability.h` and `linux/sched.h`.
-const CAP_SYS_PTRACE: u32 = 19;
+/// From `linux/sched.h`.
 const PF_MEMALLOC: u32 = 0x800;
 const PF_KTHREAD: u32 = 0x20_0000;
 /// Functions in which a caller has no reply yet. Which are inlined depends on the kernel.
@@ -22,60 +20,64 @@ const AWAITING_FRAMES: [&str; 4] =
 pub(super) enum ThreadState {
     /// It has exited, or is not in the handling of a reply.
     Elsewhere,
-    /// Its stack shows the handling of a reply, or it reclaims memory in an unknown place.
+    /// Its stack shows the handling of a reply, it reclaims memory in an unknown place, or reading
+    /// its state has failed for now.
     Handling,
     /// It runs or waits for a CPU in an unknown place, and has used this much CPU time.
     Runnable(Duration),
-    /// It sleeps uninterruptibly, has used this much CPU time, and its stack is unreadable.
-    Blocked(Duration),
 }
 
 /// Follows a thread that has been sent a reply.
 #[derive(Default)]
 pub(super) struct Progress {
-    /// Since when the thread has been in an unknown place, and its CPU time then.
-    first_seen: Option<(Duration, Duration)>,
+    /// The thread's CPU time when it was first seen in an unknown place.
+    first_seen: Option<Duration>,
 }
 
 impl Progress {
-    pub(super) fn has_handled_reply(&mut self, now: Duration, state: ThreadState) -> bool {
-        let used = match state {
-            ThreadState::Elsewhere => return true,
+    pub(super) fn has_handled_reply(&mut self, state: ThreadState) -> bool {
+        match state {
+            ThreadState::Elsewhere => true,
             ThreadState::Handling => {
                 self.first_seen = None;
-                return false;
+                false
             }
-            ThreadState::Runnable(used) | ThreadState::Blocked(used) => used,
-        };
-        let (since, used_before) = *self.first_seen.get_or_insert((now, used));
-        used >= used_before + HANDLING_TIME
-            || matches!(state, ThreadState::Blocked(_)) && now >= since + BLOCKED_MAX
+            ThreadState::Runnable(used) => {
+                used >= *self.first_seen.get_or_insert(used) + HANDLING_TIME
+            }
+        }
     }
 }
 
-fn read(thread: u32, name: &str) -> Option<String> {
-    let raw = fs::read(format!("/proc/{thread}/{name}")).ok()?;
-    Some(String::from_utf8_lossy(&raw).into_owned())
+fn read(thread: u32, name: &str) -> io::Result<String> {
+    let raw = fs::read(format!("/proc/{thread}/{name}"))?;
+    Ok(String::from_utf8_lossy(&raw).into_owned())
 }
 
-/// A thread's CPU time. `None` if it is in another PID namespace, or the kernel does not count.
-pub(super) fn cpu_time(thread: u32) -> Option<Duration> {
-    let text = read(thread, "schedstat")?;
+/// The CPU time in a `schedstat` file. `None` if the kernel does not count.
+fn cpu_time(schedstat: &str) -> Option<Duration> {
     // Nanoseconds on a CPU, nanoseconds in a run queue, and the number of time slices.
-    let mut fields = text.split_ascii_whitespace();
+    let mut fields = schedstat.split_ascii_whitespace();
     let used = Duration::from_nanos(fields.next()?.parse().ok()?);
     (fields.nth(1)? != "0").then_some(used)
 }
 
-/// Whether this process may read the kernel stacks of all users' threads, as the node's root may.
-pub(super) fn can_read_stacks() -> bool {
+/// Whether the state of a thread that waits for a reply can be read. Security modules decide that
+/// for each thread.
+pub(super) fn can_watch(thread: u32) -> bool {
+    // This file needs the same ptrace access as the stack, and is much cheaper to read.
+    let probe = || File::open(format!("/proc/{thread}/personality"))?.read(&mut [0; 16]);
+    thread != 0 && can_read_stacks() && probe().is_ok()
+}
+
+fn can_read_stacks() -> bool {
     static CAN_READ: LazyLock<bool> = LazyLock::new(|| {
         let own = |name: &str| fs::read_to_string(format!("/proc/thread-self/{name}"));
-        let status = own("status").unwrap_or_default();
-        let capabilities =
-            field(&status, "CapEff:").and_then(|it| u64::from_str_radix(it, 16).ok());
-        let can_read = capabilities.is_some_and(|it| it & (1 << CAP_SYS_PTRACE) != 0)
-            && own("stack").is_ok_and(|stack| has_symbols(&stack));
+        let release = fs::read_to_string(KERNEL_RELEASE_FILE).unwrap_or_default();
+        // In older kernels, the probe would wait for a caller that looks up a program in `execve`.
+        let can_read = kernel_version(&release) >= (5, 7)
+            && own("stack").is_ok_and(|stack| has_symbols(&stack))
+            && own("schedstat").is_ok_and(|schedstat| cpu_time(&schedstat).is_some());
         if !can_read {
             tracing::info!("exclusive mounts cache no names, because kernel stacks are unreadable");
         }
@@ -117,53 +119,37 @@ fn is_reclaiming(stat: &str) -> bool {
     flags.is_some_and(|flags| flags & (PF_MEMALLOC | PF_KTHREAD) == PF_MEMALLOC)
 }
 
-fn field<'a>(status: &'a str, name: &str) -> Option<&'a str> {
-    status.lines().find_map(|line| line.strip_prefix(name)).map(str::trim)
-}
-
-/// The letter that `ps` shows as a thread's state.
-fn state_letter(thread: u32) -> Option<char> {
-    field(&read(thread, "status")?, "State:")?.chars().next()
-}
-
-/// The IDs of the processes or threads in a directory of `/proc`.
-fn ids_in(directory: impl AsRef<Path>) -> impl Iterator<Item = u32> {
-    let entries = fs::read_dir(directory).into_iter().flatten().flatten();
-    entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok())
-}
-
-/// All threads that are runnable, sleep uninterruptibly, or may sleep in a page fault.
-pub(super) fn busy_threads() -> Vec<u32> {
-    let threads = ids_in("/proc").flat_map(|process| ids_in(format!("/proc/{process}/task")));
-    let may_fault = |wchan: String| {
-        wchan.contains("userfault") || AWAITING_FRAMES.iter().any(|frame| wchan.contains(frame))
-    };
-    let is_busy = |thread: &u32| match state_letter(*thread) {
-        Some('R' | 'D') => true,
-        Some('S') => read(*thread, "wchan").is_some_and(may_fault),
-        _ => false,
-    };
-    threads.filter(is_busy).collect()
+/// The letter that `ps` shows as the state in a `status` file.
+fn state_letter(status: &str) -> Option<char> {
+    status.lines().find_map(|line| line.strip_prefix("State:"))?.trim().chars().next()
 }
 
 impl ThreadState {
     /// Blocks while the thread is in `execve`.
     pub(super) fn of(thread: u32) -> Self {
-        let Some(letter @ ('R' | 'D' | 'S')) = state_letter(thread) else { return Self::Elsewhere };
-        let stack = read(thread, "stack");
-        if let Some(state) = stack.as_ref().and_then(|stack| state_in_stack(stack, letter)) {
-            return state;
+        Self::read(thread).unwrap_or_else(|error| match error.raw_os_error() {
+            // It has exited, or has changed its credentials since `can_watch`.
+            Some(libc::ENOENT | libc::ESRCH | libc::EACCES | libc::EPERM) => Self::Elsewhere,
+            _ => Self::Handling,
+        })
+    }
+
+    fn read(thread: u32) -> io::Result<Self> {
+        let Some(letter @ ('R' | 'D' | 'S')) = state_letter(&read(thread, "status")?) else {
+            return Ok(Self::Elsewhere);
+        };
+        let stack = match read(thread, "stack") {
+            // Its CPU time is still readable.
+            Err(_) if letter == 'R' => String::new(),
+            stack => stack?,
+        };
+        if let Some(state) = state_in_stack(&stack, letter) {
+            return Ok(state);
         }
-        // The stack is empty if the thread has been woken since its state was read.
-        let is_runnable = letter == 'R' || stack.is_some_and(|stack| stack.is_empty());
-        if letter == 'S' && !is_runnable {
-            return Self::Elsewhere;
+        if is_reclaiming(&read(thread, &format!("task/{thread}/stat"))?) {
+            return Ok(Self::Handling);
         }
-        if read(thread, &format!("task/{thread}/stat")).is_some_and(|stat| is_reclaiming(&stat)) {
-            return Self::Handling;
-        }
-        cpu_time(thread)
-            .map_or(Self::Elsewhere, if is_runnable { Self::Runnable } else { Self::Blocked })
+        Ok(cpu_time(&read(thread, "schedstat")?).map_or(Self::Elsewhere, Self::Runnable))
     }
 }
 
@@ -175,17 +161,14 @@ mod tests {
 
     #[test]
     fn a_thread_that_has_exited_or_is_unknown_is_elsewhere() {
-        assert!(cpu_time(nix::unistd::gettid().as_raw() as u32).is_some());
+        let own = nix::unistd::gettid().as_raw() as u32;
+        assert_eq!(can_watch(own), can_read_stacks());
         let mut child = Command::new("true").spawn().unwrap();
         child.wait().unwrap();
-        assert_eq!(ThreadState::of(child.id()), ThreadState::Elsewhere);
-        assert_eq!(cpu_time(0), None);
-    }
-
-    #[test]
-    fn a_running_thread_is_busy_even_if_it_is_not_the_first_of_its_process() {
-        let is_busy = || busy_threads().contains(&(nix::unistd::gettid().as_raw() as u32));
-        assert!(std::thread::spawn(is_busy).join().unwrap());
+        for thread in [child.id(), 0] {
+            assert_eq!(ThreadState::of(thread), ThreadState::Elsewhere);
+            assert!(!can_watch(thread));
+        }
     }
 
     #[test]
@@ -214,12 +197,12 @@ mod tests {
     }
 
     #[test]
-    fn neither_time_nor_cpu_time_counts_while_a_thread_handles_its_reply() {
+    fn cpu_time_does_not_count_while_a_thread_handles_its_reply() {
         let (mut progress, secs) = (Progress::default(), Duration::from_secs);
-        assert!(!progress.has_handled_reply(secs(0), ThreadState::Runnable(secs(0))));
-        assert!(!progress.has_handled_reply(secs(3600), ThreadState::Handling));
-        assert!(!progress.has_handled_reply(secs(3601), ThreadState::Runnable(secs(9))));
-        assert!(progress.has_handled_reply(secs(3602), ThreadState::Runnable(secs(10))));
+        assert!(!progress.has_handled_reply(ThreadState::Runnable(secs(0))));
+        assert!(!progress.has_handled_reply(ThreadState::Handling));
+        assert!(!progress.has_handled_reply(ThreadState::Runnable(secs(9))));
+        assert!(progress.has_handled_reply(ThreadState::Runnable(secs(10))));
     }
 
     #[test]

@@ -17,6 +17,7 @@ use crate::exclusive::ChangeGuard;
 use crate::inode::is_directory;
 use crate::kernel_cache::{EntryTtl, Invalidate};
 use crate::metadata::tree;
+use crate::spool::CallerTable;
 
 /// About the time for which a mutation keeps a directory out of the cache.
 const GRANT_RETRY_DELAY: Duration = Duration::from_millis(5);
@@ -152,6 +153,11 @@ impl FileSystem {
     /// Call for a mount that a previous process has served.
     pub fn note_resumed_kernel(&self, mount: u16) {
         self.shared.session.kernel_cache.note_acl(mount);
+    }
+
+    /// Only one table of a mount may be in use at a time.
+    pub fn caller_table(&self, mount: u16) -> CallerTable {
+        CallerTable::new(self.spool(), mount)
     }
 
     /// Whether an agent may make exclusive mounts. One of an earlier version could not resume them.
