@@ -176,6 +176,7 @@ fn add_field(body: &mut String, path: &str, parent: &Value, name: &str) -> Resul
     let mut notes = vec![match (element, values) {
         (Some(element), _) => format!("list of {}s", text(&element["type"])),
         (_, Some(values)) => format!("map of {}s", text(&values["type"])),
+        _ if schema["x-kubernetes-int-or-string"] == true => "integer or string".to_owned(),
         _ => text(&schema["type"]).to_owned(),
     }];
     notes.extend(items(&parent["required"]).any(|field| field == name).then(|| "required".into()));
