@@ -163,6 +163,18 @@ fn the_one_node_values_create_the_one_node_example() {
 }
 
 #[test]
+fn the_production_values_create_a_valid_cluster() {
+    let path = chart().join("../../examples/values-production.yaml");
+    let values = std::fs::read_to_string(path).expect("the example");
+    let objects = render_file(&values).expect("renders");
+    let cluster: CurveCluster = typed(&objects, "CurveCluster", "main");
+    let valid = curve_operator::cluster::validate::validate(&cluster, "image:tag");
+    assert!(valid.is_ok(), "{valid:?}");
+    typed::<CurveFileSystem>(&objects, "CurveFileSystem", "shared");
+    assert_eq!(targets(&objects), ["curve/main", "default", "curve/main", "shared"]);
+}
+
+#[test]
 fn the_notes_describe_what_was_installed() {
     let notes = |values: &str| {
         let text = release("install", &chart(), &["--dry-run=client"], values).expect("renders");
