@@ -31,10 +31,12 @@ fn file_systems_of_both_layouts_work_with_pasted_settings() -> Result<()> {
     // The name, the number of prefixes in a key, and the number of files.
     for (name, depth, files) in [("flat", 3, 2), ("spread", 5, 1)] {
         let mount = Mount::new(&playground, name, directory.path.join(name))?;
-        fs::write(mount.at.join("new"), name)?;
+        // A smaller file would be stored inline, without an object.
+        let content = name.repeat(64 << 10);
+        fs::write(mount.at.join("new"), &content)?;
         mount.unmount()?;
         let mount = Mount::new(&playground, name, directory.path.join(name))?;
-        ensure!(fs::read_to_string(mount.at.join("new"))? == name);
+        ensure!(fs::read_to_string(mount.at.join("new"))? == content);
         if name == "flat" {
             ensure!(fs::read_to_string(mount.at.join("old"))? == "written at level 0");
         }
