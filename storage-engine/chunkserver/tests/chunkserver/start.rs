@@ -186,6 +186,7 @@ const ROLE: &str = "CURVE_TEST_ROLE";
 fn spawn(path: &Path, role: &str) -> Result<Child> {
     let mut process = Process::new(std::env::current_exe()?);
     process.args(["--exact", "start::a_full_device_serves_soon_after_a_kill", "--nocapture"]);
+    process.arg("--include-ignored");
     Ok(process.env(DEVICE, path).env(ROLE, role).stdout(Stdio::piped()).spawn()?)
 }
 
