@@ -82,8 +82,8 @@ fn check(test: &str, written: &Written, memory_max: u64) {
     File::create(&path).and_then(|file| file.set_len(size)).expect("a sparse file");
     device(Arc::new(FileDisk::open(&path).expect("open the file")), size, written);
     let mut opener = Command::new(std::env::current_exe().expect("its own file"));
-    let opened = opener.args([test, "--nocapture"]).env(DEVICE, path).output();
-    let opened = opened.expect("a process");
+    opener.args([test, "--include-ignored", "--nocapture"]).env(DEVICE, path);
+    let opened = opener.output().expect("a process");
     let said = String::from_utf8_lossy(&opened.stdout);
     println!("{said}{}", String::from_utf8_lossy(&opened.stderr));
     assert!(opened.status.success() && said.contains("KiB of memory"));
