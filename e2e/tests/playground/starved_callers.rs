@@ -136,7 +136,7 @@ libc = ctypes.CDLL(None)
 rules = struct.pack("QQQ", 0, 0, SCOPE_ABSTRACT_UNIX_SOCKET)
 ruleset = libc.syscall(CREATE_RULESET, rules, len(rules), 0)
 if ruleset < 0 or libc.syscall(RESTRICT_SELF, ruleset, 0) != 0:
-    print("not confined: this needs Landlock and Linux 6.12", file=sys.stderr)
+    sys.exit("this test needs Landlock and Linux 6.12")
 os.execv("$CURVE", sys.argv)
 "#;
 
