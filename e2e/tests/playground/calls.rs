@@ -128,6 +128,25 @@ fn dirty_data_of_a_fenced_mount_is_never_committed() -> Result<()> {
     playground.stop()
 }
 
+#[test]
+fn nothing_is_written_to_the_directory_below_a_fenced_mount() -> Result<()> {
+    let directory = Directory::create("fenced-directory")?;
+    let playground = Playground::start_with_files(&directory)?;
+    playground.curve(&["fs", "create", NAME])?;
+    let at = directory.path.join("place");
+    // The second mount replaces the first.
+    for _ in 0..2 {
+        let mount = Mount::new(&playground, NAME, at.clone())?;
+        File::create(at.join("file"))?.sync_all()?;
+        fence_only_mount(&playground, NAME)?;
+        ensure!(mount.wait()?.code() == Some(1), "a fenced mount must exit 1");
+        ensure!(fs::write(at.join("file"), "lost").is_err(), "the write went to the local disk");
+    }
+    playground.curve(&["fs", "umount", &at.to_string_lossy()])?;
+    ensure!(fs::read_dir(&at)?.count() == 0, "the directory below the mount has files");
+    playground.stop()
+}
+
 /// As on ext4, setuid and setgid are cleared when an unprivileged user modifies the file, or when
 /// root changes its owner.
 fn privileged([here, there]: [PathBuf; 2]) -> Result<()> {

@@ -158,7 +158,9 @@ fn locked(one: &mut Mount, other: &Mount) -> Result<()> {
     let open = |mount: &Mount| {
         OpenOptions::new().write(true).create(true).truncate(false).open(mount.at.join("locked"))
     };
-    let held = lock(open(one)?, FlockArg::LockExclusive)?;
+    // `Flock` would panic when it cannot unlock a file of a dead mount.
+    let held = open(one)?;
+    held.lock()?;
     held.write_all_at(b"too late", 0)?;
     kill(one.pid(), Signal::SIGSTOP)?;
     let since = Instant::now();

@@ -1,7 +1,7 @@
 //! `curve fs mount`, as benchmarks and tests start it.
 
 use std::fs;
-use std::io::{BufRead, BufReader};
+use std::io::{BufRead, BufReader, ErrorKind};
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 
@@ -16,7 +16,11 @@ pub fn start(
     at: &Path,
     options: &[&str],
 ) -> Result<Child> {
-    fs::create_dir_all(at).with_context(|| format!("create {}", at.display()))?;
+    match fs::create_dir_all(at) {
+        // A dead mount does not look like a directory. The new mount replaces it.
+        Err(error) if error.kind() == ErrorKind::AlreadyExists => {}
+        created => created.with_context(|| format!("create {}", at.display()))?,
+    }
     let mut process = Command::new(curve)
         .args(["fs", "mount", file_system])
         .arg(at)

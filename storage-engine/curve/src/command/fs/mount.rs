@@ -30,6 +30,7 @@ const CACHE_RETRY: Duration = Duration::from_secs(60);
 pub const REMOUNT: &str = "remount";
 
 /// Serves until SIGTERM or SIGINT, until the directory is unmounted, or until the mount is fenced.
+/// A fenced mount stays in place, and fails every call.
 pub async fn run(
     mds: &MdsClient,
     name: &str,
@@ -76,18 +77,28 @@ pub async fn run(
             .mount(name, directory)
             .with_context(|| format!("mount at {}", directory.display()))?;
         println!("{name} is mounted at {}", directory.display());
+        let mut has_ended = false;
         let serve = async {
             tokio::select! {
                 () = stop => Ok(()),
                 () = session.ended() => Ok(()),
                 () = forced.cancelled() => Ok(()),
-                error = file_system.ended() => Err(error.into()),
+                error = file_system.ended() => {
+                    has_ended = true;
+                    Err(error.into())
+                }
                 failed = MetricsPort::serve(port, registry) => Ok(failed?),
             }
         };
         let outcome = claim.answer_during(serve, || session.is_connected()).await;
         if session.was_aborted() {
             forced.cancel();
+        }
+        if has_ended {
+            // Dropping the session would unmount it. Programs would then write to the directory
+            // below the mount, and get no error.
+            std::mem::forget(session);
+            return outcome;
         }
         let unmount = tokio::task::spawn_blocking(move || session.unmount());
         claim.answer_during(unmount, || false).await??;
