@@ -77,16 +77,12 @@ pub async fn run(
             .mount(name, directory)
             .with_context(|| format!("mount at {}", directory.display()))?;
         println!("{name} is mounted at {}", directory.display());
-        let mut has_ended = false;
         let serve = async {
             tokio::select! {
                 () = stop => Ok(()),
                 () = session.ended() => Ok(()),
                 () = forced.cancelled() => Ok(()),
-                error = file_system.ended() => {
-                    has_ended = true;
-                    Err(error.into())
-                }
+                error = file_system.ended() => Err(error.into()),
                 failed = MetricsPort::serve(port, registry) => Ok(failed?),
             }
         };
@@ -94,7 +90,7 @@ pub async fn run(
         if session.was_aborted() {
             forced.cancel();
         }
-        if has_ended {
+        if outcome.is_err() && file_system.is_ended() {
             // Dropping the session would unmount it. Programs would then write to the directory
             // below the mount, and get no error.
             std::mem::forget(session);
