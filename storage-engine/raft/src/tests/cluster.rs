@@ -435,16 +435,26 @@ impl Cluster {
         wait_for("a leader", || self.running().find(leads)).await
     }
 
-    /// The node that wins the first election when timeouts start none. Each node writes its own
-    /// first entry, and the one with the highest id counts as the newest.
+    /// The node that `elect_first_leader` makes the leader.
     pub fn first_leader(&self) -> usize {
         (0..self.nodes.len()).max_by_key(|n| self.nodes[*n].device).expect("some")
     }
 
+    /// Makes `first_leader` lead without waiting for an election timeout. Any voter may win the
+    /// group's own first election, and then hands over.
     pub async fn elect_first_leader(&self) {
-        let group = self.group(self.first_leader());
-        while !group.is_leader() {
-            let _ = group.core.raft.elect(false).await;
+        let first = self.first_leader();
+        let deadline = Instant::now() + TIMEOUT;
+        let mut candidates = (0..self.nodes.len()).cycle().skip(first);
+        while !self.group(first).is_leader() {
+            assert!(Instant::now() < deadline, "node {first} did not become the leader");
+            if let Some(leader) = self.running().find(|n| self.group(*n).is_leader()) {
+                let _ = self.group(leader).transfer_leader(self.nodes[first].device).await;
+            } else {
+                // Without a pre-vote, a candidate whose log is behind would depose every leader.
+                let candidate = self.group(candidates.next().expect("endless"));
+                candidate.core.raft.elect(true).await.expect("Raft runs");
+            }
             tokio::time::sleep(Duration::from_millis(300)).await;
         }
     }

@@ -47,7 +47,6 @@ const SLOW_ELECTIONS: Timing = Timing {
 async fn a_closed_connection_replaces_the_leader_at_once() {
     let mut cluster = Cluster::with(3, SLOW_ELECTIONS, 8 << 20).await;
     cluster.form(3).await;
-    // The first election has no lost leader to trigger it.
     cluster.elect_first_leader().await;
     let first = cluster.first_leader();
     cluster.put("key 0", "value 0").await;

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use super::cluster::{Cluster, Proxy, pairs, wait_for};
+use super::corruption::log_end;
 use crate::types::NodeId;
 use crate::{GroupHandle, ReadPolicy, Timing};
 
@@ -39,7 +40,23 @@ impl Led {
         cluster.put("key 0", "value 0").await;
         cluster.agree(&[0, 1, 2], &pairs(0..1)).await;
         let leader = cluster.group(first);
-        Self { cluster, leader, others, proxies }
+        let led = Self { cluster, leader, others, proxies };
+        for follower in others {
+            led.wait_for_answer(follower).await;
+        }
+        led
+    }
+
+    /// Waits until the leader has the follower's acknowledgement of its last entry.
+    async fn wait_for_answer(&self, follower: usize) {
+        let (core, id) = (&self.leader.core, NodeId(self.cluster.nodes[follower].device));
+        wait_for("the follower's answer", || {
+            core.with_metrics(|m| {
+                let matched = (*m.replication.as_ref()?.get(&id)?)?;
+                (Some(matched.index) == m.last_log_index).then_some(())
+            })
+        })
+        .await;
     }
 
     /// Blocks or unblocks the leader's messages to its followers.
@@ -92,23 +109,19 @@ async fn followers_serve_reads_only_where_leases_are_trusted() {
 async fn a_late_answer_does_not_renew_the_lease() {
     let led = Led::start(ReadPolicy::Lease).await;
     let Led { cluster, leader, others: [quick, slow], .. } = &led;
-    let late = QUIET.lease * 2;
+    // Two syncs must fit in the timeout of an append, which may queue behind an idle WAL's mark.
+    let late = QUIET.lease * 3 / 2;
     cluster.nodes[*quick].disk.set_sync_time(late);
     cluster.nodes[*slow].disk.set_sync_time(late + Duration::from_millis(100));
+    let before = log_end(cluster, *quick).0;
     let written = leader.propose("key 1".into(), "value 1".into());
     let loss = async {
-        tokio::time::sleep(Duration::from_millis(200)).await;
+        let has_entry = |follower: &usize| log_end(cluster, *follower).0 > before;
+        wait_for("the entry to arrive", || led.others.iter().all(has_entry).then_some(())).await;
         led.cut(true);
     };
     tokio::join!(written, loss).0.expect("a quorum has it");
-    let slow = NodeId(cluster.nodes[*slow].device);
-    wait_for("the last answer", || {
-        let matched =
-            leader.core.with_metrics(|m| m.replication.as_ref()?.get(&slow)?.map(|id| id.index));
-        (matched.is_some() && matched == leader.core.with_metrics(|m| m.last_log_index))
-            .then_some(())
-    })
-    .await;
+    led.wait_for_answer(*slow).await;
 
     assert!(!led.reads().await, "read by a lease that no quorum granted");
     led.cut(false);
