@@ -121,6 +121,8 @@ fn a_manual_scrub_repairs_and_reports_corruption() -> Result<()> {
     playground.kill_child("chunkserver-1")?;
     wait_serving(&playground, "chunkserver-1")?;
     playground.wait_healthy(LIMIT)?;
+    // The block is also the payload of a log entry. A new leader would read that entry and restart.
+    playground.curve(&["scheduler", "pause", "leaders"])?;
     let device = playground.dir().join("chunkserver-1").join("device");
     ensure!(damage(&device)? > 0, "{} does not have the block", device.display());
     playground.curve(&["scrub", "start", "--volume", "data"])?;

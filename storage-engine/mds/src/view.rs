@@ -54,6 +54,21 @@ pub struct Report {
     pub bytes: Option<u64>,
 }
 
+impl Report {
+    /// Keeps the repairs that `earlier` reported for scrub `number`. A chunkserver that restarts
+    /// reads its replica again, and does not find the blocks that it has already repaired. The
+    /// counts are not added, because a crash can undo a repair, which is then counted again.
+    fn keep_repairs(&mut self, earlier: &Self, number: u64) {
+        let is_of_scrub = |scrub: &ScrubReport| scrub.number == number;
+        let repaired = earlier.scrub.filter(is_of_scrub).map_or(0, |scrub| scrub.repaired);
+        if repaired > 0 {
+            let unstarted = ScrubReport { number, ..ScrubReport::default() };
+            let scrub = self.scrub.filter(is_of_scrub).unwrap_or(unstarted);
+            self.scrub = Some(ScrubReport { repaired: repaired.max(scrub.repaired), ..scrub });
+        }
+    }
+}
+
 /// The last entry of a replica's log. Of two logs, the one with the greater `LogEnd` contains every
 /// entry of the other that can be committed.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
@@ -145,7 +160,13 @@ impl SoftState {
     }
 
     pub fn on_heartbeat(&mut self, state: &State, id: DeviceId, now: Moment, heartbeat: Heartbeat) {
-        let Heartbeat { capacity, used, commit, io_path, records, replicas } = heartbeat;
+        let Heartbeat { capacity, used, commit, io_path, records, mut replicas } = heartbeat;
+        for (copyset, earlier) in self.devices.get(&id).iter().flat_map(|seen| &seen.replicas) {
+            let running = state.scrubs.get(copyset).and_then(|scrub| scrub.running);
+            if let (Some(running), Some(report)) = (running, replicas.get_mut(copyset)) {
+                report.keep_repairs(earlier, running.number);
+            }
+        }
         for (copyset, report) in replicas.iter().filter(|(_, report)| report.leader) {
             if report.voters.iter().all(|voter| report.caught_up.contains(voter)) {
                 self.behind.remove(copyset);

@@ -364,6 +364,36 @@ fn a_scrub_records_its_findings_and_names_differing_replicas() {
 }
 
 #[test]
+fn a_scrub_reports_the_repairs_from_before_a_restart() {
+    // After the restart, a pass finds nothing, some of the same blocks, or more.
+    for (found_again, expected) in [(0, 2), (1, 2), (3, 3)] {
+        let mut world = World::new(1);
+        world.step();
+        let (id, copyset, run) = running(world.view())[0];
+        let voter = copyset.voters[0];
+        let mut report = |repaired: Option<u64>| {
+            let reports = &mut world.servers.get_mut(&voter).expect("known").reports;
+            reports.clear();
+            let begun = ScrubReport { number: run.number, ..Default::default() };
+            reports.extend(repaired.map(|repaired| (id, ScrubReport { repaired, ..begun })));
+            world.record_heartbeat();
+        };
+        report(Some(2));
+        // The first heartbeat after a restart precedes the scrub order.
+        report(None);
+        report(Some(found_again));
+        let repaired = |world: &World| {
+            let last = world.state.scrubs[&id].last.as_ref().expect("scrubbed");
+            last.total(|findings| findings.repaired)
+        };
+        world.run_days(3);
+        assert_eq!(repaired(&world), expected);
+        world.run_days(10);
+        assert_eq!(repaired(&world), 0, "the next scrub counts from zero");
+    }
+}
+
+#[test]
 fn no_digest_is_ordered_while_a_voter_computes_one() {
     let mut world = World::new(1);
     world.step();
