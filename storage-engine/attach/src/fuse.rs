@@ -147,7 +147,7 @@ pub struct MountOptions<'a> {
 
 /// A mount that is being served. Dropping it unmounts lazily, even if the mount is busy.
 pub struct Session {
-    /// `None` after `unmount` or `leave`.
+    /// `None` after `unmount`, `leave` or `stay_mounted`.
     mount_point: Option<PathBuf>,
     /// The mount's `device_number`. `None` for a resumed mount.
     number: Option<(u32, u32)>,
@@ -258,6 +258,11 @@ impl Session {
     /// Stops replying and leaves the mount to a successor, which receives the unanswered requests.
     pub fn leave(mut self) {
         self.device.leave();
+        self.mount_point = None;
+    }
+
+    /// Ends the session without unmounting. The server keeps replying until the process exits.
+    pub fn stay_mounted(mut self) {
         self.mount_point = None;
     }
 

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Error, Result, ensure};
+use curve_attach::fuse::Session;
 use curve_attach::fuse_fs::handover::{Claim, FORCE_SIGNAL, MountPoint, Process};
 use curve_attach::fuse_fs::{self, EntryGrants, Mount};
 use curve_client::MdsClient;
@@ -73,32 +74,17 @@ pub async fn run(
             drop_pages: None,
             entry_grants: EntryGrants::new(&file_system, 0),
         };
-        let mut session = mount
+        let session = mount
             .mount(name, directory)
             .with_context(|| format!("mount at {}", directory.display()))?;
         println!("{name} is mounted at {}", directory.display());
-        let serve = async {
+        let stopped = async {
             tokio::select! {
                 () = stop => Ok(()),
-                () = session.ended() => Ok(()),
-                () = forced.cancelled() => Ok(()),
-                error = file_system.ended() => Err(error.into()),
                 failed = MetricsPort::serve(port, registry) => Ok(failed?),
             }
         };
-        let outcome = claim.answer_during(serve, || session.is_connected()).await;
-        if session.was_aborted() {
-            forced.cancel();
-        }
-        if outcome.is_err() && file_system.is_ended() {
-            // Dropping the session would unmount it. Programs would then write to the directory
-            // below the mount, and get no error.
-            std::mem::forget(session);
-            return outcome;
-        }
-        let unmount = tokio::task::spawn_blocking(move || session.unmount());
-        claim.answer_during(unmount, || false).await??;
-        outcome
+        serve(session, &file_system, &mut claim, &forced, stopped).await
     };
     let served = served.await;
     let drain = async {
@@ -111,6 +97,36 @@ pub async fn run(
     let detached = claim.answer_during(drain, || false).await;
     claim.finish(detached.is_ok());
     served.and(detached.map_err(Into::into))
+}
+
+/// Serves until `stopped` resolves or the mount ends. Then unmounts, unless the mount was fenced.
+async fn serve(
+    mut session: Session,
+    file_system: &FileSystem,
+    claim: &mut Claim,
+    forced: &CancellationToken,
+    stopped: impl Future<Output = Result<()>>,
+) -> Result<()> {
+    let ended = async {
+        tokio::select! {
+            outcome = stopped => outcome,
+            () = session.ended() => Ok(()),
+            () = forced.cancelled() => Ok(()),
+            error = file_system.ended() => Err(error.into()),
+        }
+    };
+    let outcome = claim.answer_during(ended, || session.is_connected()).await;
+    if session.was_aborted() {
+        forced.cancel();
+    }
+    if outcome.is_err() && file_system.is_ended() {
+        // After an unmount, programs would write to the directory below the mount, and get no error.
+        session.stay_mounted();
+        return outcome;
+    }
+    let unmount = tokio::task::spawn_blocking(move || session.unmount());
+    claim.answer_during(unmount, || false).await??;
+    outcome
 }
 
 /// Attaches `FILE_SYSTEM` or `FILE_SYSTEM@SNAPSHOT`. Also returns the effective options.
