@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use curve_e2e::{engine, kubectl, kubectl::Namespace, wait, workload};
+use serde_json::json;
 use xtask::cluster::Cluster;
 
 const REBUILT: Duration = Duration::from_secs(420);
@@ -27,8 +28,6 @@ fn a_lost_nodes_copysets_are_rebuilt_on_a_fourth_chunkserver() -> Result<()> {
     engine::wait_settled(REBUILT)?;
     let cluster = Cluster::open()?;
     let object = "curvecluster/demo";
-    let status = engine::status()?;
-    let devices = status["devices"].as_array().context("devices")?.len();
     // Longer than the failover of an operator that dies with the node: it must observe the loss.
     let short = r#"{"spec":{"recovery":{"outAfter":"45s"}}}"#;
     kubectl::run(&["-n", engine::NAMESPACE, "patch", object, "--type=merge", "-p", short])?;
@@ -39,11 +38,13 @@ fn a_lost_nodes_copysets_are_rebuilt_on_a_fourth_chunkserver() -> Result<()> {
     workload::wait_running(ns, "data")?;
     let sum = workload::write_random(ns, "data", "/data/x", 32)?;
 
-    if devices < 4 {
+    if cluster.node_count()? < 4 {
         cluster.add_node()?;
-        let patch = r#"[{"op":"replace","path":"/spec/nodeSets/0/count","value":4}]"#;
-        kubectl::run(&["-n", engine::NAMESPACE, "patch", object, "--type=json", "-p", patch])?;
-        engine::wait_device("demo-default-3", true, REBUILT)?;
+    }
+    add_fourth_server(object, "/spec/nodeSets/0/count", "demo-default-3")?;
+    // An earlier test may have added metaservers, which cannot be removed.
+    if !kubectl::field(engine::NAMESPACE, object, "{.spec.metaserver}")?.is_empty() {
+        add_fourth_server(object, "/spec/metaserver/count", "demo-metaserver-3")?;
     }
     // Changing `outAfter` restarts the MDS pods. Losing the node during a restart would cost the
     // MDS its quorum.
@@ -82,6 +83,13 @@ fn a_lost_nodes_copysets_are_rebuilt_on_a_fourth_chunkserver() -> Result<()> {
         ensure!(new.iter().any(|event| event.starts_with(reason)), "no event {reason}: {new:?}");
     }
     Ok(())
+}
+
+/// Sets the field `count` to 4, and waits for the server `name`.
+fn add_fourth_server(object: &str, count: &str, name: &str) -> Result<()> {
+    let patch = json!([{"op": "replace", "path": count, "value": 4}]).to_string();
+    kubectl::run(&["-n", engine::NAMESPACE, "patch", object, "--type=json", "-p", &patch])?;
+    engine::wait_device(name, true, REBUILT)
 }
 
 /// The number of a node, other than `spared`, that runs an MDS.
