@@ -45,7 +45,8 @@ pub fn cluster_status(view: ClusterView<'_>, members: &[Member]) -> proto::Clust
     let mut messages = Vec::new();
     messages.extend(foreign_servers_message(view));
     messages.extend(mds_message(members));
-    messages.extend(down_message(view));
+    messages.extend(down_message(view, "chunkserver"));
+    messages.extend(down_message(view, "metaserver"));
     messages.extend(counts.messages(view));
     messages.extend(local_messages);
     messages.extend(local_volumes::orphan_messages(view));
@@ -249,11 +250,12 @@ fn mds_message(members: &[Member]) -> Option<String> {
         .then(|| format!("{} of {} mds down ({})", down.len(), members.len(), down.join(", ")))
 }
 
-/// Reports a down device until all of its replicas have been rebuilt elsewhere.
-fn down_message(view: ClusterView<'_>) -> Option<String> {
+/// Reports a down server of this component until all of its replicas have been rebuilt elsewhere.
+fn down_message(view: ClusterView<'_>, component: &str) -> Option<String> {
+    let servers = || current(view.state).filter(|(_, device)| device.component() == component);
     let matters =
         |id: DeviceId| !view.is_out(id) || view.state.copysets.on_device(id).next().is_some();
-    let down: Vec<_> = current(view.state)
+    let down: Vec<_> = servers()
         .filter(|(id, _)| view.soft_state.is_down(*id, view.now) && matters(*id))
         .collect();
     if down.is_empty() {
@@ -265,8 +267,8 @@ fn down_message(view: ClusterView<'_>) -> Option<String> {
             format!("{}, since {}", device.name, format_hms(view.soft_state.silence(*id, view.now)))
         })
         .collect();
-    let total = current(view.state).count();
-    let mut message = format!("{} of {total} chunkservers down ({})", down.len(), shown.join("; "));
+    let total = servers().count();
+    let mut message = format!("{} of {total} {component}s down ({})", down.len(), shown.join("; "));
     let stuck: Vec<&str> = down
         .iter()
         .filter(|(id, _)| !can_evacuate(view, *id))
@@ -274,8 +276,8 @@ fn down_message(view: ClusterView<'_>) -> Option<String> {
         .collect();
     if !stuck.is_empty() {
         message.push_str(&format!(
-            "; no other chunkserver can take the replicas of {}, for lack of space or of another \
-             failure domain: add a chunkserver or bring this one back",
+            "; no other {component} can take the replicas of {}, for lack of space or of another \
+             failure domain: add a {component} or bring this one back",
             stuck.join(", ")
         ));
     }

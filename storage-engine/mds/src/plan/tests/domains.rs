@@ -146,6 +146,21 @@ fn one_host_serves_data_and_metadata_by_disk() {
 }
 
 #[test]
+fn a_lost_host_is_reported_for_chunkservers_and_metaservers_separately() {
+    let mut world = World::new(&[1, 2, 3, 4]);
+    (5..=7).for_each(|n| world.register_class(n, &format!("ms-{n}"), n - 4, METADATA_CLASS));
+    world.settle(10);
+    world.alive.remove(&device(1));
+    world.alive.remove(&device(5));
+    world.settle(8);
+    let messages = world.messages();
+    assert!(messages[0].starts_with("1 of 4 chunkservers down ("), "{messages:?}");
+    assert!(!messages[0].contains("ms-5"), "{messages:?}");
+    assert!(messages[1].starts_with("1 of 3 metaservers down (ms-5, "), "{messages:?}");
+    assert!(messages[1].contains("add a metaserver"), "{messages:?}");
+}
+
+#[test]
 fn a_disk_pool_does_not_weaken_the_other_pools_of_a_larger_cluster() {
     let mut world = World::new(&[1, 2, 3]);
     world.apply(Kind::RaiseFeatureLevel(1));
