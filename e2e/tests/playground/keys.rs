@@ -43,7 +43,7 @@ const MASTER_KEYS: &str = r#"
     refused 'no master key' $CURVE volume create new --size 4Mi --encrypted
     echo hunter2 >$tls/master.key; refused 'on line 1' attach
     cp first $tls/master.key; refused 'is missing from' attach
-    soon holds '.health == "warn" and any(.messages[]; test("cannot be attached"))' status
+    soon holds '.health == "warn" and any(.messages[]; test("cannot be attached.*is missing from"))' status
     mkdir other; refused 'is missing from' $CURVE fs mount pooled other --background --log-file mount.log
     refused 'is missing from' $CURVE keys; writes
     mv second $tls/master.key
