@@ -42,18 +42,11 @@ pub fn cluster_status(view: ClusterView<'_>, members: &[Member]) -> proto::Clust
     let usages = PoolUsage::of_pools(view);
     let risks = LossRisks::of(view);
     let (local_health, local_messages) = local_volumes::problems(view);
-    let mut messages = Vec::new();
-    messages.extend(foreign_servers_message(view));
-    messages.extend(mds_message(members));
-    messages.extend(down_message(view, "chunkserver"));
-    messages.extend(down_message(view, "metaserver"));
+    let mut messages = server_messages(view, members);
     messages.extend(counts.messages(view));
     messages.extend(local_messages);
     messages.extend(local_volumes::orphan_messages(view));
-    messages.extend(colocation_message(view));
-    messages.extend(unknown_zone_message(state));
-    messages.extend(stuck_messages(view));
-    messages.extend(pool_messages(view));
+    messages.extend(placement_messages(view));
     messages.extend(fill_messages(state, &usages));
     messages.extend(full_messages(view));
     messages.extend(risks.warnings.messages());
@@ -110,6 +103,26 @@ pub fn cluster_status(view: ClusterView<'_>, members: &[Member]) -> proto::Clust
         encryption: Some(crate::encryption::status(view, members)),
         keys,
     }
+}
+
+/// The servers that are down, or that belong to another cluster.
+fn server_messages(view: ClusterView<'_>, members: &[Member]) -> Vec<String> {
+    let mut messages = Vec::new();
+    messages.extend(foreign_servers_message(view));
+    messages.extend(mds_message(members));
+    messages.extend(down_message(view, "chunkserver"));
+    messages.extend(down_message(view, "metaserver"));
+    messages
+}
+
+/// The replicas that are not, or cannot be, placed as their pool requires.
+fn placement_messages(view: ClusterView<'_>) -> Vec<String> {
+    let mut messages = Vec::new();
+    messages.extend(colocation_message(view));
+    messages.extend(unknown_zone_message(view.state));
+    messages.extend(stuck_messages(view));
+    messages.extend(pool_messages(view));
+    messages
 }
 
 /// The file systems whose metadata is no longer copied to their bucket.
