@@ -122,7 +122,8 @@ fn write_servers(out: &mut Exposition<'_>, status: &ClusterStatus) -> fmt::Resul
     let mds = states.map(|(state, up)| (state, count(&status.mds, |mds| mds.up == up)));
     out.gauges_by("curve_mds_members", "MDS by state.", "state", mds)?;
     let servers = states.map(|(state, up)| (state, count(devices, |device| device.up == up)));
-    out.gauges_by("curve_mds_chunkservers", "Chunkservers by state.", "state", servers)?;
+    let help = "Chunkservers and metaservers by state.";
+    out.gauges_by("curve_mds_chunkservers", help, "state", servers)?;
     let draining = devices.iter().filter(|device| device.duty() != Duty::Serve);
     out.gauges_by(
         "curve_mds_draining_replicas",
