@@ -12,6 +12,9 @@ use serde_json::Value;
 use crate::wait;
 
 const WATCH_TIMEOUT: &str = "--timeout=15s";
+/// Bounds a command in a pod whose IO hangs. IO waits while the agent is down, and on an emulated
+/// node containerd can take 20 minutes to clean up the agent's container.
+const EXEC_MAX: &str = "30m";
 
 /// Runs kubectl and returns its stdout; a failure carries its stderr.
 pub fn run(args: &[&str]) -> Result<String> {
@@ -19,7 +22,12 @@ pub fn run(args: &[&str]) -> Result<String> {
 }
 
 fn run_with_input(args: &[&str], input: Option<&str>) -> Result<String> {
-    let mut child = Command::new("kubectl")
+    run_through(Command::new("kubectl"), args, input)
+}
+
+/// `kubectl` is the program itself, or a command line that ends in it.
+fn run_through(mut kubectl: Command, args: &[&str], input: Option<&str>) -> Result<String> {
+    let mut child = kubectl
         .args(args)
         // Garbage collection is a sixth of a short call's processor time.
         .env("GOGC", "off")
@@ -169,9 +177,11 @@ fn pod(object: &Value) -> Result<Pod> {
     })
 }
 
-/// Runs a shell command in a pod.
+/// Runs a shell command in a pod, and fails if it takes longer than `EXEC_MAX`.
 pub fn exec(namespace: &str, pod: &str, script: &str) -> Result<String> {
-    run(&["-n", namespace, "exec", pod, "--", "sh", "-c", script])
+    let mut bounded = Command::new("timeout");
+    bounded.args(["--verbose", "--foreground", EXEC_MAX, "kubectl"]);
+    run_through(bounded, &["-n", namespace, "exec", pod, "--", "sh", "-c", script], None)
 }
 
 /// A namespace that is deleted on drop. `CURVE_E2E_KEEP=1` keeps it for inspection.

@@ -1,6 +1,5 @@
 //! A storage cluster, a virtual machine that has joined Kubernetes, and pods on that machine.
 
-use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
@@ -17,9 +16,6 @@ use crate::operator_lifecycle::own_cluster::OwnCluster;
 
 /// Emulation makes everything about 15 times slower.
 pub const SLOW: Duration = Duration::from_secs(600);
-/// IO waits while the agent is down. containerd allows itself 10 s to clean up a container that has
-/// exited, and retries with a back-off of up to 5 minutes, so on a slow host a restart can take 20.
-const EXEC_MAX: &str = "30m";
 /// The pods with a file system at /data. The pod `raw` has a device there.
 pub const MOUNTING: [&str; 2] = ["block", "files"];
 /// Like a database, it writes a last file when it is asked to stop. /log is on the node's disk.
@@ -80,12 +76,8 @@ impl Fixture {
         self.shell.run(script)
     }
 
-    /// Runs a script in a pod. IO that hangs fails the step, which then describes the node.
     pub fn exec(&self, pod: &str, script: &str) -> Result<String> {
-        let mut exec = Command::new("timeout");
-        exec.args(["--verbose", "--foreground", EXEC_MAX, "kubectl", "-n", self.ns()]);
-        exec.args(["exec", pod, "--", "sh", "-c", script]);
-        xtask::command::output(&mut exec)
+        kubectl::exec(self.ns(), pod, script)
     }
 
     pub fn wait_exec(&self, pod: &str, script: &str) -> Result<String> {
