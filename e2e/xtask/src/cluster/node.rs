@@ -193,7 +193,15 @@ fn write_files(cluster: &Cluster, index: u8) -> Result<()> {
     let lib = var.join("lib");
     let cgroup_root = Cgroups::kubelet_root(&name(index));
     let settings = format!(
-        "cgroupDriver: cgroupfs\ncgroupRoot: {cgroup_root}\nfailCgroupV1: false\nfailSwapOn: false\n"
+        "cgroupDriver: cgroupfs
+cgroupRoot: {cgroup_root}
+failCgroupV1: false
+failSwapOn: false
+# Kubelet notices a grown volume or a changed Secret when it syncs the pod.
+syncFrequency: 15s
+# Tests look at what volumes hold.
+volumeStatsAggPeriod: 15s
+"
     );
     write_kubernetes_files(cluster, index, &lib, &settings)?;
     write(&lib.join("containerd/config.toml"), &containerd_config())?;
@@ -270,10 +278,6 @@ nodeStatusUpdateFrequency: 4s
 nodeLeaseDurationSeconds: 16
 # The default, which the setting above would shorten.
 nodeStatusReportFrequency: 5m
-# Kubelet notices a grown volume or a changed Secret when it syncs the pod.
-syncFrequency: 15s
-# Tests look at what volumes hold.
-volumeStatsAggPeriod: 15s
 logging: {{verbosity: 1}}
 "
     )
