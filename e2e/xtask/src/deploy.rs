@@ -108,7 +108,7 @@ pub fn build_release(paths: &Paths, arch: Arch, step: &mut Step) -> Result<PathB
     zig::cross_compile(paths, cargo.arg("--locked"), arch, step)?;
     run_build(paths, cargo, "release", step)?;
     let binaries = target_dir(paths)?.join(arch.rust_target()).join("release");
-    catalog::ensure_portable(&binaries)?;
+    catalog::ensure_releasable(&binaries)?;
     Ok(binaries)
 }
 

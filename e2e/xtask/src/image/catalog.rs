@@ -201,8 +201,8 @@ fn ensure_runs_in_image(program: &Path, needed: Glibc) -> Result<()> {
     Ok(())
 }
 
-/// Fails if a program in `binaries` needs a newer glibc than releases promise.
-pub fn ensure_portable(binaries: &Path) -> Result<()> {
+/// Fails if a program in `binaries` needs a newer glibc than releases promise, or has no symbols.
+pub fn ensure_releasable(binaries: &Path) -> Result<()> {
     for name in CURVE_PROGRAMS {
         let program = binaries.join(name);
         let needed = Glibc::needed_by(&program)?;
@@ -212,8 +212,25 @@ pub fn ensure_portable(binaries: &Path) -> Result<()> {
             program.display(),
             zig::GLIBC
         );
+        ensure_symbols(&program)?;
     }
     Ok(())
+}
+
+fn ensure_symbols(program: &Path) -> Result<()> {
+    ensure!(
+        has_section(program, ".symtab")?,
+        "{} has no symbols, so its backtraces would be empty: build it with `strip = \"none\"`",
+        program.display()
+    );
+    Ok(())
+}
+
+/// Works for programs of any architecture.
+pub fn has_section(program: &Path, name: &str) -> Result<bool> {
+    let mut readelf = Command::new("readelf");
+    let sections = command::output(readelf.args(["--sections", "--wide"]).arg(program))?;
+    Ok(sections.split_whitespace().any(|word| word == name))
 }
 
 /// Every build has its own archive. Only the newest is kept.
@@ -254,8 +271,20 @@ mod tests {
         let dir = tempfile::tempdir().expect("temporary directory");
         let this = std::env::current_exe().expect("this test's binary");
         std::os::unix::fs::symlink(this, dir.path().join(CURVE_PROGRAMS[0])).expect("link");
-        let error = ensure_portable(dir.path()).expect_err("too new").to_string();
+        let error = ensure_releasable(dir.path()).expect_err("too new").to_string();
         assert!(error.contains("a release must run with 2.28"), "{error}");
+    }
+
+    #[test]
+    fn a_program_without_symbols_is_refused() {
+        let dir = tempfile::tempdir().expect("temporary directory");
+        let this = std::env::current_exe().expect("this test's binary");
+        ensure_symbols(&this).expect("a program with symbols");
+        let stripped = dir.path().join("curve");
+        let mut objcopy = Command::new("objcopy");
+        command::output(objcopy.arg("--strip-all").args([&this, &stripped])).expect("objcopy");
+        let error = ensure_symbols(&stripped).expect_err("no symbols").to_string();
+        assert!(error.contains("curve has no symbols"), "{error}");
     }
 
     #[test]

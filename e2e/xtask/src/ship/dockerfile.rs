@@ -93,16 +93,11 @@ fn inspect(store: &Store) -> Result<()> {
         let copyright = root.join(format!("usr/share/doc/{package}/copyright"));
         ensure!(copyright.is_file(), "the image lacks {package} or its copyright file");
     }
-    catalog::ensure_portable(&root.join("usr/bin"))?;
+    catalog::ensure_releasable(&root.join("usr/bin"))?;
     for program in CURVE_PROGRAMS {
         store.run(&["run", &container, "--", program, "--help"])?;
-        let mut readelf = Command::new("readelf");
-        readelf.args(["--sections", "--wide"]).arg(root.join("usr/bin").join(program));
-        let sections = command::output(&mut readelf)?;
-        ensure!(
-            sections.contains(".symtab") && !sections.contains(".debug_info"),
-            "{program} must have symbols and no debug information:\n{sections}"
-        );
+        let path = root.join("usr/bin").join(program);
+        ensure!(!catalog::has_section(&path, ".debug_info")?, "{program} has debug information");
     }
     Ok(())
 }
