@@ -288,6 +288,16 @@ mod tests {
     }
 
     #[test]
+    fn the_release_profile_strips_no_program() {
+        let manifest: toml::Table = include_str!("../../../../Cargo.toml").parse().expect("TOML");
+        let packages = &manifest["profile"]["release"]["package"];
+        for program in CURVE_PROGRAMS {
+            let strip = packages[*program].get("strip").and_then(toml::Value::as_str);
+            assert_eq!(strip, Some("none"), "{program}");
+        }
+    }
+
+    #[test]
     fn every_sidecar_is_pinned() {
         let go_mod = include_str!("../../../tools/sidecars/go.mod");
         for (binary, module) in SIDECARS {
