@@ -12,9 +12,11 @@ use serde_json::Value;
 use crate::wait;
 
 const WATCH_TIMEOUT: &str = "--timeout=15s";
-/// Bounds a command in a pod whose IO hangs. IO waits while the agent is down, and on an emulated
-/// node containerd can take 20 minutes to clean up the agent's container.
-const EXEC_MAX: &str = "30m";
+/// Bounds every call, such as a command in a pod whose IO hangs. IO waits while the agent is down,
+/// and on an emulated node containerd can take 20 minutes to clean up the agent's container.
+const CALL_MAX: &str = "30m";
+/// The exit code of `timeout` when it does not find the program.
+const NOT_FOUND: i32 = 127;
 
 /// Runs kubectl and returns its stdout; a failure carries its stderr.
 pub fn run(args: &[&str]) -> Result<String> {
@@ -22,12 +24,8 @@ pub fn run(args: &[&str]) -> Result<String> {
 }
 
 fn run_with_input(args: &[&str], input: Option<&str>) -> Result<String> {
-    run_through(Command::new("kubectl"), args, input)
-}
-
-/// `kubectl` is the program itself, or a command line that ends in it.
-fn run_through(mut kubectl: Command, args: &[&str], input: Option<&str>) -> Result<String> {
-    let mut child = kubectl
+    let mut child = Command::new("timeout")
+        .args(["--verbose", "--foreground", CALL_MAX, "kubectl"])
         .args(args)
         // Garbage collection is a sixth of a short call's processor time.
         .env("GOGC", "off")
@@ -35,13 +33,18 @@ fn run_through(mut kubectl: Command, args: &[&str], input: Option<&str>) -> Resu
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())
         .spawn()
-        .context("run kubectl: is it on PATH? `cargo xtask test e2e` puts it there")?;
+        .context("run kubectl through timeout")?;
     if let (Some(text), Some(mut stdin)) = (input, child.stdin.take()) {
         stdin.write_all(text.as_bytes()).context("write to kubectl")?;
     }
     let output = child.wait_with_output().context("wait for kubectl")?;
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    // `kubectl exec` has the same code for a command that the pod lacks.
+    if output.status.code() == Some(NOT_FOUND) && stderr.starts_with("timeout:") {
+        bail!("{}; `cargo xtask test e2e` puts kubectl on PATH", stderr.trim());
+    }
     if !output.status.success() {
-        bail!("kubectl {}: {}", args.join(" "), String::from_utf8_lossy(&output.stderr).trim());
+        bail!("kubectl {}: {}", args.join(" "), stderr.trim());
     }
     Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }
@@ -177,11 +180,9 @@ fn pod(object: &Value) -> Result<Pod> {
     })
 }
 
-/// Runs a shell command in a pod, and fails if it takes longer than `EXEC_MAX`.
+/// Runs a shell command in a pod.
 pub fn exec(namespace: &str, pod: &str, script: &str) -> Result<String> {
-    let mut bounded = Command::new("timeout");
-    bounded.args(["--verbose", "--foreground", EXEC_MAX, "kubectl"]);
-    run_through(bounded, &["-n", namespace, "exec", pod, "--", "sh", "-c", script], None)
+    run(&["-n", namespace, "exec", pod, "--", "sh", "-c", script])
 }
 
 /// A namespace that is deleted on drop. `CURVE_E2E_KEEP=1` keeps it for inspection.
