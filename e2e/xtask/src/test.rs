@@ -38,6 +38,8 @@ pub const LONG_ENV: &str = "CURVE_LONG";
 const FUZZ_EACH: Duration = Duration::from_secs(600);
 /// The devices of the playgrounds that run at once.
 const PLAYGROUNDS_GB: u64 = 30;
+/// The same with `--long`, in which the pool of the `applications` test alone takes 45 GB.
+const LONG_PLAYGROUNDS_GB: u64 = 60;
 /// The Go modules that tests without a cluster need.
 const LOCAL_MODULES: &[&str] = &["csi-sanity", "csi-spec", "sidecars", "versitygw"];
 
@@ -123,7 +125,8 @@ impl<'a> Run<'a> {
         let tests_dir = Path::new(scratch::TESTS_DIR);
         scratch::remove_abandoned(tests_dir)?;
         if matches!(part, Part::All { .. } | Part::Playground) && selection.name.is_none() {
-            scratch::ensure_free_space(tests_dir, PLAYGROUNDS_GB)?;
+            let gigabytes = if selection.long { LONG_PLAYGROUNDS_GB } else { PLAYGROUNDS_GB };
+            scratch::ensure_free_space(tests_dir, gigabytes)?;
         }
         let programs = deploy::target_dir(paths)?.join("debug");
         Ok(Run { paths, selection, report, tools, nextest, programs })
