@@ -302,6 +302,8 @@ state = "/run/containerd"
 [plugins."io.containerd.cri.v1.runtime"]
   # Without CAP_SYS_RESOURCE scores may only be raised; pods must start all the same.
   restrict_oom_score_adj = true
+  # By default containerd asks the shim of each container for its CPU time every second.
+  stats_collect_period = "1m"
   [plugins."io.containerd.cri.v1.runtime".cni]
     bin_dirs = ["/run/tools/runc-cni"]
     conf_dir = "/var/lib/cni/net.d"
