@@ -1,5 +1,5 @@
 //! Pods on NBD and file volumes on a node with systemd, udev, LVM and its own kernel. The node is an
-//! emulated virtual machine, so each test takes 20 to 100 minutes.
+//! emulated virtual machine, so each test takes up to an hour.
 
 mod fixture;
 mod shutdowns;
