@@ -109,10 +109,13 @@ impl Load {
     }
 
     /// Whether a move of `bytes` for the sake of replica counts leaves the balance of bytes intact.
+    /// Without the margin, an error in the sizes could overload the target, which would pass the
+    /// replica on, and so send it round in a cycle. That error grows with the stored bytes.
     pub fn tolerates(&self, pool: PoolId, source: Disk<'_>, target: Disk<'_>, bytes: u64) -> bool {
+        let margin = self.bytes_on(target.0) / 100 * TOLERANCE_PERCENT;
         bytes == 0
             || self.has_headroom(pool, target, bytes)
-            || self.fill(target, bytes) < self.fill(source, 0)
+            || self.fill(target, bytes + margin) < self.fill(source, 0)
     }
 
     /// Sort key of a target for a replica: devices with headroom by their replica counts, then the

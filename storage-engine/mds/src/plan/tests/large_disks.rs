@@ -2,6 +2,8 @@
 
 mod cluster;
 
+use std::ops::Range;
+
 use curve_types::PoolId;
 use curve_wire::proto::Health;
 
@@ -160,9 +162,14 @@ fn servers_that_report_no_sizes_are_placed_by_replica_count() {
     lose_and_rebuild(&mut cluster, 1);
 }
 
-/// Fills random disks so that a few shards hold most of the data, and adds a disk. Returns the
-/// number of moves that still start long after that.
-fn late_moves(seed: u64, distort: impl Fn(&mut Cluster, &mut Rng)) -> usize {
+/// The seeds of the tests below. Each takes about a second, so they get a tenth of the cases.
+fn seeds() -> Range<u64> {
+    0..clusters(60).div_ceil(10)
+}
+
+/// Fills random disks so that a few shards hold most of the data, adds a disk, and runs until long
+/// after the balancer has finished.
+fn settled_cluster(seed: u64, distort: impl Fn(&mut Cluster, &mut Rng)) -> Cluster {
     let mut rng = Rng(seed);
     let hosts = 3 + rng.below(5) as u8;
     let disks = u64::from(hosts) + rng.below(10);
@@ -180,6 +187,12 @@ fn late_moves(seed: u64, distort: impl Fn(&mut Cluster, &mut Rng)) -> usize {
     assert!(copies <= cluster.copysets() * 3 / 2, "seed {seed}: {copies} copies");
     assert!(cluster.fullest() <= 90.0, "seed {seed}: {}", cluster.fullest());
     (0..50).for_each(|_| _ = cluster.step());
+    cluster
+}
+
+/// The number of moves that still start in a settled cluster.
+fn late_moves(seed: u64, distort: impl Fn(&mut Cluster, &mut Rng)) -> usize {
+    let mut cluster = settled_cluster(seed, distort);
     let settled = cluster.copies;
     (0..50).for_each(|_| _ = cluster.step());
     cluster.copies - settled
@@ -187,17 +200,19 @@ fn late_moves(seed: u64, distort: impl Fn(&mut Cluster, &mut Rng)) -> usize {
 
 #[test]
 fn random_clusters_converge() {
-    for seed in 0..clusters(6) {
+    for seed in seeds() {
         assert_eq!(late_moves(seed, |_, _| {}), 0, "seed {seed}");
     }
 }
 
+/// Noise may release a move that a threshold held back, and that move may make room for the next.
+/// So the test counts only the moves that could be part of a cycle.
 #[test]
 fn fluctuating_sizes_do_not_keep_replicas_moving() {
-    for seed in 0..clusters(6) {
-        let moves = late_moves(seed, |cluster, _| cluster.noise_percent = 1);
-        // Noise may still tip a move that was close to a threshold.
-        assert!(moves <= 2, "seed {seed}: {moves}");
+    for seed in seeds() {
+        let mut cluster = settled_cluster(seed, |cluster, _| cluster.noise_percent = 1);
+        (0..50).for_each(|_| _ = cluster.step());
+        assert_eq!((cluster.setbacks, cluster.aborts), (0, 0), "seed {seed}");
     }
 }
 
@@ -206,7 +221,7 @@ fn sizes_that_count_shared_blocks_do_not_keep_replicas_moving() {
     let overcount = |cluster: &mut Cluster, rng: &mut Rng| {
         cluster.overcounted = cluster.shards.iter().map(|bytes| bytes * rng.below(3)).collect();
     };
-    for seed in 0..clusters(6) {
+    for seed in seeds() {
         assert_eq!(late_moves(seed, overcount), 0, "seed {seed}");
     }
 }

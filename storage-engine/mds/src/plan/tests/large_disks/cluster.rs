@@ -33,6 +33,8 @@ pub struct Cluster {
     /// Moves and rebuilds that were started.
     pub copies: usize,
     pub aborts: usize,
+    /// Copies that bring the real balance no closer: see `is_progress`.
+    pub setbacks: usize,
     /// Bytes of dropped replicas that are not free yet.
     unfreed: BTreeMap<DeviceId, u64>,
     rng: Rng,
@@ -49,6 +51,7 @@ impl Cluster {
             noise_percent: 0,
             copies: 0,
             aborts: 0,
+            setbacks: 0,
             unfreed: BTreeMap::new(),
             rng: Rng(1),
         };
@@ -180,7 +183,10 @@ impl Cluster {
         let commands = plan(self.world.view()).commands;
         let mut is_idle = commands.is_empty();
         for command in commands {
-            self.copies += usize::from(matches!(command, Kind::BeginReplacement(_)));
+            if let Kind::BeginReplacement(replacement) = &command {
+                self.copies += 1;
+                self.setbacks += usize::from(!self.is_progress(replacement));
+            }
             self.aborts += usize::from(matches!(command, Kind::AbandonReplacement(_)));
             self.world.apply(command);
         }
@@ -197,6 +203,25 @@ impl Cluster {
             }
         }
         is_idle
+    }
+
+    /// Whether a move, by the real sizes, lowers the highest fills, or else evens out the replica
+    /// counts without adding to those fills. Every sequence of such moves ends.
+    fn is_progress(&self, replacement: &log::Replacement) -> bool {
+        let state = &self.world.state;
+        let [source, target] =
+            [&replacement.remove, &replacement.add].map(|id| DeviceId::from_wire(id).expect("id"));
+        let capacity = |id: DeviceId| state.devices[&id].capacity as f64;
+        let bytes = self.size(&state.copysets[&CopysetId(replacement.copyset)]);
+        let source_fill = self.used(source) as f64 * 100.0 / capacity(source);
+        let target_fill = (self.used(target) + bytes) as f64 * 100.0 / capacity(target);
+        // Halfway between the balancer's two thresholds.
+        let high_fill = self.shards.iter().sum::<u64>() as f64 / self.share(1) as f64 + 1.5;
+        if source_fill.max(target_fill) > high_fill {
+            return target_fill < source_fill;
+        }
+        let replicas = |id: DeviceId| state.copysets.on_device(id).count() as f64;
+        (replicas(target) + 0.5) / capacity(target) < (replicas(source) - 0.5) / capacity(source)
     }
 
     fn arrive(&mut self, id: CopysetId, joining: Joining) {
