@@ -86,11 +86,16 @@ impl Cluster {
     /// Brings up a cluster of at least `nodes` nodes, reusing what runs and is healthy.
     pub fn ensure(&self, nodes: u8, step: &mut Step) -> Result<()> {
         ensure!((1..=MAX_NODES).contains(&nodes), "a cluster has 1 to {MAX_NODES} nodes");
+        ensure!(
+            !self.has_other_tools()?,
+            "the local cluster was created with other versions of Kubernetes or its tools: delete \
+             it and its data with `cargo xtask down --purge`, then run this again"
+        );
         let fingerprint = self.tools.fingerprint();
         let mut record = match Record::load(&self.paths)? {
-            Some(record) if record.phase == Phase::Running && record.tools == fingerprint => record,
+            Some(record) if record.phase == Phase::Running => record,
             Some(_) => {
-                step.line("recreating the cluster: its first start failed, or the tools changed");
+                step.line("recreating the cluster: its first start failed");
                 self.remove(true)?;
                 Record::starting(nodes, fingerprint)
             }
@@ -131,6 +136,12 @@ impl Cluster {
         let how = if reused { "already running" } else { "started" };
         step.say(format!("{} nodes Ready, {how}", record.nodes));
         Ok(())
+    }
+
+    /// Whether a cluster exists that these tools cannot restart.
+    pub fn has_other_tools(&self) -> Result<bool> {
+        let record = Record::load(&self.paths)?.filter(|record| record.phase == Phase::Running);
+        Ok(record.is_some_and(|record| record.tools != self.tools.fingerprint()))
     }
 
     /// Fails early: a full disk would show up much later as evicted pods and lost images.

@@ -279,8 +279,7 @@ impl Tools {
             .collect()
     }
 
-    /// Changes whenever the cluster's binaries may have changed, which makes xtask recreate the
-    /// cluster.
+    /// Changes whenever the cluster's binaries may have changed, which requires a new cluster.
     pub fn fingerprint(&self) -> String {
         CLUSTER_MODULES.iter().map(|module| format!("{}\n", self.dir(module).display())).collect()
     }

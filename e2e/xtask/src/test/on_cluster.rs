@@ -17,13 +17,13 @@ const NODES: u8 = 3;
 const FAILURES_MAX: &str = "4";
 
 impl Run<'_> {
-    /// Starts Kubernetes. Outside CI, a cluster that is running already is reused.
+    /// Starts Kubernetes. Outside CI, an existing cluster is reused if it has the pinned versions.
     pub(super) fn start_cluster(&self) -> Result<Cluster> {
         self.report.stage("start Kubernetes", || {
-            if is_ci() {
+            let cluster = Cluster::new(self.paths.clone(), self.tools.clone())?;
+            if is_ci() || cluster.has_other_tools()? {
                 self.remove_cluster()?;
             }
-            let cluster = Cluster::new(self.paths.clone(), self.tools.clone())?;
             step("start Kubernetes", |step| cluster.ensure(NODES, step))?;
             Ok(cluster)
         })
