@@ -500,7 +500,7 @@ spec:
                     description: |-
                       Storage for each metaserver's WAL and metadata. Defaults to 4Gi of the same kind as the
                       first node set's device, but never a raw disk: under `/var/lib/curve` beside `hostDevices`.
-                      Only its size can change.
+                      At least 2Gi must be usable. Only its size can change.
                     nullable: true
                     properties:
                       hostDevices:
