@@ -5,7 +5,8 @@
 //! 2. Replicas per byte of capacity are evened out, so that new data spreads evenly. The sum of
 //!    `replicas² / capacity` falls with every such move, and none adds to the highest fills.
 //!
-//! So balancing terminates, and neither rule undoes the other.
+//! So balancing terminates, and neither rule undoes the other, as long as the reported sizes of a
+//! device add up to within about half a percent of its capacity.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;

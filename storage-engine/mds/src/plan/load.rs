@@ -4,7 +4,7 @@
 //! Bytes are sums of replica sizes, not the usage that devices report. That usage lags behind a
 //! move until the source has freed the space, and the balancer would move too much.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use curve_types::{CopysetId, DeviceId, PoolId};
 
@@ -30,6 +30,8 @@ pub struct Load {
     bytes: BTreeMap<DeviceId, u64>,
     /// The fill, from 0 to 1, that all devices of a pool would have if they were even.
     average_fills: BTreeMap<PoolId, f64>,
+    /// The pools that could relieve each device, because they have a large enough replica on it.
+    relieving_pools: BTreeMap<DeviceId, BTreeSet<PoolId>>,
 }
 
 impl Load {
@@ -39,9 +41,18 @@ impl Load {
             sizes: Sizes::of(view),
             bytes: BTreeMap::new(),
             average_fills: BTreeMap::new(),
+            relieving_pools: BTreeMap::new(),
         };
         for (id, copyset) in view.state.copysets.iter() {
             copyset.voters.iter().for_each(|voter| load.add_bytes(*id, *voter));
+        }
+        for (id, copyset) in view.state.replicated_copysets() {
+            for voter in &copyset.voters {
+                let device = view.state.devices.get(voter);
+                if device.is_some_and(|device| is_relief(load.sizes.bytes(id), device)) {
+                    load.relieving_pools.entry(*voter).or_default().insert(copyset.pool);
+                }
+            }
         }
         for (id, pool) in view.state.pools.iter() {
             let bytes: f64 = view.candidates(pool).map(|(id, _)| load.bytes_on(id) as f64).sum();
@@ -104,17 +115,19 @@ impl Load {
     /// keeps an error in the sizes from moving the replica back.
     pub fn relieves(&self, source: Disk<'_>, target: Disk<'_>, bytes: u64) -> bool {
         let margin = tolerance(target.1).max(bytes / 4);
-        bytes >= source.1.capacity / RELIEF_DIVISOR
-            && self.fill(target, bytes + margin) <= self.fill(source, 0)
+        is_relief(bytes, source.1) && self.fill(target, bytes + margin) <= self.fill(source, 0)
     }
 
-    /// Whether a move of `bytes` for the sake of replica counts leaves the balance of bytes intact.
-    /// Without the margin, an error in the sizes could overload the target, which would pass the
-    /// replica on, and so send it round in a cycle. That error grows with the stored bytes.
+    /// Whether a move of `bytes` for the sake of replica counts leaves the balance of bytes intact:
+    /// the target keeps headroom, or stays emptier than the source was. Otherwise the target could
+    /// pass the bytes on, and they could go round in a cycle.
     pub fn tolerates(&self, pool: PoolId, source: Disk<'_>, target: Disk<'_>, bytes: u64) -> bool {
+        // Pools that share only some devices have different averages.
+        let mut pools = self.relieving_pools.get(&target.0).into_iter().flatten().chain([&pool]);
+        // Errors in the sizes grow with the stored bytes.
         let margin = self.bytes_on(target.0) / 100 * TOLERANCE_PERCENT;
         bytes == 0
-            || self.has_headroom(pool, target, bytes)
+            || pools.all(|pool| self.has_headroom(*pool, target, bytes))
             || self.fill(target, bytes + margin) < self.fill(source, 0)
     }
 
@@ -128,6 +141,10 @@ impl Load {
         };
         (fill_ppm, self.counts.rank(target.0, target.1, u64::from(copyset.0)))
     }
+}
+
+fn is_relief(bytes: u64, device: &Device) -> bool {
+    bytes >= device.capacity / RELIEF_DIVISOR
 }
 
 /// In bytes.

@@ -9,6 +9,7 @@ use curve_wire::proto::Health;
 
 use self::cluster::{Cluster, disk};
 use super::*;
+use crate::state::Joining;
 use crate::testing::{Rng, clusters};
 
 const TB: u64 = 1_000_000_000_000;
@@ -160,6 +161,43 @@ fn servers_that_report_no_sizes_are_placed_by_replica_count() {
     cluster.write_evenly(cluster.share(50));
     assert_eq!((cluster.converge(), cluster.copysets()), (0, 16));
     lose_and_rebuild(&mut cluster, 1);
+}
+
+/// Disks 3 and 6 share a host. They are below the average of the pool of small disks, and far above
+/// that of the default pool.
+#[test]
+fn a_move_for_one_pool_is_not_undone_by_another() {
+    const GIB: u64 = 1 << 30;
+    let mut cluster = Cluster::new(3, &[TB, TB, 100 * GIB, 100 * GIB, 100 * GIB, 100 * GIB]);
+    let (name, device_class) = ("small".to_owned(), "small".to_owned());
+    let pool = log::CreatePool { name, device_class, replicas: 3, ..Default::default() };
+    cluster.world.apply(Kind::CreatePool(pool));
+    cluster.converge();
+    let (default, small) = (PoolId(1), PoolId(2));
+    let replicas = |cluster: &Cluster, pool: PoolId, n: u8| -> Vec<(CopysetId, usize)> {
+        let all = cluster.world.state.copysets.on_device(disk(n));
+        let of_pool = all.filter(|(_, copyset)| copyset.pool == pool);
+        of_pool.map(|(id, copyset)| (id, copyset.shards.first as usize)).collect()
+    };
+    // Disk 3 gets more replicas than disk 6, but both get 36 GiB.
+    for pool in [default, small] {
+        let (id, _) = replicas(&cluster, pool, 6)[0];
+        cluster.arrive(id, Joining { add: disk(3), remove: disk(6) });
+    }
+    let mut own_shards = cluster.shards.clone();
+    for (n, count, default_bytes) in [(3, 9, 9 * GIB), (6, 7, 15 * GIB)] {
+        assert_eq!(cluster.replicas_on(n) as u64, 2 * count);
+        for (_, shard) in replicas(&cluster, default, n) {
+            cluster.shards[shard] = default_bytes / count;
+        }
+        for (_, shard) in replicas(&cluster, small, n) {
+            own_shards[shard] = 3 * GIB;
+        }
+    }
+    cluster.own_shards.insert(small, own_shards);
+    let before = [default, small].map(|pool| replicas(&cluster, pool, 6));
+    cluster.converge();
+    assert_eq!([default, small].map(|pool| replicas(&cluster, pool, 6)), before);
 }
 
 /// The seeds of the tests below. Each takes about a second, so they get a tenth of the cases.

@@ -22,8 +22,9 @@ pub fn disk(n: u8) -> DeviceId {
 
 pub struct Cluster {
     pub world: World,
-    /// The bytes of each shard, in every pool.
+    /// The bytes of each shard, in every pool that is not in `own_shards`.
     pub shards: Vec<u64>,
+    pub own_shards: BTreeMap<PoolId, Vec<u64>>,
     /// Shared bytes of each shard that servers count again, before they scale sizes to their usage.
     pub overcounted: Vec<u64>,
     /// False for servers of version 0.2.0.
@@ -46,6 +47,7 @@ impl Cluster {
         let mut cluster = Self {
             world: World::new(&[]),
             shards: vec![0; SHARDS_PER_POOL as usize],
+            own_shards: BTreeMap::new(),
             overcounted: vec![0; SHARDS_PER_POOL as usize],
             reports_sizes: true,
             noise_percent: 0,
@@ -68,6 +70,7 @@ impl Cluster {
             device_id: disk(n).to_wire(),
             name: format!("cs-{n}"),
             host: format!("host-{host}"),
+            device_class: if capacity < TB { "small" } else { "large" }.to_owned(),
             size: capacity,
             capacity,
             address: "h:1".to_owned(),
@@ -98,7 +101,8 @@ impl Cluster {
     }
 
     fn size(&self, copyset: &Copyset) -> u64 {
-        self.shards[copyset.shards.first as usize..copyset.shards.end as usize].iter().sum()
+        let shards = self.own_shards.get(&copyset.pool).unwrap_or(&self.shards);
+        shards[copyset.shards.first as usize..copyset.shards.end as usize].iter().sum()
     }
 
     fn used(&self, id: DeviceId) -> u64 {
@@ -206,7 +210,8 @@ impl Cluster {
     }
 
     /// Whether a move, by the real sizes, lowers the highest fills, or else evens out the replica
-    /// counts without adding to those fills. Every sequence of such moves ends.
+    /// counts without adding to those fills. Every sequence of such moves ends. This assumes one
+    /// pool, and that all disks are alive.
     fn is_progress(&self, replacement: &log::Replacement) -> bool {
         let state = &self.world.state;
         let [source, target] =
@@ -217,14 +222,14 @@ impl Cluster {
         let target_fill = (self.used(target) + bytes) as f64 * 100.0 / capacity(target);
         // Halfway between the balancer's two thresholds.
         let high_fill = self.shards.iter().sum::<u64>() as f64 / self.share(1) as f64 + 1.5;
-        if source_fill.max(target_fill) > high_fill {
+        if bytes > 0 && source_fill.max(target_fill) > high_fill {
             return target_fill < source_fill;
         }
         let replicas = |id: DeviceId| state.copysets.on_device(id).count() as f64;
         (replicas(target) + 0.5) / capacity(target) < (replicas(source) - 0.5) / capacity(source)
     }
 
-    fn arrive(&mut self, id: CopysetId, joining: Joining) {
+    pub fn arrive(&mut self, id: CopysetId, joining: Joining) {
         let copyset = &self.world.state.copysets[&id];
         *self.unfreed.entry(joining.remove).or_default() += self.size(copyset);
         let mut voters = copyset.voters.clone();
