@@ -86,11 +86,7 @@ impl Cluster {
     /// Brings up a cluster of at least `nodes` nodes, reusing what runs and is healthy.
     pub fn ensure(&self, nodes: u8, step: &mut Step) -> Result<()> {
         ensure!((1..=MAX_NODES).contains(&nodes), "a cluster has 1 to {MAX_NODES} nodes");
-        ensure!(
-            !self.has_other_tools()?,
-            "the local cluster was created with other versions of Kubernetes or its tools: delete \
-             it and its data with `cargo xtask down --purge`, then run this again"
-        );
+        self.check_tools()?;
         let fingerprint = self.tools.fingerprint();
         let mut record = match Record::load(&self.paths)? {
             Some(record) if record.phase == Phase::Running => record,
@@ -142,6 +138,16 @@ impl Cluster {
     pub fn has_other_tools(&self) -> Result<bool> {
         let record = Record::load(&self.paths)?.filter(|record| record.phase == Phase::Running);
         Ok(record.is_some_and(|record| record.tools != self.tools.fingerprint()))
+    }
+
+    fn check_tools(&self) -> Result<()> {
+        ensure!(
+            !self.has_other_tools()?,
+            "the local cluster was created with other versions of Kubernetes or its tools, or with \
+             another cache directory: delete it and its data with `cargo xtask down --purge`, \
+             then run this again"
+        );
+        Ok(())
     }
 
     /// Fails early: a full disk would show up much later as evicted pods and lost images.
@@ -200,6 +206,7 @@ impl Cluster {
 
     /// Boots node `index`, with its previous data if it has any.
     pub fn start_node(&self, index: u8) -> Result<()> {
+        self.check_tools()?;
         node::stop(self, index)?;
         node::start(self, index).with_context(|| format!("start node{index}"))
     }
