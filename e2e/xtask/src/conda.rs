@@ -11,6 +11,7 @@ use crate::command;
 use crate::paths::Paths;
 
 pub const ACTIONLINT: Package = Package::new("actionlint", "1.7.12");
+pub const HELM: Package = Package::new("kubernetes-helm", "4.2.0");
 /// The server's package depends on the node's programs, but not on kubectl.
 pub const KUBERNETES: Package =
     Package { companions: &["kubernetes-client"], ..Package::new("kubernetes-server", "1.34.3") };
@@ -32,7 +33,7 @@ impl Package {
         Self { name, version, companions: &[] }
     }
 
-    fn root(self, paths: &Paths) -> PathBuf {
+    pub(crate) fn root(self, paths: &Paths) -> PathBuf {
         paths.cache.join(format!("{}-{}", self.name, self.version))
     }
 

@@ -7,7 +7,7 @@ use anyhow::{Result, bail};
 use crate::command;
 use crate::progress::{Step, step};
 
-/// Packages for the local cluster's nodes, the image builds and the tests, grouped by purpose.
+/// Packages for the local cluster's nodes and the image builds, grouped by purpose.
 const PACKAGES: &[&str] = &[
     // kube-proxy, kubelet and the nodes' networks
     "conntrack",
@@ -27,7 +27,11 @@ const PACKAGES: &[&str] = &[
     "libseccomp-dev",
     "mmdebstrap",
     "pkg-config",
-    // tests and benchmarks of the engine over NBD and FUSE
+    // installs Zig for optimized builds
+    "python3",
+];
+/// For tests and benchmarks of the engine over NBD and FUSE.
+const CLIENTS: &[&str] = &[
     "acl",
     "attr",
     "curl",
@@ -35,7 +39,6 @@ const PACKAGES: &[&str] = &[
     "fuse3",
     "jq",
     "libnbd-bin",
-    "python3",
     "python3-cryptography",
     "qemu-utils",
     "strace",
@@ -70,7 +73,8 @@ fn missing(wanted: &[&'static str]) -> Vec<&'static str> {
 /// Installs all packages for tests and benchmarks, as a separate progress step.
 pub fn install() -> Result<()> {
     step("Debian packages", |step| {
-        ensure_all(&[PACKAGES, APPLICATIONS, INITIATORS, MONITORING, FIXTURES].concat(), step)
+        let groups = [PACKAGES, CLIENTS, APPLICATIONS, INITIATORS, MONITORING, FIXTURES];
+        ensure_all(&groups.concat(), step)
     })
 }
 

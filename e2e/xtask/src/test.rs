@@ -41,7 +41,7 @@ const PLAYGROUNDS_GB: u64 = 30;
 /// The same with `--long`, in which the pool of the `applications` test alone takes 45 GB.
 const LONG_PLAYGROUNDS_GB: u64 = 60;
 /// The Go modules that tests without a cluster need.
-const LOCAL_MODULES: &[&str] = &["csi-sanity", "csi-spec", "sidecars", "versitygw"];
+const LOCAL_MODULES: &[&str] = &["csi-sanity", "csi-spec", "helm", "versitygw"];
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Part {

@@ -79,9 +79,9 @@ pub const MODULES: &[Module] = &[
             "csi-resizer",
             "csi-snapshotter",
             "snapshot-controller",
-            "helm",
         ],
     },
+    Module { name: "helm", cgo: false, tags: "", ldflags: "", target: "tool", binaries: &["helm"] },
     // Separate from the sidecars, so that its suite runs without building them.
     Module {
         name: "csi-sanity",
@@ -183,7 +183,11 @@ pub const CLUSTER_MODULES: &[&str] =
 
 /// The modules for a cluster with Curve on it.
 pub const DEPLOYMENT_MODULES: &[&str] =
-    &["kubernetes", "sidecars", "coredns", "containerd", "etcd", "runc-cni", "pause"];
+    &["kubernetes", "sidecars", "helm", "coredns", "containerd", "etcd", "runc-cni", "pause"];
+
+/// The modules that a package of conda-forge can replace.
+const PACKAGED_MODULES: &[(&str, conda::Package)] =
+    &[("kubernetes", conda::KUBERNETES), ("helm", conda::HELM)];
 
 /// Where each module's binaries are.
 #[derive(Debug, Clone)]
@@ -223,28 +227,34 @@ impl Tools {
         Ok(Tools { dirs })
     }
 
-    /// Like `ensure`, but takes Kubernetes from conda-forge if that saves building it. Tests do not
-    /// use this, since they expect the pinned version.
+    /// Like `ensure`, but takes packages from conda-forge where that saves a build. Tests do not
+    /// use this, since they expect the pinned versions.
     pub fn ensure_quickly(paths: &Paths, step: &mut Step, modules: &[&str]) -> Result<Tools> {
-        let is_missing = !Tools::cached(paths)?.dirs.contains_key("kubernetes");
-        if is_missing
-            && command::find_program("micromamba").is_some()
-            && let Err(error) = conda::KUBERNETES.install(paths)
-        {
-            step.line(&format!("building Kubernetes, since its package failed: {error:#}"));
+        let missing = || -> Result<Vec<&str>> {
+            let cached = Tools::cached(paths)?;
+            Ok(modules.iter().copied().filter(|name| !cached.dirs.contains_key(name)).collect())
+        };
+        for (name, package) in PACKAGED_MODULES {
+            if missing()?.contains(name)
+                && command::find_program("micromamba").is_some()
+                && let Err(error) = package.install(paths)
+            {
+                step.line(&format!("building {name}, since its package failed: {error:#}"));
+            }
         }
-        let kubernetes = Tools::cached(paths)?.dirs.remove_entry("kubernetes");
-        let is_wanted = |name: &&str| *name != "kubernetes" || kubernetes.is_none();
-        let others: Vec<&str> = modules.iter().copied().filter(is_wanted).collect();
-        let mut tools = Tools::ensure(paths, step, &others)?;
-        tools.dirs.extend(kubernetes);
-        Ok(tools)
+        match missing()?.as_slice() {
+            [] => step.say(format!("all {} are installed", modules.len())),
+            missing => drop(Tools::ensure(paths, step, missing)?),
+        }
+        Tools::cached(paths)
     }
 
     /// Returns only the cached tools, for commands that must not build anything.
     pub fn cached(paths: &Paths) -> Result<Tools> {
-        let packaged = conda::KUBERNETES.installed(paths);
-        let mut dirs = BTreeMap::from_iter(packaged.map(|bin| ("kubernetes", bin)));
+        let mut dirs: BTreeMap<&str, PathBuf> = PACKAGED_MODULES
+            .iter()
+            .filter_map(|(name, package)| Some((*name, package.installed(paths)?)))
+            .collect();
         for module in MODULES {
             let bin = cache_dir(paths, module)?.join("bin");
             if bin.is_dir() {
@@ -264,7 +274,7 @@ impl Tools {
     }
 
     pub fn helm(&self) -> PathBuf {
-        self.dir("sidecars").join("helm")
+        self.dir("helm").join("helm")
     }
 
     pub fn csi_sanity(&self) -> PathBuf {
@@ -273,7 +283,7 @@ impl Tools {
 
     /// Directories to prepend to PATH to use the cluster's tools.
     pub fn path_entries(&self) -> Vec<PathBuf> {
-        ["kubernetes", "sidecars", "containerd"]
+        ["kubernetes", "helm", "containerd"]
             .iter()
             .filter_map(|module| self.dirs.get(module).cloned())
             .collect()
@@ -422,6 +432,25 @@ fn watch_build(build: &mut Command, mut report: impl FnMut(usize)) -> Result<()>
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_package_is_used_until_the_pinned_version_is_built() -> Result<()> {
+        let cache = tempfile::tempdir()?;
+        let paths = Paths { cache: cache.path().to_owned(), ..Paths::from_env()? };
+        for (name, package) in PACKAGED_MODULES {
+            let packaged = package.root(&paths).join("bin");
+            fs::create_dir_all(&packaged)?;
+            let tools = Tools::ensure_quickly(&paths, &mut Step::quiet(), &[name])?;
+            assert_eq!(tools.dir(name), packaged);
+
+            let module = MODULES.iter().find(|module| module.name == *name).expect("a module");
+            let built = cache_dir(&paths, module)?.join("bin");
+            fs::create_dir_all(&built)?;
+            let tools = Tools::ensure_quickly(&paths, &mut Step::quiet(), &[name])?;
+            assert_eq!(tools.dir(name), built);
+        }
+        Ok(())
+    }
 
     #[test]
     fn every_module_is_in_the_tree_with_its_checksums() {
