@@ -9,17 +9,21 @@ use nix::unistd::Pid;
 use xtask::deploy::RELEASE_NAMESPACE;
 use xtask::image::catalog::CURVE_PROGRAMS;
 
+const MDS: &str = "curve mds";
 const EXPECTED: [&str; 7] = [
     "curve agent",
     "curve chunkserver",
     "curve holder",
-    "curve mds",
+    MDS,
     "curve metaserver",
     "curve-csi",
     "curve-operator",
 ];
 /// A figure may grow by a tenth and by this much: in KiB of memory, and in descriptors.
 const SLACK: [u64; 2] = [8 << 10, 8];
+
+/// One sample of each process.
+type Round = BTreeMap<(String, Pid), [u64; 2]>;
 
 #[derive(Default)]
 pub struct Footprints {
@@ -45,7 +49,7 @@ fn measure(pid: Pid) -> Option<(String, [u64; 2])> {
 
 impl Footprints {
     pub fn sample(&mut self, namespace: &str) -> Result<()> {
-        self.rounds += 1;
+        let mut round = Round::new();
         for (namespace, program) in CURVE_PROGRAMS
             .iter()
             .map(|program| (RELEASE_NAMESPACE, *program))
@@ -53,11 +57,26 @@ impl Footprints {
         {
             for pid in engine::find_processes(namespace, program, &[])? {
                 if let Some((name, sample)) = measure(pid) {
-                    self.samples.entry((name, pid)).or_default().push(sample);
+                    round.insert((name, pid), sample);
                 }
             }
         }
+        self.add(round);
         Ok(())
+    }
+
+    /// Clients connect to the leading MDS, so an election moves their descriptors to another
+    /// process. Each MDS therefore counts with the descriptors of the one that has the most.
+    fn add(&mut self, round: Round) {
+        self.rounds += 1;
+        let of_mds = round.iter().filter(|((name, _), _)| name == MDS);
+        let of_mds = Vec::from_iter(of_mds.map(|(_, [_, descriptors])| *descriptors));
+        println!("         the MDS have {of_mds:?} descriptors");
+        let most = of_mds.into_iter().max().unwrap_or(0);
+        for (process, [memory, own]) in round {
+            let descriptors = if process.0 == MDS { most } else { own };
+            self.samples.entry(process).or_default().push([memory, descriptors]);
+        }
     }
 
     /// Compares the medians of the middle and the last third. Caches fill during the first.
@@ -91,4 +110,22 @@ impl Footprints {
         ensure!(growing.is_empty(), "these have grown: {growing:#?}");
         Ok(())
     }
+}
+
+#[test]
+fn an_election_is_not_taken_for_a_leak() {
+    let check = |survivor: [u64; 3], other: [u64; 3]| {
+        let mut footprints = Footprints::default();
+        for (third, (survivor, other)) in (2..).zip(survivor.into_iter().zip(other)) {
+            let process = |name: &str, pid| (name.to_owned(), Pid::from_raw(pid));
+            let mut round = Round::from(EXPECTED.map(|name| (process(name, 1), [0, 0])));
+            round.insert(process(MDS, 1), [0, survivor]);
+            round.insert(process(MDS, third), [0, other]);
+            footprints.add(round);
+        }
+        footprints.check_flat()
+    };
+    assert!(check([36, 36, 54], [54, 54, 36]).is_ok());
+    assert!(check([54, 54, 72], [36, 36, 36]).is_err());
+    assert!(check([36, 54, 72], [54, 54, 54]).is_err());
 }
