@@ -5,8 +5,7 @@
 
 use std::io;
 use std::sync::Arc;
-
-use std::time::Instant;
+use std::time::Duration;
 
 use bytes::Bytes;
 use curve_store::{
@@ -18,6 +17,7 @@ use openraft::storage::{EntryResponder, RaftStateMachine};
 use openraft::{EntryPayload, OptionalSend, RaftSnapshotBuilder};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::oneshot;
+use tokio::time::Instant;
 
 use crate::blocking::block_in_place;
 use crate::codec::entry::{decode_blob, encode_blob};
@@ -31,6 +31,10 @@ use crate::types::{
 };
 use crate::witness::notify;
 use crate::{Answer, NoParts, SnapshotSource, Split, StateMachine};
+
+/// A replica yields its worker thread after applying entries for this long. The thread may be the
+/// only one, and a backlog would otherwise delay the heartbeats of all groups into elections.
+const APPLY_TIME_SLICE: Duration = Duration::from_millis(10);
 
 type Snapshot = openraft::type_config::alias::SnapshotOf<Types, SnapshotData>;
 
@@ -245,6 +249,8 @@ pub(crate) struct Machine {
     replica: Arc<Replica>,
     gate: Arc<InstallGate>,
     metrics: Metrics,
+    /// Time spent applying since the last yield. It spans calls, which can follow without a pause.
+    slice_used: Duration,
 }
 
 impl Machine {
@@ -254,7 +260,7 @@ impl Machine {
         gate: Arc<InstallGate>,
         metrics: Metrics,
     ) -> Self {
-        Self { store, replica, gate, metrics }
+        Self { store, replica, gate, metrics, slice_used: Duration::ZERO }
     }
 
     /// Copies a snapshot from a replica in the same process, without a network transfer.
@@ -269,13 +275,15 @@ impl Machine {
 
     /// Applying blocks when the store's overlay is full, which must not stall this thread's other
     /// tasks.
-    fn apply_one(&self, entry: Entry) -> io::Result<Bytes> {
+    fn apply_one(&mut self, entry: Entry) -> io::Result<Bytes> {
         let usage = self.store.usage();
         let has_space = usage.overlay_bytes < usage.overlay_bytes_max / 2;
         let started = Instant::now();
         let apply = || self.replica.apply(entry);
         let answer = if has_space { apply() } else { block_in_place(apply) };
-        self.metrics.apply_seconds.observe(started.elapsed().as_secs_f64());
+        let elapsed = started.elapsed();
+        self.metrics.apply_seconds.observe(elapsed.as_secs_f64());
+        self.slice_used += elapsed;
         answer
     }
 }
@@ -298,6 +306,10 @@ impl RaftStateMachine<Types> for Machine {
             let answer = self.apply_one(entry)?;
             if let Some(responder) = responder {
                 responder.send(answer);
+            }
+            if self.slice_used >= APPLY_TIME_SLICE {
+                self.slice_used = Duration::ZERO;
+                tokio::task::yield_now().await;
             }
         }
         Ok(())

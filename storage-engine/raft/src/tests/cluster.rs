@@ -48,6 +48,9 @@ pub const RECOVERED: &str = "recovered";
 /// Applying this value fails on every replica, as if the disk were corrupt.
 pub const POISON: &str = "poison";
 
+/// Applying this value occupies the thread for 20 ms, as a large batch of mutations does.
+pub const SLOW: &str = "slow";
+
 /// A state with this key cannot be synced.
 pub const UNSYNCABLE: &str = "unsyncable";
 
@@ -93,6 +96,9 @@ impl StateMachine for KeyValue {
     ) -> io::Result<Answer> {
         if payload == POISON {
             return Err(io::Error::other("the value is poisoned"));
+        }
+        if payload == SLOW {
+            std::thread::sleep(Duration::from_millis(20));
         }
         if header == SPLIT {
             let mut map = self.map.lock();

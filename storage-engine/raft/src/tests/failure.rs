@@ -10,7 +10,7 @@ use curve_wire::rpc::Connection;
 use futures::poll;
 use tokio::time::Instant;
 
-use super::cluster::{Cluster, GROUP, Map, POISON, QUICK, TIMEOUT, pairs, wait_for};
+use super::cluster::{Cluster, GROUP, Map, POISON, QUICK, SLOW, TIMEOUT, pairs, wait_for};
 use crate::codec::message::{self, decode_vote_reply, encode_vote, read_reply};
 use crate::types::{NodeId, Vote, VoteRequest};
 use crate::{ProposeError, Timing};
@@ -214,6 +214,31 @@ async fn a_group_without_a_quorum_does_not_block_other_groups() {
         _ = stuck => panic!("there is no quorum"),
     };
     written.expect("in time").expect("committed");
+}
+
+/// A server with two cores has one worker, which also answers the heartbeats of all its groups.
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn a_backlog_of_slow_commands_does_not_block_other_tasks() {
+    const COMMANDS: usize = 50;
+    let cluster = Cluster::start(1).await;
+    cluster.form(1).await;
+    cluster.leader().await;
+    let group = cluster.group(0);
+    let map = cluster.nodes[0].maps.lock()[&GROUP].clone();
+    let observer = tokio::spawn(async move {
+        let (mut seen, mut longest_run) = (0, 0);
+        while seen < COMMANDS {
+            tokio::time::sleep(Duration::from_millis(1)).await;
+            let now = map.lock().len();
+            longest_run = longest_run.max(now - seen);
+            seen = now;
+        }
+        longest_run
+    });
+    let proposals = (0..COMMANDS).map(|n| group.propose(format!("key {n}").into(), SLOW.into()));
+    futures::future::try_join_all(proposals).await.expect("committed");
+    let longest_run = observer.await.expect("no panic");
+    assert!(longest_run <= 3, "{longest_run} commands were applied while no other task ran");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
