@@ -184,7 +184,7 @@ impl GroupCore {
         self.tasks.lock().push(handle);
     }
 
-    /// Stops Raft and the group's tasks. Idempotent.
+    /// Stops Raft and the group's tasks. The state machine does not change afterwards. Idempotent.
     pub async fn stop(&self) {
         self.snapshots.abort();
         let tasks = std::mem::take(&mut *self.tasks.lock());
@@ -192,6 +192,10 @@ impl GroupCore {
         if let Err(error) = self.raft.call(|raft| async move { raft.shutdown().await }).await {
             tracing::warn!(group = %self.id, %error, "failed to shut down the Raft group");
         }
+        // openraft does not stop the task that applies entries and installs snapshots, which would
+        // work off its queue beside a forced recovery or a removal.
+        self.replica.stop();
+        drop(self.installs.exclusive().await);
         self.leadership.send_modify(|now| (now.leader, now.is_leader) = (None, false));
     }
 

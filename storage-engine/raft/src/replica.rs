@@ -48,9 +48,14 @@ struct Applied {
     machine: Box<dyn StateMachine>,
     last: Option<LogPosition>,
     membership: StoredMembership,
+    is_stopped: bool,
 }
 
 impl Applied {
+    fn ensure_running(&self) -> io::Result<()> {
+        if self.is_stopped { Err(io::Error::other("the replica has stopped")) } else { Ok(()) }
+    }
+
     /// Entries and snapshots only advance the applied position. A faulty peer or a damaged log
     /// could violate that, so release builds do not check it.
     fn debug_assert_before(&self, next: LogPosition) {
@@ -104,7 +109,7 @@ impl Replica {
         );
         let (membership, state) = decode_blob(blob)?;
         let machine = make(&group, state)?;
-        let applied = Mutex::new(Applied { machine, last, membership });
+        let applied = Mutex::new(Applied { machine, last, membership, is_stopped: false });
         let replica = Arc::new(Self {
             group: group.clone(),
             applied,
@@ -125,6 +130,11 @@ impl Replica {
         }
         applied.machine.sync()?;
         Ok((applied.last, encode_blob(&applied.membership, &applied.machine.state())))
+    }
+
+    /// Waits for the entry that is being applied, and refuses all later entries and snapshots.
+    pub fn stop(&self) {
+        self.lock().is_stopped = true;
     }
 
     fn lock(&self) -> MutexGuard<'_, Applied> {
@@ -153,8 +163,12 @@ impl Replica {
 
     fn apply(&self, entry: Entry) -> io::Result<Bytes> {
         let at = position(&entry.log_id);
+        // The store takes an entry that was begun for one that may have changed chunks.
+        self.lock().ensure_running()?;
         let apply = self.group.begin_apply(at.index).map_err(io::Error::other)?;
         let mut applied = self.lock();
+        // The replica may have stopped while the store was waiting for memory.
+        applied.ensure_running()?;
         applied.debug_assert_before(at);
         let answer = match entry.payload {
             EntryPayload::Blank => Bytes::new(),
@@ -339,6 +353,7 @@ impl RaftStateMachine<Types> for Machine {
             let _ = done.send(result.and_then(|()| replica.switched(&meta, state)));
         };
         let _exclusive = self.gate.exclusive().await;
+        self.replica.lock().ensure_running()?;
         install.commit(last, blob, Box::new(on_switch));
         let installed = switched.await.map_err(io::Error::other).flatten();
         if installed.is_err() {

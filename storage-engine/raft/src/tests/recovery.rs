@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::cluster::{Cluster, GROUP, Map, RECOVERED, pairs, wait_for};
+use super::cluster::{Cluster, GROUP, Map, RECOVERED, SLOW, pairs, wait_for};
 use super::corruption::{Fixture, fixture, log_end, value};
 use crate::{GroupReport, HostError};
 
@@ -176,4 +176,33 @@ async fn the_state_machine_of_the_only_voter_learns_of_every_recovery() {
     let mut expected = pairs(0..3);
     expected.insert(RECOVERED.into(), "not again".into());
     cluster.agree(&[0, learner], &expected).await;
+}
+
+/// A recovery starts a second state machine on the same chunks, and a removal deletes them.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_stopped_replica_leaves_its_backlog_to_the_recovered_one() {
+    const COMMANDS: u64 = 50;
+    let cluster = Cluster::start(1).await;
+    cluster.form(1).await;
+    cluster.put_pairs(0..1).await;
+    let group = cluster.group(0);
+    let last_index = || group.core.group.log_state().last.expect("an entry").index;
+    let end = last_index() + COMMANDS;
+    let mut expected = pairs(0..1);
+    for n in 0..COMMANDS {
+        let (group, key) = (group.clone(), format!("slow {n}"));
+        expected.insert(key.clone().into(), SLOW.into());
+        tokio::spawn(async move { group.propose(key.into(), SLOW.into()).await });
+    }
+    let is_applying = || last_index() == end && cluster.map(0).len() > 1;
+    wait_for("a backlog", || is_applying().then_some(())).await;
+
+    group.core.stop().await;
+    let at_stop = cluster.map(0).len();
+    tokio::time::sleep(Duration::from_millis(200)).await;
+    assert_eq!(cluster.map(0).len(), at_stop, "commands were applied after the stop");
+
+    let config = report(&cluster, 0).newest_config.expect("a configuration");
+    cluster.host(0).force_recover(GROUP, config).await.expect("recovered");
+    cluster.agree(&[0], &recovered(expected)).await;
 }
