@@ -77,7 +77,7 @@ fn no_name_is_revived_after_an_agent_crash() -> Result<()> {
 /// Lists a directory into a page of a mapped file, whose mount it stops until its input ends. The
 /// kernel copies each entry to that page before it stores the entry.
 const LIST_INTO_MAPPED_FILE: &str = r#"
-import ctypes, mmap, os, signal, sys, threading, time
+import ctypes, mmap, os, pathlib, signal, sys, threading, time
 directory, mapped, server, advice = sys.argv[1:]
 libc = ctypes.CDLL(None)
 with open(mapped, "wb") as file:
@@ -93,8 +93,20 @@ def list_and_look_up():
     assert libc.getdents64(opened, buffer, 4096) > 0
     found.append(os.access("file", os.F_OK, dir_fd=opened))
 
+def is_stopped():
+    try:
+        threads = pathlib.Path(f"/proc/{server}/task").iterdir()
+        return all("State:\tT" in (thread / "status").read_text() for thread in threads)
+    except (FileNotFoundError, ProcessLookupError):
+        return False
+
 os.kill(int(server), signal.SIGSTOP)
 try:
+    # The other threads go on until the one that got the signal has run.
+    deadline = time.monotonic() + 30
+    while not is_stopped():
+        assert time.monotonic() < deadline, "the mount did not stop"
+        time.sleep(0.01)
     listing = threading.Thread(target=list_and_look_up)
     listing.start()
     time.sleep(0.5)
