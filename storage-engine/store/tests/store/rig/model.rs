@@ -457,8 +457,16 @@ impl Host {
     fn vote(&mut self, id: CopysetId) {
         let voted = self.rng.random_bool(0.5).then(node);
         let vote = Vote { term: self.rng.random(), node: voted, committed: self.rng.random() };
+        let before = self.logs[&id].vote;
         let done = self.note(id, Step::Vote(vote));
-        self.machines[&id].group.save_vote(vote, done);
+        let group = &self.machines[&id].group;
+        group.save_vote(vote, done);
+        // A full WAL refuses a vote but still takes a purge, whose callback must not acknowledge it.
+        if group.vote() != Some(vote) {
+            self.steps.pop();
+            self.asked.pop();
+            self.logs.get_mut(&id).expect("exists").vote = before;
+        }
     }
 
     fn remove(&mut self, id: CopysetId) -> Result<(), StoreError> {
