@@ -46,6 +46,9 @@ pub(crate) struct Recovery {
     /// Greater than the sequence number of every lost block.
     pub losses: u32,
     pub end: End,
+    /// False if the WAL is half full and nothing was written since the last open, not even in part.
+    /// That generation then continues, so that a crash loop cannot fill the WAL with `Record::Open`.
+    pub starts_generation: bool,
     /// The state from which the WAL writer resumes.
     pub next: Capture,
 }
@@ -66,7 +69,8 @@ pub(crate) fn recover(
     let end = scan(ring, superblock.salt(), root, whole, |batch, at, len, record| {
         replay.borrow_mut().on_record(Loc { batch, at, len }, record)
     })?;
-    Ok((replay.into_inner().finish(end)?, durable))
+    let is_half_full = end.lsn - root.tail_lsn >= ring.len / 2;
+    Ok((replay.into_inner().finish(end, is_half_full)?, durable))
 }
 
 /// Whether the record's placed payload, if any, was completely written.
@@ -116,6 +120,10 @@ struct Replay {
     alloc: Allocator,
     losses: u32,
     wal: Capture,
+    /// Position of the last batch that had a record other than `Record::Open`.
+    last_change: Option<u64>,
+    /// Position of the last batch that had a `Record::Open`.
+    last_open: Option<u64>,
 }
 
 impl Replay {
@@ -133,6 +141,8 @@ impl Replay {
             alloc,
             losses: directory.losses,
             wal: Capture::default(),
+            last_change: None,
+            last_open: None,
         };
         for GroupImage { id, meta, chunks, .. } in directory.groups {
             let wal = WalGroup {
@@ -166,6 +176,10 @@ impl Replay {
             let (kind, at) = (record.kind, loc.start());
             StoreError::newer_format(format!("WAL record of kind {kind} at {at}: {}", why.0))
         })?;
+        match found {
+            Found::Record(Record::Open { .. }) => self.last_open = Some(loc.batch),
+            _ => self.last_change = Some(loc.batch),
+        }
         match found {
             Found::Entry(entry) => {
                 // Cache it, since the host is about to read it. Inline payloads are too large.
@@ -260,7 +274,7 @@ impl Replay {
         }
     }
 
-    fn finish(mut self, end: End) -> Result<Recovery, StoreError> {
+    fn finish(mut self, end: End, is_half_full: bool) -> Result<Recovery, StoreError> {
         for (id, found) in &mut self.groups {
             let purged = self.wal.groups.get(id).and_then(|known| known.last_purged);
             found.log.finish_recovery(purged).map_err(|why| {
@@ -278,14 +292,16 @@ impl Replay {
                 )));
             }
         }
+        let is_unchanged = !end.cut && self.last_open > self.last_change;
+        let starts_generation = !(is_unchanged && is_half_full);
         let next = Capture {
             lsn: end.lsn,
             seq: end.seq,
-            generation: end.generation + 1,
+            generation: end.generation + u64::from(starts_generation),
             groups: std::mem::take(&mut self.wal.groups),
         };
         let Self { groups, dropped, alloc, losses, .. } = self;
-        Ok(Recovery { groups, dropped, alloc, losses, end, next })
+        Ok(Recovery { groups, dropped, alloc, losses, end, starts_generation, next })
     }
 }
 

@@ -126,11 +126,13 @@ impl Store {
                 "discarding a torn, unacknowledged write at the end of the WAL"
             );
         }
-        let next = found.next.clone();
+        let (next, starts_generation) = (found.next.clone(), found.starts_generation);
         let (core, recovered) = build_core(superblock, options, ring, pages, &root, found);
         let owner = start_threads(core, root, durable, next)?;
         let store = Self { owner: owner.clone() };
-        store.record_open(end.cut)?;
+        if starts_generation {
+            store.record_open(end.cut)?;
+        }
         store.core().wake_for_backlog();
         if store.superblock().has_log_device() {
             // Record the new WAL head, so that a stale copy of the WAL device is rejected later.

@@ -1,7 +1,7 @@
 //! Power loss at any point: acknowledged writes survive, nothing is torn, and replay matches the
 //! reference model.
 
-use crate::rig::crashes::{Disks, Log, replay, run};
+use crate::rig::crashes::{Disks, Log, replay, run, run_with};
 use crate::rig::model::{Host, crash_options};
 use curve_store::Store;
 use rand::SeedableRng;
@@ -15,6 +15,12 @@ fn acknowledged_work_survives_crashes_at_random_moments() {
 #[test]
 fn acknowledged_work_survives_crashes_with_a_separate_wal_device() {
     (0..30).for_each(|seed| run(seed, 4, Log::Elsewhere));
+}
+
+/// Few checkpoints complete, so the WAL fills up.
+#[test]
+fn acknowledged_work_survives_a_crash_loop() {
+    (0..4).for_each(|seed| run_with(seed, 60, Log::Elsewhere, 15));
 }
 
 #[test]

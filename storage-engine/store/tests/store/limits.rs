@@ -50,6 +50,34 @@ fn a_full_wal_rejects_appends_until_a_purge() {
     assert!(store.failure().is_none());
 }
 
+/// A server in a crash loop opens its store again and again, and never gets to a purge.
+#[test]
+fn restarts_do_not_use_up_the_wal() {
+    let mut disk = sim(SIZE, 1 << 20);
+    let (store, _) = open(&disk);
+    let group = durable(|done| store.create_group(GROUP, done)).expect("create");
+    let append = |index: &u64| durable(|done| group.append(vec![entry(1, *index, 10_000)], done));
+    let last = (0..).take_while(|index| append(index).is_ok()).last().expect("an entry");
+    drop((group, store));
+    for _ in 0..40 {
+        let _running = open(&disk);
+        disk = Arc::new(disk.after_crash(|| false));
+    }
+
+    let (store, mut found) = open(&disk);
+    let group = found.remove(0).group;
+    let position = entry(1, last, 0).position;
+    assert_eq!(group.log_state().last, Some(position));
+    let provider: Arc<dyn StateProvider> = Arc::new(Blob(Some(position), Bytes::new()));
+    group.set_state_provider(&provider);
+    durable(|done| group.purge(position, done)).expect("purge");
+    crate::rig::checkpoint(&store).expect("checkpoint");
+    let next = entry(1, last + 1, 10_000);
+    durable(|done| group.append(vec![next.clone()], done)).expect("room again");
+    let (_, found) = open(&Arc::new(disk.after_crash(|| false)));
+    assert_eq!(found[0].log_state.last, Some(next.position));
+}
+
 #[test]
 fn many_small_entries_press_for_a_purge_long_before_the_wal_is_half_full() {
     const PRESSED: u64 = 1_600;

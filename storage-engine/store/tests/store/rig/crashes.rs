@@ -75,6 +75,11 @@ impl Disks {
 
 /// Works, crashes at a random operation, reopens, a few times on the same disks.
 pub fn run(seed: u64, cycles: u32, log: Log) {
+    run_with(seed, cycles, log, 150);
+}
+
+/// As `run`. Each disk loses power within `operations` of a recovery.
+pub fn run_with(seed: u64, cycles: u32, log: Log, operations: u64) {
     println!("seed {seed}, log {log:?}");
     let mut rng = SmallRng::seed_from_u64(seed);
     let mut disks = Disks::format(log);
@@ -85,7 +90,7 @@ pub fn run(seed: u64, cycles: u32, log: Log) {
     let (store, _) = Store::open(disks.joined().expect("join"), crash_options()).expect("open");
     let mut host = Host::new(seed, store);
     for cycle in 0..cycles {
-        disks.crash_soon(|| rng.random_range(0..150));
+        disks.crash_soon(|| rng.random_range(0..operations));
         // One seed in five stays at format 0.
         if !seed.is_multiple_of(5) && u64::from(cycle) >= seed % 3 {
             host.allow_pages();
