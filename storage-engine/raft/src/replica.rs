@@ -5,6 +5,7 @@
 
 use std::io;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -48,14 +49,9 @@ struct Applied {
     machine: Box<dyn StateMachine>,
     last: Option<LogPosition>,
     membership: StoredMembership,
-    is_stopped: bool,
 }
 
 impl Applied {
-    fn ensure_running(&self) -> io::Result<()> {
-        if self.is_stopped { Err(io::Error::other("the replica has stopped")) } else { Ok(()) }
-    }
-
     /// Entries and snapshots only advance the applied position. A faulty peer or a damaged log
     /// could violate that, so release builds do not check it.
     fn debug_assert_before(&self, next: LogPosition) {
@@ -73,6 +69,7 @@ pub(crate) struct Replica {
     applied: Mutex<Applied>,
     /// The last entry that this process applied. Unlike `applied`, it is never locked for long.
     last_entry: Mutex<Position>,
+    is_stopped: AtomicBool,
     children: Children,
 }
 
@@ -109,11 +106,12 @@ impl Replica {
         );
         let (membership, state) = decode_blob(blob)?;
         let machine = make(&group, state)?;
-        let applied = Mutex::new(Applied { machine, last, membership, is_stopped: false });
+        let applied = Mutex::new(Applied { machine, last, membership });
         let replica = Arc::new(Self {
             group: group.clone(),
             applied,
             last_entry: Mutex::default(),
+            is_stopped: AtomicBool::new(false),
             children,
         });
         let provider: Arc<dyn StateProvider> = replica.clone();
@@ -134,7 +132,12 @@ impl Replica {
 
     /// Waits for the entry that is being applied, and refuses all later entries and snapshots.
     pub fn stop(&self) {
-        self.lock().is_stopped = true;
+        self.is_stopped.store(true, Ordering::Release);
+        self.group.wait_for_apply();
+    }
+
+    fn is_running(&self) -> bool {
+        !self.is_stopped.load(Ordering::Acquire)
     }
 
     fn lock(&self) -> MutexGuard<'_, Applied> {
@@ -163,12 +166,9 @@ impl Replica {
 
     fn apply(&self, entry: Entry) -> io::Result<Bytes> {
         let at = position(&entry.log_id);
-        // The store takes an entry that was begun for one that may have changed chunks.
-        self.lock().ensure_running()?;
-        let apply = self.group.begin_apply(at.index).map_err(io::Error::other)?;
+        let apply = self.group.begin_apply_if(at.index, || self.is_running());
+        let apply = apply.map_err(io::Error::other)?.ok_or_else(stopped)?;
         let mut applied = self.lock();
-        // The replica may have stopped while the store was waiting for memory.
-        applied.ensure_running()?;
         applied.debug_assert_before(at);
         let answer = match entry.payload {
             EntryPayload::Blank => Bytes::new(),
@@ -244,6 +244,10 @@ impl Replica {
         applied.membership = meta.last_membership.clone();
         Ok(())
     }
+}
+
+fn stopped() -> io::Error {
+    io::Error::other("the replica has stopped")
 }
 
 /// Whether `RaftHost::force_recover` wrote the configuration `next` at this position.
@@ -353,7 +357,9 @@ impl RaftStateMachine<Types> for Machine {
             let _ = done.send(result.and_then(|()| replica.switched(&meta, state)));
         };
         let _exclusive = self.gate.exclusive().await;
-        self.replica.lock().ensure_running()?;
+        if !self.replica.is_running() {
+            return Err(stopped());
+        }
         install.commit(last, blob, Box::new(on_switch));
         let installed = switched.await.map_err(io::Error::other).flatten();
         if installed.is_err() {

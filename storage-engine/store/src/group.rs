@@ -400,11 +400,25 @@ impl Group {
     /// entries. Drop it only after advancing the state machine's applied position, and do not call
     /// log methods while holding it: they may wait for a checkpoint.
     pub fn begin_apply(&self, index: u64) -> Result<Apply<'_>, StoreError> {
+        let apply = self.begin_apply_if(index, || true)?;
+        Ok(apply.expect("the condition holds"))
+    }
+
+    /// As `begin_apply`, but has no effect unless `condition` holds once the wait is over. After
+    /// making the condition false, a caller can use `wait_for_apply` to wait for the last entry.
+    pub fn begin_apply_if(
+        &self,
+        index: u64,
+        condition: impl FnOnce() -> bool,
+    ) -> Result<Option<Apply<'_>>, StoreError> {
         let core = self.core();
         core.wait_for_memory()?;
         let excluded = (core.gate.read(), self.inner.lock_apply());
+        if !condition() {
+            return Ok(None);
+        }
         self.inner.begun.fetch_max(index, Ordering::Relaxed);
-        Ok(Apply::new(self, self.inner.space.clone(), index, excluded))
+        Ok(Some(Apply::new(self, self.inner.space.clone(), index, excluded)))
     }
 
     /// Waits for the apply in progress, if any, to finish.
