@@ -20,21 +20,18 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use crate::ReadPolicy;
-use crate::core::{GroupCore, boxed, is_caught_up};
-use crate::handle::OpenRaft;
-use crate::peers::{DialError, LOST_AFTER, Lane};
+use crate::core::{GroupCore, boxed};
+use crate::peers::DialError;
 use crate::types::{NodeId, Proposal, Types};
-use crate::witness::{ReplicaId, notify};
+use crate::witness::notify;
 
 pub(crate) mod change;
+mod transfer;
 
 /// A proposal that is not answered within this time has an unknown outcome.
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(15);
 /// Retry interval for proposals while the leader's lease has expired.
 const LEASE_RETRY: Duration = Duration::from_millis(20);
-/// Time allowed for a leadership transfer; a caught-up voter needs one disk sync and one round
-/// trip.
-const TAKEOVER_TIMEOUT: Duration = Duration::from_secs(1);
 /// A proposal releases its in-flight permit after this time, so that a group without a quorum
 /// cannot block the others.
 const PERMIT_MAX: Duration = Duration::from_millis(500);
@@ -119,6 +116,8 @@ pub enum TransferError {
     NotLeader { leader: Option<DeviceId> },
     #[error("{0} is not a voter that has caught up")]
     NotEligible(DeviceId),
+    #[error("{0} did not confirm in time that it has applied the log")]
+    NotApplied(DeviceId),
     #[error("leadership transfer to {0} timed out")]
     Timeout(DeviceId),
     #[error("the replica has stopped")]
@@ -383,61 +382,6 @@ impl GroupHandle {
     ) -> Result<u64, ChangeError> {
         let set = |ids: BTreeSet<DeviceId>| ids.into_iter().map(NodeId).collect();
         change::change(&self.core, expected_config_index, set(voters), set(learners)).await
-    }
-
-    /// Transfers leadership to a caught-up voter. Returns once another leader is known.
-    pub async fn transfer_leader(&self, to: DeviceId) -> Result<(), TransferError> {
-        let core = &self.core;
-        let (leads, term, leader, eligible) = core.with_metrics(|m| {
-            let close = is_caught_up(m, NodeId(to));
-            let voter = m.membership_config.voter_ids().any(|id| id.0 == to);
-            (m.state == ServerState::Leader, m.current_term, m.current_leader, close && voter)
-        });
-        if !leads {
-            return Err(TransferError::NotLeader { leader: core.if_heard(leader) });
-        }
-        if to == core.device() {
-            return Ok(());
-        }
-        if !eligible {
-            return Err(TransferError::NotEligible(to));
-        }
-        // No more lease reads in this term, whether or not the transfer succeeds.
-        core.begin_transfer(term);
-        let me = core.device();
-        let mut watch = self.watch();
-        let taken = watch.wait_for(|now| now.leader.is_some_and(|leader| leader != me));
-        tokio::select! {
-            taken = taken => taken.map(|_| ()).map_err(|_| TransferError::Stopped)?,
-            stopped = self.offer_leadership(to) => return Err(stopped),
-            () = tokio::time::sleep(core.shared.timing.election_max * 2) => {
-                return Err(TransferError::Timeout(to));
-            }
-        }
-        notify(|witness| witness.handed_over(ReplicaId { device: me, group: core.id }));
-        Ok(())
-    }
-
-    /// Offers leadership to each voter in turn, starting with `to`. openraft accepts no more
-    /// proposals in this term, so another voter must take over if `to` dies. Returns only when Raft
-    /// stops.
-    async fn offer_leadership(&self, to: DeviceId) -> TransferError {
-        let core = &self.core;
-        let voters: Vec<_> = core.membership().voter_ids().map(|id| id.0).collect();
-        let others = voters.into_iter().filter(|id| ![to, core.device()].contains(id));
-        let successors: Vec<_> = [to].into_iter().chain(others).collect();
-        for successor in successors.into_iter().cycle() {
-            let offer = |raft: OpenRaft| async move {
-                raft.trigger().transfer_leader(NodeId(successor)).await
-            };
-            if core.raft.call(offer).await.is_err() {
-                break;
-            }
-            let link = core.shared.peers.link(successor, Lane::Control);
-            tokio::time::sleep(LOST_AFTER).await;
-            let _ = tokio::time::timeout(TAKEOVER_TIMEOUT, link.down()).await;
-        }
-        TransferError::Stopped
     }
 }
 

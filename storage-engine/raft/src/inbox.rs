@@ -44,6 +44,7 @@ impl GroupCore {
             message::VOTE | message::PRE_VOTE => self.on_vote(from, frame, replier),
             message::TRANSFER => self.on_transfer(from, frame, replier),
             message::PROBE => self.on_probe(frame, replier),
+            message::AWAIT_APPLIED => self.on_await_applied(frame, replier),
             _ => Err((replier, Refusal::Malformed)),
         };
         if let Err((replier, refusal)) = result {
@@ -213,6 +214,23 @@ impl GroupCore {
             && self.vote_guard.may_replace(Instant::now())
             && self.has_lost(probe.leader.node_id.0);
         tokio::spawn(replier.reply(message::encode_probe_reply(granted), Bytes::new()));
+        Ok(())
+    }
+
+    fn on_await_applied(
+        self: &Arc<Self>,
+        frame: Frame,
+        replier: Replier,
+    ) -> Result<(), (Replier, Refusal)> {
+        let Ok(index) = message::decode_await_applied(frame.body) else {
+            return Err((replier, Refusal::Malformed));
+        };
+        let this = self.clone();
+        tokio::spawn(async move {
+            let applied = this.await_applied(index).await;
+            let body = applied.map_or_else(Refusal::encode, |()| message::encode_done());
+            replier.reply(body, Bytes::new()).await;
+        });
         Ok(())
     }
 }

@@ -1,5 +1,6 @@
 //! Cluster tests: several hosts in one process, with simulated disks and real TCP.
 
+mod backlog;
 mod cluster;
 mod conformance;
 mod corruption;

@@ -17,6 +17,8 @@ pub(crate) const VOTE: u16 = 0x0102;
 pub(crate) const PRE_VOTE: u16 = 0x0103;
 pub(crate) const TRANSFER: u16 = 0x0104;
 pub(crate) const PROBE: u16 = 0x0105;
+/// Answered once the replica has applied the log up to an index, or refused as `Busy`.
+pub(crate) const AWAIT_APPLIED: u16 = 0x0106;
 pub(crate) const SNAPSHOT_BEGIN: u16 = 0x0110;
 pub(crate) const SNAPSHOT_PART: u16 = 0x0111;
 pub(crate) const SNAPSHOT_FINISH: u16 = 0x0112;
@@ -277,6 +279,17 @@ pub(crate) fn encode_probe_reply(granted: bool) -> Bytes {
     let mut out = reply();
     out.put_u8(u8::from(granted));
     out.freeze()
+}
+
+pub(crate) fn encode_await_applied(index: u64) -> Bytes {
+    Bytes::copy_from_slice(&index.to_le_bytes())
+}
+
+pub(crate) fn decode_await_applied(body: Bytes) -> Result<u64, Malformed> {
+    let mut reader = Reader::new(body);
+    let index = reader.u64("applied index")?;
+    reader.end()?;
+    Ok(index)
 }
 
 /// Returns the transfer id that starts the body of a snapshot begin, part or finish frame. `None`

@@ -144,19 +144,9 @@ async fn purge(core: &Arc<GroupCore>, keep: u64, hold: Option<u64>) -> bool {
     core.request_purge(upto).await
 }
 
-/// If this replica is the leader, transfers leadership to a reachable, caught-up voter.
+/// Gives up the leadership of a group, if this replica has it.
 pub(super) async fn transfer_leadership(group: GroupHandle) {
-    let report = group.core.report();
-    if !report.is_leader {
-        return;
-    }
-    let successor = report
-        .voters
-        .intersection(&report.caught_up)
-        .find(|id| **id != group.core.device() && report.reachable.contains(id));
-    if let Some(successor) = successor
-        && let Err(error) = group.transfer_leader(*successor).await
-    {
+    if let Err(error) = group.resign().await {
         tracing::info!(group = %group.id(), %error, "leadership transfer at shutdown failed");
     }
 }

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::io;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
@@ -61,6 +62,7 @@ pub type Map = BTreeMap<Bytes, Bytes>;
 #[derive(Default)]
 pub struct KeyValue {
     map: Arc<Mutex<Map>>,
+    is_slow: Arc<AtomicBool>,
 }
 
 fn block_of(key: &[u8]) -> (ChunkKey, u32) {
@@ -97,7 +99,7 @@ impl StateMachine for KeyValue {
         if payload == POISON {
             return Err(io::Error::other("the value is poisoned"));
         }
-        if payload == SLOW {
+        if payload == SLOW || self.is_slow.load(Ordering::Relaxed) {
             std::thread::sleep(Duration::from_millis(20));
         }
         if header == SPLIT {
@@ -254,6 +256,8 @@ pub struct Node {
     proxies: Addresses,
     /// State machine contents, by group.
     pub maps: Arc<Mutex<HashMap<CopysetId, Arc<Mutex<Map>>>>>,
+    /// While set, this node applies every value as if it were `SLOW`.
+    pub is_slow: Arc<AtomicBool>,
     pub running: Option<Running>,
 }
 
@@ -310,6 +314,7 @@ impl Cluster {
             disk,
             proxies: Addresses::default(),
             maps: Arc::default(),
+            is_slow: Arc::default(),
             running: None,
         });
         let number = self.nodes.len() - 1;
@@ -323,10 +328,11 @@ impl Cluster {
             Store::open(node.disk.clone(), StoreOptions::default()).expect("open");
         let maps = node.maps.clone();
         maps.lock().clear();
+        let is_slow = node.is_slow.clone();
         let factory: Factory = Arc::new(move |id, _: &Group, state: Option<Bytes>| {
             let map = Arc::<Mutex<Map>>::default();
             maps.lock().insert(id, map.clone());
-            let mut machine = KeyValue { map };
+            let mut machine = KeyValue { map, is_slow: is_slow.clone() };
             machine.restore(state.unwrap_or_default())?;
             Ok(Box::new(machine) as Box<dyn StateMachine>)
         });

@@ -37,7 +37,7 @@ async fn nothing_acknowledged_is_lost_with_the_leader() {
 }
 
 /// The election timeout is at least 31 s, so any faster election was triggered another way.
-const SLOW_ELECTIONS: Timing = Timing {
+pub const SLOW_ELECTIONS: Timing = Timing {
     election_min: Duration::from_secs(31),
     election_max: Duration::from_secs(60),
     ..QUICK
@@ -101,7 +101,7 @@ async fn another_voter_leads_when_the_transfer_target_dies() {
     cluster.kill(successor).await;
     let began = Instant::now();
     let to = cluster.nodes[successor].device;
-    cluster.group(leader).transfer_leader(to).await.expect("another takes over");
+    cluster.group(leader).hand_over(to).await.expect("another takes over");
     assert!(began.elapsed() < Duration::from_secs(10), "took {:?}", began.elapsed());
     cluster.put("key 1", "value 1").await;
 }

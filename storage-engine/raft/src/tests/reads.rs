@@ -79,7 +79,7 @@ async fn a_leadership_transfer_ends_lease_reads() {
     let to = led.cluster.nodes[led.others[0]].device;
     tokio::select! {
         biased;
-        done = led.leader.transfer_leader(to) => panic!("the order cannot have arrived: {done:?}"),
+        done = led.leader.hand_over(to) => panic!("the order cannot have arrived: {done:?}"),
         reads = led.reads() => assert!(!reads, "read by a lease that it gave up"),
     }
 }

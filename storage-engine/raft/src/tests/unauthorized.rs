@@ -9,12 +9,13 @@ use super::cluster::{Cluster, GROUP};
 use crate::codec::message::{self, Refusal, encode_append, encode_vote, read_reply};
 use crate::types::{AppendRequest, NodeId, Vote, VoteRequest};
 
-const KINDS: [u16; 10] = [
+const KINDS: [u16; 11] = [
     message::APPEND,
     message::VOTE,
     message::PRE_VOTE,
     message::TRANSFER,
     message::PROBE,
+    message::AWAIT_APPLIED,
     message::SNAPSHOT_BEGIN,
     message::SNAPSHOT_PART,
     message::SNAPSHOT_FINISH,

@@ -1,0 +1,150 @@
+//! Leadership transfer.
+//!
+//! A new leader serves nothing until it has applied its whole log. Replication does not wait for
+//! that, so a voter with a complete log can have a long backlog. The leader therefore asks first.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use curve_types::DeviceId;
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
+use openraft::ServerState;
+use openraft::async_runtime::WatchReceiver;
+use tokio::time::timeout;
+
+use super::{GroupHandle, TransferError};
+use crate::codec::message::{self, Refusal, read_reply};
+use crate::core::{GroupCore, RaftMetrics, is_caught_up};
+use crate::handle::OpenRaft;
+use crate::peers::{LOST_AFTER, Lane};
+use crate::types::NodeId;
+use crate::witness::{ReplicaId, notify};
+
+/// Time allowed for a voter to apply the entries that the leader had applied when it asked.
+const APPLY_TIMEOUT: Duration = Duration::from_secs(1);
+/// Time allowed for a leadership transfer; a caught-up voter needs one disk sync and one round
+/// trip.
+const TAKEOVER_TIMEOUT: Duration = Duration::from_secs(1);
+
+impl GroupHandle {
+    /// Transfers leadership to a caught-up voter that has no backlog of entries to apply. Returns
+    /// once another leader is known.
+    pub async fn transfer_leader(&self, to: DeviceId) -> Result<(), TransferError> {
+        self.check_successor(to)?;
+        if to != self.core.device() && !self.has_no_backlog(to).await {
+            return Err(TransferError::NotApplied(to));
+        }
+        self.hand_over(to).await
+    }
+
+    /// If this replica is the leader, transfers leadership to a reachable, caught-up voter. A voter
+    /// with a backlog is the last resort: an election would take longer, and could choose it too.
+    pub(crate) async fn resign(&self) -> Result<(), TransferError> {
+        let report = self.core.report();
+        let is_candidate =
+            |id: &DeviceId| *id != self.core.device() && report.reachable.contains(id);
+        let caught_up = report.voters.intersection(&report.caught_up).copied();
+        let candidates: Vec<DeviceId> = caught_up.filter(is_candidate).collect();
+        let Some(&last_resort) = candidates.first() else { return Ok(()) };
+        let ask = |id: DeviceId| async move { (id, self.has_no_backlog(id).await) };
+        let mut replies: FuturesUnordered<_> = candidates.into_iter().map(ask).collect();
+        while let Some((id, is_ready)) = replies.next().await {
+            if is_ready {
+                return self.hand_over(id).await;
+            }
+        }
+        self.hand_over(last_resort).await
+    }
+
+    /// Returns the term if this replica is the leader and `to` is a caught-up voter or itself.
+    fn check_successor(&self, to: DeviceId) -> Result<u64, TransferError> {
+        let core = &self.core;
+        let (leads, term, leader, eligible) = core.with_metrics(|m| {
+            let close = is_caught_up(m, NodeId(to));
+            let voter = m.membership_config.voter_ids().any(|id| id.0 == to);
+            (m.state == ServerState::Leader, m.current_term, m.current_leader, close && voter)
+        });
+        if !leads {
+            return Err(TransferError::NotLeader { leader: core.if_heard(leader) });
+        }
+        if to != core.device() && !eligible {
+            return Err(TransferError::NotEligible(to));
+        }
+        Ok(term)
+    }
+
+    /// Whether `peer` confirms within `APPLY_TIMEOUT` that it has applied as much as this replica.
+    async fn has_no_backlog(&self, peer: DeviceId) -> bool {
+        let body = message::encode_await_applied(self.applied().index);
+        let link = self.core.shared.peers.link(peer, Lane::Control);
+        let exchange = async {
+            let connection = link.connection(APPLY_TIMEOUT).await?;
+            let called = connection.call(message::AWAIT_APPLIED, self.id().0, body, Bytes::new());
+            read_reply(called.await.ok()?.body).ok()
+        };
+        let reply = timeout(APPLY_TIMEOUT, exchange).await;
+        // Earlier releases do not know the request, and must be able to take over during an upgrade.
+        matches!(reply, Ok(Some(Ok(_) | Err(Refusal::Malformed))))
+    }
+
+    /// Transfers leadership to a caught-up voter, whatever its backlog.
+    pub(crate) async fn hand_over(&self, to: DeviceId) -> Result<(), TransferError> {
+        let core = &self.core;
+        let term = self.check_successor(to)?;
+        let me = core.device();
+        if to == me {
+            return Ok(());
+        }
+        // No more lease reads in this term, whether or not the transfer succeeds.
+        core.begin_transfer(term);
+        let mut watch = self.watch();
+        let taken = watch.wait_for(|now| now.leader.is_some_and(|leader| leader != me));
+        tokio::select! {
+            taken = taken => taken.map(|_| ()).map_err(|_| TransferError::Stopped)?,
+            stopped = self.offer_leadership(to) => return Err(stopped),
+            () = tokio::time::sleep(core.shared.timing.election_max * 2) => {
+                return Err(TransferError::Timeout(to));
+            }
+        }
+        notify(|witness| witness.handed_over(ReplicaId { device: me, group: core.id }));
+        Ok(())
+    }
+
+    /// Offers leadership to each voter in turn, starting with `to`. openraft accepts no more
+    /// proposals in this term, so another voter must take over if `to` dies. Returns only when Raft
+    /// stops.
+    async fn offer_leadership(&self, to: DeviceId) -> TransferError {
+        let core = &self.core;
+        let voters: Vec<_> = core.membership().voter_ids().map(|id| id.0).collect();
+        let others = voters.into_iter().filter(|id| ![to, core.device()].contains(id));
+        let successors: Vec<_> = [to].into_iter().chain(others).collect();
+        for successor in successors.into_iter().cycle() {
+            let offer = |raft: OpenRaft| async move {
+                raft.trigger().transfer_leader(NodeId(successor)).await
+            };
+            if core.raft.call(offer).await.is_err() {
+                break;
+            }
+            let link = core.shared.peers.link(successor, Lane::Control);
+            tokio::time::sleep(LOST_AFTER).await;
+            let _ = timeout(TAKEOVER_TIMEOUT, link.down()).await;
+        }
+        TransferError::Stopped
+    }
+}
+
+impl GroupCore {
+    /// Waits up to `APPLY_TIMEOUT` until this replica has applied the entry at `index`.
+    pub async fn await_applied(&self, index: u64) -> Result<(), Refusal> {
+        let is_applied = |m: &RaftMetrics| m.last_applied.is_some_and(|id| id.index >= index);
+        let mut metrics = self.metrics.clone();
+        let applied = async {
+            while !self.with_metrics(is_applied) {
+                metrics.changed().await.map_err(|_| Refusal::Stopped)?;
+            }
+            Ok(())
+        };
+        timeout(APPLY_TIMEOUT, applied).await.unwrap_or(Err(Refusal::Busy))
+    }
+}
