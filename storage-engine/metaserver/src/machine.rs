@@ -184,7 +184,7 @@ impl MetadataMachine {
         let is_fenced = |session, epoch: Epoch| {
             state.check_read(volume, session, epoch.last_incarnation()).is_err()
         };
-        table.forget_sessions(index, volume, session, is_fenced)
+        block_in_place(|| table.forget_sessions(index, volume, session, is_fenced))
     }
 }
 
