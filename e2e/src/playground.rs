@@ -6,7 +6,7 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
 use curve_client::{ClientConfig, MdsClient};
@@ -405,10 +405,26 @@ impl Playground {
 pub struct Frozen(Pid);
 
 impl Frozen {
+    /// Returns once no thread of the process runs. The signal alone does not ensure that: the other
+    /// threads go on until the one that received it has been scheduled.
     pub fn new(pid: Pid) -> Result<Self> {
         kill(pid, Signal::SIGSTOP)?;
-        Ok(Self(pid))
+        let frozen = Self(pid);
+        let deadline = Instant::now() + STOPPED;
+        while !is_stopped(pid) {
+            ensure!(Instant::now() < deadline, "process {pid} did not stop within {STOPPED:?}");
+            std::thread::sleep(Duration::from_millis(1));
+        }
+        Ok(frozen)
     }
+}
+
+/// Whether every thread is stopped, dead, or in an uninterruptible wait, which may be a long one.
+fn is_stopped(pid: Pid) -> bool {
+    let threads = std::fs::read_dir(format!("/proc/{pid}/task")).into_iter().flatten().flatten();
+    let mut statuses =
+        threads.flat_map(|thread| std::fs::read_to_string(thread.path().join("status")));
+    !statuses.any(|status| status.contains("State:\tR") || status.contains("State:\tS"))
 }
 
 impl Drop for Frozen {

@@ -12,12 +12,11 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use anyhow::{Result, ensure};
 use curve_e2e::history::{Answer, Call, Name, Operation, check};
 use curve_e2e::mount::Mount;
-use curve_e2e::playground::{Directory, Playground};
+use curve_e2e::playground::{Directory, Frozen, Playground};
 use curve_e2e::random::Random;
 use curve_types::Ino;
 use nix::fcntl::{AT_FDCWD, RenameFlags, renameat2};
 use nix::libc;
-use nix::sys::signal::{Signal, kill};
 
 const FILE_SYSTEM: &str = "models";
 const DIRECTORIES: [&str; 2] = ["a", "b"];
@@ -204,9 +203,9 @@ fn disturb(playground: &Playground, mounts: &[Mount], calls: &AtomicUsize) -> Re
         playground.kill_child(&format!("metaserver-{}", number % 3))?;
         thread::sleep(PAUSE);
         let mount = mounts[number % mounts.len()].pid();
-        kill(mount, Signal::SIGSTOP)?;
+        let frozen = Frozen::new(mount)?;
         thread::sleep(STILL);
-        kill(mount, Signal::SIGCONT)?;
+        drop(frozen);
         thread::sleep(PAUSE);
     }
     Ok(())

@@ -8,14 +8,13 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
 use curve_e2e::mount::{Mount, attach};
-use curve_e2e::playground::{Directory, Playground};
+use curve_e2e::playground::{Directory, Frozen, Playground};
 use curve_e2e::sharing::{self, lock};
 use curve_e2e::{posix, wait};
 use curve_types::Ino;
 use curve_wire::file::query;
 use nix::fcntl::FlockArg;
 use nix::libc;
-use nix::sys::signal::{Signal, kill};
 use serde_json::Value;
 use tokio::runtime::Runtime;
 
@@ -115,12 +114,12 @@ fn taken(playground: &Playground, one: &Mount, other: &Mount) -> Result<()> {
             other => Err(format!("{other:?}")),
         }
     })?;
-    kill(one.pid(), Signal::SIGSTOP)?;
+    let frozen = Frozen::new(one.pid())?;
     let began = Instant::now();
     let found = fs::read_dir(&there).map(Iterator::count);
     let made = File::create_new(there.join("other"));
     let took = began.elapsed();
-    kill(one.pid(), Signal::SIGCONT)?;
+    drop(frozen);
     ensure!(found? == MANY && made.is_ok(), "{made:?}");
     // Revocation takes six seconds, and six more if the metaservers elect a new leader.
     ensure!(took < Duration::from_secs(20), "it took {took:?} to get the directory");
@@ -162,10 +161,10 @@ fn locked(one: &mut Mount, other: &Mount) -> Result<()> {
     let held = open(one)?;
     held.lock()?;
     held.write_all_at(b"too late", 0)?;
-    kill(one.pid(), Signal::SIGSTOP)?;
+    let frozen = Frozen::new(one.pid())?;
     let since = Instant::now();
     let taken = lock(open(other)?, FlockArg::LockExclusive);
-    kill(one.pid(), Signal::SIGCONT)?;
+    drop(frozen);
     let waited = since.elapsed();
     ensure!(waited > Duration::from_secs(40), "taken from a live session after {waited:?}");
     taken?.write_all_at(b"in time", 0)?;

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, ensure};
 use curve_client::Files;
 use curve_e2e::mount::{Mount, attach};
-use curve_e2e::playground::{Directory, Playground};
+use curve_e2e::playground::{Directory, Frozen, Playground};
 use curve_e2e::random::Random;
 use curve_e2e::wait;
 use curve_types::Ino;
@@ -20,7 +20,6 @@ use curve_wire::file::query;
 use curve_wire::file::{FRAGMENTED, INLINE_LEN_MAX};
 use curve_wire::proto::{ReadFile, RenameFile, Slice};
 use nix::fcntl::{OFlag, open, renameat};
-use nix::sys::signal::{Signal, kill};
 use nix::sys::stat::Mode;
 use tokio::runtime::Runtime;
 
@@ -204,9 +203,9 @@ fn moves_make_no_cycle(playground: &Playground, mounts: [&Mount; 2]) -> Result<(
     thread::sleep(Duration::from_secs(3));
     playground.kill_child("metaserver-0")?;
     thread::sleep(Duration::from_secs(4));
-    kill(mounts[1].pid(), Signal::SIGSTOP)?;
+    let frozen = Frozen::new(mounts[1].pid())?;
     thread::sleep(Duration::from_secs(3));
-    kill(mounts[1].pid(), Signal::SIGCONT)?;
+    drop(frozen);
     let moved: Vec<_> = moving.into_iter().map(|one| one.join().expect("no panic")).collect();
     println!("directories were moved {moved:?} times");
     ensure!(moved.iter().all(|moved| *moved >= 10), "{moved:?} moves say nothing");
