@@ -86,6 +86,8 @@ pub(crate) struct GroupCore {
     pub may_vote_blank: AtomicBool,
     /// One more than the last term in which this replica started a leadership transfer; 0 if none.
     pub transfer_term: AtomicU64,
+    /// Voters that could not take over leadership, until they have applied their backlog.
+    pub backlogged: Mutex<BTreeSet<DeviceId>>,
     /// Serializes the membership changes that this replica drives.
     pub changing: tokio::sync::Mutex<()>,
     pub tasks: Mutex<Vec<AbortHandle>>,
@@ -181,7 +183,9 @@ impl GroupCore {
 
     pub fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
         let handle = tokio::spawn(task).abort_handle();
-        self.tasks.lock().push(handle);
+        let mut tasks = self.tasks.lock();
+        tasks.retain(|task| !task.is_finished());
+        tasks.push(handle);
     }
 
     /// Stops Raft and the group's tasks. The state machine does not change afterwards. Idempotent.
@@ -207,7 +211,9 @@ impl GroupCore {
         let shown = reported_config(&m).membership();
         let members = || effective.membership().nodes().map(|(id, _)| *id);
         let me = self.node();
-        let caught_up = |id: &NodeId| is_leader && (*id == me || is_caught_up(&m, *id));
+        let is_close =
+            |id: &NodeId| is_caught_up(&m, *id) && !self.backlogged.lock().contains(&id.0);
+        let caught_up = |id: &NodeId| is_leader && (*id == me || is_close(id));
         let reachable = |id: &NodeId| is_leader && (*id == me || self.is_reachable(&m, *id));
         let is_change_stuck = effective.log_id() != committed.log_id()
             && !is_quorum(effective.membership(), &members().filter(reachable).collect());

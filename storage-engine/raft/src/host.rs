@@ -466,6 +466,7 @@ impl Host {
             leadership: watch::Sender::new(Leadership::default()),
             may_vote_blank: AtomicBool::new(false),
             transfer_term: std::sync::atomic::AtomicU64::new(0),
+            backlogged: Mutex::default(),
             changing: tokio::sync::Mutex::default(),
             tasks: Mutex::default(),
         });

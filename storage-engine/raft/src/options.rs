@@ -100,7 +100,8 @@ pub struct GroupReport {
     pub is_change_stuck: bool,
     pub voters: BTreeSet<DeviceId>,
     pub learners: BTreeSet<DeviceId>,
-    /// Members that lag by at most `CAUGHT_UP_LAG` unpurged entries. Empty except on the leader.
+    /// Members that lag by at most `CAUGHT_UP_LAG` unpurged entries, and are not known to have a
+    /// backlog of entries to apply. Empty except on the leader.
     pub caught_up: BTreeSet<DeviceId>,
     /// Members that replied within the election timeout. Empty except on the leader.
     pub reachable: BTreeSet<DeviceId>,

@@ -33,9 +33,21 @@ impl GroupHandle {
     pub async fn transfer_leader(&self, to: DeviceId) -> Result<(), TransferError> {
         self.check_successor(to)?;
         if to != self.core.device() && !self.has_no_backlog(to).await {
+            if self.core.backlogged.lock().insert(to) {
+                self.core.spawn(self.clone().watch_backlog(to));
+            }
             return Err(TransferError::NotApplied(to));
         }
         self.hand_over(to).await
+    }
+
+    /// Keeps `peer` from being reported as caught up while it has a backlog, so that the MDS orders
+    /// other transfers meanwhile.
+    async fn watch_backlog(self, peer: DeviceId) {
+        while self.check_successor(peer).is_ok() && !self.has_no_backlog(peer).await {
+            tokio::time::sleep(APPLY_TIMEOUT).await;
+        }
+        self.core.backlogged.lock().remove(&peer);
     }
 
     /// If this replica is the leader, transfers leadership to a reachable, caught-up voter. A voter
@@ -43,17 +55,16 @@ impl GroupHandle {
     pub(crate) async fn resign(&self) -> Result<(), TransferError> {
         let report = self.core.report();
         let is_candidate =
-            |id: &DeviceId| *id != self.core.device() && report.reachable.contains(id);
-        let caught_up = report.voters.intersection(&report.caught_up).copied();
-        let candidates: Vec<DeviceId> = caught_up.filter(is_candidate).collect();
-        let Some(&last_resort) = candidates.first() else { return Ok(()) };
+            |id: &DeviceId| *id != self.core.device() && self.check_successor(*id).is_ok();
+        let candidates = || report.reachable.iter().copied().filter(is_candidate);
         let ask = |id: DeviceId| async move { (id, self.has_no_backlog(id).await) };
-        let mut replies: FuturesUnordered<_> = candidates.into_iter().map(ask).collect();
+        let mut replies: FuturesUnordered<_> = candidates().map(ask).collect();
         while let Some((id, is_ready)) = replies.next().await {
-            if is_ready {
+            if is_ready && is_candidate(&id) {
                 return self.hand_over(id).await;
             }
         }
+        let Some(last_resort) = candidates().next() else { return Ok(()) };
         self.hand_over(last_resort).await
     }
 

@@ -40,9 +40,12 @@ async fn leadership_does_not_move_to_a_voter_with_a_backlog() {
     let (group, to) = (cluster.group(leader), cluster.nodes[slow].device);
     assert_eq!(group.transfer_leader(to).await, Err(TransferError::NotApplied(to)));
     group.propose("key 0".into(), "value 0".into()).await.expect("the leader takes writes");
+    let is_caught_up = || group.core.report().caught_up.contains(&to);
+    assert!(!is_caught_up(), "the MDS would order the same transfer again");
 
     set_slow(&cluster, slow, false);
     cluster.agree(&[slow], &pairs(0..BACKLOG)).await;
+    wait_for("the voter to count as caught up", || is_caught_up().then_some(())).await;
     group.transfer_leader(to).await.expect("transfer");
     assert_eq!(cluster.leader().await, slow);
 }
