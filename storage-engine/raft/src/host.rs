@@ -414,8 +414,11 @@ impl Host {
         let id = group.id();
         let shared = self.shared.clone();
         let make = |group: &_, state| (self.factory)(id, group, state);
+        let failed = |source| HostError::StateMachine { id, source };
         let replica = Replica::new(group.clone(), applied, state, shared.children.clone(), make)
-            .map_err(|source| HostError::StateMachine { id, source })?;
+            .map_err(failed)?;
+        block_in_place(|| replica.resume_purge()).map_err(failed)?;
+        let applied = replica.applied();
         let installs = InstallGate::new();
         let acks = Arc::<QuorumAcks>::default();
         let catch_ups = CatchUps::new(self.catch_up_changed.clone());

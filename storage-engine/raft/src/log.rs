@@ -25,7 +25,7 @@ use crate::witness::{ReplicaId, notify};
 /// Maximum bytes per append to a peer; a larger entry is sent on its own.
 const APPEND_BYTES_MAX: usize = 1 << 20;
 /// Maximum bytes read per batch of entries to apply.
-const APPLY_BYTES_MAX: usize = 2 << 20;
+pub(crate) const APPLY_BYTES_MAX: usize = 2 << 20;
 
 /// Makes an append that follows a snapshot wait until the snapshot is installed. openraft handles
 /// the two on different tasks.

@@ -21,9 +21,9 @@ use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use crate::blocking::block_in_place;
-use crate::codec::entry::{decode_blob, encode_blob};
+use crate::codec::entry::{decode_blob, encode_blob, from_log};
 use crate::host::children::Children;
-use crate::log::InstallGate;
+use crate::log::{APPLY_BYTES_MAX, InstallGate};
 use crate::metrics::Metrics;
 use crate::snapshot::Destination;
 use crate::types::{
@@ -162,6 +162,30 @@ impl Replica {
         let applied = self.lock();
         let base = applied.last.map(|last| last.index);
         Ok(Destination { sink: applied.machine.begin_install(), install, base })
+    }
+
+    /// Completes a purge that a crash cut off before its checkpoint, by applying its entries again.
+    /// Raft would wait for a leader to commit them, and a full WAL has no room for an election.
+    pub fn resume_purge(&self) -> io::Result<()> {
+        let Some(upto) = self.group.deferred_purge() else { return Ok(()) };
+        let read = if self.reads_payloads() { Group::entries } else { Group::entries_to_apply };
+        loop {
+            let next = self.applied().map_or(0, |applied| applied.index + 1);
+            if next > upto.index {
+                self.group.resume_purge();
+                return Ok(());
+            }
+            match read(&self.group, next..upto.index + 1, APPLY_BYTES_MAX) {
+                Ok(entries) if entries.first().is_some_and(|it| it.position.index == next) => {
+                    for entry in entries {
+                        self.apply(from_log(entry)?)?;
+                    }
+                }
+                // The log is repaired when Raft finds it damaged.
+                Ok(_) | Err(StoreError::Corrupt { .. }) => return Ok(()),
+                Err(error) => return Err(io::Error::other(error)),
+            }
+        }
     }
 
     fn apply(&self, entry: Entry) -> io::Result<Bytes> {

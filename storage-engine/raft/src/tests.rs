@@ -5,6 +5,7 @@ mod cluster;
 mod conformance;
 mod corruption;
 mod failure;
+mod full_wal;
 mod measure;
 mod membership;
 mod reads;

@@ -135,7 +135,7 @@ impl Store {
         }
         store.core().wake_for_backlog();
         if store.superblock().has_log_device() {
-            // Record the new WAL head, so that a stale copy of the WAL device is rejected later.
+            // Record the WAL's head, so that a copy of the WAL device that ends before it is rejected.
             store.core().await_done(|done| store.core().maintenance.root(done))?;
         }
         let groups = recovered

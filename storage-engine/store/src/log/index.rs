@@ -70,6 +70,8 @@ pub(crate) struct LogIndex {
     /// The highest entry that was ever truncated because of corruption.
     lost: Option<LogPosition>,
     last_purged: Option<LogPosition>,
+    /// The highest purge that was durable at the open, if it was beyond the checkpoint.
+    deferred_purge: Option<LogPosition>,
     slots: VecDeque<Slot>,
     /// Applied position of the last durable checkpoint.
     durable_applied: Option<LogPosition>,
@@ -213,6 +215,7 @@ impl LogIndex {
     /// Records that entries up to `upto` were lost to corruption.
     pub fn lose(&mut self, upto: LogPosition) {
         self.lost = self.lost.max(Some(upto));
+        self.deferred_purge = None;
     }
 
     /// The end of the log before corrupt entries were truncated, until the log has caught up.
@@ -332,7 +335,14 @@ impl LogIndex {
         {
             self.purge(purged);
         }
+        self.deferred_purge = purged;
         self.validate()
+    }
+
+    /// A durable purge that has not taken effect, provided that the log has all of its entries.
+    pub fn deferred_purge(&self) -> Option<LogPosition> {
+        let is_due = |upto: &LogPosition| self.last_purged.is_none_or(|it| it.index < upto.index);
+        self.deferred_purge.filter(|upto| is_due(upto) && self.holds(*upto))
     }
 
     /// Checks a recovered log: no gaps, and it begins where it was purged.
