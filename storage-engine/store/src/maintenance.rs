@@ -20,6 +20,7 @@ use crate::prezero::Prezeroer;
 use crate::recover::Durable;
 use crate::root::Root;
 use crate::trim::Trimmer;
+use crate::wal::space::Purpose;
 
 /// Dropped tables released per step (up to 4 GiB of data), and the pause between steps, which
 /// leaves the disk and the ledger to other work. A step must have room for the largest page.
@@ -131,6 +132,10 @@ impl MaintenanceThread {
             let began = Instant::now();
             checkpointed = self.checkpointer.checkpoint(&mut self.flusher, &mut requests.installs);
             self.checkpoint_took = began.elapsed();
+            // The head of a nearly full ring may never reach the position of the next attempt.
+            if self.core.wal.used() > self.core.wal.len / 4 * 3 {
+                self.relocate_at = 0;
+            }
         }
         // An apply that waits for memory does not ask again, so `HostGone` must not skip this.
         if requests.flush && matches!(checkpointed, Ok(()) | Err(StoreError::HostGone(_))) {
@@ -207,7 +212,10 @@ impl MaintenanceThread {
         let soon = self.checkpointer.root().tail_lsn + wal.len / 4;
         let mut groups = self.core.groups();
         groups.retain(|group| group.log().tail(None).is_some_and(|tail| tail < soon));
-        let is_relocated = relocate_entries(&self.core, &groups)?;
+        // The reserve is used only if the tail can then advance, which it cannot beyond the checkpoint.
+        let frees_space = self.checkpointer.root().checkpoint_lsn >= soon;
+        let purpose = if frees_space { Purpose::Reclaim } else { Purpose::Entries };
+        let is_relocated = relocate_entries(&self.core, &groups, purpose)?;
         self.relocate_at = wal.head() + if is_relocated { part } else { part / 8 };
         if !is_relocated {
             return Ok(());

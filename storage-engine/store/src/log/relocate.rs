@@ -26,6 +26,7 @@ const RELOCATED_MAX: u64 = 64 << 20;
 pub(crate) fn relocate_entries(
     core: &Core,
     groups: &[Arc<GroupInner>],
+    purpose: Purpose,
 ) -> Result<bool, StoreError> {
     // The first and last batch may be shared with other groups' separately reserved entries.
     let cost = |slots: &[Slot]| {
@@ -43,20 +44,20 @@ pub(crate) fn relocate_entries(
     if is_empty || total > RELOCATED_MAX.min(core.wal.len / RELOCATED_PART) {
         return Ok(false);
     }
-    let mut relocated = false;
-    for (group, cost, slots) in all {
-        // Must not wait: only this thread, the maintenance thread, can free WAL space.
-        match core.wal.reserve(cost, Purpose::Entries, Duration::ZERO, &core.device, || ()) {
-            Err(StoreError::WalFull { .. }) => return Ok(relocated),
-            reserved => reserved?,
-        }
-        let queued = group.queue_relocation(core, &slots, cost);
-        if !matches!(queued, Ok(true)) {
-            core.wal.written(0, cost);
-        }
-        relocated |= queued?;
+    // Must not wait: only this thread, the maintenance thread, can free WAL space.
+    match core.wal.reserve(total, purpose, Duration::ZERO, &core.device, || ()) {
+        Err(StoreError::WalFull { .. }) => return Ok(false),
+        reserved => reserved?,
     }
-    Ok(relocated)
+    let mut unused = total;
+    let queued = all.into_iter().try_for_each(|(group, cost, slots)| {
+        if group.queue_relocation(core, &slots, cost)? {
+            unused -= cost;
+        }
+        Ok(())
+    });
+    core.wal.written(0, unused);
+    queued.map(|()| unused < total)
 }
 
 impl GroupInner {

@@ -22,7 +22,7 @@ const OPEN_RESERVE: u64 = 8 * BLOCK_SIZE;
 pub(crate) enum Purpose {
     Entries,
     Control,
-    /// Truncations and purges.
+    /// Truncations, purges, and relocations that let the tail advance.
     Reclaim,
     /// Opening, removing a group, ending an install.
     Open,
