@@ -49,6 +49,7 @@ const START_WAIT: Duration = Duration::from_secs(5);
 pub(crate) mod children;
 mod corruption;
 mod maintenance;
+mod open;
 mod recover;
 
 /// Maximum entries per append; a byte limit also applies.
@@ -199,8 +200,8 @@ impl RaftHost {
             closing: AtomicBool::new(false),
             failed: watch::Sender::default(),
         });
-        for group in options.recovered {
-            let core = host.start_group(group).await?;
+        for replica in host.open_recovered(options.recovered).await? {
+            let core = boxed(host.start_replica(replica)).await?;
             host.insert(core);
         }
         maintenance::start(&host);
@@ -406,19 +407,13 @@ impl Host {
         &self,
         found: RecoveredGroup,
     ) -> BoxFuture<'_, Result<Arc<GroupCore>, HostError>> {
-        boxed(self.start_replica(found))
+        boxed(async move { self.start_replica(self.open_replica(found)?).await })
     }
 
-    async fn start_replica(&self, found: RecoveredGroup) -> Result<Arc<GroupCore>, HostError> {
-        let RecoveredGroup { group, applied, state, vote, .. } = found;
-        let id = group.id();
+    async fn start_replica(&self, replica: Arc<Replica>) -> Result<Arc<GroupCore>, HostError> {
+        let (group, applied) = (replica.group().clone(), replica.applied());
+        let (id, vote) = (group.id(), group.vote());
         let shared = self.shared.clone();
-        let make = |group: &_, state| (self.factory)(id, group, state);
-        let failed = |source| HostError::StateMachine { id, source };
-        let replica = Replica::new(group.clone(), applied, state, shared.children.clone(), make)
-            .map_err(failed)?;
-        block_in_place(|| replica.resume_purge()).map_err(failed)?;
-        let applied = replica.applied();
         let installs = InstallGate::new();
         let acks = Arc::<QuorumAcks>::default();
         let catch_ups = CatchUps::new(self.catch_up_changed.clone());

@@ -144,6 +144,10 @@ impl Replica {
         self.applied.lock()
     }
 
+    pub fn group(&self) -> &Group {
+        &self.group
+    }
+
     pub fn applied(&self) -> Option<LogPosition> {
         self.lock().last
     }

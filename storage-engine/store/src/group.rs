@@ -327,15 +327,14 @@ impl Group {
         self.inner.log().deferred_purge()
     }
 
-    /// Redoes the `deferred_purge` once its entries have been applied again, and requests the
-    /// checkpoint that frees their space. Unlike `purge`, this works in a full WAL.
+    /// Redoes the `deferred_purge` once its entries have been applied again. Unlike `purge`, this
+    /// works in a full WAL.
     pub fn resume_purge(&self) {
         let mut log = self.inner.log();
         let Some(upto) = log.deferred_purge() else { return };
         log.purge(upto);
         let freed = log.take_freed();
         self.core().queue.push([Queued { freed, ..Queued::new(Job::Nothing, 0) }], log);
-        self.core().maintenance.request_checkpoint();
     }
 
     /// Changes the in-memory log and queues the WAL record under one lock, so both agree on order.

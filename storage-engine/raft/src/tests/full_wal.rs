@@ -1,12 +1,15 @@
-//! A WAL that filled up in a crash loop in which no checkpoint completed.
+//! A WAL that filled up in a crash loop in which no checkpoint completed, and the purges that
+//! such a crash interrupts.
 
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
 use curve_store::{SimDisk, Store, StoreError, StoreOptions};
+use curve_types::CopysetId;
 use futures::future::join_all;
 
-use super::cluster::{Cluster, Map};
+use super::cluster::{Cluster, Map, pairs};
+use super::corruption::{Fixture, fixture, value};
 
 /// Saves the group's vote again and again until the WAL refuses it.
 fn fill_with_votes(disk: &Arc<SimDisk>) {
@@ -22,9 +25,23 @@ fn fill_with_votes(disk: &Arc<SimDisk>) {
     assert!(matches!(error, Some(StoreError::WalFull { .. })), "{error:?}");
 }
 
+/// Kills a node right after it has purged all applied entries of `GROUP`.
+async fn purge_and_kill(cluster: &mut Cluster, number: usize) {
+    let core = cluster.group(number).core;
+    core.stop().await;
+    let applied = core.replica.applied().expect("applied");
+    let (done, purged) = tokio::sync::oneshot::channel();
+    core.group.purge(applied, Box::new(|result| drop(done.send(result)))).expect("purge");
+    purged.await.expect("a result").expect("durable");
+    cluster.kill(number).await;
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn replicas_whose_wal_has_no_room_for_a_vote_start_and_elect_a_leader() {
+    const UNPURGED: CopysetId = CopysetId(8);
     let mut cluster = Cluster::start(3).await;
+    cluster.form_group(UNPURGED, 3).await;
+    cluster.put_to(UNPURGED, "key 0", "value 0").await;
     cluster.form(3).await;
     // More than the store relocates, and less than starts a checkpoint.
     let value = "v".repeat(3_000);
@@ -35,13 +52,7 @@ async fn replicas_whose_wal_has_no_room_for_a_vote_start_and_elect_a_leader() {
     let mut expected = Map::from([("key".into(), value.into()), ("last".into(), "value".into())]);
     cluster.agree(&[0, 1, 2], &expected).await;
     for number in 0..3 {
-        let core = cluster.group(number).core;
-        let applied = core.replica.applied().expect("applied");
-        let (done, purged) = tokio::sync::oneshot::channel();
-        core.stop().await;
-        core.group.purge(applied, Box::new(|result| drop(done.send(result)))).expect("purge");
-        purged.await.expect("a result").expect("durable");
-        cluster.kill(number).await;
+        purge_and_kill(&mut cluster, number).await;
         fill_with_votes(&cluster.nodes[number].disk);
     }
 
@@ -51,5 +62,20 @@ async fn replicas_whose_wal_has_no_room_for_a_vote_start_and_elect_a_leader() {
     cluster.put("after", "value").await;
     expected.insert("after".into(), "value".into());
     cluster.agree(&[0, 1, 2], &expected).await;
+    cluster.agree_on(UNPURGED, &[0, 1, 2], &pairs(0..1)).await;
     cluster.check_chunks(0, &expected);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_corrupt_entry_of_an_interrupted_purge_is_replicated_again() {
+    let Fixture { mut cluster, leader, follower, expected, .. } = fixture().await;
+    purge_and_kill(&mut cluster, follower).await;
+    let disk = &cluster.nodes[follower].disk;
+    let copies = disk.find(value(3).as_bytes());
+    assert!(!copies.is_empty());
+    copies.iter().for_each(|at| disk.flip_bit(at + 100, 1));
+
+    cluster.restart(follower).await;
+    cluster.agree(&[leader, follower], &expected).await;
+    cluster.check_chunks(follower, &expected);
 }

@@ -1,0 +1,48 @@
+//! Opens the state machines of replicas, before Raft starts.
+
+use std::sync::Arc;
+
+use curve_store::RecoveredGroup;
+
+use super::{Host, corruption, durable};
+use crate::HostError;
+use crate::blocking::block_in_place;
+use crate::replica::Replica;
+
+impl Host {
+    pub(super) fn open_replica(&self, found: RecoveredGroup) -> Result<Arc<Replica>, HostError> {
+        let RecoveredGroup { group, applied, state, .. } = found;
+        let id = group.id();
+        let make = |group: &_, state| (self.factory)(id, group, state);
+        Replica::new(group, applied, state, self.shared.children.clone(), make)
+            .map_err(|source| HostError::StateMachine { id, source })
+    }
+
+    /// Opens the replicas that the store has recovered, and frees WAL space if it is short. Raft
+    /// needs that space for its votes. A crash loop in which no checkpoint completes also ends here,
+    /// before it writes any.
+    pub(super) async fn open_recovered(
+        &self,
+        recovered: Vec<RecoveredGroup>,
+    ) -> Result<Vec<Arc<Replica>>, HostError> {
+        let store = &self.shared.store;
+        let mut replicas = Vec::with_capacity(recovered.len());
+        for found in recovered {
+            let replica = self.open_replica(found)?;
+            if let Err(source) = block_in_place(|| replica.resume_purge()) {
+                // If the cause was a corrupt log entry, remove it so that the next start succeeds.
+                corruption::repair_log(store, replica.group(), replica.applied()).await?;
+                return Err(HostError::StateMachine { id: replica.group().id(), source });
+            }
+            replicas.push(replica);
+        }
+        if self.shared.wal_admission.is_urgent() {
+            durable(|done| {
+                store.checkpoint(done);
+                Ok(())
+            })
+            .await?;
+        }
+        Ok(replicas)
+    }
+}
