@@ -176,16 +176,20 @@ impl GroupInner {
     pub fn checkpointed(&self, core: &Core, applied: Option<LogPosition>) {
         let mut log = self.log();
         log.checkpointed(applied);
-        let freed = log.take_freed();
-        if !freed.is_empty() {
-            // Free them through the queue: the purge that dropped them may not be durable yet.
-            core.queue.push([Queued { freed, ..Queued::new(Job::Nothing, 0) }], log);
-        }
+        free_purged(core, log);
     }
 
     fn provide(&self, provider: &Arc<dyn StateProvider>) {
         let weak = Arc::downgrade(provider);
         *self.provider.write() = Some(weak);
+    }
+}
+
+/// Frees the payloads of purged entries through the queue, since the purge may not be durable yet.
+fn free_purged(core: &Core, mut log: MutexGuard<'_, LogIndex>) {
+    let freed = log.take_freed();
+    if !freed.is_empty() {
+        core.queue.push([Queued { freed, ..Queued::new(Job::Nothing, 0) }], log);
     }
 }
 
@@ -333,8 +337,7 @@ impl Group {
         let mut log = self.inner.log();
         let Some(upto) = log.deferred_purge() else { return };
         log.purge(upto);
-        let freed = log.take_freed();
-        self.core().queue.push([Queued { freed, ..Queued::new(Job::Nothing, 0) }], log);
+        free_purged(self.core(), log);
     }
 
     /// Changes the in-memory log and queues the WAL record under one lock, so both agree on order.

@@ -70,7 +70,7 @@ pub(crate) struct LogIndex {
     /// The highest entry that was ever truncated because of corruption.
     lost: Option<LogPosition>,
     last_purged: Option<LogPosition>,
-    /// The highest purge that was durable at the open, if it was beyond the checkpoint.
+    /// The highest purge that was durable at the open, whether or not it has taken effect.
     deferred_purge: Option<LogPosition>,
     slots: VecDeque<Slot>,
     /// Applied position of the last durable checkpoint.

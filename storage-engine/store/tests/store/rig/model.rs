@@ -337,6 +337,13 @@ impl Host {
         })
     }
 
+    /// Forgets the last step, which the store has refused. The caller undoes it in the returned log.
+    fn withdraw(&mut self, id: CopysetId) -> &mut LogModel {
+        self.steps.pop();
+        self.asked.pop();
+        self.logs.get_mut(&id).expect("exists")
+    }
+
     /// Runs random operations. Err means that the disk failed.
     pub fn work(&mut self, rounds: u32) -> Result<(), StoreError> {
         for _ in 0..rounds {
@@ -405,9 +412,7 @@ impl Host {
         match group.append(entries.clone(), done.expect("one entry")) {
             Err(StoreError::WalFull { .. }) => {
                 for _ in &entries {
-                    self.steps.pop();
-                    self.asked.pop();
-                    self.logs.get_mut(&id).expect("exists").entries.pop_last();
+                    self.withdraw(id).entries.pop_last();
                 }
                 // Free WAL space by applying and purging.
                 self.machines.keys().copied().collect::<Vec<_>>().into_iter().try_for_each(
@@ -463,9 +468,7 @@ impl Host {
         group.save_vote(vote, done);
         // A full WAL refuses a vote but still takes a purge, whose callback must not acknowledge it.
         if group.vote() != Some(vote) {
-            self.steps.pop();
-            self.asked.pop();
-            self.logs.get_mut(&id).expect("exists").vote = before;
+            self.withdraw(id).vote = before;
         }
     }
 
