@@ -12,13 +12,14 @@ use parking_lot::{Condvar, Mutex, RwLock};
 use crate::data::DataArea;
 use crate::group::GroupInner;
 use crate::health::Device;
+use crate::root::{self, Root};
 use crate::simulate::{Loops, Waker, is_simulated};
 use crate::space::Space;
 use crate::store::Done;
 use crate::wal::queue::Queue;
 use crate::wal::ring::Ring;
 use crate::wal::space::{Purpose, WalSpace};
-use crate::wal::writer::WriterStats;
+use crate::wal::writer::{Capture, WriterStats};
 use crate::{LogPosition, StoreError, StoreOptions, Superblock, Usage};
 
 /// Dropped tables that are released at once. Reading this many takes a few milliseconds.
@@ -46,7 +47,9 @@ pub(crate) struct Core {
     /// The host allows format 1.
     pub may_migrate: AtomicBool,
     pub maintenance: Maintenance,
-    /// Sequence of the newest durable root.
+    /// The newest durable root. Locked while the next one is written.
+    pub root: Mutex<Root>,
+    /// Sequence of that root, for threads that must not wait for the lock.
     pub root_seq: AtomicU64,
     /// Size of the checkpoint that the newest root refers to.
     pub checkpoint_bytes: AtomicU64,
@@ -200,6 +203,37 @@ impl Core {
     pub fn root_seq(&self) -> u64 {
         self.root_seq.load(Ordering::Acquire)
     }
+
+    /// The newest durable root.
+    pub fn root(&self) -> Root {
+        self.root.lock().clone()
+    }
+
+    /// Commits a root with the checkpoint and the tail that `next` derives from the newest root, and
+    /// with a head at `end` or later. WAL space and blocks that only the old root needed may then be
+    /// reused.
+    pub fn write_root(
+        &self,
+        end: &Capture,
+        next: impl FnOnce(&Root) -> Root,
+    ) -> Result<(), StoreError> {
+        let mut newest = self.root.lock();
+        // The IO thread may have recorded a later head since a checkpoint captured `end`.
+        let (head_lsn, head_seq, generation) = match end.lsn < newest.head_lsn {
+            true => (newest.head_lsn, newest.head_seq, newest.generation),
+            false => (end.lsn, end.seq, end.generation),
+        };
+        let root = Root { seq: newest.seq + 1, head_lsn, head_seq, generation, ..next(&newest) };
+        self.device.check()?;
+        // Fail the device before the lock is released: the root may or may not be on it.
+        root::write(self.device.disk(), &self.superblock, &root)
+            .map_err(|error| self.device.fail(error))?;
+        self.device.sync("sync root")?;
+        self.root_seq.store(root.seq, Ordering::Release);
+        self.wal.root_written(root.tail_lsn, root.checkpoint_lsn);
+        *newest = root;
+        Ok(())
+    }
 }
 
 /// A fully received snapshot that is waiting to replace a group's state.
@@ -220,16 +254,13 @@ pub(crate) struct Requests {
     /// Entries were purged: the WAL's tail may move without a checkpoint.
     pub advance: bool,
     pub checkpointed: Vec<Done>,
-    /// Callbacks waiting for a root that records the current WAL head.
-    pub rooted: Vec<Done>,
     pub installs: Vec<PendingInstall>,
     pub stop: bool,
 }
 
 impl Requests {
     pub fn is_empty(&self) -> bool {
-        let asked = self.flush || self.checkpoint || self.advance || self.stop;
-        !asked && self.rooted.is_empty()
+        !(self.flush || self.checkpoint || self.advance || self.stop)
     }
 }
 
@@ -270,10 +301,6 @@ impl Maintenance {
             r.checkpoint = true;
             r.checkpointed.push(done);
         });
-    }
-
-    pub fn root(&self, done: Done) {
-        self.change(|r| r.rooted.push(done));
     }
 
     pub fn install(&self, install: PendingInstall) {

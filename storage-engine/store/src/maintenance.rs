@@ -1,6 +1,6 @@
 //! The maintenance thread: flushes the overlay and dirty pages, and writes checkpoints, which frees
 //! WAL and data space. When idle, it releases dropped pages, defragments, prezeroes and trims. It
-//! may wait for the IO thread, never the reverse.
+//! may wait for the IO thread, which in turn waits only for a root that is being written.
 
 mod capture;
 mod flush;
@@ -40,10 +40,10 @@ pub(crate) struct MaintenanceThread {
 }
 
 impl MaintenanceThread {
-    pub fn new(core: Arc<Core>, root: Root, durable: Durable) -> Self {
+    pub fn new(core: Arc<Core>, durable: Durable) -> Self {
         Self {
             flusher: Flusher::new(core.clone()),
-            checkpointer: Checkpointer::new(core.clone(), root, durable),
+            checkpointer: Checkpointer::new(core.clone(), durable),
             core,
             relocate_at: 0,
             checkpoint_took: Duration::ZERO,
@@ -100,8 +100,7 @@ impl MaintenanceThread {
             self.core.retire(&staged);
             done(result.clone());
         }
-        let left = requests.checkpointed.into_iter().chain(requests.rooted);
-        left.for_each(|done| done(result.clone()));
+        requests.checkpointed.into_iter().for_each(|done| done(result.clone()));
     }
 
     /// Fails the store on any error except `HostGone`.
@@ -152,11 +151,7 @@ impl MaintenanceThread {
         if requests.advance && self.core.wal.used() > self.core.wal.len / 4 {
             self.advance_tail()?;
         }
-        self.relocate_entries()?;
-        match requests.rooted.is_empty() {
-            true => Ok(()),
-            false => self.checkpointer.move_root(self.checkpointer.root().tail_lsn),
-        }
+        self.relocate_entries()
     }
 
     fn has_backlog(&self) -> bool {
@@ -190,14 +185,15 @@ impl MaintenanceThread {
     }
 
     /// Frees the WAL space of purged entries by writing a root with the same checkpoint.
-    fn advance_tail(&mut self) -> Result<(), StoreError> {
+    fn advance_tail(&self) -> Result<(), StoreError> {
         let needed = self.core.groups().into_iter().filter_map(|group| group.log().tail(None));
-        let root = self.checkpointer.root();
-        let tail = needed.fold(root.checkpoint_lsn, u64::min);
-        match tail <= root.tail_lsn {
-            true => Ok(()),
-            false => self.checkpointer.move_root(tail),
+        let root = self.core.root();
+        let tail_lsn = needed.fold(root.checkpoint_lsn, u64::min);
+        if tail_lsn <= root.tail_lsn {
+            return Ok(());
         }
+        let end = flush::barrier(&self.core)?;
+        self.core.write_root(&end, |newest| Root { tail_lsn, ..newest.clone() })
     }
 
     /// Once the ring is full enough, relocates entries that groups can neither apply nor purge, and
@@ -209,11 +205,12 @@ impl MaintenanceThread {
             return Ok(());
         }
         // Only groups with entries in the oldest quarter of the ring are stuck.
-        let soon = self.checkpointer.root().tail_lsn + wal.len / 4;
+        let root = self.core.root();
+        let soon = root.tail_lsn + wal.len / 4;
         let mut groups = self.core.groups();
         groups.retain(|group| group.log().tail(None).is_some_and(|tail| tail < soon));
         // The reserve is used only if the tail can then advance, which it cannot beyond the checkpoint.
-        let frees_space = self.checkpointer.root().checkpoint_lsn >= soon;
+        let frees_space = root.checkpoint_lsn >= soon;
         let purpose = if frees_space { Purpose::Reclaim } else { Purpose::Entries };
         let is_relocated = relocate_entries(&self.core, &groups, purpose)?;
         self.relocate_at = wal.head() + if is_relocated { part } else { part / 8 };

@@ -128,16 +128,12 @@ impl Store {
         }
         let (next, starts_generation) = (found.next.clone(), found.starts_generation);
         let (core, recovered) = build_core(superblock, options, ring, pages, &root, found);
-        let owner = start_threads(core, root, durable, next)?;
+        let owner = start_threads(core, durable, next)?;
         let store = Self { owner: owner.clone() };
         if starts_generation {
             store.record_open(end.cut)?;
         }
         store.core().wake_for_backlog();
-        if store.superblock().has_log_device() {
-            // Record the WAL's head, so that a copy of the WAL device that ends before it is rejected.
-            store.core().await_done(|done| store.core().maintenance.root(done))?;
-        }
         let groups = recovered
             .into_iter()
             .map(|(inner, applied, state)| {
@@ -357,6 +353,7 @@ fn build_core(
         spaces: Mutex::new(spaces.collect()),
         gate: RwLock::default(),
         maintenance: Maintenance::default(),
+        root: Mutex::new(root.clone()),
         root_seq: AtomicU64::new(root.seq),
         checkpoint_bytes: AtomicU64::new(checkpoint_bytes),
         pressure: RwLock::default(),
@@ -375,12 +372,11 @@ fn build_core(
 
 fn start_threads(
     core: Arc<Core>,
-    root: Root,
     durable: Durable,
     next: Capture,
 ) -> Result<Arc<Owner>, StoreError> {
     let writer = Writer::new(core.clone(), next);
-    let maintenance = MaintenanceThread::new(core.clone(), root, durable);
+    let maintenance = MaintenanceThread::new(core.clone(), durable);
     if is_simulated() {
         *core.loops.lock() = Some(Loops::start(&core, writer, maintenance));
         return Ok(Arc::new(Owner { core, threads: None }));

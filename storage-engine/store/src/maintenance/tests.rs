@@ -1,4 +1,4 @@
-//! Copying or deleting a large volume does not block writes.
+//! Roots that two threads write, and large volumes whose copy or deletion must not block writes.
 
 use std::fs::File;
 use std::sync::mpsc;
@@ -11,7 +11,9 @@ use curve_types::{
 
 use super::*;
 use crate::disk::FileDisk;
-use crate::{Apply, CopyKind, FormatOptions, Store, StoreOptions, format_small, synthetic};
+use crate::{
+    Apply, CopyKind, FormatOptions, SimDisk, Store, StoreOptions, format_small, synthetic,
+};
 
 /// 50 GiB.
 const CHUNKS: u32 = 12_800;
@@ -20,6 +22,26 @@ fn checkpoint(store: &Store) {
     let (answer, checkpointed) = mpsc::channel();
     store.checkpoint(Box::new(move |result| drop(answer.send(result))));
     checkpointed.recv().expect("an answer").expect("checkpoint");
+}
+
+/// A checkpoint captures the end of the WAL long before it writes its root.
+#[test]
+fn a_root_never_has_an_earlier_head_than_the_one_before() {
+    let size = 64 << 20;
+    let disk = Arc::new(SimDisk::new(size));
+    let (cluster, device) = (ClusterId::random(), DeviceId::random());
+    let options = FormatOptions { cluster, device, name: "test".into(), size };
+    format_small(&*disk, &options, 1 << 20, u64::MAX).expect("format");
+    let (store, _) = Store::open(disk, StoreOptions::default()).expect("open");
+    let core = store.core();
+    let early = flush::barrier(core).expect("barrier");
+    store.create_group(CopysetId(1), Box::new(|_| ())).expect("create");
+    let late = flush::barrier(core).expect("barrier");
+    assert!(early.lsn < late.lsn);
+    core.write_root(&late, Root::clone).expect("write a root");
+    core.write_root(&early, Root::clone).expect("write a root");
+    let root = crate::root::load(core.device.disk(), &core.superblock).expect("load the root");
+    assert_eq!((root.head_lsn, root.head_seq), (late.lsn, late.seq));
 }
 
 /// Reading the tables synchronously would take more than a second.

@@ -1,4 +1,4 @@
-//! Writes checkpoints and roots, and migrates a device from format 0 to format 1.
+//! Writes checkpoints, and migrates a device from format 0 to format 1.
 //!
 //! The first checkpoint of format 1 is the migration. It writes only to the free part of the
 //! checkpoint slots, and needs no data block. Until its root is durable, an open finds format 0.
@@ -19,7 +19,7 @@ use crate::core::{Core, PendingInstall};
 use crate::directory::{Directory, GroupImage, Placed};
 use crate::ledger::Segment;
 use crate::recover::Durable;
-use crate::root::{self, Root};
+use crate::root::Root;
 use crate::space::DirtyBlock;
 use crate::table::{Table, TableBlock};
 use crate::wal::writer::Capture;
@@ -46,19 +46,14 @@ struct Cut {
 
 pub(super) struct Checkpointer {
     core: Arc<Core>,
-    root: Root,
     durable: Durable,
     /// Set from the start of the migration on. No checkpoint of format 0 may follow.
     writes_pages: bool,
 }
 
 impl Checkpointer {
-    pub fn new(core: Arc<Core>, root: Root, durable: Durable) -> Self {
-        Self { core, writes_pages: root.directory.is_some(), root, durable }
-    }
-
-    pub fn root(&self) -> &Root {
-        &self.root
+    pub fn new(core: Arc<Core>, durable: Durable) -> Self {
+        Self { writes_pages: core.root().directory.is_some(), core, durable }
     }
 
     /// Whether pages stored since the last checkpoint keep too many replaced ones from being freed.
@@ -90,13 +85,9 @@ impl Checkpointer {
         let tail_lsn = tail_of(&directory.groups, &sources, start.lsn);
         let end = barrier(&core)?;
         let mut root = Root {
-            seq: self.root.seq + 1,
-            checkpoint_seq: self.root.checkpoint_seq + 1,
+            checkpoint_seq: core.root().checkpoint_seq + 1,
             checkpoint_lsn: start.lsn,
             tail_lsn,
-            head_lsn: end.lsn,
-            head_seq: end.seq,
-            generation: end.generation,
             ..Root::default()
         };
         let mut blobs = Vec::new();
@@ -109,7 +100,7 @@ impl Checkpointer {
             (root.frames, root.frames_crc) = self.write_frames(root.checkpoint_seq, &directory)?;
         }
         core.device.sync("sync checkpoint")?;
-        self.write_root(root)?;
+        core.write_root(&end, |_| root)?;
         self.durable._blobs = blobs;
         for (image, Source { group, .. }) in directory.groups.into_iter().zip(sources) {
             if !installs.iter().any(|install| Arc::ptr_eq(&install.group, &group)) {
@@ -129,7 +120,7 @@ impl Checkpointer {
         let store = &self.core.data.pages;
         store.images.release(dead_images);
         store.blobs.rewind();
-        let len = self.root.frames_len().max(store.blobs.used_bytes());
+        let len = self.core.root().frames_len().max(store.blobs.used_bytes());
         self.core.checkpoint_bytes.store(len, Ordering::Relaxed);
         if self.writes_pages && !self.core.device.is_paged() {
             self.core.device.set_paged();
@@ -148,14 +139,15 @@ impl Checkpointer {
             needed += BlobAddr::stored_len(encode_page(&page.scan()?).len());
         }
         let room = superblock.layout.slot_len / 8 * 5;
-        if needed > room.max(self.root.frames_len()) {
+        let root = self.core.root();
+        if needed > room.max(root.frames_len()) {
             let (needed, room) = (ByteSize(needed), ByteSize(room));
             tracing::warn!(%needed, %room, "too many chunk tables for format 1; delete snapshots");
             return Ok(());
         }
         superblock::raise_format(self.core.device.disk(), superblock)?;
-        let frames = slot_offset(superblock, self.root.checkpoint_seq);
-        let reserved = store.blobs.reserve(frames..frames + self.root.frames_len());
+        let frames = slot_offset(superblock, root.checkpoint_seq);
+        let reserved = store.blobs.reserve(frames..frames + root.frames_len());
         self.durable._blobs = vec![reserved.expect("format 0 has no blobs")];
         self.writes_pages = true;
         Ok(())
@@ -233,30 +225,6 @@ impl Checkpointer {
         }
         self.core.data.pages.note_written(writer.written());
         writer.finish()
-    }
-
-    /// Commits a root. WAL space and blocks that only the old root needed may then be reused.
-    fn write_root(&mut self, root: Root) -> Result<(), StoreError> {
-        self.core.device.check()?;
-        root::write(self.core.device.disk(), &self.core.superblock, &root)?;
-        self.core.device.sync("sync root")?;
-        self.core.root_seq.store(root.seq, Ordering::Release);
-        self.core.wal.root_written(root.tail_lsn, root.checkpoint_lsn);
-        self.root = root;
-        Ok(())
-    }
-
-    /// Writes a root with the same checkpoint, this tail and the current durable head.
-    pub fn move_root(&mut self, tail: u64) -> Result<(), StoreError> {
-        let end = barrier(&self.core)?;
-        self.write_root(Root {
-            seq: self.root.seq + 1,
-            tail_lsn: tail,
-            head_lsn: end.lsn,
-            head_seq: end.seq,
-            generation: end.generation,
-            ..self.root.clone()
-        })
     }
 
     /// Applies an install in memory, after the checkpoint that contains it is durable.

@@ -119,6 +119,12 @@ pub(crate) fn scan(
             end.seq, end.lsn, root.head_lsn
         )));
     }
+    if end.seq < root.head_seq {
+        return Err(StoreError::corrupt(format!(
+            "the WAL ends before batch {}, but everything before batch {} was durable",
+            end.seq, root.head_seq
+        )));
+    }
     check_tail(&mut window, salt, root, &mut end)?;
     Ok(end)
 }

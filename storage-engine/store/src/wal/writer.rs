@@ -17,6 +17,7 @@ use crate::group::GroupInner;
 use crate::log::index::Loc;
 use crate::log::{LogEntry, LogPosition, Vote};
 use crate::payload::{self, Blocks, Gather};
+use crate::root::Root;
 use crate::store::Done;
 use crate::wal::format::{self, BATCH_SOFT_MAX, BatchBuilder, BatchHeader, Record};
 use crate::wal::queue::{Job, Next, Queued};
@@ -117,6 +118,8 @@ pub(crate) struct Writer {
     cache_bytes: usize,
     /// A durable batch is not covered by a mark yet.
     mark_due: bool,
+    /// How many of the next batches are followed by a root. See `ROOTED_BATCHES`.
+    roots_due: u32,
     /// Log usage, in sixteenths, at which the pressure callback fires next.
     pressure_at: u64,
     /// Records to write before the next count of log entries. The limit cannot be reached sooner.
@@ -128,11 +131,16 @@ const PRESSURE_FROM: u64 = 8;
 /// A batch is closed once its payloads are this long: several of the largest writes share a sync,
 /// and none waits long for the others.
 const PAYLOADS_SOFT_MAX: usize = 4 << 20;
+/// With a separate WAL device, this many batches after an open are acknowledged only once a root
+/// has them. A copy of that device from before the open then ends before the root's head, and is
+/// refused. One batch would not do: the copy may have a torn batch with the same number.
+const ROOTED_BATCHES: u32 = 2;
 
 impl Writer {
     pub fn new(core: Arc<Core>, next: Capture) -> Self {
         let copied_max = core.options.payload_bytes_copied;
         Self {
+            roots_due: if core.superblock.has_log_device() { ROOTED_BATCHES } else { 0 },
             core,
             batch: BatchBuilder::new(),
             payloads: Gather::new(PAYLOADS_SOFT_MAX + LogEntry::BYTES_MAX, copied_max),
@@ -284,6 +292,10 @@ impl Writer {
         stats.batches.fetch_add(1, Ordering::Relaxed);
         stats.records.fetch_add(u64::from(header.records), Ordering::Relaxed);
         stats.bytes.fetch_add(len, Ordering::Relaxed);
+        if self.roots_due > 0 {
+            self.roots_due -= 1;
+            self.core.write_root(&self.next, Root::clone)?;
+        }
         Ok(())
     }
 

@@ -1,11 +1,12 @@
 //! A separate WAL device: data placement, power loss, and rejection of wrong devices.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use crate::rig::{chunk, durable, entry_of, format_options, options};
 use curve_store::{
-    DeviceState, Disk, LogEntry, SimDisk, Store, StoreError, check_blank_log, erase_with_log,
-    format, format_with_log, inspect, with_log,
+    DeviceState, Disk, LogEntry, SimDisk, Store, StoreError, StoreOptions, check_blank_log,
+    erase_with_log, format, format_with_log, inspect, with_log,
 };
 use curve_types::{ByteSize, CopysetId, VolumeId, log_device_size_min};
 
@@ -140,6 +141,65 @@ fn an_older_copy_of_the_log_is_refused() {
     open(&data, &log);
 }
 
+/// An open writes no record if the ring is half full, and unchanged since the previous open.
+#[test]
+fn an_older_copy_of_the_log_is_refused_after_an_open_without_a_record() {
+    let (data, log) = pair();
+    let open = |data: &Arc<SimDisk>, log: &Arc<SimDisk>| {
+        let disk = with_log(data.clone(), log.clone()).expect("they belong together");
+        // A relocation would change the ring.
+        Store::open(disk, StoreOptions { log_relocate_from: 16, ..options() })
+    };
+    let (store, _) = open(&data, &log).expect("open");
+    let group = durable(|done| store.create_group(GROUP, done)).expect("create");
+    let mut next = 0;
+    while store.usage().wal_bytes_used < store.usage().wal_bytes_total / 8 * 5 {
+        durable(|done| group.append(vec![blocks_entry(next, 2)], done)).expect("append");
+        next += 1;
+    }
+    crate::rig::checkpoint(&store).expect("checkpoint");
+    drop((group, store));
+    open(&data, &log).expect("open");
+    let copy = Arc::new(log.after_kill());
+
+    let (store, found) = open(&data, &log).expect("open");
+    assert_eq!(store.usage().wal_batches_written, 0);
+    let entry = blocks_entry(next, 1);
+    durable(|done| found[0].group.append(vec![entry.clone()], done)).expect("append");
+    let [data, log] = [data, log].map(|disk| Arc::new(disk.after_crash(|| false)));
+    let message = refusal(open(&data, &copy));
+    assert!(message.contains("was durable"), "{message}");
+    let (_, found) = open(&data, &log).expect("open");
+    assert_eq!(found[0].log_state.last, Some(entry.position));
+}
+
+/// The copy has the record of an entry whose payload a power loss kept from the data device. The
+/// leader then sends that entry again, and its payload goes to the same blocks.
+#[test]
+fn an_older_copy_of_the_log_is_refused_although_it_has_a_torn_batch() {
+    for header_len in [0, BLOCK, 3 * BLOCK] {
+        let (data, log) = pair();
+        let disk = with_log(data.clone(), log.clone()).expect("they belong together");
+        let unmarked = StoreOptions { idle_mark_after: Duration::from_secs(3600), ..options() };
+        let (store, _) = Store::open(disk, unmarked).expect("open");
+        let group = durable(|done| store.create_group(GROUP, done)).expect("create");
+        let without_payload = Arc::new(data.after_kill());
+        let torn = LogEntry { header: vec![1; header_len].into(), ..blocks_entry(0, 16) };
+        durable(|done| group.append(vec![torn.clone()], done)).expect("append");
+        let [log, copy] = [(); 2].map(|()| Arc::new(log.after_kill()));
+
+        let (store, found) = open(&without_payload, &log);
+        assert_eq!(found[0].log_state.last, None);
+        for entry in [torn, blocks_entry(1, 1)] {
+            durable(|done| found[0].group.append(vec![entry], done)).expect("append");
+        }
+        drop((found, store));
+        let disk = with_log(without_payload, copy).expect("it is its log");
+        let refused = Store::open(disk, options()).err();
+        assert!(matches!(refused, Some(StoreError::Corrupt { .. })), "{header_len}: {refused:?}");
+    }
+}
+
 #[test]
 fn an_interrupted_erase_leaves_both_devices_intact_or_reusable() {
     for step in 0..=8 {
@@ -232,13 +292,13 @@ fn short_writes_do_not_wait_for_the_data_even_while_that_is_busy() {
     data.make_sparse();
     let (store, _) = open(&data, &log);
     let group = durable(|done| store.create_group(GROUP, done)).expect("create");
-    data.set_sync_time(std::time::Duration::from_millis(500));
+    data.set_sync_time(Duration::from_millis(500));
     crate::rig::checkpoint(&store).err();
     let began = std::time::Instant::now();
     for index in 0..20 {
         durable(|done| group.append(vec![blocks_entry(index, 1)], done)).expect("append");
     }
-    assert!(began.elapsed() < std::time::Duration::from_millis(500), "{:?}", began.elapsed());
+    assert!(began.elapsed() < Duration::from_millis(500), "{:?}", began.elapsed());
 }
 
 #[test]
@@ -246,7 +306,7 @@ fn a_slow_data_disk_shows_although_only_the_log_is_waited_for() {
     let (data, log) = pair();
     let (store, _) = open(&data, &log);
     let group = durable(|done| store.create_group(GROUP, done)).expect("create");
-    let slow = std::time::Duration::from_millis(100);
+    let slow = Duration::from_millis(100);
     let before = (store.commits(), store.deferred_writes());
     data.set_write_time(slow);
     let entry = blocks_entry(0, 1);
