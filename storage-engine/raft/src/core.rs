@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::Duration;
 
 use bytes::Bytes;
 use curve_store::{Group, Install, LogPosition, LogState, Store};
@@ -17,6 +18,8 @@ use tokio::task::AbortHandle;
 use tokio::time::Instant;
 
 use crate::catch_up::CatchUps;
+use crate::codec::Reader;
+use crate::codec::message::{Refusal, read_reply};
 use crate::election::is_quorum;
 use crate::handle::Raft;
 use crate::host::children::Children;
@@ -24,7 +27,7 @@ use crate::inbox::Delivery;
 use crate::lease::LeaseClock;
 use crate::log::InstallGate;
 use crate::metrics::Metrics;
-use crate::peers::Peers;
+use crate::peers::{Lane, Peers};
 use crate::quorum_ack::QuorumAcks;
 use crate::rate_limit::RateLimiters;
 use crate::replica::{Replica, SnapshotData};
@@ -179,6 +182,23 @@ impl GroupCore {
 
     pub fn is_transferring(&self, term: u64) -> bool {
         self.transfer_term.load(Ordering::Acquire) == term + 1
+    }
+
+    /// Sends one request to the group's replica on `peer`. None without a valid reply in `time`.
+    pub async fn ask(
+        &self,
+        peer: DeviceId,
+        kind: u16,
+        body: Bytes,
+        time: Duration,
+    ) -> Option<Result<Reader, Refusal>> {
+        let link = self.shared.peers.link(peer, Lane::Control);
+        let exchange = async {
+            let connection = link.connection(time).await?;
+            let reply = connection.call(kind, self.id.0, body, Bytes::new()).await.ok()?;
+            read_reply(reply.body).ok()
+        };
+        tokio::time::timeout(time, exchange).await.ok()?
     }
 
     pub fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {

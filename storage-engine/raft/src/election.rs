@@ -16,7 +16,7 @@ use openraft::async_runtime::WatchReceiver;
 use rand::Rng;
 use tokio::time::Instant;
 
-use crate::codec::message::{self, Probe, read_reply};
+use crate::codec::message::{self, Probe};
 use crate::core::GroupCore;
 use crate::peers::{LOST_AFTER, Lane};
 use crate::types::{LeaderId, Membership, NodeId, Vote, log_id};
@@ -171,7 +171,7 @@ async fn majority_has_lost_leader(core: &GroupCore, leader: LeaderId) -> bool {
     let mut answers: FuturesUnordered<_> = others
         .map(|id| {
             let probe = probe.clone();
-            async move { (id, ask(core, id.0, probe).await) }
+            async move { (id, has_lost_leader(core, id.0, probe).await) }
         })
         .collect();
     while let Some((id, granted)) = answers.next().await {
@@ -185,15 +185,11 @@ async fn majority_has_lost_leader(core: &GroupCore, leader: LeaderId) -> bool {
     false
 }
 
-async fn ask(core: &GroupCore, peer: DeviceId, probe: Bytes) -> bool {
-    let link = core.shared.peers.link(peer, Lane::Control);
-    let exchange = async {
-        let connection = link.connection(PROBE_TIMEOUT).await?;
-        let called = connection.call(message::PROBE, core.id.0, probe, Bytes::new());
-        let mut reader = read_reply(called.await.ok()?.body).ok()?.ok()?;
-        reader.flag("probe answer").ok()
-    };
-    matches!(tokio::time::timeout(PROBE_TIMEOUT, exchange).await, Ok(Some(true)))
+async fn has_lost_leader(core: &GroupCore, peer: DeviceId, probe: Bytes) -> bool {
+    match core.ask(peer, message::PROBE, probe, PROBE_TIMEOUT).await {
+        Some(Ok(mut reader)) => reader.flag("probe answer").unwrap_or(false),
+        _ => false,
+    }
 }
 
 /// Campaigns in the next term without a pre-vote; the other voters' `VoteGuard`s allow it.

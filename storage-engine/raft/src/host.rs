@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use curve_store::{Done, RecoveredGroup, StoreError};
+use curve_store::{Done, RecoveredGroup, Store, StoreError};
 use curve_types::{CopysetId, DeviceId};
 use curve_wire::auth::{Credentials, Principal};
 use curve_wire::rpc::{Replier, Request};
@@ -333,12 +333,12 @@ impl RaftHost {
         }
         let _one_at_a_time = self.host.changing.lock().await;
         let groups = self.host.all();
-        let transfers = groups
-            .iter()
-            .map(|core| maintenance::transfer_leadership(GroupHandle { core: core.clone() }));
-        let _ =
-            tokio::time::timeout(SHUTDOWN_TRANSFER_TIMEOUT, futures::future::join_all(transfers))
-                .await;
+        let transfers = groups.iter().map(|core| async {
+            if let Err(error) = (GroupHandle { core: core.clone() }).resign().await {
+                tracing::info!(group = %core.id, %error, "leadership transfer at shutdown failed");
+            }
+        });
+        let _ = timeout(SHUTDOWN_TRANSFER_TIMEOUT, futures::future::join_all(transfers)).await;
         self.stop(groups).await;
     }
 
@@ -475,11 +475,22 @@ impl Host {
 }
 
 /// Starts a store operation and waits until it is durable.
-async fn durable<T>(start: impl FnOnce(Done) -> Result<T, StoreError>) -> Result<T, HostError> {
+pub(crate) async fn durable<T>(
+    start: impl FnOnce(Done) -> Result<T, StoreError>,
+) -> Result<T, HostError> {
     let (done, durable) = oneshot::channel();
     let started = block_in_place(|| start(Box::new(|result| drop(done.send(result)))))?;
     durable.await.map_err(|_| HostError::ShuttingDown)??;
     Ok(started)
+}
+
+/// Waits for a checkpoint that covers all entries applied so far.
+async fn checkpoint(store: &Store) -> Result<(), HostError> {
+    durable(|done| {
+        store.checkpoint(done);
+        Ok(())
+    })
+    .await
 }
 
 /// Runs a group's election task until Raft stops. `GroupCore::stop` aborts this task before it

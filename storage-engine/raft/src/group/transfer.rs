@@ -5,7 +5,6 @@
 
 use std::time::Duration;
 
-use bytes::Bytes;
 use curve_types::DeviceId;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
@@ -14,7 +13,7 @@ use openraft::async_runtime::WatchReceiver;
 use tokio::time::timeout;
 
 use super::{GroupHandle, TransferError};
-use crate::codec::message::{self, Refusal, read_reply};
+use crate::codec::message::{self, Refusal};
 use crate::core::{GroupCore, RaftMetrics, is_caught_up};
 use crate::handle::OpenRaft;
 use crate::peers::{LOST_AFTER, Lane};
@@ -88,15 +87,9 @@ impl GroupHandle {
     /// Whether `peer` confirms within `APPLY_TIMEOUT` that it has applied as much as this replica.
     async fn has_no_backlog(&self, peer: DeviceId) -> bool {
         let body = message::encode_await_applied(self.applied().index);
-        let link = self.core.shared.peers.link(peer, Lane::Control);
-        let exchange = async {
-            let connection = link.connection(APPLY_TIMEOUT).await?;
-            let called = connection.call(message::AWAIT_APPLIED, self.id().0, body, Bytes::new());
-            read_reply(called.await.ok()?.body).ok()
-        };
-        let reply = timeout(APPLY_TIMEOUT, exchange).await;
+        let reply = self.core.ask(peer, message::AWAIT_APPLIED, body, APPLY_TIMEOUT).await;
         // Earlier releases do not know the request, and must be able to take over during an upgrade.
-        matches!(reply, Ok(Some(Ok(_) | Err(Refusal::Malformed))))
+        matches!(reply, Some(Ok(_) | Err(Refusal::Malformed)))
     }
 
     /// Transfers leadership to a caught-up voter, whatever its backlog.

@@ -2,7 +2,7 @@
 
 use curve_store::{Group, LogPosition, Store};
 
-use super::durable;
+use super::{checkpoint, durable};
 use crate::HostError;
 use crate::blocking::in_thread;
 
@@ -24,11 +24,7 @@ pub(super) async fn repair_log(
             Some(applied) => {
                 tracing::error!(group = %id, %damaged, %applied, "purging a corrupt log entry");
                 // Checkpoint first: purged entries stay in the WAL until a checkpoint covers them.
-                durable(|done| {
-                    store.checkpoint(done);
-                    Ok(())
-                })
-                .await?;
+                checkpoint(store).await?;
                 durable(|done| group.purge(applied, done)).await?;
             }
             None => {

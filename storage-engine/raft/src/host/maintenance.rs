@@ -1,6 +1,5 @@
 //! Background work of a host: heartbeats, log purging, write limits, completing interrupted
-//! membership changes, closing unused connections, updating gauges, and leadership transfer at
-//! shutdown.
+//! membership changes, closing unused connections, and updating gauges.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Weak};
@@ -13,7 +12,6 @@ use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 
 use super::Host;
 use super::children::start_children;
-use crate::GroupHandle;
 use crate::catch_up::{plan_holds, throttle_writers};
 use crate::core::GroupCore;
 use crate::group::change::finish_joint_change;
@@ -142,11 +140,4 @@ async fn purge(core: &Arc<GroupCore>, keep: u64, hold: Option<u64>) -> bool {
     let first_kept = (applied.index + 1).saturating_sub(keep).min(hold.unwrap_or(u64::MAX));
     let Some(upto) = first_kept.checked_sub(1) else { return false };
     core.request_purge(upto).await
-}
-
-/// Gives up the leadership of a group, if this replica has it.
-pub(super) async fn transfer_leadership(group: GroupHandle) {
-    if let Err(error) = group.resign().await {
-        tracing::info!(group = %group.id(), %error, "leadership transfer at shutdown failed");
-    }
 }

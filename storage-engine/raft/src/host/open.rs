@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use curve_store::RecoveredGroup;
 
-use super::{Host, corruption, durable};
+use super::{Host, checkpoint, corruption};
 use crate::HostError;
 use crate::blocking::block_in_place;
 use crate::replica::Replica;
@@ -37,11 +37,7 @@ impl Host {
             replicas.push(replica);
         }
         if self.shared.wal_admission.is_urgent() {
-            durable(|done| {
-                store.checkpoint(done);
-                Ok(())
-            })
-            .await?;
+            checkpoint(store).await?;
         }
         Ok(replicas)
     }

@@ -22,8 +22,8 @@ use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::Instant;
 
 use crate::{
-    Answer, Factory, GroupHandle, HostOptions, ProposeError, RaftHost, ReadPolicy, Resolve,
-    SnapshotSink, SnapshotSource, Split, StateMachine, Timing,
+    Answer, Factory, GroupHandle, HostError, HostOptions, ProposeError, RaftHost, ReadPolicy,
+    Resolve, SnapshotSink, SnapshotSource, Split, StateMachine, Timing,
 };
 
 pub const GROUP: CopysetId = CopysetId(7);
@@ -63,6 +63,7 @@ pub type Map = BTreeMap<Bytes, Bytes>;
 pub struct KeyValue {
     map: Arc<Mutex<Map>>,
     is_slow: Arc<AtomicBool>,
+    fails_on_unread_payloads: bool,
 }
 
 fn block_of(key: &[u8]) -> (ChunkKey, u32) {
@@ -96,7 +97,7 @@ impl StateMachine for KeyValue {
         header: Bytes,
         payload: Bytes,
     ) -> io::Result<Answer> {
-        if payload == POISON {
+        if payload == POISON || self.fails_on_unread_payloads {
             return Err(io::Error::other("the value is poisoned"));
         }
         if payload == SLOW || self.is_slow.load(Ordering::Relaxed) {
@@ -115,6 +116,10 @@ impl StateMachine for KeyValue {
         apply.write(chunk, offset, payload.clone()).map_err(io::Error::other)?;
         let before = self.map.lock().insert(header, payload);
         Ok(before.unwrap_or_default().into())
+    }
+
+    fn reads_payloads(&self) -> bool {
+        !self.fails_on_unread_payloads
     }
 
     fn recovered(&mut self, _position: LogPosition) -> io::Result<()> {
@@ -258,6 +263,9 @@ pub struct Node {
     pub maps: Arc<Mutex<HashMap<CopysetId, Arc<Mutex<Map>>>>>,
     /// While set, this node applies every value as if it were `SLOW`.
     pub is_slow: Arc<AtomicBool>,
+    /// From the next start on, the state machine does not have payloads read for it, and each apply
+    /// fails, as `Apply::write_payload` does on a corrupt payload.
+    pub fails_on_unread_payloads: bool,
     pub running: Option<Running>,
 }
 
@@ -315,6 +323,7 @@ impl Cluster {
             proxies: Addresses::default(),
             maps: Arc::default(),
             is_slow: Arc::default(),
+            fails_on_unread_payloads: false,
             running: None,
         });
         let number = self.nodes.len() - 1;
@@ -323,16 +332,21 @@ impl Cluster {
     }
 
     pub async fn run(&mut self, number: usize) {
+        self.try_run(number).await.expect("start");
+    }
+
+    pub async fn try_run(&mut self, number: usize) -> Result<(), HostError> {
         let node = &mut self.nodes[number];
         let (store, recovered) =
             Store::open(node.disk.clone(), StoreOptions::default()).expect("open");
         let maps = node.maps.clone();
         maps.lock().clear();
         let is_slow = node.is_slow.clone();
+        let fails_on_unread_payloads = node.fails_on_unread_payloads;
         let factory: Factory = Arc::new(move |id, _: &Group, state: Option<Bytes>| {
             let map = Arc::<Mutex<Map>>::default();
             maps.lock().insert(id, map.clone());
-            let mut machine = KeyValue { map, is_slow: is_slow.clone() };
+            let mut machine = KeyValue { map, is_slow: is_slow.clone(), fails_on_unread_payloads };
             machine.restore(state.unwrap_or_default())?;
             Ok(Box::new(machine) as Box<dyn StateMachine>)
         });
@@ -349,7 +363,7 @@ impl Cluster {
             timing: self.timing,
             read_policy: self.read_policy,
         };
-        let host = RaftHost::start(options, factory).await.expect("start");
+        let host = RaftHost::start(options, factory).await?;
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("bind");
         let address = listener.local_addr().expect("address").to_string();
         self.addresses.0.lock().insert(node.device, address);
@@ -362,6 +376,7 @@ impl Cluster {
             frames,
         ));
         node.running = Some(Running { host, store, server });
+        Ok(())
     }
 
     /// Inserts a proxy between two running nodes that have not connected yet.

@@ -10,6 +10,8 @@ use futures::future::join_all;
 
 use super::cluster::{Cluster, Map, pairs};
 use super::corruption::{Fixture, fixture, value};
+use crate::HostError;
+use crate::host::durable;
 
 /// Saves the group's vote again and again until the WAL refuses it.
 fn fill_with_votes(disk: &Arc<SimDisk>) {
@@ -30,9 +32,7 @@ async fn purge_and_kill(cluster: &mut Cluster, number: usize) {
     let core = cluster.group(number).core;
     core.stop().await;
     let applied = core.replica.applied().expect("applied");
-    let (done, purged) = tokio::sync::oneshot::channel();
-    core.group.purge(applied, Box::new(|result| drop(done.send(result)))).expect("purge");
-    purged.await.expect("a result").expect("durable");
+    durable(|done| core.group.purge(applied, done)).await.expect("purge");
     cluster.kill(number).await;
 }
 
@@ -66,14 +66,37 @@ async fn replicas_whose_wal_has_no_room_for_a_vote_start_and_elect_a_leader() {
     cluster.check_chunks(0, &expected);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_corrupt_entry_of_an_interrupted_purge_is_replicated_again() {
-    let Fixture { mut cluster, leader, follower, expected, .. } = fixture().await;
-    purge_and_kill(&mut cluster, follower).await;
-    let disk = &cluster.nodes[follower].disk;
+/// The follower is down, and an entry of its interrupted purge is corrupt.
+async fn corrupt_purge() -> Fixture {
+    let mut fixture = fixture().await;
+    purge_and_kill(&mut fixture.cluster, fixture.follower).await;
+    let disk = &fixture.cluster.nodes[fixture.follower].disk;
     let copies = disk.find(value(3).as_bytes());
     assert!(!copies.is_empty());
     copies.iter().for_each(|at| disk.flip_bit(at + 100, 1));
+    fixture
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_corrupt_entry_of_an_interrupted_purge_is_replicated_again() {
+    let Fixture { mut cluster, leader, follower, expected, .. } = corrupt_purge().await;
+    cluster.restart(follower).await;
+    cluster.agree(&[leader, follower], &expected).await;
+    cluster.check_chunks(follower, &expected);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_corrupt_entry_that_only_its_apply_detects_is_removed_for_the_next_start() {
+    let Fixture { mut cluster, leader, follower, expected, .. } = corrupt_purge().await;
+    cluster.nodes[follower].fails_on_unread_payloads = true;
+    let started = cluster.try_run(follower).await;
+    assert!(matches!(started, Err(HostError::StateMachine { .. })), "{started:?}");
+    let node = &mut cluster.nodes[follower];
+    node.fails_on_unread_payloads = false;
+    node.disk = Arc::new(node.disk.after_crash(|| false));
+    let (store, found) = Store::open(node.disk.clone(), StoreOptions::default()).expect("open");
+    assert!(found[0].group.lost_tail().is_some());
+    drop((found, store));
 
     cluster.restart(follower).await;
     cluster.agree(&[leader, follower], &expected).await;
