@@ -1,6 +1,9 @@
 //! Batches: a mount's concurrent mutations share one log command. Each mutation is atomic and sees
 //! the writes of those before it.
 
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
 use std::{io, iter};
 
 use bytes::Bytes;
@@ -29,14 +32,19 @@ impl Outcome {
 /// The stored records, overlaid with the batch's earlier writes.
 struct BatchView<'a> {
     records: &'a dyn Records,
-    written: &'a WriteSet,
+    written: WriteSet,
+    /// Stored records that the batch has read. Most of its mutations read the same ones.
+    read: RefCell<BTreeMap<Key, Option<Bytes>>>,
 }
 
 impl Records for BatchView<'_> {
     fn get(&self, key: Key) -> Result<Option<Bytes>, Abort> {
-        match self.written.get(&key) {
-            Some(record) => Ok(record.clone().map(Bytes::from)),
-            None => self.records.get(key),
+        if let Some(record) = self.written.get(&key) {
+            return Ok(record.clone().map(Bytes::from));
+        }
+        match self.read.borrow_mut().entry(key) {
+            Entry::Occupied(record) => Ok(record.get().clone()),
+            Entry::Vacant(unread) => Ok(unread.insert(self.records.get(key)?).clone()),
         }
     }
 
@@ -68,7 +76,7 @@ pub fn execute_command(
         return execute_one(records, Mutation { write_back: None, ..mutation }, next_ino);
     };
     let mut responses = Vec::with_capacity(members.len());
-    let mut written = WriteSet::new();
+    let mut view = BatchView { records, written: WriteSet::new(), read: RefCell::default() };
     let mut last_allocated: Option<Ino> = None;
     // Write-backs stay in order: once one must be retried, so must all later ones.
     let mut conflict = None;
@@ -81,15 +89,16 @@ pub fn execute_command(
             continue;
         }
         let next_ino = last_allocated.map_or(next_ino, |last| Ino(last.0 + 1));
-        let outcome = execute_once(&BatchView { records, written: &written }, member, next_ino)?;
+        let outcome = execute_once(&view, member, next_ino)?;
         if is_write_back {
             conflict = outcome.response.conflict();
         }
         last_allocated = outcome.last_allocated.or(last_allocated);
-        written.extend(outcome.written);
+        view.written.extend(outcome.written);
         responses.push(outcome.response);
     }
-    Ok(Outcome { response: Response::applied(Vec::new(), responses), written, last_allocated })
+    let response = Response::applied(Vec::new(), responses);
+    Ok(Outcome { response, written: view.written, last_allocated })
 }
 
 /// Executes a mutation of a batch, deduplicating write-backs.

@@ -1,5 +1,6 @@
 //! Records in memory, and a mount's view of them.
 
+use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::ops::Range;
 
@@ -23,12 +24,15 @@ pub struct Memory {
     /// The requesting session.
     pub session: u64,
     pub last_allocated: Ino,
+    /// The keys of the calls to `get` since the last command began.
+    pub reads: RefCell<Vec<Key>>,
     /// Reserved block numbers not yet used.
     blocks: Range<u64>,
 }
 
 impl Records for Memory {
     fn get(&self, key: Key) -> Result<Option<Bytes>, Abort> {
+        self.reads.borrow_mut().push(key);
         Ok(self.records.get(&key).cloned())
     }
 
@@ -76,7 +80,14 @@ impl Memory {
 
     pub fn empty(partition: u16) -> Self {
         let (records, last_allocated) = (BTreeMap::new(), Ino::new(partition, 1));
-        Self { records, now_ns: 1, session: 1, last_allocated, blocks: 0..0 }
+        Self {
+            records,
+            now_ns: 1,
+            session: 1,
+            last_allocated,
+            reads: RefCell::default(),
+            blocks: 0..0,
+        }
     }
 
     /// The innermost quota of an inode. Assumes a single partition.
@@ -114,6 +125,7 @@ impl Memory {
     }
 
     pub fn execute(&mut self, change: Mutation) -> MutationReply {
+        self.reads.get_mut().clear();
         let (now_ns, session) = (self.now_ns, self.session);
         let (change, next_ino) =
             (Mutation { now_ns, session, ..change }, self.last_allocated.0 + 1);

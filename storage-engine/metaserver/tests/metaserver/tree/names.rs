@@ -1,6 +1,6 @@
 //! Directories, names, attributes.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::io;
 use std::os::unix::fs::{MetadataExt, symlink};
@@ -173,6 +173,17 @@ proptest! {
             prop_assert_eq!(&together.records, &one_by_one.records);
         }
     }
+}
+
+#[test]
+fn a_batch_reads_each_stored_record_once() {
+    let mut memory = Memory::new();
+    let make = |number| making(Ino::ROOT, &format!("file-{number}"), libc::S_IFREG);
+    let replies = memory.change_all((0..BATCH_MUTATIONS_MAX).map(make).collect());
+    assert!(replies.iter().all(Result::is_ok));
+    let reads = memory.reads.take();
+    assert!(reads.len() >= BATCH_MUTATIONS_MAX, "each name is looked up");
+    assert_eq!(BTreeSet::from_iter(&reads).len(), reads.len());
 }
 
 #[test]
