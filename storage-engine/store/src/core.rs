@@ -223,7 +223,12 @@ impl Core {
             true => (newest.head_lsn, newest.head_seq, newest.generation),
             false => (end.lsn, end.seq, end.generation),
         };
-        let root = Root { seq: newest.seq + 1, head_lsn, head_seq, generation, ..next(&newest) };
+        let mut root =
+            Root { seq: newest.seq + 1, head_lsn, head_seq, generation, ..next(&newest) };
+        if self.superblock.has_log_device() {
+            // If recovery had no batch to read, it would accept any old copy of the WAL device.
+            root.tail_lsn = root.tail_lsn.min(end.last_lsn);
+        }
         self.device.check()?;
         // Fail the device before the lock is released: the root may or may not be on it.
         root::write(self.device.disk(), &self.superblock, &root)

@@ -296,6 +296,7 @@ impl Replay {
         let starts_generation = !(is_unchanged && is_half_full);
         let next = Capture {
             lsn: end.lsn,
+            last_lsn: end.last_lsn,
             seq: end.seq,
             generation: end.generation + u64::from(starts_generation),
             groups: std::mem::take(&mut self.wal.groups),

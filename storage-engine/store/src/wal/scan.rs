@@ -17,6 +17,8 @@ const BLOCK: usize = BLOCK_SIZE as usize;
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct End {
     pub lsn: u64,
+    /// The position of the last batch; `lsn` if there is none after the tail.
+    pub last_lsn: u64,
     pub seq: u64,
     pub generation: u64,
     /// An unacknowledged partial write follows the end.
@@ -76,7 +78,8 @@ pub(crate) fn scan(
     mut visit: impl FnMut(u64, u32, u32, &RawRecord<'_>) -> Result<(), StoreError>,
 ) -> Result<End, StoreError> {
     let mut window = Window { ring, buf: AlignedBuf::take(0), lsn: 0, unreadable: Vec::new() };
-    let mut end = End { lsn: root.tail_lsn, seq: 0, generation: 0, cut: false };
+    let mut end =
+        End { lsn: root.tail_lsn, last_lsn: root.tail_lsn, seq: 0, generation: 0, cut: false };
     if root.tail_lsn == root.head_lsn {
         end.seq = root.head_seq;
         end.generation = root.generation;
@@ -106,6 +109,7 @@ pub(crate) fn scan(
                 header.root_seq, root.seq
             )));
         }
+        end.last_lsn = header.lsn;
         end.lsn = header.end();
         end.seq = header.seq + 1;
         end.generation = header.generation;
@@ -148,8 +152,13 @@ fn is_followed(
     if header.end() - root.tail_lsn >= window.ring.len {
         return Ok(false);
     }
-    let after =
-        End { lsn: header.end(), seq: header.seq + 1, generation: header.generation, cut: false };
+    let after = End {
+        lsn: header.end(),
+        last_lsn: header.lsn,
+        seq: header.seq + 1,
+        generation: header.generation,
+        cut: false,
+    };
     Ok(next_batch(window, salt, &after)?.is_some())
 }
 

@@ -45,6 +45,8 @@ impl WalGroup {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Capture {
     pub lsn: u64,
+    /// The position of the last batch; `lsn` if there is none after the root's tail.
+    pub last_lsn: u64,
     pub seq: u64,
     pub generation: u64,
     pub groups: BTreeMap<CopysetId, WalGroup>,
@@ -283,6 +285,7 @@ impl Writer {
         self.payloads.clear();
         // This batch's mark covers the batches that dropped these payloads.
         payload::release(&self.core.data, &std::mem::take(&mut self.freed));
+        self.next.last_lsn = self.next.lsn;
         self.next.lsn += len;
         self.next.seq += 1;
         self.mark_due = header.records > 0;

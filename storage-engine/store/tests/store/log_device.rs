@@ -141,6 +141,25 @@ fn an_older_copy_of_the_log_is_refused() {
     open(&data, &log);
 }
 
+/// Such a checkpoint needs nothing from the WAL.
+#[test]
+fn an_older_copy_of_the_log_is_refused_after_a_checkpoint_without_entries() {
+    let (data, log) = pair();
+    let copy = Arc::new(log.after_kill());
+    let disk = with_log(data.clone(), log.clone()).expect("they belong together");
+    let unmarked = StoreOptions { idle_mark_after: Duration::from_secs(3600), ..options() };
+    let (store, _) = Store::open(disk, unmarked).expect("open");
+    let group = durable(|done| store.create_group(GROUP, done)).expect("create");
+    crate::rig::checkpoint(&store).expect("checkpoint");
+    let entry = blocks_entry(0, 1);
+    durable(|done| group.append(vec![entry.clone()], done)).expect("append");
+    drop((group, store));
+    let disk = with_log(data.clone(), copy).expect("it is its log");
+    let message = refusal(Store::open(disk, options()));
+    assert!(message.contains("was durable"), "{message}");
+    assert_eq!(open(&data, &log).1[0].log_state.last, Some(entry.position));
+}
+
 /// An open writes no record if the ring is half full, and unchanged since the previous open.
 #[test]
 fn an_older_copy_of_the_log_is_refused_after_an_open_without_a_record() {
@@ -190,6 +209,8 @@ fn an_older_copy_of_the_log_is_refused_although_it_has_a_torn_batch() {
 
         let (store, found) = open(&without_payload, &log);
         assert_eq!(found[0].log_state.last, None);
+        // With this second batch, the root's head is after the torn batch, at its end, or within it.
+        durable(|done| store.create_group(CopysetId(2), done)).expect("create");
         for entry in [torn, blocks_entry(1, 1)] {
             durable(|done| found[0].group.append(vec![entry], done)).expect("append");
         }
