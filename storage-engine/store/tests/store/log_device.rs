@@ -27,9 +27,25 @@ fn pair() -> (Arc<SimDisk>, Arc<SimDisk>) {
     (data, log)
 }
 
-fn open(data: &Arc<SimDisk>, log: &Arc<SimDisk>) -> (Store, Vec<curve_store::RecoveredGroup>) {
+type Opened = (Store, Vec<curve_store::RecoveredGroup>);
+
+fn try_open(
+    data: &Arc<SimDisk>,
+    log: &Arc<SimDisk>,
+    options: StoreOptions,
+) -> Result<Opened, StoreError> {
     let disk = with_log(data.clone(), log.clone()).expect("they belong together");
-    Store::open(disk, options()).expect("open")
+    Store::open(disk, options)
+}
+
+fn open(data: &Arc<SimDisk>, log: &Arc<SimDisk>) -> Opened {
+    try_open(data, log, options()).expect("open")
+}
+
+/// Opens a store that writes no mark when it is idle.
+fn open_unmarked(data: &Arc<SimDisk>, log: &Arc<SimDisk>) -> Opened {
+    let unmarked = StoreOptions { idle_mark_after: Duration::from_secs(3600), ..options() };
+    try_open(data, log, unmarked).expect("open")
 }
 
 /// An entry of whole blocks, each with unique content.
@@ -135,8 +151,7 @@ fn an_older_copy_of_the_log_is_refused() {
     let (store, found) = open(&data, &log);
     durable(|done| found[0].group.append(vec![blocks_entry(0, 1)], done)).expect("append");
     drop((found, store));
-    let disk = with_log(data.clone(), copy).expect("it is its log");
-    let message = refusal(Store::open(disk, options()));
+    let message = refusal(try_open(&data, &copy, options()));
     assert!(message.contains("was durable"), "{message}");
     open(&data, &log);
 }
@@ -146,16 +161,13 @@ fn an_older_copy_of_the_log_is_refused() {
 fn an_older_copy_of_the_log_is_refused_after_a_checkpoint_without_entries() {
     let (data, log) = pair();
     let copy = Arc::new(log.after_kill());
-    let disk = with_log(data.clone(), log.clone()).expect("they belong together");
-    let unmarked = StoreOptions { idle_mark_after: Duration::from_secs(3600), ..options() };
-    let (store, _) = Store::open(disk, unmarked).expect("open");
+    let (store, _) = open_unmarked(&data, &log);
     let group = durable(|done| store.create_group(GROUP, done)).expect("create");
     crate::rig::checkpoint(&store).expect("checkpoint");
     let entry = blocks_entry(0, 1);
     durable(|done| group.append(vec![entry.clone()], done)).expect("append");
     drop((group, store));
-    let disk = with_log(data.clone(), copy).expect("it is its log");
-    let message = refusal(Store::open(disk, options()));
+    let message = refusal(try_open(&data, &copy, options()));
     assert!(message.contains("was durable"), "{message}");
     assert_eq!(open(&data, &log).1[0].log_state.last, Some(entry.position));
 }
@@ -165,9 +177,8 @@ fn an_older_copy_of_the_log_is_refused_after_a_checkpoint_without_entries() {
 fn an_older_copy_of_the_log_is_refused_after_an_open_without_a_record() {
     let (data, log) = pair();
     let open = |data: &Arc<SimDisk>, log: &Arc<SimDisk>| {
-        let disk = with_log(data.clone(), log.clone()).expect("they belong together");
         // A relocation would change the ring.
-        Store::open(disk, StoreOptions { log_relocate_from: 16, ..options() })
+        try_open(data, log, StoreOptions { log_relocate_from: 16, ..options() })
     };
     let (store, _) = open(&data, &log).expect("open");
     let group = durable(|done| store.create_group(GROUP, done)).expect("create");
@@ -198,9 +209,7 @@ fn an_older_copy_of_the_log_is_refused_after_an_open_without_a_record() {
 fn an_older_copy_of_the_log_is_refused_although_it_has_a_torn_batch() {
     for header_len in [0, BLOCK, 3 * BLOCK] {
         let (data, log) = pair();
-        let disk = with_log(data.clone(), log.clone()).expect("they belong together");
-        let unmarked = StoreOptions { idle_mark_after: Duration::from_secs(3600), ..options() };
-        let (store, _) = Store::open(disk, unmarked).expect("open");
+        let (store, _) = open_unmarked(&data, &log);
         let group = durable(|done| store.create_group(GROUP, done)).expect("create");
         let without_payload = Arc::new(data.after_kill());
         let torn = LogEntry { header: vec![1; header_len].into(), ..blocks_entry(0, 16) };
@@ -215,8 +224,7 @@ fn an_older_copy_of_the_log_is_refused_although_it_has_a_torn_batch() {
             durable(|done| found[0].group.append(vec![entry], done)).expect("append");
         }
         drop((found, store));
-        let disk = with_log(without_payload, copy).expect("it is its log");
-        let refused = Store::open(disk, options()).err();
+        let refused = try_open(&without_payload, &copy, options()).err();
         assert!(matches!(refused, Some(StoreError::Corrupt { .. })), "{header_len}: {refused:?}");
     }
 }
