@@ -258,6 +258,8 @@ pub(crate) struct Requests {
     pub checkpoint: bool,
     /// Entries were purged: the WAL's tail may move without a checkpoint.
     pub advance: bool,
+    /// A root is to record the head of a separate WAL device.
+    pub head: bool,
     pub checkpointed: Vec<Done>,
     pub installs: Vec<PendingInstall>,
     pub stop: bool,
@@ -265,13 +267,15 @@ pub(crate) struct Requests {
 
 impl Requests {
     pub fn is_empty(&self) -> bool {
-        !(self.flush || self.checkpoint || self.advance || self.stop)
+        !(self.flush || self.checkpoint || self.advance || self.head || self.stop)
     }
 }
 
 #[derive(Default)]
 pub(crate) struct Maintenance {
     requests: Mutex<Requests>,
+    /// Set until a requested head is captured. Further requests then wake nobody.
+    is_head_wanted: AtomicBool,
     arrived: Condvar,
     waker: OnceLock<Waker>,
 }
@@ -299,6 +303,17 @@ impl Maintenance {
 
     pub fn request_advance(&self) {
         self.change(|r| r.advance = true);
+    }
+
+    pub fn request_head(&self) {
+        if !self.is_head_wanted.swap(true, Ordering::AcqRel) {
+            self.change(|r| r.head = true);
+        }
+    }
+
+    /// Called before the head is captured, so that any later batch makes a new request.
+    pub fn begin_head(&self) {
+        self.is_head_wanted.store(false, Ordering::Release);
     }
 
     pub fn checkpoint(&self, done: Done) {

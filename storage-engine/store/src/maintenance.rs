@@ -37,6 +37,9 @@ pub(crate) struct MaintenanceThread {
     relocate_at: u64,
     /// Duration of the checkpoint in the last turn, if there was one.
     checkpoint_took: Duration,
+    /// When the last root for the WAL's head was complete, and when the requested one is due.
+    head_recorded_at: Instant,
+    head_due_at: Option<Instant>,
 }
 
 impl MaintenanceThread {
@@ -47,6 +50,8 @@ impl MaintenanceThread {
             core,
             relocate_at: 0,
             checkpoint_took: Duration::ZERO,
+            head_recorded_at: Instant::now(),
+            head_due_at: None,
         }
     }
 
@@ -64,12 +69,22 @@ impl MaintenanceThread {
                 defragments.is_some_and(|it| other.is_none_or(|other| it < other));
             let idle = if is_defragmenting { defragments } else { other };
             let pause = if has_backlog { Some(BACKLOG_PAUSE) } else { idle };
-            let requests = self.core.maintenance.take(pause);
+            let until_head = self.head_due_at.map(|at| at.duration_since(Instant::now()));
+            let requests = self.core.maintenance.take(pause.into_iter().chain(until_head).min());
             if requests.stop {
                 return self.answer(requests);
             }
+            if requests.head {
+                let interval = self.core.options.head_root_interval;
+                self.head_due_at = Some(self.head_recorded_at + interval);
+            }
+            if self.head_due_at.take_if(|at| *at <= Instant::now()).is_some() {
+                let recorded = self.record_head();
+                self.failed(&recorded);
+            }
             match requests.is_empty() {
                 false => self.answer(requests),
+                true if pause.is_none() => {}
                 true if has_backlog => self.failed(&self.process_backlog()),
                 true if is_defragmenting => self.failed(&defragmenter.step()),
                 true if prezeroes.is_some() => self.failed(&prezeroer.step()),
@@ -180,6 +195,17 @@ impl MaintenanceThread {
         }
         if !self.core.data.has_backlog() {
             self.core.note_tables_dropped();
+        }
+        Ok(())
+    }
+
+    /// Writes a root that differs from the newest one only in its head.
+    fn record_head(&mut self) -> Result<(), StoreError> {
+        self.core.maintenance.begin_head();
+        let end = flush::barrier(&self.core)?;
+        if end.lsn > self.core.root().head_lsn {
+            self.core.write_root(&end, Root::clone)?;
+            self.head_recorded_at = Instant::now();
         }
         Ok(())
     }

@@ -39,6 +39,9 @@ pub struct StoreOptions {
     /// An idle WAL writes one mark-only batch after this time, so that recovery can distinguish
     /// corruption of the last acknowledged batch from a torn tail.
     pub idle_mark_after: Duration,
+    /// With a separate WAL device, new records are followed by a root with the WAL's head, but no
+    /// sooner than this after the last such root. An earlier copy of that device is then refused.
+    pub head_root_interval: Duration,
     /// How long `append` waits for space in a full WAL before it returns `WalFull`.
     pub wal_full_wait: Duration,
     /// Total log entries of all groups at which WAL pressure is signalled, however empty the WAL
@@ -72,6 +75,7 @@ impl Default for StoreOptions {
             overlay_bytes_max: 64 << 20,
             log_cache_bytes_max: 64 << 20,
             idle_mark_after: Duration::from_millis(100),
+            head_root_interval: Duration::from_secs(1),
             wal_full_wait: Duration::from_secs(10),
             log_pressure_entries: LOG_PRESSURE_ENTRIES,
             log_relocate_from: LOG_RELOCATE_FROM,

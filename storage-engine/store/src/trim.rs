@@ -22,22 +22,28 @@ pub(crate) struct Trimmer {
     /// The next segment to scan, and how many remain in the pass since the last checkpoint.
     next: u32,
     left: u32,
-    /// The root that started this pass. A newer root starts another.
-    root_seq: u64,
+    /// The checkpoint and WAL tail that started this pass. A root with others starts another.
+    freed_by: (u64, u64),
     /// Whether the device supports discard.
     wanted: bool,
 }
 
+/// A root that changes only the WAL's head frees no blocks.
+fn checkpoint_and_tail(core: &Core) -> (u64, u64) {
+    let root = core.root();
+    (root.checkpoint_seq, root.tail_lsn)
+}
+
 impl Trimmer {
     pub fn new(core: Arc<Core>) -> Self {
-        let (root_seq, wanted) = (core.root_seq(), core.device.disk().takes_discards());
-        Self { core, next: 0, left: 0, root_seq, wanted }
+        let (freed_by, wanted) = (checkpoint_and_tail(&core), core.device.disk().takes_discards());
+        Self { core, next: 0, left: 0, freed_by, wanted }
     }
 
     /// The delay before the next step; None if there is no work.
     pub fn pause(&mut self) -> Option<Duration> {
-        let root_seq = self.core.root_seq();
-        if std::mem::replace(&mut self.root_seq, root_seq) != root_seq {
+        let freed_by = checkpoint_and_tail(&self.core);
+        if std::mem::replace(&mut self.freed_by, freed_by) != freed_by {
             self.left = self.segments();
         }
         (self.wanted && self.left > 0 && !self.core.is_failed()).then_some(PAUSE)

@@ -298,6 +298,8 @@ impl Writer {
         if self.roots_due > 0 {
             self.roots_due -= 1;
             self.core.write_root(&self.next, Root::clone)?;
+        } else if header.records > 0 && self.core.superblock.has_log_device() {
+            self.core.maintenance.request_head();
         }
         Ok(())
     }

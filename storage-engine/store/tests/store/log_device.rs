@@ -1,9 +1,9 @@
 //! A separate WAL device: data placement, power loss, and rejection of wrong devices.
 
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use crate::rig::{chunk, durable, entry_of, format_options, options};
+use crate::rig::{chunk, durable, entry_of, format_options};
 use curve_store::{
     DeviceState, Disk, LogEntry, SimDisk, Store, StoreError, StoreOptions, check_blank_log,
     erase_with_log, format, format_with_log, inspect, with_log,
@@ -25,6 +25,12 @@ fn pair() -> (Arc<SimDisk>, Arc<SimDisk>) {
     let (data, log) = (disk(64 << 20), disk(LOG));
     format_with_log(data.clone(), log.clone(), &format_options(SIZE)).expect("format");
     (data, log)
+}
+
+/// Without roots in the background, which would disturb counts of operations, and could refuse a
+/// copy in place of the check that a test is about.
+fn options() -> StoreOptions {
+    StoreOptions { head_root_interval: Duration::from_secs(3600), ..crate::rig::options() }
 }
 
 type Opened = (Store, Vec<curve_store::RecoveredGroup>);
@@ -229,6 +235,64 @@ fn an_older_copy_of_the_log_is_refused_although_it_has_a_torn_batch() {
     }
 }
 
+/// Waits until a power loss would leave a data device that refuses `copy` as its log.
+fn wait_until_refused(data: &SimDisk, copy: &SimDisk, mut meanwhile: impl FnMut()) {
+    let began = Instant::now();
+    loop {
+        let [data, copy] = [data, copy].map(|disk| Arc::new(disk.after_crash(|| false)));
+        if let Err(error) = try_open(&data, &copy, options()) {
+            assert!(error.to_string().contains("was durable"), "{error}");
+            return;
+        }
+        assert!(began.elapsed() < Duration::from_secs(20), "the copy is still accepted");
+        meanwhile();
+        std::thread::sleep(Duration::from_millis(10));
+    }
+}
+
+#[test]
+fn a_copy_of_the_log_of_an_open_store_is_refused_after_the_next_record() {
+    let (data, log) = pair();
+    let (store, _) = try_open(&data, &log, StoreOptions::default()).expect("open");
+    let group = durable(|done| store.create_group(GROUP, done)).expect("create");
+    // The second record is written within the interval of the first one's root.
+    for index in 0..2 {
+        let copy = log.after_kill();
+        durable(|done| group.append(vec![blocks_entry(index, 1)], done)).expect("append");
+        wait_until_refused(&data, &copy, || ());
+    }
+    let [data, log] = [data, log].map(|disk| Arc::new(disk.after_crash(|| false)));
+    assert_eq!(open(&data, &log).1[0].log_state.last, Some(blocks_entry(1, 1).position));
+}
+
+#[test]
+fn a_log_that_is_never_idle_gets_roots_but_at_most_one_in_each_interval() {
+    let (data, log) = pair();
+    let (began, interval) = (Instant::now(), Duration::from_millis(200));
+    let never_idle = StoreOptions {
+        idle_mark_after: Duration::from_secs(3600),
+        head_root_interval: interval,
+        ..options()
+    };
+    let (store, _) = try_open(&data, &log, never_idle).expect("open");
+    let group = durable(|done| store.create_group(GROUP, done)).expect("create");
+    let roots_before = store.usage().roots_written;
+    let mut indexes = 0..;
+    let mut append = || {
+        let entry = entry_of(1, indexes.next().expect("endless"), b"short");
+        durable(|done| group.append(vec![entry], done)).expect("append");
+    };
+    for _ in 0..3 {
+        let copy = log.after_kill();
+        (0..20).for_each(|_| append());
+        wait_until_refused(&data, &copy, &mut append);
+    }
+    let (usage, elapsed) = (store.usage(), began.elapsed());
+    let roots = usage.roots_written - roots_before;
+    assert!(interval * roots as u32 <= elapsed, "{roots} roots in {elapsed:?}");
+    assert!(usage.wal_bytes_written < usage.wal_bytes_total / 4, "a checkpoint was due");
+}
+
 #[test]
 fn an_interrupted_erase_leaves_both_devices_intact_or_reusable() {
     for step in 0..=8 {
@@ -319,11 +383,12 @@ fn an_interrupted_format_is_complete_or_can_be_repeated() {
 fn short_writes_do_not_wait_for_the_data_even_while_that_is_busy() {
     let (data, log) = pair();
     data.make_sparse();
-    let (store, _) = open(&data, &log);
+    let with_roots = StoreOptions { head_root_interval: Duration::ZERO, ..options() };
+    let (store, _) = try_open(&data, &log, with_roots).expect("open");
     let group = durable(|done| store.create_group(GROUP, done)).expect("create");
     data.set_sync_time(Duration::from_millis(500));
     crate::rig::checkpoint(&store).err();
-    let began = std::time::Instant::now();
+    let began = Instant::now();
     for index in 0..20 {
         durable(|done| group.append(vec![blocks_entry(index, 1)], done)).expect("append");
     }

@@ -289,6 +289,7 @@ pub fn crash_options() -> StoreOptions {
         table_bytes_max: 1_000,
         table_blocks_listed: 4,
         defragment_after: Duration::ZERO,
+        head_root_interval: Duration::from_millis(20),
         ..super::options()
     }
 }
