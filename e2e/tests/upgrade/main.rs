@@ -41,6 +41,18 @@ fn pods_keep_their_data_through_upgrade_rollback_and_a_raised_level() -> Result<
         pauses.push((step, during?));
         if image == head {
             installation::wait_for_level(held, &format!("held at level {held}"))?;
+            // After the rollback, the release replays this request from the log of the MDS.
+            let mds = format!("{}-mds-0", engine::CLUSTER);
+            kubectl::run(&[
+                "-n",
+                engine::NAMESPACE,
+                "exec",
+                &mds,
+                "--",
+                "curve",
+                "scrub",
+                "start",
+            ])?;
         } else {
             let status = engine::status()?;
             ensure!(status["version"] == LATEST.version, "{status}");

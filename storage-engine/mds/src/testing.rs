@@ -56,8 +56,8 @@ pub struct SingleNodeGroup {
     leadership: watch::Sender<Leadership>,
     /// Simulates a partitioned leader that no quorum confirms.
     cut_off: AtomicBool,
-    /// Serializes commands, as a log would.
-    order: Mutex<()>,
+    /// Its lock also serializes the commands.
+    log: Mutex<Vec<Bytes>>,
 }
 
 #[async_trait]
@@ -66,7 +66,8 @@ impl Replication for SingleNodeGroup {
         if !self.leadership.borrow().is_leader {
             return Err(ProposeError::NotLeader { leader: None });
         }
-        let _order = self.order.lock();
+        let mut log = self.log.lock();
+        log.push(command.clone());
         Ok(self.state.apply(0, command).expect("a known command"))
     }
 
@@ -146,7 +147,7 @@ impl TestMds {
             state: state.clone(),
             leadership: watch::Sender::new(leads),
             cut_off: AtomicBool::new(false),
-            order: Mutex::new(()),
+            log: Mutex::default(),
         });
         let peer = Peer {
             name: "mds-0".to_owned(),
@@ -205,6 +206,12 @@ impl TestMds {
             .leadership
             .send_modify(|now| *now = Leadership { term: now.term + 1, is_leader: true, ..*now });
         self.wait_leading().await;
+    }
+
+    /// All proposed commands, also the refused ones.
+    pub fn logged(&self) -> Vec<crate::log::command::Kind> {
+        let decode = |raw: &Bytes| <crate::log::Command as prost::Message>::decode(raw.clone());
+        self.group.log.lock().iter().filter_map(|raw| decode(raw).expect("valid").kind).collect()
     }
 
     /// Makes all later read barriers fail for lack of a quorum.

@@ -58,7 +58,9 @@ impl MdsAdmin for Service {
     ) -> Result<Response<Pool>, Status> {
         Caller::require(&request, &WRITERS)?;
         let request = request.into_inner();
-        if request.replicas == 1 && request.allows_single_replica {
+        // Older versions stop at a log entry with this field, so it is set only if it has an effect.
+        let allows_single_replica = request.replicas == 1 && request.allows_single_replica;
+        if allows_single_replica {
             self.require_level_of(Feature::LocalVolumes, "pools with one replica").await?;
         }
         let create = log::CreatePool {
@@ -67,7 +69,7 @@ impl MdsAdmin for Service {
             failure_domain: u32::try_from(request.failure_domain).unwrap_or(u32::MAX),
             device_class: request.device_class,
             overcommit_percent: request.overcommit_percent,
-            allows_single_replica: request.allows_single_replica,
+            allows_single_replica,
         };
         let answer = self.0.mutate(&request.request_id, Kind::CreatePool(create)).await?;
         let answer::Kind::Pool(id) = answer else {
@@ -121,7 +123,9 @@ impl MdsAdmin for Service {
             Some(volume) => self.volume(Some(&volume), |id, _| id.to_wire())?,
             None => Bytes::new(),
         };
-        let request = log::RequestScrub { volume_id, with_metadata: true };
+        self.0.confirm_leadership().await?;
+        let with_metadata = self.0.state.read().has_feature(Feature::MetadataScrub);
+        let request = log::RequestScrub { volume_id, with_metadata };
         let answer = self.0.mutate(&request_id, Kind::RequestScrub(request)).await?;
         let answer::Kind::Copysets(copysets) = answer else {
             return Err(Status::internal("unexpected reply from the MDS state machine"));

@@ -17,6 +17,7 @@ use tonic::{Code, Status};
 use crate::log::WireId;
 use crate::testing::{FakeChunkserver, TestMds, channel, formed_pool, request_id};
 
+mod held_level;
 mod keys;
 mod lost_node;
 mod manifests;
