@@ -238,6 +238,7 @@ async fn without_a_leader_a_call_ends_at_its_deadline_and_says_why() {
     let error = client.list_pools().await.expect_err("no server listens");
     assert_eq!(error.kind, MdsErrorKind::Unavailable);
     assert!(error.message.contains("0.3 s") && error.message.contains("refused"), "{error}");
+    assert!(endpoints.iter().all(|member| error.message.contains(member)), "{error}");
     let silent = [serve(&authority, Script::default()).await];
     let client = self::client(&authority, &silent).with_deadline(Duration::from_millis(300));
     let error = client.status().await.expect_err("no answer");

@@ -1,5 +1,6 @@
 //! Finds the MDS leader and retries a call until it gets a response or reaches its deadline.
 
+use std::collections::BTreeMap;
 use std::future::Future;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Weak};
@@ -169,6 +170,8 @@ impl MdsClient {
         let deadline = Instant::now() + whole;
         let mut backoff = Backoff::new(PAUSE_FIRST, PAUSE_MAX);
         let mut tried = 0;
+        // The last failure of each member. Only a leader's may tell why it does not serve.
+        let mut failures: BTreeMap<usize, String> = BTreeMap::new();
         loop {
             let at = self.inner.leader.load(Ordering::Relaxed);
             let member = self.inner.members.lock()[at].clone();
@@ -178,7 +181,7 @@ impl MdsClient {
             if let Ok(reply) = &reply {
                 self.inner.learn(reply.as_ref().map_or_else(Status::metadata, Response::metadata));
             }
-            let last = match reply {
+            let failure = match reply {
                 Ok(Ok(answer)) => return Ok(answer.into_inner()),
                 Ok(Err(status)) if !is_retryable(&status) => {
                     return Err(MdsError::of_status(step, &status));
@@ -186,6 +189,7 @@ impl MdsClient {
                 Ok(Err(status)) => format!("{}: {}", member.address, describe(&status)),
                 Err(_) => format!("{}: no answer", member.address),
             };
+            failures.insert(at, failure);
             self.inner.move_on_from(at);
             tried += 1;
             // Back off only after trying every member, which means that there is no leader now.
@@ -194,6 +198,7 @@ impl MdsClient {
             if Instant::now() + pause >= deadline {
                 self.inner.has_failed.store(true, Ordering::Relaxed);
                 let waited = whole.as_secs_f32();
+                let last = Vec::from_iter(failures.into_values()).join("; ");
                 let message = format!("no MDS leader answered within {waited} s (last: {last})");
                 return Err(MdsError::unavailable(step, message));
             }
