@@ -9,7 +9,7 @@ use std::collections::HashMap;
 use std::time::Duration;
 
 use curve_types::{SessionId, VolumeId};
-use curve_wire::file::RESERVATION_TTL;
+use curve_wire::file::{RESERVATION_TTL, now_ns};
 use curve_wire::proto::RecordStamp;
 use tokio::time::Instant;
 
@@ -76,8 +76,18 @@ pub type RecordSet = (VolumeId, u16, Expiring);
 
 /// When this replica first saw each record. Followers keep track too, so that a change of leader
 /// delays nothing.
-#[derive(Default)]
-pub struct RecordAges(HashMap<RecordSet, Ages>);
+pub struct RecordAges {
+    sets: HashMap<RecordSet, Ages>,
+    /// The start of this replica on both clocks.
+    started: Instant,
+    started_ns: i64,
+}
+
+impl Default for RecordAges {
+    fn default() -> Self {
+        Self { sets: HashMap::new(), started: Instant::now(), started_ns: now_ns() }
+    }
+}
 
 #[derive(Default)]
 struct Ages {
@@ -89,34 +99,44 @@ struct Ages {
 impl RecordAges {
     /// `found` has all records that exist. `now` must be a time after they were read.
     pub fn on_scan(&mut self, now: Instant, found: Vec<(RecordSet, Vec<RecordStamp>)>) {
-        let mut before = std::mem::take(&mut self.0);
+        let mut before = std::mem::take(&mut self.sets);
         for (set, mut stamps) in found {
             let known = before.remove(&set).unwrap_or_default().seen_at;
             let dated = |stamp: &RecordStamp| (*stamp, known.get(stamp).copied().unwrap_or(now));
             let seen_at: HashMap<RecordStamp, Instant> = stamps.iter().map(dated).collect();
             stamps.retain(|stamp| seen_at[stamp] + set.2.lifetime() <= now);
-            self.0.insert(set, Ages { seen_at, due: stamps });
+            self.sets.insert(set, Ages { seen_at, due: stamps });
         }
     }
 
     pub fn has_expired(&self, set: RecordSet) -> bool {
-        self.0.get(&set).is_some_and(|ages| !ages.due.is_empty())
+        self.sets.get(&set).is_some_and(|ages| !ages.due.is_empty())
     }
 
     /// The time for a mutation that ends those of these records whose stamps are too old for it.
     pub fn time_for(&self, now: i64, set: RecordSet, stamps: &[RecordStamp]) -> i64 {
-        let (lifetime, ages) = (set.2.lifetime(), self.0.get(&set));
+        let (lifetime, ages) = (set.2.lifetime(), self.sets.get(&set));
         let deadline = |stamp: &RecordStamp| {
             let seen_at = ages.and_then(|ages| ages.seen_at.get(stamp));
             let has_expired = seen_at.is_some_and(|seen_at| seen_at.elapsed() >= lifetime);
             (stamp.since_ns.saturating_add(lifetime.as_nanos() as i64), has_expired)
         };
-        time_between(now, &Vec::from_iter(stamps.iter().map(deadline)))
+        let time = time_between(now, &Vec::from_iter(stamps.iter().map(deadline)));
+        match set.2 {
+            // The new reservation is stamped with this time, and a leader of version 0.2.0 would end
+            // it at once if that were long ago. So only a step of the clock may be undone.
+            Expiring::Reservation => time.max(now.min(self.time_without_steps())),
+            Expiring::Grant => time,
+        }
+    }
+
+    fn time_without_steps(&self) -> i64 {
+        self.started_ns.saturating_add(self.started.elapsed().as_nanos() as i64)
     }
 
     /// If their mutation fails, the next scan lists them again.
     pub fn take_expired(&mut self, set: RecordSet, count_max: usize) -> Vec<RecordStamp> {
-        let Some(Ages { due, .. }) = self.0.get_mut(&set) else { return Vec::new() };
+        let Some(Ages { due, .. }) = self.sets.get_mut(&set) else { return Vec::new() };
         due.split_off(due.len().saturating_sub(count_max))
     }
 }
@@ -148,6 +168,16 @@ mod tests {
         assert_eq!(ages.time_for(i64::MAX, set, &stamps), GRANT_TIMEOUT_NS + 4);
         assert_eq!(time_between(0, &[(5, true), (9, false)]), 5);
         assert_eq!(time_between(0, &[(9, true), (5, false)]), 4);
+    }
+
+    #[test]
+    fn a_new_reservation_is_backdated_only_by_a_step_of_the_clock() {
+        let set = (VolumeId::from_bytes([1; 16]), 0, Expiring::Reservation);
+        let (now, lifetime) = (now_ns(), RESERVATION_TTL.as_nanos() as i64);
+        let ages = RecordAges::default();
+        let stamped = |since_ns| [RecordStamp { number: 0, since_ns }];
+        assert_eq!(ages.time_for(now, set, &stamped(now - 48 * lifetime)), now);
+        assert_eq!(ages.time_for(now + 48 * lifetime, set, &stamped(now)), now + lifetime - 1);
     }
 
     #[test]
