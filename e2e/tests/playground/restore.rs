@@ -16,6 +16,7 @@ const WITHIN: Duration = Duration::from_secs(60);
 /// Changes older than this are in a backup.
 const COPIED_WITHIN: Duration = Duration::from_secs(10);
 const SAMPLE: u32 = 1 << 20;
+const ALL_MDS: [&str; 3] = ["mds-0", "mds-1", "mds-2"];
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_cluster_whose_mds_have_lost_everything_comes_back_from_its_chunkservers() -> Result<()> {
@@ -136,6 +137,48 @@ fn local_volumes_that_a_restored_state_lacks_are_reported_until_their_disk_is_re
     playground.stop()
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn mds_that_start_from_a_backup_of_their_disks_delete_nothing() -> Result<()> {
+    let directory = Directory::create("restore-reverted")?;
+    let playground = Playground::start_small(&directory)?;
+    let device = |name: &str| playground.dir().join(name).join("mds.device");
+    let backup = |name: &str| directory.path.join(format!("{name}.backup"));
+    let frozen = ALL_MDS.iter().map(|name| playground.freeze_child(name));
+    let frozen = frozen.collect::<Result<Vec<_>>>()?;
+    for name in ALL_MDS {
+        std::fs::copy(device(name), backup(name))?;
+    }
+    drop(frozen);
+    directory.bash(
+        "$CURVE pool create later --replicas 3
+        soon $CURVE volume create data --pool later --size 16Mi",
+    )?;
+    let data = vec![7_u8; SAMPLE as usize];
+    let volume = open(&playground).await?;
+    volume.write(0, data.clone().into()).await?;
+    volume.close();
+    tokio::time::sleep(COPIED_WITHIN).await;
+
+    for name in ALL_MDS {
+        std::fs::rename(backup(name), device(name))?;
+    }
+    tokio::task::block_in_place(|| {
+        playground.kill_children(&ALL_MDS)?;
+        wait::until("the MDS to refuse requests", WITHIN, || {
+            let status = format!("{:?}", playground.status());
+            status.contains("the MDS state is outdated").then_some(()).ok_or(status)
+        })?;
+        lose_all_mds(&playground)?;
+        wait_for_registrations(&playground)?;
+        playground.curve(&["cluster", "restore", "--accept-data-loss"])?;
+        playground.wait_healthy(WITHIN)
+    })?;
+    let volume = open(&playground).await?;
+    ensure!(volume.read(0, SAMPLE).await? == data, "the volume has other data");
+    volume.close();
+    playground.stop()
+}
+
 fn wait_for_registrations(playground: &Playground) -> Result<()> {
     wait::until("the chunkservers to ask for their cluster", WITHIN, || {
         let status = playground.status().map_err(|error| format!("{error:#}"))?;
@@ -146,10 +189,9 @@ fn wait_for_registrations(playground: &Playground) -> Result<()> {
 
 /// Wipes all MDS at once: a survivor would re-add the others.
 fn lose_all_mds(playground: &Playground) -> Result<()> {
-    let all = ["mds-0", "mds-1", "mds-2"];
-    for name in all {
+    for name in ALL_MDS {
         let device = playground.dir().join(name).join("mds.device");
         std::fs::remove_file(&device).with_context(|| format!("remove {}", device.display()))?;
     }
-    playground.kill_children(&all)
+    playground.kill_children(&ALL_MDS)
 }

@@ -67,7 +67,7 @@ async fn report(
         // device falls too far behind.
         let means = speeds.iter().zip(&before).map(|(now, before)| now.mean_since(before));
         let commit = means.max().flatten();
-        let mut request = request(&*server, &options, &reports, sizes, commit, copy.version());
+        let mut request = request(&*server, &options, &reports, sizes, commit, &copy);
         request.encryption = Some(encryption.report());
         match mds.heartbeat(request).await {
             Ok(response) => {
@@ -132,7 +132,7 @@ fn request(
     reports: &[GroupReport],
     sizes: &ReplicaSizes,
     commit: Option<Duration>,
-    copy_version: u64,
+    copy: &MdsCopyStore,
 ) -> HeartbeatRequest {
     let usage = server.store().usage();
     let mut scrubs = server.scrub_reports();
@@ -157,7 +157,8 @@ fn request(
             .collect(),
         known_topology: server.addresses().version(),
         commit_us: commit.map_or(0, |commit| commit.as_micros().max(1) as u64),
-        copy_version,
+        copy_version: copy.version(),
+        newest_copy_version: copy.newest_version(),
         build: Some(Build::own()),
         listen_metrics: options.listen_metrics.to_string(),
         io_path: server.store().io_path().to_owned(),

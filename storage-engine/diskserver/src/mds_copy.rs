@@ -79,6 +79,11 @@ impl MdsCopyStore {
         self.stored().version()
     }
 
+    /// The version of the newest copy that the MDS has announced, or 0.
+    pub fn newest_version(&self) -> u64 {
+        self.stored().newest_version()
+    }
+
     /// The stored copy, if any.
     pub fn copy(&self) -> Option<MdsCopy> {
         self.stored().offer()
@@ -153,6 +158,8 @@ pub(crate) async fn register_with_copy(
             Err(error) if error.kind == MdsErrorKind::FailedPrecondition => {
                 tracing::warn!(%error, "the MDS rejected the device registration; retrying");
             }
+            // An outdated MDS lacks the devices that joined later. The copy lets it find that out.
+            Err(error) if error.kind == MdsErrorKind::NotFound && unread.is_some() => {}
             answer => return answer,
         }
         if let Some(disks) = unread.take() {

@@ -61,8 +61,18 @@ async fn serve_term(node: &Arc<Node>, term: u64) {
     let over = |now: &curve_raft::Leadership| !now.is_leader || now.term != term;
     tokio::select! {
         _ = leadership.wait_for(over) => {}
+        () = serve_unless_outdated(node, term) => {}
+    }
+}
+
+/// Runs until dropped. An outdated leader stays the leader, since its followers have the same state.
+async fn serve_unless_outdated(node: &Arc<Node>, term: u64) {
+    tokio::select! {
+        biased;
+        () = node.outdated.wait(term) => node.end_serving(),
         () = serve_as_leader(node, term) => {}
     }
+    std::future::pending().await
 }
 
 async fn serve_as_leader(node: &Arc<Node>, term: u64) {

@@ -26,6 +26,7 @@ mod membership;
 mod metrics;
 mod node;
 mod options;
+mod outdated;
 mod peers;
 mod plan;
 mod pool_usage;

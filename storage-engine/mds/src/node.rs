@@ -24,6 +24,7 @@ use crate::health::Member;
 use crate::keys::{ClusterKeys, MasterKeys};
 use crate::log::{Answer, Command, WireId, answer, command::Kind};
 use crate::manifests::ManifestFile;
+use crate::outdated::Outdated;
 use crate::peers::Peers;
 use crate::state::{Reason, Refusal, State, Volume};
 use crate::state_machine::{Replication, SharedState};
@@ -51,6 +52,7 @@ pub struct Node {
     pub topology: watch::Sender<Option<Arc<proto::Topology>>>,
     /// Wakes the leader's loop before its next tick.
     pub wake: Notify,
+    pub outdated: Outdated,
     soft_state: Mutex<SoftState>,
     /// Per-volume locks, taken to fence, restore or freeze a volume. They keep an attach request
     /// and the leader loop from committing the same epoch twice, and a snapshot from capturing a
@@ -111,6 +113,7 @@ impl Node {
             node_zones: Default::default(),
             topology: watch::Sender::new(None),
             wake: Notify::new(),
+            outdated: Outdated::default(),
             soft_state: Mutex::new(SoftState::default()),
             volume_locks: Mutex::default(),
             serving: AtomicU64::new(0),
@@ -190,6 +193,7 @@ impl Node {
     /// The current term if this process serves as the leader. A local check only.
     pub fn leader_term(&self) -> Result<u64, Status> {
         let leadership = *self.group.leadership().borrow();
+        self.outdated.check(leadership.term)?;
         let serving = self.serving.load(Ordering::Acquire);
         if leadership.is_leader && serving == leadership.term {
             return Ok(serving);

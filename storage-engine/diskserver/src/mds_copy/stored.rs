@@ -22,6 +22,10 @@ impl StoredCopy {
         self.stamp.version
     }
 
+    pub fn newest_version(&self) -> u64 {
+        self.newest.unwrap_or_default().version
+    }
+
     pub fn is_changed_by(&self, update: &MdsCopy) -> bool {
         self.accepts_content(update) || self.accepts_stamp(update)
     }

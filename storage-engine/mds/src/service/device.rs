@@ -9,8 +9,8 @@ use curve_wire::pki::Role;
 use curve_wire::proto;
 use curve_wire::proto::mds_device_server::MdsDevice;
 use curve_wire::proto::{
-    Build, GiveUpRequest, GiveUpResponse, HeartbeatRequest, HeartbeatResponse, RegisterRequest,
-    RegisterResponse, ReplicaReport,
+    Build, GiveUpRequest, GiveUpResponse, HeartbeatRequest, HeartbeatResponse, MdsCopy,
+    RegisterRequest, RegisterResponse, ReplicaReport,
 };
 use tonic::{Code, Request, Response, Status};
 
@@ -19,6 +19,7 @@ use super::{Service, bad_id};
 use crate::feature_level;
 use crate::log::{self, WireId, answer, command::Kind, ids_from_wire};
 use crate::node::{check_cluster, cluster_id, not_found};
+use crate::outdated::Knowledge;
 use crate::plan::{heartbeat_response, may_give_up};
 use crate::state::{Copyset, Device};
 use crate::state_copy::copy_for;
@@ -38,8 +39,11 @@ impl MdsDevice for Service {
         let copy = request.copy.take();
         caller.require_name("name", &request.name)?;
         validate_address(&request.address)?;
-        let build = Build::reported(request.build);
         self.0.leader_term()?;
+        if let Some(copy) = &copy {
+            self.compare_copy(&request, copy).await?;
+        }
+        let build = Build::reported(request.build);
         feature_level::admit(&self.0.state.read(), &request.name, &build)?;
         let blank = request.device_id.is_empty();
         let id = match DeviceId::from_wire(&request.device_id) {
@@ -118,6 +122,10 @@ impl MdsDevice for Service {
         let known = known.ok_or_else(|| not_found("device", id))?;
         caller.require_name("name of the device", &known.name)?;
         validate_address(&beat.address)?;
+        let last_copyset = heartbeat.replicas.keys().next_back().copied();
+        let version = beat.copy_version.max(beat.newest_copy_version);
+        let knowledge = Knowledge { server: &known.name, version, last_copyset };
+        self.0.outdated.compare(term, &self.0.state.read(), &knowledge)?;
         // A server that was partitioned while the level rose returns without registering.
         let build = Build::reported(beat.build);
         feature_level::admit(&self.0.state.read(), &known.name, &build)?;
@@ -177,6 +185,18 @@ impl MdsDevice for Service {
 impl Service {
     fn peer_key(&self) -> bytes::Bytes {
         self.0.cluster_keys.chunkserver_key(&self.0.state.read()).0.to_vec().into()
+    }
+
+    /// A device that the state lacks registers with its copy, and may have joined after that state.
+    async fn compare_copy(&self, request: &RegisterRequest, copy: &MdsCopy) -> Result<(), Status> {
+        let term = self.0.confirm_leadership().await?;
+        let state = self.0.state.read();
+        if check_cluster(&state, &request.cluster_id).is_err() {
+            return Ok(());
+        }
+        let version = copy.version.max(copy.newest.unwrap_or_default().version);
+        let knowledge = Knowledge { server: &request.name, version, last_copyset: None };
+        self.0.outdated.compare(term, &state, &knowledge)
     }
 
     /// Records a heartbeat in the soft state. Wakes the leader loop if leadership or membership

@@ -21,6 +21,7 @@ mod held_level;
 mod keys;
 mod lost_node;
 mod manifests;
+mod outdated;
 mod restore;
 mod scrubs;
 mod snapshots;

@@ -115,6 +115,11 @@ impl Copysets {
         self.of_pool(pool).any(|(_, copyset)| copyset.splitting.is_some())
     }
 
+    /// Whether the id was given to a copyset or skipped by a restore.
+    pub fn was_allocated(&self, id: CopysetId) -> bool {
+        id.0 < self.next_id
+    }
+
     /// Whether the copyset may have been created after a restored copy was made. If so, it may have
     /// the only copy of its data.
     pub fn may_have_missed(&self, id: CopysetId) -> bool {

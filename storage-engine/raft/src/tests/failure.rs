@@ -1,6 +1,7 @@
 //! Leader failure, leadership transfer and voting rules.
 
 use std::pin::pin;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -34,6 +35,32 @@ async fn nothing_acknowledged_is_lost_with_the_leader() {
         cluster.restart(leader).await;
     }
     cluster.agree(&[0, 1, 2], &expected).await;
+}
+
+/// No write follows the revert, so only heartbeats can show the leader what is missing.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_replica_whose_disk_was_reverted_gets_the_later_entries_again() {
+    for (was_leader, is_purged) in [(false, false), (false, true), (true, false), (true, true)] {
+        let mut cluster = Cluster::start(3).await;
+        cluster.form(3).await;
+        cluster.put_pairs(0..5).await;
+        cluster.agree(&[0, 1, 2], &pairs(0..5)).await;
+        let reverted = (cluster.leader().await + usize::from(!was_leader)) % 3;
+        let copy = cluster.nodes[reverted].disk.after_crash(|| false);
+        cluster.put_pairs(5..10).await;
+        cluster.agree(&[0, 1, 2], &pairs(0..10)).await;
+        cluster.kill(reverted).await;
+        cluster.leader().await;
+        for other in (0..3).filter(|number| is_purged && *number != reverted) {
+            let core = cluster.group(other).core;
+            assert!(core.request_purge(core.replica.applied().expect("applied").index).await);
+            wait_for("the purge", || core.group.log_state().last_purged).await;
+        }
+        cluster.nodes[reverted].disk = Arc::new(copy);
+        cluster.restart(reverted).await;
+        cluster.agree(&[0, 1, 2], &pairs(0..10)).await;
+        cluster.check_chunks(reverted, &pairs(0..10));
+    }
 }
 
 /// The election timeout is at least 31 s, so any faster election was triggered another way.
