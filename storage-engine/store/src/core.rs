@@ -112,7 +112,7 @@ impl Core {
             wal_batches_written: self.stats.batches.load(Ordering::Relaxed),
             wal_records_written: self.stats.records.load(Ordering::Relaxed),
             wal_bytes_written: self.stats.bytes.load(Ordering::Relaxed),
-            roots_written: self.root_seq(),
+            roots_written: self.root_seq.load(Ordering::Acquire),
         }
     }
 
@@ -200,10 +200,6 @@ impl Core {
         self.device.failure().is_some()
     }
 
-    pub fn root_seq(&self) -> u64 {
-        self.root_seq.load(Ordering::Acquire)
-    }
-
     /// The newest durable root.
     pub fn root(&self) -> Root {
         self.root.lock().clone()
@@ -274,7 +270,7 @@ impl Requests {
 #[derive(Default)]
 pub(crate) struct Maintenance {
     requests: Mutex<Requests>,
-    /// Set until a requested head is captured. Further requests then wake nobody.
+    /// While this is set, further requests for a head do not wake the maintenance thread.
     is_head_wanted: AtomicBool,
     arrived: Condvar,
     waker: OnceLock<Waker>,
