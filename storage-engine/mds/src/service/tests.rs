@@ -57,6 +57,16 @@ fn attach(name: &str, node: &str) -> proto::AttachRequest {
     }
 }
 
+fn beat(server: &FakeChunkserver) -> proto::HeartbeatRequest {
+    proto::HeartbeatRequest {
+        device_id: server.device.to_wire(),
+        address: server.address.clone(),
+        host: "host-of-cs-0".to_owned(),
+        capacity: 10 << 30,
+        ..Default::default()
+    }
+}
+
 fn renewal(session: &proto::Session) -> proto::RenewSessionRequest {
     proto::RenewSessionRequest {
         build: None,
@@ -622,14 +632,7 @@ async fn a_leader_that_is_cut_off_takes_no_heartbeat_and_orders_nothing() {
     let servers = formed_pool(&mds).await;
     mds.cut_off();
     let unheard_of = proto::ReplicaReport { copyset: 99, ..Default::default() };
-    let beat = proto::HeartbeatRequest {
-        device_id: servers[0].device.to_wire(),
-        address: servers[0].address.clone(),
-        host: "host-of-cs-0".to_owned(),
-        capacity: 10 << 30,
-        replicas: vec![unheard_of],
-        ..Default::default()
-    };
+    let beat = proto::HeartbeatRequest { replicas: vec![unheard_of], ..beat(&servers[0]) };
     let mut client = MdsDeviceClient::new(mds.channel(Role::Chunkserver, "cs-0"));
     expect_refusal(client.heartbeat(beat).await, Code::Unavailable, "no quorum");
     let soft_state = mds.node.soft_state();

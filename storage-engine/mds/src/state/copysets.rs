@@ -485,7 +485,7 @@ impl Copysets {
             assert!((1..self.next_id).contains(&id.0), "copyset id {id} was never allocated");
             assert!(!copyset.voters.is_empty(), "copyset {id} has no voters");
             if let Some(child) = copyset.splitting {
-                let is_reserved = child.0 < self.next_id && !self.by_id.contains_key(&child);
+                let is_reserved = self.was_allocated(child) && !self.by_id.contains_key(&child);
                 assert!(is_reserved, "copyset {id} splits into {child}, whose id is not reserved");
             }
         }

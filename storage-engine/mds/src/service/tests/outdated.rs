@@ -4,16 +4,6 @@ use super::*;
 
 const OUTDATED: &str = "the MDS state is outdated: cs-0";
 
-fn beat(server: &FakeChunkserver) -> proto::HeartbeatRequest {
-    proto::HeartbeatRequest {
-        device_id: server.device.to_wire(),
-        address: server.address.clone(),
-        host: "host-of-cs-0".to_owned(),
-        capacity: 10 << 30,
-        ..Default::default()
-    }
-}
-
 async fn expect_halt(mds: &TestMds, server: &FakeChunkserver) {
     let mut device = MdsDeviceClient::new(mds.channel(Role::Chunkserver, "cs-0"));
     expect_refusal(device.heartbeat(beat(server)).await, Code::Unavailable, OUTDATED);
