@@ -46,6 +46,7 @@ mod reference;
 mod released;
 mod remount;
 mod restore;
+mod reverted;
 mod s3;
 mod s3_embedded;
 mod s3_options;

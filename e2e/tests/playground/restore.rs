@@ -14,9 +14,9 @@ use curve_e2e::wait;
 
 const WITHIN: Duration = Duration::from_secs(60);
 /// Changes older than this are in a backup.
-const COPIED_WITHIN: Duration = Duration::from_secs(10);
+pub const COPIED_WITHIN: Duration = Duration::from_secs(10);
 const SAMPLE: u32 = 1 << 20;
-const ALL_MDS: [&str; 3] = ["mds-0", "mds-1", "mds-2"];
+pub const ALL_MDS: [&str; 3] = ["mds-0", "mds-1", "mds-2"];
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_cluster_whose_mds_have_lost_everything_comes_back_from_its_chunkservers() -> Result<()> {
@@ -179,7 +179,7 @@ async fn mds_that_start_from_a_backup_of_their_disks_delete_nothing() -> Result<
     playground.stop()
 }
 
-fn wait_for_registrations(playground: &Playground) -> Result<()> {
+pub fn wait_for_registrations(playground: &Playground) -> Result<()> {
     wait::until("the chunkservers to ask for their cluster", WITHIN, || {
         let status = playground.status().map_err(|error| format!("{error:#}"))?;
         let messages = status["messages"].to_string();
@@ -188,7 +188,7 @@ fn wait_for_registrations(playground: &Playground) -> Result<()> {
 }
 
 /// Wipes all MDS at once: a survivor would re-add the others.
-fn lose_all_mds(playground: &Playground) -> Result<()> {
+pub fn lose_all_mds(playground: &Playground) -> Result<()> {
     for name in ALL_MDS {
         let device = playground.dir().join(name).join("mds.device");
         std::fs::remove_file(&device).with_context(|| format!("remove {}", device.display()))?;

@@ -1,7 +1,7 @@
 //! Device registration and opening. A device is formatted only if it is blank and the MDS has
-//! granted it an identity, and is opened only in its own cluster. A device with a corrupt WAL or
-//! corrupt tables is wiped and gets a new identity, once the MDS confirms that its data is not
-//! needed.
+//! granted it an identity, and is opened only in its own cluster. A device that has a corrupt WAL
+//! or corrupt tables, or was reverted to an older copy, is wiped and gets a new identity, once the
+//! MDS confirms that its data is not needed.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -12,9 +12,9 @@ use curve_client::{MdsClient, MdsError, MdsErrorKind};
 use curve_raft::in_thread;
 use curve_store::raw::{self, Content};
 use curve_store::{
-    DeviceState, Disk, FileDisk, FormatOptions, RecoveredGroup, Store, StoreError, Superblock,
-    check_blank_log, check_format, check_log, check_log_size, erase, erase_with_log, format,
-    format_with_log, inspect, simulate::open_or_create, with_log,
+    DeviceState, Disk, FileDisk, FormatOptions, RecoveredGroup, Store, StoreError, StoreOptions,
+    Superblock, check_blank_log, check_format, check_log, check_log_size, erase, erase_with_log,
+    format, format_with_log, inspect, simulate::open_or_create, with_log,
 };
 use curve_types::{ByteSize, ClusterId, CopysetId, DeviceId};
 use curve_wire::auth::{Key, SharedKey};
@@ -28,7 +28,7 @@ use crate::mds_copy::{MdsCopyStore, durable, register_with_copy};
 
 /// Retry interval while no MDS is reachable; it may be starting at the same time.
 const REGISTER_RETRY: Duration = Duration::from_secs(1);
-/// Retry interval for asking the MDS whether a corrupt device may be wiped. Longer, because other
+/// Retry interval for asking the MDS whether a device may be wiped. Longer, because other
 /// replicas may have to be rebuilt first.
 const WIPE_RETRY: Duration = Duration::from_secs(5);
 
@@ -98,13 +98,22 @@ pub(crate) async fn open(
     let (disks, found) = in_thread(move || find(&owned)).await?;
     let size = raw::usable_len(&*disks.data);
     if let Some(Superblock { device, cluster, .. }) = found {
-        let admitted = register_again(options, mds, device, cluster, disks.clone()).await?;
-        match open_admitted(options, mds, disks.clone(), admitted, false).await {
-            Err(DeviceError::Store { source: StoreError::Corrupt { what }, .. }) => {
-                wipe_corrupt(options, mds, disks.clone(), (device, cluster), &what).await?;
+        loop {
+            let admitted = register_again(options, mds, device, cluster, disks.clone()).await?;
+            let damage = match open_admitted(options, mds, disks.clone(), admitted, false).await {
+                Err(DeviceError::Store {
+                    source: damage @ (StoreError::Corrupt { .. } | StoreError::Reverted { .. }),
+                    ..
+                }) => damage,
+                opened => return opened,
+            };
+            if await_release(&options.device, mds, (device, cluster), &damage).await {
+                break;
             }
-            opened => return opened,
         }
+        let (path, damaged) = (options.device.clone(), disks.clone());
+        let wiped = in_thread(move || make_blank(&damaged)).await;
+        wiped.map_err(|source| DeviceError::Store { path, source })?;
     }
     let admitted = register_blank(options, mds, size).await?;
     open_admitted(options, mds, disks, admitted, true).await
@@ -199,8 +208,7 @@ async fn open_admitted(
     admitted: Admitted,
     is_blank: bool,
 ) -> Result<(OpenDevice, MdsCopyStore), DeviceError> {
-    let Admitted { device, cluster, peer_key, feature_level, encryption_mode, discarded } =
-        admitted;
+    let Admitted { device, cluster, peer_key, feature_level, encryption_mode, .. } = admitted;
     let encryption = Encryption::new(mds.certificates().clone(), Role::Chunkserver);
     encryption.set_mode(encryption_mode);
     let (name, path) = (options.name.clone(), options.device.clone());
@@ -209,7 +217,8 @@ async fn open_admitted(
     if is_blank {
         tracing::info!(path = %shown, %device, %cluster, "formatting a blank device");
     }
-    let store_options = options.store.clone();
+    let store_options =
+        StoreOptions { known_batch: admitted.known_wal_batch, ..options.store.clone() };
     let opened = in_thread(move || {
         let format_options = FormatOptions { cluster, device, name, size: raw::usable_len(&*data) };
         let disk = match (log, is_blank) {
@@ -221,7 +230,7 @@ async fn open_admitted(
         disk.and_then(|disk| Store::open(disk, store_options))
     });
     let (store, mut recovered) = opened.await.map_err(store_error)?;
-    for group in recovered.extract_if(.., |found| discarded.contains(&found.group.id())) {
+    for group in recovered.extract_if(.., |found| admitted.discarded.contains(&found.group.id())) {
         let copyset = group.group.id();
         tracing::warn!(%copyset, "deleting a stale replica: its copyset was recovered without it");
         remove_replica(&store, copyset).await.map_err(store_error)?;
@@ -232,31 +241,33 @@ async fn open_admitted(
     Ok((OpenDevice { device, peer_key, feature_level, encryption, store, recovered }, copy))
 }
 
-/// Waits until the MDS releases a device with a corrupt WAL or corrupt tables, then wipes it. The
-/// device is not modified before that.
-async fn wipe_corrupt(
-    options: &DiskServerOptions,
+/// Waits until the MDS allows wiping a corrupt or reverted device. Returns false if a reverted one
+/// must register again: a restore of the MDS needs its copy of the state, and then accepts it.
+async fn await_release(
+    path: &Path,
     mds: &MdsClient,
-    disks: Disks,
     (device, cluster): (DeviceId, ClusterId),
-    damage: &str,
-) -> Result<(), DeviceError> {
-    let path = options.device.clone();
+    damage: &StoreError,
+) -> bool {
     let shown = path.display();
-    tracing::error!(path = %shown, %device, damage, "the device is corrupt");
-    while let Err(error) = mds.give_up_device(device, cluster).await {
+    let is_reverted = matches!(damage, StoreError::Reverted { .. });
+    let state = if is_reverted { "reverted" } else { "corrupt" };
+    tracing::error!(path = %shown, %device, %damage, "the device is {state}");
+    while let Err(error) = mds.give_up_device(device, cluster, is_reverted).await {
         tracing::error!(
             path = %shown, %device, %error,
-            "the MDS has not allowed wiping the corrupt device; retrying"
+            "the MDS has not allowed wiping the {state} device; retrying"
         );
         tokio::time::sleep(WIPE_RETRY).await;
+        if is_reverted && error.kind != MdsErrorKind::FailedPrecondition {
+            return false;
+        }
     }
     tracing::error!(
         path = %shown, %device,
-        "wiping the corrupt device; it rejoins as a new device and is rebuilt from other replicas"
+        "wiping the {state} device; it rejoins as a new device and is rebuilt from other replicas"
     );
-    in_thread(move || make_blank(&disks).map_err(|source| DeviceError::Store { path, source }))
-        .await
+    true
 }
 
 /// Also clears the end of a block device. Version 0.1.0 stored volume data there, which would count
@@ -294,6 +305,8 @@ struct Admitted {
     encryption_mode: i32,
     /// Copysets that were force-recovered without this device; its replicas of them are stale.
     discarded: Vec<CopysetId>,
+    /// See `StoreOptions::known_batch`.
+    known_wal_batch: u64,
 }
 
 pub(crate) fn request(options: &DiskServerOptions, size: u64) -> RegisterRequest {
@@ -377,6 +390,7 @@ fn admitted(answer: RegisterResponse) -> Result<Admitted, DeviceError> {
         feature_level: answer.feature_level,
         encryption_mode: answer.encryption,
         discarded: answer.discarded.into_iter().map(CopysetId).collect(),
+        known_wal_batch: answer.known_wal_batch,
     })
 }
 

@@ -8,11 +8,13 @@ use std::time::Duration;
 use bytes::Bytes;
 use curve_client::{MdsClient, MdsErrorKind};
 use curve_raft::GroupReport;
+use curve_store::StoreError;
 use curve_types::{BLOCK_SIZE, DeviceId};
 use curve_wire::auth::SharedKey;
 use curve_wire::encryption::Encryption;
 use curve_wire::proto::{
-    Build, DeviceMap, HeartbeatRequest, LogEnd, RegisterRequest, ReplicaReport, ScrubReport,
+    Build, DeviceMap, HeartbeatRequest, HeartbeatResponse, LogEnd, RegisterRequest, ReplicaReport,
+    ScrubReport,
 };
 use tokio::time::{Instant, MissedTickBehavior};
 
@@ -69,7 +71,12 @@ async fn report(
         let commit = means.max().flatten();
         let mut request = request(&*server, &options, &reports, sizes, commit, &copy);
         request.encryption = Some(encryption.report());
+        let last = request.wal_batch;
         match mds.heartbeat(request).await {
+            Ok(HeartbeatResponse { known_wal_batch: Some(known), .. }) => {
+                // This stops the process. Further writes could hide the revert from its next start.
+                server.store().fail(StoreError::Reverted { last, known });
+            }
             Ok(response) => {
                 if std::mem::take(&mut failing) {
                     tracing::info!("heartbeats to the MDS resumed");
@@ -159,6 +166,7 @@ fn request(
         commit_us: commit.map_or(0, |commit| commit.as_micros().max(1) as u64),
         copy_version: copy.version(),
         newest_copy_version: copy.newest_version(),
+        wal_batch: server.store().durable_batch(),
         build: Some(Build::own()),
         listen_metrics: options.listen_metrics.to_string(),
         io_path: server.store().io_path().to_owned(),

@@ -18,6 +18,7 @@ use crate::scrubs::finding_messages;
 use crate::state::{Copyset, Device, FailureDomain, Pool, State};
 use crate::state_copy::{foreign_servers_message, size_message};
 use crate::view::{ClusterView, Condition, DOWN_AFTER};
+use crate::wipe_requests;
 
 /// A device this full causes a warning, because rebuilds need free space.
 const NEARLY_FULL_PERCENT: u64 = 85;
@@ -112,6 +113,7 @@ fn server_messages(view: ClusterView<'_>, members: &[Member]) -> Vec<String> {
     messages.extend(mds_message(members));
     messages.extend(down_message(view, "chunkserver"));
     messages.extend(down_message(view, "metaserver"));
+    messages.extend(wipe_requests::messages(view));
     messages
 }
 

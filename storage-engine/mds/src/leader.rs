@@ -21,6 +21,7 @@ use crate::log::{self, WireId, command::Kind, ids_to_wire};
 use crate::membership;
 use crate::node::{Node, not_found};
 use crate::plan::{device_map, plan};
+use crate::reverted::record_wal_ends;
 use crate::state::{Copyset, Volume};
 use crate::view::ClusterView;
 
@@ -92,7 +93,7 @@ async fn serve_as_leader(node: &Arc<Node>, term: u64) {
     }
     node.begin_serving(term);
     // Apart from the schedulers, which must not wait for Vault.
-    tokio::join!(schedule(node, term), rotation::lead(node));
+    tokio::join!(schedule(node, term), rotation::lead(node), record_wal_ends(node));
 }
 
 async fn schedule(node: &Arc<Node>, term: u64) {

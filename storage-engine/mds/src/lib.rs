@@ -30,6 +30,7 @@ mod outdated;
 mod peers;
 mod plan;
 mod pool_usage;
+mod reverted;
 mod run;
 mod scrubs;
 mod service;
@@ -43,6 +44,7 @@ mod tenant_rates;
 #[cfg(test)]
 mod testing;
 mod view;
+mod wipe_requests;
 
 pub use curve_raft::ReadPolicy;
 pub use keys::{MasterKeyOptions, VaultOptions};

@@ -19,7 +19,7 @@ use tonic::Status;
 
 use crate::log::{self, WireId, command::Kind, ids_from_wire};
 use crate::node::{Node, cluster_id, not_found};
-use crate::peers::{POLL_INTERVAL, Peers};
+use crate::peers::Peers;
 
 /// Interval between polls of the peers while this process belongs to no group.
 const FORM_INTERVAL: Duration = Duration::from_millis(200);
@@ -70,14 +70,6 @@ fn next_step<'a>(
     match ids.chain([Some(own_id)]).collect::<Option<BTreeSet<_>>>() {
         Some(voters) if voters.len() == others.len() + 1 => Step::Initialize(voters),
         _ => Step::Wait,
-    }
-}
-
-/// Keeps the peers' descriptions fresh for as long as the process lives.
-pub async fn keep_polling(node: &Node) {
-    loop {
-        node.peers.poll().await;
-        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 

@@ -39,10 +39,11 @@ use crate::feature_level_hold::FeatureLevelHold;
 use crate::keys::{ClusterKeys, KeyError, MasterKeys, rotation};
 use crate::leader::lead;
 use crate::manifests::ManifestFile;
-use crate::membership::{form_or_join, keep_polling};
+use crate::membership::form_or_join;
 use crate::node::{Node, Parts};
 use crate::options::{MdsOptions, OptionsError};
-use crate::peers::{PeerAddressError, Peers};
+use crate::peers::{POLL_INTERVAL, PeerAddressError, Peers};
+use crate::reverted::{is_only_voter, peer_of_larger_group};
 use crate::service::{PeerService, Service};
 use crate::state_copy::STATE_BYTES_MAX;
 use crate::state_machine::{Machine, RaftGroup, SharedState};
@@ -92,6 +93,11 @@ pub enum RunError {
     Metrics(#[from] tls::TlsError),
     #[error("the MDS Raft replica stopped: {0}")]
     ReplicaFailed(String),
+    #[error(
+        "the disk of this MDS was reverted to a copy from before {peer} joined; delete its \
+         mds.device, so that it rejoins as a new member"
+    )]
+    Reverted { peer: String },
 }
 
 /// Sockets that an MDS serves.
@@ -208,6 +214,9 @@ async fn serve_all(
     identity: &Certificates,
     peer_service: PeerService,
 ) -> Result<(), RunError> {
+    if is_only_voter(node) {
+        poll_peers(node).await?;
+    }
     let mut registry = Registry::default();
     let usage = metrics::register(node, &mut registry);
     host.register_metrics(&mut registry);
@@ -220,18 +229,30 @@ async fn serve_all(
     let grpc = serve_grpc(routes, grpc, identity, &members);
     let membership = async {
         form_or_join(host, node.device, &node.peers).await?;
-        keep_polling(node).await;
-        Ok::<(), HostError>(())
+        keep_polling(node).await
     };
     tokio::select! {
         served = scrapes => Ok(served?),
         served = grpc => Ok(served?),
-        joined = membership => Ok(joined?),
+        failed = membership => failed,
         () = lead(node.clone()) => Ok(()),
         () = rotation::follow_file(node) => Ok(()),
         () = usage.refresh(node) => Ok(()),
         failure = replica_failure(node) => Err(RunError::ReplicaFailed(failure)),
     }
+}
+
+/// Keeps the peers' descriptions fresh for as long as the process may run.
+async fn keep_polling(node: &Node) -> Result<(), RunError> {
+    loop {
+        poll_peers(node).await?;
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+async fn poll_peers(node: &Node) -> Result<(), RunError> {
+    node.peers.poll().await;
+    peer_of_larger_group(node).map_or(Ok(()), |peer| Err(RunError::Reverted { peer }))
 }
 
 /// The services that only the leader serves.

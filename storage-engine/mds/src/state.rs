@@ -51,6 +51,7 @@ mod schedulers;
 mod scrubs;
 mod tenants;
 mod volumes;
+mod wal_ends;
 
 use curve_types::ClusterId;
 use curve_wire::feature_level::Feature;
@@ -75,6 +76,7 @@ pub use tenants::Tenants;
 pub use volumes::{
     FileSystem, PendingRestore, Publication, Session, Snapshot, Volume, VolumeKind, Volumes,
 };
+pub use wal_ends::WalEnds;
 
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Cluster {
@@ -87,13 +89,14 @@ pub struct State {
     pub cluster: Option<Cluster>,
     pub members: Members,
     pub devices: Devices,
+    pub wal_ends: WalEnds,
     pub pools: Pools,
     pub copysets: Copysets,
     pub volumes: Volumes,
     pub tenants: Tenants,
     pub paused: PausedSchedulers,
     pub scrubs: Scrubs,
-    /// Counts successful commands, which orders copies of the state.
+    /// Counts the successful commands that can change a copy of the state, which orders the copies.
     pub version: u64,
     /// Every server supports it. Never lowered.
     pub feature_level: u32,

@@ -12,6 +12,7 @@ use crate::slow_disk::CommitLatency;
 use crate::state::{Copyset, Device, Joining, Pool, Scheduler, State};
 use crate::state_copy::{Copies, ForeignServers};
 use crate::tenant_rates::TenantBuckets;
+use crate::wipe_requests::RefusedWipe;
 
 /// Time without a heartbeat after which a device is down. Devices report every second, so three
 /// heartbeats are missing and a fourth is late.
@@ -138,6 +139,9 @@ pub struct SoftState {
     pub device_builds: BTreeMap<DeviceId, Build>,
     pub session_builds: BTreeMap<SessionId, Build>,
     pub device_encryption: BTreeMap<DeviceId, EncryptionReport>,
+    /// The highest WAL batch that each device has reported to this leader.
+    pub wal_ends: BTreeMap<DeviceId, u64>,
+    pub refused_wipes: BTreeMap<DeviceId, RefusedWipe>,
     /// As of the last round of `keys::rotation`.
     pub keys: Option<curve_wire::proto::KeyStatus>,
     /// When a new device last registered.
@@ -218,6 +222,12 @@ impl SoftState {
         self.silence(device, now) > DOWN_AFTER
     }
 
+    /// Heartbeats can be reordered, so the highest number counts.
+    pub fn on_wal_batch(&mut self, device: DeviceId, batch: u64) {
+        let highest = self.wal_ends.entry(device).or_default();
+        *highest = batch.max(*highest);
+    }
+
     pub fn on_renewal(&mut self, session: SessionId, now: Moment, rates: Option<IoRates>) {
         let renewal = self.sessions.entry(session).or_default();
         *renewal = Renewal { at: now, rates: rates.unwrap_or(renewal.rates) };
@@ -255,6 +265,8 @@ impl SoftState {
     pub fn retain_known(&mut self, state: &State) {
         self.devices.retain(|id, _| state.devices.contains_key(id));
         self.device_encryption.retain(|id, _| state.devices.contains_key(id));
+        self.wal_ends.retain(|id, _| state.devices.contains_key(id));
+        self.refused_wipes.retain(|id, _| state.devices.contains_key(id));
         let open: BTreeSet<SessionId> =
             state.volumes.values().flat_map(|volume| volume.sessions.keys().copied()).collect();
         self.sessions.retain(|id, _| open.contains(id));

@@ -51,6 +51,8 @@ pub(crate) struct Core {
     pub root: Mutex<Root>,
     /// Sequence of that root, for threads that must not wait for the lock.
     pub root_seq: AtomicU64,
+    /// See `Store::durable_batch`.
+    pub durable_batch: AtomicU64,
     /// Size of the checkpoint that the newest root refers to.
     pub checkpoint_bytes: AtomicU64,
     pub pressure: RwLock<Option<Pressure>>,

@@ -20,6 +20,13 @@ pub enum StoreError {
     /// truncated: the replica must be repaired from its peers.
     #[error("device is corrupt: {what}")]
     Corrupt { what: String },
+    /// The device is consistent, but lacks batches that it had synced. Its replicas may have
+    /// forgotten votes and acknowledged entries.
+    #[error(
+        "device was reverted to an older copy, or has lost synced writes: its WAL ends at batch \
+         {last}, but had reached batch {known}"
+    )]
+    Reverted { last: u64, known: u64 },
     /// The checksums are valid, but this build does not understand the content. This is not
     /// corruption, and the device must be left unchanged.
     #[error("{what}: a newer version of Curve wrote it; run that version (nothing was changed)")]

@@ -67,6 +67,9 @@ pub struct StoreOptions {
     /// Memory of the whole process. It replaces `table_bytes_max`, and can lower the capacities of
     /// the overlay and the log cache.
     pub memory_target: Option<u64>,
+    /// An earlier result of `Store::durable_batch`, or 0. A device that lacks this batch is
+    /// refused as `Reverted`.
+    pub known_batch: u64,
 }
 
 impl Default for StoreOptions {
@@ -86,6 +89,7 @@ impl Default for StoreOptions {
             verify: false,
             defragment_after: Duration::from_secs(10),
             memory_target: None,
+            known_batch: 0,
         }
     }
 }

@@ -119,6 +119,11 @@ impl Store {
             device.set_paged();
         }
         let end = found.end;
+        // Checked before any write, so that repeated starts cannot reach the known number.
+        let last = end.seq.saturating_sub(1);
+        if last < options.known_batch {
+            return Err(StoreError::Reverted { last, known: options.known_batch });
+        }
         if end.cut {
             tracing::warn!(
                 position = end.lsn,
@@ -265,6 +270,17 @@ impl Store {
         self.core().device.disk().io_path()
     }
 
+    /// The number of the last synced WAL batch with records; the loss of a later mark is harmless.
+    /// It never decreases, also across restarts that pass it as `StoreOptions::known_batch`.
+    pub fn durable_batch(&self) -> u64 {
+        self.core().durable_batch.load(Ordering::Acquire)
+    }
+
+    /// Fails the store, so that nothing more is written or acknowledged.
+    pub fn fail(&self, error: StoreError) {
+        self.core().device.fail(error);
+    }
+
     /// Commit latency statistics of the device.
     pub fn commits(&self) -> Commits {
         *self.core().stats.commits()
@@ -342,6 +358,7 @@ fn build_core(
     let core = Arc::new(Core {
         wal: WalSpace::new(layout.wal_len, root.tail_lsn, found.end.lsn, root.checkpoint_lsn),
         may_migrate: AtomicBool::new(superblock.format == superblock::FORMAT_1),
+        durable_batch: AtomicU64::new(options.known_batch),
         superblock,
         options,
         device: device.clone(),

@@ -89,6 +89,8 @@ pub enum Feature {
     ClusterKeyRotation,
     /// Pools can have one replica, and each of their volumes a copyset of its own.
     LocalVolumes,
+    /// The MDS logs and stores how far each device has synced its WAL, to detect a reverted disk.
+    WalEnds,
 }
 
 impl Feature {
@@ -128,6 +130,7 @@ impl Feature {
             | Self::EncryptionAtRest
             | Self::ClusterKeyRotation
             | Self::LocalVolumes
+            | Self::WalEnds
             | Self::LifecycleCursor => 2,
         }
     }

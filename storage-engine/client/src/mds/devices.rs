@@ -20,16 +20,18 @@ impl MdsClient {
         .await
     }
 
-    /// Asks for permission to wipe a corrupt device. Fails with `FailedPrecondition` while its data
-    /// may still be needed.
+    /// Asks for permission to wipe a corrupt or reverted device. Fails with `FailedPrecondition`
+    /// while its data may still be needed.
     pub async fn give_up_device(
         &self,
         device: DeviceId,
         cluster: ClusterId,
+        is_reverted: bool,
     ) -> Result<(), MdsError> {
         let request = GiveUpRequest {
             device_id: Bytes::copy_from_slice(&device.to_bytes()),
             cluster_id: Bytes::copy_from_slice(&cluster.to_bytes()),
+            is_reverted,
         };
         self.call("give up the device", request, |channel, request| async move {
             MdsDeviceClient::new(channel).give_up(request).await

@@ -1,14 +1,17 @@
-//! Decides whether a corrupt device may be wiped, to rejoin as a blank one and be rebuilt.
+//! Decides whether a corrupt or reverted device may be wiped, to rejoin as a blank one.
 
 use curve_types::{CopysetId, DeviceId};
 
-use crate::local_volumes::orphans;
+use crate::local_volumes::{names, orphans};
 use crate::state::Copyset;
 use crate::view::ClusterView;
 
 /// Succeeds if every copyset with a present or joining voter on the device has a quorum without it.
 /// The error names the first copyset that does not, and the reason.
 pub fn may_give_up(view: ClusterView<'_>, device: DeviceId) -> Result<(), String> {
+    if view.is_up(device) {
+        return Err(format!("another process is serving device {device}: stop one of them"));
+    }
     if let Some((id, _)) = orphans(view, device).first() {
         return Err(format!(
             "copyset {id} has its only replica on device {device}: it is a local volume that is \
@@ -16,6 +19,13 @@ pub fn may_give_up(view: ClusterView<'_>, device: DeviceId) -> Result<(), String
         ));
     }
     for (id, copyset) in view.state.copysets.iter() {
+        if copyset.voters == [device] && view.state.is_local(copyset) {
+            let volumes = view.state.volumes.values().filter(|it| it.local_copyset == Some(*id));
+            return Err(format!(
+                "copyset {id} has its only replica on device {device}: delete its local volumes ({})",
+                names(volumes.collect())
+            ));
+        }
         if copyset.is_on(device) {
             check(view, device, *id, copyset).map_err(|why| {
                 format!("copyset {id} may need its replica on device {device}: it {why}")

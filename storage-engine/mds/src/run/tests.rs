@@ -445,3 +445,38 @@ async fn the_group_grows_to_five_and_its_first_client_follows() {
     assert_eq!(ids.len(), 1);
     cluster.stop_all().await;
 }
+
+/// It would elect itself, and serve its old state beside the real leader.
+#[tokio::test(flavor = "multi_thread")]
+async fn an_mds_that_is_reverted_to_when_it_was_alone_exits_and_can_rejoin() {
+    let mut cluster = Cluster::prepare(3).await;
+    let others = cluster.peers.split_off(1);
+    cluster.start(0).await;
+    cluster.wait(|status| up(status) == 1).await;
+    cluster.register_a_chunkserver().await;
+    cluster.wait(|status| status.features.as_ref().is_some_and(|it| it.level > 0)).await;
+    cluster.stop(0).await;
+    let (device, backup) = (cluster.data_dir(0).join(DEVICE_FILE), cluster.dir.path().join("old"));
+    std::fs::copy(&device, &backup).expect("copy");
+    cluster.peers.extend(others);
+    for n in 0..3 {
+        cluster.start(n).await;
+    }
+    cluster.wait(|status| up(status) == 3).await;
+
+    // The second time, the member has another id.
+    for _ in 0..2 {
+        cluster.stop(0).await;
+        std::fs::copy(&backup, &device).expect("revert");
+        cluster.start(0).await;
+        let Running { stop: _stop, task } = cluster.running[0].take().expect("running");
+        let outcome = tokio::time::timeout(TIMEOUT, task).await.expect("exits").expect("no panic");
+        assert!(matches!(outcome, Err(RunError::Reverted { .. })), "{outcome:?}");
+        cluster.wait(|status| up(status) == 2).await;
+
+        std::fs::remove_file(&device).expect("remove");
+        cluster.start(0).await;
+        cluster.wait(|status| up(status) == 3).await;
+    }
+    cluster.stop_all().await;
+}

@@ -1,5 +1,5 @@
 //! The `MdsDevice` service for chunkservers and metaservers: registration, heartbeats, and approval
-//! to wipe a corrupt device.
+//! to wipe a corrupt or reverted device.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -21,12 +21,17 @@ use crate::log::{self, WireId, answer, command::Kind, ids_from_wire};
 use crate::node::{check_cluster, cluster_id, not_found};
 use crate::outdated::Knowledge;
 use crate::plan::{heartbeat_response, may_give_up};
+use crate::reverted::known_wal_batch;
 use crate::state::{Copyset, Device};
 use crate::state_copy::copy_for;
 use crate::view::{DOWN_AFTER, Heartbeat, LogEnd, Report};
+use crate::wipe_requests::RefusedWipe;
 
 /// Replicas that one heartbeat may report: all copysets of several pools.
 const REPLICAS_MAX: usize = 16_384;
+/// A device may register at another address once it has missed a heartbeat. Waiting until it is down
+/// would prolong the restart of every pod.
+const MOVED_AFTER: Duration = Duration::from_secs(2);
 
 #[tonic::async_trait]
 impl MdsDevice for Service {
@@ -51,6 +56,7 @@ impl MdsDevice for Service {
             None if blank => DeviceId::random(),
             None => return Err(bad_id("device_id", &request.device_id)),
         };
+        self.check_not_served_elsewhere(id, &request.address)?;
         // Update now: the device's last heartbeat may have come from a newer build.
         self.0.soft_state().device_builds.insert(id, build);
         let known = self.0.state.read().devices.get(&id).cloned();
@@ -88,12 +94,14 @@ impl MdsDevice for Service {
         let is_discarded = |(_, copyset): &(&CopysetId, &Copyset)| copyset.discarded.contains(&id);
         let discarded =
             self.0.state.read().copysets.iter().filter(is_discarded).map(|(id, _)| id.0).collect();
+        let known_wal_batch = self.0.with_view(|view| known_wal_batch(view, id));
         let peer_key = self.peer_key();
         Ok(Response::new(RegisterResponse {
             device_id: granted,
             cluster_id: cluster.to_wire(),
             peer_key,
             discarded,
+            known_wal_batch,
             feature_level: self.0.state.read().feature_level,
             encryption: self.0.state.read().encryption.into(),
         }))
@@ -126,6 +134,9 @@ impl MdsDevice for Service {
         let version = beat.copy_version.max(beat.newest_copy_version);
         let knowledge = Knowledge { server: &known.name, version, last_copyset };
         self.0.outdated.compare(term, &self.0.state.read(), &knowledge)?;
+        if let Some(refusal) = self.check_wal_batch(id, beat.wal_batch) {
+            return Ok(Response::new(refusal));
+        }
         // A server that was partitioned while the level rose returns without registering.
         let build = Build::reported(beat.build);
         feature_level::admit(&self.0.state.read(), &known.name, &build)?;
@@ -162,22 +173,29 @@ impl MdsDevice for Service {
     ) -> Result<Response<GiveUpResponse>, Status> {
         let caller = Caller::require(&request, &[Role::Chunkserver])?;
         self.0.confirm_leadership().await?;
-        let GiveUpRequest { device_id: raw, cluster_id } = request.into_inner();
+        let GiveUpRequest { device_id: raw, cluster_id, is_reverted } = request.into_inner();
         let id = DeviceId::from_wire(&raw).ok_or_else(|| bad_id("device_id", &raw))?;
         let name = {
             let state = self.0.state.read();
             check_cluster(&state, &cluster_id)?;
             state.devices.get(&id).map(|device| device.name.clone())
         };
+        if is_reverted && self.0.with_view(|view| known_wal_batch(view, id)) == 0 {
+            return Err(not_found("the WAL end of device", id));
+        }
         // A device that was removed from the state has no replica that counts.
         let Some(name) = name else { return Ok(Response::new(GiveUpResponse {})) };
         caller.require_name("name of the device", &name)?;
         // After this wait, every device that counts as up has reported since the request, so one
         // that failed at the same time is not counted.
         tokio::time::sleep(DOWN_AFTER).await;
-        self.0.with_view(|view| may_give_up(view, id)).map_err(Status::failed_precondition)?;
+        if let Err(reason) = self.0.with_view(|view| may_give_up(view, id)) {
+            let refused = RefusedWipe { at: self.0.now(), is_reverted, reason: reason.clone() };
+            self.0.soft_state().refused_wipes.insert(id, refused);
+            return Err(Status::failed_precondition(reason));
+        }
         self.0.command(Kind::GiveUpDevice(id.to_wire())).await?;
-        tracing::warn!(name, device = %id, "approved wiping and rebuilding a corrupt device");
+        tracing::warn!(name, device = %id, is_reverted, "approved wiping and rebuilding a device");
         Ok(Response::new(GiveUpResponse {}))
     }
 }
@@ -197,6 +215,31 @@ impl Service {
         let version = copy.version.max(copy.newest.unwrap_or_default().version);
         let knowledge = Knowledge { server: &request.name, version, last_copyset: None };
         self.0.outdated.compare(term, &state, &knowledge)
+    }
+
+    /// A copy of an idle server's disk would overtake the original, which then looked reverted. The
+    /// error is retryable, because the server itself may have restarted at another address.
+    fn check_not_served_elsewhere(&self, id: DeviceId, address: &str) -> Result<(), Status> {
+        let serving = self.0.with_view(|view| {
+            let is_recent = view.is_up(id) && view.soft_state.silence(id, view.now) < MOVED_AFTER;
+            Some(view.state.devices.get(&id).filter(|_| is_recent)?.address.clone())
+        });
+        match serving.filter(|serving| serving != address) {
+            Some(other) => {
+                Err(Status::unavailable(format!("device {id} is being served at {other}")))
+            }
+            None => Ok(()),
+        }
+    }
+
+    /// Records the number, or returns the reply for one that has gone back. That proves no revert
+    /// here, because the heartbeat may have been delayed, but then its sender has stopped waiting.
+    fn check_wal_batch(&self, id: DeviceId, batch: u64) -> Option<HeartbeatResponse> {
+        let known = self.0.with_view(|view| known_wal_batch(view, id));
+        self.0.soft_state().on_wal_batch(id, batch);
+        let refusal = HeartbeatResponse { known_wal_batch: Some(known), ..Default::default() };
+        // Earlier versions report 0.
+        (1..known).contains(&batch).then_some(refusal)
     }
 
     /// Records a heartbeat in the soft state. Wakes the leader loop if leadership or membership

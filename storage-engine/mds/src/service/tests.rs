@@ -23,6 +23,7 @@ mod lost_node;
 mod manifests;
 mod outdated;
 mod restore;
+mod reverted;
 mod scrubs;
 mod snapshots;
 

@@ -27,9 +27,11 @@ impl State {
             let message = "request_id was already used for a different kind of request";
             return refused(Refusal::new(Reason::Invalid, message));
         }
+        // Client IO must neither cause new copies nor make a saved state look stale.
+        let changes_copies = !matches!(kind, Kind::RecordWalEnds(_));
         match self.execute(kind, now_unix_ms) {
             Ok(kind) => {
-                self.version = self.version.saturating_add(1);
+                self.version = self.version.saturating_add(changes_copies.into());
                 let answer = Answer { kind: Some(kind) };
                 if !request_id.is_empty() {
                     self.replies.insert(request_id, tag, answer.clone());
@@ -53,6 +55,7 @@ impl State {
             Kind::ObserveDevice(info) => self.observe_device(info),
             Kind::ForgetDevice(id) => self.forget_device(device_id(&id)?),
             Kind::GiveUpDevice(id) => self.give_up_device(device_id(&id)?),
+            Kind::RecordWalEnds(ends) => self.wal_ends.record(ends, devices),
             Kind::SetAdminState(set) => self.devices.set_admin_state(set),
             Kind::RecoverCopyset(recover) => self.recover_copyset(recover),
             Kind::RefillCopyset(refill) => self.copysets.refill(refill, pools, devices),
@@ -171,6 +174,7 @@ impl State {
     /// every replica would panic at the same log entry. So release builds never call this.
     pub(super) fn check_invariants(&self) {
         self.devices.check_invariants();
+        self.wal_ends.check_invariants(&self.devices);
         self.pools.check_invariants();
         self.copysets.check_invariants(&self.pools);
         self.volumes.check_invariants();
@@ -254,5 +258,6 @@ fn kind_tag(kind: &Kind) -> u32 {
         Kind::RewrapKeys(_) => 200,
         Kind::ResealBucket(_) => 201,
         Kind::SwitchClusterKey(_) => 202,
+        Kind::RecordWalEnds(_) => 220,
     }
 }

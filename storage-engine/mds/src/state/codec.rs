@@ -19,7 +19,7 @@ use super::{
     AdminState, Cluster, Copyset, Copysets, Device, Devices, EndedScrub, FailureDomain, FileSystem,
     Joining, Members, PausedSchedulers, PendingRestore, Pool, Pools, Publication, ReplyCache,
     RunningScrub, Schedule, Scheduler, Scrub, Scrubs, Session, Snapshot, State, Tenants, Volume,
-    VolumeKind, Volumes,
+    VolumeKind, Volumes, WalEnds,
 };
 use crate::log::{self, StoredState, WireId, ids_from_wire, ids_to_wire};
 
@@ -56,6 +56,7 @@ impl State {
             volumes: self.volumes.iter().map(store_volume).collect(),
             answered: self.replies.iter().map(store_answered).collect(),
             restore_parts: self.restore_parts.clone().into(),
+            wal_ends: self.wal_ends.iter().map(store_wal_end).collect(),
             ..self.store_without_volumes()
         };
         stored.encode_to_vec().into()
@@ -63,7 +64,8 @@ impl State {
 
     /// Encodes a copy of the state in a fixed number of pieces, of which a command changes few.
     /// Protobuf merges concatenated messages, so `decode` reads their concatenation. A copy omits
-    /// the reply cache, since requests are not retried across a restore.
+    /// the reply cache, since requests are not retried across a restore. It omits the ends of the
+    /// WALs, so that a restore accepts the disks of a cluster that was reverted as a whole.
     ///
     /// Chunkservers keep pieces across upgrades, so another division needs a feature level.
     pub fn to_pieces(&self) -> Vec<Vec<u8>> {
@@ -110,6 +112,7 @@ impl State {
             next_session: self.volumes.next_session(),
             answered: Vec::new(),
             restore_parts: Bytes::new(),
+            wal_ends: Vec::new(),
             paused_schedulers: self.paused.iter().map(ToString::to_string).collect(),
             scrub_schedule: self.scrubs.schedule().map(store_schedule),
             next_scrub: self.scrubs.next_number(),
@@ -139,6 +142,7 @@ impl State {
                 load_all(stored.devices, load_device)?,
                 stored.device_map_version,
             ),
+            wal_ends: WalEnds::load(load_all(stored.wal_ends, load_wal_end)?),
             pools: Pools::load(load_all(stored.pools, load_pool)?, stored.next_pool),
             copysets: Copysets::load(
                 load_all(stored.copysets, load_copyset)?,
@@ -223,6 +227,14 @@ fn load_replies(stored: Vec<log::Answered>) -> Result<ReplyCache, DecodeError> {
 
 fn store_member((name, id): (&String, &DeviceId)) -> log::MdsMember {
     log::MdsMember { name: name.clone(), device_id: id.to_wire() }
+}
+
+fn store_wal_end((id, batch): (&DeviceId, &u64)) -> log::WalEnd {
+    log::WalEnd { device_id: id.to_wire(), batch: *batch }
+}
+
+fn load_wal_end(stored: log::WalEnd) -> Result<(DeviceId, u64), DecodeError> {
+    Ok((DeviceId::from_wire(&stored.device_id).ok_or(field("device id"))?, stored.batch))
 }
 
 fn store_device((id, device): (&DeviceId, &Device)) -> log::StoredDevice {

@@ -64,8 +64,8 @@ impl State {
         done()
     }
 
-    /// Marks a corrupt device as superseded before it is wiped. The leader has checked that the
-    /// other replicas are up; this rechecks that they have not been given up since.
+    /// Marks a corrupt or reverted device as superseded before it is wiped. The leader has checked
+    /// that the other replicas are up; this rechecks that they have not been given up since.
     pub(super) fn give_up_device(&mut self, id: DeviceId) -> Applied {
         self.copysets.check_expendable(id, &self.devices)?;
         self.devices.supersede(id);
@@ -74,7 +74,9 @@ impl State {
 
     pub(super) fn forget_device(&mut self, id: DeviceId) -> Applied {
         let has_replicas = self.copysets.on_device(id).next().is_some();
-        self.devices.remove(id, has_replicas)
+        let answer = self.devices.remove(id, has_replicas)?;
+        self.wal_ends.forget(id);
+        Ok(answer)
     }
 
     pub(super) fn create_pool(&mut self, create: log::CreatePool) -> Applied {

@@ -18,6 +18,7 @@ mod overcommit;
 mod random_commands;
 mod restore;
 mod snapshots;
+mod wal_ends;
 
 const GIB: u64 = 1 << 30;
 

@@ -281,6 +281,10 @@ impl Writer {
             self.core.device.sync("sync the WAL and payloads")?;
         }
         self.core.stats.commits().end();
+        if sync && header.records > 0 {
+            let before = self.core.durable_batch.swap(header.seq, Ordering::Release);
+            assert!(before < header.seq, "WAL batch {} follows batch {before}", header.seq);
+        }
         // Do not keep the payload buffers alive until the next batch.
         self.payloads.clear();
         // This batch's mark covers the batches that dropped these payloads.

@@ -16,6 +16,7 @@ mod planted;
 mod prezero;
 mod reads;
 mod repair;
+mod reverted;
 mod rig;
 mod seeds;
 mod split;

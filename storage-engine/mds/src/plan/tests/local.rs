@@ -242,9 +242,11 @@ fn volumes_that_a_restored_state_lacks_are_reported_and_kept_until_their_disk_is
     let start = "chunkserver cs-0 on host-1 has 2 local volumes with 2 GiB that are newer";
     assert!(status.messages[0].starts_with(start), "{:?}", status.messages);
     assert!(world.dropped.is_empty());
-    assert!(may_give_up(world.view(), device(1)).is_err());
 
     world.alive.remove(&device(1));
+    run(&mut world, 10);
+    let refusal = may_give_up(world.view(), device(1)).expect_err("it has the only replicas");
+    assert!(refusal.contains("newer than the restored MDS state"), "{refusal}");
     world.register(3, "cs-0", 1);
     run(&mut world, 10);
     assert_eq!(cluster_status(world.view(), &[]).messages, [""; 0]);

@@ -129,6 +129,11 @@ impl Generator {
             address: self.text(&NAMES),
         };
         let cluster_id = state.cluster.as_ref().map(|it| it.id.to_wire()).unwrap_or_default();
+        if self.newer_one_in(4) {
+            let end =
+                |it: &mut Self| log::WalEnd { device_id: it.device(state), batch: it.number() };
+            return Kind::RecordWalEnds(log::WalEnds { ends: self.list(end) });
+        }
         match self.below(8) {
             0 | 1 => Kind::RegisterDevice(log::RegisterDevice {
                 info: Some(log::DeviceInfo { device_id: self.new_id(), ..info }),

@@ -1,0 +1,196 @@
+//! Chunkservers whose disks are reverted to an older copy, as by a restore of their machines.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use anyhow::{Context, Result, bail, ensure};
+use curve_client::{BlockDevice, ClientConfig, MdsClient, Volume};
+use curve_e2e::load::open;
+use curve_e2e::playground::{Directory, Playground};
+use curve_e2e::wait;
+use curve_wire::proto::{Build, HeartbeatRequest};
+use curve_wire::tls::Certificates;
+use tokio::task::block_in_place;
+
+use crate::restore::{ALL_MDS, COPIED_WITHIN, lose_all_mds, wait_for_registrations};
+
+const WITHIN: Duration = Duration::from_secs(90);
+/// A heartbeat, and the interval in which the MDS logs it.
+const LOGGED_WITHIN: Duration = Duration::from_secs(8);
+/// Restarted chunkservers that form a quorum have a leader after this time.
+const ELECTED_WITHIN: Duration = Duration::from_secs(10);
+const SAMPLE: u32 = 1 << 20;
+const ALL_CHUNKSERVERS: [&str; 3] = ["chunkserver-0", "chunkserver-1", "chunkserver-2"];
+
+/// Crash-consistent copies of the devices of some chunkservers.
+struct Images<'a> {
+    playground: &'a Playground,
+    names: &'a [&'a str],
+}
+
+impl<'a> Images<'a> {
+    fn take(playground: &'a Playground, names: &'a [&'a str]) -> Result<Self> {
+        let images = Self { playground, names };
+        let frozen = names.iter().map(|name| playground.freeze_child(name));
+        let _frozen = frozen.collect::<Result<Vec<_>>>()?;
+        for name in names {
+            std::fs::copy(images.path(name, "device"), images.path(name, "image"))?;
+        }
+        Ok(images)
+    }
+
+    fn path(&self, name: &str, file: &str) -> PathBuf {
+        self.playground.dir().join(name).join(file)
+    }
+
+    /// Takes effect at the next start of each chunkserver.
+    fn revert(&self) -> Result<()> {
+        for name in self.names {
+            std::fs::rename(self.path(name, "image"), self.path(name, "device"))?;
+        }
+        Ok(())
+    }
+}
+
+/// Starts a playground whose volume `data` has the byte 1 on all replicas.
+async fn start(directory: &Directory) -> Result<(Playground, Volume)> {
+    let playground = Playground::start_small(directory)?;
+    playground.curve(&["volume", "create", "data", "--size", "16Mi"])?;
+    let volume = open(&playground).await?;
+    fill(&volume, 1).await?;
+    block_in_place(|| playground.wait_healthy(WITHIN))?;
+    Ok((playground, volume))
+}
+
+async fn fill(volume: &Volume, byte: u8) -> Result<()> {
+    for _ in 0..4 {
+        volume.write(0, vec![byte; SAMPLE as usize].into()).await?;
+    }
+    Ok(())
+}
+
+async fn expect(volume: &Volume, byte: u8) -> Result<()> {
+    let data = volume.read(0, SAMPLE).await?;
+    ensure!(data == vec![byte; SAMPLE as usize], "read {} instead of {byte}", data[0]);
+    Ok(())
+}
+
+/// Waits until health reports the chunkserver's disk, and returns all its messages.
+fn wait_for_report(playground: &Playground, name: &str) -> Result<String> {
+    let wanted = format!("the disk of chunkserver {name} was reverted to an older copy");
+    wait::until("health to report the revert", WITHIN, || {
+        let status = playground.status().map_err(|error| format!("{error:#}"))?;
+        let messages = status["messages"].to_string();
+        if messages.contains(&wanted) { Ok(messages) } else { Err(messages) }
+    })
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_reverted_chunkserver_forms_no_quorum_with_one_that_lags() -> Result<()> {
+    let directory = Directory::create("reverted")?;
+    let (playground, volume) = start(&directory).await?;
+    let images = Images::take(&playground, &["chunkserver-0"])?;
+    let lagging = playground.freeze_child("chunkserver-1")?;
+    fill(&volume, 2).await?;
+    tokio::time::sleep(LOGGED_WITHIN).await;
+
+    let current = playground.freeze_child("chunkserver-2")?;
+    images.revert()?;
+    // The MDS leader may have been on the reverted machine.
+    playground.kill_children(&[&ALL_MDS[..], &ALL_CHUNKSERVERS[..2]].concat())?;
+    drop(lagging);
+    if let Ok(read) = tokio::time::timeout(ELECTED_WITHIN, expect(&volume, 2)).await {
+        bail!("a read ended without the only current replica: {read:?}");
+    }
+    block_in_place(|| wait_for_report(&playground, "chunkserver-0"))?;
+
+    drop(current);
+    expect(&volume, 2).await?;
+    block_in_place(|| playground.wait_healthy(WITHIN))?;
+    playground.curve(&["scrub", "start", "--volume", "data", "--wait"])?;
+    volume.close();
+    playground.stop()
+}
+
+/// Reports many WAL batches in the chunkserver's name, as its process did before it was reverted
+/// together with its memory.
+async fn report_a_later_batch(playground: &Playground, name: &str) -> Result<()> {
+    let devices = playground.mds()?.status().await?.devices;
+    let device = devices.into_iter().find(|device| device.name == name).context("its device")?;
+    let identity = Certificates::load(&playground.dir().join("tls").join(name))?;
+    let mds = MdsClient::connect(&ClientConfig::load(&playground.config())?.mds, identity)?;
+    let heartbeat = HeartbeatRequest {
+        device_id: device.device_id,
+        address: device.address,
+        host: device.host,
+        zone: device.zone,
+        capacity: device.capacity,
+        build: Some(Build::own()),
+        wal_batch: 1 << 30,
+        ..HeartbeatRequest::default()
+    };
+    mds.heartbeat(heartbeat).await?;
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_running_chunkserver_that_is_reverted_stops_and_keeps_its_local_volumes() -> Result<()> {
+    let directory = Directory::create("reverted-running")?;
+    let playground = Playground::start(&directory, &["--device-size", "1Gi", "--mds", "1"])?;
+    directory.bash(
+        "$CURVE pool create local --replicas 1 --allow-single-replica
+        $CURVE volume create db --pool local --size 16Mi --host host-1
+        soon holds '.local.state == \"available\"' volume show db",
+    )?;
+    report_a_later_batch(&playground, "chunkserver-0").await?;
+    let messages = block_in_place(|| wait_for_report(&playground, "chunkserver-0"))?;
+    ensure!(messages.contains("delete its local volumes (db)"), "{messages}");
+    playground.curve(&["volume", "delete", "db"])?;
+    block_in_place(|| playground.wait_healthy(WITHIN))?;
+    playground.stop()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "long"]
+async fn two_reverted_chunkservers_are_rebuilt_after_a_forced_recovery() -> Result<()> {
+    let directory = Directory::create("reverted-two")?;
+    let (playground, volume) = start(&directory).await?;
+    let images = Images::take(&playground, &ALL_CHUNKSERVERS[..2])?;
+    fill(&volume, 2).await?;
+    tokio::time::sleep(LOGGED_WITHIN).await;
+    images.revert()?;
+    playground.kill_children(images.names)?;
+    block_in_place(|| {
+        images.names.iter().try_for_each(|name| wait_for_report(&playground, name).map(drop))?;
+        playground.curve(&["copyset", "recover", "--all", "--accept-data-loss"])?;
+        playground.wait_healthy(WITHIN)
+    })?;
+    expect(&volume, 2).await?;
+    volume.close();
+    playground.stop()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "long"]
+async fn a_restore_of_the_mds_accepts_chunkservers_that_were_all_reverted() -> Result<()> {
+    let directory = Directory::create("reverted-all")?;
+    let (playground, volume) = start(&directory).await?;
+    tokio::time::sleep(COPIED_WITHIN).await;
+    let images = Images::take(&playground, &ALL_CHUNKSERVERS)?;
+    fill(&volume, 2).await?;
+    volume.close();
+    tokio::time::sleep(LOGGED_WITHIN).await;
+    images.revert()?;
+    playground.kill_children(images.names)?;
+    block_in_place(|| {
+        images.names.iter().try_for_each(|name| wait_for_report(&playground, name).map(drop))?;
+        lose_all_mds(&playground)?;
+        wait_for_registrations(&playground)?;
+        playground.curve(&["cluster", "restore", "--accept-data-loss"])?;
+        playground.wait_healthy(WITHIN)
+    })?;
+    let volume = open(&playground).await?;
+    expect(&volume, 1).await?;
+    volume.close();
+    playground.stop()
+}
