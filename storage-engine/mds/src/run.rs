@@ -238,7 +238,7 @@ async fn serve_all(
         () = lead(node.clone()) => Ok(()),
         () = rotation::follow_file(node) => Ok(()),
         () = usage.refresh(node) => Ok(()),
-        failure = replica_failure(node) => Err(RunError::ReplicaFailed(failure)),
+        (_, why) = host.failure() => Err(RunError::ReplicaFailed(why)),
     }
 }
 
@@ -302,16 +302,6 @@ pub(crate) async fn serve_grpc(
         .add_routes(routes)
         .serve_with_incoming(identity.clone().incoming(listener))
         .await
-}
-
-/// Resolves when the Raft replica has failed permanently; the process must then exit.
-async fn replica_failure(node: &Node) -> String {
-    loop {
-        if let Some(failure) = node.group.report().and_then(|report| report.failure) {
-            return failure;
-        }
-        tokio::time::sleep(Duration::from_secs(1)).await;
-    }
 }
 
 /// Passes frames to the Raft host, the only service on this port.

@@ -59,6 +59,17 @@ pub(crate) struct Shared {
     pub children: Children,
     /// Limits the size of in-flight proposals; one permit is one KiB.
     pub proposal_kib: Arc<Semaphore>,
+    /// The first replica that failed, and why.
+    pub failed: watch::Sender<Option<(CopysetId, String)>>,
+}
+
+impl Shared {
+    /// Resolves `RaftHost::failure`.
+    pub fn fail(&self, group: CopysetId, why: String) {
+        self.failed.send_modify(|first| {
+            first.get_or_insert((group, why));
+        });
+    }
 }
 
 /// Boxes a future so that a non-`async` function can return it. The body of an `async fn`, with

@@ -97,8 +97,6 @@ struct Host {
     changing: tokio::sync::Mutex<()>,
     tasks: Mutex<Vec<AbortHandle>>,
     closing: AtomicBool,
-    /// The first replica that failed, and why.
-    failed: watch::Sender<Option<(CopysetId, String)>>,
 }
 
 /// All groups of one process. Cheap to clone. Stop it with `shutdown`.
@@ -186,6 +184,7 @@ impl RaftHost {
             rate_limiters,
             children: Children::default(),
             proposal_kib: Arc::new(Semaphore::new(PROPOSALS_KIB_MAX)),
+            failed: watch::Sender::default(),
         };
         let host = Arc::new(Host {
             shared,
@@ -198,7 +197,6 @@ impl RaftHost {
             changing: tokio::sync::Mutex::default(),
             tasks: Mutex::default(),
             closing: AtomicBool::new(false),
-            failed: watch::Sender::default(),
         });
         for replica in host.open_recovered(options.recovered).await? {
             let core = boxed(host.start_replica(replica)).await?;
@@ -292,7 +290,7 @@ impl RaftHost {
     /// then exit: unapplied entries are never purged, and eventually fill the WAL that all replicas
     /// on the device share.
     pub async fn failure(&self) -> (CopysetId, String) {
-        let mut failed = self.host.failed.subscribe();
+        let mut failed = self.host.shared.failed.subscribe();
         loop {
             if let Some(failure) = failed.borrow_and_update().clone() {
                 return failure;
@@ -469,7 +467,7 @@ impl Host {
             tasks: Mutex::default(),
         });
         core.spawn(serve_appends(replica_id, raft, deliveries));
-        core.spawn(supervise(core.clone(), self.failed.clone()));
+        core.spawn(supervise(core.clone()));
         Ok(core)
     }
 }
@@ -485,7 +483,7 @@ pub(crate) async fn durable<T>(
 }
 
 /// Waits for a checkpoint that covers all entries applied so far.
-async fn checkpoint(store: &Store) -> Result<(), HostError> {
+pub(crate) async fn checkpoint(store: &Store) -> Result<(), HostError> {
     durable(|done| {
         store.checkpoint(done);
         Ok(())
@@ -495,7 +493,7 @@ async fn checkpoint(store: &Store) -> Result<(), HostError> {
 
 /// Runs a group's election task until Raft stops. `GroupCore::stop` aborts this task before it
 /// stops Raft, so a stop seen here is a failure.
-async fn supervise(core: Arc<GroupCore>, failed: watch::Sender<Option<(CopysetId, String)>>) {
+async fn supervise(core: Arc<GroupCore>) {
     follow_leadership(core.clone()).await;
     let why = core.with_metrics(|m| m.running_state.clone()).err().unwrap_or(Fatal::Panicked);
     if matches!(why, Fatal::StorageError(_)) {
@@ -507,7 +505,5 @@ async fn supervise(core: Arc<GroupCore>, failed: watch::Sender<Option<(CopysetId
             tracing::warn!(group = %core.id, error, "failed to repair the Raft log");
         }
     }
-    failed.send_modify(|first| {
-        first.get_or_insert((core.id, why.to_string()));
-    });
+    core.shared.fail(core.id, why.to_string());
 }

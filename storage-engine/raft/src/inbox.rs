@@ -71,6 +71,13 @@ impl GroupCore {
         if !self.is_valid_sender(&request.vote, from) {
             return Err((replier, Refusal::Unauthorized));
         }
+        if let Some(why) = self.divergence(&request) {
+            // A leader that a forced recovery has removed has another history too.
+            if self.members().contains(&from) {
+                self.shared.fail(self.id, why);
+            }
+            return Err((replier, Refusal::Stopped));
+        }
         let Some(reservation) = self.admit_entries(request.entries.len(), len) else {
             return Err((replier, Refusal::Busy));
         };

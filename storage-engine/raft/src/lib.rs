@@ -10,6 +10,7 @@ mod blocking;
 mod catch_up;
 mod codec;
 mod core;
+mod divergence;
 mod election;
 #[cfg(feature = "fuzzing")]
 pub mod fuzzing;

@@ -12,6 +12,7 @@ use openraft::{ChangeMembers, EmptyNode, Precondition, ServerState};
 
 use super::ChangeError;
 use crate::core::{GroupCore, RaftMetrics, is_caught_up};
+use crate::host::checkpoint;
 use crate::types::{NodeId, Types};
 
 type Ids = BTreeSet<NodeId>;
@@ -147,12 +148,8 @@ async fn purge_configurations(core: &GroupCore, upto: u64) -> Result<(), ChangeE
         return Err(ChangeError::InProgress);
     }
     // Without a checkpoint, a restart would bring the entries back.
-    let (done, durable) = tokio::sync::oneshot::channel();
-    core.shared.store.checkpoint(Box::new(|result| drop(done.send(result))));
-    match durable.await {
-        Ok(Ok(())) => Ok(()),
-        _ => Err(ChangeError::Unknown { reason: "the checkpoint before the change failed" }),
-    }
+    let failed = |_| ChangeError::Unknown { reason: "the checkpoint before the change failed" };
+    checkpoint(&core.shared.store).await.map_err(failed)
 }
 
 async fn execute(

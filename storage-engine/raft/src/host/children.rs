@@ -87,9 +87,7 @@ pub(super) async fn start_children(host: Weak<Host>, children: Children) {
         let Some(host) = host.upgrade() else { return };
         while let Some((id, applied, state)) = children.next() {
             if let Err(error) = host.start_child(id, applied, state).await {
-                host.failed.send_modify(|first| {
-                    first.get_or_insert((id, with_causes(&error)));
-                });
+                host.shared.fail(id, with_causes(&error));
             }
             children.lock().remove(&id);
         }

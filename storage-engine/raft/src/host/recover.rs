@@ -32,9 +32,7 @@ impl RaftHost {
         let restarted = self.host.restart_alone(&core).await;
         if let Err(error) = &restarted {
             // The group is stopped, and only a process restart can start it again.
-            self.host.failed.send_modify(|first| {
-                first.get_or_insert((id, curve_wire::with_causes(error)));
-            });
+            self.host.shared.fail(id, curve_wire::with_causes(error));
         }
         restarted
     }

@@ -4,10 +4,11 @@ use bytes::Bytes;
 use curve_types::{CopysetId, DeviceId, Epoch, SessionId, VolumeId};
 use curve_wire::auth::{Credentials, Principal, session_key};
 use curve_wire::rpc::Connection;
+use futures::FutureExt;
 
-use super::cluster::{Cluster, GROUP};
+use super::cluster::{Cluster, GROUP, pairs};
 use crate::codec::message::{self, Refusal, encode_append, encode_vote, read_reply};
-use crate::types::{AppendRequest, NodeId, Vote, VoteRequest};
+use crate::types::{AppendRequest, LogId, NodeId, Vote, VoteRequest};
 
 const KINDS: [u16; 11] = [
     message::APPEND,
@@ -98,4 +99,28 @@ async fn a_peer_cannot_impersonate_another() {
         leader_commit: None,
     });
     assert_eq!(refusal(&connection, message::APPEND, GROUP, append).await, Refusal::Unauthorized);
+}
+
+/// As after a forced recovery, when the former leader has had more elections than the survivor.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_removed_leader_with_another_history_is_refused_and_fails_no_replica() {
+    let cluster = Cluster::start(3).await;
+    cluster.form(3).await;
+    cluster.put_pairs(0..5).await;
+    cluster.agree(&[0, 1, 2], &pairs(0..5)).await;
+    let device = DeviceId::random();
+    let principal = Principal::Peer { device };
+    let connection = open(&cluster, Credentials::peer(principal, &cluster.key)).await;
+    let vote = Vote::new_committed(1000, NodeId(device));
+    let prev_log_id = Some(LogId { leader_id: vote.leader_id, index: 1 });
+    let (append, _) = encode_append(AppendRequest {
+        vote,
+        prev_log_id,
+        entries: Vec::new(),
+        leader_commit: None,
+    });
+    assert_eq!(refusal(&connection, message::APPEND, GROUP, append).await, Refusal::Stopped);
+    assert_eq!(cluster.host(0).failure().now_or_never(), None);
+    cluster.put_pairs(5..10).await;
+    cluster.agree(&[0, 1, 2], &pairs(0..10)).await;
 }
