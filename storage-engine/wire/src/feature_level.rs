@@ -91,6 +91,8 @@ pub enum Feature {
     LocalVolumes,
     /// The MDS logs and stores how far each device has synced its WAL, to detect a reverted disk.
     WalEnds,
+    /// A forced recovery also discards the replicas that former members may have left.
+    DiscardedLeftovers,
 }
 
 impl Feature {
@@ -131,6 +133,7 @@ impl Feature {
             | Self::ClusterKeyRotation
             | Self::LocalVolumes
             | Self::WalEnds
+            | Self::DiscardedLeftovers
             | Self::LifecycleCursor => 2,
         }
     }

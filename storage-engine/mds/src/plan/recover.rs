@@ -5,6 +5,7 @@
 use std::collections::BTreeSet;
 
 use curve_types::{CopysetId, DeviceId};
+use curve_wire::feature_level::Feature;
 use curve_wire::proto;
 
 use super::load::Load;
@@ -48,7 +49,22 @@ pub fn plan_recovery(view: ClusterView<'_>, id: CopysetId) -> Result<log::Recove
     let Some((LogEnd { config_index, .. }, survivor)) = best else {
         return Err(format!("no chunkserver that is up has a replica of copyset {id}"));
     };
-    Ok(log::RecoverCopyset { copyset: id.0, survivor: survivor.to_wire(), config_index })
+    let former_members = match view.state.has_feature(Feature::DiscardedLeftovers) {
+        true => ids_to_wire(&possible_leftovers(view, id, copyset)),
+        false => Vec::new(),
+    };
+    let survivor = survivor.to_wire();
+    Ok(log::RecoverCopyset { copyset: id.0, survivor, config_index, former_members })
+}
+
+/// The devices that may still have the replica of an aborted move or a former membership. It can
+/// have entries that the survivor lacks, so it must be dropped before its device joins again.
+fn possible_leftovers(view: ClusterView<'_>, id: CopysetId, copyset: &Copyset) -> Vec<DeviceId> {
+    let may_have_replica = |device: &DeviceId| {
+        !view.is_up(*device) || view.soft_state.devices[device].replicas.contains_key(&id)
+    };
+    let others = view.state.devices.keys().copied().filter(|device| !copyset.is_on(*device));
+    others.filter(may_have_replica).collect()
 }
 
 /// Picks new replicas for recovering copysets, and replaces any that fail before promotion.
@@ -81,10 +97,10 @@ pub fn plan_refills(view: ClusterView<'_>) -> Vec<Kind> {
 }
 
 /// Clears the mark of devices that have dropped their discarded replica, which makes them
-/// eligible for a new one.
+/// eligible for a new one. During a split they may still have its new half, which inherits the mark.
 pub fn plan_drop_confirmations(view: ClusterView<'_>) -> Vec<Kind> {
     let mut commands = Vec::new();
-    for (id, copyset) in view.state.copysets.iter() {
+    for (id, copyset) in view.state.copysets.iter().filter(|(_, it)| it.splitting.is_none()) {
         let has_dropped = |device: &&DeviceId| {
             let seen = view.soft_state.devices.get(*device);
             let reports = seen.is_some_and(|seen| seen.replicas.contains_key(id));

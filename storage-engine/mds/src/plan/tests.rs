@@ -15,6 +15,7 @@ use crate::view::{Condition, Heartbeat, LogEnd, Report, SoftState};
 
 mod domains;
 mod large_disks;
+mod leftovers;
 mod local;
 mod rebuilds;
 mod zone_loss;

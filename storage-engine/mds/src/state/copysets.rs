@@ -385,6 +385,8 @@ impl Copysets {
     /// Discards every replica except the survivor's, and returns the pool.
     pub(super) fn recover(&mut self, recover: log::RecoverCopyset) -> Result<PoolId, Refusal> {
         let survivor = device_id(&recover.survivor)?;
+        let former: Vec<DeviceId> =
+            ids_from_wire(&recover.former_members).ok_or_else(|| malformed("former_members"))?;
         let copyset = self.find_mut(recover.copyset)?;
         if !copyset.active || copyset.discarded.contains(&survivor) {
             let id = recover.copyset;
@@ -392,7 +394,7 @@ impl Copysets {
                 format!("copyset {id} is not formed, or its replica on {survivor} was discarded");
             return Err(Refusal::new(Reason::Precondition, message));
         }
-        let others = Vec::from_iter(copyset.members().filter(|member| *member != survivor));
+        let others = Vec::from_iter(copyset.members().chain(former).filter(|it| *it != survivor));
         copyset.discarded.extend(others);
         copyset.joining = None;
         copyset.voters = vec![survivor];

@@ -374,7 +374,12 @@ fn a_recovered_copyset_is_fenced_again() {
     let survivor = state.copysets[&id].voters[1];
     let recover = |survivor: DeviceId| {
         let survivor = survivor.to_wire();
-        Kind::RecoverCopyset(log::RecoverCopyset { copyset: id.0, survivor, config_index: 4 })
+        Kind::RecoverCopyset(log::RecoverCopyset {
+            copyset: id.0,
+            survivor,
+            config_index: 4,
+            ..Default::default()
+        })
     };
     apply(&mut state, recover(survivor)).expect("recovered");
     let copyset = &state.copysets[&id];

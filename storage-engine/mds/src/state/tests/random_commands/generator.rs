@@ -200,6 +200,11 @@ impl Generator {
                 copyset,
                 survivor: self.device(state),
                 config_index: self.number(),
+                former_members: if self.newer_one_in(2) {
+                    self.list(|it| it.device(state))
+                } else {
+                    Vec::new()
+                },
             }),
             11 => Kind::RefillCopyset(log::RecreateCopyset {
                 copyset,

@@ -1,0 +1,54 @@
+//! After a forced recovery, no old replica joins the copyset with its own history.
+
+use super::*;
+
+/// Stops the followers of a copyset. Returns it, them, and a device that is no member.
+fn without_quorum(world: &mut World) -> (CopysetId, Vec<DeviceId>, DeviceId) {
+    let (id, leader, _, spare) = world.any_copyset();
+    let lost = Vec::from_iter(world.groups[&id].voters.iter().copied().filter(|it| *it != leader));
+    world.alive.retain(|device, _| !lost.contains(device));
+    (id, lost, spare)
+}
+
+#[test]
+fn a_former_member_that_is_down_is_discarded_from_level_2_on() {
+    let mut world = World::new(&[1, 2, 3, 4]);
+    world.settle(60);
+    let (id, _, former) = without_quorum(&mut world);
+    world.hosted.get_mut(&former).expect("known").insert(id);
+    let name = world.alive.remove(&former).expect("alive");
+    world.settle(10);
+    world.apply(Kind::RaiseFeatureLevel(1));
+    assert!(plan_recovery(world.view(), id).expect("a survivor").former_members.is_empty());
+    world.apply(Kind::RaiseFeatureLevel(2));
+    world.apply(Kind::RecoverCopyset(plan_recovery(world.view(), id).expect("a survivor")));
+    world.settle(10);
+
+    // The refill is planned before any reply reaches the device.
+    world.alive.insert(former, name);
+    world.report(former);
+    assert_eq!(recover::plan_refills(world.view()), []);
+    world.settle(20);
+    assert!(world.dropped.contains(&(former, id)));
+    assert!(world.state.copysets[&id].is_on(former));
+}
+
+#[test]
+fn a_device_stays_discarded_until_the_new_half_of_a_split_has_inherited_that() {
+    let mut world = World::new(&[1, 2, 3, 4]);
+    world.settle(60);
+    let (id, lost, _) = without_quorum(&mut world);
+    world.apply(Kind::BeginSplit(id.0));
+    world.settle(10);
+    world.apply(Kind::RecoverCopyset(plan_recovery(world.view(), id).expect("a survivor")));
+    let child = world.state.copysets[&id].splitting.expect("a split");
+
+    // It drops the parent when it registers.
+    *world.hosted.get_mut(&lost[0]).expect("known") = [child].into();
+    world.report(lost[0]);
+    for command in recover::plan_drop_confirmations(world.view()) {
+        world.apply(command);
+    }
+    world.apply(Kind::FinishSplit(log::FinishSplit { copyset: id.0, child: child.0 }));
+    assert!(world.state.copysets[&child].discarded.contains(&lost[0]));
+}
