@@ -22,7 +22,7 @@ const ELECTED_WITHIN: Duration = Duration::from_secs(10);
 const SAMPLE: u32 = 1 << 20;
 const ALL_CHUNKSERVERS: [&str; 3] = ["chunkserver-0", "chunkserver-1", "chunkserver-2"];
 
-/// Crash-consistent copies of the devices of some chunkservers.
+/// Crash-consistent copies of the devices of some servers.
 struct Images<'a> {
     playground: &'a Playground,
     names: &'a [&'a str],
@@ -34,19 +34,24 @@ impl<'a> Images<'a> {
         let frozen = names.iter().map(|name| playground.freeze_child(name));
         let _frozen = frozen.collect::<Result<Vec<_>>>()?;
         for name in names {
-            std::fs::copy(images.path(name, "device"), images.path(name, "image"))?;
+            std::fs::copy(images.device(name), images.image(name))?;
         }
         Ok(images)
     }
 
-    fn path(&self, name: &str, file: &str) -> PathBuf {
+    fn device(&self, name: &str) -> PathBuf {
+        let file = if ALL_MDS.contains(&name) { "mds.device" } else { "device" };
         self.playground.dir().join(name).join(file)
     }
 
-    /// Takes effect at the next start of each chunkserver.
+    fn image(&self, name: &str) -> PathBuf {
+        self.playground.dir().join(name).join("image")
+    }
+
+    /// Takes effect at the next start of each server.
     fn revert(&self) -> Result<()> {
         for name in self.names {
-            std::fs::rename(self.path(name, "image"), self.path(name, "device"))?;
+            std::fs::rename(self.image(name), self.device(name))?;
         }
         Ok(())
     }
@@ -89,14 +94,14 @@ fn wait_for_report(playground: &Playground, name: &str) -> Result<String> {
 async fn a_reverted_chunkserver_forms_no_quorum_with_one_that_lags() -> Result<()> {
     let directory = Directory::create("reverted")?;
     let (playground, volume) = start(&directory).await?;
-    let images = Images::take(&playground, &["chunkserver-0"])?;
+    let images = Images::take(&playground, &["chunkserver-0", "mds-0"])?;
     let lagging = playground.freeze_child("chunkserver-1")?;
     fill(&volume, 2).await?;
     tokio::time::sleep(LOGGED_WITHIN).await;
 
     let current = playground.freeze_child("chunkserver-2")?;
     images.revert()?;
-    // The MDS leader may have been on the reverted machine.
+    // The next MDS leader knows only what was logged.
     playground.kill_children(&[&ALL_MDS[..], &ALL_CHUNKSERVERS[..2]].concat())?;
     drop(lagging);
     if let Ok(read) = tokio::time::timeout(ELECTED_WITHIN, expect(&volume, 2)).await {

@@ -98,8 +98,11 @@ pub(crate) async fn open(
     let (disks, found) = in_thread(move || find(&owned)).await?;
     let size = raw::usable_len(&*disks.data);
     if let Some(Superblock { device, cluster, .. }) = found {
+        let mut known = KnownBatch::default();
         loop {
-            let admitted = register_again(options, mds, device, cluster, disks.clone()).await?;
+            let mut admitted = register_again(options, mds, device, cluster, disks.clone()).await?;
+            known = known.then(admitted.known);
+            admitted.known = known;
             let damage = match open_admitted(options, mds, disks.clone(), admitted, false).await {
                 Err(DeviceError::Store {
                     source: damage @ (StoreError::Corrupt { .. } | StoreError::Reverted { .. }),
@@ -107,7 +110,7 @@ pub(crate) async fn open(
                 }) => damage,
                 opened => return opened,
             };
-            if await_release(&options.device, mds, (device, cluster), &damage).await {
+            if await_release(&options.device, mds, (device, cluster), &damage, known).await {
                 break;
             }
         }
@@ -217,8 +220,7 @@ async fn open_admitted(
     if is_blank {
         tracing::info!(path = %shown, %device, %cluster, "formatting a blank device");
     }
-    let store_options =
-        StoreOptions { known_batch: admitted.known_wal_batch, ..options.store.clone() };
+    let store_options = StoreOptions { known_batch: admitted.known.batch, ..options.store.clone() };
     let opened = in_thread(move || {
         let format_options = FormatOptions { cluster, device, name, size: raw::usable_len(&*data) };
         let disk = match (log, is_blank) {
@@ -248,12 +250,14 @@ async fn await_release(
     mds: &MdsClient,
     (device, cluster): (DeviceId, ClusterId),
     damage: &StoreError,
+    known: KnownBatch,
 ) -> bool {
     let shown = path.display();
     let is_reverted = matches!(damage, StoreError::Reverted { .. });
     let state = if is_reverted { "reverted" } else { "corrupt" };
     tracing::error!(path = %shown, %device, %damage, "the device is {state}");
-    while let Err(error) = mds.give_up_device(device, cluster, is_reverted).await {
+    let reverted_at = is_reverted.then_some(known.restorations);
+    while let Err(error) = mds.give_up_device(device, cluster, reverted_at).await {
         tracing::error!(
             path = %shown, %device, %error,
             "the MDS has not allowed wiping the {state} device; retrying"
@@ -305,8 +309,24 @@ struct Admitted {
     encryption_mode: i32,
     /// Copysets that were force-recovered without this device; its replicas of them are stale.
     discarded: Vec<CopysetId>,
-    /// See `StoreOptions::known_batch`.
-    known_wal_batch: u64,
+    known: KnownBatch,
+}
+
+/// The WAL batch that the device must have, according to the MDS. See `RegisterResponse`.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+struct KnownBatch {
+    batch: u64,
+    restorations: u32,
+}
+
+impl KnownBatch {
+    /// Combines two replies. A new MDS leader may know less, but only a restore lowers the batch.
+    fn then(self, later: Self) -> Self {
+        match self.restorations == later.restorations {
+            true => Self { batch: self.batch.max(later.batch), ..later },
+            false => later,
+        }
+    }
 }
 
 pub(crate) fn request(options: &DiskServerOptions, size: u64) -> RegisterRequest {
@@ -390,7 +410,7 @@ fn admitted(answer: RegisterResponse) -> Result<Admitted, DeviceError> {
         feature_level: answer.feature_level,
         encryption_mode: answer.encryption,
         discarded: answer.discarded.into_iter().map(CopysetId).collect(),
-        known_wal_batch: answer.known_wal_batch,
+        known: KnownBatch { batch: answer.known_wal_batch, restorations: answer.restorations },
     })
 }
 

@@ -21,17 +21,17 @@ impl MdsClient {
     }
 
     /// Asks for permission to wipe a corrupt or reverted device. Fails with `FailedPrecondition`
-    /// while its data may still be needed.
+    /// while its data may still be needed. See `GiveUpRequest` for `reverted_at`.
     pub async fn give_up_device(
         &self,
         device: DeviceId,
         cluster: ClusterId,
-        is_reverted: bool,
+        reverted_at: Option<u32>,
     ) -> Result<(), MdsError> {
         let request = GiveUpRequest {
             device_id: Bytes::copy_from_slice(&device.to_bytes()),
             cluster_id: Bytes::copy_from_slice(&cluster.to_bytes()),
-            is_reverted,
+            reverted_at,
         };
         self.call("give up the device", request, |channel, request| async move {
             MdsDeviceClient::new(channel).give_up(request).await

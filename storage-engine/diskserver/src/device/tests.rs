@@ -1,4 +1,4 @@
-//! Which block devices a starting server wipes. Needs root, for loop devices.
+//! Which devices a starting server wipes. Needs root, for loop devices.
 
 use std::net::SocketAddr;
 use std::os::unix::fs::FileExt;
@@ -98,4 +98,12 @@ fn volume_data_at_the_end_of_a_disk_of_the_first_release_is_never_a_signature() 
     make_blank(&Disks { data: data.clone(), log: None }).expect("wipe");
     format_to(raw::usable_len(&*data));
     assert_eq!(raw::examine(&*data).expect("examine"), Content::Curve);
+}
+
+#[test]
+fn a_reverted_device_stays_refused_after_an_mds_election_but_not_after_a_restore() {
+    let known = |batch, restorations| KnownBatch { batch, restorations };
+    assert_eq!(known(70, 1).then(known(0, 1)), known(70, 1));
+    assert_eq!(known(70, 1).then(known(80, 1)), known(80, 1));
+    assert_eq!(known(70, 1).then(known(0, 2)), known(0, 2));
 }

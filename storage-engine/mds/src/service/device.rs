@@ -94,7 +94,8 @@ impl MdsDevice for Service {
         let is_discarded = |(_, copyset): &(&CopysetId, &Copyset)| copyset.discarded.contains(&id);
         let discarded =
             self.0.state.read().copysets.iter().filter(is_discarded).map(|(id, _)| id.0).collect();
-        let known_wal_batch = self.0.with_view(|view| known_wal_batch(view, id));
+        let (known_wal_batch, restorations) =
+            self.0.with_view(|view| (known_wal_batch(view, id), view.state.restorations()));
         let peer_key = self.peer_key();
         Ok(Response::new(RegisterResponse {
             device_id: granted,
@@ -102,6 +103,7 @@ impl MdsDevice for Service {
             peer_key,
             discarded,
             known_wal_batch,
+            restorations,
             feature_level: self.0.state.read().feature_level,
             encryption: self.0.state.read().encryption.into(),
         }))
@@ -173,15 +175,17 @@ impl MdsDevice for Service {
     ) -> Result<Response<GiveUpResponse>, Status> {
         let caller = Caller::require(&request, &[Role::Chunkserver])?;
         self.0.confirm_leadership().await?;
-        let GiveUpRequest { device_id: raw, cluster_id, is_reverted } = request.into_inner();
+        let GiveUpRequest { device_id: raw, cluster_id, reverted_at } = request.into_inner();
         let id = DeviceId::from_wire(&raw).ok_or_else(|| bad_id("device_id", &raw))?;
         let name = {
             let state = self.0.state.read();
             check_cluster(&state, &cluster_id)?;
             state.devices.get(&id).map(|device| device.name.clone())
         };
-        if is_reverted && self.0.with_view(|view| known_wal_batch(view, id)) == 0 {
-            return Err(not_found("the WAL end of device", id));
+        let is_reverted = reverted_at.is_some();
+        // A restore accepts reverted disks, and its state may lack one that has the only replicas.
+        if reverted_at.is_some_and(|at| at != self.0.state.read().restorations()) {
+            return Err(Status::not_found("the MDS was restored: register the device again"));
         }
         // A device that was removed from the state has no replica that counts.
         let Some(name) = name else { return Ok(Response::new(GiveUpResponse {})) };
@@ -221,7 +225,7 @@ impl Service {
     /// error is retryable, because the server itself may have restarted at another address.
     fn check_not_served_elsewhere(&self, id: DeviceId, address: &str) -> Result<(), Status> {
         let serving = self.0.with_view(|view| {
-            let is_recent = view.is_up(id) && view.soft_state.silence(id, view.now) < MOVED_AFTER;
+            let is_recent = view.soft_state.silence(id, view.now) < MOVED_AFTER;
             Some(view.state.devices.get(&id).filter(|_| is_recent)?.address.clone())
         });
         match serving.filter(|serving| serving != address) {

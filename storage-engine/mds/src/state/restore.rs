@@ -12,10 +12,15 @@ const GAPS_MAX: u64 = 1024;
 const TERM_BITS: u32 = 24;
 
 impl State {
+    /// Rises with every restore.
+    pub fn restorations(&self) -> u32 {
+        self.copysets.restorations().len() as u32
+    }
+
     /// Maps a Raft term to one that keeps increasing across restores, for servers that remember the
     /// highest term they have seen. The Raft term itself restarts at 1.
     pub fn term_of_cluster(&self, term: u64) -> u64 {
-        (self.copysets.restorations().len() as u64) << TERM_BITS | term
+        u64::from(self.restorations()) << TERM_BITS | term
     }
 
     /// Checks that the cluster is empty, so that a restore loses nothing.

@@ -48,7 +48,7 @@ async fn the_cluster_is_restored_from_a_chunkservers_copy() {
     expect_refusal(unknown, Code::Unavailable, "serves another cluster");
     let (device_id, cluster_id) = (servers[0].device.to_wire(), session.cluster_id.clone());
     let damaged =
-        server.give_up(proto::GiveUpRequest { device_id, cluster_id, is_reverted: false }).await;
+        server.give_up(proto::GiveUpRequest { device_id, cluster_id, reverted_at: None }).await;
     expect_refusal(damaged, Code::Unavailable, "serves another cluster");
 
     admin.restore_cluster(restore(true)).await.expect("restored");

@@ -43,7 +43,7 @@ fn wipe_request(mds: &TestMds, device: curve_types::DeviceId) -> proto::GiveUpRe
     proto::GiveUpRequest {
         device_id: device.to_wire(),
         cluster_id: cluster_id(mds),
-        is_reverted: true,
+        reverted_at: Some(0),
     }
 }
 
@@ -76,14 +76,13 @@ async fn the_batch_is_logged_once_and_only_from_level_2_on_for_the_next_leader()
     assert_eq!(report(&mds, &servers[0], 69).await, Some(70));
 }
 
-/// A restore forgets the batches, and its state may lack a device that has the only replicas.
 #[tokio::test]
-async fn a_reverted_device_is_not_given_up_once_its_batch_is_forgotten() {
+async fn a_reverted_device_is_not_given_up_across_a_restore() {
     let mds = TestMds::start(OUT_AFTER).await;
     let servers = formed_pool(&mds).await;
     for device in [servers[0].device, curve_types::DeviceId::random()] {
-        let reply = client(&mds).give_up(wipe_request(&mds, device)).await;
-        expect_refusal(reply, Code::NotFound, "the WAL end of device");
+        let request = proto::GiveUpRequest { reverted_at: Some(1), ..wipe_request(&mds, device) };
+        expect_refusal(client(&mds).give_up(request).await, Code::NotFound, "was restored");
     }
 }
 
