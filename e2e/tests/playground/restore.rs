@@ -168,9 +168,7 @@ async fn mds_that_start_from_a_backup_of_their_disks_delete_nothing() -> Result<
             let status = format!("{:?}", playground.status());
             status.contains("the MDS state is outdated").then_some(()).ok_or(status)
         })?;
-        lose_all_mds(&playground)?;
-        wait_for_registrations(&playground)?;
-        playground.curve(&["cluster", "restore", "--accept-data-loss"])?;
+        reset_mds(&playground)?;
         playground.wait_healthy(WITHIN)
     })?;
     let volume = open(&playground).await?;
@@ -179,7 +177,14 @@ async fn mds_that_start_from_a_backup_of_their_disks_delete_nothing() -> Result<
     playground.stop()
 }
 
-pub fn wait_for_registrations(playground: &Playground) -> Result<()> {
+/// Wipes all MDS, and restores the cluster from its chunkservers.
+pub fn reset_mds(playground: &Playground) -> Result<()> {
+    lose_all_mds(playground)?;
+    wait_for_registrations(playground)?;
+    playground.curve(&["cluster", "restore", "--accept-data-loss"]).map(drop)
+}
+
+fn wait_for_registrations(playground: &Playground) -> Result<()> {
     wait::until("the chunkservers to ask for their cluster", WITHIN, || {
         let status = playground.status().map_err(|error| format!("{error:#}"))?;
         let messages = status["messages"].to_string();
@@ -188,7 +193,7 @@ pub fn wait_for_registrations(playground: &Playground) -> Result<()> {
 }
 
 /// Wipes all MDS at once: a survivor would re-add the others.
-pub fn lose_all_mds(playground: &Playground) -> Result<()> {
+fn lose_all_mds(playground: &Playground) -> Result<()> {
     for name in ALL_MDS {
         let device = playground.dir().join(name).join("mds.device");
         std::fs::remove_file(&device).with_context(|| format!("remove {}", device.display()))?;

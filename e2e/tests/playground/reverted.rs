@@ -12,7 +12,7 @@ use curve_wire::proto::{Build, HeartbeatRequest};
 use curve_wire::tls::Certificates;
 use tokio::task::block_in_place;
 
-use crate::restore::{ALL_MDS, COPIED_WITHIN, lose_all_mds, wait_for_registrations};
+use crate::restore::{ALL_MDS, COPIED_WITHIN, reset_mds};
 
 const WITHIN: Duration = Duration::from_secs(90);
 /// A heartbeat, and the interval in which the MDS logs it.
@@ -54,6 +54,13 @@ impl<'a> Images<'a> {
             std::fs::rename(self.image(name), self.device(name))?;
         }
         Ok(())
+    }
+
+    /// Restarts the chunkservers from their images, and waits until health reports each of them.
+    fn restart_until_refused(&self) -> Result<()> {
+        self.revert()?;
+        self.playground.kill_children(self.names)?;
+        self.names.iter().try_for_each(|name| wait_for_report(self.playground, name).map(drop))
     }
 }
 
@@ -163,10 +170,8 @@ async fn two_reverted_chunkservers_are_rebuilt_after_a_forced_recovery() -> Resu
     let images = Images::take(&playground, &ALL_CHUNKSERVERS[..2])?;
     fill(&volume, 2).await?;
     tokio::time::sleep(LOGGED_WITHIN).await;
-    images.revert()?;
-    playground.kill_children(images.names)?;
     block_in_place(|| {
-        images.names.iter().try_for_each(|name| wait_for_report(&playground, name).map(drop))?;
+        images.restart_until_refused()?;
         playground.curve(&["copyset", "recover", "--all", "--accept-data-loss"])?;
         playground.wait_healthy(WITHIN)
     })?;
@@ -185,13 +190,9 @@ async fn a_restore_of_the_mds_accepts_chunkservers_that_were_all_reverted() -> R
     fill(&volume, 2).await?;
     volume.close();
     tokio::time::sleep(LOGGED_WITHIN).await;
-    images.revert()?;
-    playground.kill_children(images.names)?;
     block_in_place(|| {
-        images.names.iter().try_for_each(|name| wait_for_report(&playground, name).map(drop))?;
-        lose_all_mds(&playground)?;
-        wait_for_registrations(&playground)?;
-        playground.curve(&["cluster", "restore", "--accept-data-loss"])?;
+        images.restart_until_refused()?;
+        reset_mds(&playground)?;
         playground.wait_healthy(WITHIN)
     })?;
     let volume = open(&playground).await?;

@@ -90,23 +90,7 @@ impl MdsDevice for Service {
             soft_state.devices_changed = self.0.now();
             tracing::info!(name = request.name, device = %id, blank, "registered a device");
         }
-        let cluster: ClusterId = cluster_id_of(self)?;
-        let is_discarded = |(_, copyset): &(&CopysetId, &Copyset)| copyset.discarded.contains(&id);
-        let discarded =
-            self.0.state.read().copysets.iter().filter(is_discarded).map(|(id, _)| id.0).collect();
-        let (known_wal_batch, restorations) =
-            self.0.with_view(|view| (known_wal_batch(view, id), view.state.restorations()));
-        let peer_key = self.peer_key();
-        Ok(Response::new(RegisterResponse {
-            device_id: granted,
-            cluster_id: cluster.to_wire(),
-            peer_key,
-            discarded,
-            known_wal_batch,
-            restorations,
-            feature_level: self.0.state.read().feature_level,
-            encryption: self.0.state.read().encryption.into(),
-        }))
+        self.admission(id, granted).map(Response::new)
     }
 
     async fn heartbeat(
@@ -209,6 +193,25 @@ impl Service {
         self.0.cluster_keys.chunkserver_key(&self.0.state.read()).0.to_vec().into()
     }
 
+    /// The reply to a registration that has been logged.
+    fn admission(&self, id: DeviceId, granted: bytes::Bytes) -> Result<RegisterResponse, Status> {
+        let peer_key = self.peer_key();
+        let is_discarded = |(_, copyset): &(&CopysetId, &Copyset)| copyset.discarded.contains(&id);
+        self.0.with_view(|view| {
+            let discarded = view.state.copysets.iter().filter(is_discarded);
+            Ok(RegisterResponse {
+                device_id: granted,
+                cluster_id: cluster_id(view.state)?.to_wire(),
+                peer_key,
+                discarded: discarded.map(|(id, _)| id.0).collect(),
+                known_wal_batch: known_wal_batch(view, id),
+                restorations: view.state.restorations(),
+                feature_level: view.state.feature_level,
+                encryption: view.state.encryption.into(),
+            })
+        })
+    }
+
     /// A device that the state lacks registers with its copy, and may have joined after that state.
     async fn compare_copy(&self, request: &RegisterRequest, copy: &MdsCopy) -> Result<(), Status> {
         let term = self.0.confirm_leadership().await?;
@@ -274,10 +277,6 @@ impl Service {
 /// Whether registration failed because the device belongs to another cluster.
 fn is_refused(answer: &Result<answer::Kind, Status>) -> bool {
     answer.as_ref().is_err_and(|status| status.code() == Code::FailedPrecondition)
-}
-
-fn cluster_id_of(service: &Service) -> Result<ClusterId, Status> {
-    cluster_id(&service.0.state.read())
 }
 
 fn unexpected() -> Status {
