@@ -181,6 +181,11 @@ async fn mds_that_start_from_a_backup_of_their_disks_delete_nothing() -> Result<
 pub fn reset_mds(playground: &Playground) -> Result<()> {
     lose_all_mds(playground)?;
     wait_for_registrations(playground)?;
+    // A starting chunkserver reads its copy only after its first registration has been rejected.
+    wait::until("a chunkserver to offer its copy", WITHIN, || {
+        let warning = format!("{:?}", playground.curve(&["cluster", "restore"]));
+        warning.contains("would be restored").then_some(()).ok_or(warning)
+    })?;
     playground.curve(&["cluster", "restore", "--accept-data-loss"]).map(drop)
 }
 
