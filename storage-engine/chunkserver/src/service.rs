@@ -126,6 +126,10 @@ impl BlockService {
 }
 
 impl Service for BlockService {
+    fn on_connection(&self) {
+        self.inner.host.on_connection();
+    }
+
     fn on_request(&self, request: Request, replier: Replier) {
         if RaftHost::KINDS.contains(&request.frame.header.kind) {
             return self.inner.host.on_request(request, replier);

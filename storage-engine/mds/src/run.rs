@@ -30,6 +30,7 @@ use curve_wire::proto::mds_volume_server::MdsVolumeServer;
 use curve_wire::rpc::{self, Replier, Request};
 use curve_wire::telemetry::{Registry, serve_metrics_and_json};
 use curve_wire::tls::{self, Certificates};
+use futures::StreamExt;
 use thiserror::Error;
 use tokio::sync::Mutex;
 use tonic::service::Routes;
@@ -226,7 +227,7 @@ async fn serve_all(
     let scrapes = serve_metrics_and_json(metrics_port, identity, registry, documents);
     let routes = leader_routes(node).add_service(MdsPeerServer::new(peer_service));
     let members = node.peers.advertised();
-    let grpc = serve_grpc(routes, grpc, identity, &members);
+    let grpc = serve_grpc(routes, grpc, identity, &members, || host.on_connection());
     let membership = async {
         form_or_join(host, node.device, &node.peers).await?;
         keep_polling(node).await
@@ -278,6 +279,7 @@ pub(crate) async fn serve_grpc(
     listener: Listener,
     identity: &Certificates,
     members: &str,
+    on_connection: impl Fn(),
 ) -> Result<(), tonic::transport::Error> {
     let members = http::HeaderValue::try_from(members).ok();
     let advertise = move |mut response: http::Response<tonic::body::Body>| {
@@ -300,7 +302,7 @@ pub(crate) async fn serve_grpc(
         .http2_keepalive_interval(Some(KEEPALIVE))
         .tcp_nodelay(true)
         .add_routes(routes)
-        .serve_with_incoming(identity.clone().incoming(listener))
+        .serve_with_incoming(identity.clone().incoming(listener).inspect(|_| on_connection()))
         .await
 }
 

@@ -174,7 +174,9 @@ impl TestMds {
         let routes = leader_routes(&node);
         let serve = tokio::spawn(async move {
             let _data_dir = data_dir;
-            serve_grpc(routes, listener.into(), &(&identity).into(), "").await.expect("serve");
+            serve_grpc(routes, listener.into(), &(&identity).into(), "", || ())
+                .await
+                .expect("serve");
         });
         let leading = tokio::spawn(lead(node.clone()));
         let chunkserver_key = cluster_key.chunkserver_peer_key();

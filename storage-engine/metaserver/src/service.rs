@@ -78,6 +78,10 @@ pub struct FileService {
 }
 
 impl Service for FileService {
+    fn on_connection(&self) {
+        self.host.on_connection();
+    }
+
     fn on_request(&self, request: Request, replier: Replier) {
         if RaftHost::KINDS.contains(&request.frame.header.kind) {
             return self.host.on_request(request, replier);

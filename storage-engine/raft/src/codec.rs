@@ -9,6 +9,7 @@ use thiserror::Error;
 
 use crate::types::{LeaderId, LogId, NodeId, Vote, log_id, position};
 
+pub(crate) mod comparison;
 pub(crate) mod entry;
 pub(crate) mod message;
 

@@ -20,7 +20,9 @@ use tokio::time::Instant;
 use crate::catch_up::CatchUps;
 use crate::codec::Reader;
 use crate::codec::message::{Refusal, read_reply};
+use crate::deferral::Deferral;
 use crate::election::is_quorum;
+use crate::fork::{ChecksumCache, LostEntry};
 use crate::handle::Raft;
 use crate::host::children::Children;
 use crate::inbox::Delivery;
@@ -102,6 +104,10 @@ pub(crate) struct GroupCore {
     pub transfer_term: AtomicU64,
     /// Voters that could not take over leadership, until they have applied their backlog.
     pub backlogged: Mutex<BTreeSet<DeviceId>>,
+    pub deferral: Deferral,
+    pub checksum_cache: ChecksumCache,
+    /// Set once a comparison has found that this replica was reverted.
+    pub lost_entry: watch::Sender<Option<LostEntry>>,
     /// Serializes the membership changes that this replica drives.
     pub changing: tokio::sync::Mutex<()>,
     pub tasks: Mutex<Vec<AbortHandle>>,
@@ -172,6 +178,11 @@ impl GroupCore {
         !self.is_blank() && self.group.lost_tail().is_none()
     }
 
+    /// Whether this replica has a complete log and is a voter in its newest configuration.
+    pub fn may_campaign(&self) -> bool {
+        self.has_complete_log() && self.membership().voter_ids().any(|id| id == self.node())
+    }
+
     pub fn membership(&self) -> Membership {
         self.with_metrics(|m| m.membership_config.membership().clone())
     }
@@ -224,6 +235,11 @@ impl GroupCore {
         self.snapshots.abort();
         let tasks = std::mem::take(&mut *self.tasks.lock());
         tasks.iter().for_each(AbortHandle::abort);
+        self.stop_raft().await;
+    }
+
+    /// Like `stop`, for one of the group's own tasks.
+    pub async fn stop_raft(&self) {
         if let Err(error) = self.raft.call(|raft| async move { raft.shutdown().await }).await {
             tracing::warn!(group = %self.id, %error, "failed to shut down the Raft group");
         }

@@ -1,6 +1,7 @@
 //! Election timing. One task per group tracks leadership and decides when to campaign. If the
 //! leader's connection closes, the task probes the other voters and campaigns at once if a majority
 //! has lost the leader too. If the leader is only silent, it waits for a random election timeout.
+//! In both cases it leaves the election to any reachable replica with a later log; see `deferral`.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -18,6 +19,7 @@ use tokio::time::Instant;
 
 use crate::codec::message::{self, Probe};
 use crate::core::GroupCore;
+use crate::deferral::CANDIDATE;
 use crate::peers::{LOST_AFTER, Lane};
 use crate::types::{LeaderId, Membership, NodeId, Vote, log_id};
 use crate::witness::{ReplicaId, notify};
@@ -90,9 +92,12 @@ async fn campaign_on_disconnect(core: &GroupCore, leader: LeaderId) {
         let wait = core.vote_guard.delay_left(Instant::now()) + LOST_AFTER + TURN * turn;
         tokio::time::sleep(wait).await;
         while core.has_lost(leader.node_id.0) {
-            if may_campaign(core)
+            // The address of a dead leader may not even refuse a connection.
+            let skipped = link.is_in_first_dial().then_some(leader.node_id.0);
+            if core.may_campaign()
                 && core.vote_guard.may_replace(Instant::now())
                 && majority_has_lost_leader(core, leader).await
+                && core.has_latest_log(skipped).await
             {
                 campaign(core, leader).await;
             }
@@ -123,15 +128,24 @@ async fn campaign_on_timeout(core: &GroupCore, vote: &Vote, members: &Membership
         false => random(),
     };
     loop {
-        let due = core.vote_guard.last_heard().map_or(since, |heard| heard.max(since)) + timeout;
-        if Instant::now() < due {
-            tokio::time::sleep_until(due).await;
+        let heard = core.vote_guard.last_heard();
+        let silent_since = heard.map_or(since, |heard| heard.max(since));
+        // The comparison starts early, so that the wait for a silent leader's reply adds no delay.
+        let early = if heard.is_some() { CANDIDATE.last_leader } else { Duration::ZERO };
+        let compare_at = silent_since + timeout.saturating_sub(early);
+        if Instant::now() < compare_at {
+            tokio::time::sleep_until(compare_at).await;
+            continue;
+        }
+        let may_campaign = core.has_complete_log() && core.has_latest_log(None).await;
+        tokio::time::sleep_until(silent_since + timeout).await;
+        if core.vote_guard.last_heard() != heard {
             continue;
         }
         // openraft ensures that only a voter of the committed or a later configuration campaigns.
         // Its pre-vote would make the only voter wait for a longer lease than a leader can have.
         let needs_pre_vote = !alone || !core.vote_guard.may_replace(Instant::now());
-        if core.has_complete_log() && core.raft.elect(needs_pre_vote).await.is_err() {
+        if may_campaign && core.raft.elect(needs_pre_vote).await.is_err() {
             return;
         }
         (since, timeout) = (Instant::now(), random());
@@ -145,11 +159,6 @@ fn turn(membership: &Membership, me: NodeId, leader: Option<NodeId>, group: Copy
     let place = others.iter().position(|id| *id == me).unwrap_or(0);
     let count = others.len().max(1);
     ((place + group.0 as usize) % count) as u32
-}
-
-fn may_campaign(core: &GroupCore) -> bool {
-    let me = core.node();
-    core.has_complete_log() && core.membership().get_joint_config().iter().any(|c| c.contains(&me))
 }
 
 /// Whether `yes` is a majority of every voter set of the configuration.

@@ -4,6 +4,7 @@
 use bytes::Bytes;
 use curve_types::BlockSums;
 
+use crate::codec::comparison::{CompareLog, LogSummary};
 use crate::codec::message::{
     FillHead, Filled, PartHead, Probe, SnapshotHead, decode_append, decode_append_reply,
     decode_transfer, decode_vote, decode_vote_reply, encode_append, encode_append_reply,
@@ -28,6 +29,8 @@ pub fn message(kind: u8, body: Bytes) {
         7 => stable(body, PartHead::decode, |(head, part)| [head.encode(), part].concat().into()),
         8 => stable(body, FillHead::decode, |(head, part)| [head.encode(), part].concat().into()),
         9 => stable(body, reply(Filled::decode), |filled| filled.encode()),
+        10 => stable(body, CompareLog::decode, |request| request.encode()),
+        11 => stable(body, reply(LogSummary::decode), |summary| summary.encode()),
         _ => {}
     }
 }

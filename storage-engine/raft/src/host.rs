@@ -23,7 +23,9 @@ use crate::blocking::block_in_place;
 use crate::catch_up::CatchUps;
 use crate::codec::message::Refusal;
 use crate::core::{GroupCore, Shared, boxed};
+use crate::deferral::Deferral;
 use crate::election::follow_leadership;
+use crate::fork::ChecksumCache;
 use crate::group::PROPOSALS_KIB_MAX;
 use crate::handle::{OpenRaft, Raft};
 use crate::host::children::Children;
@@ -35,9 +37,10 @@ use crate::network::NetworkFactory;
 use crate::peers::Peers;
 use crate::quorum_ack::QuorumAcks;
 use crate::rate_limit::RateLimiters;
+use crate::reconnect_gate::{ReconnectGate, compare_after_reconnects};
 use crate::replica::{Machine, Replica};
 use crate::snapshot::{Receiver, Sender, refuse};
-use crate::types::NodeId;
+use crate::types::{NodeId, Types};
 use crate::vote_guard::VoteGuard;
 use crate::wal_admission::WalAdmission;
 use crate::witness::{ReplicaId, notify};
@@ -273,6 +276,13 @@ impl RaftHost {
         WeakHost(Arc::downgrade(&self.host))
     }
 
+    /// Must be called for each new connection of a client. A machine that was reverted together
+    /// with its memory still has its old leases, and its clients reconnect. The next read of each
+    /// group therefore needs a quorum.
+    pub fn on_connection(&self) {
+        self.host.shared.clock.invalidate();
+    }
+
     /// Handles a frame whose kind is in `KINDS`. Rejects callers that are not peers.
     pub fn on_request(&self, request: Request, replier: Replier) {
         let Principal::Peer { device } = request.principal else {
@@ -415,24 +425,16 @@ impl Host {
         let installs = InstallGate::new();
         let acks = Arc::<QuorumAcks>::default();
         let catch_ups = CatchUps::new(self.catch_up_changed.clone());
-        let start = || {
-            let log = LogStore::new(
-                shared.store.clone(),
-                group.clone(),
-                installs.clone(),
-                replica.reads_payloads(),
-            );
-            let (store, metrics) = (shared.store.clone(), shared.metrics.clone());
-            let machine = Machine::new(store, replica.clone(), installs.clone(), metrics);
-            let network = NetworkFactory {
-                group: id,
-                peers: shared.peers.clone(),
-                acks: acks.clone(),
-                snapshots: self.snapshots.clone(),
-                catch_ups: catch_ups.clone(),
-            };
-            OpenRaft::new(NodeId(shared.device), self.config.clone(), network, log, machine)
+        let gate = ReconnectGate::new();
+        let network = NetworkFactory {
+            group: id,
+            peers: shared.peers.clone(),
+            acks: acks.clone(),
+            snapshots: self.snapshots.clone(),
+            catch_ups: catch_ups.clone(),
+            gate: gate.clone(),
         };
+        let start = || self.start_raft(&replica, &installs, network.clone());
         let mut started = start().await;
         if started.is_err() && corruption::repair_log(&shared.store, &group, applied).await? {
             started = start().await;
@@ -449,7 +451,7 @@ impl Host {
             id,
             shared,
             metrics: raft.metrics(),
-            raft: raft.clone(),
+            raft,
             group,
             replica,
             vote_guard,
@@ -463,12 +465,30 @@ impl Host {
             may_vote_blank: AtomicBool::new(false),
             transfer_term: std::sync::atomic::AtomicU64::new(0),
             backlogged: Mutex::default(),
+            deferral: Deferral::default(),
+            checksum_cache: ChecksumCache::default(),
+            lost_entry: watch::Sender::default(),
             changing: tokio::sync::Mutex::default(),
             tasks: Mutex::default(),
         });
-        core.spawn(serve_appends(replica_id, raft, deliveries));
+        core.spawn(serve_appends(core.clone(), deliveries));
+        core.spawn(compare_after_reconnects(core.clone(), gate));
         core.spawn(supervise(core.clone()));
         Ok(core)
+    }
+
+    async fn start_raft(
+        &self,
+        replica: &Arc<Replica>,
+        installs: &Arc<InstallGate>,
+        network: NetworkFactory,
+    ) -> Result<OpenRaft, Fatal<Types>> {
+        let Shared { device, store, metrics, .. } = &self.shared;
+        let group = replica.group().clone();
+        let log = LogStore::new(store.clone(), group, installs.clone(), replica.reads_payloads());
+        let machine =
+            Machine::new(store.clone(), replica.clone(), installs.clone(), metrics.clone());
+        OpenRaft::new(NodeId(*device), self.config.clone(), network, log, machine).await
     }
 }
 
@@ -494,7 +514,11 @@ pub(crate) async fn checkpoint(store: &Store) -> Result<(), HostError> {
 /// Runs a group's election task until Raft stops. `GroupCore::stop` aborts this task before it
 /// stops Raft, so a stop seen here is a failure.
 async fn supervise(core: Arc<GroupCore>) {
-    follow_leadership(core.clone()).await;
+    tokio::select! {
+        biased;
+        lost = core.until_reverted() => return core.stop_reverted(lost).await,
+        () = follow_leadership(core.clone()) => {}
+    }
     let why = core.with_metrics(|m| m.running_state.clone()).err().unwrap_or(Fatal::Panicked);
     if matches!(why, Fatal::StorageError(_)) {
         // If the cause was a corrupt log entry, remove it so that the next start succeeds.

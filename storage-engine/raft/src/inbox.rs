@@ -1,5 +1,6 @@
 //! Handles the frames that peers send to one group.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -13,8 +14,8 @@ use tokio::sync::mpsc;
 use tokio::time::Instant;
 
 use crate::codec::message::{self, Refusal};
+use crate::comparison::ReplyTimeouts;
 use crate::core::GroupCore;
-use crate::handle::Raft;
 use crate::peers::Lane;
 use crate::snapshot::refuse;
 use crate::types::{AppendRequest, Vote, VoteRequest, VoteResponse, log_id, position};
@@ -43,8 +44,9 @@ impl GroupCore {
             message::SNAPSHOT_FILL => self.on_fill(from, frame, replier),
             message::VOTE | message::PRE_VOTE => self.on_vote(from, frame, replier),
             message::TRANSFER => self.on_transfer(from, frame, replier),
-            message::PROBE => self.on_probe(frame, replier),
+            message::PROBE => self.on_probe(from, frame, replier),
             message::AWAIT_APPLIED => self.on_await_applied(frame, replier),
+            message::COMPARE_LOG => self.on_compare_log(frame, replier),
             _ => Err((replier, Refusal::Malformed)),
         };
         if let Err((replier, refusal)) = result {
@@ -103,6 +105,30 @@ impl GroupCore {
         }
     }
 
+    /// Before this replica follows the leader of `vote`, it compares the entries that it has
+    /// proposed itself and not applied. Raft would take equal ids for equal content, and keep a
+    /// fork.
+    async fn verify_own_tail(&self, vote: Vote) -> Result<(), Refusal> {
+        let was_leader = self.followed().is_some_and(|leader| leader.node_id == self.node());
+        if !was_leader && self.own_tail().is_none() {
+            return Ok(());
+        }
+        // An empty append ends this replica's term, so that it proposes nothing after the
+        // comparison.
+        let empty =
+            AppendRequest { vote, prev_log_id: None, entries: Vec::new(), leader_commit: None };
+        let appended = self.raft.call(|raft| async move { raft.append_entries(empty).await });
+        let is_followed = appended.await.map_err(|_| Refusal::Stopped)?.is_success();
+        if !is_followed || self.own_tail().is_none() {
+            return Ok(());
+        }
+        let leader = vote.leader_id.node_id.0;
+        let compared = self.compare_logs(BTreeSet::from([leader]), ReplyTimeouts::FULL);
+        let comparison = compared.await.map_err(|_| Refusal::Stopped)?;
+        let has_replied = comparison.replied().any(|peer| peer == leader);
+        if has_replied { Ok(()) } else { Err(Refusal::Busy) }
+    }
+
     fn on_vote(
         self: &Arc<Self>,
         from: DeviceId,
@@ -147,7 +173,13 @@ impl GroupCore {
         if !self.may_get_vote(&request) || !self.vote_guard.may_replace(Instant::now()) {
             return Some(self.denial());
         }
-        self.raft.call(|raft| async move { raft.pre_vote(request).await }).await.ok()
+        let (candidate, last) = (request.vote.leader_id.node_id.0, request.last_log_id);
+        let response =
+            self.raft.call(|raft| async move { raft.pre_vote(request).await }).await.ok()?;
+        if response.vote_granted && !self.may_support(candidate, last).await {
+            return Some(self.denial());
+        }
+        Some(response)
     }
 
     /// Applies the rules of `vote_guard`. openraft's own lease is longer than our vote delay. When
@@ -209,7 +241,12 @@ impl GroupCore {
         Ok(())
     }
 
-    fn on_probe(&self, frame: Frame, replier: Replier) -> Result<(), (Replier, Refusal)> {
+    fn on_probe(
+        self: &Arc<Self>,
+        from: DeviceId,
+        frame: Frame,
+        replier: Replier,
+    ) -> Result<(), (Replier, Refusal)> {
         let probe = match message::Probe::decode(frame.body) {
             Ok(probe) => probe,
             Err(_) => return Err((replier, Refusal::Malformed)),
@@ -220,7 +257,11 @@ impl GroupCore {
             && self.followed() == Some(probe.leader)
             && self.vote_guard.may_replace(Instant::now())
             && self.has_lost(probe.leader.node_id.0);
-        tokio::spawn(replier.reply(message::encode_probe_reply(granted), Bytes::new()));
+        let this = self.clone();
+        tokio::spawn(async move {
+            let granted = granted && this.may_support(from, probe.last).await;
+            replier.reply(message::encode_probe_reply(granted), Bytes::new()).await;
+        });
         Ok(())
     }
 
@@ -245,18 +286,25 @@ impl GroupCore {
 /// Passes appends to Raft in order and replies to each once it is durable. Order is preserved
 /// because the futures are first polled in the order they were pushed, and the first poll queues
 /// the append.
-pub(crate) async fn serve_appends(
-    replica: ReplicaId,
-    raft: Raft,
-    mut inbox: mpsc::Receiver<Delivery>,
-) {
+pub(crate) async fn serve_appends(core: Arc<GroupCore>, mut inbox: mpsc::Receiver<Delivery>) {
+    let replica = ReplicaId { device: core.device(), group: core.id };
+    // The latest leader for which `verify_own_tail` has passed.
+    let mut verified = None;
     let mut pending = FuturesUnordered::new();
     loop {
         tokio::select! {
             biased;
             delivery = inbox.recv(), if pending.len() < INBOX_MAX => {
                 let Some((request, reservation, replier)) = delivery else { return };
-                let raft = raft.clone();
+                let leader = Some(request.vote.leader_id);
+                if leader > verified {
+                    if let Err(refusal) = core.verify_own_tail(request.vote).await {
+                        refuse(replier, refusal);
+                        continue;
+                    }
+                    verified = leader;
+                }
+                let raft = core.raft.clone();
                 let term = request.vote.leader_id.into();
                 let last = request.entries.last().map(|entry| position(&entry.log_id));
                 pending.push(async move {

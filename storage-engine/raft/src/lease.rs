@@ -1,4 +1,4 @@
-//! Detects system suspend, which invalidates leases measured with the monotonic clock.
+//! Detects that the monotonic clock may have stopped, which invalidates leases measured with it.
 //!
 //! CLOCK_MONOTONIC stops during suspend and CLOCK_BOOTTIME does not. If their difference grows, the
 //! machine was suspended and every earlier lease is invalid. Drift between running clocks is
@@ -15,7 +15,7 @@ const SLEEP_MIN: Duration = Duration::from_millis(5);
 struct LastReading {
     /// Boot time minus monotonic time.
     distance: Duration,
-    /// When the last suspend was detected.
+    /// When leases were last invalidated.
     awake_since: Option<Instant>,
 }
 
@@ -35,7 +35,13 @@ impl LeaseClock {
         }))
     }
 
-    /// Whether `age`, measured with the monotonic clock and ending now, includes no suspend.
+    /// Distrusts the leases that have begun so far.
+    pub fn invalidate(&self) {
+        self.0.lock().awake_since = Some(Instant::now());
+    }
+
+    /// Whether `age`, measured with the monotonic clock and ending now, includes no suspend and no
+    /// call of `invalidate`.
     pub fn trusts(&self, age: Duration) -> bool {
         distance().is_some_and(|distance| self.trusts_at(age, distance, Instant::now()))
     }

@@ -28,11 +28,12 @@ use crate::codec::message::{
 use crate::codec::{Malformed, Reader};
 use crate::peers::{Lane, Link, Peers};
 use crate::quorum_ack::QuorumAcks;
+use crate::reconnect_gate::{Held, ReconnectGate};
 use crate::replica::SnapshotData;
 use crate::snapshot::Sender;
 use crate::types::{
-    AppendRequest, AppendResponse, LogId, NodeId, TransferRequest, Types, Vote, VoteRequest,
-    VoteResponse,
+    AppendRequest, AppendResponse, LeaderId, LogId, NodeId, TransferRequest, Types, Vote,
+    VoteRequest, VoteResponse,
 };
 
 /// Appends in flight per group and peer; more would only make batches smaller.
@@ -56,8 +57,22 @@ fn broken(error: &RpcError) -> Rpc {
     NetworkError::new(error).into()
 }
 
+fn not_compared() -> Rpc {
+    unreachable("the logs have not been compared since the peer reconnected")
+}
+
 fn malformed(error: Malformed) -> Rpc {
     unreachable(format!("malformed reply: {error}"))
+}
+
+/// The vote that `leader` takes over from a peer. A later vote for the same node is from a term
+/// that a revert made it forget. openraft would resume that term without an election, and with an
+/// old log.
+fn vote_to_adopt(leader: LeaderId, theirs: Vote) -> Vote {
+    match theirs.leader_id > leader && theirs.leader_id.node_id == leader.node_id {
+        true => Vote::new(theirs.leader_id.term.saturating_add(1), NodeId::default()),
+        false => theirs,
+    }
 }
 
 /// Maps a refusal to `Unreachable`, so that openraft backs off and retries.
@@ -75,6 +90,7 @@ pub(crate) struct NetworkFactory {
     pub acks: Arc<QuorumAcks>,
     pub snapshots: Arc<Sender>,
     pub catch_ups: Arc<CatchUps>,
+    pub gate: Arc<ReconnectGate>,
 }
 
 impl NetworkFactory {
@@ -108,12 +124,18 @@ pub(crate) struct Network {
     batcher: AppendBatcher,
 }
 
-/// An in-flight append, sent in `term` just after `at`.
+/// An in-flight append, sent by `leader` just after `at`.
 struct SentAppend {
-    term: u64,
+    leader: LeaderId,
     at: Instant,
     awaited: Option<LogId>,
     answer: oneshot::Receiver<Frame>,
+}
+
+enum Append {
+    Sent(SentAppend),
+    /// It was not sent, because another member has this later vote.
+    Deposed(Vote),
 }
 
 impl Network {
@@ -123,27 +145,40 @@ impl Network {
     }
 
     /// Queues an append without waiting for the reply.
-    async fn send_append(&self, request: AppendRequest) -> Result<SentAppend, Rpc> {
-        let (term, at) = (request.vote.leader_id.term, Instant::now());
+    async fn send_append(&self, request: AppendRequest) -> Result<Append, Rpc> {
+        let leader = request.vote.leader_id;
+        self.shared.gate.begin_term(leader);
+        let connection = self.connection().await?;
+        match self.shared.gate.admit(leader, self.target, self.link.reconnected()).await {
+            Ok(()) => {}
+            Err(Held::Deposed(vote)) => return Ok(Append::Deposed(vote_to_adopt(leader, vote))),
+            Err(Held::NotCompared) => return Err(not_compared()),
+        }
+        let at = Instant::now();
         let awaited = append_batching::awaited(&request);
         let (head, payload) = encode_append(request);
-        let connection = self.connection().await?;
         let sent = connection.send(message::APPEND, self.shared.group.0, head, payload).await;
-        Ok(SentAppend { term, at, awaited, answer: sent.map_err(|error| broken(&error))? })
+        let answer = sent.map_err(|error| broken(&error))?;
+        Ok(Append::Sent(SentAppend { leader, at, awaited, answer }))
     }
 
-    async fn append_answer(&self, sent: SentAppend) -> Result<AppendResponse, Rpc> {
+    async fn append_answer(&self, append: Append) -> Result<AppendResponse, Rpc> {
+        let sent = match append {
+            Append::Sent(sent) => sent,
+            Append::Deposed(vote) => return Ok(AppendResponse::HigherVote(vote)),
+        };
         let frame = match tokio::time::timeout(APPEND_TIMEOUT, sent.answer).await {
             Ok(answered) => answered.map_err(|_| broken(&RpcError::Closed))?,
             Err(_) => return Err(unreachable("append timed out")),
         };
         let response = decode_append_reply(accepted(frame)?).map_err(malformed)?;
-        if !matches!(response, AppendResponse::HigherVote(_)) {
-            self.shared.acks.record(sent.term, NodeId(self.target), sent.at);
-        }
         if let Some(awaited) = sent.awaited {
             self.batcher.on_answer(awaited, sent.at);
         }
+        if let AppendResponse::HigherVote(vote) = response {
+            return Ok(AppendResponse::HigherVote(vote_to_adopt(sent.leader, vote)));
+        }
+        self.shared.acks.record(sent.leader.term, NodeId(self.target), sent.at);
         Ok(response)
     }
 
@@ -237,7 +272,9 @@ impl RaftNetworkV2<Types> for Network {
         );
         let attempt = async {
             let error = match send.await {
-                Ok(vote) => return Ok(SnapshotResponse::new(vote)),
+                Ok(theirs) => {
+                    return Ok(SnapshotResponse::new(vote_to_adopt(vote.leader_id, theirs)));
+                }
                 Err(error) => curve_wire::with_causes(&error),
             };
             let (group, target) = (self.shared.group, self.target);
@@ -257,6 +294,10 @@ impl RaftNetworkV2<Types> for Network {
         request: TransferRequest,
         option: RPCOption,
     ) -> Result<TransferLeaderResponse<Types>, Rpc> {
+        let link = self.shared.peers.link(self.target, Lane::Control);
+        let leader = request.from_leader().leader_id;
+        let admitted = self.shared.gate.admit(leader, self.target, link.reconnected());
+        admitted.await.map_err(|_| not_compared())?;
         let body = encode_transfer(&request);
         self.call(message::TRANSFER, body, option.soft_ttl()).await?.end().map_err(malformed)?;
         Ok(Ok(()))

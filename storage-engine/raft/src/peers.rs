@@ -13,7 +13,7 @@ use curve_wire::with_causes;
 use parking_lot::{Mutex, MutexGuard};
 use rand::Rng;
 use thiserror::Error;
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 use tokio::task::AbortHandle;
 use tokio::time::Instant;
 
@@ -25,7 +25,7 @@ const DIAL_TIMEOUT: Duration = Duration::from_secs(1);
 const TLS_DIAL_TIMEOUT: Duration = Duration::from_secs(3);
 /// Reconnect back-off: doubles with each failure up to the maximum, with jitter.
 const BACKOFF_MIN: Duration = Duration::from_millis(100);
-const BACKOFF_MAX: Duration = Duration::from_secs(1);
+pub(crate) const BACKOFF_MAX: Duration = Duration::from_secs(1);
 /// A connection that closes sooner counts as a failure, which prevents a tight reconnect loop.
 const LIFETIME_MIN: Duration = Duration::from_secs(1);
 /// A peer is presumed dead once its control connection has been down this long; reconnecting to a
@@ -65,6 +65,10 @@ struct LinkState {
     down_since: Instant,
     /// Failed dials since the last success.
     failures: u32,
+    /// When the latest of them began.
+    failed_dial: Option<Instant>,
+    /// When a connection last followed a loss or a failed dial.
+    reconnected: Option<Instant>,
 }
 
 /// Whether a leader is presumed dead, given when its connection was last lost and when it was last
@@ -85,6 +89,8 @@ fn is_presumed_dead(
 /// A persistent connection that reconnects automatically.
 pub(crate) struct Link {
     state: watch::Receiver<LinkState>,
+    /// Ends the back-off before the next dial.
+    redial: Arc<Notify>,
     keeper: AbortHandle,
 }
 
@@ -105,6 +111,17 @@ impl Link {
 
     pub fn is_up(&self) -> bool {
         self.state.borrow().connection.is_some()
+    }
+
+    /// Whether the connection is down, and no dial has failed yet.
+    pub fn is_in_first_dial(&self) -> bool {
+        let state = self.state.borrow();
+        state.connection.is_none() && state.failures == 0
+    }
+
+    /// When the connection was last restored; `None` if it has never been down.
+    pub fn reconnected(&self) -> Option<Instant> {
+        self.state.borrow().reconnected
     }
 
     /// Whether the peer, a leader last heard from at `heard`, is presumed dead.
@@ -134,6 +151,8 @@ pub(crate) struct Peers {
     resolver: Arc<dyn Resolve>,
     metrics: Metrics,
     links: Mutex<HashMap<(DeviceId, Lane), Arc<Link>>>,
+    /// When any link last connected.
+    last_connected: Mutex<Option<Instant>>,
 }
 
 impl Peers {
@@ -142,7 +161,8 @@ impl Peers {
         resolver: Arc<dyn Resolve>,
         metrics: Metrics,
     ) -> Arc<Self> {
-        Arc::new(Self { credentials, resolver, metrics, links: Mutex::default() })
+        let (links, last_connected) = Default::default();
+        Arc::new(Self { credentials, resolver, metrics, links, last_connected })
     }
 
     fn lock(&self) -> MutexGuard<'_, HashMap<(DeviceId, Lane), Arc<Link>>> {
@@ -151,13 +171,37 @@ impl Peers {
 
     pub fn link(self: &Arc<Self>, device: DeviceId, lane: Lane) -> Arc<Link> {
         let start = || {
-            let down_since = Instant::now();
-            let (sender, state) =
-                watch::channel(LinkState { connection: None, down_since, failures: 0 });
-            let keeper = tokio::spawn(keep(Arc::downgrade(self), device, lane, sender));
-            Arc::new(Link { state, keeper: keeper.abort_handle() })
+            let (sender, state) = watch::channel(LinkState {
+                connection: None,
+                down_since: Instant::now(),
+                failures: 0,
+                failed_dial: None,
+                reconnected: None,
+            });
+            let redial = Arc::<Notify>::default();
+            let keeper = keep(Arc::downgrade(self), device, lane, sender, redial.clone());
+            Arc::new(Link { state, redial, keeper: tokio::spawn(keeper).abort_handle() })
         };
         self.lock().entry((device, lane)).or_insert_with(start).clone()
+    }
+
+    /// Returns the link's connection, or `None` once a dial has failed that began after any link
+    /// last connected. A peer that returns together with another is thus not missed in its
+    /// back-off.
+    pub async fn reach(self: &Arc<Self>, device: DeviceId, lane: Lane) -> Option<Arc<Connection>> {
+        let link = self.link(device, lane);
+        let mut changes = link.state.clone();
+        loop {
+            let LinkState { connection, failed_dial, .. } = changes.borrow_and_update().clone();
+            if let Some(connection) = connection.filter(|connection| !connection.is_lost()) {
+                return Some(connection);
+            }
+            if failed_dial.is_some() && failed_dial >= *self.last_connected.lock() {
+                return None;
+            }
+            link.redial.notify_one();
+            changes.changed().await.ok()?;
+        }
     }
 
     /// Closes connections to devices that no longer share a group with this host.
@@ -187,17 +231,24 @@ async fn keep(
     device: DeviceId,
     lane: Lane,
     state: watch::Sender<LinkState>,
+    redial: Arc<Notify>,
 ) {
     let kind = Label { kind: lane.name() };
     let mut backoff = Backoff::new(BACKOFF_MIN, BACKOFF_MAX);
+    let mut was_down = false;
     while let Some(peers) = peers.upgrade() {
+        let began = Instant::now();
         match peers.dial(device).await {
             Ok(connection) => {
                 let (connection, since) = (Arc::new(connection), Instant::now());
                 // A retired connection serves until its successor is there, so no leader seems lost.
                 connection.hold(true);
+                *peers.last_connected.lock() = Some(since);
                 state.send_modify(|s| {
-                    s.failures = 0;
+                    (s.failures, s.failed_dial) = (0, None);
+                    if std::mem::take(&mut was_down) {
+                        s.reconnected = Some(since);
+                    }
                     if let Some(retired) = s.connection.replace(connection.clone()) {
                         retired.hold(false);
                         // It stays open for the replies that are on their way.
@@ -209,6 +260,7 @@ async fn keep(
                 if connection.retired().await {
                     continue;
                 }
+                was_down = true;
                 state.send_modify(|s| {
                     (s.connection, s.down_since) = (None, Instant::now());
                 });
@@ -224,14 +276,16 @@ async fn keep(
                 tracing::debug!(%device, lane = lane.name(), error, "failed to connect to a peer");
                 state.send_modify(|s| {
                     s.failures = s.failures.saturating_add(1);
+                    s.failed_dial = Some(began);
                     if s.connection.take_if(|retired| retired.is_lost()).is_some() {
                         s.down_since = Instant::now();
                     }
+                    was_down = s.connection.is_none();
                 });
             }
         }
         let delay = backoff.next_delay().mul_f64(rand::rng().random_range(0.5..1.0));
-        tokio::time::sleep(delay).await;
+        let _ = tokio::time::timeout(delay, redial.notified()).await;
     }
 }
 

@@ -11,6 +11,7 @@ mod membership;
 mod reads;
 mod recovery;
 mod replication;
+mod reverted;
 mod split;
 mod sync;
 mod unauthorized;

@@ -7,6 +7,7 @@
 
 use std::time::Duration;
 
+use curve_types::DeviceId;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::time::Instant;
 
@@ -16,6 +17,8 @@ use crate::types::LeaderId;
 struct State {
     /// When a message from any leader was last received.
     heard: Option<Instant>,
+    /// The sender of that message.
+    leader: Option<DeviceId>,
     /// The leader that this replica is voting to replace, and the number of such votes in progress.
     /// Its messages are rejected meanwhile, so that it cannot renew its lease during the vote.
     deposed: Option<(LeaderId, usize)>,
@@ -45,6 +48,7 @@ impl VoteGuard {
             return false;
         }
         state.heard = Some(now);
+        state.leader = Some(leader.node_id.0);
         true
     }
 
@@ -61,6 +65,16 @@ impl VoteGuard {
     /// When a message from any leader was last received.
     pub fn last_heard(&self) -> Option<Instant> {
         self.lock().heard
+    }
+
+    /// The time since the host started.
+    pub fn uptime(&self) -> Duration {
+        self.started.elapsed()
+    }
+
+    /// The leader that was last heard from.
+    pub fn last_leader(&self) -> Option<DeviceId> {
+        self.lock().leader
     }
 
     /// Whether this replica may vote to replace its leader.

@@ -400,6 +400,11 @@ impl Group {
         self.inner.log().holds(position)
     }
 
+    /// The latest entry that the log `holds` and that is not after `position`, by term and index.
+    pub fn latest_up_to(&self, position: LogPosition) -> Option<LogPosition> {
+        self.inner.log().latest_up_to(position)
+    }
+
     // ---- chunk space ----
 
     /// Registers the source of the applied position and state for checkpoints. Only a weak

@@ -19,6 +19,8 @@ pub(crate) const TRANSFER: u16 = 0x0104;
 pub(crate) const PROBE: u16 = 0x0105;
 /// Answered once the replica has applied the log up to an index, or refused as `Busy`.
 pub(crate) const AWAIT_APPLIED: u16 = 0x0106;
+/// See `codec::comparison`. Versions before 0.3.0 refuse it as `Malformed`.
+pub(crate) const COMPARE_LOG: u16 = 0x0107;
 pub(crate) const SNAPSHOT_BEGIN: u16 = 0x0110;
 pub(crate) const SNAPSHOT_PART: u16 = 0x0111;
 pub(crate) const SNAPSHOT_FINISH: u16 = 0x0112;
@@ -82,7 +84,7 @@ pub(crate) fn read_reply(body: Bytes) -> Result<Result<Reader, Refusal>, Malform
     }
 }
 
-fn reply() -> BytesMut {
+pub(super) fn reply() -> BytesMut {
     let mut out = BytesMut::with_capacity(64);
     out.put_u8(0);
     out

@@ -117,10 +117,13 @@ impl Host {
 
 /// Campaigns immediately, which is safe because no lease can exist on a new group.
 async fn campaign(core: Arc<GroupCore>) {
+    core.wait_until_started().await;
     for _ in 0..CAMPAIGN_ATTEMPTS {
-        let campaigned = core.raft.elect(true).await;
+        if core.has_latest_log(None).await && core.raft.elect(true).await.is_err() {
+            return;
+        }
         tokio::time::sleep(CAMPAIGN_INTERVAL).await;
-        if campaigned.is_err() || core.with_metrics(|m| m.current_leader.is_some()) {
+        if core.with_metrics(|m| m.current_leader.is_some()) {
             return;
         }
     }

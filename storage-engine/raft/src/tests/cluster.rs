@@ -249,6 +249,10 @@ impl Resolve for Addresses {
 struct Frames(RaftHost);
 
 impl Service for Frames {
+    fn on_connection(&self) {
+        self.0.on_connection();
+    }
+
     fn on_request(&self, request: Request, replier: Replier) {
         self.0.on_request(request, replier);
     }
@@ -396,6 +400,12 @@ impl Cluster {
             }
         });
         Proxy { cut, task }
+    }
+
+    /// Lets a node's dials fail, to exactly these nodes. It still accepts their connections.
+    pub fn block_dials(&self, from: usize, to: &[usize]) {
+        let blocked = to.iter().map(|number| (self.nodes[*number].device, String::new()));
+        *self.nodes[from].proxies.0.lock() = blocked.collect();
     }
 
     /// Simulates a power loss: connections break and unsynced writes are lost.

@@ -2,8 +2,14 @@
 
 use std::time::Duration;
 
-use super::cluster::{Cluster, Proxy, pairs, wait_for};
+use bytes::Bytes;
+use curve_types::DeviceId;
+use curve_wire::auth::{Credentials, Principal};
+use curve_wire::rpc::Connection;
+
+use super::cluster::{Cluster, GROUP, Proxy, pairs, wait_for};
 use super::corruption::log_end;
+use crate::codec::message;
 use crate::types::NodeId;
 use crate::{GroupHandle, ReadPolicy, Timing};
 
@@ -82,6 +88,22 @@ async fn a_leadership_transfer_ends_lease_reads() {
         done = led.leader.hand_over(to) => panic!("the order cannot have arrived: {done:?}"),
         reads = led.reads() => assert!(!reads, "read by a lease that it gave up"),
     }
+}
+
+/// The clients of a machine that was reverted with its memory reconnect, and its clock stood still.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_new_connection_ends_the_lease() {
+    let led = Led::start(ReadPolicy::Lease).await;
+    led.cut(true);
+    let device = led.leader.core.device();
+    let address = led.cluster.addresses.0.lock()[&device].clone();
+    let principal = Principal::Peer { device: DeviceId::random() };
+    let credentials = Credentials::peer(principal, &led.cluster.key);
+    let connection = Connection::open(&address, &credentials, device).await.expect("open");
+    connection.call(message::PROBE, GROUP.0, Bytes::new(), Bytes::new()).await.expect("answer");
+    assert!(!led.reads().await, "read by a lease from before the connection");
+    led.cut(false);
+    assert_eq!(led.leader.read_barrier().await, Ok(()));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -10,13 +10,14 @@ use super::cluster::{Cluster, GROUP, pairs};
 use crate::codec::message::{self, Refusal, encode_append, encode_vote, read_reply};
 use crate::types::{AppendRequest, LogId, NodeId, Vote, VoteRequest};
 
-const KINDS: [u16; 11] = [
+const KINDS: [u16; 12] = [
     message::APPEND,
     message::VOTE,
     message::PRE_VOTE,
     message::TRANSFER,
     message::PROBE,
     message::AWAIT_APPLIED,
+    message::COMPARE_LOG,
     message::SNAPSHOT_BEGIN,
     message::SNAPSHOT_PART,
     message::SNAPSHOT_FINISH,

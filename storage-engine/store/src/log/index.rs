@@ -300,6 +300,12 @@ impl LogIndex {
         self.slot(position).is_some()
     }
 
+    /// See `Group::latest_up_to`. Positions increase along the log.
+    pub fn latest_up_to(&self, position: LogPosition) -> Option<LogPosition> {
+        let after = self.slots.partition_point(|slot| slot.position <= position);
+        Some(self.slots[after.checked_sub(1)?].position)
+    }
+
     /// Whether the log contains exactly this entry, with its payload in `blocks`.
     pub fn holds_placed(&self, position: LogPosition, blocks: Option<&Blocks>) -> bool {
         self.slot(position).is_some_and(|slot| slot.blocks.as_ref() == blocks)

@@ -68,6 +68,9 @@ pub trait Service: Send + Sync + 'static {
     /// into a task that owns the `Replier`.
     fn on_request(&self, request: Request, replier: Replier);
 
+    /// Called for each authenticated connection, before its first request.
+    fn on_connection(&self) {}
+
     /// Called on the thread of a [`short_path`]. `None` closes that connection.
     fn on_short_path(&self, _request: Request) -> Option<Answer> {
         None
@@ -99,6 +102,7 @@ pub async fn serve<S: Service>(
             drop(permit);
             match shaken.unwrap_or(Err(HandshakeError::Timeout)) {
                 Ok((Accepted { stream, principal, is_tls }, polled)) => {
+                    service.on_connection();
                     // It has a task of its own, so that no request pays for the other waits.
                     let mut task = tokio::task::JoinSet::new();
                     match polled.map(|socket| (socket, threads.try_acquire_owned())) {

@@ -3,6 +3,7 @@
 use openraft::EntryPayload;
 
 use super::*;
+use crate::codec::comparison::{CompareLog, LogSummary};
 use crate::types::{Entry, NodeId, Proposal, StoredMembership};
 
 fn id(term: u64, index: u64) -> LogId {
@@ -99,6 +100,8 @@ fn no_garbage_makes_the_decoders_panic() {
         let _ = decode_vote(bytes.clone());
         let _ = decode_transfer(bytes.clone());
         let _ = Probe::decode(bytes.clone());
+        let _ = CompareLog::decode(bytes.clone());
+        let _ = LogSummary::decode(Reader::new(bytes.clone()));
         let _ = SnapshotHead::decode(bytes.clone());
         let _ = PartHead::decode(bytes.clone());
         let _ = FillHead::decode(bytes.clone());

@@ -1,0 +1,176 @@
+//! Compares this replica's log with those of the other members.
+//!
+//! Raft assumes that no replica forgets a synced write. One whose disk was reverted could form a
+//! quorum with a lagging replica, and overwrite the entries that only the third still has. A
+//! replica therefore asks every reachable member, not just a quorum, before an election
+//! (`deferral`) and before it leads over a new connection (`reconnect_gate`).
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use curve_types::DeviceId;
+use curve_wire::frame::Frame;
+use curve_wire::rpc::Replier;
+use futures::future::join_all;
+use tokio::time::timeout;
+
+use crate::codec::comparison::{CompareLog, LogSummary};
+use crate::codec::message::{self, Refusal, read_reply};
+use crate::core::GroupCore;
+use crate::fork::LostEntry;
+use crate::peers::Lane;
+use crate::types::{LeaderId, LogId, log_id, position, raft_vote};
+
+/// A member that is silent for this long counts as down, as a leader would.
+pub(crate) const REPLY_TIMEOUT: Duration = Duration::from_secs(2);
+/// A connection that has been reset may appear to be open until its next request.
+const ATTEMPTS: usize = 2;
+
+#[derive(Clone, Copy)]
+pub(crate) struct ReplyTimeouts {
+    /// For the leader that was last heard from.
+    pub last_leader: Duration,
+    pub others: Duration,
+}
+
+impl ReplyTimeouts {
+    pub const FULL: Self = Self { last_leader: REPLY_TIMEOUT, others: REPLY_TIMEOUT };
+}
+
+/// The members that replied. One has no summary if it has no running replica, or is of a version
+/// before 0.3.0.
+pub(crate) struct Comparison(BTreeMap<DeviceId, Option<LogSummary>>);
+
+impl Comparison {
+    pub fn logs(&self) -> impl Iterator<Item = (DeviceId, &LogSummary)> {
+        self.0.iter().filter_map(|(peer, summary)| Some((*peer, summary.as_ref()?)))
+    }
+
+    pub fn replied(&self) -> impl Iterator<Item = DeviceId> {
+        self.0.keys().copied()
+    }
+}
+
+/// A peer has entries that this replica proposed and no longer has. The replica is being stopped.
+pub(crate) struct Reverted;
+
+impl GroupCore {
+    /// Asks `members` other than this replica for their logs, and checks for a fork.
+    pub async fn compare_logs(
+        &self,
+        members: BTreeSet<DeviceId>,
+        timeouts: ReplyTimeouts,
+    ) -> Result<Comparison, Reverted> {
+        let comparison = self.ask_for_logs(members, self.own_tail(), timeouts).await;
+        self.check_for_fork(&comparison).await?;
+        Ok(comparison)
+    }
+
+    /// Like `compare_logs` for all members, while this replica leads as `leader`. Then no member
+    /// can have an entry of its term beyond its own log either.
+    pub async fn compare_as_leader(&self, leader: LeaderId) -> Result<Comparison, Reverted> {
+        // The log may grow during the comparison, so its present end is no limit.
+        let end_of_term = LogId { leader_id: leader, index: u64::MAX - 1 };
+        let comparison =
+            self.ask_for_logs(self.members(), Some(end_of_term), ReplyTimeouts::FULL).await;
+        let own = self.group.log_state().last.map(log_id);
+        // The vote is read last, because a later leader may have truncated the log.
+        let leads = self.group.vote().is_some_and(|vote| raft_vote(vote).leader_id == leader);
+        let is_lost = |id: &LogId| leads && id.leader_id == leader && Some(*id) > own;
+        for (peer, summary) in comparison.logs() {
+            if let Some(id) = summary.last.filter(is_lost) {
+                return Err(self.report_revert(LostEntry { peer, id }));
+            }
+        }
+        self.check_for_fork(&comparison).await?;
+        Ok(comparison)
+    }
+
+    async fn check_for_fork(&self, comparison: &Comparison) -> Result<(), Reverted> {
+        for (peer, summary) in comparison.logs() {
+            if let Some(id) = self.find_fork(summary).await {
+                return Err(self.report_revert(LostEntry { peer, id }));
+            }
+        }
+        Ok(())
+    }
+
+    async fn ask_for_logs(
+        &self,
+        members: BTreeSet<DeviceId>,
+        own_tail: Option<LogId>,
+        timeouts: ReplyTimeouts,
+    ) -> Comparison {
+        let last = self.group.log_state().last.map(log_id).filter(|_| self.may_campaign());
+        let request = CompareLog { last, unapplied: self.first_unapplied(), own_tail };
+        let leader = self.vote_guard.last_leader();
+        let peers = members.into_iter().filter(|peer| *peer != self.device());
+        let replies = peers.map(|peer| async move {
+            let limit = if leader == Some(peer) { timeouts.last_leader } else { timeouts.others };
+            let reply = timeout(limit, self.ask_for_log(peer, request)).await.ok()??;
+            let reader = read_reply(reply.body).ok().and_then(Result::ok);
+            Some((peer, reader.and_then(|reader| LogSummary::decode(reader).ok())))
+        });
+        Comparison(join_all(replies).await.into_iter().flatten().collect())
+    }
+
+    async fn ask_for_log(&self, peer: DeviceId, request: CompareLog) -> Option<Frame> {
+        for _ in 0..ATTEMPTS {
+            let connection = self.shared.peers.reach(peer, Lane::Control).await?;
+            let kind = message::COMPARE_LOG;
+            if let Ok(reply) =
+                connection.call(kind, self.id.0, request.encode(), Bytes::new()).await
+            {
+                return Some(reply);
+            }
+        }
+        None
+    }
+
+    pub fn on_compare_log(
+        self: &Arc<Self>,
+        frame: Frame,
+        replier: Replier,
+    ) -> Result<(), (Replier, Refusal)> {
+        let Ok(request) = CompareLog::decode(frame.body) else {
+            return Err((replier, Refusal::Malformed));
+        };
+        if let Some(last) = request.last {
+            self.on_log_announced(last);
+        }
+        let this = self.clone();
+        tokio::spawn(async move {
+            let summary = this.summarize_log(request).await;
+            let body = summary.map_or_else(|| Refusal::Stopped.encode(), |it| it.encode());
+            replier.reply(body, Bytes::new()).await;
+        });
+        Ok(())
+    }
+
+    async fn summarize_log(&self, request: CompareLog) -> Option<LogSummary> {
+        // A replica whose Raft core hangs cannot be elected, so no candidate should wait for it.
+        self.raft.call(|raft| async move { raft.with_raft_state(|_| ()).await }).await.ok()?;
+        let common = request.own_tail.and_then(|tail| {
+            let latest = log_id(self.group.latest_up_to(position(&tail))?);
+            (latest.leader_id == tail.leader_id).then_some(latest)
+        });
+        let checksums = match common {
+            Some(last) => self.checksums(last, request.unapplied).await,
+            None => Vec::new(),
+        };
+        Some(LogSummary {
+            vote: self.vote(),
+            last: self.group.log_state().last.map(log_id),
+            may_campaign: self.may_campaign(),
+            common,
+            checksums,
+        })
+    }
+
+    fn report_revert(&self, lost: LostEntry) -> Reverted {
+        self.lost_entry.send_replace(Some(lost));
+        Reverted
+    }
+}

@@ -1,0 +1,116 @@
+//! Leaves an election to a reachable replica with a later log; see `comparison`. Both the candidate
+//! and its voters check this, because only one of them may be able to reach that replica.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use curve_types::DeviceId;
+use parking_lot::Mutex;
+use tokio::time::Instant;
+
+use crate::comparison::{Comparison, REPLY_TIMEOUT, ReplyTimeouts};
+use crate::core::GroupCore;
+use crate::election::is_quorum;
+use crate::peers::BACKOFF_MAX;
+use crate::types::{LogId, NodeId, log_id};
+
+/// A replica with a later log gets this many election timeouts to win. It may be unable to, as when
+/// it cannot reach the other voters.
+const DEFERRED_TIMEOUTS: u32 = 4;
+/// The silence of the last leader is the usual cause of an election, and must not delay it.
+pub(crate) const CANDIDATE: ReplyTimeouts =
+    ReplyTimeouts { last_leader: Duration::from_millis(500), others: REPLY_TIMEOUT };
+/// A voter must reply before the candidate's request times out.
+const VOTER: ReplyTimeouts =
+    ReplyTimeouts { last_leader: Duration::from_millis(50), others: Duration::from_millis(250) };
+/// The interval at which a restarted replica asks a missing voter again.
+const MISSING_RETRY: Duration = Duration::from_millis(200);
+
+#[derive(Default)]
+pub(crate) struct Deferral {
+    /// The latest log end that a peer has sent with a request, and when.
+    announced: Mutex<Option<(LogId, Instant)>>,
+    /// When the present run of deferrals began, and when the last one was.
+    run: Mutex<Option<(Instant, Instant)>>,
+}
+
+impl GroupCore {
+    /// Whether a quorum replies, and this replica need not leave the election to another. The
+    /// member `skipped` is not asked.
+    pub async fn has_latest_log(&self, skipped: Option<DeviceId>) -> bool {
+        loop {
+            let compared = self.compare_logs(self.members_except(skipped), CANDIDATE);
+            let Ok(comparison) = compared.await else { return false };
+            if self.awaits_missing_voter(&comparison, skipped) {
+                tokio::time::sleep(MISSING_RETRY).await;
+                continue;
+            }
+            let replied = comparison.replied().chain([self.device()]).map(NodeId).collect();
+            let own = self.group.log_state().last.map(log_id);
+            return is_quorum(&self.membership(), &replied) && !self.defers(&comparison, own);
+        }
+    }
+
+    /// Whether this replica need not leave the election to a log that is later than the
+    /// candidate's.
+    pub async fn may_support(&self, candidate: DeviceId, last: Option<LogId>) -> bool {
+        let compared = self.compare_logs(self.members_except(Some(candidate)), VOTER);
+        let Ok(comparison) = compared.await else { return false };
+        !self.awaits_missing_voter(&comparison, Some(candidate)) && !self.defers(&comparison, last)
+    }
+
+    /// Notes the log end of a peer that looks for a leader. It may be missing from this replica's
+    /// configuration, if that was reverted.
+    pub fn on_log_announced(&self, last: LogId) {
+        if self.announced() <= Some(last) {
+            *self.deferral.announced.lock() = Some((last, Instant::now()));
+        }
+    }
+
+    fn announced(&self) -> Option<LogId> {
+        let (last, at) = (*self.deferral.announced.lock())?;
+        self.is_of_this_election(at).then_some(last)
+    }
+
+    fn is_of_this_election(&self, at: Instant) -> bool {
+        let is_recent = at.elapsed() < self.shared.timing.election_max * 2 + REPLY_TIMEOUT;
+        is_recent && self.vote_guard.last_heard() <= Some(at)
+    }
+
+    fn members_except(&self, skipped: Option<DeviceId>) -> BTreeSet<DeviceId> {
+        self.members().into_iter().filter(|id| Some(*id) != skipped).collect()
+    }
+
+    /// A missing voter may have been replaced since this replica's disk was copied. After a start,
+    /// its successor therefore gets the time to reconnect and to announce its log.
+    fn awaits_missing_voter(&self, comparison: &Comparison, skipped: Option<DeviceId>) -> bool {
+        let has_started = self.vote_guard.last_heard().is_none()
+            && self.vote_guard.uptime() < BACKOFF_MAX + self.shared.timing.election_max;
+        let has_history = self.group.log_state().last.is_some_and(|last| last.index > 0);
+        let present = comparison.logs().map(|(peer, _)| peer).chain([self.device()]).chain(skipped);
+        let present: BTreeSet<DeviceId> = present.collect();
+        let is_complete = self.membership().voter_ids().all(|id| present.contains(&id.0));
+        has_started && has_history && !is_complete
+    }
+
+    /// Whether a log that ends after `candidate` still has time to be elected.
+    fn defers(&self, comparison: &Comparison, candidate: Option<LogId>) -> bool {
+        let electable = comparison.logs().filter(|(_, log)| log.may_campaign);
+        let ends = electable.filter_map(|(_, log)| log.last).chain(self.announced());
+        // Each voter of a new group has a first entry with its own id.
+        let Some(later) = ends.filter(|last| last.index > 0 && Some(*last) > candidate).max()
+        else {
+            return false;
+        };
+        let now = Instant::now();
+        let mut run = self.deferral.run.lock();
+        let ongoing = run.filter(|(_, latest)| self.is_of_this_election(*latest));
+        let began = ongoing.map_or(now, |(began, _)| began);
+        *run = Some((began, now));
+        let has_expired = now - began >= self.shared.timing.election_max * DEFERRED_TIMEOUTS;
+        if has_expired {
+            tracing::warn!(group = %self.id, %later, "a replica with a later log was not elected");
+        }
+        !has_expired
+    }
+}

@@ -1,0 +1,123 @@
+//! Detects that a leader was reverted together with its memory. It then proposes new entries under
+//! ids that it has used before, and Raft takes equal ids for equal content. Checksums reveal such a
+//! *fork*, and the replica discards its side of it.
+
+use std::ops::Range;
+
+use curve_store::{Group, LogEntry, LogPosition};
+use curve_types::{BLOCK_SIZE, DeviceId, crc32c};
+use curve_wire::with_causes;
+
+use crate::HostError;
+use crate::blocking::in_thread;
+use crate::codec::comparison::{CHECKSUMS_MAX, LogSummary};
+use crate::core::GroupCore;
+use crate::host::durable;
+use crate::types::{LogId, log_id, next_index, position};
+
+/// An entry that this replica has proposed and no longer has, although `peer` does.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct LostEntry {
+    pub peer: DeviceId,
+    pub id: LogId,
+}
+
+/// The checksums that were computed last. Retries of a request that timed out on a slow disk share
+/// its reads, and so cannot pile up.
+#[derive(Default)]
+pub(crate) struct ChecksumCache(tokio::sync::Mutex<Option<Checksums>>);
+
+struct Checksums {
+    from: u64,
+    last: LogId,
+    values: Vec<u32>,
+}
+
+impl GroupCore {
+    pub fn first_unapplied(&self) -> u64 {
+        self.with_metrics(|m| next_index(m.last_applied.as_ref()))
+    }
+
+    /// The last entry, if this replica proposed it and has not applied it.
+    pub fn own_tail(&self) -> Option<LogId> {
+        let last = log_id(self.group.log_state().last?);
+        let is_own = last.leader_id.node_id == self.node();
+        (is_own && last.index >= self.first_unapplied()).then_some(last)
+    }
+
+    /// The checksums of `last` and of the entries before it from index `from` on, the latest first.
+    /// Empty if `last` is not in the log, or if an entry is corrupt.
+    pub async fn checksums(&self, last: LogId, from: u64) -> Vec<u32> {
+        let end = last.index + 1;
+        let from = from.max(end.saturating_sub(CHECKSUMS_MAX.into()));
+        if from >= end {
+            return Vec::new();
+        }
+        let mut cache = self.checksum_cache.0.lock().await;
+        if let Some(cached) = cache.as_ref().filter(|it| (it.from, it.last) == (from, last)) {
+            return cached.values.clone();
+        }
+        let group = self.group.clone();
+        let read = in_thread(move || read_checksums(&group, from..end, position(&last)));
+        let Some(values) = read.await else { return Vec::new() };
+        *cache = Some(Checksums { from, last, values: values.clone() });
+        values
+    }
+
+    /// The first unapplied entry whose content differs from that in a peer's log.
+    pub async fn find_fork(&self, theirs: &LogSummary) -> Option<LogId> {
+        let common = theirs.common.filter(|_| !theirs.checksums.is_empty())?;
+        let own = self.checksums(common, self.first_unapplied()).await;
+        let back = own.iter().zip(&theirs.checksums).rposition(|(own, theirs)| own != theirs)?;
+        Some(LogId { index: common.index - back as u64, ..common })
+    }
+
+    /// Resolves when a comparison has found that this replica was reverted.
+    pub async fn until_reverted(&self) -> LostEntry {
+        let mut changes = self.lost_entry.subscribe();
+        let lost = changes.wait_for(Option::is_some).await.ok().and_then(|lost| *lost);
+        lost.expect("this replica has the sender")
+    }
+
+    /// Stops this replica, discards the entries that may have forked, and ends the process.
+    pub async fn stop_reverted(&self, LostEntry { peer, id }: LostEntry) {
+        self.stop_raft().await;
+        if let Err(error) = self.discard_fork(position(&id)).await {
+            let error = with_causes(&error);
+            tracing::warn!(group = %self.id, error, "failed to truncate the Raft log");
+        }
+        let why = format!(
+            "it was reverted to an older copy: it lacks its own entry {id}, which {peer} has"
+        );
+        self.shared.fail(self.id, why);
+    }
+
+    /// Truncates the unapplied entries of the term of `lost`. Those from `lost` on were never
+    /// committed. Earlier ones may have been, so they count as lost to corruption.
+    async fn discard_fork(&self, lost: LogPosition) -> Result<(), HostError> {
+        let after = |last: Option<LogPosition>| last.map_or(0, |last| last.index + 1);
+        let earlier_term = self.group.latest_up_to(LogPosition { index: 0, ..lost });
+        let index = after(earlier_term).max(after(self.replica.applied()));
+        if lost.index >= index && self.group.holds(lost) {
+            durable(|done| self.group.truncate_after(lost.index.checked_sub(1), done)).await?;
+        }
+        let first = LogPosition { index, ..lost };
+        if !self.group.holds(first) {
+            return Ok(());
+        }
+        durable(|done| self.group.cut_damage(first, done)).await
+    }
+}
+
+fn read_checksums(group: &Group, range: Range<u64>, last: LogPosition) -> Option<Vec<u32>> {
+    let entries = group.entries_to_apply(range, usize::MAX).ok()?;
+    (entries.last()?.position == last).then(|| entries.iter().rev().map(checksum).collect())
+}
+
+/// Leaves out a payload of whole blocks, which may be in the data area and has then not been read.
+/// The header of such a write has the session and the sequence number that identify it.
+fn checksum(entry: &LogEntry) -> u32 {
+    let is_blocks = (entry.payload.len() as u64).is_multiple_of(BLOCK_SIZE);
+    let payload: &[u8] = if is_blocks { &[] } else { &entry.payload };
+    crc32c(&[&[entry.kind], &entry.header, payload])
+}

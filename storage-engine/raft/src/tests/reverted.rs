@@ -1,0 +1,239 @@
+//! Replicas that have forgotten votes and entries, while another replica still has them.
+//!
+//! A process cannot be reverted together with its memory here. The tests reach the same state from
+//! the other side: they send the peers what the process would have sent before its revert.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use curve_wire::auth::{Credentials, Principal};
+use curve_wire::rpc::Connection;
+use futures::FutureExt;
+use openraft::EntryPayload;
+use tokio::task::JoinHandle;
+use tokio::time::{Instant, sleep, timeout};
+
+use super::cluster::{Cluster, GROUP, QUICK, TIMEOUT, pairs, wait_for};
+use super::failure::SLOW_ELECTIONS;
+use crate::codec::message::{self, decode_append_reply, encode_append, read_reply};
+use crate::types::{AppendRequest, Entry, LogId, NodeId, Proposal, Vote, log_id};
+use crate::{ProposeError, Timing};
+
+/// Three replicas that have `pairs(0..5)`. Returns the leader first.
+async fn start(timing: Timing) -> (Cluster, [usize; 3]) {
+    let cluster = Cluster::with(3, timing, 8 << 20).await;
+    cluster.form(3).await;
+    cluster.elect_first_leader().await;
+    cluster.put_pairs(0..5).await;
+    cluster.agree(&[0, 1, 2], &pairs(0..5)).await;
+    let leader = cluster.leader().await;
+    (cluster, [0, 1, 2].map(|offset| (leader + offset) % 3))
+}
+
+fn log_end(cluster: &Cluster, number: usize) -> LogId {
+    log_id(cluster.group(number).core.group.log_state().last.expect("a log"))
+}
+
+/// Appends `pairs(5..6)` to the log of `to`, in the name of the leader of `vote`.
+async fn send_forgotten_entry(cluster: &Cluster, vote: Vote, to: usize) {
+    let principal = Principal::Peer { device: vote.leader_id.node_id.0 };
+    let credentials = Credentials::peer(principal, &cluster.key);
+    let device = cluster.nodes[to].device;
+    let address = cluster.addresses.0.lock()[&device].clone();
+    let connection = Connection::open(&address, &credentials, device).await.expect("open");
+    let last = log_end(cluster, to);
+    let proposal = Proposal { header: "key 5".into(), payload: Bytes::from("value 5").into() };
+    let entry = Entry {
+        log_id: LogId { leader_id: vote.leader_id, index: last.index + 1 },
+        payload: EntryPayload::Normal(proposal),
+    };
+    let request =
+        AppendRequest { vote, prev_log_id: Some(last), entries: vec![entry], leader_commit: None };
+    let (head, payload) = encode_append(request);
+    let reply = connection.call(message::APPEND, GROUP.0, head, payload).await.expect("answer");
+    let reader = read_reply(reply.body).expect("reply").expect("accepted");
+    assert!(decode_append_reply(reader).expect("response").is_success());
+}
+
+/// Proposes a write that is not in `pairs`, and returns once the leader's own log has it on disk.
+async fn begin_write(cluster: &Cluster, leader: usize) -> JoinHandle<Result<Bytes, ProposeError>> {
+    let (group, before) = (cluster.group(leader), log_end(cluster, leader));
+    let store = group.core.shared.store.clone();
+    let write = tokio::spawn(async move { group.propose("key 5".into(), "fork".into()).await });
+    wait_for("the entry", || (log_end(cluster, leader) > before).then_some(())).await;
+    crate::host::checkpoint(&store).await.expect("checkpoint");
+    write
+}
+
+async fn expect_revert_report(cluster: &Cluster, number: usize) {
+    let (_, why) = timeout(TIMEOUT, cluster.host(number).failure()).await.expect("it fails");
+    assert!(why.contains("it was reverted to an older copy"), "{why}");
+}
+
+/// Restarts all three, while only the first has `pairs(5..10)` and cannot campaign yet.
+async fn outvote_current_replica(lagging_reaches_it: bool) {
+    let timing = Timing::default();
+    let (mut cluster, [current, reverted, lagging]) = start(timing).await;
+    let copy = cluster.nodes[reverted].disk.after_crash(|| false);
+    cluster.kill(lagging).await;
+    cluster.put_pairs(5..10).await;
+    cluster.kill(reverted).await;
+    cluster.kill(current).await;
+
+    cluster.nodes[reverted].disk = Arc::new(copy);
+    cluster.block_dials(current, &[reverted, lagging]);
+    if !lagging_reaches_it {
+        cluster.block_dials(lagging, &[current]);
+    }
+    for number in [current, reverted, lagging] {
+        cluster.restart(number).await;
+    }
+    // By then the wait for a missing voter has ended, and the wait for a later log has not.
+    sleep(timing.election_max * 2).await;
+    assert!(!cluster.group(reverted).is_leader() && !cluster.group(lagging).is_leader());
+    cluster.block_dials(current, &[]);
+    cluster.agree(&[0, 1, 2], &pairs(0..10)).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_reverted_and_a_lagging_replica_wait_for_the_current_one() {
+    tokio::join!(outvote_current_replica(true), outvote_current_replica(false));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_voter_that_joined_after_the_copy_is_waited_for() {
+    let (mut cluster, [reverted, lagging, replaced]) = start(Timing::default()).await;
+    let copy = cluster.nodes[reverted].disk.after_crash(|| false);
+    cluster.kill(lagging).await;
+    let current = cluster.add().await;
+    cluster.host(current).create_group(GROUP).await.expect("create");
+    let (group, device) = (cluster.group(reverted), cluster.nodes[current].device);
+    let config = group.core.report().config_index.expect("a configuration");
+    let (voters, learners) = (cluster.devices(&[0, 1, 2]), cluster.devices(&[current]));
+    let config = group.change_membership(config, voters, learners).await.expect("add a learner");
+    wait_for("the learner", || group.core.report().caught_up.contains(&device).then_some(())).await;
+    let voters = cluster.devices(&[reverted, lagging, current]);
+    group.change_membership(config, voters, cluster.devices(&[])).await.expect("replace a voter");
+    cluster.kill(replaced).await;
+    cluster.put_pairs(5..10).await;
+    cluster.kill(reverted).await;
+
+    cluster.nodes[reverted].disk = Arc::new(copy);
+    cluster.block_dials(current, &[reverted, lagging]);
+    // Their wait for the missing voter must outlast the time for which `current` is blocked.
+    let (election_min, election_max) = (Duration::from_secs(5), Duration::from_secs(6));
+    cluster.timing = Timing { election_min, election_max, ..cluster.timing };
+    cluster.restart(reverted).await;
+    cluster.restart(lagging).await;
+    // Without the wait, these two campaign after the vote delay.
+    sleep(cluster.timing.vote_delay + Duration::from_millis(400)).await;
+    cluster.block_dials(current, &[]);
+    cluster.agree(&[reverted, lagging, current], &pairs(0..10)).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_later_log_that_cannot_be_elected_only_delays_the_election() {
+    let (mut cluster, [leader, one, other]) = start(SLOW_ELECTIONS).await;
+    cluster.kill(one).await;
+    cluster.kill(other).await;
+    begin_write(&cluster, leader).await.abort();
+    cluster.kill(leader).await;
+
+    cluster.timing = QUICK;
+    cluster.block_dials(leader, &[one, other]);
+    for number in [leader, one, other] {
+        cluster.restart(number).await;
+    }
+    cluster.put_pairs(5..10).await;
+    cluster.block_dials(leader, &[]);
+    cluster.agree(&[0, 1, 2], &pairs(0..10)).await;
+    assert_eq!(cluster.host(leader).failure().now_or_never(), None);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_deposed_leader_commits_nothing_with_a_replica_that_forgot_its_successor() {
+    let (mut cluster, [deposed, reverted, current]) = start(SLOW_ELECTIONS).await;
+    let old = cluster.group(deposed).core.vote().leader_id;
+    cluster.kill(reverted).await;
+    // This refuses the heartbeats, whose replies would win the race in only some runs.
+    let after_delay = Instant::now() + TIMEOUT;
+    assert!(cluster.group(current).core.vote_guard.depose(old, after_delay));
+    let vote = Vote::new_committed(old.term + 1, NodeId(cluster.nodes[reverted].device));
+    send_forgotten_entry(&cluster, vote, current).await;
+
+    let write = begin_write(&cluster, deposed).await;
+    cluster.restart(reverted).await;
+    let group = cluster.group(deposed);
+    wait_for("a result", || (write.is_finished() || !group.is_leader()).then_some(())).await;
+    assert!(!group.is_leader(), "it has committed a write in its old term");
+    assert_eq!(cluster.map(deposed), pairs(0..5));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_leader_that_forgot_its_own_entry_stops_and_gets_it_back() {
+    for reuses_index in [false, true] {
+        let (mut cluster, [leader, current, lagging]) = start(SLOW_ELECTIONS).await;
+        cluster.kill(lagging).await;
+        send_forgotten_entry(&cluster, cluster.group(leader).core.vote(), current).await;
+        cluster.kill(current).await;
+        if reuses_index {
+            begin_write(&cluster, leader).await.abort();
+        }
+        cluster.restart(current).await;
+        expect_revert_report(&cluster, leader).await;
+        assert_eq!(cluster.map(leader), pairs(0..5));
+
+        cluster.timing = QUICK;
+        for number in [leader, current] {
+            cluster.kill(number).await;
+            cluster.restart(number).await;
+        }
+        cluster.agree(&[leader, current], &pairs(0..6)).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_fork_is_discarded_before_its_replica_follows_or_campaigns() {
+    for has_successor in [true, false] {
+        let (mut cluster, [forked, one, other]) = start(SLOW_ELECTIONS).await;
+        for follower in [one, other] {
+            send_forgotten_entry(&cluster, cluster.group(forked).core.vote(), follower).await;
+        }
+        cluster.kill(one).await;
+        cluster.kill(other).await;
+        for _ in 0..2 {
+            begin_write(&cluster, forked).await.abort();
+        }
+        cluster.kill(forked).await;
+
+        cluster.timing = QUICK;
+        cluster.restart(one).await;
+        if has_successor {
+            cluster.restart(other).await;
+            cluster.leader().await;
+            // It must not find the fork as a candidate.
+            cluster.timing = Timing { vote_delay: TIMEOUT, ..SLOW_ELECTIONS };
+        }
+        cluster.restart(forked).await;
+        expect_revert_report(&cluster, forked).await;
+
+        cluster.timing = QUICK;
+        cluster.kill(forked).await;
+        cluster.restart(forked).await;
+        cluster.agree(&[forked, one], &pairs(0..6)).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_leader_does_not_resume_a_later_term_that_it_forgot() {
+    let (cluster, [leader, one, other]) = start(QUICK).await;
+    let forgotten = Vote::new_committed(
+        cluster.group(leader).term() + 10,
+        NodeId(cluster.nodes[leader].device),
+    );
+    let send = |follower| send_forgotten_entry(&cluster, forgotten, follower);
+    tokio::join!(send(one), send(other));
+    cluster.agree(&[0, 1, 2], &pairs(0..6)).await;
+    assert!(cluster.group(cluster.leader().await).term() > forgotten.leader_id.term);
+}
