@@ -103,7 +103,9 @@ impl GroupCore {
         own_tail: Option<LogId>,
         timeouts: ReplyTimeouts,
     ) -> Comparison {
-        let last = self.group.log_state().last.map(log_id).filter(|_| self.may_campaign());
+        // A leader's log must not hold up the election after its death.
+        let is_announced = self.may_campaign() && !self.leadership.borrow().is_leader;
+        let last = self.group.log_state().last.map(log_id).filter(|_| is_announced);
         let request = CompareLog { last, unapplied: self.first_unapplied(), own_tail };
         let leader = self.vote_guard.last_leader();
         let peers = members.into_iter().filter(|peer| *peer != self.device());
@@ -131,13 +133,14 @@ impl GroupCore {
 
     pub fn on_compare_log(
         self: &Arc<Self>,
+        from: DeviceId,
         frame: Frame,
         replier: Replier,
     ) -> Result<(), (Replier, Refusal)> {
         let Ok(request) = CompareLog::decode(frame.body) else {
             return Err((replier, Refusal::Malformed));
         };
-        if let Some(last) = request.last {
+        if let Some(last) = request.last.filter(|_| self.may_lead(from)) {
             self.on_log_announced(last);
         }
         let this = self.clone();

@@ -67,6 +67,11 @@ impl GroupCore {
         }
     }
 
+    /// How long a replica holds up its group for the sake of a comparison.
+    pub fn deferral_max(&self) -> Duration {
+        self.shared.timing.election_max * DEFERRED_TIMEOUTS
+    }
+
     fn announced(&self) -> Option<LogId> {
         let (last, at) = (*self.deferral.announced.lock())?;
         self.is_of_this_election(at).then_some(last)
@@ -107,7 +112,7 @@ impl GroupCore {
         let ongoing = run.filter(|(_, latest)| self.is_of_this_election(*latest));
         let began = ongoing.map_or(now, |(began, _)| began);
         *run = Some((began, now));
-        let has_expired = now - began >= self.shared.timing.election_max * DEFERRED_TIMEOUTS;
+        let has_expired = now - began >= self.deferral_max();
         if has_expired {
             tracing::warn!(group = %self.id, %later, "a replica with a later log was not elected");
         }

@@ -2,18 +2,22 @@
 //! ids that it has used before, and Raft takes equal ids for equal content. Checksums reveal such a
 //! *fork*, and the replica discards its side of it.
 
+use std::collections::BTreeSet;
 use std::ops::Range;
 
 use curve_store::{Group, LogEntry, LogPosition};
 use curve_types::{BLOCK_SIZE, DeviceId, crc32c};
 use curve_wire::with_causes;
+use tokio::time::Instant;
 
 use crate::HostError;
 use crate::blocking::in_thread;
 use crate::codec::comparison::{CHECKSUMS_MAX, LogSummary};
+use crate::codec::message::Refusal;
+use crate::comparison::ReplyTimeouts;
 use crate::core::GroupCore;
 use crate::host::durable;
-use crate::types::{LogId, log_id, next_index, position};
+use crate::types::{AppendRequest, LeaderId, LogId, Vote, log_id, next_index, position};
 
 /// An entry that this replica has proposed and no longer has, although `peer` does.
 #[derive(Clone, Copy, Debug)]
@@ -33,15 +37,65 @@ struct Checksums {
     values: Vec<u32>,
 }
 
+/// Compares the unapplied entries that a replica has proposed, before it follows a new leader.
+#[derive(Default)]
+pub(crate) struct TailCheck {
+    /// The latest leader that may be followed.
+    admitted: Option<LeaderId>,
+    /// The leader that has not replied yet, and when it was first asked.
+    pending: Option<(LeaderId, Instant)>,
+}
+
+impl TailCheck {
+    /// Whether an append with `vote` may be passed to Raft.
+    pub async fn admit(&mut self, core: &GroupCore, vote: Vote) -> Result<(), Refusal> {
+        let leader = vote.leader_id;
+        if self.admitted >= Some(leader) {
+            return Ok(());
+        }
+        let pending = self.pending.filter(|(asked, _)| *asked == leader);
+        let (_, since) = *self.pending.insert(pending.unwrap_or((leader, Instant::now())));
+        if !core.verify_own_tail(vote).await? {
+            if since.elapsed() < core.deferral_max() {
+                return Err(Refusal::Busy);
+            }
+            // The group may need this replica for its quorum.
+            tracing::warn!(group = %core.id, %leader, "following a leader that cannot be dialled");
+        }
+        self.admitted = Some(leader);
+        Ok(())
+    }
+}
+
 impl GroupCore {
+    /// Returns false if the leader of `vote` must be asked and does not reply.
+    async fn verify_own_tail(&self, vote: Vote) -> Result<bool, Refusal> {
+        let was_leader = self.followed().is_some_and(|leader| leader.node_id == self.node());
+        if !was_leader && self.own_tail().is_none() {
+            return Ok(true);
+        }
+        // An empty append ends this replica's term, so it proposes nothing after the comparison.
+        let empty =
+            AppendRequest { vote, prev_log_id: None, entries: Vec::new(), leader_commit: None };
+        let appended = self.raft.call(|raft| async move { raft.append_entries(empty).await });
+        let is_followed = appended.await.map_err(|_| Refusal::Stopped)?.is_success();
+        if !is_followed || self.own_tail().is_none() {
+            return Ok(true);
+        }
+        let leader = vote.leader_id.node_id.0;
+        let compared = self.compare_logs(BTreeSet::from([leader]), ReplyTimeouts::FULL);
+        let comparison = compared.await.map_err(|_| Refusal::Stopped)?;
+        Ok(comparison.replied().any(|peer| peer == leader))
+    }
+
     pub fn first_unapplied(&self) -> u64 {
         self.with_metrics(|m| next_index(m.last_applied.as_ref()))
     }
 
-    /// The last entry, if this replica proposed it and has not applied it.
+    /// The last entry, if this replica proposed it as a leader and has not applied it.
     pub fn own_tail(&self) -> Option<LogId> {
         let last = log_id(self.group.log_state().last?);
-        let is_own = last.leader_id.node_id == self.node();
+        let is_own = last.leader_id.node_id == self.node() && last.index > 0;
         (is_own && last.index >= self.first_unapplied()).then_some(last)
     }
 

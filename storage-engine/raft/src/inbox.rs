@@ -1,6 +1,5 @@
 //! Handles the frames that peers send to one group.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -14,8 +13,8 @@ use tokio::sync::mpsc;
 use tokio::time::Instant;
 
 use crate::codec::message::{self, Refusal};
-use crate::comparison::ReplyTimeouts;
 use crate::core::GroupCore;
+use crate::fork::TailCheck;
 use crate::peers::Lane;
 use crate::snapshot::refuse;
 use crate::types::{AppendRequest, Vote, VoteRequest, VoteResponse, log_id, position};
@@ -46,7 +45,7 @@ impl GroupCore {
             message::TRANSFER => self.on_transfer(from, frame, replier),
             message::PROBE => self.on_probe(from, frame, replier),
             message::AWAIT_APPLIED => self.on_await_applied(frame, replier),
-            message::COMPARE_LOG => self.on_compare_log(frame, replier),
+            message::COMPARE_LOG => self.on_compare_log(from, frame, replier),
             _ => Err((replier, Refusal::Malformed)),
         };
         if let Err((replier, refusal)) = result {
@@ -103,30 +102,6 @@ impl GroupCore {
             0 => Some(None),
             _ => self.shared.wal_admission.admit_append(count, len).map(Some),
         }
-    }
-
-    /// Before this replica follows the leader of `vote`, it compares the entries that it has
-    /// proposed itself and not applied. Raft would take equal ids for equal content, and keep a
-    /// fork.
-    async fn verify_own_tail(&self, vote: Vote) -> Result<(), Refusal> {
-        let was_leader = self.followed().is_some_and(|leader| leader.node_id == self.node());
-        if !was_leader && self.own_tail().is_none() {
-            return Ok(());
-        }
-        // An empty append ends this replica's term, so that it proposes nothing after the
-        // comparison.
-        let empty =
-            AppendRequest { vote, prev_log_id: None, entries: Vec::new(), leader_commit: None };
-        let appended = self.raft.call(|raft| async move { raft.append_entries(empty).await });
-        let is_followed = appended.await.map_err(|_| Refusal::Stopped)?.is_success();
-        if !is_followed || self.own_tail().is_none() {
-            return Ok(());
-        }
-        let leader = vote.leader_id.node_id.0;
-        let compared = self.compare_logs(BTreeSet::from([leader]), ReplyTimeouts::FULL);
-        let comparison = compared.await.map_err(|_| Refusal::Stopped)?;
-        let has_replied = comparison.replied().any(|peer| peer == leader);
-        if has_replied { Ok(()) } else { Err(Refusal::Busy) }
     }
 
     fn on_vote(
@@ -288,21 +263,16 @@ impl GroupCore {
 /// the append.
 pub(crate) async fn serve_appends(core: Arc<GroupCore>, mut inbox: mpsc::Receiver<Delivery>) {
     let replica = ReplicaId { device: core.device(), group: core.id };
-    // The latest leader for which `verify_own_tail` has passed.
-    let mut verified = None;
+    let mut tail_check = TailCheck::default();
     let mut pending = FuturesUnordered::new();
     loop {
         tokio::select! {
             biased;
             delivery = inbox.recv(), if pending.len() < INBOX_MAX => {
                 let Some((request, reservation, replier)) = delivery else { return };
-                let leader = Some(request.vote.leader_id);
-                if leader > verified {
-                    if let Err(refusal) = core.verify_own_tail(request.vote).await {
-                        refuse(replier, refusal);
-                        continue;
-                    }
-                    verified = leader;
+                if let Err(refusal) = tail_check.admit(&core, request.vote).await {
+                    refuse(replier, refusal);
+                    continue;
                 }
                 let raft = core.raft.clone();
                 let term = request.vote.leader_id.into();

@@ -12,7 +12,7 @@ pub(crate) const CHECKSUMS_MAX: u8 = 32;
 /// Asks a member for its `LogSummary`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct CompareLog {
-    /// The end of the sender's log, if the sender can be elected with it.
+    /// The end of the sender's log, if the sender is waiting to be elected.
     pub last: Option<LogId>,
     /// The index of the sender's first unapplied entry.
     pub unapplied: u64,

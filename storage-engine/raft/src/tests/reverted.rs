@@ -146,7 +146,6 @@ async fn a_later_log_that_cannot_be_elected_only_delays_the_election() {
         cluster.restart(number).await;
     }
     cluster.put_pairs(5..10).await;
-    cluster.block_dials(leader, &[]);
     cluster.agree(&[0, 1, 2], &pairs(0..10)).await;
     assert_eq!(cluster.host(leader).failure().now_or_never(), None);
 }
