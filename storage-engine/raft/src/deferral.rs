@@ -67,6 +67,12 @@ impl GroupCore {
         }
     }
 
+    /// Whether peers look for a leader, and all of them have an earlier log than this replica.
+    pub fn is_awaited(&self) -> bool {
+        let own = self.group.log_state().last.map(log_id);
+        self.announced().is_some_and(|announced| Some(announced) < own)
+    }
+
     /// How long a replica holds up its group for the sake of a comparison.
     pub fn deferral_max(&self) -> Duration {
         self.shared.timing.election_max * DEFERRED_TIMEOUTS

@@ -21,7 +21,7 @@ use crate::codec::message::{self, Probe};
 use crate::core::GroupCore;
 use crate::deferral::CANDIDATE;
 use crate::peers::{LOST_AFTER, Lane};
-use crate::types::{LeaderId, Membership, NodeId, Vote, log_id};
+use crate::types::{LeaderId, Membership, NodeId, Vote, log_id, raft_vote};
 use crate::witness::{ReplicaId, notify};
 use crate::{Leadership, Timing};
 
@@ -67,7 +67,8 @@ pub(crate) async fn follow_leadership(core: Arc<GroupCore>) {
             let other = leader.filter(|id| *id != core.node());
             let lost =
                 OptionFuture::from(other.map(|_| campaign_on_disconnect(&core, vote.leader_id)));
-            tokio::join!(lost, campaign_on_timeout(&core, &vote, &members));
+            let timed_out = campaign_on_timeout(&core, &vote, &members);
+            tokio::join!(lost, timed_out, campaign_when_awaited(&core, vote));
         };
         tokio::select! {
             changed = server.changed() => if changed.is_err() { return },
@@ -149,6 +150,23 @@ async fn campaign_on_timeout(core: &GroupCore, vote: &Vote, members: &Membership
             return;
         }
         (since, timeout) = (Instant::now(), random());
+    }
+}
+
+/// A leader that restarts before it is replaced often has the latest log, so the others wait for
+/// it. It needs no vote delay, because it has acknowledged no other leader.
+async fn campaign_when_awaited(core: &GroupCore, vote: Vote) {
+    if !vote.committed || vote.leader_id.node_id != core.node() {
+        return;
+    }
+    while core.vote_guard.uptime() < core.shared.timing.election_max {
+        tokio::time::sleep(RETRY).await;
+        let is_due = core.is_awaited() && core.may_campaign() && core.has_latest_log(None).await;
+        // The caller learns of a new vote only once it is durable.
+        let has_voted = core.group.vote().map(raft_vote) != Some(vote);
+        if has_voted || is_due && core.raft.elect(true).await.is_err() {
+            return;
+        }
     }
 }
 

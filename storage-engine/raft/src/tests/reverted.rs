@@ -17,6 +17,7 @@ use tokio::time::{Instant, sleep, timeout};
 use super::cluster::{Cluster, GROUP, QUICK, TIMEOUT, pairs, wait_for};
 use super::failure::SLOW_ELECTIONS;
 use crate::codec::message::{self, decode_append_reply, encode_append, read_reply};
+use crate::peers::Lane;
 use crate::types::{AppendRequest, Entry, LogId, NodeId, Proposal, Vote, log_id};
 use crate::{ProposeError, Timing};
 
@@ -148,6 +149,29 @@ async fn a_later_log_that_cannot_be_elected_only_delays_the_election() {
     cluster.put_pairs(5..10).await;
     cluster.agree(&[0, 1, 2], &pairs(0..10)).await;
     assert_eq!(cluster.host(leader).failure().now_or_never(), None);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_restarted_leader_with_the_latest_log_does_not_wait_for_its_timeout() {
+    // The followers grant no pre-vote for half of `election_max`.
+    let [vote_delay, election_min, election_max] = [2, 9, 10].map(Duration::from_secs);
+    let timing = Timing { vote_delay, election_min, election_max, ..QUICK };
+    let (mut cluster, [leader, one, other]) = start(timing).await;
+    let term = cluster.group(leader).core.vote().leader_id;
+    let followers = [one, other].map(|number| cluster.group(number).core);
+    for follower in &followers {
+        let link = follower.shared.peers.link(term.node_id.0, Lane::Control);
+        assert!(link.connection(TIMEOUT).await.is_some());
+        assert!(follower.vote_guard.depose(term, Instant::now() + TIMEOUT));
+    }
+    begin_write(&cluster, leader).await.abort();
+    cluster.kill(leader).await;
+    followers.iter().for_each(|follower| follower.vote_guard.reinstate(term));
+
+    let killed = Instant::now();
+    cluster.restart(leader).await;
+    cluster.leader().await;
+    assert!(killed.elapsed() < election_min, "took {:?}", killed.elapsed());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
