@@ -75,7 +75,7 @@ impl GroupCore {
         let end_of_term = LogId { leader_id: leader, index: u64::MAX - 1 };
         let comparison =
             self.ask_for_logs(self.members(), Some(end_of_term), ReplyTimeouts::FULL).await;
-        let own = self.group.log_state().last.map(log_id);
+        let own = self.log_end();
         // The vote is read last, because a later leader may have truncated the log.
         let leads = self.group.vote().is_some_and(|vote| raft_vote(vote).leader_id == leader);
         let is_lost = |id: &LogId| leads && id.leader_id == leader && Some(*id) > own;
@@ -105,7 +105,7 @@ impl GroupCore {
     ) -> Comparison {
         // A leader's log must not hold up the election after its death.
         let is_announced = self.may_campaign() && !self.leadership.borrow().is_leader;
-        let last = self.group.log_state().last.map(log_id).filter(|_| is_announced);
+        let last = self.log_end().filter(|_| is_announced);
         let request = CompareLog { last, unapplied: self.first_unapplied(), own_tail };
         let leader = self.vote_guard.last_leader();
         let peers = members.into_iter().filter(|peer| *peer != self.device());
@@ -165,7 +165,7 @@ impl GroupCore {
         };
         Some(LogSummary {
             vote: self.vote(),
-            last: self.group.log_state().last.map(log_id),
+            last: self.log_end(),
             may_campaign: self.may_campaign(),
             common,
             checksums,

@@ -34,7 +34,9 @@ use crate::quorum_ack::QuorumAcks;
 use crate::rate_limit::RateLimiters;
 use crate::replica::{Replica, SnapshotData};
 use crate::snapshot::{Destination, Filling, Receiver, Target};
-use crate::types::{LeaderId, Membership, NodeId, SnapshotMeta, StoredMembership, Types, Vote};
+use crate::types::{
+    LeaderId, LogId, Membership, NodeId, SnapshotMeta, StoredMembership, Types, Vote, log_id,
+};
 use crate::vote_guard::VoteGuard;
 use crate::wal_admission::WalAdmission;
 use crate::{GroupReport, Leadership, ReadPolicy, Timing};
@@ -154,6 +156,11 @@ impl GroupCore {
         let timeout = self.shared.timing.vote_delay.max(2 * self.shared.timing.heartbeat);
         let is_heard = self.vote_guard.last_heard().is_some_and(|at| at.elapsed() < timeout);
         leader.filter(|id| *id == self.node() || is_heard).map(|id| id.0)
+    }
+
+    /// The id of the last entry; `None` if the replica is blank.
+    pub fn log_end(&self) -> Option<LogId> {
+        self.group.log_state().last.map(log_id)
     }
 
     /// Whether the replica has no log. It may have had one before it was dropped and recreated.
@@ -370,7 +377,6 @@ impl Target for GroupCore {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::types::LogId;
 
     fn id(index: u64) -> LogId {
         LogId { leader_id: LeaderId { term: 1, node_id: NodeId::from(1) }, index }

@@ -12,7 +12,7 @@ use crate::comparison::{Comparison, REPLY_TIMEOUT, ReplyTimeouts};
 use crate::core::GroupCore;
 use crate::election::is_quorum;
 use crate::peers::BACKOFF_MAX;
-use crate::types::{LogId, NodeId, log_id};
+use crate::types::{LogId, NodeId};
 
 /// A replica with a later log gets this many election timeouts to win. It may be unable to, as when
 /// it cannot reach the other voters.
@@ -46,7 +46,7 @@ impl GroupCore {
                 continue;
             }
             let replied = comparison.replied().chain([self.device()]).map(NodeId).collect();
-            let own = self.group.log_state().last.map(log_id);
+            let own = self.log_end();
             return is_quorum(&self.membership(), &replied) && !self.defers(&comparison, own);
         }
     }
@@ -69,7 +69,7 @@ impl GroupCore {
 
     /// Whether peers look for a leader, and all of them have an earlier log than this replica.
     pub fn is_awaited(&self) -> bool {
-        let own = self.group.log_state().last.map(log_id);
+        let own = self.log_end();
         self.announced().is_some_and(|announced| Some(announced) < own)
     }
 

@@ -21,7 +21,7 @@ use crate::codec::message::{self, Probe};
 use crate::core::GroupCore;
 use crate::deferral::CANDIDATE;
 use crate::peers::{LOST_AFTER, Lane};
-use crate::types::{LeaderId, Membership, NodeId, Vote, log_id, raft_vote};
+use crate::types::{LeaderId, Membership, NodeId, Vote, raft_vote};
 use crate::witness::{ReplicaId, notify};
 use crate::{Leadership, Timing};
 
@@ -188,7 +188,7 @@ pub(crate) fn is_quorum(membership: &Membership, yes: &BTreeSet<NodeId>) -> bool
 
 async fn majority_has_lost_leader(core: &GroupCore, leader: LeaderId) -> bool {
     let membership = core.membership();
-    let last = core.group.log_state().last.map(log_id);
+    let last = core.log_end();
     let probe = Probe { leader, last }.encode();
     let mut yes = BTreeSet::from([core.node()]);
     if is_quorum(&membership, &yes) {

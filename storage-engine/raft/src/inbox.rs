@@ -132,7 +132,7 @@ impl GroupCore {
     }
 
     fn denial(&self) -> VoteResponse {
-        let last = self.group.log_state().last.map(log_id);
+        let last = self.log_end();
         VoteResponse::new(self.vote(), last, false)
     }
 

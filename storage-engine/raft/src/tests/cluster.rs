@@ -12,8 +12,8 @@ use curve_store::{
     Written, format_small,
 };
 use curve_types::{ChunkIndex, ChunkKey, ClusterId, CopysetId, DeviceId, VolumeId};
-use curve_wire::auth::Key;
-use curve_wire::rpc::{Replier, Request, Service, serve};
+use curve_wire::auth::{Credentials, Key, Principal};
+use curve_wire::rpc::{Connection, Replier, Request, Service, serve};
 use parking_lot::Mutex;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
@@ -400,6 +400,17 @@ impl Cluster {
             }
         });
         Proxy { cut, task }
+    }
+
+    pub async fn connect(&self, credentials: &Credentials, to: usize) -> Connection {
+        let device = self.nodes[to].device;
+        let address = self.addresses.address(device).expect("address");
+        Connection::open(&address, credentials, device).await.expect("open")
+    }
+
+    /// Connects to a node in the name of the peer `device`.
+    pub async fn connect_as(&self, device: DeviceId, to: usize) -> Connection {
+        self.connect(&Credentials::peer(Principal::Peer { device }, &self.key), to).await
     }
 
     /// Lets a node's dials fail, to exactly these nodes. It still accepts their connections.

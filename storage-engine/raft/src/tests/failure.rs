@@ -6,8 +6,6 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use curve_types::CopysetId;
-use curve_wire::auth::{Credentials, Principal};
-use curve_wire::rpc::Connection;
 use futures::poll;
 use tokio::time::Instant;
 
@@ -166,11 +164,7 @@ async fn another_voter_leads_when_the_transfer_target_dies() {
 
 async fn ask_for_vote(cluster: &Cluster, voter: usize, group: CopysetId) -> bool {
     let candidate = cluster.nodes[0].device;
-    let principal = Principal::Peer { device: candidate };
-    let credentials = Credentials::peer(principal, &cluster.key);
-    let device = cluster.nodes[voter].device;
-    let address = cluster.addresses.0.lock()[&device].clone();
-    let connection = Connection::open(&address, &credentials, device).await.expect("open");
+    let connection = cluster.connect_as(candidate, voter).await;
     let request = VoteRequest::new(Vote::new(99, NodeId(candidate)), None);
     let mut granted = false;
     for kind in [message::PRE_VOTE, message::VOTE] {

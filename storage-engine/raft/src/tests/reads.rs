@@ -4,8 +4,6 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use curve_types::DeviceId;
-use curve_wire::auth::{Credentials, Principal};
-use curve_wire::rpc::Connection;
 
 use super::cluster::{Cluster, GROUP, Proxy, pairs, wait_for};
 use super::corruption::log_end;
@@ -95,11 +93,7 @@ async fn a_leadership_transfer_ends_lease_reads() {
 async fn a_new_connection_ends_the_lease() {
     let led = Led::start(ReadPolicy::Lease).await;
     led.cut(true);
-    let device = led.leader.core.device();
-    let address = led.cluster.addresses.0.lock()[&device].clone();
-    let principal = Principal::Peer { device: DeviceId::random() };
-    let credentials = Credentials::peer(principal, &led.cluster.key);
-    let connection = Connection::open(&address, &credentials, device).await.expect("open");
+    let connection = led.cluster.connect_as(DeviceId::random(), led.cluster.first_leader()).await;
     connection.call(message::PROBE, GROUP.0, Bytes::new(), Bytes::new()).await.expect("answer");
     assert!(!led.reads().await, "read by a lease from before the connection");
     led.cut(false);

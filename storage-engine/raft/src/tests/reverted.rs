@@ -7,8 +7,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use curve_wire::auth::{Credentials, Principal};
-use curve_wire::rpc::Connection;
 use futures::FutureExt;
 use openraft::EntryPayload;
 use tokio::task::JoinHandle;
@@ -18,7 +16,7 @@ use super::cluster::{Cluster, GROUP, QUICK, TIMEOUT, pairs, wait_for};
 use super::failure::SLOW_ELECTIONS;
 use crate::codec::message::{self, decode_append_reply, encode_append, read_reply};
 use crate::peers::Lane;
-use crate::types::{AppendRequest, Entry, LogId, NodeId, Proposal, Vote, log_id};
+use crate::types::{AppendRequest, Entry, LogId, NodeId, Proposal, Vote};
 use crate::{ProposeError, Timing};
 
 /// Three replicas that have `pairs(0..5)`. Returns the leader first.
@@ -33,16 +31,12 @@ async fn start(timing: Timing) -> (Cluster, [usize; 3]) {
 }
 
 fn log_end(cluster: &Cluster, number: usize) -> LogId {
-    log_id(cluster.group(number).core.group.log_state().last.expect("a log"))
+    cluster.group(number).core.log_end().expect("a log")
 }
 
 /// Appends `pairs(5..6)` to the log of `to`, in the name of the leader of `vote`.
 async fn send_forgotten_entry(cluster: &Cluster, vote: Vote, to: usize) {
-    let principal = Principal::Peer { device: vote.leader_id.node_id.0 };
-    let credentials = Credentials::peer(principal, &cluster.key);
-    let device = cluster.nodes[to].device;
-    let address = cluster.addresses.0.lock()[&device].clone();
-    let connection = Connection::open(&address, &credentials, device).await.expect("open");
+    let connection = cluster.connect_as(vote.leader_id.node_id.0, to).await;
     let last = log_end(cluster, to);
     let proposal = Proposal { header: "key 5".into(), payload: Bytes::from("value 5").into() };
     let entry = Entry {

@@ -25,12 +25,6 @@ const KINDS: [u16; 12] = [
     0x01ff,
 ];
 
-async fn open(cluster: &Cluster, credentials: Credentials) -> Connection {
-    let device = cluster.nodes[0].device;
-    let address = cluster.addresses.0.lock()[&device].clone();
-    Connection::open(&address, &credentials, device).await.expect("open")
-}
-
 async fn refusal(connection: &Connection, kind: u16, group: CopysetId, body: Bytes) -> Refusal {
     let reply = connection.call(kind, group.0, body, Bytes::new()).await.expect("answer");
     read_reply(reply.body).expect("reply").err().expect("refused")
@@ -52,7 +46,7 @@ async fn only_peers_may_send_raft_frames() {
         Credentials::peer(mds, &cluster.key),
     ];
     for credentials in strangers {
-        let connection = open(&cluster, credentials).await;
+        let connection = cluster.connect(&credentials, 0).await;
         for kind in KINDS {
             assert_eq!(
                 refusal(&connection, kind, GROUP, Bytes::new()).await,
@@ -67,8 +61,7 @@ async fn garbage_is_refused_and_disturbs_nothing() {
     let cluster = Cluster::start(1).await;
     cluster.form(1).await;
     cluster.put("key", "value").await;
-    let principal = Principal::Peer { device: DeviceId::random() };
-    let connection = open(&cluster, Credentials::peer(principal, &cluster.key)).await;
+    let connection = cluster.connect_as(DeviceId::random(), 0).await;
     for kind in KINDS {
         for body in [Bytes::new(), Bytes::from(vec![0xa5; 300]), Bytes::from(vec![0; 3 << 20])] {
             let refused = refusal(&connection, kind, GROUP, body).await;
@@ -88,8 +81,7 @@ async fn garbage_is_refused_and_disturbs_nothing() {
 async fn a_peer_cannot_impersonate_another() {
     let cluster = Cluster::start(1).await;
     cluster.form(1).await;
-    let principal = Principal::Peer { device: DeviceId::random() };
-    let connection = open(&cluster, Credentials::peer(principal, &cluster.key)).await;
+    let connection = cluster.connect_as(DeviceId::random(), 0).await;
     let other = NodeId(DeviceId::random());
     let vote = encode_vote(&VoteRequest::new(Vote::new(9, other), None));
     assert_eq!(refusal(&connection, message::VOTE, GROUP, vote).await, Refusal::Unauthorized);
@@ -110,8 +102,7 @@ async fn a_removed_leader_with_another_history_is_refused_and_fails_no_replica()
     cluster.put_pairs(0..5).await;
     cluster.agree(&[0, 1, 2], &pairs(0..5)).await;
     let device = DeviceId::random();
-    let principal = Principal::Peer { device };
-    let connection = open(&cluster, Credentials::peer(principal, &cluster.key)).await;
+    let connection = cluster.connect_as(device, 0).await;
     let vote = Vote::new_committed(1000, NodeId(device));
     let prev_log_id = Some(LogId { leader_id: vote.leader_id, index: 1 });
     let (append, _) = encode_append(AppendRequest {
