@@ -16,12 +16,12 @@ use curve_wire::rpc::Replier;
 use futures::future::join_all;
 use tokio::time::timeout;
 
-use crate::codec::comparison::{CompareLog, LogSummary};
+use crate::codec::comparison::{Announcement, CompareLog, LogSummary};
 use crate::codec::message::{self, Refusal, read_reply};
 use crate::core::GroupCore;
 use crate::fork::LostEntry;
 use crate::peers::Lane;
-use crate::types::{LeaderId, LogId, log_id, position, raft_vote};
+use crate::types::{LeaderId, LogId, Vote, log_id, position, raft_vote};
 
 /// A member that is silent for this long counts as down, as a leader would.
 pub(crate) const REPLY_TIMEOUT: Duration = Duration::from_secs(2);
@@ -39,13 +39,18 @@ impl ReplyTimeouts {
     pub const FULL: Self = Self { last_leader: REPLY_TIMEOUT, others: REPLY_TIMEOUT };
 }
 
-/// The members that replied. One has no summary if it has no running replica, or is of a version
-/// before 0.3.0.
-pub(crate) struct Comparison(BTreeMap<DeviceId, Option<LogSummary>>);
+/// The members that replied. A version before 0.3.0 refuses the request as malformed.
+pub(crate) struct Comparison(BTreeMap<DeviceId, Result<LogSummary, Refusal>>);
 
 impl Comparison {
     pub fn logs(&self) -> impl Iterator<Item = (DeviceId, &LogSummary)> {
-        self.0.iter().filter_map(|(peer, summary)| Some((*peer, summary.as_ref()?)))
+        self.0.iter().filter_map(|(peer, summary)| Some((*peer, summary.as_ref().ok()?)))
+    }
+
+    /// The members that have a running replica, of any version.
+    pub fn running(&self) -> impl Iterator<Item = DeviceId> {
+        let running = self.0.iter().filter(|(_, it)| matches!(it, Ok(_) | Err(Refusal::Malformed)));
+        running.map(|(peer, _)| *peer)
     }
 
     pub fn replied(&self) -> impl Iterator<Item = DeviceId> {
@@ -73,8 +78,9 @@ impl GroupCore {
     pub async fn compare_as_leader(&self, leader: LeaderId) -> Result<Comparison, Reverted> {
         // The log may grow during the comparison, so its present end is no limit.
         let end_of_term = LogId { leader_id: leader, index: u64::MAX - 1 };
-        let comparison =
+        let mut comparison =
             self.ask_for_logs(self.members(), Some(end_of_term), ReplyTimeouts::FULL).await;
+        self.ask_non_members(&mut comparison, end_of_term).await;
         let own = self.log_end();
         // The vote is read last, because a later leader may have truncated the log.
         let leads = self.group.vote().is_some_and(|vote| raft_vote(vote).leader_id == leader);
@@ -86,6 +92,33 @@ impl GroupCore {
         }
         self.check_for_fork(&comparison).await?;
         Ok(comparison)
+    }
+
+    /// Adds the non-members that have announced entries of this leader's term or of a later one.
+    /// They may have joined in a change that this replica does not know.
+    async fn ask_non_members(&self, comparison: &mut Comparison, end_of_term: LogId) {
+        let members = self.members();
+        let announced = comparison.logs().filter_map(|(_, log)| log.announced);
+        let ends: BTreeMap<DeviceId, LogId> = announced
+            .chain(self.announced())
+            .filter(|it| !members.contains(&it.peer) && it.last.leader_id >= end_of_term.leader_id)
+            .map(|it| (it.peer, it.last))
+            .collect();
+        let peers = ends.keys().copied().collect();
+        let mut replies = self.ask_for_logs(peers, Some(end_of_term), ReplyTimeouts::FULL).await;
+        for (peer, last) in ends {
+            // A reverted replica may not know the peer's address.
+            let as_announced = LogSummary {
+                vote: Vote { leader_id: last.leader_id, committed: false },
+                last: Some(last),
+                may_campaign: true,
+                common: None,
+                checksums: Vec::new(),
+                announced: None,
+            };
+            let summary = replies.0.remove(&peer).and_then(Result::ok).unwrap_or(as_announced);
+            comparison.0.insert(peer, Ok(summary));
+        }
     }
 
     async fn check_for_fork(&self, comparison: &Comparison) -> Result<(), Reverted> {
@@ -112,8 +145,9 @@ impl GroupCore {
         let replies = peers.map(|peer| async move {
             let limit = if leader == Some(peer) { timeouts.last_leader } else { timeouts.others };
             let reply = timeout(limit, self.ask_for_log(peer, request)).await.ok()??;
-            let reader = read_reply(reply.body).ok().and_then(Result::ok);
-            Some((peer, reader.and_then(|reader| LogSummary::decode(reader).ok())))
+            let reader = read_reply(reply.body).unwrap_or(Err(Refusal::Malformed));
+            let decode = |reader| LogSummary::decode(reader).map_err(|_| Refusal::Malformed);
+            Some((peer, reader.and_then(decode)))
         });
         Comparison(join_all(replies).await.into_iter().flatten().collect())
     }
@@ -141,7 +175,7 @@ impl GroupCore {
             return Err((replier, Refusal::Malformed));
         };
         if let Some(last) = request.last.filter(|_| self.may_lead(from)) {
-            self.on_log_announced(last);
+            self.on_log_announced(Announcement { peer: from, last });
         }
         let this = self.clone();
         tokio::spawn(async move {
@@ -169,6 +203,7 @@ impl GroupCore {
             may_campaign: self.may_campaign(),
             common,
             checksums,
+            announced: self.announced(),
         })
     }
 

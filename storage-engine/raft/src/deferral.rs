@@ -8,6 +8,7 @@ use curve_types::DeviceId;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
+use crate::codec::comparison::Announcement;
 use crate::comparison::{Comparison, REPLY_TIMEOUT, ReplyTimeouts};
 use crate::core::GroupCore;
 use crate::election::is_quorum;
@@ -23,16 +24,20 @@ pub(crate) const CANDIDATE: ReplyTimeouts =
 /// A voter must reply before the candidate's request times out.
 const VOTER: ReplyTimeouts =
     ReplyTimeouts { last_leader: Duration::from_millis(50), others: Duration::from_millis(250) };
-/// The interval at which a restarted replica asks a missing voter again.
-const MISSING_RETRY: Duration = Duration::from_millis(200);
+/// The interval at which a missing voter is asked again.
+pub(crate) const MISSING_RETRY: Duration = Duration::from_millis(200);
 
 #[derive(Default)]
 pub(crate) struct Deferral {
     /// The latest log end that a peer has sent with a request, and when.
-    announced: Mutex<Option<(LogId, Instant)>>,
-    /// When the present run of deferrals began, and when the last one was.
-    run: Mutex<Option<(Instant, Instant)>>,
+    announced: Mutex<Option<(Announcement, Instant)>>,
+    for_later_log: Run,
+    for_missing_voter: Run,
 }
+
+/// When the present run of delays began, and when the last one was.
+#[derive(Default)]
+struct Run(Mutex<Option<(Instant, Instant)>>);
 
 impl GroupCore {
     /// Whether a quorum replies, and this replica need not leave the election to another. The
@@ -41,7 +46,7 @@ impl GroupCore {
         loop {
             let compared = self.compare_logs(self.members_except(skipped), CANDIDATE);
             let Ok(comparison) = compared.await else { return false };
-            if self.awaits_missing_voter(&comparison, skipped) {
+            if self.awaits_missing_voter(&comparison, None) {
                 tokio::time::sleep(MISSING_RETRY).await;
                 continue;
             }
@@ -61,16 +66,16 @@ impl GroupCore {
 
     /// Notes the log end of a peer that looks for a leader. It may be missing from this replica's
     /// configuration, if that was reverted.
-    pub fn on_log_announced(&self, last: LogId) {
-        if self.announced() <= Some(last) {
-            *self.deferral.announced.lock() = Some((last, Instant::now()));
+    pub fn on_log_announced(&self, new: Announcement) {
+        if self.announced().is_none_or(|known| known.last <= new.last) {
+            *self.deferral.announced.lock() = Some((new, Instant::now()));
         }
     }
 
     /// Whether peers look for a leader, and all of them have an earlier log than this replica.
     pub fn is_awaited(&self) -> bool {
         let own = self.log_end();
-        self.announced().is_some_and(|announced| Some(announced) < own)
+        self.announced().is_some_and(|announced| Some(announced.last) < own)
     }
 
     /// How long a replica holds up its group for the sake of a comparison.
@@ -78,9 +83,9 @@ impl GroupCore {
         self.shared.timing.election_max * DEFERRED_TIMEOUTS
     }
 
-    fn announced(&self) -> Option<LogId> {
-        let (last, at) = (*self.deferral.announced.lock())?;
-        self.is_of_this_election(at).then_some(last)
+    pub fn announced(&self) -> Option<Announcement> {
+        let (announced, at) = (*self.deferral.announced.lock())?;
+        self.is_of_this_election(at).then_some(announced)
     }
 
     fn is_of_this_election(&self, at: Instant) -> bool {
@@ -92,36 +97,50 @@ impl GroupCore {
         self.members().into_iter().filter(|id| Some(*id) != skipped).collect()
     }
 
-    /// A missing voter may have been replaced since this replica's disk was copied. After a start,
-    /// its successor therefore gets the time to reconnect and to announce its log.
-    fn awaits_missing_voter(&self, comparison: &Comparison, skipped: Option<DeviceId>) -> bool {
-        let has_started = self.vote_guard.last_heard().is_none()
-            && self.vote_guard.uptime() < BACKOFF_MAX + self.shared.timing.election_max;
+    /// A missing voter may have been replaced since a replica was copied. After a start or a
+    /// reconnect, its successor therefore gets the time to reconnect too and to announce its log.
+    /// `candidate` has not been asked, and is present.
+    pub fn awaits_missing_voter(
+        &self,
+        comparison: &Comparison,
+        candidate: Option<DeviceId>,
+    ) -> bool {
+        let peers: BTreeSet<DeviceId> = comparison.running().chain(candidate).collect();
+        let reconnects = peers.iter().filter_map(|peer| self.shared.peers.reconnected(*peer));
+        let since = reconnects.fold(self.vote_guard.started(), Instant::max);
+        let is_recent = self.vote_guard.last_heard() < Some(since)
+            && since.elapsed() < BACKOFF_MAX + self.shared.timing.election_max;
         let has_history = self.group.log_state().last.is_some_and(|last| last.index > 0);
-        let present = comparison.logs().map(|(peer, _)| peer).chain([self.device()]).chain(skipped);
-        let present: BTreeSet<DeviceId> = present.collect();
-        let is_complete = self.membership().voter_ids().all(|id| present.contains(&id.0));
-        has_started && has_history && !is_complete
+        let is_present = |id: NodeId| id == self.node() || peers.contains(&id.0);
+        let is_complete = self.membership().voter_ids().all(is_present);
+        // A peer that reconnects again and again must not block the group.
+        is_recent && has_history && !is_complete && self.extend(&self.deferral.for_missing_voter)
     }
 
     /// Whether a log that ends after `candidate` still has time to be elected.
     fn defers(&self, comparison: &Comparison, candidate: Option<LogId>) -> bool {
         let electable = comparison.logs().filter(|(_, log)| log.may_campaign);
-        let ends = electable.filter_map(|(_, log)| log.last).chain(self.announced());
+        let announced = self.announced().map(|announced| announced.last);
+        let ends = electable.filter_map(|(_, log)| log.last).chain(announced);
         // Each voter of a new group has a first entry with its own id.
         let Some(later) = ends.filter(|last| last.index > 0 && Some(*last) > candidate).max()
         else {
             return false;
         };
+        let has_time = self.extend(&self.deferral.for_later_log);
+        if !has_time {
+            tracing::warn!(group = %self.id, %later, "a replica with a later log was not elected");
+        }
+        has_time
+    }
+
+    /// Adds a delay to `run`. Returns false once the run has lasted for `deferral_max`.
+    fn extend(&self, run: &Run) -> bool {
         let now = Instant::now();
-        let mut run = self.deferral.run.lock();
+        let mut run = run.0.lock();
         let ongoing = run.filter(|(_, latest)| self.is_of_this_election(*latest));
         let began = ongoing.map_or(now, |(began, _)| began);
         *run = Some((began, now));
-        let has_expired = now - began >= self.deferral_max();
-        if has_expired {
-            tracing::warn!(group = %self.id, %later, "a replica with a later log was not elected");
-        }
-        !has_expired
+        now - began < self.deferral_max()
     }
 }

@@ -159,7 +159,7 @@ async fn campaign_when_awaited(core: &GroupCore, vote: Vote) {
     if !vote.committed || vote.leader_id.node_id != core.node() {
         return;
     }
-    while core.vote_guard.uptime() < core.shared.timing.election_max {
+    while core.vote_guard.started().elapsed() < core.shared.timing.election_max {
         tokio::time::sleep(RETRY).await;
         let is_due = core.is_awaited() && core.may_campaign() && core.has_latest_log(None).await;
         // The caller learns of a new vote only once it is durable.

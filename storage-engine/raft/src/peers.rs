@@ -204,6 +204,13 @@ impl Peers {
         }
     }
 
+    /// When any connection to `device` was last restored.
+    pub fn reconnected(&self, device: DeviceId) -> Option<Instant> {
+        let links = self.lock();
+        let lanes = [Lane::Control, Lane::Append].into_iter();
+        lanes.filter_map(|lane| links.get(&(device, lane))?.reconnected()).max()
+    }
+
     /// Closes connections to devices that no longer share a group with this host.
     pub fn retain(&self, members: &BTreeSet<DeviceId>) {
         self.lock().retain(|(device, _), _| members.contains(device));

@@ -10,6 +10,7 @@ use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
 use crate::core::GroupCore;
+use crate::deferral::MISSING_RETRY;
 use crate::types::{LeaderId, NodeId, Vote};
 
 /// Why a message must not be sent.
@@ -107,6 +108,11 @@ pub(crate) async fn compare_after_reconnects(core: Arc<GroupCore>, gate: Arc<Rec
         let Ok(comparison) = core.compare_as_leader(leader).await else { return };
         let votes = comparison.logs().map(|(_, summary)| summary.vote);
         let later_vote = votes.filter(|vote| vote.leader_id > leader).max_by_key(|it| it.leader_id);
+        if later_vote.is_none() && core.awaits_missing_voter(&comparison, None) {
+            tokio::time::sleep(MISSING_RETRY).await;
+            gate.wanted.notify_one();
+            continue;
+        }
         gate.term.send_modify(|term| {
             if term.leader == leader {
                 term.last_comparison = Some(began);

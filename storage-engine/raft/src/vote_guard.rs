@@ -67,9 +67,9 @@ impl VoteGuard {
         self.lock().heard
     }
 
-    /// The time since the host started.
-    pub fn uptime(&self) -> Duration {
-        self.started.elapsed()
+    /// When the host started.
+    pub fn started(&self) -> Instant {
+        self.started
     }
 
     /// The leader that was last heard from.

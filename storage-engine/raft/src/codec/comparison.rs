@@ -1,6 +1,7 @@
 //! The request and the reply of `message::COMPARE_LOG`.
 
 use bytes::{BufMut, Bytes, BytesMut};
+use curve_types::DeviceId;
 
 use super::message::reply;
 use super::{Malformed, Reader, put_optional_log_id, put_vote};
@@ -39,6 +40,13 @@ impl CompareLog {
     }
 }
 
+/// The `CompareLog::last` that a peer has sent.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) struct Announcement {
+    pub peer: DeviceId,
+    pub last: LogId,
+}
+
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct LogSummary {
     pub vote: Vote,
@@ -49,6 +57,8 @@ pub(crate) struct LogSummary {
     pub common: Option<LogId>,
     /// Those of `common` and of the entries before it, the latest first.
     pub checksums: Vec<u32>,
+    /// The latest log that was announced to the member since it last heard from a leader.
+    pub announced: Option<Announcement>,
 }
 
 impl LogSummary {
@@ -60,6 +70,10 @@ impl LogSummary {
         put_optional_log_id(&mut out, self.common.as_ref());
         out.put_u8(self.checksums.len() as u8);
         self.checksums.iter().for_each(|checksum| out.put_u32_le(*checksum));
+        put_optional_log_id(&mut out, self.announced.as_ref().map(|it| &it.last));
+        if let Some(Announcement { peer, .. }) = self.announced {
+            out.put_slice(&peer.to_bytes());
+        }
         out.freeze()
     }
 
@@ -70,7 +84,11 @@ impl LogSummary {
         let common = reader.optional_log_id("common entry")?;
         let count = reader.u8("number of checksums")?;
         let checksums = (0..count).map(|_| reader.u32("checksum")).collect::<Result<_, _>>()?;
+        let announced = match reader.optional_log_id("announced position")? {
+            Some(last) => Some(Announcement { peer: reader.device("announcing peer")?, last }),
+            None => None,
+        };
         reader.end()?;
-        Ok(Self { vote, last, may_campaign, common, checksums })
+        Ok(Self { vote, last, may_campaign, common, checksums, announced })
     }
 }

@@ -3,6 +3,7 @@
 //! A process cannot be reverted together with its memory here. The tests reach the same state from
 //! the other side: they send the peers what the process would have sent before its revert.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -12,22 +13,28 @@ use openraft::EntryPayload;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::cluster::{Cluster, GROUP, QUICK, TIMEOUT, pairs, wait_for};
+use super::cluster::{Cluster, GROUP, Proxy, QUICK, TIMEOUT, pairs, wait_for};
 use super::failure::SLOW_ELECTIONS;
+use crate::codec::entry::from_log;
 use crate::codec::message::{self, decode_append_reply, encode_append, read_reply};
-use crate::peers::Lane;
-use crate::types::{AppendRequest, Entry, LogId, NodeId, Proposal, Vote};
+use crate::peers::{BACKOFF_MAX, Lane};
+use crate::types::{AppendRequest, Entry, LogId, Membership, NodeId, Proposal, Vote};
 use crate::{ProposeError, Timing};
 
 /// Three replicas that have `pairs(0..5)`. Returns the leader first.
 async fn start(timing: Timing) -> (Cluster, [usize; 3]) {
     let cluster = Cluster::with(3, timing, 8 << 20).await;
+    let numbers = form(&cluster).await;
+    (cluster, numbers)
+}
+
+async fn form(cluster: &Cluster) -> [usize; 3] {
     cluster.form(3).await;
     cluster.elect_first_leader().await;
     cluster.put_pairs(0..5).await;
     cluster.agree(&[0, 1, 2], &pairs(0..5)).await;
     let leader = cluster.leader().await;
-    (cluster, [0, 1, 2].map(|offset| (leader + offset) % 3))
+    [0, 1, 2].map(|offset| (leader + offset) % 3)
 }
 
 fn log_end(cluster: &Cluster, number: usize) -> LogId {
@@ -36,15 +43,24 @@ fn log_end(cluster: &Cluster, number: usize) -> LogId {
 
 /// Appends `pairs(5..6)` to the log of `to`, in the name of the leader of `vote`.
 async fn send_forgotten_entry(cluster: &Cluster, vote: Vote, to: usize) {
-    let connection = cluster.connect_as(vote.leader_id.node_id.0, to).await;
     let last = log_end(cluster, to);
     let proposal = Proposal { header: "key 5".into(), payload: Bytes::from("value 5").into() };
     let entry = Entry {
         log_id: LogId { leader_id: vote.leader_id, index: last.index + 1 },
         payload: EntryPayload::Normal(proposal),
     };
-    let request =
-        AppendRequest { vote, prev_log_id: Some(last), entries: vec![entry], leader_commit: None };
+    send_append(cluster, vote, Some(last), vec![entry], to).await;
+}
+
+async fn send_append(
+    cluster: &Cluster,
+    vote: Vote,
+    prev_log_id: Option<LogId>,
+    entries: Vec<Entry>,
+    to: usize,
+) {
+    let connection = cluster.connect_as(vote.leader_id.node_id.0, to).await;
+    let request = AppendRequest { vote, prev_log_id, entries, leader_commit: None };
     let (head, payload) = encode_append(request);
     let reply = connection.call(message::APPEND, GROUP.0, head, payload).await.expect("answer");
     let reader = read_reply(reply.body).expect("reply").expect("accepted");
@@ -253,4 +269,123 @@ async fn a_leader_does_not_resume_a_later_term_that_it_forgot() {
     tokio::join!(send(one), send(other));
     cluster.agree(&[0, 1, 2], &pairs(0..6)).await;
     assert!(cluster.group(cluster.leader().await).term() > forgotten.leader_id.term);
+}
+
+/// Slow enough that a test can act within the wait for a missing voter, which is 6 s.
+const PATIENT: Timing =
+    Timing { election_min: Duration::from_secs(4), election_max: Duration::from_secs(5), ..QUICK };
+
+/// Adds a node that is down. Its log continues that of `kept[0]` with entries of `vote`, which make
+/// it a voter beside `kept` and write `pairs(5..6)`.
+async fn add_forgotten_voter(cluster: &mut Cluster, vote: Vote, kept: [usize; 2]) -> usize {
+    let new = cluster.add().await;
+    cluster.block_dials(new, &[0, 1, 2]);
+    cluster.host(new).create_group(GROUP).await.expect("create");
+    let log = cluster.group(kept[0]).core.group.entries(0..u64::MAX, usize::MAX).expect("the log");
+    let mut entries: Vec<Entry> = log.into_iter().map(|it| from_log(it).expect("valid")).collect();
+    let voters = cluster.devices(&[kept[0], kept[1], new]).into_iter().map(NodeId).collect();
+    entries.push(Entry {
+        log_id: LogId { leader_id: vote.leader_id, index: entries.len() as u64 },
+        payload: EntryPayload::Membership(Membership::new_with_defaults(vec![voters], [])),
+    });
+    send_append(cluster, vote, None, entries, new).await;
+    send_forgotten_entry(cluster, vote, new).await;
+    cluster.kill(new).await;
+    new
+}
+
+/// Breaks the connections of `from` to `to`, which are not restored without a new proxy.
+async fn disconnect(cluster: &Cluster, proxies: &mut Proxies, from: usize, to: usize) {
+    proxies.remove(&(from, to));
+    let link = cluster.group(from).core.shared.peers.link(cluster.nodes[to].device, Lane::Control);
+    timeout(TIMEOUT, link.down()).await.expect("the connection breaks");
+}
+
+type Proxies = BTreeMap<(usize, usize), Proxy>;
+
+/// Like `start`, with a proxy for each connection between the nodes.
+async fn start_with_proxies(timing: Timing) -> (Cluster, [usize; 3], Proxies) {
+    let cluster = Cluster::with(3, timing, 8 << 20).await;
+    let mut proxies = Proxies::new();
+    for (from, to) in [(0, 1), (0, 2), (1, 0), (1, 2), (2, 0), (2, 1)] {
+        proxies.insert((from, to), cluster.proxy(from, to).await);
+    }
+    let numbers = form(&cluster).await;
+    for (from, to) in proxies.keys() {
+        let peers = cluster.group(*from).core.shared.peers.clone();
+        assert!(peers.reach(cluster.nodes[*to].device, Lane::Control).await.is_some());
+    }
+    (cluster, numbers, proxies)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn running_replicas_wait_for_a_forgotten_voter_after_a_reconnect() {
+    let (mut cluster, [replaced, one, other], mut proxies) = start_with_proxies(PATIENT).await;
+    let vote = cluster.group(replaced).core.vote();
+    let current = add_forgotten_voter(&mut cluster, vote, [one, other]).await;
+    for (from, to) in [(one, other), (other, one), (one, replaced), (other, replaced)] {
+        disconnect(&cluster, &mut proxies, from, to).await;
+    }
+    cluster.kill(replaced).await;
+    let _proxies = (cluster.proxy(one, other).await, cluster.proxy(other, one).await);
+
+    // Without the wait, these two campaign as soon as they have reconnected.
+    sleep(BACKOFF_MAX * 2).await;
+    cluster.timing = QUICK;
+    cluster.block_dials(current, &[]);
+    cluster.restart(current).await;
+    cluster.agree(&[one, other, current], &pairs(0..6)).await;
+}
+
+/// The leader has forgotten a voter with entries of its own term, or of a later term. That voter
+/// reaches only the follower.
+async fn lead_without_forgotten_voter(is_deposed: bool) {
+    let (mut cluster, [leader, lagging, replaced], mut proxies) = start_with_proxies(PATIENT).await;
+    let mut vote = cluster.group(leader).core.vote();
+    vote.leader_id.term += u64::from(is_deposed);
+    let current = add_forgotten_voter(&mut cluster, vote, [leader, lagging]).await;
+    cluster.kill(replaced).await;
+    disconnect(&cluster, &mut proxies, leader, lagging).await;
+    let write = begin_write(&cluster, leader).await;
+    let _proxy = cluster.proxy(leader, lagging).await;
+
+    sleep(BACKOFF_MAX * 2).await;
+    assert!(!write.is_finished(), "it has committed a write without the current replica");
+    cluster.timing = QUICK;
+    cluster.block_dials(current, &[leader]);
+    if is_deposed {
+        // The leader cannot dial it either.
+        cluster.block_dials(leader, &[current]);
+    }
+    cluster.restart(current).await;
+    if !is_deposed {
+        expect_revert_report(&cluster, leader).await;
+    }
+    cluster.agree(&[lagging, current], &pairs(0..6)).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_leader_waits_for_a_forgotten_voter_after_a_reconnect() {
+    tokio::join!(lead_without_forgotten_voter(false), lead_without_forgotten_voter(true));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_flapping_follower_does_not_block_a_group_that_needs_it() {
+    let (mut cluster, [leader, flapping, down], mut proxies) = start_with_proxies(QUICK).await;
+    cluster.kill(down).await;
+    // Its campaigns would end the term in which the leader waits.
+    cluster.block_dials(flapping, &[leader]);
+    disconnect(&cluster, &mut proxies, flapping, leader).await;
+    disconnect(&cluster, &mut proxies, leader, flapping).await;
+    let flap = async {
+        loop {
+            let _proxy = cluster.proxy(leader, flapping).await;
+            sleep(BACKOFF_MAX * 3 / 2).await;
+        }
+    };
+    tokio::select! {
+        () = flap => {}
+        () = cluster.put_pairs(5..10) => {}
+    }
+    assert_eq!(cluster.map(leader), pairs(0..10));
 }
