@@ -19,6 +19,8 @@ const WITHIN: Duration = Duration::from_secs(90);
 const LOGGED_WITHIN: Duration = Duration::from_secs(8);
 /// Restarted chunkservers that form a quorum have a leader after this time.
 const ELECTED_WITHIN: Duration = Duration::from_secs(10);
+/// A replica has stored that its last write is committed.
+const RECORDED_WITHIN: Duration = Duration::from_secs(3);
 const SAMPLE: u32 = 1 << 20;
 const ALL_CHUNKSERVERS: [&str; 3] = ["chunkserver-0", "chunkserver-1", "chunkserver-2"];
 
@@ -197,6 +199,43 @@ async fn a_restore_of_the_mds_accepts_chunkservers_that_were_all_reverted() -> R
     })?;
     let volume = open(&playground).await?;
     expect(&volume, 1).await?;
+    volume.close();
+    playground.stop()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "long"]
+async fn a_chunkserver_that_was_down_keeps_the_writes_that_all_others_have_lost() -> Result<()> {
+    let directory = Directory::create("reverted-others")?;
+    let (playground, volume) = start(&directory).await?;
+    let others = [&ALL_MDS[..], &ALL_CHUNKSERVERS[..2]].concat();
+    let images = Images::take(&playground, &others)?;
+    fill(&volume, 2).await?;
+    tokio::time::sleep(RECORDED_WITHIN).await;
+
+    let down = playground.freeze_child("chunkserver-2")?;
+    images.revert()?;
+    playground.kill_children(&others)?;
+    fill(&volume, 3).await?;
+    volume.close();
+    playground.kill_child("chunkserver-2")?;
+    drop(down);
+    let log = playground.dir().join("log/chunkserver-2.log");
+    block_in_place(|| {
+        wait::until("the chunkserver to exit", WITHIN, || {
+            let log = std::fs::read_to_string(&log).map_err(|error| error.to_string())?;
+            if log.contains("the leader has another history") { Ok(()) } else { Err(log) }
+        })?;
+        let stopped =
+            [playground.freeze_child("chunkserver-0")?, playground.freeze_child("chunkserver-1")?];
+        directory.bash("soon $CURVE copyset recover --all --accept-data-loss")?;
+        playground.kill_children(&ALL_CHUNKSERVERS[..2])?;
+        drop(stopped);
+        playground.wait_healthy(WITHIN)
+    })?;
+    let volume = open(&playground).await?;
+    expect(&volume, 2).await?;
+    playground.curve(&["scrub", "start", "--volume", "data", "--wait"])?;
     volume.close();
     playground.stop()
 }

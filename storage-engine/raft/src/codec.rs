@@ -7,6 +7,7 @@ use curve_store::LogPosition;
 use curve_types::DeviceId;
 use thiserror::Error;
 
+use crate::history::History;
 use crate::types::{LeaderId, LogId, NodeId, Vote, log_id, position};
 
 pub(crate) mod comparison;
@@ -112,6 +113,13 @@ impl Reader {
         Ok(Vote { leader_id, committed: self.flag(what)? })
     }
 
+    pub fn history(&mut self) -> Result<History, Malformed> {
+        let count = self.u8("number of terms")?;
+        let starts =
+            (0..count).map(|_| self.log_id("start of a term")).collect::<Result<_, _>>()?;
+        History::new(starts).ok_or(Malformed::Rule("the terms are too many or out of order"))
+    }
+
     pub fn is_at_end(&self) -> bool {
         self.rest.is_empty()
     }
@@ -143,6 +151,11 @@ pub(crate) fn put_optional_log_id(out: &mut BytesMut, id: Option<&LogId>) {
     if let Some(id) = id {
         put_log_id(out, id);
     }
+}
+
+pub(crate) fn put_history(out: &mut BytesMut, history: &History) {
+    out.put_u8(history.starts().len() as u8);
+    history.starts().iter().for_each(|start| put_log_id(out, start));
 }
 
 pub(crate) fn put_vote(out: &mut BytesMut, vote: &Vote) {

@@ -19,11 +19,12 @@ use tokio::time::Instant;
 
 use crate::catch_up::CatchUps;
 use crate::codec::Reader;
-use crate::codec::message::{Refusal, read_reply};
+use crate::codec::message::{Refusal, SnapshotHead, read_reply};
 use crate::deferral::Deferral;
 use crate::election::is_quorum;
 use crate::fork::{ChecksumCache, LostEntry};
 use crate::handle::Raft;
+use crate::history::History;
 use crate::host::children::Children;
 use crate::inbox::Delivery;
 use crate::lease::LeaseClock;
@@ -34,9 +35,7 @@ use crate::quorum_ack::QuorumAcks;
 use crate::rate_limit::RateLimiters;
 use crate::replica::{Replica, SnapshotData};
 use crate::snapshot::{Destination, Filling, Receiver, Target};
-use crate::types::{
-    LeaderId, LogId, Membership, NodeId, SnapshotMeta, StoredMembership, Types, Vote, log_id,
-};
+use crate::types::{LeaderId, LogId, Membership, NodeId, StoredMembership, Types, Vote, log_id};
 use crate::vote_guard::VoteGuard;
 use crate::wal_admission::WalAdmission;
 use crate::{GroupReport, Leadership, ReadPolicy, Timing};
@@ -358,15 +357,19 @@ impl Target for GroupCore {
         may.then(|| self.vote())
     }
 
+    fn has_diverged(&self, head: &SnapshotHead) -> bool {
+        let entries = head.history.iter().flat_map(History::entries);
+        self.check_history(&head.vote, entries.chain(head.meta.last_log_id)).is_err()
+    }
+
     async fn install(
         &self,
-        vote: Vote,
-        meta: SnapshotMeta,
+        SnapshotHead { vote, meta, history, .. }: SnapshotHead,
         state: Bytes,
         install: Install,
     ) -> Result<Vote, String> {
         let _announced = self.installs.announce();
-        let snapshot = SnapshotData::Received { state, install };
+        let snapshot = SnapshotData::Received { state, history, install };
         let snapshot = openraft::Snapshot { meta, snapshot };
         let installed =
             self.raft.call(|raft| async move { raft.install_full_snapshot(vote, snapshot).await });

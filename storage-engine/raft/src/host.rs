@@ -8,6 +8,7 @@ use std::time::Duration;
 use curve_store::{Done, RecoveredGroup, Store, StoreError};
 use curve_types::{CopysetId, DeviceId};
 use curve_wire::auth::{Credentials, Principal};
+use curve_wire::feature_level::Feature;
 use curve_wire::rpc::{Replier, Request};
 use curve_wire::with_causes;
 use futures::future::{BoxFuture, join_all};
@@ -325,9 +326,13 @@ impl RaftHost {
         self.host.shared.rate_limiters.set_busy_rate(rate);
     }
 
-    /// Sets the cluster's feature level, which decides how snapshots are sent. It is 0 at first.
+    /// Sets the cluster's feature level, which decides what is stored and how snapshots are sent.
+    /// It is 0 at first.
     pub fn set_feature_level(&self, level: u32) {
         self.host.snapshots.feature_level.store(level, Ordering::Relaxed);
+        if Feature::CommitHistory.is_enabled_at(level) {
+            self.host.shared.store.allow_commit_records();
+        }
     }
 
     pub fn register_metrics(&self, registry: &mut Registry) {

@@ -72,11 +72,11 @@ impl GroupCore {
         if !self.is_valid_sender(&request.vote, from) {
             return Err((replier, Refusal::Unauthorized));
         }
-        if let Some(why) = self.divergence(&request) {
-            // A leader that a forced recovery has removed has another history too.
-            if self.members().contains(&from) {
-                self.shared.fail(self.id, why);
-            }
+        let entries = request.entries.iter().map(|entry| entry.log_id);
+        if self
+            .check_history(&request.vote, request.prev_log_id.into_iter().chain(entries))
+            .is_err()
+        {
             return Err((replier, Refusal::Stopped));
         }
         let Some(reservation) = self.admit_entries(request.entries.len(), len) else {

@@ -19,6 +19,7 @@ mod fork;
 pub mod fuzzing;
 mod group;
 mod handle;
+mod history;
 mod host;
 mod inbox;
 mod lease;

@@ -236,6 +236,14 @@ impl RaftLogStorage<Types> for LogStore {
         Ok(())
     }
 
+    /// `read_committed` does not return this, so a start does not wait for entries to be applied.
+    async fn save_committed(&mut self, committed: Option<LogId>) -> io::Result<()> {
+        if let Some(committed) = committed {
+            self.group.set_committed(position(&committed));
+        }
+        Ok(())
+    }
+
     async fn append<I>(&mut self, entries: I, callback: IOFlushed<Types>) -> io::Result<()>
     where
         I: IntoIterator<Item = Entry> + OptionalSend,

@@ -259,14 +259,14 @@ impl RaftNetworkV2<Types> for Network {
         cancel: impl Future<Output = ReplicationClosed> + OptionalSend + 'static,
         _option: RPCOption,
     ) -> Result<SnapshotResponse<Types>, StreamingError<Types>> {
-        let SnapshotData::Outgoing { state, parts } = snapshot.snapshot else {
+        let SnapshotData::Outgoing { state, history, parts } = snapshot.snapshot else {
             return Err(
                 ReplicationClosed::new("cannot send a snapshot received from a peer").into()
             );
         };
         let send = self.shared.snapshots.send(
             (self.shared.group, self.target),
-            (vote, snapshot.meta),
+            (vote, snapshot.meta, history),
             (state, parts),
             &self.shared.catch_ups,
         );

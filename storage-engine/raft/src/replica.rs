@@ -21,7 +21,8 @@ use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use crate::blocking::block_in_place;
-use crate::codec::entry::{decode_blob, encode_blob, from_log};
+use crate::codec::entry::{Blob, from_log};
+use crate::history::History;
 use crate::host::children::Children;
 use crate::log::{APPLY_BYTES_MAX, InstallGate};
 use crate::metrics::Metrics;
@@ -41,14 +42,15 @@ type Snapshot = openraft::type_config::alias::SnapshotOf<Types, SnapshotData>;
 
 /// A snapshot to send, or one that has been received.
 pub(crate) enum SnapshotData {
-    Outgoing { state: Bytes, parts: Box<dyn SnapshotSource> },
-    Received { state: Bytes, install: Install },
+    Outgoing { state: Bytes, history: Option<History>, parts: Box<dyn SnapshotSource> },
+    Received { state: Bytes, history: Option<History>, install: Install },
 }
 
 struct Applied {
     machine: Box<dyn StateMachine>,
     last: Option<LogPosition>,
     membership: StoredMembership,
+    history: History,
 }
 
 impl Applied {
@@ -104,9 +106,11 @@ impl Replica {
             purged.map(|purged| purged.index) <= last.map(|last| last.index),
             "the log is purged up to {purged:?}, beyond the applied entry {last:?}"
         );
-        let (membership, state) = decode_blob(blob)?;
-        let machine = make(&group, state)?;
-        let applied = Mutex::new(Applied { machine, last, membership });
+        let blob = Blob::decode(blob)?;
+        let machine = make(&group, blob.as_ref().map(|blob| blob.state.clone()))?;
+        let Blob { membership, history, .. } = blob.unwrap_or_default();
+        let history = history.unwrap_or_default();
+        let applied = Mutex::new(Applied { machine, last, membership, history });
         let replica = Arc::new(Self {
             group: group.clone(),
             applied,
@@ -127,7 +131,14 @@ impl Replica {
             return Ok((None, Bytes::new()));
         }
         applied.machine.sync()?;
-        Ok((applied.last, encode_blob(&applied.membership, &applied.machine.state())))
+        let blob = self.encode(&applied.membership, &applied.history, applied.machine.state());
+        Ok((applied.last, blob))
+    }
+
+    /// The history is stored from the same feature level on as commit records.
+    fn encode(&self, membership: &StoredMembership, history: &History, state: Bytes) -> Bytes {
+        let history = self.group.records_commits().then(|| history.clone());
+        Blob { membership: membership.clone(), history, state }.encode()
     }
 
     /// Waits for the entry that is being applied, and refuses all later entries and snapshots.
@@ -220,7 +231,8 @@ impl Replica {
                 Bytes::new()
             }
         };
-        applied.last = Some(at);
+        let before = applied.last.replace(at);
+        applied.history.advance(before.map(log_id), log_id(at));
         *self.last_entry.lock() = Position { term: at.term, index: at.index };
         // Checkpoints may see the change only now that the applied position has advanced.
         drop(applied);
@@ -238,7 +250,7 @@ impl Replica {
         membership: &StoredMembership,
         Split { id, state, moves }: Split,
     ) {
-        let state = encode_blob(membership, &state);
+        let state = self.encode(membership, &History::default(), state);
         let vote = Vote { term: at.term, node: Some(at.node), committed: false };
         let done = self.children.expect(id, at, state.clone());
         apply.split(NewGroup { id, vote, applied: at, state }, moves, done);
@@ -247,10 +259,11 @@ impl Replica {
     fn snapshot(&self) -> io::Result<Option<Snapshot>> {
         let view = self.group.view().map_err(io::Error::other)?;
         let Some(last) = view.applied() else { return Ok(None) };
-        let (last_membership, state) = decode_blob(view.state().clone())?;
-        let meta = SnapshotMeta { last_log_id: Some(log_id(last)), last_membership };
+        let Blob { membership, history, state } =
+            Blob::decode(view.state().clone())?.unwrap_or_default();
+        let meta = SnapshotMeta { last_log_id: Some(log_id(last)), last_membership: membership };
         let parts = self.lock().machine.snapshot(view);
-        let snapshot = SnapshotData::Outgoing { state: state.unwrap_or_default(), parts };
+        let snapshot = SnapshotData::Outgoing { state, history, parts };
         Ok(Some(Snapshot { meta, snapshot }))
     }
 
@@ -261,7 +274,7 @@ impl Replica {
     }
 
     /// Called by the store as soon as an install is durable. The chunks are already replaced.
-    fn switched(&self, meta: &SnapshotMeta, state: Bytes) -> io::Result<()> {
+    fn switched(&self, meta: &SnapshotMeta, history: History, state: Bytes) -> io::Result<()> {
         let mut applied = self.lock();
         let last = meta.last_log_id.as_ref().map(position);
         if let Some(last) = last {
@@ -270,6 +283,7 @@ impl Replica {
         applied.machine.restore(state)?;
         applied.last = last;
         applied.membership = meta.last_membership.clone();
+        applied.history = history;
         Ok(())
     }
 }
@@ -370,19 +384,22 @@ impl RaftStateMachine<Types> for Machine {
         meta: &SnapshotMeta,
         data: SnapshotData,
     ) -> io::Result<()> {
-        let (state, install) = match data {
-            SnapshotData::Received { state, install } => (state, install),
-            SnapshotData::Outgoing { state, parts } => (state, self.copy_local(parts)?),
+        let (state, history, install) = match data {
+            SnapshotData::Received { state, history, install } => (state, history, install),
+            SnapshotData::Outgoing { state, history, parts } => {
+                (state, history, self.copy_local(parts)?)
+            }
         };
         let Some(last) = meta.last_log_id.as_ref().map(position) else {
             return Err(io::Error::other("an empty snapshot cannot be installed"));
         };
-        let blob = encode_blob(&meta.last_membership, &state);
+        let history = history.unwrap_or_default();
+        let blob = self.replica.encode(&meta.last_membership, &history, state.clone());
         let (replica, meta) = (self.replica.clone(), meta.clone());
         let (done, switched) = oneshot::channel();
         let on_switch = move |result: Result<(), StoreError>| {
             let result = result.map_err(io::Error::other);
-            let _ = done.send(result.and_then(|()| replica.switched(&meta, state)));
+            let _ = done.send(result.and_then(|()| replica.switched(&meta, history, state)));
         };
         let _exclusive = self.gate.exclusive().await;
         if !self.replica.is_running() {
@@ -410,9 +427,10 @@ impl RaftSnapshotBuilder<Types> for Builder {
 
     async fn build_snapshot(&mut self) -> io::Result<Snapshot> {
         let (applied, blob) = self.0.group.applied_state().map_err(io::Error::other)?;
-        let (last_membership, _) = decode_blob(blob)?;
+        let last_membership = Blob::decode(blob)?.unwrap_or_default().membership;
         let meta = SnapshotMeta { last_log_id: applied.map(log_id), last_membership };
-        let snapshot = SnapshotData::Outgoing { state: Bytes::new(), parts: Box::new(NoParts) };
+        let snapshot =
+            SnapshotData::Outgoing { state: Bytes::new(), history: None, parts: Box::new(NoParts) };
         Ok(Snapshot { meta, snapshot })
     }
 }

@@ -4,6 +4,7 @@ mod backlog;
 mod cluster;
 mod conformance;
 mod corruption;
+mod divergence;
 mod failure;
 mod full_wal;
 mod measure;

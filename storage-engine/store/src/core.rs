@@ -46,6 +46,8 @@ pub(crate) struct Core {
     pub gate: RwLock<()>,
     /// The host allows format 1.
     pub may_migrate: AtomicBool,
+    /// See `Store::allow_commit_records`.
+    pub records_commits: AtomicBool,
     pub maintenance: Maintenance,
     /// The newest durable root. Locked while the next one is written.
     pub root: Mutex<Root>,

@@ -268,6 +268,7 @@ impl Group {
             return Err(error);
         }
         let mut queued: Vec<Queued> = Vec::with_capacity(entries.len() + 1);
+        queued.extend(self.take_commit_record(&mut log));
         for ((entry, blocks), reserved) in entries.into_iter().zip(placed).zip(costs) {
             let id = log.push(entry.position, entry.len(), Some(entry.clone()), blocks.clone());
             let job = Job::Entry { id, group: self.inner.clone(), entry, blocks };
@@ -398,6 +399,11 @@ impl Group {
     /// Whether the log still has exactly this entry, even if purged and awaiting a checkpoint.
     pub fn holds(&self, position: LogPosition) -> bool {
         self.inner.log().holds(position)
+    }
+
+    /// The entry at `index`, if it precedes `later` and the log `holds` both.
+    pub fn position_before(&self, later: LogPosition, index: u64) -> Option<LogPosition> {
+        self.inner.log().position_before(later, index)
     }
 
     /// The latest entry that the log `holds` and that is not after `position`, by term and index.

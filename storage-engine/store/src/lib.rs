@@ -17,6 +17,7 @@ mod checkpoint;
 mod chunk;
 mod chunk_map;
 mod codec;
+mod committed;
 mod core;
 mod counts;
 mod damage;

@@ -49,6 +49,7 @@ pub(crate) struct Recovery {
     /// False if the WAL is half full and nothing was written since the last open, not even in part.
     /// That generation then continues, so that a crash loop cannot fill the WAL with `Record::Open`.
     pub starts_generation: bool,
+    pub has_commit_record: bool,
     /// The state from which the WAL writer resumes.
     pub next: Capture,
 }
@@ -124,6 +125,7 @@ struct Replay {
     last_change: Option<u64>,
     /// Position of the last batch that had a `Record::Open`.
     last_open: Option<u64>,
+    has_commit_record: bool,
 }
 
 impl Replay {
@@ -143,6 +145,7 @@ impl Replay {
             wal: Capture::default(),
             last_change: None,
             last_open: None,
+            has_commit_record: false,
         };
         for GroupImage { id, meta, chunks, .. } in directory.groups {
             let wal = WalGroup {
@@ -231,10 +234,15 @@ impl Replay {
     }
 
     fn on_change(&mut self, id: CopysetId, record: &Record, lsn: u64) {
+        self.has_commit_record |= matches!(record, Record::Committed(_));
         if let Some(log) = self.log_at(id, lsn) {
             match record {
                 Record::Truncate(kept) => log.truncate_after(*kept),
                 Record::Purge(upto) => log.purge_recovered(*upto),
+                Record::Committed(upto) => {
+                    log.committed = Some(*upto);
+                    log.recorded_commit = log.committed;
+                }
                 _ => {}
             }
         }
@@ -301,8 +309,17 @@ impl Replay {
             generation: end.generation + u64::from(starts_generation),
             groups: std::mem::take(&mut self.wal.groups),
         };
-        let Self { groups, dropped, alloc, losses, .. } = self;
-        Ok(Recovery { groups, dropped, alloc, losses, end, starts_generation, next })
+        let Self { groups, dropped, alloc, losses, has_commit_record, .. } = self;
+        Ok(Recovery {
+            groups,
+            dropped,
+            alloc,
+            losses,
+            end,
+            starts_generation,
+            has_commit_record,
+            next,
+        })
     }
 }
 

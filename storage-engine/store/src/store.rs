@@ -358,6 +358,7 @@ fn build_core(
     let core = Arc::new(Core {
         wal: WalSpace::new(layout.wal_len, root.tail_lsn, found.end.lsn, root.checkpoint_lsn),
         may_migrate: AtomicBool::new(superblock.format == superblock::FORMAT_1),
+        records_commits: AtomicBool::new(found.has_commit_record),
         durable_batch: AtomicU64::new(options.known_batch),
         superblock,
         options,

@@ -93,6 +93,8 @@ pub enum Feature {
     WalEnds,
     /// A forced recovery also discards the replicas that former members may have left.
     DiscardedLeftovers,
+    /// Replicas store how far their logs are committed, and where their latest terms began.
+    CommitHistory,
 }
 
 impl Feature {
@@ -134,6 +136,7 @@ impl Feature {
             | Self::LocalVolumes
             | Self::WalEnds
             | Self::DiscardedLeftovers
+            | Self::CommitHistory
             | Self::LifecycleCursor => 2,
         }
     }

@@ -6,7 +6,8 @@ use bytes::{BufMut, Bytes, BytesMut};
 use curve_store::LogEntry;
 use openraft::EntryPayload;
 
-use super::{Malformed, Reader, put_optional_log_id};
+use super::{Malformed, Reader, put_history, put_optional_log_id};
+use crate::history::History;
 use crate::types::{Entry, Membership, NodeId, Proposal, StoredMembership, log_id, position};
 
 const KIND_BLANK: u8 = 0;
@@ -17,8 +18,9 @@ const KIND_MEMBERSHIP: u8 = 2;
 const MEMBERS_MAX: usize = 64;
 /// A joint configuration has two voter sets, the old and the new.
 const CONFIGS_MAX: u8 = 2;
-/// First byte of the checkpoint blob.
-const BLOB_VERSION: u8 = 0;
+/// The first byte of a checkpoint blob.
+const BLOB_FORMAT_0: u8 = 0;
+const BLOB_FORMAT_1: u8 = 1;
 
 pub(crate) fn to_log(entry: Entry) -> LogEntry {
     let (kind, header, payload) = match entry.payload {
@@ -100,30 +102,50 @@ pub(crate) fn read_stored_membership(reader: &mut Reader) -> Result<StoredMember
     Ok(StoredMembership::new(id, read_membership(reader)?))
 }
 
-/// Encodes a group's checkpoint blob: the last applied membership, then the state machine's state.
-pub(crate) fn encode_blob(membership: &StoredMembership, state: &[u8]) -> Bytes {
-    let mut out = BytesMut::with_capacity(256 + state.len());
-    out.put_u8(BLOB_VERSION);
-    put_stored_membership(&mut out, membership);
-    out.put_slice(state);
-    out.freeze()
+/// A group's state in a checkpoint.
+#[derive(Clone, Default, PartialEq, Eq, Debug)]
+pub(crate) struct Blob {
+    /// The last applied membership.
+    pub membership: StoredMembership,
+    /// Format 0 has none.
+    pub history: Option<History>,
+    /// The state machine's state.
+    pub state: Bytes,
 }
 
-/// A new replica has an empty blob, which decodes to no membership and no state.
-pub(crate) fn decode_blob(blob: Bytes) -> Result<(StoredMembership, Option<Bytes>), Malformed> {
-    if blob.is_empty() {
-        return Ok((StoredMembership::default(), None));
-    }
-    let mut reader = Reader::new(blob);
-    match reader.u8("blob version")? {
-        BLOB_VERSION => {}
-        found => {
-            let (what, expected) = ("Raft state format", "0; a newer version of Curve wrote it");
-            return Err(Malformed::Value { what, found: found.into(), expected });
+impl Blob {
+    pub fn encode(&self) -> Bytes {
+        let mut out = BytesMut::with_capacity(2048 + self.state.len());
+        out.put_u8(if self.history.is_some() { BLOB_FORMAT_1 } else { BLOB_FORMAT_0 });
+        put_stored_membership(&mut out, &self.membership);
+        if let Some(history) = &self.history {
+            put_history(&mut out, history);
         }
+        out.put_slice(&self.state);
+        out.freeze()
     }
-    let membership = read_stored_membership(&mut reader)?;
-    Ok((membership, Some(reader.rest())))
+
+    /// A new replica has an empty blob, which decodes to `None`.
+    pub fn decode(blob: Bytes) -> Result<Option<Self>, Malformed> {
+        if blob.is_empty() {
+            return Ok(None);
+        }
+        let mut reader = Reader::new(blob);
+        let format = reader.u8("blob version")?;
+        if format > BLOB_FORMAT_1 {
+            let (what, expected) =
+                ("Raft state format", "0 or 1; a newer version of Curve wrote it");
+            return Err(Malformed::Value { what, found: format.into(), expected });
+        }
+        let membership = read_stored_membership(&mut reader)?;
+        let history = (format == BLOB_FORMAT_1).then(|| reader.history()).transpose()?;
+        Ok(Some(Self { membership, history, state: reader.rest() }))
+    }
+}
+
+/// Whether an encoded `Blob` has format 1.
+pub(crate) fn has_history(blob: &[u8]) -> bool {
+    blob.first() == Some(&BLOB_FORMAT_1)
 }
 
 #[cfg(test)]
@@ -175,13 +197,26 @@ mod tests {
         assert!(matches!(from_log(bad), Err(Malformed::Rule(_))));
     }
 
+    /// Never change these bytes.
     #[test]
-    fn a_checkpoint_blob_keeps_configuration_and_state_apart() {
-        let membership = Membership::new_with_defaults(vec![ids(&[1, 2, 3])], ids(&[]));
-        let stored = StoredMembership::new(Some(entry(EntryPayload::Blank).log_id), membership);
-        let blob = encode_blob(&stored, b"state");
-        assert_eq!(decode_blob(blob), Ok((stored, Some(Bytes::from_static(b"state")))));
-        assert_eq!(decode_blob(Bytes::new()), Ok((StoredMembership::default(), None)));
-        assert!(decode_blob(Bytes::from_static(b"\x09")).is_err());
+    fn checkpoint_blobs_of_both_formats_keep_their_bytes() {
+        const NODE: &[u8] = b"\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\x07";
+        let id = [b"\x03\0\0\0\0\0\0\0", NODE, b"\x09\0\0\0\0\0\0\0"].concat();
+        let members = [b"\x01", &id[..], b"\x01\x01\0", NODE, b"\0\0"].concat();
+        let format_0 = [b"\0", &members[..], b"state"].concat();
+        let format_1 = [b"\x01", &members[..], b"\x01", &id, b"state"].concat();
+
+        let id = entry(EntryPayload::Blank).log_id;
+        let voters = Membership::new_with_defaults(vec![ids(&[7])], []);
+        let membership = StoredMembership::new(Some(id), voters);
+        for (bytes, history) in [(format_0, None), (format_1, History::new(vec![id]))] {
+            assert_eq!(has_history(&bytes), history.is_some());
+            let blob = Blob { membership: membership.clone(), history, state: "state".into() };
+            assert_eq!(blob.encode(), bytes);
+            assert_eq!(Blob::decode(bytes.into()), Ok(Some(blob)));
+        }
+        assert_eq!(Blob::decode(Bytes::new()), Ok(None));
+        let newer = Blob::decode(Bytes::from_static(b"\x02")).expect_err("a newer format");
+        assert!(newer.to_string().contains("a newer version"), "{newer}");
     }
 }

@@ -6,7 +6,8 @@ use curve_store::LogEntry;
 use curve_types::{BlockSums, DeviceId, Payload};
 
 use super::entry::{from_log, put_stored_membership, read_stored_membership, to_log};
-use super::{Malformed, Reader, put_optional_log_id, put_position, put_vote};
+use super::{Malformed, Reader, put_history, put_optional_log_id, put_position, put_vote};
+use crate::history::History;
 use crate::types::{
     AppendRequest, AppendResponse, LeaderId, LogId, SnapshotMeta, TransferRequest, Vote,
     VoteRequest, VoteResponse, log_id, next_index,
@@ -307,6 +308,8 @@ pub(crate) struct SnapshotHead {
     pub vote: Vote,
     pub meta: SnapshotMeta,
     pub state_len: u64,
+    /// Only from feature level 2 on.
+    pub history: Option<History>,
 }
 
 impl SnapshotHead {
@@ -321,6 +324,9 @@ impl SnapshotHead {
         put_optional_log_id(&mut out, self.meta.last_log_id.as_ref());
         put_stored_membership(&mut out, &self.meta.last_membership);
         out.put_u64_le(self.state_len);
+        if let Some(history) = &self.history {
+            put_history(&mut out, history);
+        }
         out.freeze()
     }
 
@@ -344,9 +350,14 @@ impl SnapshotHead {
             let (what, expected) = ("state length", "at most 64 MiB");
             return Err(Malformed::Value { what, found: state_len, expected });
         }
+        let history = (!reader.is_at_end()).then(|| reader.history()).transpose()?;
+        let latest = history.as_ref().and_then(|history| history.starts().last());
+        if latest.is_some_and(|start| start.leader_id != last.leader_id || *start > last) {
+            return Err(Malformed::Rule("a snapshot is not of the last term of its history"));
+        }
         reader.end()?;
         let meta = SnapshotMeta { last_log_id: Some(last), last_membership };
-        Ok(Self { transfer, vote, meta, state_len })
+        Ok(Self { transfer, vote, meta, state_len, history })
     }
 }
 

@@ -1,5 +1,5 @@
 //! Background work of a host: heartbeats, log purging, write limits, completing interrupted
-//! membership changes, closing unused connections, and updating gauges.
+//! membership changes, recording commits, closing unused connections, and updating gauges.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Weak};
@@ -83,6 +83,7 @@ async fn run_periodic(host: Weak<Host>, pressure: Arc<Notify>) {
         if host.shared.store.usage().log_sixteenths() >= 8 {
             pressure.notify_one();
         }
+        groups.iter().for_each(|core| core.group.flush_committed());
         groups.iter().for_each(finish_joint_change);
         groups.iter().for_each(|core| core.end_filling());
         groups.iter().for_each(|core| core.snapshots.expire(|| core.replica.applied()));

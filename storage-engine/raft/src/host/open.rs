@@ -7,12 +7,17 @@ use curve_store::RecoveredGroup;
 use super::{Host, checkpoint, corruption};
 use crate::HostError;
 use crate::blocking::block_in_place;
+use crate::codec::entry::has_history;
 use crate::replica::Replica;
 
 impl Host {
     pub(super) fn open_replica(&self, found: RecoveredGroup) -> Result<Arc<Replica>, HostError> {
         let RecoveredGroup { group, applied, state, .. } = found;
         let id = group.id();
+        if has_history(&state) {
+            // The level has been reached, and the MDS that would say so may be down.
+            self.shared.store.allow_commit_records();
+        }
         let make = |group: &_, state| (self.factory)(id, group, state);
         Replica::new(group, applied, state, self.shared.children.clone(), make)
             .map_err(|source| HostError::StateMachine { id, source })

@@ -25,7 +25,7 @@ use crate::codec::message::{
 };
 use crate::metrics::Metrics;
 use crate::peers::Peers;
-use crate::types::{SnapshotMeta, Vote};
+use crate::types::Vote;
 use crate::witness::notify;
 
 /// The replica, as the snapshot receiver sees it.
@@ -35,11 +35,12 @@ pub(crate) trait Target: Send + Sync + 'static {
     fn begin_install(&self) -> Result<Destination, String>;
     /// Returns the replica's vote, or `None` if messages from `leader` must be rejected.
     fn admit(&self, leader: &Vote) -> Option<Vote>;
+    /// Whether the snapshot contradicts entries that the replica knows to be committed.
+    fn has_diverged(&self, head: &SnapshotHead) -> bool;
     /// Installs the snapshot and returns the replica's vote.
     fn install(
         &self,
-        vote: Vote,
-        meta: SnapshotMeta,
+        head: SnapshotHead,
         state: Bytes,
         install: Install,
     ) -> impl Future<Output = Result<Vote, String>> + Send;
@@ -274,6 +275,9 @@ fn admit<T: Target>(
     if !message::is_sender(&head.vote, from) {
         return Err("the sender is not the leader named in the snapshot".to_owned());
     }
+    if target.has_diverged(&head) {
+        return Err("the leader has another history".to_owned());
+    }
     let ours = target.admit(&head.vote).ok_or("the leader is being replaced")?;
     Ok((head, ours))
 }
@@ -320,7 +324,7 @@ async fn install<T: Target>(
     let Incoming { is_full, head, destination, state, .. } = incoming;
     let Destination { sink, install, .. } = destination;
     drop(sink);
-    match target.install(head.vote, head.meta, state.into(), install).await {
+    match target.install(head, state.into(), install).await {
         Ok(vote) => {
             metrics.snapshots_installed.inc();
             notify(|witness| witness.installed(is_full));

@@ -24,6 +24,7 @@ use crate::codec::message::{
     self, Content, Filled, PartHead, Refusal, SnapshotBegun, SnapshotHead, read_reply,
 };
 use crate::codec::{Malformed, Reader};
+use crate::history::History;
 use crate::metrics::Metrics;
 use crate::peers::{DialError, Lane, Peers};
 use crate::rate_limit::{RateLimiter, RateLimiters};
@@ -75,7 +76,7 @@ impl Sender {
     pub async fn send(
         &self,
         (group, target): (CopysetId, DeviceId),
-        (vote, meta): (Vote, SnapshotMeta),
+        (vote, meta, history): (Vote, SnapshotMeta, Option<History>),
         (state, mut parts): (Bytes, Box<dyn SnapshotSource>),
         catch_ups: &CatchUps,
     ) -> Result<Vote, SendError> {
@@ -85,7 +86,8 @@ impl Sender {
         let voters = meta.last_membership.voter_ids().map(|id| id.0);
         let others: Vec<DeviceId> =
             voters.filter(|id| *id != target && *id != vote.leader_id.node_id.0).collect();
-        let head = SnapshotHead { transfer: id, vote, meta, state_len: state.len() as u64 };
+        let state_len = state.len() as u64;
+        let head = SnapshotHead { transfer: id, vote, meta, state_len, history };
         let level = self.feature_level.load(Ordering::Relaxed);
         let is_resumable = Feature::ResumableSnapshots.is_enabled_at(level);
         let kind = if is_resumable { message::SNAPSHOT_RESUME } else { message::SNAPSHOT_BEGIN };

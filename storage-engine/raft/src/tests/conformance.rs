@@ -61,7 +61,7 @@ async fn a_stopped_replica_refuses_a_queued_snapshot() {
     let meta = SnapshotMeta { last_log_id: Some(log_id(last)), ..SnapshotMeta::default() };
     let install = replica.begin_install().expect("install").install;
     replica.stop();
-    let snapshot = SnapshotData::Received { state: Bytes::new(), install };
+    let snapshot = SnapshotData::Received { state: Bytes::new(), history: None, install };
     let error = machine.install_snapshot(&meta, snapshot).await.expect_err("refused");
     assert_eq!(error.to_string(), "the replica has stopped");
     assert_eq!(replica.applied(), None);

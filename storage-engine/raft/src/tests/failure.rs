@@ -61,37 +61,6 @@ async fn a_replica_whose_disk_was_reverted_gets_the_later_entries_again() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_replica_fails_rather_than_follow_a_leader_that_lacks_its_applied_entries() {
-    let mut cluster = Cluster::start(3).await;
-    cluster.form(3).await;
-    cluster.put_pairs(0..5).await;
-    cluster.agree(&[0, 1, 2], &pairs(0..5)).await;
-    let leader = cluster.leader().await;
-    let [current, other] = [1, 2].map(|offset| (leader + offset) % 3);
-    let copies = [leader, other].map(|n| (n, cluster.nodes[n].disk.after_crash(|| false)));
-    cluster.put_pairs(5..30).await;
-    cluster.agree(&[0, 1, 2], &pairs(0..30)).await;
-    let store = cluster.group(current).core.shared.store.clone();
-    crate::host::checkpoint(&store).await.expect("checkpoint");
-    drop(store);
-    // The leader stops last, so that no election begins.
-    for number in [current, other, leader] {
-        cluster.kill(number).await;
-    }
-    for (number, copy) in copies {
-        cluster.nodes[number].disk = Arc::new(copy);
-        cluster.restart(number).await;
-    }
-    cluster.put("key 5", "another value").await;
-
-    cluster.restart(current).await;
-    let failure = tokio::time::timeout(TIMEOUT, cluster.host(current).failure());
-    let (_, why) = failure.await.expect("it fails");
-    assert!(why.contains("the leader has another history"), "{why}");
-    assert_eq!(cluster.map(current), pairs(0..30));
-}
-
 /// The election timeout is at least 31 s, so any faster election was triggered another way.
 pub const SLOW_ELECTIONS: Timing = Timing {
     election_min: Duration::from_secs(31),

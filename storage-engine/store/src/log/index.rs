@@ -67,6 +67,10 @@ pub(crate) struct Placed {
 #[derive(Debug, Default)]
 pub(crate) struct LogIndex {
     pub vote: Option<Vote>,
+    /// The last entry that is known to be committed. The log may no longer hold it.
+    pub committed: Option<LogPosition>,
+    /// The entry in the last commit record that was queued or recovered.
+    pub recorded_commit: Option<LogPosition>,
     /// The highest entry that was ever truncated because of corruption.
     lost: Option<LogPosition>,
     last_purged: Option<LogPosition>,
@@ -298,6 +302,17 @@ impl LogIndex {
     /// Whether the log contains exactly this entry.
     pub fn holds(&self, position: LogPosition) -> bool {
         self.slot(position).is_some()
+    }
+
+    /// See `Group::committed`.
+    pub fn held_commit(&self) -> Option<LogPosition> {
+        self.committed.filter(|committed| self.holds(*committed))
+    }
+
+    /// See `Group::position_before`.
+    pub fn position_before(&self, later: LogPosition, index: u64) -> Option<LogPosition> {
+        let at = usize::try_from(index.checked_sub(self.first_index()?)?).ok()?;
+        (index < later.index && self.holds(later)).then(|| self.slots[at].position)
     }
 
     /// See `Group::latest_up_to`. Positions increase along the log.

@@ -168,6 +168,8 @@ pub(crate) enum Record {
         upto: LogPosition,
         purged: Option<LogPosition>,
     },
+    /// The log is committed up to this entry.
+    Committed(LogPosition),
 }
 
 const KIND_OPEN: u8 = 1;
@@ -179,6 +181,7 @@ const KIND_TRUNCATE: u8 = 6;
 const KIND_PURGE: u8 = 7;
 const KIND_PLACED_ENTRY: u8 = 8;
 const KIND_LOST: u8 = 9;
+const KIND_COMMITTED: u8 = 10;
 /// Number and checksum of a block.
 const ADDR_LEN: usize = 8;
 
@@ -201,6 +204,7 @@ impl Record {
                 b.put_position(*upto);
                 b.put_position_option(*purged);
             }),
+            Self::Committed(upto) => plain(KIND_COMMITTED, &|b| b.put_position(*upto)),
         }
     }
 
@@ -312,6 +316,7 @@ impl<'a> RawRecord<'a> {
             }
             KIND_PURGE => Record::Purge(body.position()?),
             KIND_LOST => Record::Lost { upto: body.position()?, purged: body.position_option()? },
+            KIND_COMMITTED => Record::Committed(body.position()?),
             KIND_ENTRY | KIND_PLACED_ENTRY => return self.decode_entry(body).map(Found::Entry),
             _ => return Err(Malformed("unknown record kind")),
         };
@@ -404,6 +409,7 @@ mod tests {
             Record::Purge(position),
             Record::Lost { upto: position, purged: Some(position) },
             Record::Lost { upto: position, purged: None },
+            Record::Committed(position),
             Record::RemoveGroup,
         ];
         all.iter().for_each(|record| record.add_to(&mut batch, group));
@@ -446,6 +452,22 @@ mod tests {
             let entry = record.2.entry().expect("entry");
             assert_eq!((&entry.header[..], entry.payload.len()), (&b"head"[..], payload_len));
         }
+    }
+
+    /// The fixtures of whole devices have no such record. Never change these bytes.
+    #[test]
+    fn a_commit_record_keeps_its_bytes() {
+        let fields: [&[u8]; 4] = [
+            b"\x30\0\0\0\x0a\0\0\0\x09\0\0\0",
+            b"\x03\0\0\0\0\0\0\0",
+            &[7; 16],
+            b"\x11\0\0\0\0\0\0\0",
+        ];
+        let bytes = [&crc32c(&fields.concat()).to_le_bytes(), &fields.concat()[..]].concat();
+        let (record, _) = RawRecord::split(&bytes).expect("valid");
+        let node = curve_types::DeviceId::from_bytes([7; 16]);
+        let expected = Record::Committed(LogPosition { term: 3, node, index: 17 });
+        assert_eq!((record.group, record.decode()), (CopysetId(9), Ok(Found::Record(expected))));
     }
 
     #[test]

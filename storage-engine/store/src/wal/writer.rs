@@ -431,7 +431,7 @@ impl Capture {
                     known.last_purged = *purged;
                 }
             }
-            Record::Open { .. } | Record::Truncate(_) => {}
+            Record::Open { .. } | Record::Truncate(_) | Record::Committed(_) => {}
         }
     }
 }

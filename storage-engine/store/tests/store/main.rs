@@ -3,6 +3,7 @@
 mod basics;
 mod block_device;
 mod chunks_model;
+mod committed;
 mod copies;
 mod crash;
 mod damage;

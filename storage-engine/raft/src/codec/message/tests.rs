@@ -158,8 +158,13 @@ fn votes_and_snapshot_heads_round_trip() {
             last_membership: StoredMembership::default(),
         },
         state_len: 12,
+        history: None,
     };
-    assert_eq!(SnapshotHead::decode(head.encode()), Ok(head));
+    let with = |starts| SnapshotHead { history: History::new(starts), ..head.clone() };
+    assert!(SnapshotHead::decode(with(vec![id(4, 10)]).encode()).is_err());
+    for head in [with(vec![id(2, 1), id(4, 7)]), with(Vec::new()), head] {
+        assert_eq!(SnapshotHead::decode(head.encode()), Ok(head));
+    }
     let rest = Bytes::from_static(b"rest");
     for content in [Content::Chunks, Content::State, Content::Manifest(DeviceId::random())] {
         let head = PartHead { transfer: 3, seq: 4, content };

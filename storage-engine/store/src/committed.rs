@@ -1,0 +1,61 @@
+//! Records how far a group's log is committed, so that a restarted replica can tell which of its
+//! entries no leader may replace. Nothing waits for such a record: it shares the batch of the
+//! group's next append, and is left out while the WAL is full.
+
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use crate::log::index::LogIndex;
+use crate::wal::format::Record;
+use crate::wal::queue::{Job, Queued};
+use crate::wal::space::{Purpose, WalSpace};
+use crate::{Group, LogPosition, Store};
+
+impl Store {
+    /// Enables commit records, which versions up to 0.2.0 refuse. They are also enabled if the WAL
+    /// had one at the open.
+    pub fn allow_commit_records(&self) {
+        self.core().records_commits.store(true, Ordering::Relaxed);
+    }
+}
+
+impl Group {
+    /// See `Store::allow_commit_records`.
+    pub fn records_commits(&self) -> bool {
+        self.core().records_commits.load(Ordering::Relaxed)
+    }
+
+    /// Notes that the log is committed at least up to this entry. Writes nothing.
+    pub fn set_committed(&self, position: LogPosition) {
+        let mut log = self.inner.log();
+        log.committed = log.held_commit().max(Some(position));
+    }
+
+    /// The last entry that is known to be committed, for as long as the log `holds` it. After a
+    /// restart it may be an earlier one.
+    pub fn committed(&self) -> Option<LogPosition> {
+        self.inner.log().held_commit()
+    }
+
+    /// Queues a commit record if one is due, for a group that has no further append. Never blocks.
+    pub fn flush_committed(&self) {
+        let mut log = self.inner.log();
+        if let Some(record) = self.take_commit_record(&mut log) {
+            self.core().queue.push([record], log);
+        }
+    }
+
+    /// The caller must queue the record before it unlocks the log.
+    pub(crate) fn take_commit_record(&self, log: &mut LogIndex) -> Option<Queued> {
+        let is_new = |position: &LogPosition| log.recorded_commit != Some(*position);
+        let position = log.held_commit().filter(is_new)?;
+        if log.removed || !self.records_commits() {
+            return None;
+        }
+        let (core, cost) = (self.core(), WalSpace::cost(Record::LEN_MAX));
+        core.wal.reserve(cost, Purpose::Entries, Duration::ZERO, &core.device, || ()).ok()?;
+        log.recorded_commit = Some(position);
+        let job = Job::Record { group: self.id(), record: Record::Committed(position) };
+        Some(Queued::new(job, cost))
+    }
+}
