@@ -75,11 +75,14 @@ impl GroupCore {
 
     /// Like `compare_logs` for all members, while this replica leads as `leader`. Then no member
     /// can have an entry of its term beyond its own log either.
-    pub async fn compare_as_leader(&self, leader: LeaderId) -> Result<Comparison, Reverted> {
+    pub async fn compare_as_leader(
+        &self,
+        leader: LeaderId,
+        timeouts: ReplyTimeouts,
+    ) -> Result<Comparison, Reverted> {
         // The log may grow during the comparison, so its present end is no limit.
         let end_of_term = LogId { leader_id: leader, index: u64::MAX - 1 };
-        let mut comparison =
-            self.ask_for_logs(self.members(), Some(end_of_term), ReplyTimeouts::FULL).await;
+        let mut comparison = self.ask_for_logs(self.members(), Some(end_of_term), timeouts).await;
         self.ask_non_members(&mut comparison, end_of_term).await;
         let own = self.log_end();
         // The vote is read last, because a later leader may have truncated the log.

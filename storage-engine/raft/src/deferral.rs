@@ -26,6 +26,9 @@ const VOTER: ReplyTimeouts =
     ReplyTimeouts { last_leader: Duration::from_millis(50), others: Duration::from_millis(250) };
 /// The interval at which a missing voter is asked again.
 pub(crate) const MISSING_RETRY: Duration = Duration::from_millis(200);
+/// A missing voter that is silent must not prolong the wait for it by another `REPLY_TIMEOUT`.
+pub(crate) const REPEATED: ReplyTimeouts =
+    ReplyTimeouts { last_leader: Duration::from_millis(500), others: Duration::from_millis(500) };
 
 #[derive(Default)]
 pub(crate) struct Deferral {
@@ -43,11 +46,13 @@ impl GroupCore {
     /// Whether a quorum replies, and this replica need not leave the election to another. The
     /// member `skipped` is not asked.
     pub async fn has_latest_log(&self, skipped: Option<DeviceId>) -> bool {
+        let mut timeouts = CANDIDATE;
         loop {
-            let compared = self.compare_logs(self.members_except(skipped), CANDIDATE);
+            let compared = self.compare_logs(self.members_except(skipped), timeouts);
             let Ok(comparison) = compared.await else { return false };
             if self.awaits_missing_voter(&comparison, None) {
                 tokio::time::sleep(MISSING_RETRY).await;
+                timeouts = REPEATED;
                 continue;
             }
             let replied = comparison.replied().chain([self.device()]).map(NodeId).collect();

@@ -1,6 +1,6 @@
 //! Detects a leader whose log contradicts an entry that this replica knows to be committed. Raft
-//! rules that out unless a disk has lost synced writes. openraft would replace that entry, or accept
-//! the leader's later entries on top of other data.
+//! rules that out unless a disk has lost synced writes. openraft would replace that entry, or
+//! accept the leader's later entries on top of other data.
 
 use std::cmp::Ordering;
 

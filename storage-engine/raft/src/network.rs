@@ -96,8 +96,9 @@ pub(crate) struct NetworkFactory {
 impl NetworkFactory {
     fn network(&self, target: NodeId, lane: Lane) -> Network {
         let target = target.0;
-        let link = self.peers.link(target, lane);
-        Network { shared: self.clone(), target, link, batcher: AppendBatcher::default() }
+        let [link, other_link] = [lane, lane.other()].map(|lane| self.peers.link(target, lane));
+        let batcher = AppendBatcher::default();
+        Network { shared: self.clone(), target, link, other_link, batcher }
     }
 }
 
@@ -121,6 +122,8 @@ pub(crate) struct Network {
     shared: NetworkFactory,
     target: DeviceId,
     link: Arc<Link>,
+    /// The link of the other lane.
+    other_link: Arc<Link>,
     batcher: AppendBatcher,
 }
 
@@ -149,7 +152,10 @@ impl Network {
         let leader = request.vote.leader_id;
         self.shared.gate.begin_term(leader);
         let connection = self.connection().await?;
-        match self.shared.gate.admit(leader, self.target, self.link.reconnected()).await {
+        // With both lanes, the next heartbeat of an idle group starts the comparison. Left to the
+        // next write, it could coincide with the failure of another voter, and wait for that one.
+        let reconnected = self.link.reconnected().max(self.other_link.reconnected());
+        match self.shared.gate.admit(leader, self.target, reconnected).await {
             Ok(()) => {}
             Err(Held::Deposed(vote)) => return Ok(Append::Deposed(vote_to_adopt(leader, vote))),
             Err(Held::NotCompared) => return Err(not_compared()),

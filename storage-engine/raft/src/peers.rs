@@ -39,6 +39,13 @@ pub(crate) enum Lane {
 }
 
 impl Lane {
+    pub fn other(self) -> Self {
+        match self {
+            Self::Control => Self::Append,
+            Self::Append => Self::Control,
+        }
+    }
+
     fn name(self) -> &'static str {
         match self {
             Self::Control => "control",
@@ -204,6 +211,14 @@ impl Peers {
         }
     }
 
+    /// Ends the back-off of a link, if it exists. A peer that answers heartbeats again counts as
+    /// healthy, so its append lane must not stay down for longer.
+    fn redial(&self, device: DeviceId, lane: Lane) {
+        if let Some(link) = self.lock().get(&(device, lane)).filter(|link| !link.is_up()) {
+            link.redial.notify_one();
+        }
+    }
+
     /// When any connection to `device` was last restored.
     pub fn reconnected(&self, device: DeviceId) -> Option<Instant> {
         let links = self.lock();
@@ -251,6 +266,9 @@ async fn keep(
                 // A retired connection serves until its successor is there, so no leader seems lost.
                 connection.hold(true);
                 *peers.last_connected.lock() = Some(since);
+                if state.borrow().failures > 0 {
+                    peers.redial(device, lane.other());
+                }
                 state.send_modify(|s| {
                     (s.failures, s.failed_dial) = (0, None);
                     if std::mem::take(&mut was_down) {

@@ -9,8 +9,9 @@ use curve_types::DeviceId;
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
+use crate::comparison::ReplyTimeouts;
 use crate::core::GroupCore;
-use crate::deferral::MISSING_RETRY;
+use crate::deferral::{MISSING_RETRY, REPEATED};
 use crate::types::{LeaderId, NodeId, Vote};
 
 /// Why a message must not be sent.
@@ -102,13 +103,16 @@ impl ReconnectGate {
 /// Runs the comparisons that the group's gate asks for. They outlast the timeout of a heartbeat, so
 /// they need a task of their own.
 pub(crate) async fn compare_after_reconnects(core: Arc<GroupCore>, gate: Arc<ReconnectGate>) {
+    let mut is_waiting = false;
     loop {
         gate.wanted.notified().await;
         let (leader, began) = (gate.term.borrow().leader, Instant::now());
-        let Ok(comparison) = core.compare_as_leader(leader).await else { return };
+        let timeouts = if is_waiting { REPEATED } else { ReplyTimeouts::FULL };
+        let Ok(comparison) = core.compare_as_leader(leader, timeouts).await else { return };
         let votes = comparison.logs().map(|(_, summary)| summary.vote);
         let later_vote = votes.filter(|vote| vote.leader_id > leader).max_by_key(|it| it.leader_id);
-        if later_vote.is_none() && core.awaits_missing_voter(&comparison, None) {
+        is_waiting = later_vote.is_none() && core.awaits_missing_voter(&comparison, None);
+        if is_waiting {
             tokio::time::sleep(MISSING_RETRY).await;
             gate.wanted.notify_one();
             continue;
