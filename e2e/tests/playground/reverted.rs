@@ -216,6 +216,11 @@ async fn a_chunkserver_that_was_down_keeps_the_writes_that_all_others_have_lost(
     let down = playground.freeze_child("chunkserver-2")?;
     images.revert()?;
     playground.kill_children(&others)?;
+    // These elections give the two a later term than any that the third has seen.
+    for _ in 0..3 {
+        expect(&volume, 1).await?;
+        playground.kill_children(&ALL_CHUNKSERVERS[..2])?;
+    }
     fill(&volume, 3).await?;
     volume.close();
     playground.kill_child("chunkserver-2")?;

@@ -2,11 +2,13 @@
 
 use std::sync::Arc;
 
+use curve_store::{Group, Store, StoreOptions};
 use curve_wire::feature_level::SUPPORTED;
 use futures::future::try_join_all;
 use tokio::time::timeout;
 
-use super::cluster::{Cluster, TIMEOUT, pairs, wait_for};
+use super::cluster::{Cluster, GROUP, QUICK, TIMEOUT, pairs, wait_for};
+use super::failure::SLOW_ELECTIONS;
 use crate::host::checkpoint;
 use crate::types::LogId;
 
@@ -30,12 +32,14 @@ async fn write_checkpoint(cluster: &Cluster, number: usize) {
 /// Returns a cluster whose two running replicas have gone on without the writes of the third, which
 /// is down and comes first.
 async fn lose_writes(evidence: Evidence) -> (Cluster, [usize; 3]) {
-    let mut cluster = Cluster::start(3).await;
+    // No election may follow the copies, or the returning replica could have the later term.
+    let mut cluster = Cluster::with(3, SLOW_ELECTIONS, 8 << 20).await;
     if evidence != Evidence::Checkpoint {
         // No host is told the level again after its restart.
         (0..3).for_each(|number| cluster.host(number).set_feature_level(SUPPORTED));
     }
     cluster.form(3).await;
+    cluster.elect_first_leader().await;
     // The leader's first probe of the returning replica then ends before the lost writes.
     let group = cluster.group(cluster.leader().await);
     let fillers = (0..FILLERS).map(|_| group.propose("key 0".into(), "value 0".into()));
@@ -61,6 +65,7 @@ async fn lose_writes(evidence: Evidence) -> (Cluster, [usize; 3]) {
     for number in [current, other, leader] {
         cluster.kill(number).await;
     }
+    cluster.timing = QUICK;
     for (number, copy) in copies {
         cluster.nodes[number].disk = Arc::new(copy);
         cluster.restart(number).await;
@@ -69,28 +74,31 @@ async fn lose_writes(evidence: Evidence) -> (Cluster, [usize; 3]) {
     (cluster, [current, leader, other])
 }
 
+/// The group as the node would find it after a power loss.
+fn on_disk(cluster: &Cluster, number: usize) -> Group {
+    let disk = Arc::new(cluster.nodes[number].disk.after_crash(|| false));
+    let (store, _) = Store::open(disk, StoreOptions::default()).expect("open");
+    store.group(GROUP).expect("the group")
+}
+
 async fn wait_for_commit_record(cluster: &Cluster, number: usize) {
-    let group = cluster.group(number).core.group.clone();
-    let is_recorded = || {
-        let disk = Arc::new(cluster.nodes[number].disk.after_crash(|| false));
-        let (store, _) = curve_store::Store::open(disk, Default::default()).expect("open");
-        (store.group(group.id())?.committed() == group.log_state().last).then_some(())
-    };
+    let last = cluster.group(number).core.group.log_state().last;
+    let is_recorded = || (on_disk(cluster, number).committed() == last).then_some(());
     wait_for("the commit record", is_recorded).await;
 }
 
-/// The replica must fail at every start, and keep its log.
+/// The replica must fail at every start, and keep its committed entries.
 async fn expect_failure(cluster: &mut Cluster, number: usize) {
-    let mut ends = Vec::new();
+    let before = on_disk(cluster, number);
+    let committed = before.committed().or(before.log_state().last).expect("a log");
     for _ in 0..2 {
         cluster.restart(number).await;
         let (_, why) = timeout(TIMEOUT, cluster.host(number).failure()).await.expect("it fails");
         assert!(why.contains("the leader has another history"), "{why}");
         assert!(cluster.map(number).values().all(|value| value != "another value"));
-        ends.push(cluster.group(number).core.log_end());
+        assert!(cluster.group(number).core.group.holds(committed));
         cluster.kill(number).await;
     }
-    assert_eq!(ends[0], ends[1]);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
