@@ -23,6 +23,10 @@ impl GroupCore {
             return Ok(());
         };
         let own_up_to = |theirs: &LogId| {
+            // This is true of most entries, and saves locking the log for each.
+            if theirs.index >= committed.index {
+                return committed;
+            }
             let own = self.group.position_before(position(&committed), theirs.index);
             own.map_or(committed, log_id)
         };

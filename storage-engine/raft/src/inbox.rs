@@ -73,10 +73,8 @@ impl GroupCore {
             return Err((replier, Refusal::Unauthorized));
         }
         let entries = request.entries.iter().map(|entry| entry.log_id);
-        if self
-            .check_history(&request.vote, request.prev_log_id.into_iter().chain(entries))
-            .is_err()
-        {
+        let ids = request.prev_log_id.into_iter().chain(entries);
+        if self.check_history(&request.vote, ids).is_err() {
             return Err((replier, Refusal::Stopped));
         }
         let Some(reservation) = self.admit_entries(request.entries.len(), len) else {
