@@ -54,7 +54,11 @@ async fn lose_writes(evidence: Evidence) -> (Cluster, [usize; 3]) {
     let copies = [leader, other].map(|n| (n, cluster.nodes[n].disk.after_crash(|| false)));
 
     let written = if evidence == Evidence::Idle { 6 } else { 30 };
-    cluster.put_pairs(5..written).await;
+    // A lagging follower would receive all writes in one append, and none after their commit.
+    for number in 5..written {
+        cluster.put_pairs(number..number + 1).await;
+        cluster.agree(&[current], &pairs(0..number + 1)).await;
+    }
     cluster.agree(&[0, 1, 2], &pairs(0..written)).await;
     match evidence {
         Evidence::Checkpoint => write_checkpoint(&cluster, current).await,
@@ -106,6 +110,9 @@ async fn a_replica_fails_rather_than_follow_a_leader_that_lacks_its_committed_en
     let run = async |evidence| {
         let (mut cluster, [current, ..]) = lose_writes(evidence).await;
         expect_failure(&mut cluster, current).await;
+        if evidence == Evidence::Checkpoint {
+            assert_eq!(cluster.map(current), pairs(0..30));
+        }
     };
     tokio::join!(run(Evidence::Checkpoint), run(Evidence::Append), run(Evidence::Idle));
 }
