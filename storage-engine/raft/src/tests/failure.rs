@@ -107,10 +107,12 @@ async fn leadership_moves_on_request_and_before_a_shutdown() {
     cluster.put("key 1", "value 1").await;
 
     let next = cluster.leader().await;
-    let before = cluster.group((next + 1) % 3);
+    let stopped = cluster.group(next);
     cluster.host(next).shutdown().await;
     cluster.nodes[next].running = None;
-    assert_ne!(before.leader(), Some(cluster.nodes[next].device));
+    // The third replica may not have heard of the successor yet, but the stopped one waits for it.
+    let last_known = stopped.core.report().leader.expect("a successor");
+    assert_ne!(last_known, cluster.nodes[next].device);
     cluster.put("key 2", "value 2").await;
 }
 
