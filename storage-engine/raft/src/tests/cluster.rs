@@ -18,7 +18,7 @@ use parking_lot::Mutex;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
-use tokio::task::{JoinHandle, JoinSet};
+use tokio::task::{AbortHandle, JoinHandle, JoinSet};
 use tokio::time::Instant;
 
 use crate::{
@@ -214,6 +214,16 @@ impl Resolve for Routes {
 pub struct Proxy {
     pub cut: watch::Sender<bool>,
     task: JoinHandle<()>,
+    connections: Arc<Mutex<Vec<AbortHandle>>>,
+}
+
+impl Proxy {
+    /// Breaks one of the open connections, which are numbered from the oldest.
+    pub fn break_connection(&self, number: usize) {
+        let connections = self.connections.lock();
+        let mut open = connections.iter().filter(|connection| !connection.is_finished());
+        open.nth(number).expect("an open connection").abort();
+    }
 }
 
 impl Drop for Proxy {
@@ -392,14 +402,16 @@ impl Cluster {
         self.nodes[from].proxies.0.lock().insert(to, address);
         let cut = watch::Sender::new(false);
         let watch = cut.subscribe();
+        let connections = Arc::<Mutex<Vec<AbortHandle>>>::default();
+        let accepted = connections.clone();
         let task = tokio::spawn(async move {
             let mut relays = JoinSet::new();
             while let Ok((from, _)) = listener.accept().await {
                 let Ok(to) = TcpStream::connect(&target).await else { continue };
-                relays.spawn(relay(from, to, watch.clone()));
+                accepted.lock().push(relays.spawn(relay(from, to, watch.clone())));
             }
         });
-        Proxy { cut, task }
+        Proxy { cut, task, connections }
     }
 
     pub async fn connect(&self, credentials: &Credentials, to: usize) -> Connection {

@@ -389,3 +389,28 @@ async fn a_flapping_follower_does_not_block_a_group_that_needs_it() {
     }
     assert_eq!(cluster.map(leader), pairs(0..10));
 }
+
+/// Breaks one lane of an idle leader to a follower, and later kills the other follower.
+async fn lose_a_voter_after_a_reconnect(connection: usize) {
+    let (mut cluster, [leader, kept, lost], proxies) = start_with_proxies(SLOW_ELECTIONS).await;
+    let peers = cluster.group(leader).core.shared.peers.clone();
+    let reconnected = || peers.reconnected(cluster.nodes[kept].device);
+    let before = reconnected();
+    proxies[&(leader, kept)].break_connection(connection);
+    let mut seen =
+        wait_for("the reconnect", || reconnected().filter(|at| Some(*at) > before)).await;
+    // The first heartbeats to arrive may have been sent before the reconnect.
+    let follower = cluster.group(kept).core;
+    for _ in 0..4 {
+        let heard = || follower.vote_guard.last_heard().filter(|at| *at > seen);
+        seen = wait_for("a heartbeat", heard).await;
+    }
+    cluster.kill(lost).await;
+    // With these timings, a wait for the missing voter takes twice as long.
+    timeout(TIMEOUT, cluster.put_pairs(5..6)).await.expect("the write does not wait");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_earlier_reconnect_does_not_delay_writes_when_a_voter_fails() {
+    tokio::join!(lose_a_voter_after_a_reconnect(0), lose_a_voter_after_a_reconnect(1));
+}
