@@ -1,4 +1,4 @@
-//! Puts Curve on a cluster: build, image, chart, and the two examples the README shows.
+//! Puts Curve on a cluster: build, image, chart, and the example cluster and pod.
 
 use std::ffi::OsStr;
 use std::fs;

@@ -130,6 +130,18 @@ fn cited_paths_and_relative_links_exist() {
     assert!(missing.is_empty(), "not found:\n{}", missing.join("\n"));
 }
 
+/// The install test runs only the commands of `docs/install.md`.
+#[test]
+fn the_readme_installs_the_values_that_are_tested() {
+    let values = |page: &str| -> Vec<String> {
+        let text = fs::read_to_string(root().join(page)).expect("read");
+        let (_, rest) = text.split_once("<<EOF\n").expect("a here-document");
+        let (yaml, _) = rest.split_once("\nEOF\n").expect("its end");
+        yaml.lines().filter(|line| !line.starts_with("imagePullSecrets")).map(From::from).collect()
+    };
+    assert_eq!(values("README.md"), values("docs/install.md"));
+}
+
 fn find_files(dir: &Path, extension: &str, found: &mut Vec<PathBuf>) {
     for entry in fs::read_dir(dir).into_iter().flatten().flatten() {
         let path = entry.path();
