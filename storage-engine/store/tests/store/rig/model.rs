@@ -160,6 +160,11 @@ fn contents_after(history: &[Command]) -> Vec<Vec<u8>> {
     contents
 }
 
+fn has(history: &[Command], position: LogPosition) -> bool {
+    let command = history.get(position.index as usize);
+    command.is_some_and(|command| command.entry(position.index).position == position)
+}
+
 /// One step in the disk's order.
 #[derive(Clone, Debug)]
 enum Step {
@@ -311,8 +316,10 @@ impl Host {
         }
     }
 
-    pub fn allow_pages(&self) {
+    /// Enables the formats of feature level 2.
+    pub fn raise_level(&self) {
         self.store.allow_pages();
+        self.store.allow_commit_records();
     }
 
     /// Timestamps each step with this disk's recorded operation count.
@@ -434,7 +441,11 @@ impl Host {
         for _ in 0..self.rng.random_range(1..6) {
             let index = machine.history.len() as u64;
             let Some(command) = self.logs[&id].entries.get(&index) else { break };
+            machine.group.set_committed(command.entry(index).position);
             machine.apply(*command)?;
+        }
+        if machine.history.len().is_multiple_of(3) {
+            machine.group.flush_committed();
         }
         Ok(())
     }
@@ -584,14 +595,14 @@ impl Host {
         let (id, group) = (found.group.id(), found.group);
         let log = &self.logs[&id];
         // Several groups may have used this id.
-        let known = found.applied.or(log.purged);
+        let known = [found.applied.or(log.purged), group.committed()];
         let is_of = |(of, history): &&(CopysetId, Vec<Command>)| {
-            let has = |p: LogPosition| {
-                let command = history.get(p.index as usize);
-                command.is_some_and(|command| command.entry(p.index).position == p)
-            };
-            *of == id && known.is_none_or(has)
+            *of == id && known.iter().flatten().all(|p| has(history, *p))
         };
+        if let Some(committed) = group.committed() {
+            let is_known = histories.iter().any(|(_, history)| has(history, committed));
+            assert!(is_known, "copyset {id}: {committed} was not committed");
+        }
         let history = histories.iter().rfind(is_of).map(|(_, history)| history.clone());
         let mut history = history.unwrap_or_default();
         let count = found.applied.map_or(0, |p| p.index as usize + 1);
@@ -607,8 +618,7 @@ impl Host {
                     == found.applied.expect("some"));
         // Purged entries were applied, although recovery may bring them back.
         let purged_known = log.purged.is_none_or(|p| {
-            let known = history.get(p.index as usize);
-            let known = known.is_some_and(|command| command.entry(p.index).position == p);
+            let known = has(&history, p);
             let held = p.index < (count + replayed) as u64;
             assert!(held || !known, "copyset {id}: nothing applied or held up to {p}");
             known
