@@ -1,5 +1,7 @@
 //! The `MdsAdmin` service: status, pools, schedulers, scrubs, recovery and drains.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use curve_types::{CopysetId, DeviceId, PoolId};
 use curve_wire::feature_level::Feature;
@@ -27,6 +29,9 @@ use crate::log::{self, WireId, answer, command::Kind};
 use crate::plan::plan_recovery;
 use crate::scrubs::scrubs;
 use crate::view::ClusterView;
+
+/// The interval at which a forced recovery looks for a new heartbeat of its survivors.
+const SURVIVOR_POLL: Duration = Duration::from_millis(100);
 
 const WRITERS: [Role; 2] = [Role::Admin, Role::Operator];
 
@@ -209,7 +214,24 @@ impl MdsAdmin for Service {
             due.map(|id| plan_recovery(view, CopysetId(*id))).collect()
         };
         // Plan all recoveries first, so that none starts if one is impossible.
-        for recover in self.0.with_view(plan).map_err(Status::failed_precondition)? {
+        let asked = self.0.now();
+        let planned = loop {
+            // A server counts as up for a few seconds after it has stopped. Recovering from it
+            // would discard the replicas that are still running.
+            let confirmed = self.0.with_view(|view| {
+                let planned = plan(view)?;
+                let is_running = |recover: &log::RecoverCopyset| {
+                    let survivor = DeviceId::from_wire(&recover.survivor).unwrap_or_default();
+                    view.soft_state.devices.get(&survivor).is_some_and(|seen| seen.at >= asked)
+                };
+                Ok::<_, String>(planned.iter().all(is_running).then_some(planned))
+            });
+            match confirmed.map_err(Status::failed_precondition)? {
+                Some(planned) => break planned,
+                None => tokio::time::sleep(SURVIVOR_POLL).await,
+            }
+        };
+        for recover in planned {
             let survivor = DeviceId::from_wire(&recover.survivor).unwrap_or_default();
             let copyset = recover.copyset;
             tracing::warn!(copyset, %survivor, "forcing copyset recovery from a single replica");

@@ -22,6 +22,7 @@ mod keys;
 mod lost_node;
 mod manifests;
 mod outdated;
+mod recovery;
 mod restore;
 mod reverted;
 mod scrubs;
