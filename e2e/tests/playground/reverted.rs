@@ -10,6 +10,7 @@ use curve_e2e::playground::{Directory, Playground};
 use curve_e2e::wait;
 use curve_wire::proto::{Build, HeartbeatRequest};
 use curve_wire::tls::Certificates;
+use serde_json::Value;
 use tokio::task::block_in_place;
 
 use crate::restore::{ALL_MDS, COPIED_WITHIN, reset_mds};
@@ -66,10 +67,13 @@ impl<'a> Images<'a> {
     }
 }
 
-/// Starts a playground whose volume `data` has the byte 1 on all replicas.
+/// Starts a playground whose volume `data` has one chunk, with the byte 1 on all replicas.
 async fn start(directory: &Directory) -> Result<(Playground, Volume)> {
-    let playground = Playground::start_small(directory)?;
-    playground.curve(&["volume", "create", "data", "--size", "16Mi"])?;
+    with_volume(Playground::start_small(directory)?).await
+}
+
+async fn with_volume(playground: Playground) -> Result<(Playground, Volume)> {
+    playground.curve(&["volume", "create", "data", "--size", "4Mi"])?;
     let volume = open(&playground).await?;
     fill(&volume, 1).await?;
     block_in_place(|| playground.wait_healthy(WITHIN))?;
@@ -96,6 +100,14 @@ fn wait_for_report(playground: &Playground, name: &str) -> Result<String> {
         let status = playground.status().map_err(|error| format!("{error:#}"))?;
         let messages = status["messages"].to_string();
         if messages.contains(&wanted) { Ok(messages) } else { Err(messages) }
+    })
+}
+
+fn wait_for_two_histories(playground: &Playground, name: &str) -> Result<()> {
+    let log = playground.dir().join(format!("log/{name}.log"));
+    wait::until("the chunkserver to exit", WITHIN, || {
+        let log = std::fs::read_to_string(&log).map_err(|error| error.to_string())?;
+        if log.contains("the leader has another history") { Ok(()) } else { Err(log) }
     })
 }
 
@@ -225,17 +237,71 @@ async fn a_chunkserver_that_was_down_keeps_the_writes_that_all_others_have_lost(
     volume.close();
     playground.kill_child("chunkserver-2")?;
     drop(down);
-    let log = playground.dir().join("log/chunkserver-2.log");
     block_in_place(|| {
-        wait::until("the chunkserver to exit", WITHIN, || {
-            let log = std::fs::read_to_string(&log).map_err(|error| error.to_string())?;
-            if log.contains("the leader has another history") { Ok(()) } else { Err(log) }
-        })?;
+        wait_for_two_histories(&playground, "chunkserver-2")?;
         let stopped =
             [playground.freeze_child("chunkserver-0")?, playground.freeze_child("chunkserver-1")?];
         directory.bash("soon $CURVE copyset recover --all --accept-data-loss")?;
         playground.kill_children(&ALL_CHUNKSERVERS[..2])?;
         drop(stopped);
+        playground.wait_healthy(WITHIN)
+    })?;
+    let volume = open(&playground).await?;
+    expect(&volume, 2).await?;
+    playground.curve(&["scrub", "start", "--volume", "data", "--wait"])?;
+    volume.close();
+    playground.stop()
+}
+
+/// The id and the chunkservers of the only copyset of the volume `data`.
+fn replicas(playground: &Playground) -> Result<(u64, Vec<String>)> {
+    let located = playground.curve(&["volume", "locate", "data", "-o", "json"])?;
+    let located: Value = serde_json::from_str(&located)?;
+    let [copyset] = &located["copysets"].as_array().context("its copysets")?[..] else {
+        bail!("expected one copyset: {located}");
+    };
+    let replicas = copyset["replicas"].as_array().context("its replicas")?;
+    let names = replicas.iter().filter_map(|replica| replica["name"].as_str().map(String::from));
+    Ok((copyset["id"].as_u64().context("its id")?, names.collect()))
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "long"]
+async fn a_chunkserver_that_was_replaced_keeps_the_writes_that_all_others_have_lost() -> Result<()>
+{
+    let directory = Directory::create("reverted-replaced")?;
+    let args = ["--device-size", "1Gi", "--chunkservers", "4", "--out-after-secs", "10"];
+    let (playground, volume) = with_volume(Playground::start(&directory, &args)?).await?;
+    // An election after the copy would give another copyset two histories.
+    playground.curve(&["scheduler", "pause", "leaders"])?;
+    let (copyset, names) = replicas(&playground)?;
+    let returning = names[0].as_str();
+    let all = ALL_CHUNKSERVERS.into_iter().chain(["chunkserver-3"]);
+    let chunkservers = Vec::from_iter(all.filter(|name| *name != returning));
+    let others = [&ALL_MDS[..], &chunkservers].concat();
+    let images = Images::take(&playground, &others)?;
+    fill(&volume, 2).await?;
+    volume.close();
+    tokio::time::sleep(RECORDED_WITHIN).await;
+
+    let down = playground.freeze_child(returning)?;
+    images.revert()?;
+    playground.kill_children(&others)?;
+    block_in_place(|| {
+        wait::until("the replica to be replaced", WITHIN, || {
+            let (_, now) = replicas(&playground).map_err(|error| format!("{error:#}"))?;
+            let is_replaced = now.len() == 3 && !now.contains(&names[0]);
+            if is_replaced { Ok(()) } else { Err(format!("{now:?}")) }
+        })?;
+        playground.kill_child(returning)?;
+        drop(down);
+        wait_for_two_histories(&playground, returning)?;
+        let stopped = chunkservers.iter().map(|name| playground.freeze_child(name));
+        let stopped = stopped.collect::<Result<Vec<_>>>()?;
+        directory.bash(&format!("soon $CURVE copyset recover {copyset} --accept-data-loss"))?;
+        playground.kill_children(&chunkservers)?;
+        drop(stopped);
+        playground.curve(&["scheduler", "resume", "leaders"])?;
         playground.wait_healthy(WITHIN)
     })?;
     let volume = open(&playground).await?;

@@ -89,7 +89,8 @@ async fn report(
                 peer_key.follow(&response.peer_key);
                 server.host().set_feature_level(response.feature_level);
                 server.on_feature_level(response.feature_level);
-                orders.execute(response.host, response.drop).await;
+                orders.create(response.host).await;
+                orders.drop_replicas(response.drop, response.replaced).await;
                 orders.recover(response.recover);
                 orders.lead(response.changes, response.transfers, &reports);
                 server.scrub(response.scrubs);

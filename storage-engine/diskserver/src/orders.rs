@@ -8,9 +8,10 @@ use bytes::Bytes;
 use curve_raft::{GroupReport, HostError};
 use curve_types::{CopysetId, DeviceId};
 use curve_wire::proto::{
-    ChangeMembership, DeviceFill, HostCopyset, RecoverReplica, TransferLeader,
+    ChangeMembership, DeviceFill, HostCopyset, RecoverReplica, ReplacedReplica, TransferLeader,
 };
 use curve_wire::with_causes;
+use futures::future::join_all;
 use parking_lot::Mutex;
 
 use crate::DiskServer;
@@ -61,8 +62,8 @@ impl<S: DiskServer> Orders<S> {
         Self { server, mds_term: 0, busy: Arc::default() }
     }
 
-    /// Creates and drops replicas, and passes on how much space their voters have.
-    pub async fn execute(&mut self, host: Vec<HostCopyset>, drop: Vec<u32>) {
+    /// Creates replicas, and passes on how much space their voters have.
+    pub async fn create(&mut self, host: Vec<HostCopyset>) {
         let space = |order: &HostCopyset| (CopysetId(order.copyset), CopysetSpace::of(order));
         self.server.set_space(host.iter().map(space).collect());
         for order in host {
@@ -96,7 +97,21 @@ impl<S: DiskServer> Orders<S> {
                 group.allow_blank_vote();
             }
         }
-        for copyset in drop.into_iter().map(CopysetId) {
+    }
+
+    /// Drops replicas. One that was `replaced` stays if its copyset may have lost writes of which
+    /// it has the last copy.
+    pub async fn drop_replicas(&mut self, drop: Vec<u32>, replaced: Vec<ReplacedReplica>) {
+        let raft = self.server.host();
+        let checks = replaced.into_iter().map(async |ReplacedReplica { copyset, leader_id }| {
+            let is_expendable = match device_id(&leader_id) {
+                Some(leader) => raft.is_expendable(CopysetId(copyset), leader).await,
+                None => false,
+            };
+            (!is_expendable).then_some(copyset)
+        });
+        let kept: HashSet<u32> = join_all(checks).await.into_iter().flatten().collect();
+        for copyset in drop.into_iter().filter(|id| !kept.contains(id)).map(CopysetId) {
             match self.server.drop_replica(copyset).await {
                 Ok(()) => tracing::info!(%copyset, "dropped the replica"),
                 Err(HostError::NoGroup(_)) => {}
@@ -138,8 +153,7 @@ impl<S: DiskServer> Orders<S> {
             self.change(copyset, change.expected_config_index, voters, learners);
         }
         for transfer in transfers {
-            let to = ids(&[transfer.to]).and_then(|ids| ids.first().copied());
-            if let Some(to) = to {
+            if let Some(to) = device_id(&transfer.to) {
                 self.transfer(CopysetId(transfer.copyset), to);
             }
         }
@@ -220,7 +234,11 @@ fn members(
 
 /// Parses device ids; `None` if any is not 16 bytes long.
 fn ids(raw: &[Bytes]) -> Option<BTreeSet<DeviceId>> {
-    raw.iter().map(|id| Some(DeviceId::from_bytes(id[..].try_into().ok()?))).collect()
+    raw.iter().map(device_id).collect()
+}
+
+fn device_id(raw: &Bytes) -> Option<DeviceId> {
+    Some(DeviceId::from_bytes(raw[..].try_into().ok()?))
 }
 
 #[cfg(test)]
@@ -242,7 +260,7 @@ mod tests {
         Bytes::copy_from_slice(&id.to_bytes())
     }
 
-    /// A server that implements only `host`.
+    /// A server that implements only `host` and `drop_replica`.
     struct Replicas(RaftHost);
 
     impl DiskServer for Replicas {
@@ -274,8 +292,8 @@ mod tests {
             unreachable!()
         }
 
-        async fn drop_replica(&self, _copyset: CopysetId) -> Result<(), HostError> {
-            unreachable!()
+        async fn drop_replica(&self, copyset: CopysetId) -> Result<(), HostError> {
+            self.0.drop_group(copyset).await
         }
 
         fn set_space(&self, _copysets: std::collections::BTreeMap<CopysetId, CopysetSpace>) {
@@ -360,6 +378,18 @@ mod tests {
             let found = server.host().reports().remove(0).learners;
             assert_eq!(found, learners.into_iter().collect(), "after an order of term {mds_term}");
         }
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_replaced_replica_stays_until_its_leader_has_replied() {
+        let server = Arc::new(start().await);
+        let mut orders = Orders::new(server.clone());
+        for leader_id in [bytes(DeviceId::random()), Bytes::from_static(b"x")] {
+            orders.drop_replicas(vec![1], vec![ReplacedReplica { copyset: 1, leader_id }]).await;
+            assert_eq!(server.host().reports().len(), 1);
+        }
+        orders.drop_replicas(vec![1], Vec::new()).await;
+        assert!(server.host().reports().is_empty());
     }
 
     #[test]

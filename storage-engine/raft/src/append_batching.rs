@@ -141,8 +141,8 @@ mod tests {
     /// A request whose commit index is `index`, optionally with the entry after it.
     fn request(index: u64, with_entry: bool) -> AppendRequest {
         let at = |index| log_id(LogPosition { term: 1, node: NodeId::from(1).0, index });
-        let entry =
-            Entry { log_id: at(index + 1), payload: EntryPayload::Normal(Proposal::default()) };
+        let payload = EntryPayload::Normal(Proposal::default());
+        let entry = Entry { log_id: at(index + 1), payload, nonce: None };
         AppendRequest {
             vote: Vote { leader_id: at(index).leader_id, committed: true },
             prev_log_id: Some(at(index)),

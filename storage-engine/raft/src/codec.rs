@@ -5,13 +5,14 @@
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use curve_store::LogPosition;
 use curve_types::DeviceId;
+use prost::encoding::decode_varint;
 use thiserror::Error;
 
-use crate::history::History;
 use crate::types::{LeaderId, LogId, NodeId, Vote, log_id, position};
 
 pub(crate) mod comparison;
 pub(crate) mod entry;
+pub(crate) mod history;
 pub(crate) mod message;
 
 /// Error decoding a peer's message or a log entry.
@@ -74,6 +75,10 @@ impl Reader {
         Ok(self.rest.get_u64_le())
     }
 
+    pub fn varint(&mut self, what: &'static str) -> Result<u64, Malformed> {
+        decode_varint(&mut self.rest).map_err(|_| Malformed::Short(what))
+    }
+
     pub fn flag(&mut self, what: &'static str) -> Result<bool, Malformed> {
         match self.u8(what)? {
             0 => Ok(false),
@@ -113,13 +118,6 @@ impl Reader {
         Ok(Vote { leader_id, committed: self.flag(what)? })
     }
 
-    pub fn history(&mut self) -> Result<History, Malformed> {
-        let count = self.u8("number of terms")?;
-        let starts =
-            (0..count).map(|_| self.log_id("start of a term")).collect::<Result<_, _>>()?;
-        History::new(starts).ok_or(Malformed::Rule("the terms are too many or out of order"))
-    }
-
     pub fn is_at_end(&self) -> bool {
         self.rest.is_empty()
     }
@@ -151,11 +149,6 @@ pub(crate) fn put_optional_log_id(out: &mut BytesMut, id: Option<&LogId>) {
     if let Some(id) = id {
         put_log_id(out, id);
     }
-}
-
-pub(crate) fn put_history(out: &mut BytesMut, history: &History) {
-    out.put_u8(history.starts().len() as u8);
-    history.starts().iter().for_each(|start| put_log_id(out, start));
 }
 
 pub(crate) fn put_vote(out: &mut BytesMut, vote: &Vote) {

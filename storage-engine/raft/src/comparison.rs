@@ -14,7 +14,7 @@ use curve_types::DeviceId;
 use curve_wire::frame::Frame;
 use curve_wire::rpc::Replier;
 use futures::future::join_all;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
 use crate::codec::comparison::{Announcement, CompareLog, LogSummary};
 use crate::codec::message::{self, Refusal, read_reply};
@@ -55,6 +55,35 @@ impl Comparison {
 
     pub fn replied(&self) -> impl Iterator<Item = DeviceId> {
         self.0.keys().copied()
+    }
+}
+
+/// Limits how long a follower refuses a leader that does not answer its questions. The group may
+/// need this replica for its quorum.
+#[derive(Default)]
+pub(crate) struct ReplyWait {
+    /// The first and the latest unanswered attempt.
+    attempts: Option<(Instant, Instant)>,
+}
+
+impl ReplyWait {
+    pub fn on_reply(&mut self) {
+        self.attempts = None;
+    }
+
+    /// Refuses the leader's append until the wait has lasted for `deferral_max`.
+    pub fn on_silence(&mut self, core: &GroupCore, leader: DeviceId) -> Result<(), Refusal> {
+        let (now, limit) = (Instant::now(), core.deferral_max());
+        let ongoing = self.attempts.filter(|(_, latest)| now - *latest < limit);
+        let first = ongoing.map_or(now, |(first, _)| first);
+        self.attempts = Some((first, now));
+        if now - first < limit {
+            // The leader is evidently running, so the link need not back off.
+            core.shared.peers.redial(leader, Lane::Control);
+            return Err(Refusal::Busy);
+        }
+        tracing::warn!(group = %core.id, %leader, "following a leader that cannot be dialled");
+        Ok(())
     }
 }
 
@@ -147,7 +176,8 @@ impl GroupCore {
         let peers = members.into_iter().filter(|peer| *peer != self.device());
         let replies = peers.map(|peer| async move {
             let limit = if leader == Some(peer) { timeouts.last_leader } else { timeouts.others };
-            let reply = timeout(limit, self.ask_for_log(peer, request)).await.ok()??;
+            let call = self.call_peer(peer, message::COMPARE_LOG, request.encode());
+            let reply = timeout(limit, call).await.ok()??;
             let reader = read_reply(reply.body).unwrap_or(Err(Refusal::Malformed));
             let decode = |reader| LogSummary::decode(reader).map_err(|_| Refusal::Malformed);
             Some((peer, reader.and_then(decode)))
@@ -155,13 +185,11 @@ impl GroupCore {
         Comparison(join_all(replies).await.into_iter().flatten().collect())
     }
 
-    async fn ask_for_log(&self, peer: DeviceId, request: CompareLog) -> Option<Frame> {
+    /// Sends a request that may be repeated. `None` if `peer` cannot be reached.
+    pub async fn call_peer(&self, peer: DeviceId, kind: u16, body: Bytes) -> Option<Frame> {
         for _ in 0..ATTEMPTS {
             let connection = self.shared.peers.reach(peer, Lane::Control).await?;
-            let kind = message::COMPARE_LOG;
-            if let Ok(reply) =
-                connection.call(kind, self.id.0, request.encode(), Bytes::new()).await
-            {
+            if let Ok(reply) = connection.call(kind, self.id.0, body.clone(), Bytes::new()).await {
                 return Some(reply);
             }
         }

@@ -19,12 +19,12 @@ use tokio::time::Instant;
 
 use crate::catch_up::CatchUps;
 use crate::codec::Reader;
+use crate::codec::history::Excerpt;
 use crate::codec::message::{Refusal, SnapshotHead, read_reply};
 use crate::deferral::Deferral;
 use crate::election::is_quorum;
 use crate::fork::{ChecksumCache, LostEntry};
 use crate::handle::Raft;
-use crate::history::History;
 use crate::host::children::Children;
 use crate::inbox::Delivery;
 use crate::lease::LeaseClock;
@@ -357,9 +357,10 @@ impl Target for GroupCore {
         may.then(|| self.vote())
     }
 
-    fn has_diverged(&self, head: &SnapshotHead) -> bool {
-        let entries = head.history.iter().flat_map(History::entries);
-        self.check_history(&head.vote, entries.chain(head.meta.last_log_id)).is_err()
+    async fn has_diverged(&self, head: &SnapshotHead) -> bool {
+        let history = head.history.clone().unwrap_or_default();
+        let theirs = Excerpt { history, end: head.meta.last_log_id, checksum: None };
+        self.check_excerpt(head.vote.leader_id.node_id.0, theirs).await.is_err()
     }
 
     async fn install(

@@ -116,10 +116,14 @@ impl GroupCore {
         let is_recent = self.vote_guard.last_heard() < Some(since)
             && since.elapsed() < BACKOFF_MAX + self.shared.timing.election_max;
         let has_history = self.group.log_state().last.is_some_and(|last| last.index > 0);
-        let is_present = |id: NodeId| id == self.node() || peers.contains(&id.0);
-        let is_complete = self.membership().voter_ids().all(is_present);
+        let is_complete = self.has_all_voters(&peers);
         // A peer that reconnects again and again must not block the group.
         is_recent && has_history && !is_complete && self.extend(&self.deferral.for_missing_voter)
+    }
+
+    /// Whether every voter is this replica or one of `peers`.
+    pub fn has_all_voters(&self, peers: &BTreeSet<DeviceId>) -> bool {
+        self.membership().voter_ids().all(|id| id == self.node() || peers.contains(&id.0))
     }
 
     /// Whether a log that ends after `candidate` still has time to be elected.

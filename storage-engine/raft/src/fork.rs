@@ -8,13 +8,12 @@ use std::ops::Range;
 use curve_store::{Group, LogEntry, LogPosition};
 use curve_types::{BLOCK_SIZE, DeviceId, crc32c};
 use curve_wire::with_causes;
-use tokio::time::Instant;
 
 use crate::HostError;
 use crate::blocking::in_thread;
 use crate::codec::comparison::{CHECKSUMS_MAX, LogSummary};
 use crate::codec::message::Refusal;
-use crate::comparison::ReplyTimeouts;
+use crate::comparison::{ReplyTimeouts, ReplyWait};
 use crate::core::GroupCore;
 use crate::host::durable;
 use crate::types::{AppendRequest, LeaderId, LogId, Vote, log_id, next_index, position};
@@ -42,25 +41,22 @@ struct Checksums {
 pub(crate) struct TailCheck {
     /// The latest leader that may be followed.
     admitted: Option<LeaderId>,
-    /// The leader that has not replied yet, and when it was first asked.
-    pending: Option<(LeaderId, Instant)>,
 }
 
 impl TailCheck {
     /// Whether an append with `vote` may be passed to Raft.
-    pub async fn admit(&mut self, core: &GroupCore, vote: Vote) -> Result<(), Refusal> {
+    pub async fn admit(
+        &mut self,
+        core: &GroupCore,
+        vote: Vote,
+        wait: &mut ReplyWait,
+    ) -> Result<(), Refusal> {
         let leader = vote.leader_id;
         if self.admitted >= Some(leader) {
             return Ok(());
         }
-        let pending = self.pending.filter(|(asked, _)| *asked == leader);
-        let (_, since) = *self.pending.insert(pending.unwrap_or((leader, Instant::now())));
         if !core.verify_own_tail(vote).await? {
-            if since.elapsed() < core.deferral_max() {
-                return Err(Refusal::Busy);
-            }
-            // The group may need this replica for its quorum.
-            tracing::warn!(group = %core.id, %leader, "following a leader that cannot be dialled");
+            wait.on_silence(core, leader.node_id.0)?;
         }
         self.admitted = Some(leader);
         Ok(())
@@ -170,7 +166,7 @@ fn read_checksums(group: &Group, range: Range<u64>, last: LogPosition) -> Option
 
 /// Leaves out a payload of whole blocks, which may be in the data area and has then not been read.
 /// The header of such a write has the session and the sequence number that identify it.
-fn checksum(entry: &LogEntry) -> u32 {
+pub(crate) fn checksum(entry: &LogEntry) -> u32 {
     let is_blocks = (entry.payload.len() as u64).is_multiple_of(BLOCK_SIZE);
     let payload: &[u8] = if is_blocks { &[] } else { &entry.payload };
     crc32c(&[&[entry.kind], &entry.header, payload])

@@ -5,6 +5,7 @@ use bytes::Bytes;
 use curve_types::BlockSums;
 
 use crate::codec::comparison::{CompareLog, LogSummary};
+use crate::codec::history::{Excerpt, HistoryRequest};
 use crate::codec::message::{
     FillHead, Filled, PartHead, Probe, SnapshotHead, decode_append, decode_append_reply,
     decode_transfer, decode_vote, decode_vote_reply, encode_append, encode_append_reply,
@@ -31,6 +32,8 @@ pub fn message(kind: u8, body: Bytes) {
         9 => stable(body, reply(Filled::decode), |filled| filled.encode()),
         10 => stable(body, CompareLog::decode, |request| request.encode()),
         11 => stable(body, reply(LogSummary::decode), |summary| summary.encode()),
+        12 => stable(body, HistoryRequest::decode, |request| request.encode()),
+        13 => stable(body, reply(Excerpt::decode), |excerpt| excerpt.encode()),
         _ => {}
     }
 }

@@ -37,6 +37,7 @@ const LEASE_RETRY: Duration = Duration::from_millis(20);
 const PERMIT_MAX: Duration = Duration::from_millis(500);
 /// Maximum size of a host's in-flight proposals; further proposals wait.
 pub(crate) const PROPOSALS_KIB_MAX: usize = 64 << 10;
+const NO_QUORUM: ProposeError = ProposeError::Busy { reason: "the leader cannot reach a quorum" };
 
 /// This replica's view of the group's leadership.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -173,6 +174,7 @@ impl GroupHandle {
             return Err(ProposeError::TooLong(len));
         }
         let deadline = Instant::now() + PROPOSE_TIMEOUT;
+        self.confirm_after_connection().await?;
         self.pace(proposal.payload.len()).await?;
         let kib = (len as u32).div_ceil(1024) + 1;
         let permit = core.shared.proposal_kib.acquire_many(kib);
@@ -193,6 +195,45 @@ impl GroupHandle {
                 write.await
             }
         }
+    }
+
+    /// After a new inbound connection, waits until a quorum has replied. A leader that was reverted
+    /// with its memory thus passes its `reconnect_gate` before it appends a client's write.
+    async fn confirm_after_connection(&self) -> Result<(), ProposeError> {
+        let core = &self.core;
+        let (clock, limit) = (&core.shared.clock, core.shared.timing.election_max);
+        // Raft itself refuses writes after a longer silence of the quorum.
+        if clock.trusts(limit) || self.is_acknowledged(|sent| clock.trusts(sent.elapsed())) {
+            return Ok(());
+        }
+        let confirmed = tokio::time::timeout(limit, boxed(self.await_heartbeat(Instant::now())));
+        confirmed.await.unwrap_or(Err(NO_QUORUM))
+    }
+
+    /// Unlike `confirm`, this does not wait for any entry to be applied.
+    async fn await_heartbeat(&self, asked: Instant) -> Result<(), ProposeError> {
+        let core = &self.core;
+        let (mut acks, mut metrics) = (core.acks.watch(), core.metrics.clone());
+        let beat = core.raft.call(|raft| async move { raft.trigger().heartbeat().await });
+        beat.await.map_err(|_| ProposeError::Stopped)?;
+        while !self.is_acknowledged(|sent| sent >= asked) {
+            tokio::select! {
+                answered = acks.changed() => answered.map_err(|_| ProposeError::Stopped)?,
+                changed = metrics.changed() => changed.map_err(|_| ProposeError::Stopped)?,
+            }
+        }
+        Ok(())
+    }
+
+    /// Whether a quorum has acknowledged a message whose send time `is_recent`. Also true if this
+    /// replica is not the leader, because Raft then refuses the write.
+    fn is_acknowledged(&self, is_recent: impl FnOnce(Instant) -> bool) -> bool {
+        let core = &self.core;
+        core.with_metrics(|m| {
+            let (leader, members) = (m.vote.leader_id, m.membership_config.membership());
+            let sent = core.acks.by_quorum((leader.term, core.node()), members, Instant::now());
+            m.state != ServerState::Leader || sent.is_some_and(is_recent)
+        })
     }
 
     /// Delays a write while a member is catching up. Commands without a payload pass at once.
@@ -231,9 +272,7 @@ impl GroupHandle {
             };
             match propose_error(&self.core, error) {
                 Refused::Final(error) => return Err(error),
-                Refused::NoLease if Instant::now() >= lease_deadline => {
-                    return Err(ProposeError::Busy { reason: "the leader cannot reach a quorum" });
-                }
+                Refused::NoLease if Instant::now() >= lease_deadline => return Err(NO_QUORUM),
                 Refused::NoLease => tokio::time::sleep(LEASE_RETRY).await,
             }
         }

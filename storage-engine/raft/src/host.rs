@@ -35,6 +35,7 @@ use crate::lease::LeaseClock;
 use crate::log::{InstallGate, LogStore};
 use crate::metrics::Metrics;
 use crate::network::NetworkFactory;
+use crate::nonce::Nonces;
 use crate::peers::Peers;
 use crate::quorum_ack::QuorumAcks;
 use crate::rate_limit::RateLimiters;
@@ -256,6 +257,15 @@ impl RaftHost {
         }
     }
 
+    /// Whether a replica that has been replaced may be dropped, because `leader` has its history.
+    /// False if that replica does not reply. If it has another history, `failure` resolves too.
+    pub async fn is_expendable(&self, id: CopysetId, leader: DeviceId) -> bool {
+        match self.host.get(id) {
+            Some(core) => boxed(core.is_expendable(leader)).await,
+            None => true,
+        }
+    }
+
     /// Stops a replica and deletes its data. The device must first be removed from the
     /// configuration.
     pub async fn drop_group(&self, id: CopysetId) -> Result<(), HostError> {
@@ -278,8 +288,8 @@ impl RaftHost {
     }
 
     /// Must be called for each new connection of a client. A machine that was reverted together
-    /// with its memory still has its old leases, and its clients reconnect. The next read of each
-    /// group therefore needs a quorum.
+    /// with its memory still has its old leases, and its clients reconnect. The next read or write
+    /// of each group therefore waits for a quorum.
     pub fn on_connection(&self) {
         self.host.shared.clock.invalidate();
     }
@@ -439,7 +449,8 @@ impl Host {
             catch_ups: catch_ups.clone(),
             gate: gate.clone(),
         };
-        let start = || self.start_raft(&replica, &installs, network.clone());
+        let nonces = Arc::<Nonces>::default();
+        let start = || self.start_raft(&replica, &installs, &nonces, network.clone());
         let mut started = start().await;
         if started.is_err() && corruption::repair_log(&shared.store, &group, applied).await? {
             started = start().await;
@@ -477,7 +488,7 @@ impl Host {
             tasks: Mutex::default(),
         });
         core.spawn(serve_appends(core.clone(), deliveries));
-        core.spawn(compare_after_reconnects(core.clone(), gate));
+        core.spawn(compare_after_reconnects(core.clone(), gate, nonces));
         core.spawn(supervise(core.clone()));
         Ok(core)
     }
@@ -486,11 +497,12 @@ impl Host {
         &self,
         replica: &Arc<Replica>,
         installs: &Arc<InstallGate>,
+        nonces: &Arc<Nonces>,
         network: NetworkFactory,
     ) -> Result<OpenRaft, Fatal<Types>> {
         let Shared { device, store, metrics, .. } = &self.shared;
-        let group = replica.group().clone();
-        let log = LogStore::new(store.clone(), group, installs.clone(), replica.reads_payloads());
+        let (group, reads) = (replica.group().clone(), replica.reads_payloads());
+        let log = LogStore::new(store.clone(), group, installs.clone(), nonces.clone(), reads);
         let machine =
             Machine::new(store.clone(), replica.clone(), installs.clone(), metrics.clone());
         OpenRaft::new(NodeId(*device), self.config.clone(), network, log, machine).await

@@ -13,8 +13,10 @@ use tokio::sync::mpsc;
 use tokio::time::Instant;
 
 use crate::codec::message::{self, Refusal};
+use crate::comparison::ReplyWait;
 use crate::core::GroupCore;
 use crate::fork::TailCheck;
+use crate::history_check::HistoryCheck;
 use crate::peers::Lane;
 use crate::snapshot::refuse;
 use crate::types::{AppendRequest, Vote, VoteRequest, VoteResponse, log_id, position};
@@ -46,6 +48,7 @@ impl GroupCore {
             message::PROBE => self.on_probe(from, frame, replier),
             message::AWAIT_APPLIED => self.on_await_applied(frame, replier),
             message::COMPARE_LOG => self.on_compare_log(from, frame, replier),
+            message::HISTORY => self.on_history(frame, replier),
             _ => Err((replier, Refusal::Malformed)),
         };
         if let Err((replier, refusal)) = result {
@@ -262,13 +265,19 @@ impl GroupCore {
 pub(crate) async fn serve_appends(core: Arc<GroupCore>, mut inbox: mpsc::Receiver<Delivery>) {
     let replica = ReplicaId { device: core.device(), group: core.id };
     let mut tail_check = TailCheck::default();
+    let mut history_check = HistoryCheck::default();
+    let mut wait = ReplyWait::default();
     let mut pending = FuturesUnordered::new();
     loop {
         tokio::select! {
             biased;
             delivery = inbox.recv(), if pending.len() < INBOX_MAX => {
                 let Some((request, reservation, replier)) = delivery else { return };
-                if let Err(refusal) = tail_check.admit(&core, request.vote).await {
+                let checks = async {
+                    tail_check.admit(&core, request.vote, &mut wait).await?;
+                    history_check.admit(&core, request.vote, &mut wait).await
+                };
+                if let Err(refusal) = checks.await {
                     refuse(replier, refusal);
                     continue;
                 }

@@ -19,6 +19,7 @@ use tokio::sync::oneshot;
 
 use crate::blocking::block_in_place;
 use crate::codec::entry::{from_log, to_log};
+use crate::nonce::Nonces;
 use crate::types::{Entry, LogId, Types, Vote, log_id, position, raft_vote, stored_vote};
 use crate::witness::{ReplicaId, notify};
 
@@ -82,13 +83,25 @@ pub(crate) struct LogStore {
     store: Store,
     group: Group,
     gate: Arc<InstallGate>,
+    nonces: Arc<Nonces>,
     /// See `StateMachine::reads_payloads`.
     reads_payloads: bool,
 }
 
 impl LogStore {
-    pub fn new(store: Store, group: Group, gate: Arc<InstallGate>, reads_payloads: bool) -> Self {
-        Self { store, group, gate, reads_payloads }
+    pub fn new(
+        store: Store,
+        group: Group,
+        gate: Arc<InstallGate>,
+        nonces: Arc<Nonces>,
+        reads_payloads: bool,
+    ) -> Self {
+        Self { store, group, gate, nonces, reads_payloads }
+    }
+
+    fn encode(&self, mut entry: Entry) -> LogEntry {
+        self.nonces.assign(&mut entry, self.store.superblock().device, &self.group);
+        to_log(entry)
     }
 
     fn next_index(&self) -> u64 {
@@ -249,7 +262,7 @@ impl RaftLogStorage<Types> for LogStore {
         I: IntoIterator<Item = Entry> + OptionalSend,
         I::IntoIter: OptionalSend,
     {
-        let entries: Vec<LogEntry> = entries.into_iter().map(to_log).collect();
+        let entries: Vec<LogEntry> = entries.into_iter().map(|entry| self.encode(entry)).collect();
         let Some(first) = entries.first() else {
             callback.io_completed(Ok(()));
             return Ok(());

@@ -213,7 +213,7 @@ impl Peers {
 
     /// Ends the back-off of a link, if it exists. A peer that answers heartbeats again counts as
     /// healthy, so its append lane must not stay down for longer.
-    fn redial(&self, device: DeviceId, lane: Lane) {
+    pub fn redial(&self, device: DeviceId, lane: Lane) {
         if let Some(link) = self.lock().get(&(device, lane)).filter(|link| !link.is_up()) {
             link.redial.notify_one();
         }

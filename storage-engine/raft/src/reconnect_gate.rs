@@ -12,6 +12,7 @@ use tokio::time::Instant;
 use crate::comparison::ReplyTimeouts;
 use crate::core::GroupCore;
 use crate::deferral::{MISSING_RETRY, REPEATED};
+use crate::nonce::Nonces;
 use crate::types::{LeaderId, NodeId, Vote};
 
 /// Why a message must not be sent.
@@ -102,7 +103,11 @@ impl ReconnectGate {
 
 /// Runs the comparisons that the group's gate asks for. They outlast the timeout of a heartbeat, so
 /// they need a task of their own.
-pub(crate) async fn compare_after_reconnects(core: Arc<GroupCore>, gate: Arc<ReconnectGate>) {
+pub(crate) async fn compare_after_reconnects(
+    core: Arc<GroupCore>,
+    gate: Arc<ReconnectGate>,
+    nonces: Arc<Nonces>,
+) {
     let mut is_waiting = false;
     loop {
         gate.wanted.notified().await;
@@ -116,6 +121,10 @@ pub(crate) async fn compare_after_reconnects(core: Arc<GroupCore>, gate: Arc<Rec
             tokio::time::sleep(MISSING_RETRY).await;
             gate.wanted.notify_one();
             continue;
+        }
+        if !core.has_all_voters(&comparison.running().collect()) {
+            // This leader may have been reverted, and the missing voter may have its later entries.
+            nonces.request();
         }
         gate.term.send_modify(|term| {
             if term.leader == leader {

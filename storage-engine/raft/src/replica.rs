@@ -163,6 +163,12 @@ impl Replica {
         self.lock().last
     }
 
+    /// The last applied entry, and the history that ends with it.
+    pub fn history(&self) -> (Option<LogId>, History) {
+        let applied = self.lock();
+        (applied.last.map(log_id), applied.history.clone())
+    }
+
     pub fn last_entry(&self) -> Position {
         *self.last_entry.lock()
     }
@@ -232,7 +238,7 @@ impl Replica {
             }
         };
         let before = applied.last.replace(at);
-        applied.history.advance(before.map(log_id), log_id(at));
+        applied.history.advance(before.map(log_id), log_id(at), entry.nonce);
         *self.last_entry.lock() = Position { term: at.term, index: at.index };
         // Checkpoints may see the change only now that the applied position has advanced.
         drop(applied);

@@ -5,6 +5,9 @@ use std::fmt;
 use bytes::Bytes;
 use curve_store::LogPosition;
 use curve_types::{DeviceId, Payload};
+use openraft::entry::{RaftEntry, RaftPayload};
+
+use crate::nonce::Nonce;
 
 /// A device as Raft's node id.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
@@ -41,15 +44,50 @@ impl fmt::Debug for Proposal {
     }
 }
 
+/// openraft's entry, with a nonce.
+#[derive(Clone, PartialEq, Debug)]
+pub struct Entry {
+    pub(crate) log_id: LogId,
+    pub(crate) payload: EntryPayload,
+    pub(crate) nonce: Option<Nonce>,
+}
+
+impl fmt::Display for Entry {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}:{}", self.log_id, self.payload)
+    }
+}
+
+impl RaftEntry for Entry {
+    type CommittedLeaderId = LeaderId;
+    type Payload = EntryPayload;
+
+    fn new(log_id: LogId, payload: EntryPayload) -> Self {
+        Self { log_id, payload, nonce: None }
+    }
+
+    fn log_id_parts(&self) -> (&LeaderId, u64) {
+        (&self.log_id.leader_id, self.log_id.index)
+    }
+
+    fn set_log_id(&mut self, new: LogId) {
+        self.log_id = new;
+    }
+
+    fn get_membership(&self) -> Option<Membership> {
+        self.payload.get_membership()
+    }
+}
+
 openraft::declare_raft_types!(
     pub Types: D = Proposal, R = Bytes, NodeId = NodeId, Node = openraft::EmptyNode,
-        AsyncRuntime = crate::runtime::Runtime
+        Entry = Entry, AsyncRuntime = crate::runtime::Runtime
 );
 
 pub(crate) type LogId = openraft::type_config::alias::LogIdOf<Types>;
 pub(crate) type LeaderId = openraft::type_config::alias::LeaderIdOf<Types>;
 pub(crate) type Vote = openraft::type_config::alias::VoteOf<Types>;
-pub(crate) type Entry = openraft::type_config::alias::EntryOf<Types>;
+type EntryPayload = openraft::EntryPayload<Proposal, NodeId, openraft::EmptyNode>;
 pub(crate) type Membership = openraft::Membership<NodeId, openraft::EmptyNode>;
 pub(crate) type StoredMembership = openraft::type_config::alias::StoredMembershipOf<Types>;
 pub(crate) type SnapshotMeta = openraft::type_config::alias::SnapshotMetaOf<Types>;

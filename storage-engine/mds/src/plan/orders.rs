@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use curve_types::{CopysetId, DeviceId};
+use curve_wire::feature_level::Feature;
 use curve_wire::proto;
 
 use super::local;
@@ -63,6 +64,7 @@ pub fn heartbeat_response(
         let Some(copyset) = copyset else {
             if may_drop_replica(view, device, *id, report) {
                 response.drop.push(id.0);
+                response.replaced.extend(as_replaced(view, device, *id));
             }
             continue;
         };
@@ -103,11 +105,26 @@ fn may_drop_replica(view: ClusterView<'_>, device: DeviceId, id: CopysetId, own:
             leads.is_some_and(|(_, report)| report.config_index > from)
         });
     }
-    let Some((_, leads)) = view.soft_state.leader_of(id, view.now) else { return false };
+    let Some((_, leads)) = view.valid_leader_of(id, copyset) else { return false };
     // A deposed leader that has not noticed is behind the state or the replica.
     let outdated = leads.config_index < copyset.config_index
         || own.leader_id.is_some() && own.term > leads.term;
     !outdated && !leads.voters.contains(&device) && !leads.learners.contains(&device)
+}
+
+/// Names the leader that must have the committed entries of a replica that is to be dropped. It may
+/// lack them after a forced recovery, and an earlier level has not marked all such replicas.
+fn as_replaced(
+    view: ClusterView<'_>,
+    device: DeviceId,
+    id: CopysetId,
+) -> Option<proto::ReplacedReplica> {
+    let copyset = view.state.copysets.get(&id)?;
+    if copyset.discarded.contains(&device) || !view.state.has_feature(Feature::DiscardedLeftovers) {
+        return None;
+    }
+    let (leader, _) = view.valid_leader_of(id, copyset)?;
+    Some(proto::ReplacedReplica { copyset: id.0, leader_id: leader.to_wire() })
 }
 
 /// The next membership change towards the wanted voters, given the leader's report.

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use curve_types::{ClusterId, CopysetId, DeviceId, VolumeId};
+use curve_wire::feature_level::Feature;
 use curve_wire::proto;
 use proptest::prelude::*;
 
@@ -948,6 +949,14 @@ fn a_replica_is_dropped_only_after_its_removal_from_the_group() {
         world.apply(command);
     }
     assert_eq!(world.drops(old), [id.0]);
+    let replaced = |world: &World| heartbeat_response(world.view(), old, 0, TERM).replaced;
+    assert_eq!(replaced(&world), [], "this level may not have marked it as discarded");
+    world.state.feature_level = Feature::DiscardedLeftovers.level();
+    let leader_id = leader.to_wire();
+    assert_eq!(replaced(&world), [proto::ReplacedReplica { copyset: id.0, leader_id }]);
+    world.state.copysets.get_mut(&id).expect("known").discarded.insert(old);
+    assert_eq!((world.drops(old), replaced(&world)), (vec![id.0], Vec::new()));
+    world.state.copysets.get_mut(&id).expect("known").discarded.clear();
     // It follows a leader that has not reported yet.
     let follows = Report { term: 4, leader_id: Some(new), ..Report::default() };
     world.soft_state.devices.get_mut(&old).expect("seen").replicas.insert(id, follows);

@@ -6,13 +6,17 @@ use bytes::{BufMut, Bytes, BytesMut};
 use curve_store::LogEntry;
 use openraft::EntryPayload;
 
-use super::{Malformed, Reader, put_history, put_optional_log_id};
+use super::history::{put_history, read_history, read_terms};
+use super::{Malformed, Reader, put_optional_log_id};
 use crate::history::History;
+use crate::nonce::Nonce;
 use crate::types::{Entry, Membership, NodeId, Proposal, StoredMembership, log_id, position};
 
 const KIND_BLANK: u8 = 0;
 const KIND_COMMAND: u8 = 1;
 const KIND_MEMBERSHIP: u8 = 2;
+/// Set in the kind if the header begins with a nonce. Only from feature level 2 on.
+const HAS_NONCE: u8 = 0x80;
 /// Maximum members per group. A copyset has a handful; the bound limits what a malformed message
 /// can allocate.
 const MEMBERS_MAX: usize = 64;
@@ -21,9 +25,10 @@ const CONFIGS_MAX: u8 = 2;
 /// The first byte of a checkpoint blob.
 const BLOB_FORMAT_0: u8 = 0;
 const BLOB_FORMAT_1: u8 = 1;
+const BLOB_FORMAT_2: u8 = 2;
 
 pub(crate) fn to_log(entry: Entry) -> LogEntry {
-    let (kind, header, payload) = match entry.payload {
+    let (mut kind, mut header, payload) = match entry.payload {
         EntryPayload::Blank => (KIND_BLANK, Bytes::new(), Bytes::new().into()),
         EntryPayload::Normal(Proposal { header, payload }) => (KIND_COMMAND, header, payload),
         EntryPayload::Membership(membership) => {
@@ -32,12 +37,19 @@ pub(crate) fn to_log(entry: Entry) -> LogEntry {
             (KIND_MEMBERSHIP, out.freeze(), Bytes::new().into())
         }
     };
+    if let Some(Nonce(nonce)) = entry.nonce {
+        kind |= HAS_NONCE;
+        header = [&nonce.to_le_bytes(), &header[..]].concat().into();
+    }
     LogEntry { position: position(&entry.log_id), kind, header, payload }
 }
 
 pub(crate) fn from_log(entry: LogEntry) -> Result<Entry, Malformed> {
     let LogEntry { position, kind, header, payload } = entry;
-    let payload = match kind {
+    let mut reader = Reader::new(header);
+    let nonce = (kind & HAS_NONCE != 0).then(|| reader.u32("nonce")).transpose()?.map(Nonce);
+    let header = reader.rest();
+    let payload = match kind & !HAS_NONCE {
         KIND_BLANK if header.is_empty() && payload.is_empty() => EntryPayload::Blank,
         KIND_BLANK => return Err(Malformed::Rule("a blank entry has content")),
         KIND_COMMAND => EntryPayload::Normal(Proposal { header, payload }),
@@ -52,7 +64,7 @@ pub(crate) fn from_log(entry: LogEntry) -> Result<Entry, Malformed> {
             return Err(Malformed::Value { what, found: found.into(), expected });
         }
     };
-    Ok(Entry { log_id: log_id(position), payload })
+    Ok(Entry { log_id: log_id(position), payload, nonce })
 }
 
 fn put_ids<'a>(out: &mut BytesMut, ids: impl ExactSizeIterator<Item = &'a NodeId>) {
@@ -107,7 +119,7 @@ pub(crate) fn read_stored_membership(reader: &mut Reader) -> Result<StoredMember
 pub(crate) struct Blob {
     /// The last applied membership.
     pub membership: StoredMembership,
-    /// Format 0 has none.
+    /// Format 0 has none, and that of format 1 has no nonces.
     pub history: Option<History>,
     /// The state machine's state.
     pub state: Bytes,
@@ -116,7 +128,7 @@ pub(crate) struct Blob {
 impl Blob {
     pub fn encode(&self) -> Bytes {
         let mut out = BytesMut::with_capacity(2048 + self.state.len());
-        out.put_u8(if self.history.is_some() { BLOB_FORMAT_1 } else { BLOB_FORMAT_0 });
+        out.put_u8(if self.history.is_some() { BLOB_FORMAT_2 } else { BLOB_FORMAT_0 });
         put_stored_membership(&mut out, &self.membership);
         if let Some(history) = &self.history {
             put_history(&mut out, history);
@@ -132,25 +144,31 @@ impl Blob {
         }
         let mut reader = Reader::new(blob);
         let format = reader.u8("blob version")?;
-        if format > BLOB_FORMAT_1 {
+        if format > BLOB_FORMAT_2 {
             let (what, expected) =
-                ("Raft state format", "0 or 1; a newer version of Curve wrote it");
+                ("Raft state format", "0 to 2; a newer version of Curve wrote it");
             return Err(Malformed::Value { what, found: format.into(), expected });
         }
         let membership = read_stored_membership(&mut reader)?;
-        let history = (format == BLOB_FORMAT_1).then(|| reader.history()).transpose()?;
+        let history = match format {
+            BLOB_FORMAT_0 => None,
+            BLOB_FORMAT_1 => Some(read_terms(&mut reader)?),
+            _ => Some(read_history(&mut reader)?),
+        };
         Ok(Some(Self { membership, history, state: reader.rest() }))
     }
 }
 
-/// Whether an encoded `Blob` has format 1.
+/// Whether an encoded `Blob` has a format of feature level 2.
 pub(crate) fn has_history(blob: &[u8]) -> bool {
-    blob.first() == Some(&BLOB_FORMAT_1)
+    matches!(blob.first(), Some(&(BLOB_FORMAT_1 | BLOB_FORMAT_2)))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::history::Era;
+    use crate::types::LogId;
 
     fn ids(numbers: &[u64]) -> BTreeSet<NodeId> {
         numbers.iter().map(|n| NodeId::from(*n)).collect()
@@ -158,7 +176,7 @@ mod tests {
 
     fn entry(payload: EntryPayload<Proposal, NodeId, openraft::EmptyNode>) -> Entry {
         let position = curve_store::LogPosition { term: 3, node: NodeId::from(7).0, index: 9 };
-        Entry { log_id: log_id(position), payload }
+        Entry { log_id: log_id(position), payload, nonce: None }
     }
 
     #[test]
@@ -174,10 +192,23 @@ mod tests {
             EntryPayload::Normal(proposal),
             EntryPayload::Membership(membership),
         ] {
-            let before = entry(payload);
-            let after = from_log(to_log(before.clone())).expect("decodes");
-            assert_eq!((before.log_id, before.payload), (after.log_id, after.payload));
+            for nonce in [None, Some(Nonce(0))] {
+                let before = Entry { nonce, ..entry(payload.clone()) };
+                assert_eq!(from_log(to_log(before.clone())), Ok(before));
+            }
         }
+    }
+
+    /// Never change these bytes.
+    #[test]
+    fn an_entry_with_a_nonce_keeps_its_bytes() {
+        let proposal = Proposal { header: "h".into(), payload: Bytes::from("pp").into() };
+        let nonce = Some(Nonce(0x0403_0201));
+        let stored = to_log(Entry { nonce, ..entry(EntryPayload::Normal(proposal)) });
+        assert_eq!((stored.kind, &stored.header[..]), (0x81, &b"\x01\x02\x03\x04h"[..]));
+        assert_eq!(&stored.payload[..], b"pp");
+        let cut = LogEntry { header: stored.header.slice(..3), ..stored };
+        assert_eq!(from_log(cut), Err(Malformed::Short("nonce")));
     }
 
     #[test]
@@ -199,24 +230,32 @@ mod tests {
 
     /// Never change these bytes.
     #[test]
-    fn checkpoint_blobs_of_both_formats_keep_their_bytes() {
+    fn checkpoint_blobs_of_all_formats_keep_their_bytes() {
         const NODE: &[u8] = b"\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\x07";
         let id = [b"\x03\0\0\0\0\0\0\0", NODE, b"\x09\0\0\0\0\0\0\0"].concat();
         let members = [b"\x01", &id[..], b"\x01\x01\0", NODE, b"\0\0"].concat();
         let format_0 = [b"\0", &members[..], b"state"].concat();
         let format_1 = [b"\x01", &members[..], b"\x01", &id, b"state"].concat();
+        let eras = [b"\x02\x03\0", NODE, b"\x09\0", b"\0\0\xac\x02\x01\x05\0\0\0"].concat();
+        let format_2 = [b"\x02", &members[..], &eras, b"state"].concat();
 
         let id = entry(EntryPayload::Blank).log_id;
         let voters = Membership::new_with_defaults(vec![ids(&[7])], []);
         let membership = StoredMembership::new(Some(id), voters);
-        for (bytes, history) in [(format_0, None), (format_1, History::new(vec![id]))] {
+        let term = Era { first: id, nonce: None };
+        let later = Era { first: LogId { index: 309, ..id }, nonce: Some(Nonce(5)) };
+        for (bytes, history, is_written) in [
+            (format_0, None, true),
+            (format_1, History::new(vec![term]), false),
+            (format_2, History::new(vec![term, later]), true),
+        ] {
             assert_eq!(has_history(&bytes), history.is_some());
             let blob = Blob { membership: membership.clone(), history, state: "state".into() };
-            assert_eq!(blob.encode(), bytes);
+            assert_eq!(blob.encode() == bytes, is_written);
             assert_eq!(Blob::decode(bytes.into()), Ok(Some(blob)));
         }
         assert_eq!(Blob::decode(Bytes::new()), Ok(None));
-        let newer = Blob::decode(Bytes::from_static(b"\x02")).expect_err("a newer format");
+        let newer = Blob::decode(Bytes::from_static(b"\x03")).expect_err("a newer format");
         assert!(newer.to_string().contains("a newer version"), "{newer}");
     }
 }

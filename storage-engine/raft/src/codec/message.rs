@@ -6,7 +6,8 @@ use curve_store::LogEntry;
 use curve_types::{BlockSums, DeviceId, Payload};
 
 use super::entry::{from_log, put_stored_membership, read_stored_membership, to_log};
-use super::{Malformed, Reader, put_history, put_optional_log_id, put_position, put_vote};
+use super::history::{put_history, read_history};
+use super::{Malformed, Reader, put_optional_log_id, put_position, put_vote};
 use crate::history::History;
 use crate::types::{
     AppendRequest, AppendResponse, LeaderId, LogId, SnapshotMeta, TransferRequest, Vote,
@@ -22,6 +23,8 @@ pub(crate) const PROBE: u16 = 0x0105;
 pub(crate) const AWAIT_APPLIED: u16 = 0x0106;
 /// See `codec::comparison`. Versions before 0.3.0 refuse it as `Malformed`.
 pub(crate) const COMPARE_LOG: u16 = 0x0107;
+/// See `codec::history`. Versions before 0.3.0 refuse it as `Malformed`.
+pub(crate) const HISTORY: u16 = 0x0108;
 pub(crate) const SNAPSHOT_BEGIN: u16 = 0x0110;
 pub(crate) const SNAPSHOT_PART: u16 = 0x0111;
 pub(crate) const SNAPSHOT_FINISH: u16 = 0x0112;
@@ -350,9 +353,9 @@ impl SnapshotHead {
             let (what, expected) = ("state length", "at most 64 MiB");
             return Err(Malformed::Value { what, found: state_len, expected });
         }
-        let history = (!reader.is_at_end()).then(|| reader.history()).transpose()?;
-        let latest = history.as_ref().and_then(|history| history.starts().last());
-        if latest.is_some_and(|start| start.leader_id != last.leader_id || *start > last) {
+        let history = (!reader.is_at_end()).then(|| read_history(&mut reader)).transpose()?;
+        let latest = history.as_ref().and_then(|history| history.eras().last());
+        if latest.is_some_and(|era| era.first.leader_id != last.leader_id || era.first > last) {
             return Err(Malformed::Rule("a snapshot is not of the last term of its history"));
         }
         reader.end()?;

@@ -66,7 +66,7 @@ impl Host {
             applied.is_none_or(|applied| applied.index < log_id.index && applied.term < term),
             "the recovery entry {log_id} does not follow the applied entry {applied:?}"
         );
-        let entry = Entry { log_id, payload: EntryPayload::Membership(alone) };
+        let entry = Entry { log_id, payload: EntryPayload::Membership(alone), nonce: None };
         durable(|done| group.append(vec![to_log(entry)], done)).await?;
         let (vote, log_state) = (group.vote(), group.log_state());
         let found = RecoveredGroup { group, vote, log_state, applied, state };

@@ -35,8 +35,8 @@ pub(crate) trait Target: Send + Sync + 'static {
     fn begin_install(&self) -> Result<Destination, String>;
     /// Returns the replica's vote, or `None` if messages from `leader` must be rejected.
     fn admit(&self, leader: &Vote) -> Option<Vote>;
-    /// Whether the snapshot contradicts entries that the replica knows to be committed.
-    fn has_diverged(&self, head: &SnapshotHead) -> bool;
+    /// Whether the snapshot is of another history than the replica's.
+    fn has_diverged(&self, head: &SnapshotHead) -> impl Future<Output = bool> + Send;
     /// Installs the snapshot and returns the replica's vote.
     fn install(
         &self,
@@ -152,7 +152,7 @@ async fn receive<T: Target>(
 ) -> Result<(), String> {
     let mut interrupted = progress.interrupted.lock().await;
     interrupted.take_if(|_| !is_resumable);
-    let begun = match admit(&**target, from, head) {
+    let begun = match admit(&**target, from, head).await {
         Ok((head, vote)) if vote > head.vote => {
             let stale = SnapshotBegun { vote, base: None, progress: Bytes::new() };
             replier.reply(stale.encode(), Bytes::new()).await;
@@ -266,7 +266,7 @@ fn fill<T: Target>(
 }
 
 /// Checks the sender of a head, and returns the head with this replica's vote.
-fn admit<T: Target>(
+async fn admit<T: Target>(
     target: &T,
     from: DeviceId,
     head: Bytes,
@@ -275,7 +275,7 @@ fn admit<T: Target>(
     if !message::is_sender(&head.vote, from) {
         return Err("the sender is not the leader named in the snapshot".to_owned());
     }
-    if target.has_diverged(&head) {
+    if target.has_diverged(&head).await {
         return Err("the leader has another history".to_owned());
     }
     let ours = target.admit(&head.vote).ok_or("the leader is being replaced")?;

@@ -1,16 +1,27 @@
-//! A replica returns after the two others have lost writes that it knows to be committed.
+//! A replica returns after the two others have lost writes that it has.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use curve_store::{Group, Store, StoreOptions};
+use curve_types::DeviceId;
 use curve_wire::feature_level::SUPPORTED;
+use futures::FutureExt;
 use futures::future::try_join_all;
-use tokio::time::timeout;
+use tokio::time::{Instant, sleep, timeout};
 
 use super::cluster::{Cluster, GROUP, QUICK, TIMEOUT, pairs, wait_for};
 use super::failure::SLOW_ELECTIONS;
+use super::reverted::send_forgotten_entry;
+use crate::ProposeError;
+use crate::codec::history::Excerpt;
+use crate::codec::message::Refusal;
+use crate::comparison::ReplyWait;
+use crate::history::History;
+use crate::history_check::HistoryCheck;
 use crate::host::checkpoint;
-use crate::types::LogId;
+use crate::peers::Lane;
+use crate::types::{LogId, NodeId, Vote};
 
 /// More than twice the entries of one append.
 const FILLERS: u64 = 700;
@@ -91,6 +102,35 @@ async fn wait_for_commit_record(cluster: &Cluster, number: usize) {
     wait_for("the commit record", is_recorded).await;
 }
 
+async fn transfer(cluster: &Cluster, to: usize) {
+    let deadline = Instant::now() + TIMEOUT;
+    while !cluster.group(to).is_leader() {
+        assert!(Instant::now() < deadline, "node {to} did not become the leader");
+        let leader = cluster.group(cluster.leader().await);
+        let _ = leader.transfer_leader(cluster.nodes[to].device).await;
+        sleep(Duration::from_millis(10)).await;
+    }
+}
+
+async fn hold_elections(cluster: &Cluster, voters: [usize; 2], count: usize) {
+    for number in voters.into_iter().cycle().take(count + 1) {
+        transfer(cluster, number).await;
+    }
+}
+
+/// Purges all entries, so that any other replica needs a snapshot.
+async fn purge_logs(cluster: &Cluster, numbers: &[usize]) {
+    let last = cluster.group(cluster.leader().await).core.group.log_state().last;
+    for number in numbers {
+        let core = cluster.group(*number).core;
+        let is_applied = || core.replica.applied().filter(|applied| Some(*applied) >= last);
+        let applied = wait_for("the writes", is_applied).await;
+        assert!(core.request_purge(applied.index).await);
+        wait_for("the purge", || core.group.log_state().last_purged).await;
+        write_checkpoint(cluster, *number).await;
+    }
+}
+
 /// The replica must fail at every start, and keep its committed entries.
 async fn expect_failure(cluster: &mut Cluster, number: usize) {
     let before = on_disk(cluster, number);
@@ -122,20 +162,238 @@ async fn a_replica_refuses_a_snapshot_that_lacks_its_committed_entries() {
     let (mut cluster, [current, one, other]) = lose_writes(Evidence::Append).await;
     // The snapshot's own position is then later in both term and index, which proves nothing.
     cluster.put_pairs(6..60).await;
-    for number in [one, other] {
-        let core = cluster.group(number).core;
-        let is_applied = || core.replica.applied().filter(|applied| applied.index >= FILLERS + 60);
-        let applied = wait_for("the writes", is_applied).await;
-        assert!(core.request_purge(applied.index).await);
-        wait_for("the purge", || core.group.log_state().last_purged).await;
-        write_checkpoint(&cluster, number).await;
-    }
+    // The term that follows the lost writes is then long past.
+    hold_elections(&cluster, [one, other], 40).await;
+    purge_logs(&cluster, &[one, other]).await;
     for number in [one, other] {
         cluster.kill(number).await;
         cluster.restart(number).await;
     }
     cluster.put_pairs(60..61).await;
     expect_failure(&mut cluster, current).await;
+
+    // A replica that cannot ask for the leader's history finds it in the snapshot.
+    cluster.block_dials(current, &[one, other]);
+    expect_failure(&mut cluster, current).await;
+}
+
+/// Like `lose_writes`, but the reverted leader wins the term of the lost writes for a second time.
+/// Its log then has all the entry ids of the returning replica.
+async fn reuse_a_term(level: u32) -> (Cluster, [usize; 3]) {
+    for _ in 0..5 {
+        if let Some(reused) = try_to_reuse_a_term(level).await {
+            return reused;
+        }
+    }
+    panic!("no entry ids were reused");
+}
+
+/// `None` if an election has failed, as it may on a busy machine.
+async fn try_to_reuse_a_term(level: u32) -> Option<(Cluster, [usize; 3])> {
+    let mut cluster = Cluster::with(3, SLOW_ELECTIONS, 8 << 20).await;
+    (0..3).for_each(|number| cluster.host(number).set_feature_level(level));
+    cluster.form(3).await;
+    cluster.elect_first_leader().await;
+    cluster.put_pairs(0..5).await;
+    cluster.agree(&[0, 1, 2], &pairs(0..5)).await;
+    let first = cluster.leader().await;
+    let [leader, current] = [1, 2].map(|offset| (first + offset) % 3);
+    write_checkpoint(&cluster, first).await;
+    write_checkpoint(&cluster, leader).await;
+    let copies = [first, leader].map(|n| (n, cluster.nodes[n].disk.after_crash(|| false)));
+
+    transfer(&cluster, leader).await;
+    cluster.put_pairs(5..8).await;
+    cluster.agree(&[0, 1, 2], &pairs(0..8)).await;
+    let lost = cluster.group(current).core.log_end().expect("a log");
+    for number in [current, first, leader] {
+        cluster.kill(number).await;
+    }
+    // Only `leader` may campaign.
+    cluster.block_dials(first, &[leader]);
+    cluster.timing = QUICK;
+    for (number, copy) in copies {
+        cluster.nodes[number].disk = Arc::new(copy);
+        cluster.restart(number).await;
+    }
+    let core = cluster.group(leader).core;
+    wait_for("the election", || core.followed().filter(|id| id.node_id == core.node())).await;
+    cluster.block_dials(first, &[]);
+    cluster.put("key 5", "another value").await;
+    cluster.put("key 6", "another value").await;
+    // With a nonce, even logs that end with the same write differ.
+    cluster.put("key 7", if level == 0 { "another value" } else { "value 7" }).await;
+    let is_reused = core.log_end() == Some(lost);
+    cluster.put_pairs(8..10).await;
+    is_reused.then_some((cluster, [current, leader, first]))
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_replica_fails_if_its_leader_has_won_a_term_twice() {
+    let run = async |level, is_purged| {
+        let (mut cluster, [current, one, other]) = reuse_a_term(level).await;
+        if is_purged {
+            purge_logs(&cluster, &[one, other]).await;
+        }
+        expect_failure(&mut cluster, current).await;
+    };
+    tokio::join!(run(0, false), run(SUPPORTED, false), run(SUPPORTED, true));
+}
+
+/// The returning replica can be elected before any leader has sent it an append.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_follower_checks_a_leader_that_has_returned() {
+    let (mut cluster, [current, _, follower]) = reuse_a_term(0).await;
+    let (core, device) = (cluster.group(follower).core, cluster.nodes[current].device);
+    let (mut check, mut wait) = (HistoryCheck::default(), ReplyWait::default());
+    let vote = core.vote();
+    assert_eq!(check.admit(&core, vote, &mut wait).await, Ok(()));
+    cluster.restart(current).await;
+    while core.shared.peers.reach(device, Lane::Control).await.is_none() {
+        sleep(Duration::from_millis(10)).await;
+        assert_eq!(check.admit(&core, vote, &mut wait).await, Ok(()));
+    }
+    let later = Vote::new_committed(vote.leader_id.term + 1, NodeId(device));
+    assert_eq!(check.admit(&core, later, &mut wait).await, Err(Refusal::Stopped));
+}
+
+/// A frozen leader's heartbeats may still be queued when its successor's appends arrive.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_deposed_leader_is_not_waited_for() {
+    let cluster = Cluster::start(1).await;
+    cluster.form(1).await;
+    cluster.put_pairs(0..1).await;
+    let core = cluster.group(0).core;
+    let deposed = Vote::new_committed(core.vote().leader_id.term - 1, NodeId(DeviceId::random()));
+    let (mut check, mut wait) = (HistoryCheck::default(), ReplyWait::default());
+    assert_eq!(check.admit(&core, deposed, &mut wait).await, Ok(()));
+    let later = Vote::new_committed(core.vote().leader_id.term + 1, deposed.leader_id.node_id);
+    assert_eq!(check.admit(&core, later, &mut wait).await, Err(Refusal::Busy));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn each_wait_for_a_leaders_reply_has_its_full_length() {
+    let cluster = Cluster::start(1).await;
+    let core = cluster.host(0).create_group(GROUP).await.expect("create").core;
+    let (mut wait, leader) = (ReplyWait::default(), DeviceId::random());
+    for pause in [Duration::ZERO, core.deferral_max()] {
+        sleep(pause).await;
+        let began = Instant::now();
+        wait_for("the end of the wait", || wait.on_silence(&core, leader).ok()).await;
+        assert!(began.elapsed() >= core.deferral_max());
+        // A flapping leader is not waited for again and again.
+        assert_eq!(wait.on_silence(&core, leader), Ok(()));
+    }
+}
+
+/// The replica has purged the first entry of that term, so only its history has the nonce.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_nonce_outlasts_its_entry() {
+    let (cluster, [_, leader, _]) = reuse_a_term(SUPPORTED).await;
+    purge_logs(&cluster, &[leader]).await;
+    let core = cluster.group(leader).core;
+    let (end, history) = core.replica.history();
+    let mut eras = history.eras().to_vec();
+    assert!(core.compare_excerpt(Excerpt { history, end, checksum: None }).await.is_none());
+    let nonce = eras.last_mut().and_then(|era| era.nonce.as_mut()).expect("a nonce");
+    nonce.0 ^= 1;
+    let history = History::new(eras).expect("ordered");
+    assert!(core.compare_excerpt(Excerpt { history, end, checksum: None }).await.is_some());
+}
+
+/// A leader that is reverted with its memory continues its term, once it has reconnected to the
+/// lagging replica.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_replica_fails_if_its_leader_has_reused_entry_ids_within_a_term() {
+    let [leader, lagging, current] = [0, 1, 2];
+    let mut cluster = Cluster::start(1).await;
+    // No election may end the term.
+    cluster.timing = SLOW_ELECTIONS;
+    cluster.add().await;
+    cluster.add().await;
+    (0..3).for_each(|number| cluster.host(number).set_feature_level(SUPPORTED));
+    cluster.form(3).await;
+    transfer(&cluster, leader).await;
+    cluster.put_pairs(0..5).await;
+    cluster.agree(&[0, 1, 2], &pairs(0..5)).await;
+    let core = cluster.group(leader).core;
+    let vote = core.vote();
+    cluster.kill(lagging).await;
+    send_forgotten_entry(&cluster, vote, current).await;
+    cluster.kill(current).await;
+    // Its clients reconnect too. No nonce would precede this write.
+    cluster.host(leader).on_connection();
+    let refused = cluster.group(leader).propose("key 5".into(), "fork".into()).await;
+    assert!(matches!(refused, Err(ProposeError::Busy { .. })), "{refused:?}");
+
+    cluster.timing.vote_delay = TIMEOUT;
+    cluster.restart(lagging).await;
+    cluster.put("key 5", "another value").await;
+    cluster.put_pairs(6..10).await;
+    assert_eq!(core.vote(), vote);
+    purge_logs(&cluster, &[leader]).await;
+    expect_failure(&mut cluster, current).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_replaced_replica_is_not_expendable_if_it_has_the_lost_writes() {
+    let (mut cluster, [current, one, other]) = lose_writes(Evidence::Append).await;
+    let (leader, follower) =
+        if cluster.leader().await == one { (one, other) } else { (other, one) };
+    let group = cluster.group(leader);
+    let config = group.core.report().config_index.expect("a configuration");
+    let voters = cluster.devices(&[one, other]);
+    group.change_membership(config, voters, cluster.devices(&[])).await.expect("remove a voter");
+    let device = cluster.nodes[leader].device;
+    assert!(cluster.host(follower).is_expendable(GROUP, device).await);
+
+    cluster.block_dials(current, &[leader, follower]);
+    cluster.restart(current).await;
+    assert!(!cluster.host(current).is_expendable(GROUP, device).await, "it has not asked");
+    assert_eq!(cluster.host(current).failure().now_or_never(), None);
+    cluster.kill(current).await;
+
+    cluster.block_dials(current, &[]);
+    cluster.restart(current).await;
+    assert!(!cluster.host(current).is_expendable(GROUP, device).await);
+    let (_, why) = cluster.host(current).failure().now_or_never().expect("it has failed");
+    assert!(why.contains("the leader has another history"), "{why}");
+
+    // The administrator accepts the loss.
+    cluster.kill(follower).await;
+    let config = group.core.report().newest_config.expect("a configuration");
+    cluster.host(leader).force_recover(GROUP, config).await.expect("recover");
+    cluster.put_pairs(6..7).await;
+    assert!(cluster.host(current).is_expendable(GROUP, device).await);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_uncommitted_entry_that_was_replaced_is_not_another_history() {
+    let mut cluster = Cluster::with(3, SLOW_ELECTIONS, 8 << 20).await;
+    (0..3).for_each(|number| cluster.host(number).set_feature_level(SUPPORTED));
+    cluster.form(3).await;
+    cluster.elect_first_leader().await;
+    cluster.put_pairs(0..5).await;
+    cluster.agree(&[0, 1, 2], &pairs(0..5)).await;
+    let leader = cluster.leader().await;
+    let [returning, other] = [1, 2].map(|offset| (leader + offset) % 3);
+    let vote = cluster.group(leader).core.vote();
+    cluster.kill(other).await;
+    send_forgotten_entry(&cluster, vote, returning).await;
+    cluster.kill(returning).await;
+    cluster.kill(leader).await;
+    cluster.timing = QUICK;
+    cluster.restart(leader).await;
+    cluster.restart(other).await;
+    cluster.put_pairs(6..10).await;
+    hold_elections(&cluster, [leader, other], 3).await;
+
+    cluster.restart(returning).await;
+    let device = cluster.nodes[cluster.leader().await].device;
+    assert!(cluster.host(returning).is_expendable(GROUP, device).await);
+    let expected = pairs(0..5).into_iter().chain(pairs(6..10)).collect();
+    cluster.agree(&[0, 1, 2], &expected).await;
+    assert_eq!(cluster.host(returning).failure().now_or_never(), None);
 }
 
 /// A lagging leader can have entries of an earlier term in place of the lost ones. Raft would

@@ -42,12 +42,13 @@ fn log_end(cluster: &Cluster, number: usize) -> LogId {
 }
 
 /// Appends `pairs(5..6)` to the log of `to`, in the name of the leader of `vote`.
-async fn send_forgotten_entry(cluster: &Cluster, vote: Vote, to: usize) {
+pub async fn send_forgotten_entry(cluster: &Cluster, vote: Vote, to: usize) {
     let last = log_end(cluster, to);
     let proposal = Proposal { header: "key 5".into(), payload: Bytes::from("value 5").into() };
     let entry = Entry {
         log_id: LogId { leader_id: vote.leader_id, index: last.index + 1 },
         payload: EntryPayload::Normal(proposal),
+        nonce: None,
     };
     send_append(cluster, vote, Some(last), vec![entry], to).await;
 }
@@ -287,6 +288,7 @@ async fn add_forgotten_voter(cluster: &mut Cluster, vote: Vote, kept: [usize; 2]
     entries.push(Entry {
         log_id: LogId { leader_id: vote.leader_id, index: entries.len() as u64 },
         payload: EntryPayload::Membership(Membership::new_with_defaults(vec![voters], [])),
+        nonce: None,
     });
     send_append(cluster, vote, None, entries, new).await;
     send_forgotten_entry(cluster, vote, new).await;

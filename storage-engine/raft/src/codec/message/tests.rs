@@ -4,6 +4,8 @@ use openraft::EntryPayload;
 
 use super::*;
 use crate::codec::comparison::{CompareLog, LogSummary};
+use crate::history::Era;
+use crate::nonce::Nonce;
 use crate::types::{Entry, NodeId, Proposal, StoredMembership};
 
 fn id(term: u64, index: u64) -> LogId {
@@ -14,7 +16,7 @@ fn id(term: u64, index: u64) -> LogId {
 fn command(term: u64, index: u64, payload: &'static [u8]) -> Entry {
     let payload = Bytes::from_static(payload).into();
     let payload = Proposal { header: Bytes::from_static(b"hh"), payload };
-    Entry { log_id: id(term, index), payload: EntryPayload::Normal(payload) }
+    Entry { log_id: id(term, index), payload: EntryPayload::Normal(payload), nonce: None }
 }
 
 fn append() -> AppendRequest {
@@ -23,7 +25,7 @@ fn append() -> AppendRequest {
         prev_log_id: Some(id(2, 6)),
         entries: vec![
             command(3, 7, b"seven"),
-            Entry { log_id: id(4, 8), payload: EntryPayload::Blank },
+            Entry { log_id: id(4, 8), payload: EntryPayload::Blank, nonce: Some(Nonce(7)) },
             command(4, 9, b"nine"),
         ],
         leader_commit: Some(id(2, 6)),
@@ -63,7 +65,7 @@ fn frame_checksums_are_reused_only_for_the_final_payload() {
             .map(|(bytes, index)| {
                 let payload = Bytes::copy_from_slice(bytes).into();
                 let payload = EntryPayload::Normal(Proposal { header: Bytes::new(), payload });
-                Entry { log_id: id(4, index), payload }
+                Entry { log_id: id(4, index), payload, nonce: None }
             })
             .collect();
         let after = decode(body(request)).expect("decodes");
@@ -160,7 +162,10 @@ fn votes_and_snapshot_heads_round_trip() {
         state_len: 12,
         history: None,
     };
-    let with = |starts| SnapshotHead { history: History::new(starts), ..head.clone() };
+    let with = |starts: Vec<LogId>| {
+        let eras = starts.into_iter().map(|first| Era { first, nonce: None });
+        SnapshotHead { history: History::new(eras.collect()), ..head.clone() }
+    };
     assert!(SnapshotHead::decode(with(vec![id(4, 10)]).encode()).is_err());
     for head in [with(vec![id(2, 1), id(4, 7)]), with(Vec::new()), head] {
         assert_eq!(SnapshotHead::decode(head.encode()), Ok(head));

@@ -1,0 +1,130 @@
+//! Asks the leader for its history whenever the group may have gone on without one of the two:
+//! before this replica follows again, and before it is dropped. See `divergence`.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use curve_types::DeviceId;
+use curve_wire::frame::Frame;
+use curve_wire::rpc::Replier;
+use tokio::time::{Instant, timeout};
+
+use crate::blocking::in_thread;
+use crate::codec::history::{Excerpt, HistoryRequest};
+use crate::codec::message::{self, Refusal, read_reply};
+use crate::comparison::{REPLY_TIMEOUT, ReplyWait};
+use crate::core::GroupCore;
+use crate::divergence::{Difference, excerpt, has_missed_recovery};
+use crate::types::{LeaderId, Vote};
+
+/// Holds back the first append after this replica or its leader has been away. A group waits longer
+/// than an election timeout for a missing voter, so an ordinary failover needs no check.
+#[derive(Default)]
+pub(crate) struct HistoryCheck {
+    /// The leader of the last append that was admitted, and when.
+    followed: Option<(LeaderId, Instant)>,
+    /// The end of the last check of each leader.
+    checked: BTreeMap<DeviceId, Instant>,
+}
+
+impl HistoryCheck {
+    /// Whether an append with `vote` may be passed to Raft.
+    pub async fn admit(
+        &mut self,
+        core: &GroupCore,
+        vote: Vote,
+        wait: &mut ReplyWait,
+    ) -> Result<(), Refusal> {
+        let leader = vote.leader_id;
+        if self.is_due(core, leader) {
+            // Raft refuses a deposed leader. Waiting for its reply would hold up its successor.
+            if leader < core.vote().leader_id {
+                return Ok(());
+            }
+            check_leader(core, leader.node_id.0, wait).await?;
+            self.checked.insert(leader.node_id.0, Instant::now());
+        }
+        self.followed = Some((leader, Instant::now()));
+        Ok(())
+    }
+
+    fn is_due(&self, core: &GroupCore, leader: LeaderId) -> bool {
+        let Some((followed, at)) = self.followed else { return true };
+        let device = leader.node_id.0;
+        let has_returned =
+            || core.shared.peers.reconnected(device) > self.checked.get(&device).copied();
+        at.elapsed() >= core.shared.timing.election_min || followed != leader && has_returned()
+    }
+}
+
+async fn check_leader(
+    core: &GroupCore,
+    leader: DeviceId,
+    wait: &mut ReplyWait,
+) -> Result<(), Refusal> {
+    let applied = core.first_unapplied().saturating_sub(1);
+    let asked = timeout(REPLY_TIMEOUT, core.ask_for_history(leader, applied));
+    let Ok(Ok(theirs)) = asked.await else { return wait.on_silence(core, leader) };
+    wait.on_reply();
+    let Some(theirs) = theirs else { return Ok(()) };
+    core.check_excerpt(leader, theirs).await.map_err(|_| Refusal::Stopped)
+}
+
+struct NoReply;
+
+impl GroupCore {
+    /// See `RaftHost::is_expendable`.
+    pub async fn is_expendable(&self, leader: DeviceId) -> bool {
+        match timeout(REPLY_TIMEOUT, self.compare_before_drop(leader)).await {
+            Ok(Ok(None)) => return true,
+            Ok(Ok(Some(difference))) => self.fail_diverged(&difference),
+            Ok(Err(NoReply)) | Err(_) => {
+                tracing::warn!(group = %self.id, %leader, "keeping a replica until the leader replies");
+            }
+        }
+        false
+    }
+
+    async fn compare_before_drop(&self, leader: DeviceId) -> Result<Option<Difference>, NoReply> {
+        let Some(theirs) = self.ask_for_history(leader, 0).await? else { return Ok(None) };
+        let (replica, history) = (self.replica.clone(), theirs.history.clone());
+        // An administrator has then accepted the loss. The MDS may not remember that.
+        if in_thread(move || has_missed_recovery(&replica, &history)).await {
+            return Ok(None);
+        }
+        Ok(self.compare_excerpt(theirs).await)
+    }
+
+    /// `None` if this replica has no entries to lose, or if the leader is older than version 0.3.0.
+    async fn ask_for_history(
+        &self,
+        leader: DeviceId,
+        from: u64,
+    ) -> Result<Option<Excerpt>, NoReply> {
+        let Some(last) = self.log_end().filter(|last| last.index > 0) else { return Ok(None) };
+        let request = HistoryRequest { from, last }.encode();
+        let reply = self.call_peer(leader, message::HISTORY, request).await.ok_or(NoReply)?;
+        match read_reply(reply.body).map_err(|_| NoReply)? {
+            Ok(reader) => Excerpt::decode(reader).map(Some).map_err(|_| NoReply),
+            Err(Refusal::Malformed) => Ok(None),
+            Err(_) => Err(NoReply),
+        }
+    }
+
+    pub fn on_history(
+        self: &Arc<Self>,
+        frame: Frame,
+        replier: Replier,
+    ) -> Result<(), (Replier, Refusal)> {
+        let Ok(request) = HistoryRequest::decode(frame.body) else {
+            return Err((replier, Refusal::Malformed));
+        };
+        let replica = self.replica.clone();
+        tokio::spawn(async move {
+            let excerpt = in_thread(move || excerpt(&replica, request)).await;
+            replier.reply(excerpt.encode(), Bytes::new()).await;
+        });
+        Ok(())
+    }
+}
