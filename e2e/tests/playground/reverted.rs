@@ -253,8 +253,8 @@ async fn a_chunkserver_that_was_down_keeps_the_writes_that_all_others_have_lost(
     playground.stop()
 }
 
-/// The id and the chunkservers of the only copyset of the volume `data`.
-fn replicas(playground: &Playground) -> Result<(u64, Vec<String>)> {
+/// The chunkservers of the only copyset of the volume `data`.
+fn replicas(playground: &Playground) -> Result<Vec<String>> {
     let located = playground.curve(&["volume", "locate", "data", "-o", "json"])?;
     let located: Value = serde_json::from_str(&located)?;
     let [copyset] = &located["copysets"].as_array().context("its copysets")?[..] else {
@@ -262,7 +262,7 @@ fn replicas(playground: &Playground) -> Result<(u64, Vec<String>)> {
     };
     let replicas = copyset["replicas"].as_array().context("its replicas")?;
     let names = replicas.iter().filter_map(|replica| replica["name"].as_str().map(String::from));
-    Ok((copyset["id"].as_u64().context("its id")?, names.collect()))
+    Ok(names.collect())
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -272,9 +272,7 @@ async fn a_chunkserver_that_was_replaced_keeps_the_writes_that_all_others_have_l
     let directory = Directory::create("reverted-replaced")?;
     let args = ["--device-size", "1Gi", "--chunkservers", "4", "--out-after-secs", "10"];
     let (playground, volume) = with_volume(Playground::start(&directory, &args)?).await?;
-    // An election after the copy would give another copyset two histories.
-    playground.curve(&["scheduler", "pause", "leaders"])?;
-    let (copyset, names) = replicas(&playground)?;
+    let names = replicas(&playground)?;
     let returning = names[0].as_str();
     let all = ALL_CHUNKSERVERS.into_iter().chain(["chunkserver-3"]);
     let chunkservers = Vec::from_iter(all.filter(|name| *name != returning));
@@ -289,7 +287,7 @@ async fn a_chunkserver_that_was_replaced_keeps_the_writes_that_all_others_have_l
     playground.kill_children(&others)?;
     block_in_place(|| {
         wait::until("the replica to be replaced", WITHIN, || {
-            let (_, now) = replicas(&playground).map_err(|error| format!("{error:#}"))?;
+            let now = replicas(&playground).map_err(|error| format!("{error:#}"))?;
             let is_replaced = now.len() == 3 && !now.contains(&names[0]);
             if is_replaced { Ok(()) } else { Err(format!("{now:?}")) }
         })?;
@@ -298,10 +296,13 @@ async fn a_chunkserver_that_was_replaced_keeps_the_writes_that_all_others_have_l
         wait_for_two_histories(&playground, returning)?;
         let stopped = chunkservers.iter().map(|name| playground.freeze_child(name));
         let stopped = stopped.collect::<Result<Vec<_>>>()?;
-        directory.bash(&format!("soon $CURVE copyset recover {copyset} --accept-data-loss"))?;
+        // An election or a scrub after the copy gives other copysets two histories as well.
+        directory.bash(&format!(
+            r#"soon holds 'all(.[].replicas[]; .name == "{returning}" or (.up | not))' copyset list
+            soon $CURVE copyset recover --all --accept-data-loss"#
+        ))?;
         playground.kill_children(&chunkservers)?;
         drop(stopped);
-        playground.curve(&["scheduler", "resume", "leaders"])?;
         playground.wait_healthy(WITHIN)
     })?;
     let volume = open(&playground).await?;
