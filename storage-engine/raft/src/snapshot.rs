@@ -31,6 +31,8 @@ const SILENCE_MAX: Duration = Duration::from_secs(30);
 /// The wait for the reply to the finish. An install takes time in proportion to the changes, and a
 /// broken connection ends the wait earlier.
 const INSTALL_MAX: Duration = Duration::from_secs(1800);
+/// The minimum time for which a transfer does not use a replica that has failed to fill in a part.
+const FILLER_PAUSE_MIN: Duration = Duration::from_secs(5);
 
 /// Sends a refusal in the background.
 pub(crate) fn refuse(replier: Replier, refusal: Refusal) {

@@ -1,11 +1,12 @@
 //! Cluster tests: several hosts in one process, with simulated disks and real TCP.
 
 mod backlog;
-mod cluster;
+pub(crate) mod cluster;
 mod conformance;
 mod corruption;
 mod divergence;
 mod failure;
+mod fillers;
 mod full_wal;
 mod measure;
 mod membership;

@@ -14,7 +14,7 @@ use curve_wire::with_causes;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use super::Target;
+use super::{FILLER_PAUSE_MIN, Target};
 use crate::SnapshotSource;
 use crate::blocking::in_thread;
 use crate::codec::message::{self, FillHead, Refusal, read_reply};
@@ -27,26 +27,46 @@ const TIMEOUT: Duration = Duration::from_secs(2);
 const APPLY_TIMEOUT: Duration = Duration::from_secs(1);
 const APPLY_POLL: Duration = Duration::from_millis(5);
 
-/// A cached connection. The async lock allows one dial at a time.
-type CachedConnection = Arc<tokio::sync::Mutex<Option<Arc<Connection>>>>;
+#[derive(Default)]
+struct Filler {
+    /// A dedicated connection, like the sender's, because bulk data would delay heartbeats. The
+    /// async lock allows one dial at a time.
+    connection: tokio::sync::Mutex<Option<Arc<Connection>>>,
+    /// When a dial last failed or a request timed out. The manifests that the sender has already
+    /// prepared must not each wait for another timeout.
+    unreachable_at: Mutex<Option<Instant>>,
+}
+
+impl Filler {
+    fn mark_unreachable(&self) {
+        *self.unreachable_at.lock() = Some(Instant::now());
+    }
+
+    fn is_unreachable(&self) -> bool {
+        self.unreachable_at.lock().is_some_and(|at| at.elapsed() < FILLER_PAUSE_MIN)
+    }
+}
 
 /// The receiver's client for fetching a manifest's blocks from other replicas.
 pub(super) struct Fillers<T> {
     target: Arc<T>,
     head: FillHead,
-    /// Dedicated connections, like the sender's, because bulk data would delay heartbeats.
-    connections: Mutex<HashMap<DeviceId, CachedConnection>>,
+    fillers: Mutex<HashMap<DeviceId, Arc<Filler>>>,
 }
 
 impl<T: Target> Fillers<T> {
     pub fn new(target: Arc<T>, head: FillHead) -> Self {
-        Self { target, head, connections: Mutex::default() }
+        Self { target, head, fillers: Mutex::default() }
     }
 
     /// Returns the manifest as filled in by `filler`, or `None` if the request fails.
     pub async fn fill(&self, filler: DeviceId, manifest: Bytes) -> Option<Bytes> {
         let fetched = tokio::time::timeout(TIMEOUT, self.ask(filler, manifest)).await;
-        match fetched.unwrap_or_else(|_| Err("request timed out".to_owned())) {
+        let fetched = fetched.unwrap_or_else(|_| {
+            self.filler(filler).mark_unreachable();
+            Err("request timed out".to_owned())
+        });
+        match fetched {
             Ok(filled) => Some(filled),
             Err(error) => {
                 tracing::info!(
@@ -67,13 +87,21 @@ impl<T: Target> Fillers<T> {
         answer.map(|filled| filled.rest()).map_err(|refusal| format!("refused: {refusal:?}"))
     }
 
-    async fn connection(&self, filler: DeviceId) -> Result<Arc<Connection>, String> {
-        let known = self.connections.lock().entry(filler).or_default().clone();
-        let mut known = known.lock().await;
+    fn filler(&self, device: DeviceId) -> Arc<Filler> {
+        self.fillers.lock().entry(device).or_default().clone()
+    }
+
+    async fn connection(&self, device: DeviceId) -> Result<Arc<Connection>, String> {
+        let filler = self.filler(device);
+        let mut known = filler.connection.lock().await;
+        if filler.is_unreachable() {
+            return Err("an earlier request could not reach the peer".to_owned());
+        }
         if let Some(connection) = known.as_ref().filter(|known| !known.is_closed()) {
             return Ok(connection.clone());
         }
-        let dialled = self.target.peers().dial(filler).await;
+        let dialled = self.target.peers().dial(device).await;
+        let dialled = dialled.inspect_err(|_| filler.mark_unreachable());
         let connection = Arc::new(dialled.map_err(|error| with_causes(&error))?);
         *known = Some(connection.clone());
         Ok(connection)
@@ -168,5 +196,44 @@ impl GroupCore {
         if let Ok(mut filling) = self.filling.try_lock() {
             filling.take_if(|filling| filling.last_used.elapsed() > IDLE_MAX);
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::FutureExt;
+    use futures::future::join_all;
+
+    use super::*;
+    use crate::tests::cluster::{Cluster, GROUP};
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_filler_that_does_not_answer_is_dialled_once() {
+        let cluster = Cluster::start(1).await;
+        let core = cluster.host(0).create_group(GROUP).await.expect("create").core;
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("bind");
+        let (filler, address) = (DeviceId::random(), listener.local_addr().expect("address"));
+        cluster.addresses.0.lock().insert(filler, address.to_string());
+
+        let fillers = Fillers::new(core, FillHead { index: 1, is_full: true });
+        let fill = || fillers.fill(filler, Bytes::new());
+        assert_eq!(join_all([fill(), fill()]).await, [None, None]);
+        assert_eq!(fill().await, None);
+        listener.set_nonblocking(true).expect("set nonblocking");
+        assert_eq!(listener.incoming().take_while(Result::is_ok).count(), 1);
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_filler_that_falls_silent_is_not_asked_again() {
+        let cluster = Cluster::start(2).await;
+        let proxy = cluster.proxy(0, 1).await;
+        let core = cluster.host(0).create_group(GROUP).await.expect("create").core;
+        let filler = cluster.nodes[1].device;
+        let fillers = Fillers::new(core, FillHead { index: 1, is_full: true });
+        fillers.connection(filler).await.expect("connect");
+
+        proxy.cut.send_replace(true);
+        assert_eq!(fillers.fill(filler, Bytes::new()).await, None);
+        assert_eq!(fillers.fill(filler, Bytes::new()).now_or_never(), Some(None));
     }
 }

@@ -17,7 +17,7 @@ use tokio::task::JoinHandle;
 use tokio::time::Instant;
 use tracing::Instrument;
 
-use super::{INSTALL_MAX, PARTS_IN_FLIGHT, SILENCE_MAX};
+use super::{FILLER_PAUSE_MIN, INSTALL_MAX, PARTS_IN_FLIGHT, SILENCE_MAX};
 use crate::blocking::in_thread;
 use crate::catch_up::CatchUps;
 use crate::codec::message::{
@@ -27,8 +27,9 @@ use crate::codec::{Malformed, Reader};
 use crate::history::History;
 use crate::metrics::Metrics;
 use crate::peers::{DialError, Lane, Peers};
+use crate::quorum_ack::QuorumAcks;
 use crate::rate_limit::{RateLimiter, RateLimiters};
-use crate::types::{SnapshotMeta, Vote};
+use crate::types::{NodeId, SnapshotMeta, Vote};
 use crate::{Part, SnapshotSource};
 
 /// Maximum size of a part, and of the pieces of the state blob.
@@ -79,6 +80,7 @@ impl Sender {
         (vote, meta, history): (Vote, SnapshotMeta, Option<History>),
         (state, mut parts): (Bytes, Box<dyn SnapshotSource>),
         catch_ups: &CatchUps,
+        acks: &QuorumAcks,
     ) -> Result<Vote, SendError> {
         let connection = self.peers.dial(target).await?;
         let id = rand::random();
@@ -115,6 +117,7 @@ impl Sender {
             group,
             connection,
             sender: self,
+            acks,
             limiter: self.rate_limiters.select(base.is_none()),
             seq: 0,
             in_flight: VecDeque::new(),
@@ -135,12 +138,14 @@ struct Filler {
     backoff: Backoff,
 }
 
-const BACKOFF_MIN: Duration = Duration::from_secs(5);
-const BACKOFF_MAX: Duration = Duration::from_secs(60);
+const FILLER_PAUSE_MAX: Duration = Duration::from_secs(60);
+/// A filler must have acknowledged a message within this time, which is three heartbeats. The
+/// connections to a dead host stay open for much longer.
+const FILLER_SILENCE_MAX: Duration = Duration::from_millis(1500);
 
 impl Filler {
     fn new(device: DeviceId, now: Instant) -> Self {
-        Self { device, retry_at: now, backoff: Backoff::new(BACKOFF_MIN, BACKOFF_MAX) }
+        Self { device, retry_at: now, backoff: Backoff::new(FILLER_PAUSE_MIN, FILLER_PAUSE_MAX) }
     }
 
     fn fail(&mut self) {
@@ -154,6 +159,7 @@ struct Transfer<'a> {
     group: CopysetId,
     connection: Connection,
     sender: &'a Sender,
+    acks: &'a QuorumAcks,
     limiter: &'a RateLimiter,
     seq: u64,
     in_flight: VecDeque<(Content, oneshot::Receiver<Frame>)>,
@@ -202,7 +208,9 @@ impl Transfer<'_> {
     fn next_filler(&mut self) -> Option<DeviceId> {
         let is_there = |filler: &Filler| {
             let link = self.sender.peers.link(filler.device, Lane::Control);
-            filler.retry_at <= Instant::now() && link.is_up()
+            let acknowledged = self.acks.by_peer(NodeId(filler.device));
+            let is_heard = acknowledged.is_some_and(|sent| sent.elapsed() < FILLER_SILENCE_MAX);
+            filler.retry_at <= Instant::now() && link.is_up() && is_heard
         };
         let others = self.fillers.iter().enumerate().skip(self.next_filler);
         let next = others

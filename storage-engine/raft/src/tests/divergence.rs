@@ -119,7 +119,7 @@ async fn hold_elections(cluster: &Cluster, voters: [usize; 2], count: usize) {
 }
 
 /// Purges all entries, so that any other replica needs a snapshot.
-async fn purge_logs(cluster: &Cluster, numbers: &[usize]) {
+pub(super) async fn purge_logs(cluster: &Cluster, numbers: &[usize]) {
     let last = cluster.group(cluster.leader().await).core.group.log_state().last;
     for number in numbers {
         let core = cluster.group(*number).core;
