@@ -246,6 +246,11 @@ async fn a_chunkserver_that_was_down_keeps_the_writes_that_all_others_have_lost(
         drop(stopped);
         playground.wait_healthy(WITHIN)
     })?;
+    expect_lost_write(playground).await
+}
+
+/// Checks that all replicas have the write of the byte 2, and stops the playground.
+async fn expect_lost_write(playground: Playground) -> Result<()> {
     let volume = open(&playground).await?;
     expect(&volume, 2).await?;
     playground.curve(&["scrub", "start", "--volume", "data", "--wait"])?;
@@ -305,9 +310,5 @@ async fn a_chunkserver_that_was_replaced_keeps_the_writes_that_all_others_have_l
         drop(stopped);
         playground.wait_healthy(WITHIN)
     })?;
-    let volume = open(&playground).await?;
-    expect(&volume, 2).await?;
-    playground.curve(&["scrub", "start", "--volume", "data", "--wait"])?;
-    volume.close();
-    playground.stop()
+    expect_lost_write(playground).await
 }

@@ -20,7 +20,7 @@ use tokio::time::{Instant, MissedTickBehavior};
 
 use crate::device;
 use crate::mds_copy::{ADMISSION_RETRY, MdsCopyStore};
-use crate::orders::Orders;
+use crate::orders::{Orders, device_id};
 use crate::replica_sizes::ReplicaSizes;
 use crate::{DiskServer, DiskServerOptions};
 
@@ -212,10 +212,5 @@ fn id_bytes(id: DeviceId) -> Bytes {
 
 fn addresses(map: DeviceMap) -> HashMap<DeviceId, String> {
     let devices = map.devices.into_iter();
-    devices
-        .filter_map(|device| {
-            let id: [u8; 16] = device.device_id[..].try_into().ok()?;
-            Some((DeviceId::from_bytes(id), device.address))
-        })
-        .collect()
+    devices.filter_map(|device| Some((device_id(&device.device_id)?, device.address))).collect()
 }

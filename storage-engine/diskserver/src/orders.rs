@@ -237,7 +237,7 @@ fn ids(raw: &[Bytes]) -> Option<BTreeSet<DeviceId>> {
     raw.iter().map(device_id).collect()
 }
 
-fn device_id(raw: &Bytes) -> Option<DeviceId> {
+pub(crate) fn device_id(raw: &Bytes) -> Option<DeviceId> {
     Some(DeviceId::from_bytes(raw[..].try_into().ok()?))
 }
 

@@ -14,11 +14,12 @@ use curve_types::DeviceId;
 use curve_wire::frame::Frame;
 use curve_wire::rpc::Replier;
 use futures::future::join_all;
-use tokio::time::{Instant, timeout};
+use tokio::time::timeout;
 
 use crate::codec::comparison::{Announcement, CompareLog, LogSummary};
 use crate::codec::message::{self, Refusal, read_reply};
 use crate::core::GroupCore;
+use crate::deferral::Run;
 use crate::fork::LostEntry;
 use crate::peers::Lane;
 use crate::types::{LeaderId, LogId, Vote, log_id, position, raft_vote};
@@ -62,22 +63,18 @@ impl Comparison {
 /// need this replica for its quorum.
 #[derive(Default)]
 pub(crate) struct ReplyWait {
-    /// The first and the latest unanswered attempt.
-    attempts: Option<(Instant, Instant)>,
+    unanswered: Run,
 }
 
 impl ReplyWait {
     pub fn on_reply(&mut self) {
-        self.attempts = None;
+        self.unanswered = Run::default();
     }
 
     /// Refuses the leader's append until the wait has lasted for `deferral_max`.
     pub fn on_silence(&mut self, core: &GroupCore, leader: DeviceId) -> Result<(), Refusal> {
-        let (now, limit) = (Instant::now(), core.deferral_max());
-        let ongoing = self.attempts.filter(|(_, latest)| now - *latest < limit);
-        let first = ongoing.map_or(now, |(first, _)| first);
-        self.attempts = Some((first, now));
-        if now - first < limit {
+        let limit = core.deferral_max();
+        if self.unanswered.extend(|latest| latest.elapsed() < limit) < limit {
             // The leader is evidently running, so the link need not back off.
             core.shared.peers.redial(leader, Lane::Control);
             return Err(Refusal::Busy);

@@ -40,7 +40,19 @@ pub(crate) struct Deferral {
 
 /// When the present run of delays began, and when the last one was.
 #[derive(Default)]
-struct Run(Mutex<Option<(Instant, Instant)>>);
+pub(crate) struct Run(Mutex<Option<(Instant, Instant)>>);
+
+impl Run {
+    /// Adds a delay, and returns the length of the run. A new run begins unless `continues` accepts
+    /// the time of the last delay.
+    pub fn extend(&self, continues: impl FnOnce(Instant) -> bool) -> Duration {
+        let now = Instant::now();
+        let mut run = self.0.lock();
+        let began = run.filter(|(_, latest)| continues(*latest)).map_or(now, |(began, _)| began);
+        *run = Some((began, now));
+        now - began
+    }
+}
 
 impl GroupCore {
     /// Whether a quorum replies, and this replica need not leave the election to another. The
@@ -145,11 +157,6 @@ impl GroupCore {
 
     /// Adds a delay to `run`. Returns false once the run has lasted for `deferral_max`.
     fn extend(&self, run: &Run) -> bool {
-        let now = Instant::now();
-        let mut run = run.0.lock();
-        let ongoing = run.filter(|(_, latest)| self.is_of_this_election(*latest));
-        let began = ongoing.map_or(now, |(began, _)| began);
-        *run = Some((began, now));
-        now - began < self.deferral_max()
+        run.extend(|latest| self.is_of_this_election(latest)) < self.deferral_max()
     }
 }

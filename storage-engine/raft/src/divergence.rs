@@ -15,7 +15,7 @@ use crate::core::GroupCore;
 use crate::fork::checksum;
 use crate::history::{Era, History};
 use crate::replica::Replica;
-use crate::types::{LogId, Vote, log_id, position, raft_vote, recovery_log_id};
+use crate::types::{LogId, Vote, is_recovery_id, log_id, position, raft_vote};
 
 /// The leader's message must be refused.
 pub(crate) struct Diverged;
@@ -73,7 +73,7 @@ impl GroupCore {
 
     pub(crate) async fn compare_excerpt(&self, theirs: Excerpt) -> Option<Difference> {
         let replica = self.replica.clone();
-        in_thread(move || find_difference(&replica, &theirs)).await
+        in_thread(move || find_difference(replica.group(), replica.history(), &theirs)).await
     }
 
     fn refuse_leader(&self, leader: DeviceId, difference: &Difference) -> Diverged {
@@ -111,23 +111,23 @@ pub(crate) fn excerpt(replica: &Replica, request: HistoryRequest) -> Excerpt {
     Excerpt { history, end, checksum }
 }
 
-fn find_difference(replica: &Replica, theirs: &Excerpt) -> Option<Difference> {
-    let (group, (applied, own)) = (replica.group(), replica.history());
+fn find_difference(
+    group: &Group,
+    (applied, own): (Option<LogId>, History),
+    theirs: &Excerpt,
+) -> Option<Difference> {
     let entries = theirs.history.entries().chain(theirs.end);
     if let Some(difference) = compare_positions(group, applied, entries) {
         return Some(difference);
     }
-    let in_eras = || {
-        let end = applied?.index.min(theirs.end?.index);
-        let (own, theirs) = (own.era_at(end)?, theirs.history.era_at(end)?);
-        (own != theirs).then_some(own.first.max(theirs.first))
-    };
-    // Nonces are unique, so two logs that agree on one also agree on all entries before it.
+    let in_eras = || own.first_difference(&theirs.history, applied?.index.min(theirs.end?.index));
+    // The own history lacks the entries that have not been applied yet, as after a start.
     let in_nonces = || {
-        let is_held = |era: &&Era| group.holds(position(&era.first));
-        let era = theirs.history.eras().iter().rfind(is_held)?;
-        let own = from_log(read_entry(group, era.first)?).ok()?;
-        (own.nonce != era.nonce).then_some(era.first)
+        let mut held = theirs.history.eras().iter().filter(|era| group.holds(position(&era.first)));
+        held.find_map(|era| {
+            let own = from_log(read_entry(group, era.first)?).ok()?;
+            (own.nonce != era.nonce).then_some(era.first)
+        })
     };
     // This needs no nonce and no applied entry, but both logs must still have the entry.
     let in_content = || {
@@ -137,14 +137,15 @@ fn find_difference(replica: &Replica, theirs: &Excerpt) -> Option<Difference> {
     in_eras().or_else(in_nonces).or_else(in_content).map(Difference::Content)
 }
 
-/// Whether `theirs` continues from a forced recovery in which this replica had no part. May block.
-pub(crate) fn has_missed_recovery(replica: &Replica, theirs: &History) -> bool {
-    let (_, own) = replica.history();
-    let is_known =
-        |era: &Era| own.eras().contains(era) || replica.group().holds(position(&era.first));
-    let is_recovery =
-        |id: LogId| id.index > 0 && id == recovery_log_id(id.leader_id.term, id.index);
-    theirs.eras().iter().any(|era| is_recovery(era.first) && !is_known(era))
+/// Finds a difference, unless `theirs` continues from a forced recovery in which this replica had
+/// no part. An administrator has then accepted the loss, which the MDS may not remember. May block.
+pub(crate) fn find_unaccepted_loss(replica: &Replica, theirs: &Excerpt) -> Option<Difference> {
+    let (group, (applied, own)) = (replica.group(), replica.history());
+    let is_known = |era: &Era| own.eras().contains(era) || group.holds(position(&era.first));
+    if theirs.history.eras().iter().any(|era| is_recovery_id(era.first) && !is_known(era)) {
+        return None;
+    }
+    find_difference(group, (applied, own), theirs)
 }
 
 /// Looks among `entries` of another log for one that contradicts a committed entry of `group`.

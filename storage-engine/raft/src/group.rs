@@ -213,16 +213,25 @@ impl GroupHandle {
     /// Unlike `confirm`, this does not wait for any entry to be applied.
     async fn await_heartbeat(&self, asked: Instant) -> Result<(), ProposeError> {
         let core = &self.core;
-        let (mut acks, mut metrics) = (core.acks.watch(), core.metrics.clone());
         let beat = core.raft.call(|raft| async move { raft.trigger().heartbeat().await });
         beat.await.map_err(|_| ProposeError::Stopped)?;
-        while !self.is_acknowledged(|sent| sent >= asked) {
+        let acknowledged = || self.is_acknowledged(|sent| sent >= asked).then_some(());
+        self.await_acks(acknowledged).await.ok_or(ProposeError::Stopped)
+    }
+
+    /// Calls `outcome` after every acknowledgement and every change of the Raft state, until it
+    /// returns a value. `None` if the replica stops first.
+    async fn await_acks<T>(&self, outcome: impl Fn() -> Option<T>) -> Option<T> {
+        let (mut acks, mut metrics) = (self.core.acks.watch(), self.core.metrics.clone());
+        loop {
+            if let Some(outcome) = outcome() {
+                return Some(outcome);
+            }
             tokio::select! {
-                answered = acks.changed() => answered.map_err(|_| ProposeError::Stopped)?,
-                changed = metrics.changed() => changed.map_err(|_| ProposeError::Stopped)?,
+                answered = acks.changed() => answered.ok()?,
+                changed = metrics.changed() => changed.ok()?,
             }
         }
-        Ok(())
     }
 
     /// Whether a quorum has acknowledged a message whose send time `is_recent`. Also true if this
@@ -335,19 +344,14 @@ impl GroupHandle {
             Err(RaftError::APIError(_)) => return Err(ReadError::NoQuorum),
             Err(RaftError::Fatal(_)) => return Err(ReadError::Stopped),
         }
-        let (mut acks, mut metrics) = (core.acks.watch(), core.metrics.clone());
-        loop {
+        let outcome = || {
             if self.quorum_ack_time().is_some_and(|(_, sent)| sent >= asked) {
-                return Ok(());
+                return Some(Ok(()));
             }
-            if core.with_metrics(|m| m.state != ServerState::Leader) {
-                return Err(ReadError::NotLeader { leader: self.leader() });
-            }
-            tokio::select! {
-                answered = acks.changed() => answered.map_err(|_| ReadError::Stopped)?,
-                changed = metrics.changed() => changed.map_err(|_| ReadError::Stopped)?,
-            }
-        }
+            let is_deposed = core.with_metrics(|m| m.state != ServerState::Leader);
+            is_deposed.then(|| Err(ReadError::NotLeader { leader: self.leader() }))
+        };
+        self.await_acks(outcome).await.unwrap_or(Err(ReadError::Stopped))
     }
 
     fn holds_lease(&self) -> bool {

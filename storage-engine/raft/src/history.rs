@@ -50,8 +50,19 @@ impl History {
     }
 
     /// The era of the entry at `index`, which must not be beyond the end of the last era.
-    pub fn era_at(&self, index: u64) -> Option<Era> {
+    fn era_at(&self, index: u64) -> Option<Era> {
         self.0[..self.begun_by(index)].last().copied()
+    }
+
+    /// The first entry up to index `end` that the two histories place in different eras. Both must
+    /// reach `end`. Later eras may agree again, if a replica has followed the other history.
+    pub fn first_difference(&self, other: &Self, end: u64) -> Option<LogId> {
+        let firsts = self.0.iter().chain(&other.0).map(|era| era.first);
+        let differs = |id: &LogId| {
+            let eras = self.era_at(id.index).zip(other.era_at(id.index));
+            eras.is_some_and(|(own, theirs)| own != theirs)
+        };
+        firsts.filter(|id| id.index <= end).filter(differs).min_by_key(|id| id.index)
     }
 
     /// The eras of the entries from index `from` to index `to`, and the next era if there is one.
@@ -103,6 +114,19 @@ mod tests {
         assert_eq!(history.eras().last(), Some(&era(1999, 2005)));
         assert_eq!(History::new(history.eras().to_vec()), Some(history));
         assert_eq!(History::new(vec![era(1, 4), era(2, 4)]), None);
+    }
+
+    #[test]
+    fn histories_differ_only_where_both_have_eras() {
+        let history = |eras: &[Era]| History::new(eras.to_vec()).expect("ordered");
+        let own = history(&[era(1, 10), era(2, 20), era(3, 30)]);
+        assert_eq!(own.first_difference(&history(&[era(2, 20), era(3, 30)]), 40), None);
+        assert_eq!(own.first_difference(&History::default(), 40), None);
+        let reconnect = Era { nonce: Some(Nonce(7)), ..era(2, 25) };
+        let theirs = history(&[era(2, 20), reconnect, era(3, 30)]);
+        assert_eq!(own.first_difference(&theirs, 24), None);
+        assert_eq!(own.first_difference(&theirs, 40), Some(id(2, 25)));
+        assert_eq!(theirs.first_difference(&own, 40), Some(id(2, 25)));
     }
 
     #[test]

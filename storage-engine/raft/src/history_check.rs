@@ -8,14 +8,15 @@ use bytes::Bytes;
 use curve_types::DeviceId;
 use curve_wire::frame::Frame;
 use curve_wire::rpc::Replier;
-use tokio::time::{Instant, timeout};
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::blocking::in_thread;
 use crate::codec::history::{Excerpt, HistoryRequest};
 use crate::codec::message::{self, Refusal, read_reply};
 use crate::comparison::{REPLY_TIMEOUT, ReplyWait};
 use crate::core::GroupCore;
-use crate::divergence::{Difference, excerpt, has_missed_recovery};
+use crate::divergence::{Difference, Diverged, excerpt, find_unaccepted_loss};
 use crate::types::{LeaderId, Vote};
 
 /// Holds back the first append after this replica or its leader has been away. A group waits longer
@@ -26,13 +27,15 @@ pub(crate) struct HistoryCheck {
     followed: Option<(LeaderId, Instant)>,
     /// The end of the last check of each leader.
     checked: BTreeMap<DeviceId, Instant>,
+    /// The task that repeats an unanswered check.
+    retry: JoinSet<()>,
 }
 
 impl HistoryCheck {
     /// Whether an append with `vote` may be passed to Raft.
     pub async fn admit(
         &mut self,
-        core: &GroupCore,
+        core: &Arc<GroupCore>,
         vote: Vote,
         wait: &mut ReplyWait,
     ) -> Result<(), Refusal> {
@@ -42,7 +45,7 @@ impl HistoryCheck {
             if leader < core.vote().leader_id {
                 return Ok(());
             }
-            check_leader(core, leader.node_id.0, wait).await?;
+            self.check(core, leader.node_id.0, wait).await?;
             self.checked.insert(leader.node_id.0, Instant::now());
         }
         self.followed = Some((leader, Instant::now()));
@@ -56,19 +59,50 @@ impl HistoryCheck {
             || core.shared.peers.reconnected(device) > self.checked.get(&device).copied();
         at.elapsed() >= core.shared.timing.election_min || followed != leader && has_returned()
     }
+
+    async fn check(
+        &mut self,
+        core: &Arc<GroupCore>,
+        leader: DeviceId,
+        wait: &mut ReplyWait,
+    ) -> Result<(), Refusal> {
+        // The first check covers all eras, because a restart may have ended a retry.
+        let from = self.followed.map_or(0, |_| core.first_unapplied().saturating_sub(1));
+        let Ok(checked) = check_leader(core, leader, from).await else {
+            wait.on_silence(core, leader)?;
+            self.retry = JoinSet::new();
+            self.retry.spawn(retry_check(core.clone()));
+            return Ok(());
+        };
+        wait.on_reply();
+        checked.map_err(|_| Refusal::Stopped)
+    }
 }
 
+/// Compares the eras from log index `from` on, and fails the replica if they differ.
 async fn check_leader(
     core: &GroupCore,
     leader: DeviceId,
-    wait: &mut ReplyWait,
-) -> Result<(), Refusal> {
-    let applied = core.first_unapplied().saturating_sub(1);
-    let asked = timeout(REPLY_TIMEOUT, core.ask_for_history(leader, applied));
-    let Ok(Ok(theirs)) = asked.await else { return wait.on_silence(core, leader) };
-    wait.on_reply();
-    let Some(theirs) = theirs else { return Ok(()) };
-    core.check_excerpt(leader, theirs).await.map_err(|_| Refusal::Stopped)
+    from: u64,
+) -> Result<Result<(), Diverged>, NoReply> {
+    let asked = timeout(REPLY_TIMEOUT, core.ask_for_history(leader, from));
+    match asked.await.map_err(|_| NoReply)?? {
+        Some(theirs) => Ok(core.check_excerpt(leader, theirs).await),
+        None => Ok(Ok(())),
+    }
+}
+
+/// Asks until a leader replies. The replica follows meanwhile, so it must compare all eras.
+async fn retry_check(core: Arc<GroupCore>) {
+    loop {
+        sleep(core.shared.timing.election_max).await;
+        let leader = core.followed().map(|leader| leader.node_id.0);
+        if let Some(leader) = leader.filter(|leader| *leader != core.device())
+            && check_leader(&core, leader, 0).await.is_ok()
+        {
+            return;
+        }
+    }
 }
 
 struct NoReply;
@@ -80,7 +114,8 @@ impl GroupCore {
             Ok(Ok(None)) => return true,
             Ok(Ok(Some(difference))) => self.fail_diverged(&difference),
             Ok(Err(NoReply)) | Err(_) => {
-                tracing::warn!(group = %self.id, %leader, "keeping a replica until the leader replies");
+                let group = self.id;
+                tracing::info!(%group, %leader, "keeping a replica until the leader replies");
             }
         }
         false
@@ -88,12 +123,8 @@ impl GroupCore {
 
     async fn compare_before_drop(&self, leader: DeviceId) -> Result<Option<Difference>, NoReply> {
         let Some(theirs) = self.ask_for_history(leader, 0).await? else { return Ok(None) };
-        let (replica, history) = (self.replica.clone(), theirs.history.clone());
-        // An administrator has then accepted the loss. The MDS may not remember that.
-        if in_thread(move || has_missed_recovery(&replica, &history)).await {
-            return Ok(None);
-        }
-        Ok(self.compare_excerpt(theirs).await)
+        let replica = self.replica.clone();
+        Ok(in_thread(move || find_unaccepted_loss(&replica, &theirs)).await)
     }
 
     /// `None` if this replica has no entries to lose, or if the leader is older than version 0.3.0.

@@ -28,8 +28,8 @@ use crate::log::{APPLY_BYTES_MAX, InstallGate};
 use crate::metrics::Metrics;
 use crate::snapshot::Destination;
 use crate::types::{
-    Entry, LogId, Membership, SnapshotMeta, StoredMembership, Types, log_id, position,
-    recovery_log_id,
+    Entry, LogId, Membership, SnapshotMeta, StoredMembership, Types, is_recovery_id, log_id,
+    position,
 };
 use crate::witness::notify;
 use crate::{Answer, NoParts, SnapshotSource, Split, StateMachine};
@@ -305,8 +305,7 @@ fn stopped() -> io::Error {
 fn is_recovery(at: LogPosition, last: &Membership, next: &Membership) -> bool {
     let [alone] = &next.get_joint_config()[..] else { return false };
     let Some(planned) = last.get_joint_config().last() else { return false };
-    let is_marked = log_id(at) == recovery_log_id(at.term, at.index);
-    alone.len() == 1 && (is_marked || planned != alone)
+    alone.len() == 1 && (is_recovery_id(log_id(at)) || planned != alone)
 }
 
 /// The state machine that openraft owns.
@@ -444,7 +443,7 @@ impl RaftSnapshotBuilder<Types> for Builder {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::types::NodeId;
+    use crate::types::{NodeId, recovery_log_id};
 
     #[test]
     fn unmarked_entries_of_released_versions_keep_their_meaning() {

@@ -112,6 +112,11 @@ pub(crate) fn recovery_log_id(term: u64, index: u64) -> LogId {
     LogId { leader_id: LeaderId { term, node_id: NodeId::default() }, index }
 }
 
+/// Whether `id` is a `recovery_log_id`. The first entry of a group can look like one.
+pub(crate) fn is_recovery_id(id: LogId) -> bool {
+    id.index > 0 && id == recovery_log_id(id.leader_id.term, id.index)
+}
+
 pub(crate) fn stored_vote(vote: &Vote) -> curve_store::Vote {
     let node = Some(vote.leader_id.node_id.0);
     curve_store::Vote { term: vote.leader_id.term, node, committed: vote.committed }

@@ -40,17 +40,24 @@ async fn write_checkpoint(cluster: &Cluster, number: usize) {
     checkpoint(&cluster.group(number).core.shared.store).await.expect("checkpoint");
 }
 
+/// Starts three replicas that have five pairs, and hold no election by themselves.
+async fn start_with_writes(level: u32) -> Cluster {
+    let cluster = Cluster::with(3, SLOW_ELECTIONS, 8 << 20).await;
+    (0..3).for_each(|number| cluster.host(number).set_feature_level(level));
+    cluster.form(3).await;
+    cluster.elect_first_leader().await;
+    cluster.put_pairs(0..5).await;
+    cluster.agree(&[0, 1, 2], &pairs(0..5)).await;
+    cluster
+}
+
 /// Returns a cluster whose two running replicas have gone on without the writes of the third, which
 /// is down and comes first.
 async fn lose_writes(evidence: Evidence) -> (Cluster, [usize; 3]) {
+    // No host is told the level again after its restart.
+    let level = if evidence == Evidence::Checkpoint { 0 } else { SUPPORTED };
     // No election may follow the copies, or the returning replica could have the later term.
-    let mut cluster = Cluster::with(3, SLOW_ELECTIONS, 8 << 20).await;
-    if evidence != Evidence::Checkpoint {
-        // No host is told the level again after its restart.
-        (0..3).for_each(|number| cluster.host(number).set_feature_level(SUPPORTED));
-    }
-    cluster.form(3).await;
-    cluster.elect_first_leader().await;
+    let mut cluster = start_with_writes(level).await;
     // The leader's first probe of the returning replica then ends before the lost writes.
     let group = cluster.group(cluster.leader().await);
     let fillers = (0..FILLERS).map(|_| group.propose("key 0".into(), "value 0".into()));
@@ -140,7 +147,8 @@ async fn expect_failure(cluster: &mut Cluster, number: usize) {
         let (_, why) = timeout(TIMEOUT, cluster.host(number).failure()).await.expect("it fails");
         assert!(why.contains("the leader has another history"), "{why}");
         assert!(cluster.map(number).values().all(|value| value != "another value"));
-        assert!(cluster.group(number).core.group.holds(committed));
+        let after = cluster.group(number).core.group.clone();
+        assert!(after.holds(committed) || after.log_state().last_purged == Some(committed));
         cluster.kill(number).await;
     }
 }
@@ -190,12 +198,7 @@ async fn reuse_a_term(level: u32) -> (Cluster, [usize; 3]) {
 
 /// `None` if an election has failed, as it may on a busy machine.
 async fn try_to_reuse_a_term(level: u32) -> Option<(Cluster, [usize; 3])> {
-    let mut cluster = Cluster::with(3, SLOW_ELECTIONS, 8 << 20).await;
-    (0..3).for_each(|number| cluster.host(number).set_feature_level(level));
-    cluster.form(3).await;
-    cluster.elect_first_leader().await;
-    cluster.put_pairs(0..5).await;
-    cluster.agree(&[0, 1, 2], &pairs(0..5)).await;
+    let mut cluster = start_with_writes(level).await;
     let first = cluster.leader().await;
     let [leader, current] = [1, 2].map(|offset| (first + offset) % 3);
     write_checkpoint(&cluster, first).await;
@@ -238,6 +241,29 @@ async fn a_replica_fails_if_its_leader_has_won_a_term_twice() {
         expect_failure(&mut cluster, current).await;
     };
     tokio::join!(run(0, false), run(SUPPORTED, false), run(SUPPORTED, true));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_replica_that_could_not_dial_its_leader_compares_the_histories_later() {
+    let run = async |is_purged| {
+        let (mut cluster, [current, one, other]) = reuse_a_term(SUPPORTED).await;
+        // The latest era and the last entry are the same on all replicas once it has caught up.
+        hold_elections(&cluster, [one, other], 2).await;
+        cluster.put_pairs(10..11).await;
+        cluster.block_dials(current, &[one, other]);
+        cluster.restart(current).await;
+        cluster.agree(&[current], &pairs(0..11)).await;
+        if is_purged {
+            purge_logs(&cluster, &[current]).await;
+        }
+
+        cluster.block_dials(current, &[]);
+        let (_, why) = timeout(TIMEOUT, cluster.host(current).failure()).await.expect("it fails");
+        assert!(why.contains("the leader has another history"), "{why}");
+        cluster.kill(current).await;
+        expect_failure(&mut cluster, current).await;
+    };
+    tokio::join!(run(false), run(true));
 }
 
 /// The returning replica can be elected before any leader has sent it an append.
@@ -369,12 +395,7 @@ async fn a_replaced_replica_is_not_expendable_if_it_has_the_lost_writes() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_uncommitted_entry_that_was_replaced_is_not_another_history() {
-    let mut cluster = Cluster::with(3, SLOW_ELECTIONS, 8 << 20).await;
-    (0..3).for_each(|number| cluster.host(number).set_feature_level(SUPPORTED));
-    cluster.form(3).await;
-    cluster.elect_first_leader().await;
-    cluster.put_pairs(0..5).await;
-    cluster.agree(&[0, 1, 2], &pairs(0..5)).await;
+    let mut cluster = start_with_writes(SUPPORTED).await;
     let leader = cluster.leader().await;
     let [returning, other] = [1, 2].map(|offset| (leader + offset) % 3);
     let vote = cluster.group(leader).core.vote();
