@@ -64,9 +64,15 @@ pub(crate) struct Shared {
     pub proposal_kib: Arc<Semaphore>,
     /// The first replica that failed, and why.
     pub failed: watch::Sender<Option<(CopysetId, String)>>,
+    /// Set when the host begins to shut down.
+    pub closing: Arc<AtomicBool>,
 }
 
 impl Shared {
+    pub fn is_closing(&self) -> bool {
+        self.closing.load(Ordering::Acquire)
+    }
+
     /// Resolves `RaftHost::failure`.
     pub fn fail(&self, group: CopysetId, why: String) {
         self.failed.send_modify(|first| {
@@ -316,7 +322,7 @@ pub(crate) fn is_caught_up(m: &RaftMetrics, id: NodeId) -> bool {
 
 /// Whether this replica is the leader and has applied the first entry of its term. Until then it
 /// may not know that its predecessor's membership change is committed.
-fn leads(m: &RaftMetrics) -> bool {
+pub(crate) fn leads(m: &RaftMetrics) -> bool {
     let leader = m.vote.leader_id;
     m.state == ServerState::Leader && m.last_applied.is_some_and(|id| id.leader_id == leader)
 }

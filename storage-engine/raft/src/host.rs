@@ -101,7 +101,6 @@ struct Host {
     /// Serializes the creation, initialization and removal of groups.
     changing: tokio::sync::Mutex<()>,
     tasks: Mutex<Vec<AbortHandle>>,
-    closing: AtomicBool,
 }
 
 /// All groups of one process. Cheap to clone. Stop it with `shutdown`.
@@ -190,6 +189,7 @@ impl RaftHost {
             children: Children::default(),
             proposal_kib: Arc::new(Semaphore::new(PROPOSALS_KIB_MAX)),
             failed: watch::Sender::default(),
+            closing: Arc::default(),
         };
         let host = Arc::new(Host {
             shared,
@@ -201,7 +201,6 @@ impl RaftHost {
             groups: RwLock::default(),
             changing: tokio::sync::Mutex::default(),
             tasks: Mutex::default(),
-            closing: AtomicBool::new(false),
         });
         for replica in host.open_recovered(options.recovered).await? {
             let core = boxed(host.start_replica(replica)).await?;
@@ -351,7 +350,7 @@ impl RaftHost {
 
     /// Transfers leadership where possible, stops every group and closes all connections.
     pub async fn shutdown(&self) {
-        if self.host.closing.swap(true, Ordering::AcqRel) {
+        if self.host.shared.closing.swap(true, Ordering::AcqRel) {
             return;
         }
         let _one_at_a_time = self.host.changing.lock().await;
@@ -376,7 +375,7 @@ impl RaftHost {
     /// Simulates a crash: stops without transferring leadership.
     #[cfg(test)]
     pub(crate) async fn kill(&self) {
-        self.host.closing.store(true, Ordering::Release);
+        self.host.shared.closing.store(true, Ordering::Release);
         self.stop(self.host.all()).await;
     }
 }
@@ -396,7 +395,7 @@ impl Host {
     }
 
     async fn create(self: &Arc<Self>, id: CopysetId) -> Result<Arc<GroupCore>, HostError> {
-        if self.closing.load(Ordering::Acquire) {
+        if self.shared.is_closing() {
             return Err(HostError::ShuttingDown);
         }
         if self.shared.store.group(id).is_some() {

@@ -204,6 +204,9 @@ impl GroupCore {
         if !self.is_valid_sender(request.from_leader(), from) {
             return Err((replier, Refusal::Unauthorized));
         }
+        if *request.to_node_id() == self.node() && self.shared.is_closing() {
+            return Err((replier, Refusal::Stopped));
+        }
         let (raft, group) = (self.raft.clone(), self.id);
         tokio::spawn(async move {
             // This waits for the log to catch up, which must not delay the reply.

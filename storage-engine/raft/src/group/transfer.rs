@@ -1,7 +1,8 @@
 //! Leadership transfer.
 //!
 //! A new leader serves nothing until it has applied its whole log. Replication does not wait for
-//! that, so a voter with a complete log can have a long backlog. The leader therefore asks first.
+//! that, so a voter with a complete log can have a long backlog. The leader therefore asks first. A
+//! host that is shutting down declines, because its groups would need an election afterwards.
 
 use std::time::Duration;
 
@@ -14,7 +15,7 @@ use tokio::time::timeout;
 
 use super::{GroupHandle, TransferError};
 use crate::codec::message::{self, Refusal};
-use crate::core::{GroupCore, RaftMetrics, is_caught_up};
+use crate::core::{GroupCore, RaftMetrics, is_caught_up, leads};
 use crate::handle::OpenRaft;
 use crate::peers::{LOST_AFTER, Lane};
 use crate::types::NodeId;
@@ -26,12 +27,21 @@ const APPLY_TIMEOUT: Duration = Duration::from_secs(1);
 /// trip.
 const TAKEOVER_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// A voter's reply when it is asked to take over.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Readiness {
+    Ready,
+    /// It has not confirmed that it has applied as much as the leader.
+    Backlog,
+    Stopping,
+}
+
 impl GroupHandle {
     /// Transfers leadership to a caught-up voter that has no backlog of entries to apply. Returns
     /// once another leader is known.
     pub async fn transfer_leader(&self, to: DeviceId) -> Result<(), TransferError> {
         self.check_successor(to)?;
-        if to != self.core.device() && !self.has_no_backlog(to).await {
+        if to != self.core.device() && self.readiness(to).await != Readiness::Ready {
             if self.core.backlogged.lock().insert(to) {
                 self.core.spawn(self.clone().watch_backlog(to));
             }
@@ -43,7 +53,7 @@ impl GroupHandle {
     /// Keeps `peer` from being reported as caught up while it has a backlog, so that the MDS orders
     /// other transfers meanwhile.
     async fn watch_backlog(self, peer: DeviceId) {
-        while self.check_successor(peer).is_ok() && !self.has_no_backlog(peer).await {
+        while self.check_successor(peer).is_ok() && self.readiness(peer).await != Readiness::Ready {
             tokio::time::sleep(APPLY_TIMEOUT).await;
         }
         self.core.backlogged.lock().remove(&peer);
@@ -52,18 +62,27 @@ impl GroupHandle {
     /// If this replica is the leader, transfers leadership to a reachable, caught-up voter. A voter
     /// with a backlog is the last resort: an election would take longer, and could choose it too.
     pub(crate) async fn resign(&self) -> Result<(), TransferError> {
+        // A leader knows no reachable voter until the first entry of its term is committed.
+        let is_settled = |m: &RaftMetrics| match m.state {
+            ServerState::Candidate | ServerState::Leader => leads(m),
+            _ => true,
+        };
+        let _ = timeout(TAKEOVER_TIMEOUT, self.core.await_metrics(is_settled)).await;
         let report = self.core.report();
         let is_candidate =
             |id: &DeviceId| *id != self.core.device() && self.check_successor(*id).is_ok();
-        let candidates = || report.reachable.iter().copied().filter(is_candidate);
-        let ask = |id: DeviceId| async move { (id, self.has_no_backlog(id).await) };
-        let mut replies: FuturesUnordered<_> = candidates().map(ask).collect();
-        while let Some((id, is_ready)) = replies.next().await {
-            if is_ready && is_candidate(&id) {
-                return self.hand_over(id).await;
+        let candidates = report.reachable.iter().copied().filter(is_candidate);
+        let ask = |id: DeviceId| async move { (id, self.readiness(id).await) };
+        let mut replies: FuturesUnordered<_> = candidates.map(ask).collect();
+        let mut backlogged = Vec::new();
+        while let Some((id, readiness)) = replies.next().await {
+            match readiness {
+                Readiness::Ready if is_candidate(&id) => return self.hand_over(id).await,
+                Readiness::Ready | Readiness::Backlog => backlogged.push(id),
+                Readiness::Stopping => {}
             }
         }
-        let Some(last_resort) = candidates().next() else { return Ok(()) };
+        let Some(last_resort) = backlogged.into_iter().find(is_candidate) else { return Ok(()) };
         self.hand_over(last_resort).await
     }
 
@@ -84,12 +103,15 @@ impl GroupHandle {
         Ok(term)
     }
 
-    /// Whether `peer` confirms within `APPLY_TIMEOUT` that it has applied as much as this replica.
-    async fn has_no_backlog(&self, peer: DeviceId) -> bool {
+    /// Asks `peer` to confirm within `APPLY_TIMEOUT` that it has applied as much as this replica.
+    async fn readiness(&self, peer: DeviceId) -> Readiness {
         let body = message::encode_await_applied(self.applied().index);
-        let reply = self.core.ask(peer, message::AWAIT_APPLIED, body, APPLY_TIMEOUT).await;
-        // Earlier releases do not know the request, and must be able to take over during an upgrade.
-        matches!(reply, Some(Ok(_) | Err(Refusal::Malformed)))
+        match self.core.ask(peer, message::AWAIT_APPLIED, body, APPLY_TIMEOUT).await {
+            // Earlier releases do not know the request, and must take over during an upgrade.
+            Some(Ok(_) | Err(Refusal::Malformed)) => Readiness::Ready,
+            Some(Err(Refusal::Stopped)) => Readiness::Stopping,
+            Some(Err(_)) | None => Readiness::Backlog,
+        }
     }
 
     /// Transfers leadership to a caught-up voter, whatever its backlog.
@@ -142,13 +164,18 @@ impl GroupCore {
     /// Waits up to `APPLY_TIMEOUT` until this replica has applied the entry at `index`.
     pub async fn await_applied(&self, index: u64) -> Result<(), Refusal> {
         let is_applied = |m: &RaftMetrics| m.last_applied.is_some_and(|id| id.index >= index);
+        let applied = timeout(APPLY_TIMEOUT, self.await_metrics(is_applied)).await;
+        if self.shared.is_closing() {
+            return Err(Refusal::Stopped);
+        }
+        applied.unwrap_or(Err(Refusal::Busy))
+    }
+
+    async fn await_metrics(&self, holds: impl Fn(&RaftMetrics) -> bool) -> Result<(), Refusal> {
         let mut metrics = self.metrics.clone();
-        let applied = async {
-            while !self.with_metrics(is_applied) {
-                metrics.changed().await.map_err(|_| Refusal::Stopped)?;
-            }
-            Ok(())
-        };
-        timeout(APPLY_TIMEOUT, applied).await.unwrap_or(Err(Refusal::Busy))
+        while !self.with_metrics(&holds) {
+            metrics.changed().await.map_err(|_| Refusal::Stopped)?;
+        }
+        Ok(())
     }
 }

@@ -2,6 +2,7 @@
 
 use std::pin::pin;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -12,7 +13,7 @@ use tokio::time::Instant;
 use super::cluster::{Cluster, GROUP, Map, POISON, QUICK, SLOW, TIMEOUT, pairs, wait_for};
 use crate::codec::message::{self, decode_vote_reply, encode_vote, read_reply};
 use crate::types::{NodeId, Vote, VoteRequest};
-use crate::{ProposeError, Timing};
+use crate::{ProposeError, Timing, TransferError};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn nothing_acknowledged_is_lost_with_the_leader() {
@@ -118,19 +119,52 @@ async fn leadership_moves_on_request_and_before_a_shutdown() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn another_voter_leads_when_the_transfer_target_dies() {
-    let mut cluster = Cluster::with(3, SLOW_ELECTIONS, 8 << 20).await;
-    cluster.form(3).await;
-    cluster.elect_first_leader().await;
-    cluster.put("key 0", "value 0").await;
-    cluster.agree(&[0, 1, 2], &pairs(0..1)).await;
-    let leader = cluster.leader().await;
-    let successor = (leader + 1) % 3;
+    let (mut cluster, [leader, successor, _]) = start_without_elections().await;
     cluster.kill(successor).await;
     let began = Instant::now();
     let to = cluster.nodes[successor].device;
     cluster.group(leader).hand_over(to).await.expect("another takes over");
     assert!(began.elapsed() < Duration::from_secs(10), "took {:?}", began.elapsed());
     cluster.put("key 1", "value 1").await;
+}
+
+/// Returns the leader first.
+async fn start_without_elections() -> (Cluster, [usize; 3]) {
+    let cluster = Cluster::with(3, SLOW_ELECTIONS, 8 << 20).await;
+    cluster.form(3).await;
+    cluster.elect_first_leader().await;
+    cluster.put("key 0", "value 0").await;
+    cluster.agree(&[0, 1, 2], &pairs(0..1)).await;
+    let leader = cluster.leader().await;
+    let group = cluster.group(leader);
+    let is_caught_up = || (group.core.report().caught_up.len() == 3).then_some(());
+    wait_for("the followers to catch up", is_caught_up).await;
+    (cluster, [0, 1, 2].map(|offset| (leader + offset) % 3))
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_host_that_is_shutting_down_takes_no_leadership() {
+    let (cluster, [leader, closing, other]) = start_without_elections().await;
+    cluster.group(closing).core.shared.closing.store(true, Ordering::Release);
+    let (group, to) = (cluster.group(leader), cluster.nodes[closing].device);
+    assert_eq!(group.transfer_leader(to).await, Err(TransferError::NotApplied(to)));
+    // The shutdown may also begin after its reply.
+    group.hand_over(to).await.expect("another takes over");
+    assert_eq!(cluster.leader().await, other);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_shutdown_hands_over_a_leadership_that_is_just_being_won() {
+    let (cluster, [leader, successor, _]) = start_without_elections().await;
+    let (group, to) = (cluster.group(successor), cluster.nodes[successor].device);
+    let (term, mut changes) = (group.term(), group.watch());
+    let shutdown = async {
+        changes.wait_for(|now| now.term > term).await.expect("Raft runs");
+        cluster.host(successor).shutdown().await;
+    };
+    let previous = cluster.group(leader);
+    let _ = tokio::join!(previous.hand_over(to), shutdown);
+    assert!(group.core.report().leader.is_some_and(|leader| leader != to));
 }
 
 async fn ask_for_vote(cluster: &Cluster, voter: usize, group: CopysetId) -> bool {
