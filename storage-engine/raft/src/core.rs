@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -27,7 +27,7 @@ use crate::fork::{ChecksumCache, LostEntry};
 use crate::handle::Raft;
 use crate::host::children::Children;
 use crate::inbox::Delivery;
-use crate::lease::LeaseClock;
+use crate::lease::{LeaseClock, TransferTerm};
 use crate::log::InstallGate;
 use crate::metrics::Metrics;
 use crate::peers::{Lane, Peers};
@@ -107,8 +107,7 @@ pub(crate) struct GroupCore {
     /// Set if the replica is known never to have had a log. It has then forgotten no acknowledged
     /// entry, and may vote while blank.
     pub may_vote_blank: AtomicBool,
-    /// One more than the last term in which this replica started a leadership transfer; 0 if none.
-    pub transfer_term: AtomicU64,
+    pub transfer_term: Arc<TransferTerm>,
     /// Voters that could not take over leadership, until they have applied their backlog.
     pub backlogged: Mutex<BTreeSet<DeviceId>>,
     pub deferral: Deferral,
@@ -208,14 +207,6 @@ impl GroupCore {
             voters.next() == Some(self.node()) && voters.next().is_none()
         });
         leader == self.device() || !is_alone
-    }
-
-    pub fn begin_transfer(&self, term: u64) {
-        self.transfer_term.store(term + 1, Ordering::Release);
-    }
-
-    pub fn is_transferring(&self, term: u64) -> bool {
-        self.transfer_term.load(Ordering::Acquire) == term + 1
     }
 
     /// Sends one request to the group's replica on `peer`. None without a valid reply in `time`.

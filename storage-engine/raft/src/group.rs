@@ -359,7 +359,7 @@ impl GroupHandle {
         self.quorum_ack_time().is_some_and(|(term, sent)| {
             let age = sent.elapsed();
             age < core.shared.timing.lease
-                && !core.is_transferring(term)
+                && core.transfer_term.allows_lease(term)
                 && core.shared.clock.trusts(age)
         })
     }

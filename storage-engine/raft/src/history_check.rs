@@ -96,7 +96,8 @@ async fn check_leader(
 async fn retry_check(core: Arc<GroupCore>) {
     loop {
         sleep(core.shared.timing.election_max).await;
-        let leader = core.followed().map(|leader| leader.node_id.0);
+        // A former leader may have been rebuilt since, after a forced recovery.
+        let leader = core.if_heard(core.followed().map(|leader| leader.node_id));
         if let Some(leader) = leader.filter(|leader| *leader != core.device())
             && check_leader(&core, leader, 0).await.is_ok()
         {

@@ -447,6 +447,7 @@ impl Host {
             snapshots: self.snapshots.clone(),
             catch_ups: catch_ups.clone(),
             gate: gate.clone(),
+            transfer_term: Arc::default(),
         };
         let nonces = Arc::<Nonces>::default();
         let start = || self.start_raft(&replica, &installs, &nonces, network.clone());
@@ -478,7 +479,7 @@ impl Host {
             filling: tokio::sync::Mutex::default(),
             leadership: watch::Sender::new(Leadership::default()),
             may_vote_blank: AtomicBool::new(false),
-            transfer_term: std::sync::atomic::AtomicU64::new(0),
+            transfer_term: network.transfer_term,
             backlogged: Mutex::default(),
             deferral: Deferral::default(),
             checksum_cache: ChecksumCache::default(),

@@ -1,9 +1,10 @@
-//! Detects that the monotonic clock may have stopped, which invalidates leases measured with it.
+//! Ends read leases early: at a leadership transfer, and if the monotonic clock may have stopped.
 //!
 //! CLOCK_MONOTONIC stops during suspend and CLOCK_BOOTTIME does not. If their difference grows, the
 //! machine was suspended and every earlier lease is invalid. Drift between running clocks is
 //! covered by `Timing::vote_delay`, which tolerates 5%.
 
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use nix::time::{ClockId, clock_gettime};
@@ -11,6 +12,21 @@ use parking_lot::Mutex;
 
 /// A smaller increase is attributed to the delay between reading the two clocks.
 const SLEEP_MIN: Duration = Duration::from_millis(5);
+
+/// The last term in which a replica has offered its leadership to another. Voters grant that
+/// replica's request without a delay, so no lease holds for the rest of the term.
+#[derive(Default)]
+pub(crate) struct TransferTerm(AtomicU64);
+
+impl TransferTerm {
+    pub fn end_leases(&self, term: u64) {
+        self.0.fetch_max(term, Ordering::AcqRel);
+    }
+
+    pub fn allows_lease(&self, term: u64) -> bool {
+        self.0.load(Ordering::Acquire) < term
+    }
+}
 
 struct LastReading {
     /// Boot time minus monotonic time.

@@ -26,6 +26,7 @@ use crate::codec::message::{
     read_reply,
 };
 use crate::codec::{Malformed, Reader};
+use crate::lease::TransferTerm;
 use crate::peers::{Lane, Link, Peers};
 use crate::quorum_ack::QuorumAcks;
 use crate::reconnect_gate::{Held, ReconnectGate};
@@ -91,6 +92,7 @@ pub(crate) struct NetworkFactory {
     pub snapshots: Arc<Sender>,
     pub catch_ups: Arc<CatchUps>,
     pub gate: Arc<ReconnectGate>,
+    pub transfer_term: Arc<TransferTerm>,
 }
 
 impl NetworkFactory {
@@ -303,6 +305,8 @@ impl RaftNetworkV2<Types> for Network {
     ) -> Result<TransferLeaderResponse<Types>, Rpc> {
         let link = self.shared.peers.link(self.target, Lane::Control);
         let leader = request.from_leader().leader_id;
+        // Only here is the term certain: an offer can reach Raft after another election.
+        self.shared.transfer_term.end_leases(leader.term);
         let admitted = self.shared.gate.admit(leader, self.target, link.reconnected());
         admitted.await.map_err(|_| not_compared())?;
         let body = encode_transfer(&request);

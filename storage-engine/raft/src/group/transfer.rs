@@ -33,6 +33,7 @@ enum Readiness {
     Ready,
     /// It has not confirmed that it has applied as much as the leader.
     Backlog,
+    /// Its host is shutting down, or has stopped.
     Stopping,
 }
 
@@ -62,7 +63,7 @@ impl GroupHandle {
     /// If this replica is the leader, transfers leadership to a reachable, caught-up voter. A voter
     /// with a backlog is the last resort: an election would take longer, and could choose it too.
     pub(crate) async fn resign(&self) -> Result<(), TransferError> {
-        // A leader knows no reachable voter until the first entry of its term is committed.
+        // A leader knows no reachable voter until the first entry of its term is applied.
         let is_settled = |m: &RaftMetrics| match m.state {
             ServerState::Candidate | ServerState::Leader => leads(m),
             _ => true,
@@ -109,7 +110,10 @@ impl GroupHandle {
         match self.core.ask(peer, message::AWAIT_APPLIED, body, APPLY_TIMEOUT).await {
             // Earlier releases do not know the request, and must take over during an upgrade.
             Some(Ok(_) | Err(Refusal::Malformed)) => Readiness::Ready,
-            Some(Err(Refusal::Stopped)) => Readiness::Stopping,
+            Some(Err(Refusal::Stopped | Refusal::NoGroup)) => Readiness::Stopping,
+            None if !self.core.shared.peers.link(peer, Lane::Control).is_up() => {
+                Readiness::Stopping
+            }
             Some(Err(_)) | None => Readiness::Backlog,
         }
     }
@@ -123,15 +127,19 @@ impl GroupHandle {
             return Ok(());
         }
         // No more lease reads in this term, whether or not the transfer succeeds.
-        core.begin_transfer(term);
+        core.transfer_term.end_leases(term);
         let mut watch = self.watch();
-        let taken = watch.wait_for(|now| now.leader.is_some_and(|leader| leader != me));
-        tokio::select! {
-            taken = taken => taken.map(|_| ()).map_err(|_| TransferError::Stopped)?,
+        let ended = watch.wait_for(|now| now.leader.is_some_and(|id| id != me || now.term > term));
+        let leader = tokio::select! {
+            ended = ended => ended.map_err(|_| TransferError::Stopped)?.leader,
             stopped = self.offer_leadership(to) => return Err(stopped),
             () = tokio::time::sleep(core.shared.timing.election_max * 2) => {
                 return Err(TransferError::Timeout(to));
             }
+        };
+        if leader == Some(me) {
+            // The successor has failed, and this replica has won the next election.
+            return Err(TransferError::Timeout(to));
         }
         notify(|witness| witness.handed_over(ReplicaId { device: me, group: core.id }));
         Ok(())
@@ -154,7 +162,14 @@ impl GroupHandle {
             }
             let link = core.shared.peers.link(successor, Lane::Control);
             tokio::time::sleep(LOST_AFTER).await;
-            let _ = timeout(TAKEOVER_TIMEOUT, link.down()).await;
+            let declined = async {
+                if self.readiness(successor).await != Readiness::Stopping {
+                    link.down().await;
+                }
+            };
+            if link.is_up() {
+                let _ = timeout(TAKEOVER_TIMEOUT, declined).await;
+            }
         }
         TransferError::Stopped
     }
@@ -164,14 +179,15 @@ impl GroupCore {
     /// Waits up to `APPLY_TIMEOUT` until this replica has applied the entry at `index`.
     pub async fn await_applied(&self, index: u64) -> Result<(), Refusal> {
         let is_applied = |m: &RaftMetrics| m.last_applied.is_some_and(|id| id.index >= index);
-        let applied = timeout(APPLY_TIMEOUT, self.await_metrics(is_applied)).await;
+        let is_decided = |m: &RaftMetrics| is_applied(m) || self.shared.is_closing();
+        let applied = timeout(APPLY_TIMEOUT, self.await_metrics(is_decided)).await;
         if self.shared.is_closing() {
             return Err(Refusal::Stopped);
         }
         applied.unwrap_or(Err(Refusal::Busy))
     }
 
-    async fn await_metrics(&self, holds: impl Fn(&RaftMetrics) -> bool) -> Result<(), Refusal> {
+    pub async fn await_metrics(&self, holds: impl Fn(&RaftMetrics) -> bool) -> Result<(), Refusal> {
         let mut metrics = self.metrics.clone();
         while !self.with_metrics(&holds) {
             metrics.changed().await.map_err(|_| Refusal::Stopped)?;

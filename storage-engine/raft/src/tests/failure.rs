@@ -157,9 +157,9 @@ async fn a_host_that_is_shutting_down_takes_no_leadership() {
 async fn a_shutdown_hands_over_a_leadership_that_is_just_being_won() {
     let (cluster, [leader, successor, _]) = start_without_elections().await;
     let (group, to) = (cluster.group(successor), cluster.nodes[successor].device);
-    let (term, mut changes) = (group.term(), group.watch());
+    let term = group.term();
     let shutdown = async {
-        changes.wait_for(|now| now.term > term).await.expect("Raft runs");
+        group.core.await_metrics(|m| m.current_term > term).await.expect("Raft runs");
         cluster.host(successor).shutdown().await;
     };
     let previous = cluster.group(leader);

@@ -88,6 +88,20 @@ async fn a_leadership_transfer_ends_lease_reads() {
     }
 }
 
+/// `hand_over` repeats its offer, which can then reach Raft in a later term.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_offer_ends_lease_reads_in_the_term_that_it_is_sent_in() {
+    let led = Led::start(ReadPolicy::Lease).await;
+    led.cut(true);
+    let (core, term) = (&led.leader.core, led.leader.term());
+    let to = NodeId(led.cluster.nodes[led.others[0]].device);
+    assert!(core.transfer_term.allows_lease(term));
+    let offer = core.raft.call(|raft| async move { raft.trigger().transfer_leader(to).await });
+    offer.await.expect("Raft runs");
+    wait_for("the lease to end", || (!core.transfer_term.allows_lease(term)).then_some(())).await;
+    assert!(!led.reads().await, "read by a lease that it gave up");
+}
+
 /// The clients of a machine that was reverted with its memory reconnect, and its clock stood still.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_new_connection_ends_the_lease() {
