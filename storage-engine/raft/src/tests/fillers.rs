@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::cluster::{Cluster, pairs};
+use super::cluster::{Cluster, GROUP, pairs};
 use super::divergence::purge_logs;
 use super::failure::SLOW_ELECTIONS;
 
@@ -12,7 +12,12 @@ async fn a_follower_that_is_connected_but_silent_supplies_no_part() {
     let leader = cluster.first_leader();
     let [receiver, silent, one, other] = [1, 2, 3, 4].map(|offset| (leader + offset) % 5);
     let proxy = cluster.proxy(leader, silent).await;
-    cluster.form(5).await;
+    // Among five candidates the first election can fail, and the next one would take a minute.
+    for number in [receiver, silent, one, other] {
+        cluster.host(number).create_group(GROUP).await.expect("create").allow_blank_vote();
+    }
+    let voters = cluster.devices(&[0, 1, 2, 3, 4]);
+    cluster.host(leader).initialize(GROUP, voters).await.expect("initialize");
     cluster.elect_first_leader().await;
     cluster.put_pairs(0..1).await;
     cluster.agree(&[receiver], &pairs(0..1)).await;
