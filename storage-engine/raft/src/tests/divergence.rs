@@ -148,7 +148,11 @@ async fn expect_failure(cluster: &mut Cluster, number: usize) {
         assert!(why.contains("the leader has another history"), "{why}");
         assert!(cluster.map(number).values().all(|value| value != "another value"));
         let after = cluster.group(number).core.group.clone();
-        assert!(after.holds(committed) || after.log_state().last_purged == Some(committed));
+        if before.log_state().last_purged == Some(committed) {
+            assert_eq!(after.log_state().last_purged, Some(committed));
+        } else {
+            assert!(after.holds(committed));
+        }
         cluster.kill(number).await;
     }
 }
