@@ -191,6 +191,8 @@ impl Transfer<'_> {
             }
             let missing = std::mem::take(&mut self.missing);
             if part.is_none() && missing.is_empty() {
+                // The install can take long, and the source pins replaced blocks and memtables.
+                drop(parts);
                 return self.finish().await;
             }
             // Blocks that another replica did not supply are sent directly.

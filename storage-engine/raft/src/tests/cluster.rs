@@ -156,7 +156,7 @@ impl StateMachine for KeyValue {
                 runs.into_iter().map(move |run| (key, run))
             })
             .collect::<Vec<_>>();
-        Box::new(Parts { view, runs: runs.into_iter() })
+        Box::new(Parts { view, runs: runs.into_iter(), _map: self.map.clone() })
     }
 
     fn begin_install(&self) -> Box<dyn SnapshotSink> {
@@ -167,6 +167,8 @@ impl StateMachine for KeyValue {
 struct Parts {
     view: ChunkView,
     runs: std::vec::IntoIter<(ChunkKey, std::ops::Range<u32>)>,
+    /// Its reference count shows whether a source is open.
+    _map: Arc<Mutex<Map>>,
 }
 
 impl SnapshotSource for Parts {

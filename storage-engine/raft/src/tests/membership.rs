@@ -191,6 +191,26 @@ async fn a_former_only_voter_returns_without_replaying_its_own_configuration() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_sender_pins_nothing_while_the_receiver_installs_its_snapshot() {
+    let cluster = Cluster::start(2).await;
+    cluster.form(1).await;
+    cluster.put_pairs(0..20).await;
+    // A group that has moved sends a snapshot to its next learner.
+    move_only_voter(&cluster, 0, 1).await;
+    let references = || std::sync::Arc::strong_count(&cluster.nodes[1].maps.lock()[&GROUP]);
+    let idle = references();
+    let receiver = cluster.host(0).create_group(GROUP).await.expect("create");
+    let stalled = receiver.core.installs.exclusive().await;
+    let [learner, voter] = [0, 1].map(|node| cluster.devices(&[node]));
+    let index = report(&cluster, 1).config_index.expect("a configuration");
+    cluster.group(1).change_membership(index, voter, learner).await.expect("a learner");
+    wait_for("the install to begin", || (!receiver.core.installs.is_idle()).then_some(())).await;
+    assert_eq!(references(), idle);
+    drop(stalled);
+    cluster.agree(&[0], &pairs(0..20)).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_restart_does_not_bring_back_the_configuration_of_a_former_only_voter() {
     let mut cluster = Cluster::start(2).await;
     cluster.form(1).await;
