@@ -200,6 +200,7 @@ fn replica(report: &GroupReport, scrub: Option<ScrubReport>) -> ReplicaReport {
             incomplete: report.incomplete,
             config_index: report.newest_config.unwrap_or(0),
         }),
+        has_other_voters: report.has_other_voters,
         children: Vec::new(),
         snapshot_received: report.snapshot_received,
         bytes: None,

@@ -20,8 +20,10 @@ pub(crate) struct Orders<S> {
     server: Arc<S>,
     /// Highest MDS term seen. Membership and recovery orders from an older term are ignored.
     mds_term: u64,
-    /// Copysets with a membership change, leadership transfer or recovery in progress.
-    busy: Arc<Mutex<HashSet<CopysetId>>>,
+    /// Copysets with a membership change or leadership transfer in progress.
+    busy: BusySet,
+    /// Copysets with a recovery in progress. It does not wait for a change, which has no quorum.
+    recovering: BusySet,
 }
 
 /// The space on a copyset's voters; see `HostCopyset`.
@@ -44,10 +46,20 @@ impl CopysetSpace {
     }
 }
 
-/// Removes a copyset from the busy set on drop.
+type BusySet = Arc<Mutex<HashSet<CopysetId>>>;
+
+/// Removes a copyset from a busy set on drop.
 struct Busy {
-    list: Arc<Mutex<HashSet<CopysetId>>>,
+    list: BusySet,
     copyset: CopysetId,
+}
+
+impl Busy {
+    /// `None` if the copyset is already in the set.
+    fn mark(list: &BusySet, copyset: CopysetId) -> Option<Self> {
+        let is_new = list.lock().insert(copyset);
+        is_new.then(|| Self { list: list.clone(), copyset })
+    }
 }
 
 impl Drop for Busy {
@@ -59,7 +71,7 @@ impl Drop for Busy {
 
 impl<S: DiskServer> Orders<S> {
     pub fn new(server: Arc<S>) -> Self {
-        Self { server, mds_term: 0, busy: Arc::default() }
+        Self { server, mds_term: 0, busy: Arc::default(), recovering: Arc::default() }
     }
 
     /// Creates replicas, and passes on how much space their voters have.
@@ -171,7 +183,7 @@ impl<S: DiskServer> Orders<S> {
                 continue;
             }
             self.mds_term = mds_term;
-            let Some(busy) = self.mark_busy(copyset) else { continue };
+            let Some(busy) = Busy::mark(&self.recovering, copyset) else { continue };
             let server = self.server.clone();
             tokio::spawn(async move {
                 let _busy = busy;
@@ -183,11 +195,6 @@ impl<S: DiskServer> Orders<S> {
         }
     }
 
-    fn mark_busy(&self, copyset: CopysetId) -> Option<Busy> {
-        let mut busy = self.busy.lock();
-        busy.insert(copyset).then(|| Busy { list: self.busy.clone(), copyset })
-    }
-
     fn change(
         &self,
         copyset: CopysetId,
@@ -196,7 +203,7 @@ impl<S: DiskServer> Orders<S> {
         learners: BTreeSet<DeviceId>,
     ) {
         let Some(group) = self.server.host().group(copyset) else { return };
-        let Some(busy) = self.mark_busy(copyset) else { return };
+        let Some(busy) = Busy::mark(&self.busy, copyset) else { return };
         tokio::spawn(async move {
             let _busy = busy;
             tracing::info!(%copyset, ?voters, ?learners, "changing membership");
@@ -209,7 +216,7 @@ impl<S: DiskServer> Orders<S> {
 
     fn transfer(&self, copyset: CopysetId, to: DeviceId) {
         let Some(group) = self.server.host().group(copyset) else { return };
-        let Some(busy) = self.mark_busy(copyset) else { return };
+        let Some(busy) = Busy::mark(&self.busy, copyset) else { return };
         tokio::spawn(async move {
             let _busy = busy;
             match group.transfer_leader(to).await {
@@ -405,6 +412,7 @@ mod tests {
             last: None,
             incomplete: false,
             newest_config: None,
+            has_other_voters: true,
             config_index: Some(4),
             changing: false,
             is_change_stuck: false,

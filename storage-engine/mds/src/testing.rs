@@ -94,6 +94,7 @@ impl Replication for SingleNodeGroup {
             last: None,
             incomplete: false,
             newest_config: None,
+            has_other_voters: false,
             config_index: Some(1),
             changing: false,
             is_change_stuck: false,

@@ -49,6 +49,8 @@ pub struct Report {
     pub scrub: Option<ScrubReport>,
     /// `None` for a blank replica.
     pub log_end: Option<LogEnd>,
+    /// The newest configuration in its log has another voter. Always false from version 0.2.0.
+    pub has_other_voters: bool,
     /// Bytes of the latest Raft snapshot that have arrived.
     pub snapshot_received: u64,
     /// Its share of the device's used bytes, if the server has measured that.
@@ -378,6 +380,16 @@ impl<'a> ClusterView<'a> {
         valid.max_by_key(|(_, report)| report.term)
     }
 
+    /// Whether a recovering copyset has a leader again. Until the survivor executes the order, it
+    /// may still lead its old members.
+    pub fn has_survivor_taken_over(&self, id: CopysetId, copyset: &Copyset) -> bool {
+        let leader = self.valid_leader_of(id, copyset).zip(copyset.recovering);
+        leader.is_some_and(|((_, report), from)| {
+            let has_old_voters = report.voters.iter().any(|it| copyset.discarded.contains(it));
+            report.config_index > from && !has_old_voters
+        })
+    }
+
     /// Whether the source device is live, which makes this a move rather than a rebuild.
     pub fn is_move(&self, joining: Joining) -> bool {
         self.is_up(joining.remove) && !self.is_out(joining.remove)
@@ -392,7 +404,10 @@ impl<'a> ClusterView<'a> {
         let led = forms || self.soft_state.leader_of(id, self.now).is_some();
         if copyset.recovering.is_some() {
             // Only the survivor is known to be complete.
-            return if led { Condition::Degraded { replicas: 1 } } else { Condition::Unavailable };
+            return match self.has_survivor_taken_over(id, copyset) {
+                true => Condition::Degraded { replicas: 1 },
+                false => Condition::Unavailable,
+            };
         }
         if healthy == copyset.voters.len() && led {
             Condition::Healthy

@@ -136,12 +136,18 @@ impl GroupCore {
     /// Waits until Raft has published its stored state. Before that, the metrics have no vote and
     /// no members. A full WAL can delay this.
     pub async fn wait_until_started(&self) {
-        let mut metrics = self.metrics.clone();
-        while !self.is_blank() && self.with_metrics(|m| m.last_log_index.is_none()) {
-            if metrics.changed().await.is_err() {
-                return;
-            }
+        if !self.is_blank() {
+            let _ = self.await_metrics(|m| m.last_log_index.is_some()).await;
         }
+    }
+
+    /// Waits until the metrics satisfy `holds`, or Raft stops.
+    pub async fn await_metrics(&self, holds: impl Fn(&RaftMetrics) -> bool) -> Result<(), Refusal> {
+        let mut metrics = self.metrics.clone();
+        while !self.with_metrics(&holds) {
+            metrics.changed().await.map_err(|_| Refusal::Stopped)?;
+        }
+        Ok(())
     }
 
     pub fn vote(&self) -> Vote {
@@ -278,6 +284,7 @@ impl GroupCore {
             incomplete: self.group.lost_tail().is_some(),
             config_index: committed.log_id().as_ref().map(|id| id.index),
             newest_config: effective.log_id().as_ref().map(|id| id.index),
+            has_other_voters: effective.voter_ids().any(|id| id != me),
             changing: shown.get_joint_config().len() > 1
                 || effective.log_id() != committed.log_id(),
             voters: shown.voter_ids().map(|id| id.0).collect(),

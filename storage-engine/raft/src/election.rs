@@ -234,14 +234,7 @@ async fn campaign(core: &GroupCore, leader: LeaderId) {
     if core.raft.elect(false).await.is_err() {
         return;
     }
-    let mut metrics = core.metrics.clone();
-    let decided = async {
-        while metrics.borrow_watched().vote.leader_id == leader {
-            if metrics.changed().await.is_err() {
-                return;
-            }
-        }
-    };
+    let decided = core.await_metrics(|m| m.vote.leader_id != leader);
     let _ = tokio::time::timeout(ELECTION_TIMEOUT, decided).await;
 }
 

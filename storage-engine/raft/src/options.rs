@@ -94,6 +94,8 @@ pub struct GroupReport {
     pub config_index: Option<u64>,
     /// Log index of the newest configuration in its log, committed or not.
     pub newest_config: Option<u64>,
+    /// That configuration has a voter other than this replica.
+    pub has_other_voters: bool,
     /// A membership change is in progress (joint, or not yet committed).
     pub changing: bool,
     /// That change cannot commit, because too few of its voters are reachable.

@@ -113,7 +113,15 @@ impl MdsClient {
     /// Restarts copysets that have lost their quorum from one surviving replica. Writes that only
     /// the other replicas had are lost.
     pub async fn recover_copysets(&self, copysets: Vec<u32>) -> Result<(), MdsError> {
-        let request = RecoverCopysetsRequest { copysets };
+        self.request_recovery(RecoverCopysetsRequest { copysets, continued: Vec::new() }).await
+    }
+
+    /// Has the MDS plan again those of the recoveries that have stalled, from the same survivors.
+    pub async fn continue_recoveries(&self, continued: Vec<u32>) -> Result<(), MdsError> {
+        self.request_recovery(RecoverCopysetsRequest { copysets: Vec::new(), continued }).await
+    }
+
+    async fn request_recovery(&self, request: RecoverCopysetsRequest) -> Result<(), MdsError> {
         self.call("recover copysets", request, |channel, request| async move {
             MdsAdminClient::new(channel).recover_copysets(request).await
         })

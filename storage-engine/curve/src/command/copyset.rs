@@ -1,14 +1,22 @@
 //! `curve copyset`.
 
-use anyhow::{Result, bail, ensure};
+use std::time::Duration;
+
+use anyhow::{Result, anyhow, bail, ensure};
 use clap::Subcommand;
+use curve_client::{MdsClient, MdsError};
 use curve_report::text::health_name;
 use curve_wire::proto::{CopysetStatus, Health, ReplicaStatus};
 use serde_json::{Value, json};
+use tokio::time::Instant;
 
 use crate::connection::ClusterArgs;
 use crate::lifetime;
 use crate::output::{self, OutputArgs, table};
+
+/// A recovery fails if no further copyset becomes available for this long.
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
+const RECOVERY_POLL: Duration = Duration::from_secs(1);
 
 #[derive(clap::Args)]
 #[command(after_help = "Example:
@@ -32,7 +40,8 @@ enum Verb {
     /// that only the other replicas had is lost, including acknowledged writes.
     ///
     /// The lost replicas must either never come back, or be started only while the MDS is
-    /// reachable, so that it can order them to discard their data.
+    /// reachable, so that it can order them to discard their data. The command returns when the
+    /// copysets are available. Their other replicas are rebuilt afterwards.
     #[command(after_help = "Example:
   curve copyset recover 3 7                           # dry run
   curve copyset recover --all --accept-data-loss")]
@@ -65,11 +74,48 @@ pub fn run(args: Args) -> Result<()> {
         ensure!(accepted, "{}", warning(&chosen));
         let ids: Vec<u32> = chosen.iter().map(|copyset| copyset.id).collect();
         mds.recover_copysets(ids.clone()).await?;
+        await_recovery(ids.clone(), async |ids| continue_recovery(&mds, ids).await).await?;
         let json = || json!({"recovered": ids});
         let text =
             || format!("recovering {} copysets; see `curve status` for progress\n", ids.len());
         output::print(output.output, json, text)
     })
+}
+
+/// Keeps the unavailable copysets in `ids`, and has the MDS continue their recovery.
+async fn continue_recovery(mds: &MdsClient, ids: &mut Vec<u32>) -> Result<(), MdsError> {
+    let known = mds.list_copysets().await?;
+    let is_available = |it: &CopysetStatus| matches!(it.health(), Health::Ok | Health::Warn);
+    ids.retain(|id| known.iter().any(|it| it.id == *id && !is_available(it)));
+    if ids.is_empty() { Ok(()) } else { mds.continue_recoveries(ids.clone()).await }
+}
+
+/// Repeats `step` until it has removed all of `ids`. A step may fail, as during an MDS election.
+async fn await_recovery(
+    mut ids: Vec<u32>,
+    step: impl AsyncFn(&mut Vec<u32>) -> Result<(), MdsError>,
+) -> Result<()> {
+    let mut progress_at = Instant::now();
+    while !ids.is_empty() {
+        tokio::time::sleep(RECOVERY_POLL).await;
+        let before = ids.len();
+        let outcome = step(&mut ids).await;
+        if ids.len() < before {
+            progress_at = Instant::now();
+        }
+        if progress_at.elapsed() >= RECOVERY_TIMEOUT {
+            let message = format!(
+                "copysets {ids:?} are still unavailable after {} s: see `curve copyset list` and \
+                 the log of their surviving server, then run the command again for them",
+                RECOVERY_TIMEOUT.as_secs()
+            );
+            return Err(match outcome {
+                Ok(()) => anyhow!(message),
+                Err(error) => anyhow!(error).context(message),
+            });
+        }
+    }
+    Ok(())
 }
 
 /// Selects the copysets to recover: all recoverable ones, or those in `asked`.
@@ -171,5 +217,19 @@ mod tests {
         assert!(warning(&chosen).ends_with("recovered from a; data held only by b or c is lost"));
         assert!(choose(&known, &[3, 4], false).is_err());
         assert!(choose(&known, &[5], false).is_err());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_recovery_fails_only_after_a_minute_without_progress() {
+        let began = Instant::now();
+        let step = async |ids: &mut Vec<u32>| {
+            ids.retain(|id| began.elapsed().as_secs() < u64::from(*id));
+            Ok(())
+        };
+        await_recovery(vec![50, 100], step).await.expect("both recover");
+        assert_eq!(began.elapsed().as_secs(), 100);
+        let error = await_recovery(vec![150, 999], step).await.expect_err("one does not");
+        assert!(error.to_string().starts_with("copysets [999] are still unavailable"), "{error}");
+        assert_eq!(began.elapsed().as_secs(), 210);
     }
 }

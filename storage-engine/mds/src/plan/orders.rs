@@ -100,10 +100,7 @@ fn may_drop_replica(view: ClusterView<'_>, device: DeviceId, id: CopysetId, own:
     if copyset.discarded.contains(&device) {
         // Keep a discarded replica until the survivor has taken over, since the administrator may
         // still need its data.
-        return copyset.recovering.is_none_or(|from| {
-            let leads = view.valid_leader_of(id, copyset);
-            leads.is_some_and(|(_, report)| report.config_index > from)
-        });
+        return copyset.recovering.is_none() || view.has_survivor_taken_over(id, copyset);
     }
     let Some((_, leads)) = view.valid_leader_of(id, copyset) else { return false };
     // A deposed leader that has not noticed is behind the state or the replica.

@@ -26,18 +26,15 @@ pub fn plan_recovery(view: ClusterView<'_>, id: CopysetId) -> Result<log::Recove
             "not all replicas of copyset {id} have reported to the MDS leader yet"
         ));
     }
-    let usable = |device: &DeviceId| -> Option<&Report> {
-        let report = view.soft_state.devices.get(device)?.replicas.get(&id)?;
-        let is_there = view.is_up(*device) && !view.is_out(*device);
-        (is_there && !copyset.discarded.contains(device)).then_some(report)
-    };
+    let usable = |device: &DeviceId| usable_report(view, (id, copyset), *device);
     let reports = || copyset.voters.iter().filter_map(usable);
     let is_complete = |report: &&Report| report.log_end.is_some_and(|end| !end.incomplete);
     // A replica that never had a log votes for any candidate that has one.
     let is_new = |report: &&Report| copyset.first_members && report.log_end.is_none();
     let votes = reports().filter(|report| is_complete(report) || is_new(report)).count();
-    let has_quorum = match view.state.is_local(copyset) {
-        // In an interrupted move, the only recorded voter may depend on the target.
+    let has_quorum = match view.state.is_local(copyset) || copyset.recovering.is_some() {
+        // The recorded voters may not be the real ones. In an interrupted move, the only one may
+        // depend on the target. In a recovery, all but the survivor may still be learners.
         true => view.valid_leader_of(id, copyset).is_some(),
         false => votes >= copyset.quorum() && reports().any(|report| is_complete(&report)),
     };
@@ -57,6 +54,55 @@ pub fn plan_recovery(view: ClusterView<'_>, id: CopysetId) -> Result<log::Recove
     Ok(log::RecoverCopyset { copyset: id.0, survivor, config_index, former_members })
 }
 
+/// The report of a replica that is running and may take part in a recovery.
+fn usable_report<'a>(
+    view: ClusterView<'a>,
+    (id, copyset): (CopysetId, &Copyset),
+    device: DeviceId,
+) -> Option<&'a Report> {
+    let report = view.soft_state.devices.get(&device)?.replicas.get(&id)?;
+    let is_there = view.is_up(device) && !view.is_out(device);
+    (is_there && !copyset.discarded.contains(&device)).then_some(report)
+}
+
+enum Progress {
+    UnderWay,
+    /// The survivor neither matches the order nor can elect itself. Its configuration has changed
+    /// since the report from which the recovery was planned, or it has lost its new voters too.
+    Stalled {
+        config_index: u64,
+    },
+}
+
+/// `None` if the copyset is not being recovered, or has lost its survivor.
+fn progress(view: ClusterView<'_>, id: CopysetId) -> Option<Progress> {
+    let copyset = view.state.copysets.get(&id)?;
+    let from = copyset.recovering?;
+    if view.valid_leader_of(id, copyset).is_some() {
+        return Some(Progress::UnderWay);
+    }
+    let report = usable_report(view, (id, copyset), *copyset.voters.first()?)?;
+    let LogEnd { config_index, incomplete, .. } = report.log_end?;
+    Some(match config_index != from && (report.has_other_voters || incomplete) {
+        true => Progress::Stalled { config_index },
+        false => Progress::UnderWay,
+    })
+}
+
+/// Whether a recovery of this copyset has been started and needs no further command.
+pub fn is_recovery_under_way(view: ClusterView<'_>, id: CopysetId) -> bool {
+    matches!(progress(view, id), Some(Progress::UnderWay))
+}
+
+/// Plans a stalled recovery again. This needs no new consent as long as the survivor has no new
+/// replicas, which could have writes that it lacks.
+pub fn plan_continuation(view: ClusterView<'_>, id: CopysetId) -> Option<log::RecoverCopyset> {
+    let Progress::Stalled { config_index } = progress(view, id)? else { return None };
+    let [survivor] = view.state.copysets[&id].voters[..] else { return None };
+    let (survivor, former_members) = (survivor.to_wire(), Vec::new());
+    Some(log::RecoverCopyset { copyset: id.0, survivor, config_index, former_members })
+}
+
 /// The devices that may still have the replica of an aborted move or a former membership. It can
 /// have entries that the survivor lacks, so it must be dropped before its device joins again.
 fn possible_leftovers(view: ClusterView<'_>, id: CopysetId, copyset: &Copyset) -> Vec<DeviceId> {
@@ -67,13 +113,17 @@ fn possible_leftovers(view: ClusterView<'_>, id: CopysetId, copyset: &Copyset) -
     others.filter(may_have_replica).collect()
 }
 
-/// Picks new replicas for recovering copysets, and replaces any that fail before promotion.
+/// Picks new replicas for survivors that have taken over, and replaces any that fail before
+/// promotion.
 pub fn plan_refills(view: ClusterView<'_>) -> Vec<Kind> {
-    let recovering =
-        |copyset: &Copyset| copyset.recovering.is_some() && copyset.splitting.is_none();
+    let is_due = |(id, copyset): &(&CopysetId, &Copyset)| {
+        copyset.recovering.is_some()
+            && copyset.splitting.is_none()
+            && view.has_survivor_taken_over(**id, copyset)
+    };
     let mut load = Load::of(view);
     let mut commands = Vec::new();
-    for (id, copyset) in view.state.copysets.iter().filter(|(_, copyset)| recovering(copyset)) {
+    for (id, copyset) in view.state.copysets.iter().filter(is_due) {
         let replicas = view.state.pools[&copyset.pool].replicas as usize;
         let mut planned = copyset.clone();
         let survivor = planned.voters.first().copied();

@@ -19,6 +19,7 @@ mod large_disks;
 mod leftovers;
 mod local;
 mod rebuilds;
+mod stalled_recovery;
 mod zone_loss;
 
 const OUT_AFTER: Duration = Duration::from_secs(60);
@@ -157,7 +158,8 @@ impl World {
                 let config_index = group.config_index;
                 LogEnd { term, config_index, ..LogEnd::default() }
             });
-            let mut report = Report { term, log_end, ..Report::default() };
+            let has_other_voters = votes.is_some_and(|group| group.voters.len() > 1);
+            let mut report = Report { term, log_end, has_other_voters, ..Report::default() };
             if leads {
                 let group = &self.groups[copyset];
                 let members = group.voters.iter().chain(&group.learners);

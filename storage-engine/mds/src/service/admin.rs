@@ -26,7 +26,7 @@ use super::state_copy;
 use crate::copysets::copyset_statuses;
 use crate::health::{cluster_status, pool_statuses, pool_to_proto};
 use crate::log::{self, WireId, answer, command::Kind};
-use crate::plan::plan_recovery;
+use crate::plan::{is_recovery_under_way, plan_continuation, plan_recovery};
 use crate::scrubs::scrubs;
 use crate::view::ClusterView;
 
@@ -200,18 +200,12 @@ impl MdsAdmin for Service {
     ) -> Result<Response<RecoverCopysetsResponse>, Status> {
         Caller::require(&request, &[Role::Admin])?;
         self.0.confirm_leadership().await?;
-        let copysets = request.into_inner().copysets;
+        let RecoverCopysetsRequest { copysets, continued } = request.into_inner();
         let plan = |view: ClusterView<'_>| -> Result<Vec<log::RecoverCopyset>, String> {
             // Requests are retried, so skip copysets whose recovery is already running.
-            let is_under_way = |id: &&u32| {
-                let copyset = view.state.copysets.get(&CopysetId(**id));
-                copyset.is_some_and(|copyset| {
-                    copyset.recovering.is_some()
-                        && copyset.voters.first().is_some_and(|survivor| view.is_up(*survivor))
-                })
-            };
-            let due = copysets.iter().filter(|id| !is_under_way(id));
-            due.map(|id| plan_recovery(view, CopysetId(*id))).collect()
+            let due = copysets.iter().filter(|id| !is_recovery_under_way(view, CopysetId(**id)));
+            let stalled = continued.iter().filter_map(|id| plan_continuation(view, CopysetId(*id)));
+            due.map(|id| plan_recovery(view, CopysetId(*id))).chain(stalled.map(Ok)).collect()
         };
         // Plan all recoveries first, so that none starts if one is impossible.
         let asked = self.0.now();

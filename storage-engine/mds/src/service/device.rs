@@ -319,6 +319,7 @@ fn reports_from_wire(raw: Vec<ReplicaReport>) -> Result<BTreeMap<CopysetId, Repo
             leader_id: DeviceId::from_wire(&replica.leader_id),
             scrub: replica.scrub,
             log_end: replica.log_end.map(log_end),
+            has_other_voters: replica.has_other_voters,
             snapshot_received: replica.snapshot_received,
             bytes: replica.bytes,
         };

@@ -4,13 +4,13 @@
 //! that, so a voter with a complete log can have a long backlog. The leader therefore asks first. A
 //! host that is shutting down declines, because its groups would need an election afterwards.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use curve_types::DeviceId;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use openraft::ServerState;
-use openraft::async_runtime::WatchReceiver;
 use tokio::time::timeout;
 
 use super::{GroupHandle, TransferError};
@@ -147,13 +147,14 @@ impl GroupHandle {
 
     /// Offers leadership to each voter in turn, starting with `to`. openraft accepts no more
     /// proposals in this term, so another voter must take over if `to` dies. Returns only when Raft
-    /// stops.
+    /// stops, or when the hosts of all voters are shutting down.
     async fn offer_leadership(&self, to: DeviceId) -> TransferError {
         let core = &self.core;
         let voters: Vec<_> = core.membership().voter_ids().map(|id| id.0).collect();
         let others = voters.into_iter().filter(|id| ![to, core.device()].contains(id));
         let successors: Vec<_> = [to].into_iter().chain(others).collect();
-        for successor in successors.into_iter().cycle() {
+        let mut stopping = BTreeSet::new();
+        for successor in successors.iter().copied().cycle() {
             let offer = |raft: OpenRaft| async move {
                 raft.trigger().transfer_leader(NodeId(successor)).await
             };
@@ -167,8 +168,11 @@ impl GroupHandle {
                     link.down().await;
                 }
             };
-            if link.is_up() {
-                let _ = timeout(TAKEOVER_TIMEOUT, declined).await;
+            if !link.is_up() || timeout(TAKEOVER_TIMEOUT, declined).await.is_ok() {
+                stopping.insert(successor);
+            }
+            if core.shared.is_closing() && stopping.len() == successors.len() {
+                break;
             }
         }
         TransferError::Stopped
@@ -185,13 +189,5 @@ impl GroupCore {
             return Err(Refusal::Stopped);
         }
         applied.unwrap_or(Err(Refusal::Busy))
-    }
-
-    pub async fn await_metrics(&self, holds: impl Fn(&RaftMetrics) -> bool) -> Result<(), Refusal> {
-        let mut metrics = self.metrics.clone();
-        while !self.with_metrics(&holds) {
-            metrics.changed().await.map_err(|_| Refusal::Stopped)?;
-        }
-        Ok(())
     }
 }

@@ -154,6 +154,16 @@ async fn a_host_that_is_shutting_down_takes_no_leadership() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_transfer_ends_when_all_hosts_are_shutting_down() {
+    let (cluster, all @ [leader, successor, _]) = start_without_elections().await;
+    for number in all {
+        cluster.group(number).core.shared.closing.store(true, Ordering::Release);
+    }
+    let to = cluster.nodes[successor].device;
+    assert_eq!(cluster.group(leader).hand_over(to).await, Err(TransferError::Stopped));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_shutdown_hands_over_a_leadership_that_is_just_being_won() {
     let (cluster, [leader, successor, _]) = start_without_elections().await;
     let (group, to) = (cluster.group(successor), cluster.nodes[successor].device);

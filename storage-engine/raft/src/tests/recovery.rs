@@ -23,7 +23,9 @@ async fn recover(cluster: &Cluster, node: usize, others: &[usize]) {
     let host = cluster.host(node);
     let outdated = host.force_recover(GROUP, expected + 1).await;
     assert!(matches!(outdated, Err(HostError::Outdated(_))), "{outdated:?}");
+    assert!(report(cluster, node).has_other_voters);
     host.force_recover(GROUP, expected).await.expect("recovered");
+    assert!(!report(cluster, node).has_other_voters);
     let alone = cluster.devices(&[node]);
     let leads = || report(cluster, node).is_leader && report(cluster, node).voters == alone;
     wait_for("it to lead alone", || leads().then_some(())).await;

@@ -3,7 +3,7 @@
 use super::*;
 
 /// Stops the followers of a copyset. Returns it, them, and a device that is no member.
-fn without_quorum(world: &mut World) -> (CopysetId, Vec<DeviceId>, DeviceId) {
+pub(super) fn without_quorum(world: &mut World) -> (CopysetId, Vec<DeviceId>, DeviceId) {
     let (id, leader, _, spare) = world.any_copyset();
     let lost = Vec::from_iter(world.groups[&id].voters.iter().copied().filter(|it| *it != leader));
     world.alive.retain(|device, _| !lost.contains(device));

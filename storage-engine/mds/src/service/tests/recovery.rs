@@ -1,6 +1,26 @@
-//! A forced recovery starts only from a server that is still running.
+//! Requests for a forced recovery.
 
 use super::*;
+
+/// Reports a follower of `copyset`, or no replica. Returns the orders to recover.
+async fn report_log(
+    mds: &TestMds,
+    server: &FakeChunkserver,
+    copyset: CopysetId,
+    log_end: Option<proto::LogEnd>,
+) -> Vec<proto::RecoverReplica> {
+    let replica = |end| proto::ReplicaReport {
+        copyset: copyset.0,
+        log_end: Some(end),
+        has_other_voters: true,
+        ..Default::default()
+    };
+    let replicas = Vec::from_iter(log_end.map(replica));
+    let mut client = MdsDeviceClient::new(mds.channel(Role::Chunkserver, &server.name));
+    let host = format!("host-of-{}", server.name);
+    let request = proto::HeartbeatRequest { host, replicas, ..beat(server) };
+    client.heartbeat(request).await.expect("a reply").into_inner().recover
+}
 
 #[tokio::test]
 async fn a_server_that_has_just_stopped_is_not_chosen_as_the_survivor() {
@@ -8,23 +28,17 @@ async fn a_server_that_has_just_stopped_is_not_chosen_as_the_survivor() {
     let servers = formed_pool(&mds).await;
     let copyset = *mds.node.state.read().copysets.keys().next().expect("a copyset");
     let report = async |server: &FakeChunkserver, index: Option<u64>| {
-        let replica = |index| proto::ReplicaReport {
-            copyset: copyset.0,
-            log_end: Some(proto::LogEnd { index, incomplete: true, ..Default::default() }),
-            ..Default::default()
-        };
-        let replicas = Vec::from_iter(index.map(replica));
-        let mut client = MdsDeviceClient::new(mds.channel(Role::Chunkserver, &server.name));
-        let host = format!("host-of-{}", server.name);
-        let request = proto::HeartbeatRequest { host, replicas, ..beat(server) };
-        client.heartbeat(request).await.expect("a reply");
+        let end =
+            index.map(|index| proto::LogEnd { index, incomplete: true, ..Default::default() });
+        report_log(&mds, server, copyset, end).await;
     };
     for (server, index) in servers.iter().zip([Some(5), Some(9), None]) {
         report(server, index).await;
     }
 
     let mut admin = MdsAdminClient::new(mds.channel(Role::Admin, "admin"));
-    let request = proto::RecoverCopysetsRequest { copysets: vec![copyset.0] };
+    let request =
+        proto::RecoverCopysetsRequest { copysets: vec![copyset.0], continued: Vec::new() };
     let keep_running = async {
         loop {
             report(&servers[0], Some(5)).await;
@@ -38,4 +52,39 @@ async fn a_server_that_has_just_stopped_is_not_chosen_as_the_survivor() {
     let recovered = mds.node.state.read().copysets[&copyset].clone();
     assert!(recovered.discarded.contains(&servers[1].device));
     assert_eq!(recovered.voters.first(), Some(&servers[0].device));
+}
+
+#[tokio::test]
+async fn a_stalled_recovery_is_continued_on_request() {
+    let mds = TestMds::start(OUT_AFTER).await;
+    let servers = formed_pool(&mds).await;
+    let copyset = *mds.node.state.read().copysets.keys().next().expect("a copyset");
+    let report = async |config_index| {
+        let end = proto::LogEnd { index: 9, config_index, ..Default::default() };
+        for server in &servers[1..] {
+            report_log(&mds, server, copyset, None).await;
+        }
+        let orders = report_log(&mds, &servers[0], copyset, Some(end)).await;
+        Vec::from_iter(orders.iter().map(|order| order.expected_config_index))
+    };
+    let request = async |copysets, continued, config_index| {
+        let mut admin = MdsAdminClient::new(mds.channel(Role::Admin, "admin"));
+        let keep_running = async {
+            loop {
+                report(config_index).await;
+                tokio::time::sleep(Duration::from_millis(100)).await;
+            }
+        };
+        let request = proto::RecoverCopysetsRequest { copysets, continued };
+        tokio::select! {
+            () = keep_running => {}
+            reply = admin.recover_copysets(request) => assert!(reply.is_ok(), "{reply:?}"),
+        }
+        report(config_index).await
+    };
+    report(3).await;
+    assert!(request(vec![], vec![copyset.0], 3).await.is_empty(), "none has been started");
+    assert_eq!(request(vec![copyset.0], vec![], 3).await, [3]);
+    assert!(report(9).await.is_empty(), "its configuration has changed");
+    assert_eq!(request(vec![], vec![copyset.0], 9).await, [9]);
 }
