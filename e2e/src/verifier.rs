@@ -1,6 +1,6 @@
 //! A light fio load in a pod that verifies `/data/load` until it is stopped.
 
-use std::time::Duration;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
@@ -10,7 +10,8 @@ use crate::{kubectl, wait};
 const STOPPED: Duration = Duration::from_secs(120);
 const FIO: &str = "fio --name=verify --filename=/data/load --size=8M --rw=randwrite --bs=4k \
     --iodepth=4 --ioengine=libaio --direct=1 --rate_iops=40 --verify=crc32c --verify_backlog=64 \
-    --verify_fatal=1 --time_based --runtime=1d --output-format=json --output=/tmp/fio.json";
+    --verify_fatal=1 --time_based --runtime=1d --output-format=json --output=/tmp/fio.json \
+    --write_lat_log=/tmp/io --log_unix_epoch=1";
 
 pub fn start(ns: &str, pod: &str) -> Result<()> {
     let job = format!("rm -f /tmp/fio.*; ({FIO}; touch /tmp/fio.ended) >/tmp/fio.log 2>&1 &");
@@ -32,4 +33,15 @@ pub fn stop(ns: &str, pod: &str) -> Result<Duration> {
     ensure!(job["error"] == 0 && has_verified, "fio in {pod}: {text}");
     let slowest = ["read", "write"].map(|kind| job[kind]["lat_ns"]["max"].as_u64());
     Ok(Duration::from_nanos(slowest.into_iter().max().flatten().context("fio's latencies")?))
+}
+
+/// After `stop`, returns when each IO of a second or more ended, and how long it took.
+pub fn slow_ios(ns: &str, pod: &str) -> Result<Vec<(SystemTime, Duration)>> {
+    let lines = kubectl::exec(ns, pod, "awk -F', ' '$2 >= 1e9 {print $1, $2}' /tmp/io_lat.1.log")?;
+    let parse = |line: &str| {
+        let (unix_ms, nanos) = line.split_once(' ').with_context(|| format!("parse {line}"))?;
+        let ended = UNIX_EPOCH + Duration::from_millis(unix_ms.parse()?);
+        Ok((ended, Duration::from_nanos(nanos.parse()?)))
+    };
+    lines.lines().map(parse).collect()
 }

@@ -45,7 +45,7 @@ fn expected(pod: &Pod) -> Result<(Role, &'static str, &'static str)> {
 }
 
 /// Issues a scraper certificate from the CA in `secret`, as the operator does.
-fn issue(namespace: &str, secret: &str) -> Result<Identity> {
+pub fn issue(namespace: &str, secret: &str) -> Result<Identity> {
     let read = |key: &str| {
         let template = format!("go-template={{{{index .data \"{key}\" | base64decode}}}}");
         kubectl::run(&["-n", namespace, "get", "secret", secret, "-o", &template])

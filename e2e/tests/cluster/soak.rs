@@ -38,15 +38,18 @@ fn verified_data_outlasts_random_faults_in_a_nearly_full_pool_and_nothing_leaks(
 
     let (mut faults, mut footprints) = (Faults::new(seed), Footprints::default());
     let mut successes = SCHEDULES.map(|_| BTreeSet::new());
+    let mut injected = Vec::new();
     let began = Instant::now();
     while began.elapsed() < length {
+        let injected_at = SystemTime::now();
         let fault = faults.inject_next(&site)?;
         site.wait_repaired().with_context(|| format!("after: {fault}"))?;
         std::thread::sleep(QUIET);
         loads::check_running(&site).with_context(|| format!("after: {fault}"))?;
         let percent = ballast.adjust(&site)?;
         println!("{:>5} s: {fault}; the pool is {percent} % full", began.elapsed().as_secs());
-        footprints.sample(site.namespace())?;
+        injected.push((injected_at, fault));
+        footprints.sample(&site)?;
         for (schedule, times) in SCHEDULES.iter().zip(&mut successes) {
             times.extend(site.last_success(schedule)?);
         }
@@ -57,6 +60,7 @@ fn verified_data_outlasts_random_faults_in_a_nearly_full_pool_and_nothing_leaks(
         ensure!(times.len() as u64 >= length.as_secs() / SUCCESS_PERIOD.as_secs(), "{times:?}");
     }
     loads::stop(&site)?;
+    loads::print_pauses(&site, &injected)?;
     ballast.remove(&site)?;
     loads::check_copies(&site)?;
     footprints.check_flat()?;

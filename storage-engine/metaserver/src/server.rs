@@ -129,8 +129,10 @@ impl DiskServer for MetaServer {
         self.host.register_metrics(registry);
         let space = self.space.clone();
         on_scrape(registry, move |out| space.write_metrics(out));
-        let replicas = self.replicas.clone();
-        on_scrape(registry, move |out| table::write_metrics(&replicas, out));
+        let (tables, replicas) = (Arc::downgrade(&self.tables), self.replicas.clone());
+        on_scrape(registry, move |out| {
+            tables.upgrade().map_or(Ok(()), |tables| table::write_metrics(&tables, &replicas, out))
+        });
         let help = "Metadata queries from mounts and background tasks, excluding lease renewals";
         registry.register("curve_metaserver_questions", help, self.queries.clone());
     }

@@ -3,24 +3,29 @@
 use std::collections::BTreeMap;
 use std::fs;
 
-use anyhow::{Result, ensure};
-use curve_e2e::engine;
+use anyhow::{Context, Result, ensure};
+use curve_e2e::{engine, kubectl};
 use nix::unistd::Pid;
 use xtask::deploy::RELEASE_NAMESPACE;
 use xtask::image::catalog::CURVE_PROGRAMS;
 
+use super::site::Site;
+
 const MDS: &str = "curve mds";
+const METASERVER: &str = "curve metaserver";
 const EXPECTED: [&str; 7] = [
     "curve agent",
     "curve chunkserver",
     "curve holder",
     MDS,
-    "curve metaserver",
+    METASERVER,
     "curve-csi",
     "curve-operator",
 ];
 /// A figure may grow by a tenth and by this much: in KiB of memory, and in descriptors.
 const SLACK: [u64; 2] = [8 << 10, 8];
+/// The limit of the smallest block cache of a metaserver.
+const BLOCK_CACHE_KIB: u64 = 64 << 10;
 
 /// One sample of each process.
 type Round = BTreeMap<(String, Pid), [u64; 2]>;
@@ -47,8 +52,30 @@ fn measure(pid: Pid) -> Option<(String, [u64; 2])> {
     Some((name, [memory, descriptors]))
 }
 
+/// A metaserver's block cache keeps the blocks of deleted files until it is full, and so grows
+/// during the whole soak.
+fn subtract_block_caches(site: &Site, round: &mut Round) -> Result<()> {
+    let namespace = site.namespace();
+    let mut pods = kubectl::pods(namespace, &[])?;
+    pods.retain(|pod| pod.component == "metaserver");
+    for pod in pods {
+        let metrics = site.scrape(&pod)?;
+        let cached = metrics.sum("curve_metaserver_cache_bytes", "").context("no cache size")?;
+        let cached = cached as u64 >> 10;
+        ensure!(cached <= BLOCK_CACHE_KIB, "{} caches {cached} KiB", pod.name);
+        for pid in engine::find_in_pod(namespace, "curve", &pod.name)? {
+            if let Some([memory, _]) = round.get_mut(&(METASERVER.to_owned(), pid)) {
+                println!("         {} has {memory} KiB, and caches {cached} KiB", pod.name);
+                *memory = memory.saturating_sub(cached);
+            }
+        }
+    }
+    Ok(())
+}
+
 impl Footprints {
-    pub fn sample(&mut self, namespace: &str) -> Result<()> {
+    pub fn sample(&mut self, site: &Site) -> Result<()> {
+        let namespace = site.namespace();
         let mut round = Round::new();
         for (namespace, program) in CURVE_PROGRAMS
             .iter()
@@ -61,6 +88,7 @@ impl Footprints {
                 }
             }
         }
+        subtract_block_caches(site, &mut round)?;
         self.add(round);
         Ok(())
     }

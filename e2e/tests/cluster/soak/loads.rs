@@ -1,5 +1,7 @@
 //! Pods that write and verify data without a pause, and the checks of its snapshots and backups.
 
+use std::time::SystemTime;
+
 use anyhow::{Context, Result, ensure};
 use curve_e2e::{kubectl, verifier, wait, workload};
 
@@ -40,8 +42,8 @@ until [ -e /tmp/stop ]; do
   echo $n >/tmp/rounds; sleep 2
 done"#;
 
-/// Sends 512 MiB of inline data through the metaservers. The loads alone would fill their caches so
-/// slowly that it looks like a leak.
+/// Sends 512 MiB of inline data through the metaservers. The loads alone would fill their log
+/// caches so slowly that it looks like a leak.
 const FILL_CACHES: &str = "
 fio --name=fill --filename=/data/fill --size=8M --loops=64 --rw=randwrite --bs=32k --direct=1 \
   --verify=crc32c --verify_backlog=64 --verify_state_save=0 >/dev/null && rm /data/fill";
@@ -136,6 +138,22 @@ pub fn stop(site: &Site) -> Result<()> {
         sync -f /data; cat /tmp/rounds";
     for pod in pods() {
         println!("{pod}: {} files", kubectl::exec(ns, pod, script)?.trim());
+    }
+    Ok(())
+}
+
+/// Prints the slowest IO of each load in the round of each fault. `faults` says when they began.
+pub fn print_pauses(site: &Site, faults: &[(SystemTime, String)]) -> Result<()> {
+    let slow_ios = LOADS.iter().map(|load| verifier::slow_ios(site.namespace(), load.name));
+    let slow_ios = slow_ios.collect::<Result<Vec<_>>>()?;
+    println!("The slowest IO of {:?}, in whole seconds:", LOADS.map(|load| load.name));
+    for (number, (began, fault)) in faults.iter().enumerate() {
+        let next = faults.get(number + 1).map_or_else(SystemTime::now, |(next, _)| *next);
+        let slowest = slow_ios.iter().map(|ios| {
+            let in_round = ios.iter().filter(|(ended, _)| (*began..next).contains(ended));
+            in_round.map(|(_, took)| took.as_secs()).max().unwrap_or(0)
+        });
+        println!("{:>3?} {fault}", Vec::from_iter(slowest));
     }
     Ok(())
 }

@@ -3,13 +3,17 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use curve_e2e::kubectl::Pod;
+use curve_e2e::metrics::{Exposition, scrape};
 use curve_e2e::playground::Directory;
 use curve_e2e::s3_server::S3Server;
 use curve_e2e::{kubectl, wait, workload};
+use curve_wire::pki::Role;
 use serde_json::json;
 use xtask::deploy::RELEASE_NAMESPACE;
 
 use crate::operator_lifecycle::own_cluster::OwnCluster;
+use crate::operator_metrics::issue;
 
 pub const SOON: Duration = Duration::from_secs(300);
 pub const SCHEDULES: [&str; 2] = ["curvebackupschedule/soak", "curvesnapshotschedule/soak"];
@@ -72,7 +76,7 @@ spec:
 pub struct Site {
     cluster: OwnCluster,
     _bucket: S3Server,
-    _directory: Directory,
+    directory: Directory,
 }
 
 impl Site {
@@ -81,7 +85,7 @@ impl Site {
         let bucket = S3Server::start(&directory.path, S3_ADDRESS, ["curve", "secret"])?;
         bucket.make_bucket("backups")?;
         let cluster = OwnCluster::prepare("soak")?;
-        let site = Self { cluster, _bucket: bucket, _directory: directory };
+        let site = Self { cluster, _bucket: bucket, directory };
         site.apply(PREREQUISITES)?;
         let storage = |size| json!({"hostPath": "/var/lib/curve-e2e-own", "size": size});
         site.cluster.apply(&json!({
@@ -105,6 +109,17 @@ mountOptions: [{options}]"
             ))?;
         }
         Ok(site)
+    }
+
+    /// Reads the metrics of a chunkserver or metaserver of this cluster.
+    pub fn scrape(&self, pod: &Pod) -> Result<Exposition> {
+        let tls = self.directory.path.join("scraper");
+        if !tls.exists() {
+            issue(self.namespace(), "small-ca")?.save(&tls)?;
+        }
+        let port = pod.ports.get("metrics").copied();
+        let address = pod.ip.zip(port).with_context(|| format!("{} has no address", pod.name))?;
+        scrape(address.into(), Role::Chunkserver, &tls)
     }
 
     pub fn namespace(&self) -> &str {

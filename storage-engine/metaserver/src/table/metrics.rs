@@ -6,11 +6,18 @@ use curve_types::CopysetId;
 use curve_wire::telemetry::{Exposition, Labels};
 use prometheus_client::metrics::counter::ConstCounter;
 
+use super::Tables;
 use crate::inline_bytes;
 use crate::service::Replicas;
 
-/// Counts per copyset, since its table was opened.
-pub fn write_metrics(replicas: &Replicas, out: &mut Exposition<'_>) -> fmt::Result {
+/// The counts of a copyset begin when its table is opened.
+pub fn write_metrics(
+    tables: &Tables,
+    replicas: &Replicas,
+    out: &mut Exposition<'_>,
+) -> fmt::Result {
+    let cached = tables.forest.shared.database.cache_size();
+    out.gauge("curve_metaserver_cache_bytes", "Size of the LSM tree blocks in the cache.", cached)?;
     let labels = |copyset: CopysetId| -> Labels { vec![("copyset", copyset.0.to_string())] };
     for (name, help, is_hit) in [
         ("curve_metaserver_cache_hits", "LSM tree blocks served from the cache.", true),
