@@ -32,9 +32,12 @@ pub fn plan_recovery(view: ClusterView<'_>, id: CopysetId) -> Result<log::Recove
     // A replica that never had a log votes for any candidate that has one.
     let is_new = |report: &&Report| copyset.first_members && report.log_end.is_none();
     let votes = reports().filter(|report| is_complete(report) || is_new(report)).count();
-    let has_quorum = match view.state.is_local(copyset) || copyset.recovering.is_some() {
+    let first = copyset.voters.first().and_then(usable);
+    let are_promoted = copyset.voters.len() > 1 && first.is_some_and(|it| it.has_other_voters);
+    let may_have_learners = copyset.recovering.is_some() && !are_promoted;
+    let has_quorum = match view.state.is_local(copyset) || may_have_learners {
         // The recorded voters may not be the real ones. In an interrupted move, the only one may
-        // depend on the target. In a recovery, all but the survivor may still be learners.
+        // depend on the target. In a recovery, all but the survivor begin as learners.
         true => view.valid_leader_of(id, copyset).is_some(),
         false => votes >= copyset.quorum() && reports().any(|report| is_complete(&report)),
     };

@@ -77,6 +77,17 @@ fn a_recovery_that_has_new_voters_is_not_continued_without_consent() {
         }
     }
     let voters = world.groups[&id].voters.clone();
+    // During an election, they are a quorum.
+    for voter in &voters {
+        world.report(*voter);
+        let mut replicas = world.soft_state.devices[voter].replicas.clone();
+        replicas.get_mut(&id).expect("its replica").leader = false;
+        let heard = Heartbeat { capacity: CAPACITY, replicas, ..Heartbeat::default() };
+        world.soft_state.on_heartbeat(&world.state, *voter, world.now, heard);
+    }
+    assert_eq!(condition(&world, id), Condition::Unavailable);
+    assert!(plan_recovery(world.view(), id).is_err());
+
     world.alive.retain(|device, _| *device == survivor || !voters.contains(device));
     world.settle(10);
     assert!(world.state.copysets[&id].recovering.is_some());
