@@ -112,6 +112,7 @@ async fn schedule(node: &Arc<Node>, term: u64) {
 }
 
 async fn step(node: &Arc<Node>, tasks: &Tasks) {
+    let planning = node.planning.lock().await;
     let mut due = node.with_view(plan);
     let members = node.members();
     let raise = node.with_view(|view| feature_level::plan_raise(view, &members));
@@ -130,6 +131,7 @@ async fn step(node: &Arc<Node>, tasks: &Tasks) {
             tracing::warn!(error = status.message(), "failed to commit a scheduler command");
         }
     }
+    drop(planning);
     if let Err(status) = membership::record_new_voters(node).await {
         tracing::warn!(error = status.message(), "failed to record a new MDS voter");
     }

@@ -52,6 +52,9 @@ pub struct Node {
     pub topology: watch::Sender<Option<Arc<proto::Topology>>>,
     /// Wakes the leader's loop before its next tick.
     pub wake: Notify,
+    /// Held by the schedulers and by a forced recovery from planning to commit. Otherwise an older
+    /// plan could clear the marks that the recovery sets.
+    pub planning: tokio::sync::Mutex<()>,
     pub outdated: Outdated,
     soft_state: Mutex<SoftState>,
     /// Per-volume locks, taken to fence, restore or freeze a volume. They keep an attach request
@@ -113,6 +116,7 @@ impl Node {
             node_zones: Default::default(),
             topology: watch::Sender::new(None),
             wake: Notify::new(),
+            planning: tokio::sync::Mutex::default(),
             outdated: Outdated::default(),
             soft_state: Mutex::new(SoftState::default()),
             volume_locks: Mutex::default(),

@@ -27,7 +27,10 @@ pub use evacuation::{Evacuation, Shortage, can_evacuate};
 pub use give_up::may_give_up;
 pub use local::{place as place_local, place_moved};
 pub use orders::{device_map, heartbeat_response};
-pub use recover::{is_recovery_under_way, plan_continuation, plan_recovery};
+pub use recover::{
+    discarded_replicas, is_recovery_pending, is_recovery_under_way, plan_continuation,
+    plan_recovery,
+};
 pub use repair::replacement;
 pub use scrub::{is_due, is_open, report as scrub_report};
 

@@ -10,6 +10,7 @@ mod lost_node;
 mod monitoring;
 mod peer;
 mod policy;
+mod recovery;
 mod scope;
 mod session;
 mod snapshot;

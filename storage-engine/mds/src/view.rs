@@ -369,15 +369,35 @@ impl<'a> ClusterView<'a> {
     }
 
     /// Like `SoftState::leader_of`, but ignores replicas discarded by a recovery, which may still
-    /// claim leadership.
+    /// claim leadership, unless they have rejoined.
     pub fn valid_leader_of(
         &self,
         id: CopysetId,
         copyset: &Copyset,
     ) -> Option<(DeviceId, &'a Report)> {
         let all = self.soft_state.leaders_of(id, self.now);
-        let valid = all.filter(|(device, _)| !copyset.discarded.contains(device));
+        let valid = all.filter(|(device, report)| {
+            !copyset.has_discarded(*device) || self.has_rejoined((id, copyset), *device, report)
+        });
         valid.max_by_key(|(_, report)| report.term)
+    }
+
+    /// Whether a recorded voter follows this discarded leader, in a newer configuration than the
+    /// state's. No recovery order matches that configuration, so they remain one Raft group.
+    fn has_rejoined(
+        &self,
+        (id, copyset): (CopysetId, &Copyset),
+        leader: DeviceId,
+        leads: &Report,
+    ) -> bool {
+        let follows = |report: &Report| {
+            report.leader_id == Some(leader)
+                && report.term == leads.term
+                && report.log_end.is_some_and(|end| end.config_index == leads.config_index)
+        };
+        let voters = copyset.voters.iter().filter(|voter| self.is_up(**voter));
+        let mut reports = voters.filter_map(|it| self.soft_state.devices[it].replicas.get(&id));
+        leads.config_index > copyset.config_index && reports.any(follows)
     }
 
     /// Whether a recovering copyset has a leader again. Until the survivor executes the order, it
@@ -401,7 +421,7 @@ impl<'a> ClusterView<'a> {
         let forms = split.is_some_and(|at| self.now.saturating_sub(*at) <= SPLIT_GRACE);
         let hosts = |voter: DeviceId| self.hosts(voter, id) || forms && self.is_up(voter);
         let healthy = copyset.voters.iter().filter(|voter| hosts(**voter)).count();
-        let led = forms || self.soft_state.leader_of(id, self.now).is_some();
+        let led = forms || self.valid_leader_of(id, copyset).is_some();
         if copyset.recovering.is_some() {
             // Only the survivor is known to be complete.
             return match self.has_survivor_taken_over(id, copyset) {

@@ -1,5 +1,6 @@
 //! `curve copyset`.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use anyhow::{Result, anyhow, bail, ensure};
@@ -74,7 +75,7 @@ pub fn run(args: Args) -> Result<()> {
         ensure!(accepted, "{}", warning(&chosen));
         let ids: Vec<u32> = chosen.iter().map(|copyset| copyset.id).collect();
         mds.recover_copysets(ids.clone()).await?;
-        await_recovery(ids.clone(), async |ids| continue_recovery(&mds, ids).await).await?;
+        await_recovery(ids.clone(), async |ids| continue_recovery(&mds, &known, ids).await).await?;
         let json = || json!({"recovered": ids});
         let text =
             || format!("recovering {} copysets; see `curve status` for progress\n", ids.len());
@@ -82,12 +83,25 @@ pub fn run(args: Args) -> Result<()> {
     })
 }
 
-/// Keeps the unavailable copysets in `ids`, and has the MDS continue their recovery.
-async fn continue_recovery(mds: &MdsClient, ids: &mut Vec<u32>) -> Result<(), MdsError> {
-    let known = mds.list_copysets().await?;
-    let is_available = |it: &CopysetStatus| matches!(it.health(), Health::Ok | Health::Warn);
-    ids.retain(|id| known.iter().any(|it| it.id == *id && !is_available(it)));
+/// Keeps the unfinished recoveries in `ids`, and has the MDS continue them.
+async fn continue_recovery(
+    mds: &MdsClient,
+    before: &[CopysetStatus],
+    ids: &mut Vec<u32>,
+) -> Result<(), MdsError> {
+    *ids = unfinished(before, &mds.list_copysets().await?, ids);
     if ids.is_empty() { Ok(()) } else { mds.continue_recoveries(ids.clone()).await }
+}
+
+/// The copysets of `ids` that are not available `now`, and the new halves of splits that have
+/// inherited a recovery since `before`.
+fn unfinished(before: &[CopysetStatus], now: &[CopysetStatus], ids: &[u32]) -> Vec<u32> {
+    let before = BTreeSet::from_iter(before.iter().map(|it| it.id));
+    let is_unfinished = |it: &&CopysetStatus| match ids.contains(&it.id) {
+        true => it.recovery_pending || !matches!(it.health(), Health::Ok | Health::Warn),
+        false => it.recovery_pending && !before.contains(&it.id),
+    };
+    now.iter().filter(is_unfinished).map(|it| it.id).collect()
 }
 
 /// Repeats `step` until it has removed all of `ids`. A step may fail, as during an MDS election.
@@ -98,9 +112,9 @@ async fn await_recovery(
     let mut progress_at = Instant::now();
     while !ids.is_empty() {
         tokio::time::sleep(RECOVERY_POLL).await;
-        let before = ids.len();
+        let before = ids.clone();
         let outcome = step(&mut ids).await;
-        if ids.len() < before {
+        if before.iter().any(|id| !ids.contains(id)) {
             progress_at = Instant::now();
         }
         if progress_at.elapsed() >= RECOVERY_TIMEOUT {
@@ -217,6 +231,24 @@ mod tests {
         assert!(warning(&chosen).ends_with("recovered from a; data held only by b or c is lost"));
         assert!(choose(&known, &[3, 4], false).is_err());
         assert!(choose(&known, &[5], false).is_err());
+    }
+
+    #[test]
+    fn a_recovery_is_unfinished_until_both_halves_of_a_split_are_available() {
+        let status = |id, health: Health, recovery_pending| CopysetStatus {
+            id,
+            health: health.into(),
+            recovery_pending,
+            ..Default::default()
+        };
+        // Another administrator recovers copyset 2, and copyset 8 is being formed.
+        let before = [status(1, Health::Error, false), status(2, Health::Error, true)];
+        let others = [status(2, Health::Error, true), status(8, Health::Error, false)];
+        let left = |now: &[_], id| unfinished(&before, &[now, &others].concat(), &[id]);
+        assert_eq!(left(&[status(1, Health::Error, false)], 1), [1], "as from version 0.2.0");
+        assert_eq!(left(&[status(1, Health::Warn, true)], 1), [1]);
+        assert_eq!(left(&[status(1, Health::Warn, false), status(9, Health::Error, true)], 1), [9]);
+        assert!(left(&[status(9, Health::Warn, false)], 9).is_empty());
     }
 
     #[tokio::test(start_paused = true)]

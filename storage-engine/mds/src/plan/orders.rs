@@ -8,7 +8,7 @@ use curve_wire::feature_level::Feature;
 use curve_wire::proto;
 
 use super::local;
-use super::recover::{next_members, recovery_orders};
+use super::recover::{may_drop_discarded, next_members, recovery_orders};
 use super::scrub::scrub_orders;
 use super::space::Neighbours;
 use crate::log::{WireId, ids_to_wire};
@@ -98,9 +98,7 @@ fn may_drop_replica(view: ClusterView<'_>, device: DeviceId, id: CopysetId, own:
             && view.state.copysets.values().all(|copyset| copyset.splitting != Some(id));
     };
     if copyset.discarded.contains(&device) {
-        // Keep a discarded replica until the survivor has taken over, since the administrator may
-        // still need its data.
-        return copyset.recovering.is_none() || view.has_survivor_taken_over(id, copyset);
+        return may_drop_discarded(view, (id, copyset), device);
     }
     let Some((_, leads)) = view.valid_leader_of(id, copyset) else { return false };
     // A deposed leader that has not noticed is behind the state or the replica.

@@ -38,7 +38,10 @@ pub fn plan_recovery(view: ClusterView<'_>, id: CopysetId) -> Result<log::Recove
     let has_quorum = match view.state.is_local(copyset) || may_have_learners {
         // The recorded voters may not be the real ones. In an interrupted move, the only one may
         // depend on the target. In a recovery, all but the survivor begin as learners.
-        true => view.valid_leader_of(id, copyset).is_some(),
+        true => {
+            let is_stalled = matches!(progress(view, id), Some(Progress::Stalled { .. }));
+            view.valid_leader_of(id, copyset).is_some() && !is_stalled
+        }
         false => votes >= copyset.quorum() && reports().any(|report| is_complete(&report)),
     };
     if has_quorum {
@@ -70,8 +73,9 @@ fn usable_report<'a>(
 
 enum Progress {
     UnderWay,
-    /// The survivor neither matches the order nor can elect itself. Its configuration has changed
-    /// since the report from which the recovery was planned, or it has lost its new voters too.
+    /// The survivor does not match the order, and no newer configuration has a leader. Its
+    /// configuration has changed since the report from which the recovery was planned, or is that
+    /// of the new half of a split, or it has lost its new voters too.
     Stalled {
         config_index: u64,
     },
@@ -81,7 +85,7 @@ enum Progress {
 fn progress(view: ClusterView<'_>, id: CopysetId) -> Option<Progress> {
     let copyset = view.state.copysets.get(&id)?;
     let from = copyset.recovering?;
-    if view.valid_leader_of(id, copyset).is_some() {
+    if view.valid_leader_of(id, copyset).is_some_and(|(_, leads)| leads.config_index > from) {
         return Some(Progress::UnderWay);
     }
     let report = usable_report(view, (id, copyset), *copyset.voters.first()?)?;
@@ -97,11 +101,24 @@ pub fn is_recovery_under_way(view: ClusterView<'_>, id: CopysetId) -> bool {
     matches!(progress(view, id), Some(Progress::UnderWay))
 }
 
+/// Whether a recovery has yet to make shards of this copyset available. The new half of a split
+/// inherits the recovery when the split is recorded.
+pub fn is_recovery_pending(view: ClusterView<'_>, id: CopysetId, copyset: &Copyset) -> bool {
+    let has_missed_split = view.valid_leader_of(id, copyset).is_some_and(|(_, leads)| {
+        leads.children.iter().any(|child| view.state.copysets.is_missed(*child))
+    });
+    let is_splitting = copyset.splitting.is_some() || has_missed_split;
+    copyset.recovering.is_some() && (is_splitting || !view.has_survivor_taken_over(id, copyset))
+}
+
 /// Plans a stalled recovery again. This needs no new consent as long as the survivor has no new
-/// replicas, which could have writes that it lacks.
+/// replicas, which could have writes that it lacks, and no other replica leads a quorum.
 pub fn plan_continuation(view: ClusterView<'_>, id: CopysetId) -> Option<log::RecoverCopyset> {
     let Progress::Stalled { config_index } = progress(view, id)? else { return None };
     let [survivor] = view.state.copysets[&id].voters[..] else { return None };
+    if view.soft_state.leader_of(id, view.now).is_some_and(|(leader, _)| leader != survivor) {
+        return None;
+    }
     let (survivor, former_members) = (survivor.to_wire(), Vec::new());
     Some(log::RecoverCopyset { copyset: id.0, survivor, config_index, former_members })
 }
@@ -120,9 +137,7 @@ fn possible_leftovers(view: ClusterView<'_>, id: CopysetId, copyset: &Copyset) -
 /// promotion.
 pub fn plan_refills(view: ClusterView<'_>) -> Vec<Kind> {
     let is_due = |(id, copyset): &(&CopysetId, &Copyset)| {
-        copyset.recovering.is_some()
-            && copyset.splitting.is_none()
-            && view.has_survivor_taken_over(**id, copyset)
+        copyset.splitting.is_none() && view.has_survivor_taken_over(**id, copyset)
     };
     let mut load = Load::of(view);
     let mut commands = Vec::new();
@@ -149,8 +164,31 @@ pub fn plan_refills(view: ClusterView<'_>) -> Vec<Kind> {
     commands
 }
 
+/// Whether the copyset is known to run without this discarded replica. Until the survivor has
+/// taken over, the administrator may still need its data, and a restored state may not know that
+/// the device has rejoined.
+pub fn may_drop_discarded(
+    view: ClusterView<'_>,
+    (id, copyset): (CopysetId, &Copyset),
+    device: DeviceId,
+) -> bool {
+    view.valid_leader_of(id, copyset).is_some_and(|(_, leads)| !leads.voters.contains(&device))
+        && (copyset.recovering.is_none() || view.has_survivor_taken_over(id, copyset))
+}
+
+/// The replicas that a device must drop before it starts any. The marks of a restored state can
+/// be obsolete, so there the copyset's leader must confirm them.
+pub fn discarded_replicas(view: ClusterView<'_>, device: DeviceId) -> Vec<u32> {
+    let is_discarded = |(id, copyset): &(&CopysetId, &Copyset)| {
+        copyset.has_discarded(device)
+            && (view.state.restorations() == 0 || may_drop_discarded(view, (**id, copyset), device))
+    };
+    view.state.copysets.iter().filter(is_discarded).map(|(id, _)| id.0).collect()
+}
+
 /// Clears the mark of devices that have dropped their discarded replica, which makes them
-/// eligible for a new one. During a split they may still have its new half, which inherits the mark.
+/// eligible for a new one, and of those that are voters again. During a split they may still have
+/// its new half, which inherits the mark.
 pub fn plan_drop_confirmations(view: ClusterView<'_>) -> Vec<Kind> {
     let mut commands = Vec::new();
     for (id, copyset) in view.state.copysets.iter().filter(|(_, it)| it.splitting.is_none()) {
@@ -159,8 +197,8 @@ pub fn plan_drop_confirmations(view: ClusterView<'_>) -> Vec<Kind> {
             let reports = seen.is_some_and(|seen| seen.replicas.contains_key(id));
             !view.state.devices.contains_key(*device) || view.is_up(**device) && !reports
         };
-        let devices: Vec<DeviceId> =
-            copyset.discarded.iter().filter(has_dropped).copied().collect();
+        let is_obsolete = |it: &&DeviceId| has_dropped(it) || copyset.voters.contains(it);
+        let devices = Vec::from_iter(copyset.discarded.iter().filter(is_obsolete).copied());
         if !devices.is_empty() {
             let devices = ids_to_wire(&devices);
             commands.push(Kind::ConfirmDropped(log::ConfirmDropped { copyset: id.0, devices }));

@@ -64,6 +64,8 @@ pub fn plan_observations(view: ClusterView<'_>) -> Vec<Kind> {
             // The survivor has not executed the recovery order yet.
             continue;
         }
+        // This also ends a stalled recovery whose discarded voters have returned and have committed
+        // a membership change. `plan_drop_confirmations` then clears their marks.
         let has_changed = !copyset.has_voters(&report.voters) || copyset.recovering.is_some();
         if has_changed && report.config_index > copyset.config_index {
             commands.push(Kind::ObserveMembership(log::ObservedMembership {

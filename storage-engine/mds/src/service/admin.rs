@@ -1,9 +1,7 @@
 //! The `MdsAdmin` service: status, pools, schedulers, scrubs, recovery and drains.
 
-use std::time::Duration;
-
 use bytes::Bytes;
-use curve_types::{CopysetId, DeviceId, PoolId};
+use curve_types::{CopysetId, PoolId};
 use curve_wire::feature_level::Feature;
 use curve_wire::pki::Role;
 use curve_wire::proto::mds_admin_server::MdsAdmin;
@@ -22,16 +20,11 @@ use tonic::{Request, Response, Status};
 use super::Service;
 use super::VIEWERS;
 use super::caller::Caller;
-use super::state_copy;
+use super::{recovery, state_copy};
 use crate::copysets::copyset_statuses;
 use crate::health::{cluster_status, pool_statuses, pool_to_proto};
 use crate::log::{self, WireId, answer, command::Kind};
-use crate::plan::{is_recovery_under_way, plan_continuation, plan_recovery};
 use crate::scrubs::scrubs;
-use crate::view::ClusterView;
-
-/// The interval at which a forced recovery looks for a new heartbeat of its survivors.
-const SURVIVOR_POLL: Duration = Duration::from_millis(100);
 
 const WRITERS: [Role; 2] = [Role::Admin, Role::Operator];
 
@@ -200,37 +193,9 @@ impl MdsAdmin for Service {
     ) -> Result<Response<RecoverCopysetsResponse>, Status> {
         Caller::require(&request, &[Role::Admin])?;
         self.0.confirm_leadership().await?;
-        let RecoverCopysetsRequest { copysets, continued } = request.into_inner();
-        let plan = |view: ClusterView<'_>| -> Result<Vec<log::RecoverCopyset>, String> {
-            // Requests are retried, so skip copysets whose recovery is already running.
-            let due = copysets.iter().filter(|id| !is_recovery_under_way(view, CopysetId(**id)));
-            let stalled = continued.iter().filter_map(|id| plan_continuation(view, CopysetId(*id)));
-            due.map(|id| plan_recovery(view, CopysetId(*id))).chain(stalled.map(Ok)).collect()
-        };
-        // Plan all recoveries first, so that none starts if one is impossible.
-        let asked = self.0.now();
-        let planned = loop {
-            // A server counts as up for a few seconds after it has stopped. Recovering from it
-            // would discard the replicas that are still running.
-            let confirmed = self.0.with_view(|view| {
-                let planned = plan(view)?;
-                let is_running = |recover: &log::RecoverCopyset| {
-                    let survivor = DeviceId::from_wire(&recover.survivor).unwrap_or_default();
-                    view.soft_state.devices.get(&survivor).is_some_and(|seen| seen.at >= asked)
-                };
-                Ok::<_, String>(planned.iter().all(is_running).then_some(planned))
-            });
-            match confirmed.map_err(Status::failed_precondition)? {
-                Some(planned) => break planned,
-                None => tokio::time::sleep(SURVIVOR_POLL).await,
-            }
-        };
-        for recover in planned {
-            let survivor = DeviceId::from_wire(&recover.survivor).unwrap_or_default();
-            let copyset = recover.copyset;
-            tracing::warn!(copyset, %survivor, "forcing copyset recovery from a single replica");
-            self.0.command(Kind::RecoverCopyset(recover)).await?;
-        }
+        // A cancelled request must not release `Node::planning` before its command is applied.
+        let started = tokio::spawn(recovery::start(self.0.clone(), request.into_inner()));
+        started.await.map_err(|error| Status::unavailable(error.to_string()))??;
         Ok(Response::new(RecoverCopysetsResponse {}))
     }
 

@@ -20,9 +20,9 @@ use crate::feature_level;
 use crate::log::{self, WireId, answer, command::Kind, ids_from_wire};
 use crate::node::{check_cluster, cluster_id, not_found};
 use crate::outdated::Knowledge;
-use crate::plan::{heartbeat_response, may_give_up};
+use crate::plan::{discarded_replicas, heartbeat_response, may_give_up};
 use crate::reverted::known_wal_batch;
-use crate::state::{Copyset, Device};
+use crate::state::Device;
 use crate::state_copy::copy_for;
 use crate::view::{DOWN_AFTER, Heartbeat, LogEnd, Report};
 use crate::wipe_requests::RefusedWipe;
@@ -196,14 +196,12 @@ impl Service {
     /// The reply to a registration that has been logged.
     fn admission(&self, id: DeviceId, granted: bytes::Bytes) -> Result<RegisterResponse, Status> {
         let peer_key = self.peer_key();
-        let is_discarded = |(_, copyset): &(&CopysetId, &Copyset)| copyset.discarded.contains(&id);
         self.0.with_view(|view| {
-            let discarded = view.state.copysets.iter().filter(is_discarded);
             Ok(RegisterResponse {
                 device_id: granted,
                 cluster_id: cluster_id(view.state)?.to_wire(),
                 peer_key,
-                discarded: discarded.map(|(id, _)| id.0).collect(),
+                discarded: discarded_replicas(view, id),
                 known_wal_batch: known_wal_batch(view, id),
                 restorations: view.state.restorations(),
                 feature_level: view.state.feature_level,

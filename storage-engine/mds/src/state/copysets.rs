@@ -433,7 +433,7 @@ impl Copysets {
         done()
     }
 
-    /// Records that these devices have dropped their discarded replica or left the cluster.
+    /// Records that these devices have dropped their discarded replica, rejoined or left.
     pub(super) fn confirm_dropped(&mut self, confirm: log::ConfirmDropped) -> Applied {
         let devices: Vec<DeviceId> =
             ids_from_wire(&confirm.devices).ok_or_else(|| malformed("devices"))?;

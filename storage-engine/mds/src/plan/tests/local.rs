@@ -229,11 +229,7 @@ fn volumes_that_a_restored_state_lacks_are_reported_and_kept_until_their_disk_is
     world.apply(create("db", 7));
     world.apply(create("logs", 8));
     run(&mut world, 5);
-    world.state = State::default();
-    let (cluster_id, name) = (ClusterId::from_bytes([2; 16]).to_wire(), "new".to_owned());
-    world.apply(Kind::FormCluster(log::FormCluster { cluster_id, name, members: Vec::new() }));
-    world.apply(Kind::RestoreCluster(copy));
-    world.soft_state = SoftState::begin(world.now);
+    world.restore(copy);
     run(&mut world, 300);
     let seen = world.soft_state.devices.get_mut(&device(1)).expect("it reports");
     seen.replicas.values_mut().for_each(|report| report.bytes = Some(1 << 30));

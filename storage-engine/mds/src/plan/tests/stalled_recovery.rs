@@ -1,4 +1,5 @@
-//! A forced recovery that cannot finish is planned again by the next request.
+//! A forced recovery that cannot finish is planned again by the next request, or ends because the
+//! discarded replicas have returned.
 
 use super::leftovers::without_quorum;
 use super::*;
@@ -29,6 +30,142 @@ fn report_of(world: &mut World, device: DeviceId, id: CopysetId) -> &mut Report 
     seen.replicas.get_mut(&id).expect("its replica")
 }
 
+/// Repeats the device's last heartbeat with a changed report.
+fn resend(world: &mut World, device: DeviceId, id: CopysetId, change: impl FnOnce(&mut Report)) {
+    change(report_of(world, device, id));
+    let replicas = world.soft_state.devices[&device].replicas.clone();
+    let heard = Heartbeat { capacity: CAPACITY, replicas, ..Heartbeat::default() };
+    world.soft_state.on_heartbeat(&world.state, device, world.now, heard);
+}
+
+fn tick_until(world: &mut World, id: CopysetId, is_reached: impl Fn(&Group) -> bool) {
+    for _ in 0..60 {
+        if is_reached(&world.groups[&id]) {
+            return;
+        }
+        world.tick();
+    }
+    panic!("the group has stopped at {:?}", world.groups[&id]);
+}
+
+fn start_all_devices(world: &mut World) {
+    let names = world.state.devices.iter().map(|(id, device)| (*id, device.name.clone()));
+    world.alive = names.collect();
+}
+
+/// The recorded voters are the group's, and none of them has dropped its replica or will.
+fn assert_settled(world: &World, id: CopysetId) {
+    let copyset = &world.state.copysets[&id];
+    assert_eq!(condition(world, id), Condition::Healthy);
+    assert!(copyset.has_voters(&world.groups[&id].voters));
+    assert_eq!(copyset.discarded, BTreeSet::new());
+    assert!(copyset.voters.iter().all(|voter| !world.dropped.contains(&(*voter, id))));
+}
+
+#[test]
+fn replicas_that_return_and_commit_the_pending_change_are_not_discarded_any_more() {
+    for leader in 0..3 {
+        let (mut world, id, _) = start_recovery();
+        let group = world.groups.get_mut(&id).expect("a group");
+        group.config_index += 1;
+        group.chosen = Some(group.voters[leader]);
+        let voters = group.voters.clone();
+        world.settle(5);
+        start_all_devices(&mut world);
+        for voter in &voters {
+            world.report(*voter);
+        }
+        assert_eq!(plan_continuation(world.view(), id), None);
+        world.tick();
+        // A restart at this moment must not drop the replica either.
+        assert!(voters.iter().all(|voter| discarded_replicas(world.view(), *voter).is_empty()));
+        world.tick();
+        assert_settled(&world, id);
+    }
+}
+
+#[test]
+fn a_discarded_leader_is_ignored_while_the_survivor_can_execute_the_order() {
+    let (mut world, id, survivor) = start_recovery();
+    let group = world.groups.get_mut(&id).expect("a group");
+    let leader = *group.voters.iter().find(|voter| **voter != survivor).expect("another");
+    group.chosen = Some(leader);
+    start_all_devices(&mut world);
+    world.report(leader);
+    world.report(survivor);
+    report_of(&mut world, leader, id).config_index += 1;
+    assert_eq!(repair::plan_observations(world.view()), []);
+    assert_eq!(discarded_replicas(world.view(), leader), [id.0]);
+
+    // If the order stalls, only a new command abandons the writes of that leader.
+    report_of(&mut world, survivor, id).log_end = Some(LogEnd::default());
+    assert!(!is_recovery_under_way(world.view(), id));
+    assert_eq!(plan_continuation(world.view(), id), None);
+    assert!(plan_recovery(world.view(), id).is_ok());
+}
+
+#[test]
+fn a_restored_state_keeps_discarded_devices_that_have_rejoined_since() {
+    for (has_ended, leader) in [(false, 0), (false, 1), (true, 0), (true, 1)] {
+        let (mut world, id, survivor) = start_recovery();
+        let rejoined = Vec::from_iter(world.state.copysets[&id].discarded.clone());
+        if has_ended {
+            world.settle(10);
+            assert_eq!(world.state.copysets[&id].recovering, None);
+        }
+        let group = world.groups.get_mut(&id).expect("a group");
+        group.voters = vec![survivor, rejoined[0], rejoined[1]];
+        group.config_index += 9;
+        group.chosen = Some(group.voters[leader]);
+        world.restore(world.state.to_copy());
+        start_all_devices(&mut world);
+        for device in rejoined {
+            assert!(discarded_replicas(world.view(), device).is_empty());
+            world.heartbeat(device);
+        }
+        world.settle(2);
+        assert_settled(&world, id);
+    }
+}
+
+#[test]
+fn the_new_half_of_a_split_is_pending_until_its_survivor_has_taken_over() {
+    let mut world = World::new(&[1, 2, 3, 4, 5]);
+    world.settle(60);
+    let (id, lost, _) = without_quorum(&mut world);
+    world.apply(Kind::BeginSplit(id.0));
+    world.settle(10);
+    // The split is committed, and the new half has a configuration of its own.
+    let child = world.state.copysets[&id].splitting.expect("a split");
+    world.groups.insert(child, Group { config_index: 0, ..world.groups[&id].clone() });
+    world.groups.get_mut(&id).expect("a group").children.push(child);
+    for hosted in world.hosted.values_mut().filter(|hosted| hosted.contains(&id)) {
+        hosted.insert(child);
+    }
+    recover(&mut world, id);
+    let survivor = world.state.copysets[&id].voters[0];
+    let is_pending =
+        |world: &World, id| is_recovery_pending(world.view(), id, &world.state.copysets[&id]);
+    world.heartbeat(survivor);
+    world.heartbeat(survivor);
+    assert_eq!(condition(&world, id), Condition::Degraded { replicas: 1 });
+    assert!(is_pending(&world, id));
+    world.settle(2);
+    assert!(!is_pending(&world, id) && is_pending(&world, child));
+
+    // It stalls even if its old members return and elect the survivor.
+    start_all_devices(&mut world);
+    world.groups.get_mut(&child).expect("a group").chosen = Some(survivor);
+    world.settle(2);
+    assert!(plan_recovery(world.view(), child).is_ok());
+    world.apply(Kind::RecoverCopyset(plan_continuation(world.view(), child).expect("it stalls")));
+    world.settle(2);
+    assert!(!is_pending(&world, child));
+    world.settle(20);
+    assert_eq!(condition(&world, child), Condition::Healthy);
+    assert!(lost.iter().all(|device| world.dropped.contains(&(*device, child))));
+}
+
 #[test]
 fn the_survivor_began_a_membership_change_after_its_last_report() {
     let (mut world, id, _) = start_recovery();
@@ -46,11 +183,11 @@ fn the_survivor_began_a_membership_change_after_its_last_report() {
 fn a_survivor_that_still_leads_its_old_members_is_not_recovered_yet() {
     let (mut world, id, survivor) = start_recovery();
     let group = world.groups[&id].clone();
-    let report = report_of(&mut world, survivor, id);
-    (report.leader, report.voters, report.config_index) = (true, group.voters, group.config_index);
-    let replicas = world.soft_state.devices[&survivor].replicas.clone();
-    let heard = Heartbeat { capacity: CAPACITY, replicas, ..Heartbeat::default() };
-    world.soft_state.on_heartbeat(&world.state, survivor, world.now, heard);
+    resend(&mut world, survivor, id, |report| {
+        report.leader = true;
+        report.voters = group.voters;
+        report.config_index = group.config_index;
+    });
     assert!(world.soft_state.leader_of(id, world.now).is_some());
     assert_eq!(condition(&world, id), Condition::Unavailable);
     // They were only cut off, and have committed its membership change.
@@ -72,18 +209,13 @@ fn a_survivor_that_waits_for_its_election_is_not_recovered_again() {
 fn a_recovery_that_has_new_voters_is_not_continued_without_consent() {
     let (mut world, id, survivor) = start_recovery();
     for voters in [1, 3] {
-        while world.groups[&id].voters.len() != voters {
-            world.tick();
-        }
+        tick_until(&mut world, id, |group| group.voters.len() == voters);
     }
     let voters = world.groups[&id].voters.clone();
     // During an election, they are a quorum.
     for voter in &voters {
         world.report(*voter);
-        let mut replicas = world.soft_state.devices[voter].replicas.clone();
-        replicas.get_mut(&id).expect("its replica").leader = false;
-        let heard = Heartbeat { capacity: CAPACITY, replicas, ..Heartbeat::default() };
-        world.soft_state.on_heartbeat(&world.state, *voter, world.now, heard);
+        resend(&mut world, *voter, id, |report| report.leader = false);
     }
     assert_eq!(condition(&world, id), Condition::Unavailable);
     assert!(plan_recovery(world.view(), id).is_err());
@@ -98,9 +230,7 @@ fn a_recovery_that_has_new_voters_is_not_continued_without_consent() {
 #[test]
 fn learners_are_no_quorum_when_the_survivor_is_lost_too() {
     let (mut world, id, survivor) = start_recovery();
-    while world.groups[&id].learners.len() < 2 {
-        world.tick();
-    }
+    tick_until(&mut world, id, |group| group.learners.len() == 2);
     world.alive.remove(&survivor);
     world.settle(10);
     let learners = Vec::from_iter(world.groups[&id].learners.clone());

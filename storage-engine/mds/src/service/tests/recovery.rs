@@ -22,6 +22,25 @@ async fn report_log(
     client.heartbeat(request).await.expect("a reply").into_inner().recover
 }
 
+/// Sends a request, which must succeed, and repeats `report` until the reply.
+async fn recover_while<T>(
+    mds: &TestMds,
+    request: proto::RecoverCopysetsRequest,
+    report: impl AsyncFn() -> T,
+) {
+    let mut admin = MdsAdminClient::new(mds.channel(Role::Admin, "admin"));
+    let keep_running = async {
+        loop {
+            report().await;
+            tokio::time::sleep(Duration::from_millis(100)).await;
+        }
+    };
+    tokio::select! {
+        () = keep_running => {}
+        reply = admin.recover_copysets(request) => assert!(reply.is_ok(), "{reply:?}"),
+    }
+}
+
 #[tokio::test]
 async fn a_server_that_has_just_stopped_is_not_chosen_as_the_survivor() {
     let mds = TestMds::start(OUT_AFTER).await;
@@ -36,19 +55,9 @@ async fn a_server_that_has_just_stopped_is_not_chosen_as_the_survivor() {
         report(server, index).await;
     }
 
-    let mut admin = MdsAdminClient::new(mds.channel(Role::Admin, "admin"));
     let request =
         proto::RecoverCopysetsRequest { copysets: vec![copyset.0], continued: Vec::new() };
-    let keep_running = async {
-        loop {
-            report(&servers[0], Some(5)).await;
-            tokio::time::sleep(Duration::from_millis(100)).await;
-        }
-    };
-    tokio::select! {
-        () = keep_running => {}
-        reply = admin.recover_copysets(request) => assert!(reply.is_ok(), "{reply:?}"),
-    }
+    recover_while(&mds, request, async || report(&servers[0], Some(5)).await).await;
     let recovered = mds.node.state.read().copysets[&copyset].clone();
     assert!(recovered.discarded.contains(&servers[1].device));
     assert_eq!(recovered.voters.first(), Some(&servers[0].device));
@@ -68,18 +77,8 @@ async fn a_stalled_recovery_is_continued_on_request() {
         Vec::from_iter(orders.iter().map(|order| order.expected_config_index))
     };
     let request = async |copysets, continued, config_index| {
-        let mut admin = MdsAdminClient::new(mds.channel(Role::Admin, "admin"));
-        let keep_running = async {
-            loop {
-                report(config_index).await;
-                tokio::time::sleep(Duration::from_millis(100)).await;
-            }
-        };
         let request = proto::RecoverCopysetsRequest { copysets, continued };
-        tokio::select! {
-            () = keep_running => {}
-            reply = admin.recover_copysets(request) => assert!(reply.is_ok(), "{reply:?}"),
-        }
+        recover_while(&mds, request, async || report(config_index).await).await;
         report(config_index).await
     };
     report(3).await;

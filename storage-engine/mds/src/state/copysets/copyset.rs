@@ -50,6 +50,12 @@ impl Copyset {
         self.members().any(|member| member == device)
     }
 
+    /// Whether a recovery has discarded the device's replica. A voter keeps its mark for a moment
+    /// if it has returned before the recovery took effect.
+    pub fn has_discarded(&self, device: DeviceId) -> bool {
+        self.discarded.contains(&device) && !self.voters.contains(&device)
+    }
+
     /// Whether these are its voters, in any order.
     pub fn has_voters(&self, voters: &[DeviceId]) -> bool {
         voters.len() == self.voters.len() && voters.iter().all(|id| self.voters.contains(id))

@@ -1,0 +1,53 @@
+//! Starts and continues the forced recoveries that an administrator requests.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use curve_types::{CopysetId, DeviceId};
+use curve_wire::proto::RecoverCopysetsRequest;
+use tonic::Status;
+
+use crate::log::{self, WireId, command::Kind};
+use crate::node::Node;
+use crate::plan::{is_recovery_under_way, plan_continuation, plan_recovery};
+use crate::view::ClusterView;
+
+/// The interval at which a forced recovery looks for a new heartbeat of its survivors.
+const SURVIVOR_POLL: Duration = Duration::from_millis(100);
+
+pub(super) async fn start(node: Arc<Node>, request: RecoverCopysetsRequest) -> Result<(), Status> {
+    let RecoverCopysetsRequest { copysets, continued } = request;
+    let plan = |view: ClusterView<'_>| -> Result<Vec<log::RecoverCopyset>, String> {
+        // Requests are retried, so skip copysets whose recovery is already running.
+        let due = copysets.iter().filter(|id| !is_recovery_under_way(view, CopysetId(**id)));
+        let stalled = continued.iter().filter_map(|id| plan_continuation(view, CopysetId(*id)));
+        due.map(|id| plan_recovery(view, CopysetId(*id))).chain(stalled.map(Ok)).collect()
+    };
+    // Plan all recoveries first, so that none starts if one is impossible.
+    let asked = node.now();
+    let (planned, _planning) = loop {
+        let planning = node.planning.lock().await;
+        // A server counts as up for a few seconds after it has stopped. Recovering from it
+        // would discard the replicas that are still running.
+        let confirmed = node.with_view(|view| {
+            let planned = plan(view)?;
+            let is_running = |recover: &log::RecoverCopyset| {
+                let survivor = DeviceId::from_wire(&recover.survivor).unwrap_or_default();
+                view.soft_state.devices.get(&survivor).is_some_and(|seen| seen.at >= asked)
+            };
+            Ok::<_, String>(planned.iter().all(is_running).then_some(planned))
+        });
+        if let Some(planned) = confirmed.map_err(Status::failed_precondition)? {
+            break (planned, planning);
+        }
+        drop(planning);
+        tokio::time::sleep(SURVIVOR_POLL).await;
+    };
+    for recover in planned {
+        let survivor = DeviceId::from_wire(&recover.survivor).unwrap_or_default();
+        let copyset = recover.copyset;
+        tracing::warn!(copyset, %survivor, "forcing copyset recovery from a single replica");
+        node.command(Kind::RecoverCopyset(recover)).await?;
+    }
+    Ok(())
+}
