@@ -150,7 +150,12 @@ impl FileIo {
     pub(super) async fn tidy(&self, request: Request, ino: Ino, rewrites: Rewrites) {
         tokio::select! {
             biased;
-            _ = timeout(TIDY_TIMEOUT, self.data.tidy(request, ino, rewrites)) => {}
+            done = timeout(TIDY_TIMEOUT, self.data.tidy(request, ino, rewrites)) => {
+                if done.is_err() {
+                    let span = self.session.tasks.span();
+                    tracing::warn!(parent: span, %ino, "compaction after a write timed out");
+                }
+            }
             _ = self.session.files.ended() => {}
         }
     }
