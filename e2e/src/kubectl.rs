@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::io::Write;
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
@@ -129,6 +129,15 @@ pub struct Pod {
     pub ready: bool,
     /// Container ports by name.
     pub ports: BTreeMap<String, u16>,
+}
+
+impl Pod {
+    pub fn metrics_address(&self) -> Result<SocketAddr> {
+        let port = self.ports.get("metrics");
+        let port = port.with_context(|| format!("{} has no port for metrics", self.name))?;
+        let ip = self.ip.with_context(|| format!("{} has no address", self.name))?;
+        Ok(SocketAddr::new(ip, *port))
+    }
 }
 
 impl Pod {

@@ -1,7 +1,6 @@
 //! Every Curve pod serves Prometheus metrics to a client with a metrics-only certificate.
 
 use std::collections::BTreeSet;
-use std::net::SocketAddr;
 use std::path::Path;
 use std::time::Duration;
 
@@ -69,10 +68,7 @@ fn keeps_released_metrics(pod: &Pod, scraped: &Exposition) -> Result<()> {
 }
 
 fn check(pod: &Pod, tls: &Path, stranger: &Path) -> Result<()> {
-    let port = pod.ports.get("metrics");
-    let port = port.with_context(|| format!("{} has no port for metrics", pod.name))?;
-    let ip = pod.ip.with_context(|| format!("{} has no address", pod.name))?;
-    let address = SocketAddr::new(ip, *port);
+    let address = pod.metrics_address()?;
     let (role, name, label) = expected(pod)?;
     wait::until(&format!("{name} {label} of {}", pod.name), ASKED, || {
         match scrape(address, role, tls).map(|found| found.sum(name, label)) {

@@ -2,6 +2,8 @@
 
 use std::collections::BTreeMap;
 use std::fs;
+use std::sync::mpsc::{self, Receiver};
+use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use curve_e2e::{engine, kubectl};
@@ -26,6 +28,7 @@ const EXPECTED: [&str; 7] = [
 const SLACK: [u64; 2] = [8 << 10, 8];
 /// The limit of the smallest block cache of a metaserver.
 const BLOCK_CACHE_KIB: u64 = 64 << 10;
+const MEMORY_POLL: Duration = Duration::from_secs(1);
 
 /// One sample of each process.
 type Round = BTreeMap<(String, Pid), [u64; 2]>;
@@ -35,6 +38,8 @@ pub struct Footprints {
     /// By process: its anonymous and shared memory in KiB, and its open descriptors.
     samples: BTreeMap<(String, Pid), Vec<[u64; 2]>>,
     rounds: usize,
+    /// Readings of memory since the last round, for the processes of the first.
+    readings: Option<Receiver<(Pid, u64)>>,
 }
 
 /// `None` if the process has exited.
@@ -52,8 +57,32 @@ fn measure(pid: Pid) -> Option<(String, [u64; 2])> {
     Some((name, [memory, descriptors]))
 }
 
-/// A metaserver's block cache keeps the blocks of deleted files until it is full, and so grows
-/// during the whole soak.
+/// Reads the memory of these processes until the receiver is dropped or all have exited.
+fn watch_memory(mut pids: Vec<Pid>) -> Receiver<(Pid, u64)> {
+    let (sender, receiver) = mpsc::channel();
+    std::thread::spawn(move || {
+        while !pids.is_empty() {
+            pids.retain(|pid| {
+                measure(*pid).is_some_and(|(_, [memory, _])| sender.send((*pid, memory)).is_ok())
+            });
+            std::thread::sleep(MEMORY_POLL);
+        }
+    });
+    receiver
+}
+
+/// A server's buffers come and go within seconds, so a single reading says little about a round.
+fn average_memory(readings: &Receiver<(Pid, u64)>, round: &mut Round) {
+    let readings = Vec::from_iter(readings.try_iter());
+    for ((_, pid), [memory, _]) in round {
+        let own = readings.iter().filter(|(of, _)| of == pid).map(|(_, memory)| *memory);
+        let own = Vec::from_iter(own.chain([*memory]));
+        *memory = own.iter().sum::<u64>() / own.len() as u64;
+    }
+}
+
+/// A metaserver's block cache keeps the blocks of deleted files until it is full, which can take
+/// longer than the first third of the soak.
 fn subtract_block_caches(site: &Site, round: &mut Round) -> Result<()> {
     let namespace = site.namespace();
     let mut pods = kubectl::pods(namespace, &[])?;
@@ -88,6 +117,9 @@ impl Footprints {
                 }
             }
         }
+        let watch = || watch_memory(round.keys().map(|(_, pid)| *pid).collect());
+        let readings = self.readings.get_or_insert_with(watch);
+        average_memory(readings, &mut round);
         subtract_block_caches(site, &mut round)?;
         self.add(round);
         Ok(())

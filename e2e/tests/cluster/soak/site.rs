@@ -117,9 +117,7 @@ mountOptions: [{options}]"
         if !tls.exists() {
             issue(self.namespace(), "small-ca")?.save(&tls)?;
         }
-        let port = pod.ports.get("metrics").copied();
-        let address = pod.ip.zip(port).with_context(|| format!("{} has no address", pod.name))?;
-        scrape(address.into(), Role::Chunkserver, &tls)
+        scrape(pod.metrics_address()?, Role::Chunkserver, &tls)
     }
 
     pub fn namespace(&self) -> &str {
