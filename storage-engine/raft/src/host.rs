@@ -144,9 +144,6 @@ fn raft_config(timing: &Timing) -> Result<Arc<openraft::Config>, HostError> {
         election_timeout_min: millis(timeout_min),
         election_timeout_max: millis(lease),
         max_payload_entries: APPEND_ENTRIES_MAX,
-        // A follower with a full WAL refuses appends until its checkpoint ends. A longer pause than
-        // that would add to its lag.
-        backoff: "25ms 50ms ...1s".to_owned(),
         // `maintenance` purges logs when the store needs WAL space.
         snapshot_policy: openraft::SnapshotPolicy::Never,
         max_in_snapshot_log_to_keep: u64::MAX,

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use curve_types::{CopysetId, DeviceId};
+use curve_types::{Backoff, CopysetId, DeviceId};
 use curve_wire::frame::Frame;
 use curve_wire::rpc::{Connection, RpcError};
 use futures::{Stream, StreamExt, TryFutureExt};
@@ -44,6 +44,10 @@ const APPENDS_IN_FLIGHT: usize = 4;
 const APPEND_TIMEOUT: Duration = Duration::from_secs(3);
 /// Maximum wait for the first connection to a peer.
 const CONNECT_WAIT: Duration = Duration::from_millis(300);
+/// Pauses between attempts to replicate. A follower with a full WAL refuses appends until its
+/// checkpoint ends. A longer pause than that would add to its lag.
+const RETRY_MIN: Duration = Duration::from_millis(25);
+const RETRY_MAX: Duration = Duration::from_secs(1);
 /// The longest pause between attempts to send a snapshot to a peer that is down.
 const SNAPSHOT_RETRY_MAX: Duration = Duration::from_secs(30);
 
@@ -82,6 +86,19 @@ fn accepted(frame: Frame) -> Result<Reader, Rpc> {
         Ok(reader) => Ok(reader),
         Err(refusal) => Err(unreachable(format!("refused: {refusal:?}"))),
     }
+}
+
+/// openraft pauses before every request until one has succeeded, and completes a pause that has
+/// begun. Long pauses would leave a restarted peer behind for seconds, so they stay short while it
+/// is down, and `stream_append` waits for its connection instead.
+fn retry_pauses(is_connected: impl Fn() -> bool) -> impl Iterator<Item = Duration> {
+    let mut backoff = Backoff::new(RETRY_MIN, RETRY_MAX);
+    std::iter::repeat_with(move || {
+        if !is_connected() {
+            backoff.reset();
+        }
+        backoff.next_delay()
+    })
 }
 
 #[derive(Clone)]
@@ -233,6 +250,9 @@ impl RaftNetworkV2<Types> for Network {
         let sent = this.batcher.clone().gather(input).then(move |request| async move {
             let prev = request.prev_log_id;
             let last = request.entries.last().map(|entry| entry.log_id).or(prev);
+            if !this.link.is_up() {
+                let _ = tokio::time::timeout(RETRY_MAX, this.link.up()).await;
+            }
             (this.send_append(request).await, prev, last)
         });
         let answered = sent.map(move |(sent, prev, last)| async move {
@@ -248,6 +268,11 @@ impl RaftNetworkV2<Types> for Network {
         });
         let stream: BoxStream<'s, _> = Box::pin(answered.buffered(APPENDS_IN_FLIGHT));
         Box::pin(async move { Ok(stream) })
+    }
+
+    fn backoff(&self) -> Option<openraft::network::Backoff> {
+        let link = self.link.clone();
+        Some(openraft::network::Backoff::new(retry_pauses(move || link.is_up())))
     }
 
     async fn vote(&mut self, rpc: VoteRequest, option: RPCOption) -> Result<VoteResponse, Rpc> {
@@ -312,5 +337,21 @@ impl RaftNetworkV2<Types> for Network {
         let body = encode_transfer(&request);
         self.call(message::TRANSFER, body, option.soft_ttl()).await?.end().map_err(malformed)?;
         Ok(Ok(()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::Cell;
+
+    use super::*;
+
+    #[test]
+    fn retries_slow_down_only_while_a_connected_peer_refuses() {
+        let is_connected = Cell::new(false);
+        let mut pauses = retry_pauses(|| is_connected.get()).map(|pause| pause.as_millis());
+        assert!(pauses.by_ref().take(10).all(|pause| pause == 25));
+        is_connected.set(true);
+        assert_eq!(Vec::from_iter(pauses.take(7)), [50, 100, 200, 400, 800, 1000, 1000]);
     }
 }
