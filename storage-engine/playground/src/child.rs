@@ -23,8 +23,7 @@ const PAUSE_FIRST: Duration = Duration::from_millis(100);
 const PAUSE_MAX: Duration = Duration::from_secs(2);
 /// A child that ran this long started successfully, which resets the back-off.
 const STABLE_AFTER: Duration = Duration::from_secs(5);
-/// Consecutive early exits (not counting deaths by signal) after which the failure is considered
-/// permanent.
+/// Consecutive early exits with an error code after which the failure is considered permanent.
 const FAILURES_MAX: u32 = 5;
 /// Minimum time before giving up: a process killed during a sync keeps its device locked for a
 /// while.
@@ -91,7 +90,7 @@ impl Child {
             if started.elapsed() > STABLE_AFTER {
                 backoff.reset();
                 (failures, failing_since) = (0, Instant::now());
-            } else if status.code().is_some() {
+            } else if status.code().is_some_and(|code| code != 0) {
                 failures += 1;
             }
             if failures >= FAILURES_MAX && failing_since.elapsed() > GIVE_UP_AFTER {
