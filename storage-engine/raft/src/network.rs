@@ -251,6 +251,8 @@ impl RaftNetworkV2<Types> for Network {
             let prev = request.prev_log_id;
             let last = request.entries.last().map(|entry| entry.log_id).or(prev);
             if !this.link.is_up() {
+                // The gate must see a reconnect during this wait as one within the term.
+                this.shared.gate.begin_term(request.vote.leader_id);
                 let _ = tokio::time::timeout(RETRY_MAX, this.link.up()).await;
             }
             (this.send_append(request).await, prev, last)

@@ -162,11 +162,14 @@ fn warning(chosen: &[&CopysetStatus]) -> String {
     for copyset in chosen {
         let others = copyset.replicas.iter().filter(|replica| replica.name != copyset.survivor);
         let others: Vec<&str> = others.map(|replica| replica.name.as_str()).collect();
+        // A recovery that is repeated has discarded the other replicas already.
+        let others = match others.is_empty() {
+            true => "its discarded replicas".to_owned(),
+            false => others.join(" or "),
+        };
         text += &format!(
-            "\n  copyset {} would be recovered from {}; data held only by {} is lost",
-            copyset.id,
-            copyset.survivor,
-            others.join(" or ")
+            "\n  copyset {} would be recovered from {}; data held only by {others} is lost",
+            copyset.id, copyset.survivor
         );
     }
     text

@@ -115,6 +115,7 @@ mod tests {
             first_members: true,
             recovering: None,
             discarded: Default::default(),
+            has_restored_marks: false,
         };
         state.copysets.insert(COPYSET, copyset);
         for n in 2..=voters {

@@ -98,6 +98,7 @@ fn may_drop_replica(view: ClusterView<'_>, device: DeviceId, id: CopysetId, own:
             && view.state.copysets.values().all(|copyset| copyset.splitting != Some(id));
     };
     if copyset.discarded.contains(&device) {
+        // Its term says nothing about the leader, since it may belong to another group.
         return may_drop_discarded(view, (id, copyset), device);
     }
     let Some((_, leads)) = view.valid_leader_of(id, copyset) else { return false };

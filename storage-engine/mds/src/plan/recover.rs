@@ -11,7 +11,7 @@ use curve_wire::proto;
 use super::load::Load;
 use super::repair::{choose, has_space_for};
 use crate::log::{self, WireId, command::Kind, ids_to_wire};
-use crate::state::Copyset;
+use crate::state::{Copyset, Device};
 use crate::view::{ClusterView, LogEnd, ObservedDevice, Report};
 
 /// Picks the survivor of a copyset without a quorum, or explains why recovery is unnecessary or
@@ -46,6 +46,14 @@ pub fn plan_recovery(view: ClusterView<'_>, id: CopysetId) -> Result<log::Recove
     };
     if has_quorum {
         return Err(format!("copyset {id} has a quorum of its replicas: it needs no recovery"));
+    }
+    let leader = view.soft_state.leader_of(id, view.now).map(|(leader, _)| leader);
+    let returned = leader.filter(|leader| copyset.has_discarded(*leader));
+    if let Some(Device { name, .. }) = returned.and_then(|it| view.state.devices.get(&it)) {
+        return Err(format!(
+            "the discarded replicas of copyset {id} have returned, and accept writes with {name} \
+             as their leader: save the data that you need, and stop their servers before a recovery"
+        ));
     }
     let devices = view.state.devices.keys();
     let best = devices.filter_map(|device| Some((usable(device)?.log_end?, *device))).max();
@@ -172,7 +180,10 @@ pub fn may_drop_discarded(
     (id, copyset): (CopysetId, &Copyset),
     device: DeviceId,
 ) -> bool {
-    view.valid_leader_of(id, copyset).is_some_and(|(_, leads)| !leads.voters.contains(&device))
+    let Some((_, leads)) = view.valid_leader_of(id, copyset) else { return false };
+    let is_member = leads.voters.contains(&device) || leads.learners.contains(&device);
+    !is_member
+        && leads.config_index >= copyset.config_index
         && (copyset.recovering.is_none() || view.has_survivor_taken_over(id, copyset))
 }
 
@@ -181,7 +192,7 @@ pub fn may_drop_discarded(
 pub fn discarded_replicas(view: ClusterView<'_>, device: DeviceId) -> Vec<u32> {
     let is_discarded = |(id, copyset): &(&CopysetId, &Copyset)| {
         copyset.has_discarded(device)
-            && (view.state.restorations() == 0 || may_drop_discarded(view, (**id, copyset), device))
+            && (!copyset.has_restored_marks || may_drop_discarded(view, (**id, copyset), device))
     };
     view.state.copysets.iter().filter(is_discarded).map(|(id, _)| id.0).collect()
 }

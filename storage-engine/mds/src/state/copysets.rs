@@ -396,6 +396,7 @@ impl Copysets {
         }
         let others = Vec::from_iter(copyset.members().chain(former).filter(|it| *it != survivor));
         copyset.discarded.extend(others);
+        copyset.has_restored_marks = false;
         copyset.joining = None;
         copyset.voters = vec![survivor];
         copyset.recovering = Some(recover.config_index);
@@ -439,6 +440,7 @@ impl Copysets {
             ids_from_wire(&confirm.devices).ok_or_else(|| malformed("devices"))?;
         let copyset = self.find_mut(confirm.copyset)?;
         copyset.discarded.retain(|device| !devices.contains(device));
+        copyset.has_restored_marks &= !copyset.discarded.is_empty();
         done()
     }
 
@@ -464,6 +466,12 @@ impl Copysets {
         self.next_id = self.next_id.saturating_add(GAP);
         for copyset in self.by_id.values_mut() {
             copyset.first_members = false;
+        }
+    }
+
+    pub(super) fn flag_restored_marks(&mut self) {
+        for copyset in self.by_id.values_mut() {
+            copyset.has_restored_marks = !copyset.discarded.is_empty();
         }
     }
 

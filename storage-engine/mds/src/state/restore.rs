@@ -1,5 +1,7 @@
 //! Restores the state from a copy after every MDS has lost it.
 
+use curve_wire::feature_level::Feature;
+
 use super::copysets::GAP;
 use super::refusal::{Applied, done};
 use super::{Reason, Refusal, State, decompress};
@@ -48,6 +50,9 @@ impl State {
         let restored = Self::decode(copy).ok().filter(|state| state.cluster.is_some());
         let mut restored = restored.ok_or_else(unreadable)?;
         restored.leave_gaps();
+        if restored.has_feature(Feature::DiscardedLeftovers) {
+            restored.copysets.flag_restored_marks();
+        }
         restored.members = std::mem::take(&mut self.members);
         restored.replies = std::mem::take(&mut self.replies);
         *self = restored;

@@ -97,11 +97,27 @@ fn a_discarded_leader_is_ignored_while_the_survivor_can_execute_the_order() {
     assert_eq!(repair::plan_observations(world.view()), []);
     assert_eq!(discarded_replicas(world.view(), leader), [id.0]);
 
-    // If the order stalls, only a new command abandons the writes of that leader.
+    // If the order stalls, the writes of that leader are not abandoned while it runs.
     report_of(&mut world, survivor, id).log_end = Some(LogEnd::default());
     assert!(!is_recovery_under_way(world.view(), id));
     assert_eq!(plan_continuation(world.view(), id), None);
+    let refusal = plan_recovery(world.view(), id).expect_err("it accepts writes");
+    assert!(refusal.contains(&world.state.devices[&leader].name), "{refusal}");
+    report_of(&mut world, leader, id).leader = false;
     assert!(plan_recovery(world.view(), id).is_ok());
+}
+
+#[test]
+fn a_recovery_after_a_restore_discards_replicas_before_they_start() {
+    let (mut world, id, _) = start_recovery();
+    let discarded = *world.state.copysets[&id].discarded.first().expect("a device");
+    world.apply(Kind::RaiseFeatureLevel(2));
+    world.restore(world.state.to_copy());
+    world.groups.get_mut(&id).expect("a group").config_index += 1;
+    world.settle(10);
+    assert!(discarded_replicas(world.view(), discarded).is_empty());
+    recover(&mut world, id);
+    assert_eq!(discarded_replicas(world.view(), discarded), [id.0]);
 }
 
 #[test]
@@ -117,6 +133,7 @@ fn a_restored_state_keeps_discarded_devices_that_have_rejoined_since() {
         group.voters = vec![survivor, rejoined[0], rejoined[1]];
         group.config_index += 9;
         group.chosen = Some(group.voters[leader]);
+        world.apply(Kind::RaiseFeatureLevel(2));
         world.restore(world.state.to_copy());
         start_all_devices(&mut world);
         for device in rejoined {

@@ -29,6 +29,9 @@ pub struct Copyset {
     pub recovering: Option<u64>,
     /// Devices whose replicas were discarded by a recovery but may still exist on disk.
     pub discarded: BTreeSet<DeviceId>,
+    /// `discarded` comes from a restored copy, and its devices may have rejoined since. No command
+    /// depends on this flag, so an MDS that does not know it applies the log in the same way.
+    pub has_restored_marks: bool,
 }
 
 /// A replica move or rebuild: `add` catches up as a learner, then replaces `remove`.
@@ -84,6 +87,7 @@ impl Copyset {
             first_members: true,
             recovering: None,
             discarded: BTreeSet::new(),
+            has_restored_marks: false,
         }
     }
 

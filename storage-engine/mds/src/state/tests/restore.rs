@@ -97,3 +97,14 @@ fn only_an_empty_cluster_can_be_restored() {
     assert_eq!(reason, Reason::Precondition);
     assert!(message.contains("0 volumes and 1 chunkservers of its own"), "{message}");
 }
+
+#[test]
+fn the_fixture_with_restored_marks_is_read() {
+    let fixture: &[u8] = include_bytes!("../../../fixtures/state-2-restored-marks.bin");
+    let mut state = State::decode(fixture).expect("a state");
+    assert_eq!(state.encode(), fixture);
+    assert!(state.copysets[&CopysetId(1)].has_restored_marks);
+    let confirm = log::ConfirmDropped { copyset: 1, devices: ids_to_wire(&[device(4)]) };
+    apply(&mut state, Kind::ConfirmDropped(confirm)).expect("dropped");
+    assert!(!state.copysets[&CopysetId(1)].has_restored_marks);
+}
