@@ -138,9 +138,7 @@ impl Pod {
         let ip = self.ip.with_context(|| format!("{} has no address", self.name))?;
         Ok(SocketAddr::new(ip, *port))
     }
-}
 
-impl Pod {
     pub fn declares(&self, port: u16) -> bool {
         self.ports.values().any(|declared| *declared == port)
     }

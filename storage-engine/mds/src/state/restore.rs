@@ -50,9 +50,6 @@ impl State {
         let restored = Self::decode(copy).ok().filter(|state| state.cluster.is_some());
         let mut restored = restored.ok_or_else(unreadable)?;
         restored.leave_gaps();
-        if restored.has_feature(Feature::DiscardedLeftovers) {
-            restored.copysets.flag_restored_marks();
-        }
         restored.members = std::mem::take(&mut self.members);
         restored.replies = std::mem::take(&mut self.replies);
         *self = restored;
@@ -90,6 +87,13 @@ impl State {
             self.leave_gaps();
         }
         Ok(())
+    }
+
+    /// Prepares a copy for a restore: its discarded devices may have rejoined since it was made.
+    pub fn flag_restored_marks(&mut self) {
+        if self.has_feature(Feature::DiscardedLeftovers) {
+            self.copysets.flag_restored_marks();
+        }
     }
 
     /// Advances all counters, so that no value allocated after the copy was made is reused.
