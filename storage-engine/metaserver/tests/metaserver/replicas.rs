@@ -134,7 +134,15 @@ impl Rig {
         let _ = serving.await;
         server.stop().await;
         node.disk = Arc::new(node.disk.after_crash(rand::random));
-        Ok(())
+        drop(server);
+        // No process exits here, so aborted tasks and a running flush still hold the records.
+        let lock = std::fs::File::open(node.records.path().join("lock"))?;
+        let deadline = tokio::time::Instant::now() + TIMEOUT;
+        while lock.try_lock().is_err() {
+            ensure!(tokio::time::Instant::now() < deadline, "the records are still open");
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+        Ok(lock.unlock()?)
     }
 
     async fn power_on(&mut self, number: usize) -> Result<()> {
