@@ -138,16 +138,19 @@ fn choose<'a>(
     asked: &[u32],
     all: bool,
 ) -> Result<Vec<&'a CopysetStatus>> {
+    // An available copyset has no survivor, but its split may hold up an earlier recovery.
+    let is_due = |it: &CopysetStatus| {
+        !it.survivor.is_empty() || it.recovery_pending && it.irrecoverable.is_empty()
+    };
     if all {
-        let left = known.iter().filter(|copyset| !copyset.survivor.is_empty());
-        let left: Vec<_> = left.collect();
+        let left: Vec<_> = known.iter().filter(|copyset| is_due(copyset)).collect();
         ensure!(!left.is_empty(), "there is no copyset to recover: see `curve copyset list`");
         return Ok(left);
     }
     let find = |id: &u32| match known.iter().find(|copyset| copyset.id == *id) {
         None => bail!("copyset {id} does not exist: see `curve copyset list`"),
         Some(copyset) if !copyset.irrecoverable.is_empty() => bail!("{}", copyset.irrecoverable),
-        Some(copyset) if copyset.survivor.is_empty() => {
+        Some(copyset) if !is_due(copyset) => {
             bail!("copyset {id} is available: there is nothing to recover")
         }
         Some(copyset) => Ok(copyset),
@@ -160,6 +163,10 @@ fn warning(chosen: &[&CopysetStatus]) -> String {
                     permanently lost:"
         .to_owned();
     for copyset in chosen {
+        if copyset.survivor.is_empty() {
+            text += &format!("\n  the recovery of copyset {} would be continued", copyset.id);
+            continue;
+        }
         let others = copyset.replicas.iter().filter(|replica| replica.name != copyset.survivor);
         let others: Vec<&str> = others.map(|replica| replica.name.as_str()).collect();
         // A recovery that is repeated has discarded the other replicas already.
@@ -234,6 +241,16 @@ mod tests {
         assert!(warning(&chosen).ends_with("recovered from a; data held only by b or c is lost"));
         assert!(choose(&known, &[3, 4], false).is_err());
         assert!(choose(&known, &[5], false).is_err());
+    }
+
+    #[test]
+    fn a_recovery_that_waits_for_a_split_can_be_repeated() {
+        let health = Health::Warn.into();
+        let known = [CopysetStatus { id: 3, health, recovery_pending: true, ..Default::default() }];
+        for (asked, all) in [(&[3][..], false), (&[], true)] {
+            let chosen = choose(&known, asked, all).expect("it is pending");
+            assert!(warning(&chosen).ends_with("the recovery of copyset 3 would be continued"));
+        }
     }
 
     #[test]
