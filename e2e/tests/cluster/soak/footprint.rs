@@ -42,19 +42,23 @@ pub struct Footprints {
     readings: Option<Receiver<(Pid, u64)>>,
 }
 
-/// `None` if the process has exited.
-fn measure(pid: Pid) -> Option<(String, [u64; 2])> {
-    let read = |name: &str| fs::read_to_string(format!("/proc/{pid}/{name}")).ok();
-    let (status, command) = (read("status")?, read("cmdline")?);
+/// In KiB. `None` if the process has exited.
+fn memory_of(pid: Pid) -> Option<u64> {
+    let status = fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
     let kib = |key: &str| {
         let value = status.lines().find_map(|line| line.strip_prefix(key))?;
         value.split_whitespace().next()?.parse::<u64>().ok()
     };
-    let memory = kib("RssAnon:")? + kib("RssShmem:")? + kib("VmSwap:")?;
+    Some(kib("RssAnon:")? + kib("RssShmem:")? + kib("VmSwap:")?)
+}
+
+/// `None` if the process has exited.
+fn measure(pid: Pid) -> Option<(String, [u64; 2])> {
+    let command = fs::read_to_string(format!("/proc/{pid}/cmdline")).ok()?;
     let descriptors = fs::read_dir(format!("/proc/{pid}/fd")).ok()?.count() as u64;
     let words = Vec::from_iter(command.split('\0').take(2));
     let name = format!("{} {}", words.first()?.rsplit('/').next()?, words.get(1)?);
-    Some((name, [memory, descriptors]))
+    Some((name, [memory_of(pid)?, descriptors]))
 }
 
 /// Reads the memory of these processes until the receiver is dropped or all have exited.
@@ -63,7 +67,7 @@ fn watch_memory(mut pids: Vec<Pid>) -> Receiver<(Pid, u64)> {
     std::thread::spawn(move || {
         while !pids.is_empty() {
             pids.retain(|pid| {
-                measure(*pid).is_some_and(|(_, [memory, _])| sender.send((*pid, memory)).is_ok())
+                memory_of(*pid).is_some_and(|memory| sender.send((*pid, memory)).is_ok())
             });
             std::thread::sleep(MEMORY_POLL);
         }
