@@ -286,6 +286,16 @@ impl Playground {
         Ok(found)
     }
 
+    /// Waits until a child has started for this many times, and returns its log.
+    pub fn wait_started(&self, name: &str, times: usize, timeout: Duration) -> Result<String> {
+        let path = self.dir().join(format!("log/{name}.log"));
+        wait::until("the server to start", timeout, || {
+            let log = std::fs::read_to_string(&path).map_err(|error| error.to_string())?;
+            let starts = log.matches("server started").count();
+            (starts >= times).then_some(log).ok_or(format!("{name} has started {starts} times"))
+        })
+    }
+
     /// Sends SIGKILL to a child and waits until it has exited. The playground restarts it.
     pub fn kill_child(&self, name: &str) -> Result<()> {
         self.kill_children(&[name])

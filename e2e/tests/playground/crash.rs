@@ -143,3 +143,15 @@ fn identities(playground: &Playground) -> HashMap<String, String> {
     let text = |value: &serde_json::Value| value.as_str().unwrap_or_default().to_owned();
     servers.iter().map(|server| (text(&server["name"]), text(&server["device_id"]))).collect()
 }
+
+#[test]
+#[ignore = "long"]
+fn graceful_stops_in_quick_succession_do_not_end_the_playground() -> Result<()> {
+    let directory = Directory::create("graceful-stops")?;
+    let playground = Playground::start_small(&directory)?;
+    for starts in 2..=14 {
+        playground.stop_child("chunkserver-0")?;
+        playground.wait_started("chunkserver-0", starts, Duration::from_secs(60))?;
+    }
+    playground.stop()
+}
