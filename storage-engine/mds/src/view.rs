@@ -58,6 +58,13 @@ pub struct Report {
 }
 
 impl Report {
+    /// Whether this leader's group runs without the device. The report of a deposed leader can be
+    /// behind the state, and then proves nothing.
+    pub fn excludes(&self, device: DeviceId, copyset: &Copyset) -> bool {
+        let is_member = self.voters.contains(&device) || self.learners.contains(&device);
+        !is_member && self.config_index >= copyset.config_index
+    }
+
     /// Keeps the repairs that `earlier` reported for scrub `number`. A chunkserver that restarts
     /// reads its replica again, and does not find the blocks that it has already repaired. The
     /// counts are not added, because a crash can undo a repair, which is then counted again.

@@ -115,7 +115,7 @@ mod tests {
             first_members: true,
             recovering: None,
             discarded: Default::default(),
-            has_restored_marks: false,
+            discarded_after: 0,
         };
         state.copysets.insert(COPYSET, copyset);
         for n in 2..=voters {

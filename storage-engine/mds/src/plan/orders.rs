@@ -102,10 +102,8 @@ fn may_drop_replica(view: ClusterView<'_>, device: DeviceId, id: CopysetId, own:
         return may_drop_discarded(view, (id, copyset), device);
     }
     let Some((_, leads)) = view.valid_leader_of(id, copyset) else { return false };
-    // A deposed leader that has not noticed is behind the state or the replica.
-    let outdated = leads.config_index < copyset.config_index
-        || own.leader_id.is_some() && own.term > leads.term;
-    !outdated && !leads.voters.contains(&device) && !leads.learners.contains(&device)
+    let is_deposed = own.leader_id.is_some() && own.term > leads.term;
+    !is_deposed && leads.excludes(device, copyset)
 }
 
 /// Names the leader that must have the committed entries of a replica that is to be dropped. It may

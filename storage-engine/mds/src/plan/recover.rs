@@ -2,14 +2,14 @@
 //! command. The replica with the most recent log, the survivor, continues alone. New replicas catch
 //! up as learners and are promoted together, which avoids a two-voter group that depends on both.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, HashMap};
 
 use curve_types::{CopysetId, DeviceId};
 use curve_wire::feature_level::Feature;
 use curve_wire::proto;
 
 use super::load::Load;
-use super::repair::{choose, has_space_for};
+use super::repair::{choose, has_space_for, missed_split};
 use crate::log::{self, WireId, command::Kind, ids_to_wire};
 use crate::state::{Copyset, Device};
 use crate::view::{ClusterView, LogEnd, ObservedDevice, Report};
@@ -64,8 +64,24 @@ pub fn plan_recovery(view: ClusterView<'_>, id: CopysetId) -> Result<log::Recove
         true => ids_to_wire(&possible_leftovers(view, id, copyset)),
         false => Vec::new(),
     };
-    let survivor = survivor.to_wire();
-    Ok(log::RecoverCopyset { copyset: id.0, survivor, config_index, former_members })
+    Ok(log::RecoverCopyset { former_members, ..command(view, id, survivor, config_index) })
+}
+
+fn command(
+    view: ClusterView<'_>,
+    id: CopysetId,
+    survivor: DeviceId,
+    config_index: u64,
+) -> log::RecoverCopyset {
+    // Below this level, devices do not learn the versions of the state.
+    let is_announced = view.state.has_feature(Feature::LargeStateCopies);
+    log::RecoverCopyset {
+        copyset: id.0,
+        survivor: survivor.to_wire(),
+        config_index,
+        former_members: Vec::new(),
+        state_version: if is_announced { view.state.version } else { 0 },
+    }
 }
 
 /// The report of a replica that is running and may take part in a recovery.
@@ -82,8 +98,9 @@ fn usable_report<'a>(
 enum Progress {
     UnderWay,
     /// The survivor does not match the order, and no newer configuration has a leader. Its
-    /// configuration has changed since the report from which the recovery was planned, or is that
-    /// of the new half of a split, or it has lost its new voters too.
+    /// configuration has changed since the report from which the recovery was planned, or it has
+    /// lost its new voters too. A restored state can also pass an order on to the new half of an
+    /// old split, whose configuration has changed since.
     Stalled {
         config_index: u64,
     },
@@ -112,11 +129,12 @@ pub fn is_recovery_under_way(view: ClusterView<'_>, id: CopysetId) -> bool {
 /// Whether a recovery has yet to make shards of this copyset available. The new half of a split
 /// inherits the recovery when the split is recorded.
 pub fn is_recovery_pending(view: ClusterView<'_>, id: CopysetId, copyset: &Copyset) -> bool {
-    let has_missed_split = view.valid_leader_of(id, copyset).is_some_and(|(_, leads)| {
-        leads.children.iter().any(|child| view.state.copysets.is_missed(*child))
-    });
-    let is_splitting = copyset.splitting.is_some() || has_missed_split;
-    copyset.recovering.is_some() && (is_splitting || !view.has_survivor_taken_over(id, copyset))
+    if copyset.recovering.is_none() {
+        return false;
+    }
+    let leader = view.valid_leader_of(id, copyset);
+    let split = copyset.splitting.or_else(|| missed_split(view, leader?.1));
+    split.is_some() || !view.has_survivor_taken_over(id, copyset)
 }
 
 /// Plans a stalled recovery again. This needs no new consent as long as the survivor has no new
@@ -127,8 +145,7 @@ pub fn plan_continuation(view: ClusterView<'_>, id: CopysetId) -> Option<log::Re
     if view.soft_state.leader_of(id, view.now).is_some_and(|(leader, _)| leader != survivor) {
         return None;
     }
-    let (survivor, former_members) = (survivor.to_wire(), Vec::new());
-    Some(log::RecoverCopyset { copyset: id.0, survivor, config_index, former_members })
+    Some(command(view, id, survivor, config_index))
 }
 
 /// The devices that may still have the replica of an aborted move or a former membership. It can
@@ -164,7 +181,9 @@ pub fn plan_refills(view: ClusterView<'_>) -> Vec<Kind> {
             load.add_replica(*id, new);
             planned.voters.push(new);
         }
-        if planned.voters != copyset.voters {
+        // The command also records the takeover, so it is due even if no device is eligible.
+        let is_takeover_new = copyset.discarded_after != 0 && copyset.voters.len() < replicas;
+        if planned.voters != copyset.voters || is_takeover_new {
             let voters = ids_to_wire(&planned.voters);
             commands.push(Kind::RefillCopyset(log::RecreateCopyset { copyset: id.0, voters }));
         }
@@ -181,20 +200,29 @@ pub fn may_drop_discarded(
     device: DeviceId,
 ) -> bool {
     let Some((_, leads)) = view.valid_leader_of(id, copyset) else { return false };
-    let is_member = leads.voters.contains(&device) || leads.learners.contains(&device);
-    !is_member
-        && leads.config_index >= copyset.config_index
+    leads.excludes(device, copyset)
         && (copyset.recovering.is_none() || view.has_survivor_taken_over(id, copyset))
 }
 
-/// The replicas that a device must drop before it starts any. The marks of a restored state can
-/// be obsolete, so there the copyset's leader must confirm them.
-pub fn discarded_replicas(view: ClusterView<'_>, device: DeviceId) -> Vec<u32> {
-    let is_discarded = |(id, copyset): &(&CopysetId, &Copyset)| {
-        copyset.has_discarded(device)
-            && (!copyset.has_restored_marks || may_drop_discarded(view, (**id, copyset), device))
-    };
-    view.state.copysets.iter().filter(is_discarded).map(|(id, _)| id.0).collect()
+/// The replicas that a device must drop before it starts any.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct DiscardedReplicas {
+    pub certain: Vec<u32>,
+    /// The device keeps these if it has seen a later version of the state than the value. It has
+    /// then returned during a stalled recovery, or has rejoined since a restored copy was made.
+    pub unless_seen_after: HashMap<u32, u64>,
+}
+
+pub fn discarded_replicas(view: ClusterView<'_>, device: DeviceId) -> DiscardedReplicas {
+    let mut replicas = DiscardedReplicas::default();
+    for (id, copyset) in view.state.copysets.iter().filter(|(_, it)| it.has_discarded(device)) {
+        if copyset.discarded_after == 0 || may_drop_discarded(view, (*id, copyset), device) {
+            replicas.certain.push(id.0);
+        } else {
+            replicas.unless_seen_after.insert(id.0, copyset.discarded_after);
+        }
+    }
+    replicas
 }
 
 /// Clears the mark of devices that have dropped their discarded replica, which makes them

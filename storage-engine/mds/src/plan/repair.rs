@@ -11,7 +11,7 @@ use super::load::{Disk, Load};
 use super::{balance, local};
 use crate::log::{self, WireId, command::Kind, ids_to_wire};
 use crate::state::{Copyset, Device, Joining, Pool};
-use crate::view::ClusterView;
+use crate::view::{ClusterView, Report};
 
 /// Limit on concurrent rebuilds to one device, which leaves bandwidth for clients.
 const INCOMING_MAX: usize = 2;
@@ -37,6 +37,11 @@ impl Incoming {
     }
 }
 
+/// The oldest copyset that was split from this leader's, and that a restored state lacks.
+pub fn missed_split(view: ClusterView<'_>, leads: &Report) -> Option<CopysetId> {
+    leads.children.iter().copied().find(|child| view.state.copysets.is_missed(*child))
+}
+
 /// Records changes that copyset leaders report and the state lacks.
 pub fn plan_observations(view: ClusterView<'_>) -> Vec<Kind> {
     let mut formed = Vec::new();
@@ -47,10 +52,7 @@ pub fn plan_observations(view: ClusterView<'_>) -> Vec<Kind> {
             formed.push(id.0);
         }
         // A restored state may lack splits. They are resumed one at a time.
-        let is_missed = |child: &&CopysetId| view.state.copysets.is_missed(**child);
-        if let Some(child) =
-            report.children.iter().find(is_missed).filter(|_| copyset.splitting.is_none())
-        {
+        if let Some(child) = missed_split(view, report).filter(|_| copyset.splitting.is_none()) {
             let split = log::FinishSplit { copyset: id.0, child: child.0 };
             commands.push(Kind::ResumeSplit(split));
             continue;

@@ -54,7 +54,7 @@ impl Cluster {
             first_members: true,
             recovering: None,
             discarded: [].into(),
-            has_restored_marks: false,
+            discarded_after: 0,
         };
         state.copysets.insert(CopysetId(1), copyset);
         Self { state, soft_state: SoftState::begin(Duration::ZERO) }

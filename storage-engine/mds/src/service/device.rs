@@ -197,11 +197,13 @@ impl Service {
     fn admission(&self, id: DeviceId, granted: bytes::Bytes) -> Result<RegisterResponse, Status> {
         let peer_key = self.peer_key();
         self.0.with_view(|view| {
+            let discarded = discarded_replicas(view, id);
             Ok(RegisterResponse {
                 device_id: granted,
                 cluster_id: cluster_id(view.state)?.to_wire(),
                 peer_key,
-                discarded: discarded_replicas(view, id),
+                discarded: discarded.certain,
+                discarded_after: discarded.unless_seen_after,
                 known_wal_batch: known_wal_batch(view, id),
                 restorations: view.state.restorations(),
                 feature_level: view.state.feature_level,

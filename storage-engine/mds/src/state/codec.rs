@@ -312,7 +312,7 @@ fn store_copyset((id, copyset): (&CopysetId, &Copyset)) -> log::StoredCopyset {
         split_from,
         recovering,
         discarded,
-        has_restored_marks,
+        discarded_after,
         first_members,
     } = copyset;
     let discarded: Vec<DeviceId> = discarded.iter().copied().collect();
@@ -330,7 +330,7 @@ fn store_copyset((id, copyset): (&CopysetId, &Copyset)) -> log::StoredCopyset {
         split_from: split_from.unwrap_or_default().0,
         recovering: *recovering,
         discarded: ids_to_wire(&discarded),
-        has_restored_marks: *has_restored_marks,
+        discarded_after: *discarded_after,
         first_members: *first_members,
     }
 }
@@ -357,7 +357,7 @@ fn load_copyset(stored: log::StoredCopyset) -> Result<(CopysetId, Copyset), Deco
             .ok_or(field("discarded"))?
             .into_iter()
             .collect(),
-        has_restored_marks: stored.has_restored_marks,
+        discarded_after: stored.discarded_after,
         first_members: stored.first_members,
     };
     Ok((CopysetId(stored.id), copyset))

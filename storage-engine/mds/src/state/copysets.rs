@@ -294,6 +294,7 @@ impl Copysets {
         }
         copyset.config_index = observed.config_index;
         copyset.recovering = None;
+        copyset.discarded_after = 0;
         if copyset.joining.is_some_and(|joining| {
             voters.contains(&joining.add) || !voters.contains(&joining.remove)
         }) {
@@ -396,7 +397,7 @@ impl Copysets {
         }
         let others = Vec::from_iter(copyset.members().chain(former).filter(|it| *it != survivor));
         copyset.discarded.extend(others);
-        copyset.has_restored_marks = false;
+        copyset.discarded_after = recover.state_version;
         copyset.joining = None;
         copyset.voters = vec![survivor];
         copyset.recovering = Some(recover.config_index);
@@ -406,7 +407,7 @@ impl Copysets {
         Ok(copyset.pool)
     }
 
-    /// Sets the replicas that are to join the survivor.
+    /// Sets the replicas that are to join the survivor, which has taken over.
     pub(super) fn refill(
         &mut self,
         refill: log::RecreateCopyset,
@@ -431,6 +432,7 @@ impl Copysets {
             return Err(Refusal::new(Reason::Precondition, message));
         }
         copyset.voters = voters;
+        copyset.discarded_after = 0;
         done()
     }
 
@@ -440,7 +442,9 @@ impl Copysets {
             ids_from_wire(&confirm.devices).ok_or_else(|| malformed("devices"))?;
         let copyset = self.find_mut(confirm.copyset)?;
         copyset.discarded.retain(|device| !devices.contains(device));
-        copyset.has_restored_marks &= !copyset.discarded.is_empty();
+        if copyset.discarded.is_empty() {
+            copyset.discarded_after = 0;
+        }
         done()
     }
 
@@ -469,9 +473,11 @@ impl Copysets {
         }
     }
 
-    pub(super) fn flag_restored_marks(&mut self) {
+    pub(super) fn date_discard_marks(&mut self, version: u64) {
         for copyset in self.by_id.values_mut() {
-            copyset.has_restored_marks = !copyset.discarded.is_empty();
+            if copyset.discarded_after == 0 && !copyset.discarded.is_empty() {
+                copyset.discarded_after = version;
+            }
         }
     }
 

@@ -90,9 +90,9 @@ impl State {
     }
 
     /// Prepares a copy for a restore: its discarded devices may have rejoined since it was made.
-    pub fn flag_restored_marks(&mut self) {
-        if self.has_feature(Feature::DiscardedLeftovers) {
-            self.copysets.flag_restored_marks();
+    pub fn date_discard_marks(&mut self) {
+        if self.has_feature(Feature::LargeStateCopies) {
+            self.copysets.date_discard_marks(self.version);
         }
     }
 

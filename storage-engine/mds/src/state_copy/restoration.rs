@@ -179,8 +179,8 @@ impl Offer {
             self.names.len(),
             state.devices.values().filter(|device| !device.superseded).count(),
         );
+        state.date_discard_marks();
         state.skip_to(self.saved.newest.version).map_err(|refusal| refusal.message)?;
-        state.flag_restored_marks();
         let state_bytes = state.encode().len() as u64;
         Ok(Restoration { commands: commands(&state)?, warning, made_unix_ms, state_bytes })
     }

@@ -296,14 +296,15 @@ fn a_file_of_format_1_restores() {
 }
 
 #[test]
-fn a_restore_flags_the_marks_of_discarded_devices_from_level_2_on() {
-    let fixture = include_bytes!("../../fixtures/state-2-restored-marks.bin");
+fn a_restore_dates_the_marks_of_discarded_devices_from_level_2_on() {
+    let fixture = include_bytes!("../../fixtures/state-2-discarded-after.bin");
     for level in [1, 2] {
         let mut lost = cluster_of(0, level);
         lost.copysets = State::decode(fixture).expect("a state").copysets;
-        lost.copysets.values_mut().for_each(|copyset| copyset.has_restored_marks = false);
+        lost.copysets.values_mut().for_each(|copyset| copyset.discarded_after = 0);
+        lost.version = 70;
         let state = restored(offer(&[None]).plan(Some(&file_of(&lost)), true, &[]));
-        let flags = Vec::from_iter(state.copysets.values().map(|it| it.has_restored_marks));
-        assert_eq!(flags, [level == 2]);
+        let dates = Vec::from_iter(state.copysets.values().map(|it| it.discarded_after));
+        assert_eq!(dates, [if level == 2 { 70 } else { 0 }]);
     }
 }

@@ -3,10 +3,12 @@
 
 use super::leftovers::without_quorum;
 use super::*;
+use crate::plan::recover::plan_refills;
 
 /// Starts the recovery of a copyset. Returns it and its survivor.
 fn start_recovery() -> (World, CopysetId, DeviceId) {
     let mut world = World::new(&[1, 2, 3, 4, 5]);
+    world.apply(Kind::RaiseFeatureLevel(2));
     world.settle(60);
     let (id, _, _) = without_quorum(&mut world);
     world.settle(10);
@@ -19,6 +21,13 @@ fn recover(world: &mut World, id: CopysetId) {
     assert!(!is_recovery_under_way(world.view(), id));
     world.apply(Kind::RecoverCopyset(plan_recovery(world.view(), id).expect("a survivor")));
     assert!(is_recovery_under_way(world.view(), id));
+}
+
+/// Whether the device deletes its replica if it starts now, and has seen this version of the state.
+fn deletes_at_start(world: &World, device: DeviceId, id: CopysetId, seen: u64) -> bool {
+    let discarded = discarded_replicas(world.view(), device);
+    discarded.certain.contains(&id.0)
+        || discarded.unless_seen_after.get(&id.0).is_some_and(|after| seen <= *after)
 }
 
 fn condition(world: &World, id: CopysetId) -> Condition {
@@ -78,7 +87,7 @@ fn replicas_that_return_and_commit_the_pending_change_are_not_discarded_any_more
         assert_eq!(plan_continuation(world.view(), id), None);
         world.tick();
         // A restart at this moment must not drop the replica either.
-        assert!(voters.iter().all(|voter| discarded_replicas(world.view(), *voter).is_empty()));
+        assert!(!voters.iter().any(|voter| deletes_at_start(&world, *voter, id, 0)));
         world.tick();
         assert_settled(&world, id);
     }
@@ -95,7 +104,6 @@ fn a_discarded_leader_is_ignored_while_the_survivor_can_execute_the_order() {
     world.report(survivor);
     report_of(&mut world, leader, id).config_index += 1;
     assert_eq!(repair::plan_observations(world.view()), []);
-    assert_eq!(discarded_replicas(world.view(), leader), [id.0]);
 
     // If the order stalls, the writes of that leader are not abandoned while it runs.
     report_of(&mut world, survivor, id).log_end = Some(LogEnd::default());
@@ -108,16 +116,75 @@ fn a_discarded_leader_is_ignored_while_the_survivor_can_execute_the_order() {
 }
 
 #[test]
-fn a_recovery_after_a_restore_discards_replicas_before_they_start() {
-    let (mut world, id, _) = start_recovery();
-    let discarded = *world.state.copysets[&id].discarded.first().expect("a device");
-    world.apply(Kind::RaiseFeatureLevel(2));
-    world.restore(world.state.to_copy());
-    world.groups.get_mut(&id).expect("a group").config_index += 1;
+fn replicas_that_return_and_replace_the_survivor_are_kept_until_the_next_recovery() {
+    let (mut world, id, survivor) = start_recovery();
+    let group = world.groups.get_mut(&id).expect("a group");
+    group.config_index += 1;
+    let old = group.clone();
+    world.settle(5);
+    let returned = Vec::from_iter(old.voters.iter().copied().filter(|it| *it != survivor));
+    let config_index = old.config_index + 1;
+    start_all_devices(&mut world);
+    world.groups.insert(id, Group { voters: returned.clone(), config_index, ..old.clone() });
+    for device in &returned {
+        world.report(*device);
+    }
+    assert_eq!(condition(&world, id), Condition::Unavailable);
+    let seen = world.state.version;
+    for device in &returned {
+        assert!(world.drops(*device).is_empty());
+        assert!(!deletes_at_start(&world, *device, id, seen));
+    }
+
+    // The administrator stops their servers, and repeats the command.
+    world.alive.retain(|device, _| !returned.contains(device));
+    world.groups.insert(id, old);
     world.settle(10);
-    assert!(discarded_replicas(world.view(), discarded).is_empty());
     recover(&mut world, id);
-    assert_eq!(discarded_replicas(world.view(), discarded), [id.0]);
+    assert!(returned.iter().all(|device| deletes_at_start(&world, *device, id, seen)));
+}
+
+#[test]
+fn replicas_that_have_been_away_are_deleted_after_a_restore_although_nothing_leads() {
+    let (mut world, id, _) = start_recovery();
+    let (before, after) = (world.state.version - 1, world.state.version);
+    let discarded = *world.state.copysets[&id].discarded.first().expect("a device");
+    world.restore(world.state.to_copy());
+    assert!(deletes_at_start(&world, discarded, id, before));
+    assert!(!deletes_at_start(&world, discarded, id, after));
+    world.settle(10);
+    assert!(deletes_at_start(&world, discarded, id, after), "the survivor leads");
+}
+
+#[test]
+fn after_the_takeover_every_discarded_replica_is_deleted_although_nothing_leads() {
+    // With three hosts, no device is eligible for a new replica.
+    for hosts in [&[1, 2, 3][..], &[1, 2, 3, 4, 5]] {
+        let mut world = World::new(hosts);
+        world.apply(Kind::RaiseFeatureLevel(2));
+        world.settle(60);
+        let (&id, group) = world.groups.iter().next().expect("a group");
+        let lost = group.voters[1..].to_vec();
+        world.alive.retain(|device, _| !lost.contains(device));
+        world.settle(10);
+        recover(&mut world, id);
+        assert!(!deletes_at_start(&world, lost[0], id, u64::MAX));
+        world.settle(3);
+        assert!(plan_refills(world.view()).is_empty());
+        world.soft_state = SoftState::begin(world.now);
+        assert!(deletes_at_start(&world, lost[0], id, u64::MAX));
+    }
+}
+
+#[test]
+fn below_feature_level_2_a_discarded_replica_is_always_deleted() {
+    let mut world = World::new(&[1, 2, 3, 4, 5]);
+    world.settle(60);
+    let (id, lost, _) = without_quorum(&mut world);
+    world.settle(10);
+    recover(&mut world, id);
+    assert_eq!(world.state.copysets[&id].discarded_after, 0);
+    assert!(lost.iter().all(|device| deletes_at_start(&world, *device, id, u64::MAX)));
 }
 
 #[test]
@@ -133,11 +200,11 @@ fn a_restored_state_keeps_discarded_devices_that_have_rejoined_since() {
         group.voters = vec![survivor, rejoined[0], rejoined[1]];
         group.config_index += 9;
         group.chosen = Some(group.voters[leader]);
-        world.apply(Kind::RaiseFeatureLevel(2));
+        let seen = world.state.version + 1;
         world.restore(world.state.to_copy());
         start_all_devices(&mut world);
         for device in rejoined {
-            assert!(discarded_replicas(world.view(), device).is_empty());
+            assert!(!deletes_at_start(&world, device, id, seen));
             world.heartbeat(device);
         }
         world.settle(2);

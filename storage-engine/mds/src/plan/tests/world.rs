@@ -72,7 +72,7 @@ impl World {
     /// Replaces the MDS with a new one that is restored from `copy`.
     pub fn restore(&mut self, copy: bytes::Bytes) {
         let mut copy = State::decode(&copy).expect("a copy");
-        copy.flag_restored_marks();
+        copy.date_discard_marks();
         self.state = State::default();
         let (cluster_id, name) = (ClusterId::from_bytes([2; 16]).to_wire(), "new".to_owned());
         let form = log::FormCluster { cluster_id, name, members: Vec::new() };

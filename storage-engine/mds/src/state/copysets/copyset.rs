@@ -29,9 +29,10 @@ pub struct Copyset {
     pub recovering: Option<u64>,
     /// Devices whose replicas were discarded by a recovery but may still exist on disk.
     pub discarded: BTreeSet<DeviceId>,
-    /// `discarded` comes from a restored copy, and its devices may have rejoined since. No command
-    /// depends on this flag, so an MDS that does not know it applies the log in the same way.
-    pub has_restored_marks: bool,
+    /// Not 0 while `discarded` is in doubt for devices that have seen a later version of the state:
+    /// until the survivor has taken over, and after a restore. No command depends on it, so an MDS
+    /// that does not know it applies the log in the same way.
+    pub discarded_after: u64,
 }
 
 /// A replica move or rebuild: `add` catches up as a learner, then replaces `remove`.
@@ -87,7 +88,7 @@ impl Copyset {
             first_members: true,
             recovering: None,
             discarded: BTreeSet::new(),
-            has_restored_marks: false,
+            discarded_after: 0,
         }
     }
 

@@ -99,12 +99,9 @@ fn only_an_empty_cluster_can_be_restored() {
 }
 
 #[test]
-fn the_fixture_with_restored_marks_is_read() {
-    let fixture: &[u8] = include_bytes!("../../../fixtures/state-2-restored-marks.bin");
-    let mut state = State::decode(fixture).expect("a state");
+fn the_fixture_with_the_version_of_a_recovery_is_read() {
+    let fixture: &[u8] = include_bytes!("../../../fixtures/state-2-discarded-after.bin");
+    let state = State::decode(fixture).expect("a state");
     assert_eq!(state.encode(), fixture);
-    assert!(state.copysets[&CopysetId(1)].has_restored_marks);
-    let confirm = log::ConfirmDropped { copyset: 1, devices: ids_to_wire(&[device(4)]) };
-    apply(&mut state, Kind::ConfirmDropped(confirm)).expect("dropped");
-    assert!(!state.copysets[&CopysetId(1)].has_restored_marks);
+    assert_eq!(state.copysets[&CopysetId(1)].discarded_after, 5);
 }
