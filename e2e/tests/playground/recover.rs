@@ -13,6 +13,24 @@ const HEALTHY_WITHIN: Duration = Duration::from_secs(60);
 /// Time for a chunkserver to report, and to store the version of the MDS state from the reply.
 const ANNOUNCED_WITHIN: Duration = Duration::from_secs(15);
 
+/// Writes to a volume, and waits until every replica has the data.
+async fn start_with_data(directory: &Directory) -> Result<(Playground, Arc<Ledger>)> {
+    let playground = Playground::start(directory, &["--device-size", "1Gi"])?;
+    playground.curve(&["volume", "create", "data", "--size", "256Mi"])?;
+    let volume = open(&playground).await?;
+    let mut load = Load::start(&volume, Arc::<Ledger>::default(), false);
+    load.progress(200).await?;
+    let ledger = load.finish().await?;
+    volume.close();
+    tokio::task::block_in_place(|| {
+        // Writes need only a quorum, so the replica that will survive may lag.
+        playground.wait_healthy(HEALTHY_WITHIN)?;
+        // The scrub completes only when all replicas have applied the same log index.
+        playground.curve(&["scrub", "start", "--volume", "data", "--wait"])
+    })?;
+    Ok((playground, ledger))
+}
+
 fn wait_unavailable(playground: &Playground) -> Result<()> {
     wait::until("all copysets to be unavailable", HEALTHY_WITHIN, || {
         let status = playground.status().map_err(|error| format!("{error:#}"))?;
@@ -24,18 +42,8 @@ fn wait_unavailable(playground: &Playground) -> Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn copysets_without_a_quorum_can_be_recovered_from_the_last_replica() -> Result<()> {
     let directory = Directory::create("recover")?;
-    let playground = Playground::start(&directory, &["--device-size", "1Gi"])?;
-    playground.curve(&["volume", "create", "data", "--size", "256Mi"])?;
-    let volume = open(&playground).await?;
-    let mut load = Load::start(&volume, Arc::<Ledger>::default(), false);
-    load.progress(200).await?;
-    let ledger = load.finish().await?;
-    volume.close();
+    let (playground, ledger) = start_with_data(&directory).await?;
     tokio::task::block_in_place(|| -> Result<()> {
-        // Writes need only a quorum, so the replica that will survive may lag.
-        playground.wait_healthy(HEALTHY_WITHIN)?;
-        // The scrub completes only when all replicas have applied the same log index.
-        playground.curve(&["scrub", "start", "--volume", "data", "--wait"])?;
         let refused = playground.curve(&["copyset", "recover", "1", "--accept-data-loss"]);
         ensure!(refused.is_err(), "a healthy copyset was recovered");
         let lost = ["chunkserver-1", "chunkserver-2"];
@@ -68,16 +76,8 @@ async fn copysets_without_a_quorum_can_be_recovered_from_the_last_replica() -> R
 #[ignore = "long"]
 async fn before_the_takeover_only_a_server_that_was_away_deletes_its_replicas() -> Result<()> {
     let directory = Directory::create("recover-return")?;
-    let playground = Playground::start(&directory, &["--device-size", "1Gi"])?;
-    playground.curve(&["volume", "create", "data", "--size", "256Mi"])?;
-    let volume = open(&playground).await?;
-    let mut load = Load::start(&volume, Arc::<Ledger>::default(), false);
-    load.progress(200).await?;
-    let ledger = load.finish().await?;
-    volume.close();
+    let (playground, ledger) = start_with_data(&directory).await?;
     tokio::task::block_in_place(|| -> Result<()> {
-        playground.wait_healthy(HEALTHY_WITHIN)?;
-        playground.curve(&["scrub", "start", "--volume", "data", "--wait"])?;
         let cut_off = playground.freeze_child("chunkserver-1")?;
         let _away = playground.freeze_child("chunkserver-2")?;
         wait_unavailable(&playground)?;
