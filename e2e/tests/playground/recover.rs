@@ -6,12 +6,11 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use curve_client::pattern::Ledger;
 use curve_e2e::load::{Load, open, verify};
-use curve_e2e::playground::{Directory, Playground};
+use curve_e2e::playground::{Directory, Frozen, Playground};
 use curve_e2e::wait;
+use serde_json::Value;
 
 const HEALTHY_WITHIN: Duration = Duration::from_secs(60);
-/// Time for a chunkserver to report, and to store the version of the MDS state from the reply.
-const ANNOUNCED_WITHIN: Duration = Duration::from_secs(15);
 
 /// Writes to a volume, and waits until every replica has the data.
 async fn start_with_data(directory: &Directory) -> Result<(Playground, Arc<Ledger>)> {
@@ -72,31 +71,97 @@ async fn copysets_without_a_quorum_can_be_recovered_from_the_last_replica() -> R
     playground.stop()
 }
 
+fn wait_for_servers_up(playground: &Playground, count: usize) -> Result<()> {
+    wait::until("the MDS to notice which servers run", HEALTHY_WITHIN, || {
+        let status = playground.status().map_err(|error| format!("{error:#}"))?;
+        let servers = status["devices"].as_array().into_iter().flatten();
+        let up = servers.filter(|server| server["up"] == true).count();
+        (up == count).then_some(()).ok_or_else(|| format!("{up} are up"))
+    })
+}
+
+/// Starts the recovery of all copysets, and freezes the survivor before it has new replicas.
+fn interrupt_recovery(playground: &Playground, survivor: &str) -> Result<Frozen> {
+    wait_unavailable(playground)?;
+    // Unlike the command, this does not wait for the takeover.
+    let recovery = async {
+        let mds = playground.mds()?;
+        let ids = mds.list_copysets().await?.iter().map(|copyset| copyset.id).collect();
+        anyhow::Ok(mds.recover_copysets(ids, None).await?)
+    };
+    tokio::runtime::Handle::current().block_on(recovery)?;
+    let frozen = playground.freeze_child(survivor)?;
+    wait_for_servers_up(playground, 0)?;
+    Ok(frozen)
+}
+
+/// Restarts a server, and checks that it has suspended all of its replicas.
+fn restart_suspended(playground: &Playground, name: &str) -> Result<()> {
+    playground.kill_child(name)?;
+    let log = playground.wait_started(name, 2, HEALTHY_WITHIN)?;
+    let suspended = log.matches("suspending a replica").count();
+    ensure!(suspended == 8, "{name} has suspended {suspended} replicas");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_discarded_replica_has_the_writes_that_a_lost_survivor_never_received() -> Result<()> {
+    let directory = Directory::create("recover-from")?;
+    let (playground, ledger) = start_with_data(&directory).await?;
+    let lagging = playground.freeze_child("chunkserver-0")?;
+    let volume = open(&playground).await?;
+    let mut load = Load::start(&volume, ledger, false);
+    load.progress(200).await?;
+    let ledger = load.finish().await?;
+    volume.close();
+    tokio::task::block_in_place(|| -> Result<()> {
+        let away = ["chunkserver-1", "chunkserver-2"];
+        let _frozen = [playground.freeze_child(away[0])?, playground.freeze_child(away[1])?];
+        // A new process does not find the missed entries in its sockets.
+        playground.kill_child("chunkserver-0")?;
+        drop(lagging);
+        directory.bash(r#"soon holds 'all(.[]; .survivor == "chunkserver-0")' copyset list"#)?;
+        let _survivor = interrupt_recovery(&playground, "chunkserver-0")?;
+        away.iter().try_for_each(|name| restart_suspended(&playground, name))?;
+        wait_for_servers_up(&playground, 2)?;
+        let refused = playground.curve(&["copyset", "recover", "--all", "--accept-data-loss"]);
+        let refusal = refused.err().context("recovered without --from")?.to_string();
+        ensure!(refusal.contains("pass --from chunkserver-"), "{refusal}");
+        // Which of the two has the latest log may differ between copysets.
+        for name in away {
+            let listed: Value =
+                serde_json::from_str(&playground.curve(&["copyset", "list", "-o", "json"])?)?;
+            let mut copysets = listed.as_array().into_iter().flatten();
+            if copysets.any(|copyset| copyset["candidates"][0] == name) {
+                playground.curve(&[
+                    "copyset",
+                    "recover",
+                    "--all",
+                    "--from",
+                    name,
+                    "--accept-data-loss",
+                ])?;
+            }
+        }
+        playground.kill_child("chunkserver-0")?;
+        playground.wait_healthy(HEALTHY_WITHIN).map(drop)
+    })?;
+    let volume = open(&playground).await?;
+    verify(&volume, &ledger).await?;
+    volume.close();
+    playground.stop()
+}
+
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long"]
-async fn before_the_takeover_only_a_server_that_was_away_deletes_its_replicas() -> Result<()> {
+async fn suspended_replicas_are_rebuilt_once_the_survivor_has_taken_over() -> Result<()> {
     let directory = Directory::create("recover-return")?;
     let (playground, ledger) = start_with_data(&directory).await?;
     tokio::task::block_in_place(|| -> Result<()> {
-        let cut_off = playground.freeze_child("chunkserver-1")?;
-        let _away = playground.freeze_child("chunkserver-2")?;
-        wait_unavailable(&playground)?;
-        // Unlike the command, this returns two heartbeats before the MDS learns of the takeover.
-        let recovery = async {
-            let mds = playground.mds()?;
-            let ids = mds.list_copysets().await?.iter().map(|copyset| copyset.id).collect();
-            anyhow::Ok(mds.recover_copysets(ids).await?)
-        };
-        tokio::runtime::Handle::current().block_on(recovery)?;
-        let survivor = playground.freeze_child("chunkserver-0")?;
-        drop(cut_off);
-        std::thread::sleep(ANNOUNCED_WITHIN);
-        for (name, expected) in [("chunkserver-1", 0), ("chunkserver-2", 8)] {
-            playground.kill_child(name)?;
-            let log = playground.wait_started(name, 2, HEALTHY_WITHIN)?;
-            let deleted = log.matches("deleting a stale replica").count();
-            ensure!(deleted == expected, "{name} deleted {deleted} replicas");
-        }
+        let away = ["chunkserver-1", "chunkserver-2"];
+        let _frozen = [playground.freeze_child(away[0])?, playground.freeze_child(away[1])?];
+        let survivor = interrupt_recovery(&playground, "chunkserver-0")?;
+        away.iter().try_for_each(|name| restart_suspended(&playground, name))?;
         drop(survivor);
         playground.wait_healthy(HEALTHY_WITHIN).map(drop)
     })?;

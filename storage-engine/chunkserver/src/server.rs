@@ -55,7 +55,7 @@ impl BlockServer {
         timing: Timing,
         read_policy: ReadPolicy,
     ) -> Result<Self, HostError> {
-        let OpenDevice { device, peer_key, encryption, store, recovered, .. } = opened;
+        let OpenDevice { device, peer_key, encryption, store, recovered, suspended, .. } = opened;
         let reaper = ReadReaper::start(&store);
         let replicas = Replicas::default();
         let addresses = Arc::new(AddressBook::default());
@@ -63,6 +63,7 @@ impl BlockServer {
             device,
             store: store.clone(),
             recovered,
+            suspended,
             peer_key: peer_key.clone(),
             encryption: encryption.clone(),
             resolver: addresses.clone(),

@@ -3,7 +3,7 @@
 //! or corrupt tables, or was reverted to an older copy, is wiped and gets a new identity, once the
 //! MDS confirms that its data is not needed.
 
-use std::collections::HashMap;
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -81,6 +81,8 @@ pub struct OpenDevice {
     pub encryption: Encryption,
     pub store: Store,
     pub recovered: Vec<RecoveredGroup>,
+    /// Copysets whose replicas here were discarded by a forced recovery, but may still be needed.
+    pub suspended: BTreeSet<CopysetId>,
 }
 
 /// The data device and the optional separate WAL device.
@@ -234,15 +236,21 @@ async fn open_admitted(
     });
     let (store, mut recovered) = opened.await.map_err(store_error)?;
     let copy = MdsCopyStore::open(&store, &mut recovered).map_err(store_error)?;
-    let seen = copy.newest_version();
-    for group in recovered.extract_if(.., |it| admitted.discarded.is_stale(it.group.id(), seen)) {
+    for group in recovered.extract_if(.., |it| admitted.droppable.contains(&it.group.id())) {
         let copyset = group.group.id();
         tracing::warn!(%copyset, "deleting a stale replica: its copyset was recovered without it");
         remove_replica(&store, copyset).await.map_err(store_error)?;
     }
+    let suspended = admitted.discarded;
+    for copyset in recovered.iter().map(|it| it.group.id()).filter(|it| suspended.contains(it)) {
+        tracing::warn!(%copyset, "suspending a replica that a forced recovery has discarded");
+    }
     tracing::info!(path = %shown, %device, copysets = recovered.len(), "opened the device");
     let peer_key = peer_key.into();
-    Ok((OpenDevice { device, peer_key, feature_level, encryption, store, recovered }, copy))
+    Ok((
+        OpenDevice { device, peer_key, feature_level, encryption, store, recovered, suspended },
+        copy,
+    ))
 }
 
 /// Waits until the MDS allows wiping a corrupt or reverted device. Returns false if a reverted one
@@ -309,22 +317,10 @@ struct Admitted {
     peer_key: Key,
     feature_level: u32,
     encryption_mode: i32,
-    discarded: Discarded,
+    /// See `RegisterResponse`.
+    discarded: BTreeSet<CopysetId>,
+    droppable: BTreeSet<CopysetId>,
     known: KnownBatch,
-}
-
-/// The copysets that were force-recovered without this device. See `RegisterResponse`.
-struct Discarded {
-    certain: Vec<u32>,
-    unless_seen_after: HashMap<u32, u64>,
-}
-
-impl Discarded {
-    /// `seen` is the newest version of the MDS state that was announced to the device.
-    fn is_stale(&self, copyset: CopysetId, seen: u64) -> bool {
-        let was_away = self.unless_seen_after.get(&copyset.0).is_some_and(|after| seen <= *after);
-        was_away || self.certain.contains(&copyset.0)
-    }
 }
 
 /// The WAL batch that the device must have, according to the MDS. See `RegisterResponse`.
@@ -424,10 +420,8 @@ fn admitted(answer: RegisterResponse) -> Result<Admitted, DeviceError> {
         peer_key: Key(key.map_err(|_| DeviceError::Answer { field: "peer_key" })?),
         feature_level: answer.feature_level,
         encryption_mode: answer.encryption,
-        discarded: Discarded {
-            certain: answer.discarded,
-            unless_seen_after: answer.discarded_after,
-        },
+        discarded: answer.discarded.into_iter().map(CopysetId).collect(),
+        droppable: answer.droppable.into_iter().map(CopysetId).collect(),
         known: KnownBatch { batch: answer.known_wal_batch, restorations: answer.restorations },
     })
 }

@@ -74,10 +74,11 @@ impl<S: DiskServer> Orders<S> {
         Self { server, mds_term: 0, busy: Arc::default(), recovering: Arc::default() }
     }
 
-    /// Creates replicas, and passes on how much space their voters have.
+    /// Creates or resumes replicas, and passes on how much space their voters have.
     pub async fn create(&mut self, host: Vec<HostCopyset>) {
         let space = |order: &HostCopyset| (CopysetId(order.copyset), CopysetSpace::of(order));
         self.server.set_space(host.iter().map(space).collect());
+        self.server.host().resume(host.iter().map(|order| CopysetId(order.copyset)));
         for order in host {
             let copyset = CopysetId(order.copyset);
             let Some(voters) = ids(&order.initialize) else {
@@ -343,6 +344,7 @@ mod tests {
             device,
             store,
             recovered,
+            suspended: Default::default(),
             peer_key: Key::random().into(),
             encryption: Default::default(),
             resolver: Arc::new(AddressBook::default()),

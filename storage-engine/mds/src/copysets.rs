@@ -4,7 +4,7 @@ use curve_types::{CopysetId, DeviceId};
 use curve_wire::proto::{CopysetStatus, Health, ReplicaStatus};
 
 use crate::log::WireId;
-use crate::plan::{is_recovery_pending, plan_recovery};
+use crate::plan::{candidate_names, is_recovery_pending, plan_recovery};
 use crate::state::{Copyset, Device};
 use crate::view::{ClusterView, Condition};
 
@@ -42,6 +42,7 @@ fn status(view: ClusterView<'_>, id: CopysetId, copyset: &Copyset) -> CopysetSta
         replicas: view.state.possible_leaders(copyset).iter().map(replica).collect(),
         survivor: survivor.unwrap_or_default(),
         irrecoverable: irrecoverable.unwrap_or_default(),
+        candidates: if health == Health::Error { candidate_names(view, id) } else { Vec::new() },
         recovery_pending: is_recovery_pending(view, id, copyset),
     }
 }

@@ -12,7 +12,7 @@ use crate::feature_level;
 use crate::local_volumes;
 use crate::log::WireId;
 use crate::loss_risk::LossRisks;
-use crate::plan::can_evacuate;
+use crate::plan::{can_evacuate, must_keep_discarded};
 use crate::pool_usage::PoolUsage;
 use crate::scrubs::finding_messages;
 use crate::state::{Copyset, Device, FailureDomain, Pool, State};
@@ -492,6 +492,9 @@ fn device_status(
     let leads = |copyset: &CopysetId| {
         view.soft_state.leader_of(*copyset, view.now).is_some_and(|(leader, _)| leader == id)
     };
+    // A disk is not drained while it has such a replica.
+    let reported = seen.filter(|_| view.is_up(id)).into_iter().flat_map(|it| it.replicas.keys());
+    let discarded = reported.filter(|copyset| must_keep_discarded(view, id, **copyset)).count();
     proto::DeviceStatus {
         device_id: id.to_wire(),
         name: device.name.clone(),
@@ -503,7 +506,7 @@ fn device_status(
         out: view.is_out(id),
         capacity: device.capacity,
         used: seen.map_or(0, |seen| seen.used),
-        replicas: view.state.copysets.on_device(id).count() as u32,
+        replicas: (view.state.copysets.on_device(id).count() + discarded) as u32,
         leaders: view.state.copysets.on_device(id).filter(|(copyset, _)| leads(copyset)).count()
             as u32,
         address: device.address.clone(),

@@ -15,6 +15,7 @@ mod repair;
 mod scrub;
 mod space;
 mod split;
+mod survivor;
 
 use curve_types::{CopysetId, DeviceId, VolumeId};
 
@@ -27,12 +28,13 @@ pub use evacuation::{Evacuation, Shortage, can_evacuate};
 pub use give_up::may_give_up;
 pub use local::{place as place_local, place_moved};
 pub use orders::{device_map, heartbeat_response};
-pub use recover::{
-    discarded_replicas, is_recovery_pending, is_recovery_under_way, plan_continuation,
-    plan_recovery,
-};
+pub use recover::{discarded_replicas, droppable_replicas, must_keep_discarded};
 pub use repair::replacement;
 pub use scrub::{is_due, is_open, report as scrub_report};
+pub use survivor::{
+    candidate_names, is_recovery_pending, is_recovery_under_way, plan_continuation, plan_recovery,
+    plan_recovery_from, recovery_commands,
+};
 
 /// What the leader should do now.
 #[derive(Clone, PartialEq, Debug, Default)]

@@ -335,6 +335,7 @@ async fn start_host(
         device,
         store,
         recovered,
+        suspended: Default::default(),
         peer_key: peer_key.clone(),
         encryption: encryption.clone(),
         resolver: peers.clone(),

@@ -67,7 +67,8 @@ impl MetaServer {
         read_policy: ReadPolicy,
         gc_queue: mpsc::Sender<(VolumeId, u16)>,
     ) -> Result<Self, HostError> {
-        let OpenDevice { device, peer_key, feature_level, encryption, store, recovered } = opened;
+        let OpenDevice { device, peer_key, feature_level, encryption, store, recovered, suspended } =
+            opened;
         let space = Arc::new(Space::of(dir.clone()));
         let disk = space.clone();
         let tables = in_thread(move || Tables::open(&dir, cache.0, disk)).await;
@@ -77,6 +78,7 @@ impl MetaServer {
             device,
             store: store.clone(),
             recovered,
+            suspended,
             peer_key: peer_key.clone(),
             encryption: encryption.clone(),
             resolver: addresses.clone(),

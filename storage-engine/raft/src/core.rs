@@ -60,6 +60,8 @@ pub(crate) struct Shared {
     pub wal_admission: Arc<WalAdmission>,
     pub rate_limiters: Arc<RateLimiters>,
     pub children: Children,
+    /// See `HostOptions::suspended`.
+    pub suspended: watch::Sender<BTreeSet<CopysetId>>,
     /// Limits the size of in-flight proposals; one permit is one KiB.
     pub proposal_kib: Arc<Semaphore>,
     /// The first replica that failed, and why.
@@ -71,6 +73,15 @@ pub(crate) struct Shared {
 impl Shared {
     pub fn is_closing(&self) -> bool {
         self.closing.load(Ordering::Acquire)
+    }
+
+    pub fn is_suspended(&self, group: CopysetId) -> bool {
+        self.suspended.borrow().contains(&group)
+    }
+
+    pub async fn until_resumed(&self, group: CopysetId) {
+        let mut suspended = self.suspended.subscribe();
+        suspended.wait_for(|all| !all.contains(&group)).await.expect("this host has the sender");
     }
 
     /// Resolves `RaftHost::failure`.

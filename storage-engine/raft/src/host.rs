@@ -115,7 +115,7 @@ pub struct WeakHost(Weak<Host>);
 
 impl WeakHost {
     pub fn group(&self, id: CopysetId) -> Option<GroupHandle> {
-        self.0.upgrade()?.get(id).map(|core| GroupHandle { core })
+        self.0.upgrade()?.active(id).map(|core| GroupHandle { core })
     }
 }
 
@@ -184,6 +184,7 @@ impl RaftHost {
             wal_admission,
             rate_limiters,
             children: Children::default(),
+            suspended: watch::Sender::new(options.suspended),
             proposal_kib: Arc::new(Semaphore::new(PROPOSALS_KIB_MAX)),
             failed: watch::Sender::default(),
             closing: Arc::default(),
@@ -205,9 +206,24 @@ impl RaftHost {
         }
         maintenance::start(&host);
         let groups = Vec::from_iter(host.groups.read().values().cloned());
-        let started = join_all(groups.iter().map(|core| core.wait_until_started()));
+        let started = async {
+            join_all(groups.iter().map(|core| core.wait_until_started())).await;
+            // The replay may have repeated a split. A replica that is not reported counts as dropped.
+            host.shared.children.until_started().await;
+        };
         let _ = timeout(START_WAIT, started).await;
         Ok(Self { host })
+    }
+
+    /// Ends the suspension of these groups. Others are ignored.
+    pub fn resume(&self, ids: impl IntoIterator<Item = CopysetId>) {
+        let shared = &self.host.shared;
+        for id in ids.into_iter().filter(|id| shared.is_suspended(*id)) {
+            shared.suspended.send_if_modified(|suspended| suspended.remove(&id));
+            if self.host.get(id).is_some() {
+                tracing::info!(group = %id, "resumed a suspended replica");
+            }
+        }
     }
 
     /// Creates a blank replica that waits for a leader to contact it. It cannot vote until it has
@@ -276,7 +292,7 @@ impl RaftHost {
     }
 
     pub fn group(&self, id: CopysetId) -> Option<GroupHandle> {
-        self.host.get(id).map(|core| GroupHandle { core })
+        self.host.active(id).map(|core| GroupHandle { core })
     }
 
     pub fn downgrade(&self) -> WeakHost {
@@ -297,7 +313,7 @@ impl RaftHost {
             tracing::warn!(principal = ?request.principal, "rejected a Raft frame from a non-peer");
             return refuse(replier, Refusal::Unauthorized);
         };
-        match self.host.get(CopysetId(request.frame.header.group)) {
+        match self.host.active(CopysetId(request.frame.header.group)) {
             Some(core) => core.on_frame(device, request.frame, replier),
             None => refuse(replier, Refusal::NoGroup),
         }
@@ -380,6 +396,11 @@ impl RaftHost {
 impl Host {
     fn get(&self, id: CopysetId) -> Option<Arc<GroupCore>> {
         self.groups.read().get(&id).cloned()
+    }
+
+    /// Like `get`, but `None` for a suspended group.
+    fn active(&self, id: CopysetId) -> Option<Arc<GroupCore>> {
+        self.get(id).filter(|_| !self.shared.is_suspended(id))
     }
 
     fn all(&self) -> Vec<Arc<GroupCore>> {
@@ -528,6 +549,7 @@ pub(crate) async fn checkpoint(store: &Store) -> Result<(), HostError> {
 /// Runs a group's election task until Raft stops. `GroupCore::stop` aborts this task before it
 /// stops Raft, so a stop seen here is a failure.
 async fn supervise(core: Arc<GroupCore>) {
+    core.shared.until_resumed(core.id).await;
     tokio::select! {
         biased;
         lost = core.until_reverted() => return core.stop_reverted(lost).await,

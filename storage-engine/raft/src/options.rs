@@ -69,6 +69,9 @@ pub struct HostOptions {
     pub store: Store,
     /// The groups returned by `Store::open`.
     pub recovered: Vec<RecoveredGroup>,
+    /// Groups that take no part in Raft until `RaftHost::resume`. To peers and clients they do not
+    /// exist, but they are reported, their logs are purged, and they can be dropped.
+    pub suspended: BTreeSet<CopysetId>,
     /// Shared key that authenticates peers.
     pub peer_key: SharedKey,
     pub encryption: Encryption,

@@ -31,6 +31,7 @@ pub async fn start(args: &Args, disk: Arc<dyn Disk>) -> Result<Arc<BlockServer>>
         encryption: Default::default(),
         store,
         recovered,
+        suspended: Default::default(),
     };
     let server = BlockServer::start(opened, Timing::default(), ReadPolicy::default()).await?;
     server.host().set_feature_level(SUPPORTED);

@@ -65,6 +65,7 @@ async fn start(disk: Arc<FileDisk>) -> Result<BlockServer> {
         encryption: Default::default(),
         store,
         recovered,
+        suspended: Default::default(),
     };
     Ok(BlockServer::start(opened, timing(), ReadPolicy::default()).await?)
 }

@@ -111,14 +111,20 @@ impl MdsClient {
     }
 
     /// Restarts copysets that have lost their quorum from one surviving replica. Writes that only
-    /// the other replicas had are lost.
-    pub async fn recover_copysets(&self, copysets: Vec<u32>) -> Result<(), MdsError> {
-        self.request_recovery(RecoverCopysetsRequest { copysets, continued: Vec::new() }).await
+    /// the other replicas had are lost. `survivor` is one of `CopysetStatus::candidates`.
+    pub async fn recover_copysets(
+        &self,
+        copysets: Vec<u32>,
+        survivor: Option<String>,
+    ) -> Result<(), MdsError> {
+        let survivor = survivor.unwrap_or_default();
+        let request = RecoverCopysetsRequest { copysets, survivor, continued: Vec::new() };
+        self.request_recovery(request).await
     }
 
     /// Has the MDS plan again those of the recoveries that have stalled, from the same survivors.
     pub async fn continue_recoveries(&self, continued: Vec<u32>) -> Result<(), MdsError> {
-        self.request_recovery(RecoverCopysetsRequest { copysets: Vec::new(), continued }).await
+        self.request_recovery(RecoverCopysetsRequest { continued, ..Default::default() }).await
     }
 
     async fn request_recovery(&self, request: RecoverCopysetsRequest) -> Result<(), MdsError> {

@@ -41,7 +41,7 @@ enum Verb {
     /// that only the other replicas had is lost, including acknowledged writes.
     ///
     /// The lost replicas must either never come back, or be started only while the MDS is
-    /// reachable, so that it can order them to discard their data. The command returns when the
+    /// reachable, so that it can keep them from serving their old data. The command returns when the
     /// copysets are available. Their other replicas are rebuilt afterwards.
     #[command(after_help = "Example:
   curve copyset recover 3 7                           # dry run
@@ -53,6 +53,11 @@ enum Verb {
         /// Recover every unavailable copyset that has a surviving replica.
         #[arg(long)]
         all: bool,
+        /// Recover from the replica on this server. Needed only if an earlier recovery has
+        /// discarded the replica with the latest log. With --all, skips the copysets for which the
+        /// server is not a candidate.
+        #[arg(long, value_name = "SERVER")]
+        from: Option<String>,
         /// Confirm the recovery. Without this flag, only report what would be lost.
         #[arg(long)]
         accept_data_loss: bool,
@@ -64,18 +69,28 @@ pub fn run(args: Args) -> Result<()> {
     lifetime::run_command(async move {
         let mds = cluster.connect().await?;
         let known = mds.list_copysets().await?;
-        let (asked, all, accepted) = match verb {
+        let (asked, all, from, accepted) = match verb {
             Verb::List => {
                 let json = || known.iter().map(copyset_json).collect();
                 return output::print(output.output, json, || list(&known));
             }
-            Verb::Recover { copysets, all, accept_data_loss } => (copysets, all, accept_data_loss),
+            Verb::Recover { copysets, all, from, accept_data_loss } => {
+                (copysets, all, from, accept_data_loss)
+            }
+        };
+        let known = match &from {
+            Some(server) => with_survivor(known, server),
+            None => known,
         };
         let chosen = choose(&known, &asked, all)?;
-        ensure!(accepted, "{}", warning(&chosen));
+        let skipped = if all { skipped(&known) } else { String::new() };
+        ensure!(accepted, "{}{skipped}", warning(&chosen));
         let ids: Vec<u32> = chosen.iter().map(|copyset| copyset.id).collect();
-        mds.recover_copysets(ids.clone()).await?;
+        mds.recover_copysets(ids.clone(), from).await?;
         await_recovery(ids.clone(), async |ids| continue_recovery(&mds, &known, ids).await).await?;
+        if !skipped.is_empty() {
+            eprintln!("warning: some copysets are still unavailable:{skipped}");
+        }
         let json = || json!({"recovered": ids});
         let text =
             || format!("recovering {} copysets; see `curve status` for progress\n", ids.len());
@@ -132,6 +147,35 @@ async fn await_recovery(
     Ok(())
 }
 
+/// Makes `server` the survivor of the copysets that allow it, and the others irrecoverable.
+fn with_survivor(mut copysets: Vec<CopysetStatus>, server: &str) -> Vec<CopysetStatus> {
+    for copyset in &mut copysets {
+        let id = copyset.id;
+        if copyset.candidates.iter().any(|candidate| candidate == server) {
+            copyset.survivor = server.to_owned();
+            copyset.irrecoverable.clear();
+        } else if !copyset.candidates.is_empty() {
+            let candidates = copyset.candidates.join(" or ");
+            copyset.survivor.clear();
+            copyset.irrecoverable =
+                format!("--from is {server:?}: copyset {id} can be recovered from {candidates}");
+        } else if !copyset.survivor.is_empty() {
+            copyset.survivor.clear();
+            copyset.irrecoverable = "--from needs an MDS of version 0.3.0 or later".to_owned();
+        } else if copyset.recovery_pending && copyset.irrecoverable.is_empty() {
+            copyset.irrecoverable =
+                format!("the recovery of copyset {id} has begun: continue it without --from");
+        }
+    }
+    copysets
+}
+
+/// An indented line for each copyset that `--all` leaves unavailable.
+fn skipped(known: &[CopysetStatus]) -> String {
+    let reasons = known.iter().map(|it| &it.irrecoverable).filter(|reason| !reason.is_empty());
+    reasons.map(|reason| format!("\n  skipped: {reason}")).collect()
+}
+
 /// Selects the copysets to recover: all recoverable ones, or those in `asked`.
 fn choose<'a>(
     known: &'a [CopysetStatus],
@@ -144,7 +188,11 @@ fn choose<'a>(
     };
     if all {
         let left: Vec<_> = known.iter().filter(|copyset| is_due(copyset)).collect();
-        ensure!(!left.is_empty(), "there is no copyset to recover: see `curve copyset list`");
+        ensure!(
+            !left.is_empty(),
+            "there is no copyset to recover: see `curve copyset list`{}",
+            skipped(known)
+        );
         return Ok(left);
     }
     let find = |id: &u32| match known.iter().find(|copyset| copyset.id == *id) {
@@ -167,8 +215,9 @@ fn warning(chosen: &[&CopysetStatus]) -> String {
             text += &format!("\n  the recovery of copyset {} would be continued", copyset.id);
             continue;
         }
-        let others = copyset.replicas.iter().filter(|replica| replica.name != copyset.survivor);
-        let others: Vec<&str> = others.map(|replica| replica.name.as_str()).collect();
+        let names = copyset.replicas.iter().map(|replica| &replica.name).chain(&copyset.candidates);
+        let others = BTreeSet::from_iter(names.filter(|name| **name != copyset.survivor));
+        let others = Vec::from_iter(others.into_iter().map(String::as_str));
         // A recovery that is repeated has discarded the other replicas already.
         let others = match others.is_empty() {
             true => "its discarded replicas".to_owned(),
@@ -215,6 +264,7 @@ pub fn copyset_json(copyset: &CopysetStatus) -> Value {
         "health": health_name(copyset.health),
         "replicas": copyset.replicas.iter().map(replica).collect::<Vec<_>>(),
         "survivor": copyset.survivor,
+        "candidates": copyset.candidates,
         "irrecoverable": copyset.irrecoverable,
     })
 }
@@ -241,6 +291,31 @@ mod tests {
         assert!(warning(&chosen).ends_with("recovered from a; data held only by b or c is lost"));
         assert!(choose(&known, &[3, 4], false).is_err());
         assert!(choose(&known, &[5], false).is_err());
+    }
+
+    #[test]
+    fn a_survivor_can_be_chosen_only_among_the_candidates() {
+        let unavailable = |id, survivor: &str, candidates: &[&str]| CopysetStatus {
+            id,
+            health: Health::Error.into(),
+            survivor: survivor.to_owned(),
+            irrecoverable: if survivor.is_empty() { "pass --from" } else { "" }.to_owned(),
+            candidates: candidates.iter().map(ToString::to_string).collect(),
+            ..Default::default()
+        };
+        let known = vec![
+            unavailable(3, "", &["a", "b"]),
+            unavailable(4, "a", &["a"]),
+            unavailable(5, "b", &[]),
+        ];
+        assert_eq!(skipped(&known), "\n  skipped: pass --from");
+        let known = with_survivor(known, "b");
+        let chosen = choose(&known, &[], true).expect("one");
+        assert_eq!(chosen, [&known[0]]);
+        assert!(warning(&chosen).ends_with("recovered from b; data held only by a is lost"));
+        let refusal = |id| choose(&known, &[id], false).expect_err("refused").to_string();
+        assert_eq!(refusal(4), "--from is \"b\": copyset 4 can be recovered from a");
+        assert!(refusal(5).contains("0.3.0"));
     }
 
     #[test]

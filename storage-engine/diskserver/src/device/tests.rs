@@ -1,4 +1,4 @@
-//! Which devices and replicas a starting server wipes. Needs root, for loop devices.
+//! Which devices a starting server wipes. Needs root, for loop devices.
 
 use std::net::SocketAddr;
 use std::os::unix::fs::FileExt;
@@ -106,13 +106,4 @@ fn a_reverted_device_stays_refused_after_an_mds_election_but_not_after_a_restore
     assert_eq!(known(70, 1).then(known(0, 1)), known(70, 1));
     assert_eq!(known(70, 1).then(known(80, 1)), known(80, 1));
     assert_eq!(known(70, 1).then(known(0, 2)), known(0, 2));
-}
-
-#[test]
-fn a_discarded_replica_that_has_run_since_the_recovery_is_kept_until_the_mds_is_certain() {
-    let discarded = Discarded { certain: vec![1], unless_seen_after: [(2, 40)].into() };
-    let stale = |seen| [1, 2, 3].map(|copyset| discarded.is_stale(CopysetId(copyset), seen));
-    assert_eq!(stale(0), [true, true, false]);
-    assert_eq!(stale(40), [true, true, false]);
-    assert_eq!(stale(41), [true, false, false]);
 }

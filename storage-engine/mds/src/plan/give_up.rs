@@ -2,6 +2,7 @@
 
 use curve_types::{CopysetId, DeviceId};
 
+use super::recover::must_keep_discarded;
 use crate::local_volumes::{names, orphans};
 use crate::state::Copyset;
 use crate::view::ClusterView;
@@ -24,6 +25,12 @@ pub fn may_give_up(view: ClusterView<'_>, device: DeviceId) -> Result<(), String
             return Err(format!(
                 "copyset {id} has its only replica on device {device}: delete its local volumes ({})",
                 names(volumes.collect())
+            ));
+        }
+        if must_keep_discarded(view, device, *id) {
+            return Err(format!(
+                "copyset {id} may need its discarded replica on device {device}: it is not known to \
+                 run without it"
             ));
         }
         if copyset.is_on(device) {
@@ -115,7 +122,6 @@ mod tests {
             first_members: true,
             recovering: None,
             discarded: Default::default(),
-            discarded_after: 0,
         };
         state.copysets.insert(COPYSET, copyset);
         for n in 2..=voters {

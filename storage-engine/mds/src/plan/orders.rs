@@ -8,16 +8,18 @@ use curve_wire::feature_level::Feature;
 use curve_wire::proto;
 
 use super::local;
-use super::recover::{may_drop_discarded, next_members, recovery_orders};
+use super::recover::{may_drop_discarded, next_members, recovery_orders, shares_history};
 use super::scrub::scrub_orders;
 use super::space::Neighbours;
 use crate::log::{WireId, ids_to_wire};
 use crate::state::{Copyset, Joining, Scheduler, State};
-use crate::view::{ClusterView, Condition, Report};
+use crate::view::{ClusterView, Condition, DOWN_AFTER, Report};
 
 /// Uptime before a device receives leadership, so that a flapping device does not cause repeated
 /// elections.
 const UPTIME_MIN: Duration = Duration::from_secs(20);
+/// Exceeds the age of any report in use: the deadline of a heartbeat, plus `DOWN_AFTER`.
+const REPORT_AGE_MAX: Duration = Duration::from_secs(20);
 
 /// `term` is this MDS leader's term; replicas reject orders from an older one.
 pub fn heartbeat_response(
@@ -36,7 +38,7 @@ pub fn heartbeat_response(
     };
     // A copyset's leader knows only its own device's usage, so tell it about full followers.
     let neighbours = Neighbours::of(view, device);
-    for (id, copyset) in state.copysets.on_device(device) {
+    for (id, copyset) in state.copysets.on_device(device).chain(rejoining(view, device)) {
         // The last report of a server that is down must not stop the others.
         let voters = copyset.voters.iter().filter(|voter| view.is_up(**voter));
         let voters = voters.filter_map(|voter| view.soft_state.devices.get(voter));
@@ -53,7 +55,7 @@ pub fn heartbeat_response(
             fill: fill.into(),
             credit,
             exhausted: records == proto::RecordsFill::Exhausted,
-            split_from: copyset.split_from.unwrap_or_default().0,
+            split_from: pending_parent(view, device, id, copyset).unwrap_or_default().0,
             first_members: copyset.first_members,
         });
     }
@@ -86,6 +88,39 @@ pub fn heartbeat_response(
         }
     }
     response
+}
+
+/// The discarded replicas that the device must resume. The delay lets a recovery be logged first
+/// that was planned before the device had reported.
+fn rejoining<'a>(
+    view: ClusterView<'a>,
+    device: DeviceId,
+) -> impl Iterator<Item = (CopysetId, &'a Copyset)> {
+    let seen = view.soft_state.devices.get(&device).filter(|_| view.is_up_for(device, DOWN_AFTER));
+    let reported = seen.into_iter().flat_map(|seen| seen.replicas.keys());
+    let known = reported.filter_map(move |id| Some((*id, view.state.copysets.get(id)?)));
+    known.filter(move |copyset| shares_history(view, *copyset, device))
+}
+
+/// The copyset whose split may yet create this replica. A parent that was recovered from a replica
+/// without that split never will, and the device would wait forever.
+fn pending_parent(
+    view: ClusterView<'_>,
+    device: DeviceId,
+    id: CopysetId,
+    copyset: &Copyset,
+) -> Option<CopysetId> {
+    let parent = copyset.split_from?;
+    let soft_state = view.soft_state;
+    let exists = soft_state.devices.get(&device).is_some_and(|it| it.replicas.contains_key(&id));
+    let recorded = soft_state.split.get(&id).copied().unwrap_or(soft_state.since);
+    let is_recent = view.now.saturating_sub(recorded) <= REPORT_AGE_MAX;
+    // Below this level, leaders may not report their splits.
+    if exists || is_recent || !view.state.has_feature(Feature::DiscardedLeftovers) {
+        return Some(parent);
+    }
+    let leader = view.state.copysets.get(&parent).and_then(|it| view.valid_leader_of(parent, it));
+    leader.is_none_or(|(_, leads)| leads.children.contains(&id)).then_some(parent)
 }
 
 /// Whether to drop a replica that the state does not place on this device. If the copyset exists,

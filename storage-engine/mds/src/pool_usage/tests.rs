@@ -54,7 +54,6 @@ impl Cluster {
             first_members: true,
             recovering: None,
             discarded: [].into(),
-            discarded_after: 0,
         };
         state.copysets.insert(CopysetId(1), copyset);
         Self { state, soft_state: SoftState::begin(Duration::ZERO) }

@@ -111,6 +111,7 @@ async fn run_mds(disk: Arc<FaultyDisk>, state: &SharedState, count: usize) -> Op
         device,
         store: store.clone(),
         recovered,
+        suspended: Default::default(),
         peer_key: Key::random().into(),
         encryption: Default::default(),
         resolver: Arc::new(NoPeers),

@@ -20,7 +20,7 @@ use crate::feature_level;
 use crate::log::{self, WireId, answer, command::Kind, ids_from_wire};
 use crate::node::{check_cluster, cluster_id, not_found};
 use crate::outdated::Knowledge;
-use crate::plan::{discarded_replicas, heartbeat_response, may_give_up};
+use crate::plan::{discarded_replicas, droppable_replicas, heartbeat_response, may_give_up};
 use crate::reverted::known_wal_batch;
 use crate::state::Device;
 use crate::state_copy::copy_for;
@@ -197,13 +197,12 @@ impl Service {
     fn admission(&self, id: DeviceId, granted: bytes::Bytes) -> Result<RegisterResponse, Status> {
         let peer_key = self.peer_key();
         self.0.with_view(|view| {
-            let discarded = discarded_replicas(view, id);
             Ok(RegisterResponse {
                 device_id: granted,
                 cluster_id: cluster_id(view.state)?.to_wire(),
                 peer_key,
-                discarded: discarded.certain,
-                discarded_after: discarded.unless_seen_after,
+                discarded: discarded_replicas(view, id),
+                droppable: droppable_replicas(view, id),
                 known_wal_batch: known_wal_batch(view, id),
                 restorations: view.state.restorations(),
                 feature_level: view.state.feature_level,

@@ -7,21 +7,27 @@ use curve_types::{CopysetId, DeviceId};
 use curve_wire::proto::RecoverCopysetsRequest;
 use tonic::Status;
 
-use crate::log::{self, WireId, command::Kind};
+use crate::log::{self, WireId};
 use crate::node::Node;
-use crate::plan::{is_recovery_under_way, plan_continuation, plan_recovery};
+use crate::plan::{
+    is_recovery_under_way, plan_continuation, plan_recovery, plan_recovery_from, recovery_commands,
+};
 use crate::view::ClusterView;
 
 /// The interval at which a forced recovery looks for a new heartbeat of its survivors.
 const SURVIVOR_POLL: Duration = Duration::from_millis(100);
 
 pub(super) async fn start(node: Arc<Node>, request: RecoverCopysetsRequest) -> Result<(), Status> {
-    let RecoverCopysetsRequest { copysets, continued } = request;
+    let RecoverCopysetsRequest { copysets, continued, survivor } = request;
     let plan = |view: ClusterView<'_>| -> Result<Vec<log::RecoverCopyset>, String> {
         // Requests are retried, so skip copysets whose recovery is already running.
-        let due = copysets.iter().filter(|id| !is_recovery_under_way(view, CopysetId(**id)));
+        let due = copysets.iter().filter(|id| !is_running_from(view, CopysetId(**id), &survivor));
         let stalled = continued.iter().filter_map(|id| plan_continuation(view, CopysetId(*id)));
-        due.map(|id| plan_recovery(view, CopysetId(*id))).chain(stalled.map(Ok)).collect()
+        let started = due.map(|id| match survivor.is_empty() {
+            true => plan_recovery(view, CopysetId(*id)),
+            false => plan_recovery_from(view, CopysetId(*id), &survivor),
+        });
+        started.chain(stalled.map(Ok)).collect()
     };
     // Plan all recoveries first, so that none starts if one is impossible.
     let asked = node.now();
@@ -47,7 +53,16 @@ pub(super) async fn start(node: Arc<Node>, request: RecoverCopysetsRequest) -> R
         let survivor = DeviceId::from_wire(&recover.survivor).unwrap_or_default();
         let copyset = recover.copyset;
         tracing::warn!(copyset, %survivor, "forcing copyset recovery from a single replica");
-        node.command(Kind::RecoverCopyset(recover)).await?;
+        for command in node.with_view(|view| recovery_commands(view, recover)) {
+            node.command(command).await?;
+        }
     }
     Ok(())
+}
+
+/// Whether a recovery is under way from `server`, or from any server if that is empty.
+fn is_running_from(view: ClusterView<'_>, id: CopysetId, server: &str) -> bool {
+    let survivor = || view.state.devices.get(view.state.copysets.get(&id)?.voters.first()?);
+    is_recovery_under_way(view, id)
+        && (server.is_empty() || survivor().is_some_and(|it| it.name == server))
 }

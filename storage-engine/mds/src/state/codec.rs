@@ -312,7 +312,6 @@ fn store_copyset((id, copyset): (&CopysetId, &Copyset)) -> log::StoredCopyset {
         split_from,
         recovering,
         discarded,
-        discarded_after,
         first_members,
     } = copyset;
     let discarded: Vec<DeviceId> = discarded.iter().copied().collect();
@@ -330,7 +329,6 @@ fn store_copyset((id, copyset): (&CopysetId, &Copyset)) -> log::StoredCopyset {
         split_from: split_from.unwrap_or_default().0,
         recovering: *recovering,
         discarded: ids_to_wire(&discarded),
-        discarded_after: *discarded_after,
         first_members: *first_members,
     }
 }
@@ -357,7 +355,6 @@ fn load_copyset(stored: log::StoredCopyset) -> Result<(CopysetId, Copyset), Deco
             .ok_or(field("discarded"))?
             .into_iter()
             .collect(),
-        discarded_after: stored.discarded_after,
         first_members: stored.first_members,
     };
     Ok((CopysetId(stored.id), copyset))

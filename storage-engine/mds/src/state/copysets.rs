@@ -294,7 +294,6 @@ impl Copysets {
         }
         copyset.config_index = observed.config_index;
         copyset.recovering = None;
-        copyset.discarded_after = 0;
         if copyset.joining.is_some_and(|joining| {
             voters.contains(&joining.add) || !voters.contains(&joining.remove)
         }) {
@@ -389,7 +388,7 @@ impl Copysets {
         let former: Vec<DeviceId> =
             ids_from_wire(&recover.former_members).ok_or_else(|| malformed("former_members"))?;
         let copyset = self.find_mut(recover.copyset)?;
-        if !copyset.active || copyset.discarded.contains(&survivor) {
+        if !copyset.active || copyset.discarded.contains(&survivor) && !recover.clears_mark {
             let id = recover.copyset;
             let message =
                 format!("copyset {id} is not formed, or its replica on {survivor} was discarded");
@@ -397,7 +396,7 @@ impl Copysets {
         }
         let others = Vec::from_iter(copyset.members().chain(former).filter(|it| *it != survivor));
         copyset.discarded.extend(others);
-        copyset.discarded_after = recover.state_version;
+        copyset.discarded.remove(&survivor);
         copyset.joining = None;
         copyset.voters = vec![survivor];
         copyset.recovering = Some(recover.config_index);
@@ -432,19 +431,16 @@ impl Copysets {
             return Err(Refusal::new(Reason::Precondition, message));
         }
         copyset.voters = voters;
-        copyset.discarded_after = 0;
         done()
     }
 
-    /// Records that these devices have dropped their discarded replica, rejoined or left.
+    /// Clears the marks of devices that have dropped their discarded replica, have rejoined or left,
+    /// or are about to become the survivor.
     pub(super) fn confirm_dropped(&mut self, confirm: log::ConfirmDropped) -> Applied {
         let devices: Vec<DeviceId> =
             ids_from_wire(&confirm.devices).ok_or_else(|| malformed("devices"))?;
         let copyset = self.find_mut(confirm.copyset)?;
         copyset.discarded.retain(|device| !devices.contains(device));
-        if copyset.discarded.is_empty() {
-            copyset.discarded_after = 0;
-        }
         done()
     }
 
@@ -470,14 +466,6 @@ impl Copysets {
         self.next_id = self.next_id.saturating_add(GAP);
         for copyset in self.by_id.values_mut() {
             copyset.first_members = false;
-        }
-    }
-
-    pub(super) fn date_discard_marks(&mut self, version: u64) {
-        for copyset in self.by_id.values_mut() {
-            if copyset.discarded_after == 0 && !copyset.discarded.is_empty() {
-                copyset.discarded_after = version;
-            }
         }
     }
 

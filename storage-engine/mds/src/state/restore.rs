@@ -1,7 +1,5 @@
 //! Restores the state from a copy after every MDS has lost it.
 
-use curve_wire::feature_level::Feature;
-
 use super::copysets::GAP;
 use super::refusal::{Applied, done};
 use super::{Reason, Refusal, State, decompress};
@@ -87,13 +85,6 @@ impl State {
             self.leave_gaps();
         }
         Ok(())
-    }
-
-    /// Prepares a copy for a restore: its discarded devices may have rejoined since it was made.
-    pub fn date_discard_marks(&mut self) {
-        if self.has_feature(Feature::LargeStateCopies) {
-            self.copysets.date_discard_marks(self.version);
-        }
     }
 
     /// Advances all counters, so that no value allocated after the copy was made is reused.

@@ -179,7 +179,6 @@ impl Offer {
             self.names.len(),
             state.devices.values().filter(|device| !device.superseded).count(),
         );
-        state.date_discard_marks();
         state.skip_to(self.saved.newest.version).map_err(|refusal| refusal.message)?;
         let state_bytes = state.encode().len() as u64;
         Ok(Restoration { commands: commands(&state)?, warning, made_unix_ms, state_bytes })

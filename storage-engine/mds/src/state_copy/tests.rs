@@ -294,17 +294,3 @@ fn a_file_of_format_1_restores() {
     let state = restored(offer(&[None]).plan(Some(&file), true, &[]));
     assert_eq!(state.volumes.by_name("data").map(|(_, volume)| volume.size), Some(1 << 30));
 }
-
-#[test]
-fn a_restore_dates_the_marks_of_discarded_devices_from_level_2_on() {
-    let fixture = include_bytes!("../../fixtures/state-2-discarded-after.bin");
-    for level in [1, 2] {
-        let mut lost = cluster_of(0, level);
-        lost.copysets = State::decode(fixture).expect("a state").copysets;
-        lost.copysets.values_mut().for_each(|copyset| copyset.discarded_after = 0);
-        lost.version = 70;
-        let state = restored(offer(&[None]).plan(Some(&file_of(&lost)), true, &[]));
-        let dates = Vec::from_iter(state.copysets.values().map(|it| it.discarded_after));
-        assert_eq!(dates, [if level == 2 { 70 } else { 0 }]);
-    }
-}

@@ -108,6 +108,7 @@ impl Rig {
             encryption: Default::default(),
             store,
             recovered,
+            suspended: Default::default(),
         };
         let (records, cache) = (node.records.path().to_owned(), ByteSize(8 << 20));
         // No garbage collector runs.

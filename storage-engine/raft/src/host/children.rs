@@ -20,6 +20,8 @@ use crate::core::GroupCore;
 /// After that, the normal election timeout applies.
 const CAMPAIGN_INTERVAL: Duration = Duration::from_millis(100);
 const CAMPAIGN_ATTEMPTS: u32 = 10;
+/// Interval at which a starting host looks for pending children.
+const START_POLL: Duration = Duration::from_millis(10);
 
 /// A child group that has not been started yet.
 struct Child {
@@ -67,6 +69,13 @@ impl Children {
         self.lock().contains_key(&id)
     }
 
+    /// Waits until no child is pending.
+    pub async fn until_started(&self) {
+        while !self.lock().is_empty() {
+            tokio::time::sleep(START_POLL).await;
+        }
+    }
+
     /// Log positions of the splits that created the pending children.
     pub fn splits(&self) -> Vec<LogPosition> {
         self.lock().values().map(|child| child.applied).collect()
@@ -108,7 +117,7 @@ impl Host {
         let core = self.start_group(found).await?;
         self.insert(core.clone());
         tracing::info!(group = %id, "started a replica created by a split");
-        if applied.node == self.shared.device {
+        if applied.node == self.shared.device && !self.shared.is_suspended(id) {
             core.spawn(campaign(core.clone()));
         }
         Ok(())

@@ -22,7 +22,7 @@ impl RaftHost {
     /// could elect a leader among themselves. Not cancellation-safe.
     pub async fn force_recover(&self, id: CopysetId, expected: u64) -> Result<(), HostError> {
         let _one_at_a_time = self.host.changing.lock().await;
-        let core = self.host.get(id).ok_or(HostError::NoGroup(id))?;
+        let core = self.host.active(id).ok_or(HostError::NoGroup(id))?;
         if core.is_blank() || core.report().newest_config != Some(expected) {
             let me = BTreeSet::from([core.node()]);
             let is_done = core.membership().get_joint_config() == &vec![me];

@@ -301,6 +301,8 @@ pub struct Node {
     /// From the next start on, the state machine does not have payloads read for it, and each apply
     /// fails, as `Apply::write_payload` does on a corrupt payload.
     pub fails_on_unread_payloads: bool,
+    /// The groups that the next start suspends.
+    pub suspended: BTreeSet<CopysetId>,
     pub running: Option<Running>,
 }
 
@@ -359,6 +361,7 @@ impl Cluster {
             maps: Arc::default(),
             is_slow: Arc::default(),
             fails_on_unread_payloads: false,
+            suspended: BTreeSet::new(),
             running: None,
         });
         let number = self.nodes.len() - 1;
@@ -389,6 +392,7 @@ impl Cluster {
             device: node.device,
             store: store.clone(),
             recovered,
+            suspended: node.suspended.clone(),
             peer_key: self.key.clone().into(),
             encryption: Default::default(),
             resolver: Arc::new(Routes {

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::cluster::{Cluster, GROUP, Map, RECOVERED, SLOW, pairs, wait_for};
+use super::cluster::{CHILD, Cluster, GROUP, Map, RECOVERED, SLOW, pairs, wait_for};
 use super::corruption::{Fixture, fixture, log_end, value};
 use crate::{GroupReport, HostError};
 
@@ -98,6 +98,66 @@ async fn a_recovered_replica_ignores_its_former_peers() {
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
     cluster.agree(&[left], &recovered(pairs(0..15))).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn suspended_replicas_keep_their_data_but_form_no_quorum_until_they_are_resumed() {
+    // The only voter needs no peer to elect itself.
+    for (voters, suspended) in [(3, 1..3), (1, 0..1)] {
+        let mut cluster = Cluster::start(voters).await;
+        cluster.form(voters).await;
+        cluster.put_pairs(0..5).await;
+        let all = Vec::from_iter(0..voters);
+        cluster.agree(&all, &pairs(0..5)).await;
+        for node in &all {
+            cluster.kill(*node).await;
+        }
+        for node in suspended.clone() {
+            cluster.nodes[node].suspended.insert(GROUP);
+        }
+        for node in &all {
+            cluster.restart(*node).await;
+        }
+        let logs = || Vec::from_iter(all.iter().map(|node| report(&cluster, *node).last));
+        let before = logs();
+        assert!(before.iter().all(Option::is_some));
+        tokio::time::sleep(4 * cluster.timing.election_max).await;
+        assert!(all.iter().all(|node| !report(&cluster, *node).is_leader));
+        assert_eq!(logs(), before);
+        assert!(cluster.host(suspended.start).group(GROUP).is_none());
+        let created = cluster.host(suspended.start).create_group(GROUP).await;
+        assert!(matches!(created, Err(HostError::Exists(_))));
+
+        for node in suspended {
+            cluster.host(node).resume([GROUP]);
+        }
+        cluster.put_pairs(5..6).await;
+        cluster.agree(&all, &pairs(0..6)).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_suspended_replica_leaves_the_wal_to_other_groups_and_can_be_dropped() {
+    let mut cluster = Cluster::start(1).await;
+    cluster.form(1).await;
+    cluster.put_pairs(0..5).await;
+    cluster.kill(0).await;
+    cluster.nodes[0].suspended.insert(GROUP);
+    cluster.restart(0).await;
+    cluster.form_group(CHILD, 1).await;
+    let filler = "x".repeat(64 << 10);
+    for _ in 0..3 * cluster.wal_len / filler.len() as u64 {
+        cluster.put_to(CHILD, "filler", &filler).await;
+    }
+    cluster.kill(0).await;
+    cluster.restart(0).await;
+    cluster.host(0).resume([GROUP]);
+    cluster.agree(&[0], &pairs(0..5)).await;
+
+    cluster.kill(0).await;
+    cluster.restart(0).await;
+    cluster.host(0).drop_group(GROUP).await.expect("dropped");
+    assert!(cluster.host(0).reports().iter().all(|report| report.id != GROUP));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

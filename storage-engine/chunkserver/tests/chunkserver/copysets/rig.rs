@@ -115,6 +115,7 @@ impl Rig {
             encryption: Default::default(),
             store,
             recovered,
+            suspended: Default::default(),
         };
         let server = Arc::new(BlockServer::start(opened, timing(), ReadPolicy::Lease).await?);
         server.addresses().replace(1, addresses);

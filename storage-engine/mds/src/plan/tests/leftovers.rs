@@ -43,6 +43,9 @@ fn a_device_stays_discarded_until_the_new_half_of_a_split_has_inherited_that() {
     world.apply(Kind::RecoverCopyset(plan_recovery(world.view(), id).expect("a survivor")));
     let child = world.state.copysets[&id].splitting.expect("a split");
 
+    let discarded = discarded_replicas(world.view(), lost[0]);
+    assert!(discarded.contains(&id.0) && discarded.contains(&child.0));
+
     // It drops the parent when it registers.
     *world.hosted.get_mut(&lost[0]).expect("known") = [child].into();
     world.report(lost[0]);
@@ -51,4 +54,29 @@ fn a_device_stays_discarded_until_the_new_half_of_a_split_has_inherited_that() {
     }
     world.apply(Kind::FinishSplit(log::FinishSplit { copyset: id.0, child: child.0 }));
     assert!(world.state.copysets[&child].discarded.contains(&lost[0]));
+}
+
+#[test]
+fn a_new_replica_does_not_wait_for_a_split_that_its_recovered_parent_lacks() {
+    let mut world = World::new(&[1, 2, 3, 4]);
+    world.apply(Kind::RaiseFeatureLevel(2));
+    world.settle(60);
+    let (parent, leader, voter, _) = world.any_copyset();
+    world.apply(Kind::BeginSplit(parent.0));
+    let child = world.state.copysets[&parent].splitting.expect("a split");
+    world.split(parent);
+    world.hosted.get_mut(&voter).expect("known").remove(&child);
+    let awaited = |world: &mut World| {
+        world.report(leader);
+        world.report(voter);
+        let orders = heartbeat_response(world.view(), voter, 0, TERM).host;
+        orders.iter().find(|it| it.copyset == child.0).expect("an order").split_from
+    };
+    assert_eq!(awaited(&mut world), parent.0);
+
+    world.groups.get_mut(&parent).expect("a group").children.clear();
+    assert_eq!(awaited(&mut world), 0);
+    // The report may also be older than the split.
+    world.soft_state.split.insert(child, world.now);
+    assert_eq!(awaited(&mut world), parent.0);
 }

@@ -3,12 +3,15 @@
 
 use super::leftovers::without_quorum;
 use super::*;
-use crate::plan::recover::plan_refills;
 
 /// Starts the recovery of a copyset. Returns it and its survivor.
 fn start_recovery() -> (World, CopysetId, DeviceId) {
+    start_recovery_at(2)
+}
+
+fn start_recovery_at(level: u32) -> (World, CopysetId, DeviceId) {
     let mut world = World::new(&[1, 2, 3, 4, 5]);
-    world.apply(Kind::RaiseFeatureLevel(2));
+    world.apply(Kind::RaiseFeatureLevel(level));
     world.settle(60);
     let (id, _, _) = without_quorum(&mut world);
     world.settle(10);
@@ -23,11 +26,43 @@ fn recover(world: &mut World, id: CopysetId) {
     assert!(is_recovery_under_way(world.view(), id));
 }
 
-/// Whether the device deletes its replica if it starts now, and has seen this version of the state.
-fn deletes_at_start(world: &World, device: DeviceId, id: CopysetId, seen: u64) -> bool {
-    let discarded = discarded_replicas(world.view(), device);
-    discarded.certain.contains(&id.0)
-        || discarded.unless_seen_after.get(&id.0).is_some_and(|after| seen <= *after)
+/// What a device does with its replica if it starts now.
+#[derive(PartialEq, Eq, Debug)]
+enum AtStart {
+    Runs,
+    Suspends,
+    Deletes,
+}
+
+fn at_start(world: &World, device: DeviceId, id: CopysetId) -> AtStart {
+    let is_discarded = discarded_replicas(world.view(), device).contains(&id.0);
+    match (is_discarded, droppable_replicas(world.view(), device).contains(&id.0)) {
+        (false, false) => AtStart::Runs,
+        (true, false) => AtStart::Suspends,
+        (true, true) => AtStart::Deletes,
+        (false, true) => panic!("a replica that is not discarded is droppable"),
+    }
+}
+
+fn is_hosted(world: &World, device: DeviceId, id: CopysetId) -> bool {
+    heartbeat_response(world.view(), device, 0, TERM).host.iter().any(|it| it.copyset == id.0)
+}
+
+/// Reports a suspended replica whose log ends at `end`.
+fn report_suspended(world: &mut World, device: DeviceId, id: CopysetId, end: LogEnd) {
+    let suspended = Report { log_end: Some(end), has_other_voters: true, ..Report::default() };
+    resend(world, device, id, |report| *report = suspended);
+}
+
+fn recover_from(world: &mut World, id: CopysetId, survivor: DeviceId) {
+    let name = &world.state.devices[&survivor].name;
+    let recover = plan_recovery_from(world.view(), id, name).expect("a candidate");
+    for command in recovery_commands(world.view(), recover) {
+        world.apply(command);
+    }
+    assert_eq!(world.state.copysets[&id].voters, [survivor]);
+    assert!(is_hosted(world, survivor, id));
+    assert_eq!(at_start(world, survivor, id), AtStart::Runs);
 }
 
 fn condition(world: &World, id: CopysetId) -> Condition {
@@ -87,7 +122,7 @@ fn replicas_that_return_and_commit_the_pending_change_are_not_discarded_any_more
         assert_eq!(plan_continuation(world.view(), id), None);
         world.tick();
         // A restart at this moment must not drop the replica either.
-        assert!(!voters.iter().any(|voter| deletes_at_start(&world, *voter, id, 0)));
+        assert!(voters.iter().all(|voter| at_start(&world, *voter, id) == AtStart::Runs));
         world.tick();
         assert_settled(&world, id);
     }
@@ -104,6 +139,7 @@ fn a_discarded_leader_is_ignored_while_the_survivor_can_execute_the_order() {
     world.report(survivor);
     report_of(&mut world, leader, id).config_index += 1;
     assert_eq!(repair::plan_observations(world.view()), []);
+    assert_eq!(at_start(&world, leader, id), AtStart::Suspends);
 
     // If the order stalls, the writes of that leader are not abandoned while it runs.
     report_of(&mut world, survivor, id).log_end = Some(LogEnd::default());
@@ -112,11 +148,114 @@ fn a_discarded_leader_is_ignored_while_the_survivor_can_execute_the_order() {
     let refusal = plan_recovery(world.view(), id).expect_err("it accepts writes");
     assert!(refusal.contains(&world.state.devices[&leader].name), "{refusal}");
     report_of(&mut world, leader, id).leader = false;
+    recover_from(&mut world, id, survivor);
+}
+
+#[test]
+fn a_discarded_replica_is_deleted_only_while_the_copyset_is_seen_to_run_without_it() {
+    for level in [1, 2] {
+        let (mut world, id, _) = start_recovery_at(level);
+        let discarded = *world.state.copysets[&id].discarded.first().expect("a device");
+        assert_eq!(at_start(&world, discarded, id), AtStart::Suspends);
+        let refusal = may_give_up(world.view(), discarded).expect_err("it may be needed");
+        assert!(refusal.contains(&format!("copyset {id} may need its discarded")), "{refusal}");
+        world.settle(3);
+        assert_eq!(at_start(&world, discarded, id), AtStart::Deletes);
+        world.restore(world.state.to_copy());
+        assert_eq!(at_start(&world, discarded, id), AtStart::Suspends);
+        world.settle(10);
+        assert_eq!(at_start(&world, discarded, id), AtStart::Deletes);
+    }
+}
+
+#[test]
+fn the_administrator_chooses_if_a_discarded_replica_has_a_later_log() {
+    for (level, uses_discarded) in [(1, true), (2, true), (2, false)] {
+        let (mut world, id, survivor) = start_recovery_at(level);
+        world.groups.get_mut(&id).expect("a group").config_index += 1;
+        world.settle(10);
+        let returned = *world.state.copysets[&id].discarded.first().expect("a device");
+        let end = report_of(&mut world, survivor, id).log_end.expect("a log");
+        report_suspended(&mut world, returned, id, end);
+        assert!(plan_continuation(world.view(), id).is_some());
+        let names = [survivor, returned].map(|it| world.state.devices[&it].name.clone());
+        assert!(plan_recovery_from(world.view(), id, &names[1]).is_err());
+
+        report_suspended(&mut world, returned, id, LogEnd { term: end.term + 1, ..end });
+        assert!(world.drops(returned).is_empty() && !is_hosted(&world, returned, id));
+        assert_eq!(plan_continuation(world.view(), id), None);
+        let refusal = plan_recovery(world.view(), id).expect_err("it would lose writes");
+        assert!(names.iter().all(|name| refusal.contains(name)), "{refusal}");
+        assert_eq!(candidate_names(world.view(), id), names);
+
+        let (chosen, other) =
+            if uses_discarded { (returned, survivor) } else { (survivor, returned) };
+        recover_from(&mut world, id, chosen);
+        assert_eq!(at_start(&world, other, id), AtStart::Suspends);
+        world.alive.retain(|device, _| *device != other);
+        let name = world.state.devices[&chosen].name.clone();
+        world.alive.insert(chosen, name);
+        world.settle(20);
+        assert_eq!(condition(&world, id), Condition::Healthy);
+        assert!(!world.dropped.contains(&(chosen, id)));
+    }
+}
+
+#[test]
+fn a_discarded_replica_is_resumed_only_with_the_history_of_a_recorded_voter() {
+    let (mut world, id, survivor) = start_recovery();
+    let returned = *world.state.copysets[&id].discarded.first().expect("a device");
+    let ordered = report_of(&mut world, survivor, id).log_end.expect("a log");
+    let newer = LogEnd { config_index: ordered.config_index + 1, ..ordered };
+    let cases = [
+        (ordered, ordered, false),
+        (newer, ordered, false),
+        (newer, LogEnd { term: newer.term + 1, ..newer }, false),
+        (newer, LogEnd { leader: returned, ..newer }, false),
+        (newer, LogEnd { index: newer.index + 9, ..newer }, true),
+    ];
+    for (survivors, own, is_resumed) in cases {
+        for _ in 0..6 {
+            world.now += Duration::from_secs(1);
+            report_suspended(&mut world, survivor, id, survivors);
+            report_suspended(&mut world, returned, id, own);
+        }
+        assert_eq!(is_hosted(&world, returned, id), is_resumed, "{own:?}");
+    }
+}
+
+#[test]
+fn a_discarded_replica_is_the_last_resort_if_the_survivor_is_lost() {
+    let (mut world, id, survivor) = start_recovery();
+    world.alive.remove(&survivor);
+    world.settle(10);
+    let returned = *world.state.copysets[&id].discarded.first().expect("a device");
+    assert_eq!(at_start(&world, returned, id), AtStart::Suspends);
+    report_suspended(&mut world, returned, id, LogEnd::default());
+    let disks = crate::health::cluster_status(world.view(), &[]).devices;
+    let disk = disks.iter().find(|it| it.device_id == returned.to_wire()).expect("listed");
+    assert_eq!(disk.replicas as usize, world.state.copysets.on_device(returned).count() + 1);
+    let refusal = plan_recovery(world.view(), id).expect_err("it may be stale");
+    let name = &world.state.devices[&returned].name;
+    assert!(refusal.contains(&format!("--from {name}")), "{refusal}");
+    recover_from(&mut world, id, returned);
+}
+
+#[test]
+fn after_an_mds_election_a_recovery_waits_for_the_reports_of_discarded_replicas() {
+    let (mut world, id, _) = start_recovery();
+    world.groups.get_mut(&id).expect("a group").config_index += 1;
+    world.soft_state = SoftState::begin(world.now);
+    world.settle(2);
+    assert!(plan_continuation(world.view(), id).is_none());
+    assert!(plan_recovery(world.view(), id).is_err());
+    world.settle(5);
+    assert!(plan_continuation(world.view(), id).is_some());
     assert!(plan_recovery(world.view(), id).is_ok());
 }
 
 #[test]
-fn replicas_that_return_and_replace_the_survivor_are_kept_until_the_next_recovery() {
+fn replicas_that_return_and_replace_the_survivor_are_kept() {
     let (mut world, id, survivor) = start_recovery();
     let group = world.groups.get_mut(&id).expect("a group");
     group.config_index += 1;
@@ -125,72 +264,33 @@ fn replicas_that_return_and_replace_the_survivor_are_kept_until_the_next_recover
     let returned = Vec::from_iter(old.voters.iter().copied().filter(|it| *it != survivor));
     let config_index = old.config_index + 1;
     start_all_devices(&mut world);
-    world.groups.insert(id, Group { voters: returned.clone(), config_index, ..old.clone() });
+    world.groups.insert(id, Group { voters: returned.clone(), config_index, ..old });
     for device in &returned {
         world.report(*device);
     }
     assert_eq!(condition(&world, id), Condition::Unavailable);
-    let seen = world.state.version;
     for device in &returned {
         assert!(world.drops(*device).is_empty());
-        assert!(!deletes_at_start(&world, *device, id, seen));
+        assert_eq!(at_start(&world, *device, id), AtStart::Suspends);
     }
 
-    // The administrator stops their servers, and repeats the command.
-    world.alive.retain(|device, _| !returned.contains(device));
-    world.groups.insert(id, old);
-    world.settle(10);
-    recover(&mut world, id);
-    assert!(returned.iter().all(|device| deletes_at_start(&world, *device, id, seen)));
-}
-
-#[test]
-fn replicas_that_have_been_away_are_deleted_after_a_restore_although_nothing_leads() {
-    let (mut world, id, _) = start_recovery();
-    let (before, after) = (world.state.version - 1, world.state.version);
-    let discarded = *world.state.copysets[&id].discarded.first().expect("a device");
-    world.restore(world.state.to_copy());
-    assert!(deletes_at_start(&world, discarded, id, before));
-    assert!(!deletes_at_start(&world, discarded, id, after));
-    world.settle(10);
-    assert!(deletes_at_start(&world, discarded, id, after), "the survivor leads");
-}
-
-#[test]
-fn after_the_takeover_every_discarded_replica_is_deleted_although_nothing_leads() {
-    // With three hosts, no device is eligible for a new replica.
-    for hosts in [&[1, 2, 3][..], &[1, 2, 3, 4, 5]] {
-        let mut world = World::new(hosts);
-        world.apply(Kind::RaiseFeatureLevel(2));
-        world.settle(60);
-        let (&id, group) = world.groups.iter().next().expect("a group");
-        let lost = group.voters[1..].to_vec();
-        world.alive.retain(|device, _| !lost.contains(device));
-        world.settle(10);
-        recover(&mut world, id);
-        assert!(!deletes_at_start(&world, lost[0], id, u64::MAX));
-        world.settle(3);
-        assert!(plan_refills(world.view()).is_empty());
-        world.soft_state = SoftState::begin(world.now);
-        assert!(deletes_at_start(&world, lost[0], id, u64::MAX));
-    }
-}
-
-#[test]
-fn below_feature_level_2_a_discarded_replica_is_always_deleted() {
-    let mut world = World::new(&[1, 2, 3, 4, 5]);
-    world.settle(60);
-    let (id, lost, _) = without_quorum(&mut world);
-    world.settle(10);
-    recover(&mut world, id);
-    assert_eq!(world.state.copysets[&id].discarded_after, 0);
-    assert!(lost.iter().all(|device| deletes_at_start(&world, *device, id, u64::MAX)));
+    // The administrator restarts their servers, and repeats the command.
+    let stalled = LogEnd { config_index: config_index - 1, ..LogEnd::default() };
+    report_suspended(&mut world, survivor, id, stalled);
+    let end = report_of(&mut world, returned[0], id).log_end.expect("a log");
+    report_suspended(&mut world, returned[0], id, LogEnd { index: end.index + 1, ..end });
+    report_suspended(&mut world, returned[1], id, end);
+    assert!(plan_recovery(world.view(), id).is_err());
+    recover_from(&mut world, id, returned[0]);
 }
 
 #[test]
 fn a_restored_state_keeps_discarded_devices_that_have_rejoined_since() {
-    for (has_ended, leader) in [(false, 0), (false, 1), (true, 0), (true, 1)] {
-        let (mut world, id, survivor) = start_recovery();
+    let cases = [(false, 0), (false, 1), (true, 0), (true, 1)];
+    for (level, (has_ended, leader)) in
+        [1, 2].into_iter().flat_map(|it| cases.map(|case| (it, case)))
+    {
+        let (mut world, id, survivor) = start_recovery_at(level);
         let rejoined = Vec::from_iter(world.state.copysets[&id].discarded.clone());
         if has_ended {
             world.settle(10);
@@ -200,14 +300,19 @@ fn a_restored_state_keeps_discarded_devices_that_have_rejoined_since() {
         group.voters = vec![survivor, rejoined[0], rejoined[1]];
         group.config_index += 9;
         group.chosen = Some(group.voters[leader]);
-        let seen = world.state.version + 1;
         world.restore(world.state.to_copy());
         start_all_devices(&mut world);
-        for device in rejoined {
-            assert!(!deletes_at_start(&world, device, id, seen));
-            world.heartbeat(device);
+        for device in &rejoined {
+            assert_eq!(at_start(&world, *device, id), AtStart::Suspends);
+            world.suspended.insert((*device, id));
         }
         world.settle(2);
+        assert_eq!(world.leader(id), None);
+        // They are about to be resumed, and could then take writes without the survivor.
+        assert!(plan_recovery(world.view(), id).is_err());
+        assert_eq!(plan_continuation(world.view(), id), None);
+        world.settle(8);
+        assert_eq!(world.suspended, BTreeSet::new());
         assert_settled(&world, id);
     }
 }

@@ -27,6 +27,8 @@ pub struct World {
     pub hosted: BTreeMap<DeviceId, BTreeSet<CopysetId>>,
     /// Replicas that were dropped.
     pub dropped: BTreeSet<(DeviceId, CopysetId)>,
+    /// Replicas that take no part in elections.
+    pub suspended: BTreeSet<(DeviceId, CopysetId)>,
     pub groups: BTreeMap<CopysetId, Group>,
     /// Bytes of every replica.
     pub replica_bytes: u64,
@@ -47,6 +49,7 @@ impl World {
             alive: BTreeMap::new(),
             hosted: BTreeMap::new(),
             dropped: BTreeSet::new(),
+            suspended: BTreeSet::new(),
             groups: BTreeMap::new(),
             replica_bytes: 64 << 20,
             commits: BTreeMap::new(),
@@ -71,13 +74,11 @@ impl World {
 
     /// Replaces the MDS with a new one that is restored from `copy`.
     pub fn restore(&mut self, copy: bytes::Bytes) {
-        let mut copy = State::decode(&copy).expect("a copy");
-        copy.date_discard_marks();
         self.state = State::default();
         let (cluster_id, name) = (ClusterId::from_bytes([2; 16]).to_wire(), "new".to_owned());
         let form = log::FormCluster { cluster_id, name, members: Vec::new() };
         self.apply(Kind::FormCluster(form));
-        self.apply(Kind::RestoreCluster(copy.to_copy()));
+        self.apply(Kind::RestoreCluster(copy));
         self.soft_state = SoftState::begin(self.now);
     }
 
@@ -114,8 +115,11 @@ impl World {
     /// The leader that the group's live members would elect.
     pub fn leader(&self, id: CopysetId) -> Option<DeviceId> {
         let group = self.groups.get(&id)?;
-        let ready =
-            |voter: &&DeviceId| self.alive.contains_key(voter) && self.hosted[*voter].contains(&id);
+        let ready = |voter: &&DeviceId| {
+            self.alive.contains_key(voter)
+                && self.hosted[*voter].contains(&id)
+                && !self.suspended.contains(&(**voter, id))
+        };
         let alive: Vec<_> = group.voters.iter().filter(ready).collect();
         let chosen = group.chosen.filter(|chosen| alive.contains(&chosen));
         (alive.len() > group.voters.len() / 2).then(|| chosen.unwrap_or(*alive[0]))
@@ -194,6 +198,7 @@ impl World {
     pub fn obey(&mut self, id: DeviceId, response: proto::HeartbeatResponse) {
         for host in response.host {
             let copyset = CopysetId(host.copyset);
+            self.suspended.remove(&(id, copyset));
             let forgot = self.dropped.contains(&(id, copyset));
             assert!(!(forgot && host.first_members), "a replica that forgot its log may vote");
             self.hosted.get_mut(&id).expect("known").insert(copyset);

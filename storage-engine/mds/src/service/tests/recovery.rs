@@ -55,8 +55,7 @@ async fn a_server_that_has_just_stopped_is_not_chosen_as_the_survivor() {
         report(server, index).await;
     }
 
-    let request =
-        proto::RecoverCopysetsRequest { copysets: vec![copyset.0], continued: Vec::new() };
+    let request = proto::RecoverCopysetsRequest { copysets: vec![copyset.0], ..Default::default() };
     recover_while(&mds, request, async || report(&servers[0], Some(5)).await).await;
     let recovered = mds.node.state.read().copysets[&copyset].clone();
     assert!(recovered.discarded.contains(&servers[1].device));
@@ -77,7 +76,7 @@ async fn a_stalled_recovery_is_continued_on_request() {
         Vec::from_iter(orders.iter().map(|order| order.expected_config_index))
     };
     let request = async |copysets, continued, config_index| {
-        let request = proto::RecoverCopysetsRequest { copysets, continued };
+        let request = proto::RecoverCopysetsRequest { copysets, continued, ..Default::default() };
         recover_while(&mds, request, async || report(config_index).await).await;
         report(config_index).await
     };
@@ -86,4 +85,29 @@ async fn a_stalled_recovery_is_continued_on_request() {
     assert_eq!(request(vec![copyset.0], vec![], 3).await, [3]);
     assert!(report(9).await.is_empty(), "its configuration has changed");
     assert_eq!(request(vec![], vec![copyset.0], 9).await, [9]);
+}
+
+#[tokio::test]
+async fn a_request_for_another_survivor_is_refused_while_a_recovery_is_under_way() {
+    let mds = TestMds::start(OUT_AFTER).await;
+    let servers = formed_pool(&mds).await;
+    let copyset = *mds.node.state.read().copysets.keys().next().expect("a copyset");
+    let report = async |indexes: [Option<u64>; 3]| {
+        for (server, index) in servers.iter().zip(indexes) {
+            let end = index.map(|index| proto::LogEnd { index, ..Default::default() });
+            report_log(&mds, server, copyset, end).await;
+        }
+    };
+    let from = |server: &FakeChunkserver| proto::RecoverCopysetsRequest {
+        copysets: vec![copyset.0],
+        survivor: server.name.clone(),
+        ..Default::default()
+    };
+    for indexes in [[Some(9), None, None], [Some(9), Some(20), None]] {
+        report(indexes).await;
+        recover_while(&mds, from(&servers[0]), async || report(indexes).await).await;
+    }
+    let mut admin = MdsAdminClient::new(mds.channel(Role::Admin, "admin"));
+    let refusal = admin.recover_copysets(from(&servers[1])).await.expect_err("refused");
+    assert!(refusal.message().contains("can be recovered only from"), "{refusal}");
 }

@@ -29,10 +29,6 @@ pub struct Copyset {
     pub recovering: Option<u64>,
     /// Devices whose replicas were discarded by a recovery but may still exist on disk.
     pub discarded: BTreeSet<DeviceId>,
-    /// Not 0 while `discarded` is in doubt for devices that have seen a later version of the state:
-    /// until the survivor has taken over, and after a restore. No command depends on it, so an MDS
-    /// that does not know it applies the log in the same way.
-    pub discarded_after: u64,
 }
 
 /// A replica move or rebuild: `add` catches up as a learner, then replaces `remove`.
@@ -88,7 +84,6 @@ impl Copyset {
             first_members: true,
             recovering: None,
             discarded: BTreeSet::new(),
-            discarded_after: 0,
         }
     }
 

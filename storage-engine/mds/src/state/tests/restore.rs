@@ -97,11 +97,3 @@ fn only_an_empty_cluster_can_be_restored() {
     assert_eq!(reason, Reason::Precondition);
     assert!(message.contains("0 volumes and 1 chunkservers of its own"), "{message}");
 }
-
-#[test]
-fn the_fixture_with_the_version_of_a_recovery_is_read() {
-    let fixture: &[u8] = include_bytes!("../../../fixtures/state-2-discarded-after.bin");
-    let state = State::decode(fixture).expect("a state");
-    assert_eq!(state.encode(), fixture);
-    assert_eq!(state.copysets[&CopysetId(1)].discarded_after, 5);
-}

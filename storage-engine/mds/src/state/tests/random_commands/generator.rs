@@ -200,7 +200,7 @@ impl Generator {
                 copyset,
                 survivor: self.device(state),
                 config_index: self.number(),
-                state_version: 0,
+                clears_mark: false,
                 former_members: if self.newer_one_in(2) {
                     self.list(|it| it.device(state))
                 } else {

@@ -1,0 +1,269 @@
+//! Starts the forced recovery of a copyset that has permanently lost its quorum, on an
+//! administrator's command. The replica with the most recent log, the survivor, continues alone.
+
+use curve_types::{CopysetId, DeviceId};
+use curve_wire::feature_level::Feature;
+
+use super::recover::shares_history;
+use super::repair::missed_split;
+use crate::log::{self, WireId, command::Kind, ids_to_wire};
+use crate::state::{Copyset, Device};
+use crate::view::{ClusterView, LogEnd, Report};
+
+/// A running replica from which a copyset could continue.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Candidate {
+    log_end: LogEnd,
+    device: DeviceId,
+}
+
+/// The replicas with the latest logs.
+struct Candidates {
+    kept: Option<Candidate>,
+    /// Set only if its log ends later. It may have taken writes since its recovery, or it may be
+    /// from before a takeover and lack all later writes. The MDS cannot tell which.
+    discarded: Option<Candidate>,
+}
+
+impl Candidates {
+    fn iter(&self) -> impl Iterator<Item = Candidate> {
+        self.kept.into_iter().chain(self.discarded)
+    }
+}
+
+/// Picks the survivor of a copyset without a quorum, or explains why recovery is unnecessary,
+/// impossible, or needs `plan_recovery_from`.
+pub fn plan_recovery(view: ClusterView<'_>, id: CopysetId) -> Result<log::RecoverCopyset, String> {
+    let Candidates { kept, discarded } = candidates(view, id)?;
+    match (kept, discarded.map(|it| name(view, it))) {
+        (Some(survivor), None) => Ok(first_command(view, id, survivor)),
+        (None, None) => Err(format!("no chunkserver that is up has a replica of copyset {id}")),
+        (None, Some(discarded)) => Err(format!(
+            "the only running replicas of copyset {id} were discarded by an earlier recovery, and \
+             lack the writes since then: pass --from {discarded} to use the latest one"
+        )),
+        (Some(kept), Some(discarded)) => Err(format!(
+            "the replica of copyset {id} on {discarded} was discarded by an earlier recovery, but \
+             has a later log than that on {}: pass --from with one of these servers",
+            name(view, kept)
+        )),
+    }
+}
+
+/// Like `plan_recovery`, with one of `candidate_names` as the survivor.
+pub fn plan_recovery_from(
+    view: ClusterView<'_>,
+    id: CopysetId,
+    server: &str,
+) -> Result<log::RecoverCopyset, String> {
+    match candidates(view, id)?.iter().find(|it| name(view, *it) == server) {
+        Some(survivor) => Ok(first_command(view, id, survivor)),
+        None => Err(format!(
+            "survivor is {server:?}: copyset {id} can be recovered only from {:?}",
+            candidate_names(view, id)
+        )),
+    }
+}
+
+/// The servers from which the copyset can be recovered now.
+pub fn candidate_names(view: ClusterView<'_>, id: CopysetId) -> Vec<String> {
+    let Ok(found) = candidates(view, id) else { return Vec::new() };
+    found.iter().map(|it| name(view, it).to_owned()).collect()
+}
+
+fn name(view: ClusterView<'_>, candidate: Candidate) -> &str {
+    &view.state.devices[&candidate.device].name
+}
+
+fn candidates(view: ClusterView<'_>, id: CopysetId) -> Result<Candidates, String> {
+    let Some(copyset) = view.state.copysets.get(&id).filter(|copyset| copyset.active) else {
+        return Err(format!("copyset {id} does not exist or is not formed yet"));
+    };
+    if has_unreported_replica(view, copyset) {
+        return Err(format!(
+            "not all replicas of copyset {id} have reported to the MDS leader yet"
+        ));
+    }
+    if has_quorum(view, id, copyset) || has_rejoining_quorum(view, id, copyset) {
+        return Err(format!("copyset {id} has a quorum of its replicas: it needs no recovery"));
+    }
+    let leader = view.soft_state.leader_of(id, view.now).map(|(leader, _)| leader);
+    let returned = leader.filter(|leader| copyset.has_discarded(*leader));
+    if let Some(Device { name, .. }) = returned.and_then(|it| view.state.devices.get(&it)) {
+        // Below this level, a server may be old enough to delete them when it starts.
+        let advice = match view.state.has_feature(Feature::DiscardedLeftovers) {
+            true => "restart their servers",
+            false => "save the data that you need, and stop their servers",
+        };
+        return Err(format!(
+            "the discarded replicas of copyset {id} have returned, and accept writes with {name} \
+             as their leader: {advice} before a recovery"
+        ));
+    }
+    let kept = latest(view, id, |device| !copyset.discarded.contains(&device));
+    // There is no choice any more once the survivor can execute its order.
+    let is_decided = is_recovery_under_way(view, id);
+    let discarded = latest(view, id, |device| !is_decided && copyset.discarded.contains(&device));
+    let is_later = |it: &Candidate| kept.is_none_or(|kept| it.log_end > kept.log_end);
+    Ok(Candidates { kept, discarded: discarded.filter(is_later) })
+}
+
+/// Of the running replicas on the devices that satisfy `is_included`, the one with the latest log.
+fn latest(
+    view: ClusterView<'_>,
+    id: CopysetId,
+    is_included: impl Fn(DeviceId) -> bool,
+) -> Option<Candidate> {
+    let devices = view.state.devices.keys().copied().filter(|device| is_included(*device));
+    let candidate =
+        |device| Some(Candidate { log_end: running_report(view, id, device)?.log_end?, device });
+    devices.filter_map(candidate).max()
+}
+
+/// Whether a device with a replica is neither up nor down, as after an MDS election.
+fn has_unreported_replica(view: ClusterView<'_>, copyset: &Copyset) -> bool {
+    let mut devices = copyset.members().chain(copyset.discarded.iter().copied());
+    devices.any(|device| !view.is_up(device) && !view.soft_state.is_down(device, view.now))
+}
+
+fn has_quorum(view: ClusterView<'_>, id: CopysetId, copyset: &Copyset) -> bool {
+    let usable = |device: &DeviceId| usable_report(view, (id, copyset), *device);
+    let first = copyset.voters.first().and_then(usable);
+    let are_promoted = copyset.voters.len() > 1 && first.is_some_and(|it| it.has_other_voters);
+    let may_have_learners = copyset.recovering.is_some() && !are_promoted;
+    if view.state.is_local(copyset) || may_have_learners {
+        // The recorded voters may not be the real ones. In an interrupted move, the only one may
+        // depend on the target. In a recovery, all but the survivor begin as learners.
+        let is_stalled = matches!(progress(view, id), Some(Progress::Stalled(_)));
+        return view.valid_leader_of(id, copyset).is_some() && !is_stalled;
+    }
+    let reports = || copyset.voters.iter().filter_map(usable);
+    let is_complete = |report: &&Report| report.log_end.is_some_and(|end| !end.incomplete);
+    // A replica that never had a log votes for any candidate that has one.
+    let is_new = |report: &&Report| copyset.first_members && report.log_end.is_none();
+    let votes = reports().filter(|report| is_complete(report) || is_new(report)).count();
+    votes >= copyset.quorum() && reports().any(|report| is_complete(&report))
+}
+
+/// Whether the discarded replicas that are being resumed could acknowledge writes without the
+/// survivor.
+fn has_rejoining_quorum(view: ClusterView<'_>, id: CopysetId, copyset: &Copyset) -> bool {
+    let rejoining = copyset.discarded.iter().filter(|it| shares_history(view, (id, copyset), **it));
+    rejoining.count() > view.state.pools[&copyset.pool].replicas as usize / 2
+}
+
+fn first_command(view: ClusterView<'_>, id: CopysetId, survivor: Candidate) -> log::RecoverCopyset {
+    let former_members = match view.state.has_feature(Feature::DiscardedLeftovers) {
+        true => ids_to_wire(&possible_leftovers(view, id, &view.state.copysets[&id])),
+        false => Vec::new(),
+    };
+    log::RecoverCopyset { former_members, ..command(id, survivor) }
+}
+
+fn command(id: CopysetId, survivor: Candidate) -> log::RecoverCopyset {
+    log::RecoverCopyset {
+        copyset: id.0,
+        survivor: survivor.device.to_wire(),
+        config_index: survivor.log_end.config_index,
+        ..Default::default()
+    }
+}
+
+/// The commands that start a planned recovery. They also clear the mark of a discarded survivor.
+pub fn recovery_commands(view: ClusterView<'_>, recover: log::RecoverCopyset) -> Vec<Kind> {
+    let survivor = DeviceId::from_wire(&recover.survivor).unwrap_or_default();
+    let copyset = view.state.copysets.get(&CopysetId(recover.copyset));
+    if copyset.is_none_or(|it| !it.discarded.contains(&survivor)) {
+        return vec![Kind::RecoverCopyset(recover)];
+    }
+    if view.state.has_feature(Feature::DiscardedLeftovers) {
+        return vec![Kind::RecoverCopyset(log::RecoverCopyset { clears_mark: true, ..recover })];
+    }
+    let devices = vec![survivor.to_wire()];
+    let confirm = log::ConfirmDropped { copyset: recover.copyset, devices };
+    vec![Kind::ConfirmDropped(confirm), Kind::RecoverCopyset(recover)]
+}
+
+fn running_report(view: ClusterView<'_>, id: CopysetId, device: DeviceId) -> Option<&Report> {
+    let report = view.soft_state.devices.get(&device)?.replicas.get(&id)?;
+    (view.is_up(device) && !view.is_out(device)).then_some(report)
+}
+
+/// The report of a replica that is running and has not been discarded.
+fn usable_report<'a>(
+    view: ClusterView<'a>,
+    (id, copyset): (CopysetId, &Copyset),
+    device: DeviceId,
+) -> Option<&'a Report> {
+    running_report(view, id, device).filter(|_| !copyset.discarded.contains(&device))
+}
+
+enum Progress {
+    UnderWay,
+    /// The survivor does not match the order, and no newer configuration has a leader. Its
+    /// configuration has changed since the report from which the recovery was planned, or it has
+    /// lost its new voters too. A restored state can also pass an order on to the new half of an
+    /// old split, whose configuration has changed since.
+    Stalled(LogEnd),
+}
+
+/// `None` if the copyset is not being recovered, or has lost its survivor.
+fn progress(view: ClusterView<'_>, id: CopysetId) -> Option<Progress> {
+    let copyset = view.state.copysets.get(&id)?;
+    let from = copyset.recovering?;
+    if view.valid_leader_of(id, copyset).is_some_and(|(_, leads)| leads.config_index > from) {
+        return Some(Progress::UnderWay);
+    }
+    let report = usable_report(view, (id, copyset), *copyset.voters.first()?)?;
+    let end = report.log_end?;
+    Some(match end.config_index != from && (report.has_other_voters || end.incomplete) {
+        true => Progress::Stalled(end),
+        false => Progress::UnderWay,
+    })
+}
+
+/// Whether a recovery of this copyset has been started and needs no further command.
+pub fn is_recovery_under_way(view: ClusterView<'_>, id: CopysetId) -> bool {
+    matches!(progress(view, id), Some(Progress::UnderWay))
+}
+
+/// Whether a recovery has yet to make shards of this copyset available. The new half of a split
+/// inherits the recovery when the split is recorded.
+pub fn is_recovery_pending(view: ClusterView<'_>, id: CopysetId, copyset: &Copyset) -> bool {
+    if copyset.recovering.is_none() {
+        return false;
+    }
+    let leader = view.valid_leader_of(id, copyset);
+    let split = copyset.splitting.or_else(|| missed_split(view, leader?.1));
+    split.is_some() || !view.has_survivor_taken_over(id, copyset)
+}
+
+/// Plans a stalled recovery again. This needs no new consent as long as the survivor has no new
+/// replicas, which could have writes that it lacks, and no other replica leads a quorum or has a
+/// later log.
+pub fn plan_continuation(view: ClusterView<'_>, id: CopysetId) -> Option<log::RecoverCopyset> {
+    let Progress::Stalled(log_end) = progress(view, id)? else { return None };
+    let copyset = &view.state.copysets[&id];
+    let [survivor] = copyset.voters[..] else { return None };
+    if view.soft_state.leader_of(id, view.now).is_some_and(|(leader, _)| leader != survivor) {
+        return None;
+    }
+    let is_overtaken = latest(view, id, |_| true).is_some_and(|it| it.log_end > log_end);
+    if is_overtaken
+        || has_unreported_replica(view, copyset)
+        || has_rejoining_quorum(view, id, copyset)
+    {
+        return None;
+    }
+    Some(command(id, Candidate { log_end, device: survivor }))
+}
+
+/// The devices that may still have the replica of an aborted move or a former membership. It can
+/// have entries that the survivor lacks, so it must be dropped before its device joins again.
+fn possible_leftovers(view: ClusterView<'_>, id: CopysetId, copyset: &Copyset) -> Vec<DeviceId> {
+    let may_have_replica = |device: &DeviceId| {
+        !view.is_up(*device) || view.soft_state.devices[device].replicas.contains_key(&id)
+    };
+    let others = view.state.devices.keys().copied().filter(|device| !copyset.is_on(*device));
+    others.filter(may_have_replica).collect()
+}
