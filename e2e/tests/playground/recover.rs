@@ -8,7 +8,6 @@ use curve_client::pattern::Ledger;
 use curve_e2e::load::{Load, open, verify};
 use curve_e2e::playground::{Directory, Frozen, Playground};
 use curve_e2e::wait;
-use serde_json::Value;
 
 const HEALTHY_WITHIN: Duration = Duration::from_secs(60);
 
@@ -127,12 +126,11 @@ async fn a_discarded_replica_has_the_writes_that_a_lost_survivor_never_received(
         let refused = playground.curve(&["copyset", "recover", "--all", "--accept-data-loss"]);
         let refusal = refused.err().context("recovered without --from")?.to_string();
         ensure!(refusal.contains("pass --from chunkserver-"), "{refusal}");
-        // Which of the two has the latest log may differ between copysets.
+        // Both have every acknowledged write, but one can have a further entry.
         for name in away {
-            let listed: Value =
-                serde_json::from_str(&playground.curve(&["copyset", "list", "-o", "json"])?)?;
-            let mut copysets = listed.as_array().into_iter().flatten();
-            if copysets.any(|copyset| copyset["candidates"][0] == name) {
+            let listed =
+                tokio::runtime::Handle::current().block_on(playground.mds()?.list_copysets())?;
+            if listed.iter().any(|copyset| copyset.candidates.iter().any(|it| it == name)) {
                 playground.curve(&[
                     "copyset",
                     "recover",

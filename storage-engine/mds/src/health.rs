@@ -12,7 +12,7 @@ use crate::feature_level;
 use crate::local_volumes;
 use crate::log::WireId;
 use crate::loss_risk::LossRisks;
-use crate::plan::{can_evacuate, must_keep_discarded};
+use crate::plan::{can_evacuate, needed_discarded};
 use crate::pool_usage::PoolUsage;
 use crate::scrubs::finding_messages;
 use crate::state::{Copyset, Device, FailureDomain, Pool, State};
@@ -493,8 +493,7 @@ fn device_status(
         view.soft_state.leader_of(*copyset, view.now).is_some_and(|(leader, _)| leader == id)
     };
     // A disk is not drained while it has such a replica.
-    let reported = seen.filter(|_| view.is_up(id)).into_iter().flat_map(|it| it.replicas.keys());
-    let discarded = reported.filter(|copyset| must_keep_discarded(view, id, **copyset)).count();
+    let discarded = needed_discarded(view, id).count();
     proto::DeviceStatus {
         device_id: id.to_wire(),
         name: device.name.clone(),

@@ -28,7 +28,7 @@ pub use evacuation::{Evacuation, Shortage, can_evacuate};
 pub use give_up::may_give_up;
 pub use local::{place as place_local, place_moved};
 pub use orders::{device_map, heartbeat_response};
-pub use recover::{discarded_replicas, droppable_replicas, must_keep_discarded};
+pub use recover::{discarded_replicas, droppable_replicas, needed_discarded};
 pub use repair::replacement;
 pub use scrub::{is_due, is_open, report as scrub_report};
 pub use survivor::{
@@ -140,6 +140,7 @@ fn plan_forgotten_devices(view: ClusterView<'_>) -> impl Iterator<Item = Kind> {
         };
         (device.superseded || device.admin_state == AdminState::Leave)
             && view.state.copysets.on_device(**id).next().is_none()
+            && (device.superseded || needed_discarded(view, **id).next().is_none())
             && (view.soft_state.is_down(**id, view.now) || is_empty())
     };
     let forget = |(id, _): (&DeviceId, _)| Kind::ForgetDevice(id.to_wire());

@@ -54,8 +54,8 @@ enum Verb {
         #[arg(long)]
         all: bool,
         /// Recover from the replica on this server. Needed only if an earlier recovery has
-        /// discarded the replica with the latest log. With --all, skips the copysets for which the
-        /// server is not a candidate.
+        /// discarded the running replica with the latest log. With --all, skips the copysets for
+        /// which the server is not a candidate.
         #[arg(long, value_name = "SERVER")]
         from: Option<String>,
         /// Confirm the recovery. Without this flag, only report what would be lost.
@@ -91,7 +91,8 @@ pub fn run(args: Args) -> Result<()> {
         if !skipped.is_empty() {
             eprintln!("warning: some copysets are still unavailable:{skipped}");
         }
-        let json = || json!({"recovered": ids});
+        let left = known.iter().filter(|it| all && !it.irrecoverable.is_empty()).map(|it| it.id);
+        let json = || json!({"recovered": ids, "skipped": Vec::from_iter(left)});
         let text =
             || format!("recovering {} copysets; see `curve status` for progress\n", ids.len());
         output::print(output.output, json, text)

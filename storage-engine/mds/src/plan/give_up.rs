@@ -2,7 +2,7 @@
 
 use curve_types::{CopysetId, DeviceId};
 
-use super::recover::must_keep_discarded;
+use super::recover::needed_discarded;
 use crate::local_volumes::{names, orphans};
 use crate::state::Copyset;
 use crate::view::ClusterView;
@@ -27,19 +27,19 @@ pub fn may_give_up(view: ClusterView<'_>, device: DeviceId) -> Result<(), String
                 names(volumes.collect())
             ));
         }
-        if must_keep_discarded(view, device, *id) {
-            return Err(format!(
-                "copyset {id} may need its discarded replica on device {device}: it is not known to \
-                 run without it"
-            ));
-        }
         if copyset.is_on(device) {
             check(view, device, *id, copyset).map_err(|why| {
                 format!("copyset {id} may need its replica on device {device}: it {why}")
             })?;
         }
     }
-    Ok(())
+    match needed_discarded(view, device).next() {
+        Some(id) => Err(format!(
+            "copyset {id} may need its discarded replica on device {device}: it is not known to \
+             run without it"
+        )),
+        None => Ok(()),
+    }
 }
 
 fn check(

@@ -56,11 +56,26 @@ pub fn may_drop_discarded(
         && (copyset.recovering.is_none() || view.has_survivor_taken_over(id, copyset))
 }
 
-/// Whether the device has a discarded replica that may have the only copy of acknowledged writes.
-pub fn must_keep_discarded(view: ClusterView<'_>, device: DeviceId, id: CopysetId) -> bool {
-    view.state.copysets.get(&id).is_some_and(|copyset| {
-        copyset.has_discarded(device) && !may_drop_discarded(view, (id, copyset), device)
-    })
+/// The copysets of which the device may have a discarded replica with the only copy of acknowledged
+/// writes.
+pub fn needed_discarded(
+    view: ClusterView<'_>,
+    device: DeviceId,
+) -> impl Iterator<Item = CopysetId> {
+    let is_needed = move |(id, copyset): &(&CopysetId, &Copyset)| {
+        let may_exist = || match view.soft_state.devices.get(&device) {
+            Some(seen) => seen.replicas.contains_key(id),
+            // A recovery marks every device that is down.
+            None => {
+                let pool = &view.state.pools[&copyset.pool];
+                view.state.devices.get(&device).is_some_and(|it| it.is_of_class(pool))
+            }
+        };
+        copyset.has_discarded(device)
+            && may_exist()
+            && !may_drop_discarded(view, (**id, copyset), device)
+    };
+    view.state.copysets.iter().filter(is_needed).map(|(id, _)| *id)
 }
 
 /// Whether a discarded replica is in the same Raft group as a recorded voter, in a configuration

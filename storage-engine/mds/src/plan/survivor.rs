@@ -1,6 +1,8 @@
 //! Starts the forced recovery of a copyset that has permanently lost its quorum, on an
 //! administrator's command. The replica with the most recent log, the survivor, continues alone.
 
+use std::cmp::Reverse;
+
 use curve_types::{CopysetId, DeviceId};
 use curve_wire::feature_level::Feature;
 
@@ -17,17 +19,25 @@ struct Candidate {
     device: DeviceId,
 }
 
+impl Candidate {
+    /// Whether the other log is known to have all entries of this one, and more.
+    fn is_prefix_of(&self, other: &Self) -> bool {
+        let (own, other) = (self.log_end, other.log_end);
+        (own.term, own.leader) == (other.term, other.leader) && own.index < other.index
+    }
+}
+
 /// The replicas with the latest logs.
 struct Candidates {
     kept: Option<Candidate>,
-    /// Set only if its log ends later. It may have taken writes since its recovery, or it may be
-    /// from before a takeover and lack all later writes. The MDS cannot tell which.
-    discarded: Option<Candidate>,
+    /// Only those whose logs end later, the latest first. Each may have taken writes since it was
+    /// discarded, or may lack all writes since then. The MDS cannot tell which.
+    discarded: Vec<Candidate>,
 }
 
 impl Candidates {
     fn iter(&self) -> impl Iterator<Item = Candidate> {
-        self.kept.into_iter().chain(self.discarded)
+        self.kept.iter().chain(&self.discarded).copied()
     }
 }
 
@@ -35,16 +45,17 @@ impl Candidates {
 /// impossible, or needs `plan_recovery_from`.
 pub fn plan_recovery(view: ClusterView<'_>, id: CopysetId) -> Result<log::RecoverCopyset, String> {
     let Candidates { kept, discarded } = candidates(view, id)?;
-    match (kept, discarded.map(|it| name(view, it))) {
-        (Some(survivor), None) => Ok(first_command(view, id, survivor)),
-        (None, None) => Err(format!("no chunkserver that is up has a replica of copyset {id}")),
-        (None, Some(discarded)) => Err(format!(
-            "the only running replicas of copyset {id} were discarded by an earlier recovery, and \
-             lack the writes since then: pass --from {discarded} to use the latest one"
+    let names = Vec::from_iter(discarded.iter().map(|it| name(view, *it))).join(" or ");
+    match (kept, discarded.is_empty()) {
+        (Some(survivor), true) => Ok(first_command(view, id, survivor)),
+        (None, true) => Err(format!("no chunkserver that is up has a replica of copyset {id}")),
+        (None, false) => Err(format!(
+            "all running replicas of copyset {id} were discarded by an earlier recovery, and may \
+             lack all later writes: start its other servers, or pass --from {names}"
         )),
-        (Some(kept), Some(discarded)) => Err(format!(
-            "the replica of copyset {id} on {discarded} was discarded by an earlier recovery, but \
-             has a later log than that on {}: pass --from with one of these servers",
+        (Some(kept), false) => Err(format!(
+            "the replica of copyset {id} on {names} was discarded by an earlier recovery, but has a \
+             later log than that on {}: pass --from with one of these servers",
             name(view, kept)
         )),
     }
@@ -100,24 +111,29 @@ fn candidates(view: ClusterView<'_>, id: CopysetId) -> Result<Candidates, String
              as their leader: {advice} before a recovery"
         ));
     }
-    let kept = latest(view, id, |device| !copyset.discarded.contains(&device));
-    // There is no choice any more once the survivor can execute its order.
-    let is_decided = is_recovery_under_way(view, id);
-    let discarded = latest(view, id, |device| !is_decided && copyset.discarded.contains(&device));
-    let is_later = |it: &Candidate| kept.is_none_or(|kept| it.log_end > kept.log_end);
-    Ok(Candidates { kept, discarded: discarded.filter(is_later) })
+    if is_recovery_under_way(view, id) {
+        // There is no choice any more once the survivor can execute its order.
+        let kept = running(view, id).find(|it| it.device == copyset.voters[0]);
+        return Ok(Candidates { kept, discarded: Vec::new() });
+    }
+    let (marked, others): (Vec<_>, Vec<_>) =
+        running(view, id).partition(|it| copyset.discarded.contains(&it.device));
+    let kept = others.into_iter().max();
+    let is_useful = |it: &&Candidate| {
+        kept.is_none_or(|kept| it.log_end > kept.log_end)
+            && !marked.iter().any(|other| it.is_prefix_of(other))
+    };
+    let mut discarded = Vec::from_iter(marked.iter().filter(is_useful).copied());
+    discarded.sort_by_key(|it| Reverse(*it));
+    Ok(Candidates { kept, discarded })
 }
 
-/// Of the running replicas on the devices that satisfy `is_included`, the one with the latest log.
-fn latest(
-    view: ClusterView<'_>,
-    id: CopysetId,
-    is_included: impl Fn(DeviceId) -> bool,
-) -> Option<Candidate> {
-    let devices = view.state.devices.keys().copied().filter(|device| is_included(*device));
-    let candidate =
-        |device| Some(Candidate { log_end: running_report(view, id, device)?.log_end?, device });
-    devices.filter_map(candidate).max()
+/// The running replicas that have a log.
+fn running(view: ClusterView<'_>, id: CopysetId) -> impl Iterator<Item = Candidate> {
+    let candidate = move |device| {
+        Some(Candidate { log_end: running_report(view, id, device)?.log_end?, device })
+    };
+    view.state.devices.keys().copied().filter_map(candidate)
 }
 
 /// Whether a device with a replica is neither up nor down, as after an MDS election.
@@ -248,7 +264,7 @@ pub fn plan_continuation(view: ClusterView<'_>, id: CopysetId) -> Option<log::Re
     if view.soft_state.leader_of(id, view.now).is_some_and(|(leader, _)| leader != survivor) {
         return None;
     }
-    let is_overtaken = latest(view, id, |_| true).is_some_and(|it| it.log_end > log_end);
+    let is_overtaken = running(view, id).any(|it| it.log_end > log_end);
     if is_overtaken
         || has_unreported_replica(view, copyset)
         || has_rejoining_quorum(view, id, copyset)

@@ -217,11 +217,14 @@ impl Device {
 
     /// Like `suits`, whatever the zone.
     pub fn is_offered_to(&self, pool: &Pool) -> bool {
-        let is_of_class = match pool.class.as_str() {
+        !self.superseded && !self.is_drained() && self.is_of_class(pool)
+    }
+
+    pub fn is_of_class(&self, pool: &Pool) -> bool {
+        match pool.class.as_str() {
             "" => self.class != METADATA_CLASS,
             class => class == self.class,
-        };
-        !self.superseded && !self.is_drained() && is_of_class
+        }
     }
 }
 

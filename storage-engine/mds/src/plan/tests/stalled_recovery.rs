@@ -157,10 +157,10 @@ fn a_discarded_replica_is_deleted_only_while_the_copyset_is_seen_to_run_without_
         let (mut world, id, _) = start_recovery_at(level);
         let discarded = *world.state.copysets[&id].discarded.first().expect("a device");
         assert_eq!(at_start(&world, discarded, id), AtStart::Suspends);
-        let refusal = may_give_up(world.view(), discarded).expect_err("it may be needed");
-        assert!(refusal.contains(&format!("copyset {id} may need its discarded")), "{refusal}");
+        assert!(needed_discarded(world.view(), discarded).any(|it| it == id));
         world.settle(3);
         assert_eq!(at_start(&world, discarded, id), AtStart::Deletes);
+        assert!(needed_discarded(world.view(), discarded).all(|it| it != id));
         world.restore(world.state.to_copy());
         assert_eq!(at_start(&world, discarded, id), AtStart::Suspends);
         world.settle(10);
@@ -239,6 +239,45 @@ fn a_discarded_replica_is_the_last_resort_if_the_survivor_is_lost() {
     let name = &world.state.devices[&returned].name;
     assert!(refusal.contains(&format!("--from {name}")), "{refusal}");
     recover_from(&mut world, id, returned);
+}
+
+#[test]
+fn every_discarded_replica_is_a_candidate_unless_another_has_all_of_its_entries() {
+    let (mut world, id, survivor) = start_recovery();
+    world.alive.remove(&survivor);
+    world.settle(10);
+    let [a, b] = Vec::from_iter(world.state.copysets[&id].discarded.clone())[..] else {
+        panic!("two are discarded")
+    };
+    let names = [a, b].map(|it| world.state.devices[&it].name.clone());
+    let end = |term, index| LogEnd { term, index, ..LogEnd::default() };
+    report_suspended(&mut world, a, id, end(9, 20));
+    report_suspended(&mut world, b, id, end(7, 5000));
+    assert_eq!(candidate_names(world.view(), id), names);
+    report_suspended(&mut world, b, id, end(9, 19));
+    assert_eq!(candidate_names(world.view(), id), names[..1]);
+}
+
+#[test]
+fn a_leaving_device_stays_on_record_while_its_discarded_replica_may_be_needed() {
+    let mut world = World::new(&[1, 2, 3]);
+    world.settle(60);
+    let lost = [device(2), device(3)];
+    world.alive.retain(|device, _| !lost.contains(device));
+    world.settle(10);
+    for id in Vec::from_iter(world.groups.keys().copied()) {
+        recover(&mut world, id);
+    }
+    let survivor = std::mem::take(&mut world.alive);
+    world.set_admin_state(&["cs-1"], AdminState::Leave);
+    world.settle(10);
+    assert_eq!(world.replicas_on(2), 0);
+    assert!(world.state.devices.contains_key(&lost[0]));
+    let refusal = may_give_up(world.view(), lost[0]).expect_err("it may be needed");
+    assert!(refusal.contains("may need its discarded replica"), "{refusal}");
+    world.alive = survivor;
+    world.settle(5);
+    assert!(!world.state.devices.contains_key(&lost[0]));
 }
 
 #[test]
