@@ -130,7 +130,8 @@ async fn a_discarded_replica_has_the_writes_that_a_lost_survivor_never_received(
         for name in away {
             let listed =
                 tokio::runtime::Handle::current().block_on(playground.mds()?.list_copysets())?;
-            if listed.iter().any(|copyset| copyset.candidates.iter().any(|it| it == name)) {
+            if listed.iter().any(|copyset| copyset.candidates.first().is_some_and(|it| it == name))
+            {
                 playground.curve(&[
                     "copyset",
                     "recover",

@@ -515,6 +515,7 @@ fn device_status(
         records: seen.and_then(|seen| seen.records),
         slow: view.is_up(id) && view.slow(id).is_some(),
         bytes_to_copy: backlogs.bytes.get(&id).copied().unwrap_or(0),
+        discarded_replicas: discarded as u32,
         local_replicas: view.state.local_copysets_on(id) as u32,
         local_attachments: 0,
     }

@@ -140,7 +140,7 @@ fn plan_forgotten_devices(view: ClusterView<'_>) -> impl Iterator<Item = Kind> {
         };
         (device.superseded || device.admin_state == AdminState::Leave)
             && view.state.copysets.on_device(**id).next().is_none()
-            && (device.superseded || needed_discarded(view, **id).next().is_none())
+            && needed_discarded(view, **id).next().is_none()
             && (view.soft_state.is_down(**id, view.now) || is_empty())
     };
     let forget = |(id, _): (&DeviceId, _)| Kind::ForgetDevice(id.to_wire());

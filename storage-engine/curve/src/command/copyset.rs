@@ -55,7 +55,7 @@ enum Verb {
         all: bool,
         /// Recover from the replica on this server. Needed only if an earlier recovery has
         /// discarded the running replica with the latest log. With --all, skips the copysets for
-        /// which the server is not a candidate.
+        /// which the server is not a candidate, or another discarded replica has a later log.
         #[arg(long, value_name = "SERVER")]
         from: Option<String>,
         /// Confirm the recovery. Without this flag, only report what would be lost.
@@ -79,7 +79,7 @@ pub fn run(args: Args) -> Result<()> {
             }
         };
         let known = match &from {
-            Some(server) => with_survivor(known, server),
+            Some(server) => with_survivor(known, server, all),
             None => known,
         };
         let chosen = choose(&known, &asked, all)?;
@@ -148,11 +148,24 @@ async fn await_recovery(
     Ok(())
 }
 
+/// The first discarded replica that the MDS ranks above the candidate `server`.
+fn better_candidate<'a>(copyset: &'a CopysetStatus, server: &str) -> Option<&'a String> {
+    let position = copyset.candidates.iter().position(|it| it == server)?;
+    let is_discarded = |name: &&String| copyset.replicas.iter().all(|it| it.name != **name);
+    copyset.candidates[..position].iter().find(is_discarded)
+}
+
 /// Makes `server` the survivor of the copysets that allow it, and the others irrecoverable.
-fn with_survivor(mut copysets: Vec<CopysetStatus>, server: &str) -> Vec<CopysetStatus> {
+fn with_survivor(mut copysets: Vec<CopysetStatus>, server: &str, all: bool) -> Vec<CopysetStatus> {
     for copyset in &mut copysets {
         let id = copyset.id;
-        if copyset.candidates.iter().any(|candidate| candidate == server) {
+        if let Some(better) = better_candidate(copyset, server).filter(|_| all) {
+            copyset.irrecoverable = format!(
+                "copyset {id} may have newer data on {better} than on {server}: pass --from \
+                 {better}, or name the copyset instead of --all"
+            );
+            copyset.survivor.clear();
+        } else if copyset.candidates.iter().any(|candidate| candidate == server) {
             copyset.survivor = server.to_owned();
             copyset.irrecoverable.clear();
         } else if !copyset.candidates.is_empty() {
@@ -301,6 +314,7 @@ mod tests {
             health: Health::Error.into(),
             survivor: survivor.to_owned(),
             irrecoverable: if survivor.is_empty() { "pass --from" } else { "" }.to_owned(),
+            replicas: vec![ReplicaStatus { name: "a".to_owned(), ..Default::default() }],
             candidates: candidates.iter().map(ToString::to_string).collect(),
             ..Default::default()
         };
@@ -310,13 +324,19 @@ mod tests {
             unavailable(5, "b", &[]),
         ];
         assert_eq!(skipped(&known), "\n  skipped: pass --from");
-        let known = with_survivor(known, "b");
+        let known = with_survivor(known, "b", true);
         let chosen = choose(&known, &[], true).expect("one");
         assert_eq!(chosen, [&known[0]]);
         assert!(warning(&chosen).ends_with("recovered from b; data held only by a is lost"));
         let refusal = |id| choose(&known, &[id], false).expect_err("refused").to_string();
         assert_eq!(refusal(4), "--from is \"b\": copyset 4 can be recovered from a");
         assert!(refusal(5).contains("0.3.0"));
+
+        // Only a copyset that is named can be recovered from the earlier of two discarded logs.
+        let from_b = |all| with_survivor(vec![unavailable(6, "", &["a", "c", "b"])], "b", all);
+        assert!(skipped(&from_b(true)).contains("may have newer data on c than on b"));
+        assert!(choose(&from_b(true), &[], true).is_err());
+        assert_eq!(choose(&from_b(false), &[6], false).expect("it is named")[0].survivor, "b");
     }
 
     #[test]

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use anyhow::{Result, bail};
+use anyhow::{Result, bail, ensure};
 use clap::Subcommand;
 use curve_client::MdsClient;
 use curve_report::text::{backlog_text, disk_state};
@@ -154,22 +154,33 @@ async fn wait_until_empty(mds: &MdsClient, names: &[String], duty: Duty) -> Resu
                 disk.name
             );
         }
-        let stuck = own.iter().find(|disk| disk.stuck);
-        stuck_since = stuck.and(stuck_since.or_else(|| Some(Instant::now())));
-        if let Some(disk) = stuck
-            && stuck_since.is_some_and(|since| since.elapsed() > STUCK_AFTER)
-        {
-            bail!(
-                "cannot move the remaining {} replicas off {}: no other disk has enough free space \
-                 in a suitable failure domain; add a chunkserver to continue the drain, or cancel \
-                 it with `curve disk undrain {}`",
-                disk.replicas,
-                disk.name,
-                disk.name
-            );
+        match own.iter().find_map(|disk| stuck_reason(disk)) {
+            Some(reason) => {
+                let since = stuck_since.get_or_insert_with(Instant::now);
+                ensure!(since.elapsed() <= STUCK_AFTER, "{reason}");
+            }
+            None => stuck_since = None,
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
+}
+
+/// Why the drain of this disk cannot finish without an administrator.
+fn stuck_reason(disk: &DeviceStatus) -> Option<String> {
+    let DeviceStatus { name, replicas, .. } = disk;
+    if disk.stuck {
+        return Some(format!(
+            "cannot move the remaining {replicas} replicas off {name}: no other disk has enough free \
+             space in a suitable failure domain; add a chunkserver to continue the drain, or cancel \
+             it with `curve disk undrain {name}`"
+        ));
+    }
+    (*replicas > 0 && *replicas == disk.discarded_replicas).then(|| {
+        format!(
+            "{name} may have {replicas} discarded replicas of copysets that are unavailable: start \
+             their servers or recover them; see `curve copyset list`"
+        )
+    })
 }
 
 /// The duty's name in JSON output.
@@ -211,6 +222,15 @@ fn list(disks: &[DeviceStatus]) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_drain_is_stuck_once_only_discarded_replicas_are_left() {
+        let reason = |replicas, discarded_replicas| {
+            stuck_reason(&DeviceStatus { replicas, discarded_replicas, ..Default::default() })
+        };
+        assert_eq!((reason(0, 0), reason(3, 0), reason(3, 2)), (None, None, None));
+        assert!(reason(2, 2).is_some_and(|it| it.contains("2 discarded replicas")));
+    }
 
     #[test]
     fn the_list_shows_drain_progress_and_stuck_drains() {

@@ -45,7 +45,10 @@ impl Candidates {
 /// impossible, or needs `plan_recovery_from`.
 pub fn plan_recovery(view: ClusterView<'_>, id: CopysetId) -> Result<log::RecoverCopyset, String> {
     let Candidates { kept, discarded } = candidates(view, id)?;
-    let names = Vec::from_iter(discarded.iter().map(|it| name(view, *it))).join(" or ");
+    let mut names = Vec::from_iter(discarded.iter().map(|it| name(view, *it))).join(" or ");
+    if discarded.len() > 1 {
+        names += " (latest log first)";
+    }
     match (kept, discarded.is_empty()) {
         (Some(survivor), true) => Ok(first_command(view, id, survivor)),
         (None, true) => Err(format!("no chunkserver that is up has a replica of copyset {id}")),

@@ -235,6 +235,7 @@ fn a_discarded_replica_is_the_last_resort_if_the_survivor_is_lost() {
     let disks = crate::health::cluster_status(world.view(), &[]).devices;
     let disk = disks.iter().find(|it| it.device_id == returned.to_wire()).expect("listed");
     assert_eq!(disk.replicas as usize, world.state.copysets.on_device(returned).count() + 1);
+    assert_eq!(disk.discarded_replicas, 1);
     let refusal = plan_recovery(world.view(), id).expect_err("it may be stale");
     let name = &world.state.devices[&returned].name;
     assert!(refusal.contains(&format!("--from {name}")), "{refusal}");
@@ -254,12 +255,14 @@ fn every_discarded_replica_is_a_candidate_unless_another_has_all_of_its_entries(
     report_suspended(&mut world, a, id, end(9, 20));
     report_suspended(&mut world, b, id, end(7, 5000));
     assert_eq!(candidate_names(world.view(), id), names);
+    let refusal = plan_recovery(world.view(), id).expect_err("it needs a choice");
+    assert!(refusal.ends_with(&format!("{} (latest log first)", names.join(" or "))), "{refusal}");
     report_suspended(&mut world, b, id, end(9, 19));
     assert_eq!(candidate_names(world.view(), id), names[..1]);
 }
 
 #[test]
-fn a_leaving_device_stays_on_record_while_its_discarded_replica_may_be_needed() {
+fn a_removed_device_stays_on_record_while_its_discarded_replica_may_be_needed() {
     let mut world = World::new(&[1, 2, 3]);
     world.settle(60);
     let lost = [device(2), device(3)];
@@ -270,14 +273,17 @@ fn a_leaving_device_stays_on_record_while_its_discarded_replica_may_be_needed() 
     }
     let survivor = std::mem::take(&mut world.alive);
     world.set_admin_state(&["cs-1"], AdminState::Leave);
+    // The other server starts with a blank disk by mistake.
+    world.register(9, "cs-2", 3);
     world.settle(10);
-    assert_eq!(world.replicas_on(2), 0);
-    assert!(world.state.devices.contains_key(&lost[0]));
+    assert!(world.state.devices[&lost[1]].superseded);
+    assert_eq!((world.replicas_on(2), world.replicas_on(3)), (0, 0));
+    assert!(lost.iter().all(|device| world.state.devices.contains_key(device)));
     let refusal = may_give_up(world.view(), lost[0]).expect_err("it may be needed");
     assert!(refusal.contains("may need its discarded replica"), "{refusal}");
-    world.alive = survivor;
+    world.alive.extend(survivor);
     world.settle(5);
-    assert!(!world.state.devices.contains_key(&lost[0]));
+    assert!(lost.iter().all(|device| !world.state.devices.contains_key(device)));
 }
 
 #[test]
