@@ -249,7 +249,7 @@ impl RaftLogStorage<Types> for LogStore {
         Ok(())
     }
 
-    /// `read_committed` does not return this, so a start does not wait for entries to be applied.
+    /// `read_committed` does not return this: `Host::open_recovered` decides what a start applies.
     async fn save_committed(&mut self, committed: Option<LogId>) -> io::Result<()> {
         if let Some(committed) = committed {
             self.group.set_committed(position(&committed));

@@ -189,12 +189,25 @@ impl Replica {
     /// Raft would wait for a leader to commit them, and a full WAL has no room for an election.
     pub fn resume_purge(&self) -> io::Result<()> {
         let Some(upto) = self.group.deferred_purge() else { return Ok(()) };
+        if self.replay(upto)? {
+            self.group.resume_purge();
+        }
+        Ok(())
+    }
+
+    /// Applies the entries that are known to be committed, so that they can be purged even if the
+    /// group stays without a leader.
+    pub fn replay_committed(&self) -> io::Result<()> {
+        self.group.committed().map_or(Ok(()), |upto| self.replay(upto).map(drop))
+    }
+
+    /// Applies committed entries before Raft starts. Returns false if one is missing or corrupt.
+    fn replay(&self, upto: LogPosition) -> io::Result<bool> {
         let read = if self.reads_payloads() { Group::entries } else { Group::entries_to_apply };
         loop {
             let next = self.applied().map_or(0, |applied| applied.index + 1);
             if next > upto.index {
-                self.group.resume_purge();
-                return Ok(());
+                return Ok(true);
             }
             match read(&self.group, next..upto.index + 1, APPLY_BYTES_MAX) {
                 Ok(entries) if entries.first().is_some_and(|it| it.position.index == next) => {
@@ -203,7 +216,7 @@ impl Replica {
                     }
                 }
                 // The log is repaired when Raft finds it damaged.
-                Ok(_) | Err(StoreError::Corrupt { .. }) => return Ok(()),
+                Ok(_) | Err(StoreError::Corrupt { .. }) => return Ok(false),
                 Err(error) => return Err(io::Error::other(error)),
             }
         }

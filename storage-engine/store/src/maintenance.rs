@@ -28,13 +28,18 @@ const BACKLOG_TABLES: usize = Summary::CHUNKS_MAX as usize;
 const BACKLOG_PAUSE: Duration = Duration::from_millis(5);
 /// After a checkpoint, the backlog gets 1/`BACKLOG_PART` of the time that the checkpoint took.
 const BACKLOG_PART: u32 = 2;
+/// The interval of relocation attempts in a nearly full ring. Hosts reject writes there, so its head
+/// may stop, and no further request may come.
+const RELOCATE_RETRY: Duration = Duration::from_secs(1);
 
 pub(crate) struct MaintenanceThread {
     core: Arc<Core>,
     flusher: Flusher,
     checkpointer: Checkpointer,
-    /// The WAL head must reach this position before the next relocation.
+    /// The next relocation waits for the WAL head to reach this position, for a checkpoint, or for
+    /// `relocate_due_at`.
     relocate_at: u64,
+    relocate_due_at: Option<Instant>,
     /// Duration of the checkpoint in the last turn, if there was one.
     checkpoint_took: Duration,
     /// When the last root for the WAL's head was complete, and when the requested one is due.
@@ -49,6 +54,7 @@ impl MaintenanceThread {
             checkpointer: Checkpointer::new(core.clone(), durable),
             core,
             relocate_at: 0,
+            relocate_due_at: None,
             checkpoint_took: Duration::ZERO,
             head_recorded_at: Instant::now(),
             head_due_at: None,
@@ -69,8 +75,9 @@ impl MaintenanceThread {
                 defragments.is_some_and(|it| other.is_none_or(|other| it < other));
             let idle = if is_defragmenting { defragments } else { other };
             let pause = if has_backlog { Some(BACKLOG_PAUSE) } else { idle };
-            let until_head = self.head_due_at.map(|at| at.duration_since(Instant::now()));
-            let requests = self.core.maintenance.take(pause.into_iter().chain(until_head).min());
+            let timers = [self.head_due_at, self.relocate_due_at].into_iter().flatten();
+            let until_due = timers.map(|at| at.duration_since(Instant::now()));
+            let mut requests = self.core.maintenance.take(until_due.chain(pause).min());
             if requests.stop {
                 return self.answer(requests);
             }
@@ -81,6 +88,10 @@ impl MaintenanceThread {
             if self.head_due_at.take_if(|at| *at <= Instant::now()).is_some() {
                 let recorded = self.record_head();
                 self.failed(&recorded);
+            }
+            if self.relocate_due_at.take_if(|at| *at <= Instant::now()).is_some() {
+                self.relocate_at = 0;
+                requests.advance = true;
             }
             match requests.is_empty() {
                 false => self.answer(requests),
@@ -146,10 +157,7 @@ impl MaintenanceThread {
             let began = Instant::now();
             checkpointed = self.checkpointer.checkpoint(&mut self.flusher, &mut requests.installs);
             self.checkpoint_took = began.elapsed();
-            // The head of a nearly full ring may never reach the position of the next attempt.
-            if self.core.wal.used() > self.core.wal.len / 4 * 3 {
-                self.relocate_at = 0;
-            }
+            self.relocate_at = 0;
         }
         // An apply that waits for memory does not ask again, so `HostGone` must not skip this.
         if requests.flush && matches!(checkpointed, Ok(()) | Err(StoreError::HostGone(_))) {
@@ -226,8 +234,11 @@ impl MaintenanceThread {
     /// advances the tail past them.
     fn relocate_entries(&mut self) -> Result<(), StoreError> {
         let (wal, part) = (&self.core.wal, self.core.wal.len / 16);
-        let is_full = wal.used() >= part * self.core.options.log_relocate_from;
-        if !is_full || wal.head() < self.relocate_at {
+        if wal.used() < part * self.core.options.log_relocate_from {
+            return Ok(());
+        }
+        self.relocate_due_at.get_or_insert_with(|| Instant::now() + RELOCATE_RETRY);
+        if wal.head() < self.relocate_at {
             return Ok(());
         }
         // Only groups with entries in the oldest quarter of the ring are stuck.

@@ -32,9 +32,17 @@ impl Host {
     ) -> Result<Vec<Arc<Replica>>, HostError> {
         let store = &self.shared.store;
         let mut replicas = Vec::with_capacity(recovered.len());
+        let has_long_backlog = store.has_long_backlog();
+        if has_long_backlog {
+            tracing::info!("applying a long backlog of committed entries before Raft starts");
+        }
         for found in recovered {
             let replica = self.open_replica(found)?;
-            if let Err(source) = block_in_place(|| replica.resume_purge()) {
+            let replay = || {
+                replica.resume_purge()?;
+                if has_long_backlog { replica.replay_committed() } else { Ok(()) }
+            };
+            if let Err(source) = block_in_place(replay) {
                 // If the cause was a corrupt log entry, remove it so that the next start succeeds.
                 corruption::repair_log(store, replica.group(), replica.applied()).await?;
                 return Err(HostError::StateMachine { id: replica.group().id(), source });

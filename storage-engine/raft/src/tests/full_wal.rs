@@ -6,9 +6,10 @@ use std::time::Duration;
 
 use curve_store::{SimDisk, Store, StoreError, StoreOptions};
 use curve_types::CopysetId;
+use curve_wire::feature_level::SUPPORTED;
 use futures::future::join_all;
 
-use super::cluster::{Cluster, Map, pairs};
+use super::cluster::{Cluster, Map, pairs, wait_for};
 use super::corruption::{Fixture, fixture, value};
 use crate::HostError;
 use crate::host::durable;
@@ -64,6 +65,41 @@ async fn replicas_whose_wal_has_no_room_for_a_vote_start_and_elect_a_leader() {
     cluster.agree(&[0, 1, 2], &expected).await;
     cluster.agree_on(UNPURGED, &[0, 1, 2], &pairs(0..1)).await;
     cluster.check_chunks(0, &expected);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_long_log_without_a_quorum_leaves_the_wal_to_other_groups_after_a_restart() {
+    const OTHER: CopysetId = CopysetId(8);
+    let mut cluster = Cluster::start(3).await;
+    (0..3).for_each(|number| cluster.host(number).set_feature_level(SUPPORTED));
+    cluster.form(3).await;
+    // More than the store relocates, and less than starts a checkpoint.
+    let value = "v".repeat(3_000);
+    for _ in 0..10 {
+        join_all((0..40).map(|_| cluster.put("key", &value))).await;
+    }
+    cluster.put("last", "value").await;
+    let mut expected = Map::from([("key".into(), value.into()), ("last".into(), "value".into())]);
+    cluster.agree(&[0, 1, 2], &expected).await;
+    let group = cluster.group(0).core.group.clone();
+    wait_for("the commit", || (group.committed() == group.log_state().last).then_some(())).await;
+    group.flush_committed();
+    drop(group);
+    // This also waits for the commit record.
+    cluster.form_group(OTHER, 1).await;
+    for number in 0..3 {
+        cluster.kill(number).await;
+    }
+
+    cluster.restart(0).await;
+    let filler = "x".repeat(64 << 10);
+    for _ in 0..2 * cluster.wal_len / filler.len() as u64 {
+        cluster.put_to(OTHER, "filler", &filler).await;
+    }
+    cluster.restart(1).await;
+    cluster.put("after", "value").await;
+    expected.insert("after".into(), "value".into());
+    cluster.agree(&[0, 1], &expected).await;
 }
 
 /// The follower is down, and an entry of its interrupted purge is corrupt.

@@ -343,6 +343,11 @@ impl LogIndex {
         }
     }
 
+    /// The index of the first entry that the last durable checkpoint has not applied.
+    pub fn first_unapplied(&self) -> u64 {
+        self.durable_applied.map_or(0, |applied| applied.index + 1)
+    }
+
     fn slot(&self, position: LogPosition) -> Option<&Slot> {
         let at = position.index.checked_sub(self.first_index()?)?;
         self.slots.get(usize::try_from(at).ok()?).filter(|slot| slot.position == position)
