@@ -8,8 +8,14 @@ use curve_client::pattern::Ledger;
 use curve_e2e::load::{Load, open, verify};
 use curve_e2e::playground::{Directory, Frozen, Playground};
 use curve_e2e::wait;
+use serde_json::Value;
 
 const HEALTHY_WITHIN: Duration = Duration::from_secs(60);
+const CONSENT: &str = "--accept-data-loss";
+
+fn copysets(playground: &Playground) -> Result<Vec<Value>> {
+    Ok(serde_json::from_str(&playground.curve(&["copyset", "list", "-o", "json"])?)?)
+}
 
 /// Writes to a volume, and waits until every replica has the data.
 async fn start_with_data(directory: &Directory) -> Result<(Playground, Arc<Ledger>)> {
@@ -42,7 +48,7 @@ async fn copysets_without_a_quorum_can_be_recovered_from_the_last_replica() -> R
     let directory = Directory::create("recover")?;
     let (playground, ledger) = start_with_data(&directory).await?;
     tokio::task::block_in_place(|| -> Result<()> {
-        let refused = playground.curve(&["copyset", "recover", "1", "--accept-data-loss"]);
+        let refused = playground.curve(&["copyset", "recover", "1", CONSENT]);
         ensure!(refused.is_err(), "a healthy copyset was recovered");
         let lost = ["chunkserver-1", "chunkserver-2"];
         for name in lost {
@@ -54,7 +60,7 @@ async fn copysets_without_a_quorum_can_be_recovered_from_the_last_replica() -> R
         let warned = playground.curve(&["copyset", "recover", "--all"]);
         let warning = warned.err().context("recovered without --accept-data-loss")?.to_string();
         ensure!(warning.contains("recovered from chunkserver-0;"), "{warning}");
-        playground.curve(&["copyset", "recover", "--all", "--accept-data-loss"])?;
+        playground.curve(&["copyset", "recover", "--all", CONSENT])?;
         playground.wait_healthy(HEALTHY_WITHIN)?;
         Ok(())
     })?;
@@ -123,23 +129,13 @@ async fn a_discarded_replica_has_the_writes_that_a_lost_survivor_never_received(
         let _survivor = interrupt_recovery(&playground, "chunkserver-0")?;
         away.iter().try_for_each(|name| restart_suspended(&playground, name))?;
         wait_for_servers_up(&playground, 2)?;
-        let refused = playground.curve(&["copyset", "recover", "--all", "--accept-data-loss"]);
+        let refused = playground.curve(&["copyset", "recover", "--all", CONSENT]);
         let refusal = refused.err().context("recovered without --from")?.to_string();
         ensure!(refusal.contains("pass --from chunkserver-"), "{refusal}");
         // Both have every acknowledged write, but one can have a further entry.
         for name in away {
-            let listed =
-                tokio::runtime::Handle::current().block_on(playground.mds()?.list_copysets())?;
-            if listed.iter().any(|copyset| copyset.candidates.first().is_some_and(|it| it == name))
-            {
-                playground.curve(&[
-                    "copyset",
-                    "recover",
-                    "--all",
-                    "--from",
-                    name,
-                    "--accept-data-loss",
-                ])?;
+            if copysets(&playground)?.iter().any(|copyset| copyset["candidates"][0] == name) {
+                directory.bash(&format!("$CURVE copyset recover --all --from {name} {CONSENT}"))?;
             }
         }
         playground.kill_child("chunkserver-0")?;
@@ -169,4 +165,96 @@ async fn suspended_replicas_are_rebuilt_once_the_survivor_has_taken_over() -> Re
     verify(&volume, &ledger).await?;
     volume.close();
     playground.stop()
+}
+
+/// Unlike `Playground::wait_healthy`, this tolerates paused schedulers and a ninth copyset.
+fn wait_for_eight_healthy(playground: &Playground) -> Result<()> {
+    wait::until("eight healthy copysets", HEALTHY_WITHIN, || {
+        let status = playground.status().map_err(|error| format!("{error:#}"))?;
+        (status["copysets_whole"] == 8).then_some(()).ok_or_else(|| status["messages"].to_string())
+    })
+}
+
+/// Has a copyset split while chunkserver-0 is frozen, and then loses its other two replicas.
+/// Returns the ids of both halves.
+fn miss_a_split(directory: &Directory, playground: &Playground) -> Result<(String, String)> {
+    wait_for_servers_up(playground, 4)?;
+    // A new disk counts towards splits once it has been up for the out timeout.
+    std::thread::sleep(Duration::from_secs(6));
+    wait_for_eight_healthy(playground)?;
+    let _frozen = playground.freeze_child("chunkserver-0")?;
+    // The split begins before the MDS notices the freeze.
+    playground.curve(&["scheduler", "resume", "balance"])?;
+    directory.bash("soon holds 'length == 9' copyset list")?;
+    playground.curve(&["scheduler", "pause", "balance"])?;
+    for name in ["chunkserver-1", "chunkserver-2"] {
+        let device = playground.dir().join(name).join("device");
+        std::fs::remove_file(device).context("remove a device")?;
+    }
+    playground.kill_children(&["chunkserver-0", "chunkserver-1", "chunkserver-2"])?;
+    playground.curve(&["scheduler", "resume", "repair"])?;
+    directory.bash(r#"soon holds 'all(.[:8][]; .survivor == "chunkserver-0")' copyset list"#)?;
+    wait::until("the new half to have a source", HEALTHY_WITHIN, || {
+        let child = copysets(playground).map_err(|error| format!("{error:#}"))?.remove(8);
+        let ids = (child["source_copyset"].to_string(), child["id"].to_string());
+        child["source_copyset"].is_number().then_some(ids).ok_or_else(|| child.to_string())
+    })
+}
+
+/// Checks that `recover` brings back the data of both halves of a split that the survivor missed.
+async fn recover_a_missed_split(
+    name: &str,
+    recover: impl FnOnce(&Playground, &str, &str) -> Result<()>,
+) -> Result<()> {
+    let directory = Directory::create(name)?;
+    let (playground, ledger) = start_with_data(&directory).await?;
+    let playground = tokio::task::block_in_place(|| -> Result<Playground> {
+        playground.curve(&["scheduler", "pause", "balance"])?;
+        playground.curve(&["scheduler", "pause", "repair"])?;
+        playground.stop()?;
+        let args = ["--chunkservers", "4", "--device-size", "1Gi", "--out-after-secs", "5"];
+        let playground = Playground::start(&directory, &args)?;
+        let (parent, child) = miss_a_split(&directory, &playground)?;
+        recover(&playground, &parent, &child)?;
+        let available = copysets(&playground)?.iter().all(|it| it["health"] != "error");
+        ensure!(available, "the command has returned too early");
+        playground.curve(&["scheduler", "resume", "balance"])?;
+        playground.wait_healthy(HEALTHY_WITHIN)?;
+        Ok(playground)
+    })?;
+    let volume = open(&playground).await?;
+    verify(&volume, &ledger).await?;
+    let mut load = Load::start(&volume, ledger, false);
+    playground.kill_child("chunkserver-0")?;
+    load.progress(200).await?;
+    verify(&volume, &*load.finish().await?).await?;
+    volume.close();
+    playground.stop()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn both_halves_of_a_split_are_recovered_from_a_replica_that_has_missed_it() -> Result<()> {
+    recover_a_missed_split("recover-split", |playground, parent, child| {
+        let warned = playground.curve(&["copyset", "recover", "--all"]);
+        let warning = warned.err().context("recovered without --accept-data-loss")?.to_string();
+        let expected = format!("copyset {child} would be recovered from copyset {parent},");
+        ensure!(warning.contains(&expected), "{warning}");
+        playground.curve(&["copyset", "recover", "--all", CONSENT]).map(drop)
+    })
+    .await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "long"]
+async fn a_missed_split_is_repeated_after_its_parent_has_been_rebuilt() -> Result<()> {
+    recover_a_missed_split("recover-split-late", |playground, parent, child| {
+        let refused = playground.curve(&["copyset", "recover", child, CONSENT]);
+        let refusal = refused.err().context("recovered before its parent")?.to_string();
+        ensure!(refusal.contains(&format!("recover copyset {parent} too")), "{refusal}");
+        playground
+            .curve(&["copyset", "recover", "1", "2", "3", "4", "5", "6", "7", "8", CONSENT])?;
+        wait_for_eight_healthy(playground)?;
+        playground.curve(&["copyset", "recover", child, CONSENT]).map(drop)
+    })
+    .await
 }

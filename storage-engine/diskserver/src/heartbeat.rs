@@ -157,7 +157,7 @@ fn request(
         replicas: reports
             .iter()
             .map(|report| ReplicaReport {
-                children: if report.is_leader { server.children(report.id) } else { Vec::new() },
+                children: server.children(report.id),
                 // A metaserver's records are not on its device.
                 bytes: bytes.get(&report.id).copied().filter(|_| records.is_none()),
                 ..replica(report, scrubs.remove(&report.id))

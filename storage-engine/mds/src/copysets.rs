@@ -4,7 +4,9 @@ use curve_types::{CopysetId, DeviceId};
 use curve_wire::proto::{CopysetStatus, Health, ReplicaStatus};
 
 use crate::log::WireId;
-use crate::plan::{candidate_names, is_recovery_pending, plan_recovery};
+use crate::plan::{
+    candidate_names, is_recovery_pending, plan_recovery, plan_repeated_split, source_of,
+};
 use crate::state::{Copyset, Device};
 use crate::view::{ClusterView, Condition};
 
@@ -28,11 +30,15 @@ fn status(view: ClusterView<'_>, id: CopysetId, copyset: &Copyset) -> CopysetSta
         Condition::Degraded { .. } => Health::Warn,
         Condition::Unavailable => Health::Error,
     };
-    let recovery = (health == Health::Error).then(|| plan_recovery(view, id));
-    let (survivor, irrecoverable) = match recovery {
-        Some(Ok(recover)) => (DeviceId::from_wire(&recover.survivor).map(name), None),
-        Some(Err(why)) => (None, Some(why)),
-        None => (None, None),
+    let source = (health == Health::Error).then(|| source_of(view, id)).flatten();
+    let (survivor, irrecoverable) = match source {
+        Some(_) if view.state.copysets.repeating_parent(id).is_some() => (None, None),
+        Some(parent) => (None, plan_repeated_split(view, id, parent).err()),
+        None if health != Health::Error => (None, None),
+        None => match plan_recovery(view, id) {
+            Ok(recover) => (DeviceId::from_wire(&recover.survivor).map(name), None),
+            Err(why) => (None, Some(why)),
+        },
     };
     CopysetStatus {
         id: id.0,
@@ -44,5 +50,6 @@ fn status(view: ClusterView<'_>, id: CopysetId, copyset: &Copyset) -> CopysetSta
         irrecoverable: irrecoverable.unwrap_or_default(),
         candidates: if health == Health::Error { candidate_names(view, id) } else { Vec::new() },
         recovery_pending: is_recovery_pending(view, id, copyset),
+        source_copyset: source.unwrap_or_default().0,
     }
 }

@@ -370,9 +370,7 @@ async fn wait_for_splits(node: &Node, volume: VolumeId) -> Result<Volume, Status
 
 /// Commits the split in the copyset, then records the new copyset in the MDS log.
 async fn finish_split(node: &Arc<Node>, id: CopysetId) -> Result<(), Status> {
-    let found = node.state.read().copysets.get(&id).cloned();
-    let found = found.ok_or_else(|| not_found("copyset", id))?;
-    let Some((to, (_, shards))) = found.splitting.zip(found.shards.halves()) else { return Ok(()) };
+    let Some((to, shards)) = node.state.read().copysets.running_split(id) else { return Ok(()) };
     chunkservers::split(node, id, to, shards).await.map_err(commit_status)?;
     node.command(Kind::FinishSplit(log::FinishSplit { copyset: id.0, child: to.0 })).await?;
     node.soft_state().split.insert(to, node.now());

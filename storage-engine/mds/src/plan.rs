@@ -12,6 +12,7 @@ mod orders;
 mod placement;
 mod recover;
 mod repair;
+mod repeated_split;
 mod scrub;
 mod space;
 mod split;
@@ -19,6 +20,7 @@ mod survivor;
 
 use curve_types::{CopysetId, DeviceId, VolumeId};
 
+use self::repeated_split::is_split_due;
 use crate::local_volumes::is_unavailable;
 use crate::log::{self, WireId, command::Kind};
 use crate::state::{AdminState, Device, Scheduler, Volume};
@@ -30,6 +32,7 @@ pub use local::{place as place_local, place_moved};
 pub use orders::{device_map, heartbeat_response};
 pub use recover::{discarded_replicas, droppable_replicas, needed_discarded};
 pub use repair::replacement;
+pub use repeated_split::{plan_repeated_split, source_of};
 pub use scrub::{is_due, is_open, report as scrub_report};
 pub use survivor::{
     candidate_names, is_recovery_pending, is_recovery_under_way, plan_continuation, plan_recovery,
@@ -41,7 +44,7 @@ pub use survivor::{
 pub struct Plan {
     /// Commands to propose, in order.
     pub commands: Vec<Kind>,
-    /// Copysets with an unfinished split.
+    /// Copysets with an unfinished split that can proceed.
     pub splits: Vec<CopysetId>,
     /// Volumes with a pending fence.
     pub fences: Vec<VolumeId>,
@@ -75,9 +78,7 @@ pub fn plan(view: ClusterView<'_>) -> Plan {
     }
     // Balance only when nothing else is planned, since other commands change the load.
     let mut even = commands.is_empty();
-    let splitting = view.state.copysets.iter().filter(|(_, copyset)| copyset.splitting.is_some());
-    let splits: Vec<CopysetId> = splitting.map(|(id, _)| *id).collect();
-    even &= splits.is_empty();
+    even &= view.state.copysets.values().all(|copyset| copyset.splitting.is_none());
     if even && !paused(Scheduler::Balance) {
         let splits = split::plan_splits(view);
         even = splits.is_empty();
@@ -105,9 +106,10 @@ pub fn plan(view: ClusterView<'_>) -> Plan {
         let volumes = volumes.filter(|(_, volume)| !view.state.copysets.is_splitting(volume.pool));
         volumes.map(|(id, _)| *id).collect()
     };
+    let splits = view.state.copysets.iter().filter(|(id, it)| is_split_due(view, **id, it));
     Plan {
         commands,
-        splits,
+        splits: splits.map(|(id, _)| *id).collect(),
         fences: wanted(|volume| !volume.deleting && volume.needs_fence()),
         restorations: wanted(|volume| !volume.deleting && volume.restoring.is_some()),
         deletions: wanted(|volume| volume.deleting && volume.bucket().is_none()),

@@ -36,7 +36,7 @@ pub struct Report {
     pub leader: bool,
     pub term: u64,
     pub applied: u64,
-    /// Reported only by a leader, as are the next four fields.
+    /// Reported only by a leader, as are the next three fields.
     pub voters: Vec<DeviceId>,
     pub learners: BTreeSet<DeviceId>,
     pub caught_up: BTreeSet<DeviceId>,
@@ -422,10 +422,14 @@ impl<'a> ClusterView<'a> {
         self.is_up(joining.remove) && !self.is_out(joining.remove)
     }
 
+    /// Whether a split has just created the copyset, so that its replicas may not be reported yet.
+    pub fn is_newly_split(&self, id: CopysetId) -> bool {
+        self.soft_state.split.get(&id).is_some_and(|at| self.now.saturating_sub(*at) <= SPLIT_GRACE)
+    }
+
     /// The health of a copyset. A moving replica counts on its source device.
     pub fn condition(&self, id: CopysetId, copyset: &Copyset) -> Condition {
-        let split = self.soft_state.split.get(&id);
-        let forms = split.is_some_and(|at| self.now.saturating_sub(*at) <= SPLIT_GRACE);
+        let forms = self.is_newly_split(id);
         let hosts = |voter: DeviceId| self.hosts(voter, id) || forms && self.is_up(voter);
         let healthy = copyset.voters.iter().filter(|voter| hosts(**voter)).count();
         let led = forms || self.valid_leader_of(id, copyset).is_some();

@@ -95,6 +95,8 @@ pub enum Feature {
     DiscardedLeftovers,
     /// Replicas store how far their logs are committed, and where their latest terms began.
     CommitHistory,
+    /// A copyset without a replica can be recovered from a parent that has missed their split.
+    RepeatedSplits,
 }
 
 impl Feature {
@@ -137,6 +139,7 @@ impl Feature {
             | Self::WalEnds
             | Self::DiscardedLeftovers
             | Self::CommitHistory
+            | Self::RepeatedSplits
             | Self::LifecycleCursor => 2,
         }
     }

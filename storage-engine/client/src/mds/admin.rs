@@ -118,8 +118,13 @@ impl MdsClient {
         survivor: Option<String>,
     ) -> Result<(), MdsError> {
         let survivor = survivor.unwrap_or_default();
-        let request = RecoverCopysetsRequest { copysets, survivor, continued: Vec::new() };
+        let request = RecoverCopysetsRequest { copysets, survivor, ..Default::default() };
         self.request_recovery(request).await
+    }
+
+    /// Recovers a copyset without a running replica from its `CopysetStatus::source_copyset`.
+    pub async fn recover_from_source(&self, from_source: u32) -> Result<(), MdsError> {
+        self.request_recovery(RecoverCopysetsRequest { from_source, ..Default::default() }).await
     }
 
     /// Has the MDS plan again those of the recoveries that have stalled, from the same survivors.

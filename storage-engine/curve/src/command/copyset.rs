@@ -50,7 +50,7 @@ enum Verb {
         /// Copyset IDs, as shown by `curve copyset list`.
         #[arg(required_unless_present = "all", conflicts_with = "all")]
         copysets: Vec<u32>,
-        /// Recover every unavailable copyset that has a surviving replica.
+        /// Recover every unavailable copyset whose data a running replica has.
         #[arg(long)]
         all: bool,
         /// Recover from the replica on this server. Needed only if an earlier recovery has
@@ -82,31 +82,62 @@ pub fn run(args: Args) -> Result<()> {
             Some(server) => with_survivor(known, server, all),
             None => known,
         };
+        let known = with_sources(known, |id| all || asked.contains(&id));
         let chosen = choose(&known, &asked, all)?;
-        let skipped = if all { skipped(&known) } else { String::new() };
-        ensure!(accepted, "{}{skipped}", warning(&chosen));
-        let ids: Vec<u32> = chosen.iter().map(|copyset| copyset.id).collect();
-        mds.recover_copysets(ids.clone(), from).await?;
-        await_recovery(ids.clone(), async |ids| continue_recovery(&mds, &known, ids).await).await?;
+        let skipped = if all { skipped(&known) } else { Vec::new() };
+        ensure!(accepted, "{}{}", warning(&chosen), reasons(&skipped));
+        recover(&mds, &known, &chosen, from).await?;
         if !skipped.is_empty() {
-            eprintln!("warning: some copysets are still unavailable:{skipped}");
+            eprintln!("warning: some copysets are still unavailable:{}", reasons(&skipped));
         }
-        let left = known.iter().filter(|it| all && !it.irrecoverable.is_empty()).map(|it| it.id);
-        let json = || json!({"recovered": ids, "skipped": Vec::from_iter(left)});
+        let ids = ids_of(&chosen);
+        let json = || json!({"recovered": ids, "skipped": ids_of(&skipped)});
         let text =
             || format!("recovering {} copysets; see `curve status` for progress\n", ids.len());
         output::print(output.output, json, text)
     })
 }
 
-/// Keeps the unfinished recoveries in `ids`, and has the MDS continue them.
-async fn continue_recovery(
+fn ids_of(copysets: &[&CopysetStatus]) -> Vec<u32> {
+    copysets.iter().map(|copyset| copyset.id).collect()
+}
+
+/// Recovers the `chosen` copysets, and waits until they are available. A copyset that is recovered
+/// from another one is requested when the MDS is ready for it.
+async fn recover(
     mds: &MdsClient,
-    before: &[CopysetStatus],
-    ids: &mut Vec<u32>,
-) -> Result<(), MdsError> {
-    *ids = unfinished(before, &mds.list_copysets().await?, ids);
-    if ids.is_empty() { Ok(()) } else { mds.continue_recoveries(ids.clone()).await }
+    known: &[CopysetStatus],
+    chosen: &[&CopysetStatus],
+    from: Option<String>,
+) -> Result<()> {
+    let (first, deferred): (Vec<&CopysetStatus>, Vec<&CopysetStatus>) =
+        chosen.iter().partition(|it| it.source_copyset == 0);
+    mds.recover_copysets(ids_of(&first), from).await?;
+    let mut deferred = BTreeSet::from_iter(ids_of(&deferred));
+    let step = async |ids: &mut Vec<u32>| {
+        let now = mds.list_copysets().await?;
+        *ids = unfinished(known, &now, ids);
+        if ids.is_empty() {
+            return Ok(());
+        }
+        mds.continue_recoveries(ids.clone()).await?;
+        deferred.retain(|id| ids.contains(id));
+        // A copyset repeats one split at a time.
+        let is_ready = |it: &&CopysetStatus| {
+            let has_data = it.source_copyset != 0 || !it.survivor.is_empty();
+            deferred.contains(&it.id) && has_data && it.irrecoverable.is_empty()
+        };
+        if let Some(ready) = now.iter().find(is_ready) {
+            match ready.source_copyset {
+                // The split was in the survivor's log, or a replica has returned.
+                0 => mds.recover_copysets(vec![ready.id], None).await?,
+                _ => mds.recover_from_source(ready.id).await?,
+            }
+            deferred.remove(&ready.id);
+        }
+        Ok(())
+    };
+    await_recovery(ids_of(chosen), step).await
 }
 
 /// The copysets of `ids` that are not available `now`, and the new halves of splits that have
@@ -123,7 +154,7 @@ fn unfinished(before: &[CopysetStatus], now: &[CopysetStatus], ids: &[u32]) -> V
 /// Repeats `step` until it has removed all of `ids`. A step may fail, as during an MDS election.
 async fn await_recovery(
     mut ids: Vec<u32>,
-    step: impl AsyncFn(&mut Vec<u32>) -> Result<(), MdsError>,
+    mut step: impl AsyncFnMut(&mut Vec<u32>) -> Result<(), MdsError>,
 ) -> Result<()> {
     let mut progress_at = Instant::now();
     while !ids.is_empty() {
@@ -173,6 +204,11 @@ fn with_survivor(mut copysets: Vec<CopysetStatus>, server: &str, all: bool) -> V
             copyset.survivor.clear();
             copyset.irrecoverable =
                 format!("--from is {server:?}: copyset {id} can be recovered from {candidates}");
+        } else if copyset.source_copyset != 0 {
+            let source = copyset.source_copyset;
+            copyset.irrecoverable = format!(
+                "--from is {server:?}: copyset {id} can be recovered from copyset {source}"
+            );
         } else if !copyset.survivor.is_empty() {
             copyset.survivor.clear();
             copyset.irrecoverable = "--from needs an MDS of version 0.3.0 or later".to_owned();
@@ -184,10 +220,38 @@ fn with_survivor(mut copysets: Vec<CopysetStatus>, server: &str, all: bool) -> V
     copysets
 }
 
-/// An indented line for each copyset that `--all` leaves unavailable.
-fn skipped(known: &[CopysetStatus]) -> String {
-    let reasons = known.iter().map(|it| &it.irrecoverable).filter(|reason| !reason.is_empty());
-    reasons.map(|reason| format!("\n  skipped: {reason}")).collect()
+/// Makes the copysets recoverable whose source is selected and will be recovered. A source has a
+/// lower id, and so comes first.
+fn with_sources(
+    mut copysets: Vec<CopysetStatus>,
+    is_selected: impl Fn(u32) -> bool,
+) -> Vec<CopysetStatus> {
+    let mut recovered = BTreeSet::new();
+    for copyset in &mut copysets {
+        if recovered.contains(&copyset.source_copyset) {
+            copyset.irrecoverable.clear();
+        }
+        if is_selected(copyset.id) && is_due(copyset) {
+            recovered.insert(copyset.id);
+        }
+    }
+    copysets
+}
+
+/// An available copyset has no survivor, but its split may hold up an earlier recovery.
+fn is_due(copyset: &CopysetStatus) -> bool {
+    let needs_no_survivor = copyset.recovery_pending || copyset.source_copyset != 0;
+    !copyset.survivor.is_empty() || needs_no_survivor && copyset.irrecoverable.is_empty()
+}
+
+/// The copysets that `--all` leaves unavailable.
+fn skipped(known: &[CopysetStatus]) -> Vec<&CopysetStatus> {
+    known.iter().filter(|copyset| !copyset.irrecoverable.is_empty()).collect()
+}
+
+/// An indented line for each skipped copyset.
+fn reasons(skipped: &[&CopysetStatus]) -> String {
+    skipped.iter().map(|copyset| format!("\n  skipped: {}", copyset.irrecoverable)).collect()
 }
 
 /// Selects the copysets to recover: all recoverable ones, or those in `asked`.
@@ -196,16 +260,12 @@ fn choose<'a>(
     asked: &[u32],
     all: bool,
 ) -> Result<Vec<&'a CopysetStatus>> {
-    // An available copyset has no survivor, but its split may hold up an earlier recovery.
-    let is_due = |it: &CopysetStatus| {
-        !it.survivor.is_empty() || it.recovery_pending && it.irrecoverable.is_empty()
-    };
     if all {
         let left: Vec<_> = known.iter().filter(|copyset| is_due(copyset)).collect();
         ensure!(
             !left.is_empty(),
             "there is no copyset to recover: see `curve copyset list`{}",
-            skipped(known)
+            reasons(&skipped(known))
         );
         return Ok(left);
     }
@@ -225,6 +285,14 @@ fn warning(chosen: &[&CopysetStatus]) -> String {
                     permanently lost:"
         .to_owned();
     for copyset in chosen {
+        if copyset.source_copyset != 0 {
+            text += &format!(
+                "\n  copyset {} would be recovered from copyset {}, which has only its data from \
+                 before their split; all later writes are lost",
+                copyset.id, copyset.source_copyset
+            );
+            continue;
+        }
         if copyset.survivor.is_empty() {
             text += &format!("\n  the recovery of copyset {} would be continued", copyset.id);
             continue;
@@ -280,6 +348,7 @@ pub fn copyset_json(copyset: &CopysetStatus) -> Value {
         "survivor": copyset.survivor,
         "candidates": copyset.candidates,
         "irrecoverable": copyset.irrecoverable,
+        "source_copyset": (copyset.source_copyset != 0).then_some(copyset.source_copyset),
     })
 }
 
@@ -323,7 +392,7 @@ mod tests {
             unavailable(4, "a", &["a"]),
             unavailable(5, "b", &[]),
         ];
-        assert_eq!(skipped(&known), "\n  skipped: pass --from");
+        assert_eq!(reasons(&skipped(&known)), "\n  skipped: pass --from");
         let known = with_survivor(known, "b", true);
         let chosen = choose(&known, &[], true).expect("one");
         assert_eq!(chosen, [&known[0]]);
@@ -334,9 +403,42 @@ mod tests {
 
         // Only a copyset that is named can be recovered from the earlier of two discarded logs.
         let from_b = |all| with_survivor(vec![unavailable(6, "", &["a", "c", "b"])], "b", all);
-        assert!(skipped(&from_b(true)).contains("may have newer data on c than on b"));
+        assert!(reasons(&skipped(&from_b(true))).contains("may have newer data on c than on b"));
         assert!(choose(&from_b(true), &[], true).is_err());
         assert_eq!(choose(&from_b(false), &[6], false).expect("it is named")[0].survivor, "b");
+    }
+
+    #[test]
+    fn a_copyset_without_a_replica_is_recovered_together_with_its_source() {
+        let lost = |id, source_copyset| CopysetStatus {
+            id,
+            health: Health::Error.into(),
+            source_copyset,
+            irrecoverable: format!("{id} waits"),
+            ..Default::default()
+        };
+        let parent =
+            CopysetStatus { survivor: "a".to_owned(), irrecoverable: String::new(), ..lost(1, 0) };
+        let known = vec![parent, lost(2, 0), lost(9, 1), lost(10, 2), lost(17, 9)];
+        let all = with_sources(known.clone(), |_| true);
+        let chosen = choose(&all, &[], true).expect("three");
+        assert_eq!(ids_of(&chosen), [1, 9, 17]);
+        assert_eq!(ids_of(&skipped(&all)), [2, 10]);
+        assert!(warning(&chosen).contains("copyset 17 would be recovered from copyset 9, which"));
+
+        let named = |asked: &[u32]| {
+            let known = with_sources(known.clone(), |id| asked.contains(&id));
+            choose(&known, asked, false).map(|it| ids_of(&it)).map_err(|error| error.to_string())
+        };
+        assert_eq!(named(&[9, 1]), Ok(vec![9, 1]));
+        assert_eq!(named(&[1]), Ok(vec![1]));
+        assert_eq!(named(&[1, 17]), Err("17 waits".to_owned()));
+
+        let ready = vec![CopysetStatus { irrecoverable: String::new(), ..lost(9, 1) }];
+        assert!(choose(&ready, &[9], false).is_ok());
+        let from_b = with_sources(with_survivor(ready, "b", false), |_| true);
+        let refusal = choose(&from_b, &[9], false).expect_err("b has not reported").to_string();
+        assert_eq!(refusal, "--from is \"b\": copyset 9 can be recovered from copyset 1");
     }
 
     #[test]

@@ -9,6 +9,7 @@ use curve_wire::proto;
 
 use super::local;
 use super::recover::{may_drop_discarded, next_members, recovery_orders, shares_history};
+use super::repeated_split::{blocks_split, may_create_blank};
 use super::scrub::scrub_orders;
 use super::space::Neighbours;
 use crate::log::{WireId, ids_to_wire};
@@ -38,7 +39,7 @@ pub fn heartbeat_response(
     };
     // A copyset's leader knows only its own device's usage, so tell it about full followers.
     let neighbours = Neighbours::of(view, device);
-    for (id, copyset) in state.copysets.on_device(device).chain(rejoining(view, device)) {
+    for (id, copyset) in hosted(view, device).chain(rejoining(view, device)) {
         // The last report of a server that is down must not stop the others.
         let voters = copyset.voters.iter().filter(|voter| view.is_up(**voter));
         let voters = voters.filter_map(|voter| view.soft_state.devices.get(voter));
@@ -70,6 +71,9 @@ pub fn heartbeat_response(
             }
             continue;
         };
+        if blocks_split(view, *id, report) {
+            response.drop.push(id.0);
+        }
         let leads =
             view.soft_state.leader_of(*id, view.now).is_some_and(|(leader, _)| leader == device);
         if !leads {
@@ -88,6 +92,17 @@ pub fn heartbeat_response(
         }
     }
     response
+}
+
+/// The copysets of which the device has a replica as a member, or must create one.
+fn hosted<'a>(
+    view: ClusterView<'a>,
+    device: DeviceId,
+) -> impl Iterator<Item = (CopysetId, &'a Copyset)> {
+    let seen = view.soft_state.devices.get(&device);
+    view.state.copysets.on_device(device).filter(move |(id, copyset)| {
+        seen.is_some_and(|it| it.replicas.contains_key(id)) || may_create_blank(view, *id, copyset)
+    })
 }
 
 /// The discarded replicas that the device must resume. The delay lets a recovery be logged first

@@ -62,20 +62,19 @@ pub fn needed_discarded(
     view: ClusterView<'_>,
     device: DeviceId,
 ) -> impl Iterator<Item = CopysetId> {
+    let copysets = &view.state.copysets;
+    let seen = view.soft_state.devices.get(&device);
+    let reported = seen.into_iter().flat_map(|seen| seen.replicas.keys());
+    let reported = reported.filter_map(|id| copysets.get_key_value(id));
+    // A recovery marks every device that is down, also those that cannot have a replica.
+    let silent = view.state.devices.get(&device).filter(|_| seen.is_none());
+    let possible = silent.into_iter().flat_map(move |silent| {
+        copysets.iter().filter(move |(_, it)| silent.is_of_class(&view.state.pools[&it.pool]))
+    });
     let is_needed = move |(id, copyset): &(&CopysetId, &Copyset)| {
-        let may_exist = || match view.soft_state.devices.get(&device) {
-            Some(seen) => seen.replicas.contains_key(id),
-            // A recovery marks every device that is down.
-            None => {
-                let pool = &view.state.pools[&copyset.pool];
-                view.state.devices.get(&device).is_some_and(|it| it.is_of_class(pool))
-            }
-        };
-        copyset.has_discarded(device)
-            && may_exist()
-            && !may_drop_discarded(view, (**id, copyset), device)
+        copyset.has_discarded(device) && !may_drop_discarded(view, (**id, copyset), device)
     };
-    view.state.copysets.iter().filter(is_needed).map(|(id, _)| *id)
+    reported.chain(possible).filter(is_needed).map(|(id, _)| *id)
 }
 
 /// Whether a discarded replica is in the same Raft group as a recorded voter, in a configuration
@@ -117,14 +116,20 @@ pub fn droppable_replicas(view: ClusterView<'_>, device: DeviceId) -> Vec<u32> {
 
 /// Clears the mark of devices that have dropped their discarded replica, which makes them
 /// eligible for a new one, and of those that are voters again. During a split they may still have
-/// its new half, which inherits the mark.
+/// its new half, which inherits the mark. A discarded parent may also create that half when
+/// its log is replayed.
 pub fn plan_drop_confirmations(view: ClusterView<'_>) -> Vec<Kind> {
     let mut commands = Vec::new();
     for (id, copyset) in view.state.copysets.iter().filter(|(_, it)| it.splitting.is_none()) {
         let has_dropped = |device: &&DeviceId| {
             let seen = view.soft_state.devices.get(*device);
-            let reports = seen.is_some_and(|seen| seen.replicas.contains_key(id));
-            !view.state.devices.contains_key(*device) || view.is_up(**device) && !reports
+            let report = |id: CopysetId| seen?.replicas.get(&id);
+            let may_split = |parent: CopysetId| {
+                view.state.copysets.get(&parent).is_some_and(|it| it.has_discarded(**device))
+                    && report(parent).is_some_and(|it| !it.children.contains(id))
+            };
+            let may_have = report(*id).is_some() || copyset.split_from.is_some_and(may_split);
+            !view.state.devices.contains_key(*device) || view.is_up(**device) && !may_have
         };
         let is_obsolete = |it: &&DeviceId| has_dropped(it) || copyset.voters.contains(it);
         let devices = Vec::from_iter(copyset.discarded.iter().filter(is_obsolete).copied());

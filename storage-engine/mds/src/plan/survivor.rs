@@ -8,6 +8,7 @@ use curve_wire::feature_level::Feature;
 
 use super::recover::shares_history;
 use super::repair::missed_split;
+use super::repeated_split::source_of;
 use crate::log::{self, WireId, command::Kind, ids_to_wire};
 use crate::state::{Copyset, Device};
 use crate::view::{ClusterView, LogEnd, Report};
@@ -93,10 +94,9 @@ fn candidates(view: ClusterView<'_>, id: CopysetId) -> Result<Candidates, String
     let Some(copyset) = view.state.copysets.get(&id).filter(|copyset| copyset.active) else {
         return Err(format!("copyset {id} does not exist or is not formed yet"));
     };
-    if has_unreported_replica(view, copyset) {
-        return Err(format!(
-            "not all replicas of copyset {id} have reported to the MDS leader yet"
-        ));
+    check_reported(view, id, copyset)?;
+    if let Some(parent) = source_of(view, id) {
+        return Err(format!("copyset {id} can be recovered only from copyset {parent}"));
     }
     if has_quorum(view, id, copyset) || has_rejoining_quorum(view, id, copyset) {
         return Err(format!("copyset {id} has a quorum of its replicas: it needs no recovery"));
@@ -139,10 +139,24 @@ fn running(view: ClusterView<'_>, id: CopysetId) -> impl Iterator<Item = Candida
     view.state.devices.keys().copied().filter_map(candidate)
 }
 
-/// Whether a device with a replica is neither up nor down, as after an MDS election.
-fn has_unreported_replica(view: ClusterView<'_>, copyset: &Copyset) -> bool {
+/// The report of the running replica with the latest log, whether or not it was discarded.
+pub(super) fn latest_report(view: ClusterView<'_>, id: CopysetId) -> Option<&Report> {
+    running_report(view, id, running(view, id).max()?.device)
+}
+
+/// Fails if a device with a replica is neither up nor down, as after an MDS election.
+pub(super) fn check_reported(
+    view: ClusterView<'_>,
+    id: CopysetId,
+    copyset: &Copyset,
+) -> Result<(), String> {
     let mut devices = copyset.members().chain(copyset.discarded.iter().copied());
-    devices.any(|device| !view.is_up(device) && !view.soft_state.is_down(device, view.now))
+    match devices.all(|device| view.is_up(device) || view.soft_state.is_down(device, view.now)) {
+        true => Ok(()),
+        false => {
+            Err(format!("not all replicas of copyset {id} have reported to the MDS leader yet"))
+        }
+    }
 }
 
 fn has_quorum(view: ClusterView<'_>, id: CopysetId, copyset: &Copyset) -> bool {
@@ -249,6 +263,9 @@ pub fn is_recovery_under_way(view: ClusterView<'_>, id: CopysetId) -> bool {
 /// Whether a recovery has yet to make shards of this copyset available. The new half of a split
 /// inherits the recovery when the split is recorded.
 pub fn is_recovery_pending(view: ClusterView<'_>, id: CopysetId, copyset: &Copyset) -> bool {
+    if view.state.copysets.repeating_parent(id).is_some() {
+        return source_of(view, id).is_some();
+    }
     if copyset.recovering.is_none() {
         return false;
     }
@@ -269,7 +286,7 @@ pub fn plan_continuation(view: ClusterView<'_>, id: CopysetId) -> Option<log::Re
     }
     let is_overtaken = running(view, id).any(|it| it.log_end > log_end);
     if is_overtaken
-        || has_unreported_replica(view, copyset)
+        || check_reported(view, id, copyset).is_err()
         || has_rejoining_quorum(view, id, copyset)
     {
         return None;
@@ -279,7 +296,11 @@ pub fn plan_continuation(view: ClusterView<'_>, id: CopysetId) -> Option<log::Re
 
 /// The devices that may still have the replica of an aborted move or a former membership. It can
 /// have entries that the survivor lacks, so it must be dropped before its device joins again.
-fn possible_leftovers(view: ClusterView<'_>, id: CopysetId, copyset: &Copyset) -> Vec<DeviceId> {
+pub(super) fn possible_leftovers(
+    view: ClusterView<'_>,
+    id: CopysetId,
+    copyset: &Copyset,
+) -> Vec<DeviceId> {
     let may_have_replica = |device: &DeviceId| {
         !view.is_up(*device) || view.soft_state.devices[device].replicas.contains_key(&id)
     };

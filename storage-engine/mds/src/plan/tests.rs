@@ -20,6 +20,7 @@ mod large_disks;
 mod leftovers;
 mod local;
 mod rebuilds;
+mod repeated_splits;
 mod stalled_recovery;
 mod world;
 mod zone_loss;

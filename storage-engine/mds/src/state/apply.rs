@@ -63,6 +63,7 @@ impl State {
             Kind::RestoreCluster(copy) => self.restore_cluster(&copy),
             Kind::RestorePart(part) => self.restore_part(part),
             Kind::ResumeSplit(split) => self.resume_split(split),
+            Kind::RepeatSplit(repeat) => self.repeat_split(repeat),
             Kind::CreatePool(create) => self.create_pool(create),
             Kind::DeletePool(name) => self.delete_pool(&name),
             Kind::AddCopysets(add) => self.copysets.create(add, pools, devices),
@@ -259,5 +260,6 @@ fn kind_tag(kind: &Kind) -> u32 {
         Kind::ResealBucket(_) => 201,
         Kind::SwitchClusterKey(_) => 202,
         Kind::RecordWalEnds(_) => 220,
+        Kind::RepeatSplit(_) => 221,
     }
 }

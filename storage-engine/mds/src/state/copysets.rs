@@ -1,6 +1,7 @@
-//! Copysets: their formation, changes of members, splits and forced recovery.
+//! Copysets: their formation, changes of members and forced recovery.
 
 mod copyset;
+mod splits;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -111,10 +112,6 @@ impl Copysets {
         found
     }
 
-    pub fn is_splitting(&self, pool: PoolId) -> bool {
-        self.of_pool(pool).any(|(_, copyset)| copyset.splitting.is_some())
-    }
-
     /// Whether the id was given to a copyset or skipped by a restore.
     pub fn was_allocated(&self, id: CopysetId) -> bool {
         id.0 < self.next_id
@@ -129,11 +126,6 @@ impl Copysets {
     /// Whether a replica of this copyset belongs to one that a restored state lacks.
     pub fn is_missed(&self, id: CopysetId) -> bool {
         self.may_have_missed(id) && !self.by_id.contains_key(&id)
-    }
-
-    /// Whether the state was restored after this copyset id was allocated.
-    fn is_restored_since(&self, id: CopysetId) -> bool {
-        self.restorations.last().is_some_and(|first| id.0 < first.saturating_add(GAP))
     }
 
     pub(super) fn find(&self, id: u32) -> Result<&Copyset, Refusal> {
@@ -317,71 +309,6 @@ impl Copysets {
         done()
     }
 
-    /// Checks that the copyset can be split, and returns its pool.
-    pub(super) fn check_splittable(&self, id: u32) -> Result<PoolId, Refusal> {
-        let copyset = self.find(id)?;
-        if !copyset.is_stable() || copyset.shards.halves().is_none() {
-            let message = format!(
-                "copyset {id} is being formed, moved, split or recovered, or has only one shard"
-            );
-            return Err(Refusal::new(Reason::Precondition, message));
-        }
-        Ok(copyset.pool)
-    }
-
-    /// Allocates the id of the copyset that takes the upper half of the shards. The caller has
-    /// called `check_splittable`.
-    pub(super) fn begin_split(&mut self, id: u32) -> Applied {
-        let child = self.allocate_id();
-        let copyset = self.find_mut(id)?;
-        debug_assert!(copyset.is_stable(), "copyset {id} is split during another change");
-        copyset.splitting = Some(child);
-        done()
-    }
-
-    /// Resumes a split that happened after a restored copy was made, and returns the pool.
-    pub(super) fn resume_split(&mut self, split: log::FinishSplit) -> Result<PoolId, Refusal> {
-        let child = CopysetId(split.child);
-        let is_known = self.by_id.contains_key(&child)
-            || self.by_id.values().any(|copyset| copyset.splitting == Some(child));
-        let is_missed = self.may_have_missed(child) && !is_known;
-        let copyset = self.find_mut(split.copyset)?;
-        if !is_missed || copyset.splitting.is_some() {
-            let message =
-                format!("copyset {child} is already known, or another split is in progress");
-            return Err(Refusal::new(Reason::Precondition, message));
-        }
-        copyset.splitting = Some(child);
-        // Only a stable copyset is split, so any move recorded in the copy had ended.
-        copyset.joining = None;
-        Ok(copyset.pool)
-    }
-
-    /// Records a split that the copyset has committed; lagging replicas split when they reach that
-    /// entry. The command names the new copyset, so that a late one from a deposed leader cannot
-    /// finish a later split.
-    pub(super) fn finish_split(&mut self, finish: log::FinishSplit) -> Applied {
-        let log::FinishSplit { copyset: id, child: new } = finish;
-        let copyset = self.find_mut(id)?;
-        let named = copyset.splitting.filter(|splitting| splitting.0 == new);
-        let Some((new, (lower, upper))) = named.zip(copyset.shards.halves()) else {
-            let message = format!("copyset {new} is not being split from copyset {id}");
-            return Err(Refusal::new(Reason::Precondition, message));
-        };
-        copyset.shards = lower;
-        copyset.splitting = None;
-        let pool = copyset.pool;
-        let mut child =
-            Copyset { shards: upper, split_from: Some(CopysetId(id)), ..copyset.clone() };
-        // After a recovery or a cluster restore, the new copyset may have formed long ago.
-        child.first_members = child.recovering.is_none() && !self.is_restored_since(new);
-        // Give the new copyset a different preferred leader.
-        child.voters.rotate_left(1);
-        self.add(new, child);
-        debug_assert!(self.covers_pool(pool), "the split of copyset {id} has lost shards");
-        done()
-    }
-
     /// Discards every replica except the survivor's, and returns the pool.
     pub(super) fn recover(&mut self, recover: log::RecoverCopyset) -> Result<PoolId, Refusal> {
         let survivor = device_id(&recover.survivor)?;
@@ -403,7 +330,14 @@ impl Copysets {
         // The survivor may not have seen later configurations.
         copyset.config_index = recover.config_index;
         copyset.first_members = false;
-        Ok(copyset.pool)
+        let pool = copyset.pool;
+        let id = CopysetId(recover.copyset);
+        self.pass_members_on(id);
+        if let Some(parent) = self.repeating_parent(id) {
+            // A replica has returned, and the parent can no longer split.
+            self.find_mut(parent.0)?.splitting = None;
+        }
+        Ok(pool)
     }
 
     /// Sets the replicas that are to join the survivor, which has taken over.
@@ -490,7 +424,8 @@ impl Copysets {
             assert!(!copyset.voters.is_empty(), "copyset {id} has no voters");
             if let Some(child) = copyset.splitting {
                 let is_reserved = self.was_allocated(child) && !self.by_id.contains_key(&child);
-                assert!(is_reserved, "copyset {id} splits into {child}, whose id is not reserved");
+                let is_valid = is_reserved || self.repeating_parent(child) == Some(*id);
+                assert!(is_valid, "copyset {id} splits into {child}, whose id is not reserved");
             }
         }
     }

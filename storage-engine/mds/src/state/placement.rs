@@ -168,10 +168,6 @@ impl State {
     }
 
     /// Forces a copyset that has permanently lost its quorum to continue from one replica.
-    ///
-    /// The survivor may lack committed fences and revocations. So every volume of the pool is
-    /// fenced again, and a volume with revoked sessions gets a new epoch, which ends all of its
-    /// sessions.
     pub(super) fn recover_copyset(&mut self, recover: log::RecoverCopyset) -> Applied {
         let id = CopysetId(recover.copyset);
         let pool = self.copysets.recover(recover)?;
@@ -179,10 +175,24 @@ impl State {
             // The survivor may be the target of a move.
             self.scrubs.restart(id);
         }
+        self.note_lost_entries(pool);
+        done()
+    }
+
+    /// Recovers a copyset from the data that its parent has kept, having missed their split.
+    pub(super) fn repeat_split(&mut self, repeat: log::RepeatSplit) -> Applied {
+        let pool = self.copysets.repeat_split(repeat)?;
+        self.note_lost_entries(pool);
+        done()
+    }
+
+    /// A recovered copyset may lack committed fences and revocations. So every volume of the pool is
+    /// fenced again, and a volume with revoked sessions gets a new epoch, which ends all of its
+    /// sessions.
+    fn note_lost_entries(&mut self, pool: PoolId) {
         self.volumes.fail_restores(pool);
         self.volumes.replace_revocations(pool);
         self.volumes.repeat_fences(pool);
-        done()
     }
 
     /// Records a copyset's voters. A local copyset that has moved is scrubbed, as soon as scrubs are

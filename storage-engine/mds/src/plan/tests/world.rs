@@ -152,8 +152,15 @@ impl World {
             });
             let has_other_voters = votes.is_some_and(|group| group.voters.len() > 1);
             let leader_id = votes.and_then(|_| self.leader(*copyset));
-            let mut report =
-                Report { term, leader_id, log_end, has_other_voters, ..Report::default() };
+            let children = votes.map(|group| group.children.clone()).unwrap_or_default();
+            let mut report = Report {
+                term,
+                leader_id,
+                log_end,
+                has_other_voters,
+                children,
+                ..Report::default()
+            };
             if leads {
                 let group = &self.groups[copyset];
                 let members = group.voters.iter().chain(&group.learners);
@@ -164,7 +171,6 @@ impl World {
                     learners: group.learners.clone(),
                     caught_up: caught_up.collect(),
                     config_index: group.config_index,
-                    children: group.children.clone(),
                     ..report
                 };
             }
@@ -318,7 +324,7 @@ impl World {
         self.groups.get_mut(&id).expect("known").children.push(child);
         for (device, hosted) in &mut self.hosted {
             if self.alive.contains_key(device) && hosted.contains(&id) {
-                hosted.insert(child);
+                assert!(hosted.insert(child), "a split drops the chunks of an existing replica");
             }
         }
         self.groups.insert(child, group);

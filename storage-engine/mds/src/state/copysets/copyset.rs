@@ -19,7 +19,8 @@ pub struct Copyset {
     pub config_index: u64,
     /// A replica being moved.
     pub joining: Option<Joining>,
-    /// The new copyset that a running split creates from the upper half of the shards.
+    /// The new copyset that a running split creates from the upper half of the shards. If that
+    /// copyset exists, it had no running replica, and their split is being repeated.
     pub splitting: Option<CopysetId>,
     /// The copyset that this one was split from.
     pub split_from: Option<CopysetId>,

@@ -195,6 +195,11 @@ impl Generator {
             }),
             7 => Kind::PreferLeader(log::PreferLeader { copyset, device: voter }),
             8 => Kind::BeginSplit(copyset),
+            9 if self.newer_one_in(2) => {
+                let children = state.copysets.iter().filter(|(_, it)| it.split_from.is_some());
+                let child = self.pick_or(children.map(|(id, _)| id.0), copyset);
+                Kind::RepeatSplit(log::RepeatSplit { child, former_members: voters })
+            }
             9 => Kind::ResumeSplit(log::FinishSplit { copyset, child: other.1 }),
             10 => Kind::RecoverCopyset(log::RecoverCopyset {
                 copyset,
