@@ -99,7 +99,24 @@ impl Rig {
                 node.host()?.initialize(id, voters.clone()).await?;
             }
         }
+        rig.await_first_leaders().await?;
         Ok(rig)
+    }
+
+    /// Waits until all nodes follow the same leaders. Each campaigns when it is initialized, and a
+    /// later one can depose a leader that is already elected.
+    async fn await_first_leaders(&self) -> Result<()> {
+        for _ in 0..400 {
+            let mut leaders = Vec::new();
+            for node in &self.nodes {
+                leaders.push(Vec::from_iter(node.host()?.reports().iter().map(|it| it.leader)));
+            }
+            if !leaders[0].contains(&None) && leaders.iter().all(|it| *it == leaders[0]) {
+                return Ok(());
+            }
+            tokio::time::sleep(Duration::from_millis(25)).await;
+        }
+        anyhow::bail!("the nodes do not agree on their leaders")
     }
 
     async fn boot(&mut self, number: usize, listener: TcpListener) -> Result<()> {
