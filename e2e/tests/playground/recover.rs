@@ -17,6 +17,12 @@ fn copysets(playground: &Playground) -> Result<Vec<Value>> {
     Ok(serde_json::from_str(&playground.curve(&["copyset", "list", "-o", "json"])?)?)
 }
 
+/// The error of a `curve copyset recover` that must fail.
+fn refusal(playground: &Playground, args: &[&str]) -> Result<String> {
+    let refused = playground.curve(&[&["copyset", "recover"], args].concat()).err();
+    Ok(refused.with_context(|| format!("a recovery with {args:?} has succeeded"))?.to_string())
+}
+
 /// Writes to a volume, and waits until every replica has the data.
 async fn start_with_data(directory: &Directory) -> Result<(Playground, Arc<Ledger>)> {
     let playground = Playground::start(directory, &["--device-size", "1Gi"])?;
@@ -57,8 +63,7 @@ async fn copysets_without_a_quorum_can_be_recovered_from_the_last_replica() -> R
         }
         playground.kill_children(&lost)?;
         wait_unavailable(&playground)?;
-        let warned = playground.curve(&["copyset", "recover", "--all"]);
-        let warning = warned.err().context("recovered without --accept-data-loss")?.to_string();
+        let warning = refusal(&playground, &["--all"])?;
         ensure!(warning.contains("recovered from chunkserver-0;"), "{warning}");
         playground.curve(&["copyset", "recover", "--all", CONSENT])?;
         playground.wait_healthy(HEALTHY_WITHIN)?;
@@ -129,8 +134,7 @@ async fn a_discarded_replica_has_the_writes_that_a_lost_survivor_never_received(
         let _survivor = interrupt_recovery(&playground, "chunkserver-0")?;
         away.iter().try_for_each(|name| restart_suspended(&playground, name))?;
         wait_for_servers_up(&playground, 2)?;
-        let refused = playground.curve(&["copyset", "recover", "--all", CONSENT]);
-        let refusal = refused.err().context("recovered without --from")?.to_string();
+        let refusal = refusal(&playground, &["--all", CONSENT])?;
         ensure!(refusal.contains("pass --from chunkserver-"), "{refusal}");
         // Both have every acknowledged write, but one can have a further entry.
         for name in away {
@@ -209,8 +213,7 @@ async fn recover_a_missed_split(
     let directory = Directory::create(name)?;
     let (playground, ledger) = start_with_data(&directory).await?;
     let playground = tokio::task::block_in_place(|| -> Result<Playground> {
-        playground.curve(&["scheduler", "pause", "balance"])?;
-        playground.curve(&["scheduler", "pause", "repair"])?;
+        playground.curve(&["scheduler", "pause", "balance", "leaders", "repair"])?;
         playground.stop()?;
         let args = ["--chunkservers", "4", "--device-size", "1Gi", "--out-after-secs", "5"];
         let playground = Playground::start(&directory, &args)?;
@@ -218,7 +221,7 @@ async fn recover_a_missed_split(
         recover(&playground, &parent, &child)?;
         let available = copysets(&playground)?.iter().all(|it| it["health"] != "error");
         ensure!(available, "the command has returned too early");
-        playground.curve(&["scheduler", "resume", "balance"])?;
+        playground.curve(&["scheduler", "resume", "balance", "leaders"])?;
         playground.wait_healthy(HEALTHY_WITHIN)?;
         Ok(playground)
     })?;
@@ -235,11 +238,12 @@ async fn recover_a_missed_split(
 #[tokio::test(flavor = "multi_thread")]
 async fn both_halves_of_a_split_are_recovered_from_a_replica_that_has_missed_it() -> Result<()> {
     recover_a_missed_split("recover-split", |playground, parent, child| {
-        let warned = playground.curve(&["copyset", "recover", "--all"]);
-        let warning = warned.err().context("recovered without --accept-data-loss")?.to_string();
+        let warning = refusal(playground, &["--all"])?;
+        ensure!(warning.contains(&format!("skipped: copyset {child} has no running")), "{warning}");
+        let warning = refusal(playground, &["--all", "--from-source"])?;
         let expected = format!("copyset {child} would be recovered from copyset {parent},");
         ensure!(warning.contains(&expected), "{warning}");
-        playground.curve(&["copyset", "recover", "--all", CONSENT]).map(drop)
+        playground.curve(&["copyset", "recover", "--all", "--from-source", CONSENT]).map(drop)
     })
     .await
 }
@@ -248,13 +252,12 @@ async fn both_halves_of_a_split_are_recovered_from_a_replica_that_has_missed_it(
 #[ignore = "long"]
 async fn a_missed_split_is_repeated_after_its_parent_has_been_rebuilt() -> Result<()> {
     recover_a_missed_split("recover-split-late", |playground, parent, child| {
-        let refused = playground.curve(&["copyset", "recover", child, CONSENT]);
-        let refusal = refused.err().context("recovered before its parent")?.to_string();
+        let refusal = refusal(playground, &[child, "--from-source", CONSENT])?;
         ensure!(refusal.contains(&format!("recover copyset {parent} too")), "{refusal}");
         playground
             .curve(&["copyset", "recover", "1", "2", "3", "4", "5", "6", "7", "8", CONSENT])?;
         wait_for_eight_healthy(playground)?;
-        playground.curve(&["copyset", "recover", child, CONSENT]).map(drop)
+        playground.curve(&["copyset", "recover", child, "--from-source", CONSENT]).map(drop)
     })
     .await
 }

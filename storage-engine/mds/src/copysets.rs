@@ -31,8 +31,12 @@ fn status(view: ClusterView<'_>, id: CopysetId, copyset: &Copyset) -> CopysetSta
         Condition::Unavailable => Health::Error,
     };
     let source = (health == Health::Error).then(|| source_of(view, id)).flatten();
+    let can_split = |parent: CopysetId| {
+        let found = &view.state.copysets[&parent];
+        found.splitting == Some(id) && view.valid_leader_of(parent, found).is_some()
+    };
     let (survivor, irrecoverable) = match source {
-        Some(_) if view.state.copysets.repeating_parent(id).is_some() => (None, None),
+        Some(parent) if can_split(parent) => (None, None),
         Some(parent) => (None, plan_repeated_split(view, id, parent).err()),
         None if health != Health::Error => (None, None),
         None => match plan_recovery(view, id) {

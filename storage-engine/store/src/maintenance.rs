@@ -28,8 +28,8 @@ const BACKLOG_TABLES: usize = Summary::CHUNKS_MAX as usize;
 const BACKLOG_PAUSE: Duration = Duration::from_millis(5);
 /// After a checkpoint, the backlog gets 1/`BACKLOG_PART` of the time that the checkpoint took.
 const BACKLOG_PART: u32 = 2;
-/// The interval of relocation attempts in a nearly full ring. Hosts reject writes there, so its head
-/// may stop, and no further request may come.
+/// The interval of relocation attempts in a nearly full ring. Hosts reject writes there, so its
+/// head may stop, and no further request may come.
 const RELOCATE_RETRY: Duration = Duration::from_secs(1);
 
 pub(crate) struct MaintenanceThread {

@@ -50,7 +50,7 @@ enum Verb {
         /// Copyset IDs, as shown by `curve copyset list`.
         #[arg(required_unless_present = "all", conflicts_with = "all")]
         copysets: Vec<u32>,
-        /// Recover every unavailable copyset whose data a running replica has.
+        /// Recover every unavailable copyset that has a surviving replica.
         #[arg(long)]
         all: bool,
         /// Recover from the replica on this server. Needed only if an earlier recovery has
@@ -58,6 +58,10 @@ enum Verb {
         /// which the server is not a candidate, or another discarded replica has a later log.
         #[arg(long, value_name = "SERVER")]
         from: Option<String>,
+        /// Also recover copysets without a running replica from the copyset that they were split
+        /// from, if that still has their data from before the split.
+        #[arg(long)]
+        from_source: bool,
         /// Confirm the recovery. Without this flag, only report what would be lost.
         #[arg(long)]
         accept_data_loss: bool,
@@ -69,20 +73,23 @@ pub fn run(args: Args) -> Result<()> {
     lifetime::run_command(async move {
         let mds = cluster.connect().await?;
         let known = mds.list_copysets().await?;
-        let (asked, all, from, accepted) = match verb {
+        let (asked, all, from, from_source, accepted) = match verb {
             Verb::List => {
                 let json = || known.iter().map(copyset_json).collect();
                 return output::print(output.output, json, || list(&known));
             }
-            Verb::Recover { copysets, all, from, accept_data_loss } => {
-                (copysets, all, from, accept_data_loss)
+            Verb::Recover { copysets, all, from, from_source, accept_data_loss } => {
+                (copysets, all, from, from_source, accept_data_loss)
             }
         };
         let known = match &from {
             Some(server) => with_survivor(known, server, all),
             None => known,
         };
-        let known = with_sources(known, |id| all || asked.contains(&id));
+        let known = match from_source {
+            true => with_sources(known, |id| all || asked.contains(&id)),
+            false => without_sources(known),
+        };
         let chosen = choose(&known, &asked, all)?;
         let skipped = if all { skipped(&known) } else { Vec::new() };
         ensure!(accepted, "{}{}", warning(&chosen), reasons(&skipped));
@@ -143,9 +150,16 @@ async fn recover(
 /// The copysets of `ids` that are not available `now`, and the new halves of splits that have
 /// inherited a recovery since `before`.
 fn unfinished(before: &[CopysetStatus], now: &[CopysetStatus], ids: &[u32]) -> Vec<u32> {
+    let split_again = before.iter().filter(|it| it.source_copyset != 0);
+    let split_again = BTreeSet::from_iter(split_again.map(|it| it.id));
     let before = BTreeSet::from_iter(before.iter().map(|it| it.id));
+    // The new half of a split counts as healthy for a moment before it has a leader.
+    let is_available = |it: &CopysetStatus| {
+        matches!(it.health(), Health::Ok | Health::Warn)
+            && (!split_again.contains(&it.id) || it.replicas.iter().any(|replica| replica.leader))
+    };
     let is_unfinished = |it: &&CopysetStatus| match ids.contains(&it.id) {
-        true => it.recovery_pending || !matches!(it.health(), Health::Ok | Health::Warn),
+        true => it.recovery_pending || !is_available(it),
         false => it.recovery_pending && !before.contains(&it.id),
     };
     now.iter().filter(is_unfinished).map(|it| it.id).collect()
@@ -234,6 +248,19 @@ fn with_sources(
         if is_selected(copyset.id) && is_due(copyset) {
             recovered.insert(copyset.id);
         }
+    }
+    copysets
+}
+
+/// Makes the copysets irrecoverable that have only a source. Its data can be months old, and a last
+/// replica that stops between the dry run and the recovery must not cause such a rollback.
+fn without_sources(mut copysets: Vec<CopysetStatus>) -> Vec<CopysetStatus> {
+    for copyset in copysets.iter_mut().filter(|it| it.source_copyset != 0) {
+        copyset.irrecoverable = format!(
+            "copyset {} has no running replica: pass --from-source to recover its older data from \
+             copyset {}",
+            copyset.id, copyset.source_copyset
+        );
     }
     copysets
 }
@@ -436,6 +463,10 @@ mod tests {
 
         let ready = vec![CopysetStatus { irrecoverable: String::new(), ..lost(9, 1) }];
         assert!(choose(&ready, &[9], false).is_ok());
+        let refusal = choose(&without_sources(ready.clone()), &[], true).expect_err("skipped");
+        assert!(refusal.to_string().contains("pass --from-source"), "{refusal}");
+        let forming = [CopysetStatus { id: 9, health: Health::Ok.into(), ..Default::default() }];
+        assert_eq!(unfinished(&ready, &forming, &[9]), [9], "it has no leader yet");
         let from_b = with_sources(with_survivor(ready, "b", false), |_| true);
         let refusal = choose(&from_b, &[9], false).expect_err("b has not reported").to_string();
         assert_eq!(refusal, "--from is \"b\": copyset 9 can be recovered from copyset 1");

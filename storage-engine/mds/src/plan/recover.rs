@@ -123,12 +123,12 @@ pub fn plan_drop_confirmations(view: ClusterView<'_>) -> Vec<Kind> {
     for (id, copyset) in view.state.copysets.iter().filter(|(_, it)| it.splitting.is_none()) {
         let has_dropped = |device: &&DeviceId| {
             let seen = view.soft_state.devices.get(*device);
-            let report = |id: CopysetId| seen?.replicas.get(&id);
+            let reports = |id: CopysetId| seen.is_some_and(|seen| seen.replicas.contains_key(&id));
             let may_split = |parent: CopysetId| {
                 view.state.copysets.get(&parent).is_some_and(|it| it.has_discarded(**device))
-                    && report(parent).is_some_and(|it| !it.children.contains(id))
+                    && reports(parent)
             };
-            let may_have = report(*id).is_some() || copyset.split_from.is_some_and(may_split);
+            let may_have = reports(*id) || copyset.split_from.is_some_and(may_split);
             !view.state.devices.contains_key(*device) || view.is_up(**device) && !may_have
         };
         let is_obsolete = |it: &&DeviceId| has_dropped(it) || copyset.voters.contains(it);

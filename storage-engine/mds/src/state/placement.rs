@@ -186,8 +186,8 @@ impl State {
         done()
     }
 
-    /// A recovered copyset may lack committed fences and revocations. So every volume of the pool is
-    /// fenced again, and a volume with revoked sessions gets a new epoch, which ends all of its
+    /// A recovered copyset may lack committed fences and revocations. So every volume of the pool
+    /// is fenced again, and a volume with revoked sessions gets a new epoch, which ends all of its
     /// sessions.
     fn note_lost_entries(&mut self, pool: PoolId) {
         self.volumes.fail_restores(pool);

@@ -28,6 +28,18 @@ fn fill_with_votes(disk: &Arc<SimDisk>) {
     assert!(matches!(error, Some(StoreError::WalFull { .. })), "{error:?}");
 }
 
+/// Writes more than the store relocates, and less than starts a checkpoint.
+async fn write_long_log(cluster: &Cluster) -> Map {
+    let value = "v".repeat(3_000);
+    for _ in 0..10 {
+        join_all((0..40).map(|_| cluster.put("key", &value))).await;
+    }
+    cluster.put("last", "value").await;
+    let expected = Map::from([("key".into(), value.into()), ("last".into(), "value".into())]);
+    cluster.agree(&[0, 1, 2], &expected).await;
+    expected
+}
+
 /// Kills a node right after it has purged all applied entries of `GROUP`.
 async fn purge_and_kill(cluster: &mut Cluster, number: usize) {
     let core = cluster.group(number).core;
@@ -44,14 +56,7 @@ async fn replicas_whose_wal_has_no_room_for_a_vote_start_and_elect_a_leader() {
     cluster.form_group(UNPURGED, 3).await;
     cluster.put_to(UNPURGED, "key 0", "value 0").await;
     cluster.form(3).await;
-    // More than the store relocates, and less than starts a checkpoint.
-    let value = "v".repeat(3_000);
-    for _ in 0..10 {
-        join_all((0..40).map(|_| cluster.put("key", &value))).await;
-    }
-    cluster.put("last", "value").await;
-    let mut expected = Map::from([("key".into(), value.into()), ("last".into(), "value".into())]);
-    cluster.agree(&[0, 1, 2], &expected).await;
+    let mut expected = write_long_log(&cluster).await;
     for number in 0..3 {
         purge_and_kill(&mut cluster, number).await;
         fill_with_votes(&cluster.nodes[number].disk);
@@ -73,14 +78,7 @@ async fn a_long_log_without_a_quorum_leaves_the_wal_to_other_groups_after_a_rest
     let mut cluster = Cluster::start(3).await;
     (0..3).for_each(|number| cluster.host(number).set_feature_level(SUPPORTED));
     cluster.form(3).await;
-    // More than the store relocates, and less than starts a checkpoint.
-    let value = "v".repeat(3_000);
-    for _ in 0..10 {
-        join_all((0..40).map(|_| cluster.put("key", &value))).await;
-    }
-    cluster.put("last", "value").await;
-    let mut expected = Map::from([("key".into(), value.into()), ("last".into(), "value".into())]);
-    cluster.agree(&[0, 1, 2], &expected).await;
+    let mut expected = write_long_log(&cluster).await;
     let group = cluster.group(0).core.group.clone();
     wait_for("the commit", || (group.committed() == group.log_state().last).then_some(())).await;
     group.flush_committed();

@@ -23,8 +23,8 @@ const RELOCATED_MAX: u64 = 64 << 20;
 
 impl Store {
     /// Whether the entries that the last checkpoint has not applied would hinder other groups if
-    /// their own stayed without a quorum. Either they are too long to be relocated, or they take much
-    /// of the payload blocks or the entry limit, which a relocation does not free.
+    /// their own stayed without a quorum. Either they are near the limit of a relocation, or they
+    /// take much of the payload blocks or the entry limit, which a relocation does not free.
     pub fn has_long_backlog(&self) -> bool {
         let core = self.core();
         let (mut bytes, mut entries, mut blocks) = (0, 0, 0);

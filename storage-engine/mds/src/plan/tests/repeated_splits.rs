@@ -27,13 +27,14 @@ fn fixture(level: u32) -> Fixture {
     };
     let child = split(parent);
     let grandchild = split(child);
+    let (_, lost, _) = without_quorum(&mut world);
+    world.settle(10);
     world.groups.get_mut(&parent).expect("a group").children.clear();
     for id in [child, grandchild] {
         world.groups.remove(&id);
         world.hosted.get_mut(&survivor).expect("known").remove(&id);
     }
-    let (_, lost, _) = without_quorum(&mut world);
-    world.settle(30);
+    world.settle(20);
     Fixture { world, parent, child, grandchild, survivor, lost }
 }
 
@@ -159,6 +160,7 @@ fn the_child_follows_a_parent_that_is_recovered_again_before_the_split() {
     let last = *members.iter().find(|it| **it != survivor).expect("three members");
     world.alive.retain(|device, _| *device == last);
     world.settle(10);
+    assert!(status(&world, child).irrecoverable.ends_with(&format!("copyset {parent} too")));
     recover(&mut world, parent);
     world.settle(5);
     assert_eq!(world.state.copysets[&child].voters, [last]);

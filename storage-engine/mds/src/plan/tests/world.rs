@@ -331,7 +331,10 @@ impl World {
         // A device that reports the new copyset before the MDS records it must keep it.
         for device in self.alive.keys().copied().collect::<Vec<_>>() {
             self.report(device);
-            assert!(!self.drops(device).contains(&child.0));
+            // In this model only voters report a log, and a repeated split drops blank replicas.
+            let is_blank = self.state.copysets.contains_key(&child)
+                && !self.groups[&child].voters.contains(&device);
+            assert!(is_blank || !self.drops(device).contains(&child.0));
         }
         self.apply(finish);
     }

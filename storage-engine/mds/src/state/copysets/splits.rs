@@ -134,8 +134,8 @@ impl Copysets {
         Ok(self.by_id[&id].pool)
     }
 
-    /// If the copyset is repeating a split, gives the child its members, on which that split creates
-    /// the new replicas. The child's other replicas are discarded.
+    /// If the copyset is repeating a split, gives the child its members, on which that split
+    /// creates the new replicas. The child's other replicas are discarded.
     pub(super) fn pass_members_on(&mut self, id: CopysetId) {
         let Copyset { voters, config_index, recovering, splitting, .. } = self.by_id[&id].clone();
         let Some(child_id) = splitting else { return };
