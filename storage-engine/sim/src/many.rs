@@ -18,6 +18,9 @@ const FILE_SEEDS_FOR_ALL_FAULTS: u64 = 200;
 /// two seconds; the limit allows for a machine three times slower.
 const CPU_MEAN_MAX: Duration = Duration::from_secs(6);
 const FILE_CPU_MEAN_MAX: Duration = Duration::from_secs(15);
+/// Runs of fewer seeds get twice the limit. The default tests run them at idle priority beside a
+/// cluster, where the same seeds take up to twice the CPU time.
+const SEEDS_FOR_STRICT_CPU_LIMIT: u64 = 200;
 
 /// Runs `seeds` seeds starting at `first`, optionally with a planted bug. The first seed runs twice
 /// to check determinism.
@@ -84,7 +87,8 @@ pub fn run(first: u64, seeds: u64, has_files: bool, bug: Option<&str>) -> Result
         let missing: Vec<&str> =
             totals.iter().filter(|(_, count)| **count == 0).map(|(what, _)| &**what).collect();
         ensure!(missing.is_empty(), "never happened in {seeds} seeds: {}", missing.join(", "));
-        ensure!(cpu_mean <= cpu_mean_max, "mean CPU time {cpu_mean:?} exceeds {cpu_mean_max:?}");
+        let limit = cpu_mean_max * if seeds < SEEDS_FOR_STRICT_CPU_LIMIT { 2 } else { 1 };
+        ensure!(cpu_mean <= limit, "mean CPU time {cpu_mean:?} exceeds {limit:?}");
     }
     println!("{seeds} seeds passed, with {cpu_mean:.2?} of CPU time each");
     Ok(())
