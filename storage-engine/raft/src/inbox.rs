@@ -101,7 +101,7 @@ impl GroupCore {
     fn admit_entries(&self, count: usize, len: usize) -> Option<Option<Admitted>> {
         match count {
             0 => Some(None),
-            _ => self.shared.wal_admission.admit_append(count, len).map(Some),
+            _ => self.shared.wal_admission.admit_append(&self.group, count, len).map(Some),
         }
     }
 

@@ -4,17 +4,20 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use curve_store::{LogEntry, Store};
+use curve_store::{Group, LogEntry, Store};
 
-/// Proposals are rejected above this WAL usage, in sixteenths.
-const PROPOSE_LIMIT: u64 = 12;
+/// Proposals are rejected above this WAL usage, in thirty-seconds.
+const PROPOSE_LIMIT: u64 = 24;
 /// Appends from leaders are rejected above this usage. It is higher because other members have
 /// already accepted the entries, but below the last sixteenth, which the store reserves for votes
 /// and purges.
-const APPEND_LIMIT: u64 = 14;
+const APPEND_LIMIT: u64 = 28;
+/// The limit for a group whose uncommitted entries keep the WAL full. Its new leader can commit them
+/// only together with an entry of its own, for which the other groups must leave room.
+const STALLED_APPEND_LIMIT: u64 = 29;
 /// From this usage on, all applied entries are purged. Must be below `PROPOSE_LIMIT` to be
 /// reachable.
-const URGENT: u64 = 10;
+const URGENT: u64 = 20;
 
 pub(crate) struct WalAdmission {
     store: Store,
@@ -45,20 +48,24 @@ impl WalAdmission {
         self.admit(1, bytes, PROPOSE_LIMIT)
     }
 
-    pub fn admit_append(&self, entries: usize, bytes: usize) -> Option<Admitted> {
-        self.admit(entries, bytes, APPEND_LIMIT)
+    pub fn admit_append(&self, group: &Group, entries: usize, bytes: usize) -> Option<Admitted> {
+        let admitted = self.admit(entries, bytes, APPEND_LIMIT);
+        if admitted.is_none() && group.has_old_uncommitted_entry() {
+            return self.admit(entries, bytes, STALLED_APPEND_LIMIT);
+        }
+        admitted
     }
 
     pub fn is_urgent(&self) -> bool {
-        self.store.usage().log_sixteenths() >= URGENT
+        self.store.usage().log_sixteenths() * 2 >= URGENT
     }
 
-    fn admit(&self, entries: usize, bytes: usize, sixteenths: u64) -> Option<Admitted> {
+    fn admit(&self, entries: usize, bytes: usize, thirty_seconds: u64) -> Option<Admitted> {
         let bytes = (bytes + entries * LogEntry::WAL_OVERHEAD_MAX) as u64;
         let usage = self.store.usage();
         let before = self.in_flight.fetch_add(bytes, Ordering::AcqRel);
         let admitted = Admitted { in_flight: self.in_flight.clone(), bytes };
-        let limit = usage.wal_bytes_total / 16 * sixteenths;
+        let limit = usage.wal_bytes_total / 32 * thirty_seconds;
         (usage.wal_bytes_used + before + bytes <= limit).then_some(admitted)
     }
 }

@@ -37,6 +37,18 @@ impl Group {
         self.inner.log().held_commit()
     }
 
+    /// Whether an entry that is not known to be committed is more than half a ring behind the head of
+    /// the WAL. Only a commit, or a new leader's truncation, is sure to free that space.
+    pub fn has_old_uncommitted_entry(&self) -> bool {
+        let wal = &self.core().wal;
+        let head = wal.head();
+        let log = self.inner.log();
+        let after_commit = log.held_commit().map_or(0, |commit| commit.index + 1);
+        let from = after_commit.max(log.first_unapplied());
+        let first = log.select(from..u64::MAX, 0).first().and_then(|slot| slot.loc);
+        first.is_some_and(|loc| loc.batch + wal.len / 2 < head)
+    }
+
     /// Queues a commit record if one is due, for a group that has no further append. Never blocks.
     pub fn flush_committed(&self) {
         let mut log = self.inner.log();

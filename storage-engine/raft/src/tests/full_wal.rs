@@ -2,17 +2,20 @@
 //! such a crash interrupts.
 
 use std::sync::{Arc, mpsc};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use curve_store::{SimDisk, Store, StoreError, StoreOptions};
 use curve_types::CopysetId;
 use curve_wire::feature_level::SUPPORTED;
 use futures::future::join_all;
+use tokio::time::{sleep, timeout};
 
-use super::cluster::{Cluster, Map, pairs, wait_for};
+use super::cluster::{Cluster, GROUP, Map, TIMEOUT, pairs, wait_for};
 use super::corruption::{Fixture, fixture, value};
 use crate::HostError;
 use crate::host::durable;
+
+const OTHER: CopysetId = CopysetId(8);
 
 /// Saves the group's vote again and again until the WAL refuses it.
 fn fill_with_votes(disk: &Arc<SimDisk>) {
@@ -74,7 +77,6 @@ async fn replicas_whose_wal_has_no_room_for_a_vote_start_and_elect_a_leader() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_long_log_without_a_quorum_leaves_the_wal_to_other_groups_after_a_restart() {
-    const OTHER: CopysetId = CopysetId(8);
     let mut cluster = Cluster::start(3).await;
     (0..3).for_each(|number| cluster.host(number).set_feature_level(SUPPORTED));
     cluster.form(3).await;
@@ -98,6 +100,67 @@ async fn a_long_log_without_a_quorum_leaves_the_wal_to_other_groups_after_a_rest
     cluster.put("after", "value").await;
     expected.insert("after".into(), "value".into());
     cluster.agree(&[0, 1], &expected).await;
+}
+
+/// Returns a cluster at feature level 1 whose nodes 1 and 2 are down, and the contents of `GROUP`.
+/// Node 0 has restarted with a long log of `GROUP` that lacks the last entry. Node 3 has then filled
+/// the WAL of node 0 as the leader of `OTHER`.
+async fn stalled_follower() -> (Cluster, Map) {
+    let mut cluster = Cluster::start(3).await;
+    cluster.form(3).await;
+    let mut expected = write_long_log(&cluster).await;
+    cluster.kill(0).await;
+    cluster.put("missed", "value").await;
+    expected.insert("missed".into(), "value".into());
+    cluster.kill(1).await;
+    cluster.kill(2).await;
+    cluster.restart(0).await;
+
+    let writer = cluster.add().await;
+    for number in [0, writer] {
+        let voters = cluster.devices(&[0, writer]);
+        cluster.host(number).initialize(OTHER, voters).await.expect("initialize");
+    }
+    let other = |number| cluster.host(number).group(OTHER).expect("a group");
+    let (leader, follower) = (other(writer), other(0));
+    let has_room = |len| {
+        let core = &follower.core;
+        core.shared.wal_admission.admit_append(&core.group, 1, len).is_some()
+    };
+    let deadline = Instant::now() + TIMEOUT;
+    while has_room(64) {
+        assert!(Instant::now() < deadline, "the WAL does not fill");
+        if follower.is_leader() {
+            let _ = follower.transfer_leader(cluster.nodes[writer].device).await;
+        }
+        let filler = "x".repeat(if has_room(256 << 10) { 64 << 10 } else { 1 });
+        let proposed = leader.propose("filler".into(), filler.into());
+        if !timeout(Duration::from_secs(1), proposed).await.is_ok_and(|it| it.is_ok()) {
+            sleep(Duration::from_millis(50)).await;
+        }
+    }
+    drop((leader, follower));
+    (cluster, expected)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_follower_whose_log_keeps_the_wal_full_accepts_the_entries_of_a_new_leader() {
+    let (mut cluster, mut expected) = stalled_follower().await;
+    cluster.restart(1).await;
+    cluster.put("after", "value").await;
+    expected.insert("after".into(), "value".into());
+    cluster.agree(&[0, 1], &expected).await;
+    cluster.put_to(OTHER, "after", "value").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_forced_recovery_frees_the_wal_that_a_group_without_a_quorum_keeps_full() {
+    let (cluster, _) = stalled_follower().await;
+    let config = cluster.group(0).core.report().newest_config.expect("a configuration");
+    cluster.host(0).force_recover(GROUP, config).await.expect("recovered");
+    cluster.put("after", "value").await;
+    cluster.put_to(OTHER, "after", "value").await;
+    assert!(cluster.map(0).contains_key("last".as_bytes()));
 }
 
 /// The follower is down, and an entry of its interrupted purge is corrupt.

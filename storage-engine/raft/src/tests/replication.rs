@@ -165,7 +165,7 @@ async fn a_burst_of_small_entries_is_admitted_only_as_far_as_the_wal_can_reserve
     let admitted: Vec<_> = (0..BURST).map_while(|_| admission.admit_proposal(1)).collect();
     assert!((blocks / 2..blocks).contains(&admitted.len()), "{}", admitted.len());
     drop(admitted);
-    assert!(admission.admit_append(blocks, blocks).is_none());
+    assert!(admission.admit_append(&group.core.group, blocks, blocks).is_none());
 
     let puts = (0..BURST).map(|_| group.propose("key 0".into(), "value 0".into()));
     for put in futures::future::join_all(puts).await {
