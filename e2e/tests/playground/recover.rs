@@ -240,10 +240,12 @@ async fn both_halves_of_a_split_are_recovered_from_a_replica_that_has_missed_it(
     recover_a_missed_split("recover-split", |playground, parent, child| {
         let warning = refusal(playground, &["--all"])?;
         ensure!(warning.contains(&format!("skipped: copyset {child} has no running")), "{warning}");
-        let warning = refusal(playground, &["--all", "--from-source"])?;
+        let warning = refusal(playground, &["--all", "--from-source", child])?;
         let expected = format!("copyset {child} would be recovered from copyset {parent},");
         ensure!(warning.contains(&expected), "{warning}");
-        playground.curve(&["copyset", "recover", "--all", "--from-source", CONSENT]).map(drop)
+        playground
+            .curve(&["copyset", "recover", "--all", "--from-source", child, CONSENT])
+            .map(drop)
     })
     .await
 }
@@ -252,12 +254,12 @@ async fn both_halves_of_a_split_are_recovered_from_a_replica_that_has_missed_it(
 #[ignore = "long"]
 async fn a_missed_split_is_repeated_after_its_parent_has_been_rebuilt() -> Result<()> {
     recover_a_missed_split("recover-split-late", |playground, parent, child| {
-        let refusal = refusal(playground, &[child, "--from-source", CONSENT])?;
+        let refusal = refusal(playground, &["--from-source", child, CONSENT])?;
         ensure!(refusal.contains(&format!("recover copyset {parent} too")), "{refusal}");
         playground
             .curve(&["copyset", "recover", "1", "2", "3", "4", "5", "6", "7", "8", CONSENT])?;
         wait_for_eight_healthy(playground)?;
-        playground.curve(&["copyset", "recover", child, "--from-source", CONSENT]).map(drop)
+        playground.curve(&["copyset", "recover", "--from-source", child, CONSENT]).map(drop)
     })
     .await
 }

@@ -18,7 +18,7 @@ const RECOVERY_POLL: Duration = Duration::from_secs(1);
 #[derive(clap::Args)]
 pub struct RecoverArgs {
     /// Copyset IDs, as shown by `curve copyset list`.
-    #[arg(required_unless_present = "all", conflicts_with = "all")]
+    #[arg(required_unless_present_any = ["all", "from_source"], conflicts_with = "all")]
     copysets: Vec<u32>,
     /// Recover every unavailable copyset that has a surviving replica.
     #[arg(long)]
@@ -28,10 +28,10 @@ pub struct RecoverArgs {
     /// which the server is not a candidate, or another discarded replica has a later log.
     #[arg(long, value_name = "SERVER")]
     from: Option<String>,
-    /// Also recover copysets without a running replica from the copyset that they were split
-    /// from, if that still has their data from before the split.
-    #[arg(long)]
-    from_source: bool,
+    /// Also recover these copysets, which have no running replica, from the copysets that they were
+    /// split from. They get their data from before the split. Separate IDs with commas.
+    #[arg(long, value_name = "COPYSETS", value_delimiter = ',')]
+    from_source: Vec<u32>,
     /// Confirm the recovery. Without this flag, only report what would be lost.
     #[arg(long)]
     accept_data_loss: bool,
@@ -43,15 +43,14 @@ pub async fn run(
     args: RecoverArgs,
     output: OutputArgs,
 ) -> Result<()> {
-    let RecoverArgs { copysets: asked, all, from, from_source, accept_data_loss } = args;
+    let RecoverArgs { copysets: mut asked, all, from, from_source, accept_data_loss } = args;
+    asked.retain(|id| !from_source.contains(id));
+    asked.extend(&from_source);
     let known = match &from {
         Some(server) => with_survivor(known, server, all),
         None => known,
     };
-    let known = match from_source {
-        true => with_sources(known, |id| all || asked.contains(&id)),
-        false => without_sources(known),
-    };
+    let known = with_sources(known, &from_source, |id| all || asked.contains(&id));
     let chosen = choose(&known, &asked, all)?;
     let skipped = if all { skipped(&known) } else { Vec::new() };
     ensure!(accept_data_loss, "{}{}", warning(&chosen), reasons(&skipped));
@@ -194,33 +193,29 @@ fn with_survivor(mut copysets: Vec<CopysetStatus>, server: &str, all: bool) -> V
     copysets
 }
 
-/// Makes the copysets recoverable whose source is selected and will be recovered. A source has a
-/// lower id, and so comes first.
+/// Allows only the `named` copysets to be recovered from their source, also if that has yet to be
+/// recovered and is selected. A source's data can be months old, and a last replica that stops between
+/// the dry run and the recovery must not cause such a rollback.
 fn with_sources(
     mut copysets: Vec<CopysetStatus>,
+    named: &[u32],
     is_selected: impl Fn(u32) -> bool,
 ) -> Vec<CopysetStatus> {
     let mut recovered = BTreeSet::new();
+    // A source has a lower id, and so comes first.
     for copyset in &mut copysets {
-        if recovered.contains(&copyset.source_copyset) {
+        let (id, source) = (copyset.id, copyset.source_copyset);
+        if source != 0 && !named.contains(&id) {
+            copyset.irrecoverable = format!(
+                "copyset {id} has no running replica: pass --from-source {id} to recover its older \
+                 data from copyset {source}"
+            );
+        } else if recovered.contains(&source) {
             copyset.irrecoverable.clear();
         }
-        if is_selected(copyset.id) && is_due(copyset) {
-            recovered.insert(copyset.id);
+        if is_selected(id) && is_due(copyset) {
+            recovered.insert(id);
         }
-    }
-    copysets
-}
-
-/// Makes the copysets irrecoverable that have only a source. Its data can be months old, and a last
-/// replica that stops between the dry run and the recovery must not cause such a rollback.
-fn without_sources(mut copysets: Vec<CopysetStatus>) -> Vec<CopysetStatus> {
-    for copyset in copysets.iter_mut().filter(|it| it.source_copyset != 0) {
-        copyset.irrecoverable = format!(
-            "copyset {} has no running replica: pass --from-source to recover its older data from \
-             copyset {}",
-            copyset.id, copyset.source_copyset
-        );
     }
     copysets
 }
@@ -236,26 +231,24 @@ fn skipped(known: &[CopysetStatus]) -> Vec<&CopysetStatus> {
     known.iter().filter(|copyset| !copyset.irrecoverable.is_empty()).collect()
 }
 
-/// An indented line for each skipped copyset.
+/// An indented line for each skipped copyset, and a list that `--from-source` accepts.
 fn reasons(skipped: &[&CopysetStatus]) -> String {
-    skipped.iter().map(|copyset| format!("\n  skipped: {}", copyset.irrecoverable)).collect()
+    let lines = skipped.iter().map(|copyset| format!("\n  skipped: {}", copyset.irrecoverable));
+    let mut text: String = lines.collect();
+    let with_source = skipped.iter().filter(|copyset| copyset.source_copyset != 0);
+    let ids: Vec<String> = with_source.map(|copyset| copyset.id.to_string()).collect();
+    if ids.len() > 1 {
+        text += &format!("\n  skipped copysets that have a source: {}", ids.join(","));
+    }
+    text
 }
 
-/// Selects the copysets to recover: all recoverable ones, or those in `asked`.
+/// Selects the copysets to recover: those in `asked`, which must be recoverable, or all that are.
 fn choose<'a>(
     known: &'a [CopysetStatus],
     asked: &[u32],
     all: bool,
 ) -> Result<Vec<&'a CopysetStatus>> {
-    if all {
-        let left: Vec<_> = known.iter().filter(|copyset| is_due(copyset)).collect();
-        ensure!(
-            !left.is_empty(),
-            "there is no copyset to recover: see `curve copyset list`{}",
-            reasons(&skipped(known))
-        );
-        return Ok(left);
-    }
     let find = |id: &u32| match known.iter().find(|copyset| copyset.id == *id) {
         None => bail!("copyset {id} does not exist: see `curve copyset list`"),
         Some(copyset) if !copyset.irrecoverable.is_empty() => bail!("{}", copyset.irrecoverable),
@@ -264,7 +257,17 @@ fn choose<'a>(
         }
         Some(copyset) => Ok(copyset),
     };
-    asked.iter().map(find).collect()
+    let named = asked.iter().map(find).collect::<Result<_>>()?;
+    if !all {
+        return Ok(named);
+    }
+    let due: Vec<_> = known.iter().filter(|copyset| is_due(copyset)).collect();
+    ensure!(
+        !due.is_empty(),
+        "there is no copyset to recover: see `curve copyset list`{}",
+        reasons(&skipped(known))
+    );
+    Ok(due)
 }
 
 fn warning(chosen: &[&CopysetStatus]) -> String {
@@ -371,14 +374,18 @@ mod tests {
         let parent =
             CopysetStatus { survivor: "a".to_owned(), irrecoverable: String::new(), ..lost(1, 0) };
         let known = vec![parent, lost(2, 0), lost(9, 1), lost(10, 2), lost(17, 9)];
-        let all = with_sources(known.clone(), |_| true);
+        let all = with_sources(known.clone(), &[9, 17], |_| true);
         let chosen = choose(&all, &[], true).expect("three");
         assert_eq!(ids_of(&chosen), [1, 9, 17]);
         assert_eq!(ids_of(&skipped(&all)), [2, 10]);
         assert!(warning(&chosen).contains("copyset 17 would be recovered from copyset 9, which"));
+        let only_one = with_sources(known.clone(), &[9], |_| true);
+        assert_eq!(ids_of(&choose(&only_one, &[9], true).expect("two")), [1, 9]);
+        assert!(reasons(&skipped(&only_one)).ends_with("that have a source: 10,17"));
+        assert!(choose(&only_one, &[99], true).is_err());
 
         let named = |asked: &[u32]| {
-            let known = with_sources(known.clone(), |id| asked.contains(&id));
+            let known = with_sources(known.clone(), asked, |id| asked.contains(&id));
             choose(&known, asked, false).map(|it| ids_of(&it)).map_err(|error| error.to_string())
         };
         assert_eq!(named(&[9, 1]), Ok(vec![9, 1]));
@@ -387,11 +394,12 @@ mod tests {
 
         let ready = vec![CopysetStatus { irrecoverable: String::new(), ..lost(9, 1) }];
         assert!(choose(&ready, &[9], false).is_ok());
-        let refusal = choose(&without_sources(ready.clone()), &[], true).expect_err("skipped");
-        assert!(refusal.to_string().contains("pass --from-source"), "{refusal}");
+        let unnamed = with_sources(ready.clone(), &[], |_| true);
+        let refusal = choose(&unnamed, &[], true).expect_err("skipped");
+        assert!(refusal.to_string().contains("pass --from-source 9"), "{refusal}");
         let forming = [CopysetStatus { id: 9, health: Health::Ok.into(), ..Default::default() }];
         assert_eq!(unfinished(&ready, &forming, &[9]), [9], "it has no leader yet");
-        let from_b = with_sources(with_survivor(ready, "b", false), |_| true);
+        let from_b = with_sources(with_survivor(ready, "b", false), &[9], |_| true);
         let refusal = choose(&from_b, &[9], false).expect_err("b has not reported").to_string();
         assert_eq!(refusal, "--from is \"b\": copyset 9 can be recovered from copyset 1");
     }
