@@ -8,7 +8,6 @@ use curve_store::{SimDisk, Store, StoreError, StoreOptions};
 use curve_types::CopysetId;
 use curve_wire::feature_level::SUPPORTED;
 use futures::future::join_all;
-use tokio::time::{sleep, timeout};
 
 use super::cluster::{Cluster, GROUP, Map, TIMEOUT, pairs, wait_for};
 use super::corruption::{Fixture, fixture, value};
@@ -106,12 +105,15 @@ async fn a_long_log_without_a_quorum_leaves_the_wal_to_other_groups_after_a_rest
 /// Node 0 has restarted with a long log of `GROUP` that lacks the last entry. Node 3 has then filled
 /// the WAL of node 0 as the leader of `OTHER`.
 async fn stalled_follower() -> (Cluster, Map) {
+    /// The WAL keeps up to this much room, so that no filler is refused.
+    const SLACK: usize = 32 << 10;
     let mut cluster = Cluster::start(3).await;
     cluster.form(3).await;
     let mut expected = write_long_log(&cluster).await;
     cluster.kill(0).await;
-    cluster.put("missed", "value").await;
-    expected.insert("missed".into(), "value".into());
+    let missed = "m".repeat(2 * SLACK + 1);
+    cluster.put("missed", &missed).await;
+    expected.insert("missed".into(), missed.into());
     cluster.kill(1).await;
     cluster.kill(2).await;
     cluster.restart(0).await;
@@ -128,15 +130,15 @@ async fn stalled_follower() -> (Cluster, Map) {
         core.shared.wal_admission.admit_append(&core.group, 1, len).is_some()
     };
     let deadline = Instant::now() + TIMEOUT;
-    while has_room(64) {
+    while has_room(SLACK) {
         assert!(Instant::now() < deadline, "the WAL does not fill");
         if follower.is_leader() {
             let _ = follower.transfer_leader(cluster.nodes[writer].device).await;
         }
-        let filler = "x".repeat(if has_room(256 << 10) { 64 << 10 } else { 1 });
-        let proposed = leader.propose("filler".into(), filler.into());
-        if !timeout(Duration::from_secs(1), proposed).await.is_ok_and(|it| it.is_ok()) {
-            sleep(Duration::from_millis(50)).await;
+        // A payload that is not whole blocks is stored in the WAL.
+        let filler = "x".repeat(if has_room(256 << 10) { 64_001 } else { 1 });
+        if leader.propose("filler".into(), filler.into()).await.is_err() {
+            tokio::time::sleep(Duration::from_millis(50)).await;
         }
     }
     drop((leader, follower));
@@ -160,7 +162,7 @@ async fn a_forced_recovery_frees_the_wal_that_a_group_without_a_quorum_keeps_ful
     cluster.host(0).force_recover(GROUP, config).await.expect("recovered");
     cluster.put("after", "value").await;
     cluster.put_to(OTHER, "after", "value").await;
-    assert!(cluster.map(0).contains_key("last".as_bytes()));
+    assert!(cluster.map(0).contains_key("key".as_bytes()));
 }
 
 /// The follower is down, and an entry of its interrupted purge is corrupt.
