@@ -84,8 +84,9 @@ async fn a_long_log_without_a_quorum_leaves_the_wal_to_other_groups_after_a_rest
     wait_for("the commit", || (group.committed() == group.log_state().last).then_some(())).await;
     group.flush_committed();
     drop(group);
-    // This also waits for the commit record.
     cluster.form_group(OTHER, 1).await;
+    // This makes the new group durable, and the commit record before it.
+    cluster.put_to(OTHER, "filler", "value").await;
     for number in 0..3 {
         cluster.kill(number).await;
     }
