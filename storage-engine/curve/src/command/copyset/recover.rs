@@ -44,6 +44,7 @@ pub async fn run(
     output: OutputArgs,
 ) -> Result<()> {
     let RecoverArgs { copysets: mut asked, all, from, from_source, accept_data_loss } = args;
+    check_sources(&known, &from_source)?;
     asked.retain(|id| !from_source.contains(id));
     asked.extend(&from_source);
     let known = match &from {
@@ -193,6 +194,19 @@ fn with_survivor(mut copysets: Vec<CopysetStatus>, server: &str, all: bool) -> V
     copysets
 }
 
+/// Refuses a copyset that would be recovered from its own replicas: `--from-source 1` is easily
+/// mistaken for the ID of the source.
+fn check_sources(known: &[CopysetStatus], named: &[u32]) -> Result<()> {
+    let is_mistaken = |it: &&CopysetStatus| named.contains(&it.id) && !it.survivor.is_empty();
+    if let Some(CopysetStatus { id, .. }) = known.iter().find(is_mistaken) {
+        bail!(
+            "--from-source names copyset {id}, which has a running replica: it accepts only \
+             copysets without one. Pass {id} as an argument to recover it from that replica"
+        );
+    }
+    Ok(())
+}
+
 /// Allows only the `named` copysets to be recovered from their source, also if that has yet to be
 /// recovered and is selected. A source's data can be months old, and a last replica that stops between
 /// the dry run and the recovery must not cause such a rollback.
@@ -231,12 +245,20 @@ fn skipped(known: &[CopysetStatus]) -> Vec<&CopysetStatus> {
     known.iter().filter(|copyset| !copyset.irrecoverable.is_empty()).collect()
 }
 
-/// An indented line for each skipped copyset, and a list that `--from-source` accepts.
+/// An indented line for each skipped copyset, and a list of those that `--from-source` recovers.
 fn reasons(skipped: &[&CopysetStatus]) -> String {
     let lines = skipped.iter().map(|copyset| format!("\n  skipped: {}", copyset.irrecoverable));
     let mut text: String = lines.collect();
-    let with_source = skipped.iter().filter(|copyset| copyset.source_copyset != 0);
-    let ids: Vec<String> = with_source.map(|copyset| copyset.id.to_string()).collect();
+    let mut lost = BTreeSet::new();
+    let mut ids = Vec::new();
+    // A source has a lower id, and so comes first.
+    for copyset in skipped {
+        if copyset.source_copyset == 0 || lost.contains(&copyset.source_copyset) {
+            lost.insert(copyset.id);
+        } else {
+            ids.push(copyset.id.to_string());
+        }
+    }
     if ids.len() > 1 {
         text += &format!("\n  skipped copysets that have a source: {}", ids.join(","));
     }
@@ -381,7 +403,11 @@ mod tests {
         assert!(warning(&chosen).contains("copyset 17 would be recovered from copyset 9, which"));
         let only_one = with_sources(known.clone(), &[9], |_| true);
         assert_eq!(ids_of(&choose(&only_one, &[9], true).expect("two")), [1, 9]);
-        assert!(reasons(&skipped(&only_one)).ends_with("that have a source: 10,17"));
+        let none = with_sources(known.clone(), &[], |_| true);
+        assert!(reasons(&skipped(&none)).ends_with("that have a source: 9,17"));
+        assert!(check_sources(&known, &[9, 17]).is_ok());
+        let refusal = check_sources(&known, &[1]).expect_err("it is the source").to_string();
+        assert!(refusal.starts_with("--from-source names copyset 1, which has a running"));
         assert!(choose(&only_one, &[99], true).is_err());
 
         let named = |asked: &[u32]| {
