@@ -27,8 +27,18 @@ use crate::witness::{ReplicaId, notify};
 /// fills only if the core hangs.
 pub(crate) const INBOX_MAX: usize = 64;
 
-/// A queued append, with the WAL space reserved for it until it is answered.
-pub(crate) type Delivery = (AppendRequest, Option<Admitted>, Replier);
+/// A queued append.
+pub(crate) type Delivery = (AppendRequest, Admission, Replier);
+
+/// How an append fits into the WAL.
+pub(crate) enum Admission {
+    /// It has no entry that the log lacks.
+    NothingNew,
+    /// Its space is reserved until it is answered.
+    Reserved { _space: Admitted },
+    /// Its new entries were removed, so the leader must not be told of a success.
+    Shortened,
+}
 
 impl GroupCore {
     /// Called in the order of arrival on each connection; must not block.
@@ -65,7 +75,7 @@ impl GroupCore {
         replier: Replier,
     ) -> Result<(), (Replier, Refusal)> {
         let len = frame.body.len();
-        let request = match message::decode_append(frame.body, &frame.sums) {
+        let mut request = match message::decode_append(frame.body, &frame.sums) {
             Ok(request) => request,
             Err(error) => {
                 tracing::warn!(group = %self.id, %from, %error, "rejected a malformed append");
@@ -80,13 +90,13 @@ impl GroupCore {
         if self.check_history(&request.vote, ids).is_err() {
             return Err((replier, Refusal::Stopped));
         }
-        let Some(reservation) = self.admit_entries(request.entries.len(), len) else {
+        let Some(admission) = self.admit_entries(&mut request, len) else {
             return Err((replier, Refusal::Busy));
         };
         if !self.vote_guard.admit_leader(&request.vote.leader_id, Instant::now()) {
             return Err((replier, Refusal::Deposed));
         }
-        self.inbox.try_send((request, reservation, replier)).map_err(|error| match error {
+        self.inbox.try_send((request, admission, replier)).map_err(|error| match error {
             mpsc::error::TrySendError::Full((_, _, replier)) => (replier, Refusal::Busy),
             mpsc::error::TrySendError::Closed((_, _, replier)) => (replier, Refusal::Stopped),
         })
@@ -98,11 +108,25 @@ impl GroupCore {
     }
 
     /// Reserves WAL space for an append. A heartbeat needs none and is always admitted.
-    fn admit_entries(&self, count: usize, len: usize) -> Option<Option<Admitted>> {
-        match count {
-            0 => Some(None),
-            _ => self.shared.wal_admission.admit_append(&self.group, count, len).map(Some),
+    ///
+    /// If this group's uncommitted entries keep the WAL full, Raft still gets the part of the append
+    /// that needs no space. A new leader must find where the logs match before its commit index
+    /// has an effect here, and it probes with entries.
+    fn admit_entries(&self, request: &mut AppendRequest, len: usize) -> Option<Admission> {
+        let count = request.entries.len();
+        if count == 0 {
+            return Some(Admission::NothingNew);
         }
+        if let Some(space) = self.shared.wal_admission.admit_append(&self.group, count, len) {
+            return Some(Admission::Reserved { _space: space });
+        }
+        if !self.group.has_old_uncommitted_entry() {
+            return None;
+        }
+        let positions = request.entries.iter().map(|entry| position(&entry.log_id));
+        let held = positions.take_while(|position| self.group.holds(*position)).count();
+        request.entries.truncate(held);
+        Some(if held == count { Admission::NothingNew } else { Admission::Shortened })
     }
 
     fn on_vote(
@@ -275,7 +299,7 @@ pub(crate) async fn serve_appends(core: Arc<GroupCore>, mut inbox: mpsc::Receive
         tokio::select! {
             biased;
             delivery = inbox.recv(), if pending.len() < INBOX_MAX => {
-                let Some((request, reservation, replier)) = delivery else { return };
+                let Some((request, admission, replier)) = delivery else { return };
                 let checks = async {
                     tail_check.admit(&core, request.vote, &mut wait).await?;
                     history_check.admit(&core, request.vote, &mut wait).await
@@ -290,7 +314,11 @@ pub(crate) async fn serve_appends(core: Arc<GroupCore>, mut inbox: mpsc::Receive
                 pending.push(async move {
                     let appended =
                         raft.call(|raft| async move { raft.append_entries(request).await });
+                    let is_shortened = matches!(admission, Admission::Shortened);
                     let body = match appended.await {
+                        Ok(response) if is_shortened && response.is_success() => {
+                            Refusal::Busy.encode()
+                        }
                         Ok(response) => {
                             if let Some(last) = last.filter(|_| response.is_success()) {
                                 notify(|witness| witness.acknowledged(replica, term, last));
@@ -299,7 +327,7 @@ pub(crate) async fn serve_appends(core: Arc<GroupCore>, mut inbox: mpsc::Receive
                         }
                         Err(_) => Refusal::Stopped.encode(),
                     };
-                    drop(reservation);
+                    drop(admission);
                     replier.reply(body, Bytes::new()).await;
                 });
             }

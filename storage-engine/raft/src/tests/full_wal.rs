@@ -15,6 +15,8 @@ use crate::HostError;
 use crate::host::durable;
 
 const OTHER: CopysetId = CopysetId(8);
+/// A payload that is not whole blocks is stored in the WAL.
+const FILLER_LEN: usize = 64_001;
 
 /// Saves the group's vote again and again until the WAL refuses it.
 fn fill_with_votes(disk: &Arc<SimDisk>) {
@@ -92,7 +94,7 @@ async fn a_long_log_without_a_quorum_leaves_the_wal_to_other_groups_after_a_rest
     }
 
     cluster.restart(0).await;
-    let filler = "x".repeat(64 << 10);
+    let filler = "x".repeat(FILLER_LEN);
     for _ in 0..2 * cluster.wal_len / filler.len() as u64 {
         cluster.put_to(OTHER, "filler", &filler).await;
     }
@@ -136,8 +138,7 @@ async fn stalled_follower() -> (Cluster, Map) {
         if follower.is_leader() {
             let _ = follower.transfer_leader(cluster.nodes[writer].device).await;
         }
-        // A payload that is not whole blocks is stored in the WAL.
-        let filler = "x".repeat(if has_room(256 << 10) { 64_001 } else { 1 });
+        let filler = "x".repeat(if has_room(256 << 10) { FILLER_LEN } else { 1 });
         if leader.propose("filler".into(), filler.into()).await.is_err() {
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
@@ -153,6 +154,23 @@ async fn a_follower_whose_log_keeps_the_wal_full_accepts_the_entries_of_a_new_le
     cluster.put("after", "value").await;
     expected.insert("after".into(), "value".into());
     cluster.agree(&[0, 1], &expected).await;
+    cluster.put_to(OTHER, "after", "value").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_follower_without_room_for_any_entry_learns_the_commit_from_a_new_leader() {
+    let (mut cluster, mut expected) = stalled_follower().await;
+    // Another stalled group could take the space that is kept for this one.
+    let core = cluster.group(0).core;
+    let reserve = || core.shared.wal_admission.admit_append(&core.group, 1, 0);
+    let reserved: Vec<_> = std::iter::from_fn(reserve).collect();
+    assert!(!reserved.is_empty());
+
+    cluster.restart(1).await;
+    cluster.restart(2).await;
+    cluster.put("after", "value").await;
+    expected.insert("after".into(), "value".into());
+    cluster.agree(&[0, 1, 2], &expected).await;
     cluster.put_to(OTHER, "after", "value").await;
 }
 
