@@ -41,11 +41,18 @@ async fn start_with_data(directory: &Directory) -> Result<(Playground, Arc<Ledge
     Ok((playground, ledger))
 }
 
-fn wait_unavailable(playground: &Playground) -> Result<()> {
+/// A copyset is unavailable as soon as it has no leader. It can be recovered only once the MDS has
+/// noticed that both other servers are down.
+fn wait_recoverable(playground: &Playground, survivor: &str) -> Result<()> {
     wait::until("all copysets to be unavailable", HEALTHY_WITHIN, || {
         let status = playground.status().map_err(|error| format!("{error:#}"))?;
         let lost = status["copysets_unavailable"] == 8;
         lost.then_some(()).ok_or_else(|| status["messages"].to_string())
+    })?;
+    wait::until("all copysets to have the survivor", HEALTHY_WITHIN, || {
+        let copysets = copysets(playground).map_err(|error| format!("{error:#}"))?;
+        let other = copysets.iter().find(|copyset| copyset["survivor"] != survivor);
+        other.map_or(Ok(()), |copyset| Err(copyset.to_string()))
     })
 }
 
@@ -62,7 +69,7 @@ async fn copysets_without_a_quorum_can_be_recovered_from_the_last_replica() -> R
             std::fs::remove_file(device).context("remove a device")?;
         }
         playground.kill_children(&lost)?;
-        wait_unavailable(&playground)?;
+        wait_recoverable(&playground, "chunkserver-0")?;
         let warning = refusal(&playground, &["--all"])?;
         ensure!(warning.contains("recovered from chunkserver-0;"), "{warning}");
         playground.curve(&["copyset", "recover", "--all", CONSENT])?;
@@ -92,7 +99,7 @@ fn wait_for_servers_up(playground: &Playground, count: usize) -> Result<()> {
 
 /// Starts the recovery of all copysets, and freezes the survivor before it has new replicas.
 fn interrupt_recovery(playground: &Playground, survivor: &str) -> Result<Frozen> {
-    wait_unavailable(playground)?;
+    wait_recoverable(playground, survivor)?;
     // Unlike the command, this does not wait for the takeover.
     let recovery = async {
         let mds = playground.mds()?;
@@ -130,7 +137,6 @@ async fn a_discarded_replica_has_the_writes_that_a_lost_survivor_never_received(
         // A new process does not find the missed entries in its sockets.
         playground.kill_child("chunkserver-0")?;
         drop(lagging);
-        directory.bash(r#"soon holds 'all(.[]; .survivor == "chunkserver-0")' copyset list"#)?;
         let _survivor = interrupt_recovery(&playground, "chunkserver-0")?;
         away.iter().try_for_each(|name| restart_suspended(&playground, name))?;
         wait_for_servers_up(&playground, 2)?;
