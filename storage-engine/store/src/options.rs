@@ -4,6 +4,8 @@ use std::time::Duration;
 
 use curve_types::ByteSize;
 
+use crate::wal::format::BATCH_SOFT_MAX;
+
 /// The number of individually synced 4 KiB writes that fill half of the largest ring (1 GiB). With
 /// batching the ring could take millions, and a restart replays all since the last checkpoint. The
 /// log index needs under 400 bytes per entry, so 50 MB at this limit.
@@ -44,6 +46,8 @@ pub struct StoreOptions {
     pub head_root_interval: Duration,
     /// How long `append` waits for space in a full WAL before it returns `WalFull`.
     pub wal_full_wait: Duration,
+    /// A WAL batch is closed once its records are this long. The default is also the maximum.
+    pub wal_batch_bytes: usize,
     /// Total log entries of all groups at which WAL pressure is signalled, however empty the WAL
     /// is.
     pub log_pressure_entries: u64,
@@ -80,6 +84,7 @@ impl Default for StoreOptions {
             idle_mark_after: Duration::from_millis(100),
             head_root_interval: Duration::from_secs(1),
             wal_full_wait: Duration::from_secs(10),
+            wal_batch_bytes: BATCH_SOFT_MAX,
             log_pressure_entries: LOG_PRESSURE_ENTRIES,
             log_relocate_from: LOG_RELOCATE_FROM,
             payload_bytes_copied: PAYLOAD_BYTES_COPIED,

@@ -19,11 +19,11 @@ use crate::directory::{Directory, GroupImage};
 #[cfg(feature = "sim")]
 use crate::disk::Disk;
 use crate::health::Device;
-use crate::log::index::{Loc, LogIndex};
+use crate::log::index::{Loc, LogIndex, RecoveredEntry};
 use crate::log::{LogEntry, LogPosition};
 use crate::payload::{self, Blocks};
 use crate::root::Root;
-use crate::wal::format::{Found, FoundEntry, RawRecord, Record};
+use crate::wal::format::{Found, RawRecord, Record};
 use crate::wal::ring::Ring;
 use crate::wal::scan::{End, scan};
 use crate::wal::writer::{Capture, WalGroup};
@@ -117,6 +117,8 @@ struct Replay {
     store: Arc<PageStore>,
     checkpoint_lsn: u64,
     groups: BTreeMap<CopysetId, FoundGroup>,
+    /// For each group, the copies so far of a relocation whose first originals are before the tail.
+    copies: BTreeMap<CopysetId, Vec<RecoveredEntry>>,
     dropped: Vec<Arc<Page>>,
     alloc: Allocator,
     losses: u32,
@@ -139,6 +141,7 @@ impl Replay {
             store: store.clone(),
             checkpoint_lsn: root.checkpoint_lsn,
             groups: BTreeMap::new(),
+            copies: BTreeMap::new(),
             dropped: directory.dropped,
             alloc,
             losses: directory.losses,
@@ -180,7 +183,11 @@ impl Replay {
             StoreError::newer_format(format!("WAL record of kind {kind} at {at}: {}", why.0))
         })?;
         match found {
-            Found::Record(Record::Open { .. }) => self.last_open = Some(loc.batch),
+            Found::Record(Record::Open { .. }) => {
+                self.last_open = Some(loc.batch);
+                // A crash has interrupted these relocations.
+                self.copies.clear();
+            }
             _ => self.last_change = Some(loc.batch),
         }
         match found {
@@ -190,8 +197,10 @@ impl Replay {
                     Some(_) => record.entry().ok().zip(payload::placeholder(entry.payload_len())),
                     None => None,
                 };
-                let head = head.map(|(entry, payload)| LogEntry { payload, ..entry });
-                self.on_entry(id, entry, head, loc);
+                let cached = head.map(|(entry, payload)| LogEntry { payload, ..entry });
+                let (position, len) = (entry.position, entry.len());
+                let blocks = entry.blocks;
+                self.on_entry(id, RecoveredEntry { position, len, loc, cached, blocks });
             }
             Found::Record(record) => self.on_change(id, &record, loc.start()),
         }
@@ -205,13 +214,18 @@ impl Replay {
         (lsn >= known.first_lsn).then_some(&mut found.log)
     }
 
-    fn on_entry(&mut self, id: CopysetId, entry: FoundEntry, head: Option<LogEntry>, loc: Loc) {
-        let (position, len) = (entry.position, entry.len());
+    fn on_entry(&mut self, id: CopysetId, entry: RecoveredEntry) {
+        let position = entry.position;
         let purged = self.wal.groups.get(&id).and_then(|known| known.last_purged);
-        let Some(log) = self.log_at(id, loc.start()) else { return };
+        let is_copying = self.copies.contains_key(&id);
+        let Some(log) = self.log_at(id, entry.loc.start()) else { return };
         let state = log.state();
         if state.last_purged.is_some_and(|purged| position.index <= purged.index) {
             return;
+        }
+        let is_earlier = state.last.is_some_and(|last| position.index < last.index);
+        if is_copying || (is_earlier && !log.has_index(position.index)) {
+            return self.on_copy(id, entry);
         }
         if log.holds_placed(position, entry.blocks.as_ref()) {
             // A relocated duplicate: the tail has not passed the original yet.
@@ -230,7 +244,22 @@ impl Replay {
             }
             _ => {}
         }
-        log.push_recovered(position, len, loc, head, entry.blocks);
+        log.push_recovered(entry);
+    }
+
+    /// The copies replace the log only once they reach its end. If a crash interrupted them, the
+    /// tail has passed only purged originals, and the remaining ones are the log.
+    fn on_copy(&mut self, id: CopysetId, entry: RecoveredEntry) {
+        let Some(FoundGroup { log, .. }) = self.groups.get_mut(&id) else { return };
+        let is_last = log.state().last.is_none_or(|last| last.index <= entry.position.index);
+        let mut copies = self.copies.remove(&id).unwrap_or_default();
+        copies.push(entry);
+        if !is_last {
+            self.copies.insert(id, copies);
+            return;
+        }
+        log.truncate_after(copies[0].position.index.checked_sub(1));
+        copies.into_iter().for_each(|copy| log.push_recovered(copy));
     }
 
     fn on_change(&mut self, id: CopysetId, record: &Record, lsn: u64) {

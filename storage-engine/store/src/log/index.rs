@@ -55,6 +55,16 @@ impl Slot {
     }
 }
 
+/// An entry that recovery has found in the WAL. The fields are those of `Slot`.
+pub(crate) struct RecoveredEntry {
+    pub position: LogPosition,
+    pub len: usize,
+    pub loc: Loc,
+    /// None, or has a placeholder payload.
+    pub cached: Option<LogEntry>,
+    pub blocks: Option<Blocks>,
+}
+
 /// A payload that was placed in the data area.
 pub(crate) struct Placed {
     pub blocks: Blocks,
@@ -148,15 +158,8 @@ impl LogIndex {
         id
     }
 
-    /// Adds an entry recovered from the WAL. `cached` is None or has a placeholder payload.
-    pub fn push_recovered(
-        &mut self,
-        position: LogPosition,
-        len: usize,
-        loc: Loc,
-        cached: Option<LogEntry>,
-        blocks: Option<Blocks>,
-    ) {
+    pub fn push_recovered(&mut self, entry: RecoveredEntry) {
+        let RecoveredEntry { position, len, loc, cached, blocks } = entry;
         let id = self.push(position, len, cached, blocks);
         self.place(position.index, id, loc);
         self.durable(id);
@@ -302,6 +305,11 @@ impl LogIndex {
     /// Whether the log contains exactly this entry.
     pub fn holds(&self, position: LogPosition) -> bool {
         self.slot(position).is_some()
+    }
+
+    /// Whether the log has any entry at this index. During recovery, it may have gaps.
+    pub fn has_index(&self, index: u64) -> bool {
+        self.slots.binary_search_by_key(&index, |slot| slot.position.index).is_ok()
     }
 
     /// See `Group::committed`.

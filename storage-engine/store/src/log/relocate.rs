@@ -11,7 +11,7 @@ use curve_types::BLOCK_SIZE;
 use crate::core::Core;
 use crate::group::GroupInner;
 use crate::log::index::Slot;
-use crate::wal::format::{BATCH_SOFT_MAX, entry_record_len};
+use crate::wal::format::entry_record_len;
 use crate::wal::queue::{Job, Queued};
 use crate::wal::space::Purpose;
 use crate::{Store, StoreError};
@@ -32,7 +32,7 @@ impl Store {
             let log = group.log();
             let from = log.first_unapplied();
             let (its_entries, its_blocks, _) = log.extent_from(from).unwrap_or_default();
-            bytes += cost(&log.select(from..u64::MAX, usize::MAX));
+            bytes += cost(core, &log.select(from..u64::MAX, usize::MAX));
             entries += its_entries;
             blocks += its_blocks;
         }
@@ -48,10 +48,10 @@ fn limit(core: &Core) -> u64 {
 
 /// The WAL space for relocating the entries of one group. The first and last batch may be shared
 /// with other groups' separately reserved entries.
-fn cost(slots: &[Slot]) -> u64 {
+fn cost(core: &Core, slots: &[Slot]) -> u64 {
     let records = slots.iter().map(|slot| entry_record_len(slot.len, slot.blocks.as_ref()));
     let len: usize = records.sum();
-    (len + (len / BATCH_SOFT_MAX + 2) * 2 * BLOCK_SIZE as usize) as u64
+    (len + (len / core.options.wal_batch_bytes + 2) * 2 * BLOCK_SIZE as usize) as u64
 }
 
 /// Queues a rewrite of all entries that these groups need; their logs do not change. Returns false,
@@ -63,7 +63,7 @@ pub(crate) fn relocate_entries(
 ) -> Result<bool, StoreError> {
     let needed = |group: &Arc<GroupInner>| {
         let slots = group.log().needed();
-        (group.clone(), cost(&slots), slots)
+        (group.clone(), cost(core, &slots), slots)
     };
     let all: Vec<(Arc<GroupInner>, u64, Vec<Slot>)> = groups.iter().map(needed).collect();
     let total: u64 = all.iter().map(|(_, cost, _)| cost).sum();

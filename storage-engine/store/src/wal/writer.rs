@@ -7,8 +7,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use curve_types::CopysetId;
 use curve_types::planted::{self, Bug};
+use curve_types::{BLOCK_SIZE, CopysetId};
 use parking_lot::{Mutex, MutexGuard};
 
 use crate::StoreError;
@@ -140,6 +140,8 @@ const ROOTED_BATCHES: u32 = 2;
 
 impl Writer {
     pub fn new(core: Arc<Core>, next: Capture) -> Self {
+        let batch_bytes = core.options.wal_batch_bytes;
+        assert!((BLOCK_SIZE as usize..=BATCH_SOFT_MAX).contains(&batch_bytes), "{batch_bytes}");
         let copied_max = core.options.payload_bytes_copied;
         Self {
             roots_due: if core.superblock.has_log_device() { ROOTED_BATCHES } else { 0 },
@@ -191,7 +193,7 @@ impl Writer {
             let mut reserved = 0;
             self.batch.start();
             self.payloads.clear();
-            while self.batch.len() < BATCH_SOFT_MAX
+            while self.batch.len() < self.core.options.wal_batch_bytes
                 && self.payloads.len() < PAYLOADS_SOFT_MAX
                 && let Some(mut queued) = jobs.pop_front()
             {

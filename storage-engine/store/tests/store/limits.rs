@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use crate::rig::{
     Blob, chunk, durable, each_format, entry, open, open_with, options, put, sim, sim_small,
@@ -409,65 +409,6 @@ fn an_install_into_a_group_that_was_removed_leaves_nothing() {
     drop((recreated, other, store));
     let (_store, found) = open(&disk);
     assert_eq!(found[0].group.entries(0..9, 9999).expect("read"), entries);
-}
-
-/// Like a copyset without a quorum, which cannot tell whether its last entry is committed.
-#[test]
-fn a_stuck_group_does_not_fill_the_wal_for_others() {
-    let disk = sim(SIZE, 1 << 20);
-    let (mut store, _) = open(&disk);
-    let other = CopysetId(2);
-    for id in [GROUP, other] {
-        durable(|done| store.create_group(id, done)).expect("create");
-    }
-    let held: Vec<_> =
-        [10, 4096, 9_999].into_iter().zip(0..).map(|(len, at)| entry(1, at, len)).collect();
-    let stuck = store.group(GROUP).expect("it is there");
-    durable(|done| stuck.append(held.clone(), done)).expect("append");
-    drop(stuck);
-    for lap in 0..4 {
-        let group = store.group(other).expect("it is there");
-        for index in lap * 200..(lap + 1) * 200 {
-            let new = entry(1, index, 10_000);
-            durable(|done| group.append(vec![new.clone()], done)).expect("room for others");
-            let provider: Arc<dyn StateProvider> = Arc::new(Blob(Some(new.position), Bytes::new()));
-            group.set_state_provider(&provider);
-            durable(|done| group.purge(new.position, done)).expect("purge");
-            crate::rig::checkpoint(&store).expect("checkpoint");
-        }
-        drop((group, store));
-        let (again, found) = open(&disk);
-        assert_eq!(found[0].group.entries(0..9, 1 << 20).expect("read"), held, "lap {lap}");
-        assert_eq!(found[0].log_state.last, Some(held[2].position));
-        store = again;
-    }
-}
-
-/// A host rejects proposals in a ring that is three quarters full, so its head stops.
-#[test]
-fn a_stuck_group_is_relocated_although_no_further_entry_is_written() {
-    let disk = sim(2 * SIZE, 8 << 20);
-    let (store, _) = open(&disk);
-    let [stuck, other] = [GROUP, CopysetId(2)]
-        .map(|id| durable(|done| store.create_group(id, done)).expect("create"));
-    durable(|done| stuck.append(vec![entry(1, 0, 10)], done)).expect("append");
-    let mut entries = (0..).map(|index| entry(1, index, 100_001));
-    let mut last = None;
-    while store.usage().log_sixteenths() < 11 {
-        let new = entries.next().expect("endless");
-        last = Some(new.position);
-        durable(|done| other.append(vec![new], done)).expect("append");
-    }
-    let provider: Arc<dyn StateProvider> = Arc::new(Blob(last, Bytes::new()));
-    other.set_state_provider(&provider);
-    // Until the purge, the two logs together are too long to be relocated.
-    crate::rig::checkpoint(&store).expect("checkpoint");
-    durable(|done| other.purge(last.expect("an entry"), done)).expect("purge");
-    let deadline = Instant::now() + Duration::from_secs(30);
-    while store.usage().log_sixteenths() > 1 {
-        assert!(Instant::now() < deadline, "the stuck entry still pins the tail");
-        std::thread::sleep(Duration::from_millis(10));
-    }
 }
 
 #[test]

@@ -16,6 +16,7 @@ mod payload;
 mod planted;
 mod prezero;
 mod reads;
+mod relocation;
 mod repair;
 mod reverted;
 mod rig;

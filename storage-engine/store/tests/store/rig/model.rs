@@ -289,6 +289,8 @@ pub fn crash_options() -> StoreOptions {
     StoreOptions {
         log_cache_bytes_max: 100_000,
         log_relocate_from: 2,
+        // A crash can then interrupt a relocation.
+        wal_batch_bytes: 24 << 10,
         overlay_bytes_max: 1 << 20,
         payload_bytes_copied: 8_000,
         table_bytes_max: 1_000,
