@@ -5,7 +5,7 @@
 use std::collections::BTreeSet;
 use std::ops::Range;
 
-use curve_store::{Group, LogEntry, LogPosition};
+use curve_store::{Group, LogEntry, LogPosition, StoreError};
 use curve_types::{BLOCK_SIZE, DeviceId, crc32c};
 use curve_wire::with_causes;
 
@@ -149,7 +149,11 @@ impl GroupCore {
         let earlier_term = self.group.latest_up_to(LogPosition { index: 0, ..lost });
         let index = after(earlier_term).max(after(self.replica.applied()));
         if lost.index >= index && self.group.holds(lost) {
-            durable(|done| self.group.truncate_after(lost.index.checked_sub(1), done)).await?;
+            match durable(|done| self.group.truncate_after(lost.index.checked_sub(1), done)).await {
+                // An early purge covers them, and only `cut_damage` can shorten it.
+                Err(HostError::Store(StoreError::Invalid { .. })) => {}
+                truncated => truncated?,
+            }
         }
         let first = LogPosition { index, ..lost };
         if !self.group.holds(first) {

@@ -185,7 +185,7 @@ impl Replica {
         Ok(Destination { sink: applied.machine.begin_install(), install, base })
     }
 
-    /// Completes a purge that a crash cut off before its checkpoint, by applying its entries again.
+    /// Completes a purge that no checkpoint has covered, by applying its entries.
     /// Raft would wait for a leader to commit them, and a full WAL has no room for an election.
     pub fn resume_purge(&self) -> io::Result<()> {
         let Some(upto) = self.group.deferred_purge() else { return Ok(()) };

@@ -48,6 +48,8 @@ pub(crate) struct Core {
     pub may_migrate: AtomicBool,
     /// See `Store::allow_commit_records`.
     pub records_commits: AtomicBool,
+    /// Total length of the entry records that were appended since the open.
+    pub appended_bytes: AtomicU64,
     pub maintenance: Maintenance,
     /// The newest durable root. Locked while the next one is written.
     pub root: Mutex<Root>,

@@ -47,11 +47,12 @@ impl Group {
         let cost = WalSpace::cost(Record::LEN_MAX);
         core.reserve(2 * cost, Purpose::Open)?;
         let mut log = self.inner.log();
-        let purged = log.state().last_purged;
         let Some(upto) = log.cut_damage(damaged) else {
             core.wal.written(0, 2 * cost);
             return Err(StoreError::invalid(format!("entry {damaged} is not in the log")));
         };
+        // A deferred purge must stay: a start may act on it, and the tail then passes its entries.
+        let purged = log.recorded_purge();
         let job = |record| Job::Record { group: self.id(), record };
         // `Lost` goes first: after a crash in between, the corruption is simply found again.
         let lost = Queued::new(job(Record::Lost { upto, purged }), cost);

@@ -11,6 +11,7 @@ use curve_types::{ChunkKey, CopysetId, Payload, VolumeId};
 use parking_lot::{Mutex, MutexGuard, RwLock};
 
 use crate::core::Core;
+use crate::log::backlog;
 use crate::log::index::{LogIndex, check_entries};
 use crate::payload::{self, Blocks};
 use crate::space::{BegunRead, Fetched, Space};
@@ -252,11 +253,12 @@ impl Group {
         core.queue.wait_for_room(&core.device)?;
         let placed: Vec<Option<Blocks>> =
             entries.iter().map(|entry| payload::place(&core.data, &entry.payload)).collect();
-        let cost = |(entry, blocks): (&LogEntry, &Option<Blocks>)| {
-            WalSpace::cost(entry_record_len(entry.len(), blocks.as_ref()))
+        let record_len = |(entry, blocks): (&LogEntry, &Option<Blocks>)| {
+            entry_record_len(entry.len(), blocks.as_ref())
         };
-        let costs: Vec<u64> = entries.iter().zip(&placed).map(cost).collect();
-        let total = costs.iter().sum();
+        let lens: Vec<usize> = entries.iter().zip(&placed).map(record_len).collect();
+        let costs = lens.iter().copied().map(WalSpace::cost);
+        let total = costs.clone().sum();
         if let Err(error) = core.reserve(total, Purpose::Entries) {
             payload::release(&core.data, placed.iter().flatten());
             return Err(error);
@@ -279,6 +281,7 @@ impl Group {
             None => queued.push(Queued { done: Some(done), ..Queued::new(Job::Nothing, 0) }),
         }
         core.queue.push(queued, log);
+        backlog::note_appended(core, lens.iter().sum::<usize>() as u64);
         Ok(())
     }
 
@@ -326,13 +329,13 @@ impl Group {
         Ok(())
     }
 
-    /// The end of a durable purge that recovery has undone, because no checkpoint covers it. The
-    /// entries up to there had been applied.
+    /// The end of a recorded purge that has not taken effect: it was an early one, or recovery has
+    /// undone it because no checkpoint covers it. The entries up to there are committed.
     pub fn deferred_purge(&self) -> Option<LogPosition> {
         self.inner.log().deferred_purge()
     }
 
-    /// Redoes the `deferred_purge` once its entries have been applied again. Unlike `purge`, this
+    /// Completes the `deferred_purge` once its entries have been applied. Unlike `purge`, this
     /// works in a full WAL.
     pub fn resume_purge(&self) {
         let mut log = self.inner.log();

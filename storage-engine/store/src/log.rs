@@ -5,6 +5,7 @@ use std::fmt;
 use bytes::Bytes;
 use curve_types::{DeviceId, Payload};
 
+pub(crate) mod backlog;
 pub(crate) mod index;
 pub(crate) mod read;
 pub(crate) mod relocate;

@@ -119,6 +119,8 @@ struct Replay {
     groups: BTreeMap<CopysetId, FoundGroup>,
     /// For each group, the copies so far of a relocation whose first originals are before the tail.
     copies: BTreeMap<CopysetId, Vec<RecoveredEntry>>,
+    /// The purge point in each `Record::Lost` whose truncation is still to come.
+    purge_resets: BTreeMap<CopysetId, Option<LogPosition>>,
     dropped: Vec<Arc<Page>>,
     alloc: Allocator,
     losses: u32,
@@ -142,6 +144,7 @@ impl Replay {
             checkpoint_lsn: root.checkpoint_lsn,
             groups: BTreeMap::new(),
             copies: BTreeMap::new(),
+            purge_resets: BTreeMap::new(),
             dropped: directory.dropped,
             alloc,
             losses: directory.losses,
@@ -264,9 +267,18 @@ impl Replay {
 
     fn on_change(&mut self, id: CopysetId, record: &Record, lsn: u64) {
         self.has_commit_record |= matches!(record, Record::Committed(_));
+        let reset = self.purge_resets.remove(&id);
+        if let Record::Lost { purged, .. } = record {
+            self.purge_resets.insert(id, *purged);
+        }
         if let Some(log) = self.log_at(id, lsn) {
             match record {
-                Record::Truncate(kept) => log.truncate_after(*kept),
+                Record::Truncate(kept) => {
+                    log.truncate_after(*kept);
+                    if let Some(purged) = reset.filter(|it| it.map(|it| it.index) == *kept) {
+                        log.shorten_purge(purged);
+                    }
+                }
                 Record::Purge(upto) => log.purge_recovered(*upto),
                 Record::Committed(upto) => {
                     log.committed = Some(*upto);

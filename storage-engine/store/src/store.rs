@@ -359,6 +359,7 @@ fn build_core(
         wal: WalSpace::new(layout.wal_len, root.tail_lsn, found.end.lsn, root.checkpoint_lsn),
         may_migrate: AtomicBool::new(superblock.format == superblock::FORMAT_1),
         records_commits: AtomicBool::new(found.has_commit_record),
+        appended_bytes: AtomicU64::new(0),
         durable_batch: AtomicU64::new(options.known_batch),
         superblock,
         options,

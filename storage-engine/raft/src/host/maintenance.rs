@@ -84,6 +84,7 @@ async fn run_periodic(host: Weak<Host>, pressure: Arc<Notify>) {
             pressure.notify_one();
         }
         groups.iter().for_each(|core| core.group.flush_committed());
+        host.shared.store.cover_backlog();
         groups.iter().for_each(finish_joint_change);
         groups.iter().for_each(|core| core.end_filling());
         groups.iter().for_each(|core| core.snapshots.expire(|| core.replica.applied()));

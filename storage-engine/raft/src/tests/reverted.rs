@@ -228,6 +228,35 @@ async fn a_leader_that_forgot_its_own_entry_stops_and_gets_it_back() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_fork_is_discarded_although_an_early_purge_covers_it() {
+    let (mut cluster, [leader, current, lagging]) = start(SLOW_ELECTIONS).await;
+    cluster.kill(lagging).await;
+    send_forgotten_entry(&cluster, cluster.group(leader).core.vote(), current).await;
+    cluster.kill(current).await;
+    let (group, before) = (cluster.group(leader), log_end(&cluster, leader));
+    let core = group.core.clone();
+    let long = "f".repeat(600_001);
+    let write = tokio::spawn(async move { group.propose("key 5".into(), long.into()).await });
+    wait_for("the entry", || (log_end(&cluster, leader) > before).then_some(())).await;
+    write.abort();
+    // Followers acknowledge an entry if they have its id.
+    let fork = core.group.log_state().last.expect("an entry");
+    core.group.set_committed(fork);
+    core.shared.store.cover_backlog();
+    assert_eq!(core.group.deferred_purge(), Some(fork));
+    drop(core);
+    cluster.restart(current).await;
+    expect_revert_report(&cluster, leader).await;
+
+    cluster.timing = QUICK;
+    for number in [leader, current] {
+        cluster.kill(number).await;
+        cluster.restart(number).await;
+    }
+    cluster.agree(&[leader, current], &pairs(0..6)).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_fork_is_discarded_before_its_replica_follows_or_campaigns() {
     for has_successor in [true, false] {
         let (mut cluster, [forked, one, other]) = start(SLOW_ELECTIONS).await;

@@ -84,7 +84,8 @@ pub(crate) struct LogIndex {
     /// The highest entry that was ever truncated because of corruption.
     lost: Option<LogPosition>,
     last_purged: Option<LogPosition>,
-    /// The highest purge that was durable at the open, whether or not it has taken effect.
+    /// The last early purge, or else the highest purge that was durable at the open, whether or not
+    /// it has taken effect.
     deferred_purge: Option<LogPosition>,
     slots: VecDeque<Slot>,
     /// Applied position of the last durable checkpoint.
@@ -222,7 +223,6 @@ impl LogIndex {
     /// Records that entries up to `upto` were lost to corruption.
     pub fn lose(&mut self, upto: LogPosition) {
         self.lost = self.lost.max(Some(upto));
-        self.deferred_purge = None;
     }
 
     /// The end of the log before corrupt entries were truncated, until the log has caught up.
@@ -236,12 +236,31 @@ impl LogIndex {
         let last = self.state().last.filter(|_| self.holds(damaged) && !self.removed)?;
         self.lose(last);
         self.truncate_after(damaged.index.checked_sub(1));
+        if self.deferred_purge.is_some_and(|upto| upto.index >= damaged.index) {
+            self.deferred_purge = self.state().last;
+        }
         Some(last)
     }
 
-    /// Whether truncating there leaves the purged entries alone.
+    /// Notes an early purge up to this committed entry. The log does not change.
+    pub fn defer_purge(&mut self, upto: LogPosition) {
+        assert!(self.holds(upto), "an early purge of {upto}, which is not in the log");
+        self.deferred_purge = Some(upto);
+    }
+
+    /// The highest purge that the WAL has a record of.
+    pub fn recorded_purge(&self) -> Option<LogPosition> {
+        self.last_purged.into_iter().chain(self.deferred_purge).max_by_key(|upto| upto.index)
+    }
+
+    /// The index of the first entry that a start could not apply without a leader or commit record.
+    pub fn first_uncovered(&self) -> u64 {
+        self.first_unapplied().max(self.recorded_purge().map_or(0, |upto| upto.index + 1))
+    }
+
+    /// Whether truncating there leaves the purged entries alone, and those of a deferred purge.
     pub fn can_truncate_after(&self, kept: Option<u64>) -> bool {
-        match (kept, self.last_purged) {
+        match (kept, self.deferred_purge().or(self.last_purged)) {
             (_, None) => true,
             (None, Some(_)) => false,
             (Some(kept), Some(purged)) => kept >= purged.index,
@@ -264,6 +283,14 @@ impl LogIndex {
     pub fn purge_recovered(&mut self, upto: LogPosition) {
         if let Some(applied) = self.durable_applied {
             self.purge(if applied.index < upto.index { applied } else { upto });
+        }
+    }
+
+    /// Replays the reset of a purge that went beyond `upto`, after the truncation there. The
+    /// checkpoint may have applied the entries that replace the lost ones, but they are not purged.
+    pub fn shorten_purge(&mut self, upto: Option<LogPosition>) {
+        if self.last_purged.map(|purged| purged.index) > upto.map(|upto| upto.index) {
+            self.last_purged = upto;
         }
     }
 
@@ -363,6 +390,8 @@ impl LogIndex {
 
     /// Finishes recovery. `purged` is the highest purge that the WAL or the checkpoint recorded.
     pub fn finish_recovery(&mut self, purged: Option<LogPosition>) -> Result<(), String> {
+        // This undoes `shorten_purge` for a later purge that only the checkpoint has: an install's.
+        purged.into_iter().for_each(|upto| self.purge_recovered(upto));
         let first = self.first_index();
         if let Some(purged) = purged
             && first.is_none_or(|first| first == purged.index + 1)
@@ -373,7 +402,7 @@ impl LogIndex {
         self.validate()
     }
 
-    /// A durable purge that has not taken effect, provided that the log has all of its entries.
+    /// A recorded purge that has not taken effect, provided that the log has all of its entries.
     pub fn deferred_purge(&self) -> Option<LogPosition> {
         let is_due = |upto: &LogPosition| self.last_purged.is_none_or(|it| it.index < upto.index);
         self.deferred_purge.filter(|upto| is_due(upto) && self.holds(*upto))
@@ -398,14 +427,16 @@ impl LogIndex {
         }
     }
 
+    /// The unpurged entries from `index` on.
+    pub fn slots_from(&self, index: u64) -> impl Iterator<Item = &Slot> {
+        let start = index.max(self.last_purged.map_or(0, |purged| purged.index + 1));
+        self.slots.iter().skip(start.saturating_sub(self.first_index().unwrap_or(0)) as usize)
+    }
+
     /// Entries of the range that exist, until `bytes_max` is reached.
     pub fn select(&self, range: Range<u64>, bytes_max: usize) -> Vec<Slot> {
-        let Some(first) = self.first_index() else { return Vec::new() };
-        let visible = self.last_purged.map_or(0, |purged| purged.index + 1).max(first);
-        let start = range.start.max(visible);
         let mut bytes = 0;
-        let wanted = self.slots.iter().skip(start.saturating_sub(first) as usize);
-        wanted
+        self.slots_from(range.start)
             .take_while(|slot| {
                 let fits = bytes == 0 || bytes + slot.len <= bytes_max;
                 bytes += slot.len.max(1);

@@ -8,49 +8,31 @@ use std::time::Duration;
 
 use curve_types::BLOCK_SIZE;
 
+use crate::StoreError;
 use crate::core::Core;
 use crate::group::GroupInner;
 use crate::log::index::Slot;
 use crate::wal::format::entry_record_len;
 use crate::wal::queue::{Job, Queued};
 use crate::wal::space::Purpose;
-use crate::{Store, StoreError};
 
 /// Limits of one relocation, as a fraction of the ring and in bytes, because appends queue behind
 /// it. For a placed payload only the block addresses are rewritten.
 const RELOCATED_PART: u64 = 8;
 const RELOCATED_MAX: u64 = 64 << 20;
 
-impl Store {
-    /// Whether the entries that the last checkpoint has not applied would hinder other groups if
-    /// their own stayed without a quorum. Either they are near the limit of a relocation, or they
-    /// take much of the payload blocks or the entry limit, which a relocation does not free.
-    pub fn has_long_backlog(&self) -> bool {
-        let core = self.core();
-        let (mut bytes, mut entries, mut blocks) = (0, 0, 0);
-        for group in core.groups() {
-            let log = group.log();
-            let from = log.first_unapplied();
-            let (its_entries, its_blocks, _) = log.extent_from(from).unwrap_or_default();
-            bytes += cost(core, &log.select(from..u64::MAX, usize::MAX));
-            entries += its_entries;
-            blocks += its_blocks;
-        }
-        bytes > limit(core) / 2
-            || entries > core.options.log_pressure_entries / 2
-            || blocks > core.data.logged_max() / 4
-    }
-}
-
-fn limit(core: &Core) -> u64 {
+pub(super) fn limit(core: &Core) -> u64 {
     RELOCATED_MAX.min(core.wal.len / RELOCATED_PART)
 }
 
 /// The WAL space for relocating the entries of one group. The first and last batch may be shared
 /// with other groups' separately reserved entries.
-fn cost(core: &Core, slots: &[Slot]) -> u64 {
-    let records = slots.iter().map(|slot| entry_record_len(slot.len, slot.blocks.as_ref()));
+pub(super) fn cost<'a>(core: &Core, slots: impl Iterator<Item = &'a Slot>) -> u64 {
+    let records = slots.map(|slot| entry_record_len(slot.len, slot.blocks.as_ref()));
     let len: usize = records.sum();
+    if len == 0 {
+        return 0;
+    }
     (len + (len / core.options.wal_batch_bytes + 2) * 2 * BLOCK_SIZE as usize) as u64
 }
 
@@ -63,7 +45,7 @@ pub(crate) fn relocate_entries(
 ) -> Result<bool, StoreError> {
     let needed = |group: &Arc<GroupInner>| {
         let slots = group.log().needed();
-        (group.clone(), cost(core, &slots), slots)
+        (group.clone(), cost(core, slots.iter()), slots)
     };
     let all: Vec<(Arc<GroupInner>, u64, Vec<Slot>)> = groups.iter().map(needed).collect();
     let total: u64 = all.iter().map(|(_, cost, _)| cost).sum();

@@ -1,5 +1,6 @@
 //! Integration tests of the store, through its public interface.
 
+mod backlog;
 mod basics;
 mod block_device;
 mod chunks_model;

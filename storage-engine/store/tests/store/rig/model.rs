@@ -174,6 +174,8 @@ enum Step {
     Append(u64, Command),
     Truncate(Option<u64>),
     Purge(LogPosition),
+    /// Below feature level 2, the store may purge committed entries early.
+    AllowPurge(LogPosition),
     Install(LogPosition),
 }
 
@@ -183,6 +185,7 @@ struct LogModel {
     vote: Option<Vote>,
     entries: BTreeMap<u64, Command>,
     purged: Option<LogPosition>,
+    purgeable: Option<LogPosition>,
 }
 
 impl LogModel {
@@ -211,6 +214,7 @@ impl LogModel {
             }
             Step::Truncate(kept) => self.entries.retain(|i, _| kept.is_some_and(|k| *i <= k)),
             Step::Purge(upto) => self.purge(*upto),
+            Step::AllowPurge(upto) => self.purgeable = self.purgeable.max(Some(*upto)),
             Step::Install(upto) => {
                 let same = self.entries.get(&upto.index).is_some_and(|c| c.term == upto.term);
                 if !same {
@@ -439,15 +443,20 @@ impl Host {
 
     /// Commits and applies part of what the log holds, possibly before it is durable.
     fn apply(&mut self, id: CopysetId) -> Result<(), StoreError> {
-        let machine = self.machines.get_mut(&id).expect("exists");
+        let group = self.machines[&id].group.clone();
         for _ in 0..self.rng.random_range(1..6) {
-            let index = machine.history.len() as u64;
-            let Some(command) = self.logs[&id].entries.get(&index) else { break };
-            machine.group.set_committed(command.entry(index).position);
-            machine.apply(*command)?;
+            let index = self.machines[&id].history.len() as u64;
+            let Some(command) = self.logs[&id].entries.get(&index).copied() else { break };
+            let position = command.entry(index).position;
+            if !group.records_commits() {
+                drop(self.note(id, Step::AllowPurge(position)));
+            }
+            group.set_committed(position);
+            self.machines.get_mut(&id).expect("exists").apply(command)?;
         }
-        if machine.history.len().is_multiple_of(3) {
-            machine.group.flush_committed();
+        if self.machines[&id].history.len().is_multiple_of(3) {
+            group.flush_committed();
+            self.store.cover_backlog();
         }
         Ok(())
     }
@@ -597,11 +606,11 @@ impl Host {
         let (id, group) = (found.group.id(), found.group);
         let log = &self.logs[&id];
         // Several groups may have used this id.
-        let known = [found.applied.or(log.purged), group.committed()];
+        let known = [found.applied.or(log.purged), group.committed(), group.deferred_purge()];
         let is_of = |(of, history): &&(CopysetId, Vec<Command>)| {
             *of == id && known.iter().flatten().all(|p| has(history, *p))
         };
-        if let Some(committed) = group.committed() {
+        for committed in group.committed().into_iter().chain(group.deferred_purge()) {
             let is_known = histories.iter().any(|(_, history)| has(history, committed));
             assert!(is_known, "copyset {id}: {committed} was not committed");
         }
@@ -731,7 +740,11 @@ fn compare(model: &BTreeMap<CopysetId, LogModel>, found: &[RecoveredGroup]) -> R
         return Err(format!("groups {ids:?} instead of {:?}", model.keys()));
     }
     for (found, log) in found.iter().zip(model.values()) {
-        let id = found.group.id();
+        let (id, mut log) = (found.group.id(), log.clone());
+        let allowed = log.purgeable.map(|upto| upto.index);
+        if let Some(early) = found.log_state.last_purged.filter(|it| Some(it.index) <= allowed) {
+            log.purge(early);
+        }
         let first = log.purged.map_or(0, |p| p.index + 1);
         let entries =
             found.group.entries(first..u64::MAX, usize::MAX).map_err(|e| e.to_string())?;
