@@ -357,6 +357,11 @@ impl RaftHost {
         }
     }
 
+    /// Whether proposals are rejected for lack of WAL space, or are about to be.
+    pub fn is_wal_full(&self) -> bool {
+        self.host.shared.wal_admission.is_full()
+    }
+
     pub fn register_metrics(&self, registry: &mut Registry) {
         self.host.shared.metrics.register(registry);
     }

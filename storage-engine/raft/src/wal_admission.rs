@@ -6,7 +6,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use curve_store::{Group, LogEntry, Store};
 
-/// Proposals are rejected above this WAL usage, in thirty-seconds.
+/// Proposals are rejected above this WAL usage, in thirty-seconds, except for a single one that
+/// finds the WAL below `FULL`.
 const PROPOSE_LIMIT: u64 = 24;
 /// Appends from leaders are rejected above this usage. It is higher because other members have
 /// already accepted the entries, but below the last sixteenth, which the store reserves for votes
@@ -18,6 +19,8 @@ const STALLED_APPEND_LIMIT: u64 = 29;
 /// From this usage on, all applied entries are purged. Must be below `PROPOSE_LIMIT` to be
 /// reachable.
 const URGENT: u64 = 20;
+/// From this usage on, the WAL is full. It is above the level at which the store relocates entries.
+const FULL: u64 = 23;
 
 pub(crate) struct WalAdmission {
     store: Store,
@@ -45,7 +48,10 @@ impl WalAdmission {
     }
 
     pub fn admit_proposal(&self, bytes: usize) -> Option<Admitted> {
-        self.admit(1, bytes, PROPOSE_LIMIT)
+        // In a small ring, a large proposal would otherwise be rejected before anything frees space.
+        let is_alone = self.in_flight.load(Ordering::Acquire) == 0;
+        let limit = if is_alone && !self.is_full() { APPEND_LIMIT } else { PROPOSE_LIMIT };
+        self.admit(1, bytes, limit)
     }
 
     pub fn admit_append(&self, group: &Group, entries: usize, bytes: usize) -> Option<Admitted> {
@@ -58,6 +64,11 @@ impl WalAdmission {
 
     pub fn is_urgent(&self) -> bool {
         self.store.usage().log_sixteenths() * 2 >= URGENT
+    }
+
+    pub fn is_full(&self) -> bool {
+        let usage = self.store.usage();
+        usage.wal_bytes_used >= usage.wal_bytes_total / 32 * FULL
     }
 
     fn admit(&self, entries: usize, bytes: usize, thirty_seconds: u64) -> Option<Admitted> {

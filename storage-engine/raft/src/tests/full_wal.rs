@@ -33,14 +33,14 @@ fn fill_with_votes(disk: &Arc<SimDisk>) {
 }
 
 /// Writes more than the store relocates, and less than starts a checkpoint.
-async fn write_long_log(cluster: &Cluster) -> Map {
+async fn write_long_log(cluster: &Cluster, running: &[usize]) -> Map {
     let value = "v".repeat(3_000);
     for _ in 0..10 {
         join_all((0..40).map(|_| cluster.put("key", &value))).await;
     }
     cluster.put("last", "value").await;
     let expected = Map::from([("key".into(), value.into()), ("last".into(), "value".into())]);
-    cluster.agree(&[0, 1, 2], &expected).await;
+    cluster.agree(running, &expected).await;
     expected
 }
 
@@ -60,7 +60,7 @@ async fn replicas_whose_wal_has_no_room_for_a_vote_start_and_elect_a_leader() {
     cluster.form_group(UNPURGED, 3).await;
     cluster.put_to(UNPURGED, "key 0", "value 0").await;
     cluster.form(3).await;
-    let mut expected = write_long_log(&cluster).await;
+    let mut expected = write_long_log(&cluster, &[0, 1, 2]).await;
     for number in 0..3 {
         purge_and_kill(&mut cluster, number).await;
         fill_with_votes(&cluster.nodes[number].disk);
@@ -76,12 +76,11 @@ async fn replicas_whose_wal_has_no_room_for_a_vote_start_and_elect_a_leader() {
     cluster.check_chunks(0, &expected);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_long_log_without_a_quorum_leaves_the_wal_to_other_groups_after_a_restart() {
+async fn restart_with_a_long_log_and_no_quorum(feature_level: u32) {
     let mut cluster = Cluster::start(3).await;
-    (0..3).for_each(|number| cluster.host(number).set_feature_level(SUPPORTED));
+    (0..3).for_each(|number| cluster.host(number).set_feature_level(feature_level));
     cluster.form(3).await;
-    let mut expected = write_long_log(&cluster).await;
+    let mut expected = write_long_log(&cluster, &[0, 1, 2]).await;
     let group = cluster.group(0).core.group.clone();
     wait_for("the commit", || (group.committed() == group.log_state().last).then_some(())).await;
     group.flush_committed();
@@ -104,16 +103,59 @@ async fn a_long_log_without_a_quorum_leaves_the_wal_to_other_groups_after_a_rest
     cluster.agree(&[0, 1], &expected).await;
 }
 
-/// Returns a cluster at feature level 1 whose nodes 1 and 2 are down, and the contents of `GROUP`.
-/// Node 0 has restarted with a long log of `GROUP` that lacks the last entry. Node 3 has then filled
-/// the WAL of node 0 as the leader of `OTHER`.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_long_log_without_a_quorum_leaves_the_wal_to_other_groups_after_a_restart() {
+    restart_with_a_long_log_and_no_quorum(SUPPORTED).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_long_log_without_a_quorum_leaves_the_wal_to_other_groups_without_commit_records() {
+    restart_with_a_long_log_and_no_quorum(1).await;
+}
+
+/// The write does not fit long before the usage at which old entries are relocated.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_group_without_a_quorum_leaves_the_smallest_wal_to_the_largest_writes() {
+    let mut cluster = Cluster::start(3).await;
+    cluster.form(3).await;
+    cluster.put("key", "value").await;
+    cluster.agree(&[0, 1, 2], &Map::from([("key".into(), "value".into())])).await;
+    cluster.form_group(OTHER, 1).await;
+    cluster.put_to(OTHER, "filler", "value").await;
+    for number in 0..3 {
+        cluster.kill(number).await;
+    }
+
+    cluster.restart(0).await;
+    let filler = "x".repeat((1 << 20) - 1);
+    for _ in 0..2 * cluster.wal_len / filler.len() as u64 {
+        cluster.put_to(OTHER, "filler", &filler).await;
+    }
+}
+
+/// Appends the entries of `GROUP` that a stopped node lacks to its log, without their commit.
+async fn copy_log(cluster: &Cluster, from: usize, to: usize) {
+    let opened = Store::open(cluster.nodes[to].disk.clone(), StoreOptions::default());
+    let (_store, found) = opened.expect("open");
+    let next = found[0].log_state.last.expect("a log").index + 1;
+    let entries = cluster.group(from).core.group.entries(next..u64::MAX, usize::MAX);
+    let entries = entries.expect("read");
+    durable(|done| found[0].group.append(entries, done)).await.expect("append");
+}
+
+/// Returns a cluster whose nodes 1 and 2 are down, and the contents of `GROUP`. Node 0 has a long
+/// log of `GROUP` that lacks the last entry, and that it does not know to be committed. Node 3 has
+/// then filled the WAL of node 0 as the leader of `OTHER`.
 async fn stalled_follower() -> (Cluster, Map) {
     /// The WAL keeps up to this much room, so that no filler is refused.
     const SLACK: usize = 32 << 10;
     let mut cluster = Cluster::start(3).await;
     cluster.form(3).await;
-    let mut expected = write_long_log(&cluster).await;
+    cluster.put("last", "first value").await;
+    cluster.agree(&[0], &Map::from([("last".into(), "first value".into())])).await;
     cluster.kill(0).await;
+    let mut expected = write_long_log(&cluster, &[1, 2]).await;
+    copy_log(&cluster, 1, 0).await;
     let missed = "m".repeat(2 * SLACK + 1);
     cluster.put("missed", &missed).await;
     expected.insert("missed".into(), missed.into());
@@ -144,6 +186,7 @@ async fn stalled_follower() -> (Cluster, Map) {
         }
     }
     drop((leader, follower));
+    assert!(cluster.host(0).is_wal_full());
     (cluster, expected)
 }
 
@@ -182,6 +225,7 @@ async fn a_forced_recovery_frees_the_wal_that_a_group_without_a_quorum_keeps_ful
     cluster.put("after", "value").await;
     cluster.put_to(OTHER, "after", "value").await;
     assert!(cluster.map(0).contains_key("key".as_bytes()));
+    wait_for("WAL space", || (!cluster.host(0).is_wal_full()).then_some(())).await;
 }
 
 /// The follower is down, and an entry of its interrupted purge is corrupt.
