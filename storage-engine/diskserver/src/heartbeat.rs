@@ -28,6 +28,8 @@ use crate::{DiskServer, DiskServerOptions};
 const PERIOD: Duration = Duration::from_secs(1);
 /// A heartbeat is stale after this time.
 const DEADLINE: Duration = Duration::from_secs(5);
+/// A full WAL is reported after this time. A burst of writes fills it until the next checkpoint.
+const FULL_WAL_GRACE: Duration = Duration::from_secs(10);
 
 /// Sends heartbeats until cancelled.
 pub(crate) async fn send_heartbeats(
@@ -60,6 +62,7 @@ async fn report(
     let mut last_registered: Option<Instant> = None;
     let speed = || [server.store().commits(), server.store().deferred_writes()];
     let mut speeds = speed();
+    let mut wal_full_since: Option<Instant> = None;
     loop {
         ticks.tick().await;
         let reports = server.host().reports();
@@ -71,6 +74,9 @@ async fn report(
         let commit = means.max().flatten();
         let mut request = request(&*server, &options, &reports, sizes, commit, &copy);
         request.encryption = Some(encryption.report());
+        let is_wal_full = server.host().is_wal_full();
+        wal_full_since = is_wal_full.then(|| wal_full_since.unwrap_or_else(Instant::now));
+        request.is_wal_full = wal_full_since.is_some_and(|at| at.elapsed() >= FULL_WAL_GRACE);
         let last = request.wal_batch;
         match mds.heartbeat(request).await {
             Ok(HeartbeatResponse { known_wal_batch: Some(known), .. }) => {
@@ -168,6 +174,7 @@ fn request(
         copy_version: copy.version(),
         newest_copy_version: copy.newest_version(),
         wal_batch: server.store().durable_batch(),
+        is_wal_full: false,
         build: Some(Build::own()),
         listen_metrics: options.listen_metrics.to_string(),
         io_path: server.store().io_path().to_owned(),

@@ -53,6 +53,7 @@ pub fn cluster_status(view: ClusterView<'_>, members: &[Member]) -> proto::Clust
     messages.extend(risks.warnings.messages());
     messages.extend(records_messages(view));
     messages.extend(slow_messages(view));
+    messages.extend(full_wal_messages(view));
     messages.extend(finding_messages(state));
     messages.extend(paused_message(state));
     messages.extend(size_message(view));
@@ -462,6 +463,19 @@ fn slow_messages(view: ClusterView<'_>) -> Vec<String> {
         ))
     };
     current(view.state).filter_map(slow).collect()
+}
+
+fn full_wal_messages(view: ClusterView<'_>) -> Vec<String> {
+    let full = current(view.state).filter(|(id, _)| view.is_up(*id) && view.is_wal_full(*id));
+    let message = |(_, device): (DeviceId, &Device)| {
+        format!(
+            "{} {} has a full WAL and gets no leadership: restart the servers of its unavailable \
+             copysets, or check its disk if it has none",
+            device.component(),
+            device.name
+        )
+    };
+    full.map(message).collect()
 }
 
 fn mds_status(member: &Member) -> proto::MdsStatus {

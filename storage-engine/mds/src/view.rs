@@ -101,6 +101,7 @@ pub struct ObservedDevice {
     pub capacity: u64,
     pub used: u64,
     pub latency: CommitLatency,
+    pub is_wal_full: bool,
     pub io_path: String,
     pub records: Option<RecordsDisk>,
     pub replicas: BTreeMap<CopysetId, Report>,
@@ -173,7 +174,8 @@ impl SoftState {
     }
 
     pub fn on_heartbeat(&mut self, state: &State, id: DeviceId, now: Moment, heartbeat: Heartbeat) {
-        let Heartbeat { capacity, used, commit, io_path, records, mut replicas } = heartbeat;
+        let Heartbeat { capacity, used, commit, is_wal_full, io_path, records, mut replicas } =
+            heartbeat;
         for (copyset, earlier) in self.devices.get(&id).iter().flat_map(|seen| &seen.replicas) {
             let running = state.scrubs.get(copyset).and_then(|scrub| scrub.running);
             if let (Some(running), Some(report)) = (running, replicas.get_mut(copyset)) {
@@ -205,6 +207,7 @@ impl SoftState {
                 capacity,
                 used,
                 latency,
+                is_wal_full,
                 io_path,
                 records,
                 replicas,
@@ -294,6 +297,7 @@ pub struct Heartbeat {
     pub used: u64,
     /// Average commit latency since the last heartbeat.
     pub commit: Option<Duration>,
+    pub is_wal_full: bool,
     pub io_path: String,
     pub records: Option<RecordsDisk>,
     pub replicas: BTreeMap<CopysetId, Report>,
@@ -343,6 +347,16 @@ impl<'a> ClusterView<'a> {
     /// The commit latency of a device that is marked slow (`slow_disk`).
     pub fn slow(&self, device: DeviceId) -> Option<Duration> {
         self.soft_state.devices.get(&device)?.latency.slow()
+    }
+
+    /// Whether the device's WAL has been full for a while, so that it rejects writes or soon will.
+    pub fn is_wal_full(&self, device: DeviceId) -> bool {
+        self.soft_state.devices.get(&device).is_some_and(|seen| seen.is_wal_full)
+    }
+
+    /// Whether leadership is to move off the device.
+    pub fn is_unfit_to_lead(&self, device: DeviceId) -> bool {
+        self.slow(device).is_some() || self.is_wal_full(device) || self.is_drained(device)
     }
 
     /// Whether the device's replicas are to be rebuilt elsewhere: it was wiped, or has been down

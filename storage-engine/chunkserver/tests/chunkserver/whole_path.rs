@@ -16,6 +16,7 @@ use curve_client::{
 };
 use curve_diskserver::{DiskServerError, DiskServerOptions, Listeners, ReadPolicy, StoreOptions};
 use curve_mds::MdsOptions;
+use curve_store::{FileDisk, LogEntry, RecoveredGroup, Store};
 use curve_types::{ByteSize, LimitsChange};
 use curve_wire::auth::Key;
 use curve_wire::pki::{Authority, CLUSTER_KEY_FILE, Identity, Role};
@@ -445,6 +446,51 @@ async fn a_device_with_a_corrupt_external_wal_is_rebuilt() -> Result<()> {
     let (mut cluster, volume, before) = with_damaged_log(Some(ByteSize(16 << 20))).await?;
     cluster.start_chunkserver("cs-1").await?;
     check_refilled(&mut cluster, &volume, before).await
+}
+
+/// Repeats the write of `len` bytes in its log until the WAL is too full for proposals. A leader
+/// leaves such a log if it loses its followers while the client resends.
+fn fill_wal(device: &Path, len: usize) -> Result<()> {
+    let (store, found) = Store::open(Arc::new(FileDisk::open(device)?), StoreOptions::default())?;
+    for RecoveredGroup { group, log_state, .. } in found {
+        let entries = group.entries(0..u64::MAX, usize::MAX)?;
+        let Some(write) = entries.iter().find(|entry| entry.payload.len() == len) else { continue };
+        let mut position = log_state.last.context("a last entry")?;
+        while store.usage().log_sixteenths() < 13 {
+            position.index += 1;
+            let (done, durable) = std::sync::mpsc::channel();
+            let entry = LogEntry { position, ..write.clone() };
+            group.append(vec![entry], Box::new(move |result| drop(done.send(result))))?;
+            durable.recv()??;
+        }
+        return Ok(());
+    }
+    bail!("no log has the write")
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_wal_that_uncommitted_writes_fill_is_reported_until_their_quorum_is_back() -> Result<()> {
+    /// A payload that is not whole blocks is stored in the WAL.
+    const LEN: usize = (60 << 10) + 512;
+    let mut cluster = Cluster::start().await?;
+    cluster.start_three().await?;
+    cluster.pool_and_volume(32 << 20).await?;
+    let volume = cluster.attach(false).await?;
+    cluster.stop_chunkserver("cs-1").await?;
+    volume.write(0, fill(1, LEN)).await?;
+    cluster.stop_chunkserver("cs-2").await?;
+    cluster.stop_chunkserver("cs-0").await?;
+    let device = cluster.dir.path().join("cs-0.device");
+    tokio::task::spawn_blocking(move || fill_wal(&device, LEN)).await??;
+
+    cluster.start_chunkserver("cs-0").await?;
+    let is_it = |message: &String| message.starts_with("chunkserver cs-0 has a full WAL");
+    cluster.wait("report of the full WAL", |status| status.messages.iter().any(is_it)).await?;
+    cluster.start_chunkserver("cs-1").await?;
+    volume.write(1 << 20, fill(2, LEN)).await?;
+    ensure!(volume.read(0, LEN as u32).await? == fill(1, LEN));
+    cluster.start_chunkserver("cs-2").await?;
+    cluster.wait_whole().await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

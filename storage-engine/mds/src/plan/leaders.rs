@@ -27,9 +27,8 @@ pub fn plan_first_voters(view: ClusterView<'_>) -> Vec<Kind> {
     for (id, copyset) in view.state.copysets.iter() {
         let leader = view.soft_state.leader_of(*id, view.now).map(|(leader, _)| leader);
         let first = copyset.voters.first().copied();
-        // Do not wait for a slow or draining device, which gets no leadership.
-        let leads = |id: DeviceId| view.slow(id).is_none() && !view.is_drained(id);
-        let first = first.filter(|first| view.is_up(*first) && leads(*first));
+        // Do not wait for a device that gets no leadership.
+        let first = first.filter(|first| view.is_up(*first) && !view.is_unfit_to_lead(*first));
         if first.is_some() && leader != first {
             // The transfer is still pending.
             busy.extend(first);

@@ -260,13 +260,12 @@ fn plan_step_down(
     let stays = |voter: &DeviceId| *voter != leader && view.is_up(*voter) && !view.is_out(*voter);
     let able = |voter: &&DeviceId| stays(voter) && report.caught_up.contains(*voter);
     let able = copyset.voters.iter().filter(able);
-    let unfit = |voter: DeviceId| view.slow(voter).is_some() || view.is_drained(voter);
-    let to = able.min_by_key(|voter| unfit(**voter))?;
+    let to = able.min_by_key(|voter| view.is_unfit_to_lead(**voter))?;
     Some(proto::TransferLeader { copyset: id.0, to: to.to_wire() })
 }
 
-/// Transfers leadership to the preferred leader once it is eligible, and away from a slow or
-/// draining device.
+/// Transfers leadership to the preferred leader once it is eligible, and away from a device that
+/// is unfit to lead.
 fn plan_transfer(
     view: ClusterView<'_>,
     id: CopysetId,
@@ -278,8 +277,7 @@ fn plan_transfer(
         return None;
     }
     // Normally only the first voter is a target; an unfit leader hands over to any voter.
-    let unfit = view.slow(leader).is_some() || view.is_drained(leader);
-    let asked = if unfit { copyset.voters.len() } else { 1 };
+    let asked = if view.is_unfit_to_lead(leader) { copyset.voters.len() } else { 1 };
     let may_take =
         |to: &&DeviceId| **to != leader && report.caught_up.contains(*to) && may_lead(view, **to);
     let to = copyset.voters.iter().take(asked).find(may_take)?;
@@ -288,10 +286,7 @@ fn plan_transfer(
 
 /// Whether the device may be given leadership.
 pub fn may_lead(view: ClusterView<'_>, device: DeviceId) -> bool {
-    view.is_up_for(device, UPTIME_MIN)
-        && !view.is_out(device)
-        && view.slow(device).is_none()
-        && !view.is_drained(device)
+    view.is_up_for(device, UPTIME_MIN) && !view.is_out(device) && !view.is_unfit_to_lead(device)
 }
 
 /// Addresses of all devices.

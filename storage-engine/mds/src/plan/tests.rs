@@ -301,6 +301,24 @@ fn a_slow_device_leads_nothing_until_it_is_healthy_again() {
 }
 
 #[test]
+fn a_device_leads_nothing_while_its_wal_is_full() {
+    let mut world = World::new(&[1, 2, 3]);
+    world.settle(60);
+    let planned = world.led(device(2));
+    assert!(planned >= 2);
+    world.full_wals.insert(device(2));
+    world.settle(10);
+    assert_eq!(world.led(device(2)), 0);
+    let status = crate::health::cluster_status(world.view(), &[]);
+    assert_eq!(status.health(), curve_wire::proto::Health::Warn);
+    let is_reported = |message: &String| message.starts_with("chunkserver cs-1 has a full WAL");
+    assert!(status.messages.iter().any(is_reported), "{:?}", status.messages);
+    world.full_wals.clear();
+    world.settle(40);
+    assert_eq!(world.led(device(2)), planned);
+}
+
+#[test]
 fn a_paused_repair_starts_no_rebuild_until_it_is_resumed() {
     let mut world = World::new(&[1, 2, 3, 4]);
     world.settle(8);

@@ -108,6 +108,7 @@ impl MdsDevice for Service {
             capacity: beat.capacity,
             used: beat.used,
             commit: (beat.commit_us > 0).then(|| Duration::from_micros(beat.commit_us)),
+            is_wal_full: beat.is_wal_full,
             io_path: beat.io_path,
             records: beat.records,
             replicas: reports_from_wire(beat.replicas)?,

@@ -104,6 +104,7 @@ impl Sim {
             let seen = ObservedDevice {
                 at: self.now,
                 up_since: *since,
+                is_wal_full: false,
                 io_path: String::new(),
                 records: None,
                 capacity,

@@ -34,6 +34,7 @@ pub struct World {
     pub replica_bytes: u64,
     /// Commit latencies that differ from the default of 1 ms.
     pub commits: BTreeMap<DeviceId, Duration>,
+    pub full_wals: BTreeSet<DeviceId>,
 }
 
 pub fn device(n: u8) -> DeviceId {
@@ -53,6 +54,7 @@ impl World {
             groups: BTreeMap::new(),
             replica_bytes: 64 << 20,
             commits: BTreeMap::new(),
+            full_wals: BTreeSet::new(),
         };
         world.apply(Kind::FormCluster(log::FormCluster {
             cluster_id: ClusterId::from_bytes([1; 16]).to_wire(),
@@ -182,6 +184,7 @@ impl World {
             capacity: CAPACITY,
             used,
             commit: Some(commit),
+            is_wal_full: self.full_wals.contains(&id),
             replicas,
             ..Heartbeat::default()
         };

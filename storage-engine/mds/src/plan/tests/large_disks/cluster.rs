@@ -172,6 +172,7 @@ impl Cluster {
                 capacity: self.world.state.devices[&id].capacity,
                 used,
                 latency: CommitLatency::default(),
+                is_wal_full: false,
                 io_path: String::new(),
                 records: None,
                 replicas,
