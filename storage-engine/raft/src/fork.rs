@@ -5,7 +5,7 @@
 use std::collections::BTreeSet;
 use std::ops::Range;
 
-use curve_store::{Group, LogEntry, LogPosition, StoreError};
+use curve_store::{Group, LogEntry, LogPosition};
 use curve_types::{BLOCK_SIZE, DeviceId, crc32c};
 use curve_wire::with_causes;
 
@@ -143,17 +143,18 @@ impl GroupCore {
     }
 
     /// Truncates the unapplied entries of the term of `lost`. Those from `lost` on were never
-    /// committed. Earlier ones may have been, so they count as lost to corruption.
+    /// committed. Earlier ones may have been, so they count as lost to corruption. So do those of an
+    /// early purge, which only `cut_damage` can shorten; a majority has their ids.
     async fn discard_fork(&self, lost: LogPosition) -> Result<(), HostError> {
         let after = |last: Option<LogPosition>| last.map_or(0, |last| last.index + 1);
         let earlier_term = self.group.latest_up_to(LogPosition { index: 0, ..lost });
         let index = after(earlier_term).max(after(self.replica.applied()));
         if lost.index >= index && self.group.holds(lost) {
-            match durable(|done| self.group.truncate_after(lost.index.checked_sub(1), done)).await {
-                // An early purge covers them, and only `cut_damage` can shorten it.
-                Err(HostError::Store(StoreError::Invalid { .. })) => {}
-                truncated => truncated?,
-            }
+            // Otherwise an early purge could grow before the truncation.
+            self.group.forget_committed();
+            let purged = self.group.deferred_purge().map(|upto| upto.index);
+            let kept = lost.index.checked_sub(1).max(purged);
+            durable(|done| self.group.truncate_after(kept, done)).await?;
         }
         let first = LogPosition { index, ..lost };
         if !self.group.holds(first) {

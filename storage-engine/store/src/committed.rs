@@ -31,6 +31,11 @@ impl Group {
         log.committed = log.held_commit().max(Some(position));
     }
 
+    /// Undoes `set_committed`, so that no further record follows from it.
+    pub fn forget_committed(&self) {
+        self.inner.log().committed = None;
+    }
+
     /// The last entry that is known to be committed, for as long as the log `holds` it. After a
     /// restart it may be an earlier one.
     pub fn committed(&self) -> Option<LogPosition> {

@@ -245,6 +245,8 @@ async fn a_fork_is_discarded_although_an_early_purge_covers_it() {
     core.shared.store.cover_backlog();
     assert_eq!(core.group.deferred_purge(), Some(fork));
     drop(core);
+    // No peer has the id of this entry, so a later vote must not wait for it.
+    begin_write(&cluster, leader).await.abort();
     cluster.restart(current).await;
     expect_revert_report(&cluster, leader).await;
 
