@@ -49,6 +49,8 @@ pub(crate) struct Recovery {
     /// False if the WAL is half full and nothing was written since the last open, not even in part.
     /// That generation then continues, so that a crash loop cannot fill the WAL with `Record::Open`.
     pub starts_generation: bool,
+    /// Purges that recovery has made, and that the open must record before their space is reused.
+    pub purges: Vec<(CopysetId, LogPosition)>,
     pub has_commit_record: bool,
     /// The state from which the WAL writer resumes.
     pub next: Capture,
@@ -119,8 +121,6 @@ struct Replay {
     groups: BTreeMap<CopysetId, FoundGroup>,
     /// For each group, the copies so far of a relocation whose first originals are before the tail.
     copies: BTreeMap<CopysetId, Vec<RecoveredEntry>>,
-    /// The purge point in each `Record::Lost` whose truncation is still to come.
-    purge_resets: BTreeMap<CopysetId, Option<LogPosition>>,
     dropped: Vec<Arc<Page>>,
     alloc: Allocator,
     losses: u32,
@@ -144,7 +144,6 @@ impl Replay {
             checkpoint_lsn: root.checkpoint_lsn,
             groups: BTreeMap::new(),
             copies: BTreeMap::new(),
-            purge_resets: BTreeMap::new(),
             dropped: directory.dropped,
             alloc,
             losses: directory.losses,
@@ -267,18 +266,9 @@ impl Replay {
 
     fn on_change(&mut self, id: CopysetId, record: &Record, lsn: u64) {
         self.has_commit_record |= matches!(record, Record::Committed(_));
-        let reset = self.purge_resets.remove(&id);
-        if let Record::Lost { purged, .. } = record {
-            self.purge_resets.insert(id, *purged);
-        }
         if let Some(log) = self.log_at(id, lsn) {
             match record {
-                Record::Truncate(kept) => {
-                    log.truncate_after(*kept);
-                    if let Some(purged) = reset.filter(|it| it.map(|it| it.index) == *kept) {
-                        log.shorten_purge(purged);
-                    }
-                }
+                Record::Truncate(kept) => log.truncate_after(*kept),
                 Record::Purge(upto) => log.purge_recovered(*upto),
                 Record::Committed(upto) => {
                     log.committed = Some(*upto);
@@ -324,11 +314,13 @@ impl Replay {
     }
 
     fn finish(mut self, end: End, is_half_full: bool) -> Result<Recovery, StoreError> {
+        let mut purges = Vec::new();
         for (id, found) in &mut self.groups {
             let purged = self.wal.groups.get(id).and_then(|known| known.last_purged);
-            found.log.finish_recovery(purged).map_err(|why| {
+            let unrecorded = found.log.finish_recovery(purged).map_err(|why| {
                 StoreError::corrupt(format!("the log of copyset {id} has a gap: {why}"))
             })?;
+            purges.extend(unrecorded.map(|upto| (*id, upto)));
             // Entries dropped during replay own no blocks: only surviving payloads are claimed.
             drop(found.log.take_freed());
             let alloc = &mut self.alloc;
@@ -358,6 +350,7 @@ impl Replay {
             losses,
             end,
             starts_generation,
+            purges,
             has_commit_record,
             next,
         })

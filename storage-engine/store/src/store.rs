@@ -131,13 +131,15 @@ impl Store {
                 "discarding a torn, unacknowledged write at the end of the WAL"
             );
         }
-        let (next, starts_generation) = (found.next.clone(), found.starts_generation);
+        let open =
+            found.starts_generation.then_some((CopysetId::MDS, Record::Open { cut: end.cut }));
+        let purges = found.purges.iter().map(|(id, upto)| (*id, Record::Purge(*upto)));
+        let records = open.into_iter().chain(purges).collect();
+        let next = found.next.clone();
         let (core, recovered) = build_core(superblock, options, ring, pages, &root, found);
         let owner = start_threads(core, durable, next)?;
         let store = Self { owner: owner.clone() };
-        if starts_generation {
-            store.record_open(end.cut)?;
-        }
+        store.record_open(records)?;
         store.core().wake_for_backlog();
         let groups = recovered
             .into_iter()
@@ -150,14 +152,18 @@ impl Store {
         Ok((store, groups))
     }
 
-    /// Durably starts a new WAL generation.
-    fn record_open(&self, cut: bool) -> Result<(), StoreError> {
-        let reserved = WalSpace::cost(Record::LEN_MAX);
-        self.core().reserve(reserved, Purpose::Open)?;
-        let job = Job::Record { group: CopysetId::MDS, record: Record::Open { cut } };
+    /// Makes the records with which an open begins durable.
+    fn record_open(&self, records: Vec<(CopysetId, Record)>) -> Result<(), StoreError> {
+        if records.is_empty() {
+            return Ok(());
+        }
         let core = self.core();
+        let cost = WalSpace::cost(Record::LEN_MAX);
+        core.reserve(records.len() as u64 * cost, Purpose::Open)?;
+        let queued = |(group, record)| Queued::new(Job::Record { group, record }, cost);
         core.await_done(|done| {
-            core.queue.push([Queued { done: Some(done), ..Queued::new(job, reserved) }], ());
+            let last = Queued { done: Some(done), ..Queued::new(Job::Nothing, 0) };
+            core.queue.push(records.into_iter().map(queued).chain([last]), ());
         })
     }
 

@@ -282,15 +282,7 @@ impl LogIndex {
     /// applied again.
     pub fn purge_recovered(&mut self, upto: LogPosition) {
         if let Some(applied) = self.durable_applied {
-            self.purge(if applied.index < upto.index { applied } else { upto });
-        }
-    }
-
-    /// Replays the reset of a purge that went beyond `upto`, after the truncation there. The
-    /// checkpoint may have applied the entries that replace the lost ones, but they are not purged.
-    pub fn shorten_purge(&mut self, upto: Option<LogPosition>) {
-        if self.last_purged.map(|purged| purged.index) > upto.map(|upto| upto.index) {
-            self.last_purged = upto;
+            self.purge(if applied.index <= upto.index { applied } else { upto });
         }
     }
 
@@ -389,9 +381,11 @@ impl LogIndex {
     }
 
     /// Finishes recovery. `purged` is the highest purge that the WAL or the checkpoint recorded.
-    pub fn finish_recovery(&mut self, purged: Option<LogPosition>) -> Result<(), String> {
-        // This undoes `shorten_purge` for a later purge that only the checkpoint has: an install's.
-        purged.into_iter().for_each(|upto| self.purge_recovered(upto));
+    /// Returns a further purge that the caller must record.
+    pub fn finish_recovery(
+        &mut self,
+        purged: Option<LogPosition>,
+    ) -> Result<Option<LogPosition>, String> {
         let first = self.first_index();
         if let Some(purged) = purged
             && first.is_none_or(|first| first == purged.index + 1)
@@ -399,7 +393,21 @@ impl LogIndex {
             self.purge(purged);
         }
         self.deferred_purge = purged;
-        self.validate()
+        let unrecorded = self.durable_applied.filter(|_| self.is_purged_beyond(purged));
+        if let Some(applied) = unrecorded {
+            // The last purge may name an entry that has been replaced.
+            self.last_purged = None;
+            self.purge(applied);
+        }
+        self.validate().map(|()| unrecorded)
+    }
+
+    /// Whether entries after `recorded` are missing. That happens if `Record::Lost` has shortened a
+    /// purge, and this or an earlier recovery has replayed that purge over the entries that followed.
+    fn is_purged_beyond(&self, recorded: Option<LogPosition>) -> bool {
+        let Some(purged) = self.last_purged else { return false };
+        let is_other = recorded.is_none_or(|it| it != purged && it.index <= purged.index);
+        is_other || self.first_index().is_some_and(|first| first > purged.index + 1)
     }
 
     /// A recorded purge that has not taken effect, provided that the log has all of its entries.
@@ -470,4 +478,34 @@ pub(crate) fn check_entries(next: Option<u64>, entries: &[LogEntry]) -> Result<(
         next = next.map(|n| n + 1);
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Version 0.2.0 can leave such a log: it did not record the purges of its recovery.
+    #[test]
+    fn a_recovered_log_may_lack_only_entries_that_the_checkpoint_has_applied() {
+        let at = |index| LogPosition { index, ..LogPosition::default() };
+        let recover_from = |first: u64| {
+            let mut log = LogIndex::recovered(None, None, Some(at(120)));
+            log.purge_recovered(at(49));
+            for position in (first..130).map(at) {
+                let loc = Loc { batch: 0, at: 0, len: 0 };
+                log.push_recovered(RecoveredEntry {
+                    position,
+                    len: 0,
+                    loc,
+                    cached: None,
+                    blocks: None,
+                });
+            }
+            log.finish_recovery(Some(at(49))).map(|purge| (purge, log.len()))
+        };
+        assert_eq!(recover_from(50), Ok((None, 80)));
+        assert_eq!(recover_from(100), Ok((Some(at(120)), 9)));
+        assert_eq!(recover_from(121), Ok((Some(at(120)), 9)));
+        assert!(recover_from(122).is_err());
+    }
 }

@@ -125,45 +125,25 @@ fn a_corrupt_entry_shortens_an_early_purge() {
     assert_eq!(group.lost_tail(), Some(at(149)));
 }
 
-/// A forced recovery can replace the lost entries with others.
+/// The record of the longer purge is still in the WAL. A forced recovery has replaced its entries.
 #[test]
-fn a_shortened_purge_spares_the_entries_that_replace_the_lost_ones() {
-    for applied in [120, 149, 155] {
+fn a_shortened_purge_ends_at_the_checkpoint_and_stays_there() {
+    for index in [120, 149, 155] {
         let (mut disk, store, group) = after_corruption();
+        // This group keeps the tail between that record and the new entries.
+        let other = durable(|done| store.create_group(CopysetId(2), done)).expect("create");
+        append(&other, 0..1);
         for index in 100..160 {
             durable(|done| group.append(vec![entry(2, index, 4096)], done)).expect("append");
         }
-        checkpoint_at(&store, &group, entry(2, applied, 0).position);
+        let applied = entry(2, index, 0).position;
+        checkpoint_at(&store, &group, applied);
         for _ in 0..2 {
             let (next, store, group) = after_power_loss(&disk);
-            assert_eq!(group.log_state().last_purged, Some(at(99)), "applied {applied}");
-            assert_eq!(indexes(&group), Vec::from_iter(100..160));
+            assert_eq!(group.log_state().last_purged, Some(applied));
+            assert_eq!(indexes(&group), Vec::from_iter(index + 1..160));
             checkpoint(&store).expect("checkpoint");
             disk = next;
         }
     }
-}
-
-/// After a crash right behind its checkpoint, the WAL has no record of the install's purge.
-#[test]
-fn a_shortened_purge_does_not_undo_that_of_a_later_install() {
-    let (disk, _store, group) = after_corruption();
-    append(&group, 100..160);
-    disk.record();
-    let install = group.begin_install().expect("install");
-    durable(|done| {
-        install.commit(at(155), Bytes::new(), done);
-        Ok(())
-    })
-    .expect("commit");
-    let (recording, count) = (disk.recording().expect("it records"), disk.recorded());
-    let mut installed = 0;
-    for operations in 1..=count {
-        let (_store, found) = open(&Arc::new(recording.after_crash(operations, || false)));
-        if found[0].applied == Some(at(155)) {
-            assert_eq!(found[0].log_state.last_purged, Some(at(155)), "after {operations}");
-            installed += 1;
-        }
-    }
-    assert!(installed > 0);
 }
