@@ -3,12 +3,10 @@
 //! group's next append, and is left out while the WAL is full.
 
 use std::sync::atomic::Ordering;
-use std::time::Duration;
 
 use crate::log::index::LogIndex;
 use crate::wal::format::Record;
-use crate::wal::queue::{Job, Queued};
-use crate::wal::space::{Purpose, WalSpace};
+use crate::wal::queue::Queued;
 use crate::{Group, LogPosition, Store};
 
 impl Store {
@@ -69,10 +67,8 @@ impl Group {
         if log.removed || !self.records_commits() {
             return None;
         }
-        let (core, cost) = (self.core(), WalSpace::cost(Record::LEN_MAX));
-        core.wal.reserve(cost, Purpose::Entries, Duration::ZERO, &core.device, || ()).ok()?;
+        let queued = self.core().reserve_optional(self.id(), Record::Committed(position))?;
         log.recorded_commit = Some(position);
-        let job = Job::Record { group: self.id(), record: Record::Committed(position) };
-        Some(Queued::new(job, cost))
+        Some(queued)
     }
 }

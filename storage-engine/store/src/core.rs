@@ -16,7 +16,8 @@ use crate::root::{self, Root};
 use crate::simulate::{Loops, Waker, is_simulated};
 use crate::space::Space;
 use crate::store::Done;
-use crate::wal::queue::Queue;
+use crate::wal::format::Record;
+use crate::wal::queue::{Job, Queue, Queued};
 use crate::wal::ring::Ring;
 use crate::wal::space::{Purpose, WalSpace};
 use crate::wal::writer::{Capture, WriterStats};
@@ -74,6 +75,13 @@ impl Core {
             self.signal_pressure();
             self.serve();
         })
+    }
+
+    /// Reserves WAL space for a record that nothing waits for. None while the WAL is full.
+    pub fn reserve_optional(&self, group: CopysetId, record: Record) -> Option<Queued> {
+        let cost = WalSpace::cost(Record::LEN_MAX);
+        self.wal.reserve(cost, Purpose::Entries, Duration::ZERO, &self.device, || ()).ok()?;
+        Some(Queued::new(Job::Record { group, record }, cost))
     }
 
     /// Requests a checkpoint, and a purge by the host. Freeing log space takes both.

@@ -6,15 +6,12 @@
 //! no new format, but a restarted replica cannot send those entries to a lagging member.
 
 use std::sync::atomic::Ordering;
-use std::time::Duration;
 
 use crate::Store;
 use crate::core::Core;
 use crate::group::GroupInner;
 use crate::log::relocate::{cost, limit};
 use crate::wal::format::Record;
-use crate::wal::queue::{Job, Queued};
-use crate::wal::space::{Purpose, WalSpace};
 
 /// A backlog is long from this part of the limit of a relocation on.
 const LONG_PART: u64 = 2;
@@ -78,12 +75,8 @@ impl GroupInner {
         let Some(upto) = log.held_commit().filter(|it| it.index >= log.first_uncovered()) else {
             return;
         };
-        let cost = WalSpace::cost(Record::LEN_MAX);
-        if core.wal.reserve(cost, Purpose::Entries, Duration::ZERO, &core.device, || ()).is_err() {
-            return;
-        }
+        let Some(queued) = core.reserve_optional(self.id, Record::Purge(upto)) else { return };
         log.defer_purge(upto);
-        let job = Job::Record { group: self.id, record: Record::Purge(upto) };
-        core.queue.push([Queued::new(job, cost)], log);
+        core.queue.push([queued], log);
     }
 }
