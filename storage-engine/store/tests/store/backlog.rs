@@ -3,19 +3,14 @@
 use std::ops::Range;
 use std::sync::Arc;
 
-use bytes::Bytes;
-use curve_store::{Group, LogPosition, SimDisk, StateProvider, Store, StoreError};
+use curve_store::{Group, SimDisk, Store, StoreError};
 use curve_types::CopysetId;
 
-use crate::rig::{Blob, checkpoint, durable, entry, open, sim};
+use crate::rig::{at, checkpoint, checkpoint_at, durable, entry, open, sim};
 
 const GROUP: CopysetId = CopysetId(1);
 /// A ring of 8 MiB relocates up to 1 MiB, or a hundred of these entries.
 const LEN: usize = 10_000;
-
-fn at(index: u64) -> LogPosition {
-    entry(1, index, 0).position
-}
 
 fn start() -> (Arc<SimDisk>, Store, Group) {
     let disk = sim(128 << 20, 8 << 20);
@@ -43,12 +38,6 @@ fn after_power_loss(disk: &SimDisk) -> (Arc<SimDisk>, Store, Group) {
     let (store, _) = open(&disk);
     let group = store.group(GROUP).expect("the group");
     (disk, store, group)
-}
-
-fn checkpoint_at(store: &Store, group: &Group, applied: LogPosition) {
-    let provider: Arc<dyn StateProvider> = Arc::new(Blob(Some(applied), Bytes::new()));
-    group.set_state_provider(&provider);
-    checkpoint(store).expect("checkpoint");
 }
 
 fn indexes(group: &Group) -> Vec<u64> {

@@ -2,16 +2,12 @@
 
 use std::sync::Arc;
 
-use curve_store::{Group, LogPosition, SimDisk, Store};
+use curve_store::{Group, SimDisk, Store};
 use curve_types::CopysetId;
 
-use crate::rig::{durable, each_format, entry, open, sim};
+use crate::rig::{at, durable, each_format, entry, open, sim};
 
 const GROUP: CopysetId = CopysetId(1);
-
-fn at(index: u64) -> LogPosition {
-    entry(1, index, 0).position
-}
 
 fn append(group: &Group, index: u64) {
     durable(|done| group.append(vec![entry(1, index, 100)], done)).expect("append");

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use curve_store::{Group, LogEntry, LogPosition, SimDisk, StateProvider, StoreOptions};
 use curve_types::CopysetId;
 
-use crate::rig::{Blob, checkpoint, durable, entry, open, open_with, options, sim};
+use crate::rig::{Blob, checkpoint, checkpoint_at, durable, entry, open, open_with, options, sim};
 
 const GROUP: CopysetId = CopysetId(1);
 const SIZE: u64 = 64 << 20;
@@ -93,9 +93,7 @@ fn disk_with_stuck_log(entries: &[LogEntry], applied: LogPosition) -> Arc<SimDis
     entries.iter().for_each(|entry| append(&stuck, entry));
     (0..7).for_each(|index| append(&other, &entry(1, index, 1_000_001)));
     durable(|done| store.remove_group(other.id(), done)).expect("remove");
-    let provider: Arc<dyn StateProvider> = Arc::new(Blob(Some(applied), Bytes::new()));
-    stuck.set_state_provider(&provider);
-    checkpoint(&store).expect("checkpoint");
+    checkpoint_at(&store, &stuck, applied);
     disk
 }
 

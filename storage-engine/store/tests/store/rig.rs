@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use curve_store::{
-    Done, FormatOptions, Install, LogEntry, LogPosition, RecoveredGroup, SimDisk, StateProvider,
-    Store, StoreError, StoreOptions, Written, format_small,
+    Done, FormatOptions, Group, Install, LogEntry, LogPosition, RecoveredGroup, SimDisk,
+    StateProvider, Store, StoreError, StoreOptions, Written, format_small,
 };
 use curve_types::{ChunkIndex, ChunkKey, ClusterId, DeviceId, VolumeId};
 
@@ -95,6 +95,18 @@ pub fn checkpoint(store: &Store) -> Result<(), StoreError> {
         store.checkpoint(done);
         Ok(())
     })
+}
+
+/// Writes a checkpoint in which the group has applied this entry.
+pub fn checkpoint_at(store: &Store, group: &Group, applied: LogPosition) {
+    let provider: Arc<dyn StateProvider> = Arc::new(Blob(Some(applied), Bytes::new()));
+    group.set_state_provider(&provider);
+    checkpoint(store).expect("checkpoint");
+}
+
+/// The position of an entry of term 1.
+pub fn at(index: u64) -> LogPosition {
+    entry(1, index, 0).position
 }
 
 pub fn entry_of(term: u64, index: u64, payload: &[u8]) -> LogEntry {
