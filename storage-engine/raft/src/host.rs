@@ -353,7 +353,7 @@ impl RaftHost {
     pub fn set_feature_level(&self, level: u32) {
         self.host.snapshots.feature_level.store(level, Ordering::Relaxed);
         if Feature::CommitHistory.is_enabled_at(level) {
-            self.host.shared.store.allow_commit_records();
+            self.host.shared.store.allow_level_2_records();
         }
     }
 

@@ -6,15 +6,15 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use curve_store::{Group, LogEntry, Store};
 
-/// Proposals are rejected above this WAL usage, in thirty-seconds, except for a single one that
-/// finds the WAL below `FULL`.
+/// Proposals are rejected above this WAL usage, in thirty-seconds.
 const PROPOSE_LIMIT: u64 = 24;
 /// Appends from leaders are rejected above this usage. It is higher because other members have
 /// already accepted the entries, but below the last sixteenth, which the store reserves for votes
 /// and purges.
 const APPEND_LIMIT: u64 = 28;
 /// The limit for a group whose uncommitted entries keep the WAL full. Its new leader can commit them
-/// only together with an entry of its own, for which the other groups must leave room.
+/// only together with an entry of its own, for which the other groups must leave room. It may also
+/// take the room for relocations, because a relocation cannot free the space of live entries.
 const STALLED_APPEND_LIMIT: u64 = 29;
 /// From this usage on, all applied entries are purged. Must be below `PROPOSE_LIMIT` to be
 /// reachable.
@@ -24,6 +24,7 @@ const FULL: u64 = 23;
 
 pub(crate) struct WalAdmission {
     store: Store,
+    wal_len: u64,
     /// Bytes admitted and not yet answered. The store also counts some of them, which errs on the
     /// safe side.
     in_flight: Arc<AtomicU64>,
@@ -44,39 +45,47 @@ impl Drop for Admitted {
 
 impl WalAdmission {
     pub fn new(store: Store) -> Arc<Self> {
-        Arc::new(Self { store, in_flight: Arc::default() })
+        let wal_len = store.usage().wal_bytes_total;
+        Arc::new(Self { store, wal_len, in_flight: Arc::default() })
     }
 
     pub fn admit_proposal(&self, bytes: usize) -> Option<Admitted> {
-        // In a small ring, a large proposal would otherwise be rejected before anything frees space.
-        let is_alone = self.in_flight.load(Ordering::Acquire) == 0;
-        let limit = if is_alone && !self.is_full() { APPEND_LIMIT } else { PROPOSE_LIMIT };
-        self.admit(1, bytes, limit)
+        self.admit(1, bytes, self.limit(PROPOSE_LIMIT))
     }
 
     pub fn admit_append(&self, group: &Group, entries: usize, bytes: usize) -> Option<Admitted> {
-        let admitted = self.admit(entries, bytes, APPEND_LIMIT);
+        let admitted = self.admit(entries, bytes, self.limit(APPEND_LIMIT));
         if admitted.is_none() && group.has_old_uncommitted_entry() {
-            return self.admit(entries, bytes, STALLED_APPEND_LIMIT);
+            return self.admit(entries, bytes, self.part(STALLED_APPEND_LIMIT));
         }
         admitted
     }
 
     pub fn is_urgent(&self) -> bool {
-        self.store.usage().log_sixteenths() * 2 >= URGENT
+        self.store.usage().log_sixteenths() * 2 >= URGENT || self.store.is_wal_space_requested()
     }
 
     pub fn is_full(&self) -> bool {
-        let usage = self.store.usage();
-        usage.wal_bytes_used >= usage.wal_bytes_total / 32 * FULL
+        self.store.usage().wal_bytes_used >= self.part(FULL) || self.store.is_wal_space_requested()
     }
 
-    fn admit(&self, entries: usize, bytes: usize, thirty_seconds: u64) -> Option<Admitted> {
+    fn part(&self, thirty_seconds: u64) -> u64 {
+        self.wal_len / 32 * thirty_seconds
+    }
+
+    fn limit(&self, thirty_seconds: u64) -> u64 {
+        self.part(thirty_seconds).min(self.store.wal_bytes_admissible())
+    }
+
+    fn admit(&self, entries: usize, bytes: usize, limit: u64) -> Option<Admitted> {
         let bytes = (bytes + entries * LogEntry::WAL_OVERHEAD_MAX) as u64;
-        let usage = self.store.usage();
+        let used = self.store.usage().wal_bytes_used;
         let before = self.in_flight.fetch_add(bytes, Ordering::AcqRel);
         let admitted = Admitted { in_flight: self.in_flight.clone(), bytes };
-        let limit = usage.wal_bytes_total / 32 * thirty_seconds;
-        (usage.wal_bytes_used + before + bytes <= limit).then_some(admitted)
+        if used + bytes > limit {
+            // In a small ring, a large write can be rejected below `URGENT`.
+            self.store.request_wal_usage(limit.saturating_sub(bytes));
+        }
+        (used + before + bytes <= limit).then_some(admitted)
     }
 }

@@ -10,17 +10,17 @@ use crate::wal::queue::Queued;
 use crate::{Group, LogPosition, Store};
 
 impl Store {
-    /// Enables commit records, which versions up to 0.2.0 refuse. They are also enabled if the WAL
-    /// had one at the open.
-    pub fn allow_commit_records(&self) {
-        self.core().records_commits.store(true, Ordering::Relaxed);
+    /// Enables commit records and relocated entries, which versions up to 0.2.0 refuse. They are
+    /// also enabled if the WAL had either at the open.
+    pub fn allow_level_2_records(&self) {
+        self.core().writes_level_2_records.store(true, Ordering::Relaxed);
     }
 }
 
 impl Group {
-    /// See `Store::allow_commit_records`.
+    /// See `Store::allow_level_2_records`.
     pub fn records_commits(&self) -> bool {
-        self.core().records_commits.load(Ordering::Relaxed)
+        self.core().writes_level_2_records.load(Ordering::Relaxed)
     }
 
     /// Notes that the log is committed at least up to this entry. Writes nothing.
@@ -40,16 +40,17 @@ impl Group {
         self.inner.log().held_commit()
     }
 
-    /// Whether an entry that is not known to be committed is more than half a ring behind the head of
-    /// the WAL. Only a commit, or a new leader's truncation, is sure to free that space.
+    /// Whether an entry that is not known to be committed has been relocated, or is more than half
+    /// a ring behind the head of the WAL. Only a commit, or a new leader's truncation, is sure to
+    /// free that space.
     pub fn has_old_uncommitted_entry(&self) -> bool {
         let wal = &self.core().wal;
         let head = wal.head();
         let log = self.inner.log();
         let after_commit = log.held_commit().map_or(0, |commit| commit.index + 1);
         let from = after_commit.max(log.first_unapplied());
-        let first = log.select(from..u64::MAX, 0).first().and_then(|slot| slot.loc);
-        first.is_some_and(|loc| loc.batch + wal.len / 2 < head)
+        let is_old = |lsn: u64| lsn + wal.len / 2 < head;
+        log.has_relocated_from(from) || log.lowest_lsn(from).is_some_and(is_old)
     }
 
     /// Queues a commit record if one is due, for a group that has no further append. Never blocks.

@@ -47,8 +47,8 @@ pub(crate) struct Core {
     pub gate: RwLock<()>,
     /// The host allows format 1.
     pub may_migrate: AtomicBool,
-    /// See `Store::allow_commit_records`.
-    pub records_commits: AtomicBool,
+    /// See `Store::allow_level_2_records`.
+    pub writes_level_2_records: AtomicBool,
     /// Total length of the entry records that were appended since the open.
     pub appended_bytes: AtomicU64,
     pub maintenance: Maintenance,

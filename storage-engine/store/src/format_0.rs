@@ -23,7 +23,7 @@ use crate::payload::Blocks;
 use crate::root::{self, Root};
 use crate::superblock::{self, Layout};
 use crate::table::{BlockAddr, Table, TableBlock, Written};
-use crate::wal::format::{BatchBuilder, BatchHeader, Found, Record, add_entry, records};
+use crate::wal::format::{BatchBuilder, BatchHeader, EntryForm, Found, Record, add_entry, records};
 use crate::{
     FormatOptions, LogEntry, LogPosition, Store, StoreOptions, Superblock, Vote, format_small,
     format_small_with_log, with_log,
@@ -208,7 +208,7 @@ fn written() -> Arc<SimDisk> {
         match logged {
             Logged::Record(record) => record.add_to(&mut batch, group),
             Logged::Entry(entry, blocks) => {
-                add_entry(&mut batch, group, &entry, blocks.as_ref());
+                add_entry(&mut batch, group, &entry, blocks.as_ref(), EntryForm::Ordinary);
             }
         }
     }

@@ -7,6 +7,7 @@ mod flush;
 mod write_checkpoint;
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use self::flush::Flusher;
@@ -15,12 +16,11 @@ use crate::StoreError;
 use crate::chunk_map::Summary;
 use crate::core::{Core, PendingInstall, Requests};
 use crate::defragment::Defragmenter;
-use crate::log::relocate::relocate_entries;
+use crate::log::relocate::{oldest, whole_logs};
 use crate::prezero::Prezeroer;
 use crate::recover::Durable;
 use crate::root::Root;
 use crate::trim::Trimmer;
-use crate::wal::space::Purpose;
 
 /// Dropped tables released per step (up to 4 GiB of data), and the pause between steps, which
 /// leaves the disk and the ledger to other work. A step must have room for the largest page.
@@ -230,31 +230,44 @@ impl MaintenanceThread {
         self.core.write_root(&end, |newest| Root { tail_lsn, ..newest.clone() })
     }
 
+    fn is_wal_short(&self) -> bool {
+        let wal = &self.core.wal;
+        wal.has_target() || wal.used() >= wal.len / 16 * self.core.options.log_relocate_from
+    }
+
     /// Once the ring is full enough, relocates entries that groups can neither apply nor purge, and
     /// advances the tail past them.
     fn relocate_entries(&mut self) -> Result<(), StoreError> {
-        let (wal, part) = (&self.core.wal, self.core.wal.len / 16);
-        if wal.used() < part * self.core.options.log_relocate_from {
+        if !self.is_wal_short() {
             return Ok(());
         }
+        let (core, part) = (&self.core, self.core.wal.len / 16);
         self.relocate_due_at.get_or_insert_with(|| Instant::now() + RELOCATE_RETRY);
-        if wal.head() < self.relocate_at {
+        if core.wal.head() < self.relocate_at {
             return Ok(());
         }
-        // Only groups with entries in the oldest quarter of the ring are stuck.
-        let root = self.core.root();
-        let soon = root.tail_lsn + wal.len / 4;
-        let mut groups = self.core.groups();
-        groups.retain(|group| group.log().tail(None).is_some_and(|tail| tail < soon));
-        // The reserve is used only if the tail can then advance, which it cannot beyond the checkpoint.
-        let frees_space = root.checkpoint_lsn >= soon;
-        let purpose = if frees_space { Purpose::Reclaim } else { Purpose::Entries };
-        let is_relocated = relocate_entries(&self.core, &groups, purpose)?;
-        self.relocate_at = wal.head() + if is_relocated { part } else { part / 8 };
-        if !is_relocated {
+        self.advance_tail()?;
+        if !self.is_wal_short() {
             return Ok(());
         }
-        flush::barrier(&self.core)?;
+        let root = core.root();
+        let is_checkpoint_near = root.checkpoint_lsn < root.tail_lsn + core.wal.len / 4;
+        if core.wal.has_target() && is_checkpoint_near && core.wal.since_checkpoint() > part / 2 {
+            // The tail cannot pass the checkpoint.
+            core.maintenance.request_checkpoint();
+        }
+        let in_steps = core.writes_level_2_records.load(Ordering::Relaxed);
+        let relocate = if in_steps { oldest::relocate } else { whole_logs::relocate };
+        if !relocate(core)? {
+            self.relocate_at = core.wal.head() + part / 8;
+            return Ok(());
+        }
+        match in_steps {
+            // Other requests are served before the next step.
+            true => core.maintenance.request_advance(),
+            false => self.relocate_at = core.wal.head() + part,
+        }
+        flush::barrier(core)?;
         self.advance_tail()
     }
 }

@@ -44,7 +44,8 @@ pub struct StoreOptions {
     /// With a separate WAL device, new records are followed by a root with the WAL's head, but no
     /// sooner than this after the last such root. An earlier copy of that device is then refused.
     pub head_root_interval: Duration,
-    /// How long `append` waits for space in a full WAL before it returns `WalFull`.
+    /// How long `append` waits for space in a full WAL before it returns `WalFull`, and how long a
+    /// `Store::request_wal_usage` lasts.
     pub wal_full_wait: Duration,
     /// A WAL batch is closed once its records are this long. The default is also the maximum.
     pub wal_batch_bytes: usize,

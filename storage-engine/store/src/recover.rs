@@ -19,11 +19,11 @@ use crate::directory::{Directory, GroupImage};
 #[cfg(feature = "sim")]
 use crate::disk::Disk;
 use crate::health::Device;
-use crate::log::index::{Loc, LogIndex, RecoveredEntry};
+use crate::log::index::{Loc, LogIndex, RecoveredEntry, RelocatedEntries};
 use crate::log::{LogEntry, LogPosition};
 use crate::payload::{self, Blocks};
 use crate::root::Root;
-use crate::wal::format::{Found, RawRecord, Record};
+use crate::wal::format::{EntryForm, Found, RawRecord, Record};
 use crate::wal::ring::Ring;
 use crate::wal::scan::{End, scan};
 use crate::wal::writer::{Capture, WalGroup};
@@ -51,7 +51,7 @@ pub(crate) struct Recovery {
     pub starts_generation: bool,
     /// Purges that recovery has made, and that the open must record before their space is reused.
     pub purges: Vec<(CopysetId, LogPosition)>,
-    pub has_commit_record: bool,
+    pub has_level_2_record: bool,
     /// The state from which the WAL writer resumes.
     pub next: Capture,
 }
@@ -67,7 +67,7 @@ pub(crate) fn recover(
     let (replay, device) = (RefCell::new(Replay::new(root, directory, store)?), &store.device);
     // A relocated entry's payload was written with an earlier batch and cannot be torn.
     let whole = |record: &RawRecord<'_>| {
-        Ok(replay.borrow().holds(record) || payload_is_intact(device, superblock, record)?)
+        Ok(replay.borrow().is_copy(record) || payload_is_intact(device, superblock, record)?)
     };
     let end = scan(ring, superblock.salt(), root, whole, |batch, at, len, record| {
         replay.borrow_mut().on_record(Loc { batch, at, len }, record)
@@ -121,6 +121,8 @@ struct Replay {
     groups: BTreeMap<CopysetId, FoundGroup>,
     /// For each group, the copies so far of a relocation whose first originals are before the tail.
     copies: BTreeMap<CopysetId, Vec<RecoveredEntry>>,
+    /// These come in any order, so they are merged into the logs only at the end.
+    relocated: BTreeMap<CopysetId, RelocatedEntries>,
     dropped: Vec<Arc<Page>>,
     alloc: Allocator,
     losses: u32,
@@ -129,7 +131,7 @@ struct Replay {
     last_change: Option<u64>,
     /// Position of the last batch that had a `Record::Open`.
     last_open: Option<u64>,
-    has_commit_record: bool,
+    has_level_2_record: bool,
 }
 
 impl Replay {
@@ -144,13 +146,14 @@ impl Replay {
             checkpoint_lsn: root.checkpoint_lsn,
             groups: BTreeMap::new(),
             copies: BTreeMap::new(),
+            relocated: BTreeMap::new(),
             dropped: directory.dropped,
             alloc,
             losses: directory.losses,
             wal: Capture::default(),
             last_change: None,
             last_open: None,
-            has_commit_record: false,
+            has_level_2_record: false,
         };
         for GroupImage { id, meta, chunks, .. } in directory.groups {
             let wal = WalGroup {
@@ -170,11 +173,12 @@ impl Replay {
         Ok(replay)
     }
 
-    /// Whether the record repeats an entry that was already recovered.
-    fn holds(&self, record: &RawRecord<'_>) -> bool {
+    /// Whether the record is a relocated entry, or repeats one that was already recovered.
+    fn is_copy(&self, record: &RawRecord<'_>) -> bool {
         let Ok(Found::Entry(entry)) = record.decode() else { return false };
         let found = self.groups.get(&record.group);
-        found.is_some_and(|found| found.log.holds_placed(entry.position, entry.blocks.as_ref()))
+        let holds = |it: &FoundGroup| it.log.holds_placed(entry.position, entry.blocks.as_ref());
+        entry.form == EntryForm::Relocated || found.is_some_and(holds)
     }
 
     fn on_record(&mut self, loc: Loc, record: &RawRecord<'_>) -> Result<(), StoreError> {
@@ -201,8 +205,11 @@ impl Replay {
                 };
                 let cached = head.map(|(entry, payload)| LogEntry { payload, ..entry });
                 let (position, len) = (entry.position, entry.len());
-                let blocks = entry.blocks;
-                self.on_entry(id, RecoveredEntry { position, len, loc, cached, blocks });
+                let recovered = RecoveredEntry { position, len, loc, cached, blocks: entry.blocks };
+                match entry.form {
+                    EntryForm::Ordinary => self.on_entry(id, recovered),
+                    EntryForm::Relocated => self.on_relocated(id, recovered),
+                }
             }
             Found::Record(record) => self.on_change(id, &record, loc.start()),
         }
@@ -264,11 +271,23 @@ impl Replay {
         copies.into_iter().for_each(|copy| log.push_recovered(copy));
     }
 
+    fn on_relocated(&mut self, id: CopysetId, entry: RecoveredEntry) {
+        self.has_level_2_record = true;
+        if self.log_at(id, entry.loc.start()).is_some() {
+            self.relocated.entry(id).or_default().insert(entry.position.index, entry);
+        }
+    }
+
     fn on_change(&mut self, id: CopysetId, record: &Record, lsn: u64) {
-        self.has_commit_record |= matches!(record, Record::Committed(_));
+        self.has_level_2_record |= matches!(record, Record::Committed(_));
         if let Some(log) = self.log_at(id, lsn) {
             match record {
-                Record::Truncate(kept) => log.truncate_after(*kept),
+                Record::Truncate(kept) => {
+                    log.truncate_after(*kept);
+                    if let Some(relocated) = self.relocated.get_mut(&id) {
+                        relocated.split_off(&kept.map_or(0, |kept| kept.saturating_add(1)));
+                    }
+                }
                 Record::Purge(upto) => log.purge_recovered(*upto),
                 Record::Committed(upto) => {
                     log.committed = Some(*upto);
@@ -308,6 +327,7 @@ impl Replay {
     }
 
     fn remove(&mut self, id: CopysetId) {
+        self.relocated.remove(&id);
         if let Some(mut found) = self.groups.remove(&id) {
             self.dropped.append(&mut found.chunks.remove_all().pages);
         }
@@ -317,6 +337,10 @@ impl Replay {
         let mut purges = Vec::new();
         for (id, found) in &mut self.groups {
             let purged = self.wal.groups.get(id).and_then(|known| known.last_purged);
+            let relocated = self.relocated.remove(id).unwrap_or_default();
+            found.log.merge_relocated(relocated).map_err(|why| {
+                StoreError::corrupt(format!("the log of copyset {id} is inconsistent: {why}"))
+            })?;
             let unrecorded = found.log.finish_recovery(purged).map_err(|why| {
                 StoreError::corrupt(format!("the log of copyset {id} has a gap: {why}"))
             })?;
@@ -342,7 +366,7 @@ impl Replay {
             generation: end.generation + u64::from(starts_generation),
             groups: std::mem::take(&mut self.wal.groups),
         };
-        let Self { groups, dropped, alloc, losses, has_commit_record, .. } = self;
+        let Self { groups, dropped, alloc, losses, has_level_2_record, .. } = self;
         Ok(Recovery {
             groups,
             dropped,
@@ -351,7 +375,7 @@ impl Replay {
             end,
             starts_generation,
             purges,
-            has_commit_record,
+            has_level_2_record,
             next,
         })
     }

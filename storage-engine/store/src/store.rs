@@ -15,6 +15,7 @@ use crate::data::DataArea;
 use crate::group::GroupInner;
 use crate::health::Device;
 use crate::log::index::LogIndex;
+use crate::log::relocate;
 use crate::maintenance::MaintenanceThread;
 use crate::recover::{Durable, Recovery, recover};
 use crate::root::{self, Root};
@@ -306,11 +307,34 @@ impl Store {
     }
 
     /// Registers a callback that asks the host to purge; the store checkpoints by itself. It runs
-    /// on the IO thread and must not block. It fires when the log becomes half full (see
-    /// `Usage::log_sixteenths`) or reaches `log_pressure_entries`, again for each further 1/16, and
-    /// before an append waits for space in a full WAL.
+    /// on any thread and must not block. It fires when the log becomes half full (see
+    /// `Usage::log_sixteenths`) or reaches `log_pressure_entries`, again for each further 1/16,
+    /// before an append waits for space in a full WAL, and in `request_wal_usage`.
     pub fn on_wal_pressure(&self, callback: Box<dyn Fn() + Send + Sync>) {
         *self.core().pressure.write() = Some(callback);
+    }
+
+    /// The WAL usage up to which a host may admit entries. In a small ring, the rest is needed to
+    /// relocate the largest entry.
+    pub fn wal_bytes_admissible(&self) -> u64 {
+        let len = self.core().wal.len;
+        len - relocate::room(len)
+    }
+
+    /// Frees WAL space in the background until at most `target` bytes are in use, even below
+    /// `log_relocate_from`. The request expires after `wal_full_wait` unless it is repeated.
+    pub fn request_wal_usage(&self, target: u64) {
+        let core = self.core();
+        // Checkpoints keep up to a quarter in use anyway.
+        if core.wal.set_target(target.max(core.wal.len / 4), core.options.wal_full_wait) {
+            core.maintenance.request_advance();
+            core.call_pressure();
+        }
+    }
+
+    /// Whether a `request_wal_usage` is still pending.
+    pub fn is_wal_space_requested(&self) -> bool {
+        self.core().wal.has_target()
     }
 
     /// See `StoreOptions`.
@@ -364,7 +388,7 @@ fn build_core(
     let core = Arc::new(Core {
         wal: WalSpace::new(layout.wal_len, root.tail_lsn, found.end.lsn, root.checkpoint_lsn),
         may_migrate: AtomicBool::new(superblock.format == superblock::FORMAT_1),
-        records_commits: AtomicBool::new(found.has_commit_record),
+        writes_level_2_records: AtomicBool::new(found.has_level_2_record),
         appended_bytes: AtomicU64::new(0),
         durable_batch: AtomicU64::new(options.known_batch),
         superblock,

@@ -80,7 +80,8 @@ async fn run_periodic(host: Weak<Host>, pressure: Arc<Notify>) {
         host.shared.metrics.incomplete.set(incomplete as i64);
         host.shared.metrics.groups.set(groups.len() as i64);
         // Entries retained for a lagging follower at the last purge may be purgeable by now.
-        if host.shared.store.usage().log_sixteenths() >= 8 {
+        if host.shared.store.usage().log_sixteenths() >= 8 || host.shared.wal_admission.is_urgent()
+        {
             pressure.notify_one();
         }
         groups.iter().for_each(|core| core.group.flush_committed());

@@ -16,7 +16,7 @@ impl Host {
         let id = group.id();
         if has_history(&state) {
             // The level has been reached, and the MDS that would say so may be down.
-            self.shared.store.allow_commit_records();
+            self.shared.store.allow_level_2_records();
         }
         let make = |group: &_, state| (self.factory)(id, group, state);
         Replica::new(group, applied, state, self.shared.children.clone(), make)

@@ -4,7 +4,7 @@
 use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
-use curve_store::{SimDisk, Store, StoreError, StoreOptions};
+use curve_store::{LogEntry, SimDisk, Store, StoreError, StoreOptions};
 use curve_types::CopysetId;
 use curve_wire::feature_level::SUPPORTED;
 use futures::future::join_all;
@@ -32,7 +32,7 @@ fn fill_with_votes(disk: &Arc<SimDisk>) {
     assert!(matches!(error, Some(StoreError::WalFull { .. })), "{error:?}");
 }
 
-/// Writes more than the store relocates, and less than starts a checkpoint.
+/// Writes more than the store relocates below feature level 2, and less than starts a checkpoint.
 async fn write_long_log(cluster: &Cluster, running: &[usize]) -> Map {
     let value = "v".repeat(3_000);
     for _ in 0..10 {
@@ -42,6 +42,14 @@ async fn write_long_log(cluster: &Cluster, running: &[usize]) -> Map {
     let expected = Map::from([("key".into(), value.into()), ("last".into(), "value".into())]);
     cluster.agree(running, &expected).await;
     expected
+}
+
+/// Writes twice the length of the WAL to `OTHER`.
+async fn fill_two_laps(cluster: &Cluster, value_len: usize) {
+    let filler = "x".repeat(value_len);
+    for _ in 0..2 * cluster.wal_len / value_len as u64 {
+        cluster.put_to(OTHER, "filler", &filler).await;
+    }
 }
 
 /// Kills a node right after it has purged all applied entries of `GROUP`.
@@ -93,10 +101,7 @@ async fn restart_with_a_long_log_and_no_quorum(feature_level: u32) {
     }
 
     cluster.restart(0).await;
-    let filler = "x".repeat(FILLER_LEN);
-    for _ in 0..2 * cluster.wal_len / filler.len() as u64 {
-        cluster.put_to(OTHER, "filler", &filler).await;
-    }
+    fill_two_laps(&cluster, FILLER_LEN).await;
     cluster.restart(1).await;
     cluster.put("after", "value").await;
     expected.insert("after".into(), "value".into());
@@ -114,8 +119,7 @@ async fn a_long_log_without_a_quorum_leaves_the_wal_to_other_groups_without_comm
 }
 
 /// The write does not fit long before the usage at which old entries are relocated.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_group_without_a_quorum_leaves_the_smallest_wal_to_the_largest_writes() {
+async fn write_the_largest_entries_beside_a_group_without_a_quorum(feature_level: u32) {
     let mut cluster = Cluster::start(3).await;
     cluster.form(3).await;
     cluster.put("key", "value").await;
@@ -127,10 +131,17 @@ async fn a_group_without_a_quorum_leaves_the_smallest_wal_to_the_largest_writes(
     }
 
     cluster.restart(0).await;
-    let filler = "x".repeat((1 << 20) - 1);
-    for _ in 0..2 * cluster.wal_len / filler.len() as u64 {
-        cluster.put_to(OTHER, "filler", &filler).await;
+    cluster.host(0).set_feature_level(feature_level);
+    // Each length stops the WAL at a different usage.
+    for len in [(1 << 20) - 1, 1_500_001, 1_800_001, LogEntry::BYTES_MAX - 99] {
+        fill_two_laps(&cluster, len).await;
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_group_without_a_quorum_leaves_the_smallest_wal_to_the_largest_writes() {
+    write_the_largest_entries_beside_a_group_without_a_quorum(1).await;
+    write_the_largest_entries_beside_a_group_without_a_quorum(SUPPORTED).await;
 }
 
 /// Appends the entries of `GROUP` that a stopped node lacks to its log, without their commit.
@@ -145,7 +156,7 @@ async fn copy_log(cluster: &Cluster, from: usize, to: usize) {
 
 /// Returns a cluster whose nodes 1 and 2 are down, and the contents of `GROUP`. Node 0 has a long
 /// log of `GROUP` that lacks the last entry, and that it does not know to be committed. Node 3 has
-/// then filled the WAL of node 0 as the leader of `OTHER`.
+/// then filled the WAL of node 0 as the leader of `OTHER`, below feature level 2.
 async fn stalled_follower() -> (Cluster, Map) {
     /// The WAL keeps up to this much room, so that no filler is refused.
     const SLACK: usize = 32 << 10;
@@ -188,6 +199,25 @@ async fn stalled_follower() -> (Cluster, Map) {
     drop((leader, follower));
     assert!(cluster.host(0).is_wal_full());
     (cluster, expected)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_long_uncommitted_log_leaves_the_wal_to_other_groups_from_feature_level_2_on() {
+    let (mut cluster, mut expected) = stalled_follower().await;
+    cluster.host(0).set_feature_level(SUPPORTED);
+    fill_two_laps(&cluster, FILLER_LEN).await;
+    wait_for("WAL space", || (!cluster.host(0).is_wal_full()).then_some(())).await;
+    let log = |cluster: &Cluster| cluster.group(0).core.group.entries(0..u64::MAX, usize::MAX);
+    let before = log(&cluster).expect("read");
+    cluster.kill(0).await;
+    cluster.restart(0).await;
+    fill_two_laps(&cluster, FILLER_LEN).await;
+    assert!(log(&cluster).expect("read") == before, "the entries differ");
+
+    cluster.restart(1).await;
+    cluster.put("after", "value").await;
+    expected.insert("after".into(), "value".into());
+    cluster.agree(&[0, 1], &expected).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -1,5 +1,5 @@
 //! The backlog: entries that no checkpoint has applied. After a crash, a group without a quorum can
-//! apply only those that the WAL shows to be committed. The others must be few enough to relocate.
+//! apply only those that the WAL shows to be committed. The others must be relocated.
 //!
 //! Commit records show that from feature level 2 on. Below it, a long backlog is covered by *early
 //! purges*: purge records for committed entries that the log keeps until the next start. They need
@@ -10,17 +10,18 @@ use std::sync::atomic::Ordering;
 use crate::Store;
 use crate::core::Core;
 use crate::group::GroupInner;
-use crate::log::relocate::{cost, limit};
+use crate::log::relocate::cost;
+use crate::log::relocate::whole_logs::limit;
 use crate::wal::format::Record;
 
-/// A backlog is long from this part of the limit of a relocation on.
+/// A backlog is long from this part of the limit for relocating whole logs on.
 const LONG_PART: u64 = 2;
 /// The backlog is measured whenever this part of that limit has been appended.
 const MEASURED_PART: u64 = 8;
 
 impl Store {
     /// Whether the backlog would hinder other groups if its own stayed without a quorum. Either it
-    /// is near the limit of a relocation, or it takes much of the payload blocks or the entry
+    /// is near the limit for relocating whole logs, or it takes much of the payload blocks or the entry
     /// limit, which a relocation does not free.
     pub fn has_long_backlog(&self) -> bool {
         let core = self.core();
@@ -55,7 +56,7 @@ pub(crate) fn note_appended(core: &Core, bytes: u64) {
 }
 
 fn cover(core: &Core) {
-    if core.records_commits.load(Ordering::Relaxed) {
+    if core.writes_level_2_records.load(Ordering::Relaxed) {
         return;
     }
     let groups = core.groups();

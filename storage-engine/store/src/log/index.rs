@@ -1,11 +1,15 @@
 //! The in-memory index of one group's log: where each entry is cached and stored. Does no IO.
 
+mod recovery;
+
 use std::collections::VecDeque;
 use std::ops::Range;
 
+pub(crate) use self::recovery::{RecoveredEntry, RelocatedEntries};
 use crate::StoreError;
 use crate::log::{LogEntry, LogPosition, LogState, Vote};
 use crate::payload::{self, Blocks};
+use crate::wal::format::entry_record_len;
 
 /// Location of an entry's record in the WAL.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -49,20 +53,15 @@ impl Slot {
         self.blocks.as_ref().map_or(0, |blocks| blocks.len() as u64)
     }
 
+    /// Length of the entry's WAL record.
+    pub fn record_len(&self) -> usize {
+        entry_record_len(self.len, self.blocks.as_ref())
+    }
+
     /// The entry with its payload, if that is in memory.
     pub fn whole(&self) -> Option<&LogEntry> {
         self.cached.as_ref().filter(|entry| !payload::is_placeholder(&entry.payload))
     }
-}
-
-/// An entry that recovery has found in the WAL. The fields are those of `Slot`.
-pub(crate) struct RecoveredEntry {
-    pub position: LogPosition,
-    pub len: usize,
-    pub loc: Loc,
-    /// None, or has a placeholder payload.
-    pub cached: Option<LogEntry>,
-    pub blocks: Option<Blocks>,
 }
 
 /// A payload that was placed in the data area.
@@ -88,6 +87,8 @@ pub(crate) struct LogIndex {
     /// it has taken effect.
     deferred_purge: Option<LogPosition>,
     slots: VecDeque<Slot>,
+    /// No entry from this index on has been relocated, so their WAL positions ascend.
+    relocated_below: u64,
     /// Applied position of the last durable checkpoint.
     durable_applied: Option<LogPosition>,
     next_id: u64,
@@ -101,14 +102,6 @@ pub(crate) struct LogIndex {
 }
 
 impl LogIndex {
-    pub fn recovered(
-        vote: Option<Vote>,
-        lost: Option<LogPosition>,
-        applied: Option<LogPosition>,
-    ) -> Self {
-        Self { vote, lost, durable_applied: applied, ..Self::default() }
-    }
-
     pub fn vote_and_state(&self) -> (Option<Vote>, LogState) {
         (self.vote, self.state())
     }
@@ -123,14 +116,28 @@ impl LogIndex {
         self.slots.len() as u64
     }
 
-    /// The unpurged entries from `index` on: their number, their payload blocks, and the WAL
-    /// position of the first.
+    /// The unpurged entries from `index` on: their number, their payload blocks, and their
+    /// lowest WAL position.
     pub fn extent_from(&self, index: u64) -> Option<(u64, u64, Option<u64>)> {
         let index = index.max(self.last_purged.map_or(0, |purged| purged.index + 1));
         let at = usize::try_from(index.saturating_sub(self.first_index()?)).ok()?;
         let (first, last) = (self.slots.get(at)?, self.slots.back()?);
         let blocks = last.blocks_total - first.blocks_total + first.blocks_len();
-        Some(((self.slots.len() - at) as u64, blocks, first.loc.map(|loc| loc.batch)))
+        Some(((self.slots.len() - at) as u64, blocks, self.lowest_lsn(index)))
+    }
+
+    /// The lowest WAL position of the retained entries from `index` on.
+    pub fn lowest_lsn(&self, index: u64) -> Option<u64> {
+        let first = self.first_index()?;
+        let index = index.max(first);
+        let slots = self.slots.iter().skip((index - first) as usize);
+        let candidates = slots.take(self.relocated_below.saturating_sub(index) as usize + 1);
+        candidates.filter_map(|slot| slot.loc).map(|loc| loc.batch).min()
+    }
+
+    /// Whether an entry from `index` on has been relocated.
+    pub fn has_relocated_from(&self, index: u64) -> bool {
+        index < self.relocated_below && self.next_index().is_some_and(|next| index < next)
     }
 
     fn first_index(&self) -> Option<u64> {
@@ -159,13 +166,6 @@ impl LogIndex {
         id
     }
 
-    pub fn push_recovered(&mut self, entry: RecoveredEntry) {
-        let RecoveredEntry { position, len, loc, cached, blocks } = entry;
-        let id = self.push(position, len, cached, blocks);
-        self.place(position.index, id, loc);
-        self.durable(id);
-    }
-
     /// Marks this entry and all earlier ones durable.
     pub fn durable(&mut self, id: u64) {
         self.durable_below = id + 1;
@@ -190,6 +190,7 @@ impl LogIndex {
 
     fn drop_all(&mut self) {
         self.freed.extend(self.slots.drain(..).filter_map(|slot| slot.blocks));
+        self.relocated_below = 0;
     }
 
     fn slot_mut(&mut self, index: u64, id: u64) -> Option<&mut Slot> {
@@ -201,6 +202,18 @@ impl LogIndex {
     pub fn place(&mut self, index: u64, id: u64, loc: Loc) {
         if let Some(slot) = self.slot_mut(index, id) {
             slot.loc = Some(loc);
+        }
+    }
+
+    /// Records the location of a durable copy of the entry, unless the entry has been dropped.
+    pub fn relocated(&mut self, index: u64, id: u64, loc: Loc) {
+        if let Some(slot) = self.slot_mut(index, id) {
+            assert!(
+                slot.loc.is_some_and(|old| old.start() < loc.start()),
+                "a relocation backwards"
+            );
+            slot.loc = Some(loc);
+            self.relocated_below = self.relocated_below.max(index + 1);
         }
     }
 
@@ -218,6 +231,8 @@ impl LogIndex {
         while let Some(slot) = self.slots.pop_back_if(dropped) {
             self.freed.extend(slot.blocks);
         }
+        self.relocated_below =
+            self.relocated_below.min(kept.map_or(0, |kept| kept.saturating_add(1)));
     }
 
     /// Records that entries up to `upto` were lost to corruption.
@@ -278,14 +293,6 @@ impl LogIndex {
         self.drop_unneeded();
     }
 
-    /// Replays a purge, but only up to the checkpoint's applied position: later entries have to be
-    /// applied again.
-    pub fn purge_recovered(&mut self, upto: LogPosition) {
-        if let Some(applied) = self.durable_applied {
-            self.purge(if applied.index <= upto.index { applied } else { upto });
-        }
-    }
-
     /// Called when a checkpoint that contains `applied` is durable.
     pub fn checkpointed(&mut self, applied: Option<LogPosition>) {
         self.durable_applied = applied;
@@ -307,9 +314,7 @@ impl LogIndex {
     /// last durable checkpoint's). None if no needed entry has a WAL location.
     pub fn tail(&self, applied: Option<Option<LogPosition>>) -> Option<u64> {
         let applied = applied.unwrap_or(self.durable_applied);
-        let upto = self.unneeded_upto(applied);
-        let first = self.slots.iter().find(|s| upto.is_none_or(|upto| s.position.index > upto))?;
-        first.loc.map(|loc| loc.batch)
+        self.lowest_lsn(self.unneeded_upto(applied).map_or(0, |upto| upto + 1))
     }
 
     /// Handles a snapshot installed at `applied`. Later entries are kept if the log matches it.
@@ -324,11 +329,6 @@ impl LogIndex {
     /// Whether the log contains exactly this entry.
     pub fn holds(&self, position: LogPosition) -> bool {
         self.slot(position).is_some()
-    }
-
-    /// Whether the log has any entry at this index. During recovery, it may have gaps.
-    pub fn has_index(&self, index: u64) -> bool {
-        self.slots.binary_search_by_key(&index, |slot| slot.position.index).is_ok()
     }
 
     /// See `Group::committed`.
@@ -348,17 +348,22 @@ impl LogIndex {
         Some(self.slots[after.checked_sub(1)?].position)
     }
 
-    /// Whether the log contains exactly this entry, with its payload in `blocks`.
-    pub fn holds_placed(&self, position: LogPosition, blocks: Option<&Blocks>) -> bool {
-        self.slot(position).is_some_and(|slot| slot.blocks.as_ref() == blocks)
-    }
-
     /// Whether any of these entries was dropped or relocated since it was looked up, which makes a
     /// read of its old location meaningless.
     pub fn has_moved(&self, slots: &[Slot]) -> bool {
         let is_there =
             |slot: &Slot| self.slot(slot.position).is_some_and(|now| now.loc == slot.loc);
         !slots.iter().all(is_there)
+    }
+
+    /// Whether the log still has this entry, and not one that has replaced it.
+    pub fn retains(&self, slot: &Slot) -> bool {
+        self.slot(slot.position).is_some_and(|now| now.id == slot.id)
+    }
+
+    /// All entries, including purged ones that await a checkpoint.
+    pub fn retained(&self) -> impl Iterator<Item = &Slot> {
+        self.slots.iter()
     }
 
     /// The entries that pin the WAL tail. Empty if some of them are purged and await a checkpoint.
@@ -380,59 +385,10 @@ impl LogIndex {
         self.slots.get(usize::try_from(at).ok()?).filter(|slot| slot.position == position)
     }
 
-    /// Finishes recovery. `purged` is the highest purge that the WAL or the checkpoint recorded.
-    /// Returns a further purge that the caller must record.
-    pub fn finish_recovery(
-        &mut self,
-        purged: Option<LogPosition>,
-    ) -> Result<Option<LogPosition>, String> {
-        let first = self.first_index();
-        if let Some(purged) = purged
-            && first.is_none_or(|first| first == purged.index + 1)
-        {
-            self.purge(purged);
-        }
-        self.deferred_purge = purged;
-        let unrecorded = self.durable_applied.filter(|_| self.is_purged_beyond(purged));
-        if let Some(applied) = unrecorded {
-            // The last purge may name an entry that has been replaced.
-            self.last_purged = None;
-            self.purge(applied);
-        }
-        self.validate().map(|()| unrecorded)
-    }
-
-    /// Whether entries after `recorded` are missing. That happens if `Record::Lost` has shortened a
-    /// purge, and this or an earlier recovery has replayed that purge over the entries that followed.
-    fn is_purged_beyond(&self, recorded: Option<LogPosition>) -> bool {
-        let Some(purged) = self.last_purged else { return false };
-        let is_other = recorded.is_none_or(|it| it != purged && it.index <= purged.index);
-        is_other || self.first_index().is_some_and(|first| first > purged.index + 1)
-    }
-
     /// A recorded purge that has not taken effect, provided that the log has all of its entries.
     pub fn deferred_purge(&self) -> Option<LogPosition> {
         let is_due = |upto: &LogPosition| self.last_purged.is_none_or(|it| it.index < upto.index);
         self.deferred_purge.filter(|upto| is_due(upto) && self.holds(*upto))
-    }
-
-    /// Checks a recovered log: no gaps, and it begins where it was purged.
-    fn validate(&self) -> Result<(), String> {
-        let pairs = self.slots.iter().zip(self.slots.iter().skip(1));
-        for (a, b) in pairs {
-            if a.position.index + 1 != b.position.index {
-                return Err(format!(
-                    "entry {} is followed by {}",
-                    a.position.index, b.position.index
-                ));
-            }
-        }
-        match (self.first_index(), self.last_purged) {
-            (Some(first), Some(purged)) if first > purged.index + 1 => {
-                Err(format!("it was purged up to {} but begins at {first}", purged.index))
-            }
-            _ => Ok(()),
-        }
     }
 
     /// The unpurged entries from `index` on.
@@ -478,34 +434,4 @@ pub(crate) fn check_entries(next: Option<u64>, entries: &[LogEntry]) -> Result<(
         next = next.map(|n| n + 1);
     }
     Ok(())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    /// Version 0.2.0 can leave such a log: it did not record the purges of its recovery.
-    #[test]
-    fn a_recovered_log_may_lack_only_entries_that_the_checkpoint_has_applied() {
-        let at = |index| LogPosition { index, ..LogPosition::default() };
-        let recover_from = |first: u64| {
-            let mut log = LogIndex::recovered(None, None, Some(at(120)));
-            log.purge_recovered(at(49));
-            for position in (first..130).map(at) {
-                let loc = Loc { batch: 0, at: 0, len: 0 };
-                log.push_recovered(RecoveredEntry {
-                    position,
-                    len: 0,
-                    loc,
-                    cached: None,
-                    blocks: None,
-                });
-            }
-            log.finish_recovery(Some(at(49))).map(|purge| (purge, log.len()))
-        };
-        assert_eq!(recover_from(50), Ok((None, 80)));
-        assert_eq!(recover_from(100), Ok((Some(at(120)), 9)));
-        assert_eq!(recover_from(121), Ok((Some(at(120)), 9)));
-        assert!(recover_from(122).is_err());
-    }
 }

@@ -102,11 +102,13 @@ impl GroupInner {
 /// Number of leading slots that one IO can read.
 fn uncached_span(slots: &[Slot]) -> usize {
     let Some(first) = slots.first().and_then(|slot| slot.loc) else { return 1 };
-    let span = first.start()..=first.start() + READ_SPAN_MAX;
-    // During a relocation, later entries may briefly have lower positions.
+    let mut end = first.start();
     let near = |slot: &&Slot| {
-        let is_in = |loc: Loc| span.contains(&loc.start()) && span.contains(&loc.end());
-        slot.whole().is_none() && slot.loc.is_some_and(is_in)
+        let Some(loc) = slot.loc.filter(|_| slot.whole().is_none()) else { return false };
+        // After a relocation, a later entry may have a lower position.
+        let follows = loc.start() >= end;
+        end = loc.end();
+        follows && end <= first.start() + READ_SPAN_MAX
     };
     slots.iter().take_while(near).count().max(1)
 }

@@ -1,104 +1,90 @@
 //! Relocates old log entries to the head of the WAL.
 //!
 //! All groups share the ring's tail. A group without a quorum can neither apply nor purge its
-//! entries, and could otherwise pin the tail for days.
+//! entries, and could otherwise pin the tail for days. For a placed payload, only the block
+//! addresses are rewritten. Only the maintenance thread relocates.
+
+pub(crate) mod oldest;
+pub(crate) mod whole_logs;
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use curve_types::BLOCK_SIZE;
 
-use crate::StoreError;
 use crate::core::Core;
 use crate::group::GroupInner;
 use crate::log::index::Slot;
-use crate::wal::format::entry_record_len;
+use crate::wal::format::{BATCH_HEADER_LEN, EntryForm};
 use crate::wal::queue::{Job, Queued};
 use crate::wal::space::Purpose;
+use crate::{LogEntry, StoreError};
 
-/// Limits of one relocation, as a fraction of the ring and in bytes, because appends queue behind
-/// it. For a placed payload only the block addresses are rewritten.
-const RELOCATED_PART: u64 = 8;
-const RELOCATED_MAX: u64 = 64 << 20;
+/// The free space in which any batch of a small ring can be relocated: the largest entry, and a
+/// margin for padding and control records.
+const ROOM: u64 = LogEntry::BYTES_MAX as u64 + (256 << 10);
 
-pub(super) fn limit(core: &Core) -> u64 {
-    RELOCATED_MAX.min(core.wal.len / RELOCATED_PART)
+/// The part of a ring that new entries must leave free. Only tests have rings below 8 MiB, in which
+/// it is less than `ROOM`.
+pub(crate) fn room(ring_len: u64) -> u64 {
+    ROOM.min(ring_len / 32 * 9)
 }
 
-/// The WAL space for relocating the entries of one group. The first and last batch may be shared
-/// with other groups' separately reserved entries.
+/// Entries share a batch only up to this length. The tail can pass a batch only after all of its
+/// entries have been relocated, so they must fit into a ring that rejects writes.
+pub(crate) fn shared_batch_max(ring_len: u64) -> usize {
+    (ring_len / 16) as usize
+}
+
+/// The WAL space for relocating these entries together.
 pub(super) fn cost<'a>(core: &Core, slots: impl Iterator<Item = &'a Slot>) -> u64 {
-    let records = slots.map(|slot| entry_record_len(slot.len, slot.blocks.as_ref()));
-    let len: usize = records.sum();
+    cost_of_records(core, slots.map(Slot::record_len).sum())
+}
+
+/// The WAL space for consecutive records of this total length. The first and last batch may be
+/// shared with separately reserved records.
+fn cost_of_records(core: &Core, len: usize) -> u64 {
     if len == 0 {
         return 0;
     }
-    (len + (len / core.options.wal_batch_bytes + 2) * 2 * BLOCK_SIZE as usize) as u64
+    let two_batches_min = core.options.wal_batch_bytes.min(shared_batch_max(core.wal.len));
+    let batches = 2 * (len / two_batches_min + 2);
+    (len + batches * (BATCH_HEADER_LEN + BLOCK_SIZE as usize)) as u64
 }
 
-/// Queues a rewrite of all entries that these groups need; their logs do not change. Returns false,
-/// without effect, if there are none or they exceed the limits.
-pub(crate) fn relocate_entries(
-    core: &Core,
-    groups: &[Arc<GroupInner>],
-    purpose: Purpose,
-) -> Result<bool, StoreError> {
-    let needed = |group: &Arc<GroupInner>| {
-        let slots = group.log().needed();
-        (group.clone(), cost(core, slots.iter()), slots)
-    };
-    let all: Vec<(Arc<GroupInner>, u64, Vec<Slot>)> = groups.iter().map(needed).collect();
-    let total: u64 = all.iter().map(|(_, cost, _)| cost).sum();
-    let is_empty = all.iter().all(|(.., slots)| slots.is_empty());
-    if is_empty || total > limit(core) {
-        return Ok(false);
+/// Returns false if the WAL is too full. It must not wait: only this thread frees WAL space.
+fn reserve(core: &Core, bytes: u64, purpose: Purpose) -> Result<bool, StoreError> {
+    match core.wal.reserve(bytes, purpose, Duration::ZERO, &core.device, || ()) {
+        Err(StoreError::WalFull { .. }) => Ok(false),
+        reserved => reserved.map(|()| true),
     }
-    // Must not wait: only this thread, the maintenance thread, can free WAL space.
-    match core.wal.reserve(total, purpose, Duration::ZERO, &core.device, || ()) {
-        Err(StoreError::WalFull { .. }) => return Ok(false),
-        reserved => reserved?,
-    }
-    let mut unused = total;
-    let queued = all.into_iter().try_for_each(|(group, cost, slots)| {
-        if group.queue_relocation(core, &slots, cost)? {
-            unused -= cost;
-        }
-        Ok(())
-    });
-    core.wal.written(0, unused);
-    queued.map(|()| unused < total)
+}
+
+/// Makes the last job release the reservation, so that it covers them all.
+fn attach_reservation(jobs: &mut [Queued], reserved: u64) {
+    jobs.last_mut().expect("a relocation has an entry").reserved = reserved;
 }
 
 impl GroupInner {
-    /// Returns false, without effect, if the log has changed since `slots` was taken: an active
-    /// group frees its own WAL space.
-    fn queue_relocation(
+    /// Reads the entries, and returns a job for each. None if one is corrupt.
+    fn relocation_jobs(
         self: &Arc<Self>,
         core: &Core,
         slots: &[Slot],
-        reserved: u64,
-    ) -> Result<bool, StoreError> {
+        form: EntryForm,
+    ) -> Result<Option<Vec<Queued>>, StoreError> {
         let entries = match self.read_slots(core, slots, false) {
             // The next start repairs the log.
             Err(error @ StoreError::Corrupt { .. }) => {
                 tracing::error!(copyset = %self.id, %error, "cannot relocate a corrupt WAL entry");
-                return Ok(false);
+                return Ok(None);
             }
             read => read?,
         };
-        let log = self.log();
-        let ids = |slots: &[Slot]| slots.iter().map(|slot| slot.id).collect::<Vec<u64>>();
-        if slots.is_empty() || log.removed || ids(&log.needed()) != ids(slots) {
-            return Ok(false);
-        }
-        let again = |(slot, entry): (&Slot, _)| {
-            let (id, blocks) = (slot.id, slot.blocks.clone());
-            Queued::new(Job::Relocate { id, group: self.clone(), entry, blocks, loc: None }, 0)
+        let job = |(slot, entry): (&Slot, LogEntry)| {
+            let (id, group, blocks) = (slot.id, self.clone(), slot.blocks.clone());
+            Queued::new(Job::Relocate { id, group, entry, blocks, form, loc: None }, 0)
         };
-        let mut queued: Vec<Queued> = slots.iter().zip(entries).map(again).collect();
-        // Release the reservation with the last entry, so that it covers them all.
-        queued.last_mut().into_iter().for_each(|last| last.reserved = reserved);
-        core.queue.push(queued, log);
-        Ok(true)
+        Ok(Some(slots.iter().zip(entries).map(job).collect()))
     }
 }

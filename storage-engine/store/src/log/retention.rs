@@ -6,6 +6,7 @@
 use curve_types::BLOCK_SIZE;
 
 use crate::core::Core;
+use crate::log::relocate;
 use crate::{Group, Store};
 
 /// The budget, as parts of `log_pressure_entries`, of the payload block limit, and of the ring.
@@ -25,10 +26,12 @@ pub struct Retention {
 impl Retention {
     fn new(core: &Core, entries: u64, blocks: u64, wal_bytes: u64) -> Self {
         let part = |used: u64, total: u64, part: f64| used as f64 / (total.max(1) as f64 * part);
+        // A small ring must also leave room for the largest entry, and for its relocation.
+        let wal_max = core.wal.len - 2 * relocate::room(core.wal.len);
         Self {
             entries: part(entries, core.options.log_pressure_entries, ENTRIES_PART),
             blocks: part(blocks, core.data.logged_max(), BLOCKS_PART),
-            wal: part(wal_bytes, core.wal.len, WAL_PART),
+            wal: part(wal_bytes, core.wal.len, WAL_PART).max(part(wal_bytes, wal_max, 1.0)),
         }
     }
 

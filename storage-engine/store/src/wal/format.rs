@@ -182,6 +182,8 @@ const KIND_PURGE: u8 = 7;
 const KIND_PLACED_ENTRY: u8 = 8;
 const KIND_LOST: u8 = 9;
 const KIND_COMMITTED: u8 = 10;
+const KIND_RELOCATED_ENTRY: u8 = 11;
+const KIND_RELOCATED_PLACED_ENTRY: u8 = 12;
 /// Number and checksum of a block.
 const ADDR_LEN: usize = 8;
 
@@ -218,13 +220,29 @@ pub(crate) fn entry_record_len(len: usize, blocks: Option<&Blocks>) -> usize {
     RECORD_HEADER_LEN + ENTRY_FIELDS_LEN + len - placed * BLOCK_SIZE as usize + placed * ADDR_LEN
 }
 
+/// How recovery interprets the record of an entry.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum EntryForm {
+    /// The record continues the log, or belongs to a copy of the whole log.
+    Ordinary,
+    /// The record replaces that of one entry, and says nothing about the others. It needs feature
+    /// level 2.
+    Relocated,
+}
+
 pub(crate) fn add_entry(
     batch: &mut BatchBuilder,
     group: CopysetId,
     entry: &LogEntry,
     blocks: Option<&Blocks>,
+    form: EntryForm,
 ) -> u32 {
-    let kind = if blocks.is_some() { KIND_PLACED_ENTRY } else { KIND_ENTRY };
+    let kind = match (form, blocks) {
+        (EntryForm::Ordinary, None) => KIND_ENTRY,
+        (EntryForm::Ordinary, Some(_)) => KIND_PLACED_ENTRY,
+        (EntryForm::Relocated, None) => KIND_RELOCATED_ENTRY,
+        (EntryForm::Relocated, Some(_)) => KIND_RELOCATED_PLACED_ENTRY,
+    };
     batch.record(kind, entry.kind, group, |b| {
         b.put_position(entry.position);
         b.put_u32(entry.header.len() as u32);
@@ -254,6 +272,7 @@ pub(crate) enum Found {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct FoundEntry {
     pub position: LogPosition,
+    pub form: EntryForm,
     kind: u8,
     header_len: usize,
     payload_len: usize,
@@ -317,7 +336,10 @@ impl<'a> RawRecord<'a> {
             KIND_PURGE => Record::Purge(body.position()?),
             KIND_LOST => Record::Lost { upto: body.position()?, purged: body.position_option()? },
             KIND_COMMITTED => Record::Committed(body.position()?),
-            KIND_ENTRY | KIND_PLACED_ENTRY => return self.decode_entry(body).map(Found::Entry),
+            KIND_ENTRY | KIND_PLACED_ENTRY => return self.decode_entry(body, EntryForm::Ordinary),
+            KIND_RELOCATED_ENTRY | KIND_RELOCATED_PLACED_ENTRY => {
+                return self.decode_entry(body, EntryForm::Relocated);
+            }
             _ => return Err(Malformed("unknown record kind")),
         };
         match body.is_empty() {
@@ -326,16 +348,17 @@ impl<'a> RawRecord<'a> {
         }
     }
 
-    fn decode_entry(&self, body: &mut &[u8]) -> Result<FoundEntry, Malformed> {
+    fn decode_entry(&self, body: &mut &[u8], form: EntryForm) -> Result<Found, Malformed> {
         let position = body.position()?;
         let (header_len, count) = (body.u32()? as usize, body.u32()? as usize);
-        let is_placed = self.kind == KIND_PLACED_ENTRY;
+        let is_placed = matches!(self.kind, KIND_PLACED_ENTRY | KIND_RELOCATED_PLACED_ENTRY);
         let rest = count.checked_mul(if is_placed { ADDR_LEN } else { 1 });
         if rest.and_then(|rest| rest.checked_add(header_len)) != Some(body.len()) {
             return Err(Malformed("an entry's lengths do not match its record"));
         }
         let mut entry = FoundEntry {
             position,
+            form,
             kind: self.entry_kind,
             header_len,
             payload_len: count,
@@ -347,7 +370,7 @@ impl<'a> RawRecord<'a> {
             entry.blocks = Some((0..count).map(addr).collect::<Result<_, Malformed>>()?);
             entry.payload_len = count * BLOCK_SIZE as usize;
         }
-        Ok(entry)
+        Ok(Found::Entry(entry))
     }
 
     /// Copies the entry out of the record. A placed payload is left empty.
@@ -415,8 +438,9 @@ mod tests {
         all.iter().for_each(|record| record.add_to(&mut batch, group));
         let addr = |block| BlockAddr { block, crc: block * 3 };
         let blocks: Blocks = [addr(7), addr(9)].into();
-        add_entry(&mut batch, group, &entry, None);
-        add_entry(&mut batch, group, &entry, Some(&blocks));
+        let form = EntryForm::Ordinary;
+        add_entry(&mut batch, group, &entry, None, form);
+        add_entry(&mut batch, group, &entry, Some(&blocks), form);
         let (lsn, seq) = (8192, 5);
         let mut header = BatchHeader {
             lsn,
@@ -431,7 +455,7 @@ mod tests {
         let bytes = batch.finish(77, &mut header).to_vec();
         let mut expected: Vec<Found> = all.into_iter().map(Found::Record).collect();
         let mut found =
-            FoundEntry { position, kind: 2, header_len: 4, payload_len: 4096, blocks: None };
+            FoundEntry { position, form, kind: 2, header_len: 4, payload_len: 4096, blocks: None };
         expected.push(Found::Entry(found.clone()));
         (found.payload_len, found.blocks) = (2 * 4096, Some(blocks));
         expected.push(Found::Entry(found));
@@ -468,6 +492,34 @@ mod tests {
         let node = curve_types::DeviceId::from_bytes([7; 16]);
         let expected = Record::Committed(LogPosition { term: 3, node, index: 17 });
         assert_eq!((record.group, record.decode()), (CopysetId(9), Ok(Found::Record(expected))));
+    }
+
+    /// The fixtures of whole devices have no such records. Never change these bytes.
+    #[test]
+    fn relocated_entries_keep_their_bytes() {
+        let node = curve_types::DeviceId::from_bytes([7; 16]);
+        let position = LogPosition { term: 3, node, index: 17 };
+        let blocks: Blocks = [BlockAddr { block: 5, crc: 6 }].into();
+        let inline: [&[u8]; 2] = [b"\x3f\0\0\0\x0b", b"\x03\0\0\0headabc"];
+        let placed: [&[u8]; 2] = [b"\x44\0\0\0\x0c", b"\x01\0\0\0head\x05\0\0\0\x06\0\0\0"];
+        for ([start, end], payload, blocks) in [(inline, "abc", None), (placed, "", Some(blocks))] {
+            let kind_and_group = b"\x02\0\0\x09\0\0\0";
+            let (term, index) = (b"\x03\0\0\0\0\0\0\0", b"\x11\0\0\0\0\0\0\0");
+            let fields =
+                [start, kind_and_group, term, &[7; 16], index, b"\x04\0\0\0", end].concat();
+            let bytes = [&crc32c(&fields).to_le_bytes(), &fields[..]].concat();
+            let (record, _) = RawRecord::split(&bytes).expect("valid");
+            let Ok(Found::Entry(found)) = record.decode() else { panic!("not an entry") };
+            assert_eq!((found.form, &found.blocks), (EntryForm::Relocated, &blocks));
+            let (header, payload) = (Bytes::from("head"), Bytes::from(payload).into());
+            let entry = LogEntry { position, kind: 2, header, payload };
+            assert_eq!(record.entry().as_ref(), Ok(&entry));
+
+            let mut batch = BatchBuilder::new();
+            batch.start();
+            add_entry(&mut batch, CopysetId(9), &entry, blocks.as_ref(), EntryForm::Relocated);
+            assert_eq!(batch.buf[BATCH_HEADER_LEN..], bytes);
+        }
     }
 
     #[test]

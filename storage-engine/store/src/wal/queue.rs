@@ -16,7 +16,7 @@ use crate::log::index::Loc;
 use crate::payload::Blocks;
 use crate::simulate::Waker;
 use crate::store::Done;
-use crate::wal::format::Record;
+use crate::wal::format::{EntryForm, Record};
 use crate::wal::writer::{Capture, WalGroup};
 
 /// Queued entry bytes at which `append` blocks: about 50 ms of a fast disk. This bounds memory use
@@ -53,6 +53,7 @@ pub(crate) enum Job {
         id: u64,
         entry: LogEntry,
         blocks: Option<Blocks>,
+        form: EntryForm,
         /// Set by the IO thread.
         loc: Option<Loc>,
     },

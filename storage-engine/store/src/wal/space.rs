@@ -35,6 +35,30 @@ struct State {
     reserved: u64,
     /// WAL position of the last durable checkpoint.
     checkpoint: u64,
+    target: Option<Target>,
+}
+
+/// The usage at which a rejected write would fit.
+#[derive(Clone, Copy, Debug)]
+struct Target {
+    bytes: u64,
+    expires_at: Instant,
+}
+
+impl State {
+    fn used(&self) -> u64 {
+        self.head - self.tail + self.reserved
+    }
+
+    fn clear_reached_target(&mut self) {
+        let used = self.used();
+        self.target.take_if(|target| used <= target.bytes);
+    }
+
+    fn target(&mut self) -> Option<u64> {
+        self.target.take_if(|target| target.expires_at <= Instant::now());
+        self.target.map(|target| target.bytes)
+    }
 }
 
 pub(crate) struct WalSpace {
@@ -45,7 +69,7 @@ pub(crate) struct WalSpace {
 
 impl WalSpace {
     pub fn new(len: u64, tail: u64, head: u64, checkpoint: u64) -> Self {
-        let state = State { head, tail, reserved: 0, checkpoint };
+        let state = State { head, tail, reserved: 0, checkpoint, target: None };
         Self { len, state: Mutex::new(state), room: Condvar::new() }
     }
 
@@ -75,7 +99,7 @@ impl WalSpace {
         signal_pressure: impl Fn(),
     ) -> Result<(), StoreError> {
         let limit = self.limit(purpose);
-        let fits = |s: &State| s.head - s.tail + s.reserved + bytes <= limit;
+        let fits = |s: &State| s.used() + bytes <= limit;
         let mut state = self.state.lock();
         let mut deadline = None;
         while !fits(&state) {
@@ -90,7 +114,7 @@ impl WalSpace {
             }
             let left = deadline.map_or(Duration::ZERO, |d| d.saturating_duration_since(now));
             if left.is_zero() {
-                let used = ByteSize(state.head - state.tail + state.reserved);
+                let used = ByteSize(state.used());
                 return Err(StoreError::WalFull { used, total: ByteSize(self.len) });
             }
             self.room.wait_for(&mut state, left);
@@ -104,6 +128,7 @@ impl WalSpace {
         let mut state = self.state.lock();
         state.head += bytes;
         state.reserved -= reserved;
+        state.clear_reached_target();
         let gained = reserved > bytes;
         drop(state);
         if gained {
@@ -116,6 +141,7 @@ impl WalSpace {
         let mut state = self.state.lock();
         state.tail = tail;
         state.checkpoint = checkpoint;
+        state.clear_reached_target();
         drop(state);
         self.room.notify_all();
     }
@@ -131,8 +157,29 @@ impl WalSpace {
     }
 
     pub fn used(&self) -> u64 {
-        let state = self.state.lock();
-        state.head - state.tail + state.reserved
+        self.state.lock().used()
+    }
+
+    /// The bytes that a reservation for this purpose could get now.
+    pub fn available(&self, purpose: Purpose) -> u64 {
+        self.limit(purpose).saturating_sub(self.used())
+    }
+
+    /// Sets or renews the usage target, unless it has been reached or a lower one is set. Returns
+    /// whether the target is new.
+    pub fn set_target(&self, bytes: u64, lifetime: Duration) -> bool {
+        let mut state = self.state.lock();
+        let current = state.target();
+        if state.used() <= bytes || current.is_some_and(|current| current < bytes) {
+            return false;
+        }
+        state.target = Some(Target { bytes, expires_at: Instant::now() + lifetime });
+        current != Some(bytes)
+    }
+
+    /// Whether the usage is above a target that has not expired.
+    pub fn has_target(&self) -> bool {
+        self.state.lock().target().is_some()
     }
 
     /// Bytes written since the last checkpoint.

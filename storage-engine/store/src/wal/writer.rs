@@ -15,11 +15,11 @@ use crate::StoreError;
 use crate::core::Core;
 use crate::group::GroupInner;
 use crate::log::index::Loc;
-use crate::log::{LogEntry, LogPosition, Vote};
+use crate::log::{LogEntry, LogPosition, Vote, relocate};
 use crate::payload::{self, Blocks, Gather};
 use crate::root::Root;
 use crate::store::Done;
-use crate::wal::format::{self, BATCH_SOFT_MAX, BatchBuilder, BatchHeader, Record};
+use crate::wal::format::{self, BATCH_SOFT_MAX, BatchBuilder, BatchHeader, EntryForm, Record};
 use crate::wal::queue::{Job, Next, Queued};
 use crate::wal::space::{Purpose, WalSpace};
 
@@ -197,7 +197,7 @@ impl Writer {
                 && self.payloads.len() < PAYLOADS_SOFT_MAX
                 && let Some(mut queued) = jobs.pop_front()
             {
-                if matches!(queued.job, Job::Capture(_)) && !self.batch.is_empty() {
+                if !self.batch.is_empty() && self.needs_new_batch(&queued.job) {
                     jobs.push_front(queued);
                     break;
                 }
@@ -218,6 +218,17 @@ impl Writer {
         self.signal_pressure();
     }
 
+    fn needs_new_batch(&self, job: &Job) -> bool {
+        match job {
+            Job::Capture(_) => true,
+            Job::Entry { entry, blocks, .. } | Job::Relocate { entry, blocks, .. } => {
+                let len = self.batch.len() + format::entry_record_len(entry.len(), blocks.as_ref());
+                len > relocate::shared_batch_max(self.core.wal.len)
+            }
+            _ => false,
+        }
+    }
+
     fn encode(&mut self, job: &mut Job) {
         match job {
             Job::Record { group, record } => {
@@ -231,23 +242,29 @@ impl Writer {
                 self.next.groups.insert(*group, *known);
             }
             Job::Entry { group, id, entry, blocks } => {
-                let loc = self.add_entry(group.id, entry, blocks.as_ref());
+                let loc = self.add_entry(group.id, entry, blocks.as_ref(), EntryForm::Ordinary);
                 if let Some(blocks) = blocks {
                     self.payloads.add(&entry.payload, blocks);
                 }
                 group.log().place(entry.position.index, *id, loc);
             }
             // Readers use the old location until this batch is durable.
-            Job::Relocate { group, entry, blocks, loc, .. } => {
-                *loc = Some(self.add_entry(group.id, entry, blocks.as_ref()));
+            Job::Relocate { group, entry, blocks, form, loc, .. } => {
+                *loc = Some(self.add_entry(group.id, entry, blocks.as_ref(), *form));
             }
             Job::Nothing | Job::Capture(_) => {}
         }
     }
 
-    fn add_entry(&mut self, group: CopysetId, entry: &LogEntry, blocks: Option<&Blocks>) -> Loc {
+    fn add_entry(
+        &mut self,
+        group: CopysetId,
+        entry: &LogEntry,
+        blocks: Option<&Blocks>,
+        form: EntryForm,
+    ) -> Loc {
         let at = self.batch.len() as u32;
-        let len = format::add_entry(&mut self.batch, group, entry, blocks);
+        let len = format::add_entry(&mut self.batch, group, entry, blocks, form);
         Loc { batch: self.next.lsn, at, len }
     }
 
@@ -327,7 +344,7 @@ impl Writer {
                     });
                 }
                 Job::Relocate { group, id, entry, loc: Some(loc), .. } if result.is_ok() => {
-                    group.log().place(entry.position.index, id, loc);
+                    group.log().relocated(entry.position.index, id, loc);
                 }
                 // On error the sender is dropped, which the waiting thread treats as a failure.
                 Job::Capture(answer) if result.is_ok() => {

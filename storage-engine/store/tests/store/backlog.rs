@@ -69,7 +69,7 @@ fn checkpoints_and_commit_records_make_early_purges_unnecessary() {
         append_and_commit(&group, end - 40..end);
         checkpoint_at(&store, &group, at(end - 1));
     }
-    store.allow_commit_records();
+    store.allow_level_2_records();
     append_and_commit(&group, 80..190);
     let (_, _, recovered) = after_power_loss(&disk);
     assert_eq!((recovered.deferred_purge(), recovered.log_state().last_purged), (None, None));

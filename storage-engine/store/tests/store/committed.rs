@@ -42,7 +42,7 @@ fn a_commit_is_recorded_once_allowed_and_in_the_batch_of_the_next_append() {
         let recovered = after_power_loss(&disk);
         assert_eq!((recovered.committed(), recovered.records_commits()), (None, false));
 
-        store.allow_commit_records();
+        store.allow_level_2_records();
         group.set_committed(at(3));
         let before = store.usage().wal_records_written;
         append(&group, 4);
@@ -55,7 +55,7 @@ fn a_commit_is_recorded_once_allowed_and_in_the_batch_of_the_next_append() {
 #[test]
 fn an_idle_group_records_its_commit_once() {
     let (disk, store, group) = start();
-    store.allow_commit_records();
+    store.allow_level_2_records();
     group.set_committed(at(2));
     let before = store.usage().wal_records_written;
     (0..3).for_each(|_| group.flush_committed());
@@ -70,7 +70,7 @@ fn an_idle_group_records_its_commit_once() {
 #[test]
 fn a_commit_counts_only_while_the_log_has_its_entry() {
     let (disk, store, group) = start();
-    store.allow_commit_records();
+    store.allow_level_2_records();
     group.set_committed(at(2));
     group.flush_committed();
     assert_eq!(group.position_before(at(2), 1), Some(at(1)));

@@ -18,6 +18,7 @@ mod planted;
 mod prezero;
 mod reads;
 mod relocation;
+mod relocation_steps;
 mod repair;
 mod reverted;
 mod rig;

@@ -4,7 +4,9 @@
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
-use crate::rig::{Blob, chunk, durable, entry, entry_of, node, open, open_with, options, sim};
+use crate::rig::{
+    Blob, append, chunk, durable, entry, entry_of, node, open, open_with, options, sim,
+};
 use bytes::Bytes;
 use curve_store::{Group, LogEntry, LogPosition, SimDisk, StateProvider, Store, StoreError};
 use curve_store::{StoreOptions, Vote, unmarked_payloads};
@@ -33,10 +35,6 @@ fn blocks_entry(index: u64, blocks: usize) -> LogEntry {
 
 fn key() -> ChunkKey {
     chunk(VolumeId::from_bytes([5; 16]), 0)
-}
-
-fn append(group: &Group, entry: &LogEntry) {
-    durable(|done| group.append(vec![entry.clone()], done)).expect("append");
 }
 
 fn apply(group: &Group, entry: &LogEntry, offset: u32) {

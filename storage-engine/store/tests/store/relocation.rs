@@ -1,24 +1,18 @@
-//! Relocation of log entries that pin the tail of the WAL.
+//! Relocation of log entries that pin the tail of the WAL, below feature level 2.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use curve_store::{Group, LogEntry, LogPosition, SimDisk, StateProvider, StoreOptions};
+use curve_store::{LogEntry, LogPosition, SimDisk, StateProvider};
 use curve_types::CopysetId;
 
-use crate::rig::{Blob, checkpoint, checkpoint_at, durable, entry, open, open_with, options, sim};
+use crate::rig::{
+    Blob, append, checkpoint, checkpoint_at, durable, entry, open, open_with, relocating_from, sim,
+    wait_until,
+};
 
 const GROUP: CopysetId = CopysetId(1);
 const SIZE: u64 = 64 << 20;
-
-fn wait_until(what: &str, is_done: impl Fn() -> bool) {
-    let deadline = Instant::now() + Duration::from_secs(30);
-    while !is_done() {
-        assert!(Instant::now() < deadline, "timed out waiting for {what}");
-        std::thread::sleep(Duration::from_millis(2));
-    }
-}
 
 /// Like a copyset without a quorum, which cannot tell whether its last entry is committed.
 #[test]
@@ -48,6 +42,7 @@ fn a_stuck_group_does_not_fill_the_wal_for_others() {
         let (again, found) = open(&disk);
         assert_eq!(found[0].group.entries(0..9, 1 << 20).expect("read"), held, "lap {lap}");
         assert_eq!(found[0].log_state.last, Some(held[2].position));
+        assert!(!found[0].group.records_commits(), "version 0.2.0 would refuse this WAL");
         store = again;
     }
 }
@@ -73,14 +68,6 @@ fn a_stuck_group_is_relocated_although_no_further_entry_is_written() {
     checkpoint(&store).expect("checkpoint");
     durable(|done| other.purge(last.expect("an entry"), done)).expect("purge");
     wait_until("the tail to pass the stuck entry", || store.usage().log_sixteenths() <= 1);
-}
-
-fn relocating_from(sixteenths: u64) -> StoreOptions {
-    StoreOptions { log_relocate_from: sixteenths, prezero: false, ..options() }
-}
-
-fn append(group: &Group, entry: &LogEntry) {
-    durable(|done| group.append(vec![entry.clone()], done)).expect("append");
 }
 
 /// Returns a disk on which `GROUP` has these entries, and a checkpoint at `applied`. More than a

@@ -5,7 +5,7 @@ pub mod model;
 
 use std::cell::Cell;
 use std::sync::{Arc, mpsc};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use curve_store::{
@@ -88,6 +88,22 @@ pub fn durable<T>(start: impl FnOnce(Done) -> Result<T, StoreError>) -> Result<T
         let _ = sender.send(result);
     }))?;
     receiver.recv_timeout(Duration::from_secs(60)).expect("the callback comes").map(|()| started)
+}
+
+pub fn wait_until(what: &str, is_done: impl Fn() -> bool) {
+    let deadline = Instant::now() + Duration::from_secs(30);
+    while !is_done() {
+        assert!(Instant::now() < deadline, "timed out waiting for {what}");
+        std::thread::sleep(Duration::from_millis(2));
+    }
+}
+
+pub fn relocating_from(sixteenths: u64) -> StoreOptions {
+    StoreOptions { log_relocate_from: sixteenths, prezero: false, ..options() }
+}
+
+pub fn append(group: &Group, entry: &LogEntry) {
+    durable(|done| group.append(vec![entry.clone()], done)).expect("append");
 }
 
 pub fn checkpoint(store: &Store) -> Result<(), StoreError> {

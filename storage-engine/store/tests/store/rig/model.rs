@@ -325,7 +325,7 @@ impl Host {
     /// Enables the formats of feature level 2.
     pub fn raise_level(&self) {
         self.store.allow_pages();
-        self.store.allow_commit_records();
+        self.store.allow_level_2_records();
     }
 
     /// Timestamps each step with this disk's recorded operation count.

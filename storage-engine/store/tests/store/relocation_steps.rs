@@ -1,0 +1,192 @@
+//! Relocation in steps, from feature level 2 on: logs of any length leave the WAL to other groups.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use curve_store::{Group, LogEntry, SimDisk, Store};
+use curve_types::CopysetId;
+
+use crate::rig::{
+    append, at, checkpoint, checkpoint_at, durable, entry, open_with, relocating_from, sim,
+    wait_until,
+};
+
+const RING: u64 = 8 << 20;
+/// The default level of `log_relocate_from`, and one that is never reached.
+const DEFAULT: u64 = 11;
+const NEVER: u64 = 16;
+
+fn disk() -> Arc<SimDisk> {
+    sim(16 * RING, RING)
+}
+
+fn open_from(disk: &Arc<SimDisk>, sixteenths: u64) -> Store {
+    let (store, _) = open_with(disk, relocating_from(sixteenths));
+    store.allow_level_2_records();
+    store
+}
+
+fn create(store: &Store, id: u32) -> Group {
+    durable(|done| store.create_group(CopysetId(id), done)).expect("create")
+}
+
+/// Writes this many bytes of dead records, with a group that is then removed.
+fn write_dead(store: &Store, bytes: u64) {
+    const LEN: u64 = 60_001;
+    let group = create(store, 99);
+    (0..bytes / LEN).for_each(|index| append(&group, &entry(1, index, LEN as usize)));
+    durable(|done| store.remove_group(group.id(), done)).expect("remove");
+}
+
+/// Entries of 30 kB on average. Every fourth payload is placed.
+fn mixed_entry(term: u64, index: u64) -> LogEntry {
+    entry(term, index, [70_001, 8192, 10, 49_999][index as usize % 4])
+}
+
+fn assert_log(store: &Store, id: u32, expected: &[LogEntry]) {
+    let group = store.group(CopysetId(id)).expect("the group");
+    assert_eq!(group.log_state().last, expected.last().map(|entry| entry.position));
+    let entries = group.entries(0..u64::MAX, usize::MAX).expect("read");
+    assert!(entries == expected, "the entries of group {id} differ");
+}
+
+/// Relocates until the ring has hardly any dead records.
+fn compact(store: &Store, live_bytes: u64) {
+    checkpoint(store).expect("checkpoint");
+    let target = live_bytes + RING / 8;
+    assert!(store.usage().wal_bytes_used > target, "there is nothing to free");
+    wait_until("the relocation", || {
+        store.request_wal_usage(target);
+        !store.is_wal_space_requested()
+    });
+}
+
+#[test]
+fn logs_that_take_half_of_the_ring_leave_the_rest_to_others() {
+    let disk = disk();
+    let mut store = open_from(&disk, DEFAULT);
+    let mut logs = [Vec::new(), Vec::new()];
+    let groups = [0, 1].map(|id| create(&store, id));
+    for index in 0..70 {
+        for (group, log) in groups.iter().zip(&mut logs) {
+            log.push(mixed_entry(u64::from(group.id().0), index));
+            append(group, &log[index as usize]);
+        }
+    }
+    drop(groups);
+    assert!(store.usage().log_sixteenths() >= 8);
+    for round in 0..30 {
+        write_dead(&store, RING / 8);
+        let limit = store.wal_bytes_admissible();
+        wait_until("WAL space", || store.usage().wal_bytes_used < limit);
+        // The new entry lies between relocated ones.
+        logs[0].push(entry(0, 70 + round, 10));
+        append(&store.group(CopysetId(0)).expect("the group"), &entry(0, 70 + round, 10));
+        if round % 3 == 0 {
+            drop(store);
+            store = open_from(&disk, DEFAULT);
+        }
+        (0..2).for_each(|id| assert_log(&store, id, &logs[id as usize]));
+    }
+}
+
+/// Returns a disk on which group 0 has these entries, and dead records follow them.
+fn disk_with_log(entries: &[LogEntry]) -> Arc<SimDisk> {
+    let disk = disk();
+    let store = open_from(&disk, NEVER);
+    let group = create(&store, 0);
+    entries.iter().for_each(|entry| append(&group, entry));
+    write_dead(&store, RING / 2);
+    checkpoint(&store).expect("checkpoint");
+    disk
+}
+
+/// Calls `check` with the disk as a power loss leaves it, after each operation of a relocation.
+fn after_each_crash(entries: &[LogEntry], check: impl Fn(Arc<SimDisk>)) {
+    let disk = disk_with_log(entries);
+    disk.record();
+    compact(&open_from(&disk, NEVER), RING / 8);
+    let (recording, count) = (disk.recording().expect("it records"), disk.recorded());
+    for operations in 1..=count {
+        println!("after {operations} of {count} operations");
+        check(Arc::new(recording.after_crash(operations, || false)));
+    }
+}
+
+#[test]
+fn a_log_survives_a_crash_at_each_step_and_a_later_truncation_or_purge() {
+    let entries: Vec<LogEntry> = (0..32).map(|index| mixed_entry(1, index)).collect();
+    after_each_crash(&entries, |disk| {
+        let store = open_from(&disk, NEVER);
+        assert_log(&store, 0, &entries);
+        let group = store.group(CopysetId(0)).expect("the group");
+        durable(|done| group.truncate_after(Some(13), done)).expect("truncate");
+        append(&group, &entry(2, 14, 10));
+        durable(|done| group.purge(at(2), done)).expect("purge");
+        checkpoint_at(&store, &group, at(2));
+        let store = open_from(&Arc::new(disk.after_crash(|| false)), NEVER);
+        assert_log(&store, 0, &[&entries[3..14], &[entry(2, 14, 10)]].concat());
+    });
+}
+
+/// The copy has not written the payload, so a mismatch is no sign of a torn batch.
+#[test]
+fn a_corrupt_payload_does_not_make_recovery_discard_the_batch_of_its_copy() {
+    let placed = entry(1, 0, 4096);
+    after_each_crash(std::slice::from_ref(&placed), |disk| {
+        let damaged = Arc::new(disk.after_crash(|| false));
+        let payload = damaged.find(&placed.payload[..]);
+        assert_eq!(payload.len(), 1);
+        damaged.flip_bit(payload[0], 1);
+        let last_batch = |disk| open_with(disk, relocating_from(NEVER)).0.durable_batch();
+        assert_eq!(last_batch(&damaged), last_batch(&disk));
+    });
+}
+
+#[test]
+fn relocated_entries_do_not_join_a_later_group_with_the_same_id() {
+    let disk = disk_with_log(&[entry(1, 0, 10), entry(1, 1, 10)]);
+    let store = open_from(&disk, NEVER);
+    compact(&store, RING / 8);
+    durable(|done| store.remove_group(CopysetId(0), done)).expect("remove");
+    append(&create(&store, 0), &entry(2, 0, 10));
+    assert_log(&open_from(&Arc::new(disk.after_crash(|| false)), NEVER), 0, &[entry(2, 0, 10)]);
+}
+
+/// A copy of a whole log must never follow, because recovery could not tell where it begins.
+#[test]
+fn a_wal_with_a_relocated_entry_stays_at_feature_level_2() {
+    let disk = disk_with_log(&[entry(1, 0, 10)]);
+    let is_at_level_2 = || open_with(&disk, relocating_from(NEVER)).1[0].group.records_commits();
+    assert!(!is_at_level_2());
+    compact(&open_from(&disk, NEVER), RING / 8);
+    assert!(is_at_level_2());
+}
+
+#[test]
+fn a_ring_of_live_entries_is_not_rewritten_and_a_request_for_its_space_expires() {
+    let store = open_from(&disk(), DEFAULT);
+    let group = create(&store, 0);
+    (0..110).for_each(|index| append(&group, &entry(1, index, 60_001)));
+    checkpoint(&store).expect("checkpoint");
+    let before = store.usage();
+    assert!(before.log_sixteenths() > DEFAULT);
+    store.request_wal_usage(0);
+    // Longer than the interval of relocation attempts.
+    std::thread::sleep(Duration::from_millis(1_200));
+    assert_eq!(store.usage().wal_records_written, before.wal_records_written);
+    assert!(!store.is_wal_space_requested());
+}
+
+/// One append queues both entries, so they could share a batch that is too large to relocate.
+#[test]
+fn the_largest_entries_are_relocated_in_the_smallest_ring_at_its_admissible_usage() {
+    let store = open_from(&disk(), NEVER);
+    let entries = [entry(1, 0, 1_000_001), entry(1, 1, LogEntry::BYTES_MAX - 8)];
+    durable(|done| create(&store, 0).append(entries.to_vec(), done)).expect("append");
+    while store.usage().wal_bytes_used + (100 << 10) < store.wal_bytes_admissible() {
+        write_dead(&store, 60_001);
+    }
+    compact(&store, 3 << 20);
+    assert_log(&store, 0, &entries);
+}
