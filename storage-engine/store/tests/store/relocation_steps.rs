@@ -102,10 +102,9 @@ fn disk_with_log(entries: &[LogEntry]) -> Arc<SimDisk> {
 }
 
 /// Calls `check` with the disk as a power loss leaves it, after each operation of a relocation.
-fn after_each_crash(entries: &[LogEntry], check: impl Fn(Arc<SimDisk>)) {
-    let disk = disk_with_log(entries);
+fn after_each_crash(disk: &Arc<SimDisk>, check: impl Fn(Arc<SimDisk>)) {
     disk.record();
-    compact(&open_from(&disk, NEVER), RING / 8);
+    compact(&open_from(disk, NEVER), RING / 8);
     let (recording, count) = (disk.recording().expect("it records"), disk.recorded());
     for operations in 1..=count {
         println!("after {operations} of {count} operations");
@@ -116,7 +115,7 @@ fn after_each_crash(entries: &[LogEntry], check: impl Fn(Arc<SimDisk>)) {
 #[test]
 fn a_log_survives_a_crash_at_each_step_and_a_later_truncation_or_purge() {
     let entries: Vec<LogEntry> = (0..32).map(|index| mixed_entry(1, index)).collect();
-    after_each_crash(&entries, |disk| {
+    after_each_crash(&disk_with_log(&entries), |disk| {
         let store = open_from(&disk, NEVER);
         assert_log(&store, 0, &entries);
         let group = store.group(CopysetId(0)).expect("the group");
@@ -133,7 +132,13 @@ fn a_log_survives_a_crash_at_each_step_and_a_later_truncation_or_purge() {
 #[test]
 fn a_corrupt_payload_does_not_make_recovery_discard_the_batch_of_its_copy() {
     let placed = entry(1, 0, 4096);
-    after_each_crash(std::slice::from_ref(&placed), |disk| {
+    let disk = disk_with_log(std::slice::from_ref(&placed));
+    let store = open_from(&disk, NEVER);
+    // From now on, recovery finds no ordinary record of the entry.
+    compact(&store, RING / 8);
+    write_dead(&store, RING / 2);
+    drop(store);
+    after_each_crash(&disk, |disk| {
         let damaged = Arc::new(disk.after_crash(|| false));
         let payload = damaged.find(&placed.payload[..]);
         assert_eq!(payload.len(), 1);
