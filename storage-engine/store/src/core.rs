@@ -90,6 +90,12 @@ impl Core {
         self.call_pressure();
     }
 
+    /// Whether the WAL is full enough for a relocation.
+    pub fn is_wal_short(&self) -> bool {
+        let wal = &self.wal;
+        wal.has_target() || wal.used() >= wal.len / 16 * self.options.log_relocate_from
+    }
+
     pub fn call_pressure(&self) {
         if let Some(callback) = &*self.pressure.read() {
             callback();
@@ -286,6 +292,8 @@ pub(crate) struct Maintenance {
     requests: Mutex<Requests>,
     /// While this is set, further requests for a head do not wake the maintenance thread.
     is_head_wanted: AtomicBool,
+    /// While this is set, the maintenance thread knows that the WAL is short of space.
+    is_relocating: AtomicBool,
     arrived: Condvar,
     waker: OnceLock<Waker>,
 }
@@ -324,6 +332,17 @@ impl Maintenance {
     /// Called before the head is captured, so that any later batch makes a new request.
     pub fn begin_head(&self) {
         self.is_head_wanted.store(false, Ordering::Release);
+    }
+
+    pub fn request_relocation(&self) {
+        if !self.is_relocating.swap(true, Ordering::AcqRel) {
+            self.request_advance();
+        }
+    }
+
+    /// See `is_relocating`.
+    pub fn set_relocating(&self, is_relocating: bool) {
+        self.is_relocating.store(is_relocating, Ordering::Release);
     }
 
     pub fn checkpoint(&self, done: Done) {

@@ -230,24 +230,23 @@ impl MaintenanceThread {
         self.core.write_root(&end, |newest| Root { tail_lsn, ..newest.clone() })
     }
 
-    fn is_wal_short(&self) -> bool {
-        let wal = &self.core.wal;
-        wal.has_target() || wal.used() >= wal.len / 16 * self.core.options.log_relocate_from
-    }
-
     /// Once the ring is full enough, relocates entries that groups can neither apply nor purge, and
     /// advances the tail past them.
     fn relocate_entries(&mut self) -> Result<(), StoreError> {
-        if !self.is_wal_short() {
+        let (core, part) = (&self.core, self.core.wal.len / 16);
+        // First, so that a batch that fills the ring after the check makes a new request.
+        core.maintenance.set_relocating(false);
+        if !core.is_wal_short() {
             return Ok(());
         }
-        let (core, part) = (&self.core, self.core.wal.len / 16);
+        core.maintenance.set_relocating(true);
         self.relocate_due_at.get_or_insert_with(|| Instant::now() + RELOCATE_RETRY);
         if core.wal.head() < self.relocate_at {
             return Ok(());
         }
         self.advance_tail()?;
-        if !self.is_wal_short() {
+        if !core.is_wal_short() {
+            core.maintenance.set_relocating(false);
             return Ok(());
         }
         let root = core.root();

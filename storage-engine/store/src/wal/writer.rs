@@ -384,11 +384,14 @@ impl Writer {
         }
     }
 
-    /// Requests checkpoints and purges as the ring fills.
+    /// Requests checkpoints, purges and relocations as the ring fills.
     fn signal_pressure(&mut self) {
         let core = &self.core;
         if core.wal.since_checkpoint() > core.wal.len / 4 {
             core.maintenance.request_checkpoint();
+        }
+        if core.is_wal_short() {
+            core.maintenance.request_relocation();
         }
         let sixteenths = core.usage().log_sixteenths();
         if sixteenths < PRESSURE_FROM {

@@ -15,6 +15,8 @@ const RING: u64 = 8 << 20;
 /// The default level of `log_relocate_from`, and one that is never reached.
 const DEFAULT: u64 = 11;
 const NEVER: u64 = 16;
+/// Longer than the interval of relocation attempts.
+const LONGER_THAN_RETRY: Duration = Duration::from_millis(1_200);
 
 fn disk() -> Arc<SimDisk> {
     sim(16 * RING, RING)
@@ -87,6 +89,21 @@ fn logs_that_take_half_of_the_ring_leave_the_rest_to_others() {
             store = open_from(&disk, DEFAULT);
         }
         (0..2).for_each(|id| assert_log(&store, id, &logs[id as usize]));
+    }
+}
+
+/// The usage stays above half of the ring in between, so the host gets no new signal.
+#[test]
+fn relocation_resumes_whenever_the_usage_returns_to_its_level() {
+    let store = open_from(&disk(), DEFAULT);
+    let group = create(&store, 0);
+    (0..76).for_each(|index| append(&group, &entry(1, index, 60_001)));
+    for _ in 0..2 {
+        checkpoint(&store).expect("checkpoint");
+        std::thread::sleep(LONGER_THAN_RETRY);
+        let missing = RING / 16 * DEFAULT - store.usage().wal_bytes_used;
+        write_dead(&store, missing + (128 << 10));
+        wait_until("the relocation", || store.usage().log_sixteenths() < DEFAULT);
     }
 }
 
@@ -177,8 +194,7 @@ fn a_ring_of_live_entries_is_not_rewritten_and_a_request_for_its_space_expires()
     let before = store.usage();
     assert!(before.log_sixteenths() > DEFAULT);
     store.request_wal_usage(0);
-    // Longer than the interval of relocation attempts.
-    std::thread::sleep(Duration::from_millis(1_200));
+    std::thread::sleep(LONGER_THAN_RETRY);
     assert_eq!(store.usage().wal_records_written, before.wal_records_written);
     assert!(!store.is_wal_space_requested());
 }
