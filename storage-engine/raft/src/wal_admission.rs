@@ -3,6 +3,7 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 
 use curve_store::{Group, LogEntry, Store};
 
@@ -13,9 +14,14 @@ const PROPOSE_LIMIT: u64 = 24;
 /// and purges.
 const APPEND_LIMIT: u64 = 28;
 /// The limit for a group whose uncommitted entries keep the WAL full. Its new leader can commit them
-/// only together with an entry of its own, for which the other groups must leave room. It may also
-/// take the room for relocations, because a relocation cannot free the space of live entries.
+/// only together with an entry of its own, for which the other groups must leave room.
 const STALLED_APPEND_LIMIT: u64 = 29;
+/// In a small ring, that group may take the room for relocations once they have failed to free
+/// enough space for this long. Its commit is then the only way to free any.
+const STALLED_APPEND_DELAY: Duration = Duration::from_secs(2);
+/// A rejected write requests this much more space than it needs, because other writes may come
+/// before its retry.
+const REQUEST_MARGIN: u64 = 2;
 /// From this usage on, all applied entries are purged. Must be below `PROPOSE_LIMIT` to be
 /// reachable.
 const URGENT: u64 = 20;
@@ -56,7 +62,11 @@ impl WalAdmission {
     pub fn admit_append(&self, group: &Group, entries: usize, bytes: usize) -> Option<Admitted> {
         let admitted = self.admit(entries, bytes, self.limit(APPEND_LIMIT));
         if admitted.is_none() && group.has_old_uncommitted_entry() {
-            return self.admit(entries, bytes, self.part(STALLED_APPEND_LIMIT));
+            let limit = match self.store.wal_space_requested_for() < STALLED_APPEND_DELAY {
+                true => self.limit(STALLED_APPEND_LIMIT),
+                false => self.part(STALLED_APPEND_LIMIT),
+            };
+            return self.admit(entries, bytes, limit);
         }
         admitted
     }
@@ -84,7 +94,7 @@ impl WalAdmission {
         let admitted = Admitted { in_flight: self.in_flight.clone(), bytes };
         if used + bytes > limit {
             // In a small ring, a large write can be rejected below `URGENT`.
-            self.store.request_wal_usage(limit.saturating_sub(bytes));
+            self.store.request_wal_usage(limit.saturating_sub(bytes + self.part(REQUEST_MARGIN)));
         }
         (used + before + bytes <= limit).then_some(admitted)
     }

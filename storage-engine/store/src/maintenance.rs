@@ -89,10 +89,7 @@ impl MaintenanceThread {
                 let recorded = self.record_head();
                 self.failed(&recorded);
             }
-            if self.relocate_due_at.take_if(|at| *at <= Instant::now()).is_some() {
-                self.relocate_at = 0;
-                requests.advance = true;
-            }
+            self.retry_relocation_if_due(&mut requests);
             match requests.is_empty() {
                 false => self.answer(requests),
                 true if pause.is_none() => {}
@@ -106,10 +103,33 @@ impl MaintenanceThread {
 
     /// Serves the pending requests without waiting.
     pub fn step(&mut self) {
-        let requests = self.core.maintenance.take_now();
+        let mut requests = self.core.maintenance.take_now();
+        self.retry_relocation_if_due(&mut requests);
         if !requests.is_empty() {
             self.answer(requests);
         }
+    }
+
+    fn retry_relocation_if_due(&mut self, requests: &mut Requests) {
+        if self.relocate_due_at.take_if(|at| *at <= Instant::now()).is_some() {
+            self.relocate_at = 0;
+            requests.advance = true;
+            // A failed checkpoint can end the turn before the attempt.
+            self.watch_wal();
+        }
+    }
+
+    /// Returns whether the WAL is short of space. If so, the retry timer runs. Otherwise the IO
+    /// thread reports the next shortage.
+    fn watch_wal(&mut self) -> bool {
+        // First, so that a batch that fills the ring after the check makes a new request.
+        self.core.maintenance.set_relocating(false);
+        let is_short = self.core.is_wal_short();
+        if is_short {
+            self.core.maintenance.set_relocating(true);
+            self.relocate_due_at.get_or_insert_with(|| Instant::now() + RELOCATE_RETRY);
+        }
+        is_short
     }
 
     fn answer(&mut self, mut requests: Requests) {
@@ -233,22 +253,14 @@ impl MaintenanceThread {
     /// Once the ring is full enough, relocates entries that groups can neither apply nor purge, and
     /// advances the tail past them.
     fn relocate_entries(&mut self) -> Result<(), StoreError> {
-        let (core, part) = (&self.core, self.core.wal.len / 16);
-        // First, so that a batch that fills the ring after the check makes a new request.
-        core.maintenance.set_relocating(false);
-        if !core.is_wal_short() {
-            return Ok(());
-        }
-        core.maintenance.set_relocating(true);
-        self.relocate_due_at.get_or_insert_with(|| Instant::now() + RELOCATE_RETRY);
-        if core.wal.head() < self.relocate_at {
+        if !self.watch_wal() || self.core.wal.head() < self.relocate_at {
             return Ok(());
         }
         self.advance_tail()?;
-        if !core.is_wal_short() {
-            core.maintenance.set_relocating(false);
+        if !self.watch_wal() {
             return Ok(());
         }
+        let (core, part) = (&self.core, self.core.wal.len / 16);
         let root = core.root();
         let is_checkpoint_near = root.checkpoint_lsn < root.tail_lsn + core.wal.len / 4;
         if core.wal.has_target() && is_checkpoint_near && core.wal.since_checkpoint() > part / 2 {

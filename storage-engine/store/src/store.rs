@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread::JoinHandle;
+use std::time::Duration;
 
 use bytes::Bytes;
 use curve_types::{BLOCK_SIZE, CopysetId};
@@ -335,6 +336,11 @@ impl Store {
     /// Whether a `request_wal_usage` is still pending.
     pub fn is_wal_space_requested(&self) -> bool {
         self.core().wal.has_target()
+    }
+
+    /// For how long such requests have been pending without interruption.
+    pub fn wal_space_requested_for(&self) -> Duration {
+        self.core().wal.target_age().unwrap_or_default()
     }
 
     /// See `StoreOptions`.

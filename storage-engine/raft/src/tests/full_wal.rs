@@ -118,8 +118,9 @@ async fn a_long_log_without_a_quorum_leaves_the_wal_to_other_groups_without_comm
     restart_with_a_long_log_and_no_quorum(1).await;
 }
 
-/// The write does not fit long before the usage at which old entries are relocated.
-async fn write_the_largest_entries_beside_a_group_without_a_quorum(feature_level: u32) {
+/// Returns a cluster in which only node 0 runs. It has a short log of `GROUP` that it does not know
+/// to be committed, and is the only member of `OTHER`.
+async fn short_log_without_a_quorum(feature_level: u32) -> Cluster {
     let mut cluster = Cluster::start(3).await;
     cluster.form(3).await;
     cluster.put("key", "value").await;
@@ -132,16 +133,35 @@ async fn write_the_largest_entries_beside_a_group_without_a_quorum(feature_level
 
     cluster.restart(0).await;
     cluster.host(0).set_feature_level(feature_level);
-    // Each length stops the WAL at a different usage.
-    for len in [(1 << 20) - 1, 1_500_001, 1_800_001, LogEntry::BYTES_MAX - 99] {
-        fill_two_laps(&cluster, len).await;
+    cluster
+}
+
+/// The write does not fit long before the usage at which old entries are relocated.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_group_without_a_quorum_leaves_the_smallest_wal_to_the_largest_writes() {
+    for feature_level in [1, SUPPORTED] {
+        let cluster = short_log_without_a_quorum(feature_level).await;
+        // Each length stops the WAL at a different usage.
+        for len in [(1 << 20) - 1, 1_500_001, 1_800_001, LogEntry::BYTES_MAX - 99] {
+            fill_two_laps(&cluster, len).await;
+        }
     }
 }
 
+/// The log of a third group could otherwise no longer be relocated.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_group_without_a_quorum_leaves_the_smallest_wal_to_the_largest_writes() {
-    write_the_largest_entries_beside_a_group_without_a_quorum(1).await;
-    write_the_largest_entries_beside_a_group_without_a_quorum(SUPPORTED).await;
+async fn a_new_leader_takes_no_room_from_relocations_while_they_can_free_space() {
+    let cluster = short_log_without_a_quorum(SUPPORTED).await;
+    let core = cluster.group(0).core;
+    let store = &core.shared.store;
+    let has_room = || store.usage().wal_bytes_used + (1 << 20) <= store.wal_bytes_admissible();
+    while has_room() {
+        cluster.put_to(OTHER, "filler", &"x".repeat(FILLER_LEN)).await;
+    }
+    assert!(core.group.has_old_uncommitted_entry());
+    let admit = || core.shared.wal_admission.admit_append(&core.group, 1, 1 << 20);
+    assert!(admit().is_none());
+    wait_for("the admission", admit).await;
 }
 
 /// Appends the entries of `GROUP` that a stopped node lacks to its log, without their commit.
@@ -235,6 +255,8 @@ async fn a_follower_without_room_for_any_entry_learns_the_commit_from_a_new_lead
     let (mut cluster, mut expected) = stalled_follower().await;
     // Another stalled group could take the space that is kept for this one.
     let core = cluster.group(0).core;
+    let large = || core.shared.wal_admission.admit_append(&core.group, 1, 1 << 20);
+    drop(wait_for("the space for a stalled group", large).await);
     let reserve = || core.shared.wal_admission.admit_append(&core.group, 1, 0);
     let reserved: Vec<_> = std::iter::from_fn(reserve).collect();
     assert!(!reserved.is_empty());

@@ -42,6 +42,8 @@ struct State {
 #[derive(Clone, Copy, Debug)]
 struct Target {
     bytes: u64,
+    /// Since when there has been a target without interruption.
+    since: Instant,
     expires_at: Instant,
 }
 
@@ -55,9 +57,9 @@ impl State {
         self.target.take_if(|target| used <= target.bytes);
     }
 
-    fn target(&mut self) -> Option<u64> {
+    fn target(&mut self) -> Option<Target> {
         self.target.take_if(|target| target.expires_at <= Instant::now());
-        self.target.map(|target| target.bytes)
+        self.target
     }
 }
 
@@ -170,16 +172,22 @@ impl WalSpace {
     pub fn set_target(&self, bytes: u64, lifetime: Duration) -> bool {
         let mut state = self.state.lock();
         let current = state.target();
-        if state.used() <= bytes || current.is_some_and(|current| current < bytes) {
+        if state.used() <= bytes || current.is_some_and(|current| current.bytes < bytes) {
             return false;
         }
-        state.target = Some(Target { bytes, expires_at: Instant::now() + lifetime });
-        current != Some(bytes)
+        let now = Instant::now();
+        let since = current.map_or(now, |current| current.since);
+        state.target = Some(Target { bytes, since, expires_at: now + lifetime });
+        current.is_none_or(|current| bytes < current.bytes)
     }
 
-    /// Whether the usage is above a target that has not expired.
+    /// For how long the usage has been above a target. None if there is none, or it has expired.
+    pub fn target_age(&self) -> Option<Duration> {
+        self.state.lock().target().map(|target| target.since.elapsed())
+    }
+
     pub fn has_target(&self) -> bool {
-        self.state.lock().target().is_some()
+        self.target_age().is_some()
     }
 
     /// Bytes written since the last checkpoint.
