@@ -21,8 +21,8 @@ const MEASURED_PART: u64 = 8;
 
 impl Store {
     /// Whether the backlog would hinder other groups if its own stayed without a quorum. Either it
-    /// is near the limit for relocating whole logs, or it takes much of the payload blocks or the entry
-    /// limit, which a relocation does not free.
+    /// is near the limit for relocating whole logs, or it takes much of the payload blocks or the
+    /// entry limit, which a relocation does not free.
     pub fn has_long_backlog(&self) -> bool {
         let core = self.core();
         let (mut bytes, mut entries, mut blocks) = (0, 0, 0);
