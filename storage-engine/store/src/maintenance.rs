@@ -16,7 +16,7 @@ use crate::StoreError;
 use crate::chunk_map::Summary;
 use crate::core::{Core, PendingInstall, Requests};
 use crate::defragment::Defragmenter;
-use crate::log::relocate::{oldest, whole_logs};
+use crate::log::relocate::{horizon, oldest, whole_logs};
 use crate::prezero::Prezeroer;
 use crate::recover::Durable;
 use crate::root::Root;
@@ -262,7 +262,7 @@ impl MaintenanceThread {
         }
         let (core, part) = (&self.core, self.core.wal.len / 16);
         let root = core.root();
-        let is_checkpoint_near = root.checkpoint_lsn < root.tail_lsn + core.wal.len / 4;
+        let is_checkpoint_near = root.checkpoint_lsn < horizon(core, &root);
         if core.wal.has_target() && is_checkpoint_near && core.wal.since_checkpoint() > part / 2 {
             // The tail cannot pass the checkpoint.
             core.maintenance.request_checkpoint();

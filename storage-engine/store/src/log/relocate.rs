@@ -15,6 +15,7 @@ use curve_types::BLOCK_SIZE;
 use crate::core::Core;
 use crate::group::GroupInner;
 use crate::log::index::Slot;
+use crate::root::Root;
 use crate::wal::format::{BATCH_HEADER_LEN, EntryForm};
 use crate::wal::queue::{Job, Queued};
 use crate::wal::space::Purpose;
@@ -34,6 +35,12 @@ pub(crate) fn room(ring_len: u64) -> u64 {
 /// entries have been relocated, so they must fit into a ring that rejects writes.
 pub(crate) fn shared_batch_max(ring_len: u64) -> usize {
     (ring_len / 16) as usize
+}
+
+/// The end of the oldest quarter of the ring. Only entries before it count as pinning the tail,
+/// because younger ones may well be purged in time.
+pub(crate) fn horizon(core: &Core, root: &Root) -> u64 {
+    root.tail_lsn + core.wal.len / 4
 }
 
 /// The WAL space for relocating these entries together.

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use curve_types::BLOCK_SIZE;
 
-use super::{attach_reservation, cost, cost_of_records, reserve};
+use super::{attach_reservation, cost, cost_of_records, horizon, reserve};
 use crate::StoreError;
 use crate::core::Core;
 use crate::group::GroupInner;
@@ -58,8 +58,8 @@ struct Copies {
 /// The position of the last batch that the next step empties.
 fn last_batch_of_step(core: &Core, groups: &[Arc<GroupInner>]) -> Option<u64> {
     let root = core.root();
-    // The tail cannot pass the checkpoint, and younger entries may well be purged in time.
-    let end = root.checkpoint_lsn.min(root.tail_lsn + core.wal.len / 4);
+    // The tail cannot pass the checkpoint.
+    let end = root.checkpoint_lsn.min(horizon(core, &root));
     let mut live = 0;
     let mut live_by_batch: BTreeMap<u64, usize> = BTreeMap::new();
     for group in groups {

@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use super::{attach_reservation, cost, reserve};
+use super::{attach_reservation, cost, horizon, reserve};
 use crate::StoreError;
 use crate::core::Core;
 use crate::group::GroupInner;
@@ -24,7 +24,7 @@ pub(crate) fn limit(core: &Core) -> u64 {
 /// change. Returns false, without effect, if there are none or they exceed the limits.
 pub(crate) fn relocate(core: &Core) -> Result<bool, StoreError> {
     let root = core.root();
-    let soon = root.tail_lsn + core.wal.len / 4;
+    let soon = horizon(core, &root);
     let mut groups = core.groups();
     groups.retain(|group| group.log().tail(None).is_some_and(|tail| tail < soon));
     let needed = |group: Arc<GroupInner>| {
