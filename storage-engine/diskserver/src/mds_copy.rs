@@ -67,6 +67,7 @@ impl MdsCopyStore {
         };
         let provider = Arc::new(Provider(Mutex::new(latest)));
         group.set_state_provider(&(provider.clone() as Arc<dyn StateProvider>));
+        purge_replayed(&group);
         Ok(Self { store: store.clone(), group, provider, writing: Arc::default() })
     }
 
@@ -123,6 +124,20 @@ impl MdsCopyStore {
         *self.provider.0.lock() = Latest { position: Some(position), copy: Arc::new(copy) };
         self.group.purge(position, Box::new(|_| ()))?;
         if fits { Ok(()) } else { checkpoint(&self.store).await }
+    }
+}
+
+/// The entries would otherwise stay in the WAL until the next update, and a corrupt one would pin
+/// its tail. A purge that the WAL has already is not recorded again, so a crash loop adds no records.
+fn purge_replayed(group: &Group) {
+    group.resume_purge();
+    let log = group.log_state();
+    let Some(last) = log.last.filter(|_| log.last != log.last_purged) else { return };
+    if let Err(error) = group.purge(last, Box::new(|_| ())) {
+        tracing::warn!(
+            error = with_causes(&error),
+            "failed to purge the log of the MDS state copy"
+        );
     }
 }
 

@@ -201,7 +201,7 @@ impl RaftHost {
             tasks: Mutex::default(),
         });
         for replica in host.open_recovered(options.recovered).await? {
-            let core = boxed(host.start_replica(replica)).await?;
+            let core = boxed(host.start_replica(replica, host.started)).await?;
             host.insert(core);
         }
         maintenance::start(&host);
@@ -452,10 +452,15 @@ impl Host {
         &self,
         found: RecoveredGroup,
     ) -> BoxFuture<'_, Result<Arc<GroupCore>, HostError>> {
-        boxed(async move { self.start_replica(self.open_replica(found)?).await })
+        boxed(async move { self.start_replica(self.open_replica(found)?, self.started).await })
     }
 
-    async fn start_replica(&self, replica: Arc<Replica>) -> Result<Arc<GroupCore>, HostError> {
+    /// The replica has had no contact with a leader after `silent_since`.
+    async fn start_replica(
+        &self,
+        replica: Arc<Replica>,
+        silent_since: Instant,
+    ) -> Result<Arc<GroupCore>, HostError> {
         let (group, applied) = (replica.group().clone(), replica.applied());
         let (id, vote) = (group.id(), group.vote());
         let shared = self.shared.clone();
@@ -475,7 +480,7 @@ impl Host {
         let nonces = Arc::<Nonces>::default();
         let start = || self.start_raft(&replica, &installs, &nonces, network.clone());
         let mut started = start().await;
-        if started.is_err() && corruption::repair_log(&shared.store, &group, applied).await? {
+        if started.is_err() && corruption::repair_log(&shared.store, &group, applied, true).await? {
             started = start().await;
         }
         let started = started.map_err(|error| HostError::Raft { id, reason: error.to_string() })?;
@@ -485,7 +490,7 @@ impl Host {
             witness.started(replica_id, vote, group.lost_tail().or(group.log_state().last))
         });
         let (inbox, deliveries) = mpsc::channel(INBOX_MAX);
-        let vote_guard = VoteGuard::new(shared.timing.vote_delay, self.started);
+        let vote_guard = VoteGuard::new(shared.timing.vote_delay, silent_since);
         let core = Arc::new(GroupCore {
             id,
             shared,
@@ -564,7 +569,7 @@ async fn supervise(core: Arc<GroupCore>) {
     if matches!(why, Fatal::StorageError(_)) {
         // If the cause was a corrupt log entry, remove it so that the next start succeeds.
         let repaired =
-            corruption::repair_log(&core.shared.store, &core.group, core.replica.applied());
+            corruption::repair_log(&core.shared.store, &core.group, core.replica.applied(), true);
         if let Err(error) = repaired.await {
             let error = with_causes(&error);
             tracing::warn!(group = %core.id, error, "failed to repair the Raft log");

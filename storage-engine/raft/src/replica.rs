@@ -68,10 +68,12 @@ impl Applied {
 /// order: the store's apply lock first, then `applied`.
 pub(crate) struct Replica {
     group: Group,
-    applied: Mutex<Applied>,
+    applied: Arc<Mutex<Applied>>,
     /// The last entry that this process applied. Unlike `applied`, it is never locked for long.
     last_entry: Mutex<Position>,
     is_stopped: AtomicBool,
+    /// The successor then provides the state to the store.
+    has_successor: AtomicBool,
     children: Children,
 }
 
@@ -87,6 +89,9 @@ impl StateProvider for Replica {
 
 impl Drop for Replica {
     fn drop(&mut self) {
+        if *self.has_successor.get_mut() {
+            return;
+        }
         let state = self.state();
         self.group.set_final_state(state);
     }
@@ -110,17 +115,29 @@ impl Replica {
         let machine = make(&group, blob.as_ref().map(|blob| blob.state.clone()))?;
         let Blob { membership, history, .. } = blob.unwrap_or_default();
         let history = history.unwrap_or_default();
-        let applied = Mutex::new(Applied { machine, last, membership, history });
+        let applied = Arc::new(Mutex::new(Applied { machine, last, membership, history }));
+        Ok(Self::with_state(group, applied, children))
+    }
+
+    /// A running replica that continues with the state machine of this stopped one.
+    pub fn successor(&self) -> Arc<Self> {
+        let is_shared = self.is_running() || self.has_successor.swap(true, Ordering::AcqRel);
+        assert!(!is_shared, "two replicas would apply entries to one state machine");
+        Self::with_state(self.group.clone(), self.applied.clone(), self.children.clone())
+    }
+
+    fn with_state(group: Group, applied: Arc<Mutex<Applied>>, children: Children) -> Arc<Self> {
         let replica = Arc::new(Self {
             group: group.clone(),
             applied,
             last_entry: Mutex::default(),
             is_stopped: AtomicBool::new(false),
+            has_successor: AtomicBool::new(false),
             children,
         });
         let provider: Arc<dyn StateProvider> = replica.clone();
         group.set_state_provider(&provider);
-        Ok(replica)
+        replica
     }
 
     /// The applied position and its state, once the machine has synced it.

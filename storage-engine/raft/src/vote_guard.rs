@@ -26,7 +26,7 @@ struct State {
 
 pub(crate) struct VoteGuard {
     delay: Duration,
-    /// The host's start time, which bounds any leader contact before the restart.
+    /// When the host started or restarted this replica, which bounds any earlier leader contact.
     started: Instant,
     state: Mutex<State>,
 }
@@ -67,7 +67,7 @@ impl VoteGuard {
         self.lock().heard
     }
 
-    /// When the host started.
+    /// When the host started, or restarted this replica.
     pub fn started(&self) -> Instant {
         self.started
     }

@@ -17,7 +17,8 @@ const APPEND_LIMIT: u64 = 28;
 /// only together with an entry of its own, for which the other groups must leave room.
 const STALLED_APPEND_LIMIT: u64 = 29;
 /// In a small ring, that group may take the room for relocations once they have failed to free
-/// enough space for this long. Its commit is then the only way to free any.
+/// enough space for this long. Its commit is then the only way to free any, and later relocations
+/// spill entries to the data area if they must.
 const STALLED_APPEND_DELAY: Duration = Duration::from_secs(2);
 /// A rejected write requests this much more space than it needs, because other writes may come
 /// before its retry.

@@ -113,7 +113,7 @@ impl Core {
             data_blocks_free: free,
             data_blocks_pending_free: data.pending.load(Ordering::Relaxed),
             data_blocks_pinned: data.pinned.load(Ordering::Relaxed),
-            data_blocks_reserve: data.flush_reserve() + data.logged_max(),
+            data_blocks_reserve: data.flush_reserve() + data.logged_max().max(logged),
             data_blocks_logged: logged,
             data_blocks_logged_max: data.logged_max(),
             data_blocks_withheld: withheld,

@@ -15,16 +15,22 @@ use crate::{Done, Group, LogPosition, StoreError};
 const READ_BYTES_MAX: usize = 4 << 20;
 
 impl Group {
-    /// The first corrupt entry, if any.
-    pub fn find_damage(&self) -> Result<Option<LogPosition>, StoreError> {
+    /// Whether a relocation has found a corrupt entry since the last call. That entry pins the
+    /// WAL's tail until it is truncated, or until it is purged and a checkpoint has applied it.
+    pub fn take_damage_report(&self) -> bool {
+        std::mem::take(&mut self.inner.log().is_damage_reported)
+    }
+
+    /// The first corrupt entry, if any. Placed payloads are checked only `with_payloads`.
+    pub fn find_damage(&self, with_payloads: bool) -> Result<Option<LogPosition>, StoreError> {
         let mut from = 0;
         loop {
             let slots = self.inner.log().select(from..u64::MAX, READ_BYTES_MAX);
             let (Some(first), Some(last)) = (slots.first(), slots.last()) else { return Ok(None) };
             from = last.position.index + 1;
-            if self.is_damaged(first.position.index..from)? {
+            if self.is_damaged(first.position.index..from, with_payloads)? {
                 for Slot { position, .. } in slots {
-                    if self.is_damaged(position.index..position.index + 1)? {
+                    if self.is_damaged(position.index..position.index + 1, with_payloads)? {
                         return Ok(Some(position));
                     }
                 }
@@ -32,8 +38,8 @@ impl Group {
         }
     }
 
-    fn is_damaged(&self, entries: Range<u64>) -> Result<bool, StoreError> {
-        match self.entries(entries, usize::MAX) {
+    fn is_damaged(&self, entries: Range<u64>, with_payloads: bool) -> Result<bool, StoreError> {
+        match self.inner.read_entries(self.core(), entries, usize::MAX, with_payloads) {
             Ok(_) => Ok(false),
             Err(StoreError::Corrupt { .. }) => Ok(true),
             Err(error) => Err(error),

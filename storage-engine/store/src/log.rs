@@ -10,6 +10,7 @@ pub(crate) mod index;
 pub(crate) mod read;
 pub(crate) mod relocate;
 pub(crate) mod retention;
+pub(crate) mod spill;
 
 /// Identifies a log entry: the leader (term and node) that proposed it, and its index.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]

@@ -28,11 +28,18 @@ pub(crate) fn place(data: &DataArea, payload: &Payload) -> Option<Blocks> {
     if count == 0 || !(payload.len() as u64).is_multiple_of(BLOCK_SIZE) {
         return None;
     }
+    allocate(data, payload, data.logged_max())
+}
+
+/// Allocates data blocks for a payload of whole blocks. Returns None if the log would then own more
+/// than `logged_max` blocks, or if the flusher needs the free space.
+pub(crate) fn allocate(data: &DataArea, payload: &Payload, logged_max: u64) -> Option<Blocks> {
+    let count = payload.len() as u64 / BLOCK_SIZE;
     let mut numbers = Vec::with_capacity(count as usize);
     {
         let mut alloc = data.alloc.lock();
         let roomy = alloc.free_blocks() >= data.flush_reserve() + count
-            && alloc.logged_blocks() + count <= data.logged_max();
+            && alloc.logged_blocks() + count <= logged_max;
         if !roomy {
             return None;
         }

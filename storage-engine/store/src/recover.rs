@@ -205,11 +205,18 @@ impl Replay {
                 };
                 let cached = head.map(|(entry, payload)| LogEntry { payload, ..entry });
                 let (position, len) = (entry.position, entry.len());
-                let recovered = RecoveredEntry { position, len, loc, cached, blocks: entry.blocks };
+                let blocks = entry.blocks;
+                let recovered = RecoveredEntry { position, len, loc, cached, blocks, spill: None };
                 match entry.form {
                     EntryForm::Ordinary => self.on_entry(id, recovered),
                     EntryForm::Relocated => self.on_relocated(id, recovered),
                 }
+            }
+            Found::Spill(position, spill) => {
+                let (len, spill) = (spill.entry_len(), Some(Arc::new(spill)));
+                let entry =
+                    RecoveredEntry { position, len, loc, cached: None, blocks: None, spill };
+                self.on_relocated(id, entry);
             }
             Found::Record(record) => self.on_change(id, &record, loc.start()),
         }

@@ -316,7 +316,7 @@ impl Store {
     }
 
     /// The WAL usage up to which a host may admit entries. In a small ring, the rest is needed to
-    /// relocate the largest entry.
+    /// relocate the largest entry without spilling it to the data area.
     pub fn wal_bytes_admissible(&self) -> u64 {
         let len = self.core().wal.len;
         len - relocate::room(len)

@@ -15,7 +15,8 @@ pub struct Usage {
     pub data_blocks_pinned: u64,
     /// Reserved for flushing admitted writes, and for log payloads.
     pub data_blocks_reserve: u64,
-    /// Blocks with payloads of log entries, applied or not, and their limit.
+    /// Blocks with payloads of log entries, applied or not, and their limit. Only entries that a
+    /// full WAL has spilled exceed it.
     pub data_blocks_logged: u64,
     pub data_blocks_logged_max: u64,
     /// Unused blocks that are withheld because the disk could not read them. They are free again

@@ -42,6 +42,27 @@ fn read_after_power_loss(disk: &SimDisk) -> Option<MdsCopy> {
     read(Disks { data: Arc::new(disk.after_crash(|| false)), log: None }).expect("open")
 }
 
+/// The process ends before the purge of the second update.
+#[tokio::test]
+async fn an_open_purges_the_updates_that_it_has_replayed() {
+    let disk = blank_disk();
+    let copy_store = open(&disk);
+    copy_store.write(whole(1, 100)).await.expect("kept");
+    let position = LogPosition { index: 2, ..LogPosition::default() };
+    let payload = Bytes::from(whole(2, 100).encode_to_vec()).into();
+    let entry = LogEntry { position, kind: 0, header: Bytes::new(), payload };
+    durable(|done| copy_store.group.append(vec![entry], done)).await.expect("append");
+    drop(copy_store);
+    // The open itself writes one record.
+    for records in [2, 1] {
+        let copy_store = open(&disk);
+        durable(|done| copy_store.group.append(Vec::new(), done)).await.expect("sync");
+        assert_eq!(copy_store.store.usage().wal_records_written, records);
+        assert_eq!(copy_store.group.log_state().last_purged, Some(position));
+        assert!(copy_store.copy() == Some(whole(2, 100)));
+    }
+}
+
 #[tokio::test]
 async fn the_latest_copy_survives_a_crash_and_pins_no_wal_space() {
     let disk = blank_disk();

@@ -1,17 +1,20 @@
 //! Background work of a host: heartbeats, log purging, write limits, completing interrupted
-//! membership changes, recording commits, closing unused connections, and updating gauges.
+//! membership changes, recording commits, repairing logs, closing unused connections, and updating
+//! gauges.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use curve_types::CopysetId;
 use futures::future::join_all;
 use openraft::ServerState;
-use tokio::sync::Notify;
+use tokio::sync::{Notify, mpsc};
 use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 
 use super::Host;
 use super::children::start_children;
+use super::corruption::repair_reported_logs;
 use crate::catch_up::{plan_holds, throttle_writers};
 use crate::core::GroupCore;
 use crate::group::change::finish_joint_change;
@@ -31,12 +34,14 @@ pub(super) fn start(host: &Arc<Host>) {
     let pressure = Arc::new(Notify::new());
     let pressed = pressure.clone();
     host.shared.store.on_wal_pressure(Box::new(move || pressed.notify_one()));
+    let (damaged, reports) = mpsc::channel(1);
     let tasks = [
         tokio::spawn(send_heartbeats(Arc::downgrade(host))),
-        tokio::spawn(run_periodic(Arc::downgrade(host), pressure.clone())),
+        tokio::spawn(run_periodic(Arc::downgrade(host), pressure.clone(), damaged)),
         tokio::spawn(purge_on_pressure(Arc::downgrade(host), pressure)),
         tokio::spawn(adjust_write_limits(Arc::downgrade(host), host.catch_up_changed.clone())),
         tokio::spawn(start_children(Arc::downgrade(host), host.shared.children.clone())),
+        tokio::spawn(repair_reported_logs(Arc::downgrade(host), reports)),
     ];
     let handles = tasks.iter().map(tokio::task::JoinHandle::abort_handle);
     host.tasks.lock().extend(handles);
@@ -61,7 +66,7 @@ async fn send_heartbeats(host: Weak<Host>) {
     }
 }
 
-async fn run_periodic(host: Weak<Host>, pressure: Arc<Notify>) {
+async fn run_periodic(host: Weak<Host>, pressure: Arc<Notify>, damaged: mpsc::Sender<CopysetId>) {
     loop {
         tokio::time::sleep(PERIODIC_INTERVAL).await;
         let Some(host) = host.upgrade() else { return };
@@ -86,6 +91,13 @@ async fn run_periodic(host: Weak<Host>, pressure: Arc<Notify>) {
         }
         groups.iter().for_each(|core| core.group.flush_committed());
         host.shared.store.cover_backlog();
+        // While a repair is waiting, further reports stay in the store.
+        if let Ok(permit) = damaged.try_reserve()
+            && let Some(group) =
+                host.shared.store.groups().iter().find(|it| it.take_damage_report())
+        {
+            permit.send(group.id());
+        }
         groups.iter().for_each(finish_joint_change);
         groups.iter().for_each(|core| core.end_filling());
         groups.iter().for_each(|core| core.snapshots.expire(|| core.replica.applied()));

@@ -44,7 +44,7 @@ impl Host {
             };
             if let Err(source) = block_in_place(replay) {
                 // If the cause was a corrupt log entry, remove it so that the next start succeeds.
-                corruption::repair_log(store, replica.group(), replica.applied()).await?;
+                corruption::repair_log(store, replica.group(), replica.applied(), true).await?;
                 return Err(HostError::StateMachine { id: replica.group().id(), source });
             }
             replicas.push(replica);

@@ -23,6 +23,9 @@ impl RaftHost {
     pub async fn force_recover(&self, id: CopysetId, expected: u64) -> Result<(), HostError> {
         let _one_at_a_time = self.host.changing.lock().await;
         let core = self.host.active(id).ok_or(HostError::NoGroup(id))?;
+        // A later truncation would drop the new configuration too.
+        self.host.restart_if_corrupt(&core).await?;
+        let core = self.host.active(id).ok_or(HostError::NoGroup(id))?;
         if core.is_blank() || core.report().newest_config != Some(expected) {
             let me = BTreeSet::from([core.node()]);
             let is_done = core.membership().get_joint_config() == &vec![me];

@@ -62,6 +62,8 @@ struct Progress {
     /// The last snapshot did not match the local state, so the next must be a full one.
     needs_full: AtomicBool,
     received_bytes: AtomicU64,
+    /// No further transfer may begin. Set while `interrupted` is locked.
+    is_closed: AtomicBool,
     /// Locked for the whole of a transfer, so that its successor finds what it has left.
     interrupted: tokio::sync::Mutex<Option<Interrupted>>,
 }
@@ -121,6 +123,15 @@ impl Receiver {
         }
     }
 
+    /// Drops an interrupted transfer, and refuses all later ones. Returns false, without effect, if
+    /// a transfer is in progress.
+    pub fn close_if_idle(&self) -> bool {
+        let Ok(mut interrupted) = self.progress.interrupted.try_lock() else { return false };
+        *interrupted = None;
+        self.progress.is_closed.store(true, Ordering::Relaxed);
+        true
+    }
+
     /// Aborts the current transfer, if any.
     pub fn abort(&self) {
         *self.current.lock() = None;
@@ -151,6 +162,10 @@ async fn receive<T: Target>(
     inbox: mpsc::Receiver<Delivery>,
 ) -> Result<(), String> {
     let mut interrupted = progress.interrupted.lock().await;
+    if progress.is_closed.load(Ordering::Relaxed) {
+        refuse(replier, Refusal::Stopped);
+        return Ok(());
+    }
     interrupted.take_if(|_| !is_resumable);
     let begun = match admit(&**target, from, head).await {
         Ok((head, vote)) if vote > head.vote => {

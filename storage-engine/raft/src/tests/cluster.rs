@@ -63,7 +63,16 @@ pub type Map = BTreeMap<Bytes, Bytes>;
 pub struct KeyValue {
     map: Arc<Mutex<Map>>,
     is_slow: Arc<AtomicBool>,
-    fails_on_unread_payloads: bool,
+    unread_payloads: Option<UnreadPayloads>,
+}
+
+/// The behaviour of a state machine that does not have payloads read for it.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum UnreadPayloads {
+    /// Each apply fails, as `Apply::write_payload` does on a corrupt payload that it must read.
+    Fail,
+    /// The placeholders become the values.
+    Store,
 }
 
 fn block_of(key: &[u8]) -> (ChunkKey, u32) {
@@ -97,7 +106,7 @@ impl StateMachine for KeyValue {
         header: Bytes,
         payload: Bytes,
     ) -> io::Result<Answer> {
-        if payload == POISON || self.fails_on_unread_payloads {
+        if payload == POISON || self.unread_payloads == Some(UnreadPayloads::Fail) {
             return Err(io::Error::other("the value is poisoned"));
         }
         if payload == SLOW || self.is_slow.load(Ordering::Relaxed) {
@@ -119,7 +128,7 @@ impl StateMachine for KeyValue {
     }
 
     fn reads_payloads(&self) -> bool {
-        !self.fails_on_unread_payloads
+        self.unread_payloads.is_none()
     }
 
     fn recovered(&mut self, _position: LogPosition) -> io::Result<()> {
@@ -298,9 +307,8 @@ pub struct Node {
     pub maps: Arc<Mutex<HashMap<CopysetId, Arc<Mutex<Map>>>>>,
     /// While set, this node applies every value as if it were `SLOW`.
     pub is_slow: Arc<AtomicBool>,
-    /// From the next start on, the state machine does not have payloads read for it, and each apply
-    /// fails, as `Apply::write_payload` does on a corrupt payload.
-    pub fails_on_unread_payloads: bool,
+    /// Takes effect at the next start.
+    pub unread_payloads: Option<UnreadPayloads>,
     /// The groups that the next start suspends.
     pub suspended: BTreeSet<CopysetId>,
     pub running: Option<Running>,
@@ -360,7 +368,7 @@ impl Cluster {
             proxies: Addresses::default(),
             maps: Arc::default(),
             is_slow: Arc::default(),
-            fails_on_unread_payloads: false,
+            unread_payloads: None,
             suspended: BTreeSet::new(),
             running: None,
         });
@@ -380,11 +388,11 @@ impl Cluster {
         let maps = node.maps.clone();
         maps.lock().clear();
         let is_slow = node.is_slow.clone();
-        let fails_on_unread_payloads = node.fails_on_unread_payloads;
+        let unread_payloads = node.unread_payloads;
         let factory: Factory = Arc::new(move |id, _: &Group, state: Option<Bytes>| {
             let map = Arc::<Mutex<Map>>::default();
             maps.lock().insert(id, map.clone());
-            let mut machine = KeyValue { map, is_slow: is_slow.clone(), fails_on_unread_payloads };
+            let mut machine = KeyValue { map, is_slow: is_slow.clone(), unread_payloads };
             machine.restore(state.unwrap_or_default())?;
             Ok(Box::new(machine) as Box<dyn StateMachine>)
         });

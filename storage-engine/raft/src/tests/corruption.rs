@@ -2,9 +2,14 @@
 
 use std::time::Duration;
 
+use bytes::Bytes;
 use curve_store::LogPosition;
+use tokio::time::Instant;
 
-use super::cluster::{Cluster, GROUP, Map, QUICK, wait_for};
+use super::cluster::{Cluster, GROUP, Map, QUICK, UnreadPayloads, wait_for};
+use super::unauthorized::refusal;
+use crate::HostError;
+use crate::codec::message::{self, Refusal};
 
 /// A unique value of exactly one block, so that it is stored apart from its WAL record.
 pub fn value(n: usize) -> String {
@@ -85,6 +90,70 @@ async fn a_replica_that_lost_entries_votes_for_a_complete_log() {
     cluster.restart(follower).await;
     assert_eq!(cluster.leader().await, behind);
     cluster.agree(&[follower], &expected).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_forced_recovery_keeps_the_entries_after_a_corrupt_payload_that_is_not_read() {
+    let Fixture { mut cluster, leader, follower, expected, .. } = fixture().await;
+    cluster.kill(follower).await;
+    cluster.kill(leader).await;
+    let node = &mut cluster.nodes[follower];
+    node.disk.find(value(3).as_bytes()).iter().for_each(|at| node.disk.flip_bit(at + 100, 1));
+    node.unread_payloads = Some(UnreadPayloads::Store);
+    cluster.restart(follower).await;
+    let config = cluster.group(follower).core.report().newest_config.expect("a configuration");
+    cluster.host(follower).force_recover(GROUP, config).await.expect("recovered");
+    cluster.put("last", "value").await;
+    let map = cluster.map(follower);
+    assert!(expected.keys().all(|key| map.contains_key(key)), "{:?}", map.keys());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_leader_or_follower_is_restarted_in_its_process_to_purge_a_corrupt_record() {
+    for is_leader in [false, true] {
+        let mut cluster = Cluster::start(3).await;
+        cluster.form(3).await;
+        cluster.put("key", "value").await;
+        let mut expected = Map::from([("key".into(), "value".into())]);
+        let node = (cluster.first_leader() + usize::from(!is_leader)) % 3;
+        cluster.agree(&[0, 1, 2], &expected).await;
+        // This empties the cache of the log.
+        cluster.kill(node).await;
+        cluster.restart(node).await;
+        cluster.elect_first_leader().await;
+        cluster.put("second", "value").await;
+        expected.insert("second".into(), "value".into());
+        cluster.agree(&[0, 1, 2], &expected).await;
+        cluster.nodes[node].disk.corrupt_text(b"keyvalue");
+
+        let (stopped, began) = (cluster.group(node), Instant::now());
+        // A forced recovery repairs the log even if it is then refused.
+        let recovered = cluster.host(node).force_recover(GROUP, u64::MAX).await;
+        assert!(matches!(recovered, Err(HostError::Outdated(_))), "{recovered:?}");
+        let core = cluster.group(node).core;
+        assert!(core.group.log_state().last_purged.is_some());
+        assert_eq!(core.group.lost_tail(), None);
+        assert!(core.vote_guard.started() > began, "it could vote during a lease");
+        assert!(stopped.read_barrier().await.is_err());
+        drop(stopped);
+        cluster.put("last", "value").await;
+        expected.insert("last".into(), "value".into());
+        cluster.agree(&[0, 1, 2], &expected).await;
+        crate::host::checkpoint(&core.shared.store).await.expect("checkpoint");
+        cluster.check_chunks(node, &expected);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_replica_that_is_being_restarted_refuses_snapshots() {
+    let cluster = Cluster::start(1).await;
+    cluster.form(1).await;
+    let connection = cluster.connect_as(cluster.nodes[0].device, 0).await;
+    let begin = || refusal(&connection, message::SNAPSHOT_BEGIN, GROUP, Bytes::new());
+    assert_eq!(begin().await, Refusal::Snapshot);
+    let core = cluster.group(0).core;
+    wait_for("the end of the transfer", || core.snapshots.close_if_idle().then_some(())).await;
+    assert_eq!(begin().await, Refusal::Stopped);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -9,8 +9,8 @@ use curve_types::CopysetId;
 use curve_wire::feature_level::SUPPORTED;
 use futures::future::join_all;
 
-use super::cluster::{Cluster, GROUP, Map, TIMEOUT, pairs, wait_for};
-use super::corruption::{Fixture, fixture, value};
+use super::cluster::{Cluster, GROUP, Map, TIMEOUT, UnreadPayloads, pairs, wait_for};
+use super::corruption::{Fixture, fixture, log_end, value};
 use crate::HostError;
 use crate::host::durable;
 
@@ -148,7 +148,7 @@ async fn a_group_without_a_quorum_leaves_the_smallest_wal_to_the_largest_writes(
     }
 }
 
-/// The log of a third group could otherwise no longer be relocated.
+/// The log of a third group could otherwise be relocated only with free data blocks.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_new_leader_takes_no_room_from_relocations_while_they_can_free_space() {
     let cluster = short_log_without_a_quorum(SUPPORTED).await;
@@ -162,6 +162,76 @@ async fn a_new_leader_takes_no_room_from_relocations_while_they_can_free_space()
     let admit = || core.shared.wal_admission.admit_append(&core.group, 1, 1 << 20);
     assert!(admit().is_none());
     wait_for("the admission", admit).await;
+}
+
+/// As `short_log_without_a_quorum`, but the WAL record of "key" is corrupt.
+async fn corrupt_record_without_a_quorum(feature_level: u32) -> Cluster {
+    let cluster = short_log_without_a_quorum(feature_level).await;
+    cluster.nodes[0].disk.corrupt_text(b"keyvalue");
+    cluster
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_corrupt_record_without_a_quorum_leaves_the_wal_to_others_and_is_replicated_again() {
+    for feature_level in [1, SUPPORTED] {
+        let mut cluster = corrupt_record_without_a_quorum(feature_level).await;
+        let (full, _) = log_end(&cluster, 0);
+        fill_two_laps(&cluster, FILLER_LEN).await;
+        assert_eq!(log_end(&cluster, 0).1, full);
+        let crashed = Arc::new(cluster.nodes[0].disk.after_crash(|| false));
+        let (_store, found) = Store::open(crashed, StoreOptions::default()).expect("open");
+        assert_eq!(found[0].group.lost_tail(), full);
+
+        cluster.restart(1).await;
+        cluster.put("after", "value").await;
+        let expected = [("key".into(), "value".into()), ("after".into(), "value".into())];
+        cluster.agree(&[0, 1], &Map::from(expected)).await;
+        assert_eq!(log_end(&cluster, 0).1, None);
+    }
+}
+
+/// A truncation after the recovery would drop the new configuration too.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_forced_recovery_first_truncates_the_log_at_a_corrupt_entry() {
+    let cluster = corrupt_record_without_a_quorum(SUPPORTED).await;
+    let config = cluster.group(0).core.report().newest_config.expect("a configuration");
+    cluster.host(0).force_recover(GROUP, config).await.expect("recovered");
+    cluster.put("after", "value").await;
+    assert!(!cluster.map(0).contains_key("key".as_bytes()));
+}
+
+/// The large entry is the oldest, and the ring has no room for a copy.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_large_uncommitted_entry_leaves_a_wal_that_has_been_full_to_other_groups() {
+    let mut cluster = Cluster::start(3).await;
+    cluster.form(3).await;
+    cluster.put("large", "small").await;
+    cluster.agree(&[0], &Map::from([("large".into(), "small".into())])).await;
+    cluster.kill(0).await;
+    let large = "l".repeat(1_500_001);
+    cluster.put("large", &large).await;
+    copy_log(&cluster, cluster.leader().await, 0).await;
+    cluster.kill(1).await;
+    cluster.kill(2).await;
+    let options = StoreOptions { log_relocate_from: 16, ..StoreOptions::default() };
+    let (store, found) = Store::open(cluster.nodes[0].disk.clone(), options).expect("open");
+    while store.usage().wal_bytes_used < cluster.wal_len / 32 * 29 {
+        let vote = found[0].vote.expect("a vote");
+        durable(|done| {
+            found[0].group.save_vote(vote, done);
+            Ok(())
+        })
+        .await
+        .expect("vote");
+    }
+    drop((found, store));
+
+    cluster.restart(0).await;
+    cluster.host(0).set_feature_level(SUPPORTED);
+    cluster.form_group(OTHER, 1).await;
+    fill_two_laps(&cluster, FILLER_LEN).await;
+    cluster.restart(1).await;
+    cluster.agree(&[0, 1], &Map::from([("large".into(), large.into())])).await;
 }
 
 /// Appends the entries of `GROUP` that a stopped node lacks to its log, without their commit.
@@ -302,11 +372,11 @@ async fn a_corrupt_entry_of_an_interrupted_purge_is_replicated_again() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_corrupt_entry_that_only_its_apply_detects_is_removed_for_the_next_start() {
     let Fixture { mut cluster, leader, follower, expected, .. } = corrupt_purge().await;
-    cluster.nodes[follower].fails_on_unread_payloads = true;
+    cluster.nodes[follower].unread_payloads = Some(UnreadPayloads::Fail);
     let started = cluster.try_run(follower).await;
     assert!(matches!(started, Err(HostError::StateMachine { .. })), "{started:?}");
     let node = &mut cluster.nodes[follower];
-    node.fails_on_unread_payloads = false;
+    node.unread_payloads = None;
     node.disk = Arc::new(node.disk.after_crash(|| false));
     let (store, found) = Store::open(node.disk.clone(), StoreOptions::default()).expect("open");
     assert!(found[0].group.lost_tail().is_some());

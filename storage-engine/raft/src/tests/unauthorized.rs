@@ -25,7 +25,7 @@ const KINDS: [u16; 12] = [
     0x01ff,
 ];
 
-async fn refusal(connection: &Connection, kind: u16, group: CopysetId, body: Bytes) -> Refusal {
+pub async fn refusal(connection: &Connection, kind: u16, group: CopysetId, body: Bytes) -> Refusal {
     let reply = connection.call(kind, group.0, body, Bytes::new()).await.expect("answer");
     read_reply(reply.body).expect("reply").err().expect("refused")
 }

@@ -204,6 +204,17 @@ impl SimDisk {
         found.map(|(number, _)| number * ALIGN as u64).collect()
     }
 
+    /// Flips a bit of this text in each block that has it. There must be one.
+    pub fn corrupt_text(&self, text: &[u8]) {
+        let offset_in = |block: &[u8]| block.windows(text.len()).position(|bytes| bytes == text);
+        let blocks = self.find_where(|block| offset_in(block).is_some());
+        assert!(!blocks.is_empty(), "no block has the text");
+        for block in blocks {
+            let offset = offset_in(&self.peek(block, ALIGN)).expect("the block has the text");
+            self.flip_bit(block + offset as u64, 1);
+        }
+    }
+
     /// Flips one bit, durably.
     pub fn flip_bit(&self, offset: u64, bit: u8) {
         let mut state = self.state.lock();

@@ -4,12 +4,14 @@ mod recovery;
 
 use std::collections::VecDeque;
 use std::ops::Range;
+use std::sync::Arc;
 
 pub(crate) use self::recovery::{RecoveredEntry, RelocatedEntries};
 use crate::StoreError;
+use crate::log::spill::Spill;
 use crate::log::{LogEntry, LogPosition, LogState, Vote};
 use crate::payload::{self, Blocks};
-use crate::wal::format::entry_record_len;
+use crate::wal::format::{entry_record_len, spill_record_len};
 
 /// Location of an entry's record in the WAL.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -44,6 +46,8 @@ pub(crate) struct Slot {
     pub cached: Option<LogEntry>,
     /// The payload's data blocks; None if it is inline.
     pub blocks: Option<Blocks>,
+    /// Set if the entry has been spilled to the data area.
+    pub spill: Option<Arc<Spill>>,
     /// Running total of payload blocks, up to and including this entry's.
     blocks_total: u64,
 }
@@ -55,7 +59,15 @@ impl Slot {
 
     /// Length of the entry's WAL record.
     pub fn record_len(&self) -> usize {
-        entry_record_len(self.len, self.blocks.as_ref())
+        match &self.spill {
+            Some(spill) => spill_record_len(spill.entry_len()),
+            None => entry_record_len(self.len, self.blocks.as_ref()),
+        }
+    }
+
+    /// The data blocks that the log owns for this entry.
+    fn owned_blocks(&self) -> Option<&Blocks> {
+        self.blocks.as_ref().or_else(|| Some(&self.spill.as_ref()?.blocks))
     }
 
     /// The entry with its payload, if that is in memory.
@@ -99,6 +111,8 @@ pub(crate) struct LogIndex {
     freed: Vec<Blocks>,
     /// The group was removed and accepts no more appends.
     pub removed: bool,
+    /// See `Group::take_damage_report`.
+    pub is_damage_reported: bool,
 }
 
 impl LogIndex {
@@ -160,7 +174,8 @@ impl LogIndex {
         let id = self.next_id;
         self.next_id += 1;
         let blocks_total = self.slots.back().map_or(0, |last| last.blocks_total);
-        let mut slot = Slot { position, id, loc: None, len, cached, blocks, blocks_total };
+        let mut slot =
+            Slot { position, id, loc: None, len, cached, blocks, spill: None, blocks_total };
         slot.blocks_total += slot.blocks_len();
         self.slots.push_back(slot);
         id
@@ -178,9 +193,9 @@ impl LogIndex {
         slot.blocks.clone().map(|blocks| Placed { blocks, durable })
     }
 
-    /// The placed payloads of all retained entries.
+    /// The data blocks of all retained entries.
     pub fn payloads(&self) -> impl Iterator<Item = &Blocks> {
-        self.slots.iter().filter_map(|slot| slot.blocks.as_ref())
+        self.slots.iter().filter_map(Slot::owned_blocks)
     }
 
     /// Takes the payloads of the entries dropped since the last call.
@@ -189,7 +204,7 @@ impl LogIndex {
     }
 
     fn drop_all(&mut self) {
-        self.freed.extend(self.slots.drain(..).filter_map(|slot| slot.blocks));
+        self.freed.extend(self.slots.drain(..).filter_map(|slot| slot.owned_blocks().cloned()));
         self.relocated_below = 0;
     }
 
@@ -217,6 +232,13 @@ impl LogIndex {
         }
     }
 
+    /// Makes reads of a retained entry use these blocks, which the log then owns.
+    pub fn set_spill(&mut self, index: u64, id: u64, spill: Arc<Spill>) {
+        let slot = self.slot_mut(index, id).expect("the log retains the entry");
+        assert!(slot.owned_blocks().is_none(), "entry {index} has data blocks already");
+        slot.spill = Some(spill);
+    }
+
     /// Evicts the entry from the cache; it can be read back from the WAL.
     pub fn evict(&mut self, index: u64, id: u64) {
         if let Some(slot) = self.slot_mut(index, id) {
@@ -229,7 +251,7 @@ impl LogIndex {
     pub fn truncate_after(&mut self, kept: Option<u64>) {
         let dropped = |s: &mut Slot| kept.is_none_or(|kept| s.position.index > kept);
         while let Some(slot) = self.slots.pop_back_if(dropped) {
-            self.freed.extend(slot.blocks);
+            self.freed.extend(slot.owned_blocks().cloned());
         }
         self.relocated_below =
             self.relocated_below.min(kept.map_or(0, |kept| kept.saturating_add(1)));
@@ -306,7 +328,7 @@ impl LogIndex {
     fn drop_unneeded(&mut self) {
         let Some(upto) = self.unneeded_upto(self.durable_applied) else { return };
         while let Some(slot) = self.slots.pop_front_if(|s| s.position.index <= upto) {
-            self.freed.extend(slot.blocks);
+            self.freed.extend(slot.owned_blocks().cloned());
         }
     }
 

@@ -50,6 +50,11 @@ impl GroupInner {
                 at += 1;
                 continue;
             }
+            if let Some(spill) = &slots[at].spill {
+                entries.push(spill.read(&core.data, slots[at].position)?);
+                at += 1;
+                continue;
+            }
             let span = uncached_span(&slots[at..]);
             entries.extend(self.read_span(core, &slots[at..at + span], with_payloads)?);
             at += span;
@@ -104,7 +109,8 @@ fn uncached_span(slots: &[Slot]) -> usize {
     let Some(first) = slots.first().and_then(|slot| slot.loc) else { return 1 };
     let mut end = first.start();
     let near = |slot: &&Slot| {
-        let Some(loc) = slot.loc.filter(|_| slot.whole().is_none()) else { return false };
+        let is_read_from_wal = slot.whole().is_none() && slot.spill.is_none();
+        let Some(loc) = slot.loc.filter(|_| is_read_from_wal) else { return false };
         // After a relocation, a later entry may have a lower position.
         let follows = loc.start() >= end;
         end = loc.end();

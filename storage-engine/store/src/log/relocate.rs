@@ -4,10 +4,10 @@
 //! entries, and could otherwise pin the tail for days. For a placed payload, only the block
 //! addresses are rewritten. Only the maintenance thread relocates.
 
+mod copies;
 pub(crate) mod oldest;
 pub(crate) mod whole_logs;
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use curve_types::BLOCK_SIZE;
@@ -16,8 +16,8 @@ use crate::core::Core;
 use crate::group::GroupInner;
 use crate::log::index::Slot;
 use crate::root::Root;
-use crate::wal::format::{BATCH_HEADER_LEN, EntryForm};
-use crate::wal::queue::{Job, Queued};
+use crate::wal::format::BATCH_HEADER_LEN;
+use crate::wal::queue::Queued;
 use crate::wal::space::Purpose;
 use crate::{LogEntry, StoreError};
 
@@ -25,8 +25,8 @@ use crate::{LogEntry, StoreError};
 /// margin for padding and control records.
 const ROOM: u64 = LogEntry::BYTES_MAX as u64 + (256 << 10);
 
-/// The part of a ring that new entries must leave free. Only tests have rings below 8 MiB, in which
-/// it is less than `ROOM`.
+/// The part of a ring that ordinary writes leave free, so that a relocation rarely has to spill
+/// entries. Only tests have rings below 8 MiB, in which it is less than `ROOM`.
 pub(crate) fn room(ring_len: u64) -> u64 {
     ROOM.min(ring_len / 32 * 9)
 }
@@ -73,25 +73,19 @@ fn attach_reservation(jobs: &mut [Queued], reserved: u64) {
 }
 
 impl GroupInner {
-    /// Reads the entries, and returns a job for each. None if one is corrupt.
-    fn relocation_jobs(
-        self: &Arc<Self>,
+    /// None if an entry is corrupt. The host then repairs the log; see `Group::take_damage_report`.
+    fn read_to_relocate(
+        &self,
         core: &Core,
         slots: &[Slot],
-        form: EntryForm,
-    ) -> Result<Option<Vec<Queued>>, StoreError> {
-        let entries = match self.read_slots(core, slots, false) {
-            // The next start repairs the log.
+    ) -> Result<Option<Vec<LogEntry>>, StoreError> {
+        match self.read_slots(core, slots, false) {
             Err(error @ StoreError::Corrupt { .. }) => {
                 tracing::error!(copyset = %self.id, %error, "cannot relocate a corrupt WAL entry");
-                return Ok(None);
+                self.log().is_damage_reported = true;
+                Ok(None)
             }
-            read => read?,
-        };
-        let job = |(slot, entry): (&Slot, LogEntry)| {
-            let (id, group, blocks) = (slot.id, self.clone(), slot.blocks.clone());
-            Queued::new(Job::Relocate { id, group, entry, blocks, form, loc: None }, 0)
-        };
-        Ok(Some(slots.iter().zip(entries).map(job).collect()))
+            read => read.map(Some),
+        }
     }
 }

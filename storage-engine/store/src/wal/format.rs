@@ -5,6 +5,7 @@ use curve_types::{BLOCK_SIZE, CopysetId};
 
 use crate::aligned::AlignedBuf;
 use crate::codec::{Get, Malformed, Put, crc32c};
+use crate::log::spill::Spill;
 use crate::log::{LogEntry, LogPosition, Vote};
 use crate::payload::Blocks;
 use crate::table::BlockAddr;
@@ -184,6 +185,7 @@ const KIND_LOST: u8 = 9;
 const KIND_COMMITTED: u8 = 10;
 const KIND_RELOCATED_ENTRY: u8 = 11;
 const KIND_RELOCATED_PLACED_ENTRY: u8 = 12;
+const KIND_SPILLED_ENTRY: u8 = 13;
 /// Number and checksum of a block.
 const ADDR_LEN: usize = 8;
 
@@ -254,10 +256,37 @@ pub(crate) fn add_entry(
         };
         b.put_u32(blocks.len() as u32);
         b.put(&entry.header);
-        for addr in blocks.iter() {
-            b.put_u32(addr.block);
-            b.put_u32(addr.crc);
-        }
+        put_addrs(b, blocks);
+    })
+}
+
+fn put_addrs(buf: &mut AlignedBuf, blocks: &Blocks) {
+    for addr in blocks.iter() {
+        buf.put_u32(addr.block);
+        buf.put_u32(addr.crc);
+    }
+}
+
+fn get_addrs(bytes: &mut &[u8], count: usize) -> Result<Blocks, Malformed> {
+    (0..count).map(|_| Ok(BlockAddr { block: bytes.u32()?, crc: bytes.u32()? })).collect()
+}
+
+/// Like `entry_record_len`, for a spilled entry.
+pub(crate) fn spill_record_len(entry_len: usize) -> usize {
+    RECORD_HEADER_LEN + ENTRY_FIELDS_LEN + Spill::blocks_for(entry_len) * ADDR_LEN
+}
+
+pub(crate) fn add_spill(
+    batch: &mut BatchBuilder,
+    group: CopysetId,
+    position: LogPosition,
+    spill: &Spill,
+) -> u32 {
+    batch.record(KIND_SPILLED_ENTRY, spill.kind, group, |b| {
+        b.put_position(position);
+        b.put_u32(spill.header_len);
+        b.put_u32(spill.payload_len);
+        put_addrs(b, &spill.blocks);
     })
 }
 
@@ -266,6 +295,7 @@ pub(crate) fn add_entry(
 pub(crate) enum Found {
     Record(Record),
     Entry(FoundEntry),
+    Spill(LogPosition, Spill),
 }
 
 /// An entry's metadata, without its header and payload bytes.
@@ -340,6 +370,7 @@ impl<'a> RawRecord<'a> {
             KIND_RELOCATED_ENTRY | KIND_RELOCATED_PLACED_ENTRY => {
                 return self.decode_entry(body, EntryForm::Relocated);
             }
+            KIND_SPILLED_ENTRY => return self.decode_spill(body),
             _ => return Err(Malformed("unknown record kind")),
         };
         match body.is_empty() {
@@ -365,12 +396,22 @@ impl<'a> RawRecord<'a> {
             blocks: None,
         };
         if is_placed {
-            let addrs = &mut &body[header_len..];
-            let addr = |_| Ok(BlockAddr { block: addrs.u32()?, crc: addrs.u32()? });
-            entry.blocks = Some((0..count).map(addr).collect::<Result<_, Malformed>>()?);
+            entry.blocks = Some(get_addrs(&mut &body[header_len..], count)?);
             entry.payload_len = count * BLOCK_SIZE as usize;
         }
         Ok(Found::Entry(entry))
+    }
+
+    fn decode_spill(&self, body: &mut &[u8]) -> Result<Found, Malformed> {
+        let position = body.position()?;
+        let (header_len, payload_len) = (body.u32()?, body.u32()?);
+        let blocks =
+            get_addrs(body, Spill::blocks_for(header_len as usize + payload_len as usize))?;
+        let spill = Spill { kind: self.entry_kind, header_len, payload_len, blocks };
+        match body.is_empty() {
+            true => Ok(Found::Spill(position, spill)),
+            false => Err(Malformed("a record has trailing bytes")),
+        }
     }
 
     /// Copies the entry out of the record. A placed payload is left empty.
@@ -520,6 +561,31 @@ mod tests {
             add_entry(&mut batch, CopysetId(9), &entry, blocks.as_ref(), EntryForm::Relocated);
             assert_eq!(batch.buf[BATCH_HEADER_LEN..], bytes);
         }
+    }
+
+    /// The fixtures of whole devices have no such record. Never change these bytes.
+    #[test]
+    fn a_spilled_entry_keeps_its_bytes() {
+        let fields: [&[u8]; 6] = [
+            b"\x48\0\0\0\x0d\x02\0\0\x09\0\0\0",
+            b"\x03\0\0\0\0\0\0\0",
+            &[7; 16],
+            b"\x11\0\0\0\0\0\0\0",
+            b"\x04\0\0\0\0\x10\0\0",
+            b"\x05\0\0\0\x06\0\0\0\x01\0\0\0\x08\0\0\0",
+        ];
+        let bytes = [&crc32c(&fields.concat()).to_le_bytes(), &fields.concat()[..]].concat();
+        let node = curve_types::DeviceId::from_bytes([7; 16]);
+        let position = LogPosition { term: 3, node, index: 17 };
+        let blocks = [BlockAddr { block: 5, crc: 6 }, BlockAddr { block: 1, crc: 8 }].into();
+        let spill = Spill { kind: 2, header_len: 4, payload_len: 4096, blocks };
+        let mut batch = BatchBuilder::new();
+        batch.start();
+        add_spill(&mut batch, CopysetId(9), position, &spill);
+        assert_eq!(batch.buf[BATCH_HEADER_LEN..], bytes);
+        assert_eq!(spill_record_len(spill.entry_len()), bytes.len());
+        let (record, _) = RawRecord::split(&bytes).expect("valid");
+        assert_eq!(record.decode(), Ok(Found::Spill(position, spill)));
     }
 
     #[test]

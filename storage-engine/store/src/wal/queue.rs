@@ -11,8 +11,9 @@ use parking_lot::{Condvar, Mutex};
 use crate::StoreError;
 use crate::group::GroupInner;
 use crate::health::Device;
-use crate::log::LogEntry;
 use crate::log::index::Loc;
+use crate::log::spill::Spill;
+use crate::log::{LogEntry, LogPosition};
 use crate::payload::Blocks;
 use crate::simulate::Waker;
 use crate::store::Done;
@@ -55,6 +56,14 @@ pub(crate) enum Job {
         blocks: Option<Blocks>,
         form: EntryForm,
         /// Set by the IO thread.
+        loc: Option<Loc>,
+    },
+    /// Like `Relocate`, for an entry whose bytes are in the data area.
+    Spill {
+        group: Arc<GroupInner>,
+        id: u64,
+        position: LogPosition,
+        spill: Arc<Spill>,
         loc: Option<Loc>,
     },
     /// A barrier: once all earlier jobs are durable, replies with the WAL's end and group states.

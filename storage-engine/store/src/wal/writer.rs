@@ -219,14 +219,15 @@ impl Writer {
     }
 
     fn needs_new_batch(&self, job: &Job) -> bool {
-        match job {
-            Job::Capture(_) => true,
+        let record_len = match job {
+            Job::Capture(_) => return true,
             Job::Entry { entry, blocks, .. } | Job::Relocate { entry, blocks, .. } => {
-                let len = self.batch.len() + format::entry_record_len(entry.len(), blocks.as_ref());
-                len > relocate::shared_batch_max(self.core.wal.len)
+                format::entry_record_len(entry.len(), blocks.as_ref())
             }
-            _ => false,
-        }
+            Job::Spill { spill, .. } => format::spill_record_len(spill.entry_len()),
+            _ => return false,
+        };
+        self.batch.len() + record_len > relocate::shared_batch_max(self.core.wal.len)
     }
 
     fn encode(&mut self, job: &mut Job) {
@@ -251,6 +252,11 @@ impl Writer {
             // Readers use the old location until this batch is durable.
             Job::Relocate { group, entry, blocks, form, loc, .. } => {
                 *loc = Some(self.add_entry(group.id, entry, blocks.as_ref(), *form));
+            }
+            Job::Spill { group, position, spill, loc, .. } => {
+                let at = self.batch.len() as u32;
+                let len = format::add_spill(&mut self.batch, group.id, *position, spill);
+                *loc = Some(Loc { batch: self.next.lsn, at, len });
             }
             Job::Nothing | Job::Capture(_) => {}
         }
@@ -345,6 +351,9 @@ impl Writer {
                 }
                 Job::Relocate { group, id, entry, loc: Some(loc), .. } if result.is_ok() => {
                     group.log().relocated(entry.position.index, id, loc);
+                }
+                Job::Spill { group, id, position, loc: Some(loc), .. } if result.is_ok() => {
+                    group.log().relocated(position.index, id, loc);
                 }
                 // On error the sender is dropped, which the waiting thread treats as a failure.
                 Job::Capture(answer) if result.is_ok() => {

@@ -258,7 +258,7 @@ fn a_payload_that_the_disk_cannot_read_is_a_damaged_entry() {
     durable(|done| group.append(vec![placed(4)], done)).expect("append");
     let [at] = disk.find(&placed(2).payload)[..] else { panic!("one copy") };
     disk.fail_reads_of(at);
-    assert_eq!(group.find_damage().expect("read"), Some(placed(2).position));
+    assert_eq!(group.find_damage(true).expect("read"), Some(placed(2).position));
     assert!(store.failure().is_none());
 }
 
@@ -272,7 +272,7 @@ fn a_log_truncated_at_a_corrupt_entry_remembers_its_lost_tail() {
         durable(|done| group.append(vec![entry], done)).expect("append");
     };
     (0..10).for_each(|index| append(&group, placed(1, index)));
-    assert_eq!(group.find_damage().expect("read"), None);
+    assert_eq!(group.find_damage(true).expect("read"), None);
     // Wait for the idle mark.
     std::thread::sleep(Duration::from_millis(50));
     drop((group, store));
@@ -284,9 +284,9 @@ fn a_log_truncated_at_a_corrupt_entry_remembers_its_lost_tail() {
     let (store, found) = open(&disk);
     let group = found[0].group.clone();
     let damaged = placed(1, 6).position;
-    assert_eq!((group.find_damage().expect("read"), group.lost_tail()), (Some(damaged), None));
+    assert_eq!((group.find_damage(true).expect("read"), group.lost_tail()), (Some(damaged), None));
     durable(|done| group.cut_damage(damaged, done)).expect("cut");
-    assert_eq!(group.find_damage().expect("read"), None);
+    assert_eq!(group.find_damage(true).expect("read"), None);
     let again = group.cut_damage(damaged, Box::new(|_| ()));
     assert!(matches!(again, Err(StoreError::Invalid { .. })), "{again:?}");
     drop((found, group, store));

@@ -23,6 +23,7 @@ mod repair;
 mod reverted;
 mod rig;
 mod seeds;
+mod spill;
 mod split;
 mod tables;
 mod trim;

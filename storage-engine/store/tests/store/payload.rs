@@ -195,7 +195,7 @@ fn a_payload_of_the_last_batch_that_the_disk_cannot_read_is_damage() {
     let (store, found) = open(&disk);
     let group = &found[0].group;
     assert_eq!(group.log_state().last, Some(entries[1].position));
-    assert_eq!(group.find_damage().expect("read"), Some(entries[1].position));
+    assert_eq!(group.find_damage(true).expect("read"), Some(entries[1].position));
     assert!(store.failure().is_none());
     assert!(unmarked_payloads(disk).expect("a log").is_empty());
 }

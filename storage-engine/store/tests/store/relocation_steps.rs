@@ -1,66 +1,23 @@
 //! Relocation in steps, from feature level 2 on: logs of any length leave the WAL to other groups.
 
 use std::sync::Arc;
-use std::time::Duration;
 
-use curve_store::{Group, LogEntry, SimDisk, Store};
+use curve_store::{LogEntry, SimDisk};
 use curve_types::CopysetId;
 
+use crate::rig::ring::{
+    LONGER_THAN_RETRY, NEVER, RING, after_each_crash, assert_log, compact, create, disk, open_from,
+    write_dead,
+};
 use crate::rig::{
-    append, at, checkpoint, checkpoint_at, durable, entry, open_with, relocating_from, sim,
-    wait_until,
+    append, at, checkpoint, checkpoint_at, durable, entry, open_with, relocating_from, wait_until,
 };
 
-const RING: u64 = 8 << 20;
-/// The default level of `log_relocate_from`, and one that is never reached.
+/// The default level of `log_relocate_from`.
 const DEFAULT: u64 = 11;
-const NEVER: u64 = 16;
-/// Longer than the interval of relocation attempts.
-const LONGER_THAN_RETRY: Duration = Duration::from_millis(1_200);
-
-fn disk() -> Arc<SimDisk> {
-    sim(16 * RING, RING)
-}
-
-fn open_from(disk: &Arc<SimDisk>, sixteenths: u64) -> Store {
-    let (store, _) = open_with(disk, relocating_from(sixteenths));
-    store.allow_level_2_records();
-    store
-}
-
-fn create(store: &Store, id: u32) -> Group {
-    durable(|done| store.create_group(CopysetId(id), done)).expect("create")
-}
-
-/// Writes this many bytes of dead records, with a group that is then removed.
-fn write_dead(store: &Store, bytes: u64) {
-    const LEN: u64 = 60_001;
-    let group = create(store, 99);
-    (0..bytes / LEN).for_each(|index| append(&group, &entry(1, index, LEN as usize)));
-    durable(|done| store.remove_group(group.id(), done)).expect("remove");
-}
-
 /// Entries of 30 kB on average. Every fourth payload is placed.
 fn mixed_entry(term: u64, index: u64) -> LogEntry {
     entry(term, index, [70_001, 8192, 10, 49_999][index as usize % 4])
-}
-
-fn assert_log(store: &Store, id: u32, expected: &[LogEntry]) {
-    let group = store.group(CopysetId(id)).expect("the group");
-    assert_eq!(group.log_state().last, expected.last().map(|entry| entry.position));
-    let entries = group.entries(0..u64::MAX, usize::MAX).expect("read");
-    assert!(entries == expected, "the entries of group {id} differ");
-}
-
-/// Relocates until the ring has hardly any dead records.
-fn compact(store: &Store, live_bytes: u64) {
-    checkpoint(store).expect("checkpoint");
-    let target = live_bytes + RING / 8;
-    assert!(store.usage().wal_bytes_used > target, "there is nothing to free");
-    wait_until("the relocation", || {
-        store.request_wal_usage(target);
-        !store.is_wal_space_requested()
-    });
 }
 
 #[test]
@@ -118,31 +75,24 @@ fn disk_with_log(entries: &[LogEntry]) -> Arc<SimDisk> {
     disk
 }
 
-/// Calls `check` with the disk as a power loss leaves it, after each operation of a relocation.
-fn after_each_crash(disk: &Arc<SimDisk>, check: impl Fn(Arc<SimDisk>)) {
-    disk.record();
-    compact(&open_from(disk, NEVER), RING / 8);
-    let (recording, count) = (disk.recording().expect("it records"), disk.recorded());
-    for operations in 1..=count {
-        println!("after {operations} of {count} operations");
-        check(Arc::new(recording.after_crash(operations, || false)));
-    }
-}
-
 #[test]
 fn a_log_survives_a_crash_at_each_step_and_a_later_truncation_or_purge() {
     let entries: Vec<LogEntry> = (0..32).map(|index| mixed_entry(1, index)).collect();
-    after_each_crash(&disk_with_log(&entries), |disk| {
-        let store = open_from(&disk, NEVER);
-        assert_log(&store, 0, &entries);
-        let group = store.group(CopysetId(0)).expect("the group");
-        durable(|done| group.truncate_after(Some(13), done)).expect("truncate");
-        append(&group, &entry(2, 14, 10));
-        durable(|done| group.purge(at(2), done)).expect("purge");
-        checkpoint_at(&store, &group, at(2));
-        let store = open_from(&Arc::new(disk.after_crash(|| false)), NEVER);
-        assert_log(&store, 0, &[&entries[3..14], &[entry(2, 14, 10)]].concat());
-    });
+    after_each_crash(
+        &disk_with_log(&entries),
+        || false,
+        |disk| {
+            let store = open_from(&disk, NEVER);
+            assert_log(&store, 0, &entries);
+            let group = store.group(CopysetId(0)).expect("the group");
+            durable(|done| group.truncate_after(Some(13), done)).expect("truncate");
+            append(&group, &entry(2, 14, 10));
+            durable(|done| group.purge(at(2), done)).expect("purge");
+            checkpoint_at(&store, &group, at(2));
+            let store = open_from(&Arc::new(disk.after_crash(|| false)), NEVER);
+            assert_log(&store, 0, &[&entries[3..14], &[entry(2, 14, 10)]].concat());
+        },
+    );
 }
 
 /// The copy has not written the payload, so a mismatch is no sign of a torn batch.
@@ -155,14 +105,18 @@ fn a_corrupt_payload_does_not_make_recovery_discard_the_batch_of_its_copy() {
     compact(&store, RING / 8);
     write_dead(&store, RING / 2);
     drop(store);
-    after_each_crash(&disk, |disk| {
-        let damaged = Arc::new(disk.after_crash(|| false));
-        let payload = damaged.find(&placed.payload[..]);
-        assert_eq!(payload.len(), 1);
-        damaged.flip_bit(payload[0], 1);
-        let last_batch = |disk| open_with(disk, relocating_from(NEVER)).0.durable_batch();
-        assert_eq!(last_batch(&damaged), last_batch(&disk));
-    });
+    after_each_crash(
+        &disk,
+        || false,
+        |disk| {
+            let damaged = Arc::new(disk.after_crash(|| false));
+            let payload = damaged.find(&placed.payload[..]);
+            assert_eq!(payload.len(), 1);
+            damaged.flip_bit(payload[0], 1);
+            let last_batch = |disk| open_with(disk, relocating_from(NEVER)).0.durable_batch();
+            assert_eq!(last_batch(&damaged), last_batch(&disk));
+        },
+    );
 }
 
 #[test]
@@ -210,4 +164,5 @@ fn the_largest_entries_are_relocated_in_the_smallest_ring_at_its_admissible_usag
     }
     compact(&store, 3 << 20);
     assert_log(&store, 0, &entries);
+    assert_eq!(store.usage().data_blocks_logged, 0, "an entry was spilled");
 }

@@ -2,6 +2,7 @@
 
 pub mod crashes;
 pub mod model;
+pub mod ring;
 
 use std::cell::Cell;
 use std::sync::{Arc, mpsc};

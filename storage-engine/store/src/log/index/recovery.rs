@@ -1,8 +1,10 @@
 //! Builds a group's log index from the records that crash recovery replays.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use super::{Loc, LogIndex, Slot};
+use crate::log::spill::Spill;
 use crate::log::{LogEntry, LogPosition, Vote};
 use crate::payload::Blocks;
 
@@ -14,6 +16,7 @@ pub(crate) struct RecoveredEntry {
     /// None, or has a placeholder payload.
     pub cached: Option<LogEntry>,
     pub blocks: Option<Blocks>,
+    pub spill: Option<Arc<Spill>>,
 }
 
 /// The newest relocated record of each entry, by index.
@@ -29,9 +32,12 @@ impl LogIndex {
     }
 
     pub fn push_recovered(&mut self, entry: RecoveredEntry) {
-        let RecoveredEntry { position, len, loc, cached, blocks } = entry;
+        let RecoveredEntry { position, len, loc, cached, blocks, spill } = entry;
         let id = self.push(position, len, cached, blocks);
         self.place(position.index, id, loc);
+        if let Some(spill) = spill {
+            self.set_spill(position.index, id, spill);
+        }
         self.durable(id);
     }
 
@@ -63,7 +69,7 @@ impl LogIndex {
         self.relocated_below = last + 1;
         for Slot { position, loc, len, cached, blocks, .. } in std::mem::take(&mut self.slots) {
             let loc = loc.expect("a recovered entry has a location");
-            let original = RecoveredEntry { position, len, loc, cached, blocks };
+            let original = RecoveredEntry { position, len, loc, cached, blocks, spill: None };
             let kept = entries.entry(position.index).or_insert(original).position;
             if kept != position {
                 return Err(format!("it has both {position} and the relocated entry {kept}"));
@@ -142,6 +148,7 @@ mod tests {
                     loc,
                     cached: None,
                     blocks: None,
+                    spill: None,
                 });
             }
             log.finish_recovery(Some(at(49))).map(|purge| (purge, log.len()))

@@ -1,18 +1,18 @@
 //! Relocation from feature level 2 on. Each step copies the live entries of the oldest batches, and
-//! the tail then passes those batches. It needs room for one batch, however long the logs are.
+//! the tail then passes those batches. It needs room for one batch, however long the logs are, and
+//! spills entries to the data area if the ring lacks even that.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use curve_types::BLOCK_SIZE;
 
-use super::{attach_reservation, cost, cost_of_records, horizon, reserve};
+use super::copies::{Copies, fit};
+use super::{attach_reservation, cost_of_records, horizon, reserve};
 use crate::StoreError;
 use crate::core::Core;
 use crate::group::GroupInner;
 use crate::log::index::Slot;
-use crate::wal::format::EntryForm;
-use crate::wal::queue::Queued;
 use crate::wal::space::Purpose;
 
 /// Limits of one step, as a fraction of the ring and in bytes, because appends queue behind it.
@@ -24,7 +24,8 @@ const STEP_WASTE: u64 = 4 * BLOCK_SIZE;
 const GAIN_PART: u64 = 32;
 
 /// Queues one step; the logs do not change. Returns false, without effect, if no entry pins the
-/// tail, if the ring has too few dead records, or if it has no room.
+/// tail, if one is corrupt, if the ring has too few dead records, or if neither it nor the data area
+/// has room.
 pub(crate) fn relocate(core: &Core) -> Result<bool, StoreError> {
     let groups = core.groups();
     let Some(last) = last_batch_of_step(core, &groups) else { return Ok(false) };
@@ -35,27 +36,20 @@ pub(crate) fn relocate(core: &Core) -> Result<bool, StoreError> {
         if slots.is_empty() {
             continue;
         }
-        let Some(jobs) = group.relocation_jobs(core, &slots, EntryForm::Relocated)? else {
-            return Ok(false);
-        };
-        copies.push(Copies { group, slots, jobs });
+        let Some(read) = Copies::read(core, group, slots)? else { return Ok(false) };
+        copies.push(read);
     }
-    let reserved = cost(core, copies.iter().flat_map(|copies| &copies.slots));
-    if !reserve(core, reserved, Purpose::Reclaim)? {
-        return Ok(false);
+    if let Some(cost) = fit(core, &mut copies, core.wal.available(Purpose::Reclaim))?
+        && reserve(core, cost, Purpose::Reclaim)?
+    {
+        queue(core, copies, cost);
+        return Ok(true);
     }
-    queue(core, copies, reserved);
-    Ok(true)
+    copies.iter().flat_map(|copies| &copies.entries).for_each(|copy| copy.discard(core));
+    Ok(false)
 }
 
-/// The entries of one group in a step, and a job for each.
-struct Copies {
-    group: Arc<GroupInner>,
-    slots: Vec<Slot>,
-    jobs: Vec<Queued>,
-}
-
-/// The position of the last batch that the next step empties.
+/// The position of the last batch that the next step empties. The first one may not fit.
 fn last_batch_of_step(core: &Core, groups: &[Arc<GroupInner>]) -> Option<u64> {
     let root = core.root();
     // The tail cannot pass the checkpoint.
@@ -81,7 +75,7 @@ fn last_batch_of_step(core: &Core, groups: &[Arc<GroupInner>]) -> Option<u64> {
     let fitting = live_by_batch.into_iter().take_while(|(_, live)| {
         let is_first = len == 0;
         len += live;
-        (is_first || len as u64 <= step) && cost_of_records(core, len) <= available
+        is_first || (len as u64 <= step && cost_of_records(core, len) <= available)
     });
     fitting.last().map(|(batch, _)| batch)
 }
@@ -90,11 +84,19 @@ fn last_batch_of_step(core: &Core, groups: &[Arc<GroupInner>]) -> Option<u64> {
 fn queue(core: &Core, copies: Vec<Copies>, reserved: u64) {
     let groups: Vec<Arc<GroupInner>> = copies.iter().map(|copies| copies.group.clone()).collect();
     // No other thread locks two logs. A copy must not follow the record that drops its entry.
-    let logs: Vec<_> = groups.iter().map(|group| group.log()).collect();
+    let mut logs: Vec<_> = groups.iter().map(|group| group.log()).collect();
     let mut queued = Vec::new();
-    for (log, Copies { slots, jobs, .. }) in logs.iter().zip(copies) {
-        let live = slots.iter().zip(jobs).filter(|(slot, _)| log.retains(slot));
-        queued.extend(live.map(|(_, job)| job));
+    for (log, Copies { group, entries }) in logs.iter_mut().zip(copies) {
+        for copy in entries {
+            if !log.retains(&copy.slot) {
+                copy.discard(core);
+                continue;
+            }
+            if let Some(spill) = copy.new_spill() {
+                log.set_spill(copy.slot.position.index, copy.slot.id, spill.clone());
+            }
+            queued.push(copy.into_job(group.clone()));
+        }
     }
     if queued.is_empty() {
         return core.wal.written(0, reserved);

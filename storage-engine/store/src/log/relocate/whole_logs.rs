@@ -4,12 +4,13 @@
 use std::sync::Arc;
 
 use super::{attach_reservation, cost, horizon, reserve};
-use crate::StoreError;
 use crate::core::Core;
 use crate::group::GroupInner;
 use crate::log::index::Slot;
 use crate::wal::format::EntryForm;
+use crate::wal::queue::{Job, Queued};
 use crate::wal::space::Purpose;
+use crate::{LogEntry, StoreError};
 
 /// Limits of one relocation, as a fraction of the ring and in bytes, because appends queue behind
 /// it.
@@ -57,9 +58,13 @@ fn queue_log(
     slots: &[Slot],
     reserved: u64,
 ) -> Result<bool, StoreError> {
-    let Some(mut jobs) = group.relocation_jobs(core, slots, EntryForm::Ordinary)? else {
-        return Ok(false);
+    let Some(entries) = group.read_to_relocate(core, slots)? else { return Ok(false) };
+    let job = |(slot, entry): (&Slot, LogEntry)| {
+        let (id, group, blocks) = (slot.id, group.clone(), slot.blocks.clone());
+        let form = EntryForm::Ordinary;
+        Queued::new(Job::Relocate { id, group, entry, blocks, form, loc: None }, 0)
     };
+    let mut jobs: Vec<Queued> = slots.iter().zip(entries).map(job).collect();
     let log = group.log();
     let ids = |slots: &[Slot]| slots.iter().map(|slot| slot.id).collect::<Vec<u64>>();
     if slots.is_empty() || log.removed || ids(&log.needed()) != ids(slots) {
