@@ -32,8 +32,7 @@ impl Store {
             let (its_entries, its_blocks, _) = log.extent_from(from).unwrap_or_default();
             bytes += cost(core, log.slots_from(from));
             entries += its_entries;
-            let spilled = log.slots_from(from).filter_map(|slot| slot.spill.as_ref());
-            blocks += its_blocks + spilled.map(|spill| spill.blocks.len() as u64).sum::<u64>();
+            blocks += its_blocks;
         }
         bytes > limit(core) / LONG_PART
             || entries > core.options.log_pressure_entries / 2

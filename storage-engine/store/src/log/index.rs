@@ -48,13 +48,13 @@ pub(crate) struct Slot {
     pub blocks: Option<Blocks>,
     /// Set if the entry has been spilled to the data area.
     pub spill: Option<Arc<Spill>>,
-    /// Running total of payload blocks, up to and including this entry's.
+    /// Running total of data blocks, up to and including this entry's.
     blocks_total: u64,
 }
 
 impl Slot {
     fn blocks_len(&self) -> u64 {
-        self.blocks.as_ref().map_or(0, |blocks| blocks.len() as u64)
+        self.owned_blocks().map_or(0, |blocks| blocks.len() as u64)
     }
 
     /// Length of the entry's WAL record.
@@ -130,7 +130,7 @@ impl LogIndex {
         self.slots.len() as u64
     }
 
-    /// The unpurged entries from `index` on: their number, their payload blocks, and their
+    /// The unpurged entries from `index` on: their number, their data blocks, and their
     /// lowest WAL position.
     pub fn extent_from(&self, index: u64) -> Option<(u64, u64, Option<u64>)> {
         let index = index.max(self.last_purged.map_or(0, |purged| purged.index + 1));
@@ -236,7 +236,10 @@ impl LogIndex {
     pub fn set_spill(&mut self, index: u64, id: u64, spill: Arc<Spill>) {
         let slot = self.slot_mut(index, id).expect("the log retains the entry");
         assert!(slot.owned_blocks().is_none(), "entry {index} has data blocks already");
+        let blocks = spill.blocks.len() as u64;
         slot.spill = Some(spill);
+        let from_it_on = self.slots.iter_mut().rev().take_while(|it| it.position.index >= index);
+        from_it_on.for_each(|slot| slot.blocks_total += blocks);
     }
 
     /// Evicts the entry from the cache; it can be read back from the WAL.

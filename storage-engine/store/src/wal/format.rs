@@ -1,5 +1,7 @@
 //! Encoding of WAL batches and records.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 use curve_types::{BLOCK_SIZE, CopysetId};
 
@@ -276,7 +278,7 @@ pub(crate) fn spill_record_len(entry_len: usize) -> usize {
     RECORD_HEADER_LEN + ENTRY_FIELDS_LEN + Spill::blocks_for(entry_len) * ADDR_LEN
 }
 
-pub(crate) fn add_spill(
+fn add_spill(
     batch: &mut BatchBuilder,
     group: CopysetId,
     position: LogPosition,
@@ -288,6 +290,43 @@ pub(crate) fn add_spill(
         b.put_u32(spill.payload_len);
         put_addrs(b, &spill.blocks);
     })
+}
+
+/// The record that a relocation writes for an entry.
+pub(crate) enum Relocated {
+    /// With `blocks`, the payload stays in place and may be a placeholder.
+    Entry {
+        entry: LogEntry,
+        blocks: Option<Blocks>,
+        form: EntryForm,
+    },
+    Spill(LogPosition, Arc<Spill>),
+}
+
+impl Relocated {
+    pub fn position(&self) -> LogPosition {
+        match self {
+            Self::Entry { entry, .. } => entry.position,
+            Self::Spill(position, _) => *position,
+        }
+    }
+
+    pub fn len(&self) -> usize {
+        match self {
+            Self::Entry { entry, blocks, .. } => entry_record_len(entry.len(), blocks.as_ref()),
+            Self::Spill(_, spill) => spill_record_len(spill.entry_len()),
+        }
+    }
+
+    /// Returns the length of the record.
+    pub fn add_to(&self, batch: &mut BatchBuilder, group: CopysetId) -> u32 {
+        match self {
+            Self::Entry { entry, blocks, form } => {
+                add_entry(batch, group, entry, blocks.as_ref(), *form)
+            }
+            Self::Spill(position, spill) => add_spill(batch, group, *position, spill),
+        }
+    }
 }
 
 /// A decoded record.
@@ -354,6 +393,21 @@ impl<'a> RawRecord<'a> {
     pub fn decode(&self) -> Result<Found, Malformed> {
         let body = &mut &self.body[..];
         let found = match self.kind {
+            KIND_ENTRY | KIND_PLACED_ENTRY => return self.decode_entry(body, EntryForm::Ordinary),
+            KIND_RELOCATED_ENTRY | KIND_RELOCATED_PLACED_ENTRY => {
+                return self.decode_entry(body, EntryForm::Relocated);
+            }
+            KIND_SPILLED_ENTRY => self.decode_spill(body)?,
+            _ => Found::Record(self.decode_control(body)?),
+        };
+        match body.is_empty() {
+            true => Ok(found),
+            false => Err(Malformed("a record has trailing bytes")),
+        }
+    }
+
+    fn decode_control(&self, body: &mut &[u8]) -> Result<Record, Malformed> {
+        Ok(match self.kind {
             KIND_OPEN => Record::Open { cut: body.u8()? != 0 },
             KIND_CREATE => Record::CreateGroup,
             KIND_REMOVE => Record::RemoveGroup,
@@ -366,17 +420,8 @@ impl<'a> RawRecord<'a> {
             KIND_PURGE => Record::Purge(body.position()?),
             KIND_LOST => Record::Lost { upto: body.position()?, purged: body.position_option()? },
             KIND_COMMITTED => Record::Committed(body.position()?),
-            KIND_ENTRY | KIND_PLACED_ENTRY => return self.decode_entry(body, EntryForm::Ordinary),
-            KIND_RELOCATED_ENTRY | KIND_RELOCATED_PLACED_ENTRY => {
-                return self.decode_entry(body, EntryForm::Relocated);
-            }
-            KIND_SPILLED_ENTRY => return self.decode_spill(body),
             _ => return Err(Malformed("unknown record kind")),
-        };
-        match body.is_empty() {
-            true => Ok(Found::Record(found)),
-            false => Err(Malformed("a record has trailing bytes")),
-        }
+        })
     }
 
     fn decode_entry(&self, body: &mut &[u8], form: EntryForm) -> Result<Found, Malformed> {
@@ -408,10 +453,7 @@ impl<'a> RawRecord<'a> {
         let blocks =
             get_addrs(body, Spill::blocks_for(header_len as usize + payload_len as usize))?;
         let spill = Spill { kind: self.entry_kind, header_len, payload_len, blocks };
-        match body.is_empty() {
-            true => Ok(Found::Spill(position, spill)),
-            false => Err(Malformed("a record has trailing bytes")),
-        }
+        Ok(Found::Spill(position, spill))
     }
 
     /// Copies the entry out of the record. A placed payload is left empty.
@@ -519,36 +561,34 @@ mod tests {
         }
     }
 
-    /// The fixtures of whole devices have no such record. Never change these bytes.
+    /// The bytes of a record of group 9 whose body begins with `pinned_position`. The fixtures of
+    /// whole devices lack some kinds of records, so never change the bytes that these tests give.
+    fn pinned_record(len_and_kinds: &[u8; 6], rest: &[u8]) -> Vec<u8> {
+        let (term, index) = (b"\x03\0\0\0\0\0\0\0", b"\x11\0\0\0\0\0\0\0");
+        let fields = [&len_and_kinds[..], b"\0\0\x09\0\0\0", term, &[7; 16], index, rest].concat();
+        [&crc32c(&fields).to_le_bytes(), &fields[..]].concat()
+    }
+
+    fn pinned_position() -> LogPosition {
+        LogPosition { term: 3, node: curve_types::DeviceId::from_bytes([7; 16]), index: 17 }
+    }
+
     #[test]
     fn a_commit_record_keeps_its_bytes() {
-        let fields: [&[u8]; 4] = [
-            b"\x30\0\0\0\x0a\0\0\0\x09\0\0\0",
-            b"\x03\0\0\0\0\0\0\0",
-            &[7; 16],
-            b"\x11\0\0\0\0\0\0\0",
-        ];
-        let bytes = [&crc32c(&fields.concat()).to_le_bytes(), &fields.concat()[..]].concat();
+        let bytes = pinned_record(b"\x30\0\0\0\x0a\0", b"");
         let (record, _) = RawRecord::split(&bytes).expect("valid");
-        let node = curve_types::DeviceId::from_bytes([7; 16]);
-        let expected = Record::Committed(LogPosition { term: 3, node, index: 17 });
+        let expected = Record::Committed(pinned_position());
         assert_eq!((record.group, record.decode()), (CopysetId(9), Ok(Found::Record(expected))));
     }
 
-    /// The fixtures of whole devices have no such records. Never change these bytes.
     #[test]
     fn relocated_entries_keep_their_bytes() {
-        let node = curve_types::DeviceId::from_bytes([7; 16]);
-        let position = LogPosition { term: 3, node, index: 17 };
+        let position = pinned_position();
         let blocks: Blocks = [BlockAddr { block: 5, crc: 6 }].into();
-        let inline: [&[u8]; 2] = [b"\x3f\0\0\0\x0b", b"\x03\0\0\0headabc"];
-        let placed: [&[u8]; 2] = [b"\x44\0\0\0\x0c", b"\x01\0\0\0head\x05\0\0\0\x06\0\0\0"];
-        for ([start, end], payload, blocks) in [(inline, "abc", None), (placed, "", Some(blocks))] {
-            let kind_and_group = b"\x02\0\0\x09\0\0\0";
-            let (term, index) = (b"\x03\0\0\0\0\0\0\0", b"\x11\0\0\0\0\0\0\0");
-            let fields =
-                [start, kind_and_group, term, &[7; 16], index, b"\x04\0\0\0", end].concat();
-            let bytes = [&crc32c(&fields).to_le_bytes(), &fields[..]].concat();
+        let inline = pinned_record(b"\x3f\0\0\0\x0b\x02", b"\x04\0\0\0\x03\0\0\0headabc");
+        let addresses = b"\x04\0\0\0\x01\0\0\0head\x05\0\0\0\x06\0\0\0";
+        let placed = pinned_record(b"\x44\0\0\0\x0c\x02", addresses);
+        for (bytes, payload, blocks) in [(inline, "abc", None), (placed, "", Some(blocks))] {
             let (record, _) = RawRecord::split(&bytes).expect("valid");
             let Ok(Found::Entry(found)) = record.decode() else { panic!("not an entry") };
             assert_eq!((found.form, &found.blocks), (EntryForm::Relocated, &blocks));
@@ -563,20 +603,10 @@ mod tests {
         }
     }
 
-    /// The fixtures of whole devices have no such record. Never change these bytes.
     #[test]
     fn a_spilled_entry_keeps_its_bytes() {
-        let fields: [&[u8]; 6] = [
-            b"\x48\0\0\0\x0d\x02\0\0\x09\0\0\0",
-            b"\x03\0\0\0\0\0\0\0",
-            &[7; 16],
-            b"\x11\0\0\0\0\0\0\0",
-            b"\x04\0\0\0\0\x10\0\0",
-            b"\x05\0\0\0\x06\0\0\0\x01\0\0\0\x08\0\0\0",
-        ];
-        let bytes = [&crc32c(&fields.concat()).to_le_bytes(), &fields.concat()[..]].concat();
-        let node = curve_types::DeviceId::from_bytes([7; 16]);
-        let position = LogPosition { term: 3, node, index: 17 };
+        let rest = b"\x04\0\0\0\0\x10\0\0\x05\0\0\0\x06\0\0\0\x01\0\0\0\x08\0\0\0";
+        let (bytes, position) = (pinned_record(b"\x48\0\0\0\x0d\x02", rest), pinned_position());
         let blocks = [BlockAddr { block: 5, crc: 6 }, BlockAddr { block: 1, crc: 8 }].into();
         let spill = Spill { kind: 2, header_len: 4, payload_len: 4096, blocks };
         let mut batch = BatchBuilder::new();

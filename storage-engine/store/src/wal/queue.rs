@@ -8,17 +8,15 @@ use std::time::Duration;
 use curve_types::CopysetId;
 use parking_lot::{Condvar, Mutex};
 
-use crate::StoreError;
 use crate::group::GroupInner;
 use crate::health::Device;
 use crate::log::index::Loc;
-use crate::log::spill::Spill;
-use crate::log::{LogEntry, LogPosition};
 use crate::payload::Blocks;
 use crate::simulate::Waker;
 use crate::store::Done;
-use crate::wal::format::{EntryForm, Record};
+use crate::wal::format::{Record, Relocated};
 use crate::wal::writer::{Capture, WalGroup};
+use crate::{LogEntry, StoreError};
 
 /// Queued entry bytes at which `append` blocks: about 50 ms of a fast disk. This bounds memory use
 /// when a disk stalls.
@@ -47,23 +45,12 @@ pub(crate) enum Job {
         /// The payload's data blocks; None if it is inline.
         blocks: Option<Blocks>,
     },
-    /// Rewrites an existing entry at the head of the WAL. With `blocks`, the payload stays in place
-    /// and may be a placeholder.
+    /// Rewrites an existing entry at the head of the WAL.
     Relocate {
         group: Arc<GroupInner>,
         id: u64,
-        entry: LogEntry,
-        blocks: Option<Blocks>,
-        form: EntryForm,
+        record: Relocated,
         /// Set by the IO thread.
-        loc: Option<Loc>,
-    },
-    /// Like `Relocate`, for an entry whose bytes are in the data area.
-    Spill {
-        group: Arc<GroupInner>,
-        id: u64,
-        position: LogPosition,
-        spill: Arc<Spill>,
         loc: Option<Loc>,
     },
     /// A barrier: once all earlier jobs are durable, replies with the WAL's end and group states.
@@ -82,6 +69,11 @@ pub(crate) struct Queued {
 impl Queued {
     pub fn new(job: Job, reserved: u64) -> Self {
         Self { job, reserved, freed: Vec::new(), done: None }
+    }
+
+    /// A job that rewrites the entry with this id, without a reservation.
+    pub fn relocation(group: Arc<GroupInner>, id: u64, record: Relocated) -> Self {
+        Self::new(Job::Relocate { group, id, record, loc: None }, 0)
     }
 
     fn bytes(&self) -> usize {

@@ -221,10 +221,10 @@ impl Writer {
     fn needs_new_batch(&self, job: &Job) -> bool {
         let record_len = match job {
             Job::Capture(_) => return true,
-            Job::Entry { entry, blocks, .. } | Job::Relocate { entry, blocks, .. } => {
+            Job::Entry { entry, blocks, .. } => {
                 format::entry_record_len(entry.len(), blocks.as_ref())
             }
-            Job::Spill { spill, .. } => format::spill_record_len(spill.entry_len()),
+            Job::Relocate { record, .. } => record.len(),
             _ => return false,
         };
         self.batch.len() + record_len > relocate::shared_batch_max(self.core.wal.len)
@@ -243,35 +243,26 @@ impl Writer {
                 self.next.groups.insert(*group, *known);
             }
             Job::Entry { group, id, entry, blocks } => {
-                let loc = self.add_entry(group.id, entry, blocks.as_ref(), EntryForm::Ordinary);
+                let loc = self.add_located(|batch| {
+                    format::add_entry(batch, group.id, entry, blocks.as_ref(), EntryForm::Ordinary)
+                });
                 if let Some(blocks) = blocks {
                     self.payloads.add(&entry.payload, blocks);
                 }
                 group.log().place(entry.position.index, *id, loc);
             }
             // Readers use the old location until this batch is durable.
-            Job::Relocate { group, entry, blocks, form, loc, .. } => {
-                *loc = Some(self.add_entry(group.id, entry, blocks.as_ref(), *form));
-            }
-            Job::Spill { group, position, spill, loc, .. } => {
-                let at = self.batch.len() as u32;
-                let len = format::add_spill(&mut self.batch, group.id, *position, spill);
-                *loc = Some(Loc { batch: self.next.lsn, at, len });
+            Job::Relocate { group, record, loc, .. } => {
+                *loc = Some(self.add_located(|batch| record.add_to(batch, group.id)));
             }
             Job::Nothing | Job::Capture(_) => {}
         }
     }
 
-    fn add_entry(
-        &mut self,
-        group: CopysetId,
-        entry: &LogEntry,
-        blocks: Option<&Blocks>,
-        form: EntryForm,
-    ) -> Loc {
+    /// `add` writes a record and returns its length.
+    fn add_located(&mut self, add: impl FnOnce(&mut BatchBuilder) -> u32) -> Loc {
         let at = self.batch.len() as u32;
-        let len = format::add_entry(&mut self.batch, group, entry, blocks, form);
-        Loc { batch: self.next.lsn, at, len }
+        Loc { batch: self.next.lsn, at, len: add(&mut self.batch) }
     }
 
     fn add(&mut self, group: CopysetId, record: &Record) -> u64 {
@@ -349,11 +340,8 @@ impl Writer {
                         len,
                     });
                 }
-                Job::Relocate { group, id, entry, loc: Some(loc), .. } if result.is_ok() => {
-                    group.log().relocated(entry.position.index, id, loc);
-                }
-                Job::Spill { group, id, position, loc: Some(loc), .. } if result.is_ok() => {
-                    group.log().relocated(position.index, id, loc);
+                Job::Relocate { group, id, record, loc: Some(loc) } if result.is_ok() => {
+                    group.log().relocated(record.position().index, id, loc);
                 }
                 // On error the sender is dropped, which the waiting thread treats as a failure.
                 Job::Capture(answer) if result.is_ok() => {

@@ -13,6 +13,7 @@ use crate::StoreError;
 use crate::core::Core;
 use crate::group::GroupInner;
 use crate::log::index::Slot;
+use crate::wal::queue::Queued;
 use crate::wal::space::Purpose;
 
 /// Limits of one step, as a fraction of the ring and in bytes, because appends queue behind it.
@@ -95,7 +96,7 @@ fn queue(core: &Core, copies: Vec<Copies>, reserved: u64) {
             if let Some(spill) = copy.new_spill() {
                 log.set_spill(copy.slot.position.index, copy.slot.id, spill.clone());
             }
-            queued.push(copy.into_job(group.clone()));
+            queued.push(Queued::relocation(group.clone(), copy.slot.id, copy.record));
         }
     }
     if queued.is_empty() {

@@ -7,8 +7,8 @@ use super::{attach_reservation, cost, horizon, reserve};
 use crate::core::Core;
 use crate::group::GroupInner;
 use crate::log::index::Slot;
-use crate::wal::format::EntryForm;
-use crate::wal::queue::{Job, Queued};
+use crate::wal::format::{EntryForm, Relocated};
+use crate::wal::queue::Queued;
 use crate::wal::space::Purpose;
 use crate::{LogEntry, StoreError};
 
@@ -60,9 +60,8 @@ fn queue_log(
 ) -> Result<bool, StoreError> {
     let Some(entries) = group.read_to_relocate(core, slots)? else { return Ok(false) };
     let job = |(slot, entry): (&Slot, LogEntry)| {
-        let (id, group, blocks) = (slot.id, group.clone(), slot.blocks.clone());
-        let form = EntryForm::Ordinary;
-        Queued::new(Job::Relocate { id, group, entry, blocks, form, loc: None }, 0)
+        let (blocks, form) = (slot.blocks.clone(), EntryForm::Ordinary);
+        Queued::relocation(group.clone(), slot.id, Relocated::Entry { entry, blocks, form })
     };
     let mut jobs: Vec<Queued> = slots.iter().zip(entries).map(job).collect();
     let log = group.log();
