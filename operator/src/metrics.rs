@@ -83,7 +83,8 @@ impl Metrics {
         let _ = self.resources.set(resources);
     }
 
-    pub fn set_leading(&self, leading: bool) {
-        self.leading.set(leading.into());
+    /// A replica leads until it exits.
+    pub fn set_leading(&self) {
+        self.leading.set(1);
     }
 }

@@ -2,6 +2,7 @@
 
 pub(crate) mod claims;
 mod controllers;
+mod election;
 mod local_volumes;
 mod lost_nodes;
 mod manifests;
@@ -10,91 +11,79 @@ mod nodes;
 mod system;
 
 use std::net::SocketAddr;
+use std::pin::pin;
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, bail};
 use curve_wire::tls::Certificates;
 use kube::Client;
-use kube_lease_manager::LeaseManagerBuilder;
-use tokio::sync::watch;
+use tokio::time::{sleep, timeout};
 use tracing::Instrument;
 
+use self::election::Election;
 use crate::context::{Context, Settings};
 use crate::metrics::{Controller as Kind, Metrics};
 
-/// Name of the Lease for leader election.
-const LEASE: &str = "curve-operator";
-/// A leader that dies without releasing the lease is replaced after this time.
-const LEASE_SECONDS: u64 = 15;
-/// The leader renews this long before expiry. This is also the tolerated clock skew.
-const LEASE_GRACE_SECONDS: u64 = 5;
+/// The timeout of an attempt to set up the metrics certificates at the start, and the pause after it.
+const START_TIMEOUT: Duration = Duration::from_secs(15);
+const START_PAUSE: Duration = Duration::from_secs(2);
 /// Interval for checking the Secret with the metrics certificates.
-const METRICS_IDENTITY_EVERY: std::time::Duration = std::time::Duration::from_secs(60);
+const METRICS_IDENTITY_EVERY: Duration = Duration::from_secs(60);
 
 /// Runs until SIGTERM, or fails when the lease is lost.
 pub async fn run(client: Client, settings: Settings, listen_metrics: SocketAddr) -> Result<()> {
+    let mut terminated = pin!(terminated());
+    let identity = tokio::select! {
+        () = &mut terminated => return Ok(()),
+        identity = wait_for_metrics_identity(&client, &settings.namespace) => identity,
+    };
     let (metrics, registry) = Metrics::register();
     let listener = curve_wire::net::bind(listen_metrics)
         .await
         .with_context(|| format!("listen on {listen_metrics}"))?;
-    let identity = system::ensure_metrics_identity(&client, &settings.namespace)
-        .await
-        .context("set up the metrics certificates")?;
-    let identity = Certificates::from(&identity);
+    let own_client = Client::try_default().await.context("create the client for the election")?;
+    let mut election = Election::new(own_client, &settings.namespace, replica_name());
     let serving = curve_wire::telemetry::serve_metrics(listener, &identity, registry);
     let api = Arc::new(mds::MdsConnections::default());
     let namespace = settings.namespace.clone();
-    let context = Arc::new(Context::new(client.clone(), settings, api, metrics.clone()));
+    let context = Arc::new(Context::new(client.clone(), settings, api, metrics));
     tokio::select! {
-        served = serving => served.context("serve metrics"),
-        kept = keep_metrics_identity(client.clone(), &namespace, &identity) => kept,
-        led = lead(client, &namespace, context, metrics) => led,
+        () = terminated => {}
+        served = serving => return served.context("serve metrics"),
+        kept = keep_metrics_identity(client, &namespace, &identity) => return kept,
+        led = lead(&mut election, context) => return led,
+    }
+    election.release().await;
+    Ok(())
+}
+
+/// A replica that has lost the lease in an outage restarts during it. If it failed again and again,
+/// kubelet's back-off would keep it down for up to five minutes after the outage.
+async fn wait_for_metrics_identity(client: &Client, namespace: &str) -> Certificates {
+    loop {
+        let attempt = system::ensure_metrics_identity(client, namespace);
+        let error = match timeout(START_TIMEOUT, attempt).await {
+            Ok(Ok(identity)) => return Certificates::from(&identity),
+            Ok(Err(error)) => format!("{error:#}"),
+            Err(_) => format!("the API server did not answer within {START_TIMEOUT:?}"),
+        };
+        tracing::warn!(error, "failed to set up the metrics certificates; retrying");
+        sleep(START_PAUSE).await;
     }
 }
 
-/// Holds the lease while the controllers run.
-async fn lead(
-    client: Client,
-    namespace: &str,
-    context: Arc<Context>,
-    metrics: Metrics,
-) -> Result<()> {
-    let manager = LeaseManagerBuilder::new(client.clone(), LEASE)
-        .with_namespace(namespace)
-        .with_identity(identity())
-        .with_duration(LEASE_SECONDS)
-        .with_grace(LEASE_GRACE_SECONDS)
-        .build()
-        .await
-        .context("set up the leader lease")?;
-    let (mut leading, renewal) = manager.watch().await;
-    let result = tokio::select! {
-        () = terminated() => Ok(()),
-        result = work_while_leading(&mut leading, context, &metrics) => result,
-    };
-    metrics.set_leading(false);
-    // Closing the channel releases the lease, so the other replica need not wait for it to expire.
-    drop(leading);
-    renewal.await.context("stop renewing the leader lease")?.context("release the leader lease")?;
-    result
-}
-
-async fn work_while_leading(
-    leading: &mut watch::Receiver<bool>,
-    context: Arc<Context>,
-    metrics: &Metrics,
-) -> Result<()> {
+/// Runs the controllers while this replica holds the lease. In-flight work cannot be undone, so a
+/// replica that loses it exits, and restarts as a follower.
+async fn lead(election: &mut Election, context: Arc<Context>) -> Result<()> {
     tracing::info!("waiting for the leader lease");
-    leading.wait_for(|leading| *leading).await.context("wait for the leader lease")?;
+    let deadline = election.acquire().await;
     tracing::info!("acquired the leader lease");
-    metrics.set_leading(true);
+    context.metrics.set_leading();
     tokio::select! {
-        // In-flight work cannot be undone, so exit and restart as a follower.
-        lost = leading.wait_for(|leading| !*leading) => {
-            lost.context("watch the leader lease")?;
-            bail!("the leader lease was lost")
-        }
+        // After a pause of the process, no new work starts before the deadline has been checked.
+        biased;
+        lost = election.keep(deadline) => Err(lost.into()),
         () = controllers::run(context) => bail!("a controller ended"),
     }
 }
@@ -107,7 +96,7 @@ async fn keep_metrics_identity(
     certificates: &Certificates,
 ) -> Result<()> {
     loop {
-        tokio::time::sleep(METRICS_IDENTITY_EVERY).await;
+        sleep(METRICS_IDENTITY_EVERY).await;
         match system::ensure_metrics_identity(&client, namespace).await {
             Ok(identity) => certificates.replace(&identity),
             Err(error) => {
@@ -118,7 +107,7 @@ async fn keep_metrics_identity(
     }
 }
 
-fn identity() -> String {
+fn replica_name() -> String {
     std::env::var("POD_NAME").unwrap_or_else(|_| format!("curve-operator-{}", std::process::id()))
 }
 

@@ -29,6 +29,7 @@ mod operator_changes;
 mod operator_claims;
 mod operator_disks;
 mod operator_drain;
+mod operator_election;
 mod operator_file_backup;
 mod operator_iscsi;
 mod operator_lifecycle;

@@ -70,14 +70,15 @@ fn keeps_released_metrics(pod: &Pod, scraped: &Exposition) -> Result<()> {
 fn check(pod: &Pod, tls: &Path, stranger: &Path) -> Result<()> {
     let address = pod.metrics_address()?;
     let (role, name, label) = expected(pod)?;
-    wait::until(&format!("{name} {label} of {}", pod.name), ASKED, || {
-        match scrape(address, role, tls).map(|found| found.sum(name, label)) {
-            Ok(Some(_)) => Ok(()),
-            Ok(None) => Err("it is not among the metrics".to_owned()),
-            Err(error) => Err(format!("{error:#}")),
-        }
-    })?;
-    keeps_released_metrics(pod, &scrape(address, role, tls)?)?;
+    let scraped =
+        wait::until(&format!("{name} {label} of {}", pod.name), ASKED, || {
+            match scrape(address, role, tls) {
+                Ok(found) if found.sum(name, label).is_some() => Ok(found),
+                Ok(_) => Err("it is not among the metrics".to_owned()),
+                Err(error) => Err(format!("{error:#}")),
+            }
+        })?;
+    keeps_released_metrics(pod, &scraped)?;
     let refused = scrape(address, role, stranger);
     ensure!(refused.is_err(), "{} answered a certificate of another authority", pod.name);
     Ok(())
