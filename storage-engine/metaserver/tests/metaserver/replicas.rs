@@ -11,7 +11,7 @@ use anyhow::{Context, Result, bail, ensure};
 use bytes::Bytes;
 use curve_diskserver::{DiskServer, OpenDevice, leader};
 use curve_metaserver::MetaServer;
-use curve_raft::{ReadPolicy, Timing};
+use curve_raft::{HostError, ReadPolicy, Timing};
 use curve_store::{FormatOptions, SimDisk, Store, StoreOptions, format};
 use curve_types::{
     ByteSize, CHUNK_SIZE, ChunkIndex, ChunkKey, ClusterId, CopysetId, DeviceId, Epoch, Ino,
@@ -166,6 +166,16 @@ impl Rig {
                 None => tokio::time::sleep(Duration::from_millis(25)).await,
             }
         }
+    }
+
+    async fn make_leader(&self, number: usize) -> Result<()> {
+        let deadline = tokio::time::Instant::now() + TIMEOUT;
+        while self.leader().await? != number {
+            ensure!(tokio::time::Instant::now() < deadline, "{number} does not take over");
+            let leader = self.nodes[self.leader().await?].server()?.host().group(COPYSET);
+            let _ = leader.context("its group")?.transfer_leader(self.nodes[number].device).await;
+        }
+        Ok(())
     }
 
     /// Sends a request to the current leader.
@@ -337,13 +347,7 @@ async fn acknowledged_mutations_execute_once_whichever_server_dies() -> Result<(
     }
     // Check every replica, by making it the leader.
     for number in 0..3 {
-        let device = rig.nodes[number].device;
-        let deadline = tokio::time::Instant::now() + TIMEOUT;
-        while rig.leader().await? != number {
-            ensure!(tokio::time::Instant::now() < deadline, "{number} does not take over");
-            let leader = rig.nodes[rig.leader().await?].server()?.host().group(COPYSET);
-            let _ = leader.context("its group")?.transfer_leader(device).await;
-        }
+        rig.make_leader(number).await?;
         ensure!(rig.list().await? == expected, "{number} has something else");
     }
     // Batches are deduplicated too.
@@ -381,6 +385,39 @@ async fn acknowledged_mutations_execute_once_whichever_server_dies() -> Result<(
     let reply = rig.query(query::Kind::CachedReplies(true)).await?;
     ensure!(reply.cached_replies.is_empty(), "{reply:?}");
     ensure!(rig.change_as(late, make("late")).await.is_err());
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_replica_that_is_restarted_for_a_corrupt_wal_record_keeps_its_records() -> Result<()> {
+    const NAME: &str = "a name in a corrupt WAL record";
+    for is_leader in [false, true] {
+        let mut rig = Rig::start().await?;
+        ensure!(rig.change(mutation::Kind::MakeRoot(0o755)).await?.errno == 0);
+        let node = rig.leader().await?;
+        let before = rig.change(make(NAME)).await?;
+        // This empties the cache of the log.
+        rig.power_off(node).await?;
+        rig.power_on(node).await?;
+        rig.make_leader(node).await?;
+        ensure!(rig.list().await?.len() == 1);
+        rig.make_leader(if is_leader { node } else { (node + 1) % 3 }).await?;
+        let server = rig.nodes[node].server()?;
+        let group = server.store().group(COPYSET).context("a replica")?;
+        rig.nodes[node].disk.corrupt_text(NAME.as_bytes());
+        ensure!(group.find_damage(true)?.is_some(), "the log has no such record");
+        // A forced recovery repairs the log even if it is then refused.
+        let recovered = server.host().force_recover(COPYSET, u64::MAX).await;
+        ensure!(matches!(recovered, Err(HostError::Outdated(_))), "{recovered:?}");
+        ensure!(group.find_damage(true)?.is_none(), "the log is still corrupt");
+
+        let after = rig.change(make("after")).await?;
+        rig.make_leader(node).await?;
+        ensure!(rig.change_as(rig.seq - 1, make(NAME)).await? == before, "it was executed twice");
+        let inodes = [(NAME, before), ("after", after)];
+        let expected = inodes.map(|(name, reply)| (Bytes::from(name), reply.changed[0].ino));
+        ensure!(rig.list().await? == expected.into());
+    }
     Ok(())
 }
 

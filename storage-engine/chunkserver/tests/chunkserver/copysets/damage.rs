@@ -26,13 +26,17 @@ async fn stored_long_ago(rig: &Rig, volume: &Volume) -> Result<Vec<Vec<u8>>> {
 /// Removes a node's replica and waits until it is rebuilt and the chunk starts with `first`.
 async fn refill(rig: &Rig, node: usize, key: ChunkKey, first: &[u8]) -> Result<()> {
     rig.refill(node, copyset_of(key)).await?;
+    wait_until_stored(rig, node, key, first).await
+}
+
+async fn wait_until_stored(rig: &Rig, node: usize, key: ChunkKey, start: &[u8]) -> Result<()> {
     for _ in 0..1500 {
-        if rig.stored(node, key, BLOCK).is_ok_and(|found| found == first) {
+        if rig.stored(node, key, start.len()).is_ok_and(|found| found == start) {
             return Ok(());
         }
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
-    bail!("the new replica is not filled")
+    bail!("the replica of node {node} lacks the data")
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -109,4 +113,28 @@ async fn an_unreadable_sector_is_repaired_without_failing_the_disk() -> Result<(
     ensure!(rig.stored(leader, key, 8 * BLOCK)? == blocks.concat(), "it has another place");
     ensure!(!rig.has_failed(leader)?);
     Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_replica_that_is_restarted_for_a_corrupt_wal_record_applies_later_writes() -> Result<()> {
+    const TEXT: &[u8] = b"a write that is stored in its WAL record";
+    let mut rig = Rig::start(DEVICE).await?;
+    let volume = rig.open(&rig.session(VolumeId::random(), SIZE)?).await?;
+    let key = ChunkKey { volume: volume.session().volume, index: ChunkIndex(0) };
+    let node = rig.leader(copyset_of(key)).await?;
+    volume.write(0, Bytes::from_static(TEXT)).await?;
+    let [first, second] = [1, 2].map(|fill| vec![fill; BLOCK]);
+    volume.write(0, Bytes::from(first.clone())).await?;
+    // This empties the cache of the log.
+    rig.power_off(node).await?;
+    rig.power_on(node).await?;
+    rig.corrupt_and_repair_log(node, copyset_of(key), TEXT).await?;
+
+    // The next write needs the restarted replica for its quorum.
+    volume.write(0, Bytes::from(first.clone())).await?;
+    rig.power_off((node + 1) % 3).await?;
+    volume.write(BLOCK_SIZE, Bytes::from(second.clone())).await?;
+    let expected = [first, second].concat();
+    ensure!(volume.read(0, 2 * BLOCK as u32).await? == expected);
+    wait_until_stored(&rig, node, key, &expected).await
 }

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use curve_chunkserver::BlockServer;
 use curve_client::{MdsClient, Session, Volume, VolumeOptions};
 use curve_diskserver::{CopysetSpace, DiskServer, OpenDevice, device_failure};
-use curve_raft::{GroupReport, ReadPolicy, Timing};
+use curve_raft::{GroupReport, HostError, ReadPolicy, Timing};
 use curve_store::{FormatOptions, SimDisk, Store, StoreOptions, format};
 use curve_types::{
     ByteSize, ChunkKey, ClusterId, CopysetId, DeviceId, Epoch, SessionId, ShardRange, VolumeId,
@@ -241,6 +241,24 @@ impl Rig {
         let copies = disk.find(block);
         copies.iter().for_each(|at| disk.flip_bit(at + 77, 2));
         copies.len()
+    }
+
+    /// Corrupts the WAL record with this text, and makes the node restart that replica to repair it.
+    pub async fn corrupt_and_repair_log(
+        &self,
+        number: usize,
+        copyset: CopysetId,
+        text: &[u8],
+    ) -> Result<()> {
+        let running = self.nodes[number].running.as_ref().context("the node runs")?;
+        let group = running.server.store().group(copyset).context("a replica")?;
+        self.nodes[number].disk.corrupt_text(text);
+        ensure!(group.find_damage(false)?.is_some(), "the log has no such record");
+        // A forced recovery repairs the log even if it is then refused.
+        let recovered = running.server.host().force_recover(copyset, u64::MAX).await;
+        ensure!(matches!(recovered, Err(HostError::Outdated(_))), "{recovered:?}");
+        ensure!(group.find_damage(false)?.is_none(), "the log is still corrupt");
+        Ok(())
     }
 
     /// From now on the node's device cannot read the block. Returns how many copies it has.
