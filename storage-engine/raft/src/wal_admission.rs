@@ -57,17 +57,14 @@ impl WalAdmission {
     }
 
     pub fn admit_proposal(&self, bytes: usize) -> Option<Admitted> {
-        self.admit(1, bytes, self.limit(PROPOSE_LIMIT))
+        self.admit(1, bytes, PROPOSE_LIMIT, false)
     }
 
     pub fn admit_append(&self, group: &Group, entries: usize, bytes: usize) -> Option<Admitted> {
-        let admitted = self.admit(entries, bytes, self.limit(APPEND_LIMIT));
+        let admitted = self.admit(entries, bytes, APPEND_LIMIT, false);
         if admitted.is_none() && group.has_old_uncommitted_entry() {
-            let limit = match self.store.wal_space_requested_for() < STALLED_APPEND_DELAY {
-                true => self.limit(STALLED_APPEND_LIMIT),
-                false => self.part(STALLED_APPEND_LIMIT),
-            };
-            return self.admit(entries, bytes, limit);
+            let takes_room = self.store.wal_space_requested_for() >= STALLED_APPEND_DELAY;
+            return self.admit(entries, bytes, STALLED_APPEND_LIMIT, takes_room);
         }
         admitted
     }
@@ -84,13 +81,22 @@ impl WalAdmission {
         self.wal_len / 32 * thirty_seconds
     }
 
-    fn limit(&self, thirty_seconds: u64) -> u64 {
-        self.part(thirty_seconds).min(self.store.wal_bytes_admissible())
-    }
-
-    fn admit(&self, entries: usize, bytes: usize, limit: u64) -> Option<Admitted> {
+    /// Admits entries up to a usage in thirty-seconds. Unless `takes_room`, they must also leave the
+    /// room for relocations.
+    fn admit(
+        &self,
+        entries: usize,
+        bytes: usize,
+        thirty_seconds: u64,
+        takes_room: bool,
+    ) -> Option<Admitted> {
         let bytes = (bytes + entries * LogEntry::WAL_OVERHEAD_MAX) as u64;
-        let used = self.store.usage().wal_bytes_used;
+        let usage = self.store.usage();
+        let used = usage.wal_bytes_used;
+        let mut limit = self.part(thirty_seconds).saturating_sub(usage.wal_bytes_spilled);
+        if !takes_room {
+            limit = limit.min(self.store.wal_bytes_admissible());
+        }
         let before = self.in_flight.fetch_add(bytes, Ordering::AcqRel);
         let admitted = Admitted { in_flight: self.in_flight.clone(), bytes };
         if used + bytes > limit {

@@ -4,7 +4,7 @@
 //! until the entry is durably dropped. The tables own it from the apply until it is superseded in
 //! all of them, and no checkpoint or reader needs it. It is free when it has neither owner.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
 use crate::counts::{Counts, masks};
@@ -36,6 +36,9 @@ pub(crate) struct Allocator {
     blocks: u32,
     free: u32,
     logged: u32,
+    /// The length of each spilled entry of the log by its first block, and their sum.
+    spilled: BTreeMap<u32, u64>,
+    spilled_bytes: u64,
     /// Blocks that the disk could not read. They are not reused until the next open, by which time
     /// the disk may have remapped them.
     unreadable: BTreeSet<u32>,
@@ -77,6 +80,8 @@ impl Allocator {
             free_words,
             blocks,
             logged: 0,
+            spilled: BTreeMap::new(),
+            spilled_bytes: 0,
             unreadable: BTreeSet::new(),
             withheld: 0,
             cursor: 0,
@@ -119,6 +124,18 @@ impl Allocator {
     /// Blocks owned by the log, whether or not a table owns them too.
     pub fn logged_blocks(&self) -> u64 {
         u64::from(self.logged)
+    }
+
+    /// The total length of the log's spilled entries.
+    pub fn spilled_bytes(&self) -> u64 {
+        self.spilled_bytes
+    }
+
+    /// Counts a spilled entry of this length, until the log releases its first block.
+    pub fn note_spilled(&mut self, first: u32, len: u64) {
+        assert!(self.is_owned_by(first, BlockOwner::Log), "the log does not own block {first}");
+        assert!(self.spilled.insert(first, len).is_none(), "block {first} is spilled twice");
+        self.spilled_bytes += len;
     }
 
     /// Adds an owner. Returns false if the block is out of range or already has that owner.
@@ -223,6 +240,7 @@ impl Allocator {
             BlockOwner::Log => {
                 self.log.decrement(word, bit);
                 self.logged -= 1;
+                self.spilled_bytes -= self.spilled.remove(&block).unwrap_or(0);
             }
         }
         let taken = self.taken_in(word);

@@ -104,7 +104,10 @@ impl Core {
 
     pub fn usage(&self) -> Usage {
         let data = &self.data;
-        let (free, logged, withheld) = data.free_logged_and_withheld_blocks();
+        let alloc = data.alloc.lock();
+        let (free, withheld) = (alloc.free_blocks(), alloc.withheld_blocks());
+        let (logged, spilled) = (alloc.logged_blocks(), alloc.spilled_bytes());
+        drop(alloc);
         let tables = &data.pages.cache;
         let (table_hits, table_misses) = tables.hits_and_misses();
         Usage {
@@ -113,12 +116,13 @@ impl Core {
             data_blocks_free: free,
             data_blocks_pending_free: data.pending.load(Ordering::Relaxed),
             data_blocks_pinned: data.pinned.load(Ordering::Relaxed),
-            data_blocks_reserve: data.flush_reserve() + data.logged_max().max(logged),
+            data_blocks_reserve: data.flush_reserve() + data.log_reserve().max(logged),
             data_blocks_logged: logged,
             data_blocks_logged_max: data.logged_max(),
             data_blocks_withheld: withheld,
             wal_bytes_total: self.wal.len,
             wal_bytes_used: self.wal.used(),
+            wal_bytes_spilled: spilled,
             overlay_bytes: data.overlay.bytes(),
             overlay_bytes_max: data.overlay.bytes_max,
             checkpoint_bytes: self.checkpoint_bytes.load(Ordering::Relaxed),

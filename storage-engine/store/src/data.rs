@@ -21,7 +21,7 @@ use crate::wal::writer::Commits;
 
 /// Most blocks per flush write.
 const RUN_BLOCKS_MAX: usize = 256;
-/// Log payloads may use 1/`LOGGED_PART` of the data area, up to `LOGGED_BYTES_MAX`. Volumes cannot
+/// The log may use 1/`LOGGED_PART` of the data area, up to `LOGGED_BYTES_MAX`. Volumes cannot
 /// use this space, and it bounds how far a replica can catch up from the log.
 const LOGGED_PART: u64 = 16;
 const LOGGED_BYTES_MAX: u64 = 4 << 30;
@@ -48,6 +48,8 @@ pub(crate) struct DataArea {
     pub blocks_total: u64,
     /// Payloads up to this length are stored inline in WAL records.
     pub deferred_max: usize,
+    /// Blocks that neither volumes nor placed payloads are given; see `Spill::reserve`.
+    pub spill_reserve: u64,
     pub alloc: Mutex<Allocator>,
     /// The memory of overlay blocks.
     pub overlay: Budget,
@@ -79,6 +81,7 @@ impl DataArea {
             offset,
             blocks_total: pages.areas.data_blocks,
             deferred_max: 0,
+            spill_reserve: 0,
             alloc: Mutex::new(alloc),
             overlay,
             pages,
@@ -139,18 +142,19 @@ impl DataArea {
     }
 
     pub fn free_blocks(&self) -> u64 {
-        self.free_logged_and_withheld_blocks().0
+        self.alloc.lock().free_blocks()
     }
 
-    /// Counts of free blocks, log payload blocks, and blocks withheld as unreadable.
-    pub fn free_logged_and_withheld_blocks(&self) -> (u64, u64, u64) {
-        let alloc = self.alloc.lock();
-        (alloc.free_blocks(), alloc.logged_blocks(), alloc.withheld_blocks())
-    }
-
-    /// Most blocks that log payloads may use.
+    /// Most blocks that placed payloads may use. On the smallest devices, part of the reserve for
+    /// spills comes on top of the log's share.
     pub fn logged_max(&self) -> u64 {
-        (self.blocks_total / LOGGED_PART).min(LOGGED_BYTES_MAX / BLOCK_SIZE)
+        let share = (self.blocks_total / LOGGED_PART).min(LOGGED_BYTES_MAX / BLOCK_SIZE);
+        share - self.spill_reserve.min(share / 2)
+    }
+
+    /// The blocks that volumes must leave to the log.
+    pub fn log_reserve(&self) -> u64 {
+        self.logged_max() + self.spill_reserve
     }
 
     /// Free blocks that a checkpoint needs to flush the overlay: one full overlay, the blocks that

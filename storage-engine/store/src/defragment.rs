@@ -69,7 +69,7 @@ impl Defragmenter {
     /// Old blocks are freed only by a checkpoint, and writes must not run short meanwhile.
     fn has_free_blocks(&self) -> bool {
         let data = &self.core.data;
-        data.free_blocks() >= data.flush_reserve() + data.logged_max() + 2 * u64::from(STEP_BLOCKS)
+        data.free_blocks() >= data.flush_reserve() + data.log_reserve() + 2 * u64::from(STEP_BLOCKS)
     }
 
     fn has_contiguous_blocks(&self) -> bool {

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use curve_types::{BLOCK_SIZE, Payload};
 
 use crate::aligned::{AlignedBuf, PooledBuf};
-use crate::alloc::BlockOwner;
+use crate::alloc::{Allocator, BlockOwner};
 use crate::data::DataArea;
 use crate::disk::ALIGN;
 use crate::table::BlockAddr;
@@ -19,7 +19,8 @@ pub(crate) type Blocks = Arc<[BlockAddr]>;
 
 /// Allocates data blocks for a payload. Returns None if the payload is not whole blocks, if it is
 /// short and the WAL has its own device, if the log has reached its block limit, or if the flusher
-/// needs the free space. The payload is then stored inline, and written again after it is applied.
+/// or a spill needs the free space. The payload is then stored inline, and written again after it is
+/// applied.
 pub(crate) fn place(data: &DataArea, payload: &Payload) -> Option<Blocks> {
     let count = payload.len() as u64 / BLOCK_SIZE;
     if payload.len() <= data.deferred_max {
@@ -28,19 +29,23 @@ pub(crate) fn place(data: &DataArea, payload: &Payload) -> Option<Blocks> {
     if count == 0 || !(payload.len() as u64).is_multiple_of(BLOCK_SIZE) {
         return None;
     }
-    allocate(data, payload, data.logged_max())
+    allocate(data, payload, |alloc| {
+        alloc.free_blocks() >= data.flush_reserve() + data.spill_reserve + count
+            && alloc.logged_blocks() + count <= data.logged_max()
+    })
 }
 
-/// Allocates data blocks for a payload of whole blocks. Returns None if the log would then own more
-/// than `logged_max` blocks, or if the flusher needs the free space.
-pub(crate) fn allocate(data: &DataArea, payload: &Payload, logged_max: u64) -> Option<Blocks> {
+/// Allocates data blocks for a payload of whole blocks, if `has_room` finds enough free ones.
+pub(crate) fn allocate(
+    data: &DataArea,
+    payload: &Payload,
+    has_room: impl FnOnce(&Allocator) -> bool,
+) -> Option<Blocks> {
     let count = payload.len() as u64 / BLOCK_SIZE;
     let mut numbers = Vec::with_capacity(count as usize);
     {
         let mut alloc = data.alloc.lock();
-        let roomy = alloc.free_blocks() >= data.flush_reserve() + count
-            && alloc.logged_blocks() + count <= logged_max;
-        if !roomy {
+        if !has_room(&alloc) {
             return None;
         }
         while (numbers.len() as u64) < count {

@@ -363,6 +363,8 @@ impl Replay {
                      used by another entry"
                 )));
             }
+            let spills = found.log.retained().filter_map(|slot| slot.spill.as_ref());
+            spills.for_each(|spill| spill.count_in(alloc));
         }
         let is_unchanged = !end.cut && self.last_open > self.last_change;
         let starts_generation = !(is_unchanged && is_half_full);

@@ -17,6 +17,7 @@ use crate::group::GroupInner;
 use crate::health::Device;
 use crate::log::index::LogIndex;
 use crate::log::relocate;
+use crate::log::spill::Spill;
 use crate::maintenance::MaintenanceThread;
 use crate::recover::{Durable, Recovery, recover};
 use crate::root::{self, Root};
@@ -326,8 +327,9 @@ impl Store {
     /// `log_relocate_from`. The request expires after `wal_full_wait` unless it is repeated.
     pub fn request_wal_usage(&self, target: u64) {
         let core = self.core();
-        // Checkpoints keep up to a quarter in use anyway.
-        if core.wal.set_target(target.max(core.wal.len / 4), core.options.wal_full_wait) {
+        // Checkpoints keep up to a quarter in use anyway. Spilled entries lower the host's limits.
+        let lowest = (core.wal.len / 4).saturating_sub(core.data.alloc.lock().spilled_bytes());
+        if core.wal.set_target(target.max(lowest), core.options.wal_full_wait) {
             core.maintenance.request_advance();
             core.call_pressure();
         }
@@ -374,7 +376,8 @@ fn build_core(
     let data_len = layout.data_blocks * BLOCK_SIZE;
     let overlay =
         Budget::new(options.overlay_bytes_max.min(data_len / OVERLAY_PART).max(OVERLAY_MIN));
-    let data = DataArea::new(pages, layout.data_offset, found.alloc, overlay);
+    let mut data = DataArea::new(pages, layout.data_offset, found.alloc, overlay);
+    data.spill_reserve = Spill::reserve(layout.wal_len);
     data.losses.store(found.losses, Ordering::Relaxed);
     let data = Arc::new(if superblock.has_log_device() { data.deferring() } else { data });
     let recovered: Vec<RecoveredInner> = found

@@ -13,7 +13,7 @@ pub struct Usage {
     pub data_blocks_pending_free: u64,
     /// The part of `data_blocks_pending_free` that only views pin, as of the last checkpoint.
     pub data_blocks_pinned: u64,
-    /// Reserved for flushing admitted writes, and for log payloads.
+    /// Reserved for flushing admitted writes, and for log payloads and spilled entries.
     pub data_blocks_reserve: u64,
     /// Blocks with payloads of log entries, applied or not, and their limit. Only entries that a
     /// full WAL has spilled exceed it.
@@ -24,6 +24,9 @@ pub struct Usage {
     pub data_blocks_withheld: u64,
     pub wal_bytes_total: u64,
     pub wal_bytes_used: u64,
+    /// Entries that are in the data area because the ring had no room to relocate them. A host must
+    /// add them to the WAL's usage when it admits entries, so that their reserve suffices.
+    pub wal_bytes_spilled: u64,
     pub overlay_bytes: u64,
     pub overlay_bytes_max: u64,
     /// Size of the last checkpoint with all of its pages, and its limit.

@@ -200,15 +200,41 @@ async fn a_forced_recovery_first_truncates_the_log_at_a_corrupt_entry() {
     assert!(!cluster.map(0).contains_key("key".as_bytes()));
 }
 
-/// The large entry is the oldest, and the ring has no room for a copy.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_large_uncommitted_entry_leaves_a_wal_that_has_been_full_to_other_groups() {
+async fn a_forced_recovery_whose_repair_drops_the_newest_configuration_can_be_repeated() {
+    let mut cluster = Cluster::start(3).await;
+    cluster.form(3).await;
+    let newest_config = |cluster: &Cluster, number: usize| {
+        cluster.group(number).core.report().newest_config.expect("a configuration")
+    };
+    cluster.put("key", "value").await;
+    let leader = cluster.leader().await;
+    let (first, other) = (newest_config(&cluster, leader), (leader + 1) % 3);
+    let voters = cluster.devices(&[leader, other]);
+    let changed = cluster.group(leader).change_membership(first, voters, [].into()).await;
+    let second = changed.expect("the change");
+    for number in 0..3 {
+        cluster.kill(number).await;
+    }
+    cluster.restart(leader).await;
+    cluster.nodes[leader].disk.corrupt_text(b"keyvalue");
+
+    let refused = cluster.host(leader).force_recover(GROUP, second).await;
+    assert!(matches!(refused, Err(HostError::Outdated(_))), "{refused:?}");
+    assert_eq!(newest_config(&cluster, leader), first);
+    cluster.host(leader).force_recover(GROUP, first).await.expect("recovered");
+    cluster.put("after", "value").await;
+}
+
+/// Returns a cluster in which only node 0 runs, and the value of its uncommitted entry of `GROUP`.
+/// That large entry was the oldest of a ring without room for a copy, and has been spilled.
+async fn spilled_entry_without_a_quorum() -> (Cluster, String) {
     let mut cluster = Cluster::start(3).await;
     cluster.form(3).await;
     cluster.put("large", "small").await;
     cluster.agree(&[0], &Map::from([("large".into(), "small".into())])).await;
     cluster.kill(0).await;
-    let large = "l".repeat(1_500_001);
+    let large = "l".repeat(2_000_001);
     cluster.put("large", &large).await;
     copy_log(&cluster, cluster.leader().await, 0).await;
     cluster.kill(1).await;
@@ -230,8 +256,36 @@ async fn a_large_uncommitted_entry_leaves_a_wal_that_has_been_full_to_other_grou
     cluster.host(0).set_feature_level(SUPPORTED);
     cluster.form_group(OTHER, 1).await;
     fill_two_laps(&cluster, FILLER_LEN).await;
+    (cluster, large)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_large_uncommitted_entry_leaves_a_wal_that_has_been_full_to_other_groups() {
+    let (mut cluster, large) = spilled_entry_without_a_quorum().await;
+    for len in [1_500_001, LogEntry::BYTES_MAX - 99] {
+        fill_two_laps(&cluster, len).await;
+    }
     cluster.restart(1).await;
     cluster.agree(&[0, 1], &Map::from([("large".into(), large.into())])).await;
+}
+
+/// If other entries could take that space, further spills would exhaust their reserve.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_wal_space_that_a_spill_has_freed_stays_free() {
+    let (cluster, large) = spilled_entry_without_a_quorum().await;
+    let core = cluster.group(0).core;
+    let (store, admission) = (&core.shared.store, &core.shared.wal_admission);
+    assert!(store.usage().wal_bytes_spilled > 0);
+    // Admissions in flight count too, so they can fill the ring without any write.
+    let admit = || admission.admit_append(&core.group, 1, 0);
+    let (admitted, used) = wait_for("admissions at a steady usage", || {
+        let used = store.usage().wal_bytes_used;
+        let admitted: Vec<_> = std::iter::from_fn(admit).collect();
+        (store.usage().wal_bytes_used == used).then_some((admitted.len(), used))
+    })
+    .await;
+    let filled = used as usize + admitted * LogEntry::WAL_OVERHEAD_MAX;
+    assert!(filled + large.len() <= cluster.wal_len as usize / 32 * 29, "{filled}");
 }
 
 /// Appends the entries of `GROUP` that a stopped node lacks to its log, without their commit.

@@ -4,7 +4,9 @@
 use bytes::Bytes;
 use curve_types::{BLOCK_SIZE, Payload};
 
+use crate::alloc::Allocator;
 use crate::data::DataArea;
+use crate::log::relocate;
 use crate::payload::{self, Blocks, Gather};
 use crate::{LogEntry, LogPosition, StoreError};
 
@@ -19,24 +21,42 @@ pub(crate) struct Spill {
 }
 
 impl Spill {
+    /// The data blocks that are kept for spills, so that a full disk can still free its WAL. Spilled
+    /// entries count as WAL usage, so the ring keeps the space that they have freed. An entry is
+    /// spilled only while that space is less than `relocate::room`, and is itself no longer.
+    /// Short entries take a block each, but the hosts' limits leave room for a batch of them.
+    pub fn reserve(ring_len: u64) -> u64 {
+        2 * relocate::room(ring_len) / BLOCK_SIZE
+    }
+
     /// The data blocks for an entry of this length.
     pub fn blocks_for(len: usize) -> usize {
         len.div_ceil(BLOCK_SIZE as usize)
     }
 
     /// Writes the entry to new data blocks, which are durable after the next sync. None if the
-    /// flusher needs the free space. The limit for placed payloads does not apply: the logs that
-    /// fill a WAL have usually reached it.
+    /// flusher needs the free space.
     pub fn write(data: &DataArea, entry: &LogEntry) -> Result<Option<Self>, StoreError> {
         let mut bytes = [&entry.header[..], &entry.payload[..]].concat();
         bytes.resize(entry.len().next_multiple_of(BLOCK_SIZE as usize), 0);
         let padded = Payload::from(Bytes::from(bytes));
-        let Some(blocks) = payload::allocate(data, &padded, u64::MAX) else { return Ok(None) };
+        let needed = data.flush_reserve() + Self::blocks_for(entry.len()) as u64;
+        let has_room = |alloc: &Allocator| alloc.free_blocks() >= needed;
+        let Some(blocks) = payload::allocate(data, &padded, has_room) else { return Ok(None) };
         let mut gather = Gather::new(padded.len(), padded.len());
         gather.add(&padded, &blocks);
         data.device.write_all("spill a log entry", &Vec::from_iter(gather.writes(data)))?;
         let (header_len, payload_len) = (entry.header.len() as u32, entry.payload.len() as u32);
-        Ok(Some(Self { kind: entry.kind, header_len, payload_len, blocks }))
+        let spill = Self { kind: entry.kind, header_len, payload_len, blocks };
+        spill.count_in(&mut data.alloc.lock());
+        Ok(Some(spill))
+    }
+
+    /// Adds the entry to `Allocator::spilled_bytes`. The log must own its blocks.
+    pub fn count_in(&self, alloc: &mut Allocator) {
+        if let Some(first) = self.blocks.first() {
+            alloc.note_spilled(first.block, self.entry_len() as u64);
+        }
     }
 
     /// Bytes of header and payload.

@@ -167,7 +167,7 @@ fn overwriting_forever_needs_no_more_than_the_reserve() {
         }
         crate::rig::checkpoint(&store).expect("checkpoint");
         let usage = store.usage();
-        assert!(usage.data_blocks_used * 100 / usage.data_blocks_total > 80, "{usage:?}");
+        assert!(usage.data_blocks_used * 100 / usage.data_blocks_total > 75, "{usage:?}");
     });
 }
 

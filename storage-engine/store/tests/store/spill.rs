@@ -2,8 +2,9 @@
 
 use std::sync::Arc;
 
+use bytes::Bytes;
 use curve_store::{Group, LogEntry, SimDisk, Store};
-use curve_types::CopysetId;
+use curve_types::{BLOCK_SIZE, CopysetId, VolumeId};
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 
@@ -12,12 +13,14 @@ use crate::rig::ring::{
     write_dead,
 };
 use crate::rig::{
-    append, at, checkpoint, checkpoint_at, durable, entry, entry_of, open_with, relocating_from,
-    sim_small, wait_until,
+    append, at, checkpoint, checkpoint_at, chunk, durable, entry, entry_of, open_with,
+    relocating_from, sim, sim_small, wait_until,
 };
 
 /// The data blocks of the largest entry.
 const SPILLED_BLOCKS: u64 = 512;
+/// The result of `logged_and_spilled` with only that entry.
+const ONE_SPILL: [u64; 2] = [SPILLED_BLOCKS, LogEntry::BYTES_MAX as u64 - 1];
 
 fn log_with_largest_entry() -> Vec<LogEntry> {
     vec![entry(1, 0, 10), entry(1, 1, LogEntry::BYTES_MAX - 9), entry(1, 2, 10)]
@@ -39,8 +42,13 @@ fn spilled(disk: &Arc<SimDisk>) -> Store {
     fill(disk, &log_with_largest_entry());
     let store = open_from(disk, NEVER);
     compact(&store, RING / 8);
-    assert_eq!(store.usage().data_blocks_logged, SPILLED_BLOCKS);
+    assert_eq!(logged_and_spilled(&store), ONE_SPILL);
     store
+}
+
+fn logged_and_spilled(store: &Store) -> [u64; 2] {
+    let usage = store.usage();
+    [usage.data_blocks_logged, usage.wal_bytes_spilled]
 }
 
 fn group_of(store: &Store) -> Group {
@@ -60,7 +68,7 @@ fn an_entry_without_room_in_the_ring_is_spilled_once_and_survives_further_laps()
             assert_log(store, 0, &log_with_largest_entry());
             let to_apply = group_of(store).entries_to_apply(0..3, usize::MAX).expect("read");
             assert!(to_apply == log_with_largest_entry(), "the entries to apply differ");
-            assert_eq!(store.usage().data_blocks_logged, SPILLED_BLOCKS);
+            assert_eq!(logged_and_spilled(store), ONE_SPILL);
         }
         write_dead(&store, RING / 2);
         compact(&store, RING / 8);
@@ -94,24 +102,93 @@ fn a_truncation_a_purge_and_a_removal_free_the_blocks_of_a_spilled_entry() {
         let store = open_from(&disk, NEVER);
         assert_eq!(store.usage().data_blocks_logged, SPILLED_BLOCKS);
         drop_entry(&store);
-        wait_until("the release", || store.usage().data_blocks_logged == 0);
-        assert_eq!(after_power_loss(&disk).usage().data_blocks_logged, 0);
+        wait_until("the release", || logged_and_spilled(&store) == [0; 2]);
+        assert_eq!(logged_and_spilled(&after_power_loss(&disk)), [0; 2]);
     }
 }
 
-/// Aligned payloads are inline only once the placed ones have reached their limit.
+/// Places payloads of a group without a quorum up to their limit, and gives a volume of group 2
+/// the capacity and `excess` further blocks.
+fn fill_data_area(disk: &Arc<SimDisk>, excess: u64) {
+    let (store, _) = open_with(disk, relocating_from(NEVER));
+    let (stuck, applying, volume) = (create(&store, 1), create(&store, 2), VolumeId::random());
+    for index in 0.. {
+        let usage = store.usage();
+        match (usage.data_blocks_logged_max - usage.data_blocks_logged).min(256) {
+            0 => break,
+            blocks => append(&stuck, &entry(1, index, (blocks * BLOCK_SIZE) as usize)),
+        }
+    }
+    let blocks = store.usage().admissible_blocks() + excess;
+    for (index, first) in (0..).zip((0..blocks).step_by(256)) {
+        let len = ((blocks - first).min(256) * BLOCK_SIZE) as usize;
+        let apply = applying.begin_apply(1).expect("apply");
+        apply.write(chunk(volume, index), 0, Bytes::from(vec![1; len])).expect("write");
+        drop(apply);
+        checkpoint(&store).expect("checkpoint");
+    }
+}
+
+/// The first spill frees too little of the ring for a copy of the second entry.
 #[test]
-fn spilling_exceeds_the_limit_of_placed_payloads_and_lowers_the_capacity() {
-    let disk = sim_small(16 * RING, RING, 4096);
-    let entries = [entry(1, 0, 1 << 20), entry(1, 1, 3 << 19)];
-    fill(&disk, &entries);
-    let store = open_from(&disk, NEVER);
-    let before = store.usage();
-    assert_eq!(before.data_blocks_logged, before.data_blocks_logged_max);
+fn a_completely_full_disk_has_the_blocks_for_the_longest_spills() {
+    let entries = [entry(1, 0, 1_000_001), entry(1, 1, LogEntry::BYTES_MAX - 9)];
+    for size in [8 * RING, 16 * RING] {
+        let disk = sim(size, RING);
+        fill_data_area(&disk, 0);
+        fill(&disk, &entries);
+        let store = open_from(&disk, NEVER);
+        let before = store.usage();
+        assert_eq!(before.admissible_blocks(), 0);
+        compact(&store, RING / 8);
+        assert_log(&store, 0, &entries);
+        let after = store.usage();
+        assert_eq!(after.wal_bytes_spilled as usize, entries[0].len() + entries[1].len());
+        assert_eq!(after.data_blocks_reserve, before.data_blocks_reserve);
+    }
+}
+
+/// A host then rejects large writes although less than a quarter of the ring is in use.
+#[test]
+fn a_request_frees_the_last_quarter_of_a_ring_that_has_spilled() {
+    let store = spilled(&disk());
+    write_dead(&store, RING / 16 * 3 - store.usage().wal_bytes_used.min(RING / 8));
+    assert!(store.usage().wal_bytes_used > RING / 8);
+    wait_until("the checkpoint", || {
+        store.request_wal_usage(RING / 8);
+        store.usage().wal_bytes_used <= RING / 8
+    });
+}
+
+/// Each takes a whole block. A host that counted those would refuse the entries of a new leader.
+#[test]
+fn short_spilled_entries_count_with_their_length() {
+    let disk = disk();
+    let entries = Vec::from_iter((0..1_000).map(|index| entry(1, index, 450)));
+    let (store, _) = open_with(&disk, relocating_from(NEVER));
+    let group = create(&store, 0);
+    durable(|done| group.append(entries.clone(), done)).expect("append");
+    write_dead(&store, RING / 32 * 28 - store.usage().wal_bytes_used);
+    while store.usage().wal_bytes_used < RING / 64 * 61 {
+        durable(|done| store.create_group(CopysetId(1), done)).expect("create");
+        durable(|done| store.remove_group(CopysetId(1), done)).expect("remove");
+    }
+    store.allow_level_2_records();
     compact(&store, RING / 8);
     assert_log(&store, 0, &entries);
-    // The header takes a further block.
-    assert_eq!(store.usage().admissible_blocks(), before.admissible_blocks() - 385);
+    let [blocks, spilled] = logged_and_spilled(&store);
+    assert!(blocks > 0);
+    assert_eq!(spilled, blocks * entries[0].len() as u64);
+}
+
+/// A follower can be filled beyond its capacity.
+#[test]
+fn placed_payloads_leave_the_last_free_blocks_to_spills() {
+    let disk = sim_small(16 * RING, RING, 1024 + SPILLED_BLOCKS);
+    let store = open_from(&disk, NEVER);
+    assert!(store.usage().data_blocks_logged_max > 0);
+    append(&create(&store, 0), &entry(1, 0, BLOCK_SIZE as usize));
+    assert_eq!(store.usage().data_blocks_logged, 0);
 }
 
 #[test]
@@ -120,13 +197,16 @@ fn spilled_entries_count_for_the_backlog() {
 }
 
 #[test]
-fn spilling_leaves_the_blocks_that_a_flush_needs() {
-    let disk = sim_small(16 * RING, RING, 1024);
+fn a_disk_beyond_its_capacity_keeps_the_blocks_for_a_flush_and_spills_once_a_replica_is_removed() {
+    let disk = sim(8 * RING, RING);
+    fill_data_area(&disk, 3 * SPILLED_BLOCKS / 2);
     fill(&disk, &log_with_largest_entry());
     let store = open_from(&disk, NEVER);
     store.request_wal_usage(RING / 2);
     std::thread::sleep(LONGER_THAN_RETRY);
-    assert_eq!((store.failure().is_none(), store.usage().data_blocks_logged), (true, 0));
+    assert_eq!((store.failure().is_none(), store.usage().wal_bytes_spilled), (true, 0));
+    durable(|done| store.remove_group(CopysetId(2), done)).expect("remove");
+    compact(&store, RING / 8);
     assert_log(&store, 0, &log_with_largest_entry());
 }
 
