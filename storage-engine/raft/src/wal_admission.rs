@@ -93,10 +93,12 @@ impl WalAdmission {
         let bytes = (bytes + entries * LogEntry::WAL_OVERHEAD_MAX) as u64;
         let usage = self.store.usage();
         let used = usage.wal_bytes_used;
-        let mut limit = self.part(thirty_seconds).saturating_sub(usage.wal_bytes_spilled);
+        let mut limit = self.part(thirty_seconds);
         if !takes_room {
             limit = limit.min(self.store.wal_bytes_admissible());
         }
+        // Every limit falls by the same amount, so that a stalled group keeps its room.
+        limit = limit.saturating_sub(usage.wal_bytes_spilled);
         let before = self.in_flight.fetch_add(bytes, Ordering::AcqRel);
         let admitted = Admitted { in_flight: self.in_flight.clone(), bytes };
         if used + bytes > limit {

@@ -269,11 +269,12 @@ async fn a_large_uncommitted_entry_leaves_a_wal_that_has_been_full_to_other_grou
     cluster.agree(&[0, 1], &Map::from([("large".into(), large.into())])).await;
 }
 
-/// If other entries could take that space, further spills would exhaust their reserve.
+/// If other entries could take that space, further spills would exhaust their reserve, and a stalled
+/// group would lack the room for the entries of a new leader.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_wal_space_that_a_spill_has_freed_stays_free() {
     let (cluster, large) = spilled_entry_without_a_quorum().await;
-    let core = cluster.group(0).core;
+    let core = cluster.host(0).group(OTHER).expect("a group").core;
     let (store, admission) = (&core.shared.store, &core.shared.wal_admission);
     assert!(store.usage().wal_bytes_spilled > 0);
     // Admissions in flight count too, so they can fill the ring without any write.
@@ -285,7 +286,7 @@ async fn the_wal_space_that_a_spill_has_freed_stays_free() {
     })
     .await;
     let filled = used as usize + admitted * LogEntry::WAL_OVERHEAD_MAX;
-    assert!(filled + large.len() <= cluster.wal_len as usize / 32 * 29, "{filled}");
+    assert!(filled + large.len() <= store.wal_bytes_admissible() as usize, "{filled}");
 }
 
 /// Appends the entries of `GROUP` that a stopped node lacks to its log, without their commit.
