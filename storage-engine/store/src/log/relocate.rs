@@ -32,9 +32,10 @@ pub(crate) fn room(ring_len: u64) -> u64 {
 }
 
 /// Entries share a batch only up to this length. The tail can pass a batch only after all of its
-/// entries have been relocated, so they must fit into a ring that rejects writes.
+/// entries have been relocated, and the shortest cannot be spilled. So the copies must fit, with
+/// their padding, into the thirty-second of the ring that is kept for `Purpose::Reclaim`.
 pub(crate) fn shared_batch_max(ring_len: u64) -> usize {
-    (ring_len / 16) as usize
+    (ring_len / 48) as usize
 }
 
 /// The end of the oldest quarter of the ring. Only entries before it count as pinning the tail,

@@ -24,7 +24,7 @@ impl Spill {
     /// The data blocks that are kept for spills, so that a full disk can still free its WAL. Spilled
     /// entries count as WAL usage, so the ring keeps the space that they have freed. An entry is
     /// spilled only while that space is less than `relocate::room`, and is itself no longer.
-    /// Short entries take a block each, but the hosts' limits leave room for a batch of them.
+    /// Short entries take a block each, but `relocate::shared_batch_max` lets the ring hold their copies.
     pub fn reserve(ring_len: u64) -> u64 {
         2 * relocate::room(ring_len) / BLOCK_SIZE
     }

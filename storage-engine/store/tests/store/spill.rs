@@ -160,20 +160,49 @@ fn a_request_frees_the_last_quarter_of_a_ring_that_has_spilled() {
     });
 }
 
+/// Returns a store whose group 0 has these entries. A relocation has copied them into batches of
+/// the largest length.
+fn with_shared_batches(entries: &[LogEntry]) -> Store {
+    let store = open_from(&disk(), NEVER);
+    let group = create(&store, 0);
+    for entries in entries.chunks(20) {
+        durable(|done| group.append(entries.to_vec(), done)).expect("append");
+    }
+    write_dead(&store, RING / 2);
+    compact(&store, RING / 8);
+    store
+}
+
+/// Fills the ring with dead records and truncations until only `free` bytes are left.
+fn fill_with_truncations(store: &Store, free: u64) {
+    const TRUNCATIONS_MAX: u64 = 300;
+    let truncated = create(store, 1);
+    let dropped = Vec::from_iter((0..=TRUNCATIONS_MAX).map(|index| entry(1, index, 1)));
+    durable(|done| truncated.append(dropped, done)).expect("append");
+    write_dead(store, RING / 32 * 28 - store.usage().wal_bytes_used);
+    let is_too_empty = |_: &u64| store.usage().wal_bytes_used < RING - free;
+    for last in (0..TRUNCATIONS_MAX).rev().take_while(is_too_empty) {
+        durable(|done| truncated.truncate_after(Some(last), done)).expect("truncate");
+    }
+    assert!(store.usage().wal_bytes_used >= RING - free);
+}
+
+/// Votes can fill the ring this far, and a spill would not shorten these records.
+#[test]
+fn a_batch_of_the_shortest_entries_is_relocated_in_the_space_that_votes_leave() {
+    let entries = Vec::from_iter((0..8_000).map(|index| entry(1, index, 10)));
+    let store = with_shared_batches(&entries);
+    fill_with_truncations(&store, RING / 32 + (32 << 10));
+    compact(&store, RING / 8);
+    assert_log(&store, 0, &entries);
+}
+
 /// Each takes a whole block. A host that counted those would refuse the entries of a new leader.
 #[test]
 fn short_spilled_entries_count_with_their_length() {
-    let disk = disk();
     let entries = Vec::from_iter((0..1_000).map(|index| entry(1, index, 450)));
-    let (store, _) = open_with(&disk, relocating_from(NEVER));
-    let group = create(&store, 0);
-    durable(|done| group.append(entries.clone(), done)).expect("append");
-    write_dead(&store, RING / 32 * 28 - store.usage().wal_bytes_used);
-    while store.usage().wal_bytes_used < RING / 64 * 61 {
-        durable(|done| store.create_group(CopysetId(1), done)).expect("create");
-        durable(|done| store.remove_group(CopysetId(1), done)).expect("remove");
-    }
-    store.allow_level_2_records();
+    let store = with_shared_batches(&entries);
+    fill_with_truncations(&store, RING / 64);
     compact(&store, RING / 8);
     assert_log(&store, 0, &entries);
     let [blocks, spilled] = logged_and_spilled(&store);
