@@ -115,7 +115,8 @@ impl Election {
         self.write(lease, free).await.map(drop)
     }
 
-    /// A deleted Lease counts as unchanged, because its holder may still lead.
+    /// A Lease that this replica has seen counts as unchanged after its deletion, because its holder
+    /// may still lead. One that it has never seen is free, as in a new installation.
     async fn read(&self) -> Option<Lease> {
         let lease = bounded("read", self.api.get_opt(LEASE)).await?;
         Some(lease.unwrap_or_else(|| {
