@@ -272,6 +272,7 @@ impl StateMachine for MetadataMachine {
 
     fn recovered(&mut self, position: LogPosition) -> io::Result<()> {
         let _changing = self.changing.lock();
+        self.tables.commit_deletions(self.copyset)?;
         self.replica.table().leave_gaps(position.term, position.index)
     }
 

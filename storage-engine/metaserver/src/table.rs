@@ -27,34 +27,29 @@ mod directory;
 mod gaps;
 mod incremental;
 mod metrics;
+mod retired;
 mod sequence;
+mod tables;
 mod transfer;
 mod tree;
 
 use std::collections::BTreeMap;
-use std::collections::hash_map::Entry;
 use std::io;
-use std::path::Path;
-use std::sync::Arc;
 
 use bytes::Bytes;
-use curve_types::{CopysetId, Epoch, Ino, SessionId, VolumeId};
+use curve_types::{Epoch, Ino, SessionId, VolumeId};
 use curve_wire::chunk::Writer;
 use curve_wire::file::MUTATION_WINDOW;
-use fjall::config::PartitioningPolicy;
-use fjall::{Keyspace, KeyspaceCreateOptions, Readable, Snapshot};
-use parking_lot::Mutex;
+use fjall::{Readable, Snapshot};
 
-use self::background::{Background, Forest};
-use self::ballast::Ballast;
 pub use self::digest::DigestScan;
 pub use self::incremental::{IncomingTable, IncrementalParts};
 pub use self::metrics::write_metrics;
+pub use self::tables::Tables;
 pub use self::transfer::SnapshotParts;
-use self::tree::{Batch, MEMTABLE_BYTES_MAX, Shared, Tree};
+use self::tree::{Batch, Tree};
 use crate::blocks;
 use crate::key::{Key, VersionKey, of_partition};
-use crate::space::Space;
 use crate::transaction::{Abort, Records, Scan, Versions, WriteSet};
 
 const APPLIED: u8 = 0;
@@ -67,13 +62,6 @@ const FORMAT: u8 = 6;
 const DELTA: u8 = 7;
 /// Records of a deleted file system removed per batch.
 const PURGE_BATCH: usize = 1000;
-
-/// The tables of all copysets on a device.
-pub struct Tables {
-    forest: Arc<Forest>,
-    /// Absent in tests that run its steps themselves.
-    _background: Option<Background>,
-}
 
 /// The records of one copyset. Cheap to clone.
 #[derive(Clone)]
@@ -108,38 +96,12 @@ fn io_error(error: fjall::Error) -> io::Error {
     }
 }
 
-fn options() -> KeyspaceCreateOptions {
-    // Partition the filters and indexes of compacted files, which otherwise take megabytes each.
-    // The cache has four shards per CPU and keeps nothing larger than a shard, so every lookup
-    // would read them from disk again.
-    let once_compacted = || PartitioningPolicy::new([false, true]);
-    KeyspaceCreateOptions::default()
-        .max_memtable_size(MEMTABLE_BYTES_MAX)
-        .filter_block_partitioning_policy(once_compacted())
-        .index_block_partitioning_policy(once_compacted())
-}
-
 fn number(raw: &[u8]) -> io::Result<u64> {
     let raw = raw.try_into().map_err(|_| {
         let what = format!("stored integer has {} bytes, expected 8", raw.len());
         io::Error::new(io::ErrorKind::InvalidData, what)
     })?;
     Ok(u64::from_be_bytes(raw))
-}
-
-fn check_format(records: &Keyspace) -> io::Result<()> {
-    let stored = records.get([FORMAT]).map_err(io_error)?;
-    match stored.map_or(Ok(0), |raw| number(&raw))? {
-        0 => Ok(()),
-        found => {
-            let name: &str = records.name();
-            let message = format!(
-                "table {name} has record format {found}, but this build reads format 0: run the \
-                 newer version of Curve that wrote it"
-            );
-            Err(io::Error::new(io::ErrorKind::Unsupported, message))
-        }
-    }
 }
 
 fn key(kind: u8, volume: VolumeId, rest: &[&[u8]]) -> Vec<u8> {
@@ -158,124 +120,6 @@ fn replies_key(volume: VolumeId, session: SessionId) -> Vec<u8> {
 fn reply_key(volume: VolumeId, writer: &Writer) -> Vec<u8> {
     let slot = (writer.seq % MUTATION_WINDOW) as u16;
     key(REPLY, volume, &[&writer.session.0.to_be_bytes(), &slot.to_be_bytes()])
-}
-
-impl Tables {
-    /// `cache_bytes` is the size of the block cache, and `space` the disk that has `dir`.
-    pub fn open(dir: &Path, cache_bytes: u64, space: Arc<Space>) -> io::Result<Self> {
-        let Self { forest, .. } = Self::open_idle(dir, cache_bytes, space)?;
-        Ok(Self { _background: Some(Background::start(&forest)?), forest })
-    }
-
-    fn open_idle(dir: &Path, cache_bytes: u64, space: Arc<Space>) -> io::Result<Self> {
-        let database = directory::open(dir, cache_bytes)?;
-        let names = database.list_keyspace_names();
-        let (flush_wanted, compaction_wanted, failure) = Default::default();
-        let shared = Arc::new(Shared { database, space, flush_wanted, compaction_wanted, failure });
-        let forest =
-            Arc::new(Forest { shared, ballast: Ballast::of(dir), trees: Mutex::default() });
-        let tables = Self { forest, _background: None };
-        let all = names.iter().map(|name| tables.named(name)).collect::<io::Result<Vec<_>>>()?;
-        let mut is_flushed = true;
-        for table in all {
-            is_flushed &= table.records.try_flush()?;
-        }
-        if is_flushed {
-            directory::empty_journals(dir)?;
-        }
-        tables.forest.flush_due()?;
-        Ok(tables)
-    }
-
-    /// Fails once an IO error has made the tables unusable until they are reopened.
-    pub fn check(&self) -> io::Result<()> {
-        self.forest.shared.check()
-    }
-
-    /// All tables of a copyset, by number.
-    fn of(&self, copyset: CopysetId) -> io::Result<Vec<(u64, Table)>> {
-        let prefix = format!("{}-", copyset.0);
-        let names = self.forest.shared.database.list_keyspace_names().into_iter();
-        let numbers = names.filter_map(|name| name.strip_prefix(&prefix)?.parse().ok());
-        numbers.map(|number| Ok((number, self.table(copyset, number)?))).collect()
-    }
-
-    fn table(&self, copyset: CopysetId, number: u64) -> io::Result<Table> {
-        self.named(&format!("{}-{number}", copyset.0))
-    }
-
-    fn named(&self, name: &str) -> io::Result<Table> {
-        let shared = &self.forest.shared;
-        let open = || shared.database.keyspace(name, options).map_err(io_error);
-        let records = match self.forest.trees.lock().entry(name.to_owned()) {
-            Entry::Occupied(known) => known.get().clone(),
-            Entry::Vacant(new) => {
-                if !shared.database.keyspace_exists(name) {
-                    self.forest.ballast.make_room(&shared.space)?;
-                }
-                new.insert(Tree::new(shared.change_files(open)?, shared.clone())).clone()
-            }
-        };
-        // A snapshot from a newer peer may have filled it since `open`.
-        check_format(&records)?;
-        Ok(Table { records })
-    }
-
-    /// Opens a copyset's table, creating it if necessary. If a snapshot transfer left several,
-    /// keeps the one with the highest applied index and deletes the rest. The newest wins a tie,
-    /// because a transfer has synced it. Complete deltas are then applied.
-    pub fn open_table(&self, copyset: CopysetId) -> io::Result<Table> {
-        let mut furthest: Option<(u64, Table)> = None;
-        let (mut tables, mut deltas) = (self.of(copyset)?, Vec::new());
-        tables.sort_by_key(|(number, _)| std::cmp::Reverse(*number));
-        for (_, table) in tables {
-            let applied = table.applied()?;
-            if applied > 0 && table.delta_base()?.is_some() {
-                deltas.push(table);
-                continue;
-            }
-            let stale = match &furthest {
-                // An interrupted transfer.
-                _ if applied == 0 && table.records.approximate_len() > 0 => Some(table),
-                Some((other, _)) if *other >= applied => Some(table),
-                _ => furthest.replace((applied, table)).map(|(_, other)| other),
-            };
-            stale.map_or(Ok(()), |stale| self.delete(stale))?;
-        }
-        let table = furthest.map_or_else(|| self.begin_table(copyset), |(_, table)| Ok(table))?;
-        deltas.into_iter().rev().try_for_each(|delta| self.apply_delta(&table, delta))?;
-        table.records.track_changes(Some(table.applied()?));
-        Ok(table)
-    }
-
-    /// Creates an empty table, which `open_table` prefers once it is ahead of the current one.
-    pub fn begin_table(&self, copyset: CopysetId) -> io::Result<Table> {
-        let last = self.of(copyset)?.into_iter().map(|(number, _)| number).max();
-        self.table(copyset, last.map_or(0, |last| last + 1))
-    }
-
-    pub fn delete(&self, table: Table) -> io::Result<()> {
-        let mut trees = self.forest.trees.lock();
-        self.forest.ballast.make_room(table.records.space())?;
-        table.records.delete()?;
-        trees.remove(&**table.records.name());
-        Ok(())
-    }
-
-    /// Deletes all tables of a copyset.
-    pub fn delete_all(&self, copyset: CopysetId) -> io::Result<()> {
-        self.of(copyset)?.into_iter().try_for_each(|(_, table)| self.delete(table))
-    }
-
-    /// Opens an empty table for a copyset. An existing one is reused, which works on a full disk.
-    pub fn open_empty(&self, copyset: CopysetId) -> io::Result<Table> {
-        for (_, table) in self.of(copyset)? {
-            if table.records.approximate_len() > 0 {
-                self.delete(table)?;
-            }
-        }
-        self.open_table(copyset)
-    }
 }
 
 impl Table {

@@ -10,7 +10,6 @@ use std::time::{Duration, Instant};
 use curve_wire::proto::RecordsFill;
 use parking_lot::{Condvar, Mutex};
 
-use super::ballast::Ballast;
 use super::tree::{Shared, Tree};
 use crate::space::TreeSizes;
 
@@ -55,7 +54,6 @@ impl Signal {
 /// The trees of a device, by name.
 pub(super) struct Forest {
     pub shared: Arc<Shared>,
-    pub ballast: Ballast,
     pub trees: Mutex<HashMap<String, Tree>>,
 }
 
@@ -83,7 +81,8 @@ impl Forest {
             }
             tree.delete_obsolete_files()?;
         }
-        self.ballast.restore(&self.shared.space)?;
+        self.shared.empty_unused()?;
+        self.shared.ballast.restore(&self.shared.space)?;
         self.measure()
     }
 

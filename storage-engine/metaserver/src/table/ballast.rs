@@ -27,11 +27,19 @@ impl Ballast {
 
     /// Call before a change of the catalog. Fails if it would not fit even without the file.
     pub fn make_room(&self, space: &Space) -> io::Result<()> {
-        let has_room = || io::Result::Ok(space.available_bytes()? >= BYTES as u64 / 4);
-        if !has_room()? && self.0.exists() {
-            std::fs::remove_file(&self.0)?;
-        }
         let full = || io::Error::new(io::ErrorKind::StorageFull, "the records disk is full");
-        has_room()?.then_some(()).ok_or_else(full)
+        self.try_make_room(space)?.then_some(()).ok_or_else(full)
+    }
+
+    /// Like `make_room`, but returns whether there is room.
+    pub fn try_make_room(&self, space: &Space) -> io::Result<bool> {
+        let has_room = || io::Result::Ok(space.available_bytes()? >= BYTES as u64 / 4);
+        if has_room()? {
+            return Ok(true);
+        }
+        match std::fs::remove_file(&self.0) {
+            Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
+            _ => has_room(),
+        }
     }
 }

@@ -24,11 +24,7 @@ pub fn write_metrics(
         ("curve_metaserver_cache_misses", "LSM tree blocks read from disk.", false),
     ] {
         let series = replicas.all().into_iter().map(|(copyset, replica)| {
-            let records = replica.table().records;
-            let count = match is_hit {
-                true => records.metrics().block_load_cached_count(),
-                false => records.metrics().block_load_io_count(),
-            };
+            let count = replica.table().records.block_loads(is_hit);
             (labels(copyset), ConstCounter::new(count as u64))
         });
         out.family(name, help, series)?;

@@ -2,20 +2,48 @@
 
 mod faults;
 mod full;
+mod reuse;
 
 use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
+use curve_types::CopysetId;
+
 use super::transfer::PART_LEN_MAX;
+use super::tree::MEMTABLE_BYTES_MAX;
 use super::*;
 use crate::key::NameHash;
+use crate::space::Space;
 
 pub const COPYSET: CopysetId = CopysetId(3);
 const FLUSHED_WITHIN: Duration = Duration::from_secs(120);
 
 pub fn open(dir: &Path) -> io::Result<Tables> {
     Tables::open(dir, 1 << 20, Arc::new(Space::of(dir.into())))
+}
+
+/// Without background threads, which hold handles at times.
+pub fn open_idle(dir: &Path) -> io::Result<Tables> {
+    Tables::open_idle(dir, 1 << 20, Arc::new(Space::of(dir.into())))
+}
+
+pub fn files(dir: &Path) -> BTreeSet<PathBuf> {
+    match std::fs::read_dir(dir) {
+        Ok(entries) => entries.flatten().flat_map(|entry| files(&entry.path())).collect(),
+        Err(_) => [dir.into()].into(),
+    }
+}
+
+/// Copies the files as they are, which is what a kill leaves.
+pub fn after_kill(dir: &Path) -> io::Result<tempfile::TempDir> {
+    let copy = tempfile::tempdir()?;
+    let status = Command::new("cp").arg("-a").arg(dir.join(".")).arg(copy.path()).status()?;
+    assert!(status.success());
+    Ok(copy)
 }
 
 pub fn write(table: &Table, index: u64, volume: VolumeId, name: &str) -> io::Result<Ino> {

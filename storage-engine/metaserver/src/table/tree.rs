@@ -16,7 +16,9 @@ use fjall::{AbstractTree, Database, Keyspace, Readable, Slice, Snapshot};
 use parking_lot::Mutex;
 
 use super::background::Signal;
+use super::ballast::Ballast;
 use super::changes::{Changes, KeyRange};
+use super::retired::Retired;
 use super::{APPLIED, io_error, number};
 use crate::space::{Claim, Space};
 
@@ -41,6 +43,8 @@ const SNAPSHOTS_PER_SCAN: usize = 10_000;
 pub(super) struct Shared {
     pub database: Database,
     pub space: Arc<Space>,
+    pub ballast: Ballast,
+    pub retired: Retired,
     pub flush_wanted: Signal,
     pub compaction_wanted: Signal,
     /// The first IO error. It leaves the files in an unknown state, which only reopening resolves.
@@ -112,6 +116,8 @@ struct Inner {
     writes: AtomicU64,
     removals: AtomicU64,
     is_deleted: AtomicBool,
+    /// The `block_loads` of earlier trees in the same keyspace.
+    earlier_loads: [usize; 2],
 }
 
 impl Deref for Tree {
@@ -128,12 +134,18 @@ impl AsRef<Keyspace> for Tree {
     }
 }
 
-fn lsm_error(error: lsm_tree::Error) -> io::Error {
+pub(super) fn lsm_error(error: lsm_tree::Error) -> io::Error {
     io_error(error.into())
 }
 
 fn stored_len(key: &[u8], record: &[u8]) -> u64 {
     (key.len() + record.len()) as u64 + RECORD_OVERHEAD
+}
+
+/// From disk, and from the cache.
+fn block_loads(keyspace: &Keyspace) -> [usize; 2] {
+    let metrics = keyspace.metrics();
+    [metrics.block_load_io_count(), metrics.block_load_cached_count()]
 }
 
 impl Tree {
@@ -150,6 +162,7 @@ impl Tree {
             writes: AtomicU64::new(keyspace.approximate_len() as u64),
             removals: AtomicU64::new(keyspace.tree.tombstone_count()),
             is_deleted: AtomicBool::new(false),
+            earlier_loads: block_loads(&keyspace),
             keyspace,
             shared,
         }))
@@ -396,29 +409,25 @@ impl Tree {
         })
     }
 
-    /// Removes the tree from the catalog. Its files go with the last handle.
-    pub fn delete(&self) -> io::Result<()> {
-        let shared = &self.0.shared;
-        let keyspace = self.0.keyspace.clone();
-        shared.change_files(|| shared.database.delete_keyspace(keyspace).map_err(io_error))?;
+    /// The blocks that this tree has loaded from the cache, or from disk.
+    pub fn block_loads(&self, is_cached: bool) -> usize {
+        block_loads(self)[usize::from(is_cached)] - self.0.earlier_loads[usize::from(is_cached)]
+    }
+
+    pub fn is_deleted(&self) -> bool {
+        self.0.is_deleted.load(Relaxed)
+    }
+
+    /// The records go with the last handle.
+    pub fn mark_deleted(&self) {
         self.0.is_deleted.store(true, Relaxed);
-        Ok(())
     }
 }
 
 impl Drop for Inner {
-    /// fjall deletes a keyspace's files with its last handle, but the queue of its absent workers
-    /// may hold one for good.
     fn drop(&mut self) {
-        if !*self.is_deleted.get_mut() {
-            return;
-        }
-        let (tree, path) = (&self.keyspace.tree, self.keyspace.path());
-        tree.clear_active_memtable();
-        let dropped = tree.drop_range::<&[u8], _>(..);
-        let freed = dropped.and_then(|()| tree.get_version_history_lock().maintenance(path, !0));
-        if let Err(error) = freed {
-            tracing::warn!(?path, %error, "a deleted table keeps its files until the next start");
+        if *self.is_deleted.get_mut() {
+            self.shared.release(self.keyspace.path());
         }
     }
 }

@@ -5,7 +5,7 @@ use tempfile::TempDir;
 
 use super::*;
 use crate::key::Key;
-use crate::table::tests::{COPYSET, contents, open, put};
+use crate::table::tests::{COPYSET, after_kill, contents, files, open_idle, put};
 
 const VOLUME: VolumeId = VolumeId::from_bytes([1; 16]);
 /// Their records fill about ten parts.
@@ -23,7 +23,7 @@ impl Replica {
     }
 
     fn open(dir: TempDir) -> io::Result<Self> {
-        let tables = Arc::new(open(dir.path())?);
+        let tables = Arc::new(open_idle(dir.path())?);
         Ok(Self { table: tables.open_table(COPYSET)?, tables, dir })
     }
 
@@ -98,6 +98,40 @@ fn a_lagging_table_gets_only_the_changed_ranges() -> io::Result<()> {
     away.install(incoming)?;
     assert_eq!(contents(&away.table), contents(&leader.table));
     assert_eq!(contents(&away.crashed()?.table), contents(&leader.table));
+    Ok(())
+}
+
+#[test]
+fn deltas_and_copies_leave_no_files_behind() -> io::Result<()> {
+    let (mut away, leader) = (Replica::new()?, Replica::new()?);
+    let mut counts = Vec::new();
+    for copy in (1..40).step_by(2) {
+        for (index, since) in [(copy, None), (copy + 1, Some(copy))] {
+            leader.set(index, index..index + 1, Some(1))?;
+            let mut incoming = away.incoming();
+            away.receive((&leader, since), &mut incoming, usize::MAX)?;
+            assert_eq!(incoming.progress.is_none(), since.is_some());
+            away.install(incoming)?;
+            assert_eq!(contents(&away.table), contents(&leader.table));
+        }
+        away.tables.forest.flush_due()?;
+        counts.push(files(away.dir.path()).len());
+    }
+    assert!(counts.iter().all(|count| *count == counts[0]), "{counts:?}");
+    Ok(())
+}
+
+#[test]
+fn a_deleted_delta_that_a_kill_brings_back_is_not_applied_again() -> io::Result<()> {
+    let (away, leader) = diverged()?;
+    let mut incoming = away.incoming();
+    away.receive((&leader, Some(40)), &mut incoming, usize::MAX)?;
+    let delta = incoming.take_delta()?.expect("a delta");
+    away.tables.apply_delta(&away.table, delta.clone())?;
+    away.set(44, 100..200, Some(3))?;
+    away.table.sync()?;
+    let killed = Replica::open(after_kill(away.dir.path())?)?;
+    assert_eq!(contents(&killed.table), contents(&away.table));
     Ok(())
 }
 

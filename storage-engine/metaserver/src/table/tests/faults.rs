@@ -3,7 +3,7 @@
 
 use std::fs::File;
 use std::io::Write;
-use std::process::{Command, Stdio};
+use std::process::Stdio;
 
 use super::*;
 
@@ -14,19 +14,20 @@ const CHILD_DIR: &str = "CURVE_TEST_RECORDS_DIR";
 const SYNCED_BASE: i32 = 20;
 /// `strace` counts per thread, and the test harness makes fewer writes than this.
 const WRITES_SKIPPED: usize = 16;
-const LAST: u64 = 3;
+const LAST: u64 = 4;
 
 fn apply(table: &Table, index: u64) -> io::Result<()> {
     let record = |number| (Key::Inode(Ino::new(0, number)), (number == index).then(|| vec![7]));
     put(table, index, VOLUME, (index - 1..=index).map(record).collect())
 }
 
-/// Creates the database, flushes, compacts, restarts, and installs a Raft snapshot.
+/// Creates the database, flushes, compacts, restarts, and installs two Raft snapshots. The second
+/// one reuses the first table's keyspace.
 fn workload(dir: &Path, synced: &mut u64) -> io::Result<()> {
-    let open = || Tables::open_idle(dir, 1 << 20, Arc::new(Space::of(dir.into())));
+    let open = || open_idle(dir);
     {
         let table = open()?.open_table(COPYSET)?;
-        for index in 1..LAST {
+        for index in 1..LAST - 1 {
             apply(&table, index)?;
             // A second attempt must not succeed unless it really has made the records durable.
             table.sync().or_else(|_| table.sync())?;
@@ -35,14 +36,17 @@ fn workload(dir: &Path, synced: &mut u64) -> io::Result<()> {
         table.records.reclaim()?;
     }
     let tables = open()?;
-    let (table, copy) = (tables.open_table(COPYSET)?, tables.begin_table(COPYSET)?);
-    apply(&table, LAST)?;
-    let mut parts = table.parts();
-    while let Some(part) = parts.next_part()? {
-        copy.put_part(&part)?;
+    for index in LAST - 1..=LAST {
+        let (table, copy) = (tables.open_table(COPYSET)?, tables.begin_table(COPYSET)?);
+        apply(&table, index)?;
+        let mut parts = table.parts();
+        while let Some(part) = parts.next_part()? {
+            copy.put_part(&part)?;
+        }
+        *synced = index;
+        tables.delete(table)?;
     }
-    *synced = LAST;
-    tables.delete(table)
+    Ok(())
 }
 
 fn run_child(dir: &Path) -> ! {
@@ -75,8 +79,7 @@ fn survives(test: &str, calls: &str, error: &str, when: &str) -> io::Result<bool
     let synced = synced.filter(|synced| *synced <= LAST);
     let synced = synced.unwrap_or_else(|| panic!("{case}: the child ended with {status}"));
 
-    let tables = Tables::open_idle(&records, 1 << 20, Arc::new(Space::of(records.clone())));
-    let table = tables.and_then(|tables| tables.open_table(COPYSET));
+    let table = open_idle(&records).and_then(|tables| tables.open_table(COPYSET));
     let table = table.unwrap_or_else(|error| panic!("{case}: no restart: {error:?}"));
     let applied = table.applied()?;
     assert!(applied >= synced, "{case}: {synced} was synced, but the records end at {applied}");

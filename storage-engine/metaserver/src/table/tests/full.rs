@@ -1,7 +1,6 @@
 //! Tables on a disk that fills up. The tests run the steps of the background threads themselves.
 
 use std::os::unix::fs::MetadataExt;
-use std::path::PathBuf;
 use std::sync::atomic::AtomicU64;
 
 use curve_wire::proto::RecordsFill;
@@ -9,6 +8,7 @@ use tempfile::TempDir;
 
 use super::*;
 use crate::space::Disk;
+use crate::table::tables::options;
 
 const SIZE: u64 = 12 << 20;
 const VOLUME: VolumeId = VolumeId::from_bytes([1; 16]);
@@ -193,5 +193,58 @@ fn the_journal_of_an_earlier_version_is_flushed_and_emptied() -> io::Result<()> 
         set(&table, 1, true)?;
         table.sync()?;
     }
+    Ok(())
+}
+
+#[test]
+fn a_journal_that_could_not_be_flushed_brings_no_deleted_records_back() -> io::Result<()> {
+    let disk = SmallDisk::new()?;
+    {
+        let database = fjall::Database::builder(disk.dir.path()).open().map_err(io_error)?;
+        let records = database.keyspace("3-0", options).map_err(io_error)?;
+        records.insert([APPLIED], 100_u64.to_be_bytes()).map_err(io_error)?;
+    }
+    {
+        disk.foreign.store(SIZE, Ordering::Relaxed);
+        let tables = disk.open()?;
+        assert!(disk.dir.path().join("0.jnl").metadata()?.len() > 0);
+        disk.foreign.store(0, Ordering::Relaxed);
+        assert_eq!(tables.open_empty(COPYSET)?.applied()?, 0);
+    }
+    assert_eq!(disk.open()?.open_table(COPYSET)?.applied()?, 0);
+    Ok(())
+}
+
+#[test]
+fn spare_keyspaces_need_no_space_at_a_start_or_for_their_next_table() -> io::Result<()> {
+    let disk = SmallDisk::new()?;
+    {
+        let tables = disk.open()?;
+        let table = tables.open_table(COPYSET)?;
+        set(&table, 1, true)?;
+        table.sync()?;
+        tables.delete(tables.begin_table(COPYSET)?)?;
+    }
+    disk.foreign.store(SIZE, Ordering::Relaxed);
+    let tables = disk.open()?;
+    assert_eq!(tables.open_table(COPYSET)?.applied()?, 1);
+    assert_eq!(tables.begin_table(COPYSET)?.applied()?, 0);
+    Ok(())
+}
+
+#[test]
+fn a_table_that_was_deleted_on_a_full_disk_is_emptied_once_there_is_room() -> io::Result<()> {
+    let disk = SmallDisk::new()?;
+    let tables = disk.open()?;
+    let table = tables.open_table(COPYSET)?;
+    (1..=40).try_for_each(|number| set(&table, number, true))?;
+    table.sync()?;
+    disk.foreign.store(SIZE, Ordering::Relaxed);
+    tables.delete(table)?;
+    maintain(&tables)?;
+    assert!(disk.used() > 2 << 20);
+    disk.leave_free(100 << 10);
+    maintain(&tables)?;
+    assert!(disk.used() < 1 << 20, "{} bytes remain", disk.used());
     Ok(())
 }
