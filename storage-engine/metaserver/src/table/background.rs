@@ -62,6 +62,15 @@ impl Forest {
         self.trees.lock().values().cloned().collect()
     }
 
+    /// Yields the trees, smallest first, and holds none that the caller has not reached. A table that
+    /// has a handle cannot be emptied when it is deleted, and a pass may take minutes.
+    pub fn one_by_one(&self) -> impl Iterator<Item = Tree> {
+        let mut trees = self.all();
+        trees.sort_by_cached_key(|tree| tree.disk_space());
+        let names = Vec::from_iter(trees.iter().map(|tree| tree.name().clone()));
+        names.into_iter().filter_map(|name| self.trees.lock().get(&*name).cloned())
+    }
+
     pub fn measure(&self) -> io::Result<()> {
         let mut sizes = TreeSizes::default();
         for tree in self.all() {
@@ -88,16 +97,14 @@ impl Forest {
 
     /// Runs one step for each tree, so that none starves. Returns whether more may be due.
     pub fn compact_due(&self) -> io::Result<bool> {
-        self.all().iter().try_fold(false, |has_more, tree| Ok(tree.compact()? || has_more))
+        self.one_by_one().try_fold(false, |has_more, tree| Ok(tree.compact()? || has_more))
     }
 
     /// Gives the space of removed records back, the more eagerly the fuller the disk is. The leveled
     /// compaction does so only when further writes arrive, which a full disk refuses.
     pub fn reclaim_due(&self) -> io::Result<()> {
-        let mut trees = self.all();
         // The small ones make room for the large ones.
-        trees.sort_by_cached_key(|tree| tree.disk_space());
-        for tree in trees {
+        for tree in self.one_by_one() {
             let is_due = match self.shared.space.fill() {
                 RecordsFill::Ample => tree.is_cheap_to_reclaim(),
                 RecordsFill::Nearly => tree.has_many_removals(),

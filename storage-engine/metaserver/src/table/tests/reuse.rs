@@ -42,6 +42,18 @@ fn snapshots_and_moves_of_a_replica_leave_no_files_behind() -> io::Result<()> {
 }
 
 #[test]
+fn a_replica_that_is_removed_during_a_compaction_pass_keeps_its_keyspace() -> io::Result<()> {
+    let dir = tempfile::tempdir()?;
+    let tables = open_idle(dir.path())?;
+    set(&tables.open_table(COPYSET)?, 1)?;
+    let pass = tables.forest.one_by_one();
+    tables.delete_all(COPYSET)?;
+    assert_eq!(pass.count(), 0);
+    assert_eq!(tables.forest.shared.database.list_keyspace_names().len(), 1);
+    Ok(())
+}
+
+#[test]
 fn a_deleted_table_is_not_reused_while_it_has_a_handle() -> io::Result<()> {
     let dir = tempfile::tempdir()?;
     let tables = open_idle(dir.path())?;
