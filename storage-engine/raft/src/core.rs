@@ -252,7 +252,6 @@ impl GroupCore {
 
     /// Stops Raft and the group's tasks. The state machine does not change afterwards. Idempotent.
     pub async fn stop(&self) {
-        self.snapshots.abort();
         let tasks = std::mem::take(&mut *self.tasks.lock());
         tasks.iter().for_each(AbortHandle::abort);
         self.stop_raft().await;
@@ -268,6 +267,7 @@ impl GroupCore {
         self.replica.stop();
         drop(self.installs.exclusive().await);
         self.leadership.send_modify(|now| (now.leader, now.is_leader) = (None, false));
+        self.snapshots.close().await;
     }
 
     pub fn report(&self) -> GroupReport {

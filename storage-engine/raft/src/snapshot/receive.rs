@@ -62,7 +62,7 @@ struct Progress {
     /// The last snapshot did not match the local state, so the next must be a full one.
     needs_full: AtomicBool,
     received_bytes: AtomicU64,
-    /// No further transfer may begin. Set while `interrupted` is locked.
+    /// No further transfer may begin. Read while `interrupted` is locked.
     is_closed: AtomicBool,
     /// Locked for the whole of a transfer, so that its successor finds what it has left.
     interrupted: tokio::sync::Mutex<Option<Interrupted>>,
@@ -132,9 +132,12 @@ impl Receiver {
         true
     }
 
-    /// Aborts the current transfer, if any.
-    pub fn abort(&self) {
+    /// Ends the current transfer, drops what it has left, and refuses all later ones. Waits for the
+    /// parts that have already arrived, because storing them can change the state machine.
+    pub async fn close(&self) {
+        self.progress.is_closed.store(true, Ordering::Relaxed);
         *self.current.lock() = None;
+        *self.progress.interrupted.lock().await = None;
     }
 }
 
@@ -230,7 +233,7 @@ async fn receive_parts<T: Target>(
         let delivered = tokio::time::timeout(SILENCE_MAX, filled.next()).await;
         let (kind, body, filled, replier) = match delivered {
             Ok(Some(delivery)) => delivery,
-            Ok(None) => break "replaced by another transfer",
+            Ok(None) => break "another transfer has begun, or the replica has stopped",
             Err(_) => break "timed out waiting for the sender",
         };
         let result;

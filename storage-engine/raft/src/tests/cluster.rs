@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::io;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
@@ -64,6 +64,14 @@ pub struct KeyValue {
     map: Arc<Mutex<Map>>,
     is_slow: Arc<AtomicBool>,
     unread_payloads: Option<UnreadPayloads>,
+    part_gate: Arc<PartGate>,
+}
+
+/// Each part of a snapshot passes this gate before it is stored.
+#[derive(Default)]
+pub struct PartGate {
+    pub arrivals: AtomicUsize,
+    pub lock: tokio::sync::Mutex<()>,
 }
 
 /// The behaviour of a state machine that does not have payloads read for it.
@@ -169,7 +177,7 @@ impl StateMachine for KeyValue {
     }
 
     fn begin_install(&self) -> Box<dyn SnapshotSink> {
-        Box::new(Blocks)
+        Box::new(Blocks(self.part_gate.clone()))
     }
 }
 
@@ -201,10 +209,12 @@ impl SnapshotSource for Parts {
     }
 }
 
-struct Blocks;
+struct Blocks(Arc<PartGate>);
 
 impl SnapshotSink for Blocks {
     fn put(&mut self, install: &Install, mut part: Bytes) -> io::Result<()> {
+        self.0.arrivals.fetch_add(1, Ordering::Relaxed);
+        drop(self.0.lock.blocking_lock());
         let mut volume = [0; 16];
         part.copy_to_slice(&mut volume);
         let index = ChunkIndex(part.get_u32_le());
@@ -307,6 +317,7 @@ pub struct Node {
     pub maps: Arc<Mutex<HashMap<CopysetId, Arc<Mutex<Map>>>>>,
     /// While set, this node applies every value as if it were `SLOW`.
     pub is_slow: Arc<AtomicBool>,
+    pub part_gate: Arc<PartGate>,
     /// Takes effect at the next start.
     pub unread_payloads: Option<UnreadPayloads>,
     /// The groups that the next start suspends.
@@ -368,6 +379,7 @@ impl Cluster {
             proxies: Addresses::default(),
             maps: Arc::default(),
             is_slow: Arc::default(),
+            part_gate: Arc::default(),
             unread_payloads: None,
             suspended: BTreeSet::new(),
             running: None,
@@ -388,11 +400,13 @@ impl Cluster {
         let maps = node.maps.clone();
         maps.lock().clear();
         let is_slow = node.is_slow.clone();
+        let part_gate = node.part_gate.clone();
         let unread_payloads = node.unread_payloads;
         let factory: Factory = Arc::new(move |id, _: &Group, state: Option<Bytes>| {
             let map = Arc::<Mutex<Map>>::default();
             maps.lock().insert(id, map.clone());
-            let mut machine = KeyValue { map, is_slow: is_slow.clone(), unread_payloads };
+            let (is_slow, part_gate) = (is_slow.clone(), part_gate.clone());
+            let mut machine = KeyValue { map, is_slow, unread_payloads, part_gate };
             machine.restore(state.unwrap_or_default())?;
             Ok(Box::new(machine) as Box<dyn StateMachine>)
         });

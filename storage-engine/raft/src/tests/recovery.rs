@@ -1,9 +1,12 @@
 //! Forced recovery of groups that have permanently lost their quorum.
 
+use std::pin::pin;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use super::cluster::{CHILD, Cluster, GROUP, Map, RECOVERED, SLOW, pairs, wait_for};
+use super::cluster::{CHILD, Cluster, GROUP, Map, QUICK, RECOVERED, SLOW, pairs, wait_for};
 use super::corruption::{Fixture, fixture, log_end, value};
+use crate::host::checkpoint;
 use crate::{GroupReport, HostError};
 
 fn report(cluster: &Cluster, node: usize) -> GroupReport {
@@ -71,6 +74,43 @@ async fn one_replica_of_three_is_recovered_and_rebuilds_others() {
     cluster.put_pairs(30..31).await;
     cluster.restart(left).await;
     cluster.agree(&all, &recovered(pairs(0..31))).await;
+}
+
+/// A metaserver stores a snapshot in a table that its next start prefers to the recovered one.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_recovery_waits_for_the_snapshot_parts_that_are_being_stored() {
+    let mut cluster = Cluster::with(3, QUICK, 1 << 20).await;
+    cluster.form(3).await;
+    let filler = "f".repeat(16 << 10);
+    cluster.put("filler", &filler).await;
+    cluster.put_pairs(0..20).await;
+    let mut contents = pairs(0..20);
+    contents.insert("filler".into(), filler.clone().into());
+    cluster.agree(&[0, 1, 2], &contents).await;
+    let late = (cluster.leader().await + 1) % 3;
+    let store = &cluster.nodes[late].running.as_ref().expect("running").store;
+    checkpoint(store).await.expect("a checkpoint");
+    cluster.kill(late).await;
+    // These writes exceed the log, and change no value.
+    for _ in 0..200 {
+        cluster.put("filler", &filler).await;
+    }
+    let gate = cluster.nodes[late].part_gate.clone();
+    let arrivals = || gate.arrivals.load(Ordering::Relaxed);
+    let closed = gate.lock.lock().await;
+    cluster.restart(late).await;
+    wait_for("the first part", || (arrivals() > 0).then_some(())).await;
+
+    let expected = report(&cluster, late).newest_config.expect("a configuration");
+    let mut recovery = pin!(cluster.host(late).force_recover(GROUP, expected));
+    let early = tokio::time::timeout(Duration::from_secs(1), &mut recovery).await;
+    assert!(early.is_err(), "the recovery has ended while a part was being stored");
+    drop(closed);
+    recovery.await.expect("recovered");
+    let stored = arrivals();
+    cluster.agree(&[late], &recovered(contents.clone())).await;
+    cluster.check_chunks(late, &contents);
+    assert_eq!(arrivals(), stored);
 }
 
 /// The removed members are running and do not know about the recovery.
