@@ -259,6 +259,7 @@ impl GroupCore {
 
     /// Like `stop`, for one of the group's own tasks.
     pub async fn stop_raft(&self) {
+        self.snapshots.close();
         if let Err(error) = self.raft.call(|raft| async move { raft.shutdown().await }).await {
             tracing::warn!(group = %self.id, %error, "failed to shut down the Raft group");
         }
@@ -267,7 +268,7 @@ impl GroupCore {
         self.replica.stop();
         drop(self.installs.exclusive().await);
         self.leadership.send_modify(|now| (now.leader, now.is_leader) = (None, false));
-        self.snapshots.close().await;
+        self.snapshots.drain().await;
     }
 
     pub fn report(&self) -> GroupReport {
@@ -389,7 +390,16 @@ impl Target for GroupCore {
         let snapshot = openraft::Snapshot { meta, snapshot };
         let installed =
             self.raft.call(|raft| async move { raft.install_full_snapshot(vote, snapshot).await });
-        installed.await.map(|response| response.vote).map_err(|error| error.to_string())
+        tokio::select! {
+            biased;
+            installed = installed => {
+                installed.map(|response| response.vote).map_err(|error| error.to_string())
+            }
+            // A request that is queued just as the core exits gets no reply, and `stop` waits for it.
+            _ = self.await_metrics(|m| m.running_state.is_err()) => {
+                Err("the replica has stopped".to_owned())
+            }
+        }
     }
 }
 

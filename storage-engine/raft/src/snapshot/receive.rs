@@ -62,7 +62,7 @@ struct Progress {
     /// The last snapshot did not match the local state, so the next must be a full one.
     needs_full: AtomicBool,
     received_bytes: AtomicU64,
-    /// No further transfer may begin. Read while `interrupted` is locked.
+    /// No further transfer may begin, and no further part may be stored.
     is_closed: AtomicBool,
     /// Locked for the whole of a transfer, so that its successor finds what it has left.
     interrupted: tokio::sync::Mutex<Option<Interrupted>>,
@@ -132,11 +132,16 @@ impl Receiver {
         true
     }
 
-    /// Ends the current transfer, drops what it has left, and refuses all later ones. Waits for the
-    /// parts that have already arrived, because storing them can change the state machine.
-    pub async fn close(&self) {
+    /// Aborts the current transfer, if any, and refuses all later ones.
+    pub fn close(&self) {
         self.progress.is_closed.store(true, Ordering::Relaxed);
         *self.current.lock() = None;
+    }
+
+    /// After `close`, waits for the part that is being stored, which can change the state machine.
+    /// Then drops what the transfer has left.
+    pub async fn drain(&self) {
+        debug_assert!(self.progress.is_closed.load(Ordering::Relaxed), "a transfer could begin");
         *self.progress.interrupted.lock().await = None;
     }
 }
@@ -236,6 +241,10 @@ async fn receive_parts<T: Target>(
             Ok(None) => break "another transfer has begun, or the replica has stopped",
             Err(_) => break "timed out waiting for the sender",
         };
+        if progress.is_closed.load(Ordering::Relaxed) {
+            refuse(replier, Refusal::Stopped);
+            break "the replica has stopped";
+        }
         let result;
         (incoming, result) = in_thread(move || {
             let result = match kind {

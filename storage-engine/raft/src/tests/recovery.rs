@@ -78,7 +78,7 @@ async fn one_replica_of_three_is_recovered_and_rebuilds_others() {
 
 /// A metaserver stores a snapshot in a table that its next start prefers to the recovered one.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_recovery_waits_for_the_snapshot_parts_that_are_being_stored() {
+async fn a_recovery_waits_for_the_snapshot_part_that_is_being_stored() {
     let mut cluster = Cluster::with(3, QUICK, 1 << 20).await;
     cluster.form(3).await;
     let filler = "f".repeat(16 << 10);
@@ -107,10 +107,9 @@ async fn a_recovery_waits_for_the_snapshot_parts_that_are_being_stored() {
     assert!(early.is_err(), "the recovery has ended while a part was being stored");
     drop(closed);
     recovery.await.expect("recovered");
-    let stored = arrivals();
     cluster.agree(&[late], &recovered(contents.clone())).await;
     cluster.check_chunks(late, &contents);
-    assert_eq!(arrivals(), stored);
+    assert_eq!(arrivals(), 1, "queued parts were stored after the stop");
 }
 
 /// The removed members are running and do not know about the recovery.
