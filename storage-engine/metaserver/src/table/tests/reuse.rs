@@ -19,8 +19,16 @@ fn inodes(table: &Table) -> Vec<u64> {
     found.into_iter().map(Ino::number).collect()
 }
 
+/// The number of descriptors for files in `dir`, including deleted files.
+fn descriptors(dir: &Path) -> io::Result<usize> {
+    let dir = dir.canonicalize()?;
+    let all = std::fs::read_dir("/proc/self/fd")?;
+    let targets = all.filter_map(|entry| entry.ok()?.path().read_link().ok());
+    Ok(targets.filter(|target| target.starts_with(&dir)).count())
+}
+
 #[test]
-fn snapshots_and_moves_of_a_replica_leave_no_files_behind() -> io::Result<()> {
+fn snapshots_and_moves_of_a_replica_leave_no_files_or_descriptors_behind() -> io::Result<()> {
     let dir = tempfile::tempdir()?;
     let tables = open_idle(dir.path())?;
     let mut counts = BTreeSet::new();
@@ -33,9 +41,9 @@ fn snapshots_and_moves_of_a_replica_leave_no_files_behind() -> io::Result<()> {
         assert_eq!(inodes(&table), [index + 1]);
         drop(table);
         tables.delete_all(COPYSET)?;
-        counts.insert(files(dir.path()).len());
+        counts.insert((files(dir.path()).len(), descriptors(dir.path())?));
     }
-    assert_eq!(counts.len(), 1, "the number of files has changed: {counts:?}");
+    assert_eq!(counts.len(), 1, "the numbers of files and descriptors have changed: {counts:?}");
     drop(tables);
     assert_eq!(contents(&open_idle(dir.path())?.open_table(COPYSET)?), []);
     Ok(())
