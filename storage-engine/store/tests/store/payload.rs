@@ -4,6 +4,7 @@
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
+use crate::rig::ring::NEVER;
 use crate::rig::{
     Blob, append, chunk, durable, entry, entry_of, node, open, open_with, options, sim,
 };
@@ -257,7 +258,9 @@ fn a_purge_past_the_logs_end_frees_its_payloads() {
 fn a_full_wal_keeps_payloads_dropped_by_its_last_batch() {
     let disk = sim(SIZE, 1 << 20);
     let idle_mark_after = Duration::from_millis(1);
-    let (store, _) = open_with(&disk, StoreOptions { idle_mark_after, ..strict() });
+    // A relocation of the entry that pins the tail would make room for the mark.
+    let options = StoreOptions { idle_mark_after, log_relocate_from: NEVER, ..strict() };
+    let (store, _) = open_with(&disk, options);
     let [group, dropped] = [GROUP, CopysetId(2)]
         .map(|id| durable(|done| store.create_group(id, done)).expect("create"));
     // Pins the tail, or the removal would let maintenance make room for the mark.
