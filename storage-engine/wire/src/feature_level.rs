@@ -10,7 +10,7 @@ use std::io;
 use crate::proto::{Build, FeatureStatus};
 
 /// The highest level that this build supports.
-pub const SUPPORTED: u32 = 2;
+pub const SUPPORTED: u32 = 3;
 
 /// A behaviour that an earlier release cannot read or follow. The level of a released feature never
 /// changes.
