@@ -3,6 +3,7 @@
 
 pub mod agent;
 
+use std::ops::Range;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -84,6 +85,12 @@ pub trait AttachService: Send + Sync {
     async fn detach(&self, handle: VolumeHandle) -> Result<(), AttachError>;
     /// Resizes the device to the volume's current size, and returns that size in bytes.
     async fn resize(&self, handle: VolumeHandle) -> Result<u64, AttachError>;
+    /// The parts of a range of an attached volume that may have data, in order.
+    async fn allocated(
+        &self,
+        handle: VolumeHandle,
+        range: Range<u64>,
+    ) -> Result<Vec<Range<u64>>, AttachError>;
     async fn list(&self) -> Result<Vec<Attachment>, AttachError>;
     /// `Refused` unless the namespace's tenant owns the volume or file system.
     async fn check_access(

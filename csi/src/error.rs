@@ -135,11 +135,13 @@ impl CsiError {
             Self::Mount(_) => Code::Internal,
             Self::Filesystem(error) => match error {
                 FilesystemError::Foreign { .. }
+                | FilesystemError::Unrecognized { .. }
                 | FilesystemError::OtherType { .. }
                 | FilesystemError::BlankReadOnly { .. }
                 | FilesystemError::NeedsReplay { .. } => Code::FailedPrecondition,
                 FilesystemError::MountOption { .. } => Code::InvalidArgument,
                 FilesystemError::Read { .. }
+                | FilesystemError::Mark { .. }
                 | FilesystemError::Mount { .. }
                 | FilesystemError::Sync { .. }
                 | FilesystemError::Start { .. }

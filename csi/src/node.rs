@@ -3,6 +3,7 @@
 //! Only `trim` keeps state between calls: attachments are queried from the agent and mounts
 //! from the kernel.
 
+pub mod blank;
 pub mod expand_volume;
 pub mod filesystem;
 pub mod get_info;

@@ -1,5 +1,6 @@
 //! gRPC client for the agent's Unix socket. Reconnects after an agent restart.
 
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -115,6 +116,21 @@ impl AttachService for Agent {
         let request = proto::ResizeBlockRequest { volume_handle: handle.to_string() };
         let response = self.client.clone().resize_block(request).await;
         Ok(response.map_err(|status| self.error(&status))?.into_inner().size)
+    }
+
+    async fn allocated(
+        &self,
+        handle: VolumeHandle,
+        range: Range<u64>,
+    ) -> Result<Vec<Range<u64>>, AttachError> {
+        let (volume_handle, start, end) = (handle.to_string(), range.start, range.end);
+        let request = proto::ListAllocatedRequest { volume_handle, start, end };
+        match self.client.clone().list_allocated(request).await {
+            Ok(found) => Ok(found.get_ref().ranges.iter().map(|it| it.start..it.end).collect()),
+            // An agent of version 0.3.0, during an upgrade.
+            Err(status) if status.code() == Code::Unimplemented => Ok(vec![range]),
+            Err(status) => Err(self.error(&status)),
+        }
     }
 
     async fn list(&self) -> Result<Vec<Attachment>, AttachError> {

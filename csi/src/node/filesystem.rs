@@ -1,10 +1,8 @@
 //! Detects a device's content, and creates, checks, mounts, grows and trims file systems.
 //!
-//! A device is formatted only if no signature is found and both of its ends are readable, because
-//! `blkid` reports an unreadable device and an empty one alike.
+//! `blank` decides whether a device without a signature may be formatted.
 
 use std::fs::File;
-use std::io::{Read, Seek, SeekFrom};
 use std::os::unix::process::ExitStatusExt;
 use std::path::{Path, PathBuf};
 use std::process::{Output, Stdio};
@@ -17,9 +15,6 @@ use tokio::process::Command;
 use super::mount_options::{MountOptions, has_selinux};
 use crate::capability::FsType;
 
-/// Read at either end of a device before it may count as empty. File systems, partition tables
-/// and volume managers all keep their signatures there.
-const ENDS: u64 = 1 << 20;
 /// Shorter free extents are not trimmed: each costs a replicated write.
 const TRIM_BYTES_MIN: u64 = 64 << 10;
 /// Maximum number of characters of a tool's output in an error message.
@@ -35,6 +30,14 @@ pub enum FilesystemError {
     Read { device: PathBuf, source: std::io::Error },
     #[error("{device} contains {found}: refusing to format it")]
     Foreign { device: PathBuf, found: String },
+    #[error(
+        "{device} has no file system signature, but data at byte {offset}: refusing to format it. \
+         Attach the volume with `curve volume attach`, and repair it with e2fsck or xfs_repair, or \
+         erase it with blkdiscard. Raw data needs volumeMode: Block"
+    )]
+    Unrecognized { device: PathBuf, offset: u64 },
+    #[error("update the mark of an unfinished format on {device}")]
+    Mark { device: PathBuf, source: std::io::Error },
     #[error("{device} contains {found}, but {wanted} was requested: refusing to format it")]
     OtherType { device: PathBuf, found: &'static str, wanted: &'static str },
     #[error("{device} has no file system and cannot be formatted because it is read-only")]
@@ -66,7 +69,7 @@ pub enum FilesystemError {
 /// The detected content of a device.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Content {
-    /// No signature. `zeroed` if both ends hold nothing but zeros, as a new volume does.
+    /// Nothing but zeros if `zeroed`, as in a new volume, or else what an unfinished format left.
     Blank {
         zeroed: bool,
     },
@@ -120,9 +123,8 @@ pub fn plan(
     }
 }
 
-/// Detects the content of a device.
-pub async fn probe(device: &Path) -> Result<Content, FilesystemError> {
-    let zeroed = ends_are_zero(device).await?;
+/// The content that a device's signatures name. `None` if it has none, or is unreadable.
+pub async fn probe(device: &Path) -> Result<Option<Content>, FilesystemError> {
     let blkid = ["-p", "-s", "TYPE", "-s", "PTTYPE", "-o", "export"];
     let output = run("blkid", &blkid, device).await?;
     let text = String::from_utf8_lossy(&output.stdout).into_owned();
@@ -130,20 +132,22 @@ pub async fn probe(device: &Path) -> Result<Content, FilesystemError> {
         text.lines().find_map(|line| line.strip_prefix(key)?.strip_prefix('=')).map(str::to_owned)
     };
     match (output.status.code(), value("TYPE"), value("PTTYPE")) {
-        (Some(0), Some(found), _) => Ok(match FsType::from_name(&found) {
+        (Some(0), Some(found), _) => Ok(Some(match FsType::from_name(&found) {
             Some(fs_type) => Content::Filesystem(fs_type),
             None => Content::Foreign(found),
-        }),
-        (Some(0), None, Some(table)) => Ok(Content::Foreign(format!("a {table} partition table"))),
+        })),
+        (Some(0), None, Some(table)) => {
+            Ok(Some(Content::Foreign(format!("a {table} partition table"))))
+        }
         // 2: nothing found, or nothing that blkid's low-level probe is sure of.
-        (Some(2), ..) => signatures(device, zeroed).await,
-        (Some(8), ..) => Ok(Content::Foreign("several signatures".to_owned())),
+        (Some(2), ..) => signatures(device).await,
+        (Some(8), ..) => Ok(Some(Content::Foreign("several signatures".to_owned()))),
         _ => Err(failed("blkid", device, &output)),
     }
 }
 
 /// The second opinion: `wipefs` lists every signature, also those that `blkid` discounts.
-async fn signatures(device: &Path, zeroed: bool) -> Result<Content, FilesystemError> {
+async fn signatures(device: &Path) -> Result<Option<Content>, FilesystemError> {
     let output = run("wipefs", &["--no-act", "--parsable", "--output", "TYPE"], device).await?;
     if !output.status.success() {
         return Err(failed("wipefs", device, &output));
@@ -151,29 +155,8 @@ async fn signatures(device: &Path, zeroed: bool) -> Result<Content, FilesystemEr
     let text = String::from_utf8_lossy(&output.stdout).into_owned();
     let found: Vec<&str> =
         text.lines().map(str::trim).filter(|l| !l.is_empty() && !l.starts_with('#')).collect();
-    Ok(if found.is_empty() {
-        Content::Blank { zeroed }
-    } else {
-        Content::Foreign(format!("the signature of {}", found.join(", ")))
-    })
-}
-
-async fn ends_are_zero(device: &Path) -> Result<bool, FilesystemError> {
-    let path = device.to_owned();
-    let read = move || {
-        let mut file = File::open(&path)?;
-        let size = file.seek(SeekFrom::End(0))?;
-        let mut zero = true;
-        for start in [0, size.saturating_sub(ENDS)] {
-            let mut end = Vec::new();
-            file.seek(SeekFrom::Start(start))?;
-            (&mut file).take(ENDS).read_to_end(&mut end)?;
-            zero &= end.iter().all(|byte| *byte == 0);
-        }
-        Ok(zero)
-    };
-    let result = tokio::task::spawn_blocking(read).await.expect("does not panic");
-    result.map_err(|source| FilesystemError::Read { device: device.to_owned(), source })
+    let content = Content::Foreign(format!("the signature of {}", found.join(", ")));
+    Ok((!found.is_empty()).then_some(content))
 }
 
 /// Creates a file system. Skips the discard pass: a new volume has nothing to discard, and on a
@@ -407,22 +390,12 @@ mod tests {
         let dir = tempfile::tempdir().expect("tempdir");
         let image = dir.path().join("image");
         File::create(&image).and_then(|file| file.set_len(400 << 20)).expect("create");
-        assert_eq!(probe(&image).await.expect("probe"), Content::Blank { zeroed: true });
+        assert_eq!(probe(&image).await.expect("probe"), None);
         for fs_type in [FsType::Ext4, FsType::Xfs] {
             format(&image, fs_type, true).await.expect("format");
-            assert_eq!(probe(&image).await.expect("probe"), Content::Filesystem(fs_type));
+            assert_eq!(probe(&image).await.expect("probe"), Some(Content::Filesystem(fs_type)));
         }
         std::fs::write(&image, mbr()).expect("write");
-        assert!(matches!(probe(&image).await.expect("probe"), Content::Foreign(_)));
-        let absent = probe(&dir.path().join("absent")).await;
-        assert!(matches!(absent, Err(FilesystemError::Read { .. })));
-    }
-
-    #[tokio::test]
-    async fn data_without_a_signature_is_not_taken_for_zeros() {
-        let dir = tempfile::tempdir().expect("tempdir");
-        let image = dir.path().join("image");
-        std::fs::write(&image, vec![7; 4 << 20]).expect("write");
-        assert_eq!(probe(&image).await.expect("probe"), Content::Blank { zeroed: false });
+        assert!(matches!(probe(&image).await.expect("probe"), Some(Content::Foreign(_))));
     }
 }

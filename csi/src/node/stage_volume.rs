@@ -16,7 +16,7 @@ use nix::mount::MsFlags;
 use super::filesystem::{self, FilesystemError, Preparation};
 use super::mount_options::MountOptions;
 use super::mounts::{self, DeviceNumber, MountPoint, MountTable};
-use super::{Context, blocking, parse_path};
+use super::{Context, blank, blocking, parse_path};
 use crate::attachments::AttachError;
 use crate::attachments::DeviceOptions;
 use crate::capability::{Access, FsType, Sharing, VolumeMode};
@@ -92,7 +92,7 @@ async fn stage_filesystem(
 ) -> Result<(), CsiError> {
     let mount = async |sharing: Sharing| {
         let device = attach(context, plan, sharing).await?;
-        mount_staged(&device, plan, wanted, options, sharing.read_only).await
+        mount_staged(context, &device, plan, wanted, options, sharing.read_only).await
     };
     match mount(plan.sharing).await {
         Err(CsiError::Filesystem(FilesystemError::NeedsReplay { .. })) if plan.may_replay => {}
@@ -139,6 +139,7 @@ async fn undo(context: &Context, plan: &Plan, error: CsiError) -> CsiError {
 
 /// `read_only` describes the device; `options` may ask for a read-only mount of a writable one.
 async fn mount_staged(
+    context: &Context,
     device: &Path,
     plan: &Plan,
     wanted: Option<FsType>,
@@ -148,10 +149,11 @@ async fn mount_staged(
     let fs_type = match staged_as(device, &plan.staging).await? {
         Some(fs_type) => fs_type,
         None => {
-            let content = filesystem::probe(device).await?;
+            let allocated = |range| context.agent.allocated(plan.handle, range);
+            let content = blank::inspect(device, read_only, allocated).await?;
             let fs_type = match filesystem::plan(device, &content, wanted, read_only)? {
                 Preparation::Format { fs_type, zeroed } => {
-                    filesystem::format(device, fs_type, zeroed).await?;
+                    blank::format(device, fs_type, zeroed).await?;
                     fs_type
                 }
                 Preparation::Check(fs_type) => {

@@ -641,6 +641,14 @@ impl AttachService for LoopAgent {
         Ok(size)
     }
 
+    async fn allocated(
+        &self,
+        _: VolumeHandle,
+        range: std::ops::Range<u64>,
+    ) -> Result<Vec<std::ops::Range<u64>>, AttachError> {
+        Ok(vec![range])
+    }
+
     async fn list(&self) -> Result<Vec<Attachment>, AttachError> {
         let attached = self.attached.lock().clone();
         let current = |attachment: Attachment| {

@@ -207,7 +207,7 @@ async fn a_larger_clone_is_staged_beside_its_origin_and_fills_its_size() {
 }
 
 #[tokio::test]
-async fn a_device_with_any_signature_is_never_formatted() {
+async fn a_device_with_any_signature_or_data_is_never_formatted() {
     require_root();
     let mut volume = OnNode::published(64 * MIB, block(Mode::SingleNodeWriter)).await;
     volume.stage().await.expect("attached raw");
@@ -222,6 +222,14 @@ async fn a_device_with_any_signature_is_never_formatted() {
     volume.capability = mount("xfs", Mode::SingleNodeWriter);
     let error = volume.stage().await.expect_err("holds ext4");
     assert!(error.message().contains("contains ext4, but xfs"), "{}", error.message());
+    for (tool, may_format) in [("wipefs", false), ("blkdiscard", true)] {
+        volume.capability = block(Mode::SingleNodeWriter);
+        volume.stage().await.expect("attached raw again");
+        volume.on_device(tool, if may_format { &[] } else { &["--all"] });
+        volume.capability = mount("ext4", Mode::SingleNodeWriter);
+        let refusal = volume.stage().await.err().map(|error| error.code());
+        assert_eq!(refusal, (!may_format).then_some(Code::FailedPrecondition), "{tool}");
+    }
     volume.unstage().await;
 }
 

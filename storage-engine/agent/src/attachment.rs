@@ -261,6 +261,10 @@ impl Attachment {
         (self.mds.clone(), self.volume.clone())
     }
 
+    pub fn served(&self) -> Arc<dyn BlockDevice> {
+        served(&self.volume, self.cache.as_ref())
+    }
+
     pub fn cache(&self) -> Option<Arc<WriteCache>> {
         self.cache.clone()
     }

@@ -29,6 +29,8 @@ pub enum AgentError {
     Open(#[source] BlockError),
     #[error("fetch the volume's size")]
     Size(#[source] BlockError),
+    #[error("list the volume's allocated blocks")]
+    Allocated(#[source] BlockError),
     #[error(
         "volume {handle} is already attached {existing}, which conflicts with the requested mode"
     )]
@@ -130,7 +132,7 @@ impl AgentError {
                 SourceError::Connection(_) => Code::Internal,
             },
             Self::Mds(error) => mds_code(error),
-            Self::Open(error) | Self::Size(error) => block_code(error),
+            Self::Open(error) | Self::Size(error) | Self::Allocated(error) => block_code(error),
             Self::Files(error) | Self::Directory { source: error, .. } => match error {
                 FsError::Refused(libc::ENOENT | libc::ENOTDIR) => Code::NotFound,
                 FsError::Refused(_)

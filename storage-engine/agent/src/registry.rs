@@ -2,6 +2,7 @@
 //! run concurrently. A call runs to completion even if its caller disconnects.
 
 use std::collections::{BTreeSet, HashMap};
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -239,6 +240,19 @@ impl Agent {
     pub async fn resize(&self, handle: VolumeHandle) -> Result<u64, AgentError> {
         let shared = self.0.clone();
         run_to_end(volume_span(handle), async move { shared.resize(handle).await }).await
+    }
+
+    /// The allocated parts of a range of an attached volume.
+    pub async fn allocated(
+        &self,
+        handle: VolumeHandle,
+        range: Range<u64>,
+    ) -> Result<Vec<Range<u64>>, AgentError> {
+        let served = self.0.slot(handle).lock().await.as_ref().map(Attachment::served);
+        self.0.prune();
+        let served = served.ok_or(AgentError::NotAttached(handle))?;
+        let len = range.end.saturating_sub(range.start);
+        served.allocated(range.start, len).await.map_err(AgentError::Allocated)
     }
 
     /// Mounts a directory of a file system and returns the mount point. Idempotent.

@@ -3,6 +3,7 @@
 use std::net::SocketAddr;
 
 use curve_wire::proto::agent_server::{Agent as AgentRpc, AgentServer};
+use curve_wire::proto::{AllocatedRange, ListAllocatedRequest, ListAllocatedResponse};
 use curve_wire::proto::{
     AttachBlockRequest, AttachBlockResponse, DetachBlockRequest, DetachBlockResponse,
     ListAttachmentsRequest, ListAttachmentsResponse, MountFilesRequest, MountFilesResponse,
@@ -78,6 +79,17 @@ impl AgentRpc for AgentService {
         let handle = request.get_ref().volume_handle.parse().map_err(AgentError::from)?;
         let size = self.agent.resize(handle).await?;
         Ok(Response::new(ResizeBlockResponse { size }))
+    }
+
+    async fn list_allocated(
+        &self,
+        request: Request<ListAllocatedRequest>,
+    ) -> Result<Response<ListAllocatedResponse>, Status> {
+        let ListAllocatedRequest { volume_handle, start, end } = request.into_inner();
+        let handle = volume_handle.parse().map_err(AgentError::from)?;
+        let ranges = self.agent.allocated(handle, start..end).await?.into_iter();
+        let ranges = ranges.map(|range| AllocatedRange { start: range.start, end: range.end });
+        Ok(Response::new(ListAllocatedResponse { ranges: ranges.collect() }))
     }
 
     async fn mount_files(

@@ -72,6 +72,14 @@ impl AttachService for Agent {
         unreachable!("a call for block volumes")
     }
 
+    async fn allocated(
+        &self,
+        _: VolumeHandle,
+        _: std::ops::Range<u64>,
+    ) -> Result<Vec<std::ops::Range<u64>>, AttachError> {
+        unreachable!("a call for block volumes")
+    }
+
     async fn list(&self) -> Result<Vec<Attachment>, AttachError> {
         Ok(Vec::new())
     }
