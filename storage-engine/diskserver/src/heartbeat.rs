@@ -180,6 +180,7 @@ fn request(
         io_path: server.store().io_path().to_owned(),
         records,
         encryption: None,
+        growth: None,
     }
 }
 

@@ -175,6 +175,7 @@ pub mod tests {
                 build,
                 hold: None,
                 encryption: None,
+                growth: None,
             };
             Self { state, soft_state, mds, now: Duration::ZERO }
         }

@@ -35,6 +35,7 @@ pub struct Member {
     pub hold: Option<u32>,
     /// `None` while the MDS is down.
     pub encryption: Option<proto::EncryptionReport>,
+    pub growth: Option<proto::PendingGrowth>,
 }
 
 pub fn cluster_status(view: ClusterView<'_>, members: &[Member]) -> proto::ClusterStatus {
@@ -54,6 +55,8 @@ pub fn cluster_status(view: ClusterView<'_>, members: &[Member]) -> proto::Clust
     messages.extend(records_messages(view));
     messages.extend(slow_messages(view));
     messages.extend(full_wal_messages(view));
+    let growths = pending_growths(view, members);
+    messages.extend(growths.iter().map(|it| format!("{} has not grown: {}", it.name, it.reason)));
     messages.extend(finding_messages(state));
     messages.extend(paused_message(state));
     messages.extend(size_message(view));
@@ -104,6 +107,7 @@ pub fn cluster_status(view: ClusterView<'_>, members: &[Member]) -> proto::Clust
         features: Some(feature_level::status(view, members)),
         encryption: Some(crate::encryption::status(view, members)),
         keys,
+        growths,
     }
 }
 
@@ -476,6 +480,15 @@ fn full_wal_messages(view: ClusterView<'_>) -> Vec<String> {
         )
     };
     full.map(message).collect()
+}
+
+fn pending_growths(view: ClusterView<'_>, members: &[Member]) -> Vec<proto::PendingGrowth> {
+    let mds = members.iter().map(|member| (&member.name, member.growth.clone()));
+    let up = current(view.state).filter(|(id, _)| view.is_up(*id));
+    let devices = up.map(|(id, it)| (&it.name, view.soft_state.growths.get(&id).cloned().flatten()));
+    mds.chain(devices)
+        .filter_map(|(name, growth)| Some(proto::PendingGrowth { name: name.clone(), ..growth? }))
+        .collect()
 }
 
 fn mds_status(member: &Member) -> proto::MdsStatus {

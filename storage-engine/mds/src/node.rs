@@ -42,6 +42,8 @@ pub struct Node {
     pub state: SharedState,
     /// A longer state would not fit into a checkpoint or a Raft snapshot.
     pub state_bytes_max: u64,
+    /// Of this process's own device.
+    pub growth: Mutex<Option<proto::PendingGrowth>>,
     pub peers: Arc<Peers>,
     pub chunkservers: Chunkservers,
     pub claims: Claims,
@@ -111,6 +113,7 @@ impl Node {
             state,
             peers,
             group,
+            growth: Mutex::default(),
             claims: Claims::default(),
             manifests,
             node_zones: Default::default(),
@@ -170,6 +173,10 @@ impl Node {
                 true => Some(self.encryption.report()),
                 false => description.as_ref().and_then(|description| description.encryption),
             };
+            let growth = match leader {
+                true => self.growth.lock().clone(),
+                false => description.as_ref().and_then(|description| description.growth.clone()),
+            };
             let (build, hold) = match description {
                 _ if leader => (Some(proto::Build::own()), self.hold.level()),
                 Some(description) => (
@@ -178,7 +185,7 @@ impl Node {
                 ),
                 None => (None, None),
             };
-            Member { name, device, up: build.is_some(), leader, build, hold, encryption }
+            Member { name, device, up: build.is_some(), leader, build, hold, encryption, growth }
         };
         members.into_iter().map(member).collect()
     }

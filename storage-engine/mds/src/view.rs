@@ -149,6 +149,7 @@ pub struct SoftState {
     pub device_builds: BTreeMap<DeviceId, Build>,
     pub session_builds: BTreeMap<SessionId, Build>,
     pub device_encryption: BTreeMap<DeviceId, EncryptionReport>,
+    pub growths: BTreeMap<DeviceId, Option<curve_wire::proto::PendingGrowth>>,
     /// The highest WAL batch that each device has reported to this leader.
     pub wal_ends: BTreeMap<DeviceId, u64>,
     pub refused_wipes: BTreeMap<DeviceId, RefusedWipe>,
@@ -277,6 +278,7 @@ impl SoftState {
     pub fn retain_known(&mut self, state: &State) {
         self.devices.retain(|id, _| state.devices.contains_key(id));
         self.device_encryption.retain(|id, _| state.devices.contains_key(id));
+        self.growths.retain(|id, _| state.devices.contains_key(id));
         self.wal_ends.retain(|id, _| state.devices.contains_key(id));
         self.refused_wipes.retain(|id, _| state.devices.contains_key(id));
         let open: BTreeSet<SessionId> =

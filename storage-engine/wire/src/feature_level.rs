@@ -97,6 +97,8 @@ pub enum Feature {
     CommitHistory,
     /// A copyset without a replica can be recovered from a parent that has missed their split.
     RepeatedSplits,
+    /// Devices grow in place, which gives them format 2.
+    DeviceGrowth,
 }
 
 impl Feature {
@@ -141,6 +143,7 @@ impl Feature {
             | Self::CommitHistory
             | Self::RepeatedSplits
             | Self::LifecycleCursor => 2,
+            Self::DeviceGrowth => 3,
         }
     }
 

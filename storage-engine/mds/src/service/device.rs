@@ -141,6 +141,7 @@ impl MdsDevice for Service {
         }
         self.0.soft_state().device_builds.insert(id, build);
         self.0.soft_state().device_encryption.insert(id, beat.encryption.unwrap_or_default());
+        self.0.soft_state().growths.insert(id, beat.growth);
         self.0.peers.discovery.record(id, &beat.listen_metrics);
         self.record_heartbeat(id, heartbeat);
         let term = self.0.state.read().term_of_cluster(term);

@@ -51,6 +51,7 @@ impl MdsPeer for PeerService {
             build: Some(Build::own()),
             feature_level_hold: self.node.get().and_then(|node| node.hold.level()),
             encryption: self.node.get().map(|node| node.encryption.report()),
+            growth: self.node.get().and_then(|node| node.growth.lock().clone()),
             key_names: self.node.get().map(|node| node.key_names()).unwrap_or_default(),
             metrics_listeners: self
                 .node
