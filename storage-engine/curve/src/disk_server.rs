@@ -33,15 +33,15 @@ pub struct DiskServerArgs {
     /// File or block device for the data and, without --log-device, the write-ahead log.
     #[arg(long, value_name = "FILE")]
     device: PathBuf,
-    /// Size of the device file, if it has to be created; reduced if the file system has a little
-    /// less free space. A block device is used whole.
+    /// Size of the device file; reduced if the file system has a little less free space. A smaller
+    /// file grows, and a larger one keeps its size. A block device is used whole.
     #[arg(long, value_name = "SIZE")]
     device_size: Option<ByteSize>,
     /// Separate file or block device for the write-ahead log, typically on a faster disk. Fixed
     /// when the device is formatted; both are required from then on.
     #[arg(long, value_name = "FILE")]
     log_device: Option<PathBuf>,
-    /// Size of the log device file, if it has to be created.
+    /// Size of the log device file. A smaller one grows.
     #[arg(long, value_name = "SIZE", default_value = "1GiB", requires = "log_device")]
     log_device_size: ByteSize,
     /// Format block devices even if they hold a file system, a partition table or other data, which

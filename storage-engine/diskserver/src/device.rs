@@ -13,13 +13,14 @@ use curve_client::{MdsClient, MdsError, MdsErrorKind};
 use curve_raft::in_thread;
 use curve_store::raw::{self, Content};
 use curve_store::{
-    DeviceState, Disk, FileDisk, FormatOptions, RecoveredGroup, Store, StoreError, StoreOptions,
-    Superblock, check_blank_log, check_format, check_log, check_log_size, erase, erase_with_log,
-    format, format_with_log, inspect, simulate::open_or_create, with_log,
+    DeviceState, Disk, FileDisk, FormatOptions, Growth, RecoveredGroup, Store, StoreError,
+    StoreOptions, Superblock, check_blank_log, check_format, check_log, check_log_size, erase,
+    erase_with_log, format, format_with_log, inspect, simulate::open_or_create, with_log,
 };
 use curve_types::{ByteSize, ClusterId, CopysetId, DeviceId};
 use curve_wire::auth::{Key, SharedKey};
 use curve_wire::encryption::Encryption;
+use curve_wire::feature_level::Feature;
 use curve_wire::pki::Role;
 use curve_wire::proto::{Build, RegisterRequest, RegisterResponse};
 use thiserror::Error;
@@ -92,11 +93,21 @@ pub(crate) struct Disks {
     pub log: Option<Arc<dyn Disk>>,
 }
 
+impl Disks {
+    /// The disk that a store opens.
+    pub fn joined(self) -> Result<Arc<dyn Disk>, StoreError> {
+        match self.log {
+            Some(log) => with_log(self.data, log),
+            None => Ok(self.data),
+        }
+    }
+}
+
 /// Creates the device file if necessary, registers it with the MDS, and opens it.
 pub(crate) async fn open(
     options: &DiskServerOptions,
     mds: &MdsClient,
-) -> Result<(OpenDevice, MdsCopyStore), DeviceError> {
+) -> Result<(OpenDevice, MdsCopyStore, Growth), DeviceError> {
     let owned = options.clone();
     let (disks, found) = in_thread(move || find(&owned)).await?;
     let size = raw::usable_len(&*disks.data);
@@ -206,14 +217,14 @@ pub fn erase_device(path: &Path, cluster: ClusterId) -> Result<(), DeviceError> 
     }
 }
 
-/// Opens the store, after formatting the device if it is blank.
+/// Opens the store, after formatting the device if it is blank, and growing it if it is small.
 async fn open_admitted(
     options: &DiskServerOptions,
     mds: &MdsClient,
     Disks { data, log }: Disks,
     admitted: Admitted,
     is_blank: bool,
-) -> Result<(OpenDevice, MdsCopyStore), DeviceError> {
+) -> Result<(OpenDevice, MdsCopyStore, Growth), DeviceError> {
     let Admitted { device, cluster, peer_key, feature_level, encryption_mode, .. } = admitted;
     let encryption = Encryption::new(mds.certificates().clone(), Role::Chunkserver);
     encryption.set_mode(encryption_mode);
@@ -224,17 +235,20 @@ async fn open_admitted(
         tracing::info!(path = %shown, %device, %cluster, "formatting a blank device");
     }
     let store_options = StoreOptions { known_batch: admitted.known.batch, ..options.store.clone() };
+    let sized_data = (data.clone(), options.device_size.unwrap_or(ByteSize(0)));
+    let sized_log = log.clone().zip(options.log_device.as_ref().map(|(_, size)| *size));
     let opened = in_thread(move || {
         let format_options = FormatOptions { cluster, device, name, size: raw::usable_len(&*data) };
-        let disk = match (log, is_blank) {
-            (None, true) => format(&*data, &format_options).map(|_| data),
-            (None, false) => Ok(data),
-            (Some(log), true) => format_with_log(data, log, &format_options),
-            (Some(log), false) => with_log(data, log),
-        };
-        disk.and_then(|disk| Store::open(disk, store_options))
+        match (&log, is_blank) {
+            (None, true) => drop(format(&*data, &format_options)?),
+            (Some(log), true) => drop(format_with_log(data.clone(), log.clone(), &format_options)?),
+            (_, false) => {}
+        }
+        let may_grow = Feature::DeviceGrowth.is_enabled_at(feature_level);
+        let growth = Growth::run(sized_data, sized_log, may_grow)?;
+        Ok((Store::open(Disks { data, log }.joined()?, store_options)?, growth))
     });
-    let (store, mut recovered) = opened.await.map_err(store_error)?;
+    let ((store, mut recovered), growth) = opened.await.map_err(store_error)?;
     let copy = MdsCopyStore::open(&store, &mut recovered).map_err(store_error)?;
     for group in recovered.extract_if(.., |it| admitted.droppable.contains(&it.group.id())) {
         let copyset = group.group.id();
@@ -250,6 +264,7 @@ async fn open_admitted(
     Ok((
         OpenDevice { device, peer_key, feature_level, encryption, store, recovered, suspended },
         copy,
+        growth,
     ))
 }
 

@@ -8,13 +8,14 @@ use std::time::Duration;
 use bytes::Bytes;
 use curve_client::{MdsClient, MdsErrorKind};
 use curve_raft::GroupReport;
-use curve_store::StoreError;
+use curve_store::{Growth, Obstacle, StoreError};
 use curve_types::{BLOCK_SIZE, DeviceId};
 use curve_wire::auth::SharedKey;
 use curve_wire::encryption::Encryption;
+use curve_wire::feature_level::Feature;
 use curve_wire::proto::{
-    Build, DeviceMap, HeartbeatRequest, HeartbeatResponse, LogEnd, RegisterRequest, ReplicaReport,
-    ScrubReport,
+    Build, DeviceMap, HeartbeatRequest, HeartbeatResponse, LogEnd, PendingGrowth, RegisterRequest,
+    ReplicaReport, ScrubReport,
 };
 use tokio::time::{Instant, MissedTickBehavior};
 
@@ -37,11 +38,11 @@ pub(crate) async fn send_heartbeats(
     options: DiskServerOptions,
     mds: MdsClient,
     copy: Arc<MdsCopyStore>,
-    encryption: Encryption,
-    peer_key: SharedKey,
+    growth: Growth,
+    security: (Encryption, SharedKey),
 ) {
     let sizes = ReplicaSizes::default();
-    let reports = report(server.clone(), options, mds, copy, encryption, peer_key, &sizes);
+    let reports = report(server.clone(), options, mds, copy, growth, security, &sizes);
     tokio::join!(sizes.refresh(server.store()), reports);
 }
 
@@ -50,8 +51,8 @@ async fn report(
     options: DiskServerOptions,
     mds: MdsClient,
     copy: Arc<MdsCopyStore>,
-    encryption: Encryption,
-    peer_key: SharedKey,
+    growth: Growth,
+    (encryption, peer_key): (Encryption, SharedKey),
     sizes: &ReplicaSizes,
 ) {
     let mds = mds.with_deadline(DEADLINE);
@@ -63,6 +64,7 @@ async fn report(
     let speed = || [server.store().commits(), server.store().deferred_writes()];
     let mut speeds = speed();
     let mut wal_full_since: Option<Instant> = None;
+    let mut may_grow = None;
     loop {
         ticks.tick().await;
         let reports = server.host().reports();
@@ -74,6 +76,7 @@ async fn report(
         let commit = means.max().flatten();
         let mut request = request(&*server, &options, &reports, sizes, commit, &copy);
         request.encryption = Some(encryption.report());
+        request.growth = may_grow.and_then(|may_grow| growth.obstacle(may_grow)).map(pending);
         let is_wal_full = server.host().is_wal_full();
         wal_full_since = is_wal_full.then(|| wal_full_since.unwrap_or_else(Instant::now));
         request.is_wal_full = wal_full_since.is_some_and(|at| at.elapsed() >= FULL_WAL_GRACE);
@@ -94,6 +97,7 @@ async fn report(
                 encryption.set_mode(response.encryption);
                 peer_key.follow(&response.peer_key);
                 server.host().set_feature_level(response.feature_level);
+                may_grow = Some(Feature::DeviceGrowth.is_enabled_at(response.feature_level));
                 server.on_feature_level(response.feature_level);
                 orders.create(response.host).await;
                 orders.drop_replicas(response.drop, response.replaced).await;
@@ -213,6 +217,10 @@ fn replica(report: &GroupReport, scrub: Option<ScrubReport>) -> ReplicaReport {
         snapshot_received: report.snapshot_received,
         bytes: None,
     }
+}
+
+fn pending(Obstacle { reason, needs_restart }: Obstacle) -> PendingGrowth {
+    PendingGrowth { name: String::new(), reason, needs_restart }
 }
 
 fn id_bytes(id: DeviceId) -> Bytes {

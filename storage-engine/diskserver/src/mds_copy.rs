@@ -13,7 +13,7 @@ use curve_client::{MdsClient, MdsError, MdsErrorKind};
 use curve_raft::{block_in_place, in_thread};
 use curve_store::{
     Done, Group, LogEntry, LogPosition, RecoveredGroup, StateProvider, Store, StoreError,
-    StoreOptions, with_log,
+    StoreOptions,
 };
 use curve_types::CopysetId;
 use curve_wire::proto::{MdsCopy, RegisterRequest, RegisterResponse};
@@ -150,12 +150,8 @@ async fn checkpoint(store: &Store) -> Result<(), StoreError> {
 }
 
 /// Reads the copy from a device that is not open.
-fn read(Disks { data, log }: Disks) -> Result<Option<MdsCopy>, StoreError> {
-    let disk = match log {
-        Some(log) => with_log(data, log)?,
-        None => data,
-    };
-    let (_store, recovered) = Store::open(disk, StoreOptions::default())?;
+fn read(disks: Disks) -> Result<Option<MdsCopy>, StoreError> {
+    let (_store, recovered) = Store::open(disks.joined()?, StoreOptions::default())?;
     let found = recovered.iter().find(|found| found.group.id() == GROUP);
     Ok(found.and_then(|found| replay(found).copy.offer()))
 }

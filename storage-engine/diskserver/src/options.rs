@@ -21,10 +21,9 @@ pub struct DiskServerOptions {
     pub device_class: String,
     /// File or block device for the data, and for the WAL unless `log_device` is set.
     pub device: PathBuf,
-    /// Size of the file if it has to be created. An existing file keeps its size, and a block
-    /// device is used whole.
+    /// Size of the file, which grows but never shrinks. A block device is used whole.
     pub device_size: Option<ByteSize>,
-    /// Separate file or block device for the WAL, and its size if it has to be created.
+    /// Separate file or block device for the WAL, and the size of that file.
     pub log_device: Option<(PathBuf, ByteSize)>,
     /// Whether block devices with another program's data may be formatted.
     pub wipe_foreign_signatures: bool,

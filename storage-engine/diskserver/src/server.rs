@@ -148,7 +148,7 @@ where
     let mds = MdsClient::connect(&options.mds, identity.clone())?;
     tokio::pin!(shutdown);
     let span = tracing::info_span!("open_device", path = %options.device.display());
-    let (opened, copy) = tokio::select! {
+    let (opened, copy, growth) = tokio::select! {
         opened = device::open(&options, &mds).instrument(span) => opened?,
         () = &mut shutdown => return Ok(()),
     };
@@ -163,9 +163,15 @@ where
 
     let mut registry = Registry::default();
     server.register_metrics(&mut registry);
-    let heartbeats =
-        send_heartbeats(server.clone(), options.clone(), mds, Arc::new(copy), encryption, peer_key)
-            .instrument(tracing::info_span!("heartbeat", %device));
+    let heartbeats = send_heartbeats(
+        server.clone(),
+        options.clone(),
+        mds,
+        Arc::new(copy),
+        growth,
+        (encryption, peer_key),
+    )
+    .instrument(tracing::info_span!("heartbeat", %device));
     let mut data_plane = Box::pin(server.serve(listeners.data));
     let outcome = tokio::select! {
         () = &mut data_plane => return Ok(()),

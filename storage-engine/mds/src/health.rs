@@ -485,7 +485,8 @@ fn full_wal_messages(view: ClusterView<'_>) -> Vec<String> {
 fn pending_growths(view: ClusterView<'_>, members: &[Member]) -> Vec<proto::PendingGrowth> {
     let mds = members.iter().map(|member| (&member.name, member.growth.clone()));
     let up = current(view.state).filter(|(id, _)| view.is_up(*id));
-    let devices = up.map(|(id, it)| (&it.name, view.soft_state.growths.get(&id).cloned().flatten()));
+    let devices =
+        up.map(|(id, it)| (&it.name, view.soft_state.growths.get(&id).cloned().flatten()));
     mds.chain(devices)
         .filter_map(|(name, growth)| Some(proto::PendingGrowth { name: name.clone(), ..growth? }))
         .collect()

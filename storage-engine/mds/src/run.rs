@@ -6,7 +6,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use curve_raft::device::{
-    DeviceState, Disk, FormatOptions, Store, StoreError, StoreOptions, format, inspect,
+    DeviceState, Disk, FormatOptions, Growth, Store, StoreError, StoreOptions, format, inspect,
     open_or_create, raw,
 };
 use curve_raft::{
@@ -48,7 +48,7 @@ use crate::reverted::{is_only_voter, peer_of_larger_group};
 use crate::service::{PeerService, Service};
 use crate::state_copy::STATE_BYTES_MAX;
 use crate::state_machine::{Machine, RaftGroup, SharedState};
-use crate::{discovery, metrics};
+use crate::{discovery, growth, metrics};
 
 /// The device file in the data directory.
 const DEVICE_FILE: &str = "mds.device";
@@ -150,8 +150,9 @@ pub async fn serve(
     let encryption = Encryption::new(identity.clone(), Role::Mds);
     encryption.set_mode(encryption_file.mode.into());
     let state = SharedState::default();
-    let (host, device, state_bytes_max) =
+    let (host, store, growth) =
         start_host(&options, &peers, &peer_key, &encryption, &state).await?;
+    let device = store.superblock().device;
     peers.discovery.record(device, &options.listen_metrics.to_string());
     tracing::info!(name = options.name, %device, "MDS started");
 
@@ -174,7 +175,7 @@ pub async fn serve(
         master_keys: MasterKeys::new(&options.master_key, &options.tls_dir),
         encryption: encryption.clone(),
         state,
-        state_bytes_max,
+        state_bytes_max: store.usage().checkpoint_bytes_max.min(STATE_BYTES_MAX as u64),
         peers,
         group: Arc::new(RaftGroup { host: host.clone(), group: mds_group(&host).await? }),
     };
@@ -187,6 +188,7 @@ pub async fn serve(
     let outcome = tokio::select! {
         served = serve_all(&mds, &host, grpc, metrics, &identity, peer_service) => served,
         () = encryption_file.follow(&mds.state, &mds.encryption) => Ok(()),
+        error = growth::follow(&mds, store, growth) => Err(RunError::ReplicaFailed(error.to_string())),
         () = shutdown => Ok(()),
     };
     mds.end_serving();
@@ -317,23 +319,21 @@ impl rpc::Service for Frames {
     }
 }
 
-/// Also returns the size of the largest state that the device can store and Raft can send.
 async fn start_host(
     options: &MdsOptions,
     peers: &Arc<Peers>,
     peer_key: &SharedKey,
     encryption: &Encryption,
     state: &SharedState,
-) -> Result<(RaftHost, DeviceId, u64), RunError> {
-    let (store, recovered, device) = {
+) -> Result<(RaftHost, Store, Growth), RunError> {
+    let (store, recovered, growth) = {
         let (dir, size, name) =
             (options.data_dir.clone(), options.device_size, options.name.clone());
         in_thread(move || open_device(&dir, size, &name)).await?
     };
-    let state_bytes_max = store.usage().checkpoint_bytes_max.min(STATE_BYTES_MAX as u64);
     let host_options = HostOptions {
-        device,
-        store,
+        device: store.superblock().device,
+        store: store.clone(),
         recovered,
         suspended: Default::default(),
         peer_key: peer_key.clone(),
@@ -342,7 +342,7 @@ async fn start_host(
         timing: Timing::default(),
         read_policy: options.read_policy,
     };
-    Ok((RaftHost::start(host_options, factory(state.clone())).await?, device, state_bytes_max))
+    Ok((RaftHost::start(host_options, factory(state.clone())).await?, store, growth))
 }
 
 fn factory(state: SharedState) -> Factory {
@@ -352,19 +352,25 @@ fn factory(state: SharedState) -> Factory {
     })
 }
 
-type Opened = (Store, Vec<curve_raft::device::RecoveredGroup>, DeviceId);
+type Opened = (Store, Vec<curve_raft::device::RecoveredGroup>, Growth);
 
-/// Opens the device file. A missing or blank one is formatted with a new device id.
+/// Opens the device file. A missing or blank one is formatted with a new device id, and a small
+/// one grows.
 fn open_device(dir: &Path, size: ByteSize, name: &str) -> Result<Opened, RunError> {
     let path = dir.join(DEVICE_FILE);
     std::fs::create_dir_all(dir)
         .map_err(|source| RunError::CreateDir { path: dir.to_owned(), source })?;
     let disk = open_or_create(&path, size.0)
         .map_err(|source| RunError::OpenDevice { path: path.clone(), source })?;
-    load_device(disk, &path, name)
+    load_device(disk, size, &path, name)
 }
 
-fn load_device(disk: Arc<dyn Disk>, path: &Path, name: &str) -> Result<Opened, RunError> {
+fn load_device(
+    disk: Arc<dyn Disk>,
+    size: ByteSize,
+    path: &Path,
+    name: &str,
+) -> Result<Opened, RunError> {
     let store_error = |source| RunError::Store { path: path.to_owned(), source };
     let not_ours = |what: String| RunError::NotOurs { path: path.to_owned(), what };
     if disk.is_block_device() {
@@ -392,9 +398,10 @@ fn load_device(disk: Arc<dyn Disk>, path: &Path, name: &str) -> Result<Opened, R
         let what = format!("belongs to MDS {:?}, this is {name:?}", superblock.name);
         return Err(not_ours(what));
     }
-    let device = superblock.device;
+    let growth = Growth::run((disk.clone(), size), None, superblock.allows_growth());
+    let growth = growth.map_err(store_error)?;
     let (store, recovered) = Store::open(disk, StoreOptions::default()).map_err(store_error)?;
-    Ok((store, recovered, device))
+    Ok((store, recovered, growth))
 }
 
 #[cfg(test)]

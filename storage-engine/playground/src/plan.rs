@@ -21,6 +21,7 @@ const CLUSTER_NAME: &str = "playground";
 const PORTS: std::ops::Range<u16> = 20_000..32_000;
 const MDS_DEFAULT: u32 = 3;
 /// A metaserver's device holds only the write-ahead log.
+const DEVICE_SIZE_DEFAULT: ByteSize = ByteSize(4 << 30);
 const METASERVER_DEVICE_SIZE: ByteSize = ByteSize(1 << 30);
 
 /// The layout requested on the command line.
@@ -28,7 +29,7 @@ pub struct Requested {
     pub mds: Option<u32>,
     pub chunkservers: Option<u32>,
     pub metaservers: Option<u32>,
-    pub device_size: ByteSize,
+    pub device_size: Option<ByteSize>,
     pub log_device_size: Option<ByteSize>,
     pub s3: Option<RequestedS3>,
 }
@@ -177,9 +178,11 @@ impl Plan {
         };
         for at in has.1..chunkservers {
             let log_device_size = requested.log_device_size.map(|size| size.0);
-            let server = server("chunkserver", at, requested.device_size)?;
+            let server =
+                server("chunkserver", at, requested.device_size.unwrap_or(DEVICE_SIZE_DEFAULT))?;
             self.chunkservers.push(DiskServer { log_device_size, ..server });
         }
+        self.grow_devices(requested);
         for at in had..metaservers {
             self.metaservers.push(server("metaserver", at, METASERVER_DEVICE_SIZE)?);
         }
@@ -190,6 +193,18 @@ impl Plan {
             self.s3 = Some(S3::plan(self.s3, requested, port)?);
         }
         Ok(self)
+    }
+
+    /// Chunkservers that were added with another size keep their differences.
+    fn grow_devices(&mut self, requested: &Requested) {
+        if self.chunkservers.is_sorted_by(|one, next| one.device_size == next.device_size) {
+            for server in &mut self.chunkservers {
+                let wanted = |size: Option<ByteSize>| size.map_or(0, |size| size.0);
+                server.device_size = server.device_size.max(wanted(requested.device_size));
+                let log = server.log_device_size;
+                server.log_device_size = log.map(|it| it.max(wanted(requested.log_device_size)));
+            }
+        }
     }
 
     fn ports(&self) -> HashSet<u16> {
@@ -317,7 +332,7 @@ mod tests {
     use super::*;
 
     fn requested(mds: Option<u32>, chunkservers: Option<u32>) -> Requested {
-        let (device_size, log_device_size) = (ByteSize(1 << 30), None);
+        let (device_size, log_device_size) = (Some(ByteSize(1 << 30)), None);
         let (metaservers, s3) = (None, None);
         Requested { mds, chunkservers, metaservers, device_size, log_device_size, s3 }
     }

@@ -57,9 +57,9 @@ pub use peers::DialError;
 /// that may not depend on the store.
 pub mod device {
     pub use curve_store::{
-        Apply, DeviceState, Disk, FileDisk, FormatOptions, Group, LogEntry, LogPosition,
-        RecoveredGroup, Store, StoreError, StoreOptions, Superblock, format, inspect, raw,
-        simulate::open_or_create,
+        Apply, DeviceState, Disk, FileDisk, FormatOptions, Group, Growth, LogEntry, LogPosition,
+        Obstacle, RecoveredGroup, Store, StoreError, StoreOptions, Superblock, format, inspect,
+        raw, simulate::open_or_create,
     };
 }
 

@@ -106,6 +106,14 @@ impl Counts {
         zones.map(|zone| u64::from(zone.nonzero)).sum()
     }
 
+    /// Inserts whole zones. The counters from the start of the range on move behind it.
+    pub fn insert_zeroes(&mut self, counters: std::ops::Range<u64>) {
+        let [start, end] = [counters.start, counters.end].map(|at| (at / ZONE_LEN) as usize);
+        if start < self.zones.len() {
+            self.zones.splice(start..start, vec![Zone::default(); end - start]);
+        }
+    }
+
     fn zone_mut(&mut self, number: usize) -> &mut Zone {
         if number >= self.zones.len() {
             self.zones.resize_with(number + 1, Zone::default);

@@ -22,7 +22,7 @@ pub use sim::{Recording, SimDisk};
 /// Alignment of every offset, length and buffer passed to a `Disk`.
 pub(crate) const ALIGN: usize = 4096;
 
-/// A random-access device of fixed length. Offsets, lengths and buffer addresses are multiples of
+/// A random-access device. Offsets, lengths and buffer addresses are multiples of
 /// 4096. A write is durable once a later `sync` returned Ok; until then any subset of its 4 KiB
 /// blocks may survive a crash.
 pub trait Disk: Send + Sync + 'static {
@@ -34,6 +34,17 @@ pub trait Disk: Send + Sync + 'static {
     /// Whether this is a block device. If so, IO may also end at `len`, which need not be aligned.
     fn is_block_device(&self) -> bool {
         false
+    }
+    /// The length that the disk can have now, of which `used` bytes are formatted. A file tries to
+    /// reach `wanted`, and the error says what it lacks.
+    fn reachable_len(&self, used: u64, wanted: u64) -> io::Result<u64> {
+        let _ = (used, wanted);
+        Ok(self.len())
+    }
+    /// Durably allocates the bytes from `used` up to a result of `reachable_len`.
+    fn extend(&self, used: u64, len: u64) -> io::Result<()> {
+        let _ = (used, len);
+        Ok(())
     }
     /// Fills `buf` from `offset`.
     fn read_at(&self, buf: &mut [u8], offset: u64) -> io::Result<()>;
@@ -75,6 +86,11 @@ pub trait Disk: Send + Sync + 'static {
     fn async_reads(&self) -> Option<&Arc<AsyncReads>> {
         None
     }
+    /// The offset of these bytes for that queue; `None` if they are not contiguous there.
+    fn async_offset(&self, offset: u64, len: usize) -> Option<u64> {
+        let _ = len;
+        Some(offset)
+    }
     /// Makes every write that has returned durable.
     fn sync(&self) -> io::Result<()>;
     /// Whether the disk includes a separate WAL device.
@@ -94,6 +110,18 @@ impl<D: Disk + ?Sized> Disk for Arc<D> {
 
     fn is_block_device(&self) -> bool {
         (**self).is_block_device()
+    }
+
+    fn reachable_len(&self, used: u64, wanted: u64) -> io::Result<u64> {
+        (**self).reachable_len(used, wanted)
+    }
+
+    fn extend(&self, used: u64, len: u64) -> io::Result<()> {
+        (**self).extend(used, len)
+    }
+
+    fn async_offset(&self, offset: u64, len: usize) -> Option<u64> {
+        (**self).async_offset(offset, len)
     }
 
     fn read_at(&self, buf: &mut [u8], offset: u64) -> io::Result<()> {

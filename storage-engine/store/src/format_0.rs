@@ -63,7 +63,7 @@ fn expected_superblock() -> Superblock {
         data_offset: 0x11d_5000,
         data_blocks: DATA_BLOCKS,
     };
-    Superblock { cluster, device, name, size, format: 0, layout }
+    Superblock { cluster, device, name, size, format: 0, layout, placement: None }
 }
 
 fn at(term: u64, index: u64) -> LogPosition {
@@ -238,7 +238,7 @@ fn written() -> Arc<SimDisk> {
 }
 
 /// Dumps a disk in the format of `BYTES`.
-fn text_of(disk: &SimDisk) -> String {
+pub(crate) fn text_of(disk: &SimDisk) -> String {
     let blocks = disk.find_where(|block| block.iter().any(|byte| *byte != 0));
     let mut text = String::new();
     for region in blocks.chunk_by(|one, next| one + BLOCK_SIZE == *next) {
@@ -263,6 +263,11 @@ fn text_of(disk: &SimDisk) -> String {
 /// The inverse of `text_of`.
 pub(crate) fn disk_of(text: &str, len: u64) -> Arc<SimDisk> {
     let disk = SimDisk::new(len);
+    flip_bits(&disk, text);
+    Arc::new(disk)
+}
+
+pub(crate) fn flip_bits(disk: &SimDisk, text: &str) {
     let number = |text: &str, radix| u64::from_str_radix(text, radix).expect("a number");
     for line in text.lines() {
         let [offset, count, hex] = line.split(' ').collect::<Vec<_>>()[..] else {
@@ -278,7 +283,6 @@ pub(crate) fn disk_of(text: &str, len: u64) -> Arc<SimDisk> {
             }
         }
     }
-    Arc::new(disk)
 }
 
 fn released() -> (&'static str, &'static str) {

@@ -1,13 +1,15 @@
 //! Golden test of format 1. `format_1.txt` has the device of `format_0.txt` after its migration, with
 //! shared pages, inline and longer blobs, dropped pages and an overlay block in its checkpoint.
 
+use std::sync::Arc;
+
 use curve_types::{BLOCK_SIZE, ChunkIndex, ChunkKey, CopysetId, VolumeId};
 
 use crate::format_0::{content, disk_of};
-use crate::{Store, StoreOptions};
+use crate::{SimDisk, Store, StoreOptions};
 
 /// In the form of `format_0.txt`. Never change the file once its format is released.
-const BYTES: &str = include_str!("format_1.txt");
+pub(crate) const BYTES: &str = include_str!("format_1.txt");
 
 fn key(volume: u8, index: u32) -> ChunkKey {
     ChunkKey { volume: VolumeId::from_bytes([volume; 16]), index: ChunkIndex(index) }
@@ -15,9 +17,13 @@ fn key(volume: u8, index: u32) -> ChunkKey {
 
 #[test]
 fn a_device_of_format_1_opens_with_the_counts_that_its_pages_have() {
+    check(|| disk_of(BYTES, 64 << 20));
+}
+
+pub(crate) fn check(disk: impl Fn() -> Arc<SimDisk>) {
     for verify in [false, true] {
         let options = StoreOptions { verify, ..StoreOptions::default() };
-        let (store, _) = Store::open(disk_of(BYTES, 64 << 20), options).expect("open");
+        let (store, _) = Store::open(disk(), options).expect("open");
         let group = store.group(CopysetId(3)).expect("it is in the checkpoint");
         assert!(store.is_paged());
         let read = |key, block: u32| group.read(key, block * BLOCK_SIZE as u32, BLOCK_SIZE as u32);

@@ -28,7 +28,7 @@ use crate::images::Image;
 use crate::table::{Table, TableId};
 
 /// The lengths of the areas whose blocks are counted.
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Areas {
     pub data_blocks: u64,
     pub image_blocks: u64,
@@ -86,6 +86,19 @@ impl Ledger {
         self.tables = counts.count_nonzero(self.tables_from / ZONE_LEN..counts.zones().into());
         self.counts = counts;
         self.journal = Some(Vec::new());
+    }
+
+    /// Moves the ranges to where these larger areas have them. Returns whether they have moved, in
+    /// which case the stored counts can no longer be continued.
+    pub fn widen(&mut self, areas: Areas) -> bool {
+        let Self { images_from, tables_from, .. } = Self::new(areas);
+        if (images_from, tables_from) == (self.images_from, self.tables_from) {
+            return false;
+        }
+        self.counts.insert_zeroes(self.images_from..images_from);
+        self.counts.insert_zeroes(images_from + self.tables_from - self.images_from..tables_from);
+        (self.images_from, self.tables_from, self.journal) = (images_from, tables_from, None);
+        true
     }
 
     pub fn has_same_counts(&mut self, other: &mut Self) -> bool {

@@ -31,9 +31,12 @@ mod error;
 mod format_0;
 #[cfg(test)]
 mod format_1;
+#[cfg(test)]
+mod format_2;
 #[cfg(feature = "fuzzing")]
 pub mod fuzzing;
 mod group;
+mod growth;
 mod health;
 mod images;
 mod install;
@@ -76,6 +79,7 @@ pub use digest::CapturedTables;
 pub use disk::{AsyncReads, Disk, FileDisk};
 pub use error::StoreError;
 pub use group::Group;
+pub use growth::{Growth, Obstacle};
 pub use install::{ChunkHead, CopyOf, Install, Keep, UnchangedChunks};
 pub use log::retention::Retention;
 pub use log::{LogEntry, LogPosition, LogState, Vote};

@@ -101,8 +101,14 @@ pub fn check_log(log: &dyn Disk, device: &Superblock) -> Result<(), StoreError> 
     if !device.has_log_device() {
         return unusable("the data device was formatted with an internal WAL".to_owned());
     }
+    let wal_len = device.layout.wal_len;
+    // The label follows a growth only at the next open.
+    let is_own = |label: Label| {
+        Label { in_use: true, wal_len, ..label } == label_of(device)
+            && (label.wal_len == wal_len || label.wal_len < wal_len && device.allows_growth())
+    };
     match inspect_log(log)? {
-        LogDevice::Of(label) if Label { in_use: true, ..label } == label_of(device) => Ok(()),
+        LogDevice::Of(label) if is_own(label) && log.len() >= HEAD_LEN + wal_len => Ok(()),
         LogDevice::Of(label) => unusable(format!(
             "it is the WAL of device {} of cluster {} ({})",
             label.device,

@@ -42,8 +42,8 @@ fn raise_format(disk: &SimDisk, offset: u64, format: u8) {
 fn either_superblock_of_a_newer_format_is_enough() {
     for offset in [0, BLOCK_SIZE] {
         let (disk, _) = formatted();
-        raise_format(&disk, offset, 2);
-        assert_not_opened(&disk, "the device format is 2");
+        raise_format(&disk, offset, 3);
+        assert_not_opened(&disk, "the device format is 3");
     }
 }
 

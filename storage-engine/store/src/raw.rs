@@ -36,7 +36,7 @@ pub fn examine(disk: &dyn Disk) -> Result<Content, StoreError> {
     if disk.len() < 2 * EDGE_LEN {
         return unusable(format!("it is only {} long", ByteSize(disk.len())));
     }
-    let tail_start = tail_start(disk);
+    let tail_start = tail_start(disk.len());
     let (head, tail) = (read(disk, 0, EDGE_LEN)?, read(disk, tail_start, disk.len())?);
     let at_end = signature::at_end(&tail, tail_start);
     let copies = COPIES.map(|at| &head[at as usize..][..BLOCK_SIZE as usize]);
@@ -80,9 +80,14 @@ fn has_remains(head: &[u8]) -> bool {
 /// Bytes of a disk to format. The end of a block device stays zero, because udev and mdadm would
 /// take a volume's partition table or RAID header there for the disk's own.
 pub fn usable_len(disk: &dyn Disk) -> u64 {
+    usable_part(disk, disk.len())
+}
+
+/// The same if the disk has this length.
+pub(crate) fn usable_part(disk: &dyn Disk, len: u64) -> u64 {
     match disk.is_block_device() {
-        true => tail_start(disk).min(SIZE_MAX),
-        false => disk.len(),
+        true => tail_start(len).min(SIZE_MAX),
+        false => len,
     }
 }
 
@@ -90,7 +95,7 @@ pub fn usable_len(disk: &dyn Disk) -> u64 {
 /// that a Curve device is still recognized after a crash.
 pub fn clear(disk: &dyn Disk) -> Result<(), StoreError> {
     let sync = || disk.sync().map_err(|source| StoreError::io("sync a cleared disk", 0, source));
-    zero(disk, tail_start(disk), disk.len())?;
+    zero(disk, tail_start(disk.len()), disk.len())?;
     zero(disk, HEADERS_LEN, EDGE_LEN)?;
     sync()?;
     superblock::erase(disk)?;
@@ -120,8 +125,8 @@ pub fn erase_of_cluster(disk: &dyn Disk, cluster: ClusterId) -> Result<(), Store
     clear(disk)
 }
 
-fn tail_start(disk: &dyn Disk) -> u64 {
-    disk.len().saturating_sub(EDGE_LEN) / BLOCK_SIZE * BLOCK_SIZE
+fn tail_start(len: u64) -> u64 {
+    len.saturating_sub(EDGE_LEN) / BLOCK_SIZE * BLOCK_SIZE
 }
 
 fn read(disk: &dyn Disk, from: u64, to: u64) -> Result<PooledBuf, StoreError> {

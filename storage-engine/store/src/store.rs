@@ -14,6 +14,7 @@ use crate::chunk_map::{ChunkMap, PageStore};
 use crate::core::{Core, Maintenance};
 use crate::data::DataArea;
 use crate::group::GroupInner;
+use crate::growth::mapped;
 use crate::health::Device;
 use crate::log::index::LogIndex;
 use crate::log::relocate;
@@ -110,7 +111,7 @@ impl Store {
             return Err(StoreError::Unusable { what });
         }
         let options = options.for_device(superblock.size);
-        let device = Arc::new(Device::new(disk));
+        let device = Arc::new(Device::new(mapped(disk, &superblock)));
         // Recovery must not rely on data that is only in a volatile write cache.
         device.sync("sync before recovery")?;
         let root = root::load(device.disk(), &superblock)?;
@@ -180,6 +181,18 @@ impl Store {
         if !self.core().may_migrate.swap(true, Ordering::Relaxed) && !self.is_paged() {
             self.core().maintenance.request_checkpoint();
         }
+    }
+
+    /// Durably declares format 2, which releases before 0.4.0 refuse. It is for a host that does not
+    /// know the feature level before its store is open, and never calls `allow_pages`.
+    pub fn allow_growth(&self) -> Result<(), StoreError> {
+        let Core { superblock, device, .. } = self.core();
+        if superblock.allows_growth() {
+            return Ok(());
+        }
+        device.check()?;
+        let written = superblock::write_copies(device.disk(), &superblock.in_format_2());
+        written.map_err(|error| device.fail(error))
     }
 
     /// Whether the newest checkpoint has format 1.

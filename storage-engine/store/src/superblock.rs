@@ -8,13 +8,17 @@ use curve_types::{BLOCK_SIZE, ByteSize, ClusterId, DeviceId};
 use crate::aligned::AlignedBuf;
 use crate::codec::{Get, Malformed, Put, seal, unseal};
 use crate::disk::ALIGN;
+use crate::growth::Placement;
+use crate::ledger::Areas;
 use crate::{Disk, StoreError, checkpoint, log_device, root, signature};
 
 /// First bytes of both superblock copies.
 pub(crate) const MAGIC: &[u8; 8] = b"CURVEDEV";
-/// The format of a new device and of every WAL label, and the format that has pages.
+/// The format of a new device and of every WAL label, the format that has pages, and the one that has
+/// extents.
 pub(crate) const FORMAT_0: u32 = 0;
 pub(crate) const FORMAT_1: u32 = 1;
+pub(crate) const FORMAT_2: u32 = 2;
 /// Bytes before the WAL: superblocks in blocks 0 and 1, roots in 2 and 3, the rest reserved.
 pub(crate) const HEAD_LEN: u64 = 64 << 10;
 /// Byte offsets of the two copies.
@@ -60,12 +64,19 @@ pub struct Superblock {
     /// When the device was opened or inspected.
     pub format: u32,
     pub(crate) layout: Layout,
+    /// Only in format 2.
+    pub(crate) placement: Option<Placement>,
 }
 
 impl Superblock {
     /// Whether the WAL is on a separate device; see `with_log`.
     pub fn has_log_device(&self) -> bool {
         self.layout.wal_offset >= self.size
+    }
+
+    /// Whether the device has grown, or `Store::allow_growth` was called before this open.
+    pub fn allows_growth(&self) -> bool {
+        self.format >= FORMAT_2
     }
 
     /// The offset of the first data block.
@@ -94,13 +105,13 @@ pub(crate) struct Layout {
 }
 
 impl Layout {
-    fn plan(size: u64) -> Self {
+    pub fn plan(size: u64) -> Self {
         let wal_len = (size / 16).clamp(WAL_LEN_MIN, WAL_LEN_MAX) / BLOCK_SIZE * BLOCK_SIZE;
         Self::plan_areas(size, wal_len)
     }
 
     /// The layout with a separate WAL device, which is addressed after the end of the data device.
-    fn plan_with_log(size: u64, wal_len: u64) -> Self {
+    pub fn plan_with_log(size: u64, wal_len: u64) -> Self {
         Self { wal_offset: size, wal_len, ..Self::plan_areas(size, 0) }
     }
 
@@ -139,6 +150,16 @@ impl Layout {
     /// The image area, between the checkpoint slots and the data area.
     pub fn images(&self) -> Range<u64> {
         self.slots().end..self.data_offset
+    }
+
+    /// The checkpoint slots, the image area and the data area.
+    pub fn body(&self) -> Range<u64> {
+        self.checkpoint_offset..self.data_offset + self.data_blocks * BLOCK_SIZE
+    }
+
+    pub fn areas(&self) -> Areas {
+        let image_blocks = (self.images().end - self.images().start) / BLOCK_SIZE;
+        Areas { data_blocks: self.data_blocks, image_blocks }
     }
 
     fn validate(&self, size: u64) -> Result<(), Malformed> {
@@ -195,10 +216,11 @@ pub fn inspect(disk: &dyn Disk) -> Result<DeviceState, StoreError> {
         disk.read_at(buf, offset)
             .map_err(|source| StoreError::io("read superblock", offset, source))?;
     }
-    copies.iter().try_for_each(|copy| refuse_newer(copy, MAGIC, FORMAT_1))?;
+    copies.iter().try_for_each(|copy| refuse_newer(copy, MAGIC, FORMAT_2))?;
     let decoded = [decode(&copies[0]), decode(&copies[1])];
-    // A crash during the migration leaves one copy of each format.
-    if let Some(found) = decoded.iter().flatten().rev().max_by_key(|found| found.format) {
+    // A crash during a migration or a growth leaves one old copy.
+    let age = |found: &&Superblock| (found.format, found.size, found.layout.wal_len);
+    if let Some(found) = decoded.iter().flatten().rev().max_by_key(age) {
         if disk.len() < found.size {
             let (is, was) = (ByteSize(disk.len()), ByteSize(found.size));
             let what = format!("it was formatted with {was} but is truncated to {is}");
@@ -324,6 +346,7 @@ fn plan(disk: &dyn Disk, options: &FormatOptions) -> Result<Superblock, StoreErr
             size,
             format: FORMAT_0,
             layout: Layout::plan(size),
+            placement: None,
         }),
         DeviceState::Foreign { what } => unusable(format!("it contains {what}")),
         DeviceState::Damaged { what } => unusable(what),
@@ -375,10 +398,13 @@ pub(crate) fn load(disk: &dyn Disk) -> Result<Superblock, StoreError> {
 /// Durably declares format 1, which makes earlier versions refuse the device. Its root may still
 /// be of format 0.
 pub(crate) fn raise_format(disk: &dyn Disk, superblock: &Superblock) -> Result<(), StoreError> {
-    write_copies(disk, &Superblock { format: FORMAT_1, ..superblock.clone() })
+    write_copies(
+        disk,
+        &Superblock { format: superblock.format.max(FORMAT_1), ..superblock.clone() },
+    )
 }
 
-fn write_copies(disk: &dyn Disk, superblock: &Superblock) -> Result<(), StoreError> {
+pub(crate) fn write_copies(disk: &dyn Disk, superblock: &Superblock) -> Result<(), StoreError> {
     for offset in COPIES {
         let io = |step| move |source| StoreError::io(step, offset, source);
         disk.write_at(&encode(superblock), offset).map_err(io("write superblock"))?;
@@ -395,6 +421,8 @@ pub(crate) fn repair_copies(disk: &dyn Disk, block: &[u8]) -> Result<(), StoreEr
         disk.read_at(&mut copy, offset).map_err(io("read a device header"))?;
         if *copy != *block {
             tracing::warn!(offset, "rewriting a corrupt or stale copy of the device header");
+            // The other copy must be durable before this one can be torn.
+            disk.sync().map_err(io("sync a device header"))?;
             disk.write_at(block, offset).map_err(io("rewrite a device header"))?;
             disk.sync().map_err(io("sync a device header"))?;
         }
@@ -446,6 +474,7 @@ fn encode(superblock: &Superblock) -> AlignedBuf {
     buf.put_u64(layout.data_blocks);
     buf.put_u8(superblock.name.len() as u8);
     buf.put(superblock.name.as_bytes());
+    superblock.placement.iter().for_each(|placement| placement.put(&mut buf));
     seal(buf)
 }
 
@@ -466,7 +495,16 @@ fn decode(block: &[u8]) -> Result<Superblock, Malformed> {
     let mut name = vec![0; usize::from(fields.u8()?)];
     fields.fill(&mut name)?;
     let name = String::from_utf8(name).map_err(|_| Malformed("name is not UTF-8"))?;
-    Ok(Superblock { cluster, device, name, size, format, layout })
+    let placement = (format == FORMAT_2).then(|| Placement::get(&mut fields, &layout, size));
+    Ok(Superblock {
+        cluster,
+        device,
+        name,
+        size,
+        format,
+        layout,
+        placement: placement.transpose()?,
+    })
 }
 
 #[cfg(test)]
@@ -496,6 +534,7 @@ mod tests {
             name: "cs-0".into(),
             size: 1 << 30,
             layout: Layout::plan(1 << 30),
+            placement: None,
         };
         let whole = encode(&superblock);
         assert_eq!(decode(&whole), Ok(superblock));

@@ -25,7 +25,7 @@ pub struct Args {
     /// Directory for the device file.
     #[arg(long, value_name = "DIR")]
     data_dir: PathBuf,
-    /// Size of the device file, if it has to be created.
+    /// Size of the device file. A smaller one grows.
     #[arg(long, value_name = "SIZE", default_value_t = Plain(DEVICE_SIZE_DEFAULT))]
     device_size: Plain,
     /// NAME,GRPC_HOST:PORT,RAFT_HOST:PORT of an MDS. Repeat for every member, including this one.

@@ -62,9 +62,10 @@ struct StartArgs {
     /// exist. Requires metaservers, and cannot be changed later.
     #[arg(long, value_name = "embedded|URL")]
     s3: Option<String>,
-    /// Size of each new chunkserver's device file.
-    #[arg(long, value_name = "SIZE", default_value = "4Gi")]
-    device_size: ByteSize,
+    /// Size of each new chunkserver's device file. Existing ones grow to it, unless they differ in
+    /// size or chunkservers are added. [default: 4Gi]
+    #[arg(long, value_name = "SIZE")]
+    device_size: Option<ByteSize>,
     /// Put each new chunkserver's write-ahead log in a separate device file of this size.
     #[arg(long, value_name = "SIZE")]
     log_device_size: Option<ByteSize>,

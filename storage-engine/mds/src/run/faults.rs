@@ -97,8 +97,11 @@ fn create_pool(number: usize) -> Bytes {
 /// Runs a group of one that creates `count` pools, with a checkpoint after each. Returns how many
 /// were acknowledged, or `None` if it never led.
 async fn run_mds(disk: Arc<FaultyDisk>, state: &SharedState, count: usize) -> Option<usize> {
-    let opened = in_thread(move || load_device(disk, Path::new("disk"), "mds-0")).await;
-    let (store, recovered, device) = opened.ok()?;
+    let opened =
+        in_thread(move || load_device(disk, curve_types::ByteSize(0), Path::new("disk"), "mds-0"))
+            .await;
+    let (store, recovered, _) = opened.ok()?;
+    let device = store.superblock().device;
     let ms = Duration::from_millis;
     let timing = Timing {
         heartbeat: ms(20),

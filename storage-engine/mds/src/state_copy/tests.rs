@@ -245,7 +245,16 @@ fn a_state_of_another_cluster_or_a_newer_level_is_refused() {
     expect_refusal(offer.plan(Some(&file_of(&formed(1, 9))), true, &[]), "run a newer Curve");
     let build = Some(Build { version: "0.2.0".to_owned(), feature_level: 1 });
     let (name, device) = ("mds-1".to_owned(), DeviceId::random());
-    let old = Member { name, device, up: true, leader: false, build, hold: None, encryption: None, growth: None };
+    let old = Member {
+        name,
+        device,
+        up: true,
+        leader: false,
+        build,
+        hold: None,
+        encryption: None,
+        growth: None,
+    };
     expect_refusal(offer.plan(Some(&file_of(&formed(1, 2))), true, &[old]), "upgrade mds-1");
 }
 

@@ -39,8 +39,7 @@ pub(crate) struct PageStore {
 impl PageStore {
     pub fn new(device: Arc<Device>, layout: &Layout, cache_bytes: u64) -> Arc<Self> {
         let (images, cache) = (layout.images(), Arc::new(Cache::new(cache_bytes)));
-        let image_blocks = (images.end - images.start) / BLOCK_SIZE;
-        let areas = Areas { data_blocks: layout.data_blocks, image_blocks };
+        let areas = layout.areas();
         let dirty_max = (cache_bytes / DIRTY_PART).min(layout.slot_len / DIRTY_SLOT_PART);
         Arc::new(Self {
             areas,

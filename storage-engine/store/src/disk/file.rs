@@ -3,13 +3,14 @@
 use std::fs::{File, OpenOptions, TryLockError};
 use std::io;
 use std::ops::Range;
-use std::os::fd::AsRawFd;
 use std::os::unix::fs::{FileExt, FileTypeExt, MetadataExt, OpenOptionsExt};
 use std::path::Path;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
+use rustix::fs::{FallocateFlags, fallocate};
 
 use super::aio::{Aio, ReadContexts};
 use super::reads::AsyncReads;
@@ -24,7 +25,7 @@ const RELEASED_WITHIN: Duration = Duration::from_secs(3);
 /// also cannot be mounted or added to LVM or a RAID array.
 pub struct FileDisk {
     file: File,
-    len: u64,
+    len: AtomicU64,
     is_block_device: bool,
     io_path: &'static str,
     /// None if neither io_uring nor AIO is available, or after a batch has failed.
@@ -86,28 +87,26 @@ impl FileDisk {
     }
 
     /// Opens the file, or creates it with `size` bytes allocated on the file system, or fewer if
-    /// they do not quite fit. An existing file or block device is never resized.
+    /// they do not quite fit. An existing file keeps its length; see `Growth`.
     pub fn open_or_create(path: &Path, size: u64) -> io::Result<Self> {
         match Self::open(path) {
-            Ok(disk) if disk.len > 0 || disk.is_block_device() => return Ok(disk),
+            Ok(disk) if !disk.is_empty() || disk.is_block_device() => return Ok(disk),
             Ok(_) => {}
             Err(error) if error.kind() == io::ErrorKind::NotFound && !names_a_disk(path) => {}
             Err(error) => return Err(error),
         }
         let file = open_direct(path, true)?;
         let disk = Self::from_file(file)?;
-        let size = free_space::fit(&disk.file, size)?;
-        allocate(&disk.file, size)?;
-        disk.file.sync_all()?;
+        disk.extend(0, free_space::fit(&disk.file, size)?)?;
         if let Some(parent) = path.parent().filter(|p| !p.as_os_str().is_empty()) {
             File::open(parent)?.sync_all()?;
         }
-        Ok(Self { len: size, ..disk })
+        Ok(disk)
     }
 
     fn from_file(file: File) -> io::Result<Self> {
         lock(&file)?;
-        let len = io::Seek::seek(&mut &file, io::SeekFrom::End(0))?;
+        let len = len_of(&file)?.into();
         let reads = AsyncReads::new(&file).map(Arc::new);
         let is_block_device = file.metadata()?.file_type().is_block_device();
         let batch_writer = BatchWriter::new();
@@ -185,30 +184,45 @@ fn open_direct(path: &Path, create: bool) -> io::Result<File> {
     }
 }
 
-/// Preallocates an empty file, then sets its length in one step. A failure leaves the file empty,
-/// never a short file that could be mistaken for a device.
-fn allocate(file: &File, size: u64) -> io::Result<()> {
-    reserve(file, size).and_then(|()| file.set_len(size)).inspect_err(|_| {
-        // Truncating also frees the space preallocated past the end of the file.
-        if let Err(error) = file.set_len(0) {
-            tracing::warn!(%error, "failed to truncate the device file after preallocation failed");
-        }
-    })
+/// Unlike the metadata, this also has the length of a block device.
+fn len_of(mut file: &File) -> io::Result<u64> {
+    io::Seek::seek(&mut file, io::SeekFrom::End(0))
 }
 
-#[expect(unsafe_code, reason = "std has no fallocate")]
-fn reserve(file: &File, size: u64) -> io::Result<()> {
-    let size = i64::try_from(size).map_err(|_| io::Error::from(io::ErrorKind::FileTooLarge))?;
-    // SAFETY: the descriptor is open for the whole call; no memory is passed.
-    match unsafe { libc::fallocate(file.as_raw_fd(), libc::FALLOC_FL_KEEP_SIZE, 0, size) } {
-        0 => Ok(()),
-        _ => Err(io::Error::last_os_error()),
-    }
+/// Preallocates the bytes, then sets the file's length in one step. A failure leaves the old length,
+/// so a new file is never a short one that could be mistaken for a device.
+fn allocate(file: &File, bytes: Range<u64>) -> io::Result<()> {
+    let old = len_of(file)?;
+    let reserved = fallocate(file, FallocateFlags::KEEP_SIZE, bytes.start, bytes.end - bytes.start);
+    let extended =
+        reserved.map_err(io::Error::from).and_then(|()| file.set_len(bytes.end.max(old)));
+    extended.inspect_err(|_| {
+        // Truncating also frees the space preallocated past the end of the file.
+        if let Err(error) = file.set_len(old) {
+            tracing::warn!(%error, "failed to truncate the device file after preallocation failed");
+        }
+    })?;
+    file.sync_all()
 }
 
 impl Disk for FileDisk {
     fn len(&self) -> u64 {
-        self.len
+        self.len.load(Ordering::Relaxed)
+    }
+
+    fn reachable_len(&self, used: u64, wanted: u64) -> io::Result<u64> {
+        match self.is_block_device {
+            true => len_of(&self.file),
+            false => free_space::reach(&self.file, used, wanted),
+        }
+    }
+
+    fn extend(&self, used: u64, len: u64) -> io::Result<()> {
+        if !self.is_block_device {
+            allocate(&self.file, used..len)?;
+        }
+        self.len.store(len_of(&self.file)?, Ordering::Relaxed);
+        Ok(())
     }
 
     fn is_block_device(&self) -> bool {

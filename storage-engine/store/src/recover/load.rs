@@ -10,7 +10,7 @@ use crate::chunk_map::PageStore;
 use crate::codec::{Get, Malformed};
 use crate::directory::{Directory, GroupImage};
 use crate::images::Sweep;
-use crate::ledger::{Ledger, LedgerLog};
+use crate::ledger::{Areas, Ledger, LedgerLog};
 use crate::root::Root;
 use crate::table::Table;
 use crate::{StoreError, Superblock, suspect};
@@ -33,7 +33,7 @@ pub(super) fn load(
     let loaded = match &root.directory {
         None => read_frames(superblock, root, store).map(|found| (found, Durable::default())),
         Some(last) => Directory::read(last, store).and_then(|(mut directory, blobs)| {
-            let ledger = load_ledger(&directory, store, verifies)?;
+            let ledger = load_ledger(&directory, store, superblock.counted_areas(root), verifies)?;
             directory.groups.iter_mut().try_for_each(adopt_placed)?;
             Ok((directory, Durable { ledger, _blobs: blobs }))
         }),
@@ -115,10 +115,15 @@ fn count_blocks(
 fn load_ledger(
     directory: &Directory,
     store: &PageStore,
+    stored_for: Areas,
     verifies: bool,
 ) -> Result<LedgerLog, ReadError> {
     let is_suspect = suspect::is_set(store.device.disk());
-    let log = store.ledger.with(|ledger| LedgerLog::load(&directory.segments, ledger));
+    let log = store.ledger.with(|ledger| {
+        *ledger = Ledger::new(stored_for);
+        let log = LedgerLog::load(&directory.segments, ledger);
+        if ledger.widen(store.areas) { log.map(|_| LedgerLog::default()) } else { log }
+    });
     match &log {
         Ok(_) if !is_suspect && !verifies => return Ok(log?),
         Ok(_) => tracing::info!("verifying all chunk tables, which can take minutes"),

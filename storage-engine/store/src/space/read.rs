@@ -73,10 +73,15 @@ impl Space {
         if fill_from_memory(&locations, &mut buf) < locations.len() {
             return Ok(BegunRead::Declined);
         }
-        let extents = Vec::from_iter(
+        let extent = |first: BlockAddr, bytes: Range<usize>| {
+            let offset = self.data.device_offset(first.block);
+            Some((self.data.device.disk().async_offset(offset, bytes.len())?, bytes))
+        };
+        let extents: Option<Vec<_>> =
             device_runs(&locations, |one, next| one.block + 1 == next.block)
-                .map(|(first, run)| (self.data.device_offset(first.block), bytes_of(&run))),
-        );
+                .map(|(first, run)| extent(first, bytes_of(&run)))
+                .collect();
+        let Some(extents) = extents else { return Ok(BegunRead::Declined) };
         let done = move |read| fetched(Fetched { pin, locations, key, offset, len, read });
         Ok(match reads.begin(buf, &extents, Box::new(done)) {
             true => BegunRead::Pending(reads.clone()),

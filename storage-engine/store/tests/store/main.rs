@@ -10,6 +10,7 @@ mod crash;
 mod damage;
 mod device;
 mod fragments;
+mod growth;
 mod limits;
 mod log_device;
 mod pages;

@@ -3,8 +3,9 @@
 use std::sync::Arc;
 
 use curve_store::{
-    Disk, SimDisk, Store, StoreError, format_small, format_small_with_log, with_log,
+    Disk, Growth, SimDisk, Store, StoreError, format_small, format_small_with_log, with_log,
 };
+use curve_types::ByteSize;
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 
@@ -65,6 +66,23 @@ impl Disks {
     /// Cuts the power before any queued write reaches the disks.
     pub fn crash_now(&self) {
         self.crash_soon(|| 0);
+    }
+
+    /// Copies with a longer data device, and a WAL device that is long enough for it.
+    pub fn enlarged(&self, added: u64) -> Self {
+        let log = |log: &Arc<SimDisk>| Arc::new(log.with_len((log.len() + WAL).max(8 << 20)));
+        let data = Arc::new(self.data.with_len(self.data.len() + added));
+        Self { data, log: self.log.as_ref().map(log) }
+    }
+
+    pub fn grow(&self) -> Result<Growth, StoreError> {
+        let whole = |disk: &Arc<SimDisk>| (disk.clone() as Arc<dyn Disk>, ByteSize(0));
+        Growth::run(whole(&self.data), self.log.as_ref().map(whole), true)
+    }
+
+    pub fn killed(&self) -> Self {
+        let killed = |disk: &Arc<SimDisk>| Arc::new(disk.after_kill());
+        Self { data: killed(&self.data), log: self.log.as_ref().map(killed) }
     }
 
     pub fn torn(&self, rng: &mut SmallRng) -> Self {

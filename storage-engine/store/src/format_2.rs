@@ -1,0 +1,40 @@
+//! Golden test of format 2. `format_2.txt` has the device of `format_1.txt` after two growths, with no
+//! checkpoint since, so that its ledger still has the ranges of the first size.
+
+use std::sync::Arc;
+
+use curve_types::ByteSize;
+
+use crate::format_0::{disk_of, text_of};
+use crate::{Growth, format_1};
+
+/// In the form of `format_0.txt`, with only the superblocks, because a growth changes nothing else.
+/// Never change the file once its format is released.
+const SUPERBLOCKS: &str = include_str!("format_2.txt");
+const SIZES: [u64; 2] = [80 << 20, 200 << 20];
+
+fn superblocks_of(text: &str) -> String {
+    let offset = |line: &str| u64::from_str_radix(line.split(' ').next().expect("a word"), 16);
+    text.split_inclusive('\n').filter(|line| offset(line).expect("an offset") < 8192).collect()
+}
+
+#[test]
+fn growth_reproduces_the_released_bytes() {
+    let mut disk = disk_of(format_1::BYTES, 64 << 20);
+    for size in SIZES {
+        disk = Arc::new(disk.with_len(size));
+        Growth::run((disk.clone(), ByteSize(0)), None, true).expect("grow");
+    }
+    let superblocks = superblocks_of(&text_of(&disk));
+    assert!(superblocks == SUPERBLOCKS, "the bytes differ from src/format_2.txt:\n{superblocks}");
+}
+
+#[test]
+fn a_device_of_format_2_opens_with_the_counts_that_its_pages_have() {
+    format_1::check(|| {
+        let disk = disk_of(format_1::BYTES, SIZES[1]);
+        crate::superblock::erase(&*disk).expect("erase");
+        crate::format_0::flip_bits(&disk, SUPERBLOCKS);
+        disk
+    });
+}
