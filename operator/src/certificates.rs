@@ -27,6 +27,8 @@ pub enum CredentialsError {
     Issue(String, #[source] PkiError),
     #[error("store the CA in Secret {name}")]
     StoreAuthority { name: String, source: kube::Error },
+    #[error("restore the master key's Secret")]
+    RestoreMasterKey(#[source] kube::Error),
     #[error(transparent)]
     Foreign(#[from] Foreign),
     #[error(

@@ -191,7 +191,6 @@ pub fn credentials() -> Credentials {
         authority: "0123456789abcdef".into(),
         authority_data: [("tls.key".to_owned(), bytes("CA KEY"))].into(),
         cluster_key: "CLUSTER KEY".into(),
-        master_key: None,
         mds: identity("mds"),
         chunkserver: identity("chunkserver"),
         admin: identity("admin"),

@@ -106,7 +106,7 @@ pub fn build(cluster: &ValidatedCluster, inputs: &BuildInputs<'_>) -> ClusterObj
         volumes,
         stateful_sets: build_stateful_sets(cluster, inputs),
         disruption_budgets: build_disruption_budgets(cluster, &inputs.disruptions),
-        kept_keys: build_kept_keys(cluster, inputs.credentials, operator_namespace),
+        kept_keys: build_kept_keys(cluster, inputs),
         connections,
         access,
     }

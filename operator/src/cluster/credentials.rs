@@ -3,8 +3,10 @@
 //! Deleting the CA Secret generates a new CA and reissues every certificate. The pods then restart,
 //! because their template has the first CA's hash as an annotation.
 //!
-//! The CA and the cluster key are copied to the operator's namespace, because retained data
-//! outlives the cluster's own. A later CurveCluster of the same name starts from that copy.
+//! The CA, the cluster key and the master key are copied to the operator's namespace, because retained
+//! data outlives the cluster's own. A later CurveCluster of the same name starts from that copy.
+
+pub mod kept;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -13,6 +15,7 @@ use curve_wire::pki::{Identity, MASTER_KEY_FILE, Role, Validity, generate_cluste
 use k8s_openapi::ByteString;
 use k8s_openapi::api::core::v1::Secret;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
+use kube::api::ObjectMeta;
 use kube::{Api, Client, ResourceExt};
 
 use super::dereference::Observed;
@@ -20,6 +23,7 @@ use super::names::ClusterKey;
 use super::validate::ValidatedCluster;
 use crate::authority::Authorities;
 use crate::certificates::{CredentialsError, ensure_authority, keep_or_issue};
+use crate::request;
 use crate::secret::{bytes, text};
 
 /// Key of the Secrets that have the cluster key.
@@ -35,8 +39,6 @@ pub struct Credentials {
     /// Certificate and key of the CA.
     pub authority_data: BTreeMap<String, ByteString>,
     pub cluster_key: String,
-    /// Kept only so that it outlives the cluster's namespace, as retained data does.
-    pub master_key: Option<ByteString>,
     pub mds: Identity,
     pub chunkserver: Identity,
     pub admin: Identity,
@@ -45,15 +47,6 @@ pub struct Credentials {
     pub csi: Identity,
     /// By node.
     pub agents: BTreeMap<String, Identity>,
-}
-
-/// The contents of the copy of the keys, for the CurveCluster with this UID.
-pub fn kept_keys_data(credentials: &Credentials, uid: &str) -> BTreeMap<String, ByteString> {
-    let mut data = credentials.authority_data.clone();
-    data.insert(CLUSTER_KEY.into(), bytes(&credentials.cluster_key));
-    data.extend(credentials.master_key.clone().map(|key| (MASTER_KEY_FILE.into(), key)));
-    data.insert(OWNER_UID.into(), bytes(uid));
-    data
 }
 
 /// The keys that an earlier CurveCluster of the same name left. A cluster's own copy does not
@@ -77,7 +70,23 @@ pub async fn ensure(
     if cluster.can_rotate_cluster_key {
         rotate(&mut credentials.cluster_key, cluster.cluster_key_generation);
     }
+    if let Some(secret) = lost_master_key(cluster, observed) {
+        let created = request::create(&api, &secret).await;
+        created.map_err(CredentialsError::RestoreMasterKey)?;
+    }
     Ok((authority, credentials))
+}
+
+/// The user's Secret, if it has gone with an earlier cluster's namespace. A running cluster does not
+/// get it back, since the user may be replacing it.
+fn lost_master_key(cluster: &ValidatedCluster, observed: &Observed) -> Option<Secret> {
+    retained_keys(observed, &cluster.uid).filter(|_| observed.master_key.is_none())?;
+    let name = cluster.master_key.as_ref()?.secret_name.clone()?;
+    Some(Secret {
+        metadata: ObjectMeta { name: Some(name), ..ObjectMeta::default() },
+        data: Some([(MASTER_KEY_FILE.into(), bytes(&kept::master_keys(observed)?))].into()),
+        ..Secret::default()
+    })
 }
 
 /// Puts new keys in front until the file has `generation` of them. The earlier ones authenticate
@@ -103,13 +112,10 @@ pub fn gather_credentials(
     for node in observed.nodes.iter().map(ResourceExt::name_any) {
         agents.insert(node.clone(), identity(key.node_secret(&node), Role::Agent, &node)?);
     }
-    let kept_master_key =
-        || observed.kept_keys.as_ref()?.data.as_ref()?.get(MASTER_KEY_FILE).cloned();
     Ok(Credentials {
         authority: authority.origin.clone(),
         authority_data: authority.data(),
         cluster_key: cluster_keys(key, observed).unwrap_or_else(generate_cluster_key),
-        master_key: observed.master_key.clone().or_else(kept_master_key),
         mds: identity(key.mds_secret(), Role::Mds, "*")?,
         chunkserver: identity(key.chunkserver_secret(), Role::Chunkserver, "*")?,
         admin: identity(key.admin_secret(), Role::Admin, "admin")?,

@@ -9,6 +9,7 @@ use serde_json::json;
 use super::ReconcileError;
 use super::apply::{self, ApplyError};
 use super::build::{Access, build_access};
+use super::credentials::kept::has_authority;
 use super::credentials::{Credentials, gather_credentials};
 use super::dereference::Observed;
 use super::names::ClusterKey;
@@ -43,7 +44,8 @@ pub async fn renew(
         let secret = observed.secrets.get(&name).or(observed.connections.get(&name))?;
         Some((secret, json!(tls_data(identity))))
     });
-    let kept = observed.kept_keys.iter().map(|secret| (secret, json!(authority.entries())));
+    let kept = observed.kept_keys.iter().filter(|kept| has_authority(kept, &authority.origin));
+    let kept = kept.map(|secret| (secret, json!(authority.entries())));
     for (secret, data) in secrets.chain(kept) {
         let old = json!(secret.data);
         if data.as_object().into_iter().flatten().all(|(key, value)| old[key] == *value) {

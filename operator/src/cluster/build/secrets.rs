@@ -11,9 +11,10 @@ use kube::ResourceExt;
 use kube::api::ObjectMeta;
 use serde_json::{from_value, json};
 
-use super::owner;
+use super::{BuildInputs, owner};
 use crate::certificates::tls_data;
-use crate::cluster::credentials::{CLUSTER_KEY, Credentials, kept_keys_data};
+use crate::cluster::credentials::kept::kept_keys_data;
+use crate::cluster::credentials::{CLUSTER_KEY, Credentials};
 use crate::cluster::validate::ValidatedCluster;
 use crate::labels::LABEL_COMPONENT;
 use crate::secret::bytes;
@@ -66,14 +67,10 @@ pub fn build_pull_secrets(
     sources.iter().filter(is_for_registry).map(copy).collect()
 }
 
-/// The copy of the CA and the cluster key in the operator's namespace.
-pub fn build_kept_keys(
-    cluster: &ValidatedCluster,
-    credentials: &Credentials,
-    operator_namespace: &str,
-) -> Secret {
-    let data = kept_keys_data(credentials, &cluster.uid);
-    secret(cluster, operator_namespace, cluster.key().keys_secret(), "keys", data)
+/// The copy of the cluster's keys in the operator's namespace.
+pub fn build_kept_keys(cluster: &ValidatedCluster, inputs: &BuildInputs<'_>) -> Secret {
+    let data = kept_keys_data(inputs.credentials, inputs.observed, &cluster.uid);
+    secret(cluster, &inputs.settings.namespace, cluster.key().keys_secret(), "keys", data)
 }
 
 /// Connection Secrets for the CSI controller and each node's agent, in the operator's namespace.

@@ -3,6 +3,7 @@
 use curve_wire::proto::{FeatureStatus, KeyStatus};
 
 use super::*;
+use crate::secret::{bytes, text};
 
 const KEPT: &str = "/api/v1/namespaces/curve-system/secrets/curve.curve.demo.keys";
 const OF_MDS: &str = "/api/v1/namespaces/curve/secrets/demo-mds-tls";
@@ -105,14 +106,45 @@ async fn a_rotation_of_the_cluster_key_is_pending_until_the_mds_has_switched() {
 }
 
 #[tokio::test]
-async fn the_copy_of_the_master_key_outlasts_its_secret() {
+async fn the_copy_keeps_every_master_key_and_a_returning_cluster_gets_them_back() {
     let harness = Harness::running().await;
     let secret = "/api/v1/namespaces/curve/secrets/mine";
-    harness.server.put(secret, json!({"data": {"master.key": "YQ=="}}));
     let security = json!({"masterKey": {"secretName": "mine"}});
     harness.edit(CLUSTER, |it| it["spec"]["security"] = security.clone());
-    harness.reconcile().await;
+    let (first, second) = ("ab".repeat(32), format!("{}=", "A".repeat(43)));
+    for file in [&format!("{first} # of May"), "hunter2", "", &second] {
+        harness.server.put(secret, json!({"data": {"master.key": bytes(file)}}));
+        harness.reconcile().await;
+    }
     harness.server.remove(secret);
     harness.reconcile().await;
-    assert_eq!(key_in(&harness, KEPT, "master.key"), "YQ==");
+    let both = json!(bytes(&format!("{second}\n{first}\n")));
+    assert_eq!(key_in(&harness, KEPT, "master.key"), both);
+    assert_eq!(harness.server.get(secret), None);
+
+    harness.edit(CLUSTER, |it| it["metadata"]["uid"] = json!("another"));
+    harness.reconcile().await;
+    assert_eq!(key_in(&harness, secret, "master.key"), both);
+}
+
+#[tokio::test]
+async fn the_copy_keeps_a_ca_and_a_cluster_key_that_were_overwritten() {
+    const CA: &str = "/api/v1/namespaces/curve/secrets/demo-ca";
+    let (harness, other) = (Harness::running().await, Harness::running().await);
+    let kept = |name: &str| {
+        let secret = serde_json::from_value(harness.server.get(KEPT).expect("the copy"));
+        text(&secret.expect("a Secret"), name).map(|text| text.trim().to_owned())
+    };
+    let names = ["tls.crt", "tls.key", "cluster.key"];
+    let before = names.map(kept);
+    for path in [CA, OF_MDS] {
+        harness.server.put(path, other.server.get(path).expect("there"));
+    }
+    // An invalid spec takes another path to the copy.
+    for count in [0, 3, 3] {
+        harness.edit(CLUSTER, |it| it["spec"]["nodeSets"][0]["count"] = json!(count));
+        harness.reconcile().await;
+    }
+    assert_eq!(names.map(|name| kept(&format!("replaced.{name}"))), before);
+    assert_eq!(key_in(&harness, KEPT, "tls.key"), key_in(&other, CA, "tls.key"));
 }
