@@ -20,6 +20,7 @@ pub mod names;
 mod operations;
 mod placement;
 mod renewal;
+mod retention;
 mod rollout;
 mod status;
 pub mod survey;
@@ -100,7 +101,13 @@ pub async fn reconcile(
     let Some(cluster) = cluster.map_err(dereference::at("the CurveCluster"))? else {
         return Ok(Action::await_change());
     };
-    let observed = dereference::dereference(client, &key, &cluster, &context.settings).await?;
+    let mut observed = dereference::dereference(client, &key, &cluster, &context.settings).await?;
+    if let Err(error) = retention::ensure(client, &cluster, &mut observed).await {
+        let (old, text) = (cluster.status.clone().unwrap_or_default(), curve_wire::with_causes(&error));
+        renew_certificates(&cluster, &observed, client).await;
+        report(&cluster, &old, &context, |known| status::interrupted(known, &text)).await?;
+        return Err(error.into());
+    }
     let old = cluster.status.clone().unwrap_or_default();
     let generation = cluster.metadata.generation;
     let deleted = cluster.metadata.deletion_timestamp.is_some();
@@ -405,6 +412,11 @@ async fn tear_down(
     context.history.take(key);
     let leftovers = teardown::read_leftovers(client, key, &old.cluster_id, namespace).await?;
     let plan = teardown::plan_teardown(cluster, key, observed, &leftovers);
+    if plan.releases_disks {
+        for disk in retention::list(client, key).await? {
+            retention::release(client, &disk).await?;
+        }
+    }
     teardown::execute(client, key, &plan, &context.settings, observed.forbids_root()).await?;
     if let Some(waiting_for) = &plan.waiting_for {
         let generation = cluster.metadata.generation;

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use curve_e2e::{kubectl, wait};
+use curve_e2e::{kubectl, wait, workload};
 use serde_json::json;
 
 use crate::operator_changes::devices;
@@ -74,4 +74,46 @@ fn a_mistyped_class_or_size_costs_no_replica_and_can_be_corrected() -> Result<()
         }
     })?;
     cluster.destroy(ns)
+}
+
+#[test]
+#[ignore = "long"]
+fn a_cluster_returns_with_its_disks_and_keys_after_its_namespace_was_deleted() -> Result<()> {
+    let _overcommit = Overcommit::raise()?;
+    let users = kubectl::Namespace::create("operator-returned-user")?;
+    let cluster = OwnCluster::prepare("operator-returned")?;
+    let ns = cluster.ns.as_str();
+    let claim = json!({"volumeClaimTemplate": {"storageClassName": "curve-block", "size": "1Gi"}});
+    let spec = json!({
+        "failureDomain": "disk",
+        "security": {"masterKey": {"secretName": "master-key"}},
+        "mds": {"replicas": 1, "storage": claim},
+        "nodeSets": [
+            {"name": "local", "count": 2, "device": OwnCluster::directory()},
+            {"name": "claims", "count": 1, "device": claim},
+        ],
+    });
+    let key = format!("--from-literal=master.key={}\n", "ab".repeat(32));
+    kubectl::run(&["-n", ns, "create", "secret", "generic", "master-key", &key])?;
+    let stored_key = || kubectl::field(ns, "secret/master-key", "{.data}");
+    cluster.apply(&spec)?;
+    cluster.wait_ready()?;
+    let sum = cluster.start_user(&users.0, None)?;
+    let before = (devices(&cluster, "device_id")?, stored_key()?);
+    let disk = format!("pv/{}", kubectl::field(ns, CLAIM, "{.spec.volumeName}")?);
+    let deletion = kubectl::run(&["-n", ns, "delete", "--dry-run=server", CLAIM]);
+    ensure!(deletion.is_err_and(|error| format!("{error:#}").contains("spec.replaceDisks")));
+
+    workload::delete_pod(&users.0, "user")?;
+    kubectl::run(&["delete", "namespace", ns, "--timeout=5m"])?;
+    kubectl::run(&["create", "namespace", ns])?;
+    cluster.apply(&spec)?;
+    cluster.wait_ready()?;
+    ensure!((devices(&cluster, "device_id")?, stored_key()?) == before, "a disk or the key is new");
+    workload::pod(&users.0, "user", "data", "Filesystem", None)?;
+    workload::wait_running(&users.0, "user")?;
+    OwnCluster::verify(&users.0, &sum)?;
+
+    cluster.destroy(&users.0)?;
+    kubectl::run(&["wait", "--for=delete", &disk, "--timeout=2m"]).map(drop)
 }

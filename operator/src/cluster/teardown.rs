@@ -62,6 +62,8 @@ pub struct TeardownPlan {
     /// In the operator's namespace: connections, and with `Destroy` the copy of the keys.
     pub delete_connections: Vec<String>,
     pub erase: Vec<EraseTarget>,
+    /// Whether the volumes of `retention` get their own reclaim policy again, before anything else.
+    pub releases_disks: bool,
     pub delete_claims: Vec<String>,
     pub delete_volumes: Vec<String>,
     pub delete_secrets: Vec<String>,
@@ -118,6 +120,7 @@ pub fn plan_teardown(
         plan.waiting_for = Some(format!("{} pods are stopping", observed.pods.len()));
         return plan;
     }
+    plan.releases_disks = true;
     plan.delete_claims = leftovers.claims.iter().map(ResourceExt::name_any).collect();
     let cluster_id = cluster.status.as_ref().map_or("", |status| &status.cluster_id);
     let mut targets = directory_targets(key, &observed.volumes);
@@ -205,6 +208,7 @@ pub async fn execute(
         delete_node_accounts,
         delete_connections,
         erase,
+        releases_disks: _,
         delete_claims,
         delete_volumes,
         delete_secrets,

@@ -11,6 +11,7 @@ mod mds;
 mod node_loss;
 mod operations;
 mod recovery;
+mod retention;
 mod security;
 mod snapshots;
 mod world;

@@ -12,6 +12,7 @@ use crate::cluster::ReconcileError;
 use crate::cluster::apply::{self, ApplyError, annotate};
 use crate::cluster::inventory::Store;
 use crate::cluster::names::{ANNOTATION_BLANK, ANNOTATION_DEVICE_SIZE, ANNOTATION_DISCARD};
+use crate::cluster::retention;
 use crate::context::Context;
 use crate::patch::FIELD_MANAGER;
 use crate::request::{delete_exactly, namespaced};
@@ -36,6 +37,7 @@ pub async fn execute(
         }
         Step::Mark(_) => {}
         Step::DeleteClaim(claim) => {
+            retention::release_claim(client, claim).await?;
             delete_exactly(&namespaced(client, claim), claim, background).await?
         }
         Step::DeletePod { pod, force } => {

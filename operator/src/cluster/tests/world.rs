@@ -202,7 +202,21 @@ impl World {
         if spec["storageClassName"] != "fast" || size.ends_with("Ti") {
             return None;
         }
-        spec["volumeName"] = json!(pod);
+        if spec["volumeName"].is_null() {
+            let mut volume = json!({
+                "claimRef": {"namespace": "curve"},
+                "capacity": spec["resources"]["requests"],
+                "storageClassName": "fast",
+                "persistentVolumeReclaimPolicy": "Delete",
+            });
+            for field in ["name", "uid"] {
+                volume["claimRef"][field] = claim["metadata"][field].clone();
+            }
+            let name = format!("pvc-{}", text(&claim["metadata"]["uid"]));
+            let volume = json!({"metadata": {"name": name}, "spec": volume});
+            self.harness.server.put(&format!("/api/v1/persistentvolumes/{name}"), volume);
+            claim["spec"]["volumeName"] = json!(name);
+        }
         self.harness.server.put(path, claim);
         Some(node)
     }
