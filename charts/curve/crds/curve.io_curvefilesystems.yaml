@@ -319,7 +319,7 @@ spec:
                     description: '`rm` moves files to the trash too.'
                     type: boolean
                   retention:
-                    description: How long files stay in the trash. Defaults to `7d`.
+                    description: How long files stay in the trash. If unset, `7d`, or the longer time that was set before.
                     maxLength: 32
                     nullable: true
                     pattern: ^([0-9.]+ ?(s|secs?|seconds?|m|mins?|minutes?|h|hrs?|hours?|d|days?|w|weeks?) ?)+$

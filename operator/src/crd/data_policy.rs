@@ -71,7 +71,7 @@ pub struct FileRule {
 #[derive(KubeSchema, Clone, Debug, Default, Deserialize, Serialize, PartialEq)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct FileTrash {
-    /// How long files stay in the trash. Defaults to `7d`.
+    /// How long files stay in the trash. If unset, `7d`, or the longer time that was set before.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(max = 32), regex(pattern = DURATION_PATTERN))]
     pub retention: Option<String>,

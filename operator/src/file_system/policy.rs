@@ -84,10 +84,13 @@ fn plan_lifecycle(
 
 fn plan_trash(spec: &CurveFileSystemSpec, policy: &DataPolicy) -> Result<Option<Change>, String> {
     let wanted = spec.trash.clone().unwrap_or_default();
+    let old = policy.trash.unwrap_or_default();
+    // An omitted field must not purge files, as when a retained file system is applied again.
+    let unset = if old.kept_secs() > Trash::default().kept_secs() { old.retention_secs } else { 0 };
     let retention_secs =
-        wanted.retention.map_or(Ok(0), |text| parse_age("trash.retention", &text))?;
+        wanted.retention.map_or(Ok(unset), |text| parse_age("trash.retention", &text))?;
     let new = Trash { retention_secs, on_delete: wanted.on_delete };
-    Ok((new != policy.trash.unwrap_or_default()).then_some(Change::Trash(new)))
+    Ok((new != old).then_some(Change::Trash(new)))
 }
 
 pub fn summarize(
@@ -115,4 +118,24 @@ pub fn summarize(
         None => return status.conditions.retain(|condition| condition.type_ != CONDITION),
     };
     set_condition(&mut status.conditions, CONDITION, state, file_system.metadata.generation, now);
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn only_an_explicit_retention_shortens_that_of_the_trash() {
+        let trash = |days: u64| Trash { retention_secs: days * 86_400, on_delete: false };
+        for (days, wanted, expected) in
+            [(30, json!(null), None), (30, json!("2d"), Some(2)), (2, json!(null), Some(0))]
+        {
+            let spec = json!({"cluster": "demo", "trash": {"retention": wanted}});
+            let spec = serde_json::from_value(spec).expect("a spec");
+            let policy = DataPolicy { trash: Some(trash(days)), ..DataPolicy::default() };
+            assert_eq!(plan_trash(&spec, &policy), Ok(expected.map(trash).map(Change::Trash)));
+        }
+    }
 }
