@@ -46,7 +46,6 @@ storageClass: {reclaimPolicy: Retain}
 fileStorageClass: {reclaimPolicy: Retain}
 
 agent:
-  updateStrategy: RollingUpdate
   # The default of 384Mi, plus 1Gi for one mounted file system.
   resources:
     requests: {cpu: 500m, memory: 1408Mi}

@@ -118,6 +118,7 @@ csi:
     trimInterval: 24h
     resources:
       requests: {cpu: 10m, memory: 64Mi}
+    # A node that it excludes keeps the node plugin, the agent and the holder while its pods use volumes.
     nodeSelector: {}
     # The node plugin must run on every node that runs pods with Curve volumes. The agent and the
     # holder use the same nodeSelector and tolerations.
@@ -137,9 +138,10 @@ agent:
   # How volumes become block devices: nbd, fuse-loop, or auto for nbd on nodes that can load the
   # module. Attached volumes keep their transport.
   transport: auto
-  # OnDelete or RollingUpdate. With RollingUpdate, the operator replaces the agents after the servers.
-  # It skips a node whose volumes or mounts would not survive an agent restart, until you drain it.
-  updateStrategy: OnDelete
+  # With RollingUpdate, the operator replaces the agents after the servers. It skips a node whose
+  # volumes or mounts would not survive an agent restart, until you drain it. With OnDelete, you
+  # delete their pods yourself, and nothing checks that.
+  updateStrategy: RollingUpdate
   # Puts the agents on their nodes' network, where they take port 7309 for metrics. With
   # `networkPolicies`, it opens the servers' ports 7100 and 7200 to all sources.
   hostNetwork: false

@@ -103,7 +103,8 @@ pub async fn reconcile(
     };
     let mut observed = dereference::dereference(client, &key, &cluster, &context.settings).await?;
     if let Err(error) = retention::ensure(client, &cluster, &mut observed).await {
-        let (old, text) = (cluster.status.clone().unwrap_or_default(), curve_wire::with_causes(&error));
+        let (old, text) =
+            (cluster.status.clone().unwrap_or_default(), curve_wire::with_causes(&error));
         renew_certificates(&cluster, &observed, client).await;
         report(&cluster, &old, &context, |known| status::interrupted(known, &text)).await?;
         return Err(error.into());

@@ -12,7 +12,7 @@ use crate::crd::CurveCluster;
 
 pub const BLOCK_DRIVER: &str = "block.csi.curve.io";
 pub const FILE_DRIVER: &str = "file.csi.curve.io";
-const DRIVERS: [&str; 2] = [BLOCK_DRIVER, FILE_DRIVER];
+pub const DRIVERS: [&str; 2] = [BLOCK_DRIVER, FILE_DRIVER];
 /// Maximum number of volume names in a message.
 const NAMED_MAX: usize = 5;
 

@@ -3,6 +3,7 @@
 pub(crate) mod claims;
 mod controllers;
 mod election;
+mod in_use;
 mod local_volumes;
 mod lost_nodes;
 mod manifests;

@@ -63,6 +63,7 @@ labels:
   {{- include "curve.labels" (dict "root" . "component" "cluster") | nindent 2 }}
 annotations:
   helm.sh/resource-policy: keep
+  {{- include "curve.notPruned" . | nindent 2 }}
 {{- end }}
 
 {{/* Refuses combinations of "cluster", "pools" and "fileSystems" that would never become ready. */}}

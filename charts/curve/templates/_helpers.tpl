@@ -183,3 +183,32 @@ Does nothing without a cluster. Helm itself refuses a class that belongs to anot
 {{- $namespace := dig "metadata" "annotations" "meta.helm.sh/release-namespace" "" .object }}
 {{- if and (eq $name .root.Release.Name) (eq $namespace .root.Release.Namespace) }}yes{{ end }}
 {{- end }}
+
+{{/* Annotations that keep Argo CD and Flux from deleting an object. */}}
+{{- define "curve.notPruned" -}}
+argocd.argoproj.io/sync-options: Prune=false,Delete=false
+kustomize.toolkit.fluxcd.io/prune: disabled
+{{- end }}
+
+{{/*
+The nodes of the agent, the holder and the node plugin. A node that the selector excludes keeps them
+while the operator's label says that its pods use volumes.
+*/}}
+{{- define "curve.nodePlacement" -}}
+{{- with .Values.csi.node.nodeSelector }}
+affinity:
+  nodeAffinity:
+    requiredDuringSchedulingIgnoredDuringExecution:
+      nodeSelectorTerms:
+      - matchExpressions:
+        {{- range $key, $value := . }}
+        - {key: {{ quote $key }}, operator: In, values: [{{ quote $value }}]}
+        {{- end }}
+      - matchExpressions:
+        - {key: curve.io/in-use, operator: Exists}
+{{- end }}
+{{- with .Values.csi.node.tolerations }}
+tolerations:
+  {{- toYaml . | nindent 2 }}
+{{- end }}
+{{- end }}

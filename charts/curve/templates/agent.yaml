@@ -16,7 +16,7 @@ metadata:
   labels:
     {{- include "curve.labels" $scope | nindent 4 }}
   annotations:
-    curve.io/update-strategy: {{ .Values.agent.updateStrategy | default "OnDelete" }}
+    curve.io/update-strategy: {{ .Values.agent.updateStrategy | default "RollingUpdate" }}
 spec:
   selector:
     matchLabels:
@@ -110,11 +110,4 @@ spec:
       {{- with .Values.agent.cache }}
       - {name: cache, hostPath: {path: {{ .hostPath }}, type: DirectoryOrCreate}}
       {{- end }}
-      {{- with .Values.csi.node.nodeSelector }}
-      nodeSelector:
-        {{- toYaml . | nindent 8 }}
-      {{- end }}
-      {{- with .Values.csi.node.tolerations }}
-      tolerations:
-        {{- toYaml . | nindent 8 }}
-      {{- end }}
+      {{- include "curve.nodePlacement" . | trim | nindent 6 }}

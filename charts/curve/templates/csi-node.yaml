@@ -81,11 +81,4 @@ spec:
       - {name: agent, hostPath: {path: /run/curve, type: DirectoryOrCreate}}
       - {name: metrics-tls, secret: {secretName: curve-system-metrics-tls, defaultMode: 0400}}
       - {name: tmp, emptyDir: {}}
-      {{- with .Values.csi.node.nodeSelector }}
-      nodeSelector:
-        {{- toYaml . | nindent 8 }}
-      {{- end }}
-      {{- with .Values.csi.node.tolerations }}
-      tolerations:
-        {{- toYaml . | nindent 8 }}
-      {{- end }}
+      {{- include "curve.nodePlacement" . | trim | nindent 6 }}

@@ -45,11 +45,4 @@ spec:
         - {name: socket, mountPath: /run/curve}
       volumes:
       - {name: socket, hostPath: {path: /run/curve, type: DirectoryOrCreate}}
-      {{- with .Values.csi.node.nodeSelector }}
-      nodeSelector:
-        {{- toYaml . | nindent 8 }}
-      {{- end }}
-      {{- with .Values.csi.node.tolerations }}
-      tolerations:
-        {{- toYaml . | nindent 8 }}
-      {{- end }}
+      {{- include "curve.nodePlacement" . | trim | nindent 6 }}

@@ -43,14 +43,14 @@ rules:
   resources: [pods]
   # delete: servers whose storage is discarded, outdated agents, and the pods of a lost node.
   # patch: sets the zone annotation, and lets a chunkserver return to a cordoned node.
-  verbs: [list, patch, delete]
+  verbs: [list, watch, patch, delete]
 # A rolling update goes through eviction, so that it respects disruption budgets.
 - apiGroups: [""]
   resources: [pods/eviction]
   verbs: [create]
 - apiGroups: [""]
   resources: [nodes]
-  # patch: the labels that keep pods with their local volumes.
+  # patch: the labels that keep pods with their local volumes, and agents with the pods that use them.
   verbs: [get, list, watch, patch]
 {{- if dig "enabled" true (.Values.nodeLoss | default dict) }}
 # Marking the pods of a lost node as disrupted, and detaching their fenced volumes.
@@ -87,6 +87,11 @@ rules:
 - apiGroups: [storage.k8s.io]
   resources: [volumeattachments]
   verbs: [list]
+# The annotations that in-use.yaml reads.
+- apiGroups: [""]
+  resources: [namespaces]
+  resourceNames: [{{ quote .Release.Namespace }}]
+  verbs: [patch]
 - apiGroups: [events.k8s.io]
   resources: [events]
   verbs: [create, patch]
@@ -137,10 +142,14 @@ rules:
   verbs: [list]
 - apiGroups: [""]
   resources: [pods]
-  verbs: [watch, create]
+  verbs: [create]
 - apiGroups: [""]
   resources: [pods/status]
   verbs: [patch]
+# The ConfigMap of the hook in in-use.yaml.
+- apiGroups: [""]
+  resources: [configmaps]
+  verbs: [get, create]
 - apiGroups: [coordination.k8s.io]
   resources: [leases]
   verbs: [get, create, patch, update]

@@ -182,3 +182,48 @@ fn agents_replaced_by_broken_ones_stop_at_one_node_which_a_rollback_repairs() ->
     ensure!(!system(conditions)?.contains("curve.io/replaceable"), "a condition is left");
     Ok(())
 }
+
+#[test]
+#[ignore = "long"]
+fn volumes_in_use_survive_an_uninstall_a_prune_and_a_narrower_node_selector() -> Result<()> {
+    let namespace = Namespace::create("chart-in-use")?;
+    let ns = &namespace.0;
+    workload::claim(ns, "user", "Filesystem", "64Mi")?;
+    workload::pod(ns, "user", "user", "Filesystem", Some("node2"))?;
+    workload::wait_running(ns, "user")?;
+    verifier::start(ns, "user")?;
+    let mut attempts = Vec::from(
+        ["daemonset/curve-agent", "daemonset/curve-holder", "namespace/curve-system"]
+            .map(|object| system(&format!("delete --dry-run=server {object}"))),
+    );
+    if attempts.iter().all(Result::is_err) {
+        attempts.push(helm(&["uninstall", "curve"]));
+    }
+    for attempt in attempts {
+        let refusal = format!("{:#}", attempt.err().context("a deletion was allowed")?);
+        ensure!(refusal.contains("Curve volumes are in use"), "{refusal}");
+    }
+
+    // This also shows that the release can still be upgraded.
+    let (first, before) = (revision()?, agents()?);
+    let narrowed = upgrade(&["--set", "csi.node.nodeSelector.disk=none-has-this"]).and_then(|()| {
+        let busy = system("get nodes -l curve.io/in-use -o jsonpath={.items[*].metadata.name}")?;
+        ensure!(busy.contains("node2"), "the nodes in use are {busy}");
+        wait::until("the idle nodes to lose their agents", SOON, || match agents() {
+            Ok(left) if left.len() < before.len() => Ok(()),
+            other => Err(format!("{other:?}")),
+        })?;
+        for component in ["agent", "holder", "csi-node"] {
+            let set = format!("daemonset/curve-{component}");
+            let wanted =
+                kubectl::field(RELEASE_NAMESPACE, &set, "{.status.desiredNumberScheduled}")?;
+            ensure!(wanted != "0", "{set} has left the nodes in use");
+        }
+        Ok(())
+    });
+    helm(&["rollback", "curve", &first])?;
+    narrowed?;
+    wait_for_agents()?;
+    verifier::stop(ns, "user")?;
+    workload::delete_pod(ns, "user")
+}

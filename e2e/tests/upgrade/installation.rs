@@ -71,13 +71,12 @@ impl Installation {
         Ok(Self { released, head, released_chart })
     }
 
-    /// Changes the installed release to `OnDelete`, which gives it another pod template.
-    pub fn stop_rolling_agents(&self, manual: &Manual) -> Result<()> {
+    /// Changes the installed release to `OnDelete`.
+    pub fn stop_rolling_agents(&self) -> Result<()> {
         let mut helm = Command::new("helm");
         helm.args(["upgrade", "curve"]).arg(&self.released_chart);
         helm.args(["--namespace", RELEASE_NAMESPACE, "--reuse-values"]);
         command::output(helm.args(["--set", "agent.updateStrategy=OnDelete"]))?;
-        manual.run(&manual.replace_agents)?;
         wait_for_agents(&self.released)
     }
 }

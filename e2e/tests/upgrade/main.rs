@@ -31,7 +31,7 @@ fn pods_keep_their_data_through_upgrade_rollback_and_a_raised_level() -> Result<
         let during = volumes.verify_during(|| {
             match step {
                 "upgrade" => installation::start_surge_pod()?,
-                "second upgrade" => installation.stop_rolling_agents(&manual)?,
+                "second upgrade" => installation.stop_rolling_agents()?,
                 _ => {}
             }
             manual.run(commands)?;

@@ -251,10 +251,10 @@ pub fn install_chart(
     Ok(())
 }
 
-/// Helm's own wait would include the pods that are replaced only on deletion: the holders, and by
-/// default the agents.
+/// Helm's own wait would include the pods that are replaced only on deletion: the holders, and
+/// optionally the agents.
 fn wait_for_rollout(paths: &Paths, api: &Api, step: &mut Step) -> Result<()> {
-    let rolls_agents = api.chart_values()?["agent"]["updateStrategy"] == "RollingUpdate";
+    let rolls_agents = api.chart_values()?["agent"]["updateStrategy"] != "OnDelete";
     let mut rollout = api.command(&api.kubectl);
     rollout
         .args(["rollout", "status", "deployments,daemonsets", "--namespace", RELEASE_NAMESPACE])
@@ -444,8 +444,7 @@ fn unready_pods(api: &Api, namespace: &str) -> String {
 
 /// Chart overrides for the local cluster: locally built sidecars and faster rollouts.
 pub fn local_overrides() -> Vec<String> {
-    // During development, a new build must reach all nodes immediately.
-    let faster = ["--set", "operator.rolloutSettleSeconds=6,agent.updateStrategy=RollingUpdate"];
+    let faster = ["--set", "operator.rolloutSettleSeconds=6"];
     // The tests find a volume's devices on all nodes among this machine's loop devices.
     let transport = ["--set", "agent.transport=fuse-loop"];
     [local_sidecars(), faster.map(String::from).into(), transport.map(String::from).into()].concat()

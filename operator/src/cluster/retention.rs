@@ -50,7 +50,10 @@ pub async fn ensure(
 }
 
 /// The volumes that are retained for a cluster, the newest first.
-pub async fn list(client: &Client, key: &ClusterKey) -> Result<Vec<PersistentVolume>, RequestError> {
+pub async fn list(
+    client: &Client,
+    key: &ClusterKey,
+) -> Result<Vec<PersistentVolume>, RequestError> {
     let own = ListParams::default().labels(&format!("{LABEL_DISK_OF}={}", key.name));
     let listed = Api::<PersistentVolume>::all(client.clone()).list(&own).await;
     let mut disks = listed.map_err(at("list the retained PersistentVolumes"))?.items;
@@ -168,7 +171,11 @@ async fn read_volume(
     }))
 }
 
-async fn disown(client: &Client, disk: &PersistentVolume, policy: &str) -> Result<(), RequestError> {
+async fn disown(
+    client: &Client,
+    disk: &PersistentVolume,
+    policy: &str,
+) -> Result<(), RequestError> {
     let annotations = json!({ANNOTATION_CLAIM_LABELS: null, ANNOTATION_POLICY: null});
     let changes = json!({
         "metadata": {"labels": {LABEL_DISK_OF: null}, "annotations": annotations},

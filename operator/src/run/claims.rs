@@ -72,7 +72,12 @@ pub async fn run(clusters: Store<CurveCluster>, context: &Context) {
             let _ = tokio::time::timeout(PERIOD, changed.notified()).await;
         }
     };
-    tokio::join!(watch, watch_nodes, publish_all);
+    tokio::join!(
+        watch,
+        watch_nodes,
+        publish_all,
+        super::in_use::run(&clusters, &volumes, &nodes, context)
+    );
 }
 
 pub async fn publish(

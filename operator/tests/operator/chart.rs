@@ -292,11 +292,11 @@ fn snapshot_objects_are_omitted_without_the_snapshot_api() {
     assert!(!rules(&objects).contains("snapshot.storage.k8s.io"));
 }
 
-/// A dead agent's devices fail all IO: an upgrade of the chart must not end agents under pods.
+/// A dead agent's devices fail all IO: only the operator may end agents, after its check.
 #[test]
-fn an_upgrade_leaves_running_agents_alone() {
-    let rolling = ["agent.updateStrategy=RollingUpdate"];
-    let specs = [(&[][..], "OnDelete"), (&rolling, "RollingUpdate")].map(|(values, strategy)| {
+fn an_upgrade_leaves_running_agents_to_the_operator() {
+    let manual = ["agent.updateStrategy=OnDelete"];
+    let specs = [(&[][..], "RollingUpdate"), (&manual, "OnDelete")].map(|(values, strategy)| {
         let objects = render(values).expect("renders");
         let agent = find(&objects, "DaemonSet", "curve-agent");
         assert_eq!(agent["metadata"]["annotations"]["curve.io/update-strategy"], strategy);
@@ -370,4 +370,19 @@ fn the_policy_for_storage_in_use_is_bound_and_reads_a_field_of_the_crd() {
     let expression = policy["validations"][0]["expression"].as_str().expect("an expression");
     let (_, field) = expression.rsplit_once("params.status.").expect("a status field");
     assert_eq!(status["properties"][field]["type"], "boolean", "{field}");
+}
+
+#[test]
+fn a_node_selector_spares_the_nodes_whose_pods_use_volumes() {
+    let objects = render_file("csi: {node: {nodeSelector: {disk: 'true'}}}").expect("renders");
+    let selected = serde_json::json!({"key": "disk", "operator": "In", "values": ["true"]});
+    let in_use = serde_json::json!({"key": "curve.io/in-use", "operator": "Exists"});
+    let terms = [selected, in_use].map(|term| serde_json::json!({"matchExpressions": [term]}));
+    for name in ["curve-agent", "curve-holder", "curve-csi-node"] {
+        let pod = &find(&objects, "DaemonSet", name)["spec"]["template"]["spec"];
+        let required =
+            &pod["affinity"]["nodeAffinity"]["requiredDuringSchedulingIgnoredDuringExecution"];
+        assert_eq!(required["nodeSelectorTerms"], serde_json::json!(terms), "{name}");
+        assert!(pod["nodeSelector"].is_null() && pod["tolerations"].is_array(), "{name}");
+    }
 }

@@ -43,7 +43,7 @@ pub struct Fixture {
 impl Fixture {
     pub fn start(kernel: &str) -> Result<Self> {
         let revision = Revision(revision()?);
-        // The chart's defaults. With them, the agents on the other nodes are not replaced.
+        // The chart's default transport. The agents on the other nodes are not replaced.
         upgrade(&["--set", "agent.transport=auto,agent.updateStrategy=OnDelete"])?;
         let cluster = OwnCluster::prepare("real-node")?;
         cluster.apply(&json!({

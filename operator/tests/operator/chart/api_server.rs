@@ -11,7 +11,7 @@ use super::{Rendered, chart, parse, release};
 
 /// Each API version with its cluster-scoped and its namespaced kinds.
 const APIS: [(&str, &[&str], &[&str]); 8] = [
-    ("v1", &["Namespace"], &["Service", "ServiceAccount", "ResourceQuota"]),
+    ("v1", &["Namespace"], &["ConfigMap", "Service", "ServiceAccount", "ResourceQuota"]),
     (
         "admissionregistration.k8s.io/v1",
         &["ValidatingAdmissionPolicy", "ValidatingAdmissionPolicyBinding"],

@@ -3,7 +3,7 @@
 use curve_operator::cluster::names::ANNOTATION_METRICS_ADDRESS;
 use serde_json::{Value, json};
 
-use super::{render, render_file};
+use super::{find, render, render_file};
 
 fn of_kind<'a>(objects: &'a [Value], kind: &str) -> Vec<&'a Value> {
     objects.iter().filter(|object| object["kind"] == kind).collect()
@@ -62,7 +62,7 @@ fn rules_and_dashboards_are_the_plain_files() {
     assert_eq!(rule["spec"], serde_yaml::from_str::<Value>(&read("alerts.yaml")).expect("YAML"));
     assert_eq!(rule["metadata"]["labels"]["release"], "ops");
     assert_eq!(
-        of_kind(&objects, "ConfigMap")[0]["data"]["curve-volume.json"],
+        find(&objects, "ConfigMap", "curve-dashboards")["data"]["curve-volume.json"],
         read("dashboards/volume.json")
     );
 }
