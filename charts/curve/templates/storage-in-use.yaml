@@ -22,6 +22,7 @@ spec:
     - {apiGroups: [discovery.k8s.io], apiVersions: [v1], operations: [DELETE], resources: [endpointslices]}
   validations:
   - expression: >-
+      request.kind.kind == 'PersistentVolumeClaim' ||
       namespaceObject.status.phase != 'Terminating' || has(oldObject.metadata.deletionTimestamp) ||
       oldObject.metadata.labels['curve.io/cluster'] != params.metadata.name ||
       !has(params.status) || !has(params.status.inUse) || !params.status.inUse
