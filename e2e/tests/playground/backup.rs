@@ -8,6 +8,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use curve_client::{AttachOptions, BlockDevice, Volume};
 use curve_e2e::load::attach;
+use curve_e2e::mount::Mount;
 use curve_e2e::playground::{Directory, Playground, binary};
 use curve_e2e::s3_server::{KEYS, S3Server, env};
 use nix::sys::signal::{Signal, kill};
@@ -241,6 +242,58 @@ async fn kill_after_a_window(
     Ok(())
 }
 
+/// A tenant's volume is lost, and its empty successor is backed up. The tenant has no room to spare.
+const AFTER_A_DISASTER: &str = r#"
+    $CURVE tenant create team --size 4Mi --volumes 1; $CURVE tenant credential team --ca-dir playground/tls --out team
+    $CURVE volume create db --size 4Mi --tenant team --iops 500
+    lost=$($CURVE volume backup db $S3 -o json | jq -r '.[0].name'); $CURVE volume delete db
+    $CURVE volume create db --size 4Mi; $CURVE volume backup db --keep 1 $S3; $CURVE volume delete db
+    refused "db@$lost, db@" $CURVE volume restore db $S3; holds 'length == 2' backup verify db $S3
+    $CURVE tenant set team --snapshots 0; $CURVE volume restore db@$lost $S3 --config team/client.toml
+    refused 'exceed its quota' $CURVE volume restore db@$lost --name more $S3
+    $CURVE tenant set team --snapshots 9
+    for _ in 1 2; do $CURVE volume backup db --keep 1 $S3; done; holds 'length == 3' backup list db $S3
+    $CURVE volume delete db; $CURVE volume restore db $S3
+    holds '.tenant == "team" and .limits.iops == 500' volume show db
+    holds 'all(.name | startswith("restoring-") | not)' volume list
+"#;
+
+fn bash(directory: &Directory, script: &str) -> Result<()> {
+    let keys = env(KEYS).map(|(name, value)| format!("export {name}='{value}'\n")).concat();
+    directory.bash(&format!("{keys}S3='--bucket backups --endpoint http://{ADDRESS}'{script}")).map(drop)
+}
+
+/// The tenant's rate limits keep both restores running until they are killed.
+const KILL_RESTORES: &str = r#"
+    $CURVE tenant create team; $CURVE tenant assign team --volume data; $CURVE tenant assign team --file-system files
+    head -c 9M /dev/urandom >mnt/big; $CURVE backup create files $S3; $CURVE volume backup data $S3
+    $CURVE tenant set team --file-bytes-per-second 64Ki --bytes-per-second 64Ki
+    $CURVE volume create restoring-by-hand --size 1Mi
+    $CURVE volume restore data --name copy $S3 & volume=$!
+    $CURVE backup restore files files/copy $S3 & files=$!
+    soon holds 'any(.[].sessions[].node; startswith("restore."))' volume list
+    soon test -e mnt/.curve-clone.copy/restore/big; kill -9 $volume $files; sleep 30
+    soon holds 'map(.name) == ["data", "restoring-by-hand"]' volume list
+    soon test ! -e mnt/.curve-clone.copy; test -e mnt/big
+"#;
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "long: it waits for sessions to expire"]
+async fn a_killed_restore_leaves_nothing_behind() -> Result<()> {
+    let directory = Directory::create("restore-killed")?;
+    let server = S3Server::start(&directory.path, ADDRESS, KEYS)?;
+    server.make_bucket("backups")?;
+    let playground = Playground::start_with_files(&directory)?;
+    directory.bash("$CURVE fs create files; $CURVE volume create data --size 16Mi")?;
+    let volume = attach(&playground, "data").await?;
+    volume.write(0, vec![1; 16 * MIB].into()).await?;
+    playground.mds()?.detach(volume.session().id, volume.session().volume).await?;
+    let mount = Mount::new(&playground, "files", directory.path.join("mnt"))?;
+    bash(&directory, KILL_RESTORES)?;
+    mount.unmount()?;
+    playground.stop()
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn a_killed_backup_resumes() -> Result<()> {
     let directory = Directory::create("backup-resume")?;
@@ -272,6 +325,7 @@ async fn a_killed_backup_resumes() -> Result<()> {
     for (at, len) in [(0, MIB as u32), (WINDOW, 48 * MIB as u32)] {
         ensure!(copy.read(at, len).await? == volume.read(at, len).await?, "it differs at {at}");
     }
+    bash(&directory, AFTER_A_DISASTER)?;
     playground.stop()
 }
 

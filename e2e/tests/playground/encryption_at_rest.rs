@@ -147,6 +147,14 @@ const USE_ISCSI: &str = r#"
     qemu-img compare -f raw -F raw secret.image $ISCSI; $CURVE volume backup data $backups
 "#;
 
+/// The old master key is discarded, although the backups to be restored were made with it.
+const ROTATE: &str = r#"
+    key=playground/tls/master.key; old=$($CURVE keys -o json | jq .master_key)
+    head -c 32 /dev/urandom | base64 >new.key; cat new.key $key >both.key; mv both.key $key
+    soon holds ".master_key != $old and any(.master_keys[]; .name == $old and .volumes == 0)" keys; mv new.key $key
+    $CURVE volume backup secret $backups; $CURVE fs metadata-copies secret-bucket --now
+"#;
+
 /// The new cluster starts with a master key of its own.
 const RESTORE: &str = r#"
     refused 'is missing from' $CURVE volume restore data $backups; holds '. == []' volume list
@@ -227,6 +235,7 @@ fn encrypted_data_is_stored_nowhere_in_plain_text_and_opens_with_the_master_key(
     site.bash("secret", USE_ISCSI)?;
     gateway.stop()?;
 
+    site.bash("secret", ROTATE)?;
     playground.kill_all()?;
     site.bash("secret", "mkdir lost; mv playground/tls lost; rm -r playground cache")?;
     let playground = Playground::start_with_files(&site.directory)?;

@@ -73,6 +73,12 @@ const RESTORE: &str = r#"
     # Neither the tenant's quota nor a new directory at its path keeps a backup's snapshot for ever.
     $CURVE backup create data/plain $S3; $CURVE backup restore named data/plain --overwrite $S3
     $CURVE backup create data/plain $S3; holds '.snapshots | length == 2' fs snapshot list data
+    # A restored directory continues its series, but one that was only created again does not.
+    $CURVE backup create line=cold/copy $S3; lost=$($CURVE backup list line $S3 -o json | jq -r '.[0].name')
+    mkdir b/new; $CURVE fs quota cold /new --size 1Gi; $CURVE backup create line=cold/new --keep 1 $S3
+    refused "line@$lost, line@" $CURVE backup restore line cold/again $S3
+    $CURVE backup restore line@$lost cold/new --overwrite $S3; $CURVE backup create line=cold/new $S3
+    $CURVE backup restore line cold/again $S3; test -e b/again/link
     $CURVE tenant create team --snapshots 9; $CURVE tenant assign team --file-system data
     $CURVE tenant set team --snapshots 2; $CURVE backup create data/plain $S3
 "#;

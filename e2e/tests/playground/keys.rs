@@ -33,6 +33,8 @@ const CREATE: &str = r#"
     $CURVE fs create shared --encrypted $S3; $CURVE fs create pooled --encrypted
     $CURVE volume backup idle $S3; $CURVE volume snapshot create idle@fixed
     $CURVE volume backup fixed=idle@fixed $S3; $CURVE volume backup orphan=idle@fixed $S3
+    $CURVE volume create gone --size 4Mi --encrypted; $CURVE volume snapshot create gone@last
+    $CURVE volume backup gone@last $S3; $CURVE volume snapshot delete gone@last; $CURVE volume delete gone
 "#;
 
 const MASTER_KEYS: &str = r#"
@@ -49,7 +51,8 @@ const MASTER_KEYS: &str = r#"
     mv second $tls/master.key
     # These backups were made under the key that is gone.
     $CURVE backup verify idle@$($CURVE backup list idle $S3 -o json | jq -r '.[0].name') $S3
-    $CURVE backup verify fixed $S3; refused 'is missing from' $CURVE backup verify orphan $S3
+    $CURVE backup verify fixed $S3; $CURVE backup verify orphan $S3
+    $CURVE volume restore gone $S3
     $CURVE volume create plain --size 4Mi; refused 'set --decrypt' $CURVE volume restore idle --name plain --overwrite $S3
     $CURVE volume restore idle --name plain --overwrite --decrypt $S3
     for _ in 1 2; do sleep 1; $CURVE volume backup orphan=plain --keep 1 $S3; done
@@ -78,9 +81,11 @@ const START_VAULT: &str = r#"
 const VAULT_KEYS: &str = r#"
     export VAULT_ADDR=http://$VAULT_ADDRESS VAULT_TOKEN=root
     soon reports '.master_keys | map(select(.volumes > 0).name) == ["vault:curve:v1"]'; rm $tls/master.key
+    $CURVE volume backup archive=idle@fixed $S3
     $VAULT write -f transit/keys/curve/rotate; soon reports '.master_keys | map(.name) == ["vault:curve:v2"]'
     $CURVE volume backup idle $S3; $VAULT write transit/keys/curve/config min_decryption_version=2
     $CURVE backup verify idle@$($CURVE backup list idle $S3 -o json | jq -r '.[0].name') $S3
+    $CURVE backup verify gone $S3; $CURVE backup verify archive $S3
     mv token valid; echo wrong >token; refused 'permission denied' $CURVE volume create new --size 4Mi --encrypted
     mv valid token; $CURVE volume create new --size 4Mi --encrypted
 "#;

@@ -25,6 +25,11 @@ pub enum BackupError {
     NeedsCluster(String),
     #[error("there is no backup {0}: see `curve backup list`")]
     NotFound(String),
+    #[error(
+        "series {series} has backups of {count} different sources, such as a lost one and its empty \
+         successor: expected SERIES@NAME; their latest are, oldest first, {latest}"
+    )]
+    Ambiguous { series: String, count: usize, latest: String },
     #[error("backup {0} exists and is of another snapshot: delete it, or use another name")]
     NameTaken(String),
     #[error("the backup stalled for so long that its data may have been collected: repeat it")]

@@ -3,7 +3,7 @@
 use std::fmt;
 
 use bytes::Bytes;
-use curve_wire::proto::WrappedKey;
+use curve_wire::proto::{VolumeLimits, WrappedKey};
 use prost::Message;
 use sha2::{Digest, Sha256};
 
@@ -63,6 +63,27 @@ pub struct Manifest {
     /// Present in an encrypted backup.
     #[prost(message, optional, tag = "11")]
     pub key: Option<WrappedKey>,
+    /// Its source has replaced the other sources of the series at this time; 0 if it has not.
+    #[prost(uint64, tag = "20")]
+    pub continues_unix_ms: u64,
+    /// Present in a backup of a volume from feature level 3 on.
+    #[prost(message, optional, boxed, tag = "21")]
+    pub settings: Option<Box<Settings>>,
+}
+
+/// What a restore gives a new volume, besides its size, stripe unit and encryption.
+#[derive(Clone, PartialEq, Message)]
+pub struct Settings {
+    #[prost(string, tag = "1")]
+    pub pool: String,
+    /// Of a local volume.
+    #[prost(string, tag = "2")]
+    pub host: String,
+    /// Empty for the default tenant.
+    #[prost(string, tag = "3")]
+    pub tenant: String,
+    #[prost(message, optional, tag = "4")]
+    pub limits: Option<VolumeLimits>,
 }
 
 /// The totals and the quota of a directory tree.

@@ -17,8 +17,6 @@ const INDEX_BIT: u64 = 1 << 63;
 #[derive(Default)]
 pub struct Inventory {
     runs: HashMap<u64, Run>,
-    /// Keys that Curve does not write.
-    unknown: Vec<String>,
 }
 
 /// The objects of one run. Times are by the server's clock.
@@ -33,8 +31,9 @@ struct Run {
 }
 
 impl Inventory {
+    /// Ignores keys that Curve does not write, so that they are never collected.
     pub fn insert(&mut self, object: Object, is_too_old: bool) {
-        let Some(key) = Key::parse(&object.key) else { return self.unknown.push(object.key) };
+        let Some(key) = Key::parse(&object.key) else { return };
         let run = self.runs.entry(key.run).or_default();
         run.present.insert(bit(key.part));
         run.last_written = run.last_written.max(Some(object.modified));
@@ -83,10 +82,9 @@ impl Inventory {
     }
 
     pub fn keys(&self) -> impl Iterator<Item = String> {
-        let known = self.runs.iter().flat_map(|(run, objects)| {
+        self.runs.iter().flat_map(|(run, objects)| {
             objects.present.iter().map(|bit| Key { run: *run, part: part(bit) }.to_string())
-        });
-        known.chain(self.unknown.iter().cloned())
+        })
     }
 }
 
@@ -115,7 +113,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_listed_key_is_returned_as_it_was_spelled() {
+    fn only_the_keys_that_curve_writes_are_returned() {
         let run = "00000000000000a1";
         let parts = ["0", "524287", "pack.0", "page.9", "window.0", "window.2047", "index"];
         let unknown = ["007", "+7", "window.", "4611686018427387904", "index/0"];
@@ -126,12 +124,12 @@ mod tests {
             let object = Object { key: key.clone(), len: 0, modified: SystemTime::UNIX_EPOCH };
             inventory.insert(object, key.ends_with("87"));
         }
-        assert_eq!(Vec::from_iter(inventory.keys()), keys);
+        assert_eq!(Vec::from_iter(inventory.keys()), keys[..parts.len()]);
         assert!(!inventory.contains(Key::layer(0xa1, 7)));
         assert!(inventory.contains(Key::layer(0xa1, 524_287)));
         assert!(!inventory.is_shareable(Key::layer(0xa1, 524_287)));
         inventory.remove(Key::layer(0xa1, 0));
         assert!(inventory.is_shareable(Key::window(0xa1, 0)));
-        assert_eq!(Vec::from_iter(inventory.keys()), keys[1..]);
+        assert_eq!(Vec::from_iter(inventory.keys()), keys[1..parts.len()]);
     }
 }

@@ -1,19 +1,20 @@
 //! The keys of encrypted backups. A backup is encrypted with the data key of its source.
 //!
 //! Each manifest has the wrapped key. Every backup also rewrites one object with it, so that the
-//! earlier backups of the source follow a rotation of the master key.
+//! earlier backups of the source follow a rotation of the master key. For all other backups, it stores
+//! the cluster's retired master keys, which another cluster opens with the present one.
 
 use std::collections::HashMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use curve_bucket::BucketError;
-use curve_client::DataKey;
+use curve_client::{DataKey, MdsErrorKind};
 use curve_crypto::UnitCipher;
-use curve_wire::proto::WrappedKey;
+use curve_wire::proto::{RetiredKeys, WrappedKey};
 use parking_lot::Mutex;
 
-use crate::format::{Format, is_intact, seal, unseal};
+use crate::format::{Format, is_intact, seal, sha256, unseal};
 use crate::{Backup, BackupError, Manifest, Series};
 
 /// The keys that this process has got, by their ids.
@@ -25,6 +26,12 @@ impl Series {
         let name = hex::encode(&key.wrapped.id);
         self.keys.put(&name, seal(Format::Encrypted, &key.wrapped)).await?;
         self.ciphers.lock().insert(key.wrapped.id.clone(), Arc::new(UnitCipher::new(&key.key)));
+        if !key.retired.is_empty() {
+            let sealed = seal(Format::Encrypted, &RetiredKeys { keys: key.retired });
+            if let Err(error) = self.retired_keys.put(&hex::encode(sha256(&sealed)), sealed).await {
+                (self.warn)(format!("other clusters will need the earlier master keys: {error}"));
+            }
+        }
         Ok(key.wrapped)
     }
 
@@ -86,8 +93,14 @@ impl Series {
         let newest = self.newest_key(own).await?;
         let mds = self.cluster.as_ref();
         let mds = mds.ok_or_else(|| BackupError::NeedsCluster(newest.master_key.clone()))?;
-        let unwrapped = match mds.unwrap_key(newest.clone()).await {
-            Err(error) if newest != *own => mds.unwrap_key(own.clone()).await.or(Err(error)),
+        let unwrapped = match mds.unwrap_key(newest.clone(), Vec::new()).await {
+            Err(error) if error.kind == MdsErrorKind::FailedPrecondition => {
+                let retired = self.read_retired_keys().await.unwrap_or_default();
+                match mds.unwrap_key(newest, retired.clone()).await {
+                    Err(error) => mds.unwrap_key(own.clone(), retired).await.or(Err(error)),
+                    unwrapped => unwrapped,
+                }
+            }
             unwrapped => unwrapped,
         };
         let cipher = Arc::new(UnitCipher::new(&unwrapped?.key));
@@ -95,12 +108,25 @@ impl Series {
         Ok(cipher)
     }
 
+    /// Skips unreadable objects.
+    pub(crate) async fn read_retired_keys(&self) -> Result<Vec<WrappedKey>, BucketError> {
+        let mut all = Vec::new();
+        for object in self.retired_keys.list().await? {
+            let sealed = self.retired_keys.get(&object.key, is_intact).await.ok().flatten();
+            let stored = sealed.and_then(|sealed| unseal::<RetiredKeys>(&sealed, object.key).ok());
+            let mut keys = stored.unwrap_or_default().keys;
+            keys.retain(|key| !all.contains(key));
+            all.extend(keys);
+        }
+        Ok(all)
+    }
+
     /// Deletes the stored keys that none of `backups` has.
     pub(crate) async fn delete_unused_keys(&self, backups: &[Backup]) -> Result<(), BackupError> {
         let keys = backups.iter().filter_map(|backup| backup.manifest.key.as_ref());
         let used = Vec::from_iter(keys.map(|key| hex::encode(&key.id)));
         for object in self.keys.list().await? {
-            if !used.contains(&object.key) {
+            if hex::decode(&object.key).is_ok() && !used.contains(&object.key) {
                 self.keys.delete(&object.key).await?;
             }
         }

@@ -3,52 +3,62 @@
 //! Every refusal that can be foreseen comes before the download. Cancellation interrupts only
 //! downloads and waits: an abandoned request to the MDS could take effect after the cleanup.
 
+use std::mem::take;
 use std::pin::{Pin, pin};
 use std::time::Duration;
 
 use curve_client::{AttachOptions, BlockDevice, CreateVolume, MdsClient, MdsErrorKind, Volume};
 use curve_types::{ByteSize, SessionId, VolumeLimits};
-use curve_wire::proto;
+use curve_wire::feature_level::Feature;
+use curve_wire::policy::staging_volume;
+use curve_wire::proto::{self, Origin, owner};
 use futures::TryStreamExt;
 
-use crate::format::short_hash;
+use crate::format::{Settings, short_hash};
 use crate::index::Index;
-use crate::retention::{RESTORE_PREFIX, RestoreMarker, restore_node};
+use crate::retention::{RestoreMarker, restore_node, restored_run};
 use crate::volume::{attached, id_of, optional};
-use crate::{Backup, BackupError, Series};
+use crate::{Backup, BackupError, Manifest, Series};
 
 /// Concurrent writes of a restore. Each keeps up to one segment in memory.
 const WRITES_IN_FLIGHT: usize = 16;
-/// A restore waits this many seconds for the pool to free its staging volume.
+/// A restore waits this many seconds for the pool to free a staging volume.
 const RELEASE_SECONDS_MAX: usize = 120;
 /// An attempt takes about five seconds, so these outlast the restart of a chunkserver.
 const SNAPSHOT_RETRIES_MAX: usize = 20;
-/// The snapshot of a staging volume that has all data.
+/// The snapshot of a staging volume that has all data, below feature level 3.
 const COMPLETE: &str = "complete";
-/// A snapshot of the empty staging volume, which is deleted at once.
-const PROBE: &str = "probe";
 
-/// Creates the volume `name` from a backup, unless `cancel` resolves first. The data goes to a
-/// staging volume, of which `name` is a clone, so a restore that is killed never leaves a partial
-/// volume under that name.
+/// The volume that a restore creates. What is `None` is as in the backup.
+#[derive(Clone, Debug)]
+pub struct NewVolume {
+    pub name: String,
+    pub pool: Option<String>,
+    pub tenant: Option<String>,
+}
+
+/// Creates a volume from a backup, unless `cancel` resolves first. The data goes to a staging volume,
+/// which gets the name once it is complete. The MDS deletes that of a restore that is killed.
 pub async fn restore_new(
     mds: &MdsClient,
     series: &Series,
     backup: &Backup,
-    name: &str,
-    pool: &str,
+    new: &NewVolume,
     cancel: impl Future<Output = ()>,
 ) -> Result<proto::Volume, BackupError> {
     check_is_volume(series, backup)?;
     let series = &series.clone().with_cluster(mds).unlock(&backup.manifest).await?;
+    if optional(mds.get_volume(&*new.name).await)?.is_some() {
+        let problem = "exists: choose another name, or pass --overwrite".to_owned();
+        return Err(BackupError::Target { name: new.name.clone(), problem });
+    }
     let mut restore = Restore { mds, series, backup, cancel: pin!(cancel) };
-    let id = short_hash(&format!("{name} {pool} {}", backup.manifest.run));
-    let staging = format!("restoring-{id:016x}");
-    let result = restore.create(name, pool, &staging).await;
-    for temporary in [format!("{staging}@{PROBE}"), format!("{staging}@{COMPLETE}"), staging] {
-        if let Err(error) = mds.delete_volume(&*temporary).await {
-            (series.warn)(format!("cannot delete the temporary {temporary}: {error}"));
-        }
+    let staging = restore.create_staging(new).await?;
+    let result = restore.fill(&staging, &new.name).await;
+    if result.is_err()
+        && let Err(error) = restore.delete_staging(&staging).await
+    {
+        (series.warn)(format!("cannot delete the temporary {}: {error}", staging.name));
     }
     result
 }
@@ -77,6 +87,10 @@ pub async fn restore_over(
     if let Err(problem) = series.check_decryption(manifest, &volume.master_key) {
         return refusal(problem);
     }
+    let limits = limits_of(manifest);
+    if limits != VolumeLimits::default() && limits != volume.limits.unwrap_or_default().into() {
+        (series.warn)(format!("volume {name:?} keeps its own rate limits; the backup has {limits}"));
+    }
     let mut is_changed = false;
     let overwrite = async |target: &Volume| {
         if verifies {
@@ -87,12 +101,16 @@ pub async fn restore_over(
         download(series, backup, target).await
     };
     let mut restore = Restore { mds, series, backup, cancel: pin!(cancel) };
-    match restore.with_target(&volume, overwrite).await {
+    match restore.with_target(&volume, None, overwrite).await {
         Err(error) if is_changed => {
             Err(BackupError::Overwritten { name: name.to_owned(), source: error.into() })
         }
-        result => result.map(|()| volume),
+        result => result.map(|_| volume),
     }
+}
+
+fn limits_of(manifest: &Manifest) -> VolumeLimits {
+    manifest.settings.as_ref().and_then(|settings| settings.limits).unwrap_or_default().into()
 }
 
 fn check_is_volume(series: &Series, backup: &Backup) -> Result<(), BackupError> {
@@ -141,63 +159,111 @@ struct Restore<'a> {
 }
 
 impl Restore<'_> {
-    /// The caller deletes `staging` and its snapshot.
-    async fn create(
-        &mut self,
-        name: &str,
-        pool: &str,
-        staging: &str,
-    ) -> Result<proto::Volume, BackupError> {
-        let (mds, series, backup) = (self.mds, self.series, self.backup);
-        if optional(mds.get_volume(name).await)?.is_some() {
-            let problem = "exists: choose another name, or pass --overwrite".to_owned();
-            return Err(BackupError::Target { name: name.to_owned(), problem });
+    /// Replaces that of an earlier restore under the same name. Warns of each setting of the backup
+    /// that this cluster cannot give it.
+    async fn create_staging(&mut self, new: &NewVolume) -> Result<proto::Volume, BackupError> {
+        let (mds, manifest, warn) = (self.mds, &self.backup.manifest, &self.series.warn);
+        let name = staging_volume(short_hash(&new.name));
+        let earlier = optional(mds.get_volume(&*name).await)?;
+        if let Some(earlier) = &earlier {
+            self.delete_staging(earlier).await?;
         }
-        let complete = format!("{staging}@{COMPLETE}");
-        let mut create = CreateVolume {
-            owner: None,
-            name: staging.to_owned(),
-            pool: pool.to_owned(),
-            size: backup.manifest.size,
-            limits: VolumeLimits::default(),
-            stripe_unit: backup.manifest.stripe_unit.try_into().unwrap_or_default(),
-            source: None,
-            encrypted: backup.manifest.key.is_some(),
-            host: String::new(),
-        };
-        if optional(mds.get_volume(&*complete).await)?.is_none() {
-            let volume = mds.create_volume(create.clone()).await?;
-            if !volume.tenant.is_empty() {
-                // The tenant's quota may not allow a snapshot. Find that out before the download.
-                self.snapshot(&volume, PROBE).await?;
-                mds.delete_volume(&*format!("{staging}@{PROBE}")).await?;
+        let Settings { pool, host, tenant, .. } = *manifest.settings.clone().unwrap_or_default();
+        let mut owner = new.tenant.clone();
+        if owner.is_none() && !tenant.is_empty() {
+            let mut all = mds.tenants().await?.into_iter().filter_map(|status| status.tenant);
+            match all.any(|it| it.name == tenant) {
+                true => owner = Some(tenant),
+                false => warn(format!("the volume does not get the backup's tenant {tenant:?}, which is unknown here")),
             }
-            // No discard: an interrupted attempt has written only the same data.
-            self.with_target(&volume, async |target| download(series, backup, target).await)
-                .await?;
-            self.snapshot(&volume, COMPLETE).await?;
         }
-        // First, because the pool may have no room to provision both volumes.
-        mds.delete_volume(staging).await?;
-        (create.name, create.source) = (name.to_owned(), Some(complete.as_str().into()));
-        let mut waits = 0..RELEASE_SECONDS_MAX;
+        let mut create = CreateVolume {
+            owner: owner.map(owner::By::Tenant),
+            name,
+            pool: new.pool.clone().unwrap_or(pool),
+            size: manifest.size,
+            // They would slow the restore down.
+            limits: VolumeLimits::default(),
+            stripe_unit: manifest.stripe_unit.try_into().unwrap_or_default(),
+            source: None,
+            encrypted: manifest.key.is_some(),
+            host,
+        };
         loop {
-            match mds.create_volume(create.clone()).await {
-                Err(error) if error.kind == MdsErrorKind::Exhausted && waits.next().is_some() => {}
+            let error = match self.create(&create, earlier.is_some() && create.host.is_empty()).await {
+                Err(BackupError::Mds(error)) => error,
+                created => return created,
+            };
+            let is_inherited = new.pool.is_none() && !create.pool.is_empty();
+            match error.kind {
+                MdsErrorKind::NotFound if is_inherited && error.to_string().contains("pool") => {
+                    warn(format!("the volume is in the default pool, not in {:?}: {error}", take(&mut create.pool)));
+                }
+                MdsErrorKind::Exhausted if !create.host.is_empty() => {
+                    warn(format!("the volume cannot be on its host {:?}: {error}", take(&mut create.host)));
+                }
+                _ => return Err(error.into()),
+            }
+        }
+    }
+
+    /// With `waits`, the pool may still be freeing a staging volume.
+    async fn create(&mut self, create: &CreateVolume, waits: bool) -> Result<proto::Volume, BackupError> {
+        let mut pauses = 0..if waits { RELEASE_SECONDS_MAX } else { 0 };
+        loop {
+            match self.mds.create_volume(create.clone()).await {
+                Err(error) if error.kind == MdsErrorKind::Exhausted && pauses.next().is_some() => {}
                 created => return Ok(created?),
             }
             self.pause().await?;
         }
     }
 
+    /// Spares a volume that has got its name, although the reply was lost.
+    async fn delete_staging(&self, staging: &proto::Volume) -> Result<(), BackupError> {
+        self.mds.delete_volume(&*format!("{}@{COMPLETE}", staging.name)).await?;
+        let found = optional(self.mds.get_volume(&*staging.name).await)?;
+        if let Some(found) = found.filter(|found| found.id == staging.id) {
+            self.fence_restores(&found).await?;
+            self.mds.delete_volume(id_of(&found.id)).await?;
+        }
+        Ok(())
+    }
+
+    async fn fill(&mut self, staging: &proto::Volume, name: &str) -> Result<proto::Volume, BackupError> {
+        let (mds, series, backup) = (self.mds, self.series, self.backup);
+        let limits = limits_of(&backup.manifest);
+        let work = async |target: &Volume| download(series, backup, target).await;
+        if self.with_target(staging, Some((name, limits)), work).await? {
+            return Ok(mds.get_volume(id_of(&staging.id)).await?);
+        }
+        // Below feature level 3 no volume can be renamed, so the new one is a clone.
+        let complete = self.snapshot(staging).await?;
+        // First, because the pool may have no room to provision both volumes.
+        mds.delete_volume(id_of(&staging.id)).await?;
+        let clone = CreateVolume {
+            name: name.to_owned(),
+            pool: String::new(),
+            size: 0,
+            limits,
+            stripe_unit: Default::default(),
+            source: Some(id_of(&complete.id).into()),
+            owner: None,
+            encrypted: false,
+            host: String::new(),
+        };
+        let volume = self.create(&clone, true).await?;
+        self.delete_staging(staging).await.map(|()| volume)
+    }
+
     /// Retries, so that one slow copyset does not void hours of download.
-    async fn snapshot(&mut self, volume: &proto::Volume, name: &str) -> Result<(), BackupError> {
+    async fn snapshot(&mut self, volume: &proto::Volume) -> Result<proto::Volume, BackupError> {
         let mut retries = 0..SNAPSHOT_RETRIES_MAX;
         loop {
-            match self.mds.create_snapshots([(id_of(&volume.id).into(), name.to_owned())]).await {
+            match self.mds.create_snapshots([(id_of(&volume.id).into(), COMPLETE.to_owned())]).await {
                 Err(error)
                     if error.kind == MdsErrorKind::Unavailable && retries.next().is_some() => {}
-                taken => return Ok(taken.map(drop)?),
+                taken => return Ok(taken?.pop().unwrap_or_default()),
             }
             self.pause().await?;
         }
@@ -210,25 +276,38 @@ impl Restore<'_> {
         }
     }
 
-    /// Runs `work` while the volume is attached and the backup is safe from retention.
+    /// A repeated restore fences the interrupted one, but no other user.
+    async fn fence_restores(&self, volume: &proto::Volume) -> Result<(), BackupError> {
+        for session in volume.sessions.iter().filter(|it| restored_run(&it.node).is_some()) {
+            self.mds.detach(SessionId(session.id), id_of(&volume.id)).await?;
+        }
+        Ok(())
+    }
+
+    /// Runs `work` while the volume is attached and the backup is safe from retention. Then records the
+    /// restore with `finish`, and returns whether the feature level has allowed that.
     async fn with_target(
         &mut self,
         volume: &proto::Volume,
+        finish: Option<(&str, VolumeLimits)>,
         work: impl AsyncFnOnce(&Volume) -> Result<(), BackupError>,
-    ) -> Result<(), BackupError> {
+    ) -> Result<bool, BackupError> {
         let (mds, series, backup) = (self.mds, self.series, self.backup);
         let manifest = &backup.manifest;
-        // A repeated restore fences the interrupted one, but no other user.
-        for session in volume.sessions.iter().filter(|it| it.node.starts_with(RESTORE_PREFIX)) {
-            mds.detach(SessionId(session.id), id_of(&volume.id)).await?;
-        }
+        self.fence_restores(volume).await?;
         let attach = AttachOptions { node: restore_node(manifest.run), ..AttachOptions::default() };
         let protected = async |target: &Volume| {
             let checked_work = async {
                 series.check_present(manifest).await?;
                 work(target).await
             };
-            while_marked(series, backup, &mut self.cancel, checked_work).await
+            while_marked(series, backup, &mut self.cancel, checked_work).await?;
+            let records = Feature::RecordedRestores.is_enabled_at(target.session().feature_level);
+            if records {
+                let origin = Origin { source_id: manifest.volume_id.clone(), ..Origin::default() };
+                mds.record_restore(id_of(&volume.id), origin, finish).await?;
+            }
+            Ok(records)
         };
         attached(mds, volume, &attach, protected).await
     }

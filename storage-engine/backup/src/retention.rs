@@ -28,16 +28,16 @@ pub const MARKER_PERIOD: Duration = Duration::from_secs(60);
 /// A restore must also work from a bucket that is too full or degraded to accept writes.
 const RESTORE_MARKER_TIMEOUT: Duration = Duration::from_secs(10);
 /// Starts the key of a restore's marker and the node name of its session. The run follows.
-pub const RESTORE_PREFIX: &str = "restore.";
+const RESTORE_PREFIX: &str = "restore.";
 
 /// The node name of a session that restores the backup made by `run`.
 pub fn restore_node(run: u64) -> String {
     format!("{RESTORE_PREFIX}{run:016x}")
 }
 
-/// The run in a restore's node name or marker key.
-fn restored_run(name: &str) -> Option<u64> {
-    let run = name.strip_prefix(RESTORE_PREFIX)?.split('.').next()?;
+/// The run in a restore's marker key, or in its node name, which may follow a tenant's prefix.
+pub fn restored_run(name: &str) -> Option<u64> {
+    let run = name.rsplit('_').next()?.strip_prefix(RESTORE_PREFIX)?.split('.').next()?;
     u64::from_str_radix(run, 16).ok()
 }
 
@@ -96,7 +96,8 @@ impl Activity {
         let markers = series.markers.list().await?;
         let now = markers.iter().find(|marker| marker.key == own).map(|marker| marker.modified);
         let mut activity = Self { is_backup_running: now.is_none(), restored: HashSet::new() };
-        for marker in markers {
+        let is_marker = |key| restored_run(key).is_some() || u64::from_str_radix(key, 16).is_ok();
+        for marker in markers.iter().filter(|marker| is_marker(&marker.key)) {
             if marker.key == own || now.is_some_and(|now| marker.modified + MARKER_LIFETIME < now) {
                 series.markers.delete(&marker.key).await?;
             } else if let Some(run) = restored_run(&marker.key) {

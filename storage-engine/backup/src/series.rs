@@ -7,15 +7,17 @@ use std::time::{Duration, UNIX_EPOCH};
 use bytes::Bytes;
 use curve_bucket::{BucketError, Objects};
 use curve_client::MdsClient;
+use curve_wire::proto::Origin;
 use futures::{Stream, StreamExt, TryStreamExt, stream};
 
 use crate::format::{Key, SEGMENT, Segment, is_intact, unseal};
 use crate::index::Index;
 use crate::inventory::Inventory;
 use crate::keys::Ciphers;
-use crate::{BackupError, Manifest, SEGMENTS_IN_FLIGHT, SeriesName, files, layer};
+use crate::{BackupError, Manifest, SEGMENTS_IN_FLIGHT, SeriesName, files, layer, lineage};
 
 const MANIFESTS: &str = "_backups";
+const CANDIDATES_SHOWN: usize = 8;
 /// Concurrent requests without much data.
 pub const REQUESTS_MAX: usize = 32;
 
@@ -26,6 +28,8 @@ pub struct Series {
     /// Those of an encrypted backup are readable only after `unlock`.
     pub(crate) data: Objects,
     pub(crate) keys: Objects,
+    /// Shared by all series under the prefix.
+    pub(crate) retired_keys: Objects,
     pub(crate) ciphers: Ciphers,
     pub(crate) may_decrypt: bool,
     pub(crate) markers: Objects,
@@ -72,6 +76,7 @@ impl Series {
             manifests: part(MANIFESTS),
             data: part("_data"),
             keys: part("_keys"),
+            retired_keys: bucket.directory("_retired-keys"),
             ciphers: Ciphers::default(),
             may_decrypt: false,
             markers: part("_running"),
@@ -134,20 +139,36 @@ impl Series {
         Ok(listing)
     }
 
-    /// The named backup, or the latest.
+    /// The named backup, or the latest. Never chooses among several sources.
     pub async fn find(&self, name: Option<&str>) -> Result<Backup, BackupError> {
+        let mut found = self.candidates(name).await?;
+        let (series, count) = (self.name.to_string(), found.len());
+        if count == 1 {
+            return Ok(found.remove(0));
+        }
+        let shown = found.iter().skip(count.saturating_sub(CANDIDATES_SHOWN));
+        let latest = Vec::from_iter(shown.map(|it| format!("{series}@{}", it.name))).join(", ");
+        Err(BackupError::Ambiguous { series, count, latest })
+    }
+
+    /// The named backup, or the latest of each source that no restore has replaced. Never empty.
+    pub async fn candidates(&self, name: Option<&str>) -> Result<Vec<Backup>, BackupError> {
         let (found, shown) = match name {
-            Some(name) => (self.get(name.to_owned()).await?, format!("{}@{name}", self.name)),
-            None => (self.latest().await?, format!("in series {}", self.name)),
+            Some(name) => (Vec::from_iter(self.get(name.to_owned()).await?), format!("{}@{name}", self.name)),
+            None => {
+                let backups = self.list_with_latest().await?;
+                let found = lineage::candidates(&backups).into_iter().cloned().collect();
+                (found, format!("in series {}", self.name))
+            }
         };
-        found.ok_or(BackupError::NotFound(shown))
+        if found.is_empty() { Err(BackupError::NotFound(shown)) } else { Ok(found) }
     }
 
     /// Fails if an unreadable manifest might be that of the latest backup. It is not if it was
     /// written before both the snapshot and the manifest of a readable one.
-    async fn latest(&self) -> Result<Option<Backup>, BackupError> {
-        let Listing { mut backups, mut unreadable } = self.list().await?;
-        let Some(error) = unreadable.pop() else { return Ok(backups.pop()) };
+    async fn list_with_latest(&self) -> Result<Vec<Backup>, BackupError> {
+        let Listing { backups, mut unreadable } = self.list().await?;
+        let Some(error) = unreadable.pop() else { return Ok(backups) };
         let objects = self.manifests.list().await?;
         let Some(latest) = backups.last() else { return Err(error) };
         let Some(own) = objects.iter().find(|object| object.key == latest.name) else {
@@ -159,7 +180,13 @@ impl Series {
         if others.any(|object| object.modified > taken.min(own.modified)) {
             return Err(error);
         }
-        Ok(backups.pop())
+        (self.warn)(format!("an earlier backup, which may be of another source, is unreadable: {error}"));
+        Ok(backups)
+    }
+
+    /// The `continues_unix_ms` of a new manifest, whose source has this origin.
+    pub(crate) async fn continues_since(&self, new: &Manifest, origin: Option<&Origin>) -> Result<u64, BackupError> {
+        Ok(lineage::continues_since(&self.list().await?.backups, new, origin))
     }
 
     pub(crate) async fn get(&self, name: String) -> Result<Option<Backup>, BackupError> {

@@ -336,6 +336,32 @@ async fn retention_spares_other_volumes_and_the_data_of_a_newer_format() {
 }
 
 #[tokio::test]
+async fn the_fields_of_level_3_settle_the_latest_backup_and_keep_settings_and_keys() {
+    let world = World::new();
+    world.load(include_str!("tests/level_3.txt")).await;
+    let settings = world.series.find(None).await.expect("the latest").manifest.settings.expect("settings");
+    assert_eq!([settings.pool, settings.host, settings.tenant], ["fast", "node1", "team"]);
+    assert_eq!(settings.limits.and_then(|limits| limits.iops), Some(500));
+    assert_eq!(world.series.read_retired_keys().await.expect("keys")[0].master_key, "file:new");
+    world.series.delete("restored").await.expect("delete");
+    let error = world.series.find(None).await.expect_err("two sources").to_string();
+    assert!(error.ends_with("db/data@lost, db/data@empty"), "{error}");
+}
+
+#[tokio::test]
+async fn deleting_a_backup_spares_objects_that_curve_has_not_written() {
+    let mut world = World::new();
+    let backup = world.back_up(&[(0, 1)]).await;
+    let foreign = ["db/data/_data/authors.yml", "db/data/_keys/id_rsa"];
+    for key in foreign {
+        world.bucket.put(key, "mine".into()).await.expect("put");
+    }
+    world.series.delete(&backup.name).await.expect("delete");
+    assert!(world.series.collect_garbage().await.expect("collect"));
+    assert_eq!(Vec::from_iter(world.objects().await.into_keys()), foreign);
+}
+
+#[tokio::test]
 async fn format_1_restores() {
     let world = World::new();
     world.load(include_str!("tests/format_1.txt")).await;

@@ -13,7 +13,7 @@ use curve_types::VolumeId;
 use curve_wire::feature_level::Feature;
 use curve_wire::proto;
 
-use crate::format::{Format, Intent, random_run};
+use crate::format::{Format, Intent, Settings, random_run};
 use crate::upload::{Source, UploadOptions, upload};
 use crate::{Backup, BackupError, Manifest, Series};
 
@@ -150,7 +150,7 @@ async fn back_up_snapshot(
     let node = format!("backup.{:016x}", random_run());
     let attach = AttachOptions { node, read_only: true, ..AttachOptions::default() };
     let store_key = async |source: &Volume| match source.session().is_encrypted() {
-        true => series.store_key(mds.data_key(source.session()).await?).await.map(Some),
+        true => series.store_key(mds.backup_key(source.session()).await?).await.map(Some),
         false => Ok(None),
     };
     let replaces = match find_existing(series, name, &snapshot.id, options).await? {
@@ -194,6 +194,12 @@ async fn back_up_snapshot(
     let mut backup = Backup { name: name.to_owned(), manifest };
     let work = async |source: &Volume| {
         backup.manifest.key = store_key(source).await?;
+        if Feature::RecordedRestores.is_enabled_at(source.session().feature_level) {
+            backup.manifest.settings = Some(settings_of(snapshot).into());
+        }
+        if let Some(origin) = snapshot.origins.last() {
+            backup.manifest.continues_unix_ms = series.continues_since(&backup.manifest, Some(origin)).await?;
+        }
         let is_windowed = Feature::WindowedBackups.is_enabled_at(source.session().feature_level);
         let format = if is_windowed { Format::Windowed } else { Format::Flat };
         let options = UploadOptions { bases: &bases, age_max: options.data_age_max, format };
@@ -205,6 +211,15 @@ async fn back_up_snapshot(
         let _ = series.collect_garbage().await;
     }
     Ok(backup)
+}
+
+fn settings_of(snapshot: &proto::Volume) -> Settings {
+    Settings {
+        pool: snapshot.pool_name.clone(),
+        host: snapshot.local.as_ref().map(|place| place.host.clone()).unwrap_or_default(),
+        tenant: snapshot.tenant.clone(),
+        limits: snapshot.snapshot.as_ref().and_then(|info| info.limits),
+    }
 }
 
 /// What the bucket has under the name of a new backup.

@@ -1,4 +1,4 @@
-//! The keys that an MDS has, and what it protects with them. None of them is in the replicated state.
+//! The keys that an MDS has, and what it protects with them. The replicated state has none in plain text.
 //!
 //! Master keys wrap the data keys of volumes and file systems (`master`, `vault`). Cluster keys
 //! authenticate data connections and protect S3 keys (`cluster`); they are always local, so that

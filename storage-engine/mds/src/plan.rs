@@ -13,6 +13,7 @@ mod placement;
 mod recover;
 mod repair;
 mod repeated_split;
+pub mod restores;
 mod scrub;
 mod space;
 mod split;
@@ -95,6 +96,7 @@ pub fn plan(view: ClusterView<'_>) -> Plan {
     commands.extend(scrub::plan_scrubs(view));
     commands.extend(plan_forgotten_devices(view));
     commands.extend(plan_abandoned_snapshots(view));
+    commands.extend(restores::plan_deletions(view));
     commands.extend(local::plan_failed_creations(view));
     let forgettable = local::forgettable(view);
     commands.extend(forgettable.iter().map(|id| Kind::ForgetVolume(id.to_wire())));

@@ -55,7 +55,7 @@ mod wal_ends;
 
 use curve_types::ClusterId;
 use curve_wire::feature_level::Feature;
-use curve_wire::proto::EncryptionMode;
+use curve_wire::proto::{EncryptionMode, WrappedKey};
 
 use crate::log::ClusterKeySwitch;
 
@@ -104,6 +104,8 @@ pub struct State {
     pub encryption: EncryptionMode,
     /// `None` below feature level 2.
     pub cluster_key: Option<ClusterKeySwitch>,
+    /// Earlier master keys, each wrapped by a later one, oldest first. Backups may still need them.
+    pub retired_keys: Vec<WrappedKey>,
     /// The parts of a large copy that an unfinished restore has logged.
     restore_parts: Vec<u8>,
     replies: ReplyCache,
@@ -112,6 +114,12 @@ pub struct State {
 impl State {
     pub fn has_feature(&self, feature: Feature) -> bool {
         feature.is_enabled_at(self.feature_level)
+    }
+
+    /// Adds those that are new.
+    pub fn retire_keys(&mut self, mut keys: Vec<WrappedKey>) {
+        keys.retain(|key| !self.retired_keys.contains(key));
+        self.retired_keys.extend(keys);
     }
 
     pub fn capacity(&self) -> Capacity<'_> {

@@ -99,6 +99,11 @@ pub enum Feature {
     RepeatedSplits,
     /// Devices grow in place, which gives them format 2.
     DeviceGrowth,
+    /// The MDS stores the origins of restored volumes and directories and the rate limits of snapshots,
+    /// renames staging volumes, and confines the certificates of restores. Manifests have settings.
+    RecordedRestores,
+    /// The MDS and the backups' buckets store earlier master keys, wrapped by later ones.
+    RetiredKeys,
 }
 
 impl Feature {
@@ -143,7 +148,7 @@ impl Feature {
             | Self::CommitHistory
             | Self::RepeatedSplits
             | Self::LifecycleCursor => 2,
-            Self::DeviceGrowth => 3,
+            Self::DeviceGrowth | Self::RecordedRestores | Self::RetiredKeys => 3,
         }
     }
 

@@ -220,7 +220,7 @@ impl Authority {
         self.issue_with_volumes((role, name), &[], validity)
     }
 
-    /// As `issue_for`. Only the role `gateway` has use for `volumes`.
+    /// As `issue_for`. `volumes` confine the roles `gateway` and `tenant`.
     pub fn issue_with_volumes(
         &self,
         (role, name): (Role, &str),

@@ -32,6 +32,16 @@ pub fn tenant_name(stored: &str) -> &str {
     if stored.is_empty() { DEFAULT_TENANT } else { stored }
 }
 
+/// The name of the volume that a restore fills. The MDS deletes it if the restore is killed.
+pub fn staging_volume(number: u64) -> String {
+    format!("restoring-{number:016x}")
+}
+
+pub fn is_staging_volume(name: &str) -> bool {
+    let number = name.rsplit_once('-').and_then(|(_, hex)| u64::from_str_radix(hex, 16).ok());
+    number.is_some_and(|number| staging_volume(number) == name)
+}
+
 /// Parses an age into seconds. The error names the field.
 pub fn parse_age(field: &str, text: &str) -> Result<u64, String> {
     match parse_duration(text, AGES_SECS) {

@@ -11,7 +11,7 @@ use curve_client::{MdsClient, VolumeBy};
 use curve_fs::{FsError, MetadataClient, SnapshotError, SnapshotReader, TreeWriter};
 use curve_types::{ByteSize, Ino};
 use curve_wire::feature_level::Feature;
-use curve_wire::proto::{DirectoryEntry, FileAttributes, FileSnapshot, MakeFile, Slice};
+use curve_wire::proto::{DirectoryEntry, FileAttributes, FileSnapshot, FileSystem, MakeFile, Origin, Slice};
 use tokio::time::{Instant, sleep};
 
 use super::{Change, Snapshot, Source, Target, UploadOptions, extract, upload};
@@ -75,7 +75,7 @@ pub async fn back_up_files(
         return Err(SnapshotError::Level.into());
     }
     let reader = SnapshotReader::attach(mds, id_of(&info.id).into(), &reader_node(&name)).await?;
-    let run = Run { mds, series, options, file_system: info.id, reader: Arc::new(reader) };
+    let run = Run { mds, series, options, file_system: info, reader: Arc::new(reader) };
     let result = match source {
         FileSource::Directory(_, path) => run.back_up_directory(path, &name).await,
         FileSource::Snapshot(..) => match run.client().snapshot(&name).await {
@@ -98,11 +98,16 @@ fn snapshot_id(snapshot: &FileSnapshot) -> Bytes {
     [snapshot.id.to_be_bytes(), snapshot.created_ns.to_be_bytes()].concat().into()
 }
 
+/// Stands for a directory as the ID of a volume does.
+fn source_id(file_system: &[u8], directory: u64) -> Bytes {
+    sha256(&[file_system, &directory.to_be_bytes()].concat()).slice(..16)
+}
+
 struct Run<'a> {
     mds: &'a MdsClient,
     series: &'a Series,
     options: &'a BackupOptions,
-    file_system: Bytes,
+    file_system: FileSystem,
     reader: Arc<SnapshotReader>,
 }
 
@@ -111,9 +116,21 @@ impl Run<'_> {
         self.reader.client()
     }
 
-    /// Stands for a directory as the ID of a volume does.
-    fn volume_id(&self, directory: u64) -> Bytes {
-        sha256(&[&self.file_system[..], &directory.to_be_bytes()].concat()).slice(..16)
+    /// A file system that was recovered from a metadata copy has the inode numbers of the original.
+    async fn continues_since(&self, new: &Manifest, directory: u64) -> Result<u64, BackupError> {
+        let FileSystem { id, bucket, created_unix_ms, feature_level, .. } = &self.file_system;
+        let recovered = bucket.iter().filter(|it| !it.origin.is_empty()).map(|bucket| Origin {
+            source_id: source_id(&bucket.origin, directory),
+            restored_unix_ms: *created_unix_ms,
+            directory,
+            ..Origin::default()
+        });
+        let restored = self.mds.get_volume(id_of(id)).await?.origins;
+        let origins = Vec::from_iter(recovered.chain(restored));
+        if origins.is_empty() || !Feature::RecordedRestores.is_enabled_at(*feature_level) {
+            return Ok(0);
+        }
+        self.series.continues_since(new, origins.iter().rfind(|it| it.directory == directory)).await
     }
 
     async fn back_up_directory(&self, path: &str, snapshot: &str) -> Result<Backup, BackupError> {
@@ -123,7 +140,7 @@ impl Run<'_> {
             }
             found => found?,
         };
-        let volume_id = self.volume_id(directory);
+        let volume_id = source_id(&self.file_system.id, directory);
         let mut earlier = self.series.list().await?.backups;
         earlier.retain(|backup| backup.manifest.volume_id == volume_id);
         let request_id = self.options.request_id.as_ref();
@@ -170,7 +187,7 @@ impl Run<'_> {
     ) -> Result<(), BackupError> {
         // In this order, because a backup attaches before it takes its snapshot.
         let snapshots = self.client().snapshots().await?;
-        let mut sessions = self.mds.get_file_system(id_of(&self.file_system)).await?.mounts;
+        let mut sessions = self.mds.get_file_system(id_of(&self.file_system.id)).await?.mounts;
         sessions.retain(|session| session.last_seen_ms < RUNNING_MS);
         for snapshot in snapshots {
             let node = reader_node(&snapshot.name);
@@ -188,7 +205,7 @@ impl Run<'_> {
 
     async fn back_up(&self, snapshot: &FileSnapshot, name: &str) -> Result<Backup, BackupError> {
         let (series, options) = (self.series, self.options);
-        let key = match self.reader.data_key().await? {
+        let key = match self.reader.backup_key(self.mds).await? {
             Some(key) => Some(series.store_key(key).await?),
             None => None,
         };
@@ -199,8 +216,8 @@ impl Run<'_> {
         };
         let quota = snapshot.quota.unwrap_or_default();
         let (bytes_max, inodes_max) = (quota.bytes_max, quota.inodes_max);
-        let manifest = Manifest {
-            volume_id: self.volume_id(snapshot.directory),
+        let mut manifest = Manifest {
+            volume_id: source_id(&self.file_system.id, snapshot.directory),
             snapshot_id: snapshot_id(snapshot),
             // An estimate of the data, for the progress.
             size: quota.bytes.saturating_sub(quota.hole_bytes),
@@ -210,6 +227,7 @@ impl Run<'_> {
             key,
             ..Manifest::default()
         };
+        manifest.continues_unix_ms = self.continues_since(&manifest, snapshot.directory).await?;
         let snapshots = self.client().snapshots().await?;
         let options = UploadOptions {
             snapshots: &Vec::from_iter(snapshots.iter().map(|it| (snapshot_id(it), it.id))),
@@ -261,7 +279,17 @@ pub async fn restore_files(
         // This session shows the restore to retention even if the keys cannot write a marker.
         let node = restore_node(backup.manifest.run);
         let witness = MetadataClient::attach_briefly(mds, by.clone(), &node).await?;
-        let filled = fill(series, backup, target, &writer, limits, cancel).await;
+        let begin = async {
+            let top = writer.begin(limits.0, limits.1).await?;
+            // Before the download, so that the files are removed if this process is killed.
+            if Feature::RecordedRestores.is_enabled_at(info.feature_level) {
+                let source_id = backup.manifest.volume_id.clone();
+                let origin = Origin { source_id, directory: top.0, ..writer.origin() };
+                mds.record_restore(id_of(&info.id), origin, None).await?;
+            }
+            Ok(top)
+        };
+        let filled = fill(series, backup, target, &writer, begin, cancel).await;
         witness.detach().await;
         filled
     };
@@ -275,11 +303,11 @@ async fn fill(
     backup: &Backup,
     target: &FileTarget,
     writer: &Arc<TreeWriter>,
-    (bytes_max, inodes_max): (u64, u64),
+    begin: impl Future<Output = Result<Ino, BackupError>>,
     cancel: impl Future<Output = ()>,
 ) -> Result<(), BackupError> {
     let work = async {
-        let top = writer.begin(bytes_max, inodes_max).await?;
+        let top = begin.await?;
         let files = extract::run(series, &backup.manifest, writer.clone(), top);
         while_marked(series, backup, cancel, files).await?;
         match target.replaces {

@@ -2,7 +2,7 @@
 
 use curve_crypto::SecretKey;
 use curve_wire::proto::mds_keys_client::MdsKeysClient;
-use curve_wire::proto::{self, GetDataKeyRequest, WrappedKey};
+use curve_wire::proto::{self, GetDataKeyRequest, UnwrapKeyRequest, WrappedKey};
 
 use super::volumes::id_bytes;
 use super::{MdsClient, MdsError, MdsErrorKind};
@@ -13,6 +13,8 @@ use crate::{BlockError, Session};
 pub struct DataKey {
     pub key: SecretKey,
     pub wrapped: WrappedKey,
+    /// The cluster's earlier master keys, wrapped. Only from [`MdsClient::backup_key`].
+    pub retired: Vec<WrappedKey>,
 }
 
 impl DataKey {
@@ -20,7 +22,7 @@ impl DataKey {
         let wrapped = reply.wrapped.unwrap_or_default();
         let key = SecretKey::from_slice(&reply.key).filter(|key| key.id()[..] == wrapped.id);
         let key = key.ok_or_else(|| MdsError::malformed(step, "the key does not match its id"))?;
-        Ok(Self { key, wrapped })
+        Ok(Self { key, wrapped, retired: reply.retired })
     }
 }
 
@@ -28,8 +30,18 @@ impl MdsClient {
     /// The data key of a session's volume or file system. A missing master key counts as an outage,
     /// so that a resumed attachment waits for it instead of losing its writes.
     pub async fn data_key(&self, session: &Session) -> Result<DataKey, BlockError> {
+        self.key_of(session, false).await
+    }
+
+    /// The same key, wrapped for the tenant that owns the volume now.
+    pub async fn backup_key(&self, session: &Session) -> Result<DataKey, BlockError> {
+        self.key_of(session, true).await
+    }
+
+    async fn key_of(&self, session: &Session, for_backup: bool) -> Result<DataKey, BlockError> {
         const STEP: &str = "get the data key";
         let request = GetDataKeyRequest {
+            for_backup,
             volume_id: id_bytes(session.volume),
             session: session.id.0,
             cluster_id: session.cluster.to_bytes().to_vec().into(),
@@ -46,10 +58,12 @@ impl MdsClient {
         })
     }
 
-    /// Decrypts the data key of a backup.
-    pub async fn unwrap_key(&self, wrapped: WrappedKey) -> Result<DataKey, MdsError> {
+    /// Decrypts the data key of a backup. `retired` are the earlier master keys in its bucket.
+    pub async fn unwrap_key(&self, wrapped: WrappedKey, retired: Vec<WrappedKey>) -> Result<DataKey, MdsError> {
         const STEP: &str = "unwrap the data key";
-        let reply = self.call_fencing(STEP, wrapped, |channel, request| async move {
+        let WrappedKey { id, master_key, ciphertext } = wrapped;
+        let request = UnwrapKeyRequest { id, master_key, ciphertext, retired };
+        let reply = self.call_fencing(STEP, request, |channel, request| async move {
             MdsKeysClient::new(channel).unwrap_key(request).await
         });
         DataKey::of_reply(STEP, reply.await?)

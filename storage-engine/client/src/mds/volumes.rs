@@ -10,7 +10,7 @@ use curve_wire::proto::{
     RenewSessionResponse, ResizeVolumeRequest, RollbackRequest, SetLimitsRequest, UnpublishRequest,
     Volume, VolumeRef, VolumeUsage, volume_ref,
 };
-use curve_wire::proto::{Owner, owner};
+use curve_wire::proto::{Origin, Owner, RecordRestoreRequest, owner};
 
 use super::leader::ANSWER_BYTES_MAX;
 use super::{MdsClient, MdsError, request_id};
@@ -198,6 +198,28 @@ impl MdsClient {
         let request = RollbackRequest { volume, snapshot, request_id: request_id() };
         self.call_fencing("roll back volume", request, |channel, request| async move {
             MdsVolumeClient::new(channel).rollback(request).await
+        })
+        .await
+    }
+
+    /// Records the origin of a restored volume, or of a directory of a file system. With `finish`, a
+    /// staging volume gets that name and those limits.
+    pub async fn record_restore(
+        &self,
+        volume: VolumeId,
+        origin: Origin,
+        finish: Option<(&str, VolumeLimits)>,
+    ) -> Result<Volume, MdsError> {
+        let (name, limits) = finish.unwrap_or_default();
+        let request = RecordRestoreRequest {
+            volume: Some(VolumeBy::Id(volume).into()),
+            origin: Some(origin),
+            name: name.to_owned(),
+            limits: Some(limits.into()),
+            request_id: request_id(),
+        };
+        self.call("record the restore", request, |channel, request| async move {
+            MdsVolumeClient::new(channel).record_restore(request).await
         })
         .await
     }

@@ -17,6 +17,9 @@ use crate::lifetime;
 use crate::output::{self, Format, OutputArgs, print_error, table};
 use crate::progress;
 
+/// Enough of a source's ID to tell those of one series apart.
+const SOURCE_DIGITS: usize = 8;
+
 #[derive(clap::Args)]
 #[command(after_help = "Example:
   curve backup list --bucket backups --endpoint https://minio.example.com")]
@@ -56,7 +59,7 @@ enum Verb {
     #[command(after_help = "Example:
   curve backup verify data --bucket backups")]
     Verify {
-        /// Without a name, the latest backup of the series.
+        /// Without a name, the latest backup of each source among which a restore must choose.
         #[arg(value_name = "SERIES[@NAME]")]
         backup: BackupRef,
         #[command(flatten)]
@@ -121,10 +124,13 @@ pub fn run(Args { output, verb }: Args) -> Result<()> {
             }
             Verb::Verify { backup: BackupRef { series, name }, bucket, cluster } => {
                 let series = open_series(bucket, series, &cluster).await?;
-                let backup = series.find(name.as_deref()).await?;
-                let name = series.name.clone();
-                series.with_progress(progress::transfer("verify")).verify(&backup.manifest).await?;
-                print(output.output, &[(name, backup)])
+                let mut verified = Vec::new();
+                for backup in series.candidates(name.as_deref()).await? {
+                    let shown = series.clone().with_progress(progress::transfer("verify"));
+                    shown.verify(&backup.manifest).await?;
+                    verified.push((series.name.clone(), backup));
+                }
+                print(output.output, &verified)
             }
             Verb::Delete { backup: BackupRef { series, name }, bucket, cluster } => {
                 let name =
@@ -191,9 +197,11 @@ pub fn print(format: Format, backups: &[(SeriesName, Backup)]) -> Result<()> {
         let [size, uploaded] =
             [manifest.size, manifest.uploaded].map(|bytes| ByteSize(bytes).to_string());
         let files = manifest.tree.map_or("-".to_owned(), |tree| tree.files.to_string());
-        vec![format!("{series}@{name}"), time_text(manifest.created_unix_ms), size, uploaded, files]
+        let (created, mut source) = (time_text(manifest.created_unix_ms), id_text(&manifest.volume_id));
+        source.truncate(SOURCE_DIGITS);
+        vec![format!("{series}@{name}"), created, size, uploaded, files, source]
     };
-    let head = ["BACKUP", "CREATED", "SIZE", "UPLOADED", "FILES"];
+    let head = ["BACKUP", "CREATED", "SIZE", "UPLOADED", "FILES", "SOURCE"];
     let text = || table(&head, &Vec::from_iter(backups.iter().map(row)));
     output::print(format, || backups.iter().map(json).collect(), text)
 }

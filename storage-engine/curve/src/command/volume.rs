@@ -167,7 +167,8 @@ struct CreateArgs {
     /// Pool. Defaults to "default", or with --from to the snapshot's pool.
     #[arg(long)]
     pool: Option<String>,
-    /// Clone this snapshot. The time this takes does not depend on the amount of data.
+    /// Clone this snapshot, with its volume's rate limits. The time this takes does not depend on the
+    /// amount of data.
     #[arg(long, value_name = "VOLUME@SNAPSHOT")]
     from: Option<SnapshotName>,
     /// Consecutive bytes stored in one chunk before moving on to another disk: a power of two
@@ -188,20 +189,24 @@ struct CreateArgs {
     limits: LimitArgs,
 }
 
-impl From<CreateArgs> for CreateVolume {
-    fn from(args: CreateArgs) -> Self {
-        Self {
-            name: args.name,
-            pool: args.pool.unwrap_or_default(),
-            size: args.size.map_or(0, whole_sectors),
-            limits: args.limits.change().apply_to(VolumeLimits::default()),
-            stripe_unit: args.stripe_unit.unwrap_or_default(),
-            source: args.from.map(|snapshot| VolumeBy::from(&*snapshot.to_string())),
-            owner: args.tenant.map(proto::owner::By::Tenant),
-            encrypted: args.encrypted,
-            host: args.host.unwrap_or_default(),
-        }
-    }
+async fn create(args: CreateArgs, mds: &MdsClient) -> Result<proto::Volume> {
+    let source = args.from.map(|snapshot| VolumeBy::from(&*snapshot.to_string()));
+    let inherited = match source.clone() {
+        Some(source) => mds.get_volume(source).await?.snapshot.and_then(|info| info.limits),
+        None => None,
+    };
+    let volume = CreateVolume {
+        name: args.name,
+        pool: args.pool.unwrap_or_default(),
+        size: args.size.map_or(0, whole_sectors),
+        limits: args.limits.change().apply_to(inherited.unwrap_or_default().into()),
+        stripe_unit: args.stripe_unit.unwrap_or_default(),
+        source,
+        owner: args.tenant.map(proto::owner::By::Tenant),
+        encrypted: args.encrypted,
+        host: args.host.unwrap_or_default(),
+    };
+    Ok(mds.create_volume(volume).await?)
 }
 
 /// How a volume is attached.
@@ -237,7 +242,7 @@ pub fn run(args: Args) -> Result<()> {
             .await?;
         let mds = found.mds.clone();
         match verb {
-            Verb::Create(args) => print_one(format, &mds.create_volume(args.into()).await?, None),
+            Verb::Create(args) => print_one(format, &create(args, &mds).await?, None),
             Verb::Move { name, host, wait } => {
                 print_one(format, &local::move_to(&mds, &name, &host, wait).await?, None)
             }

@@ -12,13 +12,13 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use curve_client::MdsClient;
-use curve_types::Ino;
+use curve_types::{Ino, SessionId, VolumeId};
 use curve_wire::feature_level::Feature;
 use curve_wire::file::{WRITES_SETTLE_AFTER, mutation};
 use curve_wire::proto::policy_change::Kind as Report;
 use curve_wire::proto::{
     DataPolicy, FileSystemJobs, FileSystemUsage, Lifecycle, LifecycleCursor, LifecycleProgress,
-    LifecycleRun, SharedCache, Trash, Warmup, WarmupProgress,
+    LifecycleRun, Origin, SharedCache, Trash, Warmup, WarmupProgress,
 };
 use jiff::Timestamp;
 use parking_lot::Mutex;
@@ -30,7 +30,7 @@ use super::lifecycle::Progress;
 use super::warmup::{self, WarmupError};
 use super::{lifecycle, trash};
 use crate::error::FsError;
-use crate::metadata::{MetadataClient, snapshots};
+use crate::metadata::{MetadataClient, clone, snapshots};
 use crate::request::Request;
 use crate::shared_cache::CacheStore;
 use crate::volume::volume_id;
@@ -94,6 +94,7 @@ async fn serve(mds: MdsClient, node: String, mut jobs: watch::Receiver<FileSyste
             () = runner.follow(|policy| writable(policy)?.last_copy().map(drop), |()| runner.watch_owner()) => {}
             () = runner.follow(|policy| policy.cache.clone(), |it| runner.shrink_cache(it)) => {}
             () = runner.keep_accounts() => {}
+            () = runner.discard_abandoned_restores(file_system) => {}
         }
     };
     Box::pin(all).instrument(tracing::info_span!("jobs", %file_system)).await;
@@ -151,6 +152,31 @@ impl Runner {
             tracing::warn!(%error, "failed to report a background job to the MDS");
             sleep(RETRY).await;
         }
+    }
+
+    /// The MDS lists such a restore until its session is closed.
+    async fn discard_abandoned_restores(&self, file_system: VolumeId) {
+        loop {
+            let abandoned = self.jobs.borrow().abandoned_restores.clone();
+            for origin in abandoned {
+                if let Err(error) = Box::pin(self.discard_restore(file_system, &origin)).await {
+                    tracing::warn!(%error, "failed to remove the files of a killed restore");
+                }
+            }
+            sleep(PERIOD).await;
+        }
+    }
+
+    /// Leaves the files of a later restore to the same path alone.
+    async fn discard_restore(&self, file_system: VolumeId, origin: &Origin) -> Result<(), FsError> {
+        let (ancestors, name) = origin.path.rsplit_once('/').unwrap_or_default();
+        let top = format!("{ancestors}/{}{name}/{}", clone::STAGING_PREFIX, clone::RESTORED);
+        match self.client.directory(&top).await {
+            Ok(top) if top == Ino(origin.directory) => self.client.discard_clone(&origin.path).await?,
+            Err(error) if !error.is_missing() => return Err(error),
+            _ => {}
+        }
+        Ok(self.mds.detach(SessionId(origin.session), file_system).await?)
     }
 
     async fn warm_up(&self) {

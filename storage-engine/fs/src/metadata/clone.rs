@@ -29,6 +29,8 @@ use crate::request::Request;
 
 /// Precedes the clone's name in that of its staging directory.
 pub const STAGING_PREFIX: &str = ".curve-clone.";
+/// The name of a restored directory within its staging directory.
+pub const RESTORED: &str = "restore";
 const STAGING_MODE: u32 = libc::S_IFDIR | 0o700;
 /// Pages in progress. Their mutations share the syncs of the log.
 const CONCURRENCY: usize = 32;

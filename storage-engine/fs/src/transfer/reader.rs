@@ -34,8 +34,11 @@ impl SnapshotReader {
     }
 
     /// `None` if the file system is not encrypted.
-    pub async fn data_key(&self) -> Result<Option<DataKey>, FsError> {
-        self.client.blocks().encryption.data_key().await
+    pub async fn backup_key(&self, mds: &MdsClient) -> Result<Option<DataKey>, FsError> {
+        if !self.client.blocks().encryption.is_on() {
+            return Ok(None);
+        }
+        Ok(Some(mds.backup_key(self.client.session().files.session()).await?))
     }
 
     async fn query<Q: Query>(&self, snapshot: u64, ino: Ino, what: Q) -> Result<Q::Reply, FsError> {

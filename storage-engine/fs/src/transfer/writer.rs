@@ -6,18 +6,17 @@ use curve_client::{MdsClient, VolumeBy};
 use curve_types::Ino;
 use curve_wire::file::{INLINE_LEN_MAX, mutation};
 use curve_wire::proto::{
-    FileName, FileQuota, LinkFile, MakeFile, RemoveFile, RenameFile, SetAttributes, SetQuota,
+    FileName, FileQuota, LinkFile, MakeFile, Origin, RemoveFile, RenameFile, SetAttributes, SetQuota,
     SetXattr, Slice, WriteFile,
 };
 
 use super::{attach, in_time};
 use crate::data_path::DataPath;
 use crate::error::{FsError, if_exists};
+use crate::metadata::clone::RESTORED as TOP;
 use crate::metadata::{MetadataClient, clone, tree};
 use crate::request::Request;
 
-/// The name of the new directory within its staging directory.
-const TOP: &str = "restore";
 /// Leaves room for a suffix within the 255 bytes of a name.
 const KEPT_STEM_LEN_MAX: usize = 200;
 const PRIVATE: u32 = 0o700;
@@ -47,6 +46,12 @@ impl TreeWriter {
 
     pub async fn detach(&self) {
         self.client.detach().await;
+    }
+
+    /// The path of the new directory, and the session that fills it.
+    pub fn origin(&self) -> Origin {
+        let session = self.client.session().files.session().id.0;
+        Origin { path: format!("{}/{}", self.ancestors, self.name), session, ..Origin::default() }
     }
 
     /// Where the files are until [`Self::commit`].

@@ -14,6 +14,11 @@ use super::{KeyError, VaultOptions};
 
 const KIND: &str = "file";
 const CONTEXT: Context<'static> = Context::Secret("data key");
+/// Follows a retired master key in its plain text. It is not UTF-8, and so no tenant's name: no
+/// version hands such a key out as a data key.
+const RETIRED: &[u8] = &[0xff];
+/// Bounds the time that a search among retired keys waits for Vault.
+const VAULT_FAILURES_MAX: usize = 2;
 
 #[derive(Clone, Debug, Default)]
 pub struct MasterKeyOptions {
@@ -74,9 +79,13 @@ impl MasterKeys {
         self.wrap(&Unwrapped { key: SecretKey::random(), tenant: tenant.to_owned() }).await
     }
 
-    /// Also checks that the result can be unwrapped: Vault's policy may allow only one direction.
     pub async fn wrap(&self, content: &Unwrapped) -> Result<WrappedKey, KeyError> {
-        let plain = [content.key.expose(), content.tenant.as_bytes()].concat();
+        self.encrypt(&content.key, content.tenant.as_bytes()).await
+    }
+
+    /// Also checks that the result can be decrypted: Vault's policy may allow only one direction.
+    async fn encrypt(&self, key: &SecretKey, suffix: &[u8]) -> Result<WrappedKey, KeyError> {
+        let plain = [key.expose(), suffix].concat();
         let (master_key, ciphertext) = match &self.vault {
             Some(vault) => vault.encrypt(&plain).await?,
             None => {
@@ -86,28 +95,82 @@ impl MasterKeys {
                 (name, UnitCipher::new(&key).encrypt(CONTEXT, &plain))
             }
         };
-        let id = content.key.id().to_vec().into();
+        let id = key.id().to_vec().into();
         let wrapped = WrappedKey { id, master_key, ciphertext: ciphertext.into() };
-        self.unwrap(&wrapped).await?;
+        self.decrypt(&wrapped, &[]).await?;
         Ok(wrapped)
     }
 
-    pub async fn unwrap(&self, wrapped: &WrappedKey) -> Result<Unwrapped, KeyError> {
+    /// Returns the key and the bytes after it. `recovered` are master keys besides those in the file.
+    async fn decrypt(&self, wrapped: &WrappedKey, recovered: &[NamedKey]) -> Result<(SecretKey, Vec<u8>), KeyError> {
         let WrappedKey { id, master_key: name, ciphertext } = wrapped;
         let plain = if name.starts_with(vault::KIND) {
             let vault = self.vault.as_ref().ok_or_else(|| KeyError::NoVault(name.clone()))?;
             vault.decrypt(name, ciphertext).await?
         } else {
-            let found = self.file_keys()?.into_iter().find(|key| key.name == *name);
+            let in_file = self.file_keys()?;
+            let found = in_file.iter().chain(recovered).find(|key| key.name == *name);
             let missing = || KeyError::MissingKey { name: name.clone(), path: self.path.clone() };
             UnitCipher::new(&found.ok_or_else(missing)?.key).decrypt(CONTEXT, ciphertext)
         };
         let content = plain.as_deref().and_then(|plain| {
-            let (key, tenant) = plain.split_at_checked(KEY_LEN)?;
+            let (key, suffix) = plain.split_at_checked(KEY_LEN)?;
             let key = SecretKey::from_slice(key).filter(|key| key.id()[..] == *id)?;
-            Some(Unwrapped { key, tenant: String::from_utf8(tenant.to_vec()).ok()? })
+            Some((key, suffix.to_vec()))
         });
         content.ok_or_else(|| KeyError::WrongKey(name.clone()))
+    }
+
+    pub async fn unwrap(&self, wrapped: &WrappedKey) -> Result<Unwrapped, KeyError> {
+        self.unwrap_with(wrapped, &[]).await
+    }
+
+    /// Looks among `retired` for a master key that the file no longer has.
+    pub async fn unwrap_with(&self, wrapped: &WrappedKey, retired: &[WrappedKey]) -> Result<Unwrapped, KeyError> {
+        let (key, suffix) = match self.decrypt(wrapped, &[]).await {
+            Err(KeyError::MissingKey { .. }) => self.decrypt(wrapped, &self.recover(retired).await).await?,
+            decrypted => decrypted?,
+        };
+        let is_no_data_key = |_| KeyError::WrongKey(wrapped.master_key.clone());
+        Ok(Unwrapped { key, tenant: String::from_utf8(suffix).map_err(is_no_data_key)? })
+    }
+
+    /// The retired keys that a present master key opens, directly or through others.
+    async fn recover(&self, retired: &[WrappedKey]) -> Vec<NamedKey> {
+        let (mut recovered, mut failures) = (Vec::<NamedKey>::new(), 0);
+        loop {
+            let before = recovered.len();
+            for wrapped in retired.iter().rev() {
+                let is_known = recovered.iter().any(|known| known.key.id()[..] == wrapped.id);
+                if is_known || (failures >= VAULT_FAILURES_MAX && is_in_vault(wrapped)) {
+                    continue;
+                }
+                match self.decrypt(wrapped, &recovered).await {
+                    Ok((key, suffix)) if suffix == RETIRED => recovered.push(NamedKey::new(KIND, key)),
+                    Err(KeyError::Vault { .. }) => failures += 1,
+                    _ => {}
+                }
+            }
+            if recovered.len() == before {
+                return recovered;
+            }
+        }
+    }
+
+    /// The additions to `retired` that let the key `current` open the other keys of the file. A
+    /// version of a key in Vault cannot be retired, so the keys under it move to `current` too.
+    pub async fn retire(&self, current: &str, retired: &[WrappedKey]) -> Result<Vec<WrappedKey>, KeyError> {
+        let is_done = |id: &[u8]| retired.iter().any(|it| it.id == id && it.master_key == current);
+        let mut due = self.file_keys()?;
+        let in_vault = retired.iter().filter(|it| is_in_vault(it) && !is_done(&it.id));
+        due.extend(self.recover(&Vec::from_iter(in_vault.cloned())).await);
+        let mut added = Vec::new();
+        for NamedKey { name, key } in due {
+            if name != current && !is_done(&key.id()) {
+                added.push(self.encrypt(&key, RETIRED).await?);
+            }
+        }
+        Ok(added)
     }
 
     /// Keeps a periodic Vault token valid.
@@ -120,9 +183,36 @@ impl MasterKeys {
     }
 }
 
+fn is_in_vault(wrapped: &WrappedKey) -> bool {
+    wrapped.master_key.starts_with(vault::KIND)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test]
+    async fn the_newest_master_key_opens_all_that_were_retired_but_hands_none_out() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let keys = MasterKeys::new(&MasterKeyOptions::default(), dir.path());
+        let write = |lines: &[&str]| {
+            let text = String::from_iter(lines.iter().map(|byte| byte.repeat(32) + "\n"));
+            std::fs::write(&keys.path, text).expect("write");
+        };
+        write(&["01"]);
+        let (wrapped, mut retired) = (keys.generate("vision").await.expect("a key"), Vec::new());
+        for lines in [["02", "01"], ["03", "02"], ["03", "02"]] {
+            write(&lines);
+            let current = keys.current().await.expect("a name");
+            retired.extend(keys.retire(&current, &retired).await.expect("wrapped"));
+        }
+        assert_eq!(retired.len(), 2);
+        write(&["03"]);
+        assert_eq!(keys.unwrap_with(&wrapped, &retired).await.expect("opens").tenant, "vision");
+        assert!(keys.unwrap_with(&retired[1], &retired).await.is_err());
+        write(&["04"]);
+        assert!(keys.unwrap_with(&wrapped, &retired).await.is_err());
+    }
 
     #[tokio::test]
     async fn a_data_key_opens_only_while_its_master_key_is_in_the_file() {

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use curve_wire::feature_level::Feature;
-use curve_wire::proto::{KeyStatus, MasterKeyUse, WrappedKey};
+use curve_wire::proto::{KeyStatus, MasterKeyUse, RetiredKeys, WrappedKey};
 use tokio::time::sleep;
 
 use super::KeyError;
@@ -168,6 +168,13 @@ async fn rewrap_data_keys(node: &Node, status: &mut KeyStatus) {
     }
     let lacking = keys.names().first().map(|key| peers_without(node, key)).unwrap_or_default();
     let may_rewrap = !status.master_key.is_empty() && lacking.is_empty();
+    // First, because the old key may be removed once no volume uses it.
+    let retired = match may_rewrap {
+        true => retire_master_keys(node, &status.master_key).await,
+        false => Ok(()),
+    };
+    let may_rewrap = may_rewrap && retired.is_ok();
+    status.problems.extend(retired.err().map(|why| format!("keep the earlier master keys: {why}")));
     for (name, group) in &before {
         let checked = match group.keys.values().next() {
             Some(_) if may_rewrap && *name != status.master_key => rewrap(node, group).await,
@@ -180,7 +187,7 @@ async fn rewrap_data_keys(node: &Node, status: &mut KeyStatus) {
             status.problems.push(format!("{count} encrypted volumes cannot be attached: {error}"));
         }
     }
-    if !lacking.is_empty() && !before.is_empty() {
+    if !lacking.is_empty() && (!before.is_empty() || keys.names().len() > 1) {
         status.problems.push(feature_level::enumerate(lacking));
     }
     let in_file = keys.names_in_file().unwrap_or_default().into_iter().map(|name| (name, 0));
@@ -190,13 +197,28 @@ async fn rewrap_data_keys(node: &Node, status: &mut KeyStatus) {
     status.master_keys = uses.collect();
 }
 
+/// Backups and saved states keep the wrapping that they were made with, so the state keeps every
+/// master key that has been in the file.
+async fn retire_master_keys(node: &Node, current: &str) -> Result<(), String> {
+    if !node.state.read().has_feature(Feature::RetiredKeys) {
+        return Ok(());
+    }
+    let retired = node.state.read().retired_keys.clone();
+    let keys = node.master_keys.retire(current, &retired).await.map_err(|it| it.to_string())?;
+    match keys.is_empty() || commit(node, Kind::RetireKeys(RetiredKeys { keys })).await {
+        true => Ok(()),
+        false => Err("they are not logged yet".to_owned()),
+    }
+}
+
 /// Wraps the keys of a group with the current master key. Returns the first failure.
 async fn rewrap(node: &Node, group: &Group) -> Result<(), KeyError> {
     let (master_keys, mut failures) = (&node.master_keys, Vec::new());
+    let retired = node.state.read().retired_keys.clone();
     for batch in Vec::from_iter(group.keys.values()).chunks(BATCH) {
         let mut keys = Vec::new();
         for old in batch {
-            match async { master_keys.wrap(&master_keys.unwrap(old).await?).await }.await {
+            match async { master_keys.wrap(&master_keys.unwrap_with(old, &retired).await?).await }.await {
                 Ok(new) => keys.push(new),
                 Err(error) => failures.push(error),
             }

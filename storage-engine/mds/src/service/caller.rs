@@ -16,8 +16,8 @@ pub fn host_of(node: &str) -> &str {
 pub struct Caller {
     pub role: Role,
     pub name: String,
-    /// Those that a gateway may use.
-    volumes: Vec<VolumeId>,
+    /// Those that a gateway may use. A tenant's certificate lists one if it is that of a restore.
+    pub volumes: Vec<VolumeId>,
 }
 
 impl std::fmt::Display for Caller {
@@ -36,7 +36,7 @@ impl Caller {
         let (role, name) = peer_identity(certificate)
             .map_err(|error| Status::unauthenticated(error.to_string()))?;
         let volumes = match role {
-            Role::Gateway => peer_volumes(certificate).unwrap_or_default(),
+            Role::Gateway | Role::Tenant => peer_volumes(certificate).unwrap_or_default(),
             _ => Vec::new(),
         };
         Ok(Self { role, name, volumes })

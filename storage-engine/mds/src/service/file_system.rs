@@ -116,7 +116,7 @@ impl MdsFileSystem for Service {
         &self,
         request: Request<FileSystemRef>,
     ) -> Result<Response<proto::FileSystem>, Status> {
-        let (caller, scope) = self.admit(&request, &READERS).await?;
+        let (caller, scope) = self.admit_with_restores(&request, &READERS).await?;
         let FileSystemRef { name, id, build } = request.into_inner();
         let id =
             if id.is_empty() { self.id_of_file_system(&name)? } else { super::volume_id(&id)? };

@@ -1,24 +1,26 @@
 //! The `MdsKeys` service, and who gets which key.
 
 use bytes::Bytes;
+use curve_crypto::SecretKey;
 use curve_types::{SessionId, VolumeId};
 use curve_wire::feature_level::Feature;
 use curve_wire::pki::Role;
+use curve_wire::policy::tenant_name;
 use curve_wire::proto::mds_keys_server::MdsKeys;
-use curve_wire::proto::{DataKey, GetDataKeyRequest, WrappedKey};
+use curve_wire::proto::{DataKey, GetDataKeyRequest, UnwrapKeyRequest, WrappedKey};
 use tonic::{Request, Response, Status};
 
 use super::caller::Caller;
 use super::scope::Scope;
 use super::{Service, volume_id};
 use crate::keys::Unwrapped;
-use crate::node::{check_cluster, not_found};
+use crate::node::{check_cluster, not_found, status};
 use crate::state::{Session, Tenants, Volume};
 
 /// Metaservers have the role `chunkserver`. They rewrite file data and copy metadata.
 const DATA_USERS: [Role; 4] = [Role::Agent, Role::Gateway, Role::Admin, Role::Chunkserver];
-/// Many times the length of a key from Vault with the longest names.
-const WRAPPED_LEN_MAX: usize = 4096;
+/// Room for about 2,000 retired keys.
+const UNWRAP_LEN_MAX: usize = 256 << 10;
 
 /// Whether a caller that may renew a session could also have opened it. Only then may it get the
 /// session's keys.
@@ -43,37 +45,69 @@ impl MdsKeys for Service {
         request: Request<GetDataKeyRequest>,
     ) -> Result<Response<DataKey>, Status> {
         let (caller, scope) = self.admit(&request, &DATA_USERS).await?;
-        let GetDataKeyRequest { volume_id: id, session, ticket, cluster_id } = request.into_inner();
+        let GetDataKeyRequest { volume_id: id, session, ticket, cluster_id, for_backup } = request.into_inner();
         check_cluster(&self.0.state.read(), &cluster_id)?;
-        let wrapped = self.key_of_session(&caller, &scope, volume_id(&id)?, SessionId(session))?;
+        let id = volume_id(&id)?;
+        let wrapped = self.key_of_session(&caller, &scope, id, SessionId(session))?;
+        if for_backup {
+            return self.key_for_backup(id, wrapped).await.map(Response::new);
+        }
         let key = match self.0.cluster_keys.redeem_ticket(&ticket, &wrapped) {
             Some(key) => key,
             None => self.0.master_keys.unwrap(&wrapped).await?.key,
         };
-        Ok(Response::new(DataKey { key: key.expose().to_vec().into(), wrapped: Some(wrapped) }))
+        Ok(Response::new(reply(&key, wrapped)))
     }
 
-    async fn unwrap_key(&self, request: Request<WrappedKey>) -> Result<Response<DataKey>, Status> {
-        let (_, scope) = self.admit(&request, &[Role::Admin]).await?;
-        let wrapped = request.into_inner();
-        let len = prost::Message::encoded_len(&wrapped);
-        if len > WRAPPED_LEN_MAX {
-            let message = format!("the key has {len} bytes: expected {WRAPPED_LEN_MAX} at most");
+    async fn unwrap_key(&self, request: Request<UnwrapKeyRequest>) -> Result<Response<DataKey>, Status> {
+        let (_, scope) = self.admit_with_restores(&request, &[Role::Admin]).await?;
+        let len = prost::Message::encoded_len(request.get_ref());
+        if len > UNWRAP_LEN_MAX {
+            let message = format!("the keys have {len} bytes: expected {UNWRAP_LEN_MAX} at most");
             return Err(Status::invalid_argument(message));
         }
-        let Unwrapped { key, tenant } = self.0.master_keys.unwrap(&wrapped).await?;
-        if let Some(own) = scope.0.filter(|own| *own != tenant) {
-            let state = self.0.state.read();
-            let mut keys = state.volumes.owned_by(&own).filter_map(|(_, it)| it.key.as_ref());
-            if !keys.any(|key| key.id == wrapped.id) {
-                return Err(Status::permission_denied("the data key belongs to another tenant"));
-            }
+        let UnwrapKeyRequest { id, master_key, ciphertext, mut retired } = request.into_inner();
+        let wrapped = WrappedKey { id, master_key, ciphertext };
+        let has_key = |it: &Volume| it.key.as_ref().is_some_and(|key| key.id == wrapped.id);
+        let is_own = |it: &Volume| scope.0.as_ref().is_none_or(|own| *own == it.tenant);
+        // A volume has the newest wrapping of its key, and decides whose it is.
+        if let Some(newest) = self.find_key(|it| has_key(it) && is_own(it))
+            && let Ok(Unwrapped { key, .. }) = self.0.master_keys.unwrap(&newest).await
+        {
+            return Ok(Response::new(reply(&key, wrapped)));
         }
-        Ok(Response::new(DataKey { key: key.expose().to_vec().into(), wrapped: Some(wrapped) }))
+        retired.extend_from_slice(&self.0.state.read().retired_keys);
+        let Unwrapped { key, tenant } = self.0.master_keys.unwrap_with(&wrapped, &retired).await?;
+        // Most volumes begin in the default tenant, which keeps no claim to those that have left it.
+        let has_left = tenant.is_empty() && self.find_key(|it| has_key(it) && !is_own(it)).is_some();
+        match &scope.0 {
+            Some(own) if *own != tenant || has_left => Err(Status::permission_denied(format!(
+                "the backup belongs to another tenant than {:?}: restore it as its own tenant, or \
+                 ask an administrator",
+                tenant_name(own)
+            ))),
+            _ => Ok(Response::new(reply(&key, wrapped))),
+        }
     }
 }
 
+fn reply(key: &SecretKey, wrapped: WrappedKey) -> DataKey {
+    DataKey { key: key.expose().to_vec().into(), wrapped: Some(wrapped), retired: Vec::new() }
+}
+
 impl Service {
+    /// The wrapping in a backup names the tenant that may restore it, also after the volume is gone.
+    async fn key_for_backup(&self, id: VolumeId, mut wrapped: WrappedKey) -> Result<DataKey, Status> {
+        let mut content = self.0.master_keys.unwrap(&wrapped).await?;
+        let owner = self.0.state.read().volumes.live(id).map_err(status)?.tenant.clone();
+        if content.tenant != owner {
+            content.tenant = owner;
+            wrapped = self.0.master_keys.wrap(&content).await?;
+        }
+        let retired = self.0.state.read().retired_keys.clone();
+        Ok(DataKey { retired, ..reply(&content.key, wrapped) })
+    }
+
     fn key_of_session(
         &self,
         caller: &Caller,

@@ -79,12 +79,16 @@ impl Service {
 /// Each file system's jobs run on the leader of its first partition.
 pub fn jobs_of(view: ClusterView<'_>, metaserver: &str) -> Vec<FileSystemJobs> {
     let jobs = |(id, volume): (VolumeId, &Volume)| {
-        let policy = volume.policy()?;
+        let abandoned_restores = crate::plan::restores::abandoned_directories(view, volume);
+        if volume.policy().is_none() && abandoned_restores.is_empty() {
+            return None;
+        }
         let first = *view.state.copysets.of_partitions(id, volume.pool).first()?;
         let (leader, _) = view.soft_state.leader_of(first, view.now)?;
         (view.state.devices.get(&leader)?.name == metaserver).then(|| FileSystemJobs {
             id: id.to_wire(),
-            policy: Some(policy.clone()),
+            policy: Some(volume.policy().cloned().unwrap_or_default()),
+            abandoned_restores,
             ceiling: Some(view.state.tenants.ceiling(id, &view.state.volumes)),
         })
     };

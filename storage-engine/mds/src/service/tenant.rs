@@ -51,7 +51,7 @@ impl MdsTenant for Service {
         &self,
         request: Request<ListTenantsRequest>,
     ) -> Result<Response<ListTenantsResponse>, Status> {
-        let (_, Scope(own)) = self.admit(&request, &VIEWERS).await?;
+        let own = self.admit(&request, &VIEWERS).await?.1.0;
         let state = self.0.state.read();
         let names = [""].into_iter().chain(state.tenants.keys().map(String::as_str));
         let names = names.filter(|name| own.as_ref().is_none_or(|own| own == name));
@@ -95,7 +95,7 @@ impl MdsTenant for Service {
         Caller::require(&request, &WRITERS)?;
         self.0.confirm_leadership().await?;
         let AssignRequest { volume, owner, request_id } = request.into_inner();
-        let tenant = self.tenant_for(&Scope(None), owner, None)?;
+        let tenant = self.tenant_for(&Scope::ALL, owner, None)?;
         let (id, changes) =
             self.volume(volume.as_ref(), |id, volume| (id, volume.tenant != tenant))?;
         self.refuse_file_data(id)?;

@@ -3,6 +3,7 @@
 
 use bytes::Bytes;
 use curve_types::{LimitsChange, Portal, VolumeId};
+use curve_wire::feature_level::Feature;
 use curve_wire::pki::Role;
 use curve_wire::proto::mds_volume_server::MdsVolume;
 use curve_wire::proto::{
@@ -32,6 +33,8 @@ const ATTACHERS: [Role; 6] =
     [Role::Agent, Role::Gateway, Role::Admin, Role::Csi, Role::Operator, Role::Chunkserver];
 const READERS: [Role; 6] =
     [Role::Gateway, Role::Csi, Role::Admin, Role::Operator, Role::Agent, Role::Viewer];
+/// Bounds the state. A killed restore to a longer path keeps its files until it is repeated.
+const ORIGIN_PATH_LEN_MAX: usize = 512;
 
 #[tonic::async_trait]
 impl MdsVolume for Service {
@@ -245,6 +248,28 @@ impl MdsVolume for Service {
         let id = self.volume(request.volume.as_ref(), |id, _| id)?;
         self.move_volume(id, &request.host).await?;
         self.volume_message(id)
+    }
+
+    async fn record_restore(
+        &self,
+        request: Request<proto::RecordRestoreRequest>,
+    ) -> Result<Response<proto::Volume>, Status> {
+        let (_, scope) = self.admit_with_restores(&request, &[Role::Admin]).await?;
+        self.require_level_of(Feature::RecordedRestores, "records of restores").await?;
+        let proto::RecordRestoreRequest { mut volume, origin, name, limits, request_id } = request.into_inner();
+        self.confine(&scope, volume.as_mut())?;
+        let mut origin = origin.unwrap_or_default();
+        volume_id(&origin.source_id)?;
+        if origin.path.len() > ORIGIN_PATH_LEN_MAX {
+            origin.path.clear();
+        }
+        let record = log::RecordRestore {
+            volume_id: self.volume(volume.as_ref(), |id, _| id)?.to_wire(),
+            origin: Some(origin),
+            name,
+            limits: limits.map(|limits| LimitsChange::from(limits).into()),
+        };
+        self.volume_answer(&request_id, Kind::RecordRestore(record)).await
     }
 }
 

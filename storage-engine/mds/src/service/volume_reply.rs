@@ -27,7 +27,10 @@ pub(super) fn volume_to_proto(
         let rates = view.soft_state.rates(*session, view.now);
         proto::Session { rates, ..session_without_key(id, volume, *session, open, age_ms) }
     };
+    let present_limits = |id| Some(view.state.volumes.get(id)?.limits);
+    let without_path = |origin: &proto::Origin| proto::Origin { path: String::new(), ..origin.clone() };
     proto::Volume {
+        origins: volume.origins.iter().map(without_path).collect(),
         id: id.to_wire(),
         name: volume.qualified_name().into_owned(),
         pool: volume.pool.0,
@@ -47,6 +50,7 @@ pub(super) fn volume_to_proto(
             volume_name: snapshot.volume_name.clone(),
             name: snapshot.name.clone(),
             ready: snapshot.ready,
+            limits: snapshot.limits.or_else(|| present_limits(&snapshot.volume)).map(Into::into),
         }),
         local: local_volumes::placement(view, volume),
         source_id: volume.source().map(VolumeId::to_wire).unwrap_or_default(),

@@ -108,6 +108,11 @@ impl State {
             Kind::BeginSplit(id) => self.begin_split(id),
             Kind::FinishSplit(finish) => self.copysets.finish_split(finish),
             Kind::SetEncryption(mode) => self.set_encryption(mode),
+            Kind::RecordRestore(record) => self.volumes.record_restore(record, now_unix_ms),
+            Kind::RetireKeys(retired) => {
+                self.retire_keys(retired.keys);
+                done()
+            }
             Kind::RewrapKeys(rewrap) => self.volumes.rewrap_keys(rewrap),
             Kind::ResealBucket(reseal) => self.volumes.reseal_bucket(reseal),
             Kind::SwitchClusterKey(name) => self.switch_cluster_key(name),
@@ -261,5 +266,7 @@ fn kind_tag(kind: &Kind) -> u32 {
         Kind::SwitchClusterKey(_) => 202,
         Kind::RecordWalEnds(_) => 220,
         Kind::RepeatSplit(_) => 221,
+        Kind::RecordRestore(_) => 260,
+        Kind::RetireKeys(_) => 261,
     }
 }

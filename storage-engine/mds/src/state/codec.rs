@@ -99,6 +99,7 @@ impl State {
             feature_level: self.feature_level,
             encryption: self.encryption.into(),
             cluster_key: self.cluster_key.clone(),
+            retired_keys: self.retired_keys.clone(),
             cluster_id: self.cluster.as_ref().map(|c| c.id.to_wire()).unwrap_or_default(),
             cluster_name: self.cluster.as_ref().map(|c| c.name.clone()).unwrap_or_default(),
             members: self.members.iter().map(store_member).collect(),
@@ -161,6 +162,7 @@ impl State {
             feature_level: stored.feature_level,
             encryption: stored.encryption.try_into().map_err(|_| field("encryption mode"))?,
             cluster_key: stored.cluster_key,
+            retired_keys: stored.retired_keys,
             restore_parts: stored.restore_parts.into(),
             replies: load_replies(stored.answered)?,
         };
@@ -395,12 +397,13 @@ fn split_prefix(stored: &str) -> (&'static str, &str) {
 /// Takes the name and the fields of its kind out of a stored volume.
 fn load_kind(stored: &mut log::StoredVolume) -> Result<(String, VolumeKind), DecodeError> {
     let (prefix, name) = split_prefix(&stored.name);
-    if let Some(log::StoredSnapshot { volume_id, volume_name, name, ready }) =
+    if let Some(log::StoredSnapshot { volume_id, volume_name, name, ready, limits }) =
         stored.snapshot.take()
     {
         let volume = VolumeId::from_wire(&volume_id).ok_or(field("snapshot"))?;
-        let snapshot =
-            Snapshot { volume, volume_name, name, ready, is_of_file_data: !prefix.is_empty() };
+        let limits = limits.map(|stored| load_limits(Some(stored)));
+        let is_of_file_data = !prefix.is_empty();
+        let snapshot = Snapshot { volume, volume_name, name, ready, is_of_file_data, limits };
         return Ok((take(&mut stored.name), VolumeKind::Snapshot(snapshot)));
     }
     let kind = match prefix {
@@ -455,12 +458,14 @@ fn store_volume((id, volume): (&VolumeId, &Volume)) -> log::StoredVolume {
         directories: volume.directories.clone(),
         key: volume.key.as_deref().cloned(),
         local_copyset: volume.local_copyset.unwrap_or_default().0,
+        origins: volume.origins.clone(),
     }
 }
 
 fn store_snapshot(snapshot: &Snapshot) -> log::StoredSnapshot {
-    let Snapshot { volume, volume_name, name, ready, .. } = snapshot.clone();
-    log::StoredSnapshot { volume_id: volume.to_wire(), volume_name, name, ready }
+    let Snapshot { volume, volume_name, name, ready, limits, .. } = snapshot.clone();
+    let limits = limits.map(|limits| store_limits(limits).unwrap_or_default());
+    log::StoredSnapshot { volume_id: volume.to_wire(), volume_name, name, ready, limits }
 }
 
 /// Empty input means `None`.
@@ -501,6 +506,7 @@ fn load_volume(mut stored: log::StoredVolume) -> Result<(VolumeId, Volume), Deco
         directories: stored.directories,
         key: stored.key.map(Box::new),
         local_copyset: some_copyset(stored.local_copyset),
+        origins: stored.origins,
     };
     Ok((VolumeId::from_wire(&stored.id).ok_or(field("volume id"))?, volume))
 }

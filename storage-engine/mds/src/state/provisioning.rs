@@ -4,8 +4,7 @@
 use curve_types::{ByteSize, CHUNK_SIZE, Epoch, PoolId, VOLUME_SIZE_MAX, VolumeId};
 use curve_wire::feature_level::{FILE_SYSTEM_FORMAT_1, Feature};
 use curve_wire::policy::tenant_name;
-use curve_wire::proto::DataPolicy;
-use curve_wire::proto::TenantUsage;
+use curve_wire::proto::{DataPolicy, Origin, TenantUsage};
 
 use super::Tenants;
 use super::limits::{load_limits, validate_limits};
@@ -96,7 +95,10 @@ impl State {
         let stripe_unit = model
             .map_or_else(|| create.stripe_unit.try_into(), |model| Ok(model.stripe_unit))
             .map_err(|error| Refusal::new(Reason::Invalid, error.to_string()))?;
+        let origin = model.and_then(Volume::snapshot).filter(|_| self.has_feature(Feature::RecordedRestores));
+        let origin = origin.map(|it| Origin { source_id: it.volume.to_wire(), ..Origin::default() });
         let volume = Volume {
+            origins: Vec::from_iter(origin),
             // Like an attachment, a restore has its own epoch.
             epoch: source.map_or(Epoch(0), |_| Epoch(0).next_attachment()),
             limits,
@@ -194,7 +196,8 @@ impl State {
         let reply =
             |ids: &[VolumeId]| answer::Kind::Volumes(log::VolumeIds { ids: ids_to_wire(ids) });
         let is_splitting = |pool| self.copysets.is_splitting(pool);
-        let wanted = self.volumes.plan_snapshots(begin, now_ms, is_splitting)?;
+        let keeps_limits = self.has_feature(Feature::RecordedRestores);
+        let wanted = self.volumes.plan_snapshots(begin, now_ms, keeps_limits, is_splitting)?;
         if let Some(existing) = self.volumes.find_retried(&wanted)? {
             return Ok(reply(&existing));
         }

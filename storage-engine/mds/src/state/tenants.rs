@@ -43,7 +43,7 @@ impl Tenants {
     /// The start of the node names of the sessions that a tenant's credentials open. No Kubernetes
     /// node has such a name.
     pub fn node_prefix(tenant: &str) -> String {
-        format!("{tenant}_")
+        format!("{}_", tenant_name(tenant))
     }
 
     /// The stored name of the tenant that a namespace belongs to.

@@ -14,6 +14,7 @@ use crate::log::{self, WireId, answer, command::Kind, ids_to_wire};
 pub(crate) mod file_systems;
 mod format_2;
 mod local;
+mod origins;
 mod overcommit;
 mod random_commands;
 mod restore;

@@ -5,6 +5,7 @@
 mod file_systems;
 mod index;
 mod keys;
+mod origins;
 mod sessions;
 mod snapshots;
 mod volume;

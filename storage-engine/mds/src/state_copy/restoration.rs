@@ -167,6 +167,10 @@ impl Offer {
         if let Some(problem) = self.staleness(stamp).filter(|_| !allows_stale) {
             return Err(format!("the state of {age} ago {problem}, or pass --allow-stale"));
         }
+        // The master key may have been rotated since the file was saved.
+        if let Some(Ok(copy)) = file.map(|_| self.decode_copy()) {
+            state.retire_keys(copy.retired_keys);
+        }
         self.devices.iter().for_each(|device| state.devices.adopt(device.clone()));
         let warning = format!(
             "cluster {:?} ({}) would be restored to its state of {age} ago, with {} volumes; {} \

@@ -41,6 +41,7 @@ pub fn cluster_of(volumes: usize, level: u32) -> State {
             let name = format!("snapshot-{}", VolumeId::random());
             let full_name = format!("{volume_name}@{name}");
             let snapshot = Snapshot {
+                limits: None,
                 volume,
                 volume_name: volume_name.clone(),
                 name,

@@ -84,6 +84,13 @@ impl MdsVolume for Served {
         not_here()
     }
 
+    async fn record_restore(
+        &self,
+        _: Request<curve_wire::proto::RecordRestoreRequest>,
+    ) -> Result<Response<Volume>, Status> {
+        not_here()
+    }
+
     async fn r#move(
         &self,
         _: Request<curve_wire::proto::MoveVolumeRequest>,

@@ -39,7 +39,7 @@ pub struct CreateArgs {
 
 #[derive(clap::Args)]
 pub struct RestoreArgs {
-    /// Without a name, the latest backup of the series.
+    /// Without a name, the latest backup. A series with backups of several directories needs a name.
     #[arg(value_name = "SERIES[@NAME]")]
     backup: BackupRef,
     /// The new directory. Its parent must exist.

@@ -6,7 +6,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use clap::builder::NonEmptyStringValueParser;
 use curve_backup::{
-    BackupError, BackupOptions, BackupRef, FileSource, Series, SeriesName, back_up_files,
+    BackupError, BackupOptions, BackupRef, FileSource, NewVolume, Series, SeriesName, back_up_files,
     restore_new, restore_over, snapshot_prefix,
 };
 use curve_bucket::Objects;
@@ -59,17 +59,20 @@ pub struct RunArgs {
 
 #[derive(clap::Args)]
 pub struct RestoreArgs {
-    /// Without a name, the latest backup of the series.
+    /// Without a name, the latest backup. A series with backups of several volumes needs a name.
     #[arg(value_name = "SERIES[@NAME]")]
     backup: BackupRef,
     /// Name of the volume. Defaults to the last part of the series' name.
     #[arg(long)]
     name: Option<String>,
-    /// Pool of the new volume.
-    #[arg(long, default_value = "default")]
-    pool: String,
+    /// Pool of the new volume. [default: that of the backup if it exists, or else "default"]
+    #[arg(long)]
+    pool: Option<String>,
+    /// Owner of the new volume. [default: that of the credential, or of the backup if it exists]
+    #[arg(long)]
+    tenant: Option<String>,
     /// Replace all data of an existing, detached volume. Do not use it until this has succeeded.
-    #[arg(long, requires = "name", conflicts_with = "pool")]
+    #[arg(long, requires = "name", conflicts_with_all = ["pool", "tenant"])]
     overwrite: bool,
     /// Overwrite without first checking that the whole backup is readable, which halves the download.
     #[arg(long, requires = "overwrite")]
@@ -158,7 +161,7 @@ pub async fn back_up_all(
 }
 
 pub async fn restore(args: RestoreArgs, mds: &MdsClient) -> Result<proto::Volume> {
-    let RestoreArgs { backup, name, pool, overwrite, no_verify, decrypt, bucket } = args;
+    let RestoreArgs { backup, name, pool, tenant, overwrite, no_verify, decrypt, bucket } = args;
     let path = backup.series.to_string();
     let name = name.as_deref().or(path.rsplit('/').next()).unwrap_or_default();
     // The MDS would see the name only after the download.
@@ -168,9 +171,10 @@ pub async fn restore(args: RestoreArgs, mds: &MdsClient) -> Result<proto::Volume
         .with_decryption(decrypt)
         .with_progress(progress::transfer("restore"));
     let backup = series.find(backup.name.as_deref()).await?;
+    let new = NewVolume { name: name.to_owned(), pool, tenant };
     let work = async |cancelled| match overwrite {
         true => restore_over(mds, &series, &backup, name, !no_verify, cancelled).await,
-        false => restore_new(mds, &series, &backup, name, &pool, cancelled).await,
+        false => restore_new(mds, &series, &backup, &new, cancelled).await,
     };
     cancellable(work).await
 }

@@ -79,7 +79,7 @@ impl Service {
         }
     }
 
-    /// The data key of a copy, in a wrapping that this cluster can open. After a rotation of the
+    /// The data key of a copy, wrapped by this cluster's master key. After a rotation of the
     /// master key, a newer copy has the same key in the new wrapping.
     async fn key_of_copy(
         &self,
@@ -89,11 +89,12 @@ impl Service {
         let Some(own) = &copy.key else { return Ok(None) };
         let mut newer = all.iter().rev().filter_map(|it| it.key.as_ref());
         let newest = newer.find(|key| key.id == own.id).unwrap_or(own);
-        let usable = match self.0.master_keys.unwrap(newest).await {
-            Ok(_) => newest,
-            Err(error) => self.0.master_keys.unwrap(own).await.map(|_| own).or(Err(error))?,
+        let (keys, retired) = (&self.0.master_keys, self.0.state.read().retired_keys.clone());
+        let content = match keys.unwrap_with(newest, &retired).await {
+            Ok(content) => content,
+            Err(error) => keys.unwrap_with(own, &retired).await.or(Err(error))?,
         };
-        Ok(Some(Box::new(usable.clone())))
+        Ok(Some(Box::new(keys.wrap(&content).await?)))
     }
 }
 

@@ -21,6 +21,11 @@ fn key_request(session: &proto::Session) -> proto::GetDataKeyRequest {
     proto::GetDataKeyRequest { volume_id, cluster_id, session: session.id, ..Default::default() }
 }
 
+fn unwrapping(wrapped: &proto::WrappedKey) -> proto::UnwrapKeyRequest {
+    let proto::WrappedKey { id, master_key, ciphertext } = wrapped.clone();
+    proto::UnwrapKeyRequest { id, master_key, ciphertext, retired: Vec::new() }
+}
+
 fn keys(mds: &TestMds, role: Role, name: &str) -> MdsKeysClient<Channel> {
     MdsKeysClient::new(mds.channel(role, name))
 }
@@ -79,7 +84,7 @@ async fn only_the_node_of_a_session_gets_its_key() {
     for role in [Role::Agent, Role::Chunkserver, Role::Csi, Role::Operator, Role::Viewer] {
         let mut other = keys(&mds, role, "node2");
         let got = other.get_data_key(request.clone()).await.expect_err("refused");
-        let unwrapped = other.unwrap_key(wrapped.clone()).await.expect_err("refused");
+        let unwrapped = other.unwrap_key(unwrapping(&wrapped)).await.expect_err("refused");
         assert_eq!([got.code(), unwrapped.code()], [Code::PermissionDenied; 2], "{role:?}");
     }
 }
@@ -101,7 +106,51 @@ async fn a_tenant_gets_only_its_own_keys() {
     let [mut red, mut blue] = [0, 1].map(|n| keys(&mds, Role::Tenant, &subjects[n]));
     let key = red.get_data_key(key_request(&session)).await.expect("a key").into_inner();
     let wrapped = key.wrapped.expect("its wrapping");
-    assert_eq!(red.unwrap_key(wrapped.clone()).await.expect("a key").into_inner().key, key.key);
+    assert_eq!(red.unwrap_key(unwrapping(&wrapped)).await.expect("a key").into_inner().key, key.key);
     expect_refusal(blue.get_data_key(key_request(&session)).await, Code::NotFound, "session");
-    expect_refusal(blue.unwrap_key(wrapped).await, Code::PermissionDenied, "another tenant");
+    expect_refusal(blue.unwrap_key(unwrapping(&wrapped)).await, Code::PermissionDenied, "another tenant");
+}
+
+#[tokio::test]
+async fn a_restore_gets_only_its_volume_and_the_keys_of_its_tenant() {
+    let (mds, _servers) = with_master_key().await;
+    let mut admin = volumes(&mds, Role::Admin, "me");
+    let mut tenants = MdsTenantClient::new(mds.channel(Role::Admin, "me"));
+    let tenant = Some(proto::Tenant { name: "red".to_owned(), ..Default::default() });
+    let red = tenants.set(proto::SetTenantRequest { tenant, request_id: request_id() }).await;
+    let red = red.expect("set").into_inner().tenant.expect("a tenant").subject();
+    admin.create_encrypted(new_volume("data")).await.expect("create");
+    let mut targets = Vec::new();
+    for (name, subject) in [("own", &*red), ("target", "default/0"), ("other", "default/0")] {
+        let id = VolumeId::from_wire(&create(&mut admin, name).await.id).expect("an id");
+        let identity = mds.authority.issue_with_volumes((Role::Tenant, subject), &[id], None);
+        targets.push(channel(mds.address, &identity.expect("a certificate")));
+    }
+    for name in ["data", "own"] {
+        let owner = Some(proto::Owner { by: Some(proto::owner::By::Tenant("red".to_owned())) });
+        let assign = proto::AssignRequest { volume: by_name(name), owner, request_id: request_id() };
+        tenants.assign(assign).await.expect("assign");
+    }
+    let mut job = MdsVolumeClient::new(targets[1].clone());
+    job.attach(attach("target", "restore.1")).await.expect("attach");
+    expect_refusal(job.attach(attach("other", "restore.1")).await, Code::NotFound, "other");
+    expect_refusal(job.create(new_volume("new")).await, Code::PermissionDenied, "only for a restore");
+    let unconfined = volumes(&mds, Role::Tenant, "default/0").create(new_volume("new")).await;
+    expect_refusal(unconfined, Code::PermissionDenied, "revoked");
+
+    // The key was made for the default tenant. Its backups belong to the present one.
+    let session = admin.attach(attach_encrypted("data", "host")).await.expect("attach").into_inner();
+    let mut wrappings = Vec::new();
+    for for_backup in [false, true] {
+        let request = proto::GetDataKeyRequest { for_backup, ..key_request(&session) };
+        let key = keys(&mds, Role::Admin, "me").get_data_key(request).await.expect("a key");
+        wrappings.push(unwrapping(&key.into_inner().wrapped.expect("its wrapping")));
+    }
+    let [mut own, mut foreign] = [0, 1].map(|n| MdsKeysClient::new(targets[n].clone()));
+    let refusal = foreign.unwrap_key(wrappings[0].clone()).await;
+    expect_refusal(refusal, Code::PermissionDenied, "another tenant");
+    mds.node.state.write().volumes.remove(VolumeId::from_wire(&session.volume_id).expect("an id"));
+    let refusal = foreign.unwrap_key(wrappings[1].clone()).await;
+    expect_refusal(refusal, Code::PermissionDenied, "another tenant");
+    own.unwrap_key(wrappings[1].clone()).await.expect("a key");
 }

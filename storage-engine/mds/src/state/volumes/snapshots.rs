@@ -32,6 +32,7 @@ impl Volumes {
         &self,
         begin: log::BeginSnapshots,
         now_ms: u64,
+        keeps_limits: bool,
         is_splitting: impl Fn(PoolId) -> bool,
     ) -> Result<Vec<(VolumeId, Volume)>, Refusal> {
         let count = begin.snapshots.len();
@@ -68,7 +69,7 @@ impl Volumes {
                     format!("a copyset of {:?} is being split: try again", volume.qualified_name());
                 return Err(Refusal::new(Reason::NotReady, message));
             }
-            wanted.push((id, volume.snapshot_record(origin, name, now_ms)));
+            wanted.push((id, volume.snapshot_record(origin, name, now_ms, keeps_limits)));
         }
         Ok(wanted)
     }
@@ -280,16 +281,18 @@ impl Volume {
     }
 
     /// The record of a snapshot of this volume.
-    fn snapshot_record(&self, id: VolumeId, name: String, now_ms: u64) -> Self {
+    fn snapshot_record(&self, id: VolumeId, name: String, now_ms: u64, keeps_limits: bool) -> Self {
         let volume_name = self.qualified_name().into_owned();
         let full_name = format!("{volume_name}@{name}");
         let is_of_file_data = self.has_file_data();
-        let snapshot = Snapshot { volume: id, volume_name, name, ready: false, is_of_file_data };
+        let limits = keeps_limits.then_some(self.limits);
+        let snapshot = Snapshot { volume: id, volume_name, name, ready: false, is_of_file_data, limits };
         Self {
             stripe_unit: self.stripe_unit,
             tenant: self.tenant.clone(),
             key: self.key.clone(),
             local_copyset: self.local_copyset,
+            origins: self.origins.clone(),
             ..Self::empty(full_name, VolumeKind::Snapshot(snapshot), self.pool, self.size, now_ms)
         }
     }

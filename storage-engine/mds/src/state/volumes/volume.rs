@@ -4,7 +4,7 @@ use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 
 use curve_types::{CopysetId, Epoch, PoolId, SessionId, StripeUnit, VolumeId, VolumeLimits};
-use curve_wire::proto::{DataPolicy, TenantUsage, WrappedKey};
+use curve_wire::proto::{DataPolicy, Origin, TenantUsage, WrappedKey};
 
 use super::file_systems::FileSystem;
 use super::sessions::{Publication, Session};
@@ -50,6 +50,9 @@ pub struct Volume {
     pub key: Option<Box<WrappedKey>>,
     /// The one copyset of a local volume. Its snapshots and clones share it, as they share blocks.
     pub local_copyset: Option<CopysetId>,
+    /// Where the data of a block volume came from, or that of directories of a file system, oldest
+    /// first. Snapshots inherit it.
+    pub origins: Vec<Origin>,
 }
 
 #[derive(Clone, PartialEq, Debug)]
@@ -80,6 +83,8 @@ pub struct Snapshot {
     pub ready: bool,
     /// The origin is a data or cache volume. Only version 0.1.0 took such snapshots.
     pub is_of_file_data: bool,
+    /// Those of the volume, for clones and backups. `None` if it was taken below feature level 3.
+    pub limits: Option<VolumeLimits>,
 }
 
 /// A clone or rollback that the copysets have yet to execute. It also serves as the fence for the
@@ -121,6 +126,7 @@ impl Volume {
             directories: BTreeMap::new(),
             key: None,
             local_copyset: None,
+            origins: Vec::new(),
         }
     }
 
