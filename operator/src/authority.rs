@@ -122,7 +122,7 @@ impl Authorities {
         self.keep_or_issue_with_volumes(old, subject, &[], lifetime, now)
     }
 
-    /// As `keep_or_issue`, for a gateway. `old` must list the same volumes.
+    /// As `keep_or_issue`, for a gateway or a restore. `old` must list the same volumes.
     pub fn keep_or_issue_with_volumes(
         &self,
         old: Option<Identity>,

@@ -1,6 +1,8 @@
 //! State shared by all controllers.
 
+use std::collections::HashMap;
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use k8s_openapi::api::core::v1::ObjectReference;
 use k8s_openapi::jiff::SignedDuration;
@@ -30,7 +32,7 @@ pub struct Settings {
     /// Time between a pod becoming ready and the next restart of a rollout.
     pub rollout_settle: SignedDuration,
     /// Silence after which the pods of an unready node are released; `None` never releases them.
-    pub node_loss_timeout: Option<std::time::Duration>,
+    pub node_loss_timeout: Option<Duration>,
 }
 
 /// Shared by all reconciliations.
@@ -42,6 +44,8 @@ pub struct Context {
     pub history: History,
     pub surveys: crate::cluster::survey::Results,
     reporter: Reporter,
+    /// What `publish_state` has last said about each object, by its UID.
+    published: parking_lot::Mutex<HashMap<Option<String>, (Notice, Instant)>>,
 }
 
 impl Context {
@@ -63,29 +67,53 @@ impl Context {
             history: History::default(),
             surveys: Default::default(),
             reporter,
+            published: Default::default(),
+        }
+    }
+
+    /// Publishes an event about a lasting state when it changes, and again before it expires.
+    pub async fn publish_state(&self, about: &ObjectReference, action: &str, notice: Notice) {
+        {
+            let mut published = self.published.lock();
+            published.retain(|_, (_, at)| at.elapsed() < REPEAT_PERIOD);
+            if published.get(&about.uid).is_some_and(|(last, _)| *last == notice) {
+                return;
+            }
+        }
+        if self.publish_one(about, action, &notice).await {
+            self.published.lock().insert(about.uid.clone(), (notice, Instant::now()));
         }
     }
 
     /// Publishes events. A failure is only logged, so that it does not fail the reconciliation.
     pub async fn publish(&self, about: &ObjectReference, action: &str, notices: &[Notice]) {
-        for Notice { warning, reason, message } in notices {
-            tracing::info!(object = about.name, reason, note = message, "publishing event");
-            let event = Event {
-                type_: if *warning { EventType::Warning } else { EventType::Normal },
-                reason: (*reason).into(),
-                note: Some(shorten(message)),
-                action: action.into(),
-                secondary: None,
-            };
-            // A shared recorder would count it as a repetition of any event with the same reason.
-            let recorder = Recorder::new(self.client.clone(), self.reporter.clone());
-            if let Err(error) = recorder.publish(&event, about).await {
-                tracing::warn!(object = about.name, reason, %error, "failed to publish event");
-            }
+        for notice in notices {
+            self.publish_one(about, action, notice).await;
         }
+    }
+
+    async fn publish_one(&self, about: &ObjectReference, action: &str, notice: &Notice) -> bool {
+        let Notice { warning, reason, message } = notice;
+        tracing::info!(object = about.name, reason, note = message, "publishing event");
+        let event = Event {
+            type_: if *warning { EventType::Warning } else { EventType::Normal },
+            reason: (*reason).into(),
+            note: Some(shorten(message)),
+            action: action.into(),
+            secondary: None,
+        };
+        // A shared recorder would count it as a repetition of any event with the same reason.
+        let recorder = Recorder::new(self.client.clone(), self.reporter.clone());
+        let published = recorder.publish(&event, about).await;
+        if let Err(error) = &published {
+            tracing::warn!(object = about.name, reason, %error, "failed to publish event");
+        }
+        published.is_ok()
     }
 }
 
+/// The API server keeps an event for an hour.
+const REPEAT_PERIOD: Duration = Duration::from_secs(1800);
 /// The API refuses notes of more than 1024 bytes.
 const NOTE_MAX: usize = 1000;
 

@@ -155,6 +155,12 @@ impl Storage<'_> {
     }
 }
 
+/// Whether the operator fills this claim for a CurveRestore. It is in the cluster's namespace, but its
+/// storage belongs to the tenant of the user's claim.
+pub fn is_staging(cluster_namespace: &str, namespace: &str, name: &str) -> bool {
+    namespace == cluster_namespace && name.starts_with("curve-restore-")
+}
+
 /// Refuses a change that a namespace of another tenant may have requested. Only the request for a
 /// snapshot names its namespace; the others are matched with the PersistentVolumes of the storage.
 pub async fn check_tenant(
@@ -184,7 +190,12 @@ pub async fn check_tenant(
     }
     let foreign_namespace = |volume: &PersistentVolume| {
         let spec = volume.spec.as_ref()?;
-        let namespace = spec.claim_ref.as_ref()?.namespace.as_ref()?;
+        let claim = spec.claim_ref.as_ref()?;
+        let namespace = claim.namespace.as_ref()?;
+        let (home, _) = cluster.label().split_once('/').unwrap_or_default();
+        if is_staging(home, namespace, claim.name.as_deref().unwrap_or_default()) {
+            return None;
+        }
         let is_same = storage.has_handle(&spec.csi.as_ref()?.volume_handle);
         (is_same && !owners.allow(namespace, id)).then(|| namespace.clone())
     };

@@ -10,6 +10,7 @@ use curve_types::{ByteSize, ClusterId, VolumeId};
 use super::controller::Context;
 use super::{DIRECTORY, FILE_SYSTEM, FileSystemRef, MountAccess, SINGLE_NODE, SNAPSHOT, snapshots};
 use crate::clusters::Cluster;
+use crate::controller::claims::is_staging;
 use crate::error::CsiError;
 use crate::handle::{DirectoryHandle, parse_directory_id};
 use crate::names;
@@ -18,8 +19,6 @@ use crate::size::SizeRange;
 use crate::volumes::{Directory, DirectoryCopy, DirectorySource, Provisioned};
 
 const SOURCE_FIELD: &str = "volume_content_source";
-/// Starts the name of the claim that the operator fills for a CurveRestore.
-const STAGING_CLAIM_PREFIX: &str = "curve-restore-";
 
 struct Plan {
     name: String,
@@ -149,12 +148,8 @@ async fn require_encryption(
 /// cluster's namespace on behalf of another, which the operator has checked.
 fn user_namespace<'a>(request: &'a CreateVolumeRequest, place: &FileSystemRef) -> Option<&'a str> {
     let namespace = request.parameters.get(CLAIM_NAMESPACE)?;
-    let is_staging = *namespace == place.cluster.namespace
-        && request
-            .parameters
-            .get(CLAIM_NAME)
-            .is_some_and(|it| it.starts_with(STAGING_CLAIM_PREFIX));
-    (!is_staging).then_some(namespace)
+    let name = request.parameters.get(CLAIM_NAME).map_or("", String::as_str);
+    (!is_staging(&place.cluster.namespace, namespace, name)).then_some(namespace)
 }
 
 fn plan(request: &CreateVolumeRequest) -> Result<Plan, CsiError> {

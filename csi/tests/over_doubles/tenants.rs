@@ -139,6 +139,12 @@ async fn a_persistent_volume_of_another_tenant_neither_changes_storage_nor_block
     assert!(driver.mds.snapshot_names().is_empty());
     let snapshots = snapshot_all(&mut driver, both, Some("red-ns")).await;
     *volumes.lock() = all(false);
+    // The volumes of failed restores are released in the cluster's namespace.
+    for handle in [&block, &files] {
+        let mut staging = bound("staging", handle, "curve", true);
+        staging["spec"]["claimRef"]["name"] = json!("curve-restore-1");
+        volumes.lock().push(staging);
+    }
     for result in snapshots.into_iter().chain(change_all(&mut driver, both).await) {
         result.expect("the owner may");
     }

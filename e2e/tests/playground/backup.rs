@@ -260,7 +260,9 @@ const AFTER_A_DISASTER: &str = r#"
 
 fn bash(directory: &Directory, script: &str) -> Result<()> {
     let keys = env(KEYS).map(|(name, value)| format!("export {name}='{value}'\n")).concat();
-    directory.bash(&format!("{keys}S3='--bucket backups --endpoint http://{ADDRESS}'{script}")).map(drop)
+    directory
+        .bash(&format!("{keys}S3='--bucket backups --endpoint http://{ADDRESS}'{script}"))
+        .map(drop)
 }
 
 /// The tenant's rate limits keep both restores running until they are killed.

@@ -70,6 +70,13 @@ pub enum BackupError {
     FeatureLevel,
     #[error("{staging} got the existing PersistentVolume {volume}, which is not overwritten")]
     ExistingVolume { staging: String, volume: String },
+    /// The provisioner's message.
+    #[error("no volume can be created: {0}")]
+    NoVolume(String),
+    #[error("it is deleted, so the claim stays pending: delete the claim, or create it again")]
+    Deleted,
+    #[error("issue the certificate of the Job: {0}")]
+    Credential(String),
     #[error("a claim is bound to {volume}, which does not have the backup")]
     Unfilled { volume: String },
     #[error("claim {claim}: {step}")]
@@ -106,6 +113,9 @@ impl NotReady for BackupError {
             | Self::FindOwners(_)
             | Self::Stopping
             | Self::NoClaim
+            | Self::NoVolume(_)
+            | Self::Deleted
+            | Self::Credential(_)
             | Self::FeatureLevel
             | Self::NoClusterOfClass { .. }
             | Self::Populating { .. }

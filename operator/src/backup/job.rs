@@ -56,9 +56,11 @@ pub async fn read_secrets(
     Ok(found)
 }
 
-/// The spec of a Job that runs `curve NOUN ARGS`, in which `$(JOB_UID)` is the Job's UID.
+/// The spec of a Job that runs `curve NOUN ARGS`, in which `$(JOB_UID)` is the Job's UID. It mounts the
+/// Secret `credential`, or else that of the administrator.
 pub fn spec(
     cluster: &CurveCluster,
+    credential: Option<String>,
     s3: &BackupBucket,
     noun: &str,
     mut args: Vec<String>,
@@ -75,7 +77,8 @@ pub fn spec(
     let uid = json!({"fieldPath": format!("metadata.labels['{LABEL_JOB_UID}']")});
     env.push(json!({"name": "JOB_UID", "valueFrom": {"fieldRef": uid}}));
     env.push(json!({"name": "CURVE_CONFIG", "value": "/etc/curve/client/client.toml"}));
-    let secrets = [("client", Some(cluster.key().admin_secret())), ("s3", s3.ca_secret.clone())];
+    let credential = credential.unwrap_or_else(|| cluster.key().admin_secret());
+    let secrets = [("client", Some(credential)), ("s3", s3.ca_secret.clone())];
     let mount = |(name, secret): (&str, Option<String>)| {
         let volume = json!({"name": name, "secret": {"secretName": secret?, "defaultMode": 0o440}});
         Some((

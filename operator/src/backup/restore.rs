@@ -2,9 +2,10 @@
 //!
 //! The CSI provisioner ignores such a claim. The operator creates an equal *staging claim* in the
 //! cluster's namespace, fills its volume with a Job, and only then binds that volume to the user's
-//! claim. The staging claim owns the Job and its copy of the S3 credentials. Only a Job that
-//! has failed outlives it, as the record of the failure.
+//! claim. The staging claim owns the Job, its certificate and its copy of the S3 credentials. Only a
+//! Job that has failed outlives it, as the record of the failure.
 
+mod credential;
 mod plan;
 
 use std::time::Duration;
@@ -13,6 +14,7 @@ use curve_types::{ANNOTATION_SELECTED_NODE, ClusterName};
 use curve_wire::proto::owner;
 use k8s_openapi::api::batch::v1::Job;
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim, Secret};
+use k8s_openapi::api::events::v1::Event;
 use k8s_openapi::api::storage::v1::StorageClass;
 use k8s_openapi::jiff::Timestamp;
 use kube::api::{DeleteParams, ListParams, Patch, PatchParams};
@@ -21,6 +23,7 @@ use kube::{Api, Client, Resource, ResourceExt};
 use serde_json::{Value, json};
 
 use super::{BackupError, FINALIZER, LABEL_OWNER, apply, job};
+use crate::api::ApiError;
 use crate::claim_selection::{FileVolume, has_file_snapshots};
 use crate::cluster::find_target;
 use crate::context::Context;
@@ -53,6 +56,9 @@ pub async fn reconcile(restore: &CurveRestore, context: &Context) -> Result<Acti
     let set = ensure_finalizer(client, restore, FINALIZER, !pending.is_empty()).await;
     set.map_err(at("set the finalizer"))?;
     if is_deleted {
+        for claim in claims.iter().filter(|claim| !is_bound(claim)) {
+            tell(restore, claim, &BackupError::Deleted, context).await;
+        }
         return Ok(Action::await_change());
     }
     let mut result = converge(restore, &claims, &pending, context).await;
@@ -73,15 +79,41 @@ async fn converge(
     pending: &[&PersistentVolumeClaim],
     context: &Context,
 ) -> Result<(), BackupError> {
-    plan::validate(restore, claims.len())?;
     let mut obstacles = Vec::new();
     for claim in pending {
-        obstacles.push(match populate(restore, claim, context).await {
+        let obstacle = match populate(restore, claim, context).await {
             Ok(step) => BackupError::Populating { claim: claim.name_any(), step },
             Err(error) => error,
-        });
+        };
+        tell(restore, claim, &obstacle, context).await;
+        obstacles.push(obstacle);
     }
-    plan::most_urgent(obstacles).map_or(Ok(()), Err)
+    plan::most_urgent(obstacles).map_or_else(|| plan::validate(restore, claims.len()), Err)
+}
+
+async fn tell(
+    restore: &CurveRestore,
+    claim: &PersistentVolumeClaim,
+    obstacle: &BackupError,
+    context: &Context,
+) {
+    if let Some(notice) = plan::notice(restore, obstacle) {
+        context.publish_state(&claim.object_ref(&()), "Restore", notice).await;
+    }
+}
+
+/// Fails with the provisioner's last warning about the staging claim, which the user may not read.
+async fn check_provisioning(
+    client: &Client,
+    staging: &PersistentVolumeClaim,
+) -> Result<(), BackupError> {
+    let api = Api::<Event>::namespaced(client.clone(), &staging.namespace().unwrap_or_default());
+    let fields =
+        format!("regarding.uid={},reason=ProvisioningFailed", staging.uid().unwrap_or_default());
+    let events =
+        api.list(&ListParams::default().fields(&fields)).await.map_err(at("list events"))?;
+    let last = events.into_iter().max_by_key(ResourceExt::creation_timestamp);
+    last.and_then(|event| event.note).map_or(Ok(()), |note| Err(BackupError::NoVolume(note)))
 }
 
 /// Makes the scheduler select a node for the claim again.
@@ -101,6 +133,7 @@ async fn populate(
     claim: &PersistentVolumeClaim,
     context: &Context,
 ) -> Result<Step, BackupError> {
+    plan::validate(restore, 1)?;
     let client = &context.client;
     let name = staging_name(restore, claim);
     let (cluster, file_system) = storage_of(client, claim).await?;
@@ -136,7 +169,7 @@ async fn populate(
     let staging: PersistentVolumeClaim =
         apply(client, typed(plan::staging_claim(claim, &metadata))).await?;
     let Some(volume_name) = staging.spec.as_ref().and_then(|spec| spec.volume_name.as_ref()) else {
-        return Ok(Step::Provisioning(path));
+        return check_provisioning(client, &staging).await.map(|()| Step::Provisioning(path));
     };
     let volume = Api::<PersistentVolume>::all(client.clone()).get(volume_name).await;
     let volume = volume.map_err(at("read the PersistentVolume"))?;
@@ -148,9 +181,17 @@ async fn populate(
     metadata["ownerReferences"] = json!(staging.owner_ref(&()).as_slice());
     let secret = json!({"apiVersion": "v1", "kind": "Secret", "metadata": metadata, "data": keys});
     apply::<Secret>(client, typed(secret)).await?;
+    let credential =
+        credential::ensure(&own_namespace, &cluster, &volume, metadata.clone(), context).await?;
     let Some(run) = run else {
-        start_job(restore, &cluster, &metadata, (volume_name, &volume), context).await?;
-        return Ok(Step::Restoring(path));
+        let started =
+            start_job(restore, &cluster, &metadata, (volume_name, &volume), credential, context)
+                .await;
+        if let Err(BackupError::Mds(ApiError::Refused(_))) = started {
+            // Another claim has taken the tenant's quota meanwhile.
+            delete_staging(client, &staging).await?;
+        }
+        return started.map(|()| Step::Restoring(path));
     };
     if !job::has_succeeded(client, &run).await? {
         return Ok(Step::Restoring(path));
@@ -164,12 +205,14 @@ async fn start_job(
     cluster: &CurveCluster,
     metadata: &Value,
     (name, volume): (&str, &PersistentVolume),
+    credential: Option<String>,
     context: &Context,
 ) -> Result<(), BackupError> {
     let files = volume.spec.as_ref().and_then(|spec| FileVolume::of(spec.csi.as_ref()?));
     // A file volume has the tenant of its file system.
     let needs_tenant = files.is_none();
-    let job = plan::build_job(restore, cluster, metadata, name, files, &context.settings)?;
+    let job =
+        plan::build_job(restore, cluster, metadata, (name, files), credential, &context.settings)?;
     if needs_tenant {
         // The staging claim's namespace has another tenant than the user's.
         let owner = owner::By::Namespace(restore.namespace().unwrap_or_default());
@@ -196,8 +239,8 @@ async fn hand_over(
     patched.map(drop).map_err(at("bind the PersistentVolume to the claim"))
 }
 
-/// Refuses a claim that its tenant has no quota for, or whose file system is another tenant's,
-/// before a volume is provisioned for it. The CSI driver sees only the staging claim's namespace.
+/// Refuses a block claim that its tenant has no quota for, or a file system of another tenant, before
+/// a volume is provisioned. The CSI driver sees only the staging claim's namespace.
 async fn check_tenant(
     claim: &PersistentVolumeClaim,
     cluster: &CurveCluster,
@@ -214,8 +257,7 @@ async fn check_tenant(
         return Err(BackupError::FeatureLevel);
     }
     let (tenants, owner) = (tenants?, context.api.file_system(&target, name).await?.tenant);
-    plan::check_owner(claim, name, &owner, &tenants)?;
-    plan::check_quota(claim, tenants)
+    plan::check_owner(claim, name, &owner, &tenants)
 }
 
 /// The volume of a claim that Kubernetes has bound to an available or named one, which it does
@@ -258,22 +300,31 @@ async fn delete_unneeded(
 }
 
 /// Also deletes a volume that was provisioned for the claim and not handed over, even if its class
-/// retains volumes.
+/// retains volumes. An existing volume that Kubernetes has bound to the claim keeps its data.
 async fn delete_staging(
     client: &Client,
     staging: &PersistentVolumeClaim,
 ) -> Result<(), BackupError> {
     let volumes = Api::<PersistentVolume>::all(client.clone());
     // The claim may not be bound to it yet.
-    let name = format!("pvc-{}", staging.uid().unwrap_or_default());
-    let volume = volumes.get_opt(&name).await.map_err(at("read the PersistentVolume"))?;
-    if let Some(volume) = volume.filter(|volume| is_reserved_for(volume, staging)) {
-        let patch = json!({
-            "metadata": {"resourceVersion": volume.resource_version()},
-            "spec": {"persistentVolumeReclaimPolicy": "Delete"},
-        });
-        let patched = volumes.patch(&name, &PatchParams::default(), &Patch::Merge(patch)).await;
-        patched.map_err(at("set the reclaim policy of the staging volume"))?;
+    let own = format!("pvc-{}", staging.uid().unwrap_or_default());
+    let existing = staging
+        .spec
+        .as_ref()
+        .and_then(|spec| spec.volume_name.as_ref())
+        .filter(|name| **name != own);
+    for (name, policy) in
+        existing.map(|name| (name, "Retain")).into_iter().chain([(&own, "Delete")])
+    {
+        let volume = volumes.get_opt(name).await.map_err(at("read the PersistentVolume"))?;
+        if let Some(volume) = volume.filter(|volume| is_reserved_for(volume, staging)) {
+            let patch = json!({
+                "metadata": {"resourceVersion": volume.resource_version()},
+                "spec": {"persistentVolumeReclaimPolicy": policy},
+            });
+            let patched = volumes.patch(name, &PatchParams::default(), &Patch::Merge(patch)).await;
+            patched.map_err(at("set the reclaim policy of the staging volume"))?;
+        }
     }
     Ok(delete_exactly(&namespaced(client, staging), staging, DeleteParams::background()).await?)
 }

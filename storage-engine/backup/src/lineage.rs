@@ -31,7 +31,10 @@ pub fn continues_since(backups: &[Backup], new: &Manifest, origin: Option<&Origi
     let Some(Origin { source_id, restored_unix_ms, .. }) = origin else { return since };
     let begins = match restored_unix_ms {
         // A clone is no choice among several sources.
-        0 => since == 0 && matches!(candidates(backups)[..], [only] if only.manifest.volume_id == source_id),
+        0 => {
+            since == 0
+                && matches!(candidates(backups)[..], [only] if only.manifest.volume_id == source_id)
+        }
         restored => since < *restored && manifests().any(|it| it.volume_id == source_id),
     };
     if begins { new.created_unix_ms.max(*restored_unix_ms) } else { since }
@@ -47,11 +50,17 @@ mod tests {
         let (mut backups, mut origins) = (Vec::new(), std::collections::HashMap::new());
         for (step, now) in steps.split(' ').map(str::as_bytes).zip((10..).step_by(10)) {
             if let &[target, how, source] = step {
-                let (source_id, restored_unix_ms) = (vec![source].into(), if how == b'<' { now - 1 } else { 0 });
+                let (source_id, restored_unix_ms) =
+                    (vec![source].into(), if how == b'<' { now - 1 } else { 0 });
                 origins.insert(target, Origin { source_id, restored_unix_ms, ..Origin::default() });
             }
-            let mut manifest = Manifest { volume_id: vec![step[0]].into(), created_unix_ms: now, ..Manifest::default() };
-            manifest.continues_unix_ms = continues_since(&backups, &manifest, origins.get(&step[0]));
+            let mut manifest = Manifest {
+                volume_id: vec![step[0]].into(),
+                created_unix_ms: now,
+                ..Manifest::default()
+            };
+            manifest.continues_unix_ms =
+                continues_since(&backups, &manifest, origins.get(&step[0]));
             // As with `--keep 1`.
             backups.retain(|old| old.manifest.volume_id != manifest.volume_id);
             backups.push(Backup { name: now.to_string(), manifest });

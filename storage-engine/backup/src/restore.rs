@@ -89,7 +89,9 @@ pub async fn restore_over(
     }
     let limits = limits_of(manifest);
     if limits != VolumeLimits::default() && limits != volume.limits.unwrap_or_default().into() {
-        (series.warn)(format!("volume {name:?} keeps its own rate limits; the backup has {limits}"));
+        (series.warn)(format!(
+            "volume {name:?} keeps its own rate limits; the backup has {limits}"
+        ));
     }
     let mut is_changed = false;
     let overwrite = async |target: &Volume| {
@@ -174,7 +176,9 @@ impl Restore<'_> {
             let mut all = mds.tenants().await?.into_iter().filter_map(|status| status.tenant);
             match all.any(|it| it.name == tenant) {
                 true => owner = Some(tenant),
-                false => warn(format!("the volume does not get the backup's tenant {tenant:?}, which is unknown here")),
+                false => warn(format!(
+                    "the volume does not get the backup's tenant {tenant:?}, which is unknown here"
+                )),
             }
         }
         let mut create = CreateVolume {
@@ -190,17 +194,24 @@ impl Restore<'_> {
             host,
         };
         loop {
-            let error = match self.create(&create, earlier.is_some() && create.host.is_empty()).await {
-                Err(BackupError::Mds(error)) => error,
-                created => return created,
-            };
+            let error =
+                match self.create(&create, earlier.is_some() && create.host.is_empty()).await {
+                    Err(BackupError::Mds(error)) => error,
+                    created => return created,
+                };
             let is_inherited = new.pool.is_none() && !create.pool.is_empty();
             match error.kind {
                 MdsErrorKind::NotFound if is_inherited && error.to_string().contains("pool") => {
-                    warn(format!("the volume is in the default pool, not in {:?}: {error}", take(&mut create.pool)));
+                    warn(format!(
+                        "the volume is in the default pool, not in {:?}: {error}",
+                        take(&mut create.pool)
+                    ));
                 }
                 MdsErrorKind::Exhausted if !create.host.is_empty() => {
-                    warn(format!("the volume cannot be on its host {:?}: {error}", take(&mut create.host)));
+                    warn(format!(
+                        "the volume cannot be on its host {:?}: {error}",
+                        take(&mut create.host)
+                    ));
                 }
                 _ => return Err(error.into()),
             }
@@ -208,7 +219,11 @@ impl Restore<'_> {
     }
 
     /// With `waits`, the pool may still be freeing a staging volume.
-    async fn create(&mut self, create: &CreateVolume, waits: bool) -> Result<proto::Volume, BackupError> {
+    async fn create(
+        &mut self,
+        create: &CreateVolume,
+        waits: bool,
+    ) -> Result<proto::Volume, BackupError> {
         let mut pauses = 0..if waits { RELEASE_SECONDS_MAX } else { 0 };
         loop {
             match self.mds.create_volume(create.clone()).await {
@@ -230,7 +245,11 @@ impl Restore<'_> {
         Ok(())
     }
 
-    async fn fill(&mut self, staging: &proto::Volume, name: &str) -> Result<proto::Volume, BackupError> {
+    async fn fill(
+        &mut self,
+        staging: &proto::Volume,
+        name: &str,
+    ) -> Result<proto::Volume, BackupError> {
         let (mds, series, backup) = (self.mds, self.series, self.backup);
         let limits = limits_of(&backup.manifest);
         let work = async |target: &Volume| download(series, backup, target).await;
@@ -260,7 +279,8 @@ impl Restore<'_> {
     async fn snapshot(&mut self, volume: &proto::Volume) -> Result<proto::Volume, BackupError> {
         let mut retries = 0..SNAPSHOT_RETRIES_MAX;
         loop {
-            match self.mds.create_snapshots([(id_of(&volume.id).into(), COMPLETE.to_owned())]).await {
+            match self.mds.create_snapshots([(id_of(&volume.id).into(), COMPLETE.to_owned())]).await
+            {
                 Err(error)
                     if error.kind == MdsErrorKind::Unavailable && retries.next().is_some() => {}
                 taken => return Ok(taken?.pop().unwrap_or_default()),

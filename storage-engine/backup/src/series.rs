@@ -154,7 +154,9 @@ impl Series {
     /// The named backup, or the latest of each source that no restore has replaced. Never empty.
     pub async fn candidates(&self, name: Option<&str>) -> Result<Vec<Backup>, BackupError> {
         let (found, shown) = match name {
-            Some(name) => (Vec::from_iter(self.get(name.to_owned()).await?), format!("{}@{name}", self.name)),
+            Some(name) => {
+                (Vec::from_iter(self.get(name.to_owned()).await?), format!("{}@{name}", self.name))
+            }
             None => {
                 let backups = self.list_with_latest().await?;
                 let found = lineage::candidates(&backups).into_iter().cloned().collect();
@@ -180,12 +182,18 @@ impl Series {
         if others.any(|object| object.modified > taken.min(own.modified)) {
             return Err(error);
         }
-        (self.warn)(format!("an earlier backup, which may be of another source, is unreadable: {error}"));
+        (self.warn)(format!(
+            "an earlier backup, which may be of another source, is unreadable: {error}"
+        ));
         Ok(backups)
     }
 
     /// The `continues_unix_ms` of a new manifest, whose source has this origin.
-    pub(crate) async fn continues_since(&self, new: &Manifest, origin: Option<&Origin>) -> Result<u64, BackupError> {
+    pub(crate) async fn continues_since(
+        &self,
+        new: &Manifest,
+        origin: Option<&Origin>,
+    ) -> Result<u64, BackupError> {
         Ok(lineage::continues_since(&self.list().await?.backups, new, origin))
     }
 

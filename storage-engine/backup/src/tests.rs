@@ -339,7 +339,8 @@ async fn retention_spares_other_volumes_and_the_data_of_a_newer_format() {
 async fn the_fields_of_level_3_settle_the_latest_backup_and_keep_settings_and_keys() {
     let world = World::new();
     world.load(include_str!("tests/level_3.txt")).await;
-    let settings = world.series.find(None).await.expect("the latest").manifest.settings.expect("settings");
+    let settings =
+        world.series.find(None).await.expect("the latest").manifest.settings.expect("settings");
     assert_eq!([settings.pool, settings.host, settings.tenant], ["fast", "node1", "team"]);
     assert_eq!(settings.limits.and_then(|limits| limits.iops), Some(500));
     assert_eq!(world.series.read_retired_keys().await.expect("keys")[0].master_key, "file:new");

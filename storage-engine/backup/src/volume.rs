@@ -198,7 +198,8 @@ async fn back_up_snapshot(
             backup.manifest.settings = Some(settings_of(snapshot).into());
         }
         if let Some(origin) = snapshot.origins.last() {
-            backup.manifest.continues_unix_ms = series.continues_since(&backup.manifest, Some(origin)).await?;
+            backup.manifest.continues_unix_ms =
+                series.continues_since(&backup.manifest, Some(origin)).await?;
         }
         let is_windowed = Feature::WindowedBackups.is_enabled_at(source.session().feature_level);
         let format = if is_windowed { Format::Windowed } else { Format::Flat };

@@ -18,6 +18,7 @@ use crate::backup::{BackupError, job};
 use crate::claim_selection::{FileVolume, Volume};
 use crate::context::Settings;
 use crate::crd::{BackupBucket, CurveCluster, CurveRestore, CurveRestoreStatus};
+use crate::notice::Notice;
 use crate::object::{short_hash, typed};
 use crate::readiness::{NotReady, Readiness, Reason, Report};
 
@@ -42,7 +43,7 @@ impl fmt::Display for Step {
                 write!(f, "the staging claim {path} is being deleted")
             }
             Self::Provisioning(path) => {
-                write!(f, "the staging claim {path} is not bound yet: see its events")
+                write!(f, "the staging claim {path} is not bound yet")
             }
             Self::Restoring(path) => write!(f, "Job {path} is restoring"),
             Self::Binding => write!(f, "binding"),
@@ -139,6 +140,18 @@ pub fn most_urgent(obstacles: Vec<BackupError>) -> Option<BackupError> {
     })
 }
 
+/// The event for the claim itself, which otherwise only says to check the provisioner.
+pub fn notice(restore: &CurveRestore, obstacle: &BackupError) -> Option<Notice> {
+    let about = |text| format!("CurveRestore {}: {text}", restore.name_any());
+    match obstacle {
+        BackupError::Request(_) => None,
+        BackupError::Populating { step, .. } => {
+            Some(Notice::normal("Restoring", about(step.to_string())))
+        }
+        error => Some(Notice::warning("RestoreFailed", about(curve_wire::with_causes(error)))),
+    }
+}
+
 /// The status after one reconciliation. `restored` has the number of claims if all are restored.
 pub fn summarize(
     restore: &CurveRestore,
@@ -202,8 +215,8 @@ pub fn build_job(
     restore: &CurveRestore,
     cluster: &CurveCluster,
     metadata: &Value,
-    volume_name: &str,
-    files: Option<FileVolume>,
+    (volume_name, files): (&str, Option<FileVolume>),
+    credential: Option<String>,
     settings: &Settings,
 ) -> Result<Job, BackupError> {
     let s3 = restore.spec.s3.clone();
@@ -219,11 +232,11 @@ pub fn build_job(
         Some(files) => {
             // No pod has used the staging claim, so a repeated Job may delete its files.
             args.extend([format!("id:{}", Volume::Files(files)), "--delete-replaced".to_owned()]);
-            with_temporary_directory(job::spec(cluster, &s3, "backup", args, settings)?)
+            with_temporary_directory(job::spec(cluster, credential, &s3, "backup", args, settings)?)
         }
         None => {
             args.extend(["--no-verify", "--name", volume_name].map(String::from));
-            job::spec(cluster, &s3, "volume", args, settings)?
+            job::spec(cluster, credential, &s3, "volume", args, settings)?
         }
     };
     Ok(typed(json!({"apiVersion": "batch/v1", "kind": "Job", "metadata": metadata, "spec": spec})))

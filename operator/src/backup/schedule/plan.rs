@@ -32,7 +32,7 @@ pub fn build(
         // Kubelet would expand `$(NAME)`.
         format!("{flag}{name}/{claim}=id:{volume}").replace('$', "$$")
     }));
-    let mut job = job::spec(cluster, &spec.s3, noun, args, settings)?;
+    let mut job = job::spec(cluster, None, &spec.s3, noun, args, settings)?;
     if let Some(placement) = &spec.placement {
         job["template"]["spec"]["nodeSelector"] = json!(placement.node_selector);
         job["template"]["spec"]["tolerations"] = json!(placement.tolerations);

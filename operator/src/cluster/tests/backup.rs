@@ -1,8 +1,11 @@
 //! Backup schedules and the claims that are filled from backups.
 
+use curve_wire::pki;
 use curve_wire::proto::{Tenant, TenantQuota, TenantStatus, TenantUsage, owner};
 
-use super::node_loss::{FILE_SYSTEM, add_claim, add_file_claim, file_source, reach_level_2};
+use super::node_loss::{
+    FILE_SYSTEM, HANDLE, add_claim, add_file_claim, file_source, reach_level_2,
+};
 use super::*;
 use crate::backup::{restore, schedule};
 
@@ -174,7 +177,11 @@ async fn bind_staging(harness: &Harness, volume: &str) -> Value {
     harness.edit(&harness.server.paths("claims/curve-restore-")[0], |it| {
         (it["metadata"]["uid"], it["spec"]["volumeName"]) = (json!("staged"), json!(volume))
     });
-    let spec = json!({"claimRef": {"uid": "staged"}, "persistentVolumeReclaimPolicy": "Retain"});
+    let spec = json!({
+        "claimRef": {"uid": "staged"},
+        "csi": {"driver": "block.csi.curve.io", "volumeHandle": HANDLE},
+        "persistentVolumeReclaimPolicy": "Retain",
+    });
     harness.server.put(&format!("/api/v1/persistentvolumes/{volume}"), json!({"spec": spec}));
     phase(harness).await
 }
@@ -188,6 +195,12 @@ fn end_job(harness: &Harness, outcome: &str) {
 /// The numbers of staging claims and of Jobs.
 fn temporaries(harness: &Harness) -> [usize; 2] {
     ["claims/curve-restore-", "jobs/curve-restore-"].map(|part| harness.server.paths(part).len())
+}
+
+/// Whether the user's claim has an event with these words.
+fn is_told(harness: &Harness, words: &str) -> bool {
+    let events = harness.server.paths("/app/events/data.");
+    events.iter().any(|path| read::<Value>(harness, path).to_string().contains(words))
 }
 
 fn staged(harness: &Harness) -> Value {
@@ -268,6 +281,7 @@ async fn a_failed_or_cancelled_restore_leaves_no_volume() {
     assert_eq!(staged(&harness)["persistentVolumeReclaimPolicy"], "Delete");
     let job = harness.server.paths("jobs/curve-restore-").remove(0);
     assert!(read::<Value>(&harness, &job)["metadata"]["ownerReferences"].is_null());
+    assert!(is_told(&harness, "failed: see its pods"));
 
     harness.server.remove(&job);
     assert_eq!(bind_staging(&harness, "pvc-staged").await, "Pending");
@@ -276,6 +290,59 @@ async fn a_failed_or_cancelled_restore_leaves_no_volume() {
     phase(&harness).await;
     assert_eq!(temporaries(&harness), [0, 0]);
     assert_eq!(staged(&harness)["persistentVolumeReclaimPolicy"], "Delete");
+}
+
+#[tokio::test]
+async fn a_job_acts_only_for_its_volume_and_the_tenant_of_its_claim() {
+    for (namespace, subject) in [("app", "team/7"), ("other", "default")] {
+        let harness = with_restore().await;
+        let tenant = Tenant {
+            name: "team".into(),
+            id: 7,
+            namespaces: vec![namespace.into()],
+            ..Default::default()
+        };
+        *harness.service.tenants.lock() = vec![TenantStatus { tenant: Some(tenant), usage: None }];
+        bind_staging(&harness, "pvc-staged").await;
+        let job = read::<Value>(&harness, &harness.server.paths("jobs/curve-restore-")[0]);
+        let name = &job["spec"]["template"]["spec"]["volumes"][0]["secret"]["secretName"];
+        let path = format!("/api/v1/namespaces/curve/secrets/{}", name.as_str().expect("a name"));
+        let identity =
+            crate::certificates::identity_in(&read(&harness, &path)).expect("a certificate");
+        let lines = identity.cert_pem.lines().filter(|line| !line.starts_with('-'));
+        let der: k8s_openapi::ByteString =
+            serde_json::from_value(json!(String::from_iter(lines))).expect("base64");
+        assert_eq!(
+            pki::peer_identity(&der.0).expect("a name"),
+            (pki::Role::Tenant, subject.to_owned())
+        );
+        let volumes = pki::peer_volumes(&der.0).expect("its volumes");
+        assert!(
+            matches!(volumes[..], [only] if HANDLE.ends_with(&only.to_string())),
+            "{volumes:?}"
+        );
+    }
+}
+
+#[tokio::test]
+async fn a_claim_learns_why_it_gets_no_volume_and_an_existing_one_keeps_its_data() {
+    let harness = with_restore().await;
+    let event = json!({"metadata": {"name": "e"}, "note": "the pool is full"});
+    harness.server.put("/apis/events.k8s.io/v1/namespaces/curve/events/e", event);
+    phase(&harness).await;
+    let existing = "/api/v1/persistentvolumes/available";
+    let restore = read::<Value>(&harness, RESTORE);
+    assert!(restore["status"].to_string().contains("the pool is full"), "{restore}");
+    bind_staging(&harness, "available").await;
+    harness.edit(existing, |it| it["spec"]["persistentVolumeReclaimPolicy"] = json!("Delete"));
+    harness.edit(RESTORE, |it| it["metadata"]["deletionTimestamp"] = json!("2026-01-01T00:00:00Z"));
+    phase(&harness).await;
+    assert_eq!(temporaries(&harness), [0, 0]);
+    assert_eq!(
+        read::<Value>(&harness, existing)["spec"]["persistentVolumeReclaimPolicy"],
+        "Retain"
+    );
+    assert!(is_told(&harness, "the pool is full") && is_told(&harness, "it is deleted"));
 }
 
 #[tokio::test]

@@ -11,7 +11,9 @@ use curve_client::{MdsClient, VolumeBy};
 use curve_fs::{FsError, MetadataClient, SnapshotError, SnapshotReader, TreeWriter};
 use curve_types::{ByteSize, Ino};
 use curve_wire::feature_level::Feature;
-use curve_wire::proto::{DirectoryEntry, FileAttributes, FileSnapshot, FileSystem, MakeFile, Origin, Slice};
+use curve_wire::proto::{
+    DirectoryEntry, FileAttributes, FileSnapshot, FileSystem, MakeFile, Origin, Slice,
+};
 use tokio::time::{Instant, sleep};
 
 use super::{Change, Snapshot, Source, Target, UploadOptions, extract, upload};

@@ -59,7 +59,11 @@ impl MdsClient {
     }
 
     /// Decrypts the data key of a backup. `retired` are the earlier master keys in its bucket.
-    pub async fn unwrap_key(&self, wrapped: WrappedKey, retired: Vec<WrappedKey>) -> Result<DataKey, MdsError> {
+    pub async fn unwrap_key(
+        &self,
+        wrapped: WrappedKey,
+        retired: Vec<WrappedKey>,
+    ) -> Result<DataKey, MdsError> {
         const STEP: &str = "unwrap the data key";
         let WrappedKey { id, master_key, ciphertext } = wrapped;
         let request = UnwrapKeyRequest { id, master_key, ciphertext, retired };

@@ -197,7 +197,8 @@ pub fn print(format: Format, backups: &[(SeriesName, Backup)]) -> Result<()> {
         let [size, uploaded] =
             [manifest.size, manifest.uploaded].map(|bytes| ByteSize(bytes).to_string());
         let files = manifest.tree.map_or("-".to_owned(), |tree| tree.files.to_string());
-        let (created, mut source) = (time_text(manifest.created_unix_ms), id_text(&manifest.volume_id));
+        let (created, mut source) =
+            (time_text(manifest.created_unix_ms), id_text(&manifest.volume_id));
         source.truncate(SOURCE_DIGITS);
         vec![format!("{series}@{name}"), created, size, uploaded, files, source]
     };

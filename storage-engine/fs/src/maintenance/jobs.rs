@@ -172,7 +172,9 @@ impl Runner {
         let (ancestors, name) = origin.path.rsplit_once('/').unwrap_or_default();
         let top = format!("{ancestors}/{}{name}/{}", clone::STAGING_PREFIX, clone::RESTORED);
         match self.client.directory(&top).await {
-            Ok(top) if top == Ino(origin.directory) => self.client.discard_clone(&origin.path).await?,
+            Ok(top) if top == Ino(origin.directory) => {
+                self.client.discard_clone(&origin.path).await?
+            }
             Err(error) if !error.is_missing() => return Err(error),
             _ => {}
         }

@@ -6,8 +6,8 @@ use curve_client::{MdsClient, VolumeBy};
 use curve_types::Ino;
 use curve_wire::file::{INLINE_LEN_MAX, mutation};
 use curve_wire::proto::{
-    FileName, FileQuota, LinkFile, MakeFile, Origin, RemoveFile, RenameFile, SetAttributes, SetQuota,
-    SetXattr, Slice, WriteFile,
+    FileName, FileQuota, LinkFile, MakeFile, Origin, RemoveFile, RenameFile, SetAttributes,
+    SetQuota, SetXattr, Slice, WriteFile,
 };
 
 use super::{attach, in_time};

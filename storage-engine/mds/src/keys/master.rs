@@ -102,7 +102,11 @@ impl MasterKeys {
     }
 
     /// Returns the key and the bytes after it. `recovered` are master keys besides those in the file.
-    async fn decrypt(&self, wrapped: &WrappedKey, recovered: &[NamedKey]) -> Result<(SecretKey, Vec<u8>), KeyError> {
+    async fn decrypt(
+        &self,
+        wrapped: &WrappedKey,
+        recovered: &[NamedKey],
+    ) -> Result<(SecretKey, Vec<u8>), KeyError> {
         let WrappedKey { id, master_key: name, ciphertext } = wrapped;
         let plain = if name.starts_with(vault::KIND) {
             let vault = self.vault.as_ref().ok_or_else(|| KeyError::NoVault(name.clone()))?;
@@ -126,9 +130,15 @@ impl MasterKeys {
     }
 
     /// Looks among `retired` for a master key that the file no longer has.
-    pub async fn unwrap_with(&self, wrapped: &WrappedKey, retired: &[WrappedKey]) -> Result<Unwrapped, KeyError> {
+    pub async fn unwrap_with(
+        &self,
+        wrapped: &WrappedKey,
+        retired: &[WrappedKey],
+    ) -> Result<Unwrapped, KeyError> {
         let (key, suffix) = match self.decrypt(wrapped, &[]).await {
-            Err(KeyError::MissingKey { .. }) => self.decrypt(wrapped, &self.recover(retired).await).await?,
+            Err(KeyError::MissingKey { .. }) => {
+                self.decrypt(wrapped, &self.recover(retired).await).await?
+            }
             decrypted => decrypted?,
         };
         let is_no_data_key = |_| KeyError::WrongKey(wrapped.master_key.clone());
@@ -146,7 +156,9 @@ impl MasterKeys {
                     continue;
                 }
                 match self.decrypt(wrapped, &recovered).await {
-                    Ok((key, suffix)) if suffix == RETIRED => recovered.push(NamedKey::new(KIND, key)),
+                    Ok((key, suffix)) if suffix == RETIRED => {
+                        recovered.push(NamedKey::new(KIND, key))
+                    }
                     Err(KeyError::Vault { .. }) => failures += 1,
                     _ => {}
                 }
@@ -159,7 +171,11 @@ impl MasterKeys {
 
     /// The additions to `retired` that let the key `current` open the other keys of the file. A
     /// version of a key in Vault cannot be retired, so the keys under it move to `current` too.
-    pub async fn retire(&self, current: &str, retired: &[WrappedKey]) -> Result<Vec<WrappedKey>, KeyError> {
+    pub async fn retire(
+        &self,
+        current: &str,
+        retired: &[WrappedKey],
+    ) -> Result<Vec<WrappedKey>, KeyError> {
         let is_done = |id: &[u8]| retired.iter().any(|it| it.id == id && it.master_key == current);
         let mut due = self.file_keys()?;
         let in_vault = retired.iter().filter(|it| is_in_vault(it) && !is_done(&it.id));

@@ -218,7 +218,9 @@ async fn rewrap(node: &Node, group: &Group) -> Result<(), KeyError> {
     for batch in Vec::from_iter(group.keys.values()).chunks(BATCH) {
         let mut keys = Vec::new();
         for old in batch {
-            match async { master_keys.wrap(&master_keys.unwrap_with(old, &retired).await?).await }.await {
+            match async { master_keys.wrap(&master_keys.unwrap_with(old, &retired).await?).await }
+                .await
+            {
                 Ok(new) => keys.push(new),
                 Err(error) => failures.push(error),
             }

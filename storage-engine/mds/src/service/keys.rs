@@ -45,7 +45,8 @@ impl MdsKeys for Service {
         request: Request<GetDataKeyRequest>,
     ) -> Result<Response<DataKey>, Status> {
         let (caller, scope) = self.admit(&request, &DATA_USERS).await?;
-        let GetDataKeyRequest { volume_id: id, session, ticket, cluster_id, for_backup } = request.into_inner();
+        let GetDataKeyRequest { volume_id: id, session, ticket, cluster_id, for_backup } =
+            request.into_inner();
         check_cluster(&self.0.state.read(), &cluster_id)?;
         let id = volume_id(&id)?;
         let wrapped = self.key_of_session(&caller, &scope, id, SessionId(session))?;
@@ -59,7 +60,10 @@ impl MdsKeys for Service {
         Ok(Response::new(reply(&key, wrapped)))
     }
 
-    async fn unwrap_key(&self, request: Request<UnwrapKeyRequest>) -> Result<Response<DataKey>, Status> {
+    async fn unwrap_key(
+        &self,
+        request: Request<UnwrapKeyRequest>,
+    ) -> Result<Response<DataKey>, Status> {
         let (_, scope) = self.admit_with_restores(&request, &[Role::Admin]).await?;
         let len = prost::Message::encoded_len(request.get_ref());
         if len > UNWRAP_LEN_MAX {
@@ -79,7 +83,8 @@ impl MdsKeys for Service {
         retired.extend_from_slice(&self.0.state.read().retired_keys);
         let Unwrapped { key, tenant } = self.0.master_keys.unwrap_with(&wrapped, &retired).await?;
         // Most volumes begin in the default tenant, which keeps no claim to those that have left it.
-        let has_left = tenant.is_empty() && self.find_key(|it| has_key(it) && !is_own(it)).is_some();
+        let has_left =
+            tenant.is_empty() && self.find_key(|it| has_key(it) && !is_own(it)).is_some();
         match &scope.0 {
             Some(own) if *own != tenant || has_left => Err(Status::permission_denied(format!(
                 "the backup belongs to another tenant than {:?}: restore it as its own tenant, or \
@@ -97,7 +102,11 @@ fn reply(key: &SecretKey, wrapped: WrappedKey) -> DataKey {
 
 impl Service {
     /// The wrapping in a backup names the tenant that may restore it, also after the volume is gone.
-    async fn key_for_backup(&self, id: VolumeId, mut wrapped: WrappedKey) -> Result<DataKey, Status> {
+    async fn key_for_backup(
+        &self,
+        id: VolumeId,
+        mut wrapped: WrappedKey,
+    ) -> Result<DataKey, Status> {
         let mut content = self.0.master_keys.unwrap(&wrapped).await?;
         let owner = self.0.state.read().volumes.live(id).map_err(status)?.tenant.clone();
         if content.tenant != owner {

@@ -71,8 +71,12 @@ impl Service {
         let target = target.transpose().map_err(status)?;
         let name = caller.name.split('/').next().unwrap_or_default();
         match state.tenants.get(name) {
-            Some(tenant) if tenant.subject() == caller.name => Ok(Scope(Some(name.to_owned()), target)),
-            None if name == DEFAULT_TENANT && target.is_some() => Ok(Scope(Some(String::new()), target)),
+            Some(tenant) if tenant.subject() == caller.name => {
+                Ok(Scope(Some(name.to_owned()), target))
+            }
+            None if name == DEFAULT_TENANT && target.is_some() => {
+                Ok(Scope(Some(String::new()), target))
+            }
             _ => Err(Status::permission_denied(format!(
                 "this credential was revoked, or its tenant {name:?} was deleted"
             ))),

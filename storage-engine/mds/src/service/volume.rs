@@ -256,7 +256,8 @@ impl MdsVolume for Service {
     ) -> Result<Response<proto::Volume>, Status> {
         let (_, scope) = self.admit_with_restores(&request, &[Role::Admin]).await?;
         self.require_level_of(Feature::RecordedRestores, "records of restores").await?;
-        let proto::RecordRestoreRequest { mut volume, origin, name, limits, request_id } = request.into_inner();
+        let proto::RecordRestoreRequest { mut volume, origin, name, limits, request_id } =
+            request.into_inner();
         self.confine(&scope, volume.as_mut())?;
         let mut origin = origin.unwrap_or_default();
         volume_id(&origin.source_id)?;

@@ -28,7 +28,8 @@ pub(super) fn volume_to_proto(
         proto::Session { rates, ..session_without_key(id, volume, *session, open, age_ms) }
     };
     let present_limits = |id| Some(view.state.volumes.get(id)?.limits);
-    let without_path = |origin: &proto::Origin| proto::Origin { path: String::new(), ..origin.clone() };
+    let without_path =
+        |origin: &proto::Origin| proto::Origin { path: String::new(), ..origin.clone() };
     proto::Volume {
         origins: volume.origins.iter().map(without_path).collect(),
         id: id.to_wire(),

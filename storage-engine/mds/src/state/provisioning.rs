@@ -95,8 +95,11 @@ impl State {
         let stripe_unit = model
             .map_or_else(|| create.stripe_unit.try_into(), |model| Ok(model.stripe_unit))
             .map_err(|error| Refusal::new(Reason::Invalid, error.to_string()))?;
-        let origin = model.and_then(Volume::snapshot).filter(|_| self.has_feature(Feature::RecordedRestores));
-        let origin = origin.map(|it| Origin { source_id: it.volume.to_wire(), ..Origin::default() });
+        let origin = model
+            .and_then(Volume::snapshot)
+            .filter(|_| self.has_feature(Feature::RecordedRestores));
+        let origin =
+            origin.map(|it| Origin { source_id: it.volume.to_wire(), ..Origin::default() });
         let volume = Volume {
             origins: Vec::from_iter(origin),
             // Like an attachment, a restore has its own epoch.

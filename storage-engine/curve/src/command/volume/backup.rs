@@ -6,8 +6,8 @@ use std::time::Duration;
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use clap::builder::NonEmptyStringValueParser;
 use curve_backup::{
-    BackupError, BackupOptions, BackupRef, FileSource, NewVolume, Series, SeriesName, back_up_files,
-    restore_new, restore_over, snapshot_prefix,
+    BackupError, BackupOptions, BackupRef, FileSource, NewVolume, Series, SeriesName,
+    back_up_files, restore_new, restore_over, snapshot_prefix,
 };
 use curve_bucket::Objects;
 use curve_client::{MdsClient, VolumeBy};

@@ -106,9 +106,16 @@ async fn a_tenant_gets_only_its_own_keys() {
     let [mut red, mut blue] = [0, 1].map(|n| keys(&mds, Role::Tenant, &subjects[n]));
     let key = red.get_data_key(key_request(&session)).await.expect("a key").into_inner();
     let wrapped = key.wrapped.expect("its wrapping");
-    assert_eq!(red.unwrap_key(unwrapping(&wrapped)).await.expect("a key").into_inner().key, key.key);
+    assert_eq!(
+        red.unwrap_key(unwrapping(&wrapped)).await.expect("a key").into_inner().key,
+        key.key
+    );
     expect_refusal(blue.get_data_key(key_request(&session)).await, Code::NotFound, "session");
-    expect_refusal(blue.unwrap_key(unwrapping(&wrapped)).await, Code::PermissionDenied, "another tenant");
+    expect_refusal(
+        blue.unwrap_key(unwrapping(&wrapped)).await,
+        Code::PermissionDenied,
+        "another tenant",
+    );
 }
 
 #[tokio::test]
@@ -128,18 +135,24 @@ async fn a_restore_gets_only_its_volume_and_the_keys_of_its_tenant() {
     }
     for name in ["data", "own"] {
         let owner = Some(proto::Owner { by: Some(proto::owner::By::Tenant("red".to_owned())) });
-        let assign = proto::AssignRequest { volume: by_name(name), owner, request_id: request_id() };
+        let assign =
+            proto::AssignRequest { volume: by_name(name), owner, request_id: request_id() };
         tenants.assign(assign).await.expect("assign");
     }
     let mut job = MdsVolumeClient::new(targets[1].clone());
     job.attach(attach("target", "restore.1")).await.expect("attach");
     expect_refusal(job.attach(attach("other", "restore.1")).await, Code::NotFound, "other");
-    expect_refusal(job.create(new_volume("new")).await, Code::PermissionDenied, "only for a restore");
+    expect_refusal(
+        job.create(new_volume("new")).await,
+        Code::PermissionDenied,
+        "only for a restore",
+    );
     let unconfined = volumes(&mds, Role::Tenant, "default/0").create(new_volume("new")).await;
     expect_refusal(unconfined, Code::PermissionDenied, "revoked");
 
     // The key was made for the default tenant. Its backups belong to the present one.
-    let session = admin.attach(attach_encrypted("data", "host")).await.expect("attach").into_inner();
+    let session =
+        admin.attach(attach_encrypted("data", "host")).await.expect("attach").into_inner();
     let mut wrappings = Vec::new();
     for for_backup in [false, true] {
         let request = proto::GetDataKeyRequest { for_backup, ..key_request(&session) };

@@ -23,7 +23,10 @@ fn the_stored_fields_open_whole() {
     let snapshot = &state.volumes[&volume(8)];
     assert_eq!(snapshot.snapshot().unwrap().limits.unwrap().iops, 500);
     let origin = &snapshot.origins[0];
-    assert_eq!((origin.restored_unix_ms, origin.directory, &*origin.path, origin.session), (5, 6, "/a", 7));
+    assert_eq!(
+        (origin.restored_unix_ms, origin.directory, &*origin.path, origin.session),
+        (5, 6, "/a", 7)
+    );
     assert_eq!(state.retired_keys[0].master_key, "file:new");
 }
 

@@ -13,14 +13,21 @@ use crate::state::refusal::{Applied, Reason, Refusal, invalid, validate_name, vo
 const ORIGINS_MAX: usize = 2048;
 
 impl Volumes {
-    pub(in crate::state) fn record_restore(&mut self, record: log::RecordRestore, now_ms: u64) -> Applied {
+    pub(in crate::state) fn record_restore(
+        &mut self,
+        record: log::RecordRestore,
+        now_ms: u64,
+    ) -> Applied {
         let log::RecordRestore { volume_id: id, origin, name, limits } = record;
         let id = volume_id(&id)?;
         let mut volume = self.live(id)?.clone();
         if volume.is_block() {
             volume.origins.clear();
         } else if !volume.is_file_system() {
-            return Err(invalid(format!("volume is {:?}: expected a block volume or a file system", volume.name)));
+            return Err(invalid(format!(
+                "volume is {:?}: expected a block volume or a file system",
+                volume.name
+            )));
         } else if volume.origins.len() >= ORIGINS_MAX {
             volume.origins.remove(0);
         }
@@ -28,7 +35,10 @@ impl Volumes {
         if !name.is_empty() {
             validate_name("volume name", &name)?;
             if !volume.is_block() || !is_staging_volume(&volume.name) {
-                return Err(invalid(format!("volume is {:?}: expected a staging volume", volume.name)));
+                return Err(invalid(format!(
+                    "volume is {:?}: expected a staging volume",
+                    volume.name
+                )));
             }
             if self.by_name(&name).is_some() {
                 return Err(Refusal::new(Reason::AlreadyExists, format!("volume {name:?} exists")));

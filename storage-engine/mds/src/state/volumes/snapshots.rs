@@ -286,7 +286,8 @@ impl Volume {
         let full_name = format!("{volume_name}@{name}");
         let is_of_file_data = self.has_file_data();
         let limits = keeps_limits.then_some(self.limits);
-        let snapshot = Snapshot { volume: id, volume_name, name, ready: false, is_of_file_data, limits };
+        let snapshot =
+            Snapshot { volume: id, volume_name, name, ready: false, is_of_file_data, limits };
         Self {
             stripe_unit: self.stripe_unit,
             tenant: self.tenant.clone(),
