@@ -121,7 +121,7 @@ async fn publish_claims(cluster: &CurveCluster, context: &Context) -> Result<(),
     let volumes = volumes.map_err(at("list PersistentVolumes"))?;
     let volumes = Vec::from_iter(volumes.into_iter().map(Arc::new));
     // This fails if any MDS is down, but only the leader matters.
-    let _ = crate::run::claims::publish(cluster, &volumes, &[], context).await;
+    let _ = crate::run::claims::publish(cluster, &volumes, &[], None, context).await;
     Ok(())
 }
 

@@ -75,6 +75,10 @@ rules:
 - apiGroups: [snapshot.storage.k8s.io]
   resources: [volumesnapshots]
   verbs: [list, create, delete]
+# The MDS keeps the CLI from deleting their snapshots.
+- apiGroups: [snapshot.storage.k8s.io]
+  resources: [volumesnapshotcontents]
+  verbs: [list, watch]
 {{- end }}
 # Searching, preparing and erasing storage, backups and restores.
 - apiGroups: [batch]

@@ -86,7 +86,7 @@ fn near_followers_serve_current_data_to_the_only_writer_until_it_is_fenced() -> 
     Runtime::new()?.block_on(async {
         let mds = playground.mds()?;
         let node_zones = [("compute".into(), "z2".into())].into();
-        let replies = mds.set_claims(&VolumeClaims { claims: vec![], node_zones }).await;
+        let replies = mds.set_claims(&VolumeClaims { node_zones, ..Default::default() }).await;
         Result::<(), _>::from_iter(replies)?;
         has_near(&mds, "host-1", false, (1, 1)).await?;
         has_near(&mds, "compute", false, (0, 1)).await?;

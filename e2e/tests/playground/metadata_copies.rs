@@ -68,6 +68,7 @@ const READ_ONLY: &str = r#"
     refused 'is read-only' $CURVE fs metadata-copies earlier --now
     objects . >before; holds '.left_over.found == 0' fs gc earlier
     refused 'the newest is 2' restore earlier --from data --take-over
+    refused 'the restore "earlier" reads them' $CURVE fs delete data
 "#;
 
 /// Creates numbered files in directories of several partitions, until the cluster is gone.
@@ -125,7 +126,8 @@ const HEIR: &str = r#"
     $CURVE fs metadata-copies heir --now; cp saved/* buckets/files/*/metadata/copies
     refused 'lost its snapshot' $CURVE fs gc heir; refused 'lost its snapshot' $CURVE fs metadata-copies heir --now
     $CURVE status | grep -q 'heir cannot copy its metadata'
-    holds '.every_secs == null' fs metadata-copies heir --every off
+    refused 'has lost records' $CURVE fs delete heir; refused 'has lost records' $CURVE fs metadata-copies heir --every off
+    holds '.every_secs == null' fs metadata-copies heir --every off --accept-data-loss
     soon holds '.snapshots == []' fs snapshot list heir; soon holds '. == []' fs restore --list $bucket
 "#;
 

@@ -1,15 +1,18 @@
 //! Tells each cluster's MDS which claims are bound to its volumes, for metrics, the CLI and
-//! tenants, and in which zone each node is, for reads from near replicas. `manifests` and
-//! `local_volumes` follow the same watches.
+//! tenants; which other objects refer to them, so that the CLI does not delete their data; and in
+//! which zone each node is, for reads from near replicas. `manifests` and `local_volumes` follow the
+//! same watches.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use curve_types::VolumeId;
-use curve_wire::proto::{VolumeClaim, VolumeClaims};
+use curve_wire::proto::{Reference, References, VolumeClaim, VolumeClaims};
 use futures::StreamExt;
 use futures::future::join_all;
 use k8s_openapi::api::core::v1::{Node, PersistentVolume};
+use kube::api::{ApiResource, DynamicObject, GroupVersionKind};
+use kube::runtime::reflector::store::Writer;
 use kube::runtime::reflector::{self, Store};
 use kube::runtime::{WatchStreamExt, watcher};
 use kube::{Api, ResourceExt};
@@ -23,8 +26,11 @@ use crate::crd::CurveCluster;
 use crate::dependents::source_on;
 use crate::labels::LABEL_ZONE;
 
-/// An MDS keeps the claims in memory, so it lacks them for this long after a restart.
-const PERIOD: Duration = Duration::from_secs(30);
+/// An MDS keeps the claims in memory, so it lacks them for this long after a restart. A deletion by
+/// the CLI waits for them, for up to 30 s.
+const PERIOD: Duration = Duration::from_secs(20);
+/// How long the first report waits for the VolumeSnapshotContents, whose CRD may be missing.
+const CONTENTS_TIMEOUT: Duration = Duration::from_secs(5);
 /// Combines the changes of a burst of provisioning.
 const PAUSE: Duration = Duration::from_secs(2);
 
@@ -48,12 +54,14 @@ pub async fn run(clusters: Store<CurveCluster>, context: &Context) {
         .for_each(async |event| {
             _ = event.inspect_err(|error| tracing::warn!(%error, "failed to watch nodes"))
         });
+    let (contents, watch_contents) = watch_contents(context, &changed);
     let publish_all = async {
         // An incomplete list would remove claims or zones.
-        let _ = tokio::join!(volumes.wait_until_ready(), nodes.wait_until_ready());
+        let has_contents = tokio::time::timeout(CONTENTS_TIMEOUT, contents.wait_until_ready());
+        let _ = tokio::join!(volumes.wait_until_ready(), nodes.wait_until_ready(), has_contents);
         let saver = Saver::default();
         loop {
-            let (volumes, nodes) = (volumes.state(), nodes.state());
+            let (volumes, nodes, contents) = (volumes.state(), nodes.state(), contents.state());
             let labelled = local_volumes::label(&clusters.state(), &volumes, &nodes, context).await;
             if let Err(error) = labelled {
                 let error = curve_wire::with_causes(&error);
@@ -61,7 +69,8 @@ pub async fn run(clusters: Store<CurveCluster>, context: &Context) {
             }
             join_all(clusters.state().iter().map(async |cluster| {
                 // The cluster's status reports an MDS that is down.
-                if let Err(error) = publish(cluster, &volumes, &nodes, context).await {
+                let all = Some(references(cluster, &volumes, &contents));
+                if let Err(error) = publish(cluster, &volumes, &nodes, all, context).await {
                     tracing::debug!(cluster = cluster.name_any(), %error, "failed to publish claims");
                 }
                 if let Err(error) = saver.save(cluster, &volumes, context).await {
@@ -75,22 +84,46 @@ pub async fn run(clusters: Store<CurveCluster>, context: &Context) {
     tokio::join!(
         watch,
         watch_nodes,
+        watch_contents,
         publish_all,
         super::in_use::run(&clusters, &volumes, &nodes, context)
     );
+}
+
+fn watch_contents(
+    context: &Context,
+    changed: &Notify,
+) -> (Store<DynamicObject>, impl Future<Output = ()>) {
+    let kind = GroupVersionKind::gvk("snapshot.storage.k8s.io", "v1", "VolumeSnapshotContent");
+    let resource = ApiResource::from_gvk(&kind);
+    let api = Api::<DynamicObject>::all_with(context.client.clone(), &resource);
+    let writer = Writer::new(resource);
+    let contents = writer.as_reader();
+    let watch = watcher(api, watcher::Config::default())
+        .default_backoff()
+        .modify(|content| content.managed_fields_mut().clear())
+        .reflect(writer)
+        .for_each(async |event| match event {
+            Ok(watcher::Event::Init) => {}
+            Ok(_) => changed.notify_one(),
+            // Snapshots are optional.
+            Err(error) => tracing::debug!(%error, "failed to watch VolumeSnapshotContents"),
+        });
+    (contents, watch)
 }
 
 pub async fn publish(
     cluster: &CurveCluster,
     volumes: &[Arc<PersistentVolume>],
     nodes: &[Arc<Node>],
+    references: Option<References>,
     context: &Context,
 ) -> anyhow::Result<()> {
     let claims = Vec::from_iter(volumes.iter().filter_map(|volume| claim_of(cluster, volume)));
     let zones = nodes
         .iter()
         .filter_map(|node| Some((node.name_any(), node.labels().get(LABEL_ZONE)?.clone())));
-    let claims = VolumeClaims { claims, node_zones: zones.collect() };
+    let claims = VolumeClaims { claims, node_zones: zones.collect(), references };
     Ok(context.api.set_claims(&find_target(cluster, context).await?, &claims).await?)
 }
 
@@ -115,4 +148,98 @@ fn claim_of(cluster: &CurveCluster, volume: &PersistentVolume) -> Option<VolumeC
         namespace: claim.namespace?,
         name: claim.name?,
     })
+}
+
+/// The PersistentVolumes that `claim_of` omits, and the snapshots of any cluster: their IDs are unique.
+fn references(
+    cluster: &CurveCluster,
+    volumes: &[Arc<PersistentVolume>],
+    contents: &[Arc<DynamicObject>],
+) -> References {
+    let others = volumes.iter().filter(|volume| claim_of(cluster, volume).is_none());
+    let volumes = others.filter_map(|volume| volume_reference(cluster, volume));
+    References { all: volumes.chain(contents.iter().filter_map(|it| content_reference(it))).collect() }
+}
+
+fn volume_reference(cluster: &CurveCluster, volume: &PersistentVolume) -> Option<Reference> {
+    let attributes = source_on(cluster, volume)?.volume_attributes.clone().unwrap_or_default();
+    let attribute = |key| attributes.get(key).cloned().unwrap_or_default();
+    let id = id_of(cluster, volume);
+    Some(Reference {
+        volume_id: id.map(|id| id.to_bytes().to_vec().into()).unwrap_or_default(),
+        // Only a static volume follows the name to a new file system.
+        file_system: if id.is_none() { attribute("fileSystem") } else { String::new() },
+        snapshot: attribute("snapshot"),
+        object: format!("PersistentVolume {}", volume.name_any()),
+    })
+}
+
+fn content_reference(content: &DynamicObject) -> Option<Reference> {
+    let text = |pointer| content.data.pointer(pointer)?.as_str();
+    let handle = text("/status/snapshotHandle").or(text("/spec/source/snapshotHandle"))?;
+    let (id, snapshot) = match Vec::from_iter(handle.split('/'))[..] {
+        ["1", _, "snapshot", id] => (id, ""),
+        ["1", _, file_system, name] => (file_system, name.strip_prefix('@')?),
+        _ => return None,
+    };
+    let namespace = text("/spec/volumeSnapshotRef/namespace").unwrap_or_default();
+    let name = text("/spec/volumeSnapshotRef/name").unwrap_or_default();
+    Some(Reference {
+        volume_id: id.parse::<VolumeId>().ok()?.to_bytes().to_vec().into(),
+        snapshot: snapshot.to_owned(),
+        object: format!("VolumeSnapshotContent {} ({namespace}/{name})", content.name_any()),
+        ..Reference::default()
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, from_value, json};
+
+    use super::*;
+
+    #[test]
+    fn released_and_static_volumes_and_snapshots_are_references() {
+        let id = VolumeId::random();
+        let metadata = json!({"name": "demo", "namespace": "curve"});
+        let mut cluster = crate::fixtures::cluster_with(json!({}));
+        cluster.metadata = from_value(metadata).expect("metadata");
+        cluster.status.get_or_insert_default().cluster_id = "c".to_owned();
+        let volume = |name: &str, phase: &str, handle: String, attributes: Value| {
+            let csi = json!({
+                "driver": "file.csi.curve.io", "volumeHandle": handle, "volumeAttributes": attributes,
+            });
+            let spec = json!({"csi": csi, "claimRef": {"namespace": "shop", "name": name}});
+            let all = json!({"metadata": {"name": name}, "spec": spec, "status": {"phase": phase}});
+            Arc::new(from_value(all).expect("a volume"))
+        };
+        let by_name = json!({"cluster": "curve/demo", "fileSystem": "shared", "snapshot": "v1"});
+        let volumes = [
+            volume("bound", "Bound", format!("1/c/{id}/a"), json!({})),
+            volume("foreign", "Released", format!("1/other/{id}/a"), json!({})),
+            volume("retained", "Released", format!("1/c/{id}/b"), json!({"fileSystem": "shared"})),
+            volume("static", "Bound", "datasets".to_owned(), by_name),
+        ];
+        let content = |mut fields: Value| {
+            fields["metadata"] = json!({"name": "x"});
+            fields["spec"]["volumeSnapshotRef"] = json!({"namespace": "shop", "name": "s"});
+            Arc::new(from_value(fields).expect("a content"))
+        };
+        let contents = [
+            content(json!({"status": {"snapshotHandle": format!("1/c/snapshot/{id}")}})),
+            content(json!({"spec": {"source": {"snapshotHandle": format!("1/c/{id}/@v2")}}})),
+            content(json!({"status": {"snapshotHandle": "snap-of-another-driver"}})),
+        ];
+        let found = references(&cluster, &volumes, &contents).all;
+        let found = found.iter().map(|it| {
+            (it.volume_id[..] == id.to_bytes(), &*it.file_system, &*it.snapshot, &*it.object)
+        });
+        let expected = [
+            (true, "", "", "PersistentVolume retained"),
+            (false, "shared", "v1", "PersistentVolume static"),
+            (true, "", "", "VolumeSnapshotContent x (shop/s)"),
+            (true, "", "v2", "VolumeSnapshotContent x (shop/s)"),
+        ];
+        assert_eq!(Vec::from_iter(found), expected);
+    }
 }

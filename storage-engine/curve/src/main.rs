@@ -6,6 +6,7 @@
 mod bucket_access;
 mod command;
 mod connection;
+mod consent;
 mod disk_server;
 mod lifetime;
 mod moved_volumes;

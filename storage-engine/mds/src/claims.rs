@@ -1,29 +1,54 @@
-//! The Kubernetes claims of volumes and file systems, as the operator last reported them. They are
-//! only displayed, so every MDS keeps them in memory instead of in the replicated state.
+//! The Kubernetes claims of volumes and file systems, and the other objects that refer to them, as
+//! the operator last reported them. The operator repeats its report, so every MDS keeps it in memory
+//! instead of in the replicated state.
 
 use curve_types::VolumeId;
-use curve_wire::proto::VolumeClaim;
+use curve_wire::proto::{Reference, VolumeClaim};
 use parking_lot::RwLock;
 
-/// Sorted by volume.
 #[derive(Default)]
-pub struct Claims(RwLock<Vec<VolumeClaim>>);
+pub struct Claims {
+    /// Sorted by volume. `None` until the first report.
+    bound: RwLock<Option<Vec<VolumeClaim>>>,
+    references: RwLock<Vec<Reference>>,
+}
 
 impl Claims {
-    pub fn replace(&self, mut claims: Vec<VolumeClaim>) {
+    pub fn replace(&self, mut claims: Vec<VolumeClaim>, references: Option<Vec<Reference>>) {
         claims
             .sort_by_cached_key(|it| (it.volume_id.clone(), it.namespace.clone(), it.name.clone()));
-        *self.0.write() = claims;
+        if let Some(references) = references {
+            *self.references.write() = references;
+        }
+        *self.bound.write() = Some(claims);
+    }
+
+    pub fn is_reported(&self) -> bool {
+        self.bound.read().is_some()
     }
 
     pub fn all(&self) -> Vec<VolumeClaim> {
-        self.0.read().clone()
+        self.bound.read().clone().unwrap_or_default()
     }
 
     /// The first, if several PersistentVolumes refer to the volume.
     pub fn of(&self, volume: VolumeId) -> Option<VolumeClaim> {
-        let (all, id) = (self.0.read(), volume.to_bytes());
+        let (bound, id) = (self.bound.read(), volume.to_bytes());
+        let all = bound.as_ref()?;
         let first = all.get(all.partition_point(|claim| claim.volume_id[..] < id[..]));
         first.filter(|claim| claim.volume_id[..] == id).cloned()
+    }
+
+    /// The Kubernetes objects that refer to a volume, or to a file system of this name. Only those
+    /// of one of its snapshots, unless `snapshot` is empty.
+    pub fn objects(&self, id: VolumeId, file_system: Option<&str>, snapshot: &str) -> Vec<String> {
+        let (bound, references, id) = (self.bound.read(), self.references.read(), id.to_bytes());
+        let claims = bound.iter().flatten().filter(|it| it.volume_id[..] == id && snapshot.is_empty());
+        let others = references.iter().filter(|it| {
+            (it.volume_id[..] == id || Some(&*it.file_system) == file_system)
+                && (snapshot.is_empty() || it.snapshot == snapshot)
+        });
+        let claims = claims.map(|it| format!("PersistentVolumeClaim {}/{}", it.namespace, it.name));
+        claims.chain(others.map(|it| it.object.clone())).collect()
     }
 }

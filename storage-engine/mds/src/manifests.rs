@@ -29,6 +29,11 @@ impl ManifestFile {
         Self { dir: dir.to_owned(), writing: Mutex::default() }
     }
 
+    /// An operator creates the file as soon as it manages the cluster, even without any volume.
+    pub fn exists(&self) -> bool {
+        self.dir.join(FILE).exists()
+    }
+
     pub fn read(&self) -> io::Result<Vec<Manifest>> {
         match fs::read(self.dir.join(FILE)) {
             Ok(bytes) => decode(&bytes),

@@ -2,6 +2,7 @@
 
 mod admin;
 mod caller;
+mod consent;
 mod device;
 mod file_system;
 mod keys;

@@ -112,6 +112,13 @@ pub async fn serve_s3(dir: &Path, stop: impl Future<Output = ()>) -> Result<()> 
 }
 
 fn prepare_dir(dir: &Path) -> Result<PathBuf> {
+    // The first start saves its plan before it writes any of these.
+    let overwritten = ["client.toml", "prometheus.yml", "pids.json", "tls", "s3"];
+    if let Some(name) = overwritten.iter().find(|name| dir.join(name).exists())
+        && !dir.join(plan::PLAN_FILE).exists()
+    {
+        bail!("--dir is {dir:?}, whose {name} would be overwritten: expected a playground or a new directory");
+    }
     let at = || format!("create {}", dir.display());
     std::fs::create_dir_all(dir.join("log")).with_context(at)?;
     dir.canonicalize().with_context(at)
@@ -198,4 +205,18 @@ struct Running<'a> {
     #[serde(skip_serializing_if = "Option::is_none")]
     device_id: Option<String>,
     address: String,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_configuration_of_another_cluster_is_not_overwritten() -> Result<()> {
+        let dir = tempfile::tempdir()?;
+        std::fs::write(dir.path().join("client.toml"), "")?;
+        assert!(prepare_dir(dir.path()).is_err());
+        std::fs::write(dir.path().join(plan::PLAN_FILE), "")?;
+        prepare_dir(dir.path()).map(drop)
+    }
 }

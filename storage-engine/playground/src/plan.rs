@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 use crate::pki;
 use crate::s3::{RequestedS3, S3};
 
-const PLAN_FILE: &str = "playground.json";
+pub const PLAN_FILE: &str = "playground.json";
 const CLUSTER_NAME: &str = "playground";
 /// Below the kernel's ephemeral port range, so that an outgoing connection cannot take a port that
 /// a restarting child needs.

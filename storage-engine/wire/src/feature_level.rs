@@ -104,6 +104,8 @@ pub enum Feature {
     RecordedRestores,
     /// The MDS and the backups' buckets store earlier master keys, wrapped by later ones.
     RetiredKeys,
+    /// A `host` pool may provision the capacity that it reaches by giving up distinct zones.
+    UnequalZones,
 }
 
 impl Feature {
@@ -148,7 +150,7 @@ impl Feature {
             | Self::CommitHistory
             | Self::RepeatedSplits
             | Self::LifecycleCursor => 2,
-            Self::DeviceGrowth | Self::RecordedRestores | Self::RetiredKeys => 3,
+            Self::DeviceGrowth | Self::RecordedRestores | Self::RetiredKeys | Self::UnequalZones => 3,
         }
     }
 

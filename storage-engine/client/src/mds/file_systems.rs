@@ -306,7 +306,8 @@ impl MdsClient {
 
     /// Succeeds if the file system does not exist.
     pub async fn delete_file_system(&self, name: &str) -> Result<(), MdsError> {
-        let request = DeleteFileSystemRequest { name: name.to_owned(), request_id: request_id() };
+        let (name, accept_data_loss) = (name.to_owned(), self.accept_data_loss);
+        let request = DeleteFileSystemRequest { name, request_id: request_id(), accept_data_loss };
         self.call("delete file system", request, |channel, request| async move {
             MdsFileSystemClient::new(channel).delete(request).await
         })

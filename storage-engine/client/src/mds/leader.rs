@@ -39,6 +39,8 @@ pub(super) const ANSWER_BYTES_MAX: usize = 64 << 20;
 pub struct MdsClient {
     inner: Arc<Inner>,
     deadline: Duration,
+    /// See `with_consent`.
+    pub(super) accept_data_loss: bool,
 }
 
 struct Inner {
@@ -88,7 +90,7 @@ impl MdsClient {
             leader: AtomicUsize::new(0),
             topology: Mutex::default(),
         });
-        let client = Self { inner, deadline: DEADLINE };
+        let client = Self { inner, deadline: DEADLINE, accept_data_loss: true };
         client.add_endpoints(endpoints)?;
         Ok(client)
     }
@@ -109,7 +111,14 @@ impl MdsClient {
 
     /// The same client, whose calls give up after `deadline`.
     pub fn with_deadline(&self, deadline: Duration) -> Self {
-        Self { inner: self.inner.clone(), deadline }
+        Self { deadline, ..self.clone() }
+    }
+
+    /// The same client for a user's command. Unless the user accepts data loss, the MDS refuses to
+    /// delete or roll back storage that Kubernetes or a restore needs. Programs, which delete only
+    /// what they own, skip that check.
+    pub fn with_consent(&self, accept_data_loss: bool) -> Self {
+        Self { accept_data_loss, ..self.clone() }
     }
 
     /// Returns the shared topology watch, starting it if necessary.

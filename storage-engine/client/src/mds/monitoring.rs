@@ -3,8 +3,9 @@
 use curve_wire::proto::mds_monitoring_client::MdsMonitoringClient;
 use curve_wire::proto::{
     ListClaimsRequest, ListManifestsRequest, ListScrapeTargetsRequest, Manifest,
-    SaveManifestsRequest, ScrapeTarget, VolumeClaim, VolumeClaims,
+    Reference, SaveManifestsRequest, ScrapeTarget, VolumeClaim, VolumeClaims,
 };
+use tonic::{Code, Response};
 
 use super::leader::ANSWER_BYTES_MAX;
 use super::{MdsClient, MdsError};
@@ -47,6 +48,23 @@ impl MdsClient {
             client.max_decoding_message_size(ANSWER_BYTES_MAX).list_claims(request).await
         });
         Ok(reply.await?.claims)
+    }
+
+    /// Without consent, fails if Kubernetes refers to the file system, or to its snapshot if that
+    /// is not empty. An MDS before version 0.4.0 cannot tell.
+    pub async fn check_unreferenced(&self, name: &str, snapshot: &str) -> Result<(), MdsError> {
+        if self.accept_data_loss {
+            return Ok(());
+        }
+        let (file_system, snapshot) = (name.to_owned(), snapshot.to_owned());
+        let request = Reference { file_system, snapshot, ..Reference::default() };
+        self.call("check for claims", request, |channel, request| async move {
+            match MdsMonitoringClient::new(channel).check_unreferenced(request).await {
+                Err(status) if status.code() == Code::Unimplemented => Ok(Response::new(())),
+                reply => Ok(reply?.map(drop)),
+            }
+        })
+        .await
     }
 
     pub async fn scrape_targets(&self) -> Result<Vec<ScrapeTarget>, MdsError> {

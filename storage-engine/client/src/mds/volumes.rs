@@ -195,7 +195,8 @@ impl MdsClient {
         snapshot: impl Into<VolumeBy>,
     ) -> Result<Volume, MdsError> {
         let (volume, snapshot) = (Some(volume.into().into()), Some(snapshot.into().into()));
-        let request = RollbackRequest { volume, snapshot, request_id: request_id() };
+        let accept_data_loss = self.accept_data_loss;
+        let request = RollbackRequest { volume, snapshot, request_id: request_id(), accept_data_loss };
         self.call_fencing("roll back volume", request, |channel, request| async move {
             MdsVolumeClient::new(channel).rollback(request).await
         })
@@ -267,8 +268,8 @@ impl MdsClient {
 
     /// Deletes a volume. Succeeds if it does not exist.
     pub async fn delete_volume(&self, volume: impl Into<VolumeBy>) -> Result<(), MdsError> {
-        let volume = Some(volume.into().into());
-        let request = DeleteVolumeRequest { volume, request_id: request_id() };
+        let (volume, accept_data_loss) = (Some(volume.into().into()), self.accept_data_loss);
+        let request = DeleteVolumeRequest { volume, request_id: request_id(), accept_data_loss };
         self.call("delete volume", request, |channel, request| async move {
             MdsVolumeClient::new(channel).delete(request).await
         })

@@ -41,8 +41,11 @@ enum Verb {
     #[command(after_help = "Example:
   curve cluster save demo.mds")]
     Save {
-        /// An existing file is replaced atomically.
+        /// An earlier state of this cluster is replaced atomically.
         file: PathBuf,
+        /// Replace the file even if it has other content.
+        #[arg(long)]
+        accept_data_loss: bool,
     },
     /// Restore a cluster whose MDS have all lost their data, from the copy of the MDS state that
     /// chunkservers keep, or from a file.
@@ -82,7 +85,7 @@ enum Verb {
 pub fn run(Args { cluster, output, verb }: Args) -> Result<()> {
     lifetime::run_command(async move {
         match verb {
-            Verb::Save { file } => save(&cluster, &file, output.output).await,
+            Verb::Save { file, accept_data_loss } => save(&cluster, &file, accept_data_loss, output.output).await,
             Verb::Restore { accept_data_loss, from, allow_stale } => {
                 let options = RestoreClusterRequest { accept_data_loss, allow_stale };
                 restore(&cluster, from.as_deref(), options, output.output).await
@@ -93,13 +96,12 @@ pub fn run(Args { cluster, output, verb }: Args) -> Result<()> {
     })
 }
 
-async fn save(cluster: &ClusterArgs, path: &Path, format: Format) -> Result<()> {
+async fn save(cluster: &ClusterArgs, path: &Path, overwrites: bool, format: Format) -> Result<()> {
     let file = cluster.connect().await?.save_cluster().await?;
     let saved = StateFile::decode(&file).context("verify the MDS's reply")?;
     let (shown, size) = (path.display().to_string(), file.len() as u64);
-    // After a loss, the MDS form a new cluster, and a periodic save would destroy the remedy.
-    if let Some(other) = cluster_in(path).filter(|other| Some(*other) != saved.cluster()) {
-        bail!("{shown} has the state of another cluster, {other}: choose another file");
+    if !overwrites {
+        check_replaceable(path, saved.cluster())?;
     }
     let made_unix_ms = saved.made_unix_ms;
     write_atomically(path, &file).with_context(|| format!("write {shown}"))?;
@@ -129,10 +131,19 @@ async fn restore(
     output::print(format, || json!({"restored": true, "made_unix_ms": made_unix_ms}), text)
 }
 
-/// `None` unless the path is a saved state.
-fn cluster_in(path: &Path) -> Option<ClusterId> {
-    let file = path.is_file().then(|| read_verified(path))?.ok()?;
-    StateFile::decode(&file).ok()?.cluster()
+/// Refuses a file with any content but a saved state of the cluster.
+fn check_replaceable(path: &Path, cluster: Option<ClusterId>) -> Result<()> {
+    if !path.metadata().is_ok_and(|found| found.is_file() && found.len() > 0) {
+        return Ok(());
+    }
+    let saved = read_verified(path).ok().and_then(|file| StateFile::decode(&file).ok()?.cluster());
+    let problem = match saved {
+        None => "exists and is not a saved state".to_owned(),
+        // After a loss, the MDS form a new cluster, and a periodic save would destroy the remedy.
+        Some(other) if saved != cluster => format!("has the state of another cluster, {other}"),
+        Some(_) => return Ok(()),
+    };
+    bail!("{} {problem}: choose another file, or pass --accept-data-loss", path.display())
 }
 
 /// The new file has mode 0600.
@@ -167,7 +178,10 @@ mod tests {
     fn a_saved_file_is_private_and_replaces_only_a_regular_file() -> Result<()> {
         let directory = tempfile::tempdir()?;
         let (path, link) = (directory.path().join("state"), directory.path().join("link"));
+        std::fs::write(&path, "")?;
+        check_replaceable(&path, None)?;
         std::fs::write(&path, "old")?;
+        assert!(check_replaceable(&path, None).is_err(), "it is a user's file");
         write_atomically(&path, b"new")?;
         assert_eq!(path.metadata()?.permissions().mode() & 0o777, 0o600);
         symlink(&path, &link)?;

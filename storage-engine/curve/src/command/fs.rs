@@ -32,6 +32,7 @@ use serde_json::{Value, json};
 use crate::bucket_access::{AccessArgs, source_name};
 use crate::command::volume::node_name;
 use crate::connection::{self, ClusterArgs};
+use crate::consent::Consent;
 use crate::lifetime;
 use crate::output::{self, Format, OutputArgs, table};
 use crate::plugin;
@@ -234,7 +235,11 @@ pub enum Verb {
     /// Delete a file system and all its data. It must not be mounted.
     #[command(after_help = "Example:
   curve fs delete models")]
-    Delete { name: String },
+    Delete {
+        name: String,
+        #[command(flatten)]
+        consent: Consent,
+    },
 }
 
 #[derive(clap::Args)]
@@ -338,7 +343,7 @@ pub fn run(args: Args) -> Result<()> {
             }
             Verb::Show { name } => vec![mds.get_file_system(&*name).await?],
             Verb::List => inventory::file_systems(&mds).await?,
-            Verb::Delete { name } => return Ok(mds.delete_file_system(&name).await?),
+            Verb::Delete { name, consent } => return Ok(consent.client(&mds).delete_file_system(&name).await?),
             Verb::Warmup { .. } | Verb::Umount { .. } => unreachable!("done above"),
         };
         let json = || found.iter().map(to_json).collect();

@@ -21,6 +21,7 @@ use serde_json::{Value, json};
 use self::limits::LimitArgs;
 use self::snapshot::SnapshotName;
 use crate::connection::ClusterArgs;
+use crate::consent::Consent;
 use crate::lifetime;
 use crate::output::{self, Format, OutputArgs, rates_json, table};
 use crate::plugin::NamespaceOf;
@@ -105,6 +106,8 @@ enum Verb {
     Delete {
         #[arg(value_parser = no_snapshot)]
         name: String,
+        #[command(flatten)]
+        consent: Consent,
     },
     /// Create, list and delete point-in-time snapshots.
     #[command(after_help = "Example:
@@ -122,6 +125,8 @@ enum Verb {
     Rollback {
         #[arg(value_name = "VOLUME@SNAPSHOT")]
         snapshot: SnapshotName,
+        #[command(flatten)]
+        consent: Consent,
     },
     /// Copy volumes or snapshots to S3. Uploads only the blocks that changed since the latest backup
     /// whose snapshot still exists.
@@ -263,11 +268,11 @@ pub fn run(args: Args) -> Result<()> {
                 let volume = mds.set_volume_limits(&*name, limits.change()).await?;
                 print_one(format, &volume, None)
             }
-            Verb::Delete { name } => Ok(mds.delete_volume(&*name).await?),
+            Verb::Delete { name, consent } => Ok(consent.client(&mds).delete_volume(&*name).await?),
             Verb::Snapshot { verb } => snapshot::run(verb, format, &mds).await,
-            Verb::Rollback { snapshot } => {
+            Verb::Rollback { snapshot, consent } => {
                 let name = snapshot.to_string();
-                let volume = mds.rollback_volume(&*snapshot.volume, &*name).await?;
+                let volume = consent.client(&mds).rollback_volume(&*snapshot.volume, &*name).await?;
                 print_one(format, &volume, None)
             }
             Verb::Backup(args) => backup::back_up(*args, format, &mds).await,

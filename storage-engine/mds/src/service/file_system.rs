@@ -24,7 +24,7 @@ use tonic::{Request, Response, Status};
 use super::Service;
 use super::VIEWERS;
 use super::caller::Caller;
-use super::policy;
+use super::{consent, policy};
 use super::volume_reply::{page_limit, volume_to_proto};
 use crate::log::{self, WireId, command::Kind};
 use crate::node::{not_found, status};
@@ -237,11 +237,18 @@ impl MdsFileSystem for Service {
         &self,
         request: Request<DeleteFileSystemRequest>,
     ) -> Result<Response<DeleteFileSystemResponse>, Status> {
-        Caller::require(&request, &OWNERS)?;
+        let caller = Caller::require(&request, &OWNERS)?;
         self.0.confirm_leadership().await?;
-        let DeleteFileSystemRequest { name, request_id } = request.into_inner();
+        let DeleteFileSystemRequest { name, request_id, accept_data_loss } = request.into_inner();
         if let Some((id, bucket)) = self.find_bucket(&name) {
-            if let Some(bucket) = bucket.filter(|_| !self.is_read_only(id))
+            let bucket = bucket.filter(|_| !self.is_read_only(id));
+            if !consent::is_given(&caller, accept_data_loss) {
+                self.refuse_referenced(id, "")?;
+                if let Some(bucket) = &bucket {
+                    self.refuse_only_copy(id, bucket).await?;
+                }
+            }
+            if let Some(bucket) = bucket
                 && let Err(error) =
                     Bucket::check_existing(&self.0.cluster_keys.open(&bucket)?, &name).await
                 && error.is_denied()

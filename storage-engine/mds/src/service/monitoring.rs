@@ -4,7 +4,7 @@ use curve_wire::feature_level::Feature;
 use curve_wire::pki::Role;
 use curve_wire::proto::mds_monitoring_server::MdsMonitoring;
 use curve_wire::proto::{
-    ListClaimsRequest, ListManifestsRequest, ListScrapeTargetsRequest, Manifest, Manifests,
+    CheckUnreferencedResponse, Reference, ListClaimsRequest, ListManifestsRequest, ListScrapeTargetsRequest, Manifest, Manifests,
     SaveManifestsRequest, SaveManifestsResponse, ScrapeTargets, SetClaimsResponse, VolumeClaims,
 };
 use tonic::{Request, Response, Status};
@@ -23,8 +23,8 @@ impl MdsMonitoring for Service {
         request: Request<VolumeClaims>,
     ) -> Result<Response<SetClaimsResponse>, Status> {
         Caller::require(&request, &[Role::Admin, Role::Operator])?;
-        let VolumeClaims { claims, node_zones } = request.into_inner();
-        self.0.claims.replace(claims);
+        let VolumeClaims { claims, node_zones, references } = request.into_inner();
+        self.0.claims.replace(claims, references.map(|references| references.all));
         if !node_zones.is_empty() {
             *self.0.node_zones.write() = node_zones.into_iter().collect();
         }
@@ -38,6 +38,19 @@ impl MdsMonitoring for Service {
         Caller::require(&request, &VIEWERS)?;
         self.0.leader_term()?;
         Ok(Response::new(VolumeClaims { claims: self.0.claims.all(), ..VolumeClaims::default() }))
+    }
+
+    async fn check_unreferenced(
+        &self,
+        request: Request<Reference>,
+    ) -> Result<Response<CheckUnreferencedResponse>, Status> {
+        let (_, scope) = self.admit(&request, &VIEWERS).await?;
+        let Reference { file_system, snapshot, .. } = request.into_inner();
+        let id = self.id_of_file_system(&file_system).ok();
+        if let Some(id) = id.filter(|id| self.is_in_scope(&scope, *id)) {
+            self.refuse_referenced(id, &snapshot)?;
+        }
+        Ok(Response::new(CheckUnreferencedResponse {}))
     }
 
     async fn list_scrape_targets(

@@ -17,6 +17,7 @@ use tonic::{Code, Status};
 use crate::log::WireId;
 use crate::testing::{FakeChunkserver, TestMds, channel, formed_pool, request_id};
 
+mod consent;
 mod held_level;
 mod keys;
 mod lost_node;
@@ -368,7 +369,7 @@ async fn a_deleted_volume_disappears_from_its_copysets() {
     let servers = formed_pool(&mds).await;
     let mut csi = volumes(&mds, Role::Csi, "controller");
     create(&mut csi, "data").await;
-    let delete = proto::DeleteVolumeRequest { volume: by_name("data"), request_id: request_id() };
+    let delete = proto::DeleteVolumeRequest { volume: by_name("data"), request_id: request_id(), accept_data_loss: false };
     csi.delete(delete.clone()).await.expect("delete");
     csi.delete(delete).await.expect("again");
     let missing = VolumeRef { by: Some(volume_ref::By::Name("data".to_owned())) };
@@ -396,7 +397,7 @@ async fn the_data_volume_of_a_file_system_cannot_be_deleted_or_snapshotted() {
     mds.node.state.write().volumes.insert(id, data);
     let volume = Some(VolumeRef { by: Some(proto::volume_ref::By::Id(id.to_wire())) });
     let mut admin = volumes(&mds, Role::Admin, "me");
-    let delete = proto::DeleteVolumeRequest { volume: volume.clone(), request_id: request_id() };
+    let delete = proto::DeleteVolumeRequest { volume: volume.clone(), request_id: request_id(), accept_data_loss: false };
     expect_refusal(admin.delete(delete).await, Code::InvalidArgument, "file system \"home\"");
     let snapshots = vec![proto::NewSnapshot { volume, name: "now".to_owned() }];
     let take = proto::CreateSnapshotsRequest { snapshots, request_id: request_id() };

@@ -18,7 +18,7 @@ use tonic::{Code, Request, Response, Status};
 
 use super::caller::Caller;
 use super::volume_reply::{page_limit, volume_to_proto};
-use super::{Service, VIEWERS, volume_id};
+use super::{Service, VIEWERS, consent, volume_id};
 use crate::chunkservers;
 use crate::leader::{finish_fence, finish_restoration};
 use crate::log::{self, WireId, answer, command::Kind};
@@ -130,7 +130,7 @@ impl MdsVolume for Service {
         &self,
         request: Request<DeleteVolumeRequest>,
     ) -> Result<Response<DeleteVolumeResponse>, Status> {
-        let (_, scope) = self.admit(&request, &SNAPSHOT_DELETERS).await?;
+        let (caller, scope) = self.admit(&request, &SNAPSHOT_DELETERS).await?;
         // The operator deletes only the snapshots that backups leave behind.
         let is_snapshot = |_, volume: &Volume| volume.snapshot().is_some();
         if scope.0.is_none()
@@ -146,6 +146,9 @@ impl MdsVolume for Service {
                 && self.volume(request.volume.as_ref(), |_, it| it.is_file_system())?
             {
                 return Err(Status::permission_denied("a tenant may not delete a file system"));
+            }
+            if !consent::is_given(&caller, request.accept_data_loss) {
+                self.refuse_referenced(id, "")?;
             }
             self.delete_volume(id, &request.request_id).await?;
         }
@@ -230,10 +233,13 @@ impl MdsVolume for Service {
         &self,
         request: Request<RollbackRequest>,
     ) -> Result<Response<proto::Volume>, Status> {
-        let (_, scope) = self.admit(&request, &OWNERS).await?;
+        let (caller, scope) = self.admit(&request, &OWNERS).await?;
         let mut request = request.into_inner();
         self.confine(&scope, request.volume.as_mut())?;
         self.confine(&scope, request.snapshot.as_mut())?;
+        if !consent::is_given(&caller, request.accept_data_loss) {
+            self.refuse_referenced(self.volume(request.volume.as_ref(), |id, _| id)?, "")?;
+        }
         let command = self.rollback_command(&request)?;
         self.restored_answer(&request.request_id, command).await
     }

@@ -12,6 +12,7 @@ use curve_wire::proto::{CopySchedule, CopyStatus, FileSystem, MetadataCopy};
 use serde_json::{Value, json};
 use tokio::time::sleep;
 
+use crate::consent::Consent;
 use crate::output::{self, Format, table};
 
 pub const POLL: Duration = Duration::from_millis(250);
@@ -28,13 +29,21 @@ pub struct Args {
     /// Make a copy now, and wait for it.
     #[arg(long)]
     now: bool,
+    #[command(flatten)]
+    consent: Consent,
 }
 
 pub async fn run(mds: &MdsClient, args: Args, format: Format) -> Result<()> {
-    let Args { name, every, keep, now } = args;
+    let Args { name, every, keep, now, consent } = args;
     let every = every.map(|text| CopySchedule::parse_interval("--every", &text));
     let every_secs = every.transpose().map_err(Error::msg)?;
     let mut found = mds.get_file_system(&*name).await?;
+    let status = found.policy.as_ref().and_then(|policy| policy.copy_status.as_ref());
+    ensure!(
+        every_secs != Some(0) || !status.is_some_and(|it| it.has_lost_records) || consent.accept_data_loss,
+        "{name} has lost records that only its metadata copies have, and `off` deletes those: \
+         restore a copy first, or pass --accept-data-loss"
+    );
     if every_secs.is_some() || keep.is_some() {
         let old = found.policy.as_ref().and_then(|policy| policy.copies);
         let old = old.unwrap_or_else(|| CopySchedule::default_for(!found.data_pool.is_empty()));

@@ -15,6 +15,7 @@ use serde_json::{Value, json};
 
 use super::path_text;
 use crate::command::volume::node_name;
+use crate::consent::Consent;
 use crate::output::{self, Format, table};
 use crate::progress;
 
@@ -65,6 +66,8 @@ pub enum Verb {
     Delete {
         #[arg(value_name = SYNTAX)]
         snapshot: SnapshotName,
+        #[command(flatten)]
+        consent: Consent,
     },
 }
 
@@ -111,9 +114,18 @@ pub async fn run(mds: &MdsClient, verb: Verb, format: Format) -> Result<()> {
                 || format!("{}\nOnly snapshots hold {}.\n", to_table(&all), ByteSize(bytes)),
             )
         }
-        Verb::Delete { snapshot: SnapshotName { file_system, name } } => {
+        Verb::Delete { snapshot: SnapshotName { file_system, name }, consent } => {
             ensure!(!name.starts_with(COPY_SNAPSHOT_PREFIX), SnapshotError::Reserved(name));
-            let delete = async |client: &MetadataClient| Ok(client.delete_snapshot(&name).await?);
+            consent.client(mds).check_unreferenced(&file_system, &name).await?;
+            let delete = async |client: &MetadataClient| {
+                let volume = client.snapshot(&name).await?.unwrap_or_default().volume;
+                ensure!(
+                    volume.is_empty() || consent.accept_data_loss,
+                    "snapshot {name:?} has the data of volume {volume}: delete its claim instead, or \
+                     pass --accept-data-loss"
+                );
+                Ok(client.delete_snapshot(&name).await?)
+            };
             ensure!(with_client(mds, &file_system, delete).await?, SnapshotError::Missing(name));
             Ok(())
         }

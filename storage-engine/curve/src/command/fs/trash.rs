@@ -14,6 +14,7 @@ use curve_wire::proto::policy_change;
 use serde_json::json;
 
 use super::{maintain, path_text};
+use crate::consent::Consent;
 use crate::output::{self, Format, table};
 
 #[derive(Subcommand)]
@@ -56,7 +57,11 @@ pub enum Verb {
     /// Permanently delete everything in the trash.
     #[command(after_help = "Example:
   curve fs trash empty models")]
-    Empty { name: String },
+    Empty {
+        name: String,
+        #[command(flatten)]
+        consent: Consent,
+    },
 }
 
 fn parse_age(text: &str) -> Result<u64, ParseDurationError> {
@@ -99,7 +104,10 @@ pub async fn run(mds: &MdsClient, verb: Verb, format: Format) -> Result<()> {
             };
             report(&path, maintain(mds, &name, restore).await?, format)
         }
-        Verb::Empty { name } => maintain(mds, &name, async |fs| Ok(fs.empty_trash().await?)).await,
+        Verb::Empty { name, consent } => {
+            consent.client(mds).check_unreferenced(&name, "").await?;
+            maintain(mds, &name, async |fs| Ok(fs.empty_trash().await?)).await
+        }
     }
 }
 

@@ -13,6 +13,7 @@ use curve_wire::proto;
 use serde_json::{Value, json};
 
 use super::node_name;
+use crate::consent::Consent;
 use crate::output::{self, Format, table};
 
 /// `VOLUME@SNAPSHOT`
@@ -74,6 +75,8 @@ pub enum Verb {
     Delete {
         #[arg(value_name = "VOLUME@SNAPSHOT")]
         snapshot: SnapshotName,
+        #[command(flatten)]
+        consent: Consent,
     },
 }
 
@@ -88,7 +91,7 @@ pub async fn run(verb: Verb, format: Format, mds: &MdsClient) -> Result<()> {
             print(format, &mds.all_snapshots(volume.as_deref().map(VolumeBy::from)).await?)
         }
         Verb::Changes { snapshot, since } => changes(format, mds, snapshot, since).await,
-        Verb::Delete { snapshot } => Ok(mds.delete_volume(&*snapshot.to_string()).await?),
+        Verb::Delete { snapshot, consent } => Ok(consent.client(mds).delete_volume(&*snapshot.to_string()).await?),
     }
 }
 
