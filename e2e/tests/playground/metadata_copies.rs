@@ -68,6 +68,7 @@ const READ_ONLY: &str = r#"
     refused 'is read-only' $CURVE fs metadata-copies earlier --now
     objects . >before; holds '.left_over.found == 0' fs gc earlier
     refused 'the newest is 2' restore earlier --from data --take-over
+    refused 'the newest is 2' restore earlier --from data; restore earlier --from data --copy 1
     refused 'the restore "earlier" reads them' $CURVE fs delete data
 "#;
 

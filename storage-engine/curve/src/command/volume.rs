@@ -6,11 +6,11 @@ mod export;
 mod limits;
 mod local;
 mod locate;
-mod snapshot;
+pub mod snapshot;
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
 use clap::{ArgGroup, Subcommand};
-use curve_client::{CreateVolume, MdsClient, VolumeBy};
+use curve_client::{CreateVolume, MdsClient, MdsErrorKind, VolumeBy};
 use curve_report::inventory;
 use curve_report::text::{count_text, id_text, latency_text};
 use curve_types::{ByteSize, Epoch, StripeUnit, VolumeLimits};
@@ -176,6 +176,9 @@ struct CreateArgs {
     /// amount of data.
     #[arg(long, value_name = "VOLUME@SNAPSHOT")]
     from: Option<SnapshotName>,
+    /// Succeed even if the clone exists and has been used, so that it may differ from the snapshot.
+    #[arg(long)]
+    if_not_exists: bool,
     /// Consecutive bytes stored in one chunk before moving on to another disk: a power of two
     /// from 64Ki to 4Mi (the default).
     #[arg(long, value_name = "SIZE", conflicts_with = "from")]
@@ -195,6 +198,16 @@ struct CreateArgs {
 }
 
 async fn create(args: CreateArgs, mds: &MdsClient) -> Result<proto::Volume> {
+    if let Some(snapshot) = args.from.as_ref().filter(|_| !args.if_not_exists) {
+        // Cloning takes the first epoch.
+        let is_used = |clone: proto::Volume| Epoch(clone.epoch).attachment() > 1;
+        ensure!(
+            !find(mds, &args.name).await?.is_some_and(is_used),
+            "volume {:?} exists and has been used, so it may differ from {snapshot}: choose another \
+             name, delete it, or pass --if-not-exists",
+            args.name
+        );
+    }
     let source = args.from.map(|snapshot| VolumeBy::from(&*snapshot.to_string()));
     let inherited = match source.clone() {
         Some(source) => mds.get_volume(source).await?.snapshot.and_then(|info| info.limits),
@@ -282,6 +295,13 @@ pub fn run(args: Args) -> Result<()> {
             Verb::Detach { name, force, state } => attach::detach(&state, &mds, &name, force).await,
         }
     })
+}
+
+async fn find(mds: &MdsClient, name: &str) -> Result<Option<proto::Volume>> {
+    match mds.get_volume(name).await {
+        Err(error) if error.kind == MdsErrorKind::NotFound => Ok(None),
+        found => Ok(Some(found?)),
+    }
 }
 
 /// Details that only `list` and `show` fetch.

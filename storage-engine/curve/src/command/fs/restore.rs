@@ -55,15 +55,28 @@ pub async fn run(
     }
     let request = RestoreFileSystemRequest {
         name: name.clone(),
-        bucket: Some(bucket),
+        bucket: Some(bucket.clone()),
         source,
         copy: copy.unwrap_or(0),
         takes_over: take_over,
         skips_damaged: skip_damaged,
         ..RestoreFileSystemRequest::default()
     };
-    let restored = wait(mds, mds.restore_file_system(request).await?).await?;
-    report(&name, restored, format)
+    let found = mds.restore_file_system(request).await?;
+    let restore = restore_of(&found);
+    // A repeated drill must not pass an earlier copy off as the newest.
+    if restore.is_complete() && !restore.takes_over && copy.is_none() {
+        let restored = restore.copy.unwrap_or_default();
+        let all = mds.list_copies(bucket, &restored.origin_id().to_string()).await?;
+        let newest = all.last().map_or(0, |newest| newest.number);
+        ensure!(
+            newest <= restored.number,
+            "{name} exists already, from copy {}, but the newest is {newest}: delete it, or choose \
+             another name",
+            restored.number
+        );
+    }
+    report(&name, wait(mds, found).await?, format)
 }
 
 fn report(name: &str, restored: FileSystem, format: Format) -> Result<()> {

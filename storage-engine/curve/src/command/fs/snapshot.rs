@@ -2,7 +2,7 @@
 
 use std::str::FromStr;
 
-use anyhow::{Result, anyhow, ensure};
+use anyhow::{Result, anyhow, bail, ensure};
 use clap::Subcommand;
 use curve_client::MdsClient;
 use curve_fs::{CloneRequest, FsError, MetadataClient, SnapshotError};
@@ -15,6 +15,7 @@ use serde_json::{Value, json};
 
 use super::path_text;
 use crate::command::volume::node_name;
+use crate::command::volume::snapshot::snapshot_exists;
 use crate::consent::Consent;
 use crate::output::{self, Format, table};
 use crate::progress;
@@ -45,9 +46,9 @@ impl FromStr for SnapshotName {
 pub enum Verb {
     /// Snapshot a file system or a directory with a quota, pausing its writers for under a second.
     ///
-    /// Contains everything that was closed or synced before. Succeeds if the snapshot exists.
+    /// Contains everything that was closed or synced before.
     #[command(after_help = "Example:
-  curve fs snapshot create models@nightly
+  curve fs snapshot create models@$(date +%F)
   curve fs snapshot create models@team-a-v1 /team-a")]
     Create {
         #[arg(value_name = SYNTAX)]
@@ -55,6 +56,9 @@ pub enum Verb {
         /// Path within the file system.
         #[arg(default_value = "/")]
         directory: String,
+        /// If the snapshot exists, show it instead of failing. It keeps its earlier data.
+        #[arg(long)]
+        if_not_exists: bool,
     },
     /// List the snapshots of a file system, and the space that only they hold.
     #[command(after_help = "Example:
@@ -95,8 +99,11 @@ async fn with_client<T>(
 
 pub async fn run(mds: &MdsClient, verb: Verb, format: Format) -> Result<()> {
     match verb {
-        Verb::Create { snapshot: SnapshotName { file_system, name }, directory } => {
+        Verb::Create { snapshot: SnapshotName { file_system, name }, directory, if_not_exists } => {
             let create = async |client: &MetadataClient| {
+                if let Some(found) = client.snapshot(&name).await?.filter(|_| !if_not_exists) {
+                    bail!(snapshot_exists(&name, created_unix_ms(&found)));
+                }
                 Ok(client.create_snapshot(&name, &directory, "").await?)
             };
             let taken = with_client(mds, &file_system, create).await?;
@@ -158,8 +165,8 @@ pub async fn clone(mds: &MdsClient, args: CloneArgs, format: Format) -> Result<(
     )
 }
 
-fn created(snapshot: &FileSnapshot) -> String {
-    time_text((snapshot.created_ns / 1_000_000).max(0) as u64)
+fn created_unix_ms(snapshot: &FileSnapshot) -> u64 {
+    (snapshot.created_ns / 1_000_000).max(0) as u64
 }
 
 fn to_json(snapshot: &FileSnapshot) -> Value {
@@ -167,7 +174,7 @@ fn to_json(snapshot: &FileSnapshot) -> Value {
     json!({
         "name": snapshot.name,
         "directory": snapshot.path,
-        "created": created(snapshot),
+        "created": time_text(created_unix_ms(snapshot)),
         "bytes": quota.bytes,
         "files": quota.inodes,
         "volume": Some(&snapshot.volume).filter(|volume| !volume.is_empty()),
@@ -179,7 +186,7 @@ fn to_table(all: &[FileSnapshot]) -> String {
         let quota = snapshot.quota.unwrap_or_default();
         vec![
             snapshot.name.clone(),
-            created(snapshot),
+            time_text(created_unix_ms(snapshot)),
             ByteSize(quota.bytes).to_string(),
             quota.inodes.to_string(),
             path_text(snapshot.path.as_ref()),

@@ -4,7 +4,7 @@ use std::fmt;
 use std::ops::Range;
 use std::str::FromStr;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use clap::Subcommand;
 use curve_client::{AttachOptions, MdsClient, Volume, VolumeBy};
 use curve_report::text::{id_text, time_text};
@@ -12,7 +12,7 @@ use curve_types::{ByteSize, VolumeId};
 use curve_wire::proto;
 use serde_json::{Value, json};
 
-use super::node_name;
+use super::{find, node_name};
 use crate::consent::Consent;
 use crate::output::{self, Format, table};
 
@@ -45,13 +45,15 @@ impl fmt::Display for SnapshotName {
 #[derive(Subcommand)]
 pub enum Verb {
     /// Snapshot one or more volumes at the same point in time, briefly pausing their writes.
-    /// Succeeds if the snapshots already exist.
     #[command(after_help = "Example:
-  curve volume snapshot create data@nightly
-  curve volume snapshot create db@nightly wal@nightly")]
+  curve volume snapshot create data@$(date +%F)
+  curve volume snapshot create db@before-upgrade wal@before-upgrade")]
     Create {
         #[arg(required = true, value_name = "VOLUME@SNAPSHOT")]
         snapshots: Vec<SnapshotName>,
+        /// If the snapshots exist, show them instead of failing. They keep their earlier data.
+        #[arg(long)]
+        if_not_exists: bool,
     },
     /// List the snapshots of one volume or of all volumes.
     #[command(after_help = "Example:
@@ -82,7 +84,13 @@ pub enum Verb {
 
 pub async fn run(verb: Verb, format: Format, mds: &MdsClient) -> Result<()> {
     match verb {
-        Verb::Create { snapshots } => {
+        Verb::Create { snapshots, if_not_exists } => {
+            for snapshot in snapshots.iter().filter(|_| !if_not_exists) {
+                // The request itself is idempotent, so that it can be repeated after a lost reply.
+                if let Some(found) = find(mds, &snapshot.to_string()).await?.filter(is_ready) {
+                    bail!(snapshot_exists(&found.name, found.created_unix_ms));
+                }
+            }
             let wanted = snapshots.into_iter();
             let wanted = wanted.map(|wanted| (VolumeBy::from(&*wanted.volume), wanted.name));
             print(format, &mds.create_snapshots(wanted).await?)
@@ -93,6 +101,15 @@ pub async fn run(verb: Verb, format: Format, mds: &MdsClient) -> Result<()> {
         Verb::Changes { snapshot, since } => changes(format, mds, snapshot, since).await,
         Verb::Delete { snapshot, consent } => Ok(consent.client(mds).delete_volume(&*snapshot.to_string()).await?),
     }
+}
+
+/// The refusal to take a snapshot whose name is in use.
+pub fn snapshot_exists(name: &str, created_unix_ms: u64) -> String {
+    format!(
+        "snapshot {name:?} exists already, with the data of {}: choose another name, delete it, or \
+         pass --if-not-exists",
+        time_text(created_unix_ms)
+    )
 }
 
 async fn changes(
