@@ -30,8 +30,9 @@ const CREATE: &str = r#"
     python3 -c 'import os; os.setxattr("a/v/x", "user.k", b"v")'; cp a/v/x a/v/d4/x; mv a/v/d4/x a/v/d1
     for n in $(seq 40); do echo $n >a/v/d3/$n; done
     holds '.directory == "/v" and .files == 49' fs snapshot create data@one /v
-    $CURVE fs snapshot create data@one v/; tree a/v >expected
-    refused 'exists already, of directory "/v"' $CURVE fs snapshot create data@one
+    refused 'pass --if-not-exists' $CURVE fs snapshot create data@one /v
+    $CURVE fs snapshot create data@one v/ --if-not-exists; tree a/v >expected
+    refused 'exists already, of directory "/v"' $CURVE fs snapshot create data@one --if-not-exists
     refused 'has no quota' $CURVE fs snapshot create data@two /plain
     refused 'does not exist' $CURVE fs snapshot create data@two /nowhere
     refused 'expected 1 to 128 letters' $CURVE fs snapshot create data@a/b

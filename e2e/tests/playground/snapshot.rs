@@ -118,8 +118,11 @@ fn snapshot_clone_and_roll_back(scene: Scene) -> Result<()> {
     ensure!(held == [[0, mib(16)], [mib(32), 4096]], "{held:?}");
     curve(&["volume", "snapshot", "delete", "data@two"])?;
 
-    curve(&["volume", "create", "copy", "--from", "data@one", "--size", "96Mi"])?;
+    let clone = ["volume", "create", "copy", "--from", "data@one", "--size", "96Mi"];
+    curve(&clone)?;
+    curve(&clone)?;
     scene.once("copy", &before)?;
+    scene.refused(&clone, "has been used")?;
     scene.once("copy", &["write -P 0xcc 0 1M", "write -P 0xcd 80M 1M", "read -P 0xcd 80M 1M"])?;
     // Writes to the clone affect neither the source volume nor the snapshot.
     scene.once("data", &after)?;
@@ -167,7 +170,8 @@ fn the_command_line_says_what_can_be_done_with_a_snapshot() -> Result<()> {
     }
     let create = ["volume", "snapshot", "create", "db@n", "wal@n"];
     curve(&create)?;
-    curve(&create)?;
+    scene.refused(&create, "\"db@n\" exists already")?;
+    curve(&[&create[..], &["--if-not-exists"]].concat())?;
     let listed = scene.json(&["volume", "snapshot", "list"])?;
     let names: Vec<&str> =
         listed.as_array().into_iter().flatten().filter_map(|each| each["name"].as_str()).collect();

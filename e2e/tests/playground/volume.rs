@@ -88,6 +88,22 @@ fn discarded_and_zeroed_ranges_read_as_zeroes() -> Result<()> {
     playground.stop()
 }
 
+/// `data` is attached.
+const SECOND_COMMANDS: &str = r#"
+    serve() { exec $CURVE volume export $1 --nbd unix:$PWD/$2 "${@:3}"; }
+    reads() { nbdcopy "nbd+unix:///$1?socket=$PWD/$2" null:; }
+    refused 'is attached on' timeout 20 $CURVE volume export data --read-only --nbd unix:$PWD/no
+    refused 'is attached on' $CURVE volume attach data --state-dir other-agent
+    $CURVE volume create spare --size 1Mi; $CURVE volume snapshot create spare@s
+    serve spare@s old --read-only & old=$!; soon reads spare@s old
+    $CURVE volume snapshot changes spare@s; reads spare@s old; kill $old
+
+    serve spare first & first=$!; soon reads spare first
+    refused 'is attached on' timeout 20 $CURVE volume export spare --nbd unix:$PWD/no
+    reads spare first; kill -KILL $first; wait $first || true
+    serve spare second & second=$!; soon reads spare second; kill $second; wait
+"#;
+
 #[test]
 fn a_file_system_on_the_attached_device_checks_clean_and_grows() -> Result<()> {
     let directory = Directory::create("attach")?;
@@ -98,6 +114,7 @@ fn a_file_system_on_the_attached_device_checks_clean_and_grows() -> Result<()> {
     let attach = || playground.curve(&["volume", "attach", "data", "--state-dir", state]);
     let device = attach()?.trim().to_owned();
     ensure!(attach()?.trim() == device, "attach is not idempotent");
+    directory.bash(SECOND_COMMANDS)?;
     run("mkfs.ext4", &["-q", &device])?;
     let mount_point = directory.path.join("fs");
     std::fs::create_dir_all(&mount_point)?;

@@ -11,6 +11,7 @@ mod disk_server;
 mod lifetime;
 mod moved_volumes;
 mod node_directories;
+mod node_name;
 mod output;
 mod plugin;
 mod pods;

@@ -38,9 +38,12 @@ enum RouteError {
     Open(#[from] BlockError),
     #[error("volume {volume:?} is published to node {node}: stop the pods that use it")]
     Published { volume: String, node: String },
+    #[error("another gateway with the address {0} serves the volume: give each its own --advertise")]
+    SameAddress(Portal),
 }
 
-/// The other gateway that has a volume's session.
+/// The other gateway that has a volume's session. One with this gateway's address is its predecessor,
+/// unless it is live.
 enum Owner {
     None,
     Live(Portal),
@@ -97,6 +100,7 @@ impl Gateway {
             return Ok(Route::Serve(lun));
         }
         match self.find_owner(export.id, began).await? {
+            Owner::Live(owner) if owner == self.portal => return Err(RouteError::SameAddress(owner)),
             Owner::Live(_) => return Ok(Route::Elsewhere),
             Owner::Silent(owner) => {
                 tracing::warn!(volume = %export.id, %owner, "fencing a silent gateway");
@@ -134,9 +138,7 @@ impl Gateway {
                 return Err(RouteError::Published { volume: volume.name, node });
             }
             let other = volume.sessions.iter().find_map(|session| {
-                let portal =
-                    Portal::of_node(&session.node).filter(|found| *found != self.portal)?;
-                Some((portal, Duration::from_millis(session.last_seen_ms)))
+                Some((Portal::of_node(&session.node)?, Duration::from_millis(session.last_seen_ms)))
             });
             match other {
                 None => return Ok(Owner::None),
@@ -175,6 +177,7 @@ impl Targets for Gateway {
         let mut attached = export.attached.lock().await;
         if serving(&mut attached).is_none()
             && let Ok(Owner::Live(owner)) = self.find_owner(export.id, began).await
+            && owner != self.portal
         {
             return Some(owner);
         }

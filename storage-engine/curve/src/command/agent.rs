@@ -21,7 +21,7 @@ use tokio::net::UnixStream;
 use tonic::transport::{Channel, Endpoint};
 
 use crate::command::fs::CacheArgs;
-use crate::lifetime;
+use crate::{lifetime, node_name};
 use kubernetes::Secrets;
 
 /// Idle time after which an agent started by `curve volume attach` exits.
@@ -112,6 +112,9 @@ async fn serve(args: Args) -> Result<()> {
         started = Agent::start(options, &mut registry) => started.context("open the state directory")?,
         () = &mut stop => return Ok(()),
     };
+    // Only the agent that has locked the state directory gets here.
+    let held = args.exit_when_idle.then(|| node_name::hold(&args.node));
+    let _held = held.transpose().context("bind the socket of this agent's attachments")?;
     let host = register_with_host(&args);
     let stop = async {
         let Some(host) = &host else { return stop.await };

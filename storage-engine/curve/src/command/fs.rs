@@ -30,7 +30,7 @@ use nix::libc;
 use serde_json::{Value, json};
 
 use crate::bucket_access::{AccessArgs, source_name};
-use crate::command::volume::node_name;
+use crate::node_name;
 use crate::connection::{self, ClusterArgs};
 use crate::consent::Consent;
 use crate::lifetime;
@@ -357,7 +357,7 @@ async fn maintain<T>(
     name: &str,
     work: impl AsyncFnOnce(&Maintenance) -> Result<T>,
 ) -> Result<T> {
-    let file_system = Maintenance::attach_briefly(mds, name, &node_name()?).await?;
+    let file_system = Maintenance::attach_briefly(mds, name, &node_name::prefix()?).await?;
     let done = work(&file_system).await;
     file_system.detach().await;
     done
@@ -411,7 +411,7 @@ async fn check(
 /// Sets the directory's quota if a limit is given, then prints quota and usage.
 async fn quota(mds: &MdsClient, args: QuotaArgs, format: Format) -> Result<()> {
     let QuotaArgs { name, directory, size, files } = args;
-    let file_system = MetadataClient::attach_briefly(mds, &*name, &node_name()?).await?;
+    let file_system = MetadataClient::attach_briefly(mds, &*name, &node_name::prefix()?).await?;
     let work = async {
         let at = || format!("{directory:?} in {name:?}");
         let Ino(ino) = file_system.directory(&directory).await.with_context(at)?;

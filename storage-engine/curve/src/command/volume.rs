@@ -460,11 +460,3 @@ fn no_snapshot(name: &str) -> Result<String, String> {
         }
     }
 }
-
-/// The node name under which the CLI attaches volumes. It differs from the host name, which a
-/// Kubernetes node's agent uses, so that the CLI cannot take over that agent's volumes without
-/// `--force`.
-pub fn node_name() -> Result<String> {
-    let name = nix::unistd::gethostname()?;
-    Ok(format!("{}.cli", name.to_string_lossy()))
-}

@@ -12,7 +12,7 @@ use super::{BucketArgs, print};
 use crate::command::volume::backup::{
     RunArgs, Source, back_up_all, cancellable, parse_source, print_warning, volume_by,
 };
-use crate::command::volume::node_name;
+use crate::node_name;
 use crate::connection::ClusterArgs;
 use crate::output::Format;
 use crate::progress;
@@ -80,7 +80,7 @@ impl Files {
         let (FileSource::Snapshot(by, name), true) = (&self.source, self.is_default) else {
             return Ok(self.series.clone());
         };
-        let client = MetadataClient::attach_briefly(mds, by.clone(), &node_name()?).await?;
+        let client = MetadataClient::attach_briefly(mds, by.clone(), &node_name::prefix()?).await?;
         let found = client.snapshot(name).await;
         client.detach().await;
         let path = found?.map(|snapshot| snapshot.path).unwrap_or_default();

@@ -19,7 +19,7 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
-use crate::command::volume::node_name;
+use crate::node_name;
 use crate::connection::ClusterArgs;
 use crate::lifetime;
 
@@ -58,7 +58,7 @@ pub async fn run(
     }
     let stop = lifetime::stop_signal()?;
     // Attaching fences an earlier session of the same name, whose process must be dead.
-    let node = format!("{}.{:016x}", node_name()?, claim.id);
+    let node = node_name::of(claim.id)?;
     let (file_system, options) = attach(mds, name, &node, options, memory).await?;
     FileSystemMetrics::register(&mut registry).add(file_system.metrics());
     let served = async {

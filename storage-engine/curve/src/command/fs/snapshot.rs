@@ -14,7 +14,7 @@ use nix::libc;
 use serde_json::{Value, json};
 
 use super::path_text;
-use crate::command::volume::node_name;
+use crate::node_name;
 use crate::command::volume::snapshot::snapshot_exists;
 use crate::consent::Consent;
 use crate::output::{self, Format, table};
@@ -91,7 +91,7 @@ async fn with_client<T>(
     name: &str,
     work: impl AsyncFnOnce(&MetadataClient) -> Result<T>,
 ) -> Result<T> {
-    let client = MetadataClient::attach_briefly(mds, name, &node_name()?).await?;
+    let client = MetadataClient::attach_briefly(mds, name, &node_name::prefix()?).await?;
     let done = work(&client).await;
     client.detach().await;
     done

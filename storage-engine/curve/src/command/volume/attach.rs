@@ -18,9 +18,10 @@ use curve_wire::proto::{
 };
 use serde_json::json;
 
-use super::{Mode, node_name};
+use super::Mode;
 use crate::command::agent;
 use crate::connection::ClusterArgs;
+use crate::node_name;
 use crate::output::{self, Format};
 
 /// Attaching fences an older session and waits for its copysets.
@@ -81,6 +82,8 @@ pub async fn attach(
     let handle = handle(mds, &volume).await?;
     if mode.force {
         fence_others(mds, &volume, mode).await?;
+    } else if !is_own(&state, &volume, &handle).await {
+        node_name::close_dead(mds, &volume, mode.read_only).await?;
     }
     let (connection, tls_dir) = remember_connection(&state, cluster)?;
     start_agent(&state, listen_metrics.map(|address| (address, &*tls_dir))).await?;
@@ -147,6 +150,11 @@ pub async fn resize(state: &StateArgs, mds: &MdsClient, volume: &proto::Volume) 
     Ok(())
 }
 
+/// Whether the agent has the volume, or resumes the device that a killed predecessor has left.
+async fn is_own(state: &StateArgs, volume: &proto::Volume, handle: &str) -> bool {
+    curve_agent::has_nbd_state(&state.state_dir, &id_text(&volume.id)) || is_attached(state, handle).await
+}
+
 async fn is_attached(state: &StateArgs, handle: &str) -> bool {
     let mut agent = agent::client(&state.socket(), CALL_TIMEOUT);
     let Ok(listed) = agent.list_attachments(ListAttachmentsRequest {}).await else { return false };
@@ -165,10 +173,7 @@ async fn handle(mds: &MdsClient, volume: &proto::Volume) -> Result<String> {
 
 /// Fences other sessions by force-opening and closing one, so that the agent's attach succeeds.
 async fn fence_others(mds: &MdsClient, volume: &proto::Volume, mode: Mode) -> Result<()> {
-    let node = node_name()?;
-    let Mode { force, read_only, .. } = mode;
-    let options = curve_client::AttachOptions { node, read_only, shared: false, force };
-    let session = mds.attach(&*volume.name, &options).await?;
+    let (session, _held) = node_name::attach(mds, &volume.name, mode.read_only, true).await?;
     Ok(mds.detach(session.id, session.volume).await?)
 }
 
@@ -213,7 +218,7 @@ async fn start_agent(state: &StateArgs, port: Option<(SocketAddr, &Path)>) -> Re
         ["--listen-metrics".into(), address, "--metrics-tls-dir".into(), tls_dir.into()]
     });
     let mut child = Command::new("/proc/self/exe")
-        .args(["agent", "--exit-when-idle", "--node", &node_name()?, "--socket"])
+        .args(["agent", "--exit-when-idle", "--node", &node_name::of_agent(dir)?, "--socket"])
         .arg(&socket)
         .arg("--state-dir")
         .arg(dir)

@@ -7,12 +7,12 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow};
 use curve_attach::nbd::NbdServer;
-use curve_client::{AttachOptions, MdsClient, Volume, VolumeMetrics, VolumeOptions};
+use curve_client::{MdsClient, Volume, VolumeMetrics, VolumeOptions};
 use curve_wire::telemetry::{self, MetricsPort, Registry};
 use tokio_util::sync::CancellationToken;
 
-use super::{Mode, node_name};
-use crate::lifetime;
+use super::Mode;
+use crate::{lifetime, node_name};
 
 /// If detaching takes longer, the session is left to expire.
 const DETACH_DEADLINE: Duration = Duration::from_secs(5);
@@ -45,8 +45,7 @@ pub async fn run(args: Args, mds: &MdsClient) -> Result<()> {
     let Args { name, nbd, mode, listen_metrics } = args;
     let port = MetricsPort::optional(listen_metrics, mds.certificates()).await?;
     let Mode { force, read_only, io_deadline } = mode;
-    let options = AttachOptions { node: node_name()?, read_only, shared: false, force };
-    let session = mds.attach(&*name, &options).await?;
+    let (session, _held) = node_name::attach(mds, &name, read_only, force).await?;
     let (id, volume_id) = (session.id, session.volume);
     let io_deadline = io_deadline.unwrap_or(VolumeOptions::NO_DEADLINE);
     let served = serve(mds, &name, &nbd, session, io_deadline, port, stop).await;

@@ -6,14 +6,15 @@ use std::str::FromStr;
 
 use anyhow::{Context, Result, bail, ensure};
 use clap::Subcommand;
-use curve_client::{AttachOptions, MdsClient, Volume, VolumeBy};
+use curve_client::{MdsClient, Volume, VolumeBy};
 use curve_report::text::{id_text, time_text};
 use curve_types::{ByteSize, VolumeId};
 use curve_wire::proto;
 use serde_json::{Value, json};
 
-use super::{find, node_name};
+use super::find;
 use crate::consent::Consent;
+use crate::node_name;
 use crate::output::{self, Format, table};
 
 /// `VOLUME@SNAPSHOT`
@@ -130,8 +131,7 @@ async fn changes(
             ))
         }
     };
-    let options = AttachOptions { node: node_name()?, read_only: true, ..AttachOptions::default() };
-    let session = mds.attach(&*snapshot.to_string(), &options).await?;
+    let (session, _held) = node_name::attach(mds, &found.name, true, false).await?;
     let (id, volume_id) = (session.id, session.volume);
     let volume = Volume::open(mds.clone(), session).await?;
     let changes = volume.changes(base).await;
