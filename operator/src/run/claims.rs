@@ -158,7 +158,9 @@ fn references(
 ) -> References {
     let others = volumes.iter().filter(|volume| claim_of(cluster, volume).is_none());
     let volumes = others.filter_map(|volume| volume_reference(cluster, volume));
-    References { all: volumes.chain(contents.iter().filter_map(|it| content_reference(it))).collect() }
+    References {
+        all: volumes.chain(contents.iter().filter_map(|it| content_reference(it))).collect(),
+    }
 }
 
 fn volume_reference(cluster: &CurveCluster, volume: &PersistentVolume) -> Option<Reference> {

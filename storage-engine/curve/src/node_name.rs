@@ -77,11 +77,14 @@ fn address(node: &str) -> io::Result<SocketAddr> {
 }
 
 fn owner(node: &str, prefix: &str) -> Owner {
-    let split = node.rsplit_once(prefix).filter(|(tenant, _)| tenant.is_empty() || tenant.ends_with('_'));
+    let split =
+        node.rsplit_once(prefix).filter(|(tenant, _)| tenant.is_empty() || tenant.ends_with('_'));
     let Some((_, suffix)) = split else { return Owner::Other };
     match Vec::from_iter(suffix.split('_'))[..] {
         [""] => Owner::Unknown,
-        ["", its_machine, its_scope, _] if its_machine == machine() && its_scope != scope() => Owner::Unknown,
+        ["", its_machine, its_scope, _] if its_machine == machine() && its_scope != scope() => {
+            Owner::Unknown
+        }
         ["", its_machine, _, _] if its_machine == machine() => {
             let reached = address(node).and_then(|at| UnixDatagram::unbound()?.connect_addr(&at));
             let is_dead = reached.is_err_and(|error| error.kind() == ErrorKind::ConnectionRefused);
@@ -104,7 +107,9 @@ pub async fn close_dead(mds: &MdsClient, volume: &proto::Volume, read_only: bool
                 Owner::Other => {}
                 Owner::Unknown if read_only && session.read_only => {}
                 Owner::Unknown if session.last_seen_ms <= SILENCE_MAX_MS => {
-                    if silences.insert(session.id, session.last_seen_ms) > Some(session.last_seen_ms) {
+                    if silences.insert(session.id, session.last_seen_ms)
+                        > Some(session.last_seen_ms)
+                    {
                         // It was renewed. The MDS refuses the attachment, unless both are shared.
                         return Ok(());
                     }

@@ -38,7 +38,9 @@ enum RouteError {
     Open(#[from] BlockError),
     #[error("volume {volume:?} is published to node {node}: stop the pods that use it")]
     Published { volume: String, node: String },
-    #[error("another gateway with the address {0} serves the volume: give each its own --advertise")]
+    #[error(
+        "another gateway with the address {0} serves the volume: give each its own --advertise"
+    )]
     SameAddress(Portal),
 }
 
@@ -100,7 +102,9 @@ impl Gateway {
             return Ok(Route::Serve(lun));
         }
         match self.find_owner(export.id, began).await? {
-            Owner::Live(owner) if owner == self.portal => return Err(RouteError::SameAddress(owner)),
+            Owner::Live(owner) if owner == self.portal => {
+                return Err(RouteError::SameAddress(owner));
+            }
             Owner::Live(_) => return Ok(Route::Elsewhere),
             Owner::Silent(owner) => {
                 tracing::warn!(volume = %export.id, %owner, "fencing a silent gateway");

@@ -43,7 +43,8 @@ impl Claims {
     /// of one of its snapshots, unless `snapshot` is empty.
     pub fn objects(&self, id: VolumeId, file_system: Option<&str>, snapshot: &str) -> Vec<String> {
         let (bound, references, id) = (self.bound.read(), self.references.read(), id.to_bytes());
-        let claims = bound.iter().flatten().filter(|it| it.volume_id[..] == id && snapshot.is_empty());
+        let claims =
+            bound.iter().flatten().filter(|it| it.volume_id[..] == id && snapshot.is_empty());
         let others = references.iter().filter(|it| {
             (it.volume_id[..] == id || Some(&*it.file_system) == file_system)
                 && (snapshot.is_empty() || it.snapshot == snapshot)

@@ -80,6 +80,7 @@ pub fn cluster_status(view: ClusterView<'_>, members: &[Member]) -> proto::Clust
     // The administrator chose these, so they leave the health alone and block no rollout.
     messages.extend(single_host_message(state));
     messages.extend(risks.notes.messages());
+    messages.extend(crate::plan::zone_messages(view));
     // No rollout can mend a bucket, so these do not block one either.
     messages.extend(copy_messages(state));
     proto::ClusterStatus {

@@ -18,6 +18,7 @@ mod scrub;
 mod space;
 mod split;
 mod survivor;
+mod zones;
 
 use curve_types::{CopysetId, DeviceId, VolumeId};
 
@@ -39,6 +40,7 @@ pub use survivor::{
     candidate_names, is_recovery_pending, is_recovery_under_way, plan_continuation, plan_recovery,
     plan_recovery_from, recovery_commands,
 };
+pub use zones::zone_messages;
 
 /// What the leader should do now.
 #[derive(Clone, PartialEq, Debug, Default)]

@@ -81,8 +81,12 @@ fn capacity(view: ClusterView<'_>, sizes: &Sizes, pool: PoolId) -> u64 {
         let by_bytes = if is_predictive { total * usable / own as f64 } else { f64::INFINITY };
         by_shards.min(by_bytes) as u64
     };
-    let corrected =
+    let mut corrected =
         view.state.capacity().device_shares(pool).into_iter().map(bound).min().unwrap_or(0);
+    // Beyond this fill, the balancer should have made use of the larger zones.
+    if total * 100.0 < corrected as f64 * FILLING_PERCENT as f64 {
+        corrected = corrected.max(view.state.capacity().beyond_zones(pool));
+    }
     if corrected.abs_diff(even) > even / 100 * CORRECTION_PERCENT_MIN { corrected } else { even }
 }
 

@@ -52,6 +52,7 @@ mod scrubs;
 mod tenants;
 mod volumes;
 mod wal_ends;
+mod zones;
 
 use curve_types::ClusterId;
 use curve_wire::feature_level::Feature;
@@ -77,6 +78,7 @@ pub use volumes::{
     FileSystem, PendingRestore, Publication, Session, Snapshot, Volume, VolumeKind, Volumes,
 };
 pub use wal_ends::WalEnds;
+pub use zones::ZoneSizes;
 
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Cluster {
@@ -124,7 +126,7 @@ impl State {
 
     pub fn capacity(&self) -> Capacity<'_> {
         let Self { devices, pools, copysets, volumes, .. } = self;
-        Capacity { devices, pools, copysets, volumes }
+        Capacity { devices, pools, copysets, volumes, feature_level: self.feature_level }
     }
 }
 

@@ -117,7 +117,9 @@ fn prepare_dir(dir: &Path) -> Result<PathBuf> {
     if let Some(name) = overwritten.iter().find(|name| dir.join(name).exists())
         && !dir.join(plan::PLAN_FILE).exists()
     {
-        bail!("--dir is {dir:?}, whose {name} would be overwritten: expected a playground or a new directory");
+        bail!(
+            "--dir is {dir:?}, whose {name} would be overwritten: expected a playground or a new directory"
+        );
     }
     let at = || format!("create {}", dir.display());
     std::fs::create_dir_all(dir.join("log")).with_context(at)?;

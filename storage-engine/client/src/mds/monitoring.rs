@@ -2,8 +2,8 @@
 
 use curve_wire::proto::mds_monitoring_client::MdsMonitoringClient;
 use curve_wire::proto::{
-    ListClaimsRequest, ListManifestsRequest, ListScrapeTargetsRequest, Manifest,
-    Reference, SaveManifestsRequest, ScrapeTarget, VolumeClaim, VolumeClaims,
+    ListClaimsRequest, ListManifestsRequest, ListScrapeTargetsRequest, Manifest, Reference,
+    SaveManifestsRequest, ScrapeTarget, VolumeClaim, VolumeClaims,
 };
 use tonic::{Code, Response};
 

@@ -196,7 +196,8 @@ impl MdsClient {
     ) -> Result<Volume, MdsError> {
         let (volume, snapshot) = (Some(volume.into().into()), Some(snapshot.into().into()));
         let accept_data_loss = self.accept_data_loss;
-        let request = RollbackRequest { volume, snapshot, request_id: request_id(), accept_data_loss };
+        let request =
+            RollbackRequest { volume, snapshot, request_id: request_id(), accept_data_loss };
         self.call_fencing("roll back volume", request, |channel, request| async move {
             MdsVolumeClient::new(channel).rollback(request).await
         })

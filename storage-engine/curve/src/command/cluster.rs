@@ -85,7 +85,9 @@ enum Verb {
 pub fn run(Args { cluster, output, verb }: Args) -> Result<()> {
     lifetime::run_command(async move {
         match verb {
-            Verb::Save { file, accept_data_loss } => save(&cluster, &file, accept_data_loss, output.output).await,
+            Verb::Save { file, accept_data_loss } => {
+                save(&cluster, &file, accept_data_loss, output.output).await
+            }
             Verb::Restore { accept_data_loss, from, allow_stale } => {
                 let options = RestoreClusterRequest { accept_data_loss, allow_stale };
                 restore(&cluster, from.as_deref(), options, output.output).await

@@ -30,10 +30,10 @@ use nix::libc;
 use serde_json::{Value, json};
 
 use crate::bucket_access::{AccessArgs, source_name};
-use crate::node_name;
 use crate::connection::{self, ClusterArgs};
 use crate::consent::Consent;
 use crate::lifetime;
+use crate::node_name;
 use crate::output::{self, Format, OutputArgs, table};
 use crate::plugin;
 
@@ -343,7 +343,9 @@ pub fn run(args: Args) -> Result<()> {
             }
             Verb::Show { name } => vec![mds.get_file_system(&*name).await?],
             Verb::List => inventory::file_systems(&mds).await?,
-            Verb::Delete { name, consent } => return Ok(consent.client(&mds).delete_file_system(&name).await?),
+            Verb::Delete { name, consent } => {
+                return Ok(consent.client(&mds).delete_file_system(&name).await?);
+            }
             Verb::Warmup { .. } | Verb::Umount { .. } => unreachable!("done above"),
         };
         let json = || found.iter().map(to_json).collect();

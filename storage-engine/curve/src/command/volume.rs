@@ -281,11 +281,14 @@ pub fn run(args: Args) -> Result<()> {
                 let volume = mds.set_volume_limits(&*name, limits.change()).await?;
                 print_one(format, &volume, None)
             }
-            Verb::Delete { name, consent } => Ok(consent.client(&mds).delete_volume(&*name).await?),
+            Verb::Delete { name, consent } => {
+                Ok(consent.client(&mds).delete_volume(&*name).await?)
+            }
             Verb::Snapshot { verb } => snapshot::run(verb, format, &mds).await,
             Verb::Rollback { snapshot, consent } => {
                 let name = snapshot.to_string();
-                let volume = consent.client(&mds).rollback_volume(&*snapshot.volume, &*name).await?;
+                let volume =
+                    consent.client(&mds).rollback_volume(&*snapshot.volume, &*name).await?;
                 print_one(format, &volume, None)
             }
             Verb::Backup(args) => backup::back_up(*args, format, &mds).await,

@@ -7,6 +7,9 @@
 //!
 //! So balancing terminates, and neither rule undoes the other, as long as the reported sizes of a
 //! device add up to within about half a percent of its capacity.
+//!
+//! While a pool prefers distinct zones (`zones`), a replica also leaves a zone that has too many of
+//! its copyset, and neither rule moves one into such a zone. So those moves end too.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -45,7 +48,8 @@ pub fn plan_moves(view: ClusterView<'_>) -> Vec<Kind> {
         if moves.load.sizes.covers(*id) {
             moves.plan_by_bytes(*id, devices.clone());
         }
-        moves.plan_by_counts(*id, devices);
+        moves.plan_by_counts(*id, devices.clone());
+        moves.plan_by_zones(*id, devices);
     }
     let begin = |(id, joining)| Kind::BeginReplacement(replacement(id, joining));
     moves.begun.into_iter().map(begin).collect()
@@ -67,6 +71,7 @@ struct Movable<'a> {
     id: CopysetId,
     copyset: &'a Copyset,
     bytes: u64,
+    source: &'a Device,
     /// The devices of the other replicas.
     kept: Vec<&'a Device>,
 }
@@ -130,6 +135,41 @@ impl<'a> Moves<'a> {
         }
     }
 
+    /// Moves a replica out of a crowded zone, from the most loaded devices to the least loaded.
+    fn plan_by_zones(&mut self, pool: PoolId, mut devices: Vec<Disk<'a>>) {
+        let spread = self.load.spreads[&pool];
+        if !spread.is_restored {
+            return;
+        }
+        let view = self.view;
+        let is_crowded = |copyset: &Copyset, source: DeviceId| {
+            let device = view.state.devices.get(&source);
+            device.is_some_and(|it| spread.is_crowded(&kept_devices(view, copyset, source), it))
+        };
+        let mut sources = BTreeSet::new();
+        for (_, copyset) in view.state.copysets.of_pool(pool) {
+            sources.extend(copyset.voters.iter().copied().filter(|it| is_crowded(copyset, *it)));
+        }
+        devices.sort_by_cached_key(|(id, device)| self.load.counts.rank(*id, device, 0));
+        for (source, _) in devices.iter().rev().filter(|(id, _)| sources.contains(id)) {
+            if !self.may_be_source(*source) {
+                continue;
+            }
+            let found = self.movable(pool, *source).iter().find_map(|replica| {
+                let targets = devices.iter().filter(|target| {
+                    spread.improves(&replica.kept, replica.source, target.1)
+                        && self.fits(replica, target)
+                });
+                // Waiting for the best target saves a second move.
+                let best = targets.min_by_key(|it| self.load.rank(pool, replica.id, **it))?;
+                self.may_be_target(best.0).then_some((replica.id, best.0))
+            });
+            if let Some((id, add)) = found {
+                self.begin(id, Joining { add, remove: *source });
+            }
+        }
+    }
+
     fn may_be_source(&self, device: DeviceId) -> bool {
         self.begun.len() < self.slots && !self.busy.contains(&device)
     }
@@ -146,14 +186,18 @@ impl<'a> Moves<'a> {
         };
         let movable = |(id, copyset)| {
             let kept = kept_devices(self.view, copyset, source);
-            Movable { id, copyset, bytes: self.load.sizes.bytes(id), kept }
+            let source = &self.view.state.devices[&source];
+            Movable { id, copyset, bytes: self.load.sizes.bytes(id), source, kept }
         };
         self.view.state.copysets.of_pool(pool).filter(is_movable).map(movable).collect()
     }
 
     fn fits(&self, replica: &Movable<'_>, target: &Disk<'_>) -> bool {
         let pool = &self.view.state.pools[&replica.copyset.pool];
+        let spread = self.load.spreads[&replica.copyset.pool];
+        let undoes_spread = spread.improves(&replica.kept, target.1, replica.source);
         is_eligible(pool, replica.copyset, &replica.kept, *target)
+            && !undoes_spread
             && has_space_for(self.view, target.0, replica.bytes)
     }
 
@@ -191,7 +235,10 @@ pub fn still_improves_balance(
     // A new MDS leader lacks some sizes at first, which must not discard hours of copying.
     let is_undecided = !load.sizes.covers(copyset.pool);
     let evens_bytes = is_undecided || load.fill(target, 0) < load.fill(source, 0);
-    load.counts.is_fuller(source, target, 1) || load.sizes.is_reported(id) && evens_bytes
+    let kept = kept_devices(view, copyset, source.0);
+    load.spreads[&copyset.pool].improves(&kept, source.1, target.1)
+        || load.counts.is_fuller(source, target, 1)
+        || load.sizes.is_reported(id) && evens_bytes
 }
 
 #[cfg(test)]

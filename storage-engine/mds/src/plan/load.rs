@@ -9,6 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use curve_types::{CopysetId, DeviceId, PoolId};
 
 use super::placement::ReplicaCounts;
+use super::zones::Spread;
 use crate::sizes::Sizes;
 use crate::state::{Device, Joining};
 use crate::view::ClusterView;
@@ -26,6 +27,7 @@ pub type Disk<'a> = (DeviceId, &'a Device);
 pub struct Load {
     pub counts: ReplicaCounts,
     pub sizes: Sizes,
+    pub spreads: BTreeMap<PoolId, Spread>,
     /// A replica that is being copied counts on both devices.
     bytes: BTreeMap<DeviceId, u64>,
     /// The fill, from 0 to 1, that all devices of a pool would have if they were even.
@@ -36,9 +38,11 @@ pub struct Load {
 
 impl Load {
     pub fn of(view: ClusterView<'_>) -> Self {
+        let sizes = Sizes::of(view);
         let mut load = Self {
             counts: ReplicaCounts::of(view),
-            sizes: Sizes::of(view),
+            spreads: Spread::of_pools(view, &sizes),
+            sizes,
             bytes: BTreeMap::new(),
             average_fills: BTreeMap::new(),
             relieving_pools: BTreeMap::new(),

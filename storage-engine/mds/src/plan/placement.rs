@@ -1,15 +1,18 @@
 //! Replica placement for new copysets.
 //!
 //! Greedy and deterministic: each copyset takes the least loaded devices in distinct failure
-//! domains, where load is replicas per byte of capacity. A hash breaks ties, so that equal devices
-//! are combined in many different sets and few copysets lose two replicas when two devices fail.
+//! domains and preferably zones, where load is replicas per byte of capacity. A hash breaks ties, so
+//! that equal devices are combined in many different sets and few copysets lose two replicas when
+//! two devices fail.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use curve_types::{CopysetId, DeviceId, PoolId, SHARDS_PER_POOL, ShardRange};
 
+use super::zones::Spread;
 use crate::log::{self, command::Kind, ids_to_wire};
+use crate::sizes::Sizes;
 use crate::state::{Copyset, Device, Joining, Pool};
 use crate::view::ClusterView;
 
@@ -33,12 +36,13 @@ pub fn plan_new_copysets(view: ClusterView<'_>) -> Vec<Kind> {
     let mut commands = Vec::new();
     for (id, pool) in view.state.pools.iter().filter(|(id, it)| !it.is_local() && undivided(id)) {
         let devices: Vec<_> = view.candidates(pool).collect();
+        let spread = Spread::of_pools(view, &Sizes::of(view))[id];
         let count = copyset_count(devices.len() as u32);
         let placements: Option<Vec<log::Placement>> = ShardRange::divide(count)
             .enumerate()
             .map(|(nth, shards)| {
                 let seed = u64::from(id.0) << 32 | nth as u64;
-                let voters = load.place(pool, &devices, seed)?;
+                let voters = load.place(pool, spread, &devices, seed)?;
                 Some(log::Placement {
                     shard_first: shards.first,
                     shard_end: shards.end,
@@ -68,7 +72,8 @@ pub fn plan_recreations(view: ClusterView<'_>) -> Vec<Kind> {
     {
         let pool = &view.state.pools[&copyset.pool];
         let devices: Vec<_> = view.candidates(pool).collect();
-        if let Some(voters) = load.place(pool, &devices, seed_of(id)) {
+        let spread = Spread::of_pools(view, &Sizes::of(view))[&copyset.pool];
+        if let Some(voters) = load.place(pool, spread, &devices, seed_of(id)) {
             let voters = ids_to_wire(&voters);
             let recreate = log::RecreateCopyset { copyset: id.0, voters };
             commands.push(Kind::RecreateCopyset(recreate));
@@ -165,6 +170,7 @@ impl ReplicaCounts {
     fn place(
         &mut self,
         pool: &Pool,
+        spread: Spread,
         devices: &[(DeviceId, &Device)],
         seed: u64,
     ) -> Option<Vec<DeviceId>> {
@@ -173,17 +179,14 @@ impl ReplicaCounts {
             .map(|(id, device)| (self.rank(*id, device, seed), *id, *device))
             .collect();
         ranked.sort_by_key(|(rank, id, _)| (*rank, *id));
-        let mut chosen: Vec<(DeviceId, &Device)> = Vec::new();
-        for (_, id, device) in ranked {
-            if chosen.len() < pool.replicas as usize
-                && !chosen.iter().any(|(_, other)| device.shares_domain(other, pool.failure_domain))
-            {
-                chosen.push((id, device));
-            }
-        }
-        let mut voters: Vec<DeviceId> = chosen.into_iter().map(|(id, _)| id).collect();
-        if voters.len() < pool.replicas as usize {
-            return None;
+        let (mut voters, mut chosen) = (Vec::new(), Vec::<&Device>::new());
+        for _ in 0..pool.replicas {
+            let eligible = ranked.iter().filter(|(_, _, device)| {
+                !chosen.iter().any(|other| device.shares_domain(other, pool.failure_domain))
+            });
+            let (_, id, device) = eligible.min_by_key(|(.., it)| spread.is_crowded(&chosen, it))?;
+            voters.push(*id);
+            chosen.push(device);
         }
         voters.iter().for_each(|voter| self.add_replica(*voter));
         voters.sort_by_key(|voter| {

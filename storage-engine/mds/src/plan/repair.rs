@@ -180,8 +180,8 @@ pub fn has_space_for(view: ClusterView<'_>, device: DeviceId, bytes: u64) -> boo
 }
 
 /// Picks the target of a replica: the successor of a wiped device if eligible, otherwise the least
-/// loaded device in a failure domain that the copyset does not use. `busy` devices are eligible,
-/// but only later.
+/// loaded device in a failure domain, and preferably a zone, that the copyset does not use. `busy`
+/// devices are eligible, but only later.
 pub fn choose(
     view: ClusterView<'_>,
     load: &Load,
@@ -194,7 +194,7 @@ pub fn choose(
     let kept = kept_devices(view, copyset, remove);
     let fits =
         |target: &Disk<'_>| is_eligible(pool, copyset, &kept, *target) && has_space(target.0);
-    let fits: Vec<_> = view.candidates(pool).filter(fits).collect();
+    let mut fits: Vec<_> = view.candidates(pool).filter(fits).collect();
     let removed = view.state.devices.get(&remove);
     let successor = removed
         .filter(|device| device.superseded)
@@ -202,6 +202,10 @@ pub fn choose(
     if let Some(successor) = successor.filter(|id| fits.iter().any(|(device, _)| device == id)) {
         // Wait for the successor, or the data would be copied twice.
         return (!busy(successor)).then_some(successor);
+    }
+    let is_apart = |target: &Disk<'_>| !load.spreads[&copyset.pool].is_crowded(&kept, target.1);
+    if fits.iter().any(is_apart) {
+        fits.retain(is_apart);
     }
     let free = fits.into_iter().filter(|(device, _)| !busy(*device));
     free.min_by_key(|target| (load.rank(copyset.pool, id, *target), target.0))

@@ -76,7 +76,9 @@ impl Service {
             let problem = match all.find(|(_, other)| is_restored_from(other, id)) {
                 Some((_, other)) => format!("the restore {:?} reads them", other.name),
                 None if !is_available => "its metaservers do not answer".to_owned(),
-                None if copies.is_some_and(|it| it.has_lost_records) => "it has lost records".to_owned(),
+                None if copies.is_some_and(|it| it.has_lost_records) => {
+                    "it has lost records".to_owned()
+                }
                 None => return Ok(()),
             };
             (volume.name.clone(), problem)

@@ -4,8 +4,9 @@ use curve_wire::feature_level::Feature;
 use curve_wire::pki::Role;
 use curve_wire::proto::mds_monitoring_server::MdsMonitoring;
 use curve_wire::proto::{
-    CheckUnreferencedResponse, Reference, ListClaimsRequest, ListManifestsRequest, ListScrapeTargetsRequest, Manifest, Manifests,
-    SaveManifestsRequest, SaveManifestsResponse, ScrapeTargets, SetClaimsResponse, VolumeClaims,
+    CheckUnreferencedResponse, ListClaimsRequest, ListManifestsRequest, ListScrapeTargetsRequest,
+    Manifest, Manifests, Reference, SaveManifestsRequest, SaveManifestsResponse, ScrapeTargets,
+    SetClaimsResponse, VolumeClaims,
 };
 use tonic::{Request, Response, Status};
 

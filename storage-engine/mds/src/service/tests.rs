@@ -369,7 +369,11 @@ async fn a_deleted_volume_disappears_from_its_copysets() {
     let servers = formed_pool(&mds).await;
     let mut csi = volumes(&mds, Role::Csi, "controller");
     create(&mut csi, "data").await;
-    let delete = proto::DeleteVolumeRequest { volume: by_name("data"), request_id: request_id(), accept_data_loss: false };
+    let delete = proto::DeleteVolumeRequest {
+        volume: by_name("data"),
+        request_id: request_id(),
+        accept_data_loss: false,
+    };
     csi.delete(delete.clone()).await.expect("delete");
     csi.delete(delete).await.expect("again");
     let missing = VolumeRef { by: Some(volume_ref::By::Name("data".to_owned())) };
@@ -397,7 +401,11 @@ async fn the_data_volume_of_a_file_system_cannot_be_deleted_or_snapshotted() {
     mds.node.state.write().volumes.insert(id, data);
     let volume = Some(VolumeRef { by: Some(proto::volume_ref::By::Id(id.to_wire())) });
     let mut admin = volumes(&mds, Role::Admin, "me");
-    let delete = proto::DeleteVolumeRequest { volume: volume.clone(), request_id: request_id(), accept_data_loss: false };
+    let delete = proto::DeleteVolumeRequest {
+        volume: volume.clone(),
+        request_id: request_id(),
+        accept_data_loss: false,
+    };
     expect_refusal(admin.delete(delete).await, Code::InvalidArgument, "file system \"home\"");
     let snapshots = vec![proto::NewSnapshot { volume, name: "now".to_owned() }];
     let take = proto::CreateSnapshotsRequest { snapshots, request_id: request_id() };

@@ -15,10 +15,13 @@
 use std::collections::BTreeMap;
 
 use curve_types::{ByteSize, DeviceId, PoolId, SHARDS_PER_POOL};
+use curve_wire::feature_level::Feature;
 
-use super::{Copysets, Devices, Pools, Reason, Refusal, Volume, Volumes};
+use super::{Copysets, Devices, FailureDomain, Pools, Reason, Refusal, Volume, Volumes, ZoneSizes};
 
 const USABLE_PERCENT: u128 = 95;
+/// The balancer moves whole replicas, so it reaches only this share of the ideal capacity.
+const REACHABLE_PERCENT: u128 = 85;
 
 /// A device's part in one pool.
 pub struct DeviceShare {
@@ -35,6 +38,7 @@ pub struct Capacity<'a> {
     pub(super) pools: &'a Pools,
     pub(super) copysets: &'a Copysets,
     pub(super) volumes: &'a Volumes,
+    pub(super) feature_level: u32,
 }
 
 impl Capacity<'_> {
@@ -68,7 +72,27 @@ impl Capacity<'_> {
             u128::from(share.usable) * u128::from(SHARDS_PER_POOL) / u128::from(share.shards.max(1))
         };
         let smallest = self.device_shares(pool).values().map(bound).min().unwrap_or(0);
-        u64::try_from(smallest).unwrap_or(u64::MAX)
+        u64::try_from(smallest).unwrap_or(u64::MAX).max(self.beyond_zones(pool))
+    }
+
+    /// The capacity of a `host` pool in unequal zones once it has given up distinct zones, which it
+    /// does before the smallest zone is full (`plan::zones`). 0 for other pools.
+    pub fn beyond_zones(&self, id: PoolId) -> u64 {
+        let pool = self.pools.get(&id).filter(|pool| pool.failure_domain == FailureDomain::Host);
+        let Some(pool) = pool.filter(|_| Feature::UnequalZones.is_enabled_at(self.feature_level))
+        else {
+            return 0;
+        };
+        let mut used = self.shards_on_devices(id);
+        used.retain(|id, _| self.devices[id].suits(pool));
+        let sizes = used.keys().map(|id| (&self.devices[id], self.devices[id].capacity));
+        if !ZoneSizes::new(pool.replicas, sizes).are_unequal() {
+            return 0;
+        }
+        let claims = self.claims_of_others(id);
+        let usable = used.keys().map(|id| (&self.devices[id], self.usable(*id, &claims)));
+        let ideal = ZoneSizes::new(pool.replicas, usable).full_capacity();
+        u64::try_from(ideal * REACHABLE_PERCENT / 100).unwrap_or(u64::MAX)
     }
 
     /// The devices that have replicas of the pool.

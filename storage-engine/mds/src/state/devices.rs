@@ -181,6 +181,11 @@ impl Device {
         self.zone != ZONE_UNKNOWN
     }
 
+    /// For pools that only prefer distinct zones.
+    pub fn zone_or_host(&self) -> &str {
+        if self.has_zone() { &self.zone } else { &self.host }
+    }
+
     /// Whether both are known to be in one failure domain. Servers on one host learn their zone at
     /// different times, so the host decides while either has none or only the default.
     pub fn shares_domain(&self, other: &Self, kind: FailureDomain) -> bool {

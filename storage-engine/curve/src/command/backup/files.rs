@@ -12,8 +12,8 @@ use super::{BucketArgs, print};
 use crate::command::volume::backup::{
     RunArgs, Source, back_up_all, cancellable, parse_source, print_warning, volume_by,
 };
-use crate::node_name;
 use crate::connection::ClusterArgs;
+use crate::node_name;
 use crate::output::Format;
 use crate::progress;
 

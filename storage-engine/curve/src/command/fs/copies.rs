@@ -40,7 +40,9 @@ pub async fn run(mds: &MdsClient, args: Args, format: Format) -> Result<()> {
     let mut found = mds.get_file_system(&*name).await?;
     let status = found.policy.as_ref().and_then(|policy| policy.copy_status.as_ref());
     ensure!(
-        every_secs != Some(0) || !status.is_some_and(|it| it.has_lost_records) || consent.accept_data_loss,
+        every_secs != Some(0)
+            || !status.is_some_and(|it| it.has_lost_records)
+            || consent.accept_data_loss,
         "{name} has lost records that only its metadata copies have, and `off` deletes those: \
          restore a copy first, or pass --accept-data-loss"
     );

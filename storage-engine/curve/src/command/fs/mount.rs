@@ -19,9 +19,9 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
-use crate::node_name;
 use crate::connection::ClusterArgs;
 use crate::lifetime;
+use crate::node_name;
 
 /// How long a forced unmount still tries to commit, so that it loses nothing in a healthy cluster.
 const FORCE_GRACE: Duration = Duration::from_secs(3);

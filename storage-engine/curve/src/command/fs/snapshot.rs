@@ -14,9 +14,9 @@ use nix::libc;
 use serde_json::{Value, json};
 
 use super::path_text;
-use crate::node_name;
 use crate::command::volume::snapshot::snapshot_exists;
 use crate::consent::Consent;
+use crate::node_name;
 use crate::output::{self, Format, table};
 use crate::progress;
 

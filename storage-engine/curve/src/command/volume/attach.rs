@@ -152,7 +152,8 @@ pub async fn resize(state: &StateArgs, mds: &MdsClient, volume: &proto::Volume) 
 
 /// Whether the agent has the volume, or resumes the device that a killed predecessor has left.
 async fn is_own(state: &StateArgs, volume: &proto::Volume, handle: &str) -> bool {
-    curve_agent::has_nbd_state(&state.state_dir, &id_text(&volume.id)) || is_attached(state, handle).await
+    curve_agent::has_nbd_state(&state.state_dir, &id_text(&volume.id))
+        || is_attached(state, handle).await
 }
 
 async fn is_attached(state: &StateArgs, handle: &str) -> bool {

@@ -100,7 +100,9 @@ pub async fn run(verb: Verb, format: Format, mds: &MdsClient) -> Result<()> {
             print(format, &mds.all_snapshots(volume.as_deref().map(VolumeBy::from)).await?)
         }
         Verb::Changes { snapshot, since } => changes(format, mds, snapshot, since).await,
-        Verb::Delete { snapshot, consent } => Ok(consent.client(mds).delete_volume(&*snapshot.to_string()).await?),
+        Verb::Delete { snapshot, consent } => {
+            Ok(consent.client(mds).delete_volume(&*snapshot.to_string()).await?)
+        }
     }
 }
 

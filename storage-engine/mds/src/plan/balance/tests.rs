@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 
 use curve_types::ClusterId;
+use curve_wire::feature_level::SUPPORTED;
 
 use super::*;
 use crate::log::{self, WireId, ids_to_wire};
@@ -12,6 +13,8 @@ use crate::slow_disk::CommitLatency;
 use crate::state::State;
 use crate::testing::{Rng, clusters};
 use crate::view::{ObservedDevice, Report, SoftState};
+
+mod zones;
 
 const OUT_AFTER: Duration = Duration::from_secs(60);
 /// Time between scheduler runs. A move takes one or more steps.
@@ -26,6 +29,8 @@ struct Sim {
     /// Join time of each live device.
     alive: BTreeMap<DeviceId, Duration>,
     replica_bytes: u64,
+    /// The zone of each host. Other hosts are zones of their own.
+    zones: Vec<u64>,
     next: u8,
     moves: usize,
     leader_changes: usize,
@@ -40,6 +45,7 @@ impl Sim {
             rng: Rng(seed),
             alive: BTreeMap::new(),
             replica_bytes: 64 << 20,
+            zones: Vec::new(),
             next: 1,
             moves: 0,
             leader_changes: 0,
@@ -65,7 +71,7 @@ impl Sim {
             device_id: id.to_wire(),
             name: format!("cs-{}", self.next),
             host: format!("host-{host}"),
-            zone: format!("zone-{}", host % 4),
+            zone: format!("zone-{}", self.zones.get(host as usize).unwrap_or(&(host + 100))),
             size: capacity,
             capacity,
             address: "h:1".to_owned(),
@@ -172,16 +178,29 @@ impl Sim {
             return;
         }
         self.moves += 1;
+        if self.view().is_drained(remove) {
+            return;
+        }
         let per_byte = |id: DeviceId, change: i64| {
             let replicas = self.replicas(id).saturating_add_signed(change);
             replicas as f64 / self.state.devices[&id].capacity as f64
         };
         let (source, target) = (per_byte(remove, -1), per_byte(add, 1));
-        assert!(source >= target * 0.999_999, "a move overshoots: {source} {target}");
+        let is_justified = source >= target * 0.999_999 || self.gain(*copyset, remove, add) > 0;
+        assert!(is_justified, "a move overshoots: {source} {target}");
         let pool = self.state.copysets[&CopysetId(*copyset)].pool;
         for (_, copyset) in self.state.copysets.of_pool(pool) {
             assert!(copyset.voters.iter().all(|voter| self.alive.contains_key(voter)));
         }
+    }
+
+    /// 1 if a move spreads the copyset better over zones, and -1 if worse.
+    fn gain(&self, copyset: u32, source: DeviceId, target: DeviceId) -> i32 {
+        let copyset = &self.state.copysets[&CopysetId(copyset)];
+        let spread = Load::of(self.view()).spreads[&copyset.pool];
+        let kept = kept_devices(self.view(), copyset, source);
+        let crowded = |id| i32::from(spread.is_crowded(&kept, &self.state.devices[&id]));
+        crowded(source) - crowded(target)
     }
 
     fn check_limits(&self) {
@@ -283,7 +302,8 @@ impl Sim {
                     let gains = gains
                         && per_byte(own(source), from) > per_byte(own(target), to) * 1.000_001;
                     let room = taken * self.replica_bytes <= to.capacity / 100 * 90;
-                    assert!(!gains || clash || !room, "seed {seed}: {id} is left on {source}");
+                    let is_barred = || clash || !room || self.gain(id.0, *source, *target) < 0;
+                    assert!(!gains || is_barred(), "seed {seed}: {id} is left on {source}");
                 }
             }
         }
@@ -294,6 +314,10 @@ impl Sim {
 fn random_clusters_converge_to_an_even_balance() {
     for seed in 0..clusters(100) {
         let mut sim = Sim::new(seed);
+        sim.zones = (0..10).map(|host| host % 4).collect();
+        if seed % 2 == 0 {
+            sim.state.feature_level = SUPPORTED;
+        }
         if sim.rng.below(3) == 0 {
             let replicas = 3 + 2 * sim.rng.below(2) as u32;
             let failure_domain = 1 + sim.rng.below(2) as u32;

@@ -14,7 +14,8 @@ async fn what_kubernetes_refers_to_is_deleted_only_with_consent() {
     let _chunkservers = formed_pool(&mds).await;
     let mut admin = volumes(&mds, Role::Admin, "me");
     let mut operator = MdsMonitoringClient::new(mds.channel(Role::Operator, "operator"));
-    let (bound, retained) = (create(&mut admin, "bound").await, create(&mut admin, "retained").await);
+    let (bound, retained) =
+        (create(&mut admin, "bound").await, create(&mut admin, "retained").await);
     create(&mut admin, "free").await;
 
     // As after a restart of an MDS that an operator manages.

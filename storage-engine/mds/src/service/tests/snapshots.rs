@@ -117,7 +117,11 @@ async fn snapshots_are_ready_once_every_copyset_was_frozen_and_then_all_thaw() {
     expect_refusal(refused, Code::FailedPrecondition, "\"wal@n\" is a snapshot");
 
     // They stay when their volume goes, and are found under its id and its name.
-    let delete = proto::DeleteVolumeRequest { volume: by_name("db"), request_id: request_id(), accept_data_loss: false };
+    let delete = proto::DeleteVolumeRequest {
+        volume: by_name("db"),
+        request_id: request_id(),
+        accept_data_loss: false,
+    };
     admin.delete(delete).await.expect("delete");
     assert_eq!(list(&mut admin, by_name("db")).await, ["db@n"]);
     let by_id = VolumeRef { by: Some(volume_ref::By::Id(origins[0].id.clone())) };
@@ -284,7 +288,11 @@ async fn a_clone_is_attached_only_once_every_copyset_has_its_data() {
     let refused = admin.attach(attach("copy", "node1")).await;
     let sentence = "it is still being restored from \"db@n\"";
     expect_refusal(refused, Code::Unavailable, sentence);
-    let delete = proto::DeleteVolumeRequest { volume: by_name("db@n"), request_id: request_id(), accept_data_loss: false };
+    let delete = proto::DeleteVolumeRequest {
+        volume: by_name("db@n"),
+        request_id: request_id(),
+        accept_data_loss: false,
+    };
     let refused = admin.delete(delete.clone()).await;
     expect_refusal(
         refused,
@@ -343,7 +351,11 @@ async fn a_clone_does_not_finish_if_a_copyset_has_lost_the_snapshot() {
     let refused = admin.create(clone_of("db@n", "copy")).await;
     expect_refusal(refused, Code::Internal, "rejected the command: the volume");
     // Deleting it is the way out.
-    let delete = proto::DeleteVolumeRequest { volume: by_name("copy"), request_id: request_id(), accept_data_loss: false };
+    let delete = proto::DeleteVolumeRequest {
+        volume: by_name("copy"),
+        request_id: request_id(),
+        accept_data_loss: false,
+    };
     admin.delete(delete).await.expect("delete");
     until("it is forgotten", || mds.node.state.read().volumes.len() == 2).await;
 }
