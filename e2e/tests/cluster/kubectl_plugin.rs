@@ -51,6 +51,8 @@ fn a_claim_is_seen_through_the_plugin_and_in_prometheus() -> Result<()> {
     for verb in ["create", "changes", "delete"] {
         says(directory, &format!("-n curve volume snapshot {verb} {snapshot}"), &["exit 0"])?;
     }
+    let delete = format!("-n curve volume delete {}", snapshot.trim_end_matches("@one"));
+    says(directory, &delete, &[&format!("PersistentVolumeClaim {ns}/orders"), "exit 1"])?;
     says(directory, "-n curve volume attach x", &["local machine", "exit 2"])?;
     says(directory, &format!("-n {ns} status"), &["no CurveCluster in namespace", "exit 2"])?;
     says(directory, "-n curve must-gather", &["exit 0"])?;
