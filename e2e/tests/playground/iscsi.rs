@@ -59,6 +59,8 @@ fn only_listed_initiators_with_the_password_get_an_unused_volume() -> Result<()>
     let (directory, playground) = start("iscsi-login", &[])?;
     refused(playground.curve(&["iscsi", "serve", "data"]), "--chap-dir")?;
     refused(playground.curve(&["iscsi", "serve", "typo", "--no-auth"]), "typo")?;
+    let _twin = gateway(&directory, &playground, 3261, &["--advertise", "127.0.0.1:3260"])?;
+    let twin_url = url(3261);
     let mut gateway =
         gateway(&directory, &playground, 3260, &["--initiator", "IQN.2026-01.test:A"])?;
     let as_listed = |program, url: &str| run(program, &["-i", "iqn.2026-01.test:a", url]);
@@ -70,6 +72,7 @@ fn only_listed_initiators_with_the_password_get_an_unused_volume() -> Result<()>
     let mutual =
         format!("{url}?target_user=curve&target_password={MUTUAL_PASSWORD}&header_digest=crc32c");
     ensure!(inquire(&mutual)?.contains("Vendor:CURVE"));
+    refused(inquire(&twin_url), "unavailable")?;
     refused(inquire(&mutual.replace(MUTUAL_PASSWORD, "another-secret")), "CHAP")?;
     refused(inquire(&url.replace(PASSWORD, "another-secret")), "Authentication failure")?;
     refused(run("iscsi-inq", &[&url]), "Authorization failure")?;

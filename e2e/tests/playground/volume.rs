@@ -90,7 +90,7 @@ fn discarded_and_zeroed_ranges_read_as_zeroes() -> Result<()> {
 
 /// `data` is attached.
 const SECOND_COMMANDS: &str = r#"
-    serve() { exec $CURVE volume export $1 --nbd unix:$PWD/$2 "${@:3}"; }
+    serve() { exec $CURVE volume export $1 --nbd unix:$PWD/$2 "${@:3}" &>$2.log; }
     reads() { nbdcopy "nbd+unix:///$1?socket=$PWD/$2" null:; }
     refused 'is attached on' timeout 20 $CURVE volume export data --read-only --nbd unix:$PWD/no
     refused 'is attached on' $CURVE volume attach data --state-dir other-agent

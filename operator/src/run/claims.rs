@@ -103,11 +103,13 @@ fn watch_contents(
         .default_backoff()
         .modify(|content| content.managed_fields_mut().clear())
         .reflect(writer)
-        .for_each(async |event| match event {
-            Ok(watcher::Event::Init) => {}
-            Ok(_) => changed.notify_one(),
-            // Snapshots are optional.
-            Err(error) => tracing::debug!(%error, "failed to watch VolumeSnapshotContents"),
+        .for_each(move |event| async move {
+            match event {
+                Ok(watcher::Event::Init) => {}
+                Ok(_) => changed.notify_one(),
+                // Snapshots are optional.
+                Err(error) => tracing::debug!(%error, "failed to watch VolumeSnapshotContents"),
+            }
         });
     (contents, watch)
 }

@@ -150,7 +150,10 @@ impl Feature {
             | Self::CommitHistory
             | Self::RepeatedSplits
             | Self::LifecycleCursor => 2,
-            Self::DeviceGrowth | Self::RecordedRestores | Self::RetiredKeys | Self::UnequalZones => 3,
+            Self::DeviceGrowth
+            | Self::RecordedRestores
+            | Self::RetiredKeys
+            | Self::UnequalZones => 3,
         }
     }
 

@@ -53,7 +53,7 @@ impl<'a> ZoneSizes<'a> {
             taken.sum::<u128>() >= size * u128::from(self.replicas)
         };
         let total: u128 = self.zones.values().flat_map(BTreeMap::values).sum();
-        let (mut low, mut high) = (0, total + 1);
+        let (mut low, mut high) = (0_u128, total + 1);
         // A mebibyte is precise enough.
         while high - low > 1 << 20 {
             let middle = low.midpoint(high);
