@@ -20,6 +20,7 @@ pub mod names;
 mod operations;
 mod placement;
 mod renewal;
+mod resize;
 mod retention;
 mod rollout;
 mod status;
@@ -234,6 +235,7 @@ async fn converge(
         operations::execute::execute(step, &target, context).await?;
     }
 
+    let resizes = resize::advance(&inputs, client).await?;
     let sets = read_back(client, validated).await?;
     let rollout = roll_out(cluster, plan_rollout(&sets), &inputs, &plan, context).await?;
     let inputs = StatusInputs {
@@ -247,7 +249,7 @@ async fn converge(
         scrub_refused: scrub_refused.as_deref(),
         encryption_pending: encryption_pending.as_deref(),
         rollout: &rollout,
-        operations: &[&refusals[..], &plan.operations].concat(),
+        operations: &[&refusals[..], &plan.operations, &resizes].concat(),
     };
     Ok(CurveClusterStatus {
         replaced_claims: plan.replaced_claims,
@@ -312,7 +314,8 @@ fn plan_rollout(
     settings: &Settings,
     now: Timestamp,
 ) -> RolloutStep {
-    let (pods, down) = (&observed.pods, placement::pods_on_down_nodes(cluster, observed));
+    let pods = &*resize::pods_for_rollout(observed, engine);
+    let down = placement::pods_on_down_nodes(cluster, observed);
     let network = host_network::Rollout { sets, pods, unreachable, own_node: &settings.node, now };
     network.plan(engine, |engine| {
         rollout::plan_rollout(sets, pods, engine, &down, settings.rollout_settle, now)

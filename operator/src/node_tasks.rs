@@ -69,18 +69,6 @@ fn data_in(directory: &Path) -> io::Result<Option<Data>> {
     Ok(found)
 }
 
-/// A file system that reports no size passes, as it does when a server creates its device.
-pub fn check_space(directory: &Path, needed: u64) -> io::Result<()> {
-    let space = nix::sys::statvfs::statvfs(directory)?;
-    let free = space.blocks_available().saturating_mul(space.fragment_size());
-    if free >= needed || space.blocks() == 0 {
-        return Ok(());
-    }
-    let [needed, free] = [needed, free].map(curve_types::ByteSize);
-    let what = format!("{needed} are needed, but the file system has only {free} free");
-    Err(io::Error::new(io::ErrorKind::StorageFull, what))
-}
-
 pub fn mark(directory: &Path) -> io::Result<()> {
     File::create(directory.join(MARKER)).map(drop)
 }
@@ -105,14 +93,6 @@ pub fn empty(directory: &Path) -> io::Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn a_volume_that_is_smaller_than_its_claim_fails_the_check() -> io::Result<()> {
-        let volume = tempfile::tempdir()?;
-        let error = check_space(volume.path(), 8 << 50).expect_err("no disk is that large");
-        assert_eq!(error.kind(), io::ErrorKind::StorageFull);
-        check_space(volume.path(), 4096)
-    }
 
     #[test]
     fn a_directory_with_only_the_marker_has_no_data() -> io::Result<()> {

@@ -119,6 +119,9 @@ impl ApiServer {
                     Entry::Vacant(free) => (StatusCode::CREATED, free.insert(body).clone()),
                 }
             }
+            Method::PATCH if is_forbidden_expansion(&objects, &path, &body) => {
+                (StatusCode::FORBIDDEN, failure(403))
+            }
             Method::PATCH => {
                 let owner = path.strip_suffix("/status");
                 let object = objects.entry(owner.unwrap_or(&path).into()).or_insert(Value::Null);
@@ -147,6 +150,15 @@ impl ApiServer {
         let bytes = serde_json::to_vec(&answer).expect("JSON");
         Response::builder().status(status).body(Body::from(bytes)).expect("a response")
     }
+}
+
+/// The admission plugin `PersistentVolumeClaimResize`.
+fn is_forbidden_expansion(objects: &BTreeMap<String, Value>, path: &str, patch: &Value) -> bool {
+    let class = objects.get(path).and_then(|claim| claim["spec"]["storageClassName"].as_str());
+    let class = format!("/apis/storage.k8s.io/v1/storageclasses/{}", class.unwrap_or_default());
+    path.contains("/persistentvolumeclaims/")
+        && patch["spec"]["resources"].is_object()
+        && objects.get(&class).is_none_or(|class| class["allowVolumeExpansion"] != true)
 }
 
 fn is_running_pod(object: &Value) -> bool {

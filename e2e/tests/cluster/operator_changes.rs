@@ -130,7 +130,10 @@ fn disks_are_replaced_and_grown_although_the_operator_dies() -> Result<()> {
     ensure!(changed.keys().eq(["small-disks-1"]), "{changed:?}");
 
     spec["nodeSets"][0]["device"]["size"] = json!("1Gi");
+    spec["mds"]["storage"] = json!({"hostPath": HOST_PATH, "size": "1280Mi"});
+    let before = devices(&cluster, "device_id")?;
     cluster.change("growth", &spec, || Ok(()))?;
+    ensure!(devices(&cluster, "device_id")? == before, "a healthy disk was erased");
     let sizes = devices(&cluster, "capacity")?;
     ensure!(
         sizes.values().filter(|size| size.as_u64() > Some(640 << 20)).count() == 3,

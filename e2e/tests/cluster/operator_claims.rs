@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use curve_e2e::{kubectl, wait, workload};
+use curve_e2e::{kubectl, workload};
 use serde_json::json;
 
 use crate::operator_changes::devices;
@@ -12,7 +12,7 @@ use crate::operator_lifecycle::own_cluster::OwnCluster;
 const SOON: Duration = Duration::from_secs(120);
 const CLAIM: &str = "pvc/device-small-claims-0";
 
-/// Gives the pool of `demo` room for the claim and its trial, until it is dropped.
+/// Gives the pool of `demo` room for the claim, until it is dropped.
 struct Overcommit;
 
 impl Overcommit {
@@ -56,23 +56,18 @@ fn a_mistyped_class_or_size_costs_no_replica_and_can_be_corrected() -> Result<()
     let (sum, before) = (cluster.start_user(ns, None)?, devices(&cluster, "device_id")?);
 
     cluster.apply(&spec("curve-block", "8Ti"))?;
-    cluster.wait_operation(&["keeps its data until the trial claim", "8Ti"])?;
-    let events = ["-n", ns, "get", "events", "--field-selector=reason=ProvisioningFailed"];
-    kubectl::wait_words(&events, &["curve-trial-"], SOON)?;
+    cluster.wait_operation(&["has 1 GiB of 8 TiB"])?;
     cluster.apply(&spec("curve-block", "1Gi"))?;
     cluster.wait_ready()?;
-    ensure!(devices(&cluster, "device_id")? == before, "a healthy disk was erased");
 
+    let capacity =
+        || Ok::<_, anyhow::Error>(devices(&cluster, "capacity")?["small-claims-0"].as_u64());
+    let small = capacity()?;
     cluster.change("a larger claim", &spec("curve-block", "1280Mi"), || Ok(()))?;
     ensure!(kubectl::field(ns, CLAIM, "{.status.capacity.storage}")? == "1280Mi");
+    ensure!(capacity()? > small, "the device has not grown");
+    ensure!(devices(&cluster, "device_id")? == before, "a healthy disk was erased");
     OwnCluster::verify(ns, &sum)?;
-    wait::until("the trials to be deleted", SOON, || {
-        match kubectl::run(&["-n", ns, "get", "pvc,jobs", "-l", "curve.io/trial-of", "-o", "name"])
-        {
-            Ok(names) if names.is_empty() => Ok(()),
-            other => Err(format!("{other:?}")),
-        }
-    })?;
     cluster.destroy(ns)
 }
 

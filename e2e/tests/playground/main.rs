@@ -22,6 +22,7 @@ mod file_backups;
 mod file_snapshots;
 mod files;
 mod full_pool;
+mod growth;
 mod history;
 mod iscsi;
 mod kernel;

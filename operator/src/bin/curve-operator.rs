@@ -79,8 +79,6 @@ enum Command {
         #[arg(required = true)]
         paths: Vec<PathBuf>,
     },
-    /// Fails unless the file system of a directory has this many bytes free.
-    CheckSpace { directory: PathBuf, bytes: u64 },
 }
 
 #[tokio::main]
@@ -95,10 +93,6 @@ async fn main() -> Result<()> {
             return directories.iter().try_for_each(|directory| mark(directory));
         }
         Some(Command::Survey { cluster, paths }) => return survey(cluster, paths),
-        Some(Command::CheckSpace { directory, bytes }) => {
-            let checked = node_tasks::check_space(directory, *bytes);
-            return checked.with_context(|| format!("check {}", directory.display()));
-        }
         None => {}
     }
     let client = kube::Client::try_default().await.context("create the Kubernetes client")?;

@@ -190,7 +190,7 @@ fn keep_sizes(
     servers: &[&Server<'_>],
     templates: &Templates,
 ) -> Option<String> {
-    if set.grows_in_place() {
+    if set.size_is_only_a_limit() {
         return None;
     }
     let stores = [(VolumeKind::Data, Some(&mut set.storage)), (VolumeKind::Log, set.log.as_mut())];

@@ -1,7 +1,5 @@
 //! Reads the objects that a reconciliation needs besides the CurveCluster itself.
 
-mod supply;
-
 use std::collections::{BTreeMap, BTreeSet};
 
 use curve_wire::feature_level::Feature;
@@ -19,7 +17,6 @@ use kube::api::ListParams;
 use kube::{Api, Client, Resource, ResourceExt};
 use thiserror::Error;
 
-pub use self::supply::BindingMode;
 use super::names::{ANNOTATION_DISCARD, ANNOTATION_NODE, ClusterKey};
 use crate::agents;
 use crate::context::Settings;
@@ -46,7 +43,6 @@ pub struct Observed {
     pub claims: Vec<PersistentVolumeClaim>,
     /// The volumes from other StorageClasses whose pod cannot be scheduled.
     pub stranded_volumes: Vec<PersistentVolume>,
-    pub supply: supply::Supply,
     /// The cluster's Jobs on nodes. Read only while a local volume is being discarded.
     pub jobs: Vec<Job>,
     /// CurvePools that refer to this cluster.
@@ -158,7 +154,6 @@ pub async fn dereference(
         false => observed.nodes.iter().map(ResourceExt::name_any).collect(),
     };
     observed.stranded_volumes = stranded_volumes(client, &observed).await?;
-    observed.supply = supply::read(client, key, &observed).await?;
     if observed.volumes.iter().any(|volume| volume.annotations().contains_key(ANNOTATION_DISCARD)) {
         observed.jobs =
             list(Api::namespaced(client.clone(), operator_namespace), &mine, "Jobs").await?;

@@ -164,7 +164,7 @@ fn locate<'a>(
         // The volume would record a size that its device does not have. A device may be slightly
         // smaller, to fit its disk.
         [(node, data)]
-            if !server.set.grows_in_place() && data.len < storage.device_size().0 / 4 * 3 =>
+            if !server.set.size_is_only_a_limit() && data.len < storage.device_size().0 / 4 * 3 =>
         {
             let (len, size) = (exact_quantity(data.len), exact_quantity(storage.size().0));
             Err(format!("{path} on {node} has the size {len}: set that instead of {size}"))

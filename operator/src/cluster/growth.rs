@@ -1,5 +1,5 @@
-//! Holds back a larger size of `hostPath` storage until every node has shown room for it. Growing
-//! erases a server's data first, so a size that does not fit would cost a replica. Pure.
+//! Holds back a larger size of `hostPath` storage until every node has shown room for it. A device
+//! cannot shrink, so a mistyped size must not reach the nodes on which it happens to fit. Pure.
 //!
 //! The capacity of the local volumes is the size that was last accepted.
 
@@ -29,7 +29,7 @@ struct Growing {
 fn growing(cluster: &ValidatedCluster, observed: &Observed) -> Vec<Growing> {
     let mut all = Vec::new();
     for server in inventory::servers(cluster, observed) {
-        let Some(set) = server.set.filter(|set| !set.grows_in_place()) else { continue };
+        let Some(set) = server.set.filter(|set| !set.size_is_only_a_limit()) else { continue };
         for (kind, storage) in set.stores() {
             if let ValidatedStorage::HostPath { path, size } = storage
                 && let Some(accepted) = server.store(kind).volume.and_then(capacity)

@@ -42,11 +42,14 @@ pub struct Store<'a> {
 }
 
 impl Store<'_> {
-    /// The size that it was created for; `None` if there is no storage yet.
+    /// The size that it has been given; `None` if there is no storage yet.
     pub fn size(&self) -> Option<ByteSize> {
         match self.volume {
             Some(volume) => formatted_size(volume),
-            None => requested_size(self.claim.filter(|claim| is_bound(claim))?),
+            None => {
+                let claim = self.claim.filter(|claim| is_bound(claim))?;
+                requested_size(claim).min(provided_size(claim))
+            }
         }
     }
 }
@@ -175,6 +178,12 @@ pub fn claim_class(claim: &PersistentVolumeClaim) -> Option<&str> {
 
 pub fn requested_size(claim: &PersistentVolumeClaim) -> Option<ByteSize> {
     claim.spec.as_ref()?.resources.as_ref()?.requests.as_ref()?.get("storage")?.0.parse().ok()
+}
+
+/// The capacity of a bound claim, which lags behind its request during an expansion.
+pub fn provided_size(claim: &PersistentVolumeClaim) -> Option<ByteSize> {
+    let provided = claim.status.as_ref().and_then(|it| it.capacity.as_ref()?.get("storage"));
+    provided.map_or_else(|| requested_size(claim), |size| size.0.parse().ok())
 }
 
 pub fn capacity(volume: &PersistentVolume) -> Option<ByteSize> {

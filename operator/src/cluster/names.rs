@@ -23,7 +23,8 @@ pub const ANNOTATION_ZONE: &str = "curve.io/zone";
 pub const ANNOTATION_ADDRESS: &str = "curve.io/address";
 /// On a pod on the host network: the `IP:PORT` of its metrics, with the address of its Node.
 pub const ANNOTATION_METRICS_ADDRESS: &str = "curve.io/metrics-address";
-/// On a local volume: the bytes that its device was formatted for. Its capacity follows the spec.
+/// On a local volume: the bytes that its device has; its capacity follows the spec. On another claim:
+/// the bytes that the operator has last requested.
 pub const ANNOTATION_DEVICE_SIZE: &str = "curve.io/device-size";
 /// On a local volume: `true` until its server has been ready. Until then its size may be lowered.
 pub const ANNOTATION_BLANK: &str = "curve.io/blank";
@@ -34,8 +35,6 @@ pub const ANNOTATION_DISCARD: &str = "curve.io/discard";
 pub const ANNOTATION_OPERATOR_IMAGE: &str = "curve.io/operator-image";
 /// On a claim that was created for a non-root server.
 pub const LABEL_NON_ROOT: &str = "curve.io/non-root";
-/// On a claim that only tests its StorageClass, and on its Job: the name of the cluster.
-pub const LABEL_TRIAL_OF: &str = "curve.io/trial-of";
 /// Name suffix of a local WAL volume; see `ValidatedCluster::volume_name`.
 const LOG_SUFFIX: &str = ".log";
 

@@ -1,6 +1,6 @@
-//! Plans the removal, replacement, resizing and relocation of servers. Pure; `execute` does the steps.
+//! Plans the removal, replacement and relocation of servers. Pure; `execute` does the steps.
 //!
-//! All four end the same way. Once the cluster can do without a server's data, its storage is marked
+//! All three end the same way. Once the cluster can do without a server's data, its storage is marked
 //! with `ANNOTATION_DISCARD`, and `discard` takes it from there. A plan is derived from the objects
 //! alone, so a new operator continues where the last one stopped. An operation starts only after the
 //! status shows it: that is how a reverted spec finds the drains to cancel.
@@ -12,7 +12,6 @@ mod relocate;
 mod remove;
 mod replace;
 mod sets;
-mod supply;
 
 use std::collections::BTreeMap;
 
@@ -77,11 +76,6 @@ pub enum Step<'a> {
     DeleteSet(&'a StatefulSet),
     /// Deletes it without its pods, because its claim templates are immutable.
     RecreateSet(&'a StatefulSet),
-    CreateClaim(Box<PersistentVolumeClaim>),
-    /// Unless it exists.
-    CreateJob(Box<Job>),
-    /// Lets a trial's volume be deleted with its claim.
-    Unretain(&'a PersistentVolume),
 }
 
 type Progress = (OperationState, String);
@@ -104,7 +98,6 @@ pub fn plan<'a>(inputs: &Inputs<'a>) -> Plan<'a> {
             conclude(inputs, server, old, &mut plan);
         }
     }
-    supply::clean_up(inputs, &mut plan);
     plan
 }
 
@@ -153,7 +146,7 @@ impl<'a> Inputs<'a> {
         self.engine.as_ref().ok()?.devices.iter().find(|device| device.name == server.name)
     }
 
-    fn is_up(&self, server: &Server<'_>) -> bool {
+    pub fn is_up(&self, server: &Server<'_>) -> bool {
         let mut members = self.engine.iter().flat_map(|status| &status.mds);
         members.any(|mds| mds.up && mds.name == server.name)
             || self.device(server).is_some_and(|device| device.up)

@@ -200,7 +200,7 @@ fn candidate(set: &ValidatedSet, node: &Node) -> Option<Candidate> {
 }
 
 /// Whether a new pod of `set` could start on the node now.
-pub fn is_usable(set: &ValidatedSet, node: &Node) -> bool {
+fn is_usable(set: &ValidatedSet, node: &Node) -> bool {
     candidate(set, node).is_some_and(|candidate| candidate.ready)
 }
 

@@ -38,7 +38,7 @@ const STUCK_REASONS: [&str; 8] = [
 ];
 /// An outdated server that has not passed its startup probe after this time is replaced.
 const START_OVERDUE: SignedDuration = SignedDuration::from_secs(60);
-const REVISION_LABEL: &str = "controller-revision-hash";
+pub const REVISION_LABEL: &str = "controller-revision-hash";
 
 /// The next step of a rolling update.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -129,8 +129,8 @@ pub enum VolumeKind {
 }
 
 impl ValidatedSet {
-    /// A metaserver's records are plain files, which no size limits in a directory of the node.
-    pub fn grows_in_place(&self) -> bool {
+    /// A metaserver's records are plain files, so in a directory of the node nothing has to grow.
+    pub fn size_is_only_a_limit(&self) -> bool {
         self.role == SetRole::Metaserver && self.storage.is_local()
     }
 

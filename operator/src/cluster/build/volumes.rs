@@ -68,7 +68,7 @@ fn build_volume(
     };
     let pod = observed.pod(&cluster.pod_name(set, ordinal));
     let blank = old.is_none_or(is_blank) && pod.and_then(ready_since).is_none();
-    let formatted = old.filter(|_| !set.grows_in_place()).and_then(formatted_size);
+    let formatted = old.filter(|_| !set.size_is_only_a_limit()).and_then(formatted_size);
     let formatted = formatted.map_or(storage.size(), |size| size.min(storage.size()));
     let term = json!({"key": LABEL_HOSTNAME, "operator": "In", "values": [hostname]});
     // Immutable, whatever becomes of the node and its labels.

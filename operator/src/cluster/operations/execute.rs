@@ -69,22 +69,6 @@ pub async fn execute(
         Step::RecreateSet(set) => {
             delete_exactly(&namespaced(client, set), set, DeleteParams::orphan()).await?
         }
-        Step::CreateClaim(ref claim) => apply::create(client, &**claim).await?,
-        Step::CreateJob(ref job) => apply::create(client, &**job).await?,
-        Step::Unretain(volume) => unretain(&volumes, volume).await?,
     }
     Ok(())
-}
-
-async fn unretain(
-    api: &Api<PersistentVolume>,
-    volume: &PersistentVolume,
-) -> Result<(), ApplyError> {
-    let patch = json!({
-        "metadata": {"resourceVersion": volume.resource_version()},
-        "spec": {"persistentVolumeReclaimPolicy": "Delete"},
-    });
-    let (kind, name) = ("PersistentVolume".into(), volume.name_any());
-    let patched = api.patch(&name, &PatchParams::default(), &Patch::Merge(patch)).await;
-    patched.map(drop).map_err(|source| ApplyError::Apply { kind, name, source })
 }

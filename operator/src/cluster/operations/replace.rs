@@ -1,22 +1,22 @@
-//! Gives servers blank storage, one at a time: those in `spec.replaceDisks`, and those whose storage
-//! is smaller than the spec's. A running server is drained first if the others can take its
-//! replicas; otherwise it is erased while the cluster is healthy, and rebuilt. Pure.
+//! Gives the servers in `spec.replaceDisks` blank storage, one at a time. A running server is drained
+//! first if the others can take its replicas; otherwise it is erased while the cluster is healthy,
+//! and rebuilt. Pure.
 
 use curve_wire::proto::Duty;
 use kube::ResourceExt;
 
-use super::{Inputs, Plan, Progress, Step, capacity, relocate, sets, supply};
+use super::{Inputs, Plan, Progress, Step, capacity, relocate, sets};
 use crate::cluster::inventory::Server;
 use crate::cluster::validate::ValidatedStorage;
 use crate::cluster::{disruption, health, placement};
-use crate::crd::OperationKind::{self, Remove, Replace, Resize};
+use crate::crd::OperationKind::{Remove, Replace};
 use crate::crd::OperationState::{Discarding, Draining, Refused, Waiting};
 
 pub fn plan<'a>(inputs: &Inputs<'a>, plan: &mut Plan<'a>) {
     record_requests(inputs, plan);
     let idle = inputs.servers.iter().filter(|server| !plan.has(server));
-    let mut due: Vec<_> = idle.filter_map(|server| Some((server, need(inputs, server)?))).collect();
-    due.sort_by_key(|(server, _)| {
+    let mut due: Vec<_> = idle.filter(|server| is_requested(inputs, server)).collect();
+    due.sort_by_key(|server| {
         inputs.device(server).is_none_or(|device| device.duty() == Duty::Serve)
     });
     let running = plan.operations.iter().find(|operation| {
@@ -24,23 +24,23 @@ pub fn plan<'a>(inputs: &Inputs<'a>, plan: &mut Plan<'a>) {
         !matches!((operation.kind, operation.state), (_, Refused) | (Remove, Discarding))
     });
     let mut ahead = running.map(|operation| operation.name.clone());
-    for (server, kind) in due {
+    for server in due {
         let progress = if server.is_mds() && inputs.cluster.mds.count == 1 {
             Ok((
                 Refused,
                 "it has the only copy of the cluster's state: raise mds.replicas first".into(),
             ))
-        } else if inputs.recorded(server).is_none_or(|old| old.kind != kind) {
+        } else if inputs.recorded(server).is_none_or(|old| old.kind != Replace) {
             Err("starting".to_owned())
         } else if !inputs.is_up(server) {
-            replace_failed(inputs, server, kind, plan)
+            replace_failed(inputs, server, plan)
         } else if let Some(ahead) = &ahead {
             Err(format!("{ahead} is first"))
         } else {
             ahead = Some(server.name.clone());
-            replace_running(inputs, server, kind, plan)
+            replace_running(inputs, server, plan)
         };
-        plan.report(&server.name, kind, progress.unwrap_or_else(|why| (Waiting, why)));
+        plan.report(&server.name, Replace, progress.unwrap_or_else(|why| (Waiting, why)));
     }
 }
 
@@ -70,29 +70,20 @@ fn record_requests(inputs: &Inputs<'_>, plan: &mut Plan<'_>) {
     }
 }
 
-fn need(inputs: &Inputs<'_>, server: &Server<'_>) -> Option<OperationKind> {
-    let set = server.set.filter(|_| server.has_storage() && server.data.claim.is_some())?;
-    if server.awaits_replacement(inputs.cluster, inputs.old) {
-        return Some(Replace);
-    }
-    let is_small = set
-        .stores()
-        .any(|(kind, wanted)| server.store(kind).size().is_some_and(|size| size < wanted.size()));
-    (is_small && !set.grows_in_place() && relocate::lost_node(inputs, server).is_none())
-        .then_some(Resize)
+fn is_requested(inputs: &Inputs<'_>, server: &Server<'_>) -> bool {
+    server.set.is_some()
+        && server.has_storage()
+        && server.data.claim.is_some()
+        && server.awaits_replacement(inputs.cluster, inputs.old)
 }
 
 /// The cluster already does without a server that is down.
 fn replace_failed<'a>(
     inputs: &Inputs<'a>,
     server: &Server<'a>,
-    kind: OperationKind,
     plan: &mut Plan<'a>,
 ) -> Result<Progress, String> {
     inputs.check_quorums()?;
-    if kind == Resize {
-        return Err("it is down".into());
-    }
     relocate::check_stays_down(inputs, server)?;
     if let Err(why) = inputs.check_no_local_volumes(server) {
         // The MDS then fails their IO, so that their pods can stop.
@@ -114,7 +105,6 @@ fn replace_failed<'a>(
 fn replace_running<'a>(
     inputs: &Inputs<'a>,
     server: &Server<'a>,
-    kind: OperationKind,
     plan: &mut Plan<'a>,
 ) -> Result<Progress, String> {
     check_healthy(inputs, server)?;
@@ -128,10 +118,6 @@ fn replace_running<'a>(
         |node: &String| inputs.servers.iter().any(|server| server.node() == Some(node));
     if let Some(node) = disruption::cordoned(inputs.observed).find(has_servers) {
         return Err(format!("node {node} is cordoned"));
-    }
-    // `spec.replaceDisks` skips this, for a class that has room only once the old volume is gone.
-    if kind == Resize {
-        supply::check(inputs, server, plan)?;
     }
     if let Some(device) = inputs.device(server) {
         let moving = Ok((Draining, format!("{} replicas are left to move", device.replicas)));

@@ -104,6 +104,9 @@ fn operation_changes(old: &CurveClusterStatus, new: &CurveClusterStatus) -> Vec<
         OperationState::Discarding | OperationState::Rebuilding => {
             Notice::normal("OperationDone", format!("{kind:?} {name} is done"))
         }
+        OperationState::Waiting if *kind == OperationKind::Resize => {
+            Notice::normal("OperationDone", format!("{name} has the size in the spec"))
+        }
         _ => Notice::normal("OperationCancelled", format!("{kind:?} {name} is no longer needed")),
     });
     changed.map(describe).chain(ended).collect()

@@ -1,8 +1,7 @@
-//! Mistakes in a `volumeClaimTemplate`, which must cost no data and be easy to correct.
+//! Changes of a `volumeClaimTemplate`. A mistake must cost no data and be easy to correct.
 
 use super::world::World;
 use super::*;
-use crate::labels::LABEL_HOSTNAME;
 
 const CLASS: &str = "/apis/storage.k8s.io/v1/storageclasses/fast";
 const ALL: [&str; 3] = ["demo-a-0", "demo-a-1", "demo-a-2"];
@@ -16,101 +15,60 @@ fn set(world: &World, field: &str, value: &str) {
     world.edit(|spec| spec["nodeSets"][0]["device"]["volumeClaimTemplate"][field] = json!(value));
 }
 
-fn add_class(world: &World, provisioner: &str) {
-    let class = json!({"metadata": {"name": "fast"}, "provisioner": provisioner});
-    world.harness.server.put(CLASS, class);
+fn claim(pod: &str) -> String {
+    format!("/api/v1/namespaces/curve/persistentvolumeclaims/device-{pod}")
 }
 
-fn end_trials(world: &World, status: &Value) {
-    for path in world.harness.server.paths("/jobs/curve-trial-") {
-        world.harness.edit(&path, |job| job["status"] = status.clone());
-    }
+fn requests(world: &World) -> [Value; 3] {
+    let claims = ALL.map(|pod| world.harness.server.get(&claim(pod)).expect("there"));
+    claims.map(|claim| claim["spec"]["resources"]["requests"]["storage"].clone())
 }
 
 #[tokio::test]
-async fn claims_grow_only_after_a_trial_of_the_new_size() {
+async fn claims_are_expanded_and_a_mistyped_size_can_be_withdrawn() {
     let mut world = World::start(3, spec("fast"), 1).await;
-    let server = world.harness.server.clone();
-    add_class(&world, "disks.example.com");
-    set(&world, "size", "8Ti");
-    world.stays_at("has a volume of 8Ti").await;
-    let trial = server.paths("/persistentvolumeclaims/curve-trial-").remove(0);
-    world.harness.edit(&trial, |claim| claim["metadata"]["uid"] = json!("u7"));
-    let volume = json!({
-        "metadata": {"name": "pvc-u7"}, "spec": {"persistentVolumeReclaimPolicy": "Retain"},
-    });
-    server.put("/api/v1/persistentvolumes/pvc-u7", volume);
-    end_trials(&world, &json!({"conditions": [{"type": "Failed", "status": "True"}]}));
-    world.stays_at("did not find 8Ti on a new volume").await;
-    let volume = server.get("/api/v1/persistentvolumes/pvc-u7").expect("there");
-    assert_eq!(volume["spec"]["persistentVolumeReclaimPolicy"], "Delete");
-
+    world.harness.server.put(CLASS, json!({"allowVolumeExpansion": true}));
+    set(&world, "size", "900Gi");
+    world.stays_at("demo-a-0: claim device-demo-a-0 has 10 GiB of 900 GiB").await;
+    assert_eq!(requests(&world), ["900Gi"; 3]);
     set(&world, "size", "10Gi");
     world.settle().await;
-    assert!(world.erased.is_empty() && server.paths("curve-trial-").is_empty());
+    assert_eq!(requests(&world), ["10241Mi"; 3]);
+
+    set(&world, "size", "20Gi");
+    world.stays_at("has 10 GiB of 20 GiB").await;
+    world.until(|world| world.harness.condition("Progressing").0 == "ResizingDisk").await;
+    assert_eq!(requests(&world), ["20Gi"; 3]);
+    world.harness.edit(&claim(ALL[2]), |claim| {
+        let (kind, since) = ("FileSystemResizePending", "2026-01-01T00:00:00Z");
+        claim["status"]["conditions"] =
+            json!([{"type": kind, "status": "True", "lastTransitionTime": since}]);
+    });
+    world.until(|world| !world.harness.server.paths("/demo-a-2/eviction/").is_empty()).await;
+    for pod in ALL {
+        let status = json!({"capacity": {"storage": "20Gi"}});
+        world.harness.edit(&claim(pod), |claim| claim["status"] = status.clone());
+    }
+    world.settle().await;
+    set(&world, "size", "15Gi");
+    world.stays_at("devices cannot shrink: expected 20 GiB or more").await;
+    assert_eq!(world.erased, [] as [&str; 0]);
+}
+
+#[tokio::test]
+async fn a_claim_that_cannot_be_expanded_is_replaced_only_on_request() {
+    let mut world = World::start(3, spec("fast"), 2).await;
+    set(&world, "size", "20Gi");
+    world.stays_at("demo-a-0: its claim cannot be expanded").await;
+    world.until(|world| world.harness.condition("Progressing").0 == "OperationRefused").await;
+    assert_eq!(world.erased, [] as [&str; 0]);
 
     // The mock deletes a claim at once, so a lost request would leave its pod running without one.
-    server.stop_faults();
-    set(&world, "size", "20Gi");
-    world
-        .until(|world| {
-            end_trials(world, &json!({"succeeded": 1}));
-            world.erased == ALL
-        })
-        .await;
-    world.settle().await;
-    assert_eq!(server.paths("curve-trial-"), [] as [&str; 0]);
-}
-
-#[tokio::test]
-async fn a_trial_runs_only_where_its_server_could_follow_the_volume() {
-    // Of five nodes, two have no server.
-    for (mode, nodes) in [("Immediate", 3), ("WaitForFirstConsumer", 1)] {
-        let mut world = World::start(5, spec("fast"), 1).await;
-        add_class(&world, "disks.example.com");
-        world.harness.edit(CLASS, |class| class["volumeBindingMode"] = json!(mode));
-        set(&world, "size", "20Gi");
-        world.stays_at("has a volume of 20Gi").await;
-        let server = &world.harness.server;
-        let job = server.get(&server.paths("/jobs/curve-trial-")[0]).expect("there");
-        let affinity = &job["spec"]["template"]["spec"]["affinity"]["nodeAffinity"];
-        let terms =
-            &affinity["requiredDuringSchedulingIgnoredDuringExecution"]["nodeSelectorTerms"];
-        assert_eq!(terms.as_array().map(Vec::len), Some(nodes), "{affinity}");
-    }
-}
-
-#[tokio::test]
-async fn without_a_provisioner_each_claim_waits_for_a_volume_that_its_server_can_use() {
-    let mut world = World::start(3, spec("fast"), 2).await;
-    let server = world.harness.server.clone();
-    let offer = |name: &str, size: &str, node: &str| {
-        let on_node = json!({"key": LABEL_HOSTNAME, "operator": "In", "values": [node]});
-        let spec = json!({
-            "storageClassName": "fast", "accessModes": ["ReadWriteOnce"],
-            "capacity": {"storage": size},
-            "nodeAffinity": {"required": {"nodeSelectorTerms": [{"matchExpressions": [on_node]}]}},
-        });
-        let volume = json!({"metadata": {"name": name}, "spec": spec});
-        server.put(&format!("/api/v1/persistentvolumes/{name}"), volume);
-    };
-    set(&world, "size", "20Gi");
-    // The class itself does not exist yet.
-    world.stays_at("neither a provisioner nor an available PersistentVolume of 20Gi").await;
-    add_class(&world, "kubernetes.io/no-provisioner");
-    offer("small", "15Gi", "node1");
-    offer("elsewhere", "20Gi", "node3");
-    world.stays_at("neither a provisioner").await;
-    assert_eq!(world.erased, [] as [&str; 0]);
-    server.stop_faults();
-    offer("large", "30Gi", "node1");
-    world.until(|world| !world.erased.is_empty()).await;
-    world.stays_at("neither a provisioner").await;
-    assert_eq!(world.erased, ALL[..1]);
-
-    world.edit(|spec| spec["replaceDisks"] = json!([ALL[1]]));
+    world.harness.server.stop_faults();
+    world.edit(|spec| spec["replaceDisks"] = json!(ALL));
     world.settle().await;
     assert_eq!(world.erased, ALL);
+    assert_eq!(requests(&world), ["20Gi"; 3]);
 }
 
 #[tokio::test]

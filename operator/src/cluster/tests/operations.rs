@@ -1,6 +1,6 @@
 //! Scale-in, replacement, resizing and relocation, with API faults and a stale cache throughout.
 
-use curve_wire::proto::Duty;
+use curve_wire::proto::{Duty, PendingGrowth};
 
 use super::world::World;
 use super::*;
@@ -154,15 +154,33 @@ async fn all_new_nodes_may_join_before_the_first_old_one_is_deleted() {
 }
 
 #[tokio::test]
-async fn devices_grow_one_at_a_time_and_never_shrink() {
-    let mut world = World::start(3, json!({}), 6).await;
-    world.edit(|spec| spec["nodeSets"][0]["device"]["size"] = json!("20Gi"));
+async fn devices_grow_in_place_from_level_3_on_and_never_shrink() {
+    let mut spec = json!({"mds": {"replicas": 1}, "nodeSets": [set("a", 3)]});
+    spec["mds"]["storage"] = json!({"hostPath": "/mds", "size": "1Gi"});
+    let mut world = World::start(3, spec, 6).await;
+    world.edit(|spec| {
+        spec["nodeSets"][0]["device"]["size"] = json!("20Gi");
+        spec["nodeSets"][0]["logDevice"]["size"] = json!("11Gi");
+        spec["mds"]["storage"]["size"] = json!("2Gi");
+    });
+    world.stays_at("demo-mds-0: growing a device needs feature level 3; the cluster is at 1").await;
+    let (name, reason) = ("demo-a-1".to_owned(), "the disk is full".to_owned());
+    world.engine(|status| {
+        status.growths = vec![PendingGrowth { name, reason, needs_restart: false }]
+    });
+    world.set_level(3);
+    world.stays_at("demo-a-1: the disk is full").await;
+    world.until(|world| world.harness.condition("Progressing").0 == "ResizingDisk").await;
+
+    world.engine(|status| status.growths[0].needs_restart = true);
+    world.until(|world| !world.harness.server.paths("/demo-a-1/eviction/").is_empty()).await;
+    world.engine(|status| status.growths.clear());
     world.settle().await;
     world.edit(|spec| spec["nodeSets"][0]["device"]["size"] = json!("15Gi"));
     world.stays_at("size is 15 GiB, but devices cannot shrink: expected 20 GiB or more").await;
     world.edit(|spec| spec["nodeSets"][0]["device"]["size"] = json!(20_u64 << 30));
     world.settle().await;
-    assert_eq!(world.erased, ["demo-default-0", "demo-default-1", "demo-default-2"]);
+    assert_eq!(world.erased, [] as [&str; 0]);
 }
 
 #[tokio::test]
@@ -197,14 +215,11 @@ async fn the_servers_of_each_deleted_node_wait_for_a_new_one() {
 #[tokio::test]
 async fn new_mds_start_after_the_old_ones_know_them_and_only_at_the_feature_level() {
     let mut world = World::start(4, json!({"mds": {"replicas": 1}}), 8).await;
-    let set_level = |world: &World, level| {
-        world.engine(|status| status.features.as_mut().expect("set").level = level)
-    };
-    set_level(&world, 0);
+    world.set_level(0);
     world.settle().await;
     world.edit(|spec| spec["mds"]["replicas"] = json!(3));
     world.stays_at("more MDS need feature level 1").await;
-    set_level(&world, 1);
+    world.set_level(1);
     world.until(|world| world.node_of("demo-mds-2").is_some()).await;
     let first = world.harness.server.get("/api/v1/namespaces/curve/pods/demo-mds-0");
     assert!(first.expect("runs").to_string().contains("demo-mds-2,"));

@@ -60,6 +60,10 @@ impl World {
         with(self.harness.service.status.lock().as_mut().expect("served"))
     }
 
+    pub fn set_level(&self, level: u32) {
+        self.engine(|status| status.features.as_mut().expect("set").level = level);
+    }
+
     pub async fn until(&mut self, is_done: impl Fn(&Self) -> bool) {
         for _ in 0..400 {
             let result = reconcile(self.cached.clone(), self.harness.context.clone()).await;
@@ -216,6 +220,7 @@ impl World {
             let volume = json!({"metadata": {"name": name}, "spec": volume});
             self.harness.server.put(&format!("/api/v1/persistentvolumes/{name}"), volume);
             claim["spec"]["volumeName"] = json!(name);
+            claim["status"]["capacity"] = claim["spec"]["resources"]["requests"].clone();
         }
         self.harness.server.put(path, claim);
         Some(node)
