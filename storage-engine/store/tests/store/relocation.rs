@@ -92,8 +92,8 @@ fn an_interrupted_relocation_loses_no_entry_when_the_tail_passes_some_originals(
     let disk = disk_with_stuck_log(&entries, applied);
     disk.record();
     let (store, _) = open_with(&disk, relocating_from(1));
-    checkpoint(&store).expect("checkpoint");
-    wait_until("the relocation", || store.usage().log_sixteenths() <= 1);
+    wait_until("the copies", || store.usage().wal_bytes_written > 3_000_000);
+    drop(store);
     let (recording, count) = (disk.recording().expect("it records"), disk.recorded());
 
     for (operations, appends) in (1..=count).flat_map(|at| [(at, false), (at, true)]) {
@@ -107,12 +107,19 @@ fn an_interrupted_relocation_loses_no_entry_when_the_tail_passes_some_originals(
         }
         let before = store.usage();
         durable(|done| found[0].group.purge(applied, done)).expect("purge");
-        if before.log_sixteenths() >= 4 {
+        let has_originals = before.log_sixteenths() >= 4;
+        if has_originals {
             wait_until("the tail", || store.usage().wal_bytes_used < before.wal_bytes_used);
         }
         let (_store, found) = open(&Arc::new(disk.after_crash(|| false)));
         assert_eq!(found[0].log_state.last, expected.last().map(|entry| entry.position));
         let recovered = found[0].group.entries(0..u64::MAX, usize::MAX).expect("read");
         assert!(recovered == expected, "the entries differ");
+        // At this level the log is relocated again every second. Copies share their batches, so
+        // the purge would not move the tail in the rest of the recording.
+        if appends && !has_originals {
+            return assert!(operations > 10, "the relocation had too few steps");
+        }
     }
+    panic!("the tail has not passed the originals");
 }
