@@ -199,11 +199,6 @@ fn candidate(set: &ValidatedSet, node: &Node) -> Option<Candidate> {
     })
 }
 
-/// Whether a new pod of `set` could start on the node now.
-fn is_usable(set: &ValidatedSet, node: &Node) -> bool {
-    candidate(set, node).is_some_and(|candidate| candidate.ready)
-}
-
 /// Autoscalers drain a node without marking it unschedulable, and only set a taint.
 pub fn is_cordoned(node: &Node) -> bool {
     node.spec.as_ref().is_some_and(|spec| {
