@@ -6,14 +6,15 @@ use curve_e2e::playground::{Directory, Playground};
 
 const LATEST_REMOVAL: &str = r#"
     tree() { (cd $1; find . -printf '%p %y %m %l\n' | sort); }
-    mkdir -p a/p/{sub,empty,gone}; echo data | tee a/p/{db,old,sub/file}; ln -s sub a/p/link
-    ln a/p/db a/p/alias; rm a/p/{old,alias}; rmdir a/p/gone
-    python3 -c 'import os; open("a/p/journal", "w").close(); os.remove("a/p/journal")'
-    before=$(tree a/p); rm -r a/p
-    holds '.restored == 3 and .left == 3' fs trash restore data /p; test "$(tree b/p)" = "$before"
+    mkdir -p a/p/gone; echo earlier >a/p/old; rm -r a/p
+    mkdir -p a/p/{sub,empty}; echo data | tee a/p/{db,sub/file}; ln -s sub a/p/link; ln a/p/db a/p/alias
+    python3 -c 'import os; os.setxattr("a/p/sub", "user.note", b"kept")
+open("a/p/journal", "w").close(); os.remove("a/p/journal")'
+    before=$(tree a/p); rm a/p/alias; rm b/p/sub/file; sleep 2.1; rm -r a/p
+    holds '.restored == 4 and .left == 2' fs trash restore data /p; test "$(tree b/p)" = "$before"
+    test b/p/db -ef b/p/alias; python3 -c 'import os; os.getxattr("b/p/sub", "user.note")'
+    holds '.restored == 1' fs trash restore data /p --since 1h; grep -qx earlier b/p/old
     refused 'no removal to undo' $CURVE fs trash restore data /p
-    $CURVE fs trash restore data /p/old; grep -qx data b/p/old
-    holds '.restored == 1' fs trash restore data /p --since 1h; test b/p/db -ef b/p/alias
     holds '.restored == 1' fs trash restore data /p --all; test -e b/p/journal
     echo stale >a/p/db-wal; rm a/p/db-wal
     $CURVE fs trash restore data /p || true; test ! -e b/p/db-wal
@@ -23,8 +24,8 @@ const LATEST_REMOVAL: &str = r#"
 const QUOTAS: &str = r#"
     mkdir -p a/t/q; $CURVE fs quota data /t/q --size 64Mi
     mkdir a/t/q/{inner,unused}; for at in inner unused; do $CURVE fs quota data /t/q/$at --files 9; done
-    echo data | tee a/t/{file,q/file,q/old,q/inner/file}; rm a/t/q/old
-    before=$(find a/t | sort); rm -r a/t
+    echo data | tee a/t/{file,q/file,q/old,q/inner/file}
+    before=$(find a/t | sort); rm b/t/q/old; rm -r a/t
     holds 'map(.path) == ["/t/file", "/t/q/file", "/t/q/inner/file", "/t/q/old"]' fs trash list data /t
     mkdir -p a/t/q; refused 'paths are in use' $CURVE fs trash restore data /t/q/file
     mv a/t a/other
@@ -34,13 +35,10 @@ const QUOTAS: &str = r#"
     rm -r a/t/q/.curve-trash; holds '. == []' fs trash list data /t
     rm -r a/t/q; rm -r a/.curve-trash; holds '. == []' fs trash list data
 
-    # The root lists its trash.
-    touch a/last
-    refused 'not permitted' python3 -c 'import os, shutil; os.listdir("a"); os.remove("a/last"); shutil.rmtree("a/.curve-trash")'
-    $CURVE fs trash restore data /last
-    mkdir a/u; $CURVE fs quota data /u --files 9; echo kept >a/u/file
-    refused 'not permitted' rm -r a/u a/.curve-trash
-    $CURVE fs trash restore data /u; grep -qx kept a/u/file
+    # A command that empties the root does not find its trash.
+    touch a/last; mkdir a/u; $CURVE fs quota data /u --files 9; echo kept >a/u/file
+    find a -mindepth 1 -delete; test -z "$(ls -A a)"
+    $CURVE fs trash restore data /last; $CURVE fs trash restore data /u; grep -qx kept a/u/file
 "#;
 
 const LINKS_AND_OPEN_FILES: &str = r#"

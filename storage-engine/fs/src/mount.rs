@@ -8,7 +8,7 @@
 //! * `shared`: builds the components and runs their periodic tasks.
 //! * `resume`: recovers the state of a previous process from its spool.
 //! * `namespace` (names and attributes) and `locks` (`flock` and `fcntl`).
-//! * `trash` (removals that move files to the trash), then `removals`.
+//! * `trash` (removals that move files to the trash), then `temporary`.
 //! * `file_io` (reads and write-back of data), then `writeback` and `atime`.
 //! * `open_files`, then `mapped_writes`, `own_writes`, `stall`, `write_buffer` and `uncommitted`.
 
@@ -21,10 +21,10 @@ mod mapped_writes;
 mod namespace;
 mod open_files;
 mod own_writes;
-mod removals;
 mod resume;
 mod shared;
 mod stall;
+mod temporary;
 mod trash;
 mod uncommitted;
 mod write_buffer;
@@ -162,7 +162,7 @@ impl FileSystem {
         self
     }
 
-    /// Names the calling thread, by which the trash tells one removal from another.
+    /// Names the calling thread, by which the trash recognizes temporary files.
     pub fn with_thread(mut self, thread: u32) -> Self {
         self.request.thread = thread;
         self

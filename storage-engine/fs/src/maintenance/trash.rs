@@ -8,7 +8,9 @@ use std::path::{Path, PathBuf};
 use bytes::Bytes;
 use curve_types::Ino;
 use curve_wire::file::{WRITES_SETTLE_AFTER, mutation, now_ns, query};
-use curve_wire::proto::{FileAttributes, LifecycleRule, RegisterTrash, RenameFile, SetAttributes};
+use curve_wire::proto::{
+    FileAttributes, FileName, LifecycleRule, RegisterTrash, RenameFile, SetAttributes,
+};
 use futures::TryStreamExt;
 
 pub use self::selection::Scope;
@@ -16,7 +18,7 @@ use self::selection::{database_of, select};
 use super::rules::due_rule;
 use crate::error::{FsError, if_exists, malformed};
 use crate::inode::is_directory;
-use crate::metadata::access::Access;
+use crate::metadata::access::{Access, copy_xattrs};
 use crate::metadata::paths::{Entry, PathFinder, children, resolve, walk};
 use crate::metadata::trash::{Batch, Cause, REGISTRY, TRASH};
 use crate::metadata::{MetadataClient, MetadataSession, tree};
@@ -52,7 +54,20 @@ impl Trashed {
     /// Other directories only lead to the files of their batch.
     fn is_removed_directory(&self) -> bool {
         let FileAttributes { has_quota, size, .. } = self.file.attributes;
-        matches!(self.batch.cause, Cause::Rmdir(_)) && !self.is_file() && (has_quota || size == 0)
+        let is_recorded = has_quota || size == 0 || self.original_born_ns().is_some();
+        self.batch.cause == Cause::Rmdir && !self.is_file() && is_recorded
+    }
+
+    /// The birth time of a removed directory. `put_copy` stores it as the mtime, which is otherwise
+    /// the time of the copy's own birth or last change.
+    fn original_born_ns(&self) -> Option<i64> {
+        let FileAttributes { has_quota, born_ns, modified_ns, changed_ns, .. } =
+            self.file.attributes;
+        match has_quota {
+            _ if self.batch.cause != Cause::Rmdir || self.is_file() => None,
+            true => Some(born_ns),
+            false => (modified_ns != born_ns && modified_ns < changed_ns).then_some(modified_ns),
+        }
     }
 }
 
@@ -147,7 +162,7 @@ async fn has_later_files(
     directory: &Entry,
     before: i64,
 ) -> Result<bool, FsError> {
-    if !matches!(batch.cause, Cause::Rmdir(_)) {
+    if batch.cause != Cause::Rmdir {
         return Ok(false);
     }
     let entries = walk(client.session(), directory.clone(), |it| !it.path.ends_with(TRASH));
@@ -191,8 +206,8 @@ async fn visit_batch(
         modified_ns.truncate(relative.iter().count() - 1);
         // The move set the ctime, but so does a later change through a hard link or an open
         // descriptor. The move was not after the last change of the directory that it went to.
-        let moved_ns_max = modified_ns.last().copied().unwrap_or(i64::MAX);
-        let deleted_ns = file.attributes.changed_ns.min(moved_ns_max);
+        let moved_ns_max = modified_ns.last().filter(|_| !file.is_directory());
+        let deleted_ns = file.attributes.changed_ns.min(moved_ns_max.copied().unwrap_or(i64::MAX));
         modified_ns.push(file.attributes.modified_ns);
         let original = original_path(&file.path);
         if original.starts_with(under) && !file.path.ends_with(TRASH) {
@@ -264,8 +279,8 @@ pub async fn restore(
     rules: &[LifecycleRule],
 ) -> Result<Restored, FsError> {
     let (found, finder) = (entries(client, path).await?, PathFinder::default());
-    let exists = if_exists(resolve(client.session(), INTERNAL, path).await)?.is_some();
-    let chosen = select(&found, path, exists, scope);
+    let existing = if_exists(resolve(client.session(), INTERNAL, path).await)?;
+    let chosen = select(&found, path, existing.map(|(it, _)| it.attributes.born_ns), scope);
     let mut left =
         BTreeSet::from_iter(found.iter().filter(|it| it.is_file()).map(|it| &it.original));
     let (mut restored, mut moved) = (Restored::default(), BTreeSet::new());
@@ -340,8 +355,17 @@ async fn restore_entry(
         if existing.is_some_and(|(it, _)| it.is_directory()) {
             return Ok(false);
         }
+        let copy = file.attributes;
         ancestors.push(file);
-        return restore_directories(client, &ancestors).await.map(|_| true);
+        let restored = restore_directories(client, &ancestors).await?;
+        if !copy.has_quota {
+            // Otherwise the quota would count them twice.
+            for name in copy_xattrs(session, INTERNAL, &copy, restored).await? {
+                let remove = mutation::RemoveXattr(FileName { ino: copy.ino, name });
+                session.mutate(INTERNAL, Ino(copy.ino), remove).await?;
+            }
+        }
+        return Ok(true);
     }
     let parent = ancestors.last().ok_or_else(malformed)?.ino();
     let new_parent = restore_directories(client, &ancestors).await?;

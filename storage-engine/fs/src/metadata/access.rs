@@ -108,3 +108,24 @@ impl Access {
         }
     }
 }
+
+/// Copies the extended attributes other than ACLs, and returns their names.
+pub async fn copy_xattrs(
+    session: &MetadataSession,
+    request: Request,
+    from: &FileAttributes,
+    to: Ino,
+) -> Result<Vec<Bytes>, FsError> {
+    if !from.has_xattrs {
+        return Ok(Vec::new());
+    }
+    let from = Ino(from.ino);
+    let mut names = session.query(request, from, query::XattrNames(from)).await?;
+    names.retain(|name| !ACL_NAMES.iter().any(|acl| name == acl));
+    for name in names.clone() {
+        let value = session.query(request, from, query::Xattr(from, name.clone())).await?;
+        let set = SetXattr { ino: to.0, name, value, ..SetXattr::default() };
+        session.mutate(request, to, Kind::SetXattr(set)).await?;
+    }
+    Ok(names)
+}

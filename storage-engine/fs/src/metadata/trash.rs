@@ -12,10 +12,12 @@ use std::sync::Arc;
 use bytes::Bytes;
 use curve_types::Ino;
 use curve_wire::file::mutation;
-use curve_wire::proto::{ExpectedFile, FileAttributes, RegisterTrash, RemoveFile, RenameFile};
+use curve_wire::proto::{
+    ExpectedFile, FileAttributes, RegisterTrash, RemoveFile, RenameFile, SetAttributes,
+};
 
-pub use self::batch::{Batch, Cause, RemovalId};
-use super::access::Access;
+pub use self::batch::{Batch, Cause};
+use super::access::{Access, copy_xattrs};
 use super::paths::{Entry, child};
 use super::{MetadataSession, tree};
 use crate::error::{FsError, if_exists};
@@ -87,18 +89,22 @@ pub async fn put_as(
     Err(FsError::Refused(libc::EPERM))
 }
 
-/// Records an empty directory. `directories` lead from the root to it.
+/// Records an empty directory. `directories` lead from the root to it. The mtime of the copy is the
+/// birth time of the original, which tells it from an earlier directory with the same path.
 pub async fn put_copy(
     session: &Arc<MetadataSession>,
     request: Request,
     directories: &[Entry],
-    cause: Cause,
 ) -> Result<(), FsError> {
     let directories = within_quota(directories);
     let trash = ensure_trash(session, request, &directories[0]).await?;
-    for (_, batch) in batch_names(session, cause).await? {
-        if mirror(session, request, directories, trash, batch).await?.is_some() {
-            return Ok(());
+    let original = &directories[directories.len() - 1].attributes;
+    for (_, batch) in batch_names(session, Cause::Rmdir).await? {
+        if let Some(copy) = mirror(session, request, directories, trash, batch).await? {
+            let modified_ns = Some(original.born_ns);
+            let set = SetAttributes { ino: copy.0, modified_ns, ..SetAttributes::default() };
+            session.mutate(request, copy, mutation::SetAttributes(set)).await?;
+            return copy_xattrs(session, request, original, copy).await.map(drop);
         }
     }
     Err(FsError::Refused(libc::EPERM))

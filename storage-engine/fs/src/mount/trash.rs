@@ -13,11 +13,11 @@ use curve_wire::proto::{ExpectedFile, FileAttributes, RemoveFile};
 use lru::LruCache;
 use parking_lot::Mutex;
 
-use super::removals::{Process, Removals};
+use super::temporary::{Process, TemporaryFiles};
 use crate::error::{FsError, if_exists};
 use crate::inode::is_directory;
 use crate::metadata::paths::{self, Entry, PathFinder};
-use crate::metadata::trash::{self, Batch, Cause, RemovalId, TRASH};
+use crate::metadata::trash::{self, Cause, TRASH};
 use crate::metadata::{MetadataSession, tree};
 use crate::request::Request;
 
@@ -29,14 +29,14 @@ const THREAD_TTL: Duration = Duration::from_secs(1);
 pub struct Trash {
     session: Arc<MetadataSession>,
     paths: PathFinder,
-    removals: Mutex<Removals>,
+    temporary: Mutex<TemporaryFiles>,
     threads: Mutex<LruCache<NonZero<u32>, (Process, Instant)>>,
 }
 
 impl Trash {
     pub fn new(session: Arc<MetadataSession>) -> Self {
         let threads = Mutex::new(LruCache::new(THREADS_MAX));
-        Self { session, paths: PathFinder::default(), removals: Mutex::default(), threads }
+        Self { session, paths: PathFinder::default(), temporary: Mutex::default(), threads }
     }
 
     pub fn is_enabled(&self) -> bool {
@@ -52,14 +52,14 @@ impl Trash {
     pub fn on_list(&self, request: Request, directory: Ino) {
         if self.is_enabled() {
             let process = self.process_of(request);
-            self.removals.lock().on_list(now_ns(), process, directory);
+            self.temporary.lock().on_list(now_ns(), process, directory);
         }
     }
 
     pub fn on_write(&self, request: Request, file: Ino) {
         if self.is_enabled() {
             let process = self.process_of(request);
-            self.removals.lock().on_write(now_ns(), process, file);
+            self.temporary.lock().on_write(now_ns(), process, file);
         }
     }
 
@@ -77,10 +77,10 @@ impl Trash {
         process
     }
 
-    /// Whether listings of a directory omit its trash. Otherwise `rm -r` of a directory with a quota
-    /// would delete the files that it has just moved there.
+    /// Whether listings of a directory omit its trash. Otherwise a command that empties it would
+    /// delete the files that it has just moved there.
     pub async fn is_hidden_in(&self, request: Request, directory: Ino) -> Result<bool, FsError> {
-        if !self.is_enabled() || directory == Ino::ROOT {
+        if !self.is_enabled() {
             return Ok(false);
         }
         if !tree::attributes(&self.session, request, directory).await?.has_quota {
@@ -115,37 +115,15 @@ impl Trash {
     pub async fn unlink(&self, request: Request, args: &RemoveFile) -> Result<bool, FsError> {
         let (arrived_ns, process) = (now_ns(), self.process_of(request));
         let (file, ancestors) = self.resolve(request, args).await?;
-        if trash::is_in_trash(&file.path) {
-            return self.check_deletion(process, &ancestors).map(|()| false);
-        }
-        if file.is_directory() {
+        if trash::is_in_trash(&file.path) || file.is_directory() {
             return Ok(false);
         }
-        let put = |cause| trash::put_as(&self.session, request, &file, &ancestors, cause, None);
-        if self.removals.lock().is_temporary(arrived_ns, process, &file, Ino(args.parent)) {
-            return put(Cause::Temporary).await.map(|()| true);
-        }
-        let removal = self.removals.lock().on_remove(arrived_ns, process, &ancestors);
-        let moved = put(Cause::Unlink(removal)).await;
-        self.removals.lock().on_removed(now_ns(), removal, &ancestors);
-        moved.map(|()| true)
-    }
-
-    /// The root lists its trash, so a command that empties the root reaches the files that it has
-    /// just removed. It may not delete them.
-    fn check_deletion(&self, process: Process, ancestors: &[Entry]) -> Result<(), FsError> {
-        let [root, trash, batch, ..] = ancestors else { return Ok(()) };
-        let running = self.continue_in_trash(process, root).filter(|_| trash.name() == TRASH);
-        match Batch::parse(&batch.name()).map(|batch| batch.cause) {
-            Some(Cause::Unlink(id) | Cause::Rmdir(id)) if Some(id) == running => {
-                Err(FsError::Refused(libc::EPERM))
-            }
-            _ => Ok(()),
-        }
-    }
-
-    fn continue_in_trash(&self, process: Process, root: &Entry) -> Option<RemovalId> {
-        self.removals.lock().running_in(now_ns(), process, root)
+        let cause =
+            match self.temporary.lock().includes(arrived_ns, process, &file, Ino(args.parent)) {
+                true => Cause::Temporary,
+                false => Cause::Unlink,
+            };
+        trash::put_as(&self.session, request, &file, &ancestors, cause, None).await.map(|()| true)
     }
 
     /// Returns false if the caller has to remove the directory, because the trash needs no record
@@ -154,7 +132,6 @@ impl Trash {
         let (arrived_ns, process) = (now_ns(), self.process_of(request));
         let (directory, mut ancestors) = self.resolve(request, args).await?;
         if !directory.is_directory() || trash::is_in_trash(&directory.path) {
-            self.continue_in_trash(process, &ancestors[0]);
             return Ok(false);
         }
         let FileAttributes { ino, has_quota, size, changed_ns, accessed_ns, .. } =
@@ -163,40 +140,28 @@ impl Trash {
         if size > u64::from(has_trash) {
             return Ok(false);
         }
-        let (removal, is_recorded) = {
-            let mut removals = self.removals.lock();
-            let last = removals.last_below(&directory);
-            if !has_quota
-                && last.is_none()
-                && removals.is_temporary(arrived_ns, process, &directory, Ino(args.parent))
-            {
-                return Ok(false);
-            }
-            ancestors.push(directory.clone());
-            let removal = removals.on_remove(arrived_ns, process, &ancestors);
-            (removal, last == Some(removal))
-        };
-        let (session, cause) = (&self.session, Cause::Rmdir(removal));
+        let session = &self.session;
         if has_quota {
             // Its trash cannot leave the quota, so the directory itself moves to the outer trash.
-            let (expected, above) =
-                (ExpectedFile { ino, changed_ns, accessed_ns }, &ancestors[..ancestors.len() - 1]);
-            match trash::put_as(session, request, &directory, above, cause, Some(expected)).await {
+            let expected = Some(ExpectedFile { ino, changed_ns, accessed_ns });
+            let put =
+                trash::put_as(session, request, &directory, &ancestors, Cause::Rmdir, expected);
+            return match put.await {
                 // It may have a new entry. The kernel repeats the call.
-                Err(FsError::Refused(libc::EAGAIN)) => return Err(FsError::Refused(libc::ESTALE)),
-                moved => moved?,
-            }
-        } else if is_recorded {
-            return Ok(false);
-        } else {
-            // The copy needs the ACLs of the original. A refusal must not prevent the removal.
-            match trash::put_copy(session, request, &ancestors, cause).await {
-                Err(FsError::Refused(libc::EDQUOT | libc::ENOSPC | libc::EPERM)) => {}
-                copied => copied?,
-            }
-            session.mutate_once(request, Ino(args.parent), mutation::Rmdir(args.clone())).await?;
+                Err(FsError::Refused(libc::EAGAIN)) => Err(FsError::Refused(libc::ESTALE)),
+                moved => moved.map(|()| true),
+            };
         }
-        self.removals.lock().on_removed(now_ns(), removal, &ancestors);
+        if self.temporary.lock().includes(arrived_ns, process, &directory, Ino(args.parent)) {
+            return Ok(false);
+        }
+        // The copy needs the ACLs of the original. A refusal must not prevent the removal.
+        ancestors.push(directory);
+        match trash::put_copy(session, request, &ancestors).await {
+            Err(FsError::Refused(libc::EDQUOT | libc::ENOSPC | libc::EPERM)) => {}
+            copied => copied?,
+        }
+        session.mutate_once(request, Ino(args.parent), mutation::Rmdir(args.clone())).await?;
         Ok(true)
     }
 

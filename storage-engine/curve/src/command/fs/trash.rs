@@ -41,6 +41,7 @@ pub enum Verb {
     },
     /// Move back the latest version of a file, or undo the latest removal in a directory.
     ///
+    /// A removal is everything that any process or mount removed, back to the last pause of an hour.
     /// Never replaces a file: exits 1 if some paths are in use, after restoring the others.
     #[command(after_help = "Example:
   curve fs trash restore models /runs/42")]

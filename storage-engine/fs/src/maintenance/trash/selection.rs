@@ -1,14 +1,17 @@
 //! Chooses the entries of the trash that a restore brings back. Does no IO.
 
+use std::collections::BTreeSet;
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 
 use super::Trashed;
-use crate::metadata::trash::{Cause, RemovalId};
+use crate::metadata::trash::Cause;
 
-/// Entries without a removal id count as one removal unless there is a pause this long.
-const PAUSE_NS: i64 = 2_000_000_000;
+/// Only a pause this long separates two removals, whichever processes and mounts made the calls.
+const PAUSE_SECS: i64 = 3600;
+/// A file that is removed this soon after its last write may be a journal in use.
+const FRESH_NS: i64 = 2_000_000_000;
 /// A stale file with such a name rolls a database back or blocks a program.
 const TEMPORARY_SUFFIXES: [&str; 4] = ["-journal", "-wal", "-shm", ".lock"];
 const JOURNAL_SUFFIXES: [&str; 3] = ["-journal", "-wal", "-shm"];
@@ -23,11 +26,11 @@ pub enum Scope {
 }
 
 /// `entries` are those at or below `path`, by path and then newest first, and so is the result. It
-/// has one entry per path. `exists` says whether `path` exists now.
+/// has one entry per path. `born_ns` is the birth time of `path`, if it exists now.
 pub fn select<'a>(
     entries: &'a [Trashed],
     path: &Path,
-    exists: bool,
+    born_ns: Option<i64>,
     scope: Scope,
 ) -> Vec<&'a Trashed> {
     let files = entries.iter().filter(|it| it.is_file());
@@ -45,10 +48,7 @@ pub fn select<'a>(
             .filter(|it| it.deleted_ns >= since_ns && it.batch.cause != Cause::Temporary)
             .filter(|it| it.batch.cause != Cause::Unknown || !looks_temporary(it))
             .collect(),
-        Scope::LatestRemoval => {
-            let latest = Latest::of(entries, exists);
-            all.filter(|it| latest.includes(it, exists)).collect()
-        }
+        Scope::LatestRemoval => all.filter(latest_removal(entries, path, born_ns)).collect(),
     };
     chosen.dedup_by(|older, newer| older.original == newer.original);
     chosen
@@ -61,84 +61,54 @@ pub fn database_of(entry: &Trashed) -> Option<&Path> {
     Some(Path::new(OsStr::from_bytes(stem)))
 }
 
-/// The last removal of files below a path.
-#[derive(Clone, Copy)]
-enum Latest {
-    Removal(RemovalId),
-    /// Estimated from the times of the entries with this cause.
-    Estimate {
-        cause: Cause,
-        start_ns: i64,
-    },
-    None,
-}
+/// The entries of the latest removal: all since the last long pause, except those of an earlier
+/// directory with the same path.
+fn latest_removal(
+    entries: &[Trashed],
+    path: &Path,
+    born_ns: Option<i64>,
+) -> impl Fn(&&Trashed) -> bool + use<> {
+    // The copies of directories outlast a restore, so a second one does not reach further back.
+    let removed =
+        entries.iter().filter(|it| matches!(it.batch.cause, Cause::Unlink | Cause::Unknown));
+    let minutes = BTreeSet::from_iter(removed.clone().map(|it| it.batch.end_secs));
+    let join =
+        |first: i64, earlier: i64| if first - earlier <= PAUSE_SECS { earlier } else { first };
+    let first_secs = minutes.into_iter().rev().reduce(join).unwrap_or(i64::MIN);
 
-impl Latest {
-    fn of(entries: &[Trashed], exists: bool) -> Self {
-        // The copies of directories outlast a restore, so a second one does not reach further back.
-        let removals = entries.iter().filter_map(|it| match it.batch.cause {
-            Cause::Unlink(id) => Some((it.batch.end_secs, id)),
-            _ => None,
-        });
-        let has_expired = entries.iter().any(|it| it.is_file() && it.batch.cause == Cause::Expired);
-        match (removals.max(), last_run(entries, Cause::Unknown)) {
-            (Some((_, id)), run) if run.is_none_or(|(_, end_ns)| end_ns / 1000 < id.0) => {
-                Self::Removal(id)
-            }
-            (_, Some((start_ns, _))) => Self::Estimate { cause: Cause::Unknown, start_ns },
-            // A program wrote the whole directory, and removed it name by name.
-            _ => match last_run(entries, Cause::Temporary).filter(|_| !exists && !has_expired) {
-                Some((start_ns, _)) => Self::Estimate { cause: Cause::Temporary, start_ns },
-                None => Self::None,
-            },
-        }
-    }
+    let time = |it: &Trashed| if it.is_file() { it.deleted_ns } else { it.file.attributes.born_ns };
+    let last_ns = removed.clone().map(time).max();
+    let own = entries.iter().filter(|it| it.original == path);
+    let births = own.filter_map(Trashed::original_born_ns).chain(born_ns);
+    // Nothing was removed from a directory that a program or a restore has created since.
+    let since_ns = births.filter(|at| last_ns.is_none_or(|last_ns| *at <= last_ns)).max();
+    let since_ns = since_ns.unwrap_or(i64::MIN);
 
-    fn includes(self, entry: &Trashed, exists: bool) -> bool {
-        match (self, entry.batch.cause) {
-            (Self::Removal(latest), Cause::Unlink(id)) => id == latest,
-            // Another command may have removed the directories that the removal left empty.
-            (Self::Removal(latest), Cause::Rmdir(id)) => id == latest || id > latest && !exists,
-            (Self::Estimate { start_ns, .. }, Cause::Rmdir(_)) => {
-                !exists && entry.deleted_ns >= start_ns
-            }
-            (Self::None, Cause::Rmdir(_)) => true,
+    // The program that wrote a tree may have removed a part of it, name by name.
+    let files = entries.iter().filter(|it| it.is_file());
+    let complete_ns = files.map(|it| it.file.attributes.born_ns).max().unwrap_or(0);
+    let final_removals = removed.filter(|it| it.is_file() && it.deleted_ns >= complete_ns);
+    let final_ns = final_removals.map(|it| it.deleted_ns).min().unwrap_or(complete_ns);
+
+    let exists = born_ns.is_some();
+    move |it| {
+        let is_latest = it.batch.end_secs >= first_secs
+            && since_ns <= it.deleted_ns.max(it.file.attributes.born_ns);
+        match it.batch.cause {
+            Cause::Unlink | Cause::Rmdir => is_latest,
+            Cause::Unknown => is_latest && !looks_temporary(it),
+            Cause::Temporary => !exists && it.deleted_ns >= final_ns && !looks_temporary(it),
             // They were no longer in the directory when it was removed.
-            (Self::Removal(_), Cause::Expired) => exists,
-            (_, Cause::Expired) => true,
-            (Self::Estimate { cause, start_ns }, found) => {
-                found == cause && entry.deleted_ns >= start_ns && !looks_temporary(entry)
-            }
-            _ => false,
+            Cause::Expired => exists || last_ns.is_none(),
         }
     }
-}
-
-/// When the last series of removals without a pause began and ended, among files with this cause.
-fn last_run(entries: &[Trashed], cause: Cause) -> Option<(i64, i64)> {
-    let mut files =
-        Vec::from_iter(entries.iter().filter(|it| it.is_file() && it.batch.cause == cause));
-    files.sort_by_key(|it| std::cmp::Reverse(it.deleted_ns));
-    let end_ns = files.first()?.deleted_ns;
-    let (mut start_ns, mut born_ns) = (end_ns, 0);
-    for file in files {
-        // A tree is removed only after its last file was created.
-        if start_ns - file.deleted_ns >= PAUSE_NS || file.deleted_ns < born_ns {
-            break;
-        }
-        start_ns = file.deleted_ns;
-        if !looks_temporary(file) {
-            born_ns = born_ns.max(file.file.attributes.born_ns);
-        }
-    }
-    Some((start_ns, end_ns))
 }
 
 /// A journal that a crash left behind is older, and has to return with its database.
 fn looks_temporary(entry: &Trashed) -> bool {
     let name = entry.file.name();
     TEMPORARY_SUFFIXES.iter().any(|suffix| name.ends_with(suffix.as_bytes()))
-        && entry.deleted_ns.saturating_sub(entry.file.attributes.modified_ns) < PAUSE_NS
+        && entry.deleted_ns.saturating_sub(entry.file.attributes.modified_ns) < FRESH_NS
 }
 
 #[cfg(test)]

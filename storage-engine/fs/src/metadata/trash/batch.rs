@@ -1,23 +1,19 @@
 //! The names of the directories in a trash: `MINUTE[.CAUSE][.VERSION]`.
 //!
 //! Version 0.2.0 writes no cause, and reads only the minute, so it lists and purges all batches.
+//! Version 0.3.0 needs a number after `rm` and `rmdir`, by which it groups the batches.
 
 use jiff::{Timestamp, civil::DateTime, tz::TimeZone};
 
 const MINUTE_FORMAT: &str = "%Y-%m-%dT%H%MZ";
 const BATCH_SECS: i64 = 60;
 
-/// Identifies the work of one command such as `rm -r` by its start, in Unix microseconds.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub struct RemovalId(pub i64);
-
 /// Why the contents of a batch are in the trash.
 #[derive(Clone, Copy, PartialEq, Debug)]
 pub enum Cause {
-    /// The files of a removal.
-    Unlink(RemovalId),
-    /// The directories of a removal that had no files, and those with a quota.
-    Rmdir(RemovalId),
+    Unlink,
+    /// Copies of removed directories, and the originals of those with a quota.
+    Rmdir,
     /// Files that a program wrote and then removed itself, such as journals and lock files.
     Temporary,
     Expired,
@@ -36,9 +32,10 @@ impl Batch {
     /// The name of a batch without its version.
     pub fn name(now: Timestamp, cause: Cause) -> String {
         let minute = now.strftime(MINUTE_FORMAT);
+        let id = now.as_second() / BATCH_SECS * BATCH_SECS * 1_000_000;
         match cause {
-            Cause::Unlink(RemovalId(id)) => format!("{minute}.rm-{id}"),
-            Cause::Rmdir(RemovalId(id)) => format!("{minute}.rmdir-{id}"),
+            Cause::Unlink => format!("{minute}.rm-{id}"),
+            Cause::Rmdir => format!("{minute}.rmdir-{id}"),
             Cause::Temporary => format!("{minute}.temporary"),
             Cause::Expired => format!("{minute}.expired"),
             Cause::Unknown => minute.to_string(),
@@ -52,12 +49,11 @@ impl Batch {
         let start = DateTime::strptime(MINUTE_FORMAT, parts.next()?).ok()?;
         let end_secs = TimeZone::UTC.to_timestamp(start).ok()?.as_second() + BATCH_SECS;
         let cause = parts.next().unwrap_or_default();
-        let (word, id) = cause.split_once('-').unwrap_or((cause, ""));
-        let cause = match (word, id.parse().map(RemovalId)) {
-            ("rm", Ok(id)) => Cause::Unlink(id),
-            ("rmdir", Ok(id)) => Cause::Rmdir(id),
-            ("temporary", _) => Cause::Temporary,
-            ("expired", _) => Cause::Expired,
+        let cause = match cause.split_once('-').map_or(cause, |(word, _)| word) {
+            "rm" => Cause::Unlink,
+            "rmdir" => Cause::Rmdir,
+            "temporary" => Cause::Temporary,
+            "expired" => Cause::Expired,
             _ => Cause::Unknown,
         };
         Some(Self { end_secs, cause })
@@ -73,8 +69,8 @@ mod tests {
         let now = Timestamp::from_second(3725).unwrap();
         for (name, cause) in [
             ("1970-01-01T0102Z", Cause::Unknown),
-            ("1970-01-01T0102Z.rm-3725000001", Cause::Unlink(RemovalId(3_725_000_001))),
-            ("1970-01-01T0102Z.rmdir-3725000001", Cause::Rmdir(RemovalId(3_725_000_001))),
+            ("1970-01-01T0102Z.rm-3720000000", Cause::Unlink),
+            ("1970-01-01T0102Z.rmdir-3720000000", Cause::Rmdir),
             ("1970-01-01T0102Z.temporary", Cause::Temporary),
             ("1970-01-01T0102Z.expired", Cause::Expired),
         ] {
@@ -84,6 +80,8 @@ mod tests {
                 assert_eq!(parsed, Some(Batch { end_secs: 3780, cause }));
             }
         }
+        let released = Batch::parse(b"1970-01-01T0102Z.rm-3725000001");
+        assert_eq!(released, Some(Batch { end_secs: 3780, cause: Cause::Unlink }));
         assert_eq!([&b"1970-01-01"[..], b"keep"].map(Batch::parse), [None, None]);
     }
 }
