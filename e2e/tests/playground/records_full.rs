@@ -13,14 +13,17 @@ const SCRIPT: &str = r#"
     fill='
 import os, sys
 for number in range(2000):
-    with open(f"m/many/{number}", "w") as file:
+    with open(f"m/{sys.argv[1]}/{number}", "w") as file:
         os.setxattr(file.fileno(), "user.note", os.urandom(60000))
 '
-    refused 'No space left on device' python3 -c "$fill"
+    for claim in runaway other; do mkdir m/$claim; $CURVE fs quota files /$claim --size 1Ti; done
+    refused 'No space left on device' python3 -c "$fill" runaway
+    touch m/other/{1..100}; holds 'all(.devices[].records.fill; . != "full")' status
+    refused 'No space left on device' python3 -c "$fill" many
     soon holds '.health == "error" and any(.messages[]; test("records disk .* is full"))' status
     refused 'No space left on device' mkdir m/new
     grep -q kept m/old
-    rm -r m/many
+    rm -r m/many m/runaway
     is_freed() { holds '.health == "ok" and all(.devices[].records.stored; . < 10000000)' status; }
     for _ in $(seq 240); do is_freed && break; sleep 1; done; is_freed
     soon mkdir m/new

@@ -52,8 +52,24 @@ fn mounts_that_race_for_a_quota_keep_all_that_write_accepted() -> Result<()> {
     ensure!((22 << 20..=24 << 20).contains(&total), "{total} bytes");
     directory.bash("rm a/q/*/*; head -c 24M /dev/zero >b/q/f; $CURVE fs check data")?;
     directory.bash("(echo line >>a/q/f) 2>&1 | grep -i quota; echo line 1<>a/q/f")?;
+    files_leave_provisioned_space(&directory)?;
     mounts.into_iter().try_for_each(Mount::unmount)?;
     playground.stop()
+}
+
+/// A block volume provisions all but 80 MiB of the pool, of which files use 24 MiB already.
+fn files_leave_provisioned_space(directory: &Directory) -> Result<()> {
+    directory.bash(
+        r#"size=$($CURVE pool list -o json | jq '.[] | select(.name == "default").logical_capacity')
+        $CURVE volume create db --size $((size / 1048576 - 80))Mi; sleep 4"#,
+    )?;
+    let path = directory.path.join("a/large");
+    let (file, len) = fill(&path, ErrorKind::StorageFull);
+    drop(file);
+    ensure!((8 << 20..=56 << 20).contains(&len), "{len} bytes");
+    ensure!(fs::metadata(directory.path.join("b/large"))?.len() == len, "accepted data is lost");
+    directory.bash("refused 'data of file systems' $CURVE volume create more --size 60Mi")?;
+    Ok(())
 }
 
 #[test]

@@ -3,8 +3,9 @@
 //! A replica that cannot store a committed write fails permanently, so space is reserved before the
 //! proposal: exactly on this device, and going by the latest MDS report for the other voters.
 //! Commands that free space are always admitted. `DeviceFill` says which writes a full device takes.
+//! File data must also leave the space that block volumes have provisioned.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -37,6 +38,8 @@ const CREDIT_LIFETIME: Duration = Duration::from_millis(2500);
 /// How often and how long a deferred write is reconsidered. Clients retry after 4 s.
 const DEFER_POLL: Duration = Duration::from_millis(10);
 const DEFER_MAX: Duration = Duration::from_millis(1500);
+/// Heartbeats until a write has been counted by every voter, reported, and deducted by the MDS.
+const FILE_REPORT_LAG: usize = 4;
 
 #[derive(Clone)]
 pub(crate) struct Admission {
@@ -143,9 +146,18 @@ struct Ledger {
     reported_at: Option<Instant>,
     /// Bytes of the reserve that small writes have taken since it was last whole.
     taken: BTreeMap<VolumeId, u64>,
+    file_volumes: BTreeSet<VolumeId>,
+    /// File data that `file_room` may not include yet, by heartbeat, newest first.
+    file_growth: [BTreeMap<CopysetId, u64>; FILE_REPORT_LAG],
 }
 
 impl Ledger {
+    fn on_report(&mut self, now: Instant, copysets: BTreeMap<CopysetId, CopysetSpace>) {
+        (self.copysets, self.reported_at) = (copysets, Some(now));
+        self.file_growth.rotate_right(1);
+        self.file_growth[0].clear();
+    }
+
     /// Decides on a write that increases the usage by `growth` bytes, and charges an admitted one.
     /// With `is_estimate`, the write may need less, so it is not charged to the reserve.
     fn decide(
@@ -176,12 +188,22 @@ impl Ledger {
         if growth == 0 {
             return Verdict::Admit;
         }
+        let is_file_data = self.file_volumes.contains(&volume);
+        let recent = self.file_growth.iter().filter_map(|period| period.get(&demand.copyset));
+        match remote.file_room.filter(|_| is_file_data) {
+            Some(room) if growth > room => return Verdict::Refuse,
+            Some(room) if growth + recent.sum::<u64>() > room => return Verdict::Defer,
+            _ => {}
+        }
         let lacks_credit = remote.credit == Some(0)
             && self.reported_at.is_some_and(|at| now < at + CREDIT_LIFETIME);
         if lacks_credit || local.fill_after(self.in_flight * IN_FLIGHT_FACTOR + growth) > fill_max {
             return Verdict::Defer;
         }
         self.in_flight += growth;
+        if is_file_data {
+            *self.file_growth[0].entry(demand.copyset).or_default() += growth;
+        }
         if let Some(space) = self.copysets.get_mut(&demand.copyset) {
             space.credit = space.credit.map(|credit| credit.saturating_sub(growth));
         }
@@ -205,7 +227,11 @@ impl Admission {
         if has_room {
             ledger.taken.clear();
         }
-        (ledger.copysets, ledger.reported_at) = (copysets, Some(Instant::now()));
+        ledger.on_report(Instant::now(), copysets);
+    }
+
+    pub fn set_file_volumes(&self, volumes: &[VolumeId]) {
+        self.ledger.lock().file_volumes = volumes.iter().copied().collect();
     }
 
     /// Whether there is space for a snapshot's chunk tables. It needs no new data blocks.
@@ -280,7 +306,8 @@ mod tests {
     }
 
     fn reported(fill: DeviceFill, credit: Option<u64>, at: Instant) -> Ledger {
-        let copysets = [(CopysetId(1), CopysetSpace { fill, credit, is_exhausted: false })].into();
+        let copysets =
+            [(CopysetId(1), CopysetSpace { fill, credit, ..CopysetSpace::default() })].into();
         Ledger { copysets, reported_at: Some(at), ..Ledger::default() }
     }
 
@@ -317,6 +344,23 @@ mod tests {
         let mut ask =
             |volume, bytes| ledger.decide(now, local(0), &demand(volume, SMALL), bytes, false);
         assert_eq!([ask(1, share), ask(1, 1), ask(2, 1)], [Admit, Refuse, Admit]);
+    }
+
+    #[test]
+    fn file_data_stays_within_its_room_although_reports_lag() {
+        let (now, mut ledger) = (Instant::now(), Ledger::default());
+        let [files, block] = [1, 2].map(|volume| demand(volume, ReserveAccess::default()));
+        ledger.file_volumes.insert(files.range.key.volume);
+        let room = |bytes| {
+            [(CopysetId(1), CopysetSpace { file_room: Some(bytes), ..Default::default() })].into()
+        };
+        for expected in [Admit, Defer, Defer, Defer] {
+            ledger.on_report(now, room(10));
+            assert_eq!(ledger.decide(now, local(0), &files, 6, false), expected);
+        }
+        ledger.on_report(now, room(4));
+        let mut ask = |demand, bytes| ledger.decide(now, local(0), demand, bytes, false);
+        assert_eq!([ask(&files, 6), ask(&files, 4), ask(&block, 99)], [Refuse, Admit, Admit]);
     }
 
     #[test]

@@ -168,6 +168,10 @@ impl DiskServer for BlockServer {
         self.admission.set_space(copysets);
     }
 
+    fn set_file_volumes(&self, volumes: &[curve_types::VolumeId]) {
+        self.admission.set_file_volumes(volumes);
+    }
+
     fn is_split_pending(&self, from: CopysetId, copyset: CopysetId) -> bool {
         let Some(replica) = self.replicas.get(from) else { return false };
         let has_child = replica.has_child(copyset);

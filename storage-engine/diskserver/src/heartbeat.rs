@@ -9,7 +9,7 @@ use bytes::Bytes;
 use curve_client::{MdsClient, MdsErrorKind};
 use curve_raft::GroupReport;
 use curve_store::{Growth, Obstacle, StoreError};
-use curve_types::{BLOCK_SIZE, DeviceId};
+use curve_types::{BLOCK_SIZE, DeviceId, VolumeId};
 use curve_wire::auth::SharedKey;
 use curve_wire::encryption::Encryption;
 use curve_wire::feature_level::Feature;
@@ -99,6 +99,10 @@ async fn report(
                 server.host().set_feature_level(response.feature_level);
                 may_grow = Some(Feature::DeviceGrowth.is_enabled_at(response.feature_level));
                 server.on_feature_level(response.feature_level);
+                let files = response.file_volumes.iter().filter_map(|id| id[..].try_into().ok());
+                let files = Vec::from_iter(files.map(VolumeId::from_bytes));
+                server.set_file_volumes(&files);
+                *sizes.file_volumes.lock() = Some(files);
                 orders.create(response.host).await;
                 orders.drop_replicas(response.drop, response.replaced).await;
                 orders.recover(response.recover);
@@ -164,6 +168,7 @@ fn request(
         zone: options.current_zone(),
         capacity: usable * BLOCK_SIZE,
         used: usage.occupied_blocks() * BLOCK_SIZE,
+        file_bytes: *sizes.file_bytes.lock(),
         replicas: reports
             .iter()
             .map(|report| ReplicaReport {

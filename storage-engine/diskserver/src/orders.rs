@@ -31,6 +31,7 @@ pub(crate) struct Orders<S> {
 pub struct CopysetSpace {
     pub fill: DeviceFill,
     pub credit: Option<u64>,
+    pub file_room: Option<u64>,
     /// A voter's records disk has used up its reserve.
     pub is_exhausted: bool,
 }
@@ -42,7 +43,12 @@ impl CopysetSpace {
             DeviceFill::Room if order.full => DeviceFill::ReserveEmpty,
             fill => fill,
         };
-        Self { fill, credit: order.credit, is_exhausted: order.exhausted }
+        Self {
+            fill,
+            credit: order.credit,
+            file_room: order.file_room,
+            is_exhausted: order.exhausted,
+        }
     }
 }
 

@@ -15,7 +15,7 @@ use tokio::time::Instant;
 
 /// A count visits every chunk of the device, and placement needs no fresher sizes.
 const COUNT_PERIOD: Duration = Duration::from_secs(10);
-/// How soon a new, split or dropped replica causes another count.
+/// How soon a new, split or dropped replica causes another count, and how often file data is counted.
 const POLL_PERIOD: Duration = Duration::from_secs(1);
 
 /// Bounds on the blocks that a replica occupies.
@@ -28,6 +28,9 @@ struct Bounds {
 #[derive(Default)]
 pub(crate) struct ReplicaSizes {
     counted: Mutex<BTreeMap<CopysetId, Bounds>>,
+    /// The volumes with file data, once the MDS has named them, and their bytes on this device.
+    pub file_volumes: Mutex<Option<Vec<VolumeId>>>,
+    pub file_bytes: Mutex<Option<u64>>,
 }
 
 impl ReplicaSizes {
@@ -43,6 +46,12 @@ impl ReplicaSizes {
                 let counted = in_thread(move || count(&groups)).await;
                 *self.counted.lock() = counted;
                 due = Instant::now() + COUNT_PERIOD;
+            }
+            let (groups, volumes) = (store.groups(), self.file_volumes.lock().clone());
+            if let Some(volumes) = volumes {
+                let count = move || groups.iter().map(|it| it.blocks_of(&volumes)).sum::<u64>();
+                let blocks = in_thread(count).await;
+                *self.file_bytes.lock() = Some(blocks * BLOCK_SIZE);
             }
             tokio::time::sleep(POLL_PERIOD).await;
         }
@@ -127,7 +136,7 @@ mod tests {
         assert_eq!(shared, Bounds { lower: 100, upper: 1500 });
         let plain = Bounds::of(&[(VolumeId::random(), 800)].into());
         let counted = [(CopysetId(1), shared), (CopysetId(2), plain)].into();
-        let sizes = ReplicaSizes { counted: Mutex::new(counted) };
+        let sizes = ReplicaSizes { counted: Mutex::new(counted), ..ReplicaSizes::default() };
         for (used, expected) in [
             (0, [0, 0]),
             (450, [50, 400]),

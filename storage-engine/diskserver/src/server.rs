@@ -77,6 +77,9 @@ pub trait DiskServer: Send + Sync + 'static {
     /// Passes on the MDS's report of the space on each copyset's voters.
     fn set_space(&self, _copysets: BTreeMap<CopysetId, crate::CopysetSpace>) {}
 
+    /// Passes on which volumes store the data of file systems.
+    fn set_file_volumes(&self, _volumes: &[curve_types::VolumeId]) {}
+
     /// The disk of a metaserver's records.
     fn records_disk(&self) -> Option<RecordsDisk> {
         None

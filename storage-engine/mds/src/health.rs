@@ -62,7 +62,7 @@ pub fn cluster_status(view: ClusterView<'_>, members: &[Member]) -> proto::Clust
     messages.extend(size_message(view));
     let keys = view.soft_state.keys.clone();
     messages.extend(keys.iter().flat_map(|keys| keys.problems.clone()));
-    let pools: Vec<_> = usages.iter().map(|(id, fill)| pool_status(state, *id, fill)).collect();
+    let pools: Vec<_> = usages.iter().map(|(id, fill)| pool_status(view, *id, fill)).collect();
     let worst = pools.iter().map(|pool| pool.fill()).fold(local_health, Ord::max);
     let (scrub_schedule, scrub_window_secs) = state.scrubs.windows();
     let clients = Clients::count(view);
@@ -81,6 +81,7 @@ pub fn cluster_status(view: ClusterView<'_>, members: &[Member]) -> proto::Clust
     messages.extend(single_host_message(state));
     messages.extend(risks.notes.messages());
     messages.extend(crate::plan::zone_messages(view));
+    messages.extend(crate::file_room::messages(view));
     // No rollout can mend a bucket, so these do not block one either.
     messages.extend(copy_messages(state));
     proto::ClusterStatus {
@@ -564,17 +565,18 @@ pub fn pool_to_proto(state: &State, id: PoolId) -> proto::Pool {
 
 pub fn pool_statuses(view: ClusterView<'_>) -> Vec<proto::PoolStatus> {
     let usages = PoolUsage::of_pools(view);
-    usages.iter().map(|(id, fill)| pool_status(view.state, *id, fill)).collect()
+    usages.iter().map(|(id, fill)| pool_status(view, *id, fill)).collect()
 }
 
-fn pool_status(state: &State, id: PoolId, fill: &PoolUsage) -> proto::PoolStatus {
+fn pool_status(view: ClusterView<'_>, id: PoolId, fill: &PoolUsage) -> proto::PoolStatus {
+    let state = view.state;
     proto::PoolStatus {
         pool: Some(pool_to_proto(state, id)),
         logical_capacity: fill.capacity,
         provisioned: fill.provisioned,
         used: fill.used,
         copysets: state.copysets.of_pool(id).count() as u32,
-        provisioned_limit: state.capacity().provisioned_limit(id),
+        provisioned_limit: crate::file_room::capacity(view).provisioned_limit(id),
         fill: fill.health().into(),
     }
 }

@@ -14,6 +14,7 @@ mod encryption;
 mod encryption_file;
 mod feature_level;
 mod feature_level_hold;
+mod file_room;
 mod growth;
 mod health;
 mod keys;

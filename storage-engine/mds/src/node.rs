@@ -20,6 +20,7 @@ use tonic::{Code, Status};
 use crate::chunkservers::Chunkservers;
 use crate::claims::Claims;
 use crate::feature_level_hold::FeatureLevelHold;
+use crate::file_room;
 use crate::health::Member;
 use crate::keys::{ClusterKeys, MasterKeys};
 use crate::log::{Answer, Command, WireId, answer, command::Kind};
@@ -57,6 +58,8 @@ pub struct Node {
     /// Held by the schedulers and by a forced recovery from planning to commit. Otherwise an older
     /// plan could clear the marks that the recovery sets.
     pub planning: tokio::sync::Mutex<()>,
+    /// Held from the check of a command against the file data until its commit.
+    provisioning: AsyncMutex<()>,
     pub outdated: Outdated,
     soft_state: Mutex<SoftState>,
     /// Per-volume locks, taken to fence, restore or freeze a volume. They keep an attach request
@@ -120,6 +123,7 @@ impl Node {
             topology: watch::Sender::new(None),
             wake: Notify::new(),
             planning: tokio::sync::Mutex::default(),
+            provisioning: AsyncMutex::default(),
             outdated: Outdated::default(),
             soft_state: Mutex::new(SoftState::default()),
             volume_locks: Mutex::default(),
@@ -227,6 +231,14 @@ impl Node {
     pub async fn mutate(&self, request_id: &Bytes, kind: Kind) -> Result<answer::Kind, Status> {
         validate_request_id(request_id)?;
         self.leader_term()?;
+        let provisions =
+            matches!(kind, Kind::CreateVolume(_) | Kind::ResizeVolume(_) | Kind::ChangePolicy(_));
+        if !(provisions && self.soft_state().file_room.has_file_data()) {
+            return self.propose(request_id.clone(), kind).await;
+        }
+        let _turn = self.provisioning.lock().await;
+        self.with_view(|view| view.state.check_provisioning(file_room::capacity(view), &kind))
+            .map_err(status)?;
         self.propose(request_id.clone(), kind).await
     }
 

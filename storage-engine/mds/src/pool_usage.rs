@@ -36,7 +36,7 @@ pub struct PoolUsage {
 }
 
 /// The bytes that can be written evenly to a pool of this capacity before its fullest device
-/// refuses writes.
+/// refuses file data.
 pub fn room(view: ClusterView<'_>, pool: PoolId, capacity: u64) -> Option<u64> {
     let devices = view.soft_state.devices.iter().filter(|(id, _)| {
         view.state.copysets.on_device(**id).any(|(_, copyset)| copyset.pool == pool)
@@ -45,7 +45,7 @@ pub fn room(view: ClusterView<'_>, pool: PoolId, capacity: u64) -> Option<u64> {
         let free = DeviceFill::Room.limit(seen.capacity).saturating_sub(seen.used);
         (u128::from(capacity) * u128::from(free)).checked_div(seen.capacity.into())
     });
-    rooms.min().map(|room| room as u64)
+    rooms.map(|room| room as u64).chain(crate::file_room::of_pool(view, pool)).min()
 }
 
 /// Whether a device with data of the pool has reached the warning threshold. Unlike `PoolUsage`,

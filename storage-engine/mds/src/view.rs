@@ -166,6 +166,7 @@ pub struct SoftState {
     pub copies: Copies,
     pub foreign_servers: ForeignServers,
     pub tenant_buckets: TenantBuckets,
+    pub file_room: crate::file_room::FileRoom,
 }
 
 impl SoftState {

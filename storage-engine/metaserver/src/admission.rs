@@ -6,7 +6,7 @@
 //! and replies are deduplicated as usual. The stand-in sets an xattr without a name, which replicas
 //! of every version refuse with `ERANGE` and no effect. The leader passes that on as `ENOSPC`.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use curve_types::{CopysetId, Ino};
 use curve_wire::file::mutation::{Failure, Kind, Mutation, Response};
@@ -20,6 +20,8 @@ use crate::namespace::NAME_LEN_MAX;
 pub struct ShortCopysets {
     pub full: BTreeSet<CopysetId>,
     pub exhausted: BTreeSet<CopysetId>,
+    /// The least headroom among the voters that are nearly full.
+    pub headroom: BTreeMap<CopysetId, u64>,
 }
 
 impl ShortCopysets {
@@ -59,18 +61,21 @@ fn refused_from(kind: &Kind) -> Option<RecordsFill> {
 
 /// Replaces the refused mutations of a command with stand-ins. Returns the delegated inodes whose
 /// write-backs grow the records: those were acknowledged and must succeed, so the caller recalls
-/// the delegations instead.
-pub fn admit(command: &mut Mutation, fill: RecordsFill) -> BTreeSet<Ino> {
+/// the delegations instead. The disk counts as full for a mutation unless it `may_grow`.
+pub fn admit(
+    command: &mut Mutation,
+    fill: RecordsFill,
+    mut may_grow: impl FnMut(&Kind) -> bool,
+) -> BTreeSet<Ino> {
     let mut to_recall = BTreeSet::new();
-    if fill < RecordsFill::Full {
-        return to_recall;
-    }
     let mutations = match &mut command.kind {
         Kind::Batch(members) => &mut members[..],
         _ => std::slice::from_mut(command),
     };
     for mutation in mutations {
-        let Some(limit) = refused_from(&mutation.kind) else { continue };
+        let fill = if may_grow(&mutation.kind) { fill } else { fill.max(RecordsFill::Full) };
+        let limit = refused_from(&mutation.kind).filter(|_| fill >= RecordsFill::Full);
+        let Some(limit) = limit else { continue };
         match (mutation.write_back, &mutation.kind) {
             (Some(_), Kind::Make(request)) => to_recall.extend([Ino(request.parent)]),
             (Some(write_back), _) => to_recall.extend(write_back.delegation),

@@ -15,8 +15,11 @@ use crate::record::{Inode, TYPE, WriteBackProgress};
 use crate::transaction::{Abort, Records, Transaction, WriteSet};
 use crate::{Errno, Key, content, file_locks, namespace, orphans, quota};
 
+/// The room that an inode quota must have: the inode numbers that come with a delegation.
+const INODES_ROOM_MIN: i64 = 4096;
+
 /// Delegates a directory or a regular file to the requesting session.
-pub fn begin(t: &mut Transaction<'_>, ino: Ino) -> Result<(), Abort> {
+pub fn begin(t: &mut Transaction<'_>, ino: Ino, allows_inode_quota: bool) -> Result<(), Abort> {
     let mut inode = t.inode(ino)?;
     if !matches!(inode.mode & TYPE, libc::S_IFDIR | libc::S_IFREG) {
         return Err(Errno::ENOTDIR.into());
@@ -25,7 +28,8 @@ pub fn begin(t: &mut Transaction<'_>, ino: Ino) -> Result<(), Abort> {
         return Err(Errno::ENOENT.into());
     }
     // A mount that creates files locally can neither apply default ACLs nor enforce inode quotas.
-    if inode.has_xattrs || !quota::has_unlimited_inodes(t, inode.quota)? {
+    let room = allows_inode_quota.then_some(INODES_ROOM_MIN);
+    if inode.has_xattrs || !quota::has_inodes(t, inode.quota, room)? {
         return Err(Errno::EOPNOTSUPP.into());
     }
     inode.delegated = t.records().session();

@@ -51,7 +51,8 @@ pub fn execute(
 }
 
 fn dispatch(t: &mut Transaction<'_>, mutation: Mutation, next_ino: Ino) -> Result<Output, Abort> {
-    let Mutation { kind, now_ns: now, session, partitions, expired, .. } = mutation;
+    let Mutation { kind, now_ns: now, session, partitions, expired, allows_inode_quota, .. } =
+        mutation;
     let expired = expired.as_ref();
     let partition = next_ino.partition();
     Ok(match kind {
@@ -99,7 +100,7 @@ fn dispatch(t: &mut Transaction<'_>, mutation: Mutation, next_ino: Ino) -> Resul
         Kind::ReserveQuota(request) => Granted(grants::reserve(t, now, request)?).into(),
         Kind::ExpireGrants => grants::expire(t, now, expired)?.into(),
         Kind::Delegate(ino) => {
-            delegation::begin(t, ino)?;
+            delegation::begin(t, ino, allows_inode_quota)?;
             InodeNumbers { first: next_ino }.into()
         }
         Kind::ReturnDelegation(ino) => delegation::end(t, ino, t.records().session())?.into(),

@@ -39,6 +39,8 @@ pub struct Conditions {
     /// Inline data above which cold files are packed.
     pub inline_bytes_max: u64,
     pub orphan_report_age: Option<Duration>,
+    /// The sender reads a snapshot, which may have quotas that were removed since.
+    pub is_for_snapshot: bool,
 }
 
 /// The inode that a query is about, if its reply is cacheable.
@@ -125,7 +127,10 @@ pub fn run_query(source: &Source<'_>, query: ReadOnly) -> Result<Reply, Abort> {
         ReadOnly::Quota(ino) => {
             Reply::Quota(Some(Ino(quota_of(view, ino)?)).filter(|ino| ino.0 != 0))
         }
-        ReadOnly::QuotaShare(directory) => Reply::QuotaShare(quota_share(view, directory)?),
+        ReadOnly::QuotaShare(directory) => Reply::QuotaShare(match quota_share(view, directory)? {
+            None if conditions.is_for_snapshot => crate::quota::removed(view, directory)?,
+            share => share,
+        }),
         ReadOnly::CachedReplies => Reply::CachedReplies(cached_replies(source)?),
         ReadOnly::Inodes(from) => Reply::Inodes(inodes(source.snapshot, from)?),
         ReadOnly::Orphans(from) => {

@@ -15,7 +15,7 @@ use curve_wire::file::lower_limit;
 use curve_wire::file::mutation::{Kind, Mutation};
 use curve_wire::proto::{QuotaCeiling, QuotaShare, SetQuota};
 
-use crate::key::of_partition;
+use crate::key::{VersionKey, of_partition};
 use crate::record::Ceiling;
 use crate::record::{Inode, Quota, TYPE};
 use crate::transaction::{Abort, Records, Transaction};
@@ -76,15 +76,18 @@ fn usage(t: &Transaction<'_>, ino: Ino, inode: &Inode) -> Result<Usage, Abort> {
     })
 }
 
-/// Decides whether the xattrs that a mutation sets are charged. The leader logs its decision, so
-/// that it applies to clients of every version, and every replica applies the same.
-pub fn mark_xattrs(mutation: &mut Mutation, feature_level: u32) {
+/// Decides whether the xattrs that a mutation sets are charged, and whether an inode quota allows a
+/// delegation. The leader logs its decision, so that it applies to clients of every version, and
+/// every replica applies the same.
+pub fn mark_for_level(mutation: &mut Mutation, feature_level: u32) {
+    mutation.allows_inode_quota = matches!(mutation.kind, Kind::Delegate(_))
+        && Feature::ClaimInodeLimits.is_enabled_at(feature_level);
     match &mut mutation.kind {
         Kind::SetXattr(request) => {
             request.is_charged = Feature::XattrQuota.is_enabled_at(feature_level);
         }
         Kind::Batch(members) => {
-            members.iter_mut().for_each(|member| mark_xattrs(member, feature_level));
+            members.iter_mut().for_each(|member| mark_for_level(member, feature_level));
         }
         _ => {}
     }
@@ -261,14 +264,20 @@ fn add(t: &mut Transaction<'_>, directory: u64, change: Usage) -> Result<(), Abo
     Err(Errno::ELOOP.into())
 }
 
-/// Whether this partition has a share of every enclosing quota, and none of them limits inodes.
-pub fn has_unlimited_inodes(t: &Transaction<'_>, mut directory: u64) -> Result<bool, Abort> {
+/// Whether this partition has a share of every enclosing quota, each of which is unlimited or has
+/// `room` for that many inodes.
+pub fn has_inodes(
+    t: &Transaction<'_>,
+    mut directory: u64,
+    room: Option<i64>,
+) -> Result<bool, Abort> {
+    let fits = |it: &Quota| it.inodes_max == 0 || room.is_some_and(|room| it.inodes_room >= room);
     for _ in 0..NESTED_MAX {
         if directory == 0 {
             return Ok(true);
         }
         match t.get(key(t.partition(), Ino(directory)))? {
-            Some(Quota { outer, inodes_max: 0, .. }) => directory = outer,
+            Some(share) if fits(&share) => directory = share.outer,
             _ => break,
         }
     }
@@ -346,6 +355,18 @@ pub fn remove(t: &mut Transaction<'_>, ino: Ino) -> Result<(), Abort> {
 /// The quota directory that applies to a file, or to a directory's contents; 0 if none.
 pub fn quota_of(records: &dyn Records, ino: Ino) -> Result<u64, Abort> {
     Ok(Transaction::new(records).inode(ino)?.quota)
+}
+
+/// The last limits of a removed directory of this partition, which snapshots keep.
+pub fn removed(records: &dyn Records, directory: Ino) -> Result<Option<QuotaShare>, Abort> {
+    let key = VersionKey::removed_quota(directory).stored_in(records.partition());
+    let share = |Quota { outer, bytes_max, inodes_max, .. }| QuotaShare {
+        outer,
+        bytes_max,
+        inodes_max,
+        ..QuotaShare::default()
+    };
+    Ok(Transaction::new(records).get(key)?.map(share))
 }
 
 /// This partition's share of a directory's quota.

@@ -61,7 +61,7 @@ impl MetaServer {
     /// garbage collection are sent to `gc_queue`.
     pub async fn start(
         opened: OpenDevice,
-        dir: PathBuf,
+        (dir, size): (PathBuf, Option<ByteSize>),
         cache: ByteSize,
         timing: Timing,
         read_policy: ReadPolicy,
@@ -69,7 +69,7 @@ impl MetaServer {
     ) -> Result<Self, HostError> {
         let OpenDevice { device, peer_key, feature_level, encryption, store, recovered, suspended } =
             opened;
-        let space = Arc::new(Space::of(dir.clone()));
+        let space = Arc::new(Space::of(dir.clone()).with_limit(size));
         let disk = space.clone();
         let tables = in_thread(move || Tables::open(&dir, cache.0, disk)).await;
         let tables = Arc::new(tables.map_err(HostError::Records)?);
@@ -197,6 +197,7 @@ impl DiskServer for MetaServer {
         *self.short.write() = ShortCopysets {
             full: select(|space| space.fill != DeviceFill::Room),
             exhausted: select(|space| space.is_exhausted),
+            headroom: copysets.iter().filter_map(|(id, it)| Some((*id, it.file_room?))).collect(),
         };
     }
 
@@ -227,6 +228,8 @@ pub struct MetaServerOptions {
     pub disk: DiskServerOptions,
     /// Directory of the LSM tree.
     pub records: PathBuf,
+    /// The most of its file system that this directory counts on.
+    pub records_size: Option<ByteSize>,
     /// Size of the LSM tree's block cache.
     pub cache: ByteSize,
     /// Receives partitions that need garbage collection or compaction, repeatedly until it is done.
@@ -238,7 +241,8 @@ pub async fn run(
     options: MetaServerOptions,
     shutdown: impl Future<Output = ()> + Send,
 ) -> Result<(), DiskServerError> {
-    let MetaServerOptions { disk, records, cache, gc_queue } = options;
+    let MetaServerOptions { disk, records, records_size, cache, gc_queue } = options;
+    let records = (records, records_size);
     let listeners = Listeners::bind(&disk).await?;
     let read_policy = disk.read_policy;
     let start = |opened| {

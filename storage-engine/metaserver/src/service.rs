@@ -134,9 +134,22 @@ impl FileService {
 
     /// Refuses what would grow the records, if this or another voter's disk is short of space.
     /// Returns the delegations to recall.
-    fn admit(&self, copyset: CopysetId, command: &mut Mutation) -> BTreeSet<Ino> {
+    fn admit(
+        &self,
+        (copyset, replica): (CopysetId, &Replica),
+        partition: ChunkKey,
+        command: &mut Mutation,
+    ) -> BTreeSet<Ino> {
         let fill = self.space.fill().max(self.short.read().fill(copyset));
-        admission::admit(command, fill)
+        let others = self.short.read().headroom.get(&copyset).copied();
+        let mut growth = replica.growth.lock();
+        let Some(headroom) = self.space.scarce_headroom().into_iter().chain(others).min() else {
+            growth.clear();
+            return admission::admit(command, fill, |_| true);
+        };
+        let records = replica.table().partition(partition.volume, partition.index.0 as u16);
+        let may_grow = |kind: &Kind| growth.admit(partition.volume, &records, kind, headroom);
+        admission::admit(command, fill, may_grow)
     }
 
     async fn propose(
@@ -189,9 +202,9 @@ impl FileService {
     ) -> Result<Bytes, ChunkError> {
         let lease = mutation.lease.take();
         let may_be_refused = !admission::has_invalid_xattr_name(&mutation);
-        let to_recall = self.admit(group.id(), &mut mutation);
+        let to_recall = self.admit((group.id(), replica), range.key, &mut mutation);
         mutation.session = writer.session.0;
-        crate::quota::mark_xattrs(&mut mutation, self.feature_level.load(Ordering::Relaxed));
+        crate::quota::mark_for_level(&mut mutation, self.feature_level.load(Ordering::Relaxed));
         if let Some(is_unsettled) = &mut turn {
             **is_unsettled = true;
         }
@@ -331,12 +344,13 @@ impl FileService {
         query: ReadOnly,
     ) -> Result<query::Response, ChunkError> {
         self.queries.inc();
-        request.snapshot.take_if(|_| !reads_tree(&query));
+        let is_for_snapshot = request.snapshot.take_if(|_| !reads_tree(&query)).is_some();
         let QueryRequest { partition, session, lease, snapshot, .. } = request;
         let subject = subject(&query);
         let is_scan = is_scan(&query);
         let is_point_read = matches!(query, ReadOnly::LookUp(..) | ReadOnly::Attributes(_));
-        let conditions = self.conditions(replica, partition, &query);
+        let conditions =
+            Conditions { is_for_snapshot, ..self.conditions(replica, partition, &query) };
         let own = replica.clone();
         let find = move || read_records(copyset, &own, &request, number, query, conditions);
         // Point reads run inline, as they do for mutations: a thread handoff would cost more.

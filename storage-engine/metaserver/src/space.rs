@@ -41,6 +41,8 @@ pub struct TreeSizes {
 
 pub struct Space {
     probe: Box<dyn Fn() -> io::Result<Disk> + Send + Sync>,
+    /// Bounds the headroom as the size of a disk would. Flushes and compactions may exceed it.
+    limit: Option<u64>,
     state: Mutex<State>,
     /// Set by `measure`, and lowered by every write in between. Negative inside the reserve.
     headroom: AtomicI64,
@@ -53,6 +55,8 @@ struct State {
     /// As of the last `measure`.
     disk: Disk,
     trees: TreeSizes,
+    /// The free space regardless of the limit.
+    whole_available: u64,
     /// Promised to the flushes in progress.
     flushing: u64,
     compaction: Option<Compaction>,
@@ -101,7 +105,11 @@ impl Space {
 
     pub fn new(probe: impl Fn() -> io::Result<Disk> + Send + Sync + 'static) -> Self {
         let (state, headroom, margin, was_full) = Default::default();
-        Self { probe: Box::new(probe), state, headroom, margin, was_full }
+        Self { probe: Box::new(probe), limit: None, state, headroom, margin, was_full }
+    }
+
+    pub fn with_limit(self, limit: Option<ByteSize>) -> Self {
+        Self { limit: limit.map(|limit| limit.0), ..self }
     }
 
     /// The disk as it would be without the output of the compaction in progress.
@@ -116,12 +124,17 @@ impl Space {
     /// Recomputes the headroom.
     pub fn measure(&self, trees: TreeSizes) -> io::Result<()> {
         let mut state = self.state.lock();
-        let disk = self.disk(&state)?;
+        let (whole, limit) = (self.disk(&state)?, self.limit.unwrap_or(u64::MAX));
+        let left = limit.saturating_sub(trees.total.saturating_sub(trees.unflushed));
+        let disk = Disk { size: whole.size.min(limit), available: whole.available.min(left) };
         let margin = (disk.size / 6).min(MARGIN_MAX);
         let needed = trees.unflushed + trees.largest + margin;
-        (state.disk, state.trees) = (disk, trees);
+        let headroom = |disk: Disk| disk.available.min(i64::MAX as u64) as i64 - needed as i64;
+        (state.disk, state.trees, state.whole_available) = (disk, trees, whole.available);
         self.margin.store(margin, Relaxed);
-        self.headroom.store(disk.available.min(i64::MAX as u64) as i64 - needed as i64, Relaxed);
+        // Records that are far beyond a new limit refuse new files, but not writes.
+        let limited = headroom(disk).max(-(margin as i64) / 8);
+        self.headroom.store(limited.min(headroom(whole)), Relaxed);
         Ok(())
     }
 
@@ -205,6 +218,11 @@ impl Space {
         }
     }
 
+    /// `None` unless the disk is at least nearly full.
+    pub fn scarce_headroom(&self) -> Option<u64> {
+        (self.fill() != RecordsFill::Ample).then(|| self.headroom.load(Relaxed).max(0) as u64)
+    }
+
     pub fn report(&self) -> RecordsDisk {
         let (fill, headroom) = (self.fill().into(), self.headroom.load(Relaxed).max(0) as u64);
         let State { disk: Disk { size, available }, trees, .. } = *self.state.lock();
@@ -213,7 +231,7 @@ impl Space {
 
     /// Whether inline data should move to blocks.
     pub fn is_short(&self) -> bool {
-        self.fill() != RecordsFill::Ample || self.state.lock().disk.available < INLINE_FREE_MIN
+        self.fill() != RecordsFill::Ample || self.state.lock().whole_available < INLINE_FREE_MIN
     }
 
     pub fn write_metrics(&self, out: &mut Exposition<'_>) -> std::fmt::Result {
@@ -238,5 +256,24 @@ impl Space {
     /// The inline data of a partition above which its cold files are packed.
     pub fn inline_bytes_max(&self) -> u64 {
         if self.is_short() { 0 } else { PARTITION_BYTES }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_limit_bounds_the_records_on_a_large_disk() {
+        let disk = Disk { size: 1 << 40, available: 1 << 39 };
+        let space = Space::new(move || Ok(disk)).with_limit(Some(ByteSize(3 << 30)));
+        let fill = |mib: u64| {
+            let trees = TreeSizes { total: mib << 20, largest: mib << 20, unflushed: 0 };
+            space.measure(trees).expect("measured");
+            space.fill()
+        };
+        let expected = [RecordsFill::Ample, RecordsFill::Nearly, RecordsFill::Full];
+        assert_eq!([500, 1200, 1300].map(fill), expected);
+        assert_eq!((fill(9000), space.report().size), (RecordsFill::Full, 3 << 30));
     }
 }

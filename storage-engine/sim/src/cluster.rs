@@ -206,7 +206,8 @@ async fn run_metaserver(disk: DiskServerOptions, records: PathBuf) -> Result<(),
     }
     let (gc_queue, due) = mpsc::channel(1);
     tokio::spawn(curve_fs::run_background_work(mds, disk.name.clone(), due));
-    let options = MetaServerOptions { disk, records, cache: ByteSize(1 << 20), gc_queue };
+    let options =
+        MetaServerOptions { disk, records, records_size: None, cache: ByteSize(1 << 20), gc_queue };
     curve_metaserver::run(options, std::future::pending()).await
 }
 

@@ -152,12 +152,13 @@ impl ChunkMap {
 
     /// Allocated blocks per volume; a shared block counts for each volume.
     pub fn blocks_by_volume(&self) -> BTreeMap<VolumeId, u64> {
-        let blocks = |(id, volume): (&VolumeId, &Volume)| {
-            let in_tables = volume.pages.values().map(|page| u64::from(page.summary().blocks));
-            let in_memory = self.overlays.range(all_of(*id)).map(|(_, it)| it.len() as u64);
-            (*id, in_tables.chain(in_memory).sum())
-        };
-        self.volumes.iter().map(blocks).collect()
+        self.volumes.keys().map(|id| (*id, self.blocks_of(*id))).collect()
+    }
+
+    pub fn blocks_of(&self, id: VolumeId) -> u64 {
+        let pages = self.volumes.get(&id).into_iter().flat_map(|volume| volume.pages.values());
+        let in_memory = self.overlays.range(all_of(id)).map(|(_, it)| it.len() as u64);
+        pages.map(|page| u64::from(page.summary().blocks)).chain(in_memory).sum()
     }
 
     fn pages_mut(&mut self, volume: VolumeId) -> &mut BTreeMap<u32, Arc<Page>> {

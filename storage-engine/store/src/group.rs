@@ -500,6 +500,12 @@ impl Group {
         Ok(chunks.blocks_by_volume())
     }
 
+    /// The allocated blocks of these volumes; 0 if the group was removed.
+    pub fn blocks_of(&self, volumes: &[VolumeId]) -> u64 {
+        let chunks = self.inner.space.current_chunks();
+        chunks.map_or(0, |chunks| volumes.iter().map(|id| chunks.blocks_of(*id)).sum())
+    }
+
     /// Counts the blocks that overlap the range and whose overwrite would free nothing.
     pub fn unowned_blocks(
         &self,

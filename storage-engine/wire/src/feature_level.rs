@@ -106,6 +106,11 @@ pub enum Feature {
     RetiredKeys,
     /// A `host` pool may provision the capacity that it reaches by giving up distinct zones.
     UnequalZones,
+    /// New file claims have an inode quota, and one with ample room allows delegations.
+    ClaimInodeLimits,
+    /// Backups of files have the quotas of inner directories, and metadata copies have the settings
+    /// of the trash and their own schedule.
+    CopiedSettings,
 }
 
 impl Feature {
@@ -153,7 +158,7 @@ impl Feature {
             Self::DeviceGrowth
             | Self::RecordedRestores
             | Self::RetiredKeys
-            | Self::UnequalZones => 3,
+            | Self::UnequalZones | Self::ClaimInodeLimits | Self::CopiedSettings => 3,
         }
     }
 

@@ -241,6 +241,17 @@ fn a_chunkserver_requests_memory_for_its_disk_and_makes_that_its_target() {
 }
 
 #[test]
+fn the_size_of_a_metaserver_bounds_its_records_in_a_directory_of_the_node() {
+    let storage = json!({"hostPath": "/var/lib/curve", "size": "5Gi"});
+    let cluster = validated_with(json!({"metaserver": {"storage": storage}}));
+    let actual = built(&cluster, &[bound(&[]), bound(&[]), bound(&[])], AddressFamily::V4);
+    let container =
+        &actual["StatefulSet demo-metaserver"]["spec"]["template"]["spec"]["containers"];
+    let limit = json!({"name": "CURVE_RECORDS_SIZE", "value": "4294967296"});
+    assert!(container[0]["env"].as_array().expect("a list").contains(&limit));
+}
+
+#[test]
 fn servers_are_critical_request_their_memory_and_return_to_a_node_under_pressure() {
     let cluster = validated_with(json!({"mds": {"resources": {"requests": {"cpu": "1"}}}}));
     let actual = built(&cluster, &[bound(&[]), bound(&[])], AddressFamily::V4);

@@ -244,6 +244,13 @@ fn container(cluster: &ValidatedCluster, set: &ValidatedSet, family: AddressFami
         SetRole::Metaserver | SetRole::Chunkserver { .. } => {
             env.push(json!({"name": "CURVE_ZONE_FILE", "value": format!("{POD_INFO_DIR}/zone")}));
             env.extend(memory_target(cluster));
+            // No volume bounds the records in a directory of the node.
+            if let (SetRole::Metaserver, ValidatedStorage::HostPath { size, .. }) =
+                (&set.role, &set.storage)
+            {
+                let size = size.0.saturating_sub(METASERVER_LOG_SIZE.0);
+                env.push(json!({"name": "CURVE_RECORDS_SIZE", "value": size.to_string()}));
+            }
             mounts.push(json!({"name": "pod", "mountPath": POD_INFO_DIR, "readOnly": true}));
             // From version 1.35, Kubernetes copies the node's zone to this label. It is the only
             // source for servers of version 0.1.0.

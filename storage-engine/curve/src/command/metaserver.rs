@@ -29,6 +29,9 @@ pub struct Args {
     /// Directory of the metadata database (inodes, directory entries). The Raft log is on --device.
     #[arg(long, value_name = "DIR")]
     records: PathBuf,
+    /// Space that the database may take, including its reserve. [default: its whole file system]
+    #[arg(long, value_name = "SIZE", env = "CURVE_RECORDS_SIZE")]
+    records_size: Option<ByteSize>,
     /// Size of the metadata read cache. Heavy file creation uses up to 300 MiB more.
     #[arg(long, value_name = "SIZE", default_value = "128MiB")]
     cache: ByteSize,
@@ -42,7 +45,7 @@ fn cache_for(memory_target: ByteSize) -> ByteSize {
 }
 
 pub fn run(args: Args) -> Result<()> {
-    let Args { disk, records, cache, memory_target } = args;
+    let Args { disk, records, records_size, cache, memory_target } = args;
     let cache = memory_target.map_or(cache, cache_for);
     lifetime::run_role(async {
         let stop = lifetime::stop_signal()?;
@@ -53,7 +56,7 @@ pub fn run(args: Args) -> Result<()> {
         let mds = MdsClient::connect(&disk.mds, Certificates::load(&disk.tls_dir)?)?;
         let (gc_queue, due) = mpsc::channel(1);
         let gc = curve_fs::run_background_work(mds, disk.name.clone(), due);
-        let options = MetaServerOptions { disk, records, cache, gc_queue };
+        let options = MetaServerOptions { disk, records, records_size, cache, gc_queue };
         tokio::select! {
             // The scheduler returns when the server does, and must not hide the server's result.
             biased;

@@ -35,6 +35,7 @@ pub fn heartbeat_response(
         scrubs: scrub_orders(view, device),
         feature_level: state.feature_level,
         encryption: state.encryption.into(),
+        file_volumes: state.volumes.file_data().map(WireId::to_wire).collect(),
         ..Default::default()
     };
     // A copyset's leader knows only its own device's usage, so tell it about full followers.
@@ -55,6 +56,7 @@ pub fn heartbeat_response(
             full: fill != proto::DeviceFill::Room || records >= proto::RecordsFill::Full,
             fill: fill.into(),
             credit,
+            file_room: crate::file_room::of_copyset(view, copyset),
             exhausted: records == proto::RecordsFill::Exhausted,
             split_from: pending_parent(view, device, id, copyset).unwrap_or_default().0,
             first_members: copyset.first_members,

@@ -200,3 +200,43 @@ fn the_bytes_left_to_rebuild_fall_as_the_snapshot_arrives() {
         assert_eq!(left(&cluster), (1, expected));
     }
 }
+
+#[test]
+fn files_and_block_volumes_leave_each_other_their_space() {
+    let with_files = |volume_size| {
+        let mut cluster = Cluster::new(100).with_volume(7, volume_size).storing(6 * GIB);
+        cluster.state.volumes.add_file_data(volume(8), POOL);
+        for n in 1..=3 {
+            cluster.soft_state.file_room.on_report(&cluster.state, device(n), 6 * GIB);
+        }
+        cluster
+    };
+    let cluster = with_files(10 * GIB);
+    let orders = crate::plan::heartbeat_response(cluster.view(), device(1), 0, 1);
+    assert_eq!(orders.host[0].file_room, Some(3 * GIB));
+    assert_eq!(orders.file_volumes, [volume(8).to_wire()]);
+    assert_eq!(room(cluster.view(), POOL, 19 * GIB), Some(3 * GIB - (1 << 20)));
+    assert_eq!(cluster_status(cluster.view(), &[]).pools[0].provisioned_limit, 13 * GIB);
+
+    let create = |name: &str, size| {
+        let (volume_id, name) = (volume(9).to_wire(), name.to_owned());
+        let pool = "default".to_owned();
+        Kind::CreateVolume(log::CreateVolume { volume_id, name, pool, size, ..Default::default() })
+    };
+    let resize =
+        |size| Kind::ResizeVolume(log::ResizeVolume { volume_id: volume(7).to_wire(), size });
+    for (kind, fits) in [
+        (create("new", 3 * GIB), true),
+        (create("new", 4 * GIB), false),
+        (create("v7", 10 * GIB), true),
+        (resize(13 * GIB), true),
+        (resize(14 * GIB), false),
+    ] {
+        let capacity = crate::file_room::capacity(cluster.view());
+        assert_eq!(cluster.state.check_provisioning(capacity, &kind).is_ok(), fits, "{kind:?}");
+    }
+
+    let cluster = with_files(13 * GIB);
+    assert_eq!(room(cluster.view(), POOL, 19 * GIB), Some(0));
+    assert!(cluster.health().1.iter().any(|it| it.contains("no room for more file data")));
+}

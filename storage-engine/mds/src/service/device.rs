@@ -144,6 +144,10 @@ impl MdsDevice for Service {
         self.0.soft_state().growths.insert(id, beat.growth);
         self.0.peers.discovery.record(id, &beat.listen_metrics);
         self.record_heartbeat(id, heartbeat);
+        if let Some(bytes) = beat.file_bytes {
+            let state = self.0.state.read();
+            self.0.soft_state().file_room.on_report(&state, id, bytes);
+        }
         let term = self.0.state.read().term_of_cluster(term);
         super::state_copy::refresh(&self.0);
         let peer_key = self.peer_key();

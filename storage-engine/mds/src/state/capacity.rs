@@ -39,9 +39,22 @@ pub struct Capacity<'a> {
     pub(super) copysets: &'a Copysets,
     pub(super) volumes: &'a Volumes,
     pub(super) feature_level: u32,
+    /// The file data on each device. Only the leader knows it, so no command may depend on it.
+    pub(super) file_bytes: Option<&'a BTreeMap<DeviceId, u64>>,
 }
 
-impl Capacity<'_> {
+impl<'a> Capacity<'a> {
+    pub fn without(self, file_bytes: &'a BTreeMap<DeviceId, u64>) -> Self {
+        Self { file_bytes: Some(file_bytes), ..self }
+    }
+
+    /// The usable bytes that no pool claims, for each device on which some pool does.
+    pub fn unprovisioned(&self) -> BTreeMap<DeviceId, u64> {
+        let claims = self.claims(None);
+        let claimed = claims.iter().filter(|(_, bytes)| **bytes > 0);
+        claimed.map(|(device, _)| (*device, self.usable(*device, &claims))).collect()
+    }
+
     /// Sum of the sizes of a pool's volumes, including those being deleted. Snapshots share blocks
     /// with their volumes and are not counted; neither are file systems, but their shared caches
     /// are.
@@ -64,7 +77,7 @@ impl Capacity<'_> {
     /// Bytes that a pool can store, before replication; 0 while it has no copysets.
     pub fn logical(&self, pool: PoolId) -> u64 {
         if let Some(local) = self.pools.get(&pool).filter(|pool| pool.is_local()) {
-            let claims = self.claims_of_others(pool);
+            let claims = self.claims(Some(pool));
             let devices = self.devices.iter().filter(|(_, device)| device.suits(local));
             return devices.map(|(id, _)| self.usable(*id, &claims)).fold(0, u64::saturating_add);
         }
@@ -97,7 +110,7 @@ impl Capacity<'_> {
 
     /// The devices that have replicas of the pool.
     pub fn device_shares(&self, pool: PoolId) -> BTreeMap<DeviceId, DeviceShare> {
-        let claims = self.claims_of_others(pool);
+        let claims = self.claims(Some(pool));
         let share = |(device, shards): (DeviceId, u32)| {
             (device, DeviceShare { usable: self.usable(device, &claims), shards })
         };
@@ -106,7 +119,7 @@ impl Capacity<'_> {
 
     /// The bytes that a local pool can still provision on each device.
     pub fn local_rooms(&self, pool: PoolId) -> BTreeMap<DeviceId, u64> {
-        let claims = self.claims_of_others(pool);
+        let claims = self.claims(Some(pool));
         let provisioned = self.provisioned_on_devices(pool);
         let percent = u128::from(self.pools[&pool].overcommit_percent);
         let room = |device: &DeviceId| {
@@ -120,13 +133,18 @@ impl Capacity<'_> {
     fn usable(&self, device: DeviceId, claims: &BTreeMap<DeviceId, u128>) -> u64 {
         let capacity = self.devices.get(&device).map_or(0, |device| device.capacity);
         let usable = u128::from(capacity) * USABLE_PERCENT / 100;
-        usable.saturating_sub(claims.get(&device).copied().unwrap_or(0)) as u64
+        let taken = claims.get(&device).copied().unwrap_or(0) + u128::from(self.files_on(device));
+        usable.saturating_sub(taken) as u64
     }
 
-    /// The bytes that all other pools claim on each device.
-    fn claims_of_others(&self, pool: PoolId) -> BTreeMap<DeviceId, u128> {
+    fn files_on(&self, device: DeviceId) -> u64 {
+        self.file_bytes.and_then(|all| all.get(&device)).copied().unwrap_or(0)
+    }
+
+    /// The bytes that the pools claim on each device.
+    fn claims(&self, except: Option<PoolId>) -> BTreeMap<DeviceId, u128> {
         let mut claims: BTreeMap<DeviceId, u128> = BTreeMap::new();
-        for (id, other) in self.pools.iter().filter(|(id, _)| **id != pool) {
+        for (id, other) in self.pools.iter().filter(|(id, _)| Some(**id) != except) {
             let percent = u128::from(other.overcommit_percent);
             if other.is_local() {
                 for (device, bytes) in self.provisioned_on_devices(*id) {
@@ -158,7 +176,7 @@ impl Capacity<'_> {
     }
 
     /// Number of the pool's shards that have a replica on each device.
-    fn shards_on_devices(&self, pool: PoolId) -> BTreeMap<DeviceId, u32> {
+    pub fn shards_on_devices(&self, pool: PoolId) -> BTreeMap<DeviceId, u32> {
         let mut shards = BTreeMap::new();
         for (_, copyset) in self.copysets.of_pool(pool) {
             for voter in &copyset.voters {
@@ -206,9 +224,11 @@ impl Capacity<'_> {
             return Ok(());
         }
         let found = &self.pools[&pool];
+        let has_files = self.shards_on_devices(pool).keys().any(|id| self.files_on(*id) > 0);
+        let files = if has_files { ", which is what the data of file systems leaves" } else { "" };
         let message = format!(
             "pool {:?} is full: {} requested, but {} of {} are already provisioned; the limit is \
-             {} % (overcommit_percent) of its capacity of {}",
+             {} % (overcommit_percent) of its capacity of {}{files}",
             found.name,
             ByteSize(more),
             ByteSize(provisioned),

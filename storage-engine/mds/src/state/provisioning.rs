@@ -4,14 +4,15 @@
 use curve_types::{ByteSize, CHUNK_SIZE, Epoch, PoolId, VOLUME_SIZE_MAX, VolumeId};
 use curve_wire::feature_level::{FILE_SYSTEM_FORMAT_1, Feature};
 use curve_wire::policy::tenant_name;
-use curve_wire::proto::{DataPolicy, Origin, TenantUsage};
+use curve_wire::proto::{DataPolicy, Origin, TenantUsage, policy_change};
 
 use super::Tenants;
 use super::limits::{load_limits, validate_limits};
 use super::refusal::{Applied, device_id, done, validate_name, volume_id};
 use super::tenants::total_charge;
 use super::volumes::DATA_SIZE;
-use super::{FileSystem, PendingRestore, Reason, Refusal, State, Volume, VolumeKind};
+use super::{Capacity, FileSystem, PendingRestore, Reason, Refusal, State, Volume, VolumeKind};
+use crate::log::command::Kind;
 use crate::log::{self, WireId, answer, ids_to_wire};
 
 /// Smallest volume. A file system needs about that much anyway.
@@ -20,6 +21,35 @@ const VOLUME_SIZE_MIN: u64 = 1 << 20;
 const SECTOR: u64 = 512;
 
 impl State {
+    /// Refuses a command that provisions more than `capacity` has left. The leader calls this before
+    /// it logs the command, and leaves every other refusal to the command itself.
+    pub fn check_provisioning(&self, capacity: Capacity<'_>, kind: &Kind) -> Result<(), Refusal> {
+        let live = |id| self.volumes.live(volume_id(id).ok()?).ok();
+        let check = || match kind {
+            Kind::CreateVolume(create) if self.volumes.by_name(&create.name).is_none() => {
+                let (_, volume) = self.plan_volume(create.clone(), 0).ok()?;
+                capacity.check_ready(volume.pool).ok()?;
+                // The placement of a new local volume has checked its disk.
+                let is_placed = self.pools[&volume.pool].is_local() && volume.source().is_none();
+                (!is_placed).then(|| capacity.check_growth(&volume, volume.size))
+            }
+            Kind::ResizeVolume(resize) => {
+                let volume = live(&resize.volume_id).filter(|it| it.is_block())?;
+                let more = resize.size.checked_sub(volume.size).filter(|more| *more > 0)?;
+                validate_size(resize.size).ok().map(|()| capacity.check_growth(volume, more))
+            }
+            Kind::ChangePolicy(log::ChangePolicy { volume_id, change: Some(change) }) => {
+                let Some(policy_change::Kind::Cache(new)) = &change.kind else { return None };
+                let old = live(volume_id)?.policy().and_then(|policy| policy.cache.as_ref());
+                let old_size = old.filter(|old| old.pool == new.pool).map_or(0, |old| old.size);
+                let more = new.size.checked_sub(old_size).filter(|more| *more > 0)?;
+                Some(capacity.check_room(self.pools.resolve_replicated(&new.pool).ok()?, more))
+            }
+            _ => None,
+        };
+        check().unwrap_or(Ok(()))
+    }
+
     /// Succeeds with the existing id if the same volume was created before.
     pub(super) fn create_volume(&mut self, create: log::CreateVolume, now_ms: u64) -> Applied {
         let device = create.device.clone();

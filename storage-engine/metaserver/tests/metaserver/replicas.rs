@@ -113,8 +113,14 @@ impl Rig {
         let (records, cache) = (node.records.path().to_owned(), ByteSize(8 << 20));
         // No garbage collector runs.
         let (gc_queue, _) = mpsc::channel(1);
-        let start =
-            MetaServer::start(opened, records, cache, timing(), ReadPolicy::Lease, gc_queue);
+        let start = MetaServer::start(
+            opened,
+            (records, None),
+            cache,
+            timing(),
+            ReadPolicy::Lease,
+            gc_queue,
+        );
         let server = start.await?;
         server.addresses().replace(1, addresses);
         let server = Arc::new(server);

@@ -5,6 +5,7 @@ mod content;
 mod copy;
 mod delegation;
 mod free_blocks;
+mod growth;
 mod inline;
 mod locks;
 mod memory;

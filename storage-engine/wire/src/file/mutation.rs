@@ -171,6 +171,8 @@ pub struct Mutation {
     pub partitions: u32,
     /// The leader's decision on timeouts. Without one, they go by `now_ns`.
     pub expired: Option<proto::Expired>,
+    /// The leader's decision that an inode quota with ample room does not prevent a delegation.
+    pub allows_inode_quota: bool,
 }
 
 impl Mutation {
@@ -185,6 +187,7 @@ impl Mutation {
             intent: None,
             partitions: 0,
             expired: None,
+            allows_inode_quota: false,
         }
     }
 }

@@ -268,6 +268,8 @@ fn operations_keep_their_bytes() {
     check_mutation(Mutation::new(EndSession), "820200");
     check_mutation(Mutation::new(Batch(vec![Mutation::new(KeepLocks)])), "8a02050a03d20100");
     check_mutation(Mutation::new(Delegate(INO)), "980207");
+    let limited = Mutation { allows_inode_quota: true, ..Mutation::new(Delegate(INO)) };
+    check_mutation(limited, "980207f80b01");
     check_mutation(Mutation::new(ReturnDelegation(INO)), "a00207");
     check_mutation(Mutation::new(RevokeDelegation(INO, SessionId(3))), "2803a00207");
     check_mutation(Mutation::new(Recall(INO)), "a80207");
@@ -330,6 +332,7 @@ fn the_context_of_a_mutation_keeps_its_bytes() {
         WriteBack { number: 5, at_ns: 6, ino: INO, delegation: Some(Ino(8)), skips_recall: true };
     let mutation = Mutation {
         expired: None,
+        allows_inode_quota: false,
         kind: Kind::KeepLocks,
         now_ns: 1,
         session: 2,
@@ -405,4 +408,12 @@ fn the_failures_of_a_mutation_keep_their_bytes() {
     ] {
         check_response(&Response::failed(failure), expected);
     }
+}
+
+#[test]
+fn the_settings_in_a_metadata_copy_keep_their_bytes() {
+    let trash = Some(proto::Trash { retention_secs: 5, on_delete: true });
+    let schedule = Some(proto::CopySchedule { every_secs: 6, keep: 7 });
+    let copy = proto::MetadataCopy { trash, schedule, ..Default::default() };
+    assert_eq!(prost::Message::encode_to_vec(&copy), [0x6a, 4, 8, 5, 16, 1, 0x72, 4, 8, 6, 16, 7]);
 }

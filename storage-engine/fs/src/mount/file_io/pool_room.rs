@@ -1,4 +1,4 @@
-//! Decides whether the data pool has room for buffered writes. Volumes and other mounts fill it
+//! Decides whether the data pool has room for buffered writes. Other mounts fill it
 //! too, so nothing can be reserved. Instead, writes become synchronous well before it is full.
 
 use std::time::Duration;

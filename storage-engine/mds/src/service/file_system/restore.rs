@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 
 use curve_bucket::{Bucket, find_copies};
 use curve_types::VolumeId;
-use curve_wire::feature_level::FILE_SYSTEM_FORMAT_1;
+use curve_wire::feature_level::{FILE_SYSTEM_FORMAT_1, Feature};
 use curve_wire::pki::Role;
 use curve_wire::proto::{
     self, CopySchedule, DataPolicy, FileSystemRestore, MetadataCopy, RestoreFileSystemRequest,
@@ -44,7 +44,11 @@ impl Service {
         let source = Some(source.trim()).filter(|source| !source.is_empty()).unwrap_or(&name);
         let at = bucket::plan_new(bucket.unwrap_or_default(), self.feature_level())?;
         let copies = find_copies(&at, source).await.map_err(unusable)?;
-        let copy = choose(copies.clone(), source, copy)?;
+        let mut copy = choose(copies.clone(), source, copy)?;
+        let (trash, schedule) = (copy.trash, copy.schedule.filter(|it| it.validate().is_ok()));
+        if !Feature::CopiedSettings.is_enabled_at(self.feature_level()) {
+            (copy.trash, copy.schedule) = (None, None);
+        }
         let key = self.key_of_copy(&copy, &copies).await?;
         let at = proto::Bucket { layout: copy.layout, origin: copy.origin.clone(), ..at };
         if takes_over {
@@ -60,7 +64,8 @@ impl Service {
             ..FileSystemRestore::default()
         };
         let policy = DataPolicy {
-            copies: Some(CopySchedule::default_for(false)),
+            copies: schedule.or(Some(CopySchedule::default_for(false))),
+            trash,
             restore: Some(restore),
             ..DataPolicy::default()
         };

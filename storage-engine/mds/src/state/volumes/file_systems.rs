@@ -32,6 +32,19 @@ pub struct FileSystem {
 }
 
 impl Volumes {
+    /// The live volumes that store the data of file systems.
+    pub fn file_data(&self) -> impl Iterator<Item = VolumeId> {
+        self.index.file_data.values().copied()
+    }
+
+    #[cfg(test)]
+    pub fn add_file_data(&mut self, id: VolumeId, pool: PoolId) {
+        self.add(
+            id,
+            Volume::empty("files".into(), super::VolumeKind::FileData, pool, DATA_SIZE, 0),
+        );
+    }
+
     /// A live file system.
     pub fn file_system_by_name(&self, name: &str) -> Option<(VolumeId, &Volume)> {
         self.named(&self.index.file_systems, name)

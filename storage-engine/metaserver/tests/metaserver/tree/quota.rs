@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use curve_metaserver::{
-    Errno, GRANT_TIMEOUT_NS, ORPHAN_TIMEOUT_NS, attributes, list, mark_xattrs, orphans, xattr,
+    Errno, GRANT_TIMEOUT_NS, ORPHAN_TIMEOUT_NS, attributes, list, mark_for_level, orphans, xattr,
 };
 use curve_types::Ino;
 use curve_wire::proto::{
@@ -38,7 +38,7 @@ fn set_xattr(
         SetXattr { ino: ino.0, name, value, is_charged: level < 2, ..SetXattr::default() };
     let batch = Kind::Batch(Mutations { mutations: vec![Kind::SetXattr(request).into()] });
     let mut batch = Mutation::from(batch).into();
-    mark_xattrs(&mut batch, level);
+    mark_for_level(&mut batch, level);
     done(memory.execute(batch.into()).replies.remove(0)).map(drop)
 }
 

@@ -75,6 +75,7 @@ impl From<Mutation> for proto::Mutation {
             remote_records: intent.map_or_else(Vec::new, |intent| intent.remote_records),
             partitions: mutation.partitions,
             expired: mutation.expired,
+            allows_inode_quota: mutation.allows_inode_quota,
             kind: encode_kind(kind),
         }
     }
@@ -100,6 +101,7 @@ impl From<proto::Mutation> for Mutation {
             intent: nonzero(wire.intent).map(|id| Intent { id: IntentId(id), remote_records }),
             partitions,
             expired: wire.expired,
+            allows_inode_quota: wire.allows_inode_quota,
         }
     }
 }
