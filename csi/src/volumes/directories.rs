@@ -4,7 +4,7 @@ mod snapshots;
 
 use bytes::Bytes;
 use curve_client::{BlockError, MdsClient};
-use curve_fs::{FsError, MetadataClient};
+use curve_fs::{FsError, MetadataClient, resized_inodes_max};
 use curve_types::{Ino, VolumeId};
 use curve_wire::proto::{MakeFile, SetQuota};
 use nix::libc;
@@ -45,7 +45,8 @@ impl Attached {
         match self.0.quota(Ino(ino)).await? {
             Some(existing) => Ok(existing.bytes_max),
             None => {
-                let asked = SetQuota { ino, bytes_max: size, inodes_max: 0 };
+                let asked =
+                    SetQuota { ino, bytes_max: size, inodes_max: self.0.claim_inodes_max(size) };
                 self.0.set_quota(asked).await.map(|()| size)
             }
         }
@@ -76,8 +77,7 @@ impl Attached {
             return Ok(());
         }
         let ino = self.0.directory(&at.path()).await?;
-        // Keep any inode quota that an administrator has set.
-        let inodes_max = self.0.quota(ino).await?.map_or(0, |quota| quota.inodes_max);
+        let inodes_max = resized_inodes_max(&self.0.quota(ino).await?.unwrap_or_default(), size);
         self.0.set_quota(SetQuota { ino: ino.0, bytes_max: size, inodes_max }).await
     }
 

@@ -278,6 +278,8 @@ fn is_limited(ns: &str) -> Result<()> {
     let size = "df --block-size=1M --output=size /data | tail -n1";
     ensure!(kubectl::exec(ns, "whole", size)?.trim() == "256");
     ensure!(kubectl::exec(ns, "one", size)?.trim() == "32");
+    let files = "df --output=itotal /data | tail -n1";
+    ensure!(kubectl::exec(ns, "one", files)?.trim() == "8192");
     let fill = "dd if=/dev/zero of=/data/large bs=1M count=48 conv=fsync";
     let error = kubectl::exec(ns, "one", fill).expect_err("there is no room").to_string();
     ensure!(error.contains("Disk quota exceeded"), "{error}");
@@ -289,6 +291,7 @@ fn is_limited(ns: &str) -> Result<()> {
             found => Err(found.to_owned()),
         }
     })?;
+    ensure!(kubectl::exec(ns, "two", files)?.trim() == "16384");
     kubectl::exec(ns, "two", fill)?;
     for (quota, told) in [("8Mi", "quota 8 MiB is below current usage"), ("512Mi", "512Mi")] {
         let patch = format!(r#"{{"spec":{{"quota":"{quota}"}}}}"#);

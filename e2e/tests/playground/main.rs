@@ -8,6 +8,7 @@ mod bucket;
 mod caches;
 mod calls;
 mod catch_up;
+mod copies;
 mod crash;
 mod csi_sanity;
 mod csi_snapshot_metadata;

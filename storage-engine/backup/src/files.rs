@@ -32,7 +32,8 @@ use bytes::Bytes;
 use curve_fs::FsError;
 use curve_types::Ino;
 use curve_wire::proto::{
-    DirectoryEntry, FileAttributes, LinkFile, MakeFile, RemoveFile, SetAttributes, SetXattr, Slice,
+    DirectoryEntry, FileAttributes, LinkFile, MakeFile, RemoveFile, SetAttributes, SetQuota,
+    SetXattr, Slice,
 };
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio_util::task::AbortOnDropHandle;
@@ -60,6 +61,7 @@ trait Source: Send + Sync {
         ino: Ino,
         cookie: u64,
     ) -> Result<(Vec<DirectoryEntry>, Option<u64>), FsError>;
+    async fn limits(&self, snapshot: u64, ino: Ino) -> Result<SetQuota, FsError>;
     async fn target(&self, snapshot: u64, ino: Ino) -> Result<Bytes, FsError>;
     async fn xattrs(&self, snapshot: u64, ino: Ino) -> Result<Vec<(Bytes, Bytes)>, FsError>;
     async fn slices(&self, snapshot: u64, ino: Ino, of: Range<u64>) -> Result<Vec<Slice>, FsError>;
@@ -79,6 +81,7 @@ enum Change {
     Unlink(RemoveFile),
     Xattr(SetXattr),
     Attributes(SetAttributes),
+    Quota(SetQuota),
 }
 
 /// The tree that a backup reads.
@@ -120,7 +123,8 @@ async fn upload(
         let survey = survey::run(series, &intent, &options).await?;
         series.announce(&intent).await?;
         let (sender, steps) = mpsc::channel(STEPS_IN_FLIGHT);
-        let scan = scan::run(snapshot.clone(), survey.bases, sender);
+        let has_quotas = intent.manifest.tree.is_some_and(|tree| tree.version > 0);
+        let scan = scan::run(snapshot.clone(), has_quotas, survey.bases, sender);
         let store =
             store::run(series, &snapshot, &intent, survey.pages, options.checkpoint_len, steps);
         let stored = tokio::try_join!(scan, store);
@@ -159,7 +163,7 @@ impl Target for Nowhere {
 }
 
 pub async fn verify(series: &Series, manifest: &Manifest) -> Result<(), BackupError> {
-    extract::run(series, manifest, Arc::new(Nowhere), Ino::ROOT).await
+    extract::run(series, manifest, Arc::new(Nowhere), Ino::ROOT).await.map(drop)
 }
 
 /// A request that goes on while its owner waits for something else, so that it cannot time out for

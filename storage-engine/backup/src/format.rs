@@ -102,6 +102,9 @@ pub struct Tree {
     pub bytes_max: u64,
     #[prost(uint64, tag = "5")]
     pub inodes_max: u64,
+    /// 1 if the catalog has the quotas of inner directories, which needs feature level 3.
+    #[prost(uint32, tag = "6")]
+    pub version: u32,
 }
 
 /// A backup that has begun.

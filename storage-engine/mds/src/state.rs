@@ -126,7 +126,14 @@ impl State {
 
     pub fn capacity(&self) -> Capacity<'_> {
         let Self { devices, pools, copysets, volumes, .. } = self;
-        Capacity { devices, pools, copysets, volumes, feature_level: self.feature_level, file_bytes: None }
+        Capacity {
+            devices,
+            pools,
+            copysets,
+            volumes,
+            feature_level: self.feature_level,
+            file_bytes: None,
+        }
     }
 }
 

@@ -158,7 +158,9 @@ impl Feature {
             Self::DeviceGrowth
             | Self::RecordedRestores
             | Self::RetiredKeys
-            | Self::UnequalZones | Self::ClaimInodeLimits | Self::CopiedSettings => 3,
+            | Self::UnequalZones
+            | Self::ClaimInodeLimits
+            | Self::CopiedSettings => 3,
         }
     }
 

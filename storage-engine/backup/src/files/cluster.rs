@@ -12,7 +12,7 @@ use curve_fs::{FsError, MetadataClient, SnapshotError, SnapshotReader, TreeWrite
 use curve_types::{ByteSize, Ino};
 use curve_wire::feature_level::Feature;
 use curve_wire::proto::{
-    DirectoryEntry, FileAttributes, FileSnapshot, FileSystem, MakeFile, Origin, Slice,
+    DirectoryEntry, FileAttributes, FileSnapshot, FileSystem, MakeFile, Origin, SetQuota, Slice,
 };
 use tokio::time::{Instant, sleep};
 
@@ -225,7 +225,7 @@ impl Run<'_> {
             size: quota.bytes.saturating_sub(quota.hole_bytes),
             created_unix_ms: (snapshot.created_ns / 1_000_000).max(0) as u64,
             request_id: options.request_id.clone().unwrap_or_default(),
-            tree: Some(Tree { bytes_max, inodes_max, ..Tree::default() }),
+            tree: Some(Tree { bytes_max, inodes_max, version, ..Tree::default() }),
             key,
             ..Manifest::default()
         };
@@ -311,7 +311,8 @@ async fn fill(
     let work = async {
         let top = begin.await?;
         let files = extract::run(series, &backup.manifest, writer.clone(), top);
-        while_marked(series, backup, cancel, files).await?;
+        let mut flags = 0;
+        while_marked(series, backup, cancel, async { files.await.map(|top| flags = top) }).await?;
         match target.replaces {
             None => writer.commit().await?,
             Some(Replaced::Deleted) => writer.commit_and_delete_old().await?,
@@ -324,7 +325,7 @@ async fn fill(
                 }
             }
         }
-        Ok(())
+        Ok(writer.set_flags(top, flags).await?)
     };
     let result = work.await;
     let staging = writer.staging_path();
@@ -356,6 +357,10 @@ impl FileTarget {
         };
         let (bytes_max, inodes_max) = match (existing, self.replaces.is_some()) {
             (None, false) => (tree.bytes_max, tree.inodes_max),
+            // The default limit of a new claim must not keep out the files of an earlier one.
+            (Some(Some(quota)), true) if (1..tree.files).contains(&quota.inodes_max) => {
+                (quota.bytes_max, tree.inodes_max)
+            }
             (Some(Some(quota)), true) => (quota.bytes_max, quota.inodes_max),
             (Some(_), false) => {
                 return Err(self.refusal("exists: choose another path, or pass --overwrite"));
@@ -395,6 +400,10 @@ impl Source for SnapshotReader {
         Self::list(self, snapshot, ino, cookie).await
     }
 
+    async fn limits(&self, snapshot: u64, ino: Ino) -> Result<SetQuota, FsError> {
+        Self::limits(self, snapshot, ino).await
+    }
+
     async fn target(&self, snapshot: u64, ino: Ino) -> Result<Bytes, FsError> {
         Self::target(self, snapshot, ino).await
     }
@@ -426,6 +435,7 @@ impl Target for TreeWriter {
         match change {
             Change::Link(args) => self.link(args).await,
             Change::Unlink(args) => self.unlink(args).await,
+            Change::Quota(args) => self.set_quota(args).await,
             Change::Xattr(args) => self.set_xattr(args).await,
             Change::Attributes(args) => self.set_attributes(args).await,
         }

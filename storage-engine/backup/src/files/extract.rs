@@ -14,13 +14,13 @@ use std::sync::Arc;
 use bytes::Bytes;
 use curve_fs::FsError;
 use curve_types::Ino;
-use curve_wire::proto::{LinkFile, MakeFile, RemoveFile, SetAttributes, SetXattr};
+use curve_wire::proto::{LinkFile, MakeFile, RemoveFile, SetAttributes, SetQuota, SetXattr};
 use futures::future::Shared;
 use futures::{FutureExt, TryStreamExt};
 use tokio::sync::{mpsc, oneshot};
 
 use super::download::{self, Batch, Item};
-use super::format::{Node, PART_LEN, Xattr};
+use super::format::{Limits, Node, PART_LEN, Xattr};
 use super::links::Links;
 use super::{Budget, Change, STEPS_IN_FLIGHT, Target, Task, path_of};
 use crate::{BackupError, Manifest, Series};
@@ -40,13 +40,13 @@ enum Step {
 }
 
 /// Fills the empty directory `top`. Leaves out the files that are damaged, warns of each, and then
-/// fails.
+/// fails. Returns the flags of `top`, which must be renamed before it gets them.
 pub async fn run(
     series: &Series,
     manifest: &Manifest,
     target: Arc<dyn Target>,
     top: Ino,
-) -> Result<(), BackupError> {
+) -> Result<u32, BackupError> {
     let links = Links::new(manifest.tree.unwrap_or_default().linked_files);
     let links = links.map_err(BackupError::LinkTable)?;
     let (batch_sender, batches) = download::queue();
@@ -66,12 +66,16 @@ pub async fn run(
         open: Vec::new(),
         linking: VecDeque::new(),
         finishing: VecDeque::new(),
+        quotas: Vec::new(),
+        top_flags: 0,
         lost_page: None,
         damage: None,
     };
     let download = download::run(series, manifest, batch_sender);
     tokio::try_join!(download, creator.run(batches), finisher.run(steps))?;
-    finisher.damage.map_or(Ok(()), |(count, first)| Err(BackupError::Damaged { count, first }))
+    finisher
+        .damage
+        .map_or(Ok(finisher.top_flags), |(count, first)| Err(BackupError::Damaged { count, first }))
 }
 
 struct Creator {
@@ -132,6 +136,7 @@ impl Creator {
             target: node.target.clone(),
             ..MakeFile::default()
         };
+        let has_quota = node.quota.is_some();
         let create = async move {
             let ino = match parent {
                 None => top,
@@ -139,6 +144,12 @@ impl Creator {
                     target.make(MakeFile { parent: created(parent).await?.0, ..make }).await?
                 }
             };
+            if has_quota {
+                // Only an empty directory can get a quota. Its limits follow once it is complete.
+                target
+                    .change(Change::Quota(SetQuota { ino: ino.0, ..SetQuota::default() }))
+                    .await?;
+            }
             // Nothing waits for a file without data.
             let _ = sender.send(ino);
             Ok(ino)
@@ -180,6 +191,8 @@ struct Finisher<'a> {
     /// Requests that change the mtime of a directory, so they must end before it is finished.
     linking: VecDeque<Request>,
     finishing: VecDeque<Request>,
+    quotas: Vec<SetQuota>,
+    top_flags: u32,
     /// The path before a lost page, and why it is lost. The next path completes the report.
     lost_page: Option<(PathBuf, String)>,
     /// The number of reports, and the first.
@@ -206,6 +219,9 @@ impl Finisher<'_> {
         }
         self.close(0).await?;
         drain(&mut self.finishing, 0).await?;
+        for limits in take(&mut self.quotas) {
+            self.target.change(Change::Quota(limits)).await?;
+        }
         for flagged in self.links.flagged() {
             let (Ino(ino), flags) = flagged.map_err(BackupError::LinkTable)?;
             let set = SetAttributes { ino, flags: Some(flags), ..SetAttributes::default() };
@@ -290,6 +306,12 @@ impl Finisher<'_> {
                 self.target.change(Change::Unlink(remove)).await?;
                 continue;
             }
+            if let Some(Limits { bytes_max, inodes_max }) = node.quota {
+                self.quotas.push(SetQuota { ino: ino.0, bytes_max, inodes_max });
+            }
+            if node.depth == 0 {
+                self.top_flags = take(&mut node.flags);
+            }
             if node.is_directory() {
                 drain(&mut self.linking, 0).await?;
             } else if node.has_links {
@@ -323,8 +345,7 @@ async fn finish(
         accessed_ns: Some(node.accessed_ns),
         modified_ns: Some(node.modified_ns),
         drop_privileges: false,
-        // The top must still be renamed.
-        flags: (node.flags != 0 && node.depth > 0).then_some(node.flags),
+        flags: (node.flags != 0).then_some(node.flags),
     };
     target.change(Change::Attributes(set)).await
 }

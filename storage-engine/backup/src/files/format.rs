@@ -101,6 +101,18 @@ pub struct Node {
     pub target: Bytes,
     #[prost(message, repeated, tag = "17")]
     pub xattrs: Vec<Xattr>,
+    /// Of a directory below the top that has a quota. From version 1 of the tree.
+    #[prost(message, optional, tag = "18")]
+    pub quota: Option<Limits>,
+}
+
+/// 0 is unlimited.
+#[derive(Clone, Copy, PartialEq, Message)]
+pub struct Limits {
+    #[prost(uint64, tag = "1")]
+    pub bytes_max: u64,
+    #[prost(uint64, tag = "2")]
+    pub inodes_max: u64,
 }
 
 #[derive(Clone, PartialEq, Message)]
@@ -156,7 +168,7 @@ impl Record {
 }
 
 impl Node {
-    /// Without its place in the tree, its target and its extended attributes.
+    /// Without its place in the tree, its target, its extended attributes and its quota.
     pub fn of(inode: &FileAttributes) -> Self {
         let kind = inode.mode & libc::S_IFMT;
         Self {

@@ -11,13 +11,13 @@ use std::ops::Range;
 use bytes::Bytes;
 use curve_fs::FsError;
 use curve_types::Ino;
-use curve_wire::proto::{DirectoryEntry, FileAttributes, Slice};
+use curve_wire::proto::{DirectoryEntry, FileAttributes, SetQuota, Slice};
 use futures::{StreamExt, TryStreamExt, stream};
 use roaring::RoaringTreemap;
 use tokio::sync::{OwnedSemaphorePermit, mpsc};
 
 use super::base::Base;
-use super::format::{CHUNK_LEN_MAX, Chunk, Node, PART_LEN, Xattr};
+use super::format::{CHUNK_LEN_MAX, Chunk, Limits, Node, PART_LEN, Xattr};
 use super::{Budget, Snapshot, Task, path_of};
 use crate::BackupError;
 use crate::format::sha256;
@@ -70,6 +70,8 @@ struct OldPart {
 
 struct Scan {
     snapshot: Snapshot,
+    /// Whether the catalog gets the quotas of inner directories.
+    has_quotas: bool,
     bases: Vec<Base>,
     steps: mpsc::Sender<Step>,
     budget: Budget,
@@ -81,12 +83,13 @@ struct Scan {
 
 pub async fn run(
     snapshot: Snapshot,
+    has_quotas: bool,
     bases: Vec<Base>,
     steps: mpsc::Sender<Step>,
 ) -> Result<(), BackupError> {
     let top = snapshot.source.attributes(snapshot.id, snapshot.top).await?;
     let (budget, open, linked) = (Budget::new(), Vec::new(), RoaringTreemap::new());
-    let mut scan = Scan { snapshot, bases, steps, budget, open, linked };
+    let mut scan = Scan { snapshot, has_quotas, bases, steps, budget, open, linked };
     scan.visit(Bytes::new(), 0, top).await?;
     while let Some(DirectoryEntry { name, cookie, attributes, .. }) = scan.next_entry().await? {
         let attributes =
@@ -138,6 +141,12 @@ impl Scan {
             node = Node { ino: node.ino, is_link: true, ..Node::default() };
         }
         (node.depth, node.name, node.cookie) = (self.open.len() as u32, name.clone(), cookie);
+        if self.has_quotas && inode.has_quota && node.depth > 0 {
+            let limits = self.snapshot.source.limits(self.snapshot.id, Ino(node.ino)).await;
+            let SetQuota { bytes_max, inodes_max, .. } =
+                limits.map_err(|error| self.failed(&name, error))?;
+            node.quota = Some(Limits { bytes_max, inodes_max });
+        }
         let mut versions = Vec::new();
         for (position, base) in self.bases.iter_mut().enumerate() {
             let Some(old) = base.enter(&node).await? else { continue };

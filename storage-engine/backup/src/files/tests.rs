@@ -66,7 +66,7 @@ impl World {
         let ids = (0..exist.len() as u64).filter(|id| exist[*id as usize]);
         let snapshots = Vec::from_iter(ids.map(|id| (Bytes::from(id.to_string()), id)));
         let (snapshot_id, id) = snapshots[snapshots.len() - 1].clone();
-        let tree = Some(Tree::default());
+        let tree = Some(Tree { version: 1, ..Tree::default() });
         let manifest = Manifest { snapshot_id, created_unix_ms: id, tree, ..Manifest::default() };
         let Self { is_full, checkpoint_len, .. } = *self;
         let options =
@@ -88,7 +88,7 @@ impl World {
     ) -> (Result<(), BackupError>, BTreeMap<String, String>) {
         let target = Arc::new(Mutex::new(Files::new()));
         let result = extract::run(&self.series, &backup.manifest, target.clone(), Ino(TOP)).await;
-        (result, target.lock().describe())
+        (result.map(drop), target.lock().describe())
     }
 
     async fn restore(&self, backup: &Backup) -> Result<BTreeMap<String, String>, BackupError> {
@@ -161,7 +161,7 @@ async fn every_kind_of_file_is_restored_and_an_unchanged_tree_costs_nothing() {
     world.delete_snapshots();
     assert_eq!(world.back_up().await, (0, 0));
     let manifest = world.series.find(None).await.expect("latest").manifest;
-    let tree = Tree { files: 8, linked_files: 1, data_len: 18, ..Tree::default() };
+    let tree = Tree { files: 8, linked_files: 1, data_len: 18, version: 1, ..Tree::default() };
     assert_eq!((manifest.size, manifest.tree), ((1 << 41) + 4, Some(tree)));
     world.series.verify(&manifest).await.expect("intact");
 }
@@ -442,4 +442,25 @@ fn landmarks_stay_few_and_keep_the_largest() {
         landmarks.add(&Record::Chunk(Chunk { len: len as u32, ..Chunk::default() }), 1);
     }
     assert_eq!([1000, 1001, 400_050].map(|ino| landmarks.page_of(ino)), [Some(1), None, None]);
+}
+
+#[tokio::test]
+async fn inner_quotas_return_with_their_latest_limits() {
+    let mut world = World::new();
+    let outer = world.files.make(TOP, "outer", DIRECTORY);
+    let inner = world.files.make(outer, "inner", DIRECTORY);
+    world.files.file(inner, "file", b"data");
+    for (ino, limits) in [(outer, (0, 0)), (inner, (MIB, 9)), (inner, (2 * MIB, 0))] {
+        let directory = world.files.touch(ino);
+        (directory.attributes.has_quota, directory.limits) = (true, limits);
+        world.back_up().await;
+    }
+}
+
+#[test]
+fn the_fields_of_version_1_keep_their_bytes() {
+    use prost::Message;
+    let quota = Some(format::Limits { bytes_max: 5, inodes_max: 6 });
+    assert_eq!(Node { quota, ..Node::default() }.encode_to_vec(), [0x92, 1, 4, 8, 5, 16, 6]);
+    assert_eq!(Tree { version: 1, ..Tree::default() }.encode_to_vec(), [0x30, 1]);
 }

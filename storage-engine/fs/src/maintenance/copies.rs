@@ -89,8 +89,10 @@ impl<'a> Copies<'a> {
         let restored = policy.restore.as_ref().and_then(|restore| restore.copy.as_ref());
         let (mut valid, mut invalid, mut lost) = (Vec::new(), Vec::new(), None);
         let incomplete = incomplete_snapshots(session, &snapshots).await?;
+        // Not the whole header: an MDS below feature level 3 does not store the settings in it.
+        let identity = |copy: &MetadataCopy| (copy.number, copy.writer.clone(), copy.index.clone());
         for copy in headers {
-            if !is_written_by(session, &copy) && Some(&copy) != restored {
+            if !is_written_by(session, &copy) && Some(identity(&copy)) != restored.map(identity) {
                 invalid.push(copy.number);
             } else if snapshots.contains_key(&copy.number) && !incomplete.contains(&copy.number) {
                 valid.push(copy);

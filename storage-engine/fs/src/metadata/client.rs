@@ -5,6 +5,7 @@ use std::sync::{Arc, Weak};
 use bytes::Bytes;
 use curve_client::{MdsClient, VolumeBy, VolumeOptions};
 use curve_types::Ino;
+use curve_wire::feature_level::Feature;
 use curve_wire::file::mutation;
 use curve_wire::proto::{FileAttributes, FileQuota, FileSnapshot, MakeFile, RemoveFile, SetQuota};
 
@@ -217,6 +218,12 @@ impl MetadataClient {
         cloned
     }
 
+    /// The limit on files for a new claim; 0 while such a limit would prevent delegations.
+    pub fn claim_inodes_max(&self, size: u64) -> u64 {
+        let has_limit = self.session().placement.has_feature(Feature::ClaimInodeLimits);
+        if has_limit { quota::claim_inodes_max(size) } else { 0 }
+    }
+
     /// Removes what an interrupted clone to this path has left.
     pub async fn discard_clone(&self, path: &str) -> Result<(), FsError> {
         let names = names(path);
@@ -239,7 +246,8 @@ impl MetadataClient {
         let missing = || SnapshotError::Missing(snapshot.to_owned());
         let found = self.snapshot(snapshot).await?.ok_or_else(missing)?;
         let quota = found.quota.unwrap_or_default();
-        let (bytes_max, inodes_max) = (bytes_max.unwrap_or(quota.bytes_max), quota.inodes_max);
+        let bytes_max = bytes_max.unwrap_or(quota.bytes_max);
+        let inodes_max = quota::resized_inodes_max(&quota, bytes_max);
         let target = clone::Target { parent, name, bytes_max, inodes_max };
         match clone::run(self.session(), &found, target, |copied| progress(copied, quota.inodes))
             .await

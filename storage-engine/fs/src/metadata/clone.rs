@@ -13,15 +13,15 @@ use curve_types::Ino;
 use curve_wire::file::{CLONED_ENTRIES_MAX, ENTRIES_MAX, mutation, query};
 use curve_wire::proto::{
     CloneFiles, FileAttributes, FileName, FileSnapshot, ListDirectory, MakeFile, RemoveFile,
-    RenameFile, SetQuota,
+    RenameFile, SetAttributes, SetQuota,
 };
-use futures::StreamExt;
 use futures::stream::FuturesUnordered;
+use futures::{StreamExt, TryStreamExt, stream};
 use tokio::sync::Mutex;
 
 use super::session::MetadataSession;
 use super::trash::TRASH;
-use super::{paths, tree};
+use super::{paths, quota, tree};
 use crate::attachment::digest;
 use crate::error::{FsError, if_exists, malformed};
 use crate::inode::is_directory;
@@ -67,13 +67,18 @@ pub async fn run(
         return Err(FsError::Refused(libc::EEXIST));
     }
     let staging = make_staging(session, parent, staging_name).await?;
-    let cloner = Cloner { session, snapshot: snapshot.id, numbers: Mutex::default() };
-    // The id keeps the remains of a clone of another snapshot apart.
-    let top = FileName { ino: snapshot.directory, name: snapshot.id.to_string().into() };
+    let (numbers, limits) = Default::default();
+    let cloner = Cloner { session, snapshot: snapshot.id, numbers, limits };
+    // The id keeps the remains of a clone of another snapshot apart, and the suffix those of a clone
+    // without inner quotas, by version 0.3.0.
+    let top = FileName { ino: snapshot.directory, name: format!("{}.1", snapshot.id).into() };
     let copies = cloner.copy(staging, std::slice::from_ref(&top), true).await?;
     let to = *copies.first().ok_or_else(malformed)?;
     cloner.walk(Page { from: Ino(top.ino), to, cookie: 0 }, progress).await?;
 
+    let inner = cloner.limits.into_inner().into_iter().filter(|limits| limits.ino != to.0);
+    let inner = stream::iter(inner).map(Ok);
+    inner.try_for_each_concurrent(CONCURRENCY, |limits| quota::limit_copy(session, limits)).await?;
     let quota = mutation::SetQuota(SetQuota { ino: to.0, bytes_max, inodes_max });
     session.mutate(Request::INTERNAL, to, quota).await?;
     let rename = RenameFile {
@@ -85,7 +90,20 @@ pub async fn run(
         ..RenameFile::default()
     };
     session.mutate(Request::INTERNAL, staging, mutation::Rename(rename)).await?;
+    // They would have prevented the rename.
+    let files = session.files.at_snapshot(Some(snapshot.id));
+    let original = Ino(snapshot.directory);
+    let flags = files.query(original.partition(), query::Attributes(original)).await?;
+    set_flags(session, to, flags.map_or(0, |original| original.flags)).await?;
     discard(session, parent, &name).await
+}
+
+pub async fn set_flags(session: &MetadataSession, ino: Ino, flags: u32) -> Result<(), FsError> {
+    if flags != 0 {
+        let set = SetAttributes { ino: ino.0, flags: Some(flags), ..SetAttributes::default() };
+        session.mutate(Request::INTERNAL, ino, mutation::SetAttributes(set)).await?;
+    }
+    Ok(())
 }
 
 /// Removes the staging directory of a clone, if there is one.
@@ -135,6 +153,8 @@ struct Cloner<'a> {
     snapshot: u64,
     /// The unused inode numbers of each partition.
     numbers: Mutex<BTreeMap<u16, Range<u64>>>,
+    /// The limits for the copies of quota directories, which get them once they are complete.
+    limits: Mutex<Vec<SetQuota>>,
 }
 
 impl Cloner<'_> {
@@ -160,7 +180,11 @@ impl Cloner<'_> {
         let count_max = ENTRIES_MAX as u32;
         let list = ListDirectory { ino: from.0, cookie, count_max, ..ListDirectory::default() };
         let files = self.session.files.at_snapshot(Some(self.snapshot));
-        let mut entries = files.query(from.partition(), query::List(list)).await??.entries;
+        let query::Page { mut entries, directory, .. } =
+            files.query(from.partition(), query::List(list)).await??;
+        if cookie == 0 && directory.is_some_and(|directory| directory.has_quota) {
+            self.add_quota(from, to).await?;
+        }
         let last = entries.last().filter(|_| entries.len() == ENTRIES_MAX);
         let mut next = Vec::from_iter(last.map(|last| Page { cookie: last.cookie, ..page }));
         // No job would purge the copy of a trash.
@@ -174,6 +198,15 @@ impl Cloner<'_> {
             next.extend(directories.map(|(it, to)| Page { from: Ino(it.ino), to, cookie: 0 }));
         }
         Ok((entries.len(), next))
+    }
+
+    /// Only an empty directory can get a quota.
+    async fn add_quota(&self, from: Ino, to: Ino) -> Result<(), FsError> {
+        let unlimited = mutation::SetQuota(SetQuota { ino: to.0, ..SetQuota::default() });
+        self.session.mutate(Request::INTERNAL, to, unlimited).await?;
+        let limits = quota::limits_in(self.session, self.snapshot, from).await?;
+        self.limits.lock().await.push(SetQuota { ino: to.0, ..limits });
+        Ok(())
     }
 
     /// Copies inodes of one partition into a directory, and returns the copies.

@@ -4,8 +4,8 @@
 use std::time::Duration;
 
 use curve_types::Ino;
-use curve_wire::file::{lower_limit, query};
-use curve_wire::proto::{self, FileQuota, QuotaShare};
+use curve_wire::file::{lower_limit, mutation, query};
+use curve_wire::proto::{self, FileQuota, QuotaShare, SetQuota};
 use futures::future::try_join_all;
 use tokio::time::timeout;
 
@@ -15,6 +15,8 @@ use crate::request::Request;
 
 /// Nominal number of free inodes without an inode quota: `df -i` needs a number.
 const FREE_INODES: u64 = 1 << 32;
+/// Twice the room that a delegation needs.
+const CLAIM_INODES_MIN: u64 = 8192;
 /// How long `statfs` waits for partitions on which no limit depends. Longer than an election
 /// takes, and short enough for monitoring, which calls it during an outage too.
 const USAGE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -45,6 +47,42 @@ pub async fn get(
     match share(session, request, directory.partition(), directory).await? {
         Some(first) => sum_shares(session, request, directory, first).await.map(Some),
         None => Ok(None),
+    }
+}
+
+/// The limits of a directory that has a quota in a snapshot. Quotas have no versions, so these are
+/// the latest ones.
+pub async fn limits_in(
+    session: &MetadataSession,
+    snapshot: u64,
+    directory: Ino,
+) -> Result<SetQuota, FsError> {
+    let files = session.files.at_snapshot(Some(snapshot));
+    let share = files.query(directory.partition(), query::QuotaShare(directory)).await??;
+    let QuotaShare { bytes_max, inodes_max, .. } = share.unwrap_or_default();
+    Ok(SetQuota { ino: directory.0, bytes_max, inodes_max })
+}
+
+/// Gives a complete copy the limits of its original. A limit that the copy exceeds becomes its usage.
+pub async fn limit_copy(session: &MetadataSession, limits: SetQuota) -> Result<(), FsError> {
+    let SetQuota { ino, bytes_max, inodes_max } = limits;
+    let used = get(session, Request::INTERNAL, Ino(ino)).await?.unwrap_or_default();
+    let fit = |max: u64, used: u64| if max == 0 { 0 } else { max.max(used) };
+    let (bytes_max, inodes_max) = (fit(bytes_max, used.bytes), fit(inodes_max, used.inodes));
+    let set = mutation::SetQuota(SetQuota { ino, bytes_max, inodes_max });
+    session.mutate(Request::INTERNAL, Ino(ino), set).await
+}
+
+/// The limit on files that a new claim of this size gets: one for each 4 KiB.
+pub fn claim_inodes_max(bytes_max: u64) -> u64 {
+    (bytes_max / 4096).max(CLAIM_INODES_MIN)
+}
+
+/// The limit on files of a directory that grows to `bytes_max`. Only that of a claim follows.
+pub fn resized_inodes_max(old: &FileQuota, bytes_max: u64) -> u64 {
+    match old.inodes_max == claim_inodes_max(old.bytes_max) && bytes_max > old.bytes_max {
+        true => claim_inodes_max(bytes_max),
+        false => old.inodes_max,
     }
 }
 
@@ -86,7 +124,10 @@ fn space_of(info: &proto::FileSystem, quotas: &[FileQuota], usage: &FileQuota) -
         let capacity = info.capacity.max(used.saturating_mul(2));
         (capacity, capacity - used)
     } else {
-        (info.capacity.saturating_add(usage.moved_bytes), info.capacity.saturating_sub(info.used))
+        // Block volumes may have provisioned a part of the free space.
+        let unused = info.capacity.saturating_sub(info.used);
+        let free = unused.min(info.room.unwrap_or(unused));
+        ((info.capacity - (unused - free)).saturating_add(usage.moved_bytes), free)
     };
     let bytes = capacity_within(free, quotas.iter().map(|quota| (quota.bytes_max, quota.bytes)));
     let inodes =
@@ -170,6 +211,16 @@ mod tests {
     }
 
     #[test]
+    fn only_the_default_limit_on_files_grows_with_a_claim() {
+        assert_eq!([1 << 20, 1 << 30].map(claim_inodes_max), [8192, 262_144]);
+        let grown = |inodes_max| {
+            let old = FileQuota { bytes_max: 1 << 30, inodes_max, ..FileQuota::default() };
+            resized_inodes_max(&old, 2 << 30)
+        };
+        assert_eq!([0, 1000, 262_144].map(grown), [0, 1000, 524_288]);
+    }
+
+    #[test]
     fn df_shows_inodes_and_the_data_in_a_bucket() {
         let bucket = proto::FileSystem { capacity: 1000, ..proto::FileSystem::default() };
         let pool = proto::FileSystem { data_pool: "ssd".into(), used: 300, ..bucket.clone() };
@@ -180,6 +231,7 @@ mod tests {
         assert_eq!(shown(&bucket, &[], &FileQuota { bytes: 2050, ..usage }), [2000, 2000, 7]);
         assert_eq!(shown(&pool, &[], &usage), [300, 700, 7]);
         assert_eq!(shown(&pool, &[], &FileQuota { moved_bytes: 60, ..usage }), [360, 700, 7]);
+        assert_eq!(shown(&proto::FileSystem { room: Some(20), ..pool }, &[], &usage), [300, 20, 7]);
         let limited = FileQuota { bytes_max: 200, ..usage };
         assert_eq!(shown(&bucket, &[limited], &limited), [150, 50, 7]);
     }

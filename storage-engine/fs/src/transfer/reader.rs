@@ -7,7 +7,7 @@ use curve_client::{DataKey, MdsClient, VolumeBy};
 use curve_types::Ino;
 use curve_wire::file::ENTRIES_MAX;
 use curve_wire::file::query::{self, Query};
-use curve_wire::proto::{DirectoryEntry, FileAttributes, ListDirectory, ReadFile, Slice};
+use curve_wire::proto::{DirectoryEntry, FileAttributes, ListDirectory, ReadFile, SetQuota, Slice};
 use futures::future::try_join_all;
 
 use super::{attach, in_time};
@@ -15,7 +15,7 @@ use crate::attachment::unique_node_name;
 use crate::error::FsError;
 use crate::inode::is_directory;
 use crate::metadata::trash::TRASH;
-use crate::metadata::{MetadataClient, clone};
+use crate::metadata::{MetadataClient, clone, quota};
 use crate::outage::Retry;
 
 pub struct SnapshotReader {
@@ -81,6 +81,11 @@ impl SnapshotReader {
             !is_trash && !entry.attributes.is_some_and(|it| clone::is_staging(&entry.name, &it))
         });
         Ok((entries, next))
+    }
+
+    /// The limits of a directory with a quota.
+    pub async fn limits(&self, snapshot: u64, ino: Ino) -> Result<SetQuota, FsError> {
+        quota::limits_in(self.client.session(), snapshot, ino).await
     }
 
     /// The target of a symbolic link.

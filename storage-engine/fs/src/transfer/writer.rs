@@ -14,7 +14,7 @@ use super::{attach, in_time};
 use crate::data_path::DataPath;
 use crate::error::{FsError, if_exists};
 use crate::metadata::clone::RESTORED as TOP;
-use crate::metadata::{MetadataClient, clone, tree};
+use crate::metadata::{MetadataClient, clone, quota, tree};
 use crate::request::Request;
 
 /// Leaves room for a suffix within the 255 bytes of a name.
@@ -194,6 +194,16 @@ impl TreeWriter {
 
     pub async fn set_attributes(&self, args: SetAttributes) -> Result<(), FsError> {
         self.mutate(args.ino, mutation::SetAttributes(args)).await
+    }
+
+    /// Gives an empty directory a quota, or changes its limits, but not to less than its usage.
+    pub async fn set_quota(&self, limits: SetQuota) -> Result<(), FsError> {
+        quota::limit_copy(self.client.session(), limits).await
+    }
+
+    /// For the new directory, whose flags would prevent [`Self::commit`].
+    pub async fn set_flags(&self, ino: Ino, flags: u32) -> Result<(), FsError> {
+        clone::set_flags(self.client.session(), ino, flags).await
     }
 
     /// Writes the data of one 4 MiB part, given as ascending offsets with their bytes. The gaps

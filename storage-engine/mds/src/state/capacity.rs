@@ -102,7 +102,7 @@ impl<'a> Capacity<'a> {
         if !ZoneSizes::new(pool.replicas, sizes).are_unequal() {
             return 0;
         }
-        let claims = self.claims_of_others(id);
+        let claims = self.claims(Some(id));
         let usable = used.keys().map(|id| (&self.devices[id], self.usable(*id, &claims)));
         let ideal = ZoneSizes::new(pool.replicas, usable).full_capacity();
         u64::try_from(ideal * REACHABLE_PERCENT / 100).unwrap_or(u64::MAX)

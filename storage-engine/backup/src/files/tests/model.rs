@@ -8,7 +8,7 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use curve_fs::FsError;
 use curve_types::Ino;
-use curve_wire::proto::{DirectoryEntry, FileAttributes, MakeFile, Slice};
+use curve_wire::proto::{DirectoryEntry, FileAttributes, MakeFile, SetQuota, Slice};
 use parking_lot::Mutex;
 
 use crate::files::format::PART_LEN;
@@ -23,6 +23,8 @@ const PAGE: usize = 7;
 pub struct Inode {
     pub attributes: FileAttributes,
     pub target: Bytes,
+    /// Of bytes and inodes, if `attributes` has a quota.
+    pub limits: (u64, u64),
     pub xattrs: BTreeMap<Bytes, Bytes>,
     /// By cookie.
     pub entries: BTreeMap<u64, (Bytes, u64)>,
@@ -103,14 +105,14 @@ impl Files {
         let (mut all, mut first_names) = (BTreeMap::new(), BTreeMap::new());
         let mut open = vec![(String::new(), TOP)];
         while let Some((path, ino)) = open.pop() {
-            let Inode { attributes, target, xattrs, entries, slices } = &self.inodes[&ino];
+            let Inode { attributes, target, limits, xattrs, entries, slices } = &self.inodes[&ino];
             let attributes = FileAttributes { ino: 0, changed_ns: 0, ..*attributes };
             let extents = slices.chunk_by(|one, next| one.end() == next.at).map(|extent| {
                 let data = Vec::from_iter(extent.iter().map(|slice| &slice.data[..])).concat();
                 (extent[0].at, sha256(&data))
             });
             let first = first_names.entry(ino).or_insert(path.clone());
-            let content = (&*first, attributes, target, xattrs, Vec::from_iter(extents));
+            let content = (&*first, attributes, target, limits, xattrs, Vec::from_iter(extents));
             all.insert(path.clone(), format!("{content:?}"));
             let child =
                 |(name, ino): &(Bytes, u64)| (format!("{path}/{}", name.escape_ascii()), *ino);
@@ -176,6 +178,11 @@ impl Source for Snapshots {
         Ok((entries, next))
     }
 
+    async fn limits(&self, id: u64, ino: Ino) -> Result<SetQuota, FsError> {
+        let (bytes_max, inodes_max) = self.with(id, ino, |inode| inode.limits)?;
+        Ok(SetQuota { ino: ino.0, bytes_max, inodes_max })
+    }
+
     async fn target(&self, id: u64, ino: Ino) -> Result<Bytes, FsError> {
         self.with(id, ino, |inode| inode.target.clone())
     }
@@ -234,6 +241,12 @@ impl Target for Mutex<Files> {
         match change {
             Change::Link(args) => files.link(args.new_parent, args.new_name, args.ino),
             Change::Unlink(args) => _ = files.unlink(args.parent, args.name),
+            Change::Quota(args) => {
+                let inode = files.inodes.get_mut(&args.ino).expect("an inode");
+                assert!(inode.attributes.has_quota || inode.entries.is_empty(), "it is not empty");
+                (inode.attributes.has_quota, inode.limits) =
+                    (true, (args.bytes_max, args.inodes_max));
+            }
             Change::Xattr(args) => _ = files.touch(args.ino).xattrs.insert(args.name, args.value),
             Change::Attributes(args) => {
                 let own = &mut files.touch(args.ino).attributes;

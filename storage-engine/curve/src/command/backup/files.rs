@@ -151,6 +151,12 @@ pub async fn restore(args: RestoreArgs, format: Format) -> Result<()> {
     let name = series.name.clone();
     // This erases the progress bar.
     drop(series);
+    let has_quotas = backup.manifest.tree.is_some_and(|tree| tree.version > 0);
+    let quotas = if has_quotas { "" } else { "quotas of inner directories, " };
+    eprintln!(
+        "note: this backup has no {quotas}trash, snapshots, pins, birth times, or settings of the \
+         file system such as lifecycle rules"
+    );
     print(format, &[(name, backup)])
 }
 

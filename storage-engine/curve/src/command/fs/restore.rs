@@ -99,6 +99,11 @@ fn report(name: &str, restored: FileSystem, format: Format) -> Result<()> {
             copy.name
         );
     }
+    let settings = if policy.trash.is_some() { "" } else { "trash settings, " };
+    eprintln!(
+        "note: a metadata copy has no snapshots, tenant, lifecycle rules, {settings}shared cache, \
+         pins or mount options: set those again"
+    );
     output::print(
         format,
         || json!({"name": name, "read_only": is_read_only, "skipped_segments": skipped, "copy": to_json(&copy)}),

@@ -157,6 +157,7 @@ pub async fn clone(mds: &MdsClient, args: CloneArgs, format: Format) -> Result<(
         error => error.into(),
     })?;
     bar.finish_and_clear();
+    eprintln!("note: a clone has no trash and no pins, and lifecycle rules go by its own path");
     let (files, bytes) = (quota.inodes, quota.bytes);
     output::print(
         format,

@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 
 use curve_types::Ino;
+use curve_wire::feature_level::Feature;
 use curve_wire::file::{CHANGED_RANGE_LEN, PARTITIONS_MAX, query};
 use curve_wire::proto::{
     ChangedRanges, CopyIndex, CopyObject, CopySegment, ExportRecords, FileRecord, FileSnapshot,
@@ -52,7 +53,11 @@ impl Export<'_> {
         index.trashes = trash_directories(self.session).await?.iter().map(|ino| ino.0).collect();
         let info = self.session.fetch_info().await?;
         let usage = self.snapshot.quota.unwrap_or_default();
+        let has_settings = Feature::CopiedSettings.is_enabled_at(info.feature_level);
+        let settings = info.policy.filter(|_| has_settings).unwrap_or_default();
         let copy = MetadataCopy {
+            trash: settings.trash,
+            schedule: settings.copies,
             number: self.number,
             created_unix_ms: (self.snapshot.created_ns / 1_000_000).max(0) as u64,
             name: info.name,
