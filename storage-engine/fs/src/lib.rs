@@ -51,7 +51,7 @@ pub use maintenance::{
 pub use memory::RequestMemory;
 pub use metadata::paths::Entry;
 pub use metadata::snapshots::SnapshotError;
-pub use metadata::{CloneRequest, MetadataClient, Space, resized_inodes_max};
+pub use metadata::{CloneRequest, MetadataClient, Space, claim_inodes_max, resized_inodes_max};
 pub use metrics::{AttachmentMetrics, FileSystemMetrics, Op};
 pub use mount::{Closed, FileSystem, PageDrops, Position, View, Wait, Write, WriteMode, Written};
 pub use request::MOUNTS_MAX;

@@ -28,5 +28,5 @@ pub mod writeback;
 
 pub use self::client::{CloneRequest, MetadataClient};
 pub use self::lifecycle::KEEPALIVE_PERIOD;
-pub use self::quota::{Space, resized_inodes_max};
+pub use self::quota::{Space, claim_inodes_max, resized_inodes_max};
 pub use self::session::{MetadataSession, Partition, PriorReplies};

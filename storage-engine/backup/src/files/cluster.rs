@@ -218,6 +218,7 @@ impl Run<'_> {
         };
         let quota = snapshot.quota.unwrap_or_default();
         let (bytes_max, inodes_max) = (quota.bytes_max, quota.inodes_max);
+        let version = Feature::CopiedSettings.is_enabled_at(self.file_system.feature_level).into();
         let mut manifest = Manifest {
             volume_id: source_id(&self.file_system.id, snapshot.directory),
             snapshot_id: snapshot_id(snapshot),
@@ -358,7 +359,10 @@ impl FileTarget {
         let (bytes_max, inodes_max) = match (existing, self.replaces.is_some()) {
             (None, false) => (tree.bytes_max, tree.inodes_max),
             // The default limit of a new claim must not keep out the files of an earlier one.
-            (Some(Some(quota)), true) if (1..tree.files).contains(&quota.inodes_max) => {
+            (Some(Some(quota)), true)
+                if quota.inodes_max == curve_fs::claim_inodes_max(quota.bytes_max)
+                    && quota.inodes_max < tree.files =>
+            {
                 (quota.bytes_max, tree.inodes_max)
             }
             (Some(Some(quota)), true) => (quota.bytes_max, quota.inodes_max),
