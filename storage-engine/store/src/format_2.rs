@@ -13,11 +13,6 @@ use crate::{Growth, format_1};
 const SUPERBLOCKS: &str = include_str!("format_2.txt");
 const SIZES: [u64; 2] = [80 << 20, 200 << 20];
 
-fn superblocks_of(text: &str) -> String {
-    let offset = |line: &str| u64::from_str_radix(line.split(' ').next().expect("a word"), 16);
-    text.split_inclusive('\n').filter(|line| offset(line).expect("an offset") < 8192).collect()
-}
-
 #[test]
 fn growth_reproduces_the_released_bytes() {
     let mut disk = disk_of(format_1::BYTES, 64 << 20);
@@ -25,7 +20,7 @@ fn growth_reproduces_the_released_bytes() {
         disk = Arc::new(disk.with_len(size));
         Growth::run((disk.clone(), ByteSize(0)), None, true).expect("grow");
     }
-    let superblocks = superblocks_of(&text_of(&disk));
+    let superblocks = text_of(&disk.with_len(8192));
     assert!(superblocks == SUPERBLOCKS, "the bytes differ from src/format_2.txt:\n{superblocks}");
 }
 
