@@ -4,7 +4,6 @@ cluster:
   create: true
   name: main
   spec:
-    security: {dataEncryption: Required}
     mds:
       replicas: 3
       placement: {nodeSelector: {storage: curve}}

@@ -8,7 +8,7 @@ use async_trait::async_trait;
 use curve_client::{CreatePool, FileStore, VolumeBy};
 use curve_types::{ByteSize, VolumeId};
 use curve_wire::pki::Identity;
-use curve_wire::proto::RestoreFileSystemRequest;
+use curve_wire::proto::{Nodes, RestoreFileSystemRequest};
 use curve_wire::proto::{ClusterStatus, Duty, FileSystem, MountDefaults, VolumeClaims};
 use curve_wire::proto::{SaveManifestsRequest, Tenant, TenantStatus, owner, policy_change};
 use thiserror::Error;
@@ -55,6 +55,8 @@ pub trait ClusterApi: Send + Sync + 'static {
     /// The tenants of all namespaces and block volumes.
     async fn owners(&self, target: &Target) -> Result<curve_client::Owners, ApiError>;
     async fn set_encryption(&self, target: &Target, enabled: bool) -> Result<(), ApiError>;
+    /// See `MdsClient::set_nodes`.
+    async fn set_nodes(&self, target: &Target, nodes: Nodes) -> Result<(), ApiError>;
     /// Drains or removes chunkservers and metaservers, or returns them to service.
     async fn set_duty(
         &self,

@@ -17,6 +17,7 @@ mod inventory;
 mod job;
 mod local_attachments;
 pub mod names;
+pub mod node_access;
 mod operations;
 mod placement;
 mod renewal;
@@ -103,13 +104,27 @@ pub async fn reconcile(
         return Ok(Action::await_change());
     };
     let mut observed = dereference::dereference(client, &key, &cluster, &context.settings).await?;
-    if let Err(error) = retention::ensure(client, &cluster, &mut observed).await {
-        let (old, text) =
-            (cluster.status.clone().unwrap_or_default(), curve_wire::with_causes(&error));
-        renew_certificates(&cluster, &observed, client).await;
-        report(&cluster, &old, &context, |known| status::interrupted(known, &text)).await?;
-        return Err(error.into());
-    }
+    let action = match retention::ensure(client, &cluster, &mut observed).await {
+        Ok(()) => reconcile_observed(&cluster, &observed, &context).await,
+        Err(error) => {
+            let (old, text) =
+                (cluster.status.clone().unwrap_or_default(), curve_wire::with_causes(&error));
+            renew_certificates(&cluster, &observed, client).await;
+            let interrupted = |known: &StatusContext<'_>| status::interrupted(known, &text);
+            report(&cluster, &old, &context, interrupted).await.and(Err(error.into()))
+        }
+    };
+    // Also if the spec is invalid or a step has failed.
+    node_access::publish(&cluster, &observed.nodes, &observed.connections, &context).await;
+    action
+}
+
+async fn reconcile_observed(
+    cluster: &CurveCluster,
+    observed: &Observed,
+    context: &Context,
+) -> Result<Action, ReconcileError> {
+    let (key, client) = (ClusterKey::of(cluster), &context.client);
     let old = cluster.status.clone().unwrap_or_default();
     let generation = cluster.metadata.generation;
     let deleted = cluster.metadata.deletion_timestamp.is_some();
@@ -119,12 +134,12 @@ pub async fn reconcile(
     }
     let mut held_by = None;
     if deleted || observed.namespace_terminating {
-        let engine = query_existing_engine(&cluster, &context).await;
-        held_by = users::hold(client, &cluster, &key, &observed, &engine).await?;
+        let engine = query_existing_engine(cluster, context).await;
+        held_by = users::hold(client, cluster, &key, observed, &engine).await?;
         // The admission policy refuses the teardown too, until `inUse` is cleared below.
         let is_protected = observed.namespace_terminating && old.in_use;
         if deleted && held_by.is_none() && !is_protected {
-            return tear_down(&cluster, &key, &observed, &context).await;
+            return tear_down(cluster, &key, observed, context).await;
         }
         // Nothing can be created in that namespace, so a restarted pod would never return.
         if observed.namespace_terminating {
@@ -134,34 +149,34 @@ pub async fn reconcile(
                 Some(held_by) => status::held(&old, status, held_by, now),
                 None => status,
             };
-            publish_changes(&cluster, &old, &status, &context).await?;
+            publish_changes(cluster, &old, &status, context).await?;
             return Ok(Action::requeue(REQUEUE_INTERVAL_SHORT));
         }
     }
-    let validated = validate::validate(&cluster, &context.settings.image);
-    let adapted = validated.and_then(|validated| adapt::adapt(&validated, &observed, &old));
+    let validated = validate::validate(cluster, &context.settings.image);
+    let adapted = validated.and_then(|validated| adapt::adapt(&validated, observed, &old));
     let adapted = match adapted {
         Ok(adapted) => adapted,
         Err(invalid) => {
-            renew_certificates(&cluster, &observed, client).await;
-            report(&cluster, &old, &context, |known| status::refuse(known, &invalid)).await?;
+            renew_certificates(cluster, observed, client).await;
+            report(cluster, &old, context, |known| status::refuse(known, &invalid)).await?;
             return Ok(Action::requeue(REQUEUE_INTERVAL));
         }
     };
     if !has_finalizer {
-        apply::set_finalizer(client, &cluster, true).await?;
+        apply::set_finalizer(client, cluster, true).await?;
     }
-    let status = match (converge(&cluster, adapted, &observed, &old, &context).await, held_by) {
+    let status = match (converge(cluster, adapted, observed, &old, context).await, held_by) {
         (Ok(status), Some(held_by)) => status::held(&old, status, &held_by, Timestamp::now()),
         (Ok(status), None) => status,
         (Err(error), _) => {
-            renew_certificates(&cluster, &observed, client).await;
+            renew_certificates(cluster, observed, client).await;
             let text = curve_wire::with_causes(&error);
-            report(&cluster, &old, &context, |known| status::interrupted(known, &text)).await?;
+            report(cluster, &old, context, |known| status::interrupted(known, &text)).await?;
             return Err(error);
         }
     };
-    publish_changes(&cluster, &old, &status, &context).await?;
+    publish_changes(cluster, &old, &status, context).await?;
     let settled = status.phase == Phase::Ready && status.health == "OK";
     Ok(Action::requeue(if settled { REQUEUE_INTERVAL } else { REQUEUE_INTERVAL_SHORT }))
 }

@@ -106,7 +106,7 @@ async fn enable_despite_an_old_client(playground: &Playground) -> Result<()> {
     let members = &config.mds.iter().map(channel).collect::<Result<Vec<_>>>()?;
     let build = || Some(Build { version: "0.2.0".into(), feature_level: 1 });
     let attach = async |id: u8| {
-        let volume = Some(VolumeRef { by: Some(volume_ref::By::Name("marker-volume-0".into())) });
+        let volume = Some(VolumeRef { by: Some(volume_ref::By::Name("marker-volume-100".into())) });
         let (node, request_id) = ("old".into(), vec![id; 16].into());
         let request =
             AttachRequest { volume, node, request_id, build: build(), ..Default::default() };
@@ -138,6 +138,9 @@ fn encryption_hides_data_from_the_network_and_is_switched_under_load() -> Result
     let directory = Directory::create("encryption")?;
     let playground =
         Playground::start(&directory, &["--device-size", "1Gi", "--metaservers", "3"])?;
+    let said = playground.curve(&["encryption", "show"])?;
+    ensure!(said.starts_with("encryption required"), "a new cluster says {said}");
+    playground.curve(&["encryption", "disable"])?;
     playground.curve(&["volume", "create", "data", "--size", "256Mi"])?;
     playground.curve(&["volume", "create", "marked", "--size", "4Mi"])?;
     playground.curve(&["fs", "create", "shared"])?;
@@ -150,8 +153,7 @@ fn encryption_hides_data_from_the_network_and_is_switched_under_load() -> Result
 async fn switch(playground: &Playground, mount: &Path) -> Result<()> {
     let (data, marked) = (open(playground).await?, attach(playground, "marked").await?);
     let visible = async |round| visible_markers(playground, &marked, mount, round).await;
-    let found = visible(0).await?;
-    ensure!(found == MARKERS.into(), "without encryption, only {found:?} are visible");
+    wait_until_plain(visible, 100).await?;
 
     let mut load = Load::start_paced(&data, Arc::default());
     load.progress(20).await?;
@@ -179,14 +181,22 @@ async fn switch(playground: &Playground, mount: &Path) -> Result<()> {
     tokio::time::sleep(Duration::from_secs(6)).await;
     load.progress(20).await?;
     let ledger = load.finish().await?;
-    let mut round = 3;
-    while visible(round).await? != MARKERS.into() {
-        ensure!(round < 30, "the connections are not replaced");
-        tokio::time::sleep(Duration::from_secs(2)).await;
-        round += 1;
-    }
+    wait_until_plain(visible, 200).await?;
     verify(&data, &ledger).await?;
     let content = std::fs::read(mount.join("marker-name-1"))?;
     ensure!(content.len() == 128 << 10 && content.starts_with(MARKERS[1].as_bytes()));
     Ok(())
+}
+
+async fn wait_until_plain(
+    visible: impl AsyncFn(u32) -> Result<BTreeSet<&'static str>>,
+    first_round: u32,
+) -> Result<()> {
+    for round in first_round..first_round + 30 {
+        if visible(round).await? == MARKERS.into() {
+            return Ok(());
+        }
+        tokio::time::sleep(Duration::from_secs(2)).await;
+    }
+    anyhow::bail!("the connections are not replaced")
 }

@@ -10,6 +10,7 @@ use curve_wire::pki::Role;
 
 /// `host-1` has `chunkserver-0`.
 const ATTACH: &str = r#"
+$CURVE encryption disable
 $CURVE volume create data --size 16Mi
 soon holds 'all(.devices[]; .io_path | IN("io_uring", "aio", "sync"))' status
 ln -s $(unshare --uts sh -c 'hostname host-1; $CURVE volume attach data --state-dir agent') device

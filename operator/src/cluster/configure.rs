@@ -2,6 +2,7 @@
 //! the encryption of connections.
 
 use curve_client::CreatePool;
+use curve_wire::feature_level::Feature;
 use curve_wire::proto::{ClusterStatus, EncryptionMode, FailureDomain};
 use kube::ResourceExt;
 
@@ -78,16 +79,30 @@ pub async fn ensure_scrub_windows(
     }
 }
 
-/// Applies `spec.security.dataEncryption`, if set. Returns why it is not in effect yet.
+/// Applies `spec.security.dataEncryption`, if set. Returns why it, or the default of the MDS, is not
+/// in effect yet.
 pub async fn ensure_encryption(
     api: &dyn ClusterApi,
     target: &Target,
     engine: &EngineStatus,
     validated: &ValidatedCluster,
 ) -> Option<String> {
-    let is_wanted = validated.data_encryption? == DataEncryption::Required;
-    let status = engine.as_ref().ok()?.encryption.clone().unwrap_or_default();
-    if status.mode().is_on() != is_wanted {
+    let engine = engine.as_ref().ok()?;
+    let status = engine.encryption.clone().unwrap_or_default();
+    let wanted = validated.data_encryption.map(|it| it == DataEncryption::Required);
+    let awaits_default = engine.features.as_ref().is_some_and(|features| {
+        let has_default = |level| Feature::EncryptionByDefault.is_enabled_at(level);
+        has_default(features.supported) && !has_default(features.level)
+    });
+    // The MDS must know of `Disabled` before the feature level rises.
+    if awaits_default
+        && wanted == Some(false)
+        && !status.mode().is_on()
+        && let Err(error) = api.set_encryption(target, false).await
+    {
+        tracing::warn!(%error, "failed to decline encryption; will retry");
+    }
+    if let Some(is_wanted) = wanted.filter(|is_wanted| status.mode().is_on() != *is_wanted) {
         return Some(match api.set_encryption(target, is_wanted).await {
             Ok(()) => "the connections are being replaced".to_owned(),
             Err(ApiError::Refused(why)) => why,

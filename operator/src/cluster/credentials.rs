@@ -20,6 +20,7 @@ use kube::{Api, Client, ResourceExt};
 
 use super::dereference::Observed;
 use super::names::ClusterKey;
+use super::node_access::AgentCredential;
 use super::validate::ValidatedCluster;
 use crate::authority::Authorities;
 use crate::certificates::{CredentialsError, ensure_authority, keep_or_issue};
@@ -46,7 +47,7 @@ pub struct Credentials {
     pub scraper: Identity,
     pub csi: Identity,
     /// By node.
-    pub agents: BTreeMap<String, Identity>,
+    pub agents: BTreeMap<String, AgentCredential>,
 }
 
 /// The keys that an earlier CurveCluster of the same name left. A cluster's own copy does not
@@ -109,8 +110,12 @@ pub fn gather_credentials(
         keep_or_issue(authority, secret, (role, name), lifetime)
     };
     let mut agents = BTreeMap::new();
-    for node in observed.nodes.iter().map(ResourceExt::name_any) {
-        agents.insert(node.clone(), identity(key.node_secret(&node), Role::Agent, &node)?);
+    for node in &observed.nodes {
+        let name = node.name_any();
+        let agent = AgentCredential::of(node, observed.connections.get(&key.node_secret(&name)), |kept| {
+            keep_or_issue(authority, kept, (Role::Agent, &name), lifetime)
+        })?;
+        agents.insert(name, agent);
     }
     Ok(Credentials {
         authority: authority.origin.clone(),

@@ -39,10 +39,11 @@ pub async fn renew(
         (key.scraper_secret(), &all.scraper),
         (key.csi_secret(), &all.csi),
     ];
-    let agents = all.agents.iter().map(|(node, identity)| (key.node_secret(node), identity));
-    let secrets = identities.into_iter().chain(agents).filter_map(|(name, identity)| {
+    let agents = all.agents.iter().map(|(node, agent)| (key.node_secret(node), agent.data()));
+    let identities = identities.map(|(name, identity)| (name, tls_data(identity)));
+    let secrets = identities.into_iter().chain(agents).filter_map(|(name, data)| {
         let secret = observed.secrets.get(&name).or(observed.connections.get(&name))?;
-        Some((secret, json!(tls_data(identity))))
+        Some((secret, json!(data)))
     });
     let kept = observed.kept_keys.iter().filter(|kept| has_authority(kept, &authority.origin));
     let kept = kept.map(|secret| (secret, json!(authority.entries())));
@@ -70,9 +71,9 @@ async fn connect_new_nodes(
 ) -> Result<(), ReconcileError> {
     let Some(model) = observed.connections.get(&key.csi_secret()) else { return Ok(()) };
     let ObjectMeta { namespace, labels, .. } = model.metadata.clone();
-    for (node, identity) in &credentials.agents {
+    for (node, agent) in &credentials.agents {
         let (name, mut data) = (key.node_secret(node), model.data.clone().unwrap_or_default());
-        data.extend(tls_data(identity));
+        data.extend(agent.data());
         let metadata = ObjectMeta {
             name: Some(name.clone()),
             namespace: namespace.clone(),

@@ -8,6 +8,7 @@ mod host_network;
 mod installation;
 mod iscsi;
 mod mds;
+mod node_access;
 mod node_loss;
 mod operations;
 mod recovery;

@@ -19,8 +19,8 @@ impl CurveCluster {
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct Security {
     /// `Required` encrypts all data and Raft connections with TLS 1.3, and refuses plain ones. It
-    /// needs feature level 2, and can change while volumes are in use. If unset, the mode last set
-    /// with `curve encryption` applies.
+    /// can change while volumes are in use. If unset, connections are encrypted from feature level 3
+    /// on, unless `curve encryption disable` was run.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub data_encryption: Option<DataEncryption>,
     /// Wraps the keys of encrypted volumes and file systems. A change restarts the MDS pods.

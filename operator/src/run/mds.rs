@@ -75,6 +75,10 @@ impl ClusterApi for MdsConnections {
         self.client(target)?.set_encryption(enabled).await.map_err(to_api_error)
     }
 
+    async fn set_nodes(&self, target: &Target, nodes: proto::Nodes) -> Result<(), ApiError> {
+        self.client(target)?.set_nodes(nodes).await.map_err(to_api_error)
+    }
+
     async fn set_duty(
         &self,
         target: &Target,

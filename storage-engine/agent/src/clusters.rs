@@ -138,6 +138,13 @@ impl Clusters {
         }
     }
 
+    /// The clusters whose MDS has refused the certificate since the last call.
+    pub fn take_refusals(&self) -> Vec<ClusterName> {
+        let clients = self.clients.lock();
+        let refused = clients.iter().filter(|(_, (_, client))| client.take_refusal());
+        refused.map(|(cluster, _)| cluster.clone()).collect()
+    }
+
     /// Drops the clients and saved connections of all other clusters.
     pub async fn retain(&self, used: &BTreeSet<ClusterName>) {
         self.clients.lock().retain(|cluster, _| used.contains(cluster));

@@ -46,6 +46,7 @@ const REFRESH_PERIOD: Duration = Duration::from_secs(15);
 /// Every this many refreshes also reread the certificate. Rare, because all nodes ask the API
 /// server for it.
 const REREAD_EVERY: u64 = 40;
+const REFUSAL_POLL_PERIOD: Duration = Duration::from_secs(1);
 /// Mount option: no other node may mount the directory with this option at the same time.
 const SINGLE_NODE: &str = "single_node";
 /// Mount option, followed by the name of a snapshot to mount. Earlier agents refuse it.
@@ -186,6 +187,7 @@ impl Agent {
         }
         tokio::spawn(retry_unmounts(Arc::downgrade(&agent.0)));
         tokio::spawn(refresh_connections(Arc::downgrade(&agent.0)));
+        tokio::spawn(replace_refused_certificates(Arc::downgrade(&agent.0)));
         tokio::spawn(deleted_cluster::watch(Arc::downgrade(&agent.0)));
         Ok(agent)
     }
@@ -359,6 +361,17 @@ async fn retry_unmounts(shared: Weak<Shared>) {
         tokio::time::sleep(UNMOUNT_RETRY_PERIOD).await;
         let Some(shared) = shared.upgrade() else { return };
         shared.files.retry_unmounts().await;
+    }
+}
+
+/// A node that has registered again has a new certificate, and its IO waits until that is read.
+async fn replace_refused_certificates(shared: Weak<Shared>) {
+    loop {
+        tokio::time::sleep(REFUSAL_POLL_PERIOD).await;
+        let Some(shared) = shared.upgrade() else { return };
+        for cluster in shared.clusters.take_refusals() {
+            shared.clusters.refresh(&cluster, true).await;
+        }
     }
 }
 

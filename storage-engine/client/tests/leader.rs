@@ -36,6 +36,13 @@ impl MdsAdmin for Script {
         Err(Status::unimplemented("not scripted"))
     }
 
+    async fn set_nodes(
+        &self,
+        _: Request<curve_wire::proto::Nodes>,
+    ) -> Result<Response<curve_wire::proto::SetNodesResponse>, Status> {
+        Err(Status::unimplemented("not scripted"))
+    }
+
     async fn create_pool(
         &self,
         request: Request<CreatePoolRequest>,

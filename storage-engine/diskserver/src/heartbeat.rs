@@ -60,6 +60,7 @@ async fn report(
     let mut ticks = tokio::time::interval(PERIOD);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut failing = false;
+    let mut known_nodes = 0;
     let mut last_registered: Option<Instant> = None;
     let speed = || [server.store().commits(), server.store().deferred_writes()];
     let mut speeds = speed();
@@ -77,6 +78,7 @@ async fn report(
         let mut request = request(&*server, &options, &reports, sizes, commit, &copy);
         request.encryption = Some(encryption.report());
         request.growth = may_grow.and_then(|may_grow| growth.obstacle(may_grow)).map(pending);
+        request.known_nodes = known_nodes;
         let is_wal_full = server.host().is_wal_full();
         wal_full_since = is_wal_full.then(|| wal_full_since.unwrap_or_else(Instant::now));
         request.is_wal_full = wal_full_since.is_some_and(|at| at.elapsed() >= FULL_WAL_GRACE);
@@ -95,6 +97,10 @@ async fn report(
                     server.addresses().replace(version, addresses(devices));
                 }
                 encryption.set_mode(response.encryption);
+                if let Some(nodes) = response.nodes {
+                    known_nodes = nodes.listed_unix_secs;
+                    encryption.set_nodes(nodes);
+                }
                 peer_key.follow(&response.peer_key);
                 server.host().set_feature_level(response.feature_level);
                 may_grow = Some(Feature::DeviceGrowth.is_enabled_at(response.feature_level));
@@ -178,6 +184,7 @@ fn request(
                 ..replica(report, scrubs.remove(&report.id))
             })
             .collect(),
+        known_nodes: 0,
         known_topology: server.addresses().version(),
         commit_us: commit.map_or(0, |commit| commit.as_micros().max(1) as u64),
         copy_version: copy.version(),

@@ -1,5 +1,5 @@
-//! Decides when TLS becomes required on data and Raft connections, and which clients may attach
-//! meanwhile. Pure.
+//! Decides when TLS is turned on and becomes required on data and Raft connections, and which
+//! clients may attach meanwhile. Pure.
 //!
 //! While the mode is `Enabling`, every process replaces its plain connections. It becomes `Required`
 //! once no server has one left and no client is too old for TLS, so that the step cuts nothing off.
@@ -24,6 +24,17 @@ pub fn status(view: ClusterView<'_>, mds: &[Member]) -> EncryptionStatus {
         EncryptionMode::Required => servers(view, mds),
     };
     EncryptionStatus { mode: mode.into(), waiting_for: feature_level::enumerate(obstacles) }
+}
+
+/// Whether to turn TLS on by default. That precedes the rise to the level of this default, so it
+/// happens once, and in a new cluster as soon as a server has registered.
+pub fn is_due(view: ClusterView<'_>, mds: &[Member]) -> bool {
+    let state = view.state;
+    if state.encryption.is_on() || state.has_feature(Feature::EncryptionByDefault) {
+        return false;
+    }
+    let is_declined = mds.iter().any(|member| member.encryption.is_some_and(|it| it.is_declined));
+    !is_declined && feature_level::may_reach(view, mds, Feature::EncryptionByDefault.level())
 }
 
 /// Whether servers may now refuse plain connections.
@@ -75,7 +86,28 @@ mod tests {
     use crate::view::DOWN_AFTER;
 
     fn report(mode: EncryptionMode, plain_connections: u32) -> EncryptionReport {
-        EncryptionReport { mode: mode.into(), plain_connections }
+        EncryptionReport { mode: mode.into(), plain_connections, is_declined: false }
+    }
+
+    #[test]
+    fn tls_is_turned_on_once_unless_it_was_declined() {
+        type Change = fn(&mut Cluster);
+        const RELEASED: Build = Build { version: String::new(), feature_level: 2 };
+        let cases: [(Change, bool); 7] = [
+            (|_| {}, true),
+            (|c| c.state.feature_level = 2, true),
+            (|c| c.state.feature_level = 3, false),
+            (|c| c.state.encryption = EncryptionMode::Required, false),
+            (|c| c.mds.hold = Some(2), false),
+            (|c| drop(c.soft_state.device_builds.insert(DEVICE, RELEASED)), false),
+            (|c| c.mds.encryption.get_or_insert_default().is_declined = true, false),
+        ];
+        for (number, (change, expected)) in cases.into_iter().enumerate() {
+            let mut cluster = Cluster::upgraded();
+            change(&mut cluster);
+            let mds = std::slice::from_ref(&cluster.mds);
+            assert_eq!(is_due(cluster.view(), mds), expected, "case {number}");
+        }
     }
 
     #[test]

@@ -37,6 +37,11 @@ pub fn plan_raise(view: ClusterView<'_>, mds: &[Member]) -> Option<u32> {
     (level < SUPPORTED && status(view, mds).blocked_by.is_empty()).then_some(level + 1)
 }
 
+/// Whether nothing keeps the cluster from rising to `level`.
+pub fn may_reach(view: ClusterView<'_>, mds: &[Member], level: u32) -> bool {
+    blocker(view.state, &FeatureStatus { level: level - 1, ..status(view, mds) }).is_none()
+}
+
 /// Refuses a server that could not apply the cluster's logs.
 pub fn admit(state: &State, name: &str, build: &Build) -> Result<(), Status> {
     let (level, Build { version, feature_level }) = (state.feature_level, build);

@@ -116,8 +116,12 @@ async fn step(node: &Arc<Node>, tasks: &Tasks) {
     let mut due = node.with_view(plan);
     let members = node.members();
     let raise = node.with_view(|view| feature_level::plan_raise(view, &members));
-    // Raise the level first, while the reports that justify it are fresh.
-    due.commands.splice(0..0, raise.map(Kind::RaiseFeatureLevel));
+    if node.with_view(|view| crate::encryption::is_due(view, &members)) {
+        due.commands.insert(0, Kind::SetEncryption(proto::EncryptionMode::Enabling.into()));
+    } else {
+        // Raise the level first, while the reports that justify it are fresh.
+        due.commands.splice(0..0, raise.map(Kind::RaiseFeatureLevel));
+    }
     if node.with_view(|view| crate::encryption::may_require(view, &members)) {
         due.commands.insert(0, Kind::SetEncryption(proto::EncryptionMode::Required.into()));
     }
@@ -187,7 +191,10 @@ fn log_command(command: &Kind) {
             tracing::warn!(snapshots = ids.len(), "aborting unfinished snapshots");
         }
         Kind::RaiseFeatureLevel(level) => tracing::info!(to = level, "raising the feature level"),
-        Kind::SetEncryption(_) => tracing::info!("requiring TLS on data and Raft connections"),
+        Kind::SetEncryption(mode) => {
+            let mode = proto::EncryptionMode::try_from(*mode).unwrap_or_default().name();
+            tracing::info!(mode, "switching data and Raft connections to TLS");
+        }
         Kind::BeginScrub(copyset) => tracing::info!(copyset, "scrubbing a copyset"),
         Kind::EndScrub(end) => log_scrub_result(end),
         _ => {}

@@ -19,6 +19,7 @@ use tonic::{Code, Status};
 
 use crate::chunkservers::Chunkservers;
 use crate::claims::Claims;
+use crate::encryption_file::EncryptionFile;
 use crate::feature_level_hold::FeatureLevelHold;
 use crate::file_room;
 use crate::health::Member;
@@ -40,6 +41,7 @@ pub struct Node {
     pub master_keys: MasterKeys,
     /// Of this process's own connections.
     pub encryption: Encryption,
+    pub encryption_file: EncryptionFile,
     pub state: SharedState,
     /// A longer state would not fit into a checkpoint or a Raft snapshot.
     pub state_bytes_max: u64,
@@ -81,6 +83,7 @@ pub struct Parts {
     pub cluster_keys: ClusterKeys,
     pub master_keys: MasterKeys,
     pub encryption: Encryption,
+    pub encryption_file: EncryptionFile,
     pub state: SharedState,
     pub state_bytes_max: u64,
     pub peers: Arc<Peers>,
@@ -98,6 +101,7 @@ impl Node {
             cluster_keys,
             master_keys,
             encryption,
+            encryption_file,
             state,
             state_bytes_max,
             peers,
@@ -111,6 +115,7 @@ impl Node {
             hold,
             chunkservers: Chunkservers::new(device, cluster_keys.chunkservers.clone(), &encryption),
             encryption,
+            encryption_file,
             cluster_keys,
             master_keys,
             state,
@@ -139,6 +144,11 @@ impl Node {
     /// The names of all keys that this process has.
     pub fn key_names(&self) -> Vec<String> {
         [self.cluster_keys.names(), self.master_keys.names()].concat()
+    }
+
+    pub fn encryption_report(&self) -> proto::EncryptionReport {
+        let is_declined = self.encryption_file.mode() == Some(proto::EncryptionMode::Disabled);
+        proto::EncryptionReport { is_declined, ..self.encryption.report() }
     }
 
     pub fn soft_state(&self) -> MutexGuard<'_, SoftState> {
@@ -174,7 +184,7 @@ impl Node {
                 .last_description(&name)
                 .filter(|description| description.device_id == device.to_wire());
             let encryption = match leader {
-                true => Some(self.encryption.report()),
+                true => Some(self.encryption_report()),
                 false => description.as_ref().and_then(|description| description.encryption),
             };
             let growth = match leader {

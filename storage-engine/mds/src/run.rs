@@ -45,7 +45,7 @@ use crate::node::{Node, Parts};
 use crate::options::{MdsOptions, OptionsError};
 use crate::peers::{POLL_INTERVAL, PeerAddressError, Peers};
 use crate::reverted::{is_only_voter, peer_of_larger_group};
-use crate::service::{PeerService, Service};
+use crate::service::{PeerService, Service, limit_body};
 use crate::state_copy::STATE_BYTES_MAX;
 use crate::state_machine::{Machine, RaftGroup, SharedState};
 use crate::{discovery, growth, metrics};
@@ -148,7 +148,7 @@ pub async fn serve(
     let encryption_file = EncryptionFile::load(&options.data_dir)
         .map_err(|source| RunError::Encryption { path: options.data_dir.clone(), source })?;
     let encryption = Encryption::new(identity.clone(), Role::Mds);
-    encryption.set_mode(encryption_file.mode.into());
+    encryption.set_mode(encryption_file.mode().unwrap_or_default().into());
     let state = SharedState::default();
     let (host, store, growth) =
         start_host(&options, &peers, &peer_key, &encryption, &state).await?;
@@ -174,6 +174,7 @@ pub async fn serve(
         cluster_keys,
         master_keys: MasterKeys::new(&options.master_key, &options.tls_dir),
         encryption: encryption.clone(),
+        encryption_file,
         state,
         state_bytes_max: store.usage().checkpoint_bytes_max.min(STATE_BYTES_MAX as u64),
         peers,
@@ -187,8 +188,8 @@ pub async fn serve(
     raft_port.spawn(rpc::serve(raft, device, peer_key, encryption, frames));
     let outcome = tokio::select! {
         served = serve_all(&mds, &host, grpc, metrics, &identity, peer_service) => served,
-        () = encryption_file.follow(&mds.state, &mds.encryption) => Ok(()),
         error = growth::follow(&mds, store, growth) => Err(RunError::ReplicaFailed(error.to_string())),
+        () = mds.encryption_file.follow(&mds.state, &mds.encryption) => Ok(()),
         () = shutdown => Ok(()),
     };
     mds.end_serving();
@@ -301,6 +302,7 @@ pub(crate) async fn serve_grpc(
     };
     tonic::transport::Server::builder()
         .layer(tower::util::MapRequestLayer::new(keep_scheme))
+        .layer(tower::util::MapRequestLayer::new(limit_body))
         .layer(tower::util::MapResponseLayer::new(advertise))
         .concurrency_limit_per_connection(REQUESTS_MAX)
         .http2_keepalive_interval(Some(KEEPALIVE))

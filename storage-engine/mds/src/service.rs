@@ -33,6 +33,7 @@ use crate::log::WireId;
 use crate::node::{Node, not_found, status};
 use crate::state::Volume;
 
+pub use caller::limit_body;
 pub use peer::PeerService;
 
 /// The roles that may make requests that change nothing and reveal no key.

@@ -39,6 +39,7 @@ mod devices;
 mod limits;
 mod local;
 mod members;
+mod nodes;
 mod placement;
 mod policies;
 mod pools;
@@ -56,7 +57,7 @@ mod zones;
 
 use curve_types::ClusterId;
 use curve_wire::feature_level::Feature;
-use curve_wire::proto::{EncryptionMode, WrappedKey};
+use curve_wire::proto::{EncryptionMode, Nodes, WrappedKey};
 
 use crate::log::ClusterKeySwitch;
 
@@ -104,6 +105,8 @@ pub struct State {
     pub feature_level: u32,
     /// Of data and Raft connections.
     pub encryption: EncryptionMode,
+    /// Empty without Kubernetes.
+    pub nodes: Nodes,
     /// `None` below feature level 2.
     pub cluster_key: Option<ClusterKeySwitch>,
     /// Earlier master keys, each wrapped by a later one, oldest first. Backups may still need them.

@@ -167,6 +167,7 @@ impl TestMds {
             cluster_keys: ClusterKeys::load(&key_dir).expect("a key"),
             master_keys: MasterKeys::new(&Default::default(), &key_dir),
             encryption: Default::default(),
+            encryption_file: crate::encryption_file::EncryptionFile::load(&key_dir).expect("none"),
             state,
             state_bytes_max: u64::MAX,
             peers: Arc::new(Peers::new("mds-0", &[peer], &(&identity).into()).expect("peers")),

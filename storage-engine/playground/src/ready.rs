@@ -1,6 +1,7 @@
 //! Waits until the cluster can serve IO: the MDS has a leader, every chunkserver is up, the pool
 //! `default` exists (it is created if missing), every copyset has a leader and all its replicas,
-//! the feature level is as high as it can be, and the embedded S3 server, if any, responds.
+//! the feature level is as high as it can be, connections have switched to TLS, and the embedded S3
+//! server, if any, responds.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -11,7 +12,7 @@ use curve_bucket::Bucket;
 use curve_client::{ClientConfig, CreatePool, MdsClient, MdsErrorKind};
 use curve_report::text::id_text;
 use curve_types::REPLICAS_MIN;
-use curve_wire::proto::{ClusterStatus, FailureDomain};
+use curve_wire::proto::{ClusterStatus, EncryptionMode, FailureDomain};
 
 use crate::plan::Plan;
 use crate::s3::S3;
@@ -73,6 +74,9 @@ async fn check(mds: &MdsClient, plan: &Plan) -> Result<Found, String> {
         && features.blocked_by.is_empty()
     {
         return Err(format!("the feature level is rising from {}", features.level));
+    }
+    if let Some(encryption) = status.encryption.as_ref().filter(|it| it.mode() == EncryptionMode::Enabling) {
+        return Err(format!("encryption is being enabled: {}", encryption.waiting_for));
     }
     if let Some(S3 { port: Some(_), bucket }) = &plan.s3 {
         Bucket::check(&bucket.at(""), POOL).await.map_err(|error| error.to_string())?;

@@ -13,8 +13,9 @@ use tokio::io::{AsyncRead, AsyncWrite, BufReader};
 use tokio::sync::watch;
 
 use crate::net::Stream;
+use crate::nodes::Agent;
 use crate::pki::Role;
-use crate::proto::{EncryptionMode, EncryptionReport};
+use crate::proto::{EncryptionMode, EncryptionReport, Nodes};
 use crate::tls::{Certificates, Protocol};
 
 /// The first byte of a TLS connection: a record of the type `handshake`.
@@ -37,6 +38,8 @@ pub struct Encryption {
     certificates: Option<(Certificates, Role)>,
     mode: watch::Sender<EncryptionMode>,
     plain_connections: Arc<AtomicU32>,
+    /// The nodes whose agents a server accepts.
+    nodes: watch::Sender<Nodes>,
 }
 
 impl std::fmt::Debug for Encryption {
@@ -80,7 +83,18 @@ impl Encryption {
 
     pub fn report(&self) -> EncryptionReport {
         let plain_connections = self.plain_connections.load(Ordering::Relaxed);
-        EncryptionReport { mode: self.mode().into(), plain_connections }
+        EncryptionReport { mode: self.mode().into(), plain_connections, is_declined: false }
+    }
+
+    pub fn set_nodes(&self, nodes: Nodes) {
+        self.nodes.send_replace(nodes);
+    }
+
+    /// Resolves once the agent's node is deleted.
+    pub(crate) async fn revokes(&self, agent: Option<Agent>) {
+        let Some(agent) = agent else { return std::future::pending().await };
+        // It cannot fail, because `self` is a sender.
+        let _ = self.nodes.subscribe().wait_for(|nodes| nodes.refuses(&agent)).await;
     }
 
     pub(crate) fn count_plain(&self) -> PlainConnection {
@@ -120,10 +134,19 @@ impl Encryption {
         Ok((split(tls), binding.map_err(io::Error::other)?))
     }
 
-    pub(crate) async fn accept(&self, stream: Stream) -> io::Result<(Stream, Binding)> {
+    /// Also returns the caller if it is an agent.
+    pub(crate) async fn accept(
+        &self,
+        stream: Stream,
+    ) -> io::Result<(Stream, Binding, Option<Agent>)> {
         let tls = self.certificates()?.0.accept(buffered(stream), Protocol::Data).await?;
-        let binding = tls.get_ref().1.export_keying_material([0; 32], EXPORTER_LABEL, None);
-        Ok((split(tls), binding.map_err(io::Error::other)?))
+        let session = tls.get_ref().1;
+        let binding = session.export_keying_material([0; 32], EXPORTER_LABEL, None);
+        let agent = session.peer_certificates().and_then(|chain| Agent::of(chain.first()?));
+        if let Some(agent) = agent.as_ref().filter(|agent| self.nodes.borrow().refuses(agent)) {
+            return Err(io::Error::other(format!("node {} was deleted", agent.node)));
+        }
+        Ok((split(tls), binding.map_err(io::Error::other)?, agent))
     }
 }
 

@@ -111,6 +111,10 @@ pub enum Feature {
     /// Backups of files have the quotas of inner directories, and metadata copies have the settings
     /// of the trash and their own schedule.
     CopiedSettings,
+    /// Connections are encrypted unless an administrator has disabled that.
+    EncryptionByDefault,
+    /// The MDS logs and stores the Kubernetes nodes, and servers refuse the agents of all others.
+    NodeList,
 }
 
 impl Feature {
@@ -160,7 +164,9 @@ impl Feature {
             | Self::RetiredKeys
             | Self::UnequalZones
             | Self::ClaimInodeLimits
-            | Self::CopiedSettings => 3,
+            | Self::CopiedSettings
+            | Self::EncryptionByDefault
+            | Self::NodeList => 3,
         }
     }
 

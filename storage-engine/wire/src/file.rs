@@ -93,6 +93,11 @@ pub const COPY_SNAPSHOT_PREFIX: &str = "metadata-copy-";
 /// In the node name of a snapshot's attachment, this follows the name of the node, so that it does
 /// not fence the node's other attachments. No Kubernetes node has it in its name.
 pub const SNAPSHOT_NODE_INFIX: &str = "_snapshot.";
+
+/// The node that a session's node name belongs to.
+pub fn host_of(node: &str) -> &str {
+    node.split_once(SNAPSHOT_NODE_INFIX).map_or(node, |(host, _)| host)
+}
 /// What [`is_snapshot_name`] accepts, for error messages.
 pub const SNAPSHOT_NAME_RULE: &str =
     "1 to 128 letters, digits, '.', '_' or '-', starting with a letter or digit";

@@ -3,7 +3,8 @@
 //! Control plane: protobuf over tonic with mutual TLS (`proto`, `tls`, `pki`). Data plane: frames
 //! over TCP (`frame`, `chunk`) on connections authenticated by a key handshake (`auth`, `rpc`),
 //! optionally inside TLS (`encryption`). Both run over `net`. `telemetry` serves metrics and sets up
-//! logs, the same for every process. No storage, no placement, no retry policy lives here.
+//! logs, the same for every process, and so are `input`, `private` and `terminal`.
+//! No storage, no placement, no retry policy lives here.
 
 pub mod auth;
 mod causes;
@@ -15,14 +16,18 @@ pub mod file;
 pub mod fill;
 pub mod follower_read;
 pub mod frame;
+pub mod input;
 mod limits;
 pub mod net;
+pub mod nodes;
 pub mod pki;
 pub mod policy;
+pub mod private;
 mod rates;
 pub mod rpc;
 pub mod staging_lock;
 pub mod telemetry;
+pub mod terminal;
 pub mod tls;
 
 pub use causes::with_causes;

@@ -25,6 +25,9 @@ pub const CLUSTER_KEY_FILE: &str = "cluster.key";
 /// File name and Secret key of the master keys, which only the MDS has.
 pub const MASTER_KEY_FILE: &str = "master.key";
 
+/// The name in a certificate that all processes of a role share.
+pub const ANY_NAME: &str = "*";
+
 /// Certificates are backdated by this much, for machines whose clock is behind.
 const BACKDATE: Duration = Duration::from_secs(3600);
 
@@ -42,11 +45,19 @@ impl Validity {
     /// Of the first certificate in `pem`; `None` if it cannot be parsed.
     pub fn of(pem: &str) -> Option<Self> {
         let (_, pem) = x509_parser::pem::parse_x509_pem(pem.as_bytes()).ok()?;
-        let certificate = pem.parse_x509().ok()?;
+        Self::of_der(&pem.contents)
+    }
+
+    pub(crate) fn of_der(der: &[u8]) -> Option<Self> {
+        let (_, certificate) = x509_parser::parse_x509_certificate(der).ok()?;
         let time = |seconds: i64| UNIX_EPOCH + Duration::from_secs(seconds.max(0).unsigned_abs());
         let issued = time(certificate.validity().not_before.timestamp()) + BACKDATE;
         let expires = time(certificate.validity().not_after.timestamp());
         Some(Self { issued, lifetime: expires.duration_since(issued).unwrap_or_default() })
+    }
+
+    pub fn issued_unix_secs(self) -> u64 {
+        self.issued.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs()
     }
 
     pub fn age(self, now: SystemTime) -> Duration {
@@ -64,8 +75,7 @@ impl Validity {
     }
 
     fn apply_to(self, params: &mut CertificateParams) {
-        let since_epoch = self.issued.duration_since(UNIX_EPOCH).unwrap_or_default();
-        let issued = rcgen::date_time_ymd(1970, 1, 1) + Duration::from_secs(since_epoch.as_secs());
+        let issued = rcgen::date_time_ymd(1970, 1, 1) + Duration::from_secs(self.issued_unix_secs());
         (params.not_before, params.not_after) = (issued - BACKDATE, issued + self.lifetime);
     }
 }
@@ -260,7 +270,7 @@ impl Identity {
     pub fn load(dir: &Path) -> Result<Self, PkiError> {
         let read = |name: &str| {
             let path = dir.join(name);
-            std::fs::read_to_string(&path).map_err(|source| PkiError::Read { path, source })
+            crate::input::read_text(&path).map_err(|source| PkiError::Read { path, source })
         };
         Ok(Self { ca_pem: read(CA_FILE)?, cert_pem: read(CERT_FILE)?, key_pem: read(KEY_FILE)? })
     }

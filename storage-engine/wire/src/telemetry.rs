@@ -39,7 +39,9 @@ const FILTER_DEFAULT: &str = "info,openraft=warn";
 pub fn init_logging() {
     let filter =
         EnvFilter::try_from_env("CURVE_LOG").unwrap_or_else(|_| EnvFilter::new(FILTER_DEFAULT));
-    let builder = tracing_subscriber::fmt().with_env_filter(filter).with_writer(std::io::stderr);
+    let stderr = || crate::terminal::LogLines(std::io::stderr());
+    let builder = tracing_subscriber::fmt().with_env_filter(filter).with_writer(stderr);
+    let builder = builder.with_ansi(false);
     // A second call in one process keeps the first setting.
     let _ = if std::io::stderr().is_terminal() {
         builder.try_init()

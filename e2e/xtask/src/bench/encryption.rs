@@ -25,6 +25,7 @@ pub fn measure(options: &Options) -> Result<()> {
     };
     let playgrounds = [start(NAMES[0])?, start(NAMES[1])?];
     playgrounds[1].curve(&["encryption", "enable", "--wait"])?;
+    println!("enabled encryption on the network in the playground {:?}", NAMES[1]);
     let mut devices = Vec::new();
     for (playground, flags) in playgrounds.iter().zip(FLAGS) {
         playground.curve(&[&["fs", "create", "files", "--pool", "default"], flags].concat())?;

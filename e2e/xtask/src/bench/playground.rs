@@ -114,7 +114,11 @@ impl Playground {
         let mut line = String::new();
         BufReader::new(stdout).read_line(&mut line).context("read from the playground")?;
         ensure!(line.contains("\"ready\":true"), "the playground did not become ready: {line}");
-        Ok(Self { process, curve: curve.to_owned(), config: dir.join("client.toml") })
+        let playground = Self { process, curve: curve.to_owned(), config: dir.join("client.toml") };
+        // The peers in the comparisons do not encrypt either.
+        playground.curve(&["encryption", "disable"])?;
+        println!("started a playground with encryption on the network disabled");
+        Ok(playground)
     }
 
     /// Waits until the servers have prezeroed their new device files. That background IO would

@@ -4,7 +4,6 @@
 use std::collections::BTreeMap;
 
 use curve_client::connection::{CLIENT_TOML, CLUSTER_UUID};
-use curve_wire::pki::Identity;
 use k8s_openapi::ByteString;
 use k8s_openapi::api::core::v1::Secret;
 use kube::ResourceExt;
@@ -83,15 +82,14 @@ pub fn build_connections(
     operator_namespace: &str,
 ) -> Vec<Secret> {
     let key = cluster.key();
-    let connection = |name: String, identity: &Identity| {
-        let mut data = tls_data(identity);
+    let connection = |name: String, mut data: BTreeMap<String, ByteString>| {
         data.insert(CLIENT_TOML.into(), bytes(&toml_for(&cluster.mds_endpoints_for_pods())));
         data.insert(CLUSTER_UUID.into(), bytes(cluster_id));
         secret(cluster, operator_namespace, name, "connection", data)
     };
     let agents = credentials.agents.iter();
-    let agents = agents.map(|(node, identity)| connection(key.node_secret(node), identity));
-    std::iter::once(connection(key.csi_secret(), &credentials.csi)).chain(agents).collect()
+    let agents = agents.map(|(node, agent)| connection(key.node_secret(node), agent.data()));
+    std::iter::once(connection(key.csi_secret(), tls_data(&credentials.csi))).chain(agents).collect()
 }
 
 fn secret(

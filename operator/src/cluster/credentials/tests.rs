@@ -30,12 +30,12 @@ fn existing_credentials_are_reused_and_missing_ones_are_issued() {
     observed.secrets.insert("demo-mds-tls".into(), mds);
     observed
         .connections
-        .insert("curve-curve-demo-node-node1".into(), stored(&first.agents["node1"]));
+        .insert("curve-curve-demo-node-node1".into(), stored(&first.agents["node1"].identity));
     let second = gather_credentials(&key(), &authority, &observed, None).expect("credentials");
     assert_eq!(second.cluster_key, first.cluster_key);
     assert_eq!(second.mds.cert_pem, first.mds.cert_pem);
-    assert_eq!(second.agents["node1"].cert_pem, first.agents["node1"].cert_pem);
-    assert_ne!(second.agents["node2"].cert_pem, first.agents["node2"].cert_pem);
+    assert_eq!(second.agents["node1"].identity.cert_pem, first.agents["node1"].identity.cert_pem);
+    assert_ne!(second.agents["node2"].identity.cert_pem, first.agents["node2"].identity.cert_pem);
 }
 
 #[test]

@@ -28,6 +28,9 @@ pub struct Service {
     pub assigned_to: Mutex<Option<owner::By>>,
     pub tenants: Mutex<Vec<TenantStatus>>,
     pub owners: Mutex<curve_client::Owners>,
+    pub nodes: Mutex<curve_wire::proto::Nodes>,
+    /// Whether encryption has been disabled on request.
+    pub is_declined: Mutex<bool>,
     pub created: Mutex<Vec<CreatePool>>,
     /// Each scrub schedule that was set, with its window in seconds.
     pub scrubs: Mutex<Vec<(String, u64)>>,
@@ -81,9 +84,15 @@ impl ClusterApi for Service {
         if status.encryption.is_none() {
             return Err(ApiError::Refused("encrypted connections need feature level 2".into()));
         }
+        *self.is_declined.lock() = !enabled;
         let mode = if enabled { EncryptionMode::Enabling } else { EncryptionMode::Disabled };
         let waiting_for = if enabled { "client node1 runs 0.2.0" } else { "" }.to_owned();
         status.encryption = Some(EncryptionStatus { mode: mode.into(), waiting_for });
+        Ok(())
+    }
+
+    async fn set_nodes(&self, _: &Target, nodes: curve_wire::proto::Nodes) -> Result<(), ApiError> {
+        *self.nodes.lock() = nodes;
         Ok(())
     }
 

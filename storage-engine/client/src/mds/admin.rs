@@ -7,7 +7,7 @@ use curve_wire::proto::mds_admin_client::MdsAdminClient;
 use curve_wire::proto::{
     ClusterStatus, CopysetStatus, CreatePoolRequest, DeletePoolRequest, Duty, FailureDomain,
     FenceNodeRequest, GetScrubsRequest, GetStatusRequest, HoldFeatureLevelRequest,
-    ListCopysetsRequest, ListPoolsRequest, PauseSchedulersRequest, Pool, PoolStatus,
+    ListCopysetsRequest, ListPoolsRequest, Nodes, PauseSchedulersRequest, Pool, PoolStatus,
     RecoverCopysetsRequest, RestoreClusterFromFileRequest, RestoreClusterRequest,
     RestoreClusterResponse, SaveClusterRequest, Scrubs, SetDutyRequest, SetEncryptionRequest,
     SetScrubScheduleRequest, StartScrubRequest, VolumeRef,
@@ -218,6 +218,15 @@ impl MdsClient {
         let request = SetEncryptionRequest { enabled, request_id: request_id() };
         self.call("set the encryption", request, |channel, request| async move {
             MdsAdminClient::new(channel).set_encryption(request).await
+        })
+        .await?;
+        Ok(())
+    }
+
+    /// Replaces the list of Kubernetes nodes. The agents of all others lose their access.
+    pub async fn set_nodes(&self, nodes: Nodes) -> Result<(), MdsError> {
+        self.call("list the nodes", nodes, |channel, request| async move {
+            MdsAdminClient::new(channel).set_nodes(request).await
         })
         .await?;
         Ok(())

@@ -51,6 +51,8 @@ struct Inner {
     advertised: AtomicUsize,
     /// Set when a call reaches its deadline; see `take_failure`.
     has_failed: AtomicBool,
+    /// Set when the MDS refuses the certificate; see `take_refusal`.
+    is_refused: AtomicBool,
     /// Index of the presumed leader in `members`.
     leader: AtomicUsize,
     /// One watch shared by all volumes of the process; dropped with its last user.
@@ -87,6 +89,7 @@ impl MdsClient {
             members: Mutex::default(),
             advertised: AtomicUsize::new(0),
             has_failed: AtomicBool::new(false),
+            is_refused: AtomicBool::new(false),
             leader: AtomicUsize::new(0),
             topology: Mutex::default(),
         });
@@ -107,6 +110,11 @@ impl MdsClient {
     /// Whether a call has found no leader since the last time, possibly for outdated certificates.
     pub fn take_failure(&self) -> bool {
         self.inner.has_failed.swap(false, Ordering::Relaxed)
+    }
+
+    /// Whether the MDS has refused the certificate since the last time.
+    pub fn take_refusal(&self) -> bool {
+        self.inner.is_refused.swap(false, Ordering::Relaxed)
     }
 
     /// The same client, whose calls give up after `deadline`.
@@ -179,6 +187,7 @@ impl MdsClient {
         let deadline = Instant::now() + whole;
         let mut backoff = Backoff::new(PAUSE_FIRST, PAUSE_MAX);
         let mut tried = 0;
+        let mut has_redialled = false;
         // The last failure of each member. Only a leader's may tell why it does not serve.
         let mut failures: BTreeMap<usize, String> = BTreeMap::new();
         loop {
@@ -192,6 +201,14 @@ impl MdsClient {
             }
             let failure = match reply {
                 Ok(Ok(answer)) => return Ok(answer.into_inner()),
+                // The connection may be older than the current certificate.
+                Ok(Err(status)) if status.code() == Code::Unauthenticated && !has_redialled => {
+                    has_redialled = true;
+                    self.inner.is_refused.store(true, Ordering::Relaxed);
+                    self.inner.members.lock()[at].channel =
+                        channel(&member.address, &self.inner.certificates)?;
+                    continue;
+                }
                 Ok(Err(status)) if !is_retryable(&status) => {
                     return Err(MdsError::of_status(step, &status));
                 }

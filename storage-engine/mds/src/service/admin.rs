@@ -12,7 +12,7 @@ use curve_wire::proto::{
     ListPoolsRequest, ListPoolsResponse, PauseSchedulersRequest, PauseSchedulersResponse, Pool,
     RecoverCopysetsRequest, RecoverCopysetsResponse, RestoreClusterFromFileRequest,
     RestoreClusterRequest, RestoreClusterResponse, SaveClusterRequest, SaveClusterResponse, Scrubs,
-    SetDutyRequest, SetDutyResponse, SetEncryptionRequest, SetEncryptionResponse,
+    SetDutyRequest, SetDutyResponse, SetEncryptionRequest, SetEncryptionResponse, Nodes, SetNodesResponse,
     SetScrubScheduleRequest, SetScrubScheduleResponse, StartScrubRequest, StartScrubResponse,
 };
 use tonic::{Request, Response, Status};
@@ -23,6 +23,7 @@ use super::caller::Caller;
 use super::{recovery, state_copy};
 use crate::copysets::copyset_statuses;
 use crate::health::{cluster_status, pool_statuses, pool_to_proto};
+use crate::node::status;
 use crate::log::{self, WireId, answer, command::Kind};
 use crate::scrubs::scrubs;
 
@@ -163,13 +164,34 @@ impl MdsAdmin for Service {
         let caller = Caller::require(&request, &WRITERS)?;
         self.0.confirm_leadership().await?;
         let SetEncryptionRequest { enabled, request_id } = request.into_inner();
+        // The leader must not apply the default between the command and its record in the file.
+        let _planning = self.0.planning.lock().await;
         if enabled != self.0.state.read().encryption.is_on() {
             self.require_level_of(Feature::DataEncryption, "encrypted connections").await?;
             let mode = if enabled { EncryptionMode::Enabling } else { EncryptionMode::Disabled };
             self.0.mutate(&request_id, Kind::SetEncryption(mode.into())).await?;
             tracing::warn!(%caller, mode = mode.name(), "changed the encryption of connections");
         }
+        let stored = self.0.encryption_file.update(&self.0.state, &self.0.encryption, true).await;
+        stored.map_err(|error| Status::internal(format!("store the encryption mode: {error}")))?;
         Ok(Response::new(SetEncryptionResponse {}))
+    }
+
+    async fn set_nodes(
+        &self,
+        request: Request<Nodes>,
+    ) -> Result<Response<SetNodesResponse>, Status> {
+        Caller::require(&request, &WRITERS)?;
+        self.require_level_of(Feature::NodeList, "lists of nodes").await?;
+        let change = self.0.state.read().plan_nodes(request.into_inner()).map_err(status)?;
+        if let Some(change) = change {
+            let deleted = change.deleted.clone();
+            self.0.command(Kind::ChangeNodes(change)).await?;
+            for node in deleted {
+                tracing::info!(node, "revoked the access of a deleted node");
+            }
+        }
+        Ok(Response::new(SetNodesResponse {}))
     }
 
     async fn list_copysets(

@@ -1,16 +1,32 @@
 //! Authenticates callers by their client certificate and checks their role.
 
-use curve_types::{Portal, VolumeId};
-use curve_wire::file::SNAPSHOT_NODE_INFIX;
-use curve_wire::pki::{Role, peer_identity, peer_volumes};
+use curve_types::{ByteSize, Portal, VolumeId};
+use curve_wire::file::host_of;
+use curve_wire::nodes::Agent;
+use curve_wire::pki::{ANY_NAME, Role, peer_identity, peer_volumes};
+use http_body_util::{BodyExt, LengthLimitError, Limited};
+use tonic::body::Body;
 use tonic::{Request, Status};
 
-/// Wildcard name in a certificate that is shared by all processes of a role.
-const ANY_NAME: &str = "*";
+/// The roles that send copies of the state, or lists of claims.
+const LARGE_SENDERS: [Role; 3] = [Role::Admin, Role::Operator, Role::Chunkserver];
+/// For all other roles. Their largest request has the 64 KiB of a bucket's CA certificates.
+const REQUEST_BYTES_MAX: usize = 1 << 20;
 
-/// The node that a session's node name belongs to.
-pub fn host_of(node: &str) -> &str {
-    node.split_once(SNAPSHOT_NODE_INFIX).map_or(node, |(host, _)| host)
+/// Bounds a request by its sender's role. A service sees the role only after the body is decoded.
+pub fn limit_body(request: http::Request<Body>) -> http::Request<Body> {
+    let head = Request::from_parts(Default::default(), request.extensions().clone(), ());
+    if Caller::require(&head, &LARGE_SENDERS).is_ok() {
+        return request;
+    }
+    let explain = |error: Box<dyn std::error::Error + Send + Sync>| {
+        if !error.is::<LengthLimitError>() {
+            return Status::from_error(error);
+        }
+        let limit = ByteSize(REQUEST_BYTES_MAX as u64);
+        Status::permission_denied(format!("this role may not send a request of more than {limit}"))
+    };
+    request.map(|body| Body::new(Limited::new(body, REQUEST_BYTES_MAX).map_err(explain)))
 }
 
 pub struct Caller {
@@ -18,6 +34,8 @@ pub struct Caller {
     pub name: String,
     /// Those that a gateway may use. A tenant's certificate lists one if it is that of a restore.
     pub volumes: Vec<VolumeId>,
+    /// Set for the agent of one node.
+    pub agent: Option<Agent>,
 }
 
 impl std::fmt::Display for Caller {
@@ -39,7 +57,8 @@ impl Caller {
             Role::Gateway | Role::Tenant => peer_volumes(certificate).unwrap_or_default(),
             _ => Vec::new(),
         };
-        Ok(Self { role, name, volumes })
+        let agent = (role == Role::Agent).then(|| Agent::of(certificate)).flatten();
+        Ok(Self { role, name, agent, volumes })
     }
 
     /// Like `of`, but fails unless the caller has one of `roles`.

@@ -154,6 +154,8 @@ impl MdsDevice for Service {
         let response = self.0.with_view(|view| HeartbeatResponse {
             peer_key,
             copy: copy_for(view, id, beat.copy_version),
+            nodes: (view.state.nodes.listed_unix_secs != beat.known_nodes)
+                .then(|| view.state.nodes.clone()),
             ..heartbeat_response(view, id, beat.known_topology, term)
         });
         Ok(Response::new(response))

@@ -50,8 +50,8 @@ impl MdsPeer for PeerService {
             voters: ids_to_wire(&voters),
             build: Some(Build::own()),
             feature_level_hold: self.node.get().and_then(|node| node.hold.level()),
-            encryption: self.node.get().map(|node| node.encryption.report()),
             growth: self.node.get().and_then(|node| node.growth.lock().clone()),
+            encryption: self.node.get().map(|node| node.encryption_report()),
             key_names: self.node.get().map(|node| node.key_names()).unwrap_or_default(),
             metrics_listeners: self
                 .node

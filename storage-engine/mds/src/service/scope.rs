@@ -62,7 +62,12 @@ impl Service {
         self.scope(&caller).map(|scope| (caller, scope))
     }
 
+    /// Fails if the credential has been revoked.
     pub(super) fn scope(&self, caller: &Caller) -> Result<Scope, Status> {
+        if caller.agent.as_ref().is_some_and(|agent| self.0.state.read().nodes.refuses(agent)) {
+            let message = format!("this certificate belongs to a deleted node {:?}", caller.name);
+            return Err(Status::unauthenticated(message));
+        }
         if caller.role != Role::Tenant {
             return Ok(Scope::ALL);
         }

@@ -4,13 +4,14 @@ use bytes::Bytes;
 use curve_types::{Epoch, SessionId, VolumeId};
 use curve_wire::auth::{Principal, session_key};
 use curve_wire::feature_level::Feature;
+use curve_wire::file::host_of;
 use curve_wire::pki::Role;
 use curve_wire::proto::{
     self, AttachRequest, DetachRequest, RenewSessionRequest, RenewSessionResponse,
 };
 use tonic::{Response, Status};
 
-use super::caller::{Caller, host_of};
+use super::caller::Caller;
 use super::file_system::{clients, restore};
 use super::keys::could_open;
 use super::scope::Scope;
@@ -85,6 +86,18 @@ impl Service {
         // A revocation that was logged just before the session has not ended it.
         self.scope(caller)?;
         self.session_message(volume, session, key_ticket)
+    }
+
+    /// Tells the agent of a deleted node that its session has ended. Otherwise its IO would wait
+    /// for ever, and its pods could not stop.
+    pub(super) fn refuse_renewal(&self, refusal: Status, request: &RenewSessionRequest) -> Status {
+        let (state, session) = (self.0.state.read(), SessionId(request.session));
+        let volume = volume_id(&request.volume_id).ok().and_then(|id| state.volumes.get(&id));
+        let is_open = volume.is_some_and(|volume| volume.sessions.contains_key(&session));
+        match refusal.code() == tonic::Code::Unauthenticated && !is_open {
+            true => Status::not_found(format!("session {session} is fenced: {}", refusal.message())),
+            false => refusal,
+        }
     }
 
     pub(super) fn renew(

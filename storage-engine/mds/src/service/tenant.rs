@@ -112,8 +112,9 @@ impl MdsTenant for Service {
         &self,
         request: Request<CheckNamespaceRequest>,
     ) -> Result<Response<TenantDone>, Status> {
-        Caller::require(&request, &[Role::Admin, Role::Agent])?;
+        let caller = Caller::require(&request, &[Role::Admin, Role::Agent])?;
         self.0.confirm_leadership().await?;
+        self.scope(&caller)?;
         let request = request.into_inner();
         let id = match request.file_system.as_str() {
             "" => volume_id(&request.volume_id)?,

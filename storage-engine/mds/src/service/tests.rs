@@ -22,6 +22,7 @@ mod held_level;
 mod keys;
 mod lost_node;
 mod manifests;
+mod nodes;
 mod outdated;
 mod recovery;
 mod restore;

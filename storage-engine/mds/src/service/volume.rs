@@ -200,7 +200,8 @@ impl MdsVolume for Service {
         &self,
         request: Request<RenewSessionRequest>,
     ) -> Result<Response<RenewSessionResponse>, Status> {
-        let (caller, scope) = self.admit(&request, &ATTACHERS).await?;
+        let admitted = self.admit(&request, &ATTACHERS).await;
+        let (caller, scope) = admitted.map_err(|it| self.refuse_renewal(it, request.get_ref()))?;
         self.renew(&caller, &scope, request.into_inner()).map(Response::new)
     }
 

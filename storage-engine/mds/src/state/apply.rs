@@ -113,6 +113,7 @@ impl State {
                 self.retire_keys(retired.keys);
                 done()
             }
+            Kind::ChangeNodes(change) => self.change_nodes(change),
             Kind::RewrapKeys(rewrap) => self.volumes.rewrap_keys(rewrap),
             Kind::ResealBucket(reseal) => self.volumes.reseal_bucket(reseal),
             Kind::SwitchClusterKey(name) => self.switch_cluster_key(name),
@@ -261,6 +262,7 @@ fn kind_tag(kind: &Kind) -> u32 {
         Kind::ChangePolicy(_) => 72,
         Kind::SetEncryption(_) => 170,
         Kind::RevokeTenant(_) => 171,
+        Kind::ChangeNodes(_) => 172,
         Kind::RewrapKeys(_) => 200,
         Kind::ResealBucket(_) => 201,
         Kind::SwitchClusterKey(_) => 202,

@@ -57,6 +57,7 @@ impl State {
             answered: self.replies.iter().map(store_answered).collect(),
             restore_parts: self.restore_parts.clone().into(),
             wal_ends: self.wal_ends.iter().map(store_wal_end).collect(),
+            nodes: (!self.nodes.nodes.is_empty()).then(|| self.nodes.clone()),
             ..self.store_without_volumes()
         };
         stored.encode_to_vec().into()
@@ -114,6 +115,7 @@ impl State {
             answered: Vec::new(),
             restore_parts: Bytes::new(),
             wal_ends: Vec::new(),
+            nodes: None,
             paused_schedulers: self.paused.iter().map(ToString::to_string).collect(),
             scrub_schedule: self.scrubs.schedule().map(store_schedule),
             next_scrub: self.scrubs.next_number(),
@@ -161,6 +163,7 @@ impl State {
             version: stored.version,
             feature_level: stored.feature_level,
             encryption: stored.encryption.try_into().map_err(|_| field("encryption mode"))?,
+            nodes: stored.nodes.unwrap_or_default(),
             cluster_key: stored.cluster_key,
             retired_keys: stored.retired_keys,
             restore_parts: stored.restore_parts.into(),

@@ -359,8 +359,9 @@ impl State {
     pub(super) fn revoke_tenant(&mut self, name: &str) -> Applied {
         self.tenants.change_id(name, self.version)?;
         let owned: Vec<_> = self.volumes.owned_by(name).map(|(id, _)| id).collect();
+        let prefix = Tenants::node_prefix(name);
         for id in owned {
-            self.volumes.end_sessions_of(id, &Tenants::node_prefix(name));
+            self.volumes.end_sessions_of(id, |node| node.starts_with(&prefix));
         }
         done()
     }

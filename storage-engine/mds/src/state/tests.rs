@@ -566,7 +566,7 @@ fn ending_a_tenants_sessions_raises_the_epoch_unless_another_client_has_one() {
         opened(&mut state, other);
         let own = log::OpenSession { shared: true, ..open(&state, "red_node") };
         let before = opened(&mut state, own).epoch;
-        state.volumes.end_sessions_of(volume(7), "red_");
+        state.volumes.end_sessions_of(volume(7), |node| node.starts_with("red_"));
         let after = &state.volumes[&volume(7)];
         assert_eq!((after.epoch.0 > before, after.sessions.len()), (raises, usize::from(!raises)));
         assert!(after.needs_fence());

@@ -140,11 +140,23 @@ async fn the_key_handshake_fails_through_a_relay_that_ends_the_tls_session() {
     let relay = encryption(&rig.authority, Role::Chunkserver, EncryptionMode::Required);
     let ((listener, address), server) = (listen().await, rig.address.clone());
     tokio::spawn(async move {
-        let (mut near, _) = relay.accept(listener.accept().await?.0.into()).await?;
+        let (mut near, ..) = relay.accept(listener.accept().await?.0.into()).await?;
         let (mut far, _) = relay.connect(net::connect(&server).await?).await?;
         tokio::io::copy_bidirectional(&mut near, &mut far).await
     });
     let error = rig.open(&address, &rig.client(EncryptionMode::Required)).await.err();
     let error = error.expect("refused");
     assert!(matches!(error, RpcError::Handshake { source: HandshakeError::BadProof { .. }, .. }));
+}
+
+#[tokio::test]
+async fn the_agent_of_a_deleted_node_is_disconnected_and_refused() {
+    let rig = Rig::start(EncryptionMode::Required).await;
+    let agent = rig.client(EncryptionMode::Required);
+    let admin = encryption(&rig.authority, Role::Admin, EncryptionMode::Required);
+    let (of_agent, of_admin) = (rig.connect(&agent).await, rig.connect(&admin).await);
+    rig.server.set_nodes(Nodes { nodes: Vec::new(), listed_unix_secs: u64::MAX });
+    tokio::time::timeout(Duration::from_secs(30), of_agent.closed()).await.expect("disconnected");
+    assert!(rig.open(&rig.address, &agent).await.is_err());
+    of_admin.call(1, 2, Bytes::new(), Bytes::new()).await.expect("other roles go on");
 }

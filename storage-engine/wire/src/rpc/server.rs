@@ -17,6 +17,7 @@ use crate::auth::{self, HandshakeError, Key, Prefix, Principal, SharedKey};
 use crate::encryption::{Encryption, TLS_FIRST_BYTE};
 use crate::frame::{Direction, Frame};
 use crate::net::{Listener, Stream};
+use crate::nodes::Agent;
 use crate::proto::EncryptionMode;
 use crate::with_causes;
 
@@ -101,7 +102,7 @@ pub async fn serve<S: Service>(
             let shaken = tokio::time::timeout(auth::HANDSHAKE_TIMEOUT, steps).await;
             drop(permit);
             match shaken.unwrap_or(Err(HandshakeError::Timeout)) {
-                Ok((Accepted { stream, principal, is_tls }, polled)) => {
+                Ok((Accepted { stream, principal, is_tls, agent }, polled)) => {
                     service.on_connection();
                     // It has a task of its own, so that no request pays for the other waits.
                     let mut task = tokio::task::JoinSet::new();
@@ -117,6 +118,7 @@ pub async fn serve<S: Service>(
                         biased;
                         () = encryption.wait_for(|it| it == EncryptionMode::Required), if !is_tls => {}
                         () = peer_key.outdates(&key, OLD_KEY_GRACE) => {}
+                        () = encryption.revokes(agent) => {}
                         _ = task.join_next() => {}
                     }
                 }
@@ -133,6 +135,7 @@ struct Accepted {
     stream: Stream,
     principal: Principal,
     is_tls: bool,
+    agent: Option<Agent>,
 }
 
 /// Also returns the socket if the connection is a short path.
@@ -165,17 +168,17 @@ async fn accept(
     if prefix[0] == TLS_FIRST_BYTE {
         let (read, write) = stream.into_split();
         let whole = Stream::new(Box::new(std::io::Cursor::new(prefix).chain(read)), write);
-        let (mut stream, binding) = encryption.accept(whole).await.map_err(HandshakeError::Tls)?;
+        let (mut stream, binding, agent) = encryption.accept(whole).await.map_err(HandshakeError::Tls)?;
         let prefix = auth::read_prefix(&mut stream).await?;
         let principal = auth::accept(&mut stream, prefix, device, peer_key, &binding).await?;
-        return Ok(Accepted { stream, principal, is_tls: true });
+        return Ok(Accepted { stream, principal, is_tls: true, agent });
     }
     if encryption.mode() == EncryptionMode::Required {
         auth::demand_tls(&mut stream, prefix).await?;
         return Err(HandshakeError::TlsRequired);
     }
     let principal = auth::accept(&mut stream, prefix, device, peer_key, &[]).await?;
-    Ok(Accepted { stream, principal, is_tls: false })
+    Ok(Accepted { stream, principal, is_tls: false, agent: None })
 }
 
 async fn serve_connection<S: Service>(

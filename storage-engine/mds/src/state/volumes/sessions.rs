@@ -133,16 +133,16 @@ impl Volumes {
         self.live_mut(id).map(Volume::raise_epoch)
     }
 
-    /// Ends the sessions of the nodes whose name starts with `prefix`. Unless another client has a
+    /// Ends the sessions of the nodes that `is_ended` selects. Unless another client has a
     /// session, a new epoch also ends the keys of those that were closed. Background jobs attach again.
-    pub(in crate::state) fn end_sessions_of(&mut self, id: VolumeId, prefix: &str) {
+    pub(in crate::state) fn end_sessions_of(&mut self, id: VolumeId, is_ended: impl Fn(&str) -> bool) {
         if self.check_usable(id, true).is_err() {
             return;
         }
         let Ok(volume) = self.live_mut(id) else { return };
         let nodes = volume.sessions.values().map(|session| session.node.clone());
-        let nodes: Vec<_> = nodes.filter(|node| node.starts_with(prefix)).collect();
-        let may_end = |session: &Session| session.background || session.node.starts_with(prefix);
+        let nodes: Vec<_> = nodes.filter(|node| is_ended(node)).collect();
+        let may_end = |session: &Session| session.background || is_ended(&session.node);
         if volume.sessions.values().all(may_end) || !nodes.iter().all(|node| volume.revoke(node)) {
             volume.raise_epoch();
         }
