@@ -1,5 +1,7 @@
 //! Reads the kernel's mount table and wraps the mount system calls. Independent of volumes.
 
+use std::fs::DirBuilder;
+use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::ffi::{OsStr, OsString};
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
@@ -188,13 +190,13 @@ pub fn unmount(path: &Path) -> Result<(), MountError> {
 pub fn unmount_everywhere(path: &Path) -> Result<(), MountError> {
     unmount(path)?;
     // The staging directory of a raw volume has kubelet's files, and kubelet copes without one.
-    let _ = std::fs::remove_dir(path).and_then(|()| std::fs::create_dir(path));
+    let _ = std::fs::remove_dir(path).and_then(|()| DirBuilder::new().mode(0o700).create(path));
     Ok(())
 }
 
 /// Creates a directory as a mount point, with its parents.
 pub fn make_directory(path: &Path) -> Result<(), MountError> {
-    std::fs::create_dir_all(path)
+    DirBuilder::new().recursive(true).mode(0o700).create(path)
         .map_err(|source| MountError::Make { path: path.to_owned(), source })
 }
 
@@ -203,7 +205,7 @@ pub fn make_file(path: &Path) -> Result<(), MountError> {
     if let Some(parent) = path.parent() {
         make_directory(parent)?;
     }
-    let open = std::fs::OpenOptions::new().create(true).append(true).open(path);
+    let open = std::fs::OpenOptions::new().create(true).append(true).mode(0o600).open(path);
     open.map(drop).map_err(|source| MountError::Make { path: path.to_owned(), source })
 }
 

@@ -6,7 +6,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use curve_e2e::playground::{Directory, Playground, Port, binary};
+use curve_e2e::playground::{Directory, Playground, Port, binary, run};
 
 const PATIENCE: Duration = Duration::from_secs(30);
 
@@ -118,4 +118,20 @@ fn mistakes_on_the_command_line_say_what_to_do() -> Result<()> {
     let said = String::from_utf8_lossy(&output.stderr);
     ensure!(output.status.code() == Some(2) && said.contains("at least 3"), "{said}");
     playground.stop()
+}
+
+#[test]
+fn files_are_private_and_those_of_an_earlier_version_become_so() -> Result<()> {
+    let directory = Directory::create("private")?;
+    let options = ["--device-size", "512Mi", "--mds", "1", "--metaservers", "3", "--s3", "embedded"];
+    for _ in 0..2 {
+        let playground = Playground::start(&directory, &options)?;
+        playground.curve(&["fs", "create", "shared"])?;
+        let dir = playground.dir().to_str().context("path")?.to_owned();
+        playground.stop()?;
+        let open = run("find", &[&dir, "!", "-type", "l", "-perm", "/077"])?;
+        ensure!(open.trim().is_empty(), "other users can use {open}");
+        run("chmod", &["-R", "go+rX", &dir])?;
+    }
+    Ok(())
 }

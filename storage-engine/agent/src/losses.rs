@@ -11,7 +11,7 @@ use curve_wire::with_causes;
 use crate::record::{at, ignore_missing};
 use crate::{AgentError, StateError, VolumeHandle};
 
-const DIR: &str = "lost";
+pub const DIR: &str = "lost";
 /// Of the files that name the volume of a mount point.
 const USER_EXTENSION: &str = "volume";
 /// Characters of a volume's name that its file name shows.

@@ -8,11 +8,12 @@ use std::path::{Path, PathBuf};
 
 use curve_attach::{DeviceError, fuse, fuse_loop};
 use curve_types::VolumeId;
+use curve_wire::private;
 use nix::fcntl::{Flock, FlockArg};
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
-use crate::losses::Losses;
+use crate::losses::{self, Losses};
 use crate::nbd_state::{self, NbdState};
 
 const VOLUMES_DIR: &str = "volumes";
@@ -73,6 +74,9 @@ impl StateDir {
         let file = opened.map_err(at("open", &path))?;
         match Flock::lock(file, FlockArg::LockExclusiveNonblock) {
             Ok(lock) => {
+                // Closing the directories is enough, and a walk would enter the mounts.
+                let own = [LOCK_FILE, VOLUMES_DIR, FILES_DIR, nbd_state::DIR, losses::DIR];
+                private::close_own(&root, |name| own.contains(&name), private::close);
                 let nbd = NbdState::open(root.join(nbd_state::DIR))?;
                 Ok(Self { nbd, losses: Losses::new(&root), root, _lock: lock })
             }

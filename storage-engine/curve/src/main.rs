@@ -21,6 +21,7 @@ use std::process::ExitCode;
 
 use clap::Parser;
 use curve_playground::BadPlan;
+use nix::sys::stat::{Mode, umask};
 
 use crate::command::Command;
 use crate::connection::NoCluster;
@@ -53,6 +54,8 @@ struct Cli {
 }
 
 fn main() -> ExitCode {
+    // For every file, directory and socket that Curve or a library creates.
+    umask(Mode::S_IRWXG | Mode::S_IRWXO);
     let cli: Cli = plugin::parse(command::fs::background::arguments());
     if let Some(parent) = cli.parent_pid
         && let Err(error) = lifetime::end_with_parent(parent)

@@ -15,12 +15,14 @@ const POLL_PERIOD: Duration = Duration::from_millis(250);
 /// Polls between two messages.
 const POLLS_PER_WARNING: u32 = 120;
 
-/// Waits until none of the directories is empty. Returns false if the server is stopped first.
+/// Waits until none of the directories is empty, and closes them to other users. Returns false if
+/// the server is stopped first.
 pub async fn wait() -> Result<bool> {
     let Some(directories) = std::env::var_os(VARIABLE) else { return Ok(true) };
     let all = async {
         for directory in std::env::split_paths(&directories) {
             wait_for(&directory).await?;
+            curve_wire::private::close_tree(&directory);
         }
         Ok(true)
     };

@@ -19,7 +19,7 @@ use parking_lot::Mutex;
 use crate::state_machine::SharedState;
 
 /// See FORMAT.md.
-const FILE: &str = "encryption";
+pub const FILE: &str = "encryption";
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Clones share the contents.

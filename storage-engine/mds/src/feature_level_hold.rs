@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use parking_lot::Mutex;
 
 /// File in the data directory with the level in decimal. Absent if no command has set a hold.
-const FILE: &str = "feature-level-hold";
+pub const FILE: &str = "feature-level-hold";
 
 #[derive(Default)]
 pub struct FeatureLevelHold {

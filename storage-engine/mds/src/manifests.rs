@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 use prost::Message;
 use sha2::{Digest, Sha256};
 
-const FILE: &str = "manifests";
+pub const FILE: &str = "manifests";
 /// The magic and the format number.
 const HEADER: &[u8] = b"CURVEPVS\x01\0\0\0";
 const CHECKSUM_LEN: usize = 32;

@@ -18,6 +18,7 @@ use curve_wire::auth::SharedKey;
 use curve_wire::encryption::Encryption;
 use curve_wire::net::{self, Listener};
 use curve_wire::pki::{PkiError, Role};
+use curve_wire::private;
 use curve_wire::proto::mds_admin_server::MdsAdminServer;
 use curve_wire::proto::mds_device_server::MdsDeviceServer;
 use curve_wire::proto::mds_file_system_server::MdsFileSystemServer;
@@ -48,10 +49,12 @@ use crate::reverted::{is_only_voter, peer_of_larger_group};
 use crate::service::{PeerService, Service, limit_body};
 use crate::state_copy::STATE_BYTES_MAX;
 use crate::state_machine::{Machine, RaftGroup, SharedState};
-use crate::{discovery, growth, metrics};
+use crate::{discovery, encryption_file, feature_level_hold, growth, manifests, metrics};
 
 /// The device file in the data directory.
 const DEVICE_FILE: &str = "mds.device";
+/// All files of the data directory.
+const FILES: [&str; 4] = [DEVICE_FILE, encryption_file::FILE, feature_level_hold::FILE, manifests::FILE];
 /// Time allowed for the Raft host to transfer leadership and close its device.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(6);
 /// Limit on concurrent requests per connection.
@@ -139,6 +142,7 @@ pub async fn serve(
     shutdown: impl Future<Output = ()> + Send,
 ) -> Result<(), RunError> {
     options.validate()?;
+    private::close_own(&options.data_dir, |name| FILES.contains(&name), private::close);
     let identity = Certificates::load(&options.tls_dir)?;
     let cluster_keys = ClusterKeys::load(&options.tls_dir)?;
     let peer_key = cluster_keys.mds_peers.clone();

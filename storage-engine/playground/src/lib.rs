@@ -21,6 +21,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
+use curve_wire::private;
 use curve_wire::telemetry::{MetricsPort, Registry};
 use curve_wire::tls::Certificates;
 use nix::fcntl::{Flock, FlockArg};
@@ -63,6 +64,7 @@ pub async fn run(options: Options, stop: impl Future<Output = ()>) -> Result<()>
     }
     plan.save(&dir)?;
     plan.make_device_dirs(&dir)?;
+    close_to_others(&dir, &plan);
     pki::make_certificates(&dir, &plan)?;
     plan.write_client_toml(&dir)?;
     prometheus::write_config(&dir, &plan)?;
@@ -124,6 +126,18 @@ fn prepare_dir(dir: &Path) -> Result<PathBuf> {
     let at = || format!("create {}", dir.display());
     std::fs::create_dir_all(dir.join("log")).with_context(at)?;
     dir.canonicalize().with_context(at)
+}
+
+/// Earlier versions made a playground readable for all users.
+fn close_to_others(dir: &Path, plan: &Plan) {
+    const SHARED: [&str; 8] =
+        ["client.toml", "lock", "log", "pids.json", "playground.json", "prometheus.yml", "s3", "tls"];
+    let is_own = |name: &str| {
+        SHARED.contains(&name)
+            || plan.mds.iter().any(|mds| mds.name == name)
+            || plan.disk_servers().any(|server| server.name == name)
+    };
+    private::close_own(dir, is_own, private::close_tree);
 }
 
 fn lock(dir: &Path) -> Result<Flock<File>> {

@@ -52,6 +52,7 @@ pub fn run(args: Args) -> Result<()> {
         if !crate::node_directories::wait().await? {
             return Ok(());
         }
+        curve_wire::private::close_tree(&records);
         let disk = disk.options(METADATA_CLASS.to_owned(), TABLE_MEMORY).await?;
         let mds = MdsClient::connect(&disk.mds, Certificates::load(&disk.tls_dir)?)?;
         let (gc_queue, due) = mpsc::channel(1);

@@ -115,6 +115,7 @@ pub fn leave_directory(
 pub fn start(log_file: &Path) -> Result<()> {
     let opening = || format!("open --log-file {}", log_file.display());
     log_file.parent().map(fs::create_dir_all).transpose().with_context(opening)?;
+    curve_wire::private::close(log_file);
     let log = OpenOptions::new().create(true).read(true).append(true).open(log_file);
     let mut log = log.with_context(opening)?;
     let start = log.metadata()?.len();
