@@ -3,6 +3,20 @@
 //! `command` mirrors `curve --help`: it parses flags, calls the crate that implements the command,
 //! and prints the result. The other modules are shared by several commands.
 
+/// Like the next macro, replaces the standard one in all modules, so that no command can print
+/// foreign text unescaped.
+macro_rules! println {
+    ($($argument:tt)+) => {
+        std::println!("{}", curve_wire::terminal::escape(&format!($($argument)+)))
+    };
+}
+
+macro_rules! eprintln {
+    ($($argument:tt)+) => {
+        std::eprintln!("{}", curve_wire::terminal::escape(&format!($($argument)+)))
+    };
+}
+
 mod bucket_access;
 mod command;
 mod connection;

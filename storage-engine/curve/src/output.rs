@@ -1,9 +1,10 @@
-//! Output formatting: tables, JSON and errors.
+//! Output formatting: tables, JSON and errors, all with control characters escaped.
 
 use anyhow::{Context, Result};
 use curve_report::inventory::Entry;
 use curve_report::text::id_text;
 use curve_wire::proto::IoRates;
+use curve_wire::terminal::{escape, escape_line};
 use serde_json::{Value, json};
 
 /// How results are printed.
@@ -26,6 +27,8 @@ pub struct OutputArgs {
 
 /// Columns as wide as their widest cell; the last one is not padded.
 pub fn table(head: &[&str], rows: &[Vec<String>]) -> String {
+    let escape_row = |row: &Vec<String>| Vec::from_iter(row.iter().map(|cell| escape_line(cell)));
+    let rows = &Vec::from_iter(rows.iter().map(escape_row));
     let width = |column: usize| {
         let cells = rows.iter().map(|row| row[column].chars().count());
         cells.chain([head[column].len()]).max().unwrap_or(0)
@@ -86,7 +89,7 @@ pub fn print(
         Format::Json => serde_json::to_string_pretty(&json()).context("encode JSON")? + "\n",
         Format::Table => text(),
     };
-    match std::io::stdout().write_all(text.as_bytes()) {
+    match std::io::stdout().write_all(escape(&text).as_bytes()) {
         Err(error) if error.kind() != std::io::ErrorKind::BrokenPipe => {
             Err(error).context("write to stdout")
         }
@@ -107,5 +110,14 @@ mod tests {
     fn columns_line_up() {
         let rows = [vec!["a".into(), "10 GiB".into()], vec!["longer".into(), String::new()]];
         assert_eq!(table(&["NAME", "SIZE"], &rows), "NAME    SIZE\na       10 GiB\nlonger\n");
+    }
+
+    #[test]
+    fn foreign_text_stays_in_its_cell_and_json_keeps_its_value() {
+        let name = "\u{1b}[2J\n\u{9b}";
+        assert_eq!(table(&["NAME"], &[vec![name.into()]]), "NAME\n\\u001b[2J\\u000a\\u009b\n");
+        let printed = escape(&json!(name).to_string());
+        assert!(printed.is_ascii());
+        assert_eq!(serde_json::from_str::<Value>(&printed).expect("JSON"), name);
     }
 }

@@ -140,7 +140,7 @@ async fn wait(mds: &MdsClient, mut found: FileSystem) -> Result<FileSystem> {
         );
         bar.set_length(progress.total_segments.max(1));
         bar.set_position(progress.segments);
-        bar.set_message(progress.error);
+        bar.set_message(curve_wire::terminal::escape_line(&progress.error));
         sleep(POLL).await;
         found = mds.get_file_system(&*found.name).await?;
     }
@@ -162,7 +162,7 @@ fn to_json(copy: &MetadataCopy) -> Value {
 fn to_table(all: &[MetadataCopy]) -> String {
     let row = |copy: &MetadataCopy| {
         vec![
-            copy.name.escape_debug().to_string(),
+            copy.name.clone(),
             copy.origin_id().to_string(),
             copy.number.to_string(),
             if copy.is_corrupt() { "corrupt".to_owned() } else { time_text(copy.created_unix_ms) },
