@@ -46,7 +46,7 @@ pub use tenant::{CurveTenant, CurveTenantStatus, TenantUsed};
 pub use warmup::{CurveWarmup, CurveWarmupStatus};
 
 use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::{
-    CustomResourceDefinition, JSON,
+    CustomResourceDefinition, JSON, JSONSchemaProps, JSONSchemaPropsOrArray, JSONSchemaPropsOrBool,
 };
 use kube::CustomResourceExt;
 
@@ -67,16 +67,38 @@ pub fn definitions() -> Vec<(&'static str, CustomResourceDefinition)> {
         ("curve.io_curvewarmups.yaml", CurveWarmup::crd()),
         ("curve.io_curvesnapshotschedules.yaml", CurveSnapshotSchedule::crd()),
     ];
-    all.into_iter().map(|(file, definition)| (file, with_default_status(definition))).collect()
+    all.into_iter().map(|(file, definition)| (file, complete(definition))).collect()
 }
 
-/// Helm and Flux take a resource without a status for ready. This one has not been observed yet.
-fn with_default_status(mut definition: CustomResourceDefinition) -> CustomResourceDefinition {
+fn complete(mut definition: CustomResourceDefinition) -> CustomResourceDefinition {
     for version in &mut definition.spec.versions {
         let schema = version.schema.as_mut().and_then(|it| it.open_api_v3_schema.as_mut());
-        let status = schema.and_then(|it| it.properties.as_mut()?.get_mut("status"));
-        let status = status.expect("every resource has a status");
+        let fields = schema.and_then(|it| it.properties.as_mut()).expect("a resource has fields");
+        bound("spec", fields.get_mut("spec").expect("every resource has a spec"));
+        // Helm and Flux take a resource without a status for ready. This one has not been observed yet.
+        let status = fields.get_mut("status").expect("every resource has a status");
         status.default = Some(JSON(serde_json::json!({"observedGeneration": -1})));
     }
     definition
+}
+
+/// Bounds every string, list and map that has no bound of its own, which includes those of
+/// Kubernetes' types. The bounds exceed what a pod or a path can have.
+fn bound(name: &str, schema: &mut JSONSchemaProps) {
+    const ENTRIES_MAX: i64 = 10_000;
+    const TEXT_LEN_MAX: i64 = 4096;
+    /// For variables and annotations.
+    const VALUE_LEN_MAX: i64 = 256 << 10;
+    if schema.type_.as_deref() == Some("string") && schema.enum_.is_none() {
+        schema.max_length.get_or_insert(if name == "value" { VALUE_LEN_MAX } else { TEXT_LEN_MAX });
+    }
+    if let Some(JSONSchemaPropsOrArray::Schema(item)) = &mut schema.items {
+        schema.max_items.get_or_insert(ENTRIES_MAX);
+        bound(name, item);
+    }
+    if let Some(JSONSchemaPropsOrBool::Schema(value)) = &mut schema.additional_properties {
+        schema.max_properties.get_or_insert(ENTRIES_MAX);
+        bound("value", value);
+    }
+    schema.properties.iter_mut().flatten().for_each(|(name, field)| bound(name, field));
 }

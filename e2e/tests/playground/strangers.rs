@@ -80,7 +80,10 @@ fn mistakes_on_the_command_line_say_what_to_do() -> Result<()> {
     let playground_dir = playground.dir().to_str().context("path")?.to_owned();
     let config = playground.config();
     let config = config.to_str().context("path")?;
-    let cases: [(&[&str], i32, &str); 9] = [
+    let cases: [(&[&str], i32, &str); 12] = [
+        (&["status", "--config", "/dev/zero"], 1, "limit of 1 MiB"),
+        (&["cluster", "restore", "--from", "/dev/zero", "--config", config], 1, "not a saved"),
+        (&["status", "--config", "/\u{1b}[31m"], 1, "/\\u001b[31m"),
         (&["status"], 2, "CURVE_CONFIG"),
         (&["status", "--config", "/none.toml"], 1, "/none.toml"),
         (&["volume", "create", "x", "--size", "big", "--config", config], 2, "512Mi"),

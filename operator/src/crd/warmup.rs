@@ -37,6 +37,7 @@ pub struct CurveWarmupSpec {
     pub file_system: String,
     /// Files and directories, by their absolute paths within the file system.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[schemars(length(max = 262_144))]
     pub paths: Vec<String>,
     /// A file within the file system with one path per line, absolute or from its directory.
     #[serde(default, skip_serializing_if = "String::is_empty")]

@@ -59,7 +59,7 @@ pub enum ConfigError {
 impl ClientConfig {
     /// Reads and checks a `client.toml`.
     pub fn load(path: &Path) -> Result<Self, ConfigError> {
-        let text = std::fs::read_to_string(path)
+        let text = curve_wire::input::read_text(path)
             .map_err(|source| ConfigError::Read { path: path.to_owned(), source })?;
         Self::parse(&text, path)
     }

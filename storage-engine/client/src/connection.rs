@@ -75,7 +75,7 @@ impl Connection {
         let config = ClientConfig::load(&dir.join(CLIENT_TOML)).map_err(invalid)?;
         let identity = config.certificates().map_err(invalid)?.current();
         let path = dir.join(CLUSTER_UUID);
-        let cluster = match std::fs::read_to_string(&path) {
+        let cluster = match curve_wire::input::read_text(&path) {
             Ok(text) => Some(parse_cluster_id(label, text)?),
             Err(_) if !path.exists() => None,
             Err(source) => return Err(ConnectionError::Read { path, source }),

@@ -52,7 +52,7 @@ impl DiskServerOptions {
 fn current_zone(explicit: &str, file: Option<&Path>) -> String {
     let Some(file) = file.filter(|_| explicit.is_empty()) else { return explicit.to_owned() };
     // The cluster's health reports an unknown zone, so a read error needs no log line per second.
-    match std::fs::read_to_string(file).unwrap_or_default().trim() {
+    match curve_wire::input::read_text(file).unwrap_or_default().trim() {
         "" => ZONE_UNKNOWN.to_owned(),
         zone => zone.to_owned(),
     }

@@ -21,8 +21,8 @@ impl Access {
     /// `None` if logins need no authentication.
     pub fn secrets(&self) -> Result<Option<ChapSecrets>, String> {
         let Authentication::Chap(dir) = &self.authentication else { return Ok(None) };
-        let secrets = ChapSecrets::read(|file| match std::fs::read(dir.join(file)) {
-            Ok(bytes) => Ok(Some(bytes)),
+        let secrets = ChapSecrets::read(|file| match curve_wire::input::read_text(dir.join(file)) {
+            Ok(text) => Ok(Some(text.into_bytes())),
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
             Err(error) => Err(format!("read {file}: {error}")),
         });

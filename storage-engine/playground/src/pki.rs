@@ -57,7 +57,7 @@ fn authority(dir: &Path) -> Result<Authority> {
         write_private(&key, authority.key_pem())?;
     }
     let read = |path: &Path| {
-        std::fs::read_to_string(path).with_context(|| format!("read {}", path.display()))
+        curve_wire::input::read_text(path).with_context(|| format!("read {}", path.display()))
     };
     Ok(Authority::from_pem(&read(&cert)?, &read(&key)?))
 }

@@ -99,9 +99,9 @@ impl Plan {
     /// Returns an empty plan for a new directory.
     pub fn load(dir: &Path) -> Result<Self> {
         let path = dir.join(PLAN_FILE);
-        match std::fs::read(&path) {
+        match curve_wire::input::read_text(&path) {
             Ok(text) => {
-                serde_json::from_slice(&text).with_context(|| format!("parse {}", path.display()))
+                serde_json::from_str(&text).with_context(|| format!("parse {}", path.display()))
             }
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(Self::default()),
             Err(error) => Err(error).with_context(|| format!("read {}", path.display())),

@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result, bail, ensure};
 use bytes::Bytes;
 use clap::Subcommand;
-use curve_mds::{STATE_BYTES_MAX, StateFile};
+use curve_mds::{STATE_BYTES_MAX, StateFile, StateFileError};
 use curve_report::text::time_text;
 use curve_types::{ByteSize, ClusterId};
 use curve_wire::proto::RestoreClusterRequest;
@@ -163,9 +163,14 @@ fn write_atomically(path: &Path, content: &[u8]) -> Result<()> {
 }
 
 fn read_verified(path: &Path) -> Result<Bytes> {
-    let mut content = Vec::new();
-    File::open(path)?.take(STATE_BYTES_MAX as u64).read_to_end(&mut content)?;
-    let file = Bytes::from(content);
+    const HEAD_LEN: u64 = 64;
+    let (mut source, mut head) = (File::open(path)?, Vec::new());
+    // The first bytes tell a disk image from a saved state.
+    (&mut source).take(HEAD_LEN).read_to_end(&mut head)?;
+    if let Err(error @ StateFileError::Foreign) = StateFile::decode(&head.clone().into()) {
+        return Err(error.into());
+    }
+    let file = Bytes::from(curve_wire::input::read(head.as_slice().chain(source), STATE_BYTES_MAX)?);
     StateFile::decode(&file)?;
     Ok(file)
 }

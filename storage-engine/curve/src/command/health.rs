@@ -123,7 +123,7 @@ pub fn run(args: Args) -> Result<()> {
 }
 
 fn read_address(file: &Path) -> Result<String> {
-    std::fs::read_to_string(file).with_context(|| format!("read {}", file.display()))
+    curve_wire::input::read_text(file).with_context(|| format!("read {}", file.display()))
 }
 
 async fn mds(tls_dir: &Path, address: &str) -> Result<()> {

@@ -234,7 +234,7 @@ fn write_credential(tenant: &Tenant, own: &ClientConfig, ca_dir: &Path, out: &Pa
     let is_empty = out.read_dir().into_iter().flatten().next().is_none();
     ensure!(is_empty, "--out is {out:?}: expected a new or empty directory");
     let read = |name| {
-        std::fs::read_to_string(ca_dir.join(name))
+        curve_wire::input::read_text(ca_dir.join(name))
             .with_context(|| format!("read {name} in --ca-dir {ca_dir:?}"))
     };
     Authority::from_pem(&read(CA_FILE)?, &read("ca.key")?)

@@ -1,12 +1,16 @@
 //! Finds a CurveCluster and its credentials through the kubeconfig.
 
 use std::env;
+use std::fs::File;
+use std::os::unix::fs::FileTypeExt;
+use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
 use curve_client::connection::CLIENT_TOML;
 use curve_client::{ClientConfig, MdsClient};
 use curve_types::ClusterName;
+use curve_wire::input;
 use curve_wire::pki::{CA_FILE, CERT_FILE, Identity, KEY_FILE};
 use hyper_util::client::proxy::matcher::Matcher;
 use k8s_openapi::api::authorization::v1::{ResourceAttributes, SelfSubjectAccessReview};
@@ -134,9 +138,7 @@ impl Target {
 async fn client(flags: &Flags) -> Result<Client> {
     let options = KubeConfigOptions { context: flags.context.clone(), ..Default::default() };
     let mut config = match &flags.kubeconfig {
-        Some(path) => {
-            Config::from_custom_kubeconfig(Kubeconfig::read_from(path)?, &options).await?
-        }
+        Some(path) => Config::from_custom_kubeconfig(read_kubeconfig(path)?, &options).await?,
         // A kubeconfig that is broken must not select the pod's own cluster instead.
         None if flags.context.is_none()
             && !has_kubeconfig()
@@ -144,7 +146,11 @@ async fn client(flags: &Flags) -> Result<Client> {
         {
             Config::incluster()?
         }
-        None => Config::from_kubeconfig(&options).await?,
+        None => {
+            let paths = env::var_os("KUBECONFIG").unwrap_or_default();
+            env::split_paths(&paths).try_for_each(|path| check_size(&path))?;
+            Config::from_kubeconfig(&options).await?
+        }
     };
     config.auth_info.impersonate = flags.impersonate.clone().or(config.auth_info.impersonate);
     // kube 5.0 compares NO_PROXY with the proxy instead of the server.
@@ -161,6 +167,30 @@ fn is_exempt_from_proxy(config: &Config) -> bool {
         ["HTTPS_PROXY", "https_proxy"].into_iter().filter_map(|name| env::var(name).ok());
     proxies.any(|proxy| proxy.parse().ok() == config.proxy_url)
         && Matcher::from_env().intercept(&config.cluster_url).is_none()
+}
+
+fn read_kubeconfig(path: &Path) -> Result<Kubeconfig> {
+    if is_pipe(path) {
+        return Ok(Kubeconfig::from_yaml(&input::read_text(path)?)?);
+    }
+    check_size(path)?;
+    Ok(Kubeconfig::read_from(path)?)
+}
+
+/// kube reads a file whole. It must do so itself, to resolve the relative paths in it.
+fn check_size(path: &Path) -> Result<()> {
+    /// Enough for the certificates of thousands of clusters.
+    const BYTES_MAX: usize = 16 << 20;
+    if !is_pipe(path)
+        && let Ok(file) = File::open(path)
+    {
+        input::read(file, BYTES_MAX).with_context(|| format!("read {}", path.display()))?;
+    }
+    Ok(())
+}
+
+fn is_pipe(path: &Path) -> bool {
+    path.metadata().is_ok_and(|found| found.file_type().is_fifo())
 }
 
 fn has_kubeconfig() -> bool {

@@ -1,6 +1,5 @@
 //! Reads a file of keys: one per line, the current one first.
 
-use std::io::Read;
 use std::path::Path;
 
 use base64::Engine;
@@ -10,8 +9,6 @@ use curve_crypto::SecretKey;
 
 use super::KeyError;
 
-/// The size limit of a Kubernetes Secret.
-const FILE_LEN_MAX: u64 = 1 << 20;
 /// The bytes of a key's id in its name.
 const NAME_ID_LEN: usize = 8;
 
@@ -30,11 +27,8 @@ impl NamedKey {
 
 /// Returns at least one key. The files are tiny and local, so this blocks.
 pub fn read(path: &Path, kind: &str) -> Result<Vec<NamedKey>, KeyError> {
-    let mut bytes = Vec::new();
-    std::fs::File::open(path)
-        .and_then(|file| file.take(FILE_LEN_MAX).read_to_end(&mut bytes))
-        .map_err(|error| KeyError::Read { path: path.to_owned(), error })?;
-    let keys = parse(&String::from_utf8_lossy(&bytes));
+    let text = curve_wire::input::read_text(path);
+    let keys = parse(&text.map_err(|error| KeyError::Read { path: path.to_owned(), error })?);
     let keys = keys.map_err(|line| KeyError::Malformed { path: path.to_owned(), line })?;
     Ok(keys.into_iter().map(|key| NamedKey::new(kind, key)).collect())
 }

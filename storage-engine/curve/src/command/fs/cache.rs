@@ -122,12 +122,12 @@ pub async fn run(mds: &MdsClient, verb: Verb, format: Format) -> Result<()> {
 fn read_list(path: &Path) -> Result<Vec<PathBuf>> {
     let source: Box<dyn Read> =
         if path == "-" { Box::new(std::io::stdin()) } else { Box::new(File::open(path)?) };
-    let mut list = Vec::new();
-    source.take(WARMUP_PATH_BYTES_MAX as u64 + 1).read_to_end(&mut list)?;
-    ensure!(
-        list.len() <= WARMUP_PATH_BYTES_MAX,
-        "it exceeds 1 MiB: copy it into the file system, and use --file-list"
-    );
+    let list = match curve_wire::input::read(source, WARMUP_PATH_BYTES_MAX) {
+        Err(error) if error.kind() == std::io::ErrorKind::FileTooLarge => {
+            anyhow::bail!("{error}: copy it into the file system, and use --file-list")
+        }
+        read => read?,
+    };
     ensure!(!list.contains(&0), "it has NUL bytes: expected UTF-8 text with one path per line");
     Ok(curve_fs::listed_paths(&list).collect())
 }
