@@ -1,4 +1,5 @@
-//! Serves the page to browsers on this machine.
+//! Serves the page to browsers on this machine. Other users can connect too, so every path starts
+//! with a secret token.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -19,11 +20,12 @@ use crate::page;
 const POLICY: &str =
     "default-src 'none'; style-src 'unsafe-inline'; img-src data:; frame-ancestors 'none'";
 
-pub async fn serve(listener: Listener, model: &Arc<Mutex<Model>>) {
+pub async fn serve(listener: Listener, token: &str, model: &Arc<Mutex<Model>>) {
     loop {
         let ((stream, _), model) = (listener.accept().await, model.clone());
+        let token = token.to_owned();
         let service = service_fn(move |request| {
-            std::future::ready(Ok::<_, Infallible>(respond(&request, &model.lock())))
+            std::future::ready(Ok::<_, Infallible>(respond(&request, &token, &model.lock())))
         });
         tokio::spawn(
             http1::Builder::new()
@@ -33,9 +35,16 @@ pub async fn serve(listener: Listener, model: &Arc<Mutex<Model>>) {
     }
 }
 
-fn respond(request: &Request<Incoming>, model: &Model) -> Response<Full<Bytes>> {
+/// The rest of a path after the token. The time taken does not tell how much of the token matches.
+fn after_token<'a>(path: &'a str, token: &str) -> Option<&'a str> {
+    let (given, rest) = path.strip_prefix('/')?.split_at_checked(token.len())?;
+    let difference = given.bytes().zip(token.bytes()).fold(0, |sum, (a, b)| sum | (a ^ b));
+    (difference == 0 && rest.starts_with('/')).then_some(rest)
+}
+
+fn respond(request: &Request<Incoming>, token: &str, model: &Model) -> Response<Full<Bytes>> {
     let host = request.headers().get(header::HOST).and_then(|host| host.to_str().ok());
-    let (status, body) = match (request.method(), request.uri().path()) {
+    let (status, body) = match (request.method(), after_token(request.uri().path(), token)) {
         // Otherwise any website could read the page, by resolving its own name to 127.0.0.1.
         _ if !matches!(
             host.and_then(|host| host.split(':').next()),
@@ -44,7 +53,8 @@ fn respond(request: &Request<Incoming>, model: &Model) -> Response<Full<Bytes>> 
         {
             (StatusCode::FORBIDDEN, "Open this page as 127.0.0.1 or localhost.".to_owned())
         }
-        (&Method::GET | &Method::HEAD, path @ ("/" | "/paused")) => {
+        (_, None) => (StatusCode::FORBIDDEN, "Open the URL that the command printed.".to_owned()),
+        (&Method::GET | &Method::HEAD, Some(path @ ("/" | "/paused"))) => {
             (StatusCode::OK, page::render(model, path == "/").into_string())
         }
         (&Method::GET | &Method::HEAD, _) => (StatusCode::NOT_FOUND, "Not found.".to_owned()),
@@ -54,6 +64,7 @@ fn respond(request: &Request<Incoming>, model: &Model) -> Response<Full<Bytes>> 
         .status(status)
         .header(header::CONTENT_TYPE, "text/html; charset=utf-8")
         .header(header::CONTENT_SECURITY_POLICY, POLICY)
+        .header(header::REFERRER_POLICY, "no-referrer")
         .header(header::CACHE_CONTROL, "no-store")
         .body(body.into())
         .expect("the headers are constants")

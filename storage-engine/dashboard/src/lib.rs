@@ -34,8 +34,8 @@ impl<P: AsyncFn(&mut [Entry])> Dashboard<P> {
         Self { source, model }
     }
 
-    /// Runs until dropped.
-    pub async fn serve(&self, listener: Listener) {
-        tokio::join!(self.source.keep_current(&self.model), http::serve(listener, &self.model));
+    /// Serves the page at `/TOKEN/`, until dropped.
+    pub async fn serve(&self, listener: Listener, token: &str) {
+        tokio::join!(self.source.keep_current(&self.model), http::serve(listener, token, &self.model));
     }
 }

@@ -33,7 +33,7 @@ pub fn render(model: &Model, is_live: bool) -> Markup {
                     h1 { "Curve " span { (name) } }
                     span.muted { @if let Some(status) = status { "version " (status.version) } }
                     span.muted { (jiff::Timestamp::now().strftime("%H:%M:%S UTC")) }
-                    @if is_live { a href="/paused" { "Pause" } } @else { a href="/" { "Resume" } }
+                    @if is_live { a href="paused" { "Pause" } } @else { a href="./" { "Resume" } }
                 }
                 section.health.(class) {
                     h2 { (headline) }

@@ -114,7 +114,7 @@ pub fn volumes(model: &Model, is_live: bool) -> Markup {
     html! {
         (table("Volumes", &head, model.volumes.iter().take(limit).map(row).collect()))
         @if total > limit {
-            p { "These are the " (limit) " busiest. " a href="/paused" { "Show all " (total) } }
+            p { "These are the " (limit) " busiest. " a href="paused" { "Show all " (total) } }
         }
     }
 }

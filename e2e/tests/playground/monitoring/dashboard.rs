@@ -1,6 +1,7 @@
 //! `curve dashboard` in headless Chromium, and the commands that show the same data.
 
-use std::process::{Command, Stdio};
+use std::fs::{self, File};
+use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
@@ -10,27 +11,27 @@ use serde_json::Value;
 
 use super::{items, start_volume};
 
-const URL: &str = "http://127.0.0.1:19043/";
+const ROOT: &str = "http://127.0.0.1:19043/";
 const CLAIM: &str = "<img src=x>";
 const CHROMIUM: &str = "timeout 120 chromium --headless --disable-gpu --disable-quic --no-first-run \
     --disable-background-networking --disable-component-update --disable-sync --user-data-dir=browser";
 
-fn curl(args: &[&str]) -> Result<String> {
-    run("curl", &[&["-si", "--noproxy", "*", URL], args].concat())
+fn curl(url: &str, args: &[&str]) -> Result<String> {
+    run("curl", &[&["-si", "--noproxy", "*", url], args].concat())
 }
 
-fn wait_for(words: &[&str]) -> Result<()> {
-    wait::until(&format!("{words:?}"), Duration::from_secs(60), || match curl(&[]) {
+fn wait_for(url: &str, words: &[&str]) -> Result<()> {
+    wait::until(&format!("{words:?}"), Duration::from_secs(60), || match curl(url, &[]) {
         Ok(page) if words.iter().all(|word| page.contains(word)) => Ok(()),
         other => Err(format!("{other:?}")),
     })
 }
 
-fn browser_shows(directory: &Directory, words: &[&str]) -> Result<()> {
-    wait_for(words)?;
+fn browser_shows(directory: &Directory, url: &str, words: &[&str]) -> Result<()> {
+    wait_for(url, words)?;
     // Chromium's sandbox refuses to run as root.
     let sandbox = if nix::unistd::geteuid().is_root() { "--no-sandbox" } else { "" };
-    let dom = directory.bash(&format!("{CHROMIUM} {sandbox} --dump-dom {URL}paused"))?;
+    let dom = directory.bash(&format!("{CHROMIUM} {sandbox} --dump-dom {url}paused"))?;
     ensure!(words.iter().all(|word| dom.contains(word)), "{dom}");
     ensure!(dom.contains("shop/&lt;img src=x&gt;") && !dom.contains("<img"), "{dom}");
     Ok(())
@@ -47,10 +48,19 @@ fn the_page_shows_a_healthy_a_degraded_and_an_unreachable_cluster() -> Result<()
     let _load = start_volume(&playground, CLAIM)?;
     let mut command = Command::new(binary()?);
     command.args(["dashboard", "--port", "19043", "--config"]).arg(playground.config());
-    let mut dashboard = Running::start(command.stdout(Stdio::null()))?;
-    browser_shows(&directory, &[">Healthy<", "chunkserver-2", " ms</b> write", "KiB/s</b> read"])?;
-    ensure!(curl(&["-H", "Host: example.com"])?.starts_with("HTTP/1.1 403"));
-    ensure!(curl(&["-X", "POST"])?.starts_with("HTTP/1.1 405"));
+    let printed = directory.path.join("url");
+    let mut dashboard = Running::start(command.stdout(File::create(&printed)?))?;
+    let url = wait::until("the URL", Duration::from_secs(60), || match fs::read_to_string(&printed) {
+        Ok(line) if line.ends_with('\n') => Ok(line),
+        other => Err(format!("{other:?}")),
+    })?;
+    let url = url.trim();
+    for path in ["", "paused", &format!("{:032}/", 0)] {
+        ensure!(curl(&format!("{ROOT}{path}"), &[])?.starts_with("HTTP/1.1 403"), "{path:?}");
+    }
+    browser_shows(&directory, url, &[">Healthy<", "chunkserver-2", " ms</b> write", "KiB/s</b> read"])?;
+    ensure!(curl(url, &["-H", "Host: example.com"])?.starts_with("HTTP/1.1 403"));
+    ensure!(curl(url, &["-X", "POST"])?.starts_with("HTTP/1.1 405"));
 
     let json = |args: &[&str]| -> Result<Value> {
         Ok(serde_json::from_str(&playground.curve(&[args, &["-o", "json"]].concat())?)?)
@@ -69,12 +79,13 @@ fn the_page_shows_a_healthy_a_degraded_and_an_unreachable_cluster() -> Result<()
     let frozen = playground.freeze_child("chunkserver-1")?;
     browser_shows(
         &directory,
+        url,
         &[">Degraded<", "Bring back chunkserver-1 on host-2", "8 replicas left"],
     )?;
     drop(frozen);
     let frozen = playground.freeze_child("mds-0")?;
-    wait_for(&[">Unreachable<", "s old"])?;
+    wait_for(url, &[">Unreachable<", "s old"])?;
     drop(frozen);
-    wait_for(&[">Healthy<"])?;
+    wait_for(url, &[">Healthy<"])?;
     dashboard.stop()
 }

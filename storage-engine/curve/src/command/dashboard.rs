@@ -1,12 +1,13 @@
 //! `curve dashboard`: its flags, and opening the page in a browser.
 
-use std::io::IsTerminal;
+use std::io::{IsTerminal, Write};
 use std::net::Ipv4Addr;
 use std::process::Stdio;
 
 use anyhow::{Context, Result};
 use curve_dashboard::Dashboard;
 use curve_report::inventory::Entry;
+use tempfile::NamedTempFile;
 use tokio::net::TcpListener;
 
 use crate::connection::ClusterArgs;
@@ -45,23 +46,26 @@ pub fn run(args: Args) -> Result<()> {
         };
         let add_pods = async |entries: &mut [Entry]| pods::add_pods(&cluster, entries).await;
         let dashboard = Dashboard::load(cluster.mds.clone(), add_pods, command).await;
-        let url = format!("http://{}/", listener.local_addr()?);
+        let token = uuid::Uuid::new_v4().simple().to_string();
+        let url = format!("http://{}/{token}/", listener.local_addr()?);
         let stop = lifetime::stop_signal()?;
         println!("{url}");
-        if !args.no_open && std::io::stdout().is_terminal() {
-            let mut open = tokio::process::Command::new("xdg-open");
-            // Without a browser, the printed URL has to do.
-            let _ = open
-                .arg(&url)
-                .stdin(Stdio::null())
-                .stdout(Stdio::null())
-                .stderr(Stdio::null())
-                .spawn();
-        }
+        // Without a browser, the printed URL has to do.
+        let _redirect = (!args.no_open && std::io::stdout().is_terminal()).then(|| open(&url));
         tokio::select! {
             () = stop => {}
-            () = dashboard.serve(listener.into()) => {}
+            () = dashboard.serve(listener.into(), &token) => {}
         }
         Ok(())
     })
+}
+
+/// Other users can see a browser's arguments, so it gets a private file that redirects to `url`.
+fn open(url: &str) -> std::io::Result<NamedTempFile> {
+    let mut file = tempfile::Builder::new().prefix("curve-dashboard.").suffix(".html").tempfile()?;
+    writeln!(file, "<!DOCTYPE html><meta http-equiv=\"refresh\" content=\"0; url={url}\">")?;
+    let mut browser = tokio::process::Command::new("xdg-open");
+    browser.arg(file.path()).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
+    browser.spawn()?;
+    Ok(file)
 }
