@@ -8,8 +8,8 @@ use async_trait::async_trait;
 use curve_client::{CreatePool, FileStore, VolumeBy};
 use curve_types::{ByteSize, VolumeId};
 use curve_wire::pki::Identity;
-use curve_wire::proto::{Nodes, RestoreFileSystemRequest};
 use curve_wire::proto::{ClusterStatus, Duty, FileSystem, MountDefaults, VolumeClaims};
+use curve_wire::proto::{Nodes, RestoreFileSystemRequest};
 use curve_wire::proto::{SaveManifestsRequest, Tenant, TenantStatus, owner, policy_change};
 use thiserror::Error;
 

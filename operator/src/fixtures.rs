@@ -197,7 +197,15 @@ pub fn credentials() -> Credentials {
         viewer: identity("viewer"),
         scraper: identity("scraper"),
         csi: identity("csi"),
-        agents: [("node1".to_owned(), crate::cluster::node_access::AgentCredential { identity: identity("node1"), node_uid: "uid".into(), valid_from_unix_secs: 0 })].into(),
+        agents: [(
+            "node1".to_owned(),
+            crate::cluster::node_access::AgentCredential {
+                identity: identity("node1"),
+                node_uid: "uid".into(),
+                valid_from_unix_secs: 0,
+            },
+        )]
+        .into(),
     }
 }
 

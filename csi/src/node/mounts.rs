@@ -1,8 +1,8 @@
 //! Reads the kernel's mount table and wraps the mount system calls. Independent of volumes.
 
+use std::ffi::{OsStr, OsString};
 use std::fs::DirBuilder;
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
-use std::ffi::{OsStr, OsString};
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
@@ -196,7 +196,10 @@ pub fn unmount_everywhere(path: &Path) -> Result<(), MountError> {
 
 /// Creates a directory as a mount point, with its parents.
 pub fn make_directory(path: &Path) -> Result<(), MountError> {
-    DirBuilder::new().recursive(true).mode(0o700).create(path)
+    DirBuilder::new()
+        .recursive(true)
+        .mode(0o700)
+        .create(path)
         .map_err(|source| MountError::Make { path: path.to_owned(), source })
 }
 

@@ -1,9 +1,12 @@
-//! RBAC: each service account can read only its own connection Secrets.
+//! Each service account can read only its own connection Secrets, and only while its node exists.
 
+use std::net::SocketAddr;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use curve_e2e::{engine, kubectl};
+use curve_client::{MdsClient, MdsErrorKind};
+use curve_e2e::{engine, kubectl, wait};
+use curve_wire::pki::Identity;
 use xtask::deploy::RELEASE_NAMESPACE;
 
 const READY: Duration = Duration::from_secs(120);
@@ -84,4 +87,69 @@ fn an_agent_gets_a_token_only_for_the_account_of_its_node() -> Result<()> {
         }
     }
     Ok(())
+}
+
+/// A Node without a kubelet.
+struct Ghost;
+
+impl Ghost {
+    /// Returns the node and its agent's certificate, which differs from `earlier`.
+    fn register(earlier: Option<&Identity>) -> Result<(Self, Identity)> {
+        kubectl::apply("{apiVersion: v1, kind: Node, metadata: {name: ghost}}")?;
+        let ghost = Self;
+        let read = |key: &str| {
+            let template = format!("go-template={{{{index .data \"{key}\" | base64decode}}}}");
+            let secret = "secret/curve-curve-demo-node-ghost";
+            kubectl::run(&["-n", RELEASE_NAMESPACE, "get", secret, "-o", &template])
+                .map_err(|error| error.to_string())
+        };
+        let identity = wait::until("a new certificate", READY, || {
+            let cert_pem = read("tls.crt")?;
+            if earlier.is_some_and(|earlier| earlier.cert_pem == cert_pem) {
+                return Err("it is the earlier one".to_owned());
+            }
+            Ok(Identity { cert_pem, ca_pem: read("ca.crt")?, key_pem: read("tls.key")? })
+        })?;
+        Ok((ghost, identity))
+    }
+}
+
+impl Drop for Ghost {
+    fn drop(&mut self) {
+        let _ = kubectl::run(&["delete", "node", "ghost"]);
+        let pods = ["pods", "-A", "--force", "--field-selector", "spec.nodeName=ghost"];
+        let _ = kubectl::run(&[&["delete"][..], &pods].concat());
+    }
+}
+
+#[test]
+#[ignore = "waits for several rounds of the operator"]
+fn the_certificate_of_a_deleted_node_is_refused() -> Result<()> {
+    use MdsErrorKind::{NotFound, PermissionDenied};
+    engine::wait_healthy(READY)?;
+    let pods = kubectl::pods(engine::NAMESPACE, &["-l", "app.kubernetes.io/component=mds"])?;
+    let addresses = pods.iter().filter_map(|pod| pod.ip).map(|ip| SocketAddr::new(ip, 7100));
+    let endpoints = Vec::from_iter(addresses.map(|address| address.to_string()));
+    let runtime = tokio::runtime::Runtime::new()?;
+    let ask = |identity: &Identity| {
+        let get = async { MdsClient::connect(&endpoints, identity)?.get_volume("none").await };
+        runtime.block_on(get).err().map(|error| error.kind)
+    };
+    let wait_refused = |identity: &Identity| {
+        wait::until("a refusal", READY, || match ask(identity) {
+            Some(PermissionDenied) => Ok(()),
+            other => Err(format!("{other:?}")),
+        })
+    };
+    let (ghost, first) = Ghost::register(None)?;
+    ensure!(ask(&first) == Some(NotFound), "a new node has to wait");
+    drop(ghost);
+    wait_refused(&first)?;
+
+    let (ghost, second) = Ghost::register(Some(&first))?;
+    ensure!(ask(&second) == Some(NotFound), "a node that registers again has to wait");
+    wait_refused(&first)?;
+    drop(ghost);
+    wait_refused(&second)?;
+    kubectl::wait_ready(RELEASE_NAMESPACE, "", READY)
 }

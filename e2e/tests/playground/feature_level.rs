@@ -30,6 +30,8 @@ fn a_hold_outlasts_restarts_and_a_raised_level_is_final() -> Result<()> {
     let shown = wait_level(&playground, 0)?;
     ensure!(shown["members"].as_array().map(Vec::len) == Some(6), "{shown}");
     playground.curve(&["feature-level", "hold"])?;
+    // It is off at this level, but the choice must be remembered.
+    playground.curve(&["encryption", "disable"])?;
     playground.stop()?;
 
     let playground = Playground::start(&directory, &[])?;
@@ -41,6 +43,7 @@ fn a_hold_outlasts_restarts_and_a_raised_level_is_final() -> Result<()> {
     ensure!(refused.to_string().contains("LEVEL is 9: expected 0"), "{refused}");
     playground.curve(&["feature-level", "release"])?;
     wait_level(&playground, SUPPORTED)?;
+    ensure!(playground.curve(&["encryption", "show"])? == "encryption disabled\n");
     playground.kill_all()?;
 
     let playground = Playground::start(&directory, &["--feature-level", "0"])?;

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use curve_e2e::playground::{Directory, Playground, Port, binary, run};
+use curve_e2e::wait;
 
 const PATIENCE: Duration = Duration::from_secs(30);
 
@@ -124,12 +125,18 @@ fn mistakes_on_the_command_line_say_what_to_do() -> Result<()> {
 }
 
 #[test]
-fn files_are_private_and_those_of_an_earlier_version_become_so() -> Result<()> {
+fn a_cluster_with_the_earlier_defaults_becomes_private_and_encrypted() -> Result<()> {
     let directory = Directory::create("private")?;
-    let options = ["--device-size", "512Mi", "--mds", "1", "--metaservers", "3", "--s3", "embedded"];
-    for _ in 0..2 {
+    let options =
+        ["--device-size", "512Mi", "--mds", "1", "--metaservers", "3", "--s3", "embedded"];
+    for (level, mode) in [("2", "disabled"), ("3", "required")] {
+        let options = [&options[..], &["--feature-level", level]].concat();
         let playground = Playground::start(&directory, &options)?;
-        playground.curve(&["fs", "create", "shared"])?;
+        playground.curve(&["fs", "create", mode])?;
+        wait::until(mode, PATIENCE, || match playground.curve(&["encryption", "show"]) {
+            Ok(said) if said.contains(mode) => Ok(()),
+            other => Err(format!("{other:?}")),
+        })?;
         let dir = playground.dir().to_str().context("path")?.to_owned();
         playground.stop()?;
         let open = run("find", &[&dir, "!", "-type", "l", "-perm", "/077"])?;

@@ -112,9 +112,10 @@ pub fn gather_credentials(
     let mut agents = BTreeMap::new();
     for node in &observed.nodes {
         let name = node.name_any();
-        let agent = AgentCredential::of(node, observed.connections.get(&key.node_secret(&name)), |kept| {
-            keep_or_issue(authority, kept, (Role::Agent, &name), lifetime)
-        })?;
+        let agent =
+            AgentCredential::of(node, observed.connections.get(&key.node_secret(&name)), |kept| {
+                keep_or_issue(authority, kept, (Role::Agent, &name), lifetime)
+            })?;
         agents.insert(name, agent);
     }
     Ok(Credentials {

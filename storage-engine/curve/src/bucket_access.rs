@@ -88,7 +88,8 @@ fn read_certificates(path: &str) -> Result<String> {
     if path.is_empty() {
         return Ok(String::new());
     }
-    let pem = curve_wire::input::read_text(path).with_context(|| format!("read --ca-file {path:?}"))?;
+    let pem =
+        curve_wire::input::read_text(path).with_context(|| format!("read --ca-file {path:?}"))?;
     ensure!(pem.contains("BEGIN CERTIFICATE"), "--ca-file is {path:?}: expected PEM certificates");
     Ok(pem)
 }

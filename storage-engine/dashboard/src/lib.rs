@@ -36,6 +36,9 @@ impl<P: AsyncFn(&mut [Entry])> Dashboard<P> {
 
     /// Serves the page at `/TOKEN/`, until dropped.
     pub async fn serve(&self, listener: Listener, token: &str) {
-        tokio::join!(self.source.keep_current(&self.model), http::serve(listener, token, &self.model));
+        tokio::join!(
+            self.source.keep_current(&self.model),
+            http::serve(listener, token, &self.model)
+        );
     }
 }

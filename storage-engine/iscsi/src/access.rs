@@ -21,11 +21,12 @@ impl Access {
     /// `None` if logins need no authentication.
     pub fn secrets(&self) -> Result<Option<ChapSecrets>, String> {
         let Authentication::Chap(dir) = &self.authentication else { return Ok(None) };
-        let secrets = ChapSecrets::read(|file| match curve_wire::input::read_text(dir.join(file)) {
-            Ok(text) => Ok(Some(text.into_bytes())),
-            Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
-            Err(error) => Err(format!("read {file}: {error}")),
-        });
+        let secrets =
+            ChapSecrets::read(|file| match curve_wire::input::read_text(dir.join(file)) {
+                Ok(text) => Ok(Some(text.into_bytes())),
+                Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
+                Err(error) => Err(format!("read {file}: {error}")),
+            });
         secrets.map(Some).map_err(|cause| format!("CHAP credentials in {}: {cause}", dir.display()))
     }
 

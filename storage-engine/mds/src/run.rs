@@ -54,7 +54,8 @@ use crate::{discovery, encryption_file, feature_level_hold, growth, manifests, m
 /// The device file in the data directory.
 const DEVICE_FILE: &str = "mds.device";
 /// All files of the data directory.
-const FILES: [&str; 4] = [DEVICE_FILE, encryption_file::FILE, feature_level_hold::FILE, manifests::FILE];
+const FILES: [&str; 4] =
+    [DEVICE_FILE, encryption_file::FILE, feature_level_hold::FILE, manifests::FILE];
 /// Time allowed for the Raft host to transfer leadership and close its device.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(6);
 /// Limit on concurrent requests per connection.

@@ -130,8 +130,16 @@ fn prepare_dir(dir: &Path) -> Result<PathBuf> {
 
 /// Earlier versions made a playground readable for all users.
 fn close_to_others(dir: &Path, plan: &Plan) {
-    const SHARED: [&str; 8] =
-        ["client.toml", "lock", "log", "pids.json", "playground.json", "prometheus.yml", "s3", "tls"];
+    const SHARED: [&str; 8] = [
+        "client.toml",
+        "lock",
+        "log",
+        "pids.json",
+        "playground.json",
+        "prometheus.yml",
+        "s3",
+        "tls",
+    ];
     let is_own = |name: &str| {
         SHARED.contains(&name)
             || plan.mds.iter().any(|mds| mds.name == name)

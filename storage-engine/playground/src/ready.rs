@@ -75,7 +75,9 @@ async fn check(mds: &MdsClient, plan: &Plan) -> Result<Found, String> {
     {
         return Err(format!("the feature level is rising from {}", features.level));
     }
-    if let Some(encryption) = status.encryption.as_ref().filter(|it| it.mode() == EncryptionMode::Enabling) {
+    if let Some(encryption) =
+        status.encryption.as_ref().filter(|it| it.mode() == EncryptionMode::Enabling)
+    {
         return Err(format!("encryption is being enabled: {}", encryption.waiting_for));
     }
     if let Some(S3 { port: Some(_), bucket }) = &plan.s3 {

@@ -75,7 +75,8 @@ impl Validity {
     }
 
     fn apply_to(self, params: &mut CertificateParams) {
-        let issued = rcgen::date_time_ymd(1970, 1, 1) + Duration::from_secs(self.issued_unix_secs());
+        let issued =
+            rcgen::date_time_ymd(1970, 1, 1) + Duration::from_secs(self.issued_unix_secs());
         (params.not_before, params.not_after) = (issued - BACKDATE, issued + self.lifetime);
     }
 }

@@ -65,7 +65,9 @@ mod tests {
         let paths = ["", "own", "own/file", "foreign"].map(|name| dir.path().join(name));
         fs::create_dir(&paths[1])?;
         paths[2..].iter().try_for_each(|path| fs::write(path, ""))?;
-        paths.iter().try_for_each(|path| fs::set_permissions(path, Permissions::from_mode(0o755)))?;
+        paths
+            .iter()
+            .try_for_each(|path| fs::set_permissions(path, Permissions::from_mode(0o755)))?;
         std::os::unix::fs::symlink(&paths[3], paths[1].join("link"))?;
         let open = || paths.each_ref().map(|path| mode_if_open(path).is_some());
         close_own(dir.path(), |name| name == "own", close_tree);

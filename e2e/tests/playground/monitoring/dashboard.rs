@@ -50,15 +50,20 @@ fn the_page_shows_a_healthy_a_degraded_and_an_unreachable_cluster() -> Result<()
     command.args(["dashboard", "--port", "19043", "--config"]).arg(playground.config());
     let printed = directory.path.join("url");
     let mut dashboard = Running::start(command.stdout(File::create(&printed)?))?;
-    let url = wait::until("the URL", Duration::from_secs(60), || match fs::read_to_string(&printed) {
-        Ok(line) if line.ends_with('\n') => Ok(line),
-        other => Err(format!("{other:?}")),
-    })?;
+    let url =
+        wait::until("the URL", Duration::from_secs(60), || match fs::read_to_string(&printed) {
+            Ok(line) if line.ends_with('\n') => Ok(line),
+            other => Err(format!("{other:?}")),
+        })?;
     let url = url.trim();
     for path in ["", "paused", &format!("{:032}/", 0)] {
         ensure!(curl(&format!("{ROOT}{path}"), &[])?.starts_with("HTTP/1.1 403"), "{path:?}");
     }
-    browser_shows(&directory, url, &[">Healthy<", "chunkserver-2", " ms</b> write", "KiB/s</b> read"])?;
+    browser_shows(
+        &directory,
+        url,
+        &[">Healthy<", "chunkserver-2", " ms</b> write", "KiB/s</b> read"],
+    )?;
     ensure!(curl(url, &["-H", "Host: example.com"])?.starts_with("HTTP/1.1 403"));
     ensure!(curl(url, &["-X", "POST"])?.starts_with("HTTP/1.1 405"));
 

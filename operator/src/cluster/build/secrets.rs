@@ -89,7 +89,9 @@ pub fn build_connections(
     };
     let agents = credentials.agents.iter();
     let agents = agents.map(|(node, agent)| connection(key.node_secret(node), agent.data()));
-    std::iter::once(connection(key.csi_secret(), tls_data(&credentials.csi))).chain(agents).collect()
+    std::iter::once(connection(key.csi_secret(), tls_data(&credentials.csi)))
+        .chain(agents)
+        .collect()
 }
 
 fn secret(

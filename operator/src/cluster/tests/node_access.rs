@@ -43,7 +43,9 @@ async fn the_mds_learns_of_deleted_and_replaced_nodes_even_if_the_spec_is_invali
 async fn only_a_spec_that_says_disabled_declines_the_default_of_encryption() {
     let harness = Harness::running().await;
     harness.serve(at_level(2, EncryptionMode::Disabled));
-    for (security, is_declined) in [(json!({}), false), (json!({"dataEncryption": "Disabled"}), true)] {
+    for (security, is_declined) in
+        [(json!({}), false), (json!({"dataEncryption": "Disabled"}), true)]
+    {
         harness.edit(CLUSTER, |cluster| cluster["spec"]["security"] = security.clone());
         harness.reconcile().await;
         assert_eq!(*harness.service.is_declined.lock(), is_declined);

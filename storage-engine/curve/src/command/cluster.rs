@@ -170,7 +170,8 @@ fn read_verified(path: &Path) -> Result<Bytes> {
     if let Err(error @ StateFileError::Foreign) = StateFile::decode(&head.clone().into()) {
         return Err(error.into());
     }
-    let file = Bytes::from(curve_wire::input::read(head.as_slice().chain(source), STATE_BYTES_MAX)?);
+    let file =
+        Bytes::from(curve_wire::input::read(head.as_slice().chain(source), STATE_BYTES_MAX)?);
     StateFile::decode(&file)?;
     Ok(file)
 }

@@ -62,7 +62,8 @@ pub fn run(args: Args) -> Result<()> {
 
 /// Other users can see a browser's arguments, so it gets a private file that redirects to `url`.
 fn open(url: &str) -> std::io::Result<NamedTempFile> {
-    let mut file = tempfile::Builder::new().prefix("curve-dashboard.").suffix(".html").tempfile()?;
+    let mut file =
+        tempfile::Builder::new().prefix("curve-dashboard.").suffix(".html").tempfile()?;
     writeln!(file, "<!DOCTYPE html><meta http-equiv=\"refresh\" content=\"0; url={url}\">")?;
     let mut browser = tokio::process::Command::new("xdg-open");
     browser.arg(file.path()).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());

@@ -76,7 +76,7 @@ fn is_in_force(status: &EncryptionStatus) -> bool {
 }
 
 pub fn summary(status: &EncryptionStatus) -> String {
-    match status.waiting_for.as_str() {
+    match curve_wire::terminal::escape_line(&status.waiting_for).as_str() {
         "" => format!("encryption {}", status.mode().name()),
         obstacles => format!("encryption {}: {obstacles}", status.mode().name()),
     }

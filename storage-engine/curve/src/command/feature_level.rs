@@ -4,6 +4,7 @@ use anyhow::{Context, Result, ensure};
 use clap::Subcommand;
 use curve_client::MdsClient;
 use curve_wire::proto::{FeatureStatus, MemberBuild};
+use curve_wire::terminal::escape_line;
 use serde_json::{Value, json};
 
 use crate::connection::ClusterArgs;
@@ -110,14 +111,15 @@ async fn hold(mds: &MdsClient, level: Option<u32>) -> Result<u32> {
 pub fn summary(status: &FeatureStatus) -> String {
     let counts = status.version_counts().into_iter();
     let counts = counts.map(|((role, version), count)| format!("{role} {version} ({count})"));
-    format!("versions   {}\n{}", counts.collect::<Vec<_>>().join(", "), level_line(status))
+    let versions = escape_line(&counts.collect::<Vec<_>>().join(", "));
+    format!("versions   {versions}\n{}", level_line(status))
 }
 
 fn level_line(status: &FeatureStatus) -> String {
     let FeatureStatus { level, supported, hold, blocked_by, .. } = status;
     let line = format!("features   level {level} of {supported}");
     match hold {
-        _ if !blocked_by.is_empty() => format!("{line}: {blocked_by}"),
+        _ if !blocked_by.is_empty() => format!("{line}: {}", escape_line(blocked_by)),
         Some(hold) => format!("{line}: held at level {hold}"),
         None => line,
     }

@@ -38,7 +38,9 @@ pub struct Vault {
 }
 
 fn read(path: &Path) -> Result<Vec<u8>, KeyError> {
-    curve_wire::input::read_text(path).map(String::into_bytes).map_err(|error| KeyError::Read { path: path.to_owned(), error })
+    curve_wire::input::read_text(path)
+        .map(String::into_bytes)
+        .map_err(|error| KeyError::Read { path: path.to_owned(), error })
 }
 
 /// A key's name can come from a bucket, and must not lead to another of Vault's paths.

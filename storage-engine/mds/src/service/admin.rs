@@ -9,10 +9,10 @@ use curve_wire::proto::{
     ClusterStatus, CreatePoolRequest, DeletePoolRequest, DeletePoolResponse, EncryptionMode,
     FenceNodeRequest, FenceNodeResponse, GetScrubsRequest, GetStatusRequest,
     HoldFeatureLevelRequest, HoldFeatureLevelResponse, ListCopysetsRequest, ListCopysetsResponse,
-    ListPoolsRequest, ListPoolsResponse, PauseSchedulersRequest, PauseSchedulersResponse, Pool,
-    RecoverCopysetsRequest, RecoverCopysetsResponse, RestoreClusterFromFileRequest,
+    ListPoolsRequest, ListPoolsResponse, Nodes, PauseSchedulersRequest, PauseSchedulersResponse,
+    Pool, RecoverCopysetsRequest, RecoverCopysetsResponse, RestoreClusterFromFileRequest,
     RestoreClusterRequest, RestoreClusterResponse, SaveClusterRequest, SaveClusterResponse, Scrubs,
-    SetDutyRequest, SetDutyResponse, SetEncryptionRequest, SetEncryptionResponse, Nodes, SetNodesResponse,
+    SetDutyRequest, SetDutyResponse, SetEncryptionRequest, SetEncryptionResponse, SetNodesResponse,
     SetScrubScheduleRequest, SetScrubScheduleResponse, StartScrubRequest, StartScrubResponse,
 };
 use tonic::{Request, Response, Status};
@@ -23,8 +23,8 @@ use super::caller::Caller;
 use super::{recovery, state_copy};
 use crate::copysets::copyset_statuses;
 use crate::health::{cluster_status, pool_statuses, pool_to_proto};
-use crate::node::status;
 use crate::log::{self, WireId, answer, command::Kind};
+use crate::node::status;
 use crate::scrubs::scrubs;
 
 const WRITERS: [Role; 2] = [Role::Admin, Role::Operator];

@@ -95,7 +95,9 @@ impl Service {
         let volume = volume_id(&request.volume_id).ok().and_then(|id| state.volumes.get(&id));
         let is_open = volume.is_some_and(|volume| volume.sessions.contains_key(&session));
         match refusal.code() == tonic::Code::Unauthenticated && !is_open {
-            true => Status::not_found(format!("session {session} is fenced: {}", refusal.message())),
+            true => {
+                Status::not_found(format!("session {session} is fenced: {}", refusal.message()))
+            }
             false => refusal,
         }
     }

@@ -168,7 +168,8 @@ async fn accept(
     if prefix[0] == TLS_FIRST_BYTE {
         let (read, write) = stream.into_split();
         let whole = Stream::new(Box::new(std::io::Cursor::new(prefix).chain(read)), write);
-        let (mut stream, binding, agent) = encryption.accept(whole).await.map_err(HandshakeError::Tls)?;
+        let (mut stream, binding, agent) =
+            encryption.accept(whole).await.map_err(HandshakeError::Tls)?;
         let prefix = auth::read_prefix(&mut stream).await?;
         let principal = auth::accept(&mut stream, prefix, device, peer_key, &binding).await?;
         return Ok(Accepted { stream, principal, is_tls: true, agent });

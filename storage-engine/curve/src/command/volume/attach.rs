@@ -212,7 +212,9 @@ async fn start_agent(state: &StateArgs, port: Option<(SocketAddr, &Path)>) -> Re
     let dir = &state.state_dir;
     std::fs::create_dir_all(dir).with_context(|| format!("create {}", dir.display()))?;
     let log_path = dir.join("agent.log");
-    [&log_path, &dir.join("connections")].into_iter().for_each(|path| curve_wire::private::close(path));
+    [&log_path, &dir.join("connections")]
+        .into_iter()
+        .for_each(|path| curve_wire::private::close(path));
     let log = std::fs::OpenOptions::new().create(true).append(true).open(&log_path);
     let log = log.with_context(|| format!("open {}", log_path.display()))?;
     let metrics = port.map(|(address, tls_dir)| {

@@ -52,7 +52,9 @@ async fn a_deleted_node_loses_its_sessions_and_its_certificate() {
     let [(deleted, ended), (kept, open)] = &mut attached[..] else { panic!("two nodes") };
     expect_refusal(deleted.renew_session(ended.clone()).await, Code::NotFound, "deleted node");
     expect_refusal(deleted.attach(attach("node1", "node1")).await, Code::Unauthenticated, "node1");
-    let s3_keys = MdsFileSystemClient::new(agent(&mds, "node1", 10_000)).get(proto::FileSystemRef::default()).await;
+    let s3_keys = MdsFileSystemClient::new(agent(&mds, "node1", 10_000))
+        .get(proto::FileSystemRef::default())
+        .await;
     expect_refusal(s3_keys, Code::Unauthenticated, "deleted node");
     kept.renew_session(open.clone()).await.expect("the other node goes on");
     let mut devices = MdsDeviceClient::new(mds.channel(Role::Chunkserver, "*"));

@@ -135,7 +135,11 @@ impl Volumes {
 
     /// Ends the sessions of the nodes that `is_ended` selects. Unless another client has a
     /// session, a new epoch also ends the keys of those that were closed. Background jobs attach again.
-    pub(in crate::state) fn end_sessions_of(&mut self, id: VolumeId, is_ended: impl Fn(&str) -> bool) {
+    pub(in crate::state) fn end_sessions_of(
+        &mut self,
+        id: VolumeId,
+        is_ended: impl Fn(&str) -> bool,
+    ) {
         if self.check_usable(id, true).is_err() {
             return;
         }
