@@ -26,6 +26,10 @@ impl Facts {
         self.0.insert(fact);
     }
 
+    pub fn contains(&self, fact: &str) -> bool {
+        self.0.contains(fact)
+    }
+
     /// Keeps the facts that begin with `prefix`.
     pub fn only(mut self, prefix: &str) -> Self {
         self.0.retain(|fact| fact.starts_with(prefix));

@@ -8,8 +8,11 @@ mod fixture;
 mod held;
 mod interface;
 mod level_1;
+mod level_2;
 mod record;
+mod unmigrated;
 
+use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
@@ -19,28 +22,52 @@ use curve_e2e::playground::{Directory, Playground};
 use curve_e2e::wait;
 use curve_wire::feature_level::SUPPORTED;
 use xtask::paths::Paths;
-use xtask::release::{self, Release};
+use xtask::release::{self, V0_1, V0_2, V0_3};
 
 /// The release's sessions count as live clients for 30 s.
 const RAISED: Duration = Duration::from_secs(120);
+/// The directory of a release's second cluster, which was held below the release's feature level.
+const HELD: &str = "held";
 
 #[test]
 fn data_of_0_1_0_is_intact_before_and_after_the_level_is_raised() -> Result<()> {
-    data_is_intact(release::V0_1)
+    data_is_intact(V0_1.version, &V0_1.fixtures(&Paths::from_env()?), V0_1.feature_level)
 }
 
 #[test]
 fn data_of_0_2_0_is_intact_before_and_after_the_level_is_raised() -> Result<()> {
-    data_is_intact(release::V0_2)
+    data_is_intact(V0_2.version, &V0_2.fixtures(&Paths::from_env()?), V0_2.feature_level)
 }
 
-fn data_is_intact(release: Release) -> Result<()> {
-    let fixtures = release.fixtures(&Paths::from_env()?);
-    let directory = Directory::create(&format!("released-{}", release.version))?;
+#[test]
+fn data_of_0_3_0_is_intact_before_and_after_the_level_is_raised() -> Result<()> {
+    data_is_intact(V0_3.version, &V0_3.fixtures(&Paths::from_env()?), V0_3.feature_level)
+}
+
+#[test]
+#[ignore = "long: the data of 0.2.0 has the same feature level"]
+fn data_that_0_3_0_wrote_at_level_1_is_intact() -> Result<()> {
+    data_is_intact(HELD, &V0_3.fixtures(&Paths::from_env()?).join(HELD), 1)
+}
+
+#[test]
+fn devices_that_0_3_0_could_not_migrate_are_intact() -> Result<()> {
+    unmigrated::is_intact(&V0_3.fixtures(&Paths::from_env()?), &Directory::create("unmigrated")?)
+}
+
+#[test]
+fn a_state_file_of_0_3_0_restores_the_mds() -> Result<()> {
+    let fixtures = V0_3.fixtures(&Paths::from_env()?);
+    let directory = Directory::create("released-state")?;
+    fixture::unpack(&fixtures.join(fixture::ARCHIVE), &directory)?;
+    level_2::restore_mds(&directory, Facts::read(&fixtures.join("contents.txt"))?)
+}
+
+/// `level` is the feature level at which the data was written.
+fn data_is_intact(name: &str, fixtures: &Path, level: u32) -> Result<()> {
+    let directory = Directory::create(&format!("released-{name}"))?;
     let expected = Facts::read(&fixtures.join("contents.txt"))?;
-    let level = release.feature_level;
-    let playground =
-        fixture::open(&fixtures, &directory, &["--feature-level", &level.to_string()])?;
+    let playground = fixture::open(fixtures, &directory, &["--feature-level", &level.to_string()])?;
     contents::describe(&playground, &directory, level)?.ensure_equal(&expected)?;
     let scrub = playground.curve(&["scrub", "start", "--volume", "plain", "--wait"])?;
     println!("{scrub}");
@@ -58,7 +85,6 @@ fn data_is_intact(release: Release) -> Result<()> {
     playground.stop()
 }
 
-/// `level` is the feature level at which the data was written.
 fn takes_new_writes(playground: &Playground, directory: &Directory, level: u32) -> Result<()> {
     fixture::qemu_io(playground, directory, "clone", &["write -P 9 1M 1M", "read -P 9 1M 1M"])?;
     for name in fixture::FILE_SYSTEMS {
@@ -82,6 +108,9 @@ fn takes_new_writes(playground: &Playground, directory: &Directory, level: u32) 
     if level >= 1 {
         level_1::takes_new_writes(playground, directory)?;
     }
+    if level >= 2 {
+        level_2::takes_new_writes(playground, directory)?;
+    }
     Ok(())
 }
 
@@ -99,8 +128,7 @@ fn include_every_release(lists: &[(&str, Facts)]) -> Result<()> {
     let paths = Paths::from_env()?;
     for release in release::ALL {
         // Version 0.1.0 had no reference pages.
-        let recorded =
-            lists.iter().filter(|(name, _)| (release, *name) != (release::V0_1, "reference.txt"));
+        let recorded = lists.iter().filter(|(name, _)| (release, *name) != (V0_1, "reference.txt"));
         for (name, found) in recorded {
             let released = Facts::read(&release.fixtures(&paths).join(name))?;
             found

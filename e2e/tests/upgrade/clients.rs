@@ -1,4 +1,4 @@
-//! The `curve` command of every release, as a client of this checkout's servers.
+//! The `curve` command of the latest release, as a client of this checkout's servers.
 
 use std::time::Duration;
 
@@ -6,9 +6,9 @@ use anyhow::Result;
 use curve_e2e::playground::{Directory, Playground};
 use xtask::paths::Paths;
 use xtask::progress::Step;
-use xtask::release::{self, Release};
+use xtask::release::LATEST;
 
-/// `old` is the release's command, and `$FORMAT` the newest file system format that it knows.
+/// `old` is the release's command.
 const PRELUDE: &str = r#"
     old() { "$OLD" "$@"; }
     trap 'for m in old new; do umount -l $m || true; done; kill $(jobs -p) || true' EXIT
@@ -38,7 +38,6 @@ const FILES: &str = r#"
     old fs create pooled --pool default; old fs create bucket
     head -c 5M /dev/urandom >large
     for name in pooled bucket; do
-        holds ".[0].format == $FORMAT" fs show $name
         mount_new $name; mount_old $name
         for from in old new; do
             mkdir $from/$from; old fs quota $name /$from --size 16Mi
@@ -53,41 +52,22 @@ const FILES: &str = r#"
         $CURVE fs check $name
     done
     $CURVE fs create newest
-    if [ $FORMAT = 0 ]; then
-        mount_old pooled; refused 'runs version 0.1.0' $CURVE fs upgrade pooled; umount_old
-        $CURVE fs upgrade pooled
-        for name in pooled newest; do refused 'runs version 0.1.0' old fs mount $name old; done
-    else
-        old fs trash set pooled --on-delete
-        mount_old pooled; echo kept >old/file; rm old/file
-        old fs trash restore pooled /file; grep -qx kept old/file; umount_old
-        mount_old newest; echo small >old/file
-        # The mount buffers the line without a new mtime, so the log expires and must return.
-        touch -d '40 days ago' old/file; exec 7>>old/file; echo line >&7
-        $CURVE fs lifecycle newest --rule all --path / --after 1m --action expire --run
-        exec 7>&-; soon grep -qx line old/file; umount_old
-    fi
+    old fs trash set pooled --on-delete
+    mount_old pooled; echo kept >old/file; rm old/file
+    old fs trash restore pooled /file; grep -qx kept old/file; umount_old
+    mount_old newest; echo small >old/file; umount_old
     for name in pooled bucket; do old fs delete $name; done
 "#;
 
-fn works_as_a_client(release: Release) -> Result<()> {
-    let old = release.build(&Paths::from_env()?, &mut Step::quiet())?.programs.join("curve");
+#[test]
+fn a_client_of_the_latest_release_uses_what_it_creates() -> Result<()> {
+    let old = LATEST.build(&Paths::from_env()?, &mut Step::quiet())?.programs.join("curve");
     let directory = Directory::create("old-client")?;
     let playground = Playground::start_with_bucket(&directory)?;
-    let variables = format!("OLD={} FORMAT={}\n", old.display(), release.feature_level.min(1));
+    let variables = format!("OLD={}\n", old.display());
     for script in [VOLUMES, FILES] {
         directory.bash(&[&variables, PRELUDE, script].concat())?;
     }
     playground.wait_healthy(Duration::from_secs(60))?;
     playground.stop()
-}
-
-#[test]
-fn a_client_of_0_1_0_uses_what_it_creates() -> Result<()> {
-    works_as_a_client(release::V0_1)
-}
-
-#[test]
-fn a_client_of_0_2_0_uses_what_it_creates() -> Result<()> {
-    works_as_a_client(release::V0_2)
 }

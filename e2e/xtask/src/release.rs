@@ -14,10 +14,11 @@ use crate::progress::Step;
 
 pub const V0_1: Release = Release { version: "0.1.0", commit: "c2460e7", feature_level: 0 };
 pub const V0_2: Release = Release { version: "0.2.0", commit: "b8e2a5f9", feature_level: 1 };
+pub const V0_3: Release = Release { version: "0.3.0", commit: "1f4a852c", feature_level: 2 };
 /// Every release, oldest first.
-pub const ALL: [Release; 2] = [V0_1, V0_2];
+pub const ALL: [Release; 3] = [V0_1, V0_2, V0_3];
 /// The release that the upgrade test starts from.
-pub const LATEST: Release = V0_2;
+pub const LATEST: Release = V0_3;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Release {
@@ -66,16 +67,14 @@ impl Release {
         command::output(Command::new("tar").arg("-xf").arg(&archive).current_dir(&build.source))?;
         fs::remove_file(&archive).with_context(|| format!("remove {}", archive.display()))?;
 
-        // Of earlier releases, only the client is tested.
-        let programs: &[&str] = if self == LATEST { CURVE_PROGRAMS } else { &["curve"] };
         let target = deploy::target_dir(paths)?;
         let mut cargo = deploy::cargo(paths);
         cargo.current_dir(&build.source).env("CARGO_TARGET_DIR", &target);
         cargo.args(["build", "--locked", "--workspace"]);
-        cargo.args(programs.iter().flat_map(|program| ["--bin", program]));
+        cargo.args(CURVE_PROGRAMS.iter().flat_map(|program| ["--bin", program]));
         let log = paths.cache.join("log/release-build.log");
         command::logged(&mut cargo, &log, || step.say(last_line(&log)))?;
-        for program in programs {
+        for program in CURVE_PROGRAMS {
             fs::copy(target.join("debug").join(program), part.join(program))
                 .with_context(|| format!("copy {program} of commit {commit}"))?;
         }

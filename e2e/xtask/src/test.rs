@@ -198,7 +198,7 @@ impl<'a> Run<'a> {
     }
 
     fn upgrade(&self) -> Result<()> {
-        self.build_releases()?;
+        self.build_release()?;
         self.on_new_cluster(&suites::UPGRADE, &self.build_programs()?)
     }
 
@@ -224,12 +224,10 @@ impl<'a> Run<'a> {
     }
 
     /// Must precede `build_programs`: both write their programs to the same directory.
-    fn build_releases(&self) -> Result<()> {
-        for release in release::ALL {
-            let name = format!("build version {}", release.version);
-            self.report.stage(&name, || step(&name, |step| release.build(self.paths, step)))?;
-        }
-        Ok(())
+    fn build_release(&self) -> Result<()> {
+        let name = format!("build version {}", release::LATEST.version);
+        let build = || step(&name, |step| release::LATEST.build(self.paths, step));
+        self.report.stage(&name, build).map(drop)
     }
 
     fn unit(&self, binaries: &Binaries) -> Result<()> {

@@ -13,7 +13,7 @@ use rustix::fs::{lgetxattr, llistxattr};
 use serde_json::Value;
 
 use super::fixture::{FILE_SYSTEMS, words};
-use super::level_1;
+use super::{level_1, level_2};
 
 const TRASH: &str = ".curve-trash";
 
@@ -58,15 +58,11 @@ pub fn describe(playground: &Playground, directory: &Directory, level: u32) -> R
         level_1::describe(playground, directory, &mut facts)?;
         file_systems.push(level_1::FILE_SYSTEM);
     }
+    if level >= 2 {
+        level_2::describe(playground, directory, &mut facts)?;
+    }
     for name in file_systems {
-        let mount = Mount::with_options(
-            playground,
-            name,
-            directory.path.join("mount"),
-            &["--options", "ro"],
-        )?;
-        add_tree(&mut facts, &format!("file {name}:"), &mount.at)?;
-        mount.unmount()?;
+        add_file_system(playground, directory, &mut facts, name, &format!("file {name}:"))?;
         for path in ["/first", "/second"] {
             let quota = select(
                 &ask(&format!("fs quota {name} {path}"))?,
@@ -94,6 +90,20 @@ pub fn volume_sum(playground: &Playground, directory: &Directory, name: &str) ->
     )?;
     export.stop()?;
     sha256(&copy)
+}
+
+/// Adds all files of a file system or of its snapshot, each after `label`.
+pub fn add_file_system(
+    playground: &Playground,
+    directory: &Directory,
+    facts: &mut Facts,
+    name: &str,
+    label: &str,
+) -> Result<()> {
+    let at = directory.path.join("mount");
+    let mount = Mount::with_options(playground, name, at, &["--options", "ro"])?;
+    add_tree(facts, label, &mount.at)?;
+    mount.unmount()
 }
 
 fn add_tree(facts: &mut Facts, label: &str, path: &Path) -> Result<()> {

@@ -15,18 +15,18 @@ use nix::sys::stat::Mode;
 use nix::unistd::mkfifo;
 use rustix::fs::{XattrFlags, setxattr};
 
-use super::{held, level_1};
+use super::{held, level_1, level_2};
 
 /// One is backed by a pool, the other by a bucket.
 pub const FILE_SYSTEMS: [&str; 2] = ["shared", "archive"];
-const ARCHIVE: &str = "cluster.tar.xz";
+pub const ARCHIVE: &str = "cluster.tar.xz";
 const MIB: usize = 1 << 20;
 /// Written through the agent and never synced: only the spool has it.
 const UNSYNCED: &str = "only in the spool";
 
 /// Starts the fixture's cluster in `directory`, and lets an agent commit the fixture's spool.
 pub fn open(fixtures: &Path, directory: &Directory, args: &[&str]) -> Result<Playground> {
-    run("tar", &["-xf", &text(&fixtures.join(ARCHIVE)), "-C", &text(&directory.path)])?;
+    unpack(&fixtures.join(ARCHIVE), directory)?;
     let playground = Playground::start(directory, args)?;
     held::resume(fixtures, &playground, &Node::create(directory)?)?;
     let mount = Mount::new(&playground, "shared", directory.path.join("mount"))?;
@@ -36,8 +36,11 @@ pub fn open(fixtures: &Path, directory: &Directory, args: &[&str]) -> Result<Pla
     Ok(playground)
 }
 
-pub fn write(directory: &Directory, out: &Path) -> Result<()> {
-    let small = "--mds 1 --metaservers 3 --s3 embedded --device-size 256Mi";
+/// The cluster is held at `level`, which is at least 1.
+pub fn write(directory: &Directory, out: &Path, level: u32) -> Result<()> {
+    let small = format!(
+        "--mds 1 --metaservers 3 --s3 embedded --device-size 256Mi --feature-level {level}"
+    );
     let playground =
         Playground::start(directory, &words(&format!("{small} --log-device-size 16Mi")))?;
     playground.curve(&words("fs create shared --pool default"))?;
@@ -45,13 +48,19 @@ pub fn write(directory: &Directory, out: &Path) -> Result<()> {
     write_volumes(&playground, directory)?;
     write_files(&playground, directory, "first")?;
     level_1::write(&playground, directory)?;
-    level_1::save_nbd_state(&playground, directory, out)?;
+    if level >= 2 {
+        level_1::save_nbd_state(&playground, directory, out)?;
+        level_2::write(&playground, directory)?;
+    }
     playground.stop()?;
 
     // The fourth chunkserver has its log on its data device.
     let playground = Playground::start(directory, &words(&format!("{small} --chunkservers 4")))?;
     change_volumes(&playground, directory)?;
     write_files(&playground, directory, "second")?;
+    if level >= 2 {
+        level_2::change(&playground, directory)?;
+    }
     crash_under_an_agent(playground, directory, out)?;
     pack(directory, &out.join(ARCHIVE))
 }
@@ -156,6 +165,7 @@ fn crash_under_an_agent(playground: Playground, directory: &Directory, out: &Pat
         playground.curve(&["volume", "attach", "attached", "--state-dir", &node.at("")])?;
     run("qemu-io", &["-f", "raw", "-t", "none", "-c", "write -P 8 8k 16k", device.trim()])?;
     let mounted = node.mount("fixture")?;
+    directory.bash(&format!("$CURVE cluster save {}", level_2::SAVED_STATE))?;
     let unsynced = File::create_new(mounted.join("unsynced"))?;
     unsynced.sync_all()?;
     // The write needs the metaservers, which are frozen next. It stays buffered for 15 s.
@@ -170,12 +180,17 @@ fn crash_under_an_agent(playground: Playground, directory: &Directory, out: &Pat
     node.start_agent()?.end(Signal::SIGTERM).map(drop)
 }
 
-fn pack(directory: &Directory, archive: &Path) -> Result<()> {
+pub fn unpack(archive: &Path, directory: &Directory) -> Result<()> {
+    run("tar", &["-xf", &text(archive), "-C", &text(&directory.path)]).map(drop)
+}
+
+pub fn pack(directory: &Directory, archive: &Path) -> Result<()> {
     let script = r#"
         cd "$1"
         rm -r playground/log playground/pids.json
         find playground -type f -size +1M -exec fallocate --dig-holes {} \;
-        XZ_OPT=-6 tar --sparse --sort=name --owner=0 --group=0 -cJf "$2" playground buckets"#;
+        XZ_OPT=-9 tar --sparse --sort=name --owner=0 --group=0 -cJf "$2" playground \
+            $(find . -maxdepth 1 -name buckets -o -maxdepth 1 -name '*.mds')"#;
     run("sh", &["-ec", script, "sh", &text(&directory.path), &text(archive)]).map(drop)
 }
 

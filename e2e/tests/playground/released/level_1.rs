@@ -16,6 +16,7 @@ use super::fixture::{pattern, qemu_io};
 
 /// Has both a pool and a bucket.
 pub const FILE_SYSTEM: &str = "tiered";
+const BUCKET: &str = "backups";
 const S3_ADDRESS: &str = "127.0.0.1:19000";
 
 /// The retention keeps the trash for as long as the fixture will be in use.
@@ -34,13 +35,14 @@ const POLICIES: &str = r#"
 "#;
 
 /// Serves the directory `buckets`, and returns a script that defines `s3 ARGS…`: the CLI with the
-/// flags for the bucket of the backups.
-fn serve_backups(directory: &Directory) -> Result<(S3Server, String)> {
+/// flags for `bucket`.
+pub fn serve_backups(directory: &Directory, bucket: &str) -> Result<(S3Server, String)> {
     let server = S3Server::start(&directory.path, S3_ADDRESS, KEYS)?;
+    fs::create_dir_all(directory.path.join("buckets").join(bucket))?;
     let [access, secret] = KEYS;
     let prelude = format!(
         "export AWS_ACCESS_KEY_ID='{access}' AWS_SECRET_ACCESS_KEY='{secret}'
-        s3() {{ $CURVE \"$@\" --bucket backups --endpoint {}; }}\n",
+        s3() {{ $CURVE \"$@\" --bucket {bucket} --endpoint {}; }}\n",
         server.endpoint()
     );
     Ok((server, prelude))
@@ -57,8 +59,7 @@ pub fn write(playground: &Playground, directory: &Directory) -> Result<()> {
     directory.bash(POLICIES)?;
     mount.unmount()?;
 
-    let (server, prelude) = serve_backups(directory)?;
-    server.make_bucket("backups")?;
+    let (_server, prelude) = serve_backups(directory, BUCKET)?;
     for changes in [["write -P 1 0 5M", "write -P 2 9M 4k"], ["write -P 3 4k 8k", "discard 2M 1M"]]
     {
         qemu_io(playground, directory, "owned", &changes)?;
@@ -101,7 +102,7 @@ pub fn describe(playground: &Playground, directory: &Directory, facts: &mut Fact
     drop(bucket);
     mount.unmount()?;
 
-    let (_server, prelude) = serve_backups(directory)?;
+    let (_server, prelude) = serve_backups(directory, BUCKET)?;
     let names = directory.bash(&format!(
         "{prelude} s3 backup list -o json | jq -r '.[] | .series + \"@\" + .name'"
     ))?;
@@ -123,7 +124,7 @@ pub fn takes_new_writes(playground: &Playground, directory: &Directory) -> Resul
         cmp pattern mount/second/tree/large; grep -qx inline mount/second/tree/small",
     )?;
     mount.unmount()?;
-    let (_server, prelude) = serve_backups(directory)?;
+    let (_server, prelude) = serve_backups(directory, BUCKET)?;
     qemu_io(playground, directory, "owned", &["write -P 4 8k 4k"])?;
     let script = "s3 volume backup owned --keep 2; s3 volume restore owned --name continued";
     directory.bash(&format!("{prelude} {script}; $CURVE fs check tiered"))?;

@@ -2,13 +2,14 @@
 
 use std::env;
 use std::fs;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
 use curve_e2e::playground::Directory;
+use xtask::release::LATEST;
 use xtask::test::PROGRAMS_ENV;
 
-use super::{contents, fixture, interface};
+use super::{HELD, contents, fixture, interface, unmigrated};
 
 #[test]
 #[ignore = "not a test: run once for each release, as docs/testing.md says"]
@@ -24,12 +25,17 @@ fn fixtures() -> Result<()> {
     for (name, facts) in interface::declared(&source)?.into_iter().chain(observed) {
         facts.write(&out.join(name))?;
     }
-    fixture::write(&Directory::create("fixture")?, &out)?;
+    cluster(&out, LATEST.feature_level)?;
+    cluster(&out.join(HELD), LATEST.feature_level - 1)?;
+    unmigrated::write(&Directory::create("unmigrated")?, &out)
+}
+
+fn cluster(out: &Path, level: u32) -> Result<()> {
+    fs::create_dir_all(out)?;
+    fixture::write(&Directory::create("fixture")?, out, level)?;
     // Later builds must read what the release itself reads after the same crash.
     let directory = Directory::create("reopened")?;
-    let playground = fixture::open(&out, &directory, &[])?;
-    let level = playground.status()?["features"]["level"].as_u64().context("the feature level")?;
-    contents::describe(&playground, &directory, level.try_into()?)?
-        .write(&out.join("contents.txt"))?;
+    let playground = fixture::open(out, &directory, &["--feature-level", &level.to_string()])?;
+    contents::describe(&playground, &directory, level)?.write(&out.join("contents.txt"))?;
     playground.stop()
 }
