@@ -81,13 +81,6 @@ impl Installation {
     }
 }
 
-/// Starts a rolling update of the release's agents, and returns while a surge pod waits its turn.
-pub fn start_surge_pod() -> Result<()> {
-    kubectl::run(&["-n", RELEASE_NAMESPACE, "rollout", "restart", "daemonset/curve-agent"])?;
-    let gates = r#"jsonpath={.items[*].status.conditions[?(@.type=="curve.io/rollout")].status}"#;
-    kubectl::wait_words(&["-n", RELEASE_NAMESPACE, "get", "pods", "-o", gates], &["False"], SOON)
-}
-
 fn tag(image: &str) -> Result<&str> {
     Ok(image.rsplit_once(':').context("an image without a tag")?.1)
 }

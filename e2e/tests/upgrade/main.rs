@@ -29,10 +29,8 @@ fn pods_keep_their_data_through_upgrade_rollback_and_a_raised_level() -> Result<
     ];
     for (step, commands, image) in steps {
         let during = volumes.verify_during(|| {
-            match step {
-                "upgrade" => installation::start_surge_pod()?,
-                "second upgrade" => installation.stop_rolling_agents()?,
-                _ => {}
+            if step == "second upgrade" {
+                installation.stop_rolling_agents()?;
             }
             manual.run(commands)?;
             installation::wait_for_servers(image)?;
