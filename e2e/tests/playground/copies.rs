@@ -58,6 +58,64 @@ const COPY: &str = r#"
     $CURVE fs restore restored --from data $S3 2>&1 | grep 'has no snapshots'
 "#;
 
+/// The start of a row, and that property in the output of `curve volume show`.
+const VOLUME_PROBES: [(&str, &str); 8] = [
+    ("Size", "/size"),
+    ("Pool", "/pool"),
+    ("Host of", "/local/host"),
+    ("Stripe unit", "/stripe_unit"),
+    ("Rate limits", "/limits"),
+    ("Data encryption", "/encrypted"),
+    ("Owning tenant", "/tenant"),
+    ("Other snapshots", "/snapshots"),
+];
+
+const CREATE_VOLUMES: &str = r#"
+    $CURVE pool create local --replicas 1 --allow-single-replica; $CURVE volume create target --size 16Mi
+    $CURVE volume create disk --size 8Mi --pool local --host host-2 --stripe-unit 64Ki --iops 500 --encrypted --tenant team
+    $CURVE volume snapshot create disk@v1
+"#;
+
+/// The volume changes after its snapshot.
+const CHANGE_VOLUME: &str =
+    "$CURVE volume set-qos disk --iops 900; $CURVE volume resize disk --size 12Mi";
+
+const COPY_VOLUME: &str = r#"
+    $CURVE volume create clone --from disk@v1; $CURVE volume rollback disk@v1; $CURVE volume backup disk@v1 $S3
+    $CURVE volume restore disk --name restored $S3
+    $CURVE volume restore disk --name target --overwrite --decrypt $S3 2>&1 | grep 'keeps its own rate limits'
+"#;
+
+fn check_volumes(bash: impl Fn(&str) -> Result<String>) -> Result<()> {
+    let show = |name: &str| -> Result<serde_json::Value> {
+        Ok(serde_json::from_str(&bash(&format!("$CURVE volume show {name} -o json"))?)?)
+    };
+    bash(CREATE_VOLUMES)?;
+    let original = show("disk")?;
+    bash(CHANGE_VOLUME)?;
+    let columns = [
+        ("clone", None),
+        ("disk", Some(show("disk")?)),
+        ("restored", None),
+        ("target", Some(show("target")?)),
+    ];
+    bash(COPY_VOLUME)?;
+    for ((name, before), column) in columns.into_iter().zip(1..) {
+        let copy = show(name)?;
+        for (row, at) in VOLUME_PROBES {
+            let line = PAGE.lines().find(|line| line.starts_with(&format!("| {row}")));
+            let cell = line.and_then(|line| line.split('|').nth(column + 1)).context(row)?.trim();
+            let is_right = match cell.split(',').next() {
+                Some("Yes") => copy.pointer(at) == original.pointer(at),
+                Some("No") => copy.pointer(at) != original.pointer(at),
+                _ => before.as_ref().is_some_and(|own| copy.pointer(at) == own.pointer(at)),
+            };
+            ensure!(is_right, "{row}, column {column}, says {cell}: {original} became {copy}");
+        }
+    }
+    Ok(())
+}
+
 /// What each probe prints for a directory of a file system, which is mounted at `local`.
 fn probe(directory: &Directory, local: &str, file_system: &str, at: &str) -> Result<Vec<String>> {
     let run = |(_, probe)| format!("echo @@; ({probe}) 2>/dev/null || echo failed\n");
@@ -82,7 +140,7 @@ fn check_column(column: usize, original: &[String], copy: &[String]) -> Result<(
 }
 
 #[test]
-fn each_copy_of_files_brings_back_what_the_table_says() -> Result<()> {
+fn each_copy_brings_back_what_the_table_says() -> Result<()> {
     let directory = Directory::create("copies")?;
     let playground = Playground::start_with_bucket(&directory)?;
     let bash = |script: &str| directory.bash(&[FUNCTIONS, script].concat());
@@ -109,5 +167,6 @@ fn each_copy_of_files_brings_back_what_the_table_says() -> Result<()> {
     )?;
     check_column(2, &original, &probe(&directory, "data/c", "data", "/c")?)?;
     mounts.into_iter().try_for_each(Mount::unmount)?;
+    check_volumes(bash)?;
     playground.stop()
 }
