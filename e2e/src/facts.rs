@@ -36,6 +36,12 @@ impl Facts {
         self
     }
 
+    /// Drops the facts that contain `words`.
+    pub fn without(mut self, words: &str) -> Self {
+        self.0.retain(|fact| !fact.contains(words));
+        self
+    }
+
     /// Adds `PATH: TYPE` for every key below `value`. A null records only that the key exists.
     pub fn add_types(&mut self, path: &str, value: &Value) {
         self.add(format!("{path} exists"));

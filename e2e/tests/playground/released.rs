@@ -131,6 +131,8 @@ fn include_every_release(lists: &[(&str, Facts)]) -> Result<()> {
         let recorded = lists.iter().filter(|(name, _)| (release, *name) != (V0_1, "reference.txt"));
         for (name, found) in recorded {
             let released = Facts::read(&release.fixtures(&paths).join(name))?;
+            // Only a Job of the operator ran this undocumented command.
+            let released = released.without("curve-operator check-space");
             found
                 .ensure_includes(&released)
                 .with_context(|| format!("{name} of {}", release.version))?;
