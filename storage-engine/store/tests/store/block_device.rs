@@ -11,8 +11,8 @@ use std::time::{Duration, Instant};
 use crate::rig::{checkpoint, chunk, durable, entry, format_options, options};
 use bytes::Bytes;
 use curve_store::raw::{self, Content};
-use curve_store::{Disk, FileDisk, FormatOptions, Group, Store, format, format_with_log};
-use curve_types::{CHUNK_SIZE, ClusterId, CopysetId, VolumeId};
+use curve_store::{Disk, FileDisk, FormatOptions, Group, Growth, Store, format, format_with_log};
+use curve_types::{ByteSize, CHUNK_SIZE, ClusterId, CopysetId, VolumeId};
 
 const MIB: u64 = 1 << 20;
 /// Long enough for the pauses between discards on a busy machine.
@@ -72,6 +72,32 @@ fn fill(group: &Group, volume: VolumeId, chunks: u32) {
 
 fn content(number: u32) -> Bytes {
     (0..CHUNK_SIZE as u32).map(|at| (at / 512 + number) as u8).collect::<Vec<u8>>().into()
+}
+
+#[test]
+fn a_block_device_that_was_enlarged_grows_at_its_next_open() {
+    let dir = tempfile::tempdir().expect("dir");
+    let (file, volume) = (sparse(dir.path(), 80 * MIB), VolumeId::random());
+    let device = Loop::over(&file);
+    let disk = device.open();
+    format(&*disk, &format_options(raw::usable_len(&*disk))).expect("format");
+    let grow = || Growth::run((disk.clone(), ByteSize(0)), None, true).expect("grow");
+    let growth = grow();
+    let (store, _) = Store::open(disk.clone(), options()).expect("open");
+    let group = durable(|done| store.create_group(CopysetId(1), done)).expect("create");
+    fill(&group, volume, 2);
+    checkpoint(&store).expect("checkpoint");
+    assert_eq!(growth.obstacle(true), None);
+
+    run("truncate", &["--size=200M"], &file);
+    run("losetup", &["--set-capacity"], &device.0);
+    assert!(growth.obstacle(true).is_some_and(|obstacle| obstacle.needs_restart));
+    drop((group, store));
+    assert_eq!(grow().obstacle(true), None);
+    let (store, found) = Store::open(disk.clone(), options()).expect("open");
+    assert_eq!(store.superblock().size, 199 * MIB, "the last MiB stays unused");
+    assert!(found[0].group.read(chunk(volume, 1), 0, 4096).expect("read") == content(1)[..4096]);
+    assert_eq!(raw::examine(&*disk).expect("examine"), Content::Curve);
 }
 
 #[test]
