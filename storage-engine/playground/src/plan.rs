@@ -20,8 +20,8 @@ const CLUSTER_NAME: &str = "playground";
 /// a restarting child needs.
 const PORTS: std::ops::Range<u16> = 20_000..32_000;
 const MDS_DEFAULT: u32 = 3;
-/// A metaserver's device holds only the write-ahead log.
 const DEVICE_SIZE_DEFAULT: ByteSize = ByteSize(4 << 30);
+/// A metaserver's device holds only the write-ahead log.
 const METASERVER_DEVICE_SIZE: ByteSize = ByteSize(1 << 30);
 
 /// The layout requested on the command line.
