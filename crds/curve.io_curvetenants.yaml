@@ -77,6 +77,7 @@ spec:
               namespaces:
                 description: The namespaces whose claims and pods belong to the tenant. Each can have only one tenant.
                 items:
+                  maxLength: 4096
                   type: string
                 maxItems: 1000
                 type: array

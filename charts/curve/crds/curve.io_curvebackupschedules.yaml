@@ -61,7 +61,9 @@ spec:
               namespaces:
                 description: Namespaces of the claims. Defaults to all.
                 items:
+                  maxLength: 4096
                   type: string
+                maxItems: 10000
                 type: array
               placement:
                 description: Node selector and tolerations of the pod that makes the backups.
@@ -69,8 +71,10 @@ spec:
                 properties:
                   nodeSelector:
                     additionalProperties:
+                      maxLength: 262144
                       type: string
                     description: Labels that a node must have.
+                    maxProperties: 10000
                     type: object
                   tolerations:
                     description: Tolerations of the pods.
@@ -79,12 +83,15 @@ spec:
                       properties:
                         effect:
                           description: Effect indicates the taint effect to match. Empty means match all taint effects. When specified, allowed values are NoSchedule, PreferNoSchedule and NoExecute.
+                          maxLength: 4096
                           type: string
                         key:
                           description: Key is the taint key that the toleration applies to. Empty means match all taint keys. If the key is empty, operator must be Exists; this combination means to match all values and all keys.
+                          maxLength: 4096
                           type: string
                         operator:
                           description: Operator represents a key's relationship to the value. Valid operators are Exists, Equal, Lt, and Gt. Defaults to Equal. Exists is equivalent to wildcard for value, so that a pod can tolerate all taints of a particular category. Lt and Gt perform numeric comparisons (requires feature gate TaintTolerationComparisonOperators).
+                          maxLength: 4096
                           type: string
                         tolerationSeconds:
                           description: TolerationSeconds represents the period of time the toleration (which must be of effect NoExecute, otherwise this field is ignored) tolerates the taint. By default, it is not set, which means tolerate the taint forever (do not evict). Zero and negative values will be treated as 0 (evict immediately) by the system.
@@ -92,8 +99,10 @@ spec:
                           type: integer
                         value:
                           description: Value is the taint value the toleration matches to. If the operator is Exists, the value should be empty, otherwise just a regular string.
+                          maxLength: 262144
                           type: string
                       type: object
+                    maxItems: 10000
                     type: array
                 type: object
               s3:
@@ -157,24 +166,31 @@ spec:
                       properties:
                         key:
                           description: key is the label key that the selector applies to.
+                          maxLength: 4096
                           type: string
                         operator:
                           description: operator represents a key's relationship to a set of values. Valid operators are In, NotIn, Exists and DoesNotExist.
+                          maxLength: 4096
                           type: string
                         values:
                           description: values is an array of string values. If the operator is In or NotIn, the values array must be non-empty. If the operator is Exists or DoesNotExist, the values array must be empty. This array is replaced during a strategic merge patch.
                           items:
+                            maxLength: 4096
                             type: string
+                          maxItems: 10000
                           type: array
                       required:
                       - key
                       - operator
                       type: object
+                    maxItems: 10000
                     type: array
                   matchLabels:
                     additionalProperties:
+                      maxLength: 262144
                       type: string
                     description: matchLabels is a map of {key,value} pairs. A single {key,value} in the matchLabels map is equivalent to an element of matchExpressions, whose key field is "key", the operator is "In", and the values array contains only "value". The requirements are ANDed.
+                    maxProperties: 10000
                     type: object
                 type: object
               suspend:
@@ -183,6 +199,7 @@ spec:
                 type: boolean
               timeZone:
                 description: Time zone of the schedule, such as `Europe/Berlin`. Defaults to UTC.
+                maxLength: 4096
                 nullable: true
                 type: string
             required:

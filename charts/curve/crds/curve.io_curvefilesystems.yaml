@@ -207,6 +207,7 @@ spec:
                       properties:
                         action:
                           description: '`move` the contents from the pool to the bucket, or `expire` the file to the trash.'
+                          maxLength: 4096
                           pattern: ^([Mm]ove|[Ee]xpire)$
                           type: string
                         after:
@@ -224,6 +225,7 @@ spec:
                           type: string
                         since:
                           description: Whether the age counts from the last `modification` (the default) or `access`.
+                          maxLength: 4096
                           nullable: true
                           pattern: ^([Mm]odification|[Aa]ccess)$
                           type: string
@@ -267,6 +269,7 @@ spec:
                   Default mount options, in addition to those of each volume. A change affects only new
                   mounts.
                 items:
+                  maxLength: 4096
                   pattern: ^(nosuid|nodev|noexec|noatime|nodiratime|relatime|strictatime|actimeo=([0-9]|[1-5][0-9]|60))$
                   type: string
                 maxItems: 16

@@ -58,7 +58,9 @@ spec:
               namespaces:
                 description: Namespaces of the claims. Defaults to all.
                 items:
+                  maxLength: 4096
                   type: string
+                maxItems: 10000
                 type: array
               schedule:
                 description: A cron expression in UTC, such as `0 2 * * mon-fri` or `@hourly`.
@@ -75,24 +77,31 @@ spec:
                       properties:
                         key:
                           description: key is the label key that the selector applies to.
+                          maxLength: 4096
                           type: string
                         operator:
                           description: operator represents a key's relationship to a set of values. Valid operators are In, NotIn, Exists and DoesNotExist.
+                          maxLength: 4096
                           type: string
                         values:
                           description: values is an array of string values. If the operator is In or NotIn, the values array must be non-empty. If the operator is Exists or DoesNotExist, the values array must be empty. This array is replaced during a strategic merge patch.
                           items:
+                            maxLength: 4096
                             type: string
+                          maxItems: 10000
                           type: array
                       required:
                       - key
                       - operator
                       type: object
+                    maxItems: 10000
                     type: array
                   matchLabels:
                     additionalProperties:
+                      maxLength: 262144
                       type: string
                     description: matchLabels is a map of {key,value} pairs. A single {key,value} in the matchLabels map is equivalent to an element of matchExpressions, whose key field is "key", the operator is "In", and the values array contains only "value". The requirements are ANDed.
+                    maxProperties: 10000
                     type: object
                 type: object
               suspend:

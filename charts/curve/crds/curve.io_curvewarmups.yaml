@@ -42,6 +42,7 @@ spec:
                 x-kubernetes-int-or-string: true
               fileList:
                 description: A file within the file system with one path per line, absolute or from its directory.
+                maxLength: 4096
                 type: string
               fileSystem:
                 description: Name of the CurveFileSystem in the same namespace. Immutable.
@@ -51,7 +52,9 @@ spec:
               paths:
                 description: Files and directories, by their absolute paths within the file system.
                 items:
+                  maxLength: 4096
                   type: string
+                maxItems: 262144
                 type: array
               pin:
                 default: false
