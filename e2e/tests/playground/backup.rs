@@ -269,7 +269,7 @@ fn bash(directory: &Directory, script: &str) -> Result<()> {
 const KILL_RESTORES: &str = r#"
     $CURVE tenant create team; $CURVE tenant assign team --volume data; $CURVE tenant assign team --file-system files
     head -c 9M /dev/urandom >mnt/big; $CURVE backup create files $S3; $CURVE volume backup data $S3
-    $CURVE tenant set team --file-bytes-per-second 64Ki --bytes-per-second 64Ki
+    $CURVE tenant set team --file-bytes-per-second 256Ki --bytes-per-second 256Ki
     $CURVE volume create restoring-by-hand --size 1Mi
     $CURVE volume restore data --name copy $S3 & volume=$!
     $CURVE backup restore files files/copy $S3 & files=$!
