@@ -154,10 +154,12 @@ impl ApiServer {
 
 /// The admission plugin `PersistentVolumeClaimResize`.
 fn is_forbidden_expansion(objects: &BTreeMap<String, Value>, path: &str, patch: &Value) -> bool {
-    let class = objects.get(path).and_then(|claim| claim["spec"]["storageClassName"].as_str());
-    let class = format!("/apis/storage.k8s.io/v1/storageclasses/{}", class.unwrap_or_default());
+    let Some(spec) = objects.get(path).map(|claim| &claim["spec"]) else { return false };
+    let class = spec["storageClassName"].as_str().unwrap_or_default();
+    let class = format!("/apis/storage.k8s.io/v1/storageclasses/{class}");
     path.contains("/persistentvolumeclaims/")
         && patch["spec"]["resources"].is_object()
+        && patch["spec"]["resources"] != spec["resources"]
         && objects.get(&class).is_none_or(|class| class["allowVolumeExpansion"] != true)
 }
 
