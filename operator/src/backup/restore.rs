@@ -181,23 +181,27 @@ async fn populate(
     metadata["ownerReferences"] = json!(staging.owner_ref(&()).as_slice());
     let secret = json!({"apiVersion": "v1", "kind": "Secret", "metadata": metadata, "data": keys});
     apply::<Secret>(client, typed(secret)).await?;
+    if let Some(run) = &run
+        && job::has_succeeded(client, run).await?
+    {
+        hand_over(client, restore, volume_name, &volume, claim).await?;
+        return Ok(Step::Binding);
+    }
     let credential =
         credential::ensure(&own_namespace, &cluster, &volume, metadata.clone(), context).await?;
-    let Some(run) = run else {
-        let started =
-            start_job(restore, &cluster, &metadata, (volume_name, &volume), credential, context)
-                .await;
-        if let Err(BackupError::Mds(ApiError::Refused(_))) = started {
-            // Another claim has taken the tenant's quota meanwhile.
-            delete_staging(client, &staging).await?;
-        }
-        return started.map(|()| Step::Restoring(path));
-    };
-    if !job::has_succeeded(client, &run).await? {
+    if run.is_some() {
         return Ok(Step::Restoring(path));
     }
-    hand_over(client, restore, volume_name, &volume, claim).await?;
-    Ok(Step::Binding)
+    let started =
+        start_job(restore, &cluster, &metadata, (volume_name, &volume), credential, context).await;
+    // Another claim may have taken the tenant's quota meanwhile.
+    if let Err(BackupError::Mds(ApiError::Refused(_))) = started
+        && let Err(BackupError::ByteQuota { .. } | BackupError::VolumeQuota { .. }) =
+            check_tenant(claim, &cluster, None, context).await
+    {
+        delete_staging(client, &staging).await?;
+    }
+    started.map(|()| Step::Restoring(path))
 }
 
 async fn start_job(

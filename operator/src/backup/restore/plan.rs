@@ -84,7 +84,9 @@ pub fn check_quota(
 ) -> Result<(), BackupError> {
     let requests = claim.spec.as_ref().and_then(|spec| spec.resources.as_ref()?.requests.as_ref());
     let requested = requests.and_then(|requests| requests.get("storage")?.0.parse().ok());
-    let requested = requested.unwrap_or(ByteSize(0));
+    // The CSI driver provisions whole MiB.
+    let requested = requested.map_or(0, |size: ByteSize| size.0.div_ceil(1 << 20));
+    let requested = ByteSize(requested.saturating_mul(1 << 20));
     let namespace = claim.namespace().unwrap_or_default();
     let mut tenants = tenants.into_iter().filter_map(|status| status.tenant.zip(status.usage));
     let Some((tenant, usage)) = tenants.find(|(tenant, _)| tenant.namespaces.contains(&namespace))
@@ -148,7 +150,11 @@ pub fn notice(restore: &CurveRestore, obstacle: &BackupError) -> Option<Notice> 
         BackupError::Populating { step, .. } => {
             Some(Notice::normal("Restoring", about(step.to_string())))
         }
-        error => Some(Notice::warning("RestoreFailed", about(curve_wire::with_causes(error)))),
+        error => {
+            let waits = error.reason() == Reason::Waiting;
+            let reason = if waits { "RestoreWaiting" } else { "RestoreFailed" };
+            Some(Notice::warning(reason, about(curve_wire::with_causes(error))))
+        }
     }
 }
 
