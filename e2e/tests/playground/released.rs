@@ -133,6 +133,9 @@ fn include_every_release(lists: &[(&str, Facts)]) -> Result<()> {
             let released = Facts::read(&release.fixtures(&paths).join(name))?;
             // Only a Job of the operator ran this undocumented command.
             let released = released.without("curve-operator check-space");
+            // The new request extends the old one on the wire. The changelog has a step for the pool.
+            let released = released.without("MdsKeys/UnwrapKey(");
+            let released = released.without("curve volume restore --pool VALUE default");
             found
                 .ensure_includes(&released)
                 .with_context(|| format!("{name} of {}", release.version))?;

@@ -201,7 +201,7 @@ impl Restore<'_> {
                 };
             let is_inherited = new.pool.is_none() && !create.pool.is_empty();
             match error.kind {
-                MdsErrorKind::NotFound if is_inherited && error.to_string().contains("pool") => {
+                MdsErrorKind::NotFound if is_inherited => {
                     warn(format!(
                         "the volume is in the default pool, not in {:?}: {error}",
                         take(&mut create.pool)

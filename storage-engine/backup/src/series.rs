@@ -1,8 +1,7 @@
 //! The backups of one volume in a bucket: listing and reading.
 
-use std::collections::HashSet;
 use std::sync::Arc;
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::Duration;
 
 use bytes::Bytes;
 use curve_bucket::{BucketError, Objects};
@@ -158,34 +157,13 @@ impl Series {
                 (Vec::from_iter(self.get(name.to_owned()).await?), format!("{}@{name}", self.name))
             }
             None => {
-                let backups = self.list_with_latest().await?;
+                // An unreadable manifest may be the latest, or the only one of a lost source.
+                let backups = self.list().await?.complete()?;
                 let found = lineage::candidates(&backups).into_iter().cloned().collect();
                 (found, format!("in series {}", self.name))
             }
         };
         if found.is_empty() { Err(BackupError::NotFound(shown)) } else { Ok(found) }
-    }
-
-    /// Fails if an unreadable manifest might be that of the latest backup. It is not if it was
-    /// written before both the snapshot and the manifest of a readable one.
-    async fn list_with_latest(&self) -> Result<Vec<Backup>, BackupError> {
-        let Listing { backups, mut unreadable } = self.list().await?;
-        let Some(error) = unreadable.pop() else { return Ok(backups) };
-        let objects = self.manifests.list().await?;
-        let Some(latest) = backups.last() else { return Err(error) };
-        let Some(own) = objects.iter().find(|object| object.key == latest.name) else {
-            return Err(error);
-        };
-        let taken = UNIX_EPOCH + Duration::from_millis(latest.manifest.created_unix_ms);
-        let readable: HashSet<_> = backups.iter().map(|backup| &backup.name).collect();
-        let mut others = objects.iter().filter(|object| !readable.contains(&object.key));
-        if others.any(|object| object.modified > taken.min(own.modified)) {
-            return Err(error);
-        }
-        (self.warn)(format!(
-            "an earlier backup, which may be of another source, is unreadable: {error}"
-        ));
-        Ok(backups)
     }
 
     /// The `continues_unix_ms` of a new manifest, whose source has this origin.

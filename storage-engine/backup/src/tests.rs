@@ -301,22 +301,16 @@ async fn damage_to_any_object_is_reported_and_the_next_backup_replaces_lost_ones
 }
 
 #[tokio::test]
-async fn a_corrupt_manifest_hides_the_latest_backup_only_if_it_may_be_newer() {
+async fn a_series_with_a_corrupt_manifest_needs_a_name() {
     let mut world = World::new();
     let old = world.back_up(&[(0, 1)]).await;
     world.series.manifests.put(&old.name, "corrupt".into()).await.expect("put");
     let mut new = world.back_up(&[(0, 2)]).await;
-    assert!(world.series.find(None).await.is_err(), "its snapshot is older than the manifest");
     new.manifest.created_unix_ms = u64::from(u32::MAX) * 1000;
-    world
-        .series
-        .manifests
-        .put(&new.name, seal(Format::Windowed, &new.manifest))
-        .await
-        .expect("put");
-    assert_eq!(world.series.find(None).await.expect("the latest"), new);
-    world.series.manifests.put("later", "corrupt".into()).await.expect("put");
+    let sealed = seal(Format::Windowed, &new.manifest);
+    world.series.manifests.put(&new.name, sealed).await.expect("put");
     assert!(world.series.find(None).await.is_err());
+    assert_eq!(world.series.find(Some(&new.name)).await.expect("readable"), new);
 }
 
 #[tokio::test]

@@ -1,36 +1,54 @@
 //! Finds the restores whose process has been killed, so that their data holds no space and no quota.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use curve_types::{SessionId, VolumeId};
+use curve_wire::feature_level::Feature;
 use curve_wire::policy::is_staging_volume;
 use curve_wire::proto::Origin;
+use tokio::time::{Instant, sleep};
 
-use crate::log::{self, WireId, command::Kind};
+use crate::log::{WireId, command::Kind};
+use crate::node::Node;
 use crate::state::Volume;
-use crate::view::ClusterView;
+use crate::view::{ClusterView, SESSION_LEASE};
 
-/// Two leases, so that a short pause does not void hours of download.
-const SILENCE_MAX: Duration = Duration::from_secs(60);
+/// Follows the end of a restore's lease, so that a short pause does not void hours of download.
+const GRACE: Duration = Duration::from_secs(30);
+const PERIOD: Duration = Duration::from_secs(2);
 
 fn is_silent(view: ClusterView<'_>, session: SessionId) -> bool {
-    view.soft_state.session_age(session, view.now) > SILENCE_MAX
+    view.soft_state.session_age(session, view.now) > SESSION_LEASE + GRACE
 }
 
-/// Deletes the staging volumes that only a silent restore has attached.
-pub fn plan_deletions(view: ClusterView<'_>) -> impl Iterator<Item = Kind> {
-    let is_abandoned = move |(_, volume): &(VolumeId, &Volume)| {
-        let mut sessions = volume.sessions.iter();
-        is_staging_volume(&volume.name)
+/// Deletes the staging volumes that stay unused. Runs in the leader until it is dropped.
+pub async fn delete_staging_volumes(node: &Node) {
+    let mut unused_since = BTreeMap::<VolumeId, Instant>::new();
+    loop {
+        sleep(PERIOD).await;
+        let unused = node.with_view(unused_staging_volumes);
+        unused_since.retain(|id, _| unused.contains(id));
+        for id in unused {
+            if unused_since.entry(id).or_insert_with(Instant::now).elapsed() > GRACE {
+                let failure = node.command(Kind::DeleteStagingVolume(id.to_wire())).await.err();
+                let error = failure.as_ref().map(tonic::Status::message);
+                tracing::warn!(volume = %id, error, "deleting the volume of a killed restore");
+            }
+        }
+    }
+}
+
+fn unused_staging_volumes(view: ClusterView<'_>) -> Vec<VolumeId> {
+    let is_unused = |(_, volume): &(VolumeId, &Volume)| {
+        view.state.has_feature(Feature::RecordedRestores)
+            && is_staging_volume(&volume.name)
             && volume.publications.is_empty()
-            && !volume.sessions.is_empty()
-            && sessions.all(|(id, it)| it.node.contains("restore.") && is_silent(view, *id))
+            && !volume.sessions.keys().any(|id| view.soft_state.is_live(*id, view.now))
     };
     let staging = view.state.volumes.blocks_after("restoring-");
     let staging = staging.take_while(|(_, volume)| volume.name.starts_with("restoring-"));
-    staging.filter(is_abandoned).map(|(id, _)| {
-        Kind::DeleteVolume(log::DeleteVolume { volume_id: id.to_wire(), ..Default::default() })
-    })
+    staging.filter(is_unused).map(|(id, _)| id).collect()
 }
 
 /// The restores of directories whose session is still open, but silent.

@@ -17,6 +17,7 @@ use tracing::{Instrument, Span, info_span};
 use crate::chunkservers::{self, CommitError};
 use crate::feature_level;
 use crate::keys::rotation;
+use crate::killed_restores::delete_staging_volumes;
 use crate::log::{self, WireId, command::Kind, ids_to_wire};
 use crate::membership;
 use crate::node::{Node, not_found};
@@ -93,7 +94,12 @@ async fn serve_as_leader(node: &Arc<Node>, term: u64) {
     }
     node.begin_serving(term);
     // Apart from the schedulers, which must not wait for Vault.
-    tokio::join!(schedule(node, term), rotation::lead(node), record_wal_ends(node));
+    tokio::join!(
+        schedule(node, term),
+        rotation::lead(node),
+        record_wal_ends(node),
+        delete_staging_volumes(node)
+    );
 }
 
 async fn schedule(node: &Arc<Node>, term: u64) {

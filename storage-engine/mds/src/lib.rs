@@ -18,6 +18,7 @@ mod file_room;
 mod growth;
 mod health;
 mod keys;
+mod killed_restores;
 mod leader;
 mod local_volumes;
 mod locality;

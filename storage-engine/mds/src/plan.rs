@@ -13,7 +13,6 @@ mod placement;
 mod recover;
 mod repair;
 mod repeated_split;
-pub mod restores;
 mod scrub;
 mod space;
 mod split;
@@ -98,7 +97,6 @@ pub fn plan(view: ClusterView<'_>) -> Plan {
     commands.extend(scrub::plan_scrubs(view));
     commands.extend(plan_forgotten_devices(view));
     commands.extend(plan_abandoned_snapshots(view));
-    commands.extend(restores::plan_deletions(view));
     commands.extend(local::plan_failed_creations(view));
     let forgettable = local::forgettable(view);
     commands.extend(forgettable.iter().map(|id| Kind::ForgetVolume(id.to_wire())));

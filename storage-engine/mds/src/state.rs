@@ -109,7 +109,8 @@ pub struct State {
     pub nodes: Nodes,
     /// `None` below feature level 2.
     pub cluster_key: Option<ClusterKeySwitch>,
-    /// Earlier master keys, each wrapped by a later one, oldest first. Backups may still need them.
+    /// Earlier master keys, each wrapped by a later one, oldest first. Backups may still need them. An
+    /// entry without an id only says that its master key has been in use.
     pub retired_keys: Vec<WrappedKey>,
     /// The parts of a large copy that an unfinished restore has logged.
     restore_parts: Vec<u8>,

@@ -150,7 +150,7 @@ impl MasterKeys {
         let (mut recovered, mut failures) = (Vec::<NamedKey>::new(), 0);
         loop {
             let before = recovered.len();
-            for wrapped in retired.iter().rev() {
+            for wrapped in retired.iter().rev().filter(|it| !it.id.is_empty()) {
                 let is_known = recovered.iter().any(|known| known.key.id()[..] == wrapped.id);
                 if is_known || (failures >= VAULT_FAILURES_MAX && is_in_vault(wrapped)) {
                     continue;
@@ -169,15 +169,19 @@ impl MasterKeys {
         }
     }
 
-    /// The additions to `retired` that let the key `current` open the other keys of the file. A
-    /// version of a key in Vault cannot be retired, so the keys under it move to `current` too.
+    /// The additions to `retired` that let the key `current` open its predecessors: the keys of the file
+    /// that are `in_use`, or have wrapped an entry. Any other line may be another cluster's key, or the
+    /// next one. A version of a key in Vault cannot be retired, so the keys under it move to `current`.
     pub async fn retire(
         &self,
         current: &str,
+        in_use: &[&String],
         retired: &[WrappedKey],
     ) -> Result<Vec<WrappedKey>, KeyError> {
         let is_done = |id: &[u8]| retired.iter().any(|it| it.id == id && it.master_key == current);
+        let has_wrapped = |name: &str| retired.iter().any(|it| it.master_key == name);
         let mut due = self.file_keys()?;
+        due.retain(|key| in_use.contains(&&key.name) || has_wrapped(&key.name));
         let in_vault = retired.iter().filter(|it| is_in_vault(it) && !is_done(&it.id));
         due.extend(self.recover(&Vec::from_iter(in_vault.cloned())).await);
         let mut added = Vec::new();
@@ -185,6 +189,10 @@ impl MasterKeys {
             if name != current && !is_done(&key.id()) {
                 added.push(self.encrypt(&key, RETIRED).await?);
             }
+        }
+        // An entry without a key records that `current` has been in use, and may have backups.
+        if added.is_empty() && self.vault.is_none() && !has_wrapped(current) {
+            added.push(WrappedKey { master_key: current.to_owned(), ..WrappedKey::default() });
         }
         Ok(added)
     }
@@ -217,12 +225,16 @@ mod tests {
         };
         write(&["01"]);
         let (wrapped, mut retired) = (keys.generate("vision").await.expect("a key"), Vec::new());
-        for lines in [["02", "01"], ["03", "02"], ["03", "02"]] {
+        // The key 09 is another cluster's, and 02 is distributed before it is used.
+        for lines in [["01", "09"], ["01", "02"], ["02", "01"], ["03", "02"], ["03", "02"]] {
             write(&lines);
             let current = keys.current().await.expect("a name");
-            retired.extend(keys.retire(&current, &retired).await.expect("wrapped"));
+            retired.extend(keys.retire(&current, &[], &retired).await.expect("wrapped"));
         }
+        retired.retain(|entry| !entry.id.is_empty());
         assert_eq!(retired.len(), 2);
+        write(&["01"]);
+        assert!(keys.recover(&retired).await.is_empty(), "an old key opens no other");
         write(&["03"]);
         assert_eq!(keys.unwrap_with(&wrapped, &retired).await.expect("opens").tenant, "vision");
         assert!(keys.unwrap_with(&retired[1], &retired).await.is_err());

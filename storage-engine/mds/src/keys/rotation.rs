@@ -170,7 +170,7 @@ async fn rewrap_data_keys(node: &Node, status: &mut KeyStatus) {
     let may_rewrap = !status.master_key.is_empty() && lacking.is_empty();
     // First, because the old key may be removed once no volume uses it.
     let retired = match may_rewrap {
-        true => retire_master_keys(node, &status.master_key).await,
+        true => retire_master_keys(node, &status.master_key, &Vec::from_iter(before.keys())).await,
         false => Ok(()),
     };
     let may_rewrap = may_rewrap && retired.is_ok();
@@ -198,13 +198,14 @@ async fn rewrap_data_keys(node: &Node, status: &mut KeyStatus) {
 }
 
 /// Backups and saved states keep the wrapping that they were made with, so the state keeps every
-/// master key that has been in the file.
-async fn retire_master_keys(node: &Node, current: &str) -> Result<(), String> {
+/// master key that it has used.
+async fn retire_master_keys(node: &Node, current: &str, in_use: &[&String]) -> Result<(), String> {
     if !node.state.read().has_feature(Feature::RetiredKeys) {
         return Ok(());
     }
     let retired = node.state.read().retired_keys.clone();
-    let keys = node.master_keys.retire(current, &retired).await.map_err(|it| it.to_string())?;
+    let keys =
+        node.master_keys.retire(current, in_use, &retired).await.map_err(|it| it.to_string())?;
     match keys.is_empty() || commit(node, Kind::RetireKeys(RetiredKeys { keys })).await {
         true => Ok(()),
         false => Err("they are not logged yet".to_owned()),

@@ -113,7 +113,8 @@ impl Service {
             content.tenant = owner;
             wrapped = self.0.master_keys.wrap(&content).await?;
         }
-        let retired = self.0.state.read().retired_keys.clone();
+        let mut retired = self.0.state.read().retired_keys.clone();
+        retired.retain(|entry| !entry.id.is_empty());
         Ok(DataKey { retired, ..reply(&content.key, wrapped) })
     }
 

@@ -109,6 +109,7 @@ impl State {
             Kind::FinishSplit(finish) => self.copysets.finish_split(finish),
             Kind::SetEncryption(mode) => self.set_encryption(mode),
             Kind::RecordRestore(record) => self.volumes.record_restore(record, now_unix_ms),
+            Kind::DeleteStagingVolume(id) => self.volumes.delete_staging(volume_id(&id)?),
             Kind::RetireKeys(retired) => {
                 self.retire_keys(retired.keys);
                 done()
@@ -270,5 +271,6 @@ fn kind_tag(kind: &Kind) -> u32 {
         Kind::RepeatSplit(_) => 221,
         Kind::RecordRestore(_) => 260,
         Kind::RetireKeys(_) => 261,
+        Kind::DeleteStagingVolume(_) => 262,
     }
 }

@@ -40,6 +40,10 @@ fn only_a_staging_volume_is_renamed_and_only_to_a_free_name() {
     apply(&mut taken, create("data", 8, GIB)).unwrap();
     assert_eq!(refusal(&mut taken, record()).0, Reason::AlreadyExists);
     apply(&mut state, record()).unwrap();
+    for (state, is_deleted) in [(&mut taken, true), (&mut state, false)] {
+        apply(state, Kind::DeleteStagingVolume(volume(7).to_wire())).unwrap();
+        assert_eq!(state.volumes[&volume(7)].deleting, is_deleted);
+    }
     let (id, renamed) = state.volumes.by_name("data").unwrap();
     assert_eq!((id, renamed.limits.iops), (volume(7), 500));
     assert_eq!(renamed.origins[0].source_id, volume(9).to_wire());

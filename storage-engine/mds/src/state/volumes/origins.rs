@@ -1,18 +1,27 @@
 //! Records what volumes and directories were restored from, so that their backups continue the series.
 
+use curve_types::VolumeId;
 use curve_wire::policy::is_staging_volume;
 use curve_wire::proto::Origin;
 
 use super::Volumes;
 use crate::log::{self, WireId, answer};
 use crate::state::limits::{load_limits, validate_limits};
-use crate::state::refusal::{Applied, Reason, Refusal, invalid, validate_name, volume_id};
+use crate::state::refusal::{Applied, Reason, Refusal, done, invalid, validate_name, volume_id};
 
 /// Of a file system. An origin is needed only until the directory's first backup, and a schedule
 /// selects at most 2,000 claims.
 const ORIGINS_MAX: usize = 2048;
 
 impl Volumes {
+    /// Spares a volume whose restore has finished meanwhile.
+    pub(in crate::state) fn delete_staging(&mut self, id: VolumeId) -> Applied {
+        if self.live(id).is_ok_and(|volume| volume.is_block() && is_staging_volume(&volume.name)) {
+            self.begin_deletion(id);
+        }
+        done()
+    }
+
     pub(in crate::state) fn record_restore(
         &mut self,
         record: log::RecordRestore,
