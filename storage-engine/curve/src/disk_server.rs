@@ -9,7 +9,6 @@ use anyhow::{Context, Result};
 use clap::builder::{BoolishValueParser, FalseyValueParser};
 use curve_diskserver::{DiskServerOptions, ReadPolicy, StoreOptions};
 use curve_types::{ByteSize, ParseSizeError};
-use curve_wire::private;
 use ipnet::IpNet;
 
 /// Bytes per second. At a lower rate, with many rebuilds in parallel, a receiver could time out
@@ -115,7 +114,6 @@ impl DiskServerArgs {
             Some(address) => address,
             None => self.choose_addresses().await?.to_string(),
         };
-        self.log_device.iter().chain([&self.device]).for_each(|path| private::close(path));
         Ok(DiskServerOptions {
             name: self.name,
             host: self.host,

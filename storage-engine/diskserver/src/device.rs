@@ -249,6 +249,9 @@ async fn open_admitted(
         Ok((Store::open(Disks { data, log }.joined()?, store_options)?, growth))
     });
     let ((store, mut recovered), growth) = opened.await.map_err(store_error)?;
+    // Only now are these known to be Curve's files.
+    let log_path = options.log_device.iter().map(|(path, _)| path);
+    log_path.chain([&path]).for_each(|path| curve_wire::private::close(path));
     let copy = MdsCopyStore::open(&store, &mut recovered).map_err(store_error)?;
     for group in recovered.extract_if(.., |it| admitted.droppable.contains(&it.group.id())) {
         let copyset = group.group.id();

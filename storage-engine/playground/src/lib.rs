@@ -16,6 +16,7 @@ mod s3_server;
 
 use std::fs::{File, OpenOptions};
 use std::net::{Ipv4Addr, SocketAddr};
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use std::time::Duration;
@@ -130,21 +131,19 @@ fn prepare_dir(dir: &Path) -> Result<PathBuf> {
 
 /// Earlier versions made a playground readable for all users.
 fn close_to_others(dir: &Path, plan: &Plan) {
-    const SHARED: [&str; 8] = [
-        "client.toml",
-        "lock",
-        "log",
-        "pids.json",
-        "playground.json",
-        "prometheus.yml",
-        "s3",
-        "tls",
-    ];
-    let is_own = |name: &str| {
-        SHARED.contains(&name)
-            || plan.mds.iter().any(|mds| mds.name == name)
+    const FILES: [&str; 5] = ["client.toml", "lock", "pids.json", "playground.json", "prometheus.yml"];
+    let is_server = |name: &str| {
+        plan.mds.iter().any(|mds| mds.name == name)
             || plan.disk_servers().any(|server| server.name == name)
+            || name == "s3" && plan.s3.as_ref().is_some_and(|s3| s3.port.is_some())
     };
+    // With a `--dir` such as `/var`, these two have foreign files, and stay open.
+    let is_log = |name: &str| name.strip_suffix(".log").is_some_and(is_server);
+    private::close_own(&dir.join("log"), is_log, private::close);
+    let is_key = |name: &str| is_server(name) || pki::ENTRIES.contains(&name);
+    private::close_own(&dir.join("tls"), is_key, private::close_tree);
+    let is_closed = |name: &str| dir.join(name).metadata().is_ok_and(|it| it.mode() & 0o077 == 0);
+    let is_own = |name: &str| FILES.contains(&name) || is_server(name) || ["log", "tls"].contains(&name) && is_closed(name);
     private::close_own(dir, is_own, private::close_tree);
 }
 

@@ -1,11 +1,12 @@
 //! `curve metaserver`.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use anyhow::Result;
 use curve_client::MdsClient;
 use curve_metaserver::MetaServerOptions;
 use curve_types::{ByteSize, METADATA_CLASS};
+use curve_wire::private;
 use curve_wire::tls::Certificates;
 use tokio::sync::mpsc;
 
@@ -44,6 +45,15 @@ fn cache_for(memory_target: ByteSize) -> ByteSize {
     ByteSize((memory_target.0.saturating_sub(OTHER_MEMORY) / 8 * 7).max(CACHE_MIN))
 }
 
+/// A mistyped `--records` must not change the modes of foreign files.
+fn close_records(dir: &Path) {
+    const ENTRIES: [&str; 4] = ["ballast", "keyspaces", "lock", "version"];
+    if dir.join("keyspaces").is_dir() {
+        let is_own = |name: &str| ENTRIES.contains(&name) || name.ends_with(".jnl");
+        private::close_own(dir, is_own, private::close_tree);
+    }
+}
+
 pub fn run(args: Args) -> Result<()> {
     let Args { disk, records, records_size, cache, memory_target } = args;
     let cache = memory_target.map_or(cache, cache_for);
@@ -52,7 +62,7 @@ pub fn run(args: Args) -> Result<()> {
         if !crate::node_directories::wait().await? {
             return Ok(());
         }
-        curve_wire::private::close_tree(&records);
+        close_records(&records);
         let disk = disk.options(METADATA_CLASS.to_owned(), TABLE_MEMORY).await?;
         let mds = MdsClient::connect(&disk.mds, Certificates::load(&disk.tls_dir)?)?;
         let (gc_queue, due) = mpsc::channel(1);

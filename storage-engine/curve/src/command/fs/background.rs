@@ -115,9 +115,9 @@ pub fn leave_directory(
 pub fn start(log_file: &Path) -> Result<()> {
     let opening = || format!("open --log-file {}", log_file.display());
     log_file.parent().map(fs::create_dir_all).transpose().with_context(opening)?;
-    curve_wire::private::close(log_file);
     let log = OpenOptions::new().create(true).read(true).append(true).open(log_file);
     let mut log = log.with_context(opening)?;
+    curve_wire::private::close(log_file);
     let start = log.metadata()?.len();
     let mut command = Command::new(std::env::current_exe()?);
     command.arg0("curve").args(&arguments()[1..]).env(SERVER, "1");
