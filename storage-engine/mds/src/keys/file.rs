@@ -1,11 +1,14 @@
 //! Reads a file of keys: one per line, the current one first.
 
+use std::fs::File;
+use std::io;
 use std::path::Path;
 
 use base64::Engine;
 use base64::alphabet::{STANDARD, URL_SAFE};
 use base64::engine::{DecodePaddingMode, GeneralPurpose, GeneralPurposeConfig};
 use curve_crypto::SecretKey;
+use curve_wire::input;
 
 use super::KeyError;
 
@@ -27,10 +30,18 @@ impl NamedKey {
 
 /// Returns at least one key. The files are tiny and local, so this blocks.
 pub fn read(path: &Path, kind: &str) -> Result<Vec<NamedKey>, KeyError> {
-    let text = curve_wire::input::read_text(path);
+    let text = read_bytes(path).and_then(|bytes| match bytes.contains(&0) {
+        true => Err(io::Error::other("it has NUL bytes: expected text in UTF-8, not UTF-16")),
+        // A comment may be in another encoding.
+        false => Ok(String::from_utf8_lossy(&bytes).into_owned()),
+    });
     let keys = parse(&text.map_err(|error| KeyError::Read { path: path.to_owned(), error })?);
     let keys = keys.map_err(|line| KeyError::Malformed { path: path.to_owned(), line })?;
     Ok(keys.into_iter().map(|key| NamedKey::new(kind, key)).collect())
+}
+
+pub(super) fn read_bytes(path: &Path) -> io::Result<Vec<u8>> {
+    input::read(File::open(path)?, input::TEXT_BYTES_MAX)
 }
 
 /// The error is the number of a line that is no key.
@@ -56,6 +67,16 @@ fn parse_key(text: &str) -> Option<SecretKey> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_comment_may_be_latin_1_but_utf_16_is_named() {
+        let file = tempfile::NamedTempFile::new().expect("a file");
+        std::fs::write(&file, [&b"# Schl\xfcssel\n"[..], &[b'a'; 64]].concat()).expect("write");
+        assert!(read(file.path(), "key").is_ok());
+        std::fs::write(&file, b"\xff\xfea\0").expect("write");
+        let error = read(file.path(), "key").err().expect("refused");
+        assert!(curve_wire::with_causes(&error).contains("UTF-16"));
+    }
 
     #[test]
     fn keys_are_read_as_people_save_them() {

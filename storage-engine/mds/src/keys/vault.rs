@@ -38,8 +38,7 @@ pub struct Vault {
 }
 
 fn read(path: &Path) -> Result<Vec<u8>, KeyError> {
-    curve_wire::input::read_text(path)
-        .map(String::into_bytes)
+    super::file::read_bytes(path)
         .map_err(|error| KeyError::Read { path: path.to_owned(), error })
 }
 
