@@ -103,6 +103,7 @@ pub async fn reconcile(
     let Some(cluster) = cluster.map_err(dereference::at("the CurveCluster"))? else {
         return Ok(Action::await_change());
     };
+    let read_at = Timestamp::now();
     let mut observed = dereference::dereference(client, &key, &cluster, &context.settings).await?;
     let action = match retention::ensure(client, &cluster, &mut observed).await {
         Ok(()) => reconcile_observed(&cluster, &observed, &context).await,
@@ -115,7 +116,7 @@ pub async fn reconcile(
         }
     };
     // Also if the spec is invalid or a step has failed.
-    node_access::publish(&cluster, &observed.nodes, &observed.connections, &context).await;
+    node_access::publish(&cluster, (&observed.nodes, read_at), &observed.connections, &context).await;
     action
 }
 

@@ -57,7 +57,10 @@ impl AgentCredential {
 }
 
 fn belongs_to(secret: &Secret, node: &Node) -> bool {
-    text(secret, NODE_UID).is_none_or(|uid| uid == node.uid().unwrap_or_default())
+    match (text(secret, NODE_UID), secret.creation_timestamp().zip(node.creation_timestamp())) {
+        (Some(uid), _) => Some(uid) == node.uid(),
+        (None, created) => created.is_none_or(|(secret, node)| secret.0 >= node.0),
+    }
 }
 
 fn issued(identity: &Identity) -> u64 {
@@ -73,12 +76,12 @@ fn valid_from(secret: &Secret) -> u64 {
 /// Tells the MDS which nodes exist. A failure is only logged, because the next round repeats it.
 pub async fn publish(
     cluster: &CurveCluster,
-    nodes: &[Node],
+    (nodes, read_at): (&[Node], Timestamp),
     secrets: &BTreeMap<String, Secret>,
     context: &Context,
 ) {
     if cluster.has_feature(Feature::NodeList)
-        && let Err(error) = send(cluster, nodes, secrets, context).await
+        && let Err(error) = send(cluster, (nodes, read_at), secrets, context).await
     {
         let error = curve_wire::with_causes(&*error);
         tracing::warn!(error, "failed to send the list of nodes; will retry");
@@ -87,7 +90,7 @@ pub async fn publish(
 
 async fn send(
     cluster: &CurveCluster,
-    nodes: &[Node],
+    (nodes, read_at): (&[Node], Timestamp),
     secrets: &BTreeMap<String, Secret>,
     context: &Context,
 ) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
@@ -107,7 +110,7 @@ async fn send(
         name: node.name_any(),
         valid_from_unix_secs: of(node, secrets).or_else(|| of(node, &written)).unwrap_or(0),
     };
-    let listed_unix_secs = Timestamp::now().as_second().unsigned_abs();
+    let listed_unix_secs = read_at.as_second().unsigned_abs();
     let nodes = Nodes { nodes: nodes.iter().map(listed).collect(), listed_unix_secs };
     Ok(context.api.set_nodes(&find_target(cluster, context).await?, nodes).await?)
 }

@@ -18,6 +18,7 @@ async fn the_mds_learns_of_deleted_and_replaced_nodes_even_if_the_spec_is_invali
     let secret = harness.server.paths("/secrets/curve-curve-demo-node-node2").remove(0);
     let certificate = || harness.server.get(&secret).expect("there")["data"]["tls.crt"].clone();
     let valid_from = |node| harness.service.nodes.lock().valid_from(node);
+    harness.edit("/api/v1/nodes/node2", |node| node["metadata"]["uid"] = json!("first"));
     // As version 0.3.0 wrote it.
     harness.edit(&secret, |secret| {
         let data = secret["data"].as_object_mut().expect("data");

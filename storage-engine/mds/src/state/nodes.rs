@@ -18,8 +18,12 @@ impl State {
             return Err(Refusal::new(Reason::Invalid, "nodes is empty: expected at least one"));
         }
         wanted.nodes.sort_by(|a, b| a.name.cmp(&b.name));
-        let names = self.nodes.nodes.iter().map(|node| &node.name);
-        let deleted = Vec::from_iter(names.filter(|it| wanted.valid_from(it).is_none()).cloned());
+        // A paused operator may send a list from before a node joined.
+        let is_deleted = |node: &&ListedNode| {
+            wanted.valid_from(&node.name).is_none() && node.valid_from_unix_secs < wanted.listed_unix_secs
+        };
+        let deleted = self.nodes.nodes.iter().filter(is_deleted);
+        let deleted = Vec::from_iter(deleted.map(|node| node.name.clone()));
         wanted.nodes.retain(|it| self.nodes.valid_from(&it.name) != Some(it.valid_from_unix_secs));
         let is_same = deleted.is_empty() && wanted.nodes.is_empty();
         Ok((!is_same).then_some(ChangeNodes { changed: Some(wanted), deleted }))

@@ -68,6 +68,7 @@ async fn a_deleted_node_loses_its_sessions_and_its_certificate() {
     let mut returned = MdsVolumeClient::new(agent(&mds, "node1", 40_000));
     returned.get(by_name("node1").expect("a name")).await.expect("it waits for no list");
     list(&mds, 50_000, &[("node1", 40_000), ("node2", 0)]).await.expect("listed");
+    list(&mds, 35_000, &both[..1]).await.expect("a stale list deletes nothing");
     returned.attach(attach("node1", "node1")).await.expect("attach");
     expect_refusal(deleted.attach(attach("node1", "node1")).await, Code::Unauthenticated, "node1");
     let state = mds.node.state.read();
