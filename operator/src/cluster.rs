@@ -116,7 +116,8 @@ pub async fn reconcile(
         }
     };
     // Also if the spec is invalid or a step has failed.
-    node_access::publish(&cluster, (&observed.nodes, read_at), &observed.connections, &context).await;
+    node_access::publish(&cluster, (&observed.nodes, read_at), &observed.connections, &context)
+        .await;
     action
 }
 

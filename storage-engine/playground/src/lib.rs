@@ -131,7 +131,8 @@ fn prepare_dir(dir: &Path) -> Result<PathBuf> {
 
 /// Earlier versions made a playground readable for all users.
 fn close_to_others(dir: &Path, plan: &Plan) {
-    const FILES: [&str; 5] = ["client.toml", "lock", "pids.json", "playground.json", "prometheus.yml"];
+    const FILES: [&str; 5] =
+        ["client.toml", "lock", "pids.json", "playground.json", "prometheus.yml"];
     let is_server = |name: &str| {
         plan.mds.iter().any(|mds| mds.name == name)
             || plan.disk_servers().any(|server| server.name == name)
@@ -143,7 +144,11 @@ fn close_to_others(dir: &Path, plan: &Plan) {
     let is_key = |name: &str| is_server(name) || pki::ENTRIES.contains(&name);
     private::close_own(&dir.join("tls"), is_key, private::close_tree);
     let is_closed = |name: &str| dir.join(name).metadata().is_ok_and(|it| it.mode() & 0o077 == 0);
-    let is_own = |name: &str| FILES.contains(&name) || is_server(name) || ["log", "tls"].contains(&name) && is_closed(name);
+    let is_own = |name: &str| {
+        FILES.contains(&name)
+            || is_server(name)
+            || ["log", "tls"].contains(&name) && is_closed(name)
+    };
     private::close_own(dir, is_own, private::close_tree);
 }
 

@@ -18,7 +18,8 @@ pub const ADMIN: &str = "admin";
 const KEY_FILES: [&str; 2] = [CLUSTER_KEY_FILE, MASTER_KEY_FILE];
 
 /// The entries of `DIR/tls/` besides the directories of the servers.
-pub const ENTRIES: [&str; 6] = [ADMIN, "scraper", "ca.crt", "ca.key", CLUSTER_KEY_FILE, MASTER_KEY_FILE];
+pub const ENTRIES: [&str; 6] =
+    [ADMIN, "scraper", "ca.crt", "ca.key", CLUSTER_KEY_FILE, MASTER_KEY_FILE];
 
 pub fn tls_dir(dir: &Path, name: &str) -> PathBuf {
     dir.join("tls").join(name)

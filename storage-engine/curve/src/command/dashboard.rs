@@ -62,8 +62,10 @@ pub fn run(args: Args) -> Result<()> {
 
 /// Other users can see a browser's arguments, so it gets a private file that redirects to `url`.
 fn open(url: &str) -> std::io::Result<NamedTempFile> {
+    // A browser in a snap has a `/tmp` of its own.
+    let dir = std::env::home_dir().unwrap_or_else(std::env::temp_dir);
     let mut file =
-        tempfile::Builder::new().prefix("curve-dashboard.").suffix(".html").tempfile()?;
+        tempfile::Builder::new().prefix("curve-dashboard.").suffix(".html").tempfile_in(dir)?;
     writeln!(file, "<!DOCTYPE html><meta http-equiv=\"refresh\" content=\"0; url={url}\">")?;
     let mut browser = tokio::process::Command::new("xdg-open");
     browser.arg(file.path()).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());

@@ -38,8 +38,7 @@ pub struct Vault {
 }
 
 fn read(path: &Path) -> Result<Vec<u8>, KeyError> {
-    super::file::read_bytes(path)
-        .map_err(|error| KeyError::Read { path: path.to_owned(), error })
+    super::file::read_bytes(path).map_err(|error| KeyError::Read { path: path.to_owned(), error })
 }
 
 /// A key's name can come from a bucket, and must not lead to another of Vault's paths.

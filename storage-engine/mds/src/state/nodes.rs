@@ -20,7 +20,8 @@ impl State {
         wanted.nodes.sort_by(|a, b| a.name.cmp(&b.name));
         // A paused operator may send a list from before a node joined.
         let is_deleted = |node: &&ListedNode| {
-            wanted.valid_from(&node.name).is_none() && node.valid_from_unix_secs < wanted.listed_unix_secs
+            wanted.valid_from(&node.name).is_none()
+                && node.valid_from_unix_secs < wanted.listed_unix_secs
         };
         let deleted = self.nodes.nodes.iter().filter(is_deleted);
         let deleted = Vec::from_iter(deleted.map(|node| node.name.clone()));
