@@ -31,7 +31,8 @@ spec:
   - expression: >-
       request.kind.kind != 'PersistentVolumeClaim' || namespaceObject.status.phase == 'Terminating' ||
       oldObject.metadata.labels['curve.io/cluster'] != params.metadata.name || has(params.metadata.deletionTimestamp) ||
-      !has(oldObject.spec.volumeName) || has(oldObject.spec.storageClassName) && oldObject.spec.storageClassName == '' ||
+      !has(dyn(oldObject).spec.volumeName) ||
+      has(dyn(oldObject).spec.storageClassName) && dyn(oldObject).spec.storageClassName == '' ||
       request.userInfo.username == 'system:serviceaccount:{{ .Release.Namespace }}:curve-operator'
     message: this claim has the data of a CurveCluster; to give its server a blank disk, name the pod in spec.replaceDisks
     reason: Forbidden
