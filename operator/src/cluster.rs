@@ -105,7 +105,7 @@ pub async fn reconcile(
     };
     let read_at = Timestamp::now();
     let mut observed = dereference::dereference(client, &key, &cluster, &context.settings).await?;
-    let action = match retention::ensure(client, &cluster, &mut observed).await {
+    let action = match retention::ensure(&context, &cluster, &mut observed).await {
         Ok(()) => reconcile_observed(&cluster, &observed, &context).await,
         Err(error) => {
             let (old, text) =

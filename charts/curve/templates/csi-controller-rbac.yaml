@@ -8,6 +8,8 @@ metadata:
   name: curve-csi-controller
   labels:
     {{- include "curve.labels" $scope | nindent 4 }}
+  annotations:
+    {{- include "curve.notPruned" $ | nindent 4 }}
 rules:
 - apiGroups: [curve.io]
   resources: [curveclusters]
@@ -82,6 +84,8 @@ metadata:
   name: curve-csi-controller
   labels:
     {{- include "curve.labels" $scope | nindent 4 }}
+  annotations:
+    {{- include "curve.notPruned" $ | nindent 4 }}
 roleRef:
   apiGroup: rbac.authorization.k8s.io
   kind: ClusterRole

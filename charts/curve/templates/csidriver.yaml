@@ -6,6 +6,8 @@ metadata:
   name: block.csi.curve.io
   labels:
     {{- include "curve.labels" (dict "root" . "component" "csi") | nindent 4 }}
+  annotations:
+    {{- include "curve.notPruned" $ | nindent 4 }}
 spec:
   attachRequired: true
   # The pod's namespace selects its tenant.
@@ -21,6 +23,8 @@ metadata:
   name: file.csi.curve.io
   labels:
     {{- include "curve.labels" (dict "root" . "component" "csi") | nindent 4 }}
+  annotations:
+    {{- include "curve.notPruned" $ | nindent 4 }}
 spec:
   # Any node may mount a file volume at any time.
   attachRequired: false

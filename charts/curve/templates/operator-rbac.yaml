@@ -6,6 +6,8 @@ metadata:
   name: curve-operator
   labels:
     {{- include "curve.labels" $scope | nindent 4 }}
+  annotations:
+    {{- include "curve.notPruned" $ | nindent 4 }}
 rules:
 - apiGroups: [curve.io]
   resources: [curveclusters, curvepools, curvefilesystems, curveiscsitargets, curvebackupschedules, curverestores,
@@ -106,6 +108,8 @@ metadata:
   name: curve-operator
   labels:
     {{- include "curve.labels" $scope | nindent 4 }}
+  annotations:
+    {{- include "curve.notPruned" $ | nindent 4 }}
 roleRef:
   apiGroup: rbac.authorization.k8s.io
   kind: ClusterRole

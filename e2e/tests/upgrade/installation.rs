@@ -71,12 +71,13 @@ impl Installation {
         Ok(Self { released, head, released_chart })
     }
 
-    /// Changes the installed release to `OnDelete`.
+    /// Gives the installed release its default strategy, `OnDelete`, as if that had never been set.
     pub fn stop_rolling_agents(&self) -> Result<()> {
         let mut helm = Command::new("helm");
         helm.args(["upgrade", "curve"]).arg(&self.released_chart);
-        helm.args(["--namespace", RELEASE_NAMESPACE, "--reuse-values"]);
-        command::output(helm.args(["--set", "agent.updateStrategy=OnDelete"]))?;
+        helm.args(["--namespace", RELEASE_NAMESPACE, "--reset-values"]);
+        helm.args(["--set-string", &format!("image.tag={}", tag(&self.released)?)]);
+        command::output(helm.args(deploy::local_sidecars()))?;
         wait_for_agents(&self.released)
     }
 }

@@ -1,6 +1,6 @@
 //! Installs the latest release on an empty local cluster, then follows docs/upgrades.md: upgrade,
 //! roll back, upgrade again, raise the feature level. Pods verify their IO throughout. The release
-//! rolls its agents until the second upgrade, which starts from `OnDelete`.
+//! rolls its agents until the second upgrade, which starts from its default, `OnDelete`.
 
 mod clients;
 mod installation;

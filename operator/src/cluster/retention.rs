@@ -8,13 +8,15 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use k8s_openapi::api::core::v1::{ObjectReference, PersistentVolume, PersistentVolumeClaim};
 use kube::api::{ListParams, Patch, PatchParams};
-use kube::{Api, Client, ResourceExt};
+use kube::{Api, Client, Resource, ResourceExt};
 use serde_json::{Value, json};
 
 use super::dereference::{Observed, pod_of_claim};
 use super::inventory::claim_class;
 use super::names::{ANNOTATION_DISCARD, ClusterKey};
+use crate::context::Context;
 use crate::crd::{CurveCluster, DeletionPolicy};
+use crate::notice::Notice;
 use crate::object::typed;
 use crate::request::{self, RequestError, at, namespaced};
 
@@ -29,7 +31,7 @@ const ANNOTATION_POLICY: &str = "curve.io/reclaim-policy";
 /// Retains the volumes of the servers' claims, and binds those that have lost theirs again. Does not
 /// depend on the spec, which may be invalid. Adds the claims that it creates to `observed`.
 pub async fn ensure(
-    client: &Client,
+    context: &Context,
     cluster: &CurveCluster,
     observed: &mut Observed,
 ) -> Result<(), RequestError> {
@@ -37,14 +39,18 @@ pub async fn ensure(
     if is_deleted && cluster.spec.deletion_policy == DeletionPolicy::Destroy {
         return Ok(());
     }
-    let key = ClusterKey::of(cluster);
+    let (client, key) = (&context.client, ClusterKey::of(cluster));
     let disks = list(client, &key).await?;
-    retain(client, &key, &observed.claims, &disks).await?;
+    // Unlike a missing claim, this does not endanger the rest of the reconciliation.
+    if let Err(error) = retain(client, &key, &observed.claims, &disks).await {
+        let notice = Notice::warning("DiskNotRetained", curve_wire::with_causes(&error));
+        context.publish(&cluster.object_ref(&()), "Reconcile", &[notice]).await;
+    }
     if is_deleted || observed.namespace_terminating {
         return Ok(());
     }
     for disk in disks.iter().filter(|disk| disk.metadata.deletion_timestamp.is_none()) {
-        rebind(client, &key, disk, &mut observed.claims).await?;
+        rebind(client, cluster, disk, &mut observed.claims).await?;
     }
     Ok(())
 }
@@ -110,14 +116,17 @@ async fn retain(
 /// The claim is created first and names the volume, so that no blank one is provisioned for it.
 async fn rebind(
     client: &Client,
-    key: &ClusterKey,
+    cluster: &CurveCluster,
     disk: &PersistentVolume,
     claims: &mut Vec<PersistentVolumeClaim>,
 ) -> Result<(), RequestError> {
     let old = claim_ref(disk);
     match claims.iter().find(|claim| claim.metadata.name == old.name) {
         None => {
-            let claim = build_claim(key, disk);
+            let claim = build_claim(&ClusterKey::of(cluster), disk);
+            if is_given_up(cluster, pod_of_claim(&claim)) {
+                return disown(client, disk, "Retain").await;
+            }
             let created = request::create(&namespaced(client, &claim), &claim).await;
             created.map_err(at("create the claim of a retained PersistentVolume"))?;
             claims.push(claim);
@@ -133,6 +142,13 @@ async fn rebind(
         }
         Some(_) => Ok(()),
     }
+}
+
+/// Whether the user has asked for a blank disk. The manifest of a cluster that returns may still have
+/// an old request.
+fn is_given_up(cluster: &CurveCluster, pod: &str) -> bool {
+    cluster.status.as_ref().is_some_and(|status| !status.cluster_id.is_empty())
+        && cluster.spec.replace_disks.iter().any(|name| name == pod)
 }
 
 fn build_claim(key: &ClusterKey, disk: &PersistentVolume) -> PersistentVolumeClaim {

@@ -48,10 +48,11 @@ pub fn has_authority(kept: &Secret, origin: &str) -> bool {
 /// A key file with the keys of the user's Secret, followed by the others in the copy. Other lines
 /// are left out, because one would make the MDS refuse the whole file.
 pub fn master_keys(observed: &Observed) -> Option<String> {
-    let own = observed.master_key.as_ref().map(|file| String::from_utf8_lossy(&file.0));
+    // Like the MDS, this takes UTF-16 too if the file starts with a byte order mark.
+    let own = observed.master_key.as_ref().map(|file| encoding_rs::UTF_8.decode(&file.0).0);
     let kept = observed.kept_keys.as_ref().and_then(|secret| text(secret, MASTER_KEY_FILE));
     let files = [own.as_deref(), kept.as_deref()].into_iter().flatten();
-    let lines = files.flat_map(|file| file.trim_start_matches('\u{feff}').lines());
+    let lines = files.flat_map(str::lines);
     let mut seen = BTreeSet::new();
     let keys = lines.filter_map(key_in).filter(|key| seen.insert(*key));
     Some(String::from_iter(keys.flat_map(|key| [key, "\n"]))).filter(|keys| !keys.is_empty())

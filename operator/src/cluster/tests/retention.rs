@@ -80,6 +80,21 @@ async fn a_replaced_disk_is_left_to_its_class() {
 }
 
 #[tokio::test]
+async fn a_deleted_claim_returns_unless_its_server_is_named_for_a_blank_disk() {
+    let World { harness, .. } = start().await;
+    let volume = volume_of_claim(&harness);
+    for names in [json!([]), json!(["demo-a-0"])] {
+        harness.edit(CLUSTER, |cluster| cluster["spec"]["replaceDisks"] = names.clone());
+        harness.server.remove(CLAIM);
+        harness.reconcile().await;
+        assert_eq!(harness.server.get(CLAIM).is_some(), names == json!([]));
+    }
+    let volume = harness.server.get(&volume).expect("there");
+    assert_eq!(volume["metadata"]["labels"], json!({}));
+    assert_eq!(volume["spec"]["persistentVolumeReclaimPolicy"], "Retain");
+}
+
+#[tokio::test]
 async fn destroy_frees_the_disks_also_after_their_claims_have_gone() {
     let World { harness, .. } = start().await;
     remove_namespace(&harness);

@@ -1,6 +1,7 @@
 //! Who may read which credential, and what becomes of the cluster's keys.
 
 use curve_wire::proto::{FeatureStatus, KeyStatus};
+use k8s_openapi::ByteString;
 
 use super::*;
 use crate::secret::{bytes, text};
@@ -112,8 +113,10 @@ async fn the_copy_keeps_every_master_key_and_a_returning_cluster_gets_them_back(
     let security = json!({"masterKey": {"secretName": "mine"}});
     harness.edit(CLUSTER, |it| it["spec"]["security"] = security.clone());
     let (first, second) = ("ab".repeat(32), format!("{}=", "A".repeat(43)));
-    for file in [&format!("{first} # of May"), "hunter2", "", &second] {
-        harness.server.put(secret, json!({"data": {"master.key": bytes(file)}}));
+    let utf16 = format!("\u{feff}{first} # of May\r\n");
+    let utf16 = ByteString(utf16.encode_utf16().flat_map(u16::to_le_bytes).collect());
+    for file in [utf16, bytes("hunter2"), bytes(""), bytes(&second)] {
+        harness.server.put(secret, json!({"data": {"master.key": file}}));
         harness.reconcile().await;
     }
     harness.server.remove(secret);

@@ -96,7 +96,7 @@ fn new_values_have_their_defaults_when_the_values_of_the_first_release_are_reuse
     assert!(Command::new("cp").arg("-rT").arg(chart()).arg(&copy).status().expect("cp").success());
     fs::write(copy.join("values.yaml"), include_str!("values-0.1.0.yaml")).expect("write");
     let cluster = "{cluster: {create: true, spec: {nodeSets: [{name: a}]}}, pools: [{name: b}]}";
-    // As in docs/upgrades.md.
+    // A changed default is reused too.
     let args = [SNAPSHOT_API, ["--set", "agent.updateStrategy=RollingUpdate"]].concat();
     for values in ["", cluster, "priorityClasses: {node: high}"] {
         let [reused, fresh] = [&copy, &chart()].map(|chart| {
