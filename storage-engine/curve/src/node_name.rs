@@ -55,7 +55,7 @@ fn scope() -> String {
 }
 
 /// The name of a process that has `id` to itself on this machine.
-pub fn of(id: impl Debug) -> Result<String> {
+fn of(id: impl Debug) -> Result<String> {
     Ok(format!("{}_{}_{}_{:08x}", prefix()?, machine(), scope(), hash(id) as u32))
 }
 
@@ -63,6 +63,18 @@ pub fn of(id: impl Debug) -> Result<String> {
 pub fn of_agent(state_dir: &Path) -> Result<String> {
     let found = fs::metadata(state_dir).with_context(|| format!("find {}", state_dir.display()))?;
     of((found.dev(), found.ino()))
+}
+
+/// The name of the mount that has `id` to itself. It takes over the name of a silent predecessor from
+/// an earlier boot or from version 0.3.0, whose sessions would otherwise be listed for ever.
+pub fn of_mount(id: u64, mounts: &[proto::Session]) -> Result<String> {
+    let (own, prefix) = (of(id)?, prefix()?);
+    let (process, released) = (format!("_{:08x}", hash(id) as u32), format!("{prefix}.{id:016x}"));
+    let is_predecessor = |node: &str| {
+        node == released || node.ends_with(&process) && owner(node, &prefix) == Owner::Unknown
+    };
+    let mut silent = mounts.iter().filter(|it| it.last_seen_ms > SILENCE_MAX_MS);
+    Ok(silent.find(|it| is_predecessor(&it.node)).map_or(own, |it| it.node.clone()))
 }
 
 /// Shows that the process with this name runs, until the result is dropped.
@@ -145,6 +157,19 @@ pub async fn attach(
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_mount_replaces_only_its_silent_predecessor() -> Result<()> {
+        let own = of(7_u64)?;
+        let (rebooted, foreign) = (own.replace(&scope(), "0"), own.replace(&machine(), "0"));
+        let cases =
+            [(&rebooted, 20_000, &rebooted), (&rebooted, 0, &own), (&foreign, 20_000, &own)];
+        for (node, last_seen_ms, expected) in cases {
+            let session = proto::Session { node: node.clone(), last_seen_ms, ..Default::default() };
+            assert_eq!(of_mount(7, &[session])?, *expected);
+        }
+        Ok(())
+    }
 
     #[test]
     fn only_a_process_of_this_boot_is_known_to_be_dead() -> Result<()> {

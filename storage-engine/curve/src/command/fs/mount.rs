@@ -57,9 +57,7 @@ pub async fn run(
         cache.register_metrics(&mut registry);
     }
     let stop = lifetime::stop_signal()?;
-    // Attaching fences an earlier session of the same name, whose process must be dead.
-    let node = node_name::of(claim.id)?;
-    let (file_system, options) = attach(mds, name, &node, options, memory).await?;
+    let (file_system, options) = attach(mds, name, claim.id, options, memory).await?;
     FileSystemMetrics::register(&mut registry).add(file_system.metrics());
     let served = async {
         if let Some(cache) = &cache {
@@ -133,12 +131,14 @@ async fn serve(
 async fn attach(
     mds: &MdsClient,
     name: &str,
-    node: &str,
+    id: u64,
     options: fuse_fs::Options,
     memory: Option<ByteSize>,
 ) -> Result<(FileSystem, fuse_fs::Options)> {
     let (name, snapshot) = split_snapshot(name);
     let mut found = mds.get_file_system(name).await?;
+    // Attaching fences an earlier session of the same name, whose process must be dead.
+    let node = &node_name::of_mount(id, if snapshot.is_some() { &[] } else { &found.mounts })?;
     let defaults = found.mount_defaults.get_or_insert_default();
     defaults.memory = memory.map_or(defaults.memory, |memory| memory.0);
     let options = options.or(&defaults.options).map_err(Error::msg)?;
