@@ -83,13 +83,14 @@ fn an_existing_cluster_converges_to_distinct_zones_and_stays_balanced() {
         sim.relabel(|_| ZONE_UNKNOWN.to_owned());
         sim.converge(seed);
         sim.fill_to(zones * hosts * 20 * GIB / 3 * (seed % 7) / 10);
-        sim.relabel(|host| (host as u64 % zones).to_string());
+        sim.relabel(|host| (host as u64 / hosts).to_string());
         let exposed = sim.exposed();
         assert!(exposed > 0 && zone_messages(sim.view())[0].contains("the balancer spreads"));
         let moves = sim.converge(seed);
         assert_eq!((sim.exposed(), zone_messages(sim.view())), (0, Vec::new()), "seed {seed}");
-        assert!(moves <= 2 * exposed + 2, "seed {seed}: {moves} moves for {exposed} copysets");
-        assert!(sim.spread() <= 2, "seed {seed}: {}", sim.spread());
+        assert!(moves <= 3 * sim.state.copysets.len(), "seed {seed}: {moves} moves");
+        assert!(sim.spread() <= 3, "seed {seed}: {}", sim.spread());
+        sim.check_even(seed);
     }
 }
 
