@@ -104,7 +104,7 @@ const COMPARE: &str = r#"
     done
     holds '.bytes_max == 1073741824 and .files == 419' fs quota data /v
     rm a/v/d1/big a/v/d2/link a/v/d3/copy; head -c 1M /dev/urandom | tee second >a/second
-    holds '.copies == 1' fs metadata-copies data --keep 1 --now
+    holds '.copies == 1' fs metadata-copies data --every 1h --keep 1 --now
 
     segment=$(ls -S buckets/files/*/metadata/segments/* | head -n 1); cp $segment intact
     echo damage 1<>$segment; refused "${segment##*/} is corrupt" restore broken --from data
