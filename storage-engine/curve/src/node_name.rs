@@ -23,6 +23,8 @@ use curve_wire::proto;
 
 /// A client renews its session every 10 s.
 const SILENCE_MAX_MS: u64 = 12_000;
+/// Ends the name of a background agent.
+const AGENT: &str = "-agent";
 const POLL: Duration = Duration::from_millis(250);
 
 /// What this process can tell about the process of a session.
@@ -62,7 +64,7 @@ fn of(id: impl Debug) -> Result<String> {
 /// The name of the background agent, of which a state directory has one at a time.
 pub fn of_agent(state_dir: &Path) -> Result<String> {
     let found = fs::metadata(state_dir).with_context(|| format!("find {}", state_dir.display()))?;
-    of((found.dev(), found.ino()))
+    Ok(of((found.dev(), found.ino()))? + AGENT)
 }
 
 /// The name of the mount that has `id` to itself. It takes over the name of a silent predecessor from
@@ -117,6 +119,9 @@ pub async fn close_dead(mds: &MdsClient, volume: &proto::Volume, read_only: bool
         for session in &sessions {
             match owner(&session.node, &prefix) {
                 Owner::Other => {}
+                // Its mounted device waits for the next agent, and a reader must not end its writes.
+                Owner::Dead if read_only && !session.read_only && session.node.ends_with(AGENT) => {
+                }
                 Owner::Unknown if read_only && session.read_only => {}
                 Owner::Unknown if session.last_seen_ms <= SILENCE_MAX_MS => {
                     if silences.insert(session.id, session.last_seen_ms)

@@ -20,7 +20,8 @@ pub fn near_devices(
     let state = view.state;
     let volume = state.volumes.get(&id).filter(|_| state.has_feature(Feature::FollowerReads))?;
     let session = volume.sessions.get(&session).filter(|it| !it.shared && !it.read_only)?;
-    let host = session.node.split_once(".cli_").map_or(&*session.node, |(host, _)| host);
+    let host = session.node.split_once(".cli_").map(|(host, _)| host);
+    let host = host.or(session.node.strip_suffix(".cli")).unwrap_or(&session.node);
     let on_host = state.devices.values().find(|it| it.host == host && it.has_zone());
     let zone = on_host.map(|it| &it.zone).or(node_zones.get(host));
     let copysets = state.copysets.with_data(id, volume);

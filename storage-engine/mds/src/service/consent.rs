@@ -30,18 +30,20 @@ pub fn is_given(caller: &Caller, accept_data_loss: bool) -> bool {
 impl Service {
     /// Fails if Kubernetes refers to the volume, or to this snapshot of a file system.
     pub(super) fn refuse_referenced(&self, id: VolumeId, snapshot: &str) -> Result<(), Status> {
-        // Clients retry, which bridges the time until the next report.
-        if !self.0.claims.is_reported() && self.0.manifests.exists() {
-            return Err(Status::unavailable(
-                "the operator has not reported the claims since this MDS started: check that it \
-                 runs, or pass --accept-data-loss",
-            ));
-        }
+        let is_stale =
+            self.0.claims.is_stale(self.0.now()).unwrap_or_else(|| self.0.manifests.exists());
         let state = self.0.state.read();
         let volume = state.volumes.live(id).map_err(status)?;
         let file_system = volume.is_file_system().then_some(&*volume.name);
         let objects = self.0.claims.objects(id, file_system, snapshot);
         let named = match objects.len() {
+            // Clients retry, which bridges the time until the next report.
+            0 if is_stale => {
+                return Err(Status::unavailable(
+                    "the operator has not reported the claims recently: check that it runs, or pass \
+                     --accept-data-loss",
+                ));
+            }
             0 => return Ok(()),
             1..=NAMED_MAX => objects.join(", "),
             all => format!("{} and {} more", objects[..NAMED_MAX].join(", "), all - NAMED_MAX),

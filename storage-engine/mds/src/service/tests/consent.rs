@@ -35,6 +35,7 @@ async fn what_kubernetes_refers_to_is_deleted_only_with_consent() {
         let rollback = proto::RollbackRequest { volume: by_name(name), ..Default::default() };
         expect_refusal(admin.rollback(rollback).await, Code::FailedPrecondition, object);
     }
+    assert_eq!(mds.node.claims.is_stale(mds.node.now() + Duration::from_secs(61)), Some(true));
     admin.delete(deletion("free", false)).await.expect("nothing refers to it");
     admin.delete(deletion("retained", true)).await.expect("with consent");
     volumes(&mds, Role::Csi, "csi").delete(deletion("bound", false)).await.expect("by the driver");
