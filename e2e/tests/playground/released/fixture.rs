@@ -96,7 +96,7 @@ fn change_volumes(playground: &Playground, directory: &Directory) -> Result<()> 
     playground.curve(&["scrub", "schedule", "0 1 * * *", "--window", "5h"])?;
     for (fill, volume) in (3..).zip(["plain", "striped", "clone", "limited", "striped-clone"]) {
         let writes = ["512 512", "60k 8k", "2M 1M"].map(|range| format!("write -P {fill} {range}"));
-        qemu_io(playground, directory, volume, &writes.each_ref().map(String::as_str))?;
+        qemu_io(playground, directory, volume, &writes)?;
     }
     Ok(())
 }
@@ -106,12 +106,12 @@ pub fn qemu_io(
     playground: &Playground,
     directory: &Directory,
     volume: &str,
-    commands: &[&str],
+    commands: &[impl AsRef<str>],
 ) -> Result<()> {
     let socket = directory.path.join(format!("{volume}.sock"));
     let mut export = playground.export(volume, &socket)?;
     let uri = format!("nbd+unix:///?socket={}", socket.display());
-    let commands = commands.iter().flat_map(|command| ["-c", command]);
+    let commands = commands.iter().flat_map(|command| ["-c", command.as_ref()]);
     run("qemu-io", &["-f", "raw", &uri].into_iter().chain(commands).collect::<Vec<_>>())?;
     export.stop()
 }

@@ -14,9 +14,9 @@ use super::fixture::{pack, qemu_io, unpack, words};
 const ARCHIVE: &str = "unmigrated.tar.xz";
 /// Each snapshot has a page of its own in each of the 8 copysets. Format 1 needs 4 KiB for a page,
 /// and has room for about 800 on a device of this size.
-const SNAPSHOTS: u8 = 120;
+const SNAPSHOTS: u8 = 110;
 const SMALL: &str = "--mds 1 --device-size 64Mi --log-device-size 16Mi";
-const CHUNKS: u64 = 32;
+const CHUNKS: u64 = 64;
 
 /// qemu-io commands for the first sector of each chunk.
 fn in_each_chunk(
@@ -27,14 +27,16 @@ fn in_each_chunk(
     fill: u8,
 ) -> Result<()> {
     let commands = (0..CHUNKS).map(|chunk| format!("{verb} -P {fill} {}M 512", 4 * chunk));
-    let commands: Vec<String> = commands.collect();
-    qemu_io(playground, directory, volume, &commands.iter().map(String::as_str).collect::<Vec<_>>())
+    qemu_io(playground, directory, volume, &commands.collect::<Vec<_>>())
 }
 
 pub fn write(directory: &Directory, out: &Path) -> Result<()> {
     let playground = Playground::start(directory, &words(&format!("{SMALL} --feature-level 1")))?;
     directory
-        .bash("$CURVE pool set-overcommit default 2000; $CURVE volume create data --size 128Mi")?;
+        .bash("$CURVE pool set-overcommit default 2000; $CURVE volume create data --size 512Mi")?;
+    // Without further chunks, the pages would be short enough to be stored inline.
+    let padding = (CHUNKS..2 * CHUNKS).map(|chunk| format!("write -P 1 {}M 512", 4 * chunk));
+    qemu_io(&playground, directory, "data", &padding.collect::<Vec<_>>())?;
     for number in 1..=SNAPSHOTS {
         in_each_chunk(&playground, directory, "data", "write", number)?;
         playground.curve(&["volume", "snapshot", "create", &format!("data@s{number}")])?;
