@@ -55,7 +55,7 @@ const COPY: &str = r#"
     $CURVE backup create data/t $S3
     $CURVE backup restore data/t other/t $S3 2>&1 | grep 'has no trash'
     $CURVE fs metadata-copies data --now
-    $CURVE fs restore restored --from data $S3 2>&1 | grep 'has no snapshots'
+    $CURVE fs restore restored --from data 2>&1 | grep 'has no snapshots'
 "#;
 
 /// The start of a row, and that property in the output of `curve volume show`.

@@ -57,18 +57,18 @@ fn mounts_that_race_for_a_quota_keep_all_that_write_accepted() -> Result<()> {
     playground.stop()
 }
 
-/// A block volume provisions all but 80 MiB of the pool, of which files use 24 MiB already.
+/// A block volume provisions all but 48 MiB of the pool, of which files use 24 MiB already.
 fn files_leave_provisioned_space(directory: &Directory) -> Result<()> {
     directory.bash(
         r#"size=$($CURVE pool list -o json | jq '.[] | select(.name == "default").logical_capacity')
-        $CURVE volume create db --size $((size / 1048576 - 80))Mi; sleep 4"#,
+        $CURVE volume create db --size $((size / 1048576 - 48))Mi; sleep 4"#,
     )?;
     let path = directory.path.join("a/large");
     let (file, len) = fill(&path, ErrorKind::StorageFull);
     drop(file);
-    ensure!((8 << 20..=56 << 20).contains(&len), "{len} bytes");
+    ensure!((4 << 20..=24 << 20).contains(&len), "{len} bytes");
     ensure!(fs::metadata(directory.path.join("b/large"))?.len() == len, "accepted data is lost");
-    directory.bash("refused 'data of file systems' $CURVE volume create more --size 60Mi")?;
+    directory.bash("refused 'data of file systems' $CURVE volume create more --size 40Mi")?;
     Ok(())
 }
 

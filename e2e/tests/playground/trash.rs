@@ -35,6 +35,10 @@ const QUOTAS: &str = r#"
     rm -r a/t/q/.curve-trash; holds '. == []' fs trash list data /t
     rm -r a/t/q; rm -r a/.curve-trash; holds '. == []' fs trash list data
 
+    # The records of removed directories leave the slack of a limit on files to the removed files.
+    mkdir a/n; $CURVE fs quota data /n --files 2; mkdir a/n/{1,2}; rmdir a/n/1
+    holds '.files <= 2' fs quota data /n
+
     # A command that empties the root does not find its trash.
     touch a/last; mkdir a/u; $CURVE fs quota data /u --files 9; echo kept >a/u/file
     find a -mindepth 1 -delete; test -z "$(ls -A a)"

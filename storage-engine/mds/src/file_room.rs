@@ -38,6 +38,7 @@ impl FileRoom {
         if self.version.replace(state.version) == Some(state.version) {
             return;
         }
+        self.used.retain(|device, _| state.devices.contains_key(device));
         let pools = file_pools(state);
         let budget = |(device, bytes)| {
             let own = state.copysets.on_device(device).filter(|(_, it)| pools.contains(&it.pool));

@@ -51,6 +51,7 @@ pub fn cluster_status(view: ClusterView<'_>, members: &[Member]) -> proto::Clust
     messages.extend(placement_messages(view));
     messages.extend(fill_messages(state, &usages));
     messages.extend(full_messages(view));
+    messages.extend(crate::file_room::messages(view));
     messages.extend(risks.warnings.messages());
     messages.extend(records_messages(view));
     messages.extend(slow_messages(view));
@@ -81,7 +82,6 @@ pub fn cluster_status(view: ClusterView<'_>, members: &[Member]) -> proto::Clust
     messages.extend(single_host_message(state));
     messages.extend(risks.notes.messages());
     messages.extend(crate::plan::zone_messages(view));
-    messages.extend(crate::file_room::messages(view));
     // No rollout can mend a bucket, so these do not block one either.
     messages.extend(copy_messages(state));
     proto::ClusterStatus {

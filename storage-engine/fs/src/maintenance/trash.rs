@@ -328,7 +328,7 @@ async fn restore_directories(client: &MetadataClient, chain: &[Entry]) -> Result
             continue;
         }
         let access = Access::of(session, INTERNAL, &copy.attributes).await?;
-        let found = access.ensure_directory(session, INTERNAL, at, copy.name()).await?;
+        let found = access.ensure_directory(session, INTERNAL, at, copy.name(), true).await?;
         if !is_directory(found.mode) {
             return Err(FsError::Refused(libc::ENOTDIR));
         }

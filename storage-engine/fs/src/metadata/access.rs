@@ -80,13 +80,15 @@ impl Access {
         Ok(session.mutate(request, Ino(ino), mutation::SetAttributes(set)).await?.attributes)
     }
 
-    /// Returns the entry of this name, or creates such a directory.
+    /// Returns the entry of this name, or creates such a directory. With `for_trash`, that may
+    /// exceed a limit on files a little.
     pub async fn ensure_directory(
         &self,
         session: &Arc<MetadataSession>,
         request: Request,
         parent: Ino,
         name: Bytes,
+        for_trash: bool,
     ) -> Result<FileAttributes, FsError> {
         if let Some(found) = if_exists(child(session, request, parent, name.clone()).await)? {
             return Ok(found);
@@ -99,7 +101,7 @@ impl Access {
             uid,
             gid,
             is_extended: true,
-            for_trash: true,
+            for_trash,
             ..MakeFile::default()
         };
         match session.mutate(request, parent, mutation::Make(make)).await {

@@ -59,7 +59,8 @@ pub async fn put_as(
     let parent = ancestors.last().ok_or(FsError::Refused(libc::EISDIR))?.ino();
     let trash = ensure_trash(session, request, &ancestors[0]).await?;
     for (version, batch) in batch_names(session, cause).await? {
-        let Some(Ino(new_parent)) = mirror(session, request, ancestors, trash, batch).await? else {
+        let Some(Ino(new_parent)) = mirror(session, request, ancestors, trash, batch, true).await?
+        else {
             continue;
         };
         let earlier = if_exists(child(session, request, Ino(new_parent), file.name()).await)?;
@@ -100,7 +101,7 @@ pub async fn put_copy(
     let trash = ensure_trash(session, request, &directories[0]).await?;
     let original = &directories[directories.len() - 1].attributes;
     for (_, batch) in batch_names(session, Cause::Rmdir).await? {
-        if let Some(copy) = mirror(session, request, directories, trash, batch).await? {
+        if let Some(copy) = mirror(session, request, directories, trash, batch, false).await? {
             let modified_ns = Some(original.born_ns);
             let set = SetAttributes { ino: copy.0, modified_ns, ..SetAttributes::default() };
             session.mutate(request, copy, mutation::SetAttributes(set)).await?;
@@ -141,7 +142,8 @@ async fn ensure_trash(
 ) -> Result<Ino, FsError> {
     let access = Access::of(session, request, &top.attributes).await?;
     loop {
-        let found = access.ensure_directory(session, request, top.ino(), TRASH.into()).await?;
+        let found =
+            access.ensure_directory(session, request, top.ino(), TRASH.into(), true).await?;
         if is_directory(found.mode) {
             return Ok(Ino(access.apply_to(session, request, found).await?.ino));
         }
@@ -159,13 +161,15 @@ async fn ensure_trash(
     }
 }
 
-/// Copies the directories into a batch. `None` if it has different ones of these names.
+/// Copies the directories into a batch. `None` if it has different ones of these names. Only
+/// those that a removal needs may exceed a limit on files, or the others would use up that slack.
 async fn mirror(
     session: &Arc<MetadataSession>,
     request: Request,
     ancestors: &[Entry],
     trash: Ino,
     batch: Bytes,
+    is_needed: bool,
 ) -> Result<Option<Ino>, FsError> {
     if if_exists(tree::look_up(session, request, trash, batch.clone()).await)?.is_none() {
         let register = mutation::RegisterTrash(RegisterTrash { ino: trash.0, remove: false });
@@ -175,7 +179,7 @@ async fn mirror(
     for (depth, original) in ancestors.iter().enumerate() {
         let name = if depth == 0 { batch.clone() } else { original.name() };
         let access = Access::of(session, request, &original.attributes).await?;
-        let found = access.ensure_directory(session, request, at, name).await?;
+        let found = access.ensure_directory(session, request, at, name, is_needed).await?;
         // One with a quota is a removed directory, and not a copy.
         if found.has_quota || Access::of(session, request, &found).await? != access {
             return Ok(None);

@@ -238,5 +238,6 @@ fn files_and_block_volumes_leave_each_other_their_space() {
 
     let cluster = with_files(13 * GIB);
     assert_eq!(room(cluster.view(), POOL, 19 * GIB), Some(0));
+    assert_eq!(cluster.health().0, Health::Warn);
     assert!(cluster.health().1.iter().any(|it| it.contains("no room for more file data")));
 }

@@ -23,9 +23,10 @@ const FILLED_WITHIN: Duration = Duration::from_secs(15);
 
 pub async fn run(admin: &Admin) {
     let mut rng = admin.world.new_rng();
+    // Its provisioned size alone can leave the files no room.
+    admin.world.has_been_full.set(true);
     admin.retry("create the filler", async || create(admin).await).await;
     sleep(Duration::from_millis(rng.random_range(0..10_000))).await;
-    admin.world.has_been_full.set(true);
     if let Ok(Ok(())) = timeout(FILLED_WITHIN, fill(admin)).await {
         admin.world.tally.count(POOL_FULL);
         sleep(Duration::from_millis(rng.random_range(1000..15_000))).await;
@@ -39,7 +40,7 @@ async fn create(admin: &Admin) -> Result<()> {
         replicas: 3,
         failure_domain: FailureDomain::Host,
         device_class: String::new(),
-        overcommit_percent: Some(300),
+        overcommit_percent: Some(2000),
         allows_single_replica: false,
     };
     admin.mds.create_pool(pool).await?;
