@@ -2,7 +2,7 @@
 
 use std::process::Command;
 
-use anyhow::Result;
+use anyhow::{Context, Result};
 use xtask::command;
 use xtask::paths::Paths;
 
@@ -10,6 +10,13 @@ use xtask::paths::Paths;
 pub fn sh_blocks(page: &str) -> Vec<String> {
     let blocks = page.split("```sh\n").skip(1).filter_map(|rest| rest.split("```").next());
     blocks.map(str::to_owned).collect()
+}
+
+/// The text of a page from its heading `## TITLE` to the next one of that rank.
+pub fn section<'a>(page: &'a str, title: &str) -> Result<&'a str> {
+    let found = page.split_once(&format!("\n## {title}\n"));
+    let (_, rest) = found.with_context(|| format!("the page has no section {title:?}"))?;
+    Ok(rest.split_once("\n## ").map_or(rest, |(section, _)| section))
 }
 
 /// Reads a file of the checkout.
