@@ -33,8 +33,8 @@ spec:
       oldObject.metadata.labels['curve.io/cluster'] != params.metadata.name || has(params.metadata.deletionTimestamp) ||
       !has(dyn(oldObject).spec.volumeName) ||
       has(dyn(oldObject).spec.storageClassName) && dyn(oldObject).spec.storageClassName == '' ||
-      has(params.spec.replaceDisks) && params.spec.replaceDisks.exists(pod,
-      oldObject.metadata.name in ['data-' + pod, 'device-' + pod, 'log-' + pod]) ||
+      has(params.status) && has(params.status.replacedClaims) &&
+      params.status.replacedClaims.exists(pod, params.status.replacedClaims[pod] == dyn(oldObject).metadata.uid) ||
       request.userInfo.username == 'system:serviceaccount:{{ .Release.Namespace }}:curve-operator'
     message: this claim has the data of a CurveCluster; to give its server a blank disk, name the pod in spec.replaceDisks
     reason: Forbidden

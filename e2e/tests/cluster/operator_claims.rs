@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use curve_e2e::{kubectl, workload};
+use curve_e2e::{kubectl, wait, workload};
 use serde_json::json;
 
 use crate::operator_changes::devices;
@@ -96,8 +96,17 @@ fn a_cluster_returns_with_its_disks_and_keys_after_its_namespace_was_deleted() -
     let sum = cluster.start_user(&users.0, None)?;
     let before = (devices(&cluster, "device_id")?, stored_key()?);
     let disk = format!("pv/{}", kubectl::field(ns, CLAIM, "{.spec.volumeName}")?);
-    let deletion = kubectl::run(&["-n", ns, "delete", "--dry-run=server", CLAIM]);
-    ensure!(deletion.is_err_and(|error| format!("{error:#}").contains("spec.replaceDisks")));
+    let delete = |claim| kubectl::run(&["-n", ns, "delete", "--dry-run=server", claim]);
+    ensure!(delete(CLAIM).is_err_and(|error| format!("{error:#}").contains("spec.replaceDisks")));
+    // The operator leaves the only MDS alone, but its claim may now be deleted by hand.
+    let mut blank = spec.clone();
+    blank["replaceDisks"] = json!(["small-mds-0"]);
+    cluster.apply(&blank)?;
+    cluster.wait_operation(&["the only copy"])?;
+    wait::until("the named claim to be deletable", SOON, || {
+        delete("pvc/data-small-mds-0").map(drop).map_err(|error| format!("{error:#}"))
+    })?;
+    ensure!(delete(CLAIM).is_err());
 
     workload::delete_pod(&users.0, "user")?;
     kubectl::run(&["delete", "namespace", ns, "--timeout=5m"])?;

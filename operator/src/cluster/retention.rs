@@ -124,7 +124,7 @@ async fn rebind(
     match claims.iter().find(|claim| claim.metadata.name == old.name) {
         None => {
             let claim = build_claim(&ClusterKey::of(cluster), disk);
-            if is_given_up(cluster, pod_of_claim(&claim)) {
+            if is_given_up(cluster, pod_of_claim(&claim), &old) {
                 return disown(client, disk, "Retain").await;
             }
             let created = request::create(&namespaced(client, &claim), &claim).await;
@@ -144,11 +144,10 @@ async fn rebind(
     }
 }
 
-/// Whether the user has asked for a blank disk. The manifest of a cluster that returns may still have
-/// an old request.
-fn is_given_up(cluster: &CurveCluster, pod: &str) -> bool {
-    cluster.status.as_ref().is_some_and(|status| !status.cluster_id.is_empty())
-        && cluster.spec.replace_disks.iter().any(|name| name == pod)
+/// Whether `spec.replaceDisks` has meant this claim. The manifest may still have an old request.
+fn is_given_up(cluster: &CurveCluster, pod: &str, claim: &ObjectReference) -> bool {
+    let meant = cluster.status.as_ref().and_then(|status| status.replaced_claims.get(pod));
+    meant.is_some() && meant == claim.uid.as_ref()
 }
 
 fn build_claim(key: &ClusterKey, disk: &PersistentVolume) -> PersistentVolumeClaim {

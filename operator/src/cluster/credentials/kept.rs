@@ -48,7 +48,7 @@ pub fn has_authority(kept: &Secret, origin: &str) -> bool {
 /// A key file with the keys of the user's Secret, followed by the others in the copy. Other lines
 /// are left out, because one would make the MDS refuse the whole file.
 pub fn master_keys(observed: &Observed) -> Option<String> {
-    // Like the MDS, this takes UTF-16 too if the file starts with a byte order mark.
+    // The MDS refuses UTF-16, but a key in such a file may be the only copy.
     let own = observed.master_key.as_ref().map(|file| encoding_rs::UTF_8.decode(&file.0).0);
     let kept = observed.kept_keys.as_ref().and_then(|secret| text(secret, MASTER_KEY_FILE));
     let files = [own.as_deref(), kept.as_deref()].into_iter().flatten();

@@ -80,15 +80,26 @@ async fn a_replaced_disk_is_left_to_its_class() {
 }
 
 #[tokio::test]
-async fn a_deleted_claim_returns_unless_its_server_is_named_for_a_blank_disk() {
+async fn a_deleted_claim_returns_although_its_server_has_a_spent_request_for_a_blank_disk() {
+    let mut world = start().await;
+    world.edit(|spec| spec["replaceDisks"] = json!(["demo-a-0"]));
+    world.until(|world| !world.erased.is_empty()).await;
+    world.settle().await;
+    let volume = volume_of_claim(&world.harness);
+    world.harness.server.remove(CLAIM);
+    world.harness.reconcile().await;
+    assert_eq!(volume_of_claim(&world.harness), volume);
+}
+
+#[tokio::test]
+async fn a_deleted_claim_stays_away_if_its_server_is_named_for_a_blank_disk() {
     let World { harness, .. } = start().await;
     let volume = volume_of_claim(&harness);
-    for names in [json!([]), json!(["demo-a-0"])] {
-        harness.edit(CLUSTER, |cluster| cluster["spec"]["replaceDisks"] = names.clone());
-        harness.server.remove(CLAIM);
-        harness.reconcile().await;
-        assert_eq!(harness.server.get(CLAIM).is_some(), names == json!([]));
-    }
+    harness.edit(CLUSTER, |cluster| cluster["spec"]["replaceDisks"] = json!(["demo-a-0"]));
+    harness.reconcile().await;
+    harness.server.remove(CLAIM);
+    harness.reconcile().await;
+    assert!(harness.server.get(CLAIM).is_none());
     let volume = harness.server.get(&volume).expect("there");
     assert_eq!(volume["metadata"]["labels"], json!({}));
     assert_eq!(volume["spec"]["persistentVolumeReclaimPolicy"], "Retain");
