@@ -30,6 +30,8 @@ pub enum BackupError {
          successor: expected SERIES@NAME; their latest are, oldest first, {latest}"
     )]
     Ambiguous { series: String, count: usize, latest: String },
+    #[error("the latest backup of series {series} is unknown: expected SERIES@NAME")]
+    UnknownLatest { series: String, source: Box<Self> },
     #[error("backup {0} exists and is of another snapshot: delete it, or use another name")]
     NameTaken(String),
     #[error("the backup stalled for so long that its data may have been collected: repeat it")]

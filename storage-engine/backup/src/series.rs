@@ -158,7 +158,10 @@ impl Series {
             }
             None => {
                 // An unreadable manifest may be the latest, or the only one of a lost source.
-                let backups = self.list().await?.complete()?;
+                let backups = self.list().await?.complete().map_err(|error| {
+                    let series = self.name.to_string();
+                    BackupError::UnknownLatest { series, source: error.into() }
+                })?;
                 let found = lineage::candidates(&backups).into_iter().cloned().collect();
                 (found, format!("in series {}", self.name))
             }

@@ -309,7 +309,8 @@ async fn a_series_with_a_corrupt_manifest_needs_a_name() {
     new.manifest.created_unix_ms = u64::from(u32::MAX) * 1000;
     let sealed = seal(Format::Windowed, &new.manifest);
     world.series.manifests.put(&new.name, sealed).await.expect("put");
-    assert!(world.series.find(None).await.is_err());
+    let error = world.series.find(None).await.expect_err("one manifest is unreadable");
+    assert!(error.to_string().contains("SERIES@NAME"), "{error}");
     assert_eq!(world.series.find(Some(&new.name)).await.expect("readable"), new);
 }
 
