@@ -166,3 +166,7 @@ pub fn wait_for_level(level: u32, blocked_by: &str) -> Result<()> {
     let wanted = format!("{level};{blocked_by};chunkserver client mds metaserver;{versions}");
     kubectl::wait_field(NAMESPACE, OBJECT, fields, &wanted, SOON)
 }
+
+pub fn wait_for_encryption(mode: &str) -> Result<()> {
+    kubectl::wait_field(NAMESPACE, OBJECT, "{.status.dataEncryption}", mode, SOON)
+}

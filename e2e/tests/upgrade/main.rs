@@ -39,6 +39,7 @@ fn pods_keep_their_data_through_upgrade_rollback_and_a_raised_level() -> Result<
         pauses.push((step, during?));
         if image == head {
             installation::wait_for_level(held, &format!("held at level {held}"))?;
+            installation::wait_for_encryption("Disabled")?;
             // After the rollback, the release replays this request from the log of the MDS.
             let mds = format!("{}-mds-0", engine::CLUSTER);
             kubectl::run(&[
@@ -61,6 +62,7 @@ fn pods_keep_their_data_through_upgrade_rollback_and_a_raised_level() -> Result<
     pauses.push(("new holders", during?));
     let during = volumes.verify_during(|| {
         manual.run(&manual.raise)?;
+        installation::wait_for_encryption("Required")?;
         installation::wait_for_servers(head)
     });
     pauses.push(("raise", during?));
