@@ -1,5 +1,5 @@
 # Volumes with one replica on the node of their pod, for databases that replicate themselves. Each
-# is lost with its disk. See docs/local-volumes.md.
+# is lost with its disk. See docs/block-volumes.md.
 apiVersion: curve.io/v1alpha1
 kind: CurvePool
 metadata:

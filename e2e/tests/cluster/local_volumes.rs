@@ -1,4 +1,4 @@
-//! Follows docs/local-volumes.md: a pod stays with its volume, also after that has moved.
+//! Follows docs/block-volumes.md: a pod stays with its volume, also after that has moved.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! Follows docs/moving-in.md: a claim of a hostPath volume becomes one of Curve.
+//! Follows docs/block-volumes.md: a claim of a hostPath volume becomes one of Curve.
 
 use std::time::Duration;
 
@@ -45,7 +45,9 @@ spec:
     workload::claim_of(ns, ns, "data", "Filesystem", "64Mi")?;
     let before = in_pod(ns, &format!("set -e; {FILL}; {LIST}"))?;
 
-    let page = manual::read("docs/moving-in.md")?.replace("debian:12", "localhost/curve-test:dev");
+    let page = manual::read("docs/block-volumes.md")?;
+    let section = manual::section(&page, "Move a claim to Curve")?;
+    let page = section.replace("debian:12", "localhost/curve-test:dev");
     let blocks = manual::sh_blocks(&page.replace("kubectl ", &format!("kubectl -n {ns} ")));
     manual::run(&format!("CLAIM=data\n{}{}", blocks[0], blocks[1]))?;
     let (old, soon) = (format!("pv/{ns}"), Duration::from_secs(60));
