@@ -1,4 +1,4 @@
-# Helm values for four storage nodes with one raw disk each; see docs/production.md.
+# Helm values for four storage nodes with one raw disk each; see docs/install.md#production-checklist.
 # Replace the node names and disk paths, and give those nodes the label `storage=curve`.
 cluster:
   create: true

@@ -12,7 +12,7 @@ tests:
     - exp_labels: {severity: critical, curve_cluster: a/b}
       exp_annotations:
         summary: a/b has copysets without a quorum, and IO to them waits.
-        runbook: docs/alerts.md#curvedataunavailable
+        runbook: docs/monitoring.md#curvedataunavailable
 - interval: 1m
   input_series:
   - {series: 'curve_mds_local_volumes_unavailable{curve_cluster="a/b"}', values: 0+0x59 2+0x60}
@@ -24,7 +24,7 @@ tests:
     - exp_labels: {severity: critical, curve_cluster: a/b}
       exp_annotations:
         summary: a/b has local volumes that are unavailable or lost.
-        runbook: docs/alerts.md#curvelocalvolumeunavailable
+        runbook: docs/monitoring.md#curvelocalvolumeunavailable
 - interval: 1m
   input_series:
   - {series: 'curve_mds_copysets{curve_cluster="a/b",state="degraded"}', values: 0+0x59 2+0x60}
@@ -36,7 +36,7 @@ tests:
     - exp_labels: {severity: warning, curve_cluster: a/b}
       exp_annotations:
         summary: a/b has copysets that lack replicas.
-        runbook: docs/alerts.md#curvedatadegraded
+        runbook: docs/monitoring.md#curvedatadegraded
 - interval: 1m
   input_series:
   - {series: 'curve_mds_copysets_lagging{curve_cluster="a/b"}', values: 0+0x59 2+0x60}
@@ -48,7 +48,7 @@ tests:
     - exp_labels: {severity: warning, curve_cluster: a/b}
       exp_annotations:
         summary: a/b has copysets that lack replicas.
-        runbook: docs/alerts.md#curvedatadegraded
+        runbook: docs/monitoring.md#curvedatadegraded
 - interval: 1m
   input_series:
   - {series: 'curve_mds_server_up{curve_cluster="a/b",server="cs-1",host="n1"}', values: 1+0x59 0+0x60}
@@ -60,7 +60,7 @@ tests:
     - exp_labels: {severity: warning, curve_cluster: a/b, server: cs-1, host: n1}
       exp_annotations:
         summary: cs-1 on n1 is down.
-        runbook: docs/alerts.md#curveserverdown
+        runbook: docs/monitoring.md#curveserverdown
 - interval: 1m
   input_series:
   - {series: 'up{curve_cluster="a/b",curve_component="mds"}', values: 1+0x59 stale}
@@ -74,7 +74,7 @@ tests:
     - exp_labels: {severity: critical, curve_cluster: a/b}
       exp_annotations:
         summary: a/b has no MDS leader, so volumes cannot be created or attached.
-        runbook: docs/alerts.md#curvemdsquorumlost
+        runbook: docs/monitoring.md#curvemdsquorumlost
 - interval: 1m
   input_series:
   - {series: 'curve_mds_members{curve_cluster="a/b",state="down"}', values: 0+0x59 1+0x60}
@@ -86,7 +86,7 @@ tests:
     - exp_labels: {severity: warning, curve_cluster: a/b}
       exp_annotations:
         summary: An MDS of a/b is down.
-        runbook: docs/alerts.md#curvemdsdown
+        runbook: docs/monitoring.md#curvemdsdown
 - interval: 1m
   input_series:
   - {series: 'curve_mds_pool_fill_level{curve_cluster="a/b",pool="p"}', values: 0+0x59 1+0x60}
@@ -98,7 +98,7 @@ tests:
     - exp_labels: {severity: warning, curve_cluster: a/b, pool: p}
       exp_annotations:
         summary: Pool p of a/b is over 75% full.
-        runbook: docs/alerts.md#curvepoolfilling
+        runbook: docs/monitoring.md#curvepoolfilling
 - interval: 1m
   input_series:
   - {series: 'curve_mds_pool_fill_level{curve_cluster="a/b",pool="p"}', values: 1+0x59 2+0x60}
@@ -110,7 +110,7 @@ tests:
     - exp_labels: {severity: critical, curve_cluster: a/b, pool: p}
       exp_annotations:
         summary: Pool p of a/b is over 90% full, and writes will fail soon.
-        runbook: docs/alerts.md#curvepoolnearlyfull
+        runbook: docs/monitoring.md#curvepoolnearlyfull
 - interval: 1m
   input_series:
   - {series: 'curve_chunkserver_used_bytes{curve_cluster="a/b",instance="cs-1"}', values: 80+0x59 90+0x60}
@@ -123,7 +123,7 @@ tests:
     - exp_labels: {severity: warning, curve_cluster: a/b, instance: cs-1}
       exp_annotations:
         summary: The disk of cs-1 is over 85% full.
-        runbook: docs/alerts.md#curvediskfilling
+        runbook: docs/monitoring.md#curvediskfilling
 - interval: 1m
   input_series:
   - {series: 'curve_mds_unrepairable_losses{curve_cluster="a/b",kind="disk"}', values: 0+0x120}
@@ -136,7 +136,7 @@ tests:
     - exp_labels: {severity: warning, curve_cluster: a/b, kind: host}
       exp_annotations:
         summary: a/b lacks the space to repair the loss of a host.
-        runbook: docs/alerts.md#curvenospacetorebuild
+        runbook: docs/monitoring.md#curvenospacetorebuild
 - interval: 1m
   input_series:
   - {series: 'curve_metaserver_disk_available_bytes{curve_cluster="a/b",instance="cs-1"}', values: 25+0x59 15+0x60}
@@ -149,7 +149,7 @@ tests:
     - exp_labels: {severity: warning, curve_cluster: a/b, instance: cs-1}
       exp_annotations:
         summary: The disk of cs-1 is over 80% full.
-        runbook: docs/alerts.md#curvemetaserverfilling
+        runbook: docs/monitoring.md#curvemetaserverfilling
 - interval: 1m
   input_series:
   - {series: 'curve_mds_records_fill_level{curve_cluster="a/b",server="ms-1"}', values: 0+0x59 1+0x29 2+0x30}
@@ -161,7 +161,7 @@ tests:
     - exp_labels: {severity: warning, curve_cluster: a/b, server: ms-1}
       exp_annotations:
         summary: The records of ms-1 are close to their limit.
-        runbook: docs/alerts.md#curvemetaservernearlyfull
+        runbook: docs/monitoring.md#curvemetaservernearlyfull
   - {alertname: CurveMetaserverFull, eval_time: 89m}
   - alertname: CurveMetaserverFull
     eval_time: 95m
@@ -169,7 +169,7 @@ tests:
     - exp_labels: {severity: critical, curve_cluster: a/b, server: ms-1}
       exp_annotations:
         summary: The records disk of ms-1 is full, and new files are refused.
-        runbook: docs/alerts.md#curvemetaserverfull
+        runbook: docs/monitoring.md#curvemetaserverfull
 - interval: 1m
   input_series:
   - {series: 'curve_mds_server_slow{curve_cluster="a/b",server="cs-1",host="n1"}', values: 0+0x59 1+0x60}
@@ -181,7 +181,7 @@ tests:
     - exp_labels: {severity: warning, curve_cluster: a/b, server: cs-1, host: n1}
       exp_annotations:
         summary: The disk of cs-1 on n1 is much slower than the others.
-        runbook: docs/alerts.md#curvediskslow
+        runbook: docs/monitoring.md#curvediskslow
 - interval: 1m
   input_series:
   - {series: 'curve_chunkserver_corrupt_blocks_total{curve_cluster="a/b",instance="cs-1"}', values: 0+0x59 1+0x60}
@@ -193,7 +193,7 @@ tests:
     - exp_labels: {severity: warning, curve_cluster: a/b, instance: cs-1}
       exp_annotations:
         summary: cs-1 has found corrupt or unreadable blocks on its disk.
-        runbook: docs/alerts.md#curvediskfailing
+        runbook: docs/monitoring.md#curvediskfailing
 - interval: 1m
   input_series:
   - {series: 'curve_mds_scrub_findings{curve_cluster="a/b",kind="lost"}', values: 0+0x59 1+0x60}
@@ -206,7 +206,7 @@ tests:
     - exp_labels: {severity: critical, curve_cluster: a/b, kind: lost}
       exp_annotations:
         summary: A scrub of a/b has found lost data.
-        runbook: docs/alerts.md#curvescrubfindings
+        runbook: docs/monitoring.md#curvescrubfindings
 - interval: 1m
   input_series:
   - {series: 'curve_certificate_expiry_timestamp_seconds{curve_cluster="a/b",curve_component="mds"}', values: 60000+0x59 25000+0x60}
@@ -219,7 +219,7 @@ tests:
     - exp_labels: {severity: warning, curve_cluster: a/b, curve_component: mds}
       exp_annotations:
         summary: The certificate of mds is in the last third of its lifetime.
-        runbook: docs/alerts.md#curvecertificateexpiring
+        runbook: docs/monitoring.md#curvecertificateexpiring
 - interval: 1m
   input_series:
   - {series: 'curve_fs_s3_errors_total{file_system="f",id="1",op="put"}', values: 0+1x59 60+50x60}
@@ -232,7 +232,7 @@ tests:
     - exp_labels: {severity: warning, file_system: f, id: "1", op: put}
       exp_annotations:
         summary: Over 5% of the S3 put requests of file system f fail.
-        runbook: docs/alerts.md#curves3errors
+        runbook: docs/monitoring.md#curves3errors
 - interval: 1m
   input_series:
   - {series: 'curve_operator_cluster_progressing{curve_cluster="a/b",reason="WaitingForHealth"}', values: 1+0x120}
@@ -245,7 +245,7 @@ tests:
     - exp_labels: {severity: warning, curve_cluster: a/b}
       exp_annotations:
         summary: The rolling update of a/b is making no progress.
-        runbook: docs/alerts.md#curveupgradestuck
+        runbook: docs/monitoring.md#curveupgradestuck
 - interval: 1m
   input_series:
   - {series: 'curve_operator_outdated_agents', values: 60-1x59 1+0x60}
@@ -257,7 +257,7 @@ tests:
     - exp_labels: {severity: warning}
       exp_annotations:
         summary: The rolling update of the agents is making no progress.
-        runbook: docs/alerts.md#curveagentupgradestuck
+        runbook: docs/monitoring.md#curveagentupgradestuck
 - interval: 1m
   input_series:
   - {series: 'curve_operator_backup_ready{namespace="a",schedule="s"}', values: 1+0x59 0+0x60}
@@ -269,7 +269,7 @@ tests:
     - exp_labels: {severity: warning, namespace: a, schedule: s}
       exp_annotations:
         summary: Backup schedule a/s has failed or cannot run.
-        runbook: docs/alerts.md#curvebackupfailed
+        runbook: docs/monitoring.md#curvebackupfailed
 - interval: 1m
   input_series:
   - {series: 'up{curve_cluster="a/b",instance="cs-1",curve_component="chunkserver"}', values: 1+0x59 0+0x60}
@@ -281,7 +281,7 @@ tests:
     - exp_labels: {severity: warning, curve_cluster: a/b, instance: cs-1, curve_component: chunkserver}
       exp_annotations:
         summary: Prometheus cannot scrape cs-1.
-        runbook: docs/alerts.md#curvetargetdown
+        runbook: docs/monitoring.md#curvetargetdown
 - interval: 1m
   input_series:
   - {series: 'curve_chunkserver_block_repairs_total{curve_cluster="a/b",outcome="lost"}', values: _x60 1+0x60}
@@ -293,7 +293,7 @@ tests:
     - exp_labels: {severity: critical, curve_cluster: a/b}
       exp_annotations:
         summary: A block is corrupt on all replicas.
-        runbook: docs/alerts.md#curveblocklost
+        runbook: docs/monitoring.md#curveblocklost
 - interval: 1m
   input_series:
   - {series: 'curve_operator_backup_success_timestamp_seconds{namespace="a",schedule="s"}', values: -687600+0x120}
@@ -305,7 +305,7 @@ tests:
     - exp_labels: {severity: warning, namespace: a, schedule: s}
       exp_annotations:
         summary: A backup schedule has had no successful run for eight days.
-        runbook: docs/alerts.md#curvebackupoverdue
+        runbook: docs/monitoring.md#curvebackupoverdue
 - interval: 1m
   input_series:
   - {series: 'curve_mds_metadata_copy_timestamp_seconds{curve_cluster="a/b",file_system="f"}', values: 0+0x200}
@@ -318,7 +318,7 @@ tests:
     - exp_labels: {severity: warning, curve_cluster: a/b, file_system: f}
       exp_annotations:
         summary: The last metadata copy of file system f is 3h 0m 0s old.
-        runbook: docs/alerts.md#curvemetadatacopyoverdue
+        runbook: docs/monitoring.md#curvemetadatacopyoverdue
 - interval: 1m
   input_series:
   - {series: 'curve_operator_updated_chunkservers{curve_cluster="a/b"}', values: 3+0x120}
@@ -331,7 +331,7 @@ tests:
     - exp_labels: {severity: warning, curve_cluster: a/b}
       exp_annotations:
         summary: Prometheus has no targets for a CurveCluster, so its alerts cannot fire.
-        runbook: docs/alerts.md#curveclusternotscraped
+        runbook: docs/monitoring.md#curveclusternotscraped
 - interval: 1m
   input_series:
   - {series: 'up{curve_component="agent"}', values: 1+0x120}
@@ -344,4 +344,4 @@ tests:
     - exp_labels: {severity: warning}
       exp_annotations:
         summary: No Curve operator is the leader.
-        runbook: docs/alerts.md#curveoperatordown
+        runbook: docs/monitoring.md#curveoperatordown

@@ -77,11 +77,11 @@ fn every_alert_has_a_passing_case_and_a_runbook_entry() -> Result<()> {
     manual::run("promtool test rules e2e/monitoring/alerts-test.yaml")?;
     let cases = manual::read("e2e/monitoring/alerts-test.yaml")?;
     let (runbook, reference) =
-        (manual::read("docs/alerts.md")?, manual::read("docs/reference/metrics.md")?);
+        (manual::read("docs/monitoring.md")?, manual::read("docs/reference/metrics.md")?);
     for rule in items(&rules()?["groups"][0]["rules"]) {
         let name = rule["alert"].as_str().context("a name")?;
         ensure!(cases.contains(&format!("alertname: {name}\n")), "{name} has no case");
-        ensure!(runbook.contains(&format!("## {name}\n")), "{name} has no runbook entry");
+        ensure!(runbook.contains(&format!("### {name}\n")), "{name} has no runbook entry");
         for metric in metric_names(rule["expr"].as_str().context("a query")?) {
             ensure!(reference.contains(&format!("| `{metric}` |")), "{name} uses {metric}");
         }
