@@ -1,4 +1,4 @@
-//! Feature levels, and the build that a process reports. `docs/upgrades.md` lists the levels.
+//! Feature levels, and the build that a process reports. `storage-engine/FORMATS.md` lists the levels.
 //!
 //! A new log command, record or stored format needs a new level, and may be used only once the
 //! cluster has reached it: until then, the previous release must be able to read everything.
