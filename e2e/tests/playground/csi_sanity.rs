@@ -188,7 +188,7 @@ fn judge(report: &str, is_block: bool) -> Result<usize> {
     let listed: BTreeSet<String> = own.map(|(_, spec)| spec.to_owned()).collect();
     ensure!(
         skipped == listed,
-        "the {driver} driver's skips differ from csi_sanity_skipped.txt and docs/testing.md\n\
+        "the {driver} driver's skips differ from csi_sanity_skipped.txt\n\
          skipped but not listed: {:#?}\nlisted but not skipped: {:#?}",
         skipped.difference(&listed).collect::<Vec<_>>(),
         listed.difference(&skipped).collect::<Vec<_>>(),

@@ -48,6 +48,7 @@ fn the_conformance_suite_of_libiscsi_passes() -> Result<()> {
     ensure!(summaries.iter().all(|row| row[3] != "0"), "{report}");
     let failed: u32 = summaries.iter().map(|row| row[4].parse::<u32>()).sum::<Result<_, _>>()?;
     // GetLBAStatus.UnmapSingle expects a first descriptor that starts behind the requested sector.
+    // SBC requires that descriptor to contain the sector, and QEMU requires it to start there.
     let disagrees = report.contains("lba offset in first descriptor does not");
     ensure!(!summaries.is_empty() && failed == u32::from(disagrees), "{report}");
     println!("{summaries:?}");

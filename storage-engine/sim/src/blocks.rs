@@ -1,4 +1,8 @@
 //! The course of a run with block volumes.
+//!
+//! Two clients run the `workload`. The fourth chunkserver joins under load, so that splits and replica
+//! moves overlap with the `faults`. After these have healed, every block must be readable and no
+//! copyset degraded.
 
 use std::time::Duration;
 

@@ -1,4 +1,20 @@
 //! Fault injection: which faults occur, when, and how they heal.
+//!
+//! | Fault | Model |
+//! |---|---|
+//! | Process killed | Immediate; the disk keeps all writes |
+//! | Power lost | Any unsynced 4 KiB may survive; connections are not closed |
+//! | Power lost at a vote or split | Right after the vote is sent, or the leader has split |
+//! | Messages delayed | A short partition; TCP delivers afterwards |
+//! | Messages lost | A longer partition, sometimes one-way; its connections fail |
+//! | Answers lost | A server's output is dropped for a moment, then its connections close |
+//! | Write error | One `EIO` |
+//! | Bit rot | One bit, once a WAL mark covers the write; before that it looks like a torn write |
+//! | Read error | A block is unreadable until it is rewritten |
+//! | Wall clock jumped | Up to two hours either way, on one host |
+//!
+//! Clocks always drift as much as leases tolerate, and connections overtake each other. Duplicate
+//! writes, membership changes and Raft snapshots follow from these faults.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -2,6 +2,15 @@
 //!
 //! The servers and clients run production code; time, randomness, network and disks are simulated.
 //! The overrides are process-wide, so each process runs one seed, of `blocks` or of `files`.
+//! `faults` has the fault model, and `invariants` the checks.
+//!
+//! Not simulated:
+//!
+//! * Work during a checkpoint, which is one step. The store's tests crash real threads there.
+//! * Slow-disk detection, because a commit takes no time within its step.
+//! * Draining or wiping a disk with a local volume, and a move whose source stays down.
+//! * The FUSE server, the kernel's caches, ACLs, file system format 0, metadata copies, backups, the
+//!   disk cache and eviction from the shared cache. The playground tests cover these.
 
 mod blocks;
 mod cluster;
