@@ -204,7 +204,7 @@ fn postgres_recovers_from_snapshots_that_were_taken_under_load() -> Result<()> {
     playground.stop()
 }
 
-/// Prints the figures of docs/performance.md. Clones double the tree, which is quicker than `touch`.
+/// Prints the times of snapshots and clones. Clones double the tree, which is quicker than `touch`.
 #[test]
 #[ignore = "long"]
 fn a_snapshot_of_a_million_files_takes_under_two_seconds() -> Result<()> {
