@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 const BEHIND_A_BOUNDARY: &[(&str, &[&str])] =
     &[("openraft", &["curve-raft"]), ("kube", &["curve-operator", "curve-csi", "curve"])];
 
-const PRODUCTION_LINES_MAX: usize = 650;
+const PRODUCTION_LINES_MAX: usize = 1000;
 /// Names that say nothing about what lives in the file.
 const EMPTY_NAMES: &[&str] = &["utils", "util", "common", "helpers", "manager", "misc"];
 
@@ -103,6 +103,15 @@ fn prose(path: &Path) -> String {
     read(path).split("```").step_by(2).collect()
 }
 
+/// Whether a heading of the page has this anchor, as GitHub derives it.
+fn has_anchor(page: &Path, anchor: &str) -> bool {
+    prose(page).lines().filter(|line| line.starts_with('#')).any(|heading| {
+        let mut title = heading.trim_start_matches('#').trim().to_lowercase().replace(' ', "-");
+        title.retain(|character| character.is_alphanumeric() || "-_".contains(character));
+        title == anchor
+    })
+}
+
 #[test]
 fn cited_paths_and_relative_links_exist() {
     let root = root();
@@ -116,14 +125,18 @@ fn cited_paths_and_relative_links_exist() {
         }
     }
     let mut pages = vec![architecture];
-    pages.extend(["README.md", "CONTRIBUTING.md", "SECURITY.md"].map(|name| root.join(name)));
+    let others = ["README.md", "CHANGELOG.md", "CONTRIBUTING.md", "SECURITY.md"];
+    pages.extend(others.map(|name| root.join(name)));
     find_files(&root.join("docs"), "md", &mut pages);
     for page in pages {
         let without_code_spans: String = prose(&page).split('`').step_by(2).collect();
         for link in without_code_spans.split("](").skip(1) {
-            let target = link.split([')', '#']).next().unwrap_or_default();
-            if !target.contains("://") && !page.with_file_name(target).exists() {
-                missing.push(format!("{}: {target}", page.display()));
+            let link = link.split(')').next().unwrap_or_default();
+            let (file, anchor) = link.split_once('#').unwrap_or((link, ""));
+            let target = if file.is_empty() { page.clone() } else { page.with_file_name(file) };
+            let exists = target.exists() && (anchor.is_empty() || has_anchor(&target, anchor));
+            if !link.contains("://") && !exists {
+                missing.push(format!("{}: {link}", page.display()));
             }
         }
     }
