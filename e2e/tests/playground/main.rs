@@ -54,7 +54,6 @@ mod s3_embedded;
 mod s3_options;
 mod scrub;
 mod shared_cache;
-mod short_path;
 mod silent_mount;
 mod small_files;
 mod snapshot;

@@ -25,7 +25,6 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use curve_fs::RequestMemory;
-use curve_wire::rpc::short_path;
 use fuse_abi::linux::{
     FUSE_ASYNC_DIO, FUSE_ASYNC_READ, FUSE_ATOMIC_O_TRUNC, FUSE_AUTO_INVAL_DATA, FUSE_BIG_WRITES,
     FUSE_DO_READDIRPLUS, FUSE_DONT_MASK, FUSE_FLOCK_LOCKS, FUSE_INIT_EXT,
@@ -529,14 +528,7 @@ impl<S: Server> Dispatcher<'_, S> {
         });
         let inline_max = if S::REPLIES_FROM_MEMORY { INLINE_FROM_MEMORY } else { SMALL_REQUEST };
         let is_begun = is_ordered || inline && size <= inline_max;
-        let left = match is_begun {
-            // The programs wait for nothing else, so this thread can wait for the reply itself.
-            true if !S::REPLIES_FROM_MEMORY && waiting.lock().is_empty() => {
-                short_path::allow(&device.file, || poll_once(handler, runtime))
-            }
-            true => poll_once(handler, runtime),
-            false => Some(handler),
-        };
+        let left = if is_begun { poll_once(handler, runtime) } else { Some(handler) };
         let (Some(left), waiting) = (left, waiting.clone()) else { return true };
         waiting.lock().insert(header.unique, interrupted);
         runtime.spawn(async move {

@@ -81,7 +81,6 @@ pub(crate) struct Metrics {
     scrubbed: Counter,
     scrub_walks: Counter,
     held_back: Counter,
-    pub(crate) short_path_reads: Counter,
 }
 
 /// Seconds, from a write on a fast disk to one that waited for an election.
@@ -117,7 +116,6 @@ impl Default for Metrics {
             scrubbed: Counter::default(),
             scrub_walks: Counter::default(),
             held_back: Counter::default(),
-            short_path_reads: Counter::default(),
         }
     }
 }
@@ -167,8 +165,8 @@ impl Metrics {
         registry.register("scrub_walks", help, self.scrub_walks.clone());
         let help = "Requests of heavily loaded volumes delayed for fairness to other volumes";
         registry.register("requests_held_back", help, self.held_back.clone());
-        let help = "Reads that clients on the same node have sent over the short path";
-        registry.register("short_path_reads", help, self.short_path_reads.clone());
+        let help = "Always 0; kept for queries that were written for version 0.3.0";
+        registry.register("short_path_reads", help, Counter::<u64>::default());
         let help = "Blocks whose valid copy on a peer does not match the local checksum";
         registry.register("differing_blocks", help, self.differing.clone());
     }

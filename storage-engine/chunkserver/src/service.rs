@@ -20,7 +20,7 @@ use curve_wire::chunk::{
 use curve_wire::fill::ReserveAccess;
 use curve_wire::follower_read::{KIND_FOLLOWER_READ, KIND_READ_INDEX, Position};
 use curve_wire::frame::Frame;
-use curve_wire::rpc::{Answer, Replier, Request, Service, short_path};
+use curve_wire::rpc::{Replier, Request, Service};
 use curve_wire::with_causes;
 use parking_lot::RwLock;
 use tokio::sync::{Semaphore, oneshot};
@@ -142,19 +142,6 @@ impl Service for BlockService {
             replier.reply(head, payload).await;
         });
     }
-
-    fn on_short_path(&self, Request { principal, frame }: Request) -> Option<Answer> {
-        if ![KIND_READ, KIND_FOLLOWER_READ].contains(&frame.header.kind) {
-            return None;
-        }
-        let inner = self.inner.clone();
-        Some(Box::pin(async move {
-            let (began, copyset) = (Instant::now(), CopysetId(frame.header.group));
-            let data = inner.read(principal, copyset, &frame).await;
-            inner.metrics.short_path_reads.inc();
-            inner.data_reply(Operation::Read, data, began)
-        }))
-    }
 }
 
 impl Inner {
@@ -198,16 +185,6 @@ impl Inner {
                 (Operation::Unknown, Err(ChunkError::BadRequest))
             }
         };
-        self.data_reply(operation, data, began)
-    }
-
-    /// Counts a request that has no payload of its own, and encodes its reply.
-    fn data_reply(
-        &self,
-        operation: Operation,
-        data: Result<Payload, ChunkError>,
-        began: Instant,
-    ) -> (Bytes, Payload) {
         let len = data.as_ref().map_or(0, |data| data.len());
         self.metrics.record(operation, data.as_ref().err(), len as u64, began.elapsed());
         (encode_status(&data), data.unwrap_or_default())
@@ -496,9 +473,6 @@ fn check_follower(group: &GroupHandle, required: Option<Position>) -> Result<(),
 
 async fn read_stored(group: Group, range: ChunkRange) -> Result<Payload, StoreError> {
     let ChunkRange { key, offset, len } = range;
-    if short_path::is_serving() {
-        return group.read_payload(key, offset, len);
-    }
     let (answer, answered) = oneshot::channel();
     let fetched = Box::new(move |fetched| drop(answer.send(fetched)));
     match group.begin_read(key, offset, len, fetched)? {

@@ -12,7 +12,6 @@ mod metrics;
 mod qos;
 mod range_lock;
 mod sequence;
-mod short_paths;
 mod space_wait;
 mod submit;
 mod tenant_throttle;
@@ -213,7 +212,7 @@ impl Volume {
             metrics,
         });
         shared.tenant_throttle.set(shared.session.tenant_rates.as_deref().copied());
-        shared.set_near(*shared.session.near.clone());
+        shared.followers.lock().near = *shared.session.near.clone();
         shared.submitter.ready(Instant::now() + shared.open_timeout()).await?;
         let Session { volume, id, .. } = shared.session;
         let span = tracing::warn_span!(parent: None, "session", %volume, session = %id);

@@ -40,7 +40,7 @@ const WELCOME_SIGNED_LEN: usize = 4 + 1 + 16 + 32;
 const WELCOME_LEN: usize = WELCOME_SIGNED_LEN + 32;
 
 /// The magic and the version.
-pub(crate) type Prefix = [u8; 5];
+type Prefix = [u8; 5];
 
 /// A 32-byte secret, redacted in `Debug` output.
 #[derive(Clone, PartialEq, Eq)]
@@ -258,6 +258,9 @@ pub enum HandshakeError {
     Io(#[from] std::io::Error),
     #[error("the peer does not speak the Curve handshake, version {VERSION}")]
     Protocol,
+    /// The client then reads over its ordinary connection, and asks again after 10 s.
+    #[error("a client of version 0.3.0 asked for a short path, which is no longer supported")]
+    ShortPath,
     #[error("TLS handshake")]
     Tls(#[source] std::io::Error),
     #[error("the cluster requires TLS, which needs Curve 0.3.0, but the connection is plain")]

@@ -99,48 +99,26 @@ fn bind_dual_stack(port: u16) -> io::Result<tokio::net::TcpListener> {
 pub type ReadHalf = Box<dyn AsyncRead + Send + Unpin>;
 pub type WriteHalf = Box<dyn AsyncWrite + Send + Unpin>;
 
-/// A connection, which can be split into two halves that may be used at once.
-pub struct Stream(Transport);
-
-enum Transport {
-    Tcp(tokio::net::TcpStream),
-    Halves(ReadHalf, WriteHalf),
+/// A connection, in two halves that may be used at once.
+pub struct Stream {
+    read: ReadHalf,
+    write: WriteHalf,
 }
 
 impl Stream {
     pub fn new(read: ReadHalf, write: WriteHalf) -> Self {
-        Self(Transport::Halves(read, write))
+        Self { read, write }
     }
 
     pub fn into_split(self) -> (ReadHalf, WriteHalf) {
-        match self.0 {
-            Transport::Tcp(stream) => {
-                let (read, write) = stream.into_split();
-                (Box::new(read), Box::new(write))
-            }
-            Transport::Halves(read, write) => (read, write),
-        }
-    }
-
-    /// Takes the socket away from the runtime. Fails unless this is plain TCP.
-    pub(crate) fn into_socket(self) -> io::Result<std::net::TcpStream> {
-        match self.0 {
-            Transport::Tcp(stream) => stream.into_std(),
-            Transport::Halves(..) => Err(io::ErrorKind::Unsupported.into()),
-        }
-    }
-
-    fn writer(&mut self) -> Pin<&mut (dyn AsyncWrite + Unpin)> {
-        match &mut self.0 {
-            Transport::Tcp(stream) => Pin::new(stream),
-            Transport::Halves(_, write) => Pin::new(write),
-        }
+        (self.read, self.write)
     }
 }
 
 impl From<tokio::net::TcpStream> for Stream {
     fn from(stream: tokio::net::TcpStream) -> Self {
-        Self(Transport::Tcp(stream))
+        let (read, write) = stream.into_split();
+        Self::new(Box::new(read), Box::new(write))
     }
 }
 
@@ -150,10 +128,7 @@ impl AsyncRead for Stream {
         cx: &mut Context<'_>,
         buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        match &mut self.0 {
-            Transport::Tcp(stream) => Pin::new(stream).poll_read(cx, buf),
-            Transport::Halves(read, _) => Pin::new(read).poll_read(cx, buf),
-        }
+        Pin::new(&mut self.read).poll_read(cx, buf)
     }
 }
 
@@ -163,15 +138,15 @@ impl AsyncWrite for Stream {
         cx: &mut Context<'_>,
         buf: &[u8],
     ) -> Poll<io::Result<usize>> {
-        self.writer().poll_write(cx, buf)
+        Pin::new(&mut self.write).poll_write(cx, buf)
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        self.writer().poll_flush(cx)
+        Pin::new(&mut self.write).poll_flush(cx)
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        self.writer().poll_shutdown(cx)
+        Pin::new(&mut self.write).poll_shutdown(cx)
     }
 
     fn poll_write_vectored(
@@ -179,14 +154,11 @@ impl AsyncWrite for Stream {
         cx: &mut Context<'_>,
         bufs: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        self.writer().poll_write_vectored(cx, bufs)
+        Pin::new(&mut self.write).poll_write_vectored(cx, bufs)
     }
 
     fn is_write_vectored(&self) -> bool {
-        match &self.0 {
-            Transport::Tcp(stream) => stream.is_write_vectored(),
-            Transport::Halves(_, write) => write.is_write_vectored(),
-        }
+        self.write.is_write_vectored()
     }
 }
 

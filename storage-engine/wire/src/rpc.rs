@@ -5,13 +5,11 @@
 //! once, which is how the loss of a peer is noticed long before any timeout.
 
 mod client;
-mod polled;
 mod server;
-pub mod short_path;
 mod transport;
 
 pub use client::Connection;
-pub use server::{Answer, Replier, Request, Service, serve};
+pub use server::{Replier, Request, Service, serve};
 
 use thiserror::Error;
 

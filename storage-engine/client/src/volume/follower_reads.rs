@@ -29,7 +29,7 @@ const AVOID_FOR: Duration = Duration::from_secs(10);
 
 #[derive(Default)]
 pub(super) struct FollowerReads {
-    near: NearDevices,
+    pub near: NearDevices,
     pub writes: WriteTracker,
     /// Positions that include all writes of earlier sessions.
     first: BTreeMap<CopysetId, Position>,
@@ -64,11 +64,6 @@ impl FollowerReads {
 }
 
 impl Shared {
-    pub(super) fn set_near(&self, near: NearDevices) {
-        self.submitter.short_paths.set_devices(&near.same_host);
-        self.followers.lock().near = near;
-    }
-
     /// `read` is the request for the leader.
     pub(super) async fn read_from_nearest(
         &self,

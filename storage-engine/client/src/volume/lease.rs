@@ -50,7 +50,7 @@ pub(super) async fn renew(shared: &Shared, deadline: Duration) -> Option<Duratio
         Ok(answer) => {
             shared.grow(answer.size);
             shared.session_key.follow(&answer.key);
-            shared.set_near(answer.near.unwrap_or_default());
+            shared.followers.lock().near = answer.near.unwrap_or_default();
             shared.tenant_throttle.set(answer.tenant_rates);
             shared.is_pool_filling.store(answer.is_pool_filling, Ordering::Relaxed);
             shared.metrics.set_claim(answer.claim.as_ref());

@@ -11,16 +11,13 @@ use std::time::Duration;
 use bytes::Bytes;
 use curve_types::{Backoff, ChunkKey, CopysetId, DeviceId, PoolId, ShardRange, chunk_shard};
 use curve_wire::auth::Credentials;
-use curve_wire::chunk::{ChunkError, KIND_READ, decode_reply};
-use curve_wire::follower_read::KIND_FOLLOWER_READ;
-use curve_wire::rpc::short_path;
+use curve_wire::chunk::{ChunkError, decode_reply};
 use parking_lot::Mutex;
 use prometheus_client::metrics::counter::Counter;
 use tokio::time::Instant;
 
 use super::connections::Connections;
 use super::leader_cache::LeaderCache;
-use super::short_paths::ShortPaths;
 use super::termination::Termination;
 use crate::BlockError;
 use crate::jitter::jitter;
@@ -53,7 +50,6 @@ pub(super) struct Submitter {
     pool: PoolId,
     topology: Arc<TopologyWatch>,
     connections: Connections,
-    pub short_paths: ShortPaths,
     leaders: Mutex<LeaderCache>,
     retries: Counter,
     /// The number of `Failing` requests.
@@ -105,12 +101,11 @@ impl Submitter {
         credentials: Credentials,
         retries: Counter,
     ) -> Self {
-        let credentials = credentials.with(topology.encryption.clone());
+        let connections = Connections::new(credentials.with(topology.encryption.clone()));
         Self {
             pool,
             topology,
-            connections: Connections::new(credentials.clone()),
-            short_paths: ShortPaths::new(credentials),
+            connections,
             leaders: Mutex::default(),
             retries,
             failing: AtomicU64::new(0),
@@ -297,14 +292,6 @@ impl Submitter {
             |error: &dyn std::fmt::Display| Verdict::Lost(format!("device {device}: {error}"));
         let map = self.topology.current();
         let address = map.address(device).ok_or_else(|| unsent("address unknown".into()))?;
-        if short_path::is_allowed() && [KIND_READ, KIND_FOLLOWER_READ].contains(&request.kind) {
-            let (to, head) = ((device, address), request.head.clone());
-            // Boxed, because it would enlarge the future of every request.
-            let call = Box::pin(self.short_paths.call(to, (request.kind, route.copyset.0), head));
-            if let Some(frame) = call.await {
-                return decode_reply(&frame.body).map_err(|error| lost(&error));
-            }
-        }
         let connection = match self.connections.get(device, address).await {
             Ok(connection) => connection,
             Err(why) => {

@@ -113,34 +113,27 @@ impl Drop for Connection {
     }
 }
 
-pub(super) async fn connect(address: &str) -> Result<net::Stream, RpcError> {
-    let connected = tokio::time::timeout(auth::HANDSHAKE_TIMEOUT, net::connect(address)).await;
-    let connected = connected.unwrap_or_else(|_| Err(std::io::ErrorKind::TimedOut.into()));
-    connected.map_err(|source| RpcError::Connect { address: address.to_owned(), source })
-}
-
-pub(super) async fn authenticate(
-    mut stream: net::Stream,
+async fn dial(
+    address: &str,
     credentials: &Credentials,
     expected: DeviceId,
     is_tls: bool,
-) -> Result<net::Stream, HandshakeError> {
-    let mut binding = Vec::new();
-    if is_tls {
-        let tls = Box::pin(credentials.encryption.connect(stream)).await;
-        let (tls, exported) = tls.map_err(HandshakeError::Tls)?;
-        (stream, binding) = (tls, exported.to_vec());
-    }
-    auth::connect(&mut stream, credentials, expected, &binding).await?;
-    Ok(stream)
-}
-
-/// Limits the time of a handshake with `address`.
-pub(super) async fn in_time<T>(
-    address: &str,
-    handshake: impl Future<Output = Result<T, HandshakeError>>,
-) -> Result<T, RpcError> {
-    let shaken = tokio::time::timeout(auth::HANDSHAKE_TIMEOUT, handshake).await;
+) -> Result<net::Stream, RpcError> {
+    let connected = tokio::time::timeout(auth::HANDSHAKE_TIMEOUT, net::connect(address)).await;
+    let connected = connected.unwrap_or_else(|_| Err(std::io::ErrorKind::TimedOut.into()));
+    let connect_error = |source| RpcError::Connect { address: address.to_owned(), source };
+    let mut stream = connected.map_err(connect_error)?;
+    let steps = async {
+        let mut binding = Vec::new();
+        if is_tls {
+            let tls = Box::pin(credentials.encryption.connect(stream)).await;
+            let (tls, exported) = tls.map_err(HandshakeError::Tls)?;
+            (stream, binding) = (tls, exported.to_vec());
+        }
+        auth::connect(&mut stream, credentials, expected, &binding).await?;
+        Ok(stream)
+    };
+    let shaken = tokio::time::timeout(auth::HANDSHAKE_TIMEOUT, steps).await;
     let shaken = shaken.unwrap_or(Err(HandshakeError::Timeout));
     shaken.map_err(|source| RpcError::Handshake { address: address.to_owned(), source })
 }
@@ -155,8 +148,7 @@ impl Connection {
         let mut is_tls = credentials.uses_tls();
         let key = credentials.key.get();
         loop {
-            let handshake = authenticate(connect(address).await?, credentials, expected, is_tls);
-            match in_time(address, handshake).await {
+            match dial(address, credentials, expected, is_tls).await {
                 Err(RpcError::Handshake { source: HandshakeError::TlsRequired, .. }) if !is_tls => {
                     is_tls = true;
                 }

@@ -6,14 +6,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use curve_types::{DeviceId, Payload};
-use futures::future::BoxFuture;
 use tokio::io::AsyncReadExt;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 
-use super::polled::PolledSocket;
+use super::IN_FLIGHT_MAX;
 use super::transport::{FrameReader, Outgoing, WRITE_QUEUE, write_frames};
-use super::{IN_FLIGHT_MAX, short_path};
-use crate::auth::{self, HandshakeError, Key, Prefix, Principal, SharedKey};
+use crate::auth::{self, HandshakeError, Key, Principal, SharedKey};
 use crate::encryption::{Encryption, TLS_FIRST_BYTE};
 use crate::frame::{Direction, Frame};
 use crate::net::{Listener, Stream};
@@ -27,6 +25,8 @@ const HANDSHAKES_MAX: usize = 128;
 /// How long a connection outlives the key that authenticated it. Its caller replaces it once it has
 /// the new key, which kubelet may take two minutes to give to an MDS.
 const OLD_KEY_GRACE: Duration = Duration::from_secs(300);
+/// The first bytes of a kind of connection that only version 0.3.0 has.
+const SHORT_PATH_PREFIX: [u8; 5] = *b"CRVS\x01";
 
 /// A request and its authenticated sender.
 pub struct Request {
@@ -60,9 +60,6 @@ impl Replier {
     }
 }
 
-/// The head and the payload of a reply.
-pub type Answer = BoxFuture<'static, (Bytes, Payload)>;
-
 /// A request handler.
 pub trait Service: Send + Sync + 'static {
     /// Called in the order of arrival on each connection and must not block: work that waits goes
@@ -71,11 +68,6 @@ pub trait Service: Send + Sync + 'static {
 
     /// Called for each authenticated connection, before its first request.
     fn on_connection(&self) {}
-
-    /// Called on the thread of a [`short_path`]. `None` closes that connection.
-    fn on_short_path(&self, _request: Request) -> Option<Answer> {
-        None
-    }
 }
 
 /// Serves `listener` until the future is dropped.
@@ -88,31 +80,24 @@ pub async fn serve<S: Service>(
 ) {
     let peer_key: SharedKey = peer_key.into();
     let handshakes = Arc::new(Semaphore::new(HANDSHAKES_MAX));
-    let threads = Arc::new(Semaphore::new(short_path::THREADS_MAX));
     let mut connections = tokio::task::JoinSet::new();
     loop {
         while connections.try_join_next().is_some() {}
         let permit = handshakes.clone().acquire_owned().await.expect("never closed");
         let (stream, address) = listener.accept().await;
         let (peer_key, service) = (peer_key.clone(), service.clone());
-        let (encryption, threads) = (encryption.clone(), threads.clone());
+        let encryption = encryption.clone();
         connections.spawn(async move {
             let key = peer_key.get();
             let steps = Box::pin(handshake(stream, device, &key, &encryption));
             let shaken = tokio::time::timeout(auth::HANDSHAKE_TIMEOUT, steps).await;
             drop(permit);
             match shaken.unwrap_or(Err(HandshakeError::Timeout)) {
-                Ok((Accepted { stream, principal, is_tls, agent }, polled)) => {
+                Ok(Accepted { stream, principal, is_tls, agent }) => {
                     service.on_connection();
                     // It has a task of its own, so that no request pays for the other waits.
                     let mut task = tokio::task::JoinSet::new();
-                    match polled.map(|socket| (socket, threads.try_acquire_owned())) {
-                        None => task.spawn(serve_connection(stream, address, principal, service)),
-                        Some((socket, Ok(thread))) => {
-                            task.spawn(short_path::serve((socket, stream), principal, service, thread))
-                        }
-                        Some((_, Err(_))) => return,
-                    };
+                    task.spawn(serve_connection(stream, address, principal, service));
                     let _counted = (!is_tls).then(|| encryption.count_plain());
                     tokio::select! {
                         biased;
@@ -121,6 +106,9 @@ pub async fn serve<S: Service>(
                         () = encryption.revokes(agent) => {}
                         _ = task.join_next() => {}
                     }
+                }
+                Err(error @ HandshakeError::ShortPath) => {
+                    tracing::debug!(%address, %error, "closing connection");
                 }
                 Err(error) => {
                     let error = with_causes(&error);
@@ -138,33 +126,16 @@ struct Accepted {
     agent: Option<Agent>,
 }
 
-/// Also returns the socket if the connection is a short path.
 async fn handshake(
     mut stream: Stream,
     device: DeviceId,
     peer_key: &Key,
     encryption: &Encryption,
-) -> Result<(Accepted, Option<PolledSocket>), HandshakeError> {
-    let prefix = auth::read_prefix(&mut stream).await?;
-    if prefix != short_path::PREFIX {
-        return Ok((accept((stream, prefix), device, peer_key, encryption).await?, None));
-    }
-    let socket = PolledSocket::new(stream)?;
-    let steps = async {
-        let mut stream = socket.stream();
-        let prefix = auth::read_prefix(&mut stream).await?;
-        accept((stream, prefix), device, peer_key, encryption).await
-    };
-    let accepted = socket.run(steps).await??;
-    Ok((accepted, Some(socket)))
-}
-
-async fn accept(
-    (mut stream, prefix): (Stream, Prefix),
-    device: DeviceId,
-    peer_key: &Key,
-    encryption: &Encryption,
 ) -> Result<Accepted, HandshakeError> {
+    let prefix = auth::read_prefix(&mut stream).await?;
+    if prefix == SHORT_PATH_PREFIX {
+        return Err(HandshakeError::ShortPath);
+    }
     if prefix[0] == TLS_FIRST_BYTE {
         let (read, write) = stream.into_split();
         let whole = Stream::new(Box::new(std::io::Cursor::new(prefix).chain(read)), write);

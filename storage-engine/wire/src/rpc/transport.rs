@@ -35,7 +35,7 @@ pub(super) struct Outgoing {
 }
 
 impl Outgoing {
-    pub(super) fn header(&self) -> [u8; HEADER_LEN] {
+    fn header(&self) -> [u8; HEADER_LEN] {
         Header {
             direction: self.direction,
             kind: self.kind,
