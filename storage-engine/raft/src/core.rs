@@ -34,7 +34,7 @@ use crate::peers::{Lane, Peers};
 use crate::quorum_ack::QuorumAcks;
 use crate::rate_limit::RateLimiters;
 use crate::replica::{Replica, SnapshotData};
-use crate::snapshot::{Destination, Filling, Receiver, Target};
+use crate::snapshot::{Destination, Receiver, Target};
 use crate::types::{LeaderId, LogId, Membership, NodeId, StoredMembership, Types, Vote, log_id};
 use crate::vote_guard::VoteGuard;
 use crate::wal_admission::WalAdmission;
@@ -112,8 +112,6 @@ pub(crate) struct GroupCore {
     pub installs: Arc<InstallGate>,
     pub inbox: mpsc::Sender<Delivery>,
     pub snapshots: Receiver,
-    /// The pinned state from which this replica fills in snapshot manifests for its peers.
-    pub filling: tokio::sync::Mutex<Option<Filling>>,
     pub leadership: watch::Sender<Leadership>,
     /// Set if the replica is known never to have had a log. It has then forgotten no acknowledged
     /// entry, and may vote while blank.
@@ -357,10 +355,6 @@ pub(crate) fn elapsed(
 impl Target for GroupCore {
     fn id(&self) -> CopysetId {
         self.id
-    }
-
-    fn peers(&self) -> &Peers {
-        &self.shared.peers
     }
 
     fn begin_install(&self) -> Result<Destination, String> {

@@ -7,9 +7,9 @@ use curve_types::BlockSums;
 use crate::codec::comparison::{CompareLog, LogSummary};
 use crate::codec::history::{Excerpt, HistoryRequest};
 use crate::codec::message::{
-    FillHead, Filled, PartHead, Probe, SnapshotHead, decode_append, decode_append_reply,
-    decode_transfer, decode_vote, decode_vote_reply, encode_append, encode_append_reply,
-    encode_transfer, encode_vote, encode_vote_reply, read_reply,
+    PartHead, Probe, SnapshotHead, decode_append, decode_append_reply, decode_transfer,
+    decode_vote, decode_vote_reply, encode_append, encode_append_reply, encode_transfer,
+    encode_vote, encode_vote_reply, read_reply,
 };
 use crate::codec::{Malformed, Reader};
 use crate::types::AppendRequest;
@@ -28,8 +28,6 @@ pub fn message(kind: u8, body: Bytes) {
         5 => stable(body, Probe::decode, |probe| probe.encode()),
         6 => stable(body, SnapshotHead::decode, |head| head.encode()),
         7 => stable(body, PartHead::decode, |(head, part)| [head.encode(), part].concat().into()),
-        8 => stable(body, FillHead::decode, |(head, part)| [head.encode(), part].concat().into()),
-        9 => stable(body, reply(Filled::decode), |filled| filled.encode()),
         10 => stable(body, CompareLog::decode, |request| request.encode()),
         11 => stable(body, reply(LogSummary::decode), |summary| summary.encode()),
         12 => stable(body, HistoryRequest::decode, |request| request.encode()),

@@ -504,7 +504,6 @@ impl Host {
             installs,
             inbox,
             snapshots: Receiver::default(),
-            filling: tokio::sync::Mutex::default(),
             leadership: watch::Sender::new(Leadership::default()),
             may_vote_blank: AtomicBool::new(false),
             transfer_term: network.transfer_term,

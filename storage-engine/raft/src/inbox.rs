@@ -52,7 +52,6 @@ impl GroupCore {
                 self.snapshots.on_frame(self, &self.shared.metrics, from, frame, replier);
                 Ok(())
             }
-            message::SNAPSHOT_FILL => self.on_fill(from, frame, replier),
             message::VOTE | message::PRE_VOTE => self.on_vote(from, frame, replier),
             message::TRANSFER => self.on_transfer(from, frame, replier),
             message::PROBE => self.on_probe(from, frame, replier),

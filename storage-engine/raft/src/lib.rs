@@ -47,8 +47,7 @@ pub use blocking::{block_in_place, in_thread};
 pub use group::{ChangeError, GroupHandle, Leadership, ProposeError, ReadError, TransferError};
 pub use host::{HostError, RaftHost, WeakHost};
 pub use machine::{
-    Answer, NoParts, Part, PartManifest, RepairFuture, SnapshotSink, SnapshotSource, Split,
-    StateMachine,
+    Answer, NoParts, RepairFuture, SnapshotSink, SnapshotSource, Split, StateMachine,
 };
 pub use options::{Factory, GroupReport, HostOptions, ReadPolicy, Resolve, Timing};
 pub use peers::DialError;

@@ -115,40 +115,7 @@ pub trait SnapshotSource: Send + 'static {
         let _ = receiver;
         Box::pin(std::future::ready(Err(error)))
     }
-
-    /// Like `next`, but may return a manifest, whose blocks another replica supplies. The filled-in
-    /// part is at most 1 MiB. The default never returns a manifest.
-    fn next_manifest(&mut self) -> io::Result<Option<Part>> {
-        Ok(self.next()?.map(Part::Whole))
-    }
-
-    /// Adds to the following parts the blocks that `SnapshotSink::put_filled` reported missing.
-    fn resend(&mut self, missing: Bytes) -> io::Result<()> {
-        let _ = missing;
-        Err(io::ErrorKind::Unsupported.into())
-    }
-
-    /// Fills in a manifest of a snapshot taken at `index`, omitting blocks that have changed since.
-    /// Called on another replica than the sender, whose state is at `index` or later.
-    fn fill(&mut self, manifest: PartManifest, index: u64) -> io::Result<Bytes> {
-        let _ = (manifest, index);
-        Err(io::ErrorKind::Unsupported.into())
-    }
 }
-
-/// A part of a snapshot.
-#[derive(Debug)]
-pub enum Part {
-    Whole(Bytes),
-    /// Sent by reference: the receiver fetches the blocks from another replica, so that all
-    /// replicas contribute to a rebuild in parallel. The sender supplies any block that has changed
-    /// on that replica.
-    Manifest(PartManifest),
-}
-
-/// A snapshot part that lists blocks instead of containing them. The state machine defines the
-/// encoding.
-pub type PartManifest = Bytes;
 
 /// Future returned by `SnapshotSource::repair`.
 pub type RepairFuture<'a> = Pin<Box<dyn Future<Output = io::Result<()>> + Send + 'a>>;
@@ -168,15 +135,10 @@ pub trait SnapshotSink: Send + 'static {
     /// `InvalidData` error, the next snapshot is a full one.
     fn put(&mut self, install: &Install, part: Bytes) -> io::Result<()>;
 
-    /// Like `put`, for a manifest and the blocks that another replica supplied, if it responded.
-    /// Returns the blocks still missing, for `SnapshotSource::resend`.
-    fn put_filled(
-        &mut self,
-        install: &Install,
-        manifest: PartManifest,
-        filled: Option<Bytes>,
-    ) -> io::Result<Bytes> {
-        let _ = (install, manifest, filled);
+    /// Like `put`, for a part that lists its blocks instead of containing them. Only versions up to
+    /// 0.3.0 send such a manifest. Returns the list, and the sender adds those blocks to later parts.
+    fn put_manifest(&mut self, install: &Install, manifest: Bytes) -> io::Result<Bytes> {
+        let _ = (install, manifest);
         Err(io::Error::new(io::ErrorKind::InvalidData, "unexpected snapshot part manifest"))
     }
 

@@ -304,7 +304,6 @@ impl RaftNetworkV2<Types> for Network {
             (vote, snapshot.meta, history),
             (state, parts),
             &self.shared.catch_ups,
-            &self.shared.acks,
         );
         let attempt = async {
             let error = match send.await {

@@ -41,11 +41,6 @@ impl QuorumAcks {
         self.0.subscribe()
     }
 
-    /// The send time of the latest message that `peer` has acknowledged.
-    pub fn by_peer(&self, peer: NodeId) -> Option<Instant> {
-        self.0.borrow().sent.get(&peer).copied()
-    }
-
     /// The latest time after which a majority of every voter set has acknowledged `me` as the
     /// leader of `term`.
     pub fn by_quorum(

@@ -303,12 +303,6 @@ impl Replica {
         Ok(Some(Snapshot { meta, snapshot }))
     }
 
-    /// Pins the current state, for filling in snapshot manifests.
-    pub fn parts(&self) -> io::Result<Box<dyn SnapshotSource>> {
-        let view = self.group.view().map_err(io::Error::other)?;
-        Ok(self.lock().machine.snapshot(view))
-    }
-
     /// Called by the store as soon as an install is durable. The chunks are already replaced.
     fn switched(&self, meta: &SnapshotMeta, history: History, state: Bytes) -> io::Result<()> {
         let mut applied = self.lock();

@@ -3,11 +3,7 @@
 //! parts in flight and a sender-side rate limit. A receiver that has state reports its applied
 //! index and gets an incremental snapshot. The receiver keeps what an interrupted transfer has
 //! delivered, and the next transfer sends only what is missing or has changed since.
-//!
-//! Some parts are sent as manifests, whose blocks the receiver fetches from another replica
-//! (`fill`), so that all replicas supply data in parallel. The sender supplies any missing blocks.
 
-mod fill;
 mod incoming;
 mod receive;
 mod send;
@@ -17,7 +13,6 @@ use std::time::Duration;
 use bytes::Bytes;
 use curve_wire::rpc::Replier;
 
-pub(crate) use self::fill::Filling;
 pub(crate) use self::incoming::Destination;
 pub(crate) use self::receive::{Receiver, Target};
 pub(crate) use self::send::Sender;
@@ -31,8 +26,6 @@ const SILENCE_MAX: Duration = Duration::from_secs(30);
 /// The wait for the reply to the finish. An install takes time in proportion to the changes, and a
 /// broken connection ends the wait earlier.
 const INSTALL_MAX: Duration = Duration::from_secs(1800);
-/// The minimum time for which a transfer does not use a replica that has failed to fill in a part.
-const FILLER_PAUSE_MIN: Duration = Duration::from_secs(5);
 
 /// Sends a refusal in the background.
 pub(crate) fn refuse(replier: Replier, refusal: Refusal) {

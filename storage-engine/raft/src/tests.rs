@@ -6,7 +6,6 @@ mod conformance;
 mod corruption;
 mod divergence;
 mod failure;
-mod fillers;
 mod full_wal;
 mod measure;
 mod membership;

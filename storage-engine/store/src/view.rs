@@ -8,7 +8,6 @@ use curve_types::{BLOCK_SIZE, BLOCKS_PER_CHUNK, CHUNK_SIZE, ChunkKey};
 
 use crate::chunk::{Chunk, Location};
 use crate::chunk_map::{ChunkMap, PageKey};
-use crate::codec::crc32c;
 use crate::space::{Pin, Space, location, locations, read_locations};
 use crate::store::Owner;
 use crate::table::Written;
@@ -166,19 +165,6 @@ impl ChunkView {
         let chunk = chunk.as_ref().map(Chunk::open).transpose()?;
         let written = |block: u32| chunk.as_ref()?.written(block as u16);
         Ok(blocks.map(|block| written(block).unwrap_or(Written::UNKNOWN)).collect())
-    }
-
-    /// The CRC32C of each block in a run from `delta`; unspecified for a lost block.
-    pub fn checksums(&self, key: ChunkKey, blocks: Range<u32>) -> Result<Vec<u32>, StoreError> {
-        let (offset, len) =
-            (blocks.start * BLOCK_SIZE as u32, blocks.len() as u32 * BLOCK_SIZE as u32);
-        let locations = self.chunk(key)?.map(|chunk| locations(&chunk, offset, len)).transpose()?;
-        let checksum = |location: Location| match location {
-            Location::Memory(bytes) => crc32c(&bytes),
-            Location::Device(addr) | Location::Lost(addr) => addr.crc,
-            Location::Hole => 0,
-        };
-        Ok(locations.unwrap_or_default().into_iter().map(checksum).collect())
     }
 
     pub(crate) fn location(&self, key: ChunkKey, index: u16) -> Result<Location, StoreError> {

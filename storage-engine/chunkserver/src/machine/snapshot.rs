@@ -8,5 +8,5 @@ mod send;
 
 pub(super) use self::receive::Receiver;
 #[cfg(test)]
-pub(super) use self::records::decode;
+pub(super) use self::records::{decode, to_manifest};
 pub(super) use self::send::Sender;

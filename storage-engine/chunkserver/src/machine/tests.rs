@@ -7,7 +7,6 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::sync::mpsc;
 
-use curve_raft::Part;
 use curve_store::{
     ChunkHead, CopyOf, FormatOptions, Group, SimDisk, Store, StoreOptions, Written, format,
 };
@@ -513,17 +512,6 @@ fn any_command() -> impl Strategy<Value = Command> {
 /// Transfers a Raft snapshot; `since` is the receiver's claimed applied index. Returns the bytes
 /// sent.
 fn transfer(from: &Rig, to: &mut Rig, since: Option<u64>) -> io::Result<usize> {
-    transfer_with(from, to, since, None).map(|(sent, _)| sent)
-}
-
-/// As `transfer`, with a third replica, possibly further ahead, that fills in part manifests.
-/// Returns the bytes sent by `from` and by `third`.
-fn transfer_with(
-    from: &Rig,
-    to: &mut Rig,
-    since: Option<u64>,
-    third: Option<&Rig>,
-) -> io::Result<(usize, usize)> {
     let view = from.group.view().expect("view");
     let mut source = from.machine.snapshot(view);
     if let Some(since) = since {
@@ -531,38 +519,11 @@ fn transfer_with(
     }
     let mut sink = to.machine.begin_install();
     let install = to.group.begin_install().expect("install");
-    let mut sent = (0, 0);
-    let mut filler = third.map(|third| third.machine.snapshot(third.group.view().expect("view")));
-    loop {
-        // Drop the first reply, as if the third replica were not reachable yet.
-        let is_first = sent == (0, 0);
-        let mut is_over = true;
-        let next = if filler.is_some() { source.next_manifest()? } else { None };
-        match (next, &mut filler) {
-            (Some(Part::Manifest(manifest)), Some(filler)) => {
-                is_over = false;
-                sent.0 += manifest.len();
-                let filled = filler.fill(manifest.clone(), from.index)?;
-                assert!(filled.len() <= 1 << 20);
-                sent.1 += filled.len();
-                let missing = sink.put_filled(&install, manifest, (!is_first).then_some(filled))?;
-                source.resend(missing)?;
-            }
-            (Some(Part::Whole(part) | Part::Manifest(part)), _) => {
-                is_over = false;
-                sink.put(&install, part)?;
-            }
-            (None, _) => {}
-        }
-        if let Some(part) = source.next().expect("read") {
-            is_over = false;
-            assert!(part.len() <= 1 << 20);
-            sent.0 += part.len();
-            sink.put(&install, part)?;
-        }
-        if is_over {
-            break;
-        }
+    let mut sent = 0;
+    while let Some(part) = source.next().expect("read") {
+        assert!(part.len() <= 1 << 20);
+        sent += part.len();
+        sink.put(&install, part)?;
     }
     commit(from, to, install);
     Ok(sent)
@@ -623,45 +584,28 @@ fn a_lagging_replica_gets_an_incremental_snapshot() {
 }
 
 #[test]
-fn replicas_share_the_work_of_a_rebuild() {
-    let (mut rig, mut third) = (Rig::new(), Rig::new());
-    for seq in 0..1500 {
-        let command = write_block(seq, seq as u32 % 3, seq as u32 / 3);
-        for replica in [&mut rig, &mut third] {
-            replica.run(&command).expect("accepted");
-        }
+fn a_manifest_of_0_3_0_is_answered_with_all_of_its_blocks_as_missing() {
+    let (mut rig, mut new) = (Rig::new(), Rig::new());
+    for seq in 0..600 {
+        rig.run(&write_block(seq, seq as u32 % 3, seq as u32 / 3)).expect("accepted");
     }
-    // The third replica has overwritten these blocks, so it cannot supply them.
-    for block in 300..310 {
-        third.run(&write_block(9999, 2, block)).expect("accepted");
+    let mut source = rig.machine.snapshot(rig.group.view().expect("view"));
+    let mut sink = new.machine.begin_install();
+    let install = new.group.begin_install().expect("install");
+    let mut resent = Vec::new();
+    while let Some(part) = source.next().expect("read") {
+        let [manifest, references, blocks] = snapshot::to_manifest(part);
+        assert_eq!(sink.put_manifest(&install, manifest).expect("valid"), references);
+        resent.push(blocks);
     }
-    let mut new = Rig::new();
-    let sent = transfer_with(&rig, &mut new, None, Some(&third)).expect("whole");
+    assert!(resent.concat().len() > 600 * 4096);
+    resent.into_iter().for_each(|blocks| sink.put(&install, blocks).expect("valid"));
+    commit(&rig, &mut new, install);
     assert_eq!(new.history(), rig.history());
     for index in 0..3 {
-        let read = |rig: &Rig| rig.group.read(key(1, index), 0, 500 * 4096).expect("read");
+        let read = |rig: &Rig| rig.group.read(key(1, index), 0, 200 * 4096).expect("read");
         assert_eq!(read(&new), read(&rig), "chunk {index}");
     }
-    assert!(sent.0 < 4 << 20 && sent.1 > 2 << 20, "{sent:?} bytes of 6 MB");
-
-    // Blocks with a wrong checksum and malformed data are not installed.
-    let mut source = rig.machine.snapshot(rig.group.view().expect("view"));
-    let manifest = source.next_manifest().expect("read");
-    let Some(Part::Manifest(manifest)) = manifest else { panic!("{manifest:?}") };
-    let mut filler = third.machine.snapshot(third.group.view().expect("view"));
-    let filled = filler.fill(manifest.clone(), rig.index).expect("read");
-    let mut flipped = filled.to_vec();
-    *flipped.last_mut().expect("some bytes") ^= 1;
-    let put = |filled: Vec<u8>| {
-        let install = new.group.begin_install().expect("install");
-        let put =
-            new.machine.begin_install().put_filled(&install, manifest.clone(), Some(filled.into()));
-        put.expect("the sender has it").len()
-    };
-    assert_eq!(put(filled.to_vec()), 0);
-    let all = put(Vec::new());
-    assert!(all > 0 && (1..=all).contains(&put(flipped)));
-    assert_eq!(put(b"nonsense".to_vec()), all);
 }
 
 /// The receiver times out after 30 s of silence, and each corrupt block can take 10 s to repair.
@@ -691,7 +635,6 @@ proptest! {
         before in prop::collection::vec(any_command(), 1..40),
         after in prop::collection::vec(any_command(), 0..20),
         common in any::<prop::sample::Index>(),
-        ahead in any::<Option<prop::sample::Index>>(),
         restarts in any::<[bool; 3]>(),
     ) {
         let restart = |rig: Rig, n: usize| if restarts[n] { rig.reopened() } else { rig };
@@ -706,14 +649,7 @@ proptest! {
         }
         let since = (common > 0).then_some(other.index);
         (rig, other) = (restart(rig, 0), restart(other, 1));
-        let third = ahead.map(|ahead| {
-            let mut third = Rig::new();
-            for command in before.iter().chain(&after[..ahead.index(after.len() + 1)]) {
-                let _ = third.run(command);
-            }
-            third
-        });
-        transfer_with(&rig, &mut other, since, third.as_ref()).expect("fits");
+        transfer(&rig, &mut other, since).expect("fits");
         other = restart(other, 2);
         prop_assert_eq!(rig.history(), other.history());
         for command in &after {

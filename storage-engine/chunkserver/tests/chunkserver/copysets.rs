@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
 use curve_client::pattern::{self, Ledger};
 use curve_client::{BlockDevice, BlockError, Volume};
@@ -665,26 +665,21 @@ async fn a_rebuild_has_little_effect_on_client_latency() -> Result<()> {
         anyhow::Ok((latencies[latencies.len() / 2], latencies[latencies.len() * 99 / 100]))
     };
     let alone = client(&|| Ok(true)).await?;
-    let value_of = |node: usize, name: &str| {
-        let metrics = rig.metrics(node)?;
+    let value = |name: &str| {
+        let metrics = rig.metrics(filled)?;
         let found =
             metrics.split_once(&format!("\ncurve_raft_{name}_total ")).context("counted")?;
         anyhow::Ok(found.1.lines().next().context("a value")?.parse::<u64>()?)
     };
-    let value = |name: &str| value_of(filled, name);
     let began = Instant::now();
     rig.refill(filled, copyset).await?;
     let beside = client(&|| Ok(value("snapshots_installed")? > 0)).await?;
     let (took, received) = (began.elapsed(), value("snapshot_received_bytes")?);
     println!("median and 99 %: {alone:?} alone, {beside:?} beside {received} bytes in {took:?}");
-    // About half of the volume's chunks, at a steady rate of at most 100 MiB/s per sender.
+    // About half of the volume's chunks, at a steady rate of at most 100 MiB/s.
     ensure!(received > FILLED / 2, "{received} bytes");
     let rate = received as f64 / took.as_secs_f64() / (1 << 20) as f64;
-    ensure!((4.0..280.0).contains(&rate), "{rate} MiB/s");
-    for other in (0..3).filter(|node| *node != filled) {
-        let sent = value_of(other, "snapshot_sent_bytes")?;
-        ensure!(sent > received / 4, "{sent} bytes of {received} from node {other}");
-    }
+    ensure!((4.0..140.0).contains(&rate), "{rate} MiB/s");
     let bound = (alone.0 * 8).max(Duration::from_millis(25));
     ensure!(beside.0 < bound, "{beside:?} instead of {alone:?}");
 
@@ -697,46 +692,10 @@ async fn a_rebuild_has_little_effect_on_client_latency() -> Result<()> {
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
     let (took, received) = (began.elapsed(), value("snapshot_received_bytes")? - received);
-    // Each of the two senders sends its first part without delay.
-    let least = Duration::from_secs_f64((received - (2 << 20)) as f64 / f64::from(64 << 20));
+    // The first parts are sent without delay.
+    let least = Duration::from_secs_f64((received - (2 << 20)) as f64 / f64::from(32 << 20));
     ensure!(received > FILLED / 2 && took > least, "{received} bytes in {took:?}");
     Ok(())
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_rebuild_survives_the_loss_of_an_assisting_follower() -> Result<()> {
-    const FILLED: usize = 32 << 20;
-    let mut rig = Rig::start(DEVICE).await?;
-    let volume = rig.open(&rig.session(VolumeId::random(), SIZE)?).await?;
-    for at in (0..FILLED).step_by(1 << 20) {
-        volume.write(at as u64, Bytes::from(vec![(at >> 20) as u8; 1 << 20])).await?;
-    }
-    let chunks = (0..FILLED as u64 / CHUNK_SIZE)
-        .map(|index| ChunkKey { volume: volume.session().volume, index: ChunkIndex(index as u32) });
-    let copyset = copyset_of(chunks.clone().next().context("a chunk")?);
-    let chunks: Vec<_> = chunks.filter(|key| copyset_of(*key) == copyset).collect();
-    let leader = rig.leader(copyset).await?;
-    let (fresh, other) = ((leader + 1) % 3, (leader + 2) % 3);
-    let stored = |rig: &Rig, node| -> Result<Vec<Bytes>> {
-        chunks.iter().map(|key| rig.stored(node, *key, CHUNK_SIZE as usize)).collect()
-    };
-    let expected = stored(&rig, leader)?;
-    let sent = |metrics: &str| {
-        let (_, sent) = metrics.split_once("\ncurve_raft_snapshot_sent_bytes_total ")?;
-        sent.lines().next()?.parse::<u64>().ok()
-    };
-    let before = sent(&rig.metrics(other)?);
-    rig.limit_recovery(4 << 20)?;
-    rig.refill(fresh, copyset).await?;
-    until(&rig, other, |metrics| sent(metrics) > before).await?;
-    rig.power_off(other).await?;
-    for _ in 0..1500 {
-        if stored(&rig, fresh).is_ok_and(|stored| stored == expected) {
-            return Ok(());
-        }
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
-    bail!("the new replica is not filled")
 }
 
 /// Waits until a node's metrics satisfy `wanted`.

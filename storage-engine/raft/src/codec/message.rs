@@ -28,7 +28,8 @@ pub(crate) const HISTORY: u16 = 0x0108;
 pub(crate) const SNAPSHOT_BEGIN: u16 = 0x0110;
 pub(crate) const SNAPSHOT_PART: u16 = 0x0111;
 pub(crate) const SNAPSHOT_FINISH: u16 = 0x0112;
-pub(crate) const SNAPSHOT_FILL: u16 = 0x0113;
+// 0x0113 is reserved: versions up to 0.3.0 ask a third replica for the blocks of a manifest with it.
+// When it is refused, they get the blocks from the sender.
 /// `SNAPSHOT_BEGIN` with `Feature::ResumableSnapshots`.
 pub(crate) const SNAPSHOT_RESUME: u16 = 0x0114;
 
@@ -378,7 +379,8 @@ pub(crate) enum Content {
     Chunks,
     /// A piece of the state blob.
     State,
-    /// A `PartManifest`, whose blocks the receiver fetches from the given replica.
+    /// See `SnapshotSink::put_manifest`. The sender names a replica that has the blocks too, which
+    /// the receiver ignores.
     Manifest(DeviceId),
 }
 
@@ -390,9 +392,9 @@ impl PartHead {
         match self.content {
             Content::Chunks => out.put_u8(0),
             Content::State => out.put_u8(1),
-            Content::Manifest(filler) => {
+            Content::Manifest(replica) => {
                 out.put_u8(2);
-                out.put_slice(&filler.to_bytes());
+                out.put_slice(&replica.to_bytes());
             }
         }
         out.freeze()
@@ -415,52 +417,13 @@ impl PartHead {
     }
 }
 
-/// The receiver's reply to a manifest part.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) struct Filled {
-    /// Whether the replica that was to fill in the manifest responded, even if only with some of
-    /// the blocks.
-    pub answered: bool,
-    /// The blocks still missing, as input for `SnapshotSource::resend`.
-    pub missing: Bytes,
-}
-
-impl Filled {
-    pub fn encode(&self) -> Bytes {
-        let mut out = reply();
-        out.put_u8(u8::from(self.answered));
-        out.put_slice(&self.missing);
-        out.freeze()
-    }
-
-    pub fn decode(mut reader: Reader) -> Result<Self, Malformed> {
-        Ok(Self { answered: reader.flag("manifest answered")?, missing: reader.rest() })
-    }
-}
-
-/// Asks a replica for the blocks of the manifest that follows.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct FillHead {
-    /// Log index of the snapshot's last entry.
-    pub index: u64,
-    /// Whether the snapshot is full rather than incremental.
-    pub is_full: bool,
-}
-
-impl FillHead {
-    pub fn encode(&self) -> Bytes {
-        let mut out = BytesMut::with_capacity(9);
-        out.put_u64_le(self.index);
-        out.put_u8(u8::from(self.is_full));
-        out.freeze()
-    }
-
-    pub fn decode(body: Bytes) -> Result<(Self, Bytes), Malformed> {
-        let mut reader = Reader::new(body);
-        let index = reader.u64("snapshot index")?;
-        let is_full = reader.flag("full snapshot flag")?;
-        Ok((Self { index, is_full }, reader.rest()))
-    }
+/// Encodes the reply to a manifest: the replica that it names has not responded, and the blocks in
+/// `missing` must be sent. The sender then pauses its manifests for 5 to 60 s.
+pub(crate) fn encode_missing(missing: &[u8]) -> Bytes {
+    let mut out = reply();
+    out.put_u8(0);
+    out.put_slice(missing);
+    out.freeze()
 }
 
 /// Reply to `SNAPSHOT_BEGIN`: the receiver's vote and, if it accepts an incremental snapshot, its

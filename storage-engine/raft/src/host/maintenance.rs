@@ -99,7 +99,6 @@ async fn run_periodic(host: Weak<Host>, pressure: Arc<Notify>, damaged: mpsc::Se
             permit.send(group.id());
         }
         groups.iter().for_each(finish_joint_change);
-        groups.iter().for_each(|core| core.end_filling());
         groups.iter().for_each(|core| core.snapshots.expire(|| core.replica.applied()));
     }
 }

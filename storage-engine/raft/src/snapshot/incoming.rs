@@ -9,7 +9,7 @@ use curve_store::Install;
 use tokio::time::Instant;
 
 use crate::SnapshotSink;
-use crate::codec::message::{self, Content, Filled, PartHead, SnapshotHead};
+use crate::codec::message::{self, Content, PartHead, SnapshotHead};
 
 /// An interrupted transfer keeps its disk space for this long.
 const RESUMABLE_FOR: Duration = Duration::from_secs(3600);
@@ -68,16 +68,15 @@ impl Incoming {
         Interrupted { destination, is_full, index: head.index(), at: Instant::now() }
     }
 
-    /// Stores a part and returns its length and the reply. For a manifest, `filled` is the other
-    /// replica's response, if any.
-    pub fn put(&mut self, body: Bytes, filled: Option<Bytes>) -> io::Result<(usize, Bytes)> {
+    /// Stores a part and returns its length and the reply.
+    pub fn put(&mut self, body: Bytes) -> io::Result<(usize, Bytes)> {
         let (head, part) = PartHead::decode(body).map_err(io::Error::other)?;
         if head.transfer != self.head.transfer || head.seq != self.seq {
             let what = format!("part {} is out of order or belongs to another transfer", head.seq);
             return Err(io::Error::other(what));
         }
         self.seq += 1;
-        let len = filled.as_ref().unwrap_or(&part).len();
+        let len = part.len();
         let Destination { sink, install, .. } = &mut self.destination;
         match head.content {
             Content::State if self.state.len() + len > self.head.state_len as usize => {
@@ -86,9 +85,7 @@ impl Incoming {
             Content::State => self.state.extend_from_slice(&part),
             Content::Chunks => sink.put(install, part)?,
             Content::Manifest(_) => {
-                let answered = filled.is_some();
-                let missing = sink.put_filled(install, part, filled)?;
-                return Ok((len, Filled { answered, missing }.encode()));
+                return Ok((len, message::encode_missing(&sink.put_manifest(install, part)?)));
             }
         }
         Ok((len, message::encode_done()))

@@ -1,7 +1,6 @@
 //! Receives a snapshot from the leader and installs it.
 
 use std::io;
-use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
@@ -10,28 +9,21 @@ use curve_store::{Install, LogPosition};
 use curve_types::{CopysetId, DeviceId};
 use curve_wire::frame::Frame;
 use curve_wire::rpc::Replier;
-use futures::{StreamExt, stream};
 use parking_lot::Mutex;
 use tokio::sync::mpsc;
-use tokio::task::JoinHandle;
 use tracing::Instrument;
 
-use super::fill::Fillers;
 use super::incoming::{Destination, Incoming, Interrupted};
 use super::{PARTS_IN_FLIGHT, SILENCE_MAX, refuse};
 use crate::blocking::in_thread;
-use crate::codec::message::{
-    self, Content, FillHead, PartHead, Refusal, SnapshotBegun, SnapshotHead,
-};
+use crate::codec::message::{self, Refusal, SnapshotBegun, SnapshotHead};
 use crate::metrics::Metrics;
-use crate::peers::Peers;
 use crate::types::Vote;
 use crate::witness::notify;
 
 /// The replica, as the snapshot receiver sees it.
 pub(crate) trait Target: Send + Sync + 'static {
     fn id(&self) -> CopysetId;
-    fn peers(&self) -> &Peers;
     fn begin_install(&self) -> Result<Destination, String>;
     /// Returns the replica's vote, or `None` if messages from `leader` must be rejected.
     fn admit(&self, leader: &Vote) -> Option<Vote>;
@@ -90,7 +82,7 @@ impl Receiver {
             let span = tracing::info_span!("receive_snapshot", group = %target.id(), %from);
             let task = async move {
                 let opening = FirstRequest { from, head: frame.body, is_resumable, replier };
-                if let Err(error) = receive(&target, &metrics, &progress, opening, inbox).await {
+                if let Err(error) = receive(&*target, &metrics, &progress, opening, inbox).await {
                     tracing::warn!(error, "failed to receive a snapshot");
                 }
             };
@@ -163,7 +155,7 @@ enum Ended {
 
 /// Runs one transfer, from its head to the install. A failed transfer leaves the replica unchanged.
 async fn receive<T: Target>(
-    target: &Arc<T>,
+    target: &T,
     metrics: &Metrics,
     progress: &Progress,
     FirstRequest { from, head, is_resumable, replier }: FirstRequest,
@@ -175,13 +167,13 @@ async fn receive<T: Target>(
         return Ok(());
     }
     interrupted.take_if(|_| !is_resumable);
-    let begun = match admit(&**target, from, head).await {
+    let begun = match admit(target, from, head).await {
         Ok((head, vote)) if vote > head.vote => {
             let stale = SnapshotBegun { vote, base: None, progress: Bytes::new() };
             replier.reply(stale.encode(), Bytes::new()).await;
             return Ok(());
         }
-        Ok(admitted) => begin(&**target, admitted, is_resumable, progress, &mut interrupted).await,
+        Ok(admitted) => begin(target, admitted, is_resumable, progress, &mut interrupted).await,
         Err(error) => Err(error),
     };
     let (incoming, begun) = match begun {
@@ -194,7 +186,7 @@ async fn receive<T: Target>(
     replier.reply(begun.encode(), Bytes::new()).await;
     match receive_parts(target, metrics, progress, incoming, inbox).await {
         Ok((incoming, replier)) => {
-            install(&**target, metrics, incoming, replier).await?;
+            install(target, metrics, incoming, replier).await?;
             progress.needs_full.store(false, Ordering::Relaxed);
             Ok(())
         }
@@ -212,31 +204,14 @@ async fn receive<T: Target>(
 
 /// Returns the complete snapshot, and the replier of its finish.
 async fn receive_parts<T: Target>(
-    target: &Arc<T>,
+    target: &T,
     metrics: &Metrics,
     progress: &Progress,
     mut incoming: Incoming,
-    inbox: mpsc::Receiver<Delivery>,
+    mut inbox: mpsc::Receiver<Delivery>,
 ) -> Result<(Incoming, Replier), Ended> {
-    let head = FillHead { index: incoming.head.index(), is_full: incoming.is_full };
-    let fillers = Arc::new(Fillers::new(target.clone(), head));
-    let deliveries = stream::unfold(inbox, async |mut inbox: mpsc::Receiver<Delivery>| {
-        inbox.recv().await.map(|delivery| (delivery, inbox))
-    });
-    let filled = deliveries.map(|(kind, body, replier)| {
-        let filling = fill(&fillers, kind, &body);
-        async move {
-            let filled = match filling {
-                Some(filling) => filling.await.ok().flatten(),
-                None => None,
-            };
-            (kind, body, filled, replier)
-        }
-    });
-    let mut filled = pin!(filled.buffered(PARTS_IN_FLIGHT));
     let why = loop {
-        let delivered = tokio::time::timeout(SILENCE_MAX, filled.next()).await;
-        let (kind, body, filled, replier) = match delivered {
+        let (kind, body, replier) = match tokio::time::timeout(SILENCE_MAX, inbox.recv()).await {
             Ok(Some(delivery)) => delivery,
             Ok(None) => break "another transfer has begun, or the replica has stopped",
             Err(_) => break "timed out waiting for the sender",
@@ -248,7 +223,7 @@ async fn receive_parts<T: Target>(
         let result;
         (incoming, result) = in_thread(move || {
             let result = match kind {
-                message::SNAPSHOT_PART => incoming.put(body, filled).map(Some),
+                message::SNAPSHOT_PART => incoming.put(body).map(Some),
                 _ => incoming.finish(body).map(|()| None),
             };
             (incoming, result)
@@ -274,22 +249,6 @@ async fn receive_parts<T: Target>(
         }
     };
     Err(Ended::Interrupted(Box::new(incoming), why))
-}
-
-/// If the part is a manifest, starts fetching its blocks while earlier parts are being stored.
-fn fill<T: Target>(
-    fillers: &Arc<Fillers<T>>,
-    kind: u16,
-    body: &Bytes,
-) -> Option<JoinHandle<Option<Bytes>>> {
-    let (head, manifest) = PartHead::decode(body.clone()).ok()?;
-    match head.content {
-        Content::Manifest(filler) if kind == message::SNAPSHOT_PART => {
-            let fillers = fillers.clone();
-            Some(tokio::spawn(async move { fillers.fill(filler, manifest).await }))
-        }
-        _ => None,
-    }
 }
 
 /// Checks the sender of a head, and returns the head with this replica's vote.

@@ -22,7 +22,7 @@ use tokio::task::{AbortHandle, JoinHandle, JoinSet};
 use tokio::time::Instant;
 
 use crate::{
-    Answer, Factory, GroupHandle, HostError, HostOptions, Part, ProposeError, RaftHost, ReadPolicy,
+    Answer, Factory, GroupHandle, HostError, HostOptions, ProposeError, RaftHost, ReadPolicy,
     Resolve, SnapshotSink, SnapshotSource, Split, StateMachine, Timing,
 };
 
@@ -198,15 +198,6 @@ impl SnapshotSource for Parts {
         out.put_slice(&self.view.read(key, run).map_err(io::Error::other)?);
         Ok(Some(out.freeze()))
     }
-
-    /// These manifests contain their blocks, so none is ever missing.
-    fn next_manifest(&mut self) -> io::Result<Option<Part>> {
-        Ok(self.next()?.map(Part::Manifest))
-    }
-
-    fn fill(&mut self, manifest: Bytes, _index: u64) -> io::Result<Bytes> {
-        Ok(manifest)
-    }
 }
 
 struct Blocks(Arc<PartGate>);
@@ -222,16 +213,6 @@ impl SnapshotSink for Blocks {
         let key = ChunkKey { volume: VolumeId::from_bytes(volume), index };
         let written = vec![Written::UNKNOWN; part.len() / 4096];
         install.put(key, offset, &part, &written).map_err(io::Error::other)
-    }
-
-    fn put_filled(
-        &mut self,
-        install: &Install,
-        manifest: Bytes,
-        filled: Option<Bytes>,
-    ) -> io::Result<Bytes> {
-        self.put(install, filled.unwrap_or(manifest))?;
-        Ok(Bytes::new())
     }
 }
 

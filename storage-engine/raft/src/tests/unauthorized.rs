@@ -21,7 +21,7 @@ const KINDS: [u16; 12] = [
     message::SNAPSHOT_BEGIN,
     message::SNAPSHOT_PART,
     message::SNAPSHOT_FINISH,
-    message::SNAPSHOT_FILL,
+    0x0113,
     0x01ff,
 ];
 

@@ -8,10 +8,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use bytes::{Bytes, BytesMut};
 use curve_raft::SnapshotSink;
 use curve_store::{Install, StoreError, Written};
-use curve_types::{BLOCK_SIZE, ChunkIndex, ChunkKey, VolumeId, crc32c};
+use curve_types::{BLOCK_SIZE, ChunkIndex, ChunkKey, VolumeId};
 
 use super::progress::{NEEDS_SURVEY, Progress};
-use super::records::{BLOCK, Record, decode, invalid, put_reference};
+use super::records::{Record, decode, invalid, put_reference};
 
 #[derive(Default)]
 pub(crate) struct Receiver {
@@ -23,7 +23,7 @@ pub(crate) struct Receiver {
     reached: BTreeMap<VolumeId, ChunkIndex>,
     /// The chunk of the latest header, which may be incomplete.
     open: Option<ChunkKey>,
-    /// Blocks that the sender has yet to resend.
+    /// Blocks that a manifest has listed, and that the sender has yet to send.
     missing: BTreeSet<(ChunkKey, u32)>,
     /// Set from a transfer that ran out of space until a survey has ended or the replica has caught
     /// up otherwise. It outlives the receiver.
@@ -51,38 +51,14 @@ impl SnapshotSink for Receiver {
     }
 
     fn put(&mut self, install: &Install, part: Bytes) -> io::Result<()> {
-        match self.put_records(install, decode(part)?)?.is_empty() {
+        match self.put_records(install, part)?.is_empty() {
             true => Ok(()),
             false => Err(invalid("unexpected block reference in a full snapshot part".to_owned())),
         }
     }
 
-    fn put_filled(
-        &mut self,
-        install: &Install,
-        manifest: Bytes,
-        filled: Option<Bytes>,
-    ) -> io::Result<Bytes> {
-        let mut missing = self.put_records(install, decode(manifest)?)?;
-        // Blocks whose checksum differs from the sender's are ignored and stay missing.
-        for record in filled.and_then(|filled| decode(filled).ok()).unwrap_or_default() {
-            let Record::Blocks { key, offset, written, data } = record else { continue };
-            let first = offset / BLOCK_SIZE as u32;
-            let blocks = (first..).zip(data.chunks(BLOCK));
-            let names = blocks.map(|(block, data)| ((key, block), crc32c(&[data])));
-            let names: Vec<_> = names.collect();
-            if names.iter().all(|(block, sum)| missing.get(block) == Some(sum)) {
-                missing.retain(|block, _| names.iter().all(|(name, _)| name != block));
-                self.missing.retain(|block| names.iter().all(|(name, _)| name != block));
-                self.put_blocks(install, key, offset, &data, &written).map_err(put_error)?;
-            }
-        }
-        let mut names = BytesMut::new();
-        for ((key, block), sum) in missing {
-            self.missing.insert((key, block));
-            put_reference(&mut names, key, block, &[sum]);
-        }
-        Ok(names.freeze())
+    fn put_manifest(&mut self, install: &Install, manifest: Bytes) -> io::Result<Bytes> {
+        self.put_records(install, manifest)
     }
 }
 
@@ -106,14 +82,10 @@ impl Receiver {
         result
     }
 
-    /// Installs the records, and returns the referenced blocks with their checksums.
-    fn put_records(
-        &mut self,
-        install: &Install,
-        records: Vec<Record>,
-    ) -> io::Result<BTreeMap<(ChunkKey, u32), u32>> {
-        let mut referenced = BTreeMap::new();
-        for record in records {
+    /// Installs the records of a part, and returns those that only refer to blocks.
+    fn put_records(&mut self, install: &Install, part: Bytes) -> io::Result<Bytes> {
+        let mut references = BytesMut::new();
+        for record in decode(part)? {
             self.track(&record)?;
             match record {
                 Record::Chunk { key, head } => install.begin_chunk(key, head),
@@ -124,13 +96,14 @@ impl Receiver {
                 }
                 Record::Lost { key, block, written } => install.lose(key, block, written),
                 Record::Reference { key, first, sums } => {
-                    referenced.extend((first..).map(|block| (key, block)).zip(sums));
+                    self.missing.extend((first..).take(sums.len()).map(|block| (key, block)));
+                    put_reference(&mut references, key, first, &sums);
                     Ok(())
                 }
             }
             .map_err(put_error)?;
         }
-        Ok(referenced)
+        Ok(references.freeze())
     }
 
     fn track(&mut self, record: &Record) -> io::Result<()> {

@@ -8,8 +8,8 @@
 //!   base as it is in this snapshot: their bitmap (128) follows.
 //! * 3: data blocks. First block (4), count (4), a `Written` stamp per block (4), data.
 //! * 4: a block that the sender has lost. Block number (4), `Written` stamp (4).
-//! * 5: references to blocks that another replica is to supply; only in part manifests. First block
-//!   (4), count (4), a CRC32C per block (4).
+//! * 5: references to blocks, in the manifests of versions up to 0.3.0. The receiver returns them,
+//!   and the sender then sends the blocks. First block (4), count (4), a CRC32C per block (4).
 //! * 6: unchanged chunks of a volume, from the record's chunk on; only in resumable transfers.
 //!   Checksum (8), with flag 128 base and log index as above, number of further chunks (4), and for
 //!   each of those the distance to its predecessor (varint).
@@ -260,4 +260,26 @@ fn decode_record(part: &mut Bytes) -> io::Result<Record> {
     let copy = take_copy(part, kind)?;
     let shared = if kind & SHARED == 0 { None } else { Some(take_bitmap(part)?) };
     Ok(Record::Chunk { key, head: ChunkHead { changed, keep, copy, shared } })
+}
+
+/// Converts a part to the manifest that version 0.3.0 would send. Also returns the references in
+/// the manifest, and a part with the blocks that they replace.
+#[cfg(test)]
+pub(crate) fn to_manifest(mut part: Bytes) -> [Bytes; 3] {
+    let [mut manifest, mut references, mut blocks] = [const { Vec::<u8>::new() }; 3];
+    while !part.is_empty() {
+        let start = part.clone();
+        let record = decode_record(&mut part).expect("a valid part");
+        let encoded = &start[..start.len() - part.len()];
+        let Record::Blocks { data, .. } = record else {
+            manifest.put_slice(encoded);
+            continue;
+        };
+        let mut reference = [&[REFERENCE], &encoded[1..BLOCKS_HEAD_LEN]].concat();
+        data.chunks(BLOCK).for_each(|block| reference.put_u32_le(curve_types::crc32c(&[block])));
+        manifest.put_slice(&reference);
+        references.put_slice(&reference);
+        blocks.put_slice(encoded);
+    }
+    [manifest, references, blocks].map(Bytes::from)
 }

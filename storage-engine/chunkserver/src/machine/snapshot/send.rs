@@ -1,19 +1,19 @@
-//! Produces the parts of a snapshot, and fills in the manifests of other senders.
+//! Produces the parts of a snapshot.
 
 use std::collections::VecDeque;
 use std::io;
 use std::ops::Range;
 
 use bytes::{Bytes, BytesMut};
-use curve_raft::{Part, RepairFuture, SnapshotSource};
+use curve_raft::{RepairFuture, SnapshotSource};
 use curve_store::{ChunkDelta, ChunkHead, ChunkView, PageKey, StoreError, Written};
 use curve_types::{ChunkKey, DeviceId};
 use curve_wire::chunk::PeerRead;
 
 use super::progress::{NEEDS_SURVEY, Progress};
 use super::records::{
-    BLOCK, BLOCKS_HEAD_LEN, HEAD_LEN_MAX, Record, UNCHANGED_LEN_MAX, decode, invalid, put_blocks,
-    put_head, put_lost, put_reference, put_surveyed, put_unchanged,
+    BLOCK, BLOCKS_HEAD_LEN, HEAD_LEN_MAX, UNCHANGED_LEN_MAX, put_blocks, put_head, put_lost,
+    put_surveyed, put_unchanged,
 };
 use crate::repair::SnapshotRepairer;
 
@@ -30,16 +30,14 @@ pub(crate) struct Sender {
     progress: Option<Progress>,
     /// The first pass over the pages sends no blocks.
     is_surveying: bool,
-    /// The pages that remain, once the first part is made. A replica that only fills in manifests
-    /// needs none.
+    /// The pages that remain, once the first part is made.
     pages: Option<VecDeque<PageKey>>,
     /// The changed chunks that remain of the current page.
     chunks: VecDeque<ChunkKey>,
     /// Runs of blocks that remain to be sent.
     runs: VecDeque<(ChunkKey, Range<u32>)>,
-    /// The part being built, and the bytes that its block references will expand to.
+    /// The part being built.
     part: BytesMut,
-    referenced_len: usize,
     repairer: SnapshotRepairer,
     /// The last unreadable block, and its data if a peer supplied it.
     repaired: Option<(PeerRead, Option<Bytes>)>,
@@ -56,7 +54,6 @@ impl Sender {
             chunks: VecDeque::new(),
             runs: VecDeque::new(),
             part: BytesMut::new(),
-            referenced_len: 0,
             repairer,
             repaired: None,
         }
@@ -87,27 +84,19 @@ impl Sender {
     }
 
     fn has_room(&self, len: usize) -> bool {
-        self.part.len() + self.referenced_len + len <= PART_LEN_MAX
+        self.part.len() + len <= PART_LEN_MAX
     }
 
-    /// Appends as many blocks of the next run as fit, as references if `as_manifest`. Returns false
-    /// if none fits. An error leaves the state unchanged.
-    fn put_run(&mut self, as_manifest: bool) -> Result<bool, StoreError> {
+    /// Appends as many blocks of the next run as fit. Returns false if none fits. An error leaves the
+    /// state unchanged.
+    fn put_run(&mut self) -> Result<bool, StoreError> {
         let Some((key, run)) = self.runs.front().cloned() else { return Ok(true) };
-        let room =
-            PART_LEN_MAX.saturating_sub(self.part.len() + self.referenced_len + BLOCKS_HEAD_LEN);
+        let room = PART_LEN_MAX.saturating_sub(self.part.len() + BLOCKS_HEAD_LEN);
         let end = run.end.min(run.start + (room / (BLOCK + 4)) as u32);
         if end == run.start {
             return Ok(false);
         }
-        let end = if as_manifest {
-            let sums = self.view.checksums(key, run.start..end)?;
-            put_reference(&mut self.part, key, run.start, &sums);
-            self.referenced_len += sums.len() * (BLOCK + 4);
-            end
-        } else {
-            self.put_bytes(key, run.start..end)?
-        };
+        let end = self.put_bytes(key, run.start..end)?;
         self.runs.pop_front();
         if end < run.end {
             self.runs.push_front((key, end..run.end));
@@ -140,39 +129,6 @@ impl Sender {
         Ok(end)
     }
 
-    fn next_part(&mut self, as_manifest: bool) -> io::Result<Option<Part>> {
-        let mut pages = 0;
-        loop {
-            if !self.runs.is_empty() {
-                match self.put_run(as_manifest) {
-                    Ok(true) => {}
-                    Ok(false) => break,
-                    // Send the part now; the error recurs in the next one. The receiver would time
-                    // out if a part waited for several block repairs.
-                    Err(_) if !self.part.is_empty() => break,
-                    Err(error) => return Err(io::Error::other(error)),
-                }
-            } else if !self.has_room(HEAD_LEN_MAX) {
-                break;
-            } else if let Some(key) = self.chunks.pop_front() {
-                self.begin_chunk(key).map_err(io::Error::other)?;
-            } else {
-                pages += 1;
-                let has_room = self.has_room(UNCHANGED_LEN_MAX) && pages <= PART_PAGES_MAX;
-                if !has_room || !self.begin_page().map_err(io::Error::other)? {
-                    break;
-                }
-            }
-        }
-        let has_references = std::mem::take(&mut self.referenced_len) > 0;
-        let part = std::mem::take(&mut self.part).freeze();
-        Ok(match part.is_empty() {
-            true => None,
-            false if has_references => Some(Part::Manifest(part)),
-            false => Some(Part::Whole(part)),
-        })
-    }
-
     /// Appends a chunk's header and queues the runs of blocks that must follow it.
     fn begin_chunk(&mut self, key: ChunkKey) -> Result<(), StoreError> {
         let ChunkDelta { head, runs } = self.view.delta(key, self.since_of(key))?;
@@ -201,11 +157,31 @@ impl SnapshotSource for Sender {
     }
 
     fn next(&mut self) -> io::Result<Option<Bytes>> {
-        Ok(self.next_part(false)?.map(|(Part::Whole(part) | Part::Manifest(part))| part))
-    }
-
-    fn next_manifest(&mut self) -> io::Result<Option<Part>> {
-        self.next_part(true)
+        let mut pages = 0;
+        loop {
+            if !self.runs.is_empty() {
+                match self.put_run() {
+                    Ok(true) => {}
+                    Ok(false) => break,
+                    // Send the part now; the error recurs in the next one. The receiver would time
+                    // out if a part waited for several block repairs.
+                    Err(_) if !self.part.is_empty() => break,
+                    Err(error) => return Err(io::Error::other(error)),
+                }
+            } else if !self.has_room(HEAD_LEN_MAX) {
+                break;
+            } else if let Some(key) = self.chunks.pop_front() {
+                self.begin_chunk(key).map_err(io::Error::other)?;
+            } else {
+                pages += 1;
+                let has_room = self.has_room(UNCHANGED_LEN_MAX) && pages <= PART_PAGES_MAX;
+                if !has_room || !self.begin_page().map_err(io::Error::other)? {
+                    break;
+                }
+            }
+        }
+        let part = std::mem::take(&mut self.part).freeze();
+        Ok((!part.is_empty()).then_some(part))
     }
 
     /// A corrupt block must not prevent a rebuild: it is fetched from a peer, or sent as lost if no
@@ -220,51 +196,5 @@ impl SnapshotSource for Sender {
             self.repaired = Some((corrupt, fetched.map_err(io::Error::other)?));
             Ok(())
         })
-    }
-
-    fn resend(&mut self, missing: Bytes) -> io::Result<()> {
-        let mut runs: Vec<(ChunkKey, Range<u32>)> = Vec::new();
-        for record in decode(missing)? {
-            let Record::Reference { key, first, sums } = record else {
-                return Err(invalid("missing-block list has a non-reference record".to_owned()));
-            };
-            let end = first + sums.len() as u32;
-            match runs.last_mut() {
-                Some((last, run)) if (*last, run.end) == (key, first) => run.end = end,
-                _ => runs.push((key, first..end)),
-            }
-        }
-        runs.into_iter().rev().for_each(|run| self.runs.push_front(run));
-        Ok(())
-    }
-
-    fn fill(&mut self, manifest: Bytes, index: u64) -> io::Result<Bytes> {
-        let (mut part, mut kept) = (BytesMut::new(), None);
-        for record in decode(manifest)? {
-            let Record::Reference { key, first, sums } = record else { continue };
-            let keep = match kept.take() {
-                Some((known, keep)) if known == key => keep,
-                _ => self.view.delta(key, Some(index)).map_err(io::Error::other)?.head.keep,
-            };
-            let is_same = |at: usize| keep.keeps((first as usize + at) as u16);
-            let mut at = 0;
-            while at < sums.len() {
-                let alike =
-                    (at..sums.len()).take_while(|next| is_same(*next) == is_same(at)).count();
-                let run = first + at as u32..first + (at + alike) as u32;
-                let has_room = part.len() + alike * BLOCK <= PART_LEN_MAX;
-                let filled = has_room
-                    && is_same(at)
-                    && self.view.read(key, run.clone()).is_ok_and(|data| {
-                        put_blocks(&mut part, &self.view, key, run.clone(), &data).is_ok()
-                    });
-                if !filled {
-                    put_reference(&mut part, key, run.start, &sums[at..at + alike]);
-                }
-                at += alike;
-            }
-            kept = Some((key, keep));
-        }
-        Ok(part.freeze())
     }
 }

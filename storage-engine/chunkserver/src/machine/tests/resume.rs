@@ -23,25 +23,19 @@ impl Transfer {
     }
 
     /// Delivers up to `parts_max` parts, and returns whether those were all. If `drops_blocks`, the
-    /// second part is a manifest that no replica fills in and whose blocks are never resent.
+    /// second part is a manifest of version 0.3.0 whose blocks are never sent.
     fn run(&mut self, from: &Rig, parts_max: usize, drops_blocks: bool) -> io::Result<bool> {
         let mut source = from.machine.snapshot(from.view());
         self.since.into_iter().for_each(|since| source.since(since));
         source.resume(self.sink.resume(&self.install, from.index)?)?;
         for nth in 0..parts_max {
-            let part = match drops_blocks && nth == 1 {
-                true => source.next_manifest()?,
-                false => source.next()?.map(Part::Whole),
-            };
-            match part {
-                None => return Ok(true),
-                Some(Part::Manifest(part)) => {
-                    drop(self.sink.put_filled(&self.install, part, None)?)
-                }
-                Some(Part::Whole(part)) => {
-                    self.bytes += part.len();
-                    self.sink.put(&self.install, part)?;
-                }
+            let Some(part) = source.next()? else { return Ok(true) };
+            if drops_blocks && nth == 1 {
+                let [manifest, ..] = snapshot::to_manifest(part);
+                self.sink.put_manifest(&self.install, manifest)?;
+            } else {
+                self.bytes += part.len();
+                self.sink.put(&self.install, part)?;
             }
         }
         Ok(false)

@@ -8,7 +8,6 @@ use curve_client::{BlockDevice, BlockError, Volume};
 use curve_types::{BLOCK_SIZE, ChunkIndex, ChunkKey, VolumeId};
 use curve_wire::auth::Principal;
 use curve_wire::chunk::{ChunkError, PeerBlock, PeerRead};
-use tokio::net::TcpListener;
 
 use crate::copysets::rig::{Rig, peer_read};
 use crate::copysets::{BLOCK, DEVICE, SIZE, copyset_of, stored};
@@ -49,13 +48,7 @@ async fn a_new_replica_gets_from_others_what_the_leader_cannot_read() -> Result<
     for block in [0, 5, 6, 63] {
         ensure!(rig.damage(leader, &blocks[block]) > 0, "no block {block}");
     }
-    let (fresh, other) = ((leader + 1) % 3, (leader + 2) % 3);
-    refill(&rig, fresh, key, &blocks[0]).await?;
-    ensure!(rig.stored(fresh, key, blocks.len() * BLOCK)? == blocks.concat());
-
-    // The new replica cannot reach the other follower, so the leader repairs itself and sends.
-    let silent = TcpListener::bind("127.0.0.1:0").await?;
-    rig.blackhole_peer(fresh, other, &silent)?;
+    let fresh = (leader + 1) % 3;
     refill(&rig, fresh, key, &blocks[0]).await?;
     for node in [fresh, leader] {
         ensure!(rig.stored(node, key, blocks.len() * BLOCK)? == blocks.concat(), "node {node}");

@@ -106,7 +106,6 @@ fn no_garbage_makes_the_decoders_panic() {
         let _ = LogSummary::decode(Reader::new(bytes.clone()));
         let _ = SnapshotHead::decode(bytes.clone());
         let _ = PartHead::decode(bytes.clone());
-        let _ = FillHead::decode(bytes.clone());
         let _ = read_reply(bytes).map(|reply| reply.map(decode_append_reply));
     }
 }
@@ -176,10 +175,10 @@ fn votes_and_snapshot_heads_round_trip() {
         let body = [head.encode(), rest.clone()].concat().into();
         assert_eq!(PartHead::decode(body), Ok((head, rest.clone())));
     }
-    let head = FillHead { index: 9, is_full: true };
-    let body = [head.encode(), rest.clone()].concat().into();
-    assert_eq!(FillHead::decode(body), Ok((head, rest.clone())));
-    let filled = Filled { answered: true, missing: rest };
-    let reader = read_reply(filled.encode()).expect("decodes").ok();
-    assert_eq!(Filled::decode(reader.expect("accepted")), Ok(filled));
+}
+
+#[test]
+fn the_reply_to_a_manifest_has_the_encoding_of_0_3_0() {
+    // Accepted; the third replica has not responded; the missing blocks.
+    assert_eq!(encode_missing(b"blocks"), b"\0\0blocks"[..]);
 }
