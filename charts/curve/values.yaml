@@ -145,8 +145,8 @@ agent:
   # Puts the agents on their nodes' network, where they take port 7309 for metrics. With
   # `networkPolicies`, it opens the servers' ports 7100 and 7200 to all sources.
   hostNetwork: false
-  # Lets the agents see the processes that use file volumes. Without it, the kernel caches no names
-  # for `exclusive` mounts, and a signal ends a stalled call only after 30 seconds.
+  # Lets the agents see the processes that use file volumes. Without it, a signal ends a stalled call
+  # only after 30 seconds, unlocks drop more cached pages, and the trash cannot tell processes apart.
   hostPID: true
   # Node-local disk cache for reads from file systems stored in S3, for example
   # {hostPath: /mnt/cache, size: 100Gi, writeRate: 200Mi}. writeRate is an optional limit in bytes

@@ -236,8 +236,10 @@ async fn staged_mount(volume: &Attachment) -> Result<Option<Mount>, CsiError> {
 /// Before Linux 6.10, XFS discards every free extent that overlaps a range in whole, which may be
 /// a quarter of the volume.
 fn honours_ranges(mount: &Mount) -> bool {
-    let release = std::fs::read_to_string(curve_types::KERNEL_RELEASE_FILE).unwrap_or_default();
-    mount.fs_type != "xfs" || curve_types::kernel_version(&release) >= (6, 10)
+    let release = std::fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
+    let mut numbers = release.split(['.', '-']).map(|part| part.trim().parse().unwrap_or(0_u32));
+    let version = (numbers.next().unwrap_or(0), numbers.next().unwrap_or(0));
+    mount.fs_type != "xfs" || version >= (6, 10)
 }
 
 #[cfg(test)]

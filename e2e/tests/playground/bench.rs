@@ -61,7 +61,7 @@ fn the_fs_benchmark_measures_curve_and_the_local_baseline() -> Result<()> {
     command::output(bench.arg(&report).arg("--dir").arg(&directory.path))?;
 
     let rows = rows(&report)?;
-    ensure!(rows.len() == 38, "{} rows", rows.len());
+    ensure!(rows.len() == 33, "{} rows", rows.len());
     for row in rows {
         for rounds in row["rounds"].as_object().context("rounds")?.values() {
             for figure in [&rounds[0]["curve"], &rounds[0]["beside"]] {

@@ -1,9 +1,9 @@
-//! The `exclusive` mount option: the kernel answers without the mount, and other mounts recall what
-//! it has cached.
+//! The `exclusive` mount option: the kernel reads its pages without the mount, and the writes of other
+//! mounts still arrive.
 
 use std::fs::{self, File};
 use std::io::Write;
-use std::os::unix::fs::{FileExt, MetadataExt};
+use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::thread;
 use std::time::{Duration, Instant};
@@ -17,31 +17,14 @@ use crate::page_cache;
 
 const SIZE: usize = 1 << 20;
 
-/// A change by the other mount, to a tree that `recalled_names` has created.
-type Change = fn(&Path) -> std::io::Result<()>;
-
 #[test]
-fn the_kernel_caches_for_an_exclusive_mount_until_another_mount_recalls() -> Result<()> {
+fn an_exclusive_mount_keeps_its_pages_until_another_mount_writes() -> Result<()> {
     let directory = Directory::create("exclusive")?;
     let playground = Playground::start_with_files(&directory)?;
     playground.curve(&["fs", "create", "data"])?;
-    let exclusive = || {
-        let at = directory.path.join("one");
-        Mount::with_options(&playground, "data", at, &["--options", "exclusive"])
-    };
+    let at = directory.path.join("one");
+    let one = Mount::with_options(&playground, "data", at, &["--options", "exclusive"])?;
     let other = Mount::new(&playground, "data", directory.path.join("other"))?;
-    let changes: [(&str, Change); 3] = [
-        ("moved", |at| fs::rename(at.join("a/b"), at.join("a/c"))),
-        ("removed", |at| fs::remove_file(at.join("a/b/file"))),
-        ("replaced", |at| fs::rename(at.join("a/b/next"), at.join("a/b/file"))),
-    ];
-    // After a recall, a mount caches no names for some seconds.
-    for (name, change) in changes {
-        let one = exclusive()?;
-        recalled_names(&one, &one.at.join(name), || change(&other.at.join(name)))?;
-        one.unmount()?;
-    }
-    let one = exclusive()?;
     open_reader(&one, &one.at.join("read"), &other.at.join("read"))?;
     displaced_append(&one.at.join("log"), &other.at.join("log"))?;
     page_cache::check_locks_and_times(&one, &other)?;
@@ -62,32 +45,6 @@ fn needs_no_mount(mount: &Mount, work: impl FnOnce() -> bool + Send) -> Result<b
         let has_finished = work.is_finished();
         drop(frozen);
         Ok(work.join().expect("no panic") && has_finished)
-    })
-}
-
-fn recalled_names(
-    mount: &Mount,
-    here: &Path,
-    change: impl FnOnce() -> std::io::Result<()> + Send,
-) -> Result<()> {
-    let path = here.join("a/b/file");
-    fs::create_dir_all(here.join("a/b"))?;
-    fs::write(here.join("a/b/next"), "next")?;
-    fs::write(&path, "first")?;
-    let ino = || fs::metadata(&path).ok().map(|found| found.ino());
-    let first = ino();
-    // The kernel's timeouts are short, so a busy machine needs several attempts.
-    wait::until("a path walk without the mount", Duration::from_secs(30), || {
-        let is_cached = ino() == first && needs_no_mount(mount, || ino() == first).unwrap_or(false);
-        is_cached.then_some(()).ok_or_else(|| "the kernel has asked".to_owned())
-    })?;
-    thread::scope(|scope| {
-        let change = scope.spawn(change);
-        while !change.is_finished() {
-            ino();
-        }
-        ensure!(ino() != first, "{} is stale", path.display());
-        Ok(change.join().expect("no panic")?)
     })
 }
 

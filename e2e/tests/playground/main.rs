@@ -59,7 +59,6 @@ mod small_files;
 mod snapshot;
 mod space;
 mod split;
-mod starved_callers;
 mod strangers;
 mod tenants;
 mod trash;

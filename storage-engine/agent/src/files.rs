@@ -10,7 +10,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use curve_attach::fuse::{self, Session};
-use curve_attach::fuse_fs::{EntryGrants, Mount, Options};
+use curve_attach::fuse_fs::{Mount, Options};
 use curve_client::{BlockError, MdsClient};
 use curve_fs::{DiskCache, FileSystem, FileSystemMetrics, FsError, MOUNTS_MAX, Sessions};
 use curve_types::Ino;
@@ -237,8 +237,7 @@ impl KeptMount {
         });
         let fs = attached.file_system.clone();
         let (root, number, options) = (self.root, self.number, self.options());
-        let entry_grants = EntryGrants::new(&fs, number);
-        Mount { fs, root, number, options, drop_pages, entry_grants }
+        Mount { fs, root, number, options, drop_pages }
     }
 
     pub fn options(&self) -> Options {

@@ -116,9 +116,6 @@ pub trait Server: Send + Sync + 'static {
     /// Requests run concurrently and may complete in any order.
     fn handle(&self, request: Request) -> impl Future<Output = Result<Reply, Errno>> + Send + '_;
 
-    /// Called once the kernel has the reply to a request, and has woken its caller.
-    fn on_replied(&self, _thread: u32, _request: u64) {}
-
     /// The memory budget for requests in flight. By default it is not shared with other mounts.
     fn memory(&self) -> RequestMemory {
         RequestMemory::new(MEMORY_MAX)
@@ -239,10 +236,10 @@ impl Session {
     }
 
     /// Returns a callback that invalidates the kernel's cached attributes of an inode. The callback
-    /// returns whether the kernel has the inode, or `None` once the mount is gone.
-    pub fn invalidator(&self) -> impl Fn(u64) -> Option<bool> + use<> {
+    /// returns false once the mount is gone.
+    pub fn invalidator(&self) -> impl Fn(u64) -> bool + use<> {
         let device = Arc::downgrade(&self.device);
-        move |node| device.upgrade().map(|device| device.invalidate_attributes(node))
+        move |node| device.upgrade().map(|device| device.invalidate_attributes(node)).is_some()
     }
 
     pub fn page_cache(&self) -> PageCache {
@@ -521,9 +518,7 @@ impl<S: Server> Dispatcher<'_, S> {
                     () = request.interrupted.cancelled(), if S::IS_INTERRUPTIBLE => {}
                 }
             }
-            let (thread, id) = (request.pid, request.id);
             pending.reply(server.handle(request).await);
-            server.on_replied(thread, id);
             drop(permit);
         });
         let inline_max = if S::REPLIES_FROM_MEMORY { INLINE_FROM_MEMORY } else { SMALL_REQUEST };

@@ -3,18 +3,14 @@
 mod attributes;
 mod caller;
 mod convert;
-mod entry_grants;
 mod exclusive;
 mod file_io;
 pub mod handover;
-mod late_callers;
 mod locks;
 mod metrics;
 mod operations;
 mod options;
-mod predecessor;
 mod remount;
-mod thread_state;
 
 use std::fs::{self, File};
 use std::io;
@@ -31,7 +27,6 @@ use nix::sys::statfs::{FUSE_SUPER_MAGIC, statfs};
 use tokio::runtime::Handle;
 
 use self::caller::{Caller, Until};
-pub use self::entry_grants::EntryGrants;
 pub use self::options::Options;
 use self::remount::Remountable;
 pub use self::remount::{clears_flags, remount};
@@ -103,7 +98,6 @@ pub struct Mount {
     pub options: Options,
     /// Set if the mount must survive this process.
     pub drop_pages: Option<DropPagesElsewhere>,
-    pub entry_grants: Arc<EntryGrants>,
 }
 
 impl Mount {
@@ -161,10 +155,6 @@ impl Mount {
     /// Takes over a dead process's mount from its descriptor.
     pub fn resume(self, device: File, mount_point: &Path) -> io::Result<Session> {
         let mount = self.with_effective_options();
-        mount.fs.note_resumed_kernel(mount.number);
-        if mount.options.has_entry_grants() {
-            mount.entry_grants.on_resume()?;
-        }
         let session = Session::resume(mount.clone(), device, mount_point, Handle::current())?;
         mount.keep_coherent(&session);
         Ok(session)
@@ -176,7 +166,7 @@ impl Mount {
         let node = move |ino: Ino| if ino == root { FUSE_ROOT_ID } else { ino.0 };
         self.fs.add_kernel(self.number, Arc::new(move |ino| invalidate(node(ino))));
         if self.options.exclusive {
-            self.watch_kernel_caches(session);
+            self.watch_pages(session);
         }
     }
 }
@@ -226,12 +216,6 @@ impl Server for Mount {
         let reply = reply.map_err(|error| to_errno(&self.fs, inode, error));
         metrics::record(self.fs.metrics(), op, began, &reply);
         reply
-    }
-
-    fn on_replied(&self, thread: u32, request: u64) {
-        if self.options.has_entry_grants() {
-            self.entry_grants.on_sent(thread, request);
-        }
     }
 
     fn memory(&self) -> RequestMemory {

@@ -113,8 +113,6 @@ struct CachedInode {
     slices: Slices,
     /// Mutations of this inode that await write-back.
     unflushed: u32,
-    /// This mount has created the inode, and the leader does not know yet that it is cached here.
-    is_untracked: bool,
     /// The directory in which this mount created the file locally, while it has no name elsewhere.
     created_in: Option<Ino>,
     /// The cost of the writes queued since the last synchronous one; see `local_changes`.
@@ -179,7 +177,6 @@ impl State {
         (self.inodes, self.evicted_index) = (HashMap::new(), 0);
         self.to_return.extend(self.delegated.drain().map(|(directory, _)| directory));
         self.kernel_cache.invalidate_all();
-        self.kernel_cache.exclusive.recall_all(self.partition);
     }
 
     /// Counts new entries against the memory budget, and evicts others if it is exceeded.
@@ -483,13 +480,7 @@ impl Cache {
             return recalled;
         };
         // Must precede the next renewal, which acknowledges these invalidations.
-        let inos = |is_recall| {
-            let selected = invalidations.iter().filter(|it| it.is_recall == is_recall);
-            Vec::from_iter(selected.map(|it| Ino(it.ino)))
-        };
-        self.kernel_cache.recall(&inos(false));
-        // The return of a delegation changes nothing that the kernel has.
-        self.kernel_cache.invalidate(&inos(true));
+        self.kernel_cache.invalidate(&Vec::from_iter(invalidations.iter().map(|it| Ino(it.ino))));
         let count = invalidations.len();
         for Invalidation { number, ino, index, is_recall } in invalidations {
             let ino = Ino(ino);

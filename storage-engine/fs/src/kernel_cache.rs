@@ -3,15 +3,18 @@
 //! During a path walk the kernel asks again for the attributes of each component right after
 //! receiving them, so it is allowed to cache them very briefly. They are invalidated before any
 //! change becomes visible.
+//!
+//! Directory entries are not cached, because they cannot be invalidated safely:
+//! `FUSE_NOTIFY_INVAL_ENTRY` takes the directory's lock and can deadlock two mounts. Nor can a mount
+//! wait out a short timeout, because the kernel starts it only when the caller runs again.
 
-use std::collections::{BTreeMap, HashMap, HashSet};
+use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use curve_types::Ino;
 use parking_lot::{Mutex, MutexGuard};
 
-use crate::exclusive::{Cached, ENTRY_TTL, ExclusiveGrants};
 use crate::request::mount_of;
 
 /// The kernel rounds this up to its timer granularity, to 20 ms at most.
@@ -24,22 +27,13 @@ const SWEEP_MIN: usize = 10_000;
 /// Files whose pages may stay cached from one open to the next. Beyond this, all are read again.
 const PAGE_CACHED_FILES_MAX: usize = 100_000;
 
-/// Invalidates an inode's attributes in the kernel, for one mount. Returns whether the kernel has
-/// the inode, or `None` once the mount is gone.
-pub type Invalidate = dyn Fn(Ino) -> Option<bool> + Send + Sync;
+/// Invalidates an inode's attributes in the kernel, for one mount. Returns false once it is gone.
+pub type Invalidate = dyn Fn(Ino) -> bool + Send + Sync;
 
 /// Covers all mounts that share an attachment, keyed by mount number.
 #[derive(Default)]
 pub struct KernelCache {
     state: Mutex<State>,
-    pub exclusive: ExclusiveGrants,
-}
-
-/// How long the kernel may cache a directory entry, and the attributes that come with it.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct EntryTtl {
-    pub name: Duration,
-    pub attributes: Duration,
 }
 
 #[derive(Default)]
@@ -49,8 +43,6 @@ struct State {
     referenced: HashMap<(u16, Ino), Reference>,
     /// The size of `referenced` at which old entries are swept next.
     sweep_at: usize,
-    /// The mounts whose kernel may have an ACL of some inode.
-    with_acls: HashSet<u16>,
     /// Each file's ctime when the kernel last dropped its pages. The cached pages are no older.
     pages: HashMap<(u16, Ino), i64>,
     /// The same by handle, until it is used: the kernel drops the pages after the reply to
@@ -70,22 +62,17 @@ impl Reference {
 }
 
 impl State {
-    /// Returns the mounts and inodes for which the kernel has confirmed the invalidation.
-    fn invalidate(&mut self, inos: &[Ino]) -> Vec<(u16, Ino)> {
-        let mut confirmed = Vec::new();
+    fn invalidate(&mut self, inos: &[Ino]) {
         let Self { kernels, referenced, .. } = self;
         kernels.retain(|mount, callback| {
             inos.iter().all(|ino| match referenced.get_mut(&(*mount, *ino)) {
                 Some(found) if found.is_granted => {
                     found.is_granted = false;
-                    let has_inode = callback(*ino);
-                    confirmed.extend((has_inode == Some(true)).then_some((*mount, *ino)));
-                    has_inode.is_some()
+                    callback(*ino)
                 }
                 _ => true,
             })
         });
-        confirmed
     }
 
     /// Forgets old references, and invalidates what was granted for them.
@@ -135,32 +122,6 @@ impl KernelCache {
                 ATTRIBUTE_TTL
             }
             None => Duration::ZERO,
-        }
-    }
-
-    /// Like `grant`, for the attributes in an entry of an exclusive mount. The kernel may not have
-    /// the inode yet and so miss an invalidation, but a recall outlasts the timeout.
-    pub fn grant_with_entry(&self, mount: u16, ino: Ino) -> Duration {
-        // A lookup under a new name leaves a cached ACL in place, until the attributes expire.
-        let has_acls = self.state().with_acls.contains(&mount);
-        if has_acls || !self.exclusive.grant(mount, ino, Cached::Attributes) {
-            return Duration::ZERO;
-        }
-        self.note_reference(mount, ino);
-        if self.grant(mount, ino).is_zero() { Duration::ZERO } else { ENTRY_TTL }
-    }
-
-    /// Records that a mount's kernel may cache an ACL from now on.
-    pub fn note_acl(&self, mount: u16) {
-        self.state().with_acls.insert(mount);
-    }
-
-    /// Invalidates inodes that another client is changing, and starts the recall of what exclusive
-    /// mounts still cache of them.
-    pub fn recall(&self, inos: &[Ino]) {
-        let confirmed: HashSet<(u16, Ino)> = self.state().invalidate(inos).into_iter().collect();
-        for ino in inos {
-            self.exclusive.recall(*ino, |mount| confirmed.contains(&(mount, *ino)));
         }
     }
 
@@ -247,7 +208,7 @@ mod tests {
     #[test]
     fn tracking_a_reference_takes_amortized_constant_time() {
         let cache = KernelCache::default();
-        cache.add_kernel(0, Arc::new(|_| Some(true)));
+        cache.add_kernel(0, Arc::new(|_| true));
         (0..300_000).for_each(|ino| cache.note_reference(0, Ino(ino)));
         assert_eq!(cache.grant(0, Ino(299_999)), ATTRIBUTE_TTL);
     }
@@ -258,7 +219,7 @@ mod tests {
         let seen = invalidated.clone();
         let callback = move |ino| {
             seen.lock().push(ino);
-            Some(true)
+            true
         };
         cache.add_kernel(0, Arc::new(callback));
         for ino in [FILE, OTHER] {
@@ -280,7 +241,7 @@ mod tests {
             let invalidated = invalidated.clone();
             let callback = move |ino| {
                 invalidated.lock().push((mount, ino));
-                (mount == 0).then_some(true)
+                mount == 0
             };
             cache.add_kernel(mount, Arc::new(callback));
         }

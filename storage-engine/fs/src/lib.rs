@@ -15,14 +15,13 @@
 //! 3. `metadata`: queries and mutations, batching, write-back, two-phase commit, leases.
 //! 4. `attachment` (MDS sessions) and `cache` (attributes and directory entries).
 //! 5. `blocks`, `kernel_cache`, `memory`, `metrics` and `spool`.
-//! 6. `exclusive`, `outage` and `volume`, then `error`, `inode`, `request` and `tasks`.
+//! 6. `outage` and `volume`, then `error`, `inode`, `request` and `tasks`.
 
 mod attachment;
 mod blocks;
 mod cache;
 mod data_path;
 mod error;
-mod exclusive;
 mod inode;
 mod kernel_cache;
 mod maintenance;
@@ -41,9 +40,7 @@ mod volume;
 pub use attachment::Sessions;
 pub use curve_bucket::{DiskCache, DiskCacheOptions};
 pub use error::FsError;
-pub use exclusive::{ChangeGuard, ENTRY_TTL, GRANT_TERM};
-pub use inode::is_directory;
-pub use kernel_cache::{EntryTtl, Invalidate};
+pub use kernel_cache::Invalidate;
 pub use maintenance::{
     CheckError, Fault, Garbage, Maintenance, Restored, Scope, Trashed, TreeUsage, listed_paths,
     run_background_work,
@@ -55,5 +52,4 @@ pub use metadata::{CloneRequest, MetadataClient, Space, claim_inodes_max, resize
 pub use metrics::{AttachmentMetrics, FileSystemMetrics, Op};
 pub use mount::{Closed, FileSystem, PageDrops, Position, View, Wait, Write, WriteMode, Written};
 pub use request::MOUNTS_MAX;
-pub use spool::CallerTable;
 pub use transfer::{SnapshotReader, TreeWriter};

@@ -68,6 +68,7 @@ use crate::metadata::{Space, lease, quota, tree};
 use crate::metrics::AttachmentMetrics;
 use crate::outage::{Retry, unless_ended};
 use crate::request::{Request, mount_of, request_id, root_handle};
+use crate::spool::outwait_cached_names;
 
 /// How long a detach waits for the MDS: longer than an election.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -138,6 +139,7 @@ impl FileSystem {
         sessions: &Sessions,
         spool: Arc<File>,
     ) -> Result<Self, FsError> {
+        outwait_cached_names(&spool).await?;
         let info = mds.get_file_system(sessions.file_system()).await?;
         let (attachment, replies) = Attachment::resume(mds, &info, sessions).await?;
         let state = InitialState::recover(&attachment.files, &info, spool, replies).await?;

@@ -6,12 +6,10 @@
 //! |---|---|---|
 //! | 0 | 64 bytes | entry: `Kind`, inode, id, batch, at, len (8 bytes each); zero if free |
 //! | 2^40 | 16 MiB | the entry's data |
-//! | 2^59 + 2^30 × mount | 4 bytes | a thread ID of the [`CallerTable`], which older versions ignore |
+//! | 2^59 | | reserved: thread IDs of version 0.3.0; see [`outwait_cached_names`] |
 //!
 //! Numbers are little-endian. An entry never crosses a page, so a kill cannot tear it, and it is
 //! written after its data.
-
-mod callers;
 
 use std::fs::File;
 use std::io;
@@ -19,6 +17,7 @@ use std::ops::Range;
 use std::os::unix::fs::FileExt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use curve_types::Ino;
@@ -28,7 +27,6 @@ use nix::sys::memfd::{MFdFlags, memfd_create};
 use nix::unistd::{Whence, lseek64};
 use parking_lot::{Mutex, MutexGuard};
 
-pub use self::callers::CallerTable;
 use crate::request::mount_of;
 
 const ENTRY_LEN: usize = 64;
@@ -36,8 +34,11 @@ const FIELDS: usize = 6;
 const DATA_OFFSET: u64 = 1 << 40;
 /// The most data that one entry can have.
 pub const RUN_LEN_MAX: u64 = 16 << 20;
+const CALLERS_OFFSET: u64 = 1 << 59;
 const FILE_LEN: u64 = 1 << 60;
 const PAGE_LEN: u64 = 4096;
+/// Version 0.3.0 waits this long too, if it cannot see the callers of its predecessor.
+const NAMES_EXPIRE_WITHIN: Duration = Duration::from_millis(500);
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Kind {
@@ -272,6 +273,20 @@ impl Spool {
     }
 }
 
+/// Waits until the kernel has forgotten the names that an exclusive mount of version 0.3.0 has let it
+/// cache for 50 ms. Call before any request that ends the leases of that process or changes a name.
+///
+/// That version records each caller before it grants a name, and frees those pages only with the
+/// mount. They are freed here, so that the next process does not wait again. This function can go
+/// once agents no longer take over from 0.3.0.
+pub async fn outwait_cached_names(spool: &File) -> io::Result<()> {
+    if next_data(spool, CALLERS_OFFSET)?.is_some() {
+        tokio::time::sleep(NAMES_EXPIRE_WITHIN).await;
+        punch_hole(spool, CALLERS_OFFSET, FILE_LEN - CALLERS_OFFSET)?;
+    }
+    Ok(())
+}
+
 /// Frees data pages. An entry must be updated first, or after a crash it would describe zeroes.
 fn punch_hole(file: &File, at: u64, len: u64) -> io::Result<()> {
     if len == 0 {
@@ -293,6 +308,8 @@ fn next_data(file: &File, at: u64) -> io::Result<Option<u64>> {
 
 #[cfg(test)]
 mod tests {
+    use futures::FutureExt;
+
     use super::*;
 
     const INO: Ino = Ino(7);
@@ -326,6 +343,21 @@ mod tests {
         // Only the page with the entries is still allocated.
         let stat = nix::sys::stat::fstat(&*spool.descriptor())?;
         assert_eq!(stat.st_blocks * 512, PAGE_LEN as i64);
+        Ok(())
+    }
+
+    #[tokio::test]
+    async fn only_the_first_successor_of_version_0_3_0_waits_for_its_names() -> io::Result<()> {
+        let spool = Spool::new()?;
+        let run = spool.put(written(0), b"kept")?;
+        let waits = || outwait_cached_names(&spool.file).now_or_never().is_none();
+        assert!(!waits());
+        // A caller of mount 3 that has run since, and whose slot is free again.
+        spool.file.write_all_at(&[0; 4], (1 << 59) + (3 << 30))?;
+        assert!(waits() && waits(), "a cancelled wait is repeated");
+        outwait_cached_names(&spool.file).await?;
+        assert!(!waits());
+        assert_eq!(spool.read(&run)?, "kept");
         Ok(())
     }
 

@@ -9,7 +9,6 @@ mod agent;
 mod appends;
 mod bucket;
 mod calls;
-mod dentries;
 mod ending;
 mod faults;
 mod features;

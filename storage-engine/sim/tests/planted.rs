@@ -25,7 +25,7 @@ const FINDINGS: [&str; 9] = [
 ];
 
 /// How the simulation of a file system reports each of its bugs.
-const FILE_FINDINGS: [(&str, &[&str]); 11] = [
+const FILE_FINDINGS: [(&str, &[&str]); 10] = [
     ("unmount-before-write-back", &["unmount: "]),
     ("discard-writes-in-outage", &["Input/output error", "unavailable", "S3"]),
     ("repeat-resent-append", &["is repeated", "model: "]),
@@ -35,7 +35,6 @@ const FILE_FINDINGS: [(&str, &[&str]); 11] = [
     ("leak-file-blocks", &["space: "]),
     ("keep-orphan-quota", &["quota: "]),
     ("break-locks-by-wall-clock", &["has the lock too", "fencing: ", "Stale file handle"]),
-    ("skip-kernel-recall", &["outlasts its removal", "model: "]),
     ("return-before-upload", &["a closed file has", "model: "]),
 ];
 /// Some of these bugs need a combination of features and faults that few seeds have.

@@ -8,7 +8,6 @@ mod cron;
 mod duration;
 mod id;
 mod iscsi;
-mod kernel;
 mod layout;
 mod limits;
 mod mountinfo;
@@ -29,7 +28,6 @@ pub use duration::{
 };
 pub use id::{ClusterId, CopysetId, DeviceId, Epoch, Ino, PoolId, SessionId, VolumeId};
 pub use iscsi::{ChapSecrets, ChapUser, ISCSI_PORT, ISCSI_TARGET_PREFIX, IscsiName, Portal};
-pub use kernel::{KERNEL_RELEASE_FILE, kernel_version};
 pub use layout::{
     BLOCK_SIZE, BLOCKS_PER_CHUNK, CHUNK_SIZE, ChunkIndex, ChunkKey, SHARDS_PER_POOL,
     SHARDS_PER_VOLUME, ShardId, ShardRange, chunk_shard,

@@ -46,8 +46,6 @@ pub enum Bug {
     KeepOrphanQuota,
     /// A step of a metaserver's clock breaks the locks of live mounts.
     BreakLocksByWallClock,
-    /// An exclusive mount acknowledges a change while its kernel still caches the old names.
-    SkipKernelRecall,
     /// A mount returns a delegation while a file that it has closed is still being uploaded.
     ReturnBeforeUpload,
 }
@@ -69,7 +67,7 @@ impl Bug {
         ("keep-old-configurations", Self::KeepOldConfigurations),
     ];
 
-    pub const OF_FILES: [(&str, Self); 11] = [
+    pub const OF_FILES: [(&str, Self); 10] = [
         ("unmount-before-write-back", Self::UnmountBeforeWriteBack),
         ("discard-writes-in-outage", Self::DiscardWritesInOutage),
         ("repeat-resent-append", Self::RepeatResentAppend),
@@ -79,7 +77,6 @@ impl Bug {
         ("leak-file-blocks", Self::LeakFileBlocks),
         ("keep-orphan-quota", Self::KeepOrphanQuota),
         ("break-locks-by-wall-clock", Self::BreakLocksByWallClock),
-        ("skip-kernel-recall", Self::SkipKernelRecall),
         ("return-before-upload", Self::ReturnBeforeUpload),
     ];
 }

@@ -117,17 +117,14 @@ impl Device {
         }
     }
 
-    /// Invalidates the kernel's cached attributes of an inode, if it has any. Returns whether it
-    /// has the inode.
-    pub fn invalidate_attributes(&self, node: u64) -> bool {
+    /// Invalidates the kernel's cached attributes of an inode, if it has any.
+    pub fn invalidate_attributes(&self, node: u64) {
         // Attributes only: invalidating pages would wait for reads in flight.
         let notification = fuse_notify_inval_inode_out { ino: node, off: -1, len: 0 };
         let code = fuse_notify_code::FUSE_NOTIFY_INVAL_INODE as i32;
-        let sent = write(&self.file, 0, -code, &[notification.as_bytes()]);
-        if let Err(error) = &sent {
+        if let Err(error) = write(&self.file, 0, -code, &[notification.as_bytes()]) {
             tracing::debug!(%error, node, "failed to invalidate the kernel's attribute cache");
         }
-        sent.is_ok()
     }
 }
 

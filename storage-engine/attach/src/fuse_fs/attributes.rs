@@ -36,22 +36,14 @@ impl Mount {
         caller: &Caller,
         name: Bytes,
     ) -> Result<Reply, FsError> {
-        let view = match fs.look_up(ino, name.clone()).await {
+        let view = match fs.look_up(ino, name).await {
             // Inode 0 lets the kernel cache that the name does not exist.
             Err(FsError::Refused(libc::ENOENT)) if fs.is_snapshot() => {
                 return Ok(Reply::Entry(fuse_attr::default(), self.options.ttl(0)));
             }
             found => found?,
         };
-        if self.options.exclusive {
-            self.drop_stale_pages(fs, &caller.pages, &view).await?;
-            let mut ttl = self.with_entry_ttls(fs, caller, ino, |ttl| ttl(&name, &view.committed));
-            if ttl.attributes.is_zero() {
-                ttl.attributes = self.exclusive_ttl(fs, caller, &view);
-            }
-            return Ok(Reply::Entry(to_attr(&view.attributes), ttl));
-        }
-        let (found, attributes) = self.for_kernel(fs, view);
+        let (found, attributes) = self.for_kernel(fs, caller, view).await?;
         Ok(Reply::Entry(to_attr(&found), Ttl { attributes, ..self.options.ttl(found.mode) }))
     }
 
@@ -62,15 +54,11 @@ impl Mount {
         caller: &Caller,
         handle: Option<u64>,
     ) -> Result<(FileAttributes, Duration), FsError> {
-        let view = self.entry_grants.view_when_open(fs, ino).await?;
+        let view = fs.view(ino).await?;
         fs.note_kernel_reference(ino);
         handle.inspect(|handle| fs.note_handle_use(*handle, ino));
-        if self.options.exclusive {
-            self.drop_stale_pages(fs, &caller.pages, &view).await?;
-            return Ok((view.attributes, self.exclusive_ttl(fs, caller, &view)));
-        }
-        if handle.is_some() || !view.has_own_writes() {
-            return Ok(self.for_kernel(fs, view));
+        if self.options.exclusive || handle.is_some() || !view.has_own_writes() {
+            return self.for_kernel(fs, caller, view).await;
         }
         // The kernel must store the reply if it has missed a change by another mount.
         if fs.show_to_kernel(ino, view.pages) {
@@ -96,14 +84,25 @@ impl Mount {
         Ok(Reply::Attributes(to_attr(&changed), self.options.cached_for()))
     }
 
-    fn for_kernel(&self, fs: &FileSystem, view: View) -> (FileAttributes, Duration) {
-        fs.show_to_kernel(Ino(view.attributes.ino), view.pages);
-        let ttl = match self.options.cached_for() {
-            _ if view.has_own_writes() => Duration::ZERO,
-            Duration::ZERO => fs.grant_to_kernel(&view.attributes),
+    /// The attributes for the kernel to store, and their timeout.
+    async fn for_kernel(
+        &self,
+        fs: &FileSystem,
+        caller: &Caller,
+        view: View,
+    ) -> Result<(FileAttributes, Duration), FsError> {
+        let ttl = |cached| match self.options.cached_for() {
+            Duration::ZERO => fs.grant_to_kernel(cached),
             fixed => fixed,
         };
-        (FileAttributes { modified_ns: view.pages.modified_ns, ..view.attributes }, ttl)
+        if self.options.exclusive {
+            self.drop_stale_pages(fs, &caller.pages, &view).await?;
+            // They may include buffered writes, because the kernel invalidates them when it writes.
+            return Ok((view.attributes, ttl(&view.committed)));
+        }
+        fs.show_to_kernel(Ino(view.attributes.ino), view.pages);
+        let ttl = if view.has_own_writes() { Duration::ZERO } else { ttl(&view.attributes) };
+        Ok((FileAttributes { modified_ns: view.pages.modified_ns, ..view.attributes }, ttl))
     }
 }
 

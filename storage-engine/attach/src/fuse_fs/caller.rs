@@ -38,7 +38,6 @@ pub struct Caller {
     pub uid: u32,
     pub gid: u32,
     pub pid: u32,
-    pub request: u64,
     inode: u64,
     pub interrupted: CancellationToken,
     pub pages: PageCache,
@@ -59,10 +58,10 @@ pub enum Until {
 impl Caller {
     /// `deadline` counts from now.
     pub fn of(request: &Request, deadline: Option<Duration>) -> Self {
-        let Request { id, uid, gid, pid, inode, .. } = *request;
+        let Request { uid, gid, pid, inode, .. } = *request;
         let deadline = deadline.map(|deadline| Instant::now() + deadline);
         let (interrupted, pages) = (request.interrupted.clone(), request.pages.clone());
-        Self { uid, gid, pid, request: id, inode, interrupted, pages, deadline }
+        Self { uid, gid, pid, inode, interrupted, pages, deadline }
     }
 
     pub fn without_deadline(&self) -> Self {

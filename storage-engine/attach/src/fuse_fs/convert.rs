@@ -161,11 +161,11 @@ pub fn listing(
     entries: &[DirectoryEntry],
     size: u32,
     with_attributes: bool,
-    mut ttl: impl FnMut(&Bytes, &FileAttributes) -> Ttl,
+    ttl: impl Fn(u32) -> Ttl,
 ) -> Listing {
     let mut listing = Listing::new(size, with_attributes);
     for DirectoryEntry { cookie, name, ino, mode, attributes, .. } in entries {
-        let attributes = attributes.as_ref().map(|known| (to_attr(known), ttl(name, known)));
+        let attributes = attributes.as_ref().map(|known| (to_attr(known), ttl(known.mode)));
         let entry = DirEntry { inode: *ino, cookie: *cookie, mode: *mode, name, attributes };
         if !listing.add(&entry) {
             break;

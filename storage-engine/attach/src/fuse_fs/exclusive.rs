@@ -7,16 +7,13 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use bytes::Bytes;
 use curve_fs::{FileSystem, FsError, View};
 use curve_types::Ino;
-use curve_wire::proto::FileAttributes;
 use futures::{FutureExt, StreamExt, stream};
 use tokio::time::{sleep, timeout};
 
 use super::Mount;
-use super::caller::Caller;
-use crate::fuse::{PageCache, Session, Ttl};
+use crate::fuse::{PageCache, Session};
 
 /// While a file is open for reading, this also keeps its partition's lease in use.
 const CHECK_PERIOD: Duration = Duration::from_secs(1);
@@ -29,13 +26,11 @@ const CHECK_CONCURRENCY: usize = 64;
 const CHECK_REQUEST: u64 = u64::MAX - 1;
 
 impl Mount {
-    /// Checks the pages of open files, and the callers that got entries, until the mount is gone.
-    pub(super) fn watch_kernel_caches(&self, session: &Session) {
+    /// Checks the pages of open files until the mount is gone.
+    pub(super) fn watch_pages(&self, session: &Session) {
         let (mount, pages, ended) = (self.clone(), session.page_cache(), session.ended());
         let fs = self.fs.for_request(self.number, CHECK_REQUEST, false);
-        let grants = self.entry_grants.clone();
-        let watch_callers = grants.clone().watch(fs.clone());
-        let watch_pages = async move {
+        let watch = async move {
             for round in 1_u64.. {
                 sleep(CHECK_PERIOD).await;
                 // A file whose partition or data is unavailable must not hold up the others.
@@ -47,9 +42,8 @@ impl Mount {
         };
         tokio::spawn(async move {
             tokio::select! {
-                () = ended => grants.on_closed(),
-                () = watch_pages => {}
-                () = watch_callers => {}
+                () = ended => {}
+                () = watch => {}
             }
         });
     }
@@ -105,33 +99,5 @@ impl Mount {
             Ok(())
         });
         dropping.await.map_err(|_| FsError::Refused(libc::EIO))?
-    }
-
-    /// The timeout of attributes. They may include buffered writes, because the kernel invalidates
-    /// them itself when it writes.
-    pub(super) fn exclusive_ttl(&self, fs: &FileSystem, caller: &Caller, view: &View) -> Duration {
-        match self.options.cached_for() {
-            Duration::ZERO => self.entry_grants.grant_attributes(fs, caller, &view.committed),
-            fixed => fixed,
-        }
-    }
-
-    /// Builds a reply with entries of a directory, in any mount. `build` gets a function that
-    /// returns the timeouts of an entry with given committed attributes.
-    pub(super) fn with_entry_ttls<T>(
-        &self,
-        fs: &FileSystem,
-        caller: &Caller,
-        directory: Ino,
-        build: impl FnOnce(&mut dyn FnMut(&Bytes, &FileAttributes) -> Ttl) -> T,
-    ) -> T {
-        let has_grants = self.options.has_entry_grants();
-        let grants = has_grants.then(|| self.entry_grants.for_reply(fs, caller, directory));
-        let Some(mut grants) = grants.flatten() else {
-            return build(&mut |_, found| self.options.ttl(found.mode));
-        };
-        let reply = build(&mut |name, found| grants.grant(name, found));
-        grants.track();
-        reply
     }
 }

@@ -86,27 +86,7 @@ impl Mount {
         let Request { id, is_resent, inode, uid, gid, pid, operation, .. } = request;
         let fs = self.fs.for_request(self.number, id, is_resent).with_thread(pid);
         let (fs, ino) = (&fs.with_write_back(self.options.writeback), self.ino(inode));
-        if self.options.has_entry_grants() {
-            self.entry_grants.on_request(fs, pid, &operation);
-        }
-        let changed = self.changed_by(ino, &operation);
-        let _changing = fs.begin_change(&changed).await;
         self.execute_on_names(fs, (ino, FileOwner { uid, gid }), &caller, operation).await
-    }
-
-    /// The inodes whose entries or attributes an operation changes, as far as it names them.
-    fn changed_by(&self, ino: Ino, operation: &Operation) -> Vec<Ino> {
-        use Operation::*;
-        match operation {
-            Rename { new_parent, .. } => vec![ino, self.ino(*new_parent)],
-            Link { existing, .. } => vec![ino, Ino(*existing)],
-            CopyFileRange(args) => vec![self.ino(args.nodeid_out)],
-            Unlink { .. } | Rmdir { .. } | Setattr(_) | Write { .. } | Fallocate(_) => vec![ino],
-            Setxattr { .. } | Removexattr { .. } | Ioctl { .. } => vec![ino],
-            // A new name makes no entry stale, but changes the directory's attributes.
-            Create { .. } | Mkdir { .. } | Mknod { .. } | Symlink { .. } => vec![ino],
-            _ => Vec::new(),
-        }
     }
 
     /// Handles operations on names and attributes. `owner` is that of any new inode.
@@ -158,7 +138,7 @@ impl Mount {
             Operation::Rmdir { name } => fs.rmdir(ino, name).await.map(done),
             Operation::Rename { name, new_parent, new_name, flags } => {
                 let to = (self.ino(new_parent), new_name);
-                self.rename(fs, rename_arguments((ino, name), to, flags, owner)).await.map(done)
+                fs.rename(rename_arguments((ino, name), to, flags, owner)).await.map(done)
             }
             Operation::Link { existing, name } => {
                 let args = LinkFile { ino: existing, new_parent: ino.0, new_name: name };
@@ -166,7 +146,10 @@ impl Mount {
             }
             Operation::Opendir => Ok(Reply::Opened { handle: fs.open_file(ino)?, flags: 0 }),
             Operation::Readdir { cookie, size, with_attributes } => {
-                self.list(fs, ino, caller, cookie, size, with_attributes).await
+                let count = Listing::entries_max(size, with_attributes);
+                let entries = fs.list(ino, cookie, count, with_attributes).await?;
+                self.note_access(fs, ino, true).await;
+                Ok(Reply::Listed(listing(&entries, size, with_attributes, ttl)))
             }
             Operation::Releasedir(fuse_release_in { fh, .. }) => {
                 fs.release_unused(fh).await.map(done)
@@ -175,33 +158,6 @@ impl Mount {
             Operation::Statfs => fs.space(ino).await.map(|space| Reply::Space(to_statfs(space))),
             other => self.execute_on_content(fs, ino, caller, other).await,
         }
-    }
-
-    async fn list(
-        &self,
-        fs: &FileSystem,
-        ino: Ino,
-        caller: &Caller,
-        cookie: u64,
-        size: u32,
-        with_attributes: bool,
-    ) -> Result<Reply, FsError> {
-        let count = Listing::entries_max(size, with_attributes);
-        let entries = fs.list(ino, cookie, count, with_attributes).await?;
-        self.note_access(fs, ino, true).await;
-        let listed = self
-            .with_entry_ttls(fs, caller, ino, |ttl| listing(&entries, size, with_attributes, ttl));
-        Ok(Reply::Listed(listed))
-    }
-
-    async fn rename(&self, fs: &FileSystem, args: RenameFile) -> Result<(), FsError> {
-        if !self.options.has_entry_grants() {
-            return fs.rename(args).await;
-        }
-        let (from, to) = (Ino(args.parent), Ino(args.new_parent));
-        fs.rename_cached(args).await?;
-        self.entry_grants.on_rename(fs, from, to);
-        Ok(())
     }
 
     /// Handles file data, lock and extended attribute operations.

@@ -39,7 +39,7 @@ pub struct Options {
     /// `close` may return before the commit.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(super) writeback: bool,
-    /// Other mounts rarely change the files, so the kernel caches more and a recall takes longer.
+    /// Other mounts rarely change the files, so the kernel reads its pages without revalidation.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(super) exclusive: bool,
     /// Seconds after which a call or an unmount stops waiting for the storage.
@@ -141,11 +141,6 @@ impl Options {
         let may_be_old = mode & libc::S_IFMT == libc::S_IFDIR || self.is_read_only();
         let attributes = self.cached_for();
         Ttl { name: if may_be_old { attributes } else { Duration::ZERO }, attributes }
-    }
-
-    /// Whether the kernel caches entries under grants, and not for a fixed time.
-    pub(super) fn has_entry_grants(self) -> bool {
-        self.exclusive && self.cached_for().is_zero()
     }
 
     pub(super) fn cached_for(self) -> Duration {

@@ -97,10 +97,6 @@ impl Server for Remountable {
         Mount { options, ..self.mount.clone() }.handle(request).await
     }
 
-    fn on_replied(&self, thread: u32, request: u64) {
-        self.mount.on_replied(thread, request);
-    }
-
     fn memory(&self) -> RequestMemory {
         self.mount.memory()
     }

@@ -255,7 +255,6 @@ impl Cache {
             slices,
             has_all_names,
             unflushed: 1,
-            is_untracked: true,
             created_in: (!is_directory).then_some(parent),
             ..CachedInode::default()
         };
@@ -367,7 +366,6 @@ impl Cache {
         let is_delegated = state.delegated.contains_key(&ino);
         let cached = state.entry(ino);
         let is_cached = is_leased && cached.min_index <= reply.index;
-        cached.is_untracked &= !is_cached;
         (cached.unflushed, cached.min_index) =
             (cached.unflushed.saturating_sub(1), cached.min_index.max(reply.index));
         if is_delegated || (is_cached && cached.unflushed > 0) {

@@ -74,7 +74,7 @@ fn a_stale_reply_does_not_refill_an_invalidated_entry() {
 #[test]
 fn the_kernel_may_cache_only_valid_attributes() {
     let cache = cache();
-    cache.kernel_cache.add_kernel(0, Arc::new(|_| Some(true)));
+    cache.kernel_cache.add_kernel(0, Arc::new(|_| true));
     cache.kernel_cache.note_reference(0, FILE);
     let grants = |size| cache.grant_to_kernel(0, &attributes(size)) > Duration::ZERO;
     assert!(!grants(1), "the inode is not cached");
@@ -86,21 +86,6 @@ fn the_kernel_may_cache_only_valid_attributes() {
     assert!(grants(1));
     renew(&cache, &[Invalidation { number: 1, ino: FILE.0, index: 12, is_recall: false }]);
     assert!(!grants(1));
-}
-
-#[test]
-fn an_exclusive_kernel_caches_only_current_names_until_they_are_recalled() {
-    let cache = cache();
-    let grants = |name: &[u8], ino| !cache.grant_name(0, DIRECTORY, name, ino).is_zero();
-    assert!(!grants(b"name", FILE), "the name is not cached");
-    insert(&cache, 10, 1);
-    assert!(grants(b"name", FILE) && !grants(b"name", Ino(7)) && !grants(b"other", FILE));
-    renew(&cache, &[Invalidation { number: 1, ino: DIRECTORY.0, index: 11, is_recall: true }]);
-    assert!(grants(b"name", FILE), "the recall of a delegation changes nothing");
-    renew(&cache, &[Invalidation { number: 2, ino: DIRECTORY.0, index: 12, is_recall: false }]);
-    insert(&cache, 12, 1);
-    assert_eq!(cache.look_up(DIRECTORY, b"name"), Some(Some(FILE)));
-    assert!(!grants(b"name", FILE));
 }
 
 #[test]

@@ -51,8 +51,6 @@ pub(super) async fn run(
 async fn renew(session: &Arc<MetadataSession>, partition: u16) -> Result<(), FsError> {
     let cache = &session.partition(partition).cache;
     let renewal = cache.renewal();
-    // The renewal tells the leader that the kernel no longer caches what was invalidated.
-    session.kernel_cache.exclusive.wait_for_recalls(partition).await;
     let sent_at = now();
     if session.are_leases_stopped() {
         return Err(FsError::Refused(libc::ESHUTDOWN));
@@ -76,9 +74,7 @@ pub async fn release_all(session: &MetadataSession) {
 /// Empties the cache and tells the partition, so that other mounts need not wait for the expiry.
 async fn release(session: &MetadataSession, partition: u16) {
     let cache = &session.partition(partition).cache;
-    let had_lease = cache.drop_lease();
-    if had_lease {
-        session.kernel_cache.exclusive.wait_for_recalls(partition).await;
+    if cache.drop_lease() {
         // After the last renewal, the leader revokes delegations without waiting for their return.
         let uploaded = session.uploads.wait_for(|upload| upload.file.partition() == partition);
         let is_last = timeout(LEASE, uploaded).await.is_ok()

@@ -3,24 +3,14 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
-use curve_client::clock::now;
 use curve_types::Ino;
 use curve_wire::feature_level::Feature;
-use curve_wire::proto::{FileAttributes, FileVersion, RenameFile};
-use tokio::time::sleep;
+use curve_wire::proto::{FileAttributes, FileVersion};
 
 use super::open_files::{OpenFile, Opened, PageDrops};
 use super::{FileSystem, View};
 use crate::error::FsError;
-use crate::exclusive::ChangeGuard;
-use crate::inode::is_directory;
-use crate::kernel_cache::{EntryTtl, Invalidate};
-use crate::metadata::tree;
-use crate::spool::CallerTable;
-
-/// About the time for which a mutation keeps a directory out of the cache.
-const GRANT_RETRY_DELAY: Duration = Duration::from_millis(5);
+use crate::kernel_cache::Invalidate;
 
 /// The kernel's attribute and page caches.
 impl FileSystem {
@@ -94,72 +84,8 @@ impl FileSystem {
     }
 }
 
-/// Exclusive mounts, whose kernel caches directory entries and does not revalidate pages.
+/// Exclusive mounts, whose kernel does not revalidate pages.
 impl FileSystem {
-    /// How long the kernel may cache an entry that it is about to receive.
-    pub fn grant_entry(&self, directory: Ino, name: &[u8], found: &FileAttributes) -> EntryTtl {
-        let session = &self.shared.session;
-        let (mount, ino) = (self.request.mount(), Ino(found.ino));
-        // The kernel may wait for an open file's pages before it starts the entry's timeout.
-        if !is_directory(found.mode) && self.shared.open_files.get(ino).is_some() {
-            return EntryTtl::default();
-        }
-        let name = session.cache(directory).grant_name(mount, directory, name, ino);
-        if name.is_zero() {
-            return EntryTtl::default();
-        }
-        EntryTtl { name, attributes: session.cache(ino).grant_with_entry(mount, found) }
-    }
-
-    /// Any mount must call this before it changes inodes, because an exclusive mount of the same
-    /// attachment may have them in its kernel.
-    pub async fn begin_change<'a>(&'a self, inos: &'a [Ino]) -> ChangeGuard<'a> {
-        self.shared.session.kernel_cache.exclusive.begin_change(self.request.mount(), inos).await
-    }
-
-    /// Like [`Self::rename`]. The kernel moves a cached entry together with its timeout, so a recall
-    /// of the new directory must wait for that too.
-    pub async fn rename_cached(&self, args: RenameFile) -> Result<(), FsError> {
-        let from = (Ino(args.parent), args.name.clone());
-        let to = (Ino(args.new_parent), args.new_name.clone());
-        let directions = [Some((&from, &to)), args.exchange.then_some((&to, &from))];
-        let session = &self.shared.session;
-        let grants = &session.kernel_cache.exclusive;
-        let mut moves = Vec::new();
-        for ((directory, name), to) in directions.into_iter().flatten().filter(|_| from.0 != to.0) {
-            // The kernel has locked both directories, but a lookup may still renew an entry.
-            let found = tree::look_up(session, self.request, *directory, name.clone()).await;
-            moves.push((*directory, found.ok().map(|(ino, _)| ino), to));
-        }
-        self.rename(args).await?;
-        for (directory, moved, to) in moves {
-            let ends_at = grants.grant_ends_at(directory).unwrap_or_default();
-            while now() < ends_at && !self.grant_moved(moved, to).await {
-                sleep(GRANT_RETRY_DELAY).await;
-            }
-        }
-        Ok(())
-    }
-
-    async fn grant_moved(&self, moved: Option<Ino>, (directory, name): &(Ino, Bytes)) -> bool {
-        let Some(moved) = moved else { return false };
-        let session = &self.shared.session;
-        // This puts the new name into the cache. An error leaves it out.
-        let _ = tree::look_up(session, self.request, *directory, name.clone()).await;
-        let cache = session.cache(*directory);
-        !cache.grant_name(self.request.mount(), *directory, name, moved).is_zero()
-    }
-
-    /// Call for a mount that a previous process has served.
-    pub fn note_resumed_kernel(&self, mount: u16) {
-        self.shared.session.kernel_cache.note_acl(mount);
-    }
-
-    /// Only one table of a mount may be in use at a time.
-    pub fn caller_table(&self, mount: u16) -> CallerTable {
-        CallerTable::new(self.spool(), mount)
-    }
-
     /// Whether an agent may make exclusive mounts. One of an earlier version could not resume them.
     pub fn allows_exclusive_mounts(&self) -> bool {
         self.shared.session.placement.has_feature(Feature::ExclusiveMounts)

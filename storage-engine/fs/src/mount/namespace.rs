@@ -335,12 +335,7 @@ impl Namespace {
         if has_none {
             return Err(FsError::Refused(libc::ENODATA));
         }
-        let is_acl = name.starts_with(b"system.posix_acl_");
-        let value = self.session.query(request, ino, query::Xattr(ino, name)).await?;
-        if is_acl {
-            self.session.kernel_cache.note_acl(request.mount());
-        }
-        Ok(value)
+        self.session.query(request, ino, query::Xattr(ino, name)).await
     }
 
     pub async fn xattr_names(&self, request: Request, ino: Ino) -> Result<Vec<Bytes>, FsError> {

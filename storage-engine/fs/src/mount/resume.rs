@@ -32,7 +32,6 @@ pub struct InitialState {
     pub lost_names: u64,
     /// One entry for each mount that has lost a change.
     pub mount_losses: Vec<Spooled>,
-    pub has_predecessor: bool,
 }
 
 impl InitialState {
@@ -43,15 +42,7 @@ impl InitialState {
 
     fn with_spool(spool: Spool) -> Self {
         let (open, prior_replies) = (Table::default(), PriorReplies::default());
-        Self {
-            spool,
-            open,
-            prior_replies,
-            dirty_bytes: 0,
-            lost_names: 0,
-            mount_losses: Vec::new(),
-            has_predecessor: false,
-        }
+        Self { spool, open, prior_replies, dirty_bytes: 0, lost_names: 0, mount_losses: Vec::new() }
     }
 
     /// For a resumed attachment. `replies` are the partitions' latest replies to the previous
@@ -73,7 +64,7 @@ impl InitialState {
         let replayed = replay(files, &spool, queued, &mut entries).await?;
         let lost_names = replayed.iter().filter(|reply| reply.result.is_err()).count() as u64;
         replies.extend(replayed);
-        Ok(Self { lost_names, has_predecessor: true, ..Self::rebuild(spool, entries, replies)? })
+        Ok(Self { lost_names, ..Self::rebuild(spool, entries, replies)? })
     }
 
     fn rebuild(

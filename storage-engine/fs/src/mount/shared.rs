@@ -76,23 +76,13 @@ impl Shared {
         state: InitialState,
         resumed_in: &BTreeSet<u16>,
     ) -> Self {
-        let InitialState {
-            spool,
-            open,
-            prior_replies,
-            dirty_bytes,
-            lost_names,
-            mount_losses,
-            has_predecessor,
-        } = state;
+        let InitialState { spool, open, prior_replies, dirty_bytes, lost_names, mount_losses } =
+            state;
         let tasks = Tasks::new(this.clone(), &info.name);
         let periodic = Periodic { shared: this.clone(), tasks: tasks.clone() };
         let on_first_use = move |partition| periodic.start_partition(partition);
         let session = lifecycle::open(&attachment, info, prior_replies, tasks, on_first_use);
         session.memory.add_dirty(dirty_bytes);
-        if has_predecessor {
-            session.kernel_cache.exclusive.recall_from_predecessor();
-        }
 
         let uncommitted = Arc::new(Uncommitted::new(spool, lost_names, mount_losses));
         let (kernel_cache, memory) = (session.kernel_cache.clone(), session.memory.clone());

@@ -147,7 +147,6 @@ impl Node {
         let has_writeback =
             self.world.features.has_writeback && self.world.new_rng().random_bool(0.7);
         let mount = Mount::new(self.name, has_writeback);
-        mount.is_exclusive.set(self.world.features.has_exclusive_mounts);
         mount.is_stopping.set(self.world.phase.get() != Phase::Working);
         self.programs.replace(Some(Box::pin(run_programs(self.world.clone(), mount.clone()))));
         self.mount.replace(Some(mount));

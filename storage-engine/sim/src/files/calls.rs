@@ -53,26 +53,17 @@ impl Mount {
 
     /// As in the kernel, `ESTALE` repeats the lookup.
     pub async fn look_up(&self, parent: Ino, name: &Name) -> Result<Option<FileAttributes>> {
-        if let Some(found) = self.dentries.get(parent, name) {
-            return Ok(Some(found));
-        }
         let mut retries = 0..1;
         loop {
-            let (own, is_exclusive) = (name.clone(), self.is_exclusive.get());
+            let own = name.clone();
             let look_up = async move |fs: FileSystem| {
-                let found = fs.look_up(parent, own.clone()).await?;
-                let ttl = is_exclusive.then(|| fs.grant_entry(parent, &own, &found.committed));
-                Ok((found.attributes, ttl.unwrap_or_default().name))
+                fs.look_up(parent, own.clone()).await.map(|found| found.attributes)
             };
-            let store = self.dentries.begin_lookup(parent, name);
             match self.call("lookup", (parent, name), look_up).await {
                 Err(FsError::Refused(libc::ENOENT)) => return Ok(None),
                 Err(FsError::Refused(libc::ESTALE)) if retries.next().is_some() => {}
                 found => {
-                    let (found, ttl) =
-                        found.with_context(|| format!("look up {parent}/{name:?}"))?;
-                    store(found, ttl);
-                    return Ok(Some(found));
+                    return found.map(Some).with_context(|| format!("look up {parent}/{name:?}"));
                 }
             }
         }
@@ -145,9 +136,7 @@ impl Mount {
                 true => fs.rmdir(parent, own.clone()).await,
                 false => fs.unlink(parent, own.clone()).await,
             };
-            let removed = self.call("remove", (parent, name), remove).await;
-            self.dentries.remove(parent, name);
-            removed
+            self.call("remove", (parent, name), remove).await
         };
         let removed = match attempt().await {
             Err(FsError::Refused(libc::ESTALE)) => match self.look_up(parent, name).await? {
@@ -160,15 +149,9 @@ impl Mount {
     }
 
     pub async fn rename(&self, args: RenameFile) -> Result<()> {
-        let (own, is_exclusive) = (args.clone(), self.is_exclusive.get());
-        let rename = async move |fs: FileSystem| match is_exclusive {
-            true => fs.rename_cached(own.clone()).await,
-            false => fs.rename(own.clone()).await,
-        };
-        let renamed = self.call("rename", &args, rename).await;
-        if renamed.is_ok() {
-            self.dentries.rename(&args);
-        }
+        let own = args.clone();
+        let renamed =
+            self.call("rename", &args, async move |fs| fs.rename(own.clone()).await).await;
         renamed.with_context(|| format!("{args:?}"))
     }
 

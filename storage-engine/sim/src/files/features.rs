@@ -65,8 +65,6 @@ pub struct Features {
     /// The admin takes snapshots during the faults, and clones one afterwards.
     pub has_snapshots: bool,
     pub is_encrypted: bool,
-    /// The kernels cache directory entries, although all nodes use the same directories.
-    pub has_exclusive_mounts: bool,
 }
 
 impl Features {
@@ -96,7 +94,6 @@ impl Features {
             outage: outage.filter(|_| rng.random_bool(0.1)),
             has_snapshots: rng.random_bool(0.3),
             is_encrypted: rng.random_bool(0.3),
-            has_exclusive_mounts: rng.random_bool(0.3),
         }
     }
 }

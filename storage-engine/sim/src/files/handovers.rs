@@ -1,5 +1,5 @@
-//! One mount uses a file the moment after another has. The programs rarely hit these moments: they
-//! share all directories, so their mounts soon stop caching in the kernel, and queue few uploads.
+//! One mount reads a file the moment after another has closed it. The programs rarely hit this
+//! moment: they share all directories, so their mounts queue few uploads.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -24,20 +24,17 @@ const OUTAGE: Duration = Duration::from_secs(40);
 const ROOM_NOTICED_WITHIN: Duration = Duration::from_secs(10);
 
 pub async fn check(admin: &Admin) -> Result<()> {
-    let features = &admin.world.features;
-    if !features.has_exclusive_mounts && !features.has_writeback {
+    if !admin.world.features.has_writeback {
         return Ok(());
     }
     if admin.world.has_been_full.get() {
         sleep(ROOM_NOTICED_WITHIN).await;
     }
-    let owner = Mount::new(super::ADMIN, features.has_writeback);
-    owner.is_exclusive.set(features.has_exclusive_mounts);
+    let owner = Mount::new(super::ADMIN, true);
     let with_owner = async |owner: &Rc<Mount>| {
         let with_both = async |other: &Rc<Mount>| {
             let directory = owner.mkdir(Ino::ROOT, &"handovers".into()).await?;
-            check_uploads(admin, owner, other, directory).await?;
-            check_removals(owner, other, directory).await
+            check_uploads(admin, owner, other, directory).await
         };
         admin.with_mount(with_both).await
     };
@@ -63,7 +60,7 @@ async fn check_uploads(admin: &Admin, owner: &Mount, other: &Mount, directory: I
     }
     admin.world.bucket.set_health(Health::Down);
     let heal = async {
-        if owner.has_writeback && admin.world.features.store == Store::Bucket {
+        if admin.world.features.store == Store::Bucket {
             sleep(OUTAGE).await;
         }
         admin.world.bucket.set_health(Health::Well);
@@ -81,14 +78,4 @@ async fn check_uploads(admin: &Admin, owner: &Mount, other: &Mount, directory: I
         tokio::try_join!(owner.release(file), read)
     };
     tokio::try_join!(write_and_read, heal).map(drop)
-}
-
-/// A name that the other mount has removed is gone, although the owner's kernel may have cached it.
-async fn check_removals(owner: &Mount, other: &Mount, directory: Ino) -> Result<()> {
-    for name in (0..FILES).map(name) {
-        ensure!(owner.look_up(directory, &name).await?.is_some(), "{name:?} is missing");
-        other.remove(directory, &name, false).await?;
-        ensure!(owner.look_up(directory, &name).await?.is_none(), "{name:?} outlasts its removal");
-    }
-    Ok(())
 }

@@ -1,5 +1,5 @@
 //! The kernel's side of a mount. As with FUSE, a call waits while the agent is down, and the next
-//! agent receives it again. Of the kernel's caches, only `dentries` are modelled.
+//! agent receives it again. The kernel's caches are not modelled.
 
 use std::any::Any;
 use std::cell::{Cell, RefCell};
@@ -14,7 +14,6 @@ use rand::Rng;
 use tokio::sync::{Notify, oneshot, watch};
 use tokio::task::JoinSet;
 
-use super::dentries::Dentries;
 use super::world::{INTERRUPTED, RESENT, World};
 use crate::hosts::{self, TICK};
 use crate::network::{self, Name};
@@ -53,8 +52,6 @@ pub struct Mount {
     pub node: Name,
     pub since: Duration,
     pub has_writeback: bool,
-    pub is_exclusive: Cell<bool>,
-    pub dentries: Dentries,
     /// Its programs end, so that it can be unmounted.
     pub is_stopping: Cell<bool>,
     /// It has been silent for long enough to lose its locks, and then its attachment.
@@ -78,8 +75,6 @@ impl Mount {
             node,
             since: network::now(),
             has_writeback,
-            is_exclusive: Cell::new(false),
-            dentries: Dentries::default(),
             is_stopping: Cell::new(false),
             may_be_fenced: Cell::new(false),
             may_conflict: Cell::new(false),

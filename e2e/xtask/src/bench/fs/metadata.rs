@@ -14,18 +14,13 @@ const PROCESSES: [usize; 3] = [1, 4, 8];
 const LOOKS: u32 = 5;
 
 /// Each workload depends on the files that the previous ones leave.
-const WORKS: [Work; 13] = [
+const WORKS: [Work; 12] = [
     Work::new("create", Action::Create),
     Work { times: LOOKS, ..Work::new("stat", Action::Stat) },
     Work {
         times: LOOKS,
         through: Through::Warm("ro,actimeo=60"),
         ..Work::new("stat, ro and actimeo", Action::Stat)
-    },
-    Work {
-        times: LOOKS,
-        through: Through::Warm("exclusive"),
-        ..Work::new("stat, exclusive", Action::Stat)
     },
     Work { through: Through::Cold, ..Work::new("stat, uncached", Action::Stat) },
     Work::new("write 4 KiB", Action::Write),

@@ -44,18 +44,14 @@ pub fn measure(bench: &Bench) -> Result<Vec<Row>> {
     let count = bench.options.files;
     let untar = "tar -xf ../tree.tar; sync -f tree";
     let append = format!("for n in $(seq {count}); do echo $n >>tree/log; done");
-    let programs: [(&str, &str, &str); 11] = [
+    let programs: [(&str, &str, &str); 7] = [
         ("untar", "rw", untar),
         ("grep -r, cold", "rw", "grep -rc line tree"),
-        ("grep -r, cold", "exclusive", "grep -rc line tree"),
         ("ls -lR, cold", "rw", "ls -lR tree"),
-        ("ls -lR, cold", "exclusive", "ls -lR tree"),
         ("echo >> log", "rw", &append),
         ("echo >> log", "writeback", &append),
         ("rm -r", "rw", "rm -r tree"),
         ("untar", "writeback", untar),
-        ("rm -r", "exclusive", "rm -r tree"),
-        ("untar", "writeback,exclusive", untar),
     ];
     let mut rows = Vec::from(programs.map(|(name, options, _)| row(name, options, "per second")));
     for _ in bench.rounds("programs") {

@@ -9,7 +9,7 @@ use std::time::Duration;
 use anyhow::{Context, Error, Result, ensure};
 use curve_attach::fuse::Session;
 use curve_attach::fuse_fs::handover::{Claim, FORCE_SIGNAL, MountPoint, Process};
-use curve_attach::fuse_fs::{self, EntryGrants, Mount};
+use curve_attach::fuse_fs::{self, Mount};
 use curve_client::MdsClient;
 use curve_fs::{DiskCache, DiskCacheOptions, FileSystem, FileSystemMetrics};
 use curve_types::ByteSize;
@@ -70,7 +70,6 @@ pub async fn run(
             number: 0,
             options,
             drop_pages: None,
-            entry_grants: EntryGrants::new(&file_system, 0),
         };
         let session = mount
             .mount(name, directory)
