@@ -136,8 +136,9 @@ fn include_every_release(lists: &[(&str, Facts)]) -> Result<()> {
             // The new request extends the old one on the wire. The changelog has a step for the pool.
             let released = released.without("MdsKeys/UnwrapKey(");
             let released = released.without("curve volume restore --pool VALUE default");
-            // The changelog of 0.4.0 has the upgrade step for this default.
+            // The changelog of 0.4.0 has the upgrade steps for these.
             let released = released.without("values.agent.updateStrategy default");
+            let released = released.without("curve_chunkserver_short_path_reads");
             found
                 .ensure_includes(&released)
                 .with_context(|| format!("{name} of {}", release.version))?;

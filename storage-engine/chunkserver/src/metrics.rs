@@ -165,8 +165,6 @@ impl Metrics {
         registry.register("scrub_walks", help, self.scrub_walks.clone());
         let help = "Requests of heavily loaded volumes delayed for fairness to other volumes";
         registry.register("requests_held_back", help, self.held_back.clone());
-        let help = "Always 0; kept for queries that were written for version 0.3.0";
-        registry.register("short_path_reads", help, Counter::<u64>::default());
         let help = "Blocks whose valid copy on a peer does not match the local checksum";
         registry.register("differing_blocks", help, self.differing.clone());
     }
