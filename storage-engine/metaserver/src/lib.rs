@@ -1,86 +1,59 @@
 //! The metaserver: stores the inodes, directories and block maps of file systems.
 //!
-//! Server: `server` wires it up, `service` handles requests from mounts, `leases` keeps their
-//! caches coherent, `machine` is the Raft state machine, `table` its LSM tree, `gc` finds
-//! background work, `scrub` hashes the records, `space` and `admission` keep the disk from
-//! filling up.
-//! The leader keeps `orphan_reports`, `timeouts`, `deadlocks` and `fetch_claims` in memory, and
-//! `screen` applies that to mutations.
+//! The leader's `service` admits a mutation and proposes it to Raft. On every replica, `machine`
+//! passes the committed command to `apply`, which runs one of the `ops`, and stores the resulting
+//! writes in the `table`. The reply waits until the `leader` has invalidated other mounts' caches.
 //!
-//! Operations are pure functions over a `transaction` of `key`s and `record`s, and do not know
-//! which partition stores a record. A command passes through `batch`, `two_phase` (with
-//! `record_locks`) and `mutation`, which dispatches to `namespace`, `content`, `blocks`, `quota`
-//! and the rest. `delegation` applies write-backs, and `query` and `read` serve queries.
-//! `snapshots` keeps the old versions of what all those write, and `clone` copies them. `export`
-//! and `import` take them to and from a metadata copy.
+//! A module imports only from the layers listed after its own:
+//!
+//! 1. `server`: starts the device's copysets, and runs garbage collection scans and scrubs.
+//! 2. `service` (requests from mounts) and `machine` (the Raft state machine).
+//! 3. `replica`: the state of one copyset that those layers share.
+//! 4. `leader`: leases, timeouts and other state that is kept only in memory.
+//! 5. `table`: a copyset's LSM tree and its Raft snapshots; below it, `space`, which accounts for
+//!    the disk.
+//! 6. `apply`: batches, two-phase commit, and the dispatch of a mutation.
+//! 7. `snapshots`: copy-on-write versions of records, clones, and metadata copies.
+//! 8. `ops`: file system operations, as pure functions over a transaction.
+//! 9. `record` (keys, values and access to them), then `errno`.
 
-mod acl;
-mod admission;
-mod batch;
-mod blocks;
-mod cache_index;
-mod clone;
-mod content;
-mod deadlocks;
-mod delegation;
+mod apply;
 mod errno;
-mod export;
-mod fetch_claims;
-mod file_locks;
-mod fragmented;
-mod free_blocks;
-mod gc;
-mod grants;
-mod growth;
-mod import;
-mod inline;
-mod key;
-mod leases;
+mod leader;
 mod machine;
-mod mutation;
-mod namespace;
-mod orphan_reports;
-mod orphans;
-mod query;
-mod quota;
-mod read;
+mod ops;
 mod record;
-mod record_locks;
-mod repair;
-mod screen;
-mod scrub;
+mod replica;
 mod server;
 mod service;
 mod snapshots;
 mod space;
 mod table;
-mod timeouts;
-mod transaction;
-mod trash;
-mod two_phase;
 
-pub use batch::{Outcome, execute_command};
-pub use blocks::{borrowed, garbage, reserved, shared, shared_blocks};
-pub use cache_index::{file_pins, list_cached};
-pub use content::slices;
+pub use apply::batch::{Outcome, execute_command};
+pub use apply::two_phase::unfinished;
 pub use errno::Errno;
-pub use export::export;
-pub use file_locks::{
+pub use leader::growth::Growth;
+pub use ops::data::blocks::{borrowed, garbage, reserved, shared, shared_blocks};
+pub use ops::data::cache_index::{file_pins, list_cached};
+pub use ops::data::content::slices;
+pub use ops::data::fragmented::{COMPACTION_DELAY_NS, fragmented};
+pub use ops::data::free_blocks::{QUARANTINE_NS, REUSED_FROM};
+pub use ops::data::inline::{COLD_AFTER_NS, inline_bytes, packable};
+pub use ops::file_locks::{
     ABANDONED_LOCK_TIMEOUT_NS, LOCK_TIMEOUT_NS, conflicting_lock, time_for_lock, try_set,
 };
-pub use fragmented::{COMPACTION_DELAY_NS, fragmented};
-pub use free_blocks::{QUARANTINE_NS, REUSED_FROM};
-pub use grants::GRANT_TIMEOUT_NS;
-pub use growth::Growth;
-pub use inline::{COLD_AFTER_NS, inline_bytes, packable};
-pub use key::{Key, NameHash, VersionKey};
-pub use orphans::{ORPHAN_TIMEOUT_NS, orphans, orphans_among};
-pub use quota::{mark_for_level, quota_of, quota_share};
-pub use read::{attributes, list, look_up, parent, stored_attributes, target, xattr, xattr_names};
-pub use record_locks::RecordView;
+pub use ops::grants::GRANT_TIMEOUT_NS;
+pub use ops::orphans::{ORPHAN_TIMEOUT_NS, orphans, orphans_among};
+pub use ops::quota::{mark_for_level, quota_of, quota_share, snapshot_bytes};
+pub use ops::read::{
+    attributes, list, look_up, parent, stored_attributes, target, xattr, xattr_names,
+};
+pub use ops::record_locks::RecordView;
+pub use record::access::{Abort, Records, Scan, Versions, WriteSet};
+pub use record::key::{Key, NameHash, VersionKey};
 pub use server::{MetaServer, MetaServerOptions, run};
 pub use snapshots::changes::changed_ranges;
+pub use snapshots::export::export;
 pub use snapshots::view::SnapshotView;
-pub use snapshots::{UNNAMED_TIMEOUT_NS, due_snapshots, snapshot_bytes};
-pub use transaction::{Abort, Records, Scan, Versions, WriteSet};
-pub use two_phase::unfinished;
+pub use snapshots::{UNNAMED_TIMEOUT_NS, due_snapshots};

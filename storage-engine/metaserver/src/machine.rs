@@ -6,74 +6,22 @@
 
 use std::io;
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::Bytes;
 use curve_diskserver::CopysetState;
-use curve_raft::{
-    Answer, GroupHandle, Leadership, SnapshotSink, SnapshotSource, StateMachine, block_in_place,
-};
+use curve_raft::{Answer, SnapshotSink, SnapshotSource, StateMachine, block_in_place};
 use curve_store::{Apply, ChunkView, Install, LogPosition};
 use curve_types::{ChunkKey, CopysetId, Epoch, SessionId, VolumeId};
 use curve_wire::chunk::{ChunkError, ChunkMessageError, ChunkReply, Command, Writer, encode_reply};
 use curve_wire::feature_level::unknown_command;
 use curve_wire::file::MUTATION_WINDOW;
 use curve_wire::file::mutation::{Kind, Mutation, Response};
-use parking_lot::{Mutex, RwLock};
-use tokio::time::Instant;
+use parking_lot::Mutex;
 
-use crate::deadlocks::WaitGraph;
-use crate::fetch_claims::FetchClaims;
-use crate::leases::{Footprint, Item, Leases, ReadTracker};
-use crate::orphan_reports::OrphanReports;
-use crate::scrub::DigestSlot;
-use crate::snapshots::delegations::Delegations;
+use crate::leader::leases::{Footprint, Item, ReadTracker};
+use crate::replica::Replica;
 use crate::table::{Effect, IncomingTable, IncrementalParts, SnapshotParts, Table, Tables};
-use crate::timeouts::{LockKeepalives, RecordAges};
 use crate::{Outcome, execute_command};
-
-/// State shared between the state machine and the request handlers.
-#[derive(Clone)]
-pub struct Replica {
-    pub state: Arc<RwLock<CopysetState>>,
-    pub leases: Arc<Leases>,
-    pub orphan_reports: Arc<Mutex<OrphanReports>>,
-    pub lock_keepalives: Arc<Mutex<LockKeepalives>>,
-    pub record_ages: Arc<Mutex<RecordAges>>,
-    /// Orders the mutations with timeouts below feature level 2. True while the last one may be in
-    /// the log without having been applied.
-    pub timed_turn: Arc<tokio::sync::Mutex<bool>>,
-    pub lock_waits: Arc<Mutex<WaitGraph>>,
-    pub fetch_claims: Arc<Mutex<FetchClaims>>,
-    pub growth: Arc<Mutex<crate::growth::Growth>>,
-    pub delegations: Arc<Delegations>,
-    pub digest: Arc<Mutex<DigestSlot>>,
-    table: Arc<RwLock<Table>>,
-}
-
-impl Replica {
-    pub fn table(&self) -> Table {
-        self.table.read().clone()
-    }
-
-    /// How long a session could have sent this leader a keep-alive for its locks, and has not.
-    pub fn lock_silence(&self, session: SessionId) -> Duration {
-        let serving_since = self.leases.serving_since();
-        self.lock_keepalives.lock().silence(Instant::now(), serving_since, session)
-    }
-
-    /// Updates the lease state for the current term. Call it before acting as leader, and with
-    /// `has_led` before replying: the replica has led then, even if the leadership watch lags.
-    pub fn observe_term(&self, group: &GroupHandle, has_led: bool) -> io::Result<()> {
-        let Leadership { term, is_leader, .. } = *group.watch().borrow();
-        let applied = || self.table().applied();
-        match is_leader {
-            true => self.leases.observe_term(term, true, applied),
-            false if has_led => self.leases.observe_term(group.term(), false, applied),
-            false => Ok(()),
-        }
-    }
-}
 
 /// One copyset's replica.
 pub struct MetadataMachine {
@@ -99,21 +47,7 @@ impl MetadataMachine {
         };
         let state =
             blob.map_or_else(|| Ok(CopysetState::default()), |blob| decode(blob, &table))?;
-        let (state, table) = (Arc::new(RwLock::new(state)), Arc::new(RwLock::new(table)));
-        let replica = Replica {
-            state,
-            leases: Arc::default(),
-            orphan_reports: Arc::default(),
-            lock_keepalives: Arc::default(),
-            record_ages: Arc::default(),
-            timed_turn: Arc::default(),
-            lock_waits: Arc::default(),
-            fetch_claims: Arc::default(),
-            growth: Arc::default(),
-            delegations: Arc::default(),
-            digest: Arc::default(),
-            table,
-        };
+        let replica = Replica::new(state, table);
         replica.delegations.reset(replica.table().applied()? == 0);
         Ok(Self { copyset, tables, replica, changing: Arc::default(), synced: 0, last_index: 0 })
     }
@@ -295,7 +229,7 @@ impl StateMachine for MetadataMachine {
     fn restore(&mut self, state: Bytes) -> io::Result<()> {
         let table = self.tables.open_table(self.copyset)?;
         let state = decode(state, &table)?;
-        *self.replica.table.write() = table;
+        self.replica.set_table(table);
         self.replica.delegations.reset(false);
         self.last_index = 0;
         self.change_state(|present| *present = state);

@@ -1,4 +1,8 @@
-//! Record types, generated from `proto/record.proto`, and their accessors.
+//! Record types, generated from `proto/record.proto`, and their accessors. `key` names a record,
+//! and `access` is the interface through which operations read and write it.
+
+pub mod access;
+pub mod key;
 
 use std::collections::BTreeMap;
 

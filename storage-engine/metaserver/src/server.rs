@@ -1,4 +1,9 @@
-//! Assembles a metaserver from its device, record tables, Raft host and data-plane service.
+//! Assembles a metaserver from its device, record tables, Raft host and data-plane service, and runs
+//! its background work: `gc`, `scrub` and `metrics`.
+
+mod gc;
+mod metrics;
+mod scrub;
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -27,13 +32,13 @@ use parking_lot::RwLock;
 use prometheus_client::metrics::counter::Counter;
 use tokio::sync::mpsc;
 
-use crate::admission::ShortCopysets;
-use crate::gc;
+use self::scrub::Scrubber;
 use crate::machine::MetadataMachine;
-use crate::scrub::Scrubber;
-use crate::service::{FileService, Replicas};
+use crate::replica::Replicas;
+use crate::service::FileService;
+use crate::service::admission::ShortCopysets;
 use crate::space::Space;
-use crate::table::{self, Tables};
+use crate::table::Tables;
 
 /// How often an idle server checks whether a flush or compaction has failed.
 const FAILURE_POLL: Duration = Duration::from_secs(1);
@@ -133,7 +138,9 @@ impl DiskServer for MetaServer {
         on_scrape(registry, move |out| space.write_metrics(out));
         let (tables, replicas) = (Arc::downgrade(&self.tables), self.replicas.clone());
         on_scrape(registry, move |out| {
-            tables.upgrade().map_or(Ok(()), |tables| table::write_metrics(&tables, &replicas, out))
+            tables
+                .upgrade()
+                .map_or(Ok(()), |tables| metrics::write_metrics(&tables, &replicas, out))
         });
         let help = "Metadata queries from mounts and background tasks, excluding lease renewals";
         registry.register("curve_metaserver_questions", help, self.queries.clone());
@@ -156,7 +163,7 @@ impl DiskServer for MetaServer {
         };
         let note_running = async {
             loop {
-                tokio::time::sleep(crate::leases::RUNNING_PERIOD).await;
+                tokio::time::sleep(crate::leader::leases::RUNNING_PERIOD).await;
                 self.replicas.all().values().for_each(|replica| replica.leases.note_running());
             }
         };

@@ -1,7 +1,13 @@
 //! The data-plane service: authorizes mutations and queries and serves them on the leader. Raft
 //! frames are passed to the Raft host.
+//!
+//! A mutation passes through `preflight` and `admission` before it is logged. `queries` serves reads.
 
-use std::collections::{BTreeSet, HashMap};
+pub mod admission;
+mod preflight;
+pub mod queries;
+
+use std::collections::BTreeSet;
 use std::io;
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -28,41 +34,16 @@ use curve_wire::with_causes;
 use parking_lot::RwLock;
 use prometheus_client::metrics::counter::Counter;
 
-use crate::admission::{self, ShortCopysets};
-use crate::leases::{Delay, Item, ReadTracker};
-use crate::machine::Replica;
-use crate::query::{Conditions, Source, is_scan, reads_tree, run_query, subject};
-use crate::screen::Screen;
+use self::admission::ShortCopysets;
+use self::preflight::Preflight;
+use self::queries::{Conditions, Source, is_scan, reads_tree, run_query, subject};
+use crate::Errno;
+use crate::leader::leases::{Delay, Item, ReadTracker};
+use crate::ops::data::inline;
+use crate::record::access::{Abort, Records};
+use crate::replica::{Replica, Replicas};
 use crate::snapshots::view::SnapshotView;
 use crate::space::Space;
-use crate::transaction::{Abort, Records};
-use crate::{Errno, inline};
-
-/// The replicas on this device, for the request handlers.
-#[derive(Clone, Default)]
-pub struct Replicas(Arc<RwLock<HashMap<CopysetId, Replica>>>);
-
-impl Replicas {
-    pub fn insert(&self, id: CopysetId, replica: Replica) {
-        self.0.write().insert(id, replica);
-    }
-
-    pub fn remove(&self, id: CopysetId) {
-        self.0.write().remove(&id);
-    }
-
-    pub fn clear(&self) {
-        self.0.write().clear();
-    }
-
-    pub fn all(&self) -> HashMap<CopysetId, Replica> {
-        self.0.read().clone()
-    }
-
-    pub fn get(&self, id: CopysetId) -> Option<Replica> {
-        self.0.read().get(&id).cloned()
-    }
-}
 
 /// Serves one device's connections.
 #[derive(Clone)]
@@ -171,21 +152,21 @@ impl FileService {
         };
         replica.state.read().check_read(range.key.volume, writer.session, writer.epoch)?;
         let mutation = decode_mutation(&data).map_err(|error| malformed(&error))?;
-        let screen = Screen {
+        let preflight = Preflight {
             group: &group,
             replica: &replica,
             partition: range.key,
             session: writer.session,
             feature_level: self.feature_level.load(Ordering::Relaxed),
         };
-        let turn = match screen.needs_turn(&mutation.kind) {
-            true => Some(take_turn(&group, &replica, range, writer).await?),
+        let guard = match preflight.must_be_serialized(&mutation.kind) {
+            true => Some(serialize_timed(&group, &replica, range, writer).await?),
             false => None,
         };
-        match screen.run(mutation).await? {
+        match preflight.run(mutation).await? {
             ControlFlow::Break(response) => Ok(encode_ok(response.encode())),
             ControlFlow::Continue(mutation) => {
-                self.mutate(&group, &replica, range, writer, mutation, turn).await
+                self.mutate(&group, &replica, range, writer, mutation, guard).await
             }
         }
     }
@@ -198,18 +179,21 @@ impl FileService {
         range: ChunkRange,
         writer: Writer,
         mut mutation: Mutation,
-        mut turn: Option<Turn>,
+        mut guard: Option<TimedGuard>,
     ) -> Result<Bytes, ChunkError> {
         let lease = mutation.lease.take();
         let may_be_refused = !admission::has_invalid_xattr_name(&mutation);
         let to_recall = self.admit((group.id(), replica), range.key, &mut mutation);
         mutation.session = writer.session.0;
-        crate::quota::mark_for_level(&mut mutation, self.feature_level.load(Ordering::Relaxed));
-        if let Some(is_unsettled) = &mut turn {
+        crate::ops::quota::mark_for_level(
+            &mut mutation,
+            self.feature_level.load(Ordering::Relaxed),
+        );
+        if let Some(is_unsettled) = &mut guard {
             **is_unsettled = true;
         }
         let mut reply = replicate(group, replica, command_of(range, writer, mutation)).await?;
-        if let Some(mut is_unsettled) = turn {
+        if let Some(mut is_unsettled) = guard {
             *is_unsettled = false;
         }
         let delay = delay_for_mutation(replica, range.key.volume, &writer, &to_recall);
@@ -409,17 +393,17 @@ fn read_records(
     Ok((query::Response { index, is_leased: false, result }, tracker.into_items()))
 }
 
-/// See `Replica::timed_turn`.
-type Turn = OwnedMutexGuard<bool>;
+/// See `Replica::timed_mutex`.
+type TimedGuard = OwnedMutexGuard<bool>;
 
 /// Waits until all earlier mutations with timeouts are applied, or never will be.
-async fn take_turn(
+async fn serialize_timed(
     group: &GroupHandle,
     replica: &Replica,
     range: ChunkRange,
     writer: Writer,
-) -> Result<Turn, ChunkError> {
-    let mut is_unsettled = replica.timed_turn.clone().lock_owned().await;
+) -> Result<TimedGuard, ChunkError> {
+    let mut is_unsettled = replica.timed_mutex.clone().lock_owned().await;
     if *is_unsettled {
         // A barrier would not wait for an entry that is not committed yet.
         let noop = Mutation { now_ns: now_ns(), ..Mutation::new(Kind::Noop) };

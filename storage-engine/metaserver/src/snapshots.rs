@@ -3,13 +3,15 @@
 //! Each cut starts a new *epoch* of the partition. `preserve` stamps records with the epoch of their
 //! last change, and saves a record's old *version* if a snapshot in its `scope` can see it. `view`
 //! reads a snapshot, `purge` frees the versions of a dropped one, `catalog` keeps the names, and
-//! `changes` tells a metadata copy what it must read again.
+//! `changes` tells a metadata copy what it must read again. `clone` copies a snapshot's inodes, and
+//! `export` and `import` take its records to and from a metadata copy.
 //!
 //! A client takes a snapshot in these steps, each in all partitions before the next:
 //!
 //! 1. `begin`, in the root's partition, registers an id. Unless that gets a name in time, the
 //!    collector drops it everywhere, so the client may die at any step.
-//! 2. `prepare` denies new delegations in the tree. The client recalls the others (`delegations`).
+//! 2. `prepare` denies new delegations in the tree. The client recalls the others, which
+//!    `leader::delegations` lists.
 //! 3. `freeze` blocks changes to the tree and new record locks. The client resolves the intents
 //!    that have locks, so that no mutation is committed in only some of its partitions.
 //! 4. `cut` starts the epoch and unblocks. A change that arrives after `SNAPSHOT_FREEZE_MAX` ends
@@ -18,20 +20,24 @@
 
 pub mod catalog;
 pub mod changes;
-pub mod delegations;
+pub mod clone;
+pub mod export;
+pub mod import;
 pub mod preserve;
 pub mod purge;
-mod scope;
+pub mod scope;
 pub mod view;
 
 use curve_types::Ino;
 use curve_wire::file::SNAPSHOTS_MAX;
 use curve_wire::proto::PrepareSnapshot;
 
-use crate::key::{VersionKey, of_partition};
+use crate::ops::record_locks;
+use crate::ops::transaction::Transaction;
+use crate::record::access::{Abort, Records};
+use crate::record::key::{VersionKey, of_partition};
 use crate::record::{Inode, PendingSnapshot, Snapshot, SnapshotDue, SnapshotState};
-use crate::transaction::{Abort, Records, Transaction};
-use crate::{Errno, Key, record_locks};
+use crate::{Errno, Key};
 
 /// How long delegations stay denied. Longer than the recall of one from an unresponsive mount.
 const PREPARED_FOR_NS: u64 = 60_000_000_000;
@@ -201,9 +207,4 @@ pub fn due_snapshots(records: &dyn Records, now: i64) -> Result<Vec<u64>, Abort>
 pub fn ids(records: &dyn Records, from: u64) -> Result<Vec<u64>, Abort> {
     let first = key(&Transaction::new(records), from);
     records.range(first).take(IDS_MAX).map(|found| Ok(found?.0)).collect()
-}
-
-/// The file data in this partition that only snapshots refer to.
-pub fn snapshot_bytes(records: &dyn Records) -> Result<u64, Abort> {
-    Ok(state(&Transaction::new(records))?.bytes)
 }

@@ -14,7 +14,7 @@ use curve_wire::telemetry::Exposition;
 use nix::sys::statvfs::statvfs;
 use parking_lot::Mutex;
 
-use crate::inline::PARTITION_BYTES;
+use crate::ops::data::inline::PARTITION_BYTES;
 
 /// With less free space, mounts write no inline data.
 const INLINE_FREE_MIN: u64 = 1 << 30;

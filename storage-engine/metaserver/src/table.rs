@@ -15,7 +15,7 @@
 //! | 5 | term of the last recovery (8), number of gaps (8), highest index before a recovery (8) |
 //! | 6 | format of the table (8); absent: 0, the only one that this build reads |
 //! | 7 | only in the table of a delta: the applied index (8) and the term of the last recovery (8) that it builds on |
-//! | 7, part number (8) | only in the table of a delta: a snapshot part, as `incremental` encodes it |
+//! | 7, part number (8) | only in the table of a delta: a snapshot part, as `transfer` encodes it |
 //!
 //! Numbers are big-endian.
 
@@ -24,11 +24,8 @@ mod ballast;
 mod changes;
 mod digest;
 mod directory;
-mod gaps;
-mod incremental;
-mod metrics;
+mod legacy;
 mod retired;
-mod sequence;
 mod tables;
 mod transfer;
 mod tree;
@@ -43,14 +40,12 @@ use curve_wire::file::MUTATION_WINDOW;
 use fjall::{Readable, Snapshot};
 
 pub use self::digest::DigestScan;
-pub use self::incremental::{IncomingTable, IncrementalParts};
-pub use self::metrics::write_metrics;
 pub use self::tables::Tables;
-pub use self::transfer::SnapshotParts;
+pub use self::transfer::{IncomingTable, IncrementalParts, SnapshotParts};
 use self::tree::{Batch, Tree};
-use crate::blocks;
-use crate::key::{Key, VersionKey, of_partition};
-use crate::transaction::{Abort, Records, Scan, Versions, WriteSet};
+use crate::ops::data::blocks;
+use crate::record::access::{Abort, Records, Scan, Versions, WriteSet};
+use crate::record::key::{Key, VersionKey, of_partition};
 
 const APPLIED: u8 = 0;
 const RECORD: u8 = 1;
@@ -62,6 +57,9 @@ const FORMAT: u8 = 6;
 const DELTA: u8 = 7;
 /// Records of a deleted file system removed per batch.
 const PURGE_BATCH: usize = 1000;
+/// Inode numbers skipped after a forced recovery: far more than a partition allocates before a lost
+/// quorum is noticed.
+const INODES_GAP: u64 = 1 << 32;
 
 /// The records of one copyset. Cheap to clone.
 #[derive(Clone)]
@@ -87,6 +85,24 @@ pub struct Effect {
     pub reply: Bytes,
     /// Delete the session's cached replies instead of adding one.
     pub ends_session: bool,
+}
+
+/// State of `Table::leave_gaps`. A partition without records starts numbering after `count` gaps.
+#[derive(Default)]
+struct Gaps {
+    /// Term of the last recovery. Its index is not unique, since corruption can truncate the log.
+    last: u64,
+    count: u64,
+    /// The highest applied index before any recovery. A checkpoint may still refer to it.
+    furthest: u64,
+}
+
+impl Gaps {
+    fn read(stored: Option<fjall::Slice>) -> io::Result<Self> {
+        let Some(stored) = stored else { return Ok(Self::default()) };
+        let field = |at: usize| number(stored.get(at..at + 8).unwrap_or_default());
+        Ok(Self { last: field(0)?, count: field(8)?, furthest: field(16)? })
+    }
 }
 
 fn io_error(error: fjall::Error) -> io::Error {
@@ -132,6 +148,11 @@ impl Table {
     pub fn applied(&self) -> io::Result<u64> {
         let stored = self.records.get([APPLIED]).map_err(io_error)?;
         stored.map_or(Ok(0), |raw| number(&raw))
+    }
+
+    /// The LSM tree blocks that this table has loaded from the cache, or from disk.
+    pub fn block_loads(&self, is_cached: bool) -> usize {
+        self.records.block_loads(is_cached)
     }
 
     pub fn partition(&self, volume: VolumeId, number: u16) -> Partition {
@@ -276,6 +297,54 @@ impl Table {
         });
         deleted.collect()
     }
+
+    fn gaps(&self) -> io::Result<Gaps> {
+        Gaps::read(self.records.get([GAPS]).map_err(io_error)?)
+    }
+
+    /// The term of the last forced recovery; 0 if there was none.
+    fn recovery_term(&self) -> io::Result<u64> {
+        Ok(self.gaps()?.last)
+    }
+
+    /// The highest value that `applied` has ever returned.
+    pub fn highest_applied(&self) -> io::Result<u64> {
+        Ok(self.applied()?.max(self.gaps()?.furthest))
+    }
+
+    /// Skips the numbers that commands lost before this forced recovery may have allocated, so that
+    /// they are not reused. Idempotent for each entry.
+    pub fn leave_gaps(&self, term: u64, index: u64) -> io::Result<()> {
+        let Gaps { last, count, .. } = self.gaps()?;
+        if term <= last {
+            return Ok(());
+        }
+        let mut batch = Batch::default();
+        // The records may be ahead by lost commands. Reset the index, or new commands would be
+        // skipped as replays.
+        batch.insert([APPLIED], index.to_be_bytes());
+        let gaps = [term, count + 1, self.highest_applied()?].map(u64::to_be_bytes);
+        batch.insert([GAPS], gaps.as_flattened());
+        for (volume, number) in self.partitions()? {
+            let partition = self.partition(volume, number);
+            let last = partition.next_inode()?.number() + INODES_GAP;
+            let last_inode = key(LAST_INODE, volume, &[&number.to_be_bytes()]);
+            batch.insert(last_inode, last.to_be_bytes());
+            let (counter, next) =
+                blocks::after_gap(&partition, number).map_err(io::Error::other)?;
+            batch.insert(key(RECORD, volume, &[&counter.encode()]), next);
+            // They may also have reused any free number.
+            let free = |first| Key::FreeBlocks(of_partition(number), first);
+            for found in partition.range(free(0)) {
+                let (first, _) = found.map_err(io::Error::other)?;
+                batch.remove(key(RECORD, volume, &[&free(first).encode()]));
+            }
+        }
+        self.records.commit(batch)?;
+        // Log indexes from before the recovery may be used again.
+        self.records.track_changes(Some(index));
+        Ok(())
+    }
 }
 
 /// A cursor over the remaining records of a deleted file system.
@@ -335,7 +404,7 @@ impl Partition {
         let last = self.snapshot.get(&self.records, key).map_err(io_error)?;
         let last = match last {
             Some(last) => number(&last)?,
-            None => Ino::ROOT.number() + self.gaps()? * gaps::INODES,
+            None => Ino::ROOT.number() + self.gaps()? * INODES_GAP,
         };
         Ok(Ino::new(self.number, last + 1))
     }
@@ -359,6 +428,12 @@ impl Partition {
             next = Ino(ino.0 + 1);
         }
         Ok(found)
+    }
+
+    /// The number of gaps left so far.
+    fn gaps(&self) -> io::Result<u64> {
+        let stored = self.snapshot.get(&self.records, [GAPS]).map_err(io_error)?;
+        Gaps::read(stored).map(|gaps| gaps.count)
     }
 }
 

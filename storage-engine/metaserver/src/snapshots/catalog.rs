@@ -5,9 +5,10 @@ use curve_wire::file::is_snapshot_name;
 use curve_wire::proto::{FileQuota, FileSnapshot};
 
 use super::{drop_snapshot, due_key, is_root_partition, key, readable};
-use crate::key::{NameHash, of_partition};
+use crate::ops::transaction::Transaction;
+use crate::record::access::{Abort, Records};
+use crate::record::key::{NameHash, of_partition};
 use crate::record::{Snapshot, SnapshotDue, SnapshotName};
-use crate::transaction::{Abort, Records, Transaction};
 use crate::{Errno, Key};
 
 /// Linux's `PATH_MAX`, which also bounds the name of a volume.

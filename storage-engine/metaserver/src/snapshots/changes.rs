@@ -8,9 +8,10 @@ use curve_wire::proto::ChangedRanges;
 use super::preserve::retain;
 use super::{readable, state};
 use crate::Errno;
-use crate::key::VersionKey;
+use crate::ops::transaction::Transaction;
+use crate::record::access::{Abort, Records};
+use crate::record::key::VersionKey;
 use crate::record::{Changed, SnapshotState};
-use crate::transaction::{Abort, Records, Transaction};
 
 /// The snapshot of the copy in progress, and that of the previous copy.
 const TRACKING_MAX: usize = 2;

@@ -14,10 +14,13 @@ use curve_wire::file::SNAPSHOT_FREEZE_MAX;
 use prost::Message;
 
 use super::{changes, put_state, scope, state, state_key};
-use crate::key::{VersionKey, of_partition};
+use crate::ops::data::blocks;
+use crate::ops::quota;
+use crate::ops::transaction::Transaction;
+use crate::record::access::{Abort, Records, WriteSet, decode};
+use crate::record::key::{VersionKey, of_partition};
 use crate::record::{Inode, Part, Quota, Retained, Shared, SnapshotState, Stamp};
-use crate::transaction::{Abort, Records, Transaction, WriteSet, decode};
-use crate::{Errno, Key, blocks, quota};
+use crate::{Errno, Key};
 
 /// What a freeze does to a command.
 #[derive(Clone, Copy, PartialEq, Eq)]

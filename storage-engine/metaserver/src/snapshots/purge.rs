@@ -4,10 +4,12 @@
 
 use super::preserve::retain;
 use super::{due_key, key, put_state, scope, state};
-use crate::key::{VersionKey, of_partition};
+use crate::ops::data::blocks;
+use crate::ops::transaction::Transaction;
+use crate::record::access::Abort;
+use crate::record::key::{VersionKey, of_partition};
 use crate::record::{Part, Retained, Snapshot, SnapshotDue, SnapshotState};
-use crate::transaction::{Abort, Transaction};
-use crate::{Errno, Key, blocks};
+use crate::{Errno, Key};
 
 /// A purge stops after this many writes; it stalls the partition meanwhile.
 const WRITTEN_MAX: usize = 1024;

@@ -4,10 +4,11 @@
 use curve_types::Ino;
 
 use crate::Key;
-use crate::key::{VersionKey, of_partition};
-use crate::quota::{self, NESTED_MAX};
+use crate::ops::quota::{self, NESTED_MAX};
+use crate::ops::transaction::Transaction;
+use crate::record::access::Abort;
+use crate::record::key::{VersionKey, of_partition};
 use crate::record::{Inode, Quota, Scope};
-use crate::transaction::{Abort, Transaction};
 
 /// The scope that every snapshot belongs to, besides its own.
 pub const ANY: u64 = 0;

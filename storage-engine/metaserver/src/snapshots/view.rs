@@ -11,9 +11,10 @@ use prost::Message;
 
 use super::preserve::birth;
 use super::readable;
-use crate::key::VersionKey;
+use crate::ops::transaction::Transaction;
 use crate::record::Inode;
-use crate::transaction::{Abort, Records, Transaction, Versions, decode};
+use crate::record::access::{Abort, Records, Versions, decode};
+use crate::record::key::VersionKey;
 use crate::{Errno, Key};
 
 /// Reads of one snapshot. They meet neither delegations nor record locks.

@@ -1,5 +1,5 @@
-//! A file that holds a little space back, so that tables can be created and deleted, and the server
-//! can start, after another program has filled the disk.
+//! The file `ballast`, which preallocates a little disk space. Deleting it lets the server start,
+//! and create and delete tables, after another program has filled the disk.
 
 use std::io;
 use std::path::{Path, PathBuf};

@@ -123,7 +123,7 @@ mod tests {
 
     use super::super::tests::{COPYSET, open, put, write};
     use super::*;
-    use crate::key::{Key, VersionKey};
+    use crate::record::key::{Key, VersionKey};
 
     fn digest(table: &Table) -> io::Result<u64> {
         table.begin_digest([]).finish()

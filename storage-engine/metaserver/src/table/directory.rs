@@ -4,12 +4,14 @@ use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
 
-use fjall::Database;
+use fjall::{AbstractTree, Database};
+use lsm_tree::{Config, SequenceNumberCounter};
 
-use super::{io_error, sequence};
+use super::io_error;
 
 /// Has a directory for each keyspace, named by its id. The catalog is keyspace 0.
 const KEYSPACES: &str = "keyspaces";
+const CATALOG_DIR: &str = "keyspaces/0";
 
 /// `cache_bytes` is the size of the block cache.
 pub(super) fn open(dir: &Path, cache_bytes: u64) -> io::Result<Database> {
@@ -23,7 +25,7 @@ pub(super) fn open(dir: &Path, cache_bytes: u64) -> io::Result<Database> {
         opened => opened,
     };
     let database = database.map_err(io_error)?;
-    sequence::recover(&database, dir)?;
+    recover_sequence(&database, dir)?;
     // An earlier process may have failed between a rename and the sync of its directory.
     for path in entries(&dir.join(KEYSPACES))? {
         File::open(path)?.sync_all()?;
@@ -32,7 +34,7 @@ pub(super) fn open(dir: &Path, cache_bytes: u64) -> io::Result<Database> {
 }
 
 /// Empty if the directory does not exist.
-fn entries(dir: &Path) -> io::Result<Vec<PathBuf>> {
+pub(super) fn entries(dir: &Path) -> io::Result<Vec<PathBuf>> {
     match fs::read_dir(dir) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
         found => found?.map(|entry| Ok(entry?.path())).collect(),
@@ -55,22 +57,18 @@ fn remove_unused(dir: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Frees the space of the journals that versions up to 0.2.0 wrote. Their content must have been
-/// flushed. The last one stays as an empty file, without which fjall recovers no sequence numbers.
-pub(super) fn empty_journals(dir: &Path) -> io::Result<()> {
-    let numbered = |path: PathBuf| {
-        let number: u64 = path.file_name()?.to_str()?.strip_suffix(".jnl")?.parse().ok()?;
-        Some((number, path))
-    };
-    let mut journals: Vec<_> = entries(dir)?.into_iter().filter_map(numbered).collect();
-    journals.sort();
-    let Some((_, last)) = journals.pop() else { return Ok(()) };
-    // Oldest first: the replay of an old journal alone could bring removed records back.
-    for (_, sealed) in journals {
-        fs::remove_file(sealed)?;
-        File::open(dir)?.sync_all()?;
+/// Raises the sequence number of a database that was just opened in `dir` above every catalog entry.
+///
+/// fjall 3.1 recovers its counter from the live keyspaces alone and ignores its catalog, in which each
+/// deleted keyspace leaves a tombstone. It also reuses keyspace ids. A keyspace created after a
+/// restart can therefore rank below the tombstone of its id, and the next recovery deletes it.
+fn recover_sequence(database: &Database, dir: &Path) -> io::Result<()> {
+    // fjall does not expose the catalog. A second handle is safe here: the database holds the
+    // directory's lock, and writes the catalog only when a keyspace is created or deleted.
+    let unused = SequenceNumberCounter::default;
+    let catalog = Config::new(dir.join(CATALOG_DIR), unused(), unused()).open();
+    if let Some(highest) = catalog.map_err(io::Error::other)?.get_highest_seqno() {
+        database.supervisor.seqno.fetch_max(highest + 1);
     }
-    let last = File::options().write(true).open(last)?;
-    last.set_len(0)?;
-    last.sync_all()
+    Ok(())
 }

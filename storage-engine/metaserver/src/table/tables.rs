@@ -14,7 +14,7 @@ use parking_lot::Mutex;
 use super::background::{Background, Forest};
 use super::ballast::Ballast;
 use super::tree::{MEMTABLE_BYTES_MAX, Shared, Tree};
-use super::{FORMAT, Table, directory, io_error, number};
+use super::{FORMAT, Table, directory, io_error, legacy, number};
 use crate::space::Space;
 
 /// The tables of all copysets on a device.
@@ -78,7 +78,7 @@ impl Tables {
             tables.has_journals |= !table.records.try_flush()?;
         }
         if !tables.has_journals {
-            directory::empty_journals(dir)?;
+            legacy::empty_journals(dir)?;
         }
         tables.forest.flush_due()?;
         Ok(tables)
@@ -87,6 +87,11 @@ impl Tables {
     /// Fails once an IO error has made the tables unusable until they are reopened.
     pub fn check(&self) -> io::Result<()> {
         self.forest.shared.check()
+    }
+
+    /// The size of the LSM tree blocks that are in the cache.
+    pub fn cache_bytes(&self) -> u64 {
+        self.forest.shared.database.cache_size()
     }
 
     /// All tables of a copyset, in the order of their names.

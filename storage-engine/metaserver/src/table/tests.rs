@@ -16,7 +16,8 @@ use curve_types::CopysetId;
 use super::transfer::PART_LEN_MAX;
 use super::tree::MEMTABLE_BYTES_MAX;
 use super::*;
-use crate::key::NameHash;
+use crate::record::BlockCounter;
+use crate::record::key::NameHash;
 use crate::space::Space;
 
 pub const COPYSET: CopysetId = CopysetId(3);
@@ -318,5 +319,35 @@ fn a_table_of_a_newer_format_is_refused_and_kept() -> io::Result<()> {
         let opened = open(dir.path()).map(drop);
         assert!(refusal(opened).contains("table 3-0 has record format 1"));
     }
+    Ok(())
+}
+
+#[test]
+fn numbers_from_lost_commands_are_not_reused() -> io::Result<()> {
+    let dir = tempfile::tempdir()?;
+    let table = open(dir.path())?.open_table(COPYSET)?;
+    let volume = VolumeId::random();
+    let made = write(&table, 1, volume, "file")?;
+    let counter = |table: &Table| -> BlockCounter {
+        let stored = table.partition(volume, 2).get(Key::BlockCounter(of_partition(2)));
+        prost::Message::decode(stored.expect("read").expect("there")).expect("a counter")
+    };
+    table.leave_gaps(5, 2)?;
+    let (next, blocks) = (table.partition(volume, 2).next_inode()?, counter(&table).next);
+    assert!(next.number() > made.number() + 1_000_000 && next.partition() == 2);
+    assert!(blocks > 1_000_000 && blocks.is_multiple_of(64), "{blocks}");
+    table.leave_gaps(5, 2)?;
+    assert_eq!(counter(&table).next, blocks, "the command comes again after a crash");
+    // The records contain a command that the log has lost.
+    write(&table, 9, volume, "lost")?;
+    table.leave_gaps(7, 2)?;
+    assert_eq!((counter(&table).next, table.applied()?), (2 * blocks, 2));
+    assert_eq!(table.highest_applied()?, 9, "or the last checkpoint would not open");
+    // A partition whose records were all lost.
+    let unknown = table.partition(VolumeId::random(), 2);
+    assert!(unknown.next_inode()?.number() > 2_000_000);
+    let stored = unknown.get(Key::BlockCounter(of_partition(2))).expect("read");
+    let first: BlockCounter = prost::Message::decode(stored.expect("there")).expect("valid");
+    assert_eq!(first.next, 2 * blocks);
     Ok(())
 }

@@ -1,0 +1,192 @@
+//! Measures the timeouts of file locks, block reservations and quota grants on the monotonic clock.
+//!
+//! Their records have the wall-clock time of a leader. A step of that clock, or a next leader whose
+//! clock differs, would end them while a mount still relies on them. So the leader decides which
+//! have expired, and logs that with the mutation. Below feature level 2, replicas compare the records
+//! with the mutation's time instead, so the leader logs a time that leads to its decision.
+
+use std::collections::HashMap;
+use std::time::Duration;
+
+use curve_types::{SessionId, VolumeId};
+use curve_wire::file::{RESERVATION_TTL, now_ns};
+use curve_wire::proto::RecordStamp;
+use tokio::time::Instant;
+
+use crate::ops::replay::time_between;
+use crate::{ABANDONED_LOCK_TIMEOUT_NS, GRANT_TIMEOUT_NS};
+
+const KEEPALIVES_KEPT_FOR: Duration =
+    Duration::from_nanos(ABANDONED_LOCK_TIMEOUT_NS.unsigned_abs());
+
+/// When this replica last received a sign that a session still holds its file locks.
+#[derive(Default)]
+pub struct LockKeepalives(HashMap<SessionId, Instant>);
+
+impl LockKeepalives {
+    pub fn on_keepalive(&mut self, now: Instant, session: SessionId) {
+        if self.0.insert(session, now).is_none() {
+            self.0.retain(|_, last| now < *last + KEEPALIVES_KEPT_FOR);
+        }
+    }
+
+    pub fn on_end(&mut self, session: SessionId) {
+        self.0.remove(&session);
+    }
+
+    /// No keep-alives arrive during an outage, so only the time since `serving_since` counts.
+    pub fn silence(
+        &self,
+        now: Instant,
+        serving_since: Option<Instant>,
+        session: SessionId,
+    ) -> Duration {
+        let Some(serving_since) = serving_since else { return Duration::ZERO };
+        now - self.0.get(&session).map_or(serving_since, |last| serving_since.max(*last))
+    }
+}
+
+/// A kind of record that ends a fixed time after it was stamped.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
+pub enum Expiring {
+    /// By the first block number.
+    Reservation,
+    /// By session.
+    Grant,
+}
+
+impl Expiring {
+    fn lifetime(self) -> Duration {
+        match self {
+            Self::Reservation => RESERVATION_TTL,
+            Self::Grant => Duration::from_nanos(GRANT_TIMEOUT_NS.unsigned_abs()),
+        }
+    }
+}
+
+/// The records of one kind in one partition of a file system.
+pub type RecordSet = (VolumeId, u16, Expiring);
+
+/// When this replica first saw each record. Followers keep track too, so that a change of leader
+/// delays nothing.
+pub struct RecordAges {
+    sets: HashMap<RecordSet, Ages>,
+    /// The start of this replica on both clocks.
+    started: Instant,
+    started_ns: i64,
+}
+
+impl Default for RecordAges {
+    fn default() -> Self {
+        Self { sets: HashMap::new(), started: Instant::now(), started_ns: now_ns() }
+    }
+}
+
+#[derive(Default)]
+struct Ages {
+    seen_at: HashMap<RecordStamp, Instant>,
+    /// The expired records that no mutation has been given since the last scan.
+    due: Vec<RecordStamp>,
+}
+
+impl RecordAges {
+    /// `found` has all records that exist. `now` must be a time after they were read.
+    pub fn on_scan(&mut self, now: Instant, found: Vec<(RecordSet, Vec<RecordStamp>)>) {
+        let mut before = std::mem::take(&mut self.sets);
+        for (set, mut stamps) in found {
+            let known = before.remove(&set).unwrap_or_default().seen_at;
+            let dated = |stamp: &RecordStamp| (*stamp, known.get(stamp).copied().unwrap_or(now));
+            let seen_at: HashMap<RecordStamp, Instant> = stamps.iter().map(dated).collect();
+            stamps.retain(|stamp| seen_at[stamp] + set.2.lifetime() <= now);
+            self.sets.insert(set, Ages { seen_at, due: stamps });
+        }
+    }
+
+    pub fn has_expired(&self, set: RecordSet) -> bool {
+        self.sets.get(&set).is_some_and(|ages| !ages.due.is_empty())
+    }
+
+    /// The time for a mutation that ends those of these records whose stamps are too old for it.
+    pub fn time_for(&self, now: i64, set: RecordSet, stamps: &[RecordStamp]) -> i64 {
+        let (lifetime, ages) = (set.2.lifetime(), self.sets.get(&set));
+        let deadline = |stamp: &RecordStamp| {
+            let seen_at = ages.and_then(|ages| ages.seen_at.get(stamp));
+            let has_expired = seen_at.is_some_and(|seen_at| seen_at.elapsed() >= lifetime);
+            (stamp.since_ns.saturating_add(lifetime.as_nanos() as i64), has_expired)
+        };
+        let time = time_between(now, &Vec::from_iter(stamps.iter().map(deadline)));
+        match set.2 {
+            // The new reservation is stamped with this time, and a leader of version 0.2.0 would end
+            // it at once if that were long ago. So only a step of the clock may be undone.
+            Expiring::Reservation => time.max(now.min(self.time_without_steps())),
+            Expiring::Grant => time,
+        }
+    }
+
+    fn time_without_steps(&self) -> i64 {
+        self.started_ns.saturating_add(self.started.elapsed().as_nanos() as i64)
+    }
+
+    /// If their mutation fails, the next scan lists them again.
+    pub fn take_expired(&mut self, set: RecordSet, count_max: usize) -> Vec<RecordStamp> {
+        let Some(Ages { due, .. }) = self.sets.get_mut(&set) else { return Vec::new() };
+        due.split_off(due.len().saturating_sub(count_max))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_session_is_silent_only_while_the_leader_serves() {
+        let start = Instant::now();
+        let at = |seconds| start + Duration::from_secs(seconds);
+        let mut keepalives = LockKeepalives::default();
+        keepalives.on_keepalive(at(20), SessionId(1));
+        let silence = |since, session| keepalives.silence(at(100), since, SessionId(session));
+        assert_eq!(silence(Some(at(0)), 1).as_secs(), 80);
+        assert_eq!(silence(Some(at(0)), 2).as_secs(), 100);
+        assert_eq!(silence(Some(at(90)), 1).as_secs(), 10);
+        assert_eq!(silence(None, 1).as_secs(), 0);
+    }
+
+    #[test]
+    fn the_logged_time_ends_no_record_that_is_young_by_the_monotonic_clock() {
+        let set = (VolumeId::from_bytes([1; 16]), 0, Expiring::Grant);
+        let stamps = [RecordStamp { number: 1, since_ns: 5 }];
+        let mut ages = RecordAges::default();
+        ages.on_scan(Instant::now(), vec![(set, stamps.to_vec())]);
+        assert_eq!(ages.time_for(7, set, &stamps), 7);
+        assert_eq!(ages.time_for(i64::MAX, set, &stamps), GRANT_TIMEOUT_NS + 4);
+        assert_eq!(time_between(0, &[(5, true), (9, false)]), 5);
+        assert_eq!(time_between(0, &[(9, true), (5, false)]), 4);
+    }
+
+    #[test]
+    fn a_new_reservation_is_backdated_only_by_a_step_of_the_clock() {
+        let set = (VolumeId::from_bytes([1; 16]), 0, Expiring::Reservation);
+        let (now, lifetime) = (now_ns(), RESERVATION_TTL.as_nanos() as i64);
+        let ages = RecordAges::default();
+        let stamped = |since_ns| [RecordStamp { number: 0, since_ns }];
+        assert_eq!(ages.time_for(now, set, &stamped(now - 48 * lifetime)), now);
+        assert_eq!(ages.time_for(now + 48 * lifetime, set, &stamped(now)), now + lifetime - 1);
+    }
+
+    #[test]
+    fn a_record_ages_from_its_first_scan_whatever_its_stamp_says() {
+        let start = Instant::now();
+        let set = (VolumeId::from_bytes([1; 16]), 0, Expiring::Reservation);
+        let [ancient, future, renewed] = [(0, i64::MIN), (64, i64::MAX), (0, 5)]
+            .map(|(number, since_ns)| RecordStamp { number, since_ns });
+        let mut ages = RecordAges::default();
+        let mut expired_after = |halves: u32, stamps: &[RecordStamp]| {
+            ages.on_scan(start + RESERVATION_TTL / 2 * halves, vec![(set, stamps.to_vec())]);
+            [ages.take_expired(set, 1), ages.take_expired(set, 1)].concat()
+        };
+        assert_eq!(expired_after(0, &[ancient, future]), []);
+        assert_eq!(expired_after(1, &[ancient, future]), []);
+        assert_eq!(expired_after(2, &[ancient, future]), [future, ancient]);
+        assert_eq!(expired_after(2, &[renewed, future]), [future]);
+    }
+}

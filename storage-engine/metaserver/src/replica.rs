@@ -1,0 +1,116 @@
+//! The state of a copyset's replica that its state machine shares with request handlers and
+//! background tasks, and the list of a device's replicas. `digest` is the replica's part in a scrub.
+
+pub mod digest;
+
+use std::collections::HashMap;
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use curve_diskserver::CopysetState;
+use curve_raft::{GroupHandle, Leadership};
+use curve_types::{CopysetId, SessionId};
+use parking_lot::{Mutex, RwLock};
+use tokio::time::Instant;
+
+use self::digest::DigestSlot;
+use crate::leader::deadlocks::WaitGraph;
+use crate::leader::delegations::Delegations;
+use crate::leader::fetch_claims::FetchClaims;
+use crate::leader::growth::Growth;
+use crate::leader::leases::Leases;
+use crate::leader::orphan_reports::OrphanReports;
+use crate::leader::timeouts::{LockKeepalives, RecordAges};
+use crate::table::Table;
+
+/// State shared between the state machine and the request handlers.
+#[derive(Clone)]
+pub struct Replica {
+    pub state: Arc<RwLock<CopysetState>>,
+    pub leases: Arc<Leases>,
+    pub orphan_reports: Arc<Mutex<OrphanReports>>,
+    pub lock_keepalives: Arc<Mutex<LockKeepalives>>,
+    pub record_ages: Arc<Mutex<RecordAges>>,
+    /// Orders the mutations with timeouts below feature level 2. True while the last one may be in
+    /// the log without having been applied.
+    pub timed_mutex: Arc<tokio::sync::Mutex<bool>>,
+    pub lock_waits: Arc<Mutex<WaitGraph>>,
+    pub fetch_claims: Arc<Mutex<FetchClaims>>,
+    pub growth: Arc<Mutex<Growth>>,
+    pub delegations: Arc<Delegations>,
+    pub digest: Arc<Mutex<DigestSlot>>,
+    table: Arc<RwLock<Table>>,
+}
+
+impl Replica {
+    pub fn new(state: CopysetState, table: Table) -> Self {
+        let (state, table) = (Arc::new(RwLock::new(state)), Arc::new(RwLock::new(table)));
+        Self {
+            state,
+            leases: Arc::default(),
+            orphan_reports: Arc::default(),
+            lock_keepalives: Arc::default(),
+            record_ages: Arc::default(),
+            timed_mutex: Arc::default(),
+            lock_waits: Arc::default(),
+            fetch_claims: Arc::default(),
+            growth: Arc::default(),
+            delegations: Arc::default(),
+            digest: Arc::default(),
+            table,
+        }
+    }
+
+    pub fn table(&self) -> Table {
+        self.table.read().clone()
+    }
+
+    pub fn set_table(&self, table: Table) {
+        *self.table.write() = table;
+    }
+
+    /// How long a session could have sent this leader a keep-alive for its locks, and has not.
+    pub fn lock_silence(&self, session: SessionId) -> Duration {
+        let serving_since = self.leases.serving_since();
+        self.lock_keepalives.lock().silence(Instant::now(), serving_since, session)
+    }
+
+    /// Updates the lease state for the current term. Call it before acting as leader, and with
+    /// `has_led` before replying: the replica has led then, even if the leadership watch lags.
+    pub fn observe_term(&self, group: &GroupHandle, has_led: bool) -> io::Result<()> {
+        let Leadership { term, is_leader, .. } = *group.watch().borrow();
+        let applied = || self.table().applied();
+        match is_leader {
+            true => self.leases.observe_term(term, true, applied),
+            false if has_led => self.leases.observe_term(group.term(), false, applied),
+            false => Ok(()),
+        }
+    }
+}
+
+/// The replicas on this device, for the request handlers.
+#[derive(Clone, Default)]
+pub struct Replicas(Arc<RwLock<HashMap<CopysetId, Replica>>>);
+
+impl Replicas {
+    pub fn insert(&self, id: CopysetId, replica: Replica) {
+        self.0.write().insert(id, replica);
+    }
+
+    pub fn remove(&self, id: CopysetId) {
+        self.0.write().remove(&id);
+    }
+
+    pub fn clear(&self) {
+        self.0.write().clear();
+    }
+
+    pub fn all(&self) -> HashMap<CopysetId, Replica> {
+        self.0.read().clone()
+    }
+
+    pub fn get(&self, id: CopysetId) -> Option<Replica> {
+        self.0.read().get(&id).cloned()
+    }
+}
