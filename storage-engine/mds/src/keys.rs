@@ -2,12 +2,12 @@
 //!
 //! Master keys wrap the data keys of volumes and file systems (`master`, `vault`). Cluster keys
 //! authenticate data connections and protect S3 keys (`cluster`); they are always local, so that
-//! nothing that is attached depends on a key service. `rotation` moves the state to the newest of both.
+//! nothing that is attached depends on a key service. `leader::key_rotation` moves the state to
+//! the newest of both.
 
 mod cluster;
 mod file;
 mod master;
-pub mod rotation;
 mod vault;
 
 use std::path::PathBuf;

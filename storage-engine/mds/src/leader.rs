@@ -1,5 +1,13 @@
 //! The leader loop: forms the cluster, runs the schedulers, executes their plan and publishes the
 //! topology. Runs in every MDS and idles on followers.
+//!
+//! The modules have the leader's other work that takes several steps: `key_rotation`, `snapshots`, the
+//! cleanup of `killed_restores`, and the detection of `reverted` disks.
+
+pub mod key_rotation;
+mod killed_restores;
+pub mod reverted;
+pub mod snapshots;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -14,15 +22,14 @@ use tokio::time::Instant;
 use tonic::Status;
 use tracing::{Instrument, Span, info_span};
 
-use crate::chunkservers::{self, CommitError};
-use crate::feature_level;
-use crate::keys::rotation;
-use crate::killed_restores::delete_staging_volumes;
+use self::killed_restores::delete_staging_volumes;
+use self::reverted::record_wal_ends;
 use crate::log::{self, WireId, command::Kind, ids_to_wire};
 use crate::membership;
+use crate::node::chunkservers::{self, CommitError};
 use crate::node::{Node, not_found};
+use crate::plan::feature_level;
 use crate::plan::{device_map, plan};
-use crate::reverted::record_wal_ends;
 use crate::state::{Copyset, Volume};
 use crate::view::ClusterView;
 
@@ -96,7 +103,7 @@ async fn serve_as_leader(node: &Arc<Node>, term: u64) {
     // Apart from the schedulers, which must not wait for Vault.
     tokio::join!(
         schedule(node, term),
-        rotation::lead(node),
+        key_rotation::lead(node),
         record_wal_ends(node),
         delete_staging_volumes(node)
     );
@@ -122,13 +129,13 @@ async fn step(node: &Arc<Node>, tasks: &Tasks) {
     let mut due = node.with_view(plan);
     let members = node.members();
     let raise = node.with_view(|view| feature_level::plan_raise(view, &members));
-    if node.with_view(|view| crate::encryption::is_due(view, &members)) {
+    if node.with_view(|view| crate::plan::encryption::is_due(view, &members)) {
         due.commands.insert(0, Kind::SetEncryption(proto::EncryptionMode::Enabling.into()));
     } else {
         // Raise the level first, while the reports that justify it are fresh.
         due.commands.splice(0..0, raise.map(Kind::RaiseFeatureLevel));
     }
-    if node.with_view(|view| crate::encryption::may_require(view, &members)) {
+    if node.with_view(|view| crate::plan::encryption::may_require(view, &members)) {
         due.commands.insert(0, Kind::SetEncryption(proto::EncryptionMode::Required.into()));
     }
     {

@@ -1,53 +1,39 @@
 //! The metadata service (MDS): devices, pools, copyset placement, volumes and their sessions. It is
 //! one Raft group whose leader serves all requests, and it is never on the data path.
 //!
-//! `state` is the replicated state with its pure `apply`, `view` the leader's soft state from
-//! heartbeats, `plan` the pure schedulers, `leader` the loop that executes their plans, `service`
-//! the gRPC services, and `membership` the bootstrap of the group itself.
+//! A mutation enters at `service`. `node` proposes it to the Raft group, and `state_machine` applies
+//! it to `state` on every MDS. Heartbeats update `view`, from which `plan` computes the commands that
+//! `leader` executes.
+//!
+//! A module imports only from the layers listed after its own:
+//!
+//! 1. `run`: starts and stops the process.
+//! 2. `service`: the gRPC services, with authorization and request validation.
+//! 3. `status`: health, listings and metrics.
+//! 4. `leader`: the leader loop, fences, snapshots and key rotation.
+//! 5. `membership`: bootstrap and growth of the MDS group.
+//! 6. `node`: the context of a process, with its proposals, connections and local files.
+//! 7. `plan`: the pure schedulers, and the decisions about upgrades and restores.
+//! 8. `view`: the leader's soft state, combined with the replicated state.
+//! 9. `options`, `keys` (master and cluster keys) and `state_copy` (backups of the state).
+//! 10. `state_machine`, then `state` (the replicated state) and `log` (the format of its commands).
 
-mod backlog;
-mod chunkservers;
-mod claims;
-mod copysets;
-mod discovery;
-mod encryption;
-mod encryption_file;
-mod feature_level;
-mod feature_level_hold;
-mod file_room;
-mod growth;
-mod health;
 mod keys;
-mod killed_restores;
 mod leader;
-mod local_volumes;
-mod locality;
 mod log;
-mod loss_risk;
-mod manifests;
 mod membership;
-mod metrics;
 mod node;
 mod options;
-mod outdated;
-mod peers;
 mod plan;
-mod pool_usage;
-mod reverted;
 mod run;
-mod scrubs;
 mod service;
-mod sizes;
-mod slow_disk;
-mod snapshots;
 mod state;
 mod state_copy;
 mod state_machine;
-mod tenant_rates;
+mod status;
 #[cfg(test)]
 mod testing;
 mod view;
-mod wipe_requests;
 
 pub use curve_raft::ReadPolicy;
 pub use keys::{MasterKeyOptions, VaultOptions};

@@ -18,8 +18,8 @@ use tokio::time::Instant;
 use tonic::Status;
 
 use crate::log::{self, WireId, command::Kind, ids_from_wire};
+use crate::node::peers::Peers;
 use crate::node::{Node, cluster_id, not_found};
-use crate::peers::Peers;
 
 /// Interval between polls of the peers while this process belongs to no group.
 const FORM_INTERVAL: Duration = Duration::from_millis(200);

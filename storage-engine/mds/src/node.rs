@@ -1,5 +1,18 @@
 //! Shared context of an MDS process: Raft group, applied state, soft state and peers. Enforces that
 //! only a leader that has applied its log serves requests.
+//!
+//! The modules have the parts of a process that are not replicated: its connections (`chunkservers`,
+//! `peers`), its local files (`encryption_file`, `feature_level_hold`, `manifests`), and its records in
+//! memory (`claims`, `discovery`, `outdated`).
+
+pub mod chunkservers;
+pub mod claims;
+pub mod discovery;
+pub mod encryption_file;
+pub mod feature_level_hold;
+pub mod manifests;
+pub mod outdated;
+pub mod peers;
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -17,19 +30,19 @@ use prost::Message;
 use tokio::sync::{Mutex as AsyncMutex, Notify, OwnedMutexGuard, watch};
 use tonic::{Code, Status};
 
-use crate::chunkservers::Chunkservers;
-use crate::claims::Claims;
-use crate::encryption_file::EncryptionFile;
-use crate::feature_level_hold::FeatureLevelHold;
-use crate::file_room;
-use crate::health::Member;
+use self::chunkservers::Chunkservers;
+use self::claims::Claims;
+use self::encryption_file::EncryptionFile;
+use self::feature_level_hold::FeatureLevelHold;
+use self::manifests::ManifestFile;
+use self::outdated::Outdated;
+use self::peers::Peers;
 use crate::keys::{ClusterKeys, MasterKeys};
 use crate::log::{Answer, Command, WireId, answer, command::Kind};
-use crate::manifests::ManifestFile;
-use crate::outdated::Outdated;
-use crate::peers::Peers;
 use crate::state::{Reason, Refusal, State, Volume};
 use crate::state_machine::{Replication, SharedState};
+use crate::status::health::Member;
+use crate::view::file_room;
 use crate::view::{ClusterView, Moment, SoftState};
 
 pub struct Node {

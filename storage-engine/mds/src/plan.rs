@@ -3,7 +3,9 @@
 
 mod balance;
 mod drain;
+pub mod encryption;
 mod evacuation;
+pub mod feature_level;
 mod give_up;
 mod leaders;
 mod load;
@@ -22,10 +24,10 @@ mod zones;
 use curve_types::{CopysetId, DeviceId, VolumeId};
 
 use self::repeated_split::is_split_due;
-use crate::local_volumes::is_unavailable;
 use crate::log::{self, WireId, command::Kind};
 use crate::state::{AdminState, Device, Scheduler, Volume};
 use crate::view::ClusterView;
+use crate::view::local_volumes::is_unavailable;
 
 pub use evacuation::{Evacuation, Shortage, can_evacuate};
 pub use give_up::may_give_up;

@@ -1,5 +1,7 @@
 //! Starts an MDS process (device file, Raft host, services) and stops it in reverse order.
 
+mod growth;
+
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
@@ -36,20 +38,21 @@ use thiserror::Error;
 use tokio::sync::Mutex;
 use tonic::service::Routes;
 
-use crate::encryption_file::EncryptionFile;
-use crate::feature_level_hold::FeatureLevelHold;
-use crate::keys::{ClusterKeys, KeyError, MasterKeys, rotation};
-use crate::leader::lead;
-use crate::manifests::ManifestFile;
+use crate::keys::{ClusterKeys, KeyError, MasterKeys};
+use crate::leader::reverted::{is_only_voter, peer_of_larger_group};
+use crate::leader::{key_rotation, lead};
 use crate::membership::form_or_join;
+use crate::node::encryption_file::EncryptionFile;
+use crate::node::feature_level_hold::FeatureLevelHold;
+use crate::node::manifests::ManifestFile;
+use crate::node::peers::{POLL_INTERVAL, PeerAddressError, Peers};
 use crate::node::{Node, Parts};
+use crate::node::{discovery, encryption_file, feature_level_hold, manifests};
 use crate::options::{MdsOptions, OptionsError};
-use crate::peers::{POLL_INTERVAL, PeerAddressError, Peers};
-use crate::reverted::{is_only_voter, peer_of_larger_group};
 use crate::service::{PeerService, Service, limit_body};
 use crate::state_copy::STATE_BYTES_MAX;
 use crate::state_machine::{Machine, RaftGroup, SharedState};
-use crate::{discovery, encryption_file, feature_level_hold, growth, manifests, metrics};
+use crate::status::metrics;
 
 /// The device file in the data directory.
 const DEVICE_FILE: &str = "mds.device";
@@ -245,7 +248,7 @@ async fn serve_all(
         served = grpc => Ok(served?),
         failed = membership => failed,
         () = lead(node.clone()) => Ok(()),
-        () = rotation::follow_file(node) => Ok(()),
+        () = key_rotation::follow_file(node) => Ok(()),
         () = usage.refresh(node) => Ok(()),
         (_, why) = host.failure() => Err(RunError::ReplicaFailed(why)),
     }

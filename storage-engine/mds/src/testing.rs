@@ -24,9 +24,9 @@ use crate::keys::{ClusterKeys, MasterKeys};
 use crate::leader::lead;
 use crate::log::WireId;
 
+use crate::node::peers::Peers;
 use crate::node::{Node, Parts};
 use crate::options::Peer;
-use crate::peers::Peers;
 use crate::run::{leader_routes, serve_grpc};
 use crate::state_machine::{Replication, SharedState};
 
@@ -159,15 +159,16 @@ impl TestMds {
         let key_dir = data_dir.path().to_owned();
         std::fs::write(key_dir.join(CLUSTER_KEY_FILE), cluster_key.to_hex()).expect("write");
         let node = Node::new(Parts {
-            hold: crate::feature_level_hold::FeatureLevelHold::default(),
-            manifests: crate::manifests::ManifestFile::new(data_dir.path()),
+            hold: crate::node::feature_level_hold::FeatureLevelHold::default(),
+            manifests: crate::node::manifests::ManifestFile::new(data_dir.path()),
             device,
             cluster_name: "demo".to_owned(),
             out_after,
             cluster_keys: ClusterKeys::load(&key_dir).expect("a key"),
             master_keys: MasterKeys::new(&Default::default(), &key_dir),
             encryption: Default::default(),
-            encryption_file: crate::encryption_file::EncryptionFile::load(&key_dir).expect("none"),
+            encryption_file: crate::node::encryption_file::EncryptionFile::load(&key_dir)
+                .expect("none"),
             state,
             state_bytes_max: u64::MAX,
             peers: Arc::new(Peers::new("mds-0", &[peer], &(&identity).into()).expect("peers")),

@@ -1,6 +1,16 @@
 //! The leader's soft state, built from heartbeats and session renewals and never stored, and the
 //! `ClusterView` that combines it with the replicated state. A new leader starts with empty soft
 //! state and gives every device and session a full timeout to report.
+//!
+//! Each module has a part of the soft state, or facts that are derived from the view. All are pure.
+
+pub mod file_room;
+pub mod local_volumes;
+pub mod locality;
+pub mod sizes;
+mod slow_disk;
+pub mod tenant_rates;
+pub mod wipe_requests;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -8,11 +18,11 @@ use std::time::Duration;
 use curve_types::{CopysetId, DeviceId, SessionId, VolumeId};
 use curve_wire::proto::{Build, EncryptionReport, IoRates, RecordsDisk, RecordsFill, ScrubReport};
 
-use crate::slow_disk::CommitLatency;
+use self::slow_disk::CommitLatency;
+use self::tenant_rates::TenantBuckets;
+use self::wipe_requests::RefusedWipe;
 use crate::state::{Copyset, Device, Joining, Pool, Scheduler, State};
 use crate::state_copy::{Copies, ForeignServers};
-use crate::tenant_rates::TenantBuckets;
-use crate::wipe_requests::RefusedWipe;
 
 /// Time without a heartbeat after which a device is down. Devices report every second, so three
 /// heartbeats are missing and a fourth is late.
@@ -153,7 +163,7 @@ pub struct SoftState {
     /// The highest WAL batch that each device has reported to this leader.
     pub wal_ends: BTreeMap<DeviceId, u64>,
     pub refused_wipes: BTreeMap<DeviceId, RefusedWipe>,
-    /// As of the last round of `keys::rotation`.
+    /// As of the last round of `leader::key_rotation`.
     pub keys: Option<curve_wire::proto::KeyStatus>,
     /// When a new device last registered.
     pub devices_changed: Moment,
@@ -166,7 +176,7 @@ pub struct SoftState {
     pub copies: Copies,
     pub foreign_servers: ForeignServers,
     pub tenant_buckets: TenantBuckets,
-    pub file_room: crate::file_room::FileRoom,
+    pub file_room: file_room::FileRoom,
 }
 
 impl SoftState {

@@ -3,9 +3,9 @@
 use curve_types::{CopysetId, DeviceId};
 
 use super::recover::needed_discarded;
-use crate::local_volumes::{names, orphans};
 use crate::state::Copyset;
 use crate::view::ClusterView;
+use crate::view::local_volumes::{names, orphans};
 
 /// Succeeds if every copyset with a present or joining voter on the device has a quorum without it.
 /// The error names the first copyset that does not, and the reason.

@@ -10,9 +10,9 @@ use curve_types::{CopysetId, DeviceId, PoolId};
 
 use super::placement::ReplicaCounts;
 use super::zones::Spread;
-use crate::sizes::Sizes;
 use crate::state::{Device, Joining};
 use crate::view::ClusterView;
+use crate::view::sizes::Sizes;
 
 /// Differences of less than this share of a device are not worth a move. Twice this above an
 /// average of 85 % still leaves room to rebuild a replica.

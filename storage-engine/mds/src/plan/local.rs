@@ -27,7 +27,7 @@ struct Target<'a> {
 
 /// The disks that can take another local volume. An empty `host` means any.
 fn targets<'a>(view: ClusterView<'a>, pool: PoolId, host: &str) -> Vec<Target<'a>> {
-    let rooms = crate::file_room::capacity(view).local_rooms(pool);
+    let rooms = crate::view::file_room::capacity(view).local_rooms(pool);
     let is_usable = |(id, device): &(DeviceId, &Device)| {
         (host.is_empty() || device.host == host)
             && view.soft_state.devices[id].fill() == DeviceFill::Room

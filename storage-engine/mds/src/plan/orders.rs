@@ -56,7 +56,7 @@ pub fn heartbeat_response(
             full: fill != proto::DeviceFill::Room || records >= proto::RecordsFill::Full,
             fill: fill.into(),
             credit,
-            file_room: crate::file_room::of_copyset(view, copyset),
+            file_room: crate::view::file_room::of_copyset(view, copyset),
             exhausted: records == proto::RecordsFill::Exhausted,
             split_from: pending_parent(view, device, id, copyset).unwrap_or_default().0,
             first_members: copyset.first_members,

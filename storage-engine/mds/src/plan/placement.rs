@@ -12,9 +12,9 @@ use curve_types::{CopysetId, DeviceId, PoolId, SHARDS_PER_POOL, ShardRange};
 
 use super::zones::Spread;
 use crate::log::{self, command::Kind, ids_to_wire};
-use crate::sizes::Sizes;
 use crate::state::{Copyset, Device, Joining, Pool};
 use crate::view::ClusterView;
+use crate::view::sizes::Sizes;
 
 /// Fewest copysets of a pool: enough to spread leaders over three disks, few enough that a shallow
 /// queue still batches.

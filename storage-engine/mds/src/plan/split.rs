@@ -9,9 +9,9 @@ use curve_types::{DeviceId, PoolId, SHARDS_PER_POOL};
 use super::balance::is_pool_healthy;
 use super::placement::copyset_count;
 use crate::log::command::Kind;
-use crate::sizes::Sizes;
 use crate::state::Copyset;
 use crate::view::ClusterView;
+use crate::view::sizes::Sizes;
 
 /// Uptime before a device counts towards splits, which are not undone if it leaves.
 const UPTIME_MIN: Duration = Duration::from_secs(30);

@@ -309,7 +309,7 @@ fn a_device_leads_nothing_while_its_wal_is_full() {
     world.full_wals.insert(device(2));
     world.settle(10);
     assert_eq!(world.led(device(2)), 0);
-    let status = crate::health::cluster_status(world.view(), &[]);
+    let status = crate::status::health::cluster_status(world.view(), &[]);
     assert_eq!(status.health(), curve_wire::proto::Health::Warn);
     let is_reported = |message: &String| message.starts_with("chunkserver cs-1 has a full WAL");
     assert!(status.messages.iter().any(is_reported), "{:?}", status.messages);
@@ -327,7 +327,7 @@ fn a_paused_repair_starts_no_rebuild_until_it_is_resumed() {
     world.settle(130);
     assert!(world.state.copysets.values().all(|copyset| copyset.joining.is_none()));
     assert!(world.conditions().contains(&Condition::Degraded { replicas: 2 }));
-    let messages = crate::health::cluster_status(world.view(), &[]).messages;
+    let messages = crate::status::health::cluster_status(world.view(), &[]).messages;
     assert!(messages.contains(&"repair paused by command".to_owned()), "{messages:?}");
     world.state.paused.clear();
     world.settle(130);
@@ -667,7 +667,7 @@ fn repair_stops_before_the_remaining_devices_are_full() {
     world.alive.remove(&device(1));
     world.settle(20);
     assert!(!can_evacuate(world.view(), device(1)));
-    let message = crate::health::cluster_status(world.view(), &[]).messages.remove(0);
+    let message = crate::status::health::cluster_status(world.view(), &[]).messages.remove(0);
     assert!(message.contains("can take the replicas of cs-0, for lack of space"), "{message}");
     world.settle(150);
     assert!(world.hosted.values().all(|replicas| replicas.len() <= 15));
@@ -727,7 +727,7 @@ fn a_full_records_disk_is_reported_to_leaders_and_in_the_status() {
             let expected = if is_affected { expected } else { (false, false) };
             assert_eq!((order.full, order.exhausted), expected, "{fill:?}");
         }
-        let status = crate::health::cluster_status(world.view(), &[]);
+        let status = crate::status::health::cluster_status(world.view(), &[]);
         assert_eq!(status.health(), health, "{:?}", status.messages);
     }
 }

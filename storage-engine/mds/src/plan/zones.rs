@@ -10,9 +10,9 @@ use std::collections::BTreeMap;
 use curve_types::{DeviceId, PoolId};
 use curve_wire::feature_level::Feature;
 
-use crate::sizes::Sizes;
 use crate::state::{Device, FailureDomain, Pool, ZoneSizes};
 use crate::view::ClusterView;
+use crate::view::sizes::Sizes;
 
 /// Up to this fill of the capacity that unequal zones leave, replicas move to other zones.
 const RESTORE_PERCENT: u128 = 60;

@@ -318,7 +318,7 @@ async fn peers_that_were_cut_off_are_heard_again_over_new_connections() {
     }
     cluster.wait(|status| up(status) == 3).await;
     cluster.proxies.iter().for_each(|proxy| proxy.freeze.send_replace(()));
-    tokio::time::sleep(crate::peers::PEER_DOWN_AFTER + Duration::from_secs(1)).await;
+    tokio::time::sleep(crate::node::peers::PEER_DOWN_AFTER + Duration::from_secs(1)).await;
     cluster.wait(|status| up(status) == 3).await;
     cluster.stop_all().await;
 }

@@ -21,11 +21,11 @@ use super::Service;
 use super::VIEWERS;
 use super::caller::Caller;
 use super::{recovery, state_copy};
-use crate::copysets::copyset_statuses;
-use crate::health::{cluster_status, pool_statuses, pool_to_proto};
 use crate::log::{self, WireId, answer, command::Kind};
 use crate::node::status;
-use crate::scrubs::scrubs;
+use crate::status::copysets::copyset_statuses;
+use crate::status::health::{cluster_status, pool_statuses, pool_to_proto};
+use crate::status::scrubs::scrubs;
 
 const WRITERS: [Role; 2] = [Role::Admin, Role::Operator];
 

@@ -16,16 +16,16 @@ use tonic::{Code, Request, Response, Status};
 
 use super::caller::Caller;
 use super::{Service, bad_id};
-use crate::feature_level;
+use crate::leader::reverted::known_wal_batch;
 use crate::log::{self, WireId, answer, command::Kind, ids_from_wire};
+use crate::node::outdated::Knowledge;
 use crate::node::{check_cluster, cluster_id, not_found};
-use crate::outdated::Knowledge;
+use crate::plan::feature_level;
 use crate::plan::{discarded_replicas, droppable_replicas, heartbeat_response, may_give_up};
-use crate::reverted::known_wal_batch;
 use crate::state::Device;
 use crate::state_copy::copy_for;
+use crate::view::wipe_requests::RefusedWipe;
 use crate::view::{DOWN_AFTER, Heartbeat, LogEnd, Report};
-use crate::wipe_requests::RefusedWipe;
 
 /// Replicas that one heartbeat may report: all copysets of several pools.
 const REPLICAS_MAX: usize = 16_384;

@@ -28,8 +28,8 @@ use super::volume_reply::{page_limit, volume_to_proto};
 use super::{consent, policy};
 use crate::log::{self, WireId, command::Kind};
 use crate::node::{not_found, status};
-use crate::pool_usage::{PoolUsage, room};
 use crate::state::{Copyset, Volume, validate_name};
+use crate::status::pool_usage::{PoolUsage, room};
 use crate::view::ClusterView;
 
 const OWNERS: [Role; 3] = [Role::Csi, Role::Admin, Role::Operator];
@@ -306,7 +306,7 @@ impl Service {
         build: &Build,
     ) -> Result<(), Status> {
         let state = self.0.state.read();
-        crate::encryption::admit(&state, client, build)?;
+        crate::plan::encryption::admit(&state, client, build)?;
         state.volumes.get(&id).map_or(Ok(()), |volume| clients::admit(volume, client, build))
     }
 

@@ -8,12 +8,12 @@ use tokio::time::Instant;
 use tonic::Status;
 
 use super::Service;
-use crate::local_volumes;
 use crate::log::{WireId, command::Kind};
 use crate::node::{not_found, status};
 use crate::plan::{place_local, place_moved, replacement};
 use crate::state::{Joining, validate_name};
 use crate::view::ClusterView;
+use crate::view::local_volumes;
 
 /// A copyset forms within a few heartbeats.
 const FORM_WAIT: Duration = Duration::from_secs(15);

@@ -9,11 +9,11 @@ use futures::{StreamExt, stream};
 use tonic::Status;
 
 use crate::leader::finish_fence;
-use crate::local_volumes::is_unavailable;
 use crate::log::{self, WireId, command::Kind};
 use crate::node::{Node, status};
 use crate::state::{Volume, validate_name};
 use crate::view::ClusterView;
+use crate::view::local_volumes::is_unavailable;
 
 /// Volumes that are fenced at a time. Each sends one command to each of its copysets.
 const VOLUMES_IN_FLIGHT: usize = 16;

@@ -12,11 +12,11 @@ use tonic::{Request, Response, Status};
 
 use super::bad_id;
 use super::caller::Caller;
-use crate::discovery;
-use crate::feature_level;
 use crate::log::{WireId, ids_to_wire};
 use crate::membership;
 use crate::node::Node;
+use crate::node::discovery;
+use crate::plan::feature_level;
 use crate::state_machine::SharedState;
 
 pub struct PeerService {

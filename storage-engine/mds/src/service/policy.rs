@@ -79,7 +79,8 @@ impl Service {
 /// Each file system's jobs run on the leader of its first partition.
 pub fn jobs_of(view: ClusterView<'_>, metaserver: &str) -> Vec<FileSystemJobs> {
     let jobs = |(id, volume): (VolumeId, &Volume)| {
-        let abandoned_restores = crate::killed_restores::abandoned_directories(view, volume);
+        let abandoned_restores =
+            crate::leader::killed_restores::abandoned_directories(view, volume);
         if volume.policy().is_none() && abandoned_restores.is_empty() {
             return None;
         }

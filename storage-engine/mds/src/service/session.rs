@@ -18,12 +18,12 @@ use super::scope::Scope;
 use super::volume_reply::session_without_key;
 use super::{Service, volume_id};
 use crate::leader::finish_fence;
-use crate::locality::near_devices;
 use crate::log::{self, WireId, answer, command::Kind};
 use crate::node::{check_cluster, cluster_id, not_found};
 use crate::state::{Session, State, Tenants, Volume};
-use crate::tenant_rates;
 use crate::view::SESSION_LEASE;
+use crate::view::locality::near_devices;
+use crate::view::tenant_rates;
 
 impl Service {
     /// Replies once every copyset rejects the sessions that the new one displaces.
@@ -126,7 +126,7 @@ impl Service {
             let mut admitted = clients::admit(volume, &open.node, &build);
             // Until TLS is required, an old client holds the switch up and keeps its session.
             if state.encryption == proto::EncryptionMode::Required {
-                admitted = admitted.and(crate::encryption::admit(&state, &open.node, &build));
+                admitted = admitted.and(crate::plan::encryption::admit(&state, &open.node, &build));
             }
             admitted = admitted.and(check_session_key(&state, session, &build));
             admitted.map_err(|refusal| {
@@ -158,7 +158,9 @@ impl Service {
             near: self.near_devices(id, session),
             tenant_rates,
             key: key.unwrap_or_default(),
-            is_pool_filling: self.0.with_view(|view| crate::pool_usage::is_filling(view, pool)),
+            is_pool_filling: self
+                .0
+                .with_view(|view| crate::status::pool_usage::is_filling(view, pool)),
         })
     }
 

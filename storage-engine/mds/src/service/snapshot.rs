@@ -10,9 +10,9 @@ use tonic::Status;
 use super::scope::Scope;
 use super::volume_reply::{page_limit, volume_to_proto};
 use super::{Service, volume_id};
+use crate::leader::snapshots;
 use crate::log::{self, WireId, command::Kind};
 use crate::node::{not_found, validate_request_id};
-use crate::snapshots;
 use crate::state::Snapshot;
 
 impl Service {

@@ -82,7 +82,7 @@ impl MdsTenant for Service {
         tracing::warn!(%caller, tenant = name, "revoked the credentials of a tenant");
         // Nothing can write to a local volume that is lost.
         super::lost_node::finish_fences(&self.0, |view, volume| {
-            volume.tenant == name && crate::local_volumes::loss(view, volume).is_none()
+            volume.tenant == name && crate::view::local_volumes::loss(view, volume).is_none()
         })
         .await?;
         Ok(Response::new(TenantDone {}))

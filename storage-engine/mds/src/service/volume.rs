@@ -19,9 +19,9 @@ use tonic::{Code, Request, Response, Status};
 use super::caller::Caller;
 use super::volume_reply::{page_limit, volume_to_proto};
 use super::{Service, VIEWERS, consent, volume_id};
-use crate::chunkservers;
 use crate::leader::{finish_fence, finish_restoration};
 use crate::log::{self, WireId, answer, command::Kind};
+use crate::node::chunkservers;
 use crate::node::not_found;
 use crate::state::{DEFAULT_POOL, Volume};
 

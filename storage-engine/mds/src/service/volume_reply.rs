@@ -4,9 +4,9 @@ use bytes::Bytes;
 use curve_types::{SessionId, VolumeId};
 use curve_wire::proto;
 
-use crate::local_volumes;
 use crate::log::WireId;
 use crate::state::{Session, Volume};
+use crate::view::local_volumes;
 use crate::view::{ClusterView, SESSION_LEASE};
 
 /// Largest page of a list reply.

@@ -10,10 +10,10 @@ use curve_wire::proto::{MdsCopy, MdsCopyStamp};
 
 use super::pieces::unrestorable;
 use super::{ENTRY_BYTES_MAX, StateFile};
-use crate::feature_level;
-use crate::health::{Member, format_hms};
 use crate::log::{DeviceInfo, RestorePart, command::Kind};
+use crate::plan::feature_level;
 use crate::state::{DecodeError, State, compress, decompress};
+use crate::status::health::{Member, format_hms};
 use crate::view::{ClusterView, Moment};
 
 /// How long a rejected registration is remembered. Chunkservers retry every few seconds.

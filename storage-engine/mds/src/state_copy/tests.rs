@@ -9,9 +9,9 @@ use curve_wire::proto::{Build, MdsCopyPiece, MdsCopyStamp};
 use prost::Message;
 
 use super::*;
-use crate::health::Member;
 use crate::log::{self, WireId, answer, command::Kind};
 use crate::state::{Snapshot, State, Volume, VolumeKind};
+use crate::status::health::Member;
 use crate::view::SoftState;
 
 const HOUR_MS: u64 = 3_600_000;

@@ -9,9 +9,9 @@ use curve_wire::feature_level::SUPPORTED;
 use super::*;
 use crate::log::{self, WireId, ids_to_wire};
 use crate::plan::{Plan, plan};
-use crate::slow_disk::CommitLatency;
 use crate::state::State;
 use crate::testing::{Rng, clusters};
+use crate::view::slow_disk::CommitLatency;
 use crate::view::{ObservedDevice, Report, SoftState};
 
 mod zones;

@@ -30,7 +30,7 @@ impl World {
     }
 
     fn health(&self) -> proto::Health {
-        crate::health::cluster_status(self.view(), &[]).health()
+        crate::status::health::cluster_status(self.view(), &[]).health()
     }
 
     fn is_refused(&mut self, kind: Kind) -> bool {

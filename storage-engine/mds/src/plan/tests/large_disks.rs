@@ -325,7 +325,7 @@ fn highest_repairable_fill_and_cost_of_a_status() {
             cluster.write_evenly(cluster.share(1));
         }
         let began = std::time::Instant::now();
-        std::hint::black_box(crate::health::cluster_status(cluster.world.view(), &[]));
+        std::hint::black_box(crate::status::health::cluster_status(cluster.world.view(), &[]));
         let status = began.elapsed();
         std::hint::black_box(plan(cluster.world.view()));
         let plan = began.elapsed() - status;

@@ -2,11 +2,11 @@
 //! disk; and a restore of an older state.
 
 use super::*;
-use crate::copysets::copyset_statuses;
-use crate::health::cluster_status;
-use crate::local_volumes::problems;
 use crate::plan::repair::{plan_observations, plan_replacements};
 use crate::state::{Joining, LOCAL_COPYSETS_MAX};
+use crate::status::copysets::copyset_statuses;
+use crate::status::health::cluster_status;
+use crate::view::local_volumes::problems;
 
 /// Two disks, which are too few for the default pool, and a local pool.
 fn with_local_pool() -> World {

@@ -2,7 +2,7 @@
 
 use super::leftovers::without_quorum;
 use super::*;
-use crate::copysets::copyset_statuses;
+use crate::status::copysets::copyset_statuses;
 
 struct Fixture {
     world: World,

@@ -232,7 +232,7 @@ fn a_discarded_replica_is_the_last_resort_if_the_survivor_is_lost() {
     let returned = *world.state.copysets[&id].discarded.first().expect("a device");
     assert_eq!(at_start(&world, returned, id), AtStart::Suspends);
     report_suspended(&mut world, returned, id, LogEnd::default());
-    let disks = crate::health::cluster_status(world.view(), &[]).devices;
+    let disks = crate::status::health::cluster_status(world.view(), &[]).devices;
     let disk = disks.iter().find(|it| it.device_id == returned.to_wire()).expect("listed");
     assert_eq!(disk.replicas as usize, world.state.copysets.on_device(returned).count() + 1);
     assert_eq!(disk.discarded_replicas, 1);

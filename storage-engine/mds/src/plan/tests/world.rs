@@ -382,7 +382,7 @@ impl World {
     }
 
     pub fn messages(&self) -> Vec<String> {
-        crate::health::cluster_status(self.view(), &[]).messages
+        crate::status::health::cluster_status(self.view(), &[]).messages
     }
 
     /// How many copysets the device leads.

@@ -6,7 +6,7 @@ use std::time::Instant;
 use prost::Message;
 
 use super::*;
-use crate::health::cluster_status;
+use crate::status::health::cluster_status;
 
 const SERVERS: u8 = 100;
 

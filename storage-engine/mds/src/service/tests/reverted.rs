@@ -1,8 +1,8 @@
 //! What the MDS remembers of a server's WAL, and tells a server whose disk was reverted.
 
 use super::*;
+use crate::leader::reverted::plan_record;
 use crate::log::command::Kind;
-use crate::reverted::plan_record;
 
 fn client(mds: &TestMds) -> MdsDeviceClient<tonic::transport::Channel> {
     MdsDeviceClient::new(mds.channel(Role::Chunkserver, "cs-0"))

@@ -4,12 +4,12 @@
 use curve_types::{ChunkIndex, ChunkKey, SHARDS_PER_POOL, SHARDS_PER_VOLUME, chunk_shard};
 
 use super::*;
-use crate::health::cluster_status;
 use crate::log::ids_to_wire;
-use crate::slow_disk::CommitLatency;
 use crate::state::Joining;
+use crate::status::health::cluster_status;
 use crate::testing::Rng;
 use crate::view::ObservedDevice;
+use crate::view::slow_disk::CommitLatency;
 
 /// Two steps exceed every minimum uptime, and the out timeout.
 const STEP: Duration = Duration::from_secs(35);

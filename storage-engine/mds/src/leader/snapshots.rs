@@ -13,9 +13,9 @@ use curve_wire::chunk::ChunkError;
 use tokio::time::Instant;
 use tonic::Status;
 
-use crate::chunkservers::{self, CommitError};
 use crate::log::{self, WireId, answer, command::Kind, ids_to_wire};
 use crate::node::Node;
+use crate::node::chunkservers::{self, CommitError};
 
 /// Limit on the wait for the volume locks, so that one busy volume does not block attachments of
 /// the others.

@@ -10,10 +10,10 @@ use curve_wire::feature_level::Feature;
 use curve_wire::proto::{KeyStatus, MasterKeyUse, RetiredKeys, WrappedKey};
 use tokio::time::sleep;
 
-use super::KeyError;
-use crate::feature_level;
+use crate::keys::KeyError;
 use crate::log::{self, WireId, command::Kind};
 use crate::node::Node;
+use crate::plan::feature_level;
 use crate::view::ClusterView;
 
 const RELOAD_PERIOD: Duration = Duration::from_secs(2);

@@ -9,8 +9,8 @@ use curve_wire::proto::{DeviceAddress, ScrapeTarget};
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 
+use super::Node;
 use crate::log::WireId;
-use crate::node::Node;
 
 /// The address on which each server listens for scrapes.
 #[derive(Default)]

@@ -7,8 +7,8 @@ use std::time::Duration;
 use curve_types::TokenBucket;
 use curve_wire::proto::TenantRates;
 
+use super::{Moment, SoftState};
 use crate::state::{State, Volume, VolumeKind};
-use crate::view::{Moment, SoftState};
 
 /// Covers the round trips to the MDS, during which a client takes no tokens.
 const BURST: Duration = Duration::from_millis(200);

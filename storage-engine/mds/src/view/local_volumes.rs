@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use curve_types::{ByteSize, CopysetId, DeviceId};
 use curve_wire::proto::{Health, LocalPlacement, LocalState};
 
+use super::{ClusterView, Condition, Report};
 use crate::state::{Copyset, Volume};
-use crate::view::{ClusterView, Condition, Report};
 
 /// A message names this many volumes.
 const NAMES_MAX: usize = 10;

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use curve_types::{CopysetId, DeviceId, PoolId};
 
-use crate::view::ClusterView;
+use super::ClusterView;
 
 pub struct Sizes {
     bytes: BTreeMap<CopysetId, u64>,

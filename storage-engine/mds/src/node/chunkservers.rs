@@ -19,7 +19,7 @@ use tokio::sync::Mutex;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-use crate::node::Node;
+use super::Node;
 
 /// Retry budget of a fence: longer than it takes every copyset to elect a leader after a node
 /// failure, shorter than the callers' timeouts.

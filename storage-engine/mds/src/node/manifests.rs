@@ -152,7 +152,7 @@ mod tests {
             publisher: "uid".into(),
             saved_unix_ms: 5,
         };
-        assert_eq!(decode(include_bytes!("../fixtures/manifests-1.bin"))?, [expected]);
+        assert_eq!(decode(include_bytes!("../../fixtures/manifests-1.bin"))?, [expected]);
         Ok(())
     }
 }

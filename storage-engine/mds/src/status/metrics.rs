@@ -14,13 +14,13 @@ use curve_wire::telemetry::{Exposition, Labels, Registry, on_scrape};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use crate::chunkservers;
-use crate::health::cluster_status;
-use crate::local_volumes::is_unavailable;
-use crate::loss_risk::LossRisks;
+use super::health::cluster_status;
+use super::loss_risk::LossRisks;
 use crate::node::Node;
+use crate::node::chunkservers;
 use crate::state::{Comparison, Volume, VolumeKind};
 use crate::view::ClusterView;
+use crate::view::local_volumes::is_unavailable;
 
 /// The shortest time between two usage queries, each of which visits every chunk of the cluster.
 const USAGE_PAUSE: Duration = Duration::from_secs(30);

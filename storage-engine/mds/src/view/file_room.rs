@@ -9,8 +9,8 @@ use std::collections::BTreeMap;
 use curve_types::{ByteSize, DeviceId, PoolId, SHARDS_PER_POOL};
 use curve_wire::proto::RecordsFill;
 
+use super::ClusterView;
 use crate::state::{Capacity, Copyset, State};
-use crate::view::ClusterView;
 
 /// The largest write of a client. A copyset with less room may refuse it.
 const WRITE_LEN_MAX: u64 = 1 << 20;

@@ -7,8 +7,8 @@ use std::collections::BTreeMap;
 use curve_types::{ByteSize, DeviceId, PoolId, SHARDS_PER_POOL};
 use curve_wire::proto::{DeviceFill, Health};
 
-use crate::sizes::Sizes;
 use crate::state::DeviceShare;
+use crate::view::sizes::Sizes;
 use crate::view::{ClusterView, ObservedDevice};
 
 /// Warning threshold: leaves time to order and add devices.
@@ -45,7 +45,7 @@ pub fn room(view: ClusterView<'_>, pool: PoolId, capacity: u64) -> Option<u64> {
         let free = DeviceFill::Room.limit(seen.capacity).saturating_sub(seen.used);
         (u128::from(capacity) * u128::from(free)).checked_div(seen.capacity.into())
     });
-    rooms.map(|room| room as u64).chain(crate::file_room::of_pool(view, pool)).min()
+    rooms.map(|room| room as u64).chain(crate::view::file_room::of_pool(view, pool)).min()
 }
 
 /// Whether a device with data of the pool has reached the warning threshold. Unlike `PoolUsage`,

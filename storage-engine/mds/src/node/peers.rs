@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 use tonic::Status;
 use tonic::transport::Channel;
 
-use crate::discovery::Discovery;
+use super::discovery::Discovery;
 use crate::log::WireId;
 use crate::options::Peer;
 

@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use curve_types::DeviceId;
 use curve_wire::proto::Backlog;
 
-use crate::sizes::Sizes;
 use crate::view::ClusterView;
+use crate::view::sizes::Sizes;
 
 #[derive(Default)]
 pub struct Backlogs {

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::view::{ClusterView, Moment};
+use super::{ClusterView, Moment};
 
 /// How long a refusal is reported. Servers retry about every 10 s.
 const REFUSAL_TTL: Duration = Duration::from_secs(30);

@@ -7,18 +7,18 @@ use std::time::Duration;
 use curve_types::{ByteSize, CopysetId, DeviceId, PoolId, SessionId};
 use curve_wire::proto::{self, RecordsFill};
 
-use crate::backlog::Backlogs;
-use crate::feature_level;
-use crate::local_volumes;
+use super::backlog::Backlogs;
+use super::loss_risk::LossRisks;
+use super::pool_usage::PoolUsage;
+use super::scrubs::finding_messages;
 use crate::log::WireId;
-use crate::loss_risk::LossRisks;
+use crate::plan::feature_level;
 use crate::plan::{can_evacuate, needed_discarded};
-use crate::pool_usage::PoolUsage;
-use crate::scrubs::finding_messages;
 use crate::state::{Copyset, Device, FailureDomain, Pool, State};
 use crate::state_copy::{foreign_servers_message, size_message};
+use crate::view::local_volumes;
+use crate::view::wipe_requests;
 use crate::view::{ClusterView, Condition, DOWN_AFTER};
-use crate::wipe_requests;
 
 /// A device this full causes a warning, because rebuilds need free space.
 const NEARLY_FULL_PERCENT: u64 = 85;
@@ -51,7 +51,7 @@ pub fn cluster_status(view: ClusterView<'_>, members: &[Member]) -> proto::Clust
     messages.extend(placement_messages(view));
     messages.extend(fill_messages(state, &usages));
     messages.extend(full_messages(view));
-    messages.extend(crate::file_room::messages(view));
+    messages.extend(crate::view::file_room::messages(view));
     messages.extend(risks.warnings.messages());
     messages.extend(records_messages(view));
     messages.extend(slow_messages(view));
@@ -107,7 +107,7 @@ pub fn cluster_status(view: ClusterView<'_>, members: &[Member]) -> proto::Clust
         scrub_schedule,
         scrub_window_secs,
         features: Some(feature_level::status(view, members)),
-        encryption: Some(crate::encryption::status(view, members)),
+        encryption: Some(crate::plan::encryption::status(view, members)),
         keys,
         growths,
     }
@@ -576,7 +576,7 @@ fn pool_status(view: ClusterView<'_>, id: PoolId, fill: &PoolUsage) -> proto::Po
         provisioned: fill.provisioned,
         used: fill.used,
         copysets: state.copysets.of_pool(id).count() as u32,
-        provisioned_limit: crate::file_room::capacity(view).provisioned_limit(id),
+        provisioned_limit: crate::view::file_room::capacity(view).provisioned_limit(id),
         fill: fill.health().into(),
     }
 }

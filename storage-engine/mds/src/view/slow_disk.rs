@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use crate::view::Moment;
+use super::Moment;
 
 /// Commit latency (a write and its sync) up to this is normal on any disk.
 const FLOOR: Duration = Duration::from_millis(50);

@@ -8,9 +8,9 @@ use curve_wire::feature_level::Feature;
 use curve_wire::proto::{Build, EncryptionMode, EncryptionReport, EncryptionStatus};
 use tonic::Status;
 
-use crate::feature_level;
-use crate::health::Member;
+use super::feature_level;
 use crate::state::State;
+use crate::status::health::Member;
 use crate::view::ClusterView;
 
 pub fn status(view: ClusterView<'_>, mds: &[Member]) -> EncryptionStatus {
@@ -81,8 +81,8 @@ fn servers(view: ClusterView<'_>, mds: &[Member]) -> Vec<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::feature_level::tests::{Cluster, DEVICE, SESSION};
     use crate::log::command::Kind;
+    use crate::plan::feature_level::tests::{Cluster, DEVICE, SESSION};
     use crate::view::DOWN_AFTER;
 
     fn report(mode: EncryptionMode, plain_connections: u32) -> EncryptionReport {

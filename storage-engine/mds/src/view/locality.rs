@@ -6,9 +6,9 @@ use curve_types::{DeviceId, SessionId, VolumeId};
 use curve_wire::feature_level::Feature;
 use curve_wire::proto::NearDevices;
 
+use super::ClusterView;
 use crate::log::WireId;
 use crate::state::Device;
-use crate::view::ClusterView;
 
 /// `None` unless the session is the volume's only writer. `node_zones` are as the operator reported.
 pub fn near_devices(

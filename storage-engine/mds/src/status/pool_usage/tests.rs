@@ -5,9 +5,9 @@ use std::time::Duration;
 use curve_types::{CopysetId, DeviceId, SHARDS_PER_POOL, ShardRange, VolumeId};
 
 use super::*;
-use crate::health::cluster_status;
 use crate::log::{self, WireId, command::Kind};
 use crate::state::{Copyset, Device, State};
+use crate::status::health::cluster_status;
 use crate::view::{Heartbeat, Report, SoftState};
 
 const GIB: u64 = 1 << 30;
@@ -163,7 +163,7 @@ fn metrics_show_each_pool() {
     let pools = cluster_status(cluster.view(), &[]).pools;
     let (mut registry, mut shown) = (Default::default(), String::new());
     curve_wire::telemetry::on_scrape(&mut registry, move |out| {
-        crate::metrics::write_pools(out, &pools)
+        crate::status::metrics::write_pools(out, &pools)
     });
     prometheus_client::encoding::text::encode(&mut shown, &registry).expect("text");
     for (name, gib) in
@@ -232,7 +232,7 @@ fn files_and_block_volumes_leave_each_other_their_space() {
         (resize(13 * GIB), true),
         (resize(14 * GIB), false),
     ] {
-        let capacity = crate::file_room::capacity(cluster.view());
+        let capacity = crate::view::file_room::capacity(cluster.view());
         assert_eq!(cluster.state.check_provisioning(capacity, &kind).is_ok(), fits, "{kind:?}");
     }
 

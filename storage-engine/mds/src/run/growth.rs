@@ -9,7 +9,7 @@ use curve_wire::feature_level::Feature;
 use curve_wire::proto::PendingGrowth;
 
 use crate::node::Node;
-use crate::peers::POLL_INTERVAL;
+use crate::node::peers::POLL_INTERVAL;
 
 /// Keeps `Node::growth` current. Returns only if the device has failed.
 pub async fn follow(node: &Node, store: Store, growth: Growth) -> StoreError {

@@ -10,8 +10,8 @@ use curve_wire::feature_level::{Feature, SUPPORTED};
 use curve_wire::proto::{Build, FeatureStatus, MemberBuild};
 use tonic::Status;
 
-use crate::health::Member;
 use crate::state::{Device, State};
+use crate::status::health::Member;
 use crate::view::ClusterView;
 
 /// Most members named in one message.
