@@ -5,7 +5,7 @@
 //! cleanup of `killed_restores`, and the detection of `reverted` disks.
 
 pub mod key_rotation;
-mod killed_restores;
+pub mod killed_restores;
 pub mod reverted;
 pub mod snapshots;
 
@@ -28,8 +28,7 @@ use crate::log::{self, WireId, command::Kind, ids_to_wire};
 use crate::membership;
 use crate::node::chunkservers::{self, CommitError};
 use crate::node::{Node, not_found};
-use crate::plan::feature_level;
-use crate::plan::{device_map, plan};
+use crate::plan::{device_map, feature_level, plan};
 use crate::state::{Copyset, Volume};
 use crate::view::ClusterView;
 

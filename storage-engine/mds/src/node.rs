@@ -41,9 +41,7 @@ use crate::keys::{ClusterKeys, MasterKeys};
 use crate::log::{Answer, Command, WireId, answer, command::Kind};
 use crate::state::{Reason, Refusal, State, Volume};
 use crate::state_machine::{Replication, SharedState};
-use crate::status::health::Member;
-use crate::view::file_room;
-use crate::view::{ClusterView, Moment, SoftState};
+use crate::view::{ClusterView, Member, Moment, SoftState, file_room};
 
 pub struct Node {
     pub device: DeviceId,
@@ -259,7 +257,7 @@ impl Node {
         if !(provisions && self.soft_state().file_room.has_file_data()) {
             return self.propose(request_id.clone(), kind).await;
         }
-        let _turn = self.provisioning.lock().await;
+        let _guard = self.provisioning.lock().await;
         self.with_view(|view| view.state.check_provisioning(file_room::capacity(view), &kind))
             .map_err(status)?;
         self.propose(request_id.clone(), kind).await

@@ -1,5 +1,8 @@
 //! Schedulers: pure functions from a `ClusterView` to a `Plan`, which the leader loop (`leader`)
 //! executes. Nothing here blocks, writes or reads a clock.
+//!
+//! The other pure decisions are here too: the orders for servers, forced recoveries, restores of the
+//! state, and when to raise the feature level or to require TLS.
 
 mod balance;
 mod drain;
@@ -15,6 +18,7 @@ mod placement;
 mod recover;
 mod repair;
 mod repeated_split;
+mod restoration;
 mod scrub;
 mod space;
 mod split;
@@ -36,6 +40,7 @@ pub use orders::{device_map, heartbeat_response};
 pub use recover::{discarded_replicas, droppable_replicas, needed_discarded};
 pub use repair::replacement;
 pub use repeated_split::{plan_repeated_split, source_of};
+pub use restoration::{Offer, Restoration};
 pub use scrub::{is_due, is_open, report as scrub_report};
 pub use survivor::{
     candidate_names, is_recovery_pending, is_recovery_under_way, plan_continuation, plan_recovery,

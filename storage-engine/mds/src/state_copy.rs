@@ -1,95 +1,71 @@
 //! Backup copies of the MDS state, in case every MDS loses its data directory. Pure.
 //!
-//! This file decides when a copy is made and which chunkservers store it. `pieces` builds it,
-//! `file` is the format of a saved state, and `restoration` checks a copy or a file before it is
-//! restored.
+//! `pieces` builds the copy for chunkservers, and `file` is the format of a saved state. This file
+//! decodes both, and turns the result into log commands. `view::latest_copy` decides when a copy is
+//! made, and `plan::restoration` whether one may be restored.
 
 mod file;
 mod pieces;
-mod restoration;
 #[cfg(test)]
 pub mod tests;
 
-use std::collections::BTreeSet;
-use std::sync::Arc;
-use std::time::Duration;
-
 use curve_raft::device::LogEntry;
-use curve_types::DeviceId;
-use curve_wire::proto::MdsCopy;
+use curve_types::ClusterId;
+use curve_wire::feature_level::Feature;
 
 pub use self::file::{StateFile, StateFileError};
+use self::pieces::unrestorable;
 pub use self::pieces::{Encoded, StateCopy};
-pub use self::restoration::{ForeignServers, Offer, Restoration, foreign_servers_message};
+use crate::log::{RestorePart, command::Kind};
 pub use crate::state::STATE_BYTES_MAX;
-use crate::view::{ClusterView, Moment};
+use crate::state::{DecodeError, State, compress, decompress};
 
-/// Number of chunkservers that store a copy, each on a different host. A cluster that loses this
-/// many hosts and every MDS has lost most copysets too.
-const COPY_HOSTS: usize = 5;
-/// Minimum interval between copies. A restore may lose the changes of this interval, plus the
-/// few seconds until the copy is on disk.
-const COPY_INTERVAL: Duration = Duration::from_secs(5);
 /// The largest state that fits into one log entry, with a small header. Below feature level 2, no
 /// larger one can be copied or restored. Enough for about 10,000 volumes.
 const ENTRY_BYTES_MAX: usize = LogEntry::BYTES_MAX - 4096;
+/// The size of a part of a large restore. Raft replicates this much at a time.
+const PART_BYTES: usize = 1 << 20;
 
-/// The leader's latest copy, and its progress with the next one.
-#[derive(Clone, Debug, Default)]
-pub struct Copies {
-    latest: Option<Arc<StateCopy>>,
-    last_began: Option<Moment>,
-    is_making: bool,
-}
-
-impl Copies {
-    pub fn latest(&self) -> Option<Arc<StateCopy>> {
-        self.latest.clone()
-    }
-
-    /// Whether a copy of the state at `version` is due. If so, the caller makes it and calls
-    /// `on_made`.
-    pub fn begin(&mut self, version: u64, now: Moment) -> bool {
-        let is_recent = self.last_began.is_some_and(|at| now.saturating_sub(at) < COPY_INTERVAL);
-        if self.is_making || is_recent || self.has(version) {
-            return false;
-        }
-        self.last_began = Some(now);
-        self.is_making = true;
-        true
-    }
-
-    pub fn on_made(&mut self, copy: StateCopy) {
-        self.is_making = false;
-        // A copy that was begun in an earlier term can finish after a newer one.
-        if !self.has(copy.stamp.version) {
-            self.latest = Some(Arc::new(copy));
-        }
-    }
-
-    fn has(&self, version: u64) -> bool {
-        self.latest.as_ref().is_some_and(|latest| latest.stamp.version >= version)
+impl StateFile {
+    /// `None` if this build cannot read the state.
+    pub fn cluster(&self) -> Option<ClusterId> {
+        Some(decode_compressed(&self.compressed).ok()?.cluster?.id)
     }
 }
 
-/// The update for `device`, whose stored copy has the version `known`.
-pub fn copy_for(view: ClusterView<'_>, device: DeviceId, known: u64) -> Option<MdsCopy> {
-    let latest = view.soft_state.copies.latest.as_ref()?;
-    if latest.stamp.version > known && latest.size_problem().is_none() && stores_copy(view, device)
-    {
-        return Some(latest.update_from(known));
+pub fn decode_compressed(compressed: &[u8]) -> Result<State, String> {
+    decode(&decompress(compressed).map_err(corrupt)?)
+}
+
+pub fn decode(raw: &[u8]) -> Result<State, String> {
+    State::decode(raw).map_err(|error| match error {
+        DecodeError::Format(_) | DecodeError::FeatureLevel(_) => error.to_string(),
+        DecodeError::Message(_) | DecodeError::Field(_) => corrupt(error),
+    })
+}
+
+fn corrupt(error: impl std::fmt::Display) -> String {
+    format!("the copy of the MDS state is corrupt: {error}")
+}
+
+/// The log commands that replace the state of an empty cluster with `state`.
+pub fn restore_commands(state: &State) -> Result<Vec<Kind>, String> {
+    let raw = state.to_copy();
+    if let Some(problem) = unrestorable(raw.len(), state.has_feature(Feature::LargeStateCopies)) {
+        return Err(problem);
     }
-    latest.announcement()
-}
-
-fn stores_copy(view: ClusterView<'_>, device: DeviceId) -> bool {
-    let mut hosts = BTreeSet::new();
-    let up = view.state.devices.iter().filter(|(id, _)| view.is_up(**id));
-    let apart = up.filter(|(_, device)| hosts.insert(&device.host));
-    apart.take(COPY_HOSTS).any(|(id, _)| *id == device)
-}
-
-/// Health warning for a state that is too large to copy.
-pub fn size_message(view: ClusterView<'_>) -> Option<String> {
-    view.soft_state.copies.latest.as_ref()?.size_problem()
+    if raw.len() <= ENTRY_BYTES_MAX {
+        return Ok(vec![Kind::RestoreCluster(raw)]);
+    }
+    let compressed = compress(&raw);
+    let part = |offset: usize| {
+        let end = compressed.len().min(offset + PART_BYTES);
+        Kind::RestorePart(RestorePart {
+            offset: offset as u64,
+            data: compressed.slice(offset..end),
+            is_last: end == compressed.len(),
+            feature_level: state.feature_level,
+        })
+    };
+    Ok((0..compressed.len()).step_by(PART_BYTES).map(part).collect())
 }

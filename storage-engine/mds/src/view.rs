@@ -5,10 +5,12 @@
 //! Each module has a part of the soft state, or facts that are derived from the view. All are pure.
 
 pub mod file_room;
+pub mod foreign_servers;
+pub mod latest_copy;
 pub mod local_volumes;
 pub mod locality;
 pub mod sizes;
-mod slow_disk;
+pub mod slow_disk;
 pub mod tenant_rates;
 pub mod wipe_requests;
 
@@ -16,13 +18,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use curve_types::{CopysetId, DeviceId, SessionId, VolumeId};
-use curve_wire::proto::{Build, EncryptionReport, IoRates, RecordsDisk, RecordsFill, ScrubReport};
+use curve_wire::proto::{
+    Build, EncryptionReport, IoRates, PendingGrowth, RecordsDisk, RecordsFill, ScrubReport,
+};
 
+use self::foreign_servers::ForeignServers;
+use self::latest_copy::Copies;
 use self::slow_disk::CommitLatency;
 use self::tenant_rates::TenantBuckets;
 use self::wipe_requests::RefusedWipe;
 use crate::state::{Copyset, Device, Joining, Pool, Scheduler, State};
-use crate::state_copy::{Copies, ForeignServers};
 
 /// Time without a heartbeat after which a device is down. Devices report every second, so three
 /// heartbeats are missing and a fourth is late.
@@ -34,11 +39,33 @@ pub const SESSION_LEASE: Duration = Duration::from_secs(30);
 /// Grace period in which a copyset created by a split needs neither a leader nor reports.
 const SPLIT_GRACE: Duration = Duration::from_secs(5);
 
-/// A voter that is behind for longer is catching up. Under load, any voter is behind at times.
+/// A voter counts as lagging once it has been behind its leader's log for this long. Under load, every
+/// voter is behind for shorter periods.
 const LAGGING_AFTER: Duration = Duration::from_secs(3);
 
 /// A monotonic timestamp: the time since the process started.
 pub type Moment = Duration;
+
+/// Formats a duration as `00:02:13`.
+pub fn format_hms(duration: Duration) -> String {
+    let seconds = duration.as_secs();
+    format!("{:02}:{:02}:{:02}", seconds / 3600, seconds / 60 % 60, seconds % 60)
+}
+
+/// One MDS as its leader sees it.
+pub struct Member {
+    pub name: String,
+    pub device: DeviceId,
+    pub up: bool,
+    pub leader: bool,
+    /// `None` while the MDS is down.
+    pub build: Option<Build>,
+    /// Its feature level hold.
+    pub hold: Option<u32>,
+    /// `None` while the MDS is down.
+    pub encryption: Option<EncryptionReport>,
+    pub growth: Option<PendingGrowth>,
+}
 
 /// One replica, as its device last reported it.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -159,7 +186,7 @@ pub struct SoftState {
     pub device_builds: BTreeMap<DeviceId, Build>,
     pub session_builds: BTreeMap<SessionId, Build>,
     pub device_encryption: BTreeMap<DeviceId, EncryptionReport>,
-    pub growths: BTreeMap<DeviceId, Option<curve_wire::proto::PendingGrowth>>,
+    pub growths: BTreeMap<DeviceId, Option<PendingGrowth>>,
     /// The highest WAL batch that each device has reported to this leader.
     pub wal_ends: BTreeMap<DeviceId, u64>,
     pub refused_wipes: BTreeMap<DeviceId, RefusedWipe>,

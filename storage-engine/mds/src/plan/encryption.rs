@@ -10,8 +10,7 @@ use tonic::Status;
 
 use super::feature_level;
 use crate::state::State;
-use crate::status::health::Member;
-use crate::view::ClusterView;
+use crate::view::{ClusterView, Member};
 
 pub fn status(view: ClusterView<'_>, mds: &[Member]) -> EncryptionStatus {
     let mode = view.state.encryption;

@@ -11,8 +11,7 @@ use curve_wire::proto::{Build, FeatureStatus, MemberBuild};
 use tonic::Status;
 
 use crate::state::{Device, State};
-use crate::status::health::Member;
-use crate::view::ClusterView;
+use crate::view::{ClusterView, Member};
 
 /// Most members named in one message.
 const NAMED_MAX: usize = 3;

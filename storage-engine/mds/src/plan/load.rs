@@ -151,7 +151,7 @@ fn is_relief(bytes: u64, device: &Device) -> bool {
     bytes >= device.capacity / RELIEF_DIVISOR
 }
 
-/// In bytes.
+/// By how many bytes the device may differ from its even share before a move is worthwhile.
 pub fn tolerance(device: &Device) -> u64 {
     (device.capacity / 100 * TOLERANCE_PERCENT).max(TOLERANCE_MIN)
 }

@@ -17,10 +17,8 @@ use curve_wire::proto::{
 };
 use tonic::{Request, Response, Status};
 
-use super::Service;
-use super::VIEWERS;
 use super::caller::Caller;
-use super::{recovery, state_copy};
+use super::{Service, VIEWERS, recovery, state_copy};
 use crate::log::{self, WireId, answer, command::Kind};
 use crate::node::status;
 use crate::status::copysets::copyset_statuses;

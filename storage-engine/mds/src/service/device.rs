@@ -20,10 +20,11 @@ use crate::leader::reverted::known_wal_batch;
 use crate::log::{self, WireId, answer, command::Kind, ids_from_wire};
 use crate::node::outdated::Knowledge;
 use crate::node::{check_cluster, cluster_id, not_found};
-use crate::plan::feature_level;
-use crate::plan::{discarded_replicas, droppable_replicas, heartbeat_response, may_give_up};
+use crate::plan::{
+    discarded_replicas, droppable_replicas, feature_level, heartbeat_response, may_give_up,
+};
 use crate::state::Device;
-use crate::state_copy::copy_for;
+use crate::view::latest_copy::copy_for;
 use crate::view::wipe_requests::RefusedWipe;
 use crate::view::{DOWN_AFTER, Heartbeat, LogEnd, Report};
 

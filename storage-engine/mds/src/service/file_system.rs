@@ -21,11 +21,9 @@ use curve_wire::proto::{
 };
 use tonic::{Request, Response, Status};
 
-use super::Service;
-use super::VIEWERS;
 use super::caller::Caller;
 use super::volume_reply::{page_limit, volume_to_proto};
-use super::{consent, policy};
+use super::{Service, VIEWERS, consent, policy};
 use crate::log::{self, WireId, command::Kind};
 use crate::node::{not_found, status};
 use crate::state::{Copyset, Volume, validate_name};

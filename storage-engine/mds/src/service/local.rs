@@ -12,8 +12,7 @@ use crate::log::{WireId, command::Kind};
 use crate::node::{not_found, status};
 use crate::plan::{place_local, place_moved, replacement};
 use crate::state::{Joining, validate_name};
-use crate::view::ClusterView;
-use crate::view::local_volumes;
+use crate::view::{ClusterView, local_volumes};
 
 /// A copyset forms within a few heartbeats.
 const FORM_WAIT: Duration = Duration::from_secs(15);

@@ -12,9 +12,8 @@ use tonic::{Request, Response, Status};
 
 use super::caller::Caller;
 use super::{Service, VIEWERS, volume_id};
-use crate::node::discovery;
 use crate::node::manifests::ManifestFile;
-use crate::node::unix_ms;
+use crate::node::{discovery, unix_ms};
 use crate::state::{State, Volume};
 
 #[tonic::async_trait]

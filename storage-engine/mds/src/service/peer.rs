@@ -14,8 +14,7 @@ use super::bad_id;
 use super::caller::Caller;
 use crate::log::{WireId, ids_to_wire};
 use crate::membership;
-use crate::node::Node;
-use crate::node::discovery;
+use crate::node::{Node, discovery};
 use crate::plan::feature_level;
 use crate::state_machine::SharedState;
 

@@ -21,9 +21,8 @@ use crate::leader::finish_fence;
 use crate::log::{self, WireId, answer, command::Kind};
 use crate::node::{check_cluster, cluster_id, not_found};
 use crate::state::{Session, State, Tenants, Volume};
-use crate::view::SESSION_LEASE;
 use crate::view::locality::near_devices;
-use crate::view::tenant_rates;
+use crate::view::{SESSION_LEASE, tenant_rates};
 
 impl Service {
     /// Replies once every copyset rejects the sessions that the new one displaces.

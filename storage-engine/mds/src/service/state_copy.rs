@@ -10,7 +10,8 @@ use curve_wire::proto::{RestoreClusterRequest, RestoreClusterResponse};
 use tonic::Status;
 
 use crate::node::{Node, unix_ms};
-use crate::state_copy::{Encoded, Offer, Restoration, StateCopy, StateFile};
+use crate::plan::{Offer, Restoration};
+use crate::state_copy::{Encoded, StateCopy, StateFile};
 
 /// Starts a new copy for the chunkservers if one is due. Later heartbeats deliver it.
 pub fn refresh(node: &Arc<Node>) {

@@ -21,8 +21,7 @@ use super::volume_reply::{page_limit, volume_to_proto};
 use super::{Service, VIEWERS, consent, volume_id};
 use crate::leader::{finish_fence, finish_restoration};
 use crate::log::{self, WireId, answer, command::Kind};
-use crate::node::chunkservers;
-use crate::node::not_found;
+use crate::node::{chunkservers, not_found};
 use crate::state::{DEFAULT_POOL, Volume};
 
 const OWNERS: [Role; 2] = [Role::Csi, Role::Admin];

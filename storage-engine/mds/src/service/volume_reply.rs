@@ -6,8 +6,7 @@ use curve_wire::proto;
 
 use crate::log::WireId;
 use crate::state::{Session, Volume};
-use crate::view::local_volumes;
-use crate::view::{ClusterView, SESSION_LEASE};
+use crate::view::{ClusterView, SESSION_LEASE, local_volumes};
 
 /// Largest page of a list reply.
 const LIST_MAX: u32 = 1000;

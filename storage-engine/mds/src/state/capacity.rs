@@ -1,5 +1,5 @@
-//! Pool capacity, computed from the state alone. It limits provisioning; `pool_usage` corrects it
-//! for data that is spread unevenly.
+//! Pool capacity, computed from the state alone. It limits provisioning; `status::pool_usage`
+//! corrects it for data that is spread unevenly.
 //!
 //! Data spreads evenly over a pool's shards, so a device with replicas of `s` of the 1,024 shards
 //! receives `s / 1024` of every volume's bytes. A pool is full when its first device is: the

@@ -16,7 +16,7 @@ const SHA256_LEN: usize = 32;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StateFile {
     pub made_unix_ms: u64,
-    pub(super) compressed: Bytes,
+    pub(crate) compressed: Bytes,
 }
 
 #[derive(Debug, Error, PartialEq, Eq)]

@@ -1,18 +1,19 @@
 //! Copies and files of a state, from their making to the restored state.
 
 use std::collections::BTreeMap;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use curve_types::{ClusterId, PoolId, VolumeId};
-use curve_wire::proto::{Build, MdsCopyPiece, MdsCopyStamp};
+use curve_types::{ClusterId, DeviceId, PoolId, VolumeId};
+use curve_wire::proto::{Build, MdsCopy, MdsCopyPiece, MdsCopyStamp};
 use prost::Message;
 
 use super::*;
 use crate::log::{self, WireId, answer, command::Kind};
+use crate::plan::{Offer, Restoration};
 use crate::state::{Snapshot, State, Volume, VolumeKind};
-use crate::status::health::Member;
-use crate::view::SoftState;
+use crate::view::latest_copy::{COPY_INTERVAL, Copies};
+use crate::view::{ClusterView, Member, SoftState};
 
 const HOUR_MS: u64 = 3_600_000;
 const NOW_MS: u64 = 100 * HOUR_MS;

@@ -2,7 +2,6 @@
 //! replicated state and the leader's soft state. Pure.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::Duration;
 
 use curve_types::{ByteSize, CopysetId, DeviceId, PoolId, SessionId};
 use curve_wire::proto::{self, RecordsFill};
@@ -12,31 +11,16 @@ use super::loss_risk::LossRisks;
 use super::pool_usage::PoolUsage;
 use super::scrubs::finding_messages;
 use crate::log::WireId;
-use crate::plan::feature_level;
-use crate::plan::{can_evacuate, needed_discarded};
+use crate::plan::{can_evacuate, feature_level, needed_discarded};
 use crate::state::{Copyset, Device, FailureDomain, Pool, State};
-use crate::state_copy::{foreign_servers_message, size_message};
-use crate::view::local_volumes;
-use crate::view::wipe_requests;
-use crate::view::{ClusterView, Condition, DOWN_AFTER};
+use crate::view::foreign_servers::foreign_servers_message;
+use crate::view::latest_copy::size_message;
+use crate::view::{
+    ClusterView, Condition, DOWN_AFTER, Member, format_hms, local_volumes, wipe_requests,
+};
 
 /// A device this full causes a warning, because rebuilds need free space.
 const NEARLY_FULL_PERCENT: u64 = 85;
-
-/// One MDS as its leader sees it.
-pub struct Member {
-    pub name: String,
-    pub device: DeviceId,
-    pub up: bool,
-    pub leader: bool,
-    /// `None` while the MDS is down.
-    pub build: Option<proto::Build>,
-    /// Its feature level hold.
-    pub hold: Option<u32>,
-    /// `None` while the MDS is down.
-    pub encryption: Option<proto::EncryptionReport>,
-    pub growth: Option<proto::PendingGrowth>,
-}
 
 pub fn cluster_status(view: ClusterView<'_>, members: &[Member]) -> proto::ClusterStatus {
     let state = view.state;
@@ -392,12 +376,6 @@ fn stuck_messages(view: ClusterView<'_>) -> impl Iterator<Item = String> {
              chunkserver, or cancel the drain with `curve disk undrain {name}`"
         )
     })
-}
-
-/// Formats a duration as `00:02:13`.
-pub fn format_hms(silence: Duration) -> String {
-    let seconds = silence.as_secs();
-    format!("{:02}:{:02}:{:02}", seconds / 3600, seconds / 60 % 60, seconds % 60)
 }
 
 fn pool_messages(view: ClusterView<'_>) -> Vec<String> {

@@ -16,8 +16,7 @@ use tokio::sync::Notify;
 
 use super::health::cluster_status;
 use super::loss_risk::LossRisks;
-use crate::node::Node;
-use crate::node::chunkservers;
+use crate::node::{Node, chunkservers};
 use crate::state::{Comparison, Volume, VolumeKind};
 use crate::view::ClusterView;
 use crate::view::local_volumes::is_unavailable;

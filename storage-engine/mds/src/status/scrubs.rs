@@ -8,8 +8,7 @@ use curve_wire::proto;
 use crate::log::WireId;
 use crate::plan::{is_due, is_open, scrub_report};
 use crate::state::{Comparison, Copyset, EndedScrub, Findings, RunningScrub, Scheduler, State};
-use crate::view::ClusterView;
-use crate::view::local_volumes;
+use crate::view::{ClusterView, local_volumes};
 
 /// Scrub status of these copysets, or of all formed ones.
 pub fn scrubs(view: ClusterView<'_>, of_volume: Option<BTreeSet<CopysetId>>) -> proto::Scrubs {

@@ -1,102 +1,21 @@
-//! Collects what the chunkservers of a lost cluster know about its state, and checks a copy or a
-//! file against that before it is restored.
+//! Plans the restore of the MDS state: checks a copy or a file against what the chunkservers of the
+//! lost cluster know. Pure.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use curve_types::ClusterId;
-use curve_wire::feature_level::Feature;
 use curve_wire::proto::{MdsCopy, MdsCopyStamp};
 
-use super::pieces::unrestorable;
-use super::{ENTRY_BYTES_MAX, StateFile};
-use crate::log::{DeviceInfo, RestorePart, command::Kind};
-use crate::plan::feature_level;
-use crate::state::{DecodeError, State, compress, decompress};
-use crate::status::health::{Member, format_hms};
-use crate::view::{ClusterView, Moment};
+use super::feature_level;
+use crate::log::{DeviceInfo, command::Kind};
+use crate::state::State;
+use crate::state_copy::{StateFile, decode, decode_compressed, restore_commands};
+use crate::view::foreign_servers::SavedState;
+use crate::view::{ClusterView, Member, format_hms};
 
-/// How long a rejected registration is remembered. Chunkservers retry every few seconds.
-const REGISTRATION_TTL: Duration = Duration::from_secs(20);
 /// A state is stale if the MDS made a newer copy this much later. Several times the delay with
 /// which chunkservers normally store a copy.
 const STALE_AFTER: Duration = Duration::from_secs(60);
-/// The size of a part of a large restore. Raft replicates this much at a time.
-const PART_BYTES: usize = 1 << 20;
-
-/// Chunkservers whose devices belong to another cluster.
-#[derive(Clone, Debug, Default)]
-pub struct ForeignServers {
-    last_attempt: BTreeMap<String, Attempt>,
-    clusters: BTreeMap<ClusterId, SavedState>,
-}
-
-#[derive(Clone, Debug)]
-struct Attempt {
-    device: DeviceInfo,
-    cluster: ClusterId,
-    at: Moment,
-}
-
-/// What chunkservers have kept of their cluster's state. A version of 0 means nothing.
-#[derive(Clone, Debug, Default)]
-struct SavedState {
-    /// The newest copy among them.
-    copy: MdsCopy,
-    /// The newest copy that any of them has heard of.
-    newest: MdsCopyStamp,
-}
-
-impl ForeignServers {
-    /// Records a rejected registration.
-    pub fn on_refused(
-        &mut self,
-        device: DeviceInfo,
-        cluster: ClusterId,
-        copy: Option<MdsCopy>,
-        now: Moment,
-    ) {
-        self.last_attempt.retain(|_, it| now.saturating_sub(it.at) <= REGISTRATION_TTL);
-        self.last_attempt.insert(device.name.clone(), Attempt { device, cluster, at: now });
-        self.clusters.retain(|id, _| self.last_attempt.values().any(|it| it.cluster == *id));
-        let Some(copy) = copy else { return };
-        let saved = self.clusters.entry(cluster).or_default();
-        let own = MdsCopyStamp { version: copy.version, made_unix_ms: copy.made_unix_ms };
-        for stamp in [own, copy.newest.unwrap_or_default()] {
-            if stamp.version > saved.newest.version {
-                saved.newest = stamp;
-            }
-        }
-        if copy.version > saved.copy.version {
-            saved.copy = copy;
-        }
-    }
-
-    /// The cluster and names of the chunkservers that are still retrying. If they belong to several
-    /// clusters, the one with the most chunkservers.
-    fn waiting(&self, now: Moment) -> Option<(ClusterId, Vec<&str>)> {
-        let mut clusters: BTreeMap<ClusterId, Vec<&str>> = BTreeMap::new();
-        for (name, Attempt { cluster, at, .. }) in &self.last_attempt {
-            if now.saturating_sub(*at) <= REGISTRATION_TTL {
-                clusters.entry(*cluster).or_default().push(name);
-            }
-        }
-        clusters.into_iter().max_by_key(|(_, names)| names.len())
-    }
-}
-
-/// Health warning for chunkservers of another cluster.
-pub fn foreign_servers_message(view: ClusterView<'_>) -> Option<String> {
-    let (cluster, names) = view.soft_state.foreign_servers.waiting(view.now)?;
-    let advice = match view.state.check_replaceable() {
-        Ok(()) => "if every MDS lost its data directory, run `curve cluster restore`",
-        Err(_) => "return their devices to that cluster, or wipe them to use them here",
-    };
-    let (count, names) = (names.len(), names.join(", "));
-    Some(format!(
-        "{count} chunkservers of cluster {cluster} are trying to register ({names}): {advice}"
-    ))
-}
 
 /// A cluster that could be restored, because its chunkservers are waiting.
 pub struct Offer {
@@ -128,9 +47,9 @@ impl Offer {
         )?;
         Ok(Self {
             cluster,
-            devices: names.iter().map(|name| servers.last_attempt[*name].device.clone()).collect(),
+            devices: names.iter().map(|name| servers.device(name).clone()).collect(),
             names: names.into_iter().map(str::to_owned).collect(),
-            saved: servers.clusters.get(&cluster).cloned().unwrap_or_default(),
+            saved: servers.saved_state(cluster),
             now_unix_ms: view.now_unix_ms,
         })
     }
@@ -185,7 +104,7 @@ impl Offer {
         );
         state.skip_to(self.saved.newest.version).map_err(|refusal| refusal.message)?;
         let state_bytes = state.encode().len() as u64;
-        Ok(Restoration { commands: commands(&state)?, warning, made_unix_ms, state_bytes })
+        Ok(Restoration { commands: restore_commands(&state)?, warning, made_unix_ms, state_bytes })
     }
 
     fn decode_copy(&self) -> Result<State, String> {
@@ -230,47 +149,4 @@ impl Offer {
     fn age(&self, made_unix_ms: u64) -> String {
         format_hms(Duration::from_millis(self.now_unix_ms.saturating_sub(made_unix_ms)))
     }
-}
-
-impl StateFile {
-    /// `None` if this build cannot read the state.
-    pub fn cluster(&self) -> Option<ClusterId> {
-        Some(decode_compressed(&self.compressed).ok()?.cluster?.id)
-    }
-}
-
-fn decode_compressed(compressed: &[u8]) -> Result<State, String> {
-    decode(&decompress(compressed).map_err(corrupt)?)
-}
-
-fn decode(raw: &[u8]) -> Result<State, String> {
-    State::decode(raw).map_err(|error| match error {
-        DecodeError::Format(_) | DecodeError::FeatureLevel(_) => error.to_string(),
-        DecodeError::Message(_) | DecodeError::Field(_) => corrupt(error),
-    })
-}
-
-fn corrupt(error: impl std::fmt::Display) -> String {
-    format!("the copy of the MDS state is corrupt: {error}")
-}
-
-fn commands(state: &State) -> Result<Vec<Kind>, String> {
-    let raw = state.to_copy();
-    if let Some(problem) = unrestorable(raw.len(), state.has_feature(Feature::LargeStateCopies)) {
-        return Err(problem);
-    }
-    if raw.len() <= ENTRY_BYTES_MAX {
-        return Ok(vec![Kind::RestoreCluster(raw)]);
-    }
-    let compressed = compress(&raw);
-    let part = |offset: usize| {
-        let end = compressed.len().min(offset + PART_BYTES);
-        Kind::RestorePart(RestorePart {
-            offset: offset as u64,
-            data: compressed.slice(offset..end),
-            is_last: end == compressed.len(),
-            feature_level: state.feature_level,
-        })
-    };
-    Ok((0..compressed.len()).step_by(PART_BYTES).map(part).collect())
 }
