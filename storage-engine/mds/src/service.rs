@@ -1,4 +1,7 @@
-//! The gRPC services, one per file: authorization, request validation and replies.
+//! The gRPC services: authorization, request validation and replies.
+//!
+//! `admin`, `device`, `file_system`, `keys`, `monitoring`, `peer`, `tenant`, `topology` and `volume`
+//! implement one service each. `caller`, `scope` and `consent` decide whether a request is allowed.
 
 mod admin;
 mod caller;
@@ -6,15 +9,12 @@ mod consent;
 mod device;
 mod file_system;
 mod keys;
-mod local;
 mod lost_node;
 mod monitoring;
 mod peer;
-mod policy;
 mod recovery;
 mod scope;
 mod session;
-mod snapshot;
 mod state_copy;
 mod tenant;
 mod topology;

@@ -1,8 +1,7 @@
-//! The `MdsFileSystem` service.
+//! The `MdsFileSystem` service: file systems, their buckets and their data policies.
 
 mod bucket;
 pub(super) mod clients;
-mod create;
 pub(super) mod restore;
 #[cfg(test)]
 mod tests;
@@ -14,19 +13,21 @@ use curve_types::{CHUNK_SIZE, DeviceId, PoolId, SessionId, VolumeId};
 use curve_wire::feature_level::{FILE_SYSTEM_FORMAT_1, Feature};
 use curve_wire::pki::Role;
 use curve_wire::proto::mds_file_system_server::MdsFileSystem;
+use curve_wire::proto::policy_change::Kind as Change;
 use curve_wire::proto::{
-    self, Build, ChangeKeysRequest, CreateFileSystemRequest, DataPolicy, DeleteFileSystemRequest,
-    DeleteFileSystemResponse, FileSystemRef, ListFileSystemsRequest, ListFileSystemsResponse,
-    MountDefaults, SetMountDefaultsRequest,
+    self, Build, ChangeKeysRequest, ChangePolicyRequest, CopySchedule, CreateFileSystemRequest,
+    DataPolicy, DeleteFileSystemRequest, DeleteFileSystemResponse, FileSystemJobs, FileSystemRef,
+    ListFileSystemsRequest, ListFileSystemsResponse, MountDefaults, SetMountDefaultsRequest,
 };
 use tonic::{Request, Response, Status};
 
 use super::caller::Caller;
 use super::volume_reply::{page_limit, volume_to_proto};
-use super::{Service, VIEWERS, consent, policy};
-use crate::log::{self, WireId, command::Kind};
+use super::{Service, VIEWERS, consent, volume_id};
+use crate::leader::killed_restores::abandoned_directories;
+use crate::log::{self, WireId, answer, command::Kind};
 use crate::node::{not_found, status};
-use crate::state::{Copyset, Volume, validate_name};
+use crate::state::{Copyset, DEFAULT_POOL, Volume, validate_name};
 use crate::status::pool_usage::{PoolUsage, room};
 use crate::view::ClusterView;
 
@@ -37,6 +38,7 @@ const READERS: [Role; 6] =
 /// Nominal capacity of a bucket: S3 reports none, but `df` needs a number.
 const BUCKET_CAPACITY: u64 = 1 << 50;
 const TIERED: &str = "file systems with both a pool and a bucket";
+const COPIES: (Feature, &str) = (Feature::MetadataCopies, "metadata copies");
 
 #[tonic::async_trait]
 impl MdsFileSystem for Service {
@@ -105,8 +107,7 @@ impl MdsFileSystem for Service {
     ) -> Result<Response<proto::ListJobsResponse>, Status> {
         Caller::require(&request, &[Role::Chunkserver])?;
         self.0.confirm_leadership().await?;
-        let file_systems =
-            self.0.with_view(|view| policy::jobs_of(view, &request.get_ref().metaserver));
+        let file_systems = self.0.with_view(|view| jobs_of(view, &request.get_ref().metaserver));
         Ok(Response::new(proto::ListJobsResponse { file_systems }))
     }
 
@@ -354,6 +355,129 @@ impl Service {
         });
         found.map(Response::new).ok_or_else(|| not_found("file system", id))
     }
+
+    /// Creates an empty file system, and returns its id.
+    async fn log_creation(
+        &self,
+        request: Request<CreateFileSystemRequest>,
+        is_encrypted: bool,
+    ) -> Result<VolumeId, Status> {
+        let client = Caller::require(&request, &OWNERS)?.to_string();
+        let build = clients::creator(&request, request.get_ref().build.clone());
+        let CreateFileSystemRequest { name, request_id, data_pool, bucket, .. } =
+            request.into_inner();
+        self.0.confirm_leadership().await?;
+        let id = VolumeId::random();
+        let key = if is_encrypted { Some(self.new_data_key("").await?) } else { None };
+        let (bucket, for_moves) = match bucket {
+            None => (None, None),
+            Some(bucket) if data_pool.is_empty() => {
+                (Some(self.plan_bucket(&name, bucket).await?), None)
+            }
+            Some(bucket) => {
+                self.require_policy_level(TIERED).await?;
+                (None, Some(self.plan_bucket(&name, bucket).await?))
+            }
+        };
+        let level = self.feature_level();
+        let format = clients::plan_format(level, &client, &build)?;
+        let has_copies = (bucket.is_some() || for_moves.is_some())
+            && format.is_some_and(|format| format >= FILE_SYSTEM_FORMAT_1)
+            && Feature::MetadataCopies.is_enabled_at(level);
+        let copies = Some(CopySchedule::default_for(bucket.is_none()));
+        let create = log::CreateFileSystem {
+            volume_id: id.to_wire(),
+            name: name.clone(),
+            data_volume_id: VolumeId::random().to_wire(),
+            data_pool: if data_pool.is_empty() { DEFAULT_POOL.to_owned() } else { data_pool },
+            bucket,
+            format,
+            key,
+            policy: has_copies.then(|| DataPolicy { copies, ..DataPolicy::default() }.into()),
+        };
+        let answer::Kind::VolumeId(id) =
+            self.0.mutate(&request_id, Kind::CreateFileSystem(create)).await?
+        else {
+            return Err(Status::internal("unexpected reply from the MDS state machine"));
+        };
+        if let Some(planned) = for_moves {
+            self.0
+                .command(Kind::AddBucket(log::AddBucket {
+                    volume_id: id.clone(),
+                    bucket: Some(self.stored_or(&name, planned)),
+                }))
+                .await?;
+        }
+        let id = volume_id(&id)?;
+        // The cluster may have reached level 1 just before the command was applied.
+        self.admit_client(id, &client, &build)?;
+        Ok(id)
+    }
+
+    /// A repeated request must log the same bucket, but its ciphertext differs each time.
+    fn stored_or(&self, name: &str, planned: log::Bucket) -> log::Bucket {
+        let open = |bucket: &log::Bucket| self.0.cluster_keys.open(bucket).ok();
+        let stored = self.find_bucket(name).and_then(|(_, stored)| stored);
+        stored.filter(|it| open(it) == open(&planned)).unwrap_or(planned)
+    }
+
+    /// Also confirms leadership. `features` names the request in the error.
+    pub(super) async fn require_policy_level(&self, features: &str) -> Result<(), Status> {
+        self.require_level_of(Feature::Policies, features).await
+    }
+
+    pub(super) async fn require_level_of(
+        &self,
+        feature: Feature,
+        features: &str,
+    ) -> Result<(), Status> {
+        self.0.confirm_leadership().await?;
+        let needed = feature.level();
+        match self.0.state.read().feature_level {
+            level if level >= needed => Ok(()),
+            level => Err(Status::failed_precondition(format!(
+                "{features} need feature level {needed}, but the cluster is at level {level}: \
+                 see `curve feature-level show`"
+            ))),
+        }
+    }
+
+    /// Returns the file system's id.
+    async fn log_policy_change(
+        &self,
+        mut request: Request<ChangePolicyRequest>,
+    ) -> Result<VolumeId, Status> {
+        let mut roles = [Role::Admin, Role::Operator];
+        let mut needs = (Feature::Policies, "shared caches, lifecycle rules and the trash");
+        match request.get_mut().change.as_mut().and_then(|change| change.kind.as_mut()) {
+            Some(Change::Progress(_) | Change::LastRun(_) | Change::Usage(_)) => {
+                roles[1] = Role::Chunkserver
+            }
+            Some(Change::LifecycleProgress(_)) => {
+                roles[1] = Role::Chunkserver;
+                needs = (Feature::LifecycleCursor, "the cursors of lifecycle runs");
+            }
+            Some(Change::CopyStatus(_) | Change::RestoreProgress(_) | Change::Displaced(_)) => {
+                roles[1] = Role::Chunkserver;
+                needs = COPIES;
+            }
+            Some(Change::Copies(_) | Change::RequestCopy(_) | Change::TakeOver(_)) => {
+                needs = COPIES
+            }
+            Some(Change::Cache(cache)) => cache.volume = VolumeId::random().to_wire(),
+            _ => {}
+        }
+        Caller::require(&request, &roles)?;
+        self.require_level_of(needs.0, needs.1).await?;
+        let ChangePolicyRequest { id, request_id, change } = request.into_inner();
+        let change = Kind::ChangePolicy(log::ChangePolicy { volume_id: id.clone(), change });
+        match roles[1] {
+            // Reports are idempotent, and would push the replies to users out of the cache.
+            Role::Chunkserver => self.0.command(change).await?,
+            _ => self.0.mutate(&request_id, change).await?,
+        };
+        volume_id(&id)
+    }
 }
 
 fn unusable(error: BucketError) -> Status {
@@ -406,7 +530,7 @@ fn describe(
         format: settings.map_or(0, |it| it.format),
         tenant: volume.tenant.clone(),
         master_key: volume.master_key(),
-        policy: policy::summary(volume),
+        policy: policy_summary(volume),
         snapshots_max: view.state.tenants.snapshots_max(volume, &view.state.volumes),
         room: pool.zip(fill).and_then(|(pool, fill)| room(view, pool, fill.capacity)),
         mount_defaults: Some(MountDefaults { memory, options }),
@@ -416,4 +540,30 @@ fn describe(
         data_pool: data_pool.map(|pool| pool.name.clone()).unwrap_or_default(),
         bucket: volume.bucket().cloned().map(proto::Bucket::from),
     }
+}
+
+/// Each file system's jobs run on the leader of its first partition.
+fn jobs_of(view: ClusterView<'_>, metaserver: &str) -> Vec<FileSystemJobs> {
+    let jobs = |(id, volume): (VolumeId, &Volume)| {
+        let abandoned_restores = abandoned_directories(view, volume);
+        if volume.policy().is_none() && abandoned_restores.is_empty() {
+            return None;
+        }
+        let first = *view.state.copysets.of_partitions(id, volume.pool).first()?;
+        let (leader, _) = view.soft_state.leader_of(first, view.now)?;
+        (view.state.devices.get(&leader)?.name == metaserver).then(|| FileSystemJobs {
+            id: id.to_wire(),
+            policy: Some(volume.policy().cloned().unwrap_or_default()),
+            abandoned_restores,
+            ceiling: Some(view.state.tenants.ceiling(id, &view.state.volumes)),
+        })
+    };
+    view.state.volumes.file_systems_after("").filter_map(jobs).collect()
+}
+
+/// The policy for clients, which do not need the long lists of paths.
+fn policy_summary(volume: &Volume) -> Option<DataPolicy> {
+    let mut policy = volume.policy()?.clone();
+    policy.warmups.iter_mut().for_each(|warmup| warmup.paths.clear());
+    Some(policy)
 }

@@ -1,5 +1,7 @@
-//! The `MdsVolume` service: volumes and publications. Its calls about sessions and snapshots are
-//! implemented in `session` and `snapshot`.
+//! The `MdsVolume` service: replicated and local volumes, their publications and their snapshots. Its
+//! calls about sessions are implemented in `session`.
+
+use std::time::Duration;
 
 use bytes::Bytes;
 use curve_types::{LimitsChange, Portal, VolumeId};
@@ -9,20 +11,24 @@ use curve_wire::proto::mds_volume_server::MdsVolume;
 use curve_wire::proto::{
     self, AttachRequest, CreateSnapshotsRequest, CreateSnapshotsResponse, CreateVolumeRequest,
     DeleteVolumeRequest, DeleteVolumeResponse, DetachRequest, DetachResponse, GetUsageRequest,
-    GetUsageResponse, ListSnapshotsRequest, ListVolumesRequest, ListVolumesResponse,
+    GetUsageResponse, ListSnapshotsRequest, ListVolumesRequest, ListVolumesResponse, NewSnapshot,
     PublishRequest, PublishResponse, RenewSessionRequest, RenewSessionResponse,
     ResizeVolumeRequest, RollbackRequest, SetLimitsRequest, UnpublishRequest, UnpublishResponse,
     VolumeRef, VolumeUsage, volume_ref,
 };
+use tokio::time::Instant;
 use tonic::{Code, Request, Response, Status};
 
 use super::caller::Caller;
+use super::scope::Scope;
 use super::volume_reply::{page_limit, volume_to_proto};
 use super::{Service, VIEWERS, consent, volume_id};
-use crate::leader::{finish_fence, finish_restoration};
+use crate::leader::{finish_fence, finish_restoration, snapshots};
 use crate::log::{self, WireId, answer, command::Kind};
-use crate::node::{chunkservers, not_found};
-use crate::state::{DEFAULT_POOL, Volume};
+use crate::node::{chunkservers, not_found, status, validate_request_id};
+use crate::plan::{place_local, place_moved, replacement};
+use crate::state::{DEFAULT_POOL, Joining, Snapshot, Volume, validate_name};
+use crate::view::{ClusterView, local_volumes};
 
 const OWNERS: [Role; 2] = [Role::Csi, Role::Admin];
 const SNAPSHOT_DELETERS: [Role; 3] = [Role::Csi, Role::Admin, Role::Operator];
@@ -34,6 +40,9 @@ const READERS: [Role; 6] =
     [Role::Gateway, Role::Csi, Role::Admin, Role::Operator, Role::Agent, Role::Viewer];
 /// Bounds the state. A killed restore to a longer path keeps its files until it is repeated.
 const ORIGIN_PATH_LEN_MAX: usize = 512;
+/// A copyset forms within a few heartbeats.
+const FORM_WAIT: Duration = Duration::from_secs(15);
+const FORM_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 #[tonic::async_trait]
 impl MdsVolume for Service {
@@ -410,7 +419,7 @@ impl Service {
         }
     }
 
-    pub(super) fn volume_message(&self, id: VolumeId) -> Result<Response<proto::Volume>, Status> {
+    fn volume_message(&self, id: VolumeId) -> Result<Response<proto::Volume>, Status> {
         let found = self.0.with_view(|view| {
             let volume = view.state.volumes.get(&id)?;
             Some(volume_to_proto(view, id, volume))
@@ -426,4 +435,175 @@ impl Service {
             Err(status) => Err(status),
         }
     }
+
+    /// Idempotent by snapshot name: a retry returns the snapshots of the first attempt.
+    async fn take_snapshots(
+        &self,
+        scope: &Scope,
+        request: CreateSnapshotsRequest,
+    ) -> Result<CreateSnapshotsResponse, Status> {
+        let CreateSnapshotsRequest { snapshots, request_id } = request;
+        validate_request_id(&request_id)?;
+        let mut wanted = Vec::new();
+        for NewSnapshot { mut volume, name } in snapshots {
+            self.confine(scope, volume.as_mut())?;
+            let id = self.volume(volume.as_ref(), |id, _| id)?;
+            self.refuse_file_data(id)?;
+            wanted.push((id, name));
+        }
+        let ids = snapshots::take(&self.0, wanted).await?;
+        let snapshots = ids.into_iter().map(|id| Ok(self.volume_message(id)?.into_inner()));
+        Ok(CreateSnapshotsResponse { snapshots: snapshots.collect::<Result<_, Status>>()? })
+    }
+
+    fn snapshots_page(
+        &self,
+        scope: &Scope,
+        request: ListSnapshotsRequest,
+    ) -> Result<ListVolumesResponse, Status> {
+        let ListSnapshotsRequest { volume, after_name, limit } = request;
+        let origin = self.origin(volume.as_ref())?;
+        Ok(self.0.with_view(|view| {
+            let all = view.state.volumes.snapshots_after(&after_name);
+            let mut after =
+                all.filter(|(_, it, snapshot)| scope.has(it) && origin.matches(snapshot));
+            let page = after.by_ref().take(page_limit(limit));
+            let volumes = page.map(|(id, volume, _)| volume_to_proto(view, id, volume)).collect();
+            ListVolumesResponse { volumes, more: after.next().is_some() }
+        }))
+    }
+
+    /// Snapshots outlive their volume, so the filter may name a deleted one. A name that matches
+    /// neither a volume nor a snapshot's origin is an error.
+    fn origin(&self, volume: Option<&VolumeRef>) -> Result<Origin, Status> {
+        let Some(reference) = volume else { return Ok(Origin::Any) };
+        match &reference.by {
+            Some(volume_ref::By::Id(raw)) => Ok(Origin::Id(volume_id(raw)?)),
+            Some(volume_ref::By::Name(name)) => {
+                let origin = Origin::Name(name.clone());
+                let state = self.0.state.read();
+                let mut left = state.volumes.snapshots_after("");
+                let known = state.volumes.by_name(name).is_some()
+                    || left.any(|(.., snapshot)| origin.matches(snapshot));
+                let missing = || not_found("volume", format_args!("{name:?}"));
+                known.then_some(origin).ok_or_else(missing)
+            }
+            None => self.volume(volume, |id, _| Origin::Id(id)),
+        }
+    }
+
+    fn rollback_command(&self, request: &RollbackRequest) -> Result<Kind, Status> {
+        let id = self.volume(request.volume.as_ref(), |id, _| id)?;
+        self.refuse_file_data(id)?;
+        self.refuse_lost(id)?;
+        let snapshot = self.volume(request.snapshot.as_ref(), |id, _| id)?;
+        let live_sessions = self.live_sessions(id).into_iter().map(|live| live.id).collect();
+        let (volume_id, snapshot_id) = (id.to_wire(), snapshot.to_wire());
+        Ok(Kind::Rollback(log::Rollback { volume_id, snapshot_id, live_sessions }))
+    }
+
+    /// The device for a new volume without a source. Empty unless the pool is local and the name is
+    /// new, because a retry must succeed even if the disks have filled up since.
+    fn local_device(&self, name: &str, pool: &str, host: &str, size: u64) -> Result<Bytes, Status> {
+        self.0.with_view(|view| {
+            let local = view.state.pools.by_name(pool).filter(|(_, pool)| pool.is_local());
+            let Some((pool, _)) = local.filter(|_| view.state.volumes.by_name(name).is_none())
+            else {
+                return Ok(Bytes::new());
+            };
+            let placed = place_local(view, pool, host, size);
+            placed.map(WireId::to_wire).map_err(|why| shortage(view, why))
+        })
+    }
+
+    /// Waits until the copyset of a local volume has formed.
+    async fn wait_until_formed(&self, id: VolumeId) -> Result<(), Status> {
+        let is_formed = || {
+            let state = self.0.state.read();
+            let copyset = state.volumes.get(&id).and_then(|volume| volume.local_copyset);
+            copyset.is_none_or(|copyset| state.copysets[&copyset].active)
+        };
+        let deadline = Instant::now() + FORM_WAIT;
+        while !is_formed() {
+            if Instant::now() >= deadline {
+                let message = format!("the chunkserver of local volume {id} has not created it");
+                return Err(Status::unavailable(message));
+            }
+            tokio::time::sleep(FORM_POLL_INTERVAL).await;
+        }
+        Ok(())
+    }
+
+    async fn move_volume(&self, id: VolumeId, host: &str) -> Result<(), Status> {
+        validate_name("host", host).map_err(status)?;
+        match self.0.with_view(|view| plan_move(view, id, host))? {
+            Some(command) => self.0.command(command).await.map(drop),
+            None => Ok(()),
+        }
+    }
+
+    /// Whether the volume is local, and its disk is away. A fence then stays pending, and the next
+    /// attachment commits it first.
+    fn is_local_and_unavailable(&self, id: VolumeId) -> bool {
+        self.0.with_view(|view| {
+            view.state.volumes.get(&id).is_some_and(|it| local_volumes::is_unavailable(view, it))
+        })
+    }
+
+    /// Why the volume cannot be used, if it is local and lost.
+    pub(super) fn loss_of(&self, id: VolumeId) -> Option<String> {
+        self.0.with_view(|view| local_volumes::loss(view, view.state.volumes.get(&id)?))
+    }
+
+    pub(super) fn refuse_lost(&self, id: VolumeId) -> Result<(), Status> {
+        self.loss_of(id).map_or(Ok(()), |loss| Err(Status::failed_precondition(loss)))
+    }
+}
+
+/// Filter on the volume that snapshots were taken of.
+enum Origin {
+    Any,
+    Id(VolumeId),
+    Name(String),
+}
+
+impl Origin {
+    fn matches(&self, snapshot: &Snapshot) -> bool {
+        match self {
+            Self::Any => true,
+            Self::Id(id) => snapshot.volume == *id,
+            Self::Name(name) => snapshot.volume_name == *name,
+        }
+    }
+}
+
+/// A new leader does not know yet which disks are up, which is no reason to choose another node.
+fn shortage(view: ClusterView<'_>, why: String) -> Status {
+    let is_unknown = |id| !view.is_up(id) && !view.soft_state.is_down(id, view.now);
+    match view.state.devices.keys().any(|id| is_unknown(*id)) {
+        true => Status::unavailable(why),
+        false => Status::resource_exhausted(why),
+    }
+}
+
+/// `None` if the volume is on that host, or is moving there.
+fn plan_move(view: ClusterView<'_>, id: VolumeId, host: &str) -> Result<Option<Kind>, Status> {
+    let volume = view.state.volumes.get(&id).ok_or_else(|| not_found("volume", id))?;
+    let refuse = |why: &str| Status::failed_precondition(format!("volume {:?} {why}", volume.name));
+    let Some((copyset, place)) = volume.local_copyset.zip(local_volumes::placement(view, volume))
+    else {
+        return Err(refuse("is replicated: expected a volume of a pool with one replica"));
+    };
+    match place.moving_to.as_str() {
+        "" if place.host == host => return Ok(None),
+        "" => {}
+        target if target == host => return Ok(None),
+        target => return Err(refuse(&format!("is moving to {target}: try again afterwards"))),
+    }
+    if local_volumes::is_unavailable(view, volume) {
+        return Err(refuse(&format!("is unavailable on chunkserver {}", place.chunkserver)));
+    }
+    let add = place_moved(view, copyset, host).map_err(|why| shortage(view, why))?;
+    let remove = view.state.copysets[&copyset].voters[0];
+    Ok(Some(Kind::BeginReplacement(replacement(copyset, Joining { add, remove }))))
 }

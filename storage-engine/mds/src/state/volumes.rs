@@ -4,8 +4,6 @@
 
 mod file_systems;
 mod index;
-mod keys;
-mod origins;
 mod sessions;
 mod snapshots;
 mod volume;
@@ -14,6 +12,8 @@ use std::collections::BTreeMap;
 use std::ops::Bound;
 
 use curve_types::{Epoch, LimitsChange, PoolId, VolumeId};
+use curve_wire::policy::is_staging_volume;
+use curve_wire::proto::Origin;
 
 pub(super) use file_systems::DATA_SIZE;
 pub use file_systems::FileSystem;
@@ -23,9 +23,13 @@ pub(super) use sessions::REVOKED_MAX;
 pub use sessions::{Publication, Session};
 pub use volume::{PendingRestore, Snapshot, Volume, VolumeKind};
 
-use super::limits::validate_limits;
-use super::refusal::{Applied, Reason, Refusal, done, volume_id};
+use super::limits::{load_limits, validate_limits};
+use super::refusal::{Applied, Reason, Refusal, done, invalid, validate_name, volume_id};
 use crate::log::{self, WireId, answer};
+
+/// Most origins of one file system. An origin is needed only until the directory's first backup, and a
+/// schedule selects at most 2,000 claims.
+const ORIGINS_MAX: usize = 2048;
 
 #[derive(Clone, PartialEq, Debug)]
 pub struct Volumes {
@@ -236,6 +240,80 @@ impl Volumes {
                 assert!(epoch <= volume.epoch, "volume {id} is restored at a future epoch");
             }
         }
+    }
+
+    /// Replaces the wrapping of data keys after a rotation. The keys themselves stay.
+    pub(super) fn rewrap_keys(&mut self, rewrap: log::RewrapKeys) -> Applied {
+        let by_id = BTreeMap::from_iter(rewrap.keys.iter().map(|key| (&key.id, key)));
+        for volume in self.by_id.values_mut() {
+            let Some(key) = &mut volume.key else { continue };
+            let Some(new) = by_id.get(&key.id) else { continue };
+            (**key).clone_from(new);
+            // The header of the next metadata copy takes the new wrapping to the bucket.
+            let policy = volume.file_system_mut().and_then(|it| it.policy.as_mut());
+            if let Some(policy) = policy.filter(|it| it.active_copies().is_some()) {
+                policy.copy_request += 1;
+            }
+        }
+        done()
+    }
+
+    /// Stores S3 keys that a newer cluster key encrypts, also for a deleted file system whose objects
+    /// are still being removed.
+    pub(super) fn reseal_bucket(&mut self, reseal: log::ResealBucket) -> Applied {
+        let volume = self.by_id.get_mut(&volume_id(&reseal.volume_id)?);
+        let stored = volume.and_then(Volume::file_system_mut).and_then(|it| it.bucket.as_mut());
+        if let Some((stored, new)) = stored.zip(reseal.bucket)
+            && stored.sha256() == reseal.old_sha256
+        {
+            *stored = new;
+        }
+        done()
+    }
+
+    /// Spares a volume whose restore has finished meanwhile.
+    pub(super) fn delete_staging(&mut self, id: VolumeId) -> Applied {
+        if self.live(id).is_ok_and(|volume| volume.is_block() && is_staging_volume(&volume.name)) {
+            self.begin_deletion(id);
+        }
+        done()
+    }
+
+    /// Records what a volume or directory was restored from, so that its backups continue the series.
+    pub(super) fn record_restore(&mut self, record: log::RecordRestore, now_ms: u64) -> Applied {
+        let log::RecordRestore { volume_id: id, origin, name, limits } = record;
+        let id = volume_id(&id)?;
+        let mut volume = self.live(id)?.clone();
+        if volume.is_block() {
+            volume.origins.clear();
+        } else if !volume.is_file_system() {
+            return Err(invalid(format!(
+                "volume is {:?}: expected a block volume or a file system",
+                volume.name
+            )));
+        } else if volume.origins.len() >= ORIGINS_MAX {
+            volume.origins.remove(0);
+        }
+        volume.origins.push(Origin { restored_unix_ms: now_ms, ..origin.unwrap_or_default() });
+        if !name.is_empty() {
+            validate_name("volume name", &name)?;
+            if !volume.is_block() || !is_staging_volume(&volume.name) {
+                return Err(invalid(format!(
+                    "volume is {:?}: expected a staging volume",
+                    volume.name
+                )));
+            }
+            if self.by_name(&name).is_some() {
+                return Err(Refusal::new(Reason::AlreadyExists, format!("volume {name:?} exists")));
+            }
+            (volume.name, volume.limits) = (name, load_limits(limits));
+            validate_limits(volume.limits)?;
+        }
+        if let Some(old) = self.by_id.remove(&id) {
+            self.index.remove(id, &old);
+        }
+        self.add(id, volume);
+        Ok(answer::Kind::VolumeId(id.to_wire()))
     }
 }
 

@@ -15,10 +15,9 @@ use curve_wire::proto::{
 };
 use tonic::Status;
 
-use super::{bucket, unusable};
+use super::{COPIES, bucket, unusable};
 use crate::log::{self, WireId, answer, command::Kind};
 use crate::node::status;
-use crate::service::policy::COPIES;
 use crate::service::{Service, volume_id};
 use crate::state::{Volume, validate_name};
 
