@@ -5,7 +5,12 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-const LAYERED_CRATES: &[&str] = &["storage-engine/fs"];
+const LAYERED_CRATES: &[&str] = &[
+    "storage-engine/fs",
+    "storage-engine/mds",
+    "storage-engine/metaserver",
+    "storage-engine/store",
+];
 
 fn is_in_name(character: char) -> bool {
     character.is_alphanumeric() || character == '_'
