@@ -2,8 +2,8 @@
 
 use curve_types::DeviceId;
 
-use crate::aligned::AlignedBuf;
 use crate::disk::ALIGN;
+use crate::disk::aligned::AlignedBuf;
 use crate::log::{LogPosition, Vote};
 
 /// A decoding error: the input is too short, or a value is invalid.

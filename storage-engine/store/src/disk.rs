@@ -5,6 +5,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 mod aio;
+pub(crate) mod aligned;
 mod discard;
 mod extents;
 mod file;

@@ -1,5 +1,15 @@
 //! One Raft group on the device: its log and its chunk space.
 
+pub(crate) mod apply;
+mod committed;
+mod damage;
+pub(crate) mod digest;
+pub(crate) mod install;
+pub(crate) mod repair;
+pub(crate) mod retention;
+pub(crate) mod split;
+pub(crate) mod view;
+
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -10,15 +20,15 @@ use bytes::Bytes;
 use curve_types::{ChunkKey, CopysetId, Payload, VolumeId};
 use parking_lot::{Mutex, MutexGuard, RwLock};
 
-use crate::core::Core;
-use crate::log::backlog;
-use crate::log::index::{LogIndex, check_entries};
-use crate::payload::{self, Blocks};
+use crate::engine::backlog;
+use crate::engine::core::Core;
+use crate::engine::queue::{Job, Queued};
+use crate::group::split::Child;
 use crate::space::{BegunRead, Fetched, Space};
-use crate::split::Child;
 use crate::store::Owner;
 use crate::wal::format::{Record, entry_record_len};
-use crate::wal::queue::{Job, Queued};
+use crate::wal::index::{LogIndex, check_entries};
+use crate::wal::payload::{self, Blocks};
 use crate::wal::space::{Purpose, WalSpace};
 use crate::{
     Apply, BlockSet, Done, LogEntry, LogPosition, LogState, StateProvider, StoreError, Vote,

@@ -5,98 +5,59 @@
 //! crate does not depend on Raft, the network or an async runtime. `FORMAT.md` describes the
 //! on-disk format.
 
-mod aligned;
-mod alloc;
-mod apply;
-mod batch;
-mod blobs;
-mod block_set;
-mod budget;
-mod cache;
 mod checkpoint;
-mod chunk;
-mod chunk_map;
 mod codec;
-mod committed;
-mod core;
-mod counts;
-mod damage;
-mod data;
-mod defragment;
-mod digest;
-mod directory;
+mod device;
 mod disk;
+mod engine;
 mod error;
-#[cfg(test)]
-mod format_0;
-#[cfg(test)]
-mod format_1;
-#[cfg(test)]
-mod format_2;
-#[cfg(feature = "fuzzing")]
-pub mod fuzzing;
 mod group;
-mod growth;
-mod health;
-mod images;
-mod install;
-mod ledger;
 mod log;
-mod log_device;
-mod maintenance;
-#[cfg(test)]
-mod newer_format;
-mod options;
-mod payload;
-mod prezero;
-pub mod raw;
-mod recover;
-mod repair;
-mod root;
-mod signature;
-pub mod simulate;
+mod map;
+mod recovery;
 mod space;
-mod split;
 mod store;
-mod superblock;
-mod suspect;
 #[cfg(feature = "sim")]
-pub mod synthetic;
-mod table;
-mod trim;
-mod usage;
-mod view;
+mod testing;
+#[cfg(test)]
+mod tests;
 mod wal;
 
-#[cfg(feature = "sim")]
-pub use crate::{
-    disk::Recording, disk::SimDisk, recover::unmarked_payloads, superblock::format_small,
-};
-pub use apply::Apply;
-pub use block_set::BlockSet;
-pub use chunk_map::PageKey;
-pub use digest::CapturedTables;
-pub use disk::{AsyncReads, Disk, FileDisk};
-pub use error::StoreError;
-pub use group::Group;
-pub use growth::{Growth, Obstacle};
-pub use install::{ChunkHead, CopyOf, Install, Keep, UnchangedChunks};
-pub use log::retention::Retention;
-pub use log::{LogEntry, LogPosition, LogState, Vote};
-#[cfg(feature = "sim")]
-pub use log_device::format_small_with_log;
-pub use log_device::{
+pub use device::growth::{Growth, Obstacle};
+pub use device::log_device::{
     check_blank_log, check_log, check_log_size, erase_with_log, format_with_log, with_log,
 };
-pub use options::StoreOptions;
-pub use repair::Repair;
-pub use space::{BegunRead, CopyKind, Fetched, UnownedBlocks};
-pub use split::NewGroup;
-pub use store::{Done, RecoveredGroup, StateProvider, Store};
-pub use superblock::{
+pub use device::raw;
+pub use device::superblock::{
     DeviceState, FormatOptions, Superblock, check_format, erase, format, inspect,
 };
-pub use table::Written;
-pub use usage::Usage;
-pub use view::{ChunkDelta, ChunkView};
-pub use wal::writer::Commits;
+#[cfg(feature = "sim")]
+pub use device::{log_device::format_small_with_log, superblock::format_small};
+pub use disk::{AsyncReads, Disk, FileDisk};
+#[cfg(feature = "sim")]
+pub use disk::{Recording, SimDisk};
+pub use engine::options::StoreOptions;
+pub use engine::simulate;
+pub use engine::usage::Usage;
+pub use engine::writer::Commits;
+pub use error::StoreError;
+pub use group::Group;
+pub use group::apply::Apply;
+pub use group::digest::CapturedTables;
+pub use group::install::{ChunkHead, CopyOf, Install, Keep, UnchangedChunks};
+pub use group::repair::Repair;
+pub use group::retention::Retention;
+pub use group::split::NewGroup;
+pub use group::view::{ChunkDelta, ChunkView};
+pub use log::{LogEntry, LogPosition, LogState, Vote};
+pub use map::block_set::BlockSet;
+pub use map::chunk_map::PageKey;
+pub use map::table::Written;
+#[cfg(feature = "sim")]
+pub use recovery::unmarked_payloads;
+pub use space::{BegunRead, CopyKind, Fetched, UnownedBlocks};
+pub use store::{Done, RecoveredGroup, StateProvider, Store};
+#[cfg(feature = "fuzzing")]
+pub use testing::fuzzing;
+#[cfg(feature = "sim")]
+pub use testing::synthetic;

@@ -5,13 +5,6 @@ use std::fmt;
 use bytes::Bytes;
 use curve_types::{DeviceId, Payload};
 
-pub(crate) mod backlog;
-pub(crate) mod index;
-pub(crate) mod read;
-pub(crate) mod relocate;
-pub(crate) mod retention;
-pub(crate) mod spill;
-
 /// Identifies a log entry: the leader (term and node) that proposed it, and its index.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
 pub struct LogPosition {

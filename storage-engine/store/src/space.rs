@@ -2,6 +2,7 @@
 //! has dropped, and the pins on its superseded blocks.
 
 mod copies;
+pub(crate) mod data;
 mod dropped;
 mod fragments;
 mod read;
@@ -18,11 +19,11 @@ use curve_types::{BLOCK_SIZE, CHUNK_SIZE, ChunkKey, VolumeId};
 use parking_lot::{Mutex, RwLock, RwLockWriteGuard};
 
 use crate::StoreError;
-use crate::alloc::BlockOwner;
-use crate::chunk::{Chunk, InMemory, Location, OverlayBlocks};
-use crate::chunk_map::{ChunkMap, Edited, Effect, Page, PageKey, slot_of};
-use crate::data::DataArea;
-use crate::table::{BlockAddr, TableBlock, Written};
+use crate::map::alloc::BlockOwner;
+use crate::map::chunk::{Chunk, InMemory, Location, OverlayBlocks};
+use crate::map::chunk_map::{ChunkMap, Edited, Effect, Page, PageKey, slot_of};
+use crate::map::table::{BlockAddr, TableBlock, Written};
+use crate::space::data::DataArea;
 
 pub use copies::CopyKind;
 pub(crate) use fragments::Selection;

@@ -9,27 +9,27 @@ use bytes::Bytes;
 use curve_types::{BLOCK_SIZE, CopysetId};
 use parking_lot::{Mutex, RwLock};
 
-use crate::budget::Budget;
-use crate::chunk_map::{ChunkMap, PageStore};
-use crate::core::{Core, Maintenance};
-use crate::data::DataArea;
+use crate::device::growth::mapped;
+use crate::device::health::Device;
+use crate::device::root::{self, Root};
+use crate::device::superblock;
+use crate::engine::core::{Core, Maintenance};
+use crate::engine::maintenance::MaintenanceThread;
+use crate::engine::queue::{Job, Queue, Queued};
+use crate::engine::relocate;
+use crate::engine::simulate::{Loops, is_simulated};
+use crate::engine::writer::{Capture, Commits, Writer, WriterStats};
 use crate::group::GroupInner;
-use crate::growth::mapped;
-use crate::health::Device;
-use crate::log::index::LogIndex;
-use crate::log::relocate;
-use crate::log::spill::Spill;
-use crate::maintenance::MaintenanceThread;
-use crate::recover::{Durable, Recovery, recover};
-use crate::root::{self, Root};
-use crate::simulate::{Loops, is_simulated};
+use crate::map::budget::Budget;
+use crate::map::chunk_map::{ChunkMap, PageStore};
+use crate::recovery::{Durable, Recovery, recover};
+use crate::space::data::DataArea;
 use crate::space::{Reclaim, Space};
-use crate::superblock;
 use crate::wal::format::Record;
-use crate::wal::queue::{Job, Queue, Queued};
+use crate::wal::index::LogIndex;
 use crate::wal::ring::Ring;
 use crate::wal::space::{Purpose, WalSpace};
-use crate::wal::writer::{Capture, Commits, Writer, WriterStats};
+use crate::wal::spill::Spill;
 use crate::{
     AsyncReads, Disk, Group, LogPosition, LogState, StoreError, StoreOptions, Superblock, Usage,
     Vote,

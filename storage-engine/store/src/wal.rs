@@ -1,11 +1,13 @@
 //! The write-ahead log: one ring of 4 KiB-aligned batches for all groups of the disk.
 //!
-//! `format` encodes batches, `space` accounts for the ring, `queue` feeds the IO thread in
-//! `writer`, `scan` reads the WAL during recovery, and `ring` maps positions to the device.
+//! `format` encodes batches, `space` accounts for the ring, `ring` maps positions to the device, and
+//! `scan` reads the WAL during recovery. `index` locates each group's entries; `payload` and `spill`
+//! keep their bytes in the data area. The thread that writes batches is in `engine`.
 
 pub(crate) mod format;
-pub(crate) mod queue;
+pub(crate) mod index;
+pub(crate) mod payload;
 pub(crate) mod ring;
 pub(crate) mod scan;
 pub(crate) mod space;
-pub(crate) mod writer;
+pub(crate) mod spill;

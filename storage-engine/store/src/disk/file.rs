@@ -300,7 +300,7 @@ impl Disk for FileDisk {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::aligned::{AlignedBuf, PooledBuf};
+    use crate::disk::aligned::{AlignedBuf, PooledBuf};
 
     const BLOCK: u64 = 4096;
 

@@ -9,7 +9,7 @@ use io_uring::{IoUring, opcode, types};
 use parking_lot::Mutex;
 
 use super::uring;
-use crate::aligned::PooledBuf;
+use crate::disk::aligned::PooledBuf;
 
 /// Queue depth: the most extents in flight.
 const DEPTH: u32 = 512;

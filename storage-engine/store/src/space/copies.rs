@@ -5,7 +5,7 @@ use std::sync::Arc;
 use curve_types::{BLOCKS_PER_CHUNK, ChunkKey, VolumeId};
 
 use super::Space;
-use crate::chunk::Chunk;
+use crate::map::chunk::Chunk;
 use crate::{BlockSet, StoreError};
 
 /// The purpose of a copy. It affects only the choice of bases, not the content.

@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering;
 
 use super::{Space, Tables};
 use crate::StoreError;
-use crate::chunk_map::{Record, Removed};
+use crate::map::chunk_map::{Record, Removed};
 
 impl Space {
     /// Queues pages for `release_dropped`, and releases overlay blocks. It changes no stored count,

@@ -9,9 +9,9 @@ use curve_types::{BLOCKS_PER_CHUNK, ChunkKey};
 
 use super::{BLOCK, Space, Tables, nth_block};
 use crate::StoreError;
-use crate::aligned::AlignedBuf;
-use crate::chunk_map::PageKey;
-use crate::table::{BlockAddr, TableBlock};
+use crate::disk::aligned::AlignedBuf;
+use crate::map::chunk_map::PageKey;
+use crate::map::table::{BlockAddr, TableBlock};
 
 /// A chunk is fragmented if it has a break for every this many blocks. That takes about 140 random
 /// overwrites, so the rewrite adds at most seven times their bytes.

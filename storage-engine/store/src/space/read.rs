@@ -7,10 +7,10 @@ use bytes::Bytes;
 use curve_types::{BlockSums, ChunkKey, Payload};
 
 use super::{BLOCK, ChunkMap, Pin, Space, check_range};
-use crate::aligned::{AlignedBuf, PooledBuf};
-use crate::chunk::{Chunk, Location};
-use crate::data::{DataArea, first_bad};
-use crate::table::BlockAddr;
+use crate::disk::aligned::{AlignedBuf, PooledBuf};
+use crate::map::chunk::{Chunk, Location};
+use crate::map::table::BlockAddr;
+use crate::space::data::{DataArea, first_bad};
 use crate::{AsyncReads, StoreError};
 
 /// The locations of a range's blocks (None: all holes), and the pin that prevents their reuse.

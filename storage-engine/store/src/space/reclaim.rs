@@ -8,8 +8,8 @@ use curve_types::planted::{self, Bug};
 use parking_lot::Mutex;
 
 use super::{ChunkMap, Space};
-use crate::alloc::BlockOwner;
-use crate::data::DataArea;
+use crate::map::alloc::BlockOwner;
+use crate::space::data::DataArea;
 
 #[derive(Default)]
 struct State {

@@ -7,9 +7,9 @@ use curve_types::ChunkKey;
 
 use super::Space;
 use crate::StoreError;
-use crate::chunk_map::{PageKey, Record};
-use crate::images::{Content, ImageWriter, Sweep};
-use crate::table::{Table, TableBlock};
+use crate::map::chunk_map::{PageKey, Record};
+use crate::map::images::{Content, ImageWriter, Sweep};
+use crate::map::table::{Table, TableBlock};
 
 /// A table gets a new image once it has one change per this many blocks.
 const BLOCKS_PER_CHANGE: usize = 4;

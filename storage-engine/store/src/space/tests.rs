@@ -4,11 +4,11 @@ use curve_types::{ChunkIndex, VolumeId};
 
 use super::*;
 use crate::SimDisk;
-use crate::alloc::Allocator;
-use crate::budget::Budget;
-use crate::chunk_map::PageStore;
-use crate::health::Device;
-use crate::superblock::Layout;
+use crate::device::health::Device;
+use crate::device::superblock::Layout;
+use crate::map::alloc::Allocator;
+use crate::map::budget::Budget;
+use crate::map::chunk_map::PageStore;
 
 const BLOCKS: u32 = 8;
 

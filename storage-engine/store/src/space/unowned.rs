@@ -4,8 +4,8 @@ use curve_types::ChunkKey;
 
 use super::{BLOCK, Space, check_range};
 use crate::StoreError;
-use crate::chunk::Location;
-use crate::chunk_map::PageKey;
+use crate::map::chunk::Location;
+use crate::map::chunk_map::PageKey;
 
 /// Numbers of blocks that take additional space when they are written.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]

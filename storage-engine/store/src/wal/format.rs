@@ -5,12 +5,12 @@ use std::sync::Arc;
 use bytes::Bytes;
 use curve_types::{BLOCK_SIZE, CopysetId};
 
-use crate::aligned::AlignedBuf;
 use crate::codec::{Get, Malformed, Put, crc32c};
-use crate::log::spill::Spill;
+use crate::disk::aligned::AlignedBuf;
 use crate::log::{LogEntry, LogPosition, Vote};
-use crate::payload::Blocks;
-use crate::table::BlockAddr;
+use crate::map::table::BlockAddr;
+use crate::wal::payload::Blocks;
+use crate::wal::spill::Spill;
 
 const MAGIC: u32 = u32::from_le_bytes(*b"CWAL");
 /// magic, CRC, salt, lsn, sequence, mark, generation, root sequence, length, records, body CRC.

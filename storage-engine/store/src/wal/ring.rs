@@ -5,9 +5,9 @@ use std::sync::Arc;
 use curve_types::BLOCK_SIZE;
 
 use crate::StoreError;
-use crate::aligned::{AlignedBuf, PooledBuf};
-use crate::health::Device;
-use crate::superblock::Layout;
+use crate::device::health::Device;
+use crate::device::superblock::Layout;
+use crate::disk::aligned::{AlignedBuf, PooledBuf};
 
 const BLOCK: usize = BLOCK_SIZE as usize;
 

@@ -4,8 +4,8 @@ use curve_types::BLOCK_SIZE;
 use curve_types::planted::{self, Bug};
 
 use crate::StoreError;
-use crate::aligned::{AlignedBuf, PooledBuf};
-use crate::root::Root;
+use crate::device::root::Root;
+use crate::disk::aligned::{AlignedBuf, PooledBuf};
 use crate::wal::format::{BATCH_MAX, BatchHeader, RawRecord, records};
 use crate::wal::ring::Ring;
 

@@ -7,7 +7,7 @@ use curve_types::{BLOCK_SIZE, ByteSize};
 use parking_lot::{Condvar, Mutex};
 
 use crate::StoreError;
-use crate::health::Device;
+use crate::device::health::Device;
 use crate::wal::format::BATCH_HEADER_LEN;
 
 /// 1/`CONTROL_PART` of the ring is reserved for votes, truncations, purges and marks, so that a WAL

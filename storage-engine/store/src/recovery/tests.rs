@@ -1,0 +1,114 @@
+//! Time and memory needed to open a device with many tables.
+
+use std::fs::File;
+use std::path::Path;
+use std::process::Command;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use curve_types::{BLOCKS_PER_CHUNK, ChunkIndex, ChunkKey, ClusterId, CopysetId, DeviceId};
+
+use crate::disk::FileDisk;
+use crate::testing::synthetic;
+use crate::{FormatOptions, Store, StoreOptions, format_small};
+
+const GROUPS: u32 = 8;
+
+/// How much of a device is allocated.
+struct Written {
+    chunks_per_group: u32,
+    blocks_each: u16,
+}
+
+impl Written {
+    fn blocks(&self) -> u64 {
+        u64::from(GROUPS * self.chunks_per_group) * u64::from(self.blocks_each)
+    }
+}
+
+/// Formats a device and gives it a checkpoint with fully fragmented tables for `written`.
+fn device(disk: Arc<FileDisk>, size: u64, written: &Written) {
+    let (cluster, device) = (ClusterId::random(), DeviceId::random());
+    let options = FormatOptions { cluster, device, name: "test".into(), size };
+    format_small(&*disk, &options, 64 << 20, u64::MAX).expect("format");
+    let (store, _) = Store::open(disk.clone(), StoreOptions::default()).expect("open");
+    for id in 1..=GROUPS {
+        store.create_group(CopysetId(id), Box::new(|_| ())).expect("create");
+    }
+    let (answer, checkpointed) = std::sync::mpsc::channel();
+    store.checkpoint(Box::new(move |result| answer.send(result).expect("asked")));
+    checkpointed.recv().expect("an answer").expect("checkpoint");
+    drop(store);
+    synthetic::fill(disk, written.chunks_per_group, written.blocks_each).expect("make tables");
+}
+
+/// CPU time of this thread. Wall time would depend on the other tests.
+fn processor_time() -> Duration {
+    let text = std::fs::read_to_string("/proc/thread-self/schedstat").expect("Linux");
+    let nanoseconds = text.split(' ').next().and_then(|number| number.parse().ok());
+    Duration::from_nanos(nanoseconds.expect("nanoseconds"))
+}
+
+/// Peak resident memory of this process, in KiB.
+fn memory_used() -> u64 {
+    let text = std::fs::read_to_string("/proc/self/status").expect("Linux");
+    let line = text.lines().find_map(|line| line.strip_prefix("VmHWM:")).expect("a line for it");
+    line.trim().trim_end_matches(" kB").parse().expect("a number")
+}
+
+/// Passes the device path to the child process, whose memory use excludes building the tables.
+const DEVICE: &str = "CURVE_TEST_DEVICE";
+
+#[test]
+#[ignore = "long"]
+fn the_tables_of_100_gib_in_random_order_are_there_in_seconds() {
+    let written = Written { chunks_per_group: 3200, blocks_each: BLOCKS_PER_CHUNK as u16 };
+    check("in_random_order", &written, 100 << 10);
+}
+
+/// Keeping them all in memory would take 800 bytes each.
+#[test]
+fn tables_of_chunks_of_which_little_is_written_are_not_all_in_memory() {
+    check("little_is_written", &Written { chunks_per_group: 20_000, blocks_each: 32 }, 80 << 10);
+}
+
+/// Builds a device and opens it in a child process that runs `test`. `memory_max` is in KiB.
+fn check(test: &str, written: &Written, memory_max: u64) {
+    if let Some(path) = std::env::var_os(DEVICE) {
+        return open(path.as_ref(), written, memory_max);
+    }
+    let dir = tempfile::tempdir().expect("a directory");
+    let path = dir.path().join("device");
+    let size = 110 << 30;
+    File::create(&path).and_then(|file| file.set_len(size)).expect("a sparse file");
+    device(Arc::new(FileDisk::open(&path).expect("open the file")), size, written);
+    let mut opener = Command::new(std::env::current_exe().expect("its own file"));
+    opener.args([test, "--include-ignored", "--nocapture"]).env(DEVICE, path);
+    let opened = opener.output().expect("a process");
+    let said = String::from_utf8_lossy(&opened.stdout);
+    println!("{said}{}", String::from_utf8_lossy(&opened.stderr));
+    assert!(opened.status.success() && said.contains("KiB of memory"));
+}
+
+fn open(path: &Path, written: &Written, memory_max: u64) {
+    let disk = Arc::new(FileDisk::open(path).expect("open the file"));
+    let (before, began) = (processor_time(), Instant::now());
+    let options = StoreOptions { table_bytes_max: 32 << 20, ..StoreOptions::default() };
+    let (store, groups) = Store::open(disk, options).expect("open");
+    let took = processor_time() - before;
+    println!("opened in {:?}, {took:?} of a processor", began.elapsed());
+    assert_eq!(groups.len(), GROUPS as usize);
+    assert_eq!(store.usage().data_blocks_used, written.blocks());
+    assert!(took < Duration::from_secs(1), "{took:?}");
+    assert_eq!(store.usage().table_misses, 0, "the open reads no page and no image");
+    for found in &groups {
+        let volume = synthetic::volume_of(found.group.id());
+        for index in (0..written.chunks_per_group).step_by(16).map(ChunkIndex) {
+            let read = found.group.read(ChunkKey { volume, index }, 0, 1).expect("read");
+            assert_eq!(read[..], [0]);
+        }
+    }
+    let memory = memory_used();
+    println!("{memory} KiB of memory");
+    assert!(memory < memory_max, "{memory} KiB");
+}
