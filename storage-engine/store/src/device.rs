@@ -3,6 +3,8 @@
 //! accesses the disk through `health`.
 
 pub(crate) mod batch;
+pub(crate) mod blob_addr;
+pub(crate) mod frames;
 pub(crate) mod growth;
 pub(crate) mod health;
 pub(crate) mod log_device;

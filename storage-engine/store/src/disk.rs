@@ -10,18 +10,22 @@ mod discard;
 mod extents;
 mod file;
 mod free_space;
+mod latency;
 mod reads;
 #[cfg(feature = "sim")]
 mod sim;
 mod uring;
 
 pub use file::FileDisk;
+pub use latency::Commits;
 pub use reads::AsyncReads;
 #[cfg(feature = "sim")]
 pub use sim::{Recording, SimDisk};
 
 /// Alignment of every offset, length and buffer passed to a `Disk`.
 pub(crate) const ALIGN: usize = 4096;
+/// Smallest device: an 8 MiB WAL and room for a few checkpointed states.
+pub(crate) const SIZE_MIN: u64 = 64 << 20;
 
 /// A random-access device. Offsets, lengths and buffer addresses are multiples of
 /// 4096. A write is durable once a later `sync` returned Ok; until then any subset of its 4 KiB

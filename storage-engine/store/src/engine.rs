@@ -4,8 +4,10 @@
 
 pub(crate) mod backlog;
 pub(crate) mod core;
+pub(crate) mod group_state;
 pub(crate) mod maintenance;
 pub(crate) mod options;
+pub(crate) mod owner;
 pub(crate) mod queue;
 pub(crate) mod read;
 pub(crate) mod relocate;

@@ -12,20 +12,18 @@ pub(crate) mod view;
 
 use std::collections::BTreeMap;
 use std::ops::Range;
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Weak};
-use std::time::Duration;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 use curve_types::{ChunkKey, CopysetId, Payload, VolumeId};
-use parking_lot::{Mutex, MutexGuard, RwLock};
 
 use crate::engine::backlog;
 use crate::engine::core::Core;
+use crate::engine::group_state::{GroupInner, free_purged};
+use crate::engine::owner::Owner;
 use crate::engine::queue::{Job, Queued};
-use crate::group::split::Child;
-use crate::space::{BegunRead, Fetched, Space};
-use crate::store::Owner;
+use crate::space::{BegunRead, Fetched};
 use crate::wal::format::{Record, entry_record_len};
 use crate::wal::index::{LogIndex, check_entries};
 use crate::wal::payload::{self, Blocks};
@@ -33,186 +31,6 @@ use crate::wal::space::{Purpose, WalSpace};
 use crate::{
     Apply, BlockSet, Done, LogEntry, LogPosition, LogState, StateProvider, StoreError, Vote,
 };
-
-/// State of a group that handles and threads share.
-pub(crate) struct GroupInner {
-    pub id: CopysetId,
-    /// WAL position from which its records count, normally that of its create record; `u64::MAX`
-    /// until one is assigned.
-    first_lsn: AtomicU64,
-    log: Mutex<LogIndex>,
-    /// Held while an entry is applied, and while state and tables are read together.
-    apply: Mutex<()>,
-    pub space: Arc<Space>,
-    /// Applied position and state as last captured.
-    last_state: Mutex<(Option<LogPosition>, Bytes)>,
-    provider: RwLock<Option<Weak<dyn StateProvider>>>,
-    /// Groups split off since the last durable checkpoint; see `Apply::split`.
-    children: Mutex<Vec<Child>>,
-    /// Highest index passed to `begin_apply` since the open. Changed under the apply lock.
-    begun: AtomicU64,
-}
-
-impl GroupInner {
-    pub fn new(
-        id: CopysetId,
-        first_lsn: u64,
-        log: LogIndex,
-        space: Arc<Space>,
-        state: (Option<LogPosition>, Bytes),
-    ) -> Arc<Self> {
-        Arc::new(Self {
-            id,
-            first_lsn: AtomicU64::new(first_lsn),
-            log: Mutex::new(log),
-            apply: Mutex::new(()),
-            space,
-            last_state: Mutex::new(state),
-            provider: RwLock::new(None),
-            children: Mutex::default(),
-            begun: AtomicU64::new(0),
-        })
-    }
-
-    pub fn log(&self) -> MutexGuard<'_, LogIndex> {
-        self.log.lock()
-    }
-
-    /// Changed under the apply lock, except to remove children that have become durable.
-    pub fn children(&self) -> MutexGuard<'_, Vec<Child>> {
-        self.children.lock()
-    }
-
-    pub fn lock_apply(&self) -> MutexGuard<'_, ()> {
-        self.apply.lock()
-    }
-
-    pub fn created_at(&self, lsn: u64) {
-        self.first_lsn.store(lsn, Ordering::Release);
-    }
-
-    pub fn first_lsn_is(&self, lsn: u64) -> bool {
-        self.first_lsn.load(Ordering::Acquire) == lsn
-    }
-
-    /// The applied position and state blob. The caller holds the apply lock. Without a provider,
-    /// returns the last captured state, or `HostGone` if the tables are ahead of it: replaying the
-    /// difference would copy volumes from their later content.
-    pub fn state(&self) -> Result<(Option<LogPosition>, Bytes), StoreError> {
-        for _ in 0..HOST_ENDS_WITHIN.as_millis() {
-            if let Some(state) = self.known_state() {
-                return Ok(state);
-            }
-            std::thread::sleep(Duration::from_millis(1));
-        }
-        Err(StoreError::HostGone(self.id))
-    }
-
-    /// The last captured state.
-    pub fn captured_state(&self) -> State {
-        self.last_state.lock().clone()
-    }
-
-    /// None while the provider is being dropped.
-    fn known_state(&self) -> Option<(Option<LogPosition>, Bytes)> {
-        let provider = {
-            let registered = self.provider.read();
-            registered.as_ref().map(Weak::upgrade)
-        };
-        let now = provider.as_ref().map(|alive| alive.as_ref().map(|provider| provider.state()));
-        let known = self.newest_state(now);
-        // Only now: this may be the last reference, whose drop calls `set_final_state`.
-        drop(provider);
-        known
-    }
-
-    /// `now` is the provider's state: None without a provider, `Some(None)` if it was dropped.
-    fn newest_state(&self, now: Option<Option<State>>) -> Option<State> {
-        let mut last = self.last_state.lock();
-        match now {
-            None => {}
-            // After an install, the tables are replaced before the host learns of it.
-            Some(Some(now)) if index_of(&now) < index_of(&last) => {}
-            Some(Some(now)) => *last = now,
-            Some(None) if index_of(&last).unwrap_or(0) < self.begun.load(Ordering::Relaxed) => {
-                return None;
-            }
-            Some(None) => {}
-        }
-        Some(last.clone())
-    }
-
-    fn set_final_state(&self, state: State) {
-        let mut last = self.last_state.lock();
-        if index_of(&state) >= index_of(&last) {
-            *last = state;
-        }
-    }
-
-    /// Swaps in a snapshot's state, and leaves the old chunks in `staged`. The caller holds the
-    /// apply lock. Returns false, without effect, if the group was removed.
-    pub fn install(&self, staged: &Space, applied: LogPosition, state: Bytes) -> bool {
-        let installed = self.space.swap(staged);
-        if installed {
-            let mut last = self.last_state.lock();
-            *last = (Some(applied), state);
-        }
-        installed
-    }
-
-    /// Restarts the log after an installed snapshot, in memory and in the WAL. `NoGroup` if the
-    /// group was removed, since its id may have been reused.
-    pub fn rebase(&self, core: &Core, applied: LogPosition) -> Result<(), StoreError> {
-        let cost = WalSpace::cost(Record::LEN_MAX);
-        core.reserve(2 * cost, Purpose::Open)?;
-        let mut log = self.log();
-        if log.removed {
-            core.wal.written(0, 2 * cost);
-            return Err(StoreError::NoGroup(self.id));
-        }
-        let truncate = (!log.holds(applied)).then_some(Record::Truncate(Some(applied.index)));
-        log.installed(applied);
-        if truncate.is_none() {
-            core.wal.written(0, cost);
-        }
-        let purge = Job::Record { group: self.id, record: Record::Purge(applied) };
-        let purge = Queued { freed: log.take_freed(), ..Queued::new(purge, cost) };
-        let truncate =
-            truncate.map(|record| Queued::new(Job::Record { group: self.id, record }, cost));
-        core.queue.push(truncate.into_iter().chain([purge]), log);
-        Ok(())
-    }
-
-    /// Called when a checkpoint that contains `applied` is durable.
-    pub fn checkpointed(&self, core: &Core, applied: Option<LogPosition>) {
-        let mut log = self.log();
-        log.checkpointed(applied);
-        free_purged(core, log);
-    }
-
-    fn provide(&self, provider: &Arc<dyn StateProvider>) {
-        let weak = Arc::downgrade(provider);
-        *self.provider.write() = Some(weak);
-    }
-}
-
-/// Frees the payloads of purged entries through the queue, since the purge may not be durable yet.
-fn free_purged(core: &Core, mut log: MutexGuard<'_, LogIndex>) {
-    let freed = log.take_freed();
-    if !freed.is_empty() {
-        core.queue.push([Queued { freed, ..Queued::new(Job::Nothing, 0) }], log);
-    }
-}
-
-/// An applied position and the matching state blob.
-pub(crate) type State = (Option<LogPosition>, Bytes);
-
-fn index_of(state: &State) -> Option<u64> {
-    state.0.map(|applied| applied.index)
-}
-
-/// How long a provider may take to call `set_final_state` after its last reference is dropped.
-const HOST_ENDS_WITHIN: Duration = Duration::from_secs(2);
 
 /// Handle to a group. All methods may be called from any thread.
 #[derive(Clone)]

@@ -33,8 +33,6 @@ pub struct LogEntry {
 impl LogEntry {
     /// Most bytes that header and payload of one entry may have together.
     pub const BYTES_MAX: usize = 2 << 20;
-    /// An append reserves up to this much WAL space for an entry, in addition to its bytes.
-    pub const WAL_OVERHEAD_MAX: usize = crate::wal::format::ENTRY_OVERHEAD_MAX;
 
     /// Bytes of header and payload.
     pub fn len(&self) -> usize {

@@ -17,11 +17,11 @@ use crate::device::health::Device;
 use crate::device::root::Root;
 #[cfg(feature = "sim")]
 use crate::disk::Disk;
-use crate::engine::writer::{Capture, WalGroup};
 use crate::log::{LogEntry, LogPosition};
 use crate::map::alloc::{Allocator, BlockOwner};
 use crate::map::chunk_map::{ChunkMap, Page, PageStore};
 use crate::space::data::is_written;
+use crate::wal::capture::{Capture, WalGroup};
 use crate::wal::format::{EntryForm, Found, RawRecord, Record};
 use crate::wal::index::{Loc, LogIndex, RecoveredEntry, RelocatedEntries};
 use crate::wal::payload::{self, Blocks};

@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::thread::JoinHandle;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -13,26 +12,29 @@ use crate::device::growth::mapped;
 use crate::device::health::Device;
 use crate::device::root::{self, Root};
 use crate::device::superblock;
+use crate::disk::Commits;
+use crate::engine::backlog;
 use crate::engine::core::{Core, Maintenance};
+use crate::engine::group_state::GroupInner;
 use crate::engine::maintenance::MaintenanceThread;
+use crate::engine::owner::Owner;
 use crate::engine::queue::{Job, Queue, Queued};
-use crate::engine::relocate;
 use crate::engine::simulate::{Loops, is_simulated};
-use crate::engine::writer::{Capture, Commits, Writer, WriterStats};
-use crate::group::GroupInner;
+use crate::engine::writer::{Writer, WriterStats};
 use crate::map::budget::Budget;
 use crate::map::chunk_map::{ChunkMap, PageStore};
 use crate::recovery::{Durable, Recovery, recover};
 use crate::space::data::DataArea;
 use crate::space::{Reclaim, Space};
+use crate::wal::capture::Capture;
 use crate::wal::format::Record;
 use crate::wal::index::LogIndex;
 use crate::wal::ring::Ring;
-use crate::wal::space::{Purpose, WalSpace};
+use crate::wal::space::{Purpose, WalSpace, relocation_room};
 use crate::wal::spill::Spill;
 use crate::{
-    AsyncReads, Disk, Group, LogPosition, LogState, StoreError, StoreOptions, Superblock, Usage,
-    Vote,
+    AsyncReads, Disk, Done, Group, LogPosition, LogState, Retention, StoreError, StoreOptions,
+    Superblock, Usage, Vote,
 };
 
 /// The overlay is limited to 1/`OVERLAY_PART` of the data area, so that the flush reserve stays
@@ -40,18 +42,6 @@ use crate::{
 const OVERLAY_PART: u64 = 48;
 /// Minimum overlay size.
 const OVERLAY_MIN: u64 = 1 << 20;
-
-/// Completion of a durable operation. Runs on the disk's IO thread, in log order: it must not
-/// block and must not call into the store in a way that waits (see `Group::append`).
-pub type Done = Box<dyn FnOnce(Result<(), StoreError>) + Send>;
-
-/// Supplies a group's applied position and state when the store checkpoints.
-pub trait StateProvider: Send + Sync {
-    /// Called on the maintenance thread (or by `Group::view`) with the group's apply lock held, so
-    /// the result matches the chunk tables exactly. It must not call `begin_apply`, nor take a lock
-    /// that a caller of `begin_apply` may hold.
-    fn state(&self) -> (Option<LogPosition>, Bytes);
-}
 
 /// A group found at open. The host replays the entries after `applied` that it knows are committed.
 #[derive(Clone, Debug)]
@@ -70,32 +60,6 @@ pub struct RecoveredGroup {
 #[derive(Clone)]
 pub struct Store {
     owner: Arc<Owner>,
-}
-
-/// Stops the threads when the last handle is dropped.
-pub(crate) struct Owner {
-    pub core: Arc<Core>,
-    /// The maintenance and IO threads. None in a simulation.
-    threads: Option<[JoinHandle<()>; 2]>,
-}
-
-impl Drop for Owner {
-    fn drop(&mut self) {
-        let Some([maintenance, io]) = self.threads.take() else { return self.core.close() };
-        let me = std::thread::current().id();
-        // If a callback dropped the last handle, joining would deadlock; the threads exit anyway.
-        let by_callback = [&maintenance, &io].iter().any(|thread| thread.thread().id() == me);
-        let join = |thread: JoinHandle<()>| {
-            if !by_callback && thread.join().is_err() {
-                tracing::error!("a store thread panicked");
-            }
-        };
-        // The maintenance thread may wait for the IO thread, so stop it first.
-        self.core.maintenance.stop();
-        join(maintenance);
-        self.core.queue.close();
-        join(io);
-    }
 }
 
 impl Store {
@@ -333,7 +297,7 @@ impl Store {
     /// relocate the largest entry without spilling it to the data area.
     pub fn wal_bytes_admissible(&self) -> u64 {
         let len = self.core().wal.len;
-        len - relocate::room(len)
+        len - relocation_room(len)
     }
 
     /// Frees WAL space in the background until at most `target` bytes are in use, even below
@@ -371,6 +335,34 @@ impl Store {
     /// The error that failed the store, if any.
     pub fn failure(&self) -> Option<StoreError> {
         self.core().device.failure()
+    }
+
+    /// Enables commit records and relocated entries, which versions up to 0.2.0 refuse. They are
+    /// also enabled if the WAL had either at the open.
+    pub fn allow_level_2_records(&self) {
+        self.core().writes_level_2_records.store(true, Ordering::Relaxed);
+    }
+
+    /// Whether the backlog would hinder other groups if its own stayed without a quorum. Either it
+    /// is near the limit for relocating whole logs, or it takes much of the payload blocks or the
+    /// entry limit, which a relocation does not free.
+    pub fn has_long_backlog(&self) -> bool {
+        backlog::is_long(self.core())
+    }
+
+    /// Queues the early purges that are due, for entries that were committed after the last append.
+    /// Never waits for the disk.
+    pub fn cover_backlog(&self) {
+        backlog::cover(self.core());
+    }
+
+    /// The cost of keeping one more entry with a payload of this length, in a batch of its own.
+    pub fn retention_of_entry(&self, payload_len: usize) -> Retention {
+        let (core, len) = (self.core(), payload_len as u64);
+        match payload_len > core.data.deferred_max && len.is_multiple_of(BLOCK_SIZE) {
+            true => Retention::new(core, 1, len / BLOCK_SIZE, BLOCK_SIZE),
+            false => Retention::new(core, 1, 0, BLOCK_SIZE + len),
+        }
     }
 }
 

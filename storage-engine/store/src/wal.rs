@@ -4,6 +4,7 @@
 //! `scan` reads the WAL during recovery. `index` locates each group's entries; `payload` and `spill`
 //! keep their bytes in the data area. The thread that writes batches is in `engine`.
 
+pub(crate) mod capture;
 pub(crate) mod format;
 pub(crate) mod index;
 pub(crate) mod payload;

@@ -7,10 +7,11 @@ use std::sync::Arc;
 use curve_types::{BLOCKS_PER_CHUNK, ChunkIndex, ChunkKey, CopysetId, VolumeId};
 
 use crate::StoreError;
-use crate::checkpoint::format_0::{GroupMeta, ReadError};
+use crate::checkpoint::{GroupMeta, ReadError};
 use crate::codec::{Get, Malformed, Put};
 use crate::device::batch::BATCH_LEN;
-use crate::map::blobs::{Blob, BlobAddr, BlobWriter};
+use crate::device::blob_addr::BlobAddr;
+use crate::map::blobs::{Blob, BlobWriter};
 use crate::map::chunk::Origin;
 use crate::map::chunk_map::{ChunkMap, Page, PageKey, PageStore, Summary};
 use crate::map::table::TableBlock;

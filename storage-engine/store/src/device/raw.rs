@@ -3,11 +3,10 @@
 
 use curve_types::{BLOCK_SIZE, ByteSize, ClusterId};
 
-use crate::checkpoint::format_0;
 use crate::codec::unseal;
 use crate::device::log_device::{self, LogDevice, inspect_log};
 use crate::device::superblock::{self, COPIES, HEAD_LEN, SIZE_MAX, zero};
-use crate::device::{root, signature};
+use crate::device::{frames, root, signature};
 use crate::disk::aligned::{AlignedBuf, PooledBuf};
 use crate::{DeviceState, Disk, StoreError, inspect};
 
@@ -74,7 +73,7 @@ fn has_remains(head: &[u8]) -> bool {
     let has = |at: u64, magic: &[u8]| head[at as usize..].starts_with(magic);
     has(2 * BLOCK_SIZE, root::MAGIC)
         || has(3 * BLOCK_SIZE, root::MAGIC)
-        || has(HEAD_LEN, &format_0::MAGIC.to_le_bytes())
+        || has(HEAD_LEN, &frames::MAGIC.to_le_bytes())
 }
 
 /// Bytes of a disk to format. The end of a block device stays zero, because udev and mdadm would

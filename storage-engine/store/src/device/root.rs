@@ -3,11 +3,11 @@
 
 use curve_types::BLOCK_SIZE;
 
-use crate::checkpoint::format_0::FRAME_LEN;
 use crate::codec::{Get, Malformed, Put, seal, unseal};
+use crate::device::blob_addr::BlobAddr;
+use crate::device::frames::FRAME_LEN;
 use crate::disk::ALIGN;
 use crate::disk::aligned::AlignedBuf;
-use crate::map::blobs::BlobAddr;
 use crate::{Disk, StoreError, Superblock};
 
 pub(crate) const MAGIC: &[u8; 8] = b"CURVROOT";

@@ -5,13 +5,11 @@ use std::ops::Range;
 
 use curve_types::{BLOCK_SIZE, ByteSize, ClusterId, DeviceId};
 
-use crate::checkpoint::format_0;
 use crate::codec::{Get, Malformed, Put, seal, unseal};
 use crate::device::growth::Placement;
-use crate::device::{log_device, root, signature};
-use crate::disk::ALIGN;
+use crate::device::{frames, log_device, root, signature};
 use crate::disk::aligned::AlignedBuf;
-use crate::map::ledger::Areas;
+use crate::disk::{ALIGN, SIZE_MIN};
 use crate::{Disk, StoreError};
 
 /// First bytes of both superblock copies.
@@ -33,8 +31,6 @@ pub(crate) const WAL_LEN_LEAST: u64 = 1 << 20;
 /// replica that was away for longer, and that catches up by an incremental snapshot.
 pub(crate) const WAL_LEN_MIN: u64 = 8 << 20;
 pub(crate) const WAL_LEN_MAX: u64 = 1 << 30;
-/// Smallest device: an 8 MiB WAL and room for a few checkpointed states.
-pub(crate) const SIZE_MIN: u64 = 64 << 20;
 /// Largest device: what a 32-bit block number addresses.
 pub(crate) const SIZE_MAX: u64 = 16 << 40;
 /// Checkpoint bytes per data block in the worst case (one block per chunk).
@@ -106,6 +102,13 @@ pub(crate) struct Layout {
     pub data_blocks: u64,
 }
 
+/// The lengths of the areas whose blocks are counted.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) struct Areas {
+    pub data_blocks: u64,
+    pub image_blocks: u64,
+}
+
 impl Layout {
     pub fn plan(size: u64) -> Self {
         let wal_len = (size / 16).clamp(WAL_LEN_MIN, WAL_LEN_MAX) / BLOCK_SIZE * BLOCK_SIZE;
@@ -118,7 +121,7 @@ impl Layout {
     }
 
     fn plan_areas(size: u64, wal_len: u64) -> Self {
-        let frame = format_0::FRAME_LEN as u64;
+        let frame = frames::FRAME_LEN as u64;
         let state_len = (size / 16).clamp(2 << 20, 64 << 20);
         let rest = size - HEAD_LEN - wal_len - 2 * (state_len + 2 * frame);
         let blocks = rest / (BLOCK_SIZE + 2 * TABLE_BYTES_PER_BLOCK + IMAGE_BYTES_PER_BLOCK);
@@ -180,7 +183,7 @@ impl Layout {
             && end(self.checkpoint_offset, slots)? <= self.data_offset
             && end(self.data_offset, data_len)? <= size;
         let sane = self.wal_len >= WAL_LEN_LEAST
-            && self.slot_len.is_multiple_of(format_0::FRAME_LEN as u64)
+            && self.slot_len.is_multiple_of(frames::FRAME_LEN as u64)
             && self.slot_len > 0
             && size <= SIZE_MAX;
         match aligned && ordered && sane {
@@ -304,7 +307,7 @@ pub(crate) fn write_format(
     if superblock.has_log_device() {
         zero(disk, wal_offset, wal_offset + wal_len)?;
     }
-    let root = format_0::write_empty(disk, &superblock)?;
+    let root = frames::write_empty(disk, &superblock)?;
     root::write(disk, &superblock, &root)?;
     disk.sync().map_err(io("sync formatted areas", 0))?;
     write_copies(disk, &superblock)?;

@@ -7,7 +7,7 @@ use std::os::unix::fs::MetadataExt;
 use curve_types::ByteSize;
 use rustix::fs::{XattrFlags, fgetxattr, fsetxattr, fstatvfs};
 
-use crate::device::superblock::SIZE_MIN;
+use crate::disk::SIZE_MIN;
 
 /// Left free for the file's extent tree and for small files beside it.
 const SLACK: u64 = 8 << 20;

@@ -7,11 +7,10 @@
 
 use std::sync::atomic::Ordering;
 
-use crate::Store;
 use crate::engine::core::Core;
+use crate::engine::group_state::GroupInner;
 use crate::engine::relocate::cost;
 use crate::engine::relocate::whole_logs::limit;
-use crate::group::GroupInner;
 use crate::wal::format::Record;
 
 /// A backlog is long from this part of the limit for relocating whole logs on.
@@ -19,31 +18,20 @@ const LONG_PART: u64 = 2;
 /// The backlog is measured whenever this part of that limit has been appended.
 const MEASURED_PART: u64 = 8;
 
-impl Store {
-    /// Whether the backlog would hinder other groups if its own stayed without a quorum. Either it
-    /// is near the limit for relocating whole logs, or it takes much of the payload blocks or the
-    /// entry limit, which a relocation does not free.
-    pub fn has_long_backlog(&self) -> bool {
-        let core = self.core();
-        let (mut bytes, mut entries, mut blocks) = (0, 0, 0);
-        for group in core.groups() {
-            let log = group.log();
-            let from = log.first_unapplied();
-            let (its_entries, its_blocks, _) = log.extent_from(from).unwrap_or_default();
-            bytes += cost(core, log.slots_from(from));
-            entries += its_entries;
-            blocks += its_blocks;
-        }
-        bytes > limit(core) / LONG_PART
-            || entries > core.options.log_pressure_entries / 2
-            || blocks > core.data.logged_max() / 4
+/// See `Store::has_long_backlog`.
+pub(crate) fn is_long(core: &Core) -> bool {
+    let (mut bytes, mut entries, mut blocks) = (0, 0, 0);
+    for group in core.groups() {
+        let log = group.log();
+        let from = log.first_unapplied();
+        let (its_entries, its_blocks, _) = log.extent_from(from).unwrap_or_default();
+        bytes += cost(core, log.slots_from(from));
+        entries += its_entries;
+        blocks += its_blocks;
     }
-
-    /// Queues the early purges that are due, for entries that were committed after the last append.
-    /// Never waits for the disk.
-    pub fn cover_backlog(&self) {
-        cover(self.core());
-    }
+    bytes > limit(core) / LONG_PART
+        || entries > core.options.log_pressure_entries / 2
+        || blocks > core.data.logged_max() / 4
 }
 
 /// Called after an append of this many record bytes, with no log locked.
@@ -55,7 +43,7 @@ pub(crate) fn note_appended(core: &Core, bytes: u64) {
     }
 }
 
-fn cover(core: &Core) {
+pub(crate) fn cover(core: &Core) {
     if core.writes_level_2_records.load(Ordering::Relaxed) {
         return;
     }

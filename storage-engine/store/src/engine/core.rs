@@ -11,17 +11,17 @@ use parking_lot::{Condvar, Mutex, RwLock};
 
 use crate::device::health::Device;
 use crate::device::root::{self, Root};
+use crate::engine::group_state::GroupInner;
 use crate::engine::queue::{Job, Queue, Queued};
 use crate::engine::simulate::{Loops, Waker, is_simulated};
-use crate::engine::writer::{Capture, WriterStats};
-use crate::group::GroupInner;
+use crate::engine::writer::WriterStats;
 use crate::space::Space;
 use crate::space::data::DataArea;
-use crate::store::Done;
+use crate::wal::capture::Capture;
 use crate::wal::format::Record;
 use crate::wal::ring::Ring;
 use crate::wal::space::{Purpose, WalSpace};
-use crate::{LogPosition, StoreError, StoreOptions, Superblock, Usage};
+use crate::{Done, LogPosition, StoreError, StoreOptions, Superblock, Usage};
 
 /// Dropped tables that are released at once. Reading this many takes a few milliseconds.
 pub(crate) const RELEASED_INLINE: usize = 16;

@@ -9,10 +9,9 @@ use curve_types::CopysetId;
 use parking_lot::{Condvar, Mutex};
 
 use crate::device::health::Device;
+use crate::engine::group_state::GroupInner;
 use crate::engine::simulate::Waker;
-use crate::engine::writer::{Capture, WalGroup};
-use crate::group::GroupInner;
-use crate::store::Done;
+use crate::wal::capture::{Capture, WalGroup};
 use crate::wal::format::{Record, Relocated};
 use crate::wal::index::Loc;
 use crate::wal::payload::Blocks;
@@ -21,6 +20,10 @@ use crate::{LogEntry, StoreError};
 /// Queued entry bytes at which `append` blocks: about 50 ms of a fast disk. This bounds memory use
 /// when a disk stalls.
 const QUEUE_BYTES_MAX: usize = 64 << 20;
+
+/// Completion of a durable operation. Runs on the disk's IO thread, in log order: it must not
+/// block and must not call into the store in a way that waits (see `Group::append`).
+pub type Done = Box<dyn FnOnce(Result<(), StoreError>) + Send>;
 
 pub(crate) enum Job {
     Record {

@@ -5,7 +5,7 @@ use std::ops::Range;
 use curve_types::BLOCK_SIZE;
 
 use crate::engine::core::Core;
-use crate::group::GroupInner;
+use crate::engine::group_state::GroupInner;
 use crate::wal::format::RawRecord;
 use crate::wal::index::{Loc, Slot};
 use crate::wal::payload;

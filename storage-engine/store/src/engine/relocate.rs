@@ -14,29 +14,12 @@ use curve_types::BLOCK_SIZE;
 
 use crate::device::root::Root;
 use crate::engine::core::Core;
+use crate::engine::group_state::GroupInner;
 use crate::engine::queue::Queued;
-use crate::group::GroupInner;
 use crate::wal::format::BATCH_HEADER_LEN;
 use crate::wal::index::Slot;
-use crate::wal::space::Purpose;
+use crate::wal::space::{Purpose, shared_batch_max};
 use crate::{LogEntry, StoreError};
-
-/// The free space in which any batch of a small ring can be relocated: the largest entry, and a
-/// margin for padding and control records.
-const ROOM: u64 = LogEntry::BYTES_MAX as u64 + (256 << 10);
-
-/// The part of a ring that ordinary writes leave free, so that a relocation rarely has to spill
-/// entries. Only tests have rings below 8 MiB, in which it is less than `ROOM`.
-pub(crate) fn room(ring_len: u64) -> u64 {
-    ROOM.min(ring_len / 32 * 9)
-}
-
-/// Entries share a batch only up to this length. The tail can pass a batch only after all of its
-/// entries have been relocated, and the shortest cannot be spilled. So the copies must fit, with
-/// their padding, into the thirty-second of the ring that is kept for `Purpose::Reclaim`.
-pub(crate) fn shared_batch_max(ring_len: u64) -> usize {
-    (ring_len / 48) as usize
-}
 
 /// The end of the oldest quarter of the ring. Only entries before it count as pinning the tail,
 /// because younger ones may well be purged in time.

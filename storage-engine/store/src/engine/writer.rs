@@ -2,56 +2,27 @@
 //! records and payloads together, syncs once, and runs the callbacks in order. One batch is in
 //! flight at a time; jobs for the next one accumulate meanwhile.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use curve_types::planted::{self, Bug};
 use curve_types::{BLOCK_SIZE, CopysetId};
 use parking_lot::{Mutex, MutexGuard};
 
-use crate::StoreError;
 use crate::device::root::Root;
+use crate::disk::Commits;
 use crate::engine::core::Core;
+use crate::engine::group_state::GroupInner;
 use crate::engine::queue::{Job, Next, Queued};
-use crate::engine::relocate;
-use crate::group::GroupInner;
-use crate::log::{LogEntry, LogPosition, Vote};
-use crate::store::Done;
+use crate::log::LogEntry;
+use crate::wal::capture::Capture;
 use crate::wal::format::{self, BATCH_SOFT_MAX, BatchBuilder, BatchHeader, EntryForm, Record};
 use crate::wal::index::Loc;
 use crate::wal::payload::{self, Blocks, Gather};
-use crate::wal::space::{Purpose, WalSpace};
-
-/// A group's state according to the WAL, as of some position.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub(crate) struct WalGroup {
-    pub vote: Option<Vote>,
-    pub last_purged: Option<LogPosition>,
-    pub lost: Option<LogPosition>,
-    /// The group's records before this position are obsolete.
-    pub first_lsn: u64,
-}
-
-impl WalGroup {
-    pub fn purge(&mut self, upto: LogPosition) {
-        if self.last_purged.is_none_or(|purged| purged.index < upto.index) {
-            self.last_purged = Some(upto);
-        }
-    }
-}
-
-/// The end of the durable WAL, and every group's state at that position.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct Capture {
-    pub lsn: u64,
-    /// The position of the last batch; `lsn` if there is none after the root's tail.
-    pub last_lsn: u64,
-    pub seq: u64,
-    pub generation: u64,
-    pub groups: BTreeMap<CopysetId, WalGroup>,
-}
+use crate::wal::space::{Purpose, WalSpace, shared_batch_max};
+use crate::{Done, StoreError};
 
 /// Counters for metrics and tests.
 #[derive(Default)]
@@ -65,36 +36,6 @@ pub(crate) struct WriterStats {
 impl WriterStats {
     pub fn commits(&self) -> MutexGuard<'_, Commits> {
         self.commits.lock()
-    }
-}
-
-/// Latency statistics of a device's commits (write and sync), or of its deferred writes.
-#[derive(Clone, Copy, Default)]
-pub struct Commits {
-    pub count: u64,
-    /// Total duration of the completed commits.
-    time: Duration,
-    under_way_since: Option<Instant>,
-}
-
-impl Commits {
-    pub(crate) fn begin(&mut self) {
-        self.under_way_since = Some(Instant::now());
-    }
-
-    pub(crate) fn end(&mut self) {
-        let Some(since) = self.under_way_since.take() else { return };
-        self.count += 1;
-        self.time += since.elapsed();
-    }
-
-    /// Mean latency since `before`, or the age of the commit in flight if that is longer. None if
-    /// there is neither.
-    pub fn mean_since(&self, before: &Self) -> Option<Duration> {
-        let count = u32::try_from(self.count - before.count).unwrap_or(u32::MAX);
-        let ended = (self.time - before.time).checked_div(count);
-        let under_way = self.under_way_since.map(|since| since.elapsed());
-        ended.max(under_way)
     }
 }
 
@@ -228,7 +169,7 @@ impl Writer {
             Job::Relocate { record, .. } => record.len(),
             _ => return false,
         };
-        self.batch.len() + record_len > relocate::shared_batch_max(self.core.wal.len)
+        self.batch.len() + record_len > shared_batch_max(self.core.wal.len)
     }
 
     fn encode(&mut self, job: &mut Job) {
@@ -422,36 +363,4 @@ fn must_sync(jobs: &[Queued]) -> bool {
         |queued: &Queued| matches!(queued.job, Job::Record { record: Record::Vote(_), .. });
     let skips_votes = planted::has(Bug::SkipVoteSync) && jobs.iter().all(is_vote);
     !skips_votes && !planted::has(Bug::AcknowledgeBeforeSync)
-}
-
-impl Capture {
-    /// Applies the record at `lsn` to the group states. Used by the writer and by recovery.
-    pub fn remember(&mut self, group: CopysetId, record: &Record, lsn: u64) {
-        match record {
-            Record::CreateGroup => {
-                let fresh = WalGroup { first_lsn: lsn, ..WalGroup::default() };
-                self.groups.insert(group, fresh);
-            }
-            Record::RemoveGroup => {
-                self.groups.remove(&group);
-            }
-            Record::Vote(vote) => {
-                if let Some(known) = self.groups.get_mut(&group) {
-                    known.vote = Some(*vote);
-                }
-            }
-            Record::Purge(upto) => {
-                if let Some(known) = self.groups.get_mut(&group) {
-                    known.purge(*upto);
-                }
-            }
-            Record::Lost { upto, purged } => {
-                if let Some(known) = self.groups.get_mut(&group) {
-                    known.lost = known.lost.max(Some(*upto));
-                    known.last_purged = *purged;
-                }
-            }
-            Record::Open { .. } | Record::Truncate(_) | Record::Committed(_) => {}
-        }
-    }
 }

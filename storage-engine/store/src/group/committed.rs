@@ -7,15 +7,7 @@ use std::sync::atomic::Ordering;
 use crate::engine::queue::Queued;
 use crate::wal::format::Record;
 use crate::wal::index::LogIndex;
-use crate::{Group, LogPosition, Store};
-
-impl Store {
-    /// Enables commit records and relocated entries, which versions up to 0.2.0 refuse. They are
-    /// also enabled if the WAL had either at the open.
-    pub fn allow_level_2_records(&self) {
-        self.core().writes_level_2_records.store(true, Ordering::Relaxed);
-    }
-}
+use crate::{Group, LogPosition};
 
 impl Group {
     /// See `Store::allow_level_2_records`.

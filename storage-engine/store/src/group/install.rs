@@ -16,7 +16,7 @@ use curve_types::{BLOCK_SIZE, BLOCKS_PER_CHUNK, ChunkKey};
 use parking_lot::Mutex;
 
 use self::arriving::Arriving;
-pub use self::head::{ChunkHead, CopyOf, Keep};
+pub use self::head::{ChunkHead, Keep};
 pub use self::unchanged::UnchangedChunks;
 use crate::engine::core::PendingInstall;
 use crate::map::table::Written;

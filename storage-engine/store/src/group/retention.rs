@@ -3,11 +3,9 @@
 //! Entries take memory in the log index, payload blocks and WAL space. The budget leaves room below
 //! the levels at which the store asks for a purge, or at which hosts reject proposals.
 
-use curve_types::BLOCK_SIZE;
-
+use crate::Group;
 use crate::engine::core::Core;
-use crate::engine::relocate;
-use crate::{Group, Store};
+use crate::wal::space::relocation_room;
 
 /// The budget, as parts of `log_pressure_entries`, of the payload block limit, and of the ring.
 const ENTRIES_PART: f64 = 12.0 / 16.0;
@@ -24,10 +22,10 @@ pub struct Retention {
 }
 
 impl Retention {
-    fn new(core: &Core, entries: u64, blocks: u64, wal_bytes: u64) -> Self {
+    pub(crate) fn new(core: &Core, entries: u64, blocks: u64, wal_bytes: u64) -> Self {
         let part = |used: u64, total: u64, part: f64| used as f64 / (total.max(1) as f64 * part);
         // A small ring must also leave room for the largest entry, and for its relocation.
-        let wal_max = core.wal.len - 2 * relocate::room(core.wal.len);
+        let wal_max = core.wal.len - 2 * relocation_room(core.wal.len);
         Self {
             entries: part(entries, core.options.log_pressure_entries, ENTRIES_PART),
             blocks: part(blocks, core.data.logged_max(), BLOCKS_PART),
@@ -66,16 +64,5 @@ impl Group {
         let (entries, blocks, lsn) = extent.unwrap_or_default();
         let wal_bytes = lsn.map_or(0, |lsn| core.wal.head().saturating_sub(lsn));
         Retention::new(core, entries, blocks, wal_bytes)
-    }
-}
-
-impl Store {
-    /// The cost of keeping one more entry with a payload of this length, in a batch of its own.
-    pub fn retention_of_entry(&self, payload_len: usize) -> Retention {
-        let (core, len) = (self.core(), payload_len as u64);
-        match payload_len > core.data.deferred_max && len.is_multiple_of(BLOCK_SIZE) {
-            true => Retention::new(core, 1, len / BLOCK_SIZE, BLOCK_SIZE),
-            false => Retention::new(core, 1, 0, BLOCK_SIZE + len),
-        }
     }
 }

@@ -2,17 +2,12 @@
 //! both groups durable atomically. After an earlier crash the old group is intact, and replaying
 //! the entry splits it again.
 
-use std::sync::Arc;
-
 use bytes::Bytes;
 use curve_types::{ChunkKey, CopysetId};
 
-use crate::engine::core::Core;
-use crate::engine::queue::{Job, Queued};
-use crate::engine::writer::WalGroup;
-use crate::group::GroupInner;
+use crate::engine::group_state::{Child, GroupInner};
 use crate::wal::index::LogIndex;
-use crate::{Apply, Done, LogPosition, LogState, StoreError, Vote};
+use crate::{Apply, Done, LogPosition, StoreError, Vote};
 
 /// The initial state of a group created by a split.
 #[derive(Clone, Debug)]
@@ -23,12 +18,6 @@ pub struct NewGroup {
     pub applied: LogPosition,
     /// The new group's state blob.
     pub state: Bytes,
-}
-
-/// A split-off group that is in no durable checkpoint yet, and must not be used.
-pub(crate) struct Child {
-    pub group: Arc<GroupInner>,
-    done: Done,
 }
 
 impl Apply<'_> {
@@ -59,26 +48,5 @@ impl Apply<'_> {
         groups.insert(id, group.clone());
         drop(groups);
         self.group().inner.children().push(Child { group, done });
-    }
-}
-
-impl GroupInner {
-    /// Takes the pending children, to be removed along with this group.
-    pub fn abandon_children(&self) -> Vec<(CopysetId, Done)> {
-        let children = std::mem::take(&mut *self.children());
-        children.into_iter().map(|child| (child.group.id, child.done)).collect()
-    }
-
-    /// Turns the children contained in the durable checkpoint at `lsn` into ordinary groups.
-    pub fn release_children(&self, core: &Core, lsn: u64) {
-        let formed: Vec<Child> =
-            self.children().extract_if(.., |child| child.group.first_lsn_is(lsn)).collect();
-        for Child { group, done } in formed {
-            let (vote, LogState { last_purged, .. }) = group.log().vote_and_state();
-            let known = WalGroup { vote, last_purged, lost: None, first_lsn: lsn };
-            let job = Job::Adopt { group: group.id, known };
-            // All of the new group's records are queued after this job.
-            core.queue.push([Queued { done: Some(done), ..Queued::new(job, 0) }], ());
-        }
     }
 }

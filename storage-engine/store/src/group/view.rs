@@ -6,11 +6,11 @@ use std::sync::Arc;
 use bytes::Bytes;
 use curve_types::{BLOCK_SIZE, BLOCKS_PER_CHUNK, CHUNK_SIZE, ChunkKey};
 
+use crate::engine::owner::Owner;
 use crate::map::chunk::{Chunk, Location};
 use crate::map::chunk_map::{ChunkMap, PageKey};
 use crate::map::table::Written;
 use crate::space::{Pin, Space, location, locations, read_locations};
-use crate::store::Owner;
 use crate::{BlockSet, ChunkHead, Group, Keep, LogPosition, StoreError, UnchangedChunks};
 
 impl Group {

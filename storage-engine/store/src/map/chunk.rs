@@ -6,8 +6,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 use curve_types::VolumeId;
 
+use crate::StoreError;
 use crate::map::table::{BlockAddr, Loaded, Table, TableBlock, Written};
-use crate::{CopyOf, StoreError};
 
 /// An overlay block: applied, but not yet readable from the device.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -59,6 +59,15 @@ pub(crate) struct Origin {
     /// The volume that is probably most similar: the source of this copy, or a copy of an earlier
     /// version of it. Bases never form a cycle.
     pub base: Option<VolumeId>,
+}
+
+/// The origin of a copied chunk.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct CopyOf {
+    /// The volume whose chunk of the same index is probably most like it.
+    pub base: VolumeId,
+    /// Index of the entry that made the copy, or 0. Inherited blocks count as written by it.
+    pub born: u64,
 }
 
 impl From<Option<CopyOf>> for Origin {

@@ -23,16 +23,10 @@ use self::log::Delta;
 pub(crate) use self::log::{LedgerLog, Segment};
 use crate::StoreError;
 use crate::device::health::Device;
+use crate::device::superblock::Areas;
 use crate::map::counts::{Counts, ZONE_LEN, masks};
 use crate::map::images::Image;
 use crate::map::table::{Table, TableId};
-
-/// The lengths of the areas whose blocks are counted.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct Areas {
-    pub data_blocks: u64,
-    pub image_blocks: u64,
-}
 
 pub(crate) struct Ledger {
     /// Data blocks from 0, image blocks from `images_from`, and table ids from `tables_from`.

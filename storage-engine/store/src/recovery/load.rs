@@ -1,20 +1,18 @@
 //! Loads the checkpoint that a root names, in either format, and the reference counts that go with
 //! it.
 
-use std::collections::HashMap;
 use std::sync::Arc;
 
 use crate::checkpoint::directory::{Directory, GroupImage};
-use crate::checkpoint::format_0::{self, ReadError};
-use crate::codec::{Get, Malformed};
+use crate::checkpoint::{ReadError, count_blocks};
+use crate::codec::Malformed;
 use crate::device::root::Root;
+use crate::device::superblock::Areas;
 use crate::device::suspect;
 use crate::map::blobs::Blob;
 use crate::map::chunk_map::PageStore;
-use crate::map::images::Sweep;
-use crate::map::ledger::{Areas, Ledger, LedgerLog};
-use crate::map::table::Table;
-use crate::{StoreError, Superblock};
+use crate::map::ledger::{Ledger, LedgerLog};
+use crate::{StoreError, Superblock, legacy};
 
 /// The blobs of the newest durable checkpoint. Both are empty in format 0.
 #[derive(Default)]
@@ -32,7 +30,9 @@ pub(super) fn load(
     verifies: bool,
 ) -> Result<(Directory, Durable), StoreError> {
     let loaded = match &root.directory {
-        None => read_frames(superblock, root, store).map(|found| (found, Durable::default())),
+        None => {
+            legacy::read_frames(superblock, root, store).map(|found| (found, Durable::default()))
+        }
         Some(last) => Directory::read(last, store).and_then(|(mut directory, blobs)| {
             let ledger = load_ledger(&directory, store, superblock.counted_areas(root), verifies)?;
             directory.groups.iter_mut().try_for_each(adopt_placed)?;
@@ -46,70 +46,6 @@ pub(super) fn load(
             StoreError::corrupt(format!("checkpoint {seq} is unreadable: {}", why.0))
         }
     })
-}
-
-fn read_frames(
-    superblock: &Superblock,
-    root: &Root,
-    store: &Arc<PageStore>,
-) -> Result<Directory, ReadError> {
-    let mut reader = format_0::Reader::new(store.device.disk(), superblock, root, store)?;
-    let groups = read_groups(&mut reader).map_err(|error| reader.classify(error))?;
-    check_images(&reader.tables)?;
-    let losses = store.ledger.with(|ledger| {
-        reader.tables.iter().for_each(|table| _ = ledger.unreference_table(table.id()));
-        count_blocks(reader.tables.iter().collect(), store, ledger)
-    })?;
-    Ok(Directory { losses, groups, ..Directory::default() })
-}
-
-fn read_groups(reader: &mut format_0::Reader<'_>) -> Result<Vec<GroupImage>, ReadError> {
-    let mut groups = Vec::new();
-    for _ in 0..reader.u32()? {
-        let (id, meta) = reader.group()?;
-        groups.push(GroupImage { id, meta, chunks: reader.chunks()?, placed: Vec::new() });
-    }
-    reader.finish().map(|()| groups)
-}
-
-fn check_images(tables: &[Arc<Table>]) -> Result<(), Malformed> {
-    let mut users = HashMap::new();
-    for image in tables.iter().filter_map(|table| table.image()) {
-        for (nth, place) in image.places().iter().enumerate() {
-            let user = (image.places()[0], nth);
-            if *users.entry(*place).or_insert(user) != user {
-                return Err(Malformed("two table images overlap"));
-            }
-        }
-    }
-    Ok(())
-}
-
-/// Validates the tables and references their blocks. Returns a number that is greater than the
-/// sequence number of every lost block.
-fn count_blocks(
-    mut tables: Vec<&Arc<Table>>,
-    store: &PageStore,
-    ledger: &mut Ledger,
-) -> Result<u32, ReadError> {
-    tables.sort_unstable_by_key(|table| table.first_place());
-    let mut sweep = Sweep::over(tables.iter().filter_map(|table| table.image()));
-    let mut losses: u32 = 1;
-    for table in tables {
-        let blocks = table.blocks(&sweep.load(table)?);
-        if blocks.len() != table.len() {
-            return Err(Malformed("a chunk's block count does not match its table").into());
-        }
-        let addrs = || blocks.iter().map(|(_, block)| block.addr);
-        let lost = addrs().filter(|addr| addr.is_lost());
-        losses = lost.map(|addr| addr.crc.wrapping_add(1)).fold(losses, u32::max);
-        let on_device = || addrs().filter(|addr| !addr.is_lost()).map(|addr| addr.block);
-        if on_device().any(|block| u64::from(block) >= store.areas.data_blocks) {
-            return Err(Malformed("a device block is out of range").into());
-        }
-        ledger.reference_blocks(on_device());
-    }
-    Ok(losses)
 }
 
 /// The pages are the truth: counts that are unreadable or suspect are derived from them again.

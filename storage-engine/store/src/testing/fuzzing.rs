@@ -17,7 +17,7 @@ use crate::disk::{ALIGN, SimDisk};
 use crate::map::chunk_map::PageStore;
 use crate::wal::format::{BatchBuilder, BatchHeader};
 use crate::wal::ring::Ring;
-use crate::{Disk, FormatOptions, RecoveredGroup, Store, StoreOptions, Superblock};
+use crate::{FormatOptions, RecoveredGroup, Store, StoreOptions, Superblock, legacy};
 
 const SIZE: u64 = 64 << 20;
 const WAL_LEN: u64 = 1 << 20;
@@ -108,7 +108,7 @@ pub(crate) fn write_checkpoint(
 /// comes from the bytes after the checkpoint's end, whose count is returned.
 fn write_images(disk: &Arc<SimDisk>, superblock: &Superblock, root: &Root) -> usize {
     let store = PageStore::new(Arc::new(Device::new(disk.clone())), &superblock.layout, 0);
-    let reader = format_0::Reader::new(&**disk, superblock, root, &store);
+    let reader = legacy::Reader::new(&**disk, superblock, root, &store);
     let Ok(mut reader) = reader else { return 0 };
     let groups = reader.u32().unwrap_or(0);
     if !(0..groups).all(|_| reader.group().is_ok() && reader.chunks().is_ok()) {

@@ -11,13 +11,15 @@ use curve_types::{
     VolumeId,
 };
 
-use crate::checkpoint::format_0::{GroupMeta, Reader, Writer};
+use crate::checkpoint::GroupMeta;
+use crate::checkpoint::format_0::Writer;
 use crate::codec::{Get, Put, crc32c};
 use crate::device::health::Device;
 use crate::device::root::{self, Root};
 use crate::device::superblock::{self, Layout};
 use crate::disk::aligned::AlignedBuf;
 use crate::disk::{Disk, SimDisk};
+use crate::legacy::Reader;
 use crate::map::chunk::{Chunk, Origin};
 use crate::map::chunk_map::PageStore;
 use crate::map::images::{Content, ImageWriter, Kind};

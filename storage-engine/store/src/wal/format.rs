@@ -20,13 +20,18 @@ const RECORD_HEADER_LEN: usize = 16;
 /// Term, node, index, header length, payload length.
 const ENTRY_FIELDS_LEN: usize = 32 + 4 + 4;
 /// The headers and the padding of an entry that has a batch of its own.
-pub(crate) const ENTRY_OVERHEAD_MAX: usize =
+const ENTRY_OVERHEAD_MAX: usize =
     BATCH_HEADER_LEN + RECORD_HEADER_LEN + ENTRY_FIELDS_LEN + BLOCK_SIZE as usize;
 /// A batch is closed once it is this long. Larger batches gain no throughput and add latency for
 /// their first record.
 pub(crate) const BATCH_SOFT_MAX: usize = 1 << 20;
 /// Longest batch: one entry of the largest size on top of the soft limit.
 pub(crate) const BATCH_MAX: usize = BATCH_SOFT_MAX + LogEntry::BYTES_MAX + (16 << 10);
+
+impl LogEntry {
+    /// An append reserves up to this much WAL space for an entry, in addition to its bytes.
+    pub const WAL_OVERHEAD_MAX: usize = ENTRY_OVERHEAD_MAX;
+}
 
 /// Header of a batch. `lsn / ring length` is the lap, `lsn % ring length` the offset.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

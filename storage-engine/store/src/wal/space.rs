@@ -6,9 +6,9 @@ use std::time::{Duration, Instant};
 use curve_types::{BLOCK_SIZE, ByteSize};
 use parking_lot::{Condvar, Mutex};
 
-use crate::StoreError;
 use crate::device::health::Device;
 use crate::wal::format::BATCH_HEADER_LEN;
+use crate::{LogEntry, StoreError};
 
 /// 1/`CONTROL_PART` of the ring is reserved for votes, truncations, purges and marks, so that a WAL
 /// full of entries can still be purged. Half of it is only for records that free space.
@@ -17,6 +17,22 @@ const CONTROL_PART: u64 = 16;
 const CONTROL_MAX: u64 = 4 << 20;
 /// A last reserve, only for `Purpose::Open`.
 const OPEN_RESERVE: u64 = 8 * BLOCK_SIZE;
+/// The free space in which any batch of a small ring can be relocated: the largest entry, and a
+/// margin for padding and control records.
+const ROOM: u64 = LogEntry::BYTES_MAX as u64 + (256 << 10);
+
+/// The part of a ring that ordinary writes leave free, so that a relocation rarely has to spill
+/// entries. Only tests have rings below 8 MiB, in which it is less than `ROOM`.
+pub(crate) fn relocation_room(ring_len: u64) -> u64 {
+    ROOM.min(ring_len / 32 * 9)
+}
+
+/// Entries share a batch only up to this length. The tail can pass a batch only after all of its
+/// entries have been relocated, and the shortest cannot be spilled. So the copies must fit, with
+/// their padding, into the thirty-second of the ring that is kept for `Purpose::Reclaim`.
+pub(crate) fn shared_batch_max(ring_len: u64) -> usize {
+    (ring_len / 48) as usize
+}
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Purpose {

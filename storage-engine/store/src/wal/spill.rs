@@ -4,10 +4,10 @@
 use bytes::Bytes;
 use curve_types::{BLOCK_SIZE, Payload};
 
-use crate::engine::relocate;
 use crate::map::alloc::Allocator;
 use crate::space::data::DataArea;
 use crate::wal::payload::{self, Blocks, Gather};
+use crate::wal::space::relocation_room;
 use crate::{LogEntry, LogPosition, StoreError};
 
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -23,10 +23,10 @@ pub(crate) struct Spill {
 impl Spill {
     /// The data blocks that are kept for spills, so that a full disk can still free its WAL. Spilled
     /// entries count as WAL usage, so the ring keeps the space that they have freed. An entry is
-    /// spilled only while that space is less than `relocate::room`, and is itself no longer.
-    /// Short entries take a block each, but `relocate::shared_batch_max` lets the ring hold their copies.
+    /// spilled only while that space is less than `relocation_room`, and is itself no longer.
+    /// Short entries take a block each, but `shared_batch_max` lets the ring hold their copies.
     pub fn reserve(ring_len: u64) -> u64 {
-        2 * relocate::room(ring_len) / BLOCK_SIZE
+        2 * relocation_room(ring_len) / BLOCK_SIZE
     }
 
     /// The data blocks for an entry of this length.

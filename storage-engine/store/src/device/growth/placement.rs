@@ -8,11 +8,10 @@ use std::ops::Range;
 use curve_types::BLOCK_SIZE;
 
 use crate::Superblock;
-use crate::checkpoint::format_0::FRAME_LEN;
 use crate::codec::{Get, Malformed, Put};
+use crate::device::frames::FRAME_LEN;
 use crate::device::root::Root;
-use crate::device::superblock::{FORMAT_2, HEAD_LEN, Layout};
-use crate::map::ledger::Areas;
+use crate::device::superblock::{Areas, FORMAT_2, HEAD_LEN, Layout};
 
 /// The metadata areas grow only while there are fewer extents, which leaves room in the superblock
 /// for the ten that one growth can add. Further data blocks extend the last extent.

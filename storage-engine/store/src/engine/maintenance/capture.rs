@@ -6,14 +6,13 @@ use bytes::Bytes;
 use curve_types::CopysetId;
 
 use crate::StoreError;
+use crate::checkpoint::GroupMeta;
 use crate::checkpoint::directory::GroupImage;
-use crate::checkpoint::format_0::GroupMeta;
 use crate::engine::core::{Core, PendingInstall};
-use crate::engine::writer::Capture;
-use crate::group::GroupInner;
-use crate::group::split::Child;
+use crate::engine::group_state::{Child, GroupInner};
 use crate::map::chunk_map::Page;
 use crate::space::Space;
+use crate::wal::capture::Capture;
 
 /// Where a captured group came from.
 pub(super) struct Source {

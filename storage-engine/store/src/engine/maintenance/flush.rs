@@ -10,10 +10,10 @@ use bytes::Bytes;
 use crate::StoreError;
 use crate::engine::core::Core;
 use crate::engine::queue::{Job, Queued};
-use crate::engine::writer::Capture;
 use crate::map::chunk_map::Page;
 use crate::map::table::BlockAddr;
 use crate::space::{DirtyBlock, Reclaim, Rewrite, Space};
+use crate::wal::capture::Capture;
 
 /// Blocks flushed per table update, so that a blocked apply resumes early.
 const FLUSH_BLOCKS: usize = 256;

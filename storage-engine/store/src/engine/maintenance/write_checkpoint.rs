@@ -13,18 +13,20 @@ use super::capture::{Source, capture_dropped, capture_groups};
 use super::flush::{Flusher, barrier};
 use crate::StoreError;
 use crate::checkpoint::directory::{Directory, GroupImage, Placed};
-use crate::checkpoint::format_0::{Writer, slot_offset};
+use crate::checkpoint::format_0::Writer;
+use crate::device::blob_addr::BlobAddr;
+use crate::device::frames::slot_offset;
 use crate::device::root::Root;
 use crate::device::superblock;
 use crate::engine::core::{Core, PendingInstall};
-use crate::engine::writer::Capture;
-use crate::map::blobs::{BlobAddr, BlobWriter};
+use crate::map::blobs::BlobWriter;
 use crate::map::chunk::Chunk;
 use crate::map::chunk_map::encode_page;
 use crate::map::ledger::Segment;
 use crate::map::table::{Table, TableBlock};
 use crate::recovery::Durable;
 use crate::space::DirtyBlock;
+use crate::wal::capture::Capture;
 
 /// How long the gate may keep all applies waiting for one slow apply, such as a split. They then
 /// run for as long before the next attempt.

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use super::cost_of_records;
 use crate::engine::core::Core;
-use crate::group::GroupInner;
+use crate::engine::group_state::GroupInner;
 use crate::wal::format::{EntryForm, Relocated, spill_record_len};
 use crate::wal::index::Slot;
 use crate::wal::payload;

@@ -11,8 +11,8 @@ use super::copies::{Copies, fit};
 use super::{attach_reservation, cost_of_records, horizon, reserve};
 use crate::StoreError;
 use crate::engine::core::Core;
+use crate::engine::group_state::GroupInner;
 use crate::engine::queue::Queued;
-use crate::group::GroupInner;
 use crate::wal::index::Slot;
 use crate::wal::space::Purpose;
 

@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use super::{attach_reservation, cost, horizon, reserve};
 use crate::engine::core::Core;
+use crate::engine::group_state::GroupInner;
 use crate::engine::queue::Queued;
-use crate::group::GroupInner;
 use crate::wal::format::{EntryForm, Relocated};
 use crate::wal::index::Slot;
 use crate::wal::space::Purpose;

@@ -12,11 +12,11 @@ use curve_types::{BLOCK_SIZE, ByteSize, ChunkKey};
 
 use super::staged::{Source, Staged};
 use super::unchanged::add_to_checksum;
-use super::{ChunkHead, CopyOf, Keep, UnchangedChunks};
+use super::{ChunkHead, Keep, UnchangedChunks};
 use crate::map::chunk_map::bases_first;
 use crate::map::table::{TableBlock, Written};
 use crate::space::Space;
-use crate::{BlockSet, Group, StoreError};
+use crate::{BlockSet, CopyOf, Group, StoreError};
 
 /// Received blocks are written together, so that scattered ones do not take one write each.
 const BUFFERED_BLOCKS_MAX: usize = 256;

@@ -1,8 +1,6 @@
 //! What a Raft snapshot says about a chunk, apart from its data.
 
-use curve_types::VolumeId;
-
-use crate::BlockSet;
+use crate::{BlockSet, CopyOf};
 
 /// The blocks of a chunk that a snapshot's receiver keeps. Received blocks take precedence.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -42,15 +40,6 @@ pub struct ChunkHead {
     pub copy: Option<CopyOf>,
     /// Blocks shared with the snapshot's version of the base chunk.
     pub shared: Option<Box<BlockSet>>,
-}
-
-/// The origin of a copied chunk.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct CopyOf {
-    /// The volume whose chunk of the same index is probably most like it.
-    pub base: VolumeId,
-    /// Index of the entry that made the copy, or 0. Inherited blocks count as written by it.
-    pub born: u64,
 }
 
 impl ChunkHead {

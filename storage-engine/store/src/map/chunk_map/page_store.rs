@@ -10,12 +10,12 @@ use super::page::{self, Page, Record};
 use crate::StoreError;
 use crate::device::batch::BATCH_LEN;
 use crate::device::health::Device;
-use crate::device::superblock::Layout;
+use crate::device::superblock::{Areas, Layout};
 use crate::map::blobs::{BlobArea, BlobWriter};
 use crate::map::budget::Budget;
 use crate::map::cache::Cache;
 use crate::map::images::{Sweep, TableArea};
-use crate::map::ledger::{Areas, SharedLedger};
+use crate::map::ledger::SharedLedger;
 
 /// Dirty pages may take 1/`DIRTY_PART` as much memory as the cache, and at least `DIRTY_MIN`.
 const DIRTY_PART: u64 = 2;

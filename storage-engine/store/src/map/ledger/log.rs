@@ -211,8 +211,8 @@ mod tests {
     use super::*;
     use crate::SimDisk;
     use crate::device::health::Device;
+    use crate::device::superblock::Areas;
     use crate::map::blobs::{BlobArea, BlobWriter};
-    use crate::map::ledger::Areas;
 
     #[test]
     fn every_checkpoint_restores_the_counts_from_a_bounded_log() {
