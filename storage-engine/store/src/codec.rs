@@ -20,18 +20,18 @@ pub(crate) fn crc32c(bytes: &[u8]) -> u32 {
 }
 
 /// Pads the buffer to one block and stores a checksum of the rest in its last four bytes.
-pub(crate) fn seal(mut block: AlignedBuf) -> AlignedBuf {
+pub(crate) fn checksum_block(mut block: AlignedBuf) -> AlignedBuf {
     block.pad();
     let crc = crc32c(&block[..ALIGN - 4]);
     block[ALIGN - 4..].copy_from_slice(&crc.to_le_bytes());
     block
 }
 
-/// Verifies a block from `seal` and returns the bytes after the magic.
-pub(crate) fn unseal<'a>(block: &'a [u8], magic: &[u8]) -> Result<&'a [u8], Malformed> {
-    let (sealed, mut crc) = block.split_at(ALIGN - 4);
-    let fields = sealed.strip_prefix(magic).ok_or(Malformed("bad magic number"))?;
-    match crc.u32()? == crc32c(sealed) {
+/// Verifies a block from `checksum_block` and returns the bytes after the magic.
+pub(crate) fn verify_block<'a>(block: &'a [u8], magic: &[u8]) -> Result<&'a [u8], Malformed> {
+    let (covered, mut crc) = block.split_at(ALIGN - 4);
+    let fields = covered.strip_prefix(magic).ok_or(Malformed("bad magic number"))?;
+    match crc.u32()? == crc32c(covered) {
         true => Ok(fields),
         false => Err(Malformed("checksum does not match")),
     }

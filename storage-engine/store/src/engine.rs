@@ -9,7 +9,6 @@ pub(crate) mod maintenance;
 pub(crate) mod options;
 pub(crate) mod owner;
 pub(crate) mod queue;
-pub(crate) mod read;
 pub(crate) mod relocate;
 pub mod simulate;
 pub(crate) mod usage;

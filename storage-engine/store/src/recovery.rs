@@ -366,7 +366,7 @@ impl Replay {
             let spills = found.log.retained().filter_map(|slot| slot.spill.as_ref());
             spills.for_each(|spill| spill.count_in(alloc));
         }
-        let is_unchanged = !end.cut && self.last_open > self.last_change;
+        let is_unchanged = !end.is_torn && self.last_open > self.last_change;
         let starts_generation = !(is_unchanged && is_half_full);
         let next = Capture {
             lsn: end.lsn,

@@ -1,37 +1,33 @@
 //! The chunk space of one group, or of a snapshot that it is receiving: its map, the pages that it
 //! has dropped, and the pins on its superseded blocks.
 
-mod copies;
 pub(crate) mod data;
-mod dropped;
 mod fragments;
 mod read;
 mod reclaim;
 mod store_tables;
-mod unowned;
 
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use bytes::{Bytes, BytesMut};
-use curve_types::{BLOCK_SIZE, CHUNK_SIZE, ChunkKey, VolumeId};
+use curve_types::{BLOCK_SIZE, BLOCKS_PER_CHUNK, CHUNK_SIZE, ChunkKey, VolumeId};
 use parking_lot::{Mutex, RwLock, RwLockWriteGuard};
 
-use crate::StoreError;
 use crate::map::alloc::BlockOwner;
 use crate::map::chunk::{Chunk, InMemory, Location, OverlayBlocks};
-use crate::map::chunk_map::{ChunkMap, Edited, Effect, Page, PageKey, slot_of};
+use crate::map::chunk_map::{ChunkMap, Edited, Effect, Page, PageKey, Record, Removed, slot_of};
 use crate::map::table::{BlockAddr, TableBlock, Written};
 use crate::space::data::DataArea;
+use crate::{BlockSet, StoreError};
 
-pub use copies::CopyKind;
 pub(crate) use fragments::Selection;
 pub use read::{BegunRead, Fetched};
 pub(crate) use read::{location, locations, read_locations};
 pub(crate) use reclaim::{Pin, Reclaim};
 pub(crate) use store_tables::Rewrite;
-pub use unowned::UnownedBlocks;
 
 const BLOCK: u32 = BLOCK_SIZE as u32;
 
@@ -80,6 +76,24 @@ pub(crate) struct Space {
     pub reclaim: Arc<Reclaim>,
     /// Chunks to defragment.
     fragmented: Mutex<BTreeMap<ChunkKey, fragments::Noted>>,
+}
+
+/// The purpose of a copy. It affects only the choice of bases, not the content.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum CopyKind {
+    /// An immutable copy. Earlier copies are rebased onto it, since they resemble it more than they
+    /// resemble the changing original.
+    Snapshot,
+    /// A writable copy that diverges from its source.
+    Clone,
+}
+
+/// Numbers of blocks that take additional space when they are written.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct UnownedBlocks {
+    pub holes: u64,
+    /// Blocks that a snapshot or clone keeps.
+    pub shared: u64,
 }
 
 impl Space {
@@ -423,6 +437,160 @@ impl Space {
         // Every trim discards the holes again, and an edit would copy a table that a snapshot
         // shares. Replicas compare their last changes, so this still counts as one.
         self.changeable().map_or(Ok(()), |mut tables| tables.chunks.touch(key, entry))
+    }
+
+    // ---- copy-on-write copies of whole volumes, their differences, deletion and splits ----
+
+    /// See `Apply::copy_volume`. The copy needs no IO and changes no reference count.
+    pub fn copy_volume(&self, entry: u64, from: VolumeId, to: VolumeId, kind: CopyKind) {
+        let Some(mut tables) = self.changeable() else { return };
+        let replaced = tables.chunks.remove_volume(to);
+        if kind == CopyKind::Snapshot && tables.chunks.volumes().contains_key(&from) {
+            tables.chunks.rebase(from, |_| Some(to));
+        }
+        let inherited = tables.chunks.copy_volume(entry, from, to);
+        let blocks = || inherited.iter().flat_map(|blocks| blocks.values());
+        let placed = || blocks().filter_map(|block| Some(block.disk_addr?.block));
+        self.data.pages.ledger.with(|ledger| ledger.hold(placed()));
+        // A block without a disk address counts once per chunk until it is flushed.
+        let in_memory = blocks().count() as i64;
+        self.data.note_overlay(in_memory, in_memory - placed().count() as i64);
+        if in_memory > placed().count() as i64 {
+            tables.heirs.push(to);
+        }
+        self.drop_locked(&mut tables, replaced);
+    }
+
+    pub fn delete_volume(&self, volume: VolumeId) {
+        let Some(mut tables) = self.changeable() else { return };
+        let removed = tables.chunks.remove_volume(volume);
+        self.drop_locked(&mut tables, removed);
+    }
+
+    /// Moves the chunks selected by `moves` to a new space. None, without effect, if this space is
+    /// retired.
+    pub fn split(
+        &self,
+        moves: impl Fn(&ChunkKey) -> bool,
+    ) -> Result<Option<Arc<Self>>, StoreError> {
+        let Some(mut tables) = self.changeable() else { return Ok(None) };
+        let (chunks, dropped) = tables.chunks.split(moves)?;
+        self.drop_locked(&mut tables, dropped.into());
+        Ok(Some(self.sibling(chunks)))
+    }
+
+    /// See `Group::changes`. None once the space is retired.
+    pub fn changes(
+        &self,
+        key: ChunkKey,
+        base: Option<VolumeId>,
+    ) -> Result<Option<BlockSet>, StoreError> {
+        let Some([chunk, base]) = self.chunk_and_base(key, base)? else { return Ok(None) };
+        if chunk.as_ref().zip(base.as_ref()).is_some_and(|(chunk, base)| chunk.has_table_of(base)) {
+            return Ok(Some(BlockSet::from_iter([])));
+        }
+        let chunk = chunk.as_ref().map(Chunk::open).transpose()?;
+        let base = base.as_ref().map(Chunk::open).transpose()?;
+        let differs = |index: &u16| match (&chunk, &base) {
+            (Some(chunk), Some(base)) => {
+                !chunk.shares(base, *index) && (chunk.has(*index) || base.has(*index))
+            }
+            (Some(only), None) | (None, Some(only)) => only.has(*index),
+            (None, None) => false,
+        };
+        Ok(Some((0..BLOCKS_PER_CHUNK as u16).filter(differs).collect()))
+    }
+
+    pub fn unowned_blocks(
+        &self,
+        key: ChunkKey,
+        offset: u32,
+        len: u32,
+    ) -> Result<UnownedBlocks, StoreError> {
+        let indexes = offset / BLOCK..check_range(offset, len.into())?.div_ceil(BLOCK);
+        self.load(key)?;
+        let tables = self.tables.read();
+        let Some(chunk) = tables.chunks.get(key)? else {
+            return Ok(UnownedBlocks { holes: indexes.len() as u64, shared: 0 });
+        };
+        let is_page_shared = tables.chunks.page(PageKey::of(key)).is_some_and(|it| it.owners() > 1);
+        let (opened, mut unowned) = (chunk.open()?, UnownedBlocks::default());
+        self.data.pages.ledger.with(|ledger| {
+            let is_table_shared = is_page_shared || ledger.is_table_shared(chunk.table().id());
+            for index in indexes.map(|index| index as u16) {
+                let location = opened.location(index);
+                let is_shared = match location {
+                    Location::Device(addr) => is_table_shared || ledger.is_block_shared(addr.block),
+                    // Without an address, an overlay block counts as used once for each table.
+                    Location::Memory(_) => (chunk.in_memory(index).and_then(|it| it.disk_addr))
+                        .is_some_and(|addr| ledger.is_block_shared(addr.block)),
+                    Location::Hole | Location::Lost(_) => false,
+                };
+                unowned.holes += u64::from(location == Location::Hole);
+                unowned.shared += u64::from(is_shared);
+            }
+        });
+        Ok(unowned)
+    }
+
+    // ---- dropped pages ----
+    // Releasing them may need their tables from the device, so it is left to the maintenance thread.
+    // Checkpoints list the pages that remain.
+
+    /// Queues pages for `release_dropped`, and releases overlay blocks. It changes no stored count,
+    /// and so needs no gate.
+    fn drop_locked(&self, tables: &mut Tables, removed: Removed) {
+        let Removed { mut pages, overlays } = removed;
+        pages.retain(|page| !page.release_shared());
+        self.data.dropped.fetch_add(pages.len() as u64, Ordering::Relaxed);
+        tables.dropped.append(&mut pages);
+        let blocks = || overlays.iter().flat_map(|blocks| blocks.values());
+        let placed = || blocks().filter_map(|block| Some(block.disk_addr?.block));
+        self.drop_holds(placed());
+        let in_memory = blocks().count() as i64;
+        self.data.note_overlay(-in_memory, placed().count() as i64 - in_memory);
+    }
+
+    pub fn drop_pages(&self, removed: impl Into<Removed>) {
+        self.drop_locked(&mut self.tables.write(), removed.into());
+    }
+
+    /// Drops all chunks, and ignores changes from now on.
+    pub fn retire(&self) {
+        let mut tables = self.tables.write();
+        tables.retired = true;
+        let removed = tables.chunks.remove_all();
+        self.drop_locked(&mut tables, removed);
+    }
+
+    /// Releases dropped pages that have up to `tables_max` tables in all, and returns that number.
+    pub fn release_dropped(&self, tables_max: usize) -> Result<usize, StoreError> {
+        let mut released = 0;
+        loop {
+            let page = self
+                .tables
+                .write()
+                .dropped
+                .pop_if(|page| released + usize::from(page.summary().chunks) <= tables_max);
+            let Some(page) = page else { return Ok(released) };
+            released += usize::from(page.summary().chunks);
+            if let Some(records) = page.release()? {
+                self.release_records(&records)?;
+            }
+            self.data.dropped.fetch_sub(1, Ordering::Relaxed);
+        }
+    }
+
+    /// Drops the references of records that are in no page.
+    pub fn release_records(&self, records: &[Record]) -> Result<(), StoreError> {
+        self.reclaim.queue(&self.data, self.data.pages.release_records(records)?);
+        Ok(())
+    }
+
+    /// Whether the space is retired and has released all of its pages.
+    pub fn is_drained(&self) -> bool {
+        let tables = self.tables.read();
+        tables.retired && tables.dropped.is_empty()
     }
 }
 

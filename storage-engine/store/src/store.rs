@@ -92,15 +92,16 @@ impl Store {
         if last < options.known_batch {
             return Err(StoreError::Reverted { last, known: options.known_batch });
         }
-        if end.cut {
+        if end.is_torn {
             tracing::warn!(
                 position = end.lsn,
                 batch = end.seq,
                 "discarding a torn, unacknowledged write at the end of the WAL"
             );
         }
-        let open =
-            found.starts_generation.then_some((CopysetId::MDS, Record::Open { cut: end.cut }));
+        let open = found
+            .starts_generation
+            .then_some((CopysetId::MDS, Record::Open { is_torn: end.is_torn }));
         let purges = found.purges.iter().map(|(id, upto)| (*id, Record::Purge(*upto)));
         let records = open.into_iter().chain(purges).collect();
         let next = found.next.clone();

@@ -2,7 +2,8 @@
 //!
 //! `format` encodes batches, `space` accounts for the ring, `ring` maps positions to the device, and
 //! `scan` reads the WAL during recovery. `index` locates each group's entries; `payload` and `spill`
-//! keep their bytes in the data area. The thread that writes batches is in `engine`.
+//! keep their bytes in the data area. `capture` has the votes and purges that follow from the records.
+//! The thread that writes batches is in `engine`.
 
 pub(crate) mod capture;
 pub(crate) mod format;

@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use curve_types::{BLOCK_SIZE, ByteSize, ClusterId, DeviceId, log_device_size_min};
 use parking_lot::Mutex;
 
-use crate::codec::{Get, Malformed, Put, seal};
+use crate::codec::{Get, Malformed, Put, checksum_block};
 use crate::device::superblock::{
     self, COPIES, FORMAT_0, HEAD_LEN, SIZE_MAX, WAL_LEN_LEAST, WAL_LEN_MAX, begin_header,
     open_header, plan_with_log, repair_copies, write_format,
@@ -220,7 +220,7 @@ fn encode(label: &Label) -> AlignedBuf {
     buf.put(&label.device.to_bytes());
     buf.put_u64(label.wal_len);
     buf.put_u32(u32::from(label.in_use));
-    seal(buf)
+    checksum_block(buf)
 }
 
 fn decode(block: &[u8]) -> Result<Label, Malformed> {

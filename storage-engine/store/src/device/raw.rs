@@ -3,7 +3,7 @@
 
 use curve_types::{BLOCK_SIZE, ByteSize, ClusterId};
 
-use crate::codec::unseal;
+use crate::codec::verify_block;
 use crate::device::log_device::{self, LogDevice, inspect_log};
 use crate::device::superblock::{self, COPIES, HEAD_LEN, SIZE_MAX, zero};
 use crate::device::{frames, root, signature};
@@ -42,7 +42,7 @@ pub fn examine(disk: &dyn Disk) -> Result<Content, StoreError> {
     let any_copy = |matches: fn(&[u8], &[u8; 8]) -> bool| {
         copies.iter().any(|copy| HEADER_MAGICS.iter().any(|magic| matches(copy, magic)))
     };
-    if any_copy(|copy, magic| unseal(copy, magic).is_ok()) {
+    if any_copy(|copy, magic| verify_block(copy, magic).is_ok()) {
         // Elsewhere, a signature may be the content of a volume.
         let has_unused_tail =
             matches!(inspect(disk)?, DeviceState::Formatted(found) if found.size <= tail_start);

@@ -3,7 +3,7 @@
 
 use curve_types::BLOCK_SIZE;
 
-use crate::codec::{Get, Malformed, Put, seal, unseal};
+use crate::codec::{Get, Malformed, Put, checksum_block, verify_block};
 use crate::device::blob_addr::BlobAddr;
 use crate::device::frames::FRAME_LEN;
 use crate::disk::ALIGN;
@@ -85,11 +85,11 @@ fn encode(salt: u64, root: &Root) -> AlignedBuf {
     buf.put_u64(root.generation);
     buf.put_u8(root.directory.is_some().into());
     root.directory.iter().for_each(|directory| directory.put(&mut buf));
-    seal(buf)
+    checksum_block(buf)
 }
 
 fn decode(sb: &Superblock, block: &[u8]) -> Result<Root, Malformed> {
-    let fields = &mut unseal(block, MAGIC)?;
+    let fields = &mut verify_block(block, MAGIC)?;
     if fields.u64()? != sb.salt() {
         return Err(Malformed("it belongs to another device"));
     }

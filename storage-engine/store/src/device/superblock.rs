@@ -5,7 +5,7 @@ use std::ops::Range;
 
 use curve_types::{BLOCK_SIZE, ByteSize, ClusterId, DeviceId};
 
-use crate::codec::{Get, Malformed, Put, seal, unseal};
+use crate::codec::{Get, Malformed, Put, checksum_block, verify_block};
 use crate::device::growth::Placement;
 use crate::device::{frames, log_device, root, signature};
 use crate::disk::aligned::AlignedBuf;
@@ -447,7 +447,7 @@ pub(crate) fn begin_header(magic: &[u8], format: u32) -> AlignedBuf {
 /// Fails if the block is intact and of a later format. One such copy is enough: the other one may
 /// be waiting for its migration, and must not be used to "repair" this one.
 pub(crate) fn refuse_newer(block: &[u8], magic: &[u8], newest: u32) -> Result<(), StoreError> {
-    match unseal(block, magic).and_then(|mut fields| fields.u32()) {
+    match verify_block(block, magic).and_then(|mut fields| fields.u32()) {
         Ok(found) if found > newest => Err(StoreError::newer_format(format!(
             "the device format is {found}, but this build reads formats up to {newest}"
         ))),
@@ -458,7 +458,7 @@ pub(crate) fn refuse_newer(block: &[u8], magic: &[u8], newest: u32) -> Result<()
 /// Verifies a device header and returns its format and the bytes after the fields of
 /// `begin_header`. Call `refuse_newer` first.
 pub(crate) fn open_header<'a>(block: &'a [u8], magic: &[u8]) -> Result<(u32, &'a [u8]), Malformed> {
-    let mut fields = unseal(block, magic)?;
+    let mut fields = verify_block(block, magic)?;
     let format = fields.u32()?;
     if fields.u32()? != BLOCK_SIZE as u32 {
         return Err(Malformed("block size is not 4096"));
@@ -480,7 +480,7 @@ fn encode(superblock: &Superblock) -> AlignedBuf {
     buf.put_u8(superblock.name.len() as u8);
     buf.put(superblock.name.as_bytes());
     superblock.placement.iter().for_each(|placement| placement.put(&mut buf));
-    seal(buf)
+    checksum_block(buf)
 }
 
 fn decode(block: &[u8]) -> Result<Superblock, Malformed> {

@@ -13,14 +13,14 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
+use self::defragment::Defragmenter;
 use self::flush::Flusher;
+use self::prezero::Prezeroer;
+use self::trim::Trimmer;
 use self::write_checkpoint::Checkpointer;
 use crate::StoreError;
 use crate::device::root::Root;
 use crate::engine::core::{Core, PendingInstall, Requests};
-use crate::engine::maintenance::defragment::Defragmenter;
-use crate::engine::maintenance::prezero::Prezeroer;
-use crate::engine::maintenance::trim::Trimmer;
 use crate::engine::relocate::{horizon, oldest, whole_logs};
 use crate::map::chunk_map::Summary;
 use crate::recovery::Durable;
@@ -43,7 +43,7 @@ pub(crate) struct MaintenanceThread {
     /// `relocate_due_at`.
     relocate_at: u64,
     relocate_due_at: Option<Instant>,
-    /// Duration of the checkpoint in the last turn, if there was one.
+    /// Duration of the checkpoint in the last iteration, if there was one.
     checkpoint_took: Duration,
     /// When the last root for the WAL's head was complete, and when the requested one is due.
     head_recorded_at: Instant,
@@ -117,7 +117,7 @@ impl MaintenanceThread {
         if self.relocate_due_at.take_if(|at| *at <= Instant::now()).is_some() {
             self.relocate_at = 0;
             requests.advance = true;
-            // A failed checkpoint can end the turn before the attempt.
+            // A failed checkpoint can end the iteration before the attempt.
             self.watch_wal();
         }
     }

@@ -12,14 +12,13 @@ use std::time::Duration;
 
 use curve_types::BLOCK_SIZE;
 
+use crate::StoreError;
 use crate::device::root::Root;
 use crate::engine::core::Core;
-use crate::engine::group_state::GroupInner;
 use crate::engine::queue::Queued;
 use crate::wal::format::BATCH_HEADER_LEN;
 use crate::wal::index::Slot;
 use crate::wal::space::{Purpose, shared_batch_max};
-use crate::{LogEntry, StoreError};
 
 /// The end of the oldest quarter of the ring. Only entries before it count as pinning the tail,
 /// because younger ones may well be purged in time.
@@ -54,22 +53,4 @@ fn reserve(core: &Core, bytes: u64, purpose: Purpose) -> Result<bool, StoreError
 /// Makes the last job release the reservation, so that it covers them all.
 fn attach_reservation(jobs: &mut [Queued], reserved: u64) {
     jobs.last_mut().expect("a relocation has an entry").reserved = reserved;
-}
-
-impl GroupInner {
-    /// None if an entry is corrupt. The host then repairs the log; see `Group::take_damage_report`.
-    fn read_to_relocate(
-        &self,
-        core: &Core,
-        slots: &[Slot],
-    ) -> Result<Option<Vec<LogEntry>>, StoreError> {
-        match self.read_slots(core, slots, false) {
-            Err(error @ StoreError::Corrupt { .. }) => {
-                tracing::error!(copyset = %self.id, %error, "cannot relocate a corrupt WAL entry");
-                self.log().is_damage_reported = true;
-                Ok(None)
-            }
-            read => read.map(Some),
-        }
-    }
 }

@@ -53,7 +53,7 @@ impl Group {
         let cost = WalSpace::cost(Record::LEN_MAX);
         core.reserve(2 * cost, Purpose::Open)?;
         let mut log = self.inner.log();
-        let Some(upto) = log.cut_damage(damaged) else {
+        let Some(upto) = log.truncate_damaged(damaged) else {
             core.wal.written(0, 2 * cost);
             return Err(StoreError::invalid(format!("entry {damaged} is not in the log")));
         };

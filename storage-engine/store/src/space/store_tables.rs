@@ -61,7 +61,7 @@ fn shortened(
 
 impl Space {
     /// Shortens the selected tables of a page that are due. Those of the volume's base should have
-    /// had their turn. The tables may change meanwhile.
+    /// been shortened first. The tables may change meanwhile.
     pub fn store_tables(
         &self,
         at: PageKey,

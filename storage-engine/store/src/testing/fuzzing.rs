@@ -17,7 +17,7 @@ use crate::disk::{ALIGN, SimDisk};
 use crate::map::chunk_map::PageStore;
 use crate::wal::format::{BatchBuilder, BatchHeader};
 use crate::wal::ring::Ring;
-use crate::{FormatOptions, RecoveredGroup, Store, StoreOptions, Superblock, legacy};
+use crate::{Disk, FormatOptions, RecoveredGroup, Store, StoreOptions, Superblock, legacy};
 
 const SIZE: u64 = 64 << 20;
 const WAL_LEN: u64 = 1 << 20;
@@ -53,17 +53,22 @@ pub(crate) fn with_log_of(data: &[u8]) -> Arc<SimDisk> {
         rest = after;
         // Four bits of kind, three of group, and whether a batch begins.
         if what >> 7 == 1 || batch.is_empty() {
-            seal(&mut batch, &mut header, &superblock, &ring);
+            write_batch(&mut batch, &mut header, &superblock, &ring);
         }
         let group = CopysetId(u32::from(what >> 4 & 7));
         batch.record(what & 15, 0, group, |record| record.put(body));
     }
-    seal(&mut batch, &mut header, &superblock, &ring);
+    write_batch(&mut batch, &mut header, &superblock, &ring);
     disk
 }
 
 /// Writes the batch, if it has records, and starts the next.
-fn seal(batch: &mut BatchBuilder, header: &mut BatchHeader, superblock: &Superblock, ring: &Ring) {
+fn write_batch(
+    batch: &mut BatchBuilder,
+    header: &mut BatchHeader,
+    superblock: &Superblock,
+    ring: &Ring,
+) {
     if !batch.is_empty() {
         let bytes = batch.finish(superblock.salt(), header);
         if header.lsn + bytes.len() as u64 <= ring.len {

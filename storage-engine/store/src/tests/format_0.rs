@@ -103,7 +103,7 @@ fn log() -> Vec<(CopysetId, Logged)> {
     let of = |id: u32, records: Vec<Record>| {
         records.into_iter().map(move |record| (CopysetId(id), Logged::Record(record)))
     };
-    let mut log: Vec<(CopysetId, Logged)> = of(0, vec![Record::Open { cut: true }]).collect();
+    let mut log: Vec<(CopysetId, Logged)> = of(0, vec![Record::Open { is_torn: true }]).collect();
     log.extend(of(1, vec![Record::CreateGroup, Record::Vote(vote)]));
     log.push((CopysetId(1), Logged::Entry(entry(0, b"edge".to_vec()), None)));
     log.push((CopysetId(1), Logged::Entry(placed, Some([addr(40), addr(42)].into()))));

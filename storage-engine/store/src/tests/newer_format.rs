@@ -5,7 +5,7 @@ use std::sync::Arc;
 use curve_types::{BLOCK_SIZE, ClusterId, CopysetId, DeviceId};
 
 use crate::checkpoint::format_0;
-use crate::codec::{Put, seal};
+use crate::codec::{Put, checksum_block};
 use crate::disk::aligned::AlignedBuf;
 use crate::disk::{ALIGN, Disk, SimDisk};
 use crate::log::Vote;
@@ -35,7 +35,7 @@ fn raise_format(disk: &SimDisk, offset: u64, format: u8) {
     let mut block = AlignedBuf::with_capacity(ALIGN);
     block.put(&disk.peek(offset, ALIGN));
     block[8] = format;
-    disk.write_at(&seal(block), offset).expect("write");
+    disk.write_at(&checksum_block(block), offset).expect("write");
 }
 
 #[test]

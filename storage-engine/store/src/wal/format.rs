@@ -159,9 +159,9 @@ impl BatchBuilder {
 /// A change that is not a log entry.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) enum Record {
-    /// First record after each open. `cut` is set if recovery discarded a torn tail.
+    /// First record after each open. `is_torn` is set if recovery discarded a torn tail.
     Open {
-        cut: bool,
+        is_torn: bool,
     },
     CreateGroup,
     RemoveGroup,
@@ -202,7 +202,7 @@ impl Record {
             batch.record(kind, 0, group, body);
         };
         match self {
-            Self::Open { cut } => plain(KIND_OPEN, &|b| b.put_u8(u8::from(*cut))),
+            Self::Open { is_torn } => plain(KIND_OPEN, &|b| b.put_u8(u8::from(*is_torn))),
             Self::CreateGroup => plain(KIND_CREATE, &|_| ()),
             Self::RemoveGroup => plain(KIND_REMOVE, &|_| ()),
             Self::Vote(vote) => plain(KIND_VOTE, &|b| b.put_vote(*vote)),
@@ -413,7 +413,7 @@ impl<'a> RawRecord<'a> {
 
     fn decode_control(&self, body: &mut &[u8]) -> Result<Record, Malformed> {
         Ok(match self.kind {
-            KIND_OPEN => Record::Open { cut: body.u8()? != 0 },
+            KIND_OPEN => Record::Open { is_torn: body.u8()? != 0 },
             KIND_CREATE => Record::CreateGroup,
             KIND_REMOVE => Record::RemoveGroup,
             KIND_VOTE => Record::Vote(body.vote()?),
@@ -512,7 +512,7 @@ mod tests {
             payload: Bytes::from(vec![5; 4096]).into(),
         };
         let all = [
-            Record::Open { cut: true },
+            Record::Open { is_torn: true },
             Record::CreateGroup,
             Record::Vote(Vote { term: 4, node: None, committed: false }),
             Record::Truncate(Some(16)),

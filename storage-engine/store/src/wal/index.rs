@@ -272,7 +272,7 @@ impl LogIndex {
 
     /// Drops this entry and all later ones. Returns the former last entry, or None if `damaged` is
     /// not in the log.
-    pub fn cut_damage(&mut self, damaged: LogPosition) -> Option<LogPosition> {
+    pub fn truncate_damaged(&mut self, damaged: LogPosition) -> Option<LogPosition> {
         let last = self.state().last.filter(|_| self.holds(damaged) && !self.removed)?;
         self.lose(last);
         self.truncate_after(damaged.index.checked_sub(1));

@@ -69,7 +69,7 @@ pub(crate) fn release<'a>(data: &DataArea, payloads: impl IntoIterator<Item = &'
 /// Never read: a placeholder is recognized by its address.
 static PLACEHOLDER: [u8; LogEntry::BYTES_MAX] = [0; LogEntry::BYTES_MAX];
 
-/// A stand-in for a placed payload of this length; see `Group::entries_to_apply`. None if `len`
+/// A placeholder for a placed payload of this length; see `Group::entries_to_apply`. None if `len`
 /// exceeds the maximum entry size.
 pub(crate) fn placeholder(len: usize) -> Option<Payload> {
     PLACEHOLDER.get(..len).map(|zeroes| Bytes::from_static(zeroes).into())

@@ -22,7 +22,7 @@ pub(crate) struct End {
     pub seq: u64,
     pub generation: u64,
     /// An unacknowledged partial write follows the end.
-    pub cut: bool,
+    pub is_torn: bool,
 }
 
 /// A sliding view of the ring. `lsn` is where `buf` begins.
@@ -79,7 +79,7 @@ pub(crate) fn scan(
 ) -> Result<End, StoreError> {
     let mut window = Window { ring, buf: AlignedBuf::take(0), lsn: 0, unreadable: Vec::new() };
     let mut end =
-        End { lsn: root.tail_lsn, last_lsn: root.tail_lsn, seq: 0, generation: 0, cut: false };
+        End { lsn: root.tail_lsn, last_lsn: root.tail_lsn, seq: 0, generation: 0, is_torn: false };
     if root.tail_lsn == root.head_lsn {
         end.seq = root.head_seq;
         end.generation = root.generation;
@@ -157,7 +157,7 @@ fn is_followed(
         last_lsn: header.lsn,
         seq: header.seq + 1,
         generation: header.generation,
-        cut: false,
+        is_torn: false,
     };
     Ok(next_batch(window, salt, &after)?.is_some())
 }
@@ -207,7 +207,7 @@ fn check_tail(
                     end.seq, end.lsn, header.seq
                 )));
             }
-            end.cut = true;
+            end.is_torn = true;
         }
         lsn += BLOCK_SIZE;
     }

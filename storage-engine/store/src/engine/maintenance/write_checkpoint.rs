@@ -37,7 +37,7 @@ const AREA_PART: u64 = 8;
 const OWNER_LEN_MAX: u64 = 64;
 
 /// The state of the store at one instant.
-struct Cut {
+struct CapturedState {
     start: Capture,
     tick: u64,
     directory: Directory,
@@ -81,8 +81,8 @@ impl Checkpointer {
         if !self.writes_pages && core.may_migrate.load(Ordering::Relaxed) {
             self.begin_migration()?;
         }
-        let Cut { start, tick, mut directory, sources, segments, dead_images } =
-            self.cut(flusher, installs)?;
+        let CapturedState { start, tick, mut directory, sources, segments, dead_images } =
+            self.capture_state(flusher, installs)?;
         place_overlays(flusher, &mut directory.groups, &sources)?;
         // Computed before the barrier: entries without a WAL location will get one after `start`.
         let tail_lsn = tail_of(&directory.groups, &sources, start.lsn);
@@ -156,7 +156,11 @@ impl Checkpointer {
         Ok(())
     }
 
-    fn cut(&mut self, flusher: &Flusher, installs: &[PendingInstall]) -> Result<Cut, StoreError> {
+    fn capture_state(
+        &mut self,
+        flusher: &Flusher,
+        installs: &[PendingInstall],
+    ) -> Result<CapturedState, StoreError> {
         let (core, store) = (&self.core, &self.core.data.pages);
         loop {
             let start = barrier(core)?;
@@ -183,12 +187,12 @@ impl Checkpointer {
             if self.writes_pages {
                 directory.dropped = capture_dropped(core, &captured);
                 directory.losses = core.data.losses.load(Ordering::Relaxed);
-                segments = store.ledger.with(|ledger| self.durable.ledger.cut(ledger));
+                segments = store.ledger.with(|ledger| self.durable.ledger.take_segments(ledger));
             }
             drop(gate);
             let sources;
             (directory.groups, sources) = captured.into_iter().unzip();
-            return Ok(Cut { start, tick, directory, sources, segments, dead_images });
+            return Ok(CapturedState { start, tick, directory, sources, segments, dead_images });
         }
     }
 

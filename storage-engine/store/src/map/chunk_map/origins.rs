@@ -30,7 +30,8 @@ impl Origins {
         self.0.get(&volume).map(|(origin, _)| *origin).unwrap_or_default()
     }
 
-    /// Sets the origins of the map's volumes. One volume of each cycle loses its base.
+    /// Sets the origins of the map's volumes. If following the bases leads back to a volume, the last
+    /// link is removed, because bases must not form a cycle.
     pub fn apply_to(&self, map: &mut ChunkMap) {
         let mut sound = BTreeSet::new();
         for first in self.0.keys() {

@@ -102,7 +102,7 @@ impl LedgerLog {
 
     /// Encodes the ledger's changes and continues the sweep. The first call encodes all counts, and
     /// starts the journal. Each segment must then be written and passed to `push`.
-    pub fn cut(&mut self, ledger: &mut Ledger) -> Vec<Segment> {
+    pub fn take_segments(&mut self, ledger: &mut Ledger) -> Vec<Segment> {
         let is_first = self.segments.is_empty();
         let mut deltas = ledger.journal.replace(Vec::new()).unwrap_or_default();
         if deltas.is_empty() && !is_first {
@@ -138,7 +138,7 @@ impl LedgerLog {
         segments
     }
 
-    /// Adds the written segments of one `cut`, and drops those that they replace.
+    /// Adds the written segments of one `take_segments`, and drops those that they replace.
     pub fn push(&mut self, written: impl IntoIterator<Item = (Segment, Arc<Blob>)>) {
         self.segments.extend(written.into_iter().map(|(segment, blob)| (segment.start, blob)));
         while self.segments.get(1).is_some_and(|(start, _)| self.next.is_lap_after(*start)) {
@@ -233,7 +233,7 @@ mod tests {
                     ledger.unreference_blocks(run, &mut Vec::new());
                 }
             }
-            let segments = log.cut(&mut ledger);
+            let segments = log.take_segments(&mut ledger);
             let written: usize = segments.iter().map(|segment| segment.bytes.len()).sum();
             assert!(round == 0 || written < 48 << 10, "round {round} wrote {written} bytes");
             let mut writer = BlobWriter::new(&area);

@@ -15,9 +15,9 @@ use crate::engine::core::Core;
 use crate::space::{Selection, Space};
 
 /// Chunks whose tables one step reads.
-const SURVEY_CHUNKS: usize = 16;
-/// The second pass is skipped unless it empties one block for this many that were surveyed.
-const SURVEYED_PER_GAINED: u64 = 64;
+const COUNTED_CHUNKS: usize = 16;
+/// The second pass is skipped unless it empties one block for this many that were counted.
+const COUNTED_PER_GAINED: u64 = 64;
 /// Marks a count of movable blocks that covers all blocks in use of its word.
 const COMPLETE: u8 = 0x80;
 
@@ -43,12 +43,12 @@ impl Iterator for Walk {
 }
 
 /// The number of movable blocks in each word.
-struct Survey {
+struct Occupancy {
     counts: Vec<u8>,
     blocks: u64,
 }
 
-impl Survey {
+impl Occupancy {
     fn new(blocks_total: u64) -> Self {
         Self { counts: vec![0; blocks_total.div_ceil(64) as usize], blocks: 0 }
     }
@@ -91,7 +91,7 @@ impl Survey {
 }
 
 enum Phase {
-    Surveying(Survey),
+    Counting(Occupancy),
     /// With the chunk in progress, and its next block.
     Moving(Option<(Arc<Space>, ChunkKey, u16)>),
     /// The maintenance thread writes the checkpoint that frees the old blocks before the next step.
@@ -108,7 +108,7 @@ pub(super) struct Compaction {
 impl Compaction {
     pub fn new(core: Arc<Core>) -> Self {
         let walk = Walk { spaces: super::spaces(&core).collect(), last: None };
-        let phase = Phase::Surveying(Survey::new(core.data.blocks_total));
+        let phase = Phase::Counting(Occupancy::new(core.data.blocks_total));
         Self { core, began: Instant::now(), walk, phase }
     }
 
@@ -116,13 +116,13 @@ impl Compaction {
     pub fn step(&mut self) -> Result<bool, StoreError> {
         let data = &self.core.data;
         match &mut self.phase {
-            Phase::Surveying(survey) => {
-                for _ in 0..SURVEY_CHUNKS {
+            Phase::Counting(occupancy) => {
+                for _ in 0..COUNTED_CHUNKS {
                     let Some((space, key)) = self.walk.next() else {
                         return Ok(self.begin_moving());
                     };
                     let blocks = space.movable_blocks(key)?;
-                    data.pages.ledger.with(|ledger| survey.add(&blocks, ledger.data_in_use()));
+                    data.pages.ledger.with(|ledger| occupancy.add(&blocks, ledger.data_in_use()));
                 }
             }
             Phase::Moving(current) => {
@@ -145,11 +145,13 @@ impl Compaction {
 
     /// Returns false if too few words can be emptied.
     fn begin_moving(&mut self) -> bool {
-        let Phase::Surveying(survey) = &self.phase else { unreachable!("the survey has ended") };
+        let Phase::Counting(occupancy) = &self.phase else {
+            unreachable!("the first pass has ended")
+        };
         // The other half of the free blocks stays available to writes.
-        let chosen = survey.choose(self.core.data.free_blocks() / 2 / 64);
+        let chosen = occupancy.choose(self.core.data.free_blocks() / 2 / 64);
         let gained: u64 = chosen.iter().map(|bits| u64::from(bits.count_ones()) * 64).sum();
-        if gained < (survey.blocks / SURVEYED_PER_GAINED).max(STEP_BLOCKS.into()) {
+        if gained < (occupancy.blocks / COUNTED_PER_GAINED).max(STEP_BLOCKS.into()) {
             return false;
         }
         self.core.data.alloc.lock().avoid(chosen);
@@ -173,10 +175,10 @@ mod tests {
     fn the_least_used_words_without_other_blocks_are_chosen() {
         // Word 2 also has a block that cannot be moved.
         let in_use = |word: u64| [0b111, 0b1, 0b11, 0b11, 0][word as usize];
-        let mut survey = Survey::new(5 * 64);
-        survey.add(&[0, 1, 64, 128, 192], in_use);
-        survey.add(&[2, 193], in_use);
-        let chosen = [0, 1, 2, 9].map(|words_max| survey.choose(words_max)[0]);
+        let mut occupancy = Occupancy::new(5 * 64);
+        occupancy.add(&[0, 1, 64, 128, 192], in_use);
+        occupancy.add(&[2, 193], in_use);
+        let chosen = [0, 1, 2, 9].map(|words_max| occupancy.choose(words_max)[0]);
         assert_eq!(chosen, [0, 0b10, 0b1010, 0b1011]);
     }
 }
