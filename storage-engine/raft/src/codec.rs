@@ -10,7 +10,6 @@ use thiserror::Error;
 
 use crate::types::{LeaderId, LogId, NodeId, Vote, log_id, position};
 
-pub(crate) mod comparison;
 pub(crate) mod entry;
 pub(crate) mod history;
 pub(crate) mod message;
@@ -140,7 +139,7 @@ pub(crate) fn put_position(out: &mut BytesMut, position: &LogPosition) {
     out.put_u64_le(position.index);
 }
 
-fn put_log_id(out: &mut BytesMut, id: &LogId) {
+pub(crate) fn put_log_id(out: &mut BytesMut, id: &LogId) {
     put_position(out, &position(id));
 }
 

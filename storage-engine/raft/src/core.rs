@@ -1,4 +1,12 @@
-//! State shared by the tasks and handles of one running group.
+//! State shared by the tasks and handles of one running group: the `handle` of its openraft
+//! instance, the `timing` that it runs with, and the `report` of its status. Elections, replication and
+//! the defence against reverts are built on this state, and it must not know them.
+
+mod durable;
+mod error;
+pub(crate) mod handle;
+mod report;
+mod timing;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -6,39 +14,39 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use curve_store::{Group, Install, LogPosition, LogState, Store};
+use curve_store::{Group, LogPosition, LogState, Store};
 use curve_types::{CopysetId, DeviceId};
 use futures::future::BoxFuture;
 use openraft::ServerState;
 use openraft::async_runtime::WatchReceiver;
 use openraft::type_config::alias::WatchReceiverOf;
 use parking_lot::Mutex;
-use tokio::sync::{Semaphore, mpsc, watch};
+use tokio::sync::{Semaphore, watch};
 use tokio::task::AbortHandle;
-use tokio::time::Instant;
+use tokio::time::timeout;
 
-use crate::catch_up::CatchUps;
+pub(crate) use self::durable::{checkpoint, durable};
+pub use self::error::HostError;
+pub use self::report::{GroupReport, Leadership};
+pub use self::timing::{ReadPolicy, Timing};
 use crate::codec::Reader;
-use crate::codec::history::Excerpt;
-use crate::codec::message::{Refusal, SnapshotHead, read_reply};
-use crate::deferral::Deferral;
-use crate::election::is_quorum;
-use crate::fork::{ChecksumCache, LostEntry};
-use crate::handle::Raft;
-use crate::host::children::Children;
-use crate::inbox::Delivery;
+use crate::codec::message::{Refusal, read_reply};
+use crate::core::handle::Raft;
+use crate::flow_control::catch_up::CatchUps;
+use crate::flow_control::rate_limit::RateLimiters;
+use crate::flow_control::wal_admission::WalAdmission;
+use crate::lease::quorum_ack::QuorumAcks;
+use crate::lease::vote_guard::VoteGuard;
 use crate::lease::{LeaseClock, TransferTerm};
-use crate::log::InstallGate;
-use crate::metrics::Metrics;
 use crate::peers::{Lane, Peers};
-use crate::quorum_ack::QuorumAcks;
-use crate::rate_limit::RateLimiters;
-use crate::replica::{Replica, SnapshotData};
-use crate::snapshot::{Destination, Receiver, Target};
-use crate::types::{LeaderId, LogId, Membership, NodeId, StoredMembership, Types, Vote, log_id};
-use crate::vote_guard::VoteGuard;
-use crate::wal_admission::WalAdmission;
-use crate::{GroupReport, Leadership, ReadPolicy, Timing};
+use crate::snapshot::Receiver;
+use crate::state_machine::children::Children;
+use crate::state_machine::install_gate::InstallGate;
+use crate::state_machine::replica::Replica;
+use crate::telemetry::metrics::Metrics;
+use crate::types::{
+    LeaderId, LogId, Membership, NodeId, StoredMembership, Types, Vote, is_quorum, log_id,
+};
 
 pub(crate) type RaftMetrics = openraft::RaftMetrics<Types>;
 pub(crate) type MetricsReceiver = WatchReceiverOf<Types, RaftMetrics>;
@@ -46,6 +54,10 @@ pub(crate) type MetricsReceiver = WatchReceiverOf<Types, RaftMetrics>;
 /// A member is caught up if it lags the leader by at most this many entries, about 100 ms at full
 /// load.
 pub(crate) const CAUGHT_UP_LAG: u64 = 1024;
+/// Time allowed for a voter to apply the entries that the leader had applied when it asked.
+pub(crate) const APPLY_TIMEOUT: Duration = Duration::from_secs(1);
+/// Time allowed for openraft to register a triggered snapshot.
+const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// State shared by all groups of a host.
 #[derive(Clone)]
@@ -110,7 +122,6 @@ pub(crate) struct GroupCore {
     pub acks: Arc<QuorumAcks>,
     pub catch_ups: Arc<CatchUps>,
     pub installs: Arc<InstallGate>,
-    pub inbox: mpsc::Sender<Delivery>,
     pub snapshots: Receiver,
     pub leadership: watch::Sender<Leadership>,
     /// Set if the replica is known never to have had a log. It has then forgotten no acknowledged
@@ -119,10 +130,6 @@ pub(crate) struct GroupCore {
     pub transfer_term: Arc<TransferTerm>,
     /// Voters that could not take over leadership, until they have applied their backlog.
     pub backlogged: Mutex<BTreeSet<DeviceId>>,
-    pub deferral: Deferral,
-    pub checksum_cache: ChecksumCache,
-    /// Set once a comparison has found that this replica was reverted.
-    pub lost_entry: watch::Sender<Option<LostEntry>>,
     /// Serializes the membership changes that this replica drives.
     pub changing: tokio::sync::Mutex<()>,
     pub tasks: Mutex<Vec<AbortHandle>>,
@@ -159,6 +166,17 @@ impl GroupCore {
         Ok(())
     }
 
+    /// Waits up to `APPLY_TIMEOUT` until this replica has applied the entry at `index`.
+    pub async fn await_applied(&self, index: u64) -> Result<(), Refusal> {
+        let is_applied = |m: &RaftMetrics| m.last_applied.is_some_and(|id| id.index >= index);
+        let is_decided = |m: &RaftMetrics| is_applied(m) || self.shared.is_closing();
+        let applied = timeout(APPLY_TIMEOUT, self.await_metrics(is_decided)).await;
+        if self.shared.is_closing() {
+            return Err(Refusal::Stopped);
+        }
+        applied.unwrap_or(Err(Refusal::Busy))
+    }
+
     pub fn vote(&self) -> Vote {
         self.with_metrics(|m| m.vote)
     }
@@ -175,6 +193,12 @@ impl GroupCore {
         let timeout = self.shared.timing.vote_delay.max(2 * self.shared.timing.heartbeat);
         let is_heard = self.vote_guard.last_heard().is_some_and(|at| at.elapsed() < timeout);
         leader.filter(|id| *id == self.node() || is_heard).map(|id| id.0)
+    }
+
+    /// Whether the connection to `leader` was lost and the leader has not been heard from since.
+    pub fn has_lost(&self, leader: DeviceId) -> bool {
+        let link = self.shared.peers.link(leader, Lane::Control);
+        leader != self.device() && link.has_lost_leader(self.vote_guard.last_heard())
     }
 
     /// The id of the last entry; `None` if the replica is blank.
@@ -238,7 +262,30 @@ impl GroupCore {
             let reply = connection.call(kind, self.id.0, body, Bytes::new()).await.ok()?;
             read_reply(reply.body).ok()
         };
-        tokio::time::timeout(time, exchange).await.ok()?
+        timeout(time, exchange).await.ok()?
+    }
+
+    /// Asks Raft to purge the entries up to an applied one. Returns whether there were any.
+    pub async fn request_purge(&self, upto: u64) -> bool {
+        let purged = self.group.log_state().last_purged;
+        if purged.is_some_and(|purged| purged.index >= upto) {
+            return false;
+        }
+        let purged = self.raft.call(move |raft| async move {
+            raft.trigger().snapshot().await?;
+            let noted = raft.wait(Some(SNAPSHOT_TIMEOUT));
+            let at_least =
+                |m: &RaftMetrics| m.snapshot.is_some_and(|snapshot| snapshot.index >= upto);
+            if noted.metrics(at_least, "snapshot noted").await.is_err() {
+                return Ok(());
+            }
+            raft.trigger().purge_log(upto).await
+        });
+        if let Err(error) = purged.await {
+            tracing::warn!(group = %self.id, %error, "failed to purge the Raft log");
+            return false;
+        }
+        true
     }
 
     pub fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
@@ -350,51 +397,6 @@ pub(crate) fn elapsed(
     instant: openraft::type_config::alias::InstantOf<Types>,
 ) -> std::time::Duration {
     openraft::Instant::elapsed(&instant)
-}
-
-impl Target for GroupCore {
-    fn id(&self) -> CopysetId {
-        self.id
-    }
-
-    fn begin_install(&self) -> Result<Destination, String> {
-        self.replica.begin_install().map_err(|error| curve_wire::with_causes(&error))
-    }
-
-    fn admit(&self, leader: &Vote) -> Option<Vote> {
-        let may = self.may_lead(leader.leader_id.node_id.0)
-            && self.vote_guard.admit_leader(&leader.leader_id, Instant::now());
-        may.then(|| self.vote())
-    }
-
-    async fn has_diverged(&self, head: &SnapshotHead) -> bool {
-        let history = head.history.clone().unwrap_or_default();
-        let theirs = Excerpt { history, end: head.meta.last_log_id, checksum: None };
-        self.check_excerpt(head.vote.leader_id.node_id.0, theirs).await.is_err()
-    }
-
-    async fn install(
-        &self,
-        SnapshotHead { vote, meta, history, .. }: SnapshotHead,
-        state: Bytes,
-        install: Install,
-    ) -> Result<Vote, String> {
-        let _announced = self.installs.announce();
-        let snapshot = SnapshotData::Received { state, history, install };
-        let snapshot = openraft::Snapshot { meta, snapshot };
-        let installed =
-            self.raft.call(|raft| async move { raft.install_full_snapshot(vote, snapshot).await });
-        tokio::select! {
-            biased;
-            installed = installed => {
-                installed.map(|response| response.vote).map_err(|error| error.to_string())
-            }
-            // A request that is queued just as the core exits gets no reply, and `stop` waits for it.
-            _ = self.await_metrics(|m| m.running_state.is_err()) => {
-                Err("the replica has stopped".to_owned())
-            }
-        }
-    }
 }
 
 #[cfg(test)]

@@ -1,7 +1,7 @@
 //! Election timing. One task per group tracks leadership and decides when to campaign. If the
 //! leader's connection closes, the task probes the other voters and campaigns at once if a majority
 //! has lost the leader too. If the leader is only silent, it waits for a random election timeout.
-//! In both cases it leaves the election to any reachable replica with a later log; see `deferral`.
+//! In both cases it leaves the election to any reachable replica with a later log; see `revert`.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -19,15 +19,15 @@ use tokio::time::Instant;
 
 use crate::codec::message::{self, Probe};
 use crate::core::GroupCore;
-use crate::deferral::CANDIDATE;
 use crate::peers::{LOST_AFTER, Lane};
-use crate::types::{LeaderId, Membership, NodeId, Vote, raft_vote};
-use crate::witness::{ReplicaId, notify};
+use crate::revert::{CANDIDATE, RevertGuard};
+use crate::telemetry::witness::{ReplicaId, notify};
+use crate::types::{LeaderId, Membership, NodeId, Vote, is_quorum, raft_vote};
 use crate::{Leadership, Timing};
 
 /// Delay between the campaigns of successive voters. Simultaneous candidates can split the vote,
 /// and the retry comes up to a second later. A vote takes one disk sync and one round trip.
-const TURN: Duration = Duration::from_millis(150);
+const CAMPAIGN_STAGGER: Duration = Duration::from_millis(150);
 /// Delay before probing again voters that had not yet noticed the loss.
 const RETRY: Duration = Duration::from_millis(100);
 /// A voter that does not reply within this time counts as a no.
@@ -36,7 +36,7 @@ const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Publishes leadership changes and starts elections until the group stops.
-pub(crate) async fn follow_leadership(core: Arc<GroupCore>) {
+pub(crate) async fn follow_leadership(core: Arc<GroupCore>, revert: Arc<RevertGuard>) {
     let mut server = core.raft.server_metrics();
     let mut data = core.raft.data_metrics();
     loop {
@@ -65,10 +65,11 @@ pub(crate) async fn follow_leadership(core: Arc<GroupCore>) {
                 return std::future::pending().await;
             }
             let other = leader.filter(|id| *id != core.node());
-            let lost =
-                OptionFuture::from(other.map(|_| campaign_on_disconnect(&core, vote.leader_id)));
-            let timed_out = campaign_on_timeout(&core, &vote, &members);
-            tokio::join!(lost, timed_out, campaign_when_awaited(&core, vote));
+            let lost = OptionFuture::from(
+                other.map(|_| campaign_on_disconnect(&core, &revert, vote.leader_id)),
+            );
+            let timed_out = campaign_on_timeout(&core, &revert, &vote, &members);
+            tokio::join!(lost, timed_out, campaign_when_awaited(&core, &revert, vote));
         };
         tokio::select! {
             changed = server.changed() => if changed.is_err() { return },
@@ -80,17 +81,18 @@ pub(crate) async fn follow_leadership(core: Arc<GroupCore>) {
 
 /// Campaigns when the connection to the leader is lost. The caller cancels this when leadership
 /// changes.
-async fn campaign_on_disconnect(core: &GroupCore, leader: LeaderId) {
+async fn campaign_on_disconnect(core: &GroupCore, revert: &RevertGuard, leader: LeaderId) {
     let link = core.shared.peers.link(leader.node_id.0, Lane::Control);
     // A leader that we never reached may still reach us, so only the election timeout applies until
     // the link is up.
     link.up().await;
     loop {
         link.down().await;
-        let turn = turn(&core.membership(), core.node(), Some(leader.node_id), core.id);
+        let rank = campaign_rank(&core.membership(), core.node(), Some(leader.node_id), core.id);
         // The other voters may have heard from the leader slightly later, and cannot vote until
         // their own delay expires.
-        let wait = core.vote_guard.delay_left(Instant::now()) + LOST_AFTER + TURN * turn;
+        let wait =
+            core.vote_guard.delay_left(Instant::now()) + LOST_AFTER + CAMPAIGN_STAGGER * rank;
         tokio::time::sleep(wait).await;
         while core.has_lost(leader.node_id.0) {
             // The address of a dead leader may not even refuse a connection.
@@ -98,7 +100,7 @@ async fn campaign_on_disconnect(core: &GroupCore, leader: LeaderId) {
             if core.may_campaign()
                 && core.vote_guard.may_replace(Instant::now())
                 && majority_has_lost_leader(core, leader).await
-                && core.has_latest_log(skipped).await
+                && revert.has_latest_log(skipped).await
             {
                 campaign(core, leader).await;
             }
@@ -109,7 +111,12 @@ async fn campaign_on_disconnect(core: &GroupCore, leader: LeaderId) {
 
 /// Campaigns when the election timeout expires. The caller cancels this when the vote or the leader
 /// changes. openraft runs a pre-vote first, so a partitioned replica does not disrupt the group.
-async fn campaign_on_timeout(core: &GroupCore, vote: &Vote, members: &Membership) {
+async fn campaign_on_timeout(
+    core: &GroupCore,
+    revert: &RevertGuard,
+    vote: &Vote,
+    members: &Membership,
+) {
     let Timing { election_min, election_max, .. } = core.shared.timing;
     let random = || match vote.committed {
         true => rand::rng().random_range(election_min..=election_max),
@@ -124,7 +131,8 @@ async fn campaign_on_timeout(core: &GroupCore, vote: &Vote, members: &Membership
     let alone = members.voter_ids().all(|id| id == core.node());
     let mut timeout = match vacant || alone {
         true => {
-            core.vote_guard.delay_left(since) + TURN * turn(members, core.node(), None, core.id)
+            core.vote_guard.delay_left(since)
+                + CAMPAIGN_STAGGER * campaign_rank(members, core.node(), None, core.id)
         }
         false => random(),
     };
@@ -138,7 +146,7 @@ async fn campaign_on_timeout(core: &GroupCore, vote: &Vote, members: &Membership
             tokio::time::sleep_until(compare_at).await;
             continue;
         }
-        let may_campaign = core.has_complete_log() && core.has_latest_log(None).await;
+        let may_campaign = core.has_complete_log() && revert.has_latest_log(None).await;
         tokio::time::sleep_until(silent_since + timeout).await;
         if core.vote_guard.last_heard() != heard {
             continue;
@@ -155,13 +163,14 @@ async fn campaign_on_timeout(core: &GroupCore, vote: &Vote, members: &Membership
 
 /// A leader that restarts before it is replaced often has the latest log, so the others wait for
 /// it. It needs no vote delay, because it has acknowledged no other leader.
-async fn campaign_when_awaited(core: &GroupCore, vote: Vote) {
+async fn campaign_when_awaited(core: &GroupCore, revert: &RevertGuard, vote: Vote) {
     if !vote.committed || vote.leader_id.node_id != core.node() {
         return;
     }
     while core.vote_guard.started().elapsed() < core.shared.timing.election_max {
         tokio::time::sleep(RETRY).await;
-        let is_due = core.is_awaited() && core.may_campaign() && core.has_latest_log(None).await;
+        let is_due =
+            revert.is_awaited() && core.may_campaign() && revert.has_latest_log(None).await;
         // The caller learns of a new vote only once it is durable.
         let has_voted = core.group.vote().map(raft_vote) != Some(vote);
         if has_voted || is_due && core.raft.elect(true).await.is_err() {
@@ -172,18 +181,16 @@ async fn campaign_when_awaited(core: &GroupCore, vote: Vote) {
 
 /// Number of voters that campaign before `me` when the leader is lost. The order rotates with the
 /// group id, which spreads a failed device's leaderships over the other replicas.
-fn turn(membership: &Membership, me: NodeId, leader: Option<NodeId>, group: CopysetId) -> u32 {
+fn campaign_rank(
+    membership: &Membership,
+    me: NodeId,
+    leader: Option<NodeId>,
+    group: CopysetId,
+) -> u32 {
     let others: BTreeSet<_> = membership.voter_ids().filter(|id| Some(*id) != leader).collect();
     let place = others.iter().position(|id| *id == me).unwrap_or(0);
     let count = others.len().max(1);
     ((place + group.0 as usize) % count) as u32
-}
-
-/// Whether `yes` is a majority of every voter set of the configuration.
-pub(crate) fn is_quorum(membership: &Membership, yes: &BTreeSet<NodeId>) -> bool {
-    let configs = membership.get_joint_config();
-    let majority = |config: &BTreeSet<NodeId>| config.intersection(yes).count() * 2 > config.len();
-    !configs.is_empty() && configs.iter().all(majority)
 }
 
 async fn majority_has_lost_leader(core: &GroupCore, leader: LeaderId) -> bool {
@@ -257,12 +264,13 @@ mod tests {
     #[test]
     fn the_campaign_order_rotates_with_the_group_id() {
         let membership = Membership::new_with_defaults(vec![ids(&[1, 2, 3, 4])], []);
-        let turns = |group| {
-            [1, 3, 4].map(|me| turn(&membership, me.into(), Some(2.into()), CopysetId(group)))
+        let ranks = |group| {
+            [1, 3, 4]
+                .map(|me| campaign_rank(&membership, me.into(), Some(2.into()), CopysetId(group)))
         };
-        assert_eq!(turns(3), [0, 1, 2]);
-        assert_eq!(turns(4), [1, 2, 0]);
-        assert_eq!(turns(5), [2, 0, 1]);
+        assert_eq!(ranks(3), [0, 1, 2]);
+        assert_eq!(ranks(4), [1, 2, 0]);
+        assert_eq!(ranks(5), [2, 0, 1]);
     }
 
     #[test]

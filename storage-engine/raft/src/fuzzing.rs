@@ -4,14 +4,13 @@
 use bytes::Bytes;
 use curve_types::BlockSums;
 
-use crate::codec::comparison::{CompareLog, LogSummary};
-use crate::codec::history::{Excerpt, HistoryRequest};
 use crate::codec::message::{
     PartHead, Probe, SnapshotHead, decode_append, decode_append_reply, decode_transfer,
     decode_vote, decode_vote_reply, encode_append, encode_append_reply, encode_transfer,
     encode_vote, encode_vote_reply, read_reply,
 };
 use crate::codec::{Malformed, Reader};
+use crate::revert::messages::{CompareLog, Excerpt, HistoryRequest, LogSummary};
 use crate::types::AppendRequest;
 
 /// Decodes `body` as the message type that `kind` selects.

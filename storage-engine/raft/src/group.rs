@@ -20,10 +20,10 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use crate::ReadPolicy;
-use crate::core::{GroupCore, boxed};
+use crate::core::{GroupCore, Leadership, boxed};
 use crate::peers::DialError;
+use crate::telemetry::witness::notify;
 use crate::types::{NodeId, Proposal, Types};
-use crate::witness::notify;
 
 pub(crate) mod change;
 mod transfer;
@@ -38,15 +38,6 @@ const PERMIT_MAX: Duration = Duration::from_millis(500);
 /// Maximum size of a host's in-flight proposals; further proposals wait.
 pub(crate) const PROPOSALS_KIB_MAX: usize = 64 << 10;
 const NO_QUORUM: ProposeError = ProposeError::Busy { reason: "the leader cannot reach a quorum" };
-
-/// This replica's view of the group's leadership.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct Leadership {
-    pub term: u64,
-    pub leader: Option<DeviceId>,
-    /// This replica is the leader and has applied the first entry of its term.
-    pub is_leader: bool,
-}
 
 /// Why a proposal failed.
 #[derive(Clone, PartialEq, Eq, Debug, Error)]

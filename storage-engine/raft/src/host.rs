@@ -1,11 +1,14 @@
 //! The host: starts and stops groups, routes frames to them, reports on them.
+//!
+//! `maintenance` runs its background work, which includes `catch_up` and starting the `children` of
+//! splits. `corruption` and `recover` stop a replica, change its log, and start it again.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use curve_store::{Done, RecoveredGroup, Store, StoreError};
+use curve_store::RecoveredGroup;
 use curve_types::{CopysetId, DeviceId};
 use curve_wire::auth::{Credentials, Principal};
 use curve_wire::feature_level::Feature;
@@ -15,46 +18,45 @@ use futures::future::{BoxFuture, join_all};
 use openraft::errors::{Fatal, InitializeError, RaftError};
 use parking_lot::{Mutex, RwLock};
 use prometheus_client::registry::Registry;
-use thiserror::Error;
-use tokio::sync::{Notify, Semaphore, mpsc, oneshot, watch};
+use tokio::sync::{Notify, Semaphore, watch};
 use tokio::task::AbortHandle;
 use tokio::time::{Instant, timeout};
 
-use crate::blocking::block_in_place;
-use crate::catch_up::CatchUps;
+use crate::codec::entry::has_history;
 use crate::codec::message::Refusal;
-use crate::core::{GroupCore, Shared, boxed};
-use crate::deferral::Deferral;
+use crate::core::handle::{OpenRaft, Raft};
+use crate::core::{GroupCore, HostError, Shared, boxed, checkpoint, durable};
 use crate::election::follow_leadership;
-use crate::fork::ChecksumCache;
+use crate::flow_control::catch_up::CatchUps;
+use crate::flow_control::rate_limit::RateLimiters;
+use crate::flow_control::wal_admission::WalAdmission;
 use crate::group::PROPOSALS_KIB_MAX;
-use crate::handle::{OpenRaft, Raft};
-use crate::host::children::Children;
-use crate::inbox::{INBOX_MAX, serve_appends};
 use crate::lease::LeaseClock;
-use crate::log::{InstallGate, LogStore};
-use crate::metrics::Metrics;
-use crate::network::NetworkFactory;
-use crate::nonce::Nonces;
+use crate::lease::quorum_ack::QuorumAcks;
+use crate::lease::vote_guard::VoteGuard;
 use crate::peers::Peers;
-use crate::quorum_ack::QuorumAcks;
-use crate::rate_limit::RateLimiters;
-use crate::reconnect_gate::{ReconnectGate, compare_after_reconnects};
-use crate::replica::{Machine, Replica};
+use crate::replication::inbox::Inbox;
+use crate::replication::log::LogStore;
+use crate::replication::network::NetworkFactory;
+use crate::revert::{Nonces, ReconnectGate, RevertGuard, compare_after_reconnects};
+use crate::runtime::blocking::block_in_place;
 use crate::snapshot::{Receiver, Sender, refuse};
+use crate::state_machine::children::Children;
+use crate::state_machine::install_gate::InstallGate;
+use crate::state_machine::replica::{Machine, Replica};
+use crate::telemetry::metrics::Metrics;
+use crate::telemetry::witness::{ReplicaId, notify};
 use crate::types::{NodeId, Types};
-use crate::vote_guard::VoteGuard;
-use crate::wal_admission::WalAdmission;
-use crate::witness::{ReplicaId, notify};
 use crate::{Factory, GroupHandle, GroupReport, HostOptions, Leadership, Timing};
 
 /// How long a start waits for groups to publish their state. It must not hang on a full WAL.
 const START_WAIT: Duration = Duration::from_secs(5);
 
-pub(crate) mod children;
+mod catch_up;
+mod children;
 mod corruption;
 mod maintenance;
-mod open;
+pub(crate) mod options;
 mod recover;
 
 /// Maximum entries per append; a byte limit also applies.
@@ -62,31 +64,17 @@ const APPEND_ENTRIES_MAX: u64 = 256;
 /// Time allowed for leadership transfers when the host shuts down.
 const SHUTDOWN_TRANSFER_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Why a group could not be started, created or dropped.
-#[derive(Debug, Error)]
-pub enum HostError {
-    #[error("copyset {0} already exists on this device")]
-    Exists(CopysetId),
-    #[error("copyset {0} does not exist on this device")]
-    NoGroup(CopysetId),
-    #[error("copyset {0} already has another log and cannot be initialized")]
-    Initialized(CopysetId),
-    #[error("this device is not among the voters of copyset {0}")]
-    NotAVoter(CopysetId),
-    #[error("cannot recover copyset {0}: its membership has changed or this replica has no log")]
-    Outdated(CopysetId),
-    #[error("open the state machine of copyset {id}")]
-    StateMachine { id: CopysetId, source: std::io::Error },
-    #[error("start Raft for copyset {id}: {reason}")]
-    Raft { id: CopysetId, reason: String },
-    #[error("access the metadata records")]
-    Records(#[source] std::io::Error),
-    #[error("access the store")]
-    Store(#[from] StoreError),
-    #[error("invalid Raft timing: {0}")]
-    Timing(String),
-    #[error("the host is shutting down")]
-    ShuttingDown,
+/// The parts of a started replica.
+struct Running {
+    core: Arc<GroupCore>,
+    revert: Arc<RevertGuard>,
+    inbox: Arc<Inbox>,
+}
+
+impl Running {
+    fn handle(&self) -> GroupHandle {
+        GroupHandle { core: self.core.clone() }
+    }
 }
 
 struct Host {
@@ -97,7 +85,7 @@ struct Host {
     /// Signals that a snapshot transfer has begun or ended.
     catch_up_changed: Arc<Notify>,
     started: Instant,
-    groups: RwLock<BTreeMap<CopysetId, Arc<GroupCore>>>,
+    groups: RwLock<BTreeMap<CopysetId, Arc<Running>>>,
     /// Serializes the creation, initialization and removal of groups.
     changing: tokio::sync::Mutex<()>,
     tasks: Mutex<Vec<AbortHandle>>,
@@ -115,7 +103,7 @@ pub struct WeakHost(Weak<Host>);
 
 impl WeakHost {
     pub fn group(&self, id: CopysetId) -> Option<GroupHandle> {
-        self.0.upgrade()?.active(id).map(|core| GroupHandle { core })
+        self.0.upgrade()?.active(id).map(|running| running.handle())
     }
 }
 
@@ -201,11 +189,11 @@ impl RaftHost {
             tasks: Mutex::default(),
         });
         for replica in host.open_recovered(options.recovered).await? {
-            let core = boxed(host.start_replica(replica, host.started)).await?;
-            host.insert(core);
+            let running = boxed(host.start_replica(replica, host.started)).await?;
+            host.insert(running);
         }
         maintenance::start(&host);
-        let groups = Vec::from_iter(host.groups.read().values().cloned());
+        let groups = host.all();
         let started = async {
             join_all(groups.iter().map(|core| core.wait_until_started())).await;
             // The replay may have repeated a split. A replica that is not reported counts as dropped.
@@ -233,7 +221,7 @@ impl RaftHost {
         if self.host.get(id).is_some() {
             return Err(HostError::Exists(id));
         }
-        Ok(GroupHandle { core: self.host.create(id).await? })
+        Ok(self.host.create(id).await?.handle())
     }
 
     /// Bootstraps a new group of `voters`. Must be called on each voter with the same set, and only
@@ -248,11 +236,11 @@ impl RaftHost {
         if !voters.contains(&self.host.shared.device) {
             return Err(HostError::NotAVoter(id));
         }
-        let core = match self.host.get(id) {
-            Some(core) => core,
+        let running = match self.host.get(id) {
+            Some(running) => running,
             None => self.host.create(id).await?,
         };
-        let handle = GroupHandle { core: core.clone() };
+        let (core, handle) = (&running.core, running.handle());
         let ids: BTreeSet<NodeId> = voters.into_iter().map(NodeId).collect();
         let first = ids.clone();
         match core.raft.call(|raft| async move { raft.initialize(first).await }).await {
@@ -273,7 +261,7 @@ impl RaftHost {
     /// False if that replica does not reply. If it has another history, `failure` resolves too.
     pub async fn is_expendable(&self, id: CopysetId, leader: DeviceId) -> bool {
         match self.host.get(id) {
-            Some(core) => boxed(core.is_expendable(leader)).await,
+            Some(running) => boxed(running.revert.is_expendable(leader)).await,
             None => true,
         }
     }
@@ -282,17 +270,17 @@ impl RaftHost {
     /// configuration.
     pub async fn drop_group(&self, id: CopysetId) -> Result<(), HostError> {
         let _one_at_a_time = self.host.changing.lock().await;
-        let core = {
+        let running = {
             let mut groups = self.host.groups.write();
             groups.remove(&id).ok_or(HostError::NoGroup(id))?
         };
         self.host.shared.metrics.groups.dec();
-        core.stop().await;
+        running.core.stop().await;
         self.host.remove_from_store(id).await
     }
 
     pub fn group(&self, id: CopysetId) -> Option<GroupHandle> {
-        self.host.active(id).map(|core| GroupHandle { core })
+        self.host.active(id).map(|running| running.handle())
     }
 
     pub fn downgrade(&self) -> WeakHost {
@@ -314,7 +302,7 @@ impl RaftHost {
             return refuse(replier, Refusal::Unauthorized);
         };
         match self.host.active(CopysetId(request.frame.header.group)) {
-            Some(core) => core.on_frame(device, request.frame, replier),
+            Some(running) => running.inbox.on_frame(device, request.frame, replier),
             None => refuse(replier, Refusal::NoGroup),
         }
     }
@@ -390,6 +378,11 @@ impl RaftHost {
         self.host.shared.peers.close();
     }
 
+    #[cfg(test)]
+    pub(crate) fn revert_guard(&self, id: CopysetId) -> Option<Arc<RevertGuard>> {
+        self.host.get(id).map(|running| running.revert.clone())
+    }
+
     /// Simulates a crash: stops without transferring leadership.
     #[cfg(test)]
     pub(crate) async fn kill(&self) {
@@ -399,25 +392,25 @@ impl RaftHost {
 }
 
 impl Host {
-    fn get(&self, id: CopysetId) -> Option<Arc<GroupCore>> {
+    fn get(&self, id: CopysetId) -> Option<Arc<Running>> {
         self.groups.read().get(&id).cloned()
     }
 
     /// Like `get`, but `None` for a suspended group.
-    fn active(&self, id: CopysetId) -> Option<Arc<GroupCore>> {
+    fn active(&self, id: CopysetId) -> Option<Arc<Running>> {
         self.get(id).filter(|_| !self.shared.is_suspended(id))
     }
 
     fn all(&self) -> Vec<Arc<GroupCore>> {
-        self.groups.read().values().cloned().collect()
+        self.groups.read().values().map(|running| running.core.clone()).collect()
     }
 
-    fn insert(&self, core: Arc<GroupCore>) {
+    fn insert(&self, running: Arc<Running>) {
         self.shared.metrics.groups.inc();
-        self.groups.write().insert(core.id, core);
+        self.groups.write().insert(running.core.id, running);
     }
 
-    async fn create(self: &Arc<Self>, id: CopysetId) -> Result<Arc<GroupCore>, HostError> {
+    async fn create(self: &Arc<Self>, id: CopysetId) -> Result<Arc<Running>, HostError> {
         if self.shared.is_closing() {
             return Err(HostError::ShuttingDown);
         }
@@ -437,9 +430,9 @@ impl Host {
             applied: None,
             state: bytes::Bytes::new(),
         };
-        let core = self.start_group(recovered).await?;
-        self.insert(core.clone());
-        Ok(core)
+        let running = self.start_group(recovered).await?;
+        self.insert(running.clone());
+        Ok(running)
     }
 
     /// Removes a stopped replica from the store.
@@ -448,10 +441,51 @@ impl Host {
         durable(|done| self.shared.store.remove_group(id, done)).await
     }
 
-    fn start_group(
+    fn open_replica(&self, found: RecoveredGroup) -> Result<Arc<Replica>, HostError> {
+        let RecoveredGroup { group, applied, state, .. } = found;
+        let id = group.id();
+        if has_history(&state) {
+            // The level has been reached, and the MDS that would say so may be down.
+            self.shared.store.allow_level_2_records();
+        }
+        let make = |group: &_, state| (self.factory)(id, group, state);
+        Replica::new(group, applied, state, self.shared.children.clone(), make)
+            .map_err(|source| HostError::StateMachine { id, source })
+    }
+
+    /// Opens the replicas that the store has recovered, and frees WAL space if it is short. Raft
+    /// needs that space for its votes. A crash loop in which no checkpoint completes also ends here,
+    /// before it writes any.
+    async fn open_recovered(
         &self,
-        found: RecoveredGroup,
-    ) -> BoxFuture<'_, Result<Arc<GroupCore>, HostError>> {
+        recovered: Vec<RecoveredGroup>,
+    ) -> Result<Vec<Arc<Replica>>, HostError> {
+        let store = &self.shared.store;
+        let mut replicas = Vec::with_capacity(recovered.len());
+        let has_long_backlog = store.has_long_backlog();
+        if has_long_backlog {
+            tracing::info!("applying a long backlog of committed entries before Raft starts");
+        }
+        for found in recovered {
+            let replica = self.open_replica(found)?;
+            let replay = || {
+                replica.resume_purge()?;
+                if has_long_backlog { replica.replay_committed() } else { Ok(()) }
+            };
+            if let Err(source) = block_in_place(replay) {
+                // If the cause was a corrupt log entry, remove it so that the next start succeeds.
+                corruption::repair_log(store, replica.group(), replica.applied(), true).await?;
+                return Err(HostError::StateMachine { id: replica.group().id(), source });
+            }
+            replicas.push(replica);
+        }
+        if self.shared.wal_admission.is_urgent() {
+            checkpoint(store).await?;
+        }
+        Ok(replicas)
+    }
+
+    fn start_group(&self, found: RecoveredGroup) -> BoxFuture<'_, Result<Arc<Running>, HostError>> {
         boxed(async move { self.start_replica(self.open_replica(found)?, self.started).await })
     }
 
@@ -460,7 +494,7 @@ impl Host {
         &self,
         replica: Arc<Replica>,
         silent_since: Instant,
-    ) -> Result<Arc<GroupCore>, HostError> {
+    ) -> Result<Arc<Running>, HostError> {
         let (group, applied) = (replica.group().clone(), replica.applied());
         let (id, vote) = (group.id(), group.vote());
         let shared = self.shared.clone();
@@ -489,7 +523,6 @@ impl Host {
         notify(|witness| {
             witness.started(replica_id, vote, group.lost_tail().or(group.log_state().last))
         });
-        let (inbox, deliveries) = mpsc::channel(INBOX_MAX);
         let vote_guard = VoteGuard::new(shared.timing.vote_delay, silent_since);
         let core = Arc::new(GroupCore {
             id,
@@ -502,22 +535,19 @@ impl Host {
             acks,
             catch_ups,
             installs,
-            inbox,
             snapshots: Receiver::default(),
             leadership: watch::Sender::new(Leadership::default()),
             may_vote_blank: AtomicBool::new(false),
             transfer_term: network.transfer_term,
             backlogged: Mutex::default(),
-            deferral: Deferral::default(),
-            checksum_cache: ChecksumCache::default(),
-            lost_entry: watch::Sender::default(),
             changing: tokio::sync::Mutex::default(),
             tasks: Mutex::default(),
         });
-        core.spawn(serve_appends(core.clone(), deliveries));
-        core.spawn(compare_after_reconnects(core.clone(), gate, nonces));
-        core.spawn(supervise(core.clone()));
-        Ok(core)
+        let revert = RevertGuard::new(core.clone(), gate, nonces);
+        let inbox = Inbox::start(core.clone(), revert.clone());
+        core.spawn(compare_after_reconnects(revert.clone()));
+        core.spawn(supervise(core.clone(), revert.clone()));
+        Ok(Arc::new(Running { core, revert, inbox }))
     }
 
     async fn start_raft(
@@ -536,33 +566,14 @@ impl Host {
     }
 }
 
-/// Starts a store operation and waits until it is durable.
-pub(crate) async fn durable<T>(
-    start: impl FnOnce(Done) -> Result<T, StoreError>,
-) -> Result<T, HostError> {
-    let (done, durable) = oneshot::channel();
-    let started = block_in_place(|| start(Box::new(|result| drop(done.send(result)))))?;
-    durable.await.map_err(|_| HostError::ShuttingDown)??;
-    Ok(started)
-}
-
-/// Waits for a checkpoint that covers all entries applied so far.
-pub(crate) async fn checkpoint(store: &Store) -> Result<(), HostError> {
-    durable(|done| {
-        store.checkpoint(done);
-        Ok(())
-    })
-    .await
-}
-
 /// Runs a group's election task until Raft stops. `GroupCore::stop` aborts this task before it
 /// stops Raft, so a stop seen here is a failure.
-async fn supervise(core: Arc<GroupCore>) {
+async fn supervise(core: Arc<GroupCore>, revert: Arc<RevertGuard>) {
     core.shared.until_resumed(core.id).await;
     tokio::select! {
         biased;
-        lost = core.until_reverted() => return core.stop_reverted(lost).await,
-        () = follow_leadership(core.clone()) => {}
+        lost = revert.until_reverted() => return revert.stop_reverted(lost).await,
+        () = follow_leadership(core.clone(), revert.clone()) => {}
     }
     let why = core.with_metrics(|m| m.running_state.clone()).err().unwrap_or(Fatal::Panicked);
     if matches!(why, Fatal::StorageError(_)) {

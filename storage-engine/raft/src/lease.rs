@@ -1,8 +1,13 @@
-//! Ends read leases early: at a leadership transfer, and if the monotonic clock may have stopped.
+//! Leader leases, under which a leader serves reads without asking a quorum. `quorum_ack` tells the
+//! leader when its lease began, and `vote_guard` keeps followers from electing another during it.
 //!
+//! This file ends leases early: at a leadership transfer, and if the monotonic clock may have stopped.
 //! CLOCK_MONOTONIC stops during suspend and CLOCK_BOOTTIME does not. If their difference grows, the
 //! machine was suspended and every earlier lease is invalid. Drift between running clocks is
 //! covered by `Timing::vote_delay`, which tolerates 5%.
+
+pub(crate) mod quorum_ack;
+pub(crate) mod vote_guard;
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};

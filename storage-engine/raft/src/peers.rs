@@ -17,8 +17,7 @@ use tokio::sync::{Notify, watch};
 use tokio::task::AbortHandle;
 use tokio::time::Instant;
 
-use crate::Resolve;
-use crate::metrics::{Label, Metrics};
+use crate::telemetry::metrics::{Label, Metrics};
 
 const DIAL_TIMEOUT: Duration = Duration::from_secs(1);
 /// When encryption is enabled, all connections of a busy server are dialled at once.
@@ -31,6 +30,12 @@ const LIFETIME_MIN: Duration = Duration::from_secs(1);
 /// A peer is presumed dead once its control connection has been down this long; reconnecting to a
 /// live peer takes far less.
 pub(crate) const LOST_AFTER: Duration = Duration::from_millis(50);
+
+/// Resolves device addresses. Called on every dial, because addresses change and are never stored.
+pub trait Resolve: Send + Sync + 'static {
+    /// `host:port` of the device's data plane, if known.
+    fn address(&self, device: DeviceId) -> Option<String>;
+}
 
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub(crate) enum Lane {

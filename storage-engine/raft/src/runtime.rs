@@ -1,4 +1,7 @@
-//! openraft's async runtime: tokio, except that sub-millisecond deadlines do not sleep.
+//! openraft's async runtime: tokio, except that sub-millisecond deadlines do not sleep. `blocking`
+//! keeps disk IO off its worker threads.
+
+pub(crate) mod blocking;
 
 use std::time::Duration;
 

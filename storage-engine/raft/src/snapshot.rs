@@ -13,7 +13,6 @@ use std::time::Duration;
 use bytes::Bytes;
 use curve_wire::rpc::Replier;
 
-pub(crate) use self::incoming::Destination;
 pub(crate) use self::receive::{Receiver, Target};
 pub(crate) use self::send::Sender;
 use crate::codec::message::Refusal;

@@ -1,5 +1,9 @@
-//! openraft's type configuration, and conversions to and from the store's types.
+//! openraft's type configuration, and conversions to and from the store's types. `history`
+//! summarizes the log that a replica has applied.
 
+pub(crate) mod history;
+
+use std::collections::BTreeSet;
 use std::fmt;
 
 use bytes::Bytes;
@@ -7,7 +11,7 @@ use curve_store::LogPosition;
 use curve_types::{DeviceId, Payload};
 use openraft::entry::{RaftEntry, RaftPayload};
 
-use crate::nonce::Nonce;
+use self::history::Nonce;
 
 /// A device as Raft's node id.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
@@ -125,6 +129,13 @@ pub(crate) fn stored_vote(vote: &Vote) -> curve_store::Vote {
 pub(crate) fn raft_vote(vote: curve_store::Vote) -> Vote {
     let node_id = NodeId(vote.node.unwrap_or_default());
     Vote { leader_id: LeaderId { term: vote.term, node_id }, committed: vote.committed }
+}
+
+/// Whether `yes` is a majority of every voter set of the configuration.
+pub(crate) fn is_quorum(membership: &Membership, yes: &BTreeSet<NodeId>) -> bool {
+    let configs = membership.get_joint_config();
+    let majority = |config: &BTreeSet<NodeId>| config.intersection(yes).count() * 2 > config.len();
+    !configs.is_empty() && configs.iter().all(majority)
 }
 
 /// Index that follows the last entry.

@@ -8,8 +8,7 @@ use openraft::EntryPayload;
 
 use super::history::{put_history, read_history, read_terms};
 use super::{Malformed, Reader, put_optional_log_id};
-use crate::history::History;
-use crate::nonce::Nonce;
+use crate::types::history::{History, Nonce};
 use crate::types::{Entry, Membership, NodeId, Proposal, StoredMembership, log_id, position};
 
 const KIND_BLANK: u8 = 0;
@@ -167,8 +166,8 @@ pub(crate) fn has_history(blob: &[u8]) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::history::Era;
     use crate::types::LogId;
+    use crate::types::history::Era;
 
     fn ids(numbers: &[u64]) -> BTreeSet<NodeId> {
         numbers.iter().map(|n| NodeId::from(*n)).collect()
@@ -207,8 +206,8 @@ mod tests {
         let stored = to_log(Entry { nonce, ..entry(EntryPayload::Normal(proposal)) });
         assert_eq!((stored.kind, &stored.header[..]), (0x81, &b"\x01\x02\x03\x04h"[..]));
         assert_eq!(&stored.payload[..], b"pp");
-        let cut = LogEntry { header: stored.header.slice(..3), ..stored };
-        assert_eq!(from_log(cut), Err(Malformed::Short("nonce")));
+        let truncated = LogEntry { header: stored.header.slice(..3), ..stored };
+        assert_eq!(from_log(truncated), Err(Malformed::Short("nonce")));
     }
 
     #[test]
@@ -216,8 +215,8 @@ mod tests {
         let membership = Membership::new_with_defaults(vec![ids(&[1, 2, 3])], ids(&[5]));
         let whole = to_log(entry(EntryPayload::Membership(membership)));
         for len in 0..whole.header.len() {
-            let cut = LogEntry { header: whole.header.slice(..len), ..whole.clone() };
-            assert!(from_log(cut).is_err(), "{len} bytes");
+            let truncated = LogEntry { header: whole.header.slice(..len), ..whole.clone() };
+            assert!(from_log(truncated).is_err(), "{len} bytes");
         }
     }
 

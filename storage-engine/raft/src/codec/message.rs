@@ -8,7 +8,7 @@ use curve_types::{BlockSums, DeviceId, Payload};
 use super::entry::{from_log, put_stored_membership, read_stored_membership, to_log};
 use super::history::{put_history, read_history};
 use super::{Malformed, Reader, put_optional_log_id, put_position, put_vote};
-use crate::history::History;
+use crate::types::history::History;
 use crate::types::{
     AppendRequest, AppendResponse, LeaderId, LogId, SnapshotMeta, TransferRequest, Vote,
     VoteRequest, VoteResponse, log_id, next_index,
@@ -21,9 +21,9 @@ pub(crate) const TRANSFER: u16 = 0x0104;
 pub(crate) const PROBE: u16 = 0x0105;
 /// Answered once the replica has applied the log up to an index, or refused as `Busy`.
 pub(crate) const AWAIT_APPLIED: u16 = 0x0106;
-/// See `codec::comparison`. Versions before 0.3.0 refuse it as `Malformed`.
+/// See `revert::messages`. Versions before 0.3.0 refuse it as `Malformed`.
 pub(crate) const COMPARE_LOG: u16 = 0x0107;
-/// See `codec::history`. Versions before 0.3.0 refuse it as `Malformed`.
+/// See `revert::messages`. Versions before 0.3.0 refuse it as `Malformed`.
 pub(crate) const HISTORY: u16 = 0x0108;
 pub(crate) const SNAPSHOT_BEGIN: u16 = 0x0110;
 pub(crate) const SNAPSHOT_PART: u16 = 0x0111;
@@ -89,7 +89,7 @@ pub(crate) fn read_reply(body: Bytes) -> Result<Result<Reader, Refusal>, Malform
     }
 }
 
-pub(super) fn reply() -> BytesMut {
+pub(crate) fn reply() -> BytesMut {
     let mut out = BytesMut::with_capacity(64);
     out.put_u8(0);
     out

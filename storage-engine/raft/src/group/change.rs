@@ -11,8 +11,8 @@ use openraft::raft::ChangeMembershipRequest;
 use openraft::{ChangeMembers, EmptyNode, Precondition, ServerState};
 
 use super::ChangeError;
+use crate::core::checkpoint;
 use crate::core::{GroupCore, RaftMetrics, is_caught_up};
-use crate::host::checkpoint;
 use crate::types::{NodeId, Types};
 
 type Ids = BTreeSet<NodeId>;
@@ -134,8 +134,8 @@ pub(super) async fn change(
     execute(core, expected, request).await
 }
 
-/// A new learner may once have been the only voter. If it replayed that configuration, it would
-/// elect itself, so it must start from a snapshot instead.
+/// A new learner may once have been the only voter, as when a local volume moves back to a former
+/// device. If it replayed that configuration, it would elect itself, so it must start from a snapshot.
 async fn purge_configurations(core: &GroupCore, upto: u64) -> Result<(), ChangeError> {
     if planted::has(Bug::KeepOldConfigurations) {
         return Ok(());

@@ -15,14 +15,12 @@ use tokio::time::timeout;
 
 use super::{GroupHandle, TransferError};
 use crate::codec::message::{self, Refusal};
-use crate::core::{GroupCore, RaftMetrics, is_caught_up, leads};
-use crate::handle::OpenRaft;
+use crate::core::handle::OpenRaft;
+use crate::core::{APPLY_TIMEOUT, RaftMetrics, is_caught_up, leads};
 use crate::peers::{LOST_AFTER, Lane};
+use crate::telemetry::witness::{ReplicaId, notify};
 use crate::types::NodeId;
-use crate::witness::{ReplicaId, notify};
 
-/// Time allowed for a voter to apply the entries that the leader had applied when it asked.
-const APPLY_TIMEOUT: Duration = Duration::from_secs(1);
 /// Time allowed for a leadership transfer; a caught-up voter needs one disk sync and one round
 /// trip.
 const TAKEOVER_TIMEOUT: Duration = Duration::from_secs(1);
@@ -176,18 +174,5 @@ impl GroupHandle {
             }
         }
         TransferError::Stopped
-    }
-}
-
-impl GroupCore {
-    /// Waits up to `APPLY_TIMEOUT` until this replica has applied the entry at `index`.
-    pub async fn await_applied(&self, index: u64) -> Result<(), Refusal> {
-        let is_applied = |m: &RaftMetrics| m.last_applied.is_some_and(|id| id.index >= index);
-        let is_decided = |m: &RaftMetrics| is_applied(m) || self.shared.is_closing();
-        let applied = timeout(APPLY_TIMEOUT, self.await_metrics(is_decided)).await;
-        if self.shared.is_closing() {
-            return Err(Refusal::Stopped);
-        }
-        applied.unwrap_or(Err(Refusal::Busy))
     }
 }

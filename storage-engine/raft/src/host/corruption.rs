@@ -9,10 +9,10 @@ use openraft::errors::Fatal;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout};
 
-use super::{Host, START_WAIT, checkpoint, durable};
+use super::{Host, Running, START_WAIT};
 use crate::HostError;
-use crate::blocking::in_thread;
-use crate::core::{GroupCore, boxed};
+use crate::core::{GroupCore, boxed, checkpoint, durable};
+use crate::runtime::blocking::in_thread;
 
 /// Repairs the logs in which the store has found an entry that it cannot relocate. Raft may not read
 /// that entry for as long as the group has no quorum, and the WAL would fill up meanwhile.
@@ -38,7 +38,7 @@ impl Host {
         checkpoint(&self.shared.store).await?;
         let _one_at_a_time = self.changing.lock().await;
         match self.get(id).filter(|_| !self.shared.is_closing()) {
-            Some(core) => self.restart_if_corrupt(&core).await,
+            Some(running) => self.restart_if_corrupt(&running).await,
             None => Ok(()),
         }
     }
@@ -46,7 +46,8 @@ impl Host {
     /// Stops the replica, repairs its log and starts it again, if it has an entry that it cannot
     /// apply. A corrupt payload that the state machine does not read costs only its blocks, and is no
     /// reason to truncate later entries. The caller holds `changing`.
-    pub(super) async fn restart_if_corrupt(&self, core: &GroupCore) -> Result<(), HostError> {
+    pub(super) async fn restart_if_corrupt(&self, running: &Running) -> Result<(), HostError> {
+        let core = &running.core;
         let (group, with_payloads) = (core.group.clone(), core.replica.reads_payloads());
         let damaged = in_thread(move || group.find_damage(with_payloads)).await?;
         // A snapshot must not change the state beside the new replica, and replaces the log anyway.
@@ -54,21 +55,20 @@ impl Host {
             return Ok(());
         }
         core.stop().await;
-        let restarted = self.restart_repaired(core, with_payloads).await;
+        let restarted = self.restart_repaired(running, with_payloads).await;
         // The group is stopped, and only a process restart can start it again.
         restarted.inspect_err(|error| self.shared.fail(core.id, with_causes(error)))
     }
 
     async fn restart_repaired(
         &self,
-        stopped: &GroupCore,
+        Running { core: stopped, revert, .. }: &Running,
         with_payloads: bool,
     ) -> Result<(), HostError> {
-        let GroupCore { id, group, replica, .. } = stopped;
+        let GroupCore { id, group, replica, .. } = &**stopped;
         // The stop may have aborted the task that was about to report a revert or a failure.
-        let lost = *stopped.lost_entry.borrow();
-        if let Some(lost) = lost {
-            stopped.stop_reverted(lost).await;
+        if let Some(lost) = revert.lost_entry() {
+            revert.stop_reverted(lost).await;
             return Ok(());
         }
         repair_log(&self.shared.store, group, replica.applied(), with_payloads).await?;
@@ -82,7 +82,7 @@ impl Host {
         // The new replica must wait out any lease that the stopped one has granted.
         let started = boxed(self.start_replica(replica.successor(), Instant::now())).await?;
         self.groups.write().insert(*id, started.clone());
-        let _ = timeout(START_WAIT, started.wait_until_started()).await;
+        let _ = timeout(START_WAIT, started.core.wait_until_started()).await;
         Ok(())
     }
 }

@@ -13,9 +13,9 @@ use tokio::sync::{Notify, mpsc};
 use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 
 use super::Host;
+use super::catch_up::{plan_holds, throttle_writers};
 use super::children::start_children;
 use super::corruption::repair_reported_logs;
-use crate::catch_up::{plan_holds, throttle_writers};
 use crate::core::GroupCore;
 use crate::group::change::finish_joint_change;
 use crate::peers::Lane;

@@ -8,9 +8,9 @@ use curve_types::CopysetId;
 use openraft::EntryPayload;
 use tokio::time::timeout;
 
-use super::{Host, HostError, RaftHost, START_WAIT, durable};
+use super::{Host, HostError, RaftHost, START_WAIT};
 use crate::codec::entry::to_log;
-use crate::core::GroupCore;
+use crate::core::{GroupCore, durable};
 use crate::types::{Entry, LeaderId, Membership, Vote, recovery_log_id, stored_vote};
 
 impl RaftHost {
@@ -22,10 +22,10 @@ impl RaftHost {
     /// could elect a leader among themselves. Not cancellation-safe.
     pub async fn force_recover(&self, id: CopysetId, expected: u64) -> Result<(), HostError> {
         let _one_at_a_time = self.host.changing.lock().await;
-        let core = self.host.active(id).ok_or(HostError::NoGroup(id))?;
+        let running = self.host.active(id).ok_or(HostError::NoGroup(id))?;
         // A later truncation would drop the new configuration too.
-        self.host.restart_if_corrupt(&core).await?;
-        let core = self.host.active(id).ok_or(HostError::NoGroup(id))?;
+        self.host.restart_if_corrupt(&running).await?;
+        let core = self.host.active(id).ok_or(HostError::NoGroup(id))?.core.clone();
         if core.is_blank() || core.report().newest_config != Some(expected) {
             let me = BTreeSet::from([core.node()]);
             let is_done = core.membership().get_joint_config() == &vec![me];
@@ -76,7 +76,7 @@ impl Host {
         let started = self.start_group(found).await?;
         tracing::warn!(group = %core.id, ?last, "force-recovered as the only member");
         self.groups.write().insert(core.id, started.clone());
-        let _ = timeout(START_WAIT, started.wait_until_started()).await;
+        let _ = timeout(START_WAIT, started.core.wait_until_started()).await;
         Ok(())
     }
 }

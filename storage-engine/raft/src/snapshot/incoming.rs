@@ -5,22 +5,14 @@ use std::io;
 use std::time::Duration;
 
 use bytes::Bytes;
-use curve_store::Install;
 use tokio::time::Instant;
 
-use crate::SnapshotSink;
 use crate::codec::message::{self, Content, PartHead, SnapshotHead};
+use crate::state_machine::replica::Destination;
 
-/// An interrupted transfer keeps its disk space for this long.
+/// After a broken connection or a leader change, a transfer can resume for this long, unless the
+/// receiver restarts. The received parts keep their disk space meanwhile, and are freed afterwards.
 const RESUMABLE_FOR: Duration = Duration::from_secs(3600);
-
-/// Where a received snapshot is written.
-pub(crate) struct Destination {
-    pub sink: Box<dyn SnapshotSink>,
-    pub install: Install,
-    /// Applied index of the state being replaced, whose blocks may be reused.
-    pub base: Option<u64>,
-}
 
 pub(super) struct Interrupted {
     pub destination: Destination,

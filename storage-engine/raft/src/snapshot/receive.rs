@@ -13,13 +13,14 @@ use parking_lot::Mutex;
 use tokio::sync::mpsc;
 use tracing::Instrument;
 
-use super::incoming::{Destination, Incoming, Interrupted};
+use super::incoming::{Incoming, Interrupted};
 use super::{PARTS_IN_FLIGHT, SILENCE_MAX, refuse};
-use crate::blocking::in_thread;
 use crate::codec::message::{self, Refusal, SnapshotBegun, SnapshotHead};
-use crate::metrics::Metrics;
+use crate::runtime::blocking::in_thread;
+use crate::state_machine::replica::Destination;
+use crate::telemetry::metrics::Metrics;
+use crate::telemetry::witness::notify;
 use crate::types::Vote;
-use crate::witness::notify;
 
 /// The replica, as the snapshot receiver sees it.
 pub(crate) trait Target: Send + Sync + 'static {

@@ -18,16 +18,16 @@ use tracing::Instrument;
 
 use super::{INSTALL_MAX, PARTS_IN_FLIGHT, SILENCE_MAX};
 use crate::SnapshotSource;
-use crate::blocking::in_thread;
-use crate::catch_up::CatchUps;
 use crate::codec::message::{
     self, Content, PartHead, Refusal, SnapshotBegun, SnapshotHead, read_reply,
 };
 use crate::codec::{Malformed, Reader};
-use crate::history::History;
-use crate::metrics::Metrics;
+use crate::flow_control::catch_up::CatchUps;
+use crate::flow_control::rate_limit::{RateLimiter, RateLimiters};
 use crate::peers::{DialError, Peers};
-use crate::rate_limit::{RateLimiter, RateLimiters};
+use crate::runtime::blocking::in_thread;
+use crate::telemetry::metrics::Metrics;
+use crate::types::history::History;
 use crate::types::{SnapshotMeta, Vote};
 
 /// Maximum size of a part, and of the pieces of the state blob.

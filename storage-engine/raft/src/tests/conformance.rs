@@ -11,10 +11,11 @@ use openraft::testing::log::{StoreBuilder, Suite};
 
 use super::cluster::KeyValue;
 use crate::StateMachine;
-use crate::host::children::Children;
-use crate::log::{InstallGate, LogStore};
-use crate::metrics::Metrics;
-use crate::replica::{Machine, Replica, SnapshotData};
+use crate::replication::log::LogStore;
+use crate::state_machine::children::Children;
+use crate::state_machine::install_gate::InstallGate;
+use crate::state_machine::replica::{Machine, Replica, SnapshotData};
+use crate::telemetry::metrics::Metrics;
 use crate::types::{SnapshotMeta, Types, log_id};
 
 fn open() -> (Store, LogStore, Machine, Arc<Replica>) {

@@ -139,7 +139,7 @@ async fn a_leader_or_follower_is_restarted_in_its_process_to_purge_a_corrupt_rec
         cluster.put("last", "value").await;
         expected.insert("last".into(), "value".into());
         cluster.agree(&[0, 1, 2], &expected).await;
-        crate::host::checkpoint(&core.shared.store).await.expect("checkpoint");
+        crate::core::checkpoint(&core.shared.store).await.expect("checkpoint");
         cluster.check_chunks(node, &expected);
     }
 }

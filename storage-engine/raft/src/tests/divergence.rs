@@ -14,13 +14,12 @@ use super::cluster::{Cluster, GROUP, QUICK, TIMEOUT, pairs, wait_for};
 use super::failure::SLOW_ELECTIONS;
 use super::reverted::send_forgotten_entry;
 use crate::ProposeError;
-use crate::codec::history::Excerpt;
 use crate::codec::message::Refusal;
-use crate::comparison::ReplyWait;
-use crate::history::History;
-use crate::history_check::HistoryCheck;
-use crate::host::checkpoint;
+use crate::core::checkpoint;
 use crate::peers::Lane;
+use crate::revert::messages::Excerpt;
+use crate::revert::{HistoryCheck, ReplyWait};
+use crate::types::history::History;
 use crate::types::{LogId, NodeId, Vote};
 
 /// More than twice the entries of one append.
@@ -275,16 +274,17 @@ async fn a_replica_that_could_not_dial_its_leader_compares_the_histories_later()
 async fn a_follower_checks_a_leader_that_has_returned() {
     let (mut cluster, [current, _, follower]) = reuse_a_term(0).await;
     let (core, device) = (cluster.group(follower).core, cluster.nodes[current].device);
+    let guard = cluster.host(follower).revert_guard(GROUP).expect("group");
     let (mut check, mut wait) = (HistoryCheck::default(), ReplyWait::default());
     let vote = core.vote();
-    assert_eq!(check.admit(&core, vote, &mut wait).await, Ok(()));
+    assert_eq!(check.admit(&guard, vote, &mut wait).await, Ok(()));
     cluster.restart(current).await;
     while core.shared.peers.reach(device, Lane::Control).await.is_none() {
         sleep(Duration::from_millis(10)).await;
-        assert_eq!(check.admit(&core, vote, &mut wait).await, Ok(()));
+        assert_eq!(check.admit(&guard, vote, &mut wait).await, Ok(()));
     }
     let later = Vote::new_committed(vote.leader_id.term + 1, NodeId(device));
-    assert_eq!(check.admit(&core, later, &mut wait).await, Err(Refusal::Stopped));
+    assert_eq!(check.admit(&guard, later, &mut wait).await, Err(Refusal::Stopped));
 }
 
 /// A frozen leader's heartbeats may still be queued when its successor's appends arrive.
@@ -294,25 +294,27 @@ async fn a_deposed_leader_is_not_waited_for() {
     cluster.form(1).await;
     cluster.put_pairs(0..1).await;
     let core = cluster.group(0).core;
+    let guard = cluster.host(0).revert_guard(GROUP).expect("group");
     let deposed = Vote::new_committed(core.vote().leader_id.term - 1, NodeId(DeviceId::random()));
     let (mut check, mut wait) = (HistoryCheck::default(), ReplyWait::default());
-    assert_eq!(check.admit(&core, deposed, &mut wait).await, Ok(()));
+    assert_eq!(check.admit(&guard, deposed, &mut wait).await, Ok(()));
     let later = Vote::new_committed(core.vote().leader_id.term + 1, deposed.leader_id.node_id);
-    assert_eq!(check.admit(&core, later, &mut wait).await, Err(Refusal::Busy));
+    assert_eq!(check.admit(&guard, later, &mut wait).await, Err(Refusal::Busy));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn each_wait_for_a_leaders_reply_has_its_full_length() {
     let cluster = Cluster::start(1).await;
-    let core = cluster.host(0).create_group(GROUP).await.expect("create").core;
+    cluster.host(0).create_group(GROUP).await.expect("create");
+    let guard = cluster.host(0).revert_guard(GROUP).expect("group");
     let (mut wait, leader) = (ReplyWait::default(), DeviceId::random());
-    for pause in [Duration::ZERO, core.deferral_max()] {
+    for pause in [Duration::ZERO, guard.deferral_max()] {
         sleep(pause).await;
         let began = Instant::now();
-        wait_for("the end of the wait", || wait.on_silence(&core, leader).ok()).await;
-        assert!(began.elapsed() >= core.deferral_max());
+        wait_for("the end of the wait", || wait.on_silence(&guard, leader).ok()).await;
+        assert!(began.elapsed() >= guard.deferral_max());
         // A flapping leader is not waited for again and again.
-        assert_eq!(wait.on_silence(&core, leader), Ok(()));
+        assert_eq!(wait.on_silence(&guard, leader), Ok(()));
     }
 }
 
@@ -322,13 +324,14 @@ async fn a_nonce_outlasts_its_entry() {
     let (cluster, [_, leader, _]) = reuse_a_term(SUPPORTED).await;
     purge_logs(&cluster, &[leader]).await;
     let core = cluster.group(leader).core;
+    let guard = cluster.host(leader).revert_guard(GROUP).expect("group");
     let (end, history) = core.replica.history();
     let mut eras = history.eras().to_vec();
-    assert!(core.compare_excerpt(Excerpt { history, end, checksum: None }).await.is_none());
+    assert!(guard.compare_excerpt(Excerpt { history, end, checksum: None }).await.is_none());
     let nonce = eras.last_mut().and_then(|era| era.nonce.as_mut()).expect("a nonce");
     nonce.0 ^= 1;
     let history = History::new(eras).expect("ordered");
-    assert!(core.compare_excerpt(Excerpt { history, end, checksum: None }).await.is_some());
+    assert!(guard.compare_excerpt(Excerpt { history, end, checksum: None }).await.is_some());
 }
 
 /// A leader that is reverted with its memory continues its term, once it has reconnected to the
@@ -429,10 +432,12 @@ async fn an_earlier_term_in_place_of_a_committed_entry_is_another_history() {
     cluster.form(3).await;
     cluster.put_pairs(0..5).await;
     cluster.agree(&[0, 1, 2], &pairs(0..5)).await;
-    let core = cluster.group((cluster.leader().await + 1) % 3).core;
+    let follower = (cluster.leader().await + 1) % 3;
+    let core = cluster.group(follower).core;
+    let guard = cluster.host(follower).revert_guard(GROUP).expect("group");
     let last = core.log_end().expect("a log");
     let mut entry = LogId { index: last.index - 2, ..last };
-    assert!(core.check_history(&core.vote(), [entry].into_iter()).is_ok());
+    assert!(guard.check_history(&core.vote(), [entry].into_iter()).is_ok());
     entry.leader_id.term -= 1;
-    assert!(core.check_history(&core.vote(), [entry].into_iter()).is_err());
+    assert!(guard.check_history(&core.vote(), [entry].into_iter()).is_err());
 }

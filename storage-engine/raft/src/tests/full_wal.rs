@@ -12,7 +12,7 @@ use futures::future::join_all;
 use super::cluster::{Cluster, GROUP, Map, TIMEOUT, UnreadPayloads, pairs, wait_for};
 use super::corruption::{Fixture, fixture, log_end, value};
 use crate::HostError;
-use crate::host::durable;
+use crate::core::durable;
 
 const OTHER: CopysetId = CopysetId(8);
 /// A payload that is not whole blocks is stored in the WAL.

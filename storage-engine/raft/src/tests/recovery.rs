@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use super::cluster::{CHILD, Cluster, GROUP, Map, QUICK, RECOVERED, SLOW, pairs, wait_for};
 use super::corruption::{Fixture, fixture, log_end, value};
-use crate::host::checkpoint;
+use crate::core::checkpoint;
 use crate::{GroupReport, HostError};
 
 fn report(cluster: &Cluster, node: usize) -> GroupReport {

@@ -74,7 +74,7 @@ async fn begin_write(cluster: &Cluster, leader: usize) -> JoinHandle<Result<Byte
     let store = group.core.shared.store.clone();
     let write = tokio::spawn(async move { group.propose("key 5".into(), "fork".into()).await });
     wait_for("the entry", || (log_end(cluster, leader) > before).then_some(())).await;
-    crate::host::checkpoint(&store).await.expect("checkpoint");
+    crate::core::checkpoint(&store).await.expect("checkpoint");
     write
 }
 

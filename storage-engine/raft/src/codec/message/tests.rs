@@ -3,9 +3,8 @@
 use openraft::EntryPayload;
 
 use super::*;
-use crate::codec::comparison::{CompareLog, LogSummary};
-use crate::history::Era;
-use crate::nonce::Nonce;
+use crate::revert::messages::{CompareLog, LogSummary};
+use crate::types::history::{Era, Nonce};
 use crate::types::{Entry, NodeId, Proposal, StoredMembership};
 
 fn id(term: u64, index: u64) -> LogId {

@@ -4,7 +4,8 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
-use curve_types::DeviceId;
+use curve_store::Install;
+use curve_types::{CopysetId, DeviceId};
 use curve_wire::frame::Frame;
 use curve_wire::rpc::Replier;
 use futures::StreamExt;
@@ -12,26 +13,24 @@ use futures::stream::FuturesUnordered;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
-use crate::codec::message::{self, Refusal};
-use crate::comparison::ReplyWait;
+use crate::codec::message::{self, Refusal, SnapshotHead};
 use crate::core::GroupCore;
-use crate::fork::TailCheck;
-use crate::history_check::HistoryCheck;
-use crate::peers::Lane;
-use crate::snapshot::refuse;
+use crate::flow_control::wal_admission::Admitted;
+use crate::revert::{AppendChecks, RevertGuard};
+use crate::snapshot::{Target, refuse};
+use crate::state_machine::replica::{Destination, SnapshotData};
+use crate::telemetry::witness::{ReplicaId, notify};
 use crate::types::{AppendRequest, Vote, VoteRequest, VoteResponse, log_id, position};
-use crate::wal_admission::Admitted;
-use crate::witness::{ReplicaId, notify};
 
 /// Maximum appends queued for a group's Raft core. A leader keeps four in flight, so the queue
 /// fills only if the core hangs.
-pub(crate) const INBOX_MAX: usize = 64;
+const INBOX_MAX: usize = 64;
 
 /// A queued append.
-pub(crate) type Delivery = (AppendRequest, Admission, Replier);
+type Delivery = (AppendRequest, Admission, Replier);
 
 /// How an append fits into the WAL.
-pub(crate) enum Admission {
+enum Admission {
     /// It has no entry that the log lacks.
     NothingNew,
     /// Its space is reserved until it is answered.
@@ -40,7 +39,21 @@ pub(crate) enum Admission {
     Shortened,
 }
 
-impl GroupCore {
+pub(crate) struct Inbox {
+    core: Arc<GroupCore>,
+    revert: Arc<RevertGuard>,
+    appends: mpsc::Sender<Delivery>,
+}
+
+impl Inbox {
+    /// Also spawns the task that passes appends to Raft.
+    pub fn start(core: Arc<GroupCore>, revert: Arc<RevertGuard>) -> Arc<Self> {
+        let (appends, deliveries) = mpsc::channel(INBOX_MAX);
+        let inbox = Arc::new(Self { core, revert, appends });
+        inbox.core.spawn(serve_appends(inbox.clone(), deliveries));
+        inbox
+    }
+
     /// Called in the order of arrival on each connection; must not block.
     pub fn on_frame(self: &Arc<Self>, from: DeviceId, frame: Frame, replier: Replier) {
         let result = match frame.header.kind {
@@ -49,20 +62,20 @@ impl GroupCore {
             | message::SNAPSHOT_RESUME
             | message::SNAPSHOT_PART
             | message::SNAPSHOT_FINISH => {
-                self.snapshots.on_frame(self, &self.shared.metrics, from, frame, replier);
+                self.core.snapshots.on_frame(self, &self.core.shared.metrics, from, frame, replier);
                 Ok(())
             }
             message::VOTE | message::PRE_VOTE => self.on_vote(from, frame, replier),
             message::TRANSFER => self.on_transfer(from, frame, replier),
             message::PROBE => self.on_probe(from, frame, replier),
             message::AWAIT_APPLIED => self.on_await_applied(frame, replier),
-            message::COMPARE_LOG => self.on_compare_log(from, frame, replier),
-            message::HISTORY => self.on_history(frame, replier),
+            message::COMPARE_LOG => self.revert.on_compare_log(from, frame, replier),
+            message::HISTORY => self.revert.on_history(frame, replier),
             _ => Err((replier, Refusal::Malformed)),
         };
         if let Err((replier, refusal)) = result {
-            self.shared.metrics.refused_frames.inc();
-            tracing::debug!(group = %self.id, %from, ?refusal, "rejected a Raft frame");
+            self.core.shared.metrics.refused_frames.inc();
+            tracing::debug!(group = %self.core.id, %from, ?refusal, "rejected a Raft frame");
             refuse(replier, refusal);
         }
     }
@@ -77,7 +90,7 @@ impl GroupCore {
         let mut request = match message::decode_append(frame.body, &frame.sums) {
             Ok(request) => request,
             Err(error) => {
-                tracing::warn!(group = %self.id, %from, %error, "rejected a malformed append");
+                tracing::warn!(group = %self.core.id, %from, %error, "rejected a malformed append");
                 return Err((replier, Refusal::Malformed));
             }
         };
@@ -86,16 +99,16 @@ impl GroupCore {
         }
         let entries = request.entries.iter().map(|entry| entry.log_id);
         let ids = request.prev_log_id.into_iter().chain(entries);
-        if self.check_history(&request.vote, ids).is_err() {
+        if self.revert.check_history(&request.vote, ids).is_err() {
             return Err((replier, Refusal::Stopped));
         }
         let Some(admission) = self.admit_entries(&mut request, len) else {
             return Err((replier, Refusal::Busy));
         };
-        if !self.vote_guard.admit_leader(&request.vote.leader_id, Instant::now()) {
+        if !self.core.vote_guard.admit_leader(&request.vote.leader_id, Instant::now()) {
             return Err((replier, Refusal::Deposed));
         }
-        self.inbox.try_send((request, admission, replier)).map_err(|error| match error {
+        self.appends.try_send((request, admission, replier)).map_err(|error| match error {
             mpsc::error::TrySendError::Full((_, _, replier)) => (replier, Refusal::Busy),
             mpsc::error::TrySendError::Closed((_, _, replier)) => (replier, Refusal::Stopped),
         })
@@ -103,7 +116,7 @@ impl GroupCore {
 
     /// Whether the sender is the leader or candidate that `vote` names, and is allowed to lead.
     fn is_valid_sender(&self, vote: &Vote, from: DeviceId) -> bool {
-        message::is_sender(vote, from) && self.may_lead(from)
+        message::is_sender(vote, from) && self.core.may_lead(from)
     }
 
     /// Reserves WAL space for an append. A heartbeat needs none and is always admitted.
@@ -116,14 +129,16 @@ impl GroupCore {
         if count == 0 {
             return Some(Admission::NothingNew);
         }
-        if let Some(space) = self.shared.wal_admission.admit_append(&self.group, count, len) {
+        if let Some(space) =
+            self.core.shared.wal_admission.admit_append(&self.core.group, count, len)
+        {
             return Some(Admission::Reserved { _space: space });
         }
-        if !self.group.has_old_uncommitted_entry() {
+        if !self.core.group.has_old_uncommitted_entry() {
             return None;
         }
         let positions = request.entries.iter().map(|entry| position(&entry.log_id));
-        let held = positions.take_while(|position| self.group.holds(*position)).count();
+        let held = positions.take_while(|position| self.core.group.holds(*position)).count();
         request.entries.truncate(held);
         Some(if held == count { Admission::NothingNew } else { Admission::Shortened })
     }
@@ -156,26 +171,26 @@ impl GroupCore {
     }
 
     fn denial(&self) -> VoteResponse {
-        let last = self.log_end();
-        VoteResponse::new(self.vote(), last, false)
+        let last = self.core.log_end();
+        VoteResponse::new(self.core.vote(), last, false)
     }
 
     /// A blank replica votes only if it is known to be new. A replica that lost entries to
     /// corruption votes as if it still had them.
     fn may_get_vote(&self, request: &VoteRequest) -> bool {
-        let lost_upto = self.group.lost_tail().map(log_id);
-        let knows = !self.is_blank() || self.may_vote_blank.load(Ordering::Acquire);
+        let lost_upto = self.core.group.lost_tail().map(log_id);
+        let knows = !self.core.is_blank() || self.core.may_vote_blank.load(Ordering::Acquire);
         knows && lost_upto.is_none_or(|lost_upto| request.last_log_id >= Some(lost_upto))
     }
 
     async fn pre_vote(&self, request: VoteRequest) -> Option<VoteResponse> {
-        if !self.may_get_vote(&request) || !self.vote_guard.may_replace(Instant::now()) {
+        if !self.may_get_vote(&request) || !self.core.vote_guard.may_replace(Instant::now()) {
             return Some(self.denial());
         }
         let (candidate, last) = (request.vote.leader_id.node_id.0, request.last_log_id);
         let response =
-            self.raft.call(|raft| async move { raft.pre_vote(request).await }).await.ok()?;
-        if response.vote_granted && !self.may_support(candidate, last).await {
+            self.core.raft.call(|raft| async move { raft.pre_vote(request).await }).await.ok()?;
+        if response.vote_granted && !self.revert.may_support(candidate, last).await {
             return Some(self.denial());
         }
         Some(response)
@@ -191,27 +206,21 @@ impl GroupCore {
         if request.leadership_transfer {
             return self.vote_with_raft(request).await;
         }
-        if !self.vote_guard.may_replace(Instant::now()) {
+        if !self.core.vote_guard.may_replace(Instant::now()) {
             return Some(self.denial());
         }
-        let lost = self.followed().filter(|leader| self.has_lost(leader.node_id.0));
-        let deposed = lost.filter(|leader| self.vote_guard.depose(*leader, Instant::now()));
+        let lost = self.core.followed().filter(|leader| self.core.has_lost(leader.node_id.0));
+        let deposed = lost.filter(|leader| self.core.vote_guard.depose(*leader, Instant::now()));
         request.leadership_transfer = deposed.is_some();
         let response = self.vote_with_raft(request).await;
         if let Some(leader) = deposed {
-            self.vote_guard.reinstate(leader);
+            self.core.vote_guard.reinstate(leader);
         }
         response
     }
 
     async fn vote_with_raft(&self, request: VoteRequest) -> Option<VoteResponse> {
-        self.raft.call(|raft| async move { raft.vote(request).await }).await.ok()
-    }
-
-    /// Whether the connection to `leader` was lost and the leader has not been heard from since.
-    pub(crate) fn has_lost(&self, leader: DeviceId) -> bool {
-        let link = self.shared.peers.link(leader, Lane::Control);
-        leader != self.device() && link.has_lost_leader(self.vote_guard.last_heard())
+        self.core.raft.call(|raft| async move { raft.vote(request).await }).await.ok()
     }
 
     fn on_transfer(
@@ -227,10 +236,10 @@ impl GroupCore {
         if !self.is_valid_sender(request.from_leader(), from) {
             return Err((replier, Refusal::Unauthorized));
         }
-        if *request.to_node_id() == self.node() && self.shared.is_closing() {
+        if *request.to_node_id() == self.core.node() && self.core.shared.is_closing() {
             return Err((replier, Refusal::Stopped));
         }
-        let (raft, group) = (self.raft.clone(), self.id);
+        let (raft, group) = (self.core.raft.clone(), self.core.id);
         tokio::spawn(async move {
             // This waits for the log to catch up, which must not delay the reply.
             let taken_over =
@@ -253,15 +262,15 @@ impl GroupCore {
             Ok(probe) => probe,
             Err(_) => return Err((replier, Refusal::Malformed)),
         };
-        let last = self.group.lost_tail().or(self.group.log_state().last).map(log_id);
+        let last = self.core.group.lost_tail().or(self.core.group.log_state().last).map(log_id);
         let granted = last.is_some()
             && probe.last >= last
-            && self.followed() == Some(probe.leader)
-            && self.vote_guard.may_replace(Instant::now())
-            && self.has_lost(probe.leader.node_id.0);
+            && self.core.followed() == Some(probe.leader)
+            && self.core.vote_guard.may_replace(Instant::now())
+            && self.core.has_lost(probe.leader.node_id.0);
         let this = self.clone();
         tokio::spawn(async move {
-            let granted = granted && this.may_support(from, probe.last).await;
+            let granted = granted && this.revert.may_support(from, probe.last).await;
             replier.reply(message::encode_probe_reply(granted), Bytes::new()).await;
         });
         Ok(())
@@ -277,7 +286,7 @@ impl GroupCore {
         };
         let this = self.clone();
         tokio::spawn(async move {
-            let applied = this.await_applied(index).await;
+            let applied = this.core.await_applied(index).await;
             let body = applied.map_or_else(Refusal::encode, |()| message::encode_done());
             replier.reply(body, Bytes::new()).await;
         });
@@ -288,22 +297,17 @@ impl GroupCore {
 /// Passes appends to Raft in order and replies to each once it is durable. Order is preserved
 /// because the futures are first polled in the order they were pushed, and the first poll queues
 /// the append.
-pub(crate) async fn serve_appends(core: Arc<GroupCore>, mut inbox: mpsc::Receiver<Delivery>) {
+async fn serve_appends(inbox: Arc<Inbox>, mut deliveries: mpsc::Receiver<Delivery>) {
+    let Inbox { core, revert, .. } = &*inbox;
     let replica = ReplicaId { device: core.device(), group: core.id };
-    let mut tail_check = TailCheck::default();
-    let mut history_check = HistoryCheck::default();
-    let mut wait = ReplyWait::default();
+    let mut checks = AppendChecks::default();
     let mut pending = FuturesUnordered::new();
     loop {
         tokio::select! {
             biased;
-            delivery = inbox.recv(), if pending.len() < INBOX_MAX => {
+            delivery = deliveries.recv(), if pending.len() < INBOX_MAX => {
                 let Some((request, admission, replier)) = delivery else { return };
-                let checks = async {
-                    tail_check.admit(&core, request.vote, &mut wait).await?;
-                    history_check.admit(&core, request.vote, &mut wait).await
-                };
-                if let Err(refusal) = checks.await {
+                if let Err(refusal) = checks.admit(revert, request.vote).await {
                     refuse(replier, refusal);
                     continue;
                 }
@@ -331,6 +335,51 @@ pub(crate) async fn serve_appends(core: Arc<GroupCore>, mut inbox: mpsc::Receive
                 });
             }
             Some(()) = pending.next(), if !pending.is_empty() => {}
+        }
+    }
+}
+
+impl Target for Inbox {
+    fn id(&self) -> CopysetId {
+        self.core.id
+    }
+
+    fn begin_install(&self) -> Result<Destination, String> {
+        self.core.replica.begin_install().map_err(|error| curve_wire::with_causes(&error))
+    }
+
+    fn admit(&self, leader: &Vote) -> Option<Vote> {
+        let may = self.core.may_lead(leader.leader_id.node_id.0)
+            && self.core.vote_guard.admit_leader(&leader.leader_id, Instant::now());
+        may.then(|| self.core.vote())
+    }
+
+    async fn has_diverged(&self, head: &SnapshotHead) -> bool {
+        self.revert.check_snapshot(head).await.is_err()
+    }
+
+    async fn install(
+        &self,
+        SnapshotHead { vote, meta, history, .. }: SnapshotHead,
+        state: Bytes,
+        install: Install,
+    ) -> Result<Vote, String> {
+        let _announced = self.core.installs.announce();
+        let snapshot = SnapshotData::Received { state, history, install };
+        let snapshot = openraft::Snapshot { meta, snapshot };
+        let installed = self
+            .core
+            .raft
+            .call(|raft| async move { raft.install_full_snapshot(vote, snapshot).await });
+        tokio::select! {
+            biased;
+            installed = installed => {
+                installed.map(|response| response.vote).map_err(|error| error.to_string())
+            }
+            // A request that is queued just as the core exits gets no reply, and `stop` waits for it.
+            _ = self.core.await_metrics(|m| m.running_state.is_err()) => {
+                Err("the replica has stopped".to_owned())
+            }
         }
     }
 }

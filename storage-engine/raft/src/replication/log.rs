@@ -7,7 +7,6 @@ use std::fmt::Debug;
 use std::io;
 use std::ops::{Bound, Range, RangeBounds};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use curve_store::{Done, Group, LogEntry, Store, StoreError};
@@ -17,65 +16,16 @@ use openraft::storage::{IOFlushed, RaftLogStorage};
 use openraft::{LogState, OptionalSend, RaftLogReader};
 use tokio::sync::oneshot;
 
-use crate::blocking::block_in_place;
 use crate::codec::entry::{from_log, to_log};
-use crate::nonce::Nonces;
+use crate::revert::Nonces;
+use crate::runtime::blocking::block_in_place;
+use crate::state_machine::install_gate::InstallGate;
+use crate::state_machine::replica::APPLY_BYTES_MAX;
+use crate::telemetry::witness::{ReplicaId, notify};
 use crate::types::{Entry, LogId, Types, Vote, log_id, position, raft_vote, stored_vote};
-use crate::witness::{ReplicaId, notify};
 
 /// Maximum bytes per append to a peer; a larger entry is sent on its own.
 const APPEND_BYTES_MAX: usize = 1 << 20;
-/// Maximum bytes read per batch of entries to apply.
-pub(crate) const APPLY_BYTES_MAX: usize = 2 << 20;
-
-/// Makes an append that follows a snapshot wait until the snapshot is installed. openraft handles
-/// the two on different tasks.
-pub(crate) struct InstallGate {
-    exclusive: tokio::sync::Mutex<()>,
-    /// Number of snapshots passed to openraft that are not yet installed, rejected or failed.
-    pending: AtomicUsize,
-    /// An install failed; the replica is about to stop.
-    failed: AtomicBool,
-}
-
-impl InstallGate {
-    pub fn new() -> Arc<Self> {
-        Arc::new(Self {
-            exclusive: tokio::sync::Mutex::default(),
-            pending: AtomicUsize::new(0),
-            failed: AtomicBool::new(false),
-        })
-    }
-
-    /// Marks a snapshot as pending until the returned guard is dropped.
-    pub fn announce(self: &Arc<Self>) -> Announced {
-        self.pending.fetch_add(1, Ordering::AcqRel);
-        Announced(self.clone())
-    }
-
-    /// False while the chunks and the state machine may be from different positions.
-    pub fn is_idle(&self) -> bool {
-        self.pending.load(Ordering::Acquire) == 0 && !self.failed.load(Ordering::Acquire)
-    }
-
-    pub fn fail(&self) {
-        self.failed.store(true, Ordering::Release);
-    }
-
-    /// Locks the log for a modification or a snapshot install.
-    pub async fn exclusive(&self) -> tokio::sync::MutexGuard<'_, ()> {
-        self.exclusive.lock().await
-    }
-}
-
-pub(crate) struct Announced(Arc<InstallGate>);
-
-impl Drop for Announced {
-    fn drop(&mut self) {
-        let pending = self.0.pending.fetch_sub(1, Ordering::AcqRel);
-        assert!(pending > 0, "more snapshots ended than were announced");
-    }
-}
 
 /// Log and vote of one replica.
 #[derive(Clone)]
@@ -114,11 +64,11 @@ impl LogStore {
     async fn wait_for_base(&self, index: u64) -> io::Result<tokio::sync::MutexGuard<'_, ()>> {
         loop {
             let guard = self.gate.exclusive().await;
-            let announced = self.gate.pending.load(Ordering::Acquire) > 0;
+            let announced = self.gate.has_pending();
             if self.next_index() >= index || !announced {
                 return Ok(guard);
             }
-            if self.gate.failed.load(Ordering::Acquire) {
+            if self.gate.has_failed() {
                 return Err(io::Error::other("the snapshot before this entry was not installed"));
             }
             drop(guard);
@@ -250,6 +200,10 @@ impl RaftLogStorage<Types> for LogStore {
     }
 
     /// `read_committed` does not return this: `Host::open_recovered` decides what a start applies.
+    ///
+    /// The position reaches the WAL with the group's next append, or within a second. Until then the
+    /// disks look as if the write had never been acknowledged, so `revert` cannot detect its loss.
+    /// Syncing the position before the acknowledgement would double the latency of every write.
     async fn save_committed(&mut self, committed: Option<LogId>) -> io::Result<()> {
         if let Some(committed) = committed {
             self.group.set_committed(position(&committed));

@@ -8,13 +8,14 @@ use std::fmt;
 use curve_store::{Group, LogEntry};
 use curve_types::DeviceId;
 
-use crate::blocking::in_thread;
+use super::RevertGuard;
+use super::fork::checksum;
+use super::messages::{Excerpt, HistoryRequest};
 use crate::codec::entry::from_log;
-use crate::codec::history::{Excerpt, HistoryRequest};
-use crate::core::GroupCore;
-use crate::fork::checksum;
-use crate::history::{Era, History};
-use crate::replica::Replica;
+use crate::codec::message::SnapshotHead;
+use crate::runtime::blocking::in_thread;
+use crate::state_machine::replica::Replica;
+use crate::types::history::{Era, History};
 use crate::types::{LogId, Vote, is_recovery_id, log_id, position, raft_vote};
 
 /// The leader's message must be refused.
@@ -39,28 +40,28 @@ impl fmt::Display for Difference {
     }
 }
 
-impl GroupCore {
+impl RevertGuard {
     /// Compares `entries` of the log of `leader` with this replica's, and fails the replica if they
     /// contradict it.
-    pub(crate) fn check_history(
+    pub fn check_history(
         &self,
         leader: &Vote,
         entries: impl Iterator<Item = LogId>,
     ) -> Result<(), Diverged> {
-        let applied = self.with_metrics(|metrics| metrics.last_applied);
-        let Some(difference) = compare_positions(&self.group, applied, entries) else {
+        let applied = self.core.with_metrics(|metrics| metrics.last_applied);
+        let Some(difference) = compare_positions(&self.core.group, applied, entries) else {
             return Ok(());
         };
         // A deposed leader may have entries that were never committed. The vote is read last, so
         // that it is at least that of the leader that committed the entry.
-        if self.group.vote().is_some_and(|vote| raft_vote(vote).leader_id > leader.leader_id) {
+        if self.core.group.vote().is_some_and(|vote| raft_vote(vote).leader_id > leader.leader_id) {
             return Ok(());
         }
         Err(self.refuse_leader(leader.leader_id.node_id.0, &difference))
     }
 
     /// Like `check_history`, for the entries that `leader` has applied and the ids that both have.
-    pub(crate) async fn check_excerpt(
+    pub(super) async fn check_excerpt(
         &self,
         leader: DeviceId,
         theirs: Excerpt,
@@ -71,30 +72,37 @@ impl GroupCore {
         }
     }
 
-    pub(crate) async fn compare_excerpt(&self, theirs: Excerpt) -> Option<Difference> {
-        let replica = self.replica.clone();
+    /// Like `check_excerpt`, for the history of a snapshot.
+    pub async fn check_snapshot(&self, head: &SnapshotHead) -> Result<(), Diverged> {
+        let history = head.history.clone().unwrap_or_default();
+        let theirs = Excerpt { history, end: head.meta.last_log_id, checksum: None };
+        self.check_excerpt(head.vote.leader_id.node_id.0, theirs).await
+    }
+
+    pub async fn compare_excerpt(&self, theirs: Excerpt) -> Option<Difference> {
+        let replica = self.core.replica.clone();
         in_thread(move || find_difference(replica.group(), replica.history(), &theirs)).await
     }
 
     fn refuse_leader(&self, leader: DeviceId, difference: &Difference) -> Diverged {
-        if self.members().contains(&leader) {
+        if self.core.members().contains(&leader) {
             self.fail_diverged(difference);
         } else {
             // This is expected of a leader that a forced recovery has removed.
             tracing::warn!(
-                group = %self.id, %leader, %difference,
+                group = %self.core.id, %leader, %difference,
                 "refusing a leader that is not a member and has another history"
             );
         }
         Diverged
     }
 
-    pub(crate) fn fail_diverged(&self, difference: &Difference) {
+    pub(super) fn fail_diverged(&self, difference: &Difference) {
         let why = format!(
             "the leader has another history than this replica ({difference}): a disk was reverted \
              or has lost synced writes"
         );
-        self.shared.fail(self.id, why);
+        self.core.shared.fail(self.core.id, why);
     }
 }
 

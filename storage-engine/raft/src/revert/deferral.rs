@@ -8,15 +8,14 @@ use curve_types::DeviceId;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use crate::codec::comparison::Announcement;
-use crate::comparison::{Comparison, REPLY_TIMEOUT, ReplyTimeouts};
-use crate::core::GroupCore;
-use crate::election::is_quorum;
+use super::RevertGuard;
+use super::comparison::{Comparison, REPLY_TIMEOUT, ReplyTimeouts};
+use super::messages::Announcement;
 use crate::peers::BACKOFF_MAX;
-use crate::types::{LogId, NodeId};
+use crate::types::{LogId, NodeId, is_quorum};
 
-/// A replica with a later log gets this many election timeouts to win. It may be unable to, as when
-/// it cannot reach the other voters.
+/// A replica with a later log gets this many election timeouts to win, about 10 s by default. It may
+/// be unable to, as when it cannot reach the other voters, and would then block its group for good.
 const DEFERRED_TIMEOUTS: u32 = 4;
 /// The silence of the last leader is the usual cause of an election, and must not delay it.
 pub(crate) const CANDIDATE: ReplyTimeouts =
@@ -54,7 +53,7 @@ impl Run {
     }
 }
 
-impl GroupCore {
+impl RevertGuard {
     /// Whether a quorum replies, and this replica need not leave the election to another. The
     /// member `skipped` is not asked.
     pub async fn has_latest_log(&self, skipped: Option<DeviceId>) -> bool {
@@ -67,9 +66,9 @@ impl GroupCore {
                 timeouts = REPEATED;
                 continue;
             }
-            let replied = comparison.replied().chain([self.device()]).map(NodeId).collect();
-            let own = self.log_end();
-            return is_quorum(&self.membership(), &replied) && !self.defers(&comparison, own);
+            let replied = comparison.replied().chain([self.core.device()]).map(NodeId).collect();
+            let own = self.core.log_end();
+            return is_quorum(&self.core.membership(), &replied) && !self.defers(&comparison, own);
         }
     }
 
@@ -83,7 +82,7 @@ impl GroupCore {
 
     /// Notes the log end of a peer that looks for a leader. It may be missing from this replica's
     /// configuration, if that was reverted.
-    pub fn on_log_announced(&self, new: Announcement) {
+    pub(super) fn on_log_announced(&self, new: Announcement) {
         if self.announced().is_none_or(|known| known.last <= new.last) {
             *self.deferral.announced.lock() = Some((new, Instant::now()));
         }
@@ -91,51 +90,55 @@ impl GroupCore {
 
     /// Whether peers look for a leader, and all of them have an earlier log than this replica.
     pub fn is_awaited(&self) -> bool {
-        let own = self.log_end();
+        let own = self.core.log_end();
         self.announced().is_some_and(|announced| Some(announced.last) < own)
     }
 
     /// How long a replica holds up its group for the sake of a comparison.
     pub fn deferral_max(&self) -> Duration {
-        self.shared.timing.election_max * DEFERRED_TIMEOUTS
+        self.core.shared.timing.election_max * DEFERRED_TIMEOUTS
     }
 
-    pub fn announced(&self) -> Option<Announcement> {
+    pub(super) fn announced(&self) -> Option<Announcement> {
         let (announced, at) = (*self.deferral.announced.lock())?;
         self.is_of_this_election(at).then_some(announced)
     }
 
     fn is_of_this_election(&self, at: Instant) -> bool {
-        let is_recent = at.elapsed() < self.shared.timing.election_max * 2 + REPLY_TIMEOUT;
-        is_recent && self.vote_guard.last_heard() <= Some(at)
+        let is_recent = at.elapsed() < self.core.shared.timing.election_max * 2 + REPLY_TIMEOUT;
+        is_recent && self.core.vote_guard.last_heard() <= Some(at)
     }
 
     fn members_except(&self, skipped: Option<DeviceId>) -> BTreeSet<DeviceId> {
-        self.members().into_iter().filter(|id| Some(*id) != skipped).collect()
+        self.core.members().into_iter().filter(|id| Some(*id) != skipped).collect()
     }
 
     /// A missing voter may have been replaced since a replica was copied. After a start or a
     /// reconnect, its successor therefore gets the time to reconnect too and to announce its log.
+    /// That is the longest back-off plus an election timeout: 3.4 s by default, so the group serves
+    /// after about 4 s. The wait must end, because a cluster that loses one node in a power failure has
+    /// to restart without an administrator.
+    ///
     /// `candidate` has not been asked, and is present.
-    pub fn awaits_missing_voter(
+    pub(super) fn awaits_missing_voter(
         &self,
         comparison: &Comparison,
         candidate: Option<DeviceId>,
     ) -> bool {
         let peers: BTreeSet<DeviceId> = comparison.running().chain(candidate).collect();
-        let reconnects = peers.iter().filter_map(|peer| self.shared.peers.reconnected(*peer));
-        let since = reconnects.fold(self.vote_guard.started(), Instant::max);
-        let is_recent = self.vote_guard.last_heard() < Some(since)
-            && since.elapsed() < BACKOFF_MAX + self.shared.timing.election_max;
-        let has_history = self.group.log_state().last.is_some_and(|last| last.index > 0);
+        let reconnects = peers.iter().filter_map(|peer| self.core.shared.peers.reconnected(*peer));
+        let since = reconnects.fold(self.core.vote_guard.started(), Instant::max);
+        let is_recent = self.core.vote_guard.last_heard() < Some(since)
+            && since.elapsed() < BACKOFF_MAX + self.core.shared.timing.election_max;
+        let has_history = self.core.group.log_state().last.is_some_and(|last| last.index > 0);
         let is_complete = self.has_all_voters(&peers);
         // A peer that reconnects again and again must not block the group.
         is_recent && has_history && !is_complete && self.extend(&self.deferral.for_missing_voter)
     }
 
     /// Whether every voter is this replica or one of `peers`.
-    pub fn has_all_voters(&self, peers: &BTreeSet<DeviceId>) -> bool {
-        self.membership().voter_ids().all(|id| id == self.node() || peers.contains(&id.0))
+    pub(super) fn has_all_voters(&self, peers: &BTreeSet<DeviceId>) -> bool {
+        self.core.membership().voter_ids().all(|id| id == self.core.node() || peers.contains(&id.0))
     }
 
     /// Whether a log that ends after `candidate` still has time to be elected.
@@ -150,7 +153,8 @@ impl GroupCore {
         };
         let has_time = self.extend(&self.deferral.for_later_log);
         if !has_time {
-            tracing::warn!(group = %self.id, %later, "a replica with a later log was not elected");
+            let group = self.core.id;
+            tracing::warn!(%group, %later, "a replica with a later log was not elected");
         }
         has_time
     }

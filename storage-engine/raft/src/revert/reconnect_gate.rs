@@ -9,10 +9,9 @@ use curve_types::DeviceId;
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
-use crate::comparison::ReplyTimeouts;
-use crate::core::GroupCore;
-use crate::deferral::{MISSING_RETRY, REPEATED};
-use crate::nonce::Nonces;
+use super::RevertGuard;
+use super::comparison::ReplyTimeouts;
+use super::deferral::{MISSING_RETRY, REPEATED};
 use crate::types::{LeaderId, NodeId, Vote};
 
 /// Why a message must not be sent.
@@ -101,28 +100,35 @@ impl ReconnectGate {
     }
 }
 
+/// The vote that `leader` takes over from a peer. A later vote for the same node is from a term
+/// that a revert made it forget. openraft would resume that term without an election, and with an
+/// old log.
+pub(crate) fn vote_to_adopt(leader: LeaderId, theirs: Vote) -> Vote {
+    match theirs.leader_id > leader && theirs.leader_id.node_id == leader.node_id {
+        true => Vote::new(theirs.leader_id.term.saturating_add(1), NodeId::default()),
+        false => theirs,
+    }
+}
+
 /// Runs the comparisons that the group's gate asks for. They outlast the timeout of a heartbeat, so
 /// they need a task of their own.
-pub(crate) async fn compare_after_reconnects(
-    core: Arc<GroupCore>,
-    gate: Arc<ReconnectGate>,
-    nonces: Arc<Nonces>,
-) {
+pub(crate) async fn compare_after_reconnects(guard: Arc<RevertGuard>) {
+    let RevertGuard { gate, nonces, .. } = &*guard;
     let mut is_waiting = false;
     loop {
         gate.wanted.notified().await;
         let (leader, began) = (gate.term.borrow().leader, Instant::now());
         let timeouts = if is_waiting { REPEATED } else { ReplyTimeouts::FULL };
-        let Ok(comparison) = core.compare_as_leader(leader, timeouts).await else { return };
+        let Ok(comparison) = guard.compare_as_leader(leader, timeouts).await else { return };
         let votes = comparison.logs().map(|(_, summary)| summary.vote);
         let later_vote = votes.filter(|vote| vote.leader_id > leader).max_by_key(|it| it.leader_id);
-        is_waiting = later_vote.is_none() && core.awaits_missing_voter(&comparison, None);
+        is_waiting = later_vote.is_none() && guard.awaits_missing_voter(&comparison, None);
         if is_waiting {
             tokio::time::sleep(MISSING_RETRY).await;
             gate.wanted.notify_one();
             continue;
         }
-        if !core.has_all_voters(&comparison.running().collect()) {
+        if !guard.has_all_voters(&comparison.running().collect()) {
             // This leader may have been reverted, and the missing voter may have its later entries.
             nonces.request();
         }

@@ -9,13 +9,11 @@ use curve_store::{Group, LogEntry};
 use curve_types::DeviceId;
 use openraft::EntryPayload;
 
+use crate::types::history::Nonce;
 use crate::types::{Entry, raft_vote};
 
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct Nonce(pub u32);
-
 impl Nonce {
-    pub const LEN: usize = size_of::<u32>();
+    const LEN: usize = size_of::<u32>();
 
     fn random() -> Self {
         // A revert of the memory also repeats the generator's output.

@@ -20,23 +20,22 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
-use crate::blocking::block_in_place;
+use super::children::Children;
+use super::install_gate::InstallGate;
+use super::replay::is_recovery;
 use crate::codec::entry::{Blob, from_log};
-use crate::history::History;
-use crate::host::children::Children;
-use crate::log::{APPLY_BYTES_MAX, InstallGate};
-use crate::metrics::Metrics;
-use crate::snapshot::Destination;
-use crate::types::{
-    Entry, LogId, Membership, SnapshotMeta, StoredMembership, Types, is_recovery_id, log_id,
-    position,
-};
-use crate::witness::notify;
-use crate::{Answer, NoParts, SnapshotSource, Split, StateMachine};
+use crate::runtime::blocking::block_in_place;
+use crate::telemetry::metrics::Metrics;
+use crate::telemetry::witness::notify;
+use crate::types::history::History;
+use crate::types::{Entry, LogId, SnapshotMeta, StoredMembership, Types, log_id, position};
+use crate::{Answer, NoParts, SnapshotSink, SnapshotSource, Split, StateMachine};
 
 /// A replica yields its worker thread after applying entries for this long. The thread may be the
 /// only one, and a backlog would otherwise delay the heartbeats of all groups into elections.
 const APPLY_TIME_SLICE: Duration = Duration::from_millis(10);
+/// Maximum bytes read per batch of entries to apply.
+pub(crate) const APPLY_BYTES_MAX: usize = 2 << 20;
 
 type Snapshot = openraft::type_config::alias::SnapshotOf<Types, SnapshotData>;
 
@@ -44,6 +43,14 @@ type Snapshot = openraft::type_config::alias::SnapshotOf<Types, SnapshotData>;
 pub(crate) enum SnapshotData {
     Outgoing { state: Bytes, history: Option<History>, parts: Box<dyn SnapshotSource> },
     Received { state: Bytes, history: Option<History>, install: Install },
+}
+
+/// Where a received snapshot is written.
+pub(crate) struct Destination {
+    pub sink: Box<dyn SnapshotSink>,
+    pub install: Install,
+    /// Applied index of the state being replaced, whose blocks may be reused.
+    pub base: Option<u64>,
 }
 
 struct Applied {
@@ -322,16 +329,6 @@ fn stopped() -> io::Error {
     io::Error::other("the replica has stopped")
 }
 
-/// Whether `RaftHost::force_recover` wrote the configuration `next` at this position.
-///
-/// Version 0.2.0 and earlier did not mark that entry. Their recoveries show in the voters: in a
-/// normal change, the preceding configuration already contains the new voter set.
-fn is_recovery(at: LogPosition, last: &Membership, next: &Membership) -> bool {
-    let [alone] = &next.get_joint_config()[..] else { return false };
-    let Some(planned) = last.get_joint_config().last() else { return false };
-    alone.len() == 1 && (is_recovery_id(log_id(at)) || planned != alone)
-}
-
 /// The state machine that openraft owns.
 pub(crate) struct Machine {
     store: Store,
@@ -362,8 +359,8 @@ impl Machine {
         Ok(install)
     }
 
-    /// Applying blocks when the store's overlay is full, which must not stall this thread's other
-    /// tasks.
+    /// While the store's overlay is full, `Replica::apply` waits for space. That wait must not stall
+    /// the other tasks of this thread.
     fn apply_one(&mut self, entry: Entry) -> io::Result<Bytes> {
         let usage = self.store.usage();
         let has_space = usage.overlay_bytes < usage.overlay_bytes_max / 2;
@@ -461,26 +458,5 @@ impl RaftSnapshotBuilder<Types> for Builder {
         let snapshot =
             SnapshotData::Outgoing { state: Bytes::new(), history: None, parts: Box::new(NoParts) };
         Ok(Snapshot { meta, snapshot })
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::types::{NodeId, recovery_log_id};
-
-    #[test]
-    fn unmarked_entries_of_released_versions_keep_their_meaning() {
-        let members = |sets: &[&[u64]]| {
-            let voters = sets.iter().map(|set| set.iter().copied().map(NodeId::from).collect());
-            Membership::new_with_defaults(voters.collect(), [])
-        };
-        let unmarked = LogPosition { term: 3, node: NodeId::from(1).0, index: 9 };
-        let alone = members(&[&[1]]);
-        assert!(is_recovery(unmarked, &members(&[&[1, 2, 3]]), &alone));
-        assert!(!is_recovery(unmarked, &members(&[&[2], &[1]]), &alone));
-        assert!(!is_recovery(unmarked, &alone, &alone));
-        assert!(is_recovery(position(&recovery_log_id(3, 9)), &alone, &alone));
-        assert!(!is_recovery(position(&recovery_log_id(0, 0)), &Membership::default(), &alone));
     }
 }

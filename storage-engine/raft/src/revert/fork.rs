@@ -9,13 +9,13 @@ use curve_store::{Group, LogEntry, LogPosition};
 use curve_types::{BLOCK_SIZE, DeviceId, crc32c};
 use curve_wire::with_causes;
 
+use super::RevertGuard;
+use super::comparison::{ReplyTimeouts, ReplyWait};
+use super::messages::{CHECKSUMS_MAX, LogSummary};
 use crate::HostError;
-use crate::blocking::in_thread;
-use crate::codec::comparison::{CHECKSUMS_MAX, LogSummary};
 use crate::codec::message::Refusal;
-use crate::comparison::{ReplyTimeouts, ReplyWait};
-use crate::core::GroupCore;
-use crate::host::durable;
+use crate::core::durable;
+use crate::runtime::blocking::in_thread;
 use crate::types::{AppendRequest, LeaderId, LogId, Vote, log_id, next_index, position};
 
 /// An entry that this replica has proposed and no longer has, although `peer` does.
@@ -47,7 +47,7 @@ impl TailCheck {
     /// Whether an append with `vote` may be passed to Raft.
     pub async fn admit(
         &mut self,
-        core: &GroupCore,
+        guard: &RevertGuard,
         vote: Vote,
         wait: &mut ReplyWait,
     ) -> Result<(), Refusal> {
@@ -55,25 +55,26 @@ impl TailCheck {
         if self.admitted >= Some(leader) {
             return Ok(());
         }
-        if !core.verify_own_tail(vote).await? {
-            wait.on_silence(core, leader.node_id.0)?;
+        if !guard.verify_own_tail(vote).await? {
+            wait.on_silence(guard, leader.node_id.0)?;
         }
         self.admitted = Some(leader);
         Ok(())
     }
 }
 
-impl GroupCore {
+impl RevertGuard {
     /// Returns false if the leader of `vote` must be asked and does not reply.
     async fn verify_own_tail(&self, vote: Vote) -> Result<bool, Refusal> {
-        let was_leader = self.followed().is_some_and(|leader| leader.node_id == self.node());
+        let was_leader =
+            self.core.followed().is_some_and(|leader| leader.node_id == self.core.node());
         if !was_leader && self.own_tail().is_none() {
             return Ok(true);
         }
         // An empty append ends this replica's term, so it proposes nothing after the comparison.
         let empty =
             AppendRequest { vote, prev_log_id: None, entries: Vec::new(), leader_commit: None };
-        let appended = self.raft.call(|raft| async move { raft.append_entries(empty).await });
+        let appended = self.core.raft.call(|raft| async move { raft.append_entries(empty).await });
         let is_followed = appended.await.map_err(|_| Refusal::Stopped)?.is_success();
         if !is_followed || self.own_tail().is_none() {
             return Ok(true);
@@ -84,20 +85,20 @@ impl GroupCore {
         Ok(comparison.replied().any(|peer| peer == leader))
     }
 
-    pub fn first_unapplied(&self) -> u64 {
-        self.with_metrics(|m| next_index(m.last_applied.as_ref()))
+    pub(super) fn first_unapplied(&self) -> u64 {
+        self.core.with_metrics(|m| next_index(m.last_applied.as_ref()))
     }
 
     /// The last entry, if this replica proposed it as a leader and has not applied it.
-    pub fn own_tail(&self) -> Option<LogId> {
-        let last = log_id(self.group.log_state().last?);
-        let is_own = last.leader_id.node_id == self.node() && last.index > 0;
+    pub(super) fn own_tail(&self) -> Option<LogId> {
+        let last = log_id(self.core.group.log_state().last?);
+        let is_own = last.leader_id.node_id == self.core.node() && last.index > 0;
         (is_own && last.index >= self.first_unapplied()).then_some(last)
     }
 
     /// The checksums of `last` and of the entries before it from index `from` on, the latest first.
     /// Empty if `last` is not in the log, or if an entry is corrupt.
-    pub async fn checksums(&self, last: LogId, from: u64) -> Vec<u32> {
+    pub(super) async fn checksums(&self, last: LogId, from: u64) -> Vec<u32> {
         let end = last.index + 1;
         let from = from.max(end.saturating_sub(CHECKSUMS_MAX.into()));
         if from >= end {
@@ -107,7 +108,7 @@ impl GroupCore {
         if let Some(cached) = cache.as_ref().filter(|it| (it.from, it.last) == (from, last)) {
             return cached.values.clone();
         }
-        let group = self.group.clone();
+        let group = self.core.group.clone();
         let read = in_thread(move || read_checksums(&group, from..end, position(&last)));
         let Some(values) = read.await else { return Vec::new() };
         *cache = Some(Checksums { from, last, values: values.clone() });
@@ -115,11 +116,16 @@ impl GroupCore {
     }
 
     /// The first unapplied entry whose content differs from that in a peer's log.
-    pub async fn find_fork(&self, theirs: &LogSummary) -> Option<LogId> {
+    pub(super) async fn find_fork(&self, theirs: &LogSummary) -> Option<LogId> {
         let common = theirs.common.filter(|_| !theirs.checksums.is_empty())?;
         let own = self.checksums(common, self.first_unapplied()).await;
         let back = own.iter().zip(&theirs.checksums).rposition(|(own, theirs)| own != theirs)?;
         Some(LogId { index: common.index - back as u64, ..common })
+    }
+
+    /// The proof that this replica was reverted, if a comparison has found one.
+    pub fn lost_entry(&self) -> Option<LostEntry> {
+        *self.lost_entry.borrow()
     }
 
     /// Resolves when a comparison has found that this replica was reverted.
@@ -131,15 +137,15 @@ impl GroupCore {
 
     /// Stops this replica, discards the entries that may have forked, and ends the process.
     pub async fn stop_reverted(&self, LostEntry { peer, id }: LostEntry) {
-        self.stop_raft().await;
+        self.core.stop_raft().await;
         if let Err(error) = self.discard_fork(position(&id)).await {
             let error = with_causes(&error);
-            tracing::warn!(group = %self.id, error, "failed to truncate the Raft log");
+            tracing::warn!(group = %self.core.id, error, "failed to truncate the Raft log");
         }
         let why = format!(
             "it was reverted to an older copy: it lacks its own entry {id}, which {peer} has"
         );
-        self.shared.fail(self.id, why);
+        self.core.shared.fail(self.core.id, why);
     }
 
     /// Truncates the unapplied entries of the term of `lost`. Those from `lost` on were never
@@ -147,20 +153,20 @@ impl GroupCore {
     /// early purge, which only `cut_damage` can shorten; a majority has their ids.
     async fn discard_fork(&self, lost: LogPosition) -> Result<(), HostError> {
         let after = |last: Option<LogPosition>| last.map_or(0, |last| last.index + 1);
-        let earlier_term = self.group.latest_up_to(LogPosition { index: 0, ..lost });
-        let index = after(earlier_term).max(after(self.replica.applied()));
-        if lost.index >= index && self.group.holds(lost) {
+        let earlier_term = self.core.group.latest_up_to(LogPosition { index: 0, ..lost });
+        let index = after(earlier_term).max(after(self.core.replica.applied()));
+        if lost.index >= index && self.core.group.holds(lost) {
             // Otherwise an early purge could grow before the truncation.
-            self.group.forget_committed();
-            let purged = self.group.deferred_purge().map(|upto| upto.index);
+            self.core.group.forget_committed();
+            let purged = self.core.group.deferred_purge().map(|upto| upto.index);
             let kept = lost.index.checked_sub(1).max(purged);
-            durable(|done| self.group.truncate_after(kept, done)).await?;
+            durable(|done| self.core.group.truncate_after(kept, done)).await?;
         }
         let first = LogPosition { index, ..lost };
-        if !self.group.holds(first) {
+        if !self.core.group.holds(first) {
             return Ok(());
         }
-        durable(|done| self.group.cut_damage(first, done)).await
+        durable(|done| self.core.group.cut_damage(first, done)).await
     }
 }
 

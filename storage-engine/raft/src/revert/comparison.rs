@@ -16,11 +16,11 @@ use curve_wire::rpc::Replier;
 use futures::future::join_all;
 use tokio::time::timeout;
 
-use crate::codec::comparison::{Announcement, CompareLog, LogSummary};
+use super::RevertGuard;
+use super::deferral::Run;
+use super::fork::LostEntry;
+use super::messages::{Announcement, CompareLog, LogSummary};
 use crate::codec::message::{self, Refusal, read_reply};
-use crate::core::GroupCore;
-use crate::deferral::Run;
-use crate::fork::LostEntry;
 use crate::peers::Lane;
 use crate::types::{LeaderId, LogId, Vote, log_id, position, raft_vote};
 
@@ -72,8 +72,8 @@ impl ReplyWait {
     }
 
     /// Refuses the leader's append until the wait has lasted for `deferral_max`.
-    pub fn on_silence(&mut self, core: &GroupCore, leader: DeviceId) -> Result<(), Refusal> {
-        let limit = core.deferral_max();
+    pub fn on_silence(&mut self, guard: &RevertGuard, leader: DeviceId) -> Result<(), Refusal> {
+        let (core, limit) = (&guard.core, guard.deferral_max());
         if self.unanswered.extend(|latest| latest.elapsed() < limit) < limit {
             // The leader is evidently running, so the link need not back off.
             core.shared.peers.redial(leader, Lane::Control);
@@ -87,9 +87,9 @@ impl ReplyWait {
 /// A peer has entries that this replica proposed and no longer has. The replica is being stopped.
 pub(crate) struct Reverted;
 
-impl GroupCore {
+impl RevertGuard {
     /// Asks `members` other than this replica for their logs, and checks for a fork.
-    pub async fn compare_logs(
+    pub(super) async fn compare_logs(
         &self,
         members: BTreeSet<DeviceId>,
         timeouts: ReplyTimeouts,
@@ -101,18 +101,19 @@ impl GroupCore {
 
     /// Like `compare_logs` for all members, while this replica leads as `leader`. Then no member
     /// can have an entry of its term beyond its own log either.
-    pub async fn compare_as_leader(
+    pub(super) async fn compare_as_leader(
         &self,
         leader: LeaderId,
         timeouts: ReplyTimeouts,
     ) -> Result<Comparison, Reverted> {
         // The log may grow during the comparison, so its present end is no limit.
         let end_of_term = LogId { leader_id: leader, index: u64::MAX - 1 };
-        let mut comparison = self.ask_for_logs(self.members(), Some(end_of_term), timeouts).await;
+        let mut comparison =
+            self.ask_for_logs(self.core.members(), Some(end_of_term), timeouts).await;
         self.ask_non_members(&mut comparison, end_of_term).await;
-        let own = self.log_end();
+        let own = self.core.log_end();
         // The vote is read last, because a later leader may have truncated the log.
-        let leads = self.group.vote().is_some_and(|vote| raft_vote(vote).leader_id == leader);
+        let leads = self.core.group.vote().is_some_and(|vote| raft_vote(vote).leader_id == leader);
         let is_lost = |id: &LogId| leads && id.leader_id == leader && Some(*id) > own;
         for (peer, summary) in comparison.logs() {
             if let Some(id) = summary.last.filter(is_lost) {
@@ -126,7 +127,7 @@ impl GroupCore {
     /// Adds the non-members that have announced entries of this leader's term or of a later one.
     /// They may have joined in a change that this replica does not know.
     async fn ask_non_members(&self, comparison: &mut Comparison, end_of_term: LogId) {
-        let members = self.members();
+        let members = self.core.members();
         let announced = comparison.logs().filter_map(|(_, log)| log.announced);
         let ends: BTreeMap<DeviceId, LogId> = announced
             .chain(self.announced())
@@ -166,11 +167,11 @@ impl GroupCore {
         timeouts: ReplyTimeouts,
     ) -> Comparison {
         // A leader's log must not hold up the election after its death.
-        let is_announced = self.may_campaign() && !self.leadership.borrow().is_leader;
-        let last = self.log_end().filter(|_| is_announced);
+        let is_announced = self.core.may_campaign() && !self.core.leadership.borrow().is_leader;
+        let last = self.core.log_end().filter(|_| is_announced);
         let request = CompareLog { last, unapplied: self.first_unapplied(), own_tail };
-        let leader = self.vote_guard.last_leader();
-        let peers = members.into_iter().filter(|peer| *peer != self.device());
+        let leader = self.core.vote_guard.last_leader();
+        let peers = members.into_iter().filter(|peer| *peer != self.core.device());
         let replies = peers.map(|peer| async move {
             let limit = if leader == Some(peer) { timeouts.last_leader } else { timeouts.others };
             let call = self.call_peer(peer, message::COMPARE_LOG, request.encode());
@@ -183,10 +184,12 @@ impl GroupCore {
     }
 
     /// Sends a request that may be repeated. `None` if `peer` cannot be reached.
-    pub async fn call_peer(&self, peer: DeviceId, kind: u16, body: Bytes) -> Option<Frame> {
+    pub(super) async fn call_peer(&self, peer: DeviceId, kind: u16, body: Bytes) -> Option<Frame> {
         for _ in 0..ATTEMPTS {
-            let connection = self.shared.peers.reach(peer, Lane::Control).await?;
-            if let Ok(reply) = connection.call(kind, self.id.0, body.clone(), Bytes::new()).await {
+            let connection = self.core.shared.peers.reach(peer, Lane::Control).await?;
+            if let Ok(reply) =
+                connection.call(kind, self.core.id.0, body.clone(), Bytes::new()).await
+            {
                 return Some(reply);
             }
         }
@@ -202,7 +205,7 @@ impl GroupCore {
         let Ok(request) = CompareLog::decode(frame.body) else {
             return Err((replier, Refusal::Malformed));
         };
-        if let Some(last) = request.last.filter(|_| self.may_lead(from)) {
+        if let Some(last) = request.last.filter(|_| self.core.may_lead(from)) {
             self.on_log_announced(Announcement { peer: from, last });
         }
         let this = self.clone();
@@ -216,9 +219,9 @@ impl GroupCore {
 
     async fn summarize_log(&self, request: CompareLog) -> Option<LogSummary> {
         // A replica whose Raft core hangs cannot be elected, so no candidate should wait for it.
-        self.raft.call(|raft| async move { raft.with_raft_state(|_| ()).await }).await.ok()?;
+        self.core.raft.call(|raft| async move { raft.with_raft_state(|_| ()).await }).await.ok()?;
         let common = request.own_tail.and_then(|tail| {
-            let latest = log_id(self.group.latest_up_to(position(&tail))?);
+            let latest = log_id(self.core.group.latest_up_to(position(&tail))?);
             (latest.leader_id == tail.leader_id).then_some(latest)
         });
         let checksums = match common {
@@ -226,9 +229,9 @@ impl GroupCore {
             None => Vec::new(),
         };
         Some(LogSummary {
-            vote: self.vote(),
-            last: self.log_end(),
-            may_campaign: self.may_campaign(),
+            vote: self.core.vote(),
+            last: self.core.log_end(),
+            may_campaign: self.core.may_campaign(),
             common,
             checksums,
             announced: self.announced(),

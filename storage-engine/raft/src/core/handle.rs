@@ -12,7 +12,7 @@ use openraft::type_config::alias::WatchReceiverOf;
 use tokio::runtime;
 
 use crate::core::MetricsReceiver;
-use crate::replica::Machine;
+use crate::state_machine::replica::Machine;
 use crate::types::Types;
 
 pub(crate) type OpenRaft = openraft::Raft<Types, Machine>;

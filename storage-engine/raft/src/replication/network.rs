@@ -19,19 +19,19 @@ use openraft::{EmptyNode, OptionalSend};
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
-use crate::append_batching::{self, AppendBatcher};
-use crate::catch_up::CatchUps;
 use crate::codec::message::{
     self, decode_append_reply, decode_vote_reply, encode_append, encode_transfer, encode_vote,
     read_reply,
 };
 use crate::codec::{Malformed, Reader};
+use crate::flow_control::catch_up::CatchUps;
 use crate::lease::TransferTerm;
+use crate::lease::quorum_ack::QuorumAcks;
 use crate::peers::{Lane, Link, Peers};
-use crate::quorum_ack::QuorumAcks;
-use crate::reconnect_gate::{Held, ReconnectGate};
-use crate::replica::SnapshotData;
+use crate::replication::append_batching::{self, AppendBatcher};
+use crate::revert::{Held, ReconnectGate, vote_to_adopt};
 use crate::snapshot::Sender;
+use crate::state_machine::replica::SnapshotData;
 use crate::types::{
     AppendRequest, AppendResponse, LeaderId, LogId, NodeId, TransferRequest, Types, Vote,
     VoteRequest, VoteResponse,
@@ -68,16 +68,6 @@ fn not_compared() -> Rpc {
 
 fn malformed(error: Malformed) -> Rpc {
     unreachable(format!("malformed reply: {error}"))
-}
-
-/// The vote that `leader` takes over from a peer. A later vote for the same node is from a term
-/// that a revert made it forget. openraft would resume that term without an election, and with an
-/// old log.
-fn vote_to_adopt(leader: LeaderId, theirs: Vote) -> Vote {
-    match theirs.leader_id > leader && theirs.leader_id.node_id == leader.node_id {
-        true => Vote::new(theirs.leader_id.term.saturating_add(1), NodeId::default()),
-        false => theirs,
-    }
 }
 
 /// Maps a refusal to `Unreachable`, so that openraft backs off and retries.

@@ -34,7 +34,7 @@ const REPLAY_PART: f64 = 0.75;
 
 /// The leader's view of a member. All numbers are log indexes.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Observation {
+pub(crate) struct Observation {
     pub is_reachable: bool,
     /// The first entry that the member is not known to have.
     pub next: u64,
@@ -49,7 +49,7 @@ pub(super) struct Observation {
 
 /// A request to keep the log from an entry on.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) struct Hold {
+pub(crate) struct Hold {
     pub from: u64,
     /// Writers are slowed for it if necessary.
     pub is_firm: bool,
@@ -57,7 +57,7 @@ pub(super) struct Hold {
 
 /// What a member needs of the leader.
 #[derive(Clone, Copy, PartialEq, Debug, Default)]
-pub(super) struct Demand {
+pub(crate) struct Demand {
     pub hold: Option<Hold>,
     pub entries_per_sec: Option<f64>,
     /// Writers may use the remaining budget at a rate that would exhaust it in this time.

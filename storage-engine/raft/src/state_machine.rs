@@ -1,4 +1,12 @@
 //! The deterministic state machine that a group replicates, and its snapshot interfaces.
+//!
+//! Callers implement the traits here. `replica` applies committed entries and snapshots to them, and
+//! registers the groups that splits create in `children`. `replay` has the rules for old entries.
+
+pub(crate) mod children;
+pub(crate) mod install_gate;
+mod replay;
+pub(crate) mod replica;
 
 use std::io;
 use std::pin::Pin;

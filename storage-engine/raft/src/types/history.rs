@@ -1,11 +1,14 @@
 //! The eras of a group's applied log. They outlast the log, so a replica can check that a leader's
-//! state includes the entries that it has itself; see `divergence`.
+//! state includes the entries that it has itself; see `revert::divergence`.
 
-use crate::nonce::Nonce;
 use crate::types::LogId;
 
 /// Older eras are forgotten. This keeps the history of a group to about 10 KiB of each checkpoint.
 pub(crate) const ERAS_MAX: usize = 1024;
+
+/// A random number that tells apart entries with the same id; see `revert::nonce`.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) struct Nonce(pub u32);
 
 /// A run of entries. It begins with the first entry of a term, or with one that has a nonce.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

@@ -1,10 +1,12 @@
-//! The request and the reply of `message::COMPARE_LOG`.
+//! The requests and replies of `message::COMPARE_LOG` and `message::HISTORY`.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use curve_types::DeviceId;
 
-use super::message::reply;
-use super::{Malformed, Reader, put_optional_log_id, put_vote};
+use crate::codec::history::{put_history, read_history};
+use crate::codec::message::reply;
+use crate::codec::{Malformed, Reader, put_log_id, put_optional_log_id, put_vote};
+use crate::types::history::History;
 use crate::types::{LogId, Vote};
 
 /// The most entries whose checksums one reply has.
@@ -90,5 +92,89 @@ impl LogSummary {
         };
         reader.end()?;
         Ok(Self { vote, last, may_campaign, common, checksums, announced })
+    }
+}
+
+/// Asks a leader for the `Excerpt` that covers a range of the sender's log.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) struct HistoryRequest {
+    /// The first index to cover. It must not be beyond the sender's last applied entry.
+    pub from: u64,
+    /// The end of the sender's log.
+    pub last: LogId,
+}
+
+impl HistoryRequest {
+    pub fn encode(&self) -> Bytes {
+        let mut out = BytesMut::with_capacity(40);
+        out.put_u64_le(self.from);
+        put_log_id(&mut out, &self.last);
+        out.freeze()
+    }
+
+    pub fn decode(body: Bytes) -> Result<Self, Malformed> {
+        let mut reader = Reader::new(body);
+        let from = reader.u64("first index")?;
+        let last = reader.log_id("last position")?;
+        reader.end()?;
+        Ok(Self { from, last })
+    }
+}
+
+/// What a replica shows of its log, for another to compare.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(crate) struct Excerpt {
+    pub history: History,
+    /// An applied entry, up to which `history` lacks no later era.
+    pub end: Option<LogId>,
+    /// The latest entry up to `HistoryRequest::last` that the log still has, and its checksum.
+    pub checksum: Option<(LogId, u32)>,
+}
+
+impl Excerpt {
+    pub fn encode(&self) -> Bytes {
+        let mut out = reply();
+        put_history(&mut out, &self.history);
+        put_optional_log_id(&mut out, self.end.as_ref());
+        put_optional_log_id(&mut out, self.checksum.as_ref().map(|(entry, _)| entry));
+        if let Some((_, checksum)) = self.checksum {
+            out.put_u32_le(checksum);
+        }
+        out.freeze()
+    }
+
+    pub fn decode(mut reader: Reader) -> Result<Self, Malformed> {
+        let history = read_history(&mut reader)?;
+        let end = reader.optional_log_id("end of the history")?;
+        let checksum = match reader.optional_log_id("entry with a checksum")? {
+            Some(entry) => Some((entry, reader.u32("checksum")?)),
+            None => None,
+        };
+        reader.end()?;
+        Ok(Self { history, end, checksum })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::codec::message::read_reply;
+    use crate::types::history::{ERAS_MAX, Era, Nonce};
+    use crate::types::{LeaderId, NodeId};
+
+    #[test]
+    fn a_full_history_is_small_and_round_trips() {
+        let era = |term: u64| {
+            let leader_id = LeaderId { term, node_id: NodeId::from(term % 3) };
+            Era { first: LogId { leader_id, index: term * 1_000_000 }, nonce: Some(Nonce(!0)) }
+        };
+        let history = History::new((0..ERAS_MAX as u64).map(era).collect()).expect("ordered");
+        let last = era(ERAS_MAX as u64).first;
+        let excerpt = Excerpt { history, end: Some(last), checksum: Some((last, 5)) };
+        let encoded = excerpt.encode();
+        assert!(encoded.len() < 11 << 10, "{} bytes", encoded.len());
+        let decode = |body| Excerpt::decode(read_reply(body)?.expect("not refused"));
+        assert_eq!(decode(encoded.clone()), Ok(excerpt));
+        (0..200).for_each(|len| assert!(decode(encoded.slice(..len)).is_err(), "{len} bytes"));
     }
 }

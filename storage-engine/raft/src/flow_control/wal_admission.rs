@@ -20,8 +20,8 @@ const STALLED_APPEND_LIMIT: u64 = 29;
 /// enough space for this long. Its commit is then the only way to free any, and later relocations
 /// spill entries to the data area if they must.
 const STALLED_APPEND_DELAY: Duration = Duration::from_secs(2);
-/// A rejected write requests this much more space than it needs, because other writes may come
-/// before its retry.
+/// A rejected write asks the store to free this many thirty-seconds of the WAL beyond its own size,
+/// because other writes may come before its retry.
 const REQUEST_MARGIN: u64 = 2;
 /// From this usage on, all applied entries are purged. Must be below `PROPOSE_LIMIT` to be
 /// reachable.

@@ -9,7 +9,7 @@ use curve_types::TokenBucket;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::time::Instant;
 
-use crate::metrics::Metrics;
+use crate::telemetry::metrics::Metrics;
 
 /// Default combined rate of a host's full snapshots under client load, in bytes per second. At this
 /// rate, 1 MiB parts keep an SSD busy about 10% of the time.
