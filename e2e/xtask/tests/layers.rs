@@ -9,6 +9,7 @@ const LAYERED_CRATES: &[&str] = &[
     "storage-engine/fs",
     "storage-engine/mds",
     "storage-engine/metaserver",
+    "storage-engine/raft",
     "storage-engine/store",
 ];
 
