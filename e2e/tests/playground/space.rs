@@ -60,7 +60,9 @@ fn mounts_that_race_for_a_quota_keep_all_that_write_accepted() -> Result<()> {
 /// A block volume provisions all but 48 MiB of the pool, of which files use 24 MiB already.
 fn files_leave_provisioned_space(directory: &Directory) -> Result<()> {
     directory.bash(
-        r#"size=$($CURVE pool list -o json | jq '.[] | select(.name == "default").logical_capacity')
+        r#"pool='.[] | select(.name == "default")'
+        soon holds "$pool | (.logical_capacity - .provisioned_limit) / 1048576 | . >= 24 and . < 28" pool list
+        size=$($CURVE pool list -o json | jq "$pool | .logical_capacity")
         $CURVE volume create db --size $((size / 1048576 - 48))Mi; sleep 4"#,
     )?;
     let path = directory.path.join("a/large");

@@ -161,7 +161,7 @@ fn work_on(mount_point: &Path, playground: &Playground, state: &str) -> Result<(
 }
 
 #[test]
-fn a_newer_export_fences_the_older_one() -> Result<()> {
+fn a_forced_export_fences_the_older_one() -> Result<()> {
     let directory = Directory::create("fence")?;
     let playground = Playground::start_small(&directory)?;
     playground.curve(&["volume", "create", "data", "--size", "16Mi"])?;
@@ -169,8 +169,8 @@ fn a_newer_export_fences_the_older_one() -> Result<()> {
     let old = playground.export("data", &sockets[0])?;
     let uri = |at: usize| format!("nbd+unix:///?socket={}", sockets[at].display());
     run("qemu-io", &["-f", "raw", "-c", "write -P 1 0 64k", &uri(0)])?;
-    // The same node replaces its own session; the older process must notice by itself.
-    let _new = playground.export("data", &sockets[1])?;
+    // The older process must notice by itself.
+    let _new = playground.export_with("data", &sockets[1], &["--force"])?;
     run("qemu-io", &["-f", "raw", "-c", "write -P 2 0 64k", &uri(1)])?;
     let late = run("qemu-io", &["-f", "raw", "-c", "write -P 1 0 64k", &uri(0)]);
     ensure!(late.map_or(true, |said| said.contains("failed")), "a fenced write was accepted");

@@ -109,10 +109,13 @@ pub fn qemu_io(
     commands: &[impl AsRef<str>],
 ) -> Result<()> {
     let socket = directory.path.join(format!("{volume}.sock"));
-    let mut export = playground.export(volume, &socket)?;
+    // Both programs have this flag, and a snapshot needs it.
+    let mode: &[&str] = if volume.contains('@') { &["--read-only"] } else { &[] };
+    let mut export = playground.export_with(volume, &socket, mode)?;
     let uri = format!("nbd+unix:///?socket={}", socket.display());
-    let commands = commands.iter().flat_map(|command| ["-c", command.as_ref()]);
-    run("qemu-io", &["-f", "raw", &uri].into_iter().chain(commands).collect::<Vec<_>>())?;
+    let mut args = [mode, &["-f", "raw", &uri]].concat();
+    args.extend(commands.iter().flat_map(|command| ["-c", command.as_ref()]));
+    run("qemu-io", &args)?;
     export.stop()
 }
 

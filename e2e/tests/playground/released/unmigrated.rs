@@ -56,10 +56,8 @@ pub fn write(directory: &Directory, out: &Path) -> Result<()> {
 }
 
 pub fn is_intact(fixtures: &Path, directory: &Directory) -> Result<()> {
-    let read_snapshot = |playground: &Playground, number: u8| -> Result<()> {
-        playground.curve(&words(&format!("volume create clone --from data@s{number}")))?;
-        in_each_chunk(playground, directory, "clone", "read", number)?;
-        playground.curve(&words("volume delete clone")).map(drop)
+    let read_snapshot = |playground: &Playground, number: u8| {
+        in_each_chunk(playground, directory, &format!("data@s{number}"), "read", number)
     };
     unpack(&fixtures.join(ARCHIVE), directory)?;
     let playground = Playground::start(directory, &[])?;
