@@ -5,26 +5,18 @@ use std::io::BufRead;
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::path::Path;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use curve_client::{BlockDevice, Volume};
 use curve_e2e::load::{Load, attach, open, verify};
 use curve_e2e::mount::Mount;
 use curve_e2e::playground::{Directory, Playground, run};
-use curve_wire::proto::mds_volume_client::MdsVolumeClient;
-use curve_wire::proto::{
-    AttachRequest, Build, DetachRequest, RenewSessionRequest, Session, VolumeRef, volume_ref,
-};
-use curve_wire::tls::endpoint;
 use nix::sched::{CloneFlags, unshare};
 use nix::sys::socket::{self, AddressFamily, MsgFlags, SockFlag, SockProtocol, SockType, sockopt};
 use tokio::task::block_in_place;
-use tonic::transport::Channel;
-use tonic::{Code, Response, Status};
 
 const LIMIT: Duration = Duration::from_secs(60);
-const POLL: Duration = Duration::from_millis(100);
 /// One marker for each kind of traffic. A volume's name travels between the MDS.
 const MARKERS: [&str; 4] = ["marker-block", "marker-content", "marker-name", "marker-volume"];
 
@@ -84,53 +76,6 @@ async fn visible_markers(
     })
 }
 
-/// Sends a request to each MDS in turn, until the leader has answered.
-async fn ask<T>(
-    members: &[Channel],
-    send: impl AsyncFn(MdsVolumeClient<Channel>) -> Result<Response<T>, Status>,
-) -> Result<T> {
-    for channel in members.iter().cycle().take(600) {
-        match send(MdsVolumeClient::new(channel.clone())).await {
-            Err(status) if status.code() == Code::Unavailable => tokio::time::sleep(POLL).await,
-            reply => return Ok(reply?.into_inner()),
-        }
-    }
-    anyhow::bail!("no MDS leads")
-}
-
-/// A client of version 0.2.0 holds the switch up until it detaches, and cannot attach again.
-async fn enable_despite_an_old_client(playground: &Playground) -> Result<()> {
-    let config = curve_client::ClientConfig::load(&playground.config())?;
-    let certificates = config.certificates()?;
-    let channel = |address: &String| Ok(certificates.mds_channel(&endpoint(address)?));
-    let members = &config.mds.iter().map(channel).collect::<Result<Vec<_>>>()?;
-    let build = || Some(Build { version: "0.2.0".into(), feature_level: 1 });
-    let attach = async |id: u8| {
-        let volume = Some(VolumeRef { by: Some(volume_ref::By::Name("marker-volume-100".into())) });
-        let (node, request_id) = ("old".into(), vec![id; 16].into());
-        let request =
-            AttachRequest { volume, node, request_id, build: build(), ..Default::default() };
-        ask(members, async |mut mds| mds.attach(request.clone()).await).await
-    };
-    let Session { id: session, volume_id, cluster_id, .. } = attach(1).await?;
-    let detach =
-        DetachRequest { session, volume_id: volume_id.clone(), request_id: vec![2; 16].into() };
-    let renew = RenewSessionRequest { session, volume_id, cluster_id, rates: None, build: build() };
-    let (began, mut said) = (Instant::now(), String::new());
-    while said != "encryption enabling: client old runs 0.2.0\n" {
-        ensure!(began.elapsed() < LIMIT && !said.contains("required"), "{said}");
-        ask(members, async |mut mds| mds.renew_session(renew.clone()).await).await?;
-        tokio::time::sleep(5 * POLL).await;
-        said = block_in_place(|| playground.curve(&["encryption", "enable"]))?;
-    }
-    ask(members, async |mut mds| mds.detach(detach.clone()).await).await?;
-    let refused = attach(3).await.err().context("an old client attached")?.to_string();
-    ensure!(refused.contains("cannot encrypt data connections"), "{refused}");
-    let said = block_in_place(|| playground.curve(&["encryption", "enable", "--wait"]))?;
-    ensure!(said == "encryption required\n", "{said}");
-    Ok(())
-}
-
 #[test]
 fn encryption_hides_data_from_the_network_and_is_switched_under_load() -> Result<()> {
     unshare(CloneFlags::CLONE_NEWNET).context("create a network namespace (needs root)")?;
@@ -157,7 +102,8 @@ async fn switch(playground: &Playground, mount: &Path) -> Result<()> {
 
     let mut load = Load::start_paced(&data, Arc::default());
     load.progress(20).await?;
-    enable_despite_an_old_client(playground).await?;
+    let said = block_in_place(|| playground.curve(&["encryption", "enable", "--wait"]))?;
+    ensure!(said == "encryption required\n", "{said}");
     load.progress(20).await?;
     println!("the slowest write during the switch took {:?}", load.take_slowest());
     let ledger = load.finish().await?;

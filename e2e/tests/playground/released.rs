@@ -20,7 +20,7 @@ use curve_e2e::facts::Facts;
 use curve_e2e::mount::Mount;
 use curve_e2e::playground::{Directory, Playground};
 use curve_e2e::wait;
-use curve_wire::feature_level::SUPPORTED;
+use curve_wire::feature_level::{FLOOR, SUPPORTED};
 use xtask::paths::Paths;
 use xtask::release::{self, V0_1, V0_2, V0_3};
 
@@ -63,26 +63,32 @@ fn a_state_file_of_0_3_0_restores_the_mds() -> Result<()> {
     level_2::restore_mds(&directory, Facts::read(&fixtures.join("contents.txt"))?)
 }
 
-/// `level` is the feature level at which the data was written.
+/// `level` is the feature level at which the data was written. It is read at the floor, and again at
+/// the highest level.
 fn data_is_intact(name: &str, fixtures: &Path, level: u32) -> Result<()> {
     let directory = Directory::create(&format!("released-{name}"))?;
     let expected = Facts::read(&fixtures.join("contents.txt"))?;
-    let playground = fixture::open(fixtures, &directory, &["--feature-level", &level.to_string()])?;
+    let playground = fixture::open(fixtures, &directory, &["--feature-level", &FLOOR.to_string()])?;
+    ensure!(playground.status()?["features"]["level"] == FLOOR);
     contents::describe(&playground, &directory, level)?.ensure_equal(&expected)?;
     let scrub = playground.curve(&["scrub", "start", "--volume", "plain", "--wait"])?;
     println!("{scrub}");
     playground.stop()?;
 
     let playground = Playground::start(&directory, &[])?;
-    wait::until("the highest feature level", RAISED, || match playground.status() {
-        Ok(status) if status["features"]["level"] == SUPPORTED => Ok(()),
-        other => Err(format!("{:?}", other.map(|status| status["features"].clone()))),
-    })?;
+    wait_for_highest_level(&playground)?;
     playground.kill_all()?;
     let playground = Playground::start(&directory, &[])?;
     contents::describe(&playground, &directory, level)?.ensure_equal(&expected)?;
     takes_new_writes(&playground, &directory, level)?;
     playground.stop()
+}
+
+fn wait_for_highest_level(playground: &Playground) -> Result<()> {
+    wait::until("the highest feature level", RAISED, || match playground.status() {
+        Ok(status) if status["features"]["level"] == SUPPORTED => Ok(()),
+        other => Err(format!("{:?}", other.map(|status| status["features"].clone()))),
+    })
 }
 
 fn takes_new_writes(playground: &Playground, directory: &Directory, level: u32) -> Result<()> {
@@ -92,9 +98,7 @@ fn takes_new_writes(playground: &Playground, directory: &Directory, level: u32) 
         std::fs::write(mount.at.join("first/new"), "new")?;
         std::fs::remove_file(mount.at.join("second/large"))?;
         mount.unmount()?;
-        ensure!(
-            contents::ask(playground, &format!("fs show {name}"))?[0]["format"] == level.min(1)
-        );
+        ensure!(contents::ask(playground, &format!("fs show {name}"))?[0]["format"] == 1);
         let usage = &contents::ask(playground, &format!("fs du {name} /"))?[0];
         let [size, pooled, in_bucket] =
             ["bytes", "pool_bytes", "bucket_bytes"].map(|key| usage[key].as_u64().unwrap_or(0));

@@ -1,4 +1,4 @@
-//! Bucket settings as users type them, and object layouts across a feature level.
+//! Bucket settings as users type them. The fixture of version 0.1.0 has the flat object layout.
 
 use std::fs;
 use std::time::Duration;
@@ -14,22 +14,13 @@ const SOON: Duration = Duration::from_secs(60);
 
 #[test]
 #[ignore = "long"]
-fn file_systems_of_both_layouts_work_with_pasted_settings() -> Result<()> {
+fn a_file_system_works_with_pasted_settings() -> Result<()> {
     let directory = Directory::create("s3-options")?;
     let args = ["--device-size", "256Mi", "--mds", "1", "--metaservers", "3", "--s3", "embedded"];
-    let held = Playground::start(&directory, &[&args[..], &["--feature-level", "0"]].concat())?;
-    create(&held, "flat", "/", &[])?;
-    ensure_refused(create(&held, "early", "", &["--virtual-hosted"]), "need feature level 1")?;
-    let mount = Mount::new(&held, "flat", directory.path.join("held"))?;
-    fs::write(mount.at.join("old"), "written at level 0")?;
-    mount.unmount()?;
-    held.stop()?;
-
-    let playground = Playground::start(&directory, &[])?;
-    ensure_refused(create(&playground, "nested", "/playground", &[]), "endpoint is")?;
-    create(&playground, "spread", " ", &[])?;
-    // The name, the number of prefixes in a key, and the number of files.
-    for (name, depth, files) in [("flat", 3, 2), ("spread", 5, 1)] {
+    let playground = Playground::start(&directory, &args)?;
+    ensure_refused(create(&playground, "nested", "/playground"), "endpoint is")?;
+    for (name, suffix) in [("slash", "/"), ("space", " ")] {
+        create(&playground, name, suffix)?;
         let mount = Mount::new(&playground, name, directory.path.join(name))?;
         // A smaller file would be stored inline, without an object.
         let content = name.repeat(64 << 10);
@@ -37,13 +28,9 @@ fn file_systems_of_both_layouts_work_with_pasted_settings() -> Result<()> {
         mount.unmount()?;
         let mount = Mount::new(&playground, name, directory.path.join(name))?;
         ensure!(fs::read_to_string(mount.at.join("new"))? == content);
-        if name == "flat" {
-            ensure!(fs::read_to_string(mount.at.join("old"))? == "written at level 0");
-        }
         mount.unmount()?;
         let keys = keys(&playground, name)?;
-        let is_expected = |key: &String| key.matches('/').count() == depth;
-        ensure!(keys.len() == files && keys.iter().all(is_expected), "{keys:?}");
+        ensure!(keys.len() == 1 && keys[0].matches('/').count() == 5, "{keys:?}");
         playground.curve(&["fs", "gc", name])?;
         playground.curve(&["fs", "check", name])?;
         playground.curve(&["fs", "delete", name])?;
@@ -53,12 +40,12 @@ fn file_systems_of_both_layouts_work_with_pasted_settings() -> Result<()> {
 }
 
 /// Creates a file system on the embedded server, with `suffix` appended to its endpoint.
-fn create(playground: &Playground, name: &str, suffix: &str, more: &[&str]) -> Result<String> {
+fn create(playground: &Playground, name: &str, suffix: &str) -> Result<String> {
     let bucket = ClientConfig::load(&playground.config())?.bucket.context("a bucket")?;
     let (endpoint, prefix) = (bucket.endpoint + suffix, format!("/team/{name}/ "));
     let place = ["--bucket", "playground ", "--endpoint", &endpoint, "--prefix", &prefix];
     let (access_key, secret_key) = (bucket.access_key + "\n", bucket.secret_key + "\n");
-    let args = [&["fs", "create", name], &place[..], more].concat();
+    let args = [&["fs", "create", name], &place[..]].concat();
     playground.curve_with(&env([&access_key, &secret_key]), &args)
 }
 

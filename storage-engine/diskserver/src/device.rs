@@ -20,7 +20,7 @@ use curve_store::{
 use curve_types::{ByteSize, ClusterId, CopysetId, DeviceId};
 use curve_wire::auth::{Key, SharedKey};
 use curve_wire::encryption::Encryption;
-use curve_wire::feature_level::Feature;
+use curve_wire::feature_level::{Feature, check_cluster_level};
 use curve_wire::pki::Role;
 use curve_wire::proto::{Build, RegisterRequest, RegisterResponse};
 use thiserror::Error;
@@ -65,6 +65,8 @@ pub enum DeviceError {
     Refused { path: PathBuf, device: DeviceId, cluster: ClusterId, source: MdsError },
     #[error("the MDS did not assign an ID to the blank device {path}")]
     NotGranted { path: PathBuf, source: MdsError },
+    #[error("{0}")]
+    OldCluster(String),
     #[error("the MDS answered the registration with a malformed {field}")]
     Answer { field: &'static str },
     #[error("device {path}")]
@@ -429,7 +431,9 @@ pub(crate) async fn register(
     }
 }
 
+/// Precedes every write to a device, so the previous version can still open a refused one.
 fn admitted(answer: RegisterResponse) -> Result<Admitted, DeviceError> {
+    check_cluster_level(answer.feature_level).map_err(DeviceError::OldCluster)?;
     let id = |raw: &[u8], field| raw.try_into().map_err(|_| DeviceError::Answer { field });
     let key = answer.peer_key[..].try_into();
     Ok(Admitted {

@@ -1,5 +1,5 @@
-//! The leader loop: forms the cluster, runs the schedulers, executes their plan and publishes the
-//! topology. Runs in every MDS and idles on followers.
+//! The leader loop: forms the cluster or upgrades an old state, runs the schedulers, executes their plan
+//! and publishes the topology. Runs in every MDS and idles on followers.
 //!
 //! The modules have the leader's other work that takes several steps: `key_rotation`, `snapshots`, the
 //! cleanup of `killed_restores`, and the detection of `reverted` disks.
@@ -15,6 +15,7 @@ use std::time::Duration;
 
 use curve_bucket::{Bucket, BucketError};
 use curve_types::{CopysetId, DeviceId, VolumeId};
+use curve_wire::feature_level::Feature;
 use curve_wire::proto;
 use parking_lot::Mutex;
 use tokio::task::JoinSet;
@@ -28,9 +29,9 @@ use crate::log::{self, WireId, command::Kind, ids_to_wire};
 use crate::membership;
 use crate::node::chunkservers::{self, CommitError};
 use crate::node::{Node, not_found};
-use crate::plan::{device_map, feature_level, plan};
+use crate::plan::{device_map, encryption, feature_level, floor, plan};
 use crate::state::{Copyset, Volume};
-use crate::view::ClusterView;
+use crate::view::{ClusterView, Moment};
 
 /// Interval between scheduler runs when nothing wakes the loop.
 const TICK: Duration = Duration::from_millis(500);
@@ -84,16 +85,13 @@ async fn serve_unless_outdated(node: &Arc<Node>, term: u64) {
 }
 
 async fn serve_as_leader(node: &Arc<Node>, term: u64) {
-    loop {
-        let ready = match node.group.read_barrier().await {
-            Ok(()) if node.state.read().cluster.is_none() => membership::form_cluster(node).await,
-            Ok(()) => break,
-            Err(error) => Err(Status::unavailable(error.to_string())),
-        };
-        if let Err(status) = ready {
-            tracing::info!(error = status.message(), "cannot serve as MDS leader yet; retrying");
-            tokio::time::sleep(RETRY_PAUSE).await;
+    let (since, mut logged) = (node.now(), String::new());
+    while let Err(status) = prepare_state(node, since).await {
+        if status.message() != logged {
+            logged = status.message().to_owned();
+            tracing::warn!(error = logged, "cannot serve as MDS leader yet; retrying");
         }
+        tokio::time::sleep(RETRY_PAUSE).await;
     }
     for (name, id) in node.state.read().members.iter() {
         node.peers.learn(*id, name);
@@ -106,6 +104,53 @@ async fn serve_as_leader(node: &Arc<Node>, term: u64) {
         record_wal_ends(node),
         delete_staging_volumes(node)
     );
+}
+
+/// Forms a new cluster, and brings the state to the floor of the feature levels.
+async fn prepare_state(node: &Node, leader_since: Moment) -> Result<(), Status> {
+    node.group.read_barrier().await.map_err(|error| Status::unavailable(error.to_string()))?;
+    if node.state.read().cluster.is_none() {
+        membership::form_cluster(node).await?;
+    }
+    let peers = node.peers.others();
+    let obstacle = node.with_view(|view| floor::obstacle(view, &peers, leader_since));
+    node.floor_obstacle.lock().clone_from(&obstacle);
+    if let Some(obstacle) = obstacle {
+        return Err(Status::unavailable(obstacle));
+    }
+    let commands = floor::commands(&node.state.read());
+    commit_all(node, commands).await
+}
+
+/// Gives a cluster without devices the newest level, before its first server of `build` registers.
+/// Until then it stays at the floor, because it may be about to be restored from a copy of that level.
+pub async fn start_cluster(node: &Node, build: &proto::Build) -> Result<(), Status> {
+    if !node.state.read().devices.is_empty() {
+        return Ok(());
+    }
+    let _planning = node.planning.lock().await;
+    let members = node.members();
+    let commands = {
+        let state = node.state.read();
+        let Some(level) = feature_level::plan_start(&state, &members, build) else { return Ok(()) };
+        let is_encrypted = encryption::is_default(&state, &members)
+            && Feature::EncryptionByDefault.is_enabled_at(level);
+        let encrypt = Kind::SetEncryption(proto::EncryptionMode::Enabling.into());
+        is_encrypted
+            .then_some(encrypt)
+            .into_iter()
+            .chain([Kind::RaiseFeatureLevel(level)])
+            .collect()
+    };
+    commit_all(node, commands).await
+}
+
+async fn commit_all(node: &Node, commands: Vec<Kind>) -> Result<(), Status> {
+    for command in commands {
+        log_command(&command);
+        node.command(command).await?;
+    }
+    Ok(())
 }
 
 async fn schedule(node: &Arc<Node>, term: u64) {
@@ -128,13 +173,13 @@ async fn step(node: &Arc<Node>, tasks: &Tasks) {
     let mut due = node.with_view(plan);
     let members = node.members();
     let raise = node.with_view(|view| feature_level::plan_raise(view, &members));
-    if node.with_view(|view| crate::plan::encryption::is_due(view, &members)) {
+    if node.with_view(|view| encryption::is_due(view, &members)) {
         due.commands.insert(0, Kind::SetEncryption(proto::EncryptionMode::Enabling.into()));
     } else {
         // Raise the level first, while the reports that justify it are fresh.
         due.commands.splice(0..0, raise.map(Kind::RaiseFeatureLevel));
     }
-    if node.with_view(|view| crate::plan::encryption::may_require(view, &members)) {
+    if node.with_view(|view| encryption::may_require(view, &members)) {
         due.commands.insert(0, Kind::SetEncryption(proto::EncryptionMode::Required.into()));
     }
     {
@@ -203,6 +248,10 @@ fn log_command(command: &Kind) {
             tracing::warn!(snapshots = ids.len(), "aborting unfinished snapshots");
         }
         Kind::RaiseFeatureLevel(level) => tracing::info!(to = level, "raising the feature level"),
+        Kind::UpgradeFileSystem(id) => {
+            let file_system = VolumeId::from_wire(id).unwrap_or_default();
+            tracing::info!(%file_system, "upgrading a file system to format 1");
+        }
         Kind::SetEncryption(mode) => {
             let mode = proto::EncryptionMode::try_from(*mode).unwrap_or_default().name();
             tracing::info!(mode, "switching data and Raft connections to TLS");

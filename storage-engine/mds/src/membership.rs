@@ -12,7 +12,6 @@ use std::time::Duration;
 
 use curve_raft::{ChangeError, GroupReport, HostError, RaftHost};
 use curve_types::{ClusterId, CopysetId, DeviceId};
-use curve_wire::feature_level::Feature;
 use curve_wire::proto::PeerDescription;
 use tokio::time::Instant;
 use tonic::Status;
@@ -185,11 +184,6 @@ pub async fn admit_member(node: &Node, name: &str, id: DeviceId) -> Result<Clust
         let old = state.members.get(name).copied();
         if old.is_none() && node.peers.names().all(|peer| peer != name) {
             return Err(not_found("mds", name));
-        }
-        if old.is_none() && !state.has_feature(Feature::MdsGrowth) {
-            let message =
-                format!("adding an MDS needs feature level {}", Feature::MdsGrowth.level());
-            return Err(Status::failed_precondition(message));
         }
         (cluster_id(&state)?, old)
     };

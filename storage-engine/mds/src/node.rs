@@ -74,6 +74,8 @@ pub struct Node {
     /// Held from the check of a command against the file data until its commit.
     provisioning: AsyncMutex<()>,
     pub outdated: Outdated,
+    /// Why this leader does not serve its state yet; see `plan::floor`.
+    pub floor_obstacle: Mutex<Option<String>>,
     soft_state: Mutex<SoftState>,
     /// Per-volume locks, taken to fence, restore or freeze a volume. They keep an attach request
     /// and the leader loop from committing the same epoch twice, and a snapshot from capturing a
@@ -141,6 +143,7 @@ impl Node {
             planning: tokio::sync::Mutex::default(),
             provisioning: AsyncMutex::default(),
             outdated: Outdated::default(),
+            floor_obstacle: Mutex::default(),
             soft_state: Mutex::new(SoftState::default()),
             volume_locks: Mutex::default(),
             serving: AtomicU64::new(0),
@@ -224,6 +227,7 @@ impl Node {
     pub fn end_serving(&self) {
         self.serving.store(0, Ordering::Release);
         self.topology.send_replace(None);
+        self.floor_obstacle.lock().take();
     }
 
     /// The current term if this process serves as the leader. A local check only.
@@ -234,7 +238,7 @@ impl Node {
         if leadership.is_leader && serving == leadership.term {
             return Ok(serving);
         }
-        Err(not_leader())
+        Err(self.floor_obstacle.lock().clone().map_or_else(not_leader, Status::unavailable))
     }
 
     /// Like `leader_term`, followed by a read barrier: the applied state then contains every

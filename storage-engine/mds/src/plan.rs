@@ -9,6 +9,7 @@ mod drain;
 pub mod encryption;
 mod evacuation;
 pub mod feature_level;
+pub mod floor;
 mod give_up;
 mod leaders;
 mod load;
@@ -44,7 +45,7 @@ pub use restoration::{Offer, Restoration};
 pub use scrub::{is_due, is_open, report as scrub_report};
 pub use survivor::{
     candidate_names, is_recovery_pending, is_recovery_under_way, plan_continuation, plan_recovery,
-    plan_recovery_from, recovery_commands,
+    plan_recovery_from, recovery_command,
 };
 pub use zones::zone_messages;
 

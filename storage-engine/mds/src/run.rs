@@ -18,6 +18,7 @@ use curve_types::{ByteSize, ClusterId, CopysetId, DeviceId};
 use curve_wire::MDS_MEMBERS_HEADER;
 use curve_wire::auth::SharedKey;
 use curve_wire::encryption::Encryption;
+use curve_wire::feature_level::{FLOOR, FLOOR_REMEDY};
 use curve_wire::net::{self, Listener};
 use curve_wire::pki::{PkiError, Role};
 use curve_wire::private;
@@ -48,6 +49,7 @@ use crate::node::manifests::ManifestFile;
 use crate::node::peers::{POLL_INTERVAL, PeerAddressError, Peers};
 use crate::node::{Node, Parts, discovery, encryption_file, feature_level_hold, manifests};
 use crate::options::{MdsOptions, OptionsError};
+use crate::plan::floor;
 use crate::service::{PeerService, Service, limit_body};
 use crate::state_copy::STATE_BYTES_MAX;
 use crate::state_machine::{Machine, RaftGroup, SharedState};
@@ -60,6 +62,8 @@ const FILES: [&str; 4] =
     [DEVICE_FILE, encryption_file::FILE, feature_level_hold::FILE, manifests::FILE];
 /// Time allowed for the Raft host to transfer leadership and close its device.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(6);
+/// Time for the peers to report their versions at the start. Peers that start together cannot reply.
+const VERSION_TIMEOUT: Duration = Duration::from_secs(1);
 /// Limit on concurrent requests per connection.
 const REQUESTS_MAX: usize = 256;
 /// Enough for 100,000 claims with names of the greatest length.
@@ -82,6 +86,14 @@ pub enum RunError {
     CreateDir { path: PathBuf, source: std::io::Error },
     #[error("read the feature level hold in {path}")]
     Hold { path: PathBuf, source: std::io::Error },
+    #[error(
+        "the feature level is held at {level}, but this version raises it to {FLOOR}: run the \
+         previous version, or allow that by changing spec.featureLevel or --feature-level and \
+         deleting {file} if it exists"
+    )]
+    HeldBelowFloor { level: u32, file: PathBuf },
+    #[error("{0}: {FLOOR_REMEDY}")]
+    OldPeer(String),
     #[error("read the encryption mode in {path}")]
     Encryption { path: PathBuf, source: std::io::Error },
     #[error("open the device file {path}")]
@@ -145,13 +157,14 @@ pub async fn serve(
     shutdown: impl Future<Output = ()> + Send,
 ) -> Result<(), RunError> {
     options.validate()?;
-    private::close_own(&options.data_dir, |name| FILES.contains(&name), private::close);
     let identity = Certificates::load(&options.tls_dir)?;
     let cluster_keys = ClusterKeys::load(&options.tls_dir)?;
     let peer_key = cluster_keys.mds_peers.clone();
     let peers = Arc::new(Peers::new(&options.name, &options.peers, &identity)?);
     let hold = FeatureLevelHold::load(&options.data_dir, options.feature_level)
         .map_err(|source| RunError::Hold { path: options.data_dir.clone(), source })?;
+    check_floor(&options.data_dir, &hold, &peers).await?;
+    private::close_own(&options.data_dir, |name| FILES.contains(&name), private::close);
     let encryption_file = EncryptionFile::load(&options.data_dir)
         .map_err(|source| RunError::Encryption { path: options.data_dir.clone(), source })?;
     let encryption = Encryption::new(identity.clone(), Role::Mds);
@@ -207,6 +220,19 @@ pub async fn serve(
     raft_port.shutdown().await;
     tracing::info!(name = options.name, "MDS stopped");
     outcome
+}
+
+/// Stops this MDS before it writes anything that its previous version could not read. A peer that
+/// does not reply now is left to `floor::obstacle`.
+async fn check_floor(dir: &Path, hold: &FeatureLevelHold, peers: &Peers) -> Result<(), RunError> {
+    if let Some(level @ ..FLOOR) = hold.level() {
+        return Err(RunError::HeldBelowFloor { level, file: dir.join(feature_level_hold::FILE) });
+    }
+    if dir.join(DEVICE_FILE).exists() {
+        let _ = tokio::time::timeout(VERSION_TIMEOUT, peers.poll()).await;
+    }
+    let mut members = peers.others().into_values().flatten().filter(|peer| peer.member);
+    members.try_for_each(|peer| floor::check_peer(&peer)).map_err(RunError::OldPeer)
 }
 
 async fn mds_group(host: &RaftHost) -> Result<GroupHandle, HostError> {
@@ -300,15 +326,7 @@ pub(crate) async fn serve_grpc(
         }
         response
     };
-    // The scheme tells two releases apart; see `service::file_system::clients::creator`.
-    let keep_scheme = |mut request: http::Request<tonic::body::Body>| {
-        if let Some(scheme) = request.uri().scheme().cloned() {
-            request.extensions_mut().insert(scheme);
-        }
-        request
-    };
     tonic::transport::Server::builder()
-        .layer(tower::util::MapRequestLayer::new(keep_scheme))
         .layer(tower::util::MapRequestLayer::new(limit_body))
         .layer(tower::util::MapResponseLayer::new(advertise))
         .concurrency_limit_per_connection(REQUESTS_MAX)

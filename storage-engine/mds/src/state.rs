@@ -5,6 +5,7 @@
 //! indexes and counters, and applies the commands that concern nothing else. `State` coordinates
 //! the commands that span several of them, in `placement`, `provisioning`, `policies` and
 //! `restore`. Replicas of different versions apply one log, so their results must not change.
+//! `replay` has the rules that only the entries of old versions need.
 
 /// Lets any code read the collection that a type owns. Only the owner can change it, except that
 /// tests may change a collection that has no index.
@@ -45,6 +46,7 @@ mod policies;
 mod pools;
 mod provisioning;
 mod refusal;
+mod replay;
 mod reply_cache;
 mod restore;
 mod schedule;
@@ -107,7 +109,7 @@ pub struct State {
     pub encryption: EncryptionMode,
     /// Empty without Kubernetes.
     pub nodes: Nodes,
-    /// `None` below feature level 2.
+    /// `None` until a leader has logged the active key.
     pub cluster_key: Option<ClusterKeySwitch>,
     /// Earlier master keys, each wrapped by a later one, oldest first. Backups may still need them. An
     /// entry without an id only says that its master key has been in use.

@@ -11,7 +11,6 @@ pub mod tests;
 
 use curve_raft::device::LogEntry;
 use curve_types::ClusterId;
-use curve_wire::feature_level::Feature;
 
 pub use self::file::{StateFile, StateFileError};
 use self::pieces::unrestorable;
@@ -20,8 +19,8 @@ use crate::log::{RestorePart, command::Kind};
 pub use crate::state::STATE_BYTES_MAX;
 use crate::state::{DecodeError, State, compress, decompress};
 
-/// The largest state that fits into one log entry, with a small header. Below feature level 2, no
-/// larger one can be copied or restored. Enough for about 10,000 volumes.
+/// The largest state that fits into one log entry, with a small header. Enough for about 10,000
+/// volumes.
 const ENTRY_BYTES_MAX: usize = LogEntry::BYTES_MAX - 4096;
 /// The size of a part of a large restore. Raft replicates this much at a time.
 const PART_BYTES: usize = 1 << 20;
@@ -51,7 +50,7 @@ fn corrupt(error: impl std::fmt::Display) -> String {
 /// The log commands that replace the state of an empty cluster with `state`.
 pub fn restore_commands(state: &State) -> Result<Vec<Kind>, String> {
     let raw = state.to_copy();
-    if let Some(problem) = unrestorable(raw.len(), state.has_feature(Feature::LargeStateCopies)) {
+    if let Some(problem) = unrestorable(raw.len()) {
         return Err(problem);
     }
     if raw.len() <= ENTRY_BYTES_MAX {

@@ -238,6 +238,11 @@ pub fn request_id() -> Bytes {
     curve_types::VolumeId::random().to_wire()
 }
 
+/// The build of version 0.3.0. Fake servers report it, which keeps their cluster at level 2.
+pub fn released() -> proto::Build {
+    proto::Build { version: "0.3.0".to_owned(), feature_level: 2 }
+}
+
 /// Selects the commands that a fake chunkserver rejects.
 pub type Refusing = fn(u32, &Command) -> Option<ChunkError>;
 
@@ -306,6 +311,7 @@ impl FakeChunkserver {
             size: 11 << 30,
             address: address.clone(),
             request_id: request_id(),
+            build: Some(released()),
             ..Default::default()
         };
         let granted = client.register(request).await.expect("register").into_inner();
@@ -345,6 +351,7 @@ impl FakeChunkserver {
             host: format!("host-of-{}", self.name),
             capacity: 10 << 30,
             replicas: replicas.collect(),
+            build: Some(released()),
             ..Default::default()
         };
         let response = self.client.heartbeat(request).await.expect("heartbeat").into_inner();

@@ -86,7 +86,7 @@ pub struct Report {
     pub scrub: Option<ScrubReport>,
     /// `None` for a blank replica.
     pub log_end: Option<LogEnd>,
-    /// The newest configuration in its log has another voter. Always false from version 0.2.0.
+    /// The newest configuration in its log has another voter.
     pub has_other_voters: bool,
     /// Bytes of the latest Raft snapshot that have arrived.
     pub snapshot_received: u64,
@@ -185,6 +185,8 @@ pub struct SoftState {
     /// The build that each server and client last reported.
     pub device_builds: BTreeMap<DeviceId, Build>,
     pub session_builds: BTreeMap<SessionId, Build>,
+    /// When each server from before version 0.3.0 last sent a heartbeat, and why it is refused.
+    pub old_servers: BTreeMap<DeviceId, (Moment, String)>,
     pub device_encryption: BTreeMap<DeviceId, EncryptionReport>,
     pub growths: BTreeMap<DeviceId, Option<PendingGrowth>>,
     /// The highest WAL batch that each device has reported to this leader.

@@ -22,6 +22,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
+use curve_wire::feature_level::FLOOR;
 use curve_wire::private;
 use curve_wire::telemetry::{MetricsPort, Registry};
 use curve_wire::tls::Certificates;
@@ -57,6 +58,9 @@ pub struct Options {
 /// on a thread that lasts, because the parent-death signal fires when the spawning thread exits.
 pub async fn run(options: Options, stop: impl Future<Output = ()>) -> Result<()> {
     let Options { dir, requested, out_after_secs, no_lease, feature_level } = options;
+    if let Some(level @ ..FLOOR) = feature_level {
+        bail!("--feature-level is {level}: expected {FLOOR} or more, or an older version of Curve");
+    }
     let dir = prepare_dir(&dir)?;
     let _lock = lock(&dir)?;
     let plan = Plan::load(&dir)?.with(&requested)?;

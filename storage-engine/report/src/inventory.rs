@@ -76,9 +76,7 @@ pub async fn list(mds: &MdsClient) -> Result<Vec<Entry>> {
     let volumes = volumes(mds).await?.into_iter().filter(|volume| !volume.deleting);
     let file_systems = file_systems(mds).await?.into_iter().map(Entry::from);
     let mut claims = BTreeMap::<Bytes, Vec<_>>::new();
-    for claim in
-        mds.claims().await.context("list the claims, which needs an MDS of version 0.2.0")?
-    {
+    for claim in mds.claims().await.context("list the claims")? {
         claims.entry(claim.volume_id.clone()).or_default().push(claim);
     }
     let all = volumes.map(Entry::from).chain(file_systems);

@@ -190,7 +190,7 @@ impl SharedKey {
         self.0.borrow().clone()
     }
 
-    /// Follows a key from the MDS. An older MDS sends none, which changes nothing.
+    /// Follows a key from the MDS. An empty one changes nothing.
     pub fn follow(&self, raw: &[u8]) {
         let Ok(key) = raw.try_into().map(Key) else { return };
         if self.0.send_if_modified(|current| std::mem::replace(current, key.clone()) != key) {

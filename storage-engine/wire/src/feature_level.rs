@@ -11,6 +11,12 @@ use crate::proto::{Build, FeatureStatus};
 
 /// The highest level that this build supports.
 pub const SUPPORTED: u32 = 3;
+/// The lowest level that this build runs at, which is that of version 0.3.0. An MDS leader raises a
+/// lower state before it serves, and programs that support less are refused.
+pub const FLOOR: u32 = 2;
+/// How a cluster gets to `FLOOR`.
+pub const FLOOR_REMEDY: &str = "upgrade to version 0.3.0 first and let the feature level rise to 2, \
+                                or stop all servers and clients before you start this version";
 
 /// A behaviour that an earlier release cannot read or follow. The level of a released feature never
 /// changes.
@@ -176,7 +182,7 @@ impl Feature {
     }
 }
 
-/// The file system format that [`Feature::InlineData`] introduces.
+/// The file system format with inline data, prompt garbage collection and reused block numbers.
 pub const FILE_SYSTEM_FORMAT_1: u32 = 1;
 
 /// The only release that reports no build.
@@ -184,7 +190,26 @@ const UNREPORTED_VERSION: &str = "0.1.0";
 /// The MDS keeps what its clients report, so the length is bounded.
 const VERSION_CHARS_MAX: usize = 64;
 
+/// Refuses a cluster whose `level` is below the floor. Its servers may be too old for this build.
+pub fn check_cluster_level(level: u32) -> Result<(), String> {
+    if level >= FLOOR {
+        return Ok(());
+    }
+    let version = env!("CARGO_PKG_VERSION");
+    Err(format!(
+        "the cluster is below feature level {FLOOR}, which version {version} needs: {FLOOR_REMEDY}"
+    ))
+}
+
 impl Build {
+    /// Refuses a server, MDS or client from before version 0.3.0. `name` names it in the message.
+    pub fn check_floor(&self, name: &str) -> Result<(), String> {
+        match self.feature_level >= FLOOR {
+            true => Ok(()),
+            false => Err(format!("{name} runs a version before 0.3.0")),
+        }
+    }
+
     /// The build of this process.
     pub fn own() -> Self {
         Self { version: env!("CARGO_PKG_VERSION").to_owned(), feature_level: SUPPORTED }

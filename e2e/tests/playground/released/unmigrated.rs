@@ -60,7 +60,7 @@ pub fn is_intact(fixtures: &Path, directory: &Directory) -> Result<()> {
         in_each_chunk(playground, directory, &format!("data@s{number}"), "read", number)
     };
     unpack(&fixtures.join(ARCHIVE), directory)?;
-    let playground = Playground::start(directory, &[])?;
+    let playground = Playground::start(directory, &words("--feature-level 2"))?;
     in_each_chunk(&playground, directory, "data", "read", SNAPSHOTS + 1)?;
     for number in [1, SNAPSHOTS / 2, SNAPSHOTS] {
         read_snapshot(&playground, number)?;
@@ -69,6 +69,7 @@ pub fn is_intact(fixtures: &Path, directory: &Directory) -> Result<()> {
     playground.curve(&words("volume snapshot delete data@s1"))?;
     playground.kill_all()?;
     let playground = Playground::start(directory, &[])?;
+    super::wait_for_highest_level(&playground)?;
     in_each_chunk(&playground, directory, "data", "read", SNAPSHOTS + 2)?;
     read_snapshot(&playground, 2)?;
     playground.stop()

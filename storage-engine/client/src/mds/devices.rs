@@ -45,10 +45,16 @@ impl MdsClient {
         &self,
         request: HeartbeatRequest,
     ) -> Result<HeartbeatResponse, MdsError> {
-        self.call("send a heartbeat", request, |channel, request| async move {
+        let step = "send a heartbeat";
+        let reply = self.call(step, request, |channel, request| async move {
             let client = MdsDeviceClient::new(channel);
             client.max_decoding_message_size(ANSWER_BYTES_MAX).heartbeat(request).await
-        })
-        .await
+        });
+        let reply = reply.await?;
+        // The reply to a reverted device has no other field.
+        if reply.known_wal_batch.is_none() {
+            MdsError::check_level(step, reply.feature_level)?;
+        }
+        Ok(reply)
     }
 }

@@ -1,5 +1,6 @@
 //! Errors of MDS calls.
 
+use curve_wire::feature_level::check_cluster_level;
 use thiserror::Error;
 use tonic::{Code, Status};
 
@@ -50,6 +51,12 @@ impl MdsError {
             _ => status.message(),
         };
         Self { step, kind, message: message.to_owned() }
+    }
+
+    /// Refuses a reply from a cluster whose feature level is below the floor.
+    pub(crate) fn check_level(step: &'static str, level: u32) -> Result<(), Self> {
+        let kind = MdsErrorKind::FailedPrecondition;
+        check_cluster_level(level).map_err(|message| Self { step, kind, message })
     }
 
     pub(crate) fn malformed(step: &'static str, what: impl std::fmt::Display) -> Self {

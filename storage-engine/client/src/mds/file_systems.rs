@@ -3,12 +3,11 @@
 use std::fmt;
 
 use bytes::Bytes;
-use curve_wire::feature_level::Feature;
 use curve_wire::proto::mds_file_system_client::MdsFileSystemClient;
 use curve_wire::proto::{
-    Bucket, BucketOptions, Build, ChangeKeysRequest, CreateFileSystemRequest,
-    DeleteFileSystemRequest, FileSystem, FileSystemRef, ListFileSystemsRequest,
-    ListFileSystemsResponse, MountDefaults, SetMountDefaultsRequest,
+    Bucket, Build, ChangeKeysRequest, CreateFileSystemRequest, DeleteFileSystemRequest, FileSystem,
+    FileSystemRef, ListFileSystemsRequest, ListFileSystemsResponse, MountDefaults,
+    SetMountDefaultsRequest,
 };
 use curve_wire::proto::{
     ChangePolicyRequest, FileSystemJobs, ListCopiesRequest, ListJobsRequest, MetadataCopy,
@@ -76,9 +75,6 @@ impl MdsClient {
         name: &str,
         store: FileStore,
     ) -> Result<FileSystem, MdsError> {
-        if let Some(bucket) = &store.bucket {
-            self.require_options("create file system", bucket).await?;
-        }
         let (data_pool, encrypted) = (store.pool.unwrap_or_default(), store.encrypted);
         let bucket = store.bucket.map(|bucket| Bucket { layout: BUCKET_LAYOUT, ..bucket });
         let (name, request_id) = (name.to_owned(), request_id());
@@ -226,7 +222,6 @@ impl MdsClient {
         wanted: Bucket,
     ) -> Result<FileSystem, MdsError> {
         let step = "change bucket credentials";
-        self.require_options(step, &wanted).await?;
         let Bucket { access_key, secret_key, options, .. } = wanted;
         let (name, request_id) = (name.to_owned(), request_id());
         let options = Some(options.unwrap_or_default());
@@ -235,23 +230,6 @@ impl MdsClient {
             MdsFileSystemClient::new(channel).change_keys(request).await
         })
         .await
-    }
-
-    /// Fails if the bucket has options and the MDS may be of version 0.1.0, which would drop them.
-    async fn require_options(&self, step: &'static str, bucket: &Bucket) -> Result<(), MdsError> {
-        if bucket.options.as_ref().is_none_or(|options| *options == BucketOptions::default()) {
-            return Ok(());
-        }
-        let level = self.status().await?.features.map_or(0, |features| features.level);
-        if Feature::BucketOptions.is_enabled_at(level) {
-            return Ok(());
-        }
-        let message = format!(
-            "virtual-hosted addressing, a CA, a proxy and temporary credentials need feature level \
-             {}, but the cluster is at level {level}: finish its upgrade",
-            Feature::BucketOptions.level()
-        );
-        Err(MdsError { step, kind: MdsErrorKind::FailedPrecondition, message })
     }
 
     /// Sets the default options for future mounts.
@@ -268,7 +246,7 @@ impl MdsClient {
         .await
     }
 
-    /// Raises a file system to the newest format, which older clients cannot use.
+    /// Raises a file system to the newest format. Only an MDS of version 0.3.0 has not done so itself.
     pub async fn upgrade_file_system(&self, name: &str) -> Result<FileSystem, MdsError> {
         let request = FileSystemRef { name: name.to_owned(), ..FileSystemRef::default() };
         self.call("upgrade file system", request, |channel, request| async move {
@@ -283,10 +261,12 @@ impl MdsClient {
             VolumeBy::Name(name) => FileSystemRef { name, ..FileSystemRef::default() },
         };
         let request = FileSystemRef { build: Some(Build::own()), ..request };
-        self.call("get file system", request, |channel, request| async move {
+        let found = self.call("get file system", request, |channel, request| async move {
             MdsFileSystemClient::new(channel).get(request).await
-        })
-        .await
+        });
+        let found = found.await?;
+        MdsError::check_level("get file system", found.feature_level)?;
+        Ok(found)
     }
 
     /// One page of file systems in order of name: those after `after_name` (empty: from the first),
@@ -318,6 +298,8 @@ impl MdsClient {
 
 #[cfg(test)]
 mod tests {
+    use curve_wire::proto::BucketOptions;
+
     use super::*;
 
     fn in_bucket(bucket: Bucket) -> FileStore {

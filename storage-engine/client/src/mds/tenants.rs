@@ -11,21 +11,10 @@ use curve_wire::proto::{
     ListTenantsRequest, Owner, RevokeTenantRequest, SetTenantRequest, TakeTokensRequest, Tenant,
     TenantStatus, owner,
 };
-use tonic::{Code, Response, Status};
 
 use super::leader::ANSWER_BYTES_MAX;
 use super::volumes::id_bytes;
 use super::{MdsClient, MdsError, MdsErrorKind, VolumeBy, request_id};
-
-/// An MDS of version 0.1.0 has only the default tenant, so there is nothing to check or charge.
-fn unless_unimplemented<T: Default>(
-    reply: Result<Response<T>, Status>,
-) -> Result<Response<T>, Status> {
-    match reply {
-        Err(status) if status.code() == Code::Unimplemented => Ok(Response::new(T::default())),
-        reply => reply,
-    }
-}
 
 /// The tenants of namespaces and of some volumes or file systems. Those of the default tenant are
 /// not listed.
@@ -60,7 +49,7 @@ impl MdsClient {
             self.call("list tenants", ListTenantsRequest {}, |channel, request| async move {
                 let mut client =
                     MdsTenantClient::new(channel).max_decoding_message_size(ANSWER_BYTES_MAX);
-                unless_unimplemented(client.list(request).await)
+                client.list(request).await
             });
         let tenants = reply.await?.tenants.into_iter().filter_map(|status| status.tenant);
         let mut owners = None::<Owners>;
@@ -158,12 +147,10 @@ impl MdsClient {
         volume: impl Into<VolumeBy>,
         owner: owner::By,
     ) -> Result<(), MdsError> {
-        let is_implicit = matches!(owner, owner::By::Namespace(_));
         let (volume, owner) = (Some(volume.into().into()), Some(Owner { by: Some(owner) }));
         let request = AssignRequest { volume, owner, request_id: request_id() };
         self.call("assign to the tenant", request, |channel, request| async move {
-            let reply = MdsTenantClient::new(channel).assign(request).await;
-            if is_implicit { unless_unimplemented(reply) } else { reply }
+            MdsTenantClient::new(channel).assign(request).await
         })
         .await
         .map(drop)
@@ -171,7 +158,7 @@ impl MdsClient {
 
     pub async fn check_namespace(&self, request: CheckNamespaceRequest) -> Result<(), MdsError> {
         self.call("check the tenant", request, |channel, request| async move {
-            unless_unimplemented(MdsTenantClient::new(channel).check_namespace(request).await)
+            MdsTenantClient::new(channel).check_namespace(request).await
         })
         .await
         .map(drop)
@@ -193,7 +180,7 @@ impl MdsClient {
             request_id: request_id(),
         };
         self.call("charge the tenant", request, |channel, request| async move {
-            unless_unimplemented(MdsTenantClient::new(channel).charge_directory(request).await)
+            MdsTenantClient::new(channel).charge_directory(request).await
         })
         .await
         .map(drop)

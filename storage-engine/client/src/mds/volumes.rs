@@ -340,7 +340,14 @@ impl MdsClient {
                 MdsVolumeClient::new(channel).attach(request).await
             })
             .await?;
-        session.try_into().map_err(|error| MdsError::malformed("attach volume", error))
+        let session = Session::try_from(session)
+            .map_err(|error| MdsError::malformed("attach volume", error))?;
+        if let Err(refusal) = MdsError::check_level("attach volume", session.feature_level) {
+            // If this fails, the session expires.
+            let _ = self.detach(session.id, session.volume).await;
+            return Err(refusal);
+        }
+        Ok(session)
     }
 
     /// Renews a session's lease and reports its IO rates. `NotFound` means that it is fenced.

@@ -27,8 +27,8 @@ impl WriteTracker {
         self.0[chunk.0 as usize % SLOTS].unacknowledged += 1;
     }
 
-    /// An older chunkserver sends no position. No follower is then known to have the write, so it
-    /// counts like a failed one.
+    /// After a reply without a position, no follower is known to have the write, so it counts
+    /// like a failed one.
     pub fn acknowledge(&mut self, chunk: ChunkIndex, position: Option<Position>) {
         let Some(position) = position else { return };
         let slot = &mut self.0[chunk.0 as usize % SLOTS];

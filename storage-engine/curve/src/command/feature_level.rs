@@ -3,6 +3,7 @@
 use anyhow::{Context, Result, ensure};
 use clap::Subcommand;
 use curve_client::MdsClient;
+use curve_wire::feature_level::FLOOR_REMEDY;
 use curve_wire::proto::{FeatureStatus, MemberBuild};
 use curve_wire::terminal::escape_line;
 use serde_json::{Value, json};
@@ -69,14 +70,8 @@ pub fn run(args: Args) -> Result<()> {
 }
 
 async fn features(mds: &MdsClient) -> Result<FeatureStatus> {
-    let status = mds.status().await?;
-    status.features.with_context(|| {
-        format!(
-            "the MDS leader runs version {}, so the feature level is 0. To hold it there, start \
-             the upgraded MDS with --feature-level 0, or set spec.featureLevel",
-            status.version
-        )
-    })
+    let features = mds.status().await?.features;
+    features.with_context(|| format!("the MDS leader reports no feature level: {FLOOR_REMEDY}"))
 }
 
 /// Returns the level that is held.

@@ -200,10 +200,7 @@ pub enum Verb {
   curve fs quota models /team-a --size 500Gi
   curve fs quota models /team-a")]
     Quota(QuotaArgs),
-    /// Raise a file system that version 0.1.0 created to the newest format.
-    ///
-    /// Small files get faster, and deleted data is freed sooner. It may be mounted. This cannot be
-    /// undone, and clients of version 0.1.0 can no longer mount it.
+    /// Has no effect: the MDS raises every file system to the newest format.
     #[command(after_help = "Example:
   curve fs upgrade models")]
     Upgrade { name: String },

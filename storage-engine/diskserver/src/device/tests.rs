@@ -107,3 +107,15 @@ fn a_reverted_device_stays_refused_after_an_mds_election_but_not_after_a_restore
     assert_eq!(known(70, 1).then(known(80, 1)), known(80, 1));
     assert_eq!(known(70, 1).then(known(0, 2)), known(0, 2));
 }
+
+#[test]
+fn a_cluster_below_level_2_is_refused() {
+    let (id, peer_key) = (Bytes::from(vec![1; 16]), Bytes::from(vec![2; 32]));
+    let answer =
+        RegisterResponse { device_id: id.clone(), cluster_id: id, peer_key, ..Default::default() };
+    let refusal =
+        |feature_level| admitted(RegisterResponse { feature_level, ..answer.clone() }).err();
+    assert!(refusal(2).is_none());
+    let message = refusal(1).expect("refused").to_string();
+    assert!(message.contains("upgrade to version 0.3.0 first"), "{message}");
+}

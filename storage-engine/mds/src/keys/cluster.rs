@@ -9,7 +9,6 @@ use std::path::{Path, PathBuf};
 use bytes::Bytes;
 use curve_crypto::{Context, SecretKey, UnitCipher};
 use curve_wire::auth::{Key, SharedKey};
-use curve_wire::feature_level::Feature;
 use curve_wire::pki::CLUSTER_KEY_FILE;
 use curve_wire::proto::{self, WrappedKey};
 use parking_lot::RwLock;
@@ -100,13 +99,11 @@ impl ClusterKeys {
     /// The form in which a bucket is logged and stored.
     pub fn seal(&self, state: &State, bucket: proto::Bucket) -> log::Bucket {
         let mut bucket = log::Bucket::from(bucket);
-        if state.has_feature(Feature::EncryptionAtRest) {
-            let NamedKey { name, key } = self.active(state);
-            let secrets = take_secrets(&mut bucket).encode_to_vec();
-            let ciphertext = UnitCipher::new(&key).encrypt(SECRETS, &secrets).into();
-            let sealed = log::SealedSecrets { cluster_key: name, ciphertext };
-            bucket.sealed = (!secrets.is_empty()).then_some(sealed);
-        }
+        let NamedKey { name, key } = self.active(state);
+        let secrets = take_secrets(&mut bucket).encode_to_vec();
+        let ciphertext = UnitCipher::new(&key).encrypt(SECRETS, &secrets).into();
+        let sealed = log::SealedSecrets { cluster_key: name, ciphertext };
+        bucket.sealed = (!secrets.is_empty()).then_some(sealed);
         bucket
     }
 

@@ -14,7 +14,6 @@ use crate::keys::KeyError;
 use crate::log::{self, WireId, command::Kind};
 use crate::node::Node;
 use crate::plan::feature_level;
-use crate::view::ClusterView;
 
 const RELOAD_PERIOD: Duration = Duration::from_secs(2);
 /// Each round makes up to three requests to Vault, besides those for rewrapping.
@@ -81,15 +80,6 @@ fn peers_without(node: &Node, key: &str) -> Vec<String> {
     lacking.map(|(name, _)| format!("mds {name} does not have {key}")).collect()
 }
 
-/// The clients that would keep their old session keys, and so could not reconnect.
-fn old_clients(view: ClusterView<'_>) -> Vec<String> {
-    let level = view.state.feature_level;
-    if !Feature::ClusterKeyRotation.is_enabled_at(level) {
-        return vec![format!("the cluster is at feature level {level}")];
-    }
-    feature_level::clients_without(view, Feature::ClusterKeyRotation)
-}
-
 async fn switch_cluster_key(node: &Node, status: &mut KeyStatus) {
     let active = || node.cluster_keys.active_name(&node.state.read());
     let names = node.cluster_keys.names();
@@ -97,7 +87,7 @@ async fn switch_cluster_key(node: &Node, status: &mut KeyStatus) {
     if is_active_key_unlogged(node) {
         commit(node, Kind::SwitchClusterKey(active())).await;
     } else if newest != active() {
-        let obstacles = [node.with_view(old_clients), peers_without(node, &newest)].concat();
+        let obstacles = peers_without(node, &newest);
         if obstacles.is_empty() && commit(node, Kind::SwitchClusterKey(newest.clone())).await {
             tracing::info!(key = newest, "switched to a new cluster key");
         }
@@ -114,8 +104,7 @@ async fn switch_cluster_key(node: &Node, status: &mut KeyStatus) {
 fn is_active_key_unlogged(node: &Node) -> bool {
     let state = node.state.read();
     let logged = state.cluster_key.as_ref().map(|switch| &switch.name);
-    state.has_feature(Feature::ClusterKeyRotation)
-        && logged != Some(&node.cluster_keys.active_name(&state))
+    logged != Some(&node.cluster_keys.active_name(&state))
 }
 
 /// Encrypts the S3 keys that are stored in plain text, or under an earlier cluster key.
@@ -123,8 +112,7 @@ async fn seal_buckets(node: &Node, status: &mut KeyStatus) {
     let (keys, mut commands, mut problems) = (&node.cluster_keys, Vec::new(), Vec::new());
     {
         let state = node.state.read();
-        let volumes = state.volumes.iter().filter(|_| state.has_feature(Feature::EncryptionAtRest));
-        for (id, volume) in volumes {
+        for (id, volume) in state.volumes.iter() {
             let Some(stored) = volume.bucket().filter(|it| keys.needs_sealing(&state, it)) else {
                 continue;
             };

@@ -7,7 +7,6 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use curve_types::DeviceId;
-use curve_wire::feature_level::Feature;
 use curve_wire::proto::PeerDescription;
 
 use crate::log::{self, WireId, command::Kind};
@@ -41,8 +40,7 @@ pub fn plan_record(view: ClusterView<'_>) -> Option<Kind> {
     let end =
         |(id, batch): (&DeviceId, &u64)| log::WalEnd { device_id: id.to_wire(), batch: *batch };
     let ends: Vec<log::WalEnd> = advanced.map(end).collect();
-    let is_due = !ends.is_empty() && view.state.has_feature(Feature::WalEnds);
-    is_due.then_some(Kind::RecordWalEnds(log::WalEnds { ends }))
+    (!ends.is_empty()).then_some(Kind::RecordWalEnds(log::WalEnds { ends }))
 }
 
 /// Whether this MDS can elect itself and commit without any peer.

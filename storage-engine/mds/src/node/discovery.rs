@@ -17,7 +17,6 @@ use crate::log::WireId;
 pub struct Discovery(Mutex<BTreeMap<DeviceId, SocketAddr>>);
 
 impl Discovery {
-    /// Version 0.1.0 reports no address.
     pub fn record(&self, device: DeviceId, address: &str) {
         self.0.lock().extend(address.parse().map(|address| (device, address)));
     }

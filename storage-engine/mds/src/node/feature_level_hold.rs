@@ -1,8 +1,7 @@
 //! The administrator's hold on the feature level, stored locally by each MDS.
 //!
-//! It is not in the Raft log, because at level 0 the log may contain only commands that version
-//! 0.1.0 can apply. Each MDS reports its own hold, and the leader raises the level only after every
-//! MDS has reported.
+//! It is not in the Raft log, so an MDS can read it before it opens its device. Each MDS reports its
+//! own hold, and the leader raises the level only after every MDS has reported.
 
 use std::fs::{self, File};
 use std::io::{self, Write};
@@ -26,7 +25,7 @@ impl FeatureLevelHold {
     pub fn load(dir: &Path, configured: Option<u32>) -> io::Result<Self> {
         let stored = match fs::read_to_string(dir.join(FILE)) {
             Ok(text) => Some(text.trim().parse().map_err(|_| {
-                let what = format!("{FILE} contains {text:?}: expected a feature level such as 0");
+                let what = format!("{FILE} contains {text:?}: expected a feature level such as 2");
                 io::Error::new(io::ErrorKind::InvalidData, what)
             })?),
             Err(error) if error.kind() == io::ErrorKind::NotFound => None,

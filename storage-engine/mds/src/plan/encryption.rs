@@ -1,12 +1,10 @@
-//! Decides when TLS is turned on and becomes required on data and Raft connections, and which
-//! clients may attach meanwhile. Pure.
+//! Decides when TLS is turned on and becomes required on data and Raft connections. Pure.
 //!
 //! While the mode is `Enabling`, every process replaces its plain connections. It becomes `Required`
-//! once no server has one left and no client is too old for TLS, so that the step cuts nothing off.
+//! once no server has one left, so that the step cuts nothing off.
 
 use curve_wire::feature_level::Feature;
-use curve_wire::proto::{Build, EncryptionMode, EncryptionReport, EncryptionStatus};
-use tonic::Status;
+use curve_wire::proto::{EncryptionMode, EncryptionReport, EncryptionStatus};
 
 use super::feature_level;
 use crate::state::State;
@@ -16,45 +14,27 @@ pub fn status(view: ClusterView<'_>, mds: &[Member]) -> EncryptionStatus {
     let mode = view.state.encryption;
     let obstacles = match mode {
         EncryptionMode::Disabled => Vec::new(),
-        EncryptionMode::Enabling => {
-            [feature_level::clients_without(view, Feature::DataEncryption), servers(view, mds)]
-                .concat()
-        }
-        EncryptionMode::Required => servers(view, mds),
+        EncryptionMode::Enabling | EncryptionMode::Required => servers(view, mds),
     };
     EncryptionStatus { mode: mode.into(), waiting_for: feature_level::enumerate(obstacles) }
 }
 
-/// Whether to turn TLS on by default. That precedes the rise to the level of this default, so it
-/// happens once, and in a new cluster as soon as a server has registered.
-pub fn is_due(view: ClusterView<'_>, mds: &[Member]) -> bool {
-    let state = view.state;
-    if state.encryption.is_on() || state.has_feature(Feature::EncryptionByDefault) {
-        return false;
-    }
+/// Whether the cluster is still to get TLS by default.
+pub fn is_default(state: &State, mds: &[Member]) -> bool {
     let is_declined = mds.iter().any(|member| member.encryption.is_some_and(|it| it.is_declined));
-    !is_declined && feature_level::may_reach(view, mds, Feature::EncryptionByDefault.level())
+    !(is_declined || state.encryption.is_on() || state.has_feature(Feature::EncryptionByDefault))
+}
+
+/// Whether to turn TLS on by default. That precedes the rise to the level of this default, so it
+/// happens once.
+pub fn is_due(view: ClusterView<'_>, mds: &[Member]) -> bool {
+    is_default(view.state, mds)
+        && feature_level::may_reach(view, mds, Feature::EncryptionByDefault.level())
 }
 
 /// Whether servers may now refuse plain connections.
 pub fn may_require(view: ClusterView<'_>, mds: &[Member]) -> bool {
     view.state.encryption == EncryptionMode::Enabling && status(view, mds).waiting_for.is_empty()
-}
-
-/// Refuses a client that has no TLS for data connections, if encryption is on.
-pub fn admit(state: &State, client: &str, build: &Build) -> Result<(), Status> {
-    if !state.encryption.is_on() || has_tls(build) {
-        return Ok(());
-    }
-    Err(Status::failed_precondition(format!(
-        "{client} runs version {}, which cannot encrypt data connections as this cluster \
-         requires: upgrade Curve there",
-        build.version
-    )))
-}
-
-fn has_tls(build: &Build) -> bool {
-    Feature::DataEncryption.is_enabled_at(build.feature_level)
 }
 
 fn servers(view: ClusterView<'_>, mds: &[Member]) -> Vec<String> {
@@ -81,7 +61,8 @@ fn servers(view: ClusterView<'_>, mds: &[Member]) -> Vec<String> {
 mod tests {
     use super::*;
     use crate::log::command::Kind;
-    use crate::plan::feature_level::tests::{Cluster, DEVICE, SESSION};
+    use crate::plan::feature_level::tests::{Cluster, DEVICE};
+    use crate::testing::released;
     use crate::view::DOWN_AFTER;
 
     fn report(mode: EncryptionMode, plain_connections: u32) -> EncryptionReport {
@@ -91,14 +72,12 @@ mod tests {
     #[test]
     fn tls_is_turned_on_once_unless_it_was_declined() {
         type Change = fn(&mut Cluster);
-        const RELEASED: Build = Build { version: String::new(), feature_level: 2 };
-        let cases: [(Change, bool); 7] = [
+        let cases: [(Change, bool); 6] = [
             (|_| {}, true),
-            (|c| c.state.feature_level = 2, true),
             (|c| c.state.feature_level = 3, false),
             (|c| c.state.encryption = EncryptionMode::Required, false),
             (|c| c.mds.hold = Some(2), false),
-            (|c| drop(c.soft_state.device_builds.insert(DEVICE, RELEASED)), false),
+            (|c| drop(c.soft_state.device_builds.insert(DEVICE, released())), false),
             (|c| c.mds.encryption.get_or_insert_default().is_declined = true, false),
         ];
         for (number, (change, expected)) in cases.into_iter().enumerate() {
@@ -112,7 +91,7 @@ mod tests {
     #[test]
     fn tls_is_required_only_once_nothing_would_be_cut_off() {
         type Change = fn(&mut Cluster);
-        let cases: [(Change, &str); 6] = [
+        let cases: [(Change, &str); 4] = [
             (|_| {}, ""),
             (|c| c.mds.encryption = Some(Default::default()), "mds mds-0 has not switched"),
             (|c| c.now = DOWN_AFTER * 2, "chunkserver cs-0 has not reported"),
@@ -121,11 +100,6 @@ mod tests {
                     _ = c.soft_state.device_encryption.insert(DEVICE, report(c.state.encryption, 2))
                 },
                 "chunkserver cs-0 has 2 plain connections",
-            ),
-            (|c| c.soft_state.session_builds.clear(), "client node1 has not reported"),
-            (
-                |c| drop(c.soft_state.session_builds.insert(SESSION, Build::reported(None))),
-                "client node1 runs 0.1.0",
             ),
         ];
         for (change, waiting_for) in cases {
@@ -156,8 +130,6 @@ mod tests {
             let kind = Some(Kind::SetEncryption(asked.into()));
             state.apply(crate::log::Command { kind, ..Default::default() });
             assert_eq!(State::decode(&state.encode()).expect("its own bytes").encryption, expected);
-            assert!(admit(&state, "node1", &Build::own()).is_ok());
-            assert_eq!(admit(&state, "node1", &Build::reported(None)).is_err(), expected.is_on());
         }
         // Format 2 with only field 170.
         assert_eq!(State::decode(b"\x08\x02\xd0\x0a\x02").expect("valid").encryption, Required);

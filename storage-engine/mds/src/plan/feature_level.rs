@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 
 use curve_types::DeviceId;
-use curve_wire::feature_level::{Feature, SUPPORTED};
+use curve_wire::feature_level::{FLOOR, SUPPORTED};
 use curve_wire::proto::{Build, FeatureStatus, MemberBuild};
 use tonic::Status;
 
@@ -36,13 +36,28 @@ pub fn plan_raise(view: ClusterView<'_>, mds: &[Member]) -> Option<u32> {
     (level < SUPPORTED && status(view, mds).blocked_by.is_empty()).then_some(level + 1)
 }
 
+/// The level to raise a new cluster to, whose first server runs `server`.
+pub fn plan_start(state: &State, mds: &[Member], server: &Build) -> Option<u32> {
+    let builds = mds.iter().map(|it| it.build.as_ref().map_or(FLOOR, |build| build.feature_level));
+    let limits = builds.chain(mds.iter().filter_map(|it| it.hold));
+    let level = limits.fold(server.feature_level.min(SUPPORTED), u32::min);
+    (state.devices.is_empty() && level > state.feature_level).then_some(level)
+}
+
 /// Whether nothing keeps the cluster from rising to `level`.
 pub fn may_reach(view: ClusterView<'_>, mds: &[Member], level: u32) -> bool {
     blocker(view.state, &FeatureStatus { level: level - 1, ..status(view, mds) }).is_none()
 }
 
+/// Refuses a server or client from before version 0.3.0.
+pub fn admit_program(name: &str, build: &Build) -> Result<(), Status> {
+    let refusal = |why| Status::failed_precondition(format!("{why}: upgrade Curve there"));
+    build.check_floor(name).map_err(refusal)
+}
+
 /// Refuses a server that could not apply the cluster's logs.
 pub fn admit(state: &State, name: &str, build: &Build) -> Result<(), Status> {
+    admit_program(name, build)?;
     let (level, Build { version, feature_level }) = (state.feature_level, build);
     if *feature_level >= level {
         return Ok(());
@@ -106,7 +121,7 @@ pub fn devices(view: ClusterView<'_>) -> impl Iterator<Item = (DeviceId, &Device
 }
 
 /// The clients with a live session, once for each node and build.
-pub fn clients(view: ClusterView<'_>) -> Vec<MemberBuild> {
+fn clients(view: ClusterView<'_>) -> Vec<MemberBuild> {
     let ClusterView { state, soft_state, now, .. } = view;
     let mut all = Vec::new();
     let mut listed = BTreeSet::new();
@@ -120,16 +135,6 @@ pub fn clients(view: ClusterView<'_>) -> Vec<MemberBuild> {
     all
 }
 
-/// One statement for each client with a session that may lack a feature.
-pub fn clients_without(view: ClusterView<'_>, feature: Feature) -> Vec<String> {
-    let obstacles = clients(view).into_iter().filter_map(|client| match &client.build {
-        None => Some(format!("client {} has not reported", client.name)),
-        Some(build) if feature.is_enabled_at(build.feature_level) => None,
-        Some(build) => Some(format!("client {} runs {}", client.name, build.version)),
-    });
-    obstacles.collect()
-}
-
 #[cfg(test)]
 pub mod tests {
     use std::time::Duration;
@@ -138,10 +143,11 @@ pub mod tests {
 
     use super::*;
     use crate::state::{Session, Volume};
+    use crate::testing::released;
     use crate::view::{DOWN_AFTER, Heartbeat, SESSION_LEASE, SoftState};
 
     pub const DEVICE: DeviceId = DeviceId::from_bytes([1; 16]);
-    pub const SESSION: SessionId = SessionId(1);
+    const SESSION: SessionId = SessionId(1);
 
     pub struct Cluster {
         pub state: State,
@@ -154,6 +160,7 @@ pub mod tests {
         /// One MDS, one chunkserver and one client, all of this build.
         pub fn upgraded() -> Self {
             let (mut state, mut soft_state) = (State::default(), SoftState::default());
+            state.feature_level = FLOOR;
             state.devices.insert(DEVICE, Device { name: "cs-0".into(), ..Device::default() });
             let mut volume = Volume::empty(
                 "data".into(),
@@ -198,22 +205,22 @@ pub mod tests {
 
     #[test]
     fn the_level_rises_only_when_every_member_supports_it_and_nothing_holds_it() {
-        assert_eq!(Cluster::upgraded().evaluate(), (Some(1), String::new()));
+        assert_eq!(Cluster::upgraded().evaluate(), (Some(3), String::new()));
         type Change = fn(&mut Cluster);
         let cases: [(Change, &str); 8] = [
-            (|c| c.mds.hold = Some(0), "held at level 0"),
-            (|c| c.mds.build = Some(Build::reported(None)), "mds mds-0 runs 0.1.0"),
+            (|c| c.mds.hold = Some(2), "held at level 2"),
+            (|c| c.mds.build = Some(released()), "mds mds-0 runs 0.3.0"),
             (|c| c.mds.build = None, "mds mds-0 has not reported"),
             (|c| c.state.devices.clear(), "no chunkserver has registered"),
             (|c| c.now = DOWN_AFTER * 2, "chunkserver cs-0 has not reported"),
             (
-                |c| drop(c.soft_state.device_builds.insert(DEVICE, Build::reported(None))),
-                "chunkserver cs-0 runs 0.1.0",
+                |c| drop(c.soft_state.device_builds.insert(DEVICE, released())),
+                "chunkserver cs-0 runs 0.3.0",
             ),
             (|c| c.soft_state.session_builds.clear(), "client node1 has not reported"),
             (
-                |c| drop(c.soft_state.session_builds.insert(SESSION, Build::reported(None))),
-                "client node1 runs 0.1.0",
+                |c| drop(c.soft_state.session_builds.insert(SESSION, released())),
+                "client node1 runs 0.3.0",
             ),
         ];
         for (change, blocked_by) in cases {
@@ -230,16 +237,34 @@ pub mod tests {
         cluster.state.devices.insert(DeviceId::from_bytes([2; 16]), Device::default());
         cluster.now = SESSION_LEASE + Duration::from_secs(600);
         cluster.soft_state.on_heartbeat(&cluster.state, DEVICE, cluster.now, Heartbeat::default());
-        assert_eq!(cluster.evaluate().0, Some(1));
+        assert_eq!(cluster.evaluate().0, Some(3));
+    }
+
+    #[test]
+    fn a_new_cluster_starts_at_the_newest_level_that_nothing_limits() {
+        let Cluster { state: used, mut mds, .. } = Cluster::upgraded();
+        let mut new = State::default();
+        new.feature_level = FLOOR;
+        let start =
+            |state, mds: &Member, server| plan_start(state, std::slice::from_ref(mds), &server);
+        assert_eq!(start(&new, &mds, Build::own()), Some(SUPPORTED));
+        assert_eq!(start(&used, &mds, Build::own()), None);
+        assert_eq!(start(&new, &mds, released()), None);
+        mds.hold = Some(FLOOR);
+        assert_eq!(start(&new, &mds, Build::own()), None);
+        (mds.hold, mds.build) = (None, None);
+        assert_eq!(start(&new, &mds, Build::own()), None);
     }
 
     #[test]
     fn a_server_below_the_level_is_refused() {
         let mut state = State::default();
-        assert!(admit(&state, "cs-0", &Build::reported(None)).is_ok());
-        state.feature_level = 1;
-        assert!(admit(&state, "cs-0", &Build::own()).is_ok());
         let refused = admit(&state, "cs-0", &Build::reported(None)).expect_err("too old");
-        assert!(refused.message().contains("the cluster is at level 1: upgrade cs-0"));
+        assert_eq!(refused.message(), "cs-0 runs a version before 0.3.0: upgrade Curve there");
+        assert!(admit(&state, "cs-0", &released()).is_ok());
+        state.feature_level = 3;
+        assert!(admit(&state, "cs-0", &Build::own()).is_ok());
+        let refused = admit(&state, "cs-0", &released()).expect_err("too old");
+        assert!(refused.message().contains("the cluster is at level 3: upgrade cs-0"));
     }
 }

@@ -4,7 +4,6 @@
 use std::time::Duration;
 
 use curve_types::{CopysetId, DeviceId};
-use curve_wire::feature_level::Feature;
 use curve_wire::proto;
 
 use super::local;
@@ -132,8 +131,7 @@ fn pending_parent(
     let exists = soft_state.devices.get(&device).is_some_and(|it| it.replicas.contains_key(&id));
     let recorded = soft_state.split.get(&id).copied().unwrap_or(soft_state.since);
     let is_recent = view.now.saturating_sub(recorded) <= REPORT_AGE_MAX;
-    // Below this level, leaders may not report their splits.
-    if exists || is_recent || !view.state.has_feature(Feature::DiscardedLeftovers) {
+    if exists || is_recent {
         return Some(parent);
     }
     let leader = view.state.copysets.get(&parent).and_then(|it| view.valid_leader_of(parent, it));
@@ -166,7 +164,7 @@ fn as_replaced(
     id: CopysetId,
 ) -> Option<proto::ReplacedReplica> {
     let copyset = view.state.copysets.get(&id)?;
-    if copyset.discarded.contains(&device) || !view.state.has_feature(Feature::DiscardedLeftovers) {
+    if copyset.discarded.contains(&device) {
         return None;
     }
     let (leader, _) = view.valid_leader_of(id, copyset)?;

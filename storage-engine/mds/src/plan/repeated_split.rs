@@ -2,7 +2,6 @@
 //! missed their split still has the copyset's chunks, and executes the split again.
 
 use curve_types::{CopysetId, DeviceId};
-use curve_wire::feature_level::Feature;
 
 use super::survivor::{check_reported, latest_report, possible_leftovers};
 use crate::log::{self, ids_to_wire};
@@ -15,7 +14,7 @@ pub fn source_of(view: ClusterView<'_>, id: CopysetId) -> Option<CopysetId> {
     let parent = copysets.get(&id)?.split_from?;
     let is_repeated = copysets.repeating_parent(id).is_some();
     let has_replica = !is_repeated && latest_report(view, id).is_some();
-    if has_replica || !view.state.has_feature(Feature::RepeatedSplits) {
+    if has_replica {
         return None;
     }
     let leader = view.valid_leader_of(parent, copysets.get(&parent)?).map(|(_, leads)| leads);

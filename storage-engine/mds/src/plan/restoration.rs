@@ -6,8 +6,8 @@ use std::time::Duration;
 use curve_types::ClusterId;
 use curve_wire::proto::{MdsCopy, MdsCopyStamp};
 
-use super::feature_level;
-use crate::log::{DeviceInfo, command::Kind};
+use super::{feature_level, floor};
+use crate::log::{Command, DeviceInfo, command::Kind};
 use crate::state::State;
 use crate::state_copy::{StateFile, decode, decode_compressed, restore_commands};
 use crate::view::foreign_servers::SavedState;
@@ -85,6 +85,10 @@ impl Offer {
         let stamp = MdsCopyStamp { version: state.version, made_unix_ms };
         if let Some(problem) = self.staleness(stamp).filter(|_| !allows_stale) {
             return Err(format!("the state of {age} ago {problem}, or pass --allow-stale"));
+        }
+        // The restore ends all sessions, and older servers are refused before they offer a copy.
+        for kind in floor::commands(&state) {
+            state.apply(Command { kind: Some(kind), ..Command::default() });
         }
         // The master key may have been rotated since the file was saved.
         if let Some(Ok(copy)) = file.map(|_| self.decode_copy()) {

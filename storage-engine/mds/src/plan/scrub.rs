@@ -170,8 +170,7 @@ fn candidates(view: ClusterView<'_>) -> Vec<(CopysetId, &Copyset)> {
     for (id, copyset) in state.copysets.iter() {
         let scrub = state.scrubs.get(id);
         let wanted = is_requested(view, *id) || open && is_due(view, *id);
-        let settled = state.is_scrubbed(copyset.pool)
-            && copyset.active
+        let settled = copyset.active
             && copyset.joining.is_none()
             && view.condition(*id, copyset) == Condition::Healthy;
         if wanted && settled && scrub.is_none_or(|scrub| scrub.running.is_none()) {

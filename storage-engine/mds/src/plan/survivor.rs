@@ -4,7 +4,6 @@
 use std::cmp::Reverse;
 
 use curve_types::{CopysetId, DeviceId};
-use curve_wire::feature_level::Feature;
 
 use super::recover::shares_history;
 use super::repair::missed_split;
@@ -104,14 +103,9 @@ fn candidates(view: ClusterView<'_>, id: CopysetId) -> Result<Candidates, String
     let leader = view.soft_state.leader_of(id, view.now).map(|(leader, _)| leader);
     let returned = leader.filter(|leader| copyset.has_discarded(*leader));
     if let Some(Device { name, .. }) = returned.and_then(|it| view.state.devices.get(&it)) {
-        // Below this level, a server may be old enough to delete them when it starts.
-        let advice = match view.state.has_feature(Feature::DiscardedLeftovers) {
-            true => "restart their servers",
-            false => "save the data that you need, and stop their servers",
-        };
         return Err(format!(
             "the discarded replicas of copyset {id} have returned, and accept writes with {name} \
-             as their leader: {advice} before a recovery"
+             as their leader: restart their servers before a recovery"
         ));
     }
     if is_recovery_under_way(view, id) {
@@ -186,10 +180,7 @@ fn has_rejoining_quorum(view: ClusterView<'_>, id: CopysetId, copyset: &Copyset)
 }
 
 fn first_command(view: ClusterView<'_>, id: CopysetId, survivor: Candidate) -> log::RecoverCopyset {
-    let former_members = match view.state.has_feature(Feature::DiscardedLeftovers) {
-        true => ids_to_wire(&possible_leftovers(view, id, &view.state.copysets[&id])),
-        false => Vec::new(),
-    };
+    let former_members = ids_to_wire(&possible_leftovers(view, id, &view.state.copysets[&id]));
     log::RecoverCopyset { former_members, ..command(id, survivor) }
 }
 
@@ -202,19 +193,12 @@ fn command(id: CopysetId, survivor: Candidate) -> log::RecoverCopyset {
     }
 }
 
-/// The commands that start a planned recovery. They also clear the mark of a discarded survivor.
-pub fn recovery_commands(view: ClusterView<'_>, recover: log::RecoverCopyset) -> Vec<Kind> {
+/// The command that starts a planned recovery. It also clears the mark of a discarded survivor.
+pub fn recovery_command(view: ClusterView<'_>, recover: log::RecoverCopyset) -> Kind {
     let survivor = DeviceId::from_wire(&recover.survivor).unwrap_or_default();
     let copyset = view.state.copysets.get(&CopysetId(recover.copyset));
-    if copyset.is_none_or(|it| !it.discarded.contains(&survivor)) {
-        return vec![Kind::RecoverCopyset(recover)];
-    }
-    if view.state.has_feature(Feature::DiscardedLeftovers) {
-        return vec![Kind::RecoverCopyset(log::RecoverCopyset { clears_mark: true, ..recover })];
-    }
-    let devices = vec![survivor.to_wire()];
-    let confirm = log::ConfirmDropped { copyset: recover.copyset, devices };
-    vec![Kind::ConfirmDropped(confirm), Kind::RecoverCopyset(recover)]
+    let clears_mark = copyset.is_some_and(|it| it.discarded.contains(&survivor));
+    Kind::RecoverCopyset(log::RecoverCopyset { clears_mark, ..recover })
 }
 
 fn running_report(view: ClusterView<'_>, id: CopysetId, device: DeviceId) -> Option<&Report> {

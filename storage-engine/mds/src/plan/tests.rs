@@ -5,7 +5,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use curve_types::{ClusterId, CopysetId, DeviceId, VolumeId};
-use curve_wire::feature_level::Feature;
 use curve_wire::proto;
 use proptest::prelude::*;
 
@@ -605,8 +604,6 @@ fn a_replica_is_dropped_only_after_its_removal_from_the_group() {
     }
     assert_eq!(world.drops(old), [id.0]);
     let replaced = |world: &World| heartbeat_response(world.view(), old, 0, TERM).replaced;
-    assert_eq!(replaced(&world), [], "this level may not have marked it as discarded");
-    world.state.feature_level = Feature::DiscardedLeftovers.level();
     let leader_id = leader.to_wire();
     assert_eq!(replaced(&world), [proto::ReplacedReplica { copyset: id.0, leader_id }]);
     world.state.copysets.get_mut(&id).expect("known").discarded.insert(old);

@@ -21,6 +21,7 @@ use crate::log::WireId;
 use crate::options::Peer;
 use crate::testing::{channel, request_id};
 
+mod floor;
 mod restore;
 
 /// Elections take up to three seconds here, on a busy machine more.
@@ -176,25 +177,6 @@ impl Cluster {
             assert!(started.elapsed() < TIMEOUT, "last: {last:?}");
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
-    }
-
-    /// The feature level does not rise without one.
-    async fn register_a_chunkserver(&self) {
-        use curve_wire::proto::{Build, HeartbeatRequest, RegisterRequest, mds_device_client};
-        let (leader, _) = self.wait(|_| true).await;
-        let identity = self.authority.issue(Role::Chunkserver, "*").expect("identity");
-        let channel = channel(self.peers[leader].grpc.parse().expect("address"), &identity);
-        let mut client = mds_device_client::MdsDeviceClient::new(channel);
-        let (host, address) = ("h".to_owned(), "127.0.0.1:1".to_owned());
-        let build = Some(Build { version: "0.2.0".into(), feature_level: 1 });
-        let mut beat = HeartbeatRequest { host, address, build, ..Default::default() };
-        let HeartbeatRequest { host, address, build, .. } = beat.clone();
-        let (name, request_id) = ("cs-0".into(), vec![7; 16].into());
-        let register =
-            RegisterRequest { name, host, address, build, request_id, ..Default::default() };
-        beat.device_id =
-            client.register(register).await.expect("registered").into_inner().device_id;
-        client.heartbeat(beat).await.expect("a heartbeat");
     }
 
     async fn create_pool(&self, leader: usize, name: &str) -> Pool {
@@ -427,16 +409,7 @@ async fn the_group_grows_to_five_and_its_first_client_follows() {
             }
             cluster.start(n).await;
         }
-        if count == 1 {
-            cluster.register_a_chunkserver().await;
-        }
-        let is_raised =
-            |status: &ClusterStatus| status.features.as_ref().is_some_and(|it| it.level > 0);
-        cluster
-            .wait(|status| {
-                is_raised(status) && status.mds.iter().filter(|mds| mds.up).count() == count
-            })
-            .await;
+        cluster.wait(|status| status.mds.iter().filter(|mds| mds.up).count() == count).await;
         ids.insert(client.status().await.expect("status").cluster_id);
     }
     cluster.stop(0).await;
@@ -453,8 +426,6 @@ async fn an_mds_that_is_reverted_to_when_it_was_alone_exits_and_can_rejoin() {
     let others = cluster.peers.split_off(1);
     cluster.start(0).await;
     cluster.wait(|status| up(status) == 1).await;
-    cluster.register_a_chunkserver().await;
-    cluster.wait(|status| status.features.as_ref().is_some_and(|it| it.level > 0)).await;
     cluster.stop(0).await;
     let (device, backup) = (cluster.data_dir(0).join(DEVICE_FILE), cluster.dir.path().join("old"));
     std::fs::copy(&device, &backup).expect("copy");

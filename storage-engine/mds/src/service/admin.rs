@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use curve_types::{CopysetId, PoolId};
-use curve_wire::feature_level::Feature;
+use curve_wire::feature_level::{FLOOR, Feature};
 use curve_wire::pki::Role;
 use curve_wire::proto::mds_admin_server::MdsAdmin;
 use curve_wire::proto::{
@@ -55,18 +55,13 @@ impl MdsAdmin for Service {
     ) -> Result<Response<Pool>, Status> {
         Caller::require(&request, &WRITERS)?;
         let request = request.into_inner();
-        // Older versions stop at a log entry with this field, so it is set only if it has an effect.
-        let allows_single_replica = request.replicas == 1 && request.allows_single_replica;
-        if allows_single_replica {
-            self.require_level_of(Feature::LocalVolumes, "pools with one replica").await?;
-        }
         let create = log::CreatePool {
             name: request.name,
             replicas: request.replicas,
             failure_domain: u32::try_from(request.failure_domain).unwrap_or(u32::MAX),
             device_class: request.device_class,
             overcommit_percent: request.overcommit_percent,
-            allows_single_replica,
+            allows_single_replica: request.allows_single_replica,
         };
         let answer = self.0.mutate(&request.request_id, Kind::CreatePool(create)).await?;
         let answer::Kind::Pool(id) = answer else {
@@ -121,8 +116,7 @@ impl MdsAdmin for Service {
             None => Bytes::new(),
         };
         self.0.confirm_leadership().await?;
-        let with_metadata = self.0.state.read().has_feature(Feature::MetadataScrub);
-        let request = log::RequestScrub { volume_id, with_metadata };
+        let request = log::RequestScrub { volume_id, with_metadata: true };
         let answer = self.0.mutate(&request_id, Kind::RequestScrub(request)).await?;
         let answer::Kind::Copysets(copysets) = answer else {
             return Err(Status::internal("unexpected reply from the MDS state machine"));
@@ -165,7 +159,6 @@ impl MdsAdmin for Service {
         // The leader must not apply the default between the command and its record in the file.
         let _planning = self.0.planning.lock().await;
         if enabled != self.0.state.read().encryption.is_on() {
-            self.require_level_of(Feature::DataEncryption, "encrypted connections").await?;
             let mode = if enabled { EncryptionMode::Enabling } else { EncryptionMode::Disabled };
             self.0.mutate(&request_id, Kind::SetEncryption(mode.into())).await?;
             tracing::warn!(%caller, mode = mode.name(), "changed the encryption of connections");
@@ -252,6 +245,10 @@ impl MdsAdmin for Service {
     ) -> Result<Response<HoldFeatureLevelResponse>, Status> {
         Caller::require(&request, &WRITERS)?;
         let (level, node) = (request.into_inner().level, self.0.clone());
+        if let Some(level @ ..FLOOR) = level {
+            let message = format!("level is {level}: expected {FLOOR} or more");
+            return Err(Status::invalid_argument(message));
+        }
         let stored = curve_raft::in_thread(move || node.hold.store(level)).await;
         stored.map_err(|error| {
             Status::internal(format!("failed to store the feature level hold: {error}"))

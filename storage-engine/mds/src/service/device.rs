@@ -17,6 +17,7 @@ use tonic::{Code, Request, Response, Status};
 use super::caller::Caller;
 use super::{Service, bad_id};
 use crate::leader::reverted::known_wal_batch;
+use crate::leader::start_cluster;
 use crate::log::{self, WireId, answer, command::Kind, ids_from_wire};
 use crate::node::outdated::Knowledge;
 use crate::node::{check_cluster, cluster_id, not_found};
@@ -58,12 +59,14 @@ impl MdsDevice for Service {
             None => return Err(bad_id("device_id", &request.device_id)),
         };
         self.check_not_served_elsewhere(id, &request.address)?;
+        if blank {
+            start_cluster(&self.0, &build).await?;
+        }
         // Update now: the device's last heartbeat may have come from a newer build.
         self.0.soft_state().device_builds.insert(id, build);
         let known = self.0.state.read().devices.get(&id).cloned();
-        let level = self.0.state.read().feature_level;
         let zone = match &known {
-            Some(known) => known.zone_after_report(&request.host, request.zone, level),
+            Some(known) => known.zone_after_report(&request.host, request.zone),
             None => request.zone,
         };
         let info = log::DeviceInfo {
@@ -99,12 +102,14 @@ impl MdsDevice for Service {
         request: Request<HeartbeatRequest>,
     ) -> Result<Response<HeartbeatResponse>, Status> {
         let caller = Caller::require(&request, &[Role::Chunkserver])?;
-        // Confirm leadership: a deposed leader would issue stale orders, and keep this report from
-        // its successor.
-        let term = self.0.confirm_leadership().await?;
         let beat = request.into_inner();
         let raw = &beat.device_id;
         let id = DeviceId::from_wire(raw).ok_or_else(|| bad_id("device_id", raw))?;
+        let build = Build::reported(beat.build);
+        self.record_if_old(&caller, id, &build);
+        // Confirm leadership: a deposed leader would issue stale orders, and keep this report from
+        // its successor.
+        let term = self.0.confirm_leadership().await?;
         let heartbeat = Heartbeat {
             capacity: beat.capacity,
             used: beat.used,
@@ -126,10 +131,8 @@ impl MdsDevice for Service {
             return Ok(Response::new(refusal));
         }
         // A server that was partitioned while the level rose returns without registering.
-        let build = Build::reported(beat.build);
         feature_level::admit(&self.0.state.read(), &known.name, &build)?;
-        let level = self.0.state.read().feature_level;
-        let zone = known.zone_after_report(&beat.host, beat.zone, level);
+        let zone = known.zone_after_report(&beat.host, beat.zone);
         let reported = Device {
             host: beat.host,
             zone,
@@ -200,6 +203,17 @@ impl MdsDevice for Service {
 impl Service {
     fn peer_key(&self) -> bytes::Bytes {
         self.0.cluster_keys.chunkserver_key(&self.0.state.read()).0.to_vec().into()
+    }
+
+    /// A leader that does not serve yet needs to know that an old server runs; see `plan::floor`.
+    fn record_if_old(&self, caller: &Caller, id: DeviceId, build: &Build) {
+        let state = self.0.state.read();
+        if let Some(Device { name, .. }) = state.devices.get(&id)
+            && let Err(refusal) = build.check_floor(name)
+            && caller.require_name("name of the device", name).is_ok()
+        {
+            self.0.soft_state().old_servers.insert(id, (self.0.now(), refusal));
+        }
     }
 
     /// The reply to a registration that has been logged.

@@ -1,7 +1,6 @@
 //! The `MdsFileSystem` service: file systems, their buckets and their data policies.
 
 mod bucket;
-pub(super) mod clients;
 pub(super) mod restore;
 #[cfg(test)]
 mod tests;
@@ -27,6 +26,7 @@ use super::{Service, VIEWERS, consent, volume_id};
 use crate::leader::killed_restores::abandoned_directories;
 use crate::log::{self, WireId, answer, command::Kind};
 use crate::node::{not_found, status};
+use crate::plan::feature_level::admit_program;
 use crate::state::{Copyset, DEFAULT_POOL, Volume, validate_name};
 use crate::status::pool_usage::{PoolUsage, room};
 use crate::view::ClusterView;
@@ -37,8 +37,6 @@ const READERS: [Role; 6] =
 
 /// Nominal capacity of a bucket: S3 reports none, but `df` needs a number.
 const BUCKET_CAPACITY: u64 = 1 << 50;
-const TIERED: &str = "file systems with both a pool and a bucket";
-const COPIES: (Feature, &str) = (Feature::MetadataCopies, "metadata copies");
 
 #[tonic::async_trait]
 impl MdsFileSystem for Service {
@@ -61,7 +59,7 @@ impl MdsFileSystem for Service {
         request: Request<CreateFileSystemRequest>,
     ) -> Result<Response<proto::FileSystem>, Status> {
         Caller::require(&request, &OWNERS)?;
-        self.require_policy_level(TIERED).await?;
+        self.0.confirm_leadership().await?;
         let CreateFileSystemRequest { name, request_id, bucket, .. } = request.into_inner();
         let id = self.id_of_file_system(&name)?;
         let planned = self.plan_bucket(&name, bucket.unwrap_or_default()).await?;
@@ -88,7 +86,7 @@ impl MdsFileSystem for Service {
     ) -> Result<Response<proto::ListCopiesResponse>, Status> {
         Caller::require(&request, &restore::ROLES)?;
         let proto::ListCopiesRequest { bucket, source } = request.into_inner();
-        let bucket = bucket::plan_new(bucket.unwrap_or_default(), self.feature_level())?;
+        let bucket = bucket::plan_new(bucket.unwrap_or_default());
         let copies = find_copies(&bucket, source.trim()).await.map_err(unusable)?;
         Ok(Response::new(proto::ListCopiesResponse { copies }))
     }
@@ -117,6 +115,8 @@ impl MdsFileSystem for Service {
     ) -> Result<Response<proto::FileSystem>, Status> {
         let (caller, scope) = self.admit_with_restores(&request, &READERS).await?;
         let FileSystemRef { name, id, build } = request.into_inner();
+        // Every mount, resumed or new, starts with this call.
+        admit_program(&caller.to_string(), &Build::reported(build))?;
         let id =
             if id.is_empty() { self.id_of_file_system(&name)? } else { super::volume_id(&id)? };
         if !self.is_in_scope(&scope, id) {
@@ -133,9 +133,6 @@ impl MdsFileSystem for Service {
         if caller.role == Role::Viewer {
             found.get_mut().bucket.iter_mut().for_each(bucket::redact);
         }
-        // Every mount, resumed or new, starts with this reply.
-        let (client, build) = (caller.to_string(), Build::reported(build));
-        self.admit_client(id, &client, &build)?;
         Ok(found)
     }
 
@@ -171,15 +168,10 @@ impl MdsFileSystem for Service {
         let (name, request_id) = (request.name.clone(), request.request_id.clone());
         let found = self.find_bucket(&name);
         let (id, old) = found.ok_or_else(|| not_found("file system", format_args!("{name:?}")))?;
-        let _no_outdated_client_attaches = self.0.lock_volume(id).await;
         // The state machine refuses a file system without a bucket.
         let mut new = log::Bucket::default();
         if let Some(old) = old.map(|stored| self.open_or_blank(stored)) {
-            let level_before = bucket::level_needed(&old);
-            let planned = bucket::plan_change(old, request, self.feature_level())?;
-            if bucket::level_needed(&planned) > level_before {
-                self.admit_mounts(id, |node, build| bucket::admit(&planned, node, build))?;
-            }
+            let planned = bucket::plan_change(old, request);
             let checked = match self.is_read_only(id) {
                 true => Objects::open(&planned).await.map(drop),
                 false => Bucket::check_existing(&planned, &name).await,
@@ -209,27 +201,14 @@ impl MdsFileSystem for Service {
         self.file_system(id)
     }
 
+    /// Changes nothing: a leader upgrades all file systems before it serves.
     async fn upgrade(
         &self,
         request: Request<FileSystemRef>,
     ) -> Result<Response<proto::FileSystem>, Status> {
         Caller::require(&request, &OWNERS)?;
         self.0.confirm_leadership().await?;
-        let (id, level) = (self.id_of_file_system(&request.get_ref().name)?, self.feature_level());
-        let needed = Feature::InlineData.level();
-        if level < needed {
-            return Err(Status::failed_precondition(format!(
-                "the cluster is at feature level {level}: expected {needed}; see \
-                 `curve feature-level show`"
-            )));
-        }
-        let _no_outdated_client_attaches = self.0.lock_volume(id).await;
-        self.admit_mounts(id, |node, build| {
-            clients::admit_format(FILE_SYSTEM_FORMAT_1, node, build)
-        })?;
-        // Idempotent, so any request id will do.
-        self.0.mutate(&VolumeId::random().to_wire(), Kind::UpgradeFileSystem(id.to_wire())).await?;
-        self.file_system(id)
+        self.file_system(self.id_of_file_system(&request.get_ref().name)?)
     }
 
     async fn delete(
@@ -262,10 +241,6 @@ impl MdsFileSystem for Service {
 }
 
 impl Service {
-    fn feature_level(&self) -> u32 {
-        self.0.state.read().feature_level
-    }
-
     /// Such a file system needs no permission to write to its bucket.
     fn is_read_only(&self, id: VolumeId) -> bool {
         let state = self.0.state.read();
@@ -276,7 +251,7 @@ impl Service {
     async fn plan_bucket(&self, name: &str, bucket: proto::Bucket) -> Result<log::Bucket, Status> {
         validate_name("name of the file system", name).map_err(status)?;
         self.0.confirm_leadership().await?;
-        let planned = bucket::plan_new(bucket, self.feature_level())?;
+        let planned = bucket::plan_new(bucket);
         Bucket::check(&planned, name).await.map_err(unusable)?;
         Ok(self.seal(planned))
     }
@@ -295,42 +270,6 @@ impl Service {
         let Some(stored) = state.volumes.get(&id).and_then(Volume::bucket) else { return Ok(()) };
         let opened = self.0.cluster_keys.open(stored);
         opened.map(drop).map_err(|error| Status::unavailable(format!("file system {id}: {error}")))
-    }
-
-    /// Refuses a client that cannot use the volume as it is now.
-    pub(super) fn admit_client(
-        &self,
-        id: VolumeId,
-        client: &str,
-        build: &Build,
-    ) -> Result<(), Status> {
-        let state = self.0.state.read();
-        crate::plan::encryption::admit(&state, client, build)?;
-        state.volumes.get(&id).map_or(Ok(()), |volume| clients::admit(volume, client, build))
-    }
-
-    /// Refuses settings that a client with a session could not follow.
-    fn admit_mounts(
-        &self,
-        id: VolumeId,
-        admit: impl Fn(&str, &Build) -> Result<(), Status>,
-    ) -> Result<(), Status> {
-        self.0.with_view(|view| {
-            let sessions = view.state.volumes.get(&id).into_iter().flat_map(|v| &v.sessions);
-            // A client that has fallen silent may continue at any time.
-            let may_run = |id: &SessionId| {
-                view.soft_state.is_live(*id, view.now)
-                    || view.soft_state.session_builds.contains_key(id)
-            };
-            for (id, session) in sessions.filter(|(id, _)| may_run(id)) {
-                let node = &session.node;
-                let build = view.soft_state.session_builds.get(id).ok_or_else(|| {
-                    Status::unavailable(format!("{node} has not reported its version yet"))
-                })?;
-                admit(node, build)?;
-            }
-            Ok(())
-        })
     }
 
     pub(super) fn id_of_file_system(&self, name: &str) -> Result<VolumeId, Status> {
@@ -363,9 +302,9 @@ impl Service {
         is_encrypted: bool,
     ) -> Result<VolumeId, Status> {
         let client = Caller::require(&request, &OWNERS)?.to_string();
-        let build = clients::creator(&request, request.get_ref().build.clone());
-        let CreateFileSystemRequest { name, request_id, data_pool, bucket, .. } =
+        let CreateFileSystemRequest { name, request_id, data_pool, bucket, build } =
             request.into_inner();
+        admit_program(&client, &Build::reported(build))?;
         self.0.confirm_leadership().await?;
         let id = VolumeId::random();
         let key = if is_encrypted { Some(self.new_data_key("").await?) } else { None };
@@ -374,16 +313,9 @@ impl Service {
             Some(bucket) if data_pool.is_empty() => {
                 (Some(self.plan_bucket(&name, bucket).await?), None)
             }
-            Some(bucket) => {
-                self.require_policy_level(TIERED).await?;
-                (None, Some(self.plan_bucket(&name, bucket).await?))
-            }
+            Some(bucket) => (None, Some(self.plan_bucket(&name, bucket).await?)),
         };
-        let level = self.feature_level();
-        let format = clients::plan_format(level, &client, &build)?;
-        let has_copies = (bucket.is_some() || for_moves.is_some())
-            && format.is_some_and(|format| format >= FILE_SYSTEM_FORMAT_1)
-            && Feature::MetadataCopies.is_enabled_at(level);
+        let has_copies = bucket.is_some() || for_moves.is_some();
         let copies = Some(CopySchedule::default_for(bucket.is_none()));
         let create = log::CreateFileSystem {
             volume_id: id.to_wire(),
@@ -391,7 +323,7 @@ impl Service {
             data_volume_id: VolumeId::random().to_wire(),
             data_pool: if data_pool.is_empty() { DEFAULT_POOL.to_owned() } else { data_pool },
             bucket,
-            format,
+            format: Some(FILE_SYSTEM_FORMAT_1),
             key,
             policy: has_copies.then(|| DataPolicy { copies, ..DataPolicy::default() }.into()),
         };
@@ -408,10 +340,7 @@ impl Service {
                 }))
                 .await?;
         }
-        let id = volume_id(&id)?;
-        // The cluster may have reached level 1 just before the command was applied.
-        self.admit_client(id, &client, &build)?;
-        Ok(id)
+        volume_id(&id)
     }
 
     /// A repeated request must log the same bucket, but its ciphertext differs each time.
@@ -422,10 +351,6 @@ impl Service {
     }
 
     /// Also confirms leadership. `features` names the request in the error.
-    pub(super) async fn require_policy_level(&self, features: &str) -> Result<(), Status> {
-        self.require_level_of(Feature::Policies, features).await
-    }
-
     pub(super) async fn require_level_of(
         &self,
         feature: Feature,
@@ -448,27 +373,21 @@ impl Service {
         mut request: Request<ChangePolicyRequest>,
     ) -> Result<VolumeId, Status> {
         let mut roles = [Role::Admin, Role::Operator];
-        let mut needs = (Feature::Policies, "shared caches, lifecycle rules and the trash");
         match request.get_mut().change.as_mut().and_then(|change| change.kind.as_mut()) {
-            Some(Change::Progress(_) | Change::LastRun(_) | Change::Usage(_)) => {
-                roles[1] = Role::Chunkserver
-            }
-            Some(Change::LifecycleProgress(_)) => {
-                roles[1] = Role::Chunkserver;
-                needs = (Feature::LifecycleCursor, "the cursors of lifecycle runs");
-            }
-            Some(Change::CopyStatus(_) | Change::RestoreProgress(_) | Change::Displaced(_)) => {
-                roles[1] = Role::Chunkserver;
-                needs = COPIES;
-            }
-            Some(Change::Copies(_) | Change::RequestCopy(_) | Change::TakeOver(_)) => {
-                needs = COPIES
-            }
+            Some(
+                Change::Progress(_)
+                | Change::LastRun(_)
+                | Change::Usage(_)
+                | Change::LifecycleProgress(_)
+                | Change::CopyStatus(_)
+                | Change::RestoreProgress(_)
+                | Change::Displaced(_),
+            ) => roles[1] = Role::Chunkserver,
             Some(Change::Cache(cache)) => cache.volume = VolumeId::random().to_wire(),
             _ => {}
         }
         Caller::require(&request, &roles)?;
-        self.require_level_of(needs.0, needs.1).await?;
+        self.0.confirm_leadership().await?;
         let ChangePolicyRequest { id, request_id, change } = request.into_inner();
         let change = Kind::ChangePolicy(log::ChangePolicy { volume_id: id.clone(), change });
         match roles[1] {

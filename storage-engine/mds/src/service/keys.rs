@@ -3,7 +3,6 @@
 use bytes::Bytes;
 use curve_crypto::SecretKey;
 use curve_types::{SessionId, VolumeId};
-use curve_wire::feature_level::Feature;
 use curve_wire::pki::Role;
 use curve_wire::policy::tenant_name;
 use curve_wire::proto::mds_keys_server::MdsKeys;
@@ -139,8 +138,7 @@ impl Service {
 
     /// A wrapped key for a new volume or file system.
     pub(super) async fn new_data_key(&self, tenant: &str) -> Result<Box<WrappedKey>, Status> {
-        self.require_level_of(Feature::EncryptionAtRest, "encrypted volumes and file systems")
-            .await?;
+        self.0.confirm_leadership().await?;
         let new = self.0.master_keys.generate(tenant).await?;
         // Another Vault may have another key of the same name. No setting would open the data of both.
         if let Some(earlier) =

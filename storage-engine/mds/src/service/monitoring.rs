@@ -1,6 +1,5 @@
 //! The `MdsMonitoring` service: claims, copies of PersistentVolumes, and scrape targets.
 
-use curve_wire::feature_level::Feature;
 use curve_wire::pki::Role;
 use curve_wire::proto::mds_monitoring_server::MdsMonitoring;
 use curve_wire::proto::{
@@ -66,9 +65,9 @@ impl MdsMonitoring for Service {
         request: Request<SaveManifestsRequest>,
     ) -> Result<Response<SaveManifestsResponse>, Status> {
         Caller::require(&request, &[Role::Admin, Role::Operator])?;
-        if !self.0.state.read().has_feature(Feature::SavedManifests) {
-            let level = Feature::SavedManifests.level();
-            return Err(Status::failed_precondition(format!("this needs feature level {level}")));
+        // Such a state may be about to be restored, and cannot tell which copies are still needed.
+        if self.0.state.read().devices.is_empty() {
+            return Err(Status::failed_precondition("no chunkserver has registered"));
         }
         let SaveManifestsRequest { publisher, manifests } = request.into_inner();
         let state = self.0.state.clone();

@@ -11,7 +11,7 @@ use crate::log::{self, WireId, command::Kind};
 use crate::node::Node;
 use crate::plan::{
     is_recovery_under_way, plan_continuation, plan_recovery, plan_recovery_from,
-    plan_repeated_split, recovery_commands, source_of,
+    plan_repeated_split, recovery_command, source_of,
 };
 use crate::view::ClusterView;
 
@@ -31,7 +31,7 @@ impl Recovery {
         Self {
             copyset: CopysetId(recover.copyset),
             survivor: DeviceId::from_wire(&recover.survivor).unwrap_or_default(),
-            commands: recovery_commands(view, recover),
+            commands: vec![recovery_command(view, recover)],
         }
     }
 

@@ -3,7 +3,6 @@
 use bytes::Bytes;
 use curve_types::{Epoch, SessionId, VolumeId};
 use curve_wire::auth::{Principal, session_key};
-use curve_wire::feature_level::Feature;
 use curve_wire::file::host_of;
 use curve_wire::pki::Role;
 use curve_wire::proto::{
@@ -12,7 +11,7 @@ use curve_wire::proto::{
 use tonic::{Response, Status};
 
 use super::caller::Caller;
-use super::file_system::{clients, restore};
+use super::file_system::restore;
 use super::keys::could_open;
 use super::scope::Scope;
 use super::volume_reply::session_without_key;
@@ -20,7 +19,8 @@ use super::{Service, volume_id};
 use crate::leader::finish_fence;
 use crate::log::{self, WireId, answer, command::Kind};
 use crate::node::{check_cluster, cluster_id, not_found};
-use crate::state::{Session, State, Tenants, Volume};
+use crate::plan::feature_level::admit_program;
+use crate::state::{Publication, Session, State, Tenants, Volume};
 use crate::view::locality::near_devices;
 use crate::view::{SESSION_LEASE, tenant_rates};
 
@@ -42,17 +42,16 @@ impl Service {
         {
             request.node.insert_str(0, &prefix);
         }
-        let (volume, belongs_to_file_system, is_supported) = self
-            .volume(request.volume.as_ref(), |id, volume| {
-                (id, volume.belongs_to_file_system(), check_support(volume, &request))
-            })?;
+        let build = proto::Build::reported(request.build.take());
+        admit_program(&request.node, &build)?;
+        let (volume, belongs_to_file_system) = self
+            .volume(request.volume.as_ref(), |id, volume| (id, volume.belongs_to_file_system()))?;
         caller.confine_gateway(volume, Some(&request.node))?;
         if caller.role == Role::Gateway && (request.force || request.shared) {
             return Err(Status::permission_denied(
                 "a gateway may not force or share an attachment",
             ));
         }
-        is_supported?;
         self.refuse_lost(volume)?;
         // Only the metaserver that loads it may see a file system half restored.
         if caller.role != Role::Chunkserver {
@@ -79,8 +78,7 @@ impl Service {
             live: self.live_sessions(volume),
             background,
         };
-        let build = proto::Build::reported(request.build);
-        let session = self.open_session(volume, &request.request_id, open, build).await?;
+        let session = self.open_session(&request.request_id, open, build).await?;
         finish_fence(&self.0, volume).await?;
         // A revocation that was logged just before the session has not ended it.
         self.scope(caller)?;
@@ -101,7 +99,7 @@ impl Service {
         }
     }
 
-    pub(super) fn renew(
+    pub(super) async fn renew(
         &self,
         caller: &Caller,
         scope: &Scope,
@@ -110,7 +108,7 @@ impl Service {
         let id = volume_id(&request.volume_id)?;
         let session = SessionId(request.session);
         let build = proto::Build::reported(request.build);
-        let (size, pool, limits, tenant_rates, key) = {
+        let (node, size, pool, limits, tenant_rates, key) = {
             let state = self.0.state.read();
             check_cluster(&state, &request.cluster_id)?;
             let volume = state
@@ -121,18 +119,9 @@ impl Service {
             let open = volume.sessions.get(&session);
             let open = open.ok_or_else(|| fenced(session, Some(volume)))?;
             caller.require_session(id, &open.node)?;
-            // The file system may have been upgraded while this client was silent.
-            let mut admitted = clients::admit(volume, &open.node, &build);
-            // Until TLS is required, an old client holds the switch up and keeps its session.
-            if state.encryption == proto::EncryptionMode::Required {
-                admitted = admitted.and(crate::plan::encryption::admit(&state, &open.node, &build));
-            }
-            admitted = admitted.and(check_session_key(&state, session, &build));
-            admitted.map_err(|refusal| {
-                Status::not_found(format!("session {session} is fenced: {}", refusal.message()))
-            })?;
             let rates = tenant_rates::of(&state, &self.0.soft_state(), self.0.now(), volume);
             (
+                open.node.clone(),
                 volume.size,
                 volume.pool,
                 Some(self.share_of_limits(volume, session)),
@@ -141,6 +130,11 @@ impl Service {
                     .then(|| self.session_key(&state, id, session, open)),
             )
         };
+        if let Err(refusal) = admit_program(&node, &build) {
+            self.fence_old_client(id, node).await?;
+            let message = format!("session {session} is fenced: {}", refusal.message());
+            return Err(Status::not_found(message));
+        }
         // Otherwise its IO would wait for ever, and its pod could not stop.
         if let Some(loss) = self.loss_of(id) {
             return Err(Status::not_found(format!("session {session} is fenced: {loss}")));
@@ -161,6 +155,25 @@ impl Service {
                 .0
                 .with_view(|view| crate::status::pool_usage::is_filling(view, pool)),
         })
+    }
+
+    /// Ends a node's sessions. Its publication is restored, so that its next agent can attach.
+    async fn fence_old_client(&self, volume: VolumeId, node: String) -> Result<(), Status> {
+        tracing::warn!(node, %volume, "fencing a client from before version 0.3.0");
+        let publication = {
+            let state = self.0.state.read();
+            state.volumes.get(&volume).and_then(|it| it.publications.get(&node).copied())
+        };
+        let unpublish = log::Unpublish { volume_id: volume.to_wire(), node: node.clone() };
+        let mds = self.0.clone();
+        // A task of its own, because a disconnect must not cancel the second command.
+        let fence = tokio::spawn(async move {
+            mds.command(Kind::Unpublish(unpublish)).await?;
+            let Some(Publication { read_only, shared }) = publication else { return Ok(()) };
+            let publish = log::Publish { volume_id: volume.to_wire(), node, read_only, shared };
+            mds.command(Kind::Publish(publish)).await.map(drop)
+        });
+        fence.await.map_err(|error| Status::unavailable(error.to_string()))?
     }
 
     /// Succeeds if the session does not exist, or is outside the caller's scope.
@@ -184,31 +197,17 @@ impl Service {
         self.0.mutate(&request.request_id, Kind::CloseSession(close)).await.map(drop)
     }
 
-    /// Logs a session for a client that can use the volume, and records the client's build.
+    /// Logs a session, and records the client's build.
     async fn open_session(
         &self,
-        volume: VolumeId,
         request_id: &Bytes,
         open: log::OpenSession,
         build: proto::Build,
     ) -> Result<SessionId, Status> {
-        // A change that locks this client out checks the sessions under the same lock.
-        let _lock = match clients::is_outdated(&build) {
-            true => Some(self.0.lock_volume(volume).await),
-            false => None,
-        };
-        let node = open.node.clone();
-        self.admit_client(volume, &node, &build)?;
         let answer = self.0.mutate(request_id, Kind::OpenSession(open)).await?;
         let answer::Kind::Session(opened) = answer else {
             return Err(Status::internal("unexpected reply from the MDS state machine"));
         };
-        // A change whose caller has disconnected releases the lock while it is still in the log.
-        if let Err(refusal) = self.admit_client(volume, &node, &build) {
-            let close = log::CloseSession { volume_id: volume.to_wire(), session: opened.id };
-            self.0.command(Kind::CloseSession(close)).await?;
-            return Err(refusal);
-        }
         let (session, now) = (SessionId(opened.id), self.0.now());
         let mut soft_state = self.0.soft_state();
         soft_state.on_renewal(session, now, None);
@@ -277,36 +276,6 @@ impl Service {
             ..session_without_key(volume_id, volume, id, session, 0)
         }))
     }
-}
-
-/// Refuses a client that is too old to use the volume correctly.
-fn check_support(volume: &Volume, request: &AttachRequest) -> Result<(), Status> {
-    let property = if volume.stripe_unit.is_striped() && !request.knows_stripes {
-        "is striped"
-    } else if volume.key.is_some() && !request.knows_encryption {
-        "is encrypted"
-    } else if !volume.tenant.is_empty() && request.build.is_none() {
-        // Version 0.1.0 checks no namespaces and keeps to no limits of a tenant.
-        "belongs to a tenant"
-    } else {
-        return Ok(());
-    };
-    let message = format!("the volume {property}: upgrade Curve on {}", request.node);
-    Err(Status::failed_precondition(message))
-}
-
-/// Refuses an old client that was silent while the cluster key changed. It could never reconnect.
-fn check_session_key(
-    state: &State,
-    session: SessionId,
-    build: &proto::Build,
-) -> Result<(), Status> {
-    let is_stale = state.cluster_key.as_ref().is_some_and(|it| session.0 < it.first_session);
-    if !is_stale || Feature::ClusterKeyRotation.is_enabled_at(build.feature_level) {
-        return Ok(());
-    }
-    let message = format!("version {} cannot follow the new cluster key", build.version);
-    Err(Status::failed_precondition(message))
 }
 
 fn fenced(session: SessionId, volume: Option<&Volume>) -> Status {

@@ -2,7 +2,6 @@
 
 use bytes::Bytes;
 use curve_types::VolumeId;
-use curve_wire::feature_level::Feature;
 use curve_wire::pki::Role;
 use curve_wire::proto::mds_tenant_server::MdsTenant;
 use curve_wire::proto::{
@@ -29,7 +28,7 @@ impl MdsTenant for Service {
         request: Request<SetTenantRequest>,
     ) -> Result<Response<TenantStatus>, Status> {
         Caller::require(&request, &WRITERS)?;
-        self.require_policy_level("tenants").await?;
+        self.0.confirm_leadership().await?;
         let SetTenantRequest { tenant, request_id } = request.into_inner();
         let mut tenant = tenant.unwrap_or_default();
         tenant.validate().map_err(Status::invalid_argument)?;
@@ -65,7 +64,7 @@ impl MdsTenant for Service {
         request: Request<DeleteTenantRequest>,
     ) -> Result<Response<TenantDone>, Status> {
         Caller::require(&request, &WRITERS)?;
-        self.require_policy_level("tenants").await?;
+        self.0.confirm_leadership().await?;
         let DeleteTenantRequest { name, request_id } = request.into_inner();
         self.0.mutate(&request_id, Kind::DeleteTenant(name)).await?;
         Ok(Response::new(TenantDone {}))
@@ -76,7 +75,7 @@ impl MdsTenant for Service {
         request: Request<RevokeTenantRequest>,
     ) -> Result<Response<TenantDone>, Status> {
         let caller = Caller::require(&request, &WRITERS)?;
-        self.require_level_of(Feature::TenantRevocation, "revocations").await?;
+        self.0.confirm_leadership().await?;
         let RevokeTenantRequest { name, request_id } = request.into_inner();
         self.0.mutate(&request_id, Kind::RevokeTenant(name.clone())).await?;
         tracing::warn!(%caller, tenant = name, "revoked the credentials of a tenant");
@@ -99,7 +98,6 @@ impl MdsTenant for Service {
         let (id, changes) =
             self.volume(volume.as_ref(), |id, volume| (id, volume.tenant != tenant))?;
         self.refuse_file_data(id)?;
-        // So a tenant exists, and the cluster has the feature level.
         if changes {
             let live_sessions = self.live_sessions(id).into_iter().map(|live| live.id).collect();
             let assign = log::Assign { volume_id: id.to_wire(), tenant, live_sessions };

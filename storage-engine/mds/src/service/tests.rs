@@ -15,10 +15,10 @@ use tonic::transport::Channel;
 use tonic::{Code, Status};
 
 use crate::log::WireId;
-use crate::testing::{FakeChunkserver, TestMds, channel, formed_pool, request_id};
+use crate::testing::{FakeChunkserver, TestMds, channel, formed_pool, released, request_id};
 
 mod consent;
-mod held_level;
+mod floor;
 mod keys;
 mod lost_node;
 mod manifests;
@@ -54,6 +54,7 @@ async fn create(client: &mut MdsVolumeClient<Channel>, name: &str) -> proto::Vol
 
 fn attach(name: &str, node: &str) -> proto::AttachRequest {
     proto::AttachRequest {
+        build: Some(released()),
         volume: by_name(name),
         node: node.to_owned(),
         request_id: request_id(),
@@ -67,13 +68,14 @@ fn beat(server: &FakeChunkserver) -> proto::HeartbeatRequest {
         address: server.address.clone(),
         host: "host-of-cs-0".to_owned(),
         capacity: 10 << 30,
+        build: Some(released()),
         ..Default::default()
     }
 }
 
 fn renewal(session: &proto::Session) -> proto::RenewSessionRequest {
     proto::RenewSessionRequest {
-        build: None,
+        build: Some(released()),
         session: session.id,
         volume_id: session.volume_id.clone(),
         cluster_id: session.cluster_id.clone(),
@@ -484,6 +486,7 @@ async fn malformed_requests_are_refused_by_field() {
         host: host.to_owned(),
         address: address.to_owned(),
         device_id: device_id.into(),
+        build: Some(released()),
         request_id: request_id(),
         ..Default::default()
     };
@@ -612,14 +615,9 @@ async fn a_server_below_the_feature_level_is_refused_also_by_heartbeat() {
     let mds = TestMds::start(OUT_AFTER).await;
     let server = FakeChunkserver::start(&mds, "cs-0").await;
     let mut client = MdsDeviceClient::new(mds.channel(Role::Chunkserver, "cs-0"));
-    let beat = || proto::HeartbeatRequest {
-        device_id: server.device.to_wire(),
-        address: "127.0.0.1:7200".into(),
-        host: "host-of-cs-0".into(),
-        ..Default::default()
-    };
-    client.heartbeat(beat()).await.expect("level 0 is enough");
-    mds.node.command(crate::log::command::Kind::RaiseFeatureLevel(1)).await.expect("raised");
+    let beat = || beat(&server);
+    client.heartbeat(beat()).await.expect("level 2 is enough");
+    mds.node.command(crate::log::command::Kind::RaiseFeatureLevel(3)).await.expect("raised");
     expect_refusal(client.heartbeat(beat()).await, Code::FailedPrecondition, "upgrade cs-0");
 }
 

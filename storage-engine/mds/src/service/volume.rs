@@ -210,7 +210,7 @@ impl MdsVolume for Service {
     ) -> Result<Response<RenewSessionResponse>, Status> {
         let admitted = self.admit(&request, &ATTACHERS).await;
         let (caller, scope) = admitted.map_err(|it| self.refuse_renewal(it, request.get_ref()))?;
-        self.renew(&caller, &scope, request.into_inner()).map(Response::new)
+        self.renew(&caller, &scope, request.into_inner()).await.map(Response::new)
     }
 
     async fn detach(

@@ -1,7 +1,6 @@
 //! Command dispatch and deduplication, and the invariants that hold between commands.
 
 use curve_types::ClusterId;
-use curve_wire::feature_level::Feature;
 use curve_wire::proto::EncryptionMode;
 
 use super::refusal::{Applied, device_id, done, malformed, validate_name, volume_id};
@@ -123,7 +122,7 @@ impl State {
     }
 
     fn replace_mds(&mut self, member: log::MdsMember) -> Applied {
-        self.members.set(member, self.has_feature(Feature::MdsGrowth))
+        self.members.set(member, self.accepts_additional_mds())
     }
 
     fn begin_scrub(&mut self, copyset: u32, now_unix_ms: u64) -> Applied {

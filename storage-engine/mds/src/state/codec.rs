@@ -8,12 +8,13 @@ use std::mem::take;
 
 use bytes::Bytes;
 use curve_types::{ClusterId, CopysetId, DeviceId, Epoch, PoolId, SessionId, ShardRange, VolumeId};
-use curve_wire::feature_level::{Feature, SUPPORTED};
+use curve_wire::feature_level::SUPPORTED;
 use prost::Message;
 use thiserror::Error;
 
 use super::limits::{load_limits, store_limits};
 use super::pools::load_overcommit;
+use super::replay::FORMAT_AT_LEVEL_0;
 use super::scrubs::{load_findings, store_findings};
 use super::{
     AdminState, Cluster, Copyset, Copysets, Device, Devices, EndedScrub, FailureDomain, FileSystem,
@@ -23,8 +24,6 @@ use super::{
 };
 use crate::log::{self, StoredState, WireId, ids_from_wire, ids_to_wire};
 
-/// Written at feature level 0, so that version 0.1.0 can read it.
-const FORMAT_WITHOUT_LEVEL: u32 = 1;
 const FORMAT: u32 = 2;
 /// The leading bits of a volume's random id select its piece of a copy. With 75,000 volumes and
 /// snapshots, a piece has about 18.
@@ -92,11 +91,7 @@ impl State {
 
     fn store_without_volumes(&self) -> StoredState {
         StoredState {
-            format: if self.has_feature(Feature::StoredLevel) {
-                FORMAT
-            } else {
-                FORMAT_WITHOUT_LEVEL
-            },
+            format: self.stored_format(FORMAT),
             feature_level: self.feature_level,
             encryption: self.encryption.into(),
             cluster_key: self.cluster_key.clone(),
@@ -132,7 +127,7 @@ impl State {
             return Ok(Self::default());
         }
         let stored = StoredState::decode(raw)?;
-        if !(FORMAT_WITHOUT_LEVEL..=FORMAT).contains(&stored.format) {
+        if !(FORMAT_AT_LEVEL_0..=FORMAT).contains(&stored.format) {
             return Err(DecodeError::Format(stored.format));
         }
         if stored.feature_level > SUPPORTED {

@@ -199,10 +199,9 @@ impl Device {
 
     /// The zone to record when the server reports `zone` from `host`. A restarted server may not
     /// know its zone yet, but its host has not moved. A zone that only repeats the host is a
-    /// default, and is kept only at feature level 0: after a rollback, version 0.1.0 would take all
-    /// unknown zones for one, and move replicas out of it.
-    pub fn zone_after_report(&self, host: &str, zone: String, level: u32) -> String {
-        let is_kept = self.host == host && (self.zone != host || level == 0);
+    /// default, and is not kept.
+    pub fn zone_after_report(&self, host: &str, zone: String) -> String {
+        let is_kept = self.host == host && self.zone != host;
         match zone.as_str() {
             "" => host.to_owned(),
             ZONE_UNKNOWN if is_kept => self.zone.clone(),

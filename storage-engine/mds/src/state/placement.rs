@@ -3,7 +3,6 @@
 use std::collections::BTreeSet;
 
 use curve_types::{ClusterId, CopysetId, DeviceId, METADATA_CLASS, PoolId};
-use curve_wire::feature_level::Feature;
 
 use super::pools::METADATA_POOL;
 use super::refusal::{Applied, device_id, done, validate_name, volume_id};
@@ -88,8 +87,7 @@ impl State {
 
     /// The metadata pool has no settings of its own. It is placed by disk if another pool is and
     /// the cluster has too few hosts, and by host again once its servers are on enough of them.
-    /// Must be called after a pool is created or a device changes. Changes nothing without
-    /// `Feature::DiskDomain`, where no pool is placed by disk.
+    /// Must be called after a pool is created or a device changes.
     fn choose_metadata_domain(&mut self) {
         let Some((id, pool)) = self.pools.metadata() else {
             return;
@@ -223,14 +221,8 @@ impl State {
         };
         ids.retain(|id| {
             let copyset = self.copysets.get(id).filter(|copyset| copyset.active);
-            let is_wanted = |pool| request.with_metadata || self.pools[&pool].stores_volumes();
-            copyset.is_some_and(|copyset| is_wanted(copyset.pool) && self.is_scrubbed(copyset.pool))
+            copyset.is_some_and(|copyset| self.is_scrubbed(copyset.pool, request.with_metadata))
         });
         self.scrubs.request(ids)
-    }
-
-    /// Whether the servers of a pool execute scrub orders.
-    pub fn is_scrubbed(&self, pool: PoolId) -> bool {
-        self.pools[&pool].stores_volumes() || self.has_feature(Feature::MetadataScrub)
     }
 }

@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 
 use curve_types::{METADATA_CLASS, PoolId, REPLICAS_MIN};
-use curve_wire::feature_level::Feature;
 
 use super::refusal::{Reason, Refusal, validate_name};
 use crate::log;
@@ -23,7 +22,6 @@ const OVERCOMMIT_PERCENT_MAX: u32 = 2000;
 pub enum FailureDomain {
     Host,
     Zone,
-    /// Needs [`Feature::DiskDomain`].
     Disk,
 }
 
@@ -264,16 +262,7 @@ fn validate_pool(create: log::CreatePool, feature_level: u32) -> Result<Pool, Re
         let message = format!("failure_domain is {domain}: expected host with one replica");
         return Err(Refusal::new(Reason::Invalid, message));
     }
-    let is_by_disk = pool.failure_domain == FailureDomain::Disk;
-    if is_by_disk && !Feature::DiskDomain.is_enabled_at(feature_level) {
-        let needed = Feature::DiskDomain.level();
-        let message = format!(
-            "failure_domain is disk, which needs feature level {needed}; the cluster is at level \
-             {feature_level} until a chunkserver has registered and all of its processes are \
-             upgraded (`curve feature-level show`)"
-        );
-        return Err(Refusal::new(Reason::Precondition, message));
-    }
+    super::replay::check_failure_domain(pool.failure_domain, feature_level)?;
     Ok(pool)
 }
 

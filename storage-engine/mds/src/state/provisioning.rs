@@ -2,7 +2,7 @@
 //! of pools and the quotas of tenants.
 
 use curve_types::{ByteSize, CHUNK_SIZE, Epoch, PoolId, VOLUME_SIZE_MAX, VolumeId};
-use curve_wire::feature_level::{FILE_SYSTEM_FORMAT_1, Feature};
+use curve_wire::feature_level::Feature;
 use curve_wire::policy::tenant_name;
 use curve_wire::proto::{DataPolicy, Origin, TenantUsage, policy_change};
 
@@ -292,10 +292,9 @@ impl State {
             self.volumes.add(data_id, data);
         }
         let size = partitions * CHUNK_SIZE;
-        let newest = if self.has_feature(Feature::InlineData) { FILE_SYSTEM_FORMAT_1 } else { 0 };
         let settings = FileSystem {
             bucket,
-            format: format.unwrap_or(newest),
+            format: format.unwrap_or(self.implied_file_system_format()),
             policy,
             ..FileSystem::default()
         };

@@ -1,13 +1,12 @@
-//! Builds the copy for chunkservers. From feature level 2 on it consists of pieces, and only those
-//! that have changed are compressed and sent again.
+//! Builds the copy for chunkservers. It consists of pieces, and only those that have changed are
+//! compressed and sent again.
 
 use bytes::Bytes;
 use curve_types::ByteSize;
-use curve_wire::feature_level::Feature;
 use curve_wire::proto::{MdsCopy, MdsCopyPiece, MdsCopyStamp};
 use sha2::{Digest, Sha256};
 
-use super::{ENTRY_BYTES_MAX, STATE_BYTES_MAX, StateFile};
+use super::{STATE_BYTES_MAX, StateFile};
 use crate::state::{State, compress};
 
 /// A chunkserver writes its copy into every checkpoint. This is half of the space that the smallest
@@ -20,7 +19,6 @@ const BASES_MAX: usize = 720;
 pub struct Encoded {
     stamp: MdsCopyStamp,
     pieces: Vec<Vec<u8>>,
-    may_be_large: bool,
 }
 
 impl Encoded {
@@ -28,14 +26,13 @@ impl Encoded {
         Self {
             stamp: MdsCopyStamp { version: state.version, made_unix_ms },
             pieces: state.to_pieces(),
-            may_be_large: state.has_feature(Feature::LargeStateCopies),
         }
     }
 
     /// Fails if the file could not be restored.
     pub fn into_file(self) -> Result<StateFile, String> {
         let raw = self.pieces.concat();
-        if let Some(problem) = unrestorable(raw.len(), self.may_be_large) {
+        if let Some(problem) = unrestorable(raw.len()) {
             return Err(problem);
         }
         Ok(StateFile { made_unix_ms: self.stamp.made_unix_ms, compressed: compress(&raw) })
@@ -47,19 +44,10 @@ pub struct StateCopy {
     pub stamp: MdsCopyStamp,
     /// Of the encoded state.
     len: usize,
-    content: Content,
-}
-
-#[derive(Debug)]
-enum Content {
-    /// Below feature level 2.
-    Whole(Bytes),
-    Pieces {
-        pieces: Vec<Piece>,
-        /// The versions of the copies that this one was derived from, ascending. Against any other
-        /// version, a piece may have changed and changed back unnoticed.
-        bases: Vec<u64>,
-    },
+    pieces: Vec<Piece>,
+    /// The versions of the copies that this one was derived from, ascending. Against any other
+    /// version, a piece may have changed and changed back unnoticed.
+    bases: Vec<u64>,
 }
 
 #[derive(Clone, Debug)]
@@ -73,17 +61,14 @@ struct Piece {
 
 impl StateCopy {
     pub fn new(encoded: Encoded, previous: Option<&Self>) -> Self {
-        let Encoded { stamp, pieces, may_be_large } = encoded;
+        let Encoded { stamp, pieces } = encoded;
         let len = pieces.iter().map(Vec::len).sum();
-        if !may_be_large {
-            return Self { stamp, len, content: Content::Whole(pieces.concat().into()) };
-        }
         let (old, bases) = match previous {
-            Some(Self { stamp, content: Content::Pieces { pieces, bases }, .. }) => {
+            Some(Self { stamp, pieces, bases, .. }) => {
                 let recent = &bases[bases.len().saturating_sub(BASES_MAX - 1)..];
                 (&pieces[..], [recent, &[stamp.version]].concat())
             }
-            _ => (&[][..], Vec::new()),
+            None => (&[][..], Vec::new()),
         };
         let piece = |(number, raw): (usize, Vec<u8>)| {
             let sha256 = Sha256::digest(&raw).into();
@@ -93,46 +78,39 @@ impl StateCopy {
             }
         };
         let pieces = pieces.into_iter().enumerate().map(piece).collect();
-        Self { stamp, len, content: Content::Pieces { pieces, bases } }
+        Self { stamp, len, pieces, bases }
     }
 
     /// The message that turns a stored copy of version `known` into this one.
     pub fn update_from(&self, known: u64) -> MdsCopy {
         let MdsCopyStamp { version, made_unix_ms } = self.stamp;
-        let empty = MdsCopy { version, made_unix_ms, ..MdsCopy::default() };
-        let (pieces, bases) = match &self.content {
-            Content::Whole(state) => return MdsCopy { state: state.clone(), ..empty },
-            Content::Pieces { pieces, bases } => (pieces, bases),
-        };
-        let base_version = if bases.contains(&known) { known } else { 0 };
+        let base_version = if self.bases.contains(&known) { known } else { 0 };
         let is_needed = |piece: &Piece| match base_version {
             0 => !piece.compressed.is_empty(),
             base => piece.since > base,
         };
-        let needed = pieces.iter().zip(0..).filter(|(piece, _)| is_needed(piece));
+        let needed = self.pieces.iter().zip(0..).filter(|(piece, _)| is_needed(piece));
         let pieces =
             needed.map(|(piece, number)| MdsCopyPiece { number, data: piece.compressed.clone() });
-        MdsCopy { pieces: pieces.collect(), base_version, newest: Some(self.stamp), ..empty }
+        MdsCopy {
+            version,
+            made_unix_ms,
+            pieces: pieces.collect(),
+            base_version,
+            ..self.announcement()
+        }
     }
 
     /// Tells a chunkserver that this copy exists, so that a restore can recognize a stale one.
-    pub fn announcement(&self) -> Option<MdsCopy> {
-        match self.content {
-            Content::Whole(_) => None,
-            Content::Pieces { .. } => {
-                Some(MdsCopy { newest: Some(self.stamp), ..MdsCopy::default() })
-            }
-        }
+    pub fn announcement(&self) -> MdsCopy {
+        MdsCopy { newest: Some(self.stamp), ..MdsCopy::default() }
     }
 
     /// The reason why chunkservers cannot store this copy.
     pub fn size_problem(&self) -> Option<String> {
-        let Content::Pieces { pieces, .. } = &self.content else {
-            return unrestorable(self.len, false);
-        };
-        let len: usize = pieces.iter().map(|piece| piece.compressed.len()).sum();
+        let len: usize = self.pieces.iter().map(|piece| piece.compressed.len()).sum();
         let (size, max) = (ByteSize(len as u64), ByteSize(COMPRESSED_BYTES_MAX as u64));
-        unrestorable(self.len, true).or_else(|| {
+        unrestorable(self.len).or_else(|| {
             (size > max).then(|| {
                 format!(
                     "the compressed MDS state is {size}, above the {max} limit for its backup copy \
@@ -144,16 +122,12 @@ impl StateCopy {
 }
 
 /// The reason why an encoded state of `len` bytes cannot be restored.
-pub(super) fn unrestorable(len: usize, may_be_large: bool) -> Option<String> {
-    let (max, advice) = match may_be_large {
-        true => (STATE_BYTES_MAX, "delete snapshots"),
-        false => (ENTRY_BYTES_MAX, "raise the feature level to 2"),
-    };
-    let (size, max) = (ByteSize(len as u64), ByteSize(max as u64));
+pub(super) fn unrestorable(len: usize) -> Option<String> {
+    let (size, max) = (ByteSize(len as u64), ByteSize(STATE_BYTES_MAX as u64));
     (size > max).then(|| {
         format!(
             "the MDS state is {size}, above the {max} limit for its backup copy, so the cluster \
-             cannot be restored if every MDS loses its data directory: {advice}"
+             cannot be restored if every MDS loses its data directory: delete snapshots"
         )
     })
 }

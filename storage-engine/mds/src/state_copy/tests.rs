@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use curve_types::{ClusterId, DeviceId, PoolId, VolumeId};
-use curve_wire::proto::{Build, MdsCopy, MdsCopyPiece, MdsCopyStamp};
+use curve_wire::proto::{MdsCopy, MdsCopyPiece, MdsCopyStamp};
 use prost::Message;
 
 use super::*;
@@ -159,17 +159,14 @@ fn an_update_is_relative_only_to_a_copy_that_this_leader_made() {
 }
 
 #[test]
-fn below_level_2_a_copy_is_one_plain_state_of_limited_size() {
-    let state = cluster_of(1, 1);
-    let copy = copy_of(&state, None);
-    let update = copy.update_from(0);
-    assert!(update.pieces.is_empty() && update.newest.is_none() && copy.announcement().is_none());
-    assert_eq!(State::decode(&update.state).expect("decode").volumes, state.volumes);
-
-    let large = cluster_of(700, 1);
-    let problem = copy_of(&large, None).size_problem().expect("too large");
-    assert!(problem.contains("raise the feature level to 2"), "{problem}");
-    assert_eq!(Encoded::of(&large, 0).into_file(), Err(problem));
+fn the_plain_copy_of_an_old_state_is_restored_at_the_floor() {
+    let mut old = crate::state::tests::file_systems::with_file_system();
+    old.cluster = formed(1, 0).cluster;
+    let copy = MdsCopy { version: old.version, state: old.to_copy(), ..MdsCopy::default() };
+    let state = restored(offer(&[Some(copy)]).plan(None, true, &[]));
+    assert_eq!(sizes(&state), sizes(&old));
+    let formats = state.volumes.values().filter_map(|it| Some(it.file_system()?.format));
+    assert_eq!((old.feature_level, state.feature_level, formats.collect()), (0, 2, vec![1]));
 }
 
 #[test]
@@ -245,7 +242,7 @@ fn a_state_of_another_cluster_or_a_newer_level_is_refused() {
     );
     assert_eq!(file_of(&formed(3, 2)).cluster(), Some(ClusterId::from_bytes([3; 16])));
     expect_refusal(offer.plan(Some(&file_of(&formed(1, 9))), true, &[]), "run a newer Curve");
-    let build = Some(Build { version: "0.2.0".to_owned(), feature_level: 1 });
+    let build = Some(crate::testing::released());
     let (name, device) = ("mds-1".to_owned(), DeviceId::random());
     let old = Member {
         name,
@@ -257,7 +254,7 @@ fn a_state_of_another_cluster_or_a_newer_level_is_refused() {
         encryption: None,
         growth: None,
     };
-    expect_refusal(offer.plan(Some(&file_of(&formed(1, 2))), true, &[old]), "upgrade mds-1");
+    expect_refusal(offer.plan(Some(&file_of(&formed(1, 3))), true, &[old]), "upgrade mds-1");
 }
 
 #[test]

@@ -63,7 +63,7 @@ pub fn copy_for(view: ClusterView<'_>, device: DeviceId, known: u64) -> Option<M
     {
         return Some(latest.update_from(known));
     }
-    latest.announcement()
+    Some(latest.announcement())
 }
 
 fn stores_copy(view: ClusterView<'_>, device: DeviceId) -> bool {

@@ -3,7 +3,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use curve_types::{DeviceId, SessionId, VolumeId};
-use curve_wire::feature_level::Feature;
 use curve_wire::proto::NearDevices;
 
 use super::ClusterView;
@@ -18,7 +17,7 @@ pub fn near_devices(
     session: SessionId,
 ) -> Option<NearDevices> {
     let state = view.state;
-    let volume = state.volumes.get(&id).filter(|_| state.has_feature(Feature::FollowerReads))?;
+    let volume = state.volumes.get(&id)?;
     let session = volume.sessions.get(&session).filter(|it| !it.shared && !it.read_only)?;
     let host = session.node.split_once(".cli_").map(|(host, _)| host);
     let host = host.or(session.node.strip_suffix(".cli")).unwrap_or(&session.node);

@@ -34,9 +34,7 @@ pub async fn print(mds: &MdsClient) -> Result<()> {
         eprintln!("warning: the list may be incomplete: {failure}");
     }
     if saved.is_empty() {
-        bail!(
-            "no MDS has a copy of a PersistentVolume; the operator saves them from feature level 2"
-        );
+        bail!("no MDS has a copy of a PersistentVolume; the operator saves them");
     }
     let (items, displaced) = objects(saved)?;
     let list = json!({"apiVersion": "v1", "kind": "List", "items": items});

@@ -51,7 +51,6 @@ impl BucketArgs {
         let Some(name) = bucket else { return Ok(default.map(|bucket| bucket.at(file_system))) };
         let [endpoint, region, prefix] = [endpoint, region, prefix].map(Option::unwrap_or_default);
         let mut bucket = Bucket { name, endpoint, region, prefix, ..Bucket::default() };
-        // An MDS of version 0.1.0 does not trim.
         curve_bucket::trim_location(&mut bucket);
         access.apply(bucket).map(Some)
     }

@@ -417,7 +417,7 @@ fn no_digest_is_ordered_while_a_voter_computes_one() {
 }
 
 #[test]
-fn metadata_copysets_are_scrubbed_from_level_2_and_one_at_a_time() {
+fn metadata_copysets_are_scrubbed_one_at_a_time() {
     let mut world = World::new(1);
     world.state = crate::state::tests::file_systems::with_file_system();
     let alive = |id: &DeviceId| (*id, Server { alive: true, ..Server::default() });
@@ -425,16 +425,13 @@ fn metadata_copysets_are_scrubbed_from_level_2_and_one_at_a_time() {
     let (pool, _) = world.state.pools.by_name("metadata").expect("the pool");
     let ids: Vec<_> = world.state.copysets.of_pool(pool).map(|(id, _)| id).collect();
     let voters = world.state.copysets[&ids[0]].voters.clone();
-    let mut run = |level| {
-        world.apply(Kind::RaiseFeatureLevel(level));
-        world.apply(Kind::RequestScrub(log::RequestScrub::default()));
-        world.record_heartbeat();
-        plan_scrubs(world.view()).into_iter().for_each(|command| world.apply(command));
-        let orders = scrub_orders(world.view(), voters[0]).into_iter();
-        orders.map(|order| (order.copyset, order.walk, order.digest)).collect::<Vec<_>>()
-    };
-    assert_eq!(run(1), []);
-    assert_eq!(run(2), [(ids[0].0, true, true)]);
+    world.apply(Kind::RaiseFeatureLevel(2));
+    world.apply(Kind::RequestScrub(log::RequestScrub::default()));
+    world.record_heartbeat();
+    plan_scrubs(world.view()).into_iter().for_each(|command| world.apply(command));
+    let orders = scrub_orders(world.view(), voters[0]).into_iter();
+    let orders = Vec::from_iter(orders.map(|order| (order.copyset, order.walk, order.digest)));
+    assert_eq!(orders, [(ids[0].0, true, true)]);
 
     // A second scrub gets no digest while the metaservers read for the first.
     world.apply(Kind::BeginScrub(ids[1].0));

@@ -16,7 +16,7 @@ impl World {
         self.apply(Kind::ObserveDevice(log::DeviceInfo {
             device_id: device(n).to_wire(),
             host: found.host.clone(),
-            zone: found.zone_after_report(&found.host, zone.to_owned(), self.state.feature_level),
+            zone: found.zone_after_report(&found.host, zone.to_owned()),
             capacity: found.capacity,
             ..Default::default()
         }));
@@ -71,16 +71,11 @@ fn a_zone_pool_never_uses_a_device_without_a_zone() {
 #[test]
 fn a_restart_keeps_the_zone_only_on_the_same_host() {
     let known = Device { host: "node1".into(), zone: "a".into(), ..Device::default() };
-    assert_eq!(known.zone_after_report("node1", ZONE_UNKNOWN.into(), 1), "a");
-    assert_eq!(known.zone_after_report("node2", ZONE_UNKNOWN.into(), 1), ZONE_UNKNOWN);
-    assert_eq!(known.zone_after_report("node1", "b".into(), 1), "b");
-}
-
-#[test]
-fn a_default_zone_is_kept_while_a_rollback_is_possible() {
-    let known = Device { host: "node1".into(), zone: "node1".into(), ..Device::default() };
-    let recorded = [0, 1].map(|level| known.zone_after_report("node1", ZONE_UNKNOWN.into(), level));
-    assert_eq!(recorded, ["node1", ZONE_UNKNOWN]);
+    assert_eq!(known.zone_after_report("node1", ZONE_UNKNOWN.into()), "a");
+    assert_eq!(known.zone_after_report("node2", ZONE_UNKNOWN.into()), ZONE_UNKNOWN);
+    assert_eq!(known.zone_after_report("node1", "b".into()), "b");
+    let by_default = Device { zone: "node1".into(), ..known };
+    assert_eq!(by_default.zone_after_report("node1", ZONE_UNKNOWN.into()), ZONE_UNKNOWN);
 }
 
 #[test]

@@ -11,16 +11,13 @@ pub(super) fn without_quorum(world: &mut World) -> (CopysetId, Vec<DeviceId>, De
 }
 
 #[test]
-fn a_former_member_that_is_down_is_discarded_from_level_2_on() {
+fn a_former_member_that_is_down_is_discarded() {
     let mut world = World::new(&[1, 2, 3, 4]);
     world.settle(60);
     let (id, _, former) = without_quorum(&mut world);
     world.hosted.get_mut(&former).expect("known").insert(id);
     let name = world.alive.remove(&former).expect("alive");
     world.settle(10);
-    world.apply(Kind::RaiseFeatureLevel(1));
-    assert!(plan_recovery(world.view(), id).expect("a survivor").former_members.is_empty());
-    world.apply(Kind::RaiseFeatureLevel(2));
     world.apply(Kind::RecoverCopyset(plan_recovery(world.view(), id).expect("a survivor")));
     world.settle(10);
 
@@ -59,7 +56,6 @@ fn a_device_stays_discarded_until_the_new_half_of_a_split_has_inherited_that() {
 #[test]
 fn a_new_replica_does_not_wait_for_a_split_that_its_recovered_parent_lacks() {
     let mut world = World::new(&[1, 2, 3, 4]);
-    world.apply(Kind::RaiseFeatureLevel(2));
     world.settle(60);
     let (parent, leader, voter, _) = world.any_copyset();
     world.apply(Kind::BeginSplit(parent.0));

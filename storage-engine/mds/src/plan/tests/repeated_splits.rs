@@ -14,9 +14,8 @@ struct Fixture {
 }
 
 /// The survivor has missed two splits, and the other replicas are lost.
-fn fixture(level: u32) -> Fixture {
+fn fixture() -> Fixture {
     let mut world = World::new(&[1, 2, 3, 4, 5]);
-    world.apply(Kind::RaiseFeatureLevel(level));
     world.settle(60);
     let (parent, survivor, ..) = world.any_copyset();
     let mut split = |id: CopysetId| {
@@ -56,7 +55,7 @@ fn repeat(world: &mut World, id: CopysetId) {
 #[test]
 fn missed_splits_are_repeated_in_order_during_or_after_the_rebuild_of_the_parent() {
     for delay in [2, 3, 4, 40] {
-        let Fixture { mut world, parent, child, grandchild, survivor, lost } = fixture(2);
+        let Fixture { mut world, parent, child, grandchild, survivor, lost } = fixture();
         let shards = |world: &World, id| world.state.copysets[&id].shards;
         let before = [parent, child, grandchild].map(|id| shards(&world, id));
         assert_eq!(status(&world, child).source_copyset, parent.0);
@@ -85,7 +84,7 @@ fn missed_splits_are_repeated_in_order_during_or_after_the_rebuild_of_the_parent
 
 #[test]
 fn a_blank_replica_is_dropped_before_the_split_and_not_created_again() {
-    let Fixture { mut world, parent, child, survivor, lost, .. } = fixture(2);
+    let Fixture { mut world, parent, child, survivor, lost, .. } = fixture();
     world.hosted.get_mut(&survivor).expect("known").insert(child);
     recover(&mut world, parent);
     world.settle(2);
@@ -104,11 +103,8 @@ fn a_blank_replica_is_dropped_before_the_split_and_not_created_again() {
 }
 
 #[test]
-fn a_parent_is_no_source_if_it_has_the_split_or_below_level_2() {
-    let Fixture { world, child, .. } = fixture(1);
-    assert_eq!(source_of(world.view(), child), None);
-
-    let Fixture { mut world, parent, child, grandchild, .. } = fixture(2);
+fn a_parent_is_no_source_if_it_has_the_split() {
+    let Fixture { mut world, parent, child, grandchild, .. } = fixture();
     world.groups.get_mut(&parent).expect("a group").children.push(child);
     world.settle(1);
     for id in [child, grandchild] {
@@ -119,7 +115,7 @@ fn a_parent_is_no_source_if_it_has_the_split_or_below_level_2() {
 
 #[test]
 fn a_split_is_not_repeated_while_a_member_of_the_parent_is_down() {
-    let Fixture { mut world, parent, child, survivor, .. } = fixture(2);
+    let Fixture { mut world, parent, child, survivor, .. } = fixture();
     recover(&mut world, parent);
     world.settle(40);
     let member = world.state.copysets[&parent].members().find(|it| *it != survivor);
@@ -130,7 +126,7 @@ fn a_split_is_not_repeated_while_a_member_of_the_parent_is_down() {
 
 #[test]
 fn a_discarded_replica_is_the_last_resort_if_the_parent_is_lost_before_the_split() {
-    let Fixture { mut world, parent, child, survivor, lost, .. } = fixture(2);
+    let Fixture { mut world, parent, child, survivor, lost, .. } = fixture();
     recover(&mut world, parent);
     world.heartbeat(survivor);
     world.heartbeat(survivor);
@@ -143,16 +139,14 @@ fn a_discarded_replica_is_the_last_resort_if_the_parent_is_lost_before_the_split
 
     let name = &world.state.devices[&lost[0]].name;
     let recover = plan_recovery_from(world.view(), child, name).expect("a candidate");
-    for command in recovery_commands(world.view(), recover) {
-        world.apply(command);
-    }
+    world.apply(recovery_command(world.view(), recover));
     assert_eq!(world.state.copysets[&parent].splitting, None);
     assert!(world.state.copysets[&child].has_discarded(survivor));
 }
 
 #[test]
 fn the_child_follows_a_parent_that_is_recovered_again_before_the_split() {
-    let Fixture { mut world, parent, child, survivor, .. } = fixture(2);
+    let Fixture { mut world, parent, child, survivor, .. } = fixture();
     recover(&mut world, parent);
     world.settle(40);
     repeat(&mut world, child);
@@ -171,7 +165,7 @@ fn the_child_follows_a_parent_that_is_recovered_again_before_the_split() {
 
 #[test]
 fn a_device_stays_discarded_while_its_discarded_parent_can_create_the_child() {
-    let Fixture { mut world, parent, child, lost, .. } = fixture(2);
+    let Fixture { mut world, parent, child, lost, .. } = fixture();
     recover(&mut world, parent);
     world.settle(2);
     repeat(&mut world, child);

@@ -6,12 +6,7 @@ use super::*;
 
 /// Starts the recovery of a copyset. Returns it and its survivor.
 fn start_recovery() -> (World, CopysetId, DeviceId) {
-    start_recovery_at(2)
-}
-
-fn start_recovery_at(level: u32) -> (World, CopysetId, DeviceId) {
     let mut world = World::new(&[1, 2, 3, 4, 5]);
-    world.apply(Kind::RaiseFeatureLevel(level));
     world.settle(60);
     let (id, _, _) = without_quorum(&mut world);
     world.settle(10);
@@ -57,9 +52,7 @@ fn report_suspended(world: &mut World, device: DeviceId, id: CopysetId, end: Log
 fn recover_from(world: &mut World, id: CopysetId, survivor: DeviceId) {
     let name = &world.state.devices[&survivor].name;
     let recover = plan_recovery_from(world.view(), id, name).expect("a candidate");
-    for command in recovery_commands(world.view(), recover) {
-        world.apply(command);
-    }
+    world.apply(recovery_command(world.view(), recover));
     assert_eq!(world.state.copysets[&id].voters, [survivor]);
     assert!(is_hosted(world, survivor, id));
     assert_eq!(at_start(world, survivor, id), AtStart::Runs);
@@ -153,25 +146,23 @@ fn a_discarded_leader_is_ignored_while_the_survivor_can_execute_the_order() {
 
 #[test]
 fn a_discarded_replica_is_deleted_only_while_the_copyset_is_seen_to_run_without_it() {
-    for level in [1, 2] {
-        let (mut world, id, _) = start_recovery_at(level);
-        let discarded = *world.state.copysets[&id].discarded.first().expect("a device");
-        assert_eq!(at_start(&world, discarded, id), AtStart::Suspends);
-        assert!(needed_discarded(world.view(), discarded).any(|it| it == id));
-        world.settle(3);
-        assert_eq!(at_start(&world, discarded, id), AtStart::Deletes);
-        assert!(needed_discarded(world.view(), discarded).all(|it| it != id));
-        world.restore(world.state.to_copy());
-        assert_eq!(at_start(&world, discarded, id), AtStart::Suspends);
-        world.settle(10);
-        assert_eq!(at_start(&world, discarded, id), AtStart::Deletes);
-    }
+    let (mut world, id, _) = start_recovery();
+    let discarded = *world.state.copysets[&id].discarded.first().expect("a device");
+    assert_eq!(at_start(&world, discarded, id), AtStart::Suspends);
+    assert!(needed_discarded(world.view(), discarded).any(|it| it == id));
+    world.settle(3);
+    assert_eq!(at_start(&world, discarded, id), AtStart::Deletes);
+    assert!(needed_discarded(world.view(), discarded).all(|it| it != id));
+    world.restore(world.state.to_copy());
+    assert_eq!(at_start(&world, discarded, id), AtStart::Suspends);
+    world.settle(10);
+    assert_eq!(at_start(&world, discarded, id), AtStart::Deletes);
 }
 
 #[test]
 fn the_administrator_chooses_if_a_discarded_replica_has_a_later_log() {
-    for (level, uses_discarded) in [(1, true), (2, true), (2, false)] {
-        let (mut world, id, survivor) = start_recovery_at(level);
+    for uses_discarded in [true, false] {
+        let (mut world, id, survivor) = start_recovery();
         world.groups.get_mut(&id).expect("a group").config_index += 1;
         world.settle(10);
         let returned = *world.state.copysets[&id].discarded.first().expect("a device");
@@ -331,11 +322,8 @@ fn replicas_that_return_and_replace_the_survivor_are_kept() {
 
 #[test]
 fn a_restored_state_keeps_discarded_devices_that_have_rejoined_since() {
-    let cases = [(false, 0), (false, 1), (true, 0), (true, 1)];
-    for (level, (has_ended, leader)) in
-        [1, 2].into_iter().flat_map(|it| cases.map(|case| (it, case)))
-    {
-        let (mut world, id, survivor) = start_recovery_at(level);
+    for (has_ended, leader) in [(false, 0), (false, 1), (true, 0), (true, 1)] {
+        let (mut world, id, survivor) = start_recovery();
         let rejoined = Vec::from_iter(world.state.copysets[&id].discarded.clone());
         if has_ended {
             world.settle(10);

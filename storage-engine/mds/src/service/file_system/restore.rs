@@ -15,7 +15,7 @@ use curve_wire::proto::{
 };
 use tonic::Status;
 
-use super::{COPIES, bucket, unusable};
+use super::{bucket, unusable};
 use crate::log::{self, WireId, answer, command::Kind};
 use crate::node::status;
 use crate::service::{Service, volume_id};
@@ -38,14 +38,14 @@ impl Service {
             takes_over,
             skips_damaged,
         } = request;
-        self.require_level_of(COPIES.0, COPIES.1).await?;
+        self.0.confirm_leadership().await?;
         validate_name("name of the file system", &name).map_err(status)?;
         let source = Some(source.trim()).filter(|source| !source.is_empty()).unwrap_or(&name);
-        let at = bucket::plan_new(bucket.unwrap_or_default(), self.feature_level())?;
+        let at = bucket::plan_new(bucket.unwrap_or_default());
         let copies = find_copies(&at, source).await.map_err(unusable)?;
         let mut copy = choose(copies.clone(), source, copy)?;
         let (trash, schedule) = (copy.trash, copy.schedule.filter(|it| it.validate().is_ok()));
-        if !Feature::CopiedSettings.is_enabled_at(self.feature_level()) {
+        if !self.0.state.read().has_feature(Feature::CopiedSettings) {
             (copy.trash, copy.schedule) = (None, None);
         }
         let key = self.key_of_copy(&copy, &copies).await?;

@@ -11,11 +11,6 @@ fn new_volume(name: &str) -> proto::CreateVolumeRequest {
     proto::CreateVolumeRequest { name, size: MIB * 4, request_id, ..Default::default() }
 }
 
-fn attach_encrypted(name: &str, node: &str) -> proto::AttachRequest {
-    let build = Some(proto::Build { version: "0.3.0".to_owned(), feature_level: 2 });
-    proto::AttachRequest { knows_encryption: true, build, ..attach(name, node) }
-}
-
 fn key_request(session: &proto::Session) -> proto::GetDataKeyRequest {
     let (volume_id, cluster_id) = (session.volume_id.clone(), session.cluster_id.clone());
     proto::GetDataKeyRequest { volume_id, cluster_id, session: session.id, ..Default::default() }
@@ -33,28 +28,20 @@ fn keys(mds: &TestMds, role: Role, name: &str) -> MdsKeysClient<Channel> {
 async fn with_master_key() -> (TestMds, Vec<FakeChunkserver>) {
     let mds = TestMds::start(OUT_AFTER).await;
     let servers = formed_pool(&mds).await;
-    mds.node.state.write().feature_level = 2;
     std::fs::write(mds.key_dir.join(MASTER_KEY_FILE), "01".repeat(32)).expect("write");
     (mds, servers)
 }
 
 #[tokio::test]
-async fn an_encrypted_volume_needs_level_2_a_new_client_and_its_master_key() {
+async fn an_encrypted_volume_needs_its_master_key() {
     let (mds, servers) = with_master_key().await;
     let mut admin = volumes(&mds, Role::Admin, "me");
-    mds.node.state.write().feature_level = 1;
-    let early = admin.create_encrypted(new_volume("data")).await;
-    expect_refusal(early, Code::FailedPrecondition, "feature level");
-    mds.node.state.write().feature_level = 2;
     admin.create_encrypted(new_volume("data")).await.expect("create");
-    let old_client = admin.attach(attach("data", "node1")).await;
-    expect_refusal(old_client, Code::FailedPrecondition, "encrypted");
-    let session =
-        admin.attach(attach_encrypted("data", "node1")).await.expect("attach").into_inner();
+    let session = admin.attach(attach("data", "node1")).await.expect("attach").into_inner();
 
     std::fs::write(mds.key_dir.join(MASTER_KEY_FILE), "02".repeat(32)).expect("write");
     let before = fences(&servers);
-    let force = proto::AttachRequest { force: true, ..attach_encrypted("data", "node2") };
+    let force = proto::AttachRequest { force: true, ..attach("data", "node2") };
     expect_refusal(admin.attach(force).await, Code::FailedPrecondition, "is missing");
     assert_eq!(fences(&servers), before);
     let mut keys = keys(&mds, Role::Admin, "me");
@@ -76,8 +63,7 @@ async fn only_the_node_of_a_session_gets_its_key() {
     let mut admin = volumes(&mds, Role::Admin, "me");
     admin.create_encrypted(new_volume("data")).await.expect("create");
     admin.publish(publish("data", "node1")).await.expect("publish");
-    let session =
-        volumes(&mds, Role::Agent, "node1").attach(attach_encrypted("data", "node1")).await;
+    let session = volumes(&mds, Role::Agent, "node1").attach(attach("data", "node1")).await;
     let request = key_request(&session.expect("attach").into_inner());
     let key = keys(&mds, Role::Agent, "node1").get_data_key(request.clone()).await;
     let wrapped = key.expect("a key").into_inner().wrapped.expect("its wrapping");
@@ -101,8 +87,7 @@ async fn a_tenant_gets_only_its_own_keys() {
     }
     let mut owner = volumes(&mds, Role::Tenant, &subjects[0]);
     owner.create_encrypted(new_volume("data")).await.expect("create");
-    let session =
-        owner.attach(attach_encrypted("data", "host")).await.expect("attach").into_inner();
+    let session = owner.attach(attach("data", "host")).await.expect("attach").into_inner();
     let [mut red, mut blue] = [0, 1].map(|n| keys(&mds, Role::Tenant, &subjects[n]));
     let key = red.get_data_key(key_request(&session)).await.expect("a key").into_inner();
     let wrapped = key.wrapped.expect("its wrapping");
@@ -151,8 +136,7 @@ async fn a_restore_gets_only_its_volume_and_the_keys_of_its_tenant() {
     expect_refusal(unconfined, Code::PermissionDenied, "revoked");
 
     // The key was made for the default tenant. Its backups belong to the present one.
-    let session =
-        admin.attach(attach_encrypted("data", "host")).await.expect("attach").into_inner();
+    let session = admin.attach(attach("data", "host")).await.expect("attach").into_inner();
     let mut wrappings = Vec::new();
     for for_backup in [false, true] {
         let request = proto::GetDataKeyRequest { for_backup, ..key_request(&session) };

@@ -5,8 +5,11 @@ use curve_wire::proto::mds_monitoring_client::MdsMonitoringClient;
 use super::*;
 
 #[tokio::test]
-async fn copies_are_saved_from_level_2_and_listed_while_their_volume_exists() {
+async fn copies_are_saved_once_there_are_devices_and_listed_while_their_volume_exists() {
     let mds = TestMds::start(OUT_AFTER).await;
+    let mut operator = MdsMonitoringClient::new(mds.channel(Role::Operator, "me"));
+    let early = operator.save_manifests(proto::SaveManifestsRequest::default()).await;
+    expect_refusal(early, Code::FailedPrecondition, "no chunkserver");
     let _chunkservers = formed_pool(&mds).await;
     let volume = create(&mut volumes(&mds, Role::Admin, "me"), "kept").await;
     let manifests = [("kept", volume.id), ("deleted", request_id())].map(|(name, volume_id)| {
@@ -15,13 +18,11 @@ async fn copies_are_saved_from_level_2_and_listed_while_their_volume_exists() {
     let request =
         proto::SaveManifestsRequest { publisher: "uid".into(), manifests: manifests.into() };
     let client = |role| MdsMonitoringClient::new(mds.channel(role, "me"));
-    let save = async |role, level| {
-        mds.node.state.write().feature_level = level;
+    let save = async |role| {
         client(role).save_manifests(request.clone()).await.map(drop).map_err(|status| status.code())
     };
-    assert_eq!(save(Role::Operator, 1).await, Err(Code::FailedPrecondition));
-    assert_eq!(save(Role::Agent, 2).await, Err(Code::PermissionDenied));
-    assert_eq!(save(Role::Operator, 2).await, Ok(()));
+    assert_eq!(save(Role::Agent).await, Err(Code::PermissionDenied));
+    assert_eq!(save(Role::Operator).await, Ok(()));
     let listed = client(Role::Admin).list_manifests(proto::ListManifestsRequest {}).await;
     let listed = listed.expect("list").into_inner().manifests;
     assert_eq!(Vec::from_iter(listed.iter().map(|manifest| &manifest.name)), ["kept"]);

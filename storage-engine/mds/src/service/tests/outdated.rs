@@ -57,6 +57,7 @@ async fn a_device_that_joined_later_stops_the_mds_but_one_of_another_cluster_doe
         device_id: curve_types::DeviceId::random().to_wire(),
         cluster_id: cluster.to_wire(),
         request_id: request_id(),
+        build: Some(released()),
         copy: Some(proto::MdsCopy { newest: Some(newest), ..Default::default() }),
         ..Default::default()
     };

@@ -31,6 +31,7 @@ async fn the_cluster_is_restored_from_a_chunkservers_copy() {
         cluster_id: session.cluster_id.clone(),
         request_id: request_id(),
         copy,
+        build: Some(released()),
         ..Default::default()
     };
     let refused = server.register(register(None)).await;
@@ -74,7 +75,6 @@ async fn the_cluster_is_restored_from_a_large_saved_state() {
     let volume = create(&mut volumes(&lost, Role::Admin, "me"), "data").await;
     let cluster_id = {
         let mut state = lost.node.state.write();
-        state.feature_level = 2;
         // Random names, which exceed gRPC's default limit of 4 MiB even when compressed.
         let names = (0..250_000).map(|_| (VolumeId::random().to_string(), 1));
         let id = VolumeId::from_wire(&volume.id).expect("an id");

@@ -14,8 +14,7 @@ fn cluster_id(mds: &TestMds) -> bytes::Bytes {
 
 /// Returns the known batch if the heartbeat is refused.
 async fn report(mds: &TestMds, server: &FakeChunkserver, wal_batch: u64) -> Option<u64> {
-    let request =
-        proto::HeartbeatRequest { wal_batch, build: Some(proto::Build::own()), ..beat(server) };
+    let request = proto::HeartbeatRequest { wal_batch, ..beat(server) };
     let response = client(mds).heartbeat(request).await.expect("a reply").into_inner();
     assert_eq!(response.host.is_empty(), response.known_wal_batch.is_some());
     response.known_wal_batch
@@ -29,7 +28,7 @@ fn registration(mds: &TestMds, server: &FakeChunkserver) -> proto::RegisterReque
         device_id: server.device.to_wire(),
         cluster_id: cluster_id(mds),
         request_id: request_id(),
-        build: Some(proto::Build::own()),
+        build: Some(released()),
         ..Default::default()
     }
 }
@@ -58,13 +57,10 @@ async fn the_highest_batch_is_known_at_once_and_a_lower_one_gets_no_orders() {
 }
 
 #[tokio::test]
-async fn the_batch_is_logged_once_and_only_from_level_2_on_for_the_next_leader() {
+async fn the_batch_is_logged_once_for_the_next_leader() {
     let mds = TestMds::start(OUT_AFTER).await;
     let servers = formed_pool(&mds).await;
     report(&mds, &servers[0], 70).await;
-    mds.node.command(Kind::RaiseFeatureLevel(1)).await.expect("raised");
-    assert_eq!(mds.node.with_view(plan_record), None);
-    mds.node.command(Kind::RaiseFeatureLevel(2)).await.expect("raised");
     let logged = async {
         while mds.node.with_view(plan_record).is_some() {
             tokio::time::sleep(Duration::from_millis(50)).await;

@@ -25,7 +25,7 @@ pub struct FileSystem {
     /// Stores all blocks if there is no data volume, else the moved ones.
     pub bucket: Option<log::Bucket>,
     pub mount_defaults: Option<log::MountDefaults>,
-    /// The feature level that its clients need.
+    /// 0 only until a leader of this version has upgraded it.
     pub format: u32,
     /// Set once it has had a policy or a tenant. A metaserver then runs its jobs.
     pub policy: Option<DataPolicy>,
