@@ -331,6 +331,7 @@ impl MdsClient {
             force,
             request_id,
             shared,
+            // An MDS of version 0.3.0 checks these two.
             knows_stripes: true,
             knows_encryption: true,
             build: Some(Build::own()),

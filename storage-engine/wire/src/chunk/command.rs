@@ -63,7 +63,7 @@ pub enum Command {
     /// report their digests to the MDS, which compares them.
     Digest {
         scrub: u64,
-        /// Hash each table once, however many copies share it. Needs `Feature::PagedStore`.
+        /// Hash each table once, however many copies share it.
         by_table: bool,
     },
     /// Move the chunks of these shards to the new copyset `to`, which starts on the same devices

@@ -2,7 +2,6 @@
 
 use super::*;
 use crate::leader::reverted::plan_record;
-use crate::log::command::Kind;
 
 fn client(mds: &TestMds) -> MdsDeviceClient<tonic::transport::Channel> {
     MdsDeviceClient::new(mds.channel(Role::Chunkserver, "cs-0"))
