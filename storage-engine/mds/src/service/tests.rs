@@ -260,7 +260,7 @@ async fn an_agent_can_use_only_volumes_published_to_its_node() {
 }
 
 #[tokio::test]
-async fn a_client_without_stripe_support_cannot_attach_a_striped_volume() {
+async fn a_stripe_unit_is_validated_and_reaches_the_session() {
     let mds = TestMds::start(OUT_AFTER).await;
     let _servers = formed_pool(&mds).await;
     let mut admin = volumes(&mds, Role::Admin, "me");
@@ -273,8 +273,8 @@ async fn a_client_without_stripe_support_cannot_attach_a_striped_volume() {
     };
     expect_refusal(admin.create(request(5)).await, Code::InvalidArgument, "64Ki to 4Mi");
     admin.create(request(MIB)).await.expect("create");
-    let old = admin.attach(attach("data", "node1")).await;
-    expect_refusal(old, Code::FailedPrecondition, "upgrade Curve on node1");
+    let session = admin.attach(attach("data", "node1")).await.expect("attach").into_inner();
+    assert_eq!(session.stripe_unit, MIB);
 }
 
 #[tokio::test]

@@ -426,9 +426,12 @@ fn metadata_copysets_are_scrubbed_one_at_a_time() {
     let ids: Vec<_> = world.state.copysets.of_pool(pool).map(|(id, _)| id).collect();
     let voters = world.state.copysets[&ids[0]].voters.clone();
     world.apply(Kind::RaiseFeatureLevel(2));
-    world.apply(Kind::RequestScrub(log::RequestScrub::default()));
-    world.record_heartbeat();
-    plan_scrubs(world.view()).into_iter().for_each(|command| world.apply(command));
+    // The requested scrub of the data pool begins in the first round, and periodic ones in the second.
+    for _ in 0..2 {
+        world.apply(Kind::RequestScrub(log::RequestScrub::default()));
+        world.record_heartbeat();
+        plan_scrubs(world.view()).into_iter().for_each(|command| world.apply(command));
+    }
     let orders = scrub_orders(world.view(), voters[0]).into_iter();
     let orders = Vec::from_iter(orders.map(|order| (order.copyset, order.walk, order.digest)));
     assert_eq!(orders, [(ids[0].0, true, true)]);
