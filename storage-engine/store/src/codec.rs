@@ -1,5 +1,6 @@
 //! Little-endian fields: bounds-checked reading, and writing into any growing buffer.
 
+use bytes::Buf;
 use curve_types::DeviceId;
 
 use crate::disk::ALIGN;
@@ -86,7 +87,7 @@ impl Put for AlignedBuf {
     }
 }
 
-/// Reads consecutive fields. Implementations supply only `fill`.
+/// Reads consecutive fields. Implementations supply only `fill`, which unlike a `Buf` may do IO.
 pub(crate) trait Get {
     type Error: From<Malformed>;
 
@@ -145,10 +146,6 @@ impl Get for &[u8] {
     type Error = Malformed;
 
     fn fill(&mut self, buf: &mut [u8]) -> Result<(), Malformed> {
-        let (head, rest) =
-            self.split_at_checked(buf.len()).ok_or(Malformed("unexpected end of data"))?;
-        buf.copy_from_slice(head);
-        *self = rest;
-        Ok(())
+        self.try_copy_to_slice(buf).map_err(|_| Malformed("unexpected end of data"))
     }
 }

@@ -2,7 +2,6 @@
 //! `group_state`). Handles push jobs into the `queue`, and the IO thread in `writer` commits them to
 //! the WAL. The `maintenance` thread flushes, writes checkpoints and runs `relocate`.
 
-pub(crate) mod backlog;
 pub(crate) mod core;
 pub(crate) mod group_state;
 pub(crate) mod maintenance;

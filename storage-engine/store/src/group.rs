@@ -13,11 +13,11 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use bytes::Bytes;
 use curve_types::{ChunkKey, CopysetId, Payload, VolumeId};
 
-use crate::engine::backlog;
 use crate::engine::core::Core;
 use crate::engine::group_state::{GroupInner, free_purged};
 use crate::engine::owner::Owner;
@@ -108,7 +108,6 @@ impl Group {
             None => queued.push(Queued { done: Some(done), ..Queued::new(Job::Nothing, 0) }),
         }
         core.queue.push(queued, log);
-        backlog::note_appended(core, lens.iter().sum::<usize>() as u64);
         Ok(())
     }
 
@@ -156,8 +155,8 @@ impl Group {
         Ok(())
     }
 
-    /// The end of a recorded purge that has not taken effect: it was an early one, or recovery has
-    /// undone it because no checkpoint covers it. The entries up to there are committed.
+    /// The end of a recorded purge that recovery has undone because no checkpoint covers it. The
+    /// entries up to there are committed.
     pub fn deferred_purge(&self) -> Option<LogPosition> {
         self.inner.log().deferred_purge()
     }
@@ -361,20 +360,10 @@ impl Group {
     // such a record: it shares the batch of the group's next append, and is left out while the WAL is
     // full.
 
-    /// See `Store::allow_level_2_records`.
-    pub fn records_commits(&self) -> bool {
-        self.core().writes_level_2_records.load(Ordering::Relaxed)
-    }
-
     /// Notes that the log is committed at least up to this entry. Writes nothing.
     pub fn set_committed(&self, position: LogPosition) {
         let mut log = self.inner.log();
         log.committed = log.held_commit().max(Some(position));
-    }
-
-    /// Undoes `set_committed`, so that no further record follows from it.
-    pub fn forget_committed(&self) {
-        self.inner.log().committed = None;
     }
 
     /// The last entry that is known to be committed, for as long as the log `holds` it. After a
@@ -407,12 +396,11 @@ impl Group {
     /// The caller must queue the record before it unlocks the log.
     fn take_commit_record(&self, log: &mut LogIndex) -> Option<Queued> {
         let is_new = |position: &LogPosition| log.recorded_commit != Some(*position);
-        let position = log.held_commit().filter(is_new)?;
-        if log.removed || !self.records_commits() {
-            return None;
-        }
-        let queued = self.core().reserve_optional(self.id(), Record::Committed(position))?;
+        let position = log.held_commit().filter(is_new).filter(|_| !log.removed)?;
+        let (core, cost) = (self.core(), WalSpace::cost(Record::LEN_MAX));
+        core.wal.reserve(cost, Purpose::Entries, Duration::ZERO, &core.device, || ()).ok()?;
         log.recorded_commit = Some(position);
-        Some(queued)
+        let job = Job::Record { group: self.id(), record: Record::Committed(position) };
+        Some(Queued::new(job, cost))
     }
 }

@@ -51,7 +51,6 @@ pub(crate) struct Recovery {
     pub starts_generation: bool,
     /// Purges that recovery has made, and that the open must record before their space is reused.
     pub purges: Vec<(CopysetId, LogPosition)>,
-    pub has_level_2_record: bool,
     /// The state from which the WAL writer resumes.
     pub next: Capture,
 }
@@ -119,7 +118,8 @@ struct Replay {
     store: Arc<PageStore>,
     checkpoint_lsn: u64,
     groups: BTreeMap<CopysetId, FoundGroup>,
-    /// For each group, the copies so far of a relocation whose first originals are before the tail.
+    /// Versions up to 0.3.0 can relocate a whole log, with ordinary entry records. For each group,
+    /// these are the copies so far of such a relocation whose first originals are before the tail.
     copies: BTreeMap<CopysetId, Vec<RecoveredEntry>>,
     /// These come in any order, so they are merged into the logs only at the end.
     relocated: BTreeMap<CopysetId, RelocatedEntries>,
@@ -131,7 +131,6 @@ struct Replay {
     last_change: Option<u64>,
     /// Position of the last batch that had a `Record::Open`.
     last_open: Option<u64>,
-    has_level_2_record: bool,
 }
 
 impl Replay {
@@ -153,7 +152,6 @@ impl Replay {
             wal: Capture::default(),
             last_change: None,
             last_open: None,
-            has_level_2_record: false,
         };
         for GroupImage { id, meta, chunks, .. } in directory.groups {
             let wal = WalGroup {
@@ -279,14 +277,12 @@ impl Replay {
     }
 
     fn on_relocated(&mut self, id: CopysetId, entry: RecoveredEntry) {
-        self.has_level_2_record = true;
         if self.log_at(id, entry.loc.start()).is_some() {
             self.relocated.entry(id).or_default().insert(entry.position.index, entry);
         }
     }
 
     fn on_change(&mut self, id: CopysetId, record: &Record, lsn: u64) {
-        self.has_level_2_record |= matches!(record, Record::Committed(_));
         if let Some(log) = self.log_at(id, lsn) {
             match record {
                 Record::Truncate(kept) => {
@@ -375,18 +371,8 @@ impl Replay {
             generation: end.generation + u64::from(starts_generation),
             groups: std::mem::take(&mut self.wal.groups),
         };
-        let Self { groups, dropped, alloc, losses, has_level_2_record, .. } = self;
-        Ok(Recovery {
-            groups,
-            dropped,
-            alloc,
-            losses,
-            end,
-            starts_generation,
-            purges,
-            has_level_2_record,
-            next,
-        })
+        let Self { groups, dropped, alloc, losses, .. } = self;
+        Ok(Recovery { groups, dropped, alloc, losses, end, starts_generation, purges, next })
     }
 }
 

@@ -13,12 +13,12 @@ use crate::device::health::Device;
 use crate::device::root::{self, Root};
 use crate::device::superblock;
 use crate::disk::Commits;
-use crate::engine::backlog;
 use crate::engine::core::{Core, Maintenance};
 use crate::engine::group_state::GroupInner;
 use crate::engine::maintenance::MaintenanceThread;
 use crate::engine::owner::Owner;
 use crate::engine::queue::{Job, Queue, Queued};
+use crate::engine::relocate::cost_of_records;
 use crate::engine::simulate::{Loops, is_simulated};
 use crate::engine::writer::{Writer, WriterStats};
 use crate::map::budget::Budget;
@@ -28,7 +28,7 @@ use crate::space::data::DataArea;
 use crate::space::{Reclaim, Space};
 use crate::wal::capture::Capture;
 use crate::wal::format::Record;
-use crate::wal::index::LogIndex;
+use crate::wal::index::{LogIndex, Slot};
 use crate::wal::ring::Ring;
 use crate::wal::space::{Purpose, WalSpace, relocation_room};
 use crate::wal::spill::Spill;
@@ -42,6 +42,9 @@ use crate::{
 const OVERLAY_PART: u64 = 48;
 /// Minimum overlay size.
 const OVERLAY_MIN: u64 = 1 << 20;
+/// A backlog is long from this part of the ring on, or from this many bytes.
+const LONG_BACKLOG_PART: u64 = 16;
+const LONG_BACKLOG_MAX: u64 = 32 << 20;
 
 /// A group found at open. The host replays the entries after `applied` that it knows are committed.
 #[derive(Clone, Debug)]
@@ -338,23 +341,23 @@ impl Store {
         self.core().device.failure()
     }
 
-    /// Enables commit records and relocated entries, which versions up to 0.2.0 refuse. They are
-    /// also enabled if the WAL had either at the open.
-    pub fn allow_level_2_records(&self) {
-        self.core().writes_level_2_records.store(true, Ordering::Relaxed);
-    }
-
-    /// Whether the backlog would hinder other groups if its own stayed without a quorum. Either it
-    /// is near the limit for relocating whole logs, or it takes much of the payload blocks or the
-    /// entry limit, which a relocation does not free.
+    /// Whether the entries that no checkpoint has applied would hinder other groups if their own
+    /// stayed without a quorum. Either they are costly to relocate on every lap, or they take much of
+    /// the payload blocks or the entry limit, which a relocation does not free.
     pub fn has_long_backlog(&self) -> bool {
-        backlog::is_long(self.core())
-    }
-
-    /// Queues the early purges that are due, for entries that were committed after the last append.
-    /// Never waits for the disk.
-    pub fn cover_backlog(&self) {
-        backlog::cover(self.core());
+        let core = self.core();
+        let (mut bytes, mut entries, mut blocks) = (0, 0, 0);
+        for group in core.groups() {
+            let log = group.log();
+            let from = log.first_unapplied();
+            let (its_entries, its_blocks, _) = log.extent_from(from).unwrap_or_default();
+            bytes += cost_of_records(core, log.slots_from(from).map(Slot::record_len).sum());
+            entries += its_entries;
+            blocks += its_blocks;
+        }
+        bytes > LONG_BACKLOG_MAX.min(core.wal.len / LONG_BACKLOG_PART)
+            || entries > core.options.log_pressure_entries / 2
+            || blocks > core.data.logged_max() / 4
     }
 
     /// The cost of keeping one more entry with a payload of this length, in a batch of its own.
@@ -403,8 +406,6 @@ fn build_core(
     let core = Arc::new(Core {
         wal: WalSpace::new(layout.wal_len, root.tail_lsn, found.end.lsn, root.checkpoint_lsn),
         may_migrate: AtomicBool::new(superblock.format == superblock::FORMAT_1),
-        writes_level_2_records: AtomicBool::new(found.has_level_2_record),
-        appended_bytes: AtomicU64::new(0),
         durable_batch: AtomicU64::new(options.known_batch),
         superblock,
         options,

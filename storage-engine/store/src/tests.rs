@@ -4,3 +4,4 @@ mod format_0;
 mod format_1;
 mod format_2;
 mod newer_format;
+mod whole_log_copies;

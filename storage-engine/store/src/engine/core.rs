@@ -12,13 +12,12 @@ use parking_lot::{Condvar, Mutex, RwLock};
 use crate::device::health::Device;
 use crate::device::root::{self, Root};
 use crate::engine::group_state::GroupInner;
-use crate::engine::queue::{Job, Queue, Queued};
+use crate::engine::queue::Queue;
 use crate::engine::simulate::{Loops, Waker, is_simulated};
 use crate::engine::writer::WriterStats;
 use crate::space::Space;
 use crate::space::data::DataArea;
 use crate::wal::capture::Capture;
-use crate::wal::format::Record;
 use crate::wal::ring::Ring;
 use crate::wal::space::{Purpose, WalSpace};
 use crate::{Done, LogPosition, StoreError, StoreOptions, Superblock, Usage};
@@ -47,10 +46,6 @@ pub(crate) struct Core {
     pub gate: RwLock<()>,
     /// The host allows format 1.
     pub may_migrate: AtomicBool,
-    /// See `Store::allow_level_2_records`.
-    pub writes_level_2_records: AtomicBool,
-    /// Total length of the entry records that were appended since the open.
-    pub appended_bytes: AtomicU64,
     pub maintenance: Maintenance,
     /// The newest durable root. Locked while the next one is written.
     pub root: Mutex<Root>,
@@ -75,13 +70,6 @@ impl Core {
             self.signal_pressure();
             self.serve();
         })
-    }
-
-    /// Reserves WAL space for a record that nothing waits for. None while the WAL is full.
-    pub fn reserve_optional(&self, group: CopysetId, record: Record) -> Option<Queued> {
-        let cost = WalSpace::cost(Record::LEN_MAX);
-        self.wal.reserve(cost, Purpose::Entries, Duration::ZERO, &self.device, || ()).ok()?;
-        Some(Queued::new(Job::Record { group, record }, cost))
     }
 
     /// Requests a checkpoint, and a purge by the host. Freeing log space takes both.

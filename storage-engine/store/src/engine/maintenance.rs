@@ -10,7 +10,6 @@ mod trim;
 mod write_checkpoint;
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use self::defragment::Defragmenter;
@@ -21,7 +20,7 @@ use self::write_checkpoint::Checkpointer;
 use crate::StoreError;
 use crate::device::root::Root;
 use crate::engine::core::{Core, PendingInstall, Requests};
-use crate::engine::relocate::{horizon, oldest, whole_logs};
+use crate::engine::relocate::{horizon, relocate};
 use crate::map::chunk_map::Summary;
 use crate::recovery::Durable;
 
@@ -270,17 +269,12 @@ impl MaintenanceThread {
             // The tail cannot pass the checkpoint.
             core.maintenance.request_checkpoint();
         }
-        let in_steps = core.writes_level_2_records.load(Ordering::Relaxed);
-        let relocate = if in_steps { oldest::relocate } else { whole_logs::relocate };
         if !relocate(core)? {
             self.relocate_at = core.wal.head() + part / 8;
             return Ok(());
         }
-        match in_steps {
-            // Other requests are served before the next step.
-            true => core.maintenance.request_advance(),
-            false => self.relocate_at = core.wal.head() + part,
-        }
+        // Other requests are served before the next step.
+        core.maintenance.request_advance();
         flush::barrier(core)?;
         self.advance_tail()
     }

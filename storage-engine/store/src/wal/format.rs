@@ -232,10 +232,9 @@ pub(crate) fn entry_record_len(len: usize, blocks: Option<&Blocks>) -> usize {
 /// How recovery interprets the record of an entry.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum EntryForm {
-    /// The record continues the log, or belongs to a copy of the whole log.
+    /// The record continues the log. Versions up to 0.3.0 also used it for copies of whole logs.
     Ordinary,
-    /// The record replaces that of one entry, and says nothing about the others. It needs feature
-    /// level 2.
+    /// The record replaces that of one entry, and says nothing about the others.
     Relocated,
 }
 
@@ -303,7 +302,6 @@ pub(crate) enum Relocated {
     Entry {
         entry: LogEntry,
         blocks: Option<Blocks>,
-        form: EntryForm,
     },
     Spill(LogPosition, Arc<Spill>),
 }
@@ -318,7 +316,7 @@ impl Relocated {
 
     pub fn len(&self) -> usize {
         match self {
-            Self::Entry { entry, blocks, .. } => entry_record_len(entry.len(), blocks.as_ref()),
+            Self::Entry { entry, blocks } => entry_record_len(entry.len(), blocks.as_ref()),
             Self::Spill(_, spill) => spill_record_len(spill.entry_len()),
         }
     }
@@ -326,8 +324,8 @@ impl Relocated {
     /// Returns the length of the record.
     pub fn add_to(&self, batch: &mut BatchBuilder, group: CopysetId) -> u32 {
         match self {
-            Self::Entry { entry, blocks, form } => {
-                add_entry(batch, group, entry, blocks.as_ref(), *form)
+            Self::Entry { entry, blocks } => {
+                add_entry(batch, group, entry, blocks.as_ref(), EntryForm::Relocated)
             }
             Self::Spill(position, spill) => add_spill(batch, group, *position, spill),
         }

@@ -95,8 +95,7 @@ pub(crate) struct LogIndex {
     /// The highest entry that was ever truncated because of corruption.
     lost: Option<LogPosition>,
     last_purged: Option<LogPosition>,
-    /// The last early purge, or else the highest purge that was durable at the open, whether or not
-    /// it has taken effect.
+    /// The highest purge that was durable at the open, whether or not it has taken effect.
     deferred_purge: Option<LogPosition>,
     slots: VecDeque<Slot>,
     /// No entry from this index on has been relocated, so their WAL positions ascend.
@@ -282,20 +281,9 @@ impl LogIndex {
         Some(last)
     }
 
-    /// Notes an early purge up to this committed entry. The log does not change.
-    pub fn defer_purge(&mut self, upto: LogPosition) {
-        assert!(self.holds(upto), "an early purge of {upto}, which is not in the log");
-        self.deferred_purge = Some(upto);
-    }
-
     /// The highest purge that the WAL has a record of.
     pub fn recorded_purge(&self) -> Option<LogPosition> {
         self.last_purged.into_iter().chain(self.deferred_purge).max_by_key(|upto| upto.index)
-    }
-
-    /// The index of the first entry that a start could not apply without a leader or commit record.
-    pub fn first_uncovered(&self) -> u64 {
-        self.first_unapplied().max(self.recorded_purge().map_or(0, |upto| upto.index + 1))
     }
 
     /// Whether truncating there leaves the purged entries alone, and those of a deferred purge.
@@ -389,15 +377,6 @@ impl LogIndex {
     /// All entries, including purged ones that await a checkpoint.
     pub fn retained(&self) -> impl Iterator<Item = &Slot> {
         self.slots.iter()
-    }
-
-    /// The entries that pin the WAL tail. Empty if some of them are purged and await a checkpoint.
-    pub fn needed(&self) -> Vec<Slot> {
-        let from = self.unneeded_upto(self.durable_applied).map_or(0, |upto| upto + 1);
-        match self.last_purged.is_some_and(|purged| purged.index >= from) {
-            true => Vec::new(),
-            false => self.select(from..u64::MAX, usize::MAX),
-        }
     }
 
     /// The index of the first entry that the last durable checkpoint has not applied.

@@ -1,5 +1,5 @@
 //! Spilled entries, which a relocation has written to the data area because the ring had no room for
-//! a copy. Their WAL records have only block addresses, and need feature level 2.
+//! a copy. Their WAL records have only block addresses.
 
 use bytes::Bytes;
 use curve_types::{BLOCK_SIZE, Payload};

@@ -33,29 +33,21 @@ fn sync(group: &Group) {
 }
 
 #[test]
-fn a_commit_is_recorded_once_allowed_and_in_the_batch_of_the_next_append() {
+fn a_commit_is_recorded_in_the_batch_of_the_next_append() {
     each_format(|| {
         let (disk, store, group) = start();
-        group.set_committed(at(1));
-        group.flush_committed();
         append(&group, 3);
-        let recovered = after_power_loss(&disk);
-        assert_eq!((recovered.committed(), recovered.records_commits()), (None, false));
-
-        store.allow_level_2_records();
         group.set_committed(at(3));
         let before = store.usage().wal_records_written;
         append(&group, 4);
         assert_eq!(store.usage().wal_records_written, before + 2);
-        let recovered = after_power_loss(&disk);
-        assert_eq!((recovered.committed(), recovered.records_commits()), (Some(at(3)), true));
+        assert_eq!(after_power_loss(&disk).committed(), Some(at(3)));
     });
 }
 
 #[test]
 fn an_idle_group_records_its_commit_once() {
     let (disk, store, group) = start();
-    store.allow_level_2_records();
     group.set_committed(at(2));
     let before = store.usage().wal_records_written;
     (0..3).for_each(|_| group.flush_committed());
@@ -69,8 +61,7 @@ fn an_idle_group_records_its_commit_once() {
 
 #[test]
 fn a_commit_counts_only_while_the_log_has_its_entry() {
-    let (disk, store, group) = start();
-    store.allow_level_2_records();
+    let (disk, _store, group) = start();
     group.set_committed(at(2));
     group.flush_committed();
     assert_eq!(group.position_before(at(2), 1), Some(at(1)));

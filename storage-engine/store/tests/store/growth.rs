@@ -28,7 +28,7 @@ fn start(seed: u64, log: Log, is_paged: bool) -> (Host, Disks) {
     let (store, _) = Store::open(disks.joined().expect("join"), crash_options()).expect("open");
     let host = Host::new(seed, store);
     if is_paged {
-        host.raise_level();
+        host.allow_pages();
     }
     (host, disks)
 }
@@ -73,7 +73,7 @@ fn acknowledged_work_survives_repeated_growth_and_crashes() {
         for (cycle, added) in [1, 2, 3, 150, 2, 1, 300, 5].into_iter().enumerate() {
             println!("seed {seed}, cycle {cycle}");
             if seed >= 2 && cycle >= 2 {
-                host.raise_level();
+                host.allow_pages();
             }
             disks = work(&mut host, &disks, &mut rng);
             for _ in 0..rng.random_range(1..3) {

@@ -1,6 +1,5 @@
 //! Integration tests of the store, through its public interface.
 
-mod backlog;
 mod basics;
 mod block_device;
 mod chunks_model;
@@ -8,6 +7,7 @@ mod committed;
 mod copies;
 mod crash;
 mod damage;
+mod deferred_purge;
 mod device;
 mod fragments;
 mod growth;
@@ -19,7 +19,6 @@ mod planted;
 mod prezero;
 mod reads;
 mod relocation;
-mod relocation_steps;
 mod repair;
 mod reverted;
 mod rig;

@@ -26,8 +26,7 @@ fn log_with_largest_entry() -> Vec<LogEntry> {
     vec![entry(1, 0, 10), entry(1, 1, LogEntry::BYTES_MAX - 9), entry(1, 2, 10)]
 }
 
-/// Gives group 0 these entries below feature level 2, and fills the ring with dead records as far
-/// as any host does.
+/// Gives group 0 these entries, and fills the ring with dead records as far as any host does.
 fn fill(disk: &Arc<SimDisk>, entries: &[LogEntry]) {
     let (store, _) = open_with(disk, relocating_from(NEVER));
     let group = create(&store, 0);

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use super::cost_of_records;
 use crate::engine::core::Core;
 use crate::engine::group_state::GroupInner;
-use crate::wal::format::{EntryForm, Relocated, spill_record_len};
+use crate::wal::format::{Relocated, spill_record_len};
 use crate::wal::index::Slot;
 use crate::wal::payload;
 use crate::wal::spill::Spill;
@@ -39,7 +39,6 @@ impl Copies {
                 None => Relocated::Entry {
                     entry: read.next().expect("each slot has a location"),
                     blocks: slot.blocks.clone(),
-                    form: EntryForm::Relocated,
                 },
             };
             EntryCopy { slot, record }

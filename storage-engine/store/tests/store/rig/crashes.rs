@@ -111,7 +111,7 @@ pub fn run_with(seed: u64, cycles: u32, log: Log, operations: u64) {
         disks.crash_soon(|| rng.random_range(0..operations));
         // One seed in five stays at format 0.
         if !seed.is_multiple_of(5) && u64::from(cycle) >= seed % 3 {
-            host.raise_level();
+            host.allow_pages();
         }
         let _ = host.work(rng.random_range(50..400));
         disks.crash_now();
@@ -141,7 +141,7 @@ pub fn replay(seed: u64, moments: usize) {
     let mut host = Host::new(seed, store);
     host.follow(&disks.data);
     host.work(100).expect("no crash");
-    host.raise_level();
+    host.allow_pages();
     host.work(300).expect("no crash");
     let work = host.stop();
     let (recording, count) = (disks.data.recording().expect("it records"), disks.data.recorded());

@@ -174,8 +174,6 @@ enum Step {
     Append(u64, Command),
     Truncate(Option<u64>),
     Purge(LogPosition),
-    /// Below feature level 2, the store may purge committed entries early.
-    AllowPurge(LogPosition),
     Install(LogPosition),
 }
 
@@ -185,7 +183,6 @@ struct LogModel {
     vote: Option<Vote>,
     entries: BTreeMap<u64, Command>,
     purged: Option<LogPosition>,
-    purgeable: Option<LogPosition>,
 }
 
 impl LogModel {
@@ -214,7 +211,6 @@ impl LogModel {
             }
             Step::Truncate(kept) => self.entries.retain(|i, _| kept.is_some_and(|k| *i <= k)),
             Step::Purge(upto) => self.purge(*upto),
-            Step::AllowPurge(upto) => self.purgeable = self.purgeable.max(Some(*upto)),
             Step::Install(upto) => {
                 let same = self.entries.get(&upto.index).is_some_and(|c| c.term == upto.term);
                 if !same {
@@ -322,10 +318,8 @@ impl Host {
         }
     }
 
-    /// Enables the formats of feature level 2.
-    pub fn raise_level(&self) {
+    pub fn allow_pages(&self) {
         self.store.allow_pages();
-        self.store.allow_level_2_records();
     }
 
     /// Timestamps each step with this disk's recorded operation count.
@@ -448,15 +442,11 @@ impl Host {
             let index = self.machines[&id].history.len() as u64;
             let Some(command) = self.logs[&id].entries.get(&index).copied() else { break };
             let position = command.entry(index).position;
-            if !group.records_commits() {
-                drop(self.note(id, Step::AllowPurge(position)));
-            }
             group.set_committed(position);
             self.machines.get_mut(&id).expect("exists").apply(command)?;
         }
         if self.machines[&id].history.len().is_multiple_of(3) {
             group.flush_committed();
-            self.store.cover_backlog();
         }
         Ok(())
     }
@@ -740,11 +730,7 @@ fn compare(model: &BTreeMap<CopysetId, LogModel>, found: &[RecoveredGroup]) -> R
         return Err(format!("groups {ids:?} instead of {:?}", model.keys()));
     }
     for (found, log) in found.iter().zip(model.values()) {
-        let (id, mut log) = (found.group.id(), log.clone());
-        let allowed = log.purgeable.map(|upto| upto.index);
-        if let Some(early) = found.log_state.last_purged.filter(|it| Some(it.index) <= allowed) {
-            log.purge(early);
-        }
+        let id = found.group.id();
         let first = log.purged.map_or(0, |p| p.index + 1);
         let entries =
             found.group.entries(first..u64::MAX, usize::MAX).map_err(|e| e.to_string())?;

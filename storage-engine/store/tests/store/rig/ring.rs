@@ -1,4 +1,4 @@
-//! Helpers for the tests of relocation at feature level 2, on the smallest WAL.
+//! Helpers for the tests of relocation, on the smallest WAL.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,9 +19,7 @@ pub fn disk() -> Arc<SimDisk> {
 }
 
 pub fn open_from(disk: &Arc<SimDisk>, sixteenths: u64) -> Store {
-    let (store, _) = open_with(disk, relocating_from(sixteenths));
-    store.allow_level_2_records();
-    store
+    open_with(disk, relocating_from(sixteenths)).0
 }
 
 pub fn create(store: &Store, id: u32) -> Group {

@@ -1,4 +1,4 @@
-//! Early purges, which cover a long backlog below feature level 2.
+//! Purges that a crash has undone, because no checkpoint had applied their entries.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -9,7 +9,6 @@ use curve_types::CopysetId;
 use crate::rig::{at, checkpoint, checkpoint_at, durable, entry, open, sim};
 
 const GROUP: CopysetId = CopysetId(1);
-/// A ring of 8 MiB relocates up to 1 MiB, or a hundred of these entries.
 const LEN: usize = 10_000;
 
 fn start() -> (Arc<SimDisk>, Store, Group) {
@@ -24,15 +23,6 @@ fn append(group: &Group, indexes: Range<u64>) {
     durable(|done| group.append(entries, done)).expect("append");
 }
 
-/// Returns once any early purge is durable too.
-fn append_and_commit(group: &Group, indexes: Range<u64>) {
-    for index in indexes {
-        append(group, index..index + 1);
-        group.set_committed(at(index));
-    }
-    append(group, 0..0);
-}
-
 fn after_power_loss(disk: &SimDisk) -> (Arc<SimDisk>, Store, Group) {
     let disk = Arc::new(disk.after_crash(|| false));
     let (store, _) = open(&disk);
@@ -45,66 +35,36 @@ fn indexes(group: &Group) -> Vec<u64> {
     entries.iter().map(|entry| entry.position.index).collect()
 }
 
-#[test]
-fn only_a_long_backlog_is_purged_early_and_the_running_log_keeps_its_entries() {
-    let (disk, _store, group) = start();
-    append_and_commit(&group, 0..40);
-    assert_eq!(after_power_loss(&disk).2.deferred_purge(), None);
-
-    for end in (50..=190).step_by(10) {
-        append_and_commit(&group, end - 10..end);
-        let (_, _, recovered) = after_power_loss(&disk);
-        let covered = recovered.deferred_purge().map_or(0, |upto| upto.index + 1);
-        assert!(end - covered < 70, "{covered} of {end} entries are covered");
-        assert_eq!(indexes(&recovered), Vec::from_iter(0..end));
-        assert!(!recovered.records_commits());
-    }
-    assert_eq!(indexes(&group), Vec::from_iter(0..190));
+/// Restarts with the entries 0 to 149, of which a checkpoint has applied the first 50.
+fn after_purge(upto: u64) -> (Arc<SimDisk>, Store, Group) {
+    let (disk, store, group) = start();
+    (0..150).for_each(|index| append(&group, index..index + 1));
+    durable(|done| group.purge(at(upto), done)).expect("purge");
+    checkpoint_at(&store, &group, at(49));
+    after_power_loss(&disk)
 }
 
 #[test]
-fn checkpoints_and_commit_records_make_early_purges_unnecessary() {
-    let (disk, store, group) = start();
-    for end in [40, 80] {
-        append_and_commit(&group, end - 40..end);
-        checkpoint_at(&store, &group, at(end - 1));
-    }
-    store.allow_level_2_records();
-    append_and_commit(&group, 80..190);
-    let (_, _, recovered) = after_power_loss(&disk);
-    assert_eq!((recovered.deferred_purge(), recovered.log_state().last_purged), (None, None));
-}
-
-#[test]
-fn an_early_purge_ends_at_the_commit_and_cannot_be_truncated() {
-    let (disk, store, group) = start();
-    append(&group, 0..150);
-    assert_eq!(after_power_loss(&disk).2.deferred_purge(), None);
-
-    group.set_committed(at(119));
-    store.cover_backlog();
+fn the_entries_of_a_deferred_purge_cannot_be_truncated() {
+    let (disk, _store, group) = after_purge(119);
     let refused = durable(|done| group.truncate_after(Some(118), done));
     assert!(matches!(refused, Err(StoreError::Invalid { .. })), "{refused:?}");
     durable(|done| group.truncate_after(Some(119), done)).expect("truncate");
     let (_, _, recovered) = after_power_loss(&disk);
     assert_eq!(recovered.deferred_purge(), Some(at(119)));
-    assert_eq!(indexes(&recovered), Vec::from_iter(0..120));
+    assert_eq!(indexes(&recovered), Vec::from_iter(50..120));
 }
 
-/// Entry 100 was corrupt. An early purge had reached entry 149, and a checkpoint entry 49.
+/// Entry 100 was corrupt, and the purge had reached entry 149.
 fn after_corruption() -> (Arc<SimDisk>, Store, Group) {
-    let (disk, store, group) = start();
-    (0..150).for_each(|index| append(&group, index..index + 1));
-    group.set_committed(at(149));
-    store.cover_backlog();
-    checkpoint_at(&store, &group, at(49));
+    let (disk, store, group) = after_purge(149);
     durable(|done| group.cut_damage(at(100), done)).expect("cut");
     (disk, store, group)
 }
 
-/// The first start drops the applied entries, and the second must not miss them.
+/// A start drops the applied entries, and the next one must not miss them.
 #[test]
-fn a_corrupt_entry_shortens_an_early_purge() {
+fn a_corrupt_entry_shortens_a_deferred_purge() {
     let (disk, _store, _group) = after_corruption();
     let (disk, store, group) = after_power_loss(&disk);
     assert_eq!(group.deferred_purge(), Some(at(99)));
