@@ -224,8 +224,7 @@ impl Scrubber {
         {
             return;
         }
-        // A device is paged only in a cluster at the level that has this command.
-        let (header, payload) = Command::Digest { scrub, by_table: self.store.is_paged() }.encode();
+        let (header, payload) = Command::Digest { scrub, by_table: true }.encode();
         match tokio::time::timeout(PROPOSE_TIMEOUT, handle.propose(header, payload)).await {
             Ok(Ok(_)) => {}
             Ok(Err(error)) => {

@@ -15,7 +15,6 @@ use curve_store::Store;
 use curve_types::{CopysetId, DeviceId};
 use curve_wire::auth::SharedKey;
 use curve_wire::encryption::Encryption;
-use curve_wire::feature_level::Feature;
 use curve_wire::net::Listener;
 use curve_wire::proto::{ScrubOrder, ScrubReport};
 use curve_wire::rpc;
@@ -76,6 +75,7 @@ impl BlockServer {
         let factory = factory(replicas.clone(), repairer.clone(), weak_host.clone());
         let host = RaftHost::start(host_options, factory).await?;
         let _ = weak_host.set(host.downgrade());
+        store.allow_pages();
         let admission = Admission::new(store.clone());
         Ok(Self {
             device,
@@ -114,12 +114,6 @@ impl DiskServer for BlockServer {
 
     fn observe(&self, reports: &[GroupReport]) {
         self.metrics.observe(&self.store.usage(), reports);
-    }
-
-    fn on_feature_level(&self, level: u32) {
-        if Feature::PagedStore.is_enabled_at(level) {
-            self.store.allow_pages();
-        }
     }
 
     /// Also runs the scrubber and expires snapshot freezes.

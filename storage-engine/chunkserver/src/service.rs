@@ -1,7 +1,6 @@
 //! The data plane: authorizes requests and executes them, mostly on the leader replica. Raft frames
 //! are passed to the host.
 
-use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -22,7 +21,6 @@ use curve_wire::follower_read::{KIND_FOLLOWER_READ, KIND_READ_INDEX, Position};
 use curve_wire::frame::Frame;
 use curve_wire::rpc::{Replier, Request, Service};
 use curve_wire::with_causes;
-use parking_lot::RwLock;
 use tokio::sync::{Semaphore, oneshot};
 use tokio::time::Instant;
 
@@ -46,8 +44,7 @@ const PIECES_FOR: Duration = Duration::from_millis(500);
 const LAST_PIECE_AFTER: Duration = Duration::from_secs(3);
 
 /// The replica state that reads and the scrubber need, by copyset.
-#[derive(Clone, Default)]
-pub(crate) struct Replicas(Arc<RwLock<HashMap<CopysetId, Replica>>>);
+pub(crate) type Replicas = curve_diskserver::Replicas<Replica>;
 
 #[derive(Clone)]
 pub(crate) struct Replica {
@@ -70,28 +67,6 @@ impl Replica {
     /// Whether `copyset` was split off from this one, as of the applied index.
     pub fn has_child(&self, copyset: CopysetId) -> bool {
         self.state.read().has_child(copyset)
-    }
-}
-
-impl Replicas {
-    pub fn insert(&self, id: CopysetId, replica: Replica) {
-        self.0.write().insert(id, replica);
-    }
-
-    pub fn remove(&self, id: CopysetId) {
-        self.0.write().remove(&id);
-    }
-
-    pub fn clear(&self) {
-        self.0.write().clear();
-    }
-
-    pub fn ids(&self) -> Vec<CopysetId> {
-        self.0.read().keys().copied().collect()
-    }
-
-    pub fn get(&self, id: CopysetId) -> Option<Replica> {
-        self.0.read().get(&id).cloned()
     }
 }
 
@@ -190,12 +165,6 @@ impl Inner {
         (encode_status(&data), data.unwrap_or_default())
     }
 
-    fn group(&self, copyset: CopysetId) -> Result<(GroupHandle, Replica), ChunkError> {
-        let group = self.host.group(copyset).ok_or(ChunkError::NoSuchCopyset)?;
-        let replica = self.replicas.get(copyset).ok_or(ChunkError::NoSuchCopyset)?;
-        Ok((group, replica))
-    }
-
     /// Proposes a command and returns the state machine's encoded reply.
     async fn propose(
         &self,
@@ -212,7 +181,7 @@ impl Inner {
         let (access, header) = ReserveAccess::take(header);
         let command = Command::decode_parts(&header, payload.clone()).map_err(malformed)?;
         authorize::command(&principal, &command)?;
-        let (group, replica) = self.group(copyset)?;
+        let (group, replica) = self.replicas.lookup(&self.host, copyset)?;
         // Reject fenced writes without logging them, which is safe because fences only rise.
         // Freezes are not checked here: a partitioned leader would never see the thaw.
         if let Some((chunk, writer)) = authorize::writer(&command) {
@@ -281,7 +250,7 @@ impl Inner {
             ChunkError::BadRequest
         })?;
         authorize::read(&principal, &read)?;
-        let (group, replica) = self.group(copyset)?;
+        let (group, replica) = self.replicas.lookup(&self.host, copyset)?;
         let required = match frame.header.kind {
             KIND_READ_INDEX => {
                 admit_read(&group, &replica, read, None).await?;
@@ -350,7 +319,7 @@ impl Inner {
             ChunkError::BadRequest
         })?;
         authorize::changes(&principal, &query)?;
-        let (group, replica) = self.group(copyset)?;
+        let (group, replica) = self.replicas.lookup(&self.host, copyset)?;
         leader::barrier(&group).await?;
         let Changes { key, base, session, epoch } = query;
         {
@@ -374,7 +343,7 @@ impl Inner {
     /// Returns the bytes used by each volume in this copyset.
     async fn usage(&self, principal: Principal, copyset: CopysetId) -> Result<Bytes, ChunkError> {
         authorize::usage(&principal)?;
-        let (group, replica) = self.group(copyset)?;
+        let (group, replica) = self.replicas.lookup(&self.host, copyset)?;
         leader::barrier(&group).await?;
         let blocks = blocking(&replica.group, |group| group.used_blocks()).await;
         let blocks = blocks.map_err(|error| chunk_error(&error))?;
@@ -393,7 +362,7 @@ impl Inner {
             tracing::warn!(?principal, %copyset, %error, "rejected a malformed peer read");
             ChunkError::BadRequest
         })?;
-        let (group, replica) = self.group(copyset)?;
+        let (group, replica) = self.replicas.lookup(&self.host, copyset)?;
         match principal {
             Principal::Peer { device } if group.members().contains(&device) => {}
             _ => return Err(ChunkError::Forbidden),

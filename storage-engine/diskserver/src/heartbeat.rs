@@ -102,7 +102,6 @@ async fn report(
                     encryption.set_nodes(nodes);
                 }
                 peer_key.follow(&response.peer_key);
-                server.host().set_feature_level(response.feature_level);
                 may_grow = Some(Feature::DeviceGrowth.is_enabled_at(response.feature_level));
                 server.on_feature_level(response.feature_level);
                 let files = response.file_volumes.iter().filter_map(|id| id[..].try_into().ok());

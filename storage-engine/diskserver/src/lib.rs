@@ -3,8 +3,8 @@
 //!
 //! `device` registers and opens the disk, `heartbeat` and `orders` talk to the MDS, `mds_copy`
 //! stores a backup of its state, and `server` runs the process. `state` tracks fences and sessions,
-//! `authorize` checks permissions, and `leader` calls Raft. The `DiskServer` implementation defines
-//! what copysets store.
+//! `replicas` finds the target of a request, `authorize` checks permissions, and `leader` calls Raft.
+//! The `DiskServer` implementation defines what copysets store.
 
 mod addresses;
 pub mod authorize;
@@ -15,6 +15,7 @@ mod mds_copy;
 mod options;
 mod orders;
 mod replica_sizes;
+mod replicas;
 mod server;
 mod state;
 
@@ -24,5 +25,6 @@ pub use curve_store::StoreOptions;
 pub use device::{DeviceError, OpenDevice, erase_device};
 pub use options::DiskServerOptions;
 pub use orders::CopysetSpace;
+pub use replicas::Replicas;
 pub use server::{DiskServer, DiskServerError, Listeners, device_failure, run, shut_down};
 pub use state::CopysetState;

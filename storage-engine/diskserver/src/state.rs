@@ -3,7 +3,7 @@
 //!
 //! | bytes | meaning |
 //! |---|---|
-//! | 1 | version, 3; 2 ends before the copysets |
+//! | 1 | version, 3 |
 //! | 4 | number of volumes and snapshots, then for each, in order of id: |
 //! | 16, 8 | volume, lowest epoch accepted |
 //! | 8 | epoch of the last restore from a snapshot; 0 if never |
@@ -18,7 +18,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::{Buf, BufMut, Bytes, BytesMut, TryGetError};
 use curve_types::planted::{self, Bug};
 use curve_types::{
     ChunkKey, CopysetId, Epoch, SHARDS_PER_POOL, SessionId, ShardRange, VolumeId, chunk_shard,
@@ -27,7 +27,6 @@ use curve_wire::chunk::{ChunkError, Writer};
 use thiserror::Error;
 
 const VERSION: u8 = 3;
-const VERSION_WITHOUT_MOVED: u8 = 2;
 /// Maximum sessions tracked per volume, several times the number of nodes that share one. Beyond
 /// it, the oldest is evicted. The MDS revokes fewer than half as many at one epoch, and revoked
 /// sessions have a higher epoch than any session that can still write, so no revocation is evicted
@@ -66,10 +65,10 @@ struct SessionState {
 }
 
 /// Error decoding a `CopysetState`.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Error)]
+#[derive(PartialEq, Eq, Debug, Error)]
 pub enum StateError {
-    #[error("copyset state is truncated at {0}")]
-    Short(&'static str),
+    #[error("copyset state is truncated")]
+    Short(#[from] TryGetError),
     #[error(
         "copyset state has version {0}, but this build reads up to {VERSION}: run a newer Curve"
     )]
@@ -335,39 +334,37 @@ impl CopysetState {
         out.freeze()
     }
 
-    pub fn decode(raw: &[u8]) -> Result<Self, StateError> {
-        let mut input = Input(raw);
-        let version = input.u8("the version")?;
-        if version != VERSION && version != VERSION_WITHOUT_MOVED {
+    pub fn decode(mut input: &[u8]) -> Result<Self, StateError> {
+        let version = input.try_get_u8()?;
+        if version != VERSION {
             return Err(StateError::Version(version));
         }
         let mut state = Self::default();
-        for _ in 0..input.u32("the volumes")? {
-            let volume = input.volume("a volume")?;
+        for _ in 0..input.try_get_u32_le()? {
+            let volume = get_volume(&mut input)?;
             if state.volumes.last_key_value().is_some_and(|(last, _)| *last >= volume) {
                 return Err(StateError::Order("volumes"));
             }
             let fence = Fence::decode(&mut input)?;
             state.volumes.insert(volume, fence);
         }
-        let deleted = input.u32("the deleted volumes")?;
+        let deleted = input.try_get_u32_le()?;
         if deleted as usize > DELETED_MAX {
             return Err(StateError::Order("deleted volumes"));
         }
         for _ in 0..deleted {
-            let volume = input.volume("a deleted volume")?;
+            let volume = get_volume(&mut input)?;
             if state.volumes.contains_key(&volume) || !state.deleted_set.insert(volume) {
                 return Err(StateError::Order("deleted volumes"));
             }
             state.deleted.push_back(volume);
         }
-        let moved = if version == VERSION { input.u32("the split copysets")? } else { 0 };
-        for _ in 0..moved {
-            let mut field = || input.u32("a split copyset");
+        for _ in 0..input.try_get_u32_le()? {
+            let mut field = || input.try_get_u32_le();
             let (copyset, first, end) = (CopysetId(field()?), field()?, field()?);
             state.moved.push((copyset, ShardRange { first, end }));
         }
-        match input.0.len() {
+        match input.len() {
             0 => Ok(state),
             more => Err(StateError::Trailing(more)),
         }
@@ -399,18 +396,18 @@ impl Fence {
         }
     }
 
-    fn decode(input: &mut Input<'_>) -> Result<Self, StateError> {
-        let min_epoch = Epoch(input.u64("a fence")?);
-        let restored = Epoch(input.u64("a fence")?);
+    fn decode(input: &mut &[u8]) -> Result<Self, StateError> {
+        let min_epoch = Epoch(input.try_get_u64_le()?);
+        let restored = Epoch(input.try_get_u64_le()?);
         let some = |id: VolumeId| (!id.is_nil()).then_some(id);
-        let frozen_for = some(input.volume("a fence")?);
-        let snapshot_of = some(input.volume("a fence")?);
+        let frozen_for = some(get_volume(input)?);
+        let snapshot_of = some(get_volume(input)?);
         let mut sessions = BTreeMap::<SessionId, SessionState>::new();
-        for _ in 0..input.u32("the sessions")? {
-            let session = SessionId(input.u64("a session")?);
+        for _ in 0..input.try_get_u32_le()? {
+            let session = SessionId(input.try_get_u64_le()?);
             let seen = SessionState {
-                epoch: Epoch(input.u64("a session")?),
-                floor: input.u64("a session")?,
+                epoch: Epoch(input.try_get_u64_le()?),
+                floor: input.try_get_u64_le()?,
             };
             if sessions.last_key_value().is_some_and(|(last, _)| *last >= session) {
                 return Err(StateError::Order("sessions"));
@@ -421,31 +418,8 @@ impl Fence {
     }
 }
 
-/// Bytes still to be read.
-struct Input<'a>(&'a [u8]);
-
-impl Input<'_> {
-    fn take<const N: usize>(&mut self, what: &'static str) -> Result<[u8; N], StateError> {
-        let (head, rest) = self.0.split_first_chunk().ok_or(StateError::Short(what))?;
-        self.0 = rest;
-        Ok(*head)
-    }
-
-    fn u8(&mut self, what: &'static str) -> Result<u8, StateError> {
-        self.take::<1>(what).map(|[byte]| byte)
-    }
-
-    fn u32(&mut self, what: &'static str) -> Result<u32, StateError> {
-        self.take(what).map(u32::from_le_bytes)
-    }
-
-    fn u64(&mut self, what: &'static str) -> Result<u64, StateError> {
-        self.take(what).map(u64::from_le_bytes)
-    }
-
-    fn volume(&mut self, what: &'static str) -> Result<VolumeId, StateError> {
-        self.take(what).map(VolumeId::from_bytes)
-    }
+fn get_volume(input: &mut &[u8]) -> Result<VolumeId, TryGetError> {
+    input.try_get_u128().map(|id| VolumeId::from_bytes(id.to_be_bytes()))
 }
 
 #[cfg(test)]
@@ -512,7 +486,7 @@ mod tests {
             assert!(CopysetState::decode(&whole[..len]).is_err(), "{len} bytes");
         }
         assert!(CopysetState::decode(&[&whole[..], b"x"].concat()).is_err());
-        let twice = [&[2, 2, 0, 0, 0][..], &[0; 68], &[0; 68], &[0; 4]].concat();
-        assert!(CopysetState::decode(&twice).is_err(), "the same volume twice");
+        let twice = [&[VERSION, 2, 0, 0, 0][..], &[0; 68], &[0; 68], &[0; 8]].concat();
+        assert_eq!(CopysetState::decode(&twice), Err(StateError::Order("volumes")));
     }
 }

@@ -266,7 +266,7 @@ async fn serve_all(
     let grpc = serve_grpc(routes, grpc, identity, &members, || host.on_connection());
     let membership = async {
         form_or_join(host, node.device, &node.peers).await?;
-        keep_polling(node, host).await
+        keep_polling(node).await
     };
     tokio::select! {
         served = scrapes => Ok(served?),
@@ -279,11 +279,9 @@ async fn serve_all(
     }
 }
 
-/// Keeps the peers' descriptions and the host's feature level fresh for as long as the process may
-/// run.
-async fn keep_polling(node: &Node, host: &RaftHost) -> Result<(), RunError> {
+/// Keeps the peers' descriptions fresh for as long as the process may run.
+async fn keep_polling(node: &Node) -> Result<(), RunError> {
     loop {
-        host.set_feature_level(node.state.read().feature_level);
         poll_peers(node).await?;
         tokio::time::sleep(POLL_INTERVAL).await;
     }

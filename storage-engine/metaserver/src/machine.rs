@@ -20,7 +20,7 @@ use parking_lot::Mutex;
 
 use crate::leader::leases::{Footprint, Item, ReadTracker};
 use crate::replica::Replica;
-use crate::table::{Effect, IncomingTable, IncrementalParts, SnapshotParts, Table, Tables};
+use crate::table::{Effect, IncomingTable, SnapshotParts, Table, Tables};
 use crate::{Outcome, execute_command};
 
 /// One copyset's replica.
@@ -238,11 +238,7 @@ impl StateMachine for MetadataMachine {
 
     /// The records may be ahead of the accompanying state, as they can be after a crash.
     fn snapshot(&self, _view: ChunkView) -> Box<dyn SnapshotSource> {
-        Box::new(SnapshotSender {
-            all: self.replica.table().parts(),
-            since: None,
-            incremental: None,
-        })
+        Box::new(self.replica.table().parts())
     }
 
     fn begin_install(&self) -> Box<dyn SnapshotSink> {
@@ -252,31 +248,6 @@ impl StateMachine for MetadataMachine {
             current: self.replica.table(),
             changing: self.changing.clone(),
         })
-    }
-}
-
-struct SnapshotSender {
-    all: SnapshotParts,
-    since: Option<u64>,
-    /// Takes the place of `all` in a resumable transfer.
-    incremental: Option<IncrementalParts>,
-}
-
-impl SnapshotSource for SnapshotSender {
-    fn since(&mut self, index: u64) {
-        self.since = Some(index);
-    }
-
-    fn resume(&mut self, progress: Bytes) -> io::Result<()> {
-        self.incremental = Some(self.all.incremental(self.since, progress)?);
-        Ok(())
-    }
-
-    fn next(&mut self) -> io::Result<Option<Bytes>> {
-        match &mut self.incremental {
-            Some(incremental) => incremental.next_part(),
-            None => self.all.next_part(),
-        }
     }
 }
 

@@ -3,14 +3,13 @@
 
 pub mod digest;
 
-use std::collections::HashMap;
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
 use curve_diskserver::CopysetState;
 use curve_raft::{GroupHandle, Leadership};
-use curve_types::{CopysetId, SessionId};
+use curve_types::SessionId;
 use parking_lot::{Mutex, RwLock};
 use tokio::time::Instant;
 
@@ -90,27 +89,4 @@ impl Replica {
 }
 
 /// The replicas on this device, for the request handlers.
-#[derive(Clone, Default)]
-pub struct Replicas(Arc<RwLock<HashMap<CopysetId, Replica>>>);
-
-impl Replicas {
-    pub fn insert(&self, id: CopysetId, replica: Replica) {
-        self.0.write().insert(id, replica);
-    }
-
-    pub fn remove(&self, id: CopysetId) {
-        self.0.write().remove(&id);
-    }
-
-    pub fn clear(&self) {
-        self.0.write().clear();
-    }
-
-    pub fn all(&self) -> HashMap<CopysetId, Replica> {
-        self.0.read().clone()
-    }
-
-    pub fn get(&self, id: CopysetId) -> Option<Replica> {
-        self.0.read().get(&id).cloned()
-    }
-}
+pub type Replicas = curve_diskserver::Replicas<Replica>;

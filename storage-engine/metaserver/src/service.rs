@@ -107,12 +107,6 @@ impl FileService {
         }
     }
 
-    fn group(&self, copyset: CopysetId) -> Result<(GroupHandle, Replica), ChunkError> {
-        let group = self.host.group(copyset).ok_or(ChunkError::NoSuchCopyset)?;
-        let replica = self.replicas.get(copyset).ok_or(ChunkError::NoSuchCopyset)?;
-        Ok((group, replica))
-    }
-
     /// Refuses what would grow the records, if this or another voter's disk is short of space.
     /// Returns the delegations to recall.
     fn admit(
@@ -146,7 +140,7 @@ impl FileService {
         let (header, payload) = Command::split(body).map_err(|error| malformed(&error))?;
         let command = Command::decode_parts(&header, payload).map_err(|error| malformed(&error))?;
         authorize::command(principal, &command)?;
-        let (group, replica) = self.group(copyset)?;
+        let (group, replica) = self.replicas.lookup(&self.host, copyset)?;
         let Command::Write { range, writer, data } = command else {
             return replicate(&group, &replica, command).await;
         };
@@ -225,7 +219,7 @@ impl FileService {
             ChunkError::BadRequest
         })?;
         authorize::read(principal, &request.read())?;
-        let (group, replica) = self.group(copyset)?;
+        let (group, replica) = self.replicas.lookup(&self.host, copyset)?;
         let received_at = Instant::now();
         observe_outcome(&group, &replica, leader::barrier(&group).await)?;
         replica.state.read().check_read(

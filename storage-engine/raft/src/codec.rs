@@ -50,28 +50,20 @@ impl Reader {
         }
     }
 
-    fn need(&self, len: usize, what: &'static str) -> Result<(), Malformed> {
-        if self.rest.len() < len { Err(Malformed::Short(what)) } else { Ok(()) }
-    }
-
     pub fn u8(&mut self, what: &'static str) -> Result<u8, Malformed> {
-        self.need(1, what)?;
-        Ok(self.rest.get_u8())
+        self.rest.try_get_u8().map_err(|_| Malformed::Short(what))
     }
 
     pub fn u16(&mut self, what: &'static str) -> Result<u16, Malformed> {
-        self.need(2, what)?;
-        Ok(self.rest.get_u16_le())
+        self.rest.try_get_u16_le().map_err(|_| Malformed::Short(what))
     }
 
     pub fn u32(&mut self, what: &'static str) -> Result<u32, Malformed> {
-        self.need(4, what)?;
-        Ok(self.rest.get_u32_le())
+        self.rest.try_get_u32_le().map_err(|_| Malformed::Short(what))
     }
 
     pub fn u64(&mut self, what: &'static str) -> Result<u64, Malformed> {
-        self.need(8, what)?;
-        Ok(self.rest.get_u64_le())
+        self.rest.try_get_u64_le().map_err(|_| Malformed::Short(what))
     }
 
     pub fn varint(&mut self, what: &'static str) -> Result<u64, Malformed> {
@@ -88,7 +80,7 @@ impl Reader {
 
     pub fn device(&mut self, what: &'static str) -> Result<DeviceId, Malformed> {
         let mut raw = [0; 16];
-        raw.copy_from_slice(&self.bytes(16, what)?);
+        self.rest.try_copy_to_slice(&mut raw).map_err(|_| Malformed::Short(what))?;
         Ok(DeviceId::from_bytes(raw))
     }
 

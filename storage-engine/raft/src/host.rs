@@ -11,7 +11,6 @@ use std::time::Duration;
 use curve_store::RecoveredGroup;
 use curve_types::{CopysetId, DeviceId};
 use curve_wire::auth::{Credentials, Principal};
-use curve_wire::feature_level::Feature;
 use curve_wire::rpc::{Replier, Request};
 use curve_wire::with_causes;
 use futures::future::{BoxFuture, join_all};
@@ -22,7 +21,6 @@ use tokio::sync::{Notify, Semaphore, watch};
 use tokio::task::AbortHandle;
 use tokio::time::{Instant, timeout};
 
-use crate::codec::entry::has_history;
 use crate::codec::message::Refusal;
 use crate::core::handle::{OpenRaft, Raft};
 use crate::core::{GroupCore, HostError, Shared, boxed, checkpoint, durable};
@@ -336,15 +334,6 @@ impl RaftHost {
         self.host.shared.rate_limiters.set_busy_rate(rate);
     }
 
-    /// Sets the cluster's feature level, which decides what is stored and how snapshots are sent.
-    /// It is 0 at first.
-    pub fn set_feature_level(&self, level: u32) {
-        self.host.snapshots.feature_level.store(level, Ordering::Relaxed);
-        if Feature::CommitHistory.is_enabled_at(level) {
-            self.host.shared.store.allow_level_2_records();
-        }
-    }
-
     /// Whether proposals are rejected for lack of WAL space, or are about to be.
     pub fn is_wal_full(&self) -> bool {
         self.host.shared.wal_admission.is_full()
@@ -444,10 +433,6 @@ impl Host {
     fn open_replica(&self, found: RecoveredGroup) -> Result<Arc<Replica>, HostError> {
         let RecoveredGroup { group, applied, state, .. } = found;
         let id = group.id();
-        if has_history(&state) {
-            // The level has been reached, and the MDS that would say so may be down.
-            self.shared.store.allow_level_2_records();
-        }
         let make = |group: &_, state| (self.factory)(id, group, state);
         Replica::new(group, applied, state, self.shared.children.clone(), make)
             .map_err(|source| HostError::StateMachine { id, source })

@@ -101,16 +101,10 @@ pub trait StateMachine: Send + 'static {
 
 /// Produces the parts of a pinned state, in order. May block on disk IO.
 pub trait SnapshotSource: Send + 'static {
-    /// Makes the snapshot incremental. Called before the first part if the receiver has applied the
-    /// log up to `index`; data unchanged since then may be referenced instead of sent.
-    fn since(&mut self, index: u64) {
-        let _ = index;
-    }
-
-    /// Enables the encodings of `Feature::ResumableSnapshots`. Called after `since` and before the
-    /// first part, with the result of the receiver's `SnapshotSink::resume`.
-    fn resume(&mut self, progress: Bytes) -> io::Result<()> {
-        let _ = progress;
+    /// Called before the first part. If the receiver has applied the log up to `since`, data unchanged
+    /// since then may be referenced instead of sent. `progress` is from its `SnapshotSink::resume`.
+    fn begin(&mut self, since: Option<u64>, progress: Bytes) -> io::Result<()> {
+        let _ = (since, progress);
         Ok(())
     }
 
@@ -130,9 +124,9 @@ pub type RepairFuture<'a> = Pin<Box<dyn Future<Output = io::Result<()>> + Send +
 
 /// Consumes the parts of a snapshot, in order. May block on disk IO.
 pub trait SnapshotSink: Send + 'static {
-    /// Called before the first part of a resumable snapshot at `index`. If that transfer is
+    /// Called before the first part of a snapshot at `index`. If that transfer is
     /// interrupted, it is called again for one at the same or a later index, possibly from another
-    /// leader. Returns what the sink has received so far, for `SnapshotSource::resume`.
+    /// leader. Returns what the sink has received so far, for `SnapshotSource::begin`.
     fn resume(&mut self, install: &Install, index: u64) -> io::Result<Bytes> {
         let _ = index;
         install.rewind().map_err(io::Error::other)?;

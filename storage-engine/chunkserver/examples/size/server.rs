@@ -27,15 +27,13 @@ pub async fn start(args: &Args, disk: Arc<dyn Disk>) -> Result<Arc<BlockServer>>
     let opened = OpenDevice {
         device,
         peer_key: peer_key.into(),
-        feature_level: 0,
+        feature_level: SUPPORTED,
         encryption: Default::default(),
         store,
         recovered,
         suspended: Default::default(),
     };
     let server = BlockServer::start(opened, Timing::default(), ReadPolicy::default()).await?;
-    server.host().set_feature_level(SUPPORTED);
-    server.on_feature_level(SUPPORTED);
     Ok(Arc::new(server))
 }
 

@@ -514,11 +514,9 @@ fn any_command() -> impl Strategy<Value = Command> {
 fn transfer(from: &Rig, to: &mut Rig, since: Option<u64>) -> io::Result<usize> {
     let view = from.group.view().expect("view");
     let mut source = from.machine.snapshot(view);
-    if let Some(since) = since {
-        source.since(since);
-    }
     let mut sink = to.machine.begin_install();
     let install = to.group.begin_install().expect("install");
+    source.begin(since, sink.resume(&install, from.index)?)?;
     let mut sent = 0;
     while let Some(part) = source.next().expect("read") {
         assert!(part.len() <= 1 << 20);

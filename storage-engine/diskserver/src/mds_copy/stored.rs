@@ -9,9 +9,8 @@ use curve_wire::proto::{MdsCopy, MdsCopyPiece, MdsCopyStamp};
 pub struct StoredCopy {
     /// Version 0 if the device has no copy.
     stamp: MdsCopyStamp,
-    /// The copy below feature level 2.
+    /// The copy as an MDS below feature level 2 sent it. It is kept until pieces replace it.
     whole: Bytes,
-    /// The copy from feature level 2 on.
     pieces: BTreeMap<u32, Bytes>,
     /// The newest copy that the MDS has announced, which it may have sent to other devices only.
     newest: Option<MdsCopyStamp>,

@@ -11,6 +11,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
+use curve_raft::SnapshotSource;
 use curve_types::CopysetId;
 
 use super::transfer::PART_LEN_MAX;
@@ -30,6 +31,13 @@ pub fn open(dir: &Path) -> io::Result<Tables> {
 /// Without background threads, which hold handles at times.
 pub fn open_idle(dir: &Path) -> io::Result<Tables> {
     Tables::open_idle(dir, 1 << 20, Arc::new(Space::of(dir.into())))
+}
+
+/// The parts of a whole copy.
+fn parts_of(table: &Table) -> io::Result<SnapshotParts> {
+    let mut parts = table.parts();
+    parts.begin(None, Bytes::new())?;
+    Ok(parts)
 }
 
 pub fn files(dir: &Path) -> BTreeSet<PathBuf> {
@@ -233,7 +241,7 @@ fn a_deleted_file_system_is_purged_in_batches() -> io::Result<()> {
 fn a_snapshot_replaces_the_table_once_it_is_complete() -> io::Result<()> {
     let dir = tempfile::tempdir()?;
     let (from, to) = (dir.path().join("from"), dir.path().join("to"));
-    let (from, tables) = (open(&from)?, open(&to)?);
+    let (from, tables) = (open(&from)?, Arc::new(open(&to)?));
     let (volume, other) = (VolumeId::random(), VolumeId::random());
     let old = tables.open_table(COPYSET)?;
     write(&old, 1, volume, "old")?;
@@ -250,22 +258,20 @@ fn a_snapshot_replaces_the_table_once_it_is_complete() -> io::Result<()> {
     assert_eq!(partitions, [(volume, 2), (other, 2)].into());
     table.delete(102, other)?;
     assert_eq!(table.partitions()?, [(volume, 2)]);
-    let mut parts = table.parts();
+    let (mut parts, copied) = (parts_of(&table)?, contents(&table));
     write(&table, 103, volume, "later")?;
-    let copy = tables.begin_table(COPYSET)?;
+    let [mut copy, mut interrupted] = [(); 2].map(|()| IncomingTable::new(tables.clone(), COPYSET));
     let mut count = 0;
-    while let Some(part) = parts.next_part()? {
+    while let Some(part) = parts.next()? {
         assert!(part.len() <= PART_LEN_MAX);
-        assert_eq!(copy.applied()?, 0, "more comes");
-        copy.put_part(&part)?;
+        assert!(copy.take_delta().is_err(), "more comes");
+        copy.put(&old, part)?;
         count += 1;
     }
-    assert!(count > 3 && copy.applied()? == 102);
-    assert!(copy.put_part(b"nonsense").is_err());
-    // An interrupted transfer.
-    tables.begin_table(COPYSET)?.put_part(&table.parts().next_part()?.expect("some"))?;
-    let copied = contents(&copy);
-    drop((old, copy, tables));
+    assert!(count > 3);
+    assert!(copy.put(&old, "nonsense".into()).is_err());
+    interrupted.put(&old, parts_of(&table)?.next()?.expect("some"))?;
+    drop((old, copy, interrupted, tables));
     let tables = open(&to)?;
     assert_eq!(contents(&tables.open_table(COPYSET)?), copied);
     assert_eq!(tables.of(COPYSET)?.len(), 1, "the others are gone");

@@ -1,21 +1,19 @@
 //! Raft snapshot transfer: a copyset's records, sent in parts.
 //!
-//! With `Feature::ResumableSnapshots`, each part has key ranges with all of their records, which
-//! replace the receiver's. That one form serves three kinds of transfer:
+//! Each part has key ranges with all of their records, which replace the receiver's. That one form
+//! serves three kinds of transfer:
 //!
 //! * A *copy* fills a new table.
 //! * A *continuation* completes an interrupted copy, after updating the ranges that it already has.
 //! * A *delta* has the ranges that changed since the receiver's applied index. Its parts are first
 //!   stored in a table of their own, so that a start can redo a replacement that a crash cut short.
-//!
-//! Below feature level 2, a part is a plain list of records: see `SnapshotParts::next_part` and
-//! `Table::put_part`.
 
 use std::collections::VecDeque;
 use std::io;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use curve_raft::SnapshotSource;
 use curve_types::CopysetId;
 use fjall::{Readable, Slice, Snapshot};
 use prost::Message;
@@ -98,13 +96,6 @@ fn successor(key: &[u8]) -> Bytes {
 pub struct SnapshotParts {
     snapshot: Snapshot,
     records: Tree,
-    /// First key of the next part; `None` after the last.
-    next: Option<Vec<u8>>,
-}
-
-pub struct IncrementalParts {
-    snapshot: Snapshot,
-    records: Tree,
     applied: u64,
     /// Taken for the first part.
     kind: Option<Kind>,
@@ -112,36 +103,12 @@ pub struct IncrementalParts {
     ranges: VecDeque<(Bytes, Bytes)>,
 }
 
-impl SnapshotParts {
-    /// Returns the next part. The last one ends with the applied index.
-    pub fn next_part(&mut self) -> io::Result<Option<Bytes>> {
-        let Some(from) = self.next.take() else { return Ok(None) };
-        let mut part = Vec::new();
-        let mut put = |key: &[u8], record: &[u8]| {
-            for field in [key, record] {
-                part.extend_from_slice(&(field.len() as u32).to_be_bytes());
-                part.extend_from_slice(field);
-            }
-            part.len()
-        };
-        for found in self.snapshot.range(&self.records, from..) {
-            let (key, record) = found.into_inner().map_err(io_error)?;
-            if put(&key, &record) > PART_LEN_MAX - RECORD_LEN_MAX {
-                self.next = Some([&key[..], &[0]].concat());
-                return Ok(Some(part.into()));
-            }
-        }
-        if let Some(applied) = self.snapshot.get(&self.records, [APPLIED]).map_err(io_error)? {
-            put(&[APPLIED], &applied);
-        }
-        Ok((!part.is_empty()).then(|| part.into()))
-    }
-
+impl SnapshotSource for SnapshotParts {
     /// Chooses the cheapest kind of transfer for a receiver that has applied the log up to `since`.
     /// `progress` is from `IncomingTable::progress`.
-    pub fn incremental(&self, since: Option<u64>, progress: Bytes) -> io::Result<IncrementalParts> {
-        let (snapshot, records) = (self.snapshot.clone(), self.records.clone());
-        let applied = snapshot.get(&records, [APPLIED]).map_err(io_error)?;
+    fn begin(&mut self, since: Option<u64>, progress: Bytes) -> io::Result<()> {
+        let records = &self.records;
+        let applied = self.snapshot.get(records, [APPLIED]).map_err(io_error)?;
         let applied = applied.map_or(Ok(0), |raw| number(&raw))?;
         let progress = (!progress.is_empty()).then(|| Progress::decode(progress));
         let progress = progress.transpose().map_err(invalid)?;
@@ -160,20 +127,11 @@ impl SnapshotParts {
         // An interrupted copy must not have the records of a deleted file system without its
         // tombstone: the next sender may have neither.
         ranges.push_front((vec![DELETED].into(), vec![DELETED + 1].into()));
-        Ok(IncrementalParts { snapshot, records, applied, kind: Some(kind), ranges })
+        (self.applied, self.kind, self.ranges) = (applied, Some(kind), ranges);
+        Ok(())
     }
-}
 
-/// The changed ranges below `end`, with exclusive ends. They include the tombstones of deleted file
-/// systems, because each replica purges at its own pace.
-fn to_send(mut changed: Vec<KeyRange>, end: &[u8]) -> VecDeque<(Bytes, Bytes)> {
-    changed.push((Slice::from([DELETED]), Slice::from([DELETED + 1])));
-    let below = union(changed).into_iter().filter(|(first, _)| first[..] < *end);
-    below.map(|(first, last)| (first.into(), successor(&last).min(end.to_vec().into()))).collect()
-}
-
-impl IncrementalParts {
-    pub fn next_part(&mut self) -> io::Result<Option<Bytes>> {
+    fn next(&mut self) -> io::Result<Option<Bytes>> {
         if self.kind.is_none() && self.ranges.is_empty() {
             return Ok(None);
         }
@@ -206,6 +164,14 @@ impl IncrementalParts {
     }
 }
 
+/// The changed ranges below `end`, with exclusive ends. They include the tombstones of deleted file
+/// systems, because each replica purges at its own pace.
+fn to_send(mut changed: Vec<KeyRange>, end: &[u8]) -> VecDeque<(Bytes, Bytes)> {
+    changed.push((Slice::from([DELETED]), Slice::from([DELETED + 1])));
+    let below = union(changed).into_iter().filter(|(first, _)| first[..] < *end);
+    below.map(|(first, last)| (first.into(), successor(&last).min(end.to_vec().into()))).collect()
+}
+
 impl Span {
     fn check(&self) -> io::Result<()> {
         let keys = self.records.iter().map(|record| &record.key[..]);
@@ -218,35 +184,8 @@ impl Span {
 
 impl Table {
     pub fn parts(&self) -> SnapshotParts {
-        let next = Some(vec![APPLIED + 1]);
-        SnapshotParts { snapshot: self.records.snapshot(), records: self.records.clone(), next }
-    }
-
-    /// Stores a part received from another replica. The last part completes the table and syncs it.
-    pub fn put_part(&self, part: &[u8]) -> io::Result<()> {
-        self.records.space().check_snapshot_fits(0)?;
-        let mut batch = Batch::default();
-        let (mut rest, mut is_last) = (part, false);
-        while !rest.is_empty() {
-            let mut field = || {
-                let malformed = || {
-                    io::Error::new(io::ErrorKind::InvalidData, "truncated record in snapshot part")
-                };
-                let (len, after) = rest.split_first_chunk().ok_or_else(malformed)?;
-                let len = u32::from_be_bytes(*len) as usize;
-                let (field, after) = after.split_at_checked(len).ok_or_else(malformed)?;
-                rest = after;
-                io::Result::Ok(field)
-            };
-            let (key, record) = (field()?, field()?);
-            is_last = key == [APPLIED];
-            batch.insert(key, record);
-        }
-        self.records.commit(batch)?;
-        if is_last {
-            self.sync()?;
-        }
-        Ok(())
+        let (snapshot, records) = (self.records.snapshot(), self.records.clone());
+        SnapshotParts { snapshot, records, applied: 0, kind: None, ranges: VecDeque::new() }
     }
 
     /// Makes a key range equal to `span`. Records that are equal already are not written.
@@ -329,18 +268,17 @@ pub struct IncomingTable {
     progress: Option<Progress>,
     /// Parts of the current transfer so far.
     parts: u64,
-    /// `None` until the transfer is resumable.
-    is_complete: Option<bool>,
+    is_complete: bool,
 }
 
 impl IncomingTable {
     pub fn new(tables: Arc<Tables>, copyset: CopysetId) -> Self {
-        Self { tables, copyset, table: None, progress: None, parts: 0, is_complete: None }
+        Self { tables, copyset, table: None, progress: None, parts: 0, is_complete: false }
     }
 
-    /// Begins a resumable transfer, and returns the argument for `SnapshotParts::incremental`.
+    /// Begins a transfer, and returns the argument for `SnapshotSource::begin`.
     pub fn progress(&mut self) -> io::Result<Bytes> {
-        if self.is_complete.replace(false) == Some(true)
+        if std::mem::take(&mut self.is_complete)
             && let Some(table) = &self.table
         {
             // It is about to change again, so a start must no longer take it for complete.
@@ -353,11 +291,10 @@ impl IncomingTable {
 
     /// `current` is the replica's table, to which a delta refers.
     pub fn put(&mut self, current: &Table, part: Bytes) -> io::Result<()> {
-        let stored = match self.is_complete {
-            None => self.table().and_then(|table| table.put_part(&part)),
-            Some(false) => self.put_spans(current, part),
-            Some(true) => return Err(invalid("it follows the last one")),
-        };
+        if self.is_complete {
+            return Err(invalid("it follows the last one"));
+        }
+        let stored = self.put_spans(current, part);
         // A table whose last part was not synced must not pass for a complete one.
         if stored.is_err() {
             self.discard()?;
@@ -431,18 +368,17 @@ impl IncomingTable {
         if is_last {
             table.put_one(&[APPLIED], &applied.to_be_bytes())?;
             table.sync()?;
-            self.is_complete = Some(true);
+            self.is_complete = true;
         }
         Ok(())
     }
 
     /// Takes the table of a complete delta, for `Tables::apply_delta`.
     pub fn take_delta(&mut self) -> io::Result<Option<Table>> {
-        match self.is_complete {
-            Some(false) => Err(invalid("the last one is missing")),
-            Some(true) if self.progress.is_none() => Ok(self.table.take()),
-            _ => Ok(None),
+        if !self.is_complete {
+            return Err(invalid("the last one is missing"));
         }
+        Ok(self.table.take_if(|_| self.progress.is_none()))
     }
 }
 
@@ -450,7 +386,7 @@ impl Drop for IncomingTable {
     fn drop(&mut self) {
         // Only the last part sets the applied index.
         let is_partial = |table: &Table| table.applied().is_ok_and(|index| index == 0);
-        let is_unapplied_delta = self.is_complete.is_some() && self.progress.is_none();
+        let is_unapplied_delta = self.progress.is_none();
         if (is_unapplied_delta || self.table.as_ref().is_some_and(is_partial))
             && let Err(error) = self.discard()
         {

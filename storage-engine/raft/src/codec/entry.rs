@@ -6,7 +6,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 use curve_store::LogEntry;
 use openraft::EntryPayload;
 
-use super::history::{put_history, read_history, read_terms};
+use super::history::{put_history, read_history};
 use super::{Malformed, Reader, put_optional_log_id};
 use crate::types::history::{History, Nonce};
 use crate::types::{Entry, Membership, NodeId, Proposal, StoredMembership, log_id, position};
@@ -14,17 +14,17 @@ use crate::types::{Entry, Membership, NodeId, Proposal, StoredMembership, log_id
 const KIND_BLANK: u8 = 0;
 const KIND_COMMAND: u8 = 1;
 const KIND_MEMBERSHIP: u8 = 2;
-/// Set in the kind if the header begins with a nonce. Only from feature level 2 on.
+/// Set in the kind if the header begins with a nonce.
 const HAS_NONCE: u8 = 0x80;
 /// Maximum members per group. A copyset has a handful; the bound limits what a malformed message
 /// can allocate.
 const MEMBERS_MAX: usize = 64;
 /// A joint configuration has two voter sets, the old and the new.
 const CONFIGS_MAX: u8 = 2;
-/// The first byte of a checkpoint blob.
+/// The first byte of a checkpoint blob. No release has written format 1.
+const BLOB_FORMAT: u8 = 2;
+/// Versions up to 0.3.0 can write this format, which has no history.
 const BLOB_FORMAT_0: u8 = 0;
-const BLOB_FORMAT_1: u8 = 1;
-const BLOB_FORMAT_2: u8 = 2;
 
 pub(crate) fn to_log(entry: Entry) -> LogEntry {
     let (mut kind, mut header, payload) = match entry.payload {
@@ -118,8 +118,7 @@ pub(crate) fn read_stored_membership(reader: &mut Reader) -> Result<StoredMember
 pub(crate) struct Blob {
     /// The last applied membership.
     pub membership: StoredMembership,
-    /// Format 0 has none, and that of format 1 has no nonces.
-    pub history: Option<History>,
+    pub history: History,
     /// The state machine's state.
     pub state: Bytes,
 }
@@ -127,11 +126,9 @@ pub(crate) struct Blob {
 impl Blob {
     pub fn encode(&self) -> Bytes {
         let mut out = BytesMut::with_capacity(2048 + self.state.len());
-        out.put_u8(if self.history.is_some() { BLOB_FORMAT_2 } else { BLOB_FORMAT_0 });
+        out.put_u8(BLOB_FORMAT);
         put_stored_membership(&mut out, &self.membership);
-        if let Some(history) = &self.history {
-            put_history(&mut out, history);
-        }
+        put_history(&mut out, &self.history);
         out.put_slice(&self.state);
         out.freeze()
     }
@@ -143,24 +140,18 @@ impl Blob {
         }
         let mut reader = Reader::new(blob);
         let format = reader.u8("blob version")?;
-        if format > BLOB_FORMAT_2 {
+        if ![BLOB_FORMAT_0, BLOB_FORMAT].contains(&format) {
             let (what, expected) =
-                ("Raft state format", "0 to 2; a newer version of Curve wrote it");
+                ("Raft state format", "0 or 2; a newer version of Curve wrote it");
             return Err(Malformed::Value { what, found: format.into(), expected });
         }
         let membership = read_stored_membership(&mut reader)?;
         let history = match format {
-            BLOB_FORMAT_0 => None,
-            BLOB_FORMAT_1 => Some(read_terms(&mut reader)?),
-            _ => Some(read_history(&mut reader)?),
+            BLOB_FORMAT_0 => History::default(),
+            _ => read_history(&mut reader)?,
         };
         Ok(Some(Self { membership, history, state: reader.rest() }))
     }
-}
-
-/// Whether an encoded `Blob` has a format of feature level 2.
-pub(crate) fn has_history(blob: &[u8]) -> bool {
-    matches!(blob.first(), Some(&(BLOB_FORMAT_1 | BLOB_FORMAT_2)))
 }
 
 #[cfg(test)]
@@ -234,7 +225,6 @@ mod tests {
         let id = [b"\x03\0\0\0\0\0\0\0", NODE, b"\x09\0\0\0\0\0\0\0"].concat();
         let members = [b"\x01", &id[..], b"\x01\x01\0", NODE, b"\0\0"].concat();
         let format_0 = [b"\0", &members[..], b"state"].concat();
-        let format_1 = [b"\x01", &members[..], b"\x01", &id, b"state"].concat();
         let eras = [b"\x02\x03\0", NODE, b"\x09\0", b"\0\0\xac\x02\x01\x05\0\0\0"].concat();
         let format_2 = [b"\x02", &members[..], &eras, b"state"].concat();
 
@@ -244,11 +234,9 @@ mod tests {
         let term = Era { first: id, nonce: None };
         let later = Era { first: LogId { index: 309, ..id }, nonce: Some(Nonce(5)) };
         for (bytes, history, is_written) in [
-            (format_0, None, true),
-            (format_1, History::new(vec![term]), false),
-            (format_2, History::new(vec![term, later]), true),
+            (format_0, History::default(), false),
+            (format_2, History::new(vec![term, later]).expect("ordered"), true),
         ] {
-            assert_eq!(has_history(&bytes), history.is_some());
             let blob = Blob { membership: membership.clone(), history, state: "state".into() };
             assert_eq!(blob.encode() == bytes, is_written);
             assert_eq!(Blob::decode(bytes.into()), Ok(Some(blob)));

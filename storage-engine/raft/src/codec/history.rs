@@ -58,11 +58,3 @@ pub(crate) fn read_history(reader: &mut Reader) -> Result<History, Malformed> {
     }
     History::new(eras).ok_or(INVALID)
 }
-
-/// The history in Raft state 1, which has only the first entries of terms.
-pub(super) fn read_terms(reader: &mut Reader) -> Result<History, Malformed> {
-    let count = reader.u8("number of terms")?;
-    let eras =
-        (0..count).map(|_| Ok(Era { first: reader.log_id("start of a term")?, nonce: None }));
-    History::new(eras.collect::<Result<_, _>>()?).ok_or(INVALID)
-}

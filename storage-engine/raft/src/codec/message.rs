@@ -21,17 +21,17 @@ pub(crate) const TRANSFER: u16 = 0x0104;
 pub(crate) const PROBE: u16 = 0x0105;
 /// Answered once the replica has applied the log up to an index, or refused as `Busy`.
 pub(crate) const AWAIT_APPLIED: u16 = 0x0106;
-/// See `revert::messages`. Versions before 0.3.0 refuse it as `Malformed`.
+/// See `revert::messages`.
 pub(crate) const COMPARE_LOG: u16 = 0x0107;
-/// See `revert::messages`. Versions before 0.3.0 refuse it as `Malformed`.
+/// See `revert::messages`.
 pub(crate) const HISTORY: u16 = 0x0108;
-pub(crate) const SNAPSHOT_BEGIN: u16 = 0x0110;
+// 0x0110 is reserved: a leader of 0.3.0 begins a snapshot that cannot resume with it, until it has
+// learned the feature level. When it is refused, the leader retries.
 pub(crate) const SNAPSHOT_PART: u16 = 0x0111;
 pub(crate) const SNAPSHOT_FINISH: u16 = 0x0112;
 // 0x0113 is reserved: versions up to 0.3.0 ask a third replica for the blocks of a manifest with it.
 // When it is refused, they get the blocks from the sender.
-/// `SNAPSHOT_BEGIN` with `Feature::ResumableSnapshots`.
-pub(crate) const SNAPSHOT_RESUME: u16 = 0x0114;
+pub(crate) const SNAPSHOT_BEGIN: u16 = 0x0114;
 
 /// Maximum entries per append; openraft is configured to send fewer.
 const ENTRIES_MAX: u32 = 4096;
@@ -312,8 +312,7 @@ pub(crate) struct SnapshotHead {
     pub vote: Vote,
     pub meta: SnapshotMeta,
     pub state_len: u64,
-    /// Only from feature level 2 on.
-    pub history: Option<History>,
+    pub history: History,
 }
 
 impl SnapshotHead {
@@ -328,9 +327,7 @@ impl SnapshotHead {
         put_optional_log_id(&mut out, self.meta.last_log_id.as_ref());
         put_stored_membership(&mut out, &self.meta.last_membership);
         out.put_u64_le(self.state_len);
-        if let Some(history) = &self.history {
-            put_history(&mut out, history);
-        }
+        put_history(&mut out, &self.history);
         out.freeze()
     }
 
@@ -354,8 +351,10 @@ impl SnapshotHead {
             let (what, expected) = ("state length", "at most 64 MiB");
             return Err(Malformed::Value { what, found: state_len, expected });
         }
-        let history = (!reader.is_at_end()).then(|| read_history(&mut reader)).transpose()?;
-        let latest = history.as_ref().and_then(|history| history.eras().last());
+        // A leader of 0.3.0 omits the history if it took the snapshot right after its start.
+        let history =
+            if reader.is_at_end() { History::default() } else { read_history(&mut reader)? };
+        let latest = history.eras().last();
         if latest.is_some_and(|era| era.first.leader_id != last.leader_id || era.first > last) {
             return Err(Malformed::Rule("a snapshot is not of the last term of its history"));
         }
@@ -432,7 +431,7 @@ pub(crate) fn encode_missing(missing: &[u8]) -> Bytes {
 pub(crate) struct SnapshotBegun {
     pub vote: Vote,
     pub base: Option<u64>,
-    /// See `SnapshotSink::resume`. Empty except in the reply to `SNAPSHOT_RESUME`.
+    /// See `SnapshotSink::resume`.
     pub progress: Bytes,
 }
 

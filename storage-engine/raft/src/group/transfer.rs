@@ -106,8 +106,7 @@ impl GroupHandle {
     async fn readiness(&self, peer: DeviceId) -> Readiness {
         let body = message::encode_await_applied(self.applied().index);
         match self.core.ask(peer, message::AWAIT_APPLIED, body, APPLY_TIMEOUT).await {
-            // Earlier releases do not know the request, and must take over during an upgrade.
-            Some(Ok(_) | Err(Refusal::Malformed)) => Readiness::Ready,
+            Some(Ok(_)) => Readiness::Ready,
             Some(Err(Refusal::Stopped | Refusal::NoGroup)) => Readiness::Stopping,
             None if !self.core.shared.peers.link(peer, Lane::Control).is_up() => {
                 Readiness::Stopping

@@ -90,7 +90,6 @@ async fn run_periodic(host: Weak<Host>, pressure: Arc<Notify>, damaged: mpsc::Se
             pressure.notify_one();
         }
         groups.iter().for_each(|core| core.group.flush_committed());
-        host.shared.store.cover_backlog();
         // While a repair is waiting, further reports stay in the store.
         if let Ok(permit) = damaged.try_reserve()
             && let Some(group) =

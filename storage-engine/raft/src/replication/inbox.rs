@@ -58,10 +58,7 @@ impl Inbox {
     pub fn on_frame(self: &Arc<Self>, from: DeviceId, frame: Frame, replier: Replier) {
         let result = match frame.header.kind {
             message::APPEND => self.on_append(from, frame, replier),
-            message::SNAPSHOT_BEGIN
-            | message::SNAPSHOT_RESUME
-            | message::SNAPSHOT_PART
-            | message::SNAPSHOT_FINISH => {
+            message::SNAPSHOT_BEGIN | message::SNAPSHOT_PART | message::SNAPSHOT_FINISH => {
                 self.core.snapshots.on_frame(self, &self.core.shared.metrics, from, frame, replier);
                 Ok(())
             }

@@ -40,7 +40,7 @@ impl ReplyTimeouts {
     pub const FULL: Self = Self { last_leader: REPLY_TIMEOUT, others: REPLY_TIMEOUT };
 }
 
-/// The members that replied. A version before 0.3.0 refuses the request as malformed.
+/// The members that replied.
 pub(crate) struct Comparison(BTreeMap<DeviceId, Result<LogSummary, Refusal>>);
 
 impl Comparison {
@@ -48,10 +48,9 @@ impl Comparison {
         self.0.iter().filter_map(|(peer, summary)| Some((*peer, summary.as_ref().ok()?)))
     }
 
-    /// The members that have a running replica, of any version.
+    /// The members that have a running replica.
     pub fn running(&self) -> impl Iterator<Item = DeviceId> {
-        let running = self.0.iter().filter(|(_, it)| matches!(it, Ok(_) | Err(Refusal::Malformed)));
-        running.map(|(peer, _)| *peer)
+        self.logs().map(|(peer, _)| peer)
     }
 
     pub fn replied(&self) -> impl Iterator<Item = DeviceId> {

@@ -74,7 +74,7 @@ impl RevertGuard {
 
     /// Like `check_excerpt`, for the history of a snapshot.
     pub async fn check_snapshot(&self, head: &SnapshotHead) -> Result<(), Diverged> {
-        let history = head.history.clone().unwrap_or_default();
+        let history = head.history.clone();
         let theirs = Excerpt { history, end: head.meta.last_log_id, checksum: None };
         self.check_excerpt(head.vote.leader_id.node_id.0, theirs).await
     }

@@ -149,15 +149,13 @@ impl RevertGuard {
     }
 
     /// Truncates the unapplied entries of the term of `lost`. Those from `lost` on were never
-    /// committed. Earlier ones may have been, so they count as lost to corruption. So do those of an
-    /// early purge, which only `cut_damage` can shorten; a majority has their ids.
+    /// committed. Earlier ones may have been, so they count as lost to corruption. So do those of a
+    /// deferred purge, which only `cut_damage` can shorten; a majority has their ids.
     async fn discard_fork(&self, lost: LogPosition) -> Result<(), HostError> {
         let after = |last: Option<LogPosition>| last.map_or(0, |last| last.index + 1);
         let earlier_term = self.core.group.latest_up_to(LogPosition { index: 0, ..lost });
         let index = after(earlier_term).max(after(self.core.replica.applied()));
         if lost.index >= index && self.core.group.holds(lost) {
-            // Otherwise an early purge could grow before the truncation.
-            self.core.group.forget_committed();
             let purged = self.core.group.deferred_purge().map(|upto| upto.index);
             let kept = lost.index.checked_sub(1).max(purged);
             durable(|done| self.core.group.truncate_after(kept, done)).await?;

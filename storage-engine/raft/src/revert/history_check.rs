@@ -130,7 +130,7 @@ impl RevertGuard {
         Ok(in_thread(move || find_unaccepted_loss(&replica, &theirs)).await)
     }
 
-    /// `None` if this replica has no entries to lose, or if the leader is older than version 0.3.0.
+    /// `None` if this replica has no entries to lose.
     async fn ask_for_history(
         &self,
         leader: DeviceId,
@@ -139,11 +139,8 @@ impl RevertGuard {
         let Some(last) = self.core.log_end().filter(|last| last.index > 0) else { return Ok(None) };
         let request = HistoryRequest { from, last }.encode();
         let reply = self.call_peer(leader, message::HISTORY, request).await.ok_or(NoReply)?;
-        match read_reply(reply.body).map_err(|_| NoReply)? {
-            Ok(reader) => Excerpt::decode(reader).map(Some).map_err(|_| NoReply),
-            Err(Refusal::Malformed) => Ok(None),
-            Err(_) => Err(NoReply),
-        }
+        let Ok(Ok(reader)) = read_reply(reply.body) else { return Err(NoReply) };
+        Excerpt::decode(reader).map(Some).map_err(|_| NoReply)
     }
 
     pub fn on_history(

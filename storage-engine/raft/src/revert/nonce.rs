@@ -37,7 +37,7 @@ impl Nonces {
     /// Must be called for each entry that `device` appends to its log of `group`.
     pub fn assign(&self, entry: &mut Entry, device: DeviceId, group: &Group) {
         let leader = entry.log_id.leader_id;
-        if leader.node_id.0 != device || !self.is_wanted(entry) || !group.records_commits() {
+        if leader.node_id.0 != device || !self.is_wanted(entry) {
             return;
         }
         // A later leader may be returning an entry that this replica once proposed.

@@ -73,8 +73,7 @@ impl Receiver {
     ) {
         let transfer = message::transfer_of(&frame.body);
         let mut current = self.current.lock();
-        let is_resumable = frame.header.kind == message::SNAPSHOT_RESUME;
-        if is_resumable || frame.header.kind == message::SNAPSHOT_BEGIN {
+        if frame.header.kind == message::SNAPSHOT_BEGIN {
             // One more than the sender has in flight, for the finish.
             let (sender, inbox) = mpsc::channel(PARTS_IN_FLIGHT + 1);
             *current = Some((transfer, sender));
@@ -82,7 +81,7 @@ impl Receiver {
             let progress = self.progress.clone();
             let span = tracing::info_span!("receive_snapshot", group = %target.id(), %from);
             let task = async move {
-                let opening = FirstRequest { from, head: frame.body, is_resumable, replier };
+                let opening = FirstRequest { from, head: frame.body, replier };
                 if let Err(error) = receive(&*target, &metrics, &progress, opening, inbox).await {
                     tracing::warn!(error, "failed to receive a snapshot");
                 }
@@ -143,7 +142,6 @@ impl Receiver {
 struct FirstRequest {
     from: DeviceId,
     head: Bytes,
-    is_resumable: bool,
     replier: Replier,
 }
 
@@ -159,7 +157,7 @@ async fn receive<T: Target>(
     target: &T,
     metrics: &Metrics,
     progress: &Progress,
-    FirstRequest { from, head, is_resumable, replier }: FirstRequest,
+    FirstRequest { from, head, replier }: FirstRequest,
     inbox: mpsc::Receiver<Delivery>,
 ) -> Result<(), String> {
     let mut interrupted = progress.interrupted.lock().await;
@@ -167,14 +165,13 @@ async fn receive<T: Target>(
         refuse(replier, Refusal::Stopped);
         return Ok(());
     }
-    interrupted.take_if(|_| !is_resumable);
     let begun = match admit(target, from, head).await {
         Ok((head, vote)) if vote > head.vote => {
             let stale = SnapshotBegun { vote, base: None, progress: Bytes::new() };
             replier.reply(stale.encode(), Bytes::new()).await;
             return Ok(());
         }
-        Ok(admitted) => begin(target, admitted, is_resumable, progress, &mut interrupted).await,
+        Ok(admitted) => begin(target, admitted, progress, &mut interrupted).await,
         Err(error) => Err(error),
     };
     let (incoming, begun) = match begun {
@@ -192,7 +189,7 @@ async fn receive<T: Target>(
             Ok(())
         }
         Err(Ended::Interrupted(incoming, why)) => {
-            *interrupted = is_resumable.then(|| incoming.interrupt());
+            *interrupted = Some(incoming.interrupt());
             Err(why.to_owned())
         }
         Err(Ended::Failed(error)) => {
@@ -273,7 +270,6 @@ async fn admit<T: Target>(
 async fn begin<T: Target>(
     target: &T,
     (head, vote): (SnapshotHead, Vote),
-    is_resumable: bool,
     progress: &Progress,
     interrupted: &mut Option<Interrupted>,
 ) -> Result<(Incoming, SnapshotBegun), String> {
@@ -293,10 +289,7 @@ async fn begin<T: Target>(
             Incoming::new(head, new, is_full)
         }
     };
-    let mut resumed = Ok(Bytes::new());
-    if is_resumable {
-        (resumed, incoming) = in_thread(move || (incoming.resume(), incoming)).await;
-    }
+    let (resumed, incoming) = in_thread(move || (incoming.resume(), incoming)).await;
     let progress = resumed.map_err(|error| curve_wire::with_causes(&error))?;
     let base = incoming.destination.base.filter(|_| !incoming.is_full);
     Ok((incoming, SnapshotBegun { vote, base, progress }))

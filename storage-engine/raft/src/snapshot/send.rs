@@ -3,12 +3,10 @@
 use std::collections::VecDeque;
 use std::io;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
 use curve_types::{CopysetId, DeviceId};
-use curve_wire::feature_level::Feature;
 use curve_wire::frame::Frame;
 use curve_wire::rpc::{Connection, RpcError};
 use thiserror::Error;
@@ -62,20 +60,18 @@ pub(crate) struct Sender {
     peers: Arc<Peers>,
     metrics: Metrics,
     rate_limiters: Arc<RateLimiters>,
-    /// The cluster's feature level, as far as this host knows it.
-    pub feature_level: AtomicU32,
 }
 
 impl Sender {
     pub fn new(peers: Arc<Peers>, metrics: Metrics, rate_limiters: Arc<RateLimiters>) -> Arc<Self> {
-        Arc::new(Self { peers, metrics, rate_limiters, feature_level: AtomicU32::new(0) })
+        Arc::new(Self { peers, metrics, rate_limiters })
     }
 
     /// Returns the receiver's vote: after a complete transfer, or early if it is higher.
     pub async fn send(
         &self,
         (group, target): (CopysetId, DeviceId),
-        (vote, meta, history): (Vote, SnapshotMeta, Option<History>),
+        (vote, meta, history): (Vote, SnapshotMeta, History),
         (state, mut parts): (Bytes, Box<dyn SnapshotSource>),
         catch_ups: &CatchUps,
     ) -> Result<Vote, SendError> {
@@ -84,10 +80,7 @@ impl Sender {
         let last = meta.last_log_id.map(|id| id.index);
         let state_len = state.len() as u64;
         let head = SnapshotHead { transfer: id, vote, meta, state_len, history };
-        let level = self.feature_level.load(Ordering::Relaxed);
-        let is_resumable = Feature::ResumableSnapshots.is_enabled_at(level);
-        let kind = if is_resumable { message::SNAPSHOT_RESUME } else { message::SNAPSHOT_BEGIN };
-        let begun = connection.send(kind, group.0, head.encode(), Bytes::new());
+        let begun = connection.send(message::SNAPSHOT_BEGIN, group.0, head.encode(), Bytes::new());
         let SnapshotBegun { vote: theirs, base, progress } =
             SnapshotBegun::decode(answer(begun.await?, SILENCE_MAX).await?)?;
         if theirs > vote {
@@ -99,12 +92,7 @@ impl Sender {
         let is_resumed = !progress.is_empty();
         tracing::info!(%group, %target, ?base, ?last, is_resumed, "sending a snapshot");
         let transferring = catch_ups.begin_transfer(target, last.unwrap_or(0));
-        if let Some(base) = base {
-            parts.since(base);
-        }
-        if is_resumable {
-            parts.resume(progress).map_err(SendError::Source)?;
-        }
+        parts.begin(base, progress).map_err(SendError::Source)?;
         let transfer = Transfer {
             id,
             group,

@@ -41,8 +41,8 @@ type Snapshot = openraft::type_config::alias::SnapshotOf<Types, SnapshotData>;
 
 /// A snapshot to send, or one that has been received.
 pub(crate) enum SnapshotData {
-    Outgoing { state: Bytes, history: Option<History>, parts: Box<dyn SnapshotSource> },
-    Received { state: Bytes, history: Option<History>, install: Install },
+    Outgoing { state: Bytes, history: History, parts: Box<dyn SnapshotSource> },
+    Received { state: Bytes, history: History, install: Install },
 }
 
 /// Where a received snapshot is written.
@@ -121,7 +121,6 @@ impl Replica {
         let blob = Blob::decode(blob)?;
         let machine = make(&group, blob.as_ref().map(|blob| blob.state.clone()))?;
         let Blob { membership, history, .. } = blob.unwrap_or_default();
-        let history = history.unwrap_or_default();
         let applied = Arc::new(Mutex::new(Applied { machine, last, membership, history }));
         Ok(Self::with_state(group, applied, children))
     }
@@ -155,14 +154,8 @@ impl Replica {
             return Ok((None, Bytes::new()));
         }
         applied.machine.sync()?;
-        let blob = self.encode(&applied.membership, &applied.history, applied.machine.state());
+        let blob = encode(&applied.membership, &applied.history, applied.machine.state());
         Ok((applied.last, blob))
-    }
-
-    /// The history is stored from the same feature level on as commit records.
-    fn encode(&self, membership: &StoredMembership, history: &History, state: Bytes) -> Bytes {
-        let history = self.group.records_commits().then(|| history.clone());
-        Blob { membership: membership.clone(), history, state }.encode()
     }
 
     /// Waits for the entry that is being applied, and refuses all later entries and snapshots.
@@ -293,7 +286,7 @@ impl Replica {
         membership: &StoredMembership,
         Split { id, state, moves }: Split,
     ) {
-        let state = self.encode(membership, &History::default(), state);
+        let state = encode(membership, &History::default(), state);
         let vote = Vote { term: at.term, node: Some(at.node), committed: false };
         let done = self.children.expect(id, at, state.clone());
         apply.split(NewGroup { id, vote, applied: at, state }, moves, done);
@@ -325,6 +318,10 @@ impl Replica {
     }
 }
 
+fn encode(membership: &StoredMembership, history: &History, state: Bytes) -> Bytes {
+    Blob { membership: membership.clone(), history: history.clone(), state }.encode()
+}
+
 fn stopped() -> io::Error {
     io::Error::other("the replica has stopped")
 }
@@ -350,9 +347,10 @@ impl Machine {
     }
 
     /// Copies a snapshot from a replica in the same process, without a network transfer.
-    fn copy_local(&self, mut parts: Box<dyn SnapshotSource>) -> io::Result<Install> {
+    fn copy_local(&self, index: u64, mut parts: Box<dyn SnapshotSource>) -> io::Result<Install> {
         let destination = self.replica.begin_install().map_err(io::Error::other)?;
         let Destination { mut sink, install, .. } = destination;
+        parts.begin(None, sink.resume(&install, index)?)?;
         while let Some(part) = parts.next()? {
             sink.put(&install, part)?;
         }
@@ -410,17 +408,16 @@ impl RaftStateMachine<Types> for Machine {
         meta: &SnapshotMeta,
         data: SnapshotData,
     ) -> io::Result<()> {
-        let (state, history, install) = match data {
-            SnapshotData::Received { state, history, install } => (state, history, install),
-            SnapshotData::Outgoing { state, history, parts } => {
-                (state, history, self.copy_local(parts)?)
-            }
-        };
         let Some(last) = meta.last_log_id.as_ref().map(position) else {
             return Err(io::Error::other("an empty snapshot cannot be installed"));
         };
-        let history = history.unwrap_or_default();
-        let blob = self.replica.encode(&meta.last_membership, &history, state.clone());
+        let (state, history, install) = match data {
+            SnapshotData::Received { state, history, install } => (state, history, install),
+            SnapshotData::Outgoing { state, history, parts } => {
+                (state, history, self.copy_local(last.index, parts)?)
+            }
+        };
+        let blob = encode(&meta.last_membership, &history, state.clone());
         let (replica, meta) = (self.replica.clone(), meta.clone());
         let (done, switched) = oneshot::channel();
         let on_switch = move |result: Result<(), StoreError>| {
@@ -455,8 +452,11 @@ impl RaftSnapshotBuilder<Types> for Builder {
         let (applied, blob) = self.0.group.applied_state().map_err(io::Error::other)?;
         let last_membership = Blob::decode(blob)?.unwrap_or_default().membership;
         let meta = SnapshotMeta { last_log_id: applied.map(log_id), last_membership };
-        let snapshot =
-            SnapshotData::Outgoing { state: Bytes::new(), history: None, parts: Box::new(NoParts) };
+        let snapshot = SnapshotData::Outgoing {
+            state: Bytes::new(),
+            history: History::default(),
+            parts: Box::new(NoParts),
+        };
         Ok(Snapshot { meta, snapshot })
     }
 }

@@ -16,6 +16,7 @@ use crate::state_machine::children::Children;
 use crate::state_machine::install_gate::InstallGate;
 use crate::state_machine::replica::{Machine, Replica, SnapshotData};
 use crate::telemetry::metrics::Metrics;
+use crate::types::history::History;
 use crate::types::{SnapshotMeta, Types, log_id};
 
 fn open() -> (Store, LogStore, Machine, Arc<Replica>) {
@@ -62,7 +63,8 @@ async fn a_stopped_replica_refuses_a_queued_snapshot() {
     let meta = SnapshotMeta { last_log_id: Some(log_id(last)), ..SnapshotMeta::default() };
     let install = replica.begin_install().expect("install").install;
     replica.stop();
-    let snapshot = SnapshotData::Received { state: Bytes::new(), history: None, install };
+    let snapshot =
+        SnapshotData::Received { state: Bytes::new(), history: History::default(), install };
     let error = machine.install_snapshot(&meta, snapshot).await.expect_err("refused");
     assert_eq!(error.to_string(), "the replica has stopped");
     assert_eq!(replica.applied(), None);

@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use curve_store::{Group, Store, StoreOptions};
 use curve_types::DeviceId;
-use curve_wire::feature_level::SUPPORTED;
 use futures::FutureExt;
 use futures::future::try_join_all;
 use tokio::time::{Instant, sleep, timeout};
@@ -40,9 +39,8 @@ async fn write_checkpoint(cluster: &Cluster, number: usize) {
 }
 
 /// Starts three replicas that have five pairs, and hold no election by themselves.
-async fn start_with_writes(level: u32) -> Cluster {
+async fn start_with_writes() -> Cluster {
     let cluster = Cluster::with(3, SLOW_ELECTIONS, 8 << 20).await;
-    (0..3).for_each(|number| cluster.host(number).set_feature_level(level));
     cluster.form(3).await;
     cluster.elect_first_leader().await;
     cluster.put_pairs(0..5).await;
@@ -53,10 +51,8 @@ async fn start_with_writes(level: u32) -> Cluster {
 /// Returns a cluster whose two running replicas have gone on without the writes of the third, which
 /// is down and comes first.
 async fn lose_writes(evidence: Evidence) -> (Cluster, [usize; 3]) {
-    // No host is told the level again after its restart.
-    let level = if evidence == Evidence::Checkpoint { 0 } else { SUPPORTED };
     // No election may follow the copies, or the returning replica could have the later term.
-    let mut cluster = start_with_writes(level).await;
+    let mut cluster = start_with_writes().await;
     // The leader's first probe of the returning replica then ends before the lost writes.
     let group = cluster.group(cluster.leader().await);
     let fillers = (0..FILLERS).map(|_| group.propose("key 0".into(), "value 0".into()));
@@ -190,9 +186,9 @@ async fn a_replica_refuses_a_snapshot_that_lacks_its_committed_entries() {
 
 /// Like `lose_writes`, but the reverted leader wins the term of the lost writes for a second time.
 /// Its log then has all the entry ids of the returning replica.
-async fn reuse_a_term(level: u32) -> (Cluster, [usize; 3]) {
+async fn reuse_a_term() -> (Cluster, [usize; 3]) {
     for _ in 0..5 {
-        if let Some(reused) = try_to_reuse_a_term(level).await {
+        if let Some(reused) = try_to_reuse_a_term().await {
             return reused;
         }
     }
@@ -200,8 +196,8 @@ async fn reuse_a_term(level: u32) -> (Cluster, [usize; 3]) {
 }
 
 /// `None` if an election has failed, as it may on a busy machine.
-async fn try_to_reuse_a_term(level: u32) -> Option<(Cluster, [usize; 3])> {
-    let mut cluster = start_with_writes(level).await;
+async fn try_to_reuse_a_term() -> Option<(Cluster, [usize; 3])> {
+    let mut cluster = start_with_writes().await;
     let first = cluster.leader().await;
     let [leader, current] = [1, 2].map(|offset| (first + offset) % 3);
     write_checkpoint(&cluster, first).await;
@@ -228,7 +224,7 @@ async fn try_to_reuse_a_term(level: u32) -> Option<(Cluster, [usize; 3])> {
     cluster.put("key 5", "another value").await;
     cluster.put("key 6", "another value").await;
     // With a nonce, even logs that end with the same write differ.
-    cluster.put("key 7", if level == 0 { "another value" } else { "value 7" }).await;
+    cluster.put("key 7", "value 7").await;
     let is_reused = core.log_end() == Some(lost);
     cluster.put_pairs(8..10).await;
     is_reused.then_some((cluster, [current, leader, first]))
@@ -236,20 +232,20 @@ async fn try_to_reuse_a_term(level: u32) -> Option<(Cluster, [usize; 3])> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_replica_fails_if_its_leader_has_won_a_term_twice() {
-    let run = async |level, is_purged| {
-        let (mut cluster, [current, one, other]) = reuse_a_term(level).await;
+    let run = async |is_purged| {
+        let (mut cluster, [current, one, other]) = reuse_a_term().await;
         if is_purged {
             purge_logs(&cluster, &[one, other]).await;
         }
         expect_failure(&mut cluster, current).await;
     };
-    tokio::join!(run(0, false), run(SUPPORTED, false), run(SUPPORTED, true));
+    tokio::join!(run(false), run(true));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_replica_that_could_not_dial_its_leader_compares_the_histories_later() {
     let run = async |is_purged| {
-        let (mut cluster, [current, one, other]) = reuse_a_term(SUPPORTED).await;
+        let (mut cluster, [current, one, other]) = reuse_a_term().await;
         // The latest era and the last entry are the same on all replicas once it has caught up.
         hold_elections(&cluster, [one, other], 2).await;
         cluster.put_pairs(10..11).await;
@@ -272,7 +268,7 @@ async fn a_replica_that_could_not_dial_its_leader_compares_the_histories_later()
 /// The returning replica can be elected before any leader has sent it an append.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_follower_checks_a_leader_that_has_returned() {
-    let (mut cluster, [current, _, follower]) = reuse_a_term(0).await;
+    let (mut cluster, [current, _, follower]) = reuse_a_term().await;
     let (core, device) = (cluster.group(follower).core, cluster.nodes[current].device);
     let guard = cluster.host(follower).revert_guard(GROUP).expect("group");
     let (mut check, mut wait) = (HistoryCheck::default(), ReplyWait::default());
@@ -321,7 +317,7 @@ async fn each_wait_for_a_leaders_reply_has_its_full_length() {
 /// The replica has purged the first entry of that term, so only its history has the nonce.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_nonce_outlasts_its_entry() {
-    let (cluster, [_, leader, _]) = reuse_a_term(SUPPORTED).await;
+    let (cluster, [_, leader, _]) = reuse_a_term().await;
     purge_logs(&cluster, &[leader]).await;
     let core = cluster.group(leader).core;
     let guard = cluster.host(leader).revert_guard(GROUP).expect("group");
@@ -334,6 +330,18 @@ async fn a_nonce_outlasts_its_entry() {
     assert!(guard.compare_excerpt(Excerpt { history, end, checksum: None }).await.is_some());
 }
 
+/// The entries of older versions have no nonces.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn other_content_under_the_same_entry_id_is_another_history() {
+    let cluster = Cluster::start(1).await;
+    cluster.form(1).await;
+    cluster.put_pairs(0..1).await;
+    let guard = cluster.host(0).revert_guard(GROUP).expect("group");
+    let (end, history) = cluster.group(0).core.replica.history();
+    let checksum = end.map(|end| (end, 0));
+    assert!(guard.compare_excerpt(Excerpt { history, end, checksum }).await.is_some());
+}
+
 /// A leader that is reverted with its memory continues its term, once it has reconnected to the
 /// lagging replica.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -344,7 +352,6 @@ async fn a_replica_fails_if_its_leader_has_reused_entry_ids_within_a_term() {
     cluster.timing = SLOW_ELECTIONS;
     cluster.add().await;
     cluster.add().await;
-    (0..3).for_each(|number| cluster.host(number).set_feature_level(SUPPORTED));
     cluster.form(3).await;
     transfer(&cluster, leader).await;
     cluster.put_pairs(0..5).await;
@@ -402,7 +409,7 @@ async fn a_replaced_replica_is_not_expendable_if_it_has_the_lost_writes() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_uncommitted_entry_that_was_replaced_is_not_another_history() {
-    let mut cluster = start_with_writes(SUPPORTED).await;
+    let mut cluster = start_with_writes().await;
     let leader = cluster.leader().await;
     let [returning, other] = [1, 2].map(|offset| (leader + offset) % 3);
     let vote = cluster.group(leader).core.vote();

@@ -6,7 +6,6 @@ use std::time::{Duration, Instant};
 
 use curve_store::{LogEntry, SimDisk, Store, StoreError, StoreOptions};
 use curve_types::CopysetId;
-use curve_wire::feature_level::SUPPORTED;
 use futures::future::join_all;
 
 use super::cluster::{Cluster, GROUP, Map, TIMEOUT, UnreadPayloads, pairs, wait_for};
@@ -18,9 +17,13 @@ const OTHER: CopysetId = CopysetId(8);
 /// A payload that is not whole blocks is stored in the WAL.
 const FILLER_LEN: usize = 64_001;
 
-/// Saves the group's vote again and again until the WAL refuses it.
+/// Saves the group's vote again and again until the WAL refuses it. Nothing is relocated.
 fn fill_with_votes(disk: &Arc<SimDisk>) {
-    let options = StoreOptions { wal_full_wait: Duration::ZERO, ..StoreOptions::default() };
+    let options = StoreOptions {
+        wal_full_wait: Duration::ZERO,
+        log_relocate_from: 16,
+        ..StoreOptions::default()
+    };
     let (_store, found) = Store::open(disk.clone(), options).expect("open");
     let vote = found[0].vote.expect("a vote");
     let save = |_| {
@@ -32,7 +35,7 @@ fn fill_with_votes(disk: &Arc<SimDisk>) {
     assert!(matches!(error, Some(StoreError::WalFull { .. })), "{error:?}");
 }
 
-/// Writes more than the store relocates below feature level 2, and less than starts a checkpoint.
+/// Writes a long backlog, but less than starts a checkpoint.
 async fn write_long_log(cluster: &Cluster, running: &[usize]) -> Map {
     let value = "v".repeat(3_000);
     for _ in 0..10 {
@@ -84,9 +87,9 @@ async fn replicas_whose_wal_has_no_room_for_a_vote_start_and_elect_a_leader() {
     cluster.check_chunks(0, &expected);
 }
 
-async fn restart_with_a_long_log_and_no_quorum(feature_level: u32) {
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_long_log_without_a_quorum_leaves_the_wal_to_other_groups_after_a_restart() {
     let mut cluster = Cluster::start(3).await;
-    (0..3).for_each(|number| cluster.host(number).set_feature_level(feature_level));
     cluster.form(3).await;
     let mut expected = write_long_log(&cluster, &[0, 1, 2]).await;
     let group = cluster.group(0).core.group.clone();
@@ -108,50 +111,39 @@ async fn restart_with_a_long_log_and_no_quorum(feature_level: u32) {
     cluster.agree(&[0, 1], &expected).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_long_log_without_a_quorum_leaves_the_wal_to_other_groups_after_a_restart() {
-    restart_with_a_long_log_and_no_quorum(SUPPORTED).await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_long_log_without_a_quorum_leaves_the_wal_to_other_groups_without_commit_records() {
-    restart_with_a_long_log_and_no_quorum(1).await;
-}
-
 /// Returns a cluster in which only node 0 runs. It has a short log of `GROUP` that it does not know
 /// to be committed, and is the only member of `OTHER`.
-async fn short_log_without_a_quorum(feature_level: u32) -> Cluster {
+async fn short_log_without_a_quorum() -> Cluster {
     let mut cluster = Cluster::start(3).await;
     cluster.form(3).await;
-    cluster.put("key", "value").await;
-    cluster.agree(&[0, 1, 2], &Map::from([("key".into(), "value".into())])).await;
+    cluster.put("key", "first").await;
+    cluster.agree(&[0], &Map::from([("key".into(), "first".into())])).await;
     cluster.form_group(OTHER, 1).await;
     cluster.put_to(OTHER, "filler", "value").await;
-    for number in 0..3 {
-        cluster.kill(number).await;
-    }
+    cluster.kill(0).await;
+    cluster.put("key", "value").await;
+    copy_log(&cluster, cluster.leader().await, 0).await;
+    cluster.kill(1).await;
+    cluster.kill(2).await;
 
     cluster.restart(0).await;
-    cluster.host(0).set_feature_level(feature_level);
     cluster
 }
 
 /// The write does not fit long before the usage at which old entries are relocated.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_group_without_a_quorum_leaves_the_smallest_wal_to_the_largest_writes() {
-    for feature_level in [1, SUPPORTED] {
-        let cluster = short_log_without_a_quorum(feature_level).await;
-        // Each length stops the WAL at a different usage.
-        for len in [(1 << 20) - 1, 1_500_001, 1_800_001, LogEntry::BYTES_MAX - 99] {
-            fill_two_laps(&cluster, len).await;
-        }
+    let cluster = short_log_without_a_quorum().await;
+    // Each length stops the WAL at a different usage.
+    for len in [(1 << 20) - 1, 1_500_001, 1_800_001, LogEntry::BYTES_MAX - 99] {
+        fill_two_laps(&cluster, len).await;
     }
 }
 
 /// The log of a third group could otherwise be relocated only with free data blocks.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_new_leader_takes_no_room_from_relocations_while_they_can_free_space() {
-    let cluster = short_log_without_a_quorum(SUPPORTED).await;
+    let cluster = short_log_without_a_quorum().await;
     let core = cluster.group(0).core;
     let store = &core.shared.store;
     let has_room = || store.usage().wal_bytes_used + (1 << 20) <= store.wal_bytes_admissible();
@@ -165,39 +157,37 @@ async fn a_new_leader_takes_no_room_from_relocations_while_they_can_free_space()
 }
 
 /// As `short_log_without_a_quorum`, but the WAL record of "key" is corrupt.
-async fn corrupt_record_without_a_quorum(feature_level: u32) -> Cluster {
-    let cluster = short_log_without_a_quorum(feature_level).await;
+async fn corrupt_record_without_a_quorum() -> Cluster {
+    let cluster = short_log_without_a_quorum().await;
     cluster.nodes[0].disk.corrupt_text(b"keyvalue");
     cluster
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_corrupt_record_without_a_quorum_leaves_the_wal_to_others_and_is_replicated_again() {
-    for feature_level in [1, SUPPORTED] {
-        let mut cluster = corrupt_record_without_a_quorum(feature_level).await;
-        let (full, _) = log_end(&cluster, 0);
-        fill_two_laps(&cluster, FILLER_LEN).await;
-        assert_eq!(log_end(&cluster, 0).1, full);
-        let crashed = Arc::new(cluster.nodes[0].disk.after_crash(|| false));
-        let (_store, found) = Store::open(crashed, StoreOptions::default()).expect("open");
-        assert_eq!(found[0].group.lost_tail(), full);
+    let mut cluster = corrupt_record_without_a_quorum().await;
+    let (full, _) = log_end(&cluster, 0);
+    fill_two_laps(&cluster, FILLER_LEN).await;
+    assert_eq!(log_end(&cluster, 0).1, full);
+    let crashed = Arc::new(cluster.nodes[0].disk.after_crash(|| false));
+    let (_store, found) = Store::open(crashed, StoreOptions::default()).expect("open");
+    assert_eq!(found[0].group.lost_tail(), full);
 
-        cluster.restart(1).await;
-        cluster.put("after", "value").await;
-        let expected = [("key".into(), "value".into()), ("after".into(), "value".into())];
-        cluster.agree(&[0, 1], &Map::from(expected)).await;
-        assert_eq!(log_end(&cluster, 0).1, None);
-    }
+    cluster.restart(1).await;
+    cluster.put("after", "value").await;
+    let expected = [("key".into(), "value".into()), ("after".into(), "value".into())];
+    cluster.agree(&[0, 1], &Map::from(expected)).await;
+    assert_eq!(log_end(&cluster, 0).1, None);
 }
 
 /// A truncation after the recovery would drop the new configuration too.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_forced_recovery_first_truncates_the_log_at_a_corrupt_entry() {
-    let cluster = corrupt_record_without_a_quorum(SUPPORTED).await;
+    let cluster = corrupt_record_without_a_quorum().await;
     let config = cluster.group(0).core.report().newest_config.expect("a configuration");
     cluster.host(0).force_recover(GROUP, config).await.expect("recovered");
     cluster.put("after", "value").await;
-    assert!(!cluster.map(0).contains_key("key".as_bytes()));
+    assert_eq!(cluster.map(0)["key".as_bytes()], "first");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -253,7 +243,6 @@ async fn spilled_entry_without_a_quorum() -> (Cluster, String) {
     drop((found, store));
 
     cluster.restart(0).await;
-    cluster.host(0).set_feature_level(SUPPORTED);
     cluster.form_group(OTHER, 1).await;
     fill_two_laps(&cluster, FILLER_LEN).await;
     (cluster, large)
@@ -299,24 +288,39 @@ async fn copy_log(cluster: &Cluster, from: usize, to: usize) {
     durable(|done| found[0].group.append(entries, done)).await.expect("append");
 }
 
-/// Returns a cluster whose nodes 1 and 2 are down, and the contents of `GROUP`. Node 0 has a long
-/// log of `GROUP` that lacks the last entry, and that it does not know to be committed. Node 3 has
-/// then filled the WAL of node 0 as the leader of `OTHER`, below feature level 2.
-async fn stalled_follower() -> (Cluster, Map) {
-    /// The WAL keeps up to this much room, so that no filler is refused.
-    const SLACK: usize = 32 << 10;
-    let mut cluster = Cluster::start(3).await;
+/// The WAL of `stalled_follower` keeps up to this much room, so that no filler is refused.
+const SLACK: usize = 32 << 10;
+
+/// Returns a cluster whose nodes are down, and the contents of `GROUP`. Node 0 has a log of that many
+/// fillers that lacks the last entry, and that it does not know to be committed.
+async fn uncommitted_log(fillers: usize) -> (Cluster, Map) {
+    let mut cluster = Cluster::start(1).await;
+    // The others must not purge the entries before they are copied.
+    cluster.wal_len *= 4;
+    cluster.add().await;
+    cluster.add().await;
+    cluster.wal_len /= 4;
     cluster.form(3).await;
-    cluster.put("last", "first value").await;
-    cluster.agree(&[0], &Map::from([("last".into(), "first value".into())])).await;
+    cluster.put("key", "first value").await;
+    cluster.agree(&[0], &Map::from([("key".into(), "first value".into())])).await;
     cluster.kill(0).await;
-    let mut expected = write_long_log(&cluster, &[1, 2]).await;
-    copy_log(&cluster, 1, 0).await;
-    let missed = "m".repeat(2 * SLACK + 1);
+    let (filler, missed) = ("v".repeat(FILLER_LEN), "m".repeat(2 * SLACK + 1));
+    for _ in 0..fillers {
+        cluster.put("key", &filler).await;
+    }
+    copy_log(&cluster, cluster.leader().await, 0).await;
     cluster.put("missed", &missed).await;
-    expected.insert("missed".into(), missed.into());
+    let expected = Map::from([("key".into(), filler.into()), ("missed".into(), missed.into())]);
+    cluster.agree(&[1, 2], &expected).await;
     cluster.kill(1).await;
     cluster.kill(2).await;
+    (cluster, expected)
+}
+
+/// As `uncommitted_log`, with a log so long that a relocation would free too little. Node 0 runs, and
+/// node 3 has filled the rest of its WAL as the leader of `OTHER`.
+async fn stalled_follower() -> (Cluster, Map) {
+    let (mut cluster, expected) = uncommitted_log(85).await;
     cluster.restart(0).await;
 
     let writer = cluster.add().await;
@@ -346,10 +350,13 @@ async fn stalled_follower() -> (Cluster, Map) {
     (cluster, expected)
 }
 
+/// Versions up to 0.3.0 can leave such a WAL, because they may relocate only short logs.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_long_uncommitted_log_leaves_the_wal_to_other_groups_from_feature_level_2_on() {
-    let (mut cluster, mut expected) = stalled_follower().await;
-    cluster.host(0).set_feature_level(SUPPORTED);
+async fn a_long_uncommitted_log_in_a_full_wal_leaves_it_to_other_groups() {
+    let (mut cluster, mut expected) = uncommitted_log(20).await;
+    fill_with_votes(&cluster.nodes[0].disk);
+    cluster.restart(0).await;
+    cluster.form_group(OTHER, 1).await;
     fill_two_laps(&cluster, FILLER_LEN).await;
     wait_for("WAL space", || (!cluster.host(0).is_wal_full()).then_some(())).await;
     let log = |cluster: &Cluster| cluster.group(0).core.group.entries(0..u64::MAX, usize::MAX);

@@ -228,7 +228,7 @@ async fn a_leader_that_forgot_its_own_entry_stops_and_gets_it_back() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_fork_is_discarded_although_an_early_purge_covers_it() {
+async fn a_fork_is_discarded_although_a_commit_record_covers_it() {
     let (mut cluster, [leader, current, lagging]) = start(SLOW_ELECTIONS).await;
     cluster.kill(lagging).await;
     send_forgotten_entry(&cluster, cluster.group(leader).core.vote(), current).await;
@@ -242,8 +242,7 @@ async fn a_fork_is_discarded_although_an_early_purge_covers_it() {
     // Followers acknowledge an entry if they have its id.
     let fork = core.group.log_state().last.expect("an entry");
     core.group.set_committed(fork);
-    core.shared.store.cover_backlog();
-    assert_eq!(core.group.deferred_purge(), Some(fork));
+    core.group.flush_committed();
     drop(core);
     // No peer has the id of this entry, so a later vote must not wait for it.
     begin_write(&cluster, leader).await.abort();

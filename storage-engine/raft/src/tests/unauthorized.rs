@@ -7,10 +7,11 @@ use curve_wire::rpc::Connection;
 use futures::FutureExt;
 
 use super::cluster::{Cluster, GROUP, pairs};
-use crate::codec::message::{self, Refusal, encode_append, encode_vote, read_reply};
-use crate::types::{AppendRequest, LogId, NodeId, Vote, VoteRequest};
+use crate::codec::message::{self, Refusal, SnapshotHead, encode_append, encode_vote, read_reply};
+use crate::types::history::History;
+use crate::types::{AppendRequest, LogId, NodeId, SnapshotMeta, Vote, VoteRequest};
 
-const KINDS: [u16; 12] = [
+const KINDS: [u16; 13] = [
     message::APPEND,
     message::VOTE,
     message::PRE_VOTE,
@@ -21,6 +22,7 @@ const KINDS: [u16; 12] = [
     message::SNAPSHOT_BEGIN,
     message::SNAPSHOT_PART,
     message::SNAPSHOT_FINISH,
+    0x0110,
     0x0113,
     0x01ff,
 ];
@@ -92,6 +94,25 @@ async fn a_peer_cannot_impersonate_another() {
         leader_commit: None,
     });
     assert_eq!(refusal(&connection, message::APPEND, GROUP, append).await, Refusal::Unauthorized);
+}
+
+/// A leader of 0.3.0 retries after any refusal, with the present kind once it knows the level.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_snapshot_that_cannot_resume_is_refused_and_its_retry_is_accepted() {
+    let cluster = Cluster::start(1).await;
+    cluster.host(0).create_group(GROUP).await.expect("create");
+    let leader = DeviceId::random();
+    let connection = cluster.connect_as(leader, 0).await;
+    let vote = Vote::new_committed(1, NodeId(leader));
+    let last_log_id = Some(LogId { leader_id: vote.leader_id, index: 9 });
+    let meta = SnapshotMeta { last_log_id, ..SnapshotMeta::default() };
+    let head = SnapshotHead { transfer: 1, vote, meta, state_len: 0, history: History::default() };
+    assert_eq!(refusal(&connection, 0x0110, GROUP, head.encode()).await, Refusal::Malformed);
+
+    let reply =
+        connection.call(0x0114, GROUP.0, head.encode(), Bytes::new()).await.expect("answer");
+    assert!(read_reply(reply.body).expect("reply").is_ok());
+    assert_eq!(cluster.host(0).failure().now_or_never(), None);
 }
 
 /// As after a forced recovery, when the former leader has had more elections than the survivor.

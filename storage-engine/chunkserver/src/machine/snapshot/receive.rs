@@ -17,8 +17,8 @@ use super::records::{Record, decode, invalid, put_reference};
 pub(crate) struct Receiver {
     /// Of the transfers before the current one.
     progress: Progress,
-    /// The current snapshot's log index, if its transfer is resumable.
-    log_index: Option<u64>,
+    /// The current snapshot's log index.
+    log_index: u64,
     /// For each volume, the chunk index after that of its latest header.
     reached: BTreeMap<VolumeId, ChunkIndex>,
     /// The chunk of the latest header, which may be incomplete.
@@ -39,11 +39,10 @@ impl SnapshotSink for Receiver {
         for ChunkKey { volume, index } in missing.chain(unshared).chain(self.open.take()) {
             reached.entry(volume).and_modify(|end| *end = index.min(*end));
         }
-        if let Some(log_index) = self.log_index.replace(index) {
-            for (volume, index) in reached {
-                self.progress.advance(ChunkKey { volume, index }, log_index);
-            }
+        for (volume, index) in reached {
+            self.progress.advance(ChunkKey { volume, index }, self.log_index);
         }
+        self.log_index = index;
         // A transfer that has made progress has found space since.
         let progress = self.progress.encode();
         self.is_surveying = progress.is_empty() && self.needs_survey.load(Ordering::Relaxed);
@@ -123,7 +122,7 @@ impl Receiver {
             Record::Chunk { key, .. } => {
                 let after = ChunkIndex(key.index.0.saturating_add(1));
                 let before = self.reached.insert(key.volume, after);
-                if self.log_index.is_some() && before.is_some_and(|before| key.index < before) {
+                if before.is_some_and(|before| key.index < before) {
                     return Err(invalid(format!("snapshot chunk {key} is out of order")));
                 }
                 self.open = Some(*key);

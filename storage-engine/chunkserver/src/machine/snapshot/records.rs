@@ -10,15 +10,15 @@
 //! * 4: a block that the sender has lost. Block number (4), `Written` stamp (4).
 //! * 5: references to blocks, in the manifests of versions up to 0.3.0. The receiver returns them,
 //!   and the sender then sends the blocks. First block (4), count (4), a CRC32C per block (4).
-//! * 6: unchanged chunks of a volume, from the record's chunk on; only in resumable transfers.
+//! * 6: unchanged chunks of a volume, from the record's chunk on.
 //!   Checksum (8), with flag 128 base and log index as above, number of further chunks (4), and for
 //!   each of those the distance to its predecessor (varint).
 //! * 7: the end of a survey, with 8 bytes of zeroes; its chunk is ignored. A receiver that is short
 //!   of space asks for a survey: all records of kinds 0 to 2 and 6 once in advance, without bitmaps
 //!   of shared blocks. It then frees the blocks that it does not keep.
 //!
-//! Holes are omitted. A chunk that no record mentions no longer exists. In a resumable transfer the
-//! headers of one volume are in the order of their chunk indexes.
+//! Holes are omitted. A chunk that no record mentions no longer exists. The headers of one volume are
+//! in the order of their chunk indexes.
 
 use std::io;
 use std::ops::Range;

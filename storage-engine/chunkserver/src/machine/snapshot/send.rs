@@ -26,8 +26,8 @@ pub(crate) struct Sender {
     view: ChunkView,
     /// The receiver's applied index, for an incremental snapshot.
     since: Option<u64>,
-    /// What the receiver has from interrupted transfers. `None` unless the transfer is resumable.
-    progress: Option<Progress>,
+    /// What the receiver has from interrupted transfers.
+    progress: Progress,
     /// The first pass over the pages sends no blocks.
     is_surveying: bool,
     /// The pages that remain, once the first part is made.
@@ -48,7 +48,7 @@ impl Sender {
         Self {
             view,
             since: None,
-            progress: None,
+            progress: Progress::default(),
             is_surveying: false,
             pages: None,
             chunks: VecDeque::new(),
@@ -61,11 +61,11 @@ impl Sender {
 
     /// The log index as of which the receiver has the chunk, if it has it.
     fn since_of(&self, key: ChunkKey) -> Option<u64> {
-        self.progress.as_ref().and_then(|progress| progress.log_index_of(key)).or(self.since)
+        self.progress.log_index_of(key).or(self.since)
     }
 
     /// Lists the next page's unchanged chunks and queues the others. Returns false if there is no
-    /// page. Before `Feature::ResumableSnapshots`, unchanged chunks need a header too.
+    /// page.
     fn begin_page(&mut self) -> Result<bool, StoreError> {
         let pages = self.pages.get_or_insert_with(|| self.view.pages().into());
         let Some(page) = pages.pop_front() else {
@@ -76,8 +76,7 @@ impl Sender {
             }
             return Ok(has_surveyed);
         };
-        let since = |key| self.progress.as_ref().and_then(|_| self.since_of(key));
-        let (unchanged, changed) = self.view.plan_transfer(page, since)?;
+        let (unchanged, changed) = self.view.plan_transfer(page, |key| self.since_of(key))?;
         unchanged.iter().for_each(|run| put_unchanged(&mut self.part, run));
         self.chunks = changed.into();
         Ok(true)
@@ -143,16 +142,13 @@ impl Sender {
 }
 
 impl SnapshotSource for Sender {
-    fn since(&mut self, index: u64) {
-        self.since = Some(index);
-    }
-
-    fn resume(&mut self, progress: Bytes) -> io::Result<()> {
+    fn begin(&mut self, since: Option<u64>, progress: Bytes) -> io::Result<()> {
+        self.since = since;
         let applied = self.view.applied().map_or(0, |applied| applied.index);
         // After a full snapshot's survey, the receiver would drop blocks that nothing has replaced.
         self.is_surveying = progress == NEEDS_SURVEY && self.since.is_some();
         let progress = if progress == NEEDS_SURVEY { Bytes::new() } else { progress };
-        self.progress = Some(Progress::decode(progress, applied)?);
+        self.progress = Progress::decode(progress, applied)?;
         Ok(())
     }
 

@@ -26,8 +26,7 @@ impl Transfer {
     /// second part is a manifest of version 0.3.0 whose blocks are never sent.
     fn run(&mut self, from: &Rig, parts_max: usize, drops_blocks: bool) -> io::Result<bool> {
         let mut source = from.machine.snapshot(from.view());
-        self.since.into_iter().for_each(|since| source.since(since));
-        source.resume(self.sink.resume(&self.install, from.index)?)?;
+        source.begin(self.since, self.sink.resume(&self.install, from.index)?)?;
         for nth in 0..parts_max {
             let Some(part) = source.next()? else { return Ok(true) };
             if drops_blocks && nth == 1 {

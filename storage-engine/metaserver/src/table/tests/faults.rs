@@ -35,13 +35,14 @@ fn workload(dir: &Path, synced: &mut u64) -> io::Result<()> {
         }
         table.records.reclaim()?;
     }
-    let tables = open()?;
+    let tables = Arc::new(open()?);
     for index in LAST - 1..=LAST {
-        let (table, copy) = (tables.open_table(COPYSET)?, tables.begin_table(COPYSET)?);
+        let table = tables.open_table(COPYSET)?;
         apply(&table, index)?;
-        let mut parts = table.parts();
-        while let Some(part) = parts.next_part()? {
-            copy.put_part(&part)?;
+        let (mut parts, mut copy) =
+            (parts_of(&table)?, IncomingTable::new(tables.clone(), COPYSET));
+        while let Some(part) = parts.next()? {
+            copy.put(&table, part)?;
         }
         *synced = index;
         tables.delete(table)?;

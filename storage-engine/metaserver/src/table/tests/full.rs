@@ -138,7 +138,7 @@ fn a_table_that_cannot_be_compacted_for_long_opens_again() -> io::Result<()> {
 #[test]
 fn a_disk_without_a_free_byte_delays_syncs_and_opens_again() -> io::Result<()> {
     let disk = SmallDisk::new()?;
-    let tables = disk.open()?;
+    let tables = Arc::new(disk.open()?);
     let table = tables.open_table(COPYSET)?;
     set(&table, 1, true)?;
     table.sync()?;
@@ -146,7 +146,8 @@ fn a_disk_without_a_free_byte_delays_syncs_and_opens_again() -> io::Result<()> {
     set(&table, 2, true)?;
     assert_eq!(maintain(&tables)?, RecordsFill::Exhausted);
     assert_eq!(table.sync().map_err(|error| error.kind()), Err(io::ErrorKind::StorageFull));
-    assert!(table.put_part(&table.parts().next_part()?.expect("a part")).is_err());
+    let part = parts_of(&table)?.next()?.expect("a part");
+    assert!(IncomingTable::new(tables.clone(), COPYSET).put(&table, part).is_err());
     drop((table, tables));
 
     let tables = disk.open()?;

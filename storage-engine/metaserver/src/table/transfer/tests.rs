@@ -57,9 +57,10 @@ impl Replica {
         incoming: &mut IncomingTable,
         parts_max: usize,
     ) -> io::Result<usize> {
-        let mut parts = from.table.parts().incremental(since, incoming.progress()?)?;
+        let mut parts = from.table.parts();
+        parts.begin(since, incoming.progress()?)?;
         let mut bytes = 0;
-        for part in std::iter::from_fn(|| parts.next_part().transpose()).take(parts_max) {
+        for part in std::iter::from_fn(|| parts.next().transpose()).take(parts_max) {
             let part = part?;
             assert!(part.len() <= PART_LEN_MAX);
             bytes += part.len();
@@ -183,7 +184,7 @@ fn an_interrupted_copy_continues_with_the_changes_since() -> io::Result<()> {
         leader.set(42 + 2 * round, 5000..5020, Some(round as u8 + 1))?;
     }
     let older = Replica::filled()?;
-    assert!(older.table.parts().incremental(None, incoming.progress()?).is_err());
+    assert!(older.table.parts().begin(None, incoming.progress()?).is_err());
     bytes += new.receive((&leader, None), &mut incoming, usize::MAX)?;
     assert!(bytes < 11_000_000, "{bytes} bytes");
     new.install(incoming)?;

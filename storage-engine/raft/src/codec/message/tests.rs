@@ -158,14 +158,17 @@ fn votes_and_snapshot_heads_round_trip() {
             last_membership: StoredMembership::default(),
         },
         state_len: 12,
-        history: None,
+        history: History::default(),
     };
     let with = |starts: Vec<LogId>| {
         let eras = starts.into_iter().map(|first| Era { first, nonce: None });
-        SnapshotHead { history: History::new(eras.collect()), ..head.clone() }
+        SnapshotHead { history: History::new(eras.collect()).expect("ordered"), ..head.clone() }
     };
     assert!(SnapshotHead::decode(with(vec![id(4, 10)]).encode()).is_err());
-    for head in [with(vec![id(2, 1), id(4, 7)]), with(Vec::new()), head] {
+    let encoded = head.encode();
+    let without_history = encoded.slice(..encoded.len() - 1);
+    assert_eq!(SnapshotHead::decode(without_history).as_ref(), Ok(&head), "as 0.3.0 can send it");
+    for head in [with(vec![id(2, 1), id(4, 7)]), head] {
         assert_eq!(SnapshotHead::decode(head.encode()), Ok(head));
     }
     let rest = Bytes::from_static(b"rest");
