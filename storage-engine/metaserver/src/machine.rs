@@ -20,7 +20,7 @@ use parking_lot::Mutex;
 
 use crate::leader::leases::{Footprint, Item, ReadTracker};
 use crate::replica::Replica;
-use crate::table::{Effect, IncomingTable, SnapshotParts, Table, Tables};
+use crate::table::{Effect, IncomingTable, Table, Tables};
 use crate::{Outcome, execute_command};
 
 /// One copyset's replica.

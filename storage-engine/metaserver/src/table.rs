@@ -41,7 +41,7 @@ use fjall::{Readable, Snapshot};
 
 pub use self::digest::DigestScan;
 pub use self::tables::Tables;
-pub use self::transfer::{IncomingTable, SnapshotParts};
+pub use self::transfer::IncomingTable;
 use self::tree::{Batch, Tree};
 use crate::ops::data::blocks;
 use crate::record::access::{Abort, Records, Scan, Versions, WriteSet};

@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 use curve_raft::SnapshotSource;
 use curve_types::CopysetId;
 
-use super::transfer::PART_LEN_MAX;
+use super::transfer::{PART_LEN_MAX, SnapshotParts};
 use super::tree::MEMTABLE_BYTES_MAX;
 use super::*;
 use crate::record::BlockCounter;
