@@ -185,10 +185,10 @@ async fn a_replica_refuses_a_snapshot_that_lacks_its_committed_entries() {
 }
 
 /// Like `lose_writes`, but the reverted leader wins the term of the lost writes for a second time.
-/// Its log then has all the entry ids of the returning replica.
-async fn reuse_a_term() -> (Cluster, [usize; 3]) {
+/// Its log then has all the entry ids of the returning replica, whose last write is "value 7".
+async fn reuse_a_term(last_value: &str) -> (Cluster, [usize; 3]) {
     for _ in 0..5 {
-        if let Some(reused) = try_to_reuse_a_term().await {
+        if let Some(reused) = try_to_reuse_a_term(last_value).await {
             return reused;
         }
     }
@@ -196,7 +196,7 @@ async fn reuse_a_term() -> (Cluster, [usize; 3]) {
 }
 
 /// `None` if an election has failed, as it may on a busy machine.
-async fn try_to_reuse_a_term() -> Option<(Cluster, [usize; 3])> {
+async fn try_to_reuse_a_term(last_value: &str) -> Option<(Cluster, [usize; 3])> {
     let mut cluster = start_with_writes().await;
     let first = cluster.leader().await;
     let [leader, current] = [1, 2].map(|offset| (first + offset) % 3);
@@ -224,7 +224,7 @@ async fn try_to_reuse_a_term() -> Option<(Cluster, [usize; 3])> {
     cluster.put("key 5", "another value").await;
     cluster.put("key 6", "another value").await;
     // With a nonce, even logs that end with the same write differ.
-    cluster.put("key 7", "value 7").await;
+    cluster.put("key 7", last_value).await;
     let is_reused = core.log_end() == Some(lost);
     cluster.put_pairs(8..10).await;
     is_reused.then_some((cluster, [current, leader, first]))
@@ -233,7 +233,7 @@ async fn try_to_reuse_a_term() -> Option<(Cluster, [usize; 3])> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_replica_fails_if_its_leader_has_won_a_term_twice() {
     let run = async |is_purged| {
-        let (mut cluster, [current, one, other]) = reuse_a_term().await;
+        let (mut cluster, [current, one, other]) = reuse_a_term("value 7").await;
         if is_purged {
             purge_logs(&cluster, &[one, other]).await;
         }
@@ -245,7 +245,7 @@ async fn a_replica_fails_if_its_leader_has_won_a_term_twice() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_replica_that_could_not_dial_its_leader_compares_the_histories_later() {
     let run = async |is_purged| {
-        let (mut cluster, [current, one, other]) = reuse_a_term().await;
+        let (mut cluster, [current, one, other]) = reuse_a_term("value 7").await;
         // The latest era and the last entry are the same on all replicas once it has caught up.
         hold_elections(&cluster, [one, other], 2).await;
         cluster.put_pairs(10..11).await;
@@ -268,7 +268,8 @@ async fn a_replica_that_could_not_dial_its_leader_compares_the_histories_later()
 /// The returning replica can be elected before any leader has sent it an append.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_follower_checks_a_leader_that_has_returned() {
-    let (mut cluster, [current, _, follower]) = reuse_a_term().await;
+    // It has not applied the entry with the nonce yet, so only the last write shows the difference.
+    let (mut cluster, [current, _, follower]) = reuse_a_term("another value").await;
     let (core, device) = (cluster.group(follower).core, cluster.nodes[current].device);
     let guard = cluster.host(follower).revert_guard(GROUP).expect("group");
     let (mut check, mut wait) = (HistoryCheck::default(), ReplyWait::default());
@@ -317,7 +318,7 @@ async fn each_wait_for_a_leaders_reply_has_its_full_length() {
 /// The replica has purged the first entry of that term, so only its history has the nonce.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_nonce_outlasts_its_entry() {
-    let (cluster, [_, leader, _]) = reuse_a_term().await;
+    let (cluster, [_, leader, _]) = reuse_a_term("value 7").await;
     purge_logs(&cluster, &[leader]).await;
     let core = cluster.group(leader).core;
     let guard = cluster.host(leader).revert_guard(GROUP).expect("group");
