@@ -32,11 +32,14 @@ use tonic::{Request, Response, Status};
 
 use self::claims::Claims;
 use self::nodes::NodeDirectory;
+use self::publish_volume::publish_volume;
+use self::unpublish_volume::unpublish_volume;
+use self::validate_capabilities::validate;
 use crate::clusters::{Cluster, Clusters};
 use crate::error::CsiError;
 use crate::handle::{VolumeHandle, parse_volume_id};
 use crate::identity::Readiness;
-use crate::rpc::{Rpcs, change};
+use crate::rpc::{Rpcs, change, read};
 use crate::volumes::VolumeInfo;
 use crate::{TOPOLOGY_KEY, TOPOLOGY_VALUE};
 
@@ -165,20 +168,14 @@ impl Controller for ControllerService {
         &self,
         request: Request<csi::ControllerPublishVolumeRequest>,
     ) -> Result<Response<csi::ControllerPublishVolumeResponse>, Status> {
-        let name = "ControllerPublishVolume";
-        let request = request.into_inner();
-        let work = publish_volume::publish_volume(self.context.clone(), request.clone());
-        self.rpcs.change(name, &request.volume_id, &request, work).await
+        change!(self, request, "ControllerPublishVolume", volume_id, publish_volume)
     }
 
     async fn controller_unpublish_volume(
         &self,
         request: Request<csi::ControllerUnpublishVolumeRequest>,
     ) -> Result<Response<csi::ControllerUnpublishVolumeResponse>, Status> {
-        let name = "ControllerUnpublishVolume";
-        let request = request.into_inner();
-        let work = unpublish_volume::unpublish_volume(self.context.clone(), request.clone());
-        self.rpcs.change(name, &request.volume_id, &request, work).await
+        change!(self, request, "ControllerUnpublishVolume", volume_id, unpublish_volume)
     }
 
     async fn controller_expand_volume(
@@ -199,10 +196,7 @@ impl Controller for ControllerService {
         &self,
         request: Request<csi::ValidateVolumeCapabilitiesRequest>,
     ) -> Result<Response<csi::ValidateVolumeCapabilitiesResponse>, Status> {
-        let request = request.into_inner();
-        let volume = request.volume_id.clone();
-        let work = validate_capabilities::validate(&self.context, request);
-        self.rpcs.read("ValidateVolumeCapabilities", &volume, work).await
+        read!(self, request, "ValidateVolumeCapabilities", volume_id, validate)
     }
 
     async fn list_volumes(
@@ -225,10 +219,7 @@ impl Controller for ControllerService {
         &self,
         request: Request<csi::ControllerGetVolumeRequest>,
     ) -> Result<Response<csi::ControllerGetVolumeResponse>, Status> {
-        let request = request.into_inner();
-        let volume = request.volume_id.clone();
-        let work = get_volume::get_volume(&self.context, request);
-        self.rpcs.read("ControllerGetVolume", &volume, work).await
+        read!(self, request, "ControllerGetVolume", volume_id, get_volume::get_volume)
     }
 
     async fn controller_get_capabilities(
@@ -265,9 +256,6 @@ impl Controller for ControllerService {
         &self,
         request: Request<csi::GetSnapshotRequest>,
     ) -> Result<Response<csi::GetSnapshotResponse>, Status> {
-        let request = request.into_inner();
-        let snapshot = request.snapshot_id.clone();
-        let work = get_snapshot::get_snapshot(&self.context, request);
-        self.rpcs.read("GetSnapshot", &snapshot, work).await
+        read!(self, request, "GetSnapshot", snapshot_id, get_snapshot::get_snapshot)
     }
 }

@@ -31,7 +31,7 @@ use crate::error::CsiError;
 use crate::handle::VolumeHandle;
 use crate::identity::Readiness;
 use crate::parameters::{CLUSTER, parse_cluster};
-use crate::rpc::{Rpcs, change};
+use crate::rpc::{Rpcs, change, read};
 
 /// Kubelet sets this key of the volume context, overriding the PersistentVolume's attributes.
 const POD_NAMESPACE: &str = "csi.storage.k8s.io/pod.namespace";
@@ -171,10 +171,7 @@ impl Node for NodeService {
         &self,
         request: Request<csi::NodeGetVolumeStatsRequest>,
     ) -> Result<Response<csi::NodeGetVolumeStatsResponse>, Status> {
-        let request = request.into_inner();
-        let volume = request.volume_id.clone();
-        let work = get_stats::get_stats(&self.context, request);
-        self.rpcs.read("NodeGetVolumeStats", &volume, work).await
+        read!(self, request, "NodeGetVolumeStats", volume_id, get_stats::get_stats)
     }
 
     async fn node_get_capabilities(

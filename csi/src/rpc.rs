@@ -63,6 +63,16 @@ macro_rules! change {
 }
 pub(crate) use change;
 
+/// Runs an RPC that changes nothing. The log shows the value of the request field `$key`.
+macro_rules! read {
+    ($self:ident, $request:ident, $name:literal, $key:ident, $run:path) => {{
+        let request = $request.into_inner();
+        let key = request.$key.clone();
+        $self.rpcs.read($name, &key, $run(&$self.context, request)).await
+    }};
+}
+pub(crate) use read;
+
 /// Removes the operation from `State::running` when it ends, even by panic.
 struct RunningGuard {
     state: Arc<Mutex<State>>,

@@ -160,11 +160,8 @@ impl AttachService for Agent {
     ) -> Result<(), AttachError> {
         let request =
             proto::CheckAccessRequest { cluster: cluster.to_string(), check: Some(check) };
-        match self.client.clone().check_access(request).await {
-            // An agent of version 0.1.0, during an upgrade.
-            Err(status) if status.code() == Code::Unimplemented => Ok(()),
-            response => response.map(drop).map_err(|status| self.error(&status)),
-        }
+        let response = self.client.clone().check_access(request).await;
+        response.map(drop).map_err(|status| self.error(&status))
     }
 
     async fn mount(&self, files: FileMount<'_>) -> Result<PathBuf, AttachError> {

@@ -8,16 +8,15 @@ use csi_proto::csi::v1::controller_server::Controller;
 use csi_proto::csi::v1::controller_service_capability::rpc::Type as Capability;
 use tonic::{Request, Response, Status};
 
-use super::{
-    condition, create_volume, expand_volume, get_capacity, snapshots, validate_capabilities,
-};
+use super::validate_capabilities::validate;
+use super::{condition, create_volume, expand_volume, get_capacity, snapshots};
 use crate::clusters::{Cluster, Clusters};
 use crate::controller::capabilities;
 use crate::controller::claims::{Change, Claims, Storage, check_tenant};
 use crate::error::CsiError;
 use crate::handle::{DirectoryHandle, parse_directory_id, require_volume_id};
 use crate::identity::Readiness;
-use crate::rpc::{Rpcs, change};
+use crate::rpc::{Rpcs, change, read};
 use crate::volumes::Directory;
 
 /// State shared by the controller RPCs.
@@ -140,11 +139,7 @@ impl Controller for ControllerService {
         &self,
         request: Request<csi::GetSnapshotRequest>,
     ) -> Result<Response<csi::GetSnapshotResponse>, Status> {
-        let request = request.into_inner();
-        let snapshot = request.snapshot_id.clone();
-        self.rpcs
-            .read("GetSnapshot", &snapshot, snapshots::get_snapshot(&self.context, request))
-            .await
+        read!(self, request, "GetSnapshot", snapshot_id, snapshots::get_snapshot)
     }
 
     async fn list_snapshots(
@@ -166,20 +161,14 @@ impl Controller for ControllerService {
         &self,
         request: Request<csi::ValidateVolumeCapabilitiesRequest>,
     ) -> Result<Response<csi::ValidateVolumeCapabilitiesResponse>, Status> {
-        let request = request.into_inner();
-        let volume = request.volume_id.clone();
-        let work = validate_capabilities::validate(&self.context, request);
-        self.rpcs.read("ValidateVolumeCapabilities", &volume, work).await
+        read!(self, request, "ValidateVolumeCapabilities", volume_id, validate)
     }
 
     async fn controller_get_volume(
         &self,
         request: Request<csi::ControllerGetVolumeRequest>,
     ) -> Result<Response<csi::ControllerGetVolumeResponse>, Status> {
-        let request = request.into_inner();
-        let volume = request.volume_id.clone();
-        let work = condition::get_volume(&self.context, request);
-        self.rpcs.read("ControllerGetVolume", &volume, work).await
+        read!(self, request, "ControllerGetVolume", volume_id, condition::get_volume)
     }
 
     async fn get_capacity(

@@ -8,13 +8,13 @@ use csi_proto::csi::v1::node_service_capability::rpc::Type as Capability;
 use tonic::{Request, Response, Status};
 
 use super::group::GroupChanges;
-use super::staging::{Staged, remove_staging_binds};
+use super::staging::Staged;
 use super::unpublish_volume::unpublish_volume;
 use super::{condition, publish_volume};
 use crate::error::CsiError;
 use crate::handle::require_volume_id;
 use crate::node::get_info::get_info;
-use crate::node::{self, blocking, capabilities, mounts, parse_path};
+use crate::node::{self, capabilities, parse_path};
 use crate::rpc::{Rpcs, change};
 
 /// State shared by the node RPCs.
@@ -70,9 +70,7 @@ async fn unstage_volume(
     request: csi::NodeUnstageVolumeRequest,
 ) -> Result<csi::NodeUnstageVolumeResponse, CsiError> {
     require_volume_id(&request.volume_id)?;
-    let staging = parse_path("staging_target_path", &request.staging_target_path)?;
-    // Release 0.1.0 may have staged the volume.
-    blocking(move || Ok(mounts::unmount(&staging)?)).await?;
+    parse_path("staging_target_path", &request.staging_target_path)?;
     context.unmount(&request.volume_id).await?;
     Ok(csi::NodeUnstageVolumeResponse {})
 }
@@ -126,17 +124,12 @@ impl Node for NodeService {
 
     /// File volumes have no topology constraint, but the provisioner publishes capacity only for
     /// topology segments that nodes report.
-    ///
-    /// Kubelet calls this whenever the plugin has started. After an upgrade it is the only call for
-    /// as long as kubelet refuses to unstage the volumes of release 0.1.0.
     async fn node_get_info(
         &self,
         _request: Request<csi::NodeGetInfoRequest>,
     ) -> Result<Response<csi::NodeGetInfoResponse>, Status> {
         let info = get_info(&self.context.node);
         let response = csi::NodeGetInfoResponse { max_volumes_per_node: 0, ..info };
-        // Not awaited: registration must not depend on an unmount.
-        tokio::task::spawn_blocking(remove_staging_binds);
         self.rpcs.read("NodeGetInfo", "", async { Ok(response) }).await
     }
 }

@@ -9,7 +9,7 @@ use super::node::Context;
 use super::staging::Staged;
 use crate::error::CsiError;
 use crate::handle::require_volume_id;
-use crate::node::mounts::{self, MountTable};
+use crate::node::mounts::MountTable;
 use crate::node::publish_volume::Publication;
 use crate::node::{blocking, parse_path};
 
@@ -35,10 +35,8 @@ pub async fn publish_volume(
         .check_tenant(&request, CheckNamespaceRequest { file_system, ..Default::default() })
         .await?;
     let at = staged.ensure(&context.node).await?;
-    let Staged { path: staging, wanted, .. } = staged;
+    let wanted = staged.wanted;
     let mounted = blocking(move || {
-        // Release 0.1.0 may have staged the volume.
-        mounts::unmount(&staging)?;
         MountTable::read()?.at(&at).cloned().ok_or_else(|| CsiError::Precondition {
             reason: format!(
                 "the agent's mount at {} is not visible to the node plugin",

@@ -7,19 +7,16 @@ use std::path::{Path, PathBuf};
 
 use csi_proto::csi::v1::VolumeCapability;
 use curve_types::{MountInfo, parse_mountinfo};
-use curve_wire::with_causes;
 
 use super::{DIRECTORY, FileSystemRef, MountAccess, READ_ONLY, SINGLE_NODE, SNAPSHOT};
-use crate::attachments::{AttachError, FileMount};
+use crate::attachments::FileMount;
 use crate::error::CsiError;
 use crate::handle::require_volume_id;
-use crate::node::mounts::{self, MountError, MountPoint};
+use crate::node::mounts::{MountError, MountPoint};
 use crate::node::{Context, parse_path};
 
 /// The mount option with which the agent keeps other nodes from mounting the directory.
 const SINGLE_NODE_OPTION: &str = "single_node";
-/// Kubelet stages each volume at `DIGEST/globalmount` below this part of its directory.
-const STAGING_ROOT: &str = "plugins/kubernetes.io/csi/file.csi.curve.io";
 /// How often the mount table is reread while it keeps changing.
 const REREADS_MAX: usize = 20;
 
@@ -30,7 +27,6 @@ pub struct Staged {
     directory: String,
     /// Only one node may mount the volume at a time.
     single_node: bool,
-    pub path: PathBuf,
     pub wanted: MountAccess,
 }
 
@@ -42,11 +38,10 @@ impl Staged {
         context: &HashMap<String, String>,
     ) -> Result<Self, CsiError> {
         require_volume_id(volume_id)?;
-        let path = parse_path("staging_target_path", staging_path)?;
+        parse_path("staging_target_path", staging_path)?;
         let mut wanted = MountAccess::parse(capability)?;
         let place = FileSystemRef::parse("volume_context", context, &[DIRECTORY, SNAPSHOT])?;
         if let Some(snapshot) = context.get(SNAPSHOT) {
-            // As an option, which an earlier agent refuses instead of mounting the current files.
             wanted.options.extend([format!("{SNAPSHOT}={snapshot}"), READ_ONLY.to_owned()]);
         }
         let directory = context.get(DIRECTORY).cloned().unwrap_or_default();
@@ -59,45 +54,22 @@ impl Staged {
                 return Err(CsiError::invalid("volume_context", reason));
             }
         };
-        Ok(Self { volume: volume_id.to_owned(), place, directory, single_node, path, wanted })
+        Ok(Self { volume: volume_id.to_owned(), place, directory, single_node, wanted })
     }
 
     /// Has the agent mount the directory unless it already has, and returns the agent's mount point.
     pub async fn ensure(&self, context: &Context) -> Result<PathBuf, CsiError> {
         let FileSystemRef { cluster, file_system } = &self.place;
-        let (volume, directory, options) = (&self.volume, &self.directory, &self.wanted.options);
-        let shared = FileMount { volume, cluster, file_system, directory, options };
-        let failed = CsiError::attach("mount the directory");
-        if self.single_node {
-            let options = &[&options[..], &[SINGLE_NODE_OPTION.to_owned()]].concat();
-            match context.agent.mount(FileMount { options, ..shared }).await {
-                Err(AttachError::Invalid(text)) if text.contains(SINGLE_NODE_OPTION) => {
-                    tracing::warn!(volume, "the agent is too old to enforce ReadWriteOnce");
-                }
-                mounted => return mounted.map_err(failed),
-            }
-        }
-        context.agent.mount(shared).await.map_err(failed)
+        let (volume, directory) = (&self.volume, &self.directory);
+        let mut options = self.wanted.options.clone();
+        options.extend(self.single_node.then(|| SINGLE_NODE_OPTION.to_owned()));
+        let mount = FileMount { volume, cluster, file_system, directory, options: &options };
+        context.agent.mount(mount).await.map_err(CsiError::attach("mount the directory"))
     }
 }
 
 fn read_mounts() -> Result<Vec<MountInfo>, MountError> {
     Ok(parse_mountinfo(&std::fs::read("/proc/self/mountinfo").map_err(MountError::Table)?))
-}
-
-/// Removes the bind mounts that release 0.1.0 made at staging paths, so that kubelet can unstage
-/// those volumes. Pods do not depend on them. Best effort. Blocks.
-pub fn remove_staging_binds() {
-    let is_staging = |path: &Path| {
-        path.ends_with("globalmount")
-            && path.ancestors().nth(2).is_some_and(|root| root.ends_with(STAGING_ROOT))
-    };
-    let binds = read_mounts().into_iter().flatten().filter(|mount| is_staging(&mount.path));
-    for MountInfo { path, .. } in binds {
-        if let Err(error) = mounts::unmount(&path) {
-            tracing::warn!(error = with_causes(&error), "failed to remove a staging bind mount");
-        }
-    }
 }
 
 /// Whether a directory, named by its source in the mount table, may be bind-mounted anywhere. It can

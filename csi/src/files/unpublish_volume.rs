@@ -10,7 +10,7 @@ use csi_proto::csi::v1::{NodeUnpublishVolumeRequest, NodeUnpublishVolumeResponse
 use curve_wire::with_causes;
 
 use super::node::Context;
-use super::staging::{is_published, remove_staging_binds};
+use super::staging::is_published;
 use crate::attachments::AttachError;
 use crate::error::CsiError;
 use crate::handle::require_volume_id;
@@ -27,7 +27,6 @@ pub async fn unpublish_volume(
         let source = MountTable::read()?.at(&target).map(|mount| mount.source.clone());
         mounts::unmount(&target)?;
         mounts::remove_target(&target)?;
-        remove_staging_binds();
         Ok(source.map(|source| is_published(&source)).transpose()? == Some(false))
     })
     .await?;

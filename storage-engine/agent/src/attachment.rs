@@ -154,7 +154,7 @@ impl Attachment {
         let session = mds.attach(wanted.handle.volume, &options).await?;
         let kept_cache = KeptCache::new(wanted.handle, &session);
         let opening = async {
-            let driver = transports.choose(transport, session.feature_level)?;
+            let driver = transports.choose(transport)?;
             let options = volume_options(&wanted, metrics, state);
             let volume = Volume::open_with(mds.clone(), session.clone(), options);
             let volume = volume.await.map_err(AgentError::Open)?;

@@ -20,7 +20,7 @@ use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use curve_attach::fuse;
 use parking_lot::Mutex;
@@ -34,8 +34,6 @@ const PART_LEN_MAX: usize = 64 << 10;
 /// Socket timeout. Neither side waits for anything but its peer.
 const TIMEOUT: Duration = Duration::from_secs(5);
 const PAUSE: Duration = Duration::from_millis(100);
-/// How long `DROP_PAGES` is not sent after a refusal, each of which pauses an older holder.
-const REFUSED_FOR: Duration = Duration::from_secs(60);
 
 const KEEP: u8 = 1;
 const FORGET: u8 = 2;
@@ -163,13 +161,11 @@ pub struct Holder {
     /// The entries that the holder should have; `None` marks a removal that it has not confirmed.
     /// Locked during each request, so that the holder sees updates in the same order.
     expected: Mutex<BTreeMap<String, Option<Mount<Arc<File>>>>>,
-    /// When `DROP_PAGES` last failed.
-    refused_at: Mutex<Option<Instant>>,
 }
 
 impl Holder {
     pub fn new(socket: &Path) -> Self {
-        Self { socket: socket.to_owned(), expected: Mutex::default(), refused_at: Mutex::default() }
+        Self { socket: socket.to_owned(), expected: Mutex::default() }
     }
 
     fn request(
@@ -228,19 +224,11 @@ impl Holder {
     }
 
     /// Has the holder drop a file's pages. If the agent were killed while it did that itself, it
-    /// could not exit. Fails with a holder of 0.2.0 or earlier.
+    /// could not exit.
     pub fn drop_pages(&self, device: &File, node: u64) -> io::Result<()> {
-        if self.refused_at.lock().is_some_and(|at| at.elapsed() < REFUSED_FOR) {
-            return Err(io::ErrorKind::Unsupported.into());
-        }
         let request = || self.request(DROP_PAGES, "", &node.to_le_bytes(), Some(device.as_fd()));
-        // A holder that was killed closes the connection too, but only once.
-        let result = request().or_else(|_| request());
-        if result.as_ref().is_err_and(|error| !is_not_running(error)) && fuse::is_connected(device)
-        {
-            *self.refused_at.lock() = Some(Instant::now());
-        }
-        result.map(drop)
+        // The holder may have been restarted during the request.
+        request().or_else(|_| request()).map(drop)
     }
 
     /// Lists the holder's entries. Returns none if no holder is running.

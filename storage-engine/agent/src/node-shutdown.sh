@@ -124,9 +124,6 @@ stop() {
     touch "$2"
     # The agent holds this lock until it exits.
     flock --wait "$AGENT_SECONDS" "$2.lock" true
-    # The holder of 0.2.0, which an upgrade leaves running, ignores SIGTERM.
-    curve_processes | sed 's|.*|/proc/&/cmdline|' | xargs -r grep -lsxz holder | cut -d / -f 3 |
-        xargs -r kill -s KILL 2>/dev/null
     return 0
 }
 

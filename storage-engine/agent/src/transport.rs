@@ -4,7 +4,6 @@ use std::path::Path;
 use std::str::FromStr;
 
 use curve_attach::nbd::NbdDriver;
-use curve_wire::feature_level::Feature;
 
 use crate::AgentError;
 
@@ -62,31 +61,21 @@ impl Transports {
 
     /// The transport of new attachments. Never `Auto`.
     pub fn preferred(&self) -> Transport {
-        resolve(self.setting, self.nbd.is_ok(), Feature::KernelNbd.level())
+        resolve(self.setting, self.nbd.is_ok())
     }
 
-    /// The driver for a new attachment in a cluster at `level`; `None` for FUSE and loop.
-    pub fn choose(
-        &self,
-        requested: Option<Transport>,
-        level: u32,
-    ) -> Result<Option<&NbdDriver>, AgentError> {
-        match resolve(requested.unwrap_or(self.setting), self.nbd.is_ok(), level) {
-            Transport::Nbd if !Feature::KernelNbd.is_enabled_at(level) => {
-                Err(AgentError::NoNbd(format!(
-                    "it needs feature level {}, and the cluster is at level {level}",
-                    Feature::KernelNbd.level()
-                )))
-            }
+    /// The driver for a new attachment; `None` for FUSE and loop.
+    pub fn choose(&self, requested: Option<Transport>) -> Result<Option<&NbdDriver>, AgentError> {
+        match resolve(requested.unwrap_or(self.setting), self.nbd.is_ok()) {
             Transport::Nbd => self.nbd().map(Some),
             Transport::Auto | Transport::FuseLoop => Ok(None),
         }
     }
 }
 
-fn resolve(wanted: Transport, has_nbd: bool, level: u32) -> Transport {
+fn resolve(wanted: Transport, has_nbd: bool) -> Transport {
     match wanted {
-        Transport::Auto if has_nbd && Feature::KernelNbd.is_enabled_at(level) => Transport::Nbd,
+        Transport::Auto if has_nbd => Transport::Nbd,
         Transport::Auto => Transport::FuseLoop,
         explicit => explicit,
     }
@@ -97,15 +86,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nbd_needs_the_driver_and_a_cluster_that_cannot_roll_back() {
-        assert_eq!(resolve(Transport::Auto, true, 1), Transport::Nbd);
-        assert_eq!(resolve(Transport::Auto, true, 0), Transport::FuseLoop);
-        assert_eq!(resolve(Transport::Auto, false, 1), Transport::FuseLoop);
-        assert_eq!(resolve(Transport::FuseLoop, true, 1), Transport::FuseLoop);
+    fn nbd_needs_the_driver() {
+        assert_eq!(resolve(Transport::Auto, true), Transport::Nbd);
+        assert_eq!(resolve(Transport::Auto, false), Transport::FuseLoop);
+        assert_eq!(resolve(Transport::FuseLoop, true), Transport::FuseLoop);
         let node = Transports { setting: Transport::Nbd, nbd: Err("no module".into()) };
-        for (level, cause) in [(0, "feature level 1"), (1, "no module")] {
-            let error = node.choose(None, level).expect_err(cause).to_string();
-            assert!(error.contains(cause), "{error}");
-        }
+        let error = node.choose(None).expect_err("no driver").to_string();
+        assert!(error.contains("no module"), "{error}");
     }
 }

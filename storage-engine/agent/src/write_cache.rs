@@ -9,7 +9,6 @@ use std::sync::Arc;
 use curve_attach::write_cache::{ShouldBypass, WriteCache};
 use curve_client::{FailureHook, Session, Volume};
 use curve_types::SessionId;
-use curve_wire::feature_level::Feature;
 use serde::{Deserialize, Serialize};
 
 use crate::holder::Holder;
@@ -51,9 +50,6 @@ pub(crate) fn create(
     outlives_spool: bool,
     on_failure: FailureHook,
 ) -> Result<Arc<WriteCache>, AgentError> {
-    if !Feature::WriteCaches.is_enabled_at(volume.session().feature_level) {
-        return Err(AgentError::NoWriteCache("it needs feature level 2".to_owned()));
-    }
     if outlives_spool {
         let why = "an NBD device needs a holder for it: use the transport fuse-loop";
         return Err(AgentError::NoWriteCache(why.to_owned()));

@@ -18,10 +18,9 @@ pub const SEGMENTS_PER_WINDOW: u64 = WINDOW / SEGMENT;
 const MAGIC: &[u8; 8] = b"CURVEBAK";
 const SHA256_LEN: usize = 32;
 
+/// The formats that are written. Format 1, whose index lists all layers, is only read.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Format {
-    /// The index lists all layers. Version 0.2.0 reads only this format.
-    Flat = 1,
     /// The index lists windows.
     Windowed = 2,
     /// A backup of files. Its index lists the pages of a catalog.

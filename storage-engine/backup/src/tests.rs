@@ -41,7 +41,6 @@ struct World {
     hangs_at: u64,
     age_max: Option<Duration>,
     size: u64,
-    format: Format,
     is_full: bool,
     /// Counts the reads of the snapshot.
     reads: AtomicU64,
@@ -97,7 +96,6 @@ impl World {
             hangs_at: u64::MAX,
             age_max: None,
             size: SIZE,
-            format: Format::Windowed,
             is_full: false,
             reads: AtomicU64::new(0),
         }
@@ -122,7 +120,7 @@ impl World {
         let manifest = Manifest { snapshot_id, size, created_unix_ms, ..Manifest::default() };
         let bases = (0..id).filter(|_| !self.is_full);
         let bases: Vec<Bytes> = bases.map(|id| vec![id].into()).collect();
-        let options = UploadOptions { bases: &bases, age_max: self.age_max, format: self.format };
+        let options = UploadOptions { bases: &bases, age_max: self.age_max };
         let backup = Backup { name: id.to_string(), manifest };
         upload(&self.series, self, backup, options).await.expect("uploaded")
     }
@@ -181,7 +179,6 @@ impl World {
 async fn every_backup_restores_whichever_others_are_deleted() {
     let (mut world, mut rng) = (World::new(), StdRng::seed_from_u64(1));
     for _ in 0..30 {
-        world.format = [Format::Flat, Format::Windowed][rng.random_range(0..2)];
         let blocks = [0, 1, 2, 1023, 1024, 2048, 2049];
         let writes = [(); 3].map(|()| (blocks[rng.random_range(0..7)], rng.random_range(0..4)));
         let latest = world.back_up(&writes).await;
@@ -376,8 +373,7 @@ async fn format_1_is_the_base_of_format_2() {
     world.snapshots = vec![Image::new(); 0xb2];
     world.write(&[(9, 4), (1025, 3)]);
     world.write(&[(10, 5)]);
-    let options =
-        UploadOptions { bases: &[vec![0xb2; 16].into()], age_max: None, format: world.format };
+    let options = UploadOptions { bases: &[vec![0xb2; 16].into()], age_max: None };
     let manifest = Manifest { snapshot_id: vec![0xb3].into(), ..tuesday };
     let backup = Backup { name: "wednesday".to_owned(), manifest };
     let backup = upload(&world.series, &world, backup, options).await.expect("uploaded");

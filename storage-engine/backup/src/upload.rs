@@ -45,7 +45,6 @@ pub struct UploadOptions<'a> {
     pub bases: &'a [Bytes],
     /// It shares no layer of this age.
     pub age_max: Option<Duration>,
-    pub format: Format,
 }
 
 /// Completes the manifest of `backup` and commits it. Resumes the interrupted backups of its
@@ -63,7 +62,7 @@ pub async fn upload(
             Upload::begin(series, source, &intent, options).await?.all().await?;
         Ok((index, Manifest { uploaded, ..intent.manifest.clone() }))
     };
-    commit(series, &intent, options.format, windows).await
+    commit(series, &intent, Format::Windowed, windows).await
 }
 
 /// The intent of a new run.
@@ -137,7 +136,6 @@ struct Upload<'a> {
     source: &'a dyn Source,
     run: u64,
     size: u64,
-    format: Format,
     /// The snapshot and the index of the previous backup.
     base: Option<(Bytes, Index<'a>)>,
     /// The earlier runs that began to back up the same snapshot.
@@ -151,7 +149,7 @@ impl<'a> Upload<'a> {
         series: &'a Series,
         source: &'a dyn Source,
         intent: &Intent,
-        UploadOptions { bases, age_max, format }: UploadOptions<'_>,
+        UploadOptions { bases, age_max }: UploadOptions<'_>,
     ) -> Result<Self, BackupError> {
         let Manifest { run, size, ref snapshot_id, .. } = intent.manifest;
         let others = series.unfinished().await?.into_iter().map(|other| other.manifest);
@@ -160,17 +158,14 @@ impl<'a> Upload<'a> {
         series.announce(intent).await?;
         let earlier = series.list().await?.backups;
         // A finished run may have left its intent, and be the damaged one that this run replaces.
-        // Version 0.2.0 collects the data of interrupted runs, even while they are being resumed.
-        interrupted.retain(|run| {
-            format == Format::Windowed && earlier.iter().all(|it| it.manifest.run != *run)
-        });
+        interrupted.retain(|run| earlier.iter().all(|it| it.manifest.run != *run));
         let mut earlier = earlier.into_iter().map(|backup| backup.manifest);
         let base = earlier.rfind(|base| bases.contains(&base.snapshot_id) && base.size <= size);
         let inventory = match base.is_some() || !interrupted.is_empty() {
             true => series.inventory(age_max).await?,
             false => Inventory::default(),
         };
-        let full = Self { series, source, run, size, format, base: None, interrupted, inventory };
+        let full = Self { series, source, run, size, base: None, interrupted, inventory };
         let Some(base) = base else { return Ok(full) };
         // A copyset that was recovered by force may lack the snapshot. A window spans all copysets.
         if source.changes(0..size.min(WINDOW), Some(&base.snapshot_id)).await.is_err() {
@@ -192,21 +187,15 @@ impl<'a> Upload<'a> {
 
     /// Returns the encoded index, and the bytes of the layers that were written for this backup.
     async fn all(&self) -> Result<(Bytes, u64), BackupError> {
-        // Protobuf merges concatenated messages.
-        let mut index = Vec::new();
+        let mut index = StoredIndex::default();
         let mut uploaded = 0;
         for number in 0..self.size.div_ceil(WINDOW) {
             let Some((reference, window)) = self.window(number).await? else { continue };
             let own = window.layers().filter(|(key, _)| self.is_own(key.run));
             uploaded += own.map(|(_, layer)| u64::from(layer.len)).sum::<u64>();
-            index.extend(match self.format {
-                Format::Flat => window.encode_to_vec(),
-                Format::Windowed | Format::Files | Format::Encrypted => {
-                    StoredIndex { segments: Vec::new(), windows: vec![reference] }.encode_to_vec()
-                }
-            });
+            index.windows.push(reference);
         }
-        Ok((index.into(), uploaded))
+        Ok((index.encode_to_vec().into(), uploaded))
     }
 
     fn is_own(&self, run: u64) -> bool {

@@ -13,7 +13,7 @@ use curve_types::VolumeId;
 use curve_wire::feature_level::Feature;
 use curve_wire::proto;
 
-use crate::format::{Format, Intent, Settings, random_run};
+use crate::format::{Intent, Settings, random_run};
 use crate::upload::{Source, UploadOptions, upload};
 use crate::{Backup, BackupError, Manifest, Series};
 
@@ -201,9 +201,7 @@ async fn back_up_snapshot(
             backup.manifest.continues_unix_ms =
                 series.continues_since(&backup.manifest, Some(origin)).await?;
         }
-        let is_windowed = Feature::WindowedBackups.is_enabled_at(source.session().feature_level);
-        let format = if is_windowed { Format::Windowed } else { Format::Flat };
-        let options = UploadOptions { bases: &bases, age_max: options.data_age_max, format };
+        let options = UploadOptions { bases: &bases, age_max: options.data_age_max };
         upload(series, source, backup, options).await
     };
     let backup = attached(mds, snapshot, &attach, work).await?;

@@ -39,7 +39,7 @@ const FULL_FOR: Duration = Duration::from_secs(5);
 /// fetches at least 64 KiB.
 const FETCH_CONCURRENCY: usize = 64;
 
-/// In format 1, a block is kept for twice this long after the last reader can have got its slice.
+/// A block is kept for twice this long after the last reader can have got its slice.
 /// A slower read must check that the file still has the slice.
 pub const SLICES_VALID_FOR: Duration = Duration::from_secs(5);
 
@@ -342,12 +342,11 @@ impl DataPath {
         let (Some(first), Some(last)) = (before.first(), before.last()) else { return Ok(false) };
         let (at, end) = (first.at, last.end());
         let data = self.fetch(&before, at, end).await?;
-        let (len, updates_inode) =
-            (data.len() as u32, self.session.placement.has_extended_inodes());
+        let len = data.len() as u32;
         let sources = [FileSlices { ino: ino.0, slices: before.clone() }];
         let compact = |block| {
             let after = Some(Slice { at, len, block, ..Slice::default() });
-            Kind::Compact(CompactFile { ino: ino.0, before, after, updates_inode })
+            Kind::Compact(CompactFile { ino: ino.0, before, after, updates_inode: true })
         };
         match self.replace(request, ino, (&sources, data), urgency, compact).await {
             Err(FsError::Refused(libc::EAGAIN)) => Ok(false),

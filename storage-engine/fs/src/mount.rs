@@ -41,7 +41,6 @@ use curve_bucket::DiskCache;
 use curve_client::{BlockError, MdsClient, VolumeBy};
 use curve_types::Ino;
 use curve_types::planted::{self, Bug};
-use curve_wire::feature_level::Feature;
 use curve_wire::file::SNAPSHOT_NODE_INFIX;
 use curve_wire::proto::{
     self, DirectoryEntry, FileAttributes, LinkFile, ListDirectory, LockFile, MakeFile, RenameFile,
@@ -116,9 +115,6 @@ impl FileSystem {
         snapshot: &str,
         node: &str,
     ) -> Result<Self, SnapshotError> {
-        if !Feature::FileSnapshots.is_enabled_at(info.feature_level) {
-            return Err(SnapshotError::Level);
-        }
         let state = InitialState::empty()?;
         let node = format!("{node}{SNAPSHOT_NODE_INFIX}{}", attachment::digest(snapshot));
         let mut attachment =

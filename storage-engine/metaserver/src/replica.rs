@@ -31,9 +31,6 @@ pub struct Replica {
     pub orphan_reports: Arc<Mutex<OrphanReports>>,
     pub lock_keepalives: Arc<Mutex<LockKeepalives>>,
     pub record_ages: Arc<Mutex<RecordAges>>,
-    /// Orders the mutations with timeouts below feature level 2. True while the last one may be in
-    /// the log without having been applied.
-    pub timed_mutex: Arc<tokio::sync::Mutex<bool>>,
     pub lock_waits: Arc<Mutex<WaitGraph>>,
     pub fetch_claims: Arc<Mutex<FetchClaims>>,
     pub growth: Arc<Mutex<Growth>>,
@@ -51,7 +48,6 @@ impl Replica {
             orphan_reports: Arc::default(),
             lock_keepalives: Arc::default(),
             record_ages: Arc::default(),
-            timed_mutex: Arc::default(),
             lock_waits: Arc::default(),
             fetch_claims: Arc::default(),
             growth: Arc::default(),

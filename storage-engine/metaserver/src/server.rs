@@ -176,7 +176,7 @@ impl DiskServer for MetaServer {
                 self.encryption.clone(),
                 Arc::new(service)
             ),
-            gc::scan(&self.host, &self.replicas, &self.space, &self.feature_level, &self.gc_queue),
+            gc::scan(&self.host, &self.replicas, &self.space, &self.gc_queue),
             gc::purge_deleted(&self.host, &self.replicas),
             self.scrubber.run(&self.space),
         );

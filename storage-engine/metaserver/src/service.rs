@@ -13,9 +13,6 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 
-use tokio::sync::OwnedMutexGuard;
-use tokio::time::Instant;
-
 use bytes::Bytes;
 use curve_diskserver::{authorize, leader};
 use curve_raft::{GroupHandle, RaftHost, in_thread};
@@ -26,13 +23,14 @@ use curve_wire::chunk::{
 };
 use curve_wire::file::mutation::{self, Kind, Mutation};
 use curve_wire::file::query::{self, LeaderUpdate, ReadOnly, Renewal, Reply};
-use curve_wire::file::{BATCH_MUTATIONS_MAX, Conflict, IntentId, KIND_QUERY, QueryRequest, now_ns};
+use curve_wire::file::{BATCH_MUTATIONS_MAX, Conflict, IntentId, KIND_QUERY, QueryRequest};
 use curve_wire::frame::Frame;
 use curve_wire::proto::RecordsFill;
 use curve_wire::rpc::{Replier, Request, Service};
 use curve_wire::with_causes;
 use parking_lot::RwLock;
 use prometheus_client::metrics::counter::Counter;
+use tokio::time::Instant;
 
 use self::admission::ShortCopysets;
 use self::preflight::Preflight;
@@ -40,6 +38,7 @@ use self::queries::{Conditions, Source, is_scan, reads_tree, run_query, subject}
 use crate::Errno;
 use crate::leader::leases::{Delay, Item, ReadTracker};
 use crate::ops::data::inline;
+use crate::ops::quota;
 use crate::record::access::{Abort, Records};
 use crate::replica::{Replica, Replicas};
 use crate::snapshots::view::SnapshotView;
@@ -151,16 +150,11 @@ impl FileService {
             replica: &replica,
             partition: range.key,
             session: writer.session,
-            feature_level: self.feature_level.load(Ordering::Relaxed),
-        };
-        let guard = match preflight.must_be_serialized(&mutation.kind) {
-            true => Some(serialize_timed(&group, &replica, range, writer).await?),
-            false => None,
         };
         match preflight.run(mutation).await? {
             ControlFlow::Break(response) => Ok(encode_ok(response.encode())),
             ControlFlow::Continue(mutation) => {
-                self.mutate(&group, &replica, range, writer, mutation, guard).await
+                self.mutate(&group, &replica, range, writer, mutation).await
             }
         }
     }
@@ -173,23 +167,15 @@ impl FileService {
         range: ChunkRange,
         writer: Writer,
         mut mutation: Mutation,
-        mut guard: Option<TimedGuard>,
     ) -> Result<Bytes, ChunkError> {
         let lease = mutation.lease.take();
         let may_be_refused = !admission::has_invalid_xattr_name(&mutation);
         let to_recall = self.admit((group.id(), replica), range.key, &mut mutation);
         mutation.session = writer.session.0;
-        crate::ops::quota::mark_for_level(
-            &mut mutation,
-            self.feature_level.load(Ordering::Relaxed),
-        );
-        if let Some(is_unsettled) = &mut guard {
-            **is_unsettled = true;
-        }
-        let mut reply = replicate(group, replica, command_of(range, writer, mutation)).await?;
-        if let Some(mut is_unsettled) = guard {
-            *is_unsettled = false;
-        }
+        quota::mark_for_level(&mut mutation, self.feature_level.load(Ordering::Relaxed));
+        let data = Bytes::from(mutation.encode());
+        let range = ChunkRange { len: data.len() as u32, ..range };
+        let mut reply = replicate(group, replica, Command::Write { range, writer, data }).await?;
         let delay = delay_for_mutation(replica, range.key.volume, &writer, &to_recall);
         if let Ok(Ok(data)) = decode_reply(&reply)
             && let Ok(mut response) = mutation::Response::decode(data)
@@ -385,31 +371,6 @@ fn read_records(
         Err(Abort::Read(error)) => return Err(read_failed(copyset, &error)),
     };
     Ok((query::Response { index, is_leased: false, result }, tracker.into_items()))
-}
-
-/// See `Replica::timed_mutex`.
-type TimedGuard = OwnedMutexGuard<bool>;
-
-/// Waits until all earlier mutations with timeouts are applied, or never will be.
-async fn serialize_timed(
-    group: &GroupHandle,
-    replica: &Replica,
-    range: ChunkRange,
-    writer: Writer,
-) -> Result<TimedGuard, ChunkError> {
-    let mut is_unsettled = replica.timed_mutex.clone().lock_owned().await;
-    if *is_unsettled {
-        // A barrier would not wait for an entry that is not committed yet.
-        let noop = Mutation { now_ns: now_ns(), ..Mutation::new(Kind::Noop) };
-        replicate(group, replica, command_of(range, writer, noop)).await?;
-        *is_unsettled = false;
-    }
-    Ok(is_unsettled)
-}
-
-fn command_of(range: ChunkRange, writer: Writer, mutation: Mutation) -> Command {
-    let data = Bytes::from(mutation.encode());
-    Command::Write { range: ChunkRange { len: data.len() as u32, ..range }, writer, data }
 }
 
 /// Proposes a command, and returns its encoded reply once it is applied.

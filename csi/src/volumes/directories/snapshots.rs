@@ -24,7 +24,7 @@ impl From<SnapshotError> for VolumeError {
             SnapshotError::Name(_) | SnapshotError::Reserved(_) => Self::Invalid(text),
             SnapshotError::NoDirectory(_) | SnapshotError::Missing(_) => Self::Missing(text),
             SnapshotError::Exists { .. } | SnapshotError::TargetExists(_) => Self::Exists(text),
-            SnapshotError::Level | SnapshotError::NoQuota(_) => Self::Refused(text),
+            SnapshotError::NoQuota(_) => Self::Refused(text),
             SnapshotError::TooMany
             | SnapshotError::OverQuota
             | SnapshotError::OverCount

@@ -7,7 +7,6 @@ use std::os::unix::fs::{MetadataExt, chown};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
 
 use async_trait::async_trait;
 use csi_proto::csi::v1::node_server::Node as _;
@@ -37,8 +36,7 @@ type Lock = Arc<Mutex<Option<PathBuf>>>;
 /// Mounts a tmpfs for one volume.
 struct Agent {
     at: PathBuf,
-    /// `None` for an agent of release 0.1.0.
-    lock: Option<Lock>,
+    lock: Lock,
     options: Mutex<Option<Vec<String>>>,
     /// What every unmount returns.
     failure: Mutex<Option<AttachError>>,
@@ -85,12 +83,10 @@ impl AttachService for Agent {
     }
 
     async fn mount(&self, files: FileMount<'_>) -> Result<PathBuf, AttachError> {
-        if files.options.iter().any(|option| option == "single_node") {
-            let unknown = "mount option: \"single_node\" is not a supported mount option";
-            let lock = self.lock.as_ref().ok_or(AttachError::Invalid(unknown.to_owned()))?;
-            if *lock.lock().get_or_insert_with(|| self.at.clone()) != self.at {
-                return Err(AttachError::Refused("it is in use on another node".to_owned()));
-            }
+        if files.options.iter().any(|option| option == "single_node")
+            && *self.lock.lock().get_or_insert_with(|| self.at.clone()) != self.at
+        {
+            return Err(AttachError::Refused("it is in use on another node".to_owned()));
         }
         let mut options = self.options.lock();
         if options.is_none() {
@@ -108,7 +104,7 @@ impl AttachService for Agent {
     async fn unmount(&self, _: &str) -> Result<(), AttachError> {
         mounts::unmount(&self.at).expect("unmount");
         self.options.lock().take();
-        self.lock.as_ref().and_then(|lock| lock.lock().take_if(|owner| *owner == self.at));
+        self.lock.lock().take_if(|owner| *owner == self.at);
         self.failure.lock().clone().map_or(Ok(()), Err)
     }
 }
@@ -126,7 +122,7 @@ impl Node {
     fn new(volume: &Volume, mode: Mode, lock: Option<&Lock>) -> Self {
         require_root();
         let dir = tempfile::tempdir().expect("directory");
-        let (at, lock) = (dir.path().join("agent"), lock.cloned());
+        let (at, lock) = (dir.path().join("agent"), lock.cloned().unwrap_or_default());
         let agent =
             Arc::new(Agent { at, lock, options: Mutex::default(), failure: Mutex::default() });
         let node_id = "node".to_owned();
@@ -205,16 +201,6 @@ impl Node {
     fn is_mounted(&self) -> bool {
         self.agent.options.lock().is_some()
     }
-
-    /// Leaves the mounts that release 0.1.0 made for these pods.
-    async fn stage_as_released(&self, pods: &[&str]) {
-        self.stage().await.expect("staged");
-        let targets = pods.iter().map(|pod| self.path(pod));
-        for target in targets.chain([self.staging()]) {
-            mounts::make_directory(target.as_ref()).expect("mkdir");
-            mounts::bind(&self.agent.at, target.as_ref(), false).expect("bind");
-        }
-    }
 }
 
 async fn create(driver: &mut Driver, modes: &[Mode]) -> Volume {
@@ -271,34 +257,6 @@ async fn a_loss_fails_one_unpublish_and_every_unstage_but_an_outage_holds_up_no_
 }
 
 #[tokio::test]
-async fn a_volume_staged_by_the_released_plugin_is_published_and_unstaged() {
-    let mut node = Node::new(&volume(&[MANY]).await, MANY, None);
-    node.stage_as_released(&["old"]).await;
-    fs::write(Path::new(&node.path("old")).join("file"), "kept").expect("write");
-    let new = node.publish("new", false).await.expect("published");
-    assert_eq!(fs::read(new.join("file")).expect("read"), b"kept");
-    node.unpublish("new").await;
-    assert!(Path::new(&node.path("old")).join("file").exists() && node.is_mounted());
-    node.unpublish("old").await;
-    node.unstage().await;
-
-    node.capability = mount("", Mode::SingleNodeSingleWriter);
-    node.stage_as_released(&["old"]).await;
-    node.publish("old", false).await.expect("the staging path is no second pod");
-    node.unpublish("old").await;
-    node.unstage().await;
-
-    // Its last pod stopped before the upgrade.
-    node.stage_as_released(&[]).await;
-    node.plugin.node_get_info(Request::new(csi::NodeGetInfoRequest {})).await.expect("registered");
-    let deadline = Instant::now() + Duration::from_secs(30);
-    while !node.may_unstage() && Instant::now() < deadline {
-        tokio::time::sleep(Duration::from_millis(10)).await;
-    }
-    node.unstage().await;
-}
-
-#[tokio::test]
 async fn a_new_single_node_volume_moves_to_another_node_only_after_its_last_pod() {
     let (volume, lock) = (volume(&[ONCE]).await, Lock::default());
     let [one, other] = [(); 2].map(|()| Node::new(&volume, ONCE, Some(&lock)));
@@ -312,7 +270,7 @@ async fn a_new_single_node_volume_moves_to_another_node_only_after_its_last_pod(
 }
 
 #[tokio::test]
-async fn old_volumes_old_agents_and_wider_access_modes_allow_a_second_node() {
+async fn old_volumes_and_wider_access_modes_allow_a_second_node() {
     let new = volume(&[ONCE]).await;
     let mut released = new.clone();
     released.volume_context.retain(|key, _| !key.starts_with("storage.kubernetes.io/"));
@@ -320,14 +278,10 @@ async fn old_volumes_old_agents_and_wider_access_modes_allow_a_second_node() {
     let known = ["cluster", "fileSystem", "directory"];
     assert_eq!(keys, known.into(), "the released plugin rejects other keys");
     let (both, lock) = (volume(&[ONCE, MANY]).await, Lock::default());
-    for (volume, mode, lock) in [
-        (&released, ONCE, Some(&lock)),
-        (&both, ONCE, Some(&lock)),
-        (&new, MANY, Some(&lock)),
-        (&new, Mode::MultiNodeReaderOnly, Some(&lock)),
-        (&new, ONCE, None),
-    ] {
-        let nodes = [(); 2].map(|()| Node::new(volume, mode, lock));
+    for (volume, mode) in
+        [(&released, ONCE), (&both, ONCE), (&new, MANY), (&new, Mode::MultiNodeReaderOnly)]
+    {
+        let nodes = [(); 2].map(|()| Node::new(volume, mode, Some(&lock)));
         for node in &nodes {
             node.stage().await.expect("staged");
         }

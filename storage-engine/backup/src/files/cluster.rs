@@ -73,9 +73,6 @@ pub async fn back_up_files(
         FileSource::Snapshot(by, name) => (by, name.clone()),
     };
     let info = mds.get_file_system(by.clone()).await?;
-    if !Feature::FileSnapshots.is_enabled_at(info.feature_level) {
-        return Err(SnapshotError::Level.into());
-    }
     let reader = SnapshotReader::attach(mds, id_of(&info.id).into(), &reader_node(&name)).await?;
     let run = Run { mds, series, options, file_system: info, reader: Arc::new(reader) };
     let result = match source {
@@ -266,11 +263,6 @@ pub async fn restore_files(
     let info = mds.get_file_system(by.clone()).await?;
     let checked = series.check_decryption(&backup.manifest, &info.master_key);
     checked.map_err(|problem| target.refusal(problem))?;
-    if !Feature::FileSnapshots.is_enabled_at(info.feature_level) {
-        return Err(
-            target.refusal(format!("needs feature level {}", Feature::FileSnapshots.level()))
-        );
-    }
     let writer = match TreeWriter::attach(mds, by.clone(), &target.path).await {
         Err(FsError::Refused(libc::EINVAL)) => {
             return Err(target.refusal("cannot be restored: expected a path that ends with a name"));

@@ -65,16 +65,6 @@ async fn a_backup_resumes_after_its_finished_windows_however_often_it_is_killed(
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_backup_of_format_1_starts_over() {
-    let mut world = World { format: Format::Flat, ..World::with_windows() };
-    world.write(&scattered(1));
-    world.interrupt(3).await;
-    assert_eq!(world.finish().await, 8);
-    world.collect_later(SystemTime::now()).await;
-    assert_eq!(world.objects().await.len(), 2 + 8, "nothing else is left");
-}
-
-#[tokio::test(start_paused = true)]
 async fn a_finished_run_that_left_its_intent_is_not_resumed() {
     let mut world = World { is_full: true, ..World::with_windows() };
     let Backup { name, manifest } = world.back_up(&scattered(1)).await;

@@ -65,7 +65,7 @@ pub async fn pack_partition(
     partition: u16,
 ) -> Result<(), FsError> {
     let (target, deadline) = (Ino::new(partition, 0), Instant::now() + ROUND);
-    while session.placement.has_format_1() && Instant::now() < deadline {
+    while Instant::now() < deadline {
         let files = session.query(Request::INTERNAL, target, query::Packable).await?;
         if files.is_empty() {
             break;

@@ -11,14 +11,13 @@ use std::time::Duration;
 
 use curve_client::clock::now;
 use curve_types::Ino;
-use curve_wire::feature_level::Feature;
 use curve_wire::file::query::{self, GarbagePage};
 use curve_wire::file::{ABANDONED_AFTER_S, MOVED_BLOCK, REMOTE_LOCKS_MAX, mutation};
 use curve_wire::proto::{ForgetBlocks, OrphanFile};
 use futures::TryStreamExt;
 use tokio::time::sleep;
 
-use self::readiness::{BlockRule, OrphanRule, READS_WITHIN, without_keep_alive};
+use self::readiness::{OrphanRule, READS_WITHIN, without_keep_alive};
 use crate::blocks::BlockStore;
 use crate::error::FsError;
 use crate::metadata::{MetadataSession, snapshots, two_phase};
@@ -42,11 +41,12 @@ pub async fn collect(
     let target = Ino::new(partition, 0);
     // Continue after errors: a step can depend on another partition that is unavailable.
     let mut result = two_phase::resolve_all(&session.files, partition, ABANDONED_AFTER_S).await;
-    if session.placement.has_feature(Feature::LoggedTimeouts) {
-        let expired = session.mutate(Request::INTERNAL, target, mutation::ExpireReservations).await;
-        result = result.and(expired.map(drop));
-    }
+    let expired = session.mutate(Request::INTERNAL, target, mutation::ExpireReservations).await;
+    result = result.and(expired.map(drop));
     result = result.and(snapshots::collect(session, partition).await);
+    if session.placement.has_format_0() {
+        return result;
+    }
     let mut next_orphan = Some(0);
     loop {
         if let Some(from) = next_orphan.take() {
@@ -79,18 +79,13 @@ async fn collect_orphans(
         pages.push(page);
     }
     let next = (pages.len() == PAGES_MAX).then_some(from);
-    if let Some(rule) = OrphanRule::wait(&pages, || report_age(session, target)).await? {
+    let report_age = || session.query(Request::INTERNAL, target, query::OrphanReportAge);
+    if let Some(rule) = OrphanRule::wait(&pages, report_age).await? {
         for page in pages {
             delete_orphans(session, target, rule, page).await?;
         }
     }
     Ok(next)
-}
-
-/// In format 0 not every mount reports, so the query only shows that the partition answers.
-async fn report_age(session: &MetadataSession, target: Ino) -> Result<Option<Duration>, FsError> {
-    let age = session.query(Request::INTERNAL, target, query::OrphanReportAge).await?;
-    Ok(age.filter(|_| session.placement.has_format_1()))
 }
 
 async fn delete_orphans(
@@ -123,18 +118,10 @@ async fn collect_blocks(
     target: Ino,
     mut from: u64,
 ) -> Result<Option<u64>, FsError> {
-    let rule = BlockRule::of(session.placement.has_format_1());
     let listed_at = now();
     let mut pages = Vec::new();
     while pages.len() < PAGES_MAX {
-        let page = match rule {
-            BlockRule::AfterReads => {
-                session.query(Request::INTERNAL, target, query::AllGarbage(from)).await?
-            }
-            BlockRule::AfterGrace => {
-                session.query(Request::INTERNAL, target, query::DueGarbage(from)).await?
-            }
-        };
+        let page = session.query(Request::INTERNAL, target, query::AllGarbage(from)).await?;
         let Some(last) = page.blocks.last() else { break };
         from = last + 1;
         pages.push(page);
@@ -157,7 +144,7 @@ async fn delete_page(
     page: GarbagePage,
     listed_at: Duration,
 ) -> Result<(), FsError> {
-    let may_reuse = store.has_pool() && session.placement.has_format_1();
+    let may_reuse = store.has_pool();
     let is_fresh = || now() < listed_at + LIST_USABLE_FOR;
     // Releasing a block that another partition owns locks two records there.
     // Those in the pool come first and apart, so that they do not wait for the bucket.

@@ -28,7 +28,7 @@ const SCAN_CONCURRENCY: usize = 8;
 pub struct Garbage {
     /// Inodes without a directory entry, and whether each is due for deletion.
     pub orphans: BTreeMap<u64, bool>,
-    /// Blocks that files no longer reference or never did, and whether each is due for deletion.
+    /// Blocks that files no longer reference or never did. All are due at the scan.
     pub blocks: BTreeMap<u64, bool>,
     /// Objects in the bucket that no record refers to: block number and size. All are due.
     pub leaked: BTreeMap<u64, u64>,
@@ -42,9 +42,7 @@ pub async fn find_garbage(
     let mut blocks = BTreeMap::new();
     for partition in 0..session.placement.partition_count() {
         let all = list_blocks(session, partition, query::AllGarbage, |page| page.blocks).await?;
-        blocks.extend(all.into_iter().map(|block| (block, false)));
-        let due = list_blocks(session, partition, query::DueGarbage, |page| page.blocks).await?;
-        blocks.extend(due.into_iter().map(|block| (block, true)));
+        blocks.extend(all.into_iter().map(|block| (block, true)));
     }
     Ok(Garbage { orphans: orphans.collect(), blocks, leaked: find_leaked(session, store).await? })
 }

@@ -13,7 +13,6 @@ use std::time::Duration;
 use bytes::Bytes;
 use curve_client::MdsClient;
 use curve_types::{Ino, SessionId, VolumeId};
-use curve_wire::feature_level::Feature;
 use curve_wire::file::{WRITES_SETTLE_AFTER, mutation};
 use curve_wire::proto::policy_change::Kind as Report;
 use curve_wire::proto::{
@@ -215,10 +214,8 @@ impl Runner {
     }
 
     async fn store_cursor(&self, lifecycle: &Lifecycle, cursor: LifecycleCursor) {
-        if self.client.session().placement.has_feature(Feature::LifecycleCursor) {
-            let update = LifecycleProgress { rules: lifecycle.rules.clone(), cursor: Some(cursor) };
-            self.report(Report::LifecycleProgress(update)).await;
-        }
+        let update = LifecycleProgress { rules: lifecycle.rules.clone(), cursor: Some(cursor) };
+        self.report(Report::LifecycleProgress(update)).await;
     }
 
     async fn run_and_store_cursors(

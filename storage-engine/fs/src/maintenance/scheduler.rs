@@ -80,8 +80,6 @@ async fn maintain(
 }
 
 async fn expire_grants(session: &MetadataSession, partition: u16) -> Result<(), FsError> {
-    if session.placement.has_data_writeback() {
-        session.mutate(Request::INTERNAL, Ino::new(partition, 0), mutation::ExpireGrants).await?;
-    }
-    Ok(())
+    let target = Ino::new(partition, 0);
+    session.mutate(Request::INTERNAL, target, mutation::ExpireGrants).await.map(drop)
 }

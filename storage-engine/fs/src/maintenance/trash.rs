@@ -218,7 +218,7 @@ async fn visit_batch(
 }
 
 /// Moves back the files that expired after this time, in Unix seconds, and were written since.
-/// The mtime does not show writes that are still in mapped pages, or in a mount of version 0.2.0.
+/// The mtime does not show writes that are still in mapped pages.
 pub async fn restore_written(client: &MetadataClient, after: i64) -> Result<(), FsError> {
     for found in batches(client).await? {
         if found.0.end_secs > after {

@@ -65,14 +65,13 @@ async fn exact_data_len(client: &MetadataClient, file: &FileAttributes) -> Resul
     pages.try_fold(0, |sum, page| ready(Ok(sum + total_len(&page)))).await
 }
 
-/// Reads the counters of directories with a quota, and walks only the rest. Format 0 is always
-/// walked, because the counters take the holes in files from version 0.1.0 for data.
+/// Reads the counters of directories with a quota, and walks only the rest. The counters take
+/// the holes in files from version 0.1.0 for data.
 async fn measure(client: &MetadataClient, top: Entry) -> Result<TreeUsage, FsError> {
     let (mut usage, mut linked, has_pool) =
         (TreeUsage::default(), HashSet::new(), client.blocks().has_pool());
     let skipped = u64::from(top.is_directory());
-    let has_format_1 = client.session().placement.has_format_1();
-    let has_counters = move |entry: &Entry| has_format_1 && entry.attributes.has_quota;
+    let has_counters = |entry: &Entry| entry.attributes.has_quota;
     usage.is_walked = !has_counters(&top);
     let mut entries = walk(client.session(), top, move |entry| !has_counters(entry));
     while let Some(entry) = entries.try_next().await? {

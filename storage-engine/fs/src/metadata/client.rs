@@ -151,7 +151,7 @@ impl MetadataClient {
         path: &str,
         volume: &str,
     ) -> Result<FileSnapshot, SnapshotError> {
-        snapshots::check_new(self.session(), name)?;
+        snapshots::check_new(name)?;
         let path = absolute(&names(path));
         let directory = self.existing_directory(&path).await?;
         if directory != Ino::ROOT && self.quota(directory).await?.is_none() {
@@ -170,7 +170,7 @@ impl MetadataClient {
         name: &str,
         volume: &str,
     ) -> Result<FileSnapshot, SnapshotError> {
-        snapshots::check_new(self.session(), name)?;
+        snapshots::check_new(name)?;
         let named =
             FileSnapshot { name: name.to_owned(), volume: volume.to_owned(), ..snapshot.clone() };
         match snapshots::add_name(self.session(), named.clone()).await {

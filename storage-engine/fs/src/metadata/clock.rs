@@ -19,17 +19,14 @@ const READING_VALID_FOR: Duration = Duration::from_secs(5);
 pub struct ServerClock(Mutex<Option<(Timestamp, Instant)>>);
 
 impl ServerClock {
-    /// This node's own time if the metaserver is of version 0.2.0 or earlier.
     pub async fn now(&self, files: &Files) -> Result<Timestamp, FsError> {
         if let Some((reading, at)) = *self.0.lock()
             && at.elapsed() < READING_VALID_FOR
         {
             return reading.checked_add(at.elapsed()).map_err(|_| malformed());
         }
-        let reading = match files.query(Ino::ROOT.partition(), query::Clock).await? {
-            Err(query::Failure::Refused(libc::EINVAL)) => Timestamp::now(),
-            now_ns => Timestamp::from_nanosecond(now_ns?.into()).map_err(|_| malformed())?,
-        };
+        let now_ns = files.query(Ino::ROOT.partition(), query::Clock).await??;
+        let reading = Timestamp::from_nanosecond(now_ns.into()).map_err(|_| malformed())?;
         *self.0.lock() = Some((reading, Instant::now()));
         Ok(reading)
     }

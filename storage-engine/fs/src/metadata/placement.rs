@@ -31,17 +31,11 @@ impl Placement {
         feature.is_enabled_at(self.0.lock().info.feature_level)
     }
 
-    pub fn has_extended_inodes(&self) -> bool {
-        self.has_feature(Feature::ExtendedInodes)
-    }
-
-    pub fn has_data_writeback(&self) -> bool {
-        self.has_feature(Feature::DataWriteback)
-    }
-
-    /// Whether all clients read inline data and check slow reads.
-    pub fn has_format_1(&self) -> bool {
-        self.0.lock().info.format >= FILE_SYSTEM_FORMAT_1
+    /// Whether a mount of 0.1.0 may be attached, which cannot read inline data, reports no open
+    /// orphans and does not check slow reads. Until the MDS raises the format, this client therefore
+    /// stores nothing inline and deletes no garbage. Only an MDS of 0.3.0 still serves format 0.
+    pub fn has_format_0(&self) -> bool {
+        self.0.lock().info.format < FILE_SYSTEM_FORMAT_1
     }
 
     /// Whether the objects in the bucket belong to another file system.

@@ -4,7 +4,6 @@
 use std::time::Duration;
 
 use curve_types::{Backoff, Ino};
-use curve_wire::feature_level::Feature;
 use curve_wire::file::mutation::{self, Operation};
 use curve_wire::file::{
     COPY_SNAPSHOT_PREFIX, IntentId, SNAPSHOT_FREEZE_MAX, SNAPSHOT_NAME_RULE, SNAPSHOTS_MAX,
@@ -42,11 +41,6 @@ const ABORT_TIMEOUT: Duration = Duration::from_secs(5);
 pub enum SnapshotError {
     #[error("snapshot name is {0:?}: expected {SNAPSHOT_NAME_RULE}")]
     Name(String),
-    #[error(
-        "snapshots of file systems need feature level {}: see `curve feature-level show`",
-        Feature::FileSnapshots.level()
-    )]
-    Level,
     #[error("directory {0:?} does not exist")]
     NoDirectory(String),
     #[error("directory {0:?} has no quota: expected the root or a directory with a quota")]
@@ -79,10 +73,6 @@ pub enum SnapshotError {
     Failed(#[from] FsError),
 }
 
-fn has_snapshots(session: &MetadataSession) -> bool {
-    session.placement.has_feature(Feature::FileSnapshots)
-}
-
 async fn send<O: Operation>(
     session: &MetadataSession,
     partition: u16,
@@ -102,12 +92,11 @@ async fn broadcast<O: Operation + Clone>(
 }
 
 /// Checks that a new snapshot or name is possible at all.
-pub fn check_new(session: &MetadataSession, name: &str) -> Result<(), SnapshotError> {
+pub fn check_new(name: &str) -> Result<(), SnapshotError> {
     if !is_snapshot_name(name) {
         return Err(SnapshotError::Name(name.to_owned()));
     }
-    check_not_reserved(name)?;
-    if has_snapshots(session) { Ok(()) } else { Err(SnapshotError::Level) }
+    check_not_reserved(name)
 }
 
 /// Refuses the name of a snapshot that keeps the blocks of a metadata copy.
@@ -244,16 +233,13 @@ async fn drop_everywhere(session: &MetadataSession, id: u64) -> Result<(), FsErr
 }
 
 pub async fn find(session: &MetadataSession, name: &str) -> Result<Option<FileSnapshot>, FsError> {
-    if !has_snapshots(session) {
-        return Ok(None);
-    }
     let named = query::SnapshotNamed(name.to_owned());
     if_exists(session.query(Request::INTERNAL, CATALOG, named).await)
 }
 
 /// All names, oldest snapshot first.
 pub async fn list(session: &MetadataSession) -> Result<Vec<FileSnapshot>, FsError> {
-    let (mut all, mut next) = (Vec::new(), has_snapshots(session).then_some(0));
+    let (mut all, mut next) = (Vec::new(), Some(0));
     while let Some(from) = next {
         let page = session.query(Request::INTERNAL, CATALOG, query::Snapshots(from)).await?;
         next = page.last().map(|last| last.position + 1);
@@ -265,16 +251,13 @@ pub async fn list(session: &MetadataSession) -> Result<Vec<FileSnapshot>, FsErro
 
 /// Removes a name, and returns whether it existed. The collector frees a snapshot without names.
 pub async fn delete(session: &MetadataSession, name: &str) -> Result<bool, FsError> {
-    if !has_snapshots(session) {
-        return Ok(false);
-    }
     let deleted = send(session, CATALOG.partition(), mutation::DeleteSnapshot(name.to_owned()));
     Ok(if_exists(deleted.await)?.is_some())
 }
 
 /// The ids of the snapshots that a partition knows, in ascending order.
 pub async fn ids(session: &MetadataSession, partition: u16) -> Result<Vec<u64>, FsError> {
-    let (mut all, mut next) = (Vec::new(), has_snapshots(session).then_some(0));
+    let (mut all, mut next) = (Vec::new(), Some(0));
     while let Some(from) = next {
         let target = Ino::new(partition, 0);
         let page = session.query(Request::INTERNAL, target, query::SnapshotIds(from)).await?;
@@ -287,9 +270,6 @@ pub async fn ids(session: &MetadataSession, partition: u16) -> Result<Vec<u64>, 
 /// Frees a partition's part of the snapshots that were deleted or never completed. The root's
 /// partition forgets one only after all others have dropped it.
 pub async fn collect(session: &MetadataSession, partition: u16) -> Result<(), FsError> {
-    if !has_snapshots(session) {
-        return Ok(());
-    }
     let mut result = Ok(());
     for id in session.query(Request::INTERNAL, Ino::new(partition, 0), query::DueSnapshots).await? {
         result = result.and(purge(session, partition, id).await);

@@ -151,10 +151,9 @@ impl FileIo {
         at: Option<u64>,
         len: usize,
     ) -> Result<(u64, i64), FsError> {
-        let has_level = self.session.placement.has_data_writeback();
         if !buffer.has_room(len, at.is_none()) {
             buffer.wait_for_upload().await?;
-            if has_level && at.is_some() && buffer.may_upload_in_background() {
+            if at.is_some() && buffer.may_upload_in_background() {
                 let (this, file) = (self.clone(), file.clone());
                 buffer.start_upload(|mut full| {
                     self.session.tasks.spawn(async move {
@@ -167,7 +166,7 @@ impl FileIo {
             }
         }
         let committed = tree::attributes(&self.session, request, ino).await?;
-        let growth = if has_level { buffer.growth(committed.size, at, len as u64) } else { 0 };
+        let growth = buffer.growth(committed.size, at, len as u64);
         if growth > 0 {
             let claim = buffer
                 .claim()
@@ -192,7 +191,7 @@ impl FileIo {
     ) -> Result<i64, FsError> {
         let shown_ns = now_ns();
         let is_old = shown_ns.saturating_sub(before_ns) > MTIME_REFRESH_AFTER.as_nanos() as i64;
-        if !is_old || !self.session.placement.has_format_1() {
+        if !is_old {
             return Ok(before_ns);
         }
         let write = WriteFile { ino: ino.0, shown_ns, before_ns, ..WriteFile::default() };

@@ -105,11 +105,6 @@ impl Namespace {
         self.open_files.get(ino).is_none() && self.session.uploads.ended_count() == uploaded
     }
 
-    /// Fails with `errno` below the feature level.
-    fn require_extended_inodes(&self, errno: i32) -> Result<(), FsError> {
-        self.session.placement.has_extended_inodes().then_some(()).ok_or(FsError::Refused(errno))
-    }
-
     pub async fn look_up(
         &self,
         request: Request,
@@ -173,7 +168,7 @@ impl Namespace {
     }
 
     pub async fn make(&self, request: Request, args: MakeFile) -> Result<FileAttributes, FsError> {
-        let args = MakeFile { is_extended: self.session.placement.has_format_1(), ..args };
+        let args = MakeFile { is_extended: true, ..args };
         let parent = Ino(args.parent);
         let enqueue = |write_back, kind| self.writeback.enqueue(request, write_back, kind);
         if (1..=NAME_LEN_MAX).contains(&args.name.len())
@@ -225,9 +220,8 @@ impl Namespace {
     pub async fn rename(&self, request: Request, args: RenameFile) -> Result<(), FsError> {
         let parent = Ino(args.parent);
         let enqueue = |write_back, kind| self.writeback.enqueue(request, write_back, kind);
-        if args.whiteout.is_some() {
-            self.require_extended_inodes(libc::EINVAL)?;
-        } else if args.parent == args.new_parent
+        if args.whiteout.is_none()
+            && args.parent == args.new_parent
             && !args.exchange
             && (1..=NAME_LEN_MAX).contains(&args.new_name.len())
             && self.writeback.admit(request, parent).await
@@ -257,9 +251,6 @@ impl Namespace {
         args: SetAttributes,
     ) -> Result<FileAttributes, FsError> {
         let ino = Ino(args.ino);
-        if args.flags.is_some() {
-            self.require_extended_inodes(libc::EOPNOTSUPP)?;
-        }
         let overtaking = self.io.overtake(request, &args)?;
         if overtaking.is_none() {
             self.io.write_back_before_mutation(request, ino).await;

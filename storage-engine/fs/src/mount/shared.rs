@@ -57,7 +57,7 @@ impl Shared {
             state.open.files.keys().map(|ino| ino.partition()).collect();
         let has_writes = state.dirty_bytes > 0;
         let shared = Arc::new_cyclic(|this| Self::new(this, attachment, info, state, &resumed_in));
-        if has_writes && shared.session.placement.has_data_writeback() {
+        if has_writes {
             shared.io.commit_recovered();
         }
         // Partitions with open files need keepalives, even if no request goes to them.
@@ -130,10 +130,7 @@ impl Shared {
             }
         }
         let is_active = !open.is_empty() || session.cache(target).is_used();
-        // Also in format 0, which may be upgraded at any time.
-        if session.placement.has_data_writeback()
-            && (is_active || was_active.load(Ordering::Relaxed))
-        {
+        if is_active || was_active.load(Ordering::Relaxed) {
             if is_active {
                 let number = NonZeroU64::new(now().as_millis() as u64).unwrap_or(NonZeroU64::MIN);
                 session.query(Request::INTERNAL, target, query::ReportOrphans(number)).await?;

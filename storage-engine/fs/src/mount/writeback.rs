@@ -5,7 +5,6 @@ use std::io;
 use std::sync::Arc;
 
 use curve_types::Ino;
-use curve_wire::feature_level::Feature;
 use curve_wire::file::mutation::{Changed, Kind, Mutation, WriteBack};
 
 use super::open_files::OpenFiles;
@@ -46,8 +45,7 @@ impl Writeback {
 
     /// Applies a write or a change of attributes locally and queues it, if a delegation allows.
     pub fn try_change(&self, request: Request, ino: Ino, change: Change<'_>) -> Option<Changed> {
-        let is_admitted = self.session.placement.has_data_writeback()
-            && self.session.writeback(ino).has_room_for_write();
+        let is_admitted = self.session.writeback(ino).has_room_for_write();
         let mount = self.open_files.get(ino).and_then(|file| file.mounts().first().copied());
         self.session.cache(ino).change(ino, change, |write_back| {
             is_admitted
@@ -70,8 +68,7 @@ impl Writeback {
     ) -> io::Result<()> {
         let batch = mount.into();
         let partition = write_back.ino.partition();
-        let skips_recall = matches!(kind, Kind::Rename(_) | Kind::Unlink(_))
-            && self.session.placement.has_feature(Feature::WritebackWithoutRecall);
+        let skips_recall = matches!(kind, Kind::Rename(_) | Kind::Unlink(_));
         let spool = |number| {
             self.uncommitted.check_may_buffer()?;
             let write_back = Some(WriteBack { number, skips_recall, ..write_back });

@@ -7,7 +7,6 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use curve_types::Ino;
-use curve_wire::feature_level::Feature;
 use curve_wire::file::{mutation, query};
 use curve_wire::proto::{DataPolicy, FilePins, FileSlices, SharedCache, Slice};
 
@@ -41,24 +40,20 @@ impl Pins {
 
     /// The pins in the inodes of one partition's files.
     pub async fn of_files(&self, inos: Vec<u64>) -> Result<Vec<FilePins>, FsError> {
-        let has_feature = self.session.placement.has_feature(Feature::FilePins);
-        let Some(first) = inos.first().copied().filter(|_| has_feature) else {
+        let Some(first) = inos.first().copied() else {
             return Ok(Vec::new());
         };
         self.session.query(Request::INTERNAL, Ino(first), query::FilePins(inos)).await
     }
 
-    /// Pins the data in a file's first `len` bytes that is not in the bucket yet. Does nothing
-    /// below the feature level. Warm-ups run one at a time, so the update cannot be lost.
+    /// Pins the data in a file's first `len` bytes that is not in the bucket yet. Warm-ups run one
+    /// at a time, so the update cannot be lost.
     pub async fn pin_file(
         &self,
         policy: &DataPolicy,
         (ino, len): (Ino, u64),
         pin: u64,
     ) -> Result<(), FsError> {
-        if !self.session.placement.has_feature(Feature::FilePins) {
-            return Ok(());
-        }
         let mut pins = self.of_files(vec![ino.0]).await?.pop().unwrap_or_default().pins;
         pins.retain(|other| *other != pin && is_active(policy, *other));
         pins.push(pin);
@@ -72,7 +67,7 @@ impl Pins {
         block: u64,
         sources: &[FileSlices],
     ) -> Result<Option<Pinned>, FsError> {
-        if !self.blocks.is_in_bucket(block) || !self.session.placement.has_format_1() {
+        if !self.blocks.is_in_bucket(block) {
             return Ok(None);
         }
         let slices = sources.iter().flat_map(|file| &file.slices);

@@ -176,7 +176,7 @@ impl TreeWriter {
     pub async fn make(&self, args: MakeFile) -> Result<Ino, FsError> {
         let session = self.client.session();
         session.files.throttle(1, 0).await;
-        let args = MakeFile { is_extended: session.placement.has_format_1(), ..args };
+        let args = MakeFile { is_extended: true, ..args };
         Ok(Ino(tree::create(session, Request::INTERNAL, args).await?.ino))
     }
 
@@ -217,7 +217,7 @@ impl TreeWriter {
         // Only the renewals of a lease tell whether the partition has room for inline data.
         cache.lease();
         let is_inline = data.len() <= INLINE_LEN_MAX
-            && session.placement.has_format_1()
+            && !session.placement.has_format_0()
             && cache.accepts_inline();
         let mut slices = block_slices(&pieces);
         if is_inline {

@@ -2,18 +2,16 @@
 //!
 //! Their records have the wall-clock time of a leader. A step of that clock, or a next leader whose
 //! clock differs, would end them while a mount still relies on them. So the leader decides which
-//! have expired, and logs that with the mutation. Below feature level 2, replicas compare the records
-//! with the mutation's time instead, so the leader logs a time that leads to its decision.
+//! have expired, and logs that with the mutation.
 
 use std::collections::HashMap;
 use std::time::Duration;
 
 use curve_types::{SessionId, VolumeId};
-use curve_wire::file::{RESERVATION_TTL, now_ns};
+use curve_wire::file::RESERVATION_TTL;
 use curve_wire::proto::RecordStamp;
 use tokio::time::Instant;
 
-use crate::ops::replay::time_between;
 use crate::{ABANDONED_LOCK_TIMEOUT_NS, GRANT_TIMEOUT_NS};
 
 const KEEPALIVES_KEPT_FOR: Duration =
@@ -69,17 +67,9 @@ pub type RecordSet = (VolumeId, u16, Expiring);
 
 /// When this replica first saw each record. Followers keep track too, so that a change of leader
 /// delays nothing.
+#[derive(Default)]
 pub struct RecordAges {
     sets: HashMap<RecordSet, Ages>,
-    /// The start of this replica on both clocks.
-    started: Instant,
-    started_ns: i64,
-}
-
-impl Default for RecordAges {
-    fn default() -> Self {
-        Self { sets: HashMap::new(), started: Instant::now(), started_ns: now_ns() }
-    }
 }
 
 #[derive(Default)]
@@ -106,27 +96,6 @@ impl RecordAges {
         self.sets.get(&set).is_some_and(|ages| !ages.due.is_empty())
     }
 
-    /// The time for a mutation that ends those of these records whose stamps are too old for it.
-    pub fn time_for(&self, now: i64, set: RecordSet, stamps: &[RecordStamp]) -> i64 {
-        let (lifetime, ages) = (set.2.lifetime(), self.sets.get(&set));
-        let deadline = |stamp: &RecordStamp| {
-            let seen_at = ages.and_then(|ages| ages.seen_at.get(stamp));
-            let has_expired = seen_at.is_some_and(|seen_at| seen_at.elapsed() >= lifetime);
-            (stamp.since_ns.saturating_add(lifetime.as_nanos() as i64), has_expired)
-        };
-        let time = time_between(now, &Vec::from_iter(stamps.iter().map(deadline)));
-        match set.2 {
-            // The new reservation is stamped with this time, and a leader of version 0.2.0 would end
-            // it at once if that were long ago. So only a step of the clock may be undone.
-            Expiring::Reservation => time.max(now.min(self.time_without_steps())),
-            Expiring::Grant => time,
-        }
-    }
-
-    fn time_without_steps(&self) -> i64 {
-        self.started_ns.saturating_add(self.started.elapsed().as_nanos() as i64)
-    }
-
     /// If their mutation fails, the next scan lists them again.
     pub fn take_expired(&mut self, set: RecordSet, count_max: usize) -> Vec<RecordStamp> {
         let Some(Ages { due, .. }) = self.sets.get_mut(&set) else { return Vec::new() };
@@ -149,28 +118,6 @@ mod tests {
         assert_eq!(silence(Some(at(0)), 2).as_secs(), 100);
         assert_eq!(silence(Some(at(90)), 1).as_secs(), 10);
         assert_eq!(silence(None, 1).as_secs(), 0);
-    }
-
-    #[test]
-    fn the_logged_time_ends_no_record_that_is_young_by_the_monotonic_clock() {
-        let set = (VolumeId::from_bytes([1; 16]), 0, Expiring::Grant);
-        let stamps = [RecordStamp { number: 1, since_ns: 5 }];
-        let mut ages = RecordAges::default();
-        ages.on_scan(Instant::now(), vec![(set, stamps.to_vec())]);
-        assert_eq!(ages.time_for(7, set, &stamps), 7);
-        assert_eq!(ages.time_for(i64::MAX, set, &stamps), GRANT_TIMEOUT_NS + 4);
-        assert_eq!(time_between(0, &[(5, true), (9, false)]), 5);
-        assert_eq!(time_between(0, &[(9, true), (5, false)]), 4);
-    }
-
-    #[test]
-    fn a_new_reservation_is_backdated_only_by_a_step_of_the_clock() {
-        let set = (VolumeId::from_bytes([1; 16]), 0, Expiring::Reservation);
-        let (now, lifetime) = (now_ns(), RESERVATION_TTL.as_nanos() as i64);
-        let ages = RecordAges::default();
-        let stamped = |since_ns| [RecordStamp { number: 0, since_ns }];
-        assert_eq!(ages.time_for(now, set, &stamped(now - 48 * lifetime)), now);
-        assert_eq!(ages.time_for(now + 48 * lifetime, set, &stamped(now)), now + lifetime - 1);
     }
 
     #[test]

@@ -5,7 +5,7 @@
 //! know that it lost the lock.
 //!
 //! The leader decides which sessions have stopped (`timeouts`), and tries each request before it logs
-//! it. Below feature level 2 the state machine goes by the request's time, which the leader chooses.
+//! it. An entry of an earlier release may lack that decision: see `replay`.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -14,7 +14,7 @@ use curve_types::Ino;
 use curve_wire::file::{PARTITIONS_MAX, REMOTE_LOCKS_MAX};
 use curve_wire::proto::{Expired, LockFile};
 
-use crate::ops::replay::time_between;
+use crate::ops::replay;
 use crate::ops::transaction::Transaction;
 use crate::record::access::{Abort, Records};
 use crate::record::key::of_partition;
@@ -76,7 +76,7 @@ fn is_breakable(
     }
     Ok(last_seen(t, ino, lock.session)?.is_none_or(|seen_ns| match expired {
         Some(expired) => expired.sessions.contains(&lock.session),
-        None => seen_ns.saturating_add(for_ns) <= now,
+        None => replay::has_lock_expired(seen_ns, for_ns, now),
     }))
 }
 
@@ -244,31 +244,6 @@ pub fn try_set(
         tried => tried.map(|()| None)?,
     };
     Ok((expired.sessions, refusal))
-}
-
-/// The time closest to `now` at which `set`, without the leader's decision, breaks the locks of no
-/// session but the `silent` ones.
-pub fn time_for_lock(
-    records: &dyn Records,
-    now: i64,
-    request: &LockFile,
-    silent: &[u64],
-) -> Result<i64, Abort> {
-    let (t, ino) = (Transaction::new(records), Ino(request.ino));
-    let new = Lock::new(records.session(), request);
-    let Locks { locks } = t.get(Key::Locks(ino))?.unwrap_or_default();
-    // A request can split one lock and add another.
-    let may_overflow = locks.len() + 2 > LOCKS_MAX;
-    let mut deadlines = Vec::new();
-    for lock in locks.iter().filter(|lock| lock.session != new.session) {
-        let after_ns = timeout_ns(lock, &new, request);
-        if (may_overflow || after_ns == LOCK_TIMEOUT_NS)
-            && let Some(seen_ns) = last_seen(&t, ino, lock.session)?
-        {
-            deadlines.push((seen_ns.saturating_add(after_ns), silent.contains(&lock.session)));
-        }
-    }
-    Ok(time_between(now, &deadlines))
 }
 
 /// Finds a lock that conflicts with the request, as `F_GETLK` does, and its session.

@@ -77,16 +77,13 @@ fn usage(t: &Transaction<'_>, ino: Ino, inode: &Inode) -> Result<Usage, Abort> {
     })
 }
 
-/// Decides whether the xattrs that a mutation sets are charged, and whether an inode quota allows a
-/// delegation. The leader logs its decision, so that it applies to clients of every version, and
-/// every replica applies the same.
+/// Charges the xattrs that a mutation sets, and decides whether an inode quota allows a delegation.
+/// The leader logs both, so that every replica applies the same, and old entries replay unchanged.
 pub fn mark_for_level(mutation: &mut Mutation, feature_level: u32) {
     mutation.allows_inode_quota = matches!(mutation.kind, Kind::Delegate(_))
         && Feature::ClaimInodeLimits.is_enabled_at(feature_level);
     match &mut mutation.kind {
-        Kind::SetXattr(request) => {
-            request.is_charged = Feature::XattrQuota.is_enabled_at(feature_level);
-        }
+        Kind::SetXattr(request) => request.is_charged = true,
         Kind::Batch(members) => {
             members.iter_mut().for_each(|member| mark_for_level(member, feature_level));
         }

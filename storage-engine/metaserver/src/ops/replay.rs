@@ -1,9 +1,9 @@
-//! Expiry by the mutation's time, for log entries without the leader's `expired` list. Clusters
-//! below feature level 2 log those. A follower may apply one long after an upgrade, and scrubs
-//! compare the results, so these rules must not change.
+//! Expiry by the mutation's time, for log entries without the leader's `expired` list. Release 0.3.0
+//! was the last to log those, below feature level 2. A follower may apply one long after an upgrade,
+//! and scrubs compare the results, so these rules must not change.
 //!
-//! Other rules for old entries are single branches in their operations: `is_breakable` in
-//! `file_locks`, `updates_inode` in `content`, and `is_charged` and `is_extended` in `inodes`.
+//! Other rules for old entries are single branches in their operations: `updates_inode` in
+//! `content`, and `is_charged` and `is_extended` in `inodes`.
 
 use curve_wire::file::{MOVED_BLOCK, RESERVATION_TTL};
 use curve_wire::proto::RecordStamp;
@@ -34,10 +34,7 @@ pub fn has_grant_expired(stamp: &RecordStamp, now: i64) -> bool {
     stamp.since_ns.saturating_add(GRANT_TIMEOUT_NS) <= now
 }
 
-/// The time closest to `now` that is before the deadline of every live record and, as far as that
-/// allows, not before that of an expired one. Each deadline says whether its record has expired.
-pub fn time_between(now: i64, deadlines: &[(i64, bool)]) -> i64 {
-    let of = |expired: bool| deadlines.iter().filter(move |it| it.1 == expired).map(|it| it.0);
-    let earliest = of(true).fold(now, i64::max);
-    of(false).map(|deadline| deadline.saturating_sub(1)).fold(earliest, i64::min)
+/// Whether the last keep-alive of a lock's session is at least `timeout_ns` old.
+pub fn has_lock_expired(seen_ns: i64, timeout_ns: i64, now: i64) -> bool {
+    seen_ns.saturating_add(timeout_ns) <= now
 }

@@ -3,12 +3,10 @@
 //! handed to a file system client.
 
 use std::io;
-use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use curve_raft::{RaftHost, in_thread};
 use curve_types::VolumeId;
-use curve_wire::feature_level::Feature;
 use curve_wire::file::{ABANDONED_AFTER_S, ORPHAN_REPORT_PERIOD, now_ns};
 use curve_wire::proto::OrphanFile;
 use curve_wire::with_causes;
@@ -34,7 +32,6 @@ pub async fn scan(
     host: &RaftHost,
     replicas: &Replicas,
     space: &Space,
-    feature_level: &AtomicU32,
     gc_queue: &mpsc::Sender<(VolumeId, u16)>,
 ) {
     while !gc_queue.is_closed() {
@@ -47,11 +44,10 @@ pub async fn scan(
                 tracing::warn!(copyset = %report.id, %error, "failed to read metadata records");
             }
             let inline_bytes_max = space.inline_bytes_max();
-            let level = feature_level.load(Ordering::Relaxed);
             let found = in_thread(move || {
                 note_ages(&replica)?;
                 match report.is_leader {
-                    true => partitions(&replica, inline_bytes_max, level),
+                    true => partitions(&replica, inline_bytes_max),
                     false => Ok(Vec::new()),
                 }
             });
@@ -100,7 +96,7 @@ fn note_ages(replica: &Replica) -> Result<(), Abort> {
     let mut found = Vec::new();
     for (file_system, number) in table.partitions().map_err(Abort::Read)? {
         let partition = table.partition(file_system, number);
-        let reservations = blocks::stamps(&partition, 0, usize::MAX)?;
+        let reservations = blocks::stamps(&partition)?;
         found.push(((file_system, number, Expiring::Reservation), reservations));
         found.push(((file_system, number, Expiring::Grant), grants::stamps(&partition)?));
     }
@@ -108,11 +104,7 @@ fn note_ages(replica: &Replica) -> Result<(), Abort> {
     Ok(())
 }
 
-fn partitions(
-    replica: &Replica,
-    inline_bytes_max: u64,
-    feature_level: u32,
-) -> Result<Vec<(VolumeId, u16)>, Abort> {
+fn partitions(replica: &Replica, inline_bytes_max: u64) -> Result<Vec<(VolumeId, u16)>, Abort> {
     let table = replica.table();
     let now = now_ns();
     let mut found = Vec::new();
@@ -125,9 +117,8 @@ fn partitions(
         };
         let has_expired =
             |kind: Expiring| replica.record_ages.lock().has_expired((file_system, number, kind));
-        let ends_reservations = Feature::LoggedTimeouts.is_enabled_at(feature_level);
         let is_due = has_expired(Expiring::Grant)
-            || (ends_reservations && has_expired(Expiring::Reservation))
+            || has_expired(Expiring::Reservation)
             || !garbage(&partition, number, 0, i64::MAX, 1)?.is_empty()
             || !packable(&partition, now, inline_bytes_max)?.is_empty()
             || !due_snapshots(&partition, now)?.is_empty()

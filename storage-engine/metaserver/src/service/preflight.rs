@@ -9,17 +9,16 @@ use curve_raft::{GroupHandle, in_thread};
 use curve_types::planted::{self, Bug};
 use curve_types::{ChunkKey, Ino, SessionId};
 use curve_wire::chunk::ChunkError;
-use curve_wire::feature_level::Feature;
 use curve_wire::file::mutation::{Failure, Kind, Mutation, Response};
-use curve_wire::file::{Conflict, MOVED_BLOCK, now_ns};
-use curve_wire::proto::{Expired, LockFile, RecordStamp, Slice};
+use curve_wire::file::{Conflict, now_ns};
+use curve_wire::proto::{Expired, LockFile};
 use tokio::time::Instant;
 
 use crate::Errno;
 use crate::leader::timeouts::Expiring;
-use crate::ops::data::blocks::{self, EXPIRE_BATCH};
+use crate::ops::data::blocks::EXPIRE_BATCH;
 use crate::ops::delegation::owner;
-use crate::ops::{file_locks, grants};
+use crate::ops::file_locks;
 use crate::record::access::Abort;
 use crate::replica::Replica;
 use crate::service::{observe_outcome, read_failed};
@@ -35,7 +34,6 @@ pub struct Preflight<'a> {
     pub replica: &'a Replica,
     pub partition: ChunkKey,
     pub session: SessionId,
-    pub feature_level: u32,
 }
 
 /// The result of recalling a directory's delegation.
@@ -49,26 +47,12 @@ enum Recall {
 }
 
 impl Preflight<'_> {
-    /// Whether the mutation's time is chosen from the records, which no other mutation with a
-    /// timeout may then change until it is applied.
-    pub fn must_be_serialized(&self, kind: &Kind) -> bool {
-        !self.logs_timeouts()
-            && matches!(
-                kind,
-                Kind::Lock(_) | Kind::KeepLocks | Kind::ReserveBlocks(_) | Kind::ExpireGrants
-            )
-    }
-
-    fn logs_timeouts(&self) -> bool {
-        Feature::LoggedTimeouts.is_enabled_at(self.feature_level)
-    }
-
     /// Returns either the response, or the mutation to log, with its time.
     pub async fn run(
         &self,
         mut mutation: Mutation,
     ) -> Result<ControlFlow<Response, Mutation>, ChunkError> {
-        let Self { group, replica, partition, session, .. } = *self;
+        let Self { group, replica, partition, session } = *self;
         let mut expired = None;
         match mutation.kind {
             Kind::EndSession => {
@@ -95,16 +79,6 @@ impl Preflight<'_> {
                     }
                 }
             }
-            // A replica of an earlier version would refuse what this one applies.
-            Kind::Write(ref write)
-                if !Feature::EncryptionAtRest.is_enabled_at(self.feature_level)
-                    && (write.is_appended_encrypted
-                        || write.slices.iter().any(Slice::is_encrypted)) =>
-            {
-                let refused = Response::failed(Failure::Refused(Errno::EINVAL.0));
-                let request_id = mutation.request_id;
-                return Ok(ControlFlow::Break(Response { request_id, ..refused }));
-            }
             // The owner is alive, even if the mutation is refused.
             Kind::Delegate(ino) => replica.leases.extend_recall(session, ino),
             Kind::KeepLocks => replica.lock_keepalives.lock().on_keepalive(Instant::now(), session),
@@ -130,47 +104,8 @@ impl Preflight<'_> {
         }
         // The clocks of mounts are less reliable than the server's.
         mutation.now_ns = now_ns();
-        mutation.expired = None;
-        match expired {
-            Some(expired) if !self.logs_timeouts() => {
-                mutation.now_ns = self.time_for(&mutation, &expired).await?;
-            }
-            expired => mutation.expired = expired,
-        }
+        mutation.expired = expired;
         Ok(ControlFlow::Continue(mutation))
-    }
-
-    /// The time with which replicas that go by it end nothing that has not expired.
-    async fn time_for(&self, mutation: &Mutation, expired: &Expired) -> Result<i64, ChunkError> {
-        let Self { group, replica, session, .. } = *self;
-        // `try_lock` has already waited for a barrier.
-        if !matches!(mutation.kind, Kind::Lock(_)) {
-            observe_outcome(group, replica, leader::barrier(group).await)?;
-        }
-        let (volume, number, now) = (self.partition.volume, self.number()?, mutation.now_ns);
-        let records = replica.table().partition(volume, number).for_session(session);
-        let by_age = |kind: Expiring, stamps: Vec<RecordStamp>| {
-            replica.record_ages.lock().time_for(now, (volume, number, kind), &stamps)
-        };
-        let time = match &mutation.kind {
-            Kind::Lock(lock) => file_locks::time_for_lock(&records, now, lock, &expired.sessions),
-            Kind::ReserveBlocks(request) => {
-                let tier = if request.for_move { MOVED_BLOCK } else { 0 };
-                let stamps = blocks::stamps(&records, tier, EXPIRE_BATCH);
-                stamps.map(|stamps| by_age(Expiring::Reservation, stamps))
-            }
-            Kind::ExpireGrants => {
-                // Also spares the grants that are logged meanwhile.
-                let fresh = RecordStamp { number: 0, since_ns: now };
-                let stamps = grants::stamps(&records);
-                stamps.map(|stamps| by_age(Expiring::Grant, [&stamps[..], &[fresh]].concat()))
-            }
-            _ => Ok(now),
-        };
-        match time {
-            Err(Abort::Read(error)) => Err(read_failed(group.id(), &error)),
-            time => time.map_err(|_| ChunkError::BadRequest),
-        }
     }
 
     fn number(&self) -> Result<u16, ChunkError> {

@@ -28,7 +28,8 @@ use crate::{
 const SLICES_MAX: usize = 4096;
 const BLOCKS_MAX: usize = 4096;
 const FILES_MAX: usize = 256;
-/// Delay before an unreferenced block is deleted in format 0. Longer than the timeout of a read.
+/// The age of the blocks in `DueGarbage`, which is longer than the timeout of a read. Only version
+/// 0.3.0 sends that query: in `curve fs gc`, and until its collector has seen the change to format 1.
 const GRACE_S: u32 = 300;
 
 pub fn seconds_ago(seconds: u32) -> i64 {

@@ -104,7 +104,7 @@ impl Rig {
         let opened = OpenDevice {
             device: node.device,
             peer_key: self.peer_key.clone().into(),
-            feature_level: 0,
+            feature_level: 2,
             encryption: Default::default(),
             store,
             recovered,

@@ -1,8 +1,7 @@
 //! When garbage is ready for deletion, because no mount can be using it.
 //!
-//! In format 1 that takes seconds, because all mounts report their open orphans and check their
-//! slices again after a slow read. In format 0, and for orphans while a report is missing, the
-//! collector relies on timeouts of minutes.
+//! That takes seconds, because all mounts report their open orphans and check their slices again
+//! after a slow read. While a report is missing, orphans wait for a timeout of minutes.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -19,8 +18,7 @@ use crate::error::FsError;
 const REPORTS_WITHIN: Duration = Duration::from_secs(4 * ORPHAN_REPORT_PERIOD.as_secs());
 /// For an `open` that has looked up the file just before its removal.
 const OPEN_WITHIN: Duration = Duration::from_secs(2);
-/// The time from the end of a listing of blocks to the first deletion. Format 0 waits too, because
-/// its grace period goes by a wall clock.
+/// The time from the end of a listing of blocks to the first deletion.
 pub const READS_WITHIN: Duration = Duration::from_secs(2 * SLICES_VALID_FOR.as_secs());
 const POLL: Duration = Duration::from_secs(1);
 
@@ -95,21 +93,6 @@ pub fn without_keep_alive(listed: &[OrphanFile], mut current: Vec<OrphanFile>) -
     let kept_ns = HashMap::<u64, i64>::from_iter(listed.iter().map(|it| (it.ino, it.kept_ns)));
     current.retain(|it| it.kept_ns == DELETING || kept_ns.get(&it.ino) == Some(&it.kept_ns));
     current
-}
-
-/// The evidence that no mount is reading an unreferenced block.
-#[derive(Clone, Copy, PartialEq, Debug)]
-pub enum BlockRule {
-    /// All mounts check their slices again after a slow read, so every listed block is ready soon.
-    AfterReads,
-    /// The partition lists only the blocks that have been garbage for longer than any read takes.
-    AfterGrace,
-}
-
-impl BlockRule {
-    pub fn of(has_format_1: bool) -> Self {
-        if has_format_1 { Self::AfterReads } else { Self::AfterGrace }
-    }
 }
 
 #[cfg(test)]

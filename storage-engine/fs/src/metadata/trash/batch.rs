@@ -1,6 +1,5 @@
 //! The names of the directories in a trash: `MINUTE[.CAUSE][.VERSION]`.
 //!
-//! Version 0.2.0 writes no cause, and reads only the minute, so it lists and purges all batches.
 //! Version 0.3.0 needs a number after `rm` and `rmdir`, by which it groups the batches.
 
 use jiff::{Timestamp, civil::DateTime, tz::TimeZone};

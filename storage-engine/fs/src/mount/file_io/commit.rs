@@ -10,7 +10,6 @@ use std::time::Duration;
 use bytes::Bytes;
 use curve_client::clock::now;
 use curve_types::Ino;
-use curve_wire::feature_level::Feature;
 use curve_wire::file::mutation::{self, Rewrites, Written};
 use curve_wire::file::{INLINE_LEN_MAX, RESERVATION_TTL, query};
 use curve_wire::proto::{Slice, WriteFile};
@@ -141,7 +140,7 @@ impl FileIo {
         // Only after the batch has left the spool: a successor would need the partition's record
         // of the commit, and further mutations push that record out.
         self.tidy(request, ino, result?).await;
-        if request.is_write_back && self.session.placement.has_data_writeback() {
+        if request.is_write_back {
             delegation::acquire_if_useful(&self.session, request, ino).await;
         }
         Ok(())
@@ -224,12 +223,10 @@ impl FileIo {
         write: WriteFile,
     ) -> Result<Rewrites, FsError> {
         let (shown_ns, before_ns) = batch.mtime().unwrap_or_default();
-        let keeps_write_time =
-            shown_ns != 0 && self.session.placement.has_feature(Feature::WriteTimes);
+        let keeps_write_time = shown_ns != 0;
         let write = WriteFile { shown_ns, before_ns, keeps_write_time, ..write };
         let claimed = batch.claim.as_ref().map(Claim::bytes);
-        let reserved = self.session.placement.has_data_writeback().then_some(claimed.unwrap_or(0));
-        let write = WriteFile { ino: ino.0, reserved, ..write };
+        let write = WriteFile { ino: ino.0, reserved: Some(claimed.unwrap_or(0)), ..write };
         // A write-back is not checked against the quota, and its failure would hide behind an
         // earlier one.
         let has_failed = self.open_files.get(ino).is_some_and(|file| file.failure().is_some());
@@ -277,7 +274,7 @@ impl FileIo {
         batch: &Batch,
     ) -> Result<Rewrites, FsError> {
         if batch.memory <= INLINE_LEN_MAX
-            && self.session.placement.has_format_1()
+            && !self.session.placement.has_format_0()
             && self.session.cache(ino).accepts_inline()
         {
             match self.send(request, ino, batch, self.inline_write(batch).await?).await {

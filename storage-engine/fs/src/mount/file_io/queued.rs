@@ -4,7 +4,6 @@
 use std::sync::Arc;
 
 use curve_types::Ino;
-use curve_wire::feature_level::Feature;
 use curve_wire::file::INLINE_LEN_MAX;
 use curve_wire::proto::{FileAttributes, SetAttributes};
 
@@ -29,7 +28,6 @@ impl FileIo {
         let batch = buffer.single_run()?;
         let is_allowed = request.is_write_back
             && !request.is_resent
-            && self.session.placement.has_feature(Feature::WriteTimes)
             && (INLINE_LEN_MAX + 1..=BLOCK_LEN_MAX as usize).contains(&batch.memory)
             && file.failure().is_none()
             && !file.stall.may_refuse();

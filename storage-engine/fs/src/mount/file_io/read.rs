@@ -100,8 +100,7 @@ impl FileIo {
         if let Some(cached) = cache.slices(ino, from, to) {
             return Ok(cached);
         }
-        if self.session.placement.has_format_1()
-            && let Some(page) = cache.page_with_contents(ino)
+        if let Some(page) = cache.page_with_contents(ino)
             && self.session.query(request, Ino(page.ino), query::List(page)).await.is_ok()
             && let Some(cached) = cache.slices(ino, from, to)
         {

@@ -105,15 +105,11 @@ pub fn end(
     Ok(())
 }
 
-/// Lists the reservations from a block number on.
-pub fn stamps(
-    records: &dyn Records,
-    from: u64,
-    count_max: usize,
-) -> Result<Vec<RecordStamp>, Abort> {
-    let first = Key::Reservation(of_partition(records.partition()), from);
+/// Lists all reservations.
+pub fn stamps(records: &dyn Records) -> Result<Vec<RecordStamp>, Abort> {
+    let first = Key::Reservation(of_partition(records.partition()), 0);
     let stamp = |(number, Reservation { since_ns, .. })| RecordStamp { number, since_ns };
-    Transaction::new(records).range(first).take(count_max).map(|found| found.map(stamp)).collect()
+    Transaction::new(records).range(first).map(|found| found.map(stamp)).collect()
 }
 
 /// Allocates `count` consecutive block numbers and returns the first.

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use curve_metaserver::{
-    ABANDONED_LOCK_TIMEOUT_NS, Errno, LOCK_TIMEOUT_NS, conflicting_lock, time_for_lock, try_set,
+    ABANDONED_LOCK_TIMEOUT_NS, Errno, LOCK_TIMEOUT_NS, conflicting_lock, try_set,
 };
 use curve_types::Ino;
 use curve_wire::proto::{Expired, KeepLocks, LockFile, Mutation, mutation::Kind};
@@ -153,33 +153,20 @@ fn a_mount_does_not_break_its_own_locks() {
     assert_eq!(memory.change(exclusive(2)).map(drop), Err(Errno::EAGAIN));
 }
 
-/// Tries a request as the leader does, and then executes it with the leader's decision, or below
-/// feature level 2 at the time that the leader chooses.
-fn lock_after_silence(
-    memory: &mut Memory,
-    logs_timeouts: bool,
-    request: LockFile,
-    seconds: u64,
-) -> Result<(), Errno> {
+/// Tries a request as the leader does, and then executes it with the leader's decision.
+fn lock_after_silence(memory: &mut Memory, request: LockFile, seconds: u64) -> Result<(), Errno> {
     let tried = try_set(memory, &request, |_| Duration::from_secs(seconds));
     let (sessions, predicted) = refusal(tried).expect("try");
-    let (mut mutation, wall_ns) = (Mutation::from(Kind::Lock(request)), memory.now_ns);
-    if logs_timeouts {
-        mutation.expired = Some(Expired { sessions, records: Vec::new() });
-    } else {
-        memory.now_ns = time_for_lock(memory, wall_ns, &request, &sessions).expect("read");
-    }
+    let expired = Some(Expired { sessions, records: Vec::new() });
+    let mutation = Mutation { expired, ..Kind::Lock(request).into() };
     let done = crate::tree::memory::done(memory.execute(mutation)).map(drop);
-    memory.now_ns = wall_ns;
     assert_eq!(done.err(), predicted);
     done
 }
 
 #[test]
 fn a_step_of_the_clock_neither_breaks_nor_keeps_a_lock() {
-    let steps = [2 * ABANDONED_LOCK_TIMEOUT_NS, -2 * ABANDONED_LOCK_TIMEOUT_NS];
-    for (step_ns, logs_timeouts) in steps.into_iter().flat_map(|step| [(step, true), (step, false)])
-    {
+    for step_ns in [2 * ABANDONED_LOCK_TIMEOUT_NS, -2 * ABANDONED_LOCK_TIMEOUT_NS] {
         let mut memory = Memory::new();
         let [full, locked] = ["full", "locked"]
             .map(|name| memory.make(Ino::ROOT, name, libc::S_IFREG | 0o644).expect("make"));
@@ -194,16 +181,10 @@ fn a_step_of_the_clock_neither_breaks_nor_keeps_a_lock() {
             let found = conflicting_lock(&memory, &exclusive, |_| Duration::from_secs(seconds));
             assert_eq!(refusal(found).expect("look").is_some(), is_held);
         }
-        assert_eq!(
-            lock_after_silence(&mut memory, logs_timeouts, exclusive, 59),
-            Err(Errno::EAGAIN)
-        );
-        assert_eq!(lock_after_silence(&mut memory, logs_timeouts, exclusive, 60), Ok(()));
-        assert_eq!(
-            lock_after_silence(&mut memory, logs_timeouts, shared(0), 3599),
-            Err(Errno::ENOLCK)
-        );
-        assert_eq!(lock_after_silence(&mut memory, logs_timeouts, shared(0), 3600), Ok(()));
+        assert_eq!(lock_after_silence(&mut memory, exclusive, 59), Err(Errno::EAGAIN));
+        assert_eq!(lock_after_silence(&mut memory, exclusive, 60), Ok(()));
+        assert_eq!(lock_after_silence(&mut memory, shared(0), 3599), Err(Errno::ENOLCK));
+        assert_eq!(lock_after_silence(&mut memory, shared(0), 3600), Ok(()));
     }
 }
 

@@ -24,7 +24,7 @@ fn resize(memory: &mut Memory, ino: Ino, size: u64) -> Result<(), Errno> {
     memory.change(Kind::SetAttributes(request)).map(drop)
 }
 
-/// Sets an xattr in a batch, as a leader at this feature level proposes it.
+/// Sets an xattr in a batch, as a leader at this feature level has logged it.
 fn set_xattr(
     memory: &mut Memory,
     level: u32,
@@ -33,12 +33,12 @@ fn set_xattr(
     len: usize,
 ) -> Result<(), Errno> {
     let (name, value) = (name.into(), vec![1; len].into());
-    // The leader overrides the client's choice.
-    let request =
-        SetXattr { ino: ino.0, name, value, is_charged: level < 2, ..SetXattr::default() };
+    let request = SetXattr { ino: ino.0, name, value, ..SetXattr::default() };
     let batch = Kind::Batch(Mutations { mutations: vec![Kind::SetXattr(request).into()] });
     let mut batch = Mutation::from(batch).into();
-    mark_for_level(&mut batch, level);
+    if level >= 2 {
+        mark_for_level(&mut batch, level);
+    }
     done(memory.execute(batch.into()).replies.remove(0)).map(drop)
 }
 
