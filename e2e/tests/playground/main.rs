@@ -16,7 +16,6 @@ mod demo;
 mod drain;
 mod encryption;
 mod encryption_at_rest;
-mod exclusive;
 mod failover;
 mod feature_level;
 mod file_backups;

@@ -1,16 +1,30 @@
-//! A mount keeps its cached pages across its own writes, and drops them after those of others.
-//! Locks make every kind of access coherent.
+//! The kernel reads its cached pages without the mount. It keeps them across the mount's own writes,
+//! and loses them after those of others. Locks make every kind of access coherent.
 
 use std::fs::{self, File};
+use std::io::{Read, Write};
 use std::os::unix::fs::FileExt;
 use std::path::Path;
-use std::time::{Duration, SystemTime};
+use std::process::{Command, Stdio};
+use std::thread;
+use std::time::{Duration, Instant, SystemTime};
 
-use anyhow::{Result, ensure};
-use curve_e2e::mount::Mount;
-use curve_e2e::playground::{Directory, Playground, run};
+use anyhow::{Context, Result, ensure};
+use curve_agent::holder::Holder;
+use curve_e2e::metrics::scrape;
+use curve_e2e::mount::{Mount, fence_only_mount};
+use curve_e2e::node::Node;
+use curve_e2e::playground::{Directory, Frozen, Playground, run};
+use curve_e2e::wait;
+use curve_wire::pki::Role;
+use nix::sys::signal::Signal;
+use serde_json::Value;
 
 const SIZE: usize = 5 << 20;
+/// A mount checks its pages every second. The rest is for a busy machine.
+const CHECKED: Duration = Duration::from_secs(4);
+/// No other test listens here.
+const MOUNT_METRICS: &str = "127.0.0.1:18990";
 
 const UNDER_LOCKS: &str = "
 import fcntl, mmap, os, subprocess, sys
@@ -50,6 +64,32 @@ os.fsync(here)
 assert os.fstat(here).st_mtime == 7, 'a mapped write replaced a later utime'
 ";
 
+/// Each call follows an append of the other mount at once, before any periodic check.
+const PAST_THE_OLD_END: &str = "
+import mmap, os, sys
+here, there = (os.open(f'{mount}/grown', os.O_RDWR | os.O_CREAT | os.O_APPEND) for mount in sys.argv[1:])
+def append(value):
+    os.write(there, bytes([value]) * 8192)
+    os.fsync(there)
+for size in range(0, 9 * 8192, 3 * 8192):
+    append(1)
+    assert os.pread(here, 1, size) == bytes([1]), 'read ends early'
+    append(2)
+    assert os.lseek(here, 0, os.SEEK_END) == size + 2 * 8192, 'lseek finds the old end'
+    append(3)
+    with mmap.mmap(here, os.fstat(here).st_size) as view:
+        assert view[-1] == 3
+";
+
+/// Prints the first byte of a file for each line of input, or 0 after an error.
+const READ_ON_REQUEST: &str = "
+import os, sys
+file = os.open(sys.argv[1], os.O_RDONLY)
+while sys.stdin.readline():
+    try: os.write(1, os.pread(file, 1, 0))
+    except OSError: os.write(1, bytes(1))
+";
+
 fn open(path: &Path) -> Result<File> {
     Ok(File::options().read(true).write(true).create(true).truncate(false).open(path)?)
 }
@@ -65,18 +105,105 @@ fn only_the_writes_of_other_mounts_invalidate_pages() -> Result<()> {
     let playground = Playground::start_with_files(&directory)?;
     playground.curve(&["fs", "create", "data"])?;
     let one = Mount::new(&playground, "data", directory.path.join("one"))?;
-    let other = Mount::new(&playground, "data", directory.path.join("other"))?;
-    own_writes(&one.at.join("own"), &other.at.join("own"))?;
-    check_locks_and_times(&one, &other)?;
+    // The option is accepted, and selects nothing.
+    let at = directory.path.join("other");
+    let other = Mount::with_options(&playground, "data", at, &["--options", "exclusive"])?;
+    let check = |name: &'static str, run: fn(&Path, &Path) -> Result<()>| {
+        run(&one.at.join(name), &other.at.join(name)).context(name)
+    };
+    check("own", own_writes)?;
+    check("buffered", buffered_reads)?;
+    check("timed", write_times)?;
+    check("overtaken", overtaken_append)?;
+    check("displaced", displaced_append)?;
+    check("followed", followed_log)?;
+    open_reader(&one, &one.at.join("read"), &other.at.join("read"))?;
+    for script in [UNDER_LOCKS, PAST_THE_OLD_END] {
+        run("python3", &["-c", script, &one.at.to_string_lossy(), &other.at.to_string_lossy()])?;
+    }
     [one, other].into_iter().try_for_each(Mount::unmount)?;
     playground.stop()
 }
 
-/// The checks that hold with any mount options.
-pub fn check_locks_and_times(one: &Mount, other: &Mount) -> Result<()> {
-    buffered_reads(&one.at.join("buffered"), &other.at.join("buffered"))?;
-    run("python3", &["-c", UNDER_LOCKS, &one.at.to_string_lossy(), &other.at.to_string_lossy()])?;
-    write_times(&one.at.join("timed"), &other.at.join("timed"))
+#[test]
+fn cached_reads_of_a_shared_mount_send_no_requests() -> Result<()> {
+    let directory = Directory::create("cached-reads")?;
+    let playground = Playground::start_with_files(&directory)?;
+    playground.curve(&["fs", "create", "data"])?;
+    let (at, listen) = (directory.path.join("one"), ["--listen-metrics", MOUNT_METRICS]);
+    let one = Mount::with_options(&playground, "data", at, &listen)?;
+    let other = Mount::new(&playground, "data", directory.path.join("other"))?;
+    let requests = || {
+        let found =
+            scrape(MOUNT_METRICS.parse()?, Role::Admin, &playground.dir().join("tls/admin"))?;
+        found.sum("curve_fs_operations_total", "").context("no requests are counted")
+    };
+    fs::write(other.at.join("file"), vec![1; SIZE])?;
+    let file = File::open(one.at.join("file"))?;
+    file.read_exact_at(&mut vec![0; SIZE], 0)?;
+    // A second reader finds the pages of the first.
+    ensure!(cached(&one.at.join("file"))? == SIZE, "an open has dropped the pages");
+    // Scraping starts a program, which closes an inherited descriptor of the file.
+    let (first, before) = (requests()?, requests()?);
+    // Spans two periodic checks.
+    for at in (0..SIZE as u64).step_by(SIZE / 250) {
+        file.read_exact_at(&mut [0; 100], at)?;
+        thread::sleep(Duration::from_millis(10));
+    }
+    let sent = requests()? - before;
+    ensure!(sent <= before - first, "cached reads have sent {sent} requests");
+    drop(file);
+    [one, other].into_iter().try_for_each(Mount::unmount)?;
+    playground.stop()
+}
+
+#[test]
+fn the_next_agent_drops_the_pages_of_open_files_after_a_write_or_a_fence() -> Result<()> {
+    let directory = Directory::create("agent-pages")?;
+    let playground = Playground::start_with_files(&directory)?;
+    playground.curve(&["fs", "create", "shared"])?;
+    playground.curve(&["volume", "create", "data", "--size", "16Mi"])?;
+    let node = Node::create(&directory)?;
+    let (mut holder, mut agent) = (node.start_holder()?, node.start_agent()?);
+    // Attaching a volume gives the agent the cluster's connection.
+    let state = node.at("");
+    playground.curve(&["volume", "attach", "data", "--state-dir", &state])?;
+    let other = Mount::new(&playground, "shared", directory.path.join("other"))?;
+    fs::write(other.at.join("file"), [1; 8192])?;
+    let path = node.mount("test")?.join("file");
+    let held = Holder::new(node.at("holder.sock").as_ref()).all()?;
+    let saved = held.into_iter().find(|held| held.name == "mount test").context("its state")?.state;
+    let saved: Value = serde_json::from_slice(&saved)?;
+    ensure!(saved["options"]["exclusive"] == true, "0.3.0 would keep stale pages: {saved}");
+    // In a child, because starting an agent closes, and so flushes, the descriptors of this process.
+    let mut reader = Command::new("python3");
+    reader.args(["-uc", READ_ON_REQUEST]).arg(path).stdin(Stdio::piped()).stdout(Stdio::piped());
+    let mut reader = reader.spawn()?;
+    let mut input = reader.stdin.take().context("its stdin")?;
+    let mut output = reader.stdout.take().context("its stdout")?;
+    let mut wait_for = |expected: u8| {
+        wait::until("a read of the open file", CHECKED, || {
+            let mut found = [0];
+            let read = input.write_all(b"\n").and_then(|()| output.read_exact(&mut found));
+            let is_expected = read.is_ok() && found == [expected];
+            is_expected.then_some(()).ok_or(format!("read {found:?}, not {expected}: {read:?}"))
+        })
+    };
+    wait_for(1)?;
+    agent.end(Signal::SIGKILL)?;
+    open(&other.at.join("file"))?.write_all_at(&[2], 0)?;
+    agent = node.start_agent()?;
+    wait_for(2)?;
+    other.unmount()?;
+    fence_only_mount(&playground, "shared")?;
+    wait_for(0)?;
+    drop(input);
+    reader.wait()?;
+    node.unmount("test")?;
+    playground.curve(&["volume", "detach", "data", "--state-dir", &state])?;
+    agent.end(Signal::SIGTERM)?;
+    holder.end(Signal::SIGTERM)?;
+    playground.stop()
 }
 
 fn own_writes(here: &Path, there: &Path) -> Result<()> {
@@ -101,8 +228,93 @@ fn own_writes(here: &Path, there: &Path) -> Result<()> {
         if value % 2 == 0 {
             file.sync_all()?;
         }
+        file.metadata()?;
         file.read_exact_at(&mut byte, 99_999)?;
         ensure!(byte == [value], "read {byte:?} instead of {value}");
+    }
+    Ok(())
+}
+
+/// Whether `work` succeeds while the mount's process is stopped.
+fn needs_no_mount(mount: &Mount, work: impl FnOnce() -> bool + Send) -> Result<bool> {
+    let frozen = Frozen::new(mount.pid())?;
+    thread::scope(|scope| {
+        let work = scope.spawn(work);
+        let deadline = Instant::now() + Duration::from_millis(200);
+        while !work.is_finished() && Instant::now() < deadline {
+            thread::sleep(Duration::from_millis(1));
+        }
+        let has_finished = work.is_finished();
+        drop(frozen);
+        Ok(work.join().expect("no panic") && has_finished)
+    })
+}
+
+/// Reads of the mount's own writes need no request. Those of another mount still arrive.
+fn open_reader(mount: &Mount, here: &Path, there: &Path) -> Result<()> {
+    let file = File::options().read(true).write(true).create_new(true).open(here)?;
+    let read = || {
+        let mut byte = [0];
+        file.read_exact_at(&mut byte, 5000).map(|()| byte[0]).ok()
+    };
+    file.write_all_at(&vec![1; SIZE], 0)?;
+    file.sync_all()?;
+    file.write_all_at(&[2; 8192], 0)?;
+    ensure!(file.metadata()?.len() == SIZE as u64);
+    ensure!(needs_no_mount(mount, || read() == Some(2))?, "a cached read has asked the mount");
+    file.sync_all()?;
+
+    let other = File::options().write(true).open(there)?;
+    let overwrite = |value| other.write_all_at(&[value], 5000).and_then(|()| other.sync_all());
+    overwrite(3)?;
+    ensure!(file.metadata()?.modified()? == other.metadata()?.modified()?);
+    ensure!(read() == Some(3), "stat shows a write that read does not");
+    overwrite(4)?;
+    wait::until("the other mount's write", CHECKED, || match read() {
+        Some(4) => Ok(()),
+        found => Err(format!("read {found:?}")),
+    })?;
+    overwrite(5)?;
+    ensure!(fs::read(here)?[5000] == 5, "open does not show a synced write");
+    Ok(())
+}
+
+/// The kernel caches an append at the end that it knows, but another one is committed there.
+fn overtaken_append(here: &Path, there: &Path) -> Result<()> {
+    let mut file = File::options().read(true).append(true).create_new(true).open(here)?;
+    file.write_all(&[1; 8192])?;
+    File::options().append(true).open(there)?.write_all(&[2; 8192])?;
+    file.sync_all()?;
+    let mut found = vec![0; 2 * 8192];
+    file.read_exact_at(&mut found, 0)?;
+    ensure!(found == fs::read(there)?, "the mounts read different data");
+    Ok(())
+}
+
+/// The same if the mount has dropped its pages for the other append, but the kernel lacks the size.
+fn displaced_append(here: &Path, there: &Path) -> Result<()> {
+    let mut file = File::options().read(true).append(true).create_new(true).open(here)?;
+    File::options().append(true).open(there)?.write_all(&[2; 8192])?;
+    file.lock()?;
+    file.write_all(&[1; 8192])?;
+    wait::until("the other mount's append", CHECKED, || {
+        let mut byte = [0];
+        let read = file.read_exact_at(&mut byte, 0);
+        (byte == [2]).then_some(()).ok_or(format!("read {byte:?}: {read:?}"))
+    })
+}
+
+/// `tail -f` polls with `stat` or with `read`.
+fn followed_log(here: &Path, there: &Path) -> Result<()> {
+    let mut log = File::options().append(true).create_new(true).open(there)?;
+    let mut reader = File::open(here)?;
+    for number in 0..6 {
+        let (line, mut found) = (format!("line {number}\n"), String::new());
+        log.write_all(line.as_bytes())?;
+        log.sync_all()?;
+        ensure!(number % 2 == 0 || reader.metadata()?.len() == log.metadata()?.len());
+        reader.read_to_string(&mut found)?;
+        ensure!(found == line, "read {found:?} instead of {line:?}");
     }
     Ok(())
 }

@@ -456,8 +456,7 @@ impl FileMounts {
         let root = in_time(fs.directory(&wanted.directory)).await;
         let root = root.map_err(|source| AgentError::Directory { source, path })?;
         let options = wanted.options.or(&fs.mount_options()).map_err(AgentError::MountOption)?;
-        let wants_exclusive = single_node || options.is_exclusive();
-        let options = options.with_exclusive(wants_exclusive && fs.allows_exclusive_mounts());
+        let options = options.for_successor();
         let (files, at) = (attached.kept().name(), self.state.create_mount_point()?);
         let number = attached.numbers.lock().take();
         let kept = KeptMount { name, at, files, wanted, root, options: Some(options), number };

@@ -3,7 +3,6 @@
 mod attributes;
 mod caller;
 mod convert;
-mod exclusive;
 mod file_io;
 pub mod handover;
 mod locks;
@@ -11,6 +10,7 @@ mod metrics;
 mod operations;
 mod options;
 mod remount;
+mod stale_pages;
 
 use std::fs::{self, File};
 use std::io;
@@ -142,7 +142,6 @@ impl Mount {
             is_shared: true,
             allows_idmap,
             serves_locks,
-            revalidates_pages: !self.options.exclusive,
         };
         let session = Session::mount(server, mount_point, &options, Handle::current())?;
         self.keep_coherent(&session);
@@ -160,12 +159,13 @@ impl Mount {
         Ok(session)
     }
 
-    /// Registers the invalidation callback, which allows the kernel to cache attributes.
+    /// Registers the invalidation callback, which allows the kernel to cache attributes, and starts
+    /// to check its pages.
     fn keep_coherent(&self, session: &Session) {
         let (invalidate, root) = (session.invalidator(), self.root);
         let node = move |ino: Ino| if ino == root { FUSE_ROOT_ID } else { ino.0 };
         self.fs.add_kernel(self.number, Arc::new(move |ino| invalidate(node(ino))));
-        if self.options.exclusive {
+        if !self.fs.is_snapshot() {
             self.watch_pages(session);
         }
     }

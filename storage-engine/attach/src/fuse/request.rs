@@ -85,6 +85,7 @@ pub enum Operation {
     Open(fuse_open_in),
     Read(fuse_read_in),
     Write {
+        handle: u64,
         offset: u64,
         /// The file's open flags.
         flags: u32,
@@ -286,10 +287,17 @@ impl Operation {
             fuse_opcode::FUSE_OPEN => Self::Open(body.take()?),
             fuse_opcode::FUSE_READ => Self::Read(body.take()?),
             fuse_opcode::FUSE_WRITE => {
-                let fuse_write_in { offset, size, flags, write_flags, .. } = body.take()?;
+                let fuse_write_in { fh, offset, size, flags, write_flags, .. } = body.take()?;
                 let is_direct = write_flags & FUSE_WRITE_LOCKOWNER != 0;
                 let is_cached = write_flags & FUSE_WRITE_CACHE != 0;
-                Self::Write { offset, flags, is_direct, is_cached, data: body.bytes(size)? }
+                Self::Write {
+                    handle: fh,
+                    offset,
+                    flags,
+                    is_direct,
+                    is_cached,
+                    data: body.bytes(size)?,
+                }
             }
             fuse_opcode::FUSE_FLUSH => Self::Flush(body.take()?),
             fuse_opcode::FUSE_FSYNC => Self::Fsync(body.take()?),

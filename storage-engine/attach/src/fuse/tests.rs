@@ -65,7 +65,6 @@ fn callers(script: &str, allows_idmap: bool) -> Vec<(u32, u32)> {
         is_shared: true,
         allows_idmap,
         serves_locks: true,
-        revalidates_pages: false,
     };
     let server = Owners(Arc::clone(&owners));
     let mut session =

@@ -1,9 +1,4 @@
 //! Requests for attributes and inode flags.
-//!
-//! The kernel drops a file's pages whenever it sees another mtime (`FUSE_AUTO_INVAL_DATA`), also
-//! after its own writes. So replies that only the kernel uses have the mtime of the page version,
-//! and are not cached. `stat` gets the true mtime in a reply that the kernel passes on but does not
-//! store, because an invalidation has overtaken it. [`super::exclusive`] mounts need none of this.
 
 use std::time::Duration;
 
@@ -19,6 +14,7 @@ use fuse_abi::linux::{
 use super::Mount;
 use super::caller::Caller;
 use super::convert::{PERMISSIONS, set_attributes, to_attr};
+use super::stale_pages::note_size;
 use crate::fuse::{Reply, Ttl};
 
 const GET_FLAGS: u32 = libc::FS_IOC_GETFLAGS as u32;
@@ -33,7 +29,6 @@ impl Mount {
         &self,
         fs: &FileSystem,
         ino: Ino,
-        caller: &Caller,
         name: Bytes,
     ) -> Result<Reply, FsError> {
         let view = match fs.look_up(ino, name).await {
@@ -43,8 +38,10 @@ impl Mount {
             }
             found => found?,
         };
-        let (found, attributes) = self.for_kernel(fs, caller, view).await?;
-        Ok(Reply::Entry(to_attr(&found), Ttl { attributes, ..self.options.ttl(found.mode) }))
+        note_size(fs, &view.attributes);
+        let attributes = self.attribute_ttl(fs, &view);
+        let ttl = Ttl { attributes, ..self.options.ttl(view.attributes.mode) };
+        Ok(Reply::Entry(to_attr(&view.attributes), ttl))
     }
 
     pub(super) async fn get_attributes(
@@ -57,14 +54,12 @@ impl Mount {
         let view = fs.view(ino).await?;
         fs.note_kernel_reference(ino);
         handle.inspect(|handle| fs.note_handle_use(*handle, ino));
-        if self.options.exclusive || handle.is_some() || !view.has_own_writes() {
-            return self.for_kernel(fs, caller, view).await;
+        let is_same_size = note_size(fs, &view.attributes);
+        // With a handle, the request is not `stat` but the kernel's own, for the size.
+        if is_same_size && handle.is_none() {
+            self.drop_before_stat(fs, &caller.pages, &view).await?;
         }
-        // The kernel must store the reply if it has missed a change by another mount.
-        if fs.show_to_kernel(ino, view.pages) {
-            fs.invalidate_in_kernel(ino);
-        }
-        Ok((view.attributes, Duration::ZERO))
+        Ok((view.attributes, self.attribute_ttl(fs, &view)))
     }
 
     pub(super) async fn set_attributes(
@@ -81,28 +76,18 @@ impl Mount {
             self.flush_mapped(ino, caller).await?;
         }
         let changed = set(fs, ino, caller, args).await?;
+        note_size(fs, &changed);
         Ok(Reply::Attributes(to_attr(&changed), self.options.cached_for()))
     }
 
-    /// The attributes for the kernel to store, and their timeout.
-    async fn for_kernel(
-        &self,
-        fs: &FileSystem,
-        caller: &Caller,
-        view: View,
-    ) -> Result<(FileAttributes, Duration), FsError> {
-        let ttl = |cached| match self.options.cached_for() {
-            Duration::ZERO => fs.grant_to_kernel(cached),
+    /// Attributes may be cached with buffered writes, because the kernel invalidates them when it
+    /// writes. They are not while pages are stale, so that `stat` gets to drop those.
+    fn attribute_ttl(&self, fs: &FileSystem, view: &View) -> Duration {
+        match self.options.cached_for() {
+            _ if fs.has_stale_pages(view) => Duration::ZERO,
+            Duration::ZERO => fs.grant_to_kernel(&view.committed),
             fixed => fixed,
-        };
-        if self.options.exclusive {
-            self.drop_stale_pages(fs, &caller.pages, &view).await?;
-            // They may include buffered writes, because the kernel invalidates them when it writes.
-            return Ok((view.attributes, ttl(&view.committed)));
         }
-        fs.show_to_kernel(Ino(view.attributes.ino), view.pages);
-        let ttl = if view.has_own_writes() { Duration::ZERO } else { ttl(&view.attributes) };
-        Ok((FileAttributes { modified_ns: view.pages.modified_ns, ..view.attributes }, ttl))
     }
 }
 

@@ -34,9 +34,6 @@ impl Mount {
         if !fs.has_current_pages(ino, view.pages) {
             caller.pages.drop(ino.0, self.drop_pages.clone()).await?;
             fs.note_dropped_pages(ino, view.pages);
-            if self.options.exclusive {
-                fs.show_to_kernel(ino, view.pages);
-            }
         }
         Ok(())
     }

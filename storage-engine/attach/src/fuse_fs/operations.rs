@@ -18,6 +18,7 @@ use super::convert::{
     PERMISSIONS, allocation, listing, lock, to_attr, to_lock, to_statfs, to_statx, value,
 };
 use super::file_io::{WriteRequest, copy, flush, release_handle, write};
+use super::stale_pages::{note_size, note_write};
 use super::{Mount, attributes};
 use crate::fuse::{Listing, Operation, Reply, Request, Ttl};
 
@@ -71,14 +72,8 @@ impl Mount {
             self.note_access(fs, ino, false).await;
         }
         let flags = if is_kept { FOPEN_KEEP_CACHE } else { 0 };
-        let handle = match self.options.exclusive {
-            true => fs.open_with_pages(ino, args.flags as i32, view.pages)?,
-            false => fs.open_file(ino)?,
-        };
-        fs.note_open_flags(ino, args.flags as i32);
-        if is_kept {
-            fs.show_to_kernel(ino, view.pages);
-        }
+        let handle = fs.open_with_pages(ino, args.flags as i32, view.pages)?;
+        note_size(fs, &view.attributes);
         Ok(Reply::Opened { handle, flags })
     }
 
@@ -105,7 +100,7 @@ impl Mount {
             MakeFile { parent: ino.0, name, mode, umask, uid, gid, ..MakeFile::default() }
         };
         match operation {
-            Operation::Lookup { name } => self.look_up(fs, ino, caller, name).await,
+            Operation::Lookup { name } => self.look_up(fs, ino, name).await,
             Operation::Getattr { handle } => {
                 let (found, ttl) = self.get_attributes(fs, ino, caller, handle).await?;
                 Ok(Reply::Attributes(to_attr(&found), ttl))
@@ -170,19 +165,26 @@ impl Mount {
     ) -> Result<Reply, FsError> {
         match operation {
             Operation::Open(args) => self.open(fs, ino, args).await,
-            Operation::Read(fuse_read_in { offset, size, flags, .. }) => {
+            Operation::Read(fuse_read_in { fh, offset, size, flags, .. }) => {
+                fs.note_handle_use(fh, ino);
                 // Update atime first: a read-ahead may complete after the reader has set the time.
                 if flags as i32 & libc::O_NOATIME == 0 {
                     self.note_access(fs, ino, false).await;
                 }
                 fs.read(ino, offset, size).await.map(Reply::Data)
             }
-            Operation::Write { offset, flags, is_direct, is_cached, data, .. } => {
+            Operation::Write { handle, offset, flags, is_direct, is_cached, data } => {
+                // Mapped pages arrive with any handle of the file.
+                if !is_cached {
+                    fs.note_handle_use(handle, ino);
+                }
                 let args =
                     WriteRequest { offset, flags: flags as i32, is_direct, is_cached, data: &data };
+                let is_append = args.flags & libc::O_APPEND != 0;
+                note_write(fs, ino, offset + data.len() as u64, is_append);
                 let written = write(fs, ino, caller, args).await;
-                if self.options.exclusive && flags as i32 & libc::O_APPEND != 0 {
-                    self.drop_appended_pages(fs, &caller.pages, ino);
+                if is_append {
+                    self.check_append(fs, &caller.pages, ino);
                 }
                 written
             }
@@ -248,8 +250,7 @@ async fn create(fs: &FileSystem, args: MakeFile, flags: u32, ttl: Ttl) -> Result
     })?;
     let handle = fs.open_created(Ino(made.ino))?;
     fs.note_open_flags(Ino(made.ino), flags as i32);
-    fs.may_keep_pages(Ino(made.ino), made.version());
-    fs.show_to_kernel(Ino(made.ino), made.version());
+    fs.note_dropped_pages(Ino(made.ino), made.version());
     Ok(Reply::Created { attributes: to_attr(&made), ttl, handle })
 }
 

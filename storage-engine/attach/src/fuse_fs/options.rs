@@ -39,9 +39,10 @@ pub struct Options {
     /// `close` may return before the commit.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(super) writeback: bool,
-    /// Other mounts rarely change the files, so the kernel reads its pages without revalidation.
+    /// Selects nothing here. An agent of 0.3.0 that takes the mount over drops stale pages only if the
+    /// saved options have this.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub(super) exclusive: bool,
+    exclusive: bool,
     /// Seconds after which a call or an unmount stops waiting for the storage.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     io_deadline_secs: Option<u64>,
@@ -113,18 +114,16 @@ impl Options {
         self.with_flags(self.flags() | MsFlags::MS_RDONLY)
     }
 
-    pub fn is_exclusive(self) -> bool {
-        self.exclusive
-    }
-
-    pub fn with_exclusive(self, exclusive: bool) -> Self {
-        Self { exclusive, ..self }
+    /// These options as an agent must save them for a mount that it makes. They do not fit a mount
+    /// that an older agent has made, whose kernel may still revalidate pages.
+    pub fn for_successor(self) -> Self {
+        Self { exclusive: true, ..self }
     }
 
     /// These options for a snapshot. Nothing in it changes, so the timeout only bounds how long
     /// names and attributes outlast its deletion.
     pub(super) fn for_snapshot(self) -> Self {
-        Self { actimeo: self.actimeo.or(Some(ACTIMEO_MAX)), exclusive: false, ..self.read_only() }
+        Self { actimeo: self.actimeo.or(Some(ACTIMEO_MAX)), ..self.read_only() }
     }
 
     pub fn is_read_only(self) -> bool {

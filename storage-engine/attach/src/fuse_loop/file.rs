@@ -42,7 +42,6 @@ pub(super) fn mount(file: VolumeFile, mount_point: &Path, runtime: Handle) -> io
         is_shared: false,
         allows_idmap: false,
         serves_locks: false,
-        revalidates_pages: false,
     };
     Session::mount(file, mount_point, &options, runtime)
 }

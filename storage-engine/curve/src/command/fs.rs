@@ -157,7 +157,7 @@ pub enum Verb {
         /// The file system, or FILE_SYSTEM@SNAPSHOT for a read-only mount of a snapshot.
         name: String,
         directory: PathBuf,
-        /// Mount options, as in mount(8): ro, nosuid, noatime, remount, writeback, exclusive,
+        /// Mount options, as in mount(8): ro, nosuid, noatime, remount, writeback,
         /// actimeo=SECONDS, io-deadline=DURATION, …
         #[arg(long, value_name = "OPTION,…", value_delimiter = ',')]
         options: Vec<String>,

@@ -4,7 +4,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use curve_types::Ino;
-use curve_wire::feature_level::Feature;
 use curve_wire::proto::{FileAttributes, FileVersion};
 
 use super::open_files::{OpenFile, Opened, PageDrops};
@@ -49,7 +48,9 @@ impl FileSystem {
             && kernel_cache.has_current_pages(self.request.mount(), ino, pages.changed_ns)
     }
 
+    /// Records that the kernel has no pages of an open file from before this version.
     pub fn note_dropped_pages(&self, ino: Ino, pages: FileVersion) {
+        self.shared.open_files.get(ino).inspect(|file| file.set_pages(self.request.mount(), pages));
         let kernel_cache = &self.shared.session.kernel_cache;
         kernel_cache.note_dropped_pages(self.request.mount(), ino, pages.changed_ns);
     }
@@ -70,28 +71,14 @@ impl FileSystem {
         self.shared.open_files.get(ino).is_some_and(|file| file.mapped.lock().may_be_mapped)
     }
 
+    /// Records a request through a handle, by which time its `open` has dropped any stale pages.
     pub fn note_handle_use(&self, handle: u64, ino: Ino) {
         if self.failure(ino).is_none() {
             self.shared.session.kernel_cache.note_use(handle, ino);
         }
     }
 
-    /// Records that the kernel gets attributes of this page version. Returns false if the file is
-    /// open and the kernel may have another.
-    pub fn show_to_kernel(&self, ino: Ino, pages: FileVersion) -> bool {
-        let file = self.shared.open_files.get(ino);
-        file.is_none_or(|file| file.show(self.request.mount(), pages))
-    }
-}
-
-/// Exclusive mounts, whose kernel does not revalidate pages.
-impl FileSystem {
-    /// Whether an agent may make exclusive mounts. One of an earlier version could not resume them.
-    pub fn allows_exclusive_mounts(&self) -> bool {
-        self.shared.session.placement.has_feature(Feature::ExclusiveMounts)
-    }
-
-    /// Like [`Self::open_file`], in an exclusive mount whose kernel has these pages, or drops them.
+    /// Like [`Self::open_file`], for a kernel that has these pages, or that drops its pages now.
     pub fn open_with_pages(
         &self,
         ino: Ino,
@@ -101,34 +88,50 @@ impl FileSystem {
         let is_write_only = flags & libc::O_ACCMODE == libc::O_WRONLY;
         let handle =
             self.open_handle(ino, Opened { mtime_ns: pages.modified_ns, is_write_only })?;
-        self.show_to_kernel(ino, pages);
+        self.shared.open_files.get(ino).inspect(|file| file.set_pages(self.request.mount(), pages));
+        self.note_open_flags(ino, flags);
         Ok(handle)
     }
 
-    /// The files that this mount has open for reading. `only_idle` leaves out those with a commit in
-    /// flight, whose writers [`Self::view`] would hold up.
-    pub fn files_with_readers(&self, only_idle: bool) -> Vec<Ino> {
-        let is_idle = |file: &OpenFile| file.buffer.try_lock().is_ok_and(|it| !it.is_uploading());
-        let all = self.shared.open_files.all().into_iter();
-        let read = all.filter(|(_, file)| {
-            file.may_read(self.request.mount()) && (!only_idle || is_idle(file))
+    /// The files that this mount has open for reading.
+    pub fn files_with_readers(&self) -> Vec<Ino> {
+        self.shared.open_files.with_readers(self.request.mount()).into_keys().collect()
+    }
+
+    /// The files with readers whose pages the metadata cache does not show to be current. Those with
+    /// a commit in flight need `includes_busy`, because [`Self::view`] would hold up their writers.
+    pub fn files_to_check(&self, includes_busy: bool) -> Vec<Ino> {
+        let (mount, open_files) = (self.request.mount(), &self.shared.open_files);
+        let is_current = |ino: Ino, file: &OpenFile| {
+            let cached = self.shared.session.cache(ino).attributes(ino);
+            let pages =
+                cached.map(|it| open_files.own_writes.page_version(mount, ino.0, it.version()));
+            file.failure().is_none() && pages.is_some_and(|pages| file.has_pages(mount, pages))
+        };
+        let mut files = open_files.with_readers(mount);
+        files.retain(|ino, file| match file.buffer.try_lock() {
+            Ok(buffer) if !buffer.is_uploading() => {
+                !(buffer.is_only_from(mount) && is_current(*ino, file))
+            }
+            _ => includes_busy,
         });
-        read.map(|(ino, _)| ino).collect()
+        files.into_keys().collect()
     }
 
     /// Serializes the work on the pages of a file that this mount has open for reading.
     pub fn page_drops(&self, ino: Ino) -> Option<Arc<PageDrops>> {
-        let file = self.shared.open_files.get(ino)?;
-        file.may_read(self.request.mount()).then(|| file.page_drops.clone())
+        let (file, mount) = (self.shared.open_files.get(ino)?, self.request.mount());
+        file.may_read(mount).then(|| file.page_drops(mount))
     }
 
     /// Whether a reader could get pages that lack another mount's changes. After they are dropped,
-    /// call [`Self::show_to_kernel`].
+    /// call [`Self::note_dropped_pages`].
     pub fn has_stale_pages(&self, view: &View) -> bool {
         let mount = self.request.mount();
-        let is_regular = view.attributes.mode & libc::S_IFMT == libc::S_IFREG;
-        self.shared.open_files.get(Ino(view.attributes.ino)).is_some_and(|file| {
-            is_regular && file.may_read(mount) && !file.has_shown(mount, view.pages)
-        })
+        let may_change =
+            view.attributes.mode & libc::S_IFMT == libc::S_IFREG && !self.is_snapshot();
+        may_change
+            && (self.shared.open_files.get(Ino(view.attributes.ino)))
+                .is_some_and(|file| file.may_read(mount) && !file.has_pages(mount, view.pages))
     }
 }

@@ -159,9 +159,7 @@ impl Namespace {
         // Open files may have buffered writes. The kernel requests their attributes separately.
         let entries = reply.entries.into_iter().map(|mut entry| {
             let committed = entry.attributes.filter(|_| self.is_complete(Ino(entry.ino), uploaded));
-            let view = committed.map(|committed| self.view_of(request, committed));
-            entry.attributes =
-                view.filter(|view| !view.has_own_writes()).map(|view| view.attributes);
+            entry.attributes = committed.map(|committed| self.atime.overlay(committed));
             entry
         });
         Ok(dots.chain(entries).collect())
@@ -287,9 +285,7 @@ impl Namespace {
             Some(changed) => changed,
             None => self.session.mutate_once(request, ino, mutation::SetAttributes(args)).await?,
         };
-        if is_setattr {
-            self.open_files.record_setattr(request.mount(), ino, &changed);
-        }
+        self.open_files.own_writes.record(request.mount(), &changed);
         Ok(changed)
     }
 

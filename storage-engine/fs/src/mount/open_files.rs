@@ -8,7 +8,6 @@ use std::time::Duration;
 
 use curve_client::clock::now;
 use curve_types::Ino;
-use curve_wire::file::mutation::Changed;
 use curve_wire::proto::{FileAttributes, FileVersion};
 use parking_lot::Mutex;
 
@@ -22,9 +21,6 @@ use crate::kernel_cache::KernelCache;
 use crate::memory::MemoryBudget;
 use crate::request::{mount_of, request_id, root_handle};
 use crate::spool::{Entry, Kind, Spooled};
-
-/// Until the caller has woken up and processed a reply, an invalidation makes it discard the reply.
-const SHOWN_AFTER: Duration = Duration::from_secs(2);
 
 /// Time for a program to write a small file and set its attributes.
 const NEW_FOR: Duration = Duration::from_secs(1);
@@ -40,14 +36,14 @@ pub struct OpenFiles {
 #[derive(Default)]
 pub struct Table {
     pub files: HashMap<Ino, Arc<OpenFile>>,
-    pub handles: HashMap<u64, Spooled>,
+    pub handles: BTreeMap<u64, Spooled>,
     /// Files that have lost a queued change. The next user to close one has had the error.
     pub lost: HashMap<Ino, Spooled>,
     /// Owners that have requested byte-range locks, by handle and owner.
     pub lock_owners: BTreeMap<(u64, u64), Spooled>,
 }
 
-/// What the next process must know about a handle of an exclusive mount to keep the file's pages.
+/// What the next process must know about a handle to keep the file's pages.
 #[derive(Clone, Copy, Default)]
 pub struct Opened {
     /// That of the kernel's page version; 0 if it is unknown.
@@ -62,12 +58,16 @@ impl Opened {
     }
 }
 
-/// Dropping a file's pages blocks a thread, so only one drop may run at a time.
+/// The work on one mount's pages of a file. A drop blocks a thread, so only one may run at a time.
 #[derive(Default)]
 pub struct PageDrops {
     pub running: Arc<tokio::sync::Mutex<()>>,
     /// A task waits to check the pages, so no other has to.
     pub is_queued: AtomicBool,
+    /// The size that the kernel has from replies and from its writes, unless it has ignored a reply.
+    pub kernel_size: AtomicU64,
+    /// The size that the kernel expects the file to have after its latest append.
+    pub appended_end: AtomicU64,
 }
 
 /// An inode that has at least one handle.
@@ -78,11 +78,12 @@ pub struct OpenFile {
     mounts: Mutex<BTreeSet<u16>>,
     /// The handles that are open for reading.
     readers: Mutex<BTreeSet<u64>>,
-    pub page_drops: Arc<PageDrops>,
+    /// By mount.
+    page_drops: Mutex<BTreeMap<u16, Arc<PageDrops>>>,
     pub stall: Stall,
     error_count: AtomicU64,
-    /// By mount: the page version that the kernel was last given, and when it will have it.
-    shown: Mutex<BTreeMap<u16, (FileVersion, Duration)>>,
+    /// By mount: the mtime of the page version that its kernel has.
+    pages: Mutex<BTreeMap<u16, i64>>,
     /// A lock on it was requested through this attachment.
     may_have_locks: AtomicBool,
     pub mapped: Mutex<MappedWrites>,
@@ -101,20 +102,17 @@ pub struct OpenFile {
 }
 
 impl OpenFile {
-    /// Records a page version for the kernel. Returns whether the kernel has it already.
-    pub fn show(&self, mount: u16, pages: FileVersion) -> bool {
-        let mut all = self.shown.lock();
-        let is_known = all.contains_key(&mount);
-        let shown = all.entry(mount).or_insert((pages, Duration::ZERO));
-        if shown.0 != pages {
-            *shown = (pages, now() + SHOWN_AFTER);
-        }
-        is_known && shown.1 <= now()
+    pub fn set_pages(&self, mount: u16, pages: FileVersion) {
+        self.pages.lock().insert(mount, pages.modified_ns);
     }
 
     /// Whether the kernel's pages have all writes of this page version.
-    pub fn has_shown(&self, mount: u16, pages: FileVersion) -> bool {
-        self.shown.lock().get(&mount).is_some_and(|shown| shown.0.modified_ns == pages.modified_ns)
+    pub fn has_pages(&self, mount: u16, pages: FileVersion) -> bool {
+        self.pages.lock().get(&mount) == Some(&pages.modified_ns)
+    }
+
+    pub fn page_drops(&self, mount: u16) -> Arc<PageDrops> {
+        self.page_drops.lock().entry(mount).or_default().clone()
     }
 
     /// Adds a handle of a previous process. The handles of a mount must come in ascending order.
@@ -125,7 +123,7 @@ impl OpenFile {
             self.note_reader(entry.id);
         }
         if entry.at != 0 {
-            self.show(mount, FileVersion { modified_ns: entry.at as i64, changed_ns: 0 });
+            self.pages.lock().insert(mount, entry.at as i64);
         }
     }
 
@@ -247,7 +245,7 @@ impl OpenFiles {
     pub fn open(&self, handle: u64, ino: Ino, opened: Opened) -> Result<(), FsError> {
         let mut table = self.table.lock();
         let Table { files, handles, lost, .. } = &mut *table;
-        if let hash_map::Entry::Vacant(new) = handles.entry(handle) {
+        if let btree_map::Entry::Vacant(new) = handles.entry(handle) {
             new.insert(self.uncommitted.spool.put(opened.entry(ino, handle), &[])?);
             let file = files.entry(ino).or_default();
             file.add_handle(handle);
@@ -322,22 +320,21 @@ impl OpenFiles {
         }
     }
 
-    pub fn record_setattr(&self, mount: u16, ino: Ino, change: &Changed) {
-        let file = self.get(ino);
-        let mut shown = file.as_ref().map(|file| file.shown.lock());
-        let shown = shown.as_mut().and_then(|shown| Some(&mut shown.get_mut(&mount)?.0));
-        self.own_writes.record_setattr(mount, change, shown.as_deref().copied());
-        if let Some(shown) = shown {
-            shown.modified_ns = change.attributes.modified_ns;
-        }
-    }
-
     pub fn get(&self, ino: Ino) -> Option<Arc<OpenFile>> {
         self.table.lock().files.get(&ino).cloned()
     }
 
     pub fn all(&self) -> Vec<(Ino, Arc<OpenFile>)> {
         self.table.lock().files.iter().map(|(ino, file)| (*ino, file.clone())).collect()
+    }
+
+    /// The files that a mount has open for reading. Does not visit the files of other mounts.
+    pub fn with_readers(&self, mount: u16) -> HashMap<Ino, Arc<OpenFile>> {
+        let table = self.table.lock();
+        let handles = table.handles.range(request_id(mount, 0)..root_handle(mount));
+        let files = handles.filter_map(|(_, handle)| table.files.get_key_value(&handle.entry.ino));
+        let read = files.filter(|(_, file)| file.may_read(mount));
+        read.map(|(ino, file)| (*ino, file.clone())).collect()
     }
 
     /// The handles of the mounts that `is_selected` accepts, with their inodes.

@@ -35,12 +35,6 @@ pub struct View {
     pub pages: FileVersion,
 }
 
-impl View {
-    pub fn has_own_writes(&self) -> bool {
-        self.pages.modified_ns != self.attributes.modified_ns
-    }
-}
-
 impl OwnWrites {
     pub fn page_version(&self, mount: u16, ino: u64, committed: FileVersion) -> FileVersion {
         let all = self.0.lock();
@@ -48,28 +42,10 @@ impl OwnWrites {
         series.map_or(committed, |series| series.before)
     }
 
-    /// Records a change of contents.
+    /// Records a change of contents or attributes.
     pub fn record(&self, mount: u16, change: &Changed) {
-        self.extend(mount, change, |pages, _| pages.modified_ns);
-    }
-
-    /// From the reply to a `setattr`, the kernel takes the mtime without dropping pages. Unless
-    /// they were current, by the version last `shown` to it, the next reply must have another.
-    pub fn record_setattr(&self, mount: u16, change: &Changed, shown: Option<FileVersion>) {
-        self.extend(mount, change, |pages, after| {
-            after.modified_ns.wrapping_sub(shown.is_some_and(|shown| shown != pages).into())
-        });
-    }
-
-    fn extend(
-        &self,
-        mount: u16,
-        change: &Changed,
-        mtime: impl FnOnce(FileVersion, FileVersion) -> i64,
-    ) {
         let Changed { attributes: changed, before: Some(before) } = *change else { return };
-        let (pages, after) = (self.page_version(mount, changed.ino, before), changed.version());
-        let before = FileVersion { modified_ns: mtime(pages, after), ..pages };
+        let (before, after) = (self.page_version(mount, changed.ino, before), changed.version());
         let mut all = self.0.lock();
         if all.len() >= FILES_MAX {
             all.clear();

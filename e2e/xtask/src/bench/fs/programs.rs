@@ -18,7 +18,6 @@ use crate::command;
 const PAGE: u64 = 8 << 10;
 const REWRITTEN_LEN: u64 = 64 << 20;
 const REWRITES: [&str; 2] = ["8 KiB read", "8 KiB write + read"];
-const SHARED_AND_EXCLUSIVE: [&str; 2] = ["rw", "exclusive"];
 
 fn shell(directory: &Path, script: &str) -> Result<String> {
     command::output(Command::new("sh").args(["-ec", script]).current_dir(directory))
@@ -70,24 +69,22 @@ pub fn measure(bench: &Bench) -> Result<Vec<Row>> {
     Ok(rows)
 }
 
-/// Runs `work` on a shared mount, on an exclusive one, and on the local file system.
+/// Runs `work` on a mount and on the local file system.
 fn compare<const N: usize>(
     bench: &Bench,
     part: &str,
     (names, unit, processes): ([&str; N], &'static str, usize),
     work: impl Fn(&Path) -> Result<[f64; N]>,
 ) -> Result<Vec<Row>> {
-    let mut rows = SHARED_AND_EXCLUSIVE.map(|options| names.map(|name| row(name, options, unit)));
+    let mut rows = Vec::from(names.map(|name| Row::new(name.to_owned(), unit)));
     for _ in bench.rounds(part) {
         let local = work(&bench.local)?;
-        for (options, rows) in SHARED_AND_EXCLUSIVE.iter().zip(&mut rows) {
-            let curve = work(&bench.mount_with(options)?.at)?;
-            for ((row, curve), beside) in rows.iter_mut().zip(curve).zip(local) {
-                row.add(processes, Round { curve, beside });
-            }
+        let curve = work(&bench.mount("mount")?.at)?;
+        for ((row, curve), beside) in rows.iter_mut().zip(curve).zip(local) {
+            row.add(processes, Round { curve, beside });
         }
     }
-    Ok(rows.into_iter().flatten().collect())
+    Ok(rows)
 }
 
 /// The rates of `REWRITES`, in a file that the caller has just written.

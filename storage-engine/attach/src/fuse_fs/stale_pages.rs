@@ -1,0 +1,163 @@
+//! Drops the kernel's pages of an open file that another mount has changed.
+//!
+//! The kernel serves reads from its pages without a request. It drops them itself only at an `open`
+//! without `FOPEN_KEEP_CACHE`, and when it gets attributes with another size. The server drops them
+//! at a lock, before `stat` shows a new mtime, and otherwise within `CHECK_PERIOD`.
+//!
+//! A drop also makes the kernel ignore the attributes of all requests in flight, except that it
+//! passes them on to `stat`. So no reply that the kernel needs, as for a new size, waits for a drop.
+//!
+//! A connection that an agent of 0.3.0 or earlier has made may have `FUSE_AUTO_INVAL_DATA`. Its kernel
+//! also asks for attributes before each read, and drops the pages whenever the mtime has changed,
+//! even after its own writes. That is slower, but needs no other replies.
+
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use curve_fs::{FileSystem, FsError, View};
+use curve_types::Ino;
+use curve_wire::proto::FileAttributes;
+use futures::{FutureExt, StreamExt, stream};
+use tokio::sync::OwnedMutexGuard;
+use tokio::time::{sleep, timeout};
+
+use super::Mount;
+use crate::fuse::{PageCache, Session};
+
+/// While a file is open for reading, this also keeps its partition's lease in use.
+const CHECK_PERIOD: Duration = Duration::from_secs(1);
+/// A file that is being committed is checked only in every nth round, because its writer then waits.
+const BUSY_CHECK_ROUNDS: u64 = 5;
+/// Appends within this time share one check.
+const APPEND_CHECK_DELAY: Duration = Duration::from_millis(2);
+/// A drop waits for the file's reads and writes. If those wait for the storage, `ls` and `rm` must
+/// still work, so `stat` gets its reply after this time.
+const STAT_WAIT: Duration = Duration::from_secs(3);
+const CHECK_CONCURRENCY: usize = 64;
+/// The request number of those checks. No kernel counts this far.
+const CHECK_REQUEST: u64 = u64::MAX - 1;
+
+/// Records the size that the kernel gets. Returns whether the file has readers, and their kernel has
+/// this size already.
+pub(super) fn note_size(fs: &FileSystem, file: &FileAttributes) -> bool {
+    let drops = fs.page_drops(Ino(file.ino));
+    drops.is_some_and(|drops| drops.kernel_size.swap(file.size, Ordering::SeqCst) == file.size)
+}
+
+/// Call before a write, so that no check finds the size after an append without its end.
+pub(super) fn note_write(fs: &FileSystem, ino: Ino, end: u64, is_append: bool) {
+    let Some(drops) = fs.page_drops(ino) else { return };
+    drops.kernel_size.fetch_max(end, Ordering::SeqCst);
+    if is_append {
+        drops.appended_end.store(end, Ordering::SeqCst);
+    }
+}
+
+impl Mount {
+    /// Checks the pages of open files until the mount is gone.
+    pub(super) fn watch_pages(&self, session: &Session) {
+        let (mount, pages, gone) = (self.clone(), session.page_cache(), session.ended());
+        let fs = self.fs.for_request(self.number, CHECK_REQUEST, false);
+        tokio::spawn(async move {
+            tokio::select! {
+                biased;
+                () = gone => return,
+                _ = fs.ended() => {}
+                () = mount.check_periodically(&fs, &pages) => {}
+            }
+            // Otherwise the programs of a fenced mount would read old data for ever, without an error.
+            let drop_all = |ino: Ino| pages.drop(ino.0, mount.drop_pages.clone()).map(drop);
+            stream::iter(fs.files_with_readers()).for_each(drop_all).await;
+        });
+    }
+
+    async fn check_periodically(&self, fs: &FileSystem, pages: &PageCache) {
+        let check = |ino| async move {
+            let check = async { self.drop_stale_pages(fs, pages, &fs.view(ino).await?).await };
+            // A file whose partition or data is unavailable must not hold up the others.
+            if let Ok(Err(error)) = timeout(CHECK_PERIOD, check).await {
+                tracing::debug!(%error, %ino, "failed to check the cached pages of a file");
+            }
+        };
+        for round in 1_u64.. {
+            sleep(CHECK_PERIOD).await;
+            let files = fs.files_to_check(round % BUSY_CHECK_ROUNDS == 0);
+            stream::iter(files).for_each_concurrent(CHECK_CONCURRENCY, check).await;
+        }
+    }
+
+    /// A program that sees a new mtime expects to read the new data.
+    pub(super) async fn drop_before_stat(
+        &self,
+        fs: &FileSystem,
+        pages: &PageCache,
+        view: &View,
+    ) -> Result<(), FsError> {
+        timeout(STAT_WAIT, self.drop_stale_pages(fs, pages, view)).await.unwrap_or(Ok(()))
+    }
+
+    /// Call after an append. The kernel has cached the data where it believes the file to end. But
+    /// another mount's append may have been committed earlier, or may still be committed first.
+    pub(super) fn check_append(&self, fs: &FileSystem, pages: &PageCache, ino: Ino) {
+        let Some(drops) = fs.page_drops(ino) else { return };
+        if drops.is_queued.swap(true, Ordering::SeqCst) {
+            return;
+        }
+        // In a task, because a page may be locked until the write has its reply.
+        let (mount, fs, pages) = (self.clone(), fs.clone(), pages.clone());
+        tokio::spawn(async move {
+            sleep(APPEND_CHECK_DELAY).await;
+            // Waits for any commit and any drop, so that checks do not pile up behind them.
+            let _ = fs.view(ino).await;
+            let running = drops.running.clone().lock_owned().await;
+            drops.is_queued.store(false, Ordering::SeqCst);
+            let check = async {
+                let view = fs.view(ino).await?;
+                let is_displaced = view.attributes.size > drops.appended_end.load(Ordering::SeqCst);
+                if is_displaced || fs.has_stale_pages(&view) {
+                    mount.drop_in_task(&fs, &pages, &view, running).await?;
+                }
+                Ok::<_, FsError>(())
+            };
+            if let Err(error) = check.await {
+                tracing::debug!(%error, %ino, "failed to check the cached pages of an append");
+            }
+        });
+    }
+
+    async fn drop_stale_pages(
+        &self,
+        fs: &FileSystem,
+        pages: &PageCache,
+        view: &View,
+    ) -> Result<(), FsError> {
+        let ino = Ino(view.attributes.ino);
+        let Some(drops) = fs.has_stale_pages(view).then(|| fs.page_drops(ino)).flatten() else {
+            return Ok(());
+        };
+        let running = drops.running.clone().lock_owned().await;
+        if !fs.has_stale_pages(view) {
+            return Ok(());
+        }
+        self.drop_in_task(fs, pages, view, running).await
+    }
+
+    /// A drop cannot be cancelled, so it continues if the caller gives up.
+    async fn drop_in_task(
+        &self,
+        fs: &FileSystem,
+        pages: &PageCache,
+        view: &View,
+        running: OwnedMutexGuard<()>,
+    ) -> Result<(), FsError> {
+        let (ino, version) = (Ino(view.attributes.ino), view.pages);
+        let (fs, pages, elsewhere) = (fs.clone(), pages.clone(), self.drop_pages.clone());
+        let dropping = tokio::spawn(async move {
+            pages.drop(ino.0, elsewhere).await?;
+            fs.note_dropped_pages(ino, version);
+            drop(running);
+            Ok(())
+        });
+        dropping.await.map_err(|_| FsError::Refused(libc::EIO))?
+    }
+}
