@@ -181,22 +181,23 @@ fn the_next_agent_drops_the_pages_of_open_files_after_a_write_or_a_fence() -> Re
     let mut reader = reader.spawn()?;
     let mut input = reader.stdin.take().context("its stdin")?;
     let mut output = reader.stdout.take().context("its stdout")?;
-    let mut wait_for = |expected: u8| {
-        wait::until("a read of the open file", CHECKED, || {
+    let mut wait_for = |expected: u8, within| {
+        wait::until("a read of the open file", within, || {
             let mut found = [0];
             let read = input.write_all(b"\n").and_then(|()| output.read_exact(&mut found));
             let is_expected = read.is_ok() && found == [expected];
             is_expected.then_some(()).ok_or(format!("read {found:?}, not {expected}: {read:?}"))
         })
     };
-    wait_for(1)?;
+    wait_for(1, CHECKED)?;
     agent.end(Signal::SIGKILL)?;
     open(&other.at.join("file"))?.write_all_at(&[2], 0)?;
     agent = node.start_agent()?;
-    wait_for(2)?;
+    wait_for(2, CHECKED)?;
     other.unmount()?;
     fence_only_mount(&playground, "shared")?;
-    wait_for(0)?;
+    // The agent may learn of the fence only when it renews its session, every ten seconds.
+    wait_for(0, Duration::from_secs(10) + 2 * CHECKED)?;
     drop(input);
     reader.wait()?;
     node.unmount("test")?;

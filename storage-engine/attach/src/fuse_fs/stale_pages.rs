@@ -28,6 +28,8 @@ use crate::fuse::{PageCache, Session};
 const CHECK_PERIOD: Duration = Duration::from_secs(1);
 /// A file that is being committed is checked only in every nth round, because its writer then waits.
 const BUSY_CHECK_ROUNDS: u64 = 5;
+/// A fenced mount serves reads from its own caches until its lease ends, so one drop is not enough.
+const FENCED_ROUNDS: u32 = 3;
 /// Appends within this time share one check.
 const APPEND_CHECK_DELAY: Duration = Duration::from_millis(2);
 /// A drop waits for the file's reads and writes. If those wait for the storage, `ls` and `rm` must
@@ -67,7 +69,10 @@ impl Mount {
             }
             // Otherwise the programs of a fenced mount would read old data for ever, without an error.
             let drop_all = |ino: Ino| pages.drop(ino.0, mount.drop_pages.clone()).map(drop);
-            stream::iter(fs.files_with_readers()).for_each(drop_all).await;
+            for _ in 0..FENCED_ROUNDS {
+                stream::iter(fs.files_with_readers()).for_each(drop_all).await;
+                sleep(CHECK_PERIOD).await;
+            }
         });
     }
 
