@@ -1,74 +1,59 @@
-//! Controller of `CurveCluster`: dereference -> validate -> build -> apply -> update_status.
+//! Controller of `CurveCluster`: observe, plan, execute, and report the status.
+//!
+//! A round takes this way:
+//!
+//! 1. `observe` reads the cluster's objects, and `validate` checks its spec.
+//! 2. A deleted cluster goes to `teardown`, and one whose feature level is too low to `offline_upgrade`.
+//! 3. `observe` asks the MDS, with `credentials`, and has the nodes' `directories` scanned.
+//! 4. `plan` returns actions and blockers; `build` computes the objects to apply. Both are pure.
+//! 5. `execute` runs the actions.
+//! 6. `status` reports the blockers and the cluster's health.
 
-mod adapt;
-mod addresses;
-pub mod applied;
-mod apply;
 mod build;
-mod configure;
+pub mod claims;
 pub mod credentials;
-mod dereference;
-mod discovery;
-mod disruption;
-mod growth;
-pub mod health;
-mod host_network;
-mod inventory;
-mod job;
-mod local_attachments;
+mod directories;
+mod execute;
 pub mod names;
-pub mod node_access;
-mod operations;
-mod placement;
-mod renewal;
-mod resize;
-mod retention;
-mod rollout;
+mod observe;
+mod offline_upgrade;
+mod plan;
 mod status;
-pub mod survey;
-mod target;
 mod teardown;
-mod users;
 pub mod validate;
-mod zones;
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use k8s_openapi::api::apps::v1::StatefulSet;
-use k8s_openapi::api::core::v1::Node;
 use k8s_openapi::jiff::Timestamp;
 use kube::runtime::controller::Action;
 use kube::{Client, Resource, ResourceExt};
 use thiserror::Error;
 
-use crate::api::{ApiError, Target};
-use crate::certificates::CredentialsError;
-use crate::context::{Context, Settings};
+use self::credentials::{node_access, renewal};
+use self::directories::growth;
+use self::execute::{Executor, apply};
+use self::names::FINALIZER;
+use self::observe::dereference::{self, Observed};
+use self::observe::inventory;
+use self::observe::target::query_existing_engine;
+use self::plan::adapt::{self, Adapted};
+use self::plan::operations::Inputs;
+use self::plan::rollout::RolloutStep;
+use self::status::{StatusContext, StatusInputs};
+use self::teardown::{retention, users};
+use crate::api::ApiError;
+use crate::context::Context;
 use crate::crd::{CurveCluster, CurveClusterStatus, Phase};
-use crate::labels::LABEL_HOSTNAME;
-use crate::notice::Notice;
-use crate::request::{RequestError, delete_exactly, namespaced};
-use adapt::Adapted;
-use build::BuildInputs;
-use configure::{ensure_default_pool, ensure_encryption, ensure_scrub_windows};
-use credentials::Credentials;
-use dereference::Observed;
-use discovery::Discovery;
-use disruption::Disruptions;
-use health::EngineStatus;
-use host_network::Unreachable;
-use names::FINALIZER;
-use operations::{Inputs, Plan};
-use rollout::RolloutStep;
-use status::{StatusContext, StatusInputs};
-use target::{query_engine, query_existing_engine};
-use validate::ValidatedCluster;
+use crate::kubernetes::request::{RequestError, namespaced};
+use crate::pki::certificates::CredentialsError;
 
-pub use build::image_pull_secrets;
-pub use build::secrets::client_toml;
-pub use names::ClusterKey;
-pub use target::{FindTargetError, find_authority, find_target};
+pub use self::build::image_pull_secrets;
+pub use self::build::secrets::client_toml;
+pub use self::names::ClusterKey;
+pub use self::observe::health;
+pub use self::observe::target::{FindTargetError, find_authority, find_target};
 
 /// Requeue interval for a ready and healthy cluster.
 const REQUEUE_INTERVAL: Duration = Duration::from_secs(10);
@@ -185,9 +170,7 @@ async fn reconcile_observed(
 
 /// A failure is only logged, because the status must name the cause that stops the reconciliation.
 async fn renew_certificates(cluster: &CurveCluster, observed: &Observed, client: &Client) {
-    let lifetimes = validate::lifetimes_or_default(cluster);
-    if let Err(error) = renewal::renew(client, &ClusterKey::of(cluster), observed, lifetimes).await
-    {
+    if let Err(error) = renewal::renew(client, cluster, observed).await {
         tracing::warn!(error = curve_wire::with_causes(&error), "failed to renew the certificates");
     }
 }
@@ -205,7 +188,7 @@ async fn report(
         .await
 }
 
-/// Returns the new status.
+/// One round for a valid spec. Returns the new status.
 async fn converge(
     cluster: &CurveCluster,
     mut adapted: Adapted,
@@ -215,196 +198,53 @@ async fn converge(
 ) -> Result<CurveClusterStatus, ReconcileError> {
     let generation = cluster.metadata.generation;
     let (client, settings) = (&context.client, &context.settings);
-    adapted.cluster.addresses = addresses::ensure(client, &adapted.cluster, observed).await?;
-    let wanted = growth::wanted(&adapted.cluster, observed);
-    let surveys = survey::run(&adapted.cluster, generation, &wanted, context).await?;
-    growth::hold(&mut adapted, observed, &surveys);
-    let Adapted { cluster: validated, misfits, refusals } = &adapted;
-    let (authority, credentials) = credentials::ensure(client, validated, observed).await?;
-    let target = target::mds_target(&validated.uid, &authority, &observed.pods)?;
-    let Contact { engine, unreachable, encryption_pending, scrub_refused } =
-        &contact_engine(&target, validated, observed, context).await?;
-
-    let now = Timestamp::now();
-    let plan_rollout = |sets: &[StatefulSet]| {
-        plan_rollout(validated, sets, observed, (engine, unreachable), settings, now)
-    };
-    let is_rolled_out = old.observed_generation == generation
-        && plan_rollout(&observed.stateful_sets) == RolloutStep::Done;
-    let servers = &inventory::servers(validated, observed);
+    if let Some(why) =
+        offline_upgrade::advance(cluster, &adapted.cluster, observed, context).await?
+    {
+        renew_certificates(cluster, observed, client).await;
+        let (engine, now) = (&query_existing_engine(cluster, context).await, Timestamp::now());
+        return Ok(status::upgrading(&StatusContext { generation, old, engine, now }, &why));
+    }
+    let live = observe::observe(&mut adapted.cluster, generation, observed, old, context).await?;
+    growth::hold(&mut adapted, observed, &live.free_space);
+    let Adapted { cluster: validated, mut blockers } = adapted;
+    let (validated, engine, now) = (&validated, &live.engine, Timestamp::now());
+    let rollout_step =
+        |sets: &[StatefulSet]| plan::rollout_step(validated, sets, observed, &live, settings, now);
     let inputs = Inputs {
         cluster: validated,
-        servers,
+        servers: &inventory::servers(validated, observed),
         observed,
         engine,
-        unreachable,
+        unreachable: &live.unreachable,
         old,
-        is_rolled_out,
+        is_rolled_out: old.observed_generation == generation
+            && rollout_step(&observed.stateful_sets) == RolloutStep::Done,
         settings,
         now,
     };
-    let plan = operations::plan(&inputs);
-    let wanted = discovery::wanted(validated, observed, old);
-    let surveys = survey::run(validated, None, &wanted, context).await?;
-    let discovery = &discovery::plan(validated, observed, (old, engine), &surveys);
-    let shortages = apply_objects(&inputs, &plan, (&credentials, discovery), context).await?;
-    for step in &plan.steps {
-        operations::execute::execute(step, &target, context).await?;
-    }
+    let (plan, decisions) = plan::plan(&inputs, &live);
+    let executor = Executor { cluster, observed, target: &live.target, context };
+    blockers.extend(executor.execute(plan).await?);
 
-    let resizes = resize::advance(&inputs, client).await?;
-    let sets = read_back(client, validated).await?;
-    let rollout = roll_out(cluster, plan_rollout(&sets), &inputs, &plan, context).await?;
+    // The rolling update must go by the templates that have just been applied.
+    let sets = observe::current_sets(client, validated).await?;
+    let restart = plan::plan_restart(&inputs, rollout_step(&sets), &decisions);
+    blockers.extend(executor.execute(restart).await?);
+
     let inputs = StatusInputs {
         context: StatusContext { generation, old, engine, now },
         stateful_sets: &sets,
         pods: &observed.pods,
-        shortages: &shortages,
-        discovery,
-        misfits,
-        unreachable,
-        scrub_refused: scrub_refused.as_deref(),
-        encryption_pending: encryption_pending.as_deref(),
-        rollout: &rollout,
-        operations: &[&refusals[..], &plan.operations, &resizes].concat(),
+        has_earlier_data: decisions.has_earlier_data,
+        blockers: &blockers,
     };
     Ok(CurveClusterStatus {
-        replaced_claims: plan.replaced_claims,
-        certificates_expire: credentials::expiry(&credentials.mds.cert_pem),
-        authority_expires: credentials::expiry(&credentials.mds.ca_pem),
+        replaced_claims: decisions.replaced_claims,
+        certificates_expire: credentials::expiry(&live.credentials.mds.cert_pem),
+        authority_expires: credentials::expiry(&live.credentials.mds.ca_pem),
         ..status::summarize(validated, &inputs)
     })
-}
-
-/// What one round has learned from the running cluster.
-struct Contact {
-    engine: EngineStatus,
-    unreachable: Unreachable,
-    encryption_pending: Option<String>,
-    scrub_refused: Option<String>,
-}
-
-/// Queries and configures the MDS, and updates the running pods.
-async fn contact_engine(
-    target: &Target,
-    cluster: &ValidatedCluster,
-    observed: &Observed,
-    context: &Context,
-) -> Result<Contact, ReconcileError> {
-    let (client, api) = (&context.client, context.api.as_ref());
-    let mut engine = query_engine(target, context).await;
-    if ensure_default_pool(api, target, &engine, cluster, observed).await {
-        engine = query_engine(target, context).await;
-    }
-    zones::annotate_pods(client, observed).await?;
-    local_attachments::tolerate_cordons(client, observed, &engine).await?;
-    let unreachable = host_network::inspect(&observed.pods, &mut engine, context).await?;
-    let encryption_pending = ensure_encryption(api, target, &engine, cluster).await;
-    let scrub_refused = ensure_scrub_windows(api, target, &engine, cluster).await;
-    Ok(Contact { engine, unreachable, encryption_pending, scrub_refused })
-}
-
-/// Executes a step of the rollout, and returns the step that was taken.
-async fn roll_out(
-    cluster: &CurveCluster,
-    step: RolloutStep,
-    inputs: &Inputs<'_>,
-    plan: &Plan<'_>,
-    context: &Context,
-) -> Result<RolloutStep, ReconcileError> {
-    match step {
-        RolloutStep::Restart { .. } if plan.closes_budgets => {
-            Ok(RolloutStep::Wait { reason: "a disk is being replaced".into() })
-        }
-        RolloutStep::Restart { pod } => {
-            restart(cluster, &pod, inputs.observed, inputs.unreachable, context).await
-        }
-        step => Ok(step),
-    }
-}
-
-fn plan_rollout(
-    cluster: &ValidatedCluster,
-    sets: &[StatefulSet],
-    observed: &Observed,
-    (engine, unreachable): (&EngineStatus, &Unreachable),
-    settings: &Settings,
-    now: Timestamp,
-) -> RolloutStep {
-    let pods = &*resize::pods_for_rollout(observed, engine);
-    let down = placement::pods_on_down_nodes(cluster, observed);
-    let network = host_network::Rollout { sets, pods, unreachable, own_node: &settings.node, now };
-    network.plan(engine, |engine| {
-        rollout::plan_rollout(sets, pods, engine, &down, settings.rollout_settle, now)
-    })
-}
-
-/// Places, builds and applies. Returns a message for each set that lacks nodes.
-async fn apply_objects(
-    inputs: &Inputs<'_>,
-    plan: &Plan<'_>,
-    (credentials, discovery): (&Credentials, &Discovery),
-    context: &Context,
-) -> Result<Vec<String>, ReconcileError> {
-    let Inputs { cluster, observed, engine, old, settings, now, .. } = *inputs;
-    let (bindings, shortages) = placement::place(cluster, observed, discovery);
-    let changing = inventory::volumes_in_transition(cluster, observed, old);
-    let hostname =
-        |node: &Node| Some((node.name_any(), node.labels().get(LABEL_HOSTNAME)?.clone()));
-    let reported = engine.iter().find_map(|status| uuid::Uuid::from_slice(&status.cluster_id).ok());
-    let cluster_id = reported.map_or_else(|| old.cluster_id.clone(), |id| id.to_string());
-    let inputs = BuildInputs {
-        credentials,
-        bindings: &bindings,
-        held_replicas: &plan.held_replicas,
-        volumes_in_transition: &changing,
-        hostnames: &observed.nodes.iter().filter_map(hostname).collect(),
-        disruptions: match plan.closes_budgets || !inputs.unreachable.is_empty() {
-            true => Disruptions::default(),
-            false => disruption::plan_disruptions(cluster, observed, engine, old),
-        },
-        cluster_id: Some(cluster_id.as_str()).filter(|id| !id.is_empty()),
-        observed,
-        settings,
-        now,
-    };
-    let objects = build::build(cluster, &inputs);
-    apply::free_released_volumes(&context.client, &observed.volumes, &changing).await?;
-    apply::apply(&context.client, &cluster.key(), objects, observed, &context.history).await?;
-    Ok(shortages)
-}
-
-/// Re-reads the StatefulSets after `apply`, so that the rollout does not use a stale template.
-async fn read_back(
-    client: &Client,
-    validated: &ValidatedCluster,
-) -> Result<Vec<StatefulSet>, ReconcileError> {
-    let observed = dereference::stateful_sets(client, &validated.key()).await?;
-    let wanted = validated.sets().map(|set| validated.set_name(set));
-    Ok(wanted
-        .filter_map(|name| observed.iter().find(|set| set.name_any() == name).cloned())
-        .collect())
-}
-
-/// Evicts one outdated pod, if its disruption budget allows.
-async fn restart(
-    cluster: &CurveCluster,
-    pod: &str,
-    observed: &Observed,
-    unreachable: &Unreachable,
-    context: &Context,
-) -> Result<RolloutStep, ReconcileError> {
-    let client = &context.client;
-    // The budget counts an unreachable server as available, and may be closed because of it.
-    if let Some(pod) = observed.pod(pod).filter(|_| unreachable.contains_key(pod)) {
-        delete_exactly(&namespaced(client, pod), pod, Default::default()).await?;
-    } else if !apply::evict(client, &ClusterKey::of(cluster).namespace, pod).await? {
-        let reason = format!("the PodDisruptionBudget blocks eviction of {pod}");
-        return Ok(RolloutStep::Wait { reason });
-    }
-    let notice = Notice::normal("RollingUpdate", format!("restarting {pod} with the current spec"));
-    context.publish(&cluster.object_ref(&()), "Reconcile", &[notice]).await;
-    Ok(RolloutStep::Restart { pod: pod.to_owned() })
 }
 
 async fn publish_changes(

@@ -1,4 +1,8 @@
-//! State shared by all controllers.
+//! State shared by all controllers, and how they publish events and readiness.
+
+pub mod applied;
+pub mod readiness;
+pub mod scan_results;
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -9,11 +13,11 @@ use k8s_openapi::jiff::SignedDuration;
 use kube::Client;
 use kube::runtime::events::{Event, EventType, Recorder, Reporter};
 
-use crate::address_family::AddressFamily;
+use self::applied::History;
 use crate::api::ClusterApi;
-use crate::cluster::applied::History;
+use crate::kubernetes::address_family::AddressFamily;
+use crate::kubernetes::notice::Notice;
 use crate::metrics::Metrics;
-use crate::notice::Notice;
 
 /// The operator's configuration.
 #[derive(Clone, Debug)]
@@ -42,7 +46,7 @@ pub struct Context {
     pub api: Arc<dyn ClusterApi>,
     pub metrics: Metrics,
     pub history: History,
-    pub surveys: crate::cluster::survey::Results,
+    pub scans: scan_results::Results,
     reporter: Reporter,
     /// What `publish_state` has last said about each object, by its UID.
     published: parking_lot::Mutex<HashMap<Option<String>, (Notice, Instant)>>,
@@ -65,7 +69,7 @@ impl Context {
             api,
             metrics,
             history: History::default(),
-            surveys: Default::default(),
+            scans: Default::default(),
             reporter,
             published: Default::default(),
         }

@@ -8,6 +8,7 @@ mod cluster;
 mod cluster_status;
 mod data_policy;
 mod duration;
+mod feature_level;
 mod file_system;
 mod iscsi_target;
 mod network;
@@ -31,6 +32,7 @@ pub use cluster_status::{
     CopysetCounts, CurveClusterStatus, NodeSetStatus, Operation, OperationKind, OperationState,
     VersionCount,
 };
+pub use feature_level::LEVEL_MIN;
 pub use file_system::{
     CurveFileSystem, CurveFileSystemSpec, CurveFileSystemStatus, FileData, S3Data,
 };

@@ -1,45 +1,31 @@
 //! The Curve operator: turns Curve's custom resources into running pods, pools, file systems,
 //! tenants, warm-ups, iSCSI gateways, snapshots and backups. It also moves pods off lost nodes, and
-//! paces the update of agents.
+//! paces the update of agents. Every controller observes, decides in a pure plan, and executes that.
 //!
-//! One directory per controller. That of `CurveCluster` is a pipeline: dereference (client) ->
-//! validate (pure) -> build (pure) -> apply (client) -> update_status. The others make their
-//! requests in the top module, decide in a pure `plan`, and have an error enum of their own.
+//! A module imports only from the layers listed after its own:
+//!
+//! 1. `run`: leader election, watches, and the client of the MDS.
+//! 2. The controllers that need a cluster: `storage` (pools, file systems, tenants, warm-ups, iSCSI),
+//!    `protection` (snapshots, backups, restores) and `nodes` (agents, lost nodes).
+//! 3. `cluster`: the controller of CurveCluster.
+//! 4. `context`, which all controllers share, with `metrics` and `api`, the calls to an MDS.
+//! 5. `pki`: CAs and certificates.
+//! 6. `kubernetes`: requests to the API server, and the built-in objects.
+//! 7. `crd`: the resources that users write; and `node_tasks`: what Jobs do on a node.
 
-pub mod address_family;
-mod agents;
 pub mod api;
-mod authority;
-mod backup;
-mod certificates;
-mod claim_selection;
 pub mod cluster;
-mod condition;
 pub mod context;
 pub mod crd;
-mod dependents;
-pub mod file_system;
-#[cfg(test)]
-mod fixtures;
-pub mod iscsi;
-mod labels;
+mod kubernetes;
 pub mod metrics;
-mod node;
-mod node_loss;
 pub mod node_tasks;
-mod notice;
-mod object;
-mod patch;
-mod pod;
-pub mod pool;
-mod readiness;
-mod request;
+mod nodes;
+mod pki;
+mod protection;
 pub mod run;
+mod storage;
 #[cfg(test)]
-mod scenario;
-mod secret;
-mod security;
-mod snapshot_schedule;
-mod stateful_set;
-mod tenant;
-mod warmup;
+mod testing;
+
+pub use kubernetes::address_family;

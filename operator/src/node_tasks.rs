@@ -36,7 +36,7 @@ pub struct Data {
 }
 
 /// Describes `base/cluster`, which need not exist.
-pub fn survey(base: &Path, cluster: &str) -> io::Result<Contents> {
+pub fn scan(base: &Path, cluster: &str) -> io::Result<Contents> {
     let space = nix::sys::statvfs::statvfs(base)?;
     let free = space.blocks_available().saturating_mul(space.fragment_size());
     let mut contents = Contents { free, servers: BTreeMap::new() };
@@ -97,14 +97,14 @@ mod tests {
     #[test]
     fn a_directory_with_only_the_marker_has_no_data() -> io::Result<()> {
         let base = tempfile::tempdir()?;
-        assert!(survey(base.path(), "ns-demo")?.servers.is_empty());
+        assert!(scan(base.path(), "ns-demo")?.servers.is_empty());
         for pod in ["blank", "used"] {
             let directory = base.path().join("ns-demo").join(pod);
             fs::create_dir_all(&directory)?;
             mark(&directory)?;
         }
         fs::write(base.path().join("ns-demo/used/device"), [1; 8192])?;
-        let Contents { free, servers } = survey(base.path(), "ns-demo")?;
+        let Contents { free, servers } = scan(base.path(), "ns-demo")?;
         assert_eq!(Vec::from_iter(servers.keys()), ["used"]);
         assert!(free > 0 && servers["used"].bytes >= 8192 && servers["used"].modified > 0);
         Ok(())

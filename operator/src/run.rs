@@ -1,6 +1,6 @@
 //! Runs the operator: waits for the lease, starts the controllers, serves metrics.
 
-pub(crate) mod claims;
+mod claims;
 mod controllers;
 mod election;
 mod in_use;

@@ -1097,8 +1097,8 @@ spec:
                 properties:
                   clusterKeyGeneration:
                     description: |-
-                      Raise it to rotate the cluster key while volumes are in use. Defaults to 1. It takes effect
-                      from feature level 2 on, and lowering it changes nothing.
+                      Raise it to rotate the cluster key while volumes are in use. Defaults to 1. Lowering it
+                      changes nothing.
                     format: int32
                     maximum: 1000.0
                     minimum: 1.0

@@ -69,7 +69,6 @@ spec:
         - --cache-write-rate={{ .writeRate | default 0 | toJson | trimAll "\"" }}
         {{- end }}
         env:
-        {{- /* Not arguments, which an agent of 0.2.0 would refuse. */}}
         - {name: CURVE_HOST_MOUNTNS, value: /host/ns/mnt}
         - {name: CURVE_KUBELET_DIR, value: {{ quote .Values.csi.kubeletDir }}}
         {{- include "curve.env" $scope | nindent 8 }}

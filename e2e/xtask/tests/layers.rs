@@ -6,6 +6,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 const LAYERED_CRATES: &[&str] = &[
+    "operator",
     "storage-engine/fs",
     "storage-engine/mds",
     "storage-engine/metaserver",

@@ -92,7 +92,7 @@ async fn main() -> Result<()> {
         Some(Command::Mark { directories }) => {
             return directories.iter().try_for_each(|directory| mark(directory));
         }
-        Some(Command::Survey { cluster, paths }) => return survey(cluster, paths),
+        Some(Command::Survey { cluster, paths }) => return scan(cluster, paths),
         None => {}
     }
     let client = kube::Client::try_default().await.context("create the Kubernetes client")?;
@@ -122,9 +122,9 @@ fn mark(directory: &Path) -> Result<()> {
     node_tasks::mark(directory).with_context(|| format!("mark {}", directory.display()))
 }
 
-fn survey(cluster: &str, paths: &[PathBuf]) -> Result<()> {
+fn scan(cluster: &str, paths: &[PathBuf]) -> Result<()> {
     let read = |path: &PathBuf| {
-        node_tasks::survey(path, cluster).with_context(|| format!("read {}", path.display()))
+        node_tasks::scan(path, cluster).with_context(|| format!("read {}", path.display()))
     };
     let report = serde_json::to_string(&paths.iter().map(read).collect::<Result<Vec<_>>>()?)?;
     std::fs::write(TERMINATION_MESSAGE, report).context("write the termination message")

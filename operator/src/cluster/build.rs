@@ -3,6 +3,7 @@
 mod access;
 mod claims;
 mod directories;
+pub mod job;
 mod master_key;
 mod network;
 pub(crate) mod secrets;
@@ -22,9 +23,9 @@ use kube::ResourceExt;
 use serde_json::{Value, json};
 
 use super::credentials::Credentials;
-use super::dereference::Observed;
-use super::disruption::Disruptions;
-use super::placement::Bindings;
+use super::observe::dereference::Observed;
+use super::plan::disruption::Disruptions;
+use super::plan::placement::Bindings;
 use super::validate::ValidatedCluster;
 use crate::context::Settings;
 
@@ -79,7 +80,7 @@ pub fn image_pull_secrets(cluster: &ValidatedCluster, settings: &Settings) -> se
     let key = cluster.key();
     let copied =
         settings.pull_secrets.iter().map(|name| key.pull_secret(name, &settings.namespace));
-    super::job::pull_references(copied.chain(cluster.pods.pull_secrets.clone()))
+    job::pull_references(copied.chain(cluster.pods.pull_secrets.clone()))
 }
 
 /// Builds all objects.
@@ -91,7 +92,7 @@ pub fn build(cluster: &ValidatedCluster, inputs: &BuildInputs<'_>) -> ClusterObj
     let nodes = Vec::from_iter(inputs.credentials.agents.keys().map(String::as_str));
     let access = match connections.is_empty() {
         true => Access::default(),
-        false => build_access(&key, &nodes, &inputs.observed.old_agents, operator_namespace),
+        false => build_access(&key, &nodes, operator_namespace),
     };
     let mut secrets = build_secrets(cluster, inputs.credentials);
     secrets.extend(build_pull_secrets(cluster, &inputs.observed.pull_secrets, operator_namespace));

@@ -7,6 +7,8 @@
 //! data outlives the cluster's own. A later CurveCluster of the same name starts from that copy.
 
 pub mod kept;
+pub mod node_access;
+pub mod renewal;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -18,14 +20,14 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use kube::api::ObjectMeta;
 use kube::{Api, Client, ResourceExt};
 
-use super::dereference::Observed;
+use self::node_access::AgentCredential;
 use super::names::ClusterKey;
-use super::node_access::AgentCredential;
+use super::observe::dereference::Observed;
 use super::validate::ValidatedCluster;
-use crate::authority::Authorities;
-use crate::certificates::{CredentialsError, ensure_authority, keep_or_issue};
-use crate::request;
-use crate::secret::{bytes, text};
+use crate::kubernetes::request;
+use crate::kubernetes::secret::{bytes, text};
+use crate::pki::authority::Authorities;
+use crate::pki::certificates::{CredentialsError, ensure_authority, keep_or_issue};
 
 /// Key of the Secrets that have the cluster key.
 pub const CLUSTER_KEY: &str = "cluster.key";
@@ -68,9 +70,7 @@ pub async fn ensure(
     let authority =
         ensure_authority(&api, &name, existing, retained, key.labels(), lifetimes).await?;
     let mut credentials = gather_credentials(&key, &authority, observed, lifetimes.certificate)?;
-    if cluster.can_rotate_cluster_key {
-        rotate(&mut credentials.cluster_key, cluster.cluster_key_generation);
-    }
+    rotate(&mut credentials.cluster_key, cluster.cluster_key_generation);
     if let Some(secret) = lost_master_key(cluster, observed) {
         let created = request::create(&api, &secret).await;
         created.map_err(CredentialsError::RestoreMasterKey)?;
@@ -103,7 +103,7 @@ pub fn gather_credentials(
     key: &ClusterKey,
     authority: &Authorities,
     observed: &Observed,
-    lifetime: Option<Duration>,
+    lifetime: Duration,
 ) -> Result<Credentials, CredentialsError> {
     let identity = |secret: String, role, name: &str| {
         let secret = observed.secrets.get(&secret).or(observed.connections.get(&secret));

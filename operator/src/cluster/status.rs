@@ -1,6 +1,7 @@
 //! Computes the CurveCluster's status from the result of a reconciliation, and the events for each
 //! status change. Pure.
 
+pub mod blocker;
 mod events;
 
 use std::collections::BTreeMap;
@@ -13,21 +14,16 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
 use k8s_openapi::jiff::{SignedDuration, Timestamp};
 use kube::ResourceExt;
 
-use super::configure::pending_rotation;
-use super::discovery::{self, Discovery};
-use super::health::{self, EngineStatus};
-use super::host_network::Unreachable;
+use self::blocker::Blocker;
+use super::directories::discovery;
 use super::names::ANNOTATION_OPERATOR_IMAGE;
-use super::rollout::{self, RolloutStep};
+use super::observe::health::{self, EngineStatus};
+use super::plan::rollout;
 use super::validate::{Invalid, ValidatedCluster};
-use crate::condition::{ConditionState, set_condition, set_ready, whole_seconds};
-use crate::crd::{
-    CopysetCounts, CurveClusterStatus, NodeSetStatus, Operation, OperationKind, OperationState,
-    Phase, VersionCount, quantity,
-};
-use crate::notice::Notice;
+use crate::crd::{CopysetCounts, CurveClusterStatus, NodeSetStatus, Phase, VersionCount, quantity};
+use crate::kubernetes::condition::{ConditionState, set_condition, set_ready, whole_seconds};
 
-pub use events::plan_events;
+pub use events::{describe_operation, plan_events};
 
 /// Type of the condition that a cluster has only if replicas may share a node.
 pub const SURVIVES_NODE_LOSS: &str = "SurvivesNodeLoss";
@@ -47,32 +43,30 @@ pub struct StatusInputs<'a> {
     pub context: StatusContext<'a>,
     pub stateful_sets: &'a [StatefulSet],
     pub pods: &'a [Pod],
-    /// One message for each set that lacks nodes.
-    pub shortages: &'a [String],
-    pub discovery: &'a Discovery,
-    /// One message for each set whose placement excludes nodes that store its data.
-    pub misfits: &'a [String],
-    pub unreachable: &'a Unreachable,
-    /// Why the MDS rejected `spec.scrub`.
-    pub scrub_refused: Option<&'a str>,
-    /// Why `spec.security.dataEncryption` is not in effect yet.
-    pub encryption_pending: Option<&'a str>,
-    pub rollout: &'a RolloutStep,
-    pub operations: &'a [Operation],
+    /// See `discovery::CONDITION`.
+    pub has_earlier_data: Option<bool>,
+    pub blockers: &'a [Blocker],
 }
 
 /// The status of a cluster whose spec is valid.
 pub fn summarize(cluster: &ValidatedCluster, inputs: &StatusInputs<'_>) -> CurveClusterStatus {
-    let context = &inputs.context;
+    let unreachable = Vec::from_iter(inputs.blockers.iter().filter_map(|blocker| match blocker {
+        Blocker::Unreachable(why) => Some(why),
+        _ => None,
+    }));
+    let engine = &warn_of(&unreachable, inputs.context.engine.clone());
+    let context = &StatusContext { engine, ..inputs.context };
     let old = CurveClusterStatus {
         observed_generation: context.generation,
         node_sets: node_sets(cluster, inputs),
-        operations: inputs.operations.to_vec(),
+        operations: inputs.blockers.iter().filter_map(Blocker::operation).cloned().collect(),
         ..context.old.clone()
     };
     let mut status = with_engine_status(old, context, Some(cluster.out_after));
-    set_unreachable(&mut status, inputs.unreachable, context);
-    let progressing = progressing(cluster, inputs);
+    set_unreachable(&mut status, &unreachable, context);
+    let progressing = blocker::progressing(
+        &[inputs.blockers, absent_servers(cluster, inputs).as_slice()].concat(),
+    );
     status.phase = phase(&status, &progressing, inputs);
     set_condition(
         &mut status.conditions,
@@ -81,7 +75,7 @@ pub fn summarize(cluster: &ValidatedCluster, inputs: &StatusInputs<'_>) -> Curve
         context.generation,
         context.now,
     );
-    set_earlier_data(&mut status, inputs.discovery, context);
+    set_earlier_data(&mut status, inputs.has_earlier_data, context);
     let by_disk = context.engine.as_ref().map(health::has_pool_by_disk);
     if cluster.shares_nodes() || by_disk == Ok(true) {
         let message = "with failure domain disk, all replicas may be on one node: the cluster does \
@@ -95,26 +89,37 @@ pub fn summarize(cluster: &ValidatedCluster, inputs: &StatusInputs<'_>) -> Curve
     status
 }
 
+/// The MDS does not notice a server that only sends: see `host_network`.
+fn warn_of(unreachable: &[&String], mut engine: EngineStatus) -> EngineStatus {
+    if let (Ok(status), Some(first)) = (&mut engine, unreachable.first()) {
+        status.messages.push(format!("{} servers are unreachable; {first}", unreachable.len()));
+        if status.health() == Health::Ok {
+            status.set_health(Health::Warn);
+        }
+    }
+    engine
+}
+
 /// Servers that reach only each other have a quorum, but serve no pod.
 fn set_unreachable(
     status: &mut CurveClusterStatus,
-    unreachable: &Unreachable,
+    unreachable: &[&String],
     context: &StatusContext<'_>,
 ) {
     let Ok(engine) = context.engine else { return };
     let up = engine.devices.iter().filter(|device| device.up).count();
-    if let Some(why) = unreachable.values().next().filter(|_| unreachable.len() * 2 > up) {
-        let state = ConditionState::no("ServersUnreachable", why);
+    if let Some(why) = unreachable.first().filter(|_| unreachable.len() * 2 > up) {
+        let state = ConditionState::no("ServersUnreachable", *why);
         set_condition(&mut status.conditions, "Available", state, context.generation, context.now);
     }
 }
 
 fn set_earlier_data(
     status: &mut CurveClusterStatus,
-    discovery: &Discovery,
+    has_earlier_data: Option<bool>,
     context: &StatusContext<'_>,
 ) {
-    let state = match discovery.has_earlier_data {
+    let state = match has_earlier_data {
         None => return status.conditions.retain(|it| it.type_ != discovery::CONDITION),
         Some(true) => ConditionState::yes("Found", "servers are placed where their data is"),
         Some(false) => ConditionState::no("NoneSoFar", "no node has data of an earlier cluster"),
@@ -182,6 +187,15 @@ pub fn interrupted(context: &StatusContext<'_>, error: &str) -> CurveClusterStat
         _ => Phase::Progressing,
     };
     let state = ConditionState::yes("ReconcileError", error);
+    set_condition(&mut status.conditions, "Progressing", state, context.generation, context.now);
+    status
+}
+
+/// The status of a cluster that waits for its `offline_upgrade`.
+pub fn upgrading(context: &StatusContext<'_>, waiting_for: &str) -> CurveClusterStatus {
+    let mut status = with_engine_status(context.old.clone(), context, None);
+    status.phase = Phase::Progressing;
+    let state = ConditionState::yes("OfflineUpgrade", waiting_for);
     set_condition(&mut status.conditions, "Progressing", state, context.generation, context.now);
     status
 }
@@ -351,69 +365,18 @@ fn is_available(status: &CurveClusterStatus) -> bool {
         .is_some_and(|condition| condition.status == "True")
 }
 
-fn progressing(cluster: &ValidatedCluster, inputs: &StatusInputs<'_>) -> ConditionState {
-    let waiting = inputs.discovery.waiting.as_ref();
-    // A shortage explains more than a search that is repeated for it.
-    if let Some((reason, message)) =
-        waiting.filter(|it| it.0 != discovery::SEARCHING || inputs.shortages.is_empty())
-    {
-        return ConditionState::yes(reason, message);
-    }
-    if !inputs.shortages.is_empty() {
-        return ConditionState::yes("NotEnoughNodes", inputs.shortages.join("; "));
-    }
-    if !inputs.misfits.is_empty() {
-        return ConditionState::yes("PlacementMisfit", inputs.misfits.join("; "));
-    }
-    if let Some(why) = inputs.scrub_refused {
-        return ConditionState::yes("ScrubRefused", format!("spec.scrub: {why}"));
-    }
-    // Waiting for a free node is no change of the spec; Degraded reports the missing server.
-    let is_idle = |one: &Operation| {
-        (one.kind, one.state) == (OperationKind::Relocate, OperationState::Waiting)
-    };
-    let operation =
-        inputs.operations.iter().filter(|one| !is_idle(one)).min_by_key(|one| one.state);
-    if let Some(operation) = operation.filter(|_| *inputs.rollout == RolloutStep::Done) {
-        let Notice { reason, message, .. } = events::describe(operation);
-        return ConditionState::yes(reason, message);
-    }
-    match inputs.rollout {
-        RolloutStep::Done => {}
-        RolloutStep::Settling => {
-            return ConditionState::yes("Applying", "the StatefulSets are being updated");
-        }
-        RolloutStep::Restart { pod } => {
-            return ConditionState::yes("RollingUpdate", format!("restarting {pod}"));
-        }
-        RolloutStep::Wait { reason } => {
-            return ConditionState::yes(
-                "WaitingForHealth",
-                format!("rolling update paused: {reason}"),
-            );
-        }
-    }
-    let registered = inputs.context.engine.as_ref().map(health::registered).unwrap_or_default();
-    let wanted = wanted_devices(cluster);
+fn absent_servers(cluster: &ValidatedCluster, inputs: &StatusInputs<'_>) -> Option<Blocker> {
+    let Ok(engine) = inputs.context.engine else { return Some(Blocker::MdsDown) };
+    let (registered, wanted) = (health::registered(engine), wanted_devices(cluster));
     let missing: Vec<&str> =
         wanted.iter().filter(|name| !registered.contains(*name)).map(String::as_str).collect();
-    match (inputs.context.engine, missing.len()) {
-        (Err(_), _) => ConditionState::yes("Starting", "the MDS is not up"),
-        (Ok(engine), 0) => match (inputs.encryption_pending, pending_rotation(cluster, engine)) {
-            (Some(why), _) => ConditionState::yes("EncryptionPending", why),
-            (None, Some(why)) => ConditionState::yes("KeyRotationPending", why),
-            (None, None) => ConditionState::no("UpToDate", "all pods run the current spec"),
-        },
-        (Ok(_), n) => ConditionState::yes(
-            "Creating",
-            format!(
-                "{n} of {} servers have not registered yet: {}{}",
-                wanted.len(),
-                missing.join(", "),
-                rollout::failure(missing[missing.len() - 1], inputs.pods)
-            ),
-        ),
-    }
+    let failure = rollout::failure(missing.last()?, inputs.pods);
+    Some(Blocker::Unregistered(format!(
+        "{} of {} servers have not registered yet: {}{failure}",
+        missing.len(),
+        wanted.len(),
+        missing.join(", "),
+    )))
 }
 
 fn degraded(
@@ -497,9 +460,10 @@ fn phase(
     progressing: &ConditionState,
     inputs: &StatusInputs<'_>,
 ) -> Phase {
+    let lacks_nodes = inputs.blockers.iter().any(|it| matches!(it, Blocker::NotEnoughNodes(_)));
     if is_available(status) && !progressing.is_true() {
         Phase::Ready
-    } else if status.cluster_id.is_empty() && !inputs.shortages.is_empty() {
+    } else if status.cluster_id.is_empty() && lacks_nodes {
         Phase::Pending
     } else {
         Phase::Progressing

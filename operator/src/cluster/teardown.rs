@@ -7,6 +7,8 @@
 //! until nothing is left.
 
 pub(super) mod erase;
+pub mod retention;
+pub mod users;
 
 use std::collections::BTreeSet;
 
@@ -21,14 +23,14 @@ use kube::{Api, Client, Resource, ResourceExt};
 use serde::de::DeserializeOwned;
 use thiserror::Error;
 
-use super::dereference::Observed;
-use super::job::ATTEMPTS;
+use super::build::job::ATTEMPTS;
 use super::names::ClusterKey;
+use super::observe::dereference::Observed;
 use crate::context::Settings;
 use crate::crd::{CurveCluster, DeletionPolicy};
-use crate::dependents::{self, Scope};
-use crate::labels::LABEL_COMPONENT;
-use crate::patch::FIELD_MANAGER;
+use crate::kubernetes::dependents::{self, Scope};
+use crate::kubernetes::labels::LABEL_COMPONENT;
+use crate::kubernetes::patch::FIELD_MANAGER;
 
 use erase::{CLAIM_COMPONENT, EraseTarget, build_erase_job, directory_targets, disk_targets};
 

@@ -10,6 +10,7 @@ mod iscsi;
 mod mds;
 mod node_access;
 mod node_loss;
+mod offline_upgrade;
 mod operations;
 mod recovery;
 mod retention;
@@ -26,10 +27,10 @@ use serde_json::{Value, json};
 use self::mds::Service;
 use super::validate::VolumeKind;
 use super::*;
-use crate::fixtures::{OWN_IMAGE, engine, nodes, settings, short_form};
-use crate::labels::LABEL_COMPONENT;
+use crate::kubernetes::labels::{LABEL_COMPONENT, LABEL_HOSTNAME};
 use crate::metrics::Metrics;
-use crate::scenario::ApiServer;
+use crate::testing::fixtures::{OWN_IMAGE, engine, nodes, settings, short_form};
+use crate::testing::scenario::ApiServer;
 
 const CLUSTER: &str = "/apis/curve.io/v1alpha1/namespaces/curve/curveclusters/demo";
 
@@ -37,7 +38,7 @@ struct Harness {
     server: ApiServer,
     service: Arc<Service>,
     context: Arc<Context>,
-    /// The pods whose data a survey finds, by node.
+    /// The pods whose data a scan finds, by node.
     disks: Mutex<BTreeMap<String, Vec<String>>>,
 }
 
@@ -61,25 +62,25 @@ impl Harness {
         reconcile(Arc::new(cluster), self.context.clone()).await
     }
 
-    /// Reconciles twice more if that has started surveys: a finding takes one round to be recorded.
+    /// Reconciles twice more if that has started scans: a finding takes one round to be recorded.
     async fn reconcile(&self) {
         self.reconcile_once().await.expect("reconciles");
-        for _ in 0..if self.run_surveys() { 2 } else { 0 } {
+        for _ in 0..if self.run_scans() { 2 } else { 0 } {
             self.reconcile_once().await.expect("reconciles");
         }
     }
 
     async fn fail_to_reconcile(&self) -> String {
         let mut result = self.reconcile_once().await;
-        if result.is_ok() && self.run_surveys() {
+        if result.is_ok() && self.run_scans() {
             self.server.take_writes();
             result = self.reconcile_once().await;
         }
         curve_wire::with_causes(&result.expect_err("it fails"))
     }
 
-    /// Finishes the surveys that run, with 1 TiB free. Returns whether there were any.
-    fn run_surveys(&self) -> bool {
+    /// Finishes the scans that run, with 1 TiB free. Returns whether there were any.
+    fn run_scans(&self) -> bool {
         let mut has_run = false;
         for path in self.server.paths("/jobs/curve-survey-") {
             let job = self.server.get(&path).expect("there");
@@ -301,11 +302,9 @@ async fn a_cluster_is_progressing_until_the_encryption_of_its_spec_is_in_effect(
     };
     let required = json!({"dataEncryption": "Required"});
     harness.serve(engine());
-    assert!(
-        settle(required.clone()).await.contains("EncryptionPending: encrypted connections need")
-    );
+    assert!(settle(required.clone()).await.contains("EncryptionPending: the MDS refuses"));
     serve(EncryptionMode::Disabled);
-    let pending = "Enabling EncryptionPending: client node1 runs 0.2.0";
+    let pending = "Enabling EncryptionPending: client node1 has plain connections";
     assert_eq!(settle(required.clone()).await, pending);
     serve(EncryptionMode::Required);
     assert!(settle(required).await.starts_with("Required UpToDate"));

@@ -14,17 +14,17 @@ use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use curve_types::{ByteSize, METADATA_CLASS, REPLICAS_MIN, parse_duration};
-use curve_wire::feature_level::Feature;
 use k8s_openapi::api::core::v1::{ResourceRequirements, Toleration};
 use thiserror::Error;
 
-use super::addresses::MdsAddresses;
 use super::names::ClusterKey;
-use crate::authority::Lifetimes;
+use super::observe::addresses::MdsAddresses;
 use crate::crd::{
     CLUSTER_NAME_MAX, CurveCluster, DataEncryption, DefaultDomain, DeletionPolicy, Image,
-    MasterKey, Metaserver, NodeSet, OUT_AFTER_SECS, Placement, Quantity, SCRUB_WINDOW_SECS, Scrub,
+    LEVEL_MIN, MasterKey, Metaserver, NodeSet, OUT_AFTER_SECS, Placement, Quantity,
+    SCRUB_WINDOW_SECS, Scrub,
 };
+use crate::pki::authority::Lifetimes;
 use storage::{validate_directory, validate_host_devices, validate_log, validate_storage};
 
 pub use certificates::lifetimes_or_default;
@@ -74,8 +74,6 @@ pub struct ValidatedCluster {
     pub master_key: Option<MasterKey>,
     /// The number of cluster keys that it should have had so far.
     pub cluster_key_generation: u32,
-    /// An MDS below the feature level could not start with several keys in its file.
-    pub can_rotate_cluster_key: bool,
     /// Upper bound on the cluster's feature level.
     pub feature_level: Option<u32>,
     pub lifetimes: Lifetimes,
@@ -207,6 +205,13 @@ pub fn validate(cluster: &CurveCluster, own_image: &str) -> Result<ValidatedClus
     {
         return invalid("spec.destroyConfirmation", format!("must be {name:?} for Destroy"));
     }
+    if let Some(hold) = spec.feature_level.filter(|hold| *hold < LEVEL_MIN) {
+        let problem = format!(
+            "is {hold}, but this version needs level {LEVEL_MIN}: raise or remove it to upgrade \
+             the cluster, or go back to the earlier operator"
+        );
+        return invalid("spec.featureLevel", problem);
+    }
     let (image, pull_policy) = validate_image(spec.image.as_ref(), own_image)?;
     let shares_nodes = spec.failure_domain == Some(DefaultDomain::Disk);
     let mut node_sets = Vec::new();
@@ -261,7 +266,6 @@ pub fn validate(cluster: &CurveCluster, own_image: &str) -> Result<ValidatedClus
             .as_ref()
             .and_then(|it| it.cluster_key_generation)
             .unwrap_or(1),
-        can_rotate_cluster_key: cluster.has_feature(Feature::ClusterKeyRotation),
         feature_level: spec.feature_level,
         lifetimes: certificates::validate_lifetimes(cluster)?,
         replace_disks: spec.replace_disks.iter().map(|name| name.trim().to_owned()).collect(),
@@ -355,7 +359,7 @@ fn validate_node_set(
     let seccomp_profile = set
         .seccomp_profile
         .as_deref()
-        .map(crate::security::seccomp_profile)
+        .map(crate::kubernetes::security::seccomp_profile)
         .transpose()
         .or_else(|problem| invalid(&format!("{field}.seccompProfile"), problem))?;
     let Placement { node_selector, tolerations } = set.placement.clone().unwrap_or_default();

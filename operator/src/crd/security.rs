@@ -1,18 +1,8 @@
 //! `spec.security` of a CurveCluster.
 
-use curve_wire::feature_level::Feature;
 use kube::KubeSchema;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
-
-use super::CurveCluster;
-
-impl CurveCluster {
-    /// By the feature level in its status.
-    pub fn has_feature(&self, feature: Feature) -> bool {
-        feature.is_enabled_at(self.status.as_ref().and_then(|it| it.feature_level).unwrap_or(0))
-    }
-}
 
 /// Protection of data on the network and at rest.
 #[derive(JsonSchema, Clone, Debug, Default, Deserialize, Serialize, PartialEq)]
@@ -26,8 +16,8 @@ pub struct Security {
     /// Wraps the keys of encrypted volumes and file systems. A change restarts the MDS pods.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub master_key: Option<MasterKey>,
-    /// Raise it to rotate the cluster key while volumes are in use. Defaults to 1. It takes effect
-    /// from feature level 2 on, and lowering it changes nothing.
+    /// Raise it to rotate the cluster key while volumes are in use. Defaults to 1. Lowering it
+    /// changes nothing.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(with = "Option<i32>", range(min = 1, max = 1000))]
     pub cluster_key_generation: Option<u32>,

@@ -7,8 +7,9 @@ use k8s_openapi::api::apps::v1::DaemonSet;
 use kube::ResourceExt;
 use kube::runtime::reflector::Store;
 
-use crate::cluster::ClusterKey;
 use crate::crd::{CurveBackupSchedule, CurveCluster, Phase};
+use crate::kubernetes::cluster_key::ClusterKey;
+use crate::kubernetes::daemon_set::is_rolled;
 
 pub struct Resources {
     pub clusters: Store<CurveCluster>,
@@ -84,6 +85,6 @@ impl Resources {
 
 /// With `OnDelete`, outdated pods are the administrator's choice.
 fn outdated_pods(set: &DaemonSet) -> Option<u64> {
-    let status = set.status.as_ref().filter(|_| crate::agents::is_rolled(set))?;
+    let status = set.status.as_ref().filter(|_| is_rolled(set))?;
     (status.desired_number_scheduled - status.updated_number_scheduled.unwrap_or(0)).try_into().ok()
 }

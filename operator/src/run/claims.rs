@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use curve_types::VolumeId;
-use curve_wire::proto::{Reference, References, VolumeClaim, VolumeClaims};
+use curve_wire::proto::{Reference, References};
 use futures::StreamExt;
 use futures::future::join_all;
 use k8s_openapi::api::core::v1::{Node, PersistentVolume};
@@ -20,11 +20,10 @@ use tokio::sync::Notify;
 
 use super::local_volumes;
 use super::manifests::Saver;
-use crate::cluster::find_target;
+use crate::cluster::claims::{claim_of, id_of, publish};
 use crate::context::Context;
 use crate::crd::CurveCluster;
-use crate::dependents::source_on;
-use crate::labels::LABEL_ZONE;
+use crate::kubernetes::dependents::source_on;
 
 /// An MDS keeps the claims in memory, so it lacks them for this long after a restart. A deletion by
 /// the CLI waits for them, for up to 30 s.
@@ -114,44 +113,6 @@ fn watch_contents(
     (contents, watch)
 }
 
-pub async fn publish(
-    cluster: &CurveCluster,
-    volumes: &[Arc<PersistentVolume>],
-    nodes: &[Arc<Node>],
-    references: Option<References>,
-    context: &Context,
-) -> anyhow::Result<()> {
-    let claims = Vec::from_iter(volumes.iter().filter_map(|volume| claim_of(cluster, volume)));
-    let zones = nodes
-        .iter()
-        .filter_map(|node| Some((node.name_any(), node.labels().get(LABEL_ZONE)?.clone())));
-    let claims = VolumeClaims { claims, node_zones: zones.collect(), references };
-    Ok(context.api.set_claims(&find_target(cluster, context).await?, &claims).await?)
-}
-
-/// The cluster's volume or file system that a PersistentVolume refers to.
-pub(super) fn id_of(cluster: &CurveCluster, volume: &PersistentVolume) -> Option<VolumeId> {
-    // The handles of both drivers start with `1/CLUSTER/ID`.
-    source_on(cluster, volume)?.volume_handle.split('/').nth(2)?.parse().ok()
-}
-
-fn claim_of(cluster: &CurveCluster, volume: &PersistentVolume) -> Option<VolumeClaim> {
-    let id = id_of(cluster, volume)?;
-    // A released volume still refers to its deleted claim, whose name may be in use again.
-    let phase = volume.status.as_ref().and_then(|status| status.phase.as_deref());
-    let claim = volume
-        .spec
-        .as_ref()?
-        .claim_ref
-        .clone()
-        .filter(|_| matches!(phase, Some("Pending" | "Bound")))?;
-    Some(VolumeClaim {
-        volume_id: id.to_bytes().to_vec().into(),
-        namespace: claim.namespace?,
-        name: claim.name?,
-    })
-}
-
 /// The PersistentVolumes that `claim_of` omits, and the snapshots of any cluster: their IDs are unique.
 fn references(
     cluster: &CurveCluster,
@@ -206,7 +167,7 @@ mod tests {
     fn released_and_static_volumes_and_snapshots_are_references() {
         let id = VolumeId::random();
         let metadata = json!({"name": "demo", "namespace": "curve"});
-        let mut cluster = crate::fixtures::cluster_with(json!({}));
+        let mut cluster = crate::testing::fixtures::cluster_with(json!({}));
         cluster.metadata = from_value(metadata).expect("metadata");
         cluster.status.get_or_insert_default().cluster_id = "c".to_owned();
         let volume = |name: &str, phase: &str, handle: String, attributes: Value| {

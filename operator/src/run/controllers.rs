@@ -17,12 +17,15 @@ use kube::{Api, Resource, ResourceExt};
 use serde::de::DeserializeOwned;
 
 use super::{claims, lost_nodes, nodes, observe};
-use crate::backup::{self, restore, schedule};
+use crate::cluster;
 use crate::context::Context;
 use crate::crd::{CurveBackupSchedule, CurveIscsiTarget, CurvePool, CurveRestore};
 use crate::metrics::{Controller as Kind, Resources};
-use crate::{agents, cluster, file_system, iscsi, pool};
-use crate::{snapshot_schedule, tenant, warmup};
+use crate::nodes::agents;
+use crate::protection::backup::{self, restore, schedule};
+use crate::protection::snapshot_schedule;
+use crate::storage::{file_system, iscsi, pool};
+use crate::storage::{tenant, warmup};
 
 /// Objects of one kind that are reconciled at a time; a slow one must not hold up the others.
 const CONCURRENCY: u16 = 4;

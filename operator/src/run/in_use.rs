@@ -21,11 +21,11 @@ use tokio::sync::Notify;
 
 use crate::context::Context;
 use crate::crd::CurveCluster;
-use crate::dependents::DRIVERS;
-use crate::labels::LABEL_COMPONENT;
-use crate::pod::{claims_of, has_ended, node_of};
-use crate::request::{self, RequestError, at};
-use crate::secret::text;
+use crate::kubernetes::dependents::DRIVERS;
+use crate::kubernetes::labels::LABEL_COMPONENT;
+use crate::kubernetes::pod::{claims_of, has_ended, node_of};
+use crate::kubernetes::request::{self, RequestError, at};
+use crate::kubernetes::secret::text;
 
 /// The label of a Node, and the annotation of the Namespace, whose value names one of the pods.
 const IN_USE: &str = "curve.io/in-use";
@@ -206,8 +206,8 @@ mod tests {
     use serde_json::from_value;
 
     use super::*;
-    use crate::fixtures::nodes;
-    use crate::scenario::ApiServer;
+    use crate::testing::fixtures::nodes;
+    use crate::testing::scenario::ApiServer;
 
     fn pod(name: &str, node: &str, claim: &str, phase: &str) -> Arc<Pod> {
         let volumes = json!([{"name": "v", "persistentVolumeClaim": {"claimName": claim}}]);

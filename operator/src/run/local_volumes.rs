@@ -14,12 +14,12 @@ use kube::api::{ListParams, Patch, PatchParams};
 use kube::{Api, ResourceExt};
 use serde_json::json;
 
-use super::claims::id_of;
+use crate::cluster::claims::id_of;
 use crate::cluster::find_target;
 use crate::context::Context;
 use crate::crd::CurveCluster;
-use crate::pod::{claims_of, has_ended, node_of};
-use crate::request::{RequestError, at};
+use crate::kubernetes::pod::{claims_of, has_ended, node_of};
+use crate::kubernetes::request::{RequestError, at};
 
 #[derive(Clone, Debug)]
 struct LocalVolume {

@@ -9,7 +9,7 @@ use tokio::sync::watch;
 use super::observe;
 use crate::context::Context;
 use crate::metrics::Controller;
-use crate::node_loss;
+use crate::nodes::node_loss;
 
 const PERIOD: Duration = Duration::from_secs(2);
 

@@ -4,14 +4,13 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use curve_wire::feature_level::Feature;
 use curve_wire::proto::{Manifest, SaveManifestsRequest};
 use k8s_openapi::api::core::v1::{ObjectReference, PersistentVolume};
 use kube::ResourceExt;
 use kube::api::ObjectMeta;
 use parking_lot::Mutex;
 
-use super::claims::id_of;
+use crate::cluster::claims::id_of;
 use crate::cluster::find_target;
 use crate::context::Context;
 use crate::crd::CurveCluster;
@@ -35,10 +34,6 @@ impl Saver {
         volumes: &[Arc<PersistentVolume>],
         context: &Context,
     ) -> anyhow::Result<()> {
-        let level = cluster.status.as_ref().and_then(|status| status.feature_level);
-        if !Feature::SavedManifests.is_enabled_at(level.unwrap_or(0)) {
-            return Ok(());
-        }
         let mut manifests = Vec::from_iter(volumes.iter().filter_map(|it| manifest(cluster, it)));
         manifests.sort_by(|one, other| one.name.cmp(&other.name));
         let publisher = cluster.uid().unwrap_or_default();

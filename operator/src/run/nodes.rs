@@ -11,7 +11,7 @@ use kube::runtime::watcher::{self, Event};
 use kube::{Api, Client, ResourceExt};
 
 use super::lost_nodes::Readiness;
-use crate::node::is_ready;
+use crate::kubernetes::node::is_ready;
 
 /// What placement, disruption budgets and zones depend on.
 #[derive(Debug, PartialEq)]
@@ -89,7 +89,7 @@ mod tests {
     use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 
     use super::*;
-    use crate::fixtures::{at, node, unready};
+    use crate::testing::fixtures::{at, node, unready};
 
     #[test]
     fn a_heartbeat_triggers_nothing_and_a_relevant_change_triggers_once() {

@@ -4,15 +4,14 @@
 use std::collections::BTreeMap;
 
 use anyhow::{Context, Result};
-use curve_wire::pki::{CERT_FILE, Identity, Role, Validity};
+use curve_wire::pki::{Identity, Role};
 use k8s_openapi::api::core::v1::Secret;
 use kube::api::{ObjectMeta, Patch, PatchParams};
 use kube::{Api, Client};
 
-use crate::authority::{LIFETIME_DEFAULT, Lifetimes};
-use crate::certificates::{ensure_authority, keep_or_issue, tls_data};
-use crate::patch::FIELD_MANAGER;
-use crate::secret::text;
+use crate::kubernetes::patch::FIELD_MANAGER;
+use crate::pki::authority::Lifetimes;
+use crate::pki::certificates::{ensure_authority, keep_or_issue, tls_data};
 
 const AUTHORITY: &str = "curve-system-ca";
 /// Mounted by the pods of the chart; a scraper may use it as its client certificate.
@@ -26,16 +25,16 @@ pub async fn ensure_metrics_identity(client: &Client, namespace: &str) -> Result
         ("app.kubernetes.io/name".into(), "curve".into()),
         ("app.kubernetes.io/managed-by".into(), "curve-operator".into()),
     ]);
-    let lifetimes = Lifetimes { certificate: Some(LIFETIME_DEFAULT), authority: None };
+    let lifetimes = Lifetimes::DEFAULT;
     let authority =
         ensure_authority(&api, AUTHORITY, there.as_ref(), None, labels.clone(), lifetimes).await?;
     let there = api.get_opt(METRICS).await.with_context(|| format!("read {METRICS}"))?;
-    // A certificate of version 0.1.0 never expires, and stays: that version could not renew another.
-    let old = there.as_ref().and_then(|secret| Validity::of(&text(secret, CERT_FILE)?));
-    let lifetime =
-        lifetimes.certificate.filter(|wanted| old.is_none_or(|old| old.lifetime <= *wanted));
-    let identity =
-        keep_or_issue(&authority, there.as_ref(), (Role::Metrics, "curve-system"), lifetime)?;
+    let identity = keep_or_issue(
+        &authority,
+        there.as_ref(),
+        (Role::Metrics, "curve-system"),
+        lifetimes.certificate,
+    )?;
     let wanted = Secret {
         metadata: ObjectMeta {
             name: Some(METRICS.into()),

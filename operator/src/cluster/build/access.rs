@@ -5,15 +5,13 @@
 //! an account of its own. Agents may request tokens for those, and the chart's admission policy
 //! `curve-agent-tokens` restricts each agent to the account of its node.
 
-use std::collections::BTreeSet;
-
 use curve_types::ClusterName;
 use k8s_openapi::api::core::v1::ServiceAccount;
 use k8s_openapi::api::rbac::v1::{Role, RoleBinding};
 use serde_json::{Value, json};
 
 use crate::cluster::names::ClusterKey;
-use crate::object::typed;
+use crate::kubernetes::object::typed;
 
 /// The chart's ServiceAccounts.
 const CSI_ACCOUNT: &str = "curve-csi-controller";
@@ -35,30 +33,19 @@ fn rule(verb: &str, resource: &str, names: Vec<String>) -> Option<Value> {
     })
 }
 
-/// The agents on `old_agents` know only the shared account, which may read their Secrets until they
-/// are replaced.
-pub fn build_access(
-    key: &ClusterKey,
-    nodes: &[&str],
-    old_agents: &BTreeSet<String>,
-    operator_namespace: &str,
-) -> Access {
+pub fn build_access(key: &ClusterKey, nodes: &[&str], operator_namespace: &str) -> Access {
     let cluster = ClusterName { namespace: key.namespace.clone(), name: key.name.clone() };
     let metadata =
         |name: &str| json!({"name": name, "namespace": operator_namespace, "labels": key.labels()});
     let accounts = Vec::from_iter(nodes.iter().map(|node| cluster.node_account(node)));
-    let old = nodes.iter().filter(|node| old_agents.contains(**node));
     let mut access = Access::default();
     access.grant(
         metadata(&key.csi_secret()),
         CSI_ACCOUNT,
-        [rule("get", "secrets", vec![key.csi_secret()])],
+        rule("get", "secrets", vec![key.csi_secret()]),
     );
-    let shared = [
-        rule("create", "serviceaccounts/token", accounts.clone()),
-        rule("get", "secrets", old.map(|node| key.node_secret(node)).collect()),
-    ];
-    access.grant(metadata(&key.node_role()), AGENT_ACCOUNT, shared);
+    let tokens = rule("create", "serviceaccounts/token", accounts.clone());
+    access.grant(metadata(&key.node_role()), AGENT_ACCOUNT, tokens);
     for (node, account) in nodes.iter().zip(&accounts) {
         access.accounts.push(typed(json!({
             "apiVersion": "v1",
@@ -69,7 +56,7 @@ pub fn build_access(
         access.grant(
             metadata(account),
             account,
-            [rule("get", "secrets", vec![key.node_secret(node)])],
+            rule("get", "secrets", vec![key.node_secret(node)]),
         );
     }
     access
@@ -77,21 +64,13 @@ pub fn build_access(
 
 impl Access {
     /// Adds a Role and its RoleBinding, unless there is no rule.
-    fn grant(
-        &mut self,
-        metadata: Value,
-        account: &str,
-        rules: impl IntoIterator<Item = Option<Value>>,
-    ) {
-        let rules = Vec::from_iter(rules.into_iter().flatten());
-        if rules.is_empty() {
-            return;
-        }
+    fn grant(&mut self, metadata: Value, account: &str, rule: Option<Value>) {
+        let Some(rule) = rule else { return };
         self.roles.push(typed(json!({
             "apiVersion": "rbac.authorization.k8s.io/v1",
             "kind": "Role",
             "metadata": metadata,
-            "rules": rules,
+            "rules": [rule],
         })));
         self.role_bindings.push(typed(json!({
             "apiVersion": "rbac.authorization.k8s.io/v1",

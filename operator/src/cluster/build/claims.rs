@@ -6,13 +6,13 @@
 use kube::ResourceExt;
 use serde_json::{Value, json};
 
-use crate::cluster::dereference::Observed;
-use crate::cluster::inventory::claim_templates;
 use crate::cluster::names::{LABEL_NON_ROOT, claim_template};
+use crate::cluster::observe::dereference::Observed;
+use crate::cluster::observe::inventory::claim_templates;
 use crate::cluster::validate::{ValidatedCluster, ValidatedSet, ValidatedStorage, VolumeKind};
 use crate::crd::exact_quantity;
-use crate::security;
-use crate::stateful_set::pod_template;
+use crate::kubernetes::security;
+use crate::kubernetes::stateful_set::pod_template;
 
 /// Those of an existing StatefulSet are immutable.
 pub fn templates(cluster: &ValidatedCluster, set: &ValidatedSet, observed: &Observed) -> Value {
@@ -50,8 +50,8 @@ fn is_non_root(cluster: &ValidatedCluster, set: &ValidatedSet, observed: &Observ
     let first = cluster.claim_name(set, VolumeKind::Data, 0);
     let retained = observed.claims.iter().find(|claim| claim.name_any() == first);
     let retained = retained.map(|claim| claim.labels().contains_key(LABEL_NON_ROOT));
-    // Version 0.1.0 could not open the files, and the owner of a raw disk depends on the node.
-    let default = observed.forbids_root() || cluster.feature_level != Some(0) && !has_raw_disk(set);
+    // The owner of a raw disk depends on the node.
+    let default = observed.forbids_root() || !has_raw_disk(set);
     !set.storage.is_local() && cluster.run_as_non_root.or(live).or(retained).unwrap_or(default)
 }
 

@@ -12,12 +12,12 @@ use kube::ResourceExt;
 use serde_json::{Value, json};
 
 use super::BuildInputs;
-use crate::cluster::dereference::volume_path;
-use crate::cluster::inventory::is_blank;
-use crate::cluster::job::{Task, build_job};
+use crate::cluster::build::job::{Task, build_job};
 use crate::cluster::names::{ANNOTATION_NODE, ClusterKey};
-use crate::cluster::{placement, rollout};
-use crate::object::{short_hash, typed};
+use crate::cluster::observe::dereference::volume_path;
+use crate::cluster::observe::inventory::is_blank;
+use crate::cluster::plan::{placement, rollout};
+use crate::kubernetes::object::{short_hash, typed};
 
 /// A pod that has not started for this long may be waiting for a directory that was lost, for
 /// example with the node's disk. Longer than an ordinary start.

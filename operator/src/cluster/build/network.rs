@@ -5,14 +5,14 @@ use k8s_openapi::api::policy::v1::PodDisruptionBudget;
 use serde_json::{Value, json};
 
 use super::owner;
-use crate::cluster::disruption::Disruptions;
 use crate::cluster::names::{
     CHUNKSERVER_METRICS_PORT, CHUNKSERVER_PORT, LABEL_CLUSTER, MDS_GRPC_PORT, MDS_METRICS_PORT,
     MDS_RAFT_PORT,
 };
+use crate::cluster::plan::disruption::Disruptions;
 use crate::cluster::validate::{SetRole, ValidatedCluster};
-use crate::labels::LABEL_COMPONENT;
-use crate::object::typed;
+use crate::kubernetes::labels::LABEL_COMPONENT;
+use crate::kubernetes::object::typed;
 
 /// One headless Service per set. It publishes a pod's DNS name before the pod is ready, because
 /// Raft members must reach each other to become ready.

@@ -11,12 +11,12 @@ use kube::api::ObjectMeta;
 use serde_json::{from_value, json};
 
 use super::{BuildInputs, owner};
-use crate::certificates::tls_data;
 use crate::cluster::credentials::kept::kept_keys_data;
 use crate::cluster::credentials::{CLUSTER_KEY, Credentials};
 use crate::cluster::validate::ValidatedCluster;
-use crate::labels::LABEL_COMPONENT;
-use crate::secret::bytes;
+use crate::kubernetes::labels::LABEL_COMPONENT;
+use crate::kubernetes::secret::bytes;
+use crate::pki::certificates::tls_data;
 
 /// Secrets in the cluster's namespace.
 ///

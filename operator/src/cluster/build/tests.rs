@@ -1,9 +1,9 @@
 use serde_json::Value;
 
 use super::*;
-use crate::address_family::AddressFamily;
-use crate::cluster::placement::Bindings;
-use crate::fixtures::{at, credentials, on_host_devices, settings, validated_with};
+use crate::cluster::plan::placement::Bindings;
+use crate::kubernetes::address_family::AddressFamily;
+use crate::testing::fixtures::{at, credentials, on_host_devices, settings, validated_with};
 
 /// Everything built, by kind and name, as one JSON document.
 fn built(cluster: &ValidatedCluster, bindings: &[Bindings], family: AddressFamily) -> Value {
@@ -120,11 +120,11 @@ fn the_long_form_becomes_these_objects() {
 
 #[test]
 fn a_held_feature_level_reaches_only_the_mds() {
-    let cluster = validated_with(json!({"featureLevel": 0}));
+    let cluster = validated_with(json!({"featureLevel": 2}));
     let actual = built(&cluster, &[bound(&["node1"]), bound(&["node1"])], AddressFamily::V4);
     let is_held = |set: &str| {
         let env = actual[set]["spec"]["template"]["spec"]["containers"][0]["env"].as_array();
-        env.expect("variables").contains(&json!({"name": "CURVE_FEATURE_LEVEL", "value": "0"}))
+        env.expect("variables").contains(&json!({"name": "CURVE_FEATURE_LEVEL", "value": "2"}))
     };
     assert!(is_held("StatefulSet demo-mds") && !is_held("StatefulSet demo-default"));
 }

@@ -1,24 +1,22 @@
 //! Local volumes: a directory or disk of a node, as a PersistentVolume reserved for one claim.
 //!
 //! New volumes have the type `local`, which kubelet relabels for SELinux and can map as a block
-//! device. Version 0.1.0 made `hostPath` volumes; they stay, because the type is immutable. Its
-//! operator fails on a `local` volume, so a cluster that is held at feature level 0 for a rollback
-//! still gets `hostPath` volumes.
+//! device. Version 0.1.0 made `hostPath` volumes; they stay, because the type is immutable.
 
 use std::collections::BTreeMap;
 
 use k8s_openapi::api::core::v1::PersistentVolume;
 use serde_json::json;
 
-use crate::cluster::dereference::Observed;
-use crate::cluster::inventory::{formatted_size, is_blank};
 use crate::cluster::names::{ANNOTATION_BLANK, ANNOTATION_DEVICE_SIZE, ANNOTATION_NODE};
-use crate::cluster::placement::Bindings;
-use crate::cluster::rollout::ready_since;
+use crate::cluster::observe::dereference::Observed;
+use crate::cluster::observe::inventory::{formatted_size, is_blank};
+use crate::cluster::plan::placement::Bindings;
+use crate::cluster::plan::rollout::ready_since;
 use crate::cluster::validate::{ValidatedCluster, ValidatedSet, ValidatedStorage, VolumeKind};
 use crate::crd::exact_quantity;
-use crate::labels::LABEL_HOSTNAME;
-use crate::object::typed;
+use crate::kubernetes::labels::LABEL_HOSTNAME;
+use crate::kubernetes::object::typed;
 
 /// A volume for every bound ordinal of every set with local storage.
 pub fn build_volumes(
@@ -59,13 +57,7 @@ fn build_volume(
     let path = cluster.local_path(set, storage, ordinal)?;
     let name = cluster.volume_name(set, kind, ordinal);
     let old = observed.volumes.iter().find(|old| old.metadata.name.as_ref() == Some(&name));
-    let host_path = match old {
-        Some(old) => {
-            old.spec.as_ref().and_then(|spec| spec.host_path.as_ref()).map(|own| json!(own))
-        }
-        None => (cluster.feature_level == Some(0) && !storage.is_raw())
-            .then(|| json!({"path": path, "type": "DirectoryOrCreate"})),
-    };
+    let host_path = old.and_then(|old| old.spec.as_ref()?.host_path.as_ref());
     let pod = observed.pod(&cluster.pod_name(set, ordinal));
     let blank = old.is_none_or(is_blank) && pod.and_then(ready_since).is_none();
     let formatted = old.filter(|_| !set.size_is_only_a_limit()).and_then(formatted_size);

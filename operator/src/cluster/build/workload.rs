@@ -9,22 +9,22 @@ use serde_json::{Value, json};
 
 use super::master_key::KeyAccess;
 use super::{BuildInputs, claims, image_pull_secrets, owner};
-use crate::address_family::AddressFamily;
-use crate::cluster::host_network::RANGES_FLAG;
 use crate::cluster::names::{
-    ANNOTATION_ZONE, CHUNKSERVER_METRICS_PORT, CHUNKSERVER_PORT, MDS_GRPC_PORT, MDS_METRICS_PORT,
-    MDS_RAFT_PORT, claim_template,
+    ANNOTATION_IMAGE, ANNOTATION_ZONE, CHUNKSERVER_METRICS_PORT, CHUNKSERVER_PORT, MDS_GRPC_PORT,
+    MDS_METRICS_PORT, MDS_RAFT_PORT, claim_template,
 };
-use crate::cluster::placement::{Bindings, local_tolerations, pressure_tolerations};
+use crate::cluster::plan::host_network::RANGES_FLAG;
+use crate::cluster::plan::placement::{Bindings, local_tolerations, pressure_tolerations};
 use crate::cluster::validate::{
     HostNetwork, METASERVER_LOG_SIZE, SetRole, ValidatedCluster, ValidatedSet, ValidatedStorage,
     VolumeKind,
 };
 use crate::context::Settings;
 use crate::crd::exact_quantity;
-use crate::labels::{LABEL_HOSTNAME, LABEL_ZONE};
-use crate::object::typed;
-use crate::security;
+use crate::kubernetes::address_family::AddressFamily;
+use crate::kubernetes::labels::{LABEL_HOSTNAME, LABEL_ZONE};
+use crate::kubernetes::object::typed;
+use crate::kubernetes::security;
 
 /// A cluster whose devices are all below this size is taken for an evaluation. Its servers request
 /// `EVALUATION_CPU`, so that all of them fit on one small node.
@@ -150,6 +150,7 @@ fn build_stateful_set(
             "name": cluster.set_name(set),
             "namespace": cluster.namespace,
             "labels": cluster.set_labels(set),
+            "annotations": {ANNOTATION_IMAGE: cluster.image},
             "ownerReferences": owner(cluster),
         },
         "spec": {
@@ -229,7 +230,6 @@ fn container(cluster: &ValidatedCluster, set: &ValidatedSet, family: AddressFami
     let (args, ports) = match &set.role {
         SetRole::Mds => {
             env.push(json!({"name": "CURVE_CONFIG", "value": format!("{CLIENT_DIR}/client.toml")}));
-            // Not a flag: `spec.image` may name a version that would reject it.
             if let Some(level) = cluster.feature_level {
                 env.push(json!({"name": "CURVE_FEATURE_LEVEL", "value": level.to_string()}));
             }
@@ -252,8 +252,7 @@ fn container(cluster: &ValidatedCluster, set: &ValidatedSet, family: AddressFami
                 env.push(json!({"name": "CURVE_RECORDS_SIZE", "value": size.to_string()}));
             }
             mounts.push(json!({"name": "pod", "mountPath": POD_INFO_DIR, "readOnly": true}));
-            // From version 1.35, Kubernetes copies the node's zone to this label. It is the only
-            // source for servers of version 0.1.0.
+            // From version 1.35, Kubernetes copies the node's zone to this label.
             env.push(field("ZONE", &format!("metadata.labels['{LABEL_ZONE}']")));
             let ports = [("data", CHUNKSERVER_PORT), ("metrics", CHUNKSERVER_METRICS_PORT)];
             (disk_server_args(cluster, set, family), ports.to_vec())

@@ -8,9 +8,9 @@ use k8s_openapi::ByteString;
 use k8s_openapi::api::core::v1::Secret;
 
 use super::{CLUSTER_KEY, Credentials, OWNER_UID};
-use crate::authority::Authorities;
-use crate::cluster::dereference::Observed;
-use crate::secret::{bytes, text};
+use crate::cluster::observe::dereference::Observed;
+use crate::kubernetes::secret::{bytes, text};
+use crate::pki::authority::Authorities;
 
 /// The contents of the copy, for the CurveCluster with this UID. An entry `replaced.NAME` has the
 /// earlier values of `NAME` that no rotation has superseded, the latest first.

@@ -3,17 +3,16 @@ use std::time::SystemTime;
 use curve_wire::pki::CERT_FILE;
 
 use super::*;
-use crate::authority::Lifetimes;
-use crate::certificates::{read_authority, tls_data};
-use crate::fixtures::nodes;
+use crate::pki::authority::{LIFETIME_DEFAULT, Lifetimes};
+use crate::pki::certificates::{read_authority, tls_data};
+use crate::testing::fixtures::nodes;
 
 fn key() -> ClusterKey {
     ClusterKey { namespace: "curve".into(), name: "demo".into() }
 }
 
 fn generate() -> Authorities {
-    let lifetimes = Lifetimes { certificate: None, authority: None };
-    Authorities::generate("demo", lifetimes, SystemTime::now()).expect("an authority")
+    Authorities::generate("demo", Lifetimes::DEFAULT, SystemTime::now()).expect("an authority")
 }
 
 fn stored(identity: &Identity) -> Secret {
@@ -24,14 +23,16 @@ fn stored(identity: &Identity) -> Secret {
 fn existing_credentials_are_reused_and_missing_ones_are_issued() {
     let authority = generate();
     let mut observed = Observed { nodes: nodes(2), ..Observed::default() };
-    let first = gather_credentials(&key(), &authority, &observed, None).expect("credentials");
+    let first =
+        gather_credentials(&key(), &authority, &observed, LIFETIME_DEFAULT).expect("credentials");
     let mut mds = stored(&first.mds);
     mds.data.as_mut().expect("data").insert(CLUSTER_KEY.into(), bytes(&first.cluster_key));
     observed.secrets.insert("demo-mds-tls".into(), mds);
     observed
         .connections
         .insert("curve-curve-demo-node-node1".into(), stored(&first.agents["node1"].identity));
-    let second = gather_credentials(&key(), &authority, &observed, None).expect("credentials");
+    let second =
+        gather_credentials(&key(), &authority, &observed, LIFETIME_DEFAULT).expect("credentials");
     assert_eq!(second.cluster_key, first.cluster_key);
     assert_eq!(second.mds.cert_pem, first.mds.cert_pem);
     assert_eq!(second.agents["node1"].identity.cert_pem, first.agents["node1"].identity.cert_pem);
@@ -42,12 +43,14 @@ fn existing_credentials_are_reused_and_missing_ones_are_issued() {
 fn a_new_ca_reissues_every_certificate_but_keeps_the_cluster_key() {
     let before = generate();
     let mut observed = Observed::default();
-    let first = gather_credentials(&key(), &before, &observed, None).expect("credentials");
+    let first =
+        gather_credentials(&key(), &before, &observed, LIFETIME_DEFAULT).expect("credentials");
     let mut mds = stored(&first.mds);
     mds.data.as_mut().expect("data").insert(CLUSTER_KEY.into(), bytes(&first.cluster_key));
     observed.secrets.insert("demo-mds-tls".into(), mds);
     let after = generate();
-    let second = gather_credentials(&key(), &after, &observed, None).expect("credentials");
+    let second =
+        gather_credentials(&key(), &after, &observed, LIFETIME_DEFAULT).expect("credentials");
     assert_eq!(bytes(&second.mds.ca_pem), after.data()[CERT_FILE]);
     assert_eq!(second.cluster_key, first.cluster_key);
     assert_ne!(second.authority, first.authority);

@@ -7,19 +7,20 @@ use super::{SURVIVES_NODE_LOSS, clock_time, conditions_by_type};
 use crate::crd::{
     CopysetCounts, CurveClusterStatus, Operation, OperationKind, OperationState, Phase,
 };
-use crate::notice::Notice;
+use crate::kubernetes::notice::Notice;
 
 /// Condition types and reasons that raise a Warning event when they first appear.
-const WARNING_REASONS: [(&str, &str); 13] = [
+const WARNING_REASONS: [(&str, &str); 14] = [
     (SURVIVES_NODE_LOSS, "FailureDomainDisk"),
     ("Progressing", "ReconcileError"),
     ("Progressing", "NotEnoughNodes"),
     ("Progressing", "DataMissing"),
     ("Progressing", "SearchFailed"),
-    (crate::cluster::discovery::CONDITION, "Found"),
+    (crate::cluster::directories::discovery::CONDITION, "Found"),
     ("Progressing", "PlacementMisfit"),
     ("Progressing", "WaitingForHealth"),
     ("Progressing", "InvalidSpec"),
+    ("Progressing", "OfflineUpgrade"),
     ("Available", "MdsUnreachable"),
     ("Available", "CopysetsUnavailable"),
     ("Degraded", "PoolFillingUp"),
@@ -72,7 +73,7 @@ pub fn plan_events(old: &CurveClusterStatus, new: &CurveClusterStatus) -> Vec<No
 }
 
 /// An operation as an event or a condition.
-pub fn describe(Operation { name, kind, state, message }: &Operation) -> Notice {
+pub fn describe_operation(Operation { name, kind, state, message }: &Operation) -> Notice {
     let (reason, verb) = match kind {
         OperationKind::Add => ("ScalingOut", "scale out"),
         OperationKind::Remove => ("ScalingIn", "remove"),
@@ -109,7 +110,7 @@ fn operation_changes(old: &CurveClusterStatus, new: &CurveClusterStatus) -> Vec<
         }
         _ => Notice::normal("OperationCancelled", format!("{kind:?} {name} is no longer needed")),
     });
-    changed.map(describe).chain(ended).collect()
+    changed.map(describe_operation).chain(ended).collect()
 }
 
 fn copyset_change(old: &CurveClusterStatus, new: &CurveClusterStatus) -> Option<Notice> {

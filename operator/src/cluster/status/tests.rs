@@ -1,13 +1,13 @@
 use serde_json::json;
 
 use super::*;
-use crate::fixtures::{at, engine, pod, stateful_set, validated_with};
+use crate::kubernetes::notice::Notice;
+use crate::testing::fixtures::{at, engine, pod, stateful_set, validated_with};
 
 struct Harness {
     old: CurveClusterStatus,
     engine: EngineStatus,
-    shortages: Vec<String>,
-    rollout: RolloutStep,
+    blockers: Vec<Blocker>,
     second: i64,
 }
 
@@ -16,8 +16,7 @@ impl Harness {
         Self {
             old: CurveClusterStatus::default(),
             engine: Ok(engine()),
-            shortages: Vec::new(),
-            rollout: RolloutStep::Done,
+            blockers: Vec::new(),
             second: 100,
         }
     }
@@ -36,14 +35,8 @@ impl Harness {
             context: self.context(),
             stateful_sets: &[set],
             pods: &pods,
-            shortages: &self.shortages,
-            discovery: &Discovery::default(),
-            misfits: &[],
-            unreachable: &Default::default(),
-            scrub_refused: None,
-            encryption_pending: None,
-            rollout: &self.rollout,
-            operations: &[],
+            has_earlier_data: None,
+            blockers: &self.blockers,
         };
         let status = summarize(&validated_with(json!({})), &inputs);
         let events = plan_events(&self.old, &status);
@@ -87,6 +80,7 @@ fn a_healthy_cluster_is_ready_and_fills_the_printer_columns() {
 fn versions_are_counted_by_role_beside_the_feature_level() {
     use curve_wire::proto::{Build, FeatureStatus, MemberBuild};
     let mut harness = Harness::healthy();
+    harness.engine.as_mut().expect("a status").features = None;
     assert_eq!(harness.reconcile().0.feature_level, Some(0), "an MDS that reports no level");
     let member = |version: &str| {
         let build = Some(Build { version: version.into(), feature_level: 1 });
@@ -191,7 +185,7 @@ fn an_unreachable_mds_keeps_the_last_known_status() {
 fn a_cluster_without_enough_nodes_is_pending() {
     let mut harness = Harness::healthy();
     harness.engine = Err("no mds pod has an address yet".into());
-    harness.shortages = vec!["2 of 3 pods of mds are placed".into()];
+    harness.blockers = vec![Blocker::NotEnoughNodes("2 of 3 pods of mds are placed".into())];
     let (status, events) = harness.reconcile();
     assert_eq!(status.phase.as_str(), "Pending");
     let (progressing, reason, message) = condition(&status, "Progressing");

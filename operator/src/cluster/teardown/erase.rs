@@ -7,12 +7,12 @@ use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
 use kube::ResourceExt;
 use serde_json::json;
 
-use crate::cluster::dereference::volume_path;
-use crate::cluster::job::{Task, build_job};
+use crate::cluster::build::job::{Task, build_job};
 use crate::cluster::names::{ANNOTATION_NODE, ClusterKey};
+use crate::cluster::observe::dereference::volume_path;
 use crate::context::Settings;
-use crate::object::{short_hash, typed};
-use crate::security;
+use crate::kubernetes::object::{short_hash, typed};
+use crate::kubernetes::security;
 
 /// Component label of the Jobs that erase a claim. They run in the cluster's namespace.
 pub const CLAIM_COMPONENT: &str = "erase-claim";

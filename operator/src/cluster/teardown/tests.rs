@@ -5,9 +5,9 @@ use serde_json::json;
 
 use super::*;
 use crate::cluster::build::build_volumes;
-use crate::cluster::placement::Bindings;
+use crate::cluster::plan::placement::Bindings;
 use crate::cluster::validate::ValidatedCluster;
-use crate::fixtures::{
+use crate::testing::fixtures::{
     at as second, cluster_with, nodes, on_host_devices, pod, settings, stateful_set, validated_with,
 };
 

@@ -95,7 +95,7 @@ impl Rollout {
         let before = server.paths(PODS);
         server.take_writes();
         let set = serde_json::from_value(set).expect("a DaemonSet");
-        crate::agents::reconcile(&set, &self.harness.context).await.expect("reconciles");
+        crate::nodes::agents::reconcile(&set, &self.harness.context).await.expect("reconciles");
         let writes = server.take_writes();
         let created = server.paths(PODS).into_iter().filter(|path| !before.contains(path));
         let deleted = writes.iter().filter(|write| write.starts_with("DELETE"));
@@ -166,6 +166,28 @@ async fn agents_wait_for_the_strategy_the_operator_and_the_servers() {
     rollout.set["metadata"]["generation"] = json!(3);
     assert_eq!(rollout.step().await, "", "the revision of this template is not known yet");
     rollout.set = wanted;
+    rollout.pass("node1-r1").await;
+}
+
+#[tokio::test]
+async fn not_even_a_broken_agent_is_replaced_while_a_cluster_is_below_level_2() {
+    let rollout = rollout();
+    rollout.set_containers("node1-r1", crashing());
+    let put = |hold: Value, status: Value| {
+        let mut cluster = short_form();
+        (cluster["spec"]["featureLevel"], cluster["status"]) = (hold, status);
+        rollout.harness.server.put(CLUSTER, cluster);
+    };
+    for (hold, status) in [
+        (json!(null), json!({"clusterId": "of-0.1.0"})),
+        (json!(null), json!({"featureLevel": 1})),
+        (json!(1), json!(null)),
+    ] {
+        put(hold, status);
+        assert_eq!(rollout.step().await, "");
+        assert!(rollout.reason("node1-r1").contains("to feature level 2"));
+    }
+    put(json!(null), json!({"phase": "Pending"}));
     rollout.pass("node1-r1").await;
 }
 
@@ -269,7 +291,7 @@ async fn a_check_that_is_outdated_or_cannot_run_deletes_no_agent() {
 }
 
 #[tokio::test]
-async fn the_surge_pod_of_version_0_2_0_must_be_gone_before_an_agent_is_replaced() {
+async fn a_second_pod_on_a_node_must_be_gone_before_an_agent_is_replaced() {
     let rollout = rollout();
     rollout.add_agent("node1", 0, running("agent", true, 60));
     rollout.edit("node1-r0", |pod| pod["metadata"]["deletionTimestamp"] = json!(ago(0)));

@@ -3,11 +3,9 @@
 use curve_wire::pki;
 use curve_wire::proto::{Tenant, TenantQuota, TenantStatus, TenantUsage, owner};
 
-use super::node_loss::{
-    FILE_SYSTEM, HANDLE, add_claim, add_file_claim, file_source, reach_level_2,
-};
+use super::node_loss::{FILE_SYSTEM, HANDLE, add_claim, add_file_claim, file_source};
 use super::*;
-use crate::backup::{restore, schedule};
+use crate::protection::backup::{restore, schedule};
 
 const SCHEDULE: &str = "/apis/curve.io/v1alpha1/namespaces/curve/curvebackupschedules/nightly";
 const RESTORE: &str = "/apis/curve.io/v1alpha1/namespaces/app/curverestores/old";
@@ -57,7 +55,7 @@ async fn a_schedule_follows_its_claims_and_leaves_no_snapshots() {
     assert!(text.contains("--max-data-age=20d"), "{text}");
     let status = read::<Value>(&harness, SCHEDULE)["status"].to_string();
     assert!(
-        status.contains("1 claims are selected; 1 file volumes, such as app/files"),
+        status.contains("1 claims are selected; 1 static file volumes, such as app/files"),
         "{status}"
     );
     assert_eq!(spared(), Some(1));
@@ -107,10 +105,6 @@ async fn a_schedule_covers_file_claims_from_level_2_and_releases_their_snapshots
         let path = "/apis/batch/v1/namespaces/curve/cronjobs/nightly-backup";
         command(&read::<Value>(&harness, path)["spec"]["jobTemplate"]["spec"])
     };
-    assert_eq!(spared().await, None);
-    assert!(line().starts_with("/usr/bin/curve volume backup") && !line().contains(FILE_SYSTEM));
-
-    reach_level_2(&harness);
     assert_eq!(spared().await.expect("released"), ["/volumes/files", "/"]);
     for words in [
         "/usr/bin/curve backup create ".to_owned(),
@@ -242,8 +236,6 @@ async fn a_file_claim_is_restored_only_in_a_file_system_of_its_tenant() {
         assert!(status.contains(words), "{status}");
         assert_eq!(temporaries(&harness), [claims, 0]);
     };
-    says("feature level 2", 0).await;
-    reach_level_2(&harness);
     *harness.service.file_system_tenant.lock() = "team".into();
     says("does not belong to tenant", 0).await;
     let tenant =
@@ -308,7 +300,7 @@ async fn a_job_acts_only_for_its_volume_and_the_tenant_of_its_claim() {
         let name = &job["spec"]["template"]["spec"]["volumes"][0]["secret"]["secretName"];
         let path = format!("/api/v1/namespaces/curve/secrets/{}", name.as_str().expect("a name"));
         let identity =
-            crate::certificates::identity_in(&read(&harness, &path)).expect("a certificate");
+            crate::pki::certificates::identity_in(&read(&harness, &path)).expect("a certificate");
         let lines = identity.cert_pem.lines().filter(|line| !line.starts_with('-'));
         let der: k8s_openapi::ByteString =
             serde_json::from_value(json!(String::from_iter(lines))).expect("base64");
@@ -327,7 +319,7 @@ async fn a_job_acts_only_for_its_volume_and_the_tenant_of_its_claim() {
 #[tokio::test]
 async fn a_claim_learns_why_it_gets_no_volume_and_an_existing_one_keeps_its_data() {
     let harness = with_restore().await;
-    let event = json!({"metadata": {"name": "e"}, "note": "the pool is full"});
+    let event = json!({"metadata": {"name": "e"}, "reason": "ProvisioningFailed", "note": "the pool is full"});
     harness.server.put("/apis/events.k8s.io/v1/namespaces/curve/events/e", event);
     phase(&harness).await;
     let existing = "/api/v1/persistentvolumes/available";

@@ -3,8 +3,8 @@
 use curve_wire::proto::FailureDomain;
 
 use super::*;
-use crate::fixtures::on_host_devices;
-use crate::labels::LABEL_ZONE;
+use crate::kubernetes::labels::LABEL_ZONE;
+use crate::testing::fixtures::on_host_devices;
 
 const MDS_POD: &str = "/api/v1/namespaces/curve/pods/demo-mds-0";
 
@@ -120,28 +120,6 @@ async fn one_node_suffices_with_failure_domain_disk_and_the_status_says_what_tha
     let created = harness.service.created.lock().clone();
     let created: Vec<_> = created.iter().map(|pool| (&*pool.name, pool.failure_domain)).collect();
     assert_eq!(created, [("default", FailureDomain::Disk)]);
-}
-
-#[tokio::test]
-async fn a_cluster_held_for_a_rollback_gets_volumes_that_the_first_release_can_manage() {
-    let harness = Harness::running().await;
-    let spec = |ordinal: u32| {
-        let path = format!("/api/v1/persistentvolumes/curve.curve.demo-default-{ordinal}");
-        harness.server.get(&path).expect("a volume")["spec"].clone()
-    };
-    let existing = spec(0);
-    for (level, count) in [(json!(0), 4), (Value::Null, 5)] {
-        harness.edit(CLUSTER, |cluster| {
-            cluster["spec"]["featureLevel"] = level;
-            cluster["spec"]["nodeSets"][0]["count"] = json!(count);
-        });
-        harness.reconcile().await;
-    }
-    let directory = |ordinal: u32| format!("/var/lib/curve/curve-demo/demo-default-{ordinal}");
-    assert_eq!(spec(0), existing);
-    assert_eq!(spec(3)["hostPath"], json!({"path": directory(3), "type": "DirectoryOrCreate"}));
-    assert_eq!(spec(3)["local"], Value::Null);
-    assert_eq!(spec(4)["local"]["path"], directory(4));
 }
 
 #[tokio::test]

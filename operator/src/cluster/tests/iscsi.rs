@@ -8,7 +8,7 @@ const GATEWAY: &str = "/apis/apps/v1/namespaces/curve/deployments/vms-iscsi-1";
 /// Returns the phase and the condition's message.
 async fn reconcile_target(harness: &Harness) -> String {
     let target = serde_json::from_value(harness.server.get(TARGET).unwrap()).unwrap();
-    crate::iscsi::reconcile(&target, &harness.context).await.expect("reconciles");
+    crate::storage::iscsi::reconcile(&target, &harness.context).await.expect("reconciles");
     let status = &harness.server.get(TARGET).unwrap()["status"];
     format!("{} {}", status["phase"], status["conditions"][0]["message"]).replace('"', "")
 }
@@ -82,22 +82,17 @@ async fn gateways_get_a_certificate_for_only_their_volumes() {
         let status = json!({"loadBalancer": {"ingress": [{"ip": "192.0.2.1"}]}});
         harness.edit(&path, |service| service["status"] = status);
     }
-    let at_level = async |level: u32| {
-        harness.edit(CLUSTER, |cluster| cluster["status"]["featureLevel"] = json!(level));
-        reconcile_target(&harness).await;
-        let pod = &harness.server.get(GATEWAY).unwrap()["spec"]["template"]["spec"];
-        pod["volumes"][0]["secret"]["secretName"].clone()
-    };
     let listed = || {
         let secret = serde_json::from_value(harness.server.get(SECRET).unwrap()).unwrap();
-        let pem = crate::certificates::identity_in(&secret).unwrap().cert_pem;
+        let pem = crate::pki::certificates::identity_in(&secret).unwrap().cert_pem;
         let base64: String = pem.lines().filter(|line| !line.starts_with('-')).collect();
         let der: k8s_openapi::ByteString = serde_json::from_value(json!(base64)).unwrap();
         assert_eq!(curve_wire::pki::peer_identity(&der.0).unwrap().0.as_str(), "gateway");
         curve_wire::pki::peer_volumes(&der.0).unwrap()
     };
-    assert_eq!(at_level(1).await, "demo-admin");
-    assert_eq!(at_level(2).await, "vms-iscsi-tls");
+    reconcile_target(&harness).await;
+    let pod = &harness.server.get(GATEWAY).unwrap()["spec"]["template"]["spec"];
+    assert_eq!(pod["volumes"][0]["secret"]["secretName"], "vms-iscsi-tls");
     assert_eq!(listed(), [curve_types::VolumeId::from_bytes([1; 16])]);
     let before = harness.server.get(SECRET);
     reconcile_target(&harness).await;

@@ -82,11 +82,12 @@ impl ClusterApi for Service {
         let mut status = self.status.lock();
         let status = status.as_mut().expect("the MDS is up");
         if status.encryption.is_none() {
-            return Err(ApiError::Refused("encrypted connections need feature level 2".into()));
+            return Err(ApiError::Refused("the MDS refuses".into()));
         }
         *self.is_declined.lock() = !enabled;
         let mode = if enabled { EncryptionMode::Enabling } else { EncryptionMode::Disabled };
-        let waiting_for = if enabled { "client node1 runs 0.2.0" } else { "" }.to_owned();
+        let waiting_for =
+            if enabled { "client node1 has plain connections" } else { "" }.to_owned();
         status.encryption = Some(EncryptionStatus { mode: mode.into(), waiting_for });
         Ok(())
     }

@@ -38,11 +38,6 @@ pub fn add_file_claim(harness: &Harness, name: &str) {
     harness.edit(&path, |it| it["spec"]["csi"] = file_source(name));
 }
 
-pub fn reach_level_2(harness: &Harness) {
-    let cluster = "/apis/curve.io/v1alpha1/namespaces/curve/curveclusters/demo";
-    harness.edit(cluster, |it| it["status"]["featureLevel"] = json!(2));
-}
-
 async fn with_unready_node(silent_seconds: u64) -> Harness {
     let harness = Harness::running().await;
     let pods = [
@@ -74,7 +69,7 @@ async fn with_unready_node(silent_seconds: u64) -> Harness {
 }
 
 async fn is_done(harness: &Harness) -> bool {
-    crate::node_loss::reconcile("node2", TIMEOUT, &harness.context).await.unwrap_or(false)
+    crate::nodes::node_loss::reconcile("node2", TIMEOUT, &harness.context).await.unwrap_or(false)
 }
 
 #[tokio::test]

@@ -4,7 +4,7 @@ use curve_wire::proto::{Duty, PendingGrowth};
 
 use super::world::World;
 use super::*;
-use crate::labels::LABEL_HOSTNAME;
+use crate::kubernetes::labels::LABEL_HOSTNAME;
 
 fn set(name: &str, count: u32) -> Value {
     let directory = |path: &str| json!({"hostPath": format!("/{path}/{name}"), "size": "10Gi"});
@@ -139,7 +139,7 @@ async fn all_new_nodes_may_join_before_the_first_old_one_is_deleted() {
     let mut world = World::start(3, json!({"nodeSets": [set("a", 6)]}), 12).await;
     let server = world.harness.server.clone();
     for name in ["new1", "new2", "new3"] {
-        let mut node = json!(crate::fixtures::node(name, ""));
+        let mut node = json!(crate::testing::fixtures::node(name, ""));
         node["metadata"]["labels"][LABEL_HOSTNAME] = json!(format!("host-{name}"));
         server.put(&format!("/api/v1/nodes/{name}"), node);
     }
@@ -163,7 +163,7 @@ async fn devices_grow_in_place_from_level_3_on_and_never_shrink() {
         spec["nodeSets"][0]["logDevice"]["size"] = json!("11Gi");
         spec["mds"]["storage"]["size"] = json!("2Gi");
     });
-    world.stays_at("demo-mds-0: growing a device needs feature level 3; the cluster is at 1").await;
+    world.stays_at("demo-mds-0: growing a device needs feature level 3; the cluster is at 2").await;
     let (name, reason) = ("demo-a-1".to_owned(), "the disk is full".to_owned());
     world.engine(|status| {
         status.growths = vec![PendingGrowth { name, reason, needs_restart: false }]
@@ -199,7 +199,7 @@ async fn the_servers_of_each_deleted_node_wait_for_a_new_one() {
         world
             .harness
             .server
-            .put(&format!("/api/v1/nodes/{new}"), json!(crate::fixtures::node(&new, "")));
+            .put(&format!("/api/v1/nodes/{new}"), json!(crate::testing::fixtures::node(&new, "")));
         world.settle().await;
         for pod in [
             format!("demo-mds-{}", n - 1),
@@ -213,13 +213,9 @@ async fn the_servers_of_each_deleted_node_wait_for_a_new_one() {
 }
 
 #[tokio::test]
-async fn new_mds_start_after_the_old_ones_know_them_and_only_at_the_feature_level() {
+async fn new_mds_start_after_the_old_ones_know_them() {
     let mut world = World::start(4, json!({"mds": {"replicas": 1}}), 8).await;
-    world.set_level(0);
-    world.settle().await;
     world.edit(|spec| spec["mds"]["replicas"] = json!(3));
-    world.stays_at("more MDS need feature level 1").await;
-    world.set_level(1);
     world.until(|world| world.node_of("demo-mds-2").is_some()).await;
     let first = world.harness.server.get("/api/v1/namespaces/curve/pods/demo-mds-0");
     assert!(first.expect("runs").to_string().contains("demo-mds-2,"));

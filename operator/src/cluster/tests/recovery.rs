@@ -1,7 +1,8 @@
 //! Data that outlives its Kubernetes objects, and mistakes that must cost none.
 
 use super::*;
-use crate::secret::text;
+use crate::cluster::directories::discovery;
+use crate::kubernetes::secret::text;
 
 const NAMESPACE: &str = "/api/v1/namespaces/curve";
 
@@ -27,7 +28,7 @@ impl Harness {
         [0, 1, 2].map(node).join(" ")
     }
 
-    fn expire_surveys(&self) {
+    fn expire_scans(&self) {
         self.server.paths("/curve-survey-").iter().for_each(|path| self.server.remove(path));
     }
 
@@ -60,7 +61,7 @@ async fn no_server_starts_blank_beside_earlier_data_until_it_is_named() {
     harness.reconcile().await;
     harness.start_pods();
     harness.serve(engine());
-    harness.expire_surveys();
+    harness.expire_scans();
     harness.reconcile().await;
     assert_eq!([harness.places("mds"), harness.places("default")], ["node2 node3 -", "node2 - -"]);
     let (reason, message) = harness.condition("Ready");
@@ -71,7 +72,7 @@ async fn no_server_starts_blank_beside_earlier_data_until_it_is_named() {
     harness.disks.lock().get_mut("node2").expect("a node").pop();
     harness.leave_data("node1", &["mds-2"]);
     harness.edit(CLUSTER, |cluster| cluster["spec"]["replaceDisks"] = json!(["demo-default-2"]));
-    harness.expire_surveys();
+    harness.expire_scans();
     harness.reconcile().await;
     assert_eq!([harness.places("mds"), harness.places("default")], ["node2 node3 node1"; 2]);
     assert_eq!(harness.status()["replacedClaims"], json!({"demo-default-2": ""}));
@@ -89,7 +90,7 @@ async fn a_node_that_cannot_be_searched_blocks_a_new_cluster_until_it_is_cordone
             }
         });
     }
-    harness.run_surveys();
+    harness.run_scans();
     harness.reconcile().await;
     assert_eq!(
         (harness.condition("Ready").0, &*harness.places("mds")),
@@ -124,7 +125,7 @@ async fn nodes_that_are_still_starting_are_not_taken_for_empty() {
     // A CurveCluster that is deleted and applied again does not forget the finding.
     harness.server.put(CLUSTER, short_form());
     harness.disks.lock().clear();
-    harness.expire_surveys();
+    harness.expire_scans();
     harness.reconcile().await;
     assert_eq!(
         (harness.condition("Ready").0, &*harness.places("mds")),
@@ -183,7 +184,7 @@ async fn an_invalid_spec_stalls_the_cluster_but_not_its_certificates() {
 async fn a_node_that_joins_while_the_spec_is_invalid_can_connect() {
     let harness = Harness::running().await;
     harness.edit(CLUSTER, |cluster| cluster["spec"]["nodeSets"][0]["count"] = json!(0));
-    harness.server.put("/api/v1/nodes/late", json!(crate::fixtures::node("late", "")));
+    harness.server.put("/api/v1/nodes/late", json!(crate::testing::fixtures::node("late", "")));
     harness.reconcile().await;
     let data = |node: &str| {
         let path = format!("/api/v1/namespaces/curve-system/secrets/curve-curve-demo-node-{node}");

@@ -1,21 +1,13 @@
 //! Who may read which credential, and what becomes of the cluster's keys.
 
-use curve_wire::proto::{FeatureStatus, KeyStatus};
+use curve_wire::proto::KeyStatus;
 use k8s_openapi::ByteString;
 
 use super::*;
-use crate::secret::{bytes, text};
+use crate::kubernetes::secret::{bytes, text};
 
 const KEPT: &str = "/api/v1/namespaces/curve-system/secrets/curve.curve.demo.keys";
 const OF_MDS: &str = "/api/v1/namespaces/curve/secrets/demo-mds-tls";
-
-/// The level takes effect in the reconciliation after the one that puts it into the status.
-async fn serve_level_2(harness: &Harness, keys: KeyStatus) {
-    let features = Some(FeatureStatus { level: 2, ..FeatureStatus::default() });
-    harness.serve(ClusterStatus { features, keys: Some(keys), ..engine() });
-    harness.reconcile().await;
-    harness.reconcile().await;
-}
 
 fn key_in(harness: &Harness, secret: &str, name: &str) -> Value {
     harness.server.get(secret).expect(secret)["data"][name].clone()
@@ -39,10 +31,6 @@ async fn each_account_may_read_its_own_connections_and_no_other_secret() {
     let rules = |name: &str| {
         harness.server.get(&format!("{rbac}/roles/{name}")).expect(name)["rules"].clone()
     };
-    let shared = rules("curve-curve-demo-node");
-    let readable = shared[1]["resourceNames"].as_array().map(Vec::len);
-    assert_eq!(readable, Some(3), "the agents may still be rolled back");
-    serve_level_2(&harness, KeyStatus::default()).await;
     for (name, account, rule) in [
         ("curve-curve-demo-csi", "curve-csi-controller", read("curve-curve-demo-csi")),
         ("curve-curve-demo-node", "curve-agent", tokens(3)),
@@ -56,26 +44,9 @@ async fn each_account_may_read_its_own_connections_and_no_other_secret() {
     }
     assert_eq!(harness.server.paths("/roles/").len(), 5);
 
-    // Only an agent of an earlier version needs its Secret through the shared account.
     harness.server.remove("/api/v1/nodes/node3");
-    let mirrored = format!("mirror.example.com:5000/{OWN_IMAGE}@sha256:01");
-    for (old, current) in [
-        ("curve:0.2.0", OWN_IMAGE),
-        ("curve@sha256:02", &mirrored),
-        ("example.com:5000/curve", "curve:v0.3.1-rc.1"),
-    ] {
-        for (node, image) in [("node1", old), ("node2", current)] {
-            let labels =
-                json!({"app.kubernetes.io/name": "curve", "app.kubernetes.io/component": "agent"});
-            let metadata = json!({"name": node, "namespace": "curve-system", "labels": labels});
-            let spec = json!({"nodeName": node, "containers": [{"name": "agent", "image": image}]});
-            let path = format!("/api/v1/namespaces/curve-system/pods/{node}");
-            harness.server.put(&path, json!({"metadata": metadata, "spec": spec}));
-        }
-        harness.reconcile().await;
-        let expected = json!([tokens(2), read("curve-curve-demo-node-node1")]);
-        assert_eq!(rules("curve-curve-demo-node"), expected, "{old} and {current}");
-    }
+    harness.reconcile().await;
+    assert_eq!(rules("curve-curve-demo-node"), json!([tokens(2)]));
     assert_eq!(harness.server.paths(&accounts[2]), [] as [&str; 0]);
     assert_eq!(harness.server.paths("/secrets/curve-curve-demo-node-").len(), 2);
 }
@@ -85,15 +56,13 @@ async fn a_rotation_of_the_cluster_key_is_pending_until_the_mds_has_switched() {
     let harness = Harness::running().await;
     let first = key_in(&harness, OF_MDS, "cluster.key");
     harness.edit(CLUSTER, |it| it["spec"]["security"] = json!({"clusterKeyGeneration": 2}));
-    harness.reconcile().await;
-    assert!(harness.condition("Progressing").1.contains("only from feature level 2"));
-    assert_eq!(key_in(&harness, OF_MDS, "cluster.key"), first);
     for (cluster_key_count, waits, expected) in
         [(1, "", "KeyRotationPending"), (2, "a client", "KeyRotationPending"), (2, "", "UpToDate")]
     {
         let rotation_waiting_for = waits.to_owned();
         let keys = KeyStatus { cluster_key_count, rotation_waiting_for, ..KeyStatus::default() };
-        serve_level_2(&harness, keys).await;
+        harness.serve(ClusterStatus { keys: Some(keys), ..engine() });
+        harness.reconcile().await;
         assert_eq!(harness.condition("Progressing").0, expected);
     }
     let both = key_in(&harness, OF_MDS, "cluster.key");

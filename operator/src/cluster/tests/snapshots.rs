@@ -1,6 +1,6 @@
 //! Snapshot schedules.
 
-use super::node_loss::{FILE_SYSTEM, add_claim, add_file_claim, reach_level_2};
+use super::node_loss::{FILE_SYSTEM, add_claim, add_file_claim};
 use super::*;
 
 const SCHEDULE: &str = "/apis/curve.io/v1alpha1/namespaces/curve/curvesnapshotschedules/yearly";
@@ -17,7 +17,9 @@ async fn a_schedule_deletes_an_old_snapshot_only_once_a_new_one_is_ready() {
     let run = async || {
         let schedule = serde_json::from_value(harness.server.get(SCHEDULE).expect("there"));
         let schedule = schedule.expect("a schedule");
-        crate::snapshot_schedule::reconcile(&schedule, &harness.context).await.expect("reconciles");
+        crate::protection::snapshot_schedule::reconcile(&schedule, &harness.context)
+            .await
+            .expect("reconciles");
         harness.server.get(SCHEDULE).expect("there")["status"].clone()
     };
     add_claim(&harness, "files", "file.csi.curve.io");
@@ -61,7 +63,6 @@ async fn a_schedule_deletes_an_old_snapshot_only_once_a_new_one_is_ready() {
 #[tokio::test]
 async fn block_and_file_claims_get_snapshots_of_their_own_classes() {
     let harness = Harness::running().await;
-    reach_level_2(&harness);
     add_claim(&harness, "db", "block.csi.curve.io");
     add_file_claim(&harness, "files");
     add_claim(&harness, "static", "file.csi.curve.io");
@@ -75,7 +76,9 @@ async fn block_and_file_claims_get_snapshots_of_their_own_classes() {
     harness.server.put(SCHEDULE, json!({"metadata": metadata, "spec": spec}));
     let get = |path: &str| harness.server.get(path).expect("there");
     let schedule = serde_json::from_value(get(SCHEDULE)).expect("a schedule");
-    crate::snapshot_schedule::reconcile(&schedule, &harness.context).await.expect("reconciles");
+    crate::protection::snapshot_schedule::reconcile(&schedule, &harness.context)
+        .await
+        .expect("reconciles");
 
     let taken = Vec::from_iter(harness.server.paths(SNAPSHOTS).iter().map(|path| get(path)));
     let classes = Vec::from_iter(taken.iter().map(|it| &it["spec"]["volumeSnapshotClassName"]));
@@ -84,7 +87,7 @@ async fn block_and_file_claims_get_snapshots_of_their_own_classes() {
     assert_eq!(*volume, format!("{FILE_SYSTEM}/volumes/files"));
     let status = get(SCHEDULE)["status"].to_string();
     assert!(
-        status.contains("2 claims are selected; 1 file volumes, such as app/static"),
+        status.contains("2 claims are selected; 1 static file volumes, such as app/static"),
         "{status}"
     );
 }

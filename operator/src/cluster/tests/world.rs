@@ -3,10 +3,10 @@
 
 use std::collections::BTreeSet;
 
-use curve_wire::proto::{DeviceStatus, Duty, FeatureStatus, MdsStatus};
+use curve_wire::proto::{DeviceStatus, Duty, MdsStatus};
 
 use super::*;
-use crate::object::short_hash;
+use crate::kubernetes::object::short_hash;
 
 const NAMESPACE: &str = "/api/v1/namespaces/curve";
 /// A device has at most one replica of each.
@@ -40,10 +40,10 @@ impl World {
 
     /// A cluster that has not been reconciled yet.
     pub fn new(nodes: usize, spec: Value) -> Self {
-        let (harness, cluster) = (Harness::new(nodes), crate::fixtures::cluster_with(spec));
+        let (harness, cluster) =
+            (Harness::new(nodes), crate::testing::fixtures::cluster_with(spec));
         harness.server.put(CLUSTER, json!(cluster));
-        let features = Some(FeatureStatus { level: 1, ..FeatureStatus::default() });
-        harness.serve(ClusterStatus { devices: Vec::new(), mds: Vec::new(), features, ..engine() });
+        harness.serve(ClusterStatus { devices: Vec::new(), mds: Vec::new(), ..engine() });
         let (disks, erased) = Default::default();
         Self { harness, cached: Arc::new(cluster), uids: 0, disks, erased, was_degraded: false }
     }
@@ -71,7 +71,7 @@ impl World {
                 return;
             }
             self.run_jobs();
-            self.harness.run_surveys();
+            self.harness.run_scans();
             self.harness.server.paths("/statefulsets/").iter().for_each(|path| self.run_set(path));
             self.run_engine();
         }

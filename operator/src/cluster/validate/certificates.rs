@@ -3,11 +3,11 @@
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
-use curve_wire::feature_level::Feature;
-
 use super::{Invalid, validate_duration};
-use crate::authority::{AUTHORITY_LIFETIME_DEFAULT, LIFETIME_DEFAULT, Lifetimes, ROTATION_LEAD};
 use crate::crd::CurveCluster;
+use crate::pki::authority::{
+    AUTHORITY_LIFETIME_DEFAULT, LIFETIME_DEFAULT, Lifetimes, ROTATION_LEAD,
+};
 
 /// Kubelet takes up to 90 s to update a mounted Secret, which must fit into two thirds of a
 /// lifetime. Four of the longest fit into that of the default CA.
@@ -21,7 +21,7 @@ pub(super) fn validate_lifetimes(cluster: &CurveCluster) -> Result<Lifetimes, In
     };
     let authority = wanted.authority_lifetime.map(|text| validate_authority(&text, certificate));
     let authority = authority.transpose()?;
-    Ok(lifetimes(cluster, certificate, authority))
+    Ok(Lifetimes { certificate, authority })
 }
 
 fn validate_authority(text: &str, certificate: Duration) -> Result<Duration, Invalid> {
@@ -35,18 +35,5 @@ fn validate_authority(text: &str, certificate: Duration) -> Result<Duration, Inv
 
 /// For a cluster whose spec may be invalid.
 pub fn lifetimes_or_default(cluster: &CurveCluster) -> Lifetimes {
-    validate_lifetimes(cluster).unwrap_or_else(|_| lifetimes(cluster, LIFETIME_DEFAULT, None))
-}
-
-fn lifetimes(
-    cluster: &CurveCluster,
-    certificate: Duration,
-    authority: Option<Duration>,
-) -> Lifetimes {
-    let level = match cluster.status.as_ref().filter(|status| !status.cluster_id.is_empty()) {
-        Some(status) => status.feature_level.or(Some(0)),
-        None => cluster.spec.feature_level,
-    };
-    let can_reload = level.is_none_or(|level| Feature::CertificateRotation.is_enabled_at(level));
-    Lifetimes { certificate: can_reload.then_some(certificate), authority }
+    validate_lifetimes(cluster).unwrap_or(Lifetimes::DEFAULT)
 }

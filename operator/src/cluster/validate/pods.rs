@@ -7,7 +7,7 @@ use k8s_openapi::api::core::v1::EnvVar;
 use super::{Invalid, invalid};
 use crate::cluster::names::ClusterKey;
 use crate::crd::CurveClusterSpec;
-use crate::labels::LABEL_COMPONENT;
+use crate::kubernetes::labels::LABEL_COMPONENT;
 
 /// Variables that the operator sets and the servers' arguments depend on.
 const OWN_VARIABLES: [&str; 7] = [

@@ -1,7 +1,7 @@
 use serde_json::{Value, json};
 
 use super::*;
-use crate::fixtures::{OWN_IMAGE, cluster_with, on_host_devices, validated_with};
+use crate::testing::fixtures::{OWN_IMAGE, cluster_with, on_host_devices, validated_with};
 
 #[test]
 fn the_short_form_gets_working_defaults() {

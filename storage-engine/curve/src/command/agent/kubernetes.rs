@@ -38,23 +38,12 @@ impl Secrets {
             TokenRequestSpec { expiration_seconds: Some(TOKEN_SECONDS), ..Default::default() };
         let request = TokenRequest { spec: spec.into(), ..TokenRequest::default() };
         let account = cluster.node_account(&self.node);
-        let client =
-            match accounts.create_token_request(&account, &PostParams::default(), &request).await {
-                Ok(issued) => {
-                    let token = issued.status.and_then(|status| status.token);
-                    let auth_info =
-                        AuthInfo { token: token.map(Into::into), ..AuthInfo::default() };
-                    let mut config = self.config.clone();
-                    config.auth_info = auth_info;
-                    Client::try_from(config)?
-                }
-                // An operator of version 0.2.0 grants the Secrets to the shared account.
-                Err(kube::Error::Api(status)) if [403, 404].contains(&status.code) => {
-                    self.client.clone()
-                }
-                Err(error) => return Err(error),
-            };
-        Api::namespaced(client, &self.namespace).get_opt(name).await
+        let issued =
+            accounts.create_token_request(&account, &PostParams::default(), &request).await?;
+        let token = issued.status.and_then(|status| status.token);
+        let mut config = self.config.clone();
+        config.auth_info = AuthInfo { token: token.map(Into::into), ..AuthInfo::default() };
+        Api::namespaced(Client::try_from(config)?, &self.namespace).get_opt(name).await
     }
 }
 
@@ -65,8 +54,8 @@ impl ConnectionSource for Secrets {
         match self.read(cluster, &name).await {
             Ok(Some(secret)) => load(cluster, &secret).map(Some),
             Ok(None) => Ok(None),
-            // No Role grants access to the Secret: the cluster does not exist or has not started.
-            Err(kube::Error::Api(status)) if status.code == 403 => Ok(None),
+            // The node has no account or no Role: the cluster does not exist or has not started.
+            Err(kube::Error::Api(status)) if [403, 404].contains(&status.code) => Ok(None),
             Err(error) => Err(SourceError::Fetch {
                 cluster: cluster.clone(),
                 place: format!("Secret {}/{name}", self.namespace),

@@ -1,0 +1,161 @@
+//! Keeps one CronJob that backs up the selected claims in turn. Each volume keeps the snapshot of
+//! its last backup, which the operator deletes when the claim is no longer selected.
+
+mod plan;
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use curve_backup::snapshot_prefix;
+use curve_client::Owners;
+use curve_wire::with_causes;
+use k8s_openapi::api::batch::v1::{CronJob, Job};
+use k8s_openapi::jiff::Timestamp;
+use kube::api::{DeleteParams, ListParams};
+use kube::runtime::controller::Action;
+use kube::{Api, ResourceExt};
+
+use super::{BackupError, FINALIZER, LABEL_OWNER, apply, job};
+use crate::cluster::find_target;
+use crate::context::Context;
+use crate::context::readiness::Readiness;
+use crate::crd::{CurveBackupSchedule, CurveBackupScheduleStatus, CurveCluster};
+use crate::kubernetes::patch::{ensure_finalizer, set_finalizer};
+use crate::kubernetes::request::{at, delete_exactly, read_cluster};
+use crate::protection::claim_selection::{FileVolume, Volume, select};
+
+/// Claims are polled, so a new one is missed by a run that starts within this time.
+const REQUEUE_INTERVAL: Duration = Duration::from_secs(30);
+
+pub async fn reconcile(
+    schedule: &CurveBackupSchedule,
+    context: &Context,
+) -> Result<Action, BackupError> {
+    let namespace = schedule.namespace().unwrap_or_default();
+    let cluster = read_cluster(&context.client, &namespace, &schedule.spec.cluster).await?;
+    let mut status = schedule.status.clone().unwrap_or_default();
+    let result = if schedule.metadata.deletion_timestamp.is_some() {
+        let Err(error) = finalize(schedule, cluster, context).await else {
+            return Ok(Action::await_change());
+        };
+        Err(error)
+    } else {
+        converge(schedule, cluster, &mut status, context).await
+    };
+    let readiness = result.unwrap_or_else(|error| Readiness::of_error(&error));
+    let report = readiness.report(status, schedule.metadata.generation, Timestamp::now());
+    report.write(schedule, schedule.status.as_ref(), context).await?;
+    Ok(Action::requeue(REQUEUE_INTERVAL))
+}
+
+/// Records each step in `status` when it is done, so that a later failure does not lose it.
+async fn converge(
+    schedule: &CurveBackupSchedule,
+    cluster: Option<CurveCluster>,
+    status: &mut CurveBackupScheduleStatus,
+    context: &Context,
+) -> Result<Readiness, BackupError> {
+    let client = &context.client;
+    let spec = &schedule.spec;
+    let namespace = schedule.namespace().unwrap_or_default();
+    let cluster = cluster.ok_or_else(|| BackupError::NoCluster { name: spec.cluster.clone() })?;
+    ensure_finalizer(client, schedule, FINALIZER, true).await.map_err(at("set the finalizer"))?;
+    let mut selection = select(client, &cluster, &spec.selector, &spec.namespaces).await?;
+    selection.retain_own(&find_owners(&cluster, context).await?);
+    let volumes = &selection.volumes;
+    let cron_job =
+        apply(client, plan::build(schedule, &cluster, volumes, &context.settings)?).await?;
+    status.claims = volumes.len() as i32;
+    status.last_successful_time = cron_job.status.and_then(|own| own.last_successful_time);
+    let selected = Vec::from_iter(volumes.values());
+    let file_systems = || file_volumes(&selected).map(|volume| volume.file_system.to_string());
+    let known: BTreeSet<String> = status.file_systems.drain(..).chain(file_systems()).collect();
+    status.file_systems.extend(known);
+    job::read_secrets(client, &namespace, &spec.s3).await?;
+
+    let jobs = Api::<Job>::namespaced(client.clone(), &namespace).list(&own(schedule)).await;
+    let mut jobs = jobs.map_err(at("list Jobs"))?.items;
+    let released =
+        release_snapshots(schedule, &cluster, &status.file_systems, &selected, context).await;
+    // A Job that is still running may yet snapshot a claim that is no longer selected.
+    if released.is_ok() && jobs.iter().all(job::has_ended) {
+        status.file_systems.retain(|known| file_systems().any(|id| id == *known));
+    }
+    jobs.sort_by_key(ResourceExt::creation_timestamp);
+    let mut message = selection.describe()?;
+    for run in jobs.iter().rev() {
+        if job::has_succeeded(client, run).await? {
+            message += &format!("; Job {} succeeded", run.name_any());
+            break;
+        }
+    }
+    // Last, because the outage that prevents it must not hide the Jobs that it makes fail.
+    released.map(|()| Readiness::ready("Scheduled", message))
+}
+
+fn own(schedule: &CurveBackupSchedule) -> ListParams {
+    ListParams::default().labels(&format!("{LABEL_OWNER}={}", schedule.uid().unwrap_or_default()))
+}
+
+async fn find_owners(cluster: &CurveCluster, context: &Context) -> Result<Owners, BackupError> {
+    let waiting = BackupError::FindOwners;
+    let target =
+        find_target(cluster, context).await.map_err(|error| waiting(with_causes(&error)))?;
+    context.api.owners(&target).await.map_err(|error| waiting(error.to_string()))
+}
+
+fn file_volumes<'a>(volumes: &[&'a Volume]) -> impl Iterator<Item = &'a FileVolume> {
+    volumes.iter().filter_map(|volume| match volume {
+        Volume::Block(_) => None,
+        Volume::Files(files) => Some(files),
+    })
+}
+
+/// Deletes the schedule's snapshots of all block volumes and in these file systems.
+async fn release_snapshots(
+    schedule: &CurveBackupSchedule,
+    cluster: &CurveCluster,
+    file_systems: &[String],
+    except: &[&Volume],
+    context: &Context,
+) -> Result<(), BackupError> {
+    let waiting = BackupError::ReleaseSnapshots;
+    let target =
+        find_target(cluster, context).await.map_err(|error| waiting(with_causes(&error)))?;
+    let prefix = snapshot_prefix(&schedule.name_any());
+    let blocks = Vec::from_iter(except.iter().filter_map(|volume| match volume {
+        Volume::Block(id) => Some(*id),
+        Volume::Files(_) => None,
+    }));
+    let mut deleted = context.api.delete_snapshots(&target, &prefix, &blocks).await;
+    for id in file_systems.iter().filter_map(|id| id.parse().ok()) {
+        let own = file_volumes(except).filter(|volume| volume.file_system == id);
+        let paths = Vec::from_iter(own.map(|volume| &*volume.directory));
+        deleted =
+            deleted.and(context.api.delete_file_snapshots(&target, id, &prefix, &paths).await);
+    }
+    deleted.map_err(|error| waiting(error.to_string()))
+}
+
+/// Stops the Jobs and deletes their snapshots. The backups stay in the bucket.
+async fn finalize(
+    schedule: &CurveBackupSchedule,
+    cluster: Option<CurveCluster>,
+    context: &Context,
+) -> Result<(), BackupError> {
+    let api = Api::<CronJob>::namespaced(
+        context.client.clone(),
+        &schedule.namespace().unwrap_or_default(),
+    );
+    if let Some(cron_job) = api.list(&own(schedule)).await.map_err(at("list CronJobs"))?.items.pop()
+    {
+        delete_exactly(&api, &cron_job, DeleteParams::foreground()).await?;
+        return Err(BackupError::Stopping);
+    }
+    if let Some(cluster) = cluster.filter(|cluster| cluster.metadata.deletion_timestamp.is_none()) {
+        let file_systems = schedule.status.as_ref().map_or(&[][..], |own| &own.file_systems);
+        release_snapshots(schedule, &cluster, file_systems, &[], context).await?;
+    }
+    let removed = set_finalizer(&context.client, schedule, FINALIZER, false).await;
+    Ok(removed.map_err(at("remove the finalizer"))?)
+}
