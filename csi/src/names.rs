@@ -98,9 +98,7 @@ pub fn clone(volume: &str) -> String {
 }
 
 fn hashed(name: &str) -> String {
-    let digest = Sha256::digest(name);
-    let hex: String = digest.iter().map(|byte| format!("{byte:02x}")).collect();
-    format!("csi-{hex}")
+    format!("csi-{}", hex::encode(Sha256::digest(name)))
 }
 
 #[cfg(test)]

@@ -324,12 +324,8 @@ fn cache_dir(paths: &Paths, module: &Module) -> Result<PathBuf> {
         hash.update(&content);
     }
     hash.update(format!("cgo {} {:?}", module.cgo, build_flags(module)));
-    let key = &hex(&hash.finalize())[..KEY_HEX_DIGITS];
+    let key = &hex::encode(hash.finalize())[..KEY_HEX_DIGITS];
     Ok(paths.cache.join("tools").join(format!("{}-{key}", module.name)))
-}
-
-pub fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
 fn build(paths: &Paths, module: &Module, go: &Path, position: &str, step: &mut Step) -> Result<()> {

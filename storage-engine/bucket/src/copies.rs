@@ -4,7 +4,6 @@
 //! deleted first, so a copy that is listed is complete.
 
 use std::collections::BTreeSet;
-use std::fmt::Write;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -31,19 +30,13 @@ fn header_key(number: u64) -> String {
 }
 
 fn object_key(CopyObject { copy, sha256 }: &CopyObject) -> String {
-    let mut key = format!("{SEGMENTS}/{copy}-");
-    for byte in sha256 {
-        write!(key, "{byte:02x}").expect("writing to a string cannot fail");
-    }
-    key
+    format!("{SEGMENTS}/{copy}-{}", hex::encode(sha256))
 }
 
 /// Inverse of `object_key`, for the last part of a key.
 fn parse_object(name: &str) -> Option<CopyObject> {
     let (copy, digest) = name.split_once('-')?;
-    let byte = |at: usize| u8::from_str_radix(digest.get(at..at + 2)?, 16).ok();
-    let sha256 = (0..digest.len()).step_by(2).map(byte).collect::<Option<Bytes>>()?;
-    Some(CopyObject { copy: copy.parse().ok()?, sha256 })
+    Some(CopyObject { copy: copy.parse().ok()?, sha256: hex::decode(digest).ok()?.into() })
 }
 
 async fn numbers(objects: &Objects) -> Result<Vec<u64>, BucketError> {

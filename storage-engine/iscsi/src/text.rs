@@ -49,14 +49,12 @@ pub fn parse_number(value: &str) -> Option<u32> {
 pub fn parse_binary(value: &str) -> Option<Vec<u8>> {
     match value.split_at_checked(2)? {
         ("0b" | "0B", digits) => BASE64_STANDARD.decode(digits).ok(),
-        ("0x" | "0X", digits) => {
-            let byte = |pair| u8::from_str_radix(std::str::from_utf8(pair).ok()?, 16).ok();
-            digits.as_bytes().rchunks(2).rev().map(byte).collect()
-        }
+        // An odd number of digits implies a leading zero.
+        ("0x" | "0X", digits) => hex::decode("0".repeat(digits.len() % 2) + digits).ok(),
         _ => None,
     }
 }
 
 pub fn hex(bytes: &[u8]) -> String {
-    bytes.iter().fold("0x".to_owned(), |text, byte| text + &format!("{byte:02x}"))
+    format!("0x{}", hex::encode(bytes))
 }

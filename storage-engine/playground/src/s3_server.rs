@@ -277,21 +277,17 @@ fn signature(head: &Parts, signed_headers: &str, scope: &str, secret_key: &str) 
         signed_headers,
         text(head, "x-amz-content-sha256"),
     ];
-    let request = hex(&Sha256::digest(request.join("\n")));
+    let request = hex::encode(Sha256::digest(request.join("\n")));
     let signed = ["AWS4-HMAC-SHA256", text(head, "x-amz-date"), scope, &request].join("\n");
     let key = format!("AWS4{secret_key}").into_bytes();
     let key = scope.split('/').fold(key, |key, word| hmac(&key, word));
-    hex(&hmac(&key, &signed))
+    hex::encode(hmac(&key, &signed))
 }
 
 fn hmac(key: &[u8], text: &str) -> Vec<u8> {
     let mut mac = Hmac::<Sha256>::new_from_slice(key).expect("any key length is valid");
     mac.update(text.as_bytes());
     mac.finalize().into_bytes().to_vec()
-}
-
-fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
 #[cfg(test)]

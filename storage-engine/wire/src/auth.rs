@@ -55,15 +55,7 @@ impl std::fmt::Debug for Key {
 impl Key {
     /// Reads the 64 hexadecimal digits of a `cluster.key` file; surrounding white space is ignored.
     pub fn from_hex(text: &str) -> Option<Self> {
-        let text = text.trim();
-        if text.len() != 64 || !text.is_ascii() {
-            return None;
-        }
-        let mut bytes = [0; 32];
-        for (byte, digits) in bytes.iter_mut().zip(text.as_bytes().chunks(2)) {
-            *byte = u8::from_str_radix(std::str::from_utf8(digits).ok()?, 16).ok()?;
-        }
-        Some(Self(bytes))
+        hex::FromHex::from_hex(text.trim()).ok().map(Self)
     }
 
     /// A fresh random key.
@@ -73,7 +65,7 @@ impl Key {
 
     /// The form that `from_hex` reads.
     pub fn to_hex(&self) -> String {
-        self.0.iter().map(|byte| format!("{byte:02x}")).collect()
+        hex::encode(self.0)
     }
 
     /// The key for connections between MDS processes.

@@ -10,7 +10,6 @@ use serde_json::json;
 use sha2::{Digest, Sha256};
 
 use super::arch::Arch;
-use crate::tools::hex;
 
 /// Every image has this in its environment.
 pub const PATH: &str = "PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
@@ -41,7 +40,7 @@ impl Layer {
             size += count as u64;
             hash.update(&chunk[..count]);
         }
-        Ok(Layer { path: path.to_path_buf(), digest: hex(&hash.finalize()), size })
+        Ok(Layer { path: path.to_path_buf(), digest: hex::encode(hash.finalize()), size })
     }
 
     /// Makes a layer at `path` of these files: (path in the image, source on this machine).
@@ -119,7 +118,7 @@ impl ImageSpec<'_> {
     /// Like [`Self::write`], for layers that were made for `arch`.
     pub fn write_for(&self, arch: Arch, dir: &Path) -> Result<Image> {
         let config = self.config(arch);
-        let digest = hex(&Sha256::digest(&config));
+        let digest = hex::encode(Sha256::digest(&config));
         let tag = match self.tag {
             Some(tag) => tag.to_string(),
             None => format!("dev-{}", &digest[..TAG_HEX_DIGITS]),

@@ -13,7 +13,7 @@ use super::glibc::Glibc;
 use crate::cluster::coredns;
 use crate::paths::{Paths, write_atomically};
 use crate::progress::Step;
-use crate::tools::{Tools, hex};
+use crate::tools::Tools;
 use crate::{command, zig};
 
 /// Named in containerd's configuration as every pod's sandbox.
@@ -115,7 +115,7 @@ pub fn program_image(paths: &Paths, name: &str, program: &Path) -> Result<Image>
     let (repository, tag) = split(name)?;
     let file = program.file_name().and_then(|file| file.to_str());
     let entrypoint = format!("/{}", file.context("program without a name")?);
-    let key = hex(&Sha256::digest(format!("{name} {entrypoint} {}", program.display())));
+    let key = hex::encode(Sha256::digest(format!("{name} {entrypoint} {}", program.display())));
     let record = dir.join(format!("{}.json", &key[..16]));
     if let Ok(bytes) = std::fs::read(&record) {
         let image: Image = serde_json::from_slice(&bytes).context("parse the image's record")?;

@@ -13,7 +13,6 @@ use super::glibc::Glibc;
 use crate::command;
 use crate::paths::{Paths, write_atomically};
 use crate::progress::Step;
-use crate::tools::hex;
 
 pub const SUITE: &str = "bookworm";
 /// The version in [`SUITE`].
@@ -50,7 +49,7 @@ pub fn layer_for(
     let include = packages.join(",");
     let mut hash = Sha256::new();
     hash.update(format!("{SUITE} {arch} {include} {LEFT_OUT:?}"));
-    let key = &hex(&hash.finalize())[..16];
+    let key = &hex::encode(hash.finalize())[..16];
     let dir = paths.cache.join("roots");
     let target = dir.join(format!("{name}-{key}.tar"));
     // Written last and atomically, so its presence means that the tar file is complete.

@@ -12,10 +12,6 @@ use super::*;
 const INO: Ino = Ino(7);
 const INTENT: IntentId = IntentId(9);
 
-fn hex(raw: &[u8]) -> String {
-    raw.iter().map(|byte| format!("{byte:02x}")).collect::<Vec<_>>().concat()
-}
-
 fn file() -> FileAttributes {
     FileAttributes { ino: INO.0, ..Default::default() }
 }
@@ -39,14 +35,14 @@ fn check_query_request(query: query::Kind, lease: Option<u64>, expected: &str) {
         query: Some(query),
     };
     let raw = request.clone().encode();
-    assert_eq!(hex(&raw[Read::LEN..]), expected);
+    assert_eq!(hex::encode(&raw[Read::LEN..]), expected);
     assert_eq!(QueryRequest::decode(&raw).unwrap(), request);
 }
 
 #[track_caller]
 fn check_query_response(query: &query::Kind, response: query::Response, expected: &str) {
     let raw = response.clone().encode();
-    assert_eq!(hex(&raw), expected);
+    assert_eq!(hex::encode(&raw), expected);
     assert_eq!(query::Response::decode(query, raw).unwrap(), response);
 }
 
@@ -66,14 +62,14 @@ fn check_query<Q: query::Query>(
 #[track_caller]
 fn check_mutation(mutation: Mutation, expected: &str) {
     let raw = mutation.clone().encode();
-    assert_eq!(hex(&raw), expected);
+    assert_eq!(hex::encode(&raw), expected);
     assert_eq!(Mutation::decode_exact(raw.into()).unwrap(), mutation);
 }
 
 #[track_caller]
 fn check_response(response: &mutation::Response, expected: &str) {
     let raw = response.clone().encode();
-    assert_eq!(hex(&raw), expected);
+    assert_eq!(hex::encode(&raw), expected);
     assert_eq!(mutation::Response::decode(raw).unwrap(), *response);
 }
 
