@@ -7,7 +7,6 @@ pub mod clock;
 mod config;
 pub mod connection;
 mod device;
-mod jitter;
 mod mds;
 pub mod pattern;
 mod session;

@@ -11,7 +11,6 @@ use curve_wire::auth::Credentials;
 use curve_wire::rpc::{Connection, RpcError};
 use curve_wire::with_causes;
 use parking_lot::{Mutex, MutexGuard};
-use rand::Rng;
 use thiserror::Error;
 use tokio::sync::{Notify, watch};
 use tokio::task::AbortHandle;
@@ -314,7 +313,7 @@ async fn keep(
                 });
             }
         }
-        let delay = backoff.next_delay().mul_f64(rand::rng().random_range(0.5..1.0));
+        let delay = backoff.next_jittered();
         let _ = tokio::time::timeout(delay, redial.notified()).await;
     }
 }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-/// Retry delays that double up to a maximum. Deterministic: callers add their own jitter.
+/// Retry delays that double up to a maximum.
 #[derive(Clone, Debug)]
 pub struct Backoff {
     initial: Duration,
@@ -20,6 +20,11 @@ impl Backoff {
         let delay = self.next;
         self.next = delay.saturating_mul(2).min(self.max);
         delay
+    }
+
+    /// Between half of `next_delay` and all of it, so that callers do not retry in lockstep.
+    pub fn next_jittered(&mut self) -> Duration {
+        self.next_delay().mul_f64(rand::random_range(0.5..=1.0))
     }
 
     /// Starts over at the initial delay.

@@ -16,7 +16,6 @@ use tonic::transport::Channel;
 use tonic::{Code, Request, Response, Status};
 
 use super::{MdsError, TopologyWatch};
-use crate::jitter::jitter;
 
 /// Default deadline of a call, long enough for several elections. See `with_deadline`.
 const DEADLINE: Duration = Duration::from_secs(30);
@@ -220,7 +219,7 @@ impl MdsClient {
             tried += 1;
             // Back off only after trying every member, which means that there is no leader now.
             let round = tried % self.inner.members.lock().len() == 0;
-            let pause = if round { jitter(backoff.next_delay()) } else { Duration::ZERO };
+            let pause = if round { backoff.next_jittered() } else { Duration::ZERO };
             if Instant::now() + pause >= deadline {
                 self.inner.has_failed.store(true, Ordering::Relaxed);
                 let waited = whole.as_secs_f32();

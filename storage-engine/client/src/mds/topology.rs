@@ -16,7 +16,6 @@ use tokio::task::JoinHandle;
 
 use super::MdsClient;
 use super::leader::ANSWER_BYTES_MAX;
-use crate::jitter::jitter;
 
 const PAUSE_FIRST: Duration = Duration::from_millis(50);
 const PAUSE_MAX: Duration = Duration::from_secs(2);
@@ -140,7 +139,7 @@ async fn follow(mds: MdsClient, sender: watch::Sender<Arc<TopologyMap>>, encrypt
             }
             tracing::debug!("MDS topology stream ended; reconnecting");
         }
-        tokio::time::sleep(jitter(backoff.next_delay())).await;
+        tokio::time::sleep(backoff.next_jittered()).await;
     }
 }
 

@@ -20,7 +20,6 @@ use super::connections::Connections;
 use super::leader_cache::LeaderCache;
 use super::termination::Termination;
 use crate::BlockError;
-use crate::jitter::jitter;
 use crate::mds::{Route, TopologyWatch};
 
 /// Timeout of one attempt before another voter is tried. Longer than a slow disk's sync and about
@@ -197,7 +196,7 @@ impl Submitter {
             };
             hops = 0;
             self.retries.inc();
-            let pause = jitter(backoff.next_delay());
+            let pause = backoff.next_jittered();
             if Instant::now() + pause >= deadline {
                 return Outcome { answer: Err(BlockError::Unavailable { last: why }), is_settled };
             }
