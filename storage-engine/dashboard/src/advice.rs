@@ -1,6 +1,7 @@
 //! What to do about the problems in a cluster's status, most urgent first.
 
-use curve_report::text::abbreviate;
+use curve_report::text::NAMES_SHOWN;
+use curve_types::abbreviate;
 use curve_wire::proto::{ClusterStatus, DeviceStatus, Health};
 
 pub struct Advice {
@@ -16,7 +17,8 @@ pub fn advise(status: &ClusterStatus) -> Vec<Advice> {
     };
     let servers = |wanted: fn(&DeviceStatus) -> bool| {
         let found = status.devices.iter().filter(|device| wanted(device));
-        abbreviate(&Vec::from_iter(found.map(|it| format!("{} on {}", it.name, it.host))))
+        let names = Vec::from_iter(found.map(|it| format!("{} on {}", it.name, it.host)));
+        abbreviate(&names, NAMES_SHOWN)
     };
     if matches!(status.health(), Health::Ok | Health::Unknown) {
         return all;

@@ -2,9 +2,9 @@
 
 use curve_report::inventory::Entry;
 use curve_report::text::{
-    abbreviate, count_text, disk_state, domain_name, health_name, latency_text,
+    NAMES_SHOWN, count_text, disk_state, domain_name, health_name, latency_text,
 };
-use curve_types::{ByteSize, METADATA_CLASS};
+use curve_types::{ByteSize, METADATA_CLASS, abbreviate};
 use curve_wire::proto::{ClusterStatus, DeviceStatus, Duty, PoolStatus};
 use maud::{Markup, html};
 
@@ -86,7 +86,8 @@ pub fn servers(status: &ClusterStatus) -> Markup {
 }
 
 pub fn volumes(model: &Model, is_live: bool) -> Markup {
-    let names = |all: &[String]| if is_live { abbreviate(all) } else { all.join(", ") };
+    let names =
+        |all: &[String]| if is_live { abbreviate(all, NAMES_SHOWN) } else { all.join(", ") };
     let row = |entry: &Entry| {
         html! {
             td.name { (entry.name) @if entry.is_file_system { span.muted { " file system" } } }

@@ -4,7 +4,7 @@ use curve_types::ByteSize;
 use curve_wire::proto::{Backlog, DeviceStatus, Duty, FailureDomain, Health};
 
 /// Names that a table cell shows before it counts the rest.
-const NAMES_SHOWN: usize = 2;
+pub const NAMES_SHOWN: usize = 2;
 
 /// Formats a count compactly: 640, 1.1k, 12k.
 pub fn count_text(count: u64) -> String {
@@ -33,14 +33,6 @@ pub fn id_text(bytes: &[u8]) -> String {
 pub fn time_text(unix_ms: u64) -> String {
     let seconds = i64::try_from(unix_ms / 1000).unwrap_or(i64::MAX);
     jiff::Timestamp::from_second(seconds).map_or_else(|_| String::new(), |time| time.to_string())
-}
-
-/// Joins the first names, as in `a, b, 7 more`.
-pub fn abbreviate(names: &[String]) -> String {
-    match names.len().saturating_sub(NAMES_SHOWN) {
-        0 => names.join(", "),
-        more => format!("{}, {more} more", names[..NAMES_SHOWN].join(", ")),
-    }
 }
 
 /// The health's name in JSON output.

@@ -15,6 +15,7 @@ mod names;
 mod payload;
 mod size;
 mod stripe;
+mod text;
 mod token_bucket;
 
 pub mod ciphertext;
@@ -40,6 +41,7 @@ pub use names::{
 pub use payload::{BlockSums, Payload, crc32c};
 pub use size::{ByteSize, ParseSizeError};
 pub use stripe::{ChunkSpan, STRIPE_WIDTH, StripeUnit, StripeUnitError};
+pub use text::abbreviate;
 pub use token_bucket::TokenBucket;
 
 /// Fewest replicas a pool may have: with two, the loss of one leaves no majority.

@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use curve_report::inventory::{self, Entry};
-use curve_report::text::{abbreviate, count_text, latency_text};
-use curve_types::ByteSize;
+use curve_report::text::{NAMES_SHOWN, count_text, latency_text};
+use curve_types::{ByteSize, abbreviate};
 
 use crate::connection::{Cluster, ClusterArgs};
 use crate::lifetime;
@@ -103,8 +103,8 @@ fn text(entries: &[Entry]) -> String {
                 latency_text(it.write_us_p99),
             ]
         });
-        let users =
-            [&entry.claim_names(), &entry.pods, &entry.nodes].map(|names| abbreviate(names));
+        let users = [&entry.claim_names(), &entry.pods, &entry.nodes]
+            .map(|names| abbreviate(names, NAMES_SHOWN));
         [&[entry.name.clone(), entry.kind().to_owned()][..], &users, &rates.unwrap_or_default()]
             .concat()
     };

@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
+use curve_types::abbreviate;
 use curve_wire::feature_level::Feature;
 use curve_wire::proto::{KeyStatus, MasterKeyUse, RetiredKeys, WrappedKey};
 use tokio::time::sleep;
@@ -91,7 +92,7 @@ async fn switch_cluster_key(node: &Node, status: &mut KeyStatus) {
         if obstacles.is_empty() && commit(node, Kind::SwitchClusterKey(newest.clone())).await {
             tracing::info!(key = newest, "switched to a new cluster key");
         }
-        status.rotation_waiting_for = feature_level::enumerate(obstacles);
+        status.rotation_waiting_for = abbreviate(&obstacles, 3);
     }
     status.cluster_key = active();
     status.cluster_key_count = names.len() as u32;
@@ -131,7 +132,7 @@ async fn seal_buckets(node: &Node, status: &mut KeyStatus) {
     for command in commands {
         commit(node, command).await;
     }
-    status.problems.extend((!problems.is_empty()).then(|| feature_level::enumerate(problems)));
+    status.problems.extend((!problems.is_empty()).then(|| abbreviate(&problems, 3)));
 }
 
 /// By the name of the master key.
@@ -176,7 +177,7 @@ async fn rewrap_data_keys(node: &Node, status: &mut KeyStatus) {
         }
     }
     if !lacking.is_empty() && (!before.is_empty() || keys.names().len() > 1) {
-        status.problems.push(feature_level::enumerate(lacking));
+        status.problems.push(abbreviate(&lacking, 3));
     }
     let in_file = keys.names_in_file().unwrap_or_default().into_iter().map(|name| (name, 0));
     let mut counts = BTreeMap::from_iter(in_file);

@@ -3,6 +3,7 @@
 //! While the mode is `Enabling`, every process replaces its plain connections. It becomes `Required`
 //! once no server has one left, so that the step cuts nothing off.
 
+use curve_types::abbreviate;
 use curve_wire::feature_level::Feature;
 use curve_wire::proto::{EncryptionMode, EncryptionReport, EncryptionStatus};
 
@@ -16,7 +17,7 @@ pub fn status(view: ClusterView<'_>, mds: &[Member]) -> EncryptionStatus {
         EncryptionMode::Disabled => Vec::new(),
         EncryptionMode::Enabling | EncryptionMode::Required => servers(view, mds),
     };
-    EncryptionStatus { mode: mode.into(), waiting_for: feature_level::enumerate(obstacles) }
+    EncryptionStatus { mode: mode.into(), waiting_for: abbreviate(&obstacles, 3) }
 }
 
 /// Whether the cluster is still to get TLS by default.

@@ -5,16 +5,13 @@
 
 use std::collections::BTreeSet;
 
-use curve_types::DeviceId;
+use curve_types::{DeviceId, abbreviate};
 use curve_wire::feature_level::{FLOOR, SUPPORTED};
 use curve_wire::proto::{Build, FeatureStatus, MemberBuild};
 use tonic::Status;
 
 use crate::state::{Device, State};
 use crate::view::{ClusterView, Member};
-
-/// Most members named in one message.
-const NAMED_MAX: usize = 3;
 
 pub fn status(view: ClusterView<'_>, mds: &[Member]) -> FeatureStatus {
     let mut status = FeatureStatus {
@@ -85,16 +82,7 @@ fn blocker(state: &State, status: &FeatureStatus) -> Option<String> {
         Some(_) => None,
     };
     let behind: Vec<String> = status.members.iter().filter_map(describe).collect();
-    (!behind.is_empty()).then(|| enumerate(behind))
-}
-
-/// Joins the first few statements about members, and counts the others.
-pub fn enumerate(mut statements: Vec<String>) -> String {
-    if statements.len() > NAMED_MAX {
-        let more = statements.drain(NAMED_MAX..).count();
-        statements.push(format!("and {more} more"));
-    }
-    statements.join(", ")
+    (!behind.is_empty()).then(|| abbreviate(&behind, 3))
 }
 
 fn member(role: &str, name: &str, build: Option<&Build>) -> MemberBuild {

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use curve_bucket::Bucket;
-use curve_types::{DeviceId, VolumeId};
+use curve_types::{DeviceId, VolumeId, abbreviate};
 use curve_wire::pki::Role;
 use tokio::time::{sleep, timeout};
 use tonic::Status;
@@ -45,8 +45,7 @@ impl Service {
                 ));
             }
             0 => return Ok(()),
-            1..=NAMED_MAX => objects.join(", "),
-            all => format!("{} and {} more", objects[..NAMED_MAX].join(", "), all - NAMED_MAX),
+            _ => abbreviate(&objects, NAMED_MAX),
         };
         let name = [&*volume.name, snapshot].join("@");
         Err(Status::failed_precondition(format!(
