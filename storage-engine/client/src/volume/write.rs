@@ -52,6 +52,7 @@ fn blocks_of(range: &Range<u64>) -> Range<u64> {
 }
 
 impl Shared {
+    /// Checks a change, waits for the IO limits and for the lock on its range, and applies it.
     pub(super) async fn change(
         &self,
         offset: u64,
@@ -69,17 +70,20 @@ impl Shared {
         let locking = self.writes.lock(blocks_of(&range));
         // Admit the next write only after this one is queued for its range, to preserve order.
         drop(admission);
-        match self.change_locked(&range, &change, locking.await, ReserveAccess::default()).await {
+        match self
+            .reserve_and_encrypt(&range, &change, locking.await, ReserveAccess::default())
+            .await
+        {
             Err(BlockError::NoSpace) if self.options.waits_for_space => {
                 // Boxed, because it would enlarge the future of every write.
-                Box::pin(self.change_when_space(&range, &change)).await
+                Box::pin(self.retry_until_space(&range, &change)).await
             }
             outcome => outcome,
         }
     }
 
     /// Repeats a change until the pool takes it. Pieces that succeeded before are overwrites.
-    async fn change_when_space(
+    async fn retry_until_space(
         &self,
         range: &Range<u64>,
         change: &Change,
@@ -88,7 +92,7 @@ impl Shared {
         let mut waiter = self.space_wait.enter(change.data_len().unwrap_or(0));
         loop {
             let locked = self.writes.lock(blocks_of(range)).await;
-            match self.change_locked(range, change, locked, waiter.access()).await {
+            match self.reserve_and_encrypt(range, change, locked, waiter.access()).await {
                 Err(BlockError::NoSpace) => {}
                 outcome => return outcome.map(|()| waiter.succeeded()),
             }
@@ -101,7 +105,7 @@ impl Shared {
         }
     }
 
-    async fn change_locked(
+    async fn reserve_and_encrypt(
         &self,
         range: &Range<u64>,
         change: &Change,
@@ -111,16 +115,16 @@ impl Shared {
         let locked = &Arc::new(locked);
         let _reservation = self.reserve(change.data_len().unwrap_or(BLOCK_SIZE)).await;
         let Some(cipher) = self.cipher()? else {
-            return self.change_stored(range, change, locked, access).await;
+            return self.propose_pieces(range, change, locked, access).await;
         };
         for (range, change) in self.encrypt(cipher, range, change).await? {
-            self.change_stored(&range, &change, locked, access).await?;
+            self.propose_pieces(&range, &change, locked, access).await?;
         }
         Ok(())
     }
 
-    /// Changes the bytes that the chunkservers have.
-    async fn change_stored(
+    /// Splits a change of the stored bytes into pieces, and proposes them concurrently.
+    async fn propose_pieces(
         &self,
         range: &Range<u64>,
         change: &Change,
@@ -131,7 +135,7 @@ impl Shared {
         let pieces = stream::iter(self.pieces(range, change.data_len().is_some()));
         let due = pieces.take_while(|_| ready(!failed.load(Ordering::Relaxed)));
         let sent = due.map(|piece| async move {
-            let outcome = self.change_piece(piece, change, locked, access).await;
+            let outcome = self.propose_piece(piece, change, locked, access).await;
             failed.fetch_or(outcome.is_err(), Ordering::Relaxed);
             outcome
         });
@@ -141,7 +145,7 @@ impl Shared {
         outcomes.into_iter().collect()
     }
 
-    async fn change_piece(
+    async fn propose_piece(
         &self,
         piece: Piece,
         change: &Change,
