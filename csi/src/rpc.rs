@@ -162,7 +162,7 @@ impl Rpcs {
         let guard = RunningGuard { state: self.state.clone(), key: key.clone() };
         let operation = async move {
             let _guard = guard;
-            let _turn = lock.lock().await;
+            let _locked = lock.lock().await;
             work.await.map_err(Status::from)
         };
         let task = tokio::spawn(operation.in_current_span());

@@ -12,9 +12,9 @@ mod download;
 mod extract;
 mod format;
 mod links;
+mod reuse;
 mod scan;
 mod store;
-mod survey;
 #[cfg(test)]
 mod tests;
 
@@ -120,13 +120,13 @@ async fn upload(
     let series = &series.unlock(&backup.manifest).await?;
     let intent = new_intent(backup, options.is_full);
     let work = async {
-        let survey = survey::run(series, &intent, &options).await?;
+        let reusable = reuse::find(series, &intent, &options).await?;
         series.announce(&intent).await?;
         let (sender, steps) = mpsc::channel(STEPS_IN_FLIGHT);
         let has_quotas = intent.manifest.tree.is_some_and(|tree| tree.version > 0);
-        let scan = scan::run(snapshot.clone(), has_quotas, survey.bases, sender);
+        let scan = scan::run(snapshot.clone(), has_quotas, reusable.bases, sender);
         let store =
-            store::run(series, &snapshot, &intent, survey.pages, options.checkpoint_len, steps);
+            store::run(series, &snapshot, &intent, reusable.pages, options.checkpoint_len, steps);
         let stored = tokio::try_join!(scan, store);
         if matches!(stored, Ok(_) | Err(BackupError::File { .. })) {
             snapshot.confirm().await?;

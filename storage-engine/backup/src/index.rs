@@ -91,7 +91,7 @@ impl<'a> Index<'a> {
 
     /// Compares the index with `inventory`. Also reads the shareable layers that a lifecycle rule
     /// would archive first, because a listing does not show that an object is archived.
-    pub async fn survey(&self, inventory: &Inventory) -> Result<Missing, BackupError> {
+    pub async fn find_missing(&self, inventory: &Inventory) -> Result<Missing, BackupError> {
         let mut missing = Missing::default();
         // A run writes its segments in ascending order, so its first layer is its oldest.
         let mut oldest: [Option<(Option<SystemTime>, Key, Bytes)>; 2] = [None, None];

@@ -240,7 +240,7 @@ impl Series {
         }
         let series = &self.unlock(manifest).await?;
         let index = Index::read(series, manifest).await?;
-        let missing = index.survey(&self.inventory(None).await?).await?;
+        let missing = index.find_missing(&self.inventory(None).await?).await?;
         missing.first.map_or(Ok(()), |key| Err(BackupError::Missing(self.path(key))))
     }
 

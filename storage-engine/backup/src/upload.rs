@@ -321,7 +321,7 @@ async fn inherit<'a>(
     inventory: &Inventory,
 ) -> Result<Index<'a>, BackupError> {
     let index = Index::read(series, base).await?;
-    let missing = index.survey(inventory).await?.count;
+    let missing = index.find_missing(inventory).await?.count;
     if missing > 0 {
         (series.warn)(format!(
             "{missing} objects of the previous backup of {} are missing and are uploaded again: check that no lifecycle rule expires them",

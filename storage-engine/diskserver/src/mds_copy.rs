@@ -93,7 +93,7 @@ impl MdsCopyStore {
     /// Updates the stored copy in the background, so that heartbeats do not wait for the disk.
     /// Updates that arrive during a write are skipped; the MDS sends them again.
     pub fn update(self: &Arc<Self>, update: MdsCopy) {
-        let Ok(turn) = self.writing.clone().try_lock_owned() else { return };
+        let Ok(guard) = self.writing.clone().try_lock_owned() else { return };
         if !self.stored().is_changed_by(&update) {
             return;
         }
@@ -102,7 +102,7 @@ impl MdsCopyStore {
             if let Err(error) = copy_store.write(update).await {
                 tracing::warn!(error = with_causes(&error), "failed to store the MDS state copy");
             }
-            drop(turn);
+            drop(guard);
         });
     }
 

@@ -100,7 +100,7 @@ impl Sequence {
     fn on_lost_page(&mut self, why: String) -> Vec<Line> {
         let mut lines = Vec::new();
         if self.directories.is_empty() {
-            self.add_stand_in(Bytes::new(), &mut lines);
+            self.add_placeholder(Bytes::new(), &mut lines);
         }
         if !std::mem::take(&mut self.unwritten).is_empty() {
             lines.push(Line::Ready(Item::LostData(why.clone())));
@@ -112,7 +112,7 @@ impl Sequence {
     }
 
     /// A private directory in place of one whose record is lost.
-    fn add_stand_in(&mut self, name: Bytes, lines: &mut Vec<Line>) {
+    fn add_placeholder(&mut self, name: Bytes, lines: &mut Vec<Line>) {
         let (depth, mode) = (self.directories.len() as u32, libc::S_IFDIR | 0o700);
         self.directories.push(name.clone());
         lines.push(Line::Ready(Item::Node(Node { depth, name, mode, ..Node::default() })));
@@ -150,7 +150,7 @@ impl Sequence {
         let common = pairs.take_while(|(open, wanted)| open == wanted).count().max(1);
         self.directories.truncate(common);
         for name in ancestors.iter().skip(common) {
-            self.add_stand_in(name.clone(), lines);
+            self.add_placeholder(name.clone(), lines);
         }
     }
 

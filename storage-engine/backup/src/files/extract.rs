@@ -270,7 +270,7 @@ impl Finisher<'_> {
     /// Closes all inodes but the ancestors of the next node.
     async fn advance_to(&mut self, node: &Node) -> Result<(), BackupError> {
         self.close(node.depth as usize).await?;
-        // A stand-in for a lost directory has no number.
+        // A placeholder for a lost directory has no number.
         if let Some((after, why)) = self.lost_page.take_if(|_| node.ino != 0) {
             let before = self.path(&node.name);
             self.report(format!("the files between {after:?} and {before:?} are lost: {why}"));

@@ -162,7 +162,7 @@ impl Locks {
         let outcome = async {
             let queue = self.queues.of((lock.ino, lock.owner, lock.whole));
             // This must be the first await, so that operations queue up in the kernel's order.
-            let _turn = queue.lock().await;
+            let _guard = queue.lock().await;
             if file.as_ref().is_some_and(|file| file.mapped.lock().must_precede(&lock)) {
                 flush_mapped.await?;
             }

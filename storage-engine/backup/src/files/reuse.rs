@@ -22,7 +22,7 @@ use crate::{BackupError, Series};
 const GROUP: u32 = 32;
 
 #[derive(Default)]
-pub struct Survey {
+pub struct Reusable {
     pub bases: Vec<Base>,
     /// The pages of the bases that the backup may share, by checksum.
     pub pages: HashMap<Vec<u8>, PageRef>,
@@ -66,24 +66,24 @@ impl PackUse {
 }
 
 /// Must run under the new run's marker. A damaged backup does not prevent new ones.
-pub async fn run(
+pub async fn find(
     series: &Series,
     intent: &Intent,
     options: &UploadOptions<'_>,
-) -> Result<Survey, BackupError> {
-    let surveyed = async {
+) -> Result<Reusable, BackupError> {
+    let found = async {
         let earlier = choose(series, intent, options).await?;
-        survey(series, earlier, options.age_max).await
+        read_bases(series, earlier, options.age_max).await
     };
-    match surveyed.await {
+    match found.await {
         Err(error) if error.is_damage() => {
             (series.warn)(format!(
                 "the previous backup of {} is unreadable, so this one is full: {error}",
                 series.name
             ));
-            Ok(Survey::default())
+            Ok(Reusable::default())
         }
-        surveyed => surveyed,
+        found => found,
     }
 }
 
@@ -121,11 +121,11 @@ async fn choose(
     Ok(chosen)
 }
 
-async fn survey(
+async fn read_bases(
     series: &Series,
     earlier: Vec<Earlier>,
     age_max: Option<Duration>,
-) -> Result<Survey, BackupError> {
+) -> Result<Reusable, BackupError> {
     let (mut packs, mut readable) = (PackUse::default(), Vec::new());
     for earlier in earlier {
         match read_catalog(&earlier.catalog, &mut packs).await {
@@ -135,18 +135,18 @@ async fn survey(
         }
     }
     if readable.is_empty() {
-        return Ok(Survey::default());
+        return Ok(Reusable::default());
     }
     let inventory = Arc::new(list_objects(series, &packs, age_max).await?);
     check_packs(series, &packs, &inventory).await?;
-    let mut survey = Survey::default();
+    let mut reusable = Reusable::default();
     for (Earlier { catalog, snapshot, runs }, landmarks) in readable {
         let sharing = Sharing { inventory: inventory.clone(), runs };
         let pages = catalog.pages.iter().filter(|page| sharing.allows(page.key()));
-        survey.pages.extend(pages.map(|page| (page.sha256.clone(), page.clone())));
-        survey.bases.push(Base::new(catalog, landmarks, sharing, snapshot));
+        reusable.pages.extend(pages.map(|page| (page.sha256.clone(), page.clone())));
+        reusable.bases.push(Base::new(catalog, landmarks, sharing, snapshot));
     }
-    Ok(survey)
+    Ok(reusable)
 }
 
 async fn read_catalog(catalog: &Catalog, packs: &mut PackUse) -> Result<Landmarks, BackupError> {
