@@ -52,7 +52,7 @@ pub(crate) async fn release_all(shared: &Shared, host: &Host, is_signalled: bool
     if let Err(error) = disconnect_rest(shared).await {
         tracing::error!(error = with_causes(&error), "failed to disconnect the NBD devices");
     }
-    tracing::info!("the volumes are released");
+    tracing::info!("released all volumes and mounts for the node shutdown");
 }
 
 async fn release_volume(shared: &Shared, host: &Host, handle: VolumeHandle, limit: Duration) {

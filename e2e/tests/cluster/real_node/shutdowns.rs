@@ -113,7 +113,7 @@ pub fn graceful_node_shutdown(fixture: &mut Fixture) -> Result<()> {
     start_writers(fixture, false)?;
     reboot(fixture, PROMPT + Duration::from_secs(60))?;
     let log = fixture.run("cat /var/closed/agent.log")?;
-    ensure!(log.contains("the volumes are released"), "the agent's log is {log}");
+    ensure!(log.contains("released all volumes and mounts"), "the agent's log is {log}");
     // Kubelet has ended them for good.
     fixture.delete_pods(&["block", "files", "raw"])?;
     fixture.create_pods(&MOUNTING)?;
