@@ -134,6 +134,10 @@ pub struct Disk {
 }
 
 impl Disk {
+    /// Not supported: RESERVE and PERSISTENT RESERVE (so no Windows failover clusters), WRITE AND
+    /// VERIFY, ORWRITE, WRITE ATOMIC, PRE-FETCH, EXTENDED COPY, RECEIVE COPY RESULTS, FORMAT UNIT,
+    /// SANITIZE, MODE SELECT, LOG SENSE, READ DEFECT DATA, PREVENT ALLOW MEDIUM REMOVAL, REPORT
+    /// SUPPORTED OPERATION CODES, and the commands of ALUA.
     pub async fn execute(&self, cdb: Cdb, data: Bytes) -> Result<Reply, Failure> {
         let device = &*self.device;
         let sectors = device.size() / SECTOR;

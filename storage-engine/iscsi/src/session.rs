@@ -255,6 +255,7 @@ impl Session {
         Some(Work::Command { pdu: command, resets })
     }
 
+    /// CLEAR ACA, TARGET COLD RESET and TASK REASSIGN are not supported.
     fn on_management(&mut self, header: &Header) -> Option<Work> {
         let (function, referenced) = (header.flags() & !FINAL, header.get(field::REFERENCED_TAG));
         let code = match function {

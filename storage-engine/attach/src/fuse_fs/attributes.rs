@@ -93,6 +93,8 @@ impl Mount {
 
 /// Linux clears set-group-ID without group-execute when a user outside the group changes the file,
 /// but its FUSE client does not. Before a write or an allocation it sends an empty request instead.
+/// The kernel goes by its cached mode, so a write does not clear a set-user-ID or set-group-ID bit that
+/// another mount has set since.
 async fn set(
     fs: &FileSystem,
     ino: Ino,
@@ -112,6 +114,7 @@ async fn set(
     {
         let FileAttributes { mode, gid, .. } = fs.view(ino).await?.attributes;
         let is_chmod = args.permissions.is_some() && args.size.is_none();
+        // In a pod the caller's groups may be unknown. Then only a `chmod` keeps the bit.
         if mode & (libc::S_IFMT | libc::S_ISGID | libc::S_IXGRP) == libc::S_IFREG | libc::S_ISGID
             && !caller.acts_for_group(gid).unwrap_or(is_chmod)
         {

@@ -218,6 +218,9 @@ impl Locks {
     }
 
     /// Reports which owner blocks the lock. Best effort: the root's partition may be unavailable.
+    ///
+    /// As in Linux, `flock` is not checked, and only one holder of a shared lock is followed. Unlike in
+    /// Linux, `F_OFD_SETLKW` is checked, because FUSE does not tell it from `F_SETLKW`.
     async fn is_deadlocked(&self, request: Request, lock: LockFile) -> bool {
         let report = async {
             let found = self.session.query(request, Ino(lock.ino), query::Lock(lock)).await?;
