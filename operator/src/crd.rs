@@ -32,7 +32,6 @@ pub use cluster_status::{
     CopysetCounts, CurveClusterStatus, NodeSetStatus, Operation, OperationKind, OperationState,
     VersionCount,
 };
-pub use feature_level::LEVEL_MIN;
 pub use file_system::{
     CurveFileSystem, CurveFileSystemSpec, CurveFileSystemStatus, FileData, S3Data,
 };

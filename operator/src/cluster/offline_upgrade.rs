@@ -1,10 +1,11 @@
-//! Upgrades a cluster that is below `LEVEL_MIN`, whose servers must never run beside those of this
+//! Upgrades a cluster that is below `FLOOR`, whose servers must never run beside those of this
 //! version. Its objects stay as they are until no volume is in use. Then every StatefulSet is scaled
 //! to zero, and once all pods have gone, an ordinary reconciliation starts the new servers.
 //!
 //! All state is in the StatefulSets. That of the MDS is scaled first, which ends new attachments and
 //! records the decision. `ANNOTATION_IMAGE` marks those that have been applied since.
 
+use curve_wire::feature_level::FLOOR;
 use curve_wire::proto::Health;
 use k8s_openapi::api::apps::v1::StatefulSet;
 use kube::ResourceExt;
@@ -20,7 +21,7 @@ use super::observe::target::query_existing_engine;
 use super::teardown::users;
 use super::validate::ValidatedCluster;
 use crate::context::Context;
-use crate::crd::{CurveCluster, LEVEL_MIN};
+use crate::crd::CurveCluster;
 use crate::kubernetes::request::{at, namespaced};
 use crate::kubernetes::stateful_set::{is_observed, replicas};
 
@@ -34,13 +35,13 @@ pub async fn advance(
     let is_old =
         |set: &&StatefulSet| set.annotations().get(ANNOTATION_IMAGE) != Some(&validated.image);
     let mut old_sets = Vec::from_iter(observed.stateful_sets.iter().filter(is_old));
-    if old_sets.is_empty() || cluster.feature_level() >= Some(LEVEL_MIN) {
+    if old_sets.is_empty() || cluster.feature_level() >= Some(FLOOR) {
         return Ok(None);
     }
     // The status may be stale, or lost in a restore of the CurveCluster.
     let engine = query_existing_engine(cluster, context).await;
     let reported = engine.as_ref().ok().map(|it| it.features.as_ref().map_or(0, |it| it.level));
-    let Some(level) = reported.or(cluster.feature_level()).filter(|it| *it < LEVEL_MIN) else {
+    let Some(level) = reported.or(cluster.feature_level()).filter(|it| *it < FLOOR) else {
         return Ok(None);
     };
     let mds = validated.set_name(&validated.mds);
@@ -57,7 +58,7 @@ pub async fn advance(
         return Ok(Some(format!(
             "the cluster is at feature level {level}, so this version must restart all its servers \
              at once: {obstacle}. To upgrade without downtime, roll the chart back, and first raise \
-             the level to {LEVEL_MIN} with version 0.3.0"
+             the level to {FLOOR} with version 0.3.0"
         )));
     }
     old_sets.sort_by_key(|set| set.name_any() != mds);

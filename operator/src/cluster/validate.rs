@@ -14,6 +14,7 @@ use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use curve_types::{ByteSize, METADATA_CLASS, REPLICAS_MIN, parse_duration};
+use curve_wire::feature_level::FLOOR;
 use k8s_openapi::api::core::v1::{ResourceRequirements, Toleration};
 use thiserror::Error;
 
@@ -21,8 +22,7 @@ use super::names::ClusterKey;
 use super::observe::addresses::MdsAddresses;
 use crate::crd::{
     CLUSTER_NAME_MAX, CurveCluster, DataEncryption, DefaultDomain, DeletionPolicy, Image,
-    LEVEL_MIN, MasterKey, Metaserver, NodeSet, OUT_AFTER_SECS, Placement, Quantity,
-    SCRUB_WINDOW_SECS, Scrub,
+    MasterKey, Metaserver, NodeSet, OUT_AFTER_SECS, Placement, Quantity, SCRUB_WINDOW_SECS, Scrub,
 };
 use crate::pki::authority::Lifetimes;
 use storage::{validate_directory, validate_host_devices, validate_log, validate_storage};
@@ -205,9 +205,9 @@ pub fn validate(cluster: &CurveCluster, own_image: &str) -> Result<ValidatedClus
     {
         return invalid("spec.destroyConfirmation", format!("must be {name:?} for Destroy"));
     }
-    if let Some(hold) = spec.feature_level.filter(|hold| *hold < LEVEL_MIN) {
+    if let Some(hold) = spec.feature_level.filter(|hold| *hold < FLOOR) {
         let problem = format!(
-            "is {hold}, but this version needs level {LEVEL_MIN}: raise or remove it to upgrade \
+            "is {hold}, but this version needs level {FLOOR}: raise or remove it to upgrade \
              the cluster, or go back to the earlier operator"
         );
         return invalid("spec.featureLevel", problem);

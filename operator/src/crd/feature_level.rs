@@ -1,11 +1,8 @@
 //! The feature level of a CurveCluster, by its status.
 
-use curve_wire::feature_level::Feature;
+use curve_wire::feature_level::{FLOOR, Feature};
 
 use super::CurveCluster;
-
-/// The lowest feature level at which this version runs a cluster.
-pub const LEVEL_MIN: u32 = 2;
 
 impl CurveCluster {
     /// `None` until an MDS has answered. The operator of version 0.1.0 wrote no level.
@@ -18,9 +15,9 @@ impl CurveCluster {
         self.feature_level().is_some_and(|level| feature.is_enabled_at(level))
     }
 
-    /// Whether it is below `LEVEL_MIN`, or held there. Its servers and agents may then be too old to
+    /// Whether it is below `FLOOR`, or held there. Its servers and agents may then be too old to
     /// work with programs of this version.
     pub fn is_below_level_min(&self) -> bool {
-        [self.feature_level(), self.spec.feature_level].iter().flatten().any(|it| *it < LEVEL_MIN)
+        [self.feature_level(), self.spec.feature_level].iter().flatten().any(|it| *it < FLOOR)
     }
 }

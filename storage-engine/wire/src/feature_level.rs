@@ -22,87 +22,6 @@ pub const FLOOR_REMEDY: &str = "upgrade to version 0.3.0 first and let the featu
 /// changes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Feature {
-    /// The MDS logs and stores the cluster's level.
-    StoredLevel,
-    /// Pools can have the failure domain `disk`.
-    DiskDomain,
-    /// Agents attach through the NBD driver, whose devices version 0.1.0 cannot resume.
-    KernelNbd,
-    /// The MDS group accepts additional members, and clients follow them.
-    MdsGrowth,
-    /// Every process reloads its certificates, so they may expire.
-    CertificateRotation,
-    /// Buckets have options and the spread layout. An earlier MDS would drop them, and an earlier
-    /// client would ignore them and write objects that no other client finds.
-    BucketOptions,
-    /// Inodes have a birth time, an allocated size and flags, and a rename can leave a whiteout.
-    ExtendedInodes,
-    /// Mounts reserve quota, and write back data and attributes under a delegation.
-    DataWriteback,
-    /// File system format 1: inline data, prompt garbage collection and reused block numbers.
-    /// Unlike the other features, these need the support of every client of the file system.
-    InlineData,
-    /// Tenants, and the data policies of file systems of format 1.
-    Policies,
-    /// Chunkservers report log indexes to clients, and followers serve reads.
-    FollowerReads,
-    /// A new file system gets the newest format that its creator can use.
-    CreatorFormat,
-    /// A commit stores the time of its last write however late it is, and keeps a later `utime`.
-    WriteTimes,
-    /// Agents make FUSE connections that rely on their server to drop stale pages.
-    ExclusiveMounts,
-    /// Agents leave cached writes of block volumes to their successors.
-    WriteCaches,
-    /// The write-back of a rename or removal does not wait for the file's delegation.
-    WritebackWithoutRecall,
-    /// Chunkservers store the MDS state in compressed pieces, and a restore logs it in parts.
-    LargeStateCopies,
-    /// Backups have format 2, with one index for each window of the volume.
-    WindowedBackups,
-    /// Extended attributes count towards quotas.
-    XattrQuota,
-    /// Inodes record the warm-ups that pin their data outside of the bucket.
-    FilePins,
-    /// The MDS logs and stores the position of an unfinished lifecycle run.
-    LifecycleCursor,
-    /// Raft snapshots resume after an interruption, list unchanged chunks compactly, and are
-    /// incremental for metaservers too.
-    ResumableSnapshots,
-    /// Chunkservers migrate their devices to format 1, and a scrub hashes each table once.
-    PagedStore,
-    /// Every MDS keeps copies of the PersistentVolumes in a file.
-    SavedManifests,
-    /// The leader logs which locks, block reservations and quota grants have timed out, and the
-    /// collector ends reservations, which otherwise only a new one does.
-    LoggedTimeouts,
-    /// File systems have snapshots and clones.
-    FileSnapshots,
-    /// File systems store copies of their metadata in their buckets, and can be restored from them.
-    MetadataCopies,
-    /// Metaservers compute digests of their records, so scrubs cover metadata pools.
-    MetadataScrub,
-    /// Data and Raft connections can use TLS. It also needs the support of every client.
-    DataEncryption,
-    /// The MDS logs the revocation of a tenant's credentials.
-    TenantRevocation,
-    /// Every MDS knows the role `gateway`, so iSCSI gateways need no `admin` certificate.
-    GatewayRole,
-    /// The MDS stores wrapped data keys and encrypted S3 keys, and metaservers store encrypted inline
-    /// data. Backups of encrypted data have format 4.
-    EncryptionAtRest,
-    /// Servers and clients follow a change of the cluster key.
-    ClusterKeyRotation,
-    /// Pools can have one replica, and each of their volumes a copyset of its own.
-    LocalVolumes,
-    /// The MDS logs and stores how far each device has synced its WAL, to detect a reverted disk.
-    WalEnds,
-    /// A forced recovery also discards the replicas that former members may have left.
-    DiscardedLeftovers,
-    /// Replicas store how far their logs are committed, and where their latest terms began.
-    CommitHistory,
-    /// A copyset without a replica can be recovered from a parent that has missed their split.
-    RepeatedSplits,
     /// Devices grow in place, which gives them format 2.
     DeviceGrowth,
     /// The MDS stores the origins of restored volumes and directories and the rate limits of snapshots,
@@ -127,44 +46,6 @@ impl Feature {
     /// The lowest feature level that has this feature.
     pub const fn level(self) -> u32 {
         match self {
-            Self::StoredLevel
-            | Self::DiskDomain
-            | Self::KernelNbd
-            | Self::MdsGrowth
-            | Self::CertificateRotation
-            | Self::BucketOptions
-            | Self::ExtendedInodes
-            | Self::DataWriteback
-            | Self::InlineData
-            | Self::Policies
-            | Self::FollowerReads => 1,
-            Self::CreatorFormat
-            | Self::WriteTimes
-            | Self::ExclusiveMounts
-            | Self::WriteCaches
-            | Self::WritebackWithoutRecall
-            | Self::LargeStateCopies
-            | Self::WindowedBackups
-            | Self::XattrQuota
-            | Self::FilePins
-            | Self::ResumableSnapshots
-            | Self::PagedStore
-            | Self::SavedManifests
-            | Self::LoggedTimeouts
-            | Self::FileSnapshots
-            | Self::MetadataCopies
-            | Self::MetadataScrub
-            | Self::DataEncryption
-            | Self::TenantRevocation
-            | Self::GatewayRole
-            | Self::EncryptionAtRest
-            | Self::ClusterKeyRotation
-            | Self::LocalVolumes
-            | Self::WalEnds
-            | Self::DiscardedLeftovers
-            | Self::CommitHistory
-            | Self::RepeatedSplits
-            | Self::LifecycleCursor => 2,
             Self::DeviceGrowth
             | Self::RecordedRestores
             | Self::RetiredKeys

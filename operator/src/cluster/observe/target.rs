@@ -3,6 +3,7 @@
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
+use curve_wire::feature_level::FLOOR;
 use curve_wire::pki::Role;
 use k8s_openapi::api::core::v1::{Pod, Secret};
 use kube::api::ListParams;
@@ -15,7 +16,7 @@ use crate::api::Target;
 use crate::cluster::names::{ClusterKey, MDS_GRPC_PORT};
 use crate::cluster::validate::SetRole;
 use crate::context::Context;
-use crate::crd::{CurveCluster, LEVEL_MIN};
+use crate::crd::CurveCluster;
 use crate::kubernetes::labels::LABEL_COMPONENT;
 use crate::pki::authority::Authorities;
 use crate::pki::certificates::{CredentialsError, keep_or_issue, read_authority};
@@ -28,7 +29,7 @@ const OWN_LIFETIME: Duration = Duration::from_secs(3600);
 pub enum FindTargetError {
     #[error("the CurveCluster has not started yet")]
     NotYet,
-    #[error("the CurveCluster is below feature level {LEVEL_MIN}: see its status")]
+    #[error("the CurveCluster is below feature level {FLOOR}: see its status")]
     BelowLevelMin,
     #[error(transparent)]
     Dereference(#[from] dereference::DereferenceError),

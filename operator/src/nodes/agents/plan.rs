@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use curve_wire::feature_level::FLOOR;
 use k8s_openapi::api::apps::v1::DaemonSet;
 use k8s_openapi::api::core::v1::{Node, Pod, PodCondition};
 use k8s_openapi::jiff::{SignedDuration, Timestamp};
@@ -10,7 +11,6 @@ use kube::ResourceExt;
 
 use super::check::{self, Outcome, container_status};
 use crate::cluster::ClusterKey;
-use crate::crd::LEVEL_MIN;
 use crate::kubernetes::daemon_set::is_rolled;
 use crate::kubernetes::node::{self, is_tolerated, unready_for};
 use crate::kubernetes::pod::node_of;
@@ -205,9 +205,7 @@ impl Observed<'_> {
             return Some("the operator is updated first, to the same image".into());
         }
         if let Some(key) = &self.old_cluster {
-            return Some(format!(
-                "CurveCluster {key} is updated first, to feature level {LEVEL_MIN}"
-            ));
+            return Some(format!("CurveCluster {key} is updated first, to feature level {FLOOR}"));
         }
         // Its IO is paused until a working agent runs. But kubelet may yet restart it, which is
         // better than a template that is down elsewhere.

@@ -14,7 +14,6 @@ use tokio::time::sleep;
 use crate::keys::KeyError;
 use crate::log::{self, WireId, command::Kind};
 use crate::node::Node;
-use crate::plan::feature_level;
 
 const RELOAD_PERIOD: Duration = Duration::from_secs(2);
 /// Each round makes up to three requests to Vault, besides those for rewrapping.

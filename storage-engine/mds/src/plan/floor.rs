@@ -10,10 +10,10 @@ use std::time::Duration;
 use curve_wire::feature_level::{FILE_SYSTEM_FORMAT_1, FLOOR, FLOOR_REMEDY};
 use curve_wire::proto::{Build, PeerDescription};
 
-use super::feature_level::enumerate;
 use crate::log::{WireId, command::Kind};
 use crate::state::State;
 use crate::view::{ClusterView, Moment};
+use curve_types::abbreviate;
 
 /// An older disk server has stopped if it sends no heartbeat for this long. It sends one every second,
 /// and may need a heartbeat's deadline of 5 s to find a new leader.
@@ -53,7 +53,7 @@ pub fn obstacle(
     let obstacles = Vec::from_iter(mds.chain(servers.map(|(_, refusal)| refusal.clone())));
     let waiting = format!("the MDS waits to raise the feature level to {FLOOR}");
     if !obstacles.is_empty() {
-        return Some(format!("{waiting}, because {}: {FLOOR_REMEDY}", enumerate(obstacles)));
+        return Some(format!("{waiting}, because {}: {FLOOR_REMEDY}", abbreviate(&obstacles, 3)));
     }
     (!is_new && is_recent(since)).then(|| format!("{waiting} until no older server is running"))
 }
