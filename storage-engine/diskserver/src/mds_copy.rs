@@ -151,7 +151,9 @@ async fn checkpoint(store: &Store) -> Result<(), StoreError> {
 
 /// Reads the copy from a device that is not open.
 fn read(disks: Disks) -> Result<Option<MdsCopy>, StoreError> {
-    let (_store, recovered) = Store::open(disks.joined()?, StoreOptions::default())?;
+    // The server may still be refused, and an older version could not read relocated entries.
+    let options = StoreOptions { log_relocate_from: 17, ..StoreOptions::default() };
+    let (_store, recovered) = Store::open(disks.joined()?, options)?;
     let found = recovered.iter().find(|found| found.group.id() == GROUP);
     Ok(found.and_then(|found| replay(found).copy.offer()))
 }

@@ -228,9 +228,7 @@ async fn check_floor(dir: &Path, hold: &FeatureLevelHold, peers: &Peers) -> Resu
     if let Some(level @ ..FLOOR) = hold.level() {
         return Err(RunError::HeldBelowFloor { level, file: dir.join(feature_level_hold::FILE) });
     }
-    if dir.join(DEVICE_FILE).exists() {
-        let _ = tokio::time::timeout(VERSION_TIMEOUT, peers.poll()).await;
-    }
+    let _ = tokio::time::timeout(VERSION_TIMEOUT, peers.poll()).await;
     let mut members = peers.others().into_values().flatten().filter(|peer| peer.member);
     members.try_for_each(|peer| floor::check_peer(&peer)).map_err(RunError::OldPeer)
 }

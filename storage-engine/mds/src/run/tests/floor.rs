@@ -24,13 +24,12 @@ impl MdsPeer for OldPeer {
     }
 }
 
-/// Starts an MDS with an empty device file, which it would format. Returns its error.
+/// Starts an MDS that has no device yet, and returns its error.
 async fn refusal(options: MdsOptions) -> String {
     let device = options.data_dir.join(DEVICE_FILE);
     std::fs::create_dir_all(&options.data_dir).expect("a directory");
-    std::fs::write(&device, "").expect("write");
     let error = run(options, tokio::time::sleep(TIMEOUT)).await.expect_err("it must not start");
-    assert_eq!(std::fs::read(device).expect("read").len(), 0);
+    assert!(!device.exists());
     error.to_string()
 }
 
