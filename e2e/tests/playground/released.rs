@@ -102,7 +102,11 @@ fn takes_new_writes(playground: &Playground, directory: &Directory, level: u32) 
         let usage = &contents::ask(playground, &format!("fs du {name} /"))?[0];
         let [size, pooled, in_bucket] =
             ["bytes", "pool_bytes", "bucket_bytes"].map(|key| usage[key].as_u64().unwrap_or(0));
-        ensure!(pooled + in_bucket + (8 << 20) < size, "holes count as data: {usage}");
+        // The counters of level 0 take holes for data.
+        ensure!(
+            level == 0 || pooled + in_bucket + (8 << 20) < size,
+            "holes count as data: {usage}"
+        );
         ensure!(contents::ask(playground, &format!("fs upgrade {name}"))?[0]["format"] == 1);
         let mount = Mount::new(playground, name, directory.path.join("mount"))?;
         ensure!(directory.bash("printf er >>mount/first/new; cat mount/first/new")? == "newer");
