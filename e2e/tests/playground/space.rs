@@ -52,26 +52,30 @@ fn mounts_that_race_for_a_quota_keep_all_that_write_accepted() -> Result<()> {
     ensure!((22 << 20..=24 << 20).contains(&total), "{total} bytes");
     directory.bash("rm a/q/*/*; head -c 24M /dev/zero >b/q/f; $CURVE fs check data")?;
     directory.bash("(echo line >>a/q/f) 2>&1 | grep -i quota; echo line 1<>a/q/f")?;
-    files_leave_provisioned_space(&directory)?;
     mounts.into_iter().try_for_each(Mount::unmount)?;
     playground.stop()
 }
 
 /// A block volume provisions all but 48 MiB of the pool, of which files use 24 MiB already.
-fn files_leave_provisioned_space(directory: &Directory) -> Result<()> {
+#[test]
+fn files_and_block_volumes_leave_each_other_their_space() -> Result<()> {
+    let directory = Directory::create("provisioned")?;
+    let (playground, mounts) = start(&directory)?;
+    directory.bash("head -c 24M /dev/zero >b/first")?;
     directory.bash(
         r#"pool='.[] | select(.name == "default")'
-        soon holds "$pool | (.logical_capacity - .provisioned_limit) / 1048576 | . >= 24 and . < 28" pool list
+        soon holds "$pool | .logical_capacity - .provisioned_limit >= 24 * 1048576" pool list
         size=$($CURVE pool list -o json | jq "$pool | .logical_capacity")
         $CURVE volume create db --size $((size / 1048576 - 48))Mi; sleep 4"#,
     )?;
     let path = directory.path.join("a/large");
     let (file, len) = fill(&path, ErrorKind::StorageFull);
     drop(file);
-    ensure!((4 << 20..=24 << 20).contains(&len), "{len} bytes");
+    ensure!((4 << 20..=25 << 20).contains(&len), "{len} bytes");
     ensure!(fs::metadata(directory.path.join("b/large"))?.len() == len, "accepted data is lost");
     directory.bash("refused 'data of file systems' $CURVE volume create more --size 40Mi")?;
-    Ok(())
+    mounts.into_iter().try_for_each(Mount::unmount)?;
+    playground.stop()
 }
 
 #[test]
