@@ -286,7 +286,7 @@ async fn damage_to_any_object_is_reported_and_the_next_backup_replaces_lost_ones
         flipped[intact.len() / 2] ^= 1;
         for damaged in [flipped.into(), intact.slice(1..), Bytes::new()] {
             world.bucket.put(&key, damaged).await.expect("put");
-            let error = world.restore(None).await.expect_err("damaged").to_string();
+            let error = curve_wire::with_causes(&world.restore(None).await.expect_err("damaged"));
             assert!(error.contains(&key), "{error}");
         }
         world.bucket.delete(&key).await.expect("delete");

@@ -15,10 +15,10 @@ const COMMAND: u8 = 1;
 
 #[test]
 fn the_logs_of_the_releases_yield_the_records_that_those_wrote() -> Result<()> {
-    for fixture in
-        std::fs::read_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join("../../e2e/fixtures"))?
-    {
-        let (archive, dir) = (fixture?.path().join("cluster.tar.xz"), tempfile::tempdir()?);
+    let fixtures = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../e2e/fixtures");
+    // The cluster of 0.3.0 crashed before it had flushed any records, so it has none to compare.
+    for release in ["c2460e7", "b8e2a5f9"] {
+        let (archive, dir) = (fixtures.join(release).join("cluster.tar.xz"), tempfile::tempdir()?);
         let mut tar = Process::new("tar");
         tar.arg("-xf").arg(&archive).arg("-C").arg(dir.path());
         ensure!(tar.args(["--strip-components=2", "playground/metaserver-1"]).status()?.success());
