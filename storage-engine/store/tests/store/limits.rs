@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
+use crate::rig::ring::NEVER;
 use crate::rig::{
     Blob, chunk, durable, each_format, entry, open, open_with, options, put, sim, sim_small,
 };
@@ -414,7 +415,7 @@ fn an_install_into_a_group_that_was_removed_leaves_nothing() {
 #[test]
 fn votes_leave_wal_space_for_a_purge() {
     let disk = sim(SIZE, 1 << 20);
-    let (store, _) = open(&disk);
+    let (store, _) = open_with(&disk, StoreOptions { log_relocate_from: NEVER, ..options() });
     let group = durable(|done| store.create_group(GROUP, done)).expect("create");
     let first = entry(1, 0, 200_000);
     durable(|done| group.append(vec![first.clone()], done)).expect("append");

@@ -34,7 +34,8 @@ impl LogIndex {
     pub fn push_recovered(&mut self, entry: RecoveredEntry) {
         let RecoveredEntry { position, len, loc, cached, blocks, spill } = entry;
         let id = self.push(position, len, cached, blocks);
-        self.place(position.index, id, loc);
+        // Until the relocated entries are merged, the log may have gaps, so the index finds no slot.
+        self.slots.back_mut().expect("it was just pushed").loc = Some(loc);
         if let Some(spill) = spill {
             self.set_spill(position.index, id, spill);
         }
