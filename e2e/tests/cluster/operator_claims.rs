@@ -65,7 +65,10 @@ fn a_mistyped_class_or_size_costs_no_replica_and_can_be_corrected() -> Result<()
     let small = capacity()?;
     cluster.change("a larger claim", &spec("curve-block", "1280Mi"), || Ok(()))?;
     ensure!(kubectl::field(ns, CLAIM, "{.status.capacity.storage}")? == "1280Mi");
-    ensure!(capacity()? > small, "the device has not grown");
+    wait::until("the device to grow", SOON, || match capacity() {
+        Ok(grown) if grown > small => Ok(()),
+        other => Err(format!("{other:?}")),
+    })?;
     ensure!(devices(&cluster, "device_id")? == before, "a healthy disk was erased");
     OwnCluster::verify(ns, &sum)?;
     cluster.destroy(ns)
