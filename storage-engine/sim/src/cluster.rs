@@ -221,8 +221,12 @@ impl Client {
 }
 
 /// Fragments of the error messages that injected disk faults cause.
-const DISK_FAULTS: [&str; 3] =
-    ["Input/output error", "does not match its checksum", "the records disk is full"];
+const DISK_FAULTS: [&str; 4] = [
+    "Input/output error",
+    "blocks have been unreadable",
+    "does not match its checksum",
+    "the records disk is full",
+];
 
 /// Records a process exit, which is a violation unless a disk fault caused it. The process is
 /// restarted later.
