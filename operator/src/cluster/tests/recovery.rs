@@ -194,6 +194,8 @@ async fn a_node_that_joins_while_the_spec_is_invalid_can_connect() {
     for key in ["tls.crt", "tls.key"] {
         assert_ne!(std::mem::replace(&mut late[key], early[key].clone()), early[key]);
     }
+    // The two may have been issued in different seconds.
+    late["valid-from"] = early["valid-from"].clone();
     assert_eq!(late, early);
     let role = harness.server.paths("/roles/curve-curve-demo-node").remove(0);
     let names = &harness.server.get(&role).expect("there")["rules"][0]["resourceNames"];
