@@ -71,7 +71,6 @@ fn made_alone(here: &Path, there: &Path) -> Result<()> {
             File::create_new(&new)?;
             fs::rename(&new, &name)?;
         }
-        // Created and removed again under the delegation.
         fs::create_dir_all(one.join("directory/below"))?;
         symlink("nowhere", one.join("directory/link"))?;
         fs::remove_dir_all(one.join("directory"))?;

@@ -29,6 +29,7 @@ impl Uncommitted {
     /// Number of files in the directory, including `last`.
     pub const FILES: usize = UNTIL_DELEGATED + BATCH_MUTATIONS_MAX + 1;
 
+    /// The mount needs the option `writeback`, or a volume for one node.
     pub fn create(playground: &Playground, mount: &Path) -> Result<Self> {
         for attempt in 0.. {
             let name = format!("uncommitted {attempt}");

@@ -391,6 +391,8 @@ fn restart_under_file_load(flags: &[&str], options: &[&str]) -> Result<()> {
     let left: Vec<_> = fs::read_dir(&mounted)?.collect::<Result<_, _>>()?;
     ensure!(left.len() == 1 && left[0].file_name() == "lines", "{left:?}");
 
+    node.unmount("test")?;
+    let mounted = node.mount_with("test", &["writeback"])?;
     let Uncommitted { name: names, last, metaservers } =
         Uncommitted::create(&playground, &mounted)?;
     drop(last);

@@ -81,13 +81,15 @@ fn system_calls_behave_as_documented_across_two_mounts() -> Result<()> {
     not_uploaded(&playground, &one.at, &other.at)?;
     left_alone(&one.at, &other)?;
     unanswered(&one.at, &other)?;
-    name_lost(&playground, &one, &other.at)?;
+    let (at, options) = (directory.path.join("queuing"), ["--options", "writeback"]);
+    let queuing = Mount::with_options(&playground, NAME, at, &options)?;
+    name_lost(&playground, &queuing, &other.at)?;
     playground.curve(&["fs", "check", NAME])?;
-    other.unmount()?;
-    let lost = playground.curve(&["fs", "umount", &one.at.to_string_lossy()]);
+    [one, other].into_iter().try_for_each(Mount::unmount)?;
+    let lost = playground.curve(&["fs", "umount", &queuing.at.to_string_lossy()]);
     let lost = lost.expect_err("a name was lost").to_string();
     ensure!(lost.contains("did not commit all changes"), "{lost}");
-    ensure!(one.wait()?.code() == Some(1), "a mount that lost a name must exit 1");
+    ensure!(queuing.wait()?.code() == Some(1), "a mount that lost a name must exit 1");
     playground.stop()
 }
 

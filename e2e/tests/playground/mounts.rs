@@ -49,7 +49,8 @@ fn what_was_synced_survives_the_death_of_every_process() -> Result<()> {
     let directory = Directory::create("synced")?;
     let playground = Playground::start_with_files(&directory)?;
     playground.curve(&["fs", "create", NAME])?;
-    let mount = Mount::new(&playground, NAME, directory.path.join("mount"))?;
+    let options = ["--options", "writeback"];
+    let mount = Mount::with_options(&playground, NAME, directory.path.join("mount"), &options)?;
     let at = |name| mount.at.join(name);
     fs::write(at("old"), "closed")?;
     fs::rename(at("old"), at("closed"))?;

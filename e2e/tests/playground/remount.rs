@@ -23,7 +23,8 @@ fn a_successor_loses_nothing_that_a_live_predecessor_acknowledged() -> Result<()
     let directory = Directory::create("remount")?;
     let playground = Playground::start_with_bucket(&directory)?;
     playground.curve(&["fs", "create", NAME])?;
-    let mount = || Mount::new(&playground, NAME, directory.path.join("mount"));
+    let options = ["--options", "writeback"];
+    let mount = || Mount::with_options(&playground, NAME, directory.path.join("mount"), &options);
     let second = names_survive_an_immediate_remount(&playground, mount()?, mount)?;
     let third = buffered_data_survives_a_lazy_unmount(second, mount)?;
     the_umount_command_waits_for_the_commit(&playground, third)?;

@@ -113,7 +113,7 @@ struct CachedInode {
     slices: Slices,
     /// Mutations of this inode that await write-back.
     unflushed: u32,
-    /// The directory in which this mount created the file locally, while it has no name elsewhere.
+    /// The directory in which this mount created the file under a delegation, while it has no name elsewhere.
     created_in: Option<Ino>,
     /// The cost of the writes queued since the last synchronous one; see `local_changes`.
     queued_cost: usize,

@@ -154,7 +154,7 @@ impl FileSystem {
         Self { shared: self.shared.clone(), request }
     }
 
-    /// Lets `close` and changes of attributes return before their commit, under a delegation.
+    /// Lets `close` and changes of names and attributes return before their commit, under a delegation.
     pub fn with_write_back(mut self, is_write_back: bool) -> Self {
         self.request.is_write_back = is_write_back;
         self
@@ -495,7 +495,12 @@ impl FileSystem {
         self.shared.open_files.open(owner, root, Opened::default())?;
         let lock = LockFile { ino: root.0, owner, exclusive: true, ..LockFile::default() };
         self.register_lock_owner(owner, &lock)?;
-        self.shared.locks.set(self.request, lock).await
+        let locked = self.shared.locks.set(self.request, lock).await;
+        if matches!(locked, Err(FsError::Refused(libc::EAGAIN))) {
+            // With the handle, the mount would queue its name changes.
+            self.unlock_root(mount).await?;
+        }
+        locked
     }
 
     /// Does nothing unless the mount has called [`Self::lock_root`].

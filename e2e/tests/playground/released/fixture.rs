@@ -167,7 +167,7 @@ fn crash_under_an_agent(playground: Playground, directory: &Directory, out: &Pat
     let device =
         playground.curve(&["volume", "attach", "attached", "--state-dir", &node.at("")])?;
     run("qemu-io", &["-f", "raw", "-t", "none", "-c", "write -P 8 8k 16k", device.trim()])?;
-    let mounted = node.mount("fixture")?;
+    let mounted = node.mount_with("fixture", &["writeback"])?;
     directory.bash(&format!("$CURVE cluster save {}", level_2::SAVED_STATE))?;
     let unsynced = File::create_new(mounted.join("unsynced"))?;
     unsynced.sync_all()?;

@@ -36,7 +36,7 @@ pub struct Options {
     flags: u64,
     /// Seconds for which the kernel caches entries and attributes without invalidation, as in NFS.
     actimeo: Option<u64>,
-    /// `close` may return before the commit.
+    /// `close` and changes of names may return before the commit.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(super) writeback: bool,
     /// Selects nothing here. An agent of 0.3.0 that takes the mount over drops stale pages only if the

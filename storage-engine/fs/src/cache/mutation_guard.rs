@@ -105,12 +105,19 @@ impl MutationGuard {
                 }
             }
         }
-        // A new directory is empty.
-        if let (Some((.., NameAfter::New)), Some(created)) = (self.names.first(), created)
-            && is_directory(created.mode)
-            && let Some(cached) = state.entry_at(created.ino, reply.index)
-        {
+        let (Some((parent, _, NameAfter::New)), Some(created)) = (self.names.first(), created)
+        else {
+            return;
+        };
+        let is_hidden = state.delegated.contains_key(parent) && !created.has_xattrs;
+        let Some(cached) = state.entry_at(created.ino, reply.index) else { return };
+        if is_directory(created.mode) {
+            // A new directory is empty.
             cached.has_all_names = true;
+        } else if is_hidden {
+            // Other mounts need a recall to reach the file, so its attributes and data can share a
+            // commit.
+            cached.created_in = Some(*parent);
         }
     }
 }

@@ -1,6 +1,6 @@
 //! Names and attributes as a mount sees them: the committed state, plus its own buffered writes
-//! and pending access times. Name changes use write-back where the directory is delegated, and are
-//! synchronous otherwise.
+//! and pending access times. Name changes are synchronous, unless the directory is delegated and
+//! [`Writeback::admit`] lets the mount queue them.
 
 use std::sync::Arc;
 

@@ -324,6 +324,11 @@ impl OpenFiles {
         self.table.lock().files.get(&ino).cloned()
     }
 
+    /// Whether a mount keeps other nodes from mounting its volume.
+    pub fn has_root_lock(&self, mount: u16) -> bool {
+        self.table.lock().handles.contains_key(&root_handle(mount))
+    }
+
     pub fn all(&self) -> Vec<(Ino, Arc<OpenFile>)> {
         self.table.lock().files.iter().map(|(ino, file)| (*ino, file.clone())).collect()
     }

@@ -32,9 +32,15 @@ impl Writeback {
 
     /// Whether a request may try write-back in a directory. A resent request may not, because a
     /// previous process may have executed it.
+    ///
+    /// Nor may a mount that shares its files with other nodes, unless it has `writeback`. If it
+    /// stalls, its delegation is revoked, and another node can create, rename or remove the same
+    /// name. Programs elect a winner with each of those calls.
     pub async fn admit(&self, request: Request, directory: Ino) -> bool {
-        let has_room = || self.session.writeback(directory).has_room();
-        let is_admitted = !request.is_internal() && !request.is_resent && has_room();
+        let is_admitted = !request.is_internal()
+            && !request.is_resent
+            && (request.is_write_back || self.open_files.has_root_lock(request.mount()))
+            && self.session.writeback(directory).has_room();
         if is_admitted {
             // A synchronous mutation in flight forces the next one to be synchronous too. Without
             // this wait, concurrent processes would never get back to write-back.
