@@ -3,8 +3,10 @@
 //!
 //! `leases` keeps the caches of mounts coherent, and `delegations` lists the delegated inodes.
 //! `timeouts` and `orphan_reports` decide when records expire. `deadlocks` detects cycles of lock
-//! waits, `fetch_claims` coalesces reads from S3, and `growth` rations a nearly full disk.
+//! waits, and `closing_locks` knows which locks are about to end. `fetch_claims` coalesces reads
+//! from S3, and `growth` rations a nearly full disk.
 
+pub mod closing_locks;
 pub mod deadlocks;
 pub mod delegations;
 pub mod fetch_claims;

@@ -14,6 +14,7 @@ use parking_lot::{Mutex, RwLock};
 use tokio::time::Instant;
 
 use self::digest::DigestSlot;
+use crate::leader::closing_locks::ClosingLocks;
 use crate::leader::deadlocks::WaitGraph;
 use crate::leader::delegations::Delegations;
 use crate::leader::fetch_claims::FetchClaims;
@@ -32,6 +33,7 @@ pub struct Replica {
     pub lock_keepalives: Arc<Mutex<LockKeepalives>>,
     pub record_ages: Arc<Mutex<RecordAges>>,
     pub lock_waits: Arc<Mutex<WaitGraph>>,
+    pub closing_locks: Arc<Mutex<ClosingLocks>>,
     pub fetch_claims: Arc<Mutex<FetchClaims>>,
     pub growth: Arc<Mutex<Growth>>,
     pub delegations: Arc<Delegations>,
@@ -49,6 +51,7 @@ impl Replica {
             lock_keepalives: Arc::default(),
             record_ages: Arc::default(),
             lock_waits: Arc::default(),
+            closing_locks: Arc::default(),
             fetch_claims: Arc::default(),
             growth: Arc::default(),
             delegations: Arc::default(),

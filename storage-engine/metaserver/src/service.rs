@@ -33,7 +33,7 @@ use prometheus_client::metrics::counter::Counter;
 use tokio::time::Instant;
 
 use self::admission::ShortCopysets;
-use self::preflight::Preflight;
+use self::preflight::{Preflight, wait_for_closing_locks};
 use self::queries::{Conditions, Source, is_scan, reads_tree, run_query, subject};
 use crate::Errno;
 use crate::leader::leases::{Delay, Item, ReadTracker};
@@ -217,6 +217,10 @@ impl FileService {
             u16::try_from(request.partition.index.0).map_err(|_| ChunkError::BadRequest)?;
         let result = match request.query.take() {
             Some(query::Kind::ReadOnly(query)) => {
+                if let ReadOnly::Lock(lock) = &query {
+                    wait_for_closing_locks(&replica, request.partition, request.session, lock)
+                        .await;
+                }
                 return self.read(copyset, &replica, request, number, query).await;
             }
             Some(query::Kind::LeaderUpdate(update)) => {
@@ -267,6 +271,10 @@ impl FileService {
             LeaderUpdate::LockWait(wait) => {
                 let closes_cycle = replica.lock_waits.lock().on_wait(now, session.0, wait);
                 if closes_cycle { Err(Errno::EDEADLK) } else { Ok(Reply::LockWait(())) }
+            }
+            LeaderUpdate::LockClosing(lock) => {
+                replica.closing_locks.lock().on_close(now, session, &lock);
+                Ok(Reply::LockClosing(()))
             }
             LeaderUpdate::ClaimFetch(claim) => {
                 let mut claims = replica.fetch_claims.lock();

@@ -85,12 +85,35 @@ impl Locks {
         &self.has_locked[usize::from(partition % PARTITIONS_MAX)]
     }
 
-    /// Records the owner of a byte-range lock for [`Self::release_description`].
+    /// Records the owner of a lock for [`Self::announce_close`] and [`Self::release_description`].
     pub fn register_owner(&self, handle: u64, lock: &LockFile) -> Result<(), FsError> {
+        let ino = Ino(lock.ino);
+        if lock.whole
+            && let Some(file) = self.open_files.get(ino)
+        {
+            match lock.release {
+                true => file.flock_owners.lock().remove(&handle),
+                false => file.flock_owners.lock().insert(handle, lock.owner),
+            };
+        }
         if lock.whole || lock.release {
             return Ok(());
         }
-        self.open_files.add_lock_owner(Ino(lock.ino), handle, lock.owner)
+        self.open_files.add_lock_owner(ino, handle, lock.owner)
+    }
+
+    /// The last step of `close`. If that was the handle's last descriptor, the kernel releases its
+    /// locks only after `close` has returned. The leader then delays conflicting requests.
+    pub async fn announce_close(&self, ino: Ino, handle: u64) {
+        let file = self.open_files.get(ino);
+        let flock = file.and_then(|file| file.flock_owners.lock().get(&handle).copied());
+        let ranges = self.open_files.lock_owners(handle).into_iter().map(|(_, owner)| owner);
+        let announce = |owner| {
+            let lock = LockFile { ino: ino.0, owner, ..LockFile::default() };
+            self.session.query(Request::INTERNAL, ino, query::LockClosing(lock))
+        };
+        // Metaservers of 0.3.0 refuse it. The locks end all the same.
+        join_all(BTreeSet::from_iter(ranges.chain(flock)).into_iter().map(announce)).await;
     }
 
     pub async fn release_ranges(

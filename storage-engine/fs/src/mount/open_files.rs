@@ -86,6 +86,8 @@ pub struct OpenFile {
     pages: Mutex<BTreeMap<u16, i64>>,
     /// A lock on it was requested through this attachment.
     may_have_locks: AtomicBool,
+    /// By handle: the owner of its `flock` lock. Empty for the locks of a previous process.
+    pub flock_owners: Mutex<BTreeMap<u64, u64>>,
     pub mapped: Mutex<MappedWrites>,
     /// Until when it counts as being created, unless it is closed or synced.
     new_until: Mutex<Duration>,
@@ -168,6 +170,7 @@ impl OpenFile {
     /// Returns whether it was the last handle.
     fn drop_handle(&self, handle: u64) -> bool {
         self.readers.lock().remove(&handle);
+        self.flock_owners.lock().remove(&handle);
         let before = self.handles.fetch_sub(1, Ordering::Relaxed);
         assert!(before > 0, "a file without handles is closed");
         before == 1

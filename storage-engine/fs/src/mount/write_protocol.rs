@@ -149,10 +149,11 @@ impl FileSystem {
             this.set_new(ino, false);
             let unlocked = locks.release_ranges(this.request, ino, handle, lock_owner).await;
             let closed = match this.shared.io.queue_upload(this.request, ino)? {
-                true => Closed::Queued,
-                false => this.publish(ino).await?,
+                true => Ok(Closed::Queued),
+                false => this.publish(ino).await,
             };
-            unlocked.map(|()| closed)
+            locks.announce_close(ino, handle).await;
+            closed.and_then(|closed| unlocked.map(|()| closed))
         });
         let error = tokio::select! {
             biased;

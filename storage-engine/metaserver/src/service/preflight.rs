@@ -3,6 +3,7 @@
 
 use std::io;
 use std::ops::ControlFlow;
+use std::time::Duration;
 
 use curve_diskserver::leader;
 use curve_raft::{GroupHandle, in_thread};
@@ -12,9 +13,10 @@ use curve_wire::chunk::ChunkError;
 use curve_wire::file::mutation::{Failure, Kind, Mutation, Response};
 use curve_wire::file::{Conflict, now_ns};
 use curve_wire::proto::{Expired, LockFile};
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep};
 
 use crate::Errno;
+use crate::leader::closing_locks::APPLIED_WITHIN;
 use crate::leader::timeouts::Expiring;
 use crate::ops::data::blocks::EXPIRE_BATCH;
 use crate::ops::delegation::owner;
@@ -27,6 +29,8 @@ use crate::service::{observe_outcome, read_failed};
 const RESERVATIONS_MAX: usize = 32;
 /// The same for grants, each of which changes one record and its quotas.
 const GRANTS_MAX: usize = 1024;
+/// About the time for one commit.
+const CLOSING_POLL: Duration = Duration::from_millis(2);
 
 /// The leader of a partition, and the session whose mutation it has received.
 pub struct Preflight<'a> {
@@ -44,6 +48,31 @@ enum Recall {
     Pending,
     /// The delegation can be revoked from this session.
     Unresponsive(SessionId),
+}
+
+/// Waits while the lock that conflicts with a request is probably being released.
+pub async fn wait_for_closing_locks(
+    replica: &Replica,
+    partition: ChunkKey,
+    session: SessionId,
+    request: &LockFile,
+) {
+    let is_blocker_closing = || {
+        let records = replica.table().partition(partition.volume, partition.index.0 as u16);
+        let silence = |holder| replica.lock_silence(SessionId(holder));
+        // The request itself meets any error again.
+        let found = file_locks::conflicting_lock(&records.for_session(session), request, silence);
+        found.ok().flatten().is_some_and(|(lock, holder)| {
+            replica.closing_locks.lock().is_closing(Instant::now(), SessionId(holder), &lock)
+        })
+    };
+    if !replica.closing_locks.lock().has_file(request.ino) {
+        return;
+    }
+    let deadline = Instant::now() + APPLIED_WITHIN;
+    while Instant::now() < deadline && is_blocker_closing() {
+        sleep(CLOSING_POLL).await;
+    }
 }
 
 impl Preflight<'_> {
@@ -122,6 +151,10 @@ impl Preflight<'_> {
     async fn try_lock(&self, request: &LockFile) -> Result<(Vec<u64>, Option<Errno>), ChunkError> {
         let Self { group, replica, session, .. } = *self;
         replica.lock_keepalives.lock().on_keepalive(Instant::now(), session);
+        replica.closing_locks.lock().on_request(Instant::now(), session, request);
+        if !request.release {
+            wait_for_closing_locks(replica, self.partition, session, request).await;
+        }
         // Also keeps the request out of the log during an outage, where it would precede keep-alives.
         observe_outcome(group, replica, leader::barrier(group).await)?;
         let records = replica.table().partition(self.partition.volume, self.number()?);

@@ -151,6 +151,9 @@ queries! {
         ReportIdle -> ();
         /// Adds an edge to the wait-for graph in the root's partition. Fails with `EDEADLK`.
         LockWait(wait: proto::LockWait) -> ();
+        /// A descriptor of this lock owner was closed, so its unlock may follow. Earlier versions fail
+        /// with `EINVAL`.
+        LockClosing(lock: proto::LockFile) -> ();
         ClaimFetch(claim: proto::ClaimFetch) -> ();
         /// Some delegated inodes in the tree of a quota directory. Fails with `EAGAIN` while a new
         /// leader may not know all.

@@ -208,6 +208,7 @@ fn updates_of_the_leader_keep_their_bytes() {
     check_query(ReportOrphans(NonZeroU64::MIN), "c00101", Reply::ReportOrphans(()), "");
     check_query(ReportIdle, "c00100", Reply::ReportIdle(()), "");
     check_query(LockWait(Default::default()), "ca0100", Reply::LockWait(()), "");
+    check_query(LockClosing(Default::default()), "fa0b00", Reply::LockClosing(()), "");
     check_query(ClaimFetch(Default::default()), "d20100", Reply::ClaimFetch(()), "");
 }
 

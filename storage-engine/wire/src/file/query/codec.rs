@@ -27,6 +27,7 @@ impl From<Kind> for Wire {
             }
             Kind::LeaderUpdate(LeaderUpdate::ReportIdle) => Self::ReportedOrphans(0),
             Kind::LeaderUpdate(LeaderUpdate::LockWait(wait)) => Self::LockWait(wait),
+            Kind::LeaderUpdate(LeaderUpdate::LockClosing(lock)) => Self::LockClosing(lock),
             Kind::LeaderUpdate(LeaderUpdate::ClaimFetch(claim)) => Self::ClaimFetch(claim),
             Kind::LeaderUpdate(LeaderUpdate::Delegations(ino)) => Self::Delegations(ino.0),
         }
@@ -83,6 +84,7 @@ impl From<Wire> for Kind {
                 return Self::LeaderUpdate(report.unwrap_or(LeaderUpdate::ReportIdle));
             }
             Wire::LockWait(wait) => return Self::LeaderUpdate(LeaderUpdate::LockWait(wait)),
+            Wire::LockClosing(lock) => return Self::LeaderUpdate(LeaderUpdate::LockClosing(lock)),
             Wire::ClaimFetch(claim) => return Self::LeaderUpdate(LeaderUpdate::ClaimFetch(claim)),
             Wire::Delegations(ino) => {
                 return Self::LeaderUpdate(LeaderUpdate::Delegations(Ino(ino)));
@@ -204,7 +206,7 @@ fn encode_reply(reply: Reply, wire: &mut QueryReply) {
             wire.accepts_inline = accepts_inline;
         }
         Reply::ReportOrphans(()) | Reply::ReportIdle(()) => {}
-        Reply::LockWait(()) | Reply::ClaimFetch(()) => {}
+        Reply::LockWait(()) | Reply::LockClosing(()) | Reply::ClaimFetch(()) => {}
     }
 }
 
@@ -239,6 +241,7 @@ fn decode_update(update: &LeaderUpdate, wire: QueryReply) -> Reply {
         LeaderUpdate::ReportOrphans(_) => Reply::ReportOrphans(()),
         LeaderUpdate::ReportIdle => Reply::ReportIdle(()),
         LeaderUpdate::LockWait(_) => Reply::LockWait(()),
+        LeaderUpdate::LockClosing(_) => Reply::LockClosing(()),
         LeaderUpdate::ClaimFetch(_) => Reply::ClaimFetch(()),
         LeaderUpdate::Delegations(_) => {
             Reply::Delegations(wire.numbers.into_iter().map(Ino).collect())
