@@ -402,7 +402,7 @@ fn restart_under_file_load(flags: &[&str], options: &[&str]) -> Result<()> {
     node.unmount("test")?;
     ensure!(!mounted.exists());
     ensure!(node.mount("test")?.join(names).join("last").exists(), "the last name is lost");
-    unmount_waits_for_mapped_writes(&playground, &node)?;
+    unmount_waits_for_a_killed_writer(&playground, &node)?;
     node.unmount("test")?;
     playground.curve(&["volume", "detach", "data", "--state-dir", &state])?;
     agent.end(Signal::SIGTERM)?;
@@ -410,19 +410,15 @@ fn restart_under_file_load(flags: &[&str], options: &[&str]) -> Result<()> {
     playground.stop()
 }
 
-/// Pages that are written through a mapping after `close` reach the mount without a flush. Another
-/// mount keeps the attachment alive, so its final write-back does not cover them.
-fn unmount_waits_for_mapped_writes(playground: &Playground, node: &Node) -> Result<()> {
-    const WRITE_AFTER_CLOSE: &str = "
-import ctypes, mmap, os, sys
-libc = ctypes.CDLL(None)
-libc.mmap.restype = ctypes.c_void_p
-file = os.open(sys.argv[1], os.O_RDWR)
-at = libc.mmap(None, ctypes.c_size_t(60000), 3, mmap.MAP_SHARED, file, ctypes.c_long(0))
-os.close(file)
-ctypes.memmove(at, b'mapped' * 10000, 60000)
+/// A killed program does not wait for the commit of its writes. Another mount keeps the attachment
+/// alive, so its final write-back does not cover them.
+fn unmount_waits_for_a_killed_writer(playground: &Playground, node: &Node) -> Result<()> {
+    const WRITE_AND_DIE: &str = "
+import os, signal, sys
+os.write(os.open(sys.argv[1], os.O_RDWR), b'killed' * 10000)
+os.kill(os.getpid(), signal.SIGKILL)
 ";
-    let path = node.mount("second")?.join("mapped");
+    let path = node.mount("second")?.join("killed");
     // Too large to be inline.
     fs::write(&path, "before".repeat(10_000))?;
     // Stopping the chunkservers stalls the upload, while the metaservers still respond.
@@ -431,13 +427,13 @@ ctypes.memmove(at, b'mapped' * 10000, 60000)
     // Fills the page cache before the chunkservers stop.
     ensure!(fs::read(&path)? == b"before".repeat(10_000));
     let chunkservers = (0..3).map(freeze).collect::<Result<Vec<_>>>()?;
-    ensure!(writer.args(["-c", WRITE_AFTER_CLOSE]).arg(&path).status()?.success());
+    ensure!(writer.args(["-c", WRITE_AND_DIE]).arg(&path).status()?.code().is_none());
     let refused = node.unmount("second").err().context("unmounted with uncommitted writes")?;
     ensure!(format!("{refused:#}").contains("not committed yet"), "{refused:#}");
     drop(chunkservers);
     wait::until("the unmount", SERVING, || node.unmount("second").map_err(|e| e.to_string()))?;
     let other = Mount::new(playground, "shared", PathBuf::from(node.at("other")))?;
-    ensure!(fs::read(other.at.join("mapped"))? == b"mapped".repeat(10_000));
+    ensure!(fs::read(other.at.join("killed"))? == b"killed".repeat(10_000));
     other.unmount()
 }
 

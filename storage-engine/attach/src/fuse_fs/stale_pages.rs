@@ -158,7 +158,7 @@ impl Mount {
         let (ino, version) = (Ino(view.attributes.ino), view.pages);
         let (fs, pages, elsewhere) = (fs.clone(), pages.clone(), self.drop_pages.clone());
         let dropping = tokio::spawn(async move {
-            pages.drop(ino.0, elsewhere).await?;
+            fs.while_dropping_pages(ino, pages.drop(ino.0, elsewhere)).await?;
             fs.note_dropped_pages(ino, version);
             drop(running);
             Ok(())

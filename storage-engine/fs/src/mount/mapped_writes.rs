@@ -1,7 +1,8 @@
-//! Tracks whether a file may have dirty mapped pages that an unlock must publish. The kernel reports
-//! neither mappings nor dirty pages, and flushing them costs the file's page cache.
+//! Tracks whether a file may have dirty mapped pages that an unlock must publish, and whether a
+//! `close` will publish those that the kernel writes. The kernel reports neither mappings nor dirty
+//! pages, and flushing them costs the file's page cache.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 
 use curve_wire::proto::LockFile;
 
@@ -13,6 +14,12 @@ pub struct MappedWrites {
     exclusive: HashMap<(u64, bool), (u64, u64)>,
     /// A previous process opened the file, so its locks are unknown.
     is_resumed: bool,
+    /// The handles that may have no descriptor left, and are not released. A mapping may keep them.
+    pub closed: HashSet<u64>,
+    /// The drops of the file's pages that are in progress.
+    pub drops: usize,
+    /// A write has left its commit to the end of a drop.
+    pub is_commit_owed: bool,
 }
 
 impl MappedWrites {
@@ -25,6 +32,16 @@ impl MappedWrites {
         let held = self.exclusive.get(&(lock.owner, lock.whole));
         let overlaps = held.is_some_and(|(first, last)| lock.first <= *last && *first <= lock.last);
         self.may_be_mapped && !lock.exclusive && (overlaps || self.is_resumed)
+    }
+
+    /// Whether a write of mapped pages must be committed before its reply. Without a descriptor,
+    /// these writes are the last requests that `munmap` or the exit of the process waits for.
+    ///
+    /// During a drop the kernel sends one page at a time, so those share a commit after it.
+    pub fn on_write(&mut self) -> bool {
+        let must_commit = self.is_resumed || !self.closed.is_empty();
+        self.is_commit_owed |= must_commit && self.drops > 0;
+        must_commit && self.drops == 0
     }
 
     /// Records a request that has succeeded.
@@ -42,6 +59,17 @@ impl MappedWrites {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn mapped_pages_are_committed_at_once_only_if_no_close_may_follow() {
+        let mut file = MappedWrites::default();
+        assert!(!file.on_write());
+        file.closed.insert(1);
+        assert!(file.on_write() && !file.is_commit_owed);
+        file.drops = 1;
+        assert!(!file.on_write() && file.is_commit_owed);
+        assert!(MappedWrites::resumed().on_write());
+    }
 
     #[test]
     fn only_giving_up_an_exclusive_lock_flushes_mapped_pages() {

@@ -171,6 +171,7 @@ impl OpenFile {
     fn drop_handle(&self, handle: u64) -> bool {
         self.readers.lock().remove(&handle);
         self.flock_owners.lock().remove(&handle);
+        self.mapped.lock().closed.remove(&handle);
         let before = self.handles.fetch_sub(1, Ordering::Relaxed);
         assert!(before > 0, "a file without handles is closed");
         before == 1

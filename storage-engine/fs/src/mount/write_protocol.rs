@@ -33,7 +33,8 @@ pub enum WriteMode {
     /// `O_DIRECT`: the write returns once it is committed.
     Direct,
     /// The kernel writes back mapped pages. No program waits for the result, so the write waits for
-    /// space instead of failing, and a failure counts as a loss.
+    /// space instead of failing, and a failure counts as a loss. After a `close` it returns once it
+    /// is committed.
     Mapped,
 }
 
@@ -109,7 +110,9 @@ impl FileSystem {
             error = give_up(Wait::Interruptible) => return Err(error),
         };
         let is_direct = mode == WriteMode::Direct;
-        if admission == Admission::WriteBack && !is_direct {
+        let ends_mapping = mode == WriteMode::Mapped
+            && self.shared.open_files.get(ino).is_some_and(|file| file.mapped.lock().on_write());
+        if admission == Admission::WriteBack && !is_direct && !ends_mapping {
             return Ok(Written::Buffered);
         }
         // The data is buffered now. An append must not fail, because the program would repeat it.
@@ -147,6 +150,9 @@ impl FileSystem {
         let mut work = Box::pin(async move {
             let locks = &this.shared.locks;
             this.set_new(ino, false);
+            if let Some(file) = this.shared.open_files.get(ino) {
+                file.mapped.lock().closed.insert(handle);
+            }
             let unlocked = locks.release_ranges(this.request, ino, handle, lock_owner).await;
             let closed = match this.shared.io.queue_upload(this.request, ino)? {
                 true => Ok(Closed::Queued),
