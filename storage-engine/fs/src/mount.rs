@@ -7,6 +7,7 @@
 //!
 //! * `shared`: builds the components and runs their periodic tasks.
 //! * `resume`: recovers the state of a previous process from its spool.
+//! * `wal_index`: keeps two mounts from sharing an SQLite database in WAL mode.
 //! * `namespace` (names and attributes) and `locks` (`flock` and `fcntl`).
 //! * `trash` (removals that move files to the trash), then `temporary`.
 //! * `file_io` (reads and write-back of data), then `writeback` and `atime`.
@@ -27,6 +28,7 @@ mod stall;
 mod temporary;
 mod trash;
 mod uncommitted;
+mod wal_index;
 mod write_buffer;
 mod write_protocol;
 mod writeback;
@@ -262,11 +264,7 @@ impl FileSystem {
             self.abandon();
         }
         self.shared.session.flush_writeback().await?;
-        let handles = self.shared.open_files.handles(|owner| owner == mount);
-        let inos: BTreeSet<Ino> = handles.into_iter().map(|(_, ino)| ino).collect();
-        for ino in inos {
-            self.shared.io.write_back(self.request, ino).await;
-        }
+        self.shared.io.write_back_mount(self.request, mount).await;
         Ok(())
     }
 
@@ -350,7 +348,9 @@ impl FileSystem {
     }
 
     pub async fn look_up(&self, parent: Ino, name: Bytes) -> Result<View, FsError> {
-        self.shared.namespace.look_up(self.request, parent, name).await
+        let view = self.shared.namespace.look_up(self.request, parent, name.clone()).await?;
+        self.shared.wal_indexes.on_name(&name, Ino(view.attributes.ino));
+        Ok(view)
     }
 
     /// The directory at a path from the root. Symbolic links are not followed.
@@ -381,7 +381,9 @@ impl FileSystem {
     }
 
     pub async fn make(&self, args: MakeFile) -> Result<FileAttributes, FsError> {
+        let name = args.name.clone();
         let made = self.throttled().await.make(self.request, args).await?;
+        self.shared.wal_indexes.on_name(&name, Ino(made.ino));
         self.note_writer(Ino(made.ino));
         Ok(made)
     }
@@ -482,6 +484,13 @@ impl FileSystem {
     /// A lock that conflicts with this one, if there is any.
     pub async fn find_lock(&self, lock: LockFile) -> Result<Option<LockFile>, FsError> {
         self.shared.locks.find_conflict(self.request, lock).await
+    }
+
+    /// Call before [`Self::find_lock`]. Returns true if the caller is about to use an SQLite
+    /// database in WAL mode, which another mount may have changed until now. Fails with `ENOLCK` if
+    /// that mount keeps it open.
+    pub async fn claim_wal_index(&self, handle: u64, probe: &LockFile) -> Result<bool, FsError> {
+        self.shared.wal_indexes.claim(&self.shared.locks, self.request, handle, probe).await
     }
 
     /// Locks a mount's root directory against every other mount that calls this. Idempotent. Fails

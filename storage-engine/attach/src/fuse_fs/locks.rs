@@ -7,9 +7,28 @@ use fuse_abi::linux::fuse_lk_in;
 
 use super::Mount;
 use super::caller::Caller;
-use super::convert::lock;
+use super::convert::{lock, to_lock};
+use crate::fuse::Reply;
 
 impl Mount {
+    pub(super) async fn get_lock(
+        &self,
+        fs: &FileSystem,
+        ino: Ino,
+        caller: &Caller,
+        args: &fuse_lk_in,
+    ) -> Result<Reply, FsError> {
+        let probe = lock(ino.0, args);
+        if fs.claim_wal_index(args.fh, &probe).await? {
+            // SQLite has opened the database and its WAL already, and takes no further lock on them.
+            for file in fs.files_to_check(true) {
+                self.revalidate(fs, file);
+                self.drop_stale_pages(fs, &caller.pages, &fs.view(file).await?).await?;
+            }
+        }
+        Ok(Reply::Lock(to_lock(fs.find_lock(probe).await?)))
+    }
+
     pub(super) async fn set_lock(
         &self,
         fs: &FileSystem,

@@ -14,9 +14,7 @@ use fuse_abi::linux::{
 use nix::mount::MsFlags;
 
 use super::caller::Caller;
-use super::convert::{
-    PERMISSIONS, allocation, listing, lock, to_attr, to_lock, to_statfs, to_statx, value,
-};
+use super::convert::{PERMISSIONS, allocation, listing, to_attr, to_statfs, to_statx, value};
 use super::file_io::{WriteRequest, copy, flush, release_handle, write};
 use super::stale_pages::{note_size, note_write};
 use super::{Mount, attributes};
@@ -195,10 +193,7 @@ impl Mount {
                 let wants_data = whence as i32 == libc::SEEK_DATA;
                 fs.seek(ino, offset, wants_data).await.map(Reply::Offset)
             }
-            Operation::Getlk(args) => {
-                let blocker = fs.find_lock(lock(ino.0, &args)).await?;
-                Ok(Reply::Lock(to_lock(blocker)))
-            }
+            Operation::Getlk(args) => self.get_lock(fs, ino, caller, &args).await,
             Operation::Setlk { args, waits } => {
                 self.set_lock(fs, ino, caller, &args, waits).await.map(done)
             }

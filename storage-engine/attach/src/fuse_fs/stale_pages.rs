@@ -130,7 +130,7 @@ impl Mount {
         });
     }
 
-    async fn drop_stale_pages(
+    pub(super) async fn drop_stale_pages(
         &self,
         fs: &FileSystem,
         pages: &PageCache,

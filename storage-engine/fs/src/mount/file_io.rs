@@ -8,6 +8,7 @@ mod pool_room;
 mod queued;
 mod read;
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -241,6 +242,14 @@ impl FileIo {
     pub async fn write_back_all(self: &Arc<Self>) {
         let inos = Vec::from_iter(self.open_files.all().into_iter().map(|(ino, _)| ino));
         let write_back = |ino| self.write_back(Request::INTERNAL, ino);
+        stream::iter(inos).for_each_concurrent(WRITEBACK_CONCURRENCY, write_back).await;
+    }
+
+    /// Like [`Self::write_back_all`], for the files that one mount has open.
+    pub async fn write_back_mount(self: &Arc<Self>, request: Request, mount: u16) {
+        let handles = self.open_files.handles(|owner| owner == mount);
+        let inos = BTreeSet::from_iter(handles.into_iter().map(|(_, ino)| ino));
+        let write_back = |ino| self.write_back(request, ino);
         stream::iter(inos).for_each_concurrent(WRITEBACK_CONCURRENCY, write_back).await;
     }
 

@@ -19,7 +19,7 @@ use super::file_io::FileIo;
 use super::open_files::OpenFiles;
 use crate::error::FsError;
 use crate::metadata::MetadataSession;
-use crate::request::Request;
+use crate::request::{Request, mount_of, root_handle};
 
 /// Range of the interval at which a contended lock is polled.
 const RETRY_MIN: Duration = Duration::from_millis(5);
@@ -188,6 +188,11 @@ impl Locks {
             let _guard = queue.lock().await;
             if file.as_ref().is_some_and(|file| file.mapped.lock().must_precede(&lock)) {
                 flush_mapped.await?;
+            }
+            let mount = mount_of(lock.owner);
+            if lock.release && lock.owner == root_handle(mount) {
+                // A lock of the whole mount protects other files. SQLite closes its WAL after the index.
+                self.io.write_back_mount(request, mount).await;
             }
             self.io.write_back(request, ino).await;
             self.session.mutate(request, ino, mutation::Lock(lock)).await?;

@@ -20,6 +20,7 @@ use super::namespace::Namespace;
 use super::open_files::OpenFiles;
 use super::resume::InitialState;
 use super::uncommitted::Uncommitted;
+use super::wal_index::WalIndexes;
 use super::writeback::Writeback;
 use crate::attachment::Attachment;
 use crate::data_path::DataPath;
@@ -45,6 +46,7 @@ pub struct Shared {
     pub atime: Arc<AccessTimes>,
     pub namespace: Namespace,
     pub locks: Locks,
+    pub wal_indexes: WalIndexes,
 }
 
 impl Shared {
@@ -105,7 +107,18 @@ impl Shared {
             writeback,
         );
         let locks = Locks::new(session.clone(), open_files.clone(), io.clone(), resumed_in);
-        Self { attachment, session, uncommitted, open_files, io, atime, namespace, locks }
+        let wal_indexes = WalIndexes::new();
+        Self {
+            attachment,
+            session,
+            uncommitted,
+            open_files,
+            io,
+            atime,
+            namespace,
+            locks,
+            wal_indexes,
+        }
     }
 
     /// Tells a partition which of its orphans are open here, so that it does not delete them.

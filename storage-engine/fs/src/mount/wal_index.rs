@@ -1,0 +1,87 @@
+//! Lets one mount at a time use an SQLite database in WAL mode.
+//!
+//! SQLite's processes share the index of the WAL through a mapping of the file `NAME-shm`, and read
+//! it without a lock. Each mount has its own pages, so two mounts would overwrite each other's
+//! commits. FUSE does not report mappings, but SQLite tests one byte of that file with `F_GETLK`
+//! before it maps it. That request takes a lock for the whole mount, which lasts until the mount has
+//! released the file.
+
+use std::num::NonZero;
+use std::pin::pin;
+use std::time::Duration;
+
+use curve_types::Ino;
+use curve_wire::proto::LockFile;
+use lru::LruCache;
+use parking_lot::Mutex;
+use tokio::time::timeout;
+use tokio_util::sync::CancellationToken;
+
+use super::locks::Locks;
+use crate::error::FsError;
+use crate::request::{Request, root_handle};
+
+const SUFFIX: &[u8] = b"-shm";
+/// `UNIX_SHM_DMS` in SQLite's `os_unix.c`: the byte that shows whether the index has users.
+const PROBED_BYTE: u64 = 128;
+/// Far from the bytes that SQLite locks.
+const LOCKED_BYTE: u64 = i64::MAX as u64;
+/// Lets short jobs on several nodes take turns.
+const WAIT: Duration = Duration::from_secs(30);
+/// A file must be remembered only from its lookup until the probe.
+const FILES_MAX: NonZero<usize> = NonZero::new(4096).expect("not zero");
+
+/// The files that were recently found under the name of an index, each with whether its last probe
+/// has failed.
+pub struct WalIndexes(Mutex<LruCache<Ino, bool>>);
+
+impl WalIndexes {
+    pub fn new() -> Self {
+        Self(Mutex::new(LruCache::new(FILES_MAX)))
+    }
+
+    pub fn on_name(&self, name: &[u8], ino: Ino) {
+        if name.ends_with(SUFFIX) {
+            self.0.lock().get_or_insert(ino, || false);
+        }
+    }
+
+    /// If `probe` is SQLite's, waits until no other mount uses the index, and returns true. After
+    /// one wait in vain the next probes fail at once, because programs repeat their statements.
+    pub async fn claim(
+        &self,
+        locks: &Locks,
+        request: Request,
+        handle: u64,
+        probe: &LockFile,
+    ) -> Result<bool, FsError> {
+        let ino = Ino(probe.ino);
+        let is_probe = probe.exclusive && [probe.first, probe.last] == [PROBED_BYTE; 2];
+        // A previous process may have served the lookup.
+        let found = || self.0.lock().get(&ino).copied().or(request.is_resent.then_some(false));
+        let Some(has_failed) = is_probe.then(found).flatten() else { return Ok(false) };
+        let owner = root_handle(request.mount());
+        let lock = LockFile { owner, first: LOCKED_BYTE, last: LOCKED_BYTE, pid: 0, ..*probe };
+        locks.register_owner(handle, &lock)?;
+        let overdue = CancellationToken::new();
+        let mut locking = pin!(locks.set_blocking(request, lock, async { Ok(()) }, &overdue));
+        let wait = if has_failed { Duration::ZERO } else { WAIT };
+        let locked = match timeout(wait, &mut locking).await {
+            Ok(locked) => locked,
+            Err(_) => {
+                overdue.cancel();
+                locking.await
+            }
+        };
+        self.0.lock().put(ino, locked.is_err());
+        match locked {
+            Err(FsError::Refused(libc::EINTR)) => {
+                if !has_failed {
+                    tracing::warn!(%ino, "refused an SQLite database in WAL mode that another mount has open");
+                }
+                Err(FsError::Refused(libc::ENOLCK))
+            }
+            locked => locked.map(|()| true),
+        }
+    }
+}
