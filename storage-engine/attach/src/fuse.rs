@@ -27,9 +27,10 @@ use bytes::Bytes;
 use curve_fs::RequestMemory;
 use fuse_abi::linux::{
     FUSE_ASYNC_DIO, FUSE_ASYNC_READ, FUSE_ATOMIC_O_TRUNC, FUSE_BIG_WRITES, FUSE_DO_READDIRPLUS,
-    FUSE_DONT_MASK, FUSE_FLOCK_LOCKS, FUSE_INIT_EXT, FUSE_KERNEL_MINOR_VERSION,
-    FUSE_KERNEL_VERSION, FUSE_MAX_PAGES, FUSE_PARALLEL_DIROPS, FUSE_POSIX_ACL, FUSE_POSIX_LOCKS,
-    FUSE_READDIRPLUS_AUTO, FUSE_SETXATTR_EXT, fuse_init_in, fuse_init_out,
+    FUSE_DONT_MASK, FUSE_EXPORT_SUPPORT, FUSE_FLOCK_LOCKS, FUSE_INIT_EXT,
+    FUSE_KERNEL_MINOR_VERSION, FUSE_KERNEL_VERSION, FUSE_MAX_PAGES, FUSE_PARALLEL_DIROPS,
+    FUSE_POSIX_ACL, FUSE_POSIX_LOCKS, FUSE_READDIRPLUS_AUTO, FUSE_SETXATTR_EXT, fuse_init_in,
+    fuse_init_out,
 };
 use nix::errno::Errno;
 use nix::fcntl::{FcntlArg, OFlag, fcntl};
@@ -179,7 +180,7 @@ impl Session {
                 let background = (server.memory().bytes / IO_LEN_MAX as usize * 3 / 4) as u16;
                 let wanted2 = HAS_SYNCFS | if options.allows_idmap { ALLOW_IDMAP } else { 0 };
                 let locks = if options.serves_locks { WANTED_FOR_LOCKS } else { 0 };
-                (WANTED_FOR_ACLS | locks | FUSE_INIT_EXT, wanted2, background)
+                (WANTED_FOR_ACLS | locks | FUSE_EXPORT_SUPPORT | FUSE_INIT_EXT, wanted2, background)
             }
             false => (WANTED_UNLESS_SHARED, 0, BACKGROUND_MAX),
         };

@@ -1,7 +1,7 @@
 //! A mounted file system. [`FileSystem`] is the interface for the FUSE server; it only sequences
 //! attach and detach, and forwards everything else to the component that owns the state.
 //! `write_protocol` has `write`, `close` and `fsync`, `file_calls` the other calls on open files,
-//! and `kernel_calls` those for the kernel's caches.
+//! `kernel_calls` those for the kernel's caches, and `export` those for file handles.
 //!
 //! From the top, each importing only from later lines:
 //!
@@ -14,6 +14,7 @@
 //! * `open_files`, then `mapped_writes`, `own_writes`, `stall`, `write_buffer` and `uncommitted`.
 
 mod atime;
+mod export;
 mod file_calls;
 mod file_io;
 mod kernel_calls;

@@ -8,9 +8,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use fuse_abi::linux::{
-    fuse_attr, fuse_attr_out, fuse_entry_out, fuse_file_lock, fuse_getxattr_out, fuse_ioctl_out,
-    fuse_kstatfs, fuse_lk_out, fuse_lseek_out, fuse_notify_code, fuse_notify_inval_inode_out,
-    fuse_open_out, fuse_out_header, fuse_statx, fuse_statx_out, fuse_write_out,
+    FUSE_ROOT_ID, fuse_attr, fuse_attr_out, fuse_entry_out, fuse_file_lock, fuse_getxattr_out,
+    fuse_ioctl_out, fuse_kstatfs, fuse_lk_out, fuse_lseek_out, fuse_notify_code,
+    fuse_notify_inval_inode_out, fuse_open_out, fuse_out_header, fuse_statx, fuse_statx_out,
+    fuse_write_out,
 };
 use nix::errno::Errno;
 use parking_lot::RwLock;
@@ -29,6 +30,8 @@ pub enum Reply {
     Done,
     /// The result of a lookup.
     Entry(fuse_attr, Ttl),
+    /// A lookup has found the mount's root, whose node ID is not its inode number.
+    RootEntry(fuse_attr, Ttl),
     Attributes(fuse_attr, Duration),
     Statx(Box<fuse_statx>, Duration),
     /// The output of an ioctl that succeeded.
@@ -152,6 +155,10 @@ impl Pending {
         match reply {
             Ok(Reply::Done) => self.write(&[]),
             Ok(Reply::Entry(attr, ttl)) => self.write(&[entry(attr, ttl).as_bytes()]),
+            Ok(Reply::RootEntry(attr, ttl)) => {
+                let out = fuse_entry_out { nodeid: FUSE_ROOT_ID, ..entry(attr, ttl) };
+                self.write(&[out.as_bytes()]);
+            }
             Ok(Reply::Attributes(attr, ttl)) => {
                 self.write(&[attributes(attr, ttl).as_bytes()]);
             }

@@ -31,7 +31,13 @@ impl Mount {
         ino: Ino,
         name: Bytes,
     ) -> Result<Reply, FsError> {
-        let view = match fs.look_up(ino, name).await {
+        // The kernel asks for these two names only to resolve a file handle.
+        let found = match &name[..] {
+            b"." => Box::pin(fs.view_by_handle(self.root, ino)).await,
+            b".." => Box::pin(fs.view_parent(self.root, ino)).await,
+            _ => fs.look_up(ino, name).await,
+        };
+        let view = match found {
             // Inode 0 lets the kernel cache that the name does not exist.
             Err(FsError::Refused(libc::ENOENT)) if fs.is_snapshot() => {
                 return Ok(Reply::Entry(fuse_attr::default(), self.options.ttl(0)));
@@ -41,7 +47,9 @@ impl Mount {
         note_size(fs, &view.attributes);
         let attributes = self.attribute_ttl(fs, &view);
         let ttl = Ttl { attributes, ..self.options.ttl(view.attributes.mode) };
-        Ok(Reply::Entry(to_attr(&view.attributes), ttl))
+        let entry =
+            if view.attributes.ino == self.root.0 { Reply::RootEntry } else { Reply::Entry };
+        Ok(entry(to_attr(&view.attributes), ttl))
     }
 
     pub(super) async fn get_attributes(

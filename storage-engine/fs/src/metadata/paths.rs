@@ -23,7 +23,7 @@ use crate::request::Request;
 
 const HINTS_MAX: NonZero<usize> = NonZero::new(4096).expect("not zero");
 /// Concurrent renames could otherwise lead a search for the root in circles.
-const DEPTH_MAX: usize = 4096;
+pub const DEPTH_MAX: usize = 4096;
 /// As in Linux.
 const LINKS_MAX: usize = 40;
 
