@@ -150,6 +150,7 @@ impl FileService {
             replica: &replica,
             partition: range.key,
             session: writer.session,
+            feature_level: self.feature_level.load(Ordering::Relaxed),
         };
         match preflight.run(mutation).await? {
             ControlFlow::Break(response) => Ok(encode_ok(response.encode())),

@@ -33,6 +33,8 @@ pub enum Feature {
     UnequalZones,
     /// New file claims have an inode quota, and one with ample room allows delegations.
     ClaimInodeLimits,
+    /// The leader logs a higher limit on the locks of a file.
+    MoreFileLocks,
     /// Backups of files have the quotas of inner directories, and metadata copies have the settings
     /// of the trash and their own schedule.
     CopiedSettings,
@@ -51,6 +53,7 @@ impl Feature {
             | Self::RetiredKeys
             | Self::UnequalZones
             | Self::ClaimInodeLimits
+            | Self::MoreFileLocks
             | Self::CopiedSettings
             | Self::EncryptionByDefault
             | Self::NodeList => 3,

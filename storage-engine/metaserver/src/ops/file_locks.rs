@@ -11,6 +11,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use curve_types::Ino;
+use curve_wire::feature_level::Feature;
 use curve_wire::file::{PARTITIONS_MAX, REMOTE_LOCKS_MAX};
 use curve_wire::proto::{Expired, LockFile};
 
@@ -26,8 +27,10 @@ pub const LOCK_TIMEOUT_NS: i64 = 60_000_000_000;
 /// Time after which even non-conflicting locks are dropped to make room. Much longer, because no
 /// other mount is waiting for them.
 pub const ABANDONED_LOCK_TIMEOUT_NS: i64 = 3_600_000_000_000;
-/// Locks per file; they share one record.
-const LOCKS_MAX: usize = 1024;
+/// Locks per file. They share one record, with up to 56 bytes each, which every request rewrites.
+const LOCKS_MAX: u32 = 8192;
+/// The limit of an entry that has none: below feature level 3, and in earlier releases.
+const UNLOGGED_LOCKS_MAX: u32 = 1024;
 
 fn locker(partition: u16, session: u64) -> Key {
     Key::Locker(of_partition(partition), session)
@@ -173,7 +176,9 @@ pub fn set(
         keep_alive(t, now, ino.partition(), session)?;
     }
     let mut left = replace_range(locks, new, request.release);
-    if left.len() > LOCKS_MAX {
+    let logged = expired.map(|expired| expired.locks_max).filter(|logged| *logged != 0);
+    let locks_max = logged.unwrap_or(UNLOGGED_LOCKS_MAX) as usize;
+    if left.len() > locks_max {
         // Shared locks may never conflict, so those of long-dead mounts can accumulate.
         let mut lost = Vec::new();
         for lock in &left {
@@ -185,7 +190,7 @@ pub fn set(
         }
         break_locks(t, now, partitions, &lost, &mut left)?;
     }
-    if left.len() > LOCKS_MAX {
+    if left.len() > locks_max {
         return Err(Errno::ENOLCK.into());
     }
     t.put(Key::Locks(ino), (!left.is_empty()).then_some(&Locks { locks: left }));
@@ -225,12 +230,13 @@ fn replace_range(locks: Vec<Lock>, mut new: Lock, is_release: bool) -> Vec<Lock>
 }
 
 /// The leader's dry run of a request, given how long each session has been silent. Returns the
-/// sessions whose locks `set` may break, and its error if it would have to break others.
+/// decision to log for `set`, and its error if it would have to break other sessions' locks.
 pub fn try_set(
     records: &dyn Records,
     request: &LockFile,
+    feature_level: u32,
     silence: impl Fn(u64) -> Duration,
-) -> Result<(Vec<u64>, Option<Errno>), Abort> {
+) -> Result<(Expired, Option<Errno>), Abort> {
     let mut t = Transaction::new(records);
     check_session(&t, records.partition(), records.session())?;
     let new = Lock::new(records.session(), request);
@@ -238,12 +244,16 @@ pub fn try_set(
     let is_silent =
         |lock: &&Lock| has_timed_out(silence(lock.session), timeout_ns(lock, &new, request));
     let sessions = BTreeSet::from_iter(locks.iter().filter(is_silent).map(|lock| lock.session));
-    let expired = Expired { sessions: Vec::from_iter(sessions), records: Vec::new() };
+    // A longer record proves the level to a leader that has not heard of it yet.
+    let has_level = Feature::MoreFileLocks.is_enabled_at(feature_level)
+        || locks.len() > UNLOGGED_LOCKS_MAX as usize;
+    let locks_max = if has_level { LOCKS_MAX } else { 0 };
+    let expired = Expired { sessions: Vec::from_iter(sessions), records: Vec::new(), locks_max };
     let refusal = match set(&mut t, 0, Some(&expired), 0, request) {
         Err(Abort::Refused(errno @ (Errno::EAGAIN | Errno::ENOLCK))) => Some(errno),
         tried => tried.map(|()| None)?,
     };
-    Ok((expired.sessions, refusal))
+    Ok((expired, refusal))
 }
 
 /// Finds a lock that conflicts with the request, as `F_GETLK` does, and its session.

@@ -38,6 +38,7 @@ pub struct Preflight<'a> {
     pub replica: &'a Replica,
     pub partition: ChunkKey,
     pub session: SessionId,
+    pub feature_level: u32,
 }
 
 /// The result of recalling a directory's delegation.
@@ -81,7 +82,7 @@ impl Preflight<'_> {
         &self,
         mut mutation: Mutation,
     ) -> Result<ControlFlow<Response, Mutation>, ChunkError> {
-        let Self { group, replica, partition, session } = *self;
+        let Self { group, replica, partition, session, .. } = *self;
         let mut expired = None;
         match mutation.kind {
             Kind::EndSession => {
@@ -113,14 +114,14 @@ impl Preflight<'_> {
             Kind::KeepLocks => replica.lock_keepalives.lock().on_keepalive(Instant::now(), session),
             Kind::Lock(_) if planted::has(Bug::BreakLocksByWallClock) => {}
             Kind::Lock(lock) => {
-                let (sessions, refusal) = self.try_lock(&lock).await?;
+                let (decision, refusal) = self.try_lock(&lock).await?;
                 // The state machine answers the later steps of a two-phase commit.
                 if let Some(errno) = refusal.filter(|_| mutation.intent.is_none()) {
                     let refused = Response::failed(Failure::Refused(errno.0));
                     let request_id = mutation.request_id;
                     return Ok(ControlFlow::Break(Response { request_id, ..refused }));
                 }
-                expired = Some(Expired { sessions, records: Vec::new() });
+                expired = Some(decision);
             }
             Kind::ReserveBlocks(_) => {
                 expired = Some(self.expired(Expiring::Reservation, EXPIRE_BATCH)?)
@@ -144,11 +145,11 @@ impl Preflight<'_> {
     fn expired(&self, kind: Expiring, count_max: usize) -> Result<Expired, ChunkError> {
         let set = (self.partition.volume, self.number()?, kind);
         let records = self.replica.record_ages.lock().take_expired(set, count_max);
-        Ok(Expired { sessions: Vec::new(), records })
+        Ok(Expired { records, ..Expired::default() })
     }
 
     /// Returns the sessions whose locks the request may break, and the error if it needs more.
-    async fn try_lock(&self, request: &LockFile) -> Result<(Vec<u64>, Option<Errno>), ChunkError> {
+    async fn try_lock(&self, request: &LockFile) -> Result<(Expired, Option<Errno>), ChunkError> {
         let Self { group, replica, session, .. } = *self;
         replica.lock_keepalives.lock().on_keepalive(Instant::now(), session);
         replica.closing_locks.lock().on_request(Instant::now(), session, request);
@@ -159,7 +160,12 @@ impl Preflight<'_> {
         observe_outcome(group, replica, leader::barrier(group).await)?;
         let records = replica.table().partition(self.partition.volume, self.number()?);
         let silence = |holder| replica.lock_silence(SessionId(holder));
-        match file_locks::try_set(&records.for_session(session), request, silence) {
+        match file_locks::try_set(
+            &records.for_session(session),
+            request,
+            self.feature_level,
+            silence,
+        ) {
             Err(Abort::Read(error)) => Err(read_failed(group.id(), &error)),
             // The state machine reports any other refusal.
             tried => Ok(tried.unwrap_or_default()),

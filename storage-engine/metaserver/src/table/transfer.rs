@@ -22,8 +22,8 @@ use super::changes::{KeyRange, union};
 use super::{APPLIED, Batch, DELETED, DELTA, Table, Tables, Tree, io_error, number};
 
 pub(super) const PART_LEN_MAX: usize = 1 << 20;
-/// Upper bound for a record and its key. Xattr records are the largest.
-const RECORD_LEN_MAX: usize = 128 << 10;
+/// Upper bound for a record and its key. The locks of a file are the largest.
+const RECORD_LEN_MAX: usize = 464 << 10;
 /// The bounds of all keys that spans carry.
 const FIRST_KEY: &[u8] = &[APPLIED + 1];
 const END_KEY: &[u8] = &[DELTA];

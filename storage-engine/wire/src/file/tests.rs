@@ -277,10 +277,15 @@ fn operations_keep_their_bytes() {
     check_mutation(Mutation::new(ExpireGrants), "e80201");
     check_mutation(Mutation::new(ExpireReservations), "900901");
     let records = vec![crate::proto::RecordStamp { number: 64, since_ns: 0 }];
-    let expired = Some(crate::proto::Expired { sessions: vec![3], records });
+    let expired = Some(crate::proto::Expired { sessions: vec![3], records, locks_max: 0 });
     check_mutation(
         Mutation { expired, ..Mutation::new(ExpireGrants) },
         "e80201f20b070a010312020840",
+    );
+    let expired = Some(crate::proto::Expired { locks_max: 8192, ..Default::default() });
+    check_mutation(
+        Mutation { expired, ..Mutation::new(Lock(Default::default())) },
+        "ca0100f20b03188040",
     );
     check_mutation(Mutation::new(DeleteClosed(vec![Default::default()])), "fa02020a00");
     check_mutation(Mutation::new(ForgetCached(vec![Default::default()])), "8a03020a00");

@@ -213,7 +213,7 @@ fn with_the_leaders_list_the_clock_ends_no_reservation() {
     let reserved_for = RESERVATION_TTL.as_nanos() as i64;
     file.memory.now_ns += 2 * reserved_for;
     let mut garbage_after = |kind: Kind, records: Vec<RecordStamp>| {
-        let expired = Some(Expired { sessions: Vec::new(), records });
+        let expired = Some(Expired { records, ..Expired::default() });
         file.memory.change(Mutation { expired, ..kind.into() }).expect("execute");
         refusal(garbage(&file.memory, 0, 0, i64::MAX, usize::MAX)).expect("list").len()
     };

@@ -155,13 +155,35 @@ fn a_mount_does_not_break_its_own_locks() {
 
 /// Tries a request as the leader does, and then executes it with the leader's decision.
 fn lock_after_silence(memory: &mut Memory, request: LockFile, seconds: u64) -> Result<(), Errno> {
-    let tried = try_set(memory, &request, |_| Duration::from_secs(seconds));
-    let (sessions, predicted) = refusal(tried).expect("try");
-    let expired = Some(Expired { sessions, records: Vec::new() });
-    let mutation = Mutation { expired, ..Kind::Lock(request).into() };
+    lock_at_level(memory, request, 2, seconds)
+}
+
+fn lock_at_level(
+    memory: &mut Memory,
+    request: LockFile,
+    level: u32,
+    seconds: u64,
+) -> Result<(), Errno> {
+    let tried = try_set(memory, &request, level, |_| Duration::from_secs(seconds));
+    let (expired, predicted) = refusal(tried).expect("try");
+    let mutation = Mutation { expired: Some(expired), ..Kind::Lock(request).into() };
     let done = crate::tree::memory::done(memory.execute(mutation)).map(drop);
     assert_eq!(done.err(), predicted);
     done
+}
+
+#[test]
+fn a_file_takes_more_than_1024_locks_from_level_3_on() {
+    let mut memory = Memory::new();
+    let ino = memory.make(Ino::ROOT, "file", libc::S_IFREG | 0o644).expect("make");
+    let shared = |owner| LockFile { ino: ino.0, owner, whole: true, ..LockFile::default() };
+    (0..1024).for_each(|owner| drop(memory.change(Kind::Lock(shared(owner))).expect("lock")));
+    assert_eq!(lock_at_level(&mut memory, shared(1024), 2, 0), Err(Errno::ENOLCK));
+    assert_eq!(lock_at_level(&mut memory, shared(1024), 3, 0), Ok(()));
+    assert_eq!(lock_at_level(&mut memory, shared(1025), 3, 0), Ok(()));
+    // A new leader may not have heard of the level yet.
+    let unlock = LockFile { release: true, ..shared(0) };
+    assert_eq!(lock_at_level(&mut memory, unlock, 2, 0), Ok(()));
 }
 
 #[test]
@@ -197,6 +219,6 @@ fn the_leader_finds_a_conflict_in_a_file_that_is_delegated() {
     memory.change(Kind::Lock(request)).expect("lock");
     memory.change(Kind::Delegate(ino.0)).expect("delegate");
     memory.session = 2;
-    let tried = refusal(try_set(&memory, &request, |_| Duration::ZERO));
-    assert_eq!(tried, Ok((Vec::new(), Some(Errno::EAGAIN))));
+    let tried = refusal(try_set(&memory, &request, 2, |_| Duration::ZERO));
+    assert_eq!(tried, Ok((Expired::default(), Some(Errno::EAGAIN))));
 }
