@@ -301,17 +301,16 @@ impl FileIo {
         // The source's cache entry stays valid.
         let Copied { len, rewrites } =
             self.session.mutate_once(request, to, mutation::CopyRange(args)).await?;
-        if rewrites != Rewrites::default() {
+        if rewrites != Rewrites::default()
+            && let Some(file) = self.open_files.get(to)
+        {
             // Compact in the background: until the kernel has its answer, a successor would need
             // the partition's record of the copy, and further mutations push that record out. The
             // buffer lock makes the next copy or close wait for the compaction.
-            let (this, file) = (self.clone(), self.open_files.get(to));
+            let this = self.clone();
             self.session.tasks.spawn(async move {
-                let _buffer = match &file {
-                    Some(file) => Some(file.buffer.lock().await),
-                    None => None,
-                };
-                this.tidy(request, to, rewrites).await;
+                let _buffer = file.buffer.lock().await;
+                this.tidy_in_task(request, (to, &file), rewrites).await;
             });
         }
         Ok(len)

@@ -95,6 +95,8 @@ pub struct OpenFile {
     pub before_write: Mutex<Option<FileAttributes>>,
     /// Locked for the whole duration of a write-back, unless that runs in the background.
     pub buffer: tokio::sync::Mutex<WriteBuffer>,
+    /// Locked by the task that compacts and packs the file after a commit.
+    pub tidying: Arc<tokio::sync::Mutex<()>>,
     /// The errno of the latest write-back failure, or 0. Every later `fsync` and `close` gets it.
     errno: AtomicI32,
     /// No `fsync` or `close` has returned the latest failure yet.

@@ -39,8 +39,10 @@ const STALLED_AFTER: Duration = Duration::from_secs(1);
 const DELETION_POLL: Duration = Duration::from_secs(5);
 /// The error of a batch that was dropped with its file. No metaserver returns it.
 const DELETED: i32 = libc::ECANCELED;
-/// Compaction after a commit is optional, and holds up the file.
+/// Compaction after a commit is optional, and keeps the attachment alive.
 const TIDY_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long the writer waits for it. Its next write could make the compaction useless.
+const TIDY_WAIT: Duration = Duration::from_secs(1);
 
 /// Blocks of this age are uploaded again. The metaservers reject a block whose reservation has
 /// expired, but a day later its number may belong to a new reservation of the same session.
@@ -98,7 +100,7 @@ impl FileIo {
 
     /// Commits the batch of a buffer that has no upload in flight. Must not be cancelled.
     pub(super) async fn commit(
-        &self,
+        self: &Arc<Self>,
         request: Request,
         file: (Ino, &OpenFile),
         buffer: &mut WriteBuffer,
@@ -108,7 +110,7 @@ impl FileIo {
 
     /// Like `commit`. Calls `on_done` once the batch is committed or lost, before further work.
     pub(super) async fn commit_then(
-        &self,
+        self: &Arc<Self>,
         request: Request,
         (ino, file): (Ino, &OpenFile),
         buffer: &mut WriteBuffer,
@@ -139,11 +141,30 @@ impl FileIo {
         on_done();
         // Only after the batch has left the spool: a successor would need the partition's record
         // of the commit, and further mutations push that record out.
-        self.tidy(request, ino, result?).await;
+        self.tidy_in_task(request, (ino, file), result?).await;
         if request.is_write_back {
             delegation::acquire_if_useful(&self.session, request, ino).await;
         }
         Ok(())
+    }
+
+    /// Does nothing while an earlier task runs: the next commit or the background job takes over.
+    pub(super) async fn tidy_in_task(
+        self: &Arc<Self>,
+        request: Request,
+        (ino, file): (Ino, &OpenFile),
+        rewrites: Rewrites,
+    ) {
+        if rewrites == Rewrites::default() {
+            return;
+        }
+        let Ok(running) = file.tidying.clone().try_lock_owned() else { return };
+        let this = self.clone();
+        let task = self.session.tasks.spawn(async move {
+            this.tidy(request, ino, rewrites).await;
+            drop(running);
+        });
+        let _ = timeout(TIDY_WAIT, task).await;
     }
 
     pub(super) async fn tidy(&self, request: Request, ino: Ino, rewrites: Rewrites) {
