@@ -107,7 +107,7 @@ impl Shared {
             writeback,
         );
         let locks = Locks::new(session.clone(), open_files.clone(), io.clone(), resumed_in);
-        let wal_indexes = WalIndexes::new();
+        let wal_indexes = WalIndexes::new(!resumed_in.is_empty());
         Self {
             attachment,
             session,

@@ -10,6 +10,7 @@ use std::num::NonZero;
 use std::pin::pin;
 use std::time::Duration;
 
+use curve_client::clock::now;
 use curve_types::Ino;
 use curve_wire::proto::LockFile;
 use lru::LruCache;
@@ -31,18 +32,23 @@ const WAIT: Duration = Duration::from_secs(30);
 /// A file must be remembered only from its lookup until the probe.
 const FILES_MAX: NonZero<usize> = NonZero::new(4096).expect("not zero");
 
-/// The files that were recently found under the name of an index, each with whether its last probe
-/// has failed.
-pub struct WalIndexes(Mutex<LruCache<Ino, bool>>);
+pub struct WalIndexes {
+    /// The files that were recently found under the name of an index, each with whether its last
+    /// probe has failed.
+    files: Mutex<LruCache<Ino, bool>>,
+    /// Until then a probe counts for any file, because a previous process may have served its lookup.
+    resumed_until: Duration,
+}
 
 impl WalIndexes {
-    pub fn new() -> Self {
-        Self(Mutex::new(LruCache::new(FILES_MAX)))
+    pub fn new(is_resumed: bool) -> Self {
+        let resumed_until = if is_resumed { now() + WAIT } else { Duration::ZERO };
+        Self { files: Mutex::new(LruCache::new(FILES_MAX)), resumed_until }
     }
 
     pub fn on_name(&self, name: &[u8], ino: Ino) {
         if name.ends_with(SUFFIX) {
-            self.0.lock().get_or_insert(ino, || false);
+            self.files.lock().get_or_insert(ino, || false);
         }
     }
 
@@ -57,8 +63,8 @@ impl WalIndexes {
     ) -> Result<bool, FsError> {
         let ino = Ino(probe.ino);
         let is_probe = probe.exclusive && [probe.first, probe.last] == [PROBED_BYTE; 2];
-        // A previous process may have served the lookup.
-        let found = || self.0.lock().get(&ino).copied().or(request.is_resent.then_some(false));
+        let unnamed = (now() < self.resumed_until).then_some(false);
+        let found = || self.files.lock().get(&ino).copied().or(unnamed);
         let Some(has_failed) = is_probe.then(found).flatten() else { return Ok(false) };
         let owner = root_handle(request.mount());
         let lock = LockFile { owner, first: LOCKED_BYTE, last: LOCKED_BYTE, pid: 0, ..*probe };
@@ -73,7 +79,7 @@ impl WalIndexes {
                 locking.await
             }
         };
-        self.0.lock().put(ino, locked.is_err());
+        self.files.lock().put(ino, locked.is_err());
         match locked {
             Err(FsError::Refused(libc::EINTR)) => {
                 if !has_failed {
