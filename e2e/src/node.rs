@@ -105,6 +105,15 @@ impl Node {
     }
 
     pub fn mount_with(&self, handle: &str, options: &[&str]) -> Result<PathBuf> {
+        self.mount_directory(handle, "", options)
+    }
+
+    pub fn mount_directory(
+        &self,
+        handle: &str,
+        directory: &str,
+        options: &[&str],
+    ) -> Result<PathBuf> {
         Runtime::new()?.block_on(async {
             let mut agent = AgentClient::connect(self.endpoint()).await?;
             // A restarted agent lists a volume only once it has resumed it.
@@ -121,8 +130,8 @@ impl Node {
                 volume_handle: handle.into(),
                 cluster,
                 file_system: "shared".into(),
+                directory: directory.into(),
                 options: options.iter().map(ToString::to_string).collect(),
-                ..MountFilesRequest::default()
             };
             Ok(agent.mount_files(request).await?.into_inner().path.into())
         })

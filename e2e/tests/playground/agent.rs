@@ -392,7 +392,7 @@ fn restart_under_file_load(flags: &[&str], options: &[&str]) -> Result<()> {
     ensure!(left.len() == 1 && left[0].file_name() == "lines", "{left:?}");
 
     node.unmount("test")?;
-    let mounted = node.mount_with("test", &["writeback"])?;
+    let mounted = node.mount_with("test", &["single_node"])?;
     let Uncommitted { name: names, last, metaservers } =
         Uncommitted::create(&playground, &mounted)?;
     drop(last);

@@ -53,6 +53,7 @@ mod s3_embedded;
 mod s3_options;
 mod scrub;
 mod shared_cache;
+mod shared_files;
 mod silent_mount;
 mod small_files;
 mod snapshot;

@@ -1,6 +1,6 @@
 //! Names and attributes as a mount sees them: the committed state, plus its own buffered writes
 //! and pending access times. Name changes are synchronous, unless the directory is delegated and
-//! [`Writeback::admit`] lets the mount queue them.
+//! [`Writeback::may_queue_names`] allows write-back.
 
 use std::sync::Arc;
 
@@ -176,7 +176,10 @@ impl Namespace {
             return Ok(created);
         }
         let created = self.atime.overlay(tree::create(&self.session, request, args).await?);
-        delegation::acquire_if_useful(&self.session, request, parent).await;
+        // On every mount, a delegation lets a new file's attributes and data share a commit.
+        if created.mode & libc::S_IFMT == libc::S_IFREG || self.writeback.may_queue_names(request) {
+            delegation::acquire_if_useful(&self.session, request, parent).await;
+        }
         Ok(created)
     }
 
@@ -211,7 +214,9 @@ impl Namespace {
         }
         let kind = if is_rmdir { Kind::Rmdir(args) } else { Kind::Unlink(args) };
         self.session.mutate_once(request, parent, kind).await?;
-        delegation::acquire_if_useful(&self.session, request, parent).await;
+        if self.writeback.may_queue_names(request) {
+            delegation::acquire_if_useful(&self.session, request, parent).await;
+        }
         Ok(())
     }
 
@@ -228,7 +233,9 @@ impl Namespace {
             return Ok(());
         }
         self.session.mutate_once(request, parent, mutation::Rename(args)).await?;
-        delegation::acquire_if_useful(&self.session, request, parent).await;
+        if self.writeback.may_queue_names(request) {
+            delegation::acquire_if_useful(&self.session, request, parent).await;
+        }
         Ok(())
     }
 

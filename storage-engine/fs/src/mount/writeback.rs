@@ -30,16 +30,19 @@ impl Writeback {
         Self { session, open_files, uncommitted }
     }
 
-    /// Whether a request may try write-back in a directory. A resent request may not, because a
-    /// previous process may have executed it.
-    ///
-    /// Nor may a mount that shares its files with other nodes, unless it has `writeback`. If it
+    /// A mount that shares its files with other nodes may not, unless it has `writeback`. If it
     /// stalls, its delegation is revoked, and another node can create, rename or remove the same
     /// name. Programs elect a winner with each of those calls.
+    pub fn may_queue_names(&self, request: Request) -> bool {
+        request.is_write_back || self.open_files.has_root_lock(request.mount())
+    }
+
+    /// Whether a request may try write-back in a directory. A resent request may not, because a
+    /// previous process may have executed it.
     pub async fn admit(&self, request: Request, directory: Ino) -> bool {
         let is_admitted = !request.is_internal()
             && !request.is_resent
-            && (request.is_write_back || self.open_files.has_root_lock(request.mount()))
+            && self.may_queue_names(request)
             && self.session.writeback(directory).has_room();
         if is_admitted {
             // A synchronous mutation in flight forces the next one to be synchronous too. Without

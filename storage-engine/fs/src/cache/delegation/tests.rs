@@ -65,6 +65,18 @@ fn insert_missing(cache: &Cache, name: &'static str) {
 }
 
 #[test]
+fn a_file_that_was_created_synchronously_under_a_delegation_is_covered_by_it() {
+    let (cache, ino) = (cache(), InodeNumbers { first: FIRST }.range().end);
+    let args = MakeFile { parent: DIRECTORY.0, name: "a".into(), ..MakeFile::default() };
+    let file = FileAttributes { ino, links: 1, ..FileAttributes::default() };
+    let guard = cache.begin_mutation(DIRECTORY, &Kind::Make(args));
+    guard.complete(cache.lease(), &applied(11, vec![file, attributes()]));
+    assert_eq!(cache.under_delegation(Ino(ino), 0, Some), Some(DIRECTORY));
+    let _returning = cache.begin_mutation(DIRECTORY, &Kind::ReturnDelegation(DIRECTORY));
+    assert_eq!(cache.under_delegation(Ino(ino), 0, Some), None);
+}
+
+#[test]
 fn a_mutation_runs_locally_only_if_every_name_is_cached() {
     let cache = cache();
     assert!(make(&cache, "a").is_none() && !unlink(&cache, "a") && !rename(&cache, "a", "b"));
