@@ -1,5 +1,5 @@
 # One raw disk for two pods on different nodes, as PolarDB's file system PFS needs it. The pods must
-# coordinate their writes and use O_DIRECT. See docs/databases.md.
+# coordinate their writes and use O_DIRECT. The pool needs room for 20 GiB. See docs/databases.md.
 apiVersion: v1
 kind: PersistentVolumeClaim
 metadata: {name: shared-disk}

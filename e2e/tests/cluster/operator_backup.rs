@@ -39,7 +39,7 @@ fn a_scheduled_backup_fills_a_new_claim() -> Result<()> {
     let page = include_str!("../../../docs/backups.md")
         .replace("https://minio.example.com", &server.endpoint())
         .replace("shop", ns)
-        .replace("10Gi", "128Mi")
+        .replace("1Gi", "128Mi")
         .replace("keep: 7", "keep: 1");
     let manifests: Vec<_> =
         page.split("```yaml\n").skip(1).filter_map(|rest| rest.split("```").next()).collect();
