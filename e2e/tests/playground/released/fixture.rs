@@ -187,7 +187,7 @@ pub fn unpack(archive: &Path, directory: &Directory) -> Result<()> {
     run("tar", &["-xf", &text(archive), "-C", &text(&directory.path)]).map(drop)
 }
 
-pub fn pack(directory: &Directory, archive: &Path) -> Result<()> {
+fn pack(directory: &Directory, archive: &Path) -> Result<()> {
     let script = r#"
         cd "$1"
         rm -r playground/log playground/pids.json

@@ -9,7 +9,7 @@ use curve_e2e::playground::Directory;
 use xtask::release::LATEST;
 use xtask::test::PROGRAMS_ENV;
 
-use super::{HELD, contents, fixture, interface, unmigrated};
+use super::{HELD, contents, fixture, interface};
 
 #[test]
 #[ignore = "not a test: run once for each release, as docs/testing.md says"]
@@ -26,8 +26,7 @@ fn fixtures() -> Result<()> {
         facts.write(&out.join(name))?;
     }
     cluster(&out, LATEST.feature_level)?;
-    cluster(&out.join(HELD), LATEST.feature_level - 1)?;
-    unmigrated::write(&Directory::create("unmigrated")?, &out)
+    cluster(&out.join(HELD), LATEST.feature_level - 1)
 }
 
 fn cluster(out: &Path, level: u32) -> Result<()> {
