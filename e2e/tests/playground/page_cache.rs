@@ -81,6 +81,61 @@ for size in range(0, 9 * 8192, 3 * 8192):
         assert view[-1] == 3
 ";
 
+/// The kernel does not know the other mount's append when it caches this one's.
+const APPENDS_UNDER_A_LOCK: &str = "
+import fcntl, os, sys
+for number, (old, new) in enumerate([(0, 8192), (100, 9000), (100, 10), (4096, 10)] * 10):
+    flags = os.O_RDWR | os.O_CREAT | os.O_APPEND
+    here, there = (os.open(f'{mount}/log{number}', flags) for mount in sys.argv[1:])
+    os.write(here, b'o' * old)
+    os.fsync(here)
+    os.write(there, b't' * new)
+    os.fsync(there)
+    fcntl.flock(here, fcntl.LOCK_EX)
+    assert os.pread(here, old, 0) == b'o' * old
+    os.write(here, b'h' * new)
+    assert os.pread(here, new, old) == b't' * new, f'an append of {new} bytes is read at {old}'
+";
+
+/// Both mounts write at the end that `lseek` finds, while `stat` keeps starting drops.
+const WRITES_AT_THE_END: &str = "
+import fcntl, os, sys, threading, time
+files = [os.open(f'{mount}/records', os.O_RDWR | os.O_CREAT) for mount in sys.argv[1:]]
+ends, deadline = [], time.time() + 3
+def write(file):
+    while time.time() < deadline:
+        fcntl.flock(file, fcntl.LOCK_EX)
+        ends.append(os.lseek(file, 0, os.SEEK_END))
+        os.write(file, bytes(10))
+        os.fsync(file)
+        os.pwrite(file, b'again', 0)
+        fcntl.flock(file, fcntl.LOCK_UN)
+def watch(file):
+    while time.time() < deadline:
+        os.fstat(file)
+        time.sleep(0.0005)
+threads = [threading.Thread(target=work, args=[file]) for file in files for work in (write, watch)]
+for thread in threads: thread.start()
+for thread in threads: thread.join()
+assert ends == list(range(0, 10 * len(ends), 10)), 'a record was overwritten'
+";
+
+/// `stat` shows each of these overwrites to a reader that has the file open.
+const HIDDEN_OVERWRITES: &str = "
+import os, sys
+here, there = (os.open(f'{mount}/hidden', os.O_RDWR | os.O_CREAT) for mount in sys.argv[1:])
+os.posix_fallocate(here, 0, 4096)
+for value in b'1', b'2':
+    os.pread(here, 1, 0)
+    was = os.fstat(there)
+    os.pwrite(there, value, 0)
+    os.fsync(there)
+    if value == b'2': os.utime(there, ns=(was.st_atime_ns, was.st_mtime_ns))
+    os.fsync(there)
+    os.fstat(here)
+    assert os.pread(here, 1, 0) == value, f'{value} is hidden'
+";
+
 /// Prints the first byte of a file for each line of input, or 0 after an error.
 const READ_ON_REQUEST: &str = "
 import os, sys
@@ -115,10 +170,11 @@ fn only_the_writes_of_other_mounts_invalidate_pages() -> Result<()> {
     check("buffered", buffered_reads)?;
     check("timed", write_times)?;
     check("overtaken", overtaken_append)?;
-    check("displaced", displaced_append)?;
     check("followed", followed_log)?;
     open_reader(&one, &one.at.join("read"), &other.at.join("read"))?;
-    for script in [UNDER_LOCKS, PAST_THE_OLD_END] {
+    for script in
+        [UNDER_LOCKS, PAST_THE_OLD_END, APPENDS_UNDER_A_LOCK, WRITES_AT_THE_END, HIDDEN_OVERWRITES]
+    {
         run("python3", &["-c", script, &one.at.to_string_lossy(), &other.at.to_string_lossy()])?;
     }
     [one, other].into_iter().try_for_each(Mount::unmount)?;
@@ -290,19 +346,6 @@ fn overtaken_append(here: &Path, there: &Path) -> Result<()> {
     file.read_exact_at(&mut found, 0)?;
     ensure!(found == fs::read(there)?, "the mounts read different data");
     Ok(())
-}
-
-/// The same if the mount has dropped its pages for the other append, but the kernel lacks the size.
-fn displaced_append(here: &Path, there: &Path) -> Result<()> {
-    let mut file = File::options().read(true).append(true).create_new(true).open(here)?;
-    File::options().append(true).open(there)?.write_all(&[2; 8192])?;
-    file.lock()?;
-    file.write_all(&[1; 8192])?;
-    wait::until("the other mount's append", CHECKED, || {
-        let mut byte = [0];
-        let read = file.read_exact_at(&mut byte, 0);
-        (byte == [2]).then_some(()).ok_or(format!("read {byte:?}: {read:?}"))
-    })
 }
 
 /// `tail -f` polls with `stat` or with `read`.

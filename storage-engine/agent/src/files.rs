@@ -233,7 +233,7 @@ impl Mounted {
 impl KeptMount {
     fn served(&self, attached: &Attached, holder: Option<Arc<Holder>>) -> Mount {
         let drop_pages = holder.map(|holder| -> fuse::DropPagesElsewhere {
-            Arc::new(move |device, node| holder.drop_pages(device, node))
+            Arc::new(move |device, pages| holder.drop_pages(device, pages))
         });
         let fs = attached.file_system.clone();
         let (root, number, options) = (self.root, self.number, self.options());

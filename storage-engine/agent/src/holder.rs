@@ -40,8 +40,28 @@ const FORGET: u8 = 2;
 const LIST: u8 = 3;
 const HELD: u8 = 4;
 const DONE: u8 = 5;
-/// Runs `fuse::drop_pages` on the descriptor. The state is the node ID, little-endian.
+/// Runs `fuse::drop_pages` on the descriptor. The state is the node ID and, unless all pages are
+/// meant, the offset and the length, each in 8 little-endian bytes.
 const DROP_PAGES: u8 = 6;
+
+fn encode_pages(pages: fuse::Pages) -> Vec<u8> {
+    let mut state = pages.node.to_le_bytes().to_vec();
+    if pages != fuse::Pages::all(pages.node) {
+        state.extend([pages.offset, pages.len].map(i64::to_le_bytes).concat());
+    }
+    state
+}
+
+fn decode_pages(state: &[u8]) -> Option<fuse::Pages> {
+    match state.as_chunks() {
+        (&[node], []) => Some(fuse::Pages::all(u64::from_le_bytes(node))),
+        (&[node, offset, len], []) => {
+            let [offset, len] = [offset, len].map(i64::from_le_bytes);
+            Some(fuse::Pages { node: u64::from_le_bytes(node), offset, len })
+        }
+        _ => None,
+    }
+}
 
 /// One entry in the holder: a descriptor and its resume state.
 #[derive(Debug)]
@@ -128,11 +148,11 @@ fn handle_request(
         (KEEP, Some(device)) => drop(mounts.insert(name, (state, device))),
         (FORGET, _) => drop(mounts.remove(&name)),
         (DROP_PAGES, Some(device)) => {
-            let node = state.try_into().map_err(|_| io::ErrorKind::InvalidData)?;
+            let pages = decode_pages(&state).ok_or(io::ErrorKind::InvalidData)?;
             let stream = stream.try_clone()?;
             // It waits for the agent's replies, or for those of the next agent.
             let work = move || {
-                fuse::drop_pages(&device.into(), u64::from_le_bytes(node))?;
+                fuse::drop_pages(&device.into(), pages)?;
                 send(&stream, DONE, "", &[], None)
             };
             return std::thread::Builder::new().spawn(work).map(drop);
@@ -225,8 +245,8 @@ impl Holder {
 
     /// Has the holder drop a file's pages. If the agent were killed while it did that itself, it
     /// could not exit.
-    pub fn drop_pages(&self, device: &File, node: u64) -> io::Result<()> {
-        let request = || self.request(DROP_PAGES, "", &node.to_le_bytes(), Some(device.as_fd()));
+    pub fn drop_pages(&self, device: &File, pages: fuse::Pages) -> io::Result<()> {
+        let request = || self.request(DROP_PAGES, "", &encode_pages(pages), Some(device.as_fd()));
         // The holder may have been restarted during the request.
         request().or_else(|_| request()).map(drop)
     }
@@ -291,10 +311,14 @@ mod tests {
         };
         check();
         let (mut notifications, device) = io::pipe().expect("pipe");
-        agent.drop_pages(&OwnedFd::from(device).into(), 77).expect("the holder notifies");
-        let mut notification = [0; 40];
-        notifications.read_exact(&mut notification).expect("read");
-        assert_eq!(notification[16..24], 77_u64.to_ne_bytes());
+        let device = OwnedFd::from(device).into();
+        for (offset, len) in [(0, 0), (4096, 10)] {
+            let pages = fuse::Pages { node: 77, offset, len };
+            agent.drop_pages(&device, pages).expect("the holder notifies");
+            let mut notification = [0; 40];
+            notifications.read_exact(&mut notification).expect("read");
+            assert_eq!(notification[16..], [77, offset, len].map(i64::to_ne_bytes).concat());
+        }
         start();
         assert!(Holder::new(&socket).all().expect("list").is_empty());
         assert!(agent.restore());

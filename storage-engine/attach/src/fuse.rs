@@ -45,7 +45,7 @@ use tokio_util::sync::CancellationToken;
 use zerocopy::IntoBytes;
 
 pub use fuse_abi::linux::{fuse_attr, fuse_file_lock, fuse_kstatfs};
-pub use page_cache::{DropPagesElsewhere, PageCache, drop_pages};
+pub use page_cache::{DropPagesElsewhere, PageCache, Pages, drop_pages};
 pub use reply::{DirEntry, Listing, Reply, Ttl};
 pub use request::{Operation, Request};
 pub use resend::has_resend;

@@ -33,11 +33,26 @@ const WATCHDOG: &str = "
 ";
 
 /// Calls [`drop_pages`] in a process that outlives the server.
-pub type DropPagesElsewhere = Arc<dyn Fn(&File, u64) -> io::Result<()> + Send + Sync>;
+pub type DropPagesElsewhere = Arc<dyn Fn(&File, Pages) -> io::Result<()> + Send + Sync>;
 
-/// Has the kernel write a file's dirty pages to the server, and then drop all of its pages. Blocks.
-pub fn drop_pages(device: &File, node: u64) -> io::Result<()> {
-    let notification = fuse_notify_inval_inode_out { ino: node, off: 0, len: 0 };
+/// The cached pages of a file that overlap a range of bytes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Pages {
+    pub node: u64,
+    pub offset: i64,
+    /// Zero reaches to the end of the file.
+    pub len: i64,
+}
+
+impl Pages {
+    pub fn all(node: u64) -> Self {
+        Self { node, offset: 0, len: 0 }
+    }
+}
+
+/// Has the kernel write those of the pages that are dirty to the server, and then drop all. Blocks.
+pub fn drop_pages(device: &File, Pages { node, offset, len }: Pages) -> io::Result<()> {
+    let notification = fuse_notify_inval_inode_out { ino: node, off: offset, len };
     let code = fuse_notify_code::FUSE_NOTIFY_INVAL_INODE as i32;
     match reply::write(device, 0, -code, &[notification.as_bytes()]) {
         // The kernel has evicted the inode.
@@ -52,13 +67,17 @@ pub struct PageCache(pub(super) Weak<Device>);
 
 impl PageCache {
     /// See [`drop_pages`].
-    pub async fn drop(&self, node: u64, elsewhere: Option<DropPagesElsewhere>) -> io::Result<()> {
+    pub async fn drop(
+        &self,
+        pages: Pages,
+        elsewhere: Option<DropPagesElsewhere>,
+    ) -> io::Result<()> {
         let device = self.0.upgrade().ok_or(io::ErrorKind::NotConnected)?;
         let work = move || {
-            let _watchdog = match elsewhere.map(|elsewhere| elsewhere(&device.file, node)) {
+            let _watchdog = match elsewhere.map(|elsewhere| elsewhere(&device.file, pages)) {
                 Some(Ok(())) => return Ok(()),
                 Some(Err(error)) => {
-                    tracing::debug!(%error, node, "dropping pages in this process");
+                    tracing::debug!(%error, pages.node, "dropping pages in this process");
                     // At all other times the mount must survive this process.
                     device.watchdog.spawn()
                 }
@@ -67,7 +86,7 @@ impl PageCache {
                     None
                 }
             };
-            device.while_replying(|| drop_pages(&device.file, node))
+            device.while_replying(|| drop_pages(&device.file, pages))
         };
         tokio::task::spawn_blocking(work).await?
     }

@@ -9,6 +9,7 @@ use fuse_abi::linux::{
 
 use super::attributes;
 use super::caller::{Caller, Until};
+use super::stale_pages::note_write;
 use crate::fuse::Reply;
 
 /// Bytes copied per request. The reply has a 32-bit count, and the kernel requests the rest.
@@ -80,7 +81,10 @@ pub async fn copy(
     let len = len.min(COPIED_MAX);
     match fs.copy_range(CopyRange { ino: from.0, at, new_ino: to.0, new_at, len }).await? {
         0 => Err(FsError::Refused(libc::EOPNOTSUPP)),
-        copied => Ok(Reply::Written(copied as u32)),
+        copied => {
+            note_write(fs, to, new_at + copied, false);
+            Ok(Reply::Written(copied as u32))
+        }
     }
 }
 

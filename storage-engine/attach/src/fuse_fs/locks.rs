@@ -8,7 +8,7 @@ use fuse_abi::linux::fuse_lk_in;
 use super::Mount;
 use super::caller::Caller;
 use super::convert::{lock, to_lock};
-use crate::fuse::Reply;
+use crate::fuse::{Pages, Reply};
 
 impl Mount {
     pub(super) async fn get_lock(
@@ -49,12 +49,7 @@ impl Mount {
             return Ok(());
         }
         self.revalidate(fs, ino);
-        let view = fs.view(ino).await?;
-        if !fs.has_current_pages(ino, view.pages) {
-            self.flush_and_drop(fs, ino, caller).await?;
-            fs.note_dropped_pages(ino, view.pages);
-        }
-        Ok(())
+        self.drop_after_lock(fs, &caller.pages, ino).await
     }
 
     /// Moves what the caller has written through a mapping into the file's write buffer.
@@ -76,7 +71,7 @@ impl Mount {
         ino: Ino,
         caller: &Caller,
     ) -> Result<(), FsError> {
-        let work = caller.pages.drop(ino.0, self.drop_pages.clone());
+        let work = caller.pages.drop(Pages::all(ino.0), self.drop_pages.clone());
         Ok(fs.while_dropping_pages(ino, work).await?)
     }
 }

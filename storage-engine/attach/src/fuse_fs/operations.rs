@@ -16,7 +16,7 @@ use nix::mount::MsFlags;
 use super::caller::Caller;
 use super::convert::{PERMISSIONS, allocation, listing, to_attr, to_statfs, to_statx, value};
 use super::file_io::{WriteRequest, copy, flush, release_handle, write};
-use super::stale_pages::{note_size, note_write};
+use super::stale_pages::{note_read, note_size, note_write};
 use super::{Mount, attributes};
 use crate::fuse::{Listing, Operation, Reply, Request, Ttl};
 
@@ -153,6 +153,24 @@ impl Mount {
         }
     }
 
+    async fn write(
+        &self,
+        fs: &FileSystem,
+        ino: Ino,
+        caller: &Caller,
+        args: WriteRequest<'_>,
+    ) -> Result<Reply, FsError> {
+        let is_append = args.flags & libc::O_APPEND != 0;
+        let range = args.offset..args.offset + args.data.len() as u64;
+        note_write(fs, ino, range.end, is_append);
+        let written = write(fs, ino, caller, args).await;
+        if is_append {
+            self.drop_misplaced_append(fs, &caller.pages, ino, range).await;
+            self.check_append(fs, &caller.pages, ino);
+        }
+        written
+    }
+
     /// Handles file data, lock and extended attribute operations.
     async fn execute_on_content(
         &self,
@@ -169,6 +187,9 @@ impl Mount {
                 if flags as i32 & libc::O_NOATIME == 0 {
                     self.note_access(fs, ino, false).await;
                 }
+                if flags as i32 & libc::O_DIRECT == 0 {
+                    note_read(fs, ino, offset..offset + u64::from(size));
+                }
                 fs.read(ino, offset, size).await.map(Reply::Data)
             }
             Operation::Write { handle, offset, flags, is_direct, is_cached, data } => {
@@ -178,13 +199,7 @@ impl Mount {
                 }
                 let args =
                     WriteRequest { offset, flags: flags as i32, is_direct, is_cached, data: &data };
-                let is_append = args.flags & libc::O_APPEND != 0;
-                note_write(fs, ino, offset + data.len() as u64, is_append);
-                let written = write(fs, ino, caller, args).await;
-                if is_append {
-                    self.check_append(fs, &caller.pages, ino);
-                }
-                written
+                self.write(fs, ino, caller, args).await
             }
             Operation::Flush(args) => flush(fs, ino, caller, args).await.map(done),
             Operation::Fsync(_) | Operation::Fsyncdir => fs.fsync(ino).await.map(done),
@@ -197,7 +212,13 @@ impl Mount {
             Operation::Setlk { args, waits } => {
                 self.set_lock(fs, ino, caller, &args, waits).await.map(done)
             }
-            Operation::Fallocate(args) => fs.allocate(allocation(ino.0, &args)?).await.map(done),
+            Operation::Fallocate(args) => {
+                fs.allocate(allocation(ino.0, &args)?).await?;
+                if args.mode as i32 & libc::FALLOC_FL_KEEP_SIZE == 0 {
+                    note_write(fs, ino, args.offset + args.length, false);
+                }
+                Ok(Reply::Done)
+            }
             Operation::CopyFileRange(args) => copy(fs, ino, self.ino(args.nodeid_out), &args).await,
             Operation::Setxattr { name, value, flags, drop_set_group_id } => {
                 let must_exist = flags as i32 & libc::XATTR_REPLACE != 0;

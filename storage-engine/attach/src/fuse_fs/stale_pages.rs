@@ -11,18 +11,21 @@
 //! also asks for attributes before each read, and drops the pages whenever the mtime has changed,
 //! even after its own writes. That is slower, but needs no other replies.
 
+use std::ops::Range;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use curve_fs::{FileSystem, FsError, View};
+use curve_fs::{FileSystem, FsError, PageDrops, View};
 use curve_types::Ino;
 use curve_wire::proto::FileAttributes;
 use futures::{FutureExt, StreamExt, stream};
+use nix::unistd::{SysconfVar, sysconf};
 use tokio::sync::OwnedMutexGuard;
 use tokio::time::{sleep, timeout};
 
 use super::Mount;
-use crate::fuse::{PageCache, Session};
+use crate::fuse::{PageCache, Pages, Session};
 
 /// While a file is open for reading, this also keeps its partition's lease in use.
 const CHECK_PERIOD: Duration = Duration::from_secs(1);
@@ -42,8 +45,25 @@ const CHECK_REQUEST: u64 = u64::MAX - 1;
 /// Records the size that the kernel gets. Returns whether the file has readers, and their kernel has
 /// this size already.
 pub(super) fn note_size(fs: &FileSystem, file: &FileAttributes) -> bool {
-    let drops = fs.page_drops(Ino(file.ino));
-    drops.is_some_and(|drops| drops.kernel_size.swap(file.size, Ordering::SeqCst) == file.size)
+    let Some(drops) = fs.page_drops(Ino(file.ino)) else { return false };
+    drops.is_size_old.store(false, Ordering::SeqCst);
+    drops.cached_end.store(0, Ordering::SeqCst);
+    drops.kernel_size.swap(file.size, Ordering::SeqCst) == file.size
+}
+
+/// Call for a read into the page cache.
+pub(super) fn note_read(fs: &FileSystem, ino: Ino, range: Range<u64>) {
+    let Some(drops) = fs.page_drops(ino) else { return };
+    let size = drops.kernel_size.load(Ordering::SeqCst);
+    if drops.is_size_old.load(Ordering::SeqCst) && range.contains(&size) {
+        drops.cached_end.store(size, Ordering::SeqCst);
+    }
+}
+
+/// Whether the pages lack another mount's changes, or have an append at the wrong place.
+fn needs_drop(fs: &FileSystem, drops: &PageDrops, view: &View) -> bool {
+    let appended_end = drops.appended_end.load(Ordering::SeqCst);
+    (1..view.attributes.size).contains(&appended_end) || fs.has_stale_pages(view)
 }
 
 /// Call before a write, so that no check finds the size after an append without its end.
@@ -68,7 +88,8 @@ impl Mount {
                 () = mount.check_periodically(&fs, &pages) => {}
             }
             // Otherwise the programs of a fenced mount would read old data for ever, without an error.
-            let drop_all = |ino: Ino| pages.drop(ino.0, mount.drop_pages.clone()).map(drop);
+            let drop_all =
+                |ino: Ino| pages.drop(Pages::all(ino.0), mount.drop_pages.clone()).map(drop);
             for _ in 0..FENCED_ROUNDS {
                 stream::iter(fs.files_with_readers()).for_each(drop_all).await;
                 sleep(CHECK_PERIOD).await;
@@ -101,6 +122,53 @@ impl Mount {
         timeout(STAT_WAIT, self.drop_stale_pages(fs, pages, view)).await.unwrap_or(Ok(()))
     }
 
+    /// Leaves no drop running or due: one could make the kernel ignore the size that the lock's owner
+    /// asks for next, who would then overwrite what lies behind the old end.
+    pub(super) async fn drop_after_lock(
+        &self,
+        fs: &FileSystem,
+        pages: &PageCache,
+        ino: Ino,
+    ) -> Result<(), FsError> {
+        // A file without readers has no other drops.
+        let drops = fs.page_drops(ino).unwrap_or_default();
+        let running = drops.running.clone().lock_owned().await;
+        let view = fs.view(ino).await?;
+        let is_size_old = view.attributes.size > drops.kernel_size.load(Ordering::SeqCst);
+        drops.is_size_old.store(is_size_old, Ordering::SeqCst);
+        if fs.has_current_pages(ino, view.pages) && !needs_drop(fs, &drops, &view) {
+            return Ok(());
+        }
+        self.drop_in_task(fs, pages, &view, &drops, running).await
+    }
+
+    /// Call before the reply to an append. A lock cannot tell the kernel the size, so it has cached the
+    /// data at the old end, where the lock's owner must read another mount's data.
+    pub(super) async fn drop_misplaced_append(
+        &self,
+        fs: &FileSystem,
+        pages: &PageCache,
+        ino: Ino,
+        written: Range<u64>,
+    ) {
+        let is_size_old = |drops: &Arc<PageDrops>| drops.is_size_old.load(Ordering::SeqCst);
+        let Some(drops) = fs.page_drops(ino).filter(is_size_old) else { return };
+        // A partly written last page that was not cached is invalid, and locked until the reply.
+        let page_size = sysconf(SysconfVar::PAGE_SIZE).ok().flatten().expect("Linux has pages");
+        let last_page = written.end - written.end % page_size as u64;
+        let cached_end = drops.cached_end.swap(0, Ordering::SeqCst);
+        let end = if cached_end > last_page { written.end } else { last_page };
+        if end <= written.start {
+            return;
+        }
+        let (offset, len) = (written.start as i64, (end - written.start) as i64);
+        let dropping = pages.drop(Pages { node: ino.0, offset, len }, self.drop_pages.clone());
+        // The drop waits for the reply if the kernel has evicted that page.
+        if let Ok(Err(error)) = timeout(CHECK_PERIOD, dropping).await {
+            tracing::debug!(%error, %ino, "failed to drop the cached pages of an append");
+        }
+    }
+
     /// Call after an append. The kernel has cached the data where it believes the file to end. But
     /// another mount's append may have been committed earlier, or may still be committed first.
     pub(super) fn check_append(&self, fs: &FileSystem, pages: &PageCache, ino: Ino) {
@@ -116,15 +184,7 @@ impl Mount {
             let _ = fs.view(ino).await;
             let running = drops.running.clone().lock_owned().await;
             drops.is_queued.store(false, Ordering::SeqCst);
-            let check = async {
-                let view = fs.view(ino).await?;
-                let is_displaced = view.attributes.size > drops.appended_end.load(Ordering::SeqCst);
-                if is_displaced || fs.has_stale_pages(&view) {
-                    mount.drop_in_task(&fs, &pages, &view, running).await?;
-                }
-                Ok::<_, FsError>(())
-            };
-            if let Err(error) = check.await {
+            if let Err(error) = mount.drop_if_needed(&fs, &pages, ino, &drops, running).await {
                 tracing::debug!(%error, %ino, "failed to check the cached pages of an append");
             }
         });
@@ -141,10 +201,23 @@ impl Mount {
             return Ok(());
         };
         let running = drops.running.clone().lock_owned().await;
-        if !fs.has_stale_pages(view) {
+        self.drop_if_needed(fs, pages, ino, &drops, running).await
+    }
+
+    /// Decides by a view that is newer than the previous drop.
+    async fn drop_if_needed(
+        &self,
+        fs: &FileSystem,
+        pages: &PageCache,
+        ino: Ino,
+        drops: &PageDrops,
+        running: OwnedMutexGuard<()>,
+    ) -> Result<(), FsError> {
+        let view = fs.view(ino).await?;
+        if !needs_drop(fs, drops, &view) {
             return Ok(());
         }
-        self.drop_in_task(fs, pages, view, running).await
+        self.drop_in_task(fs, pages, &view, drops, running).await
     }
 
     /// A drop cannot be cancelled, so it continues if the caller gives up.
@@ -153,12 +226,15 @@ impl Mount {
         fs: &FileSystem,
         pages: &PageCache,
         view: &View,
+        drops: &PageDrops,
         running: OwnedMutexGuard<()>,
     ) -> Result<(), FsError> {
+        drops.appended_end.store(0, Ordering::SeqCst);
+        drops.cached_end.store(0, Ordering::SeqCst);
         let (ino, version) = (Ino(view.attributes.ino), view.pages);
         let (fs, pages, elsewhere) = (fs.clone(), pages.clone(), self.drop_pages.clone());
         let dropping = tokio::spawn(async move {
-            fs.while_dropping_pages(ino, pages.drop(ino.0, elsewhere)).await?;
+            fs.while_dropping_pages(ino, pages.drop(Pages::all(ino.0), elsewhere)).await?;
             fs.note_dropped_pages(ino, version);
             drop(running);
             Ok(())

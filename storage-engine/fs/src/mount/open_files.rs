@@ -66,8 +66,12 @@ pub struct PageDrops {
     pub is_queued: AtomicBool,
     /// The size that the kernel has from replies and from its writes, unless it has ignored a reply.
     pub kernel_size: AtomicU64,
-    /// The size that the kernel expects the file to have after its latest append.
+    /// The size that the kernel expects after its latest append, or 0 if a drop has followed that.
     pub appended_end: AtomicU64,
+    /// A lock has found the file larger than `kernel_size`, and the kernel has not asked since.
+    pub is_size_old: AtomicBool,
+    /// With an old size: that size, if the kernel has read the page that it ends in. Otherwise 0.
+    pub cached_end: AtomicU64,
 }
 
 /// An inode that has at least one handle.
@@ -82,8 +86,8 @@ pub struct OpenFile {
     page_drops: Mutex<BTreeMap<u16, Arc<PageDrops>>>,
     pub stall: Stall,
     error_count: AtomicU64,
-    /// By mount: the mtime of the page version that its kernel has.
-    pages: Mutex<BTreeMap<u16, i64>>,
+    /// By mount: the page version that its kernel has. A previous process leaves only the mtime.
+    pages: Mutex<BTreeMap<u16, (i64, Option<i64>)>>,
     /// A lock on it was requested through this attachment.
     may_have_locks: AtomicBool,
     /// By handle: the owner of its `flock` lock. Empty for the locks of a previous process.
@@ -107,12 +111,16 @@ pub struct OpenFile {
 
 impl OpenFile {
     pub fn set_pages(&self, mount: u16, pages: FileVersion) {
-        self.pages.lock().insert(mount, pages.modified_ns);
+        self.pages.lock().insert(mount, (pages.modified_ns, Some(pages.changed_ns)));
     }
 
     /// Whether the kernel's pages have all writes of this page version.
     pub fn has_pages(&self, mount: u16, pages: FileVersion) -> bool {
-        self.pages.lock().get(&mount) == Some(&pages.modified_ns)
+        let mut known = self.pages.lock();
+        known.get_mut(&mount).is_some_and(|(modified_ns, changed_ns)| {
+            *modified_ns == pages.modified_ns
+                && *changed_ns.get_or_insert(pages.changed_ns) == pages.changed_ns
+        })
     }
 
     pub fn page_drops(&self, mount: u16) -> Arc<PageDrops> {
@@ -127,7 +135,7 @@ impl OpenFile {
             self.note_reader(entry.id);
         }
         if entry.at != 0 {
-            self.pages.lock().insert(mount, entry.at as i64);
+            self.pages.lock().insert(mount, (entry.at as i64, None));
         }
     }
 
