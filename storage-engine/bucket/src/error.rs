@@ -59,6 +59,25 @@ impl BucketError {
             _ => false,
         }
     }
+
+    /// Whether one object is missing, corrupt or archived.
+    pub fn is_unreadable(&self) -> bool {
+        match self {
+            Self::Request { error, .. } => is_unreadable_object(error),
+            Self::Damaged { .. } | Self::Missing { .. } | Self::Archived { .. } => true,
+            _ => false,
+        }
+    }
+
+    /// Whether the server has answered, and may accept the same request for another object.
+    pub fn is_refusal(&self) -> bool {
+        match self {
+            Self::Request { error, .. } => {
+                curve_wire::with_causes(error).contains("status code: 4")
+            }
+            _ => self.is_unreadable(),
+        }
+    }
 }
 
 /// Whether an object is missing, too short or archived.
@@ -140,6 +159,10 @@ pub fn reason(error: &Error) -> String {
         (Some(code), Some(message)) => format!("{message} ({code})"),
         _ => innermost(error).to_string(),
     };
+    if reason.contains("non-partial response") {
+        return "the server answered a range request with status 200, but Curve needs 206"
+            .to_owned();
+    }
     reason.truncate(reason.floor_char_boundary(REASON_LEN_MAX));
     reason
 }
@@ -181,6 +204,15 @@ mod tests {
             assert_eq!(error.is_outage(), is_outage, "{answer}");
         }
         assert!(!BucketError::Damaged { object: "a".into() }.is_outage());
+    }
+
+    #[test]
+    fn a_locked_object_is_a_refusal_but_an_unreachable_server_is_not() {
+        for (answer, is_refusal) in [("status code: 403", true), ("connection refused", false)] {
+            let error = Error::Generic { store: "S3", source: answer.into() };
+            let error = BucketError::Request { bucket: "files".into(), error };
+            assert_eq!((error.is_refusal(), error.is_unreadable()), (is_refusal, false));
+        }
     }
 
     #[test]

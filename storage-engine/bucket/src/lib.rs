@@ -10,6 +10,7 @@ mod copies;
 mod envelope;
 mod error;
 mod layout;
+mod listing;
 mod metrics;
 mod objects;
 mod ownership;

@@ -13,6 +13,7 @@ use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::histogram::Histogram;
 
 use crate::connection::http_client;
+use crate::listing::{is_listing, without_invalid_keys};
 
 /// Seconds, from a reply out of memory to one that waited for an election.
 const LATENCY_BOUNDS: [f64; 9] = [0.000_1, 0.000_5, 0.002_5, 0.01, 0.025, 0.1, 0.5, 2.5, 30.0];
@@ -79,13 +80,16 @@ impl HttpService for CountingClient {
             Method::PUT => (&self.metrics.put, false),
             _ => (&self.metrics.other, true),
         };
-        let began = Instant::now();
+        let (began, is_listing) = (Instant::now(), is_listing(&request));
         let response = self.client.execute(request).await;
         let status = response.as_ref().map(HttpResponse::status);
         let is_ok = |status: StatusCode| {
             status.is_success() || may_be_absent && status == StatusCode::NOT_FOUND
         };
         metrics.record(began, !status.is_ok_and(is_ok));
-        response
+        match response {
+            Ok(response) if is_listing => without_invalid_keys(response).await,
+            response => response,
+        }
     }
 }

@@ -21,3 +21,14 @@ async fn an_archived_object_is_not_mistaken_for_a_denied_request() {
     let error = objects.get("old", |_| true).await.expect_err("archived");
     assert!(matches!(error, BucketError::Archived { .. }), "{error}");
 }
+
+#[tokio::test]
+async fn a_foreign_key_that_is_no_path_fails_no_listing() {
+    let server = Server::start().await;
+    for key in ["a//b", "a/../b", "a/Icon\u{1}", "a/Icon&#xD;", "a/own", "a/x&#34;"] {
+        server.state.lock().objects.insert(key.to_owned(), Bytes::new());
+    }
+    let objects = Objects::open(&with_keys(&server.url)).await.expect("open");
+    let listed = objects.directory("a").list().await.expect("list");
+    assert_eq!(Vec::from_iter(listed.into_iter().map(|it| it.key)), ["own", "x\""]);
+}
