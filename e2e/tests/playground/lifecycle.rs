@@ -21,7 +21,7 @@ const MOVES: &str = r#"
     before=$(stat -c '%i %s %b %y %z' a/q/old/*)
     cold='fs lifecycle data --rule cold --path /q --after 30d --action move'
     refused 'rule "cold": action is move, which needs' $CURVE $cold
-    $CURVE fs add-bucket data
+    holds '.[0].metadata_copies.every_secs == 3600' fs add-bucket data
     refused 'rule "x": after is missing' $CURVE fs lifecycle data --rule x --path /q --action move
     holds 'map(.path) == ["/q/old/large", "/q/old/sparse", "/q/old/tiny"]' $cold --dry-run
     holds '.rules == []' fs lifecycle data

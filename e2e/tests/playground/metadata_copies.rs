@@ -126,7 +126,7 @@ const HEIR: &str = r#"
     $CURVE fs metadata-copies heir --keep 1 --now; cp -r buckets/files/*/metadata/copies saved
     $CURVE fs metadata-copies heir --now; cp saved/* buckets/files/*/metadata/copies
     refused 'lost its snapshot' $CURVE fs gc heir; refused 'lost its snapshot' $CURVE fs metadata-copies heir --now
-    $CURVE status | grep -q 'heir cannot copy its metadata'
+    $CURVE status | grep -q 'HEALTH_WARN: .*heir cannot copy its metadata'
     refused 'has lost records' $CURVE fs delete heir; refused 'has lost records' $CURVE fs metadata-copies heir --every off
     holds '.every_secs == null' fs metadata-copies heir --every off --accept-data-loss
     soon holds '.snapshots == []' fs snapshot list heir; soon holds '. == []' fs restore --list $bucket

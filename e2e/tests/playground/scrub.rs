@@ -95,13 +95,52 @@ fn a_move_and_a_drain_report_the_blocks_that_a_local_volume_has_lost() -> Result
         lost='1 blocks of 4 KiB are unreadable'
         refused "$lost" $CURVE volume move data --host host-2 --wait
         holds '.local.host == "host-2"' volume show data
-        holds '.health == "warn" and any(.messages[]; contains("(local volumes: data)"))' status
+        holds '.health == "warn" and any(.messages[]; contains("intact replica, in volume data:"))' status
         refused "$lost" $CURVE disk drain chunkserver-1 --wait
         refused "$lost" $CURVE disk drain chunkserver-1 --wait
         refused "$lost" $CURVE disk replace chunkserver-1 --wait
         $CURVE volume delete data
         soon $CURVE disk drain chunkserver-0 --wait"#,
     )?;
+    playground.stop()
+}
+
+#[test]
+fn a_read_of_a_lost_block_shows_its_volume_or_file_in_the_health() -> Result<()> {
+    let directory = Directory::create("lost-block")?;
+    let playground = Playground::start_with_files(&directory)?;
+    // A new leader would read the log entries of the blocks, and restart.
+    directory.bash(
+        "$CURVE scheduler pause leaders balance
+        $CURVE volume create data --size 16Mi; $CURVE fs create shared",
+    )?;
+    write_pattern(&directory, &playground)?;
+    let mount = Mount::new(&playground, "shared", directory.path.join("a"))?;
+    directory
+        .bash("head -c 64K /dev/zero | tee a/intact | cat - pattern | dd of=a/lost conv=fsync")?;
+    mount.unmount()?;
+    for number in 0..3 {
+        let (device, mut found) =
+            (playground.dir().join(format!("chunkserver-{number}/device")), 0);
+        wait::until("both blocks to reach the disk", LIMIT, || {
+            found += damage(&device).map_err(|error| error.to_string())?;
+            if found >= 2 { Ok(()) } else { Err(format!("{found} blocks")) }
+        })?;
+    }
+    let mount = Mount::new(&playground, "shared", directory.path.join("a"))?;
+    let export = playground.export("data", &directory.path.join("again.sock"))?;
+    directory.bash(
+        r#"says() { soon holds ".health == \"warn\" and any(.messages[]; test(\"$1\"))" status; }
+        nbd() { qemu-io -f raw -c "$1" 'nbd+unix:///data?socket=again.sock'; }
+        refused 'Input/output error' nbd 'read 1M 4k'; refused 'Input/output error' cat a/lost
+        says '^2 corrupt blocks with no intact replica, in file system shared, volume data:'
+        nbd 'write 1M 4k'; says '^file system shared has lost data of ./lost.$'
+        says 'no intact replica, in file system shared:'
+        holds '.[0].problems | length == 2' fs show shared
+        refused "inode $(stat -c %i a/lost) has 1 missing" $CURVE fs check shared"#,
+    )?;
+    drop(export);
+    mount.unmount()?;
     playground.stop()
 }
 

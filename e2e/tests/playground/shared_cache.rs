@@ -74,6 +74,12 @@ fn mounts_and_warm_ups_fetch_each_block_once_and_survive_the_loss_of_the_cache()
         refused 'expected one of default' $CURVE fs cache set data --pool nvme --size 16Mi";
     ensure!(rig.gets(&[], warm)? == 3);
     ensure!(rig.gets(&["a"], "diff -r src a")? == 0);
+    let unreadable = "mkdir a/part; head -c 3M /dev/zero | dd of=a/part/lost bs=3M iflag=fullblock conv=fsync
+        head -c 64K /dev/zero | dd of=a/part/intact conv=fsync
+        find buckets/data -type f -size +3072k -size -3100k -delete
+        refused '1 of the files cannot be read, such as \"/part/lost\"' $CURVE fs cache warm data /part";
+    rig.gets(&["a"], unreadable)?;
+    ensure!(rig.gets(&["a"], "cat a/part/intact >/dev/null; rm -r a/part")? == 0);
     let lost = "cmp {src,a}/small/000; $CURVE fs cache delete data; diff -r src a";
     ensure!(rig.gets(&["a"], lost)? >= 3);
     rig.playground.stop()

@@ -1,6 +1,8 @@
 //! Repairs corrupt blocks: fetches them from a peer and lets the store verify that they are the
 //! right version.
 
+mod lost_blocks;
+
 use std::collections::BTreeSet;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -13,6 +15,7 @@ use curve_wire::chunk::{ChunkError, KIND_PEER_READ, PeerBlock, PeerRead, decode_
 use curve_wire::with_causes;
 use tokio::sync::Mutex;
 
+use self::lost_blocks::LostBlocks;
 use crate::metrics::Metrics;
 
 /// Applies first to waiting for the repair lock, then to the repair. Clients retry a read after 4
@@ -33,6 +36,7 @@ pub(crate) struct Repairer {
     metrics: Metrics,
     /// Serializes repairs, since many readers may hit the same block.
     serial: Mutex<()>,
+    pub lost: LostBlocks,
 }
 
 /// The operation that detected a corrupt block.
@@ -87,7 +91,7 @@ enum PeerReply {
 
 impl Repairer {
     pub fn new(device: DeviceId, metrics: Metrics) -> Self {
-        Self { device, metrics, serial: Mutex::default() }
+        Self { device, metrics, serial: Mutex::default(), lost: LostBlocks::default() }
     }
 
     pub async fn repair(
@@ -120,6 +124,9 @@ impl Repairer {
             Err(_) => Outcome::Unfinished,
         };
         self.metrics.repair(found_by, &outcome);
+        if outcome == Outcome::Lost {
+            self.lost.insert(group.id(), corrupt);
+        }
         let PeerRead { key, block } = corrupt;
         tracing::warn!(
             copyset = %group.id(), chunk = %key, block, found_by = found_by.as_str(),

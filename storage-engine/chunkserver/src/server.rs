@@ -16,7 +16,7 @@ use curve_types::{CopysetId, DeviceId};
 use curve_wire::auth::SharedKey;
 use curve_wire::encryption::Encryption;
 use curve_wire::net::Listener;
-use curve_wire::proto::{ScrubOrder, ScrubReport};
+use curve_wire::proto::{LostBlock, ScrubOrder, ScrubReport};
 use curve_wire::rpc;
 use curve_wire::telemetry::Registry;
 use parking_lot::RwLock;
@@ -116,7 +116,7 @@ impl DiskServer for BlockServer {
         self.metrics.observe(&self.store.usage(), reports);
     }
 
-    /// Also runs the scrubber and expires snapshot freezes.
+    /// Also runs the scrubber, expires snapshot freezes and rechecks lost blocks.
     async fn serve(&self, listener: Listener) {
         let scrubber = Scrubber {
             host: self.host.clone(),
@@ -141,7 +141,9 @@ impl DiskServer for BlockServer {
             self.encryption.clone(),
             Arc::new(service),
         );
-        tokio::join!(served, scrubber.run(), expire(self.host.clone(), self.replicas.clone()));
+        let freezes = expire(self.host.clone(), self.replicas.clone());
+        let rechecks = self.repairer.lost.recheck(|id| Some(self.replicas.get(id)?.group));
+        tokio::join!(served, scrubber.run(), freezes, rechecks);
     }
 
     async fn stop(&self) {
@@ -194,6 +196,10 @@ impl DiskServer for BlockServer {
             }
         }
         reports
+    }
+
+    fn lost_blocks(&self) -> Vec<LostBlock> {
+        self.repairer.lost.reports()
     }
 }
 

@@ -183,6 +183,8 @@ fn request(
                 ..replica(report, scrubs.remove(&report.id))
             })
             .collect(),
+        // After the scrub reports, so that it has the blocks that those count.
+        lost_blocks: server.lost_blocks(),
         known_nodes: 0,
         known_topology: server.addresses().version(),
         commit_us: commit.map_or(0, |commit| commit.as_micros().max(1) as u64),

@@ -12,7 +12,7 @@ use curve_store::{Store, StoreError};
 use curve_types::CopysetId;
 use curve_wire::net::{self, Listener};
 use curve_wire::pki::PkiError;
-use curve_wire::proto::{RecordsDisk, ScrubOrder, ScrubReport};
+use curve_wire::proto::{LostBlock, RecordsDisk, ScrubOrder, ScrubReport};
 use curve_wire::telemetry::{Registry, serve_metrics};
 use curve_wire::tls::{Certificates, TlsError};
 use thiserror::Error;
@@ -117,6 +117,11 @@ pub trait DiskServer: Send + Sync + 'static {
     /// Progress of each ordered scrub.
     fn scrub_reports(&self) -> BTreeMap<CopysetId, ScrubReport> {
         BTreeMap::new()
+    }
+
+    /// The corrupt blocks that no other replica could supply.
+    fn lost_blocks(&self) -> Vec<LostBlock> {
+        Vec::new()
     }
 }
 

@@ -137,6 +137,13 @@ impl BlockStore {
         self.volume_of(block).is_none()
     }
 
+    /// Whether a part of the block may be in one of these chunks of the data volume, which are sorted.
+    pub fn is_in_chunks(&self, block: u64, chunks: &[u32]) -> bool {
+        let has = |at: Range<u64>| chunks.binary_search(&((at.start / CHUNK_SIZE) as u32)).is_ok();
+        let len = if self.encryption.is_on() { 2 * CHUNK_SIZE } else { CHUNK_SIZE };
+        !self.is_in_bucket(block) && self.extents(block, 0..len).is_ok_and(|mut all| all.any(has))
+    }
+
     fn volume_of(&self, block: u64) -> Option<&PoolVolume> {
         self.pool.as_ref().filter(|_| block & MOVED_BLOCK == 0)
     }

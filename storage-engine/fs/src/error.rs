@@ -39,6 +39,16 @@ impl FsError {
         matches!(self, Self::Refused(libc::ENOENT | libc::ESTALE | libc::ENOTDIR))
     }
 
+    /// Whether the data of a file is lost, corrupt or archived. A retry cannot help, and other files
+    /// may be intact.
+    pub fn is_unreadable_data(&self) -> bool {
+        match self {
+            Self::Block(error) => matches!(error, BlockError::Damaged),
+            Self::Bucket(error) => error.is_unreadable(),
+            _ => false,
+        }
+    }
+
     /// The closest Linux errno.
     pub(crate) fn errno(&self) -> i32 {
         match self {

@@ -9,6 +9,7 @@ mod gc;
 mod gc_scan;
 mod jobs;
 mod lifecycle;
+mod problems;
 mod rate_limit;
 mod rules;
 mod scheduler;
@@ -133,7 +134,9 @@ impl Maintenance {
         let partitions = 0..session.placement.partition_count();
         try_join_all(partitions.clone().map(|it| snapshots::drop_unknown(session, it))).await?;
         try_join_all(partitions.map(|partition| gc::collect(session, blocks, partition))).await?;
-        gc::delete_blocks(blocks, garbage.leaked.keys().copied()).await?;
+        let mut deleter = gc::Deleter::default();
+        deleter.delete(garbage.leaked.keys().copied(), |block| blocks.delete(block)).await?;
+        deleter.finish()?;
         gc_scan::mark_deleted(session, garbage).await
     }
 }

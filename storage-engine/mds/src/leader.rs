@@ -29,7 +29,7 @@ use crate::log::{self, WireId, command::Kind, ids_to_wire};
 use crate::membership;
 use crate::node::chunkservers::{self, CommitError};
 use crate::node::{Node, not_found};
-use crate::plan::{device_map, encryption, feature_level, floor, plan};
+use crate::plan::{device_map, due_work, encryption, feature_level, floor, plan};
 use crate::state::{Copyset, Volume};
 use crate::view::{ClusterView, Moment};
 
@@ -186,6 +186,8 @@ async fn step(node: &Arc<Node>, tasks: &Tasks) {
         let state = node.state.read();
         node.soft_state().retain_known(&state);
     }
+    let (work, now) = node.with_view(|view| (due_work(view), view.now));
+    node.soft_state().delays.update(work, now);
     for command in due.commands {
         log_command(&command);
         if let Err(status) = node.command(command).await {
@@ -266,8 +268,8 @@ fn log_command(command: &Kind) {
 fn log_scrub_result(end: &log::EndScrub) {
     let log::EndScrub { copyset, number, index, replicas } = end;
     let total = |of: fn(&log::ReplicaFindings) -> u64| replicas.iter().map(of).sum::<u64>();
-    let (repaired, lost) = (total(|found| found.repaired), total(|found| found.lost));
-    let unrepaired = total(|found| found.unrepaired);
+    let (repaired, unrepaired) = (total(|found| found.repaired), total(|found| found.unrepaired));
+    let lost = replicas.iter().map(|found| found.lost).max().unwrap_or(0);
     tracing::info!(copyset, number, repaired, lost, unrepaired, "scrub finished");
     let known = || replicas.iter().filter_map(|found| found.digest);
     if known().any(|digest| Some(digest) != known().next()) {

@@ -68,8 +68,8 @@ pub struct Node {
     pub topology: watch::Sender<Option<Arc<proto::Topology>>>,
     /// Wakes the leader's loop before its next tick.
     pub wake: Notify,
-    /// Held by the schedulers and by a forced recovery from planning to commit. Otherwise an older
-    /// plan could clear the marks that the recovery sets.
+    /// Held by the schedulers from planning to commit, and by the requests that an older plan would
+    /// undo: a forced recovery, and a new schedule of metadata copies.
     pub planning: tokio::sync::Mutex<()>,
     /// Held from the check of a command against the file data until its commit.
     provisioning: AsyncMutex<()>,

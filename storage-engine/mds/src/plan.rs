@@ -6,6 +6,7 @@
 
 mod balance;
 mod drain;
+mod due_work;
 pub mod encryption;
 mod evacuation;
 pub mod feature_level;
@@ -34,6 +35,7 @@ use crate::state::{AdminState, Device, Scheduler, Volume};
 use crate::view::ClusterView;
 use crate::view::local_volumes::is_unavailable;
 
+pub use due_work::{due_metadata_copy, due_work, plan_default_copies};
 pub use evacuation::{Evacuation, Shortage, can_evacuate};
 pub use give_up::may_give_up;
 pub use local::{place as place_local, place_moved};
@@ -42,7 +44,7 @@ pub use recover::{discarded_replicas, droppable_replicas, needed_discarded};
 pub use repair::replacement;
 pub use repeated_split::{plan_repeated_split, source_of};
 pub use restoration::{Offer, Restoration};
-pub use scrub::{is_due, is_open, report as scrub_report};
+pub use scrub::{PERIOD as SCRUB_PERIOD, is_due, is_open, report as scrub_report};
 pub use survivor::{
     candidate_names, is_recovery_pending, is_recovery_under_way, plan_continuation, plan_recovery,
     plan_recovery_from, recovery_command,
@@ -103,6 +105,7 @@ pub fn plan(view: ClusterView<'_>) -> Plan {
         commands.extend(leaders::plan_first_voters(view));
     }
     commands.extend(scrub::plan_scrubs(view));
+    commands.extend(plan_default_copies(view.state));
     commands.extend(plan_forgotten_devices(view));
     commands.extend(plan_abandoned_snapshots(view));
     commands.extend(local::plan_failed_creations(view));

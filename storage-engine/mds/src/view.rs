@@ -4,11 +4,14 @@
 //!
 //! Each module has a part of the soft state, or facts that are derived from the view. All are pure.
 
+pub mod delays;
 pub mod file_room;
 pub mod foreign_servers;
+pub mod job_problems;
 pub mod latest_copy;
 pub mod local_volumes;
 pub mod locality;
+pub mod lost_blocks;
 pub mod sizes;
 pub mod slow_disk;
 pub mod tenant_rates;
@@ -203,6 +206,11 @@ pub struct SoftState {
     /// Since when each copyset's leader has continuously reported a voter that is behind.
     pub behind: BTreeMap<CopysetId, Moment>,
     pub copies: Copies,
+    /// The version of the state's copy that each device stores.
+    pub stored_copies: BTreeMap<DeviceId, u64>,
+    pub delays: delays::Delays,
+    pub job_problems: job_problems::JobProblems,
+    pub lost_blocks: lost_blocks::LostBlocks,
     pub foreign_servers: ForeignServers,
     pub tenant_buckets: TenantBuckets,
     pub file_room: file_room::FileRoom,
@@ -320,6 +328,7 @@ impl SoftState {
         self.device_encryption.retain(|id, _| state.devices.contains_key(id));
         self.growths.retain(|id, _| state.devices.contains_key(id));
         self.wal_ends.retain(|id, _| state.devices.contains_key(id));
+        self.stored_copies.retain(|id, _| state.devices.contains_key(id));
         self.refused_wipes.retain(|id, _| state.devices.contains_key(id));
         let open: BTreeSet<SessionId> =
             state.volumes.values().flat_map(|volume| volume.sessions.keys().copied()).collect();
@@ -483,12 +492,39 @@ impl<'a> ClusterView<'a> {
         self.soft_state.split.get(&id).is_some_and(|at| self.now.saturating_sub(*at) <= SPLIT_GRACE)
     }
 
+    /// Whether a voter follows a leader that was elected after that leader's last heartbeat.
+    fn has_unreported_leader(&self, id: CopysetId, copyset: &Copyset) -> bool {
+        let report = |voter: &DeviceId| {
+            let is_live = copyset.voters.contains(voter) && self.hosts(*voter, id);
+            is_live.then(|| &self.soft_state.devices[voter].replicas[&id])
+        };
+        copyset.voters.iter().filter_map(report).any(|follower| {
+            follower.leader_id.as_ref().and_then(report).is_some_and(|it| it.term < follower.term)
+        })
+    }
+
     /// The health of a copyset. A moving replica counts on its source device.
     pub fn condition(&self, id: CopysetId, copyset: &Copyset) -> Condition {
+        self.condition_with(id, copyset, self.valid_leader_of(id, copyset).is_some())
+    }
+
+    /// Like `condition`, for users. A transfer of the leadership is no outage, although the old
+    /// leader may report it up to a second before the new one.
+    pub fn shown_condition(&self, id: CopysetId, copyset: &Copyset) -> Condition {
+        match self.condition(id, copyset) {
+            Condition::Unavailable => {
+                let has_leader = self.has_unreported_leader(id, copyset);
+                self.condition_with(id, copyset, has_leader)
+            }
+            condition => condition,
+        }
+    }
+
+    fn condition_with(&self, id: CopysetId, copyset: &Copyset, has_leader: bool) -> Condition {
         let forms = self.is_newly_split(id);
         let hosts = |voter: DeviceId| self.hosts(voter, id) || forms && self.is_up(voter);
         let healthy = copyset.voters.iter().filter(|voter| hosts(**voter)).count();
-        let led = forms || self.valid_leader_of(id, copyset).is_some();
+        let led = forms || has_leader;
         if copyset.recovering.is_some() {
             // Only the survivor is known to be complete.
             return match self.has_survivor_taken_over(id, copyset) {

@@ -38,6 +38,8 @@ pub enum Feature {
     /// Backups of files have the quotas of inner directories, and metadata copies have the settings
     /// of the trash and their own schedule.
     CopiedSettings,
+    /// Chunkservers report their lost blocks, and a backup of files marks those that it cannot read.
+    DamageReports,
     /// Connections are encrypted unless an administrator has disabled that.
     EncryptionByDefault,
     /// The MDS logs and stores the Kubernetes nodes, and servers refuse the agents of all others.
@@ -55,6 +57,7 @@ impl Feature {
             | Self::ClaimInodeLimits
             | Self::MoreFileLocks
             | Self::CopiedSettings
+            | Self::DamageReports
             | Self::EncryptionByDefault
             | Self::NodeList => 3,
         }

@@ -10,8 +10,8 @@ use curve_wire::proto::{
     SetMountDefaultsRequest,
 };
 use curve_wire::proto::{
-    ChangePolicyRequest, FileSystemJobs, ListCopiesRequest, ListJobsRequest, MetadataCopy,
-    PolicyChange, RestoreFileSystemRequest, policy_change,
+    ChangePolicyRequest, FileSystemJobs, JobProblem, ListCopiesRequest, ListJobsRequest,
+    MetadataCopy, PolicyChange, RestoreFileSystemRequest, policy_change,
 };
 
 use super::leader::ANSWER_BYTES_MAX;
@@ -203,8 +203,9 @@ impl MdsClient {
     pub async fn file_system_jobs(
         &self,
         metaserver: &str,
+        problems: Vec<JobProblem>,
     ) -> Result<Vec<FileSystemJobs>, MdsError> {
-        let request = ListJobsRequest { metaserver: metaserver.to_owned() };
+        let request = ListJobsRequest { metaserver: metaserver.to_owned(), problems };
         let reply = self.call("list jobs", request, |channel, request| async move {
             MdsFileSystemClient::new(channel)
                 .max_decoding_message_size(ANSWER_BYTES_MAX)

@@ -1,7 +1,9 @@
-//! The data pass of fsck: every block that a file refers to must exist.
+//! The data pass of fsck: every block that a file refers to must exist, and be readable where the
+//! chunkservers have reported a loss.
 
 use std::collections::BTreeSet;
 use std::future::ready;
+use std::path::{Path, PathBuf};
 
 use curve_types::Ino;
 use curve_wire::file::query;
@@ -13,22 +15,27 @@ use super::gc_scan::{add_blocks, blocks_of_file, slices_of_file};
 use crate::blocks::BlockStore;
 use crate::error::FsError;
 use crate::inode::is_regular;
-use crate::metadata::MetadataSession;
+use crate::metadata::paths::{Entry, resolve, walk};
+use crate::metadata::{MetadataClient, MetadataSession};
 use crate::request::Request;
 
 /// Files in progress, and requests for blocks across all of them. The requests are tiny, so the
 /// rate depends on their latency alone.
 const CONCURRENCY: usize = 128;
+/// For the search in the background, which must not disturb the mounts.
+const SEARCH_CONCURRENCY: usize = 8;
 
 struct Check<'a> {
     session: &'a MetadataSession,
     store: &'a BlockStore,
     requests: Semaphore,
+    damaged_chunks: Vec<u32>,
 }
 
 /// Returns one line for each file that has lost data.
 pub async fn check(session: &MetadataSession, store: &BlockStore) -> Result<Vec<String>, FsError> {
-    let check = Check { session, store, requests: Semaphore::new(CONCURRENCY) };
+    let damaged_chunks = session.fetch_info().await?.damaged_chunks;
+    let check = Check { session, store, requests: Semaphore::new(CONCURRENCY), damaged_chunks };
     let partitions = stream::iter(0..session.placement.partition_count());
     let files = partitions
         .flat_map(|partition| inodes(session, partition))
@@ -38,6 +45,51 @@ pub async fn check(session: &MetadataSession, store: &BlockStore) -> Result<Vec<
     let mut lost: Vec<_> = results.try_filter_map(|line| ready(Ok(line))).try_collect().await?;
     lost.sort_unstable();
     Ok(lost.into_iter().map(|(_, line)| line).collect())
+}
+
+/// The paths of the files that cannot be read because of these chunks of the data volume.
+pub async fn damaged_files(
+    client: &MetadataClient,
+    chunks: &[u32],
+) -> Result<Vec<PathBuf>, FsError> {
+    if chunks.is_empty() {
+        return Ok(Vec::new());
+    }
+    let (session, store) = (client.session(), client.blocks());
+    let (root, _) = resolve(session, Request::INTERNAL, Path::new("/")).await?;
+    let files =
+        walk(session, root, |_| true).try_filter(|it| ready(is_regular(it.attributes.mode)));
+    let check = |file: Entry| async move {
+        let mut pages = slices_of_file(session, file.ino());
+        while let Some(slices) = pages.try_next().await? {
+            if !unreadable_blocks(store, &slices, chunks).await?.is_empty() {
+                return Ok(Some(file.path));
+            }
+        }
+        Ok::<_, FsError>(None)
+    };
+    let results = files.map_ok(check).try_buffered(SEARCH_CONCURRENCY);
+    results.try_filter_map(|path| ready(Ok(path))).try_collect().await
+}
+
+/// Reads the slices that may be in `chunks`, since the intact rest of a block can belong to other files.
+async fn unreadable_blocks(
+    store: &BlockStore,
+    slices: &[Slice],
+    chunks: &[u32],
+) -> Result<Vec<u64>, FsError> {
+    let mut blocks = Vec::new();
+    for slice in slices {
+        if slice.is_inline() || !store.is_in_chunks(slice.block, chunks) {
+            continue;
+        }
+        let read = store.get(slice.block, (slice.offset, slice.len), |_| ready(None));
+        match Box::pin(read).await {
+            Err(error) if error.is_unreadable_data() => blocks.push(slice.block),
+            read => drop(read?),
+        }
+    }
+    Ok(blocks)
 }
 
 fn inodes(
@@ -59,6 +111,7 @@ impl Check<'_> {
         let (mut missing, mut pages) = (BTreeSet::new(), slices_of_file(self.session, ino));
         while let Some(slices) = pages.try_next().await? {
             missing.extend(self.missing_blocks(&slices).await?);
+            missing.extend(unreadable_blocks(self.store, &slices, &self.damaged_chunks).await?);
             // Saves most files a second query.
             if slices.last().is_some_and(|last| last.end() >= file.size) {
                 break;

@@ -14,7 +14,7 @@ use curve_types::Ino;
 use curve_wire::file::query::{self, GarbagePage};
 use curve_wire::file::{ABANDONED_AFTER_S, MOVED_BLOCK, REMOTE_LOCKS_MAX, mutation};
 use curve_wire::proto::{ForgetBlocks, OrphanFile};
-use futures::TryStreamExt;
+use futures::StreamExt;
 use tokio::time::sleep;
 
 use self::readiness::{OrphanRule, READS_WITHIN, without_keep_alive};
@@ -30,6 +30,9 @@ const PAGES_MAX: usize = 256;
 const LIST_USABLE_FOR: Duration = Duration::from_secs(3600);
 /// Low enough not to disturb foreground I/O.
 const DELETE_CONCURRENCY: usize = 8;
+/// Undeletable blocks after which a round ends. A denied request takes a minute, and with wrong keys
+/// all are denied.
+const UNDELETABLE_MAX: usize = 32;
 
 /// Resolves the intents and ends the reservations of dead mounts, purges deleted snapshots, and
 /// then deletes the orphans and blocks that are ready.
@@ -130,10 +133,11 @@ async fn collect_blocks(
     if !pages.is_empty() {
         sleep(READS_WITHIN).await;
     }
+    let mut deleter = Deleter::default();
     for page in pages {
-        delete_page(session, store, target, page, listed_at).await?;
+        delete_page(session, store, target, (page, listed_at), &mut deleter).await?;
     }
-    Ok(next)
+    deleter.finish().map(|()| next)
 }
 
 /// Deletes the blocks in the reply to a query for garbage, and then their records.
@@ -141,8 +145,8 @@ async fn delete_page(
     session: &Arc<MetadataSession>,
     store: &Arc<BlockStore>,
     target: Ino,
-    page: GarbagePage,
-    listed_at: Duration,
+    (page, listed_at): (GarbagePage, Duration),
+    deleter: &mut Deleter,
 ) -> Result<(), FsError> {
     let may_reuse = store.has_pool();
     let is_fresh = || now() < listed_at + LIST_USABLE_FOR;
@@ -158,20 +162,78 @@ async fn delete_page(
             tracing::debug!(%error, "deleted blocks stay in the shared cache until their eviction");
         }
         let mut own = own.into_iter();
-        delete_blocks(store, std::iter::from_fn(|| own.next().filter(|_| is_fresh()))).await?;
+        let fresh = std::iter::from_fn(|| own.next().filter(|_| is_fresh()));
+        deleter.delete(fresh, |block| store.delete(block)).await?;
         if !is_fresh() {
             break;
         }
-        let forget = mutation::ForgetBlocks(ForgetBlocks { blocks: blocks.to_vec(), may_reuse });
-        session.mutate(Request::INTERNAL, target, forget).await?;
+        let blocks = Vec::from_iter(blocks.iter().copied().filter(|it| !deleter.left.contains(it)));
+        if !blocks.is_empty() {
+            let forget = mutation::ForgetBlocks(ForgetBlocks { blocks, may_reuse });
+            session.mutate(Request::INTERNAL, target, forget).await?;
+        }
     }
     Ok(())
 }
 
-pub async fn delete_blocks(
-    store: &BlockStore,
-    blocks: impl Iterator<Item = u64>,
-) -> Result<(), FsError> {
-    let all = futures::stream::iter(blocks.map(Ok));
-    all.try_for_each_concurrent(DELETE_CONCURRENCY, |block| store.delete(block)).await
+/// Deletes blocks, and goes on after those that the bucket refuses to delete, as under a legal hold.
+#[derive(Default)]
+pub struct Deleter {
+    left: Vec<u64>,
+    first_error: Option<FsError>,
+}
+
+impl Deleter {
+    /// Fails only if the other blocks would probably fail too.
+    pub async fn delete<F: Future<Output = Result<(), FsError>>>(
+        &mut self,
+        blocks: impl Iterator<Item = u64>,
+        delete: impl Fn(u64) -> F,
+    ) -> Result<(), FsError> {
+        let deletions = futures::stream::iter(blocks).map(|block| {
+            let deletion = delete(block);
+            async move { (block, deletion.await) }
+        });
+        let mut deletions = deletions.buffer_unordered(DELETE_CONCURRENCY);
+        while let Some((block, deleted)) = deletions.next().await {
+            match deleted {
+                Err(FsError::Bucket(error))
+                    if error.is_refusal() && self.left.len() < UNDELETABLE_MAX =>
+                {
+                    self.left.push(block);
+                    self.first_error.get_or_insert(error.into());
+                }
+                deleted => deleted?,
+            }
+        }
+        Ok(())
+    }
+
+    /// Fails if a block is left.
+    pub fn finish(self) -> Result<(), FsError> {
+        self.first_error.map_or(Ok(()), Err)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use curve_bucket::BucketError;
+    use parking_lot::Mutex;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn an_undeletable_block_is_reported_and_keeps_no_other() {
+        let (mut deleter, deleted) = (Deleter::default(), Mutex::new(Vec::new()));
+        let delete = |block: u64| {
+            let is_locked = block == 3 || block >= 100;
+            deleted.lock().extend((!is_locked).then_some(block));
+            let refusal = BucketError::Archived { object: "locked".into() };
+            std::future::ready(if is_locked { Err(refusal.into()) } else { Ok(()) })
+        };
+        deleter.delete(0..100, delete).await.expect("it goes on");
+        assert_eq!((deleted.lock().len(), &deleter.left[..]), (99, &[3][..]));
+        deleter.delete(100..1000, delete).await.expect_err("it gives up");
+        deleter.finish().expect_err("blocks are left");
+    }
 }

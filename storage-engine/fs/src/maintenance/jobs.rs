@@ -1,5 +1,6 @@
 //! Executes data policies inside a metaserver: warm-ups, lifecycle rules, purges of the trash,
-//! metadata copies, restores, and the accounting for tenants. The MDS assigns the file systems and stores the reports.
+//! metadata copies, restores, the accounting for tenants, and the search for the files of lost blocks.
+//! The MDS assigns the file systems and stores the reports.
 //!
 //! After a crash, a change of leader or an MDS outage, a lifecycle run resumes from a cursor that
 //! the MDS stores. So does a restore. The other jobs keep no state there.
@@ -12,7 +13,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use curve_client::MdsClient;
-use curve_types::{Ino, SessionId, VolumeId};
+use curve_types::{Ino, SessionId, VolumeId, abbreviate};
 use curve_wire::file::{WRITES_SETTLE_AFTER, mutation};
 use curve_wire::proto::policy_change::Kind as Report;
 use curve_wire::proto::{
@@ -26,8 +27,9 @@ use tokio::time::{Instant, sleep};
 use tracing::Instrument;
 
 use super::lifecycle::Progress;
+use super::problems::{JobHealth, Problems};
 use super::warmup::{self, WarmupError};
-use super::{lifecycle, trash};
+use super::{block_check, lifecycle, trash};
 use crate::error::FsError;
 use crate::metadata::{MetadataClient, clone, snapshots};
 use crate::request::Request;
@@ -44,6 +46,9 @@ const RECHECK_MARGIN: Duration = Duration::from_secs(60);
 /// The pause between two counts of the snapshots, for each one that they must list.
 const COUNT_PAUSE: Duration = Duration::from_millis(5);
 const WARMUP_ATTEMPTS: u32 = 5;
+/// The pause after a failed walk of the trash or the tree.
+const WALK_RETRY: Duration = Duration::from_secs(60);
+const DAMAGED_FILES_SHOWN: usize = 3;
 
 /// The pause between scans for things of this age.
 fn scan_pause(age_secs: u64) -> Duration {
@@ -51,17 +56,23 @@ fn scan_pause(age_secs: u64) -> Duration {
 }
 
 /// Never returns.
-pub async fn run_jobs(mds: MdsClient, metaserver: String) {
+pub async fn run_jobs(mds: MdsClient, metaserver: String, problems: Problems) {
     let mut running: HashMap<Bytes, watch::Sender<FileSystemJobs>> = HashMap::new();
     loop {
         sleep(PERIOD).await;
         // Without the MDS all jobs stop, because their rules may have been withdrawn.
-        let assigned = mds.file_system_jobs(&metaserver).await.unwrap_or_default();
+        let assigned =
+            mds.file_system_jobs(&metaserver, problems.current()).await.unwrap_or_default();
         running.retain(|id, jobs| !jobs.is_closed() && assigned.iter().any(|it| it.id == id));
         for jobs in assigned {
             let start = || {
                 let (sender, jobs) = watch::channel(jobs.clone());
-                tokio::spawn(serve(mds.clone(), format!("{metaserver}.jobs"), jobs));
+                tokio::spawn(serve(
+                    mds.clone(),
+                    format!("{metaserver}.jobs"),
+                    jobs,
+                    problems.clone(),
+                ));
                 sender
             };
             running.entry(jobs.id.clone()).or_insert_with(start).send_replace(jobs);
@@ -70,16 +81,25 @@ pub async fn run_jobs(mds: MdsClient, metaserver: String) {
 }
 
 /// Until the sender is dropped or the attachment ends.
-async fn serve(mds: MdsClient, node: String, mut jobs: watch::Receiver<FileSystemJobs>) {
+async fn serve(
+    mds: MdsClient,
+    node: String,
+    mut jobs: watch::Receiver<FileSystemJobs>,
+    problems: Problems,
+) {
     let Ok(file_system) = volume_id(&jobs.borrow().id) else { return };
-    let client = match MetadataClient::attach(&mds, file_system, &node).await {
-        Ok(client) => client,
-        Err(error) => {
-            tracing::warn!(%file_system, %error, "failed to attach for background jobs");
-            return sleep(RETRY).await;
+    let health = problems.register(file_system);
+    let client = loop {
+        let attach = MetadataClient::attach(&mds, file_system, &node);
+        if let Some(client) = health.attempt("run its background jobs", attach).await {
+            break client;
+        }
+        sleep(RETRY).await;
+        if jobs.has_changed().is_err() {
+            return;
         }
     };
-    let runner = Runner { mds, client, jobs: jobs.clone() };
+    let runner = Runner { mds, client, file_system, jobs: jobs.clone(), problems };
     let all = async {
         tokio::select! {
             _ = jobs.wait_for(|_| false) => {}
@@ -93,7 +113,8 @@ async fn serve(mds: MdsClient, node: String, mut jobs: watch::Receiver<FileSyste
             () = runner.follow(|policy| writable(policy)?.last_copy().map(drop), |()| runner.watch_owner()) => {}
             () = runner.follow(|policy| policy.cache.clone(), |it| runner.shrink_cache(it)) => {}
             () = runner.keep_accounts() => {}
-            () = runner.discard_abandoned_restores(file_system) => {}
+            () = runner.discard_abandoned_restores() => {}
+            () = runner.name_damaged_files() => {}
         }
     };
     Box::pin(all).instrument(tracing::info_span!("jobs", %file_system)).await;
@@ -111,10 +132,16 @@ fn next_warmup(policy: &DataPolicy) -> Option<&Warmup> {
 struct Runner {
     mds: MdsClient,
     client: MetadataClient,
+    file_system: VolumeId,
     jobs: watch::Receiver<FileSystemJobs>,
+    problems: Problems,
 }
 
 impl Runner {
+    fn register_job(&self) -> JobHealth {
+        self.problems.register(self.file_system)
+    }
+
     fn policy(&self) -> DataPolicy {
         self.jobs.borrow().policy.clone().unwrap_or_default()
     }
@@ -154,20 +181,51 @@ impl Runner {
     }
 
     /// The MDS lists such a restore until its session is closed.
-    async fn discard_abandoned_restores(&self, file_system: VolumeId) {
+    async fn discard_abandoned_restores(&self) {
+        let health = self.register_job();
         loop {
             let abandoned = self.jobs.borrow().abandoned_restores.clone();
-            for origin in abandoned {
-                if let Err(error) = Box::pin(self.discard_restore(file_system, &origin)).await {
-                    tracing::warn!(%error, "failed to remove the files of a killed restore");
+            let discard = async {
+                let mut outcome = Ok(());
+                for origin in abandoned {
+                    outcome = outcome.and(Box::pin(self.discard_restore(&origin)).await);
                 }
-            }
+                outcome
+            };
+            health.attempt("remove the files of a killed restore", discard).await;
             sleep(PERIOD).await;
         }
     }
 
+    /// No record leads from a block to its file, so this walks the tree whenever the blocks change.
+    async fn name_damaged_files(&self) {
+        let mut jobs = self.jobs.clone();
+        loop {
+            let (chunks, health) = (jobs.borrow().damaged_chunks.clone(), self.register_job());
+            let search = async {
+                let paths = loop {
+                    let search = Box::pin(block_check::damaged_files(&self.client, &chunks));
+                    match health.attempt("find its damaged files", search).await {
+                        Some(paths) => break paths,
+                        None => sleep(WALK_RETRY).await,
+                    }
+                };
+                let paths = Vec::from_iter(paths.iter().map(|path| format!("{path:?}")));
+                if !paths.is_empty() {
+                    let paths = abbreviate(&paths, DAMAGED_FILES_SHOWN);
+                    health.report(format!("has lost data of {paths}"));
+                }
+                pending().await
+            };
+            tokio::select! {
+                changed = jobs.wait_for(|jobs| jobs.damaged_chunks != chunks) => if changed.is_err() { return },
+                () = search => {}
+            }
+        }
+    }
+
     /// Leaves the files of a later restore to the same path alone.
-    async fn discard_restore(&self, file_system: VolumeId, origin: &Origin) -> Result<(), FsError> {
+    async fn discard_restore(&self, origin: &Origin) -> Result<(), FsError> {
         let (ancestors, name) = origin.path.rsplit_once('/').unwrap_or_default();
         let top = format!("{ancestors}/{}{name}/{}", clone::STAGING_PREFIX, clone::RESTORED);
         match self.client.directory(&top).await {
@@ -177,7 +235,7 @@ impl Runner {
             Err(error) if !error.is_missing() => return Err(error),
             _ => {}
         }
-        Ok(self.mds.detach(SessionId(origin.session), file_system).await?)
+        Ok(self.mds.detach(SessionId(origin.session), self.file_system).await?)
     }
 
     async fn warm_up(&self) {
@@ -273,12 +331,12 @@ impl Runner {
     }
 
     async fn purge(&self, trash: Trash) {
+        let (health, pause) = (self.register_job(), scan_pause(trash.kept_secs()));
         loop {
             let before = Timestamp::now().as_second().saturating_sub_unsigned(trash.kept_secs());
-            if let Err(error) = trash::purge(&self.client, Some(before)).await {
-                tracing::warn!(%error, "failed to purge the trash");
-            }
-            sleep(scan_pause(trash.kept_secs())).await;
+            let purge = trash::purge(&self.client, Some(before));
+            let is_purged = health.attempt("purge its trash", purge).await.is_some();
+            sleep(if is_purged { pause } else { pause.min(WALK_RETRY) }).await;
         }
     }
 
@@ -294,11 +352,9 @@ impl Runner {
     }
 
     async fn keep_accounts(&self) {
-        let (mut jobs, mut counted) = (self.jobs.clone(), None);
+        let (mut jobs, mut counted, health) = (self.jobs.clone(), None, self.register_job());
         while jobs.changed().await.is_ok() {
-            if let Err(error) = self.account(&mut counted).await {
-                tracing::warn!(%error, "failed to update the usage and the quota ceiling");
-            }
+            health.attempt("update its usage and quota ceiling", self.account(&mut counted)).await;
         }
     }
 

@@ -1,20 +1,33 @@
 //! Runs garbage collection and compaction inside a metaserver, for the partitions that it leads.
 
-use std::collections::HashSet;
+use std::collections::BTreeMap;
+use std::time::Duration;
 
 use curve_client::MdsClient;
 use curve_types::{Ino, VolumeId};
 use curve_wire::file::mutation;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep};
 use tracing::Instrument;
 
 use super::jobs::run_jobs;
+use super::problems::{JobHealth, Problems};
 use super::{compaction, gc};
 use crate::data_path::DataPath;
 use crate::error::FsError;
 use crate::metadata::{MetadataClient, MetadataSession};
 use crate::request::Request;
+
+/// A partition whose work has failed is due again at every scan. One that is not due for this long has
+/// another leader, or no work left.
+const IDLE_MAX: Duration = Duration::from_secs(25);
+
+struct Partition {
+    health: JobHealth,
+    /// `None` while its task runs.
+    idle_since: Option<Instant>,
+}
 
 /// Everything that a metaserver does as a client, including the jobs of data policies.
 ///
@@ -28,30 +41,34 @@ pub async fn run_background_work(
     node: String,
     mut due: mpsc::Receiver<(VolumeId, u16)>,
 ) {
-    tokio::spawn(run_jobs(mds.clone(), node.clone()));
-    let (mut tasks, mut running) = (JoinSet::new(), HashSet::new());
+    let problems = Problems::default();
+    tokio::spawn(run_jobs(mds.clone(), node.clone(), problems.clone()));
+    let (mut tasks, mut partitions) = (JoinSet::new(), BTreeMap::<_, Partition>::new());
     loop {
+        partitions.retain(|_, it| it.idle_since.is_none_or(|since| since.elapsed() < IDLE_MAX));
         tokio::select! {
             Some(ended) = tasks.join_next() => {
-                running.remove(&ended.expect("garbage collection panicked"));
+                let key = ended.expect("garbage collection panicked");
+                partitions.entry(key).and_modify(|it| it.idle_since = Some(Instant::now()));
             }
             received = due.recv() => {
                 let Some(key @ (file_system, partition)) = received else { return };
-                if running.insert(key) {
-                    let (mds, node) = (mds.clone(), node.clone());
+                let found = partitions.entry(key).or_insert_with(|| Partition {
+                    health: problems.register(file_system),
+                    idle_since: Some(Instant::now()),
+                });
+                if found.idle_since.take().is_some() {
+                    let (mds, node, health) = (mds.clone(), node.clone(), found.health.clone());
                     let task = async move {
-                        if let Err(error) = maintain(&mds, &node, file_system, partition).await {
-                            tracing::warn!(
-                                %error, %file_system, partition,
-                                "garbage collection or compaction failed"
-                            );
-                        }
+                        let work = Box::pin(maintain(&mds, &node, file_system, partition));
+                        health.attempt("collect garbage or compact files", work).await;
                         key
                     };
                     let span = tracing::info_span!("gc", %file_system, partition);
                     tasks.spawn(task.instrument(span));
                 }
             }
+            () = sleep(IDLE_MAX), if !partitions.is_empty() => {}
         }
     }
 }

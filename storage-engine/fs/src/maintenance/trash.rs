@@ -127,16 +127,23 @@ async fn batches(client: &MetadataClient) -> Result<Vec<(Batch, Entry, Entry)>, 
 pub async fn purge(client: &MetadataClient, before: Option<i64>) -> Result<(), FsError> {
     let mut outcome = Ok(());
     for found in batches(client).await? {
-        if let Some(before) = before
-            && !is_due(client, &found, before).await?
-        {
-            continue;
-        }
-        let (_, directory, trash) = found;
-        let removed = client.remove_tree(trash.ino(), directory.name()).await;
-        outcome = outcome.and(if_exists(removed).map(drop));
+        outcome = outcome.and(purge_batch(client, found, before).await);
     }
     outcome
+}
+
+async fn purge_batch(
+    client: &MetadataClient,
+    found: (Batch, Entry, Entry),
+    before: Option<i64>,
+) -> Result<(), FsError> {
+    if let Some(before) = before
+        && !is_due(client, &found, before).await?
+    {
+        return Ok(());
+    }
+    let (_, directory, trash) = found;
+    if_exists(client.remove_tree(trash.ino(), directory.name()).await).map(drop)
 }
 
 /// Whether a batch may be deleted. Its expired files that were written since are moved back first.
@@ -220,12 +227,13 @@ async fn visit_batch(
 /// Moves back the files that expired after this time, in Unix seconds, and were written since.
 /// The mtime does not show writes that are still in mapped pages.
 pub async fn restore_written(client: &MetadataClient, after: i64) -> Result<(), FsError> {
+    let mut outcome = Ok(());
     for found in batches(client).await? {
         if found.0.end_secs > after {
-            restore_written_of(client, found).await?;
+            outcome = outcome.and(restore_written_of(client, found).await.map(drop));
         }
     }
-    Ok(())
+    outcome
 }
 
 /// Returns the written files that stay in the trash.

@@ -67,6 +67,8 @@ struct Run<'a> {
     slots: Semaphore,
     /// The number of paths that do not exist, and one of them.
     missing: Mutex<(u64, PathBuf)>,
+    /// The number of files that cannot be read, and one of them with its error.
+    unreadable: Mutex<(u64, String)>,
 }
 
 pub async fn run(
@@ -89,6 +91,7 @@ pub async fn run(
         rate,
         slots,
         missing: Mutex::default(),
+        unreadable: Mutex::default(),
     };
     let list = run.read_list().await?;
     let mut files = run.files(&list);
@@ -110,14 +113,21 @@ pub async fn run(
     }
     run.files(&list)
         .err_into()
-        .try_for_each_concurrent(CONCURRENCY, |file| run.load_file(file))
+        .try_for_each_concurrent(CONCURRENCY, |file| run.load_if_readable(file))
         .await?;
-    match count {
-        0 => Ok(()),
-        _ => Err(WarmupError::Final(format!(
-            "{count} of the paths do not exist in the file system, such as {example:?}"
-        ))),
-    }
+    let (unreadable, first) = run.unreadable.lock().clone();
+    let problems = [
+        (count, format!("of the paths do not exist in the file system, such as {example:?}")),
+        (unreadable, format!("of the files cannot be read, such as {first}")),
+    ];
+    let problems = problems.iter().filter(|(count, _)| *count > 0);
+    let text = Vec::from_iter(problems.map(|(count, text)| format!("{count} {text}"))).join("; ");
+    if text.is_empty() { Ok(()) } else { Err(WarmupError::Final(text)) }
+}
+
+/// Short enough for a report.
+fn shortened(path: &Path) -> PathBuf {
+    String::from_iter(path.to_string_lossy().chars().take(256)).into()
 }
 
 fn if_resolved(found: Result<Entry, FsError>) -> Result<Option<Entry>, FsError> {
@@ -146,8 +156,7 @@ impl Run<'_> {
         }
         if found.is_none() {
             let mut missing = self.missing.lock();
-            *missing =
-                (missing.0 + 1, String::from_iter(path.to_string_lossy().chars().take(256)).into());
+            *missing = (missing.0 + 1, shortened(&path));
         }
         Ok(found)
     }
@@ -168,7 +177,12 @@ impl Run<'_> {
         };
         let data = DataPath::new(self.client.session().clone(), self.client.blocks().clone());
         let slices = data.slice_pages(file.ino()).try_concat().await?;
-        Ok(data.fetch(&slices, 0, file.attributes.size).await?)
+        data.fetch(&slices, 0, file.attributes.size).await.map_err(|error| match error {
+            error if error.is_unreadable_data() => {
+                WarmupError::Final(format!("file list {path:?} cannot be read: {error}"))
+            }
+            error => error.into(),
+        })
     }
 
     /// Relative paths in the list start at its directory. A file with several names comes once.
@@ -222,12 +236,24 @@ impl Run<'_> {
         Ok(())
     }
 
-    async fn load_file(&self, file: Entry) -> Result<(), WarmupError> {
+    /// Counts a file whose data is lost instead of failing, so that all others are loaded.
+    async fn load_if_readable(&self, file: Entry) -> Result<(), WarmupError> {
+        match self.load_file(&file).await {
+            Err(WarmupError::Transient(error)) if error.is_unreadable_data() => {
+                let mut unreadable = self.unreadable.lock();
+                *unreadable = (unreadable.0 + 1, format!("{:?}: {error}", shortened(&file.path)));
+                Ok(())
+            }
+            loaded => loaded,
+        }
+    }
+
+    async fn load_file(&self, file: &Entry) -> Result<(), WarmupError> {
         let (session, ino) = (self.client.session(), file.ino());
         if self.warmup.pin {
-            self.pin_other_data(&file).await?;
+            self.pin_other_data(file).await?;
         }
-        let (mut uncounted, mut done) = (self.bucket_len(&file), BTreeSet::new());
+        let (mut uncounted, mut done) = (self.bucket_len(file), BTreeSet::new());
         // A rewrite that commits before its old blocks are pinned does not pin the new one.
         for _ in 0..if self.warmup.pin { PASSES_MAX } else { 1 } {
             let mut blocks = blocks_of_file(session, ino).await?;

@@ -82,6 +82,8 @@ fn peers_without(node: &Node, key: &str) -> Vec<String> {
 
 async fn switch_cluster_key(node: &Node, status: &mut KeyStatus) {
     let active = || node.cluster_keys.active_name(&node.state.read());
+    let unreadable = node.cluster_keys.reload(&node.state.read()).err();
+    status.problems.extend(unreadable.map(|it| format!("cannot reload the cluster keys: {it}")));
     let names = node.cluster_keys.names();
     let newest = names[0].clone();
     if is_active_key_unlogged(node) {

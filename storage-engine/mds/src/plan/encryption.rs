@@ -49,6 +49,9 @@ fn servers(view: ClusterView<'_>, mds: &[Member]) -> Vec<String> {
         // A server learns the mode when it starts, and its peers refuse plain connections by now.
         None if mode == EncryptionMode::Required => None,
         None => Some(format!("{role} {name} has not reported")),
+        Some(report) if report.mode() == EncryptionMode::Enabling && report.mode() != mode => {
+            Some(format!("{role} {name} uses TLS, and is about to refuse plain connections"))
+        }
         Some(report) if report.mode() != mode => Some(format!("{role} {name} has not switched")),
         Some(EncryptionReport { plain_connections: 0, .. }) => None,
         Some(EncryptionReport { plain_connections, .. }) => {

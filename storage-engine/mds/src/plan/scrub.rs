@@ -12,11 +12,11 @@ use curve_wire::proto::{ScrubOrder, ScrubReport};
 
 use crate::log::{self, WireId, command::Kind};
 use crate::state::{Copyset, RunningScrub, Scheduler};
-use crate::view::{ClusterView, Condition};
+use crate::view::{ClusterView, Condition, lost_blocks};
 
 /// A copyset is due this long after its last scrub began: short compared with the time in which the
 /// other copies of a block become corrupt.
-const PERIOD: Duration = Duration::from_secs(7 * DAY);
+pub const PERIOD: Duration = Duration::from_secs(7 * DAY);
 /// Without a schedule, a chunkserver spreads reading all of its data over this time. The load is
 /// low (3.4 MiB/s per TiB), and half of `PERIOD` remains for waiting on other chunkservers.
 const READ_PERIOD: Duration = Duration::from_secs(7 * DAY / 2);
@@ -52,6 +52,7 @@ pub fn is_due(view: ClusterView<'_>, id: CopysetId) -> bool {
     let period = PERIOD.as_secs().saturating_sub(window) * 1000;
     let last = scrubs.get(&id).and_then(|scrub| scrub.last.as_ref());
     last.is_none_or(|last| view.now_unix_ms.saturating_sub(last.began_unix_ms) >= period)
+        || lost_blocks::needs_scrub(view, id)
 }
 
 /// The voter's latest report on scrub `number`.
@@ -187,12 +188,15 @@ fn candidates(view: ClusterView<'_>) -> Vec<(CopysetId, &Copyset)> {
 pub fn scrub_orders(view: ClusterView<'_>, device: DeviceId) -> Vec<ScrubOrder> {
     let own = running(view).into_iter().filter(|(_, copyset, _)| copyset.voters.contains(&device));
     let walk = next_read(view, device);
-    let is_throttled = |run: RunningScrub| !run.requested && view.state.scrubs.schedule().is_none();
+    let is_throttled = |id: CopysetId, run: RunningScrub| {
+        let is_urgent = run.requested || lost_blocks::needs_scrub(view, id);
+        !is_urgent && view.state.scrubs.schedule().is_none()
+    };
     let order = |(id, copyset, run): (CopysetId, &Copyset, RunningScrub)| ScrubOrder {
         copyset: id.0,
         number: run.number,
         walk: walk == Some(id),
-        period_secs: if is_throttled(run) { READ_PERIOD.as_secs() } else { 0 },
+        period_secs: if is_throttled(id, run) { READ_PERIOD.as_secs() } else { 0 },
         digest: may_run(view, run) && wants_digest(view, device, id, copyset, run),
     };
     own.map(order).collect()

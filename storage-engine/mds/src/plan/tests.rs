@@ -14,6 +14,7 @@ use crate::log::{WireId, ids_from_wire};
 use crate::state::{Copyset, FailureDomain, Scheduler, State};
 use crate::view::{Condition, Heartbeat, LogEnd, Report, SoftState};
 
+mod additions;
 mod domains;
 mod large_disks;
 mod leftovers;

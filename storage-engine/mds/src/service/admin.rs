@@ -1,5 +1,7 @@
 //! The `MdsAdmin` service: status, pools, schedulers, scrubs, recovery and drains.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use curve_types::{CopysetId, PoolId};
 use curve_wire::feature_level::{FLOOR, Feature};
@@ -20,12 +22,26 @@ use tonic::{Request, Response, Status};
 use super::caller::Caller;
 use super::{Service, VIEWERS, recovery, state_copy};
 use crate::log::{self, WireId, answer, command::Kind};
-use crate::node::status;
+use crate::node::{Node, status};
 use crate::status::copysets::copyset_statuses;
-use crate::status::health::{cluster_status, pool_statuses, pool_to_proto};
+use crate::status::health::{cluster_status, is_awaiting_heartbeats, pool_statuses, pool_to_proto};
 use crate::status::scrubs::scrubs;
 
 const WRITERS: [Role; 2] = [Role::Admin, Role::Operator];
+/// Every server that is up finds a new leader within this time. It leaves room in the callers'
+/// deadlines for the election before it.
+const HEARTBEATS_WITHIN: Duration = Duration::from_millis(2500);
+const HEARTBEAT_POLL: Duration = Duration::from_millis(50);
+
+/// Delays a report of a new leader, in which all servers would be down and no copyset had a quorum.
+async fn wait_for_heartbeats(node: &Node) -> Result<(), Status> {
+    while node.with_view(|view| {
+        view.now < view.soft_state.since + HEARTBEATS_WITHIN && is_awaiting_heartbeats(view)
+    }) {
+        tokio::time::sleep(HEARTBEAT_POLL).await;
+    }
+    node.leader_term().map(drop)
+}
 
 #[tonic::async_trait]
 impl MdsAdmin for Service {
@@ -34,6 +50,7 @@ impl MdsAdmin for Service {
         request: Request<GetStatusRequest>,
     ) -> Result<Response<ClusterStatus>, Status> {
         let (caller, _) = self.admit(&request, &VIEWERS).await?;
+        wait_for_heartbeats(&self.0).await?;
         let members = self.0.members();
         let mut status = self.0.with_view(|view| cluster_status(view, &members));
         if caller.role == Role::Tenant {
@@ -191,6 +208,7 @@ impl MdsAdmin for Service {
     ) -> Result<Response<ListCopysetsResponse>, Status> {
         Caller::require(&request, &VIEWERS)?;
         self.0.confirm_leadership().await?;
+        wait_for_heartbeats(&self.0).await?;
         let mut copysets = self.0.with_view(copyset_statuses);
         if let Some(volume) = request.into_inner().volume {
             let (id, volume) = self.volume(Some(&volume), |id, volume| (id, volume.clone()))?;

@@ -146,6 +146,8 @@ impl MdsDevice for Service {
         self.0.soft_state().device_builds.insert(id, build);
         self.0.soft_state().device_encryption.insert(id, beat.encryption.unwrap_or_default());
         self.0.soft_state().growths.insert(id, beat.growth);
+        self.0.soft_state().stored_copies.insert(id, beat.copy_version);
+        self.0.soft_state().lost_blocks.on_report(id, beat.lost_blocks);
         self.0.peers.discovery.record(id, &beat.listen_metrics);
         self.record_heartbeat(id, heartbeat);
         if let Some(bytes) = beat.file_bytes {

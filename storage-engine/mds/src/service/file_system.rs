@@ -27,9 +27,12 @@ use crate::leader::killed_restores::abandoned_directories;
 use crate::log::{self, WireId, answer, command::Kind};
 use crate::node::{not_found, status};
 use crate::plan::feature_level::admit_program;
+use crate::plan::plan_default_copies;
 use crate::state::{Copyset, DEFAULT_POOL, Volume, validate_name};
+use crate::status::jobs::file_system_problems;
 use crate::status::pool_usage::{PoolUsage, room};
 use crate::view::ClusterView;
+use crate::view::lost_blocks::damaged_chunks;
 
 const OWNERS: [Role; 3] = [Role::Csi, Role::Admin, Role::Operator];
 const READERS: [Role; 6] =
@@ -70,6 +73,12 @@ impl MdsFileSystem for Service {
                 Kind::AddBucket(log::AddBucket { volume_id: id.to_wire(), bucket }),
             )
             .await?;
+        // The schedulers would do this too, but only after the reply.
+        let _planning = self.0.planning.lock().await;
+        let commands = plan_default_copies(&self.0.state.read());
+        for command in commands {
+            self.0.command(command).await?;
+        }
         self.file_system(id)
     }
 
@@ -105,7 +114,9 @@ impl MdsFileSystem for Service {
     ) -> Result<Response<proto::ListJobsResponse>, Status> {
         Caller::require(&request, &[Role::Chunkserver])?;
         self.0.confirm_leadership().await?;
-        let file_systems = self.0.with_view(|view| jobs_of(view, &request.get_ref().metaserver));
+        let proto::ListJobsRequest { metaserver, problems } = request.into_inner();
+        self.0.soft_state().job_problems.on_report(&metaserver, problems, self.0.now());
+        let file_systems = self.0.with_view(|view| jobs_of(view, &metaserver));
         Ok(Response::new(proto::ListJobsResponse { file_systems }))
     }
 
@@ -389,6 +400,10 @@ impl Service {
         Caller::require(&request, &roles)?;
         self.0.confirm_leadership().await?;
         let ChangePolicyRequest { id, request_id, change } = request.into_inner();
+        let _planning = match change.as_ref().and_then(|change| change.kind.as_ref()) {
+            Some(Change::Copies(_)) => Some(self.0.planning.lock().await),
+            _ => None,
+        };
         let change = Kind::ChangePolicy(log::ChangePolicy { volume_id: id.clone(), change });
         match roles[1] {
             // Reports are idempotent, and would push the replies to users out of the cache.
@@ -422,6 +437,7 @@ fn describe(
     volume: &Volume,
 ) -> proto::FileSystem {
     let open_partitions = open_partitions(view, id, volume);
+    let problems = file_system_problems(view, id, volume);
     let settings = volume.file_system();
     let log::MountDefaults { memory, options } =
         settings.and_then(|it| it.mount_defaults.clone()).unwrap_or_default();
@@ -445,6 +461,8 @@ fn describe(
         mounts: sessions,
         rates,
         open_partitions,
+        problems,
+        damaged_chunks: damaged_chunks(view, volume),
         feature_level: view.state.feature_level,
         format: settings.map_or(0, |it| it.format),
         tenant: volume.tenant.clone(),
@@ -465,7 +483,8 @@ fn describe(
 fn jobs_of(view: ClusterView<'_>, metaserver: &str) -> Vec<FileSystemJobs> {
     let jobs = |(id, volume): (VolumeId, &Volume)| {
         let abandoned_restores = abandoned_directories(view, volume);
-        if volume.policy().is_none() && abandoned_restores.is_empty() {
+        let damaged_chunks = damaged_chunks(view, volume);
+        if volume.policy().is_none() && abandoned_restores.is_empty() && damaged_chunks.is_empty() {
             return None;
         }
         let first = *view.state.copysets.of_partitions(id, volume.pool).first()?;
@@ -474,6 +493,7 @@ fn jobs_of(view: ClusterView<'_>, metaserver: &str) -> Vec<FileSystemJobs> {
             id: id.to_wire(),
             policy: Some(volume.policy().cloned().unwrap_or_default()),
             abandoned_restores,
+            damaged_chunks,
             ceiling: Some(view.state.tenants.ceiling(id, &view.state.volumes)),
         })
     };

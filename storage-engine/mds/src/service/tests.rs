@@ -530,6 +530,34 @@ async fn a_watcher_receives_every_change_until_the_leader_changes() {
 }
 
 #[tokio::test]
+async fn a_new_leader_reports_no_server_as_down_before_its_next_heartbeat() {
+    let mds = TestMds::start(OUT_AFTER).await;
+    let mut servers = formed_pool(&mds).await;
+    let mut admin = MdsAdminClient::new(mds.channel(Role::Admin, "me"));
+    admin.get_status(proto::GetStatusRequest {}).await.expect("it is connected");
+    mds.fail_over().await;
+    let heartbeats = async {
+        tokio::time::sleep(Duration::from_millis(100)).await;
+        futures::future::join_all(servers.iter_mut().map(FakeChunkserver::heartbeat)).await;
+    };
+    let (status, ()) = tokio::join!(admin.get_status(proto::GetStatusRequest {}), heartbeats);
+    let status = status.expect("status").into_inner();
+    assert_eq!((status.health(), status.copysets_whole), (proto::Health::Ok, 8));
+}
+
+#[tokio::test]
+async fn a_server_is_not_down_before_its_first_heartbeat() {
+    let mds = TestMds::start(OUT_AFTER).await;
+    let _servers = formed_pool(&mds).await;
+    let _new = FakeChunkserver::start(&mds, "cs-3").await;
+    let status = mds.node.with_view(|view| {
+        let later = crate::view::ClusterView { now: view.now + Duration::from_secs(10), ..view };
+        crate::status::health::cluster_status(later, &[])
+    });
+    assert!(status.devices.len() == 3 && !status.messages.concat().contains("cs-3"), "{status:?}");
+}
+
+#[tokio::test]
 async fn status_messages_quantify_each_problem() {
     let mds = TestMds::start(OUT_AFTER).await;
     let mut admin = MdsAdminClient::new(mds.channel(Role::Admin, "me"));

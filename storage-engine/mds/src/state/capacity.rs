@@ -227,8 +227,9 @@ impl<'a> Capacity<'a> {
         let has_files = self.shards_on_devices(pool).keys().any(|id| self.files_on(*id) > 0);
         let files = if has_files { ", which is what the data of file systems leaves" } else { "" };
         let message = format!(
-            "pool {:?} is full: {} requested, but {} of {} are already provisioned; the limit is \
-             {} % (overcommit_percent) of its capacity of {}{files}",
+            "pool {:?} has no room for {} more: {} of {} are already provisioned, and the limit is \
+             {} % of its capacity of {}{files}; add chunkservers, or raise overcommitPercent \
+             (`curve pool set-overcommit`)",
             found.name,
             ByteSize(more),
             ByteSize(provisioned),

@@ -65,7 +65,7 @@ pub enum Comparison {
     Alike,
     /// The replicas have valid checksums but different data; the correct one is unknown.
     Differ,
-    /// A replica could not compute its digest.
+    /// A replica could not compute its digest, or has lost a block.
     Unknown,
 }
 
@@ -82,7 +82,7 @@ impl EndedScrub {
         let known: Vec<u64> = digests.collect();
         if known.windows(2).any(|pair| pair[0] != pair[1]) {
             Comparison::Differ
-        } else if known.len() == self.replicas.len() {
+        } else if known.len() == self.replicas.len() && self.lost() == 0 {
             Comparison::Alike
         } else {
             Comparison::Unknown
@@ -96,6 +96,11 @@ impl EndedScrub {
         let majority = digests().find(|(_, digest)| 2 * count(*digest) > self.replicas.len());
         let differs = |digest: u64| majority.is_some_and(|(_, common)| common != digest);
         digests().filter(|(_, digest)| differs(*digest)).map(|(id, _)| id).collect()
+    }
+
+    /// The blocks without an intact replica. Every replica counts each of them.
+    pub fn lost(&self) -> u64 {
+        self.replicas.values().map(|found| found.lost).max().unwrap_or(0)
     }
 
     /// Sum over all replicas.

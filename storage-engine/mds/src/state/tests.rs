@@ -272,7 +272,7 @@ fn bad_input_is_refused_by_name_and_value() {
         (create("data", 8, 2 * GIB), Reason::AlreadyExists, "exists with other properties: 1 GiB"),
         (volume_in("nope"), Reason::NotFound, "pool is \"nope\": expected one of default"),
         (resize(GIB / 2), Reason::Invalid, "a volume can only grow"),
-        (resize(30 * GIB), Reason::Exhausted, "pool \"default\" is full"),
+        (resize(30 * GIB), Reason::Exhausted, "pool \"default\" has no room"),
         (pool(2, 1, ""), Reason::Invalid, "replicas is 2: expected 3, 5 or 7"),
         (pool(4, 1, ""), Reason::Invalid, "replicas is 4"),
         (pool(3, 7, ""), Reason::Invalid, "is 7: expected 1 (host), 2 (zone) or 3 (disk)"),

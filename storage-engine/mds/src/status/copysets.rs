@@ -25,7 +25,7 @@ fn status(view: ClusterView<'_>, id: CopysetId, copyset: &Copyset) -> CopysetSta
         up: view.is_up(*voter),
         leader: leader == Some(*voter),
     };
-    let health = match view.condition(id, copyset) {
+    let health = match view.shown_condition(id, copyset) {
         Condition::Healthy => Health::Ok,
         Condition::Degraded { .. } => Health::Warn,
         Condition::Unavailable => Health::Error,

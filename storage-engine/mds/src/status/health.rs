@@ -7,9 +7,11 @@ use curve_types::{ByteSize, CopysetId, DeviceId, PoolId, SessionId};
 use curve_wire::proto::{self, RecordsFill};
 
 use super::backlog::Backlogs;
+use super::jobs::job_messages;
 use super::loss_risk::LossRisks;
 use super::pool_usage::PoolUsage;
 use super::scrubs::finding_messages;
+use super::startup::{forming_pools, is_starting};
 use crate::log::WireId;
 use crate::plan::{can_evacuate, feature_level, needed_discarded};
 use crate::state::{Copyset, Device, FailureDomain, Pool, State};
@@ -24,7 +26,9 @@ const NEARLY_FULL_PERCENT: u64 = 85;
 
 pub fn cluster_status(view: ClusterView<'_>, members: &[Member]) -> proto::ClusterStatus {
     let state = view.state;
-    let counts = Counts::of(view);
+    let forming = forming_pools(view);
+    let counts = Counts::of(view, &forming);
+    let (pool_warnings, pool_notes) = pool_messages(state, &forming);
     let usages = PoolUsage::of_pools(view);
     let risks = LossRisks::of(view);
     let (local_health, local_messages) = local_volumes::problems(view);
@@ -33,6 +37,7 @@ pub fn cluster_status(view: ClusterView<'_>, members: &[Member]) -> proto::Clust
     messages.extend(local_messages);
     messages.extend(local_volumes::orphan_messages(view));
     messages.extend(placement_messages(view));
+    messages.extend(pool_warnings);
     messages.extend(fill_messages(state, &usages));
     messages.extend(full_messages(view));
     messages.extend(crate::view::file_room::messages(view));
@@ -42,7 +47,8 @@ pub fn cluster_status(view: ClusterView<'_>, members: &[Member]) -> proto::Clust
     messages.extend(full_wal_messages(view));
     let growths = pending_growths(view, members);
     messages.extend(growths.iter().map(|it| format!("{} has not grown: {}", it.name, it.reason)));
-    messages.extend(finding_messages(state));
+    messages.extend(finding_messages(view));
+    messages.extend(job_messages(view));
     messages.extend(paused_message(state));
     messages.extend(size_message(view));
     let keys = view.soft_state.keys.clone();
@@ -66,8 +72,7 @@ pub fn cluster_status(view: ClusterView<'_>, members: &[Member]) -> proto::Clust
     messages.extend(single_host_message(state));
     messages.extend(risks.notes.messages());
     messages.extend(crate::plan::zone_messages(view));
-    // No rollout can mend a bucket, so these do not block one either.
-    messages.extend(copy_messages(state));
+    messages.extend(pool_notes);
     proto::ClusterStatus {
         cluster_name: state.cluster.as_ref().map(|c| c.name.clone()).unwrap_or_default(),
         cluster_id: state.cluster.as_ref().map(|c| c.id.to_wire()).unwrap_or_default(),
@@ -114,20 +119,7 @@ fn placement_messages(view: ClusterView<'_>) -> Vec<String> {
     messages.extend(colocation_message(view));
     messages.extend(unknown_zone_message(view.state));
     messages.extend(stuck_messages(view));
-    messages.extend(pool_messages(view));
     messages
-}
-
-/// The file systems whose metadata is no longer copied to their bucket.
-fn copy_messages(state: &State) -> impl Iterator<Item = String> {
-    state.volumes.file_systems_after("").filter_map(|(_, volume)| {
-        let (name, policy) = (&volume.name, volume.policy()?);
-        if policy.is_displaced {
-            return Some(format!("file system {name} is read-only: a restore has taken it over"));
-        }
-        let error = &policy.copy_status.as_ref()?.error;
-        (!error.is_empty()).then(|| format!("file system {name} cannot copy its metadata: {error}"))
-    })
 }
 
 fn paused(state: &State) -> Vec<String> {
@@ -146,7 +138,7 @@ fn current(state: &State) -> impl Iterator<Item = (DeviceId, &Device)> {
 }
 
 /// True right after a leader change, until every device has had time to report.
-fn is_awaiting_heartbeats(view: ClusterView<'_>) -> bool {
+pub fn is_awaiting_heartbeats(view: ClusterView<'_>) -> bool {
     let has_reported = |id: DeviceId| view.soft_state.devices.contains_key(&id);
     let mut known = current(view.state);
     view.now.saturating_sub(view.soft_state.since) <= DOWN_AFTER
@@ -191,10 +183,11 @@ struct Counts {
 }
 
 impl Counts {
-    fn of(view: ClusterView<'_>) -> Self {
+    fn of(view: ClusterView<'_>, forming: &BTreeSet<PoolId>) -> Self {
         let mut counts = Self::default();
-        for (id, copyset) in view.state.replicated_copysets() {
-            match view.condition(id, copyset) {
+        let all = view.state.replicated_copysets();
+        for (id, copyset) in all.filter(|(_, copyset)| !forming.contains(&copyset.pool)) {
+            match view.shown_condition(id, copyset) {
                 Condition::Healthy => {
                     counts.healthy += 1;
                     counts.lagging += u32::from(view.soft_state.is_lagging(id, view.now));
@@ -240,7 +233,7 @@ impl Counts {
 
 /// Live and wanted replicas of the most degraded copyset.
 fn fewest_replicas(view: ClusterView<'_>) -> (usize, usize) {
-    let missing = |(id, copyset): (&CopysetId, &Copyset)| match view.condition(*id, copyset) {
+    let missing = |(id, copyset): (&CopysetId, &Copyset)| match view.shown_condition(*id, copyset) {
         Condition::Degraded { replicas } => {
             Some((replicas, view.state.pools[&copyset.pool].replicas as usize))
         }
@@ -263,6 +256,7 @@ fn down_message(view: ClusterView<'_>, component: &str) -> Option<String> {
         |id: DeviceId| !view.is_out(id) || view.state.copysets.on_device(id).next().is_some();
     let down: Vec<_> = servers()
         .filter(|(id, _)| view.soft_state.is_down(*id, view.now) && matters(*id))
+        .filter(|(id, device)| !is_starting(view, *id, device))
         .collect();
     if down.is_empty() {
         return None;
@@ -378,9 +372,18 @@ fn stuck_messages(view: ClusterView<'_>) -> impl Iterator<Item = String> {
     })
 }
 
-fn pool_messages(view: ClusterView<'_>) -> Vec<String> {
-    let unready = |id| view.state.capacity().check_ready(id).err().map(|refusal| refusal.message);
-    view.state.pools.keys().filter_map(|id| unready(*id)).collect()
+/// The warnings and the notes about pools that are not ready. One that is forming gets only a note,
+/// unless the cluster has no other.
+fn pool_messages(state: &State, forming: &BTreeSet<PoolId>) -> (Vec<String>, Vec<String>) {
+    let problem = |id: &PoolId| Some((*id, state.capacity().check_ready(*id).err()?.message));
+    let unready = Vec::from_iter(state.pools.keys().filter_map(problem));
+    let has_ready_pool = unready.len() < state.pools.len();
+    let (mut warnings, mut notes) = (Vec::new(), Vec::new());
+    for (id, message) in unready {
+        let is_note = has_ready_pool && forming.contains(&id);
+        if is_note { &mut notes } else { &mut warnings }.push(message);
+    }
+    (warnings, notes)
 }
 
 fn fill_messages(state: &State, usages: &BTreeMap<PoolId, PoolUsage>) -> Vec<String> {
@@ -487,7 +490,8 @@ fn device_statuses(view: ClusterView<'_>, backlogs: &Backlogs) -> Vec<proto::Dev
         local_attachments: attachments.get(&id).copied().unwrap_or(0),
         ..device_status(view, id, device, backlogs)
     };
-    current(view.state).map(status).collect()
+    let started = current(view.state).filter(|(id, device)| !is_starting(view, *id, device));
+    started.map(status).collect()
 }
 
 fn device_status(

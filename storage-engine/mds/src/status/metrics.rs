@@ -243,7 +243,7 @@ fn write_scrubs(out: &mut Exposition<'_>, view: ClusterView<'_>) -> fmt::Result 
     let last = || scrubs().filter_map(|scrub| scrub.last.as_ref());
     let findings = [
         ("repaired", last().map(|last| last.total(|found| found.repaired)).sum()),
-        ("lost", last().map(|last| last.total(|found| found.lost)).sum()),
+        ("lost", last().map(|last| last.lost()).sum()),
         ("unrepaired", last().map(|last| last.total(|found| found.unrepaired)).sum()),
         ("differing", count(last(), |last| last.comparison() == Comparison::Differ)),
     ];

@@ -1,14 +1,20 @@
 //! Builds the reply to `curve scrub status` and the health messages about scrubs. Pure.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
-use curve_types::{CopysetId, DeviceId};
+use curve_types::{CopysetId, DeviceId, abbreviate};
 use curve_wire::proto;
 
 use crate::log::WireId;
 use crate::plan::{is_due, is_open, scrub_report};
-use crate::state::{Comparison, Copyset, EndedScrub, Findings, RunningScrub, Scheduler, State};
-use crate::view::{ClusterView, local_volumes};
+use crate::state::{
+    Comparison, Copyset, EndedScrub, Findings, RunningScrub, Scheduler, State, Volume, VolumeKind,
+};
+use crate::view::ClusterView;
+use crate::view::lost_blocks::{self, LostBlock};
+
+/// Volumes that a message names before it counts the rest.
+const NAMES_SHOWN: usize = 10;
 
 /// Scrub status of these copysets, or of all formed ones.
 pub fn scrubs(view: ClusterView<'_>, of_volume: Option<BTreeSet<CopysetId>>) -> proto::Scrubs {
@@ -83,12 +89,14 @@ fn replica(
 }
 
 /// Health messages for unrepaired findings. They remain until a later scrub is clean.
-pub fn finding_messages(state: &State) -> Vec<String> {
+pub fn finding_messages(view: ClusterView<'_>) -> Vec<String> {
+    let state = view.state;
     let all = state.scrubs.iter().filter_map(|(id, scrub)| Some((*id, scrub.last.as_ref()?)));
     let (blocks, metadata): (Vec<_>, Vec<_>) = all.partition(|(id, _)| {
         state.copysets.get(id).is_none_or(|copyset| state.pools[&copyset.pool].stores_volumes())
     });
-    [block_messages(state, &blocks), metadata_messages(state, &metadata)].concat()
+    let lost = Vec::from_iter(lost_message(view, &blocks));
+    [lost, block_messages(&blocks), metadata_messages(state, &metadata)].concat()
 }
 
 fn metadata_messages(state: &State, scrubs: &[(CopysetId, &EndedScrub)]) -> Vec<String> {
@@ -130,19 +138,52 @@ fn metadata_messages(state: &State, scrubs: &[(CopysetId, &EndedScrub)]) -> Vec<
     messages
 }
 
-/// Names the local volumes in the copysets that have lost blocks. Empty if there are none.
-fn damaged_local_volumes(state: &State, scrubs: &[(CopysetId, &EndedScrub)]) -> String {
-    let damaged = scrubs.iter().filter(|(_, last)| last.total(|found| found.lost) > 0);
-    let damaged = BTreeSet::from_iter(damaged.map(|(id, _)| *id));
-    let live = state.volumes.values().filter(|volume| !volume.deleting);
-    let volumes = live.filter(|it| it.local_copyset.is_some_and(|id| damaged.contains(&id)));
-    match Vec::from_iter(volumes) {
-        volumes if volumes.is_empty() => String::new(),
-        volumes => format!(" (local volumes: {})", local_volumes::names(volumes)),
-    }
+fn owner_name(volume: &Volume) -> String {
+    let kind = match volume.kind {
+        VolumeKind::Block { .. } => "volume",
+        VolumeKind::Snapshot(_) => "snapshot",
+        VolumeKind::FileSystem(_) | VolumeKind::FileData => "file system",
+        VolumeKind::FileCache => "the shared cache of",
+    };
+    format!("{kind} {}", volume.name)
 }
 
-fn block_messages(state: &State, scrubs: &[(CopysetId, &EndedScrub)]) -> Vec<String> {
+/// Counts the blocks that reads or scrubs have found to be lost, and names their volumes.
+fn lost_message(view: ClusterView<'_>, scrubs: &[(CopysetId, &EndedScrub)]) -> Option<String> {
+    let scrubbed = scrubs.iter().map(|(id, last)| (*id, last.lost()));
+    let mut counts = BTreeMap::from_iter(scrubbed.filter(|(_, lost)| *lost > 0));
+    let mut names = BTreeSet::new();
+    for (copyset, blocks) in lost_blocks::reported(view) {
+        let mut distinct = BTreeSet::new();
+        for lost in blocks {
+            let volume = view.state.volumes.get(&lost.volume).filter(|it| !it.deleting);
+            let Some(volume) = volume else { continue };
+            names.insert(owner_name(volume));
+            // A snapshot shares the block with its volume.
+            let volume = volume.snapshot().map_or(lost.volume, |snapshot| snapshot.volume);
+            distinct.insert(LostBlock { volume, ..lost });
+        }
+        let count = counts.entry(copyset).or_default();
+        *count = (*count).max(distinct.len() as u64);
+    }
+    let blocks = match counts.values().sum::<u64>() {
+        0 => return None,
+        1 => "1 corrupt block".to_owned(),
+        count => format!("{count} corrupt blocks"),
+    };
+    Some(match &Vec::from_iter(names)[..] {
+        [] => format!(
+            "the last scrubs found {blocks} with no intact replica: `curve scrub start` shows \
+             whether any volume still has them"
+        ),
+        names => format!(
+            "{blocks} with no intact replica, in {}: restore that data from a backup",
+            abbreviate(names, NAMES_SHOWN)
+        ),
+    })
+}
+
+fn block_messages(scrubs: &[(CopysetId, &EndedScrub)]) -> Vec<String> {
     let last = || scrubs.iter();
     let mut messages = Vec::new();
     let differ: Vec<_> = last()
@@ -157,16 +198,7 @@ fn block_messages(state: &State, scrubs: &[(CopysetId, &EndedScrub)]) -> Vec<Str
             differ.join(", ")
         ));
     }
-    let count = |of: fn(&Findings) -> u64| last().map(|(_, last)| last.total(of)).sum::<u64>();
-    let lost = count(|found| found.lost);
-    if lost > 0 {
-        messages.push(format!(
-            "scrub found {lost} corrupt blocks with no intact replica{}: restore the affected data \
-             from a backup",
-            damaged_local_volumes(state, scrubs)
-        ));
-    }
-    let unrepaired = count(|found| found.unrepaired);
+    let unrepaired: u64 = last().map(|(_, last)| last.total(|found| found.unrepaired)).sum();
     if unrepaired > 0 {
         messages.push(format!(
             "scrub found {unrepaired} corrupt blocks whose repair timed out: retry with `curve \

@@ -59,18 +59,28 @@ impl Copies {
 /// The update for `device`, whose stored copy has the version `known`.
 pub fn copy_for(view: ClusterView<'_>, device: DeviceId, known: u64) -> Option<MdsCopy> {
     let latest = view.soft_state.copies.latest.as_ref()?;
-    if latest.stamp.version > known && latest.size_problem().is_none() && stores_copy(view, device)
+    if latest.stamp.version > known
+        && latest.size_problem().is_none()
+        && storing_devices(view).any(|id| id == device)
     {
         return Some(latest.update_from(known));
     }
     Some(latest.announcement())
 }
 
-fn stores_copy(view: ClusterView<'_>, device: DeviceId) -> bool {
+fn storing_devices(view: ClusterView<'_>) -> impl Iterator<Item = DeviceId> {
     let mut hosts = BTreeSet::new();
-    let up = view.state.devices.iter().filter(|(id, _)| view.is_up(**id));
-    let apart = up.filter(|(_, device)| hosts.insert(&device.host));
-    apart.take(COPY_HOSTS).any(|(id, _)| *id == device)
+    let up = view.state.devices.iter().filter(move |(id, _)| view.is_up(**id));
+    let apart = up.filter(move |(_, device)| hosts.insert(&device.host));
+    apart.take(COPY_HOSTS).map(|(id, _)| *id)
+}
+
+/// The devices that have yet to store the latest copy, each with the version that it has.
+pub fn outdated_copies(view: ClusterView<'_>) -> impl Iterator<Item = (DeviceId, u64)> {
+    let latest = view.soft_state.copies.latest.as_ref().filter(|it| it.size_problem().is_none());
+    let version = latest.map_or(0, |latest| latest.stamp.version);
+    let stored = move |id| Some((id, *view.soft_state.stored_copies.get(&id)?));
+    storing_devices(view).filter_map(stored).filter(move |(_, stored)| *stored < version)
 }
 
 /// Health warning for a state that is too large to copy.

@@ -451,7 +451,7 @@ fn metadata_copysets_are_scrubbed_one_at_a_time() {
     }
     world.record_heartbeat();
     plan_scrubs(world.view()).into_iter().for_each(|command| world.apply(command));
-    let messages = crate::status::scrubs::finding_messages(&world.state);
+    let messages = crate::status::scrubs::finding_messages(world.view());
     assert_eq!(messages.len(), 2, "{messages:?}");
     assert!(messages[0].contains("different records, and ms-12 disagrees"), "{messages:?}");
     assert!(messages[1].contains("unreadable records on ms-13:"), "{messages:?}");

@@ -58,6 +58,18 @@ async fn an_encrypted_volume_needs_its_master_key() {
 }
 
 #[tokio::test]
+async fn a_cluster_key_that_cannot_be_reloaded_is_a_problem() {
+    let mds = TestMds::start(OUT_AFTER).await;
+    std::fs::write(mds.key_dir.join(curve_wire::pki::CLUSTER_KEY_FILE), "no key").expect("write");
+    mds.fail_over().await;
+    while mds.node.soft_state().keys.is_none() {
+        tokio::time::sleep(Duration::from_millis(10)).await;
+    }
+    let problems = mds.node.soft_state().keys.clone().expect("a status").problems;
+    assert!(problems.concat().contains("cannot reload the cluster keys"), "{problems:?}");
+}
+
+#[tokio::test]
 async fn only_the_node_of_a_session_gets_its_key() {
     let (mds, _servers) = with_master_key().await;
     let mut admin = volumes(&mds, Role::Admin, "me");

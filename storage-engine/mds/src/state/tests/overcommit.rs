@@ -29,9 +29,9 @@ fn without_overcommit_provisioning_is_limited_to_the_capacity() {
     apply(&mut state, create("data", 7, 9 * GIB)).expect("fits");
     let (reason, message) = refusal(&mut state, create("more", 8, GIB));
     assert_eq!(reason, Reason::Exhausted);
-    let sentence = "pool \"default\" is full: 1 GiB requested, but 9 GiB of 9.5 GiB are \
-                    already provisioned; the limit is 100 % (overcommit_percent) of its \
-                    capacity of 9.5 GiB";
+    let sentence = "pool \"default\" has no room for 1 GiB more: 9 GiB of 9.5 GiB are already \
+                    provisioned, and the limit is 100 % of its capacity of 9.5 GiB; add \
+                    chunkservers, or raise overcommitPercent (`curve pool set-overcommit`)";
     assert_eq!(message, sentence);
 }
 
@@ -47,9 +47,9 @@ fn volumes_are_created_and_resized_up_to_the_overcommit_limit() {
     for kind in [create("three", 9, 1 << 20), resize(7, 9 * GIB + 512)] {
         let (reason, message) = refusal(&mut state, kind);
         assert_eq!(reason, Reason::Exhausted);
-        let sentence = "but 19 GiB of 19 GiB are already provisioned; the limit is 200 % \
-             (overcommit_percent) of its capacity of 9.5 GiB";
-        assert!(message.ends_with(sentence), "{message}");
+        let sentence = "19 GiB of 19 GiB are already provisioned, and the limit is 200 % of its \
+                        capacity of 9.5 GiB;";
+        assert!(message.contains(sentence), "{message}");
     }
 }
 
