@@ -83,6 +83,17 @@ const RESTORE: &str = r#"
     $CURVE tenant set team --snapshots 2; $CURVE backup create data/plain $S3
 "#;
 
+/// The bucket loses the only object of one file.
+const UNREADABLE: &str = r#"
+    mkdir b/part; $CURVE fs quota cold /part --size 1Gi; echo intact >b/part/intact
+    head -c 3M /dev/zero | dd of=b/part/lost bs=3M iflag=fullblock conv=fsync
+    find buckets/cold -type f -size +3072k -size -3100k -delete
+    partial="$CURVE backup create cold/part --keep 1 --request-id 3 $S3"
+    refused 'has all others: file "/lost" cannot be read' $partial; refused 'lacks 1 files' $partial
+    refused '"/lost" is damaged' $CURVE backup restore cold/part cold/rest $S3
+    grep -qx intact b/.curve-clone.rest/restore/intact
+"#;
+
 #[test]
 fn incremental_backups_restore_a_tree_and_name_its_damaged_files() -> Result<()> {
     let directory = Directory::create("file-backups")?;
@@ -98,6 +109,7 @@ fn incremental_backups_restore_a_tree_and_name_its_damaged_files() -> Result<()>
     let prelude = format!("{keys}S3='--bucket backups --endpoint {}'{TREE}", server.endpoint());
     directory.bash(&[&prelude, BACK_UP].concat())?;
     directory.bash(&[&prelude, RESTORE].concat())?;
+    directory.bash(&[&prelude, UNREADABLE].concat())?;
     mounts.into_iter().try_for_each(Mount::unmount)?;
     playground.stop()
 }

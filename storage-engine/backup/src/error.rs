@@ -7,6 +7,8 @@ use curve_client::{BlockError, MdsError};
 use curve_fs::{FsError, SnapshotError};
 use thiserror::Error;
 
+use crate::Backup;
+
 #[derive(Debug, Error)]
 pub enum BackupError {
     #[error(transparent)]
@@ -52,6 +54,13 @@ pub enum BackupError {
     FileSystem(#[from] FsError),
     #[error("file {path:?}")]
     File { path: PathBuf, source: FsError },
+    /// The backup exists. `first` describes the first unreadable file.
+    #[error(
+        "backup {} lacks {} files, and has all others: {first}",
+        .backup.name,
+        .backup.manifest.unreadable_files()
+    )]
+    Partial { backup: Box<Backup>, first: String },
     #[error("directory {path:?} {problem}")]
     Directory { path: String, problem: String },
     #[error("keep the table of hard links in the temporary directory")]
@@ -70,6 +79,11 @@ pub enum BackupError {
 }
 
 impl BackupError {
+    /// Whether an object in the bucket is corrupt, so that no version can read it.
+    pub(crate) fn is_corruption(&self) -> bool {
+        matches!(self, Self::Malformed(_) | Self::Bucket(BucketError::Damaged { .. }))
+    }
+
     /// Whether an object in the bucket is lost, corrupt or archived, so that a retry cannot help.
     pub(crate) fn is_damage(&self) -> bool {
         matches!(

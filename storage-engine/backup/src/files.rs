@@ -23,7 +23,7 @@ use std::ops::Range;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::pin::Pin;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -108,6 +108,8 @@ struct UploadOptions<'a> {
     age_max: Option<Duration>,
     /// The backup records its progress whenever it has uploaded this many bytes.
     checkpoint_len: u64,
+    /// Receives the first file that cannot be read, with the cause. If `None`, that fails the backup.
+    first_unreadable: Option<&'a OnceLock<String>>,
 }
 
 /// Completes the manifest of `backup` and commits it.
@@ -125,8 +127,7 @@ async fn upload(
         let (sender, steps) = mpsc::channel(STEPS_IN_FLIGHT);
         let has_quotas = intent.manifest.tree.is_some_and(|tree| tree.version > 0);
         let scan = scan::run(snapshot.clone(), has_quotas, reusable.bases, sender);
-        let store =
-            store::run(series, &snapshot, &intent, reusable.pages, options.checkpoint_len, steps);
+        let store = store::run(series, &snapshot, &intent, reusable.pages, &options, steps);
         let stored = tokio::try_join!(scan, store);
         if matches!(stored, Ok(_) | Err(BackupError::File { .. })) {
             snapshot.confirm().await?;

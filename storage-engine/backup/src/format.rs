@@ -70,6 +70,12 @@ pub struct Manifest {
     pub settings: Option<Box<Settings>>,
 }
 
+impl Manifest {
+    pub fn unreadable_files(&self) -> u64 {
+        self.tree.map_or(0, |tree| tree.unreadable_files)
+    }
+}
+
 /// What a restore gives a new volume, besides its size, stripe unit and encryption.
 #[derive(Clone, PartialEq, Message)]
 pub struct Settings {
@@ -104,6 +110,9 @@ pub struct Tree {
     /// 1 if the catalog has the quotas of inner directories, which needs feature level 3.
     #[prost(uint32, tag = "6")]
     pub version: u32,
+    /// The files whose data the source could not read. From feature level 3 on.
+    #[prost(uint64, tag = "7")]
+    pub unreadable_files: u64,
 }
 
 /// A backup that has begun.

@@ -75,7 +75,10 @@ impl Inventory {
 
     /// Removes the runs that had begun when the last object of `run` was written.
     pub fn remove_runs_until(&mut self, run: u64) {
-        let end = self.last_written(run);
+        self.remove_runs_begun_by(self.last_written(run));
+    }
+
+    pub fn remove_runs_begun_by(&mut self, end: Option<SystemTime>) {
         for objects in self.runs.values_mut().filter(|objects| objects.first_written <= end) {
             objects.present.clear();
         }

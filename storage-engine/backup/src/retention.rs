@@ -12,13 +12,13 @@ use std::time::{Duration, SystemTime};
 use bytes::Bytes;
 use curve_client::{MdsClient, MdsError};
 use curve_wire::proto::Session;
-use futures::{StreamExt, TryStreamExt, stream};
+use futures::{StreamExt, stream};
 use tokio::time::timeout;
 
 use crate::format::{Key, random_run};
 use crate::index::Index;
 use crate::inventory::Inventory;
-use crate::series::REQUESTS_MAX;
+use crate::series::{Listing, REQUESTS_MAX};
 use crate::{Backup, BackupError, Manifest, Series, files};
 
 /// The marker of a process that was killed is in effect for this long. Many times the retry timeout
@@ -139,17 +139,32 @@ async fn restored_into(mds: &MdsClient) -> Result<Vec<u64>, MdsError> {
     }
 }
 
+/// Fails unless the deletion succeeded, or the server refused it, as for a locked object.
+fn unless_outage(deleted: Result<(), BackupError>) -> Result<Result<(), BackupError>, BackupError> {
+    match deleted {
+        Err(BackupError::Bucket(error)) if error.is_refusal() => Ok(Err(error.into())),
+        deleted => deleted.map(Ok),
+    }
+}
+
 impl Series {
     /// Keeps `current` and the latest earlier backups of its volume, `keep` in all. Later ones stay, and
     /// so do those of another volume: after a disaster, an empty claim must not displace them. A
-    /// backup that is being restored stays until a later call.
+    /// backup that is being restored stays until a later call, and the latest complete one until
+    /// another is complete.
     pub async fn prune(&self, current: &Backup, keep: usize) -> Result<(), BackupError> {
-        let backups = self.list().await?.backups;
+        let Listing { backups, foreign, .. } = self.list().await?;
+        for object in foreign {
+            (self.warn)(format!("object {object} is ignored, because it is not a backup"));
+        }
         let others = backups.iter().rev().filter(|backup| {
             backup.manifest.volume_id == current.manifest.volume_id
                 && backup.manifest.created_unix_ms < current.manifest.created_unix_ms
         });
-        let expired = Vec::from_iter(others.skip(keep.saturating_sub(1)));
+        let mut all = std::iter::once(current).chain(others.clone());
+        let complete = all.find(|backup| backup.manifest.unreadable_files() == 0);
+        let expired = others.skip(keep.saturating_sub(1)).filter(|it| Some(*it) != complete);
+        let (expired, mut outcome) = (Vec::from_iter(expired), Ok(()));
         if !expired.is_empty() {
             let restored = Activity::of(self).await?.restored;
             for Backup { name, manifest } in expired {
@@ -159,54 +174,95 @@ impl Series {
                         self.name
                     ));
                 } else {
-                    self.delete(name).await?;
+                    outcome = outcome.and(unless_outage(self.delete(name).await)?);
                 }
             }
         }
-        self.collect_garbage().await.map(drop)
+        outcome.and(self.collect_garbage().await.map(drop))
     }
 
     /// Deletes the data that no finished or resumable backup needs. Returns false if a running
-    /// backup prevents that, or the restore of a deleted one.
+    /// backup prevents that, or the restore of a deleted one. A corrupt or undeletable object makes it
+    /// fail only at the end.
     pub async fn collect_garbage(&self) -> Result<bool, BackupError> {
         self.collect_garbage_at(SystemTime::now()).await
     }
 
     pub(crate) async fn collect_garbage_at(&self, now: SystemTime) -> Result<bool, BackupError> {
         let mut garbage = self.inventory(None).await?;
-        let before = self.list().await?.complete()?;
-        let mut pages = HashSet::new();
-        for Backup { name, manifest } in &before {
-            let series = &match self.unlock(manifest).await {
-                Err(BackupError::Mds(error)) => {
-                    let backup = format!("{}@{name}", self.name);
-                    (self.warn)(format!("no data up to backup {backup} can be freed: {error}"));
-                    garbage.remove_runs_until(manifest.run);
-                    continue;
-                }
-                unlocked => unlocked?,
-            };
-            match manifest.tree {
-                Some(_) => files::spare(series, manifest, &mut garbage, &mut pages).await?,
-                None => series.spare(manifest, &mut garbage).await?,
-            }
+        let before = self.list_for_collection().await?;
+        let damage = self.spare_all(&before.backups, &mut garbage).await?;
+        if before.unreadable_until.is_some() {
+            // The manifest may return, as from an earlier version of its object.
+            garbage.remove_runs_begun_by(before.unreadable_until);
         }
         self.spare_unfinished(&mut garbage, now).await?;
-        if garbage.keys().next().is_none() {
-            return Ok(true);
+        if garbage.keys().next().is_some() {
+            // In this order: a backup writes its manifest before it removes its marker.
+            let Activity { is_backup_running, restored } = Activity::of(self).await?;
+            let after = self.list_for_collection().await?;
+            if is_backup_running
+                || restored.into_iter().any(|run| garbage.contains(Key::index(run)))
+                || after.backups.iter().any(|backup| !before.backups.contains(backup))
+                || after.unreadable_until > before.unreadable_until
+            {
+                return Ok(false);
+            }
+            self.delete_objects(&garbage).await?;
+            if before.unreadable.is_empty() {
+                self.delete_unused_keys(&before.backups).await?;
+            }
         }
-        // In this order: a backup writes its manifest before it removes its marker.
-        let Activity { is_backup_running, restored } = Activity::of(self).await?;
-        if is_backup_running
-            || restored.into_iter().any(|run| garbage.contains(Key::index(run)))
-            || self.list().await?.complete()?.iter().any(|backup| !before.contains(backup))
-        {
-            return Ok(false);
+        damage.map_or(before.complete().map(|_| true), Err)
+    }
+
+    /// Fails for a manifest that is archived or of a newer format, whose backup is intact.
+    async fn list_for_collection(&self) -> Result<Listing, BackupError> {
+        let mut listing = self.list().await?;
+        match listing.unreadable.iter().position(|error| !error.is_corruption()) {
+            Some(position) => Err(listing.unreadable.swap_remove(position)),
+            None => Ok(listing),
         }
+    }
+
+    /// Removes the objects of `backups` from `garbage`. For a corrupt backup, that is all data up to
+    /// it. Returns the first corruption.
+    async fn spare_all(
+        &self,
+        backups: &[Backup],
+        garbage: &mut Inventory,
+    ) -> Result<Option<BackupError>, BackupError> {
+        let (mut pages, mut damage) = (HashSet::new(), None);
+        for Backup { name, manifest } in backups {
+            let spared = async {
+                let series = &self.unlock(manifest).await?;
+                match manifest.tree {
+                    Some(_) => files::spare(series, manifest, garbage, &mut pages).await,
+                    None => series.spare(manifest, garbage).await,
+                }
+            };
+            let Err(error) = spared.await else { continue };
+            if !error.is_corruption() && !matches!(error, BackupError::Mds(_)) {
+                return Err(error);
+            }
+            (self.warn)(format!("no data up to backup {}@{name} can be freed: {error}", self.name));
+            garbage.remove_runs_until(manifest.run);
+            if error.is_corruption() {
+                // Some of them have not been read.
+                pages.clear();
+                damage.get_or_insert(error);
+            }
+        }
+        Ok(damage)
+    }
+
+    async fn delete_objects(&self, garbage: &Inventory) -> Result<(), BackupError> {
         let deletions = stream::iter(garbage.keys()).map(async |key| self.data.delete(&key).await);
-        deletions.buffer_unordered(REQUESTS_MAX).try_collect::<()>().await?;
-        self.delete_unused_keys(&before).await?;
-        Ok(true)
+        let (mut deletions, mut outcome) = (deletions.buffer_unordered(REQUESTS_MAX), Ok(()));
+        while let Some(deleted) = deletions.next().await {
+            outcome = outcome.and(unless_outage(deleted.map_err(BackupError::from))?);
+        }
+        outcome
     }
 
     /// Removes the objects of a backup from `garbage`. It cannot use the layers of an index or a

@@ -1,10 +1,10 @@
 //! The backups of one volume in a bucket: listing and reading.
 
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
-use curve_bucket::{BucketError, Objects};
+use curve_bucket::{BucketError, Object, Objects};
 use curve_client::MdsClient;
 use curve_wire::proto::Origin;
 use futures::{Stream, StreamExt, TryStreamExt, stream};
@@ -13,6 +13,7 @@ use crate::format::{Key, SEGMENT, Segment, is_intact, unseal};
 use crate::index::Index;
 use crate::inventory::Inventory;
 use crate::keys::Ciphers;
+use crate::name::is_name;
 use crate::{BackupError, Manifest, SEGMENTS_IN_FLIGHT, SeriesName, files, layer, lineage};
 
 const MANIFESTS: &str = "_backups";
@@ -56,6 +57,10 @@ pub struct Listing {
     pub backups: Vec<Backup>,
     /// One error for each manifest that is corrupt or of a newer format.
     pub unreadable: Vec<BackupError>,
+    /// When the last of those was written.
+    pub(crate) unreadable_until: Option<SystemTime>,
+    /// The full keys of the objects among the manifests that Curve has not written.
+    pub(crate) foreign: Vec<String>,
 }
 
 impl Listing {
@@ -122,20 +127,44 @@ impl Series {
     }
 
     pub async fn list(&self) -> Result<Listing, BackupError> {
-        let names = stream::iter(self.manifests.list().await?);
-        let mut found = names.map(|object| self.get(object.key)).buffer_unordered(REQUESTS_MAX);
+        let objects = stream::iter(self.manifests.list().await?);
+        let mut found = objects.map(|it| self.classify(it)).buffer_unordered(REQUESTS_MAX);
         let mut listing = Listing::default();
-        while let Some(backup) = found.next().await {
+        while let Some((object, backup)) = found.next().await {
             match backup {
-                Ok(backup) => listing.backups.extend(backup),
-                Err(error @ BackupError::Bucket(BucketError::Request { .. })) => return Err(error),
-                Err(error) => listing.unreadable.push(error),
+                None => listing.foreign.push(self.manifests.path(&object.key).into()),
+                Some(Ok(backup)) => listing.backups.extend(backup),
+                Some(Err(error @ BackupError::Bucket(BucketError::Request { .. }))) => {
+                    return Err(error);
+                }
+                Some(Err(error)) => {
+                    listing.unreadable.push(error);
+                    listing.unreadable_until = listing.unreadable_until.max(Some(object.modified));
+                }
             }
         }
         listing
             .backups
             .sort_by_key(|backup| (backup.manifest.created_unix_ms, backup.name.clone()));
         Ok(listing)
+    }
+
+    /// Reads a listed manifest. `None` for a foreign object: one with a name that no backup can have,
+    /// or a text under any name but a generated one. Corruption does not turn a manifest into text.
+    async fn classify(
+        &self,
+        object: Object,
+    ) -> (Object, Option<Result<Option<Backup>, BackupError>>) {
+        if !is_name(&object.key) {
+            return (object, None);
+        }
+        let found = self.get(object.key.clone()).await;
+        let is_text = |data: &[u8]| !data.contains(&0) && str::from_utf8(data).is_ok();
+        let is_foreign = found.as_ref().is_err_and(BackupError::is_damage)
+            && !object.key.starts_with(|first: char| first.is_ascii_digit())
+            && object.len > 0
+            && matches!(self.manifests.get(&object.key, is_text).await, Ok(Some(_)));
+        (object, (!is_foreign).then_some(found))
     }
 
     /// The named backup, or the latest. Never chooses among several sources.

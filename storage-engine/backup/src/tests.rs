@@ -355,6 +355,45 @@ async fn deleting_a_backup_spares_objects_that_curve_has_not_written() {
 }
 
 #[tokio::test]
+async fn foreign_objects_among_the_manifests_stop_nothing() {
+    let (mut world, (sender, warnings)) = (World::new(), mpsc::channel());
+    world.series = world.series.with_warnings(move |text| sender.send(text).expect("send"));
+    let old = world.back_up(&[(0, 1)]).await;
+    for (name, data) in [(".DS_Store", "\0\0"), ("README.txt", "Keep out"), ("a/b", "")] {
+        world.series.manifests.put(name, data.into()).await.expect("put");
+    }
+    let new = world.back_up(&[(0, 0), (1024, 2)]).await;
+    world.series.prune(&new, 1).await.expect("prune");
+    assert_eq!(warnings.try_iter().filter(|text| text.contains("is not a backup")).count(), 3);
+    assert!(world.series.verify(&old.manifest).await.is_err(), "its data is freed");
+    assert_eq!(world.restore(None).await.expect("restored"), *world.open());
+}
+
+#[tokio::test]
+async fn a_corrupt_backup_keeps_its_data_and_stops_no_later_retention() {
+    for is_manifest in [true, false] {
+        let mut world = World::new();
+        let first = world.back_up(&[(0, 1)]).await;
+        let key = match is_manifest {
+            true => format!("db/data/_backups/{}", first.name),
+            false => world.series.path(Key::index(first.manifest.run)),
+        };
+        let intact = world.objects().await[&key].clone();
+        world.bucket.put(&key, intact.slice(1..)).await.expect("put");
+        // Garbage collection compares the times of objects.
+        tokio::time::sleep(Duration::from_millis(2)).await;
+        let expired = world.back_up(&[(0, 2)]).await;
+        world.back_up(&[(0, 3)]).await;
+        world.series.delete(&expired.name).await.expect("delete");
+        let error = world.series.collect_garbage().await.expect_err("it is reported");
+        assert!(error.to_string().contains(&key), "{error}");
+        assert!(world.series.verify(&expired.manifest).await.is_err(), "its data is freed");
+        world.bucket.put(&key, intact).await.expect("put");
+        world.check_all().await;
+    }
+}
+
+#[tokio::test]
 async fn format_1_restores() {
     let world = World::new();
     world.load(include_str!("tests/format_1.txt")).await;

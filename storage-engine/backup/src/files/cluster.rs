@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 use std::path::Path;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -59,7 +59,8 @@ pub enum Replaced {
     Deleted,
 }
 
-/// Backs up a snapshot under its name, or a directory through a new snapshot.
+/// Backs up a snapshot under its name, or a directory through a new snapshot. If the data of some files
+/// is lost, it stores all others, and fails with `BackupError::Partial`.
 pub async fn back_up_files(
     mds: &MdsClient,
     series: &Series,
@@ -74,7 +75,8 @@ pub async fn back_up_files(
     };
     let info = mds.get_file_system(by.clone()).await?;
     let reader = SnapshotReader::attach(mds, id_of(&info.id).into(), &reader_node(&name)).await?;
-    let run = Run { mds, series, options, file_system: info, reader: Arc::new(reader) };
+    let (reader, first_unreadable) = (Arc::new(reader), OnceLock::new());
+    let run = Run { mds, series, options, file_system: info, reader, first_unreadable };
     let result = match source {
         FileSource::Directory(_, path) => run.back_up_directory(path, &name).await,
         FileSource::Snapshot(..) => match run.client().snapshot(&name).await {
@@ -84,7 +86,14 @@ pub async fn back_up_files(
         },
     };
     run.client().detach().await;
-    result
+    let backup = result?;
+    if backup.manifest.unreadable_files() == 0 {
+        return Ok(backup);
+    }
+    // A retry with the same request ID has read nothing.
+    let first = run.first_unreadable.into_inner();
+    let first = first.unwrap_or_else(|| "`curve backup verify` names them".to_owned());
+    Err(BackupError::Partial { backup: backup.into(), first })
 }
 
 /// How the node name of a backup starts that reads the snapshot with this name.
@@ -108,6 +117,7 @@ struct Run<'a> {
     options: &'a BackupOptions,
     file_system: FileSystem,
     reader: Arc<SnapshotReader>,
+    first_unreadable: OnceLock<String>,
 }
 
 impl Run<'_> {
@@ -229,11 +239,15 @@ impl Run<'_> {
         };
         manifest.continues_unix_ms = self.continues_since(&manifest, snapshot.directory).await?;
         let snapshots = self.client().snapshots().await?;
+        // The backup that this one replaces may have the only copy of an unreadable file.
+        let may_be_partial =
+            !replaces && Feature::DamageReports.is_enabled_at(self.file_system.feature_level);
         let options = UploadOptions {
             snapshots: &Vec::from_iter(snapshots.iter().map(|it| (snapshot_id(it), it.id))),
             is_full: options.full,
             age_max: options.data_age_max,
             checkpoint_len: CHECKPOINT_LEN,
+            first_unreadable: may_be_partial.then_some(&self.first_unreadable),
         };
         let (source, top) = (self.reader.clone(), Ino(snapshot.directory));
         let tree = Snapshot { source, id: snapshot.id, top };

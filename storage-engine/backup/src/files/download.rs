@@ -24,6 +24,7 @@ const BATCHES_IN_FLIGHT: usize = 4;
 const REQUESTS_IN_FLIGHT: usize = 8;
 /// Chunks that are at most this far apart in a pack share a request.
 const GAP_MAX: u64 = 8 << 10;
+const UNREADABLE: &str = "it could not be read when the backup was made";
 
 /// Nodes come depth first, starting with the top.
 pub enum Item {
@@ -130,7 +131,10 @@ impl Sequence {
                         return None;
                     }
                     self.unwritten.start = range.end;
-                    lines.push(Line::Chunk(chunk));
+                    lines.push(match chunk.is_unreadable() {
+                        true => Line::Ready(Item::LostData(UNREADABLE.to_owned())),
+                        false => Line::Chunk(chunk),
+                    });
                 }
                 Record::Node(node) => {
                     if std::mem::take(&mut self.is_after_loss) {

@@ -205,6 +205,16 @@ impl Node {
 }
 
 impl Chunk {
+    /// Marks a part that the source could not read. No pack has its data, so every version takes the
+    /// file for damaged, and reads the part again for the next backup.
+    pub fn unreadable(at: u64) -> Self {
+        Self { at, len: 1, ..Self::default() }
+    }
+
+    pub fn is_unreadable(&self) -> bool {
+        *self == Self::unreadable(self.at)
+    }
+
     pub fn key(&self) -> Key {
         Key::pack(self.run, self.pack.into())
     }

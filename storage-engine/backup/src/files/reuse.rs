@@ -155,7 +155,9 @@ async fn read_catalog(catalog: &Catalog, packs: &mut PackUse) -> Result<Landmark
     while let Some(page) = pages.try_next().await? {
         for record in &page.records {
             landmarks.add(record, position);
-            if let Record::Chunk(chunk) = record {
+            if let Record::Chunk(chunk) = record
+                && !chunk.is_unreadable()
+            {
                 packs.add(chunk.run, chunk.pack, chunk.len);
             }
         }

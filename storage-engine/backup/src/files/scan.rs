@@ -35,7 +35,8 @@ pub enum Step {
     /// With the request for its details, if it lacks them.
     Node(Node, Option<Task<Result<Details, FsError>>>),
     Unchanged(Vec<Chunk>),
-    Part(Task<Result<Vec<Piece>, FsError>>, OwnedSemaphorePermit),
+    /// With its offset.
+    Part(u64, Task<Result<Vec<Piece>, FsError>>, OwnedSemaphorePermit),
 }
 
 pub enum Piece {
@@ -225,7 +226,7 @@ impl Scan {
         let range = file.size.min(number * PART_LEN)..file.size.min((number + 1) * PART_LEN);
         let permit = self.budget.take(range.end - range.start).await;
         let read = read_part(self.snapshot.clone(), Ino(file.ino), range, slices, olds);
-        self.send(Step::Part(Task::spawn(read), permit)).await
+        self.send(Step::Part(number * PART_LEN, Task::spawn(read), permit)).await
     }
 }
 

@@ -5,6 +5,7 @@
 
 use std::collections::{HashMap, VecDeque};
 use std::mem::take;
+use std::sync::OnceLock;
 
 use bytes::Bytes;
 use curve_bucket::BucketError;
@@ -14,7 +15,7 @@ use tokio::sync::mpsc;
 
 use super::format::{Chunk, Node, Page, PageList, PageRef, Record, StoredRecord};
 use super::scan::{Piece, Step};
-use super::{Snapshot, Task, path_of};
+use super::{Snapshot, Task, UploadOptions, path_of};
 use crate::format::{Format, Intent, Key, seal};
 use crate::{BackupError, Manifest, Series, Tree};
 
@@ -38,6 +39,9 @@ struct Store<'a> {
     names: Vec<Bytes>,
     /// Of the last node.
     ino: u64,
+    /// A part of the last node could not be read.
+    is_unreadable: bool,
+    first_unreadable: Option<&'a OnceLock<String>>,
     page: Page,
     page_len: usize,
     page_has_node: bool,
@@ -59,7 +63,7 @@ pub async fn run(
     snapshot: &Snapshot,
     intent: &Intent,
     shared_pages: HashMap<Vec<u8>, PageRef>,
-    checkpoint_len: u64,
+    options: &UploadOptions<'_>,
     mut steps: mpsc::Receiver<Step>,
 ) -> Result<(Bytes, Manifest), BackupError> {
     let mut store = Store {
@@ -69,6 +73,8 @@ pub async fn run(
         shared_pages,
         names: Vec::new(),
         ino: 0,
+        is_unreadable: false,
+        first_unreadable: options.first_unreadable,
         page: Page::default(),
         page_len: 0,
         page_has_node: false,
@@ -76,7 +82,7 @@ pub async fn run(
         pack_number: 0,
         uploads: VecDeque::new(),
         uploaded: 0,
-        checkpoint_len,
+        checkpoint_len: options.checkpoint_len,
         checkpointed: 0,
         size: 0,
         tree: intent.manifest.tree.unwrap_or_default(),
@@ -111,8 +117,14 @@ impl Store<'_> {
                     self.add_chunk(chunk).await?;
                 }
             }
-            Step::Part(read, _permit) => {
-                for piece in read.await.map_err(|error| self.failed(error))? {
+            Step::Part(at, read, _permit) => {
+                let pieces = match read.await {
+                    Err(error) if error.is_unreadable_data() && self.first_unreadable.is_some() => {
+                        return self.add_unreadable(at, &error).await;
+                    }
+                    pieces => pieces.map_err(|error| self.failed(error))?,
+                };
+                for piece in pieces {
                     let chunk = match piece {
                         Piece::Shared(chunk) => chunk,
                         Piece::New { at, data, sha256 } => self.add_data(at, &data, sha256).await?,
@@ -128,12 +140,22 @@ impl Store<'_> {
         if !std::mem::replace(&mut self.page_has_node, true) {
             self.page.ancestors = self.names[..node.depth as usize].to_vec();
         }
-        self.ino = node.ino;
+        (self.ino, self.is_unreadable) = (node.ino, false);
         self.size = self.size.saturating_add(node.size);
         self.tree.files += u64::from(!node.is_link);
         self.tree.linked_files += u64::from(node.has_links);
         let cookie = node.cookie;
         self.add_record(Record::Node(node), cookie).await
+    }
+
+    async fn add_unreadable(&mut self, at: u64, error: &FsError) -> Result<(), BackupError> {
+        if !std::mem::replace(&mut self.is_unreadable, true) {
+            let text = format!("file {:?} cannot be read: {error}", path_of(&self.names));
+            self.first_unreadable.inspect(|first| _ = first.set(text.clone()));
+            (self.series.warn)(text);
+            self.tree.unreadable_files += 1;
+        }
+        self.add_chunk(Chunk::unreadable(at)).await
     }
 
     async fn add_chunk(&mut self, chunk: Chunk) -> Result<(), BackupError> {

@@ -69,8 +69,13 @@ impl World {
         let tree = Some(Tree { version: 1, ..Tree::default() });
         let manifest = Manifest { snapshot_id, created_unix_ms: id, tree, ..Manifest::default() };
         let Self { is_full, checkpoint_len, .. } = *self;
-        let options =
-            UploadOptions { snapshots: &snapshots, is_full, age_max: None, checkpoint_len };
+        let options = UploadOptions {
+            snapshots: &snapshots,
+            is_full,
+            age_max: None,
+            checkpoint_len,
+            first_unreadable: Some(&OnceLock::new()),
+        };
         let snapshot = Snapshot { source: self.snapshots.clone(), id, top: Ino(TOP) };
         upload(&self.series, snapshot, Backup { name: id.to_string(), manifest }, options).await
     }
@@ -321,6 +326,37 @@ async fn damaged_data_is_reported_by_name_and_left_out() {
 }
 
 #[tokio::test]
+async fn an_unreadable_file_is_reported_and_keeps_no_other_from_its_backup() {
+    let mut world = World::new();
+    world.files.file(TOP, "intact", b"intact");
+    let complete = world.try_back_up().await.expect("backed up");
+    world.files.file(TOP, "lost", &vec![0xee; 5 * MIB as usize]);
+    world.files.file(TOP, "new", b"new");
+    *world.snapshots.lost_byte.lock() = Some(0xee);
+    for _ in 0..2 {
+        let partial = world.try_back_up().await.expect("backed up");
+        assert_eq!(partial.manifest.unreadable_files(), 1);
+        let said = std::mem::take(&mut *world.warnings.lock());
+        assert!(
+            said.len() == 1 && said[0].starts_with("file \"/lost\" cannot be read"),
+            "{said:?}"
+        );
+        world.series.prune(&partial, 1).await.expect("pruned");
+        let (result, restored) = world.extract(&partial).await;
+        assert!(matches!(result, Err(BackupError::Damaged { count: 1, .. })), "{result:?}");
+        assert_eq!(Vec::from_iter(restored.keys()), ["", "/intact", "/new"]);
+        assert_eq!(world.series.list().await.expect("list").backups, [complete.clone(), partial]);
+        world.warnings.lock().clear();
+    }
+
+    *world.snapshots.lost_byte.lock() = None;
+    assert_eq!(world.back_up().await.0, 5 * MIB);
+    let latest = world.series.find(None).await.expect("latest");
+    world.series.prune(&latest, 1).await.expect("pruned");
+    assert_eq!(world.series.list().await.expect("list").backups, [latest]);
+}
+
+#[tokio::test]
 async fn a_lost_page_costs_only_its_files() {
     let mut world = World::new();
     world.add_small_files(30);
@@ -463,4 +499,6 @@ fn the_fields_of_version_1_keep_their_bytes() {
     let quota = Some(format::Limits { bytes_max: 5, inodes_max: 6 });
     assert_eq!(Node { quota, ..Node::default() }.encode_to_vec(), [0x92, 1, 4, 8, 5, 16, 6]);
     assert_eq!(Tree { version: 1, ..Tree::default() }.encode_to_vec(), [0x30, 1]);
+    assert_eq!(Tree { unreadable_files: 2, ..Tree::default() }.encode_to_vec(), [0x38, 2]);
+    assert_eq!(Chunk::unreadable(5).encode_to_vec(), [8, 5, 16, 1]);
 }

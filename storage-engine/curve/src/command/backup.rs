@@ -189,6 +189,7 @@ pub fn print(format: Format, backups: &[(SeriesName, Backup)]) -> Result<()> {
             "size": manifest.size,
             "uploaded": manifest.uploaded,
             "files": manifest.tree.map(|tree| tree.files),
+            "unreadable_files": manifest.unreadable_files(),
             "encrypted": manifest.key.is_some(),
             "master_key": manifest.key.as_ref().map(|key| &key.master_key),
         })
@@ -196,7 +197,10 @@ pub fn print(format: Format, backups: &[(SeriesName, Backup)]) -> Result<()> {
     let row = |(series, Backup { name, manifest }): &(SeriesName, Backup)| {
         let [size, uploaded] =
             [manifest.size, manifest.uploaded].map(|bytes| ByteSize(bytes).to_string());
-        let files = manifest.tree.map_or("-".to_owned(), |tree| tree.files.to_string());
+        let files = manifest.tree.map_or("-".to_owned(), |tree| match tree.unreadable_files {
+            0 => tree.files.to_string(),
+            count => format!("{}, {count} unreadable", tree.files),
+        });
         let (created, mut source) =
             (time_text(manifest.created_unix_ms), id_text(&manifest.volume_id));
         source.truncate(SOURCE_DIGITS);

@@ -129,6 +129,8 @@ pub struct Snapshots {
     pub bytes_read: AtomicU64,
     /// Reads fail once that many bytes are read; 0 for never.
     pub fails_at: AtomicU64,
+    /// The slices that start with this byte have no intact replica.
+    pub lost_byte: Mutex<Option<u8>>,
 }
 
 impl Snapshots {
@@ -201,6 +203,9 @@ impl Source for Snapshots {
     }
 
     async fn read(&self, slice: &Slice) -> Result<Bytes, FsError> {
+        if slice.data.first().copied() == *self.lost_byte.lock() {
+            return Err(curve_client::BlockError::Damaged.into());
+        }
         let before = self.bytes_read.fetch_add(slice.len.into(), Ordering::Relaxed);
         match self.fails_at.load(Ordering::Relaxed) {
             limit @ 1.. if before >= limit => Err(FsError::Refused(libc::EIO)),

@@ -140,15 +140,24 @@ pub async fn back_up_all(
                 // Failed runs may have filled the bucket. An error here recurs below.
                 let _ = series.collect_garbage().await;
             }
-            let backup = match source {
+            let made = match source {
                 Source::Volume(by) => {
-                    curve_backup::back_up(mds, &series, by.clone(), &options).await?
+                    curve_backup::back_up(mds, &series, by.clone(), &options).await
                 }
-                Source::Files(files) => back_up_files(mds, &series, files, &options).await?,
+                Source::Files(files) => back_up_files(mds, &series, files, &options).await,
+            };
+            let backup = match &made {
+                Ok(backup) => backup.clone(),
+                Err(BackupError::Partial { backup, .. }) => (**backup).clone(),
+                Err(_) => return Ok(made.map(drop)?),
             };
             done.push((name.clone(), backup.clone()));
-            let Some(keep) = keep else { return Ok(()) };
-            series.prune(&backup, keep.get()).await.context("delete old backups")
+            let pruned = match keep {
+                Some(keep) => series.prune(&backup, keep.get()).await,
+                None => Ok(()),
+            };
+            made?;
+            pruned.context("delete old backups")
         };
         errors.extend(work.await.with_context(|| format!("back up {name}")).err());
     }
