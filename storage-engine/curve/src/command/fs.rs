@@ -457,8 +457,10 @@ fn explain_quota(error: FsError, directory: &str, before: &FileQuota) -> anyhow:
     }
 }
 
+/// Each node once, although it has an attachment for every snapshot that it mounts.
 fn mounts(file_system: &proto::FileSystem) -> Vec<&str> {
-    file_system.mounts.iter().map(|mount| mount.node.as_str()).collect()
+    let nodes = file_system.mounts.iter().map(|mount| curve_wire::file::host_of(&mount.node));
+    Vec::from_iter(std::collections::BTreeSet::from_iter(nodes))
 }
 
 fn to_table(found: &[proto::FileSystem]) -> String {
@@ -470,7 +472,12 @@ fn to_table(found: &[proto::FileSystem]) -> String {
         vec![name, store, partitions, created, copied, mounts(file_system).join(",")]
     };
     let rows: Vec<_> = found.iter().map(row).collect();
-    table(&["NAME", "DATA", "PARTITIONS", "CREATED", "METADATA COPY", "MOUNTED ON"], &rows)
+    let text =
+        table(&["NAME", "DATA", "PARTITIONS", "CREATED", "METADATA COPY", "MOUNTED ON"], &rows);
+    let problems = found.iter().flat_map(|file_system| &file_system.problems);
+    problems.fold(text, |text, it| {
+        format!("{text}warning: {}\n", curve_wire::terminal::escape_line(it))
+    })
 }
 
 fn to_json(file_system: &proto::FileSystem) -> Value {
@@ -500,6 +507,7 @@ fn to_json(file_system: &proto::FileSystem) -> Value {
         "created": time_text(file_system.created_unix_ms),
         "mounted_on": mounts(file_system),
         "read_only": file_system.policy.as_ref().is_some_and(proto::DataPolicy::is_read_only),
+        "problems": file_system.problems,
         "metadata_copies": copies::to_json(file_system),
     })
 }

@@ -1,7 +1,7 @@
 //! `curve health`: the client side of readiness probes.
 
 use std::path::{Path, PathBuf};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
 use curve_wire::pki::Role;
@@ -18,6 +18,9 @@ use crate::output::{self, OutputArgs};
 
 /// Shorter than any probe period.
 const TIMEOUT: Duration = Duration::from_secs(4);
+/// A restarted MDS usually has its state back within this time. Kubelet warns of every failed probe.
+const MDS_PATIENCE: Duration = Duration::from_secs(3);
+const MDS_POLL: Duration = Duration::from_millis(100);
 /// How long `--reserve` waits for attaches and mounts in progress.
 const STAGING_PATIENCE: Duration = Duration::from_secs(10);
 /// A reservation ends after this time, so that a node stages volumes again if the operator fails.
@@ -129,10 +132,17 @@ fn read_address(file: &Path) -> Result<String> {
 async fn mds(tls_dir: &Path, address: &str) -> Result<()> {
     let endpoint = tls::endpoint(address).with_context(|| format!("address {address}"))?;
     let mut client = MdsPeerClient::new(Certificates::load(tls_dir)?.mds_channel(&endpoint));
-    let answer = client.describe(DescribeRequest {}).await;
-    let answer = answer.with_context(|| format!("query the MDS at {address}"))?.into_inner();
-    ensure!(!answer.cluster_id.is_empty(), "the MDS does not belong to a cluster yet");
-    Ok(())
+    let give_up_at = Instant::now() + MDS_PATIENCE;
+    loop {
+        let answer = client.describe(DescribeRequest {}).await;
+        let answer = answer.with_context(|| format!("query the MDS at {address}"))?.into_inner();
+        if !answer.cluster_id.is_empty() {
+            return Ok(());
+        }
+        let awaited = if answer.member { "a leader to replay its log" } else { "its peers" };
+        ensure!(Instant::now() < give_up_at, "the MDS is starting, and needs {awaited}");
+        tokio::time::sleep(MDS_POLL).await;
+    }
 }
 
 async fn agent(args: &AgentArgs) -> Result<()> {

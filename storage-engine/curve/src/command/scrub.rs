@@ -167,6 +167,11 @@ pub fn total(replicas: &[ReplicaScrub], of: impl Fn(ScrubReport) -> u64) -> u64 
     replicas.iter().filter_map(|replica| replica.report).map(of).sum()
 }
 
+/// The blocks without an intact replica. Every replica counts each of them.
+fn lost(replicas: &[ReplicaScrub]) -> u64 {
+    replicas.iter().filter_map(|replica| Some(replica.report?.lost)).max().unwrap_or(0)
+}
+
 fn scrubs_text(scrubs: &Scrubs) -> String {
     let when = match (scrubs.schedule.is_empty(), scrubs.open) {
         (true, _) => "at any time, each copyset once a week".to_owned(),
@@ -208,7 +213,7 @@ fn row(scrubs: &Scrubs, scrub: &CopysetScrub) -> Vec<String> {
             row.push(time_text(last.ended_unix_ms));
             row.push(ByteSize(total(|report| report.bytes_read)).to_string());
             row.push(total(|report| report.repaired).to_string());
-            row.push(total(|report| report.lost).to_string());
+            row.push(lost(&last.replicas).to_string());
             row.push(total(|report| report.unrepaired).to_string());
             row.push(comparison(last).to_owned());
         }
@@ -278,7 +283,7 @@ fn last_json(last: &EndedScrub) -> Value {
         "ended_unix_ms": last.ended_unix_ms,
         "bytes_read": total(|report| report.bytes_read),
         "repaired": total(|report| report.repaired),
-        "lost": total(|report| report.lost),
+        "lost": lost(&last.replicas),
         "unrepaired": total(|report| report.unrepaired),
         "replicas": comparison(last),
         "log_index": last.index,

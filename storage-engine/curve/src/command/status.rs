@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use anyhow::Result;
 use curve_report::text::{backlog_text, count_text, disk_state, domain_name, health_name, id_text};
-use curve_types::ByteSize;
+use curve_types::{ByteSize, METADATA_CLASS};
 use curve_wire::proto::{self, Duty};
 use serde_json::{Value, json};
 
@@ -46,14 +46,13 @@ fn status_text(status: &proto::ClusterStatus) -> String {
     let up = status.mds.iter().filter(|mds| mds.up).count();
     let leader = status.mds.iter().find(|mds| mds.leader).map_or("none", |mds| &mds.name);
     lines.push(format!("mds        {up}/{}  leader {leader}", status.mds.len()));
-    let up = status.devices.iter().filter(|device| device.up).count();
-    let (whole, degraded, unavailable) =
-        (status.copysets_whole, status.copysets_degraded, status.copysets_unavailable);
+    let (metaservers, chunkservers): (Vec<_>, Vec<_>) =
+        status.devices.iter().partition(|device| device.device_class == METADATA_CLASS);
+    lines.push(servers_line("block", &chunkservers));
+    lines.extend((!metaservers.is_empty()).then(|| servers_line("metadata", &metaservers)));
     lines.push(format!(
-        "block      {up}/{} up   {} copysets: {whole} healthy, {degraded} degraded, {unavailable} \
-         unavailable",
-        status.devices.len(),
-        whole + degraded + unavailable
+        "copysets   {} healthy, {} degraded, {} unavailable",
+        status.copysets_whole, status.copysets_degraded, status.copysets_unavailable
     ));
     let drained = status.devices.iter().filter(|device| device.duty() != Duty::Serve);
     let drained = drained.map(|device| format!("{} ({})", device.name, disk_state(device)));
@@ -67,14 +66,19 @@ fn status_text(status: &proto::ClusterStatus) -> String {
                 .map(|left| format!("{kind:<10} {}", backlog_text(left))),
         );
     }
-    for pool in &status.pools {
-        lines.push(pool_line(pool));
-    }
+    // The metaservers' pool stores no blocks; the `records` lines have their usage.
+    let has_blocks =
+        |it: &&proto::PoolStatus| it.pool.iter().all(|pool| pool.device_class != METADATA_CLASS);
+    lines.extend(status.pools.iter().filter(has_blocks).map(pool_line));
     lines.extend(status.devices.iter().filter_map(records_line));
     lines.push(clients_line(status));
     lines.extend(status.encryption.as_ref().map(encryption::summary));
     lines.extend(status.features.as_ref().map(feature_level::summary));
     lines.join("\n") + "\n"
+}
+
+fn servers_line(label: &str, servers: &[&proto::DeviceStatus]) -> String {
+    format!("{label:<10} {}/{} up", servers.iter().filter(|it| it.up).count(), servers.len())
 }
 
 fn clients_line(status: &proto::ClusterStatus) -> String {
@@ -94,14 +98,8 @@ fn clients_line(status: &proto::ClusterStatus) -> String {
 
 fn records_line(device: &proto::DeviceStatus) -> Option<String> {
     let disk = device.records?;
-    Some(format!(
-        "records    {}  {} stored   disk {}, {} free, {} above the reserve",
-        device.name,
-        ByteSize(disk.stored),
-        ByteSize(disk.size),
-        ByteSize(disk.available),
-        ByteSize(disk.headroom),
-    ))
+    let (stored, room) = (ByteSize(disk.stored), ByteSize(disk.headroom));
+    Some(format!("records    {}  {stored} stored   {room} free above the reserve", device.name))
 }
 
 fn records_json(disk: proto::RecordsDisk) -> Value {
@@ -247,7 +245,10 @@ mod tests {
         let text = status_text(&status);
         assert!(text.starts_with("cluster demo  0.1.0  HEALTH_WARN: 1 of 3 chunkservers down\n"));
         assert!(text.contains("mds        1/1  leader mds-0\n"), "{text}");
-        assert!(text.contains("8 copysets: 0 healthy, 8 degraded, 0 unavailable\n"), "{text}");
+        assert!(
+            text.contains("1/1 up\ncopysets   0 healthy, 8 degraded, 0 unavailable\n"),
+            "{text}"
+        );
         assert!(text.contains("drain      cs-1 (draining, 5 replicas left)\n"), "{text}");
         let pool = "10 GiB logical  8 GiB used (80 %)  15 GiB provisioned (150 %, limit 200 %)\n";
         assert!(text.contains(pool), "{text}");
@@ -255,5 +256,20 @@ mod tests {
                        48 MiB/s 640 IOPS\n";
         assert!(text.ends_with(clients), "{text}");
         assert_eq!(status_json(&status)["health"], "warn");
+    }
+
+    #[test]
+    fn metaservers_are_neither_block_servers_nor_a_pool() {
+        let device_class = METADATA_CLASS.to_owned();
+        let pool = proto::Pool { device_class: device_class.clone(), ..Default::default() };
+        let up = proto::DeviceStatus { up: true, ..Default::default() };
+        let status = proto::ClusterStatus {
+            pools: vec![proto::PoolStatus { pool: Some(pool), ..Default::default() }],
+            devices: vec![up, proto::DeviceStatus { device_class, ..Default::default() }],
+            ..Default::default()
+        };
+        let text = status_text(&status);
+        assert!(text.contains("block      1/1 up\nmetadata   0/1 up\n"), "{text}");
+        assert!(!text.contains("pool"), "{text}");
     }
 }
