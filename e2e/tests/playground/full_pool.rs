@@ -40,6 +40,7 @@ fn ext4_and_xfs_delete_and_trim_in_a_full_pool_and_their_writers_continue() -> R
         fill a/new 3 & first=$!; fill b/new 3 & second=$!
         soon waits
         soon holds 'any(.messages[]; contains("is full:"))' status
+        soon holds '.rates.stall == "space"' status
         for at in a b; do
           timeout 30 dd if=/dev/urandom of=$at/1 bs=1M count=2 oflag=direct conv=notrunc,fsync
           date >$at/line; timeout 30 sync $at/line

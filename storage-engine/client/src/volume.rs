@@ -13,6 +13,7 @@ mod qos;
 mod range_lock;
 mod sequence;
 mod space_wait;
+mod stalls;
 mod submit;
 mod tenant_throttle;
 mod termination;
@@ -138,6 +139,8 @@ struct Shared {
     sequence: Sequence,
     writes: RangeLock,
     space_wait: SpaceWait,
+    /// The reads and uploads of a file system's blocks that hang.
+    stalled_blocks: stalls::Waiters,
     /// As of the last renewal.
     is_pool_filling: AtomicBool,
     /// In units of blocks, since a semaphore counts in 32 bits on some machines.
@@ -200,6 +203,7 @@ impl Volume {
             followers: Mutex::default(),
             writes: RangeLock::default(),
             space_wait: SpaceWait::new(session.volume, metrics.waiting_for_space.clone()),
+            stalled_blocks: stalls::Waiters::default(),
             is_pool_filling: AtomicBool::new(false),
             in_flight: Semaphore::new(blocks as usize),
             in_flight_blocks_max: blocks as u32,

@@ -3,7 +3,7 @@
 use anyhow::{Context, Result};
 use curve_report::inventory::Entry;
 use curve_report::text::id_text;
-use curve_wire::proto::IoRates;
+use curve_wire::proto::{IoRates, Stall};
 use curve_wire::terminal::{escape, escape_line};
 use serde_json::{Value, json};
 
@@ -51,8 +51,15 @@ pub fn shell_word(text: &str) -> String {
 }
 
 pub fn rates_json(rates: &IoRates) -> Value {
-    let IoRates { reads, read_bytes, writes, written_bytes, write_us_p99, read_us_p99 } = rates;
+    let IoRates { reads, read_bytes, writes, written_bytes, write_us_p99, read_us_p99, .. } = rates;
+    let stall = match rates.stall() {
+        Stall::None => None,
+        Stall::FileData => Some("file_data"),
+        Stall::Space => Some("space"),
+        Stall::Copyset => Some("copyset"),
+    };
     json!({
+        "stall": stall,
         "reads": reads,
         "read_bytes": read_bytes,
         "writes": writes,

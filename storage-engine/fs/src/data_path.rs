@@ -190,7 +190,7 @@ impl DataPath {
         to: u64,
     ) -> Result<Bytes, FsError> {
         let fetch = Retry::new("read").run(|| self.fetch(slices, from, to));
-        unless_ended(self.session.files.ended(), fetch).await
+        unless_ended(self.session.files.watch_block_io(), fetch).await
     }
 
     async fn get(&self, slice: &Slice) -> Result<Bytes, FsError> {
@@ -234,7 +234,7 @@ impl DataPath {
         let reserve = || self.next_block(request, partition);
         let upload =
             put_until_done(reserve, |block| self.blocks.put(block, data.clone()), should_retry);
-        let block = unless_ended(self.session.files.ended(), upload).await?;
+        let block = unless_ended(self.session.files.watch_block_io(), upload).await?;
         Ok(Slice { at, len: data.len() as u32, block, ..Slice::default() })
     }
 

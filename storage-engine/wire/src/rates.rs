@@ -12,6 +12,7 @@ impl std::iter::Sum for IoRates {
             written_bytes: sum.written_bytes.saturating_add(one.written_bytes),
             read_us_p99: sum.read_us_p99.max(one.read_us_p99),
             write_us_p99: sum.write_us_p99.max(one.write_us_p99),
+            stall: sum.stall.max(one.stall),
         })
     }
 }

@@ -12,6 +12,7 @@ use futures::future::try_join_all;
 use tokio::sync::Notify;
 
 use super::sequence::{Sequence, Ticket};
+use super::stalls::STALL_AFTER;
 use super::submit::Outgoing;
 use super::{Volume, VolumeOptions};
 use crate::{BlockError, MdsClient, Session};
@@ -105,6 +106,16 @@ impl Files {
     /// Resolves with the reason once all operations fail permanently.
     pub async fn ended(&self) -> BlockError {
         self.volume.ended().await
+    }
+
+    /// Like [`Self::ended`], to race with the read or upload of a block. If that hangs, the session
+    /// reports a stall for as long as this future exists.
+    pub async fn watch_block_io(&self) -> BlockError {
+        if let Ok(error) = tokio::time::timeout(STALL_AFTER, self.ended()).await {
+            return error;
+        }
+        let _stalled = self.volume.shared.stalled_blocks.enter();
+        self.ended().await
     }
 
     /// Fails all further operations. Called when the partitions no longer accept this session.

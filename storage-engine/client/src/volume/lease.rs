@@ -7,6 +7,7 @@ use std::sync::Weak;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use curve_wire::proto::{IoRates, Stall};
 use tokio::time::Instant;
 
 use super::Shared;
@@ -42,11 +43,24 @@ fn renewal_period(lease: Duration) -> Duration {
     (lease / RENEWALS_PER_LEASE).max(PERIOD_MIN)
 }
 
+fn stall(shared: &Shared) -> Stall {
+    if shared.submitter.is_stalled() {
+        Stall::Copyset
+    } else if shared.space_wait.waiting() > 0 {
+        Stall::Space
+    } else if shared.stalled_blocks.any() {
+        Stall::FileData
+    } else {
+        Stall::None
+    }
+}
+
 /// Renews the lease once and returns its duration, or `None` on failure.
 pub(super) async fn renew(shared: &Shared, deadline: Duration) -> Option<Duration> {
     let mds = shared.mds.with_deadline(deadline);
     let asked = Instant::now();
-    match mds.renew_session(&shared.session, shared.metrics.take_rates()).await {
+    let with_stall = |rates| IoRates { stall: stall(shared).into(), ..rates };
+    match mds.renew_session(&shared.session, shared.metrics.take_rates().map(with_stall)).await {
         Ok(answer) => {
             shared.grow(answer.size);
             shared.session_key.follow(&answer.key);

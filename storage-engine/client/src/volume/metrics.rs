@@ -225,6 +225,7 @@ impl OneVolume {
             written_bytes: write.rate(write.bytes),
             write_us_p99: write.took.value_at_quantile(0.99),
             read_us_p99: read.took.value_at_quantile(0.99),
+            ..IoRates::default()
         };
         for recent in [&mut read, &mut write, &mut discard, &mut zero] {
             recent.took.reset();

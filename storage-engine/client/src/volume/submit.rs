@@ -5,7 +5,6 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -18,6 +17,7 @@ use tokio::time::Instant;
 
 use super::connections::Connections;
 use super::leader_cache::LeaderCache;
+use super::stalls::{STALL_AFTER, Waiters};
 use super::termination::Termination;
 use crate::BlockError;
 use crate::mds::{Route, TopologyWatch};
@@ -51,28 +51,11 @@ pub(super) struct Submitter {
     connections: Connections,
     leaders: Mutex<LeaderCache>,
     retries: Counter,
-    /// The number of `Failing` requests.
-    failing: AtomicU64,
+    /// The requests between their first failed attempt and their end.
+    failing: Waiters,
+    /// Those of them that have been failing for `STALL_AFTER`.
+    stalled: Waiters,
     warned_at: Mutex<Instant>,
-}
-
-/// A request from its first failed attempt to its end.
-struct Failing<'a> {
-    count: &'a AtomicU64,
-    since: Instant,
-}
-
-impl<'a> Failing<'a> {
-    fn begin(count: &'a AtomicU64) -> Self {
-        count.fetch_add(1, Ordering::Relaxed);
-        Self { count, since: Instant::now() }
-    }
-}
-
-impl Drop for Failing<'_> {
-    fn drop(&mut self) {
-        self.count.fetch_sub(1, Ordering::Relaxed);
-    }
 }
 
 /// How a request ended.
@@ -107,14 +90,20 @@ impl Submitter {
             connections,
             leaders: Mutex::default(),
             retries,
-            failing: AtomicU64::new(0),
+            failing: Waiters::default(),
+            stalled: Waiters::default(),
             warned_at: Mutex::new(Instant::now()),
         }
     }
 
     /// Whether any request is being retried.
     pub fn is_retrying(&self) -> bool {
-        self.failing.load(Ordering::Relaxed) > 0
+        self.failing.any()
+    }
+
+    /// Whether any request has been retried for `STALL_AFTER`.
+    pub fn is_stalled(&self) -> bool {
+        self.stalled.any()
     }
 
     /// Waits until every shard of the pool has an owner.
@@ -172,7 +161,7 @@ impl Submitter {
 
     async fn attempts(&self, request: &Outgoing, deadline: Instant) -> Outcome {
         let mut backoff = Backoff::new(PAUSE_FIRST, PAUSE_MAX);
-        let (mut hops, mut is_settled, mut failing) = (0, true, None);
+        let (mut hops, mut is_settled, mut failing, mut stalled) = (0, true, None, None);
         loop {
             let verdict = match self.target(request.key) {
                 Some((route, device)) => self.attempt(request, &route, device, deadline).await,
@@ -201,8 +190,11 @@ impl Submitter {
                 return Outcome { answer: Err(BlockError::Unavailable { last: why }), is_settled };
             }
             tracing::debug!(chunk = %request.key, error = why, "request failed; retrying");
-            let failing = failing.get_or_insert_with(|| Failing::begin(&self.failing));
-            self.warn_if_stalled(request.key, failing.since, &why);
+            let (since, _) = failing.get_or_insert_with(|| (Instant::now(), self.failing.enter()));
+            if since.elapsed() >= STALL_AFTER {
+                stalled.get_or_insert_with(|| self.stalled.enter());
+            }
+            self.warn_if_stalled(request.key, *since, &why);
             tokio::time::sleep(pause).await;
         }
     }
