@@ -253,6 +253,18 @@ async fn without_a_leader_a_call_ends_at_its_deadline_and_says_why() {
 }
 
 #[tokio::test]
+async fn a_leader_that_cannot_serve_a_call_is_not_reported_as_missing() {
+    let authority = Authority::generate("test").expect("an authority");
+    let script = Script::default();
+    *script.statuses.lock() = vec![Status::unavailable("copyset 3 has no quorum"); 1000];
+    let endpoints = [serve(&authority, script).await, closed_port().await];
+    let client = client(&authority, &endpoints).with_deadline(Duration::from_secs(3));
+    let error = client.create_pool(pool()).await.expect_err("it never succeeds");
+    assert!(error.message.contains("copyset 3 has no quorum"), "{error}");
+    assert!(!error.message.contains("no MDS leader"), "{error}");
+}
+
+#[tokio::test]
 async fn a_client_of_another_cluster_is_refused() {
     let authority = Authority::generate("test").expect("an authority");
     let other = Authority::generate("test").expect("an authority");

@@ -30,6 +30,8 @@ const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(5);
 const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(3);
 const PAUSE_FIRST: Duration = Duration::from_millis(20);
 const PAUSE_MAX: Duration = Duration::from_secs(1);
+/// The reply of a follower, in every release.
+const NOT_THE_LEADER: &str = "not the leader";
 /// Largest response: the topology or status of a cluster with thousands of copysets.
 pub(super) const ANSWER_BYTES_MAX: usize = 64 << 20;
 
@@ -187,8 +189,7 @@ impl MdsClient {
         let mut backoff = Backoff::new(PAUSE_FIRST, PAUSE_MAX);
         let mut tried = 0;
         let mut has_redialled = false;
-        // The last failure of each member. Only a leader's may tell why it does not serve.
-        let mut failures: BTreeMap<usize, String> = BTreeMap::new();
+        let mut failures = Failures::default();
         loop {
             let at = self.inner.leader.load(Ordering::Relaxed);
             let member = self.inner.members.lock()[at].clone();
@@ -198,7 +199,7 @@ impl MdsClient {
             if let Ok(reply) = &reply {
                 self.inner.learn(reply.as_ref().map_or_else(Status::metadata, Response::metadata));
             }
-            let failure = match reply {
+            match reply {
                 Ok(Ok(answer)) => return Ok(answer.into_inner()),
                 // The connection may be older than the current certificate.
                 Ok(Err(status)) if status.code() == Code::Unauthenticated && !has_redialled => {
@@ -211,10 +212,9 @@ impl MdsClient {
                 Ok(Err(status)) if !is_retryable(&status) => {
                     return Err(MdsError::of_status(step, &status));
                 }
-                Ok(Err(status)) => format!("{}: {}", member.address, describe(&status)),
-                Err(_) => format!("{}: no answer", member.address),
-            };
-            failures.insert(at, failure);
+                Ok(Err(status)) => failures.add(&member.address, Some(&status)),
+                Err(_) => failures.add(&member.address, None),
+            }
             self.inner.move_on_from(at);
             tried += 1;
             // Back off only after trying every member, which means that there is no leader now.
@@ -222,10 +222,7 @@ impl MdsClient {
             let pause = if round { backoff.next_jittered() } else { Duration::ZERO };
             if Instant::now() + pause >= deadline {
                 self.inner.has_failed.store(true, Ordering::Relaxed);
-                let waited = whole.as_secs_f32();
-                let last = Vec::from_iter(failures.into_values()).join("; ");
-                let message = format!("no MDS leader answered within {waited} s (last: {last})");
-                return Err(MdsError::unavailable(step, message));
+                return Err(MdsError::unavailable(step, failures.describe(whole)));
             }
             tokio::time::sleep(pause).await;
         }
@@ -295,6 +292,40 @@ impl Inner {
     fn move_on_from(&self, at: usize) {
         let next = (at + 1) % self.members.lock().len();
         let _ = self.leader.compare_exchange(at, next, Ordering::Relaxed, Ordering::Relaxed);
+    }
+}
+
+/// The last failed attempt of a call at each member, by its address.
+#[derive(Default)]
+struct Failures {
+    all: BTreeMap<String, String>,
+    /// Why members that did answer could not serve the call. These outlast a later timeout, because
+    /// the deadline usually cuts the last attempt short.
+    obstacles: BTreeMap<String, String>,
+}
+
+impl Failures {
+    /// `status` is `None` after a timeout.
+    fn add(&mut self, address: &str, status: Option<&Status>) {
+        let text = format!("{address}: {}", status.map_or_else(|| "no answer".into(), describe));
+        let is_answer = |status: &&Status| {
+            status.code() == Code::Unavailable && std::error::Error::source(*status).is_none()
+        };
+        match status.filter(is_answer).map(Status::message) {
+            Some(NOT_THE_LEADER) => _ = self.obstacles.remove(address),
+            Some(_) => _ = self.obstacles.insert(address.to_owned(), text.clone()),
+            None => {}
+        }
+        self.all.insert(address.to_owned(), text);
+    }
+
+    fn describe(self, waited: Duration) -> String {
+        let (what, causes) = match self.obstacles.is_empty() {
+            true => ("no MDS leader answered", self.all),
+            false => ("the MDS could not finish", self.obstacles),
+        };
+        let last = Vec::from_iter(causes.into_values()).join("; ");
+        format!("{what} within {} s (last: {last})", waited.as_secs_f32())
     }
 }
 

@@ -1,5 +1,7 @@
 //! The session calls of the `MdsVolume` service: attach, renew and detach.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use curve_types::{Epoch, SessionId, VolumeId};
 use curve_wire::auth::{Principal, session_key};
@@ -22,7 +24,10 @@ use crate::node::{check_cluster, cluster_id, not_found};
 use crate::plan::feature_level::admit_program;
 use crate::state::{Publication, Session, State, Tenants, Volume};
 use crate::view::locality::near_devices;
-use crate::view::{SESSION_LEASE, tenant_rates};
+use crate::view::{Condition, SESSION_LEASE, tenant_rates};
+
+/// Longer than an election, and than a new leader of the MDS takes to hear from all servers.
+const QUORUM_CHECK_PERIOD: Duration = Duration::from_secs(15);
 
 impl Service {
     /// Replies once every copyset rejects the sessions that the new one displaces.
@@ -79,10 +84,35 @@ impl Service {
             background,
         };
         let session = self.open_session(&request.request_id, open, build).await?;
-        finish_fence(&self.0, volume).await?;
+        tokio::select! {
+            biased;
+            fenced = finish_fence(&self.0, volume) => fenced?,
+            obstacle = self.lost_quorum(volume) => return Err(obstacle),
+        }
         // A revocation that was logged just before the session has not ended it.
         self.scope(caller)?;
         self.session_message(volume, session, key_ticket)
+    }
+
+    /// Resolves once copysets of the volume lack a quorum. A fence that queues behind others would
+    /// outlast the client's deadline, and the client would blame the MDS.
+    async fn lost_quorum(&self, id: VolumeId) -> Status {
+        loop {
+            tokio::time::sleep(QUORUM_CHECK_PERIOD).await;
+            let lost = self.0.with_view(|view| {
+                let own = view.state.copysets.of_volume(id, view.state.volumes.get(&id)?);
+                let mut all = view.state.copysets.iter().filter(|(id, _)| own.contains(id));
+                let (lost, _) = all.find(|(id, copyset)| {
+                    matches!(view.condition(**id, copyset), Condition::Unavailable)
+                })?;
+                Some(*lost)
+            });
+            if let Some(copyset) = lost {
+                return Status::unavailable(format!(
+                    "copyset {copyset} has no quorum, because its servers are down or unreachable"
+                ));
+            }
+        }
     }
 
     /// Tells the agent of a deleted node that its session has ended. Otherwise its IO would wait

@@ -118,6 +118,17 @@ fn expect_refusal<T: std::fmt::Debug>(
 }
 
 #[tokio::test]
+async fn an_attach_without_a_quorum_says_so_before_its_fence_gives_up() {
+    let mds = TestMds::start(OUT_AFTER).await;
+    let servers = formed_pool(&mds).await;
+    let mut admin = volumes(&mds, Role::Admin, "me");
+    create(&mut admin, "data").await;
+    drop(servers);
+    let refused = admin.attach(attach("data", "node1")).await;
+    expect_refusal(refused, Code::Unavailable, "has no quorum");
+}
+
+#[tokio::test]
 async fn a_volume_is_attached_only_once_every_copyset_refuses_older_epochs() {
     let mds = TestMds::start(OUT_AFTER).await;
     let servers = formed_pool(&mds).await;
