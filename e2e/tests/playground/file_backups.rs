@@ -81,6 +81,9 @@ const RESTORE: &str = r#"
     $CURVE backup restore line cold/again $S3; test -e b/again/link
     $CURVE tenant create team --snapshots 9; $CURVE tenant assign team --file-system data
     $CURVE tenant set team --snapshots 2; $CURVE backup create data/plain $S3
+    # A directory without a snapshot to release does not wait for the quota.
+    mkdir a/empty; $CURVE fs quota data /empty --size 1Mi; $CURVE tenant set team --snapshots 0
+    refused 'quota of snapshots' timeout 60 $CURVE backup create data/empty $S3
 "#;
 
 /// The bucket loses the only object of one file.

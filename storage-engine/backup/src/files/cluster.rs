@@ -157,26 +157,28 @@ impl Run<'_> {
             return Ok(done.clone());
         }
         // Failing runs must not pile up snapshots.
-        self.release_snapshots(directory, path, earlier.last()).await?;
-        let snapshot = self.take_snapshot(directory, path, snapshot).await?;
+        let had_snapshots = self.release_snapshots(directory, path, earlier.last()).await?;
+        let snapshot = self.take_snapshot(directory, path, snapshot, had_snapshots).await?;
         let backup = self.back_up(&snapshot, &self.options.name).await?;
         self.release_snapshots(directory, path, Some(&backup)).await?;
         Ok(backup)
     }
 
     /// The snapshots of earlier runs may be what exceeds the tenant's quota, and only a backup
-    /// releases them. This one is incremental without them too.
+    /// releases them. This one is incremental without them too. If there were none, waiting would
+    /// only delay the other backups of the run.
     async fn take_snapshot(
         &self,
         directory: u64,
         path: &str,
         name: &str,
+        had_snapshots: bool,
     ) -> Result<FileSnapshot, BackupError> {
         let give_up_at = Instant::now() + QUOTA_WAIT;
         loop {
             match self.client().create_snapshot(name, path, "").await {
                 Err(SnapshotError::OverQuota | SnapshotError::OverCount)
-                    if Instant::now() < give_up_at =>
+                    if had_snapshots && Instant::now() < give_up_at =>
                 {
                     self.release_snapshots(directory, path, None).await?;
                     sleep(QUOTA_POLL).await;
@@ -187,29 +189,31 @@ impl Run<'_> {
     }
 
     /// Deletes the snapshots that backups have taken of a directory, or of an earlier one at its
-    /// path, except that of `kept` and those that are being read.
+    /// path, except that of `kept` and those that are being read. Returns whether there were any.
     async fn release_snapshots(
         &self,
         directory: u64,
         path: &str,
         kept: Option<&Backup>,
-    ) -> Result<(), BackupError> {
+    ) -> Result<bool, BackupError> {
         // In this order, because a backup attaches before it takes its snapshot.
-        let snapshots = self.client().snapshots().await?;
+        let mut snapshots = self.client().snapshots().await?;
+        snapshots.retain(|snapshot| {
+            let is_at_path = Path::new(&snapshot.path) == Path::new("/").join(path);
+            (snapshot.directory == directory || is_at_path)
+                && snapshot.name.starts_with(&self.options.snapshot_prefix)
+        });
         let mut sessions = self.mds.get_file_system(id_of(&self.file_system.id)).await?.mounts;
         sessions.retain(|session| session.last_seen_ms < RUNNING_MS);
-        for snapshot in snapshots {
+        for snapshot in &snapshots {
             let node = reader_node(&snapshot.name);
-            let is_at_path = Path::new(&snapshot.path) == Path::new("/").join(path);
-            if (snapshot.directory == directory || is_at_path)
-                && snapshot.name.starts_with(&self.options.snapshot_prefix)
-                && kept.is_none_or(|kept| kept.manifest.snapshot_id != snapshot_id(&snapshot))
+            if kept.is_none_or(|kept| kept.manifest.snapshot_id != snapshot_id(snapshot))
                 && !sessions.iter().any(|session| session.node.starts_with(&node))
             {
                 self.client().delete_snapshot(&snapshot.name).await?;
             }
         }
-        Ok(())
+        Ok(!snapshots.is_empty())
     }
 
     async fn back_up(&self, snapshot: &FileSnapshot, name: &str) -> Result<Backup, BackupError> {
