@@ -14,6 +14,10 @@ rules:
 - apiGroups: [curve.io]
   resources: [curveclusters]
   verbs: [list]
+# A claim is told why its pool or file system is not ready.
+- apiGroups: [curve.io]
+  resources: [curvepools, curvefilesystems]
+  verbs: [get]
 - apiGroups: [""]
   resources: [persistentvolumes]
   verbs: [get, list, watch, create, patch, delete]

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, HashMap};
 use curve_types::{ANNOTATION_SELECTED_NODE, ByteSize, VolumeId};
 use k8s_openapi::api::core::v1::{ObjectReference, PersistentVolume, PersistentVolumeClaim};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
-use kube::api::ListParams;
+use kube::api::{ApiResource, DynamicObject, GroupVersionKind, ListParams};
 use kube::{Api, ResourceExt};
 
 use crate::clusters::{Cluster, Clusters, SourceError};
@@ -52,6 +52,17 @@ impl Claims {
     ) -> Result<Option<String>, CsiError> {
         let claim = self.named(namespace, name).await?;
         Ok(claim.and_then(|claim| claim.metadata.annotations?.remove(ANNOTATION_SELECTED_NODE)))
+    }
+
+    /// Why a custom resource of this kind, in the namespace of `cluster`, is not ready.
+    async fn obstacle(&self, cluster: &Cluster, kind: &str, name: &str) -> Option<String> {
+        let (home, cluster) = cluster.label().split_once('/')?;
+        let resource = ApiResource::from_gvk(&GroupVersionKind::gvk("curve.io", "v1alpha1", kind));
+        let api = Api::<DynamicObject>::namespaced_with(self.client.clone(), home, &resource);
+        let found = api.get(name).await.ok().filter(|it| it.data["spec"]["cluster"] == cluster)?;
+        let mut conditions = found.data["status"]["conditions"].as_array()?.iter();
+        let ready = conditions.find(|it| it["type"] == "Ready" && it["status"] == "False")?;
+        Some(format!("{kind} {home}/{name} is not ready: {}", ready["message"].as_str()?))
     }
 
     async fn named(
@@ -114,6 +125,22 @@ impl Claims {
                     || claim.status.is_some_and(|status| status.modify_volume_status.is_some())
             }),
         })
+    }
+}
+
+/// Maps "not found" to `NotYet`, for the pool or file system of a new volume. If its custom resource
+/// exists, the error says why the operator has not created it.
+pub async fn not_yet(
+    claims: Option<&Claims>,
+    cluster: &Cluster,
+    (kind, name): (&str, &str),
+    error: CsiError,
+) -> CsiError {
+    match (error.or_not_yet(), claims) {
+        (CsiError::NotYet(missing), Some(claims)) => {
+            CsiError::NotYet(claims.obstacle(cluster, kind, name).await.unwrap_or(missing))
+        }
+        (error, _) => error,
     }
 }
 

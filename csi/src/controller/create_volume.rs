@@ -8,6 +8,7 @@ use csi_proto::csi::v1::{CreateVolumeRequest, CreateVolumeResponse, TopologyRequ
 use curve_types::{ByteSize, LimitsChange, VolumeId, VolumeLimits};
 
 use self::source::Source;
+use super::claims::not_yet;
 use super::{Context, get_capacity, to_csi, topology};
 use crate::capability::{Access, FsType};
 use crate::clusters::Cluster;
@@ -158,7 +159,10 @@ async fn create_or_find(
             found.await?
         }
         // Without a source, "not found" refers to the pool, which may be created later.
-        Err(error) if source.is_none() => return Err(error.or_not_yet()),
+        Err(error) if source.is_none() => {
+            let resource = ("CurvePool", &*plan.parameters.pool);
+            return Err(not_yet(context.claims.as_ref(), cluster, resource, error).await);
+        }
         other => other?,
     };
     check_existing(plan, size, &found)?;

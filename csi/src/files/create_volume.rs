@@ -10,7 +10,7 @@ use curve_types::{ByteSize, ClusterId, VolumeId};
 use super::controller::Context;
 use super::{DIRECTORY, FILE_SYSTEM, FileSystemRef, MountAccess, SINGLE_NODE, SNAPSHOT, snapshots};
 use crate::clusters::Cluster;
-use crate::controller::claims::is_staging;
+use crate::controller::claims::{is_staging, not_yet};
 use crate::error::CsiError;
 use crate::handle::{DirectoryHandle, parse_directory_id};
 use crate::names;
@@ -76,7 +76,13 @@ pub async fn create_volume(
     let found = context.clusters.call(&cluster, "look up the file system", |service| async move {
         service.file_system(file_system).await
     });
-    let directory = Directory { file_system: found.await.map_err(CsiError::or_not_yet)?, name };
+    let directory = match found.await {
+        Ok(file_system) => Directory { file_system, name },
+        Err(error) => {
+            let resource = ("CurveFileSystem", file_system);
+            return Err(not_yet(context.claims.as_ref(), &cluster, resource, error).await);
+        }
+    };
     if encrypted {
         require_encryption(&context, &cluster, file_system, directory.file_system).await?;
     }

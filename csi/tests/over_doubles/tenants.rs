@@ -14,7 +14,7 @@ use parking_lot::Mutex;
 use serde_json::{Value, json};
 use tonic::{Code, Status};
 
-use crate::doubles::{Driver, FILE_SYSTEM, MIB, create_request, mount};
+use crate::doubles::{CLUSTER, Driver, FILE_SYSTEM, MIB, create_request, mount};
 
 /// An API server that lists these PersistentVolumes, one on each page. The claim `greedy` asks for
 /// more space and another class than its volume has.
@@ -32,6 +32,11 @@ fn start(volumes: Arc<Mutex<Vec<Value>>>) -> Driver {
         let reply = match request.uri().path().rsplit('/').next() {
             Some("greedy") => claim("512Mi", Some("fast")),
             Some("content") => claim("64Mi", None),
+            Some("broken") => {
+                let ready = json!({"type": "Ready", "status": "False", "message": "no master key"});
+                let spec = json!({"cluster": CLUSTER.rsplit('/').next()});
+                json!({"metadata": {}, "spec": spec, "status": {"conditions": [ready]}})
+            }
             _ => page,
         };
         let response = Response::new(Body::from(serde_json::to_vec(&reply).expect("JSON")));
@@ -148,4 +153,14 @@ async fn a_persistent_volume_of_another_tenant_neither_changes_storage_nor_block
     for result in snapshots.into_iter().chain(change_all(&mut driver, both).await) {
         result.expect("the owner may");
     }
+}
+
+#[tokio::test]
+async fn a_claim_is_told_why_its_file_system_is_not_ready() {
+    let mut driver = start(Arc::default());
+    let mut request = create_request("data", 64 * MIB, mount("", Mode::MultiNodeMultiWriter));
+    request.parameters.insert("fileSystem".to_owned(), "broken".to_owned());
+    let refusal = driver.file_controller.create_volume(request).await.expect_err("refused");
+    assert_eq!(refusal.code(), Code::FailedPrecondition);
+    assert!(refusal.message().ends_with("broken is not ready: no master key"), "{refusal}");
 }
