@@ -24,10 +24,13 @@ spec:
       name: DISKS
       type: string
     - jsonPath: .status.capacity
-      name: CAPACITY
+      name: RAW CAPACITY
       type: string
     - jsonPath: .status.used
       name: USED
+      type: string
+    - jsonPath: .status.claimable
+      name: CLAIMABLE
       type: string
     - jsonPath: .status.version
       name: VERSION
@@ -1205,6 +1208,9 @@ spec:
                 description: When the servers' certificates expire unless they are renewed.
                 format: date-time
                 nullable: true
+                type: string
+              claimable:
+                description: Total size of the block volumes that can still be created in the pool `default`.
                 type: string
               clusterId:
                 description: UUID of the cluster; part of every volume handle.

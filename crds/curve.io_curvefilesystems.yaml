@@ -415,7 +415,7 @@ spec:
                 nullable: true
                 type: integer
               phase:
-                description: Pending, Ready, Failed or Deleting.
+                description: Pending, Ready, Degraded, Failed or Deleting.
                 type: string
               quota:
                 description: The quota that was last applied from this object.

@@ -156,7 +156,7 @@ spec:
                 nullable: true
                 type: integer
               phase:
-                description: Pending, Ready, Failed or Deleting.
+                description: Pending, Ready, Degraded, Failed or Deleting.
                 type: string
               provisioned:
                 description: Sum of the sizes of all volumes.

@@ -9,7 +9,7 @@ use curve_client::{CreatePool, FileStore, VolumeBy};
 use curve_types::{ByteSize, VolumeId};
 use curve_wire::pki::Identity;
 use curve_wire::proto::{ClusterStatus, Duty, FileSystem, MountDefaults, VolumeClaims};
-use curve_wire::proto::{Nodes, RestoreFileSystemRequest};
+use curve_wire::proto::{CopysetStatus, Nodes, RestoreFileSystemRequest, Volume};
 use curve_wire::proto::{SaveManifestsRequest, Tenant, TenantStatus, owner, policy_change};
 use thiserror::Error;
 
@@ -41,6 +41,9 @@ pub enum ApiError {
 #[async_trait]
 pub trait ClusterApi: Send + Sync + 'static {
     async fn status(&self, target: &Target) -> Result<ClusterStatus, ApiError>;
+    async fn copysets(&self, target: &Target) -> Result<Vec<CopysetStatus>, ApiError>;
+    /// The block volumes and the file systems that have sessions.
+    async fn attached(&self, target: &Target) -> Result<(Vec<Volume>, Vec<FileSystem>), ApiError>;
     /// Opens a TCP connection to a server, and closes it.
     async fn connect(&self, address: SocketAddr) -> std::io::Result<()>;
     /// Succeeds if the pool already exists with the same properties.

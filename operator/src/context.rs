@@ -39,6 +39,9 @@ pub struct Settings {
     pub node_loss_timeout: Option<Duration>,
 }
 
+/// The UID of an object, and an event's action.
+type Topic = (Option<String>, &'static str);
+
 /// Shared by all reconciliations.
 pub struct Context {
     pub client: Client,
@@ -48,8 +51,8 @@ pub struct Context {
     pub history: History,
     pub scans: scan_results::Results,
     reporter: Reporter,
-    /// What `publish_state` has last said about each object, by its UID.
-    published: parking_lot::Mutex<HashMap<Option<String>, (Notice, Instant)>>,
+    /// What `publish_state` has last said about each object.
+    published: parking_lot::Mutex<HashMap<Topic, (Notice, Instant)>>,
 }
 
 impl Context {
@@ -76,16 +79,22 @@ impl Context {
     }
 
     /// Publishes an event about a lasting state when it changes, and again before it expires.
-    pub async fn publish_state(&self, about: &ObjectReference, action: &str, notice: Notice) {
-        {
-            let mut published = self.published.lock();
-            published.retain(|_, (_, at)| at.elapsed() < REPEAT_PERIOD);
-            if published.get(&about.uid).is_some_and(|(last, _)| *last == notice) {
-                return;
-            }
+    pub async fn publish_state(
+        &self,
+        about: &ObjectReference,
+        action: &'static str,
+        notice: Notice,
+    ) {
+        let topic = (about.uid.clone(), action);
+        let is_current =
+            |(last, at): &(Notice, Instant)| *last == notice && at.elapsed() < REPEAT_PERIOD;
+        if self.published.lock().get(&topic).is_some_and(is_current) {
+            return;
         }
         if self.publish_one(about, action, &notice).await {
-            self.published.lock().insert(about.uid.clone(), (notice, Instant::now()));
+            let (mut published, now) = (self.published.lock(), Instant::now());
+            published.retain(|_, (_, at)| now.duration_since(*at) < REPEAT_PERIOD);
+            published.insert(topic, (notice, now));
         }
     }
 

@@ -3,3 +3,4 @@
 pub mod backup;
 pub mod claim_selection;
 pub mod snapshot_schedule;
+mod timing;

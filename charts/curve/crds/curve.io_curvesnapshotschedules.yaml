@@ -182,7 +182,7 @@ spec:
                 nullable: true
                 type: integer
               phase:
-                description: Pending, Ready or Failed.
+                description: Pending, Ready, Degraded or Failed.
                 type: string
             type: object
         required:

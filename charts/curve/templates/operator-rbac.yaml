@@ -86,6 +86,9 @@ rules:
 - apiGroups: [batch]
   resources: [jobs, cronjobs]
   verbs: [get, list, watch, create, patch, delete]
+- apiGroups: [batch]
+  resources: [cronjobs/finalizers]
+  verbs: [update]
 # A cluster that is being deleted, alone or with its namespace, waits for its attached volumes.
 - apiGroups: [""]
   resources: [namespaces]

@@ -45,6 +45,7 @@ fn pods_continue_after_files_are_deleted_and_trimmed_in_a_full_pool() -> Result<
     kubectl::exec(ns, "big", FILL)?;
     let status = ["-n", ns, "exec", "small-mds-0", "--", "curve", "status", "-o", "json"];
     kubectl::wait_words(&status, &["is full:"], Duration::from_secs(300))?;
+    kubectl::wait_event(ns, "big", &["writes wait for space"], Duration::from_secs(120))?;
 
     kubectl::exec(ns, "user", "date >/data/line && sync /data/line")?;
     kubectl::exec(ns, "big", "test ! -e /data/done && rm /data/[0-9]* && sync -f /data")?;

@@ -66,15 +66,8 @@ fn a_scheduled_backup_fills_a_new_claim() -> Result<()> {
     kubectl::apply(manifests[0])?;
 
     let sum = workload::write_random(ns, "data", "/data/x", 8)?;
-    kubectl::run(&[
-        "-n",
-        engine::NAMESPACE,
-        "create",
-        "job",
-        "now",
-        "--from=cronjob/nightly-backup",
-    ])?;
-    says(engine::NAMESPACE, SCHEDULE, "Job now succeeded")?;
+    kubectl::run(&["-n", engine::NAMESPACE, "annotate", SCHEDULE, "curve.io/run-now=true"])?;
+    says(engine::NAMESPACE, SCHEDULE, "; Job nightly-now-")?;
     prometheus.wait_for(
         "curve_operator_backup_ready == 1 and curve_operator_backup_success_timestamp_seconds",
     )?;

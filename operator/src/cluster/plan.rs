@@ -28,7 +28,7 @@ use super::build::{self, BuildInputs, ClusterObjects};
 use super::directories::discovery;
 use super::observe::Live;
 use super::observe::dereference::Observed;
-use super::observe::inventory;
+use super::observe::{health, inventory};
 use super::status::blocker::Blocker;
 use super::validate::{ScrubWindows, ValidatedCluster};
 use crate::context::Settings;
@@ -137,10 +137,14 @@ fn build_objects(
 /// Plans the restart of at most one pod.
 pub fn plan_restart<'a>(inputs: &Inputs<'a>, step: RolloutStep, decisions: &Decisions) -> Plan<'a> {
     let mut plan = Plan::default();
+    let paused = |why| match rollout::is_pacing(&inputs.observed.pods, inputs.now) {
+        true => Blocker::RolloutPacing(why),
+        false => Blocker::RolloutPaused(why),
+    };
     match step {
-        RolloutStep::Done => {}
+        RolloutStep::Done => plan.blockers.extend(last_restart(inputs).map(paused)),
         RolloutStep::Settling => plan.blockers.push(Blocker::Applying),
-        RolloutStep::Wait { reason } => plan.blockers.push(Blocker::RolloutPaused(reason)),
+        RolloutStep::Wait { reason } => plan.blockers.push(paused(reason)),
         RolloutStep::Restart { .. } if decisions.closes_budgets => {
             plan.blockers.push(Blocker::RolloutPaused("a disk is being replaced".into()));
         }
@@ -152,6 +156,24 @@ pub fn plan_restart<'a>(inputs: &Inputs<'a>, step: RolloutStep, decisions: &Deci
         }
     }
     plan
+}
+
+/// Describes a server that the rolling update has restarted, and that does not serve yet.
+fn last_restart(inputs: &Inputs<'_>) -> Option<String> {
+    let is_rollout = |reason: &str| ["RollingUpdate", "WaitingForHealth"].contains(&reason);
+    let mut conditions = inputs.old.conditions.iter();
+    let rollout = conditions.find(|it| it.type_ == "Progressing" && is_rollout(&it.reason))?;
+    let replaced = inputs.engine.as_ref().map(health::replaced).unwrap_or_default();
+    let server = inputs.servers.iter().find(|server| {
+        let made = server.pod.map(|pod| pod.metadata.creation_timestamp.as_ref());
+        server.set.is_some()
+            && server.has_storage()
+            && made.is_none_or(|made| made >= Some(&rollout.last_transition_time))
+            && !(server.ready_since().is_some() && inputs.is_up(server))
+            && !replaced.contains(&server.name)
+    })?;
+    let failure = rollout::failure(&server.name, &inputs.observed.pods);
+    Some(format!("{} is updated but not ready{failure}", server.name))
 }
 
 /// The next step of the rolling update to the templates of `sets`.

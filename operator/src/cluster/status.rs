@@ -7,7 +7,7 @@ mod events;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use curve_wire::proto::{ClusterStatus, Health};
+use curve_wire::proto::{ClusterStatus, Health, PoolStatus};
 use k8s_openapi::api::apps::v1::StatefulSet;
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
@@ -181,9 +181,10 @@ pub fn refuse(context: &StatusContext<'_>, invalid: &Invalid) -> CurveClusterSta
 /// The status after a failed reconciliation. The Progressing condition reports the error.
 pub fn interrupted(context: &StatusContext<'_>, error: &str) -> CurveClusterStatus {
     let mut status = with_engine_status(context.old.clone(), context, None);
+    let is_applied = status.observed_generation == context.generation;
     status.phase = match status.phase {
         Phase::Unset | Phase::Pending => Phase::Pending,
-        Phase::Ready if is_available(&status) => Phase::Ready,
+        Phase::Ready if is_available(&status) && is_applied => Phase::Ready,
         _ => Phase::Progressing,
     };
     let state = ConditionState::yes("ReconcileError", error);
@@ -243,6 +244,10 @@ fn with_engine_status(
     out_after: Option<Duration>,
 ) -> CurveClusterStatus {
     match context.engine {
+        // A new leader of the MDS reports all servers as down until it has heard from them.
+        Ok(engine) if engine.health() == Health::Unknown && !status.cluster_id.is_empty() => {
+            return CurveClusterStatus { health: "Unknown".into(), ..status };
+        }
         Ok(engine) => update_from_engine(&mut status, engine, context),
         Err(_) => status.health = "Unknown".into(),
     }
@@ -289,6 +294,10 @@ fn update_from_engine(
     let capacity: u64 = in_use().map(|device| device.capacity).sum();
     let used: u64 = in_use().map(|device| device.used).sum();
     status.capacity = quantity(capacity);
+    let is_default = |it: &&PoolStatus| it.pool.as_ref().is_some_and(|it| it.name == "default");
+    let room =
+        |pool: &PoolStatus| quantity(pool.provisioned_limit.saturating_sub(pool.provisioned));
+    status.claimable = engine.pools.iter().find(is_default).map(room).unwrap_or_default();
     status.used = match capacity {
         0 => String::new(),
         _ => format!("{}%", used.saturating_mul(100).div_ceil(capacity)),

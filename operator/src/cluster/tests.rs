@@ -12,6 +12,7 @@ mod node_access;
 mod node_loss;
 mod offline_upgrade;
 mod operations;
+mod outages;
 mod recovery;
 mod retention;
 mod security;

@@ -28,6 +28,10 @@ pub enum Reason {
     JobFailed,
     /// A schedule protects no claim.
     NothingSelected,
+    /// A schedule protects only some of the claims that it selects.
+    ClaimsLeftOut,
+    /// A schedule's run has not started in time.
+    RunMissed,
     SnapshotFailed,
 }
 
@@ -64,6 +68,8 @@ impl Readiness {
             Reason::InvalidSpec => (Phase::Failed, "InvalidSpec"),
             Reason::JobFailed => (Phase::Failed, "JobFailed"),
             Reason::NothingSelected => (Phase::Pending, "NothingSelected"),
+            Reason::ClaimsLeftOut => (Phase::Degraded, "ClaimsLeftOut"),
+            Reason::RunMissed => (Phase::Degraded, "RunMissed"),
             Reason::SnapshotFailed => (Phase::Failed, "SnapshotFailed"),
         };
         Self { phase, reason, message }

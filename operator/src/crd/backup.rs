@@ -122,7 +122,7 @@ pub struct BackupBucket {
 #[derive(JsonSchema, Clone, Debug, Default, Deserialize, Serialize, PartialEq)]
 #[serde(rename_all = "camelCase")]
 pub struct CurveBackupScheduleStatus {
-    /// Pending, Ready or Failed.
+    /// Pending, Ready, Degraded or Failed.
     #[serde(default, skip_serializing_if = "Phase::is_unset")]
     #[schemars(with = "String")]
     pub phase: Phase,

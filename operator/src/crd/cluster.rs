@@ -32,8 +32,9 @@ pub const SCRUB_WINDOW_SECS: RangeInclusive<u64> = 60..=168 * 3600;
     printcolumn(name = "PHASE", type_ = "string", json_path = ".status.phase"),
     printcolumn(name = "HEALTH", type_ = "string", json_path = ".status.health"),
     printcolumn(name = "DISKS", type_ = "string", json_path = ".status.disks"),
-    printcolumn(name = "CAPACITY", type_ = "string", json_path = ".status.capacity"),
+    printcolumn(name = "RAW CAPACITY", type_ = "string", json_path = ".status.capacity"),
     printcolumn(name = "USED", type_ = "string", json_path = ".status.used"),
+    printcolumn(name = "CLAIMABLE", type_ = "string", json_path = ".status.claimable"),
     printcolumn(name = "VERSION", type_ = "string", json_path = ".status.version"),
     printcolumn(name = "AGE", type_ = "date", json_path = ".metadata.creationTimestamp"),
     validation = Rule::new(

@@ -25,6 +25,9 @@ pub struct CurveClusterStatus {
     /// Raw capacity of all data devices, before replication.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub capacity: String,
+    /// Total size of the block volumes that can still be created in the pool `default`.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub claimable: String,
     /// Percentage of the capacity that is in use.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub used: String,

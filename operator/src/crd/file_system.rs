@@ -220,7 +220,7 @@ pub struct WebIdentity {
 #[derive(JsonSchema, Clone, Debug, Default, Deserialize, Serialize, PartialEq)]
 #[serde(rename_all = "camelCase")]
 pub struct CurveFileSystemStatus {
-    /// Pending, Ready, Failed or Deleting.
+    /// Pending, Ready, Degraded, Failed or Deleting.
     #[serde(default, skip_serializing_if = "Phase::is_unset")]
     #[schemars(with = "String")]
     pub phase: Phase,

@@ -16,6 +16,8 @@ pub enum Phase {
     /// Used only by CurveCluster.
     Progressing,
     Ready,
+    /// The resource works, but does only part of what its spec says.
+    Degraded,
     Failed,
     Deleting,
     /// A stored value that this version does not know.
@@ -33,6 +35,7 @@ impl Phase {
             Self::Pending => "Pending",
             Self::Progressing => "Progressing",
             Self::Ready => "Ready",
+            Self::Degraded => "Degraded",
             Self::Failed => "Failed",
             Self::Deleting => "Deleting",
             Self::Other(text) => text,
@@ -47,6 +50,7 @@ impl From<String> for Phase {
             "Pending" => Self::Pending,
             "Progressing" => Self::Progressing,
             "Ready" => Self::Ready,
+            "Degraded" => Self::Degraded,
             "Failed" => Self::Failed,
             "Deleting" => Self::Deleting,
             _ => Self::Other(text),
@@ -74,6 +78,7 @@ mod tests {
             (json!({"phase": "Pending"}), Phase::Pending),
             (json!({"phase": "Progressing"}), Phase::Progressing),
             (json!({"phase": "Ready"}), Phase::Ready),
+            (json!({"phase": "Degraded"}), Phase::Degraded),
             (json!({"phase": "Failed"}), Phase::Failed),
             (json!({"phase": "Deleting"}), Phase::Deleting),
             (json!({"phase": "Migrating"}), Phase::Other("Migrating".into())),

@@ -110,7 +110,7 @@ pub enum FailureDomain {
 #[derive(JsonSchema, Clone, Debug, Default, Deserialize, Serialize, PartialEq)]
 #[serde(rename_all = "camelCase")]
 pub struct CurvePoolStatus {
-    /// Pending, Ready, Failed or Deleting.
+    /// Pending, Ready, Degraded, Failed or Deleting.
     #[serde(default, skip_serializing_if = "Phase::is_unset")]
     #[schemars(with = "String")]
     pub phase: Phase,

@@ -71,7 +71,7 @@ const fn default_keep() -> i32 {
 #[derive(JsonSchema, Clone, Debug, Default, Deserialize, Serialize, PartialEq)]
 #[serde(rename_all = "camelCase")]
 pub struct CurveSnapshotScheduleStatus {
-    /// Pending, Ready or Failed.
+    /// Pending, Ready, Degraded or Failed.
     #[serde(default, skip_serializing_if = "Phase::is_unset")]
     #[schemars(with = "String")]
     pub phase: Phase,

@@ -81,6 +81,12 @@ pub fn set_ready(
     }
 }
 
+/// Whether the reason of Ready differs between two versions of a status.
+pub fn has_new_reason(old: &[Condition], new: &[Condition]) -> bool {
+    let [old, new] = [old, new].map(|all| all.iter().find(|it| it.type_ == "Ready"));
+    old.map(|it| &it.reason) != new.map(|it| &it.reason)
+}
+
 /// The API keeps times in whole seconds; what is stored must compare equal to what was sent.
 pub fn whole_seconds(time: Timestamp) -> Timestamp {
     Timestamp::from_second(time.as_second()).unwrap_or(time)

@@ -6,17 +6,19 @@ use std::fmt;
 use curve_client::Owners;
 use curve_types::{HANDLE_VERSION, VolumeHandle, VolumeId};
 use k8s_openapi::api::core::v1::{
-    CSIPersistentVolumeSource, PersistentVolume, PersistentVolumeClaim,
+    CSIPersistentVolumeSource, ObjectReference, PersistentVolume, PersistentVolumeClaim,
 };
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 use kube::api::ListParams;
 use kube::core::Selector;
-use kube::{Api, Client, ResourceExt};
+use kube::{Api, Client, Resource, ResourceExt};
 use thiserror::Error;
 
+use crate::context::Context;
 use crate::context::readiness::{NotReady, Reason};
 use crate::crd::CurveCluster;
 use crate::kubernetes::dependents::{BLOCK_DRIVER, FILE_DRIVER, source_on};
+use crate::kubernetes::notice::Notice;
 use crate::kubernetes::request::{RequestError, at};
 use crate::protection::backup::LABEL_OWNER;
 
@@ -32,6 +34,8 @@ pub enum SelectError {
     /// `skipped` is empty, or clauses about the matching claims that are left out.
     #[error("spec.selector matches no bound claim of the cluster{skipped}")]
     Nothing { skipped: String },
+    #[error("{count} claims are selected{skipped}: protect those otherwise, and exclude them")]
+    LeftOut { count: usize, skipped: String },
     #[error(transparent)]
     Request(#[from] RequestError),
 }
@@ -41,6 +45,7 @@ impl NotReady for SelectError {
         match self {
             Self::InvalidSelector(_) | Self::TooMany { .. } => Reason::InvalidSpec,
             Self::Nothing { .. } => Reason::NothingSelected,
+            Self::LeftOut { .. } => Reason::ClaimsLeftOut,
             Self::Request(_) => Reason::Waiting,
         }
     }
@@ -103,6 +108,8 @@ pub struct Selection {
     skipped: Vec<String>,
     /// Claims whose volume belongs to another tenant than their namespace.
     foreign: Vec<String>,
+    /// All of the above, by `NAMESPACE/CLAIM`.
+    claims: BTreeMap<String, ObjectReference>,
 }
 
 impl Selection {
@@ -115,7 +122,21 @@ impl Selection {
         self.foreign = self.volumes.extract_if(.., is_foreign).map(|(name, _)| name).collect();
     }
 
-    /// The message of a schedule's Ready condition. Fails if there is nothing to protect.
+    /// Tells the owners of the claims that are left out, who may not be allowed to read the schedule.
+    pub async fn warn_left_out(&self, action: &'static str, context: &Context) {
+        for (names, why) in [
+            (&self.skipped, "it has a static file volume"),
+            (&self.foreign, "its volume belongs to another tenant"),
+        ] {
+            for claim in names.iter().filter_map(|name| self.claims.get(name)) {
+                let kind = action.to_lowercase();
+                let message = format!("a {kind} schedule selects the claim, but skips it: {why}");
+                context.publish_state(claim, action, Notice::warning("LeftOut", message)).await;
+            }
+        }
+    }
+
+    /// The message of a schedule's Ready condition. Fails unless it protects all selected claims.
     pub fn describe(&self) -> Result<String, SelectError> {
         let skipped = self.skipped.first().map(|first| {
             let count = self.skipped.len();
@@ -128,7 +149,8 @@ impl Selection {
         let skipped = skipped.unwrap_or_default() + &foreign.unwrap_or_default();
         match self.volumes.len() {
             0 => Err(SelectError::Nothing { skipped }),
-            count => Ok(format!("{count} claims are selected{skipped}")),
+            count if skipped.is_empty() => Ok(format!("{count} claims are selected")),
+            count => Err(SelectError::LeftOut { count, skipped }),
         }
     }
 }
@@ -169,6 +191,7 @@ pub async fn select(
             Ok(handle) if source.driver == BLOCK_DRIVER => Some(Volume::Block(handle.volume)),
             _ => FileVolume::of(source).map(Volume::Files),
         };
+        selection.claims.insert(name.clone(), claim.object_ref(&()));
         match volume {
             Some(volume) => _ = selection.volumes.insert(name, volume),
             None => selection.skipped.push(name),

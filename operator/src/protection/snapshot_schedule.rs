@@ -2,7 +2,6 @@
 //! schedule and the claim. The pure logic is in `plan` and `timing`.
 
 mod plan;
-mod timing;
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use k8s_openapi::jiff::Timestamp;
@@ -17,6 +16,7 @@ use crate::context::readiness::{NotReady, Readiness, Reason};
 use crate::crd::{CurveSnapshotSchedule, CurveSnapshotScheduleStatus};
 use crate::kubernetes::request::{self, RequestError, at, read_cluster};
 use crate::protection::claim_selection::{SelectError, select};
+use crate::protection::timing;
 
 #[derive(Debug, Error)]
 pub enum SnapshotScheduleError {
@@ -54,7 +54,7 @@ pub async fn reconcile(
     context: &Context,
 ) -> Result<Action, SnapshotScheduleError> {
     let mut status = schedule.status.clone().unwrap_or_default();
-    let result = converge(schedule, &mut status, &context.client).await;
+    let result = converge(schedule, &mut status, context).await;
     let readiness = result.unwrap_or_else(|error| Readiness::of_error(&error));
     let report = readiness.report(status, schedule.metadata.generation, Timestamp::now());
     report.write(schedule, schedule.status.as_ref(), context).await?;
@@ -65,9 +65,9 @@ pub async fn reconcile(
 async fn converge(
     schedule: &CurveSnapshotSchedule,
     status: &mut CurveSnapshotScheduleStatus,
-    client: &Client,
+    context: &Context,
 ) -> Result<Readiness, SnapshotScheduleError> {
-    let spec = &schedule.spec;
+    let (client, spec) = (&context.client, &schedule.spec);
     let now = Timestamp::now();
     let cron = timing::parse(&spec.schedule).map_err(SnapshotScheduleError::InvalidSchedule)?;
     let cluster =
@@ -76,8 +76,9 @@ async fn converge(
         cluster.ok_or_else(|| SnapshotScheduleError::NoCluster { name: spec.cluster.clone() })?;
     let selection = select(client, &cluster, &spec.selector, &spec.namespaces).await?;
     status.claims = selection.volumes.len() as i32;
-    let message = selection.describe()?;
-    if spec.suspend {
+    selection.warn_left_out("Snapshot", context).await;
+    if spec.suspend || selection.volumes.is_empty() {
+        let message = selection.describe()?;
         return Ok(Readiness::ready("Suspended", format!("the schedule is suspended; {message}")));
     }
     let snapshots = list(schedule, client).await?;
@@ -101,7 +102,9 @@ async fn converge(
     }
     match last_run {
         LastRun::Failed(error) => Err(error),
-        LastRun::Succeeded | LastRun::Pending => Ok(Readiness::ready("Scheduled", message)),
+        LastRun::Succeeded | LastRun::Pending => {
+            Ok(Readiness::ready("Scheduled", selection.describe()?))
+        }
     }
 }
 

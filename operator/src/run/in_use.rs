@@ -2,7 +2,8 @@
 //!
 //! A label on each such Node keeps the DaemonSets' pods there, whatever their node selector. An
 //! annotation on the operator's Namespace turns on the admission policy `curve-in-use`. Both follow
-//! the pods, because a cluster's `status.inUse` is seconds late and names no node.
+//! the pods, because a cluster's `status.inUse` is seconds late and names no node. `stalls` follows
+//! the same watch.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -26,6 +27,7 @@ use crate::kubernetes::labels::LABEL_COMPONENT;
 use crate::kubernetes::pod::{claims_of, has_ended, node_of};
 use crate::kubernetes::request::{self, RequestError, at};
 use crate::kubernetes::secret::text;
+use crate::storage::stalls;
 
 /// The label of a Node, and the annotation of the Namespace, whose value names one of the pods.
 const IN_USE: &str = "curve.io/in-use";
@@ -104,15 +106,16 @@ pub async fn run(
             }
         }
     };
-    tokio::join!(watch, record_all);
+    tokio::join!(watch, record_all, stalls::run(clusters, volumes, &pods, context));
 }
 
-/// Keeps only what `find_users` reads, because the store has every pod of the Kubernetes cluster.
+/// Keeps only what `find_users` and `stalls` read, because the store has every pod of the cluster.
 fn strip(pod: &mut Pod) {
-    let ObjectMeta { name, namespace, resource_version, mut labels, .. } = pod.metadata.clone();
+    let ObjectMeta { name, namespace, uid, resource_version, mut labels, .. } =
+        pod.metadata.clone();
     labels.iter_mut().for_each(|labels| labels.retain(|key, _| key == LABEL_COMPONENT));
     pod.metadata =
-        ObjectMeta { name, namespace, resource_version, labels, ..ObjectMeta::default() };
+        ObjectMeta { name, namespace, uid, resource_version, labels, ..ObjectMeta::default() };
     let PodSpec { node_name, mut volumes, .. } = pod.spec.take().unwrap_or_default();
     if let Some(volumes) = &mut volumes {
         volumes.retain(|it| it.persistent_volume_claim.is_some() || it.ephemeral.is_some());

@@ -47,6 +47,30 @@ impl ClusterApi for MdsConnections {
         self.client(target)?.status().await.map_err(to_api_error)
     }
 
+    async fn copysets(&self, target: &Target) -> Result<Vec<proto::CopysetStatus>, ApiError> {
+        self.client(target)?.list_copysets().await.map_err(to_api_error)
+    }
+
+    async fn attached(
+        &self,
+        target: &Target,
+    ) -> Result<(Vec<proto::Volume>, Vec<proto::FileSystem>), ApiError> {
+        let (client, mut volumes, mut file_systems) = (self.client(target)?, vec![], vec![]);
+        let mut next = Some(String::new());
+        while let Some(after) = next {
+            let page = client.list_volumes(&after, 0).await.map_err(to_api_error)?;
+            next = page.volumes.last().filter(|_| page.more).map(|last| last.name.clone());
+            volumes.extend(page.volumes.into_iter().filter(|it| !it.sessions.is_empty()));
+        }
+        let mut next = Some(String::new());
+        while let Some(after) = next {
+            let page = client.list_file_systems(&after, 0).await.map_err(to_api_error)?;
+            next = page.file_systems.last().filter(|_| page.more).map(|last| last.name.clone());
+            file_systems.extend(page.file_systems.into_iter().filter(|it| !it.mounts.is_empty()));
+        }
+        Ok((volumes, file_systems))
+    }
+
     async fn connect(&self, address: SocketAddr) -> std::io::Result<()> {
         let address = address.to_string();
         let connected = tokio::time::timeout(CALL_TIMEOUT, curve_wire::net::connect(&address));

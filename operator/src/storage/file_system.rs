@@ -22,6 +22,7 @@ use kube::{Api, Resource, ResourceExt};
 use thiserror::Error;
 
 use self::plan::{Outcome, summarize};
+use super::quorum;
 use crate::api::{ApiError, Target};
 use crate::cluster::{self, ClusterKey};
 use crate::context::Context;
@@ -29,6 +30,7 @@ use crate::crd::{
     CurveCluster, CurveFileSystem, CurveFileSystemSpec, CurveFileSystemStatus, DeletionPolicy,
     Phase, Quantity,
 };
+use crate::kubernetes::condition::has_new_reason;
 use crate::kubernetes::dependents::{self, Scope};
 use crate::kubernetes::notice::Notice;
 use crate::kubernetes::patch;
@@ -37,6 +39,8 @@ use crate::kubernetes::patch;
 const FINALIZER: &str = "curve.io/file-system";
 /// Pool used if `spec.data` names neither a pool nor a bucket.
 const DEFAULT_POOL: &str = "default";
+/// The MDS's pool of the metaservers.
+const METADATA_POOL: &str = "metadata";
 /// Requeue interval for a ready file system.
 const REQUEUE_INTERVAL: Duration = Duration::from_secs(30);
 const REQUEUE_INTERVAL_SHORT: Duration = Duration::from_secs(3);
@@ -81,7 +85,7 @@ pub async fn reconcile(
     }
     let old = file_system.status.clone().unwrap_or_default();
     let status = summarize(&file_system, &old, &outcome, Timestamp::now());
-    if status.phase != old.phase {
+    if status.phase != old.phase || has_new_reason(&old.conditions, &status.conditions) {
         context.publish(&file_system.object_ref(&()), "Reconcile", &notice(&status)).await;
     }
     if let Outcome::Created { refused_policy: Some(reason), .. } = &outcome
@@ -99,8 +103,7 @@ pub async fn reconcile(
         let written = patch::write_status(client, &*file_system, &status).await;
         written.map_err(|source| FileSystemError::Status { name, source })?;
     }
-    let settled = status.phase == Phase::Ready
-        && matches!(outcome, Outcome::Created { refused_policy: None, .. });
+    let settled = matches!(outcome, Outcome::Created { refused_policy: None, .. });
     Ok(Action::requeue(if settled { REQUEUE_INTERVAL } else { REQUEUE_INTERVAL_SHORT }))
 }
 
@@ -108,6 +111,7 @@ fn notice(status: &CurveFileSystemStatus) -> Vec<Notice> {
     let message = status.conditions.first().map(|c| c.message.clone()).unwrap_or_default();
     match status.phase {
         Phase::Ready => vec![Notice::normal("FileSystemReady", message)],
+        Phase::Degraded => vec![Notice::warning("FileSystemDegraded", message)],
         Phase::Failed => vec![Notice::warning("FileSystemFailed", message)],
         Phase::Deleting => vec![Notice::warning("FileSystemDeleting", message)],
         _ => Vec::new(),
@@ -207,7 +211,9 @@ async fn create(
         Err(ApiError::Refused(reason)) => Some(reason),
         done => done.map(|()| None)?,
     };
-    Ok(Outcome::Created { found: found.into(), refused_quota, refused_policy })
+    let mut outages = quorum::outages(&context.api.status(target).await?, target, context).await?;
+    let outage = outages.remove(METADATA_POOL).or_else(|| outages.remove(&found.data_pool));
+    Ok(Outcome::Created { found: found.into(), refused_quota, refused_policy, outage })
 }
 
 /// Applies the quota, unless the status shows that it is already set.

@@ -14,10 +14,12 @@ use kube::{Api, Client, Resource, ResourceExt};
 use thiserror::Error;
 
 use self::plan::{Outcome, pool_spec, summarize};
+use super::quorum;
 use crate::api::{ApiError, Target};
 use crate::cluster::{self, ClusterKey};
 use crate::context::Context;
 use crate::crd::{CurveCluster, CurvePool, CurvePoolStatus, Phase};
+use crate::kubernetes::condition::has_new_reason;
 use crate::kubernetes::notice::Notice;
 use crate::kubernetes::patch;
 
@@ -66,8 +68,8 @@ pub async fn reconcile(pool: Arc<CurvePool>, context: Arc<Context>) -> Result<Ac
     let old = pool.status.clone().unwrap_or_default();
     let generation = pool.metadata.generation;
     let status = summarize(&pool, &old, &outcome, generation, Timestamp::now());
-    let settled = status.phase == Phase::Ready;
-    if status.phase != old.phase {
+    let settled = matches!(status.phase, Phase::Ready | Phase::Degraded);
+    if status.phase != old.phase || has_new_reason(&old.conditions, &status.conditions) {
         context.publish(&pool.object_ref(&()), "Reconcile", &notice(&status)).await;
     }
     if status != old {
@@ -81,6 +83,7 @@ fn notice(status: &CurvePoolStatus) -> Vec<Notice> {
     let message = status.conditions.first().map(|c| c.message.clone()).unwrap_or_default();
     match status.phase {
         Phase::Ready => vec![Notice::normal("PoolReady", message)],
+        Phase::Degraded => vec![Notice::warning("PoolDegraded", message)],
         Phase::Failed => vec![Notice::warning("PoolFailed", message)],
         Phase::Deleting => vec![Notice::warning("PoolDeleting", message)],
         _ => Vec::new(),
@@ -112,10 +115,12 @@ async fn create_pool(pool: &CurvePool, cluster: &CurveCluster, context: &Context
         Err(ApiError::Unreachable(reason)) => return Outcome::Unreachable(reason),
         Err(ApiError::Refused(reason)) => return Outcome::Refused(reason),
     }
-    match context.api.status(&target).await {
-        Ok(status) => Outcome::Created(Box::new(status)),
-        Err(error) => Outcome::Unreachable(error.to_string()),
-    }
+    let created = async {
+        let status = context.api.status(&target).await?;
+        let outage = quorum::outages(&status, &target, context).await?.remove(&pool.name_any());
+        Ok(Outcome::Created(Box::new(status), outage))
+    };
+    created.await.unwrap_or_else(|error: ApiError| Outcome::Unreachable(error.to_string()))
 }
 
 async fn delete_pool(pool: &CurvePool, cluster: &CurveCluster, context: &Context) -> Outcome {

@@ -59,7 +59,11 @@ impl NotReady for WarmupError {
 pub async fn reconcile(warmup: &CurveWarmup, context: &Context) -> Result<Action, WarmupError> {
     let client = &context.client;
     if warmup.metadata.deletion_timestamp.is_some() {
-        remove(warmup, context).await?;
+        if let Err(error) = remove(warmup, context).await {
+            let report = plan::summarize(warmup, Err(error), Timestamp::now());
+            report.write(warmup, warmup.status.as_ref(), context).await?;
+            return Ok(Action::requeue(REQUEUE_INTERVAL_SHORT));
+        }
         let removed = ensure_finalizer(client, warmup, FINALIZER, false).await;
         removed.map_err(at("remove the finalizer"))?;
         return Ok(Action::await_change());

@@ -81,7 +81,13 @@ pub fn plan<'a>(inputs: &Inputs<'a>, plan: &mut Plan<'a>) {
                     if_first(follow_local(inputs, server, kind, storage, plan))
                 }
                 Store { claim: Some(claim), .. } if is_bound(claim) && !storage.is_local() => {
-                    let mut progress = if_first(shortfall(claim, storage.size()));
+                    let mut progress = if_first(shortfall(claim, storage.size()).or_else(|| {
+                        // A larger claim is not yet a larger device.
+                        let is_resizing = inputs.old.operations.iter().any(|it| {
+                            it.name == server.set_name && it.kind == OperationKind::Resize
+                        });
+                        pending_growth(inputs, server, kind, storage).filter(|_| is_resizing)
+                    }));
                     if let Some(size) = new_request(claim, storage.size()) {
                         let expansion = Expansion { claim, size, progress: progress.take() };
                         plan.actions.push(Action::ExpandClaim(expansion));
@@ -113,27 +119,41 @@ fn follow_local<'a>(
     let volume = store.volume.filter(|_| store.size() < Some(storage.size()))?;
     let features = inputs.engine.as_ref().ok().and_then(|status| status.features.as_ref());
     let level = features.map(|features| features.level).or(inputs.old.feature_level).unwrap_or(0);
+    if !Feature::DeviceGrowth.is_enabled_at(level) {
+        let needed = Feature::DeviceGrowth.level();
+        return Some(format!(
+            "growing a device needs feature level {needed}; the cluster is at {level}"
+        ));
+    }
+    let why = pending_growth(inputs, server, kind, storage);
+    if why.is_none() {
+        plan.actions.push(Action::RecordSize(volume, storage.size()));
+    }
+    why
+}
+
+/// Why the MDS may not have the device's new capacity yet.
+fn pending_growth(
+    inputs: &Inputs<'_>,
+    server: &Server<'_>,
+    kind: VolumeKind,
+    storage: &ValidatedStorage,
+) -> Option<String> {
+    if let Some(growth) = report(inputs.engine, &server.name) {
+        return Some(growth.reason.clone());
+    }
     let flag = if kind == VolumeKind::Log { "--log-device-size" } else { "--device-size" };
     let wanted = [flag.to_owned(), storage.device_size().0.to_string()];
     let containers = server.pod.iter().flat_map(|pod| &pod.spec).flat_map(|pod| &pod.containers);
-    let has_size =
-        containers.flat_map(|it| &it.args).any(|args| args.windows(2).any(|it| it == wanted));
+    let mut args = containers.flat_map(|it| &it.args);
+    // A raw disk is used whole.
+    let has_size = storage.is_raw() || args.any(|args| args.windows(2).any(|it| it == wanted));
     // Until then, the MDS may still have the report of the previous pod.
     let is_settled = server
         .ready_since()
         .is_some_and(|since| inputs.now.duration_since(since) >= inputs.settings.rollout_settle);
-    let why = if !Feature::DeviceGrowth.is_enabled_at(level) {
-        let needed = Feature::DeviceGrowth.level();
-        format!("growing a device needs feature level {needed}; the cluster is at {level}")
-    } else if let Some(growth) = report(inputs.engine, &server.name) {
-        growth.reason.clone()
-    } else if !(has_size && is_settled && inputs.is_up(server)) {
-        format!("it grows to {} when it restarts", storage.size())
-    } else {
-        plan.actions.push(Action::RecordSize(volume, storage.size()));
-        return None;
-    };
-    Some(why)
+    let has_grown = has_size && is_settled && inputs.is_up(server);
+    (!has_grown).then(|| format!("it grows to {} when it restarts", storage.size()))
 }
 
 /// The size to request from the claim's StorageClass: the wanted one, or a lower one that withdraws an

@@ -38,6 +38,8 @@ const STUCK_REASONS: [&str; 8] = [
 ];
 /// An outdated server that has not passed its startup probe after this time is replaced.
 const START_OVERDUE: SignedDuration = SignedDuration::from_secs(60);
+/// A restarted server is ready and has caught up within this time, unless something is wrong.
+const RESTART_OVERDUE: SignedDuration = SignedDuration::from_secs(180);
 pub const REVISION_LABEL: &str = "controller-revision-hash";
 
 /// The next step of a rolling update.
@@ -120,6 +122,16 @@ pub fn plan_rollout(
         Some(pod) => RolloutStep::Restart { pod: pod.name.clone() },
         None => wait(format!("{} is stopping", outdated[0].name)),
     }
+}
+
+/// Whether a recent restart explains a wait, which is then no reason for a warning.
+pub fn is_pacing(pods: &[Pod], now: Timestamp) -> bool {
+    let times = pods.iter().flat_map(|pod| {
+        pod.metadata.creation_timestamp.iter().chain(&pod.metadata.deletion_timestamp)
+    });
+    let last = times.map(|time| time.0).max();
+    last.is_some_and(|last| now.duration_since(last) < RESTART_OVERDUE)
+        && !pods.iter().any(is_stuck)
 }
 
 /// Number of pods of `set` that run its current revision.

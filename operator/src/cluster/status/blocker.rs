@@ -22,6 +22,8 @@ pub enum Blocker {
     Applying,
     /// The rolling update has evicted this pod.
     Restarting(String),
+    /// The rolling update waits for the pod that it has just restarted, as it does after each.
+    RolloutPacing(String),
     RolloutPaused(String),
     /// A change of servers or their storage that is unfinished or refused.
     Operation(Operation),
@@ -50,6 +52,9 @@ impl Blocker {
             Self::ScrubRefused(why) => (4, "ScrubRefused", format!("spec.scrub: {why}")),
             Self::Applying => (5, "Applying", "the StatefulSets are being updated".into()),
             Self::Restarting(pod) => (5, "RollingUpdate", format!("restarting {pod}")),
+            Self::RolloutPacing(why) => {
+                (5, "RollingUpdate", format!("rolling update paused: {why}"))
+            }
             Self::RolloutPaused(why) => {
                 (5, "WaitingForHealth", format!("rolling update paused: {why}"))
             }

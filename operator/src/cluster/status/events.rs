@@ -10,7 +10,7 @@ use crate::crd::{
 use crate::kubernetes::notice::Notice;
 
 /// Condition types and reasons that raise a Warning event when they first appear.
-const WARNING_REASONS: [(&str, &str); 14] = [
+const WARNING_REASONS: [(&str, &str); 16] = [
     (SURVIVES_NODE_LOSS, "FailureDomainDisk"),
     ("Progressing", "ReconcileError"),
     ("Progressing", "NotEnoughNodes"),
@@ -21,6 +21,8 @@ const WARNING_REASONS: [(&str, &str); 14] = [
     ("Progressing", "WaitingForHealth"),
     ("Progressing", "InvalidSpec"),
     ("Progressing", "OfflineUpgrade"),
+    ("Progressing", "ScrubRefused"),
+    ("Available", "ServersUnreachable"),
     ("Available", "MdsUnreachable"),
     ("Available", "CopysetsUnavailable"),
     ("Degraded", "PoolFillingUp"),

@@ -4,6 +4,7 @@ use curve_wire::pki;
 use curve_wire::proto::{Tenant, TenantQuota, TenantStatus, TenantUsage, owner};
 
 use super::node_loss::{FILE_SYSTEM, HANDLE, add_claim, add_file_claim, file_source};
+use super::outages::take_events;
 use super::*;
 use crate::protection::backup::{restore, schedule};
 
@@ -58,6 +59,12 @@ async fn a_schedule_follows_its_claims_and_leaves_no_snapshots() {
         status.contains("1 claims are selected; 1 static file volumes, such as app/files"),
         "{status}"
     );
+    assert!(status.contains("ClaimsLeftOut") && status.contains("Degraded"), "{status}");
+    let events = take_events(&harness).join("\n");
+    assert!(
+        events.contains("files LeftOut") && events.contains("nightly ClaimsLeftOut"),
+        "{events}"
+    );
     assert_eq!(spared(), Some(1));
 
     // The namespace belongs to a tenant, but the volume does not.
@@ -76,6 +83,36 @@ async fn a_schedule_follows_its_claims_and_leaves_no_snapshots() {
     assert_eq!((cron_job().await, spared()), (Value::Null, None));
     assert_eq!((cron_job().await, spared()), (Value::Null, Some(0)));
     assert_eq!(read::<Value>(&harness, SCHEDULE)["metadata"]["finalizers"], json!([]));
+}
+
+#[tokio::test]
+async fn an_annotation_starts_one_run_whose_result_the_schedule_shows() {
+    let harness = Harness::running().await;
+    add_claim(&harness, "db", "block.csi.curve.io");
+    let s3 = s3(&harness, "curve");
+    let spec = json!({"cluster": "demo", "selector": {}, "schedule": "@daily", "s3": s3});
+    let annotations = json!({"curve.io/run-now": "true"});
+    let metadata =
+        json!({"name": "nightly", "namespace": "curve", "uid": "s", "annotations": annotations});
+    harness.server.put(SCHEDULE, json!({"metadata": metadata, "spec": spec}));
+    let run = async |schedule| {
+        schedule::reconcile(&schedule, &harness.context).await.expect("reconciles");
+        read::<Value>(&harness, SCHEDULE)
+    };
+    let requested: crate::crd::CurveBackupSchedule = read(&harness, SCHEDULE);
+    run(requested.clone()).await;
+    assert_eq!(run(requested).await["metadata"]["annotations"], json!({}));
+    let [job] = &harness.server.paths("/jobs/nightly-now-")[..] else { panic!("one Job") };
+    assert!(command(&read::<Value>(&harness, job)["spec"]).contains("nightly/app/db"));
+
+    let ended = |kind| json!({"conditions": [{"type": kind, "status": "True"}]});
+    harness.edit(job, |it| it["status"] = ended("Failed"));
+    assert_eq!(run(read(&harness, SCHEDULE)).await["status"]["phase"], "Failed");
+    let time = "2026-01-01T00:00:00Z";
+    harness.edit(job, |it| it["status"] = ended("Complete"));
+    harness.edit(job, |it| it["status"]["completionTime"] = json!(time));
+    let status = &run(read(&harness, SCHEDULE)).await["status"];
+    assert_eq!([&status["phase"], &status["lastSuccessfulTime"]], ["Ready", time]);
 }
 
 /// The command line of a Job with this spec.
@@ -267,6 +304,17 @@ async fn a_file_claim_is_restored_only_in_a_file_system_of_its_tenant() {
 async fn a_failed_or_cancelled_restore_leaves_no_volume() {
     let harness = with_restore().await;
     bind_staging(&harness, "pvc-staged").await;
+    harness.edit(&harness.server.paths("jobs/curve-restore-")[0], |job| {
+        (job["metadata"]["uid"], job["status"]) = (json!("run"), json!({"failed": 1}));
+    });
+    let state = json!({"terminated": {"exitCode": 1, "message": "error: there is no backup"}});
+    let metadata = json!({"labels": {"batch.kubernetes.io/controller-uid": "run"}});
+    let attempt = "/api/v1/namespaces/curve/pods/attempt";
+    let status = json!({"containerStatuses": [{"state": state}]});
+    harness.server.put(attempt, json!({"metadata": metadata, "status": status}));
+    assert_eq!(phase(&harness).await, "Pending");
+    assert!(is_told(&harness, "after an attempt failed: there is no backup"));
+    harness.server.remove(attempt);
     end_job(&harness, "Failed");
     assert_eq!((phase(&harness).await, temporaries(&harness)), (json!("Failed"), [0, 1]));
     assert_eq!(staged(&harness)["claimRef"]["uid"], "staged");

@@ -45,10 +45,19 @@ async fn claims_are_expanded_and_a_mistyped_size_can_be_withdrawn() {
             json!([{"type": kind, "status": "True", "lastTransitionTime": since}]);
     });
     world.until(|world| !world.harness.server.paths("/demo-a-2/eviction/").is_empty()).await;
+    // The MDS may still have the capacity of the pod before this one.
+    let set_ready_since = |world: &World, time: &str| {
+        world.harness.edit("/api/v1/namespaces/curve/pods/demo-a-0", |pod| {
+            pod["status"]["conditions"][0]["lastTransitionTime"] = json!(time);
+        });
+    };
+    set_ready_since(&world, "2999-01-01T00:00:00Z");
     for pod in ALL {
         let status = json!({"capacity": {"storage": "20Gi"}});
         world.harness.edit(&claim(pod), |claim| claim["status"] = status.clone());
     }
+    world.stays_at("demo-a-0: it grows to 20 GiB").await;
+    set_ready_since(&world, "2020-01-01T00:00:00Z");
     world.settle().await;
     set(&world, "size", "15Gi");
     world.stays_at("devices cannot shrink: expected 20 GiB or more").await;

@@ -7,7 +7,7 @@ use async_trait::async_trait;
 use curve_client::{CreatePool, FileStore, VolumeBy};
 use curve_types::{ByteSize, VolumeId};
 use curve_wire::proto::{ClusterStatus, Duty, FileSystem, MountDefaults, VolumeClaims};
-use curve_wire::proto::{Tenant, TenantStatus, owner, policy_change};
+use curve_wire::proto::{CopysetStatus, Tenant, TenantStatus, Volume, owner, policy_change};
 use parking_lot::Mutex;
 
 use crate::api::{ApiError, ClusterApi, Target};
@@ -23,6 +23,8 @@ pub struct Service {
     /// The owner of every file system.
     pub file_system_tenant: Mutex<String>,
     pub status: Mutex<Option<ClusterStatus>>,
+    pub copysets: Mutex<Vec<CopysetStatus>>,
+    pub attached: Mutex<(Vec<Volume>, Vec<FileSystem>)>,
     /// Connections to the addresses with this prefix time out.
     pub blocked: Mutex<Option<String>>,
     pub assigned_to: Mutex<Option<owner::By>>,
@@ -41,6 +43,14 @@ impl ClusterApi for Service {
     async fn status(&self, _: &Target) -> Result<ClusterStatus, ApiError> {
         let status = self.status.lock().clone();
         status.ok_or_else(|| ApiError::Unreachable("refused".into()))
+    }
+
+    async fn copysets(&self, _: &Target) -> Result<Vec<CopysetStatus>, ApiError> {
+        Ok(self.copysets.lock().clone())
+    }
+
+    async fn attached(&self, target: &Target) -> Result<(Vec<Volume>, Vec<FileSystem>), ApiError> {
+        self.status(target).await.map(|_| self.attached.lock().clone())
     }
 
     async fn connect(&self, address: SocketAddr) -> std::io::Result<()> {

@@ -245,3 +245,28 @@ async fn new_servers_on_claims_are_not_root_and_existing_ones_keep_their_user() 
     harness.edit(CLUSTER, |it| it["spec"]["runAsNonRoot"] = json!(true));
     assert_eq!(reconciled_user().await, 65532);
 }
+
+#[tokio::test]
+async fn a_rolling_update_ends_only_when_its_last_server_serves_and_warns_only_if_that_fails() {
+    let mut world = World::start(3, json!({}), 1).await;
+    world.harness.server.stop_faults();
+    let harness = &world.harness;
+    let (pod, made) = ("/api/v1/namespaces/curve/pods/demo-default-2", "2999-01-01T00:00:00Z");
+    let running = harness.server.get(pod).expect("there");
+    harness.edit(pod, |it| {
+        (it["metadata"]["creationTimestamp"], it["status"]) = (json!(made), json!({}))
+    });
+    harness.edit(CLUSTER, |cluster| {
+        let mut all = cluster["status"]["conditions"].as_array_mut().expect("a list").iter_mut();
+        let progressing = all.find(|it| it["type"] == "Progressing").expect("there");
+        (progressing["status"], progressing["reason"]) = (json!("True"), json!("RollingUpdate"));
+    });
+    harness.reconcile().await;
+    assert_eq!(harness.condition("Ready").0, "RollingUpdate");
+    let state = json!({"waiting": {"reason": "CrashLoopBackOff"}});
+    harness.edit(pod, |it| it["status"] = json!({"containerStatuses": [{"state": state}]}));
+    harness.reconcile().await;
+    assert_eq!(harness.condition("Ready").0, "WaitingForHealth");
+    harness.server.put(pod, running);
+    world.settle().await;
+}

@@ -26,6 +26,8 @@ async fn a_schedule_deletes_an_old_snapshot_only_once_a_new_one_is_ready() {
     assert_eq!(run().await["conditions"][0]["reason"], "NothingSelected");
 
     add_claim(&harness, "db", "block.csi.curve.io");
+    assert_eq!(run().await["conditions"][0]["reason"], "ClaimsLeftOut");
+    harness.server.remove("/api/v1/namespaces/app/persistentvolumeclaims/files");
     assert_eq!(run().await["phase"], "Ready");
     let new = format!("{SNAPSHOTS}/db-yearly-{}0101-0000", Timestamp::now().strftime("%Y"));
     assert_eq!(harness.server.paths(SNAPSHOTS), [&*new]);

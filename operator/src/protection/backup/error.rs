@@ -42,6 +42,10 @@ pub enum BackupError {
     FindOwners(String),
     #[error("its Jobs are stopping")]
     Stopping,
+    #[error("a scheduled run has not started, because Job {job} is still running")]
+    Overrun { job: String },
+    #[error("a scheduled run has not started: see the events of CronJob {cron_job}")]
+    RunMissed { cron_job: String },
     #[error(transparent)]
     Select(#[from] SelectError),
 
@@ -77,6 +81,8 @@ pub enum BackupError {
     Credential(String),
     #[error("a claim is bound to {volume}, which does not have the backup")]
     Unfilled { volume: String },
+    #[error("Job {job} tries again, after an attempt failed: {why}")]
+    Retrying { job: String, why: String },
     #[error("claim {claim}: {step}")]
     Populating { claim: String, step: Step },
 
@@ -101,6 +107,7 @@ impl NotReady for BackupError {
             | Self::ExistingVolume { .. }
             | Self::Unfilled { .. } => Reason::InvalidSpec,
             Self::JobNotStarted { .. } | Self::JobFailed { .. } => Reason::JobFailed,
+            Self::Overrun { .. } | Self::RunMissed { .. } => Reason::RunMissed,
             Self::Select(error) => error.reason(),
             Self::Mds(error) => error.reason(),
             Self::NoSecret { .. }
@@ -115,6 +122,7 @@ impl NotReady for BackupError {
             | Self::Deleted
             | Self::Credential(_)
             | Self::NoClusterOfClass { .. }
+            | Self::Retrying { .. }
             | Self::Populating { .. }
             | Self::FindTarget(_)
             | Self::Request(_) => Reason::Waiting,

@@ -150,19 +150,35 @@ pub fn has_ended(job: &Job) -> bool {
     has_failed(job) || has_condition(job, "Complete")
 }
 
-async fn newest_pod(client: &Client, job: &Job) -> Result<Option<Pod>, BackupError> {
+/// Oldest first.
+async fn pods(client: &Client, job: &Job) -> Result<Vec<Pod>, BackupError> {
     let own =
         ListParams::default().labels(&format!("{LABEL_JOB_UID}={}", job.uid().unwrap_or_default()));
     let api = Api::<Pod>::namespaced(client.clone(), &job.namespace().unwrap_or_default());
-    let pods = api.list(&own).await.map_err(at("list a Job's pods"))?;
-    Ok(pods.into_iter().max_by_key(ResourceExt::creation_timestamp))
+    let mut pods = api.list(&own).await.map_err(at("list a Job's pods"))?.items;
+    pods.sort_by_key(ResourceExt::creation_timestamp);
+    Ok(pods)
+}
+
+/// The error with which a pod has ended. The last error of a backup only counts the earlier ones.
+fn first_error(pod: &Pod) -> Option<&str> {
+    let container = pod.status.as_ref()?.container_statuses.as_ref()?.last()?;
+    error_lines(container.state.as_ref()?.terminated.as_ref()?.message.as_ref()?).next()
+}
+
+/// The error of the latest attempt that has failed. The Job gives up only a minute after the first.
+pub async fn last_error(client: &Client, job: &Job) -> Result<Option<String>, BackupError> {
+    if job.status.as_ref().and_then(|status| status.failed).unwrap_or(0) == 0 {
+        return Ok(None);
+    }
+    Ok(pods(client, job).await?.iter().rev().find_map(first_error).map(str::to_owned))
 }
 
 /// Whether the Job has succeeded. If it has given up, the error has the reason from its last pod.
 pub async fn has_succeeded(client: &Client, job: &Job) -> Result<bool, BackupError> {
     let now = Timestamp::now();
     let needs_pod = has_failed(job) || is_idle(job, now);
-    let pod = if needs_pod { newest_pod(client, job).await? } else { None };
+    let pod = if needs_pod { pods(client, job).await?.pop() } else { None };
     judge(job, &pod.unwrap_or_default(), now)
 }
 
@@ -170,10 +186,7 @@ pub async fn has_succeeded(client: &Client, job: &Job) -> Result<bool, BackupErr
 fn judge(job: &Job, pod: &Pod, now: Timestamp) -> Result<bool, BackupError> {
     let path = format!("{}/{}", job.namespace().unwrap_or_default(), job.name_any());
     if has_failed(job) {
-        let container = pod.status.as_ref().and_then(|it| it.container_statuses.as_ref()?.last());
-        let log = container.and_then(|it| it.state.as_ref()?.terminated.as_ref()?.message.as_ref());
-        // The last error of a backup only counts the earlier ones.
-        let why = log.and_then(|log| error_lines(log).next()).unwrap_or("see its pods");
+        let why = first_error(pod).unwrap_or("see its pods");
         return Err(BackupError::JobFailed { job: path, why: why.to_owned() });
     }
     if is_idle(job, now) && is_start_overdue(job, pod, now) {

@@ -189,8 +189,11 @@ async fn populate(
     }
     let credential =
         credential::ensure(&own_namespace, &cluster, &volume, metadata.clone(), context).await?;
-    if run.is_some() {
-        return Ok(Step::Restoring(path));
+    if let Some(run) = &run {
+        return match job::last_error(client, run).await? {
+            Some(why) => Err(BackupError::Retrying { job: path, why }),
+            None => Ok(Step::Restoring(path)),
+        };
     }
     let started =
         start_job(restore, &cluster, &metadata, (volume_name, &volume), credential, context).await;

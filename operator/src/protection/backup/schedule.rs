@@ -11,9 +11,10 @@ use curve_client::Owners;
 use curve_wire::with_causes;
 use k8s_openapi::api::batch::v1::{CronJob, Job};
 use k8s_openapi::jiff::Timestamp;
-use kube::api::{DeleteParams, ListParams};
+use kube::api::{DeleteParams, ListParams, Patch, PatchParams};
 use kube::runtime::controller::Action;
-use kube::{Api, ResourceExt};
+use kube::{Api, Client, ResourceExt};
+use serde_json::json;
 
 use super::{BackupError, FINALIZER, LABEL_OWNER, apply, job};
 use crate::cluster::find_target;
@@ -21,11 +22,13 @@ use crate::context::Context;
 use crate::context::readiness::Readiness;
 use crate::crd::{CurveBackupSchedule, CurveBackupScheduleStatus, CurveCluster};
 use crate::kubernetes::patch::{ensure_finalizer, set_finalizer};
-use crate::kubernetes::request::{at, delete_exactly, read_cluster};
+use crate::kubernetes::request::{self, at, delete_exactly, namespaced, read_cluster};
 use crate::protection::claim_selection::{FileVolume, Volume, select};
 
 /// Claims are polled, so a new one is missed by a run that starts within this time.
 const REQUEUE_INTERVAL: Duration = Duration::from_secs(30);
+/// On a schedule, with any value: starts a run, and is then removed.
+const ANNOTATION_RUN_NOW: &str = "curve.io/run-now";
 
 pub async fn reconcile(
     schedule: &CurveBackupSchedule,
@@ -62,11 +65,11 @@ async fn converge(
     ensure_finalizer(client, schedule, FINALIZER, true).await.map_err(at("set the finalizer"))?;
     let mut selection = select(client, &cluster, &spec.selector, &spec.namespaces).await?;
     selection.retain_own(&find_owners(&cluster, context).await?);
+    selection.warn_left_out("Backup", context).await;
     let volumes = &selection.volumes;
     let cron_job =
         apply(client, plan::build(schedule, &cluster, volumes, &context.settings)?).await?;
     status.claims = volumes.len() as i32;
-    status.last_successful_time = cron_job.status.and_then(|own| own.last_successful_time);
     let selected = Vec::from_iter(volumes.values());
     let file_systems = || file_volumes(&selected).map(|volume| volume.file_system.to_string());
     let known: BTreeSet<String> = status.file_systems.drain(..).chain(file_systems()).collect();
@@ -75,22 +78,60 @@ async fn converge(
 
     let jobs = Api::<Job>::namespaced(client.clone(), &namespace).list(&own(schedule)).await;
     let mut jobs = jobs.map_err(at("list Jobs"))?.items;
+    jobs.sort_by_key(ResourceExt::creation_timestamp);
+    status.last_successful_time =
+        plan::last_success(&cron_job, &jobs).max(status.last_successful_time.take());
+    if schedule.annotations().contains_key(ANNOTATION_RUN_NOW) && !volumes.is_empty() {
+        run_now(schedule, &cron_job, &mut jobs, client).await?;
+    }
     let released =
         release_snapshots(schedule, &cluster, &status.file_systems, &selected, context).await;
     // A Job that is still running may yet snapshot a claim that is no longer selected.
     if released.is_ok() && jobs.iter().all(job::has_ended) {
         status.file_systems.retain(|known| file_systems().any(|id| id == *known));
     }
-    jobs.sort_by_key(ResourceExt::creation_timestamp);
-    let mut message = selection.describe()?;
+    let described = match selection.describe() {
+        Err(error) if volumes.is_empty() => return Err(error.into()),
+        described => described,
+    };
+    let mut result = String::new();
     for run in jobs.iter().rev() {
         if job::has_succeeded(client, run).await? {
-            message += &format!("; Job {} succeeded", run.name_any());
+            result = format!("; Job {} succeeded", run.name_any());
             break;
         }
     }
+    plan::check_punctual(&cron_job, Timestamp::now())?;
+    let message = described? + &result;
     // Last, because the outage that prevents it must not hide the Jobs that it makes fail.
-    released.map(|()| Readiness::ready("Scheduled", message))
+    released.map(|()| match spec.suspend {
+        true => Readiness::ready("Suspended", format!("the schedule is suspended; {message}")),
+        false => Readiness::ready("Scheduled", message),
+    })
+}
+
+/// Starts a run that was requested, and adds it to `jobs`, which are sorted by age. Of the earlier
+/// such runs that have ended, it keeps the newest.
+async fn run_now(
+    schedule: &CurveBackupSchedule,
+    cron_job: &CronJob,
+    jobs: &mut Vec<Job>,
+    client: &Client,
+) -> Result<(), BackupError> {
+    let run = plan::build_requested_run(schedule, cron_job);
+    let api = namespaced(client, &run);
+    let is_requested =
+        |job: &Job| job.owner_references().iter().all(|it| it.controller != Some(true));
+    let ended = Vec::from_iter(jobs.iter().filter(|job| job::has_ended(job) && is_requested(job)));
+    for old in ended.into_iter().rev().skip(1) {
+        delete_exactly(&api, old, DeleteParams::background()).await?;
+    }
+    request::create(&api, &run).await.map_err(at("create a Job"))?;
+    jobs.push(run);
+    let patch = Patch::Merge(json!({"metadata": {"annotations": {ANNOTATION_RUN_NOW: null}}}));
+    let (api, name) = (namespaced(client, schedule), schedule.name_any());
+    api.patch(&name, &PatchParams::default(), &patch).await.map_err(at("remove the annotation"))?;
+    Ok(())
 }
 
 fn own(schedule: &CurveBackupSchedule) -> ListParams {

@@ -9,10 +9,11 @@ use kube::ResourceExt;
 use kube::api::{ApiResource, DynamicObject, GroupVersionKind};
 use serde_json::json;
 
-use super::{SnapshotScheduleError, timing};
+use super::SnapshotScheduleError;
 use crate::crd::{CurveSnapshotSchedule, CurveSnapshotScheduleStatus, Phase};
 use crate::kubernetes::object::typed;
 use crate::protection::claim_selection::Volume;
+use crate::protection::timing;
 
 const LABEL_SCHEDULE: &str = "curve.io/snapshot-schedule";
 const LABEL_SCHEDULE_NAMESPACE: &str = "curve.io/snapshot-schedule-namespace";
@@ -70,7 +71,10 @@ pub fn requeue_after(
     now: Timestamp,
 ) -> Duration {
     let is_running = status.last_schedule_time != status.last_successful_time;
-    if is_running && status.phase == Phase::Ready && !schedule.spec.suspend {
+    if is_running
+        && matches!(status.phase, Phase::Ready | Phase::Degraded)
+        && !schedule.spec.suspend
+    {
         return REQUEUE_INTERVAL_SHORT;
     }
     Duration::from_secs(60 - now.as_second().unsigned_abs() % 60)

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use curve_client::FileStore;
+use curve_wire::file::host_of;
 use curve_wire::proto::{Bucket, BucketOptions, CredentialSource, FileSystem, MountDefaults};
 use k8s_openapi::api::core::v1::Secret;
 use k8s_openapi::jiff::Timestamp;
@@ -10,6 +11,7 @@ use k8s_openapi::jiff::Timestamp;
 use crate::crd::{CurveFileSystem, CurveFileSystemStatus, Phase, S3Data};
 use crate::crd::{Quantity, quantity};
 use crate::kubernetes::condition::{ConditionState, set_condition, set_ready};
+use crate::storage::{quorum, stalls};
 
 /// Result of talking to the metadata service.
 #[derive(Debug)]
@@ -23,6 +25,8 @@ pub enum Outcome {
         refused_quota: Option<String>,
         /// Why the shared cache, the lifecycle rules or the trash could not be set.
         refused_policy: Option<String>,
+        /// Which of its copysets have no quorum.
+        outage: Option<String>,
     },
     /// It exists, but cannot be used until its restore is complete.
     Restoring(Box<FileSystem>),
@@ -101,7 +105,6 @@ pub fn summarize(
 ) -> CurveFileSystemStatus {
     let generation = file_system.metadata.generation;
     let mut status = CurveFileSystemStatus { observed_generation: generation, ..old.clone() };
-    let mut quota_set = None;
     let (phase, state) = match outcome {
         Outcome::NoCluster => {
             let message =
@@ -121,9 +124,9 @@ pub fn summarize(
             (status.id, status.data) = (id(found), FileStore::of(found).to_string());
             super::copies::restore_state(found)
         }
-        Outcome::Created { found, refused_quota, .. } => {
+        Outcome::Created { found, refused_quota, refused_policy, outage } => {
             let nodes: BTreeSet<&str> =
-                found.mounts.iter().map(|mount| mount.node.as_str()).collect();
+                found.mounts.iter().map(|mount| host_of(&mount.node)).collect();
             let free = match found.bucket {
                 Some(_) if found.data_pool.is_empty() => String::new(),
                 _ => quantity(found.capacity.saturating_sub(found.used)),
@@ -131,33 +134,65 @@ pub fn summarize(
             let message = format!("mounted on {} nodes", nodes.len());
             (status.free, status.mounts) = (free, Some(nodes.len() as u32));
             (status.id, status.data) = (id(found), FileStore::of(found).to_string());
-            quota_set = Some(match refused_quota {
+            let quota_set = match refused_quota {
                 Some(reason) => ConditionState::no("Refused", reason.clone()),
                 None => {
                     let quota = quota(file_system);
                     status.quota = Some(quota.clone());
                     ConditionState::yes("Set", quota)
                 }
-            });
-            (Phase::Ready, ConditionState::yes("Serving", message))
+            };
+            set_condition(&mut status.conditions, "QuotaSet", quota_set, generation, now);
+            super::policy::summarize(
+                file_system,
+                found,
+                refused_policy.as_deref(),
+                &mut status,
+                now,
+            );
+            super::copies::summarize(found, generation, &mut status, now);
+            let outage = outage.as_deref().map(|why| ConditionState::no(quorum::REASON, why));
+            match outage.or_else(|| shortcoming(found, &status)) {
+                Some(state) => (Phase::Degraded, state),
+                None => (Phase::Ready, ConditionState::yes("Serving", message)),
+            }
         }
     };
     let deleting = file_system.metadata.deletion_timestamp.is_some();
     status.phase = if deleting { Phase::Deleting } else { phase };
     set_ready(&mut status.conditions, state, generation, now);
-    if let Some(state) = quota_set {
-        set_condition(&mut status.conditions, "QuotaSet", state, generation, now);
-    }
-    if let Outcome::Created { found, refused_policy, .. } = outcome {
-        super::policy::summarize(file_system, found, refused_policy.as_deref(), &mut status, now);
-        super::copies::summarize(found, generation, &mut status, now);
-    }
+    status.conditions.sort_by_key(|condition| condition.type_ != "Ready");
     status
+}
+
+/// The worst way in which an existing file system falls short of its spec.
+fn shortcoming(found: &FileSystem, status: &CurveFileSystemStatus) -> Option<ConditionState> {
+    let stalled = found.mounts.iter().find_map(|mount| {
+        let why = stalls::describe_file_system(found, mount.rates?.stall())?;
+        Some(ConditionState::no("IoStalled", format!("on node {}, {why}", host_of(&mount.node))))
+    });
+    let policy = found.policy.clone().unwrap_or_default();
+    let unmet = |kind: &str, reason, what: &str| {
+        let found = status.conditions.iter().find(|it| it.type_ == kind && it.status == "False")?;
+        Some(ConditionState::no(reason, format!("{what}: {}", found.message)))
+    };
+    let has_rules = policy.lifecycle.is_some_and(|lifecycle| !lifecycle.rules.is_empty());
+    let failed_run = policy.last_run.filter(|run| has_rules && !run.error.is_empty());
+    let failed_run = failed_run.map(|run| format!("the last lifecycle run failed: {}", run.error));
+    stalled
+        // A restore that is read-only is as its spec says.
+        .or(unmet("Writable", "TakenOver", "it is read-only").filter(|_| policy.is_displaced))
+        .or(unmet("MetadataCopied", "MetadataNotCopied", "its metadata is not copied"))
+        .or(unmet("QuotaSet", "QuotaRefused", "the quota is not set"))
+        .or(unmet("PolicySet", "PolicyRefused", "a setting is refused"))
+        .or(failed_run.map(|why| ConditionState::no("LifecycleFailed", why)))
 }
 
 #[cfg(test)]
 mod tests {
-    use curve_wire::proto::Session;
+    use curve_wire::proto::{
+        CopySchedule, CopyStatus, DataPolicy, IoRates, Lifecycle, LifecycleRun, Session, Stall,
+    };
     use kube::CustomResourceExt;
     use serde_json::json;
 
@@ -176,7 +211,12 @@ mod tests {
     }
 
     fn created(found: FileSystem) -> Outcome {
-        Outcome::Created { found: found.into(), refused_quota: None, refused_policy: None }
+        Outcome::Created {
+            found: found.into(),
+            refused_quota: None,
+            refused_policy: None,
+            outage: None,
+        }
     }
 
     #[test]
@@ -188,18 +228,45 @@ mod tests {
             found: Box::default(),
             refused_quota: Some(why.clone()),
             refused_policy: None,
+            outage: None,
         };
         let refused = status_after(refused);
-        assert_eq!((refused.phase.as_str(), refused.quota), ("Ready", None));
+        assert_eq!((refused.phase.as_str(), refused.quota), ("Degraded", None));
         let [ready, quota] = &refused.conditions[..] else { panic!("two") };
-        assert_eq!((&*ready.type_, &*ready.status), ("Ready", "True"));
+        assert_eq!((&*ready.status, &*ready.reason), ("False", "QuotaRefused"));
         assert_eq!((&*quota.type_, &*quota.status, &quota.message), ("QuotaSet", "False", &why));
+    }
+
+    #[test]
+    fn a_file_system_that_does_only_part_of_its_work_is_degraded() {
+        let copies = Some(CopySchedule::default_for(false));
+        let copy_status = Some(CopyStatus { error: "no route".into(), ..Default::default() });
+        let lifecycle = Some(Lifecycle { rules: vec![Default::default()], bytes_per_second: 0 });
+        let last_run = Some(LifecycleRun { error: "no bucket".into(), ..Default::default() });
+        let with = |policy| FileSystem { policy: Some(policy), ..FileSystem::default() };
+        let rates = Some(IoRates { stall: Stall::FileData.into(), ..IoRates::default() });
+        let mounts = vec![Session { rates, ..Session::default() }];
+        let none = DataPolicy::default;
+        for (found, reason) in [
+            (with(DataPolicy { copies, copy_status, ..none() }), "MetadataNotCopied"),
+            (with(DataPolicy { is_displaced: true, ..none() }), "TakenOver"),
+            (
+                with(DataPolicy { lifecycle, last_run: last_run.clone(), ..none() }),
+                "LifecycleFailed",
+            ),
+            (with(DataPolicy { last_run, ..none() }), "Serving"),
+            (FileSystem { mounts, ..FileSystem::default() }, "IoStalled"),
+        ] {
+            let status = status_after(created(found));
+            assert_eq!(status.conditions[0].reason, reason);
+            assert_eq!(status.phase == Phase::Degraded, reason != "Serving");
+        }
     }
 
     #[test]
     fn a_node_with_several_mounts_counts_once() {
         let mount = |node: &str| Session { node: node.into(), ..Session::default() };
-        let mounts = vec![mount("node1"), mount("node1"), mount("node2")];
+        let mounts = vec![mount("node1"), mount("node1_snapshot.4e2b"), mount("node2")];
         let (capacity, used) = (10 << 30, 4 << 30);
         let found = FileSystem { mounts, capacity, used, ..Default::default() };
         let status = status_after(created(found));

@@ -1,13 +1,14 @@
 //! Computes the MDS request and the status of a CurvePool. Pure.
 
 use curve_client::CreatePool;
-use curve_wire::proto::{self, ClusterStatus};
+use curve_wire::proto::{self, ClusterStatus, Health};
 use k8s_openapi::jiff::Timestamp;
 use kube::ResourceExt;
 
 use crate::cluster::health;
 use crate::crd::{CurvePool, CurvePoolStatus, FailureDomain, Phase, quantity};
 use crate::kubernetes::condition::{ConditionState, set_ready};
+use crate::storage::quorum;
 
 /// Result of talking to the metadata service.
 #[derive(Debug)]
@@ -15,7 +16,8 @@ pub enum Outcome {
     NoCluster,
     Unreachable(String),
     Refused(String),
-    Created(Box<ClusterStatus>),
+    /// With the message about its copysets that have no quorum.
+    Created(Box<ClusterStatus>, Option<String>),
     Deleted,
 }
 
@@ -55,7 +57,11 @@ pub fn summarize(
         }
         Outcome::Refused(reason) => (Phase::Failed, ConditionState::no("Refused", reason.clone())),
         Outcome::Deleted => (Phase::Deleting, ConditionState::no("Deleted", "the pool is deleted")),
-        Outcome::Created(engine) => describe(pool, engine, &mut status),
+        Outcome::Created(engine, outage) => {
+            let described = describe(pool, engine, &mut status);
+            let degraded = |why| (Phase::Degraded, ConditionState::no(quorum::REASON, why));
+            outage.as_deref().map_or(described, degraded)
+        }
     };
     let deleting = pool.metadata.deletion_timestamp.is_some();
     status.phase = if deleting { Phase::Deleting } else { phase };
@@ -77,6 +83,10 @@ fn describe(
     status.used = quantity(found.used);
     status.provisioned = quantity(found.provisioned);
     status.copysets = Some(found.copysets);
+    if found.fill() == Health::Error {
+        let message = "writes will soon wait or fail: add chunkservers, or free space";
+        return (Phase::Degraded, ConditionState::no("PoolNearlyFull", message));
+    }
     // A local pool gets its copysets with its volumes.
     if found.copysets > 0 || pool.spec.replicas == 1 && found.logical_capacity > 0 {
         let limit = quantity(found.provisioned_limit);

@@ -1,16 +1,25 @@
-//! Builds the CronJob of a CurveBackupSchedule. Pure.
+//! Builds the CronJob of a CurveBackupSchedule, and checks that it starts its runs. Pure.
 
 use std::collections::BTreeMap;
 
-use k8s_openapi::api::batch::v1::CronJob;
+use k8s_openapi::api::batch::v1::{CronJob, Job};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
+use k8s_openapi::jiff::{SignedDuration, Timestamp};
 use kube::{Resource, ResourceExt};
 use serde_json::json;
 
 use crate::context::Settings;
 use crate::crd::{CurveBackupSchedule, CurveCluster};
-use crate::kubernetes::object::typed;
+use crate::kubernetes::object::{short_hash, typed};
 use crate::protection::backup::{BackupError, LABEL_OWNER, job};
 use crate::protection::claim_selection::Volume;
+use crate::protection::timing;
+
+const UTC: &str = "Etc/UTC";
+/// A run that has not started this long after its time is missed.
+const START_OVERDUE: SignedDuration = SignedDuration::from_mins(10);
+/// The operator has no database of time zones, so it allows for any offset.
+const ZONE_OFFSET_MAX: SignedDuration = SignedDuration::from_hours(14);
 
 /// `volumes` are the selected ones by `NAMESPACE/CLAIM`.
 pub fn build(
@@ -49,12 +58,62 @@ pub fn build(
         },
         "spec": {
             "schedule": spec.schedule.trim(),
-            "timeZone": spec.time_zone.as_deref().unwrap_or("Etc/UTC"),
+            "timeZone": spec.time_zone.as_deref().unwrap_or(UTC),
             "suspend": spec.suspend || volumes.is_empty(),
             "concurrencyPolicy": "Forbid",
             "jobTemplate": {"metadata": {"labels": labels}, "spec": job},
         },
     })))
+}
+
+/// A Job like those of the CronJob. That owns it but is not its controller, or it would warn of an
+/// unexpected Job. A repeated reconciliation of the same object gives the same name.
+pub fn build_requested_run(schedule: &CurveBackupSchedule, cron_job: &CronJob) -> Job {
+    let request = short_hash(&json!([schedule.uid(), schedule.resource_version()]).to_string());
+    let template = cron_job.spec.job_template.clone();
+    let mut metadata = template.metadata.unwrap_or_default();
+    metadata.name = Some(format!("{}-now-{}", schedule.name_any(), &request[8..]));
+    metadata.namespace = schedule.namespace();
+    metadata.owner_references = cron_job.owner_ref(&()).map(|mut owner| {
+        owner.block_owner_deletion = Some(true);
+        vec![owner]
+    });
+    Job { metadata, spec: template.spec, status: None }
+}
+
+/// The CronJob does not count the runs that were requested.
+pub fn last_success(cron_job: &CronJob, jobs: &[Job]) -> Option<Time> {
+    let scheduled = cron_job.status.as_ref().and_then(|own| own.last_successful_time.clone());
+    let all = jobs.iter().filter_map(|job| job.status.as_ref()?.completion_time.clone());
+    all.max().max(scheduled)
+}
+
+/// Fails if a run is overdue. Kubernetes starts none while the last one lasts, or if it cannot create
+/// the Job.
+pub fn check_punctual(cron_job: &CronJob, now: Timestamp) -> Result<(), BackupError> {
+    let spec = &cron_job.spec;
+    if spec.suspend == Some(true) {
+        return Ok(());
+    }
+    let status = cron_job.status.clone().unwrap_or_default();
+    let since = status.last_schedule_time.or(cron_job.creation_timestamp());
+    let (Some(Time(since)), Ok(cron)) = (since, timing::parse(&spec.schedule)) else {
+        return Ok(());
+    };
+    // A schedule that was just changed or resumed is about to make up for its last run.
+    let edits = cron_job.managed_fields().iter().filter(|it| it.subresource.is_none());
+    if edits.filter_map(|it| it.time.as_ref()).any(|it| now.duration_since(it.0) < START_OVERDUE) {
+        return Ok(());
+    }
+    let is_utc = spec.time_zone.as_deref().is_none_or(|zone| zone.ends_with("UTC"));
+    let slack = if is_utc { SignedDuration::ZERO } else { ZONE_OFFSET_MAX };
+    if timing::due(&cron, since + slack, now - slack - START_OVERDUE).is_none() {
+        return Ok(());
+    }
+    Err(match status.active.into_iter().flatten().find_map(|job| job.name) {
+        Some(job) => BackupError::Overrun { job },
+        None => BackupError::RunMissed { cron_job: cron_job.name_any() },
+    })
 }
 
 #[cfg(test)]
@@ -88,6 +147,26 @@ mod tests {
             assert!(args.as_array().expect("a list").contains(&json!(arg)), "{arg}: {args}");
         }
         assert_eq!(spec["suspend"], false);
+    }
+
+    #[test]
+    fn a_run_that_does_not_start_is_reported_with_its_cause() {
+        let check = |now: &str, edit: &dyn Fn(&mut Value)| {
+            let mut object = cron_job(&["app/db"]);
+            object["status"] = json!({"lastScheduleTime": "2026-03-01T00:00:00Z"});
+            edit(&mut object);
+            let now = format!("2026-03-02T{now}:00Z").parse().expect("a time");
+            check_punctual(&typed(object), now).err().map(|error| error.to_string())
+        };
+        assert_eq!(check("00:09", &|_| {}), None);
+        assert!(check("00:11", &|_| {}).is_some_and(|why| why.contains("CronJob nightly-backup")));
+        let overrun = check("00:11", &|it| it["status"]["active"] = json!([{"name": "slow"}]));
+        assert!(overrun.is_some_and(|why| why.contains("Job slow is still running")));
+        assert_eq!(check("00:11", &|it| it["spec"]["suspend"] = json!(true)), None);
+        let edited = json!([{"time": "2026-03-02T00:10:00Z"}]);
+        assert_eq!(check("00:11", &|it| it["metadata"]["managedFields"] = edited.clone()), None);
+        let in_zone = |it: &mut Value| it["spec"]["timeZone"] = json!("America/Denver");
+        assert_eq!((check("08:00", &in_zone), check("15:00", &in_zone).is_some()), (None, true));
     }
 
     #[test]

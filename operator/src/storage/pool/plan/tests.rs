@@ -37,7 +37,7 @@ fn an_overcommit_reaches_the_metadata_service_and_what_it_allows_the_status() {
     let found = &mut engine.pools[0];
     (found.provisioned, found.provisioned_limit) = (15 << 30, 25 << 30);
     found.used = 8 << 30;
-    let status = status_after(&pool, Outcome::Created(Box::new(engine)));
+    let status = status_after(&pool, Outcome::Created(Box::new(engine), None));
     assert_eq!((status.used.as_str(), status.provisioned.as_str()), ("8Gi", "15Gi"));
     assert_eq!(status.conditions[0].message, "8 copysets, provisioning limit 25Gi");
 }
@@ -45,9 +45,18 @@ fn an_overcommit_reaches_the_metadata_service_and_what_it_allows_the_status() {
 #[test]
 fn a_pool_with_copysets_is_ready() {
     let pool = pool("default", json!({"cluster": "demo"}));
-    let status = status_after(&pool, Outcome::Created(Box::new(engine())));
+    let status = status_after(&pool, Outcome::Created(Box::new(engine()), None));
     assert_eq!((status.phase.as_str(), status.capacity.as_str()), ("Ready", "10Gi"));
     assert_eq!(status.copysets, Some(8));
+}
+
+#[test]
+fn a_nearly_full_pool_is_not_ready() {
+    let mut engine = engine();
+    engine.pools[0].set_fill(Health::Error);
+    let pool = pool("default", json!({"cluster": "demo"}));
+    let status = status_after(&pool, Outcome::Created(Box::new(engine), None));
+    assert_eq!((status.phase, &*status.conditions[0].reason), (Phase::Degraded, "PoolNearlyFull"));
 }
 
 #[test]
@@ -58,7 +67,7 @@ fn a_pool_without_enough_zones_says_how_many_there_are() {
     for device in &mut engine.devices {
         device.zone = "a".into();
     }
-    let status = status_after(&pool, Outcome::Created(Box::new(engine)));
+    let status = status_after(&pool, Outcome::Created(Box::new(engine), None));
     assert_eq!(status.phase.as_str(), "Pending");
     let message = &status.conditions[0].message;
     assert_eq!(message, "3 replicas need chunkservers on 3 different zones; found 1");
@@ -70,7 +79,7 @@ fn a_device_without_a_zone_counts_as_a_disk_but_not_as_a_zone() {
         let pool = pool("default", json!({"cluster": "demo", "failureDomain": domain}));
         let mut engine = engine();
         engine.pools[0].copysets = 0;
-        let status = status_after(&pool, Outcome::Created(Box::new(engine)));
+        let status = status_after(&pool, Outcome::Created(Box::new(engine), None));
         assert!(status.conditions[0].message.ends_with(found), "{status:?}");
     }
 }
