@@ -305,6 +305,7 @@ impl GroupCore {
     /// Like `stop`, for one of the group's own tasks.
     pub async fn stop_raft(&self) {
         self.snapshots.close();
+        self.replica.begin_stop();
         if let Err(error) = self.raft.call(|raft| async move { raft.shutdown().await }).await {
             tracing::warn!(group = %self.id, %error, "failed to shut down the Raft group");
         }

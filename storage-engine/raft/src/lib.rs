@@ -41,7 +41,7 @@ pub use host::{RaftHost, WeakHost};
 pub use peers::{DialError, Resolve};
 pub use runtime::blocking::{block_in_place, in_thread};
 pub use state_machine::{
-    Answer, NoParts, RepairFuture, SnapshotSink, SnapshotSource, Split, StateMachine,
+    Answer, NoParts, NotReady, RepairFuture, SnapshotSink, SnapshotSource, Split, StateMachine,
 };
 pub use telemetry::witness;
 
@@ -50,8 +50,8 @@ pub use telemetry::witness;
 pub mod device {
     pub use curve_store::{
         Apply, DeviceState, Disk, FileDisk, FormatOptions, Group, Growth, LogEntry, LogPosition,
-        Obstacle, RecoveredGroup, Store, StoreError, StoreOptions, Superblock, format, inspect,
-        raw, simulate::open_or_create,
+        Obstacle, RecoveredGroup, Store, StoreError, StoreOptions, Superblock, erase, format,
+        inspect, raw, simulate::open_or_create,
     };
 }
 

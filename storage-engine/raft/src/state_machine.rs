@@ -29,6 +29,18 @@ impl From<Bytes> for Answer {
     }
 }
 
+/// The error of a state machine that cannot apply an entry yet. The replica offers the same entry
+/// again and again, and meanwhile keeps its log and its vote.
+#[derive(Debug, thiserror::Error)]
+#[error("the state machine is not ready")]
+pub struct NotReady;
+
+impl NotReady {
+    pub fn is(error: &io::Error) -> bool {
+        error.get_ref().is_some_and(|inner| inner.is::<Self>())
+    }
+}
+
 /// Moves some of a group's chunks to a new group. The new group has the same members, and its log
 /// continues from the position of the split command.
 pub struct Split {
@@ -49,8 +61,8 @@ pub trait StateMachine: Send + 'static {
     /// every replica has to reach the same state and reply, so no clocks, randomness or local
     /// settings. `header` and `payload` are the arguments of `GroupHandle::propose`.
     ///
-    /// An error stops this replica permanently, since it would otherwise diverge from its peers.
-    /// Report a rejected command in the reply instead.
+    /// An error other than `NotReady` stops this replica permanently, since it would otherwise
+    /// diverge from its peers. Report a rejected command in the reply instead.
     fn apply(
         &mut self,
         apply: &Apply<'_>,

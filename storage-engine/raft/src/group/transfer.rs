@@ -60,17 +60,18 @@ impl GroupHandle {
 
     /// If this replica is the leader, transfers leadership to a reachable, caught-up voter. A voter
     /// with a backlog is the last resort: an election would take longer, and could choose it too.
-    pub(crate) async fn resign(&self) -> Result<(), TransferError> {
-        // A leader knows no reachable voter until the first entry of its term is applied.
+    pub async fn resign(&self) -> Result<(), TransferError> {
+        // A new leader knows no reachable voter yet.
         let is_settled = |m: &RaftMetrics| match m.state {
             ServerState::Candidate | ServerState::Leader => leads(m),
             _ => true,
         };
         let _ = timeout(TAKEOVER_TIMEOUT, self.core.await_metrics(is_settled)).await;
-        let report = self.core.report();
+        let is_reachable = |id: &NodeId| self.core.with_metrics(|m| self.core.is_reachable(m, *id));
+        let reachable = Vec::from_iter(self.core.membership().voter_ids().filter(is_reachable));
         let is_candidate =
             |id: &DeviceId| *id != self.core.device() && self.check_successor(*id).is_ok();
-        let candidates = report.reachable.iter().copied().filter(is_candidate);
+        let candidates = reachable.into_iter().map(|id| id.0).filter(is_candidate);
         let ask = |id: DeviceId| async move { (id, self.readiness(id).await) };
         let mut replies: FuturesUnordered<_> = candidates.map(ask).collect();
         let mut backlogged = Vec::new();

@@ -29,11 +29,13 @@ use crate::telemetry::metrics::Metrics;
 use crate::telemetry::witness::notify;
 use crate::types::history::History;
 use crate::types::{Entry, LogId, SnapshotMeta, StoredMembership, Types, log_id, position};
-use crate::{Answer, NoParts, SnapshotSink, SnapshotSource, Split, StateMachine};
+use crate::{Answer, NoParts, NotReady, SnapshotSink, SnapshotSource, Split, StateMachine};
 
 /// A replica yields its worker thread after applying entries for this long. The thread may be the
 /// only one, and a backlog would otherwise delay the heartbeats of all groups into elections.
 const APPLY_TIME_SLICE: Duration = Duration::from_millis(10);
+/// Pause before an entry is offered again to a state machine that was `NotReady`.
+const NOT_READY_RETRY: Duration = Duration::from_millis(50);
 /// Maximum bytes read per batch of entries to apply.
 pub(crate) const APPLY_BYTES_MAX: usize = 2 << 20;
 
@@ -78,6 +80,7 @@ pub(crate) struct Replica {
     applied: Arc<Mutex<Applied>>,
     /// The last entry that this process applied. Unlike `applied`, it is never locked for long.
     last_entry: Mutex<Position>,
+    is_stopping: AtomicBool,
     is_stopped: AtomicBool,
     /// The successor then provides the state to the store.
     has_successor: AtomicBool,
@@ -137,6 +140,7 @@ impl Replica {
             group: group.clone(),
             applied,
             last_entry: Mutex::default(),
+            is_stopping: AtomicBool::new(false),
             is_stopped: AtomicBool::new(false),
             has_successor: AtomicBool::new(false),
             children,
@@ -156,6 +160,12 @@ impl Replica {
         applied.machine.sync()?;
         let blob = encode(&applied.membership, &applied.history, applied.machine.state());
         Ok((applied.last, blob))
+    }
+
+    /// Ends any wait for a state machine that is `NotReady`. Raft cannot shut down while its queue of
+    /// entries to apply is full.
+    pub fn begin_stop(&self) {
+        self.is_stopping.store(true, Ordering::Release);
     }
 
     /// Waits for the entry that is being applied, and refuses all later entries and snapshots.
@@ -218,7 +228,8 @@ impl Replica {
         self.group.committed().map_or(Ok(()), |upto| self.replay(upto).map(drop))
     }
 
-    /// Applies committed entries before Raft starts. Returns false if one is missing or corrupt.
+    /// Applies committed entries before Raft starts. Returns false if one is missing or corrupt, or
+    /// if the state machine is not ready.
     fn replay(&self, upto: LogPosition) -> io::Result<bool> {
         let read = if self.reads_payloads() { Group::entries } else { Group::entries_to_apply };
         loop {
@@ -229,7 +240,10 @@ impl Replica {
             match read(&self.group, next..upto.index + 1, APPLY_BYTES_MAX) {
                 Ok(entries) if entries.first().is_some_and(|it| it.position.index == next) => {
                     for entry in entries {
-                        self.apply(from_log(entry)?)?;
+                        match self.apply(from_log(entry)?) {
+                            Err(error) if NotReady::is(&error) => return Ok(false),
+                            applied => applied?,
+                        };
                     }
                 }
                 // The log is repaired when Raft finds it damaged.
@@ -387,7 +401,15 @@ impl RaftStateMachine<Types> for Machine {
     {
         while let Some(entry) = entries.next().await {
             let (entry, responder) = entry?;
-            let answer = self.apply_one(entry)?;
+            let answer = loop {
+                let is_stopping = self.replica.is_stopping.load(Ordering::Acquire);
+                match self.apply_one(entry.clone()) {
+                    Err(error) if NotReady::is(&error) && !is_stopping => {
+                        tokio::time::sleep(NOT_READY_RETRY).await;
+                    }
+                    answer => break answer?,
+                }
+            };
             if let Some(responder) = responder {
                 responder.send(answer);
             }
