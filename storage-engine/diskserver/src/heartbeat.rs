@@ -178,6 +178,7 @@ fn request(
             .iter()
             .map(|report| ReplicaReport {
                 children: server.children(report.id),
+                is_damaged: server.is_damaged(report.id),
                 // A metaserver's records are not on its device.
                 bytes: bytes.get(&report.id).copied().filter(|_| records.is_none()),
                 ..replica(report, scrubs.remove(&report.id))
@@ -227,6 +228,7 @@ fn replica(report: &GroupReport, scrub: Option<ScrubReport>) -> ReplicaReport {
         }),
         has_other_voters: report.has_other_voters,
         children: Vec::new(),
+        is_damaged: false,
         snapshot_received: report.snapshot_received,
         bytes: None,
     }

@@ -85,6 +85,11 @@ pub trait DiskServer: Send + Sync + 'static {
         None
     }
 
+    /// Whether a metaserver's replica has corrupt records that it has not rebuilt yet.
+    fn is_damaged(&self, _copyset: CopysetId) -> bool {
+        false
+    }
+
     /// Resolves when the disk of a metaserver's records has failed.
     fn records_failure(&self) -> impl Future<Output = std::io::Error> + Send {
         std::future::pending()

@@ -91,6 +91,8 @@ pub struct Report {
     pub log_end: Option<LogEnd>,
     /// The newest configuration in its log has another voter.
     pub has_other_voters: bool,
+    /// It has corrupt records, which its metaserver is rebuilding. Its log and its vote still count.
+    pub is_damaged: bool,
     /// Bytes of the latest Raft snapshot that have arrived.
     pub snapshot_received: u64,
     /// Its share of the device's used bytes, if the server has measured that.
@@ -532,10 +534,12 @@ impl<'a> ClusterView<'a> {
                 false => Condition::Unavailable,
             };
         }
-        if healthy == copyset.voters.len() && led {
+        let is_intact = |voter: &&DeviceId| hosts(**voter) && !self.is_damaged(**voter, id);
+        let intact = copyset.voters.iter().filter(is_intact).count();
+        if intact == copyset.voters.len() && led {
             Condition::Healthy
-        } else if healthy >= copyset.quorum() && led {
-            Condition::Degraded { replicas: healthy }
+        } else if healthy >= copyset.quorum() && intact > 0 && led {
+            Condition::Degraded { replicas: intact }
         } else {
             Condition::Unavailable
         }
@@ -545,6 +549,12 @@ impl<'a> ClusterView<'a> {
     fn hosts(&self, id: DeviceId, copyset: CopysetId) -> bool {
         let reported = || self.soft_state.devices[&id].replicas.contains_key(&copyset);
         !self.is_wiped(id) && self.is_up(id) && reported()
+    }
+
+    /// Whether the device last reported corrupt records in its replica.
+    pub fn is_damaged(&self, id: DeviceId, copyset: CopysetId) -> bool {
+        let report = self.soft_state.devices.get(&id).and_then(|seen| seen.replicas.get(&copyset));
+        report.is_some_and(|report| report.is_damaged)
     }
 
     pub fn is_wiped(&self, id: DeviceId) -> bool {

@@ -6,7 +6,7 @@
 //!
 //! A module imports only from the layers listed after its own:
 //!
-//! 1. `server`: starts the device's copysets, and runs garbage collection scans and scrubs.
+//! 1. `server`: starts the device's copysets, and runs garbage collection scans, scrubs and repairs.
 //! 2. `service` (requests from mounts) and `machine` (the Raft state machine).
 //! 3. `replica`: the state of one copyset that those layers share.
 //! 4. `leader`: leases, timeouts and other state that is kept only in memory.

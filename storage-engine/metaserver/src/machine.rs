@@ -9,14 +9,13 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use curve_diskserver::CopysetState;
-use curve_raft::{Answer, SnapshotSink, SnapshotSource, StateMachine, block_in_place};
+use curve_raft::{Answer, NotReady, SnapshotSink, SnapshotSource, StateMachine, block_in_place};
 use curve_store::{Apply, ChunkView, Install, LogPosition};
 use curve_types::{ChunkKey, CopysetId, Epoch, SessionId, VolumeId};
 use curve_wire::chunk::{ChunkError, ChunkMessageError, ChunkReply, Command, Writer, encode_reply};
 use curve_wire::feature_level::unknown_command;
 use curve_wire::file::MUTATION_WINDOW;
 use curve_wire::file::mutation::{Kind, Mutation, Response};
-use parking_lot::Mutex;
 
 use crate::leader::leases::{Footprint, Item, ReadTracker};
 use crate::replica::Replica;
@@ -28,8 +27,6 @@ pub struct MetadataMachine {
     copyset: CopysetId,
     tables: Arc<Tables>,
     replica: Replica,
-    /// Held while a command or a snapshot's delta changes the table.
-    changing: Arc<Mutex<()>>,
     /// The table's applied index at its last sync.
     synced: u64,
     /// The index of the last command since the replica was opened or restored, or 0.
@@ -45,11 +42,11 @@ impl MetadataMachine {
             Some(_) => tables.open_table(copyset)?,
             None => tables.open_empty(copyset)?,
         };
-        let state =
-            blob.map_or_else(|| Ok(CopysetState::default()), |blob| decode(blob, &table))?;
-        let replica = Replica::new(state, table);
-        replica.delegations.reset(replica.table().applied()? == 0);
-        Ok(Self { copyset, tables, replica, changing: Arc::default(), synced: 0, last_index: 0 })
+        let (state, written) =
+            blob.map(|blob| decode(blob, &table)).transpose()?.unwrap_or_default();
+        let replica = Replica::new(state, table, written);
+        replica.delegations.reset(written == 0);
+        Ok(Self { copyset, tables, replica, synced: 0, last_index: 0 })
     }
 
     pub fn replica(&self) -> Replica {
@@ -60,10 +57,25 @@ impl MetadataMachine {
         change(&mut self.replica.state.write())
     }
 
-    /// The outer error is a storage failure and stops the replica.
+    /// Runs a log entry's `change`, unless the table must be repaired first. A change that fails on a
+    /// damaged table has written nothing, and runs again later. Any other error stops the replica.
+    fn change_table<T>(&self, change: impl FnOnce(&Table) -> io::Result<T>) -> io::Result<T> {
+        let (_changing, table) = (self.replica.changing.lock(), self.replica.table());
+        if !table.is_usable() || self.replica.repair.is_paused() {
+            return Err(io::Error::other(NotReady));
+        }
+        let changed = change(&table);
+        self.replica.note_written(&table);
+        changed.map_err(|error| if table.is_damaged() { io::Error::other(NotReady) } else { error })
+    }
+
     fn execute(&self, index: u64, command: Command) -> io::Result<ChunkReply> {
-        let (_changing, table) = (self.changing.lock(), self.replica.table());
-        // After a crash or a snapshot, the records may reflect the command. No client is waiting.
+        self.change_table(|table| self.execute_on(table, index, command))
+    }
+
+    /// The outer error is a storage failure. Repeating a command's change of the state has no effect.
+    fn execute_on(&self, table: &Table, index: u64, command: Command) -> io::Result<ChunkReply> {
+        // After a crash, a snapshot or a repair, the records may reflect the command.
         let is_replay = index <= table.applied()?;
         let decided = match &command {
             Command::Write { range, writer, .. } => {
@@ -82,16 +94,20 @@ impl MetadataMachine {
             Command::Digest { by_table: false, .. } => Ok(()),
             _ => Err(ChunkError::BadRequest),
         };
+        if is_replay && matches!(command, Command::Write { .. }) {
+            // A client that is still waiting retries, and gets the cached reply.
+            return Ok(Err(ChunkError::Unavailable));
+        }
         if decided.is_err() || is_replay {
             return Ok(decided.map(|()| Bytes::new()));
         }
         match command {
             Command::Write { range, writer, data } => {
-                return apply_mutation(&table, &self.replica, index, range.key, &writer, data);
+                return apply_mutation(table, &self.replica, index, range.key, &writer, data);
             }
-            Command::Fence { volume, .. } => self.forget_sessions(&table, index, volume, None)?,
+            Command::Fence { volume, .. } => self.forget_sessions(table, index, volume, None)?,
             Command::Revoke { volume, session, .. } => {
-                self.forget_sessions(&table, index, volume, Some(session))?;
+                self.forget_sessions(table, index, volume, Some(session))?;
             }
             Command::DeleteVolume { volume } => {
                 self.replica.delegations.on_delete(volume);
@@ -125,19 +141,21 @@ impl MetadataMachine {
 }
 
 /// Decodes a checkpoint: the index of the last command that wrote records (8 bytes), then the
-/// `CopysetState`. Fails if the table has lost that command.
-fn decode(blob: Bytes, table: &Table) -> io::Result<CopysetState> {
+/// `CopysetState`. Marks a table that has lost that command. Also returns `Replica::written`.
+fn decode(blob: Bytes, table: &Table) -> io::Result<(CopysetState, u64)> {
     let invalid = |what: String| io::Error::new(io::ErrorKind::InvalidData, what);
     let (written, state) = blob
         .split_first_chunk()
         .ok_or_else(|| invalid("copyset checkpoint is truncated".into()))?;
+    let state = CopysetState::decode(state).map_err(|error| invalid(error.to_string()))?;
     let (written, applied) = (u64::from_be_bytes(*written), table.highest_applied()?);
-    if applied < written {
-        let what =
-            format!("the records end at command {applied}, but the checkpoint requires {written}");
-        return Err(invalid(what));
+    if applied >= written {
+        return Ok((state, table.applied()?));
     }
-    CopysetState::decode(state).map_err(|error| invalid(error.to_string()))
+    let what =
+        format!("the records end at command {applied}, but the checkpoint requires {written}");
+    table.mark_unusable(&invalid(what));
+    Ok((state, written))
 }
 
 /// Executes an admitted mutation, or returns the cached reply of a duplicate.
@@ -194,7 +212,7 @@ impl StateMachine for MetadataMachine {
         header: Bytes,
         payload: Bytes,
     ) -> io::Result<Answer> {
-        let last_index = std::mem::replace(&mut self.last_index, position.index);
+        let last_index = self.last_index;
         assert!(last_index < position.index, "command {} follows {last_index}", position.index);
         let reply = match Command::decode_parts(&header, payload) {
             Ok(command) => self.execute(position.index, command)?,
@@ -202,22 +220,23 @@ impl StateMachine for MetadataMachine {
             Err(ChunkMessageError::Range { .. }) => Err(ChunkError::BadRequest),
             Err(error) => return Err(unknown_command(position.index, error)),
         };
+        self.last_index = position.index;
         let (head, data) = encode_reply(&reply);
         Ok(Bytes::from([head, data].concat()).into())
     }
 
     fn recovered(&mut self, position: LogPosition) -> io::Result<()> {
-        let _changing = self.changing.lock();
-        self.tables.commit_deletions(self.copyset)?;
-        self.replica.table().leave_gaps(position.term, position.index)
+        self.change_table(|table| {
+            self.tables.commit_deletions(self.copyset)?;
+            table.leave_gaps(position.term, position.index)
+        })
     }
 
     /// The log may be truncated up to the state that follows, so the records must be durable.
     fn sync(&mut self) -> io::Result<()> {
-        let table = self.replica.table();
-        let applied = table.applied()?;
-        table.sync()?;
-        self.synced = applied;
+        let written = self.replica.written();
+        self.replica.table().sync()?;
+        self.synced = written;
         Ok(())
     }
 
@@ -227,10 +246,10 @@ impl StateMachine for MetadataMachine {
     }
 
     fn restore(&mut self, state: Bytes) -> io::Result<()> {
+        let _changing = self.replica.changing.lock();
         let table = self.tables.open_table(self.copyset)?;
-        let state = decode(state, &table)?;
-        self.replica.set_table(table);
-        self.replica.delegations.reset(false);
+        let (state, written) = decode(state, &table)?;
+        self.replica.set_table(table, written);
         self.last_index = 0;
         self.change_state(|present| *present = state);
         Ok(())
@@ -245,8 +264,7 @@ impl StateMachine for MetadataMachine {
         Box::new(SnapshotReceiver {
             incoming: IncomingTable::new(self.tables.clone(), self.copyset),
             tables: self.tables.clone(),
-            current: self.replica.table(),
-            changing: self.changing.clone(),
+            replica: self.replica.clone(),
         })
     }
 }
@@ -254,25 +272,30 @@ impl StateMachine for MetadataMachine {
 struct SnapshotReceiver {
     incoming: IncomingTable,
     tables: Arc<Tables>,
-    current: Table,
-    changing: Arc<Mutex<()>>,
+    replica: Replica,
 }
 
 impl SnapshotSink for SnapshotReceiver {
     fn resume(&mut self, _install: &Install, _index: u64) -> io::Result<Bytes> {
+        // The sender would take a delta's base for present.
+        if !self.replica.table().is_usable() {
+            return Err(io::Error::other(NotReady));
+        }
         self.incoming.progress()
     }
 
     fn put(&mut self, _install: &Install, part: Bytes) -> io::Result<()> {
-        self.incoming.put(&self.current, part)
+        self.incoming.put(&self.replica.table(), part)
     }
 
     /// Applies a delta here rather than in `restore`, for which the whole store waits. The records
     /// are then ahead of the state, as they can be after a crash.
     fn finish(&mut self) -> io::Result<()> {
         let Some(delta) = self.incoming.take_delta()? else { return Ok(()) };
-        let _changing = self.changing.lock();
-        self.tables.apply_delta(&self.current, delta)
+        let (_changing, table) = (self.replica.changing.lock(), self.replica.table());
+        self.tables.apply_delta(&table, delta)?;
+        self.replica.note_written(&table);
+        Ok(())
     }
 }
 

@@ -1,10 +1,13 @@
 //! The state of a copyset's replica that its state machine shares with request handlers and
-//! background tasks, and the list of a device's replicas. `digest` is the replica's part in a scrub.
+//! background tasks, and the list of a device's replicas. `digest` is the replica's part in a scrub,
+//! and `repair` its part in rebuilding a damaged table.
 
 pub mod digest;
+pub mod repair;
 
 use std::io;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use curve_diskserver::CopysetState;
@@ -14,6 +17,7 @@ use parking_lot::{Mutex, RwLock};
 use tokio::time::Instant;
 
 use self::digest::DigestSlot;
+use self::repair::Repair;
 use crate::leader::closing_locks::ClosingLocks;
 use crate::leader::deadlocks::WaitGraph;
 use crate::leader::delegations::Delegations;
@@ -38,11 +42,15 @@ pub struct Replica {
     pub growth: Arc<Mutex<Growth>>,
     pub delegations: Arc<Delegations>,
     pub digest: Arc<Mutex<DigestSlot>>,
+    pub repair: Arc<Repair>,
+    /// Held while a command, a snapshot or a repair changes or replaces the table.
+    pub changing: Arc<Mutex<()>>,
     table: Arc<RwLock<Table>>,
+    written: Arc<AtomicU64>,
 }
 
 impl Replica {
-    pub fn new(state: CopysetState, table: Table) -> Self {
+    pub fn new(state: CopysetState, table: Table, written: u64) -> Self {
         let (state, table) = (Arc::new(RwLock::new(state)), Arc::new(RwLock::new(table)));
         Self {
             state,
@@ -56,7 +64,10 @@ impl Replica {
             growth: Arc::default(),
             delegations: Arc::default(),
             digest: Arc::default(),
+            repair: Arc::default(),
+            changing: Arc::default(),
             table,
+            written: Arc::new(written.into()),
         }
     }
 
@@ -64,8 +75,23 @@ impl Replica {
         self.table.read().clone()
     }
 
-    pub fn set_table(&self, table: Table) {
+    /// The caller holds `changing`.
+    pub fn set_table(&self, table: Table, written: u64) {
+        self.delegations.reset(false);
         *self.table.write() = table;
+        self.written.store(written, Ordering::Release);
+    }
+
+    /// The applied index of the table, or the one that it would have without damage.
+    pub fn written(&self) -> u64 {
+        self.written.load(Ordering::Acquire)
+    }
+
+    /// Call it after changing the table. A new index is in the memtable, and so always readable.
+    pub fn note_written(&self, table: &Table) {
+        if let Ok(applied) = table.applied() {
+            self.written.store(applied, Ordering::Release);
+        }
     }
 
     /// How long a session could have sent this leader a keep-alive for its locks, and has not.

@@ -1,8 +1,9 @@
 //! Assembles a metaserver from its device, record tables, Raft host and data-plane service, and runs
-//! its background work: `gc`, `scrub` and `metrics`.
+//! its background work: `gc`, `scrub`, `repair` and `metrics`.
 
 mod gc;
 mod metrics;
+mod repair;
 mod scrub;
 
 use std::collections::BTreeMap;
@@ -32,6 +33,7 @@ use parking_lot::RwLock;
 use prometheus_client::metrics::counter::Counter;
 use tokio::sync::mpsc;
 
+use self::repair::Repairer;
 use self::scrub::Scrubber;
 use crate::machine::MetadataMachine;
 use crate::replica::Replicas;
@@ -167,6 +169,12 @@ impl DiskServer for MetaServer {
                 self.replicas.all().values().for_each(|replica| replica.leases.note_running());
             }
         };
+        let repairer = Repairer {
+            device: self.device,
+            host: self.host.clone(),
+            replicas: self.replicas.clone(),
+            tables: self.tables.clone(),
+        };
         tokio::join!(
             note_running,
             rpc::serve(
@@ -179,6 +187,7 @@ impl DiskServer for MetaServer {
             gc::scan(&self.host, &self.replicas, &self.space, &self.gc_queue),
             gc::purge_deleted(&self.host, &self.replicas),
             self.scrubber.run(&self.space),
+            repairer.run(),
         );
     }
 
@@ -218,6 +227,10 @@ impl DiskServer for MetaServer {
 
     fn records_disk(&self) -> Option<RecordsDisk> {
         Some(self.space.report())
+    }
+
+    fn is_damaged(&self, copyset: CopysetId) -> bool {
+        self.replicas.get(copyset).is_some_and(|replica| replica.table().is_damaged())
     }
 
     async fn records_failure(&self) -> std::io::Error {

@@ -23,13 +23,16 @@ use curve_wire::chunk::{
 };
 use curve_wire::file::mutation::{self, Kind, Mutation};
 use curve_wire::file::query::{self, LeaderUpdate, ReadOnly, Renewal, Reply};
-use curve_wire::file::{BATCH_MUTATIONS_MAX, Conflict, IntentId, KIND_QUERY, QueryRequest};
+use curve_wire::file::{
+    BATCH_MUTATIONS_MAX, Conflict, IntentId, KIND_PEER_RECORDS, KIND_QUERY, QueryRequest,
+};
 use curve_wire::frame::Frame;
 use curve_wire::proto::RecordsFill;
 use curve_wire::rpc::{Replier, Request, Service};
 use curve_wire::with_causes;
 use parking_lot::RwLock;
 use prometheus_client::metrics::counter::Counter;
+use prost::Message;
 use tokio::time::Instant;
 
 use self::admission::ShortCopysets;
@@ -40,6 +43,7 @@ use crate::leader::leases::{Delay, Item, ReadTracker};
 use crate::ops::data::inline;
 use crate::ops::quota;
 use crate::record::access::{Abort, Records};
+use crate::replica::repair::Fetch;
 use crate::replica::{Replica, Replicas};
 use crate::snapshots::view::SnapshotView;
 use crate::space::Space;
@@ -94,16 +98,57 @@ impl FileService {
     /// Handles a request and returns the encoded reply.
     async fn handle(&self, principal: &Principal, frame: Frame) -> Result<Bytes, ChunkError> {
         let copyset = CopysetId(frame.header.group);
-        match frame.header.kind {
-            KIND_PROPOSE => self.propose(principal, copyset, &frame.body).await,
-            KIND_QUERY => {
-                Ok(encode_ok(self.query(principal, copyset, &frame.body).await?.encode()))
+        let table = self.replicas.get(copyset).map(|replica| (replica.table(), replica.repair));
+        // The client then tries the other replicas, and this one again after its repair.
+        let or_retry = |error: ChunkError| match &table {
+            Some((table, repair))
+                if error == ChunkError::Damaged
+                    && (table.is_damaged() || table.is_deleted())
+                    && !repair.is_hopeless.load(Ordering::Relaxed) =>
+            {
+                ChunkError::Unavailable
             }
+            _ => error,
+        };
+        match frame.header.kind {
+            KIND_PROPOSE => self.propose(principal, copyset, &frame.body).await.map_err(or_retry),
+            KIND_QUERY => {
+                let response =
+                    self.query(principal, copyset, &frame.body).await.map_err(or_retry)?;
+                Ok(encode_ok(response.encode()))
+            }
+            KIND_PEER_RECORDS => self.serve_records(principal, copyset, frame.body).await,
             kind => {
                 tracing::warn!(?principal, %copyset, kind, "rejected a frame of unknown kind");
                 Err(ChunkError::BadRequest)
             }
         }
+    }
+
+    /// The replica that a client's request names, unless it lacks records.
+    fn lookup(&self, copyset: CopysetId) -> Result<(GroupHandle, Replica), ChunkError> {
+        let (group, replica) = self.replicas.lookup(&self.host, copyset)?;
+        if replica.table().is_usable() {
+            Ok((group, replica))
+        } else {
+            Err(ChunkError::Unavailable)
+        }
+    }
+
+    /// Serves another member of the copyset, which is rebuilding its table.
+    async fn serve_records(
+        &self,
+        principal: &Principal,
+        copyset: CopysetId,
+        body: Bytes,
+    ) -> Result<Bytes, ChunkError> {
+        let Principal::Peer { device } = *principal else { return Err(ChunkError::Forbidden) };
+        let (group, replica) = self.replicas.lookup(&self.host, copyset)?;
+        if !group.members().contains(&device) {
+            return Err(ChunkError::Forbidden);
+        }
+        let fetch = Fetch::decode(body).map_err(|_| ChunkError::BadRequest)?;
+        in_thread(move || replica.serve_records(device, fetch)).await.map(encode_ok)
     }
 
     /// Refuses what would grow the records, if this or another voter's disk is short of space.
@@ -139,7 +184,7 @@ impl FileService {
         let (header, payload) = Command::split(body).map_err(|error| malformed(&error))?;
         let command = Command::decode_parts(&header, payload).map_err(|error| malformed(&error))?;
         authorize::command(principal, &command)?;
-        let (group, replica) = self.replicas.lookup(&self.host, copyset)?;
+        let (group, replica) = self.lookup(copyset)?;
         let Command::Write { range, writer, data } = command else {
             return replicate(&group, &replica, command).await;
         };
@@ -206,7 +251,7 @@ impl FileService {
             ChunkError::BadRequest
         })?;
         authorize::read(principal, &request.read())?;
-        let (group, replica) = self.replicas.lookup(&self.host, copyset)?;
+        let (group, replica) = self.lookup(copyset)?;
         let received_at = Instant::now();
         observe_outcome(&group, &replica, leader::barrier(&group).await)?;
         replica.state.read().check_read(
@@ -229,6 +274,9 @@ impl FileService {
             }
             None => Err(Errno::EINVAL),
         };
+        if matches!(result, Err(Errno(libc::EIO))) {
+            return Err(ChunkError::Damaged);
+        }
         Ok(query::Response::of(result.map_err(|errno| query::Failure::Refused(errno.0))))
     }
 

@@ -41,7 +41,7 @@ use fjall::{Readable, Snapshot};
 
 pub use self::digest::DigestScan;
 pub use self::tables::Tables;
-pub use self::transfer::IncomingTable;
+pub use self::transfer::{IncomingTable, SnapshotParts};
 use self::tree::{Batch, Tree};
 use crate::ops::data::blocks;
 use crate::record::access::{Abort, Records, Scan, Versions, WriteSet};
@@ -108,8 +108,18 @@ impl Gaps {
 fn io_error(error: fjall::Error) -> io::Error {
     match error {
         fjall::Error::Io(error) | fjall::Error::Storage(lsm_tree::Error::Io(error)) => error,
-        other => io::Error::other(other),
+        fjall::Error::Storage(lsm_tree::Error::InvalidVersion(_))
+        | fjall::Error::InvalidVersion(_)
+        | fjall::Error::Poisoned
+        | fjall::Error::KeyspaceDeleted
+        | fjall::Error::Locked => io::Error::other(error),
+        corrupt => io::Error::new(io::ErrorKind::InvalidData, corrupt),
     }
+}
+
+/// Whether a file has the wrong content, so that another attempt would fail too.
+fn is_corruption(error: &io::Error) -> bool {
+    matches!(error.kind(), io::ErrorKind::InvalidData | io::ErrorKind::UnexpectedEof)
 }
 
 fn number(raw: &[u8]) -> io::Result<u64> {
@@ -144,9 +154,30 @@ impl Table {
         self.records.flush()
     }
 
+    /// Whether a read or a compaction has failed, or the table is unusable. Only a new table ends
+    /// that. The records that can be read are still right, unless the table is unusable.
+    pub fn is_damaged(&self) -> bool {
+        self.records.is_damaged()
+    }
+
+    /// False if records are missing without a read error to show it.
+    pub fn is_usable(&self) -> bool {
+        self.records.is_usable()
+    }
+
+    pub fn mark_unusable(&self, error: &io::Error) {
+        self.records.mark_unusable(error);
+    }
+
+    /// Whether the table has been replaced, or its replica dropped.
+    pub fn is_deleted(&self) -> bool {
+        self.records.is_deleted()
+    }
+
     /// Index of the last command that wrote anything here; 0 if none has.
     pub fn applied(&self) -> io::Result<u64> {
-        let stored = self.records.get([APPLIED]).map_err(io_error)?;
+        let stored =
+            self.records.get([APPLIED]).map_err(|error| self.records.read_failed(error))?;
         stored.map_or(Ok(0), |raw| number(&raw))
     }
 
@@ -167,7 +198,10 @@ impl Table {
 
     /// The partitions, of all file systems, that have ever allocated an inode number.
     pub fn partitions(&self) -> io::Result<Vec<(VolumeId, u16)>> {
-        let keys = self.records.prefix([LAST_INODE]).map(|found| found.key().map_err(io_error));
+        let keys = self
+            .records
+            .prefix([LAST_INODE])
+            .map(|found| found.key().map_err(|error| self.records.read_failed(error)));
         keys.map(|key| {
             let key = key?;
             let parts = key[1..].split_first_chunk().zip(key[1..].last_chunk());
@@ -181,7 +215,10 @@ impl Table {
 
     /// The cached reply to a mutation, if it has been executed before.
     pub fn reply(&self, volume: VolumeId, writer: &Writer) -> io::Result<Option<Bytes>> {
-        let stored = self.records.get(reply_key(volume, writer)).map_err(io_error)?;
+        let stored = self
+            .records
+            .get(reply_key(volume, writer))
+            .map_err(|error| self.records.read_failed(error))?;
         let known = [writer.epoch.0, writer.seq].map(u64::to_be_bytes);
         let reply = stored.filter(|stored| stored.starts_with(known.as_flattened()));
         Ok(reply.map(|reply| Bytes::from(reply).slice(16..)))
@@ -199,7 +236,8 @@ impl Table {
         session: SessionId,
     ) -> io::Result<BTreeMap<u64, Bytes>> {
         let replies = self.records.prefix(replies_key(volume, session)).map(|found| {
-            let reply = Bytes::from(found.value().map_err(io_error)?);
+            let reply =
+                Bytes::from(found.value().map_err(|error| self.records.read_failed(error))?);
             Ok((number(&reply[8..16])?, reply.slice(16..)))
         });
         replies.collect()
@@ -228,7 +266,7 @@ impl Table {
         }
         if effect.ends_session {
             for reply in self.records.prefix(replies_key(volume, writer.session)) {
-                batch.remove(reply.key().map_err(io_error)?);
+                batch.remove(reply.key().map_err(|error| self.records.read_failed(error))?);
             }
         } else {
             let known = [writer.epoch.0, writer.seq].map(u64::to_be_bytes);
@@ -251,7 +289,8 @@ impl Table {
         let prefix = key(REPLY, volume, &[session.as_ref().map_or(&[], |session| &session[..])]);
         let (mut sessions, mut batch) = (BTreeMap::new(), Batch::default());
         for found in self.records.prefix(prefix) {
-            let (key, reply) = found.into_inner().map_err(io_error)?;
+            let (key, reply) =
+                found.into_inner().map_err(|error| self.records.read_failed(error))?;
             let (session, epoch) = (number(&key[17..25])?, number(&reply[..8])?);
             let is_fenced = is_fenced(SessionId(session), Epoch(epoch));
             if is_fenced {
@@ -280,7 +319,7 @@ impl Table {
         batch.insert([APPLIED], index.to_be_bytes());
         batch.insert(key(DELETED, volume, &[]), []);
         for partition in self.records.prefix(key(LAST_INODE, volume, &[])) {
-            batch.remove(partition.key().map_err(io_error)?);
+            batch.remove(partition.key().map_err(|error| self.records.read_failed(error))?);
         }
         self.records.commit(batch)
     }
@@ -288,7 +327,7 @@ impl Table {
     /// The deleted file systems that still have records.
     pub fn pending_purges(&self) -> io::Result<Vec<Purge>> {
         let deleted = self.records.prefix([DELETED]).map(|found| {
-            let key = found.key().map_err(io_error)?;
+            let key = found.key().map_err(|error| self.records.read_failed(error))?;
             let malformed =
                 |_| io::Error::new(io::ErrorKind::InvalidData, "malformed tombstone key");
             let volume = VolumeId::from_bytes(key[1..].try_into().map_err(malformed)?);
@@ -299,7 +338,7 @@ impl Table {
     }
 
     fn gaps(&self) -> io::Result<Gaps> {
-        Gaps::read(self.records.get([GAPS]).map_err(io_error)?)
+        Gaps::read(self.records.get([GAPS]).map_err(|error| self.records.read_failed(error))?)
     }
 
     /// The term of the last forced recovery; 0 if there was none.
@@ -366,7 +405,7 @@ impl Purge {
         let (kind, mut batch) = (next[0], Batch::default());
         let prefix = key(kind, *volume, &[]);
         for (count, found) in records.range(&next[..]..).enumerate() {
-            let key = found.key().map_err(io_error)?;
+            let key = found.key().map_err(|error| records.read_failed(error))?;
             if !key.starts_with(&prefix) {
                 break;
             }
@@ -394,14 +433,20 @@ impl Partition {
     /// The applied index of this snapshot. `Table::applied` may be ahead, because the index becomes
     /// visible before the rest of its batch.
     pub fn applied(&self) -> io::Result<u64> {
-        let stored = self.snapshot.get(&self.records, [APPLIED]).map_err(io_error)?;
+        let stored = self
+            .snapshot
+            .get(&self.records, [APPLIED])
+            .map_err(|error| self.records.read_failed(error))?;
         stored.map_or(Ok(0), |raw| number(&raw))
     }
 
     /// The next inode number to allocate.
     pub fn next_inode(&self) -> io::Result<Ino> {
         let key = key(LAST_INODE, self.volume, &[&self.number.to_be_bytes()]);
-        let last = self.snapshot.get(&self.records, key).map_err(io_error)?;
+        let last = self
+            .snapshot
+            .get(&self.records, key)
+            .map_err(|error| self.records.read_failed(error))?;
         let last = match last {
             Some(last) => number(&last)?,
             None => Ino::ROOT.number() + self.gaps()? * INODES_GAP,
@@ -420,7 +465,8 @@ impl Partition {
             else {
                 break;
             };
-            let record = record.key().map_err(|error| Abort::Read(io_error(error)))?;
+            let record =
+                record.key().map_err(|error| Abort::Read(self.records.read_failed(error)))?;
             let ino = Ino(number(&record[17..25]).map_err(Abort::Read)?);
             if *record == key(ino)[..] {
                 found.push(ino);
@@ -432,7 +478,10 @@ impl Partition {
 
     /// The number of gaps left so far.
     fn gaps(&self) -> io::Result<u64> {
-        let stored = self.snapshot.get(&self.records, [GAPS]).map_err(io_error)?;
+        let stored = self
+            .snapshot
+            .get(&self.records, [GAPS])
+            .map_err(|error| self.records.read_failed(error))?;
         Gaps::read(stored).map(|gaps| gaps.count)
     }
 }
@@ -444,7 +493,7 @@ impl Records for Partition {
         }
         let stored =
             self.snapshot.get(&self.records, self::key(RECORD, self.volume, &[&key.encode()]));
-        let stored = stored.map_err(|error| Abort::Read(io_error(error)))?;
+        let stored = stored.map_err(|error| Abort::Read(self.records.read_failed(error)))?;
         match (stored, key) {
             (None, Key::BlockCounter(_)) => {
                 Ok(blocks::first_counter(self.gaps().map_err(Abort::Read)?))
@@ -468,7 +517,8 @@ impl Records for Partition {
         let key = |key: Key| self::key(RECORD, self.volume, &[&key.encode()]);
         let found = self.snapshot.range(&self.records, key(from)..=key(from.last_of_kind()));
         Box::new(found.map(|found| {
-            let (key, record) = found.into_inner().map_err(|error| Abort::Read(io_error(error)))?;
+            let (key, record) =
+                found.into_inner().map_err(|error| Abort::Read(self.records.read_failed(error)))?;
             Ok((number(&key[key.len() - 8..]).map_err(Abort::Read)?, Bytes::from(record)))
         }))
     }
@@ -476,7 +526,8 @@ impl Records for Partition {
     fn versions(&self, first: VersionKey, last: VersionKey) -> Versions<'_> {
         let key = |it: VersionKey| key(RECORD, self.volume, &[&it.stored_in(self.number).encode()]);
         Box::new(self.snapshot.range(&self.records, key(first)..=key(last)).map(|found| {
-            let (key, record) = found.into_inner().map_err(|error| Abort::Read(io_error(error)))?;
+            let (key, record) =
+                found.into_inner().map_err(|error| Abort::Read(self.records.read_failed(error)))?;
             let malformed = || io::Error::new(io::ErrorKind::InvalidData, "malformed version key");
             let version = VersionKey::decode(&key).ok_or_else(|| Abort::Read(malformed()))?;
             Ok((version, Bytes::from(record)))
@@ -487,7 +538,8 @@ impl Records for Partition {
         let last = Key::Part(Ino::new(self.number, Ino::NUMBER_MAX), u64::MAX);
         let [first, last] = [from, last].map(|it| key(RECORD, self.volume, &[&it.encode()]));
         let found = self.snapshot.range(&self.records, first..=last).map(|found| {
-            let (key, record) = found.into_inner().map_err(|error| Abort::Read(io_error(error)))?;
+            let (key, record) =
+                found.into_inner().map_err(|error| Abort::Read(self.records.read_failed(error)))?;
             Ok(Key::decode_shown(&key[17..]).map(|key| (key, Bytes::from(record))))
         });
         Box::new(found.filter_map(Result::transpose))

@@ -108,6 +108,8 @@ pub const APPEND_ONLY: u32 = 0x20;
 
 /// Frame kind of a partition query.
 pub const KIND_QUERY: u16 = 0x0205;
+/// Frame kind with which a metaserver fetches records from another replica, to replace corrupt ones.
+pub const KIND_PEER_RECORDS: u16 = 0x0208;
 
 /// The current time as a file timestamp: nanoseconds since the Unix epoch.
 pub fn now_ns() -> i64 {

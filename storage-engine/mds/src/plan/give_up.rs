@@ -64,7 +64,7 @@ fn check(
         // A replica that is still catching up does not protect the latest writes.
         let is_current =
             end.is_some_and(|end| !end.incomplete) && report.caught_up.contains(*voter);
-        **voter != device && is_there && is_current
+        **voter != device && is_there && is_current && !view.is_damaged(**voter, id)
     };
     let (up_to_date, quorum) =
         (copyset.voters.iter().filter(is_up_to_date).count(), copyset.quorum());
@@ -147,7 +147,7 @@ mod tests {
     #[test]
     fn a_device_is_given_up_only_if_a_quorum_of_others_is_up_to_date() {
         type Change = fn(&mut State, &mut SoftState);
-        let cases: [(&str, Change); 9] = [
+        let cases: [(&str, Change); 10] = [
             ("", |_, _| ()),
             ("has 1 up-to-date", |_, soft_state| drop(soft_state.devices.remove(&device(2)))),
             ("has 1 up-to-date", |_, soft_state| replica(soft_state, 2).log_end = None),
@@ -161,6 +161,7 @@ mod tests {
             ("has 1 up-to-date", |_, soft_state| {
                 replica(soft_state, 3).caught_up.retain(|id| *id != device(2))
             }),
+            ("has 1 up-to-date", |_, soft_state| replica(soft_state, 2).is_damaged = true),
             ("no leader", |_, soft_state| replica(soft_state, 3).leader = false),
             ("changing", |_, soft_state| replica(soft_state, 3).voters[1] = device(9)),
             ("recovered", |state, _| {

@@ -228,7 +228,8 @@ fn may_promote(
 ) -> bool {
     let healthy = || view.condition(id, copyset) == Condition::Healthy;
     // A leader counts a learner as caught up for as long as little is written, even a dead one.
-    let is_usable = view.is_up(joining.add) && !view.is_drained(joining.add);
+    let add = joining.add;
+    let is_usable = view.is_up(add) && !view.is_drained(add) && !view.is_damaged(add, id);
     is_usable && report.caught_up.contains(&joining.add) && (!view.is_move(joining) || healthy())
 }
 
@@ -280,7 +281,8 @@ fn plan_transfer(
     let asked = if view.is_unfit_to_lead(leader) { copyset.voters.len() } else { 1 };
     let may_take =
         |to: &&DeviceId| **to != leader && report.caught_up.contains(*to) && may_lead(view, **to);
-    let to = copyset.voters.iter().take(asked).find(may_take)?;
+    let asked = copyset.voters.iter().take(asked);
+    let to = asked.filter(|to| !view.is_damaged(**to, id)).find(may_take)?;
     Some(proto::TransferLeader { copyset: id.0, to: to.to_wire() })
 }
 

@@ -344,6 +344,7 @@ fn reports_from_wire(raw: Vec<ReplicaReport>) -> Result<BTreeMap<CopysetId, Repo
             scrub: replica.scrub,
             log_end: replica.log_end.map(log_end),
             has_other_voters: replica.has_other_voters,
+            is_damaged: replica.is_damaged,
             snapshot_received: replica.snapshot_received,
             bytes: replica.bytes,
         };

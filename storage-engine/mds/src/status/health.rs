@@ -43,6 +43,7 @@ pub fn cluster_status(view: ClusterView<'_>, members: &[Member]) -> proto::Clust
     messages.extend(crate::view::file_room::messages(view));
     messages.extend(risks.warnings.messages());
     messages.extend(records_messages(view));
+    messages.extend(damage_messages(view));
     messages.extend(slow_messages(view));
     messages.extend(full_wal_messages(view));
     let growths = pending_growths(view, members);
@@ -438,6 +439,20 @@ fn records_messages(view: ClusterView<'_>) -> Vec<String> {
         ))
     };
     current(view.state).filter_map(short).collect()
+}
+
+fn damage_messages(view: ClusterView<'_>) -> impl Iterator<Item = String> {
+    current(view.state).filter_map(move |(id, device)| {
+        let replicas = view.state.copysets.on_device(id);
+        let count = replicas.filter(|(copyset, _)| view.is_damaged(id, *copyset)).count();
+        (count > 0 && view.is_up(id)).then(|| {
+            format!(
+                "metaserver {} has corrupt records in {count} copysets, and is rebuilding them from \
+                 the other replicas",
+                device.name
+            )
+        })
+    })
 }
 
 fn slow_messages(view: ClusterView<'_>) -> Vec<String> {

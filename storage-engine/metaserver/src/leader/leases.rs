@@ -241,6 +241,23 @@ impl Leases {
         Ok(())
     }
 
+    /// Ends all leases, as a new leader would. Call it before the records skip to the log index
+    /// `applied`, for whose mutations no invalidations are queued.
+    pub fn restart(&self, applied: u64) {
+        let mut state = self.state.lock();
+        let State { term, was_leader, last_mutation, .. } = *state;
+        let (grace_until, recent_floor) =
+            (Some(Instant::now() + LEASE), applied.max(last_mutation));
+        *state = State {
+            term,
+            was_leader,
+            grace_until,
+            recent_floor,
+            last_mutation,
+            ..State::default()
+        };
+    }
+
     /// Records that a quorum confirmed a request. Call it after `observe_term`.
     pub fn note_served(&self) {
         self.note_running();

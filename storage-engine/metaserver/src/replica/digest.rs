@@ -1,7 +1,6 @@
 //! A replica's digest for a scrub. The state machine pins the records at the `Digest` command, and
 //! the scrubber then hashes them in throttled steps.
 
-use std::io;
 use std::time::Duration;
 
 use curve_raft::in_thread;
@@ -45,20 +44,23 @@ impl DigestSlot {
     /// Replaces any earlier digest.
     pub fn begin(&mut self, scrub: u64, index: u64, records: DigestScan) {
         let (now, chunks) = (Instant::now(), records.records_total);
+        let repaired = if self.report.number == scrub { self.report.repaired } else { 0 };
+        let report = ScrubReport { number: scrub, chunks, repaired, ..Default::default() };
         self.obsolete.extend(self.scan.take());
         *self = Self {
             obsolete: std::mem::take(&mut self.obsolete),
             scan: Some(Scan { records, first_fill: None, wanted_at: now }),
             index,
             applied_at: Some(now),
-            report: ScrubReport { number: scrub, chunks, is_digesting: true, ..Default::default() },
+            report: ScrubReport { is_digesting: true, ..report },
         };
     }
 
     /// The MDS then orders another digest, if it still needs one.
     fn abandon(&mut self) {
         self.obsolete.extend(self.scan.take());
-        self.report = ScrubReport { number: self.report.number, ..Default::default() };
+        let ScrubReport { number, repaired, .. } = self.report;
+        self.report = ScrubReport { number, repaired, ..Default::default() };
     }
 
     /// The scans that have ended. Drop them in a thread, after this slot is unlocked.
@@ -119,16 +121,23 @@ pub async fn step(
     };
     let (began, bytes_before) = (Instant::now(), scan.records.bytes_read);
     // A task of its own contains a panic of the LSM tree over a damaged file.
-    let read = tokio::spawn(in_thread(move || Ok((scan.records.step()?, scan)))).await;
+    let read = tokio::spawn(in_thread(move || (scan.records.step(), scan))).await;
     let mut pause = began.elapsed() * IDLE_FACTOR;
     let mut slot = slot.lock();
-    match read.unwrap_or_else(|panic| Err(io::Error::other(panic))) {
+    match read {
         // Another command has replaced this one meanwhile.
         read if slot.index != index => slot.obsolete.extend(read.ok().map(|(_, scan)| scan)),
-        Ok((digest, scan)) => {
+        Ok((Ok(digest), scan)) => {
             let bytes = scan.records.bytes_read - bytes_before;
             pause = pause.max(Duration::from_secs_f64(bytes as f64 / BYTES_PER_SECOND));
             slot.on_step(scan, digest);
+        }
+        Ok((Err(error), scan)) => {
+            tracing::warn!(%copyset, %error, "scrub found corrupt records");
+            // The scrub cannot end before the table has been rebuilt.
+            slot.report.repaired += 1;
+            slot.obsolete.push(scan);
+            slot.abandon();
         }
         Err(error) => {
             tracing::error!(%copyset, %error, "scrub found unreadable records");
@@ -140,11 +149,13 @@ pub async fn step(
 
 #[cfg(test)]
 mod tests {
+    use std::io;
+
     use super::*;
     use crate::table::tests::{COPYSET, open, write};
 
     #[tokio::test]
-    async fn a_corrupt_file_is_reported_without_a_digest() -> io::Result<()> {
+    async fn a_corrupt_file_marks_its_table_and_needs_another_digest() -> io::Result<()> {
         let dir = tempfile::tempdir()?;
         let tables = open(dir.path())?;
         let table = tables.open_table(COPYSET)?;
@@ -161,9 +172,11 @@ mod tests {
         slot.lock().begin(5, 9, table.begin_digest([]));
         let order = ScrubOrder { number: 5, walk: true, ..Default::default() };
         assert!(step(COPYSET, &slot, Some(order), RecordsFill::Ample).await.is_some());
-        let ScrubReport { ended, unrepaired, digest, .. } = slot.lock().report;
-        let expected = Some(TableDigest { index: 9, value: None });
-        assert_eq!((ended, unrepaired, digest), (true, 1, expected));
+        assert!(table.is_damaged());
+        assert_eq!(
+            slot.lock().report,
+            ScrubReport { number: 5, repaired: 1, ..Default::default() }
+        );
         Ok(())
     }
 

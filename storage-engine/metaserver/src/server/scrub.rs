@@ -1,6 +1,7 @@
 //! Scrubs replicas as ordered by the MDS. The leader proposes `Digest`, each replica pins its records
 //! at that log index, and the scrubber reads and hashes them, one replica at a time. Reading
-//! verifies the checksums of the LSM tree's files. Nothing is repaired.
+//! verifies the checksums of the LSM tree's files. A table that fails is rebuilt by `repair`, and
+//! the MDS then orders another digest.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

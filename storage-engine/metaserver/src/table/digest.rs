@@ -18,7 +18,7 @@ use fjall::AbstractTree;
 use lsm_tree::{Guard, IterGuardImpl};
 use sha2::{Digest, Sha256};
 
-use super::{DELETED, GAPS, LAST_INODE, RECORD, Table, io_error};
+use super::{DELETED, GAPS, LAST_INODE, RECORD, Table};
 
 /// A step ends after this many bytes, which bounds its time and the rate of a scan.
 const STEP_BYTES: u64 = 1 << 20;
@@ -29,7 +29,7 @@ type Entries = Box<dyn DoubleEndedIterator<Item = IterGuardImpl> + Send>;
 /// dropping it may delete many files.
 pub struct DigestScan {
     /// Keeps the tree's files if the table is replaced meanwhile.
-    _table: Table,
+    table: Table,
     tombstones: Entries,
     gaps: Entries,
     records: Entries,
@@ -52,7 +52,7 @@ impl Table {
             self.records.tree.range([first]..[last + 1], snapshot.seqno(), None)
         };
         DigestScan {
-            _table: self.clone(),
+            table: self.clone(),
             tombstones: kinds(DELETED, DELETED),
             gaps: kinds(GAPS, GAPS),
             records: kinds(RECORD, LAST_INODE),
@@ -70,8 +70,8 @@ fn add_field(hash: &mut Sha256, field: &[u8]) {
     hash.update(field);
 }
 
-fn read(found: IterGuardImpl) -> io::Result<(fjall::Slice, fjall::Slice)> {
-    found.into_inner().map_err(|error| io_error(error.into()))
+fn read(table: &Table, found: IterGuardImpl) -> io::Result<(fjall::Slice, fjall::Slice)> {
+    found.into_inner().map_err(|error| table.records.read_failed(error.into()))
 }
 
 fn file_system(key: &[u8]) -> Option<&[u8; 16]> {
@@ -82,15 +82,15 @@ impl DigestScan {
     /// Reads the next records from the disk. Returns the digest after the last one.
     pub fn step(&mut self) -> io::Result<Option<u64>> {
         for found in &mut self.tombstones {
-            self.deleted.extend(file_system(&read(found)?.0));
+            self.deleted.extend(file_system(&read(&self.table, found)?.0));
         }
         for found in &mut self.gaps {
             // The term and the count of recoveries. The index that follows them is local.
-            add_field(&mut self.hash, read(found)?.1.get(..16).unwrap_or_default());
+            add_field(&mut self.hash, read(&self.table, found)?.1.get(..16).unwrap_or_default());
         }
         let step_end = self.bytes_read + STEP_BYTES;
         for found in &mut self.records {
-            let (key, record) = read(found)?;
+            let (key, record) = read(&self.table, found)?;
             self.records_read += 1;
             self.bytes_read += (key.len() + record.len()) as u64;
             if !file_system(&key).is_some_and(|id| self.deleted.contains(id)) {

@@ -7,14 +7,14 @@ use std::path::Path;
 use std::sync::Arc;
 
 use curve_types::CopysetId;
+use fjall::KeyspaceCreateOptions;
 use fjall::config::PartitioningPolicy;
-use fjall::{Keyspace, KeyspaceCreateOptions};
 use parking_lot::Mutex;
 
 use super::background::{Background, Forest};
 use super::ballast::Ballast;
 use super::tree::{MEMTABLE_BYTES_MAX, Shared, Tree};
-use super::{FORMAT, Table, directory, io_error, legacy, number};
+use super::{FORMAT, Table, directory, io_error, is_corruption, legacy, number};
 use crate::space::Space;
 
 /// The tables of all copysets on a device.
@@ -38,8 +38,11 @@ pub(super) fn options() -> KeyspaceCreateOptions {
         .index_block_partitioning_policy(once_compacted())
 }
 
-fn check_format(records: &Keyspace) -> io::Result<()> {
-    let stored = records.get([FORMAT]).map_err(io_error)?;
+fn check_format(records: &Tree) -> io::Result<()> {
+    let stored = match records.get([FORMAT]).map_err(|error| records.read_failed(error)) {
+        Err(error) if is_corruption(&error) => None,
+        stored => stored?,
+    };
     match stored.map_or(Ok(0), |raw| number(&raw))? {
         0 => Ok(()),
         found => {
@@ -100,7 +103,7 @@ impl Tables {
         trees.retain(|tree| tree.name().starts_with(&prefix));
         trees.sort_by_key(|tree| tree.name().clone());
         // A snapshot from a newer peer may have filled one since `open`.
-        trees.iter().try_for_each(|tree| check_format(tree))?;
+        trees.iter().try_for_each(check_format)?;
         Ok(trees.into_iter().map(|records| Table { records }).collect())
     }
 
@@ -123,8 +126,25 @@ impl Tables {
     /// Opens a copyset's table, creating it if necessary. If a snapshot transfer left several,
     /// keeps the one with the highest applied index and deletes the rest. The later forced recovery
     /// wins a tie, and then a synced table, since an installed snapshot requires durable records.
-    /// Complete deltas are then applied.
+    /// Complete deltas are then applied. If corruption prevents any of this, the table is empty.
     pub fn open_table(&self, copyset: CopysetId) -> io::Result<Table> {
+        match self.choose_table(copyset) {
+            Err(error) if is_corruption(&error) => {
+                tracing::error!(%copyset, %error, "deleting the corrupt tables of a replica");
+                let mut tables = self.of(copyset)?;
+                // Only its delta shows that a table may have been half updated, so deltas go last.
+                tables.sort_by_cached_key(|table| !matches!(table.delta_base(), Ok(None)));
+                for table in tables {
+                    self.delete(table)?;
+                    self.commit_deletions(copyset)?;
+                }
+                self.choose_table(copyset)
+            }
+            opened => opened,
+        }
+    }
+
+    fn choose_table(&self, copyset: CopysetId) -> io::Result<Table> {
         let (mut complete, mut deltas) = (Vec::new(), Vec::new());
         for table in self.of(copyset)? {
             let applied = table.applied()?;
@@ -170,6 +190,13 @@ impl Tables {
         records.mark_deleted();
         trees.remove(&**records.name());
         Ok(())
+    }
+
+    /// Makes `new` the current table in place of `damaged`, which cannot come back after a crash.
+    pub fn replace(&self, copyset: CopysetId, damaged: Table, new: &Table) -> io::Result<()> {
+        new.records.track_changes(Some(new.applied()?));
+        self.delete(damaged.clone())?;
+        self.commit_deletions(copyset)
     }
 
     /// Makes the deletions of a copyset's tables durable. Call it before the copyset's applied

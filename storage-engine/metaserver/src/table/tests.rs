@@ -1,5 +1,6 @@
 //! Tests of tables on a real disk.
 
+mod damage;
 mod faults;
 mod full;
 mod reuse;

@@ -7,6 +7,9 @@
 //! * A *continuation* completes an interrupted copy, after updating the ranges that it already has.
 //! * A *delta* has the ranges that changed since the receiver's applied index. Its parts are first
 //!   stored in a table of their own, so that a start can redo a replacement that a crash cut short.
+//!
+//! A damaged table is rebuilt from *pieces*: single parts of any replicas, each as of its own applied
+//! index. They form a partial copy, which a continuation brings to one index.
 
 use std::collections::VecDeque;
 use std::io;
@@ -19,7 +22,7 @@ use fjall::{Readable, Slice, Snapshot};
 use prost::Message;
 
 use super::changes::{KeyRange, union};
-use super::{APPLIED, Batch, DELETED, DELTA, Table, Tables, Tree, io_error, number};
+use super::{APPLIED, Batch, DELETED, DELTA, Table, Tables, Tree, is_corruption, number};
 
 pub(super) const PART_LEN_MAX: usize = 1 << 20;
 /// Upper bound for a record and its key. The locks of a file are the largest.
@@ -108,8 +111,7 @@ impl SnapshotSource for SnapshotParts {
     /// `progress` is from `IncomingTable::progress`.
     fn begin(&mut self, since: Option<u64>, progress: Bytes) -> io::Result<()> {
         let records = &self.records;
-        let applied = self.snapshot.get(records, [APPLIED]).map_err(io_error)?;
-        let applied = applied.map_or(Ok(0), |raw| number(&raw))?;
+        let applied = self.read_applied()?;
         let progress = (!progress.is_empty()).then(|| Progress::decode(progress));
         let progress = progress.transpose().map_err(invalid)?;
         if progress.as_ref().is_some_and(|progress| progress.newest > applied) {
@@ -123,16 +125,13 @@ impl SnapshotSource for SnapshotParts {
         });
         let delta = || Some((Kind::Delta, changed(since?, END_KEY)?));
         let copy = || (Kind::Copy, [(FIRST_KEY.into(), END_KEY.into())].into());
-        let (kind, mut ranges) = continuation.or_else(delta).unwrap_or_else(copy);
-        // An interrupted copy must not have the records of a deleted file system without its
-        // tombstone: the next sender may have neither.
-        ranges.push_front((vec![DELETED].into(), vec![DELETED + 1].into()));
-        (self.applied, self.kind, self.ranges) = (applied, Some(kind), ranges);
+        let (kind, ranges) = continuation.or_else(delta).unwrap_or_else(copy);
+        self.plan(applied, kind, ranges);
         Ok(())
     }
 
     fn next(&mut self) -> io::Result<Option<Bytes>> {
-        if self.kind.is_none() && self.ranges.is_empty() {
+        if self.is_finished() {
             return Ok(None);
         }
         self.records.on_part_sent();
@@ -140,13 +139,21 @@ impl SnapshotSource for SnapshotParts {
         let mut part = Part { kind, applied: self.applied, ..Part::default() };
         let mut len = 0;
         let is_full = |len: usize| len > PART_LEN_MAX - RECORD_LEN_MAX;
+        let mut has_met_damage = false;
         while !is_full(len)
+            && !has_met_damage
             && let Some((from, to)) = self.ranges.pop_front()
         {
             len += from.len() + to.len() + FRAMING_LEN;
             let mut span = Span { from: from.clone(), to: to.clone(), records: Vec::new() };
             for found in self.snapshot.range(&self.records, &from[..]..&to[..]) {
-                let (key, value) = found.into_inner().map_err(io_error)?;
+                let found = found.into_inner().map_err(|error| self.records.read_failed(error));
+                // Send what precedes the damage. Another replica can continue from there.
+                if let (Err(_), Some(last)) = (&found, span.records.last()) {
+                    (span.to, has_met_damage) = (successor(&last.key), true);
+                    break;
+                }
+                let (key, value) = found?;
                 len += key.len() + value.len() + FRAMING_LEN;
                 span.records.push(Record { key: key.clone().into(), value: value.into() });
                 if is_full(len) {
@@ -161,6 +168,45 @@ impl SnapshotSource for SnapshotParts {
         }
         part.is_last = self.ranges.is_empty();
         Ok(Some(part.encode_to_vec().into()))
+    }
+}
+
+impl SnapshotParts {
+    fn read_applied(&self) -> io::Result<u64> {
+        if !self.records.is_usable() {
+            return Err(io::Error::other("the table is being rebuilt"));
+        }
+        let applied = self.snapshot.get(&self.records, [APPLIED]);
+        applied.map_err(|error| self.records.read_failed(error))?.map_or(Ok(0), |raw| number(&raw))
+    }
+
+    fn plan(&mut self, applied: u64, kind: Kind, mut ranges: VecDeque<(Bytes, Bytes)>) {
+        // An interrupted copy must not have the records of a deleted file system without its
+        // tombstone: the next sender may have neither.
+        ranges.push_front((vec![DELETED].into(), vec![DELETED + 1].into()));
+        (self.applied, self.kind, self.ranges) = (applied, Some(kind), ranges);
+    }
+
+    pub fn is_finished(&self) -> bool {
+        self.kind.is_none() && self.ranges.is_empty()
+    }
+
+    /// The piece that begins at the key `from`, for `IncomingTable::put_piece`.
+    pub fn piece(mut self, from: Bytes) -> io::Result<Bytes> {
+        if !(FIRST_KEY..END_KEY).contains(&&from[..]) {
+            return Err(invalid("the first key is out of range"));
+        }
+        self.plan(self.read_applied()?, Kind::Copy, [(from, END_KEY.into())].into());
+        Ok(self.next()?.unwrap_or_default())
+    }
+
+    /// Like `begin`, but fails rather than make the receiver start over.
+    pub fn begin_continuation(&mut self, progress: Bytes) -> io::Result<()> {
+        self.begin(None, progress)?;
+        match self.kind {
+            Some(Kind::Continuation) => Ok(()),
+            _ => Err(io::Error::other("the changes since the partial copy are not known")),
+        }
     }
 }
 
@@ -193,7 +239,8 @@ impl Table {
         let (mut batch, mut removals) = (Batch::default(), 0);
         let mut new = span.records.into_iter().peekable();
         for found in self.records.snapshot().range(&self.records, &span.from[..]..&span.to[..]) {
-            let (key, value) = found.into_inner().map_err(io_error)?;
+            let (key, value) =
+                found.into_inner().map_err(|error| self.records.read_failed(error))?;
             while let Some(added) = new.next_if(|record| record.key[..] < key[..]) {
                 batch.insert(added.key.to_vec(), added.value.to_vec());
             }
@@ -224,7 +271,8 @@ impl Table {
     /// If this table stores a delta: the applied index that a table must have reached to take it,
     /// and the term of that table's last forced recovery.
     pub(super) fn delta_base(&self) -> io::Result<Option<(u64, u64)>> {
-        let Some(raw) = self.records.get([DELTA]).map_err(io_error)? else { return Ok(None) };
+        let stored = self.records.get([DELTA]).map_err(|error| self.records.read_failed(error))?;
+        let Some(raw) = stored else { return Ok(None) };
         let (applied, term) = raw.split_at(raw.len() / 2);
         Ok(Some((number(applied)?, number(term)?)))
     }
@@ -232,7 +280,8 @@ impl Table {
     fn replace_all(&self, delta: &Table) -> io::Result<()> {
         self.records.track_changes(None);
         for found in delta.records.range(successor(&[DELTA]).to_vec()..) {
-            let part = Bytes::from(found.value().map_err(io_error)?);
+            let part =
+                Bytes::from(found.value().map_err(|error| delta.records.read_failed(error))?);
             let spans = Part::decode(part).map_err(invalid)?.spans;
             spans.into_iter().try_for_each(|span| self.replace(span))?;
         }
@@ -253,7 +302,10 @@ impl Tables {
             && term == table.recovery_term()?
         {
             // Commands must not run on half of a delta. The next start redoes it.
-            table.replace_all(&delta).inspect_err(|error| table.records.fail(error))?;
+            table.replace_all(&delta).inspect_err(|error| match is_corruption(error) {
+                true => table.mark_unusable(error),
+                false => table.records.fail(error),
+            })?;
         }
         if table.records.try_flush()? { self.delete(delta) } else { Ok(()) }
     }
@@ -307,7 +359,7 @@ impl IncomingTable {
         Ok(self.table.insert(table).clone())
     }
 
-    fn discard(&mut self) -> io::Result<()> {
+    pub fn discard(&mut self) -> io::Result<()> {
         self.progress = None;
         self.table.take().map_or(Ok(()), |table| self.tables.delete(table))
     }
@@ -371,6 +423,39 @@ impl IncomingTable {
             self.is_complete = true;
         }
         Ok(())
+    }
+
+    /// The first key that no piece has covered yet, if there is one.
+    pub fn next_piece(&self) -> Option<Bytes> {
+        let next = self.progress.as_ref().map_or(FIRST_KEY.into(), |it| it.complete_below.clone());
+        (next != END_KEY).then_some(next)
+    }
+
+    /// Stores the piece that begins at `next_piece`.
+    pub fn put_piece(&mut self, piece: Bytes) -> io::Result<()> {
+        let Part { applied, spans, .. } = Part::decode(piece).map_err(invalid)?;
+        spans.iter().try_for_each(Span::check)?;
+        let is_next = |span: &&Span| Some(&span.from) == self.next_piece().as_ref();
+        let last = spans.last().filter(is_next).filter(|span| span.from < span.to);
+        let complete_below = last.ok_or_else(|| invalid("it is another piece"))?.to.to_vec().into();
+        let table = self.table()?;
+        table.records.space().check_snapshot_fits(0)?;
+        spans.into_iter().try_for_each(|span| table.replace(span))?;
+        let (oldest, newest) =
+            self.progress.as_ref().map_or((applied, applied), |it| (it.oldest, it.newest));
+        let (oldest, newest) = (oldest.min(applied), newest.max(applied));
+        self.progress = Some(Progress { complete_below, oldest, newest });
+        Ok(())
+    }
+
+    /// Accepts a continuation only from a table that has reached this applied index.
+    pub fn require(&mut self, applied: u64) {
+        self.progress.iter_mut().for_each(|it| it.newest = it.newest.max(applied));
+    }
+
+    /// The table of a copy whose last part has arrived.
+    pub fn complete_copy(&self) -> Option<Table> {
+        self.table.clone().filter(|_| self.is_complete && self.progress.is_some())
     }
 
     /// Takes the table of a complete delta, for `Tables::apply_delta`.

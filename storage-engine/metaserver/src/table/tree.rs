@@ -19,7 +19,7 @@ use super::background::Signal;
 use super::ballast::Ballast;
 use super::changes::{Changes, KeyRange};
 use super::retired::Retired;
-use super::{APPLIED, io_error, number};
+use super::{APPLIED, io_error, is_corruption, number};
 use crate::space::{Claim, Space};
 
 /// Memtable size per copyset, in addition to the block cache. A device has eight or more copysets.
@@ -116,6 +116,9 @@ struct Inner {
     writes: AtomicU64,
     removals: AtomicU64,
     is_deleted: AtomicBool,
+    /// See the methods of `Table` with these names.
+    is_damaged: AtomicBool,
+    is_usable: AtomicBool,
     /// The `block_loads` of earlier trees in the same keyspace.
     earlier_loads: [usize; 2],
 }
@@ -162,6 +165,8 @@ impl Tree {
             writes: AtomicU64::new(keyspace.approximate_len() as u64),
             removals: AtomicU64::new(keyspace.tree.tombstone_count()),
             is_deleted: AtomicBool::new(false),
+            is_damaged: AtomicBool::new(false),
+            is_usable: AtomicBool::new(true),
             earlier_loads: block_loads(&keyspace),
             keyspace,
             shared,
@@ -227,6 +232,32 @@ impl Tree {
         self.0.shared.fail(error);
     }
 
+    /// Every read passes its error through here, so that the table is rebuilt whichever has failed.
+    pub fn read_failed(&self, error: fjall::Error) -> io::Error {
+        let error = io_error(error);
+        self.mark_damaged(&error);
+        error
+    }
+
+    fn mark_damaged(&self, error: &io::Error) {
+        if !self.0.is_damaged.swap(true, Relaxed) {
+            tracing::error!(table = &**self.name(), %error, "corrupt metadata records detected");
+        }
+    }
+
+    pub fn mark_unusable(&self, error: &io::Error) {
+        self.0.is_usable.store(false, Relaxed);
+        self.mark_damaged(error);
+    }
+
+    pub fn is_damaged(&self) -> bool {
+        self.0.is_damaged.load(Relaxed)
+    }
+
+    pub fn is_usable(&self) -> bool {
+        self.0.is_usable.load(Relaxed)
+    }
+
     /// See `Changes::since`. It covers every snapshot that was taken before the call.
     pub fn changes_since(&self, index: u64) -> Option<Vec<KeyRange>> {
         self.0.changes.lock().as_ref()?.since(index)
@@ -236,7 +267,7 @@ impl Tree {
     fn record_changes(&self, batch: &Batch) -> io::Result<()> {
         let Some(changes) = &mut *self.0.changes.lock() else { return Ok(()) };
         if changes.is_generation_due() {
-            let applied = self.get([APPLIED]).map_err(io_error)?;
+            let applied = self.get([APPLIED]).map_err(|error| self.read_failed(error))?;
             changes.end_generation(applied.map_or(Ok(0), |raw| number(&raw))?);
         }
         changes.record(batch.0.iter().map(|(key, _)| key).filter(|key| key[0] != APPLIED).cloned());
@@ -325,7 +356,7 @@ impl Tree {
 
     /// Runs one step of the leveled compaction, if any is due and fits. Returns whether it did.
     pub fn compact(&self) -> io::Result<bool> {
-        if !self.0.needs_compaction.swap(false, Relaxed) {
+        if self.is_damaged() || !self.0.needs_compaction.swap(false, Relaxed) {
             return Ok(false);
         }
         let bytes = self.disk_space().min(STEP_BYTES_MAX);
@@ -336,11 +367,22 @@ impl Tree {
         let (shared, strategy) = (&self.0.shared, self.config.compaction_strategy.clone());
         let before = self.tree.current_version().id();
         let watermark = shared.watermark();
-        shared.change_files(|| self.tree.compact(strategy, watermark).map_err(lsm_error))?;
+        self.merge_files(|| self.tree.compact(strategy, watermark))?;
         self.delete_obsolete_files()?;
         let has_changed = self.tree.current_version().id() != before;
         self.0.needs_compaction.fetch_or(has_changed, Relaxed);
         Ok(has_changed)
+    }
+
+    /// Runs a compaction. One that meets a corrupt file leaves the tree as it was.
+    fn merge_files(&self, compact: impl FnOnce() -> lsm_tree::Result<()>) -> io::Result<()> {
+        self.0.shared.change_files(|| match compact().map_err(lsm_error) {
+            Err(error) if is_corruption(&error) => {
+                self.mark_damaged(&error);
+                Ok(())
+            }
+            compacted => compacted,
+        })
     }
 
     pub fn has_changed(&self) -> bool {
@@ -361,6 +403,9 @@ impl Tree {
     /// Rewrites the tree without its removed and superseded records, if the result fits.
     pub fn reclaim(&self) -> io::Result<()> {
         let Inner { shared, writes, removals, .. } = &*self.0;
+        if self.is_damaged() {
+            return Ok(());
+        }
         let counted = [writes, removals].map(|counter| (counter, counter.load(Relaxed)));
         // Each attempt that fails after its flush leaves another run.
         let is_futile = self.tree.l0_run_count() >= RUNS_MAX && self.claim_for_rewrite()?.is_none();
@@ -369,8 +414,7 @@ impl Tree {
         }
         let Some(_claim) = self.claim_for_rewrite()? else { return Ok(()) };
         let watermark = shared.watermark();
-        shared
-            .change_files(|| self.tree.major_compact(FILE_BYTES, watermark).map_err(lsm_error))?;
+        self.merge_files(|| self.tree.major_compact(FILE_BYTES, watermark))?;
         // An open snapshot has kept the versions that it reads, so a later run may free more.
         if self.tree.get_highest_persisted_seqno().is_none_or(|highest| highest < watermark) {
             for (counter, before) in counted {
@@ -388,7 +432,10 @@ impl Tree {
         // The reserve is gone, to another program for example. What remains of the tree may fit.
         let (room, mut live) = (self.space().unclaimed_bytes()?, 0);
         for found in self.snapshot().iter(self) {
-            let (key, record) = found.into_inner().map_err(io_error)?;
+            let Ok((key, record)) = found.into_inner().map_err(|error| self.read_failed(error))
+            else {
+                return Ok(None);
+            };
             live += stored_len(&key, &record);
             if live > room {
                 return Ok(None);

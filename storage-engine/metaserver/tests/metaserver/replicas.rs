@@ -1,6 +1,7 @@
 //! Three metaservers in one process, with power failures: acknowledged mutations are durable and
 //! executed exactly once.
 
+mod damage;
 mod scrub;
 
 use std::collections::{BTreeMap, HashMap};

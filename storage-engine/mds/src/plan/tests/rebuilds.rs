@@ -1,4 +1,4 @@
-//! A rebuild whose target goes silent.
+//! A rebuild whose target goes silent, and one of corrupt records.
 
 use super::*;
 
@@ -33,4 +33,22 @@ fn patience(snapshot_received: u64) -> Duration {
 fn a_move_waits_for_a_target_that_can_resume_its_transfer() {
     assert!(patience(0) < Duration::from_secs(10));
     assert!(patience(1 << 20) >= OUT_AFTER);
+}
+
+#[test]
+fn a_replica_with_corrupt_records_shows_in_health_but_counts_for_the_quorum() {
+    let mut world = World::new(&[1, 2, 3]);
+    (0..OUT_AFTER.as_secs()).for_each(|_| _ = world.pass());
+    let (id, first, second, third) = world.any_copyset();
+    let degraded = |replicas| Condition::Degraded { replicas };
+    for (voter, expected) in
+        [(first, degraded(2)), (second, degraded(1)), (third, Condition::Unavailable)]
+    {
+        let seen = world.soft_state.devices.get_mut(&voter).expect("heard");
+        seen.replicas.get_mut(&id).expect("reported").is_damaged = true;
+        assert_eq!(world.view().condition(id, &world.state.copysets[&id]), expected);
+        let name = &world.state.devices[&voter].name;
+        let wanted = format!("{name} has corrupt records in 1 copysets");
+        assert!(world.messages().iter().any(|message| message.contains(&wanted)));
+    }
 }

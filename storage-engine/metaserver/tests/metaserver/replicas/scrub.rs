@@ -9,7 +9,7 @@ use super::*;
 const NAME: &str = "a name that one replica gets wrong";
 
 /// Scrubs while mutations continue, and returns each replica's digest.
-async fn scrub(rig: &mut Rig, number: u64) -> Result<[u64; 3]> {
+pub async fn scrub(rig: &mut Rig, number: u64) -> Result<[u64; 3]> {
     let deadline = tokio::time::Instant::now() + TIMEOUT;
     loop {
         let (mut digests, mut is_digesting) = (Vec::new(), false);
