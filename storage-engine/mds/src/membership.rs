@@ -24,6 +24,8 @@ use crate::node::{Node, cluster_id, not_found};
 const FORM_INTERVAL: Duration = Duration::from_millis(200);
 /// A learner that needs longer retries its join, and keeps the entries it has received.
 const CATCH_UP_DEADLINE: Duration = Duration::from_secs(45);
+/// Enough for the other members to elect a leader, also if they have just started.
+const QUORUM_DEADLINE: Duration = Duration::from_secs(15);
 
 /// The next bootstrap step of a blank process.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -127,6 +129,28 @@ pub async fn form_or_join(
         }
         tokio::time::sleep(FORM_INTERVAL).await;
     }
+}
+
+/// Whether the group runs without this process, which is not serving, or does so soon.
+pub async fn has_quorum_elsewhere(peers: &Peers) -> bool {
+    let deadline = Instant::now() + QUORUM_DEADLINE;
+    while peers.others().len() > 1 && Instant::now() < deadline {
+        peers.poll().await;
+        if is_quorum(&Vec::from_iter(peers.others().into_values().flatten())) {
+            return true;
+        }
+        tokio::time::sleep(FORM_INTERVAL).await;
+    }
+    false
+}
+
+/// Whether these peers include a leader and a majority of its voters.
+fn is_quorum(peers: &[PeerDescription]) -> bool {
+    peers.iter().filter(|peer| peer.leader).any(|leader| {
+        let is_voter =
+            |peer: &&PeerDescription| peer.member && leader.voters.contains(&peer.device_id);
+        peers.iter().filter(is_voter).count() > leader.voters.len() / 2
+    })
 }
 
 /// Commits the group's first command, which gives the cluster its id and name.

@@ -8,8 +8,8 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use curve_raft::device::{
-    DeviceState, Disk, FormatOptions, Growth, Store, StoreError, StoreOptions, format, inspect,
-    open_or_create, raw,
+    DeviceState, Disk, FormatOptions, Growth, Store, StoreError, StoreOptions, erase, format,
+    inspect, open_or_create, raw,
 };
 use curve_raft::{
     Factory, GroupHandle, HostError, HostOptions, RaftHost, StateMachine, Timing, in_thread,
@@ -42,7 +42,7 @@ use tonic::service::Routes;
 use crate::keys::{ClusterKeys, KeyError, MasterKeys};
 use crate::leader::reverted::{is_only_voter, peer_of_larger_group};
 use crate::leader::{key_rotation, lead};
-use crate::membership::form_or_join;
+use crate::membership::{form_or_join, has_quorum_elsewhere};
 use crate::node::encryption_file::EncryptionFile;
 use crate::node::feature_level_hold::FeatureLevelHold;
 use crate::node::manifests::ManifestFile;
@@ -349,11 +349,7 @@ async fn start_host(
     encryption: &Encryption,
     state: &SharedState,
 ) -> Result<(RaftHost, Store, Growth), RunError> {
-    let (store, recovered, growth) = {
-        let (dir, size, name) =
-            (options.data_dir.clone(), options.device_size, options.name.clone());
-        in_thread(move || open_device(&dir, size, &name)).await?
-    };
+    let (store, recovered, growth) = open_or_wipe(options, peers).await?;
     let host_options = HostOptions {
         device: store.superblock().device,
         store: store.clone(),
@@ -376,6 +372,33 @@ fn factory(state: SharedState) -> Factory {
 }
 
 type Opened = (Store, Vec<curve_raft::device::RecoveredGroup>, Growth);
+
+/// Wipes a corrupt device if the other members have a quorum. This MDS then joins with a new id, as
+/// on a new disk.
+async fn open_or_wipe(options: &MdsOptions, peers: &Peers) -> Result<Opened, RunError> {
+    let open = || {
+        let MdsOptions { data_dir, device_size, name, .. } = options.clone();
+        in_thread(move || open_device(&data_dir, device_size, &name))
+    };
+    let (path, damage) = match open().await {
+        Err(RunError::Store { path, source: damage @ StoreError::Corrupt { .. } }) => {
+            (path, damage)
+        }
+        opened => return opened,
+    };
+    if !has_quorum_elsewhere(peers).await {
+        tracing::error!("keeping a corrupt device, because the other MDS have no quorum");
+        return Err(RunError::Store { path, source: damage });
+    }
+    tracing::error!(%damage, "wiping the corrupt device; this MDS rejoins as a new member");
+    let size = options.device_size;
+    let wipe = move || match open_or_create(&path, size.0) {
+        Ok(disk) => erase(&*disk).map_err(|source| RunError::Store { path, source }),
+        Err(source) => Err(RunError::OpenDevice { path, source }),
+    };
+    in_thread(wipe).await?;
+    open().await
+}
 
 /// Opens the device file. A missing or blank one is formatted with a new device id, and a small
 /// one grows.

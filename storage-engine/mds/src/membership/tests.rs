@@ -84,3 +84,19 @@ fn an_unrecorded_voter_is_recorded_once_it_reports_its_name() {
     assert_eq!(found(&[1, 2, 3], Some(13)), [], "it is no voter yet");
     assert_eq!(found(&[1, 2, 3], Some(3)), []);
 }
+
+#[test]
+fn only_a_leader_with_a_majority_of_its_voters_is_a_quorum() {
+    let id = |n: u8| DeviceId::from_bytes([n; 16]).to_wire();
+    let peer = |n, leader| PeerDescription {
+        device_id: id(n),
+        leader,
+        member: true,
+        voters: [1, 2, 3].map(id).into(),
+        ..PeerDescription::default()
+    };
+    assert!(is_quorum(&[peer(1, true), peer(2, false)]));
+    assert!(!is_quorum(&[peer(1, true)]));
+    assert!(!is_quorum(&[peer(1, false), peer(2, false)]));
+    assert!(!is_quorum(&[peer(1, true), peer(4, false)]), "a wiped member has another id");
+}

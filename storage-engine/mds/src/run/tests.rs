@@ -253,7 +253,7 @@ async fn a_single_mds_keeps_what_it_acknowledged_over_a_restart() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn three_mds_survive_a_leader_failure_and_readmit_a_wiped_member() {
+async fn three_mds_survive_a_leader_failure_and_readmit_a_wiped_or_corrupt_member() {
     let mut cluster = Cluster::start_all(3).await;
     let (first, formed) = cluster.wait(|status| up(status) == 3).await;
     cluster.create_pool(first, "one").await;
@@ -285,7 +285,28 @@ async fn three_mds_survive_a_leader_failure_and_readmit_a_wiped_member() {
     let (leader, _) = cluster.wait(|status| up(status) == 2).await;
     assert_eq!(cluster.pools(leader).await, ["default", "one", "two"]);
     cluster.create_pool(leader, "three").await;
+
+    let old = cluster.device(third);
+    corrupt_text(&cluster.data_dir(third).join(DEVICE_FILE), b"one");
+    cluster.start(third).await;
+    let is_replaced = |status: &ClusterStatus| {
+        up(status) == 3 && status.mds.iter().all(|mds| mds.device_id != old.to_wire())
+    };
+    cluster.wait(is_replaced).await;
     cluster.stop_all().await;
+}
+
+/// Flips a bit of `text` in each block that has it.
+fn corrupt_text(path: &Path, text: &[u8]) {
+    let file = std::fs::File::options().write(true).open(path).expect("open");
+    let content = std::fs::read(path).expect("read");
+    let blocks = content.chunks(4096).enumerate().filter(|(_, block)| *block != [0; 4096]);
+    for (number, block) in blocks {
+        if let Some(at) = block.windows(text.len()).position(|bytes| bytes == text) {
+            let offset = (number * 4096 + at) as u64;
+            std::os::unix::fs::FileExt::write_all_at(&file, &[text[0] ^ 1], offset).expect("write");
+        }
+    }
 }
 
 /// The old connections stay half-open for many minutes.
