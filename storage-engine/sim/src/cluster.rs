@@ -16,6 +16,7 @@ use curve_wire::pki::{Authority, CLUSTER_KEY_FILE, Identity, MASTER_KEY_FILE, Ro
 use curve_wire::tls::Certificates;
 use tokio::sync::mpsc;
 
+use crate::faults::{MDS_ROT, METASERVER_ROT, RECORDS_ROT};
 use crate::hosts::Hosts;
 use crate::network::Name;
 use crate::tally::Tally;
@@ -228,12 +229,21 @@ const DISK_FAULTS: [&str; 4] = [
     "the records disk is full",
 ];
 
+/// The same for bit rot in the metadata, which counts only in the runs that have it. A metaserver
+/// exits if it cannot change fjall's catalog, but never for a replica's table.
+const ROT_FAULTS: [(&str, &str); 3] = [
+    (MDS_ROT, "corrupt"),
+    (METASERVER_ROT, "corrupt"),
+    (RECORDS_ROT, "the records disk has failed"),
+];
+
 /// Records a process exit, which is a violation unless a disk fault caused it. The process is
 /// restarted later.
 fn ended<E: std::error::Error>(tally: &Tally, name: &str, outcome: Result<(), E>) {
     let why = outcome.err().map(|error| curve_wire::with_causes(&error)).unwrap_or_default();
     tracing::warn!(name, why, "process exited");
-    if !DISK_FAULTS.iter().any(|fault| why.contains(fault)) {
+    let rot = ROT_FAULTS.into_iter().filter(|(kind, _)| tally.counted(kind) > 0);
+    if !rot.map(|(_, fault)| fault).chain(DISK_FAULTS).any(|fault| why.contains(fault)) {
         tally.violate(format!("{name} exited without a disk fault: {why}"));
     }
 }

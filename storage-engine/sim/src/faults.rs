@@ -40,6 +40,9 @@ const WRITE_ERROR: &str = "write error";
 pub const CLIENT_KILLED: &str = "client killed";
 pub const CLOCK_JUMPED: &str = "wall clock jumped";
 pub const BIT_ROT: &str = "bit rot";
+pub const RECORDS_ROT: &str = "bit rot in metadata records";
+pub const METASERVER_ROT: &str = "bit rot in a metaserver's device";
+pub const MDS_ROT: &str = "bit rot in an MDS device";
 pub const READ_ERROR: &str = "read error";
 
 /// Faults that are chosen at random.

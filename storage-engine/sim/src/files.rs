@@ -20,6 +20,7 @@ mod project;
 mod races;
 mod ranges;
 mod replacements;
+mod rot;
 mod scratch;
 mod snapshots;
 mod tree;

@@ -14,7 +14,7 @@ mod versions;
 use crate::history::History;
 pub use crate::invariants::leaders::Leaders;
 pub use crate::invariants::promises::Promises;
-pub use crate::invariants::replicas::violations as unequal;
+pub use crate::invariants::replicas::compare_replicas;
 pub use crate::invariants::space::violations as unaccounted;
 
 /// Checks the history of the block volumes, and returns all violations.

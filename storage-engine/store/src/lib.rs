@@ -69,7 +69,7 @@ pub use map::chunk::CopyOf;
 pub use map::chunk_map::PageKey;
 pub use map::table::Written;
 #[cfg(feature = "sim")]
-pub use recovery::unmarked_payloads;
+pub use recovery::{last_batch_blocks, unmarked_payloads};
 pub use space::{BegunRead, CopyKind, Fetched, UnownedBlocks};
 pub use store::{RecoveredGroup, Store};
 #[cfg(feature = "fuzzing")]

@@ -114,6 +114,16 @@ pub fn unmarked_payloads(disk: Arc<dyn Disk>) -> Result<Vec<u64>, StoreError> {
     Ok(found)
 }
 
+/// Device offsets of the blocks of the last batch, where bit rot looks like a torn write.
+#[cfg(feature = "sim")]
+pub fn last_batch_blocks(disk: Arc<dyn Disk>) -> Result<Vec<u64>, StoreError> {
+    let superblock = crate::device::superblock::load(&*disk)?;
+    let root = crate::device::root::load(&*disk, &superblock)?;
+    let ring = Ring::of(Arc::new(Device::new(disk)), &superblock.layout);
+    let end = scan(&ring, superblock.salt(), &root, |_| Ok(true), |_, _, _, _| Ok(()))?;
+    Ok((end.last_lsn..end.lsn).step_by(BLOCK_SIZE as usize).map(|lsn| ring.place(lsn).0).collect())
+}
+
 struct Replay {
     store: Arc<PageStore>,
     checkpoint_lsn: u64,

@@ -18,7 +18,9 @@ use super::mount::Mount;
 use super::tree::{self, Detail};
 use super::world::{FILE_SYSTEM, RESTORED, pattern};
 use super::{ADMIN, EXTRA_EXPIRIES, handovers};
+use crate::faults::RECORDS_ROT;
 use crate::hosts::TICK;
+use crate::invariants::compare_replicas;
 
 const IDLE_NAME: Name = Name::from_static(b"idle");
 const IDLE_LEN: usize = 50_000;
@@ -34,6 +36,9 @@ pub async fn run(admin: &Admin) -> Result<()> {
     let attach = async || Ok(MetadataClient::attach_briefly(&admin.mds, FILE_SYSTEM, ADMIN).await?);
     let client = admin.retry("attach", attach).await;
     handovers::check(admin).await?;
+    if world.tally.counted(RECORDS_ROT) > 0 {
+        admin.retry("scrub", async || compare_replicas(&admin.mds, &world.tally).await).await;
+    }
     let check_and_empty = async |mount: &_| {
         let workloads = world.workloads();
         workloads.projects.check(world, mount).await.map_err(|error| error.context("model"))?;

@@ -11,6 +11,7 @@ use rand::seq::IndexedRandom;
 use super::agent::Node;
 use super::bucket::Health;
 use super::features::{Outage, Store};
+use super::rot::Rot;
 use super::world::World;
 use crate::cluster::MDS;
 use crate::faults::{self, CLIENT_KILLED, Faults};
@@ -60,6 +61,7 @@ pub struct FileFaults<'a> {
     world: &'a World,
     nodes: &'a [Rc<Node>],
     servers: Faults<'a>,
+    rot: Option<Rot<'a>>,
     rng: StdRng,
     /// The part of `DRAWN` that this run injects. Not empty.
     drawn: Vec<&'static str>,
@@ -77,7 +79,8 @@ impl<'a> FileFaults<'a> {
         let of_servers = faults::DRAWN.into_iter().filter(|kind| *kind != CLIENT_KILLED);
         let servers = run.faults(subset(of_servers.collect()));
         let drawn = subset(DRAWN.to_vec());
-        Self { run, world, nodes, servers, rng, drawn, next: Duration::ZERO, heals: Vec::new() }
+        let (rot, next, heals) = (Rot::of_seed(run), Duration::ZERO, Vec::new());
+        Self { run, world, nodes, servers, rot, rng, drawn, next, heals }
     }
 
     fn after(&mut self, now: Duration, range_ms: std::ops::Range<u64>) -> Duration {
@@ -95,6 +98,7 @@ impl<'a> FileFaults<'a> {
             return self.servers.heal_due(hosts);
         }
         self.servers.tick(hosts);
+        self.rot.iter_mut().for_each(|rot| rot.tick(&mut self.servers, hosts));
         self.kill_before_reply(hosts);
         if now >= self.next {
             self.next = self.after(now, 300..2500);

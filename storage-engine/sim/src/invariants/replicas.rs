@@ -1,9 +1,34 @@
 //! Replicas are identical: each copyset's last scrub found equal digests at one log index, and
 //! every corrupt block was repaired from a good copy.
 
+use std::time::Duration;
+
+use anyhow::{Result, ensure};
+use curve_client::MdsClient;
 use curve_wire::proto::{Comparison, CopysetScrub, EndedScrub};
 
-pub fn violations(scrubs: &[CopysetScrub]) -> Vec<String> {
+use crate::tally::Tally;
+
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+/// Scrubs every copyset and checks the results.
+pub async fn compare_replicas(mds: &MdsClient, tally: &Tally) -> Result<()> {
+    let copysets = mds.start_scrub(None).await?;
+    loop {
+        let scrubs = mds.scrubs(None).await?.copysets;
+        // A copyset split off since then is not covered by this scrub request, so start over.
+        ensure!(scrubs.len() == copysets.len(), "{} copysets by now", scrubs.len());
+        if scrubs.iter().all(|scrub| !scrub.requested && scrub.running.is_none()) {
+            ensure!(scrubs.iter().all(|scrub| scrub.last.is_some()), "a scrub that never ended");
+            violations(&scrubs).into_iter().for_each(|found| tally.violate(found));
+            tally.add("copysets compared", scrubs.len() as u64);
+            return Ok(());
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+fn violations(scrubs: &[CopysetScrub]) -> Vec<String> {
     let is_sound = |last: &EndedScrub| {
         let mut reports = last.replicas.iter().filter_map(|replica| replica.report);
         last.comparison() == Comparison::Alike

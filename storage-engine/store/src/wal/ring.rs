@@ -24,7 +24,7 @@ impl Ring {
     }
 
     /// Device offset of a position, and bytes until the ring's end.
-    fn place(&self, lsn: u64) -> (u64, usize) {
+    pub fn place(&self, lsn: u64) -> (u64, usize) {
         let within = lsn % self.len;
         (self.offset + within, (self.len - within) as usize)
     }
