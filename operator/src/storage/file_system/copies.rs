@@ -10,10 +10,6 @@ use kube::ResourceExt;
 use crate::crd::{CurveFileSystem, CurveFileSystemSpec, CurveFileSystemStatus, Phase};
 use crate::kubernetes::condition::{ConditionState, set_condition};
 
-const CONDITION: &str = "MetadataCopied";
-/// An ordinary copy is complete this long after it was due.
-const LATE_SECS: i64 = 120;
-
 pub fn plan_schedule(
     spec: &CurveFileSystemSpec,
     found: &FileSystem,
@@ -67,11 +63,7 @@ pub fn summarize(
     let last_secs = policy.last_copy().map(|copy| (copy.created_unix_ms / 1000) as i64);
     status.last_metadata_copy = last_secs.and_then(|it| Timestamp::from_second(it).ok()).map(Time);
     let error = policy.copy_status.as_ref().map_or("", |status| &status.error);
-    let age_secs = now.as_second() - last_secs.unwrap_or((found.created_unix_ms / 1000) as i64);
     let copied = policy.active_copies().and_then(|schedule| match (error, last_secs) {
-        ("", _) if age_secs > schedule.every_secs as i64 + LATE_SECS => {
-            Some(late_state(schedule, status, now))
-        }
         ("", None) => None,
         ("", Some(_)) => Some(ConditionState::yes("Copied", schedule.to_string())),
         (error, _) => Some(ConditionState::no("Failed", error)),
@@ -86,54 +78,10 @@ pub fn summarize(
         }
         restore => restore.as_ref().map(|it| ConditionState::yes("TookOver", it.to_string())),
     };
-    for (type_, state) in [(CONDITION, copied), ("Writable", writable)] {
+    for (type_, state) in [("MetadataCopied", copied), ("Writable", writable)] {
         match state {
             Some(state) => set_condition(&mut status.conditions, type_, state, generation, now),
             None => status.conditions.retain(|condition| condition.type_ != type_),
-        }
-    }
-}
-
-/// A late copy may be a large one, or the first of a new schedule. It gets one more interval from
-/// when it was first seen to be late.
-fn late_state(
-    schedule: CopySchedule,
-    status: &CurveFileSystemStatus,
-    now: Timestamp,
-) -> ConditionState {
-    let patience_secs = LATE_SECS.max(schedule.every_secs as i64);
-    let old = status.conditions.iter().find(|it| it.type_ == CONDITION);
-    let is_overdue = old.is_some_and(|old| {
-        let waited_secs = now.duration_since(old.last_transition_time.0).as_secs();
-        old.reason == "Overdue" || old.reason == "Due" && waited_secs > patience_secs
-    });
-    match is_overdue {
-        true => ConditionState::no("Overdue", "no metaserver has finished the copy that is due"),
-        false => ConditionState::unknown("Due", "a copy is due"),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use curve_wire::proto::DataPolicy;
-
-    use super::*;
-    use crate::testing::fixtures::at;
-
-    #[test]
-    fn a_copy_that_never_ends_becomes_overdue() {
-        let copies = Some(CopySchedule { every_secs: 3600, keep: 1 });
-        let found = FileSystem {
-            created_unix_ms: at(0).as_millisecond() as u64,
-            policy: Some(DataPolicy { copies, ..DataPolicy::default() }),
-            ..FileSystem::default()
-        };
-        let mut status = CurveFileSystemStatus::default();
-        for (second, reason) in
-            [(3700, ""), (9000, "Due"), (12_600, "Due"), (12_601, "Overdue"), (12_602, "Overdue")]
-        {
-            summarize(&found, None, &mut status, at(second));
-            assert_eq!(status.conditions.first().map_or("", |it| &it.reason), reason, "{second}");
         }
     }
 }

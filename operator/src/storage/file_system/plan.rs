@@ -171,28 +171,21 @@ fn shortcoming(found: &FileSystem, status: &CurveFileSystemStatus) -> Option<Con
         let why = stalls::describe_file_system(found, mount.rates?.stall())?;
         Some(ConditionState::no("IoStalled", format!("on node {}, {why}", host_of(&mount.node))))
     });
-    let policy = found.policy.clone().unwrap_or_default();
     let unmet = |kind: &str, reason, what: &str| {
         let found = status.conditions.iter().find(|it| it.type_ == kind && it.status == "False")?;
         Some(ConditionState::no(reason, format!("{what}: {}", found.message)))
     };
-    let has_rules = policy.lifecycle.is_some_and(|lifecycle| !lifecycle.rules.is_empty());
-    let failed_run = policy.last_run.filter(|run| has_rules && !run.error.is_empty());
-    let failed_run = failed_run.map(|run| format!("the last lifecycle run failed: {}", run.error));
+    let problems = Some(found.problems.join("; ")).filter(|text| !text.is_empty());
     stalled
-        // A restore that is read-only is as its spec says.
-        .or(unmet("Writable", "TakenOver", "it is read-only").filter(|_| policy.is_displaced))
         .or(unmet("MetadataCopied", "MetadataNotCopied", "its metadata is not copied"))
+        .or(problems.map(|text| ConditionState::no("Unhealthy", text)))
         .or(unmet("QuotaSet", "QuotaRefused", "the quota is not set"))
         .or(unmet("PolicySet", "PolicyRefused", "a setting is refused"))
-        .or(failed_run.map(|why| ConditionState::no("LifecycleFailed", why)))
 }
 
 #[cfg(test)]
 mod tests {
-    use curve_wire::proto::{
-        CopySchedule, CopyStatus, DataPolicy, IoRates, Lifecycle, LifecycleRun, Session, Stall,
-    };
+    use curve_wire::proto::{CopySchedule, CopyStatus, DataPolicy, IoRates, Session, Stall};
     use kube::CustomResourceExt;
     use serde_json::json;
 
@@ -241,20 +234,15 @@ mod tests {
     fn a_file_system_that_does_only_part_of_its_work_is_degraded() {
         let copies = Some(CopySchedule::default_for(false));
         let copy_status = Some(CopyStatus { error: "no route".into(), ..Default::default() });
-        let lifecycle = Some(Lifecycle { rules: vec![Default::default()], bytes_per_second: 0 });
-        let last_run = Some(LifecycleRun { error: "no bucket".into(), ..Default::default() });
+        let problems = vec!["file system shared has an overdue metadata copy".to_owned()];
         let with = |policy| FileSystem { policy: Some(policy), ..FileSystem::default() };
         let rates = Some(IoRates { stall: Stall::FileData.into(), ..IoRates::default() });
         let mounts = vec![Session { rates, ..Session::default() }];
         let none = DataPolicy::default;
         for (found, reason) in [
             (with(DataPolicy { copies, copy_status, ..none() }), "MetadataNotCopied"),
-            (with(DataPolicy { is_displaced: true, ..none() }), "TakenOver"),
-            (
-                with(DataPolicy { lifecycle, last_run: last_run.clone(), ..none() }),
-                "LifecycleFailed",
-            ),
-            (with(DataPolicy { last_run, ..none() }), "Serving"),
+            (FileSystem { problems, ..FileSystem::default() }, "Unhealthy"),
+            (with(DataPolicy { copies, ..none() }), "Serving"),
             (FileSystem { mounts, ..FileSystem::default() }, "IoStalled"),
         ] {
             let status = status_after(created(found));
