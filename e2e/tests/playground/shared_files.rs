@@ -71,7 +71,7 @@ for number, size in enumerate([4096, 100_000, 1_200_000] * 2):
 "#;
 
 const SQLITE: &str = r#"
-import sqlite3, threading, time
+import sqlite3, subprocess, time
 def connect(mount):
     database = sqlite3.connect(f"{mount}/db", isolation_level=None, timeout=60)
     database.executescript("pragma journal_mode = wal; pragma synchronous = off")
@@ -82,19 +82,14 @@ first.execute("create table t(data)")
 "#;
 
 const SQLITE_TAKES_TURNS: &str = r#"
-def other_node():
-    second = connect("b")
-    insert(second)
-    second.close()
-other = threading.Thread(target=other_node)
-other.start()
-other.join(1)
-assert other.is_alive(), "two mounts use the index"
+other = subprocess.Popen(["sqlite3", "-cmd", ".timeout 60000", "b/db", "insert into t values (0)"])
+time.sleep(1)
+assert other.poll() is None, "two mounts use the index"
 for _ in range(3): insert(first)
 first.execute("pragma wal_checkpoint(truncate)")
 insert(first)
 first.close()
-other.join()
+assert other.wait() == 0
 found = connect("a").execute("select count(*), (select * from pragma_integrity_check) from t").fetchall()
 assert found == [(5, "ok")], found
 "#;
