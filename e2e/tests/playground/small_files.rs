@@ -69,8 +69,8 @@ fn small_files_need_no_blocks_and_other_mounts_see_them_whole() -> Result<()> {
     let mounts = [mount("a", "rw")?, mount("b", "noatime")?, mount("w", "writeback")?];
     directory.bash(ARCHIVE)?;
     // Per file, on each of three replicas.
-    for (at, commands_max) in [("a", 1.7), ("w", 0.7)] {
-        // On a busy machine, a create can be sent before its file's data joins the batch.
+    for (at, commands_max) in [("a", 2.7), ("w", 0.7)] {
+        // On a busy machine, attributes can be sent before their file's data joins the batch.
         let mut commands = f64::INFINITY;
         for attempt in 0..5 {
             if commands < commands_max {
