@@ -95,7 +95,7 @@ pub fn problems(view: ClusterView<'_>) -> (Health, Vec<String>) {
 }
 
 /// Lists volumes for a message, snapshots last.
-fn names(mut volumes: Vec<&Volume>) -> String {
+pub fn names(mut volumes: Vec<&Volume>) -> String {
     volumes.sort_by_key(|volume| (!volume.is_block(), &volume.name));
     let mut names = Vec::from_iter(volumes.iter().take(NAMES_MAX).map(|it| it.name.clone()));
     if volumes.len() > NAMES_MAX {
