@@ -89,7 +89,8 @@ fn a_metaserver_gets_only_the_records_that_changed() -> Result<()> {
     let directory = Directory::create("catch-up-files")?;
     let playground = Playground::start_with_files(&directory)?;
     playground.curve(&["fs", "create", "data"])?;
-    let mount = Mount::new(&playground, "data", directory.path.join("mount"))?;
+    let options = ["--options", "writeback"];
+    let mount = Mount::with_options(&playground, "data", directory.path.join("mount"), &options)?;
     let label = |name: &str, byte: usize| -> Result<()> {
         let path = mount.at.join(name);
         fs::File::options().create(true).append(true).open(&path)?;
