@@ -149,7 +149,7 @@ async fn run_controller(args: ControllerArgs) -> anyhow::Result<()> {
             }
             None => {
                 curve_wire::tls::install_crypto_provider();
-                let client = kube::Client::try_default().await;
+                let client = curve_kubernetes::infer_client().await;
                 let client = client.context("create the Kubernetes client")?;
                 let secrets = Secrets::new(client.clone(), &args.namespace);
                 let claims = Claims::new(client.clone());

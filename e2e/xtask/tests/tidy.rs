@@ -5,8 +5,10 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 /// Third-party crates that only the listed crates may depend on.
-const BEHIND_A_BOUNDARY: &[(&str, &[&str])] =
-    &[("openraft", &["curve-raft"]), ("kube", &["curve-operator", "curve-csi", "curve"])];
+const BEHIND_A_BOUNDARY: &[(&str, &[&str])] = &[
+    ("openraft", &["curve-raft"]),
+    ("kube", &["curve-operator", "curve-csi", "curve-kubernetes", "curve"]),
+];
 
 const PRODUCTION_LINES_MAX: usize = 1000;
 /// Names that say nothing about what lives in the file.

@@ -95,7 +95,7 @@ async fn main() -> Result<()> {
         Some(Command::Survey { cluster, paths }) => return scan(cluster, paths),
         None => {}
     }
-    let client = kube::Client::try_default().await.context("create the Kubernetes client")?;
+    let client = curve_kubernetes::infer_client().await.context("create the Kubernetes client")?;
     let api_server = std::env::var("KUBERNETES_SERVICE_HOST").unwrap_or_default();
     let family = AddressFamily::of_address(&api_server);
     let any: IpAddr = match family {

@@ -27,7 +27,7 @@ impl Secrets {
     pub async fn connect(namespace: &str, node: &str) -> Result<Self> {
         const STEP: &str = "connect to the Kubernetes API (outside a pod, pass --connection-dir)";
         let config = Config::infer().await.context(STEP)?;
-        let client = Client::try_from(config.clone()).context(STEP)?;
+        let client = curve_kubernetes::client(config.clone()).context(STEP)?;
         let (namespace, node) = (namespace.to_owned(), node.to_owned());
         Ok(Self { client, config, namespace, node })
     }
@@ -43,7 +43,7 @@ impl Secrets {
         let token = issued.status.and_then(|status| status.token);
         let mut config = self.config.clone();
         config.auth_info = AuthInfo { token: token.map(Into::into), ..AuthInfo::default() };
-        Api::namespaced(Client::try_from(config)?, &self.namespace).get_opt(name).await
+        Api::namespaced(curve_kubernetes::client(config)?, &self.namespace).get_opt(name).await
     }
 }
 
