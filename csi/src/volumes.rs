@@ -108,6 +108,8 @@ pub struct PoolSpace {
     pub provisioned: u64,
     /// It has one replica, so each volume lies on one node.
     pub is_local: bool,
+    /// The MDS reports the room on each node, which the operator publishes.
+    pub has_node_capacity: bool,
 }
 
 /// The state of one pool's copysets and disks.

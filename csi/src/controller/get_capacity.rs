@@ -30,7 +30,10 @@ pub async fn get_capacity(
         Some(parameters) => {
             let cluster = context.clusters.by_name(&parameters.cluster).await?;
             let pools = pools(context, &cluster).await?;
-            vec![free_in_pool(&pools, &parameters.pool)?]
+            let pool = find_pool(&pools, &parameters.pool)?;
+            // Kubernetes would take this for the room on every node, beside the operator's figures.
+            let is_by_node = pool.has_node_capacity && context.claims.is_some();
+            vec![if is_by_node { 0 } else { free_space(pool) }]
         }
         None => {
             let mut free = Vec::new();
@@ -60,9 +63,9 @@ fn free_space(pool: &PoolSpace) -> u64 {
     pool.capacity.saturating_sub(pool.provisioned) / SIZE_STEP * SIZE_STEP
 }
 
-fn free_in_pool(pools: &[PoolSpace], name: &str) -> Result<u64, CsiError> {
+fn find_pool<'a>(pools: &'a [PoolSpace], name: &str) -> Result<&'a PoolSpace, CsiError> {
     if let Some(pool) = pools.iter().find(|pool| pool.name == name) {
-        return Ok(free_space(pool));
+        return Ok(pool);
     }
     let known: Vec<&str> = pools.iter().map(|pool| pool.name.as_str()).collect();
     let reason = format!("pool {name} does not exist; known pools: {}", known.join(", "));

@@ -142,6 +142,7 @@ impl VolumeService for Mds {
         let pools = self.client.list_pools().await.map_err(error)?;
         let space = |status: proto::PoolStatus| PoolSpace {
             is_local: status.pool.as_ref().is_some_and(|pool| pool.replicas == 1),
+            has_node_capacity: status.local_rooms.is_some(),
             name: status.pool.map(|pool| pool.name).unwrap_or_default(),
             capacity: status.provisioned_limit,
             provisioned: status.provisioned,

@@ -379,7 +379,13 @@ impl VolumeService for MemoryMds {
         let volumes = self.volumes.lock();
         let provisioned = volumes.values().map(|volume| volume.size).sum();
         let (name, is_local) = ("default".to_owned(), *self.is_local.lock());
-        Ok(vec![PoolSpace { name, capacity: POOL_CAPACITY, provisioned, is_local }])
+        Ok(vec![PoolSpace {
+            name,
+            capacity: POOL_CAPACITY,
+            provisioned,
+            is_local,
+            has_node_capacity: is_local,
+        }])
     }
 
     async fn pool_health(&self) -> Result<Vec<PoolHealth>, VolumeError> {

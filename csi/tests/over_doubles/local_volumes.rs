@@ -4,16 +4,17 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
+use csi_proto::csi::v1::GetCapacityRequest;
 use csi_proto::csi::v1::volume_capability::access_mode::Mode;
 use curve_types::ANNOTATION_SELECTED_NODE;
 use http::{Request, Response};
 use kube::client::Body;
 use serde_json::json;
 
-use crate::doubles::{Driver, MIB, block, create_request};
+use crate::doubles::{CLUSTER, Driver, MIB, block, create_request};
 
 #[tokio::test]
-async fn only_the_claim_of_a_local_volume_is_read_for_its_node() {
+async fn only_a_local_pool_needs_the_node_of_a_claim_and_has_no_room_on_every_node() {
     for (is_local, expected) in [(false, (0, None)), (true, (1, Some("node2".to_owned())))] {
         let reads = Arc::new(AtomicUsize::new(0));
         let counted = reads.clone();
@@ -31,5 +32,10 @@ async fn only_the_claim_of_a_local_volume_is_read_for_its_node() {
         }
         driver.create(request).await;
         assert_eq!((reads.load(Ordering::Relaxed), driver.mds.node.lock().clone()), expected);
+
+        let parameters = [("cluster".to_owned(), CLUSTER.to_owned())].into();
+        let request = GetCapacityRequest { parameters, ..Default::default() };
+        let room = driver.controller.get_capacity(request).await.expect("asked").into_inner();
+        assert_eq!(room.maximum_volume_size == Some(0), is_local);
     }
 }

@@ -38,7 +38,7 @@ use crate::view::local_volumes::is_unavailable;
 pub use due_work::{due_metadata_copy, due_work, plan_default_copies};
 pub use evacuation::{Evacuation, Shortage, can_evacuate};
 pub use give_up::may_give_up;
-pub use local::{place as place_local, place_moved};
+pub use local::{place as place_local, place_moved, rooms as local_rooms};
 pub use orders::{device_map, heartbeat_response};
 pub use recover::{discarded_replicas, droppable_replicas, needed_discarded};
 pub use repair::replacement;

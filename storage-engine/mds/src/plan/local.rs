@@ -2,10 +2,10 @@
 //! moves only when its disk is drained, or on request: it belongs on the node of its pod.
 
 use std::cmp::Reverse;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use curve_types::{ByteSize, CopysetId, DeviceId, PoolId, VolumeId};
-use curve_wire::proto::DeviceFill;
+use curve_wire::proto::{DeviceFill, HostRoom, LocalRooms};
 
 use super::load::Load;
 use super::placement::FORM_TIMEOUT;
@@ -45,6 +45,17 @@ pub fn place(
     size: u64,
 ) -> Result<DeviceId, String> {
     choose_on(view, pool, host, size, |_| true)
+}
+
+/// The largest volume that `place` accepts on each host.
+pub fn rooms(view: ClusterView<'_>, pool: PoolId) -> LocalRooms {
+    let mut largest = BTreeMap::<&str, u64>::new();
+    for target in targets(view, pool, "") {
+        let room = largest.entry(&target.device.host).or_default();
+        *room = target.room.max(*room);
+    }
+    let hosts = largest.into_iter().map(|(host, bytes)| HostRoom { host: host.to_owned(), bytes });
+    LocalRooms { hosts: hosts.collect() }
 }
 
 /// Like `place`, for the volumes of an existing copyset.

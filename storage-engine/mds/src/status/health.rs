@@ -575,5 +575,6 @@ fn pool_status(view: ClusterView<'_>, id: PoolId, fill: &PoolUsage) -> proto::Po
         copysets: state.copysets.of_pool(id).count() as u32,
         provisioned_limit: crate::view::file_room::capacity(view).provisioned_limit(id),
         fill: fill.health().into(),
+        local_rooms: state.pools[&id].is_local().then(|| crate::plan::local_rooms(view, id)),
     }
 }

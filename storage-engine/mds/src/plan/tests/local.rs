@@ -211,6 +211,11 @@ fn a_disk_at_the_limit_takes_no_more_volumes_and_its_report_names_only_a_few() {
     let refusal = place_local(world.view(), pool, "host-1", 1 << 20).expect_err("at the limit");
     assert!(refusal.contains("has fewer than 128 local volumes"), "{refusal}");
     assert_eq!(place_local(world.view(), pool, "", 1 << 20), Ok(device(2)));
+    let [room] = &crate::plan::local_rooms(world.view(), pool).hosts[..] else {
+        panic!("one host")
+    };
+    assert_eq!(place_local(world.view(), pool, &room.host, room.bytes), Ok(device(2)));
+    assert!(place_local(world.view(), pool, &room.host, room.bytes + 1).is_err());
     let late = log::Command { kind: Some(create("late", 200)), ..Default::default() };
     assert!(matches!(world.state.apply(late).kind, Some(log::answer::Kind::Refused(_))));
 
