@@ -47,6 +47,7 @@ use crate::api::ApiError;
 use crate::context::Context;
 use crate::crd::{CurveCluster, CurveClusterStatus, Phase};
 use crate::kubernetes::request::{RequestError, namespaced};
+use crate::kubernetes::watched::Freshness;
 use crate::pki::certificates::CredentialsError;
 
 pub use self::build::image_pull_secrets;
@@ -75,33 +76,53 @@ pub enum ReconcileError {
     Teardown(#[from] teardown::TeardownError),
     #[error("drain or remove servers")]
     Mds(#[from] ApiError),
+    /// Never leaves `reconcile`.
+    #[error("confirm the state of the Nodes")]
+    Unconfirmed,
 }
 
 /// Brings one cluster closer to its spec.
+///
+/// The Nodes come from a watch. A round that would act on them irreversibly stops before it does,
+/// and is repeated with a list.
 pub async fn reconcile(
     cluster: Arc<CurveCluster>,
     context: Arc<Context>,
 ) -> Result<Action, ReconcileError> {
-    let (key, client) = (ClusterKey::of(&cluster), &context.client);
+    match run_round(&cluster, Freshness::Cached, &context).await {
+        Err(ReconcileError::Unconfirmed) => run_round(&cluster, Freshness::Current, &context).await,
+        result => result,
+    }
+}
+
+fn require_current(observed: &Observed) -> Result<(), ReconcileError> {
+    if observed.may_be_stale { Err(ReconcileError::Unconfirmed) } else { Ok(()) }
+}
+
+async fn run_round(
+    cluster: &CurveCluster,
+    freshness: Freshness,
+    context: &Context,
+) -> Result<Action, ReconcileError> {
+    let (key, client, read_at) = (ClusterKey::of(cluster), &context.client, Timestamp::now());
     // Not the cached object: an outdated spec or status could discard the wrong storage.
-    let cluster = namespaced(client, &*cluster).get_opt(&key.name).await;
+    let cluster = namespaced(client, cluster).get_opt(&key.name).await;
     let Some(cluster) = cluster.map_err(dereference::at("the CurveCluster"))? else {
         return Ok(Action::await_change());
     };
-    let read_at = Timestamp::now();
-    let mut observed = dereference::dereference(client, &key, &cluster, &context.settings).await?;
-    let action = match retention::ensure(&context, &cluster, &mut observed).await {
-        Ok(()) => reconcile_observed(&cluster, &observed, &context).await,
+    let mut observed = dereference::dereference(&key, &cluster, freshness, context).await?;
+    let action = match retention::ensure(context, &cluster, &mut observed).await {
+        Ok(()) => reconcile_observed(&cluster, &observed, context).await,
         Err(error) => {
             let (old, text) =
                 (cluster.status.clone().unwrap_or_default(), curve_wire::with_causes(&error));
             renew_certificates(&cluster, &observed, client).await;
             let interrupted = |known: &StatusContext<'_>| status::interrupted(known, &text);
-            report(&cluster, &old, &context, interrupted).await.and(Err(error.into()))
+            report(&cluster, &old, context, interrupted).await.and(Err(error.into()))
         }
     };
     // Also if the spec is invalid or a step has failed.
-    node_access::publish(&cluster, (&observed.nodes, read_at), &observed.connections, &context)
+    node_access::publish(&cluster, (&observed.nodes, read_at), &observed.connections, context)
         .await;
     action
 }
@@ -156,6 +177,7 @@ async fn reconcile_observed(
     let status = match (converge(cluster, adapted, observed, &old, context).await, held_by) {
         (Ok(status), Some(held_by)) => status::held(&old, status, &held_by, Timestamp::now()),
         (Ok(status), None) => status,
+        (Err(error @ ReconcileError::Unconfirmed), _) => return Err(error),
         (Err(error), _) => {
             renew_certificates(cluster, observed, client).await;
             let text = curve_wire::with_causes(&error);
@@ -224,12 +246,18 @@ async fn converge(
         now,
     };
     let (plan, decisions) = plan::plan(&inputs, &live);
+    if plan.needs_current_nodes(validated, observed) {
+        require_current(observed)?;
+    }
     let executor = Executor { cluster, observed, target: &live.target, context };
     blockers.extend(executor.execute(plan).await?);
 
     // The rolling update must go by the templates that have just been applied.
     let sets = observe::current_sets(client, validated).await?;
     let restart = plan::plan_restart(&inputs, rollout_step(&sets), &decisions);
+    if restart.needs_current_nodes(validated, observed) {
+        require_current(observed)?;
+    }
     blockers.extend(executor.execute(restart).await?);
 
     let inputs = StatusInputs {
@@ -268,6 +296,7 @@ async fn tear_down(
     observed: &Observed,
     context: &Context,
 ) -> Result<Action, ReconcileError> {
+    require_current(observed)?;
     let (client, namespace) = (&context.client, context.settings.namespace.as_str());
     let old = cluster.status.clone().unwrap_or_default();
     context.history.take(key);

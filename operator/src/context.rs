@@ -3,6 +3,7 @@
 pub mod applied;
 pub mod readiness;
 pub mod scan_results;
+mod watches;
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -14,6 +15,7 @@ use kube::Client;
 use kube::runtime::events::{Event, EventType, Recorder, Reporter};
 
 use self::applied::History;
+use self::watches::Watches;
 use crate::api::ClusterApi;
 use crate::kubernetes::address_family::AddressFamily;
 use crate::kubernetes::notice::Notice;
@@ -50,6 +52,9 @@ pub struct Context {
     pub metrics: Metrics,
     pub history: History,
     pub scans: scan_results::Results,
+    pub(crate) watches: Watches,
+    /// Notified when a reconciliation has run for so long that it must be stuck.
+    pub(crate) overdue: tokio::sync::Notify,
     reporter: Reporter,
     /// What `publish_state` has last said about each object.
     published: parking_lot::Mutex<HashMap<Topic, (Notice, Instant)>>,
@@ -67,6 +72,8 @@ impl Context {
             instance: std::env::var("POD_NAME").ok(),
         };
         Self {
+            watches: Watches::new(&client, &settings.namespace),
+            overdue: Default::default(),
             client,
             settings,
             api,

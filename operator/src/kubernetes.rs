@@ -15,3 +15,4 @@ pub mod request;
 pub mod secret;
 pub mod security;
 pub mod stateful_set;
+pub mod watched;

@@ -8,8 +8,8 @@ mod local_volumes;
 mod lost_nodes;
 mod manifests;
 mod mds;
-mod nodes;
 mod system;
+mod watchdog;
 
 use std::net::SocketAddr;
 use std::pin::pin;
@@ -32,7 +32,7 @@ const START_PAUSE: Duration = Duration::from_secs(2);
 /// Interval for checking the Secret with the metrics certificates.
 const METRICS_IDENTITY_EVERY: Duration = Duration::from_secs(60);
 
-/// Runs until SIGTERM, or fails when the lease is lost.
+/// Runs until SIGTERM, or fails when the lease is lost or the controllers are stuck.
 pub async fn run(client: Client, settings: Settings, listen_metrics: SocketAddr) -> Result<()> {
     let mut terminated = pin!(terminated());
     let identity = tokio::select! {
@@ -43,7 +43,8 @@ pub async fn run(client: Client, settings: Settings, listen_metrics: SocketAddr)
     let listener = curve_wire::net::bind(listen_metrics)
         .await
         .with_context(|| format!("listen on {listen_metrics}"))?;
-    let own_client = Client::try_default().await.context("create the client for the election")?;
+    let own_client =
+        curve_kubernetes::infer_client().await.context("create the client for the election")?;
     let mut election = Election::new(own_client, &settings.namespace, replica_name());
     let serving = curve_wire::telemetry::serve_metrics(listener, &identity, registry);
     let api = Arc::new(mds::MdsConnections::default());
@@ -81,12 +82,15 @@ async fn lead(election: &mut Election, context: Arc<Context>) -> Result<()> {
     let deadline = election.acquire().await;
     tracing::info!("acquired the leader lease");
     context.metrics.set_leading();
-    tokio::select! {
+    let stuck = tokio::select! {
         // After a pause of the process, no new work starts before the deadline has been checked.
         biased;
-        lost = election.keep(deadline) => Err(lost.into()),
-        () = controllers::run(context) => bail!("a controller ended"),
-    }
+        lost = election.keep(deadline) => return Err(lost.into()),
+        stuck = watchdog::wait_until_stuck(&context) => stuck,
+        () = controllers::run(context.clone()) => bail!("a controller ended"),
+    };
+    election.release().await;
+    Err(stuck.into())
 }
 
 /// Renews the metrics Secret, and recreates it if it is deleted. The chart's pods could not start
@@ -132,7 +136,7 @@ async fn observe<T, E: std::error::Error>(
 ) -> Result<T, E> {
     let begun = Instant::now();
     let span = tracing::info_span!("reconcile", ?kind, object = name);
-    let result = work.instrument(span).await;
+    let result = watchdog::supervise(work, context).instrument(span).await;
     context.metrics.observe(kind, begun.elapsed(), result.is_err());
     if let Err(error) = &result {
         tracing::warn!(

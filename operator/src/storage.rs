@@ -4,6 +4,7 @@
 
 pub mod file_system;
 pub mod iscsi;
+pub mod local_capacity;
 pub mod pool;
 mod quorum;
 pub mod stalls;

@@ -72,7 +72,7 @@ rules:
   verbs: [get, list, watch, create, patch, delete]
 - apiGroups: [storage.k8s.io]
   resources: [storageclasses]
-  verbs: [get]
+  verbs: [get, list, watch]
 {{- if include "curve.snapshots" . }}
 - apiGroups: [snapshot.storage.k8s.io]
   resources: [volumesnapshots]
@@ -133,17 +133,21 @@ rules:
 # Connection Secrets for the CSI driver and the agents, and the Roles that grant access to them.
 - apiGroups: [""]
   resources: [secrets]
-  verbs: [list]
+  verbs: [list, watch]
 # Each node's Secret has an account. The operator can grant tokens for them only if it may make them.
 - apiGroups: [""]
   resources: [serviceaccounts]
-  verbs: [list, delete]
+  verbs: [list, watch, delete]
 - apiGroups: [""]
   resources: [serviceaccounts/token]
   verbs: [create]
 - apiGroups: [rbac.authorization.k8s.io]
   resources: [roles, rolebindings]
-  verbs: [get, list, create, patch, delete]
+  verbs: [get, list, watch, create, patch, delete]
+# The room for local volumes on each storage node.
+- apiGroups: [storage.k8s.io]
+  resources: [csistoragecapacities]
+  verbs: [list, create, patch, delete]
 # The rolling update of the agents, and the pods that check whether an agent can be replaced.
 - apiGroups: [apps]
   resources: [daemonsets]

@@ -72,10 +72,11 @@ impl Executor<'_> {
             }
             Action::ExpandClaim(expansion) => return Ok(expand(client, expansion).await?),
             Action::Evict(pod) => {
-                return Ok(Some(match apply::evict(client, &key.namespace, &pod).await? {
-                    true => self.announce_restart(pod).await,
+                let name = pod.name_any();
+                return Ok(Some(match apply::evict(client, pod).await? {
+                    true => self.announce_restart(name).await,
                     false => Blocker::RolloutPaused(format!(
-                        "the PodDisruptionBudget blocks eviction of {pod}"
+                        "the PodDisruptionBudget blocks eviction of {name}"
                     )),
                 }));
             }

@@ -52,7 +52,7 @@ pub enum Action<'a> {
     RecordSize(&'a PersistentVolume, ByteSize),
     ExpandClaim(resize::Expansion<'a>),
     /// Restarts an outdated pod, if its disruption budget allows.
-    Evict(String),
+    Evict(&'a Pod),
     /// Restarts an outdated pod whatever its budget says.
     Delete(&'a Pod),
 }
@@ -62,6 +62,26 @@ pub struct Plan<'a> {
     /// In order; a failure skips the rest.
     pub actions: Vec<Action<'a>>,
     pub blockers: Vec<Blocker>,
+}
+
+impl Plan<'_> {
+    /// Whether stale Nodes could make an action lose data or stop one server too many. Later rounds
+    /// correct the other actions.
+    pub fn needs_current_nodes(&self, cluster: &ValidatedCluster, observed: &Observed) -> bool {
+        self.actions.iter().any(|action| match action {
+            Action::Operate(_) => true,
+            // A server could start blank although an unknown node has its data.
+            Action::Apply(objects) => {
+                let existing = observed.volume_paths();
+                objects.volumes.iter().any(|volume| !existing.contains_key(&volume.name_any()))
+            }
+            // A rolling update is more lenient with the servers on nodes that are down.
+            Action::Evict(_) | Action::Delete(_) => {
+                !placement::pods_on_down_nodes(cluster, observed).is_empty()
+            }
+            _ => false,
+        })
+    }
 }
 
 /// What the rolling update and the status need to know of a round's decisions.
@@ -150,9 +170,9 @@ pub fn plan_restart<'a>(inputs: &Inputs<'a>, step: RolloutStep, decisions: &Deci
         }
         RolloutStep::Restart { pod } => {
             // The budget counts an unreachable server as available, and may be closed because of it.
-            let unreachable =
-                inputs.observed.pod(&pod).filter(|_| inputs.unreachable.contains_key(&pod));
-            plan.actions.push(unreachable.map_or(Action::Evict(pod), Action::Delete));
+            let is_unreachable = inputs.unreachable.contains_key(&pod);
+            let restart = if is_unreachable { Action::Delete } else { Action::Evict };
+            plan.actions.extend(inputs.observed.pod(&pod).map(restart));
         }
     }
     plan

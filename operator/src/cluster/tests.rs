@@ -7,6 +7,7 @@ mod deletion;
 mod host_network;
 mod installation;
 mod iscsi;
+mod local_capacity;
 mod mds;
 mod node_access;
 mod node_loss;
@@ -17,6 +18,7 @@ mod recovery;
 mod retention;
 mod security;
 mod snapshots;
+mod watches;
 mod world;
 
 use std::collections::BTreeMap;

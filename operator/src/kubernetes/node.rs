@@ -2,8 +2,21 @@
 
 use std::time::Duration;
 
-use k8s_openapi::api::core::v1::{Node, Taint, Toleration};
+use k8s_openapi::api::core::v1::{Node, NodeStatus, Taint, Toleration};
 use k8s_openapi::jiff::Timestamp;
+
+/// Keeps only what the controllers read from the watch, so that kubelet's constant updates of the
+/// status trigger no reconciliation.
+pub fn strip(node: &mut Node) {
+    (node.metadata.resource_version, node.metadata.annotations) = (None, None);
+    let conditions = node.status.take().and_then(|status| status.conditions).unwrap_or_default();
+    let mut ready = conditions.into_iter().find(|condition| condition.type_ == "Ready");
+    if let Some(ready) = &mut ready {
+        (ready.last_heartbeat_time, ready.message, ready.reason) = (None, None, None);
+    }
+    node.status =
+        Some(NodeStatus { conditions: ready.map(|it| vec![it]), ..NodeStatus::default() });
+}
 
 /// Whether kubelet reports the node as ready.
 pub fn is_ready(node: &Node) -> bool {

@@ -10,7 +10,7 @@ mod plan;
 use std::time::Duration;
 
 use k8s_openapi::api::apps::v1::{ControllerRevision, DaemonSet, StatefulSet};
-use k8s_openapi::api::core::v1::{Node, Pod, PodSpec};
+use k8s_openapi::api::core::v1::{Pod, PodSpec};
 use k8s_openapi::jiff::Timestamp;
 use kube::api::{DeleteParams, ListParams, Patch, PatchParams, PostParams, Preconditions};
 use kube::runtime::controller::Action;
@@ -23,12 +23,13 @@ use crate::cluster::{ClusterKey, validate};
 use crate::context::Context;
 use crate::crd::CurveCluster;
 use crate::kubernetes::condition::whole_seconds;
+use crate::kubernetes::labels::AGENT_SELECTOR;
 use crate::kubernetes::notice::Notice;
 use crate::kubernetes::pod::node_of;
 use crate::kubernetes::request::{RequestError, at};
 use crate::kubernetes::stateful_set::{is_observed, pod_template, replicas};
+use crate::kubernetes::watched::Freshness;
 
-pub const SELECTOR: &str = "app.kubernetes.io/name=curve,app.kubernetes.io/component=agent";
 /// How often a running check is read. It keeps its node from staging volumes.
 const CHECK_POLL: Duration = Duration::from_secs(1);
 /// How often the servers, nodes and timers are read while agents are outdated.
@@ -52,32 +53,12 @@ pub async fn reconcile(set: &DaemonSet, context: &Context) -> Result<Action, Age
         return Ok(Action::requeue(POLL));
     };
     let api = Api::<Pod>::namespaced(context.client.clone(), &context.settings.namespace);
-    let list = async |labels| api.list(&ListParams::default().labels(labels)).await;
-    let mut observed = Observed {
-        set,
-        revision,
-        agents: list(SELECTOR).await.map_err(at("list the agents"))?.items,
-        checks: list(check::SELECTOR).await.map_err(at("list the checks of agents"))?.items,
-        nodes: Default::default(),
-        has_own_image: image(set.spec.as_ref().and_then(|spec| spec.template.spec.as_ref()))
-            .is_some_and(|image| image == context.settings.image),
-        outdated_cluster: None,
-        old_cluster: None,
-        settle: context.settings.rollout_settle,
-        now: Timestamp::now(),
-    };
-    let is_updating = observed.agents.iter().any(|agent| observed.is_due_for_update(agent));
-    if is_updating {
-        let nodes = Api::<Node>::all(context.client.clone()).list(&ListParams::default()).await;
-        let nodes = nodes.map_err(at("list Nodes"))?.into_iter();
-        observed.nodes = nodes.map(|node| (node.name_any(), node)).collect();
-        let clusters = Api::<CurveCluster>::all(context.client.clone());
-        let clusters = clusters.list(&ListParams::default()).await;
-        let clusters = clusters.map_err(at("list CurveClusters"))?.items;
-        observed.old_cluster =
-            clusters.iter().find(|it| it.is_below_level_min()).map(ClusterKey::of);
-        observed.outdated_cluster = outdated_cluster(&clusters, context).await?;
+    let mut observed = observe(set, revision.clone(), Freshness::Cached, context).await?;
+    // A stale watch could hide a new agent that has crashed.
+    if observed.plan().iter().any(|step| matches!(step, Step::Replace(_))) {
+        observed = observe(set, revision, Freshness::Current, context).await?;
     }
+    let is_updating = observed.is_updating();
     let mut is_checking = !observed.checks.is_empty();
     for step in observed.plan() {
         is_checking |= matches!(step, Step::Check(_));
@@ -90,6 +71,42 @@ pub async fn reconcile(set: &DaemonSet, context: &Context) -> Result<Action, Age
     })
 }
 
+async fn observe<'a>(
+    set: &'a DaemonSet,
+    revision: String,
+    freshness: Freshness,
+    context: &Context,
+) -> Result<Observed<'a>, RequestError> {
+    let agents = context.watches.agents.read(freshness).await.map_err(at("list the agents"))?;
+    let api = Api::<Pod>::namespaced(context.client.clone(), &context.settings.namespace);
+    let checks = api.list(&ListParams::default().labels(check::SELECTOR)).await;
+    let mut observed = Observed {
+        set,
+        revision,
+        agents: agents.into_owned(|_| true),
+        checks: checks.map_err(at("list the checks of agents"))?.items,
+        nodes: Default::default(),
+        has_own_image: image(set.spec.as_ref().and_then(|spec| spec.template.spec.as_ref()))
+            .is_some_and(|image| image == context.settings.image),
+        outdated_cluster: None,
+        old_cluster: None,
+        settle: context.settings.rollout_settle,
+        now: Timestamp::now(),
+    };
+    if observed.is_updating() {
+        let nodes = context.watches.nodes.read(freshness).await.map_err(at("list Nodes"))?;
+        let nodes = nodes.into_owned(|_| true).into_iter();
+        observed.nodes = nodes.map(|node| (node.name_any(), node)).collect();
+        let clusters = Api::<CurveCluster>::all(context.client.clone());
+        let clusters = clusters.list(&ListParams::default()).await;
+        let clusters = clusters.map_err(at("list CurveClusters"))?.items;
+        observed.old_cluster =
+            clusters.iter().find(|it| it.is_below_level_min()).map(ClusterKey::of);
+        observed.outdated_cluster = outdated_cluster(&clusters, context).await?;
+    }
+    Ok(observed)
+}
+
 /// The hash with which the DaemonSet controller labels the pods of the current template.
 async fn newest_revision(
     set: &DaemonSet,
@@ -97,7 +114,7 @@ async fn newest_revision(
 ) -> Result<Option<String>, RequestError> {
     let namespace = &context.settings.namespace;
     let api = Api::<ControllerRevision>::namespaced(context.client.clone(), namespace);
-    let revisions = api.list(&ListParams::default().labels(SELECTOR)).await;
+    let revisions = api.list(&ListParams::default().labels(AGENT_SELECTOR)).await;
     let revisions = revisions.map_err(at("list the revisions of the agents"))?.into_iter();
     let is_own = |revision: &ControllerRevision| {
         revision.owner_references().iter().any(|owner| Some(&owner.uid) == set.meta().uid.as_ref())
@@ -155,7 +172,10 @@ async fn apply(
         }
         Step::Discard(check) => delete(check, api).await.map_err(at("delete a check")),
         Step::Replace(agent) => {
-            delete(agent, api).await.map_err(at("delete an outdated agent"))?;
+            let deleted = delete(agent, api).await;
+            // A round that misses the deletion could discard the check, which reserves the node.
+            context.watches.agents.invalidate().await;
+            deleted.map_err(at("delete an outdated agent"))?;
             let notice = Notice::normal("Updating", format!("replacing {}", agent.name_any()));
             context.publish(&set.object_ref(&()), "Reconcile", &[notice]).await;
             Ok(())

@@ -1,7 +1,7 @@
 //! Tells each cluster's MDS which claims are bound to its volumes, for metrics, the CLI and
 //! tenants; which other objects refer to them, so that the CLI does not delete their data; and in
-//! which zone each node is, for reads from near replicas. `manifests` and `local_volumes` follow the
-//! same watches.
+//! which zone each node is, for reads from near replicas. `manifests`, `local_volumes` and
+//! `local_capacity` follow the same watches.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,6 +11,7 @@ use curve_wire::proto::{Reference, References};
 use futures::StreamExt;
 use futures::future::join_all;
 use k8s_openapi::api::core::v1::{Node, PersistentVolume};
+use k8s_openapi::api::storage::v1::StorageClass;
 use kube::api::{ApiResource, DynamicObject, GroupVersionKind};
 use kube::runtime::reflector::store::Writer;
 use kube::runtime::reflector::{self, Store};
@@ -22,8 +23,10 @@ use super::local_volumes;
 use super::manifests::Saver;
 use crate::cluster::claims::{claim_of, id_of, publish};
 use crate::context::Context;
-use crate::crd::CurveCluster;
+use crate::crd::{CurveCluster, CurvePool};
 use crate::kubernetes::dependents::source_on;
+use crate::kubernetes::watched::{Freshness, Watched, watcher_config};
+use crate::storage::local_capacity;
 
 /// An MDS keeps the claims in memory, so it lacks them for this long after a restart. A deletion by
 /// the CLI waits for them, for up to 30 s.
@@ -36,31 +39,25 @@ const PAUSE: Duration = Duration::from_secs(2);
 /// Never returns.
 pub async fn run(clusters: Store<CurveCluster>, context: &Context) {
     let ((volumes, writer), changed) = (reflector::store(), Notify::new());
-    let watch =
-        watcher(Api::<PersistentVolume>::all(context.client.clone()), watcher::Config::default())
-            .default_backoff()
-            .modify(|volume| volume.managed_fields_mut().clear())
-            .reflect(writer)
-            .for_each(async |event| match event {
-                Ok(_) => changed.notify_one(),
-                Err(error) => tracing::warn!(%error, "failed to watch PersistentVolumes"),
-            });
-    let (nodes, writer) = reflector::store();
-    let watch_nodes = watcher(Api::<Node>::all(context.client.clone()), watcher::Config::default())
+    let watch = watcher(Api::<PersistentVolume>::all(context.client.clone()), watcher_config())
         .default_backoff()
-        .modify(|node| (node.status, node.metadata.managed_fields) = (None, None))
+        .modify(|volume| volume.managed_fields_mut().clear())
         .reflect(writer)
-        .for_each(async |event| {
-            _ = event.inspect_err(|error| tracing::warn!(%error, "failed to watch nodes"))
+        .for_each(async |event| match event {
+            Ok(_) => changed.notify_one(),
+            Err(error) => tracing::warn!(%error, "failed to watch PersistentVolumes"),
         });
+    let classes = Watched::<StorageClass>::new(Api::all(context.client.clone()), "", |_| ());
+    let on_classes = classes.changes().for_each(async |()| changed.notify_one());
     let (contents, watch_contents) = watch_contents(context, &changed);
     let publish_all = async {
-        // An incomplete list would remove claims or zones.
+        // An incomplete list would remove claims.
         let has_contents = tokio::time::timeout(CONTENTS_TIMEOUT, contents.wait_until_ready());
-        let _ = tokio::join!(volumes.wait_until_ready(), nodes.wait_until_ready(), has_contents);
+        let _ = tokio::join!(volumes.wait_until_ready(), has_contents);
         let saver = Saver::default();
         loop {
-            let (volumes, nodes, contents) = (volumes.state(), nodes.state(), contents.state());
+            let nodes = context.watches.nodes.last_known().await;
+            let (volumes, contents) = (volumes.state(), contents.state());
             let labelled = local_volumes::label(&clusters.state(), &volumes, &nodes, context).await;
             if let Err(error) = labelled {
                 let error = curve_wire::with_causes(&error);
@@ -76,17 +73,45 @@ pub async fn run(clusters: Store<CurveCluster>, context: &Context) {
                     tracing::warn!(cluster = cluster.name_any(), %error, "failed to save manifests");
                 }
             })).await;
+            if let Err(error) = publish_capacity(&clusters.state(), &classes, &nodes, context).await
+            {
+                tracing::warn!(error = format!("{error:#}"), "failed to publish local capacity");
+            }
             tokio::time::sleep(PAUSE).await;
             let _ = tokio::time::timeout(PERIOD, changed.notified()).await;
         }
     };
     tokio::join!(
         watch,
-        watch_nodes,
+        classes.follow(),
+        on_classes,
+        watch_local_pools(context, &changed),
         watch_contents,
         publish_all,
-        super::in_use::run(&clusters, &volumes, &nodes, context)
+        super::in_use::run(&clusters, &volumes, context)
     );
+}
+
+async fn publish_capacity(
+    clusters: &[Arc<CurveCluster>],
+    classes: &Watched<StorageClass>,
+    nodes: &[Arc<Node>],
+    context: &Context,
+) -> anyhow::Result<()> {
+    let classes = classes.read(Freshness::Cached).await?.objects;
+    let all = clusters.iter().map(|it| local_capacity::publish(it, &classes, nodes, context));
+    Ok(join_all(all).await.into_iter().collect::<Result<(), _>>()?)
+}
+
+/// The claims of a new local pool wait for its capacity.
+async fn watch_local_pools(context: &Context, changed: &Notify) {
+    let pools = watcher(Api::<CurvePool>::all(context.client.clone()), watcher_config());
+    let on_pool = async |pool: Result<CurvePool, _>| {
+        if pool.is_ok_and(|pool| pool.spec.replicas == 1) {
+            changed.notify_one();
+        }
+    };
+    pools.default_backoff().applied_objects().for_each(on_pool).await;
 }
 
 fn watch_contents(
@@ -98,7 +123,7 @@ fn watch_contents(
     let api = Api::<DynamicObject>::all_with(context.client.clone(), &resource);
     let writer = Writer::new(resource);
     let contents = writer.as_reader();
-    let watch = watcher(api, watcher::Config::default())
+    let watch = watcher(api, watcher_config())
         .default_backoff()
         .modify(|content| content.managed_fields_mut().clear())
         .reflect(writer)

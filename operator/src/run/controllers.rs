@@ -8,18 +8,19 @@ use futures::future::{LocalBoxFuture, select_all};
 use futures::{FutureExt, StreamExt};
 use k8s_openapi::api::apps::v1::{DaemonSet, Deployment, StatefulSet};
 use k8s_openapi::api::batch::v1::CronJob;
-use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod, Service};
+use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Service};
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
 use kube::runtime::controller::{Action, Config, Controller};
 use kube::runtime::reflector::ObjectRef;
-use kube::runtime::watcher;
 use kube::{Api, Resource, ResourceExt};
 use serde::de::DeserializeOwned;
 
-use super::{claims, lost_nodes, nodes, observe};
+use super::{claims, lost_nodes, observe};
 use crate::cluster;
 use crate::context::Context;
 use crate::crd::{CurveBackupSchedule, CurveIscsiTarget, CurvePool, CurveRestore};
+use crate::kubernetes::labels::AGENT_SELECTOR;
+use crate::kubernetes::watched::watcher_config;
 use crate::metrics::{Controller as Kind, Resources};
 use crate::nodes::agents;
 use crate::protection::backup::{self, restore, schedule};
@@ -31,8 +32,6 @@ use crate::storage::{tenant, warmup};
 const CONCURRENCY: u16 = 4;
 /// Changes to one object within this interval trigger a single reconciliation.
 const DEBOUNCE: Duration = Duration::from_millis(500);
-/// One waiting signal covers any number of changes to Nodes.
-const NODE_SIGNALS_MAX: usize = 1;
 /// Wait before a failed reconciliation is tried again.
 const RETRY: Duration = Duration::from_secs(5);
 
@@ -48,18 +47,16 @@ impl<K: Resource<DynamicType = ()> + Clone + Debug + DeserializeOwned + Send + S
 /// Returns only if a controller ends.
 pub async fn run(context: Arc<Context>) {
     let (client, namespace) = (|| context.client.clone(), &context.settings.namespace);
-    let labelled = |labels| watcher::Config::default().labels(labels);
+    let labelled = |labels| watcher_config().labels(labels);
     let ours = || labelled("app.kubernetes.io/managed-by=curve-operator");
-    let (signal, node_changes) = futures::channel::mpsc::channel(NODE_SIGNALS_MAX);
-    let (publish, readiness) = tokio::sync::watch::channel(Default::default());
     let clusters = of_all(&context)
         .owns(Api::<StatefulSet>::all(client()), ours())
         .owns(Api::<Service>::all(client()), ours())
         .owns(Api::<PodDisruptionBudget>::all(client()), ours())
         // A new node may resolve a shortage, and needs its own connection Secret.
-        .reconcile_all_on(node_changes)
+        .reconcile_all_on(context.watches.nodes.changes())
         // The existence of a CurvePool decides whether the default pool is created.
-        .watches(Api::<CurvePool>::all(client()), watcher::Config::default(), |pool| {
+        .watches(Api::<CurvePool>::all(client()), watcher_config(), |pool| {
             let cluster = pool::cluster_of(&pool);
             Some(ObjectRef::new(&cluster.name).within(&cluster.namespace))
         });
@@ -71,16 +68,13 @@ pub async fn run(context: Arc<Context>) {
     let restore_of = |claim: PersistentVolumeClaim| {
         Some(ObjectRef::new(restore::source_of(&claim)?).within(&claim.namespace()?))
     };
-    let restores = of_all::<CurveRestore>(&context).watches(
-        Api::all(client()),
-        watcher::Config::default(),
-        restore_of,
-    );
+    let restores =
+        of_all::<CurveRestore>(&context).watches(Api::all(client()), watcher_config(), restore_of);
     let agent_sets = Controller::new(
         Api::<DaemonSet>::namespaced(client(), namespace),
-        labelled(agents::SELECTOR),
+        labelled(AGENT_SELECTOR),
     )
-    .owns(Api::<Pod>::namespaced(client(), namespace), labelled(agents::SELECTOR));
+    .reconcile_all_on(context.watches.agents.changes());
     context.metrics.report(Resources {
         clusters: clusters.store(),
         schedules: schedules.store(),
@@ -112,14 +106,14 @@ pub async fn run(context: Arc<Context>) {
         drive(Kind::Agents, agent_sets, &context, async |it, context| {
             agents::reconcile(&it, &context).await
         }),
-        nodes::watch(client(), signal, publish).boxed_local(),
-        lost_nodes::run(readiness, &context).boxed_local(),
+        context.watches.follow().boxed_local(),
+        lost_nodes::run(&context).boxed_local(),
     ])
     .await;
 }
 
 fn of_all<K: Object>(context: &Context) -> Controller<K> {
-    Controller::new(Api::all(context.client.clone()), watcher::Config::default())
+    Controller::new(Api::all(context.client.clone()), watcher_config())
 }
 
 fn drive<K: Object, E, F>(

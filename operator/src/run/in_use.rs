@@ -27,6 +27,7 @@ use crate::kubernetes::labels::LABEL_COMPONENT;
 use crate::kubernetes::pod::{claims_of, has_ended, node_of};
 use crate::kubernetes::request::{self, RequestError, at};
 use crate::kubernetes::secret::text;
+use crate::kubernetes::watched::watcher_config;
 use crate::storage::stalls;
 
 /// The label of a Node, and the annotation of the Namespace, whose value names one of the pods.
@@ -63,12 +64,11 @@ impl RecentUsers {
 pub async fn run(
     clusters: &Store<CurveCluster>,
     volumes: &Store<PersistentVolume>,
-    nodes: &Store<Node>,
     context: &Context,
 ) {
     let (client, namespace) = (&context.client, context.settings.namespace.as_str());
     let ((pods, writer), changed) = (reflector::store(), Notify::new());
-    let watch = watcher(Api::<Pod>::all(client.clone()), watcher::Config::default())
+    let watch = watcher(Api::<Pod>::all(client.clone()), watcher_config())
         .default_backoff()
         .modify(strip)
         .reflect(writer)
@@ -81,10 +81,10 @@ pub async fn run(
     let record_all = async {
         // An incomplete list would remove the protection.
         let _ = pods.wait_until_ready().await;
-        let _ = tokio::join!(volumes.wait_until_ready(), nodes.wait_until_ready());
+        let _ = volumes.wait_until_ready().await;
         let (mut recent, mut recorded) = (RecentUsers::default(), None::<(Users, Instant)>);
         loop {
-            let nodes = nodes.state();
+            let nodes = context.watches.nodes.last_known().await;
             let running = find_users(&pods.state(), &volumes.state(), &nodes, namespace);
             let has_clients = clusters.state().iter().any(|cluster| has_clients(cluster));
             let users = recent.extend(&running, has_clients, Instant::now());

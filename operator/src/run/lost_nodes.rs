@@ -4,20 +4,21 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use futures::future::join_all;
-use tokio::sync::watch;
+use kube::ResourceExt;
 
 use super::observe;
 use crate::context::Context;
+use crate::kubernetes::node::is_ready;
 use crate::metrics::Controller;
 use crate::nodes::node_loss;
 
 const PERIOD: Duration = Duration::from_secs(2);
 
 /// Whether each node is ready, by name.
-pub type Readiness = BTreeMap<String, bool>;
+type Readiness = BTreeMap<String, bool>;
 
 /// Never returns.
-pub async fn run(readiness: watch::Receiver<Readiness>, context: &Context) {
+pub async fn run(context: &Context) {
     let Some(timeout) = context.settings.node_loss_timeout else {
         return std::future::pending().await;
     };
@@ -34,7 +35,9 @@ pub async fn run(readiness: watch::Receiver<Readiness>, context: &Context) {
     let mut before = Readiness::new();
     loop {
         tokio::time::sleep(PERIOD).await;
-        let now = readiness.borrow().clone();
+        // `node_loss` reads each suspect again before it acts.
+        let nodes = context.watches.nodes.last_known().await;
+        let now = Readiness::from_iter(nodes.iter().map(|node| (node.name_any(), is_ready(node))));
         open.extend(
             before
                 .keys()
@@ -77,6 +80,6 @@ mod tests {
             |ready: [bool; 3]| ["a", "b", "c"].map(String::from).into_iter().zip(ready).collect();
         assert_eq!(suspects(&open, &nodes([true, false, true])), ["b", "deleted"]);
         assert!(suspects(&open, &nodes([true, false, false])).is_empty());
-        assert!(suspects(&open, &Readiness::new()).is_empty(), "before the first listing");
+        assert!(suspects(&open, &Readiness::new()).is_empty());
     }
 }

@@ -1,17 +1,19 @@
-//! An API server for tests, in memory: collections of JSON objects with get, list by label, create,
-//! server-side apply (as a merge), status, delete. It knows no schema and no controller. It can
-//! inject faults.
+//! An API server for tests, in memory: collections of JSON objects with get, list and watch by label,
+//! create, server-side apply (as a merge), status, delete. It knows no schema and no controller. It
+//! can inject faults, and counts its traffic.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 use std::sync::Arc;
 
 use http::{Method, Request, Response, StatusCode};
-use http_body_util::BodyExt;
+use http_body_util::{BodyExt, StreamBody};
+use hyper::body::{Body as HttpBody, Bytes, Frame};
 use kube::Client;
 use kube::client::Body;
 use parking_lot::Mutex;
 use serde_json::{Value, json};
+use tokio::sync::watch;
 
 /// Objects by path, such as `/api/v1/namespaces/curve/secrets/demo-ca`.
 #[derive(Clone, Default)]
@@ -21,6 +23,23 @@ pub struct ApiServer {
     writes: Arc<Mutex<Vec<String>>>,
     /// State of the generator that picks the requests to fail.
     faults: Arc<Mutex<Option<u64>>>,
+    changes: watch::Sender<Changes>,
+    traffic: Arc<Mutex<Traffic>>,
+}
+
+#[derive(Default)]
+struct Changes {
+    /// The path of each change. A resource version is a length of this list.
+    paths: Vec<String>,
+    /// Watches report no change from this position on.
+    held_from: Option<usize>,
+}
+
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Traffic {
+    pub requests: usize,
+    /// Of the responses, including the events of watches.
+    pub bytes: usize,
 }
 
 impl ApiServer {
@@ -28,13 +47,23 @@ impl ApiServer {
         let server = self.clone();
         let service = tower::service_fn(move |request: Request<Body>| {
             let server = server.clone();
-            async move { Ok::<_, std::convert::Infallible>(server.answer_or_fail(request).await) }
+            async move {
+                server.traffic.lock().requests += 1;
+                let response = match request.uri().query() {
+                    Some(query) if query.contains("watch=true") => {
+                        Response::new(server.watch(request.uri().path(), query).boxed_unsync())
+                    }
+                    _ => server.answer_or_fail(request).await.map(BodyExt::boxed_unsync),
+                };
+                Ok::<_, std::convert::Infallible>(response)
+            }
         });
         Client::new(service, "default")
     }
 
     pub fn put(&self, path: &str, object: Value) {
         self.objects.lock().insert(path.to_owned(), object);
+        self.record_change(path);
     }
 
     pub fn get(&self, path: &str) -> Option<Value> {
@@ -43,6 +72,55 @@ impl ApiServer {
 
     pub fn remove(&self, path: &str) {
         self.objects.lock().remove(path);
+        self.record_change(path);
+    }
+
+    /// While they are held, watches stay open but report nothing.
+    pub fn hold_watches(&self, is_held: bool) {
+        self.changes.send_modify(|it| it.held_from = is_held.then_some(it.paths.len()));
+    }
+
+    /// The traffic since the last call.
+    pub fn take_traffic(&self) -> Traffic {
+        std::mem::take(&mut self.traffic.lock())
+    }
+
+    fn record_change(&self, path: &str) {
+        self.changes.send_modify(|changes| changes.paths.push(path.to_owned()));
+    }
+
+    /// Each event has the object's latest state. A watch never ends.
+    fn watch(
+        &self,
+        collection: &str,
+        query: &str,
+    ) -> impl HttpBody<Data = Bytes, Error = kube::Error> + Send + use<> {
+        let start = query.split('&').find_map(|part| part.strip_prefix("resourceVersion="));
+        let start: usize = start.and_then(|text| text.parse().ok()).expect("a resource version");
+        let watched = (self.clone(), collection.to_owned(), query.to_owned());
+        StreamBody::new(futures::stream::unfold((watched, start), |(watched, start)| async move {
+            let (server, collection, query) = &watched;
+            let end = |changes: &Changes| changes.held_from.unwrap_or(changes.paths.len());
+            let paths = {
+                let mut receiver = server.changes.subscribe();
+                let changes = receiver.wait_for(|it| end(it) > start).await.expect("a sender");
+                changes.paths[start..end(&changes)].to_vec()
+            };
+            let events = (start + 1..).zip(&paths).filter(|(_, path)| is_inside(path, collection));
+            let events = events.map(|(version, path)| server.event(path, query, version));
+            let bytes = Bytes::from(String::from_iter(events));
+            server.traffic.lock().bytes += bytes.len();
+            Some((Ok(Frame::data(bytes)), (watched, start + paths.len())))
+        }))
+    }
+
+    fn event(&self, path: &str, query: &str, version: usize) -> String {
+        let (kind, mut object) = match self.get(path).filter(selector(query)) {
+            Some(object) => ("MODIFIED", object),
+            None => ("DELETED", json!({"metadata": {"name": path.rsplit('/').next()}})),
+        };
+        object["metadata"]["resourceVersion"] = json!(version.to_string());
+        format!("{}\n", json!({"type": kind, "object": object}))
     }
 
     /// Paths of all objects that contain `part`.
@@ -96,6 +174,12 @@ impl ApiServer {
         let path = parts.uri.path().to_owned();
         if parts.method != Method::GET {
             self.writes.lock().push(format!("{} {path}", parts.method));
+            let created =
+                body["metadata"]["name"].as_str().filter(|_| parts.method == Method::POST);
+            match created {
+                Some(name) => self.record_change(&format!("{path}/{name}")),
+                None => self.record_change(path.trim_end_matches("/status")),
+            }
         }
         let mut objects = self.objects.lock();
         let (status, answer) = match parts.method {
@@ -105,7 +189,8 @@ impl ApiServer {
             },
             Method::GET => {
                 let query = parts.uri.query().unwrap_or_default();
-                (StatusCode::OK, list(&objects, &path, query))
+                let version = self.changes.borrow().paths.len();
+                (StatusCode::OK, list(&objects, &path, query, version))
             }
             Method::POST if path.ends_with("/eviction") => {
                 objects.insert(format!("{path}/request"), body);
@@ -148,6 +233,7 @@ impl ApiServer {
             _ => (StatusCode::METHOD_NOT_ALLOWED, failure(405)),
         };
         let bytes = serde_json::to_vec(&answer).expect("JSON");
+        self.traffic.lock().bytes += bytes.len();
         Response::builder().status(status).body(Body::from(bytes)).expect("a response")
     }
 }
@@ -177,7 +263,7 @@ fn is_object(path: &str) -> bool {
     }
 }
 
-fn list(objects: &BTreeMap<String, Value>, path: &str, query: &str) -> Value {
+fn selector(query: &str) -> impl Fn(&Value) -> bool {
     let labels: Vec<(String, Value)> = query
         .split('&')
         .filter_map(|part| part.strip_prefix("labelSelector="))
@@ -193,24 +279,31 @@ fn list(objects: &BTreeMap<String, Value>, path: &str, query: &str) -> Value {
     let node =
         query.split('&').find_map(|part| part.strip_prefix("fieldSelector=spec.nodeName%3D"));
     let reason = query.split_once("reason%3D").and_then(|(_, rest)| rest.split('&').next());
-    let matches = |object: &Value| {
+    move |object| {
         node.is_none_or(|node| object["spec"]["nodeName"] == node)
             && reason.is_none_or(|reason| object["reason"] == reason)
             && labels
                 .iter()
                 .all(|(key, value)| object["metadata"]["labels"][key.as_str()] == *value)
-    };
-    let inside =
-        |key: &str| key.strip_prefix(path).is_some_and(|rest| rest.matches('/').count() == 1);
+    }
+}
+
+fn is_inside(path: &str, collection: &str) -> bool {
+    path.strip_prefix(collection).is_some_and(|rest| rest.matches('/').count() == 1)
+}
+
+fn list(objects: &BTreeMap<String, Value>, path: &str, query: &str, version: usize) -> Value {
     let in_any_namespace = |key: &str| {
         let (group, rest) = key.split_once("/namespaces/")?;
-        Some(inside(&format!("{group}/{}", rest.split_once('/')?.1)))
+        Some(is_inside(&format!("{group}/{}", rest.split_once('/')?.1), path))
     };
+    let matches = selector(query);
     let items = objects.iter().filter(|(key, object)| {
-        (inside(key) || in_any_namespace(key) == Some(true)) && matches(object)
+        (is_inside(key, path) || in_any_namespace(key) == Some(true)) && matches(object)
     });
     let items: Vec<&Value> = items.map(|(_, object)| object).collect();
-    json!({"apiVersion": "v1", "kind": "List", "metadata": {}, "items": items})
+    let metadata = json!({"resourceVersion": version.to_string()});
+    json!({"apiVersion": "v1", "kind": "List", "metadata": metadata, "items": items})
 }
 
 fn failure(code: u16) -> Value {

@@ -18,12 +18,15 @@ use crate::cluster::names::ClusterKey;
 use crate::cluster::observe::target::find_target;
 use crate::context::Context;
 use crate::crd::CurveCluster;
+use crate::kubernetes::labels::LABEL_COMPONENT;
 use crate::kubernetes::secret::{bytes, text};
 use crate::pki::certificates::{CredentialsError, identity_in, tls_data};
 
 /// Keys of a node's Secret. Version 0.3.0 wrote neither.
 const NODE_UID: &str = "node-uid";
 const VALID_FROM: &str = "valid-from";
+/// One list is faster than more reads than this.
+const SINGLE_READS_MAX: usize = 20;
 
 #[derive(Debug)]
 pub struct AgentCredential {
@@ -73,6 +76,30 @@ fn valid_from(secret: &Secret) -> u64 {
     identity_in(secret).map_or(0, |identity| issued(&identity).min(first))
 }
 
+/// Reads the current Secrets of the nodes that have none of their own in `known`, by name.
+pub async fn read_missing(
+    key: &ClusterKey,
+    nodes: &[Node],
+    known: &BTreeMap<String, Secret>,
+    context: &Context,
+) -> Result<BTreeMap<String, Secret>, kube::Error> {
+    let missing = Vec::from_iter(nodes.iter().filter_map(|node| {
+        let name = key.node_secret(&node.name_any());
+        known.get(&name).is_none_or(|secret| !belongs_to(secret, node)).then_some(name)
+    }));
+    let api = Api::<Secret>::namespaced(context.client.clone(), &context.settings.namespace);
+    let mut found = Vec::new();
+    if missing.len() > SINGLE_READS_MAX {
+        let labels = format!("{},{LABEL_COMPONENT}=connection", key.selector());
+        found = api.list(&ListParams::default().labels(&labels)).await?.items;
+    } else {
+        for name in missing {
+            found.extend(api.get_opt(&name).await?.filter(|secret| key.owns(secret)));
+        }
+    }
+    Ok(found.into_iter().map(|secret| (secret.name_any(), secret)).collect())
+}
+
 /// Tells the MDS which nodes exist. A failure is only logged, because the next round repeats it.
 pub async fn publish(
     cluster: &CurveCluster,
@@ -100,12 +127,7 @@ async fn send(
         secret.filter(|secret| belongs_to(secret, node)).map(valid_from)
     };
     // Only a certificate that has been stored may replace its predecessors.
-    let mut written = BTreeMap::new();
-    if nodes.iter().any(|node| of(node, secrets).is_none()) {
-        let api = Api::<Secret>::namespaced(context.client.clone(), &context.settings.namespace);
-        let all = api.list(&ListParams::default().labels(&key.selector())).await?;
-        written.extend(all.into_iter().map(|secret| (secret.name_any(), secret)));
-    }
+    let written = read_missing(&key, nodes, secrets, context).await?;
     let listed = |node: &Node| ListedNode {
         name: node.name_any(),
         valid_from_unix_secs: of(node, secrets).or_else(|| of(node, &written)).unwrap_or(0),

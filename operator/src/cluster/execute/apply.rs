@@ -6,7 +6,7 @@ use std::fmt::Debug;
 
 use k8s_openapi::NamespaceResourceScope;
 use k8s_openapi::api::core::v1::{PersistentVolume, Pod, Secret};
-use kube::api::{DeleteParams, EvictParams, Patch, PatchParams};
+use kube::api::{DeleteParams, Patch, PatchParams, PostParams};
 use kube::{Api, Client, Resource, ResourceExt};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -274,14 +274,23 @@ pub async fn annotate_pod(
     }
 }
 
-/// Evicts a pod. Returns false if the disruption budget does not allow it.
-pub async fn evict(client: &Client, namespace: &str, name: &str) -> Result<bool, ApplyError> {
-    let pods: Api<Pod> = Api::namespaced(client.clone(), namespace);
-    match pods.evict(name, &EvictParams::default()).await {
+/// Evicts a pod, but not its successor. Returns false if the disruption budget does not allow it.
+pub async fn evict(client: &Client, pod: &Pod) -> Result<bool, ApplyError> {
+    let (api, name, params) = (namespaced(client, pod), pod.name_any(), PostParams::default());
+    // `Api::evict` names this field `delete_options`, which the API server ignores.
+    let options = json!({"preconditions": {"uid": pod.uid()}});
+    let eviction = json!({
+        "apiVersion": "policy/v1",
+        "kind": "Eviction",
+        "metadata": {"name": name},
+        "deleteOptions": options,
+    });
+    match api.create_subresource::<_, Value>("eviction", &name, &params, &eviction).await {
         Ok(_) => Ok(true),
         Err(kube::Error::Api(status)) if status.code == 404 => Ok(true),
-        Err(kube::Error::Api(status)) if status.code == 429 => Ok(false),
-        Err(source) => Err(ApplyError::Evict { name: name.into(), source }),
+        // A conflict means that the pod or the budget has just changed.
+        Err(kube::Error::Api(status)) if [409, 429].contains(&status.code) => Ok(false),
+        Err(source) => Err(ApplyError::Evict { name, source }),
     }
 }
 

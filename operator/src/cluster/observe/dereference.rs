@@ -16,11 +16,13 @@ use kube::api::ListParams;
 use kube::{Api, Client, Resource, ResourceExt};
 use thiserror::Error;
 
+use crate::cluster::credentials::node_access::read_missing;
 use crate::cluster::names::{ANNOTATION_DISCARD, ANNOTATION_NODE, ClusterKey};
-use crate::context::Settings;
+use crate::context::Context;
 use crate::crd::{CurveCluster, CurvePool};
 use crate::kubernetes::labels::LABEL_COMPONENT;
 use crate::kubernetes::pod::node_of;
+use crate::kubernetes::watched::Freshness;
 
 /// The state of the API server at the start of a reconciliation.
 #[derive(Debug, Default)]
@@ -30,6 +32,9 @@ pub struct Observed {
     pub pod_security: PodSecurityLevel,
     /// Read before `pods`: see `disruption`.
     pub disruption_budgets: Vec<PodDisruptionBudget>,
+    /// Whether `nodes` is from a watch, or for a deleted cluster any of the nodes' objects.
+    pub may_be_stale: bool,
+    /// Only with the fields that `node::strip` keeps.
     pub nodes: Vec<Node>,
     /// Local volumes of this cluster.
     pub volumes: Vec<PersistentVolume>,
@@ -81,11 +86,12 @@ pub struct DereferenceError {
 
 /// Reads everything that belongs to the cluster `key`.
 pub async fn dereference(
-    client: &Client,
     key: &ClusterKey,
     cluster: &CurveCluster,
-    settings: &Settings,
+    freshness: Freshness,
+    context: &Context,
 ) -> Result<Observed, DereferenceError> {
+    let (client, settings) = (&context.client, &context.settings);
     let (namespace, operator_namespace) = (key.namespace.as_str(), settings.namespace.as_str());
     let mine = ListParams::default().labels(&key.selector());
     let all = ListParams::default();
@@ -110,25 +116,17 @@ pub async fn dereference(
     for name in settings.pull_secrets.iter().filter(|_| namespace != operator_namespace) {
         pull_secrets.extend(of_operator.get_opt(name).await.map_err(at("an image pull Secret"))?);
     }
-    let connections = list(of_operator, &mine, "connection Secrets").await?.into_iter();
-    let mut connections: BTreeMap<String, Secret> =
-        connections.map(|secret| (secret.name_any(), secret)).collect();
-    let kept_keys = connections.remove(&key.keys_secret());
-    // If the cluster is in the operator's namespace, the list has its other Secrets too.
-    connections.retain(|_, secret| {
-        secret.labels().get(LABEL_COMPONENT).is_some_and(|component| component == "connection")
-    });
+    let kept_keys = of_operator.get_opt(&key.keys_secret()).await;
+    let kept_keys = kept_keys.map_err(at("the copy of the keys"))?.filter(|it| key.owns(it));
     let own_namespace = Api::<Namespace>::all(client.clone()).get_opt(namespace).await;
     let own_namespace = own_namespace.map_err(at("the cluster's Namespace"))?;
     let budgets = Api::namespaced(client.clone(), namespace);
-    let role_bindings = Api::namespaced(client.clone(), operator_namespace);
     let pools = list(Api::<CurvePool>::namespaced(client.clone(), namespace), &all, "CurvePools");
     let mut observed = Observed {
         pod_security: own_namespace.as_ref().map(pod_security_level).unwrap_or_default(),
         namespace_terminating: own_namespace
             .is_some_and(|namespace| namespace.metadata.deletion_timestamp.is_some()),
         disruption_budgets: list(budgets, &mine, "PodDisruptionBudgets").await?,
-        nodes: list(Api::all(client.clone()), &all, "Nodes").await?,
         volumes: list(Api::all(client.clone()), &mine, "PersistentVolumes").await?,
         stateful_sets: stateful_sets(client, key).await?,
         address_services: address_services(client, key).await?,
@@ -136,14 +134,11 @@ pub async fn dereference(
         claims: list(Api::namespaced(client.clone(), namespace), &mine, "claims").await?,
         pools: pools.await?.into_iter().filter(|pool| pool.spec.cluster == key.name).collect(),
         secrets: own_secrets,
-        connections,
         kept_keys,
         pull_secrets,
-        roles: list(Api::namespaced(client.clone(), operator_namespace), &mine, "Roles").await?,
-        role_bindings: list(role_bindings, &mine, "RoleBindings").await?,
         ..Observed::default()
     };
-    observed.node_accounts = node_accounts(client, key, operator_namespace).await?;
+    read_nodes(&mut observed, cluster, freshness, context).await?;
     observed.master_key = master_key(&secrets, cluster).await?;
     observed.stranded_volumes = stranded_volumes(client, &observed).await?;
     if observed.volumes.iter().any(|volume| volume.annotations().contains_key(ANNOTATION_DISCARD)) {
@@ -163,17 +158,39 @@ async fn master_key(
     Ok(secret.and_then(|secret| secret.data?.remove(MASTER_KEY_FILE)))
 }
 
-async fn node_accounts(
-    client: &Client,
-    key: &ClusterKey,
-    operator_namespace: &str,
-) -> Result<Vec<ServiceAccount>, DereferenceError> {
-    let api = Api::<ServiceAccount>::namespaced(client.clone(), operator_namespace);
-    let mut all =
-        list(api, &ListParams::default().labels(&key.selector()), "ServiceAccounts").await?;
-    // If the cluster is in the operator's namespace, the list has its servers' accounts too.
-    all.retain(|account| account.name_any().contains('.'));
-    Ok(all)
+/// Fills in the Nodes and their objects, which are too many to be listed in every round.
+async fn read_nodes(
+    observed: &mut Observed,
+    cluster: &CurveCluster,
+    freshness: Freshness,
+    context: &Context,
+) -> Result<(), DereferenceError> {
+    let (key, watches) = (ClusterKey::of(cluster), &context.watches);
+    let nodes = watches.nodes.read(freshness).await.map_err(at("Nodes"))?;
+    // A later round corrects a write that was based on stale objects, but none follows a teardown.
+    let is_deleted = cluster.metadata.deletion_timestamp.is_some();
+    let wanted = if is_deleted { freshness } else { Freshness::Cached };
+    let connections = watches.connections.read(wanted).await.map_err(at("connection Secrets"))?;
+    let accounts = watches.accounts.read(wanted).await.map_err(at("ServiceAccounts"))?;
+    let roles = watches.roles.read(wanted).await.map_err(at("Roles"))?;
+    let bindings = watches.role_bindings.read(wanted).await.map_err(at("RoleBindings"))?;
+    let others = [connections.freshness, accounts.freshness, roles.freshness, bindings.freshness];
+    observed.may_be_stale =
+        nodes.freshness == Freshness::Cached || is_deleted && others.contains(&Freshness::Cached);
+    observed.nodes = nodes.into_owned(|_| true);
+    observed.roles = roles.into_owned(|it| key.owns(it));
+    observed.role_bindings = bindings.into_owned(|it| key.owns(it));
+    // If the cluster is in the operator's namespace, its servers' accounts are there too.
+    observed.node_accounts = accounts.into_owned(|it| key.owns(it) && it.name_any().contains('.'));
+    let is_cached = connections.freshness == Freshness::Cached;
+    let connections = connections.into_owned(|it| key.owns(it)).into_iter();
+    observed.connections = connections.map(|secret| (secret.name_any(), secret)).collect();
+    if is_cached {
+        // Replacing a Secret that the watch has yet to report would lock out the agent that uses it.
+        let written = read_missing(&key, &observed.nodes, &observed.connections, context).await;
+        observed.connections.extend(written.map_err(at("connection Secrets"))?);
+    }
+    Ok(())
 }
 
 fn pod_security_level(namespace: &Namespace) -> PodSecurityLevel {

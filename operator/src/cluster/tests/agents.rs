@@ -169,6 +169,28 @@ async fn agents_wait_for_the_strategy_the_operator_and_the_servers() {
     rollout.pass("node1-r1").await;
 }
 
+#[tokio::test(start_paused = true)]
+async fn a_stale_watch_neither_replaces_an_agent_nor_releases_the_node_of_a_deleted_one() {
+    let mut rollout = rollout();
+    rollout.harness.start_watches().await;
+    assert_eq!(rollout.step().await, "+node1-r1-check");
+    rollout.harness.server.hold_watches(true);
+    rollout.set_containers("node1-r1-check", running("check", true, 0));
+    assert_eq!(rollout.step().await, "-node1-r1");
+    rollout.set["metadata"]["annotations"]["curve.io/update-strategy"] = json!("OnDelete");
+    assert_eq!(rollout.step().await, "", "the check stays until its agent has stopped");
+
+    rollout.set["metadata"]["annotations"]["curve.io/update-strategy"] = json!("RollingUpdate");
+    rollout.finish_deletions();
+    rollout.add_agent("node1", 2, running("agent", true, 3600));
+    rollout.harness.deliver_changes().await;
+    assert_eq!(rollout.step().await, "+node2-r1-check");
+    rollout.harness.server.hold_watches(true);
+    rollout.set_containers("node1-r2", crashing());
+    rollout.set_containers("node2-r1-check", running("check", true, 0));
+    assert_eq!(rollout.step().await, "-node2-r1-check");
+}
+
 #[tokio::test]
 async fn not_even_a_broken_agent_is_replaced_while_a_cluster_is_below_level_2() {
     let rollout = rollout();

@@ -74,7 +74,11 @@ pub struct Observed<'a> {
 }
 
 impl Observed<'_> {
-    pub fn is_due_for_update(&self, agent: &Pod) -> bool {
+    pub fn is_updating(&self) -> bool {
+        self.agents.iter().any(|agent| self.is_due_for_update(agent))
+    }
+
+    fn is_due_for_update(&self, agent: &Pod) -> bool {
         is_rolled(self.set) && !self.is_updated(agent) && !is_ending(agent)
     }
 
