@@ -48,8 +48,8 @@ pub fn pod_of_user(namespace: &str, name: &str, claim: &str, user: u32, group: u
     pod_with(namespace, name, claim, "Filesystem", &context)
 }
 
-/// `more` is extra YAML for the pod's spec.
-fn pod_with(namespace: &str, name: &str, claim: &str, mode: &str, more: &str) -> Result<()> {
+/// Like `pod`. `more` is extra YAML for the pod's spec.
+pub fn pod_with(namespace: &str, name: &str, claim: &str, mode: &str, more: &str) -> Result<()> {
     let volume = if mode == "Block" {
         "volumeDevices: [{name: data, devicePath: /dev/data}]"
     } else {

@@ -2,11 +2,13 @@
 
 use std::time::Duration;
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 use curve_e2e::kubectl::{self, Namespace};
 use curve_e2e::{engine, manual, wait, workload};
+use serde_json::json;
 
 use crate::operator_drain::Cordoned;
+use crate::operator_lifecycle::own_cluster::OwnCluster;
 
 const SOON: Duration = Duration::from_secs(120);
 pub const CLASS: &str = "curve-local";
@@ -83,6 +85,43 @@ fn a_volume_is_created_on_the_node_of_its_pod_and_the_pod_follows_it() -> Result
     restart_anywhere(ns, "node3", &sum)?;
     kubectl::run(&["-n", ns, "delete", "pod/db", "pvc/db", "--timeout=2m"])?;
     wait_labelled(&label, "")
+}
+
+#[test]
+#[ignore = "long: it needs a cluster of its own"]
+fn a_pod_leaves_its_favourite_node_if_that_has_no_room_for_its_volume() -> Result<()> {
+    let cluster = OwnCluster::prepare("local-room")?;
+    let ns = cluster.ns.as_str();
+    let set = json!({"name": "disks", "count": 3, "device": OwnCluster::directory()});
+    cluster.apply(&json!({"nodeSets": [set]}))?;
+    cluster.wait_ready()?;
+    kubectl::run(&["delete", "sc", ns])?;
+    let example = manual::read("examples/local-volumes.yaml")?.replace(CLASS, ns);
+    let example = example.replace("curve/demo", &format!("{ns}/small"));
+    let example = example.replace("namespace: curve", &format!("namespace: {ns}"));
+    kubectl::apply(&example.replace("cluster: demo", "cluster: small"))?;
+    kubectl::wait_field(ns, "curvepool/local", "{.status.phase}", "Ready", SOON)?;
+    let status = cluster.status()?;
+    let mut pools = status["pools"].as_array().into_iter().flatten();
+    let pool = pools.find(|pool| pool["name"] == "local").context("the local pool")?;
+    // Two thirds of one disk.
+    let mib = (pool["logical_capacity"].as_u64().context("its capacity")? * 2 / 9) >> 20;
+
+    let on_node1 = json!({"key": "kubernetes.io/hostname", "operator": "In", "values": ["node1"]});
+    let terms = json!([{"weight": 100, "preference": {"matchExpressions": [on_node1]}}]);
+    let affinity = json!({"preferredDuringSchedulingIgnoredDuringExecution": terms});
+    let affinity = format!("  affinity: {}\n", json!({"nodeAffinity": affinity}));
+    let mut nodes = Vec::new();
+    for name in ["a", "b", "c"] {
+        workload::claim_of(ns, ns, name, "Block", &format!("{mib}Mi"))?;
+        workload::pod_with(ns, name, name, "Block", &affinity)?;
+        workload::wait_running(ns, name)?;
+        nodes.push(engine::node_of(ns, name)?);
+    }
+    kubectl::run(&["-n", ns, "delete", "pod,pvc", "a", "b", "c", "--timeout=2m"])?;
+    nodes.sort();
+    ensure!(nodes == ["node1", "node2", "node3"], "the pods ran on {nodes:?}");
+    Ok(())
 }
 
 #[test]

@@ -1,5 +1,5 @@
 //! 100 and then 1,000 claims, a fifth of them attached on one node. Every process starts with the
-//! local cluster's soft limit of 1,024 descriptors.
+//! local cluster's soft limit of 1,024 descriptors. Also 1,000 Nodes without machines.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -145,4 +145,94 @@ fn time_memory_and_descriptors_grow_no_faster_than_the_claims() -> Result<()> {
             other => Err(format!("{other:?}")),
         }
     })
+}
+
+/// Nodes that no kubelet serves, so the DaemonSets' pods for them stay pending. Deleted on drop.
+struct FakeNodes;
+
+impl FakeNodes {
+    const LABEL: &str = "example.com/fake";
+
+    fn create(count: usize) -> Result<Self> {
+        let node = |n| {
+            let name = format!("fake-{n}");
+            let labels = json!({Self::LABEL: "", "kubernetes.io/hostname": name});
+            json!({
+                "apiVersion": "v1", "kind": "Node", "metadata": {"name": name, "labels": labels},
+                "spec": {"taints": [{"key": Self::LABEL, "effect": "NoSchedule"}]},
+            })
+        };
+        let (nodes, items) = (Self, Vec::from_iter((0..count).map(node)));
+        kubectl::apply(&json!({"apiVersion": "v1", "kind": "List", "items": items}).to_string())?;
+        Ok(nodes)
+    }
+}
+
+impl Drop for FakeNodes {
+    fn drop(&mut self) {
+        let _ = kubectl::run(&["delete", "nodes", "-l", Self::LABEL, "--wait=false"]);
+    }
+}
+
+/// Waits until this many objects of `kind` in the operator's namespace are named after fake Nodes.
+fn wait_for_objects(kind: &str, count: usize) -> Result<()> {
+    wait::until(&format!("{count} {kind} of fake Nodes"), DONE, || {
+        std::thread::sleep(Duration::from_secs(5));
+        let table = kubectl::run(&["-n", RELEASE_NAMESPACE, "get", kind]);
+        match table.map(|table| table.matches("fake-").count()) {
+            Ok(found) if found == count => Ok(()),
+            other => Err(format!("{other:?}")),
+        }
+    })
+}
+
+/// The bytes of the API server's lists of the kinds that grow with the nodes, since its start.
+fn listed_bytes() -> Result<f64> {
+    let kinds = ["nodes", "pods", "secrets", "serviceaccounts", "roles", "rolebindings"];
+    let metrics = kubectl::run(&["get", "--raw", "/metrics"])?;
+    let sizes = metrics.lines().filter(|line| {
+        line.starts_with("apiserver_response_sizes_sum{")
+            && line.contains(r#"verb="LIST""#)
+            && kinds.iter().any(|kind| line.contains(&format!(r#",resource="{kind}""#)))
+    });
+    let bytes: f64 = sizes.filter_map(|line| line.rsplit(' ').next()?.parse::<f64>().ok()).sum();
+    ensure!(bytes > 0.0, "the API server reports no sizes of lists");
+    Ok(bytes)
+}
+
+#[test]
+#[ignore = "long"]
+fn the_operator_lists_no_more_with_1000_nodes_than_with_3() -> Result<()> {
+    engine::wait_settled(DONE)?;
+    let measure = |what: &str| -> Result<f64> {
+        let before = listed_bytes()?;
+        for round in 0..12 {
+            let label = format!("example.com/round={round}");
+            kubectl::run(&["label", "--overwrite", "node/node1", &label])?;
+            std::thread::sleep(Duration::from_secs(5));
+        }
+        kubectl::run(&["label", "node/node1", "example.com/round-"])?;
+        let bytes = listed_bytes()? - before;
+        let memory = usage(engine::NAMESPACE)?["operator"][0];
+        println!("{what}: {bytes:.0} bytes listed in a minute; the operator has {memory} MiB");
+        Ok(bytes)
+    };
+    let few = measure("3 nodes")?;
+    let (nodes, began) = (FakeNodes::create(1000)?, Instant::now());
+    wait_for_objects("serviceaccounts", 1000)?;
+    println!("1,000 more nodes have their credentials after {:.0?}", began.elapsed());
+    let many = measure("1,003 nodes")?;
+    drop(nodes);
+    wait_for_objects("secrets", 0)?;
+    wait::until("the pods of fake Nodes to be deleted", DONE, || {
+        std::thread::sleep(Duration::from_secs(5));
+        let pending = ["get", "pods", "-o", "name", "--field-selector=spec.nodeName="];
+        match kubectl::run(&[&["-n", RELEASE_NAMESPACE][..], &pending].concat()) {
+            Ok(pods) if pods.is_empty() => Ok(()),
+            other => Err(format!("{:?}", other.map(|pods| pods.lines().count()))),
+        }
+    })?;
+    // Kubernetes taints the new Nodes meanwhile, which triggers more rounds.
+    ensure!(many <= few * 10.0, "{many} bytes instead of {few}");
+    engine::wait_settled(DONE).map(drop)
 }
