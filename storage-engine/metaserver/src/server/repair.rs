@@ -96,11 +96,13 @@ impl Repairer {
             sources.rotate_left(first);
             let incoming = Arc::new(Mutex::new(IncomingTable::new(self.tables.clone(), copyset)));
             let attempt = Attempt { repairer: &self, group, replica, damaged, sources, incoming };
+            let began = Instant::now();
             match attempt.run().await {
                 Ok(()) => tracing::warn!(%copyset, "rebuilt a table that had corrupt records"),
                 Err(error) => {
                     tracing::error!(%copyset, %error, "failed to rebuild a corrupt table; retrying");
-                    sleep(pause).await;
+                    // Copying a large table again and again must not keep the disk busy.
+                    sleep(pause.max(began.elapsed())).await;
                     pause = RETRY_MAX.min(2 * pause);
                 }
             }
