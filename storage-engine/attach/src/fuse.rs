@@ -373,7 +373,7 @@ fn negotiate(device: &File, wanted: u32, wanted2: u32, max_background: u16) -> i
         congestion_threshold: max_background / 4 * 3,
         max_write: IO_LEN_MAX,
         time_gran: 1,
-        max_pages: (IO_LEN_MAX / 4096) as u16,
+        max_pages: (u64::from(IO_LEN_MAX) / curve_fs::page_len()) as u16,
         ..fuse_init_out::default()
     };
     reply::write(device, unique, 0, &[agreed.as_bytes()])

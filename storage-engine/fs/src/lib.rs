@@ -52,4 +52,5 @@ pub use metadata::{CloneRequest, MetadataClient, Space, claim_inodes_max, resize
 pub use metrics::{AttachmentMetrics, FileSystemMetrics, Op};
 pub use mount::{Closed, FileSystem, PageDrops, Position, View, Wait, Write, WriteMode, Written};
 pub use request::MOUNTS_MAX;
+pub use spool::page_len;
 pub use transfer::{SnapshotReader, TreeWriter};

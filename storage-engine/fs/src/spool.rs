@@ -15,8 +15,8 @@ use std::fs::File;
 use std::io;
 use std::ops::Range;
 use std::os::unix::fs::FileExt;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
@@ -24,7 +24,7 @@ use curve_types::Ino;
 use nix::errno::Errno;
 use nix::fcntl::{FallocateFlags, fallocate};
 use nix::sys::memfd::{MFdFlags, memfd_create};
-use nix::unistd::{Whence, lseek64};
+use nix::unistd::{SysconfVar, Whence, lseek64, sysconf};
 use parking_lot::{Mutex, MutexGuard};
 
 use crate::request::mount_of;
@@ -36,9 +36,16 @@ const DATA_OFFSET: u64 = 1 << 40;
 pub const RUN_LEN_MAX: u64 = 16 << 20;
 const CALLERS_OFFSET: u64 = 1 << 59;
 const FILE_LEN: u64 = 1 << 60;
-const PAGE_LEN: u64 = 4096;
 /// Version 0.3.0 waits this long too, if it cannot see the callers of its predecessor.
 const NAMES_EXPIRE_WITHIN: Duration = Duration::from_millis(500);
+
+/// The kernel's page size, which is 64 KiB on some arm64 systems.
+pub fn page_len() -> u64 {
+    static LEN: LazyLock<u64> = LazyLock::new(|| {
+        sysconf(SysconfVar::PAGE_SIZE).ok().flatten().expect("Linux has a page size") as u64
+    });
+    *LEN
+}
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Kind {
@@ -129,7 +136,7 @@ pub struct Spooled {
 impl Spooled {
     /// The memory that its data occupies.
     pub fn memory(&self) -> usize {
-        self.entry.len.next_multiple_of(PAGE_LEN) as usize
+        self.entry.len.next_multiple_of(page_len()) as usize
     }
 
     /// The file offset at which its data ends.
@@ -187,7 +194,7 @@ impl Spool {
                 slots.end = slot + 1;
                 found.push(Spooled { slot, entry });
             }
-            at += PAGE_LEN;
+            at += page.len() as u64;
         }
         Ok((Self::with_slots(file, slots, incarnation), found))
     }
@@ -293,7 +300,8 @@ fn punch_hole(file: &File, at: u64, len: u64) -> io::Result<()> {
         return Ok(());
     }
     let mode = FallocateFlags::FALLOC_FL_PUNCH_HOLE | FallocateFlags::FALLOC_FL_KEEP_SIZE;
-    let len = len.next_multiple_of(PAGE_LEN);
+    // A partly punched page would only be zeroed.
+    let len = len.next_multiple_of(page_len());
     Ok(fallocate(file, mode, at as i64, len as i64)?)
 }
 
@@ -342,7 +350,7 @@ mod tests {
         assert_eq!(found.len(), 1);
         // Only the page with the entries is still allocated.
         let stat = nix::sys::stat::fstat(&*spool.descriptor())?;
-        assert_eq!(stat.st_blocks * 512, PAGE_LEN as i64);
+        assert_eq!(stat.st_blocks * 512, page_len() as i64);
         Ok(())
     }
 
