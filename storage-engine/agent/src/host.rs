@@ -12,6 +12,8 @@ use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::Duration;
 
+use curve_wire::telemetry::Registry;
+use prometheus_client::metrics::gauge::Gauge;
 use tokio::process::Command;
 use tokio::time::{sleep, timeout};
 
@@ -32,6 +34,8 @@ pub struct Host {
     script: PathBuf,
     /// The script creates this file when the pods that use volumes have ended.
     marker: PathBuf,
+    /// 1 if the last registration with systemd has succeeded.
+    registered: Gauge,
 }
 
 impl Host {
@@ -47,7 +51,17 @@ impl Host {
             Err(error) => tracing::warn!(%error, "failed to lock; a shutdown will not wait"),
         }
         let script = state_dir.join(SCRIPT_FILE);
-        Self { mount_namespace: mount_namespace.to_owned(), script, marker }
+        Self {
+            mount_namespace: mount_namespace.to_owned(),
+            script,
+            marker,
+            registered: Gauge::default(),
+        }
+    }
+
+    pub fn register_metrics(&self, registry: &mut Registry) {
+        let help = "1 if a shutdown of the node waits until its volumes are written back";
+        registry.register("curve_agent_shutdown_protected", help, self.registered.clone());
     }
 
     /// Makes the node's shutdown wait for this agent, and logs whether it will.
@@ -58,13 +72,14 @@ impl Host {
         }
         let probe = ["sh".as_ref(), "-c".as_ref(), HAS_SYSTEMD.as_ref(), self.script.as_os_str()];
         if self.run(&probe).await.is_err() {
-            tracing::info!("found no systemd on the node; drain the node before a reboot");
+            tracing::info!("the node lacks systemd or a shell; drain it before a reboot");
             return;
         }
         let arguments = ["register".as_ref(), kubelet_dir.as_os_str(), self.marker.as_os_str()];
         let mut was_registered = None;
         loop {
             let result = self.run_script(&arguments).await;
+            self.registered.set(result.is_ok().into());
             if was_registered.replace(result.is_ok()) != Some(result.is_ok()) {
                 match result {
                     Ok(()) => tracing::info!("the node's shutdown will wait for its volumes"),

@@ -71,8 +71,9 @@ register() {
         ExecStop 'a(sasb)' 1 /bin/sh 5 /bin/sh "$0" stop "$1" "$2" false \
         After as 5 network.target network-online.target dbus.service containerd.service \
         crio.service \
-        Before as 4 kubelet.service k3s.service k3s-agent.service \
-        snap.microk8s.daemon-kubelite.service \
+        Before as 8 kubelet.service k3s.service k3s-agent.service \
+        snap.microk8s.daemon-kubelite.service rke2-server.service rke2-agent.service \
+        k0scontroller.service k0sworker.service \
         0
 }
 

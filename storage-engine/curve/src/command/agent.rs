@@ -115,7 +115,7 @@ async fn serve(args: Args) -> Result<()> {
     // Only the agent that has locked the state directory gets here.
     let held = args.exit_when_idle.then(|| node_name::hold(&args.node));
     let _held = held.transpose().context("bind the socket of this agent's attachments")?;
-    let host = register_with_host(&args);
+    let host = register_with_host(&args, &mut registry);
     let stop = async {
         let Some(host) = &host else { return stop.await };
         tokio::select! { () = stop => {}, () = host.pods_stopped() => {} }
@@ -131,8 +131,9 @@ async fn serve(args: Args) -> Result<()> {
 }
 
 /// Registers in the background, so that a slow systemd does not delay attachments.
-fn register_with_host(args: &Args) -> Option<Host> {
+fn register_with_host(args: &Args, registry: &mut Registry) -> Option<Host> {
     let host = Host::new(args.host_mountns.as_deref()?, &args.state_dir, args.socket.parent()?);
+    host.register_metrics(registry);
     tokio::spawn(host.clone().register(args.kubelet_dir.clone()));
     Some(host)
 }
