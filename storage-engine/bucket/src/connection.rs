@@ -3,14 +3,14 @@
 //! `AmazonS3Builder::build` falls back to the instance metadata service when it has no other
 //! credentials. The S3 client is therefore always given a provider, which takes precedence.
 
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
 use object_store::aws::{
     AmazonS3, AmazonS3Builder, AmazonS3ConfigKey, AwsCredential, AwsCredentialProvider, Checksum,
 };
-use object_store::client::{HttpClient, HttpConnector, HttpService, ReqwestConnector};
+use object_store::client::{HttpClient, HttpConnector};
 use object_store::{
     BackoffConfig, ClientOptions, CredentialProvider, Error, RetryConfig, StaticCredentialProvider,
 };
@@ -19,9 +19,8 @@ use reqwest::Url;
 use crate::error::{NoCredentials, reason};
 use crate::metrics::{BucketMetrics, CountingConnector};
 use crate::settings::{Credentials, Settings, are_sendable, parse_url};
+use crate::transport::Transport;
 
-/// Enough for one block at full concurrency over 10 Mbit/s.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(120);
 const BACKOFF_MAX: Duration = Duration::from_secs(2);
 /// The metadata service is local, but drops the requests of pods beyond its hop limit.
 const METADATA_TIMEOUT: Duration = Duration::from_secs(2);
@@ -30,21 +29,6 @@ const DEFAULT_METADATA_ENDPOINT: &str = "http://169.254.169.254";
 const TOKEN_FILE: &str = "AWS_WEB_IDENTITY_TOKEN_FILE";
 const ROLE_ARN: &str = "AWS_ROLE_ARN";
 const METADATA_ENDPOINT: &str = "AWS_EC2_METADATA_SERVICE_ENDPOINT";
-
-static SIMULATED: OnceLock<HttpClient> = OnceLock::new();
-
-/// Sends all S3 requests of this process to `server` instead of the network. Only the first call
-/// has an effect.
-pub fn simulate(server: impl HttpService + 'static) {
-    SIMULATED.get_or_init(|| HttpClient::new(server));
-}
-
-pub fn http_client(options: &ClientOptions) -> object_store::Result<HttpClient> {
-    match SIMULATED.get() {
-        Some(client) => Ok(client.clone()),
-        None => ReqwestConnector::default().connect(options),
-    }
-}
 
 /// What differs between the processes that use a bucket.
 #[derive(Clone, Default)]
@@ -84,13 +68,9 @@ impl Connector {
         retry_timeout: Duration,
     ) -> Result<Self, Error> {
         curve_wire::tls::install_crypto_provider();
-        let mut options = ClientOptions::new()
-            .with_timeout(REQUEST_TIMEOUT)
-            .with_allow_http(settings.url.starts_with("http://"));
-        for certificate in &settings.certificates {
-            options = options.with_root_certificate(certificate.clone());
-        }
-        // Otherwise reqwest follows HTTP_PROXY, HTTPS_PROXY and NO_PROXY.
+        let (transport, metrics) =
+            (Transport::new(&settings.certificates)?, environment.metrics.clone());
+        let mut options = ClientOptions::new().with_allow_http(settings.url.starts_with("http://"));
         if let Some(proxy) = &settings.proxy {
             options = options.with_proxy_url(proxy.as_str());
         }
@@ -99,7 +79,7 @@ impl Connector {
             .with_bucket_name(&settings.name)
             .with_region(&settings.region)
             .with_client_options(options)
-            .with_http_connector(CountingConnector(environment.metrics.clone()))
+            .with_http_connector(CountingConnector { transport, metrics })
             // Makes it use the endpoint as the URL of the bucket, whatever the addressing style.
             .with_virtual_hosted_style_request(true)
             // Not every server supports bulk deletes.
@@ -121,9 +101,10 @@ impl Connector {
         Ok(Self { builder, credentials })
     }
 
-    /// Makes its clients send `x-amz-checksum-sha256` with uploads. Not every server accepts that.
-    pub fn with_checksums(self) -> Self {
-        Self { builder: self.builder.with_checksum_algorithm(Checksum::SHA256), ..self }
+    /// A client that sends `x-amz-checksum-sha256` with uploads. Not every server accepts that.
+    pub fn connect_with_checksums(&self, url: &str) -> Result<AmazonS3, Error> {
+        let builder = self.builder.clone().with_checksum_algorithm(Checksum::SHA256);
+        Self { builder, credentials: self.credentials.clone() }.connect(url)
     }
 
     /// A client of the bucket at `url`.

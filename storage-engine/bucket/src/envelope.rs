@@ -6,6 +6,7 @@ use bytes::Bytes;
 use flate2::Compression;
 use flate2::read::GzDecoder;
 use flate2::write::GzEncoder;
+use object_store::PutMode;
 use prost::Message;
 use sha2::{Digest, Sha256};
 use tokio::task::spawn_blocking;
@@ -51,10 +52,21 @@ pub async fn get<M: Message + Default + 'static>(
     key: &str,
     expected: Option<&[u8]>,
 ) -> Result<Option<M>, BucketError> {
+    Ok(get_for_update(objects, key, expected).await?.map(|(message, _)| message))
+}
+
+/// Like `get`, with the condition of `Objects::get_for_update`.
+pub async fn get_for_update<M: Message + Default + 'static>(
+    objects: &Objects,
+    key: &str,
+    expected: Option<&[u8]>,
+) -> Result<Option<(M, PutMode)>, BucketError> {
     let is_valid = |sealed: &[u8]| {
         is_intact(sealed) && expected.is_none_or(|it| it == digest(objects, sealed))
     };
-    let Some(sealed) = objects.get(key, is_valid).await? else { return Ok(None) };
+    let Some((sealed, condition)) = objects.get_for_update(key, is_valid).await? else {
+        return Ok(None);
+    };
     let object = objects.path(key);
     let format = u32::from_le_bytes(sealed[FORMAT_AT..BODY_AT].try_into().expect("four bytes"));
     if format != FORMAT {
@@ -67,5 +79,5 @@ pub async fn get<M: Message + Default + 'static>(
         M::decode(Bytes::from(raw)).ok().filter(|_| (len as u64) < MESSAGE_LEN_MAX)
     });
     let message = message.await.expect("decompression does not panic");
-    message.map(Some).ok_or(BucketError::Damaged { object })
+    message.map(|message| Some((message, condition))).ok_or(BucketError::Damaged { object })
 }

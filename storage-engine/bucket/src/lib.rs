@@ -17,6 +17,8 @@ mod ownership;
 mod settings;
 #[cfg(test)]
 mod tests;
+mod transport;
+mod uploads;
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -31,20 +33,21 @@ use futures::stream::{self, BoxStream};
 use futures::{StreamExt, TryStreamExt};
 use object_store::limit::LimitStore;
 use object_store::path::Path;
-use object_store::{Error, ObjectMeta, ObjectStore, ObjectStoreExt, PutPayload};
+use object_store::{Error, ObjectMeta, ObjectStore, ObjectStoreExt, PutMode, PutPayload};
 
 pub use self::cache::{DiskCache, DiskCacheOptions};
-pub use self::connection::simulate;
 use self::connection::{Connector, Environment};
 pub use self::copies::{Copies, find_copies};
 pub use self::error::BucketError;
-use self::error::{is_absent, is_misdirected_listing, is_transient, reason};
+use self::error::{is_absent, is_misdirected_listing};
 pub use self::layout::Layout;
 pub use self::metrics::{BucketMetrics, RequestMetrics};
 pub use self::objects::{Object, Objects};
 use self::ownership::{OWNER, Ownership};
 use self::settings::{Settings, bad_certificates};
 pub use self::settings::{trim_access, trim_location};
+pub use self::transport::simulate;
+use self::uploads::Uploader;
 
 /// Bytes per checksum, and therefore the granularity of reads.
 const UNIT: usize = 64 << 10;
@@ -64,6 +67,7 @@ pub struct Bucket {
     connector: Connector,
     metrics: Arc<BucketMetrics>,
     store: Arc<dyn ObjectStore>,
+    uploader: Uploader,
     /// The common prefix of its objects.
     root: Path,
     layout: Layout,
@@ -108,13 +112,16 @@ impl Bucket {
             false => bad_certificates(),
         };
         let connector = Connector::new(&settings, environment, retry_timeout).map_err(failed)?;
-        let store = connector.connect(&settings.url).map_err(failed)?;
+        let limit = |store| Arc::new(LimitStore::new(store, REQUESTS_MAX));
+        let store = limit(connector.connect(&settings.url).map_err(failed)?);
+        let checksumming = limit(connector.connect_with_checksums(&settings.url).map_err(failed)?);
         let Settings { name, endpoint, prefix, layout, .. } = settings;
         Ok(Self {
             name,
             connector,
             metrics: environment.metrics.clone(),
-            store: Arc::new(LimitStore::new(store, REQUESTS_MAX)),
+            uploader: Uploader::new(store.clone(), checksumming),
+            store,
             root: prefix.join(directory),
             layout,
             file_system,
@@ -135,16 +142,7 @@ impl Bucket {
     /// Returns once the server has the block.
     pub async fn put(&self, block: u64, data: Bytes) -> Result<(), BucketError> {
         let (object, sealed) = (self.object(block), self.seal(block, &data));
-        let mut more = 1..TRIES_MAX;
-        loop {
-            match self.store.put(&object, sealed.clone()).await {
-                Err(error) if is_transient(&error) && more.next().is_some() => {
-                    let (bucket, reason) = (&self.name, reason(&error));
-                    tracing::warn!(%bucket, %object, %reason, "upload failed in transit, retrying");
-                }
-                done => return done.map(drop).map_err(|error| self.failed(error)),
-            }
-        }
+        self.uploader.put(&object, sealed, PutMode::Overwrite).await.map_err(|it| self.failed(it))
     }
 
     /// Reads a range of a block through `cache`. Times out before the grace period of garbage
@@ -295,7 +293,12 @@ impl Bucket {
     }
 
     fn objects(&self) -> Objects {
-        Objects::under(self.name.clone(), self.store.clone(), self.root.clone())
+        Objects::under(
+            self.name.clone(),
+            self.store.clone(),
+            self.uploader.clone(),
+            self.root.clone(),
+        )
     }
 
     /// Lists leaked blocks, which are unneeded and at least `age` old, with their object sizes.

@@ -12,8 +12,8 @@ use object_store::client::{
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::histogram::Histogram;
 
-use crate::connection::http_client;
 use crate::listing::{is_listing, without_invalid_keys};
+use crate::transport::Transport;
 
 /// Seconds, from a reply out of memory to one that waited for an election.
 const LATENCY_BOUNDS: [f64; 9] = [0.000_1, 0.000_5, 0.002_5, 0.01, 0.025, 0.1, 0.5, 2.5, 30.0];
@@ -57,12 +57,15 @@ pub struct BucketMetrics {
 }
 
 #[derive(Debug)]
-pub struct CountingConnector(pub Arc<BucketMetrics>);
+pub struct CountingConnector {
+    pub transport: Transport,
+    pub metrics: Arc<BucketMetrics>,
+}
 
 impl HttpConnector for CountingConnector {
     fn connect(&self, options: &ClientOptions) -> object_store::Result<HttpClient> {
-        let client = http_client(options)?;
-        Ok(HttpClient::new(CountingClient { client, metrics: self.0.clone() }))
+        let client = self.transport.connect(options)?;
+        Ok(HttpClient::new(CountingClient { client, metrics: self.metrics.clone() }))
     }
 }
 
@@ -81,12 +84,18 @@ impl HttpService for CountingClient {
             _ => (&self.metrics.other, true),
         };
         let (began, is_listing) = (Instant::now(), is_listing(&request));
-        let response = self.client.execute(request).await;
+        let mut response = self.client.execute(request).await;
         let status = response.as_ref().map(HttpResponse::status);
         let is_ok = |status: StatusCode| {
             status.is_success() || may_be_absent && status == StatusCode::NOT_FOUND
         };
         metrics.record(began, !status.is_ok_and(is_ok));
+        // `object_store` would retry it for minutes, like any other server error.
+        if let Ok(response) = &mut response
+            && response.status() == StatusCode::NOT_IMPLEMENTED
+        {
+            *response.status_mut() = StatusCode::BAD_REQUEST;
+        }
         match response {
             Ok(response) if is_listing => without_invalid_keys(response).await,
             response => response,

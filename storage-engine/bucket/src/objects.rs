@@ -2,7 +2,6 @@
 
 use std::ops::Range;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
@@ -11,12 +10,13 @@ use curve_types::ciphertext;
 use curve_wire::proto;
 use futures::{Stream, TryStreamExt};
 use object_store::path::Path;
-use object_store::{Error, ObjectMeta, ObjectStore, ObjectStoreExt};
+use object_store::{Error, ObjectMeta, ObjectStore, ObjectStoreExt, PutMode, UpdateVersion};
 use sha2::{Digest, Sha256};
 
 use crate::connection::{Connector, Environment};
-use crate::error::{is_archived, is_transient, needs_checksum};
+use crate::error::{is_archived, refuses_condition};
 use crate::settings::Settings;
+use crate::uploads::Uploader;
 use crate::{BucketError, RETRY_TIMEOUT, TRIES_MAX};
 
 /// How long the first request is retried. A failure then is more likely a typo than an outage.
@@ -27,10 +27,7 @@ const FIRST_CONTACT: Duration = Duration::from_secs(5);
 pub struct Objects {
     bucket: String,
     store: Arc<dyn ObjectStore>,
-    /// The client for uploads once `needs_checksums` is set.
-    checksumming: Arc<dyn ObjectStore>,
-    /// Set when the server first refuses an upload without a checksum.
-    needs_checksums: Arc<AtomicBool>,
+    uploader: Uploader,
     root: Path,
     cipher: Option<Arc<UnitCipher>>,
 }
@@ -48,14 +45,10 @@ impl Objects {
         let (settings, environment) = (Settings::of_new(at)?, Environment::of_process());
         let connect = |retry_timeout| {
             let connector = Connector::new(&settings, &environment, retry_timeout)?;
-            Ok(Self {
-                bucket: settings.name.clone(),
-                store: Arc::new(connector.connect(&settings.url)?),
-                checksumming: Arc::new(connector.with_checksums().connect(&settings.url)?),
-                needs_checksums: Arc::default(),
-                root: settings.prefix.clone(),
-                cipher: None,
-            })
+            let store = Arc::new(connector.connect(&settings.url)?);
+            let checksumming = Arc::new(connector.connect_with_checksums(&settings.url)?);
+            let uploader = Uploader::new(store.clone(), checksumming);
+            Ok(Self::under(settings.name.clone(), store, uploader, settings.prefix.clone()))
         };
         let failed = |error| BucketError::Request { bucket: settings.name.clone(), error };
         connect(FIRST_CONTACT).map_err(failed)?.directories().await?;
@@ -63,12 +56,17 @@ impl Objects {
     }
 
     pub fn new(store: Arc<dyn ObjectStore>) -> Self {
-        Self::under(store.to_string(), store, Path::default())
+        let uploader = Uploader::new(store.clone(), store.clone());
+        Self::under(store.to_string(), store, uploader, Path::default())
     }
 
-    pub(crate) fn under(bucket: String, store: Arc<dyn ObjectStore>, root: Path) -> Self {
-        let checksumming = store.clone();
-        Self { bucket, store, checksumming, needs_checksums: Arc::default(), root, cipher: None }
+    pub(crate) fn under(
+        bucket: String,
+        store: Arc<dyn ObjectStore>,
+        uploader: Uploader,
+        root: Path,
+    ) -> Self {
+        Self { bucket, store, uploader, root, cipher: None }
     }
 
     pub fn directory(&self, key: &str) -> Self {
@@ -104,22 +102,30 @@ impl Objects {
     }
 
     pub async fn put(&self, key: &str, data: Bytes) -> Result<(), BucketError> {
+        self.upload(key, data, PutMode::Overwrite).await.map_err(|error| self.failed(error))
+    }
+
+    /// Returns whether the server accepted the upload. One that ignores `condition` accepts all.
+    pub(crate) async fn put_if(
+        &self,
+        key: &str,
+        data: Bytes,
+        condition: PutMode,
+    ) -> Result<bool, BucketError> {
+        let is_conditional = condition != PutMode::Overwrite;
+        match self.upload(key, data, condition).await {
+            Ok(()) => Ok(true),
+            Err(error) if is_conditional && refuses_condition(&error) => Ok(false),
+            Err(error) => Err(self.failed(error)),
+        }
+    }
+
+    async fn upload(&self, key: &str, data: Bytes, mode: PutMode) -> Result<(), Error> {
         let data = match &self.cipher {
             Some(cipher) => cipher.encrypt(Context::Object(key), &data).into(),
             None => data,
         };
-        let mut more = 1..TRIES_MAX;
-        loop {
-            let has_checksum = self.needs_checksums.load(Ordering::Relaxed);
-            let store = if has_checksum { &self.checksumming } else { &self.store };
-            match store.put(&self.path(key), data.clone().into()).await {
-                Err(error) if !has_checksum && needs_checksum(&error) => {
-                    self.needs_checksums.store(true, Ordering::Relaxed);
-                }
-                Err(error) if is_transient(&error) && more.next().is_some() => {}
-                done => return done.map(drop).map_err(|error| self.failed(error)),
-            }
-        }
+        self.uploader.put(&self.path(key), data.into(), mode).await
     }
 
     /// `None` if the object is absent. Downloads it again if it is not `valid`.
@@ -128,11 +134,27 @@ impl Objects {
         key: &str,
         valid: impl Fn(&[u8]) -> bool,
     ) -> Result<Option<Bytes>, BucketError> {
+        Ok(self.get_for_update(key, valid).await?.map(|(data, _)| data))
+    }
+
+    /// Like `get`, with the condition under which `put_if` replaces exactly this content.
+    pub(crate) async fn get_for_update(
+        &self,
+        key: &str,
+        valid: impl Fn(&[u8]) -> bool,
+    ) -> Result<Option<(Bytes, PutMode)>, BucketError> {
         let object = self.path(key);
         for _ in 0..TRIES_MAX {
-            let stored = async { self.store.get(&object).await?.bytes().await }.await;
-            match stored.map(|stored| self.decrypt(key, stored)) {
-                Ok(Some(data)) if valid(&data) => return Ok(Some(data)),
+            let found = async {
+                let found = self.store.get(&object).await?;
+                let condition = match found.meta.e_tag.clone() {
+                    None => PutMode::Overwrite,
+                    e_tag => PutMode::Update(UpdateVersion { e_tag, version: None }),
+                };
+                Ok((self.decrypt(key, found.bytes().await?), condition))
+            };
+            match found.await {
+                Ok((Some(data), condition)) if valid(&data) => return Ok(Some((data, condition))),
                 Ok(_) => {}
                 Err(Error::NotFound { .. }) => return Ok(None),
                 Err(error) if is_archived(&error) => return Err(BucketError::Archived { object }),

@@ -6,9 +6,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use curve_types::VolumeId;
+use object_store::PutMode;
 use prost::Message;
 use tokio::sync::Mutex;
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep};
 
 use crate::error::lacks_permission;
 use crate::{BucketError, Objects, envelope};
@@ -19,6 +20,11 @@ const OWNER_DIRECTORY: &str = "metadata/owner";
 /// Less than a collector waits between finding garbage and deleting it. So an owner that is
 /// displaced while it still keeps a copy deletes none of that copy's blocks.
 const VERDICT_VALID_FOR: Duration = Duration::from_secs(2);
+/// The wait before a takeover reads `OWNER` back. On a server without conditional uploads, that
+/// reveals a concurrent takeover whose upload takes less time.
+const SETTLE_TIME: Duration = Duration::from_secs(2);
+/// If this many are refused although the owner stays the same, the server lacks the feature.
+const CONDITIONAL_UPLOADS_MAX: usize = 2;
 /// More blocks than the previous owner can have written since its last copy.
 const BLOCKS_GAP: u64 = 1 << 32;
 
@@ -38,7 +44,11 @@ pub struct Ownership {
 }
 
 async fn read(objects: &Objects) -> Result<Option<Owner>, BucketError> {
-    let found = envelope::get(objects, OWNER, None).await;
+    Ok(read_for_update(objects).await?.map(|(owner, _)| owner))
+}
+
+async fn read_for_update(objects: &Objects) -> Result<Option<(Owner, PutMode)>, BucketError> {
+    let found = envelope::get_for_update(objects, OWNER, None).await;
     // Amazon S3 answers so for a missing object if the client may not list the whole bucket.
     if !matches!(&found, Err(BucketError::Request { error, .. }) if lacks_permission(error)) {
         return found;
@@ -92,7 +102,8 @@ impl Ownership {
         Ok(is_owner)
     }
 
-    /// `None` if the owner is neither `from` nor this file system.
+    /// `None` if the owner is neither `from` nor this file system. The upload is conditional, so one
+    /// that arrives late cannot displace the winner.
     pub async fn take(
         &self,
         objects: &Objects,
@@ -101,18 +112,31 @@ impl Ownership {
     ) -> Result<Option<u64>, BucketError> {
         let mut verdict = self.verdict.lock().await;
         *verdict = None;
-        let previous = read(objects).await?;
-        let (owner, first_block) =
-            (self.id_in(previous.as_ref()), previous.map_or(0, |it| it.first_block));
-        if owner != from {
-            return Ok((owner == self.own).then_some(first_block));
-        }
         // Ids are random, so two file systems that take over at once get different numbers.
         let [.., a, b, c, d] = self.own.to_bytes();
         let gap = BLOCKS_GAP + u64::from(u32::from_le_bytes([a, b, c, d]));
-        let first_block = first_block.max(unused).saturating_add(gap);
-        let owner = Owner { file_system: self.own.to_bytes().to_vec().into(), first_block };
-        objects.put(OWNER, envelope::seal(&owner).await).await?;
-        Ok(Some(first_block))
+        let (mut conditional_uploads, mut written) = (0..CONDITIONAL_UPLOADS_MAX, None);
+        loop {
+            let (previous, condition) = read_for_update(objects).await?.unzip();
+            let (owner, first_block) =
+                (self.id_in(previous.as_ref()), previous.map_or(0, |it| it.first_block));
+            if owner != from {
+                return Ok((owner == self.own).then_some(first_block));
+            }
+            if written.is_some() {
+                // The server's reads lag behind its writes.
+                return Ok(written);
+            }
+            let condition = match conditional_uploads.next() {
+                Some(_) => condition.unwrap_or(PutMode::Create),
+                None => PutMode::Overwrite,
+            };
+            let first_block = first_block.max(unused).saturating_add(gap);
+            let owner = Owner { file_system: self.own.to_bytes().to_vec().into(), first_block };
+            let is_accepted =
+                objects.put_if(OWNER, envelope::seal(&owner).await, condition).await?;
+            written = is_accepted.then_some(first_block);
+            sleep(SETTLE_TIME).await;
+        }
     }
 }

@@ -3,8 +3,8 @@
 //! `object_store` panics on a malformed URL or header value, so it gets only validated settings.
 //! Stored settings are held to looser rules than new ones, because their objects already exist.
 
+use curve_wire::https::Trusted;
 use curve_wire::proto::{self, BucketOptions, CredentialSource};
-use object_store::Certificate;
 use object_store::path::Path;
 use reqwest::Url;
 
@@ -51,7 +51,7 @@ pub struct Settings {
     pub region: String,
     pub prefix: Path,
     pub layout: Layout,
-    pub certificates: Vec<Certificate>,
+    pub certificates: Trusted,
     pub proxy: Option<Url>,
     pub credentials: Credentials,
 }
@@ -182,14 +182,13 @@ pub fn are_sendable(access_key: &str, session_token: Option<&str>) -> bool {
         && session_token.is_none_or(|token| is_header_value(token, TOKEN_LEN_MAX))
 }
 
-fn certificates(pem: &str) -> Result<Vec<Certificate>, BucketError> {
+fn certificates(pem: &str) -> Result<Trusted, BucketError> {
     if pem.is_empty() {
-        return Ok(Vec::new());
+        return Ok(Trusted::default());
     }
     // Every client gets this text.
     let is_public = pem.len() <= CERTIFICATES_LEN_MAX && !pem.contains("PRIVATE KEY");
-    let found = Certificate::from_pem_bundle(pem.as_bytes()).ok();
-    found.filter(|found| is_public && !found.is_empty()).ok_or_else(bad_certificates)
+    Trusted::from_pem(pem.as_bytes()).filter(|_| is_public).ok_or_else(bad_certificates)
 }
 
 pub fn bad_certificates() -> BucketError {

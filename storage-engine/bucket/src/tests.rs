@@ -11,6 +11,7 @@ mod spellings;
 use std::os::unix::fs::FileExt;
 
 use object_store::memory::InMemory;
+use object_store::throttle::{ThrottleConfig, ThrottledStore};
 use tempfile::TempDir;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpListener;
@@ -32,7 +33,8 @@ fn bucket(store: &Arc<InMemory>, root: &str) -> Bucket {
     let file_system = VolumeId::from_bytes([root.len() as u8; 16]);
     // Never contacted: the store is replaced.
     let opened = Bucket::open(&with_keys("http://127.0.0.1:1"), file_system).expect("open");
-    Bucket { store: store.clone(), root: root.into(), nested: None, ..opened }
+    let uploader = Uploader::new(store.clone(), store.clone());
+    Bucket { store: store.clone(), uploader, root: root.into(), nested: None, ..opened }
 }
 
 /// Not a multiple of a unit.
@@ -241,4 +243,47 @@ async fn only_the_owner_deletes_and_a_late_takeover_displaces_no_other_heir() {
         tokio::time::advance(Duration::from_secs(3)).await;
     }
     assert!(store.list(None).next().await.is_none());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_takeover_whose_upload_arrives_late_loses() {
+    let store = Arc::new(InMemory::new());
+    let mut owner = bucket(&store, "root").file_system;
+    // The first pair creates the object, and the second replaces it.
+    for ids in [[1, 2], [3, 5]] {
+        let [fast, mut slow] = ids.map(|id| Bucket {
+            ownership: Ownership::new(VolumeId::from_bytes([id; 16]), owner),
+            ..bucket(&store, "root")
+        });
+        let wait_put_per_call = Duration::from_secs(100);
+        let delays = ThrottleConfig { wait_put_per_call, ..ThrottleConfig::default() };
+        let delayed = Arc::new(ThrottledStore::new(store.clone(), delays));
+        slow.uploader = Uploader::new(delayed.clone(), delayed);
+        let second = async {
+            tokio::time::sleep(Duration::from_secs(1)).await;
+            fast.take_over(owner, 0).await
+        };
+        let (lost, won) = tokio::join!(slow.take_over(owner, 0), second);
+        assert!(won.is_ok() && matches!(lost, Err(BucketError::Displaced { .. })), "{lost:?}");
+        owner = fast.owner().await.expect("an owner");
+        assert_eq!(owner, fast.ownership.own());
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_takeover_fails_if_an_unconditional_upload_follows_its_own() {
+    let (store, scratch) = (Arc::new(InMemory::new()), Arc::new(InMemory::new()));
+    let origin = bucket(&store, "root").file_system;
+    let [first, second] = [(1, &store), (2, &scratch)].map(|(id, store)| Bucket {
+        ownership: Ownership::new(VolumeId::from_bytes([id; 16]), origin),
+        ..bucket(store, "root")
+    });
+    second.take_over(origin, 0).await.expect("in a store of its own");
+    let marker = second.objects().get(OWNER, |_| true).await.expect("get").expect("present");
+    let overwrite = async {
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        first.objects().put(OWNER, marker).await.expect("put");
+    };
+    let (taken, ()) = tokio::join!(first.take_over(origin, 0), overwrite);
+    assert!(matches!(taken, Err(BucketError::Displaced { .. })), "{taken:?}");
 }

@@ -12,7 +12,7 @@ use std::fs::{self, File, Metadata};
 use std::io::{self, ErrorKind, Write as _};
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -67,6 +67,8 @@ pub struct S3Server {
     objects: PathBuf,
     /// Uploads in progress. Cleared at startup.
     uploads: PathBuf,
+    /// Held from the test of an upload's condition until the object is replaced.
+    replacing: Mutex<()>,
 }
 
 impl S3Server {
@@ -79,7 +81,7 @@ impl S3Server {
         fs::create_dir_all(&objects)?;
         fs::create_dir(&uploads)?;
         dir.ancestors().take(2).try_for_each(sync_dir)?;
-        Ok(Self { bucket, objects, uploads })
+        Ok(Self { bucket, objects, uploads, replacing: Mutex::default() })
     }
 
     /// Serves until the future is dropped.
@@ -131,7 +133,7 @@ impl S3Server {
         match head.method {
             Method::GET if key.is_empty() => self.list(head.uri.query().unwrap_or_default()),
             Method::GET => get(&self.file(key)?, text(head, "range")),
-            Method::PUT => self.put(&self.file(key)?, body),
+            Method::PUT => self.put(&self.file(key)?, head, body),
             Method::DELETE => self.delete(&self.file(key)?),
             _ => Err(s3_error(501, "NotImplemented", "this method is not supported")),
         }
@@ -169,11 +171,20 @@ impl S3Server {
     }
 
     /// Atomic, and durable before the response is sent.
-    fn put(&self, file: &Path, body: &[u8]) -> Result<HttpResponse, S3Error> {
+    fn put(&self, file: &Path, head: &Parts, body: &[u8]) -> Result<HttpResponse, S3Error> {
         let mut new = NamedTempFile::new_in(&self.uploads)?;
         new.write_all(body)?;
         new.as_file().sync_all()?;
+        let replacing = self.replacing.lock().unwrap_or_else(PoisonError::into_inner);
+        let present = fs::metadata(file).ok().map(|found| e_tag(&found));
+        let expected = text(head, "if-match");
+        if (text(head, "if-none-match") == "*" && present.is_some())
+            || (!expected.is_empty() && present.as_deref() != Some(expected))
+        {
+            return Err(s3_error(412, "PreconditionFailed", "the object has changed"));
+        }
         let new = new.persist(file).map_err(|error| error.error)?;
+        drop(replacing);
         sync_dir(&self.objects)?;
         let answer = Response::builder().header(header::ETAG, e_tag(&new.metadata()?));
         Ok(answer.body(Full::default()).expect("valid headers"))

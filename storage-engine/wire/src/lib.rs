@@ -3,7 +3,7 @@
 //! Control plane: protobuf over tonic with mutual TLS (`proto`, `tls`, `pki`). Data plane: frames
 //! over TCP (`frame`, `chunk`) on connections authenticated by a key handshake (`auth`, `rpc`),
 //! optionally inside TLS (`encryption`). Both run over `net`. `telemetry` serves metrics and sets up
-//! logs, the same for every process, and so are `input`, `private` and `terminal`.
+//! logs, the same for every process, and so are `https`, `input`, `private` and `terminal`.
 //! No storage, no placement, no retry policy lives here.
 
 pub mod auth;
@@ -16,6 +16,7 @@ pub mod file;
 pub mod fill;
 pub mod follower_read;
 pub mod frame;
+pub mod https;
 pub mod input;
 mod limits;
 pub mod net;

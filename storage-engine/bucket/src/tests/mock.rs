@@ -47,6 +47,8 @@ pub struct State {
     pub is_locked: bool,
     /// Whether all objects are in an archive storage class.
     pub is_archived: bool,
+    /// Whether conditional uploads are refused. Otherwise their conditions are ignored.
+    pub refuses_conditions: bool,
 }
 
 pub struct Server {
@@ -75,6 +77,19 @@ impl Server {
         let key = PrivatePkcs8KeyDer::from(key.serialize_der()).into();
         let config = ServerConfig::builder().with_no_client_auth().with_single_cert(chain, key);
         Self::listen(Some(Arc::new(config.expect("TLS")).into()), ca.pem()).await
+    }
+
+    /// Its certificate is its own CA.
+    pub async fn start_self_signed() -> Self {
+        curve_wire::tls::install_crypto_provider();
+        let mut params = CertificateParams::new(["127.0.0.1".to_owned()]).expect("names");
+        params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+        let key = KeyPair::generate().expect("key");
+        let own = params.self_signed(&key).expect("certificate");
+        let key = PrivatePkcs8KeyDer::from(key.serialize_der()).into();
+        let config = ServerConfig::builder().with_no_client_auth();
+        let config = config.with_single_cert(vec![own.der().clone()], key).expect("TLS");
+        Self::listen(Some(Arc::new(config).into()), own.pem()).await
     }
 
     async fn listen(tls: Option<TlsAcceptor>, ca: String) -> Self {
@@ -203,7 +218,16 @@ impl State {
                 let message = "<Message>Content-MD5 OR x-amz-checksum- is required</Message>";
                 return reply(400, format!("<Error><Code>InvalidRequest</Code>{message}</Error>"));
             }
-            "s3:GetObject" => return self.get(key),
+            "s3:PutObject"
+                if self.refuses_conditions && head.headers.contains_key("if-none-match") =>
+            {
+                return refusal(501, "NotImplemented");
+            }
+            "s3:GetObject" if head.headers.contains_key("range") => return self.get(key),
+            "s3:GetObject" => {
+                let found = self.objects.get(key).map(|object| reply(200, object.clone()));
+                return found.unwrap_or_else(|| refusal(404, "NoSuchKey"));
+            }
             "s3:PutObject" => self.objects.insert(key.to_owned(), body),
             _ => self.objects.remove(key),
         };

@@ -39,6 +39,13 @@ async fn a_private_ca_is_trusted_only_if_it_is_given() {
 }
 
 #[tokio::test]
+async fn a_server_may_have_the_given_certificate_itself() {
+    let server = Server::start_self_signed().await;
+    let options = Some(BucketOptions { ca_certificates: server.ca.clone(), ..Default::default() });
+    Bucket::check(&proto::Bucket { options, ..with_keys(&server.url) }, "a").await.expect("check");
+}
+
+#[tokio::test]
 async fn virtual_hosted_requests_go_through_the_proxy() {
     let servers = [
         (Server::start().await, "http", "PUT http://"),

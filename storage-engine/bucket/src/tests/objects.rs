@@ -1,4 +1,4 @@
-//! Whole objects in buckets with Object Lock or archive storage classes.
+//! Buckets with Object Lock or archive storage classes, or without conditional uploads.
 
 use super::mock::Server;
 use super::*;
@@ -31,4 +31,24 @@ async fn a_foreign_key_that_is_no_path_fails_no_listing() {
     let objects = Objects::open(&with_keys(&server.url)).await.expect("open");
     let listed = objects.directory("a").list().await.expect("list");
     assert_eq!(Vec::from_iter(listed.into_iter().map(|it| it.key)), ["own", "x\""]);
+}
+
+#[tokio::test]
+async fn a_file_system_can_use_a_bucket_that_requires_checksums() {
+    let server = Server::start().await;
+    server.state.lock().is_locked = true;
+    Bucket::check(&with_keys(&server.url), "new").await.expect("check");
+    let open = || Bucket::open(&with_keys(&server.url), VolumeId::random()).expect("open");
+    open().put(7, data()).await.expect("a block");
+    open().objects().put("copy", data()).await.expect("an object of a metadata copy");
+}
+
+#[tokio::test]
+async fn a_takeover_works_on_a_server_without_conditional_uploads() {
+    let (server, origin) = (Server::start().await, VolumeId::random());
+    server.state.lock().refuses_conditions = true;
+    let at = proto::Bucket { origin: origin.to_bytes().to_vec().into(), ..with_keys(&server.url) };
+    let heir = Bucket::open(&at, VolumeId::random()).expect("open");
+    heir.take_over(origin, 0).await.expect("an unconditional upload");
+    assert!(heir.is_owner().await.expect("a verdict"));
 }
