@@ -321,6 +321,18 @@ tests:
         runbook: docs/monitoring.md#curvemetadatacopyoverdue
 - interval: 1m
   input_series:
+  - {series: 'curve_mds_key_problems{curve_cluster="a/b"}', values: 0+0x59 1+0x60}
+  alert_rule_test:
+  - {alertname: CurveKeyProblem, eval_time: 74m}
+  - alertname: CurveKeyProblem
+    eval_time: 80m
+    exp_alerts:
+    - exp_labels: {severity: warning, curve_cluster: a/b}
+      exp_annotations:
+        summary: a/b cannot use a key, or its Vault token can expire.
+        runbook: docs/monitoring.md#curvekeyproblem
+- interval: 1m
+  input_series:
   - {series: 'curve_operator_updated_chunkservers{curve_cluster="a/b"}', values: 3+0x120}
   - {series: 'up{curve_cluster="a/b",curve_component="mds"}', values: 1+0x59 stale}
   alert_rule_test:

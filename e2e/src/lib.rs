@@ -21,6 +21,7 @@ pub mod s3_proxy;
 pub mod s3_server;
 pub mod serial;
 pub mod sharing;
+pub mod token_review;
 pub mod uncommitted;
 pub mod verifier;
 pub mod vm;

@@ -40,7 +40,7 @@ pub use network::{AddressRanges, Network, NetworkProvider};
 pub use phase::Phase;
 pub use pool::{CurvePool, CurvePoolSpec, CurvePoolStatus, FailureDomain};
 pub use quantity::{Quantity, exact_quantity, quantity};
-pub use security::{DataEncryption, MasterKey, Security, Vault};
+pub use security::{DataEncryption, MasterKey, Security, Vault, VaultKubernetesLogin};
 pub use snapshot_schedule::{CurveSnapshotSchedule, CurveSnapshotScheduleStatus};
 pub use storage::{HostDevice, Storage, VolumeClaimTemplate, VolumeMode};
 pub use tenant::{CurveTenant, CurveTenantStatus, TenantUsed};

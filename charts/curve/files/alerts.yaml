@@ -198,6 +198,13 @@ groups:
     annotations:
       summary: "The last metadata copy of file system {{ $labels.file_system }} is {{ $value | humanizeDuration }} old."
       runbook: docs/monitoring.md#curvemetadatacopyoverdue
+  - alert: CurveKeyProblem
+    expr: max by (curve_cluster) (curve_mds_key_problems) > 0
+    for: 15m
+    labels: {severity: warning}
+    annotations:
+      summary: "{{ $labels.curve_cluster }} cannot use a key, or its Vault token can expire."
+      runbook: docs/monitoring.md#curvekeyproblem
   - alert: CurveClusterNotScraped
     expr: group by (curve_cluster) (curve_operator_updated_chunkservers) unless on (curve_cluster) up{curve_component="mds"}
     for: 30m

@@ -9,6 +9,7 @@ use curve_e2e::load::{Load, open, verify};
 use curve_e2e::mount::Mount;
 use curve_e2e::playground::{Directory, Frozen, Playground, Running};
 use curve_e2e::s3_server::{self, KEYS, S3Server};
+use curve_e2e::token_review::TokenReview;
 use nix::unistd::Pid;
 use tokio::runtime::Runtime;
 use xtask::conda;
@@ -75,7 +76,7 @@ const START_VAULT: &str = r#"
     soon $VAULT secrets enable transit; $VAULT write -f transit/keys/curve
     echo 'path "transit/encrypt/curve" { capabilities = ["update"] }
           path "transit/decrypt/curve" { capabilities = ["update"] }' | $VAULT policy write curve -
-    $VAULT token create -policy=curve -period=24h -field=token >token
+    $VAULT token create -policy=curve -orphan -period=24h -field=token >token
 "#;
 
 const VAULT_KEYS: &str = r#"
@@ -100,6 +101,63 @@ const WITH_VAULT_AGAIN: &str = r#"
     if grep -rF -f token playground/log *.log; then false; fi
 "#;
 
+/// Each token replaces the last in the file of a running MDS.
+const VAULT_TOKENS: &str = r#"
+    export VAULT_ADDR=http://$VAULT_ADDRESS VAULT_TOKEN=root
+    use() { $VAULT token create -policy=curve "$@" -field=token >new; mv new token; }
+    warns() { holds ".health == \"warn\" and any(.messages[]; test(\"$1\"))" status; }
+    use; soon warns 'ends with the token that has created it'
+    holds '.vault_token_remaining_secs / 86400 | round == 32' keys
+    use -orphan -period=1h -explicit-max-ttl=60h; soon warns 'expires within 3d'
+    use -orphan -type=batch -ttl=2h; soon refused 'expires within 2h (it is not renewable)' $CURVE keys
+    use -orphan -no-default-policy; soon warns 'cannot be renewed'
+    $VAULT auth tune -max-lease-ttl=100h token/; use -orphan -ttl=1h; soon warns 'expires within 5d'
+    use -orphan -period=15s; soon holds '.health == "ok"' status
+    sleep 20; holds '.warnings == [] and .vault_token_remaining_secs == null' keys
+"#;
+
+/// Vault goes back to before a rotation, as when it is restored from a snapshot.
+const RESTORED_VAULT: &str = r#"
+    export VAULT_ADDR=http://$VAULT_ADDRESS VAULT_TOKEN=root
+    uses() { reports ".problems == [] and (.master_keys | map(select(.volumes > 0).name) == [\"vault:curve:$1\"])"; }
+    $CURVE volume create old --size 4Mi --encrypted
+    $VAULT write transit/keys/curve/config exportable=true allow_plaintext_backup=true
+    $VAULT read -field=backup transit/backup/curve >snapshot
+    $VAULT write -f transit/keys/curve/rotate; soon uses v2
+    $CURVE volume create new --size 4Mi --encrypted; $CURVE volume snapshot create new@last
+    $CURVE volume backup new@last $S3; $CURVE volume snapshot delete new@last; $CURVE volume delete new
+    $VAULT write transit/restore/curve backup=@snapshot force=true; soon uses v1
+    $CURVE volume backup old $S3; $CURVE volume restore new $S3
+"#;
+
+/// `issue ID` prints a ServiceAccount's token. Vault leaves its signature to the TokenReview API.
+const SERVICE_ACCOUNT: &str = r#"
+    export VAULT_ADDR=http://$VAULT_ADDRESS VAULT_TOKEN=root
+    part() { printf %s "$1" | basenc --base64url -w0 | tr -d =; }
+    issue() {
+        local account='{"namespace": "curve", "serviceaccount": {"name": "demo-mds", "uid": "1"}}'
+        local claims="\"aud\": [\"vault\"], \"exp\": $(($(date +%s) + 3600)), \"kubernetes.io\": $account"
+        echo "$(part '{"alg": "RS256"}').$(part "{$claims, \"jti\": \"$1\"}").$(part signature)"
+    }
+"#;
+
+const ENABLE_LOGIN: &str = r#"
+    $VAULT auth enable kubernetes
+    $VAULT write auth/kubernetes/config kubernetes_host=http://$API disable_local_ca_jwt=true
+    $VAULT write auth/kubernetes/role/curve bound_service_account_names=demo-mds \
+        bound_service_account_namespaces=curve audience=vault token_policies=curve token_ttl=12s
+    issue first | tee valid >token
+"#;
+
+const KUBERNETES_LOGIN: &str = r#"
+    soon $CURVE volume create first --size 4Mi --encrypted
+    issue second >valid; soon refused 'auth/kubernetes/login: 403' $CURVE keys
+    cp valid token; soon $CURVE keys
+    for n in $(seq 15); do $CURVE volume create later-$n --size 4Mi --encrypted; sleep 1; done
+    holds '.warnings == [] and .vault_token_remaining_secs == null' keys
+    if grep -rF -f token -e hvs. playground/log; then false; fi
+"#;
+
 const ALL: [&str; 6] =
     ["mds-0", "mds-1", "mds-2", "chunkserver-0", "chunkserver-1", "metaserver-0"];
 const LAYOUT: [&str; 4] = ["--device-size", "1Gi", "--metaservers", "3"];
@@ -122,6 +180,28 @@ impl Site {
         let (keys, endpoint) = (keys.concat(), self.server.endpoint());
         let script = format!("{keys}S3='--bucket data --endpoint {endpoint}'{FUNCTIONS}{script}");
         self.directory.bash(&script).map(drop)
+    }
+
+    /// Also returns the shell variables that name the program and its address.
+    fn start_vault(&self) -> Result<(Running, String)> {
+        let program = conda::VAULT.install(&Paths::from_env()?)?.join("vault");
+        let mut server = Command::new(&program);
+        server.args(["server", "-dev", "-dev-no-store-token", "-dev-root-token-id=root"]);
+        let log = File::create(self.directory.path.join("vault.txt"))?;
+        server.args(["-dev-listen-address", VAULT_ADDRESS]).stdout(log.try_clone()?).stderr(log);
+        let vault = Running::start(&mut server)?;
+        let variables = format!("VAULT={} VAULT_ADDRESS={VAULT_ADDRESS}", program.display());
+        self.bash(&[&variables, START_VAULT].concat())?;
+        Ok((vault, variables))
+    }
+
+    /// With a role, the file `token` is a ServiceAccount's.
+    fn start_with_vault(&self, role: Option<&str>) -> Result<Playground> {
+        let address = format!("http://{VAULT_ADDRESS}");
+        let token = self.directory.path.join("token").display().to_string();
+        let mut env = vec![("CURVE_VAULT_ADDRESS", &*address), ("CURVE_VAULT_TOKEN_FILE", &token)];
+        env.extend(role.map(|role| ("CURVE_VAULT_ROLE", role)));
+        Playground::start_with(&self.directory, &env, &LAYOUT)
     }
 
     /// No write to the volume `data` may fail during `work`, and `shared` is mounted at `mnt`.
@@ -157,22 +237,11 @@ fn keys_are_rotated_under_load_and_a_wrong_one_stops_only_new_attachments() -> R
 #[ignore = "long: needs Vault"]
 fn keys_move_to_vault_whose_outage_stops_only_new_attachments() -> Result<()> {
     let site = Site::new("vault")?;
-    let program = conda::VAULT.install(&Paths::from_env()?)?.join("vault");
-    let mut server = Command::new(&program);
-    server.args(["server", "-dev", "-dev-no-store-token", "-dev-root-token-id=root"]);
-    let log = File::create(site.directory.path.join("vault.txt"))?;
-    server.args(["-dev-listen-address", VAULT_ADDRESS]).stdout(log.try_clone()?).stderr(log);
-    let vault = Running::start(&mut server)?;
-    let variables = format!("VAULT={} VAULT_ADDRESS={VAULT_ADDRESS}", program.display());
-    site.bash(&[&variables, START_VAULT].concat())?;
-
+    let (vault, variables) = site.start_vault()?;
     let playground = Playground::start(&site.directory, &LAYOUT)?;
     site.bash(CREATE)?;
     playground.stop()?;
-    let (address, token) = (format!("http://{VAULT_ADDRESS}"), site.directory.path.join("token"));
-    let token = token.display().to_string();
-    let env = [("CURVE_VAULT_ADDRESS", &*address), ("CURVE_VAULT_TOKEN_FILE", &token)];
-    let playground = Playground::start_with(&site.directory, &env, &LAYOUT)?;
+    let playground = site.start_with_vault(None)?;
     site.under_load(&playground, || {
         site.bash(&[&variables, VAULT_KEYS].concat())?;
         let frozen = Frozen::new(Pid::from_raw(vault.pid()))?;
@@ -181,5 +250,29 @@ fn keys_move_to_vault_whose_outage_stops_only_new_attachments() -> Result<()> {
         drop(frozen);
         site.bash(WITH_VAULT_AGAIN)
     })?;
+    playground.stop()
+}
+
+#[test]
+#[ignore = "long: needs Vault"]
+fn a_vault_token_that_can_end_is_reported_and_a_restored_vault_opens_all_keys() -> Result<()> {
+    let site = Site::new("vault-tokens")?;
+    let (_vault, variables) = site.start_vault()?;
+    let playground = site.start_with_vault(None)?;
+    site.bash(&[&variables, RESTORED_VAULT].concat())?;
+    site.bash(&[&variables, VAULT_TOKENS].concat())?;
+    playground.stop()
+}
+
+#[test]
+#[ignore = "long: needs Vault"]
+fn the_mds_logs_in_to_vault_with_the_current_token_of_its_service_account() -> Result<()> {
+    let site = Site::new("vault-login")?;
+    let (_vault, variables) = site.start_vault()?;
+    let api = TokenReview::start(&site.directory.path.join("valid"))?;
+    let prelude = format!("API={} {variables}{SERVICE_ACCOUNT}", api.address);
+    site.bash(&[&prelude, ENABLE_LOGIN].concat())?;
+    let playground = site.start_with_vault(Some("curve"))?;
+    site.bash(&[&prelude, KUBERNETES_LOGIN].concat())?;
     playground.stop()
 }

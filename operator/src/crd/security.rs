@@ -44,15 +44,20 @@ pub struct MasterKey {
     pub vault: Option<Vault>,
 }
 
-#[derive(JsonSchema, Clone, Debug, Deserialize, Serialize, PartialEq)]
+#[derive(KubeSchema, Clone, Debug, Deserialize, Serialize, PartialEq)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
+#[x_kube(validation = Rule::new("has(self.tokenSecret) != has(self.kubernetes)").message("set either tokenSecret or kubernetes"))]
 pub struct Vault {
     /// For example https://vault.example.com:8200.
     #[schemars(length(max = 2048), regex(pattern = r"^https?://[^@\s]+$"))]
     pub address: String,
     /// A Secret in the cluster's namespace, with the key `token`. The MDS renews a periodic token.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(min = 1, max = 253))]
-    pub token_secret: String,
+    pub token_secret: Option<String>,
+    /// Logs in with Vault's Kubernetes auth method, as the ServiceAccount `NAME-mds`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub kubernetes: Option<VaultKubernetesLogin>,
     /// Name of the transit key. Defaults to `curve`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(max = 128), regex(pattern = r"^[A-Za-z0-9_][A-Za-z0-9_.-]*$"))]
@@ -69,4 +74,20 @@ pub struct Vault {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(min = 1, max = 253))]
     pub ca_secret: Option<String>,
+}
+
+#[derive(JsonSchema, Clone, Debug, Deserialize, Serialize, PartialEq)]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
+pub struct VaultKubernetesLogin {
+    /// The role in Vault.
+    #[schemars(length(min = 1, max = 253))]
+    pub role: String,
+    /// Path of the auth method. Defaults to `kubernetes`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(length(min = 1, max = 253))]
+    pub mount: Option<String>,
+    /// The audience of the ServiceAccount's token, which must be the role's. Defaults to `vault`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(length(min = 1, max = 253))]
+    pub audience: Option<String>,
 }

@@ -328,3 +328,18 @@ fn the_rule_of_a_duration_agrees_with_the_parser() {
         }
     }
 }
+
+#[test]
+fn vault_needs_exactly_one_way_to_log_in() {
+    let refused = |mut vault: Value| {
+        vault["address"] = "https://vault".into();
+        let security = json!({"masterKey": {"vault": vault}});
+        refusals("CurveCluster", &cluster(&[("/spec/security", security)]), None)
+    };
+    let login = json!({"role": "curve"});
+    assert!(refused(json!({"tokenSecret": "token"})).is_empty());
+    assert!(refused(json!({"kubernetes": login})).is_empty());
+    for vault in [json!({}), json!({"tokenSecret": "token", "kubernetes": login})] {
+        assert_eq!(refused(vault), ["set either tokenSecret or kubernetes"]);
+    }
+}

@@ -16,7 +16,7 @@ pub use cluster::ClusterKeys;
 pub use master::{MasterKeyOptions, MasterKeys, Unwrapped};
 use thiserror::Error;
 use tonic::Status;
-pub use vault::VaultOptions;
+pub use vault::{KubernetesLogin, TokenReport, VaultOptions};
 
 /// Never contains a key.
 #[derive(Debug, Error)]
@@ -38,8 +38,9 @@ pub enum KeyError {
         "master key {0} does not decrypt the data key: it is another key, or the data key is corrupt"
     )]
     WrongKey(String),
+    /// `status` is that of Vault's reply, if it has refused a request.
     #[error("Vault at {address}: {problem}")]
-    Vault { address: String, problem: String },
+    Vault { address: String, status: Option<http::StatusCode>, problem: String },
     #[error("{field} is {value:?}: expected {expected}")]
     Setting { field: &'static str, value: String, expected: &'static str },
     #[error(

@@ -36,7 +36,7 @@ mod testing;
 mod view;
 
 pub use curve_raft::ReadPolicy;
-pub use keys::{MasterKeyOptions, VaultOptions};
+pub use keys::{KubernetesLogin, MasterKeyOptions, VaultOptions};
 pub use options::{
     DEVICE_SIZE_DEFAULT, MdsOptions, OUT_AFTER_DEFAULT, OptionsError, ParsePeerError, Peer,
 };

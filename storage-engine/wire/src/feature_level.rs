@@ -29,6 +29,8 @@ pub enum Feature {
     RecordedRestores,
     /// The MDS and the backups' buckets store earlier master keys, wrapped by later ones.
     RetiredKeys,
+    /// A key that Vault wraps is also wrapped by earlier versions of the transit key.
+    VaultFallbacks,
     /// A `host` pool may provision the capacity that it reaches by giving up distinct zones.
     UnequalZones,
     /// New file claims have an inode quota, and one with ample room allows delegations.
@@ -53,6 +55,7 @@ impl Feature {
             Self::DeviceGrowth
             | Self::RecordedRestores
             | Self::RetiredKeys
+            | Self::VaultFallbacks
             | Self::UnequalZones
             | Self::ClaimInodeLimits
             | Self::MoreFileLocks

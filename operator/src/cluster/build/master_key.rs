@@ -6,9 +6,11 @@
 use curve_wire::pki::{CA_FILE, MASTER_KEY_FILE};
 use serde_json::{Value, json};
 
-use crate::crd::{MasterKey, Vault};
+use crate::crd::{MasterKey, Vault, VaultKubernetesLogin};
 
 const DIR: &str = "/etc/curve";
+/// Not the API server's audience, so that Vault cannot use the token there.
+const AUDIENCE_DEFAULT: &str = "vault";
 
 /// Additions to an MDS pod.
 #[derive(Default)]
@@ -22,14 +24,30 @@ impl KeyAccess {
     pub fn of(master_key: Option<&MasterKey>) -> Self {
         let mut access = Self::default();
         let Some(MasterKey { secret_name, vault }) = master_key else { return access };
-        access.mount("master-key", secret_name.as_ref(), MASTER_KEY_FILE, "CURVE_MASTER_KEY_FILE");
-        if let Some(Vault { address, token_secret, key, mount, namespace, ca_secret }) = vault {
+        access.mount(
+            "master-key",
+            secret_name.as_deref().map(secret),
+            MASTER_KEY_FILE,
+            "CURVE_MASTER_KEY_FILE",
+        );
+        if let Some(vault) = vault {
+            let Vault { address, token_secret, kubernetes, key, mount, namespace, ca_secret } =
+                vault;
             access.set("CURVE_VAULT_ADDRESS", Some(address));
             access.set("CURVE_VAULT_KEY", key.as_ref());
             access.set("CURVE_VAULT_MOUNT", mount.as_ref());
             access.set("CURVE_VAULT_NAMESPACE", namespace.as_ref());
-            access.mount("vault-token", Some(token_secret), "token", "CURVE_VAULT_TOKEN_FILE");
-            access.mount("vault-ca", ca_secret.as_ref(), CA_FILE, "CURVE_VAULT_CA_FILE");
+            let token = match kubernetes {
+                Some(login) => Some(access.log_in(login)),
+                None => token_secret.as_deref().map(secret),
+            };
+            access.mount("vault-token", token, "token", "CURVE_VAULT_TOKEN_FILE");
+            access.mount(
+                "vault-ca",
+                ca_secret.as_deref().map(secret),
+                CA_FILE,
+                "CURVE_VAULT_CA_FILE",
+            );
         }
         access
     }
@@ -39,15 +57,31 @@ impl KeyAccess {
         self.env.extend(value.map(|it| json!({"name": variable, "value": it.replace('$', "$$")})));
     }
 
-    /// Mounts a Secret, and names one of its files in a variable.
-    fn mount(&mut self, name: &str, secret: Option<&String>, file: &str, variable: &str) {
-        let Some(secret) = secret else { return };
-        let source = json!({"secretName": secret, "defaultMode": 0o400, "optional": true});
-        self.volumes.push(json!({"name": name, "secret": source}));
+    /// Returns the source of a volume with the ServiceAccount's token, which kubelet renews.
+    fn log_in(
+        &mut self,
+        VaultKubernetesLogin { role, mount, audience }: &VaultKubernetesLogin,
+    ) -> Value {
+        self.set("CURVE_VAULT_ROLE", Some(role));
+        self.set("CURVE_VAULT_AUTH_MOUNT", mount.as_ref());
+        let audience = audience.as_deref().unwrap_or(AUDIENCE_DEFAULT);
+        let token = json!({"path": "token", "audience": audience, "expirationSeconds": 3600});
+        json!({"projected": {"defaultMode": 0o400, "sources": [{"serviceAccountToken": token}]}})
+    }
+
+    /// Mounts a volume, and names one of its files in a variable.
+    fn mount(&mut self, name: &str, source: Option<Value>, file: &str, variable: &str) {
+        let Some(mut volume) = source else { return };
+        volume["name"] = name.into();
+        self.volumes.push(volume);
         self.mounts
             .push(json!({"name": name, "mountPath": format!("{DIR}/{name}"), "readOnly": true}));
         self.set(variable, Some(&format!("{DIR}/{name}/{file}")));
     }
+}
+
+fn secret(name: &str) -> Value {
+    json!({"secret": {"secretName": name, "defaultMode": 0o400, "optional": true}})
 }
 
 #[cfg(test)]
@@ -70,5 +104,18 @@ mod tests {
             values(&env, "/value"),
             json!([files[0], "https://vault", "k", files[1], files[2]])
         );
+    }
+
+    #[test]
+    fn a_kubernetes_login_gets_a_projected_token_for_vault() {
+        let vault = json!({"address": "https://vault", "kubernetes": {"role": "curve"}});
+        let spec = serde_json::from_value(json!({"vault": vault})).expect("valid");
+        let KeyAccess { env, mounts, volumes } = KeyAccess::of(Some(&spec));
+        let token = &volumes[0]["projected"]["sources"][0]["serviceAccountToken"];
+        assert_eq!((&token["audience"], &token["path"]), (&json!("vault"), &json!("token")));
+        assert_eq!(volumes[0]["name"], mounts[0]["name"]);
+        let file = format!("{}/token", mounts[0]["mountPath"].as_str().expect("a path"));
+        assert_eq!(env[1], json!({"name": "CURVE_VAULT_ROLE", "value": "curve"}));
+        assert_eq!(env[2], json!({"name": "CURVE_VAULT_TOKEN_FILE", "value": file}));
     }
 }

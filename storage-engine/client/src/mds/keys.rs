@@ -65,8 +65,8 @@ impl MdsClient {
         retired: Vec<WrappedKey>,
     ) -> Result<DataKey, MdsError> {
         const STEP: &str = "unwrap the data key";
-        let WrappedKey { id, master_key, ciphertext } = wrapped;
-        let request = UnwrapKeyRequest { id, master_key, ciphertext, retired };
+        let WrappedKey { id, master_key, ciphertext, fallbacks } = wrapped;
+        let request = UnwrapKeyRequest { id, master_key, ciphertext, retired, fallbacks };
         let reply = self.call_fencing(STEP, request, |channel, request| async move {
             MdsKeysClient::new(channel).unwrap_key(request).await
         });

@@ -38,6 +38,13 @@ fn to_text(status: &KeyStatus) -> String {
         text += &format!("             a newer one waits: {}\n", status.rotation_waiting_for);
     }
     text += &format!("master key   {}\n", or_none(&status.master_key));
+    if let Some(secs) = status.vault_token_remaining_secs {
+        let (days, hours, minutes) = (secs / 86_400, secs / 3600 % 24, secs / 60 % 60);
+        text += &format!("Vault token  expires in {days}d {hours}h {minutes}m\n");
+    }
+    for warning in &status.warnings {
+        text += &format!("warning      {warning}\n");
+    }
     let row = |key: &MasterKeyUse| vec![key.name.clone(), key.volumes.to_string()];
     let rows = Vec::from_iter(status.master_keys.iter().map(row));
     if !rows.is_empty() {
@@ -54,6 +61,8 @@ pub fn to_json(status: &KeyStatus) -> Value {
         "master_key": name_or_null(&status.master_key),
         "master_keys": Vec::from_iter(status.master_keys.iter().map(key)),
         "problems": status.problems,
+        "warnings": status.warnings,
+        "vault_token_remaining_secs": status.vault_token_remaining_secs,
     })
 }
 

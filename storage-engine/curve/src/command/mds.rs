@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use anyhow::Result;
 use curve_mds::{
-    DEVICE_SIZE_DEFAULT, MasterKeyOptions, MdsOptions, OUT_AFTER_DEFAULT, Peer, ReadPolicy,
-    VaultOptions,
+    DEVICE_SIZE_DEFAULT, KubernetesLogin, MasterKeyOptions, MdsOptions, OUT_AFTER_DEFAULT, Peer,
+    ReadPolicy, VaultOptions,
 };
 use curve_types::ByteSize;
 
@@ -72,6 +72,13 @@ struct MasterKeyArgs {
     /// File with a Vault token. It is read for each request.
     #[arg(long, value_name = "FILE", env = "CURVE_VAULT_TOKEN_FILE", requires = "vault_address")]
     vault_token_file: Option<PathBuf>,
+    /// Log in with this role of Vault's Kubernetes auth method. The token file then has a
+    /// ServiceAccount's token.
+    #[arg(long, value_name = "NAME", env = "CURVE_VAULT_ROLE", requires = "vault_address")]
+    vault_role: Option<String>,
+    /// Path of that auth method.
+    #[arg(long, value_name = "PATH", env = "CURVE_VAULT_AUTH_MOUNT", default_value = "kubernetes")]
+    vault_auth_mount: String,
     /// Path of the transit engine.
     #[arg(long, value_name = "PATH", env = "CURVE_VAULT_MOUNT", default_value = "transit")]
     vault_mount: String,
@@ -92,6 +99,9 @@ impl From<MasterKeyArgs> for MasterKeyOptions {
         let vault = vault.map(|(address, token_file)| VaultOptions {
             address,
             token_file,
+            kubernetes: args
+                .vault_role
+                .map(|role| KubernetesLogin { role, mount: args.vault_auth_mount }),
             mount: args.vault_mount,
             key: args.vault_key,
             namespace: args.vault_namespace,

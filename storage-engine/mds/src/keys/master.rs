@@ -3,13 +3,14 @@
 
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use curve_crypto::{Context, KEY_LEN, SecretKey, UnitCipher};
 use curve_wire::pki::MASTER_KEY_FILE;
 use curve_wire::proto::WrappedKey;
 
 use super::file::{self, NamedKey};
-use super::vault::{self, Vault};
+use super::vault::{self, TokenReport, Vault};
 use super::{KeyError, VaultOptions};
 
 const KIND: &str = "file";
@@ -38,6 +39,8 @@ pub struct Unwrapped {
 pub struct MasterKeys {
     path: PathBuf,
     vault: Option<Vault>,
+    /// Whether the feature level allows `WrappedKey::fallbacks`. Kept current by the leader.
+    allows_fallbacks: AtomicBool,
 }
 
 impl MasterKeys {
@@ -45,7 +48,12 @@ impl MasterKeys {
         Self {
             path: options.file.clone().unwrap_or_else(|| tls_dir.join(MASTER_KEY_FILE)),
             vault: options.vault.clone().map(Vault::new),
+            allows_fallbacks: AtomicBool::default(),
         }
+    }
+
+    pub fn allow_fallbacks(&self, allowed: bool) {
+        self.allows_fallbacks.store(allowed, Ordering::Relaxed);
     }
 
     /// Empty if there is no file.
@@ -71,7 +79,7 @@ impl MasterKeys {
 
     /// The name of the key that wraps now.
     pub async fn current(&self) -> Result<String, KeyError> {
-        Ok(self.generate("").await?.master_key)
+        Ok(self.encrypt_once(&SecretKey::random(), &[]).await?.master_key)
     }
 
     /// Makes a new data key.
@@ -83,8 +91,19 @@ impl MasterKeys {
         self.encrypt(&content.key, content.tenant.as_bytes()).await
     }
 
-    /// Also checks that the result can be decrypted: Vault's policy may allow only one direction.
     async fn encrypt(&self, key: &SecretKey, suffix: &[u8]) -> Result<WrappedKey, KeyError> {
+        let mut wrapped = self.encrypt_once(key, suffix).await?;
+        if let Some(vault) = &self.vault
+            && self.allows_fallbacks.load(Ordering::Relaxed)
+        {
+            let plain = [key.expose(), suffix].concat();
+            wrapped.fallbacks = vault.fallbacks(&wrapped.master_key, &plain).await?;
+        }
+        Ok(wrapped)
+    }
+
+    /// Also checks that the result can be decrypted: Vault's policy may allow only one direction.
+    async fn encrypt_once(&self, key: &SecretKey, suffix: &[u8]) -> Result<WrappedKey, KeyError> {
         let plain = [key.expose(), suffix].concat();
         let (master_key, ciphertext) = match &self.vault {
             Some(vault) => vault.encrypt(&plain).await?,
@@ -92,11 +111,11 @@ impl MasterKeys {
                 let current = self.file_keys()?.into_iter().next();
                 let NamedKey { name, key } =
                     current.ok_or_else(|| KeyError::NoMasterKey(self.path.clone()))?;
-                (name, UnitCipher::new(&key).encrypt(CONTEXT, &plain))
+                (name, UnitCipher::new(&key).encrypt(CONTEXT, &plain).into())
             }
         };
         let id = key.id().to_vec().into();
-        let wrapped = WrappedKey { id, master_key, ciphertext: ciphertext.into() };
+        let wrapped = WrappedKey { id, master_key, ciphertext, fallbacks: Vec::new() };
         self.decrypt(&wrapped, &[]).await?;
         Ok(wrapped)
     }
@@ -107,10 +126,10 @@ impl MasterKeys {
         wrapped: &WrappedKey,
         recovered: &[NamedKey],
     ) -> Result<(SecretKey, Vec<u8>), KeyError> {
-        let WrappedKey { id, master_key: name, ciphertext } = wrapped;
+        let WrappedKey { id, master_key: name, ciphertext, fallbacks } = wrapped;
         let plain = if name.starts_with(vault::KIND) {
             let vault = self.vault.as_ref().ok_or_else(|| KeyError::NoVault(name.clone()))?;
-            vault.decrypt(name, ciphertext).await?
+            vault.decrypt(name, ciphertext, fallbacks).await?
         } else {
             let in_file = self.file_keys()?;
             let found = in_file.iter().chain(recovered).find(|key| key.name == *name);
@@ -197,12 +216,11 @@ impl MasterKeys {
         Ok(added)
     }
 
-    /// Keeps a periodic Vault token valid.
-    pub async fn renew_token(&self) {
-        if let Some(vault) = &self.vault
-            && let Err(error) = vault.renew_token().await
-        {
-            tracing::debug!(%error, "failed to renew the Vault token");
+    /// Keeps the Vault token valid for as long as that is possible. Call it every few seconds.
+    pub async fn maintain_token(&self) -> TokenReport {
+        match &self.vault {
+            Some(vault) => vault.maintain_token().await,
+            None => TokenReport::default(),
         }
     }
 }

@@ -1,22 +1,29 @@
-//! A client of the transit engine of Vault or OpenBao.
+//! A client of the transit engine of Vault or OpenBao. `login` provides its tokens, `lifetime`
+//! predicts the end of one from a file, and `server` sends the requests.
 
-use std::path::{Path, PathBuf};
-use std::time::Duration;
+mod lifetime;
+mod login;
+mod server;
+#[cfg(test)]
+mod tests;
+
+use std::path::PathBuf;
 
 use base64::prelude::{BASE64_STANDARD, Engine};
-use curve_wire::with_causes;
-use parking_lot::Mutex;
-use reqwest::header::HeaderValue;
-use reqwest::{Certificate, Client, StatusCode, Url, redirect};
+use bytes::Bytes;
+use futures::future::try_join_all;
 use serde_json::{Value, json};
 
+pub use self::lifetime::TokenReport;
+use self::login::Login;
+use self::server::{Server, is_invalid_request};
 use super::KeyError;
 
 /// Starts the name of a master key, and Vault's ciphertext.
 pub const KIND: &str = "vault:";
-/// Three requests must fit into a client's call.
-const TIMEOUT: Duration = Duration::from_secs(4);
-const MESSAGE_CHARS_MAX: usize = 300;
+/// The earlier versions of the transit key that also wrap a data key. A Vault that is restored from
+/// a snapshot lacks the versions that were made since.
+const FALLBACKS_MAX: usize = 2;
 
 #[derive(Clone, Debug)]
 pub struct VaultOptions {
@@ -26,19 +33,25 @@ pub struct VaultOptions {
     pub mount: String,
     pub key: String,
     pub namespace: Option<String>,
-    /// Read for each request, as is `ca_file`.
+    /// Read for each use, as is `ca_file`. With `kubernetes`, it has a ServiceAccount's token.
     pub token_file: PathBuf,
+    pub kubernetes: Option<KubernetesLogin>,
     pub ca_file: Option<PathBuf>,
 }
 
-pub struct Vault {
-    options: VaultOptions,
-    /// With the certificates that it was built with.
-    client: Mutex<Option<(Vec<u8>, Client)>>,
+/// The settings of Vault's Kubernetes auth method.
+#[derive(Clone, Debug)]
+pub struct KubernetesLogin {
+    pub role: String,
+    /// The method's path below `auth/`.
+    pub mount: String,
 }
 
-fn read(path: &Path) -> Result<Vec<u8>, KeyError> {
-    super::file::read_bytes(path).map_err(|error| KeyError::Read { path: path.to_owned(), error })
+pub struct Vault {
+    mount: String,
+    key: String,
+    server: Server,
+    login: Login,
 }
 
 /// A key's name can come from a bucket, and must not lead to another of Vault's paths.
@@ -52,25 +65,54 @@ fn check_key_name(name: &str) -> Result<&str, KeyError> {
 }
 
 impl Vault {
-    pub fn new(mut options: VaultOptions) -> Self {
-        for text in [&mut options.address, &mut options.mount, &mut options.key] {
-            *text = text.trim().trim_matches('/').to_owned();
+    pub fn new(options: VaultOptions) -> Self {
+        let VaultOptions { address, mount, key, namespace, token_file, kubernetes, ca_file } =
+            options;
+        let trim = |text: &str| text.trim().trim_matches('/').to_owned();
+        let kubernetes = kubernetes.map(|it| KubernetesLogin {
+            role: trim(&it.role),
+            mount: trim(&it.mount).trim_start_matches("auth/").to_owned(),
+        });
+        Self {
+            mount: trim(&mount),
+            key: trim(&key),
+            server: Server::new(trim(&address), namespace, ca_file),
+            login: Login::new(token_file, kubernetes),
         }
-        Self { options, client: Mutex::default() }
     }
 
     pub fn name(&self) -> String {
-        format!("{KIND}{}", self.options.key)
+        format!("{KIND}{}", self.key)
     }
 
-    /// Returns the name of the key with its version, and the ciphertext.
-    pub async fn encrypt(&self, plain: &[u8]) -> Result<(String, Vec<u8>), KeyError> {
-        let path = format!("{}/encrypt/{}", self.options.mount, check_key_name(&self.options.key)?);
-        let reply = self.post(&path, json!({"plaintext": BASE64_STANDARD.encode(plain)})).await?;
+    /// Returns the name of the key with its newest version, and the ciphertext.
+    pub async fn encrypt(&self, plain: &[u8]) -> Result<(String, Bytes), KeyError> {
+        self.encrypt_with(json!({"plaintext": BASE64_STANDARD.encode(plain)})).await
+    }
+
+    /// The ciphertexts under the versions before that of `name`, newest first. Leaves out those that
+    /// Vault's `min_encryption_version` or `min_decryption_version` excludes.
+    pub async fn fallbacks(&self, name: &str, plain: &[u8]) -> Result<Vec<Bytes>, KeyError> {
+        let newest = name.rsplit_once(":v").and_then(|(_, version)| version.parse().ok());
+        let encrypt = |version: u32| async move {
+            let body = json!({"plaintext": BASE64_STANDARD.encode(plain), "key_version": version});
+            match self.encrypt_with(body).await {
+                Err(error) if is_invalid_request(&error) => Ok(None),
+                done => done.map(|(_, ciphertext)| Some(ciphertext)),
+            }
+        };
+        let earlier = (1..newest.unwrap_or(1)).rev().take(FALLBACKS_MAX);
+        Ok(try_join_all(earlier.map(encrypt)).await?.into_iter().flatten().collect())
+    }
+
+    async fn encrypt_with(&self, body: Value) -> Result<(String, Bytes), KeyError> {
+        let path = format!("{}/encrypt/{}", self.mount, check_key_name(&self.key)?);
+        let reply = self.login.post(&self.server, &path, &body).await?;
         let ciphertext = reply["data"]["ciphertext"].as_str().unwrap_or_default();
         let parts = ciphertext.strip_prefix(KIND).and_then(|rest| rest.split_once(':'));
-        let (version, _) = parts.ok_or_else(|| self.failed("the reply has no ciphertext"))?;
-        Ok((format!("{}:{version}", self.name()), ciphertext.into()))
+        let (version, _) =
+            parts.ok_or_else(|| self.server.failed("the reply has no ciphertext"))?;
+        Ok((format!("{}:{version}", self.name()), ciphertext.to_owned().into()))
     }
 
     /// `name` is the one that `encrypt` has returned. `None` if the reply has no plain text.
@@ -78,108 +120,26 @@ impl Vault {
         &self,
         name: &str,
         ciphertext: &[u8],
+        fallbacks: &[Bytes],
     ) -> Result<Option<Vec<u8>>, KeyError> {
         let key = check_key_name(name.split(':').nth(1).unwrap_or_default())?;
-        let path = format!("{}/decrypt/{key}", self.options.mount);
-        let reply = self.post(&path, json!({"ciphertext": String::from_utf8_lossy(ciphertext)}));
-        let reply = reply.await?;
-        Ok(reply["data"]["plaintext"].as_str().and_then(|text| BASE64_STANDARD.decode(text).ok()))
-    }
-
-    pub async fn renew_token(&self) -> Result<(), KeyError> {
-        self.post("auth/token/renew-self", json!({})).await.map(drop)
-    }
-
-    fn failed(&self, problem: &str) -> KeyError {
-        let words = Vec::from_iter(problem.split_whitespace()).join(" ");
-        let problem = words.chars().take(MESSAGE_CHARS_MAX).collect();
-        KeyError::Vault { address: self.options.address.clone(), problem }
-    }
-
-    fn url(&self, path: &str) -> Result<Url, KeyError> {
-        let address = &self.options.address;
-        let url = Url::parse(&format!("{address}/v1/{path}")).ok();
-        url.filter(|url| matches!(url.scheme(), "http" | "https") && !address.contains('@'))
-            .ok_or_else(|| KeyError::Setting {
-                field: "the Vault address",
-                value: address.rsplit('@').next().unwrap_or_default().to_owned(),
-                expected: "http(s)://HOST[:PORT], without a user or password",
-            })
-    }
-
-    fn client(&self) -> Result<Client, KeyError> {
-        let pem = self.options.ca_file.as_deref().map(read).transpose()?.unwrap_or_default();
-        let mut cached = self.client.lock();
-        if let Some((_, client)) = cached.as_ref().filter(|(built_with, _)| *built_with == pem) {
-            return Ok(client.clone());
+        let path = format!("{}/decrypt/{key}", self.mount);
+        let mut reply = self.post_ciphertext(&path, ciphertext).await;
+        for fallback in fallbacks.iter().take(FALLBACKS_MAX) {
+            if reply.as_ref().is_err_and(is_invalid_request) {
+                reply = self.post_ciphertext(&path, fallback).await.or(reply);
+            }
         }
-        curve_wire::tls::install_crypto_provider();
-        // A redirect or a proxy would receive the token.
-        let mut builder =
-            Client::builder().timeout(TIMEOUT).redirect(redirect::Policy::none()).no_proxy();
-        if self.options.ca_file.is_some() {
-            let found = Certificate::from_pem_bundle(&pem).ok().filter(|all| !all.is_empty());
-            let invalid = || self.failed("its CA file has no certificate in PEM format");
-            builder = builder.tls_certs_only(found.ok_or_else(invalid)?);
-        }
-        let client = builder.build().map_err(|error| self.failed(&with_causes(&error)))?;
-        Ok(cached.insert((pem, client)).1.clone())
+        Ok(reply?["data"]["plaintext"].as_str().and_then(|text| BASE64_STANDARD.decode(text).ok()))
     }
 
-    fn token(&self) -> Result<HeaderValue, KeyError> {
-        let text = String::from_utf8_lossy(&read(&self.options.token_file)?).into_owned();
-        let token = HeaderValue::from_str(text.trim_start_matches('\u{feff}').trim());
-        let mut token = token.map_err(|_| self.failed("its token file has more than a token"))?;
-        token.set_sensitive(true);
-        Ok(token)
+    async fn post_ciphertext(&self, path: &str, ciphertext: &[u8]) -> Result<Value, KeyError> {
+        let body = json!({"ciphertext": String::from_utf8_lossy(ciphertext)});
+        self.login.post(&self.server, path, &body).await
     }
 
-    async fn post(&self, path: &str, body: Value) -> Result<Value, KeyError> {
-        let url = self.url(path)?;
-        let mut request = self.client()?.post(url).header("X-Vault-Token", self.token()?);
-        if let Some(namespace) = &self.options.namespace {
-            request = request.header("X-Vault-Namespace", namespace.trim());
-        }
-        let exchange = async {
-            let response = request.body(body.to_string()).send().await?;
-            Ok::<_, reqwest::Error>((response.status(), response.bytes().await?))
-        };
-        let (status, body) =
-            exchange.await.map_err(|error| self.failed(&with_causes(&error.without_url())))?;
-        let reply: Value = serde_json::from_slice(&body).unwrap_or_default();
-        if status == StatusCode::OK {
-            return Ok(reply);
-        }
-        let errors = reply["errors"].as_array().into_iter().flatten().filter_map(Value::as_str);
-        Err(self.failed(&format!("{path}: {status}: {}", Vec::from_iter(errors).join("; "))))
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[tokio::test]
-    async fn a_bad_address_or_key_name_is_refused_before_any_request() {
-        let vault = |address: &str| {
-            Vault::new(VaultOptions {
-                address: address.to_owned(),
-                mount: "/transit/".to_owned(),
-                key: "curve".to_owned(),
-                namespace: None,
-                token_file: PathBuf::new(),
-                ca_file: None,
-            })
-        };
-        let url = vault(" https://vault:8200/ ").url("a/b").expect("valid");
-        assert_eq!(url.as_str(), "https://vault:8200/v1/a/b");
-        for address in ["vault:8200", "", "https://root:hunter2@vault"] {
-            let error = vault(address).url("a").expect_err(address).to_string();
-            assert!(error.contains("expected http(s)://") && !error.contains("hunter2"), "{error}");
-        }
-        for name in ["vault:../../sys/seal:v1", "vault:..:v1", "vault:"] {
-            let error = vault("").decrypt(name, b"").await.expect_err(name);
-            assert!(error.to_string().starts_with("the Vault key is"), "{error}");
-        }
+    /// Renews the token or logs in again, if that is due.
+    pub async fn maintain_token(&self) -> TokenReport {
+        self.login.maintain(&self.server).await
     }
 }

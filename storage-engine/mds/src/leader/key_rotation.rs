@@ -9,16 +9,18 @@ use bytes::Bytes;
 use curve_types::abbreviate;
 use curve_wire::feature_level::Feature;
 use curve_wire::proto::{KeyStatus, MasterKeyUse, RetiredKeys, WrappedKey};
+use parking_lot::Mutex;
 use tokio::time::sleep;
 
-use crate::keys::KeyError;
+use crate::keys::{KeyError, TokenReport};
 use crate::log::{self, WireId, command::Kind};
 use crate::node::Node;
 
 const RELOAD_PERIOD: Duration = Duration::from_secs(2);
 /// Each round makes up to three requests to Vault, besides those for rewrapping.
 const ROUND_PERIOD: Duration = Duration::from_secs(5);
-const ROUNDS_PER_TOKEN_RENEWAL: u64 = 12;
+/// A token that is renewed or replaced in time causes no request in most of these periods.
+const TOKEN_PERIOD: Duration = Duration::from_secs(5);
 /// Data keys per command. Each command scans all volumes.
 const BATCH: usize = 256;
 /// Failures per round and master key, after which its other data keys wait for the next round.
@@ -47,19 +49,41 @@ pub async fn follow_file(node: &Node) {
 
 /// Runs in the leader until it is dropped.
 pub async fn lead(node: &Node) {
-    for round in 0_u64.. {
-        let mut status = KeyStatus::default();
-        switch_cluster_key(node, &mut status).await;
-        seal_buckets(node, &mut status).await;
-        rewrap_data_keys(node, &mut status).await;
-        let before = node.soft_state().keys.replace(status.clone()).unwrap_or_default();
-        for problem in status.problems.iter().filter(|it| !before.problems.contains(it)) {
-            tracing::warn!(problem, "found a problem with the keys");
+    // The token has its own loop, because rewrapping many keys can take longer than it lasts.
+    let token = Mutex::new(TokenReport::default());
+    let maintain_token = async {
+        loop {
+            let report = node.master_keys.maintain_token().await;
+            *token.lock() = report;
+            sleep(TOKEN_PERIOD).await;
         }
-        if round.is_multiple_of(ROUNDS_PER_TOKEN_RENEWAL) {
-            node.master_keys.renew_token().await;
+    };
+    let rotate = async {
+        loop {
+            run_round(node, &token).await;
+            sleep(ROUND_PERIOD).await;
         }
-        sleep(ROUND_PERIOD).await;
+    };
+    tokio::join!(maintain_token, rotate);
+}
+
+async fn run_round(node: &Node, token: &Mutex<TokenReport>) {
+    node.master_keys.allow_fallbacks(node.state.read().has_feature(Feature::VaultFallbacks));
+    let mut status = KeyStatus::default();
+    switch_cluster_key(node, &mut status).await;
+    seal_buckets(node, &mut status).await;
+    rewrap_data_keys(node, &mut status).await;
+    let TokenReport { remaining, problem, warning } = token.lock().clone();
+    status.vault_token_remaining_secs = remaining.map(|it| it.as_secs());
+    // Otherwise a problem already says why Vault cannot be used.
+    if !status.master_key.is_empty() {
+        status.problems.extend(problem);
+        status.warnings.extend(warning);
+    }
+    let before = node.soft_state().keys.replace(status.clone()).unwrap_or_default();
+    let known = [before.problems, before.warnings].concat();
+    for problem in status.problems.iter().chain(&status.warnings).filter(|it| !known.contains(it)) {
+        tracing::warn!(problem, "found a problem with the keys");
     }
 }
 

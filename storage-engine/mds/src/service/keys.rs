@@ -18,7 +18,7 @@ use crate::state::{Session, Tenants, Volume};
 
 /// Metaservers have the role `chunkserver`. They rewrite file data and copy metadata.
 const DATA_USERS: [Role; 4] = [Role::Agent, Role::Gateway, Role::Admin, Role::Chunkserver];
-/// Room for about 2,000 retired keys.
+/// Room for about 2,000 retired keys, or 700 with fallbacks.
 const UNWRAP_LEN_MAX: usize = 256 << 10;
 
 /// Whether a caller that may renew a session could also have opened it. Only then may it get the
@@ -69,8 +69,9 @@ impl MdsKeys for Service {
             let message = format!("the keys have {len} bytes: expected {UNWRAP_LEN_MAX} at most");
             return Err(Status::invalid_argument(message));
         }
-        let UnwrapKeyRequest { id, master_key, ciphertext, mut retired } = request.into_inner();
-        let wrapped = WrappedKey { id, master_key, ciphertext };
+        let UnwrapKeyRequest { id, master_key, ciphertext, mut retired, fallbacks } =
+            request.into_inner();
+        let wrapped = WrappedKey { id, master_key, ciphertext, fallbacks };
         let has_key = |it: &Volume| it.key.as_ref().is_some_and(|key| key.id == wrapped.id);
         let is_own = |it: &Volume| scope.0.as_ref().is_none_or(|own| *own == it.tenant);
         // A volume has the newest wrapping of its key, and decides whose it is.

@@ -53,7 +53,7 @@ pub fn cluster_status(view: ClusterView<'_>, members: &[Member]) -> proto::Clust
     messages.extend(paused_message(state));
     messages.extend(size_message(view));
     let keys = view.soft_state.keys.clone();
-    messages.extend(keys.iter().flat_map(|keys| keys.problems.clone()));
+    messages.extend(keys.iter().flat_map(|keys| [&keys.problems[..], &keys.warnings].concat()));
     let pools: Vec<_> = usages.iter().map(|(id, fill)| pool_status(view, *id, fill)).collect();
     let worst = pools.iter().map(|pool| pool.fill()).fold(local_health, Ord::max);
     let (scrub_schedule, scrub_window_secs) = state.scrubs.windows();

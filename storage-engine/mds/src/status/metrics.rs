@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use curve_types::VolumeId;
-use curve_wire::proto::{ClusterStatus, DeviceStatus, Duty, Health, PoolStatus};
+use curve_wire::proto::{ClusterStatus, DeviceStatus, Duty, Health, KeyStatus, PoolStatus};
 use curve_wire::telemetry::{Exposition, Labels, Registry, on_scrape};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
@@ -75,6 +75,7 @@ pub fn register(node: &Arc<Node>, registry: &mut Registry) -> Arc<Usage> {
             out.gauge("curve_mds_local_volumes_unavailable", help, unavailable)?;
         }
         node.with_view(|view| write_scrubs(out, view).and(write_volume_counts(out, view)))?;
+        write_keys(out, &status.keys.unwrap_or_default())?;
         policies::write(out, &node.state.read())?;
         write_volumes(out, &node, &usage)
     });
@@ -180,6 +181,14 @@ pub fn write_pools(out: &mut Exposition<'_>, pools: &[PoolStatus]) -> fmt::Resul
             Health::Ok | Health::Unknown => 0,
         },
     )
+}
+
+fn write_keys(out: &mut Exposition<'_>, keys: &KeyStatus) -> fmt::Result {
+    let help = "Problems and warnings that `curve keys` reports.";
+    out.gauge("curve_mds_key_problems", help, (keys.problems.len() + keys.warnings.len()) as u64)?;
+    let Some(secs) = keys.vault_token_remaining_secs else { return Ok(()) };
+    let help = "Time until the Vault token expires, if the MDS cannot prevent that.";
+    out.gauge("curve_mds_vault_token_remaining_seconds", help, secs)
 }
 
 fn write_loss_risks(out: &mut Exposition<'_>, view: ClusterView<'_>) -> fmt::Result {

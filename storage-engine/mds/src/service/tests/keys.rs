@@ -17,8 +17,8 @@ fn key_request(session: &proto::Session) -> proto::GetDataKeyRequest {
 }
 
 fn unwrapping(wrapped: &proto::WrappedKey) -> proto::UnwrapKeyRequest {
-    let proto::WrappedKey { id, master_key, ciphertext } = wrapped.clone();
-    proto::UnwrapKeyRequest { id, master_key, ciphertext, retired: Vec::new() }
+    let proto::WrappedKey { id, master_key, ciphertext, fallbacks } = wrapped.clone();
+    proto::UnwrapKeyRequest { id, master_key, ciphertext, fallbacks, retired: Vec::new() }
 }
 
 fn keys(mds: &TestMds, role: Role, name: &str) -> MdsKeysClient<Channel> {
