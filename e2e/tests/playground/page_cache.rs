@@ -83,7 +83,7 @@ for size in range(0, 9 * 8192, 3 * 8192):
 
 /// The kernel does not know the other mount's append when it caches this one's.
 const APPENDS_UNDER_A_LOCK: &str = "
-import fcntl, os, sys
+import fcntl, os, sys, time
 for number, (old, new) in enumerate([(0, 8192), (100, 9000), (100, 10), (4096, 10)] * 10):
     flags = os.O_RDWR | os.O_CREAT | os.O_APPEND
     here, there = (os.open(f'{mount}/log{number}', flags) for mount in sys.argv[1:])
@@ -95,12 +95,22 @@ for number, (old, new) in enumerate([(0, 8192), (100, 9000), (100, 10), (4096, 1
     assert os.pread(here, old, 0) == b'o' * old
     os.write(here, b'h' * new)
     assert os.pread(here, new, old) == b't' * new, f'an append of {new} bytes is read at {old}'
+began = time.monotonic()
+for number in range(10):
+    here, there = (os.open(f'{mount}/unread{number}', flags) for mount in sys.argv[1:])
+    os.write(here, b'o' * 100)
+    os.fsync(here)
+    os.write(there, b't' * 100)
+    os.fsync(there)
+    fcntl.flock(here, fcntl.LOCK_EX)
+    os.write(here, b'h' * 5000)
+assert time.monotonic() - began < 10, 'each append waits for its own page'
 ";
 
-/// Both mounts write at the end that `lseek` finds, while `stat` keeps starting drops.
+/// Two writers on each mount write at the end that `lseek` finds, while `stat` keeps starting drops.
 const WRITES_AT_THE_END: &str = "
 import fcntl, os, sys, threading, time
-files = [os.open(f'{mount}/records', os.O_RDWR | os.O_CREAT) for mount in sys.argv[1:]]
+files = [os.open(f'{mount}/records', os.O_RDWR | os.O_CREAT) for mount in sys.argv[1:] * 2]
 ends, deadline = [], time.time() + 3
 def write(file):
     while time.time() < deadline:

@@ -16,11 +16,10 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use curve_fs::{FileSystem, FsError, PageDrops, View};
+use curve_fs::{FileSystem, FsError, PageDrops, View, page_len};
 use curve_types::Ino;
 use curve_wire::proto::FileAttributes;
 use futures::{FutureExt, StreamExt, stream};
-use nix::unistd::{SysconfVar, sysconf};
 use tokio::sync::OwnedMutexGuard;
 use tokio::time::{sleep, timeout};
 
@@ -154,10 +153,10 @@ impl Mount {
         let is_size_old = |drops: &Arc<PageDrops>| drops.is_size_old.load(Ordering::SeqCst);
         let Some(drops) = fs.page_drops(ino).filter(is_size_old) else { return };
         // A partly written last page that was not cached is invalid, and locked until the reply.
-        let page_size = sysconf(SysconfVar::PAGE_SIZE).ok().flatten().expect("Linux has pages");
-        let last_page = written.end - written.end % page_size as u64;
+        let last_page = written.end.saturating_sub(1) / page_len() * page_len();
+        let is_whole = written.start <= last_page && written.end == last_page + page_len();
         let cached_end = drops.cached_end.swap(0, Ordering::SeqCst);
-        let end = if cached_end > last_page { written.end } else { last_page };
+        let end = if is_whole || cached_end > last_page { written.end } else { last_page };
         if end <= written.start {
             return;
         }
@@ -234,7 +233,7 @@ impl Mount {
         let (ino, version) = (Ino(view.attributes.ino), view.pages);
         let (fs, pages, elsewhere) = (fs.clone(), pages.clone(), self.drop_pages.clone());
         let dropping = tokio::spawn(async move {
-            fs.while_dropping_pages(ino, pages.drop(Pages::all(ino.0), elsewhere)).await?;
+            pages.drop(Pages::all(ino.0), elsewhere).await?;
             fs.note_dropped_pages(ino, version);
             drop(running);
             Ok(())

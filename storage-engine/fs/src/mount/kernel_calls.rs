@@ -23,7 +23,7 @@ impl Drop for Dropping {
 /// The kernel's attribute and page caches.
 impl FileSystem {
     /// Runs `work`, which has the kernel write and drop a file's pages, so that those writes share
-    /// one commit.
+    /// one commit. Only for a request of the writer, who could otherwise exit before that commit.
     pub async fn while_dropping_pages<T>(&self, ino: Ino, work: impl Future<Output = T>) -> T {
         let Some(file) = self.shared.open_files.get(ino) else { return work.await };
         file.mapped.lock().drops += 1;
@@ -47,9 +47,15 @@ impl FileSystem {
     }
 
     /// How long the kernel may cache the attributes that it is about to receive.
+    ///
+    /// A file with locks gets no time. Each attempt to lock it would invalidate the attributes, and
+    /// so make the kernel ignore a size that the lock's owner has just asked for.
     pub fn grant_to_kernel(&self, attributes: &FileAttributes) -> Duration {
-        let cache = self.shared.session.cache(Ino(attributes.ino));
-        cache.grant_to_kernel(self.request.mount(), attributes)
+        let ino = Ino(attributes.ino);
+        if self.shared.open_files.get(ino).is_some_and(|file| file.may_have_locks()) {
+            return Duration::ZERO;
+        }
+        self.shared.session.cache(ino).grant_to_kernel(self.request.mount(), attributes)
     }
 
     /// Invalidates an inode's attributes in the kernel, whatever their timeout.

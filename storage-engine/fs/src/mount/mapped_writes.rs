@@ -16,7 +16,7 @@ pub struct MappedWrites {
     is_resumed: bool,
     /// The handles that may have no descriptor left, and are not released. A mapping may keep them.
     pub closed: HashSet<u64>,
-    /// The drops of the file's pages that are in progress.
+    /// The drops of the file's pages that its writers are waiting for.
     pub drops: usize,
     /// A write has left its commit to the end of a drop.
     pub is_commit_owed: bool,
