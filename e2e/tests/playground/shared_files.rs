@@ -94,6 +94,16 @@ found = connect("a").execute("select count(*), (select * from pragma_integrity_c
 assert found == [(5, "ok")], found
 "#;
 
+/// A program that opened its database before an upgrade has SQLite's lock, but not the mount's.
+const INDEX_IN_USE_WITHOUT_A_PROBE: &str = r#"
+import errno, fcntl, struct
+with open("a/old-shm", "w+b") as old, open("b/old-shm", "r+b") as new:
+    fcntl.lockf(old, fcntl.LOCK_SH, 1, 128)
+    try: fcntl.fcntl(new, fcntl.F_GETLK, struct.pack("hhqqi4x", fcntl.F_WRLCK, 0, 128, 1, 0))
+    except OSError as error: assert error.errno == errno.ENOLCK
+    else: assert False, "two mounts use the index"
+"#;
+
 const SQLITE_IS_REFUSED: &str = r#"
 for seconds_max in 60, 10:
     began = time.monotonic()
@@ -157,6 +167,7 @@ fn programs_on_two_mounts_get_right_results() -> Result<()> {
     python(&directory, LOCKS_END_WITH_THEIR_FILE)?;
     python(&directory, MAPPING_OUTLIVES_ITS_DESCRIPTOR)?;
     python(&directory, &[SQLITE, SQLITE_TAKES_TURNS].concat())?;
+    python(&directory, INDEX_IN_USE_WITHOUT_A_PROBE)?;
     handles_resolve_within_the_volume(&playground, &directory)?;
     let frozen = playground.freeze_child("s3")?;
     python(&directory, DIRECT_WRITES)?;

@@ -350,7 +350,7 @@ impl FileSystem {
 
     pub async fn look_up(&self, parent: Ino, name: Bytes) -> Result<View, FsError> {
         let view = self.shared.namespace.look_up(self.request, parent, name.clone()).await?;
-        self.shared.wal_indexes.on_name(&name, Ino(view.attributes.ino));
+        self.shared.wal_indexes.on_name(parent, &name, Ino(view.attributes.ino));
         Ok(view)
     }
 
@@ -382,9 +382,9 @@ impl FileSystem {
     }
 
     pub async fn make(&self, args: MakeFile) -> Result<FileAttributes, FsError> {
-        let name = args.name.clone();
+        let (parent, name) = (Ino(args.parent), args.name.clone());
         let made = self.throttled().await.make(self.request, args).await?;
-        self.shared.wal_indexes.on_name(&name, Ino(made.ino));
+        self.shared.wal_indexes.on_name(parent, &name, Ino(made.ino));
         self.note_writer(Ino(made.ino));
         Ok(made)
     }
@@ -487,11 +487,29 @@ impl FileSystem {
         self.shared.locks.find_conflict(self.request, lock).await
     }
 
-    /// Call before [`Self::find_lock`]. Returns true if the caller is about to use an SQLite
-    /// database in WAL mode, which another mount may have changed until now. Fails with `ENOLCK` if
-    /// that mount keeps it open.
-    pub async fn claim_wal_index(&self, handle: u64, probe: &LockFile) -> Result<bool, FsError> {
-        self.shared.wal_indexes.claim(&self.shared.locks, self.request, handle, probe).await
+    /// Call before [`Self::find_lock`]. If the caller is about to use an SQLite database in WAL
+    /// mode, returns its files, which another mount may have changed until now. Fails with `ENOLCK`
+    /// if that mount keeps it open.
+    pub async fn claim_wal_index(
+        &self,
+        handle: u64,
+        probe: &LockFile,
+    ) -> Result<Vec<Ino>, FsError> {
+        let indexes = &self.shared.wal_indexes;
+        if !indexes.claim(&self.shared.locks, self.request, handle, probe).await? {
+            return Ok(Vec::new());
+        }
+        let Some((parent, names)) = indexes.database_of(Ino(probe.ino)) else {
+            return Ok(self.files_to_check(true));
+        };
+        let mut files = Vec::new();
+        for name in names {
+            match self.look_up(parent, name).await {
+                Err(FsError::Refused(libc::ENOENT)) => {}
+                found => files.push(Ino(found?.attributes.ino)),
+            }
+        }
+        Ok(files)
     }
 
     /// Locks a mount's root directory against every other mount that calls this. Idempotent. Fails

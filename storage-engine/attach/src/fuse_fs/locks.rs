@@ -19,12 +19,10 @@ impl Mount {
         args: &fuse_lk_in,
     ) -> Result<Reply, FsError> {
         let probe = lock(ino.0, args);
-        if fs.claim_wal_index(args.fh, &probe).await? {
-            // SQLite has opened the database and its WAL already, and takes no further lock on them.
-            for file in fs.files_to_check(true) {
-                self.revalidate(fs, file);
-                self.drop_stale_pages(fs, &caller.pages, &fs.view(file).await?).await?;
-            }
+        // SQLite has opened the database and its WAL already, and takes no further lock on them.
+        for file in fs.claim_wal_index(args.fh, &probe).await? {
+            self.revalidate(fs, file);
+            self.drop_stale_pages(fs, &caller.pages, &fs.view(file).await?).await?;
         }
         Ok(Reply::Lock(to_lock(fs.find_lock(probe).await?)))
     }

@@ -135,8 +135,8 @@ impl Locks {
         let released = owners.into_iter().map(|(ino, owner)| async move {
             // The release can arrive late, after another description has reused the owner id and
             // taken locks with it.
-            match self.open_files.has_locked_elsewhere(ino, handle, owner) {
-                true => self.open_files.remove_lock_owner(handle, owner),
+            match self.open_files.remove_if_locked_elsewhere(ino, handle, owner)? {
+                true => Ok(()),
                 false => self.release_ranges(request, ino, handle, owner).await,
             }
         });
@@ -159,6 +159,15 @@ impl Locks {
     ) -> Result<Option<LockFile>, FsError> {
         let held = self.session.query(request, Ino(lock.ino), query::Lock(lock)).await?;
         Ok(held.map(|held| held.lock))
+    }
+
+    pub async fn is_held_by_other_session(
+        &self,
+        request: Request,
+        lock: LockFile,
+    ) -> Result<bool, FsError> {
+        let held = self.session.query(request, Ino(lock.ino), query::Lock(lock)).await?;
+        Ok(held.is_some_and(|held| held.session != self.session.files.session().id))
     }
 
     /// Takes or releases a lock. Fails with `EAGAIN` on a conflict.

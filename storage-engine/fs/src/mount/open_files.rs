@@ -384,9 +384,20 @@ impl OpenFiles {
         owners.map(|(_, spooled)| (spooled.entry.ino, spooled.entry.at)).collect()
     }
 
-    /// Whether an owner has also locked the file through a handle other than this one.
-    pub fn has_locked_elsewhere(&self, ino: Ino, handle: u64, owner: u64) -> bool {
+    /// Removes an owner from a handle if it has also locked the file through another, and returns
+    /// whether it has. That is one step, so that the last of two concurrent releases unlocks.
+    pub fn remove_if_locked_elsewhere(
+        &self,
+        ino: Ino,
+        handle: u64,
+        owner: u64,
+    ) -> Result<bool, FsError> {
         let is_other = |entry: &Entry| (entry.ino, entry.at) == (ino, owner) && entry.id != handle;
-        self.table.lock().lock_owners.values().any(|spooled| is_other(&spooled.entry))
+        let owners = &mut self.table.lock().lock_owners;
+        let has_locked = owners.values().any(|spooled| is_other(&spooled.entry));
+        if has_locked && let Some(spooled) = owners.remove(&(handle, owner)) {
+            self.uncommitted.spool.remove(spooled)?;
+        }
+        Ok(has_locked)
     }
 }

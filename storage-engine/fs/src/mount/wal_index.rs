@@ -10,6 +10,7 @@ use std::num::NonZero;
 use std::pin::pin;
 use std::time::Duration;
 
+use bytes::Bytes;
 use curve_client::clock::now;
 use curve_types::Ino;
 use curve_wire::proto::LockFile;
@@ -32,10 +33,17 @@ const WAIT: Duration = Duration::from_secs(30);
 /// A file must be remembered only from its lookup until the probe.
 const FILES_MAX: NonZero<usize> = NonZero::new(4096).expect("not zero");
 
+#[derive(Default)]
+struct Index {
+    /// The directory and the name of its database, unless a previous process has served its lookup.
+    database: Option<(Ino, Bytes)>,
+    /// Its last probe has failed.
+    has_failed: bool,
+}
+
 pub struct WalIndexes {
-    /// The files that were recently found under the name of an index, each with whether its last
-    /// probe has failed.
-    files: Mutex<LruCache<Ino, bool>>,
+    /// The files that were recently found under the name of an index.
+    files: Mutex<LruCache<Ino, Index>>,
     /// Until then a probe counts for any file, because a previous process may have served its lookup.
     resumed_until: Duration,
 }
@@ -46,10 +54,18 @@ impl WalIndexes {
         Self { files: Mutex::new(LruCache::new(FILES_MAX)), resumed_until }
     }
 
-    pub fn on_name(&self, name: &[u8], ino: Ino) {
-        if name.ends_with(SUFFIX) {
-            self.files.lock().get_or_insert(ino, || false);
+    pub fn on_name(&self, parent: Ino, name: &[u8], ino: Ino) {
+        if let Some(database) = name.strip_suffix(SUFFIX) {
+            let database = Some((parent, Bytes::copy_from_slice(database)));
+            self.files.lock().get_or_insert_mut(ino, Index::default).database = database;
         }
+    }
+
+    /// The directory of an index, and the names of its database and its WAL.
+    pub fn database_of(&self, ino: Ino) -> Option<(Ino, [Bytes; 2])> {
+        let (parent, name) = self.files.lock().get(&ino)?.database.clone()?;
+        let wal = [&name[..], b"-wal"].concat();
+        Some((parent, [name, wal.into()]))
     }
 
     /// If `probe` is SQLite's, waits until no other mount uses the index, and returns true. After
@@ -64,7 +80,7 @@ impl WalIndexes {
         let ino = Ino(probe.ino);
         let is_probe = probe.exclusive && [probe.first, probe.last] == [PROBED_BYTE; 2];
         let unnamed = (now() < self.resumed_until).then_some(false);
-        let found = || self.files.lock().get(&ino).copied().or(unnamed);
+        let found = || self.files.lock().get(&ino).map(|index| index.has_failed).or(unnamed);
         let Some(has_failed) = is_probe.then(found).flatten() else { return Ok(false) };
         let owner = root_handle(request.mount());
         let lock = LockFile { owner, first: LOCKED_BYTE, last: LOCKED_BYTE, pid: 0, ..*probe };
@@ -79,15 +95,19 @@ impl WalIndexes {
                 locking.await
             }
         };
-        self.files.lock().put(ino, locked.is_err());
-        match locked {
-            Err(FsError::Refused(libc::EINTR)) => {
-                if !has_failed {
-                    tracing::warn!(%ino, "refused an SQLite database in WAL mode that another mount has open");
-                }
-                Err(FsError::Refused(libc::ENOLCK))
-            }
-            locked => locked.map(|()| true),
+        let is_free = match locked {
+            // A program that opened the index under 0.3.0 holds only SQLite's own lock.
+            Ok(()) => !locks.is_held_by_other_session(request, *probe).await?,
+            Err(FsError::Refused(libc::EINTR)) => false,
+            Err(error) => return Err(error),
+        };
+        self.files.lock().get_or_insert_mut(ino, Index::default).has_failed = !is_free;
+        if is_free {
+            return Ok(true);
         }
+        if !has_failed {
+            tracing::warn!(%ino, "refused an SQLite database in WAL mode that another mount has open");
+        }
+        Err(FsError::Refused(libc::ENOLCK))
     }
 }
