@@ -100,7 +100,7 @@ impl Races {
         let earlier = self.winners.borrow_mut().insert(name.clone(), (mount.clone(), began));
         if let Some((other, since)) = earlier {
             let world = &program.world;
-            let is_certain = world.is_visible(&other, since) && world.is_visible(mount, began);
+            let is_certain = is_won(world, &other, since) && is_won(world, mount, began);
             ensure!(!is_certain, "{} has created {name:?} too", other.node);
         }
         Ok(())
@@ -122,10 +122,15 @@ impl Races {
         }
         for (name, (winner, since)) in self.winners.borrow().iter() {
             let exists = tree[&self.root].entries.contains_key(name);
-            ensure!(exists || !world.is_visible(winner, *since), "races: {name:?} is lost");
+            ensure!(exists || !is_won(world, winner, *since), "races: {name:?} is lost");
         }
         Ok(())
     }
+}
+
+/// Whether a name that `mount` has created at `time` is its own. Only `writeback` may lose one.
+fn is_won(world: &World, mount: &Mount, time: Duration) -> bool {
+    !mount.has_writeback || world.is_visible(mount, time)
 }
 
 pub async fn run(mut program: Program) {
