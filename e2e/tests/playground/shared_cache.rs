@@ -70,7 +70,7 @@ fn mounts_and_warm_ups_fetch_each_block_once_and_survive_the_loss_of_the_cache()
     ensure!((22..=26).contains(&gets), "{gets} requests for 22 blocks");
     let warm = "holds '.state == \"done\" and .files == 22' fs cache warm data small --file-list /listed/list
         echo /none | refused 'such as \"/none\"' $CURVE fs cache warm data /listed --from-file -
-        refused 'is full' $CURVE fs cache set data --size 1Ti
+        refused 'has no room' $CURVE fs cache set data --size 1Ti
         refused 'expected one of default' $CURVE fs cache set data --pool nvme --size 16Mi";
     ensure!(rig.gets(&[], warm)? == 3);
     ensure!(rig.gets(&["a"], "diff -r src a")? == 0);

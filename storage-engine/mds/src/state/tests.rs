@@ -268,7 +268,7 @@ fn bad_input_is_refused_by_name_and_value() {
         (create("new", 8, 1000), Reason::Invalid, "size is 1000 bytes: expected a multiple of 512"),
         (create("new", 8, GIB + 1), Reason::Invalid, "multiple of 512 from 1 MiB to 64 TiB"),
         (create("new", 8, u64::MAX), Reason::Invalid, "from 1 MiB to 64 TiB"),
-        (create("new", 8, 9 * GIB), Reason::Exhausted, "9 GiB requested"),
+        (create("new", 8, 9 * GIB), Reason::Exhausted, "has no room for 9 GiB more"),
         (create("data", 8, 2 * GIB), Reason::AlreadyExists, "exists with other properties: 1 GiB"),
         (volume_in("nope"), Reason::NotFound, "pool is \"nope\": expected one of default"),
         (resize(GIB / 2), Reason::Invalid, "a volume can only grow"),
