@@ -150,8 +150,8 @@ fn unless_outage(deleted: Result<(), BackupError>) -> Result<Result<(), BackupEr
 impl Series {
     /// Keeps `current` and the latest earlier backups of its volume, `keep` in all. Later ones stay, and
     /// so do those of another volume: after a disaster, an empty claim must not displace them. A
-    /// backup that is being restored stays until a later call, and the latest complete one until
-    /// another is complete.
+    /// backup that is being restored stays until a later call. So does one that lacks fewer files
+    /// than all newer ones, because it may have the last copy of a file.
     pub async fn prune(&self, current: &Backup, keep: usize) -> Result<(), BackupError> {
         let Listing { backups, foreign, .. } = self.list().await?;
         for object in foreign {
@@ -161,10 +161,15 @@ impl Series {
             backup.manifest.volume_id == current.manifest.volume_id
                 && backup.manifest.created_unix_ms < current.manifest.created_unix_ms
         });
-        let mut all = std::iter::once(current).chain(others.clone());
-        let complete = all.find(|backup| backup.manifest.unreadable_files() == 0);
-        let expired = others.skip(keep.saturating_sub(1)).filter(|it| Some(*it) != complete);
-        let (expired, mut outcome) = (Vec::from_iter(expired), Ok(()));
+        let (mut expired, mut fewest) = (Vec::new(), current.manifest.unreadable_files());
+        for (newer, backup) in (1..).zip(others) {
+            let unreadable = backup.manifest.unreadable_files();
+            if newer >= keep && unreadable >= fewest {
+                expired.push(backup);
+            }
+            fewest = fewest.min(unreadable);
+        }
+        let mut outcome = Ok(());
         if !expired.is_empty() {
             let restored = Activity::of(self).await?.restored;
             for Backup { name, manifest } in expired {

@@ -357,6 +357,24 @@ async fn an_unreadable_file_is_reported_and_keeps_no_other_from_its_backup() {
 }
 
 #[tokio::test]
+async fn retention_keeps_the_last_copy_of_a_file_that_is_lost_after_another() {
+    let mut world = World { is_full: true, ..World::new() };
+    world.files.file(TOP, "first", &[0xee; 9]);
+    *world.snapshots.lost_byte.lock() = Some(0xee);
+    let second = world.files.file(TOP, "second", b"intact");
+    world.try_back_up().await.expect("backed up");
+    let last_copy = world.try_back_up().await.expect("backed up");
+    world.files.write(second, 0, &[0xee; 9]);
+    for _ in 0..2 {
+        let latest = world.try_back_up().await.expect("backed up");
+        assert_eq!(latest.manifest.unreadable_files(), 2);
+        world.series.prune(&latest, 1).await.expect("pruned");
+        assert_eq!(world.series.list().await.expect("list").backups, [last_copy.clone(), latest]);
+    }
+    assert!(world.extract(&last_copy).await.1.contains_key("/second"));
+}
+
+#[tokio::test]
 async fn a_lost_page_costs_only_its_files() {
     let mut world = World::new();
     world.add_small_files(30);
