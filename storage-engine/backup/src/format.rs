@@ -210,6 +210,19 @@ pub fn is_intact(sealed: &[u8]) -> bool {
     sealed.split_last_chunk::<SHA256_LEN>().is_some_and(|(body, sum)| sha256(body) == sum[..])
 }
 
+/// Whether an object among the manifests, which is not intact, was written by another program. A
+/// backup can have the name of any snapshot, so other empty or binary objects may be corrupt
+/// manifests. Corruption does not turn a manifest into text, unless it truncates it.
+pub fn is_foreign(name: &str, data: &[u8]) -> bool {
+    if ["README", "Thumbs.db", "desktop.ini"].contains(&name) {
+        return data.iter().zip(MAGIC).filter(|(found, magic)| found == magic).count() < 4;
+    }
+    let is_date = |text: &str| text.len() == 8 && text.bytes().all(|byte| byte.is_ascii_digit());
+    let is_generated = name.split('-').next().is_some_and(is_date);
+    let is_text = !data.contains(&0) && str::from_utf8(data).is_ok();
+    !is_generated && is_text && !MAGIC.starts_with(&data[..data.len().min(MAGIC.len())])
+}
+
 /// Decodes an intact object.
 pub fn unseal<M: Message + Default>(sealed: &[u8], object: String) -> Result<M, BackupError> {
     let body = sealed.split_last_chunk::<SHA256_LEN>().map(|(body, _)| body);

@@ -9,7 +9,7 @@ use curve_client::MdsClient;
 use curve_wire::proto::Origin;
 use futures::{Stream, StreamExt, TryStreamExt, stream};
 
-use crate::format::{Key, SEGMENT, Segment, is_intact, unseal};
+use crate::format::{Key, SEGMENT, Segment, is_foreign, is_intact, unseal};
 use crate::index::Index;
 use crate::inventory::Inventory;
 use crate::keys::Ciphers;
@@ -150,7 +150,7 @@ impl Series {
     }
 
     /// Reads a listed manifest. `None` for a foreign object: one with a name that no backup can have,
-    /// or a text under any name but a generated one. Corruption does not turn a manifest into text.
+    /// or one that `is_foreign` recognizes.
     async fn classify(
         &self,
         object: Object,
@@ -159,12 +159,12 @@ impl Series {
             return (object, None);
         }
         let found = self.get(object.key.clone()).await;
-        let is_text = |data: &[u8]| !data.contains(&0) && str::from_utf8(data).is_ok();
-        let is_foreign = found.as_ref().is_err_and(BackupError::is_damage)
-            && !object.key.starts_with(|first: char| first.is_ascii_digit())
-            && object.len > 0
-            && matches!(self.manifests.get(&object.key, is_text).await, Ok(Some(_)));
-        (object, (!is_foreign).then_some(found))
+        let is_ignored = found.as_ref().is_err_and(BackupError::is_damage)
+            && matches!(
+                self.manifests.get(&object.key, |_| true).await,
+                Ok(Some(data)) if is_foreign(&object.key, &data)
+            );
+        (object, (!is_ignored).then_some(found))
     }
 
     /// The named backup, or the latest. Never chooses among several sources.

@@ -301,7 +301,7 @@ async fn damage_to_any_object_is_reported_and_the_next_backup_replaces_lost_ones
 async fn a_series_with_a_corrupt_manifest_needs_a_name() {
     let mut world = World::new();
     let old = world.back_up(&[(0, 1)]).await;
-    world.series.manifests.put(&old.name, "corrupt".into()).await.expect("put");
+    world.series.manifests.put(&old.name, "corrupt\0".into()).await.expect("put");
     let mut new = world.back_up(&[(0, 2)]).await;
     new.manifest.created_unix_ms = u64::from(u32::MAX) * 1000;
     let sealed = seal(Format::Windowed, &new.manifest);
@@ -359,14 +359,35 @@ async fn foreign_objects_among_the_manifests_stop_nothing() {
     let (mut world, (sender, warnings)) = (World::new(), mpsc::channel());
     world.series = world.series.with_warnings(move |text| sender.send(text).expect("send"));
     let old = world.back_up(&[(0, 1)]).await;
-    for (name, data) in [(".DS_Store", "\0\0"), ("README.txt", "Keep out"), ("a/b", "")] {
+    let foreign = [
+        (".DS_Store", "\0\0"),
+        ("README.txt", "Keep out"),
+        ("a/b", ""),
+        ("README", ""),
+        ("Thumbs.db", "\0\x01"),
+        ("2026-notes.txt", "Notes"),
+    ];
+    for (name, data) in foreign {
         world.series.manifests.put(name, data.into()).await.expect("put");
     }
     let new = world.back_up(&[(0, 0), (1024, 2)]).await;
     world.series.prune(&new, 1).await.expect("prune");
-    assert_eq!(warnings.try_iter().filter(|text| text.contains("is not a backup")).count(), 3);
+    assert_eq!(warnings.try_iter().filter(|text| text.contains("is not a backup")).count(), 6);
     assert!(world.series.verify(&old.manifest).await.is_err(), "its data is freed");
     assert_eq!(world.restore(None).await.expect("restored"), *world.open());
+}
+
+#[test]
+fn a_corrupt_manifest_is_not_foreign() {
+    use crate::format::is_foreign;
+    let sealed = seal(Format::Windowed, &Manifest::default());
+    for at in 0..sealed.len() {
+        let mut flipped = sealed.to_vec();
+        flipped[at] ^= 1;
+        assert!(!is_foreign("monday", &flipped) && !is_foreign("README", &flipped), "{at}");
+        assert!(!is_foreign("monday", &sealed[..at]), "truncated to {at}");
+    }
+    assert!(!is_foreign("monday", &[0; 99]) && !is_foreign("20260101-020000.000", b"text"));
 }
 
 #[tokio::test]
