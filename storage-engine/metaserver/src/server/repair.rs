@@ -149,7 +149,14 @@ impl Attempt<'_> {
     async fn run(mut self) -> io::Result<()> {
         let rebuilt = self.rebuild().await;
         if rebuilt.is_err() {
-            self.with_incoming(IncomingTable::discard).await?;
+            // A Raft snapshot or a forced recovery opens the furthest table, which may be this one.
+            let replica = self.repairer.replicas.get(self.group.id());
+            let replica = replica.unwrap_or_else(|| self.replica.clone());
+            self.with_incoming(move |incoming| {
+                let _changing = replica.changing.lock();
+                incoming.discard_unless_current(&replica.table())
+            })
+            .await?;
         }
         rebuilt
     }

@@ -364,6 +364,12 @@ impl IncomingTable {
         self.table.take().map_or(Ok(()), |table| self.tables.delete(table))
     }
 
+    /// Like `discard`, but spares a copy that has become the replica's table `current`.
+    pub fn discard_unless_current(&mut self, current: &Table) -> io::Result<()> {
+        self.table.take_if(|table| table.records.name() == current.records.name());
+        self.discard()
+    }
+
     fn begin(&mut self, current: &Table, kind: Kind, applied: u64) -> io::Result<()> {
         match (kind, &mut self.progress) {
             (Kind::Continuation, Some(progress)) if progress.newest <= applied => {

@@ -253,3 +253,19 @@ fn a_complete_copy_that_was_not_installed_is_updated() -> io::Result<()> {
     assert_eq!(contents(&new.table), contents(&leader.table));
     Ok(())
 }
+
+#[test]
+fn a_failed_rebuild_spares_a_copy_that_has_become_current() -> io::Result<()> {
+    let (replica, leader) = (Replica::new()?, Replica::new()?);
+    leader.set(1, 0..10, Some(0))?;
+    for is_current in [false, true] {
+        let mut incoming = replica.incoming();
+        replica.receive((&leader, None), &mut incoming, usize::MAX)?;
+        let copy = incoming.complete_copy().expect("it is complete");
+        let current =
+            if is_current { replica.tables.open_table(COPYSET)? } else { replica.table.clone() };
+        incoming.discard_unless_current(&current)?;
+        assert_eq!(copy.is_deleted(), !is_current);
+    }
+    Ok(())
+}
