@@ -162,6 +162,8 @@ impl Attempt<'_> {
     }
 
     async fn rebuild(&mut self) -> io::Result<()> {
+        let damaged = self.damaged.clone();
+        in_thread(move || damaged.check_copy_fits()).await?;
         while let Some(from) = self.with_incoming(|incoming| incoming.next_piece()).await {
             let piece = self.fetch_piece(from).await?;
             self.with_incoming(move |incoming| incoming.put_piece(piece)).await?;

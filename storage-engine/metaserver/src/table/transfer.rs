@@ -234,6 +234,16 @@ impl Table {
         SnapshotParts { snapshot, records, applied: 0, kind: None, ranges: VecDeque::new() }
     }
 
+    /// Fails unless the disk has room for a second copy of this table.
+    pub fn check_copy_fits(&self) -> io::Result<()> {
+        let bytes = self.records.disk_space();
+        self.records.space().check_snapshot_fits(bytes).map_err(|error| {
+            let size = curve_types::ByteSize(bytes);
+            let message = format!("a second copy needs {size}, but {error}: grow the disk");
+            io::Error::new(error.kind(), message)
+        })
+    }
+
     /// Makes a key range equal to `span`. Records that are equal already are not written.
     fn replace(&self, span: Span) -> io::Result<()> {
         let (mut batch, mut removals) = (Batch::default(), 0);

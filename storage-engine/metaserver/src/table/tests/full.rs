@@ -249,3 +249,18 @@ fn a_table_that_was_deleted_on_a_full_disk_is_emptied_once_there_is_room() -> io
     assert!(disk.used() < 1 << 20, "{} bytes remain", disk.used());
     Ok(())
 }
+
+#[test]
+fn a_rebuild_is_refused_until_a_second_copy_fits() -> io::Result<()> {
+    let disk = SmallDisk::new()?;
+    let tables = disk.open()?;
+    let table = tables.open_table(COPYSET)?;
+    fill(&tables, &table)?;
+    table.sync()?;
+    maintain(&tables)?;
+    disk.leave_free(2 << 20);
+    let error = table.check_copy_fits().expect_err("the reserve is gone");
+    assert!(error.to_string().ends_with("grow the disk"), "{error}");
+    disk.foreign.store(0, Ordering::Relaxed);
+    table.check_copy_fits()
+}
