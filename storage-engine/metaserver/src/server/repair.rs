@@ -1,7 +1,7 @@
 //! Rebuilds damaged tables from the records that any replica can still read.
 //!
-//! The replica stays in its Raft group and keeps its log and its vote, so damage costs no quorum and
-//! no committed entry. It gives up leadership, and applies commands until one needs a corrupt record.
+//! The replica stays in its Raft group and keeps its log and its vote, so damage costs no quorum.
+//! It gives up leadership, and applies commands until one needs a corrupt record.
 //! Dropping it for a Raft snapshot would be simpler, but needs a leader without any damage, and
 //! destroys records of which it may have the last intact copy.
 //!
