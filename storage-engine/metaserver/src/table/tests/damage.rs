@@ -41,7 +41,7 @@ fn flip_in_each_file(step: usize) -> io::Result<()> {
     drop(open_idle(dir.path())?);
     for file in files(dir.path()) {
         let name = file.strip_prefix(dir.path()).expect("it is below");
-        if name.starts_with("keyspaces/2") {
+        if name.starts_with("keyspaces/2") || name.starts_with("ballast") {
             continue;
         }
         // Files end with offsets and counts.
