@@ -169,6 +169,23 @@ async fn a_schedule_covers_file_claims_from_level_2_and_releases_their_snapshots
     assert_eq!([spared().await, spared().await], [None, Some(Vec::new())]);
 }
 
+#[tokio::test(start_paused = true)]
+async fn a_schedule_reports_a_file_system_that_does_not_answer() {
+    let harness = Harness::running().await;
+    add_file_claim(&harness, "files");
+    let s3 = s3(&harness, "curve");
+    let spec = json!({"cluster": "demo", "selector": {}, "schedule": "@daily", "s3": s3});
+    let metadata = json!({"name": "nightly", "namespace": "curve", "uid": "s"});
+    harness.server.put(SCHEDULE, json!({"metadata": metadata, "spec": spec}));
+    *harness.service.are_metaservers_down.lock() = true;
+    let nightly = read(&harness, SCHEDULE);
+    let round = schedule::reconcile(&nightly, &harness.context);
+    let done = tokio::time::timeout(std::time::Duration::from_secs(120), round).await;
+    done.expect("in time").expect("reconciles");
+    let status = read::<Value>(&harness, SCHEDULE)["status"].to_string();
+    assert!(status.contains("earlier backups: timed out"), "{status}");
+}
+
 const CLAIM: &str = "/api/v1/namespaces/app/persistentvolumeclaims/data";
 const STAGED: &str = "/api/v1/persistentvolumes/pvc-staged";
 

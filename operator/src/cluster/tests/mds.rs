@@ -20,6 +20,8 @@ pub struct Service {
     pub spared: Mutex<Option<Vec<VolumeId>>>,
     /// The directories that the last `delete_file_snapshots` spared.
     pub spared_directories: Mutex<Option<Vec<String>>>,
+    /// Whether `delete_file_snapshots` never returns.
+    pub are_metaservers_down: Mutex<bool>,
     /// The owner of every file system.
     pub file_system_tenant: Mutex<String>,
     pub status: Mutex<Option<ClusterStatus>>,
@@ -156,6 +158,9 @@ impl ClusterApi for Service {
         _: &str,
         except: &[&str],
     ) -> Result<(), ApiError> {
+        if *self.are_metaservers_down.lock() {
+            std::future::pending::<()>().await;
+        }
         *self.spared_directories.lock() = Some(except.iter().map(|it| it.to_string()).collect());
         Ok(())
     }

@@ -15,6 +15,7 @@ use kube::api::{DeleteParams, ListParams, Patch, PatchParams};
 use kube::runtime::controller::Action;
 use kube::{Api, Client, ResourceExt};
 use serde_json::json;
+use tokio::time::timeout;
 
 use super::{BackupError, FINALIZER, LABEL_OWNER, apply, job};
 use crate::cluster::find_target;
@@ -27,6 +28,8 @@ use crate::protection::claim_selection::{FileVolume, Volume, select};
 
 /// Claims are polled, so a new one is missed by a run that starts within this time.
 const REQUEUE_INTERVAL: Duration = Duration::from_secs(30);
+/// For all file systems together. Without a quorum, each of them would wait this long.
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(60);
 /// On a schedule, with any value: starts a run, and is then removed.
 const ANNOTATION_RUN_NOW: &str = "curve.io/run-now";
 
@@ -168,14 +171,18 @@ async fn release_snapshots(
         Volume::Block(id) => Some(*id),
         Volume::Files(_) => None,
     }));
-    let mut deleted = context.api.delete_snapshots(&target, &prefix, &blocks).await;
-    for id in file_systems.iter().filter_map(|id| id.parse().ok()) {
-        let own = file_volumes(except).filter(|volume| volume.file_system == id);
-        let paths = Vec::from_iter(own.map(|volume| &*volume.directory));
-        deleted =
-            deleted.and(context.api.delete_file_snapshots(&target, id, &prefix, &paths).await);
-    }
-    deleted.map_err(|error| waiting(error.to_string()))
+    let delete_all = async {
+        let mut deleted = context.api.delete_snapshots(&target, &prefix, &blocks).await;
+        for id in file_systems.iter().filter_map(|id| id.parse().ok()) {
+            let own = file_volumes(except).filter(|volume| volume.file_system == id);
+            let paths = Vec::from_iter(own.map(|volume| &*volume.directory));
+            deleted =
+                deleted.and(context.api.delete_file_snapshots(&target, id, &prefix, &paths).await);
+        }
+        deleted.map_err(|error| waiting(error.to_string()))
+    };
+    let timed_out = |_| waiting(format!("timed out after {RELEASE_TIMEOUT:?}"));
+    timeout(RELEASE_TIMEOUT, delete_all).await.map_err(timed_out)?
 }
 
 /// Stops the Jobs and deletes their snapshots. The backups stay in the bucket.
