@@ -53,8 +53,6 @@ pub struct Context {
     pub history: History,
     pub scans: scan_results::Results,
     pub(crate) watches: Watches,
-    /// Notified when a reconciliation has run for so long that it must be stuck.
-    pub(crate) overdue: tokio::sync::Notify,
     reporter: Reporter,
     /// What `publish_state` has last said about each object.
     published: parking_lot::Mutex<HashMap<Topic, (Notice, Instant)>>,
@@ -73,7 +71,6 @@ impl Context {
         };
         Self {
             watches: Watches::new(&client, &settings.namespace),
-            overdue: Default::default(),
             client,
             settings,
             api,

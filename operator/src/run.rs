@@ -128,15 +128,15 @@ async fn terminated() {
     }
 }
 
-async fn observe<T, E: std::error::Error>(
+async fn observe<T, E: std::error::Error + 'static>(
     kind: Kind,
     name: &str,
     context: &Context,
     work: impl Future<Output = Result<T, E>>,
-) -> Result<T, E> {
+) -> Result<T, watchdog::RoundError<E>> {
     let begun = Instant::now();
     let span = tracing::info_span!("reconcile", ?kind, object = name);
-    let result = watchdog::supervise(work, context).instrument(span).await;
+    let result = watchdog::supervise(work).instrument(span).await;
     context.metrics.observe(kind, begun.elapsed(), result.is_err());
     if let Err(error) = &result {
         tracing::warn!(

@@ -1,6 +1,6 @@
-//! Detects a leader that renews its Lease but gets no work done, so that another replica takes over.
+//! Detects a leader that renews its Lease but cannot reach the API server, so that another replica
+//! takes over, and cancels reconciliations that do not end.
 
-use std::pin::pin;
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1::Namespace;
@@ -18,34 +18,31 @@ const UNANSWERED_MAX: Duration = Duration::from_secs(45);
 const RECONCILIATION_MAX: Duration = Duration::from_secs(600);
 
 #[derive(Debug, Error, PartialEq, Eq)]
-pub(super) enum Stuck {
-    #[error("the controllers have not reached the API server for {UNANSWERED_MAX:?}")]
-    Unanswered,
-    #[error("a reconciliation has run for {RECONCILIATION_MAX:?}")]
-    Overdue,
+#[error("the controllers have not reached the API server for {UNANSWERED_MAX:?}")]
+pub(super) struct Stuck;
+
+#[derive(Debug, Error, PartialEq, Eq)]
+pub(super) enum RoundError<E> {
+    #[error(transparent)]
+    Failed(E),
+    #[error("cancelled after {RECONCILIATION_MAX:?}")]
+    Cancelled,
 }
 
-/// Completes once this replica should give up the Lease.
+/// Runs a reconciliation, and cancels it if it takes too long. The next one continues its work, as
+/// after a restart.
+pub(super) async fn supervise<T, E>(
+    work: impl Future<Output = Result<T, E>>,
+) -> Result<T, RoundError<E>> {
+    match timeout(RECONCILIATION_MAX, work).await {
+        Ok(result) => result.map_err(RoundError::Failed),
+        Err(_) => Err(RoundError::Cancelled),
+    }
+}
+
+/// Completes once this replica should give up the Lease. The election has connections of its own,
+/// which may lead to another API server.
 pub(super) async fn wait_until_stuck(context: &Context) -> Stuck {
-    tokio::select! {
-        () = wait_until_unanswered(context) => Stuck::Unanswered,
-        () = context.overdue.notified() => Stuck::Overdue,
-    }
-}
-
-/// Runs a reconciliation, and tells `wait_until_stuck` if it takes too long.
-pub(super) async fn supervise<T>(work: impl Future<Output = T>, context: &Context) -> T {
-    let mut work = pin!(work);
-    if let Ok(result) = timeout(RECONCILIATION_MAX, &mut work).await {
-        return result;
-    }
-    tracing::error!("reconciliation is stuck");
-    context.overdue.notify_one();
-    work.await
-}
-
-/// The election has connections of its own, which may lead to another API server.
-async fn wait_until_unanswered(context: &Context) {
     let (api, mut answered) = (Api::<Namespace>::all(context.client.clone()), Instant::now());
     while answered.elapsed() < UNANSWERED_MAX {
         sleep(PROBE_PAUSE).await;
@@ -56,6 +53,7 @@ async fn wait_until_unanswered(context: &Context) {
             _ => {}
         }
     }
+    Stuck
 }
 
 #[cfg(test)]
@@ -81,21 +79,19 @@ mod tests {
         let hanging = tower::service_fn(|_| pending::<kube::Result<http::Response<Body>>>());
         let context = context(Client::new(hanging, "default"));
         let stuck = timeout(Duration::from_secs(60), wait_until_stuck(&context)).await;
-        assert_eq!(stuck, Ok(Stuck::Unanswered));
+        assert_eq!(stuck, Ok(Stuck));
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_leader_that_gets_answers_is_stuck_only_if_a_reconciliation_never_ends() {
+    async fn a_reconciliation_that_never_ends_is_cancelled_and_the_leader_stays() {
         let context = context(ApiServer::default().client());
-        let work = async {
-            supervise(sleep(RECONCILIATION_MAX / 2), &context).await;
-            supervise(pending::<()>(), &context).await;
-        };
         let began = Instant::now();
         tokio::select! {
-            () = work => unreachable!(),
-            stuck = wait_until_stuck(&context) => assert_eq!(stuck, Stuck::Overdue),
+            result = supervise(pending::<Result<(), ()>>()) => {
+                assert_eq!(result, Err(RoundError::Cancelled));
+            }
+            stuck = wait_until_stuck(&context) => panic!("{stuck}"),
         }
-        assert!(began.elapsed() >= RECONCILIATION_MAX * 3 / 2);
+        assert!(began.elapsed() >= RECONCILIATION_MAX);
     }
 }
