@@ -102,6 +102,11 @@ async fn an_annotation_starts_one_run_whose_result_the_schedule_shows() {
     let requested: crate::crd::CurveBackupSchedule = read(&harness, SCHEDULE);
     run(requested.clone()).await;
     assert_eq!(run(requested).await["metadata"]["annotations"], json!({}));
+    // The annotation is still there after a failed patch, but the resource version has changed.
+    let mut repeated: crate::crd::CurveBackupSchedule = read(&harness, SCHEDULE);
+    repeated.metadata.annotations = Some([("curve.io/run-now".into(), "true".into())].into());
+    repeated.metadata.resource_version = Some("999".into());
+    run(repeated).await;
     let [job] = &harness.server.paths("/jobs/nightly-now-")[..] else { panic!("one Job") };
     assert!(command(&read::<Value>(&harness, job)["spec"]).contains("nightly/app/db"));
 

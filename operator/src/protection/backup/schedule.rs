@@ -114,7 +114,8 @@ async fn converge(
 }
 
 /// Starts a run that was requested, and adds it to `jobs`, which are sorted by age. Of the earlier
-/// such runs that have ended, it keeps the newest.
+/// such runs that have ended, it keeps the newest. One that is still running satisfies the request,
+/// because it may stem from a round that failed to remove the annotation.
 async fn run_now(
     schedule: &CurveBackupSchedule,
     cron_job: &CronJob,
@@ -129,8 +130,10 @@ async fn run_now(
     for old in ended.into_iter().rev().skip(1) {
         delete_exactly(&api, old, DeleteParams::background()).await?;
     }
-    request::create(&api, &run).await.map_err(at("create a Job"))?;
-    jobs.push(run);
+    if !jobs.iter().any(|job| is_requested(job) && !job::has_ended(job)) {
+        request::create(&api, &run).await.map_err(at("create a Job"))?;
+        jobs.push(run);
+    }
     let patch = Patch::Merge(json!({"metadata": {"annotations": {ANNOTATION_RUN_NOW: null}}}));
     let (api, name) = (namespaced(client, schedule), schedule.name_any());
     api.patch(&name, &PatchParams::default(), &patch).await.map_err(at("remove the annotation"))?;
