@@ -22,7 +22,6 @@ use kube::{Api, Resource, ResourceExt};
 use thiserror::Error;
 
 use self::plan::{Outcome, summarize};
-use super::quorum;
 use crate::api::{ApiError, Target};
 use crate::cluster::{self, ClusterKey};
 use crate::context::Context;
@@ -39,8 +38,6 @@ use crate::kubernetes::patch;
 const FINALIZER: &str = "curve.io/file-system";
 /// Pool used if `spec.data` names neither a pool nor a bucket.
 const DEFAULT_POOL: &str = "default";
-/// The MDS's pool of the metaservers.
-const METADATA_POOL: &str = "metadata";
 /// Requeue interval for a ready file system.
 const REQUEUE_INTERVAL: Duration = Duration::from_secs(30);
 const REQUEUE_INTERVAL_SHORT: Duration = Duration::from_secs(3);
@@ -211,9 +208,7 @@ async fn create(
         Err(ApiError::Refused(reason)) => Some(reason),
         done => done.map(|()| None)?,
     };
-    let mut outages = quorum::outages(&context.api.status(target).await?, target, context).await?;
-    let outage = outages.remove(METADATA_POOL).or_else(|| outages.remove(&found.data_pool));
-    Ok(Outcome::Created { found: found.into(), refused_quota, refused_policy, outage })
+    Ok(Outcome::Created { found: found.into(), refused_quota, refused_policy })
 }
 
 /// Applies the quota, unless the status shows that it is already set.

@@ -1,4 +1,4 @@
-//! What pods, claims, pools and file systems show while their IO waits.
+//! What pods, claims and pools show while their IO waits.
 
 use curve_wire::proto::{
     CopysetStatus, FileSystem, Health, IoRates, ReplicaStatus, Session, Stall, Volume,
@@ -6,8 +6,8 @@ use curve_wire::proto::{
 
 use super::node_loss::{HANDLE, file_source};
 use super::*;
+use crate::storage::pool;
 use crate::storage::stalls::Reporter;
-use crate::storage::{file_system, pool};
 use crate::testing::fixtures::resource;
 
 /// Removes the events, and returns them as `NAME REASON: NOTE`.
@@ -114,32 +114,26 @@ async fn pods_are_told_of_an_outage_of_the_mds_but_not_of_its_restart() {
 }
 
 #[tokio::test]
-async fn pools_and_file_systems_are_degraded_without_a_quorum_but_not_in_an_election() {
+async fn a_pool_is_degraded_without_a_quorum_but_not_in_an_election() {
     let harness = Harness::running().await;
-    let phases = async |health: Health, pool: &str, up: usize| {
-        harness.serve(ClusterStatus { copysets_unavailable: 1, health: health.into(), ..engine() });
+    let phase = async |health: Health, pool: &str, up: usize| {
+        let copysets_unavailable = u32::from(health != Health::Warn);
+        harness.serve(ClusterStatus { copysets_unavailable, health: health.into(), ..engine() });
         let replica = |index| ReplicaStatus { up: index < up, ..ReplicaStatus::default() };
         let (replicas, health) = ((0..3).map(replica).collect(), Health::Error.into());
         *harness.service.copysets.lock() =
             vec![CopysetStatus { pool: pool.into(), replicas, health, ..Default::default() }];
-        let (spec, context) = (json!({"cluster": "demo"}), || harness.context.clone());
-        let done = pool::reconcile(Arc::new(resource("default", spec.clone())), context()).await;
-        done.expect("reconciles");
-        let done = file_system::reconcile(Arc::new(resource("shared", spec)), context()).await;
-        done.expect("reconciles");
-        ["curvepools/default", "curvefilesystems/shared"].map(|name| {
-            let path = format!("/apis/curve.io/v1alpha1/namespaces/curve/{name}");
-            harness.server.get(&path).expect("there")["status"]["phase"].clone()
-        })
+        let object = Arc::new(resource("default", json!({"cluster": "demo"})));
+        pool::reconcile(object, harness.context.clone()).await.expect("reconciles");
+        let path = "/apis/curve.io/v1alpha1/namespaces/curve/curvepools/default";
+        harness.server.get(path).expect("there")["status"]["phase"].clone()
     };
-    assert_eq!(phases(Health::Error, "default", 2).await, ["Ready", "Ready"]);
-    assert_eq!(phases(Health::Unknown, "default", 0).await, ["Ready", "Ready"]);
-    assert_eq!(phases(Health::Error, "default", 1).await, ["Degraded", "Ready"]);
-    assert_eq!(phases(Health::Error, "metadata", 1).await, ["Ready", "Degraded"]);
+    assert_eq!(phase(Health::Error, "default", 2).await, "Ready");
+    assert_eq!(phase(Health::Unknown, "default", 0).await, "Ready");
+    assert_eq!(phase(Health::Error, "default", 1).await, "Degraded");
+    assert_eq!(phase(Health::Error, "metadata", 1).await, "Ready");
     let events = take_events(&harness).join("\n");
-    for told in ["default PoolDegraded: 1 of 1 copysets", "shared FileSystemDegraded: 1 of 1"] {
-        assert!(events.contains(told), "{events}");
-    }
+    assert!(events.contains("default PoolDegraded: 1 of 1 copysets"), "{events}");
 }
 
 #[tokio::test]

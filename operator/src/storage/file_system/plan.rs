@@ -11,7 +11,7 @@ use k8s_openapi::jiff::Timestamp;
 use crate::crd::{CurveFileSystem, CurveFileSystemStatus, Phase, S3Data};
 use crate::crd::{Quantity, quantity};
 use crate::kubernetes::condition::{ConditionState, set_condition, set_ready};
-use crate::storage::{quorum, stalls};
+use crate::storage::stalls;
 
 /// Result of talking to the metadata service.
 #[derive(Debug)]
@@ -25,8 +25,6 @@ pub enum Outcome {
         refused_quota: Option<String>,
         /// Why the shared cache, the lifecycle rules or the trash could not be set.
         refused_policy: Option<String>,
-        /// Which of its copysets have no quorum.
-        outage: Option<String>,
     },
     /// It exists, but cannot be used until its restore is complete.
     Restoring(Box<FileSystem>),
@@ -124,7 +122,7 @@ pub fn summarize(
             (status.id, status.data) = (id(found), FileStore::of(found).to_string());
             super::copies::restore_state(found)
         }
-        Outcome::Created { found, refused_quota, refused_policy, outage } => {
+        Outcome::Created { found, refused_quota, refused_policy } => {
             let nodes: BTreeSet<&str> =
                 found.mounts.iter().map(|mount| host_of(&mount.node)).collect();
             let free = match found.bucket {
@@ -151,8 +149,7 @@ pub fn summarize(
                 now,
             );
             super::copies::summarize(found, generation, &mut status, now);
-            let outage = outage.as_deref().map(|why| ConditionState::no(quorum::REASON, why));
-            match outage.or_else(|| shortcoming(found, &status)) {
+            match shortcoming(found, &status) {
                 Some(state) => (Phase::Degraded, state),
                 None => (Phase::Ready, ConditionState::yes("Serving", message)),
             }
@@ -204,12 +201,7 @@ mod tests {
     }
 
     fn created(found: FileSystem) -> Outcome {
-        Outcome::Created {
-            found: found.into(),
-            refused_quota: None,
-            refused_policy: None,
-            outage: None,
-        }
+        Outcome::Created { found: found.into(), refused_quota: None, refused_policy: None }
     }
 
     #[test]
@@ -221,7 +213,6 @@ mod tests {
             found: Box::default(),
             refused_quota: Some(why.clone()),
             refused_policy: None,
-            outage: None,
         };
         let refused = status_after(refused);
         assert_eq!((refused.phase.as_str(), refused.quota), ("Degraded", None));

@@ -3,13 +3,13 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use curve_types::{VolumeId, abbreviate};
+use curve_types::{CHUNK_SIZE, CopysetId, VolumeId, abbreviate};
 use curve_wire::proto::DataPolicy;
 
 use crate::plan::{SCRUB_PERIOD, due_metadata_copy};
 use crate::state::Volume;
 use crate::view::delays::DueWork;
-use crate::view::{ClusterView, lost_blocks};
+use crate::view::{ClusterView, Condition, lost_blocks};
 
 /// A copy of the state is stored within seconds, and the kubelet updates a Secret within two minutes.
 const DELAY_MAX: Duration = Duration::from_mins(5);
@@ -34,6 +34,12 @@ pub fn job_messages(view: ClusterView<'_>) -> Vec<String> {
 /// All that the owner of a file system needs to know.
 pub fn file_system_problems(view: ClusterView<'_>, id: VolumeId, volume: &Volume) -> Vec<String> {
     let (mut problems, name) = (job_problems(view, id, volume), &volume.name);
+    if let count @ 1.. = count_without_quorum(view, id, volume) {
+        problems.push(format!(
+            "file system {name} has {count} copysets without a quorum, so IO waits: see \
+             `curve copyset list`"
+        ));
+    }
     if !lost_blocks::damaged_chunks(view, volume).is_empty() {
         problems.push(format!(
             "file system {name} has corrupt blocks with no intact replica: `curve fs check {name}` \
@@ -41,6 +47,26 @@ pub fn file_system_problems(view: ClusterView<'_>, id: VolumeId, volume: &Volume
         ));
     }
     problems
+}
+
+/// Counts the copysets of a file system's partitions and data. An election is no outage, and neither
+/// is a server that has had no time to report to a new MDS leader.
+fn count_without_quorum(view: ClusterView<'_>, id: VolumeId, volume: &Volume) -> usize {
+    let (copysets, volumes) = (&view.state.copysets, &view.state.volumes);
+    let lacks_quorum = |id: &CopysetId| {
+        let copyset = &copysets[id];
+        let up = copyset.voters.iter().filter(|it| !view.soft_state.is_down(**it, view.now));
+        up.count() < copyset.quorum()
+            && matches!(view.shown_condition(*id, copyset), Condition::Unavailable)
+    };
+    let mut own = copysets.of_partitions(id, volume.pool);
+    own.truncate((volume.size / CHUNK_SIZE) as usize);
+    if let Some(data_id) = volumes.data_volume(volume)
+        && let Some(data) = volumes.get(&data_id)
+    {
+        own.extend(copysets.with_data(data_id, data));
+    }
+    own.into_iter().filter(lacks_quorum).count()
 }
 
 fn job_problems(view: ClusterView<'_>, id: VolumeId, volume: &Volume) -> Vec<String> {

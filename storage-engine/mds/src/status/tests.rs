@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use curve_types::{CopysetId, DeviceId, VolumeId};
+use curve_types::{CHUNK_SIZE, CopysetId, DeviceId, VolumeId};
 use curve_wire::proto::policy_change::Kind as Change;
 use curve_wire::proto::{self, CopySchedule, CopyStatus, Health, JobProblem, LifecycleRun};
 
@@ -239,4 +239,20 @@ fn a_transfer_of_the_leadership_is_no_outage() {
         cluster_status(cluster.view(), &[]).health()
     };
     assert_eq!([Some(voters[1]), None].map(&mut health), [Health::Ok, Health::Error]);
+}
+
+#[test]
+fn a_file_system_reports_only_its_own_copysets_without_a_quorum() {
+    let mut cluster = Cluster::new();
+    cluster.pass(Duration::from_mins(1));
+    let volume = &cluster.state.volumes[&FILES];
+    let first = cluster.state.copysets.of_partitions(FILES, volume.pool)[0];
+    // All metadata copysets have these voters.
+    let voters = &cluster.state.copysets[&first].voters;
+    cluster.soft_state.devices.remove(&voters[0]);
+    assert!(file_system_problems(cluster.view(), FILES, volume).is_empty(), "an election");
+    cluster.soft_state.devices.remove(&voters[1]);
+    let problems = file_system_problems(cluster.view(), FILES, volume).join("; ");
+    let expected = format!("has {} copysets without a quorum", volume.size / CHUNK_SIZE);
+    assert!(problems.contains(&expected), "{problems}");
 }
