@@ -16,8 +16,9 @@ pub async fn outages(
     target: &Target,
     context: &Context,
 ) -> Result<BTreeMap<String, String>, ApiError> {
-    // A new leader of the MDS does not know yet which servers are up.
-    if status.copysets_unavailable == 0 || status.health() == Health::Unknown {
+    // A new leader of the MDS does not know yet which servers are up. `copysets_unavailable` is no
+    // shortcut, because it omits the copysets of local volumes.
+    if matches!(status.health(), Health::Ok | Health::Unknown) {
         return Ok(BTreeMap::new());
     }
     let mut counts = BTreeMap::<String, (usize, usize)>::new();

@@ -132,6 +132,8 @@ async fn a_pool_is_degraded_without_a_quorum_but_not_in_an_election() {
     assert_eq!(phase(Health::Unknown, "default", 0).await, "Ready");
     assert_eq!(phase(Health::Error, "default", 1).await, "Degraded");
     assert_eq!(phase(Health::Error, "metadata", 1).await, "Ready");
+    // The MDS only warns about a local volume whose chunkserver is down.
+    assert_eq!(phase(Health::Warn, "default", 0).await, "Degraded");
     let events = take_events(&harness).join("\n");
     assert!(events.contains("default PoolDegraded: 1 of 1 copysets"), "{events}");
 }
