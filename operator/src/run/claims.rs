@@ -23,7 +23,7 @@ use super::local_volumes;
 use super::manifests::Saver;
 use crate::cluster::claims::{claim_of, id_of, publish};
 use crate::context::Context;
-use crate::crd::{CurveCluster, CurvePool};
+use crate::crd::CurveCluster;
 use crate::kubernetes::dependents::source_on;
 use crate::kubernetes::watched::{Freshness, Watched, watcher_config};
 use crate::storage::local_capacity;
@@ -85,7 +85,6 @@ pub async fn run(clusters: Store<CurveCluster>, context: &Context) {
         watch,
         classes.follow(),
         on_classes,
-        watch_local_pools(context, &changed),
         watch_contents,
         publish_all,
         super::in_use::run(&clusters, &volumes, context)
@@ -101,17 +100,6 @@ async fn publish_capacity(
     let classes = classes.read(Freshness::Cached).await?.objects;
     let all = clusters.iter().map(|it| local_capacity::publish(it, &classes, nodes, context));
     Ok(join_all(all).await.into_iter().collect::<Result<(), _>>()?)
-}
-
-/// The claims of a new local pool wait for its capacity.
-async fn watch_local_pools(context: &Context, changed: &Notify) {
-    let pools = watcher(Api::<CurvePool>::all(context.client.clone()), watcher_config());
-    let on_pool = async |pool: Result<CurvePool, _>| {
-        if pool.is_ok_and(|pool| pool.spec.replicas == 1) {
-            changed.notify_one();
-        }
-    };
-    pools.default_backoff().applied_objects().for_each(on_pool).await;
 }
 
 fn watch_contents(
