@@ -146,12 +146,16 @@ pub fn needs_checksum(error: &Error) -> bool {
     reason(error).to_ascii_lowercase().contains("content-md5")
 }
 
-/// Whether the server refused a conditional upload: the condition is false, a concurrent upload
-/// conflicts with it, or the server has no conditional uploads.
-pub fn refuses_condition(error: &Error) -> bool {
-    let is_invalid = curve_wire::with_causes(error).contains("status code: 400");
+/// Whether the condition of an upload is false, or a concurrent upload conflicts with it.
+pub fn fails_condition(error: &Error) -> bool {
     matches!(error, Error::Precondition { .. } | Error::AlreadyExists { .. })
-        || (is_invalid && !is_denied(error) && !is_transient(error))
+}
+
+/// Whether the server refused a conditional upload because it lacks the feature. Status 501 arrives
+/// here as 400.
+pub fn lacks_conditions(error: &Error) -> bool {
+    let is_invalid = curve_wire::with_causes(error).contains("status code: 400");
+    is_invalid && !is_denied(error) && !is_transient(error)
 }
 
 /// Whether a retry may succeed. Servers return 400 for an upload that is corrupted or stalls in

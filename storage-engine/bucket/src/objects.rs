@@ -14,7 +14,7 @@ use object_store::{Error, ObjectMeta, ObjectStore, ObjectStoreExt, PutMode, Upda
 use sha2::{Digest, Sha256};
 
 use crate::connection::{Connector, Environment};
-use crate::error::{is_archived, refuses_condition};
+use crate::error::{is_archived, lacks_conditions};
 use crate::settings::Settings;
 use crate::uploads::Uploader;
 use crate::{BucketError, RETRY_TIMEOUT, TRIES_MAX};
@@ -105,18 +105,17 @@ impl Objects {
         self.upload(key, data, PutMode::Overwrite).await.map_err(|error| self.failed(error))
     }
 
-    /// Returns whether the server accepted the upload. One that ignores `condition` accepts all.
+    /// Like `put` on a server that ignores `condition`, or that has no conditional uploads.
     pub(crate) async fn put_if(
         &self,
         key: &str,
         data: Bytes,
         condition: PutMode,
-    ) -> Result<bool, BucketError> {
+    ) -> Result<(), BucketError> {
         let is_conditional = condition != PutMode::Overwrite;
-        match self.upload(key, data, condition).await {
-            Ok(()) => Ok(true),
-            Err(error) if is_conditional && refuses_condition(&error) => Ok(false),
-            Err(error) => Err(self.failed(error)),
+        match self.upload(key, data.clone(), condition).await {
+            Err(error) if is_conditional && lacks_conditions(&error) => self.put(key, data).await,
+            done => done.map_err(|error| self.failed(error)),
         }
     }
 

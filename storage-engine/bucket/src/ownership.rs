@@ -11,8 +11,8 @@ use prost::Message;
 use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep};
 
-use crate::error::lacks_permission;
-use crate::{BucketError, Objects, envelope};
+use crate::error::{fails_condition, lacks_permission};
+use crate::{BucketError, Objects, TRIES_MAX, envelope};
 
 pub const OWNER: &str = "metadata/owner/current";
 /// Lets a listing find that object alone.
@@ -23,8 +23,6 @@ const VERDICT_VALID_FOR: Duration = Duration::from_secs(2);
 /// The wait before a takeover reads `OWNER` back. On a server without conditional uploads, that
 /// reveals a concurrent takeover whose upload takes less time.
 const SETTLE_TIME: Duration = Duration::from_secs(2);
-/// If this many are refused although the owner stays the same, the server lacks the feature.
-const CONDITIONAL_UPLOADS_MAX: usize = 2;
 /// More blocks than the previous owner can have written since its last copy.
 const BLOCKS_GAP: u64 = 1 << 32;
 
@@ -115,7 +113,7 @@ impl Ownership {
         // Ids are random, so two file systems that take over at once get different numbers.
         let [.., a, b, c, d] = self.own.to_bytes();
         let gap = BLOCKS_GAP + u64::from(u32::from_le_bytes([a, b, c, d]));
-        let (mut conditional_uploads, mut written) = (0..CONDITIONAL_UPLOADS_MAX, None);
+        let (mut more, mut written) = (1..TRIES_MAX, None);
         loop {
             let (previous, condition) = read_for_update(objects).await?.unzip();
             let (owner, first_block) =
@@ -127,15 +125,16 @@ impl Ownership {
                 // The server's reads lag behind its writes.
                 return Ok(written);
             }
-            let condition = match conditional_uploads.next() {
-                Some(_) => condition.unwrap_or(PutMode::Create),
-                None => PutMode::Overwrite,
-            };
+            let condition = condition.unwrap_or(PutMode::Create);
             let first_block = first_block.max(unused).saturating_add(gap);
             let owner = Owner { file_system: self.own.to_bytes().to_vec().into(), first_block };
-            let is_accepted =
-                objects.put_if(OWNER, envelope::seal(&owner).await, condition).await?;
-            written = is_accepted.then_some(first_block);
+            match objects.put_if(OWNER, envelope::seal(&owner).await, condition).await {
+                Ok(()) => written = Some(first_block),
+                // The next read shows the winner, unless it lags.
+                Err(BucketError::Request { error, .. })
+                    if fails_condition(&error) && more.next().is_some() => {}
+                Err(error) => return Err(error),
+            }
             sleep(SETTLE_TIME).await;
         }
     }

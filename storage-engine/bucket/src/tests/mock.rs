@@ -49,6 +49,8 @@ pub struct State {
     pub is_archived: bool,
     /// Whether conditional uploads are refused. Otherwise their conditions are ignored.
     pub refuses_conditions: bool,
+    /// Whether the condition of every conditional upload is false.
+    pub fails_conditions: bool,
 }
 
 pub struct Server {
@@ -222,6 +224,11 @@ impl State {
                 if self.refuses_conditions && head.headers.contains_key("if-none-match") =>
             {
                 return refusal(501, "NotImplemented");
+            }
+            "s3:PutObject"
+                if self.fails_conditions && head.headers.contains_key("if-none-match") =>
+            {
+                return refusal(412, "PreconditionFailed");
             }
             "s3:GetObject" if head.headers.contains_key("range") => return self.get(key),
             "s3:GetObject" => {

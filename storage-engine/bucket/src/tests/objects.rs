@@ -52,3 +52,13 @@ async fn a_takeover_works_on_a_server_without_conditional_uploads() {
     heir.take_over(origin, 0).await.expect("an unconditional upload");
     assert!(heir.is_owner().await.expect("a verdict"));
 }
+
+#[tokio::test]
+async fn a_takeover_whose_reads_lag_does_not_overwrite_the_winner() {
+    let (server, origin) = (Server::start().await, VolumeId::random());
+    server.state.lock().fails_conditions = true;
+    let at = proto::Bucket { origin: origin.to_bytes().to_vec().into(), ..with_keys(&server.url) };
+    let loser = Bucket::open(&at, VolumeId::random()).expect("open");
+    loser.take_over(origin, 0).await.expect_err("its condition is false");
+    assert!(server.keys().is_empty());
+}
