@@ -51,9 +51,12 @@ impl Session {
     }
 }
 
+#[derive(Clone)]
 struct Renewal {
     token: HeaderValue,
-    next: Instant,
+    began: Instant,
+    /// The time until the next renewal: at most a third of the lease.
+    period: Duration,
     report: TokenReport,
 }
 
@@ -140,17 +143,17 @@ impl Login {
 
     async fn renew(&self, server: &Server) -> Result<TokenReport, KeyError> {
         let (token, now) = (self.file_token(server)?, Instant::now());
-        if let Some(last) = &*self.renewal.lock()
-            && last.token == token
-            && now < last.next
-        {
+        let last = self.renewal.lock().clone().filter(|it| it.token == token);
+        if let Some(last) = last.as_ref().filter(|it| now < it.began + it.period) {
             return Ok(last.report.clone());
         }
+        // Transient errors raise no alarm for one more period, which the token outlives.
+        let recent = last.filter(|it| now < it.began + 2 * it.period).map(|it| it.report);
         let request =
             |path, body| Request { path, token: Some(&token), body, deadline: deadline() };
         let lookup = match server.send(request("auth/token/lookup-self", None)).await {
             Ok(mut reply) => reply["data"].take(),
-            Err(error) if is_transient(&error) => return Err(error),
+            Err(error) if is_transient(&error) => return recent.ok_or(error),
             // A policy may allow only the renewal.
             Err(_) => Value::Null,
         };
@@ -160,21 +163,25 @@ impl Login {
         let body = json!({"increment": lifetime::increment_secs(&lookup)});
         let reply = match server.send(request("auth/token/renew-self", Some(&body))).await {
             Ok(reply) => reply,
+            Err(error) if is_transient(&error) && recent.is_some() => return recent.ok_or(error),
             Err(error) if lookup.is_null() => return Err(error),
             Err(error) => return Ok(lifetime::of_unrenewed(&lookup, &error.to_string())),
         };
         let report = lifetime::of_renewed(&lookup, &reply, SystemTime::now());
         let period =
             lifetime::lease(&reply).map_or(RENEWAL_PERIOD, |it| RENEWAL_PERIOD.min(it / 3));
-        *self.renewal.lock() = Some(Renewal { token, next: now + period, report: report.clone() });
+        *self.renewal.lock() = Some(Renewal { token, began: now, period, report: report.clone() });
         Ok(report)
     }
 
-    /// Lets tests move the last login into the past.
+    /// Lets tests move the last login or renewal into the past.
     #[cfg(test)]
     pub fn age_session(&self, by: Duration) {
         if let Some(session) = &mut *self.session.lock() {
             session.began -= by;
+        }
+        if let Some(renewal) = &mut *self.renewal.lock() {
+            renewal.began -= by;
         }
     }
 }

@@ -28,6 +28,7 @@ struct State {
     versions: std::ops::RangeInclusive<u64>,
     /// Each of the next connections leads to a server that always answers with its status.
     bad_servers: Vec<u16>,
+    fails_renewals: bool,
 }
 
 impl State {
@@ -56,6 +57,7 @@ impl State {
                     false => refusal(400),
                 }
             }
+            "/v1/auth/token/renew-self" if self.fails_renewals => refusal(503),
             "/v1/auth/token/renew-self" => {
                 (200, json!({"auth": {"lease_duration": 3600, "orphan": token == "orphan"}}))
             }
@@ -77,7 +79,14 @@ impl Mock {
         let address = format!("http://{}", listener.local_addr().expect("bound"));
         let options = VaultOptions { token_file: dir.path().join("token"), ..options(&address) };
         let (token, bad_servers) = ("first".to_owned(), Vec::new());
-        let state = State { token, jwt: "first", logins: 0, versions: 1..=1, bad_servers };
+        let state = State {
+            token,
+            jwt: "first",
+            logins: 0,
+            versions: 1..=1,
+            bad_servers,
+            fails_renewals: false,
+        };
         let mock = Self { state: Arc::new(Mutex::new(state)), options, dir };
         mock.write_token("first\n");
         tokio::spawn(serve(listener, mock.state.clone()));
@@ -155,6 +164,20 @@ async fn a_new_token_in_the_file_is_examined_at_once() {
     assert!(warning().await.contains("cannot be renewed"));
     mock.state.lock().token = "orphan".to_owned();
     assert_eq!(vault.maintain_token().await, TokenReport::default());
+}
+
+#[tokio::test]
+async fn renewals_that_fail_raise_an_alarm_only_after_a_period() {
+    let mock = Mock::start().await;
+    let vault = Vault::new(mock.options.clone());
+    mock.write_token("orphan");
+    mock.state.lock().token = "orphan".to_owned();
+    assert_eq!(vault.maintain_token().await, TokenReport::default());
+    mock.state.lock().fails_renewals = true;
+    for has_warning in [false, true] {
+        vault.login.age_session(Duration::from_secs(60));
+        assert_eq!(vault.maintain_token().await.warning.is_some(), has_warning);
+    }
 }
 
 #[tokio::test]
