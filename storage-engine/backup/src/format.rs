@@ -113,6 +113,9 @@ pub struct Tree {
     /// The files whose data the source could not read. From feature level 3 on.
     #[prost(uint64, tag = "7")]
     pub unreadable_files: u64,
+    /// A hash of their inode numbers, which shows whether two backups lack the same files.
+    #[prost(fixed64, tag = "8")]
+    pub unreadable_hash: u64,
 }
 
 /// A backup that has begun.

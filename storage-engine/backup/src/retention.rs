@@ -150,8 +150,8 @@ fn unless_outage(deleted: Result<(), BackupError>) -> Result<Result<(), BackupEr
 impl Series {
     /// Keeps `current` and the latest earlier backups of its volume, `keep` in all. Later ones stay, and
     /// so do those of another volume: after a disaster, an empty claim must not displace them. A
-    /// backup that is being restored stays until a later call. So does one that lacks fewer files
-    /// than all newer ones, because it may have the last copy of a file.
+    /// backup that is being restored stays until a later call. Until there is a complete backup
+    /// again, so does one that lacks other files than the next: it may have a file's last copy.
     pub async fn prune(&self, current: &Backup, keep: usize) -> Result<(), BackupError> {
         let Listing { backups, foreign, .. } = self.list().await?;
         for object in foreign {
@@ -161,13 +161,14 @@ impl Series {
             backup.manifest.volume_id == current.manifest.volume_id
                 && backup.manifest.created_unix_ms < current.manifest.created_unix_ms
         });
-        let (mut expired, mut fewest) = (Vec::new(), current.manifest.unreadable_files());
+        let lacking = |backup: &Backup| backup.manifest.tree.map_or(0, |tree| tree.unreadable_hash);
+        let (mut expired, mut next, mut has_complete) = (Vec::new(), current, false);
         for (newer, backup) in (1..).zip(others) {
-            let unreadable = backup.manifest.unreadable_files();
-            if newer >= keep && unreadable >= fewest {
+            has_complete |= next.manifest.unreadable_files() == 0;
+            if newer >= keep && (has_complete || lacking(backup) == lacking(next)) {
                 expired.push(backup);
             }
-            fewest = fewest.min(unreadable);
+            next = backup;
         }
         let mut outcome = Ok(());
         if !expired.is_empty() {

@@ -16,7 +16,7 @@ use tokio::sync::mpsc;
 use super::format::{Chunk, Node, Page, PageList, PageRef, Record, StoredRecord};
 use super::scan::{Piece, Step};
 use super::{Snapshot, Task, UploadOptions, path_of};
-use crate::format::{Format, Intent, Key, seal};
+use crate::format::{Format, Intent, Key, seal, sha256};
 use crate::{BackupError, Manifest, Series, Tree};
 
 /// A pack ends before it would exceed this. 100 TB are then six million objects.
@@ -154,6 +154,9 @@ impl Store<'_> {
             self.first_unreadable.inspect(|first| _ = first.set(text.clone()));
             (self.series.warn)(text);
             self.tree.unreadable_files += 1;
+            let chain = [self.tree.unreadable_hash, self.ino].map(u64::to_le_bytes);
+            let hash = sha256(chain.as_flattened());
+            self.tree.unreadable_hash = u64::from_le_bytes(hash[..8].try_into().expect("8 bytes"));
         }
         self.add_chunk(Chunk::unreadable(at)).await
     }

@@ -359,15 +359,16 @@ async fn an_unreadable_file_is_reported_and_keeps_no_other_from_its_backup() {
 #[tokio::test]
 async fn retention_keeps_the_last_copy_of_a_file_that_is_lost_after_another() {
     let mut world = World { is_full: true, ..World::new() };
-    world.files.file(TOP, "first", &[0xee; 9]);
+    let first = world.files.file(TOP, "first", &[0xee; 9]);
     *world.snapshots.lost_byte.lock() = Some(0xee);
     let second = world.files.file(TOP, "second", b"intact");
     world.try_back_up().await.expect("backed up");
     let last_copy = world.try_back_up().await.expect("backed up");
     world.files.write(second, 0, &[0xee; 9]);
+    world.files.write(first, 0, b"rewritten");
     for _ in 0..2 {
         let latest = world.try_back_up().await.expect("backed up");
-        assert_eq!(latest.manifest.unreadable_files(), 2);
+        assert_eq!(latest.manifest.unreadable_files(), 1);
         world.series.prune(&latest, 1).await.expect("pruned");
         assert_eq!(world.series.list().await.expect("list").backups, [last_copy.clone(), latest]);
     }
@@ -517,6 +518,7 @@ fn the_fields_of_version_1_keep_their_bytes() {
     let quota = Some(format::Limits { bytes_max: 5, inodes_max: 6 });
     assert_eq!(Node { quota, ..Node::default() }.encode_to_vec(), [0x92, 1, 4, 8, 5, 16, 6]);
     assert_eq!(Tree { version: 1, ..Tree::default() }.encode_to_vec(), [0x30, 1]);
-    assert_eq!(Tree { unreadable_files: 2, ..Tree::default() }.encode_to_vec(), [0x38, 2]);
+    let partial = Tree { unreadable_files: 2, unreadable_hash: 3, ..Tree::default() };
+    assert_eq!(partial.encode_to_vec(), [0x38, 2, 0x41, 3, 0, 0, 0, 0, 0, 0, 0]);
     assert_eq!(Chunk::unreadable(5).encode_to_vec(), [8, 5, 16, 1]);
 }
