@@ -81,7 +81,7 @@ impl Mount {
         // for one, because the kernel suspends the file's writes until it has a reply.
         let sets_mtime = args.valid & (FATTR_MTIME | FATTR_SIZE) == FATTR_MTIME;
         if sets_mtime && fs.may_be_mapped(ino) {
-            self.flush_mapped(fs, ino, caller).await?;
+            self.flush_mapped(ino, caller).await?;
         }
         let changed = set(fs, ino, caller, args).await?;
         note_size(fs, &changed);

@@ -38,7 +38,7 @@ impl Mount {
         let (handle, args) = (args.fh, lock(ino.0, args));
         fs.note_handle_use(handle, ino);
         fs.register_lock_owner(handle, &args)?;
-        let flush = self.flush_mapped(fs, ino, caller);
+        let flush = self.flush_mapped(ino, caller);
         match waits {
             true => fs.wait_for_lock(args, flush, &caller.interrupted).await?,
             false => fs.lock(args, flush).await?,
@@ -51,25 +51,10 @@ impl Mount {
     }
 
     /// Moves what the caller has written through a mapping into the file's write buffer.
-    pub(super) async fn flush_mapped(
-        &self,
-        fs: &FileSystem,
-        ino: Ino,
-        caller: &Caller,
-    ) -> Result<(), FsError> {
+    pub(super) async fn flush_mapped(&self, ino: Ino, caller: &Caller) -> Result<(), FsError> {
         if caller.may_have_mapped(ino).await {
-            self.flush_and_drop(fs, ino, caller).await?;
+            caller.pages.drop(Pages::all(ino.0), self.drop_pages.clone()).await?;
         }
         Ok(())
-    }
-
-    async fn flush_and_drop(
-        &self,
-        fs: &FileSystem,
-        ino: Ino,
-        caller: &Caller,
-    ) -> Result<(), FsError> {
-        let work = caller.pages.drop(Pages::all(ino.0), self.drop_pages.clone());
-        Ok(fs.while_dropping_pages(ino, work).await?)
     }
 }

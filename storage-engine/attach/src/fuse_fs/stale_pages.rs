@@ -135,7 +135,7 @@ impl Mount {
         let view = fs.view(ino).await?;
         let is_size_old = view.attributes.size > drops.kernel_size.load(Ordering::SeqCst);
         drops.is_size_old.store(is_size_old, Ordering::SeqCst);
-        if fs.has_current_pages(ino, view.pages) && !needs_drop(fs, &drops, &view) {
+        if !is_size_old && fs.has_current_pages(ino, view.pages) && !needs_drop(fs, &drops, &view) {
             return Ok(());
         }
         self.drop_in_task(fs, pages, &view, &drops, running).await

@@ -11,31 +11,8 @@ use super::{FileSystem, View};
 use crate::error::FsError;
 use crate::kernel_cache::Invalidate;
 
-/// A drop of a file's pages in progress.
-struct Dropping(Arc<OpenFile>);
-
-impl Drop for Dropping {
-    fn drop(&mut self) {
-        self.0.mapped.lock().drops -= 1;
-    }
-}
-
 /// The kernel's attribute and page caches.
 impl FileSystem {
-    /// Runs `work`, which has the kernel write and drop a file's pages, so that those writes share
-    /// one commit. Only for a request of the writer, who could otherwise exit before that commit.
-    pub async fn while_dropping_pages<T>(&self, ino: Ino, work: impl Future<Output = T>) -> T {
-        let Some(file) = self.shared.open_files.get(ino) else { return work.await };
-        file.mapped.lock().drops += 1;
-        let dropping = Dropping(file.clone());
-        let done = work.await;
-        drop(dropping);
-        if std::mem::take(&mut file.mapped.lock().is_commit_owed) {
-            self.shared.io.write_back(self.request, ino).await;
-        }
-        done
-    }
-
     /// Registers the callback that invalidates attributes in the kernel cache of one mount.
     pub fn add_kernel(&self, mount: u16, invalidate: Arc<Invalidate>) {
         self.shared.session.kernel_cache.add_kernel(mount, invalidate);
@@ -52,7 +29,8 @@ impl FileSystem {
     /// so make the kernel ignore a size that the lock's owner has just asked for.
     pub fn grant_to_kernel(&self, attributes: &FileAttributes) -> Duration {
         let ino = Ino(attributes.ino);
-        if self.shared.open_files.get(ino).is_some_and(|file| file.may_have_locks()) {
+        let is_regular = attributes.mode & libc::S_IFMT == libc::S_IFREG;
+        if is_regular && self.shared.open_files.get(ino).is_some_and(|file| file.may_have_locks()) {
             return Duration::ZERO;
         }
         self.shared.session.cache(ino).grant_to_kernel(self.request.mount(), attributes)

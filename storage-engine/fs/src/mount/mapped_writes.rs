@@ -16,10 +16,6 @@ pub struct MappedWrites {
     is_resumed: bool,
     /// The handles that may have no descriptor left, and are not released. A mapping may keep them.
     pub closed: HashSet<u64>,
-    /// The drops of the file's pages that its writers are waiting for.
-    pub drops: usize,
-    /// A write has left its commit to the end of a drop.
-    pub is_commit_owed: bool,
 }
 
 impl MappedWrites {
@@ -36,12 +32,8 @@ impl MappedWrites {
 
     /// Whether a write of mapped pages must be committed before its reply. Without a descriptor,
     /// these writes are the last requests that `munmap` or the exit of the process waits for.
-    ///
-    /// During a drop the kernel sends one page at a time, so those share a commit after it.
-    pub fn on_write(&mut self) -> bool {
-        let must_commit = self.is_resumed || !self.closed.is_empty();
-        self.is_commit_owed |= must_commit && self.drops > 0;
-        must_commit && self.drops == 0
+    pub fn must_commit(&self) -> bool {
+        self.is_resumed || !self.closed.is_empty()
     }
 
     /// Records a request that has succeeded.
@@ -63,12 +55,10 @@ mod tests {
     #[test]
     fn mapped_pages_are_committed_at_once_only_if_no_close_may_follow() {
         let mut file = MappedWrites::default();
-        assert!(!file.on_write());
+        assert!(!file.must_commit());
         file.closed.insert(1);
-        assert!(file.on_write() && !file.is_commit_owed);
-        file.drops = 1;
-        assert!(!file.on_write() && file.is_commit_owed);
-        assert!(MappedWrites::resumed().on_write());
+        assert!(file.must_commit());
+        assert!(MappedWrites::resumed().must_commit());
     }
 
     #[test]

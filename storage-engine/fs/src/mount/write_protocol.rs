@@ -111,7 +111,7 @@ impl FileSystem {
         };
         let is_direct = mode == WriteMode::Direct;
         let ends_mapping = mode == WriteMode::Mapped
-            && self.shared.open_files.get(ino).is_some_and(|file| file.mapped.lock().on_write());
+            && self.shared.open_files.get(ino).is_some_and(|file| file.mapped.lock().must_commit());
         if admission == Admission::WriteBack && !is_direct && !ends_mapping {
             return Ok(Written::Buffered);
         }
