@@ -9,6 +9,7 @@ use std::time::Duration;
 use curve_backup::snapshot_prefix;
 use curve_client::Owners;
 use curve_wire::with_causes;
+use futures::future::join_all;
 use k8s_openapi::api::batch::v1::{CronJob, Job};
 use k8s_openapi::jiff::Timestamp;
 use kube::api::{DeleteParams, ListParams, Patch, PatchParams};
@@ -175,13 +176,15 @@ async fn release_snapshots(
         Volume::Files(_) => None,
     }));
     let delete_all = async {
-        let mut deleted = context.api.delete_snapshots(&target, &prefix, &blocks).await;
-        for id in file_systems.iter().filter_map(|id| id.parse().ok()) {
+        let (target, prefix) = (&target, &prefix);
+        let deleted = context.api.delete_snapshots(target, prefix, &blocks).await;
+        // A file system that does not answer must not hold up the others.
+        let in_files = file_systems.iter().filter_map(|id| id.parse().ok()).map(|id| async move {
             let own = file_volumes(except).filter(|volume| volume.file_system == id);
             let paths = Vec::from_iter(own.map(|volume| &*volume.directory));
-            deleted =
-                deleted.and(context.api.delete_file_snapshots(&target, id, &prefix, &paths).await);
-        }
+            context.api.delete_file_snapshots(target, id, prefix, &paths).await
+        });
+        let deleted = join_all(in_files).await.into_iter().fold(deleted, Result::and);
         deleted.map_err(|error| waiting(error.to_string()))
     };
     let timed_out = |_| waiting(format!("timed out after {RELEASE_TIMEOUT:?}"));
