@@ -301,6 +301,7 @@ impl Mount {
 
     /// What the agent does for a volume that only one node may mount.
     pub async fn lock_root(&self, root: Ino) -> Result<()> {
+        self.may_queue_names.set(true);
         let locked = self.call("lock root", root, async move |fs| fs.lock_root(NUMBER, root).await);
         locked.await.context("lock the root")
     }

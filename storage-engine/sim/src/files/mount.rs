@@ -52,6 +52,8 @@ pub struct Mount {
     pub node: Name,
     pub since: Duration,
     pub has_writeback: bool,
+    /// It has `writeback`, or has asked for the lock of a volume for one node.
+    pub may_queue_names: Cell<bool>,
     /// Its programs end, so that it can be unmounted.
     pub is_stopping: Cell<bool>,
     /// It has been silent for long enough to lose its locks, and then its attachment.
@@ -75,6 +77,7 @@ impl Mount {
             node,
             since: network::now(),
             has_writeback,
+            may_queue_names: Cell::new(has_writeback),
             is_stopping: Cell::new(false),
             may_be_fenced: Cell::new(false),
             may_conflict: Cell::new(false),

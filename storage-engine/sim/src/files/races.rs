@@ -128,9 +128,9 @@ impl Races {
     }
 }
 
-/// Whether a name that `mount` has created at `time` is its own. Only `writeback` may lose one.
+/// Whether a name that `mount` has created at `time` is its own. Only a queued one may be lost.
 fn is_won(world: &World, mount: &Mount, time: Duration) -> bool {
-    !mount.has_writeback || world.is_visible(mount, time)
+    !mount.may_queue_names.get() || world.is_visible(mount, time)
 }
 
 pub async fn run(mut program: Program) {
