@@ -448,7 +448,7 @@ fn damage_messages(view: ClusterView<'_>) -> impl Iterator<Item = String> {
         (count > 0 && view.is_up(id)).then(|| {
             format!(
                 "metaserver {} has corrupt records in {count} copysets, and is rebuilding them from \
-                 the other replicas",
+                 the other replicas, which needs room for a second copy",
                 device.name
             )
         })
