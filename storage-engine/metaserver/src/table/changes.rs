@@ -40,7 +40,9 @@ pub(super) struct Changes {
     generations: Vec<Generation>,
     /// Newer generations: the last log index and the keys of each.
     exact: VecDeque<(u64, Vec<Slice>)>,
-    recent: Vec<Slice>,
+    /// The keys of no generation yet, each with the table's log index once it was written.
+    recent: Vec<(u64, Slice)>,
+    last_index: u64,
     last_sent: Option<Instant>,
 }
 
@@ -48,28 +50,35 @@ impl Changes {
     /// For a table whose last write was at `applied`.
     pub fn after(applied: u64) -> Self {
         let (generations, exact, recent) = Default::default();
-        Self { known_after: applied, generations, exact, recent, last_sent: None }
+        Self {
+            known_after: applied,
+            generations,
+            exact,
+            recent,
+            last_index: applied,
+            last_sent: None,
+        }
     }
 
     pub fn on_part_sent(&mut self) {
         self.last_sent = Some(Instant::now());
     }
 
-    pub fn record(&mut self, keys: impl Iterator<Item = Slice>) {
-        self.recent.extend(keys);
+    /// `applied` is given if the write advances the log index.
+    pub fn record(&mut self, applied: Option<u64>, keys: impl Iterator<Item = Slice>) {
+        self.last_index = self.last_index.max(applied.unwrap_or(0));
+        self.recent.extend(keys.map(|key| (self.last_index, key)));
+        if self.recent.len() >= RECENT_KEYS_MAX {
+            self.end_generation();
+        }
     }
 
-    pub fn is_generation_due(&self) -> bool {
-        self.recent.len() >= RECENT_KEYS_MAX
-    }
-
-    /// `applied` is the log index of the last recorded write.
-    pub fn end_generation(&mut self, applied: u64) {
-        let mut keys = std::mem::take(&mut self.recent);
+    fn end_generation(&mut self) {
+        let mut keys = Vec::from_iter(self.recent.drain(..).map(|(_, key)| key));
         keys.sort_unstable();
         keys.dedup();
         keys.shrink_to_fit();
-        self.exact.push_back((applied, keys));
+        self.exact.push_back((self.last_index, keys));
         let is_sending = self.last_sent.is_some_and(|at| at.elapsed() < EXACT_FOR);
         let excess = self.exact.len().saturating_sub(if is_sending { EXACT_MAX } else { 0 });
         // Two at a time, because a write waits for this.
@@ -102,9 +111,11 @@ impl Changes {
         let generations = self.generations.iter().filter(|it| it.last_index >= index);
         let older = generations.flat_map(|generation| generation.ranges.iter().cloned());
         let exact = self.exact.iter().filter(|(last_index, _)| *last_index >= index);
-        let keys = exact.flat_map(|(_, keys)| keys).chain(&self.recent);
-        let recent = keys.map(|key| (key.clone(), key.clone()));
-        (index >= self.known_after).then(|| union(older.chain(recent).collect()))
+        // A rebuild depends on this precision: an older key may be corrupt in this table.
+        let recent = self.recent.iter().filter(|(written, _)| *written >= index);
+        let keys = exact.flat_map(|(_, keys)| keys).chain(recent.map(|(_, key)| key));
+        let newer = keys.map(|key| (key.clone(), key.clone()));
+        (index >= self.known_after).then(|| union(older.chain(newer).collect()))
     }
 }
 
@@ -155,10 +166,7 @@ mod tests {
     /// Writes one key per log index.
     fn write(changes: &mut Changes, indexes: std::ops::Range<u64>, key_at: impl Fn(u64) -> u64) {
         for index in indexes {
-            changes.record([key(key_at(index))].into_iter());
-            if changes.is_generation_due() {
-                changes.end_generation(index);
-            }
+            changes.record(Some(index), [key(key_at(index))].into_iter());
         }
     }
 

@@ -266,11 +266,10 @@ impl Tree {
     /// The caller holds the writer lock, and has not written the batch yet.
     fn record_changes(&self, batch: &Batch) -> io::Result<()> {
         let Some(changes) = &mut *self.0.changes.lock() else { return Ok(()) };
-        if changes.is_generation_due() {
-            let applied = self.get([APPLIED]).map_err(|error| self.read_failed(error))?;
-            changes.end_generation(applied.map_or(Ok(0), |raw| number(&raw))?);
-        }
-        changes.record(batch.0.iter().map(|(key, _)| key).filter(|key| key[0] != APPLIED).cloned());
+        let applied = batch.0.iter().rfind(|(key, _)| key[0] == APPLIED);
+        let applied = applied.and_then(|(_, raw)| raw.as_deref()).map(number).transpose()?;
+        let keys = batch.0.iter().map(|(key, _)| key).filter(|key| key[0] != APPLIED);
+        changes.record(applied, keys.cloned());
         Ok(())
     }
 
