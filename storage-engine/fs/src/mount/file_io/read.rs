@@ -126,14 +126,20 @@ impl FileIo {
         wants_data: bool,
     ) -> Result<u64, FsError> {
         self.write_back(request, ino).await;
-        let mut at = from;
+        // The answer is usually near, so the queries begin with one part.
+        let (mut at, mut span) = (from, BLOCK_LEN_MAX);
         loop {
-            let reply = self.data.slices(request, ino, at, u64::MAX).await?;
+            let to = (at - at % BLOCK_LEN_MAX).saturating_add(span);
+            span = span.saturating_mul(16);
+            let reply = self.data.slices(request, ino, at, to).await?;
             let size = reply.attributes.size;
-            if from >= size || (wants_data && (at >= size || reply.slices.is_empty())) {
+            if wants_data && reply.slices.is_empty() {
+                at = to;
+            }
+            if from >= size || (wants_data && at >= size) {
                 return Err(FsError::Refused(libc::ENXIO));
             }
-            if at >= size || reply.slices.is_empty() {
+            if at >= size || (!wants_data && reply.slices.is_empty()) {
                 return Ok(at.min(size));
             }
             for Slice { at: start, len, .. } in reply.slices {
