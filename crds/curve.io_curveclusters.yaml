@@ -1151,6 +1151,30 @@ spec:
                             nullable: true
                             pattern: ^[A-Za-z0-9_][A-Za-z0-9_.-]*$
                             type: string
+                          kubernetes:
+                            description: Logs in with Vault's Kubernetes auth method, as the ServiceAccount `NAME-mds`.
+                            nullable: true
+                            properties:
+                              audience:
+                                description: The audience of the ServiceAccount's token, which must be the role's. Defaults to `vault`.
+                                maxLength: 253
+                                minLength: 1
+                                nullable: true
+                                type: string
+                              mount:
+                                description: Path of the auth method. Defaults to `kubernetes`.
+                                maxLength: 253
+                                minLength: 1
+                                nullable: true
+                                type: string
+                              role:
+                                description: The role in Vault.
+                                maxLength: 253
+                                minLength: 1
+                                type: string
+                            required:
+                            - role
+                            type: object
                           mount:
                             description: Path of the transit engine. Defaults to `transit`.
                             maxLength: 253
@@ -1167,11 +1191,14 @@ spec:
                             description: A Secret in the cluster's namespace, with the key `token`. The MDS renews a periodic token.
                             maxLength: 253
                             minLength: 1
+                            nullable: true
                             type: string
                         required:
                         - address
-                        - tokenSecret
                         type: object
+                        x-kubernetes-validations:
+                        - message: set either tokenSecret or kubernetes
+                          rule: has(self.tokenSecret) != has(self.kubernetes)
                     type: object
                     x-kubernetes-validations:
                     - message: set secretName or vault
