@@ -128,14 +128,14 @@ def is_stale(mount, handle): return reopen(mount, handle) < 0 and ctypes.get_err
 os.makedirs("a/volume/one/two")
 for path in "a/volume/one/file", "a/volume/removed", "a/outside":
     with open(path, "w") as file: file.write(path)
+removed = handle_of("a/volume/removed")
+os.unlink("a/volume/removed")
+assert is_stale("claim", removed)
 for mount, top in ("b", "b/volume"), ("claim", "claim"):
     assert os.read(reopen(mount, handle_of("a/volume/one/file")), 99) == b"a/volume/one/file"
     directory = reopen(mount, handle_of("a/volume/one/two"))
     assert os.readlink(f"/proc/self/fd/{directory}") == os.path.realpath(top) + "/one/two"
 assert is_stale("claim", handle_of("a/outside")) and is_stale("claim", handle_of("a/names"))
-removed = handle_of("a/volume/removed")
-os.unlink("a/volume/removed")
-assert is_stale("claim", removed)
 "#;
 
 /// The first writes are inline, and one of them makes the mount pack the file.

@@ -124,8 +124,9 @@ async fn a_pool_is_degraded_without_a_quorum_but_not_in_an_election() {
         *harness.service.copysets.lock() =
             vec![CopysetStatus { pool: pool.into(), replicas, health, ..Default::default() }];
         let object = Arc::new(resource("default", json!({"cluster": "demo"})));
-        pool::reconcile(object, harness.context.clone()).await.expect("reconciles");
         let path = "/apis/curve.io/v1alpha1/namespaces/curve/curvepools/default";
+        harness.server.put(path, json!(*object));
+        pool::reconcile(object, harness.context.clone()).await.expect("reconciles");
         harness.server.get(path).expect("there")["status"]["phase"].clone()
     };
     assert_eq!(phase(Health::Error, "default", 2).await, "Ready");

@@ -39,7 +39,8 @@ fn a_move_waits_for_a_target_that_can_resume_its_transfer() {
 fn a_replica_with_corrupt_records_shows_in_health_but_counts_for_the_quorum() {
     let mut world = World::new(&[1, 2, 3]);
     (0..OUT_AFTER.as_secs()).for_each(|_| _ = world.pass());
-    let (id, first, second, third) = world.any_copyset();
+    let id = *world.groups.keys().next().expect("a group");
+    let [first, second, third] = [1, 2, 3].map(device);
     let degraded = |replicas| Condition::Degraded { replicas };
     for (voter, expected) in
         [(first, degraded(2)), (second, degraded(1)), (third, Condition::Unavailable)]
