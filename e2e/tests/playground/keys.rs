@@ -136,7 +136,8 @@ const SERVICE_ACCOUNT: &str = r#"
     part() { printf %s "$1" | basenc --base64url -w0 | tr -d =; }
     issue() {
         local account='{"namespace": "curve", "serviceaccount": {"name": "demo-mds", "uid": "1"}}'
-        local claims="\"aud\": [\"vault\"], \"exp\": $(($(date +%s) + 3600)), \"kubernetes.io\": $account"
+        local times="\"nbf\": $(date +%s), \"exp\": $(($(date +%s) + 3600))"
+        local claims="\"aud\": [\"vault\"], $times, \"kubernetes.io\": $account"
         echo "$(part '{"alg": "RS256"}').$(part "{$claims, \"jti\": \"$1\"}").$(part signature)"
     }
 "#;
