@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;
 
+use futures::future::join_all;
 use k8s_openapi::NamespaceResourceScope;
 use k8s_openapi::api::core::v1::{PersistentVolume, Pod, Secret};
 use kube::api::{DeleteParams, Patch, PatchParams, PostParams};
@@ -20,6 +21,9 @@ use crate::context::applied::{Applied, History};
 use crate::crd::{CurveCluster, CurveClusterStatus};
 use crate::kubernetes::patch::{self, FIELD_MANAGER};
 use crate::kubernetes::request::{self, namespaced};
+
+/// Concurrent applies. The API server takes 100 ms for each Role and RoleBinding, one of each per node.
+const APPLIES_MAX: usize = 16;
 
 /// The API server refused a change.
 #[derive(Debug, Error)]
@@ -205,11 +209,19 @@ impl Writer<'_> {
         K: Resource<DynamicType = ()> + Clone + Debug + Serialize + DeserializeOwned,
     {
         let manager = PatchParams::apply(FIELD_MANAGER).force();
-        for (api, object) in objects {
-            let (kind, name) = (K::kind(&()).into_owned(), object.name_any());
-            let result = api.patch(&name, &manager, &Patch::Apply(&object)).await;
-            let result = result.map_err(|source| ApplyError::Apply { kind, name, source })?;
-            self.next.insert(&object, &result);
+        for objects in objects.chunks(APPLIES_MAX) {
+            let mut applies = Vec::new();
+            for (api, object) in objects {
+                let manager = &manager;
+                applies.push(async move {
+                    let (kind, name) = (K::kind(&()).into_owned(), object.name_any());
+                    let result = api.patch(&name, manager, &Patch::Apply(object)).await;
+                    result.map_err(|source| ApplyError::Apply { kind, name, source })
+                });
+            }
+            for ((_, object), result) in objects.iter().zip(join_all(applies).await) {
+                self.next.insert(object, &result?);
+            }
         }
         Ok(())
     }
