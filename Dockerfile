@@ -5,7 +5,7 @@
 #   docker build --target programs --output DIRECTORY .    # only the programs
 
 # A Debian system with rustup.
-ARG BUILD_BASE=docker.io/library/rust:1.95.0-bookworm
+ARG BUILD_BASE=docker.io/library/rust:1.100.1-bookworm
 ARG RUNTIME_BASE=docker.io/library/debian:bookworm-slim
 
 # Runs natively and cross-compiles. Zig links against glibc 2.28, whatever this base has.

@@ -48,8 +48,8 @@ fn damage(device: &Path) -> Result<usize> {
     while at < len {
         let read = file.read_at(&mut buffer, at)?;
         ensure!(read > 0, "{} ends at {at}", device.display());
-        for (n, block) in buffer[..read].chunks_exact(BLOCK).enumerate() {
-            if block.chunks_exact(PATTERN.len()).all(|part| part == PATTERN) {
+        for (n, block) in buffer[..read].as_chunks::<BLOCK>().0.iter().enumerate() {
+            if block.chunks(PATTERN.len()).all(|part| part == PATTERN) {
                 file.write_at(b"X", at + (n * BLOCK) as u64 + 1000)?;
                 found += 1;
             }

@@ -1,6 +1,6 @@
 module curve.io/e2e/tools/cloudnative-pg
 
-go 1.26.6
+go 1.27.0
 
 replace (
 	k8s.io/api => k8s.io/api v0.36.3

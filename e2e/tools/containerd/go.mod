@@ -1,6 +1,6 @@
 module curve.io/e2e/tools/containerd
 
-go 1.26.6
+go 1.27.0
 
 tool (
 	github.com/containerd/containerd/v2/cmd/containerd

@@ -1,6 +1,6 @@
 module curve.io/e2e/tools/csi-spec
 
-go 1.26.0
+go 1.27.0
 
 require (
 	github.com/container-storage-interface/spec v1.12.0

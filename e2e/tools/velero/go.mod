@@ -1,6 +1,6 @@
 module curve.io/e2e/tools/velero
 
-go 1.26.0
+go 1.27.0
 
 replace (
 	// Go ignores the same line in Velero's go.mod.

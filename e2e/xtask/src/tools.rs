@@ -216,7 +216,7 @@ impl Tools {
             return Ok(Tools { dirs });
         }
         let go = command::find_program("go").context(
-            "the Go toolchain is not on PATH: install Go 1.26 or newer, then run this again",
+            "the Go toolchain is not on PATH: install Go 1.27 or newer, then run this again",
         )?;
         for (index, module) in missing.iter().enumerate() {
             let position = format!("{} of {}", index + 1, missing.len());

@@ -35,7 +35,7 @@ pub fn stores_nothing(layer: &[u8]) -> bool {
 /// `None` if the layer's length does not match its bitmap.
 pub fn apply(layer: &[u8], segment: &mut [u8]) -> Option<()> {
     let (header, mut stored) = layer.split_at_checked(HEADER)?;
-    for (number, block) in segment.chunks_exact_mut(BLOCK).enumerate() {
+    for (number, block) in segment.as_chunks_mut::<BLOCK>().0.iter_mut().enumerate() {
         let has = |bitmap: usize| header[bitmap + number / 8] >> (number % 8) & 1 == 1;
         if has(0) {
             block.copy_from_slice(stored.split_off(..BLOCK)?);

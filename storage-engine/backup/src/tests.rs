@@ -16,7 +16,7 @@ use curve_client::BlockError;
 use futures::TryStreamExt;
 use object_store::memory::InMemory;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use crate::format::{Format, Key, SEGMENT, WINDOW, Window, seal, sha256};
 use crate::index::Index;

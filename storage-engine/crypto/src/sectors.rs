@@ -69,7 +69,9 @@ impl SectorCipher {
         let number = |n: usize| Block::from((u128::from(first) + n as u128).to_le_bytes());
         let mut initial: [Block; BATCH] = std::array::from_fn(number);
         self.tweak.encrypt_blocks(&mut initial);
-        for (of_sector, initial) in tweaks.chunks_exact_mut(BLOCKS_PER_SECTOR).zip(initial) {
+        for (of_sector, initial) in
+            tweaks.as_chunks_mut::<BLOCKS_PER_SECTOR>().0.iter_mut().zip(initial)
+        {
             let mut tweak = u128::from_le_bytes(initial.into());
             for of_block in of_sector {
                 *of_block = tweak;

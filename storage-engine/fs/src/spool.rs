@@ -188,7 +188,7 @@ impl Spool {
         while let Some(data) = next_data(&file, at)?.filter(|data| *data < DATA_OFFSET) {
             at = data;
             file.read_exact_at(&mut page, at)?;
-            for (slot, raw) in (at / ENTRY_LEN as u64..).zip(page.chunks_exact(ENTRY_LEN)) {
+            for (slot, raw) in (at / ENTRY_LEN as u64..).zip(page.as_chunks::<ENTRY_LEN>().0) {
                 let Some(entry) = Entry::decode(raw)? else { continue };
                 slots.free.extend(slots.end..slot);
                 slots.end = slot + 1;

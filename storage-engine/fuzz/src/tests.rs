@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 const INPUTS: u64 = 1_000;
 const CHANGES_MAX: u32 = 8;

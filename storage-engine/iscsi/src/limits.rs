@@ -54,7 +54,7 @@ impl Share {
             (held == 0 || bytes == 0 || held + bytes <= left.saturating_sub(total / 2) / 2)
                 .then_some(left)
         };
-        free.fetch_update(Relaxed, Relaxed, take).ok()?;
+        free.try_update(Relaxed, Relaxed, take).ok()?;
         self.held.fetch_add(bytes, Relaxed);
         Some(Reservation { bytes, free: free.clone(), held: self.held.clone() })
     }

@@ -1,10 +1,9 @@
-//! State shared by the tasks and handles of one running group: the `handle` of its openraft
+//! State shared by the tasks and handles of one running group: its openraft
 //! instance, the `timing` that it runs with, and the `report` of its status. Elections, replication and
 //! the defence against reverts are built on this state, and it must not know them.
 
 mod durable;
 mod error;
-pub(crate) mod handle;
 mod report;
 mod timing;
 
@@ -31,7 +30,6 @@ pub use self::report::{GroupReport, Leadership};
 pub use self::timing::{ReadPolicy, Timing};
 use crate::codec::Reader;
 use crate::codec::message::{Refusal, read_reply};
-use crate::core::handle::Raft;
 use crate::flow_control::catch_up::CatchUps;
 use crate::flow_control::rate_limit::RateLimiters;
 use crate::flow_control::wal_admission::WalAdmission;
@@ -42,12 +40,13 @@ use crate::peers::{Lane, Peers};
 use crate::snapshot::Receiver;
 use crate::state_machine::children::Children;
 use crate::state_machine::install_gate::InstallGate;
-use crate::state_machine::replica::Replica;
+use crate::state_machine::replica::{Machine, Replica};
 use crate::telemetry::metrics::Metrics;
 use crate::types::{
     LeaderId, LogId, Membership, NodeId, StoredMembership, Types, Vote, is_quorum, log_id,
 };
 
+pub(crate) type Raft = openraft::Raft<Types, Machine>;
 pub(crate) type RaftMetrics = openraft::RaftMetrics<Types>;
 pub(crate) type MetricsReceiver = WatchReceiverOf<Types, RaftMetrics>;
 
@@ -242,8 +241,8 @@ impl GroupCore {
     /// removed by a forced recovery.
     pub fn may_lead(&self, leader: DeviceId) -> bool {
         let is_alone = self.with_metrics(|m| {
-            let mut voters = m.membership_config.membership().voter_ids();
-            voters.next() == Some(self.node()) && voters.next().is_none()
+            let configs = m.membership_config.membership().get_joint_config();
+            !configs.is_empty() && configs.iter().flatten().all(|id| *id == self.node())
         });
         leader == self.device() || !is_alone
     }
@@ -271,7 +270,8 @@ impl GroupCore {
         if purged.is_some_and(|purged| purged.index >= upto) {
             return false;
         }
-        let purged = self.raft.call(move |raft| async move {
+        let raft = &self.raft;
+        let purged = async {
             raft.trigger().snapshot().await?;
             let noted = raft.wait(Some(SNAPSHOT_TIMEOUT));
             let at_least =
@@ -280,7 +280,7 @@ impl GroupCore {
                 return Ok(());
             }
             raft.trigger().purge_log(upto).await
-        });
+        };
         if let Err(error) = purged.await {
             tracing::warn!(group = %self.id, %error, "failed to purge the Raft log");
             return false;
@@ -305,8 +305,7 @@ impl GroupCore {
     /// Like `stop`, for one of the group's own tasks.
     pub async fn stop_raft(&self) {
         self.snapshots.close();
-        self.replica.begin_stop();
-        if let Err(error) = self.raft.call(|raft| async move { raft.shutdown().await }).await {
+        if let Err(error) = self.raft.shutdown().await {
             tracing::warn!(group = %self.id, %error, "failed to shut down the Raft group");
         }
         // openraft does not stop the task that applies entries and installs snapshots, which would
@@ -346,7 +345,7 @@ impl GroupCore {
             changing: shown.get_joint_config().len() > 1
                 || effective.log_id() != committed.log_id(),
             voters: shown.voter_ids().map(|id| id.0).collect(),
-            learners: shown.learner_ids().map(|id| id.0).collect(),
+            learners: shown.non_write_voter_ids().map(|id| id.0).collect(),
             caught_up: members().filter(caught_up).map(|id| id.0).collect(),
             reachable: members().filter(reachable).map(|id| id.0).collect(),
             failure: m.running_state.err().map(|error| error.to_string()),

@@ -14,7 +14,10 @@ use futures::future::OptionFuture;
 use futures::stream::FuturesUnordered;
 use openraft::ServerState;
 use openraft::async_runtime::WatchReceiver;
-use rand::Rng;
+use openraft::async_runtime::watch::RecvError;
+use openraft::metrics::RaftServerMetrics;
+use openraft::type_config::alias::WatchReceiverOf;
+use rand::RngExt;
 use tokio::time::Instant;
 
 use crate::codec::message::{self, Probe};
@@ -22,7 +25,7 @@ use crate::core::GroupCore;
 use crate::peers::{LOST_AFTER, Lane};
 use crate::revert::{CANDIDATE, RevertGuard};
 use crate::telemetry::witness::{ReplicaId, notify};
-use crate::types::{LeaderId, Membership, NodeId, Vote, is_quorum, raft_vote};
+use crate::types::{LeaderId, Membership, NodeId, Types, Vote, is_quorum, raft_vote};
 use crate::{Leadership, Timing};
 
 /// Delay between the campaigns of successive voters. Simultaneous candidates can split the vote,
@@ -40,11 +43,9 @@ pub(crate) async fn follow_leadership(core: Arc<GroupCore>, revert: Arc<RevertGu
     let mut server = core.raft.server_metrics();
     let mut data = core.raft.data_metrics();
     loop {
-        let (vote, leads, leader, members) = {
-            let now = server.borrow_watched();
-            let members = now.membership_config.membership().clone();
-            (now.vote, now.state == ServerState::Leader, now.current_leader, members)
-        };
+        let seen = server.borrow_watched().clone();
+        let (vote, leader) = (seen.vote, seen.current_leader);
+        let leads = seen.state == ServerState::Leader;
         if leads {
             let replica = ReplicaId { device: core.device(), group: core.id };
             notify(|witness| witness.leads(replica, vote.leader_id.into()));
@@ -68,15 +69,32 @@ pub(crate) async fn follow_leadership(core: Arc<GroupCore>, revert: Arc<RevertGu
             let lost = OptionFuture::from(
                 other.map(|_| campaign_on_disconnect(&core, &revert, vote.leader_id)),
             );
-            let timed_out = campaign_on_timeout(&core, &revert, &vote, &members);
+            let timed_out =
+                campaign_on_timeout(&core, &revert, &vote, seen.membership_config.membership());
             tokio::join!(lost, timed_out, campaign_when_awaited(&core, &revert, vote));
         };
         tokio::select! {
-            changed = server.changed() => if changed.is_err() { return },
+            changed = role_change(&mut server, &seen) => if changed.is_err() { return },
             changed = data.changed(), if leads && !ready => if changed.is_err() { return },
             () = replace => {}
         }
     }
+}
+
+/// Waits for a change of the vote, the role or the members. The metrics also have the time of the
+/// last append.
+async fn role_change(
+    server: &mut WatchReceiverOf<Types, RaftServerMetrics<Types>>,
+    seen: &RaftServerMetrics<Types>,
+) -> Result<(), RecvError> {
+    let role = |m: &RaftServerMetrics<Types>| {
+        let configs = [&m.membership_config, &m.committed_membership_config];
+        (m.vote, m.state, m.current_leader, configs.map(|config| *config.log_id()))
+    };
+    while role(&server.borrow_watched()) == role(seen) {
+        server.changed().await?;
+    }
+    Ok(())
 }
 
 /// Campaigns when the connection to the leader is lost. The caller cancels this when leadership
@@ -129,9 +147,11 @@ async fn campaign_on_timeout(
     let vacant =
         core.vote_guard.last_heard().is_none() && (vote.committed || vote.leader_id.term == 0);
     let alone = members.voter_ids().all(|id| id == core.node());
+    // After a start, openraft honours the lease of the leader in its stored vote.
+    let lease = if vote.committed && !alone { election_max / 2 } else { Duration::ZERO };
     let mut timeout = match vacant || alone {
         true => {
-            core.vote_guard.delay_left(since)
+            core.vote_guard.delay_left(since).max(lease)
                 + CAMPAIGN_STAGGER * campaign_rank(members, core.node(), None, core.id)
         }
         false => random(),
@@ -154,7 +174,7 @@ async fn campaign_on_timeout(
         // openraft ensures that only a voter of the committed or a later configuration campaigns.
         // Its pre-vote would make the only voter wait for a longer lease than a leader can have.
         let needs_pre_vote = !alone || !core.vote_guard.may_replace(Instant::now());
-        if may_campaign && core.raft.elect(needs_pre_vote).await.is_err() {
+        if may_campaign && core.raft.trigger().elect(needs_pre_vote).await.is_err() {
             return;
         }
         (since, timeout) = (Instant::now(), random());
@@ -173,7 +193,7 @@ async fn campaign_when_awaited(core: &GroupCore, revert: &RevertGuard, vote: Vot
             revert.is_awaited() && core.may_campaign() && revert.has_latest_log(None).await;
         // The caller learns of a new vote only once it is durable.
         let has_voted = core.group.vote().map(raft_vote) != Some(vote);
-        if has_voted || is_due && core.raft.elect(true).await.is_err() {
+        if has_voted || is_due && core.raft.trigger().elect(true).await.is_err() {
             return;
         }
     }
@@ -238,7 +258,7 @@ async fn campaign(core: &GroupCore, leader: LeaderId) {
     group = %core.id, leader = %leader.node_id,
     "lost the connection to the leader; starting an election"
     );
-    if core.raft.elect(false).await.is_err() {
+    if core.raft.trigger().elect(false).await.is_err() {
         return;
     }
     let decided = core.await_metrics(|m| m.vote.leader_id != leader);

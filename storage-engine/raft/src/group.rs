@@ -160,7 +160,7 @@ impl GroupHandle {
 
     async fn try_propose(&self, proposal: Proposal) -> Result<Bytes, ProposeError> {
         let core = &self.core;
-        let len = proposal.header.len() + proposal.payload.len();
+        let len = proposal.len();
         if len > LogEntry::BYTES_MAX {
             return Err(ProposeError::TooLong(len));
         }
@@ -204,8 +204,7 @@ impl GroupHandle {
     /// Unlike `confirm`, this does not wait for any entry to be applied.
     async fn await_heartbeat(&self, asked: Instant) -> Result<(), ProposeError> {
         let core = &self.core;
-        let beat = core.raft.call(|raft| async move { raft.trigger().heartbeat().await });
-        beat.await.map_err(|_| ProposeError::Stopped)?;
+        core.raft.trigger().heartbeat().await.map_err(|_| ProposeError::Stopped)?;
         let acknowledged = || self.is_acknowledged(|sent| sent >= asked).then_some(());
         self.await_acks(acknowledged).await.ok_or(ProposeError::Stopped)
     }
@@ -258,7 +257,7 @@ impl GroupHandle {
         let lease_deadline = Instant::now() + core.shared.timing.election_max;
         loop {
             let proposed = proposal.clone();
-            let write = core.raft.call(|raft| async move { raft.client_write(proposed).await });
+            let write = core.raft.client_write(proposed);
             let error = match tokio::time::timeout_at(deadline, write).await {
                 Ok(Ok(written)) => {
                     let (Proposal { header, payload }, answer) = (proposal, &written.data);
@@ -324,9 +323,7 @@ impl GroupHandle {
 
     async fn ask_members(&self, asked: Instant) -> Result<(), ReadError> {
         let core = &self.core;
-        let asked_raft = core
-            .raft
-            .call(|raft| async move { raft.ensure_linearizable(RaftReadPolicy::ReadIndex).await });
+        let asked_raft = core.raft.ensure_linearizable(RaftReadPolicy::ReadIndex);
         match asked_raft.await {
             Ok(_) => {}
             Err(RaftError::APIError(LinearizableReadError::ForwardToLeader(forward))) => {

@@ -14,6 +14,7 @@ use curve_wire::auth::{Credentials, Principal};
 use curve_wire::rpc::{Replier, Request};
 use curve_wire::with_causes;
 use futures::future::{BoxFuture, join_all};
+use openraft::ConfigError;
 use openraft::errors::{Fatal, InitializeError, RaftError};
 use parking_lot::{Mutex, RwLock};
 use prometheus_client::registry::Registry;
@@ -22,7 +23,7 @@ use tokio::task::AbortHandle;
 use tokio::time::{Instant, timeout};
 
 use crate::codec::message::Refusal;
-use crate::core::handle::{OpenRaft, Raft};
+use crate::core::Raft;
 use crate::core::{GroupCore, HostError, Shared, boxed, checkpoint, durable};
 use crate::election::follow_leadership;
 use crate::flow_control::catch_up::CatchUps;
@@ -122,9 +123,10 @@ fn raft_config(timing: &Timing) -> Result<Arc<openraft::Config>, HostError> {
     let millis = |duration: Duration| duration.as_millis() as u64;
     let config = openraft::Config {
         cluster_name: "curve".to_owned(),
-        // `maintenance` sends heartbeats and `election` starts elections. openraft's timers would
-        // wake each group ten times a second.
+        // `maintenance` sends the heartbeats of all groups together.
         enable_tick: false,
+        // Only `election` knows whether this replica may campaign.
+        enable_elect: false,
         // Acts as the heartbeat timeout. Two heartbeats must fit in `election_timeout_min`.
         heartbeat_interval: millis(timing.heartbeat * 9 / 10),
         election_timeout_min: millis(timeout_min),
@@ -241,17 +243,14 @@ impl RaftHost {
         let (core, handle) = (&running.core, running.handle());
         let ids: BTreeSet<NodeId> = voters.into_iter().map(NodeId).collect();
         let first = ids.clone();
-        match core.raft.call(|raft| async move { raft.initialize(first).await }).await {
+        match core.raft.initialize(first).await {
             Ok(()) => Ok(handle),
             Err(RaftError::APIError(InitializeError::NotAllowed(_))) => {
                 // The first leader may already have replicated the same configuration.
                 let same = core.membership().voter_ids().collect::<BTreeSet<_>>() == ids;
                 if same { Ok(handle) } else { Err(HostError::Initialized(id)) }
             }
-            Err(RaftError::APIError(InitializeError::NotInMembers(_))) => {
-                Err(HostError::NotAVoter(id))
-            }
-            Err(RaftError::Fatal(error)) => Err(HostError::Raft { id, reason: error.to_string() }),
+            Err(error) => Err(HostError::Raft { id, reason: error.to_string() }),
         }
     }
 
@@ -502,8 +501,7 @@ impl Host {
         if started.is_err() && corruption::repair_log(&shared.store, &group, applied, true).await? {
             started = start().await;
         }
-        let started = started.map_err(|error| HostError::Raft { id, reason: error.to_string() })?;
-        let raft = Raft::new(started);
+        let raft = started.map_err(|error| HostError::Raft { id, reason: error.to_string() })?;
         let replica_id = ReplicaId { device: shared.device, group: id };
         notify(|witness| {
             witness.started(replica_id, vote, group.lost_tail().or(group.log_state().last))
@@ -541,13 +539,13 @@ impl Host {
         installs: &Arc<InstallGate>,
         nonces: &Arc<Nonces>,
         network: NetworkFactory,
-    ) -> Result<OpenRaft, Fatal<Types>> {
+    ) -> Result<Raft, RaftError<Types, ConfigError>> {
         let Shared { device, store, metrics, .. } = &self.shared;
         let (group, reads) = (replica.group().clone(), replica.reads_payloads());
         let log = LogStore::new(store.clone(), group, installs.clone(), nonces.clone(), reads);
         let machine =
             Machine::new(store.clone(), replica.clone(), installs.clone(), metrics.clone());
-        OpenRaft::new(NodeId(*device), self.config.clone(), network, log, machine).await
+        Raft::new(NodeId(*device), self.config.clone(), network, log, machine).await
     }
 }
 

@@ -36,6 +36,12 @@ pub struct Proposal {
     pub payload: Payload,
 }
 
+impl Proposal {
+    pub(crate) fn len(&self) -> usize {
+        self.header.len() + self.payload.len()
+    }
+}
+
 impl fmt::Display for Proposal {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}+{} bytes", self.header.len(), self.payload.len())
@@ -74,10 +80,6 @@ impl RaftEntry for Entry {
         (&self.log_id.leader_id, self.log_id.index)
     }
 
-    fn set_log_id(&mut self, new: LogId) {
-        self.log_id = new;
-    }
-
     fn get_membership(&self) -> Option<Membership> {
         self.payload.get_membership()
     }
@@ -91,12 +93,12 @@ openraft::declare_raft_types!(
 pub(crate) type LogId = openraft::type_config::alias::LogIdOf<Types>;
 pub(crate) type LeaderId = openraft::type_config::alias::LeaderIdOf<Types>;
 pub(crate) type Vote = openraft::type_config::alias::VoteOf<Types>;
-type EntryPayload = openraft::EntryPayload<Proposal, NodeId, openraft::EmptyNode>;
+type EntryPayload = openraft::EntryPayload<Proposal, Membership>;
 pub(crate) type Membership = openraft::Membership<NodeId, openraft::EmptyNode>;
 pub(crate) type StoredMembership = openraft::type_config::alias::StoredMembershipOf<Types>;
 pub(crate) type SnapshotMeta = openraft::type_config::alias::SnapshotMetaOf<Types>;
 pub(crate) type AppendRequest = openraft::raft::AppendEntriesRequest<Types>;
-pub(crate) type AppendResponse = openraft::raft::AppendEntriesResponse<Types>;
+pub(crate) type AppendResult = openraft::raft::AppendResult<Types>;
 pub(crate) type VoteRequest = openraft::raft::VoteRequest<Types>;
 pub(crate) type VoteResponse = openraft::raft::VoteResponse<Types>;
 pub(crate) type TransferRequest = openraft::raft::TransferLeaderRequest<Types>;

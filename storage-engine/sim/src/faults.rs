@@ -24,7 +24,7 @@ use curve_types::DeviceId;
 use curve_wire::net::SILENCE_MAX;
 use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom, IteratorRandom};
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use crate::cluster::Cluster;
 use crate::hosts::Hosts;
@@ -138,11 +138,7 @@ impl<'a> Faults<'a> {
 
     fn some_others(&mut self, than: &str) -> Vec<&'static str> {
         let count = self.rng.random_range(1..6);
-        self.cluster
-            .topology
-            .everyone()
-            .filter(|name| *name != than)
-            .choose_multiple(&mut self.rng, count)
+        self.cluster.topology.everyone().filter(|name| *name != than).sample(&mut self.rng, count)
     }
 
     fn after(&mut self, range_ms: std::ops::Range<u64>) -> Duration {

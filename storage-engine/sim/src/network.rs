@@ -14,8 +14,8 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use curve_wire::net::{Accept, Listener, Network, Stream};
 use parking_lot::{Mutex, MutexGuard};
+use rand::RngExt;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::Notify;
 
@@ -111,7 +111,7 @@ struct State {
 
 static STATE: LazyLock<Mutex<State>> = LazyLock::new(|| {
     Mutex::new(State {
-        rng: StdRng::from_os_rng(),
+        rng: rand::make_rng(),
         now: Duration::ZERO,
         host: "",
         sent: 0,

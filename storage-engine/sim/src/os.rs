@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use rand::rngs::StdRng;
-use rand::{RngCore, SeedableRng};
+use rand::{Rng, SeedableRng};
 
 /// Wall-clock time at which every simulation begins: 2026-01-01.
 pub const WALL_BEGIN_S: i64 = 1_767_225_600;

@@ -20,7 +20,7 @@ use curve_client::{
 use curve_types::{BLOCK_SIZE, CHUNK_SIZE, StripeUnit, VolumeLimits};
 use curve_wire::follower_read;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use crate::cluster::CHUNKSERVERS;
 use crate::history::{History, Kind};
@@ -313,8 +313,8 @@ async fn versions(
     shared: &Shared,
 ) -> Result<Vec<Option<u64>>> {
     let data = volume.read(first * BLOCK_SIZE, (count * BLOCK_SIZE) as u32).await?;
-    let blocks = (first..).zip(data.chunks_exact(BLOCK_SIZE as usize));
-    let version = |(block, bytes)| match examine(block, bytes) {
+    let blocks = (first..).zip(data.as_chunks::<{ BLOCK_SIZE as usize }>().0);
+    let version = |(block, bytes): (u64, &[u8; _])| match examine(block, bytes) {
         Ok(stamp) => Some(stamp.version),
         Err(error) => {
             shared.tally.violate(format!("data: {error}"));

@@ -44,7 +44,8 @@ impl BlockSums {
     /// Computes the block checksums and the checksum of the whole buffer in one pass.
     pub fn compute(bytes: &[u8]) -> (Self, u32) {
         let (head, blocks) = bytes.split_at(bytes.len() % BLOCK);
-        let sums: Arc<[u32]> = blocks.chunks_exact(BLOCK).map(|block| crc32c(&[block])).collect();
+        let sums: Arc<[u32]> =
+            blocks.as_chunks::<BLOCK>().0.iter().map(|block| crc32c(&[block])).collect();
         let whole = sums.iter().fold(crc32c(&[head]), |crc, sum| append_block(crc, *sum));
         (Self(Some(sums)), whole)
     }
@@ -166,7 +167,7 @@ mod tests {
                 crc32c(&[b"head", &payload]),
                 "{len} bytes"
             );
-            for (number, block) in payload.chunks_exact(BLOCK).enumerate() {
+            for (number, block) in payload.as_chunks::<BLOCK>().0.iter().enumerate() {
                 assert_eq!(payload.block_sum(number), crc32c(&[block]));
             }
         }

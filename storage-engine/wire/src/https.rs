@@ -13,6 +13,8 @@ use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::ParsedCertificate;
 use rustls::{CertificateError, DigitallySignedStruct, Error, RootCertStore, SignatureScheme};
 
+use crate::tls::crypto_provider;
+
 /// The certificates that a user has configured, of CAs or of the server itself.
 #[derive(Clone, Debug, Default)]
 pub struct Trusted(Vec<CertificateDer<'static>>);
@@ -33,25 +35,27 @@ impl Trusted {
         crate::tls::install_crypto_provider();
         let mut roots = RootCertStore::empty();
         self.0.iter().try_for_each(|certificate| roots.add(certificate.clone()))?;
-        let chains = WebPkiServerVerifier::builder(Arc::new(roots)).build();
-        Ok(self.config(chains.map_err(|error| Error::General(error.to_string()))?))
+        let chains =
+            WebPkiServerVerifier::builder_with_provider(Arc::new(roots), crypto_provider()).build();
+        self.config(chains.map_err(|error| Error::General(error.to_string()))?)
     }
 
     /// Also trusts the system's CAs, which it reads from disk.
     pub fn with_system_roots(&self) -> Result<ClientConfig, Error> {
         crate::tls::install_crypto_provider();
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let provider = crypto_provider();
         let chains =
             rustls_platform_verifier::Verifier::new_with_extra_roots(self.0.clone(), provider)?;
-        Ok(self.config(Arc::new(chains)))
+        self.config(Arc::new(chains))
     }
 
-    fn config(&self, chains: Arc<dyn ServerCertVerifier>) -> ClientConfig {
+    fn config(&self, chains: Arc<dyn ServerCertVerifier>) -> Result<ClientConfig, Error> {
         let verifier = Arc::new(Verifier { trusted: self.clone(), chains });
-        let builder = ClientConfig::builder().dangerous();
+        let builder = ClientConfig::builder_with_provider(crypto_provider());
+        let builder = builder.with_safe_default_protocol_versions()?.dangerous();
         let mut config = builder.with_custom_certificate_verifier(verifier).with_no_client_auth();
         config.alpn_protocols = vec![b"http/1.1".to_vec()];
-        config
+        Ok(config)
     }
 }
 
@@ -146,7 +150,9 @@ mod tests {
         let key = KeyPair::generate().expect("key");
         let certificate = params.self_signed(&key).expect("certificate");
         let key = PrivatePkcs8KeyDer::from(key.serialize_der()).into();
-        let server = ServerConfig::builder().with_no_client_auth();
+        let server = ServerConfig::builder_with_provider(crypto_provider());
+        let server =
+            server.with_safe_default_protocol_versions().expect("versions").with_no_client_auth();
         let server = server.with_single_cert(vec![certificate.der().clone()], key).expect("TLS");
         (Trusted::from_pem(certificate.pem().as_bytes()).expect("PEM"), Arc::new(server).into())
     }

@@ -10,6 +10,7 @@ use std::time::Duration;
 use futures::StreamExt;
 use hyper_util::rt::TokioIo;
 use parking_lot::Mutex;
+use rustls::crypto::CryptoProvider;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use rustls::server::WebPkiClientVerifier;
@@ -38,10 +39,16 @@ pub enum TlsError {
     Verifier(#[from] rustls::server::VerifierBuilderError),
 }
 
-/// Makes `ring` the process's crypto provider; harmless when called again.
+/// The cryptography of all TLS connections.
+#[expect(deprecated, reason = "ring has no post-quantum key exchange, but builds without CMake")]
+pub fn crypto_provider() -> Arc<CryptoProvider> {
+    Arc::new(rustls::crypto::ring::default_provider())
+}
+
+/// Gives `crypto_provider` to the libraries that build their own TLS configuration. Idempotent.
 pub fn install_crypto_provider() {
     // Fails only if a provider is already installed.
-    let _ = rustls::crypto::ring::default_provider().install_default();
+    let _ = Arc::unwrap_or_clone(crypto_provider()).install_default();
 }
 
 /// The application protocol of a connection.
@@ -211,8 +218,10 @@ fn parse(identity: &Identity) -> Result<Parsed, TlsError> {
 
 fn server_config(identity: &Identity, protocol: Protocol) -> Result<ServerConfig, TlsError> {
     let (roots, chain, key) = parse(identity)?;
-    let verifier = WebPkiClientVerifier::builder(Arc::new(roots)).build()?;
-    let builder = ServerConfig::builder_with_protocol_versions(protocol.versions());
+    let verifier =
+        WebPkiClientVerifier::builder_with_provider(Arc::new(roots), crypto_provider()).build()?;
+    let builder = ServerConfig::builder_with_provider(crypto_provider());
+    let builder = builder.with_protocol_versions(protocol.versions())?;
     let mut config = builder.with_client_cert_verifier(verifier).with_single_cert(chain, key)?;
     config.alpn_protocols = protocol.alpn();
     Ok(config)
@@ -220,7 +229,8 @@ fn server_config(identity: &Identity, protocol: Protocol) -> Result<ServerConfig
 
 fn client_config(identity: &Identity, protocol: Protocol) -> Result<ClientConfig, TlsError> {
     let (roots, chain, key) = parse(identity)?;
-    let builder = ClientConfig::builder_with_protocol_versions(protocol.versions());
+    let builder = ClientConfig::builder_with_provider(crypto_provider());
+    let builder = builder.with_protocol_versions(protocol.versions())?;
     let mut config = builder.with_root_certificates(roots).with_client_auth_cert(chain, key)?;
     config.alpn_protocols = protocol.alpn();
     Ok(config)

@@ -51,7 +51,7 @@ fn crds(paths: &Paths) -> Result<PathBuf> {
 /// The module's directory in Go's module cache. Downloads the module if needed.
 fn module_directory(paths: &Paths, version: &str) -> Result<PathBuf> {
     let go = command::find_program("go").context(
-        "the Go toolchain is not on PATH: install Go 1.26 or newer, then run this again",
+        "the Go toolchain is not on PATH: install Go 1.27 or newer, then run this again",
     )?;
     let mut download = Command::new(go);
     download

@@ -104,9 +104,9 @@ impl Mount {
                 tracing::debug!(%error, %ino, "failed to check the cached pages of a file");
             }
         };
-        for round in 1_u64.. {
+        for round in (1..=BUSY_CHECK_ROUNDS).cycle() {
             sleep(CHECK_PERIOD).await;
-            let files = fs.files_to_check(round % BUSY_CHECK_ROUNDS == 0);
+            let files = fs.files_to_check(round == BUSY_CHECK_ROUNDS);
             stream::iter(files).for_each_concurrent(CHECK_CONCURRENCY, check).await;
         }
     }

@@ -156,7 +156,7 @@ impl<'a> InfoRequest<'a> {
         if rest.len() != usize::from(u16::from_be_bytes(*count)) * 2 {
             return None;
         }
-        let wanted = rest.chunks_exact(2).map(|pair| u16::from_be_bytes([pair[0], pair[1]]));
+        let wanted = rest.as_chunks::<2>().0.iter().map(|pair| u16::from_be_bytes(*pair));
         Some(Self { name, wanted: wanted.collect() })
     }
 }

@@ -10,7 +10,7 @@ use curve_wire::file::IMMUTABLE;
 use object_store::memory::InMemory;
 use parking_lot::Mutex;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use self::model::{Files, Snapshots, TOP};
 use super::base::Landmarks;

@@ -77,7 +77,12 @@ impl Server {
         let leaf = CertificateParams::new(names).expect("names").signed_by(&key, &ca);
         let chain = vec![leaf.expect("certificate").der().clone()];
         let key = PrivatePkcs8KeyDer::from(key.serialize_der()).into();
-        let config = ServerConfig::builder().with_no_client_auth().with_single_cert(chain, key);
+        let config = ServerConfig::builder_with_provider(curve_wire::tls::crypto_provider());
+        let config = config
+            .with_safe_default_protocol_versions()
+            .expect("versions")
+            .with_no_client_auth()
+            .with_single_cert(chain, key);
         Self::listen(Some(Arc::new(config.expect("TLS")).into()), ca.pem()).await
     }
 
@@ -89,7 +94,9 @@ impl Server {
         let key = KeyPair::generate().expect("key");
         let own = params.self_signed(&key).expect("certificate");
         let key = PrivatePkcs8KeyDer::from(key.serialize_der()).into();
-        let config = ServerConfig::builder().with_no_client_auth();
+        let config = ServerConfig::builder_with_provider(curve_wire::tls::crypto_provider());
+        let config =
+            config.with_safe_default_protocol_versions().expect("versions").with_no_client_auth();
         let config = config.with_single_cert(vec![own.der().clone()], key).expect("TLS");
         Self::listen(Some(Arc::new(config).into()), own.pem()).await
     }

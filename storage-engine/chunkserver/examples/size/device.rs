@@ -13,7 +13,7 @@ use curve_types::{
     SHARDS_PER_POOL, VolumeId, chunk_shard,
 };
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use crate::{Args, server};
 

@@ -124,7 +124,7 @@ async fn write(path: &Path) -> Result<()> {
 async fn write_blocks(group: GroupHandle, session: SessionId, written: Arc<AtomicU64>) {
     let volume = synthetic::volume_of(group.id());
     let data = Bytes::from(vec![session.0 as u8 + 1; BLOCK_SIZE as usize]);
-    for seq in 1.. {
+    for seq in 1..u64::MAX {
         let index = ChunkIndex(rand::random::<u32>() % CHUNKS);
         let offset = rand::random::<u32>() % BLOCKS_PER_CHUNK as u32 * BLOCK_SIZE as u32;
         let range = ChunkRange { key: ChunkKey { volume, index }, offset, len: data.len() as u32 };

@@ -90,13 +90,13 @@ impl TenantThrottle {
     /// Charges an operation that makes the next one free.
     pub async fn prepay(&self) {
         self.charge(1, 0).await;
-        let _ = self.prepaid.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |count| {
+        let _ = self.prepaid.try_update(Ordering::Relaxed, Ordering::Relaxed, |count| {
             Some(PREPAID_MAX.min(count + 1))
         });
     }
 
     pub async fn admit(&self, operations: u64, bytes: u64) {
-        let paid = self.prepaid.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |count| {
+        let paid = self.prepaid.try_update(Ordering::Relaxed, Ordering::Relaxed, |count| {
             count.checked_sub(operations)
         });
         self.charge(if paid.is_ok() { 0 } else { operations }, bytes).await;

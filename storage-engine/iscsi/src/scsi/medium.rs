@@ -114,8 +114,10 @@ pub async fn unmap(device: &dyn BlockDevice, cdb: Cdb, data: &[u8]) -> Result<Re
         return Ok(Reply::Consumed(0));
     }
     let descriptors = data.get(8..list_len).ok_or(Sense::PARAMETER_LIST_LENGTH)?;
-    let descriptors = descriptors.chunks_exact(16).take(usize::from((&data[2..]).get_u16()) / 16);
-    let ranges = descriptors.map(|mut one| to_bytes(device, (one.get_u64(), one.get_u32().into())));
+    let descriptors =
+        descriptors.as_chunks::<16>().0.iter().take(usize::from((&data[2..]).get_u16()) / 16);
+    let ranges = descriptors
+        .map(|one| to_bytes(device, ((&one[..]).get_u64(), (&one[8..]).get_u32().into())));
     let ranges = ranges.collect::<Result<Vec<_>, _>>()?;
     let total: u64 = ranges.iter().map(|(_, len)| len / SECTOR).sum();
     require(ranges.len() <= UNMAP_DESCRIPTORS_MAX && total <= UNMAP_MAX, Sense::INVALID_PARAMETER)?;

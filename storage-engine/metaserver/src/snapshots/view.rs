@@ -58,7 +58,7 @@ impl<'a> SnapshotView<'a> {
         let seen = merged.map(|found| {
             let (version, record) = found?;
             let Some(key) = version.record() else { return Ok(None) };
-            let alive = Some(record).filter(|_| version.death >= self.epoch);
+            let alive = (version.death >= self.epoch).then_some(record);
             Ok(Some((key, self.if_born(key, alive)?)))
         });
         seen.filter_map(Result::transpose)
@@ -136,7 +136,7 @@ impl Merged<'_> {
             });
             let lowest = numbers.min().and_then(|(_, at)| self.sources[at].next());
             let Some((number, death, record)) = lowest.transpose()? else { return Ok(None) };
-            let alive = Some(record).filter(|_| death >= self.view.epoch);
+            let alive = (death >= self.view.epoch).then_some(record);
             if let Some(record) = self.view.if_born(self.from, alive)? {
                 return Ok(Some((number, record)));
             }

@@ -84,7 +84,7 @@ fn put_membership(out: &mut BytesMut, membership: &Membership) {
     let configs = membership.get_joint_config();
     out.put_u8(configs.len() as u8);
     configs.iter().for_each(|voters| put_ids(out, voters.iter()));
-    let learners: Vec<NodeId> = membership.learner_ids().collect();
+    let learners: Vec<NodeId> = membership.non_write_voter_ids().collect();
     put_ids(out, learners.iter());
 }
 
@@ -164,7 +164,7 @@ mod tests {
         numbers.iter().map(|n| NodeId::from(*n)).collect()
     }
 
-    fn entry(payload: EntryPayload<Proposal, NodeId, openraft::EmptyNode>) -> Entry {
+    fn entry(payload: EntryPayload<Proposal, Membership>) -> Entry {
         let position = curve_store::LogPosition { term: 3, node: NodeId::from(7).0, index: 9 };
         Entry { log_id: log_id(position), payload, nonce: None }
     }

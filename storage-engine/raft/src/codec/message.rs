@@ -8,10 +8,12 @@ use curve_types::{BlockSums, DeviceId, Payload};
 use super::entry::{from_log, put_stored_membership, read_stored_membership, to_log};
 use super::history::{put_history, read_history};
 use super::{Malformed, Reader, put_optional_log_id, put_position, put_vote};
+use openraft::raft::AppendError;
+
 use crate::types::history::History;
 use crate::types::{
-    AppendRequest, AppendResponse, LeaderId, LogId, SnapshotMeta, TransferRequest, Vote,
-    VoteRequest, VoteResponse, log_id, next_index,
+    AppendRequest, AppendResult, LeaderId, LogId, SnapshotMeta, TransferRequest, Vote, VoteRequest,
+    VoteResponse, log_id, next_index,
 };
 
 pub(crate) const APPEND: u16 = 0x0101;
@@ -174,31 +176,44 @@ pub(crate) fn decode_append(body: Bytes, sums: &BlockSums) -> Result<AppendReque
     Ok(AppendRequest { vote, prev_log_id, entries, leader_commit })
 }
 
-pub(crate) fn encode_append_reply(response: &AppendResponse) -> Bytes {
-    let mut out = reply();
-    match response {
-        AppendResponse::Success => out.put_u8(0),
-        AppendResponse::PartialSuccess(upto) => {
-            out.put_u8(1);
-            put_optional_log_id(&mut out, upto.as_ref());
-        }
-        AppendResponse::Conflict => out.put_u8(2),
-        AppendResponse::HigherVote(vote) => {
-            out.put_u8(3);
-            put_vote(&mut out, vote);
-        }
-    }
-    out.freeze()
+/// A follower's reply to an append. The leader knows which entries it refers to.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum AppendReply {
+    Success,
+    Conflict,
+    HigherVote(Vote),
 }
 
-pub(crate) fn decode_append_reply(mut reader: Reader) -> Result<AppendResponse, Malformed> {
+impl From<AppendResult> for AppendReply {
+    fn from(result: AppendResult) -> Self {
+        match result {
+            Ok(_) => Self::Success,
+            Err(AppendError::Conflict { .. }) => Self::Conflict,
+            Err(AppendError::HigherVote(vote)) => Self::HigherVote(vote),
+        }
+    }
+}
+
+pub(crate) fn encode_append_reply(response: &AppendReply) -> Bytes {
+    match response {
+        AppendReply::Success => Bytes::from_static(&[0, 0]),
+        AppendReply::Conflict => Bytes::from_static(&[0, 2]),
+        AppendReply::HigherVote(vote) => {
+            let mut out = reply();
+            out.put_u8(3);
+            put_vote(&mut out, vote);
+            out.freeze()
+        }
+    }
+}
+
+pub(crate) fn decode_append_reply(mut reader: Reader) -> Result<AppendReply, Malformed> {
     let response = match reader.u8("append result")? {
-        0 => AppendResponse::Success,
-        1 => AppendResponse::PartialSuccess(reader.optional_log_id("accepted position")?),
-        2 => AppendResponse::Conflict,
-        3 => AppendResponse::HigherVote(reader.vote("higher vote")?),
+        0 => AppendReply::Success,
+        2 => AppendReply::Conflict,
+        3 => AppendReply::HigherVote(reader.vote("higher vote")?),
         found => {
-            let (what, expected) = ("append result", "0 to 3");
+            let (what, expected) = ("append result", "0, 2 or 3");
             return Err(Malformed::Value { what, found: found.into(), expected });
         }
     };
@@ -206,24 +221,45 @@ pub(crate) fn decode_append_reply(mut reader: Reader) -> Result<AppendResponse, 
     Ok(response)
 }
 
-pub(crate) fn encode_vote(request: &VoteRequest) -> Bytes {
+/// A request for a vote or a pre-vote.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) struct Candidacy {
+    pub vote: Vote,
+    pub last: Option<LogId>,
+    /// The leader of the preceding term has asked the candidate to take over.
+    pub is_transfer: bool,
+}
+
+impl Candidacy {
+    pub fn of(request: &VoteRequest) -> Self {
+        let is_transfer = request.leadership_transfer_from.is_some();
+        Self { vote: request.vote, last: request.last_log_id, is_transfer }
+    }
+
+    /// The request for Raft, which ignores the lease of the leader with the vote `replaced`.
+    pub fn request(&self, replaced: Option<Vote>) -> VoteRequest {
+        VoteRequest { vote: self.vote, last_log_id: self.last, leadership_transfer_from: replaced }
+    }
+}
+
+pub(crate) fn encode_vote(candidacy: &Candidacy) -> Bytes {
     let mut out = BytesMut::with_capacity(64);
-    put_vote(&mut out, &request.vote);
-    put_optional_log_id(&mut out, request.last_log_id.as_ref());
-    out.put_u8(u8::from(request.leadership_transfer));
+    put_vote(&mut out, &candidacy.vote);
+    put_optional_log_id(&mut out, candidacy.last.as_ref());
+    out.put_u8(u8::from(candidacy.is_transfer));
     out.freeze()
 }
 
-pub(crate) fn decode_vote(body: Bytes) -> Result<VoteRequest, Malformed> {
+pub(crate) fn decode_vote(body: Bytes) -> Result<Candidacy, Malformed> {
     let mut reader = Reader::new(body);
     let vote = reader.vote("candidate")?;
     if vote.committed {
         return Err(Malformed::Rule("vote request carries a committed vote"));
     }
-    let mut request = VoteRequest::new(vote, reader.optional_log_id("last position")?);
-    request.leadership_transfer = reader.flag("leadership transfer")?;
+    let last = reader.optional_log_id("last position")?;
+    let is_transfer = reader.flag("leadership transfer")?;
     reader.end()?;
-    Ok(request)
+    Ok(Candidacy { vote, last, is_transfer })
 }
 
 pub(crate) fn encode_vote_reply(response: &VoteResponse) -> Bytes {

@@ -15,7 +15,6 @@ use tokio::time::timeout;
 
 use super::{GroupHandle, TransferError};
 use crate::codec::message::{self, Refusal};
-use crate::core::handle::OpenRaft;
 use crate::core::{APPLY_TIMEOUT, RaftMetrics, is_caught_up, leads};
 use crate::peers::{LOST_AFTER, Lane};
 use crate::telemetry::witness::{ReplicaId, notify};
@@ -153,10 +152,7 @@ impl GroupHandle {
         let successors: Vec<_> = [to].into_iter().chain(others).collect();
         let mut stopping = BTreeSet::new();
         for successor in successors.iter().copied().cycle() {
-            let offer = |raft: OpenRaft| async move {
-                raft.trigger().transfer_leader(NodeId(successor)).await
-            };
-            if core.raft.call(offer).await.is_err() {
+            if core.raft.trigger().transfer_leader(NodeId(successor)).await.is_err() {
                 break;
             }
             let link = core.shared.peers.link(successor, Lane::Control);

@@ -58,7 +58,7 @@ async fn campaign(running: Arc<Running>) {
     let Running { core, revert, .. } = &*running;
     core.wait_until_started().await;
     for _ in 0..CAMPAIGN_ATTEMPTS {
-        if revert.has_latest_log(None).await && core.raft.elect(true).await.is_err() {
+        if revert.has_latest_log(None).await && core.raft.trigger().elect(true).await.is_err() {
             return;
         }
         tokio::time::sleep(CAMPAIGN_INTERVAL).await;

@@ -58,8 +58,7 @@ async fn send_heartbeats(host: Weak<Host>) {
         let led =
             groups.iter().filter(|core| core.with_metrics(|m| m.state == ServerState::Leader));
         // A heartbeat fails only if the replica has failed, which is reported elsewhere.
-        let beats =
-            led.map(|core| core.raft.call(|raft| async move { raft.trigger().heartbeat().await }));
+        let beats = led.map(|core| async move { core.raft.trigger().heartbeat().await });
         // The timeout keeps a stuck group from delaying the others.
         let _ = timeout_at(next, join_all(beats)).await;
         sleep_until(next).await;

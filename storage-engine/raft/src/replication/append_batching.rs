@@ -127,7 +127,7 @@ impl AppendBatcher {
 /// replies from more than a quorum.
 fn is_small(entry: &Entry) -> bool {
     matches!(&entry.payload, EntryPayload::Normal(command)
-        if command.header.len() + command.payload.len() <= SMALL_BYTES_MAX)
+        if command.len() <= SMALL_BYTES_MAX)
 }
 
 #[cfg(test)]

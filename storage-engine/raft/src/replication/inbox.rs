@@ -13,14 +13,14 @@ use futures::stream::FuturesUnordered;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
-use crate::codec::message::{self, Refusal, SnapshotHead};
+use crate::codec::message::{self, AppendReply, Candidacy, Refusal, SnapshotHead};
 use crate::core::GroupCore;
 use crate::flow_control::wal_admission::Admitted;
 use crate::revert::{AppendChecks, RevertGuard};
 use crate::snapshot::{Target, refuse};
 use crate::state_machine::replica::{Destination, SnapshotData};
 use crate::telemetry::witness::{ReplicaId, notify};
-use crate::types::{AppendRequest, Vote, VoteRequest, VoteResponse, log_id, position};
+use crate::types::{AppendRequest, Vote, VoteResponse, log_id, position};
 
 /// Maximum appends queued for a group's Raft core. A leader keeps four in flight, so the queue
 /// fills only if the core hangs.
@@ -174,19 +174,18 @@ impl Inbox {
 
     /// A blank replica votes only if it is known to be new. A replica that lost entries to
     /// corruption votes as if it still had them.
-    fn may_get_vote(&self, request: &VoteRequest) -> bool {
+    fn may_get_vote(&self, request: &Candidacy) -> bool {
         let lost_upto = self.core.group.lost_tail().map(log_id);
         let knows = !self.core.is_blank() || self.core.may_vote_blank.load(Ordering::Acquire);
-        knows && lost_upto.is_none_or(|lost_upto| request.last_log_id >= Some(lost_upto))
+        knows && lost_upto.is_none_or(|lost_upto| request.last >= Some(lost_upto))
     }
 
-    async fn pre_vote(&self, request: VoteRequest) -> Option<VoteResponse> {
+    async fn pre_vote(&self, request: Candidacy) -> Option<VoteResponse> {
         if !self.may_get_vote(&request) || !self.core.vote_guard.may_replace(Instant::now()) {
             return Some(self.denial());
         }
-        let (candidate, last) = (request.vote.leader_id.node_id.0, request.last_log_id);
-        let response =
-            self.core.raft.call(|raft| async move { raft.pre_vote(request).await }).await.ok()?;
+        let (candidate, last) = (request.vote.leader_id.node_id.0, request.last);
+        let response = self.core.raft.pre_vote(request.request(None)).await.ok()?;
         if response.vote_granted && !self.revert.may_support(candidate, last).await {
             return Some(self.denial());
         }
@@ -196,28 +195,26 @@ impl Inbox {
     /// Applies the rules of `vote_guard`. openraft's own lease is longer than our vote delay. When
     /// the leader's connection is lost, only ours should apply, so the request is passed on as a
     /// leadership transfer.
-    async fn vote_for(&self, mut request: VoteRequest) -> Option<VoteResponse> {
+    async fn vote_for(&self, request: Candidacy) -> Option<VoteResponse> {
         if !self.may_get_vote(&request) {
             return Some(self.denial());
         }
-        if request.leadership_transfer {
-            return self.vote_with_raft(request).await;
+        // A transfer that arrives late must not end the lease of a later leader.
+        let own = self.core.vote();
+        if request.is_transfer && request.vote.leader_id.term == own.leader_id.term + 1 {
+            return self.core.raft.vote(request.request(Some(own))).await.ok();
         }
         if !self.core.vote_guard.may_replace(Instant::now()) {
             return Some(self.denial());
         }
         let lost = self.core.followed().filter(|leader| self.core.has_lost(leader.node_id.0));
         let deposed = lost.filter(|leader| self.core.vote_guard.depose(*leader, Instant::now()));
-        request.leadership_transfer = deposed.is_some();
-        let response = self.vote_with_raft(request).await;
+        let replaced = deposed.map(|leader_id| Vote { leader_id, committed: true });
+        let response = self.core.raft.vote(request.request(replaced)).await.ok();
         if let Some(leader) = deposed {
             self.core.vote_guard.reinstate(leader);
         }
         response
-    }
-
-    async fn vote_with_raft(&self, request: VoteRequest) -> Option<VoteResponse> {
-        self.core.raft.call(|raft| async move { raft.vote(request).await }).await.ok()
     }
 
     fn on_transfer(
@@ -239,8 +236,7 @@ impl Inbox {
         let (raft, group) = (self.core.raft.clone(), self.core.id);
         tokio::spawn(async move {
             // This waits for the log to catch up, which must not delay the reply.
-            let taken_over =
-                raft.call(|raft| async move { raft.handle_transfer_leader(request).await });
+            let taken_over = raft.handle_transfer_leader(request);
             if let Err(error) = taken_over.await {
                 tracing::warn!(%group, %from, %error, "failed to take over leadership");
             }
@@ -308,22 +304,18 @@ async fn serve_appends(inbox: Arc<Inbox>, mut deliveries: mpsc::Receiver<Deliver
                     refuse(replier, refusal);
                     continue;
                 }
-                let raft = core.raft.clone();
                 let term = request.vote.leader_id.into();
                 let last = request.entries.last().map(|entry| position(&entry.log_id));
                 pending.push(async move {
-                    let appended =
-                        raft.call(|raft| async move { raft.append_entries(request).await });
+                    let appended = core.raft.append_entries(request);
                     let is_shortened = matches!(admission, Admission::Shortened);
                     let body = match appended.await {
-                        Ok(response) if is_shortened && response.is_success() => {
-                            Refusal::Busy.encode()
-                        }
+                        Ok(Ok(_)) if is_shortened => Refusal::Busy.encode(),
                         Ok(response) => {
-                            if let Some(last) = last.filter(|_| response.is_success()) {
+                            if let Some(last) = last.filter(|_| response.is_ok()) {
                                 notify(|witness| witness.acknowledged(replica, term, last));
                             }
-                            message::encode_append_reply(&response)
+                            message::encode_append_reply(&AppendReply::from(response))
                         }
                         Err(_) => Refusal::Stopped.encode(),
                     };
@@ -364,10 +356,7 @@ impl Target for Inbox {
         let _announced = self.core.installs.announce();
         let snapshot = SnapshotData::Received { state, history, install };
         let snapshot = openraft::Snapshot { meta, snapshot };
-        let installed = self
-            .core
-            .raft
-            .call(|raft| async move { raft.install_full_snapshot(vote, snapshot).await });
+        let installed = self.core.raft.install_full_snapshot(vote, snapshot);
         tokio::select! {
             biased;
             installed = installed => {

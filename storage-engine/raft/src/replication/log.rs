@@ -13,7 +13,7 @@ use curve_store::{Done, Group, LogEntry, Store, StoreError};
 use curve_types::CopysetId;
 use futures::Stream;
 use openraft::storage::{IOFlushed, RaftLogStorage};
-use openraft::{LogState, OptionalSend, RaftLogReader};
+use openraft::{EntryPayload, LogState, OptionalSend, RaftLogReader};
 use tokio::sync::oneshot;
 
 use crate::codec::entry::{from_log, to_log};
@@ -22,7 +22,7 @@ use crate::runtime::blocking::block_in_place;
 use crate::state_machine::install_gate::InstallGate;
 use crate::state_machine::replica::APPLY_BYTES_MAX;
 use crate::telemetry::witness::{ReplicaId, notify};
-use crate::types::{Entry, LogId, Types, Vote, log_id, position, raft_vote, stored_vote};
+use crate::types::{Entry, LogId, Proposal, Types, Vote, log_id, position, raft_vote, stored_vote};
 
 /// Maximum bytes per append to a peer; a larger entry is sent on its own.
 const APPEND_BYTES_MAX: usize = 1 << 20;
@@ -98,6 +98,28 @@ impl LogStore {
         );
         entries.into_iter().map(|entry| from_log(entry).map_err(io::Error::from)).collect()
     }
+
+    /// openraft collects a whole backlog before it applies any of it. Commands beyond the first
+    /// `APPLY_BYTES_MAX` are therefore emptied, and the replica reads them again in their turn.
+    async fn read_to_apply(&self, range: Range<u64>) -> io::Result<Vec<Entry>> {
+        let mut entries = self.read(range.clone(), APPLY_BYTES_MAX, false)?;
+        while let Some(next) = entries.last().map(|entry| entry.log_id.index + 1)
+            && next < range.end
+        {
+            tokio::task::yield_now().await;
+            let more = self.read(next..range.end, APPLY_BYTES_MAX, false)?;
+            if more.is_empty() {
+                break;
+            }
+            entries.extend(more.into_iter().map(|mut entry| {
+                if let EntryPayload::Normal(command) = &mut entry.payload {
+                    *command = Proposal::default();
+                }
+                entry
+            }));
+        }
+        Ok(entries)
+    }
 }
 
 /// Polling interval while waiting for a snapshot install.
@@ -133,7 +155,6 @@ impl RaftLogReader<Types> for LogStore {
         self.read(start..end, APPEND_BYTES_MAX, true)
     }
 
-    /// Reads ahead by a bounded number of bytes, however far behind the state machine is.
     async fn entries_stream<RB>(
         &mut self,
         range: RB,
@@ -141,29 +162,9 @@ impl RaftLogReader<Types> for LogStore {
     where
         RB: RangeBounds<u64> + Clone + Debug + OptionalSend,
     {
-        let log = self.clone();
-        let state = (log, to_range(&range), Vec::new().into_iter());
-        futures::stream::unfold(state, |(log, mut range, mut batch)| async move {
-            if let Some(entry) = batch.next() {
-                return Some((Ok(entry), (log, range, batch)));
-            }
-            if range.is_empty() {
-                return None;
-            }
-            match log.read(range.clone(), APPLY_BYTES_MAX, false) {
-                Ok(entries) => {
-                    let last = entries.last().map(|entry: &Entry| entry.log_id.index)?;
-                    range.start = last + 1;
-                    batch = entries.into_iter();
-                    let first = batch.next()?;
-                    Some((Ok(first), (log, range, batch)))
-                }
-                Err(error) => {
-                    range.start = range.end;
-                    Some((Err(error), (log, range, batch)))
-                }
-            }
-        })
+        let read = self.read_to_apply(to_range(&range)).await;
+        let (entries, error) = read.map_or_else(|error| (Vec::new(), Some(error)), |it| (it, None));
+        futures::stream::iter(entries.into_iter().map(Ok).chain(error.map(Err)))
     }
 
     async fn read_vote(&mut self) -> io::Result<Option<Vote>> {

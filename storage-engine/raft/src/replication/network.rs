@@ -12,16 +12,14 @@ use futures::{Stream, StreamExt, TryFutureExt};
 use openraft::base::{BoxFuture, BoxStream};
 use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::network::{RPCOption, RaftNetworkFactory, RaftNetworkV2};
-use openraft::raft::{
-    SnapshotResponse, StreamAppendError, StreamAppendResult, TransferLeaderResponse,
-};
+use openraft::raft::{AppendError, SnapshotResponse, TransferLeaderResponse};
 use openraft::{EmptyNode, OptionalSend};
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use crate::codec::message::{
-    self, decode_append_reply, decode_vote_reply, encode_append, encode_transfer, encode_vote,
-    read_reply,
+    self, AppendReply, Candidacy, decode_append_reply, decode_vote_reply, encode_append,
+    encode_transfer, encode_vote, read_reply,
 };
 use crate::codec::{Malformed, Reader};
 use crate::flow_control::catch_up::CatchUps;
@@ -33,7 +31,7 @@ use crate::revert::{Held, ReconnectGate, vote_to_adopt};
 use crate::snapshot::Sender;
 use crate::state_machine::replica::SnapshotData;
 use crate::types::{
-    AppendRequest, AppendResponse, LeaderId, LogId, NodeId, TransferRequest, Types, Vote,
+    AppendRequest, AppendResult, LeaderId, LogId, NodeId, TransferRequest, Types, Vote,
     VoteRequest, VoteResponse,
 };
 
@@ -107,7 +105,7 @@ impl NetworkFactory {
         let target = target.0;
         let [link, other_link] = [lane, lane.other()].map(|lane| self.peers.link(target, lane));
         let batcher = AppendBatcher::default();
-        Network { shared: self.clone(), target, link, other_link, batcher }
+        Network { shared: self.clone(), target, lane, link, other_link, batcher }
     }
 }
 
@@ -130,6 +128,7 @@ impl RaftNetworkFactory<Types> for NetworkFactory {
 pub(crate) struct Network {
     shared: NetworkFactory,
     target: DeviceId,
+    lane: Lane,
     link: Arc<Link>,
     /// The link of the other lane.
     other_link: Arc<Link>,
@@ -140,6 +139,8 @@ pub(crate) struct Network {
 struct SentAppend {
     leader: LeaderId,
     at: Instant,
+    prev: Option<LogId>,
+    last: Option<LogId>,
     awaited: Option<LogId>,
     answer: oneshot::Receiver<Frame>,
 }
@@ -171,16 +172,27 @@ impl Network {
         }
         let at = Instant::now();
         let awaited = append_batching::awaited(&request);
+        let prev = request.prev_log_id;
+        let last = request.entries.last().map(|entry| entry.log_id).or(prev);
         let (head, payload) = encode_append(request);
         let sent = connection.send(message::APPEND, self.shared.group.0, head, payload).await;
         let answer = sent.map_err(|error| broken(&error))?;
-        Ok(Append::Sent(SentAppend { leader, at, awaited, answer }))
+        Ok(Append::Sent(SentAppend { leader, at, prev, last, awaited, answer }))
     }
 
-    async fn append_answer(&self, append: Append) -> Result<AppendResponse, Rpc> {
+    async fn send_once_up(&self, request: AppendRequest) -> Result<Append, Rpc> {
+        if !self.link.is_up() {
+            // The gate must see a reconnect during this wait as one within the term.
+            self.shared.gate.begin_term(request.vote.leader_id);
+            let _ = tokio::time::timeout(RETRY_MAX, self.link.up()).await;
+        }
+        self.send_append(request).await
+    }
+
+    async fn append_answer(&self, append: Append) -> Result<AppendResult, Rpc> {
         let sent = match append {
             Append::Sent(sent) => sent,
-            Append::Deposed(vote) => return Ok(AppendResponse::HigherVote(vote)),
+            Append::Deposed(vote) => return Ok(Err(AppendError::HigherVote(vote))),
         };
         let frame = match tokio::time::timeout(APPEND_TIMEOUT, sent.answer).await {
             Ok(answered) => answered.map_err(|_| broken(&RpcError::Closed))?,
@@ -190,11 +202,15 @@ impl Network {
         if let Some(awaited) = sent.awaited {
             self.batcher.on_answer(awaited, sent.at);
         }
-        if let AppendResponse::HigherVote(vote) = response {
-            return Ok(AppendResponse::HigherVote(vote_to_adopt(sent.leader, vote)));
+        if let AppendReply::HigherVote(vote) = response {
+            return Ok(Err(AppendError::HigherVote(vote_to_adopt(sent.leader, vote))));
         }
         self.shared.acks.record(sent.leader.term, NodeId(self.target), sent.at);
-        Ok(response)
+        match (response, sent.prev) {
+            (AppendReply::Success, _) => Ok(Ok(sent.last)),
+            (_, Some(log_id)) => Ok(Err(AppendError::Conflict { log_id, hint: None })),
+            (_, None) => Err(unreachable("the peer reported a conflict at the start of the log")),
+        }
     }
 
     /// Sends a small request on the control lane, regardless of this network's own lane.
@@ -221,7 +237,7 @@ impl RaftNetworkV2<Types> for Network {
         &mut self,
         rpc: AppendRequest,
         _option: RPCOption,
-    ) -> Result<AppendResponse, Rpc> {
+    ) -> Result<AppendResult, Rpc> {
         self.append_answer(self.send_append(rpc).await?).await
     }
 
@@ -230,35 +246,31 @@ impl RaftNetworkV2<Types> for Network {
     fn stream_append<'s, S>(
         &'s mut self,
         input: S,
-        _option: RPCOption,
-    ) -> BoxFuture<'s, Result<BoxStream<'s, Result<StreamAppendResult<Types>, Rpc>>, Rpc>>
+        option: RPCOption,
+    ) -> BoxFuture<'s, Result<BoxStream<'s, Result<AppendResult, Rpc>>, Rpc>>
     where
         S: Stream<Item = AppendRequest> + OptionalSend + Unpin + 'static,
     {
         self.batcher = AppendBatcher::default();
         let this: &'s Self = self;
-        let sent = this.batcher.clone().gather(input).then(move |request| async move {
-            let prev = request.prev_log_id;
-            let last = request.entries.last().map(|entry| entry.log_id).or(prev);
-            if !this.link.is_up() {
-                // The gate must see a reconnect during this wait as one within the term.
-                this.shared.gate.begin_term(request.vote.leader_id);
-                let _ = tokio::time::timeout(RETRY_MAX, this.link.up()).await;
+        let stream: BoxStream<'s, _> = match this.lane {
+            // openraft sends no further heartbeat while it waits for a reply.
+            Lane::Control => {
+                let within = option.hard_ttl();
+                Box::pin(input.then(move |request| async move {
+                    let beat =
+                        async { this.append_answer(this.send_once_up(request).await?).await };
+                    let answered = tokio::time::timeout(within, beat).await;
+                    answered.unwrap_or_else(|_| Err(unreachable("heartbeat timed out")))
+                }))
             }
-            (this.send_append(request).await, prev, last)
-        });
-        let answered = sent.map(move |(sent, prev, last)| async move {
-            match this.append_answer(sent?).await? {
-                AppendResponse::Conflict => match prev {
-                    Some(prev) => Ok(Err(StreamAppendError::Conflict(prev))),
-                    None => {
-                        Err(unreachable("the peer reported a conflict at the start of the log"))
-                    }
-                },
-                response => Ok(response.into_stream_result(prev, last)),
+            Lane::Append => {
+                let batches = this.batcher.clone().gather(input);
+                let sent = batches.then(move |request| this.send_once_up(request));
+                let answered = sent.map(move |sent| async move { this.append_answer(sent?).await });
+                Box::pin(answered.buffered(APPENDS_IN_FLIGHT))
             }
-        });
-        let stream: BoxStream<'s, _> = Box::pin(answered.buffered(APPENDS_IN_FLIGHT));
+        };
         Box::pin(async move { Ok(stream) })
     }
 
@@ -268,12 +280,14 @@ impl RaftNetworkV2<Types> for Network {
     }
 
     async fn vote(&mut self, rpc: VoteRequest, option: RPCOption) -> Result<VoteResponse, Rpc> {
-        let reader = self.call(message::VOTE, encode_vote(&rpc), option.soft_ttl()).await?;
+        let body = encode_vote(&Candidacy::of(&rpc));
+        let reader = self.call(message::VOTE, body, option.soft_ttl()).await?;
         decode_vote_reply(reader).map_err(malformed)
     }
 
     async fn pre_vote(&mut self, rpc: VoteRequest, option: RPCOption) -> Result<VoteResponse, Rpc> {
-        let reader = self.call(message::PRE_VOTE, encode_vote(&rpc), option.soft_ttl()).await?;
+        let body = encode_vote(&Candidacy::of(&rpc));
+        let reader = self.call(message::PRE_VOTE, body, option.soft_ttl()).await?;
         decode_vote_reply(reader).map_err(malformed)
     }
 

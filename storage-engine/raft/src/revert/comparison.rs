@@ -218,7 +218,7 @@ impl RevertGuard {
 
     async fn summarize_log(&self, request: CompareLog) -> Option<LogSummary> {
         // A replica whose Raft core hangs cannot be elected, so no candidate should wait for it.
-        self.core.raft.call(|raft| async move { raft.with_raft_state(|_| ()).await }).await.ok()?;
+        self.core.raft.with_raft_state(|_| ()).await.ok()?;
         let common = request.own_tail.and_then(|tail| {
             let latest = log_id(self.core.group.latest_up_to(position(&tail))?);
             (latest.leader_id == tail.leader_id).then_some(latest)

@@ -74,8 +74,8 @@ impl RevertGuard {
         // An empty append ends this replica's term, so it proposes nothing after the comparison.
         let empty =
             AppendRequest { vote, prev_log_id: None, entries: Vec::new(), leader_commit: None };
-        let appended = self.core.raft.call(|raft| async move { raft.append_entries(empty).await });
-        let is_followed = appended.await.map_err(|_| Refusal::Stopped)?.is_success();
+        let appended = self.core.raft.append_entries(empty);
+        let is_followed = appended.await.map_err(|_| Refusal::Stopped)?.is_ok();
         if !is_followed || self.own_tail().is_none() {
             return Ok(true);
         }

@@ -4,15 +4,19 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use curve_types::DeviceId;
 use tokio::sync::{Notify, watch};
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 
 use super::RevertGuard;
 use super::comparison::ReplyTimeouts;
 use super::deferral::{MISSING_RETRY, REPEATED};
 use crate::types::{LeaderId, NodeId, Vote};
+
+/// A stopped group compares no logs, and openraft's tasks keep its store open while they wait.
+const WAIT_MAX: Duration = Duration::from_secs(3);
 
 /// Why a message must not be sent.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -96,7 +100,10 @@ impl ReconnectGate {
                 || term.leader != leader
                 || term.last_comparison >= Some(asked)
         };
-        changes.wait_for(is_decided).await.map_or(Err(Held::NotCompared), |term| verdict(&term))
+        match timeout(WAIT_MAX, changes.wait_for(is_decided)).await {
+            Ok(Ok(term)) => verdict(&term),
+            Ok(Err(_)) | Err(_) => Err(Held::NotCompared),
+        }
     }
 }
 

@@ -3,14 +3,15 @@
 //! The applied state is the last checkpoint plus the log after it, which openraft replays at
 //! startup. A snapshot is a point-in-time view of the store, so none is built or retained.
 
-use std::io;
+use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
+use std::{io, vec};
 
 use bytes::Bytes;
 use curve_store::{
-    Apply, Group, Install, LogPosition, NewGroup, StateProvider, Store, StoreError, Vote,
+    Apply, Group, Install, LogEntry, LogPosition, NewGroup, StateProvider, Store, StoreError, Vote,
 };
 use curve_wire::follower_read::Position;
 use futures::{Stream, StreamExt};
@@ -80,7 +81,6 @@ pub(crate) struct Replica {
     applied: Arc<Mutex<Applied>>,
     /// The last entry that this process applied. Unlike `applied`, it is never locked for long.
     last_entry: Mutex<Position>,
-    is_stopping: AtomicBool,
     is_stopped: AtomicBool,
     /// The successor then provides the state to the store.
     has_successor: AtomicBool,
@@ -140,7 +140,6 @@ impl Replica {
             group: group.clone(),
             applied,
             last_entry: Mutex::default(),
-            is_stopping: AtomicBool::new(false),
             is_stopped: AtomicBool::new(false),
             has_successor: AtomicBool::new(false),
             children,
@@ -160,12 +159,6 @@ impl Replica {
         applied.machine.sync()?;
         let blob = encode(&applied.membership, &applied.history, applied.machine.state());
         Ok((applied.last, blob))
-    }
-
-    /// Ends any wait for a state machine that is `NotReady`. Raft cannot shut down while its queue of
-    /// entries to apply is full.
-    pub fn begin_stop(&self) {
-        self.is_stopping.store(true, Ordering::Release);
     }
 
     /// Waits for the entry that is being applied, and refuses all later entries and snapshots.
@@ -231,13 +224,12 @@ impl Replica {
     /// Applies committed entries before Raft starts. Returns false if one is missing or corrupt, or
     /// if the state machine is not ready.
     fn replay(&self, upto: LogPosition) -> io::Result<bool> {
-        let read = if self.reads_payloads() { Group::entries } else { Group::entries_to_apply };
         loop {
             let next = self.applied().map_or(0, |applied| applied.index + 1);
             if next > upto.index {
                 return Ok(true);
             }
-            match read(&self.group, next..upto.index + 1, APPLY_BYTES_MAX) {
+            match self.read(next..upto.index + 1) {
                 Ok(entries) if entries.first().is_some_and(|it| it.position.index == next) => {
                     for entry in entries {
                         match self.apply(from_log(entry)?) {
@@ -251,6 +243,26 @@ impl Replica {
                 Err(error) => return Err(io::Error::other(error)),
             }
         }
+    }
+
+    /// The first entries of the range, in the form that the state machine needs.
+    fn read(&self, range: Range<u64>) -> Result<Vec<LogEntry>, StoreError> {
+        let read = if self.reads_payloads() { Group::entries } else { Group::entries_to_apply };
+        read(&self.group, range, APPLY_BYTES_MAX)
+    }
+
+    /// Restores the command of an entry that `LogStore::entries_stream` has emptied. `ahead` keeps
+    /// the entries that were read with it.
+    fn reload(&self, id: LogId, ahead: &mut vec::IntoIter<LogEntry>) -> io::Result<Entry> {
+        let is_wanted = |entry: &LogEntry| entry.position == position(&id);
+        let mut found = ahead.find(is_wanted);
+        if found.is_none() {
+            let entries = block_in_place(|| self.read(id.index..u64::MAX));
+            *ahead = entries.map_err(io::Error::other)?.into_iter();
+            found = ahead.find(is_wanted);
+        }
+        let missing = || io::Error::other(format!("the committed entry {id} is not in the log"));
+        Ok(from_log(found.ok_or_else(missing)?)?)
     }
 
     fn apply(&self, entry: Entry) -> io::Result<Bytes> {
@@ -399,12 +411,15 @@ impl RaftStateMachine<Types> for Machine {
     where
         Strm: Stream<Item = io::Result<EntryResponder<Types>>> + Unpin + OptionalSend,
     {
+        let mut ahead = Vec::new().into_iter();
         while let Some(entry) = entries.next().await {
-            let (entry, responder) = entry?;
+            let (mut entry, responder) = entry?;
+            if matches!(&entry.payload, EntryPayload::Normal(command) if command.len() == 0) {
+                entry = self.replica.reload(entry.log_id, &mut ahead)?;
+            }
             let answer = loop {
-                let is_stopping = self.replica.is_stopping.load(Ordering::Acquire);
                 match self.apply_one(entry.clone()) {
-                    Err(error) if NotReady::is(&error) && !is_stopping => {
+                    Err(error) if NotReady::is(&error) => {
                         tokio::time::sleep(NOT_READY_RETRY).await;
                     }
                     answer => break answer?,

@@ -541,7 +541,7 @@ impl Cluster {
             } else {
                 // Without a pre-vote, a candidate whose log is behind would depose every leader.
                 let candidate = self.group(candidates.next().expect("endless"));
-                candidate.core.raft.elect(true).await.expect("Raft runs");
+                candidate.core.raft.trigger().elect(true).await.expect("Raft runs");
             }
             tokio::time::sleep(Duration::from_millis(300)).await;
         }

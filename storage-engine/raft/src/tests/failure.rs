@@ -183,7 +183,7 @@ async fn ask_for_vote(cluster: &Cluster, voter: usize, group: CopysetId) -> bool
     let request = VoteRequest::new(Vote::new(99, NodeId(candidate)), None);
     let mut granted = false;
     for kind in [message::PRE_VOTE, message::VOTE] {
-        let body = encode_vote(&request);
+        let body = encode_vote(&message::Candidacy::of(&request));
         let reply = connection.call(kind, group.0, body, Bytes::new()).await.expect("answer");
         let reader = read_reply(reply.body).expect("reply").expect("accepted");
         granted |= decode_vote_reply(reader).expect("vote").vote_granted;
@@ -321,7 +321,7 @@ async fn calls_dropped_while_raft_stops_do_not_break_later_calls() {
     while poll!(pin!(tokio::task::consume_budget())).is_ready() {}
     // Dropped while it waits for Raft to stop, unless the host's maintenance observed the stop
     // first.
-    let _ = poll!(group.core.raft.elect(false));
+    let _ = poll!(pin!(group.core.raft.trigger().elect(false)));
     let proposed = group.propose("key".into(), "value".into()).await;
     assert!(matches!(proposed, Err(ProposeError::Stopped)), "{proposed:?}");
 }

@@ -128,10 +128,7 @@ async fn the_next_leader_finishes_an_interrupted_membership_change() {
     let joint = Membership::new_with_defaults(vec![ids(&old), ids(&wanted)], []);
     // Take the lock as a running change would, so that this leader does not complete the change.
     let in_flight = group.core.changing.lock().await;
-    let first_step = group
-        .core
-        .raft
-        .call(|raft| async move { raft.append_membership(joint, EntryPayload::Blank, []).await });
+    let first_step = group.core.raft.append_membership(joint, EntryPayload::Blank, []);
     first_step.await.expect("first step");
     assert!(report(&cluster, leader).changing);
     cluster.kill(leader).await;

@@ -96,8 +96,7 @@ async fn an_offer_ends_lease_reads_in_the_term_that_it_is_sent_in() {
     let (core, term) = (&led.leader.core, led.leader.term());
     let to = NodeId(led.cluster.nodes[led.others[0]].device);
     assert!(core.transfer_term.allows_lease(term));
-    let offer = core.raft.call(|raft| async move { raft.trigger().transfer_leader(to).await });
-    offer.await.expect("Raft runs");
+    core.raft.trigger().transfer_leader(to).await.expect("Raft runs");
     wait_for("the lease to end", || (!core.transfer_term.allows_lease(term)).then_some(())).await;
     assert!(!led.reads().await, "read by a lease that it gave up");
 }

@@ -65,7 +65,7 @@ async fn send_append(
     let (head, payload) = encode_append(request);
     let reply = connection.call(message::APPEND, GROUP.0, head, payload).await.expect("answer");
     let reader = read_reply(reply.body).expect("reply").expect("accepted");
-    assert!(decode_append_reply(reader).expect("response").is_success());
+    assert_eq!(decode_append_reply(reader), Ok(message::AppendReply::Success));
 }
 
 /// Proposes a write that is not in `pairs`, and returns once the leader's own log has it on disk.

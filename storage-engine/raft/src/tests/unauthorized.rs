@@ -85,7 +85,7 @@ async fn a_peer_cannot_impersonate_another() {
     cluster.form(1).await;
     let connection = cluster.connect_as(DeviceId::random(), 0).await;
     let other = NodeId(DeviceId::random());
-    let vote = encode_vote(&VoteRequest::new(Vote::new(9, other), None));
+    let vote = encode_vote(&message::Candidacy::of(&VoteRequest::new(Vote::new(9, other), None)));
     assert_eq!(refusal(&connection, message::VOTE, GROUP, vote).await, Refusal::Unauthorized);
     let (append, _) = encode_append(AppendRequest {
         vote: Vote::new_committed(9, other),

@@ -11,7 +11,7 @@ use curve_fs::{FileSystem, Maintenance, MetadataClient};
 use curve_types::Ino;
 use curve_wire::proto::policy_change::Kind as Policy;
 use curve_wire::proto::{self, Lifecycle, LifecycleRule, SetQuota, SharedCache, Warmup};
-use rand::Rng;
+use rand::RngExt;
 use tokio::time::sleep;
 
 use super::appends::Log;

@@ -15,7 +15,7 @@ use curve_fs::{FileSystem, Sessions};
 use futures::future::{LocalBoxFuture, join_all};
 use nix::sys::memfd::{MFdFlags, memfd_create};
 use nix::unistd::{Whence, lseek64};
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::StdRng;
 use tokio::time::{sleep, timeout};
 

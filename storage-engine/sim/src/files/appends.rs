@@ -11,7 +11,7 @@ use bytes::Bytes;
 use curve_fs::Position;
 use curve_types::Ino;
 use curve_wire::file::INLINE_LEN_MAX;
-use rand::Rng;
+use rand::RngExt;
 
 use super::agent::Program;
 use super::calls::File;

@@ -4,7 +4,7 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 
@@ -74,7 +74,7 @@ impl<'a> FileFaults<'a> {
         let mut rng = world.new_rng();
         let mut subset = |all: Vec<&'static str>| {
             let count = rng.random_range(1..=all.len());
-            Vec::from_iter(all.choose_multiple(&mut rng, count).copied())
+            Vec::from_iter(all.sample(&mut rng, count).copied())
         };
         let of_servers = faults::DRAWN.into_iter().filter(|kind| *kind != CLIENT_KILLED);
         let servers = run.faults(subset(of_servers.collect()));

@@ -7,7 +7,7 @@ use curve_client::{
     AttachOptions, BlockDevice, BlockError, CreatePool, Session, Volume, VolumeOptions,
 };
 use curve_wire::proto::FailureDomain;
-use rand::Rng;
+use rand::RngExt;
 use tokio::time::{sleep, timeout};
 
 use super::ADMIN;

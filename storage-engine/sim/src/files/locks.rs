@@ -8,7 +8,7 @@ use anyhow::{Result, ensure};
 use bytes::Bytes;
 use curve_fs::Position;
 use curve_types::Ino;
-use rand::Rng;
+use rand::RngExt;
 
 use super::agent::Program;
 use super::calls::File;

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use curve_fs::FileSystem;
 use futures::future::LocalBoxFuture;
-use rand::Rng;
+use rand::RngExt;
 use tokio::sync::{Notify, oneshot, watch};
 use tokio::task::JoinSet;
 

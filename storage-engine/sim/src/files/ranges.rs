@@ -7,7 +7,7 @@ use std::rc::Rc;
 
 use anyhow::{Result, ensure};
 use curve_types::Ino;
-use rand::Rng;
+use rand::RngExt;
 
 use super::agent::Program;
 use super::calls::{File, errno};

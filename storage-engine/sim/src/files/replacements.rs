@@ -10,7 +10,7 @@ use curve_fs::Position;
 use curve_types::Ino;
 use curve_wire::file::INLINE_LEN_MAX;
 use curve_wire::proto::RenameFile;
-use rand::Rng;
+use rand::RngExt;
 use rand::seq::IndexedRandom;
 
 use super::NODES;

@@ -10,7 +10,7 @@ use std::time::Duration;
 use curve_store::{last_batch_blocks, unmarked_payloads};
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use crate::cluster::MDS;
 use crate::faults::{Faults, MDS_ROT, METASERVER_ROT, RECORDS_ROT};
@@ -51,8 +51,7 @@ impl<'a> Rot<'a> {
         run.tally.expect(DRAWN);
         let mut rng = StdRng::seed_from_u64(run.seed.rotate_left(32));
         let mds = *MDS.choose(&mut rng)?;
-        let metaservers =
-            run.cluster.topology.metaservers.choose_multiple(&mut rng, 2).copied().collect();
+        let metaservers = run.cluster.topology.metaservers.sample(&mut rng, 2).copied().collect();
         Some(Self { run, rng, mds, metaservers, flipped: BTreeSet::new(), next: Duration::ZERO })
     }
 

@@ -7,7 +7,7 @@ use std::path::Path;
 use anyhow::{Context, Result, ensure};
 use curve_fs::{Maintenance, Position, Scope};
 use curve_types::Ino;
-use rand::Rng;
+use rand::RngExt;
 
 use super::agent::Program;
 use super::calls::{File, Name, errno};

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use curve_fs::FsError;
 use curve_types::Ino;
 use rand::rngs::StdRng;
-use rand::{RngCore, SeedableRng};
+use rand::{Rng, SeedableRng};
 use tracing::{Event, Metadata, Subscriber};
 use tracing_subscriber::Layer;
 use tracing_subscriber::filter::filter_fn;

@@ -5,7 +5,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use curve_client::{CreatePool, MdsClient};
 use curve_wire::proto::{FailureDomain, LocalPlacement, LocalState};
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::StdRng;
 use rand::seq::IteratorRandom;
 

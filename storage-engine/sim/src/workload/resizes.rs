@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use curve_client::{BlockDevice, MdsClient, Volume};
 use curve_types::CHUNK_SIZE;
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::StdRng;
 
 use super::{CHUNKS_MAX, RETRY, Shared, VOLUME};

@@ -7,7 +7,7 @@ use anyhow::Result;
 use curve_client::pattern::fill;
 use curve_client::{AttachOptions, BlockDevice, CreateVolume, MdsClient};
 use curve_types::{BLOCK_SIZE, CHUNK_SIZE, StripeUnit, VolumeLimits};
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::StdRng;
 
 use super::{BLOCKS, BLOCKS_USED, NODE, Shared, VOLUME, open, versions};

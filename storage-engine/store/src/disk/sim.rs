@@ -315,7 +315,7 @@ impl Disk for SimDisk {
         let mut state = self.state.lock();
         state.reads += 1;
         let first = offset / ALIGN as u64;
-        for (number, target) in (first..).zip(buf.chunks_exact_mut(ALIGN)) {
+        for (number, target) in (first..).zip(buf.as_chunks_mut::<ALIGN>().0) {
             if state.bad_blocks.contains(&number) {
                 return Err(io::Error::from_raw_os_error(libc::EIO));
             }
@@ -338,11 +338,11 @@ impl Disk for SimDisk {
         let first = offset / ALIGN as u64;
         // Formatting zeroes the whole WAL, so zero blocks share one allocation.
         let zero = zero_block();
-        let block = |source: &[u8]| match source == &zero[..] {
+        let block = |source: &[u8; ALIGN]| match *source == *zero {
             true => zero.clone(),
-            false => Arc::new(source.try_into().expect("chunks of that size")),
+            false => Arc::new(*source),
         };
-        state.put((first..).zip(buf.chunks_exact(ALIGN).map(block)).collect());
+        state.put((first..).zip(buf.as_chunks::<ALIGN>().0.iter().map(block)).collect());
         if crashed { Err(power_loss()) } else { Ok(()) }
     }
 

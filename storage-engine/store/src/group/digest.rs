@@ -85,7 +85,7 @@ impl CapturedTables {
         let unknown = tables.filter(|table| !known.contains_key(&table.id()));
         let mut sweep = Sweep::over(unknown.filter_map(|table| table.image()));
         for (key, chunk) in &chunks {
-            let id = Some(chunk.table().id()).filter(|_| !chunk.has_overlay());
+            let id = (!chunk.has_overlay()).then(|| chunk.table().id());
             let of_table = match id.and_then(|id| known.get(&id)) {
                 Some(known) => *known,
                 None => hash(&encode_blocks(chunk, &mut sweep)?),

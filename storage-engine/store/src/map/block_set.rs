@@ -37,10 +37,10 @@ impl BlockSet {
     pub(crate) fn rank(&self, block: u16) -> usize {
         let (whole, rest) = self.0.split_at(usize::from(block) / 8);
         let part = rest.first().map_or(0, |byte| byte & ((1 << (block % 8)) - 1));
-        let words = whole.chunks_exact(8);
-        let bytes = words.remainder().iter().fold(0, |sum, byte| sum + byte.count_ones());
-        let word = |bytes: &[u8]| u64::from_ne_bytes(bytes.try_into().expect("eight bytes"));
-        let before = words.fold(bytes, |sum, bytes| sum + word(bytes).count_ones());
+        let (words, bytes) = whole.as_chunks::<8>();
+        let bytes = bytes.iter().fold(0, |sum, byte| sum + byte.count_ones());
+        let before =
+            words.iter().fold(bytes, |sum, word| sum + u64::from_ne_bytes(*word).count_ones());
         (before + part.count_ones()) as usize
     }
 

@@ -346,7 +346,7 @@ impl Sweep {
             return image.load(nth);
         }
         let mut bytes = [0; PLACES_MAX * BLOCK];
-        for (place, target) in image.places().iter().zip(bytes.chunks_exact_mut(BLOCK)) {
+        for (place, target) in image.places().iter().zip(bytes.as_chunks_mut::<BLOCK>().0) {
             let at = (place - self.first) as usize * BLOCK;
             target.copy_from_slice(&self.bytes[at..at + BLOCK]);
         }

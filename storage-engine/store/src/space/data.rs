@@ -213,7 +213,8 @@ impl DataArea {
         run: &[BlockAddr],
         bytes: &mut [u8],
     ) -> Result<Option<usize>, StoreError> {
-        for (at, bytes) in bytes.chunks_exact_mut(BLOCK_SIZE as usize).enumerate() {
+        for (at, bytes) in bytes.as_chunks_mut::<{ BLOCK_SIZE as usize }>().0.iter_mut().enumerate()
+        {
             let block = run[at].block;
             let offset = self.device_offset(block);
             let read = |bytes: &mut [u8]| self.device.disk().read_at(bytes, offset);
@@ -274,7 +275,8 @@ impl DataArea {
             let run = &blocks[at..at + len as usize];
             let mut buf = AlignedBuf::take(run.len() * BLOCK_SIZE as usize);
             let mut crcs = Vec::with_capacity(run.len());
-            for (block, target) in run.iter().zip(buf.chunks_exact_mut(BLOCK_SIZE as usize)) {
+            for (block, target) in run.iter().zip(buf.as_chunks_mut::<{ BLOCK_SIZE as usize }>().0)
+            {
                 target.copy_from_slice(block);
                 crcs.push(crc32c(target));
             }
@@ -322,6 +324,6 @@ pub(crate) fn is_written(
 
 /// The first block whose bytes do not match its checksum.
 pub(crate) fn first_bad(addrs: &[BlockAddr], buf: &[u8]) -> Option<usize> {
-    let mut blocks = addrs.iter().zip(buf.chunks_exact(BLOCK_SIZE as usize));
+    let mut blocks = addrs.iter().zip(buf.as_chunks::<{ BLOCK_SIZE as usize }>().0);
     blocks.position(|(addr, bytes)| crc32c(bytes) != addr.crc)
 }

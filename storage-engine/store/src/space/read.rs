@@ -117,7 +117,7 @@ impl Fetched {
         let Self { pin: _pin, locations, key, offset, len, read } = self;
         let Some(buf) = read else { return Ok(None) };
         for ((location, bytes), block) in
-            locations.iter().zip(buf.chunks_exact(BLOCK as usize)).zip(offset / BLOCK..)
+            locations.iter().zip(buf.as_chunks::<{ BLOCK as usize }>().0).zip(offset / BLOCK..)
         {
             if let Location::Device(addr) = location
                 && first_bad(&[*addr], bytes).is_some()
@@ -144,7 +144,7 @@ fn within(offset: u32, len: u32) -> Range<usize> {
 
 /// Fills in the blocks that need no IO, up to the first lost one. Returns how many precede it.
 fn fill_from_memory(locations: &[Location], buf: &mut [u8]) -> usize {
-    let targets = buf.chunks_exact_mut(BLOCK as usize);
+    let targets = buf.as_chunks_mut::<{ BLOCK as usize }>().0.iter_mut();
     for (at, (location, target)) in locations.iter().zip(targets).enumerate() {
         match location {
             Location::Hole => target.fill(0),

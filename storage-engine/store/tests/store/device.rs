@@ -119,7 +119,7 @@ fn sizes_out_of_range_are_refused_with_the_range() {
 
 #[test]
 fn random_garbage_over_a_device_never_panics() {
-    use rand::{Rng, SeedableRng};
+    use rand::{RngExt, SeedableRng};
     let disk = sim(64 << 20, 1 << 20);
     let (store, _) = crate::rig::open(&disk);
     let group = durable(|done| store.create_group(CopysetId(1), done)).expect("create");

@@ -7,7 +7,7 @@ use curve_store::{
 };
 use curve_types::{ByteSize, CopysetId, VolumeId};
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use crate::rig::crashes::{Disks, Log};
 use crate::rig::model::{Host, crash_options};

@@ -10,7 +10,7 @@ use curve_store::{
 };
 use curve_types::{CopysetId, VolumeId};
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use crate::rig::{
     checkpoint, chunk, durable, migrate, open, open_with, options, put, sim, sim_small,

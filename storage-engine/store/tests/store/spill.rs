@@ -6,7 +6,7 @@ use bytes::Bytes;
 use curve_store::{Group, LogEntry, SimDisk, Store};
 use curve_types::{BLOCK_SIZE, CopysetId, VolumeId};
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use crate::rig::ring::{
     LONGER_THAN_RETRY, NEVER, RING, after_each_crash, assert_log, compact, create, disk, open_from,

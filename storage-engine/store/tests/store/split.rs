@@ -12,7 +12,7 @@ use curve_store::{
 };
 use curve_types::{ChunkKey, CopysetId, VolumeId};
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 const OLD: CopysetId = CopysetId(1);
 const NEW: CopysetId = CopysetId(2);

@@ -66,8 +66,10 @@ impl Progress {
                 rest.split_first_chunk::<17>().ok_or_else(malformed)?;
             let split = after.split_at_checked(usize::from(*count) * STEP_LEN);
             let (steps, after) = split.ok_or_else(malformed)?;
-            let step = |mut step: &[u8]| (ChunkIndex(step.get_u32_le()), step.get_u64_le());
-            let steps: Vec<_> = steps.chunks_exact(STEP_LEN).map(step).collect();
+            let step = |step: &[u8; STEP_LEN]| {
+                (ChunkIndex((&step[..]).get_u32_le()), (&step[4..]).get_u64_le())
+            };
+            let steps: Vec<_> = steps.as_chunks::<STEP_LEN>().0.iter().map(step).collect();
             if steps.iter().any(|(_, log_index)| *log_index > applied) {
                 return Err(malformed());
             }

@@ -2,7 +2,7 @@
 
 use curve_store::{CopyKind, Install};
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::*;
 

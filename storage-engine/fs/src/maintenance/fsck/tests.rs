@@ -7,7 +7,7 @@ use curve_wire::file::ENTRIES_MAX;
 use curve_wire::file::query::{self, OrphanPage, Page, Query, ReadOnly, Reply};
 use curve_wire::proto::{DirectoryEntry, FileAttributes, FileName, OrphanFile, RepairInode};
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::*;
 use crate::inode::is_directory;

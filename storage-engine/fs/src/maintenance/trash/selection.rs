@@ -56,7 +56,7 @@ pub fn select<'a>(
 
 /// The database that a journal belongs to. Next to any other version of it, the journal does harm.
 pub fn database_of(entry: &Trashed) -> Option<&Path> {
-    let path = Some(entry.original.as_os_str().as_bytes()).filter(|_| entry.is_file())?;
+    let path = entry.is_file().then(|| entry.original.as_os_str().as_bytes())?;
     let stem = JOURNAL_SUFFIXES.iter().find_map(|suffix| path.strip_suffix(suffix.as_bytes()))?;
     Some(Path::new(OsStr::from_bytes(stem)))
 }

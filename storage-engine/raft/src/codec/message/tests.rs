@@ -87,7 +87,7 @@ fn a_truncated_or_padded_append_is_refused() {
 
 #[test]
 fn no_garbage_makes_the_decoders_panic() {
-    use rand::{Rng, SeedableRng};
+    use rand::{RngExt, SeedableRng};
     let mut rng = rand::rngs::StdRng::seed_from_u64(7);
     let whole = body(append());
     for _ in 0..20_000 {
@@ -128,11 +128,9 @@ fn entries_that_violate_raft_invariants_are_refused() {
 #[test]
 fn replies_round_trip() {
     for before in [
-        AppendResponse::Success,
-        AppendResponse::PartialSuccess(Some(id(1, 2))),
-        AppendResponse::PartialSuccess(None),
-        AppendResponse::Conflict,
-        AppendResponse::HigherVote(Vote::new(9, NodeId::from(2))),
+        AppendReply::Success,
+        AppendReply::Conflict,
+        AppendReply::HigherVote(Vote::new(9, NodeId::from(2))),
     ] {
         let reader = read_reply(encode_append_reply(&before)).expect("decodes").ok();
         assert_eq!(decode_append_reply(reader.expect("accepted")), Ok(before));
@@ -144,8 +142,8 @@ fn replies_round_trip() {
 
 #[test]
 fn votes_and_snapshot_heads_round_trip() {
-    let mut vote = VoteRequest::new(Vote::new(5, NodeId::from(3)), Some(id(4, 9)));
-    vote.leadership_transfer = true;
+    let vote =
+        Candidacy { vote: Vote::new(5, NodeId::from(3)), last: Some(id(4, 9)), is_transfer: true };
     assert_eq!(decode_vote(encode_vote(&vote)), Ok(vote));
     let transfer =
         TransferRequest::new(Vote::new_committed(5, NodeId::from(3)), NodeId::from(2), None);

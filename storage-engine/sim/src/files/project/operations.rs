@@ -7,7 +7,7 @@ use curve_fs::{Position, WriteMode};
 use curve_types::Ino;
 use curve_wire::file::INLINE_LEN_MAX;
 use curve_wire::proto::{CopyRange, RenameFile, SetAttributes};
-use rand::Rng;
+use rand::RngExt;
 use rand::seq::IndexedRandom;
 
 use super::Project;

@@ -7,7 +7,7 @@ use curve_store::{
 };
 use curve_types::ByteSize;
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::format_options;
 use super::model::{Host, crash_options};

@@ -13,7 +13,7 @@ use curve_store::{
 use curve_types::{ChunkKey, CopysetId, VolumeId};
 use parking_lot::Mutex;
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::{checkpoint, chunk, durable, node, put};
 

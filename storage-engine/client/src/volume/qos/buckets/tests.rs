@@ -1,7 +1,7 @@
 //! Random request schedules on a simulated clock.
 
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::*;
 

@@ -53,7 +53,7 @@ impl Generator {
         log::Command {
             request_id: request_id.into(),
             now_unix_ms: self.number(),
-            kind: Some(kind).filter(|_| !self.one_in(200)),
+            kind: (!self.one_in(200)).then_some(kind),
         }
     }
 
@@ -141,7 +141,7 @@ impl Generator {
                 cluster_id,
             }),
             2 => Kind::RegisterDevice(log::RegisterDevice {
-                info: Some(info).filter(|_| !self.one_in(6)),
+                info: (!self.one_in(6)).then_some(info),
                 blank: self.one_in(2),
                 cluster_id,
             }),
@@ -266,7 +266,7 @@ impl Generator {
                 name: self.text(&NAMES),
                 pool: self.text(&POOLS),
                 size: self.pick(SIZES),
-                limits: Some(limits).filter(|_| self.one_in(6)),
+                limits: self.one_in(6).then_some(limits),
                 source_id: if self.one_in(3) { snapshot_id } else { Bytes::new() },
                 stripe_unit: self.pick([0, 0, 0, 0, 64 << 10, 3]),
                 tenant: self.text(&TENANTS),
