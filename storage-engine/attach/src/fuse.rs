@@ -4,6 +4,7 @@
 //!
 //! `request` parses requests and `reply` encodes replies.
 
+mod buffer;
 mod page_cache;
 mod reply;
 mod request;
@@ -50,6 +51,7 @@ pub use reply::{DirEntry, Listing, Reply, Ttl};
 pub use request::{Operation, Request};
 pub use resend::has_resend;
 
+use buffer::RequestBuffer;
 use reply::{Device, Pending};
 
 /// Largest read or write in one request; the kernel's own limit is 256 pages of 4 KiB.
@@ -385,13 +387,11 @@ fn read_requests<S: Server>(
     server: &Arc<S>,
     runtime: &Handle,
 ) -> Result<Infallible, Errno> {
-    // Non-zero, so that the pages are faulted in. Otherwise a kill during the page fault, while the
-    // kernel copies a request, would lose that request.
-    let mut buffer = vec![1; REQUEST_LEN_MAX];
+    let mut buffer = RequestBuffer::new();
     // Returns `None` if the descriptor is non-blocking and no request is queued.
     let mut next = || loop {
-        match nix::unistd::read(&*device.file, &mut buffer) {
-            Ok(len) => return Ok(Some(Bytes::copy_from_slice(&buffer[..len]))),
+        match nix::unistd::read(&*device.file, buffer.space()) {
+            Ok(len) => return Ok(Some(buffer.take(len))),
             Err(Errno::EAGAIN) => return Ok(None),
             // The request or the read was interrupted.
             Err(Errno::ENOENT | Errno::EINTR) => {}
