@@ -1,8 +1,12 @@
-//! openraft's async runtime: tokio, except that sub-millisecond deadlines do not sleep. `blocking`
-//! keeps disk IO off its worker threads.
+//! openraft's async runtime: tokio, except that tasks take their turn, that sub-millisecond
+//! deadlines do not sleep, and that `watch` is cheaper. `blocking` keeps disk IO off its threads.
 
 pub(crate) mod blocking;
+mod watch;
 
+use std::future::poll_fn;
+use std::pin::pin;
+use std::task::Poll;
 use std::time::Duration;
 
 use futures::future::{Either, Ready, ready};
@@ -13,6 +17,22 @@ use tokio::time::{Sleep, sleep};
 /// Resolution of tokio's timers. openraft batches the log thread's completions for one microsecond;
 /// a timer would round that up to a millisecond whenever two completions arrive close together.
 const TIMER_MIN: Duration = Duration::from_millis(1);
+
+/// Runs a woken task after those that are already queued. tokio would run it next, and a Raft core
+/// would make one pass for each request, instead of one for all that have arrived together.
+async fn in_turn<T>(task: impl Future<Output = T>) -> T {
+    let mut task = pin!(task);
+    let mut has_queued = false;
+    poll_fn(|context| {
+        has_queued = !has_queued;
+        if has_queued {
+            context.waker().wake_by_ref();
+            return Poll::Pending;
+        }
+        task.as_mut().poll(context)
+    })
+    .await
+}
 
 #[derive(Debug)]
 pub struct Runtime(TokioRuntime);
@@ -27,7 +47,7 @@ impl AsyncRuntime for Runtime {
         <TokioRuntime as AsyncRuntime>::Timeout<R, T>;
     type ThreadLocalRng = <TokioRuntime as AsyncRuntime>::ThreadLocalRng;
     type Mpsc = <TokioRuntime as AsyncRuntime>::Mpsc;
-    type Watch = <TokioRuntime as AsyncRuntime>::Watch;
+    type Watch = watch::Watch;
     type Oneshot = <TokioRuntime as AsyncRuntime>::Oneshot;
     type Mutex<T: OptionalSend + 'static> = <TokioRuntime as AsyncRuntime>::Mutex<T>;
 
@@ -36,7 +56,7 @@ impl AsyncRuntime for Runtime {
         T: Future + OptionalSend + 'static,
         T::Output: OptionalSend + 'static,
     {
-        TokioRuntime::spawn(future)
+        TokioRuntime::spawn(in_turn(future))
     }
 
     fn sleep(duration: Duration) -> Self::Sleep {
@@ -82,5 +102,17 @@ impl AsyncRuntime for Runtime {
         F: Future<Output = T>,
     {
         self.0.block_on(future)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use openraft::async_runtime::testing::Suite;
+
+    use super::Runtime;
+
+    #[test]
+    fn passes_the_runtime_suite_of_openraft() {
+        Suite::<Runtime>::test_all();
     }
 }
