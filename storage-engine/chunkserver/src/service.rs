@@ -114,7 +114,7 @@ impl Service for BlockService {
         tokio::spawn(async move {
             let Request { principal, frame } = request;
             let (head, payload) = inner.answer(principal, frame, &replier).await;
-            replier.reply(head, payload).await;
+            replier.reply(head, payload);
         });
     }
 }

@@ -274,7 +274,7 @@ impl rpc::Service for RecordingService {
             }
         };
         let (head, payload) = encode_reply(&reply);
-        tokio::spawn(replier.reply(head, payload));
+        replier.reply(head, payload);
     }
 }
 

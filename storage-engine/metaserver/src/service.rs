@@ -78,7 +78,7 @@ impl Service for FileService {
                 Ok(reply) => (reply, Bytes::new()),
                 Err(error) => encode_reply(&Err(error)),
             };
-            replier.reply(head, payload).await;
+            replier.reply(head, payload);
         });
     }
 }

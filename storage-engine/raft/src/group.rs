@@ -14,6 +14,7 @@ use curve_wire::rpc::Connection;
 use futures::future::BoxFuture;
 use openraft::async_runtime::WatchReceiver;
 use openraft::errors::{ClientWriteError, ForwardReason, LinearizableReadError, RaftError};
+use openraft::impls::ProgressResponder;
 use openraft::{ReadPolicy as RaftReadPolicy, ServerState};
 use thiserror::Error;
 use tokio::sync::watch;
@@ -178,14 +179,13 @@ impl GroupHandle {
         let Some(_reservation) = core.shared.wal_admission.admit_proposal(len) else {
             return Err(ProposeError::Busy { reason: "the WAL is nearly full" });
         };
-        let mut write = pin!(self.write(&proposal, deadline));
-        match tokio::time::timeout(PERMIT_MAX, &mut write).await {
-            Ok(written) => written,
-            Err(_) => {
-                drop(permit);
-                write.await
-            }
+        let mut write = pin!(self.write(&proposal));
+        if let Ok(written) = tokio::time::timeout(PERMIT_MAX, &mut write).await {
+            return written;
         }
+        drop(permit);
+        let written = tokio::time::timeout_at(deadline, write).await;
+        written.unwrap_or(Err(ProposeError::Unknown { reason: "timed out waiting for a quorum" }))
     }
 
     /// After a new inbound connection, waits until a quorum has replied. A leader that was reverted
@@ -252,22 +252,21 @@ impl GroupHandle {
         Ok(())
     }
 
-    async fn write(&self, proposal: &Proposal, deadline: Instant) -> Result<Bytes, ProposeError> {
+    async fn write(&self, proposal: &Proposal) -> Result<Bytes, ProposeError> {
         let core = &self.core;
         let lease_deadline = Instant::now() + core.shared.timing.election_max;
         loop {
-            let proposed = proposal.clone();
-            let write = core.raft.client_write(proposed);
-            let error = match tokio::time::timeout_at(deadline, write).await {
+            let (responder, written) = ProgressResponder::complete_only();
+            let sent = core.raft.client_write_ff(proposal.clone(), Some(responder)).await;
+            sent.map_err(|_| ProposeError::Stopped)?;
+            let error = match written.await {
                 Ok(Ok(written)) => {
                     let (Proposal { header, payload }, answer) = (proposal, &written.data);
                     notify(|witness| witness.answered(header, payload, answer));
                     return Ok(written.data);
                 }
                 Ok(Err(error)) => error,
-                Err(_) => {
-                    return Err(ProposeError::Unknown { reason: "timed out waiting for a quorum" });
-                }
+                Err(_) => return Err(ProposeError::Stopped),
             };
             match propose_error(&self.core, error) {
                 Refused::Final(error) => return Err(error),
@@ -422,24 +421,21 @@ enum Refused {
     NoLease,
 }
 
-type WriteError = RaftError<Types, ClientWriteError<Types>>;
-
-fn propose_error(core: &GroupCore, error: WriteError) -> Refused {
+fn propose_error(core: &GroupCore, error: ClientWriteError<Types>) -> Refused {
     let error = match error {
-        RaftError::Fatal(_) => ProposeError::Stopped,
-        RaftError::APIError(ClientWriteError::ForwardToLeader(forward)) => {
+        ClientWriteError::ForwardToLeader(forward) => {
             if forward.reason == ForwardReason::LeaseExpired {
                 return Refused::NoLease;
             }
             ProposeError::NotLeader { leader: core.if_heard(forward.leader_id) }
         }
-        RaftError::APIError(ClientWriteError::LogEntryDiscarded(_)) => {
+        ClientWriteError::LogEntryDiscarded(_) => {
             ProposeError::Unknown { reason: "leadership was lost" }
         }
         // A plain write causes neither of these.
-        RaftError::APIError(
-            ClientWriteError::ChangeMembershipError(_) | ClientWriteError::PreconditionFailed(_),
-        ) => ProposeError::Busy { reason: "rejected by Raft" },
+        ClientWriteError::ChangeMembershipError(_) | ClientWriteError::PreconditionFailed(_) => {
+            ProposeError::Busy { reason: "rejected by Raft" }
+        }
     };
     Refused::Final(error)
 }

@@ -34,6 +34,7 @@ use crate::lease::LeaseClock;
 use crate::lease::quorum_ack::QuorumAcks;
 use crate::lease::vote_guard::VoteGuard;
 use crate::peers::Peers;
+use crate::replication::group_commit::GroupCommit;
 use crate::replication::inbox::Inbox;
 use crate::replication::log::LogStore;
 use crate::replication::network::NetworkFactory;
@@ -79,6 +80,7 @@ impl Running {
 struct Host {
     shared: Shared,
     factory: Factory,
+    commit: Arc<GroupCommit>,
     config: Arc<openraft::Config>,
     snapshots: Arc<Sender>,
     /// Signals that a snapshot transfer has begun or ended.
@@ -160,6 +162,7 @@ impl RaftHost {
         let peers = Peers::new(credentials, options.resolver, metrics.clone());
         let rate_limiters = Arc::new(RateLimiters::new(&options.store, &metrics));
         let snapshots = Sender::new(peers.clone(), metrics.clone(), rate_limiters.clone());
+        let commit = GroupCommit::new(options.store.clone(), metrics.rounds.clone());
         let wal_admission = WalAdmission::new(options.store.clone());
         let shared = Shared {
             device: options.device,
@@ -180,6 +183,7 @@ impl RaftHost {
         let host = Arc::new(Host {
             shared,
             factory,
+            commit,
             config,
             snapshots,
             catch_up_changed: Arc::default(),
@@ -542,7 +546,9 @@ impl Host {
     ) -> Result<Raft, RaftError<Types, ConfigError>> {
         let Shared { device, store, metrics, .. } = &self.shared;
         let (group, reads) = (replica.group().clone(), replica.reads_payloads());
-        let log = LogStore::new(store.clone(), group, installs.clone(), nonces.clone(), reads);
+        let commit = self.commit.clone();
+        let log =
+            LogStore::new(store.clone(), group, commit, installs.clone(), nonces.clone(), reads);
         let machine =
             Machine::new(store.clone(), replica.clone(), installs.clone(), metrics.clone());
         Raft::new(NodeId(*device), self.config.clone(), network, log, machine).await

@@ -114,6 +114,9 @@ impl Drop for Link {
 impl Link {
     /// Returns the connection. Waits for a first dial in progress, but not for a peer that is down.
     pub async fn connection(&self, wait: Duration) -> Option<Arc<Connection>> {
+        if let Some(connection) = &self.state.borrow().connection {
+            return Some(connection.clone());
+        }
         let mut state = self.state.clone();
         let settled = state.wait_for(|s| s.connection.is_some() || s.failures > 0);
         let settled = tokio::time::timeout(wait, settled).await.ok()?.ok()?;

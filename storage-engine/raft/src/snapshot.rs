@@ -26,7 +26,6 @@ const SILENCE_MAX: Duration = Duration::from_secs(30);
 /// broken connection ends the wait earlier.
 const INSTALL_MAX: Duration = Duration::from_secs(1800);
 
-/// Sends a refusal in the background.
 pub(crate) fn refuse(replier: Replier, refusal: Refusal) {
-    tokio::spawn(replier.reply(refusal.encode(), Bytes::new()));
+    replier.reply(refusal.encode(), Bytes::new());
 }

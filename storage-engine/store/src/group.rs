@@ -70,11 +70,18 @@ impl Group {
         self.inner.log().vote
     }
 
-    /// Appends consecutive entries. They are readable on return and durable at `done`; a store runs
-    /// callbacks strictly in call order. On Err nothing was appended and `done` is never called.
+    /// `stage`, then `Store::flush_log`. On Err, `done` is never called.
+    pub fn append(&self, entries: Vec<LogEntry>, done: Done) -> Result<(), StoreError> {
+        self.stage(entries)?;
+        self.core().queue.push([Queued::barrier(done)], ());
+        Ok(())
+    }
+
+    /// Appends consecutive entries, or none on Err. They are readable on return, and are written by
+    /// the next `Store::flush_log` at the latest.
     ///
     /// Blocks while more than 64 MiB are queued, and for up to `wal_full_wait` if the WAL is full.
-    pub fn append(&self, entries: Vec<LogEntry>, done: Done) -> Result<(), StoreError> {
+    pub fn stage(&self, entries: Vec<LogEntry>) -> Result<(), StoreError> {
         let core = self.core();
         check_entries(None, &entries)?;
         core.queue.wait_for_room(&core.device)?;
@@ -103,11 +110,7 @@ impl Group {
             let job = Job::Entry { id, group: self.inner.clone(), entry, blocks };
             queued.push(Queued::new(job, reserved));
         }
-        match queued.last_mut() {
-            Some(last) => last.done = Some(done),
-            None => queued.push(Queued { done: Some(done), ..Queued::new(Job::Nothing, 0) }),
-        }
-        core.queue.push(queued, log);
+        core.queue.stage(queued);
         Ok(())
     }
 

@@ -241,6 +241,11 @@ impl Store {
         })
     }
 
+    /// Calls `done` once all entries staged so far are durable. Callbacks run in call order.
+    pub fn flush_log(&self, done: Done) {
+        self.core().queue.push([Queued::barrier(done)], ());
+    }
+
     /// Starts a checkpoint of all groups that covers at least what was applied before the call.
     pub fn checkpoint(&self, done: Done) {
         match self.core().device.check() {

@@ -162,7 +162,7 @@ impl Inbox {
                 Some(response) => message::encode_vote_reply(&response),
                 None => Refusal::Stopped.encode(),
             };
-            replier.reply(body, Bytes::new()).await;
+            replier.reply(body, Bytes::new());
         });
         Ok(())
     }
@@ -241,7 +241,7 @@ impl Inbox {
                 tracing::warn!(%group, %from, %error, "failed to take over leadership");
             }
         });
-        tokio::spawn(replier.reply(message::encode_done(), Bytes::new()));
+        replier.reply(message::encode_done(), Bytes::new());
         Ok(())
     }
 
@@ -264,7 +264,7 @@ impl Inbox {
         let this = self.clone();
         tokio::spawn(async move {
             let granted = granted && this.revert.may_support(from, probe.last).await;
-            replier.reply(message::encode_probe_reply(granted), Bytes::new()).await;
+            replier.reply(message::encode_probe_reply(granted), Bytes::new());
         });
         Ok(())
     }
@@ -281,7 +281,7 @@ impl Inbox {
         tokio::spawn(async move {
             let applied = this.core.await_applied(index).await;
             let body = applied.map_or_else(Refusal::encode, |()| message::encode_done());
-            replier.reply(body, Bytes::new()).await;
+            replier.reply(body, Bytes::new());
         });
         Ok(())
     }
@@ -320,7 +320,7 @@ async fn serve_appends(inbox: Arc<Inbox>, mut deliveries: mpsc::Receiver<Deliver
                         Err(_) => Refusal::Stopped.encode(),
                     };
                     drop(admission);
-                    replier.reply(body, Bytes::new()).await;
+                    replier.reply(body, Bytes::new());
                 });
             }
             Some(()) = pending.next(), if !pending.is_empty() => {}

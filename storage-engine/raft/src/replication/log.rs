@@ -9,7 +9,7 @@ use std::ops::{Bound, Range, RangeBounds};
 use std::sync::Arc;
 use std::time::Duration;
 
-use curve_store::{Done, Group, LogEntry, Store, StoreError};
+use curve_store::{Done, Group, LogEntry, Store};
 use curve_types::CopysetId;
 use futures::Stream;
 use openraft::storage::{IOFlushed, RaftLogStorage};
@@ -17,6 +17,7 @@ use openraft::{EntryPayload, LogState, OptionalSend, RaftLogReader};
 use tokio::sync::oneshot;
 
 use crate::codec::entry::{from_log, to_log};
+use crate::replication::group_commit::GroupCommit;
 use crate::revert::Nonces;
 use crate::runtime::blocking::block_in_place;
 use crate::state_machine::install_gate::InstallGate;
@@ -32,6 +33,7 @@ const APPEND_BYTES_MAX: usize = 1 << 20;
 pub(crate) struct LogStore {
     store: Store,
     group: Group,
+    commit: Arc<GroupCommit>,
     gate: Arc<InstallGate>,
     nonces: Arc<Nonces>,
     /// See `StateMachine::reads_payloads`.
@@ -42,11 +44,12 @@ impl LogStore {
     pub fn new(
         store: Store,
         group: Group,
+        commit: Arc<GroupCommit>,
         gate: Arc<InstallGate>,
         nonces: Arc<Nonces>,
         reads_payloads: bool,
     ) -> Self {
-        Self { store, group, gate, nonces, reads_payloads }
+        Self { store, group, commit, gate, nonces, reads_payloads }
     }
 
     fn encode(&self, mut entry: Entry) -> LogEntry {
@@ -222,14 +225,16 @@ impl RaftLogStorage<Types> for LogStore {
             callback.io_completed(Ok(()));
             return Ok(());
         };
+        if first.position.node == self.store.superblock().device {
+            self.commit.rounds.inc();
+        }
         let _exclusive = self.wait_for_base(first.position.index).await?;
-        let done = Box::new(move |result: Result<(), StoreError>| {
-            callback.io_completed(result.map_err(io::Error::other));
-        });
-        let append = || self.group.append(entries, done);
+        let stage = || self.group.stage(entries);
         let usage = self.store.usage();
         let has_space = usage.wal_bytes_used < usage.wal_bytes_total / 2;
-        if has_space { append() } else { block_in_place(append) }.map_err(io::Error::other)
+        if has_space { stage() } else { block_in_place(stage) }.map_err(io::Error::other)?;
+        self.commit.flush(callback);
+        Ok(())
     }
 
     async fn truncate_after(&mut self, last: Option<LogId>) -> io::Result<()> {

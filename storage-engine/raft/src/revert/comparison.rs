@@ -211,7 +211,7 @@ impl RevertGuard {
         tokio::spawn(async move {
             let summary = this.summarize_log(request).await;
             let body = summary.map_or_else(|| Refusal::Stopped.encode(), |it| it.encode());
-            replier.reply(body, Bytes::new()).await;
+            replier.reply(body, Bytes::new());
         });
         Ok(())
     }

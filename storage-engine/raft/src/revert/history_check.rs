@@ -154,7 +154,7 @@ impl RevertGuard {
         let replica = self.core.replica.clone();
         tokio::spawn(async move {
             let excerpt = in_thread(move || excerpt(&replica, request)).await;
-            replier.reply(excerpt.encode(), Bytes::new()).await;
+            replier.reply(excerpt.encode(), Bytes::new());
         });
         Ok(())
     }

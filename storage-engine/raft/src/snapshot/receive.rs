@@ -168,7 +168,7 @@ async fn receive<T: Target>(
     let begun = match admit(target, from, head).await {
         Ok((head, vote)) if vote > head.vote => {
             let stale = SnapshotBegun { vote, base: None, progress: Bytes::new() };
-            replier.reply(stale.encode(), Bytes::new()).await;
+            replier.reply(stale.encode(), Bytes::new());
             return Ok(());
         }
         Ok(admitted) => begin(target, admitted, progress, &mut interrupted).await,
@@ -181,7 +181,7 @@ async fn receive<T: Target>(
             return Err(error);
         }
     };
-    replier.reply(begun.encode(), Bytes::new()).await;
+    replier.reply(begun.encode(), Bytes::new());
     match receive_parts(target, metrics, progress, incoming, inbox).await {
         Ok((incoming, replier)) => {
             install(target, metrics, incoming, replier).await?;
@@ -231,7 +231,7 @@ async fn receive_parts<T: Target>(
             Ok(Some((len, answer))) => {
                 metrics.snapshot_received_bytes.inc_by(len as u64);
                 progress.received_bytes.fetch_add(len as u64, Ordering::Relaxed);
-                replier.reply(answer, Bytes::new()).await;
+                replier.reply(answer, Bytes::new());
             }
             Ok(None) if target.admit(&incoming.head.vote).is_some() => {
                 return Ok((incoming, replier));
@@ -308,7 +308,7 @@ async fn install<T: Target>(
         Ok(vote) => {
             metrics.snapshots_installed.inc();
             notify(|witness| witness.installed(is_full));
-            replier.reply(message::encode_snapshot_reply(&vote), Bytes::new()).await;
+            replier.reply(message::encode_snapshot_reply(&vote), Bytes::new());
             Ok(())
         }
         Err(error) => {

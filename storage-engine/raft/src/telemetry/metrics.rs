@@ -22,6 +22,7 @@ pub(crate) struct Metrics {
     pub incomplete: Gauge,
     pub throttled: Gauge,
     pub proposals: Family<Label, Counter>,
+    pub rounds: Counter,
     pub apply_seconds: Histogram,
     pub snapshot_sent_bytes: Counter,
     pub snapshot_received_bytes: Counter,
@@ -41,6 +42,7 @@ impl Metrics {
             incomplete: Gauge::default(),
             throttled: Gauge::default(),
             proposals: Family::default(),
+            rounds: Counter::default(),
             // 2 us to 0.5 s.
             apply_seconds: Histogram::new(exponential_buckets(2e-6, 4.0, 10)),
             snapshot_sent_bytes: Counter::default(),
@@ -73,6 +75,11 @@ impl Metrics {
             self.throttled.clone(),
         );
         registry.register("proposals", "Proposals by outcome", self.proposals.clone());
+        registry.register(
+            "rounds",
+            "Batches of entries that leaders appended",
+            self.rounds.clone(),
+        );
         registry.register("apply_seconds", "Time to apply one entry", self.apply_seconds.clone());
         registry.register(
             "snapshot_sent_bytes",

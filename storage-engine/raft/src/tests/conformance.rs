@@ -35,7 +35,9 @@ fn open() -> (Store, LogStore, Machine, Arc<Replica>) {
         Replica::new(group.clone(), None, Bytes::new(), Children::default(), |_, _| machine())
             .expect("replica");
     let gate = InstallGate::new();
-    let log = LogStore::new(store.clone(), group, gate.clone(), Arc::default(), true);
+    let commit =
+        crate::replication::group_commit::GroupCommit::new(store.clone(), Default::default());
+    let log = LogStore::new(store.clone(), group, commit, gate.clone(), Arc::default(), true);
     let machine = Machine::new(store.clone(), replica.clone(), gate, Metrics::new());
     (store, log, machine, replica)
 }

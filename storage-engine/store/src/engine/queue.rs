@@ -74,6 +74,11 @@ impl Queued {
         Self { job, reserved, freed: Vec::new(), done: None }
     }
 
+    /// A job that calls `done` once all earlier ones are durable.
+    pub fn barrier(done: Done) -> Self {
+        Self { done: Some(done), ..Self::new(Job::Nothing, 0) }
+    }
+
     /// A job that rewrites the entry with this id, without a reservation.
     pub fn relocation(group: Arc<GroupInner>, id: u64, record: Relocated) -> Self {
         Self::new(Job::Relocate { group, id, record, loc: None }, 0)
@@ -116,6 +121,8 @@ impl Queue {
         let mut state = self.state.lock();
         while state.bytes >= QUEUE_BYTES_MAX {
             device.check()?;
+            // The jobs may only be staged.
+            self.filled.notify_one();
             self.drained.wait(&mut state);
         }
         Ok(())
@@ -124,19 +131,20 @@ impl Queue {
     /// `order` is the lock guard, if any, under which the caller ordered these jobs. It is released
     /// before the IO thread is woken, which would otherwise block on it.
     pub fn push<Lock>(&self, queued: impl IntoIterator<Item = Queued>, order: Lock) {
+        self.stage(queued);
+        drop(order);
+        self.filled.notify_one();
+        if let Some(wake) = self.waker.get() {
+            wake();
+        }
+    }
+
+    /// Queues jobs without waking the IO thread.
+    pub fn stage(&self, queued: impl IntoIterator<Item = Queued>) {
         let mut state = self.state.lock();
-        let was_empty = state.jobs.is_empty();
         for item in queued {
             state.bytes += item.bytes();
             state.jobs.push_back(item);
-        }
-        drop(state);
-        drop(order);
-        if was_empty {
-            self.filled.notify_one();
-            if let Some(wake) = self.waker.get() {
-                wake();
-            }
         }
     }
 

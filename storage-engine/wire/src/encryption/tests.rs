@@ -14,7 +14,7 @@ struct Echo;
 
 impl Service for Echo {
     fn on_request(&self, request: Request, replier: Replier) {
-        tokio::spawn(replier.reply(Bytes::new(), request.frame.body));
+        replier.reply(Bytes::new(), request.frame.body);
     }
 }
 

@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot, watch};
 use tokio::task::AbortHandle;
 
-use super::transport::{FrameReader, Outgoing, WRITE_QUEUE, write_frames};
+use super::transport::{FrameReader, Outgoing, write_frames};
 use super::{IN_FLIGHT_MAX, RpcError};
 use crate::auth::{self, Credentials, HandshakeError, Key};
 use crate::encryption::SERVERS_FOLLOW_WITHIN;
@@ -101,7 +101,7 @@ impl Shared {
 /// An authenticated connection to one device. Cheap to share behind an `Arc`; dropping the last
 /// handle closes it.
 pub struct Connection {
-    queue: mpsc::Sender<Outgoing>,
+    queue: mpsc::UnboundedSender<Outgoing>,
     permits: Arc<Semaphore>,
     shared: Arc<Shared>,
     tasks: [AbortHandle; 3],
@@ -161,7 +161,7 @@ impl Connection {
 
     fn start(stream: net::Stream, credentials: Credentials, key: Key, is_tls: bool) -> Self {
         let (read_half, write_half) = stream.into_split();
-        let (queue, queued) = mpsc::channel(WRITE_QUEUE);
+        let (queue, queued) = mpsc::unbounded_channel();
         let shared = Arc::new(Shared {
             pending: Pending(Mutex::new(Some(HashMap::new()))),
             next_id: AtomicU64::new(1),
@@ -254,8 +254,8 @@ impl Connection {
         let (answer, answered) = oneshot::channel();
         self.shared.pending.insert(request_id, (answer, permit))?;
         let direction = Direction::Request;
-        let frame = Outgoing { direction, kind, request_id, group, head, payload };
-        if self.queue.send(frame).await.is_err() {
+        let frame = Outgoing { direction, kind, request_id, group, head, payload, _permit: None };
+        if self.queue.send(frame).is_err() {
             self.shared.pending.remove(request_id);
             return Err(RpcError::Closed);
         }

@@ -10,7 +10,7 @@ use tokio::io::AsyncReadExt;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 
 use super::IN_FLIGHT_MAX;
-use super::transport::{FrameReader, Outgoing, WRITE_QUEUE, write_frames};
+use super::transport::{FrameReader, Outgoing, write_frames};
 use crate::auth::{self, HandshakeError, Key, Principal, SharedKey};
 use crate::encryption::{Encryption, TLS_FIRST_BYTE};
 use crate::frame::{Direction, Frame};
@@ -40,8 +40,8 @@ pub struct Replier {
     kind: u16,
     group: u32,
     request_id: u64,
-    queue: mpsc::Sender<Outgoing>,
-    _permit: OwnedSemaphorePermit,
+    queue: mpsc::UnboundedSender<Outgoing>,
+    permit: OwnedSemaphorePermit,
 }
 
 impl Replier {
@@ -51,12 +51,13 @@ impl Replier {
     }
 
     /// Sends the answer; `head` and `payload` together form its body.
-    pub async fn reply(self, head: Bytes, payload: impl Into<Payload>) {
-        let Self { kind, group, request_id, queue, _permit } = self;
+    pub fn reply(self, head: Bytes, payload: impl Into<Payload>) {
+        let Self { kind, group, request_id, queue, permit } = self;
         let (direction, payload) = (Direction::Reply, payload.into());
-        let frame = Outgoing { direction, kind, request_id, group, head, payload };
+        let frame =
+            Outgoing { direction, kind, request_id, group, head, payload, _permit: Some(permit) };
         // A connection that is gone needs no answer.
-        let _ = queue.send(frame).await;
+        let _ = queue.send(frame);
     }
 }
 
@@ -160,7 +161,7 @@ async fn serve_connection<S: Service>(
     service: Arc<S>,
 ) {
     let (read_half, write_half) = stream.into_split();
-    let (queue, queued) = mpsc::channel(WRITE_QUEUE);
+    let (queue, queued) = mpsc::unbounded_channel();
     let permits = Arc::new(Semaphore::new(IN_FLIGHT_MAX));
     // The writer ends with this future, also if that is dropped.
     let mut writer = tokio::task::JoinSet::new();
@@ -185,7 +186,7 @@ async fn serve_connection<S: Service>(
             group: frame.header.group,
             request_id: frame.header.request_id,
             queue: queue.clone(),
-            _permit: permit,
+            permit,
         };
         service.on_request(Request { principal, frame }, replier);
     }

@@ -6,14 +6,11 @@ use std::sync::Arc;
 
 use curve_types::Payload;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader};
-use tokio::sync::{Semaphore, mpsc};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 
 use super::IN_FLIGHT_MAX;
 use crate::frame::{Direction, Frame, HEADER_LEN, Header};
 
-/// Frames waiting to be written per connection. The in-flight limit bounds their number well below
-/// this; it exists so that a writer that stalls cannot make memory grow.
-pub(super) const WRITE_QUEUE: usize = 2 * IN_FLIGHT_MAX;
 /// Small frames are gathered up to this many bytes per system call.
 const GATHER_BYTES: usize = 128 << 10;
 /// Bodies at least this long are written without being copied into the gather buffer.
@@ -32,6 +29,8 @@ pub(super) struct Outgoing {
     pub group: u32,
     pub head: Bytes,
     pub payload: Payload,
+    /// A reply counts as in flight until it is written, which bounds the queue of a stalled writer.
+    pub _permit: Option<OwnedSemaphorePermit>,
 }
 
 impl Outgoing {
@@ -55,7 +54,7 @@ impl Outgoing {
 /// connection takes one permit of `in_flight`.
 pub(super) async fn write_frames<W>(
     mut socket: W,
-    mut queue: mpsc::Receiver<Outgoing>,
+    mut queue: mpsc::UnboundedReceiver<Outgoing>,
     in_flight: Arc<Semaphore>,
 ) where
     W: AsyncWrite + Unpin,
@@ -72,9 +71,7 @@ pub(super) async fn write_frames<W>(
             gather.extend_from_slice(&frame.header());
             gather.extend_from_slice(&frame.head);
             if frame.payload.len() > COPY_MAX {
-                if write_all(&mut socket, &mut gather).await.is_err()
-                    || socket.write_all(&frame.payload).await.is_err()
-                {
+                if write_all(&mut socket, &mut gather, &frame.payload).await.is_err() {
                     return;
                 }
             } else {
@@ -83,14 +80,19 @@ pub(super) async fn write_frames<W>(
             next = if gather.len() < GATHER_BYTES { queue.try_recv().ok() } else { None };
         }
         // TLS keeps what the socket did not take at once. For TCP, a flush does nothing.
-        if write_all(&mut socket, &mut gather).await.is_err() || socket.flush().await.is_err() {
+        if write_all(&mut socket, &mut gather, &[]).await.is_err() || socket.flush().await.is_err()
+        {
             return;
         }
     }
 }
 
-async fn write_all<W: AsyncWrite + Unpin>(socket: &mut W, gather: &mut BytesMut) -> io::Result<()> {
-    let result = socket.write_all(gather).await;
+async fn write_all<W: AsyncWrite + Unpin>(
+    socket: &mut W,
+    gather: &mut BytesMut,
+    payload: &[u8],
+) -> io::Result<()> {
+    let result = socket.write_all_buf(&mut Buf::chain(&gather[..], payload)).await;
     gather.clear();
     result
 }
@@ -178,7 +180,7 @@ mod tests {
     async fn ready_replies_share_one_write() {
         let (writes, in_flight) = (Arc::default(), Arc::new(Semaphore::new(IN_FLIGHT_MAX)));
         in_flight.forget_permits(8);
-        let (queue, frames) = mpsc::channel(8);
+        let (queue, frames) = mpsc::unbounded_channel();
         let writer = write_frames(Counted(Arc::clone(&writes)), frames, in_flight);
         let writer = tokio::spawn(writer);
         let answers = async move {
@@ -187,8 +189,16 @@ mod tests {
                 tokio::spawn(async move {
                     let (direction, kind, group) = (Direction::Reply, 1, 2);
                     let (head, payload) = (Bytes::from_static(b"head"), Bytes::new().into());
-                    let frame = Outgoing { direction, kind, request_id, group, head, payload };
-                    assert!(queue.send(frame).await.is_ok());
+                    let frame = Outgoing {
+                        direction,
+                        kind,
+                        request_id,
+                        group,
+                        head,
+                        payload,
+                        _permit: None,
+                    };
+                    assert!(queue.send(frame).is_ok());
                 });
             }
         };
@@ -201,7 +211,7 @@ mod tests {
     #[tokio::test]
     async fn a_long_body_ends_on_a_page_boundary() {
         let (near, far) = tokio::io::duplex(1 << 16);
-        let (queue, frames) = mpsc::channel(1);
+        let (queue, frames) = mpsc::unbounded_channel();
         let writer =
             tokio::spawn(write_frames(near, frames, Arc::new(Semaphore::new(IN_FLIGHT_MAX))));
         let mut reader = FrameReader::new(far);
@@ -209,8 +219,9 @@ mod tests {
             let payload = Bytes::from(vec![7; len]).into();
             let head = Bytes::from_static(b"header");
             let (direction, kind, request_id, group) = (Direction::Request, 1, 2, 3);
-            let frame = Outgoing { direction, kind, request_id, group, head, payload };
-            assert!(queue.send(frame).await.is_ok());
+            let frame =
+                Outgoing { direction, kind, request_id, group, head, payload, _permit: None };
+            assert!(queue.send(frame).is_ok());
             let body = reader.next().await.expect("a frame").expect("no end").body;
             assert_eq!((body.len(), &body[..6]), (len + 6, b"header".as_slice()));
             assert!(body[6..].iter().all(|byte| *byte == 7));

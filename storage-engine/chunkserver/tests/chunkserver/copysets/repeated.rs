@@ -44,7 +44,7 @@ impl Script {
 
 async fn accept(replier: Replier) {
     let (head, data) = encode_reply(&Ok(Bytes::new()));
-    replier.reply(head, data).await;
+    replier.reply(head, data);
 }
 
 impl Service for Script {
