@@ -26,7 +26,14 @@ pub fn crc32c(parts: &[&[u8]]) -> u32 {
 static BLOCK_APPENDED: LazyLock<[[u32; 256]; 4]> = LazyLock::new(|| {
     let after =
         |crc: u32| checksum_combine(CrcAlgorithm::Crc32Iscsi, crc.into(), 0, BLOCK_SIZE) as u32;
-    std::array::from_fn(|byte| std::array::from_fn(|value| after((value as u32) << (8 * byte))))
+    // Each call takes 100,000 instructions, so only single bits are computed.
+    let bits: [u32; 32] = std::array::from_fn(|bit| after(1 << bit));
+    std::array::from_fn(|byte| {
+        std::array::from_fn(|value| {
+            let set = (0..8).filter(|bit| value >> bit & 1 == 1);
+            set.fold(0, |crc, bit| crc ^ bits[8 * byte + bit])
+        })
+    })
 });
 
 /// Extends `crc` by one block whose checksum is `block`.
