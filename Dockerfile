@@ -29,12 +29,12 @@ RUN set -eu; \
       *) echo "TARGETARCH is '$TARGETARCH'; Curve builds for amd64 and arm64" >&2; exit 1 ;; \
     esac; \
     rustup target add "$target"; \
-    cargo zigbuild --locked --release --target "$target.2.28" \
+    cargo zigbuild --locked --profile image --target "$target.2.28" \
       $(for program in $PROGRAMS; do echo "--package $program --bin $program"; done); \
     mkdir /out; \
     for program in $PROGRAMS; do \
       "${target%%-*}-linux-gnu-objcopy" --strip-debug \
-        "target/$target/release/$program" "/out/$program"; \
+        "target/$target/image/$program" "/out/$program"; \
     done; \
     rm -rf target
 

@@ -22,6 +22,8 @@ use crate::zig;
 
 /// The name of both the package and the binary.
 pub const SIMULATOR: &str = "curve-sim";
+/// The Cargo profile of images that leave this machine: `release` with LTO.
+pub const IMAGE_PROFILE: &str = "image";
 pub const RELEASE_NAMESPACE: &str = "curve-system";
 /// If set to 1, disk servers do not zero their devices in the background.
 pub const NO_PREZERO_ENV: &str = "CURVE_NO_PREZERO";
@@ -97,17 +99,17 @@ pub fn build_command(paths: &Paths, release: bool) -> Command {
 /// Builds the product's binaries and returns their directory.
 pub fn build(paths: &Paths, release: bool, step: &mut Step) -> Result<PathBuf> {
     if release {
-        return build_release(paths, Arch::host()?, step);
+        return build_release(paths, Arch::host()?, "release", step);
     }
     run_build(paths, build_command(paths, false), "dev", step)
 }
 
 /// Builds optimized binaries that do not depend on this machine's glibc. Returns their directory.
-pub fn build_release(paths: &Paths, arch: Arch, step: &mut Step) -> Result<PathBuf> {
+pub fn build_release(paths: &Paths, arch: Arch, profile: &str, step: &mut Step) -> Result<PathBuf> {
     let mut cargo = build_command(paths, true);
     zig::cross_compile(paths, cargo.arg("--locked"), arch, step)?;
-    run_build(paths, cargo, "release", step)?;
-    let binaries = target_dir(paths)?.join(arch.rust_target()).join("release");
+    run_build(paths, cargo, profile, step)?;
+    let binaries = target_dir(paths)?.join(arch.rust_target()).join(profile);
     catalog::ensure_releasable(&binaries)?;
     Ok(binaries)
 }
@@ -126,12 +128,11 @@ pub fn test_command(paths: &Paths) -> Command {
     cargo
 }
 
-/// Builds one package with the profile of the image. Measuring the engine needs no operator and no
-/// CSI driver.
-pub fn build_optimized(paths: &Paths, package: &str, step: &mut Step) -> Result<PathBuf> {
+/// Builds only `curve`, because measuring the engine needs no operator and no CSI driver.
+pub fn build_engine(paths: &Paths, profile: &str, step: &mut Step) -> Result<PathBuf> {
     let mut cargo = cargo(paths);
-    cargo.args(["build", "--package", package, "--bins"]);
-    run_build(paths, cargo, "release", step)
+    cargo.args(["build", "--package", "curve", "--bins"]);
+    run_build(paths, cargo, profile, step)
 }
 
 /// The `simulate` profile keeps the assertions.

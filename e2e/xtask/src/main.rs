@@ -202,6 +202,9 @@ struct BenchArgs {
     /// Measure an unoptimized build, to test the benchmark itself
     #[arg(long)]
     debug: bool,
+    /// Measure a build with the image's profile, for figures to publish; LTO makes it slow to build
+    #[arg(long, conflicts_with_all = ["debug", "curve"])]
+    image: bool,
     /// Measure this binary instead of building one, for example to compare two versions
     #[arg(long, value_name = "FILE", conflicts_with = "debug")]
     curve: Option<PathBuf>,
@@ -400,7 +403,8 @@ impl BenchArgs {
         let paths = Paths::from_env()?;
         let binaries = Progress::new(1).stage("Curve from source", |step| match self.debug {
             true => deploy::build(&paths, false, step),
-            false => deploy::build_optimized(&paths, "curve", step),
+            false if self.image => deploy::build_engine(&paths, deploy::IMAGE_PROFILE, step),
+            false => deploy::build_engine(&paths, "release", step),
         })?;
         Ok(binaries.join("curve"))
     }

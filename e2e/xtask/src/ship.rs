@@ -94,7 +94,7 @@ pub fn build_and_push(
     })?;
     let binaries = progress.stage("Curve from source", |step| match build {
         Build::Development => deploy::build(paths, false, step),
-        Build::Optimized(arch) => deploy::build_release(paths, arch, step),
+        Build::Optimized(arch) => deploy::build_release(paths, arch, deploy::IMAGE_PROFILE, step),
     })?;
     let image =
         progress.stage("image", |step| catalog::shipped_image(paths, &binaries, arch, step))?;

@@ -33,7 +33,7 @@ pub fn workflows(paths: &Paths) -> Outcome {
     })
 }
 
-/// Builds the Dockerfile, with a full release build, and inspects the image. Needs root.
+/// Builds the Dockerfile, which compiles everything with LTO, and inspects the image. Needs root.
 pub fn dockerfile(paths: &Paths) -> Outcome {
     outcome("Dockerfile", |step| dockerfile::build_and_inspect(paths, step))
 }

@@ -147,6 +147,7 @@ impl Drop for Store {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::deploy::IMAGE_PROFILE;
     use crate::zig;
 
     const DOCKERFILE: &str = include_str!("../../../../Dockerfile");
@@ -183,7 +184,9 @@ mod tests {
         for expected in [
             format!("ARG PROGRAMS=\"{}\"\n", CURVE_PROGRAMS.join(" ")),
             zig::REQUIREMENTS.join(" "),
-            format!("cargo zigbuild --locked --release --target \"$target.{}\"", zig::GLIBC),
+            format!("cargo zigbuild --locked --profile {IMAGE_PROFILE} "),
+            format!("--target \"$target.{}\"", zig::GLIBC),
+            format!("\"target/$target/{IMAGE_PROFILE}/$program\""),
             "COPY . .".to_owned(),
         ] {
             assert!(build.contains(&expected), "{expected} is not in:\n{build}");
