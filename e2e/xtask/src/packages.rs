@@ -50,6 +50,8 @@ const APPLICATIONS: &[&str] = &["git", "make", "postgresql", "sqlite3", "stress-
 const INITIATORS: &[&str] = &["libiscsi-bin", "qemu-block-extra", "qemu-system-x86"];
 /// For the tests of metrics, alerts and dashboards.
 const MONITORING: &[&str] = &["chromium", "fonts-dejavu-core", "prometheus"];
+/// Count events in the block path.
+const COUNTERS: &[&str] = &["linux-perf", "valgrind"];
 /// Unpacks the fixtures of releases.
 const FIXTURES: &[&str] = &["xz-utils"];
 pub const LINTERS: &[&str] = &["shellcheck"];
@@ -73,7 +75,7 @@ fn missing(wanted: &[&'static str]) -> Vec<&'static str> {
 /// Installs all packages for tests and benchmarks, as a separate progress step.
 pub fn install() -> Result<()> {
     step("Debian packages", |step| {
-        let groups = [PACKAGES, CLIENTS, APPLICATIONS, INITIATORS, MONITORING, FIXTURES];
+        let groups = [PACKAGES, CLIENTS, APPLICATIONS, INITIATORS, MONITORING, COUNTERS, FIXTURES];
         ensure_all(&groups.concat(), step)
     })
 }

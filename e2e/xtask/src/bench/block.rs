@@ -13,7 +13,7 @@ use super::playground::{Playground, REPLICAS, Running};
 use super::processes::{self, Used};
 use super::report::{self, Round, Row, head};
 use super::scratch;
-use super::{background, device, encryption, iscsi, layouts, locality, neighbours};
+use super::{background, counts, device, encryption, iscsi, layouts, locality, neighbours};
 
 pub(super) const WORKS: [Work; 7] = [
     Work::new("4k write QD1", "randwrite", "4k", 1).synced(),
@@ -52,6 +52,8 @@ pub enum Part {
     Neighbours,
     /// The iSCSI gateway next to tgt on an attached volume; only on request, and needs root
     Iscsi,
+    /// Instructions, system calls and other events per operation; only on request, and needs root
+    Counts,
 }
 
 /// Options of the block benchmark.
@@ -73,6 +75,12 @@ pub fn run(mut options: Options) -> Result<()> {
     let scratch = scratch::on_disk(&options.dir)?;
     options.dir.clone_from(&scratch.path);
     let options = &options;
+    if options.parts.contains(&Part::Counts) {
+        counts::measure(options)?;
+        if options.parts.len() == 1 {
+            return Ok(());
+        }
+    }
     let raw = options.dir.join("raw.img");
     preallocate(&raw, options.volume_size, 0x5a)?;
     let wanted = |part| options.parts.is_empty() || options.parts.contains(&part);

@@ -47,6 +47,8 @@ pub enum Pace {
     Background,
     /// Limited to this many IOPS.
     Iops(u32),
+    /// Unthrottled, and ends after this many operations or one pass.
+    Operations(u32),
 }
 
 /// The results of one run.
@@ -89,6 +91,7 @@ pub fn run(work: &Work, target: &Target<'_>, size: u64, seconds: u32) -> Result<
         Pace::AsFastAsItGoes => None,
         Pace::Background => Some("--nice=19".to_owned()),
         Pace::Iops(rate) => Some(format!("--rate_iops={rate}")),
+        Pace::Operations(count) => Some(format!("--number_ios={count}")),
     });
     command.args(["--output-format=json", "--name=bench", "--randrepeat=0"]);
     command.arg("--percentile_list=50:99:99.9");

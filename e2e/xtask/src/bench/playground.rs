@@ -24,6 +24,14 @@ impl Running {
         let child = command.stdout(Stdio::null()).stderr(Stdio::null()).spawn();
         child.map(Self).with_context(|| format!("start {}", command::describe(command)))
     }
+
+    /// Appends its output to `log`.
+    pub fn logged(command: &mut Command, log: &Path) -> Result<Self> {
+        let file = fs::File::options().create(true).append(true).open(log);
+        let file = file.with_context(|| format!("open {}", log.display()))?;
+        let child = command.stdout(file.try_clone()?).stderr(file).spawn();
+        child.map(Self).with_context(|| format!("start {}", command::describe(command)))
+    }
 }
 
 impl Drop for Running {
@@ -119,6 +127,35 @@ impl Playground {
         playground.curve(&["encryption", "disable"])?;
         println!("started a playground with encryption on the network disabled");
         Ok(playground)
+    }
+
+    /// Restarts the servers without their supervisor, which can only run its own binary. `curve`
+    /// returns the command of a chunkserver, such as the binary under a profiler. Only the MDS
+    /// belongs to the returned playground.
+    pub fn restart_chunkservers_by(
+        self,
+        curve: impl Fn() -> Command,
+    ) -> Result<(Self, Vec<Running>)> {
+        let mut servers = Vec::new();
+        for (name, pid) in self.pids()? {
+            let line = fs::read_to_string(format!("/proc/{pid}/cmdline"));
+            let line = line.with_context(|| format!("read the arguments of {name}"))?;
+            let mut server = if name == "mds-0" { Command::new(&self.curve) } else { curve() };
+            // Omits the program and `--parent-pid PID`.
+            server.args(line.split_terminator('\0').skip(3));
+            servers.push((server, self.dir().join(format!("log/{name}.log"))));
+        }
+        drop(self.process);
+        let started = servers.iter_mut().map(|(server, log)| Running::logged(server, log));
+        let mut started = started.collect::<Result<Vec<_>>>()?;
+        // The names are sorted.
+        let playground = Self { process: started.pop().context("no MDS ran")?, ..self };
+        command::wait_until("the servers' restart", Duration::from_secs(300), || {
+            let status = playground.curve(&["status", "-o", "json"])?;
+            let status: serde_json::Value = serde_json::from_str(&status)?;
+            Ok((status["health"] == "ok").then_some(()).ok_or(status["messages"].to_string()))
+        })?;
+        Ok((playground, started))
     }
 
     /// Waits until the servers have prezeroed their new device files. That background IO would

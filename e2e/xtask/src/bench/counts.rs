@@ -1,0 +1,268 @@
+//! Events per operation on an attached volume. They depend far less on the machine's load than
+//! times do.
+//!
+//! The workloads run twice: natively, while `perf` counts events in the kernel, and then with the
+//! agent and the chunkservers under `callgrind`.
+
+mod callgrind;
+mod perf;
+
+use std::collections::BTreeMap;
+use std::os::unix::fs::symlink;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::time::{Duration, Instant};
+use std::{fs, thread};
+
+use anyhow::{Context, Result};
+use serde_json::Value;
+
+use self::callgrind::Callgrind;
+use self::perf::Perf;
+use super::block::{Options, fill_target};
+use super::device::STORAGE_NODE;
+use super::fio::{self, NO_LIMIT, Pace, Target, Work};
+use super::playground::{Playground, REPLICAS, Running};
+use crate::paths::Paths;
+use crate::{command, deploy};
+
+/// Each with its number of operations in the native run. Callgrind gets a quarter of them.
+pub const WORKS: [(Work, u32); 6] = [
+    (Work::new("4k write QD1", "randwrite", "4k", 1), 800),
+    (Work::new("4k read QD1", "randread", "4k", 1), 2000),
+    (Work::new("4k write QD32", "randwrite", "4k", 32), 4000),
+    (Work::new("4k read QD32", "randread", "4k", 32), 8000),
+    (Work::new("1M write QD8", "write", "1M", 8), 128),
+    (Work::new("1M read QD8", "read", "1M", 8), 128),
+];
+const VOLUME: &str = "counted";
+/// A multiple of the periods of the servers' heartbeats.
+const IDLE_FOR: Duration = Duration::from_secs(2);
+const START_TIMEOUT: Duration = Duration::from_secs(120);
+
+/// Events by name, such as `system calls`.
+type Counts = BTreeMap<&'static str, f64>;
+
+/// The events per operation of one workload.
+pub struct Row {
+    pub work: &'static str,
+    pub agent: Counts,
+    /// The sum of all chunkservers.
+    pub chunkservers: Counts,
+}
+
+/// Counts events in one process.
+trait Counter: Sized {
+    /// A run has this many times fewer operations than `WORKS` says.
+    const DIVISOR: u32;
+
+    /// `dir` is the playground's.
+    fn start(dir: &Path, pid: u32) -> Result<Self>;
+    /// `name` is that of the profile, if the counter keeps one.
+    fn stop(self, name: &str) -> Result<Counts>;
+}
+
+pub fn measure(options: &Options) -> Result<()> {
+    let playground = start(options)?;
+    print("native", &natively(options, &playground, &WORKS)?);
+    let (dir, kept) = (playground.dir().to_owned(), Paths::from_env()?.test_log_dir());
+    print("under callgrind", &under_callgrind(options, playground, &WORKS)?);
+    callgrind::keep_profiles(&dir, &kept.join("counts"))
+}
+
+/// Starts a playground with the volume, which is still empty.
+pub fn start(options: &Options) -> Result<Playground> {
+    let mut start = Command::new(&options.curve);
+    start.args(["playground", "start"]).env(deploy::NO_PREZERO_ENV, "1");
+    let (dir, size) = (options.dir.join("counts"), (options.volume_size * 5).max(1 << 30));
+    let playground = Playground::start_by(&mut start, &options.curve, &dir, size, 0)?;
+    playground.curve(&["volume", "create", VOLUME, "--size", &options.volume_size.to_string()])?;
+    Ok(playground)
+}
+
+/// Fills the volume, and counts system calls, context switches and syncs.
+pub fn natively(
+    options: &Options,
+    playground: &Playground,
+    works: &[(Work, u32)],
+) -> Result<Vec<Row>> {
+    let volume = Attached::by(Command::new(&options.curve), playground)?;
+    fill_target(options, &Target::Device(&volume.link))?;
+    playground.wait_until_quiet()?;
+    run::<Perf>(options, &volume, &playground.chunkservers()?, works)
+}
+
+/// Counts instructions, allocations and task polls on the volume that `natively` has filled.
+pub fn under_callgrind(
+    options: &Options,
+    playground: Playground,
+    works: &[(Work, u32)],
+) -> Result<Vec<Row>> {
+    let dir = playground.dir().to_owned();
+    let curve = || callgrind::command(&options.curve, &dir);
+    let (playground, chunkservers) = playground.restart_chunkservers_by(curve)?;
+    let chunkservers = Vec::from_iter(chunkservers.iter().map(|server| server.0.id()));
+    run::<Callgrind>(options, &Attached::by(curve(), &playground)?, &chunkservers, works)
+}
+
+fn run<C: Counter>(
+    options: &Options,
+    volume: &Attached<'_>,
+    chunkservers: &[u32],
+    works: &[(Work, u32)],
+) -> Result<Vec<Row>> {
+    let (playground, pids) = (volume.playground, [&[volume.agent.0.id()], chunkservers].concat());
+    let fio = |work: Work, operations| {
+        let work = work.at(Pace::Operations(operations));
+        fio::run(&work, &Target::Device(&volume.link), options.volume_size, NO_LIMIT)
+    };
+    let warm_up = || WORKS[..2].iter().try_for_each(|(work, _)| fio(*work, 64).map(drop));
+    // Opens the connections, and makes callgrind translate the code.
+    during::<C, _>(playground, &pids, "warm-up", warm_up)?;
+    let sleep = || {
+        thread::sleep(IDLE_FOR);
+        Ok(())
+    };
+    let (_, idle) = during::<C, _>(playground, &pids, "idle", sleep)?;
+    let row = |(work, operations): &(Work, u32)| {
+        let rounds_before = rounds(playground)?;
+        let load = || fio(*work, operations / C::DIVISOR);
+        let (figures, busy) = during::<C, _>(playground, &pids, work.name, load)?;
+        let mut row = Row { work: work.name, agent: Counts::new(), chunkservers: Counts::new() };
+        for (at, (busy, idle)) in busy.iter().zip(&idle).enumerate() {
+            let sums = if at == 0 { &mut row.agent } else { &mut row.chunkservers };
+            for (name, count) in busy.above(idle) {
+                *sums.entry(name).or_default() += count / figures.ios;
+            }
+        }
+        row.chunkservers.insert("rounds", (rounds(playground)? - rounds_before) / figures.ios);
+        Ok(row)
+    };
+    works.iter().map(row).collect()
+}
+
+/// The events of one process in a period.
+struct Sample {
+    counts: Counts,
+    time: Duration,
+}
+
+impl Sample {
+    /// Subtracts the events that the process would have had at rest, such as heartbeats.
+    fn above(&self, idle: &Sample) -> impl Iterator<Item = (&'static str, f64)> {
+        let periods = self.time.div_duration_f64(idle.time);
+        let above = move |name, count: f64| (count - idle.counts[name] * periods).max(0.0);
+        self.counts.iter().map(move |(name, count)| (*name, above(name, *count)))
+    }
+}
+
+/// Returns the result of `load`, and a sample of each process.
+fn during<C: Counter, T>(
+    playground: &Playground,
+    pids: &[u32],
+    name: &str,
+    load: impl FnOnce() -> Result<T>,
+) -> Result<(T, Vec<Sample>)> {
+    let start = |pid: &u32| Ok((C::start(playground.dir(), *pid)?, Instant::now()));
+    let counters = pids.iter().map(start).collect::<Result<Vec<_>>>()?;
+    let result = load()?;
+    let stop = |(at, (counter, since)): (usize, (C, Instant))| {
+        let process = at.checked_sub(1).map_or("agent".into(), |it| format!("chunkserver-{it}"));
+        Ok(Sample { time: since.elapsed(), counts: counter.stop(&format!("{name}.{process}"))? })
+    };
+    Ok((result, counters.into_iter().enumerate().map(stop).collect::<Result<_>>()?))
+}
+
+/// The Raft rounds of all chunkservers so far. Zero for versions without the metric.
+fn rounds(playground: &Playground) -> Result<f64> {
+    let plan = fs::read(playground.dir().join("playground.json")).context("read the plan")?;
+    let plan: Value = serde_json::from_slice(&plan).context("parse the playground's plan")?;
+    let mut rounds = 0.0;
+    for server in plan["chunkservers"].as_array().context("the plan has no chunkservers")? {
+        // Certificates name roles, not addresses.
+        let address = format!("chunkserver.curve.internal:{}", server["metrics"]);
+        let mut curl = Command::new("curl");
+        curl.args(["-fsS", "--noproxy", "*", "--resolve", &format!("{address}:127.0.0.1")]);
+        curl.args(["--cacert", "ca.crt", "--cert", "tls.crt", "--key", "tls.key"]);
+        curl.arg(format!("https://{address}/metrics"));
+        let text = command::output(curl.current_dir(playground.dir().join("tls/admin")))?;
+        let value = text.lines().find_map(|line| line.strip_prefix("curve_raft_rounds_total "));
+        rounds += value.map_or(Ok(0.0), str::parse).context("parse the number of rounds")?;
+    }
+    Ok(rounds)
+}
+
+fn print(title: &str, rows: &[Row]) {
+    let line = |name: &str, value: &dyn Fn(&Row) -> Option<f64>| {
+        let cell = |row| match value(row) {
+            Some(value) => format!("{value:15.*}", if value < 1000.0 { 2 } else { 0 }),
+            None => format!("{:>15}", "-"),
+        };
+        println!("{name:32}{}", String::from_iter(rows.iter().map(cell)));
+    };
+    let works = String::from_iter(rows.iter().map(|row| format!("{:>15}", row.work)));
+    println!("\n{:32}{works}", format!("per operation, {title}"));
+    for name in rows[0].agent.keys().filter(|name| **name != "syncs") {
+        line(&format!("{name}, agent"), &|row| Some(row.agent[name]));
+        line(&format!("{name}, chunkservers"), &|row| Some(row.chunkservers[name]));
+    }
+    // Every replica syncs, but only the leader counts a round.
+    for (name, event, writes) in [("round", "rounds", 1), ("sync", "syncs", REPLICAS)] {
+        if rows[0].chunkservers.contains_key(event) {
+            line(&format!("writes per {name}"), &|row| {
+                let events = row.chunkservers[event];
+                (row.work.contains("write") && events > 0.0).then(|| f64::from(writes) / events)
+            });
+        }
+    }
+}
+
+/// The volume, attached on a storage node by an agent that is a child of this process.
+struct Attached<'a> {
+    playground: &'a Playground,
+    agent: Running,
+    state: String,
+    link: PathBuf,
+}
+
+impl<'a> Attached<'a> {
+    /// `curve` is the agent's command, without arguments of its own.
+    fn by(mut curve: Command, playground: &'a Playground) -> Result<Self> {
+        let (dir, link) = (playground.dir().join("agent"), playground.dir().join(VOLUME));
+        let (state, socket) = (format!("--state-dir={}", dir.display()), dir.join("agent.sock"));
+        curve.args(["agent", "--transport=fuse-loop", "--node", STORAGE_NODE, &state]);
+        curve.arg("--socket").arg(&socket).arg("--connection-dir").arg(dir.join("connections"));
+        let agent = Running::logged(&mut curve, &playground.dir().join("log/agent.log"))?;
+        command::wait_until("the agent's start", START_TIMEOUT, || {
+            Ok(socket.exists().then_some(()).ok_or_else(|| "it has no socket".to_owned()))
+        })?;
+        let device = playground.curve(&["volume", "attach", VOLUME, &state])?;
+        let attached = Self { playground, agent, state, link };
+        symlink(device.trim(), &attached.link).context("link to the device")?;
+        Ok(attached)
+    }
+}
+
+impl Drop for Attached<'_> {
+    fn drop(&mut self) {
+        let _ = fs::remove_file(&self.link);
+        if let Err(error) = self.playground.curve(&["volume", "detach", VOLUME, &self.state]) {
+            eprintln!("warning: {error:#}");
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn events_at_rest_are_subtracted_for_the_length_of_the_sample() {
+        let sample = |polls, syncs, seconds| Sample {
+            counts: [("polls", polls), ("syncs", syncs)].into(),
+            time: Duration::from_secs(seconds),
+        };
+        let (busy, idle) = (sample(100.0, 1.0, 6), sample(10.0, 1.0, 2));
+        assert_eq!(Vec::from_iter(busy.above(&idle)), [("polls", 70.0), ("syncs", 0.0)]);
+    }
+}
