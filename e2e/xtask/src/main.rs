@@ -7,7 +7,7 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use clap::{ArgGroup, Parser, Subcommand};
 use xtask::bench::fs::worker;
-use xtask::bench::{block, fs, size, train};
+use xtask::bench::{block, fs, operations, size, train};
 use xtask::check::{self, Outcome};
 use xtask::cluster::record::ClusterLock;
 use xtask::cluster::{Cluster, verify};
@@ -178,6 +178,13 @@ enum BenchCommand {
         args: BenchArgs,
         #[command(flatten)]
         sizes: train::Sizes,
+    },
+    /// The duration of commands on small, large and many volumes; needs root
+    Operations {
+        #[command(flatten)]
+        args: BenchArgs,
+        #[command(flatten)]
+        sizes: operations::Sizes,
     },
     /// One chunkserver on a large disk that is 70 % full, with 200 volumes of 14 snapshots each
     Size(size::Options),
@@ -387,6 +394,9 @@ fn bench(command: BenchCommand) -> Result<()> {
         }
         BenchCommand::Train { args, sizes } => {
             train::run(&args.measured()?, &args.dir, args.rounds, &sizes, args.json.as_deref())
+        }
+        BenchCommand::Operations { args, sizes } => {
+            operations::run(&args.measured()?, &args.dir, args.rounds, &sizes, args.json.as_deref())
         }
         BenchCommand::Size(options) => size::run(&options),
         BenchCommand::Worker(task) => worker::run(task),

@@ -1,15 +1,16 @@
 //! A Ceph cluster from Debian's packages to compare with: one monitor, three BlueStore OSDs in
-//! files, three replicas, and no client cache.
+//! files, and three replicas. It serves either an RBD image without a client cache, or a CephFS.
 
 use std::fs;
 use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::time::Duration;
 
 use anyhow::Result;
 
 use super::block::Options;
-use super::playground::{REPLICAS, Running};
+use super::playground::{Mount, REPLICAS, Running};
 use crate::progress::Step;
 use crate::{command, packages};
 
@@ -33,34 +34,76 @@ const OSD_OVERHEAD: u64 = 4 << 30;
 pub struct Ceph {
     pub config: PathBuf,
     /// Stopped in order, so the monitor is last.
-    _daemons: Vec<Running>,
+    daemons: Vec<Running>,
 }
 
 impl Ceph {
+    /// A cluster with the image `rbd/bench`.
     pub fn start(options: &Options) -> Result<Self> {
+        let ceph = Self::start_osds(&options.dir, options.volume_size)?;
+        ceph.create_pool("rbd", 64)?;
+        let size = options.volume_size;
+        ceph.run(&format!("rbd create bench --image-feature layering --size {size}B"))?;
+        Ok(ceph)
+    }
+
+    /// A cluster below `dir` with one MDS, and a CephFS that has room for `size` bytes.
+    pub fn start_file_system(dir: &Path, size: u64) -> Result<Self> {
+        packages::ensure_all(&["ceph-mds", "ceph-fuse"], &mut Step::quiet())?;
+        let mut ceph = Self::start_osds(dir, size)?;
+        ceph.create_pool("metadata", 16)?;
+        ceph.create_pool("data", 32)?;
+        ceph.run("ceph fs new bench metadata data")?;
+        ceph.start_daemon("ceph-mds --id a -f")?;
+        command::wait_until("starting Ceph's MDS", Duration::from_secs(120), || {
+            let state = ceph.run("ceph mds stat")?;
+            Ok(if state.contains("up:active") { Ok(()) } else { Err(state) })
+        })?;
+        Ok(ceph)
+    }
+
+    /// A new mount of the CephFS, through FUSE as Curve's is.
+    pub fn mount(&self, at: PathBuf) -> Result<Mount> {
+        Mount::start(&mut self.command("ceph-fuse -f"), at)
+    }
+
+    fn start_osds(dir: &Path, size: u64) -> Result<Self> {
         packages::ensure_all(&["ceph-mon", "ceph-osd"], &mut Step::quiet())?;
         println!("starting Ceph");
-        let config = write_config(&options.dir.join("ceph"), options.volume_size + OSD_OVERHEAD)?;
-        let program = |line: &str| {
-            let mut command = Command::new("env");
-            command.args(line.split(' ')).env("CEPH_CONF", &config);
-            command
-        };
-        let run = |line: &str| command::output(&mut program(&format!("timeout 120 {line}")));
-        run("ceph-mon --id a --mkfs")?;
-        let mut daemons = vec![Running::start(&mut program("ceph-mon --id a -f"))?];
+        let config = write_config(&dir.join("ceph"), size + OSD_OVERHEAD)?;
+        let mut ceph = Self { config, daemons: Vec::new() };
+        ceph.run("ceph-mon --id a --mkfs")?;
+        ceph.start_daemon("ceph-mon --id a -f")?;
         for id in 0..REPLICAS {
             let uuid = format!("00000000-0000-4000-8000-{id:012}");
-            fs::create_dir(config.with_file_name(format!("osd.{id}")))?;
-            run(&format!("ceph osd new {uuid} {id}"))?;
-            run(&format!("ceph-osd --id {id} --mkfs --osd-uuid {uuid}"))?;
-            daemons.insert(0, Running::start(&mut program(&format!("ceph-osd --id {id} -f")))?);
+            fs::create_dir(ceph.config.with_file_name(format!("osd.{id}")))?;
+            ceph.run(&format!("ceph osd new {uuid} {id}"))?;
+            ceph.run(&format!("ceph-osd --id {id} --mkfs --osd-uuid {uuid}"))?;
+            ceph.start_daemon(&format!("ceph-osd --id {id} -f"))?;
         }
-        run("ceph osd pool create rbd 64")?;
+        Ok(ceph)
+    }
+
+    fn create_pool(&self, name: &str, placement_groups: u32) -> Result<()> {
+        self.run(&format!("ceph osd pool create {name} {placement_groups}"))?;
         // So that no write is acknowledged by fewer while the OSDs start.
-        run(&format!("ceph osd pool set rbd min_size {REPLICAS}"))?;
-        run(&format!("rbd create bench --image-feature layering --size {}B", options.volume_size))?;
-        Ok(Self { config, _daemons: daemons })
+        self.run(&format!("ceph osd pool set {name} min_size {REPLICAS}")).map(drop)
+    }
+
+    fn start_daemon(&mut self, line: &str) -> Result<()> {
+        let daemon = Running::start(&mut self.command(line))?;
+        self.daemons.insert(0, daemon);
+        Ok(())
+    }
+
+    fn run(&self, line: &str) -> Result<String> {
+        command::output(&mut self.command(&format!("timeout 120 {line}")))
+    }
+
+    fn command(&self, line: &str) -> Command {
+        let mut command = Command::new("env");
+        command.args(line.split(' ')).env("CEPH_CONF", &self.config);
+        command
     }
 }
 

@@ -2,12 +2,13 @@
 //! interleaved with the same workload on the local file system.
 //!
 //! `metadata` measures many small files and directories using `worker` processes, `io` one large
-//! file, `listing` `ls -lR`, `programs` everyday tools, `scaling` more metaservers, and
-//! `restart` a metaserver's return. `rates` formats the results.
+//! file, `listing` `ls -lR`, `programs` everyday tools, `scaling` more metaservers, `restart` a
+//! metaserver's return, and `peers` CephFS and MooseFS. `rates` formats the results.
 
 mod io;
 mod listing;
 mod metadata;
+mod peers;
 mod programs;
 mod rates;
 mod restart;
@@ -41,6 +42,8 @@ pub enum Part {
     Listing,
     /// tar, grep, appends, and a file that is rewritten
     Programs,
+    /// Next to CephFS, and with `writeback` next to MooseFS; runs only if it is named
+    Peers,
     /// pgbench; runs only if it is named
     Postgres,
     /// Three and six metaservers with capped CPU; runs only if it is named
@@ -51,7 +54,7 @@ pub enum Part {
 
 /// Options of the file system benchmark.
 pub struct Options {
-    /// Empty selects all parts but `Postgres`, `Scaling` and `Restart`.
+    /// Empty selects all parts but `Peers`, `Postgres`, `Scaling` and `Restart`.
     pub parts: Vec<Part>,
     /// Directory for the playground and the baseline files. Must be on a real disk.
     pub dir: PathBuf,
@@ -78,7 +81,8 @@ impl Options {
         let database = if self.parts.contains(&Part::Postgres) { 1 << 30 } else { 0 };
         // The database is loaded on two mounts.
         let written = self.file_size.max(2 * database) + metadata::bytes_written(self.files);
-        (2 * (u64::from(self.rounds) * written + self.file_size)).max(1 << 30)
+        let peers = if self.parts.contains(&Part::Peers) { peers::bytes_written(self) } else { 0 };
+        (u64::from(self.rounds) * (2 * written + peers) + 2 * self.file_size).max(1 << 30)
     }
 }
 
@@ -139,6 +143,9 @@ pub fn run(options: Options) -> Result<()> {
     }
     if wanted(Part::Programs) {
         rows.extend(programs::measure(&bench)?);
+    }
+    if parts.contains(&Part::Peers) {
+        rows.extend(peers::measure(&bench)?);
     }
     if parts.contains(&Part::Postgres) {
         rows.extend(programs::measure_postgres(&bench)?);

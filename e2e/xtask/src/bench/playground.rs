@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::fs;
 use std::io::{BufRead, BufReader};
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
@@ -45,6 +46,25 @@ impl Drop for Running {
 pub struct Mount {
     pub at: PathBuf,
     pub process: Running,
+}
+
+impl Mount {
+    /// Appends `at` to the command of a FUSE client that stays in the foreground, and runs it.
+    /// Returns once it has mounted.
+    pub fn start(client: &mut Command, at: PathBuf) -> Result<Self> {
+        fs::create_dir_all(&at).with_context(|| format!("create {}", at.display()))?;
+        let underlying = fs::metadata(&at)?.dev();
+        let mut mount = Self { process: Running::start(client.arg(&at))?, at };
+        let name = command::describe(client);
+        command::wait_until(&name, Duration::from_secs(60), || {
+            if let Some(status) = mount.process.0.try_wait()? {
+                bail!("{name} ended with {status}");
+            }
+            let is_mounted = fs::metadata(&mount.at)?.dev() != underlying;
+            Ok(if is_mounted { Ok(()) } else { Err("it has not mounted".to_owned()) })
+        })?;
+        Ok(mount)
+    }
 }
 
 impl Drop for Mount {

@@ -11,7 +11,7 @@ use super::{Bench, NAME};
 use crate::bench::fio::{self, NO_LIMIT, Target, Work};
 
 const UNIT: &str = "MiB/s";
-const WRITE: Work = Work::new("1M write", "write", "1M", 1);
+pub const WRITE: Work = Work::new("1M write", "write", "1M", 1);
 /// The same workload as in `cargo xtask bench block`.
 const WRITE_TO_VOLUME: Work = Work::new("1M write QD8", "write", "1M", 8);
 /// Read workloads, each with whether the mount has already read and cached the whole file.

@@ -16,10 +16,10 @@ use crate::bench::postgres::{WORKS, rates};
 use crate::command;
 
 const PAGE: u64 = 8 << 10;
-const REWRITTEN_LEN: u64 = 64 << 20;
+pub const REWRITTEN_LEN: u64 = 64 << 20;
 const REWRITES: [&str; 2] = ["8 KiB read", "8 KiB write + read"];
 
-fn shell(directory: &Path, script: &str) -> Result<String> {
+pub fn shell(directory: &Path, script: &str) -> Result<String> {
     command::output(Command::new("sh").args(["-ec", script]).current_dir(directory))
 }
 
@@ -32,7 +32,7 @@ fn row(program: &str, options: &str, unit: &'static str) -> Row {
 }
 
 impl Bench {
-    fn mount_with(&self, options: &str) -> Result<Mount> {
+    pub(super) fn mount_with(&self, options: &str) -> Result<Mount> {
         self.playground.mount(NAME, self.dir.join("mount"), &["--options", options])
     }
 }
@@ -88,7 +88,7 @@ fn compare<const N: usize>(
 }
 
 /// The rates of `REWRITES`, in a file that the caller has just written.
-fn rewrite(bench: &Bench, directory: &Path) -> Result<[f64; 2]> {
+pub fn rewrite(bench: &Bench, directory: &Path) -> Result<[f64; 2]> {
     let (path, len) = (directory.join("rewritten"), REWRITTEN_LEN.min(bench.options.file_size));
     let (file, mut page) = (File::create_new(&path)?, [2; PAGE as usize]);
     file.write_all_at(&vec![1; len as usize], 0)?;
