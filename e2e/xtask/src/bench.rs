@@ -4,7 +4,7 @@ mod archive;
 mod background;
 pub mod block;
 mod ceph;
-pub mod counts;
+mod counts;
 mod device;
 mod encryption;
 mod fio;

@@ -54,6 +54,8 @@ pub enum Part {
     Iscsi,
     /// Instructions, system calls and other events per operation; only on request, and needs root
     Counts,
+    /// The test's budgets for these events, in a build without LTO; only on request, and needs root
+    Budgets,
 }
 
 /// Options of the block benchmark.
@@ -77,9 +79,13 @@ pub fn run(mut options: Options) -> Result<()> {
     let options = &options;
     if options.parts.contains(&Part::Counts) {
         counts::measure(options)?;
-        if options.parts.len() == 1 {
-            return Ok(());
-        }
+    }
+    if options.parts.contains(&Part::Budgets) {
+        counts::budgets::check(&options.curve, &options.dir)?;
+    }
+    let has_own_playground = |part: &Part| matches!(part, Part::Counts | Part::Budgets);
+    if !options.parts.is_empty() && options.parts.iter().all(has_own_playground) {
+        return Ok(());
     }
     let raw = options.dir.join("raw.img");
     preallocate(&raw, options.volume_size, 0x5a)?;

@@ -2,8 +2,9 @@
 //! times do.
 //!
 //! The workloads run twice: natively, while `perf` counts events in the kernel, and then with the
-//! agent and the chunkservers under `callgrind`.
+//! agent and the chunkservers under `callgrind`. `budgets` limits the counts that are stable.
 
+pub mod budgets;
 mod callgrind;
 mod perf;
 
@@ -19,15 +20,15 @@ use serde_json::Value;
 
 use self::callgrind::Callgrind;
 use self::perf::Perf;
-use super::block::{Options, fill_target};
+use super::block::Options;
 use super::device::STORAGE_NODE;
-use super::fio::{self, NO_LIMIT, Pace, Target, Work};
+use super::fio::{self, Figures, NO_LIMIT, Pace, Target, WHOLE_DEVICE, Work};
 use super::playground::{Playground, REPLICAS, Running};
 use crate::paths::Paths;
 use crate::{command, deploy};
 
 /// Each with its number of operations in the native run. Callgrind gets a quarter of them.
-pub const WORKS: [(Work, u32); 6] = [
+const WORKS: [(Work, u32); 6] = [
     (Work::new("4k write QD1", "randwrite", "4k", 1), 800),
     (Work::new("4k read QD1", "randread", "4k", 1), 2000),
     (Work::new("4k write QD32", "randwrite", "4k", 32), 4000),
@@ -36,6 +37,12 @@ pub const WORKS: [(Work, u32); 6] = [
     (Work::new("1M read QD8", "read", "1M", 8), 128),
 ];
 const VOLUME: &str = "counted";
+/// Counts depend on the size, so it is fixed. This is four chunks for each copyset.
+const VOLUME_SIZE: u64 = 128 << 20;
+const DEVICE_SIZE: u64 = 1 << 30;
+/// Prezeroing would be counted, and the default number of workers depends on the machine.
+const ENVIRONMENT: [(&str, &str); 2] =
+    [(deploy::NO_PREZERO_ENV, "1"), ("TOKIO_WORKER_THREADS", "1")];
 /// A multiple of the periods of the servers' heartbeats.
 const IDLE_FOR: Duration = Duration::from_secs(2);
 const START_TIMEOUT: Duration = Duration::from_secs(120);
@@ -44,90 +51,82 @@ const START_TIMEOUT: Duration = Duration::from_secs(120);
 type Counts = BTreeMap<&'static str, f64>;
 
 /// The events per operation of one workload.
-pub struct Row {
-    pub work: &'static str,
-    pub agent: Counts,
+struct Row {
+    work: &'static str,
+    agent: Counts,
     /// The sum of all chunkservers.
-    pub chunkservers: Counts,
+    chunkservers: Counts,
 }
 
-/// Counts events in one process.
-trait Counter: Sized {
-    /// A run has this many times fewer operations than `WORKS` says.
-    const DIVISOR: u32;
+/// Counts events in one process at a time.
+trait Counter {
+    type Started;
 
-    /// `dir` is the playground's.
-    fn start(dir: &Path, pid: u32) -> Result<Self>;
+    fn start(&self, pid: u32) -> Result<Self::Started>;
     /// `name` is that of the profile, if the counter keeps one.
-    fn stop(self, name: &str) -> Result<Counts>;
+    fn stop(&self, started: Self::Started, name: &str) -> Result<Counts>;
 }
 
 pub fn measure(options: &Options) -> Result<()> {
-    let playground = start(options)?;
-    print("native", &natively(options, &playground, &WORKS)?);
-    let (dir, kept) = (playground.dir().to_owned(), Paths::from_env()?.test_log_dir());
-    print("under callgrind", &under_callgrind(options, playground, &WORKS)?);
-    callgrind::keep_profiles(&dir, &kept.join("counts"))
+    let playground = start(&options.curve, &options.dir.join("counts"), VOLUME_SIZE)?;
+    let volume = Attached::by(Command::new(&options.curve), &playground, STORAGE_NODE)?;
+    volume.fill()?;
+    wait_for_balanced_leaders(&playground)?;
+    print("native", &run(&Perf::default(), &volume, &playground.chunkservers()?, &WORKS)?);
+    drop(volume);
+
+    let callgrind = Callgrind { dir: playground.dir().to_owned() };
+    let curve = || callgrind.command(&options.curve);
+    let (playground, chunkservers) = playground.restart_chunkservers_by(curve)?;
+    let pids = Vec::from_iter(chunkservers.iter().map(|server| server.0.id()));
+    let volume = Attached::by(curve(), &playground, STORAGE_NODE)?;
+    wait_for_balanced_leaders(&playground)?;
+    let works = WORKS.map(|(work, operations)| (work, operations / 4));
+    print("under callgrind", &run(&callgrind, &volume, &pids, &works)?);
+    callgrind.keep_profiles(&Paths::from_env()?.test_log_dir().join("counts"))
 }
 
 /// Starts a playground with the volume, which is still empty.
-pub fn start(options: &Options) -> Result<Playground> {
-    let mut start = Command::new(&options.curve);
-    start.args(["playground", "start"]).env(deploy::NO_PREZERO_ENV, "1");
-    let (dir, size) = (options.dir.join("counts"), (options.volume_size * 5).max(1 << 30));
-    let playground = Playground::start_by(&mut start, &options.curve, &dir, size, 0)?;
-    playground.curve(&["volume", "create", VOLUME, "--size", &options.volume_size.to_string()])?;
+fn start(curve: &Path, dir: &Path, volume_size: u64) -> Result<Playground> {
+    let mut start = Command::new(curve);
+    start.args(["playground", "start"]).envs(ENVIRONMENT);
+    let playground = Playground::start_by(&mut start, curve, dir, DEVICE_SIZE, 0)?;
+    // A new cluster scrubs each copyset once.
+    playground.curve(&["scheduler", "pause", "scrub"])?;
+    playground.curve(&["volume", "create", VOLUME, "--size", &volume_size.to_string()])?;
     Ok(playground)
 }
 
-/// Fills the volume, and counts system calls, context switches and syncs.
-pub fn natively(
-    options: &Options,
-    playground: &Playground,
-    works: &[(Work, u32)],
-) -> Result<Vec<Row>> {
-    let volume = Attached::by(Command::new(&options.curve), playground)?;
-    fill_target(options, &Target::Device(&volume.link))?;
-    playground.wait_until_quiet()?;
-    run::<Perf>(options, &volume, &playground.chunkservers()?, works)
+/// After a start, the first chunkserver leads most copysets, which would favour batching.
+fn wait_for_balanced_leaders(playground: &Playground) -> Result<()> {
+    command::wait_until("balancing the leaders", START_TIMEOUT, || {
+        let status: Value = serde_json::from_str(&playground.curve(&["status", "-o", "json"])?)?;
+        let devices = status["devices"].as_array().into_iter().flatten();
+        let leaders = Vec::from_iter(devices.filter_map(|device| device["leaders"].as_u64()));
+        let is_balanced = leaders.iter().all(|one| leaders.iter().all(|other| *one <= other + 1));
+        Ok(if is_balanced { Ok(()) } else { Err(format!("the chunkservers lead {leaders:?}")) })
+    })
 }
 
-/// Counts instructions, allocations and task polls on the volume that `natively` has filled.
-pub fn under_callgrind(
-    options: &Options,
-    playground: Playground,
-    works: &[(Work, u32)],
-) -> Result<Vec<Row>> {
-    let dir = playground.dir().to_owned();
-    let curve = || callgrind::command(&options.curve, &dir);
-    let (playground, chunkservers) = playground.restart_chunkservers_by(curve)?;
-    let chunkservers = Vec::from_iter(chunkservers.iter().map(|server| server.0.id()));
-    run::<Callgrind>(options, &Attached::by(curve(), &playground)?, &chunkservers, works)
-}
-
-fn run<C: Counter>(
-    options: &Options,
+fn run(
+    counter: &impl Counter,
     volume: &Attached<'_>,
     chunkservers: &[u32],
     works: &[(Work, u32)],
 ) -> Result<Vec<Row>> {
     let (playground, pids) = (volume.playground, [&[volume.agent.0.id()], chunkservers].concat());
-    let fio = |work: Work, operations| {
-        let work = work.at(Pace::Operations(operations));
-        fio::run(&work, &Target::Device(&volume.link), options.volume_size, NO_LIMIT)
-    };
-    let warm_up = || WORKS[..2].iter().try_for_each(|(work, _)| fio(*work, 64).map(drop));
+    let fio = |work: &Work, operations| volume.fio(&work.at(Pace::Operations(operations)));
+    let warm_up = || WORKS[..2].iter().try_for_each(|(work, _)| fio(work, 64).map(drop));
     // Opens the connections, and makes callgrind translate the code.
-    during::<C, _>(playground, &pids, "warm-up", warm_up)?;
+    during(counter, &pids, "warm-up", warm_up)?;
     let sleep = || {
         thread::sleep(IDLE_FOR);
         Ok(())
     };
-    let (_, idle) = during::<C, _>(playground, &pids, "idle", sleep)?;
+    let (_, idle) = during(counter, &pids, "idle", sleep)?;
     let row = |(work, operations): &(Work, u32)| {
         let rounds_before = rounds(playground)?;
-        let load = || fio(*work, operations / C::DIVISOR);
-        let (figures, busy) = during::<C, _>(playground, &pids, work.name, load)?;
+        let (figures, busy) = during(counter, &pids, work.name, || fio(work, *operations))?;
         let mut row = Row { work: work.name, agent: Counts::new(), chunkservers: Counts::new() };
         for (at, (busy, idle)) in busy.iter().zip(&idle).enumerate() {
             let sums = if at == 0 { &mut row.agent } else { &mut row.chunkservers };
@@ -158,25 +157,25 @@ impl Sample {
 
 /// Returns the result of `load`, and a sample of each process.
 fn during<C: Counter, T>(
-    playground: &Playground,
+    counter: &C,
     pids: &[u32],
     name: &str,
     load: impl FnOnce() -> Result<T>,
 ) -> Result<(T, Vec<Sample>)> {
-    let start = |pid: &u32| Ok((C::start(playground.dir(), *pid)?, Instant::now()));
+    let start = |pid: &u32| Ok((counter.start(*pid)?, Instant::now()));
     let counters = pids.iter().map(start).collect::<Result<Vec<_>>>()?;
     let result = load()?;
-    let stop = |(at, (counter, since)): (usize, (C, Instant))| {
+    let stop = |(at, (started, since)): (usize, (C::Started, Instant))| {
         let process = at.checked_sub(1).map_or("agent".into(), |it| format!("chunkserver-{it}"));
-        Ok(Sample { time: since.elapsed(), counts: counter.stop(&format!("{name}.{process}"))? })
+        let time = since.elapsed();
+        Ok(Sample { time, counts: counter.stop(started, &format!("{name}.{process}"))? })
     };
     Ok((result, counters.into_iter().enumerate().map(stop).collect::<Result<_>>()?))
 }
 
 /// The Raft rounds of all chunkservers so far. Zero for versions without the metric.
 fn rounds(playground: &Playground) -> Result<f64> {
-    let plan = fs::read(playground.dir().join("playground.json")).context("read the plan")?;
-    let plan: Value = serde_json::from_slice(&plan).context("parse the playground's plan")?;
+    let plan = playground.plan()?;
     let mut rounds = 0.0;
     for server in plan["chunkservers"].as_array().context("the plan has no chunkservers")? {
         // Certificates name roles, not addresses.
@@ -217,7 +216,7 @@ fn print(title: &str, rows: &[Row]) {
     }
 }
 
-/// The volume, attached on a storage node by an agent that is a child of this process.
+/// The volume, attached by an agent that is a child of this process.
 struct Attached<'a> {
     playground: &'a Playground,
     agent: Running,
@@ -227,10 +226,11 @@ struct Attached<'a> {
 
 impl<'a> Attached<'a> {
     /// `curve` is the agent's command, without arguments of its own.
-    fn by(mut curve: Command, playground: &'a Playground) -> Result<Self> {
+    fn by(mut curve: Command, playground: &'a Playground, node: &str) -> Result<Self> {
         let (dir, link) = (playground.dir().join("agent"), playground.dir().join(VOLUME));
         let (state, socket) = (format!("--state-dir={}", dir.display()), dir.join("agent.sock"));
-        curve.args(["agent", "--transport=fuse-loop", "--node", STORAGE_NODE, &state]);
+        curve.args(["--parent-pid", &std::process::id().to_string()]);
+        curve.args(["agent", "--transport=fuse-loop", "--node", node, &state]).envs(ENVIRONMENT);
         curve.arg("--socket").arg(&socket).arg("--connection-dir").arg(dir.join("connections"));
         let agent = Running::logged(&mut curve, &playground.dir().join("log/agent.log"))?;
         command::wait_until("the agent's start", START_TIMEOUT, || {
@@ -240,6 +240,15 @@ impl<'a> Attached<'a> {
         let attached = Self { playground, agent, state, link };
         symlink(device.trim(), &attached.link).context("link to the device")?;
         Ok(attached)
+    }
+
+    /// Writes every block, so that reads find data.
+    fn fill(&self) -> Result<()> {
+        self.fio(&Work::new("fill", "write", "1M", 8)).map(drop)
+    }
+
+    fn fio(&self, work: &Work) -> Result<Figures> {
+        fio::run(work, &Target::Device(&self.link), WHOLE_DEVICE, NO_LIMIT)
     }
 }
 

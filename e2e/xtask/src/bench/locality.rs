@@ -12,7 +12,6 @@ use std::time::Duration;
 
 use anyhow::Result;
 use nix::sched::CloneFlags;
-use serde_json::Value;
 
 use super::block::{Options, fill_target};
 use super::device::{Device, STORAGE_NODE, in_namespace};
@@ -28,8 +27,7 @@ const WORK: Work = Work::new("4k read QD1", "randread", "4k", 1);
 static CROSS_NODE_BYTES: AtomicU64 = AtomicU64::new(0);
 
 pub fn measure(options: &Options, playground: &Playground) -> Result<()> {
-    let plan: Value =
-        serde_json::from_slice(&std::fs::read(playground.dir().join("playground.json"))?)?;
+    let plan = playground.plan()?;
     let servers = plan["chunkservers"].as_array().into_iter().flatten();
     let ports = servers
         .map(|it| (&it["data"], it["host"] != STORAGE_NODE))

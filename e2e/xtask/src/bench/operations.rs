@@ -105,8 +105,7 @@ impl Bench {
         let playground = Playground::start(curve, dir, device_size, METASERVERS)?;
         playground.curve(&["pool", "set-overcommit", "default", "2000"])?;
         playground.wait_until_quiet()?;
-        let plan = fs::read(playground.dir().join("playground.json")).context("read the plan")?;
-        let plan: serde_json::Value = serde_json::from_slice(&plan).context("parse the plan")?;
+        let plan = playground.plan()?;
         let bucket = Bucket::deserialize(&plan["s3"]["bucket"]).context("find the bucket")?;
         let agent = format!("--state-dir={}", dir.join("agent").display());
         Ok(Self { playground, bucket, agent })

@@ -161,7 +161,8 @@ impl Playground {
             let line = fs::read_to_string(format!("/proc/{pid}/cmdline"));
             let line = line.with_context(|| format!("read the arguments of {name}"))?;
             let mut server = if name == "mds-0" { Command::new(&self.curve) } else { curve() };
-            // Omits the program and `--parent-pid PID`.
+            // Replaces the program and its `--parent-pid`, so that no server outlives a killed run.
+            server.args(["--parent-pid", &std::process::id().to_string()]);
             server.args(line.split_terminator('\0').skip(3));
             servers.push((server, self.dir().join(format!("log/{name}.log"))));
         }
@@ -199,6 +200,12 @@ impl Playground {
 
     pub fn dir(&self) -> &Path {
         self.config.parent().expect("the file lies in the playground's directory")
+    }
+
+    /// The names and ports of the servers, and the S3 bucket.
+    pub fn plan(&self) -> Result<serde_json::Value> {
+        let text = fs::read(self.dir().join("playground.json")).context("read the plan")?;
+        serde_json::from_slice(&text).context("parse the playground's plan")
     }
 
     /// Process ids by name.

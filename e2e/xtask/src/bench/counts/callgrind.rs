@@ -7,8 +7,8 @@ use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
 
-use super::{Counter, Counts};
-use crate::{command, deploy};
+use super::{Counter, Counts, ENVIRONMENT};
+use crate::command;
 
 /// jemalloc's entry points. They are C functions, so LTO does not inline them into Rust code.
 const ALLOCATE: [&str; 5] =
@@ -17,47 +17,61 @@ const ALLOCATE: [&str; 5] =
 const POLL: &str = "tokio::runtime::task::raw::poll";
 const PROFILE_EXTENSION: &str = "callgrind";
 
-/// `curve` under callgrind, with its files in `dir`. It starts without instrumentation, for speed.
-pub fn command(curve: &Path, dir: &Path) -> Command {
-    let mut valgrind = Command::new("valgrind");
-    valgrind.args(["--tool=callgrind", "--instr-atstart=no", "--dump-line=no"]);
-    // The agent opens a file that it serves itself, and must not hold Valgrind's lock meanwhile.
-    valgrind.args(["--sim-hints=fuse-compatible", &vgdb_prefix(dir)]);
-    valgrind.arg(format!("--callgrind-out-file={}/dump.%p", dir.display())).arg(curve);
-    valgrind.env(deploy::NO_PREZERO_ENV, "1");
-    valgrind
-}
-
-fn vgdb_prefix(dir: &Path) -> String {
-    format!("--vgdb-prefix={}/vgdb", dir.display())
-}
-
 pub struct Callgrind {
-    dir: PathBuf,
-    pid: u32,
+    /// Holds the profiles, and the pipes to the processes.
+    pub dir: PathBuf,
 }
 
 impl Callgrind {
-    fn send(&self, requests: &[&str]) -> Result<()> {
+    /// `curve` under callgrind. It starts without instrumentation, for speed.
+    pub fn command(&self, curve: &Path) -> Command {
+        let mut valgrind = Command::new("valgrind");
+        valgrind.args(["--tool=callgrind", "--instr-atstart=no", "--dump-line=no"]);
+        // The agent opens a file that it serves itself, and must not hold Valgrind's lock meanwhile.
+        valgrind.args(["--sim-hints=fuse-compatible", &self.vgdb_prefix()]);
+        valgrind.arg(format!("--callgrind-out-file={}/dump.%p", self.dir.display()));
+        valgrind.arg(curve).envs(ENVIRONMENT);
+        valgrind
+    }
+
+    fn vgdb_prefix(&self) -> String {
+        format!("--vgdb-prefix={}/vgdb", self.dir.display())
+    }
+
+    fn send(&self, pid: u32, requests: &[&str]) -> Result<()> {
         let mut vgdb = Command::new("vgdb");
-        vgdb.arg(vgdb_prefix(&self.dir)).arg(format!("--pid={}", self.pid));
-        command::output(vgdb.args(requests)).map(drop)
+        command::output(vgdb.args([self.vgdb_prefix(), format!("--pid={pid}")]).args(requests))
+            .map(drop)
+    }
+
+    /// Replaces the directory `kept` with the profiles.
+    pub fn keep_profiles(&self, kept: &Path) -> Result<()> {
+        let _ = fs::remove_dir_all(kept);
+        fs::create_dir_all(kept).with_context(|| format!("create {}", kept.display()))?;
+        for file in fs::read_dir(&self.dir).context("list the profiles")?.flatten() {
+            if file.path().extension().is_some_and(|it| it == PROFILE_EXTENSION) {
+                // A call that began before the sample has the count 0, and callgrind_annotate would
+                // then add the callee's cost to the caller's own.
+                let text = fs::read_to_string(file.path())?.replace("\ncalls=0 ", "\ncalls=1 ");
+                fs::write(kept.join(file.file_name()), text).context("copy a profile")?;
+            }
+        }
+        println!("\nprofiles for callgrind_annotate are in {}", kept.display());
+        Ok(())
     }
 }
 
 impl Counter for Callgrind {
-    const DIVISOR: u32 = 4;
+    type Started = u32;
 
-    fn start(dir: &Path, pid: u32) -> Result<Self> {
-        let callgrind = Self { dir: dir.to_owned(), pid };
-        callgrind.send(&["instrumentation", "on", "-c", "zero"])?;
-        Ok(callgrind)
+    fn start(&self, pid: u32) -> Result<u32> {
+        self.send(pid, &["instrumentation", "on", "-c", "zero"]).map(|()| pid)
     }
 
-    fn stop(self, name: &str) -> Result<Counts> {
-        self.send(&["dump"])?;
+    fn stop(&self, pid: u32, name: &str) -> Result<Counts> {
+        self.send(pid, &["dump"])?;
         // Dumps are numbered, and the earlier ones have been renamed.
-        let prefix = format!("dump.{}.", self.pid);
+        let prefix = format!("dump.{pid}.");
         let mut files = fs::read_dir(&self.dir).context("list callgrind's dumps")?.flatten();
         let dump = files.find(|file| file.file_name().to_string_lossy().starts_with(&prefix));
         let profile = self.dir.join(format!("{}.{PROFILE_EXTENSION}", name.replace(' ', "-")));
@@ -65,19 +79,6 @@ impl Counter for Callgrind {
         let text = fs::read_to_string(&profile).context("read callgrind's dump")?;
         parse(&text).with_context(|| format!("parse the profile of {name}"))
     }
-}
-
-/// Replaces the directory `kept` with the profiles in `dir`.
-pub fn keep_profiles(dir: &Path, kept: &Path) -> Result<()> {
-    let _ = fs::remove_dir_all(kept);
-    fs::create_dir_all(kept).with_context(|| format!("create {}", kept.display()))?;
-    for file in fs::read_dir(dir).context("list the profiles")?.flatten() {
-        if file.path().extension().is_some_and(|it| it == PROFILE_EXTENSION) {
-            fs::copy(file.path(), kept.join(file.file_name())).context("copy a profile")?;
-        }
-    }
-    println!("\nprofiles for callgrind_annotate are in {}", kept.display());
-    Ok(())
 }
 
 /// A profile has the lines `fn=CALLER`, `cfn=CALLEE` and `calls=COUNT …`. A function is written as
