@@ -1,4 +1,4 @@
-//! Smoke tests of the benchmarks, with minimal sizes and durations.
+//! Smoke tests of the benchmarks, with minimal sizes and durations, and the block path's budgets.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -72,6 +72,12 @@ fn the_fs_benchmark_measures_curve_and_the_local_baseline() -> Result<()> {
     let left = left_in(&directory.path)?;
     ensure!(left == [report], "{left:?}");
     Ok(())
+}
+
+#[test]
+fn block_requests_stay_within_their_budgets() -> Result<()> {
+    let directory = Directory::create("budgets")?;
+    block::run(Options { parts: vec![Part::Budgets], ..options(directory.path.clone(), None)? })
 }
 
 #[test]

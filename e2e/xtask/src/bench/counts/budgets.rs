@@ -13,26 +13,22 @@ use super::perf::Perf;
 use super::{Attached, Row, run, start};
 use crate::bench::fio::Work;
 
-const WORKS: [(Work, u32); 3] = [
-    (Work::new("4k write QD1", "randwrite", "4k", 1), 400),
-    (Work::new("20k write QD1", "randwrite", "20k", 1), 200),
-    (Work::new("4k read QD1", "randread", "4k", 1), 1000),
-];
+/// Smaller writes reach the third replica in batches, whose size depends on the machine's load.
+const WRITE: Work = Work::new("20k write QD1", "randwrite", "20k", 1);
+const READ: Work = Work::new("4k read QD1", "randread", "4k", 1);
 /// The limits for the agent and for all chunkservers together, about 10 % above their counts.
-const BUDGETS: [(&str, &str, [f64; 2]); 9] = [
-    ("4k write QD1", "allocations", [1.0, 1.0]),
-    ("4k write QD1", "task polls", [1.0, 1.0]),
-    ("4k write QD1", "system calls", [1.0, 1.0]),
-    ("20k write QD1", "allocations", [1.0, 1.0]),
-    ("20k write QD1", "task polls", [1.0, 1.0]),
-    ("20k write QD1", "system calls", [1.0, 1.0]),
-    ("4k read QD1", "allocations", [1.0, 1.0]),
-    ("4k read QD1", "task polls", [1.0, 1.0]),
-    ("4k read QD1", "system calls", [1.0, 1.0]),
+const BUDGETS: [(Work, &str, [f64; 2]); 6] = [
+    (WRITE, "allocations", [1.0, 1.0]),
+    (WRITE, "task polls", [1.0, 1.0]),
+    (WRITE, "system calls", [1.0, 1.0]),
+    (READ, "allocations", [1.0, 1.0]),
+    (READ, "task polls", [1.0, 1.0]),
+    (READ, "system calls", [1.0, 1.0]),
 ];
+const WORKS: [(Work, u32); 2] = [(WRITE, 200), (READ, 1000)];
 const VOLUME_SIZE: u64 = 4 << 20;
 /// An election or a retry adds events to one attempt, but a regression adds them to all.
-const ATTEMPTS_MAX: usize = 3;
+const RETRIES_MAX: usize = 2;
 
 /// Prints each count beside its budget, and fails if one exceeds it in every attempt.
 pub fn check(curve: &Path, dir: &Path) -> Result<()> {
@@ -41,16 +37,15 @@ pub fn check(curve: &Path, dir: &Path) -> Result<()> {
     playground.curve(&["scheduler", "pause", "leaders"])?;
     let volume = Attached::by(Command::new(curve), &playground, "client")?;
     volume.fill()?;
-    let mut exceeded: Option<Vec<String>> = None;
-    for _ in 0..ATTEMPTS_MAX {
-        let now = compare(&run(&perf, &volume, &playground.chunkservers()?, &WORKS)?);
-        let always = exceeded.get_or_insert_with(|| now.clone());
-        always.retain(|name| now.contains(name));
-        if always.is_empty() {
-            break;
+    let chunkservers = playground.chunkservers()?;
+    let attempt = || run(&perf, &volume, &chunkservers, &WORKS).map(|rows| compare(&rows));
+    let mut exceeded = attempt()?;
+    for _ in 0..RETRIES_MAX {
+        if !exceeded.is_empty() {
+            let again = attempt()?;
+            exceeded.retain(|name| again.contains(name));
         }
     }
-    let exceeded = exceeded.unwrap_or_default();
     ensure!(exceeded.is_empty(), "over budget in {}: {}", file!(), exceeded.join("; "));
     Ok(())
 }
@@ -60,10 +55,10 @@ fn compare(rows: &[Row]) -> Vec<String> {
     let mut exceeded = Vec::new();
     println!("\n{:42}   count  budget", "per operation");
     for row in rows {
-        for (work, event, limits) in BUDGETS.iter().filter(|(work, ..)| *work == row.work) {
+        for (_, event, limits) in BUDGETS.iter().filter(|(work, ..)| work.name == row.work) {
             let counts = [("agent", row.agent[event]), ("chunkservers", row.chunkservers[event])];
             for ((process, count), limit) in counts.into_iter().zip(limits) {
-                let name = format!("{work}, {event}, {process}");
+                let name = format!("{}, {event}, {process}", row.work);
                 println!("{name:42} {count:7.1} {limit:7.1}");
                 exceeded.extend((count > *limit).then_some(name));
             }
