@@ -79,8 +79,8 @@ pub fn measure(options: &Options) -> Result<()> {
     let curve = || callgrind.command(&options.curve);
     let (playground, chunkservers) = playground.restart_chunkservers_by(curve)?;
     let pids = Vec::from_iter(chunkservers.iter().map(|server| server.0.id()));
-    let volume = Attached::by(curve(), &playground, STORAGE_NODE)?;
     wait_for_balanced_leaders(&playground)?;
+    let volume = Attached::by(curve(), &playground, STORAGE_NODE)?;
     let works = WORKS.map(|(work, operations)| (work, operations / 4));
     print("under callgrind", &run(&callgrind, &volume, &pids, &works)?);
     callgrind.keep_profiles(&Paths::from_env()?.test_log_dir().join("counts"))
@@ -103,7 +103,10 @@ fn wait_for_balanced_leaders(playground: &Playground) -> Result<()> {
         let status: Value = serde_json::from_str(&playground.curve(&["status", "-o", "json"])?)?;
         let devices = status["devices"].as_array().into_iter().flatten();
         let leaders = Vec::from_iter(devices.filter_map(|device| device["leaders"].as_u64()));
-        let is_balanced = leaders.iter().all(|one| leaders.iter().all(|other| *one <= other + 1));
+        let fewest = leaders.iter().copied().min().unwrap_or(0);
+        let is_balanced = fewest > 0
+            && leaders.iter().all(|count| *count <= fewest + 1)
+            && status["copysets_whole"] == leaders.iter().sum::<u64>();
         Ok(if is_balanced { Ok(()) } else { Err(format!("the chunkservers lead {leaders:?}")) })
     })
 }

@@ -151,7 +151,7 @@ impl Playground {
 
     /// Restarts the servers without their supervisor, which can only run its own binary. `curve`
     /// returns the command of a chunkserver, such as the binary under a profiler. Only the MDS
-    /// belongs to the returned playground.
+    /// belongs to the returned playground. Does not wait for them.
     pub fn restart_chunkservers_by(
         self,
         curve: impl Fn() -> Command,
@@ -170,13 +170,7 @@ impl Playground {
         let started = servers.iter_mut().map(|(server, log)| Running::logged(server, log));
         let mut started = started.collect::<Result<Vec<_>>>()?;
         // The names are sorted.
-        let playground = Self { process: started.pop().context("no MDS ran")?, ..self };
-        command::wait_until("the servers' restart", Duration::from_secs(300), || {
-            let status = playground.curve(&["status", "-o", "json"])?;
-            let status: serde_json::Value = serde_json::from_str(&status)?;
-            Ok((status["health"] == "ok").then_some(()).ok_or(status["messages"].to_string()))
-        })?;
-        Ok((playground, started))
+        Ok((Self { process: started.pop().context("no MDS ran")?, ..self }, started))
     }
 
     /// Waits until the servers have prezeroed their new device files. That background IO would
