@@ -24,6 +24,7 @@ use super::block::Options;
 use super::device::STORAGE_NODE;
 use super::fio::{self, Figures, NO_LIMIT, Pace, Target, WHOLE_DEVICE, Work};
 use super::playground::{Playground, REPLICAS, Running};
+use super::report::median;
 use crate::paths::Paths;
 use crate::{command, deploy};
 
@@ -72,7 +73,8 @@ pub fn measure(options: &Options) -> Result<()> {
     let volume = Attached::by(Command::new(&options.curve), &playground, STORAGE_NODE)?;
     volume.fill()?;
     wait_for_balanced_leaders(&playground)?;
-    print("native", &run(&Perf::default(), &volume, &playground.chunkservers()?, &WORKS)?);
+    let works = WORKS.repeat(options.rounds as usize);
+    print("native", &run(&Perf::default(), &volume, &playground.chunkservers()?, &works)?);
     drop(volume);
 
     let callgrind = Callgrind { dir: playground.dir().to_owned() };
@@ -81,7 +83,7 @@ pub fn measure(options: &Options) -> Result<()> {
     let pids = Vec::from_iter(chunkservers.iter().map(|server| server.0.id()));
     wait_for_balanced_leaders(&playground)?;
     let volume = Attached::by(curve(), &playground, STORAGE_NODE)?;
-    let works = WORKS.map(|(work, operations)| (work, operations / 4));
+    let works = Vec::from_iter(works.into_iter().map(|(work, operations)| (work, operations / 4)));
     print("under callgrind", &run(&callgrind, &volume, &pids, &works)?);
     callgrind.keep_profiles(&Paths::from_env()?.test_log_dir().join("counts"))
 }
@@ -194,23 +196,29 @@ fn rounds(playground: &Playground) -> Result<f64> {
     Ok(rounds)
 }
 
+/// Prints the medians of the rounds, because one-time work can multiply the counts of one.
 fn print(title: &str, rows: &[Row]) {
+    let Some(first) = rows.first() else { return };
     let line = |name: &str, value: &dyn Fn(&Row) -> Option<f64>| {
-        let cell = |row| match value(row) {
-            Some(value) => format!("{value:15.*}", if value < 1000.0 { 2 } else { 0 }),
-            None => format!("{:>15}", "-"),
+        let cell = |(work, _): (Work, _)| {
+            let values =
+                Vec::from_iter(rows.iter().filter(|it| it.work == work.name).flat_map(value));
+            match (!values.is_empty()).then(|| median(values.into_iter())) {
+                Some(value) => format!("{value:15.*}", if value < 1000.0 { 2 } else { 0 }),
+                None => format!("{:>15}", "-"),
+            }
         };
-        println!("{name:32}{}", String::from_iter(rows.iter().map(cell)));
+        println!("{name:32}{}", WORKS.map(cell).concat());
     };
-    let works = String::from_iter(rows.iter().map(|row| format!("{:>15}", row.work)));
+    let works = WORKS.map(|(work, _)| format!("{:>15}", work.name)).concat();
     println!("\n{:32}{works}", format!("per operation, {title}"));
-    for name in rows[0].agent.keys().filter(|name| **name != "syncs") {
+    for name in first.agent.keys().filter(|name| **name != "syncs") {
         line(&format!("{name}, agent"), &|row| Some(row.agent[name]));
         line(&format!("{name}, chunkservers"), &|row| Some(row.chunkservers[name]));
     }
     // Every replica syncs, but only the leader counts a round.
     for (name, event, writes) in [("round", "rounds", 1), ("sync", "syncs", REPLICAS)] {
-        if rows[0].chunkservers.contains_key(event) {
+        if first.chunkservers.contains_key(event) {
             line(&format!("writes per {name}"), &|row| {
                 let events = row.chunkservers[event];
                 (row.work.contains("write") && events > 0.0).then(|| f64::from(writes) / events)
