@@ -245,11 +245,14 @@ impl State {
 
     /// An inode's entry, if the lease is valid and no mutation by this mount can be changing it.
     fn valid(&mut self, ino: Ino) -> Option<&CachedInode> {
-        let now = now();
-        self.used_at = now;
+        self.used_at = now();
         let is_mutating = [ino, ANY].iter().any(|ino| self.mutating.contains_key(ino));
-        let is_valid = self.expires_at.is_some_and(|expires_at| now < expires_at);
-        self.inodes.get(&ino).filter(|_| is_valid && self.in_doubt == 0 && !is_mutating)
+        self.inodes.get(&ino).filter(|_| self.is_current_at(self.used_at) && !is_mutating)
+    }
+
+    /// Whether the entries reflect every change that another mount has completed.
+    fn is_current_at(&self, now: Duration) -> bool {
+        self.in_doubt == 0 && self.expires_at.is_some_and(|expires_at| now < expires_at)
     }
 }
 
@@ -418,6 +421,14 @@ impl Cache {
         let resolves_doubt = state.in_flight.first().is_some_and(|oldest| *oldest > state.in_doubt);
         drop(state);
         let keeps_slices = matches!(kind, Kind::NoteAccess(_));
+        let keeps_contents = matches!(
+            kind,
+            Kind::Rename(_)
+                | Kind::Link(_)
+                | Kind::Unlink(_)
+                | Kind::SetXattr(_)
+                | Kind::RemoveXattr(_)
+        );
         MutationGuard {
             cache: self.clone(),
             inos,
@@ -426,6 +437,7 @@ impl Cache {
             resolves_doubt,
             returns_delegation,
             keeps_slices,
+            keeps_contents,
             is_write: matches!(kind, Kind::Write(_)),
             has_reply: false,
         }

@@ -8,6 +8,8 @@
 //! `FUSE_NOTIFY_INVAL_ENTRY` takes the directory's lock and can deadlock two mounts. Nor can a mount
 //! wait out a short timeout, because the kernel starts it only when the caller runs again.
 
+mod own_writes;
+
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -15,6 +17,7 @@ use std::time::{Duration, Instant};
 use curve_types::Ino;
 use parking_lot::{Mutex, MutexGuard};
 
+use self::own_writes::OwnWrites;
 use crate::request::mount_of;
 
 /// The kernel rounds this up to its timer granularity, to 20 ms at most.
@@ -33,6 +36,7 @@ pub type Invalidate = dyn Fn(Ino) -> bool + Send + Sync;
 /// Covers all mounts that share an attachment, keyed by mount number.
 #[derive(Default)]
 pub struct KernelCache {
+    pub own_writes: OwnWrites,
     state: Mutex<State>,
 }
 

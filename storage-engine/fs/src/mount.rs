@@ -11,7 +11,7 @@
 //! * `namespace` (names and attributes) and `locks` (`flock` and `fcntl`).
 //! * `trash` (removals that move files to the trash), then `temporary`.
 //! * `file_io` (reads and write-back of data), then `writeback` and `atime`.
-//! * `open_files`, then `mapped_writes`, `own_writes`, `stall`, `write_buffer` and `uncommitted`.
+//! * `open_files`, then `mapped_writes`, `stall`, `write_buffer` and `uncommitted`.
 
 mod atime;
 mod export;
@@ -22,7 +22,6 @@ mod locks;
 mod mapped_writes;
 mod namespace;
 mod open_files;
-mod own_writes;
 mod resume;
 mod shared;
 mod stall;
@@ -55,9 +54,9 @@ use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
 use self::namespace::Namespace;
+pub use self::namespace::View;
 use self::open_files::Opened;
 pub use self::open_files::PageDrops;
-pub use self::own_writes::View;
 use self::resume::InitialState;
 use self::shared::Shared;
 pub use self::write_protocol::{Closed, Position, Wait, Write, WriteMode, Written};

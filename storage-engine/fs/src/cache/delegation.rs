@@ -122,9 +122,11 @@ impl State {
     /// Updates an inode after a local rename or removal, and counts the pending write-back.
     fn set_links(&mut self, was: FileAttributes, time: i64, links: u32) {
         self.kernel_cache.invalidate(&[Ino(was.ino)]);
+        let changed = FileAttributes { links, changed_ns: time, ..was };
+        self.kernel_cache.own_writes.extend(was.ino, was.version(), changed.version());
         let cached = self.entry(Ino(was.ino));
         cached.unflushed += 1;
-        cached.attributes = Some(FileAttributes { links, changed_ns: time, ..was });
+        cached.attributes = Some(changed);
     }
 }
 
@@ -353,6 +355,13 @@ impl Cache {
     /// Applies the reply to a mutation that was written back, or lost.
     pub fn on_written_back(&self, [parent, ino]: [Ino; 2], lease: Option<u64>, reply: &Response) {
         let mut state = self.state();
+        let is_leased = reply.is_leased && lease == Some(state.lease);
+        let has_attributes = state.inodes.get(&ino).is_some_and(|it| it.attributes.is_some());
+        if !(is_leased && has_attributes && state.is_current_at(now())) {
+            // Another mount may have written the file first, and the write-back has replaced the
+            // ctime that would show it.
+            self.kernel_cache.own_writes.forget(ino.0);
+        }
         if !reply.result.as_ref().is_ok_and(|output| !output.exceeds_quota) {
             return state.reset();
         }
@@ -362,7 +371,6 @@ impl Cache {
             cached.min_index = cached.min_index.max(reply.index);
             cached.invalidate();
         }
-        let is_leased = reply.is_leased && lease == Some(state.lease);
         let is_delegated = state.delegated.contains_key(&ino);
         let cached = state.entry(ino);
         let is_cached = is_leased && cached.min_index <= reply.index;

@@ -4,8 +4,10 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use curve_client::clock::now;
 use curve_types::Ino;
 use curve_wire::file::mutation::Response;
+use curve_wire::proto::FileAttributes;
 
 use super::{ANY, Cache, CachedInode, NameAfter, Slices, State};
 use crate::inode::is_directory;
@@ -22,6 +24,8 @@ pub struct MutationGuard {
     /// The mutation returns the delegation of `inos[0]`.
     pub(super) returns_delegation: bool,
     pub(super) keeps_slices: bool,
+    /// The mutation changes the ctime of files, but not their data.
+    pub(super) keeps_contents: bool,
     pub(super) is_write: bool,
     pub(super) has_reply: bool,
 }
@@ -77,11 +81,30 @@ impl MutationGuard {
             return;
         }
         for changed in &reply.changed {
+            if self.keeps_contents {
+                self.keep_pages(&state, changed);
+            }
             if let Some(cached) = state.entry_at(changed.ino, reply.index) {
                 cached.attributes = Some(*changed);
             }
         }
         self.update_names(&mut state, reply);
+    }
+
+    /// Keeps a file's new ctime from costing the page cache, if no other change came in between.
+    /// The reply has waited for the invalidations of other mounts' earlier changes, so attributes
+    /// that are still valid are those from before this mutation.
+    fn keep_pages(&self, state: &State, changed: &FileAttributes) {
+        let ino = Ino(changed.ino);
+        let is_only_mutation = self.inos.contains(&ino)
+            && state.mutating.get(&ino) == Some(&1)
+            && !state.mutating.contains_key(&ANY);
+        if is_only_mutation
+            && state.is_current_at(now())
+            && let Some(before) = state.inodes.get(&ino).and_then(|cached| cached.attributes)
+        {
+            state.kernel_cache.own_writes.extend(ino.0, before.version(), changed.version());
+        }
     }
 
     fn update_names(&self, state: &mut State, reply: &Response) {

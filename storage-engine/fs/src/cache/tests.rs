@@ -1,6 +1,7 @@
 //! The cache under leases, invalidations and mutations.
 
-use curve_wire::file::mutation::{Failure, Response};
+use curve_wire::file::mutation::{Changed, Failure, Response};
+use curve_wire::proto::RenameFile;
 
 use super::*;
 
@@ -128,4 +129,47 @@ fn an_abandoned_mutation_is_in_doubt_until_a_later_one_completes() {
     assert_eq!(cache.lease(), None, "it started while an older mutation was in flight");
     write().complete(None, &Response::applied(Vec::new(), ()));
     assert_ne!(cache.lease(), None);
+}
+
+/// Records that mount 0 has changed the file's ctime from 1 to its present one.
+pub fn note_own_write(cache: &Cache, attributes: FileAttributes) {
+    let before = Some(FileAttributes { changed_ns: 1, ..attributes }.version());
+    cache.kernel_cache.own_writes.record(0, &Changed { attributes, before });
+}
+
+/// Whether the pages that mount 0 had at ctime 1 are valid for these attributes.
+pub fn keeps_pages(cache: &Cache, file: FileAttributes) -> bool {
+    cache.kernel_cache.own_writes.page_version(0, file.ino, file.version()).changed_ns == 1
+}
+
+fn rename(name: &'static str, new_name: &'static str) -> RenameFile {
+    let (parent, name, new_name) = (DIRECTORY.0, name.into(), new_name.into());
+    RenameFile { parent, name, new_parent: parent, new_name, ..RenameFile::default() }
+}
+
+#[test]
+fn a_rename_keeps_the_pages_unless_another_change_may_have_preceded_it() {
+    let keeps_pages_after = |meanwhile: fn(&Arc<Cache>) -> Option<MutationGuard>| {
+        let cache = cache();
+        insert(&cache, 10, 1);
+        cache.state().entry(DIRECTORY).has_all_names = true;
+        note_own_write(&cache, attributes(1));
+        let guard = cache.begin_mutation(DIRECTORY, &Kind::Rename(rename("name", "new")));
+        let _other = meanwhile(&cache);
+        let renamed = FileAttributes { changed_ns: 9, ..attributes(1) };
+        guard.complete(cache.lease(), &applied(12, vec![renamed]));
+        keeps_pages(&cache, renamed)
+    };
+    assert!(keeps_pages_after(|_| None));
+    assert!(!keeps_pages_after(|cache| {
+        renew(cache, &[Invalidation { number: 1, ino: FILE.0, index: 11, is_recall: false }]);
+        None
+    }));
+    assert!(!keeps_pages_after(|cache| {
+        cache.state().expires_at = Some(now());
+        None
+    }));
+    assert!(!keeps_pages_after(|cache| {
+        Some(cache.begin_mutation(FILE, &Kind::Write(Default::default())))
+    }));
 }

@@ -201,7 +201,7 @@ impl FileIo {
             Err(error) if request.is_from_page_cache && is_full(&error) => return Ok(before_ns),
             done => done?,
         };
-        self.open_files.own_writes.record(request.mount(), &written.file);
+        self.session.kernel_cache.own_writes.record(request.mount(), &written.file);
         Ok(written.file.attributes.modified_ns)
     }
 
@@ -325,7 +325,7 @@ impl FileIo {
         self.write_back_before_mutation(request, ino).await;
         let allocate = async |step| {
             let reply = self.session.mutate_once(request, ino, mutation::Allocate(step)).await;
-            reply.map(|reply| self.open_files.own_writes.record(request.mount(), &reply))
+            reply.map(|reply| self.session.kernel_cache.own_writes.record(request.mount(), &reply))
         };
         if !args.clear || args.len <= CLEAR_LEN_MAX {
             return match allocate(args).await {

@@ -109,10 +109,10 @@ impl FileSystem {
     /// a commit in flight need `includes_busy`, because [`Self::view`] would hold up their writers.
     pub fn files_to_check(&self, includes_busy: bool) -> Vec<Ino> {
         let (mount, open_files) = (self.request.mount(), &self.shared.open_files);
+        let own_writes = &self.shared.session.kernel_cache.own_writes;
         let is_current = |ino: Ino, file: &OpenFile| {
             let cached = self.shared.session.cache(ino).attributes(ino);
-            let pages =
-                cached.map(|it| open_files.own_writes.page_version(mount, ino.0, it.version()));
+            let pages = cached.map(|it| own_writes.page_version(mount, ino.0, it.version()));
             file.failure().is_none() && pages.is_some_and(|pages| file.has_pages(mount, pages))
         };
         let mut files = open_files.with_readers(mount);

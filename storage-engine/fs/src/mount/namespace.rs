@@ -9,14 +9,13 @@ use curve_types::Ino;
 use curve_wire::file::mutation::{self, Changed, Kind};
 use curve_wire::file::query;
 use curve_wire::proto::{
-    DirectoryEntry, FileAttributes, FileName, LinkFile, ListDirectory, MakeFile, RemoveFile,
-    RenameFile, SetAttributes, SetXattr,
+    DirectoryEntry, FileAttributes, FileName, FileVersion, LinkFile, ListDirectory, MakeFile,
+    RemoveFile, RenameFile, SetAttributes, SetXattr,
 };
 
 use super::atime::AccessTimes;
 use super::file_io::FileIo;
 use super::open_files::{OpenFile, OpenFiles};
-use super::own_writes::View;
 use super::trash::Trash;
 use super::writeback::Writeback;
 use crate::cache::Change;
@@ -26,6 +25,17 @@ use crate::inode::is_directory;
 use crate::metadata::trash::TRASH;
 use crate::metadata::{MetadataSession, delegation, tree};
 use crate::request::Request;
+
+/// An inode as one mount sees it.
+#[derive(Clone, Copy)]
+pub struct View {
+    /// With the effects of buffered writes and of reads.
+    pub attributes: FileAttributes,
+    /// Without those effects.
+    pub committed: FileAttributes,
+    /// Stays the same while only this mount writes.
+    pub pages: FileVersion,
+}
 
 pub struct Namespace {
     session: Arc<MetadataSession>,
@@ -94,7 +104,7 @@ impl Namespace {
     }
 
     fn view_of(&self, request: Request, committed: FileAttributes) -> View {
-        let own_writes = &self.open_files.own_writes;
+        let own_writes = &self.session.kernel_cache.own_writes;
         let pages = own_writes.page_version(request.mount(), committed.ino, committed.version());
         View { attributes: self.atime.overlay(committed), committed, pages }
     }
@@ -292,7 +302,7 @@ impl Namespace {
             Some(changed) => changed,
             None => self.session.mutate_once(request, ino, mutation::SetAttributes(args)).await?,
         };
-        self.open_files.own_writes.record(request.mount(), &changed);
+        self.session.kernel_cache.own_writes.record(request.mount(), &changed);
         Ok(changed)
     }
 

@@ -12,7 +12,6 @@ use curve_wire::proto::{FileAttributes, FileVersion};
 use parking_lot::Mutex;
 
 use super::mapped_writes::MappedWrites;
-use super::own_writes::OwnWrites;
 use super::stall::Stall;
 use super::uncommitted::Uncommitted;
 use super::write_buffer::{Failure, WriteBuffer};
@@ -26,7 +25,6 @@ use crate::spool::{Entry, Kind, Spooled};
 const NEW_FOR: Duration = Duration::from_secs(1);
 
 pub struct OpenFiles {
-    pub own_writes: OwnWrites,
     table: Mutex<Table>,
     uncommitted: Arc<Uncommitted>,
     kernel_cache: Arc<KernelCache>,
@@ -246,13 +244,7 @@ impl OpenFiles {
         kernel_cache: Arc<KernelCache>,
         memory: Arc<MemoryBudget>,
     ) -> Self {
-        Self {
-            own_writes: OwnWrites::default(),
-            table: Mutex::new(table),
-            uncommitted,
-            kernel_cache,
-            memory,
-        }
+        Self { table: Mutex::new(table), uncommitted, kernel_cache, memory }
     }
 
     /// Does nothing if the handle exists, which is the case for a resent request.

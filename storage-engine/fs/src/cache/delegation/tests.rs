@@ -5,7 +5,7 @@ use std::sync::Arc;
 use curve_wire::file::query;
 use curve_wire::proto::{FileName, Invalidation, ListDirectory};
 
-use super::super::tests::{applied, insert_reply, refused, renew};
+use super::super::tests::{applied, insert_reply, keeps_pages, note_own_write, refused, renew};
 use super::*;
 
 const DIRECTORY: Ino = Ino(6);
@@ -208,4 +208,21 @@ fn a_local_mutation_invalidates_the_listing() {
     // A late reply to an earlier query.
     insert();
     assert!(cache.list(&page).is_none());
+}
+
+#[test]
+fn a_local_rename_keeps_the_pages_unless_another_mount_writes_before_its_commit() {
+    for is_overtaken in [false, true] {
+        let cache = cache();
+        ["a", "b"].into_iter().for_each(|name| insert_missing(&cache, name));
+        make(&cache, "a").expect("a free name");
+        note_own_write(&cache, cache.attributes(FIRST).expect("it is cached"));
+        assert!(rename(&cache, "a", "b"));
+        let renamed = cache.attributes(FIRST).expect("it is cached");
+        if is_overtaken {
+            renew(&cache, &[Invalidation { number: 1, ino: FIRST.0, index: 12, is_recall: false }]);
+        }
+        cache.on_written_back([DIRECTORY, FIRST], cache.lease(), &applied(13, vec![renamed]));
+        assert_eq!(keeps_pages(&cache, renamed), !is_overtaken);
+    }
 }

@@ -265,7 +265,7 @@ impl FileIo {
                 self.session.mutate_with_id(request, ino, write, Some(batch.number)).await?
             }
         };
-        batch.writer.inspect(|mount| self.open_files.own_writes.record(*mount, &file));
+        batch.writer.inspect(|mount| self.session.kernel_cache.own_writes.record(*mount, &file));
         Ok(rewrites)
     }
 

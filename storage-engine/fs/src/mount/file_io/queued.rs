@@ -64,7 +64,7 @@ impl FileIo {
         }
         let queued = self.writeback.try_change(request, ino, Change::SetAttributes(args));
         Ok(queued.map(|changed| {
-            self.open_files.own_writes.record(request.mount(), &changed);
+            self.session.kernel_cache.own_writes.record(request.mount(), &changed);
             let mut attributes = changed.attributes;
             buffer.overlay(&mut attributes);
             attributes

@@ -2,13 +2,13 @@
 //! cache.
 //!
 //! A file's *page version* for a mount is its version before the latest unbroken series of that
-//! mount's changes. The kernel has applied those changes to its pages itself. Forgetting a series
-//! only makes it drop them.
+//! mount's changes. The kernel has applied those changes to its pages itself. A change of the file's
+//! names or xattrs continues the series. Forgetting a series only makes the kernel drop the pages.
 
 use std::collections::HashMap;
 
 use curve_wire::file::mutation::Changed;
-use curve_wire::proto::{FileAttributes, FileVersion};
+use curve_wire::proto::FileVersion;
 use parking_lot::Mutex;
 
 /// About 4 MiB. Beyond it, all series are forgotten.
@@ -22,17 +22,6 @@ struct Series {
     mount: u16,
     before: FileVersion,
     after: FileVersion,
-}
-
-/// An inode as one mount sees it.
-#[derive(Clone, Copy)]
-pub struct View {
-    /// With the effects of buffered writes and of reads.
-    pub attributes: FileAttributes,
-    /// Without those effects.
-    pub committed: FileAttributes,
-    /// Stays the same while only this mount writes.
-    pub pages: FileVersion,
 }
 
 impl OwnWrites {
@@ -51,5 +40,16 @@ impl OwnWrites {
             all.clear();
         }
         all.insert(changed.ino, Series { mount, before, after });
+    }
+
+    /// Records a change that has left the contents alone, and came directly after `before`.
+    pub fn extend(&self, ino: u64, before: FileVersion, after: FileVersion) {
+        if let Some(series) = self.0.lock().get_mut(&ino).filter(|series| series.after == before) {
+            series.after = after;
+        }
+    }
+
+    pub fn forget(&self, ino: u64) {
+        self.0.lock().remove(&ino);
     }
 }
