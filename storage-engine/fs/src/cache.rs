@@ -165,6 +165,8 @@ enum NameAfter {
     /// The inode that the mutation creates.
     New,
     Is(Option<Ino>),
+    /// Like `Is`, if the reply shows that a rename has moved the first inode.
+    IfMoved(Ino, Option<Ino>),
     Unknown,
 }
 
@@ -382,8 +384,12 @@ impl Cache {
                 names.push((args.new_parent, &args.new_name, NameAfter::Is(Some(Ino(args.ino)))));
             }
             Kind::Rename(args) => {
-                names.push((args.parent, &args.name, NameAfter::Unknown));
-                names.push((args.new_parent, &args.new_name, NameAfter::Unknown));
+                let source =
+                    state.inodes.get(&Ino(args.parent)).and_then(|it| it.named(&args.name));
+                let moved = source.flatten().filter(|_| !args.exchange && args.whiteout.is_none());
+                let after = |is| moved.map_or(NameAfter::Unknown, |it| NameAfter::IfMoved(it, is));
+                names.push((args.parent, &args.name, after(None)));
+                names.push((args.new_parent, &args.new_name, after(moved)));
             }
             Kind::LockRecords(_, keys) => inos.extend(keys.iter().map(|key| Ino(key.ino))),
             Kind::ReturnDelegation(_) => {

@@ -110,6 +110,10 @@ impl MutationGuard {
     fn update_names(&self, state: &mut State, reply: &Response) {
         let created = reply.changed.first();
         let directories: BTreeSet<Ino> = self.names.iter().map(|(at, ..)| *at).collect();
+        // A rename changes the inode that it replaces before the one that it moves. It changes none
+        // if both names are links to one file.
+        let moved =
+            reply.changed.iter().map(|it| Ino(it.ino)).rfind(|it| !directories.contains(it));
         for directory in directories {
             state.entry_at(directory.0, reply.index).map(CachedInode::count_change);
         }
@@ -118,6 +122,7 @@ impl MutationGuard {
             let is = match (after, created) {
                 (NameAfter::New, Some(created)) => Some(Some(Ino(created.ino))),
                 (NameAfter::Is(ino), _) => Some(*ino),
+                (NameAfter::IfMoved(expected, ino), _) if moved == Some(*expected) => Some(*ino),
                 _ => None,
             };
             match is {

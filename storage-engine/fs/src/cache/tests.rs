@@ -173,3 +173,26 @@ fn a_rename_keeps_the_pages_unless_another_change_may_have_preceded_it() {
         Some(cache.begin_mutation(FILE, &Kind::Write(Default::default())))
     }));
 }
+
+#[test]
+fn a_rename_leaves_its_names_cached_if_it_has_moved_the_expected_inode() {
+    const OTHER: Ino = Ino(7);
+    let (known, unknown) = ([Some(None), Some(Some(FILE)), Some(None)], [None; 3]);
+    for (exchange, changed, expected) in [
+        (false, &[DIRECTORY, FILE][..], known),
+        (false, &[OTHER, DIRECTORY, FILE], known),
+        (false, &[FILE, DIRECTORY, OTHER], unknown),
+        (false, &[], unknown),
+        (true, &[DIRECTORY, OTHER, FILE], unknown),
+    ] {
+        let cache = cache();
+        insert(&cache, 10, 1);
+        cache.state().entry(DIRECTORY).has_all_names = true;
+        let kind = Kind::Rename(RenameFile { exchange, ..rename("name", "new") });
+        let attributes = |ino: &Ino| FileAttributes { ino: ino.0, ..FileAttributes::default() };
+        let reply = applied(11, changed.iter().map(attributes).collect());
+        cache.begin_mutation(DIRECTORY, &kind).complete(cache.lease(), &reply);
+        let found = ["name", "new", "third"].map(|name| cache.look_up(DIRECTORY, name.as_bytes()));
+        assert_eq!(found, expected, "{changed:?}");
+    }
+}
