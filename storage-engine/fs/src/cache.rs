@@ -5,6 +5,7 @@
 //! module does no I/O: `metadata` feeds it with replies.
 
 mod delegation;
+mod delegation_policy;
 mod eviction;
 mod kernel_grants;
 mod listing;
@@ -125,6 +126,8 @@ struct CachedInode {
     /// time of the last one.
     changes: u32,
     changed_at: Duration,
+    /// The directory's delegation was requested ahead of a change.
+    was_requested: bool,
     /// No delegation is requested before this time, because another mount uses the directory.
     /// `shared_at` is the log index of its last recall or change.
     shared_until: Duration,

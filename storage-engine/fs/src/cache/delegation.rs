@@ -16,14 +16,8 @@ use super::{Cache, CachedInode, Delegation, Slices, State};
 use crate::inode::is_directory;
 use crate::tasks::wait_until;
 
-/// Name changes in a directory after which a mount requests its delegation.
-const CHANGES_MIN: u32 = 3;
-/// The longest gap between those changes.
-const CHANGES_WITHIN: Duration = Duration::from_secs(1);
 /// A smaller directory can be listed in one reply.
 const LISTED_MAX: u64 = ENTRIES_MAX as u64;
-/// How long no delegation is requested after a recall or a denial.
-const SHARED_FOR: Duration = Duration::from_secs(2);
 /// Several times the latency of a mutation.
 const QUIET_WITHIN: Duration = Duration::from_millis(100);
 /// A delegation that is unused for this long is returned, which saves other mounts a recall.
@@ -32,20 +26,6 @@ const UNUSED_FOR: Duration = Duration::from_secs(2);
 const ENTRIES_PER_MUTATION: usize = 2;
 /// This many hashes of evicted names use the memory of one entry.
 pub(super) const EVICTED_AS_ONE: usize = 64;
-
-impl CachedInode {
-    pub(super) fn count_change(&mut self) {
-        let now = now();
-        let is_first = self.changed_at + CHANGES_WITHIN < now;
-        self.changes = if is_first { 1 } else { self.changes + 1 };
-        self.changed_at = now;
-    }
-
-    /// Holds off delegation requests for a while.
-    pub(super) fn mark_shared(&mut self) {
-        self.shared_until = now() + SHARED_FOR;
-    }
-}
 
 impl State {
     /// Records a granted delegation. If it may have been recalled since, it is queued for return
@@ -175,23 +155,6 @@ fn new_attributes(
 /// cache's lock. Unless the outcome is certain they change nothing, and the caller must send the
 /// mutation synchronously.
 impl Cache {
-    /// Whether to request the delegation of a directory in which this mount has just changed a
-    /// name. After returning true it holds off for a while, unless the delegation is granted.
-    pub fn should_request_delegation(&self, directory: Ino) -> bool {
-        let mut state = self.state();
-        let is_used_up =
-            state.inode_numbers.is_empty() || !state.delegated.contains_key(&directory);
-        let wants = |cached: &CachedInode| {
-            let may_have = cached.attributes.is_some_and(|attributes| !attributes.has_xattrs);
-            may_have && cached.changes >= CHANGES_MIN && cached.shared_until < now()
-        };
-        let is_wanted = is_used_up && state.valid(directory).is_some_and(wants);
-        if let Some(cached) = state.inodes.get_mut(&directory).filter(|_| is_wanted) {
-            cached.mark_shared();
-        }
-        is_wanted
-    }
-
     /// Whether the directory is delegated to this mount and the name is not cached.
     pub fn lacks_name(&self, directory: Ino, name: &[u8]) -> bool {
         let mut state = self.state();

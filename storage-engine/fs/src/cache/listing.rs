@@ -51,6 +51,11 @@ impl CachedInode {
         self.listing.as_deref().filter(|listing| listing.changed_ns == changed_ns)
     }
 
+    /// The directory's parent when it was listed.
+    pub(super) fn listed_parent(&self) -> Option<Ino> {
+        self.listing.as_ref().map(|listing| listing.parent)
+    }
+
     /// Evicts at least `count` names, or all, and returns their inodes. The start of the listing
     /// is kept, because a page is of no use without those before it.
     pub(super) fn evict_names(&mut self, count: usize) -> Vec<Ino> {

@@ -24,24 +24,30 @@ const KEEP_PERIOD: Duration = Duration::from_secs(10);
 
 /// Call after a synchronous change. Requests a delegation if this mount appears to be the only
 /// one that changes the inode.
+pub async fn acquire_if_useful(session: &Arc<MetadataSession>, request: Request, directory: Ino) {
+    if session.cache(directory).should_request_delegation(directory) {
+        acquire(session, request, vec![directory]).await;
+    }
+}
+
+/// Requests delegations in one partition, and lists the first directory if that saves queries.
 ///
 /// While the caller waits, the kernel starts no other mutation in the directory, which would make
-/// the reply stale. The wait is short: the caller's own mutation has committed, and the partition
-/// keeps that reply for a successor only for a limited time.
-pub async fn acquire_if_useful(session: &Arc<MetadataSession>, request: Request, directory: Ino) {
-    if !session.cache(directory).should_request_delegation(directory) {
-        return;
-    }
+/// the reply stale. The wait is short: the caller's own mutation may have committed, and the
+/// partition keeps that reply for a successor only for a limited time.
+pub async fn acquire(session: &Arc<MetadataSession>, request: Request, directories: Vec<Ino>) {
+    let Some(&directory) = directories.first() else { return };
     let this = session.clone();
     let acquiring = session.tasks.spawn(async move {
         if this.are_leases_stopped() {
             return;
         }
         // If it is denied, mutations simply stay synchronous.
-        let _ = transfer(&this, request, &[directory], Transfer::Acquire).await;
+        let _ = transfer(&this, request, &directories, Transfer::Acquire).await;
         if this.cache(directory).lacks_names(directory) {
-            let (ino, count_max) = (directory.0, u32::MAX);
-            let all = ListDirectory { ino, cookie: 0, count_max, ..ListDirectory::default() };
+            // A local rename or removal needs the entry's attributes.
+            let (ino, count_max, with_attributes) = (directory.0, u32::MAX, request.is_write_back);
+            let all = ListDirectory { ino, count_max, with_attributes, ..ListDirectory::default() };
             let _ = tree::list(&this, request, all).await;
         }
     });

@@ -193,6 +193,16 @@ impl Namespace {
         Ok(created)
     }
 
+    /// Like [`Writeback::admit`], and acquires the delegations with which a name can be taken away.
+    async fn admit_removal(&self, request: Request, parent: Ino, name: &[u8]) -> bool {
+        let is_admitted = self.writeback.admit(request, parent).await;
+        if is_admitted {
+            let missing = self.session.cache(parent).delegations_to_remove(parent, name);
+            delegation::acquire(&self.session, request, missing).await;
+        }
+        is_admitted
+    }
+
     pub async fn remove(
         &self,
         request: Request,
@@ -217,7 +227,7 @@ impl Namespace {
             }
         }
         let enqueue = |write_back, kind| self.writeback.enqueue(request, write_back, kind);
-        if self.writeback.admit(request, parent).await
+        if self.admit_removal(request, parent, &args.name).await
             && self.session.cache(parent).remove(&args, is_rmdir, enqueue)?
         {
             return Ok(());
@@ -237,7 +247,7 @@ impl Namespace {
             && args.parent == args.new_parent
             && !args.exchange
             && (1..=NAME_LEN_MAX).contains(&args.new_name.len())
-            && self.writeback.admit(request, parent).await
+            && self.admit_removal(request, parent, &args.name).await
             && self.session.cache(parent).rename(&args, enqueue)?
         {
             return Ok(());

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use curve_wire::file::query;
-use curve_wire::proto::{FileName, Invalidation, ListDirectory};
+use curve_wire::proto::{DirectoryEntry, FileName, Invalidation, ListDirectory};
 
 use super::super::tests::{applied, insert_reply, keeps_pages, note_own_write, refused, renew};
 use super::*;
@@ -225,4 +225,52 @@ fn a_local_rename_keeps_the_pages_unless_another_mount_writes_before_its_commit(
         cache.on_written_back([DIRECTORY, FIRST], cache.lease(), &applied(13, vec![renamed]));
         assert_eq!(keeps_pages(&cache, renamed), !is_overtaken);
     }
+}
+
+fn subdirectory(ino: u64) -> FileAttributes {
+    FileAttributes { ino, mode: libc::S_IFDIR, ..attributes() }
+}
+
+/// Caches the listing of a directory in `DIRECTORY`, or of that itself. Names are inode numbers.
+fn insert_listing(cache: &Cache, ino: u64, entries: impl Iterator<Item = FileAttributes>) {
+    let entry = |found: FileAttributes| DirectoryEntry {
+        name: found.ino.to_string().into(),
+        cookie: found.ino,
+        ino: found.ino,
+        attributes: Some(found),
+        ..DirectoryEntry::default()
+    };
+    let (directory, entries) = (Some(subdirectory(ino)), entries.map(entry).collect());
+    let reply = query::Reply::List(query::Page { parent: DIRECTORY, directory, entries });
+    let page = ListDirectory { ino, count_max: u32::MAX, ..ListDirectory::default() };
+    insert_reply(cache, query::List(page), 11, reply);
+}
+
+#[test]
+fn subdirectories_are_requested_in_batches_and_only_once_without_need() {
+    let cache = cache();
+    insert_listing(&cache, DIRECTORY.0, (200..300).map(subdirectory));
+    let first = cache.delegations_to_remove(DIRECTORY, b"200");
+    assert_eq!((first[0], first.len()), (Ino(200), 64));
+    assert_eq!(cache.delegations_to_remove(DIRECTORY, b"200"), [], "it was denied");
+    cache.state().inodes.values_mut().for_each(|cached| cached.shared_until = Duration::ZERO);
+    let counts = [(); 2].map(|()| {
+        cache.state().entry(Ino(200)).shared_until = Duration::ZERO;
+        cache.delegations_to_remove(DIRECTORY, b"200").len()
+    });
+    assert_eq!(counts, [1 + 36, 1]);
+}
+
+#[test]
+fn a_removal_requests_only_directories_that_no_other_mount_is_likely_to_use() {
+    let cache = cache();
+    let file = FileAttributes { mode: libc::S_IFREG, ..subdirectory(203) };
+    let volume = FileAttributes { has_quota: true, ..subdirectory(204) };
+    let entries = (200..203).map(subdirectory).chain([file, volume]);
+    insert_listing(&cache, DIRECTORY.0, entries);
+    renew(&cache, &[Invalidation { number: 1, ino: 202, index: 11, is_recall: false }]);
+    assert_eq!(cache.delegations_to_remove(DIRECTORY, b"203"), []);
+    assert_eq!(cache.delegations_to_remove(Ino(200), b"name"), [], "it was not listed");
+    insert_listing(&cache, 200, [].into_iter());
+    assert_eq!(cache.delegations_to_remove(Ino(200), b"name"), [Ino(200), Ino(201)]);
 }
