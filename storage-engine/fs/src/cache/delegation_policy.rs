@@ -84,6 +84,17 @@ impl Cache {
         is_wanted
     }
 
+    /// The delegations to request before a file is created. While a program like `tar` sets the
+    /// attributes of each new file, the request saves commits from the first file on.
+    pub fn delegations_to_create(&self, directory: Ino) -> Vec<Ino> {
+        let mut state = self.state();
+        let is_unpacking = state.attributes_queued_at.is_some_and(|at| now() < at + CHANGES_WITHIN);
+        match is_unpacking && state.available(directory).is_some_and(|it| it.has_all_names) {
+            true => state.with_siblings(directory, None),
+            false => Vec::new(),
+        }
+    }
+
     /// The delegations to request before a name is removed or renamed, so that this can be local.
     ///
     /// That needs the directory's own, which is requested if this mount has listed or created it, as

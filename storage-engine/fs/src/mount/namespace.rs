@@ -177,7 +177,11 @@ impl Namespace {
 
     pub async fn make(&self, request: Request, args: MakeFile) -> Result<FileAttributes, FsError> {
         let args = MakeFile { is_extended: true, ..args };
-        let parent = Ino(args.parent);
+        let (parent, is_file) = (Ino(args.parent), args.mode & libc::S_IFMT == libc::S_IFREG);
+        if is_file && !request.is_resent {
+            let missing = self.session.cache(parent).delegations_to_create(parent);
+            delegation::acquire(&self.session, request, missing).await;
+        }
         let enqueue = |write_back, kind| self.writeback.enqueue(request, write_back, kind);
         if (1..=NAME_LEN_MAX).contains(&args.name.len())
             && self.writeback.admit(request, parent).await
@@ -187,7 +191,7 @@ impl Namespace {
         }
         let created = self.atime.overlay(tree::create(&self.session, request, args).await?);
         // On every mount, a delegation lets a new file's attributes and data share a commit.
-        if created.mode & libc::S_IFMT == libc::S_IFREG || self.writeback.may_queue_names(request) {
+        if is_file || self.writeback.may_queue_names(request) {
             delegation::acquire_if_useful(&self.session, request, parent).await;
         }
         Ok(created)
