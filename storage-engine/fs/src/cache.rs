@@ -253,8 +253,13 @@ impl State {
     /// An inode's entry, if the lease is valid and no mutation by this mount can be changing it.
     fn valid(&mut self, ino: Ino) -> Option<&CachedInode> {
         self.used_at = now();
+        self.valid_at(ino, self.used_at)
+    }
+
+    /// Like `valid`, but does not count as a use of the lease.
+    fn valid_at(&self, ino: Ino, now: Duration) -> Option<&CachedInode> {
         let is_mutating = [ino, ANY].iter().any(|ino| self.mutating.contains_key(ino));
-        self.inodes.get(&ino).filter(|_| self.is_current_at(self.used_at) && !is_mutating)
+        self.inodes.get(&ino).filter(|_| self.is_current_at(now) && !is_mutating)
     }
 
     /// Whether the entries reflect every change that another mount has completed.

@@ -16,8 +16,9 @@ const CHANGES_MIN: u32 = 3;
 const CHANGES_WITHIN: Duration = Duration::from_secs(1);
 /// How long no delegation is requested after a recall or a denial.
 const SHARED_FOR: Duration = Duration::from_secs(2);
-/// Names that are searched for subdirectories, under the cache's lock.
-const SEARCHED_MAX: usize = 4 * ENTRIES_MAX;
+/// Entries that are searched for subdirectories, under the cache's lock. That takes less time than
+/// the commit that follows.
+const SEARCHED_MAX: usize = 16 * ENTRIES_MAX;
 
 impl CachedInode {
     pub(super) fn count_change(&mut self) {
@@ -37,25 +38,23 @@ impl State {
     /// The entry of a directory whose delegation may be requested before any change in it. Its
     /// attributes are cached, so no other mount has changed it since this one has looked at it.
     /// A directory with a quota may be another node's volume.
-    fn available(&mut self, ino: Ino) -> Option<&CachedInode> {
-        if self.delegated.contains_key(&ino) {
-            return None;
-        }
-        let cached = self.valid(ino)?;
+    fn available(&self, ino: Ino, now: Duration) -> Option<&CachedInode> {
+        let cached = self.inodes.get(&ino)?;
         let found = cached.attributes?;
         let is_plain = is_directory(found.mode) && !found.has_xattrs && !found.has_quota;
-        (is_plain && cached.shared_until < now()).then_some(cached)
+        let is_free = is_plain && cached.shared_until < now && !self.delegated.contains_key(&ino);
+        is_free.then(|| self.valid_at(ino, now))?
     }
 
     /// `first`, and as many subdirectories of a delegated directory as fit into its command. Each is
     /// added only once, which bounds the cost of those that are never used.
-    fn with_siblings(&mut self, first: Ino, parent: Option<Ino>) -> Vec<Ino> {
+    fn with_siblings(&mut self, first: Ino, parent: Option<Ino>, now: Duration) -> Vec<Ino> {
         let parent = parent.filter(|parent| self.delegated.contains_key(parent));
         let names = parent.and_then(|parent| self.inodes.get(&parent)).map(|it| it.names.values());
-        let entries = names.into_iter().flatten().take(SEARCHED_MAX).flatten().copied();
-        let siblings = Vec::from_iter(entries.filter(|ino| *ino != first))
-            .into_iter()
-            .filter(|ino| self.available(*ino).is_some_and(|cached| !cached.was_requested));
+        let entries = names.into_iter().flatten().flatten().copied().take(SEARCHED_MAX);
+        let siblings = entries.filter(|ino| {
+            *ino != first && self.available(*ino, now).is_some_and(|cached| !cached.was_requested)
+        });
         let all = Vec::from_iter([first].into_iter().chain(siblings).take(BATCH_MUTATIONS_MAX));
         for ino in &all {
             let cached = self.entry(*ino);
@@ -87,10 +86,10 @@ impl Cache {
     /// The delegations to request before a file is created. While a program like `tar` sets the
     /// attributes of each new file, the request saves commits from the first file on.
     pub fn delegations_to_create(&self, directory: Ino) -> Vec<Ino> {
-        let mut state = self.state();
-        let is_unpacking = state.attributes_queued_at.is_some_and(|at| now() < at + CHANGES_WITHIN);
-        match is_unpacking && state.available(directory).is_some_and(|it| it.has_all_names) {
-            true => state.with_siblings(directory, None),
+        let (mut state, now) = (self.state(), now());
+        let is_unpacking = state.attributes_queued_at.is_some_and(|at| now < at + CHANGES_WITHIN);
+        match is_unpacking && state.available(directory, now).is_some_and(|it| it.has_all_names) {
+            true => state.with_siblings(directory, None, now),
             false => Vec::new(),
         }
     }
@@ -100,16 +99,16 @@ impl Cache {
     /// That needs the directory's own, which is requested if this mount has listed or created it, as
     /// `rm -r` has. A subdirectory needs its own too. Either request takes the place of a commit.
     pub fn delegations_to_remove(&self, directory: Ino, name: &[u8]) -> Vec<Ino> {
-        let mut state = self.state();
+        let (mut state, now) = (self.state(), now());
         if state.delegated.contains_key(&directory) {
             let entry = state.valid(directory).and_then(|cached| cached.named(name)).flatten();
-            let entry = entry.filter(|entry| state.available(*entry).is_some());
-            return entry.map_or_default(|entry| state.with_siblings(entry, Some(directory)));
+            let entry = entry.filter(|entry| state.available(*entry, now).is_some());
+            return entry.map_or_default(|entry| state.with_siblings(entry, Some(directory), now));
         }
-        match state.available(directory).filter(|cached| cached.has_all_names) {
+        match state.available(directory, now).filter(|cached| cached.has_all_names) {
             Some(cached) => {
                 let parent = cached.listed_parent();
-                state.with_siblings(directory, parent)
+                state.with_siblings(directory, parent, now)
             }
             None => Vec::new(),
         }

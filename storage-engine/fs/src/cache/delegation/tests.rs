@@ -263,6 +263,17 @@ fn subdirectories_are_requested_in_batches_and_only_once_without_need() {
 }
 
 #[test]
+fn removed_names_do_not_hide_subdirectories_from_a_batch() {
+    let cache = cache();
+    insert_listing(&cache, DIRECTORY.0, (200..264).map(subdirectory));
+    let removed = (0..100_000).map(|number| (Bytes::from(format!("gone-{number}")), None));
+    cache.state().entry(DIRECTORY).names.extend(removed);
+    // On a busy machine, the lease may have expired meanwhile.
+    renew(&cache, &[]);
+    assert_eq!(cache.delegations_to_remove(DIRECTORY, b"200").len(), 64);
+}
+
+#[test]
 fn a_removal_requests_only_directories_that_no_other_mount_is_likely_to_use() {
     let cache = cache();
     let file = FileAttributes { mode: libc::S_IFREG, ..subdirectory(203) };
