@@ -28,6 +28,10 @@ impl CachedInode {
         self.changed_at = now;
     }
 
+    pub(super) fn has_run_of_changes(&self) -> bool {
+        self.changes >= CHANGES_MIN
+    }
+
     /// Holds off delegation requests for a while.
     pub(super) fn mark_shared(&mut self) {
         self.shared_until = now() + SHARED_FOR;
@@ -74,7 +78,7 @@ impl Cache {
             state.inode_numbers.is_empty() || !state.delegated.contains_key(&directory);
         let wants = |cached: &CachedInode| {
             let may_have = cached.attributes.is_some_and(|attributes| !attributes.has_xattrs);
-            may_have && cached.changes >= CHANGES_MIN && cached.shared_until < now()
+            may_have && cached.has_run_of_changes() && cached.shared_until < now()
         };
         let is_wanted = is_used_up && state.valid(directory).is_some_and(wants);
         if let Some(cached) = state.inodes.get_mut(&directory).filter(|_| is_wanted) {

@@ -6,7 +6,8 @@
 //!
 //! When a process looks up many entries of one directory, as a training job does from its index,
 //! whole pages are prefetched with their attributes. Lustre calls this statahead. When it reads small
-//! files in the order of the listing, their inline contents are prefetched likewise.
+//! files in the order of the listing, their inline contents are prefetched likewise. A small directory
+//! that gets many new names is listed too, which shows that further names are free.
 
 use bytes::Bytes;
 use curve_types::Ino;
@@ -161,9 +162,9 @@ impl Cache {
         })
     }
 
-    /// Counts a cache miss for an entry. Returns a page of its directory if a prefetch is
-    /// worthwhile.
-    pub fn count_miss(&self, directory: Ino, ino: Ino) -> Option<ListDirectory> {
+    /// Counts a cache miss for an entry, or for a name that does not exist. Returns a page of the
+    /// directory if a prefetch is worthwhile.
+    pub fn count_miss(&self, directory: Ino, entry: Option<Ino>) -> Option<ListDirectory> {
         let mut state = self.state();
         state.valid(directory)?;
         let misses = &mut state.inodes.get_mut(&directory)?.misses;
@@ -171,12 +172,15 @@ impl Cache {
         // Each page that arrives resets the count. While none does, prefetches back off
         // exponentially.
         let is_due = *misses >= MISSES_PER_PAGE && misses.is_power_of_two();
-        let cookie = is_due.then(|| state.useful_page(directory, ino))??;
+        let cookie = is_due.then(|| match entry {
+            Some(ino) => state.useful_page(directory, ino),
+            None => state.is_being_filled(directory).then_some(0),
+        })??;
         Some(ListDirectory {
             ino: directory.0,
             cookie,
             count_max: u32::MAX,
-            with_attributes: true,
+            with_attributes: entry.is_some(),
             with_contents: false,
         })
     }
@@ -195,6 +199,13 @@ impl State {
                 cached.slices = Slices::All(vec![whole]);
             }
         }
+    }
+
+    /// Whether this mount keeps changing a directory whose names fit into one page.
+    fn is_being_filled(&self, directory: Ino) -> bool {
+        let cached = self.inodes.get(&directory).filter(|cached| cached.has_run_of_changes());
+        let size = cached.and_then(|cached| cached.attributes).map(|found| found.size);
+        size.is_some_and(|size| size < ENTRIES_MAX as u64) && !self.memory.is_under_pressure()
     }
 
     /// The cookie of a page of uncached entries that are likely to be needed after this one.
@@ -280,7 +291,7 @@ mod tests {
 
     /// The cookies that are prefetched during `pages` pages' worth of misses, if no page arrives.
     fn pages_for_misses(cache: &Cache, ino: u64, pages: u32) -> Vec<u64> {
-        let miss = |_| cache.count_miss(Ino(DIRECTORY), Ino(ino));
+        let miss = |_| cache.count_miss(Ino(DIRECTORY), Some(Ino(ino)));
         (0..pages * MISSES_PER_PAGE).filter_map(miss).map(|page| page.cookie).collect()
     }
 
@@ -293,6 +304,19 @@ mod tests {
         assert_eq!(pages_for_misses(&cache, 30, 1), [20]);
         insert(&cache, 99, &[], 2);
         assert_eq!(pages_for_misses(&cache, 30, 8), [0; 0]);
+    }
+
+    #[test]
+    fn missing_names_prefetch_only_a_small_directory_that_this_mount_keeps_changing() {
+        let full = ENTRIES_MAX as u64;
+        for (size, changes, expected) in [(full - 1, 3, 1), (full - 1, 2, 0), (full, 3, 0)] {
+            let (cache, ino) = (cache(), Ino(DIRECTORY));
+            let attributes = FileAttributes { ino: DIRECTORY, size, ..FileAttributes::default() };
+            insert_reply(&cache, query::Attributes(ino), 0, Reply::Attributes(attributes));
+            (0..changes).for_each(|_| cache.state().entry(ino).count_change());
+            let pages = (0..MISSES_PER_PAGE).filter_map(|_| cache.count_miss(ino, None));
+            assert_eq!(pages.count(), expected, "{size} entries, {changes} changes");
+        }
     }
 
     #[test]

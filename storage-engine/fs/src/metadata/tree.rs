@@ -37,7 +37,7 @@ pub async fn look_up(
     match session.metrics.count_lookup(session.cache(parent).look_up(parent, &name)) {
         Some(Some(ino)) => {
             if session.cache(ino).attributes(ino).is_none() {
-                stat_ahead(session, request, parent, ino);
+                stat_ahead(session, request, parent, Some(ino));
             }
             return Ok((ino, None));
         }
@@ -50,13 +50,19 @@ pub async fn look_up(
         Ok(_) => session.files.throttle(1, 0).await,
         Err(_) => session.files.throttle_miss().await,
     }
-    let reply = reply?;
-    stat_ahead(session, request, parent, reply.ino);
-    Ok((reply.ino, reply.attributes))
+    if matches!(reply, Ok(_) | Err(FsError::Refused(libc::ENOENT))) {
+        stat_ahead(session, request, parent, reply.as_ref().ok().map(|found| found.ino));
+    }
+    reply.map(|found| (found.ino, found.attributes))
 }
 
-/// Counts a cache miss for a directory entry, and prefetches a page of entries after enough misses.
-fn stat_ahead(session: &Arc<MetadataSession>, request: Request, directory: Ino, entry: Ino) {
+/// Counts a cache miss for a name, and prefetches a page of entries after enough misses.
+fn stat_ahead(
+    session: &Arc<MetadataSession>,
+    request: Request,
+    directory: Ino,
+    entry: Option<Ino>,
+) {
     if let Some(page) = session.cache(directory).count_miss(directory, entry) {
         let this = session.clone();
         // Best effort: on failure the entries are fetched one by one.
