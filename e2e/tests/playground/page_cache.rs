@@ -177,6 +177,7 @@ fn only_the_writes_of_other_mounts_invalidate_pages() -> Result<()> {
         run(&one.at.join(name), &other.at.join(name)).context(name)
     };
     check("own", own_writes)?;
+    check("renamed", own_renames)?;
     check("buffered", buffered_reads)?;
     check("timed", write_times)?;
     check("overtaken", overtaken_append)?;
@@ -299,6 +300,29 @@ fn own_writes(here: &Path, there: &Path) -> Result<()> {
         file.read_exact_at(&mut byte, 99_999)?;
         ensure!(byte == [value], "read {byte:?} instead of {value}");
     }
+    Ok(())
+}
+
+/// A rename changes the ctime, like another mount's write whose mtime was set back.
+fn own_renames(here: &Path, there: &Path) -> Result<()> {
+    let (draft, other_draft) = (here.with_extension("draft"), there.with_extension("draft"));
+    // The pages are dropped if the lease expires meanwhile, as it may on a busy machine.
+    wait::until("a rename that keeps the pages", 5 * CHECKED, || {
+        let published = fs::write(&draft, vec![1; SIZE]).and_then(|()| fs::rename(&draft, here));
+        match published.map_err(Into::into).and_then(|()| cached(here)) {
+            Ok(SIZE) => Ok(()),
+            other => Err(format!("cached bytes: {other:?}")),
+        }
+    })?;
+
+    fs::write(&draft, vec![1; SIZE])?;
+    let other = open(&other_draft)?;
+    let modified = other.metadata()?.modified()?;
+    other.write_all_at(&[2], 0)?;
+    other.set_modified(modified)?;
+    drop(other);
+    fs::rename(&draft, here)?;
+    ensure!(fs::read(here)?[0] == 2, "the rename hides another mount's write");
     Ok(())
 }
 
