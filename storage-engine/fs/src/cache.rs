@@ -80,8 +80,8 @@ struct State {
     returning: BTreeSet<Ino>,
     /// Unused inode numbers for creates in delegated directories.
     inode_numbers: Range<u64>,
-    /// When a change of attributes was last applied locally.
-    attributes_queued_at: Option<Duration>,
+    /// When a program last set the attributes of a file that it had just created.
+    new_file_set_at: Option<Duration>,
     /// Entries at the last eviction, plus those added since.
     entry_count: usize,
     /// The number of in-flight mutations of each inode.

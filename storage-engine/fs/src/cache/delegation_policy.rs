@@ -87,11 +87,16 @@ impl Cache {
         is_wanted
     }
 
+    /// Call when a program sets the attributes of a new, open file.
+    pub fn note_new_file_attributes(&self) {
+        self.state().new_file_set_at = Some(now());
+    }
+
     /// The delegations to request before a file is created. While a program like `tar` sets the
     /// attributes of each new file, the request saves commits from the first file on.
     pub fn delegations_to_create(&self, directory: Ino) -> Vec<Ino> {
         let (mut state, now) = (self.state(), now());
-        let is_unpacking = state.attributes_queued_at.is_some_and(|at| now < at + CHANGES_WITHIN);
+        let is_unpacking = state.new_file_set_at.is_some_and(|at| now < at + CHANGES_WITHIN);
         match is_unpacking && state.available(directory, now).is_some_and(|it| it.has_all_names) {
             true => state.with_siblings(directory, None, now),
             false => Vec::new(),

@@ -85,9 +85,6 @@ impl Cache {
             return None;
         }
         state.delegated.entry(delegation).and_modify(|delegation| delegation.used_at = now());
-        if matches!(change, Change::SetAttributes(_)) {
-            state.attributes_queued_at = Some(now());
-        }
         self.kernel_cache.invalidate(&[ino]);
         let cached = state.entry(ino);
         (cached.attributes, cached.slices) = (Some(after), Slices::Unknown);

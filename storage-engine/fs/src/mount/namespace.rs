@@ -310,6 +310,9 @@ impl Namespace {
         let is_setattr = args.flags.is_none();
         // The attributes of a new file are part of its creation, and `close` waits for them.
         let is_new = self.open_files.get(ino).is_some_and(|file| file.is_new());
+        if is_new {
+            self.session.cache(ino).note_new_file_attributes();
+        }
         let may_queue = is_setattr && !request.is_resent && (is_new || request.is_write_back);
         let queue = || self.writeback.try_change(request, ino, Change::SetAttributes(&args));
         let changed = match may_queue.then(queue).flatten() {

@@ -3,9 +3,8 @@
 use std::sync::Arc;
 
 use curve_wire::file::query;
-use curve_wire::proto::{DirectoryEntry, FileName, Invalidation, ListDirectory, SetAttributes};
+use curve_wire::proto::{DirectoryEntry, FileName, Invalidation, ListDirectory};
 
-use super::super::Change;
 use super::super::tests::{applied, insert_reply, keeps_pages, note_own_write, refused, renew};
 use super::*;
 
@@ -291,10 +290,7 @@ fn a_removal_requests_only_directories_that_no_other_mount_is_likely_to_use() {
 fn a_directory_is_requested_before_its_first_file_only_while_new_files_get_attributes() {
     let cache = cache();
     insert_listing(&cache, 200, [].into_iter());
-    insert_missing(&cache, "a");
-    make(&cache, "a").expect("a free name");
     assert_eq!(cache.delegations_to_create(Ino(200)), []);
-    let change = Change::SetAttributes(&SetAttributes::default());
-    cache.change(FIRST, change, |_| true).expect("it is covered by the delegation");
+    cache.note_new_file_attributes();
     assert_eq!(cache.delegations_to_create(Ino(200)), [Ino(200)]);
 }
