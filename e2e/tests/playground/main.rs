@@ -48,6 +48,7 @@ mod released;
 mod remount;
 mod restore;
 mod reverted;
+mod round_trips;
 mod s3;
 mod s3_embedded;
 mod s3_options;

@@ -45,7 +45,7 @@ timeout 20 tar -xf mid.tar -C w/queued
 status=0; timeout -s KILL 1 stat b/queued/8 || status=$?; [ $status = 137 ]
 "#;
 
-fn metaserver_sum(playground: &Playground, metric: &str) -> Result<f64> {
+pub fn metaserver_sum(playground: &Playground, metric: &str) -> Result<f64> {
     let ports = playground
         .ports()?
         .into_iter()
