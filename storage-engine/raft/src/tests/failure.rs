@@ -192,6 +192,25 @@ async fn ask_for_vote(cluster: &Cluster, voter: usize, group: CopysetId) -> bool
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_transfer_ends_only_the_lease_of_the_preceding_term() {
+    let cluster = Cluster::with(3, Timing::default(), 32 << 20).await;
+    cluster.form(3).await;
+    cluster.put_pairs(0..1).await;
+    cluster.agree(&[0, 1, 2], &pairs(0..1)).await;
+    let leader = cluster.leader().await;
+    let (candidate, voter) = (cluster.nodes[(leader + 1) % 3].device, (leader + 2) % 3);
+    let connection = cluster.connect_as(candidate, voter).await;
+    let (term, last) = (cluster.group(voter).term(), cluster.group(voter).core.log_end());
+    for (term, is_granted) in [(term + 2, false), (term + 1, true)] {
+        let vote = Vote::new(term, NodeId(candidate));
+        let body = encode_vote(&message::Candidacy { vote, last, is_transfer: true });
+        let reply = connection.call(message::VOTE, GROUP.0, body, Bytes::new()).await;
+        let reader = read_reply(reply.expect("answer").body).expect("reply").expect("accepted");
+        assert_eq!(decode_vote_reply(reader).expect("vote").vote_granted, is_granted);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_blank_replica_does_not_vote() {
     let cluster = Cluster::start(2).await;
     cluster.host(1).create_group(GROUP).await.expect("create");

@@ -239,3 +239,16 @@ async fn the_only_voter_has_no_quorum_once_its_successor_dies_in_the_change() {
     assert!(tokio::time::timeout(Duration::from_millis(300), change).await.is_err());
     wait_for("it to lose its quorum", || (!report(&cluster, 0).has_quorum()).then_some(())).await;
 }
+
+/// The majorities of both sets intersect, so Raft itself would need no joint configuration.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_change_from_two_voters_to_one_is_not_applied_as_a_forced_recovery() {
+    let cluster = Cluster::start(2).await;
+    cluster.form(2).await;
+    cluster.put_pairs(0..1).await;
+    let leader = cluster.leader().await;
+    let index = report(&cluster, leader).config_index.expect("configuration");
+    let (group, alone) = (cluster.group(leader), cluster.devices(&[leader]));
+    group.change_membership(index, alone, BTreeSet::new()).await.expect("changed");
+    assert_eq!(cluster.map(leader), pairs(0..1));
+}

@@ -1,9 +1,12 @@
 //! Normal operation: replication, reads, restarts and catch-up.
 
 use bytes::Bytes;
+use curve_types::CopysetId;
+use tokio::task::JoinSet;
 
 use super::cluster::{Cluster, GROUP, pairs, wait_for};
-use crate::{ProposeError, ReadError, ReadPolicy};
+use crate::state_machine::replica::APPLY_BYTES_MAX;
+use crate::{GroupHandle, ProposeError, ReadError, ReadPolicy};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn all_replicas_converge_to_the_same_state() {
@@ -173,4 +176,47 @@ async fn a_burst_of_small_entries_is_admitted_only_as_far_as_the_wal_can_reserve
     }
     cluster.put("key 0", "value 0").await;
     cluster.agree(&[0, 1, 2], &pairs(0..1)).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn commands_that_commit_together_are_applied_whole_beyond_the_read_ahead() {
+    const LEN: usize = 4096;
+    let cluster = Cluster::start(1).await;
+    cluster.form(1).await;
+    let group = cluster.group(cluster.leader().await);
+    let value = |n: usize| Bytes::from(format!("{n:LEN$}"));
+    let count = 2 * APPLY_BYTES_MAX / LEN;
+    let proposals = (0..count).map(|n| group.propose("key 0".into(), value(n)));
+    let all = tokio::task::unconstrained(futures::future::try_join_all(proposals));
+    // Each answer is the value before, so every value but the last comes back once.
+    let mut seen = all.await.expect("committed");
+    seen.push(cluster.map(0)[&b"key 0"[..]].clone());
+    seen.sort();
+    assert!(seen[1..].iter().cloned().eq((0..count).map(value)));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn requests_that_arrive_together_share_a_round_and_groups_share_a_sync() {
+    let cluster = Cluster::start(1).await;
+    let mut groups = Vec::new();
+    for id in (1..=4).map(CopysetId) {
+        cluster.form_group(id, 1).await;
+        cluster.leader_of(id).await;
+        groups.push(cluster.host(0).group(id).expect("formed"));
+    }
+    let shared = groups[0].core.shared.clone();
+    let counts = || (shared.metrics.rounds.get(), shared.store.usage().wal_batches_written);
+    let before = counts();
+    // A task spawns the requests, as the reader of a connection does.
+    let reader = tokio::spawn(async move {
+        let propose =
+            |group: GroupHandle| async move { group.propose("k".into(), "v".into()).await };
+        let requests = groups.into_iter().cycle().take(16);
+        requests.map(propose).collect::<JoinSet<_>>().join_all().await
+    });
+    assert!(reader.await.expect("no panic").iter().all(Result::is_ok));
+    let after = counts();
+    assert_eq!(after.0 - before.0, 4);
+    // The WAL may also get a mark and a commit record meanwhile.
+    assert!(after.1 - before.1 < 4, "{before:?}, {after:?}");
 }
