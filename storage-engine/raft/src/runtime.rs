@@ -107,7 +107,7 @@ impl AsyncRuntime for Runtime {
 
 #[cfg(test)]
 mod tests {
-    use openraft::async_runtime::testing::Suite;
+    use openraft::testing::runtime::Suite;
 
     use super::Runtime;
 

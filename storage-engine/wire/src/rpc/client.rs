@@ -101,7 +101,7 @@ impl Shared {
 /// An authenticated connection to one device. Cheap to share behind an `Arc`; dropping the last
 /// handle closes it.
 pub struct Connection {
-    queue: mpsc::UnboundedSender<Outgoing>,
+    queue: mpsc::Sender<Outgoing>,
     permits: Arc<Semaphore>,
     shared: Arc<Shared>,
     tasks: [AbortHandle; 3],
@@ -161,7 +161,7 @@ impl Connection {
 
     fn start(stream: net::Stream, credentials: Credentials, key: Key, is_tls: bool) -> Self {
         let (read_half, write_half) = stream.into_split();
-        let (queue, queued) = mpsc::unbounded_channel();
+        let (queue, queued) = mpsc::channel(IN_FLIGHT_MAX);
         let shared = Arc::new(Shared {
             pending: Pending(Mutex::new(Some(HashMap::new()))),
             next_id: AtomicU64::new(1),
@@ -255,7 +255,7 @@ impl Connection {
         self.shared.pending.insert(request_id, (answer, permit))?;
         let direction = Direction::Request;
         let frame = Outgoing { direction, kind, request_id, group, head, payload, _permit: None };
-        if self.queue.send(frame).is_err() {
+        if self.queue.try_send(frame).is_err() {
             self.shared.pending.remove(request_id);
             return Err(RpcError::Closed);
         }

@@ -40,7 +40,7 @@ pub struct Replier {
     kind: u16,
     group: u32,
     request_id: u64,
-    queue: mpsc::UnboundedSender<Outgoing>,
+    queue: mpsc::Sender<Outgoing>,
     permit: OwnedSemaphorePermit,
 }
 
@@ -56,8 +56,8 @@ impl Replier {
         let (direction, payload) = (Direction::Reply, payload.into());
         let frame =
             Outgoing { direction, kind, request_id, group, head, payload, _permit: Some(permit) };
-        // A connection that is gone needs no answer.
-        let _ = queue.send(frame);
+        // The permit has kept a place in the queue. A connection that is gone needs no answer.
+        let _ = queue.try_send(frame);
     }
 }
 
@@ -161,7 +161,7 @@ async fn serve_connection<S: Service>(
     service: Arc<S>,
 ) {
     let (read_half, write_half) = stream.into_split();
-    let (queue, queued) = mpsc::unbounded_channel();
+    let (queue, queued) = mpsc::channel(IN_FLIGHT_MAX);
     let permits = Arc::new(Semaphore::new(IN_FLIGHT_MAX));
     // The writer ends with this future, also if that is dropped.
     let mut writer = tokio::task::JoinSet::new();

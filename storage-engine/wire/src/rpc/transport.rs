@@ -54,7 +54,7 @@ impl Outgoing {
 /// connection takes one permit of `in_flight`.
 pub(super) async fn write_frames<W>(
     mut socket: W,
-    mut queue: mpsc::UnboundedReceiver<Outgoing>,
+    mut queue: mpsc::Receiver<Outgoing>,
     in_flight: Arc<Semaphore>,
 ) where
     W: AsyncWrite + Unpin,
@@ -180,7 +180,7 @@ mod tests {
     async fn ready_replies_share_one_write() {
         let (writes, in_flight) = (Arc::default(), Arc::new(Semaphore::new(IN_FLIGHT_MAX)));
         in_flight.forget_permits(8);
-        let (queue, frames) = mpsc::unbounded_channel();
+        let (queue, frames) = mpsc::channel(IN_FLIGHT_MAX);
         let writer = write_frames(Counted(Arc::clone(&writes)), frames, in_flight);
         let writer = tokio::spawn(writer);
         let answers = async move {
@@ -198,7 +198,7 @@ mod tests {
                         payload,
                         _permit: None,
                     };
-                    assert!(queue.send(frame).is_ok());
+                    assert!(queue.try_send(frame).is_ok());
                 });
             }
         };
@@ -211,7 +211,7 @@ mod tests {
     #[tokio::test]
     async fn a_long_body_ends_on_a_page_boundary() {
         let (near, far) = tokio::io::duplex(1 << 16);
-        let (queue, frames) = mpsc::unbounded_channel();
+        let (queue, frames) = mpsc::channel(IN_FLIGHT_MAX);
         let writer =
             tokio::spawn(write_frames(near, frames, Arc::new(Semaphore::new(IN_FLIGHT_MAX))));
         let mut reader = FrameReader::new(far);
@@ -221,7 +221,7 @@ mod tests {
             let (direction, kind, request_id, group) = (Direction::Request, 1, 2, 3);
             let frame =
                 Outgoing { direction, kind, request_id, group, head, payload, _permit: None };
-            assert!(queue.send(frame).is_ok());
+            assert!(queue.try_send(frame).is_ok());
             let body = reader.next().await.expect("a frame").expect("no end").body;
             assert_eq!((body.len(), &body[..6]), (len + 6, b"header".as_slice()));
             assert!(body[6..].iter().all(|byte| *byte == 7));
