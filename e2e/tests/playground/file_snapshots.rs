@@ -262,3 +262,21 @@ fn with_longest_pause<T>(path: &Path, work: impl FnOnce() -> Result<T>) -> Resul
         Ok((done?, writer.join().expect("no panic")?))
     })
 }
+
+#[test]
+fn a_snapshot_that_is_remounted_for_writing_gets_no_delegation_of_the_current_files() -> Result<()>
+{
+    let directory = Directory::create("snapshot-remount")?;
+    let playground = Playground::start_with_files(&directory)?;
+    directory.bash("$CURVE fs create data")?;
+    let mount = Mount::new(&playground, "data", directory.path.join("a"))?;
+    directory.bash("mkdir a/d; touch a/d/x; $CURVE fs snapshot create data@one")?;
+    let (at, options) = (directory.path.join("one"), ["--options", "writeback"]);
+    let snapshot = Mount::with_options(&playground, "data@one", at, &options)?;
+    directory.bash(
+        "mount -i -o remount,rw one; ls one/d
+        refused 'Read-only' rm one/d/x; refused 'Read-only' mv one/d/x one/d/y; test -e a/d/x",
+    )?;
+    [snapshot, mount].into_iter().try_for_each(Mount::unmount)?;
+    playground.stop()
+}

@@ -122,6 +122,7 @@ async fn transfer(
 ) -> Result<(), FsError> {
     let is_return = transfer == Transfer::Return;
     let kind: fn(Ino) -> Kind = if is_return { Kind::ReturnDelegation } else { Kind::Delegate };
+    directories.iter().try_for_each(|directory| session.check_writable(&kind(*directory)))?;
     let partition = directories.first().map_or(0, |directory| directory.partition());
     let Partition { writeback, cache, .. } = session.partition(partition);
     let begin = |directory: &Ino| cache.begin_mutation(*directory, &kind(*directory));

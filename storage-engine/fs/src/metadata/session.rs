@@ -285,6 +285,13 @@ impl MetadataSession {
         Ok(self.run_mutation(request, ino, mutation).await?.into_reply::<O>()?)
     }
 
+    /// The metaservers would apply the mutation of a snapshot's mount to the current files.
+    pub(super) fn check_writable(&self, kind: &mutation::Kind) -> Result<(), FsError> {
+        let is_refused = (self.files.snapshot().is_some() && !leaves_files_alone(kind))
+            || (changes_files(kind) && self.placement.is_read_only());
+        if is_refused { Err(FsError::Refused(libc::EROFS)) } else { Ok(()) }
+    }
+
     /// Runs a two-phase commit if necessary, and retries for as long as a failure is transient.
     async fn run_mutation(
         &self,
@@ -292,11 +299,7 @@ impl MetadataSession {
         ino: Ino,
         mutation: Mutation,
     ) -> Result<Response, FsError> {
-        if (self.files.snapshot().is_some() && !leaves_files_alone(&mutation.kind))
-            || (changes_files(&mutation.kind) && self.placement.is_read_only())
-        {
-            return Err(FsError::Refused(libc::EROFS));
-        }
+        self.check_writable(&mutation.kind)?;
         let mut has_unflushed =
             self.used_partitions().any(|used| self.partition(used).writeback.has_unflushed());
         let mut retry = ConflictRetry::default();
