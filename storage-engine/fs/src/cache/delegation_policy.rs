@@ -92,12 +92,14 @@ impl Cache {
         self.state().new_file_set_at = Some(now());
     }
 
-    /// The delegations to request before a file is created. While a program like `tar` sets the
+    /// The delegations to request before the first file of a directory is created. While a program like `tar` sets the
     /// attributes of each new file, the request saves commits from the first file on.
     pub fn delegations_to_create(&self, directory: Ino) -> Vec<Ino> {
         let (mut state, now) = (self.state(), now());
         let is_unpacking = state.new_file_set_at.is_some_and(|at| now < at + CHANGES_WITHIN);
-        match is_unpacking && state.available(directory, now).is_some_and(|it| it.has_all_names) {
+        let is_empty =
+            |it: &CachedInode| it.has_all_names && it.names.values().all(Option::is_none);
+        match is_unpacking && state.available(directory, now).is_some_and(is_empty) {
             true => state.with_siblings(directory, None, now),
             false => Vec::new(),
         }

@@ -167,6 +167,9 @@ impl Cache {
     pub fn count_miss(&self, directory: Ino, entry: Option<Ino>) -> Option<ListDirectory> {
         let mut state = self.state();
         state.valid(directory)?;
+        if entry.is_none() && !state.is_being_filled(directory) {
+            return None;
+        }
         let misses = &mut state.inodes.get_mut(&directory)?.misses;
         *misses = misses.wrapping_add(1);
         // Each page that arrives resets the count. While none does, prefetches back off
@@ -174,7 +177,7 @@ impl Cache {
         let is_due = *misses >= MISSES_PER_PAGE && misses.is_power_of_two();
         let cookie = is_due.then(|| match entry {
             Some(ino) => state.useful_page(directory, ino),
-            None => state.is_being_filled(directory).then_some(0),
+            None => Some(0),
         })??;
         Some(ListDirectory {
             ino: directory.0,
