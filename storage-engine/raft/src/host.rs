@@ -545,10 +545,8 @@ impl Host {
         network: NetworkFactory,
     ) -> Result<Raft, RaftError<Types, ConfigError>> {
         let Shared { device, store, metrics, .. } = &self.shared;
-        let (group, reads) = (replica.group().clone(), replica.reads_payloads());
-        let commit = self.commit.clone();
-        let log =
-            LogStore::new(store.clone(), group, commit, installs.clone(), nonces.clone(), reads);
+        let (group, commit) = (replica.group().clone(), self.commit.clone());
+        let log = LogStore::new(store.clone(), group, commit, installs.clone(), nonces.clone());
         let machine =
             Machine::new(store.clone(), replica.clone(), installs.clone(), metrics.clone());
         Raft::new(NodeId(*device), self.config.clone(), network, log, machine).await

@@ -134,8 +134,7 @@ impl Store {
         core.reserve(records.len() as u64 * cost, Purpose::Open)?;
         let queued = |(group, record)| Queued::new(Job::Record { group, record }, cost);
         core.await_done(|done| {
-            let last = Queued { done: Some(done), ..Queued::new(Job::Nothing, 0) };
-            core.queue.push(records.into_iter().map(queued).chain([last]), ());
+            core.queue.push(records.into_iter().map(queued).chain([Queued::barrier(done)]), ());
         })
     }
 

@@ -25,7 +25,8 @@ impl RequestBuffer {
         &mut self.0
     }
 
-    /// The first `len` bytes. Memory budgets count them, so a buffer goes along only if it is full.
+    /// The first `len` bytes. Memory budgets count only them, so the buffer must be nearly full
+    /// to go along.
     pub fn take(&mut self, len: usize) -> Bytes {
         match len >= REQUEST_LEN_MAX / 8 * 7 {
             true => Bytes::from_owner(std::mem::replace(self, Self::new())).slice(..len),

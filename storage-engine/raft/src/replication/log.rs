@@ -21,7 +21,7 @@ use crate::replication::group_commit::GroupCommit;
 use crate::revert::Nonces;
 use crate::runtime::blocking::block_in_place;
 use crate::state_machine::install_gate::InstallGate;
-use crate::state_machine::replica::APPLY_BYTES_MAX;
+use crate::state_machine::replica::{APPLY_BYTES_MAX, read_log};
 use crate::telemetry::witness::{ReplicaId, notify};
 use crate::types::{Entry, LogId, Proposal, Types, Vote, log_id, position, raft_vote, stored_vote};
 
@@ -36,8 +36,6 @@ pub(crate) struct LogStore {
     commit: Arc<GroupCommit>,
     gate: Arc<InstallGate>,
     nonces: Arc<Nonces>,
-    /// See `StateMachine::reads_payloads`.
-    reads_payloads: bool,
 }
 
 impl LogStore {
@@ -47,9 +45,8 @@ impl LogStore {
         commit: Arc<GroupCommit>,
         gate: Arc<InstallGate>,
         nonces: Arc<Nonces>,
-        reads_payloads: bool,
     ) -> Self {
-        Self { store, group, commit, gate, nonces, reads_payloads }
+        Self { store, group, commit, gate, nonces }
     }
 
     fn encode(&self, mut entry: Entry) -> LogEntry {
@@ -79,21 +76,14 @@ impl LogStore {
         }
     }
 
-    /// Reads entries. Peers need `with_payloads`; local reads load payloads only if the state
-    /// machine uses them.
+    /// Reads entries. Only peers need them `with_payloads`.
     fn read(
         &self,
         range: Range<u64>,
         bytes_max: usize,
         with_payloads: bool,
     ) -> io::Result<Vec<Entry>> {
-        let read = || match with_payloads || self.reads_payloads {
-            true => self.group.entries(range.clone(), bytes_max),
-            false => self.group.entries_to_apply(range.clone(), bytes_max),
-        };
-        // Recent entries are cached; older ones need a disk read.
-        let recent = range.start + RECENT_ENTRIES >= self.next_index();
-        let entries = if recent { read() } else { block_in_place(read) };
+        let entries = read_log(&self.group, range.clone(), bytes_max, with_payloads);
         let entries = entries.map_err(io::Error::other)?;
         debug_assert!(
             entries.is_sorted_by(|a, b| a.position.index + 1 == b.position.index),
@@ -102,24 +92,23 @@ impl LogStore {
         entries.into_iter().map(|entry| from_log(entry).map_err(io::Error::from)).collect()
     }
 
-    /// openraft collects a whole backlog before it applies any of it. Commands beyond the first
-    /// `APPLY_BYTES_MAX` are therefore emptied, and the replica reads them again in their turn.
-    async fn read_to_apply(&self, range: Range<u64>) -> io::Result<Vec<Entry>> {
-        let mut entries = self.read(range.clone(), APPLY_BYTES_MAX, false)?;
-        while let Some(next) = entries.last().map(|entry| entry.log_id.index + 1)
-            && next < range.end
-        {
-            tokio::task::yield_now().await;
-            let more = self.read(next..range.end, APPLY_BYTES_MAX, false)?;
-            if more.is_empty() {
-                break;
-            }
+    /// openraft collects the entries of many commits before it applies the first, which could take
+    /// as much memory as the log. So it gets empty commands, which the replica reloads in turn.
+    async fn read_without_commands(&self, mut range: Range<u64>) -> io::Result<Vec<Entry>> {
+        let mut entries = Vec::new();
+        while !range.is_empty() {
+            let more = self.read(range.clone(), APPLY_BYTES_MAX, false)?;
+            let Some(last) = more.last() else { break };
+            range.start = last.log_id.index + 1;
             entries.extend(more.into_iter().map(|mut entry| {
                 if let EntryPayload::Normal(command) = &mut entry.payload {
                     *command = Proposal::default();
                 }
                 entry
             }));
+            if !range.is_empty() {
+                tokio::task::yield_now().await;
+            }
         }
         Ok(entries)
     }
@@ -127,8 +116,6 @@ impl LogStore {
 
 /// Polling interval while waiting for a snapshot install.
 const INSTALL_POLL: Duration = Duration::from_millis(5);
-/// Entries this close to the end of the log are assumed to be in the store's cache.
-const RECENT_ENTRIES: u64 = 2048;
 
 fn to_range(range: &impl RangeBounds<u64>) -> Range<u64> {
     let start = match range.start_bound() {
@@ -165,7 +152,7 @@ impl RaftLogReader<Types> for LogStore {
     where
         RB: RangeBounds<u64> + Clone + Debug + OptionalSend,
     {
-        let read = self.read_to_apply(to_range(&range)).await;
+        let read = self.read_without_commands(to_range(&range)).await;
         let (entries, error) = read.map_or_else(|error| (Vec::new(), Some(error)), |it| (it, None));
         futures::stream::iter(entries.into_iter().map(Ok).chain(error.map(Err)))
     }

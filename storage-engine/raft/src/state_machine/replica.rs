@@ -39,6 +39,8 @@ const APPLY_TIME_SLICE: Duration = Duration::from_millis(10);
 const NOT_READY_RETRY: Duration = Duration::from_millis(50);
 /// Maximum bytes read per batch of entries to apply.
 pub(crate) const APPLY_BYTES_MAX: usize = 2 << 20;
+/// Entries this close to the end of the log are assumed to be in the store's cache.
+const RECENT_ENTRIES: u64 = 2048;
 
 type Snapshot = openraft::type_config::alias::SnapshotOf<Types, SnapshotData>;
 
@@ -247,8 +249,7 @@ impl Replica {
 
     /// The first entries of the range, in the form that the state machine needs.
     fn read(&self, range: Range<u64>) -> Result<Vec<LogEntry>, StoreError> {
-        let read = if self.reads_payloads() { Group::entries } else { Group::entries_to_apply };
-        read(&self.group, range, APPLY_BYTES_MAX)
+        read_log(&self.group, range, APPLY_BYTES_MAX, self.reads_payloads())
     }
 
     /// Restores the command of an entry that `LogStore::entries_stream` has emptied. `ahead` keeps
@@ -257,7 +258,8 @@ impl Replica {
         let is_wanted = |entry: &LogEntry| entry.position == position(&id);
         let mut found = ahead.find(is_wanted);
         if found.is_none() {
-            let entries = block_in_place(|| self.read(id.index..u64::MAX));
+            let end = self.group.committed().map_or(0, |it| it.index).max(id.index) + 1;
+            let entries = self.read(id.index..end);
             *ahead = entries.map_err(io::Error::other)?.into_iter();
             found = ahead.find(is_wanted);
         }
@@ -344,6 +346,21 @@ impl Replica {
     }
 }
 
+/// Reads entries up to `bytes_max`, without stalling other tasks for those that are on disk.
+pub(crate) fn read_log(
+    group: &Group,
+    range: Range<u64>,
+    bytes_max: usize,
+    with_payloads: bool,
+) -> Result<Vec<LogEntry>, StoreError> {
+    let is_recent = group.log_state().last.is_none_or(|it| range.start + RECENT_ENTRIES > it.index);
+    let read = || match with_payloads {
+        true => group.entries(range, bytes_max),
+        false => group.entries_to_apply(range, bytes_max),
+    };
+    if is_recent { read() } else { block_in_place(read) }
+}
+
 fn encode(membership: &StoredMembership, history: &History, state: Bytes) -> Bytes {
     Blob { membership: membership.clone(), history: history.clone(), state }.encode()
 }
@@ -414,7 +431,7 @@ impl RaftStateMachine<Types> for Machine {
         let mut ahead = Vec::new().into_iter();
         while let Some(entry) = entries.next().await {
             let (mut entry, responder) = entry?;
-            if matches!(&entry.payload, EntryPayload::Normal(command) if command.len() == 0) {
+            if matches!(entry.payload, EntryPayload::Normal(_)) {
                 entry = self.replica.reload(entry.log_id, &mut ahead)?;
             }
             let answer = loop {

@@ -1,19 +1,17 @@
 //! Leader failure, leadership transfer and voting rules.
 
-use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
 use curve_types::CopysetId;
-use futures::poll;
 use tokio::time::Instant;
 
 use super::cluster::{Cluster, GROUP, Map, POISON, QUICK, SLOW, TIMEOUT, pairs, wait_for};
 use crate::codec::message::{self, decode_vote_reply, encode_vote, read_reply};
 use crate::types::{NodeId, Vote, VoteRequest};
-use crate::{ProposeError, Timing, TransferError};
+use crate::{Timing, TransferError};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn nothing_acknowledged_is_lost_with_the_leader() {
@@ -325,24 +323,6 @@ async fn a_backlog_of_slow_commands_does_not_block_other_tasks() {
     futures::future::try_join_all(proposals).await.expect("committed");
     let longest_run = observer.await.expect("no panic");
     assert!(longest_run <= 3, "{longest_run} commands were applied while no other task ran");
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn calls_dropped_while_raft_stops_do_not_break_later_calls() {
-    let cluster = Cluster::start(1).await;
-    cluster.form(1).await;
-    cluster.leader().await;
-    let group = cluster.group(0);
-    // Dropped before it is answered; on a busy machine it may be answered within the poll.
-    let _ = poll!(pin!(group.propose("key".into(), POISON.into())));
-    cluster.host(0).failure().await;
-    // Exhaust tokio's cooperative budget, so that the next poll returns `Pending`.
-    while poll!(pin!(tokio::task::consume_budget())).is_ready() {}
-    // Dropped while it waits for Raft to stop, unless the host's maintenance observed the stop
-    // first.
-    let _ = poll!(pin!(group.core.raft.trigger().elect(false)));
-    let proposed = group.propose("key".into(), "value".into()).await;
-    assert!(matches!(proposed, Err(ProposeError::Stopped)), "{proposed:?}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

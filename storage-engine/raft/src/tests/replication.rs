@@ -206,17 +206,19 @@ async fn requests_that_arrive_together_share_a_round_and_groups_share_a_sync() {
     }
     let shared = groups[0].core.shared.clone();
     let counts = || (shared.metrics.rounds.get(), shared.store.usage().wal_batches_written);
-    let before = counts();
-    // A task spawns the requests, as the reader of a connection does.
-    let reader = tokio::spawn(async move {
-        let propose =
-            |group: GroupHandle| async move { group.propose("k".into(), "v".into()).await };
-        let requests = groups.into_iter().cycle().take(16);
-        requests.map(propose).collect::<JoinSet<_>>().join_all().await
-    });
-    assert!(reader.await.expect("no panic").iter().all(Result::is_ok));
-    let after = counts();
-    assert_eq!(after.0 - before.0, 4);
-    // The WAL may also get a mark and a commit record meanwhile.
-    assert!(after.1 - before.1 < 4, "{before:?}, {after:?}");
+    let mut fewest = (u64::MAX, u64::MAX);
+    // The WAL also gets marks and commit records now and then.
+    for _ in 0..5 {
+        let (before, groups) = (counts(), groups.clone());
+        // A task spawns the requests, as the reader of a connection does.
+        let reader = tokio::spawn(async move {
+            let propose = |it: GroupHandle| async move { it.propose("k".into(), "v".into()).await };
+            let requests = groups.into_iter().cycle().take(16);
+            requests.map(propose).collect::<JoinSet<_>>().join_all().await
+        });
+        assert!(reader.await.expect("no panic").iter().all(Result::is_ok));
+        let after = counts();
+        fewest = fewest.min((after.0 - before.0, after.1 - before.1));
+    }
+    assert_eq!(fewest, (4, 1));
 }
