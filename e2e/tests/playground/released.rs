@@ -144,6 +144,8 @@ fn include_every_release(lists: &[(&str, Facts)]) -> Result<()> {
             // The new request extends the old one on the wire. The changelog has a step for the pool.
             let released = released.without("MdsKeys/UnwrapKey(");
             let released = released.without("curve volume restore --pool VALUE default");
+            // A Kubernetes login needs no `tokenSecret`, so fewer fields are required.
+            let released = released.without("masterKey.vault required");
             // The changelog of 0.4.0 has the upgrade steps for these.
             let released = released.without("values.agent.updateStrategy default");
             let released = released.without("curve_chunkserver_short_path_reads");
