@@ -29,11 +29,10 @@ const FUNCTIONS: &str = r#"
 const FILL: &str = r#"
     mkdir a/v; $CURVE fs quota data /v --size 1Gi; mkdir a/v/d{1,2,3,4}
     yes data | head -c $SIZE >a/v/d1/big; ln a/v/d1/big a/v/d2/link; ln -s d1/big a/v/symlink
+    share() { cp --reflink=auto a/v/$1 a/v/$2; }
+    share d1/big d2/copy; share d2/copy d3/copy; share d3/copy d4/copy
     python3 -c '
 import os
-for source, target in [("d1/big", "d2/copy"), ("d2/copy", "d3/copy"), ("d3/copy", "d4/copy")]:
-    with open("a/v/" + source) as source, open("a/v/" + target, "w") as target:
-        while os.copy_file_range(source.fileno(), target.fileno(), 1 << 30): pass
 open("a/v/x", "w").write("x"); os.setxattr("a/v/x", "user.k", b"v"); open(b"a/v/\xff", "w")'
     rm a/v/d2/copy; truncate -s 20M a/v/sparse; echo end >>a/v/sparse; mkfifo a/v/fifo
     chown 7 a/v/x; setfacl -m u:9:r a/v/x
