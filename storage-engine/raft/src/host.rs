@@ -546,7 +546,8 @@ impl Host {
     ) -> Result<Raft, RaftError<Types, ConfigError>> {
         let Shared { device, store, metrics, .. } = &self.shared;
         let (group, commit) = (replica.group().clone(), self.commit.clone());
-        let log = LogStore::new(store.clone(), group, commit, installs.clone(), nonces.clone());
+        let (gate, reads) = (installs.clone(), replica.reads_payloads());
+        let log = LogStore::new(store.clone(), group, commit, gate, nonces.clone(), reads);
         let machine =
             Machine::new(store.clone(), replica.clone(), installs.clone(), metrics.clone());
         Raft::new(NodeId(*device), self.config.clone(), network, log, machine).await

@@ -36,6 +36,8 @@ pub(crate) struct LogStore {
     commit: Arc<GroupCommit>,
     gate: Arc<InstallGate>,
     nonces: Arc<Nonces>,
+    /// See `StateMachine::reads_payloads`.
+    reads_payloads: bool,
 }
 
 impl LogStore {
@@ -45,8 +47,9 @@ impl LogStore {
         commit: Arc<GroupCommit>,
         gate: Arc<InstallGate>,
         nonces: Arc<Nonces>,
+        reads_payloads: bool,
     ) -> Self {
-        Self { store, group, commit, gate, nonces }
+        Self { store, group, commit, gate, nonces, reads_payloads }
     }
 
     fn encode(&self, mut entry: Entry) -> LogEntry {
@@ -76,7 +79,7 @@ impl LogStore {
         }
     }
 
-    /// Reads entries. Only peers need them `with_payloads`.
+    /// Reads entries up to `bytes_max`, but at least one.
     fn read(
         &self,
         range: Range<u64>,
@@ -132,13 +135,18 @@ fn to_range(range: &impl RangeBounds<u64>) -> Range<u64> {
 }
 
 impl RaftLogReader<Types> for LogStore {
-    /// openraft calls this at startup, to find log ids and configurations.
+    /// openraft calls this at startup, to find log ids and configurations. A payload that the state
+    /// machine could not read then fails the start, which has the log repaired.
     async fn try_get_log_entries<RB>(&mut self, range: RB) -> io::Result<Vec<Entry>>
     where
         RB: RangeBounds<u64> + Clone + Debug + OptionalSend,
     {
         let range = to_range(&range);
-        if range.is_empty() { Ok(Vec::new()) } else { self.read(range, usize::MAX, false) }
+        if range.is_empty() {
+            Ok(Vec::new())
+        } else {
+            self.read(range, usize::MAX, self.reads_payloads)
+        }
     }
 
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> io::Result<Vec<Entry>> {

@@ -37,7 +37,7 @@ fn open() -> (Store, LogStore, Machine, Arc<Replica>) {
     let gate = InstallGate::new();
     let commit =
         crate::replication::group_commit::GroupCommit::new(store.clone(), Default::default());
-    let log = LogStore::new(store.clone(), group, commit, gate.clone(), Arc::default());
+    let log = LogStore::new(store.clone(), group, commit, gate.clone(), Arc::default(), true);
     let machine = Machine::new(store.clone(), replica.clone(), gate, Metrics::new());
     (store, log, machine, replica)
 }

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use curve_types::CopysetId;
 use tokio::task::JoinSet;
 
-use super::cluster::{Cluster, GROUP, pairs, wait_for};
+use super::cluster::{Cluster, GROUP, QUICK, pairs, wait_for};
 use crate::state_machine::replica::APPLY_BYTES_MAX;
 use crate::{GroupHandle, ProposeError, ReadError, ReadPolicy};
 
@@ -181,7 +181,7 @@ async fn a_burst_of_small_entries_is_admitted_only_as_far_as_the_wal_can_reserve
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn commands_that_commit_together_are_applied_whole_beyond_the_read_ahead() {
     const LEN: usize = 4096;
-    let cluster = Cluster::start(1).await;
+    let cluster = Cluster::with(1, QUICK, 64 << 20).await;
     cluster.form(1).await;
     let group = cluster.group(cluster.leader().await);
     let value = |n: usize| Bytes::from(format!("{n:LEN$}"));
