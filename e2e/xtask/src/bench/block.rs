@@ -191,8 +191,7 @@ pub(super) fn fill(options: &Options, socket: &Path) -> Result<()> {
 }
 
 pub(super) fn fill_target(options: &Options, target: &Target<'_>) -> Result<()> {
-    fio::run(&Work::new("fill", "write", "1M", 8), target, options.volume_size, fio::NO_LIMIT)
-        .map(drop)
+    fio::run(&fio::FILL, target, options.volume_size, fio::NO_LIMIT).map(drop)
 }
 
 fn round(

@@ -253,9 +253,8 @@ impl<'a> Attached<'a> {
         Ok(attached)
     }
 
-    /// Writes every block, so that reads find data.
     fn fill(&self) -> Result<()> {
-        self.fio(&Work::new("fill", "write", "1M", 8)).map(drop)
+        self.fio(&fio::FILL).map(drop)
     }
 
     fn fio(&self, work: &Work) -> Result<Figures> {

@@ -84,6 +84,8 @@ const REPEATED: [&str; 2] = ["--time_based", "--norandommap"];
 
 /// Disables the time limit, so that a run ends after one pass over the file.
 pub const NO_LIMIT: u32 = 0;
+/// Writes every block, so that reads find data.
+pub const FILL: Work = Work::new("fill", "write", "1M", 8);
 /// The size that makes fio use that of the device.
 pub const WHOLE_DEVICE: u64 = 0;
 

@@ -9,7 +9,7 @@ use std::time::Instant;
 use anyhow::{Context, Result};
 use serde::{Deserialize, Serialize};
 
-use super::fio::{self, NO_LIMIT, Target, Work};
+use super::fio::{self, FILL, NO_LIMIT, Target};
 use super::playground::Playground;
 use super::report::{self, median};
 use super::scratch;
@@ -20,7 +20,6 @@ const SMALL_SIZE: u64 = 16 << 20;
 const IDLE_SIZE: u64 = 1 << 20;
 /// A playground has an S3 server only if it has metaservers.
 const METASERVERS: u32 = 3;
-const FILL: Work = Work::new("fill", "write", "1M", 8);
 
 #[derive(clap::Args)]
 pub struct Sizes {

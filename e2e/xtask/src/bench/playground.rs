@@ -22,16 +22,18 @@ pub struct Running(pub Child);
 impl Running {
     /// Discards its output.
     pub fn start(command: &mut Command) -> Result<Self> {
-        let child = command.stdout(Stdio::null()).stderr(Stdio::null()).spawn();
-        child.map(Self).with_context(|| format!("start {}", command::describe(command)))
+        Self::spawn(command.stdout(Stdio::null()).stderr(Stdio::null()))
     }
 
     /// Appends its output to `log`.
     pub fn logged(command: &mut Command, log: &Path) -> Result<Self> {
         let file = fs::File::options().create(true).append(true).open(log);
         let file = file.with_context(|| format!("open {}", log.display()))?;
-        let child = command.stdout(file.try_clone()?).stderr(file).spawn();
-        child.map(Self).with_context(|| format!("start {}", command::describe(command)))
+        Self::spawn(command.stdout(file.try_clone()?).stderr(file))
+    }
+
+    fn spawn(command: &mut Command) -> Result<Self> {
+        command.spawn().map(Self).with_context(|| format!("start {}", command::describe(command)))
     }
 }
 
