@@ -436,15 +436,6 @@ impl Cache {
         // Once the partition has seen this mutation, it rejects the abandoned ones.
         let resolves_doubt = state.in_flight.first().is_some_and(|oldest| *oldest > state.in_doubt);
         drop(state);
-        let keeps_slices = matches!(kind, Kind::NoteAccess(_));
-        let keeps_contents = matches!(
-            kind,
-            Kind::Rename(_)
-                | Kind::Link(_)
-                | Kind::Unlink(_)
-                | Kind::SetXattr(_)
-                | Kind::RemoveXattr(_)
-        );
         MutationGuard {
             cache: self.clone(),
             inos,
@@ -452,8 +443,8 @@ impl Cache {
             number,
             resolves_doubt,
             returns_delegation,
-            keeps_slices,
-            keeps_contents,
+            keeps_slices: matches!(kind, Kind::NoteAccess(_)),
+            keeps_contents: mutation_guard::keeps_contents(kind),
             is_write: matches!(kind, Kind::Write(_)),
             has_reply: false,
         }

@@ -174,11 +174,10 @@ impl Cache {
         *misses = misses.wrapping_add(1);
         // Each page that arrives resets the count. While none does, prefetches back off
         // exponentially.
-        let is_due = *misses >= MISSES_PER_PAGE && misses.is_power_of_two();
-        let cookie = is_due.then(|| match entry {
-            Some(ino) => state.useful_page(directory, ino),
-            None => Some(0),
-        })??;
+        if *misses < MISSES_PER_PAGE || !misses.is_power_of_two() {
+            return None;
+        }
+        let cookie = entry.map_or(Some(0), |ino| state.useful_page(directory, ino))?;
         Some(ListDirectory {
             ino: directory.0,
             cookie,

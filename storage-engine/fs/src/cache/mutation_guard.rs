@@ -6,7 +6,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use curve_client::clock::now;
 use curve_types::Ino;
-use curve_wire::file::mutation::Response;
+use curve_wire::file::mutation::{Kind, Response};
 use curve_wire::proto::FileAttributes;
 
 use super::{ANY, Cache, CachedInode, NameAfter, Slices, State};
@@ -24,10 +24,15 @@ pub struct MutationGuard {
     /// The mutation returns the delegation of `inos[0]`.
     pub(super) returns_delegation: bool,
     pub(super) keeps_slices: bool,
-    /// The mutation changes the ctime of files, but not their data.
     pub(super) keeps_contents: bool,
     pub(super) is_write: bool,
     pub(super) has_reply: bool,
+}
+
+/// Whether a mutation changes the ctime of files, but not their data.
+pub(super) fn keeps_contents(kind: &Kind) -> bool {
+    use Kind::{Link, RemoveXattr, Rename, SetXattr, Unlink};
+    matches!(kind, Rename(_) | Link(_) | Unlink(_) | SetXattr(_) | RemoveXattr(_))
 }
 
 impl MutationGuard {
