@@ -34,15 +34,15 @@ impl Script {
         self.seen.lock().get(&offset).cloned().unwrap_or_default()
     }
 
-    async fn answer_held(&self) {
+    fn answer_held(&self) {
         let held = std::mem::take(&mut *self.held.lock());
         for replier in held {
-            accept(replier).await;
+            accept(replier);
         }
     }
 }
 
-async fn accept(replier: Replier) {
+fn accept(replier: Replier) {
     let (head, data) = encode_reply(&Ok(Bytes::new()));
     replier.reply(head, data);
 }
@@ -58,7 +58,7 @@ impl Service for Script {
         match (range.offset, writers.len()) {
             (HELD, _) => self.held.lock().push(replier),
             (FORGOTTEN, 1) => {}
-            _ => drop(tokio::spawn(accept(replier))),
+            _ => accept(replier),
         }
     }
 }
@@ -103,7 +103,7 @@ async fn an_overlapping_write_waits_until_a_duplicate_cannot_apply() -> Result<(
     let early = tokio::time::timeout(Duration::from_millis(200), &mut over).await;
     ensure!(early.is_err(), "written while the other copy could still take effect");
     ensure!(script.seen(FORGOTTEN).len() == 2, "sent, if not answered");
-    script.answer_held().await;
+    script.answer_held();
     older.await??;
     over.await??;
     let last = script.seen(FORGOTTEN)[2];
