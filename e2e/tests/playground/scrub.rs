@@ -109,16 +109,21 @@ fn a_move_and_a_drain_report_the_blocks_that_a_local_volume_has_lost() -> Result
 fn a_read_of_a_lost_block_shows_its_volume_or_file_in_the_health() -> Result<()> {
     let directory = Directory::create("lost-block")?;
     let playground = Playground::start_with_files(&directory)?;
-    // A new leader would read the log entries of the blocks, and restart.
-    directory.bash(
-        "$CURVE scheduler pause leaders balance
-        $CURVE volume create data --size 16Mi; $CURVE fs create shared",
-    )?;
+    directory.bash("$CURVE volume create data --size 16Mi; $CURVE fs create shared")?;
     write_pattern(&directory, &playground)?;
     let mount = Mount::new(&playground, "shared", directory.path.join("a"))?;
     directory
         .bash("head -c 64K /dev/zero | tee a/intact | cat - pattern | dd of=a/lost conv=fsync")?;
     mount.unmount()?;
+    // A replica that applies a write before its own sync keeps the block in memory, and could
+    // repair the others from there.
+    for name in ["chunkserver-0", "chunkserver-1", "chunkserver-2"] {
+        playground.kill_child(name)?;
+        wait_serving(&playground, name)?;
+        playground.wait_healthy(LIMIT)?;
+    }
+    // A new leader would read the log entries of the blocks, and restart.
+    playground.curve(&["scheduler", "pause", "leaders", "balance"])?;
     for number in 0..3 {
         let (device, mut found) =
             (playground.dir().join(format!("chunkserver-{number}/device")), 0);
