@@ -2,29 +2,24 @@
 //! mount of a killed server. Taking over needs only the `/dev/fuse` descriptor: the kernel resends
 //! unanswered requests.
 //!
-//! `request` parses requests and `reply` encodes replies.
+//! `reader` reads requests, `request` parses them, and `reply` encodes replies.
 
 mod buffer;
 mod page_cache;
+mod reader;
 mod reply;
 mod request;
 mod resend;
 
-use std::cell::Cell;
-use std::collections::HashMap;
 use std::convert::Infallible;
 use std::fs::{File, OpenOptions};
 use std::io;
 use std::os::fd::{AsFd, AsRawFd};
-use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
-use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::task::{Context, Waker};
 use std::time::{Duration, Instant};
 
-use bytes::Bytes;
 use curve_fs::RequestMemory;
 use fuse_abi::linux::{
     FUSE_ASYNC_DIO, FUSE_ASYNC_READ, FUSE_ATOMIC_O_TRUNC, FUSE_BIG_WRITES, FUSE_DO_READDIRPLUS,
@@ -34,14 +29,10 @@ use fuse_abi::linux::{
     fuse_init_out,
 };
 use nix::errno::Errno;
-use nix::fcntl::{FcntlArg, OFlag, fcntl};
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
-use parking_lot::Mutex;
 use rustix::fs::{AtFlags, CWD, StatxFlags, statx};
 use tokio::runtime::Handle;
-use tokio::sync::OwnedSemaphorePermit;
-use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use zerocopy::IntoBytes;
 
@@ -51,8 +42,8 @@ pub use reply::{DirEntry, Listing, Reply, Ttl};
 pub use request::{Operation, Request};
 pub use resend::has_resend;
 
-use buffer::RequestBuffer;
-use reply::{Device, Pending};
+use reader::Reader;
+use reply::Device;
 
 /// Largest read or write in one request; the kernel's own limit is 256 pages of 4 KiB.
 const IO_LEN_MAX: u32 = 1 << 20;
@@ -91,29 +82,15 @@ pub const UNKNOWN_ID: u32 = u32::MAX;
 const NOTIFY_RESEND: i32 = 7;
 /// The first protocol version whose structures have their current sizes.
 const MINOR_VERSION_MIN: u32 = 23;
-/// Largest request, including the data to be read, that is handled inline. Copying more takes too
-/// long. A page of PostgreSQL fits, with the headers.
-const SMALL_REQUEST: usize = (8 << 10) + 128;
-/// The same where the inline work is all there is, and copying costs less than waking a thread.
-const INLINE_FROM_MEMORY: usize = 64 << 10;
-/// Roughly the time for a caller to wake up after a reply and send its next request.
-const SPIN_TIME: Duration = Duration::from_micros(50);
 /// How long an unmount waits for a busy mount before detaching it lazily.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(10);
 const RELEASE_POLL: Duration = Duration::from_millis(20);
-/// If no write finishes for this long, the storage is down and not just slow.
-const WRITES_STALLED_AFTER: Duration = Duration::from_secs(3);
 
 /// A file system behind a mount.
 pub trait Server: Send + Sync + 'static {
-    /// Whether most requests complete from memory. If so, the reader thread handles them inline
-    /// even while more requests are queued.
-    const REPLIES_FROM_MEMORY: bool = false;
-
-    /// Whether requests end when their callers are killed. If so, the reader thread must get to the
-    /// interrupts, also while stalled writes hold the whole memory budget. Each further write
-    /// blocks its own caller, which bounds the excess.
-    const IS_INTERRUPTIBLE: bool = false;
+    /// Whether the only file backs a block device. Its requests are not interrupted, and the
+    /// runtime's workers read them, so no worker may wait for the mount.
+    const IS_DEVICE: bool = false;
 
     /// Requests run concurrently and may complete in any order.
     fn handle(&self, request: Request) -> impl Future<Output = Result<Reply, Errno>> + Send + '_;
@@ -203,7 +180,7 @@ impl Session {
         if let Ok((0, minor)) = device_number(mount_point) {
             session.device.watchdog.connection.get_or_init(|| minor);
         }
-        // Must happen before the reader thread starts.
+        // Must happen before the reader starts.
         reply::write(&session.device.file, 0, -NOTIFY_RESEND, &[])?;
         session.serve(server, runtime)
     }
@@ -214,7 +191,7 @@ impl Session {
         Self { mount_point, number: None, device, gone, was_aborted: Arc::default() }
     }
 
-    fn serve(self, server: impl Server, runtime: Handle) -> io::Result<Self> {
+    fn serve<S: Server>(self, server: S, runtime: Handle) -> io::Result<Self> {
         let (device, gone) = (self.device.clone(), self.gone.clone().drop_guard());
         let span = tracing::info_span!(
             "fuse",
@@ -222,15 +199,21 @@ impl Session {
         );
         let (place, was_aborted) =
             (self.mount_point.clone().zip(self.number), self.was_aborted.clone());
-        std::thread::Builder::new().name("curve-fuse".into()).spawn(move || {
-            let Err(errno) = read_requests(&device, &Arc::new(server), &runtime);
-            if errno != Errno::ENODEV {
-                tracing::error!(parent: &span, %errno, "failed to read from /dev/fuse");
+        let reader = Reader::new(device.clone(), server, runtime.clone());
+        let end = move |Err(error): io::Result<Infallible>| {
+            if error.raw_os_error() != Some(libc::ENODEV) {
+                tracing::error!(parent: &span, %error, "failed to read from /dev/fuse");
             }
             let is_mounted = || place.is_some_and(|(at, own)| device_number(&at).ok() == Some(own));
             was_aborted.store(device.has_callers() || is_mounted(), Ordering::SeqCst);
             drop(gone);
-        })?;
+        };
+        if S::IS_DEVICE {
+            runtime.spawn(async move { end(reader.serve_device().await) });
+        } else {
+            let thread = std::thread::Builder::new().name("curve-fuse".into());
+            thread.spawn(move || end(reader.serve_files()))?;
+        }
         Ok(self)
     }
 
@@ -261,7 +244,7 @@ impl Session {
         self.mount_point = None;
     }
 
-    /// Whether the reader thread has seen the connection close.
+    /// Whether the reader has seen the connection close.
     pub fn is_gone(&self) -> bool {
         self.gone.is_cancelled()
     }
@@ -379,172 +362,6 @@ fn negotiate(device: &File, wanted: u32, wanted2: u32, max_background: u16) -> i
         ..fuse_init_out::default()
     };
     reply::write(device, unique, 0, &[agreed.as_bytes()])
-}
-
-/// Reads and dispatches requests until a read fails, with `ENODEV` once the mount is gone.
-fn read_requests<S: Server>(
-    device: &Arc<Device>,
-    server: &Arc<S>,
-    runtime: &Handle,
-) -> Result<Infallible, Errno> {
-    let mut buffer = RequestBuffer::new();
-    // Returns `None` if the descriptor is non-blocking and no request is queued.
-    let mut next = || loop {
-        match nix::unistd::read(&*device.file, buffer.space()) {
-            Ok(len) => return Ok(Some(buffer.take(len))),
-            Err(Errno::EAGAIN) => return Ok(None),
-            // The request or the read was interrupted.
-            Err(Errno::ENOENT | Errno::EINTR) => {}
-            Err(errno) => return Err(errno),
-        }
-    };
-    let memory = server.memory();
-    let (waiting, is_stalled) = (Arc::default(), Cell::new(false));
-    let requests = Dispatcher { device, server, runtime, memory, waiting, is_stalled };
-    // Resent requests arrive first but unordered, so collect and sort them: an unlock followed by a
-    // lock must not be swapped. Their size is bounded by the previous server's memory budget.
-    let mut resent = Vec::new();
-    fcntl(&*device.file, FcntlArg::F_SETFL(OFlag::O_RDWR | OFlag::O_NONBLOCK))?;
-    while let Some(raw) = next()? {
-        let is_new = request::is_new(&raw);
-        resent.push(raw);
-        if is_new {
-            break;
-        }
-    }
-    fcntl(&*device.file, FcntlArg::F_SETFL(OFlag::O_RDWR))?;
-    resent.sort_by_key(|raw| request::number(raw));
-    for raw in resent {
-        requests.start(raw, true);
-    }
-    loop {
-        if let Some(raw) = next()? {
-            // Waking another thread would take longer than most requests.
-            let inline = S::REPLIES_FROM_MEMORY || !has_request(&device.file);
-            if requests.start(raw, inline) && S::REPLIES_FROM_MEMORY {
-                spin_for_request(&device.file);
-            }
-        }
-    }
-}
-
-/// Spins briefly for the next request. One system call is often several FUSE requests in a row, and
-/// waking an idle CPU takes ten times as long as a reply.
-fn spin_for_request(device: &File) {
-    let until = Instant::now() + SPIN_TIME;
-    while !has_request(device) && Instant::now() < until {
-        std::thread::yield_now();
-    }
-}
-
-/// Dispatches requests and tracks those in flight.
-struct Dispatcher<'a, S> {
-    device: &'a Arc<Device>,
-    server: &'a Arc<S>,
-    runtime: &'a Handle,
-    memory: RequestMemory,
-    /// The unanswered requests by ID, for `FUSE_INTERRUPT`.
-    waiting: Arc<Mutex<HashMap<u64, CancellationToken>>>,
-    /// The last wait for the memory of a write has timed out.
-    is_stalled: Cell<bool>,
-}
-
-impl<S: Server> Dispatcher<'_, S> {
-    /// Blocks until there is memory for a write. `None` if it must start without.
-    fn admit_write(&self, bytes: u32) -> Option<OwnedSemaphorePermit> {
-        let writes = &self.memory.writes;
-        let permit = match writes.clone().try_acquire_many_owned(bytes) {
-            Ok(permit) => Some(permit),
-            Err(_) if self.is_stalled.get() => None,
-            Err(_) => self.runtime.block_on(async {
-                let acquire = writes.clone().acquire_many_owned(bytes);
-                match S::IS_INTERRUPTIBLE {
-                    true => timeout(WRITES_STALLED_AFTER, acquire).await.ok()?.ok(),
-                    false => acquire.await.ok(),
-                }
-            }),
-        };
-        self.is_stalled.set(permit.is_none());
-        permit
-    }
-
-    /// Starts a request. Blocks on a large write while the memory budget is exhausted, which
-    /// applies back-pressure to the kernel. If `inline` is set, a small request is first polled on
-    /// this thread. Returns whether the reply has been sent.
-    fn start(&self, raw: Bytes, inline: bool) -> bool {
-        let Self { device, server, runtime, memory, waiting, .. } = self;
-        let Some((header, body)) = request::split(&raw) else { return false };
-        if let Some(unique) = request::interrupted(&header, body) {
-            waiting.lock().get(&unique).inspect(|interrupted| interrupted.cancel());
-            return false;
-        }
-        if !request::expects_reply(header.opcode) {
-            return false;
-        }
-        let (len, mut pending) = (raw.len(), Pending::new((*device).clone(), header.unique));
-        let Some(mut request) = Request::parse(raw) else {
-            pending.reply(Err(Errno::ENOSYS));
-            return true;
-        };
-        request.pages = PageCache(Arc::downgrade(device));
-        if request.has_caller() {
-            pending.count_caller();
-        }
-        let size = request.memory(len);
-        // Small requests are bounded by the number of callers and must not queue behind bulk IO.
-        let bytes = if size <= SMALL_REQUEST { 0 } else { size as u32 };
-        // A write already holds its data. A read allocates only when it starts, so it can wait for
-        // memory in its own task.
-        let has_bytes = len > SMALL_REQUEST;
-        let memory = memory.reads.clone();
-        let mut permit = match has_bytes {
-            true => self.admit_write(bytes),
-            false => memory.clone().try_acquire_many_owned(bytes).ok(),
-        };
-        // These lock or unlock, and are ordered by their first poll, so poll them here.
-        let is_ordered = matches!(
-            request.operation,
-            Operation::Setlk { .. } | Operation::Flush(_) | Operation::Release(_)
-        );
-        let interrupted = request.interrupted.clone();
-        let server = (*server).clone();
-        let handler = Box::pin(async move {
-            if permit.is_none() && !has_bytes {
-                tokio::select! {
-                    acquired = memory.acquire_many_owned(bytes) => permit = acquired.ok(),
-                    () = request.interrupted.cancelled(), if S::IS_INTERRUPTIBLE => {}
-                }
-            }
-            pending.reply(server.handle(request).await);
-            drop(permit);
-        });
-        let inline_max = if S::REPLIES_FROM_MEMORY { INLINE_FROM_MEMORY } else { SMALL_REQUEST };
-        let is_begun = is_ordered || inline && size <= inline_max;
-        let left = if is_begun { poll_once(handler, runtime) } else { Some(handler) };
-        let (Some(left), waiting) = (left, waiting.clone()) else { return true };
-        waiting.lock().insert(header.unique, interrupted);
-        runtime.spawn(async move {
-            left.await;
-            waiting.lock().remove(&header.unique);
-        });
-        false
-    }
-}
-
-/// Whether another request is queued.
-fn has_request(device: &File) -> bool {
-    let mut waiting = [PollFd::new(device.as_fd(), PollFlags::POLLIN)];
-    poll(&mut waiting, PollTimeout::ZERO).is_ok_and(|ready| ready > 0)
-}
-
-/// Polls the future once on this thread, and returns it if it is still pending.
-fn poll_once<F: Future<Output = ()> + Unpin>(mut handler: F, runtime: &Handle) -> Option<F> {
-    let _runtime = runtime.enter();
-    // No waker is needed: a pending future is polled again when it is spawned.
-    let mut context = Context::from_waker(Waker::noop());
-    // A panic must not kill the reader thread, just as it would not in a task.
-    let begun = catch_unwind(AssertUnwindSafe(|| Pin::new(&mut handler).poll(&mut context)));
-    begun.is_ok_and(|begun| begun.is_pending()).then_some(handler)
 }
 
 #[cfg(test)]

@@ -199,9 +199,6 @@ fn to_errno(fs: &FileSystem, inode: u64, error: FsError) -> Errno {
 }
 
 impl Server for Mount {
-    const REPLIES_FROM_MEMORY: bool = true;
-    const IS_INTERRUPTIBLE: bool = true;
-
     async fn handle(&self, request: Request) -> Result<Reply, Errno> {
         let inode = self.ino(request.inode).0;
         let (op, began) = (metrics::classify(&request.operation), Instant::now());

@@ -2,6 +2,8 @@
 
 use std::process::Command;
 
+use parking_lot::Mutex;
+
 use super::*;
 
 /// Makes a directory through an ID-mapped clone of the mount `argv[1]`, as user 100005. The mapping

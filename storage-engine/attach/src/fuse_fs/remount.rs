@@ -88,8 +88,6 @@ fn watch(table: &File, device: (u64, u64), flags: &Weak<AtomicU64>) -> io::Resul
 }
 
 impl Server for Remountable {
-    const REPLIES_FROM_MEMORY: bool = Mount::REPLIES_FROM_MEMORY;
-
     async fn handle(&self, request: Request) -> Result<Reply, Errno> {
         let followed = MsFlags::from_bits_retain(self.flags.load(Ordering::Relaxed));
         let options = self.mount.options;

@@ -66,6 +66,8 @@ async fn punch_hole(volume: &dyn BlockDevice, offset: u64, length: u64) -> Resul
 }
 
 impl Server for VolumeFile {
+    const IS_DEVICE: bool = true;
+
     fn memory(&self) -> RequestMemory {
         RequestMemory::new(MEMORY_MAX)
     }
