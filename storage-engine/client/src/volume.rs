@@ -328,6 +328,7 @@ impl BlockDevice for Volume {
 }
 
 /// The part of an operation that one request carries.
+#[derive(Clone, Copy)]
 struct Piece {
     range: ChunkRange,
     /// Byte offset within the operation.

@@ -131,9 +131,12 @@ impl Shared {
         locked: &Arc<RangeGuard>,
         access: ReserveAccess,
     ) -> Result<(), BlockError> {
+        let pieces = self.pieces(range, change.data_len().is_some());
+        if let [piece] = pieces[..] {
+            return self.propose_piece(piece, change, locked, access).await;
+        }
         let failed = &AtomicBool::new(false);
-        let pieces = stream::iter(self.pieces(range, change.data_len().is_some()));
-        let due = pieces.take_while(|_| ready(!failed.load(Ordering::Relaxed)));
+        let due = stream::iter(pieces).take_while(|_| ready(!failed.load(Ordering::Relaxed)));
         let sent = due.map(|piece| async move {
             let outcome = self.propose_piece(piece, change, locked, access).await;
             failed.fetch_or(outcome.is_err(), Ordering::Relaxed);
