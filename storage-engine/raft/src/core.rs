@@ -264,6 +264,18 @@ impl GroupCore {
         timeout(time, exchange).await.ok()?
     }
 
+    /// Frees the payloads that are applied here, and that no member still has to get from this
+    /// leader. The next requests then reuse their memory, instead of faulting in new pages.
+    pub fn release_payloads(&self) {
+        let done = self.with_metrics(|m| {
+            let matched = m.replication.iter().flat_map(|all| all.values().copied());
+            matched.fold(m.last_applied, Option::min)
+        });
+        if let Some(done) = done {
+            self.group.release_payloads(done.index);
+        }
+    }
+
     /// Asks Raft to purge the entries up to an applied one. Returns whether there were any.
     pub async fn request_purge(&self, upto: u64) -> bool {
         let purged = self.group.log_state().last_purged;

@@ -263,6 +263,7 @@ impl GroupHandle {
                 Ok(Ok(written)) => {
                     let (Proposal { header, payload }, answer) = (proposal, &written.data);
                     notify(|witness| witness.answered(header, payload, answer));
+                    core.release_payloads();
                     return Ok(written.data);
                 }
                 Ok(Err(error)) => error,

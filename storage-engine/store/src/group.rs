@@ -224,6 +224,12 @@ impl Group {
         self.inner.read_entries(self.core(), range, bytes_max, false)
     }
 
+    /// Frees the memory of the placed payloads up to this committed entry, as far as they are
+    /// durable. They are read from the device if they are needed again.
+    pub fn release_payloads(&self, upto: u64) {
+        self.inner.log().release_payloads(upto);
+    }
+
     pub fn log_state(&self) -> LogState {
         self.inner.log().state()
     }

@@ -321,6 +321,7 @@ async fn serve_appends(inbox: Arc<Inbox>, mut deliveries: mpsc::Receiver<Deliver
                     };
                     drop(admission);
                     replier.reply(body, Bytes::new());
+                    core.release_payloads();
                 });
             }
             Some(()) = pending.next(), if !pending.is_empty() => {}

@@ -6,6 +6,8 @@ use std::collections::VecDeque;
 use std::ops::Range;
 use std::sync::Arc;
 
+use bytes::Bytes;
+
 pub(crate) use self::recovery::{RecoveredEntry, RelocatedEntries};
 use crate::StoreError;
 use crate::log::{LogEntry, LogPosition, LogState, Vote};
@@ -42,7 +44,7 @@ pub(crate) struct Slot {
     pub loc: Option<Loc>,
     /// Bytes of header and payload.
     pub len: usize,
-    /// None once evicted from the tail cache. After recovery, the payload is a placeholder.
+    /// None once evicted from the tail cache. A recovered or released payload is a placeholder.
     pub cached: Option<LogEntry>,
     /// The payload's data blocks; None if it is inline.
     pub blocks: Option<Blocks>,
@@ -105,6 +107,8 @@ pub(crate) struct LogIndex {
     next_id: u64,
     /// Entries with a lower id are durable.
     durable_below: u64,
+    /// `release_payloads` has passed the entries with a lower index.
+    released_below: u64,
     /// Payloads of dropped entries. The caller takes them with `take_freed`, and releases them once
     /// a crash can no longer bring the entries back.
     freed: Vec<Blocks>,
@@ -246,6 +250,23 @@ impl LogIndex {
         if let Some(slot) = self.slot_mut(index, id) {
             debug_assert!(slot.loc.is_some());
             slot.cached = None;
+        }
+    }
+
+    /// See `Group::release_payloads`.
+    pub fn release_payloads(&mut self, upto: u64) {
+        let first = self.first_index().unwrap_or(0);
+        let from = self.released_below.saturating_sub(first).min(self.len()) as usize;
+        let is_due = |slot: &&mut Slot| slot.position.index <= upto && slot.id < self.durable_below;
+        for slot in self.slots.range_mut(from..).take_while(is_due) {
+            self.released_below = slot.position.index + 1;
+            if let Some(entry) = slot.cached.as_mut().filter(|_| slot.blocks.is_some())
+                && let Some(placeholder) = payload::placeholder(entry.payload.len())
+            {
+                // The header is usually a slice of the same buffer.
+                entry.header = Bytes::copy_from_slice(&entry.header);
+                entry.payload = placeholder;
+            }
         }
     }
 
