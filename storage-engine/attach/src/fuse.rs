@@ -209,7 +209,8 @@ impl Session {
             drop(gone);
         };
         if S::IS_DEVICE {
-            runtime.spawn(async move { end(reader.serve_device().await) });
+            let events = reader.register()?;
+            runtime.spawn(async move { end(reader.serve_device(events).await) });
         } else {
             let thread = std::thread::Builder::new().name("curve-fuse".into());
             thread.spawn(move || end(reader.serve_files()))?;

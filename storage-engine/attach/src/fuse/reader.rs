@@ -42,6 +42,8 @@ const INLINE_MAX: usize = 64 << 10;
 const SPIN_TIME: Duration = Duration::from_micros(50);
 /// If no write finishes for this long, the storage is down and not just slow.
 const WRITES_STALLED_AFTER: Duration = Duration::from_secs(3);
+/// The end of the connection is reported as an error, and not as readable.
+const INTEREST: Interest = Interest::READABLE.add(Interest::ERROR);
 
 pub struct Reader<S> {
     device: Arc<Device>,
@@ -64,15 +66,17 @@ impl<S: Server> Reader<S> {
         Self { device, server, runtime, buffer, resent, memory, waiting, is_stalled: false }
     }
 
+    /// Registers the descriptor with the runtime, for `serve_device`.
+    #[expect(unsafe_code, reason = "AsyncFd trusts its argument")]
+    pub fn register(&self) -> io::Result<AsyncFd<Arc<File>>> {
+        let _runtime = self.runtime.enter();
+        // SAFETY: the `AsyncFd` shares the ownership of the file, which thus stays open.
+        Ok(unsafe { AsyncFd::register_with_interest(self.device.file.clone(), INTEREST) }?)
+    }
+
     /// Serves a block device until a read fails, with `ENODEV` once the mount is gone.
-    pub async fn serve_device(mut self) -> io::Result<Infallible> {
+    pub async fn serve_device(mut self, events: AsyncFd<Arc<File>>) -> io::Result<Infallible> {
         self.collect_resent()?;
-        // The end of the connection is reported as an error, and not as readable.
-        let interest = Interest::READABLE | Interest::ERROR;
-        #[expect(unsafe_code, reason = "tokio cannot check that a descriptor stays open")]
-        // SAFETY: The `AsyncFd` shares the ownership of the file, which thus stays open.
-        let events =
-            unsafe { AsyncFd::register_with_interest(self.device.file.clone(), interest) }?;
         loop {
             while let Some(raw) = self.next()? {
                 let permit = self.admit(raw.len()).await;
@@ -80,7 +84,7 @@ impl<S: Server> Reader<S> {
                 tokio::task::consume_budget().await;
             }
             // The readiness is cleared before the reads, so none is lost.
-            events.ready(interest).await?.clear_ready();
+            events.ready(INTEREST).await?.clear_ready();
         }
     }
 

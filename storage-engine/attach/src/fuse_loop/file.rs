@@ -9,8 +9,8 @@ use curve_client::{BlockDevice, BlockError};
 use curve_fs::RequestMemory;
 use curve_types::BLOCK_SIZE;
 use fuse_abi::linux::{
-    FOPEN_DIRECT_IO, FOPEN_PARALLEL_DIRECT_WRITES, FUSE_ROOT_ID, fuse_fallocate_in, fuse_open_in,
-    fuse_read_in,
+    FOPEN_DIRECT_IO, FOPEN_NOFLUSH, FOPEN_PARALLEL_DIRECT_WRITES, FUSE_ROOT_ID, fuse_fallocate_in,
+    fuse_open_in, fuse_read_in,
 };
 use nix::errno::Errno;
 use nix::mount::MsFlags;
@@ -141,7 +141,8 @@ impl VolumeFile {
         } else if writes && self.volume.read_only() {
             Err(Errno::EROFS)
         } else {
-            let flags = FOPEN_DIRECT_IO | FOPEN_PARALLEL_DIRECT_WRITES;
+            // A child process that inherits the descriptor must not wait for its parent's reply.
+            let flags = FOPEN_DIRECT_IO | FOPEN_PARALLEL_DIRECT_WRITES | FOPEN_NOFLUSH;
             Ok(Reply::Opened { handle: 0, flags })
         }
     }
