@@ -224,6 +224,18 @@ impl Group {
         self.inner.read_entries(self.core(), range, bytes_max, false)
     }
 
+    /// `entries`, or without payloads `entries_to_apply`, unless that would read from the device.
+    pub fn cached_entries(
+        &self,
+        range: Range<u64>,
+        bytes_max: usize,
+        with_payloads: bool,
+    ) -> Option<Vec<LogEntry>> {
+        let slots = self.inner.log().select(range, bytes_max);
+        let is_usable = |it: &LogEntry| !with_payloads || !payload::is_placeholder(&it.payload);
+        slots.into_iter().map(|slot| slot.cached.filter(is_usable)).collect()
+    }
+
     /// Frees the memory of the placed payloads up to this committed entry, as far as they are
     /// durable. They are read from the device if they are needed again.
     pub fn release_payloads(&self, upto: u64) {

@@ -135,8 +135,8 @@ fn to_range(range: &impl RangeBounds<u64>) -> Range<u64> {
 }
 
 impl RaftLogReader<Types> for LogStore {
-    /// openraft calls this at startup, to find log ids and configurations. A payload that the state
-    /// machine could not read then fails the start, which has the log repaired.
+    /// openraft calls this at startup, to find log ids and configurations. If it meets a payload that
+    /// the state machine could not read, the start fails and the log is repaired.
     async fn try_get_log_entries<RB>(&mut self, range: RB) -> io::Result<Vec<Entry>>
     where
         RB: RangeBounds<u64> + Clone + Debug + OptionalSend,

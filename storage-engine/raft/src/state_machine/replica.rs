@@ -39,8 +39,6 @@ const APPLY_TIME_SLICE: Duration = Duration::from_millis(10);
 const NOT_READY_RETRY: Duration = Duration::from_millis(50);
 /// Maximum bytes read per batch of entries to apply.
 pub(crate) const APPLY_BYTES_MAX: usize = 2 << 20;
-/// Entries this close to the end of the log are assumed to be in the store's cache.
-const RECENT_ENTRIES: u64 = 2048;
 
 type Snapshot = openraft::type_config::alias::SnapshotOf<Types, SnapshotData>;
 
@@ -353,12 +351,13 @@ pub(crate) fn read_log(
     bytes_max: usize,
     with_payloads: bool,
 ) -> Result<Vec<LogEntry>, StoreError> {
-    let is_recent = group.log_state().last.is_none_or(|it| range.start + RECENT_ENTRIES > it.index);
-    let read = || match with_payloads {
+    if let Some(entries) = group.cached_entries(range.clone(), bytes_max, with_payloads) {
+        return Ok(entries);
+    }
+    block_in_place(|| match with_payloads {
         true => group.entries(range, bytes_max),
         false => group.entries_to_apply(range, bytes_max),
-    };
-    if is_recent { read() } else { block_in_place(read) }
+    })
 }
 
 fn encode(membership: &StoredMembership, history: &History, state: Bytes) -> Bytes {

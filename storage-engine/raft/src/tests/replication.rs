@@ -1,10 +1,13 @@
 //! Normal operation: replication, reads, restarts and catch-up.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 use curve_types::CopysetId;
 use tokio::task::JoinSet;
+use tokio::time::Instant;
 
-use super::cluster::{Cluster, GROUP, QUICK, pairs, wait_for};
+use super::cluster::{Cluster, GROUP, QUICK, TIMEOUT, pairs, wait_for};
 use crate::state_machine::replica::APPLY_BYTES_MAX;
 use crate::{GroupHandle, ProposeError, ReadError, ReadPolicy};
 
@@ -221,4 +224,31 @@ async fn requests_that_arrive_together_share_a_round_and_groups_share_a_sync() {
         fewest = fewest.min((after.0 - before.0, after.1 - before.1));
     }
     assert_eq!(fewest, (4, 1));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_leader_keeps_a_payload_in_memory_only_until_every_member_has_it() {
+    let mut cluster = Cluster::start(3).await;
+    cluster.form(3).await;
+    cluster.elect_first_leader().await;
+    let leader = cluster.first_leader();
+    let (group, absent) = (cluster.group(leader), (leader + 1) % 3);
+    cluster.kill(absent).await;
+    let memory = Arc::<[u8]>::from([7; 4096]);
+    group.propose("key".into(), Bytes::from_owner(memory.clone())).await.expect("committed");
+    let index = group.applied().index;
+    let other = "x".repeat(4096);
+    for _ in 0..3 {
+        cluster.put("key", &other).await;
+    }
+    assert!(Arc::strong_count(&memory) > 1, "the absent member still needs it");
+
+    cluster.run(absent).await;
+    let deadline = Instant::now() + TIMEOUT;
+    while Arc::strong_count(&memory) > 1 {
+        assert!(Instant::now() < deadline, "the payload stays in memory");
+        cluster.put("key", &other).await;
+    }
+    let entries = group.core.group.entries(index..index + 1, usize::MAX).expect("read");
+    assert_eq!(entries[0].payload[..], memory[..], "it is read from the device");
 }
