@@ -164,7 +164,8 @@ struct Ext4(PathBuf);
 
 impl Ext4 {
     fn mount(device: &Device<'_>) -> Result<Self> {
-        let at = device.link.with_extension("ext4");
+        // PostgreSQL's user cannot enter the playground's directory.
+        let at = device.playground.dir().with_file_name(format!("{}.ext4", device.name));
         command::output(Command::new("mkfs.ext4").arg(&device.link))?;
         command::output(Command::new("mount").arg("--mkdir").args([&device.link, &at]))?;
         Ok(Self(at))
