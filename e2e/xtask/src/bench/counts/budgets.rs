@@ -18,12 +18,12 @@ const WRITE: Work = Work::new("20k write QD1", "randwrite", "20k", 1);
 const READ: Work = Work::new("4k read QD1", "randread", "4k", 1);
 /// The limits for the agent and for all chunkservers together, about 10 % above their counts.
 const BUDGETS: [(Work, &str, [f64; 2]); 6] = [
-    (WRITE, "allocations", [20.0, 190.0]),
+    (WRITE, "allocations", [15.2, 190.0]),
     (WRITE, "task polls", [5.5, 96.0]),
-    (WRITE, "system calls", [9.0, 41.0]),
+    (WRITE, "system calls", [7.8, 41.0]),
     (READ, "allocations", [14.3, 17.6]),
-    (READ, "task polls", [4.4, 5.6]),
-    (READ, "system calls", [9.3, 6.7]),
+    (READ, "task polls", [5.5, 5.6]),
+    (READ, "system calls", [7.8, 6.7]),
 ];
 const WORKS: [(Work, u32); 2] = [(WRITE, 200), (READ, 1000)];
 const VOLUME_SIZE: u64 = 4 << 20;
