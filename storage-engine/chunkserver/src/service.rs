@@ -12,9 +12,9 @@ use curve_types::planted::{self, Bug};
 use curve_types::{BLOCK_SIZE, ChunkKey, CopysetId, Payload};
 use curve_wire::auth::Principal;
 use curve_wire::chunk::{
-    Changes, ChunkError, ChunkMessageError, ChunkRange, Command, KIND_CHANGES, KIND_PEER_READ,
-    KIND_PROPOSE, KIND_READ, KIND_USAGE, PeerRead, Read, Usage, Writer, decode_reply,
-    encode_status,
+    ChangedChunks, Changes, ChunkError, ChunkMessageError, ChunkRange, Command,
+    KIND_CHANGED_CHUNKS, KIND_CHANGES, KIND_PEER_READ, KIND_PROPOSE, KIND_READ, KIND_USAGE,
+    PeerRead, Read, Usage, Writer, decode_reply, encode_status,
 };
 use curve_wire::fill::ReserveAccess;
 use curve_wire::follower_read::{KIND_FOLLOWER_READ, KIND_READ_INDEX, Position};
@@ -148,9 +148,9 @@ impl Inner {
                 Operation::PeerRead,
                 self.peer_read(principal, copyset, &frame.body).await.map(Payload::from),
             ),
-            KIND_CHANGES => (
+            KIND_CHANGES | KIND_CHANGED_CHUNKS => (
                 Operation::Changes,
-                self.changes(principal, copyset, &frame.body).await.map(Payload::from),
+                self.changes(principal, copyset, &frame).await.map(Payload::from),
             ),
             KIND_USAGE => {
                 (Operation::Usage, self.usage(principal, copyset).await.map(Payload::from))
@@ -307,14 +307,18 @@ impl Inner {
         Err(ChunkError::Unavailable)
     }
 
-    /// Returns a bitmap of the blocks in a snapshot's chunk that differ from the base snapshot.
+    /// Returns the blocks of a chunk, or the chunks of a shard, that differ from the base snapshot.
     async fn changes(
         &self,
         principal: Principal,
         copyset: CopysetId,
-        body: &[u8],
+        frame: &Frame,
     ) -> Result<Bytes, ChunkError> {
-        let query = Changes::decode(body).map_err(|error| {
+        let decoded = match frame.header.kind {
+            KIND_CHANGES => Changes::decode(&frame.body).map(|query| (query, None)),
+            _ => ChangedChunks::decode(&frame.body).map(|query| (query.first, Some(query.end))),
+        };
+        let (query, end) = decoded.map_err(|error| {
             tracing::warn!(?principal, %copyset, %error, "rejected a malformed changes request");
             ChunkError::BadRequest
         })?;
@@ -329,15 +333,20 @@ impl Inner {
                 return Err(ChunkError::BadRequest);
             }
         }
-        let changes = blocking(&replica.group, move |group| group.changes(key, base)).await;
-        let changes = changes.map_err(|error| chunk_error(&error))?;
+        let changes = blocking(&replica.group, move |group| match end {
+            None => Ok(Bytes::copy_from_slice(group.changes(key, base)?.as_bytes())),
+            Some(end) => Ok(ChangedChunks::encode_reply(&group.changed_chunks(key, end, base)?)),
+        });
+        let changes = changes.await.map_err(|error| chunk_error(&error))?;
         replica.check_moved(key)?;
         let state = replica.state.read();
+        // The chunks of a volume that was deleted meanwhile would seem to be empty.
+        state.check_read(key.volume, session, epoch)?;
         if base.is_some_and(|base| !state.are_of_one_volume(key.volume, base)) {
             // A snapshot was deleted meanwhile, so the comparison may have missed its chunks.
             return Err(ChunkError::BadRequest);
         }
-        Ok(Bytes::copy_from_slice(changes.as_bytes()))
+        Ok(changes)
     }
 
     /// Returns the bytes used by each volume in this copyset.

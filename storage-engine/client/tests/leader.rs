@@ -43,6 +43,20 @@ impl MdsAdmin for Script {
         Err(Status::unimplemented("not scripted"))
     }
 
+    async fn put_standby_record(
+        &self,
+        _: Request<curve_wire::proto::PutStandbyRecordRequest>,
+    ) -> Result<Response<curve_wire::proto::PutStandbyRecordResponse>, Status> {
+        Err(Status::unimplemented("not scripted"))
+    }
+
+    async fn list_standby_records(
+        &self,
+        _: Request<curve_wire::proto::ListStandbyRecordsRequest>,
+    ) -> Result<Response<curve_wire::proto::ListStandbyRecordsResponse>, Status> {
+        Err(Status::unimplemented("not scripted"))
+    }
+
     async fn create_pool(
         &self,
         request: Request<CreatePoolRequest>,

@@ -16,7 +16,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
-use curve_types::{ChunkKey, CopysetId, Payload, VolumeId};
+use curve_types::{ChunkIndex, ChunkKey, CopysetId, Payload, VolumeId};
 
 use crate::engine::core::Core;
 use crate::engine::group_state::{GroupInner, free_purged};
@@ -127,6 +127,19 @@ impl Group {
     pub fn changes(&self, key: ChunkKey, base: Option<VolumeId>) -> Result<BlockSet, StoreError> {
         self.core().device.check()?;
         self.inner.space.changes(key, base)?.ok_or(StoreError::NoGroup(self.id()))
+    }
+
+    /// The chunks for which `changes` may not be empty, among those in the shard of `first`, from it
+    /// up to `end`. Reads no page that the volume shares with `base`.
+    pub fn changed_chunks(
+        &self,
+        first: ChunkKey,
+        end: ChunkIndex,
+        base: Option<VolumeId>,
+    ) -> Result<Vec<ChunkIndex>, StoreError> {
+        self.core().device.check()?;
+        let chunks = self.inner.space.current_chunks().ok_or(StoreError::NoGroup(self.id()))?;
+        chunks.changed_chunks(first, end, base)
     }
 
     /// Drops every entry after `last_kept` (`None`: all of them).

@@ -51,6 +51,14 @@ pub const REPLICAS_MIN: u32 = 3;
 pub const LOCAL_VOLUME_LABEL_PREFIX: &str = "volume.curve.io/";
 /// The Kubernetes scheduler sets it on a claim whose class waits for the first consumer.
 pub const ANNOTATION_SELECTED_NODE: &str = "volume.kubernetes.io/selected-node";
+/// On the operator's staging claim: the CSI ID of the snapshot that its volume is cloned from.
+pub const ANNOTATION_CLONE_OF: &str = "curve.io/clone-of";
+/// The VolumeSnapshots of a namespace that have the same value are taken at one instant.
+pub const LABEL_INSTANT: &str = "curve.io/instant";
+/// On those VolumeSnapshots: how many they are.
+pub const ANNOTATION_INSTANT_LEN: &str = "curve.io/instant-size";
+/// On one of them: why each was taken by itself after all.
+pub const ANNOTATION_INSTANT_MISSED: &str = "curve.io/instant-missed";
 /// Device class of metaservers' devices, and of no others.
 pub const METADATA_CLASS: &str = "metadata";
 /// The zone that a server reports while it waits to be told its own. An empty zone means "the host"

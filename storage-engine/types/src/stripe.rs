@@ -47,12 +47,18 @@ impl StripeUnit {
 
     /// Splits a volume byte range into one span per chunk, in chunk order.
     pub fn split(self, bytes: Range<u64>) -> impl Iterator<Item = ChunkSpan> {
-        let sets = bytes.start / SET_SIZE..bytes.end.div_ceil(SET_SIZE);
-        (sets.start * STRIPE_WIDTH..sets.end * STRIPE_WIDTH).filter_map(move |index| {
-            let index = ChunkIndex(index as u32);
+        self.chunks_around(&bytes).filter_map(move |index| {
+            let index = ChunkIndex(index);
             let [offset, end] = [bytes.start, bytes.end].map(|at| self.bytes_before(index, at));
             (offset < end).then(|| ChunkSpan { index, offset, len: end - offset })
         })
+    }
+
+    /// The indexes of the chunks of all stripe sets that a volume byte range touches.
+    pub fn chunks_around(self, bytes: &Range<u64>) -> Range<u32> {
+        let sets = [bytes.start / SET_SIZE, bytes.end.div_ceil(SET_SIZE)];
+        let [first, end] = sets.map(|set| u32::try_from(set * STRIPE_WIDTH).unwrap_or(u32::MAX));
+        first..end
     }
 
     /// The volume offset of a byte in a chunk.

@@ -11,7 +11,7 @@ use thiserror::Error;
 
 pub use command::Command;
 use header::OP_HEADER_LEN;
-pub use query::{Changes, PeerBlock, PeerRead, Read, Usage};
+pub use query::{ChangedChunks, Changes, PeerBlock, PeerRead, Read, Usage};
 pub use reply::{ChunkError, ChunkReply, decode_reply, encode_reply, encode_status};
 
 /// Frame kind of a command to be logged and applied.
@@ -24,6 +24,8 @@ pub const KIND_PEER_READ: u16 = 0x0203;
 pub const KIND_CHANGES: u16 = 0x0204;
 /// Frame kind of a query for each volume's usage in a copyset. It has no body.
 pub const KIND_USAGE: u16 = 0x0205;
+/// Frame kind of a query for the chunks of a shard that differ from a snapshot. Feature level 3.
+pub const KIND_CHANGED_CHUNKS: u16 = 0x0209;
 
 /// Identifies a write. `seq` numbers the writes of a session. `floor` is the lowest `seq` still
 /// unresolved in the copyset; delayed duplicates below it must not take effect.

@@ -46,6 +46,12 @@ pub enum Feature {
     EncryptionByDefault,
     /// The MDS logs and stores the Kubernetes nodes, and servers refuse the agents of all others.
     NodeList,
+    /// Chunkservers list the chunks that have data or changes, so that clients can skip the others.
+    ChangedChunks,
+    /// Backups are compressed, and pack their small layers, which gives them format 5.
+    CompressedBackups,
+    /// The MDS stores the records of standbys.
+    Standby,
 }
 
 impl Feature {
@@ -62,7 +68,10 @@ impl Feature {
             | Self::CopiedSettings
             | Self::DamageReports
             | Self::EncryptionByDefault
-            | Self::NodeList => 3,
+            | Self::NodeList
+            | Self::ChangedChunks
+            | Self::CompressedBackups
+            | Self::Standby => 3,
         }
     }
 

@@ -4,13 +4,19 @@ use std::ops::Range;
 use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
-use curve_types::{BLOCK_SIZE, BLOCKS_PER_CHUNK, ChunkIndex, ChunkKey, VolumeId};
-use curve_wire::chunk::{Changes, KIND_CHANGES};
-use futures::{StreamExt, stream};
+use curve_types::{
+    BLOCK_SIZE, BLOCKS_PER_CHUNK, CHUNK_SIZE, ChunkIndex, ChunkKey, SHARDS_PER_VOLUME, VolumeId,
+};
+use curve_wire::chunk::{ChangedChunks, Changes, KIND_CHANGED_CHUNKS, KIND_CHANGES};
+use curve_wire::feature_level::Feature;
+use futures::{StreamExt, TryStreamExt, stream};
 
 use super::submit::Outgoing;
 use super::{PIECES_IN_FLIGHT, Shared, Volume};
 use crate::{BlockDevice, BlockError, Session};
+
+/// Listing the chunks of a range takes a request for each shard, which pays from this length on.
+const LISTED_LEN_MIN: u64 = 2 * SHARDS_PER_VOLUME as u64 * CHUNK_SIZE;
 
 impl Volume {
     /// For an open snapshot, returns the sorted byte ranges that may differ from `base`, another
@@ -26,8 +32,26 @@ impl Volume {
         within: Range<u64>,
         base: Option<VolumeId>,
     ) -> Result<Vec<Range<u64>>, BlockError> {
-        let chunks = self.shared.session.stripe_unit.split(within.clone());
-        let asked = chunks.map(|span| self.shared.changes(span.index, base));
+        let chunks = self.shared.changed_chunks(&within, base).await?;
+        self.changes_of(&chunks, within, base).await
+    }
+
+    /// The sorted chunks in which `changes` may find any.
+    pub async fn changed_chunks(
+        &self,
+        base: Option<VolumeId>,
+    ) -> Result<Vec<ChunkIndex>, BlockError> {
+        self.shared.changed_chunks(&(0..self.size()), base).await
+    }
+
+    /// Like `changes_in`, for these chunks only.
+    pub async fn changes_of(
+        &self,
+        chunks: &[ChunkIndex],
+        within: Range<u64>,
+        base: Option<VolumeId>,
+    ) -> Result<Vec<Range<u64>>, BlockError> {
+        let asked = Vec::from_iter(chunks.iter().map(|index| self.shared.changes(*index, base)));
         let mut answers = stream::iter(asked).buffered(PIECES_IN_FLIGHT).boxed();
         let mut ranges = Vec::new();
         while let Some(answer) = answers.next().await {
@@ -44,18 +68,66 @@ impl Volume {
 }
 
 impl Shared {
+    /// Whether `changed_chunks` leaves any chunk of the range out.
+    pub(super) fn lists_chunks(&self, range: &Range<u64>) -> bool {
+        range.end - range.start >= LISTED_LEN_MIN
+            && Feature::ChangedChunks.is_enabled_at(self.session.feature_level)
+    }
+
+    /// The sorted chunks of a range that may differ from `base`, or that may have data.
+    pub(super) async fn changed_chunks(
+        &self,
+        range: &Range<u64>,
+        base: Option<VolumeId>,
+    ) -> Result<Vec<ChunkIndex>, BlockError> {
+        let stripe_unit = self.session.stripe_unit;
+        if !self.lists_chunks(range) {
+            return Ok(stripe_unit.split(range.clone()).map(|span| span.index).collect());
+        }
+        let all = stripe_unit.chunks_around(range);
+        let mut chunks = Vec::new();
+        for start in all.clone().step_by(ChangedChunks::SPAN_MAX as usize) {
+            let end = all.end.min(start + ChangedChunks::SPAN_MAX);
+            let firsts = (start..end).take(SHARDS_PER_VOLUME as usize);
+            let asked = Vec::from_iter(firsts.map(|first| self.changed_in_shard(first..end, base)));
+            let answers = stream::iter(asked).buffer_unordered(PIECES_IN_FLIGHT).boxed();
+            chunks.extend(answers.try_concat().await?);
+        }
+        chunks.sort_unstable();
+        Ok(chunks)
+    }
+
+    /// The changed chunks among `indexes` that are in the shard of the first.
+    async fn changed_in_shard(
+        &self,
+        indexes: Range<u32>,
+        base: Option<VolumeId>,
+    ) -> Result<Vec<ChunkIndex>, BlockError> {
+        let first = self.query(ChunkIndex(indexes.start), base);
+        let head = ChangedChunks { first, end: ChunkIndex(indexes.end) }.encode();
+        let reply = self.ask(KIND_CHANGED_CHUNKS, first.key, head).await?;
+        let malformed = || BlockError::Refused { why: "the list of chunks is malformed".into() };
+        ChangedChunks::decode_reply(&reply).ok_or_else(malformed)
+    }
+
+    fn query(&self, index: ChunkIndex, base: Option<VolumeId>) -> Changes {
+        let Session { id: session, epoch, volume, .. } = self.session;
+        Changes { key: ChunkKey { volume, index }, base, session, epoch }
+    }
+
+    async fn ask(&self, kind: u16, key: ChunkKey, head: Bytes) -> Result<Bytes, BlockError> {
+        self.termination.check()?;
+        let request = Outgoing { kind, key, head, payload: Bytes::new() };
+        self.submitter.submit(&request, self.deadline(), &self.termination).await.answer
+    }
+
     async fn changes(
         &self,
         index: ChunkIndex,
         base: Option<VolumeId>,
     ) -> Result<Vec<Range<u64>>, BlockError> {
-        self.termination.check()?;
-        let Session { id: session, epoch, volume, .. } = self.session;
-        let key = ChunkKey { volume, index };
-        let head = Changes { key, base, session, epoch }.encode();
-        let request = Outgoing { kind: KIND_CHANGES, key, head, payload: Bytes::new() };
-        let bitmap =
-            self.submitter.submit(&request, self.deadline(), &self.termination).await.answer?;
+        let query = self.query(index, base);
+        let bitmap = self.ask(KIND_CHANGES, query.key, query.encode()).await?;
         if bitmap.len() != Changes::BITMAP_LEN {
             let why = format!("changed-block bitmap has invalid length {}", bitmap.len());
             return Err(BlockError::Refused { why });

@@ -131,7 +131,12 @@ impl Shared {
         locked: &Arc<RangeGuard>,
         access: ReserveAccess,
     ) -> Result<(), BlockError> {
-        let pieces = self.pieces(range, change.data_len().is_some());
+        let mut pieces = self.pieces(range, change.data_len().is_some());
+        if change.data_len().is_none() && self.lists_chunks(range) {
+            // Boxed, because it would enlarge the future of every write.
+            let stored = Box::pin(self.changed_chunks(range, None)).await?;
+            pieces.retain(|piece| stored.binary_search(&piece.range.key.index).is_ok());
+        }
         if let [piece] = pieces[..] {
             return self.propose_piece(piece, change, locked, access).await;
         }

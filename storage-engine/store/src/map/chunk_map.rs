@@ -4,6 +4,7 @@
 //! the map, which is how checkpoints and views capture it, owns no pages and must not be changed.
 
 mod builder;
+mod compare;
 mod edit;
 mod origins;
 mod page;

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use curve_store::{
     CopyKind, DeviceState, Group, SimDisk, Store, StoreError, StoreOptions, inspect, synthetic,
 };
-use curve_types::{CopysetId, VolumeId};
+use curve_types::{ChunkIndex, CopysetId, SHARDS_PER_VOLUME, VolumeId};
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
 
@@ -65,6 +65,31 @@ fn snapshots_cost_a_checkpoint_eight_bytes_per_page_and_no_memory() {
     let usage = store.usage();
     assert_eq!((usage.data_blocks_used, usage.table_misses), (u64::from(CHUNKS) + 1, 0));
     assert_eq!(found[0].group.used_blocks().expect("there")[&id(50)], u64::from(CHUNKS));
+}
+
+#[test]
+fn the_changed_chunks_are_those_with_changes_before_and_after_a_checkpoint() {
+    let (_disk, store, group) = sparse(options());
+    let end = ChunkIndex(CHUNKS * 8 + 999);
+    let shard = || (0..end.0).step_by(SHARDS_PER_VOLUME as usize).map(ChunkIndex);
+    snapshot(&group, 50, 2);
+    for nth in [8, 9, 4000, CHUNKS + 8] {
+        write(&group, 51, nth, 1);
+    }
+    snapshot(&group, 52, 3);
+    write(&group, 53, 16, 2);
+    for _ in 0..2 {
+        for (of, base, count) in [(3, Some(2), 3), (2, Some(3), 3), (1, Some(3), 1), (2, None, 640)]
+        {
+            let (of, base) = (id(of), base.map(id));
+            let found = group.changed_chunks(chunk(of, 0), end, base).expect("there");
+            let changes =
+                |index: &ChunkIndex| group.changes(chunk(of, index.0), base).expect("there");
+            assert_eq!(found, Vec::from_iter(shard().filter(|index| !changes(index).is_empty())));
+            assert_eq!(found.len(), count);
+        }
+        checkpoint(&store).expect("checkpoint");
+    }
 }
 
 #[test]

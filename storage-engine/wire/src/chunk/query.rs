@@ -3,7 +3,9 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use curve_types::{BLOCK_SIZE, BLOCKS_PER_CHUNK, CHUNK_SIZE, ChunkKey, Epoch, SessionId, VolumeId};
+use curve_types::{
+    BLOCK_SIZE, BLOCKS_PER_CHUNK, CHUNK_SIZE, ChunkIndex, ChunkKey, Epoch, SessionId, VolumeId,
+};
 
 use super::header::{OP_CHANGES, OP_HEADER_LEN, OP_PEER_READ, OP_READ, OpHeader};
 use super::{ChunkMessageError, ChunkRange, Writer};
@@ -68,6 +70,43 @@ impl Changes {
         let base = Some(VolumeId::from_bytes(base)).filter(|base| !base.is_nil());
         let Writer { session, epoch, .. } = header.writer;
         Ok(Self { key: header.range()?.key, base, session, epoch })
+    }
+}
+
+/// Asks which chunks may have `Changes`, among those in the shard of `first`, from it up to `end`.
+/// The reply is their indexes in ascending order, in four bytes each.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct ChangedChunks {
+    pub first: Changes,
+    pub end: ChunkIndex,
+}
+
+impl ChangedChunks {
+    /// The chunks of 1 TiB, which bounds the pages that one request reads.
+    pub const SPAN_MAX: u32 = 1 << 18;
+
+    pub fn encode(&self) -> Bytes {
+        [&self.first.encode()[..], &self.end.0.to_le_bytes()].concat().into()
+    }
+
+    pub fn decode(raw: &[u8]) -> Result<Self, ChunkMessageError> {
+        let too_short = ChunkMessageError::Payload { found: raw.len(), expected: 4 };
+        let (first, end) = raw.split_last_chunk().ok_or(too_short)?;
+        let first = Changes::decode(first)?;
+        let (offset, end) = (first.key.index.0, u32::from_le_bytes(*end));
+        match end.wrapping_sub(offset) {
+            1..=Self::SPAN_MAX if end > offset => Ok(Self { first, end: ChunkIndex(end) }),
+            len => Err(ChunkMessageError::Range { offset, len }),
+        }
+    }
+
+    pub fn encode_reply(chunks: &[ChunkIndex]) -> Bytes {
+        chunks.iter().flat_map(|index| index.0.to_le_bytes()).collect()
+    }
+
+    pub fn decode_reply(raw: &[u8]) -> Option<Vec<ChunkIndex>> {
+        let (indexes, []) = raw.as_chunks() else { return None };
+        Some(indexes.iter().map(|raw| ChunkIndex(u32::from_le_bytes(*raw))).collect())
     }
 }
 

@@ -46,6 +46,10 @@ fn commands_survive_the_wire() {
         let changes = Changes { key, base, session: SessionId(4), epoch: Epoch(5) };
         assert_eq!(Changes::decode(&changes.encode()), Ok(changes));
         assert!(Changes::decode(&changes.encode()[1..]).is_err());
+        for (span, is_valid) in [(0, false), (1, true), (ChangedChunks::SPAN_MAX + 1, false)] {
+            let chunks = ChangedChunks { first: changes, end: ChunkIndex(key.index.0 + span) };
+            assert_eq!(ChangedChunks::decode(&chunks.encode()).ok(), is_valid.then_some(chunks));
+        }
     }
     let read = PeerRead { key: range(0, 1).key, block: 1023 };
     assert_eq!(PeerRead::decode(&read.encode()), Ok(read));
