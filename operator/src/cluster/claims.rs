@@ -48,5 +48,6 @@ pub fn claim_of(cluster: &CurveCluster, volume: &PersistentVolume) -> Option<Vol
         volume_id: id.to_bytes().to_vec().into(),
         namespace: claim.namespace?,
         name: claim.name?,
+        persistent_volume: volume.name_any(),
     })
 }

@@ -52,6 +52,7 @@ mod restore;
 mod schedule;
 mod schedulers;
 mod scrubs;
+mod standby_records;
 mod tenants;
 mod volumes;
 mod wal_ends;
@@ -76,6 +77,7 @@ pub use reply_cache::ReplyCache;
 pub use schedule::Schedule;
 pub use schedulers::{PausedSchedulers, Scheduler};
 pub use scrubs::{Comparison, EndedScrub, Findings, RunningScrub, Scrub, Scrubs};
+pub use standby_records::StandbyRecords;
 pub use tenants::Tenants;
 pub use volumes::{
     FileSystem, PendingRestore, Publication, Session, Snapshot, Volume, VolumeKind, Volumes,
@@ -114,6 +116,7 @@ pub struct State {
     /// Earlier master keys, each wrapped by a later one, oldest first. Backups may still need them. An
     /// entry without an id only says that its master key has been in use.
     pub retired_keys: Vec<WrappedKey>,
+    pub standby_records: StandbyRecords,
     /// The parts of a large copy that an unfinished restore has logged.
     restore_parts: Vec<u8>,
     replies: ReplyCache,

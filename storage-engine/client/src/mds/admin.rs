@@ -7,10 +7,11 @@ use curve_wire::proto::mds_admin_client::MdsAdminClient;
 use curve_wire::proto::{
     ClusterStatus, CopysetStatus, CreatePoolRequest, DeletePoolRequest, Duty, FailureDomain,
     FenceNodeRequest, GetScrubsRequest, GetStatusRequest, HoldFeatureLevelRequest,
-    ListCopysetsRequest, ListPoolsRequest, Nodes, PauseSchedulersRequest, Pool, PoolStatus,
-    RecoverCopysetsRequest, RestoreClusterFromFileRequest, RestoreClusterRequest,
-    RestoreClusterResponse, SaveClusterRequest, Scrubs, SetDutyRequest, SetEncryptionRequest,
-    SetScrubScheduleRequest, StartScrubRequest, VolumeRef,
+    ListCopysetsRequest, ListPoolsRequest, ListStandbyRecordsRequest, Nodes,
+    PauseSchedulersRequest, Pool, PoolStatus, PutStandbyRecordRequest, RecoverCopysetsRequest,
+    RestoreClusterFromFileRequest, RestoreClusterRequest, RestoreClusterResponse,
+    SaveClusterRequest, Scrubs, SetDutyRequest, SetEncryptionRequest, SetScrubScheduleRequest,
+    StandbyRecord, StandbyRecordChange, StartScrubRequest, VolumeRef,
 };
 
 use super::leader::ANSWER_BYTES_MAX;
@@ -230,6 +231,30 @@ impl MdsClient {
         })
         .await?;
         Ok(())
+    }
+
+    /// Replaces the record if it has `old_version`. Version 0 stands for its absence.
+    pub async fn put_standby_record(
+        &self,
+        record: StandbyRecord,
+        old_version: u64,
+    ) -> Result<(), MdsError> {
+        let change = Some(StandbyRecordChange { record: Some(record), old_version });
+        let request = PutStandbyRecordRequest { change, request_id: request_id() };
+        self.call("store the standby's state", request, |channel, request| async move {
+            MdsAdminClient::new(channel).put_standby_record(request).await
+        })
+        .await?;
+        Ok(())
+    }
+
+    pub async fn standby_records(&self, key_prefix: &str) -> Result<Vec<StandbyRecord>, MdsError> {
+        let request = ListStandbyRecordsRequest { key_prefix: key_prefix.to_owned() };
+        let reply = self.call("read the standby's state", request, |channel, request| async move {
+            let client = MdsAdminClient::new(channel);
+            client.max_decoding_message_size(ANSWER_BYTES_MAX).list_standby_records(request).await
+        });
+        Ok(reply.await?.records)
     }
 
     /// Sets or removes the feature level hold on every MDS. Returns the result of each.

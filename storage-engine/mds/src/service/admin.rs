@@ -11,11 +11,13 @@ use curve_wire::proto::{
     ClusterStatus, CreatePoolRequest, DeletePoolRequest, DeletePoolResponse, EncryptionMode,
     FenceNodeRequest, FenceNodeResponse, GetScrubsRequest, GetStatusRequest,
     HoldFeatureLevelRequest, HoldFeatureLevelResponse, ListCopysetsRequest, ListCopysetsResponse,
-    ListPoolsRequest, ListPoolsResponse, Nodes, PauseSchedulersRequest, PauseSchedulersResponse,
-    Pool, RecoverCopysetsRequest, RecoverCopysetsResponse, RestoreClusterFromFileRequest,
-    RestoreClusterRequest, RestoreClusterResponse, SaveClusterRequest, SaveClusterResponse, Scrubs,
-    SetDutyRequest, SetDutyResponse, SetEncryptionRequest, SetEncryptionResponse, SetNodesResponse,
-    SetScrubScheduleRequest, SetScrubScheduleResponse, StartScrubRequest, StartScrubResponse,
+    ListPoolsRequest, ListPoolsResponse, ListStandbyRecordsRequest, ListStandbyRecordsResponse,
+    Nodes, PauseSchedulersRequest, PauseSchedulersResponse, Pool, PutStandbyRecordRequest,
+    PutStandbyRecordResponse, RecoverCopysetsRequest, RecoverCopysetsResponse,
+    RestoreClusterFromFileRequest, RestoreClusterRequest, RestoreClusterResponse,
+    SaveClusterRequest, SaveClusterResponse, Scrubs, SetDutyRequest, SetDutyResponse,
+    SetEncryptionRequest, SetEncryptionResponse, SetNodesResponse, SetScrubScheduleRequest,
+    SetScrubScheduleResponse, StartScrubRequest, StartScrubResponse,
 };
 use tonic::{Request, Response, Status};
 
@@ -200,6 +202,28 @@ impl MdsAdmin for Service {
             }
         }
         Ok(Response::new(SetNodesResponse {}))
+    }
+
+    async fn put_standby_record(
+        &self,
+        request: Request<PutStandbyRecordRequest>,
+    ) -> Result<Response<PutStandbyRecordResponse>, Status> {
+        Caller::require(&request, &WRITERS)?;
+        self.require_level_of(Feature::Standby, "standbys").await?;
+        let PutStandbyRecordRequest { change, request_id } = request.into_inner();
+        self.0.mutate(&request_id, Kind::PutStandbyRecord(change.unwrap_or_default())).await?;
+        Ok(Response::new(PutStandbyRecordResponse {}))
+    }
+
+    async fn list_standby_records(
+        &self,
+        request: Request<ListStandbyRecordsRequest>,
+    ) -> Result<Response<ListStandbyRecordsResponse>, Status> {
+        Caller::require(&request, &WRITERS)?;
+        self.require_level_of(Feature::Standby, "standbys").await?;
+        let records =
+            self.0.state.read().standby_records.with_prefix(&request.get_ref().key_prefix);
+        Ok(Response::new(ListStandbyRecordsResponse { records }))
     }
 
     async fn list_copysets(

@@ -196,7 +196,7 @@ impl Service {
             tenant.namespaces.contains(&claim.namespace)
                 && state.tenants.of_namespace(&claim.namespace).is_empty()
         };
-        for VolumeClaim { volume_id: id, namespace, name } in claims.iter().filter(joins) {
+        for VolumeClaim { volume_id: id, namespace, name, .. } in claims.iter().filter(joins) {
             let volume = state
                 .volumes
                 .get(&volume_id(id)?)

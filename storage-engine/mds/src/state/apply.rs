@@ -114,6 +114,7 @@ impl State {
                 done()
             }
             Kind::ChangeNodes(change) => self.change_nodes(change),
+            Kind::PutStandbyRecord(change) => self.standby_records.put(change),
             Kind::RewrapKeys(rewrap) => self.volumes.rewrap_keys(rewrap),
             Kind::ResealBucket(reseal) => self.volumes.reseal_bucket(reseal),
             Kind::SwitchClusterKey(name) => self.switch_cluster_key(name),
@@ -271,5 +272,6 @@ fn kind_tag(kind: &Kind) -> u32 {
         Kind::RecordRestore(_) => 260,
         Kind::RetireKeys(_) => 261,
         Kind::DeleteStagingVolume(_) => 262,
+        Kind::PutStandbyRecord(_) => 263,
     }
 }

@@ -19,8 +19,8 @@ use super::scrubs::{load_findings, store_findings};
 use super::{
     AdminState, Cluster, Copyset, Copysets, Device, Devices, EndedScrub, FailureDomain, FileSystem,
     Joining, Members, PausedSchedulers, PendingRestore, Pool, Pools, Publication, ReplyCache,
-    RunningScrub, Schedule, Scheduler, Scrub, Scrubs, Session, Snapshot, State, Tenants, Volume,
-    VolumeKind, Volumes, WalEnds,
+    RunningScrub, Schedule, Scheduler, Scrub, Scrubs, Session, Snapshot, StandbyRecords, State,
+    Tenants, Volume, VolumeKind, Volumes, WalEnds,
 };
 use crate::log::{self, StoredState, WireId, ids_from_wire, ids_to_wire};
 
@@ -96,6 +96,7 @@ impl State {
             encryption: self.encryption.into(),
             cluster_key: self.cluster_key.clone(),
             retired_keys: self.retired_keys.clone(),
+            standby_records: self.standby_records.with_prefix(""),
             cluster_id: self.cluster.as_ref().map(|c| c.id.to_wire()).unwrap_or_default(),
             cluster_name: self.cluster.as_ref().map(|c| c.name.clone()).unwrap_or_default(),
             members: self.members.iter().map(store_member).collect(),
@@ -161,6 +162,7 @@ impl State {
             nodes: stored.nodes.unwrap_or_default(),
             cluster_key: stored.cluster_key,
             retired_keys: stored.retired_keys,
+            standby_records: StandbyRecords::load(stored.standby_records),
             restore_parts: stored.restore_parts.into(),
             replies: load_replies(stored.answered)?,
         };

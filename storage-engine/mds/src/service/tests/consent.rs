@@ -23,7 +23,8 @@ async fn what_kubernetes_refers_to_is_deleted_only_with_consent() {
     expect_refusal(admin.delete(deletion("bound", false)).await, Code::Unavailable, "operator");
 
     let (namespace, name) = ("shop".into(), "db".into());
-    let claims = vec![proto::VolumeClaim { volume_id: bound.id, namespace, name }];
+    let claims =
+        vec![proto::VolumeClaim { volume_id: bound.id, namespace, name, ..Default::default() }];
     let object = "PersistentVolume pv-1".to_owned();
     let all = vec![proto::Reference { volume_id: retained.id, object, ..Default::default() }];
     let references = Some(proto::References { all });
