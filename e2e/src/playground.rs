@@ -178,8 +178,12 @@ impl Playground {
 
     /// Like `start`, with additional environment variables for all its processes.
     pub fn start_with(directory: &Directory, env: &[(&str, &str)], args: &[&str]) -> Result<Self> {
-        let dir = directory.path.join("playground");
-        let log_path = directory.path.join("playground.log");
+        Self::start_in(directory.path.join("playground"), env, args)
+    }
+
+    /// Like `start_with`, in any directory, so that a test can have several playgrounds.
+    pub fn start_in(dir: PathBuf, env: &[(&str, &str)], args: &[&str]) -> Result<Self> {
+        let log_path = dir.with_extension("log");
         let log = std::fs::OpenOptions::new().create(true).append(true).open(&log_path)?;
         let mut child = Command::new(binary()?)
             .args(["playground", "start", "--dir"])

@@ -10,6 +10,7 @@ use curve_client::{AttachOptions, BlockDevice, Volume};
 use curve_e2e::load::attach;
 use curve_e2e::mount::Mount;
 use curve_e2e::playground::{Directory, Playground, binary};
+use curve_e2e::random::Random;
 use curve_e2e::s3_server::{KEYS, S3Server, env};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
@@ -39,11 +40,14 @@ fn refuses(playground: &Playground, line: &str, reason: &str) -> Result<()> {
     Ok(())
 }
 
+/// Compression does not shrink it, so each large layer is an object of its own.
+fn noise(seed: u8, len: usize) -> Vec<u8> {
+    let mut random = Random(seed.into());
+    (0..len / 8).flat_map(|_| random.below(u64::MAX).to_le_bytes()).collect()
+}
+
 async fn write(volume: &Volume, model: &mut [u8], at: usize, len: usize, seed: u8) -> Result<()> {
-    for (block, n) in model[at..at + len].chunks_mut(512).zip(0_u64..) {
-        block.fill(seed);
-        block[..8].copy_from_slice(&n.to_le_bytes());
-    }
+    model[at..at + len].copy_from_slice(&noise(seed, len));
     Ok(volume.write(at as u64, model[at..at + len].to_vec().into()).await?)
 }
 
@@ -220,16 +224,17 @@ fn count(server: &S3Server, name: &str) -> Result<usize> {
     Ok(server.objects("backups")?.iter().filter(|path| path.ends_with(name)).count())
 }
 
-/// Fills a block of the first window and much of the second, and kills their backup in the second.
+/// Fills a little of the first window and much of the second, and kills their backup in the second.
 async fn kill_after_a_window(
     playground: &Playground,
     server: &S3Server,
     volume: &Volume,
     request: u8,
 ) -> Result<()> {
-    volume.write(0, vec![request; 4096].into()).await?;
+    let data = noise(request, 4 * MIB);
+    volume.write(0, data[..128 << 10].to_vec().into()).await?;
     for at in (WINDOW..volume.size()).step_by(4 * MIB) {
-        volume.write(at, vec![request; 4 * MIB].into()).await?;
+        volume.write(at, data.clone().into()).await?;
     }
     let (before, mut command) = (count(server, "window.0")?, Command::new(binary()?));
     command.args(words(&format!("volume backup data --request-id {request}"))).envs(env(KEYS));

@@ -60,6 +60,7 @@ mod small_files;
 mod snapshot;
 mod space;
 mod split;
+mod standby;
 mod strangers;
 mod tenants;
 mod trash;

@@ -21,7 +21,7 @@ pub enum BackupError {
     Missing(String),
     #[error("object {0} is malformed")]
     Malformed(String),
-    #[error("{object} has format {format}, but this version reads up to format 4: upgrade Curve")]
+    #[error("{object} has format {format}, but this version reads up to format 5: upgrade Curve")]
     NewerFormat { object: String, format: u32 },
     #[error("a backup is encrypted: pass --config for a cluster that has master key {0}")]
     NeedsCluster(String),
@@ -34,6 +34,26 @@ pub enum BackupError {
     Ambiguous { series: String, count: usize, latest: String },
     #[error("the latest backup of series {series} is unknown: expected SERIES@NAME")]
     UnknownLatest { series: String, source: Box<Self> },
+    #[error("there is no recovery point {0}: see `curve backup points`")]
+    NoPoint(String),
+    #[error(
+        "{group} has recovery points of unrelated sets of volumes, such as lost ones and their empty \
+         successors: expected GROUP@POINT; their latest are, oldest first, {latest}"
+    )]
+    AmbiguousPoints { group: String, latest: String },
+    #[error("skipped, because an earlier backup of the group is still running")]
+    Busy,
+    #[error("the volumes were not snapshotted at one instant, so recovery point {0} is partial")]
+    SeveralInstants(String),
+    #[error(
+        "the newest backup, {0}, is of other volumes than the standby has copied, and they may be \
+         empty: to follow it, delete the group's copies first"
+    )]
+    SourceReplaced(String),
+    #[error("delete old backups")]
+    Retention(#[source] Box<Self>),
+    #[error("series {series}")]
+    Member { series: String, source: Box<Self> },
     #[error("backup {0} exists and is of another snapshot: delete it, or use another name")]
     NameTaken(String),
     #[error("the backup stalled for so long that its data may have been collected: repeat it")]

@@ -2,12 +2,13 @@
 //!
 //! A backup runs `scan`, which compares a snapshot with the `base` backups and reads what differs,
 //! beside `store`, which fills packs and pages. A restore runs `download` beside `extract`. The two
-//! halves of each are joined by bounded queues, so memory does not grow with the tree. `cluster`
-//! connects them to a file system.
+//! halves of each are joined by bounded queues, so memory does not grow with the tree. An
+//! update runs `compare` in place of `download`. `cluster` connects them to a file system.
 
 mod base;
 mod catalog;
 mod cluster;
+mod compare;
 mod download;
 mod extract;
 mod format;
@@ -22,9 +23,7 @@ use std::ffi::OsStr;
 use std::ops::Range;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
-use std::pin::Pin;
 use std::sync::{Arc, OnceLock};
-use std::task::{Context, Poll};
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -32,17 +31,19 @@ use bytes::Bytes;
 use curve_fs::FsError;
 use curve_types::Ino;
 use curve_wire::proto::{
-    DirectoryEntry, FileAttributes, LinkFile, MakeFile, RemoveFile, SetAttributes, SetQuota,
-    SetXattr, Slice,
+    DirectoryEntry, FileAttributes, FileName, LinkFile, MakeFile, RemoveFile, SetAttributes,
+    SetQuota, SetXattr, Slice,
 };
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
-use tokio_util::task::AbortOnDropHandle;
 
 pub use self::catalog::{check_present, spare};
-pub use self::cluster::{FileSource, FileTarget, Replaced, back_up_files, restore_files};
+pub use self::cluster::{
+    FileSource, FileTarget, Replaced, back_up_files, restore_files, update_files,
+};
 pub use self::format::PageRef;
+use crate::commit::{commit, new_intent};
 use crate::format::Format;
-use crate::upload::{commit, new_intent};
+use crate::task::Task;
 use crate::{Backup, BackupError, Manifest, Series};
 
 /// Requests to the file system that may run ahead of the oldest one. Small files need many at once.
@@ -72,6 +73,7 @@ trait Source: Send + Sync {
 #[async_trait]
 trait Target: Send + Sync {
     async fn make(&self, args: MakeFile) -> Result<Ino, FsError>;
+    async fn look_up(&self, parent: Ino, name: Bytes) -> Result<FileAttributes, FsError>;
     async fn write(&self, ino: Ino, pieces: Vec<(u64, Bytes)>) -> Result<(), FsError>;
     async fn change(&self, change: Change) -> Result<(), FsError>;
 }
@@ -79,7 +81,10 @@ trait Target: Send + Sync {
 enum Change {
     Link(LinkFile),
     Unlink(RemoveFile),
+    Rmdir(RemoveFile),
+    Punch(Ino, Range<u64>),
     Xattr(SetXattr),
+    RemoveXattr(FileName),
     Attributes(SetAttributes),
     Quota(SetQuota),
 }
@@ -154,6 +159,10 @@ impl Target for Nowhere {
         Ok(Ino::ROOT)
     }
 
+    async fn look_up(&self, _: Ino, _: Bytes) -> Result<FileAttributes, FsError> {
+        Err(FsError::Refused(libc::ENOENT))
+    }
+
     async fn write(&self, _: Ino, _: Vec<(u64, Bytes)>) -> Result<(), FsError> {
         Ok(())
     }
@@ -165,26 +174,6 @@ impl Target for Nowhere {
 
 pub async fn verify(series: &Series, manifest: &Manifest) -> Result<(), BackupError> {
     extract::run(series, manifest, Arc::new(Nowhere), Ino::ROOT).await.map(drop)
-}
-
-/// A request that goes on while its owner waits for something else, so that it cannot time out for
-/// want of polling. Dropping it cancels it.
-struct Task<T>(AbortOnDropHandle<T>);
-
-impl<T: Send + 'static> Task<T> {
-    fn spawn(work: impl Future<Output = T> + Send + 'static) -> Self {
-        Self(AbortOnDropHandle::new(tokio::spawn(work)))
-    }
-}
-
-impl<T> Future for Task<T> {
-    type Output = T;
-
-    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<T> {
-        let joined = Pin::new(&mut self.0).poll(context);
-        joined
-            .map(|done| done.unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic())))
-    }
 }
 
 /// Bounds the file data in flight.

@@ -1,6 +1,8 @@
 //! The messages and keys of a series; see `FORMAT.md`. Pure.
 
 use std::fmt;
+use std::ops::Range;
+use std::time::SystemTime;
 
 use bytes::Bytes;
 use curve_wire::proto::{VolumeLimits, WrappedKey};
@@ -27,12 +29,18 @@ pub enum Format {
     Files = 3,
     /// As format 2 or 3, but the data objects are encrypted.
     Encrypted = 4,
+    /// As format 2, 3 or 4, but data may be compressed, and small layers are in packs.
+    Compressed = 5,
 }
 
 impl Format {
     /// The format of a manifest, or of an intent that contains it.
     pub fn of(self, manifest: &Manifest) -> Self {
-        if manifest.key.is_some() { Self::Encrypted } else { self }
+        match manifest {
+            Manifest { is_compressed: true, .. } => Self::Compressed,
+            Manifest { key: Some(_), .. } => Self::Encrypted,
+            _ => self,
+        }
     }
 }
 
@@ -65,9 +73,20 @@ pub struct Manifest {
     /// Its source has replaced the other sources of the series at this time; 0 if it has not.
     #[prost(uint64, tag = "20")]
     pub continues_unix_ms: u64,
-    /// Present in a backup of a volume from feature level 3 on.
+    /// Present from feature level 3 on.
     #[prost(message, optional, boxed, tag = "21")]
     pub settings: Option<Box<Settings>>,
+    #[prost(bool, tag = "22")]
+    pub is_compressed: bool,
+    /// When the bucket was last seen to have all objects that this backup shares with earlier ones.
+    #[prost(uint64, tag = "23")]
+    pub audited_unix_ms: u64,
+    /// The number of windows or pages.
+    #[prost(uint64, tag = "24")]
+    pub index_len: u64,
+    /// The PersistentVolumeClaim of its source in JSON, or empty.
+    #[prost(bytes = "bytes", tag = "25")]
+    pub claim: Bytes,
 }
 
 impl Manifest {
@@ -89,6 +108,9 @@ pub struct Settings {
     pub tenant: String,
     #[prost(message, optional, tag = "4")]
     pub limits: Option<VolumeLimits>,
+    /// The only setting of a backup of files.
+    #[prost(string, tag = "5")]
+    pub file_system: String,
 }
 
 /// The totals and the quota of a directory tree.
@@ -173,17 +195,49 @@ pub struct Segment {
 pub struct Layer {
     #[prost(fixed64, tag = "1")]
     pub run: u64,
+    /// As it is stored, like the checksum.
     #[prost(uint32, tag = "2")]
     pub len: u32,
     #[prost(bytes = "bytes", tag = "3")]
     pub sha256: Bytes,
+    /// Its length before compression; 0 if it is not compressed.
+    #[prost(uint32, tag = "4")]
+    pub expanded_len: u32,
+    /// The blocks that it changes; see `layer::encode_blocks`. Empty before format 5.
+    #[prost(uint32, repeated, tag = "5")]
+    pub blocks: Vec<u32>,
+    /// The length of its pack; 0 if it is an object of its own.
+    #[prost(uint32, tag = "6")]
+    pub pack_len: u32,
+    #[prost(uint32, tag = "7")]
+    pub pack_offset: u32,
+}
+
+impl Layer {
+    /// The object that has this layer of a segment. A run has one pack for each window.
+    pub fn key(&self, segment: u64) -> Key {
+        match self.pack_len {
+            0 => Key::layer(self.run, segment),
+            _ => Key::pack(self.run, segment / SEGMENTS_PER_WINDOW),
+        }
+    }
+
+    pub fn plain_len(&self) -> u64 {
+        self.len.max(self.expanded_len).into()
+    }
+
+    /// Its bytes within its object.
+    pub fn stored_range(&self) -> Range<u64> {
+        let start = u64::from(self.pack_offset);
+        start..start + u64::from(self.len)
+    }
 }
 
 impl Window {
     /// Every layer, with its key.
     pub fn layers(&self) -> impl Iterator<Item = (Key, &Layer)> {
         self.segments.iter().flat_map(|segment| {
-            segment.layers.iter().map(|layer| (Key::layer(layer.run, segment.number), layer))
+            segment.layers.iter().map(|layer| (layer.key(segment.number), layer))
         })
     }
 
@@ -231,7 +285,7 @@ pub fn unseal<M: Message + Default>(sealed: &[u8], object: String) -> Result<M, 
     let body = sealed.split_last_chunk::<SHA256_LEN>().map(|(body, _)| body);
     let parts = body.and_then(|body| body.strip_prefix(MAGIC)?.split_first_chunk());
     match parts.map(|(format, message)| (u32::from_le_bytes(*format), message)) {
-        Some((format, _)) if format > Format::Encrypted as u32 => {
+        Some((format, _)) if format > Format::Compressed as u32 => {
             Err(BackupError::NewerFormat { object, format })
         }
         Some((1.., message)) => M::decode(message).or(Err(BackupError::Malformed(object))),
@@ -251,7 +305,7 @@ pub enum Part {
     /// Of the segment with this number.
     Layer(u64),
     Window(u64),
-    /// Data of files.
+    /// Data of files, or the small layers of the window with this number.
     Pack(u64),
     /// Of a catalog of files.
     Page(u64),
@@ -319,4 +373,12 @@ pub fn short_hash(text: &str) -> u64 {
 
 pub fn random_run() -> u64 {
     short_hash(&curve_types::VolumeId::random().to_string())
+}
+
+pub fn unix_ms(time: SystemTime) -> u64 {
+    time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_millis() as u64
+}
+
+pub fn now_unix_ms() -> u64 {
+    unix_ms(SystemTime::now())
 }

@@ -9,13 +9,13 @@ use futures::{Stream, StreamExt, TryStreamExt, stream};
 use prost::Message;
 
 use crate::format::{
-    Key, SEGMENTS_PER_WINDOW, Segment, StoredIndex, WINDOW, Window, WindowRef, unseal,
+    Key, Layer, SEGMENTS_PER_WINDOW, Segment, StoredIndex, WINDOW, Window, WindowRef, unseal,
 };
 use crate::inventory::Inventory;
 use crate::{BackupError, Manifest, Series};
 
-/// Windows that are read ahead. Each takes up to 300 KiB of memory.
-const WINDOWS_IN_FLIGHT: usize = 16;
+/// Windows that are read ahead. Each takes up to 1 MiB of memory.
+pub const WINDOWS_IN_FLIGHT: usize = 16;
 /// By default, Amazon S3 does not move smaller objects to another storage class.
 pub const ARCHIVED_LEN_MIN: u32 = 128 << 10;
 
@@ -49,20 +49,21 @@ impl<'a> Index<'a> {
         Ok(Self { series, run, size, windows })
     }
 
-    pub fn segment_count(&self) -> u64 {
-        let count = |entry: &Entry| match entry {
-            Entry::Inline(segments) => segments.len() as u64,
-            Entry::Object(window) => window.segment_count.into(),
-        };
-        self.windows.values().map(count).sum()
+    pub fn size(&self) -> u64 {
+        self.size
     }
 
-    /// The objects that hold the windows.
-    pub fn window_keys(&self) -> impl Iterator<Item = Key> {
-        self.windows.values().filter_map(|entry| match entry {
+    /// Of the windows that have data, in ascending order.
+    pub fn numbers(&self) -> impl Iterator<Item = u64> {
+        self.windows.keys().copied()
+    }
+
+    /// `None` for a window without data, and in format 1.
+    pub fn reference(&self, number: u64) -> Option<&WindowRef> {
+        match self.windows.get(&number)? {
             Entry::Inline(_) => None,
-            Entry::Object(window) => Some(Key::window(window.run, window.number)),
-        })
+            Entry::Object(window) => Some(window),
+        }
     }
 
     pub async fn window(&self, number: u64) -> Result<Window, BackupError> {
@@ -94,7 +95,7 @@ impl<'a> Index<'a> {
     pub async fn find_missing(&self, inventory: &Inventory) -> Result<Missing, BackupError> {
         let mut missing = Missing::default();
         // A run writes its segments in ascending order, so its first layer is its oldest.
-        let mut oldest: [Option<(Option<SystemTime>, Key, Bytes)>; 2] = [None, None];
+        let mut oldest: [Option<(Option<SystemTime>, Key, Layer)>; 2] = [None, None];
         let mut windows = pin!(self.windows());
         while let Some(window) = windows.try_next().await? {
             for (key, layer) in window.layers() {
@@ -105,16 +106,19 @@ impl<'a> Index<'a> {
                 let written = inventory.first_written(key.run);
                 for (len_min, oldest) in [0, ARCHIVED_LEN_MIN].into_iter().zip(&mut oldest) {
                     let is_older = oldest.as_ref().is_none_or(|(first, ..)| written < *first);
-                    if is_older && layer.len >= len_min && inventory.is_shareable(key) {
-                        *oldest = Some((written, key, layer.sha256.clone()));
+                    if is_older
+                        && layer.len.max(layer.pack_len) >= len_min
+                        && inventory.is_shareable(key)
+                    {
+                        *oldest = Some((written, key, layer.clone()));
                     }
                 }
             }
         }
         let mut layers = Vec::from_iter(oldest.into_iter().flatten());
         layers.dedup();
-        for (_, key, sha256) in layers {
-            self.series.object(key, &sha256).await?;
+        for (_, key, layer) in layers {
+            self.series.layer(key, &layer).await?;
         }
         Ok(missing)
     }

@@ -54,6 +54,11 @@ impl Series {
         Ok(())
     }
 
+    /// Deletes the record of a run. After a failure, it expires.
+    pub(crate) async fn forget_run(&self, run: u64) {
+        let _ = self.intents.delete(&format!("{run:016x}")).await;
+    }
+
     /// Removes the data of unfinished backups from `garbage`, and deletes expired records.
     ///
     /// The caller looks for markers afterwards. A run writes its marker before it reads the

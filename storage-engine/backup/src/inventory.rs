@@ -124,7 +124,8 @@ mod tests {
         keys.push("A1/0".to_owned());
         let mut inventory = Inventory::default();
         for key in &keys {
-            let object = Object { key: key.clone(), len: 0, modified: SystemTime::UNIX_EPOCH };
+            let object =
+                Object { key: key.clone(), len: 0, modified: SystemTime::UNIX_EPOCH, e_tag: None };
             inventory.insert(object, key.ends_with("87"));
         }
         assert_eq!(Vec::from_iter(inventory.keys()), keys[..parts.len()]);

@@ -1,35 +1,52 @@
-//! Incremental backups of snapshots in S3. `FORMAT.md` describes the objects.
+//! Incremental backups of snapshots in S3, and standbys that follow them. `FORMAT.md` describes the
+//! objects.
 //!
-//! `series` and `index` read backups, `lineage` finds the latest, `upload` writes one, `intent` lets it
-//! resume, and `retention` deletes them.
-//! `volume` and `restore` connect these to a cluster. `files` does all but the
-//! deletion for the snapshots of file systems.
+//! * `run` makes the backups of several sources, and `group` keeps their recovery points.
+//! * `series`, `summary` and `lineage` list and find backups, and `retention` deletes them.
+//! * `volume` and `upload` write the backup of a volume; `index`, `download` and `restore` read it.
+//! * `files` does both for the snapshots of file systems.
+//! * `standby` applies each new recovery point to another cluster.
 
+mod commit;
+mod compression;
+mod download;
 mod error;
 mod files;
 mod format;
+mod group;
 mod index;
 mod intent;
 mod inventory;
+mod keep;
 mod keys;
 mod layer;
 mod lineage;
+mod markers;
 mod name;
 mod restore;
 mod retention;
+mod run;
 mod series;
+pub mod standby;
+mod summary;
+mod task;
 #[cfg(test)]
 mod tests;
 mod upload;
 mod volume;
 
 pub use self::error::BackupError;
-pub use self::files::{FileSource, FileTarget, Replaced, back_up_files, restore_files};
+pub use self::files::{FileSource, FileTarget, Replaced, restore_files};
 pub use self::format::{Manifest, Tree};
-pub use self::name::{BackupRef, SeriesName, snapshot_prefix};
+pub use self::group::{Group, Member, Point, PointKey};
+pub use self::keep::Keep;
+pub use self::name::{BackupRef, Followed, SeriesName, snapshot_prefix};
 pub use self::restore::{NewVolume, restore_new, restore_over};
+pub use self::run::{INSTANT_LEN_MAX, Outcome, Request, Run, Source};
 pub use self::series::{Backup, Series};
-pub use self::volume::{BackupOptions, back_up};
+pub use self::volume::BackupOptions;
 
-/// Segments that are transferred at a time. Each needs up to 12 MiB of memory.
+/// Segments that are transferred at a time. Each needs up to 14 MiB of memory.
 const SEGMENTS_IN_FLIGHT: usize = 8;
+/// The exit status of a run that has only skipped groups. It is `EX_TEMPFAIL` of `sysexits.h`.
+pub const EXIT_SKIPPED: u8 = 75;

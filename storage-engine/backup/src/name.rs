@@ -36,6 +36,18 @@ impl FromStr for SeriesName {
     }
 }
 
+impl SeriesName {
+    /// The name of its group, which is empty at the top of the prefix.
+    pub fn group(&self) -> &str {
+        self.0.rsplit_once('/').map_or("", |(group, _)| group)
+    }
+
+    /// Its name within its group.
+    pub fn last(&self) -> &str {
+        self.0.rsplit_once('/').map_or(&self.0, |(_, last)| last)
+    }
+}
+
 impl fmt::Display for SeriesName {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.0)
@@ -53,6 +65,28 @@ impl FromStr for BackupRef {
             }
             Some(_) => Err("expected SERIES or SERIES@NAME, as `curve backup list` shows them"),
         }
+    }
+}
+
+/// What a standby follows.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Followed {
+    /// `DIRECTORY/*`: the groups at and below a directory, which is empty for `*`.
+    Groups(String),
+    Series(SeriesName),
+}
+
+impl FromStr for Followed {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        let text = text.trim().trim_matches('/');
+        let parsed = match text.trim_end_matches("/*") {
+            "*" => Ok(Self::Groups(String::new())),
+            series if series == text => series.parse().map(Self::Series),
+            directory => directory.parse().map(|SeriesName(name)| Self::Groups(name)),
+        };
+        parsed.or(Err("expected SCHEDULE/NAMESPACE/*, SCHEDULE/*, or the name of one series"))
     }
 }
 

@@ -3,6 +3,7 @@
 //! Every refusal that can be foreseen comes before the download. Cancellation interrupts only
 //! downloads and waits: an abandoned request to the MDS could take effect after the cleanup.
 
+use std::future::ready;
 use std::mem::take;
 use std::pin::{Pin, pin};
 use std::time::Duration;
@@ -16,7 +17,8 @@ use futures::TryStreamExt;
 
 use crate::format::{Settings, short_hash};
 use crate::index::Index;
-use crate::retention::{RestoreMarker, restore_node, restored_run};
+use crate::layer::Extent;
+use crate::markers::{RestoreMarker, restore_node, restored_run};
 use crate::volume::{attached, id_of, optional};
 use crate::{Backup, BackupError, Manifest, Series};
 
@@ -100,7 +102,7 @@ pub async fn restore_over(
         }
         is_changed = true;
         target.write_zeroes(0, volume.size).await?;
-        download(series, backup, target).await
+        download(series, None, manifest, target).await.map(drop)
     };
     let mut restore = Restore { mds, series, backup, cancel: pin!(cancel) };
     match restore.with_target(&volume, None, overwrite).await {
@@ -122,10 +124,29 @@ fn check_is_volume(series: &Series, backup: &Backup) -> Result<(), BackupError> 
     }
 }
 
-async fn download(series: &Series, backup: &Backup, target: &Volume) -> Result<(), BackupError> {
-    let write = async |(offset, data)| Ok(target.write(offset, data).await?);
-    let index = Index::read(series, &backup.manifest).await?;
-    series.read(&index, backup.manifest.size).try_for_each_concurrent(WRITES_IN_FLIGHT, write).await
+/// Turns a volume that has the backup `old`, or that is blank, into the backup `new`. Returns the bytes
+/// that it has written.
+pub async fn download(
+    series: &Series,
+    old: Option<&Index<'_>>,
+    new: &Manifest,
+    target: &Volume,
+) -> Result<u64, BackupError> {
+    let write = async |extent| match extent {
+        Extent::Data(offset, data) => {
+            let len = data.len() as u64;
+            target.write(offset, data).await?;
+            Ok(len)
+        }
+        Extent::Zeroes(range) => {
+            target.write_zeroes(range.start, range.end - range.start).await?;
+            Ok::<_, BackupError>(0)
+        }
+    };
+    let index = Index::read(series, new).await?;
+    let is_needed = |extent: &Extent| ready(old.is_some() || matches!(extent, Extent::Data(..)));
+    let writes = series.read(old, &index).try_filter(is_needed).map_ok(write);
+    writes.try_buffer_unordered(WRITES_IN_FLIGHT).try_fold(0, |sum, len| ready(Ok(sum + len))).await
 }
 
 /// Runs `work` while a marker keeps retention away from the backup, unless `cancel` resolves first.
@@ -150,6 +171,23 @@ pub async fn while_marked(
     };
     marker.delete().await;
     result
+}
+
+/// Retries after each `pause`, so that one slow copyset does not void hours of download.
+pub async fn take_snapshot(
+    mds: &MdsClient,
+    volume: &proto::Volume,
+    name: &str,
+    mut pause: impl AsyncFnMut() -> Result<(), BackupError>,
+) -> Result<proto::Volume, BackupError> {
+    let mut retries = 0..SNAPSHOT_RETRIES_MAX;
+    loop {
+        match mds.create_snapshots([(id_of(&volume.id).into(), name.to_owned())]).await {
+            Err(error) if error.kind == MdsErrorKind::Unavailable && retries.next().is_some() => {}
+            taken => return Ok(taken?.pop().unwrap_or_default()),
+        }
+        pause().await?;
+    }
 }
 
 struct Restore<'a> {
@@ -252,12 +290,14 @@ impl Restore<'_> {
     ) -> Result<proto::Volume, BackupError> {
         let (mds, series, backup) = (self.mds, self.series, self.backup);
         let limits = limits_of(&backup.manifest);
-        let work = async |target: &Volume| download(series, backup, target).await;
+        let work = async |target: &Volume| {
+            download(series, None, &backup.manifest, target).await.map(drop)
+        };
         if self.with_target(staging, Some((name, limits)), work).await? {
             return Ok(mds.get_volume(id_of(&staging.id)).await?);
         }
         // Below feature level 3 no volume can be renamed, so the new one is a clone.
-        let complete = self.snapshot(staging).await?;
+        let complete = take_snapshot(mds, staging, COMPLETE, async || self.pause().await).await?;
         // First, because the pool may have no room to provision both volumes.
         mds.delete_volume(id_of(&staging.id)).await?;
         let clone = CreateVolume {
@@ -273,20 +313,6 @@ impl Restore<'_> {
         };
         let volume = self.create(&clone, true).await?;
         self.delete_staging(staging).await.map(|()| volume)
-    }
-
-    /// Retries, so that one slow copyset does not void hours of download.
-    async fn snapshot(&mut self, volume: &proto::Volume) -> Result<proto::Volume, BackupError> {
-        let mut retries = 0..SNAPSHOT_RETRIES_MAX;
-        loop {
-            match self.mds.create_snapshots([(id_of(&volume.id).into(), COMPLETE.to_owned())]).await
-            {
-                Err(error)
-                    if error.kind == MdsErrorKind::Unavailable && retries.next().is_some() => {}
-                taken => return Ok(taken?.pop().unwrap_or_default()),
-            }
-            self.pause().await?;
-        }
     }
 
     async fn pause(&mut self) -> Result<(), BackupError> {

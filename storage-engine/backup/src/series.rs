@@ -7,16 +7,19 @@ use bytes::Bytes;
 use curve_bucket::{BucketError, Object, Objects};
 use curve_client::MdsClient;
 use curve_wire::proto::Origin;
-use futures::{Stream, StreamExt, TryStreamExt, stream};
+use futures::{StreamExt, TryStreamExt, stream};
+use parking_lot::Mutex;
 
-use crate::format::{Key, SEGMENT, Segment, is_foreign, is_intact, unseal};
+use crate::format::{Key, is_foreign, is_intact, unseal};
 use crate::index::Index;
 use crate::inventory::Inventory;
 use crate::keys::Ciphers;
 use crate::name::is_name;
-use crate::{BackupError, Manifest, SEGMENTS_IN_FLIGHT, SeriesName, files, layer, lineage};
+use crate::summary::Summary;
+use crate::{BackupError, Manifest, SeriesName, files, lineage};
 
-const MANIFESTS: &str = "_backups";
+pub const MANIFESTS: &str = "_backups";
+pub const MARKERS: &str = "_running";
 const CANDIDATES_SHOWN: usize = 8;
 /// Concurrent requests without much data.
 pub const REQUESTS_MAX: usize = 32;
@@ -24,7 +27,10 @@ pub const REQUESTS_MAX: usize = 32;
 #[derive(Clone)]
 pub struct Series {
     pub name: SeriesName,
+    pub(crate) root: Objects,
     pub(crate) manifests: Objects,
+    /// Has the manifests that this process has read.
+    pub(crate) summary: Arc<Mutex<Summary>>,
     /// Those of an encrypted backup are readable only after `unlock`.
     pub(crate) data: Objects,
     pub(crate) keys: Objects,
@@ -77,13 +83,15 @@ impl Series {
             progress: Arc::new(|_, _| ()),
             warn: Arc::new(drop),
             cluster: None,
+            root: bucket.directory(&name.to_string()),
             manifests: part(MANIFESTS),
+            summary: Arc::default(),
             data: part("_data"),
             keys: part("_keys"),
             retired_keys: bucket.directory("_retired-keys"),
             ciphers: Ciphers::default(),
             may_decrypt: false,
-            markers: part("_running"),
+            markers: part(MARKERS),
             intents: part("_unfinished"),
             name,
         }
@@ -127,8 +135,10 @@ impl Series {
     }
 
     pub async fn list(&self) -> Result<Listing, BackupError> {
-        let objects = stream::iter(self.manifests.list().await?);
-        let mut found = objects.map(|it| self.classify(it)).buffer_unordered(REQUESTS_MAX);
+        let objects = self.manifests.list().await?;
+        self.summary.lock().retain(&objects);
+        let mut found =
+            stream::iter(objects).map(|it| self.classify(it)).buffer_unordered(REQUESTS_MAX);
         let mut listing = Listing::default();
         while let Some((object, backup)) = found.next().await {
             match backup {
@@ -158,7 +168,14 @@ impl Series {
         if !is_name(&object.key) {
             return (object, None);
         }
+        let known = self.summary.lock().find(&object);
+        if known.is_some() {
+            return (object, Some(Ok(known)));
+        }
         let found = self.get(object.key.clone()).await;
+        if let Ok(Some(backup)) = &found {
+            self.summary.lock().insert(&object, &backup.manifest);
+        }
         let is_ignored = found.as_ref().is_err_and(BackupError::is_damage)
             && matches!(
                 self.manifests.get(&object.key, |_| true).await,
@@ -228,40 +245,6 @@ impl Series {
         found.ok_or_else(|| BackupError::Missing(self.path(key)))
     }
 
-    /// Offset and verified data of every extent that is not zeroes, in no particular order.
-    pub(crate) fn read(
-        &self,
-        index: &Index<'_>,
-        size: u64,
-    ) -> impl Stream<Item = Result<(u64, Bytes), BackupError>> {
-        let total = index.segment_count() * SEGMENT;
-        let segments = index.windows().map_ok(|window| stream::iter(window.segments).map(Ok));
-        let reads = segments.try_flatten().enumerate().map(move |(started, segment)| {
-            (self.progress)(started as u64 * SEGMENT, total);
-            segment.map(|segment| self.read_segment(segment, size))
-        });
-        let extents = reads.try_buffer_unordered(SEGMENTS_IN_FLIGHT);
-        extents.map_ok(|extents| stream::iter(extents).map(Ok)).try_flatten()
-    }
-
-    async fn read_segment(
-        &self,
-        segment: Segment,
-        size: u64,
-    ) -> Result<Vec<(u64, Bytes)>, BackupError> {
-        let mut data = vec![0; SEGMENT as usize];
-        for stored in &segment.layers {
-            let key = Key::layer(stored.run, segment.number);
-            layer::apply(&self.object(key, &stored.sha256).await?, &mut data)
-                .ok_or_else(|| self.malformed(key))?;
-        }
-        let start = segment.number * SEGMENT;
-        data.truncate(SEGMENT.min(size - start) as usize);
-        let data = Bytes::from(data);
-        let ranges = layer::data_ranges(&data).into_iter();
-        Ok(ranges.map(|range| (start + range.start as u64, data.slice(range))).collect())
-    }
-
     /// Checks that the bucket has every object of a backup, and that the oldest are readable.
     pub(crate) async fn check_present(&self, manifest: &Manifest) -> Result<(), BackupError> {
         if manifest.tree.is_some() {
@@ -280,7 +263,7 @@ impl Series {
             return files::verify(series, manifest).await;
         }
         let index = Index::read(series, manifest).await?;
-        series.read(&index, manifest.size).try_for_each(|_| std::future::ready(Ok(()))).await
+        series.read(None, &index).try_for_each(|_| std::future::ready(Ok(()))).await
     }
 
     /// Deletes a backup, finished or not, if it exists. Its data stays until `collect_garbage`.

@@ -1,9 +1,12 @@
 //! Backups of snapshots in memory, to a bucket in memory.
 
+mod groups;
 mod large;
+mod packed;
 mod resume;
+mod store;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::ops::Range;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, mpsc};
@@ -13,6 +16,7 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use curve_bucket::Objects;
 use curve_client::BlockError;
+use curve_types::ChunkIndex;
 use futures::TryStreamExt;
 use object_store::memory::InMemory;
 use rand::rngs::StdRng;
@@ -21,7 +25,8 @@ use rand::{RngExt, SeedableRng};
 use crate::format::{Format, Key, SEGMENT, WINDOW, Window, seal, sha256};
 use crate::index::Index;
 use crate::intent::INTENT_LIFETIME;
-use crate::retention::RestoreMarker;
+use crate::layer::Extent;
+use crate::markers::RestoreMarker;
 use crate::upload::{Source, UploadOptions, upload};
 use crate::*;
 
@@ -42,18 +47,31 @@ struct World {
     age_max: Option<Duration>,
     size: u64,
     is_full: bool,
+    is_compressed: bool,
     /// Counts the reads of the snapshot.
     reads: AtomicU64,
 }
 
+/// The position in an ID, which has it in its first two bytes.
+fn position(id: &[u8]) -> usize {
+    if let [low, high] = id { u16::from_le_bytes([*low, *high]).into() } else { id[0].into() }
+}
+
 #[async_trait]
 impl Source for World {
+    async fn changed_chunks(&self, base: Option<&[u8]>) -> Result<Vec<ChunkIndex>, BlockError> {
+        let changes = self.changes(0..self.size, None, base).await?;
+        let chunks = changes.iter().map(|range| ChunkIndex((range.start / SEGMENT) as u32));
+        Ok(Vec::from_iter(BTreeSet::from_iter(chunks)))
+    }
+
     async fn changes(
         &self,
         within: Range<u64>,
+        _: Option<&[ChunkIndex]>,
         base: Option<&[u8]>,
     ) -> Result<Vec<Range<u64>>, BlockError> {
-        let old = &self.snapshots[base.map_or(0, |id| id[0] as usize)];
+        let old = &self.snapshots[base.map_or(0, position)];
         let within = within.start / BLOCK..within.end.div_ceil(BLOCK);
         let written = old.range(within.clone()).chain(self.open().range(within));
         let blocks = BTreeSet::from_iter(written.map(|(block, _)| *block)).into_iter();
@@ -66,8 +84,11 @@ impl Source for World {
             std::future::pending::<()>().await;
         }
         self.reads.fetch_add(1, Ordering::Relaxed);
-        let byte = self.open().get(&(range.start / BLOCK)).copied().unwrap_or(0);
-        Ok(vec![byte; (range.end - range.start) as usize].into())
+        let mut data = vec![0; (range.end - range.start) as usize];
+        for (number, block) in (range.start / BLOCK..).zip(data.chunks_mut(BLOCK as usize)) {
+            block.fill(self.open().get(&number).copied().unwrap_or(0));
+        }
+        Ok(data.into())
     }
 }
 
@@ -85,6 +106,12 @@ pub async fn load(bucket: &Objects, fixture: &str) {
     }
 }
 
+/// Keeps only `current`, of it and the backups before it.
+pub async fn prune(series: &Series, current: &Backup) -> Result<(), BackupError> {
+    let all = series.list().await?.backups;
+    series.prune(current, &all, &Keep::default(), &HashSet::new()).await
+}
+
 impl World {
     fn new() -> Self {
         let bucket = Objects::new(Arc::new(InMemory::new()));
@@ -97,6 +124,7 @@ impl World {
             age_max: None,
             size: SIZE,
             is_full: false,
+            is_compressed: false,
             reads: AtomicU64::new(0),
         }
     }
@@ -113,16 +141,25 @@ impl World {
         self.snapshots.push(image);
     }
 
-    /// Backs up the open snapshot.
-    async fn upload(&self) -> Backup {
-        let id = self.snapshots.len() as u8 - 1;
-        let (snapshot_id, created_unix_ms, size) = (vec![id].into(), id.into(), self.size);
-        let manifest = Manifest { snapshot_id, size, created_unix_ms, ..Manifest::default() };
-        let bases = (0..id).filter(|_| !self.is_full);
-        let bases: Vec<Bytes> = bases.map(|id| vec![id].into()).collect();
-        let options = UploadOptions { bases: &bases, age_max: self.age_max };
+    /// Backs up the open snapshot. Also returns the earlier backups.
+    async fn upload_after(&self, resumes: bool) -> (Backup, Vec<Backup>) {
+        let id = self.snapshots.len() as u16 - 1;
+        let encode = |id: u16| Bytes::copy_from_slice(&id.to_le_bytes());
+        let manifest = Manifest {
+            snapshot_id: encode(id),
+            size: self.size,
+            created_unix_ms: id.into(),
+            is_compressed: self.is_compressed,
+            ..Manifest::default()
+        };
+        let bases = Vec::from_iter((0..id).filter(|_| !self.is_full).map(encode));
+        let options = UploadOptions { bases: &bases, age_max: self.age_max, resumes };
         let backup = Backup { name: id.to_string(), manifest };
         upload(&self.series, self, backup, options).await.expect("uploaded")
+    }
+
+    async fn upload(&self) -> Backup {
+        self.upload_after(true).await.0
     }
 
     async fn back_up(&mut self, writes: &[(u64, u8)]) -> Backup {
@@ -142,25 +179,43 @@ impl World {
 
     async fn restore(&self, name: Option<&str>) -> Result<Image, BackupError> {
         let manifest = self.series.find(name).await?.manifest;
-        let series = self.series.unlock(&manifest).await?;
-        let index = Index::read(&series, &manifest).await?;
-        let extents: Vec<_> = series.read(&index, manifest.size).try_collect().await?;
         let mut image = Image::new();
-        for (offset, data) in extents {
-            for (number, block) in (offset / BLOCK..).zip(data.chunks(BLOCK as usize)) {
-                assert_eq!(
-                    block,
-                    vec![block[0]; BLOCK.min(manifest.size - number * BLOCK) as usize]
-                );
-                image.insert(number, block[0]);
+        self.update(&mut image, None, &manifest).await.map(|_| image)
+    }
+
+    /// Turns an image of the backup `old` into one of `new`. Returns the blocks that it has written.
+    async fn update(
+        &self,
+        image: &mut Image,
+        old: Option<&Manifest>,
+        new: &Manifest,
+    ) -> Result<u64, BackupError> {
+        let series = self.series.unlock(new).await?;
+        let old = match old {
+            Some(old) => Some(Index::read(&series, old).await?),
+            None => None,
+        };
+        let index = Index::read(&series, new).await?;
+        let mut written = 0;
+        for extent in series.read(old.as_ref(), &index).try_collect::<Vec<_>>().await? {
+            match extent {
+                Extent::Zeroes(range) => image.retain(|at, _| !range.contains(&(at * BLOCK))),
+                Extent::Data(offset, data) => {
+                    for (number, block) in (offset / BLOCK..).zip(data.chunks(BLOCK as usize)) {
+                        let len = BLOCK.min(new.size - number * BLOCK) as usize;
+                        assert_eq!(block, vec![block[0]; len]);
+                        image.insert(number, block[0]);
+                        written += 1;
+                    }
+                }
             }
         }
-        Ok(image)
+        Ok(written)
     }
 
     async fn check_all(&self) {
         for Backup { name, manifest } in self.series.list().await.expect("list").backups {
-            let expected = &self.snapshots[manifest.snapshot_id[0] as usize];
+            let expected = &self.snapshots[position(&manifest.snapshot_id)];
             assert_eq!(self.restore(Some(&name)).await.expect("restored"), *expected, "{name}");
         }
     }
@@ -192,7 +247,7 @@ async fn every_backup_restores_whichever_others_are_deleted() {
         world.check_all().await;
     }
     let latest = world.series.find(None).await.expect("latest");
-    world.series.prune(&latest, 1).await.expect("prune");
+    prune(&world.series, &latest).await.expect("prune");
     world.series.delete(&latest.name).await.expect("delete");
     world.series.collect_garbage().await.expect("collect");
     assert_eq!(world.objects().await.len(), 0);
@@ -203,7 +258,7 @@ async fn retention_never_deletes_a_later_backup() {
     let mut world = World::new();
     let (first, second) = (world.back_up(&[(0, 1)]).await, world.back_up(&[(0, 2)]).await);
     for backup in [&first, &second] {
-        world.series.prune(backup, 1).await.expect("prune");
+        prune(&world.series, backup).await.expect("prune");
     }
     assert_eq!(world.series.list().await.expect("list").backups, [second]);
 }
@@ -216,7 +271,7 @@ async fn retention_spares_a_backup_until_its_restore_has_ended() {
     let last = world.back_up(&[(0, 0), (1024, 0)]).await;
     let series = &world.series;
     let marker = RestoreMarker::write(series, first.manifest.run).await;
-    series.prune(&last, 1).await.expect("prune");
+    prune(series, &last).await.expect("prune");
     assert_eq!(series.list().await.expect("list").backups, [first.clone(), last.clone()]);
     assert!(series.collect_garbage().await.expect("collect"));
 
@@ -317,13 +372,13 @@ async fn retention_spares_other_volumes_and_the_data_of_a_newer_format() {
     let old = world.back_up(&[(0, 1)]).await;
     let manifest =
         Manifest { volume_id: vec![9].into(), created_unix_ms: 9, ..Manifest::default() };
-    world.series.prune(&Backup { name: "new".into(), manifest }, 1).await.expect("prune");
+    prune(&world.series, &Backup { name: "new".into(), manifest }).await.expect("prune");
     assert_eq!(world.series.find(None).await.expect("kept"), old);
 
-    let newer = [&b"CURVEBAK\x05\0\0\0"[..], &sha256(b"CURVEBAK\x05\0\0\0")].concat();
+    let newer = [&b"CURVEBAK\x06\0\0\0"[..], &sha256(b"CURVEBAK\x06\0\0\0")].concat();
     world.series.manifests.put(&old.name, newer.into()).await.expect("put");
     let error = world.series.collect_garbage().await.expect_err("unreadable");
-    assert!(matches!(error, BackupError::NewerFormat { format: 5, .. }), "{error}");
+    assert!(matches!(error, BackupError::NewerFormat { format: 6, .. }), "{error}");
     assert_eq!(world.objects().await.len(), 4);
 }
 
@@ -370,8 +425,9 @@ async fn foreign_objects_among_the_manifests_stop_nothing() {
     for (name, data) in foreign {
         world.series.manifests.put(name, data.into()).await.expect("put");
     }
+    world.series.list_quickly().await.expect("list");
     let new = world.back_up(&[(0, 0), (1024, 2)]).await;
-    world.series.prune(&new, 1).await.expect("prune");
+    prune(&world.series, &new).await.expect("prune");
     assert_eq!(warnings.try_iter().filter(|text| text.contains("is not a backup")).count(), 6);
     assert!(world.series.verify(&old.manifest).await.is_err(), "its data is freed");
     assert_eq!(world.restore(None).await.expect("restored"), *world.open());
@@ -433,10 +489,10 @@ async fn format_1_is_the_base_of_format_2() {
     world.snapshots = vec![Image::new(); 0xb2];
     world.write(&[(9, 4), (1025, 3)]);
     world.write(&[(10, 5)]);
-    let options = UploadOptions { bases: &[vec![0xb2; 16].into()], age_max: None };
+    let options = UploadOptions { bases: &[vec![0xb2; 16].into()], age_max: None, resumes: true };
     let manifest = Manifest { snapshot_id: vec![0xb3].into(), ..tuesday };
     let backup = Backup { name: "wednesday".to_owned(), manifest };
-    let backup = upload(&world.series, &world, backup, options).await.expect("uploaded");
+    let (backup, _) = upload(&world.series, &world, backup, options).await.expect("uploaded");
     assert_eq!(backup.manifest.uploaded, 256 + BLOCK);
     for name in ["monday", "tuesday"] {
         world.series.delete(name).await.expect("delete");

@@ -9,11 +9,13 @@ use curve_client::{
     AttachOptions, BlockDevice, BlockError, MdsClient, MdsError, MdsErrorKind, Volume, VolumeBy,
     VolumeOptions,
 };
-use curve_types::VolumeId;
+use curve_types::{ChunkIndex, VolumeId};
 use curve_wire::feature_level::Feature;
 use curve_wire::proto;
 
 use crate::format::{Intent, Settings, random_run};
+use crate::lineage::continues_since;
+use crate::series::Listing;
 use crate::upload::{Source, UploadOptions, upload};
 use crate::{Backup, BackupError, Manifest, Series};
 
@@ -22,9 +24,7 @@ const IO_DEADLINE: Duration = Duration::from_secs(600);
 
 #[derive(Clone, Debug)]
 pub struct BackupOptions {
-    /// Name of the backup if its snapshot is taken for it.
-    pub name: String,
-    /// The name of such a snapshot is this prefix and `name`. Only the latest one is kept.
+    /// A snapshot that is taken for a backup has this prefix and its name. Only the latest one is kept.
     pub snapshot_prefix: String,
     /// Share no data with earlier backups, and replace an existing backup of the same snapshot.
     pub full: bool,
@@ -32,72 +32,237 @@ pub struct BackupOptions {
     pub data_age_max: Option<Duration>,
     /// If the volume has a backup with this ID, no other is made.
     pub request_id: Option<String>,
+    /// For the manifest.
+    pub claim: Bytes,
 }
 
-/// Backs up a snapshot under its name, or a volume through a new snapshot.
-///
-/// An interrupted backup of the volume is finished first. If it was made for another request, it
-/// shows an earlier state, so a new backup follows and is incremental to it.
-pub async fn back_up(
-    mds: &MdsClient,
-    series: &Series,
-    source: VolumeBy,
-    options: &BackupOptions,
-) -> Result<Backup, BackupError> {
-    let found = mds.get_volume(source).await?;
-    if let Some(info) = &found.snapshot {
-        return back_up_snapshot(mds, series, &found, &info.name, options, None).await;
-    }
-    let mut earlier = series.list().await?.backups;
-    earlier.retain(|backup| backup.manifest.volume_id == found.id);
-    let is_same =
-        |backup: &&Backup| Some(&backup.manifest.request_id) == options.request_id.as_ref();
-    if let Some(done) = earlier.iter().find(is_same) {
-        return Ok(done.clone());
-    }
-    let (volume, prefix) = (id_of(&found.id), &options.snapshot_prefix);
-    let resumed = resume(mds, series, volume, earlier.last(), options).await?;
-    // Failing runs must not pile up snapshots.
-    let base = resumed.as_ref().or(earlier.last()).map(|backup| &backup.manifest.snapshot_id);
-    release_snapshots(mds, volume, prefix, base).await?;
-    if let Some(done) = resumed.as_ref().filter(is_same) {
-        return Ok(done.clone());
-    }
-    let name = format!("{prefix}{}", options.name);
-    let snapshot = mds.create_snapshots([(volume.into(), name)]).await?.pop().unwrap_or_default();
-    let resumed = resumed.as_ref();
-    let backup = back_up_snapshot(mds, series, &snapshot, &options.name, options, resumed).await?;
-    release_snapshots(mds, volume, prefix, Some(&snapshot.id)).await?;
-    Ok(backup)
+/// The backup of a volume, in the steps that let a group take its snapshots together.
+pub struct VolumeRun<'a> {
+    mds: &'a MdsClient,
+    series: &'a Series,
+    options: &'a BackupOptions,
+    /// A volume, or a snapshot that is backed up under its name.
+    pub source: proto::Volume,
+    /// Of the volume.
+    snapshots: Vec<proto::Volume>,
+    intents: Vec<Intent>,
+    /// The backups of the series, oldest first. Each step keeps them up to date.
+    pub backups: Vec<Backup>,
+    has_unreadable: bool,
+    /// The interrupted backup that this run has finished. A full backup may share its data.
+    resumed: Option<Backup>,
 }
 
-/// Finishes an interrupted backup of the volume that is newer than `latest` and still has its
-/// snapshot.
-async fn resume(
-    mds: &MdsClient,
-    series: &Series,
-    volume: VolumeId,
-    latest: Option<&Backup>,
-    options: &BackupOptions,
-) -> Result<Option<Backup>, BackupError> {
-    let intents = series.unfinished().await?;
-    let snapshots = mds.all_snapshots(Some(volume.into())).await?;
-    let found = resumable(&intents, &snapshots, latest, &options.snapshot_prefix);
-    let Some((Intent { name, manifest, is_full, .. }, snapshot)) = found else { return Ok(None) };
-    (series.warn)(format!("resuming the interrupted backup {}@{name}", series.name));
-    let options = BackupOptions {
-        full: options.full || *is_full,
-        request_id: Some(manifest.request_id.clone()),
-        ..options.clone()
-    };
-    match back_up_snapshot(mds, series, snapshot, name, &options, None).await {
-        // An unreadable snapshot must not prevent new backups.
-        Err(BackupError::Volume(error)) if !matches!(error, BlockError::Unavailable { .. }) => {
-            (series.warn)(format!("giving up the backup {}@{name}: {error}", series.name));
-            series.forget(|intent| intent.manifest.snapshot_id == snapshot.id).await?;
-            Ok(None)
+impl<'a> VolumeRun<'a> {
+    pub async fn begin(
+        mds: &'a MdsClient,
+        series: &'a Series,
+        options: &'a BackupOptions,
+        source: VolumeBy,
+        (listing, intents): (Listing, Vec<Intent>),
+    ) -> Result<Self, BackupError> {
+        let source = mds.get_volume(source).await?;
+        let volume = source.snapshot.as_ref().map_or(&source.id, |info| &info.volume_id);
+        let snapshots = optional(mds.all_snapshots(Some(id_of(volume).into())).await)?;
+        Ok(Self {
+            mds,
+            series,
+            options,
+            source,
+            snapshots: snapshots.unwrap_or_default(),
+            intents,
+            backups: listing.backups,
+            has_unreadable: !listing.unreadable.is_empty(),
+            resumed: None,
+        })
+    }
+
+    fn latest(&self) -> Option<&Backup> {
+        self.backups.iter().rfind(|backup| backup.manifest.volume_id == self.source.id)
+    }
+
+    fn interrupted(&self) -> Option<(&Intent, &proto::Volume)> {
+        resumable(&self.intents, &self.snapshots, self.latest(), &self.options.snapshot_prefix)
+    }
+
+    fn is_of_request(&self, manifest: &Manifest) -> bool {
+        manifest.volume_id == self.source.id
+            && Some(&manifest.request_id) == self.options.request_id.as_ref()
+    }
+
+    /// The backup that an earlier attempt at the request has made.
+    pub fn done(&self) -> Option<&Backup> {
+        self.backups.iter().find(|backup| self.is_of_request(&backup.manifest))
+    }
+
+    /// The name that an earlier attempt at the request has used.
+    pub fn earlier_name(&self) -> Option<&str> {
+        let begun = self.interrupted().filter(|(intent, _)| self.is_of_request(&intent.manifest));
+        self.done().map(|done| &*done.name).or(begun.map(|(intent, _)| &*intent.name))
+    }
+
+    pub fn snapshot_name(&self, backup: &str) -> String {
+        format!("{}{backup}", self.options.snapshot_prefix)
+    }
+
+    /// The snapshot that was taken for the backup with this name.
+    pub fn snapshot_for(&self, backup: &str) -> Option<&proto::Volume> {
+        let name = self.snapshot_name(backup);
+        self.snapshots.iter().find(|it| it.snapshot.as_ref().is_some_and(|it| it.name == name))
+    }
+
+    /// Deletes the snapshots of earlier runs, so that failing runs do not pile them up. Keeps those of
+    /// the latest backup, of an interrupted one, and of the one with this name.
+    pub async fn release_snapshots(&mut self, backup: &str) -> Result<(), MdsError> {
+        let needed = [self.interrupted().map(|(_, snapshot)| snapshot), self.snapshot_for(backup)];
+        let needed = needed.into_iter().flatten().map(|snapshot| snapshot.id.clone());
+        let latest = self.latest().map(|backup| backup.manifest.snapshot_id.clone());
+        let needed = Vec::from_iter(needed.chain(latest));
+        let prefix = &self.options.snapshot_prefix;
+        let is_obsolete = |it: &mut proto::Volume| {
+            !needed.contains(&it.id)
+                && it.snapshot.as_ref().is_some_and(|info| info.name.starts_with(prefix))
+        };
+        for obsolete in Vec::from_iter(self.snapshots.extract_if(.., is_obsolete)) {
+            match self.mds.delete_volume(id_of(&obsolete.id)).await {
+                // Another backup is reading it.
+                Err(error) if error.kind == MdsErrorKind::FailedPrecondition => {}
+                deleted => deleted?,
+            }
         }
-        finished => finished.map(Some),
+        Ok(())
+    }
+
+    pub fn has_intents(&self) -> bool {
+        !self.intents.is_empty()
+    }
+
+    pub fn warn(&self, text: String) {
+        (self.series.warn)(text);
+    }
+
+    pub fn on_snapshot(&mut self, snapshot: proto::Volume) {
+        self.snapshots.push(snapshot);
+    }
+
+    /// Finishes an interrupted backup. If it was made for another request, it shows an earlier state,
+    /// and the new backup is incremental to it.
+    pub async fn resume(&mut self) -> Result<(), BackupError> {
+        let Some((intent, snapshot)) = self.interrupted() else { return Ok(()) };
+        let (Intent { name, manifest, is_full, .. }, snapshot) = (intent.clone(), snapshot.clone());
+        let series = self.series;
+        (series.warn)(format!("resuming the interrupted backup {}@{name}", series.name));
+        let options = BackupOptions {
+            full: self.options.full || is_full,
+            request_id: Some(manifest.request_id),
+            ..self.options.clone()
+        };
+        match self.back_up_snapshot(&snapshot, &name, &options).await {
+            // An unreadable snapshot must not prevent new backups.
+            Err(BackupError::Volume(error)) if !matches!(error, BlockError::Unavailable { .. }) => {
+                (series.warn)(format!("giving up the backup {}@{name}: {error}", series.name));
+                series.forget(|intent| intent.manifest.snapshot_id == snapshot.id).await?;
+                self.intents.retain(|intent| intent.manifest.snapshot_id != snapshot.id);
+            }
+            finished => self.resumed = Some(finished?),
+        }
+        Ok(())
+    }
+
+    /// Backs up the source if it is a snapshot, and otherwise the snapshot for `name`, which is taken
+    /// now unless it exists.
+    pub async fn finish(&mut self, name: &str) -> Result<Backup, BackupError> {
+        if let Some(info) = self.source.snapshot.clone() {
+            return self.back_up_snapshot(&self.source.clone(), &info.name, self.options).await;
+        }
+        self.resume().await?;
+        self.release_snapshots(name).await?;
+        if let Some(done) = self.done() {
+            return Ok(done.clone());
+        }
+        if self.snapshot_for(name).is_none() {
+            let wanted = (id_of(&self.source.id).into(), self.snapshot_name(name));
+            self.snapshots.extend(self.mds.create_snapshots([wanted]).await?);
+        }
+        let snapshot = self.snapshot_for(name).cloned().unwrap_or_default();
+        let backup = self.back_up_snapshot(&snapshot, name, self.options).await?;
+        self.release_snapshots(name).await?;
+        Ok(backup)
+    }
+
+    async fn back_up_snapshot(
+        &mut self,
+        snapshot: &proto::Volume,
+        name: &str,
+        options: &BackupOptions,
+    ) -> Result<Backup, BackupError> {
+        let (mds, series) = (self.mds, self.series);
+        let node = format!("backup.{:016x}", random_run());
+        let attach = AttachOptions { node, read_only: true, ..AttachOptions::default() };
+        let store_key = async |source: &Volume| match source.session().is_encrypted() {
+            true => series.store_key(mds.backup_key(source.session()).await?).await.map(Some),
+            false => Ok(None),
+        };
+        let existing = match self.has_unreadable || self.backups.iter().any(|it| it.name == name) {
+            true => find_existing(series, name, &snapshot.id, options).await?,
+            false => Existing::Absent,
+        };
+        if let Existing::Done(backup) = existing {
+            // The master key may have been rotated since.
+            if backup.manifest.key.is_some() {
+                attached(mds, snapshot, &attach, store_key).await?;
+            }
+            // Its run may have been killed before it removed its intent.
+            series.forget_run(backup.manifest.run).await;
+            return Ok(*backup);
+        }
+        let mut manifest = new_manifest(snapshot, options);
+        let siblings = Vec::from_iter(self.snapshots.iter().map(|sibling| sibling.id.clone()));
+        for Intent { manifest: other, .. } in &self.intents {
+            if other.volume_id == manifest.volume_id && !siblings.contains(&other.snapshot_id) {
+                series.forget_run(other.run).await;
+            }
+        }
+        let bases = match options.full {
+            true => Vec::from_iter(self.resumed.iter().map(|it| it.manifest.snapshot_id.clone())),
+            false => siblings,
+        };
+        let resumes = self.intents.iter().any(|it| it.manifest.snapshot_id == snapshot.id);
+        if let Some(origin) = snapshot.origins.last() {
+            manifest.continues_unix_ms = continues_since(&self.backups, &manifest, Some(origin));
+        }
+        let work = async |source: &Volume| {
+            let level = source.session().feature_level;
+            manifest.key = store_key(source).await?;
+            manifest.is_compressed = Feature::CompressedBackups.is_enabled_at(level);
+            if Feature::RecordedRestores.is_enabled_at(level) {
+                manifest.settings = Some(settings_of(snapshot).into());
+            }
+            let options = UploadOptions { bases: &bases, age_max: options.data_age_max, resumes };
+            upload(series, source, Backup { name: name.to_owned(), manifest }, options).await
+        };
+        let (backup, earlier) = attached(mds, snapshot, &attach, work).await?;
+        self.backups = Vec::from_iter(earlier.into_iter().filter(|it| it.name != name));
+        self.backups.push(backup.clone());
+        self.backups.sort_by_key(|it| it.manifest.created_unix_ms);
+        if matches!(existing, Existing::Replace) {
+            // After a failure, the next deletion frees the data of the replaced backup.
+            let _ = series.collect_garbage().await;
+        }
+        Ok(backup)
+    }
+}
+
+fn new_manifest(snapshot: &proto::Volume, options: &BackupOptions) -> Manifest {
+    Manifest {
+        volume_id: snapshot.snapshot.clone().unwrap_or_default().volume_id,
+        snapshot_id: snapshot.id.clone(),
+        size: snapshot.size,
+        stripe_unit: snapshot.stripe_unit,
+        created_unix_ms: snapshot.created_unix_ms,
+        request_id: options.request_id.clone().unwrap_or_default(),
+        claim: options.claim.clone(),
+        ..Manifest::default()
     }
 }
 
@@ -117,107 +282,13 @@ pub fn resumable<'a>(
     })
 }
 
-async fn release_snapshots(
-    mds: &MdsClient,
-    volume: VolumeId,
-    prefix: &str,
-    except: Option<&Bytes>,
-) -> Result<(), MdsError> {
-    for found in mds.all_snapshots(Some(volume.into())).await? {
-        if Some(&found.id) != except
-            && found.snapshot.is_some_and(|info| info.name.starts_with(prefix))
-        {
-            match mds.delete_volume(id_of(&found.id)).await {
-                // Another backup is reading it.
-                Err(error) if error.kind == MdsErrorKind::FailedPrecondition => {}
-                deleted => deleted?,
-            }
-        }
-    }
-    Ok(())
-}
-
-/// `resumed` is a backup that this call of `back_up` has finished. A full backup may share its
-/// data.
-async fn back_up_snapshot(
-    mds: &MdsClient,
-    series: &Series,
-    snapshot: &proto::Volume,
-    name: &str,
-    options: &BackupOptions,
-    resumed: Option<&Backup>,
-) -> Result<Backup, BackupError> {
-    let node = format!("backup.{:016x}", random_run());
-    let attach = AttachOptions { node, read_only: true, ..AttachOptions::default() };
-    let store_key = async |source: &Volume| match source.session().is_encrypted() {
-        true => series.store_key(mds.backup_key(source.session()).await?).await.map(Some),
-        false => Ok(None),
-    };
-    let replaces = match find_existing(series, name, &snapshot.id, options).await? {
-        Existing::Done(backup) => {
-            // The master key may have been rotated since.
-            if backup.manifest.key.is_some() {
-                attached(mds, snapshot, &attach, store_key).await?;
-            }
-            // Its run may have been killed before it removed its intent.
-            let _ = series.forget(|intent| intent.manifest.run == backup.manifest.run).await;
-            return Ok(*backup);
-        }
-        Existing::Replace => true,
-        Existing::Absent => false,
-    };
-    let volume_id = snapshot.snapshot.clone().unwrap_or_default().volume_id;
-    let siblings = optional(mds.all_snapshots(Some(id_of(&volume_id).into())).await)?;
-    let siblings = Vec::from_iter(siblings.into_iter().flatten().map(|sibling| sibling.id));
-    let has_lost_its_snapshot = |Intent { manifest, .. }: &Intent| {
-        manifest.volume_id == volume_id
-            && manifest.snapshot_id != snapshot.id
-            && !siblings.contains(&manifest.snapshot_id)
-    };
-    // Backups need no permission to delete.
-    if let Err(error) = series.forget(has_lost_its_snapshot).await {
-        (series.warn)(format!("cannot remove the records of interrupted backups: {error}"));
-    }
-    let bases = match options.full {
-        true => Vec::from_iter(resumed.map(|backup| backup.manifest.snapshot_id.clone())),
-        false => siblings,
-    };
-    let manifest = Manifest {
-        volume_id,
-        snapshot_id: snapshot.id.clone(),
-        size: snapshot.size,
-        stripe_unit: snapshot.stripe_unit,
-        created_unix_ms: snapshot.created_unix_ms,
-        request_id: options.request_id.clone().unwrap_or_default(),
-        ..Manifest::default()
-    };
-    let mut backup = Backup { name: name.to_owned(), manifest };
-    let work = async |source: &Volume| {
-        backup.manifest.key = store_key(source).await?;
-        if Feature::RecordedRestores.is_enabled_at(source.session().feature_level) {
-            backup.manifest.settings = Some(settings_of(snapshot).into());
-        }
-        if let Some(origin) = snapshot.origins.last() {
-            backup.manifest.continues_unix_ms =
-                series.continues_since(&backup.manifest, Some(origin)).await?;
-        }
-        let options = UploadOptions { bases: &bases, age_max: options.data_age_max };
-        upload(series, source, backup, options).await
-    };
-    let backup = attached(mds, snapshot, &attach, work).await?;
-    if replaces {
-        // After a failure, the next deletion frees the data of the replaced backup.
-        let _ = series.collect_garbage().await;
-    }
-    Ok(backup)
-}
-
 fn settings_of(snapshot: &proto::Volume) -> Settings {
     Settings {
         pool: snapshot.pool_name.clone(),
         host: snapshot.local.as_ref().map(|place| place.host.clone()).unwrap_or_default(),
         tenant: snapshot.tenant.clone(),
         limits: snapshot.snapshot.as_ref().and_then(|info| info.limits),
+        file_system: String::new(),
     }
 }
 
@@ -283,12 +354,20 @@ pub async fn attached<T>(
 
 #[async_trait]
 impl Source for Volume {
+    async fn changed_chunks(&self, base: Option<&[u8]>) -> Result<Vec<ChunkIndex>, BlockError> {
+        Volume::changed_chunks(self, base.map(id_of)).await
+    }
+
     async fn changes(
         &self,
         within: Range<u64>,
+        chunks: Option<&[ChunkIndex]>,
         base: Option<&[u8]>,
     ) -> Result<Vec<Range<u64>>, BlockError> {
-        self.changes_in(within, base.map(id_of)).await
+        match chunks {
+            Some(chunks) => self.changes_of(chunks, within, base.map(id_of)).await,
+            None => self.changes_in(within, base.map(id_of)).await,
+        }
     }
 
     async fn read(&self, range: Range<u64>) -> Result<Bytes, BlockError> {

@@ -37,6 +37,7 @@ pub struct Object {
     pub len: u64,
     /// By the server's clock.
     pub modified: SystemTime,
+    pub e_tag: Option<String>,
 }
 
 impl Objects {
@@ -214,6 +215,7 @@ impl Objects {
             key: self.relative(&found.location),
             len: found.size,
             modified: found.last_modified.into(),
+            e_tag: found.e_tag,
         };
         let found = self.store.list(Some(&self.root)).map_ok(describe);
         found.map_err(|error| self.failed(error))

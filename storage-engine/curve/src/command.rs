@@ -1,7 +1,7 @@
 //! The commands of `curve --help`. Each has a module of its name, with its flags and its output.
 
 mod agent;
-mod backup;
+pub mod backup;
 mod chunkserver;
 mod cluster;
 mod copyset;
@@ -22,6 +22,7 @@ mod playground;
 mod pool;
 mod scheduler;
 pub mod scrub;
+mod standby;
 mod status;
 mod tenant;
 mod top;
@@ -57,6 +58,8 @@ pub enum Command {
     Volume(volume::Args),
     /// Back up and restore file systems, and list, verify and delete all backups in an S3 bucket.
     Backup(backup::Args),
+    /// Keep copies of another cluster's backups ready for a failover.
+    Standby(standby::Args),
     /// Create, list, mount and delete file systems.
     Fs(fs::Args),
     /// Create, list and delete pools.
@@ -108,6 +111,7 @@ impl Command {
             Self::Demo(args) => demo::run(args),
             Self::Volume(args) => volume::run(args),
             Self::Backup(args) => backup::run(args),
+            Self::Standby(args) => standby::run(args),
             Self::Fs(args) => fs::run(args),
             Self::Pool(args) => pool::run(args),
             Self::Tenant(args) => tenant::run(args),

@@ -38,6 +38,7 @@ use curve_playground::BadPlan;
 use nix::sys::stat::{Mode, umask};
 
 use crate::command::Command;
+use crate::command::backup::run::Skipped;
 use crate::connection::NoCluster;
 use crate::output::print_error;
 
@@ -79,6 +80,7 @@ fn main() -> ExitCode {
     }
     match cli.command.run() {
         Ok(()) => ExitCode::SUCCESS,
+        Err(error) if error.is::<Skipped>() => ExitCode::from(curve_backup::EXIT_SKIPPED),
         Err(error) => {
             print_error(&error);
             let usage = error.is::<NoCluster>() || error.is::<BadPlan>();

@@ -98,7 +98,7 @@ pub async fn check_present(
             let written = present.first_written(chunk.run);
             for (len_min, oldest) in [0, ARCHIVED_LEN_MIN].into_iter().zip(&mut oldest) {
                 let is_older = oldest.is_none_or(|key| written < present.first_written(key.run));
-                if is_older && chunk.offset + u64::from(chunk.len) >= len_min.into() {
+                if is_older && chunk.stored_range().end >= len_min.into() {
                     *oldest = Some(chunk.key());
                 }
             }

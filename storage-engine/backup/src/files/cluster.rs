@@ -17,9 +17,9 @@ use curve_wire::proto::{
 use tokio::time::{Instant, sleep};
 
 use super::{Change, Snapshot, Source, Target, UploadOptions, extract, upload};
-use crate::format::{sha256, short_hash};
+use crate::format::{Settings, sha256, short_hash};
+use crate::markers::restore_node;
 use crate::restore::while_marked;
-use crate::retention::restore_node;
 use crate::volume::{Existing, find_existing, id_of};
 use crate::{Backup, BackupError, BackupOptions, Manifest, Series, Tree};
 
@@ -59,18 +59,17 @@ pub enum Replaced {
     Deleted,
 }
 
-/// Backs up a snapshot under its name, or a directory through a new snapshot. If the data of some files
-/// is lost, it stores all others, and fails with `BackupError::Partial`.
+/// Backs up a snapshot under its name, or a directory through a new snapshot as `backup`. If the data of
+/// some files is lost, it stores all others, and fails with `BackupError::Partial`.
 pub async fn back_up_files(
     mds: &MdsClient,
     series: &Series,
     source: &FileSource,
+    backup: &str,
     options: &BackupOptions,
 ) -> Result<Backup, BackupError> {
     let (by, name) = match source {
-        FileSource::Directory(by, _) => {
-            (by, format!("{}{}", options.snapshot_prefix, options.name))
-        }
+        FileSource::Directory(by, _) => (by, format!("{}{backup}", options.snapshot_prefix)),
         FileSource::Snapshot(by, name) => (by, name.clone()),
     };
     let info = mds.get_file_system(by.clone()).await?;
@@ -78,7 +77,7 @@ pub async fn back_up_files(
     let (reader, first_unreadable) = (Arc::new(reader), OnceLock::new());
     let run = Run { mds, series, options, file_system: info, reader, first_unreadable };
     let result = match source {
-        FileSource::Directory(_, path) => run.back_up_directory(path, &name).await,
+        FileSource::Directory(_, path) => run.back_up_directory(path, &name, backup).await,
         FileSource::Snapshot(..) => match run.client().snapshot(&name).await {
             Ok(Some(snapshot)) => run.back_up(&snapshot, &name).await,
             Ok(None) => Err(SnapshotError::Missing(name).into()),
@@ -142,7 +141,12 @@ impl Run<'_> {
         self.series.continues_since(new, origins.iter().rfind(|it| it.directory == directory)).await
     }
 
-    async fn back_up_directory(&self, path: &str, snapshot: &str) -> Result<Backup, BackupError> {
+    async fn back_up_directory(
+        &self,
+        path: &str,
+        snapshot: &str,
+        name: &str,
+    ) -> Result<Backup, BackupError> {
         let Ino(directory) = match self.client().directory(path).await {
             Err(error) if error.is_missing() => {
                 return Err(SnapshotError::NoDirectory(path.to_owned()).into());
@@ -159,7 +163,7 @@ impl Run<'_> {
         // Failing runs must not pile up snapshots.
         let had_snapshots = self.release_snapshots(directory, path, earlier.last()).await?;
         let snapshot = self.take_snapshot(directory, path, snapshot, had_snapshots).await?;
-        let backup = self.back_up(&snapshot, &self.options.name).await?;
+        let backup = self.back_up(&snapshot, name).await?;
         self.release_snapshots(directory, path, Some(&backup)).await?;
         Ok(backup)
     }
@@ -229,7 +233,10 @@ impl Run<'_> {
         };
         let quota = snapshot.quota.unwrap_or_default();
         let (bytes_max, inodes_max) = (quota.bytes_max, quota.inodes_max);
-        let version = Feature::CopiedSettings.is_enabled_at(self.file_system.feature_level).into();
+        let has = |feature: Feature| feature.is_enabled_at(self.file_system.feature_level);
+        let version = has(Feature::CopiedSettings).into();
+        let settings =
+            Settings { file_system: self.file_system.name.clone(), ..Settings::default() };
         let mut manifest = Manifest {
             volume_id: source_id(&self.file_system.id, snapshot.directory),
             snapshot_id: snapshot_id(snapshot),
@@ -239,13 +246,15 @@ impl Run<'_> {
             request_id: options.request_id.clone().unwrap_or_default(),
             tree: Some(Tree { bytes_max, inodes_max, version, ..Tree::default() }),
             key,
+            settings: has(Feature::RecordedRestores).then(|| settings.into()),
+            is_compressed: has(Feature::CompressedBackups),
+            claim: options.claim.clone(),
             ..Manifest::default()
         };
         manifest.continues_unix_ms = self.continues_since(&manifest, snapshot.directory).await?;
         let snapshots = self.client().snapshots().await?;
         // The backup that this one replaces may have the only copy of an unreadable file.
-        let may_be_partial =
-            !replaces && Feature::DamageReports.is_enabled_at(self.file_system.feature_level);
+        let may_be_partial = !replaces && has(Feature::DamageReports);
         let options = UploadOptions {
             snapshots: &Vec::from_iter(snapshots.iter().map(|it| (snapshot_id(it), it.id))),
             is_full: options.full,
@@ -305,6 +314,31 @@ pub async fn restore_files(
         let filled = fill(series, backup, target, &writer, begin, cancel).await;
         witness.detach().await;
         filled
+    };
+    let result = work.await;
+    writer.detach().await;
+    result
+}
+
+/// Turns a directory that has exactly the backup `old` into the backup `new`, in place. Returns the bytes
+/// that it has written. After a failure, the directory has neither.
+pub async fn update_files(
+    mds: &MdsClient,
+    series: &Series,
+    [old, new]: [&Manifest; 2],
+    (file_system, path): (VolumeBy, &str),
+) -> Result<u64, BackupError> {
+    let series = &series.unlock(new).await?;
+    let writer = Arc::new(TreeWriter::attach(mds, file_system, path).await?);
+    let work = async {
+        let top = writer.top().await?;
+        // The files may exceed the limits halfway.
+        writer.set_quota(SetQuota { ino: top.0, ..SetQuota::default() }).await?;
+        let (flags, written) = extract::update(series, [old, new], writer.clone(), top).await?;
+        let Tree { bytes_max, inodes_max, .. } = new.tree.unwrap_or_default();
+        writer.set_quota(SetQuota { ino: top.0, bytes_max, inodes_max }).await?;
+        writer.set_flags(top, flags).await?;
+        Ok(written)
     };
     let result = work.await;
     writer.detach().await;
@@ -441,6 +475,10 @@ impl Target for TreeWriter {
         Self::make(self, args).await
     }
 
+    async fn look_up(&self, parent: Ino, name: Bytes) -> Result<FileAttributes, FsError> {
+        Self::look_up(self, parent, name).await
+    }
+
     async fn write(&self, ino: Ino, pieces: Vec<(u64, Bytes)>) -> Result<(), FsError> {
         Self::write(self, ino, pieces).await
     }
@@ -449,6 +487,9 @@ impl Target for TreeWriter {
         match change {
             Change::Link(args) => self.link(args).await,
             Change::Unlink(args) => self.unlink(args).await,
+            Change::Rmdir(args) => self.remove_directory(args).await,
+            Change::Punch(ino, range) => self.punch(ino, range).await,
+            Change::RemoveXattr(args) => self.remove_xattr(args).await,
             Change::Quota(args) => self.set_quota(args).await,
             Change::Xattr(args) => self.set_xattr(args).await,
             Change::Attributes(args) => self.set_attributes(args).await,

@@ -1,7 +1,7 @@
 //! Turns a catalog into a stream of nodes and verified data. Damage is part of that stream, so that
 //! one lost object costs only the files that depend on it.
 
-use std::collections::VecDeque;
+use std::mem::take;
 use std::ops::Range;
 use std::pin::pin;
 
@@ -13,11 +13,13 @@ use tokio::sync::mpsc;
 use super::Task;
 use super::catalog::{Catalog, ValidPage};
 use super::format::{Chunk, Node, Record};
-use crate::format::{Key, sha256};
+use crate::format::Key;
 use crate::{BackupError, Manifest, Series};
 
 /// The data that one task downloads.
 const BATCH_LEN: u64 = 8 << 20;
+/// The items of one task, which bounds their memory.
+const BATCH_ITEMS_MAX: usize = 4096;
 /// Batches that are downloaded ahead of the one in use.
 const BATCHES_IN_FLIGHT: usize = 4;
 /// Concurrent requests of a batch. It needs many if its files were changed by many backups.
@@ -29,6 +31,13 @@ const UNREADABLE: &str = "it could not be read when the backup was made";
 /// Nodes come depth first, starting with the top.
 pub enum Item {
     Node(Node),
+    /// A node that the target has, as `old` describes it. It becomes `new`, or is removed.
+    Existing {
+        old: Box<Node>,
+        new: Option<Node>,
+    },
+    /// A range of the last node that has data no longer.
+    Hole(Range<u64>),
     /// The next data of the last node, with its offset.
     Data(u64, Bytes),
     /// Why data of the last node is lost.
@@ -38,7 +47,7 @@ pub enum Item {
 }
 
 /// An item before its data is downloaded.
-enum Line {
+pub enum Line {
     Ready(Item),
     Chunk(Chunk),
 }
@@ -58,37 +67,66 @@ pub async fn run(
     series: &Series,
     manifest: &Manifest,
     batches: mpsc::Sender<Batch>,
-) -> Result<(), BackupError> {
+) -> Result<u64, BackupError> {
     let catalog = Catalog::read(series, manifest).await?;
-    let total = manifest.tree.unwrap_or_default().data_len;
-    let (mut pages, mut sequence, mut started) = (pin!(catalog.all()), Sequence::default(), 0);
+    let mut batcher = Batcher::new(series, manifest, batches);
+    let (mut pages, mut sequence) = (pin!(catalog.all()), Sequence::default());
     while let Some(page) = pages.next().await {
         let lines = match page {
             Ok(page) => sequence.on_page(page),
             Err(error) if error.is_damage() => Some(sequence.on_lost_page(error.to_string())),
             Err(error) => return Err(error),
         };
-        let malformed = || series.malformed(Key::index(manifest.run));
-        let mut lines = VecDeque::from(lines.ok_or_else(malformed)?);
-        while !lines.is_empty() {
-            let (mut batch, end) = (Vec::new(), started + BATCH_LEN);
-            while started < end
-                && let Some(line) = lines.pop_front()
-            {
-                started += if let Line::Chunk(chunk) = &line { chunk.len.into() } else { 0 };
-                batch.push(line);
-            }
-            let slot = batches.reserve().await.map_err(|_| BackupError::Cancelled)?;
-            slot.send(Task::spawn(load(series.data.clone(), batch)));
-            (series.progress)(started, total);
+        for line in lines.ok_or_else(|| series.malformed(Key::index(manifest.run)))? {
+            batcher.push(line).await?;
         }
     }
-    Ok(())
+    batcher.finish().await
+}
+
+/// Starts the download of each batch of lines.
+pub struct Batcher<'a> {
+    series: &'a Series,
+    batches: mpsc::Sender<Batch>,
+    lines: Vec<Line>,
+    /// The data of `lines`, of all earlier batches, and of the whole backup.
+    len: u64,
+    started: u64,
+    total: u64,
+}
+
+impl<'a> Batcher<'a> {
+    pub fn new(series: &'a Series, manifest: &Manifest, batches: mpsc::Sender<Batch>) -> Self {
+        let total = manifest.tree.unwrap_or_default().data_len;
+        Self { series, batches, lines: Vec::new(), len: 0, started: 0, total }
+    }
+
+    pub async fn push(&mut self, line: Line) -> Result<(), BackupError> {
+        self.len += if let Line::Chunk(chunk) = &line { chunk.len.into() } else { 0 };
+        self.lines.push(line);
+        if self.len >= BATCH_LEN || self.lines.len() >= BATCH_ITEMS_MAX {
+            self.send().await?;
+        }
+        Ok(())
+    }
+
+    /// Returns the length of all data.
+    pub async fn finish(mut self) -> Result<u64, BackupError> {
+        self.send().await.map(|()| self.started)
+    }
+
+    async fn send(&mut self) -> Result<(), BackupError> {
+        let slot = self.batches.reserve().await.map_err(|_| BackupError::Cancelled)?;
+        slot.send(Task::spawn(load(self.series.data.clone(), take(&mut self.lines))));
+        self.started += take(&mut self.len);
+        (self.series.progress)(self.started, self.total);
+        Ok(())
+    }
 }
 
 /// Checks that records form a tree, and keeps that true after a lost page. Pure.
 #[derive(Default)]
-struct Sequence {
+pub struct Sequence {
     /// The names of the directories that can get further entries, from the top down.
     directories: Vec<Bytes>,
     /// The range of the last node in which its next chunk must be.
@@ -103,7 +141,7 @@ impl Sequence {
         if self.directories.is_empty() {
             self.add_placeholder(Bytes::new(), &mut lines);
         }
-        if !std::mem::take(&mut self.unwritten).is_empty() {
+        if !take(&mut self.unwritten).is_empty() {
             lines.push(Line::Ready(Item::LostData(why.clone())));
         }
         if !std::mem::replace(&mut self.is_after_loss, true) {
@@ -120,7 +158,7 @@ impl Sequence {
     }
 
     /// `None` if the page does not continue the tree.
-    fn on_page(&mut self, ValidPage { ancestors, records }: ValidPage) -> Option<Vec<Line>> {
+    pub fn on_page(&mut self, ValidPage { ancestors, records }: ValidPage) -> Option<Vec<Line>> {
         let mut lines = Vec::new();
         for record in records {
             match record {
@@ -137,7 +175,7 @@ impl Sequence {
                     });
                 }
                 Record::Node(node) => {
-                    if std::mem::take(&mut self.is_after_loss) {
+                    if take(&mut self.is_after_loss) {
                         self.descend(&ancestors, &mut lines);
                     }
                     self.on_node(&node)?;
@@ -220,8 +258,8 @@ async fn load_group(
         };
         for ((_, chunk), found) in group.iter().zip(&mut found).filter(|(_, it)| it.is_none()) {
             let from = (chunk.offset - start) as usize;
-            let bytes = data.get(from..from + chunk.len as usize);
-            *found = bytes.filter(|it| sha256(it) == chunk.sha256).map(|it| data.slice_ref(it));
+            let stored = data.get(from..from + chunk.stored_len() as usize);
+            *found = stored.and_then(|stored| chunk.open(data.slice_ref(stored)));
         }
         if found.iter().all(Option::is_some) {
             break;

@@ -1,12 +1,13 @@
-//! Creates the files of a backup.
+//! Creates the files of a backup, or changes those of an earlier one.
 //!
 //! `Creator` starts a request for each inode and each part, which waits only for the inode that it
 //! needs. `Finisher` awaits these in order. When it reaches the end of a file or directory, all its
 //! contents exist, so it can set the times, the ACLs and the flags, which would otherwise be changed,
-//! inherited or in the way.
+//! inherited or in the way. An existing inode first loses these.
 
 use std::collections::VecDeque;
 use std::mem::take;
+use std::ops::Range;
 use std::path::PathBuf;
 use std::pin::pin;
 use std::sync::Arc;
@@ -14,11 +15,14 @@ use std::sync::Arc;
 use bytes::Bytes;
 use curve_fs::FsError;
 use curve_types::Ino;
-use curve_wire::proto::{LinkFile, MakeFile, RemoveFile, SetAttributes, SetQuota, SetXattr};
+use curve_wire::proto::{
+    FileName, LinkFile, MakeFile, RemoveFile, SetAttributes, SetQuota, SetXattr,
+};
 use futures::future::Shared;
 use futures::{FutureExt, TryStreamExt};
 use tokio::sync::{mpsc, oneshot};
 
+use super::compare::{self, Pass};
 use super::download::{self, Batch, Item};
 use super::format::{Limits, Node, PART_LEN, Xattr};
 use super::links::Links;
@@ -29,9 +33,16 @@ use crate::{BackupError, Manifest, Series};
 type Created = Shared<oneshot::Receiver<Ino>>;
 type Request<T = ()> = Task<Result<T, FsError>>;
 
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Fate {
+    Created,
+    Updated,
+    Removed,
+}
+
 enum Step {
     /// The start of an inode, with its creation.
-    Open(Node, Request<Ino>),
+    Open(Node, Fate, Request<Ino>),
     /// A write to the open file, which ends at this offset.
     Write(Request, u64),
     Link(Node),
@@ -47,6 +58,31 @@ pub async fn run(
     target: Arc<dyn Target>,
     top: Ino,
 ) -> Result<u32, BackupError> {
+    let download = |batches| download::run(series, manifest, batches);
+    Ok(apply(series, manifest, target, top, download).await?.0)
+}
+
+/// Turns the directory `top`, which has exactly the backup `old`, into the backup `new`. Returns the
+/// flags that `top` lacks, and the bytes that it has written.
+pub async fn update(
+    series: &Series,
+    [old, new]: [&Manifest; 2],
+    target: Arc<dyn Target>,
+    top: Ino,
+) -> Result<(u32, u64), BackupError> {
+    let pass = |pass| move |batches| compare::run(series, [old, new], pass, batches);
+    apply(series, old, target.clone(), top, pass(Pass::Remove)).await?;
+    apply(series, new, target, top, pass(Pass::Update)).await
+}
+
+/// Applies the items that `list` sends.
+async fn apply<F: Future<Output = Result<u64, BackupError>>>(
+    series: &Series,
+    manifest: &Manifest,
+    target: Arc<dyn Target>,
+    top: Ino,
+    list: impl FnOnce(mpsc::Sender<Batch>) -> F,
+) -> Result<(u32, u64), BackupError> {
     let links = Links::new(manifest.tree.unwrap_or_default().linked_files);
     let links = links.map_err(BackupError::LinkTable)?;
     let (batch_sender, batches) = download::queue();
@@ -71,11 +107,12 @@ pub async fn run(
         lost_page: None,
         damage: None,
     };
-    let download = download::run(series, manifest, batch_sender);
-    tokio::try_join!(download, creator.run(batches), finisher.run(steps))?;
-    finisher
-        .damage
-        .map_or(Ok(finisher.top_flags), |(count, first)| Err(BackupError::Damaged { count, first }))
+    let (written, ..) =
+        tokio::try_join!(list(batch_sender), creator.run(batches), finisher.run(steps))?;
+    match finisher.damage {
+        None => Ok((finisher.top_flags, written)),
+        Some((count, first)) => Err(BackupError::Damaged { count, first }),
+    }
 }
 
 struct Creator {
@@ -109,6 +146,8 @@ impl Creator {
                 }
                 Item::Node(node) if node.is_link => Step::Link(node),
                 Item::Node(node) => self.create(node),
+                Item::Existing { old, new } => self.reopen(*old, new),
+                Item::Hole(range) => self.punch(range),
                 Item::LostData(why) => Step::LostData(why),
                 Item::LostPage(why) => Step::LostPage(why),
             };
@@ -154,7 +193,40 @@ impl Creator {
             let _ = sender.send(ino);
             Ok(ino)
         };
-        Step::Open(node, Task::spawn(create))
+        Step::Open(node, Fate::Created, Task::spawn(create))
+    }
+
+    fn reopen(&mut self, old: Node, new: Option<Node>) -> Step {
+        self.open.truncate(old.depth as usize);
+        let (parent, target, top) = (self.open.last().cloned(), self.target.clone(), self.top);
+        let (sender, inode) = oneshot::channel();
+        self.open.push(inode.shared());
+        let (node, fate) = new.map_or((old.clone(), Fate::Removed), |new| (new, Fate::Updated));
+        let reopen = async move {
+            let (ino, flags) = match parent {
+                None => (top.0, old.flags),
+                parent => {
+                    let found = target.look_up(created(parent).await?, old.name.clone()).await?;
+                    (found.ino, found.flags)
+                }
+            };
+            if flags != 0 {
+                let set = SetAttributes { ino, flags: Some(0), ..SetAttributes::default() };
+                target.change(Change::Attributes(set)).await?;
+            }
+            if fate == Fate::Updated {
+                unfinish(&*target, old, ino).await?;
+            }
+            let _ = sender.send(Ino(ino));
+            Ok(Ino(ino))
+        };
+        Step::Open(node, fate, Task::spawn(reopen))
+    }
+
+    fn punch(&self, range: Range<u64>) -> Step {
+        let (file, target) = (self.open.last().cloned(), self.target.clone());
+        let punch = async move { target.change(Change::Punch(created(file).await?, range)).await };
+        Step::Write(Task::spawn(punch), 0)
     }
 
     async fn write_part(&mut self) -> Result<(), BackupError> {
@@ -175,6 +247,7 @@ impl Creator {
 /// An inode that exists, but is not complete.
 struct Open {
     node: Node,
+    fate: Fate,
     ino: Ino,
     /// The end of its data so far.
     written: u64,
@@ -242,11 +315,11 @@ impl Finisher<'_> {
 
     async fn on_step(&mut self, step: Step) -> Result<(), BackupError> {
         match step {
-            Step::Open(node, creation) => {
+            Step::Open(node, fate, creation) => {
                 self.advance_to(&node).await?;
                 let failed = |source| BackupError::File { path: self.path(&node.name), source };
                 let ino = creation.await.map_err(failed)?;
-                self.open.push(Open { node, ino, written: 0, damage: None });
+                self.open.push(Open { node, fate, ino, written: 0, damage: None });
             }
             Step::Write(write, end) => {
                 let failed = |source| BackupError::File { path: self.path(&Bytes::new()), source };
@@ -288,22 +361,31 @@ impl Finisher<'_> {
             self.report(format!("file {path:?} is damaged: it is a hard link to a damaged file"));
             return Ok(());
         };
-        let link =
-            Change::Link(LinkFile { ino, new_parent: self.innermost(), new_name: node.name });
+        let link = LinkFile { ino, new_parent: self.innermost(), new_name: node.name };
+        self.change_directory(Change::Link(link)).await
+    }
+
+    async fn change_directory(&mut self, change: Change) -> Result<(), BackupError> {
         let target = self.target.clone();
-        self.linking.push_back(Task::spawn(async move { target.change(link).await }));
+        self.linking.push_back(Task::spawn(async move { target.change(change).await }));
         Ok(drain(&mut self.linking, STEPS_IN_FLIGHT).await?)
     }
 
     /// Finishes the open inodes from this depth on.
     async fn close(&mut self, depth: usize) -> Result<(), BackupError> {
         while self.open.len() > depth
-            && let Some(Open { mut node, ino, written, damage }) = self.open.pop()
+            && let Some(Open { mut node, fate, ino, written, damage }) = self.open.pop()
         {
-            if let Some(why) = damage {
+            if let Some(why) = &damage {
                 self.report(format!("file {:?} is damaged: {why}", self.path(&node.name)));
-                let remove = RemoveFile { parent: self.innermost(), name: node.name };
-                self.target.change(Change::Unlink(remove)).await?;
+            }
+            if node.is_directory() {
+                drain(&mut self.linking, 0).await?;
+            }
+            if damage.is_some() || fate == Fate::Removed {
+                let remove = RemoveFile { parent: self.innermost(), name: node.name.clone() };
+                let kind = if node.is_directory() { Change::Rmdir } else { Change::Unlink };
+                self.change_directory(kind(remove)).await?;
                 continue;
             }
             if let Some(Limits { bytes_max, inodes_max }) = node.quota {
@@ -312,27 +394,41 @@ impl Finisher<'_> {
             if node.depth == 0 {
                 self.top_flags = take(&mut node.flags);
             }
-            if node.is_directory() {
-                drain(&mut self.linking, 0).await?;
-            } else if node.has_links {
+            if node.has_links {
                 // An immutable file gets no further name, so its flags come at the very end.
                 let flags = take(&mut node.flags);
                 self.links.insert(node.ino, ino, flags).map_err(BackupError::LinkTable)?;
             }
-            self.finishing.push_back(Task::spawn(finish(self.target.clone(), node, ino, written)));
+            let has_size = fate == Fate::Created && node.size <= written;
+            self.finishing.push_back(Task::spawn(finish(self.target.clone(), node, ino, has_size)));
             drain(&mut self.finishing, STEPS_IN_FLIGHT).await?;
         }
         Ok(())
     }
 }
 
+/// Takes from an inode what `finish` has given it, where that would be inherited or in the way.
+async fn unfinish(target: &dyn Target, old: Node, ino: u64) -> Result<(), FsError> {
+    if old.is_directory() && old.mode & libc::S_ISGID != 0 {
+        let set = SetAttributes { ino, permissions: Some(0o700), ..SetAttributes::default() };
+        target.change(Change::Attributes(set)).await?;
+    }
+    if old.quota.is_some() {
+        target.change(Change::Quota(SetQuota { ino, ..SetQuota::default() })).await?;
+    }
+    for Xattr { name, .. } in old.xattrs {
+        target.change(Change::RemoveXattr(FileName { ino, name })).await?;
+    }
+    Ok(())
+}
+
 async fn finish(
     target: Arc<dyn Target>,
     node: Node,
     Ino(ino): Ino,
-    written: u64,
+    has_size: bool,
 ) -> Result<(), FsError> {
-    let size = (node.kind() == libc::S_IFREG && node.size > written).then_some(node.size);
+    let size = (node.kind() == libc::S_IFREG && !has_size).then_some(node.size);
     for Xattr { name, value } in node.xattrs {
         target.change(Change::Xattr(SetXattr { ino, name, value, ..SetXattr::default() })).await?;
     }

@@ -7,7 +7,8 @@ use curve_types::CHUNK_SIZE;
 use curve_wire::proto::FileAttributes;
 use prost::{Message, Oneof};
 
-use crate::format::Key;
+use crate::compression::expand;
+use crate::format::{Key, sha256};
 
 /// A chunk never crosses a multiple of this. It is the most that a change of one byte uploads.
 pub const CHUNK_LEN_MAX: u64 = 1 << 20;
@@ -136,8 +137,12 @@ pub struct Chunk {
     pub pack: u32,
     #[prost(uint64, tag = "5")]
     pub offset: u64,
+    /// Of the data before compression.
     #[prost(bytes = "bytes", tag = "6")]
     pub sha256: Bytes,
+    /// 0 if it is not compressed.
+    #[prost(uint32, tag = "7")]
+    pub compressed_len: u32,
 }
 
 impl PageRef {
@@ -157,8 +162,8 @@ impl Record {
                     && !name.iter().any(|byte| matches!(byte, 0 | b'/'))
                     && i64::try_from(*size).is_ok()
             }
-            Self::Chunk(Chunk { at, len, offset, .. }) => {
-                *len > 0
+            Self::Chunk(Chunk { at, len, offset, compressed_len, .. }) => {
+                compressed_len < len
                     && at % CHUNK_LEN_MAX + u64::from(*len) <= CHUNK_LEN_MAX
                     && i64::try_from(*at).is_ok()
                     && *offset < PACK_OFFSET_MAX
@@ -226,6 +231,16 @@ impl Chunk {
 
     /// Its range of the pack.
     pub fn stored_range(&self) -> Range<u64> {
-        self.offset..self.offset + u64::from(self.len)
+        self.offset..self.offset + u64::from(self.stored_len())
+    }
+
+    pub fn stored_len(&self) -> u32 {
+        if self.compressed_len == 0 { self.len } else { self.compressed_len }
+    }
+
+    /// Its data, if `stored` is intact.
+    pub fn open(&self, stored: Bytes) -> Option<Bytes> {
+        let data = expand(stored, if self.compressed_len == 0 { 0 } else { self.len })?;
+        (sha256(&data) == self.sha256).then_some(data)
     }
 }

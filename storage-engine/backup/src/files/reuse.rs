@@ -158,7 +158,7 @@ async fn read_catalog(catalog: &Catalog, packs: &mut PackUse) -> Result<Landmark
             if let Record::Chunk(chunk) = record
                 && !chunk.is_unreadable()
             {
-                packs.add(chunk.run, chunk.pack, chunk.len);
+                packs.add(chunk.run, chunk.pack, chunk.stored_len());
             }
         }
         position += 1;

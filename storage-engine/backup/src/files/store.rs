@@ -16,6 +16,7 @@ use tokio::sync::mpsc;
 use super::format::{Chunk, Node, Page, PageList, PageRef, Record, StoredRecord};
 use super::scan::{Piece, Step};
 use super::{Snapshot, Task, UploadOptions, path_of};
+use crate::compression::compress;
 use crate::format::{Format, Intent, Key, seal, sha256};
 use crate::{BackupError, Manifest, Series, Tree};
 
@@ -93,8 +94,9 @@ pub async fn run(
     store.end_page().await?;
     store.flush().await?;
     let Store { intent: Intent { manifest, pages, .. }, uploaded, size, tree, .. } = store;
+    let index_len = pages.len() as u64;
     let index = PageList { pages }.encode_to_vec();
-    Ok((index.into(), Manifest { uploaded, size, tree: Some(tree), ..manifest }))
+    Ok((index.into(), Manifest { uploaded, size, index_len, tree: Some(tree), ..manifest }))
 }
 
 impl Store<'_> {
@@ -127,7 +129,7 @@ impl Store<'_> {
                 for piece in pieces {
                     let chunk = match piece {
                         Piece::Shared(chunk) => chunk,
-                        Piece::New { at, data, sha256 } => self.add_data(at, &data, sha256).await?,
+                        Piece::New { at, data, sha256 } => self.add_data(at, data, sha256).await?,
                     };
                     self.add_chunk(chunk).await?;
                 }
@@ -187,17 +189,20 @@ impl Store<'_> {
     async fn add_data(
         &mut self,
         at: u64,
-        data: &[u8],
+        data: Bytes,
         sha256: Bytes,
     ) -> Result<Chunk, BackupError> {
+        let len = data.len() as u32;
+        let data = if self.intent.manifest.is_compressed { compress(data).0 } else { data };
+        let compressed_len = if data.len() < len as usize { data.len() as u32 } else { 0 };
         if self.pack.len() + data.len() > PACK_LEN_MAX {
             self.end_pack().await?;
         }
         let (run, pack, offset) = (self.intent.manifest.run, self.pack_number, self.pack.len());
         self.pack.reserve_exact(PACK_LEN_MAX - offset);
-        self.pack.extend_from_slice(data);
+        self.pack.extend_from_slice(&data);
         self.uploaded += data.len() as u64;
-        Ok(Chunk { at, len: data.len() as u32, run, pack, offset: offset as u64, sha256 })
+        Ok(Chunk { at, len, run, pack, offset: offset as u64, sha256, compressed_len })
     }
 
     async fn end_pack(&mut self) -> Result<(), BackupError> {

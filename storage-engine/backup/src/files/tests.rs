@@ -1,6 +1,7 @@
 //! Backups of a file system in memory, to a bucket in memory.
 
 mod model;
+mod update;
 
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
@@ -19,6 +20,7 @@ use super::format::{Chunk, Node, Page, PageList, Record, StoredRecord};
 use super::*;
 use crate::Tree;
 use crate::format::{Key, seal, sha256};
+use crate::tests::prune;
 
 const MIB: u64 = 1 << 20;
 const DIRECTORY: u32 = libc::S_IFDIR | 0o755;
@@ -30,6 +32,7 @@ struct World {
     snapshots: Arc<Snapshots>,
     warnings: Arc<Mutex<Vec<String>>>,
     is_full: bool,
+    is_compressed: bool,
     checkpoint_len: u64,
 }
 
@@ -54,6 +57,7 @@ impl World {
             snapshots,
             warnings,
             is_full: false,
+            is_compressed: false,
             checkpoint_len: u64::MAX,
         }
     }
@@ -67,8 +71,14 @@ impl World {
         let snapshots = Vec::from_iter(ids.map(|id| (Bytes::from(id.to_string()), id)));
         let (snapshot_id, id) = snapshots[snapshots.len() - 1].clone();
         let tree = Some(Tree { version: 1, ..Tree::default() });
-        let manifest = Manifest { snapshot_id, created_unix_ms: id, tree, ..Manifest::default() };
-        let Self { is_full, checkpoint_len, .. } = *self;
+        let Self { is_full, is_compressed, checkpoint_len, .. } = *self;
+        let manifest = Manifest {
+            snapshot_id,
+            created_unix_ms: id,
+            tree,
+            is_compressed,
+            ..Manifest::default()
+        };
         let options = UploadOptions {
             snapshots: &snapshots,
             is_full,
@@ -291,7 +301,7 @@ async fn a_pack_that_is_mostly_dead_or_missing_is_replaced() {
         [0, 5, 0]
     );
     let latest = world.series.find(None).await.expect("latest");
-    world.series.prune(&latest, 1).await.expect("pruned");
+    prune(&world.series, &latest).await.expect("pruned");
     let [(pack, 5)] = &world.objects("/pack.").await[..] else { panic!("the old pack is kept") };
 
     world.bucket.delete(pack).await.expect("deleted");
@@ -341,7 +351,7 @@ async fn an_unreadable_file_is_reported_and_keeps_no_other_from_its_backup() {
             said.len() == 1 && said[0].starts_with("file \"/lost\" cannot be read"),
             "{said:?}"
         );
-        world.series.prune(&partial, 1).await.expect("pruned");
+        prune(&world.series, &partial).await.expect("pruned");
         let (result, restored) = world.extract(&partial).await;
         assert!(matches!(result, Err(BackupError::Damaged { count: 1, .. })), "{result:?}");
         assert_eq!(Vec::from_iter(restored.keys()), ["", "/intact", "/new"]);
@@ -352,7 +362,7 @@ async fn an_unreadable_file_is_reported_and_keeps_no_other_from_its_backup() {
     *world.snapshots.lost_byte.lock() = None;
     assert_eq!(world.back_up().await.0, 5 * MIB);
     let latest = world.series.find(None).await.expect("latest");
-    world.series.prune(&latest, 1).await.expect("pruned");
+    prune(&world.series, &latest).await.expect("pruned");
     assert_eq!(world.series.list().await.expect("list").backups, [latest]);
 }
 
@@ -369,7 +379,7 @@ async fn retention_keeps_the_last_copy_of_a_file_that_is_lost_after_another() {
     for _ in 0..2 {
         let latest = world.try_back_up().await.expect("backed up");
         assert_eq!(latest.manifest.unreadable_files(), 1);
-        world.series.prune(&latest, 1).await.expect("pruned");
+        prune(&world.series, &latest).await.expect("pruned");
         assert_eq!(world.series.list().await.expect("list").backups, [last_copy.clone(), latest]);
     }
     assert!(world.extract(&last_copy).await.1.contains_key("/second"));

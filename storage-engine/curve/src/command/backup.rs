@@ -1,15 +1,18 @@
-//! `curve backup`. Except for those in `files`, its commands need only the bucket, and a cluster only
-//! for the key of an encrypted backup.
+//! `curve backup`. Except for those in `files` and `missing`, its commands need only the bucket, and a
+//! cluster only for the key of an encrypted backup.
 
 mod files;
+mod missing;
+mod points;
+pub mod run;
 
 use anyhow::{Context, Result, ensure};
-use curve_backup::{Backup, BackupRef, Series, SeriesName};
+use curve_backup::{Backup, BackupRef, Group, Series, SeriesName};
 use curve_bucket::Objects;
 use curve_report::text::{id_text, time_text};
 use curve_types::ByteSize;
 use curve_wire::proto::Bucket;
-use serde_json::json;
+use serde_json::{Value, json};
 
 use crate::bucket_access::AccessArgs;
 use crate::connection::ClusterArgs;
@@ -55,6 +58,19 @@ enum Verb {
         #[command(flatten)]
         bucket: BucketArgs,
     },
+    /// List the recovery points of groups, such as the namespaces of a schedule, oldest first.
+    #[command(after_help = "Example:
+  curve backup points nightly/shop --bucket backups")]
+    Points {
+        /// Only this group and those below it.
+        group: Option<SeriesName>,
+        #[command(flatten)]
+        bucket: BucketArgs,
+    },
+    /// List the cluster's claims that have no recent backup in a bucket. Fails if there are any.
+    #[command(after_help = "Example:
+  kubectl curve backup missing --within 26h --bucket backups")]
+    Missing(Box<missing::Args>),
     /// Download a backup and verify its checksums. Names each damaged file.
     #[command(after_help = "Example:
   curve backup verify data --bucket backups")]
@@ -68,6 +84,8 @@ enum Verb {
         cluster: ClusterArgs,
     },
     /// Delete a backup, and the data that no other one needs. Succeeds if it does not exist.
+    ///
+    /// GROUP@POINT deletes a recovery point with its backups.
     #[command(after_help = "Example:
   curve backup delete data@before-upgrade --bucket backups")]
     Delete {
@@ -122,8 +140,12 @@ pub fn run(Args { output, verb }: Args) -> Result<()> {
             Verb::List { series, bucket } => {
                 list(output.output, &bucket.open().await?, series).await
             }
+            Verb::Points { group, bucket } => {
+                points::list(output.output, &bucket.open().await?, group).await
+            }
+            Verb::Missing(args) => missing::list(*args, output.output).await,
             Verb::Verify { backup: BackupRef { series, name }, bucket, cluster } => {
-                let series = open_series(bucket, series, &cluster).await?;
+                let series = open_series(&bucket.open().await?, series, &cluster).await?;
                 let mut verified = Vec::new();
                 for backup in series.candidates(name.as_deref()).await? {
                     let shown = series.clone().with_progress(progress::transfer("verify"));
@@ -135,26 +157,39 @@ pub fn run(Args { output, verb }: Args) -> Result<()> {
             Verb::Delete { backup: BackupRef { series, name }, bucket, cluster } => {
                 let name =
                     name.with_context(|| format!("backup is \"{series}\": expected SERIES@NAME"))?;
-                let series = open_series(bucket, series, &cluster).await?;
-                series.delete(&name).await?;
-                if !series.collect_garbage().await.context("delete the backup's data")? {
-                    eprintln!(
-                        "a backup or restore is running or was killed: the next deletion frees the space"
-                    );
-                }
-                Ok(())
+                delete(&bucket.open().await?, series, &name, &cluster).await
             }
         }
     })
 }
 
-/// Contacts the cluster only if the series has an encrypted backup.
-async fn open_series(
-    bucket: BucketArgs,
-    name: SeriesName,
+async fn delete(
+    bucket: &Objects,
+    series: SeriesName,
+    name: &str,
     cluster: &ClusterArgs,
-) -> Result<Series> {
-    let series = Series::new(&bucket.open().await?, name);
+) -> Result<()> {
+    let group = Group::new(bucket, &series.to_string());
+    let members = group.delete(name).await?;
+    // The one backup of a read-only claim belongs to the other points too.
+    let own = members.iter().filter(|member| member.backup == name);
+    let mut all = own.map(|member| Ok(group.series(member)?.name)).collect::<Result<Vec<_>>>()?;
+    all.push(series);
+    for series in all {
+        let series = open_series(bucket, series, cluster).await?;
+        series.delete(name).await?;
+        if !series.collect_garbage().await.context("delete the backup's data")? {
+            eprintln!(
+                "a backup or restore is running or was killed: the next deletion frees the space"
+            );
+        }
+    }
+    Ok(())
+}
+
+/// Contacts the cluster only if the series has an encrypted backup.
+async fn open_series(bucket: &Objects, name: SeriesName, cluster: &ClusterArgs) -> Result<Series> {
+    let series = Series::new(bucket, name);
     let series = series.with_warnings(|text| eprintln!("warning: {text}"));
     if series.list().await?.backups.iter().all(|backup| backup.manifest.key.is_none()) {
         return Ok(series);
@@ -190,6 +225,7 @@ pub fn print(format: Format, backups: &[(SeriesName, Backup)]) -> Result<()> {
             "uploaded": manifest.uploaded,
             "files": manifest.tree.map(|tree| tree.files),
             "unreadable_files": manifest.unreadable_files(),
+            "claim": serde_json::from_slice::<Value>(&manifest.claim).ok(),
             "encrypted": manifest.key.is_some(),
             "master_key": manifest.key.as_ref().map(|key| &key.master_key),
         })

@@ -6,8 +6,10 @@ use bytes::Bytes;
 use curve_client::{MdsClient, VolumeBy, VolumeOptions};
 use curve_types::Ino;
 use curve_wire::feature_level::Feature;
-use curve_wire::file::mutation;
-use curve_wire::proto::{FileAttributes, FileQuota, FileSnapshot, MakeFile, RemoveFile, SetQuota};
+use curve_wire::file::{ENTRIES_MAX, mutation, query};
+use curve_wire::proto::{
+    FileAttributes, FileQuota, FileSnapshot, ListDirectory, MakeFile, RemoveFile, SetQuota,
+};
 
 use super::paths;
 use super::quota::{self, Space};
@@ -94,6 +96,20 @@ impl MetadataClient {
         let created = tree::create(self.session(), Request::INTERNAL, args).await?;
         delegation::acquire_if_useful(self.session(), Request::INTERNAL, parent).await;
         Ok(created)
+    }
+
+    /// The names in a directory.
+    pub async fn names(&self, directory: Ino) -> Result<Vec<Bytes>, FsError> {
+        let (mut names, mut cookie) = (Vec::new(), 0);
+        loop {
+            let count_max = ENTRIES_MAX as u32;
+            let list = ListDirectory { ino: directory.0, cookie, count_max, ..Default::default() };
+            let page =
+                self.session().files.query(directory.partition(), query::List(list)).await??;
+            let Some(last) = page.entries.last() else { return Ok(names) };
+            cookie = last.cookie;
+            names.extend(page.entries.into_iter().map(|entry| entry.name));
+        }
     }
 
     /// Removes a directory and all its contents.

@@ -1,13 +1,15 @@
 //! Fills a new quota directory. As a clone does, it grows in a staging directory that only root can
 //! enter, and gets its name once it is complete.
 
+use std::ops::Range;
+
 use bytes::Bytes;
 use curve_client::{MdsClient, VolumeBy};
 use curve_types::Ino;
 use curve_wire::file::{INLINE_LEN_MAX, mutation};
 use curve_wire::proto::{
-    FileName, FileQuota, LinkFile, MakeFile, Origin, RemoveFile, RenameFile, SetAttributes,
-    SetQuota, SetXattr, Slice, WriteFile,
+    AllocateFile, FileAttributes, FileName, FileQuota, LinkFile, MakeFile, Origin, RemoveFile,
+    RenameFile, SetAttributes, SetQuota, SetXattr, Slice, WriteFile,
 };
 
 use super::{attach, in_time};
@@ -68,6 +70,11 @@ impl TreeWriter {
         }
     }
 
+    /// The directory at the path, for changes in place.
+    pub async fn top(&self) -> Result<Ino, FsError> {
+        self.client.directory(&format!("{}/{}", self.ancestors, self.name)).await
+    }
+
     /// Removes the staging directory with all its files.
     pub async fn discard(&self) -> Result<(), FsError> {
         self.client.discard_clone(&format!("{}/{}", self.ancestors, self.name)).await
@@ -88,7 +95,7 @@ impl TreeWriter {
         let Ino(ino) = self.make(make).await?;
         // It may have inherited ACLs and set-group-ID, which all its files would inherit in turn.
         for name in ACLS {
-            self.mutate(ino, mutation::RemoveXattr(FileName { ino, name: name.into() })).await?;
+            self.remove_xattr(FileName { ino, name: name.into() }).await?;
         }
         let permissions = Some(PRIVATE);
         self.set_attributes(SetAttributes { ino, permissions, ..SetAttributes::default() }).await?;
@@ -124,7 +131,7 @@ impl TreeWriter {
         }
         exchanged?;
         let old = RemoveFile { parent: parent.0, name: swap.clone().into() };
-        if self.mutate(parent.0, mutation::Rmdir(old)).await.is_ok() {
+        if self.remove_directory(old).await.is_ok() {
             return Ok(None);
         }
         let renamed = self.rename((parent, &swap), (parent, &kept)).await;
@@ -178,6 +185,25 @@ impl TreeWriter {
         session.files.throttle(1, 0).await;
         let args = MakeFile { is_extended: true, ..args };
         Ok(Ino(tree::create(session, Request::INTERNAL, args).await?.ino))
+    }
+
+    pub async fn look_up(&self, parent: Ino, name: Bytes) -> Result<FileAttributes, FsError> {
+        self.client.look_up(parent, name).await
+    }
+
+    pub async fn remove_directory(&self, args: RemoveFile) -> Result<(), FsError> {
+        self.mutate(args.parent, mutation::Rmdir(args)).await
+    }
+
+    pub async fn remove_xattr(&self, args: FileName) -> Result<(), FsError> {
+        self.mutate(args.ino, mutation::RemoveXattr(args)).await
+    }
+
+    /// Turns at most 1 GiB of a file into a hole.
+    pub async fn punch(&self, Ino(ino): Ino, range: Range<u64>) -> Result<(), FsError> {
+        let (at, len) = (range.start, range.end - range.start);
+        let clear = AllocateFile { ino, at, len, keep_size: true, clear: true };
+        self.mutate(ino, mutation::Allocate(clear)).await
     }
 
     pub async fn link(&self, args: LinkFile) -> Result<(), FsError> {

@@ -89,13 +89,23 @@ impl Files {
         ino
     }
 
+    pub fn punch(&mut self, ino: u64, hole: Range<u64>) -> &mut Inode {
+        let (inode, sides) = (self.modify(ino), [0..hole.start, hole.end..u64::MAX]);
+        let rest = inode.slices.iter().flat_map(|old| sides.clone().map(|side| old.clip(side)));
+        inode.slices = rest.flatten().collect();
+        inode
+    }
+
+    pub fn truncate(&mut self, ino: u64, size: u64) {
+        self.punch(ino, size..u64::MAX).attributes.size = size;
+    }
+
     pub fn write(&mut self, ino: u64, at: u64, data: &[u8]) {
-        let (inode, new) = (self.modify(ino), Slice::inline(at, Bytes::copy_from_slice(data)));
-        let sides = [0..at, new.end()..u64::MAX];
-        let old = inode.slices.iter().flat_map(|old| sides.clone().map(|side| old.clip(side)));
+        let new = Slice::inline(at, Bytes::copy_from_slice(data));
+        let inode = self.punch(ino, at..new.end());
         let parts = at / PART_LEN..new.end().div_ceil(PART_LEN);
-        let parts = parts.map(|number| new.clip(number * PART_LEN..(number + 1) * PART_LEN));
-        inode.slices = old.chain(parts).flatten().collect();
+        let parts = parts.filter_map(|number| new.clip(number * PART_LEN..(number + 1) * PART_LEN));
+        inode.slices.extend(parts);
         inode.slices.sort_by_key(|slice| slice.at);
         inode.attributes.size = inode.attributes.size.max(new.end());
     }
@@ -233,6 +243,13 @@ impl Target for Mutex<Files> {
         Ok(Ino(ino))
     }
 
+    async fn look_up(&self, parent: Ino, name: Bytes) -> Result<FileAttributes, FsError> {
+        delay(cookie(&name) % 64).await;
+        let files = self.lock();
+        let entry = files.inodes[&parent.0].entries.get(&cookie(&name));
+        entry.map(|(_, ino)| files.inodes[ino].attributes).ok_or(FsError::Refused(libc::ENOENT))
+    }
+
     async fn write(&self, Ino(ino): Ino, pieces: Vec<(u64, Bytes)>) -> Result<(), FsError> {
         delay(ino + pieces[0].0 / PART_LEN).await;
         assert!(pieces.iter().all(|(at, _)| at / PART_LEN == pieces[0].0 / PART_LEN));
@@ -246,6 +263,14 @@ impl Target for Mutex<Files> {
         match change {
             Change::Link(args) => files.link(args.new_parent, args.new_name, args.ino),
             Change::Unlink(args) => _ = files.unlink(args.parent, args.name),
+            Change::Rmdir(args) => {
+                let ino = files.unlink(args.parent, args.name);
+                assert!(files.inodes[&ino].entries.is_empty(), "it is not empty");
+            }
+            Change::Punch(Ino(ino), range) => _ = files.punch(ino, range),
+            Change::RemoveXattr(args) => {
+                files.touch(args.ino).xattrs.remove(&args.name).expect("an xattr");
+            }
             Change::Quota(args) => {
                 let inode = files.inodes.get_mut(&args.ino).expect("an inode");
                 assert!(inode.attributes.has_quota || inode.entries.is_empty(), "it is not empty");
@@ -254,11 +279,16 @@ impl Target for Mutex<Files> {
             }
             Change::Xattr(args) => _ = files.touch(args.ino).xattrs.insert(args.name, args.value),
             Change::Attributes(args) => {
+                if args.flags == Some(0) {
+                    files.inodes.get_mut(&args.ino).expect("an inode").attributes.flags = 0;
+                }
+                if let Some(size) = args.size {
+                    files.truncate(args.ino, size);
+                }
                 let own = &mut files.touch(args.ino).attributes;
                 own.mode = args.permissions.map_or(own.mode, |bits| own.mode & libc::S_IFMT | bits);
                 own.uid = args.uid.unwrap_or(own.uid);
                 own.gid = args.gid.unwrap_or(own.gid);
-                own.size = args.size.unwrap_or(own.size);
                 own.accessed_ns = args.accessed_ns.unwrap_or(own.accessed_ns);
                 own.modified_ns = args.modified_ns.unwrap_or(own.modified_ns);
                 own.flags = args.flags.unwrap_or(own.flags);

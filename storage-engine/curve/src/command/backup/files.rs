@@ -2,16 +2,15 @@
 
 use anyhow::{Result, anyhow};
 use curve_backup::{
-    BackupRef, FileSource, FileTarget, Replaced, Series, SeriesName, restore_files,
+    BackupRef, FileSource, FileTarget, Replaced, Series, SeriesName, Source, restore_files,
 };
 use curve_client::{MdsClient, VolumeBy};
 use curve_fs::MetadataClient;
 use curve_types::ByteSize;
 
+use super::run::{RunArgs, back_up_all};
 use super::{BucketArgs, print};
-use crate::command::volume::backup::{
-    RunArgs, Source, back_up_all, cancellable, parse_source, print_warning, volume_by,
-};
+use crate::command::volume::backup::{cancellable, parse_source, print_warning, volume_by};
 use crate::connection::ClusterArgs;
 use crate::node_name;
 use crate::output::Format;

@@ -27,6 +27,7 @@ const NAMESPACED: [(&str, &[&str], &str); 6] = [
             "curvefilesystems",
             "curveiscsitargets",
             "curvebackupschedules",
+            "curvestandbys",
         ],
         "",
     ),
@@ -37,7 +38,8 @@ const NAMESPACED: [(&str, &[&str], &str); 6] = [
     ("apis/policy/v1", &["poddisruptionbudgets"], OURS),
 ];
 /// API path, resource, and the field with its CSI driver: other drivers' objects may hold passwords.
-const CLUSTER_WIDE: [(&str, &str, Option<&str>); 8] = [
+const CLUSTER_WIDE: [(&str, &str, Option<&str>); 9] = [
+    (CURVE_API, "curvenamespacerestores", None),
     (CURVE_API, "curverestores", None),
     (CURVE_API, "curvesnapshotschedules", None),
     (CURVE_API, "curvetenants", None),

@@ -1,24 +1,18 @@
 //! `curve volume backup` and `curve volume restore`, and what the commands for files share with them.
 
-use std::num::NonZeroUsize;
-use std::time::Duration;
-
-use anyhow::{Context, Result, anyhow, bail, ensure};
-use clap::builder::NonEmptyStringValueParser;
+use anyhow::{Result, anyhow, bail};
 use curve_backup::{
-    BackupError, BackupOptions, BackupRef, FileSource, NewVolume, Series, SeriesName,
-    back_up_files, restore_new, restore_over, snapshot_prefix,
+    BackupError, BackupRef, NewVolume, Series, SeriesName, Source, restore_new, restore_over,
 };
-use curve_bucket::Objects;
 use curve_client::{MdsClient, VolumeBy};
-use curve_types::{ParseDurationError, parse_duration};
 use curve_wire::proto;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use tokio::sync::oneshot;
 
-use crate::command::backup::{BucketArgs, print};
-use crate::output::{Format, print_error};
+use crate::command::backup::BucketArgs;
+use crate::command::backup::run::{RunArgs, back_up_all};
+use crate::output::Format;
 use crate::{lifetime, progress};
 
 #[derive(clap::Args)]
@@ -29,32 +23,6 @@ pub struct BackupArgs {
     sources: Vec<(SeriesName, VolumeBy)>,
     #[command(flatten)]
     run: RunArgs,
-}
-
-pub enum Source {
-    Volume(VolumeBy),
-    Files(FileSource),
-}
-
-#[derive(clap::Args)]
-pub struct RunArgs {
-    /// Afterwards delete all but this many backups of each source.
-    #[arg(long, value_name = "COUNT")]
-    keep: Option<NonZeroUsize>,
-    /// Upload all data, sharing none with earlier backups. Replaces a backup of the same snapshot.
-    #[arg(long)]
-    full: bool,
-    /// Upload data again instead of sharing objects of this age with earlier backups, such as 20d.
-    #[arg(long, value_name = "AGE", value_parser = parse_age)]
-    max_data_age: Option<Duration>,
-    /// Skip the sources that already have a backup made with this ID, for retries.
-    #[arg(long, value_name = "ID", value_parser = NonEmptyStringValueParser::new())]
-    request_id: Option<String>,
-    /// Names the snapshots after this text instead of the destination. Set by the operator.
-    #[arg(long, hide = true)]
-    snapshot_owner: Option<String>,
-    #[command(flatten)]
-    bucket: BucketArgs,
 }
 
 #[derive(clap::Args)]
@@ -96,10 +64,6 @@ pub fn volume_by(text: &str) -> VolumeBy {
     id.map_or(text.trim().into(), VolumeBy::Id)
 }
 
-fn parse_age(text: &str) -> Result<Duration, ParseDurationError> {
-    parse_duration(text, 1..=u64::MAX)
-}
-
 pub fn print_warning(text: &str) {
     eprintln!("warning: {text}");
 }
@@ -107,66 +71,6 @@ pub fn print_warning(text: &str) {
 pub async fn back_up(args: BackupArgs, format: Format, mds: &MdsClient) -> Result<()> {
     let sources = args.sources.into_iter().map(|(series, by)| (series, Source::Volume(by)));
     back_up_all(sources.collect(), args.run, format, mds).await
-}
-
-/// One failing source does not keep the others from being backed up.
-pub async fn back_up_all(
-    sources: Vec<(SeriesName, Source)>,
-    args: RunArgs,
-    format: Format,
-    mds: &MdsClient,
-) -> Result<()> {
-    let RunArgs { keep, full, max_data_age, request_id, snapshot_owner, bucket } = args;
-    let bucket = bucket.resolve()?;
-    let objects = Objects::open(&bucket).await?;
-    let (mut done, mut errors) = (Vec::new(), Vec::new());
-    for (name, source) in &sources {
-        let place =
-            format!("{} {} {}", bucket.endpoint, bucket.name, objects.path(&name.to_string()));
-        let options = BackupOptions {
-            // With milliseconds, because a name that is taken would select the earlier snapshot.
-            name: jiff::Timestamp::now().strftime("%Y%m%d-%H%M%S%.3f").to_string(),
-            snapshot_prefix: snapshot_prefix(snapshot_owner.as_ref().unwrap_or(&place)),
-            full,
-            data_age_max: max_data_age,
-            request_id: request_id.clone(),
-        };
-        let series = Series::new(&objects, name.clone())
-            .with_cluster(mds)
-            .with_warnings(|text| print_warning(&text))
-            .with_progress(progress::transfer(&format!("back up {name}")));
-        let work = async {
-            if keep.is_some() {
-                // Failed runs may have filled the bucket. An error here recurs below.
-                let _ = series.collect_garbage().await;
-            }
-            let made = match source {
-                Source::Volume(by) => {
-                    curve_backup::back_up(mds, &series, by.clone(), &options).await
-                }
-                Source::Files(files) => back_up_files(mds, &series, files, &options).await,
-            };
-            let backup = match &made {
-                Ok(backup) => backup.clone(),
-                Err(BackupError::Partial { backup, .. }) => (**backup).clone(),
-                Err(_) => return Ok(made.map(drop)?),
-            };
-            done.push((name.clone(), backup.clone()));
-            let pruned = match keep {
-                Some(keep) => series.prune(&backup, keep.get()).await,
-                None => Ok(()),
-            };
-            made?;
-            pruned.context("delete old backups")
-        };
-        errors.extend(work.await.with_context(|| format!("back up {name}")).err());
-    }
-    if !done.is_empty() {
-        print(format, &done)?;
-    }
-    errors.iter().for_each(print_error);
-    ensure!(errors.is_empty(), "{} of {} backups failed", errors.len(), sources.len());
-    Ok(())
 }
 
 pub async fn restore(args: RestoreArgs, mds: &MdsClient) -> Result<proto::Volume> {
