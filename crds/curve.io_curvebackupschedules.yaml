@@ -49,6 +49,34 @@ spec:
                 maximum: 1000.0
                 minimum: 1.0
                 type: integer
+              keepDaily:
+                description: Also keep the last one of each of this many days, in UTC.
+                format: int32
+                maximum: 1000.0
+                minimum: 1.0
+                nullable: true
+                type: integer
+              keepHourly:
+                description: Also keep the last one of each of this many hours.
+                format: int32
+                maximum: 1000.0
+                minimum: 1.0
+                nullable: true
+                type: integer
+              keepMonthly:
+                description: Also keep the last one of each of this many months.
+                format: int32
+                maximum: 1000.0
+                minimum: 1.0
+                nullable: true
+                type: integer
+              keepWeekly:
+                description: Also keep the last one of each of this many weeks, which begin on Monday.
+                format: int32
+                maximum: 1000.0
+                minimum: 1.0
+                nullable: true
+                type: integer
               maxDataAgeDays:
                 description: |-
                   Upload data again instead of sharing objects that are this many days old with earlier

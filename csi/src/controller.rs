@@ -10,6 +10,7 @@ pub mod expand_volume;
 pub mod get_capacity;
 pub mod get_snapshot;
 pub mod get_volume;
+mod instant;
 pub mod list_snapshots;
 pub mod list_volumes;
 pub mod modify_volume;

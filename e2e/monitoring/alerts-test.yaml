@@ -308,6 +308,19 @@ tests:
         runbook: docs/monitoring.md#curvebackupoverdue
 - interval: 1m
   input_series:
+  - {series: 'curve_operator_standby_ready{namespace="a",standby="s"}', values: 1+0x59 0+0x60}
+  - {series: 'curve_operator_standby_lag_seconds{namespace="a",standby="s"}', values: 60+0x59 1200+0x60}
+  alert_rule_test:
+  - {alertname: CurveStandbyLagging, eval_time: 64m}
+  - alertname: CurveStandbyLagging
+    eval_time: 70m
+    exp_alerts:
+    - exp_labels: {severity: warning, namespace: a, standby: s}
+      exp_annotations:
+        summary: Standby a/s does not keep up, and is 20m 0s behind.
+        runbook: docs/monitoring.md#curvestandbylagging
+- interval: 1m
+  input_series:
   - {series: 'curve_mds_metadata_copy_timestamp_seconds{curve_cluster="a/b",file_system="f"}', values: 0+0x200}
   - {series: 'curve_mds_metadata_copy_interval_seconds{curve_cluster="a/b",file_system="f"}', values: 3600+0x200}
   alert_rule_test:

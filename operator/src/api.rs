@@ -9,7 +9,7 @@ use curve_client::{CreatePool, FileStore, VolumeBy};
 use curve_types::{ByteSize, VolumeId};
 use curve_wire::pki::Identity;
 use curve_wire::proto::{ClusterStatus, Duty, FileSystem, MountDefaults, VolumeClaims};
-use curve_wire::proto::{CopysetStatus, Nodes, RestoreFileSystemRequest, Volume};
+use curve_wire::proto::{CopysetStatus, Nodes, RestoreFileSystemRequest, StandbyRecord, Volume};
 use curve_wire::proto::{SaveManifestsRequest, Tenant, TenantStatus, owner, policy_change};
 use thiserror::Error;
 
@@ -154,6 +154,20 @@ pub trait ClusterApi: Send + Sync + 'static {
         target: &Target,
         volume: VolumeBy,
         owner: owner::By,
+    ) -> Result<(), ApiError>;
+
+    async fn standby_records(
+        &self,
+        target: &Target,
+        key_prefix: &str,
+    ) -> Result<Vec<StandbyRecord>, ApiError>;
+
+    /// See `MdsClient::put_standby_record`.
+    async fn put_standby_record(
+        &self,
+        target: &Target,
+        record: StandbyRecord,
+        old_version: u64,
     ) -> Result<(), ApiError>;
 
     /// Affects only new mounts.

@@ -3,6 +3,7 @@
 pub mod applied;
 pub mod readiness;
 pub mod scan_results;
+pub mod standby_users;
 mod watches;
 
 use std::collections::HashMap;
@@ -52,6 +53,7 @@ pub struct Context {
     pub metrics: Metrics,
     pub history: History,
     pub scans: scan_results::Results,
+    pub standby_users: standby_users::Users,
     pub(crate) watches: Watches,
     reporter: Reporter,
     /// What `publish_state` has last said about each object.
@@ -77,6 +79,7 @@ impl Context {
             metrics,
             history: History::default(),
             scans: Default::default(),
+            standby_users: Default::default(),
             reporter,
             published: Default::default(),
         }

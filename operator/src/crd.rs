@@ -11,18 +11,22 @@ mod duration;
 mod feature_level;
 mod file_system;
 mod iscsi_target;
+mod keep;
+mod namespace_restore;
 mod network;
 mod phase;
 mod pool;
 mod quantity;
 mod security;
 mod snapshot_schedule;
+mod standby;
 mod storage;
 mod tenant;
 mod warmup;
 
 pub use backup::{
-    BackupBucket, CurveBackupSchedule, CurveBackupScheduleStatus, CurveRestore, CurveRestoreStatus,
+    BackupBucket, CurveBackupSchedule, CurveBackupScheduleStatus, CurveRestore, CurveRestoreSpec,
+    CurveRestoreStatus,
 };
 pub use cluster::{
     Certificates, CurveCluster, CurveClusterSpec, DefaultDomain, DeletionPolicy, Image, Mds,
@@ -36,12 +40,15 @@ pub use file_system::{
     CurveFileSystem, CurveFileSystemSpec, CurveFileSystemStatus, FileData, S3Data,
 };
 pub use iscsi_target::{CurveIscsiTarget, CurveIscsiTargetStatus, IscsiVolume, ServiceType};
+pub use keep::KeepPeriods;
+pub use namespace_restore::{CurveNamespaceRestore, CurveNamespaceRestoreStatus};
 pub use network::{AddressRanges, Network, NetworkProvider};
 pub use phase::Phase;
 pub use pool::{CurvePool, CurvePoolSpec, CurvePoolStatus, FailureDomain};
 pub use quantity::{Quantity, exact_quantity, quantity};
 pub use security::{DataEncryption, MasterKey, Security, Vault, VaultKubernetesLogin};
 pub use snapshot_schedule::{CurveSnapshotSchedule, CurveSnapshotScheduleStatus};
+pub use standby::{CurveStandby, CurveStandbyStatus, StandbyGroup};
 pub use storage::{HostDevice, Storage, VolumeClaimTemplate, VolumeMode};
 pub use tenant::{CurveTenant, CurveTenantStatus, TenantUsed};
 pub use warmup::{CurveWarmup, CurveWarmupStatus};
@@ -67,6 +74,8 @@ pub fn definitions() -> Vec<(&'static str, CustomResourceDefinition)> {
         ("curve.io_curvetenants.yaml", CurveTenant::crd()),
         ("curve.io_curvewarmups.yaml", CurveWarmup::crd()),
         ("curve.io_curvesnapshotschedules.yaml", CurveSnapshotSchedule::crd()),
+        ("curve.io_curvenamespacerestores.yaml", CurveNamespaceRestore::crd()),
+        ("curve.io_curvestandbys.yaml", CurveStandby::crd()),
     ];
     all.into_iter().map(|(file, definition)| (file, complete(definition))).collect()
 }

@@ -24,6 +24,8 @@ pub enum Controller {
     BackupSchedule,
     SnapshotSchedule,
     Restore,
+    NamespaceRestore,
+    Standby,
     Tenant,
     Warmup,
     Agents,

@@ -189,6 +189,15 @@ groups:
     annotations:
       summary: "A backup schedule has had no successful run for eight days."
       runbook: docs/monitoring.md#curvebackupoverdue
+  - alert: CurveStandbyLagging
+    expr: |
+      max by (namespace, standby) (curve_operator_standby_lag_seconds)
+      and max by (namespace, standby) (last_over_time(curve_operator_standby_ready[2m])) == 0
+    for: 5m
+    labels: {severity: warning}
+    annotations:
+      summary: "Standby {{ $labels.namespace }}/{{ $labels.standby }} does not keep up, and is {{ $value | humanizeDuration }} behind."
+      runbook: docs/monitoring.md#curvestandbylagging
   - alert: CurveMetadataCopyOverdue
     expr: |
       time() - max by (curve_cluster, file_system) (curve_mds_metadata_copy_timestamp_seconds)

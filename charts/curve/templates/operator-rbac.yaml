@@ -11,15 +11,20 @@ metadata:
 rules:
 - apiGroups: [curve.io]
   resources: [curveclusters, curvepools, curvefilesystems, curveiscsitargets, curvebackupschedules, curverestores,
-    curvesnapshotschedules, curvetenants, curvewarmups]
+    curvesnapshotschedules, curvetenants, curvewarmups, curvenamespacerestores, curvestandbys]
   verbs: [get, list, watch, patch]
+# One for each claim of a CurveNamespaceRestore.
+- apiGroups: [curve.io]
+  resources: [curverestores]
+  verbs: [create]
 - apiGroups: [curve.io]
   resources: [curveclusters/status, curvepools/status, curvefilesystems/status, curveiscsitargets/status,
     curvebackupschedules/status, curverestores/status, curvesnapshotschedules/status, curvetenants/status,
-    curvewarmups/status]
+    curvewarmups/status, curvenamespacerestores/status, curvestandbys/status]
   verbs: [patch]
 - apiGroups: [curve.io]
-  resources: [curveclusters/finalizers, curveiscsitargets/finalizers, curvebackupschedules/finalizers]
+  resources: [curveclusters/finalizers, curveiscsitargets/finalizers, curvebackupschedules/finalizers,
+    curvenamespacerestores/finalizers, curvestandbys/finalizers]
   verbs: [update]
 - apiGroups: [apps]
   resources: [statefulsets, deployments]

@@ -2,7 +2,9 @@
 
 use std::collections::{BTreeMap, HashMap};
 
-use curve_types::{ANNOTATION_SELECTED_NODE, ByteSize, VolumeId};
+use csi_proto::csi::v1::volume_content_source::{SnapshotSource, Type};
+use csi_proto::csi::v1::{CreateVolumeRequest, VolumeContentSource};
+use curve_types::{ANNOTATION_CLONE_OF, ANNOTATION_SELECTED_NODE, ByteSize, ClusterName, VolumeId};
 use k8s_openapi::api::core::v1::{ObjectReference, PersistentVolume, PersistentVolumeClaim};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use kube::api::{ApiResource, DynamicObject, GroupVersionKind, ListParams};
@@ -11,6 +13,7 @@ use kube::{Api, ResourceExt};
 use crate::clusters::{Cluster, Clusters, SourceError};
 use crate::error::CsiError;
 use crate::handle::{DirectoryHandle, VolumeHandle};
+use crate::parameters::{CLAIM_NAME, CLAIM_NAMESPACE, CLUSTER};
 
 /// Objects per request, which bounds the memory of a listing.
 pub(super) const PAGE: u32 = 500;
@@ -52,6 +55,45 @@ impl Claims {
     ) -> Result<Option<String>, CsiError> {
         let claim = self.named(namespace, name).await?;
         Ok(claim.and_then(|claim| claim.metadata.annotations?.remove(ANNOTATION_SELECTED_NODE)))
+    }
+
+    /// Gives the request for a staging claim the snapshot that the operator has named on it.
+    pub async fn add_clone_source(
+        &self,
+        request: &mut CreateVolumeRequest,
+    ) -> Result<(), CsiError> {
+        let [cluster, namespace, name] = [CLUSTER, CLAIM_NAMESPACE, CLAIM_NAME]
+            .map(|key| request.parameters.get(key).map_or("", String::as_str));
+        if !cluster
+            .parse::<ClusterName>()
+            .is_ok_and(|it| is_staging(&it.namespace, namespace, name))
+        {
+            return Ok(());
+        }
+        // An empty volume in its place could pass for the clone.
+        let gone = || CsiError::Missing { what: format!("claim {namespace}/{name}") };
+        let mut claim = self.named(namespace, name).await?.ok_or_else(gone)?;
+        if let Some(snapshot_id) = claim.annotations_mut().remove(ANNOTATION_CLONE_OF) {
+            let snapshot = Type::Snapshot(SnapshotSource { snapshot_id });
+            request.volume_content_source = Some(VolumeContentSource { r#type: Some(snapshot) });
+        }
+        Ok(())
+    }
+
+    /// The block volume that a claim is bound to.
+    pub(super) async fn volume_of(
+        &self,
+        namespace: &str,
+        name: &str,
+    ) -> Result<Option<VolumeHandle>, CsiError> {
+        let Some(claim) = self.named(namespace, name).await? else { return Ok(None) };
+        let Some(name) = claim.spec.and_then(|spec| spec.volume_name) else { return Ok(None) };
+        let found = Api::<PersistentVolume>::all(self.client.clone()).get_opt(&name).await;
+        let spec =
+            found.map_err(unreadable(format!("PersistentVolume {name}")))?.and_then(|it| it.spec);
+        let spec = spec
+            .filter(|spec| spec.claim_ref.as_ref().is_some_and(|it| it.uid == claim.metadata.uid));
+        Ok(spec.and_then(|spec| spec.csi?.volume_handle.parse().ok()))
     }
 
     /// Why a custom resource of this kind, in the namespace of `cluster`, is not ready.
@@ -182,8 +224,8 @@ impl Storage<'_> {
     }
 }
 
-/// Whether the operator fills this claim for a CurveRestore. It is in the cluster's namespace, but its
-/// storage belongs to the tenant of the user's claim.
+/// Whether the operator fills this claim for a restore or a standby. It is in the cluster's namespace, but
+/// its storage belongs to the tenant of the user's claim.
 pub fn is_staging(cluster_namespace: &str, namespace: &str, name: &str) -> bool {
     namespace == cluster_namespace && name.starts_with("curve-restore-")
 }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use csi_proto::csi::v1::{CreateSnapshotRequest, CreateSnapshotResponse};
 
 use super::claims::Change;
-use super::{Context, snapshots};
+use super::{Context, instant, snapshots};
 use crate::clusters::Cluster;
 use crate::error::CsiError;
 use crate::handle::{VolumeHandle, parse_volume_id};
@@ -32,7 +32,10 @@ pub async fn create_snapshot(
         None => {
             let change = Change::snapshot(&request.parameters);
             context.check_tenant(&cluster, plan.source.volume, change).await?;
-            take(&context, &cluster, &plan).await?
+            match instant::take(&context, &cluster, &request, plan.source.volume).await? {
+                Some(taken) => taken,
+                None => take(&context, &cluster, &plan).await?,
+            }
         }
     };
     let snapshot = snapshots::with_restore_size(&context, cluster.id, &info).await?;

@@ -43,8 +43,11 @@ impl Plan {
 
 pub async fn create_volume(
     context: Arc<Context>,
-    request: CreateVolumeRequest,
+    mut request: CreateVolumeRequest,
 ) -> Result<CreateVolumeResponse, CsiError> {
+    if let Some(claims) = &context.claims {
+        claims.add_clone_source(&mut request).await?;
+    }
     let mut plan = plan(&request)?;
     let cluster = context.clusters.by_name(&plan.parameters.cluster).await?;
     let info = match plan.source {

@@ -67,8 +67,11 @@ impl Source {
 
 pub async fn create_volume(
     context: Arc<Context>,
-    request: CreateVolumeRequest,
+    mut request: CreateVolumeRequest,
 ) -> Result<CreateVolumeResponse, CsiError> {
+    if let Some(claims) = &context.claims {
+        claims.add_clone_source(&mut request).await?;
+    }
     let Plan { name, place, range, size, single_node, is_read_only, source, encrypted } =
         plan(&request)?;
     let cluster = context.clusters.by_name(&place.cluster).await?;

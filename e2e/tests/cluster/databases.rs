@@ -14,17 +14,17 @@ use crate::chaos_move::Isolated;
 
 const RECOVERED: Duration = Duration::from_secs(300);
 const ENTRYPOINT: &str = r#"#!/bin/sh -e
-install -d -o postgres -m 700 "$PGDATA"; install -d -o postgres /run/postgresql
+install -d -o postgres -m 700 "$PGDATA" $WAL; install -d -o postgres /run/postgresql
 as="setpriv --reuid postgres --regid postgres --init-groups /usr/lib/postgresql/15/bin"
-[ -e "$PGDATA/PG_VERSION" ] || $as/initdb --data-checksums
+[ -e "$PGDATA/PG_VERSION" ] || $as/initdb --data-checksums ${WAL:+--waldir $WAL}
 exec $as/postgres
 "#;
 /// Every pgbench transaction keeps this true.
-const IS_CONSISTENT: &str =
+pub const IS_CONSISTENT: &str =
     "select sum(delta) = (select sum(abalance) from pgbench_accounts) from pgbench_history";
 
 /// Loads Debian's PostgreSQL in place of the example's image, which cannot be pulled.
-fn load_stand_in(cluster: &Cluster) -> Result<()> {
+pub fn load_stand_in(cluster: &Cluster) -> Result<()> {
     let (dir, step) = (cluster.paths.cache.join("images"), &mut Step::quiet());
     let script = dir.join("postgres-entrypoint");
     write_atomically(&script, ENTRYPOINT.as_bytes())?;

@@ -40,7 +40,8 @@ fn a_scheduled_backup_fills_a_new_claim() -> Result<()> {
         .replace("https://minio.example.com", &server.endpoint())
         .replace("shop", ns)
         .replace("1Gi", "128Mi")
-        .replace("keep: 7", "keep: 1");
+        .replace("keep: 7", "keep: 1")
+        .replace("keepMonthly: 6", "");
     let manifests: Vec<_> =
         page.split("```yaml\n").skip(1).filter_map(|rest| rest.split("```").next()).collect();
     let leftovers = Leftovers;
@@ -60,7 +61,7 @@ fn a_scheduled_backup_fills_a_new_claim() -> Result<()> {
     let prometheus =
         crate::monitoring::from_example(&directory.path, engine::NAMESPACE, engine::CLUSTER)?;
     prometheus.wait_for("curve_operator_backup_ready{schedule='nightly'} == 0")?;
-    kubectl::apply(&manifests[1].replace("/data", "/misspelt"))?;
+    kubectl::apply(&manifests[2].replace("/data", "/misspelt"))?;
     kubectl::apply(&manifests[0].replace("0 2 * * *", "* * * * *"))?;
     says(engine::NAMESPACE, SCHEDULE, "succeeded")?;
     kubectl::apply(manifests[0])?;
@@ -76,7 +77,7 @@ fn a_scheduled_backup_fills_a_new_claim() -> Result<()> {
     ensure!(objects.matches("_backups/").count() == 1, "{objects}");
 
     says(ns, "curverestore/latest", "there is no backup in series")?;
-    kubectl::apply(manifests[1])?;
+    kubectl::apply(manifests[2])?;
     workload::pod(ns, "restored", "restored", "Filesystem", None)?;
     workload::wait_running(ns, "restored")?;
     ensure!(workload::sum_of(ns, "restored", "/data/x", 8)? == sum);

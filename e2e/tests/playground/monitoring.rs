@@ -55,6 +55,7 @@ fn start_volume(playground: &Playground, claim: &str) -> Result<[Running; 2]> {
             volume_id: mds.get_volume("data").await?.id,
             namespace: "shop".into(),
             name: claim.into(),
+            ..VolumeClaim::default()
         };
         let claims = curve_wire::proto::VolumeClaims { claims: vec![claim], ..Default::default() };
         anyhow::Ok(mds.set_claims(&claims).await.into_iter().collect::<Result<(), _>>()?)

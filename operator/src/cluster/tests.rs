@@ -18,6 +18,7 @@ mod recovery;
 mod retention;
 mod security;
 mod snapshots;
+mod standby;
 mod watches;
 mod world;
 

@@ -33,6 +33,10 @@ pub enum Reason {
     /// A schedule's run has not started in time.
     RunMissed,
     SnapshotFailed,
+    /// The claims of a run were not snapshotted together.
+    SeveralInstants,
+    /// A standby is behind, or cannot apply the next backups.
+    Lagging,
 }
 
 /// A controller's error, which it reports in the resource's status.
@@ -71,6 +75,8 @@ impl Readiness {
             Reason::ClaimsLeftOut => (Phase::Degraded, "ClaimsLeftOut"),
             Reason::RunMissed => (Phase::Degraded, "RunMissed"),
             Reason::SnapshotFailed => (Phase::Failed, "SnapshotFailed"),
+            Reason::SeveralInstants => (Phase::Degraded, "SeveralInstants"),
+            Reason::Lagging => (Phase::Degraded, "Lagging"),
         };
         Self { phase, reason, message }
     }
@@ -119,7 +125,9 @@ macro_rules! impl_status {
 impl_status!(
     crd::CurveBackupScheduleStatus,
     crd::CurveIscsiTargetStatus,
+    crd::CurveNamespaceRestoreStatus,
     crd::CurveRestoreStatus,
+    crd::CurveStandbyStatus,
     crd::CurveSnapshotScheduleStatus,
     crd::CurveTenantStatus,
     crd::CurveWarmupStatus

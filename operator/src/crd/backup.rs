@@ -5,7 +5,7 @@ use kube::{CustomResource, KubeSchema};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::{Phase, Placement};
+use super::{KeepPeriods, Phase, Placement};
 
 /// Which claims are backed up, when and where.
 #[derive(CustomResource, KubeSchema, Clone, Debug, Deserialize, Serialize, PartialEq)]
@@ -52,6 +52,9 @@ pub struct CurveBackupScheduleSpec {
     #[serde(default = "default_keep")]
     #[schemars(range(min = 1, max = 1000))]
     pub keep: i32,
+
+    #[serde(flatten)]
+    pub periods: KeepPeriods,
 
     /// Upload data again instead of sharing objects that are this many days old with earlier
     /// backups. Set it if a lifecycle rule of the bucket expires or archives objects.

@@ -5,7 +5,7 @@ use kube::{CustomResource, KubeSchema};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::Phase;
+use super::{KeepPeriods, Phase};
 
 /// Which claims get snapshots, when, and how many are kept.
 #[derive(CustomResource, KubeSchema, Clone, Debug, Deserialize, Serialize, PartialEq)]
@@ -47,6 +47,9 @@ pub struct CurveSnapshotScheduleSpec {
     #[serde(default = "default_keep")]
     #[schemars(range(min = 1, max = 1000))]
     pub keep: i32,
+
+    #[serde(flatten)]
+    pub periods: KeepPeriods,
 
     /// Take no further snapshots, and delete none.
     #[serde(default)]

@@ -1,26 +1,54 @@
-//! The state of rolling updates and backups as metrics, from the controllers' caches.
+//! The state of rolling updates, backups and standbys as metrics, from the controllers' caches.
 
 use std::fmt;
 
 use curve_wire::telemetry::Exposition;
 use k8s_openapi::api::apps::v1::DaemonSet;
+use k8s_openapi::jiff::Timestamp;
 use kube::ResourceExt;
 use kube::runtime::reflector::Store;
 
-use crate::crd::{CurveBackupSchedule, CurveCluster, Phase};
+use crate::crd::{CurveBackupSchedule, CurveCluster, CurveStandby, Phase};
 use crate::kubernetes::cluster_key::ClusterKey;
 use crate::kubernetes::daemon_set::is_rolled;
 
 pub struct Resources {
     pub clusters: Store<CurveCluster>,
     pub schedules: Store<CurveBackupSchedule>,
+    pub standbys: Store<CurveStandby>,
     pub agents: Store<DaemonSet>,
 }
 
 impl Resources {
     pub(super) fn write(&self, out: &mut Exposition<'_>) -> fmt::Result {
         self.write_rollouts(out)?;
-        self.write_backups(out)
+        self.write_backups(out)?;
+        self.write_standbys(out)
+    }
+
+    fn write_standbys(&self, out: &mut Exposition<'_>) -> fmt::Result {
+        let (mut ready, mut lags) = (Vec::new(), Vec::new());
+        for standby in self.standbys.state() {
+            let status = standby.status.clone().unwrap_or_default();
+            let labels = vec![
+                ("namespace", standby.namespace().unwrap_or_default()),
+                ("standby", standby.name_any()),
+            ];
+            ready.push((labels.clone(), (status.phase == Phase::Ready).into()));
+            let time = status.last_sync_time.or(standby.creation_timestamp());
+            let lag = time.map(|time| Timestamp::now().duration_since(time.0));
+            lags.extend(lag.map(|lag| (labels, lag.as_secs().unsigned_abs())));
+        }
+        out.gauges(
+            "curve_operator_standby_ready",
+            "0 if a standby exceeds its maxLag, or cannot apply the next backups.",
+            ready,
+        )?;
+        out.gauges(
+            "curve_operator_standby_lag_seconds",
+            "The age of the oldest data that a failover would start from, or else of the standby.",
+            lags,
+        )
     }
 
     fn write_rollouts(&self, out: &mut Exposition<'_>) -> fmt::Result {

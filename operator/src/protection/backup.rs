@@ -1,15 +1,19 @@
-//! Controllers of `CurveBackupSchedule` and `CurveRestore`. Both run `curve` in Jobs in the
-//! cluster's namespace, where its credentials are.
+//! Controllers of backup schedules, restores and standbys. They run `curve` in pods in the cluster's
+//! namespace, where its credentials are.
 
+mod claim_manifest;
 mod error;
 mod job;
+pub mod namespace_restore;
 pub mod restore;
 pub mod schedule;
+pub mod staging;
+pub mod standby;
 
 use std::fmt::Debug;
 
 use k8s_openapi::NamespaceResourceScope;
-use kube::api::{Patch, PatchParams};
+use kube::api::{ListParams, Patch, PatchParams};
 use kube::{Client, Resource, ResourceExt};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -40,4 +44,9 @@ where
         }
         applied => Ok(applied.map_err(at("apply an object"))?),
     }
+}
+
+/// Selects the objects that were made for a resource.
+fn owned_by(owner: &impl Resource) -> ListParams {
+    ListParams::default().labels(&format!("{LABEL_OWNER}={}", owner.uid().unwrap_or_default()))
 }

@@ -6,7 +6,7 @@ use std::fmt;
 use curve_client::Owners;
 use curve_types::{HANDLE_VERSION, VolumeHandle, VolumeId};
 use k8s_openapi::api::core::v1::{
-    CSIPersistentVolumeSource, ObjectReference, PersistentVolume, PersistentVolumeClaim,
+    CSIPersistentVolumeSource, PersistentVolume, PersistentVolumeClaim,
 };
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 use kube::api::ListParams;
@@ -109,7 +109,7 @@ pub struct Selection {
     /// Claims whose volume belongs to another tenant than their namespace.
     foreign: Vec<String>,
     /// All of the above, by `NAMESPACE/CLAIM`.
-    claims: BTreeMap<String, ObjectReference>,
+    pub claims: BTreeMap<String, PersistentVolumeClaim>,
 }
 
 impl Selection {
@@ -131,7 +131,8 @@ impl Selection {
             for claim in names.iter().filter_map(|name| self.claims.get(name)) {
                 let kind = action.to_lowercase();
                 let message = format!("a {kind} schedule selects the claim, but skips it: {why}");
-                context.publish_state(claim, action, Notice::warning("LeftOut", message)).await;
+                let notice = Notice::warning("LeftOut", message);
+                context.publish_state(&claim.object_ref(&()), action, notice).await;
             }
         }
     }
@@ -191,7 +192,7 @@ pub async fn select(
             Ok(handle) if source.driver == BLOCK_DRIVER => Some(Volume::Block(handle.volume)),
             _ => FileVolume::of(source).map(Volume::Files),
         };
-        selection.claims.insert(name.clone(), claim.object_ref(&()));
+        selection.claims.insert(name.clone(), claim);
         match volume {
             Some(volume) => _ = selection.volumes.insert(name, volume),
             None => selection.skipped.push(name),

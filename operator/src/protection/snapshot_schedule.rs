@@ -16,6 +16,7 @@ use crate::context::readiness::{NotReady, Readiness, Reason};
 use crate::crd::{CurveSnapshotSchedule, CurveSnapshotScheduleStatus};
 use crate::kubernetes::request::{self, RequestError, at, read_cluster};
 use crate::protection::claim_selection::{SelectError, select};
+use crate::protection::instants::Instants;
 use crate::protection::timing;
 
 #[derive(Debug, Error)]
@@ -32,6 +33,8 @@ pub enum SnapshotScheduleError {
     Create { namespace: String, name: String, error: Box<kube::Error> },
     #[error("VolumeSnapshot {namespace}/{name} is not ready: {why}")]
     Unready { namespace: String, name: String, why: String },
+    #[error("VolumeSnapshot {namespace}/{name} was not taken together with the others: {why}")]
+    SeveralInstants { namespace: String, name: String, why: String },
     #[error(transparent)]
     Select(#[from] SelectError),
     #[error(transparent)]
@@ -43,6 +46,7 @@ impl NotReady for SnapshotScheduleError {
         match self {
             Self::InvalidSchedule(_) => Reason::InvalidSpec,
             Self::Create { .. } | Self::Unready { .. } => Reason::SnapshotFailed,
+            Self::SeveralInstants { .. } => Reason::SeveralInstants,
             Self::Select(error) => error.reason(),
             Self::NoCluster { .. } | Self::SnapshotsOff | Self::Request(_) => Reason::Waiting,
         }
@@ -82,8 +86,9 @@ async fn converge(
         return Ok(Readiness::ready("Suspended", format!("the schedule is suspended; {message}")));
     }
     let snapshots = list(schedule, client).await?;
+    let instants = Instants::find(client, &selection.volumes).await?;
     let Plan { expired, last_run, due } =
-        plan::plan(schedule, &cron, &selection.volumes, &snapshots, now);
+        plan::plan(schedule, &cron, (&selection.volumes, &instants), &snapshots, now);
     for snapshot in expired {
         let deleted = request::delete(
             &api_of(snapshot, client),
@@ -103,7 +108,7 @@ async fn converge(
     match last_run {
         LastRun::Failed(error) => Err(error),
         LastRun::Succeeded | LastRun::Pending => {
-            Ok(Readiness::ready("Scheduled", selection.describe()?))
+            Ok(Readiness::ready("Scheduled", selection.describe()? + &instants.describe()))
         }
     }
 }

@@ -1,7 +1,10 @@
 //! When a schedule is due, what its snapshots are called, and which of them have expired. Pure.
 
+use curve_backup::Keep;
 use curve_types::Cron;
 use k8s_openapi::jiff::Timestamp;
+use k8s_openapi::jiff::civil::DateTime;
+use k8s_openapi::jiff::tz::Offset;
 
 use crate::kubernetes::object::short_hash;
 
@@ -21,6 +24,8 @@ const WEEKDAYS: [&str; 7] = ["sun", "mon", "tue", "wed", "thu", "fri", "sat"];
 const LEAP_CYCLE_MINUTES: u64 = 1461 * 24 * 60;
 /// Leaves room for the schedule's name and the time in an object's name.
 const CLAIM_NAME_MAX: usize = 180;
+const STAMP_FORMAT: &str = "%Y%m%d-%H%M";
+const STAMP_LEN: usize = "YYYYMMDD-HHMM".len();
 
 /// Accepts the names and aliases that a CronJob does.
 pub fn parse(text: &str) -> Result<Cron, String> {
@@ -54,7 +59,7 @@ pub fn due(cron: &Cron, last: Timestamp, now: Timestamp) -> Option<Timestamp> {
 
 /// The end of the names of one run's snapshots.
 pub fn stamp(time: Timestamp) -> String {
-    time.strftime("%Y%m%d-%H%M").to_string()
+    time.strftime(STAMP_FORMAT).to_string()
 }
 
 pub fn snapshot_name(claim: &str, schedule: &str, time: Timestamp) -> String {
@@ -62,16 +67,24 @@ pub fn snapshot_name(claim: &str, schedule: &str, time: Timestamp) -> String {
     format!("{claim}-{schedule}-{}", stamp(time))
 }
 
-/// Takes the readiness of one claim's snapshots, newest first, and returns the positions of those
-/// to delete. One that is not ready never displaces one that is.
-pub fn expired(is_ready: &[bool], keep: usize) -> Vec<usize> {
-    let (mut ready, mut unready, mut expired) = (0, 0, Vec::new());
-    for (position, is_ready) in is_ready.iter().enumerate() {
-        let is_kept = if *is_ready { ready < keep } else { ready == 0 && unready < keep };
-        *(if *is_ready { &mut ready } else { &mut unready }) += 1;
-        expired.extend((!is_kept).then_some(position));
-    }
-    expired
+/// The scheduled time in the name of a snapshot, in Unix milliseconds.
+pub fn time_of(snapshot: &str) -> Option<u64> {
+    let stamp = snapshot.get(snapshot.len().checked_sub(STAMP_LEN)?..)?;
+    let time = Offset::UTC.to_timestamp(DateTime::strptime(STAMP_FORMAT, stamp).ok()?).ok()?;
+    time.as_millisecond().try_into().ok()
+}
+
+/// Takes the time and the readiness of one claim's snapshots, newest first, and returns the positions
+/// of those to delete. One that is not ready never displaces one that is.
+pub fn expired(snapshots: &[(u64, bool)], keep: &Keep) -> Vec<usize> {
+    let ready = snapshots.iter().filter(|(_, is_ready)| *is_ready);
+    let mut kept = keep.select(ready.map(|(time, _)| *time)).into_iter();
+    let newest_unready = snapshots.iter().take_while(|(_, is_ready)| !is_ready).count();
+    let is_expired = |position: &usize| match snapshots[*position] {
+        (_, true) => kept.next() == Some(false),
+        (_, false) => *position >= newest_unready.min(keep.last),
+    };
+    (0..snapshots.len()).filter(is_expired).collect()
 }
 
 #[cfg(test)]
@@ -105,7 +118,23 @@ mod tests {
     }
 
     #[test]
+    fn the_last_snapshot_of_each_day_stays() {
+        let names = [
+            "db-a-20260302-0100",
+            "db-a-20260302-0000",
+            "db-a-20260301-2300",
+            "db-a-20260301-2200",
+        ];
+        let snapshots = names.map(|name| (time_of(name).expect("a time"), true));
+        assert_eq!(expired(&snapshots, &Keep { last: 1, daily: 2, ..Keep::default() }), [1, 3]);
+    }
+
+    #[test]
     fn failing_snapshots_neither_displace_good_ones_nor_pile_up() {
+        let expired = |readiness: &[bool], last| {
+            let snapshots = Vec::from_iter(readiness.iter().map(|is_ready| (0, *is_ready)));
+            expired(&snapshots, &Keep { last, ..Keep::default() })
+        };
         assert_eq!(expired(&[false, true, true], 2), [] as [usize; 0]);
         assert_eq!(expired(&[true, false, true, true], 2), [1, 3]);
         assert_eq!(expired(&[false, false, false, true, true], 2), [2]);

@@ -18,12 +18,16 @@ use serde::de::DeserializeOwned;
 use super::{claims, lost_nodes, observe};
 use crate::cluster;
 use crate::context::Context;
-use crate::crd::{CurveBackupSchedule, CurveIscsiTarget, CurvePool, CurveRestore};
+use crate::crd::{
+    CurveBackupSchedule, CurveIscsiTarget, CurveNamespaceRestore, CurvePool, CurveRestore,
+    CurveStandby,
+};
+use crate::kubernetes::dependents::is_bound;
 use crate::kubernetes::labels::AGENT_SELECTOR;
 use crate::kubernetes::watched::watcher_config;
 use crate::metrics::{Controller as Kind, Resources};
 use crate::nodes::agents;
-use crate::protection::backup::{self, restore, schedule};
+use crate::protection::backup::{self, namespace_restore, restore, schedule, staging, standby};
 use crate::protection::snapshot_schedule;
 use crate::storage::{file_system, iscsi, pool};
 use crate::storage::{tenant, warmup};
@@ -65,11 +69,7 @@ pub async fn run(context: Arc<Context>) {
         .owns(Api::<Service>::all(client()), labelled(iscsi::LABEL_TARGET));
     let schedules = of_all::<CurveBackupSchedule>(&context)
         .owns(Api::<CronJob>::all(client()), labelled(backup::LABEL_OWNER));
-    let restore_of = |claim: PersistentVolumeClaim| {
-        Some(ObjectRef::new(restore::source_of(&claim)?).within(&claim.namespace()?))
-    };
-    let restores =
-        of_all::<CurveRestore>(&context).watches(Api::all(client()), watcher_config(), restore_of);
+    let standbys = standbys(&context);
     let agent_sets = Controller::new(
         Api::<DaemonSet>::namespaced(client(), namespace),
         labelled(AGENT_SELECTOR),
@@ -78,6 +78,7 @@ pub async fn run(context: Arc<Context>) {
     context.metrics.report(Resources {
         clusters: clusters.store(),
         schedules: schedules.store(),
+        standbys: standbys.store(),
         agents: agent_sets.store(),
     });
     select_all([
@@ -100,8 +101,17 @@ pub async fn run(context: Arc<Context>) {
         drive(Kind::SnapshotSchedule, of_all(&context), &context, async |it, context| {
             snapshot_schedule::reconcile(&it, &context).await
         }),
-        drive(Kind::Restore, restores, &context, async |it, context| {
+        drive(Kind::Restore, restores(&context), &context, async |it, context| {
             restore::reconcile(&it, &context).await
+        }),
+        drive(
+            Kind::NamespaceRestore,
+            namespace_restores(&context),
+            &context,
+            async |it, context| namespace_restore::reconcile(&it, &context).await,
+        ),
+        drive(Kind::Standby, standbys, &context, async |it, context| {
+            standby::reconcile(&it, &context).await
         }),
         drive(Kind::Agents, agent_sets, &context, async |it, context| {
             agents::reconcile(&it, &context).await
@@ -110,6 +120,33 @@ pub async fn run(context: Arc<Context>) {
         lost_nodes::run(&context).boxed_local(),
     ])
     .await;
+}
+
+fn restores(context: &Context) -> Controller<CurveRestore> {
+    let restore_of = |claim: PersistentVolumeClaim| {
+        let name = staging::source_of::<CurveRestore>(&claim)?;
+        Some(ObjectRef::new(name).within(&claim.namespace()?))
+    };
+    of_all(context).watches(Api::all(context.client.clone()), watcher_config(), restore_of)
+}
+
+fn namespace_restores(context: &Context) -> Controller<CurveNamespaceRestore> {
+    of_all(context).owns(Api::<CurveRestore>::all(context.client.clone()), watcher_config())
+}
+
+/// A claim names a standby, but not its namespace.
+fn standbys(context: &Arc<Context>) -> Controller<CurveStandby> {
+    let (controller, client) = (of_all::<CurveStandby>(context), context.client.clone());
+    let (all, context) = (controller.store(), context.clone());
+    let standbys_of = move |claim: PersistentVolumeClaim| {
+        let Some(name) = staging::source_of::<CurveStandby>(&claim) else { return Vec::new() };
+        if !is_bound(&claim) {
+            context.standby_users.on_pending_claim(name, &claim.namespace().unwrap_or_default());
+        }
+        let named = all.state().into_iter().filter(|standby| standby.name_any() == name);
+        named.map(|standby| ObjectRef::from_obj(&*standby)).collect()
+    };
+    controller.watches(Api::all(client), watcher_config(), standbys_of)
 }
 
 fn of_all<K: Object>(context: &Context) -> Controller<K> {

@@ -325,6 +325,23 @@ impl ClusterApi for MdsConnections {
         done
     }
 
+    async fn standby_records(
+        &self,
+        target: &Target,
+        key_prefix: &str,
+    ) -> Result<Vec<proto::StandbyRecord>, ApiError> {
+        self.client(target)?.standby_records(key_prefix).await.map_err(to_api_error)
+    }
+
+    async fn put_standby_record(
+        &self,
+        target: &Target,
+        record: proto::StandbyRecord,
+        old_version: u64,
+    ) -> Result<(), ApiError> {
+        self.client(target)?.put_standby_record(record, old_version).await.map_err(to_api_error)
+    }
+
     async fn delete_file_system(&self, target: &Target, name: &str) -> Result<(), ApiError> {
         self.client(target)?.delete_file_system(name).await.map_err(to_api_error)
     }

@@ -92,8 +92,8 @@ The data stays on the nodes unless the CurveCluster has `deletionPolicy: Destroy
 
 /// The same commands as in docs/install.md, where the install test runs them.
 const UNINSTALL: &str =
-    "  kubectl delete curvesnapshotschedules,curvebackupschedules --all --all-namespaces
-  kubectl delete curverestores,curvewarmups --all --all-namespaces
+    "  kubectl delete curvesnapshotschedules,curvebackupschedules,curvestandbys --all --all-namespaces
+  kubectl delete curvenamespacerestores,curverestores,curvewarmups --all --all-namespaces
   kubectl delete curveiscsitargets,curvefilesystems --all --all-namespaces
   kubectl delete curveclusters --all --all-namespaces
   kubectl delete curvepools,curvetenants --all --all-namespaces

@@ -11,7 +11,7 @@ use crate::protection::backup::{restore, schedule};
 const SCHEDULE: &str = "/apis/curve.io/v1alpha1/namespaces/curve/curvebackupschedules/nightly";
 const RESTORE: &str = "/apis/curve.io/v1alpha1/namespaces/app/curverestores/old";
 
-fn s3(harness: &Harness, namespace: &str) -> Value {
+pub fn s3(harness: &Harness, namespace: &str) -> Value {
     let data =
         json!({"AWS_ACCESS_KEY_ID": "YQ==", "AWS_SECRET_ACCESS_KEY": "YQ==", "LD_PRELOAD": "YQ=="});
     harness
@@ -20,7 +20,7 @@ fn s3(harness: &Harness, namespace: &str) -> Value {
     json!({"bucket": "b", "prefix": "$(AWS_SECRET_ACCESS_KEY)", "credentialsSecret": "keys"})
 }
 
-fn read<K: serde::de::DeserializeOwned>(harness: &Harness, path: &str) -> K {
+pub fn read<K: serde::de::DeserializeOwned>(harness: &Harness, path: &str) -> K {
     serde_json::from_value(harness.server.get(path).expect("there")).expect("typed")
 }
 

@@ -7,7 +7,9 @@ use async_trait::async_trait;
 use curve_client::{CreatePool, FileStore, VolumeBy};
 use curve_types::{ByteSize, VolumeId};
 use curve_wire::proto::{ClusterStatus, Duty, FileSystem, MountDefaults, VolumeClaims};
-use curve_wire::proto::{CopysetStatus, Tenant, TenantStatus, Volume, owner, policy_change};
+use curve_wire::proto::{
+    CopysetStatus, StandbyRecord, Tenant, TenantStatus, Volume, owner, policy_change,
+};
 use parking_lot::Mutex;
 
 use crate::api::{ApiError, ClusterApi, Target};
@@ -30,6 +32,7 @@ pub struct Service {
     /// Connections to the addresses with this prefix time out.
     pub blocked: Mutex<Option<String>>,
     pub assigned_to: Mutex<Option<owner::By>>,
+    pub standby_records: Mutex<Vec<StandbyRecord>>,
     pub tenants: Mutex<Vec<TenantStatus>>,
     pub owners: Mutex<curve_client::Owners>,
     pub nodes: Mutex<curve_wire::proto::Nodes>,
@@ -247,6 +250,22 @@ impl ClusterApi for Service {
     }
 
     async fn set_quota(&self, _: &Target, _: &str, _: Option<ByteSize>) -> Result<(), ApiError> {
+        Ok(())
+    }
+
+    async fn standby_records(&self, _: &Target, _: &str) -> Result<Vec<StandbyRecord>, ApiError> {
+        Ok(self.standby_records.lock().clone())
+    }
+
+    async fn put_standby_record(
+        &self,
+        _: &Target,
+        new: StandbyRecord,
+        _: u64,
+    ) -> Result<(), ApiError> {
+        let mut all = self.standby_records.lock();
+        all.retain(|old| old.key != new.key);
+        all.push(new);
         Ok(())
     }
 

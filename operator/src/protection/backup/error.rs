@@ -1,9 +1,9 @@
-//! Why a CurveBackupSchedule or a CurveRestore is not ready.
+//! Why a backup schedule, a restore or a standby is not ready.
 
 use curve_types::ByteSize;
 use thiserror::Error;
 
-use super::restore::Step;
+use super::staging::Step;
 use crate::api::ApiError;
 use crate::cluster::FindTargetError;
 use crate::cluster::validate::Invalid;
@@ -46,6 +46,8 @@ pub enum BackupError {
     Overrun { job: String },
     #[error("a scheduled run has not started: see the events of CronJob {cron_job}")]
     RunMissed { cron_job: String },
+    #[error("Job {job} has left a namespace out: {why}")]
+    GroupSkipped { job: String, why: String },
     #[error(transparent)]
     Select(#[from] SelectError),
 
@@ -86,6 +88,59 @@ pub enum BackupError {
     #[error("claim {claim}: {step}")]
     Populating { claim: String, step: Step },
 
+    // Of a restore of a namespace.
+    /// A failure that may pass, such as an outage.
+    #[error("read the recovery point: {0}")]
+    Unreadable(String),
+    #[error("{0}")]
+    NoPoint(String),
+    #[error(
+        "recovery point {point} is partial ({why}): choose another, or list claims in spec.claims"
+    )]
+    PartialPoint { point: String, why: String },
+    #[error("recovery point {point} has no claim{name}")]
+    NotInPoint { point: String, name: String },
+    #[error(
+        "{count} claims exist already, such as {first}, and none is overwritten: delete them, restore \
+         into another namespace, or list the others in spec.claims"
+    )]
+    ClaimsExist { count: usize, first: String },
+    #[error("claim {claim} is refused: {why}")]
+    ClaimRefused { claim: String, why: String },
+    #[error("claim {claim}: {why}")]
+    ClaimFailed { claim: String, why: String },
+    #[error(
+        "{count} of its claims were deleted: delete the restore and its other claims, and create it again"
+    )]
+    ClaimsDeleted { count: usize },
+    #[error("{restored} of {count} claims are restored{detail}")]
+    InProgress { restored: usize, count: usize, detail: String },
+
+    // Of a standby.
+    #[error("spec.{field} is {text:?}: {why}")]
+    InvalidField { field: &'static str, text: String, why: String },
+    #[error("CurveStandby {0} does not exist")]
+    NoStandby(String),
+    #[error("{0}")]
+    FirstSync(String),
+    #[error("{0}")]
+    Lagging(String),
+    #[error("its copies are being deleted")]
+    DeletingCopies,
+    #[error(
+        "the claim's StorageClass is of CurveCluster {0}: expected one of the standby's cluster"
+    )]
+    OtherCluster(String),
+    #[error("it has no complete state with claim {0}")]
+    NoCopy(String),
+    #[error("namespace {0} may clone only its own claims, unless it is among the drillNamespaces")]
+    ForeignCopy(String),
+    #[error(
+        "claim {sibling} is from the older point {point}: delete it, or choose a point with the annotation \
+         curve.io/recovery-point"
+    )]
+    MixedPoints { sibling: String, point: String },
+
     #[error(transparent)]
     FindTarget(#[from] FindTargetError),
     #[error(transparent)]
@@ -105,9 +160,25 @@ impl NotReady for BackupError {
             | Self::ByteQuota { .. }
             | Self::VolumeQuota { .. }
             | Self::ExistingVolume { .. }
+            | Self::NoPoint(_)
+            | Self::PartialPoint { .. }
+            | Self::NotInPoint { .. }
+            | Self::ClaimsExist { .. }
+            | Self::ClaimRefused { .. }
+            | Self::ClaimsDeleted { .. }
+            | Self::InvalidField { .. }
+            | Self::NoStandby(_)
+            | Self::ForeignCopy(_)
+            | Self::OtherCluster(_)
+            | Self::MixedPoints { .. }
             | Self::Unfilled { .. } => Reason::InvalidSpec,
-            Self::JobNotStarted { .. } | Self::JobFailed { .. } => Reason::JobFailed,
-            Self::Overrun { .. } | Self::RunMissed { .. } => Reason::RunMissed,
+            Self::JobNotStarted { .. } | Self::JobFailed { .. } | Self::ClaimFailed { .. } => {
+                Reason::JobFailed
+            }
+            Self::Overrun { .. } | Self::RunMissed { .. } | Self::GroupSkipped { .. } => {
+                Reason::RunMissed
+            }
+            Self::Lagging(_) => Reason::Lagging,
             Self::Select(error) => error.reason(),
             Self::Mds(error) => error.reason(),
             Self::NoSecret { .. }
@@ -124,6 +195,11 @@ impl NotReady for BackupError {
             | Self::NoClusterOfClass { .. }
             | Self::Retrying { .. }
             | Self::Populating { .. }
+            | Self::Unreadable(_)
+            | Self::InProgress { .. }
+            | Self::FirstSync(_)
+            | Self::DeletingCopies
+            | Self::NoCopy(_)
             | Self::FindTarget(_)
             | Self::Request(_) => Reason::Waiting,
         }

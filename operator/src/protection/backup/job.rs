@@ -1,10 +1,12 @@
-//! The Jobs that run `curve` for backups and restores, their S3 credentials, and their results.
+//! The pods and Jobs that run `curve` for backups, restores and standbys, their S3 credentials, and their results.
 
 use std::collections::BTreeMap;
 
+use curve_backup::EXIT_SKIPPED;
+use curve_wire::proto::{Bucket, BucketOptions};
 use k8s_openapi::ByteString;
 use k8s_openapi::api::batch::v1::Job;
-use k8s_openapi::api::core::v1::{Pod, Secret};
+use k8s_openapi::api::core::v1::{ContainerStateTerminated, Pod, Secret};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use k8s_openapi::jiff::{SignedDuration, Timestamp};
 use kube::api::ListParams;
@@ -15,7 +17,7 @@ use super::BackupError;
 use crate::cluster::image_pull_secrets;
 use crate::cluster::validate::validate;
 use crate::context::Settings;
-use crate::crd::{BackupBucket, CurveCluster};
+use crate::crd::{BackupBucket, CurveCluster, Placement};
 use crate::kubernetes::labels::LABEL_COMPONENT;
 use crate::kubernetes::pod::error_lines;
 use crate::kubernetes::request::at;
@@ -61,24 +63,24 @@ pub async fn read_secrets(
 pub fn spec(
     cluster: &CurveCluster,
     credential: Option<String>,
-    s3: &BackupBucket,
+    s3: Option<&BackupBucket>,
     noun: &str,
     mut args: Vec<String>,
     settings: &Settings,
 ) -> Result<Value, BackupError> {
     let invalid = |problem| BackupError::InvalidCluster { name: cluster.name_any(), problem };
     let cluster = validate(cluster, &settings.image).map_err(invalid)?;
-    args.extend(bucket_flags(s3));
+    args.extend(s3.into_iter().flat_map(bucket_flags));
     let key = |name| {
-        let entry = json!({"name": s3.credentials_secret, "key": name, "optional": true});
-        json!({"name": name, "valueFrom": {"secretKeyRef": entry}})
+        let entry = json!({"name": s3?.credentials_secret, "key": name, "optional": true});
+        Some(json!({"name": name, "valueFrom": {"secretKeyRef": entry}}))
     };
-    let mut env = KEYS.map(key).to_vec();
+    let mut env = Vec::from_iter(KEYS.into_iter().filter_map(key));
     let uid = json!({"fieldPath": format!("metadata.labels['{LABEL_JOB_UID}']")});
     env.push(json!({"name": "JOB_UID", "valueFrom": {"fieldRef": uid}}));
     env.push(json!({"name": "CURVE_CONFIG", "value": "/etc/curve/client/client.toml"}));
     let credential = credential.unwrap_or_else(|| cluster.key().admin_secret());
-    let secrets = [("client", Some(credential)), ("s3", s3.ca_secret.clone())];
+    let secrets = [("client", Some(credential)), ("s3", s3.and_then(|s3| s3.ca_secret.clone()))];
     let mount = |(name, secret): (&str, Option<String>)| {
         let volume = json!({"name": name, "secret": {"secretName": secret?, "defaultMode": 0o440}});
         Some((
@@ -114,6 +116,58 @@ pub fn spec(
             },
         },
     }))
+}
+
+/// Adds a volume, which has a name, to the pod of a spec.
+pub fn mount(spec: &mut Value, volume: Value, path: &str) {
+    let pod = &mut spec["template"]["spec"];
+    if let Some(mounts) = pod["containers"][0]["volumeMounts"].as_array_mut() {
+        mounts.push(json!({"name": volume["name"], "mountPath": path}));
+    }
+    if let Some(volumes) = pod["volumes"].as_array_mut() {
+        volumes.push(volume);
+    }
+}
+
+/// A restore of files keeps a large table of hard links there.
+pub fn mount_temporary_directory(spec: &mut Value) {
+    mount(spec, json!({"name": "tmp", "emptyDir": {}}), "/tmp");
+}
+
+pub fn place(spec: &mut Value, placement: Option<&Placement>) {
+    if let Some(placement) = placement {
+        spec["template"]["spec"]["nodeSelector"] = json!(placement.node_selector);
+        spec["template"]["spec"]["tolerations"] = json!(placement.tolerations);
+    }
+}
+
+/// The settings with which the operator itself reads a bucket. `secrets` come from `read_secrets`.
+pub fn bucket(s3: &BackupBucket, secrets: &BTreeMap<String, ByteString>) -> Bucket {
+    let text = |key| secrets.get(key).map(|it| String::from_utf8_lossy(&it.0).into_owned());
+    let [access_key, secret_key, session_token] = KEYS.map(|key| text(key).unwrap_or_default());
+    let BackupBucket { bucket: name, endpoint, region, prefix, virtual_hosted, proxy, .. } =
+        s3.clone();
+    let ca_certificates = text(CA).unwrap_or_default();
+    let options = BucketOptions {
+        virtual_hosted,
+        ca_certificates,
+        proxy,
+        session_token,
+        ..Default::default()
+    };
+    let options = Some(options);
+    let mut bucket = Bucket {
+        name,
+        endpoint,
+        region,
+        prefix,
+        access_key,
+        secret_key,
+        options,
+        ..Bucket::default()
+    };
+    curve_bucket::trim_location(&mut bucket);
+    bucket
 }
 
 fn bucket_flags(s3: &BackupBucket) -> Vec<String> {
@@ -162,8 +216,12 @@ async fn pods(client: &Client, job: &Job) -> Result<Vec<Pod>, BackupError> {
 
 /// The error with which a pod has ended. The last error of a backup only counts the earlier ones.
 fn first_error(pod: &Pod) -> Option<&str> {
+    error_lines(end_of(pod)?.message.as_ref()?).next()
+}
+
+fn end_of(pod: &Pod) -> Option<&ContainerStateTerminated> {
     let container = pod.status.as_ref()?.container_statuses.as_ref()?.last()?;
-    error_lines(container.state.as_ref()?.terminated.as_ref()?.message.as_ref()?).next()
+    container.state.as_ref()?.terminated.as_ref()
 }
 
 /// The error of the latest attempt that has failed. The Job gives up only a minute after the first.
@@ -186,8 +244,13 @@ pub async fn has_succeeded(client: &Client, job: &Job) -> Result<bool, BackupErr
 fn judge(job: &Job, pod: &Pod, now: Timestamp) -> Result<bool, BackupError> {
     let path = format!("{}/{}", job.namespace().unwrap_or_default(), job.name_any());
     if has_failed(job) {
-        let why = first_error(pod).unwrap_or("see its pods");
-        return Err(BackupError::JobFailed { job: path, why: why.to_owned() });
+        let why = first_error(pod).unwrap_or("see its pods").to_owned();
+        return Err(
+            match end_of(pod).is_some_and(|end| end.exit_code == i32::from(EXIT_SKIPPED)) {
+                true => BackupError::GroupSkipped { job: path, why },
+                false => BackupError::JobFailed { job: path, why },
+            },
+        );
     }
     if is_idle(job, now) && is_start_overdue(job, pod, now) {
         return Err(BackupError::JobNotStarted { job: path });

@@ -1,4 +1,4 @@
-//! Keeps one CronJob that backs up the selected claims in turn. Each volume keeps the snapshot of
+//! Keeps one CronJob that backs up the selected claims. Each volume keeps the snapshot of
 //! its last backup, which the operator deletes when the claim is no longer selected.
 
 mod plan;
@@ -12,13 +12,13 @@ use curve_wire::with_causes;
 use futures::future::join_all;
 use k8s_openapi::api::batch::v1::{CronJob, Job};
 use k8s_openapi::jiff::Timestamp;
-use kube::api::{DeleteParams, ListParams, Patch, PatchParams};
+use kube::api::{DeleteParams, Patch, PatchParams};
 use kube::runtime::controller::Action;
 use kube::{Api, Client, ResourceExt};
 use serde_json::json;
 use tokio::time::timeout;
 
-use super::{BackupError, FINALIZER, LABEL_OWNER, apply, job};
+use super::{BackupError, FINALIZER, apply, job, owned_by};
 use crate::cluster::find_target;
 use crate::context::Context;
 use crate::context::readiness::Readiness;
@@ -26,6 +26,7 @@ use crate::crd::{CurveBackupSchedule, CurveBackupScheduleStatus, CurveCluster};
 use crate::kubernetes::patch::{ensure_finalizer, set_finalizer};
 use crate::kubernetes::request::{self, at, delete_exactly, namespaced, read_cluster};
 use crate::protection::claim_selection::{FileVolume, Volume, select};
+use crate::protection::instants::Instants;
 
 /// Claims are polled, so a new one is missed by a run that starts within this time.
 const REQUEUE_INTERVAL: Duration = Duration::from_secs(30);
@@ -71,8 +72,15 @@ async fn converge(
     selection.retain_own(&find_owners(&cluster, context).await?);
     selection.warn_left_out("Backup", context).await;
     let volumes = &selection.volumes;
-    let cron_job =
-        apply(client, plan::build(schedule, &cluster, volumes, &context.settings)?).await?;
+    let jobs = Api::<Job>::namespaced(client.clone(), &namespace).list(&owned_by(schedule)).await;
+    let mut jobs = jobs.map_err(at("list Jobs"))?.items;
+    jobs.sort_by_key(ResourceExt::creation_timestamp);
+    let instants = Instants::find(client, volumes).await?;
+    // First, so that a run finds the manifests of all its claims.
+    apply(client, plan::build_claims(schedule, &selection, &instants)).await?;
+    let runs = (&jobs[..], Timestamp::now());
+    let cron_job = plan::build(schedule, &cluster, volumes, runs, &context.settings)?;
+    let cron_job = apply(client, cron_job).await?;
     status.claims = volumes.len() as i32;
     let selected = Vec::from_iter(volumes.values());
     let file_systems = || file_volumes(&selected).map(|volume| volume.file_system.to_string());
@@ -80,9 +88,6 @@ async fn converge(
     status.file_systems.extend(known);
     job::read_secrets(client, &namespace, &spec.s3).await?;
 
-    let jobs = Api::<Job>::namespaced(client.clone(), &namespace).list(&own(schedule)).await;
-    let mut jobs = jobs.map_err(at("list Jobs"))?.items;
-    jobs.sort_by_key(ResourceExt::creation_timestamp);
     status.last_successful_time =
         plan::last_success(&cron_job, &jobs).max(status.last_successful_time.take());
     if schedule.annotations().contains_key(ANNOTATION_RUN_NOW) && !volumes.is_empty() {
@@ -106,7 +111,7 @@ async fn converge(
         }
     }
     plan::check_punctual(&cron_job, Timestamp::now())?;
-    let message = described? + &result;
+    let message = described? + &instants.describe() + &result;
     // Last, because the outage that prevents it must not hide the Jobs that it makes fail.
     released.map(|()| match spec.suspend {
         true => Readiness::ready("Suspended", format!("the schedule is suspended; {message}")),
@@ -139,10 +144,6 @@ async fn run_now(
     let (api, name) = (namespaced(client, schedule), schedule.name_any());
     api.patch(&name, &PatchParams::default(), &patch).await.map_err(at("remove the annotation"))?;
     Ok(())
-}
-
-fn own(schedule: &CurveBackupSchedule) -> ListParams {
-    ListParams::default().labels(&format!("{LABEL_OWNER}={}", schedule.uid().unwrap_or_default()))
 }
 
 async fn find_owners(cluster: &CurveCluster, context: &Context) -> Result<Owners, BackupError> {
@@ -201,7 +202,8 @@ async fn finalize(
         context.client.clone(),
         &schedule.namespace().unwrap_or_default(),
     );
-    if let Some(cron_job) = api.list(&own(schedule)).await.map_err(at("list CronJobs"))?.items.pop()
+    if let Some(cron_job) =
+        api.list(&owned_by(schedule)).await.map_err(at("list CronJobs"))?.items.pop()
     {
         delete_exactly(&api, &cron_job, DeleteParams::foreground()).await?;
         return Err(BackupError::Stopping);

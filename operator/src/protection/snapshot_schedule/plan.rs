@@ -3,7 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use curve_types::Cron;
+use curve_backup::Keep;
+use curve_types::{ANNOTATION_INSTANT_LEN, ANNOTATION_INSTANT_MISSED, Cron, LABEL_INSTANT};
 use k8s_openapi::jiff::{SignedDuration, Timestamp};
 use kube::ResourceExt;
 use kube::api::{ApiResource, DynamicObject, GroupVersionKind};
@@ -11,8 +12,9 @@ use serde_json::json;
 
 use super::SnapshotScheduleError;
 use crate::crd::{CurveSnapshotSchedule, CurveSnapshotScheduleStatus, Phase};
-use crate::kubernetes::object::typed;
+use crate::kubernetes::object::{short_hash, typed};
 use crate::protection::claim_selection::Volume;
+use crate::protection::instants::Instants;
 use crate::protection::timing;
 
 const LABEL_SCHEDULE: &str = "curve.io/snapshot-schedule";
@@ -49,7 +51,7 @@ pub struct Run {
 pub fn plan<'a>(
     schedule: &CurveSnapshotSchedule,
     cron: &Cron,
-    volumes: &BTreeMap<String, Volume>,
+    (volumes, instants): (&BTreeMap<String, Volume>, &Instants),
     snapshots: &'a [DynamicObject],
     now: Timestamp,
 ) -> Plan<'a> {
@@ -59,9 +61,10 @@ pub fn plan<'a>(
     let last = schedule.status.as_ref().and_then(|status| status.last_schedule_time.clone());
     let since = last.clone().or(schedule.creation_timestamp()).map_or(now, |time| time.0);
     Plan {
-        expired: expired(snapshots, schedule.spec.keep.unsigned_abs() as usize),
+        expired: expired(snapshots, &schedule.spec.periods.with_last(schedule.spec.keep)),
         last_run: last.map_or(LastRun::Pending, |last| check_run(&selected, last.0, now)),
-        due: timing::due(cron, since, now).map(|time| plan_run(schedule, volumes, &selected, time)),
+        due: timing::due(cron, since, now)
+            .map(|time| plan_run(schedule, (volumes, instants), &selected, time)),
     }
 }
 
@@ -99,7 +102,7 @@ fn is_ready(snapshot: &DynamicObject) -> bool {
     snapshot.data["status"]["readyToUse"] == true
 }
 
-fn expired(snapshots: &[DynamicObject], keep: usize) -> Vec<&DynamicObject> {
+fn expired<'a>(snapshots: &'a [DynamicObject], keep: &Keep) -> Vec<&'a DynamicObject> {
     let mut by_claim = BTreeMap::<_, Vec<&DynamicObject>>::new();
     for snapshot in snapshots {
         if let Some(claim) = claim_of(snapshot) {
@@ -111,7 +114,9 @@ fn expired(snapshots: &[DynamicObject], keep: usize) -> Vec<&DynamicObject> {
     for mut own in by_claim.into_values() {
         // The names end with the scheduled time.
         own.sort_by_key(|snapshot| std::cmp::Reverse(snapshot.name_any()));
-        let readiness = Vec::from_iter(own.iter().map(|one| is_ready(one)));
+        let describe =
+            |one: &&DynamicObject| (timing::time_of(&one.name_any()).unwrap_or(0), is_ready(one));
+        let readiness = Vec::from_iter(own.iter().map(describe));
         expired.extend(timing::expired(&readiness, keep).into_iter().map(|position| own[position]));
     }
     expired
@@ -121,7 +126,17 @@ fn check_run(snapshots: &[&DynamicObject], time: Timestamp, now: Timestamp) -> L
     let stamp = timing::stamp(time);
     let unready = || snapshots.iter().filter(|one| !is_ready(one));
     if !unready().any(|one| one.name_any().ends_with(&stamp)) {
-        return LastRun::Succeeded;
+        let mut own = snapshots.iter().filter(|one| one.name_any().ends_with(&stamp));
+        let alone =
+            own.find_map(|one| Some((one, one.annotations().get(ANNOTATION_INSTANT_MISSED)?)));
+        return alone.map_or(LastRun::Succeeded, |(one, why)| {
+            let (namespace, name) = (one.namespace().unwrap_or_default(), one.name_any());
+            LastRun::Failed(SnapshotScheduleError::SeveralInstants {
+                namespace,
+                name,
+                why: why.clone(),
+            })
+        });
     }
     // Earlier runs count too, because a frequent schedule's last one is never overdue.
     let problem = unready().find_map(|one| {
@@ -137,7 +152,7 @@ fn check_run(snapshots: &[&DynamicObject], time: Timestamp, now: Timestamp) -> L
 
 fn plan_run(
     schedule: &CurveSnapshotSchedule,
-    volumes: &BTreeMap<String, Volume>,
+    (volumes, instants): (&BTreeMap<String, Volume>, &Instants),
     existing: &[&DynamicObject],
     time: Timestamp,
 ) -> Run {
@@ -145,6 +160,15 @@ fn plan_run(
     let of_run = existing.iter().filter(|snapshot| snapshot.name_any().ends_with(&stamp));
     let done: BTreeSet<String> = of_run.filter_map(|snapshot| claim_of(snapshot)).collect();
     let build = |(claim, volume): (&String, &Volume)| {
+        let mut labels = labels(schedule);
+        let mut annotations = json!({ANNOTATION_VOLUME: volume.to_string()});
+        if let Some((number, len @ 2..)) = instants.of.get(claim) {
+            labels.insert(
+                LABEL_INSTANT,
+                short_hash(&json!([schedule.uid(), stamp, number]).to_string()),
+            );
+            annotations[ANNOTATION_INSTANT_LEN] = json!(len.to_string());
+        }
         let (namespace, claim) = claim.split_once('/')?;
         let class = match volume {
             Volume::Block(_) => &schedule.spec.volume_snapshot_class_name,
@@ -156,8 +180,8 @@ fn plan_run(
             "metadata": {
                 "name": timing::snapshot_name(claim, &schedule.name_any(), time),
                 "namespace": namespace,
-                "labels": labels(schedule),
-                "annotations": {ANNOTATION_VOLUME: volume.to_string()},
+                "labels": labels,
+                "annotations": annotations,
             },
             "spec": {
                 "source": {"persistentVolumeClaimName": claim},
@@ -197,7 +221,9 @@ mod tests {
 
     fn snapshot(claim: &str, time: i64, is_ready: bool) -> DynamicObject {
         let mut snapshot =
-            plan_run(&schedule(0), &volumes(&[claim]), &[], at(time)).missing.remove(0);
+            plan_run(&schedule(0), (&volumes(&[claim]), &Instants::default()), &[], at(time))
+                .missing
+                .remove(0);
         snapshot.metadata.creation_timestamp = Some(Time(at(time)));
         snapshot.data["status"] = json!({"readyToUse": is_ready});
         snapshot
@@ -205,7 +231,13 @@ mod tests {
 
     fn plan_at(last: i64, now: i64, snapshots: &[DynamicObject]) -> Plan<'_> {
         let cron = timing::parse("@hourly").expect("valid");
-        plan(&schedule(last), &cron, &volumes(&["db", "logs"]), snapshots, at(now))
+        plan(
+            &schedule(last),
+            &cron,
+            (&volumes(&["db", "logs"]), &Instants::default()),
+            snapshots,
+            at(now),
+        )
     }
 
     #[test]
@@ -216,6 +248,15 @@ mod tests {
         assert_eq!(run.missing.len(), 1);
         assert_eq!(claim_of(&run.missing[0]).as_deref(), Some("app/logs"));
         assert!(plan_at(HOUR, HOUR + 5, &snapshots).due.is_none());
+    }
+
+    #[test]
+    fn a_run_whose_snapshots_missed_their_instant_has_not_succeeded() {
+        let mut snapshots = [snapshot("db", HOUR, true), snapshot("logs", HOUR, true)];
+        assert!(matches!(plan_at(HOUR, HOUR + 5, &snapshots).last_run, LastRun::Succeeded));
+        snapshots[1].annotations_mut().insert(ANNOTATION_INSTANT_MISSED.into(), "no quorum".into());
+        let last_run = plan_at(HOUR, HOUR + 5, &snapshots).last_run;
+        assert!(matches!(last_run, LastRun::Failed(SnapshotScheduleError::SeveralInstants { .. })));
     }
 
     #[test]

@@ -1,31 +1,87 @@
 //! Builds the CronJob of a CurveBackupSchedule, and checks that it starts its runs. Pure.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
+use curve_backup::{EXIT_SKIPPED, Keep};
+use flate2::Compression;
+use flate2::write::GzEncoder;
+use k8s_openapi::ByteString;
 use k8s_openapi::api::batch::v1::{CronJob, Job};
+use k8s_openapi::api::core::v1::Secret;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use k8s_openapi::jiff::{SignedDuration, Timestamp};
 use kube::{Resource, ResourceExt};
-use serde_json::json;
+use serde_json::{Value, json};
 
 use crate::context::Settings;
 use crate::crd::{CurveBackupSchedule, CurveCluster};
 use crate::kubernetes::object::{short_hash, typed};
-use crate::protection::backup::{BackupError, LABEL_OWNER, job};
-use crate::protection::claim_selection::Volume;
+use crate::protection::backup::{BackupError, LABEL_OWNER, claim_manifest, job};
+use crate::protection::claim_selection::{Selection, Volume};
+use crate::protection::instants::Instants;
 use crate::protection::timing;
 
 const UTC: &str = "Etc/UTC";
+const CLAIMS_DIRECTORY: &str = "/etc/curve/claims";
+const CLAIMS_FILE: &str = "claims.json.gz";
+/// A run that takes this long may last until the next one is due.
+const SLOW_RUN: SignedDuration = SignedDuration::from_secs(30);
+const OVERLAPPING_RUNS_MAX: usize = 8;
 /// A run that has not started this long after its time is missed.
 const START_OVERDUE: SignedDuration = SignedDuration::from_mins(10);
 /// The operator has no database of time zones, so it allows for any offset.
 const ZONE_OFFSET_MAX: SignedDuration = SignedDuration::from_hours(14);
 
-/// `volumes` are the selected ones by `NAMESPACE/CLAIM`.
+fn claims_secret(schedule: &CurveBackupSchedule) -> String {
+    format!("{}-backup-claims", schedule.name_any())
+}
+
+fn metadata(schedule: &CurveBackupSchedule, name: String) -> Value {
+    json!({
+        "name": name,
+        "namespace": schedule.namespace(),
+        "labels": {"app.kubernetes.io/name": "curve", LABEL_OWNER: schedule.uid()},
+        "ownerReferences": schedule.controller_owner_ref(&()).as_slice(),
+    })
+}
+
+/// The manifest and the instant of each series. They would not fit into the CronJob.
+pub fn build_claims(
+    schedule: &CurveBackupSchedule,
+    selection: &Selection,
+    instants: &Instants,
+) -> Secret {
+    let entries = selection.volumes.keys().map(|name| {
+        let claim = selection.claims.get(name).map(claim_manifest::essentials);
+        let instant = instants.of.get(name).map(|(number, _)| number);
+        (format!("{}/{name}", schedule.name_any()), json!({"claim": claim, "instant": instant}))
+    });
+    let mut file = GzEncoder::new(Vec::new(), Compression::default());
+    serde_json::to_writer(&mut file, &BTreeMap::from_iter(entries)).expect("it is in memory");
+    let data = json!({CLAIMS_FILE: ByteString(file.finish().expect("it is in memory"))});
+    let metadata = metadata(schedule, claims_secret(schedule));
+    typed(json!({"apiVersion": "v1", "kind": "Secret", "metadata": metadata, "data": data}))
+}
+
+/// Whether the next run may start beside the running ones, so that a slow namespace delays no other. It
+/// skips the namespaces that they are still working on. Jobs that cannot start must not pile up.
+fn may_overlap(volumes: &BTreeMap<String, Volume>, jobs: &[Job], now: Timestamp) -> bool {
+    let namespaces = BTreeSet::from_iter(volumes.keys().map(|name| name.split('/').next()));
+    let active = Vec::from_iter(jobs.iter().filter(|job| !job::has_ended(job)));
+    let is_slow = |job: &&Job| {
+        let status = job.status.clone().unwrap_or_default();
+        status.ready > Some(0)
+            && status.start_time.is_some_and(|it| now.duration_since(it.0) > SLOW_RUN)
+    };
+    namespaces.len() > 1 && active.len() < OVERLAPPING_RUNS_MAX && active.iter().any(is_slow)
+}
+
+/// `volumes` are the selected ones by `NAMESPACE/CLAIM`, and `jobs` are the schedule's own.
 pub fn build(
     schedule: &CurveBackupSchedule,
     cluster: &CurveCluster,
     volumes: &BTreeMap<String, Volume>,
+    (jobs, now): (&[Job], Timestamp),
     settings: &Settings,
 ) -> Result<CronJob, BackupError> {
     let name = schedule.name_any();
@@ -35,33 +91,36 @@ pub fn build(
     let [noun, verb] = if has_files { ["backup", "create"] } else { ["volume", "backup"] };
     let mut args = vec![verb.into(), "--request-id=$(JOB_UID)".into()];
     args.extend([format!("--keep={}", spec.keep), format!("--snapshot-owner={name}")]);
+    let Keep { hourly, daily, weekly, monthly, .. } = spec.periods.with_last(spec.keep);
+    let periods = [("hourly", hourly), ("daily", daily), ("weekly", weekly), ("monthly", monthly)];
+    let periods = periods.into_iter().filter(|(_, count)| *count > 0);
+    args.extend(periods.map(|(period, count)| format!("--keep-{period}={count}")));
     args.extend(spec.max_data_age_days.map(|days| format!("--max-data-age={days}d")));
     args.extend(volumes.iter().map(|(claim, volume)| {
         let flag = if has_files && matches!(volume, Volume::Block(_)) { "--volume=" } else { "" };
         // Kubelet would expand `$(NAME)`.
         format!("{flag}{name}/{claim}=id:{volume}").replace('$', "$$")
     }));
-    let mut job = job::spec(cluster, None, &spec.s3, noun, args, settings)?;
-    if let Some(placement) = &spec.placement {
-        job["template"]["spec"]["nodeSelector"] = json!(placement.node_selector);
-        job["template"]["spec"]["tolerations"] = json!(placement.tolerations);
+    let mut job = job::spec(cluster, None, Some(&spec.s3), noun, args, settings)?;
+    job::place(&mut job, spec.placement.as_ref());
+    let secret = json!({"secretName": claims_secret(schedule), "defaultMode": 0o440});
+    job::mount(&mut job, json!({"name": "claims", "secret": secret}), CLAIMS_DIRECTORY);
+    if let Some(env) = job["template"]["spec"]["containers"][0]["env"].as_array_mut() {
+        env.push(json!({"name": "CURVE_BACKUP_CLAIMS", "value": format!("{CLAIMS_DIRECTORY}/{CLAIMS_FILE}")}));
     }
-    let labels = json!({"app.kubernetes.io/name": "curve", LABEL_OWNER: schedule.uid()});
+    let skipped = json!({"operator": "In", "values": [EXIT_SKIPPED]});
+    job["podFailurePolicy"] = json!({"rules": [{"action": "FailJob", "onExitCodes": skipped}]});
+    let metadata = metadata(schedule, format!("{name}-backup"));
     Ok(typed(json!({
         "apiVersion": "batch/v1",
         "kind": "CronJob",
-        "metadata": {
-            "name": format!("{name}-backup"),
-            "namespace": schedule.namespace(),
-            "labels": labels,
-            "ownerReferences": schedule.controller_owner_ref(&()).as_slice(),
-        },
+        "metadata": metadata,
         "spec": {
             "schedule": spec.schedule.trim(),
             "timeZone": spec.time_zone.as_deref().unwrap_or(UTC),
             "suspend": spec.suspend || volumes.is_empty(),
-            "concurrencyPolicy": "Forbid",
-            "jobTemplate": {"metadata": {"labels": labels}, "spec": job},
+            "concurrencyPolicy": if may_overlap(volumes, jobs, now) { "Allow" } else { "Forbid" },
+            "jobTemplate": {"metadata": {"labels": metadata["labels"]}, "spec": job},
         },
     })))
 }
@@ -118,10 +177,8 @@ pub fn check_punctual(cron_job: &CronJob, now: Timestamp) -> Result<(), BackupEr
 
 #[cfg(test)]
 mod tests {
-    use serde_json::Value;
-
     use super::*;
-    use crate::testing::fixtures::{cluster_with, resource, settings};
+    use crate::testing::fixtures::{self, cluster_with, resource, settings};
 
     const ID: &str = "00000000-0000-0000-0000-000000000001";
 
@@ -134,8 +191,14 @@ mod tests {
         let volumes = claims.iter().map(|claim| (claim.to_string(), volume.clone()));
         let cluster = cluster_with(json!({}));
         json!(
-            build(&resource("nightly", spec), &cluster, &volumes.collect(), &settings())
-                .expect("valid")
+            build(
+                &resource("nightly", spec),
+                &cluster,
+                &volumes.collect(),
+                (&[], Timestamp::now()),
+                &settings()
+            )
+            .expect("valid")
         )
     }
 
@@ -167,6 +230,22 @@ mod tests {
         assert_eq!(check("00:11", &|it| it["metadata"]["managedFields"] = edited.clone()), None);
         let in_zone = |it: &mut Value| it["spec"]["timeZone"] = json!("America/Denver");
         assert_eq!((check("08:00", &in_zone), check("15:00", &in_zone).is_some()), (None, true));
+    }
+
+    #[test]
+    fn runs_overlap_only_for_other_namespaces_and_never_pile_up() {
+        let overlaps = |claims: &[&str], count, ready, second| {
+            let volume = Volume::Block(ID.parse().expect("an ID"));
+            let volumes = claims.iter().map(|claim| (claim.to_string(), volume.clone())).collect();
+            let status = json!({"ready": ready, "startTime": fixtures::at(0).to_string()});
+            let job: Job = serde_json::from_value(json!({"status": status})).expect("a Job");
+            may_overlap(&volumes, &vec![job; count], fixtures::at(second))
+        };
+        assert!(overlaps(&["a/db", "b/db"], 1, 1, 31));
+        assert!(!overlaps(&["a/db", "a/wal"], 1, 1, 31), "it would skip its only namespace");
+        assert!(!overlaps(&["a/db", "b/db"], 1, 1, 5), "the run is not slow");
+        assert!(!overlaps(&["a/db", "b/db"], 1, 0, 31), "its pod has not started");
+        assert!(!overlaps(&["a/db", "b/db"], OVERLAPPING_RUNS_MAX, 1, 31));
     }
 
     #[test]
