@@ -103,3 +103,21 @@ fn the_device_benchmarks_print_every_target_and_local_reads_stay_on_the_node() -
     ensure!(cross_node_bytes("local replica")? < cross_node_bytes("leaders")? / 10.0, "{text}");
     Ok(())
 }
+
+#[test]
+fn the_standby_benchmark_ships_the_scattered_writes_and_verifies_its_clone() -> Result<()> {
+    let directory = Directory::create("standby")?;
+    let report = directory.path.join("report.json");
+    let mut bench = Command::new(binaries()?.join("xtask"));
+    bench.args("bench standby --rounds 1 --seconds 1 --period 1 --volume-mib 16".split(' '));
+    bench.args(["--no-ceph", "--no-thin", "--curve"]).arg(binary()?).arg("--json");
+    command::output(bench.arg(&report).arg("--dir").arg(&directory.path))?;
+
+    let rows = rows(&report)?;
+    ensure!(rows.len() == 1, "{} rows", rows.len());
+    let shipped = rows[0]["scattered_bytes"].as_u64().context("scattered_bytes")?;
+    ensure!(shipped >= 1000 * 4096, "{}", rows[0]);
+    let left = left_in(&directory.path)?;
+    ensure!(left == [report], "{left:?}");
+    Ok(())
+}

@@ -3,6 +3,7 @@
 mod archive;
 mod background;
 pub mod block;
+mod bucket;
 mod ceph;
 mod counts;
 mod device;
@@ -21,4 +22,5 @@ mod processes;
 mod report;
 mod scratch;
 pub mod size;
+pub mod standby;
 pub mod train;

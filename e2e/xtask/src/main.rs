@@ -7,7 +7,7 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use clap::{ArgGroup, Parser, Subcommand};
 use xtask::bench::fs::worker;
-use xtask::bench::{block, fs, operations, size, train};
+use xtask::bench::{block, fs, operations, size, standby, train};
 use xtask::check::{self, Outcome};
 use xtask::cluster::record::ClusterLock;
 use xtask::cluster::{Cluster, verify};
@@ -185,6 +185,17 @@ enum BenchCommand {
         args: BenchArgs,
         #[command(flatten)]
         sizes: operations::Sizes,
+    },
+    /// Replication to a second playground, next to Ceph's rbd-mirror in snapshot mode
+    ///
+    /// Each of --rounds takes two periods for each system, and --seconds without replication.
+    #[command(mut_arg("rounds", |arg| arg.default_value("2")))]
+    #[command(mut_arg("seconds", |arg| arg.default_value("15")))]
+    Standby {
+        #[command(flatten)]
+        args: BenchArgs,
+        #[command(flatten)]
+        setup: standby::Setup,
     },
     /// One chunkserver on a large disk that is 70 % full, with 200 volumes of 14 snapshots each
     Size(size::Options),
@@ -397,6 +408,11 @@ fn bench(command: BenchCommand) -> Result<()> {
         }
         BenchCommand::Operations { args, sizes } => {
             operations::run(&args.measured()?, &args.dir, args.rounds, &sizes, args.json.as_deref())
+        }
+        BenchCommand::Standby { args, setup } => {
+            let curve = args.measured()?;
+            let BenchArgs { dir, rounds, seconds, json, .. } = args;
+            standby::run(&standby::Options { setup, dir, rounds, seconds, json, curve })
         }
         BenchCommand::Size(options) => size::run(&options),
         BenchCommand::Worker(task) => worker::run(task),

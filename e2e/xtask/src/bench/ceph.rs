@@ -1,8 +1,8 @@
 //! A Ceph cluster from Debian's packages to compare with: one monitor, three BlueStore OSDs in
-//! files, and three replicas. It serves either an RBD image without a client cache, or a CephFS.
+//! files, and three replicas. It serves either RBD images without a client cache, or a CephFS.
 
 use std::fs;
-use std::net::TcpListener;
+use std::net::{SocketAddr, TcpListener};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
@@ -10,6 +10,7 @@ use std::time::Duration;
 use anyhow::Result;
 
 use super::block::Options;
+use super::fio::Target;
 use super::playground::{Mount, REPLICAS, Running};
 use crate::progress::Step;
 use crate::{command, packages};
@@ -33,6 +34,8 @@ const OSD_OVERHEAD: u64 = 4 << 30;
 
 pub struct Ceph {
     pub config: PathBuf,
+    /// The address of the monitor.
+    pub monitor: SocketAddr,
     /// Stopped in order, so the monitor is last.
     daemons: Vec<Running>,
 }
@@ -40,11 +43,21 @@ pub struct Ceph {
 impl Ceph {
     /// A cluster with the image `rbd/bench`.
     pub fn start(options: &Options) -> Result<Self> {
-        let ceph = Self::start_osds(&options.dir, options.volume_size)?;
-        ceph.create_pool("rbd", 64)?;
+        let ceph = Self::start_pool(&options.dir, options.volume_size)?;
         let size = options.volume_size;
         ceph.run(&format!("rbd create bench --image-feature layering --size {size}B"))?;
         Ok(ceph)
+    }
+
+    /// A cluster below `dir` with the pool `rbd`, which has room for `size` bytes.
+    pub fn start_pool(dir: &Path, size: u64) -> Result<Self> {
+        let ceph = Self::start_osds(dir, size)?;
+        ceph.create_pool("rbd", 64)?;
+        Ok(ceph)
+    }
+
+    pub fn image<'a>(&'a self, image: &'a str) -> Target<'a> {
+        Target::Rbd { config: &self.config, image }
     }
 
     /// A cluster below `dir` with one MDS, and a CephFS that has room for `size` bytes.
@@ -70,8 +83,9 @@ impl Ceph {
     fn start_osds(dir: &Path, size: u64) -> Result<Self> {
         packages::ensure_all(&["ceph-mon", "ceph-osd"], &mut Step::quiet())?;
         println!("starting Ceph");
-        let config = write_config(&dir.join("ceph"), size + OSD_OVERHEAD)?;
-        let mut ceph = Self { config, daemons: Vec::new() };
+        let monitor = TcpListener::bind("127.0.0.1:0")?.local_addr()?;
+        let config = write_config(&dir.join("ceph"), monitor, size + OSD_OVERHEAD)?;
+        let mut ceph = Self { config, monitor, daemons: Vec::new() };
         ceph.run("ceph-mon --id a --mkfs")?;
         ceph.start_daemon("ceph-mon --id a -f")?;
         for id in 0..REPLICAS {
@@ -96,20 +110,19 @@ impl Ceph {
         Ok(())
     }
 
-    fn run(&self, line: &str) -> Result<String> {
+    pub fn run(&self, line: &str) -> Result<String> {
         command::output(&mut self.command(&format!("timeout 120 {line}")))
     }
 
-    fn command(&self, line: &str) -> Command {
+    pub fn command(&self, line: &str) -> Command {
         let mut command = Command::new("env");
         command.args(line.split(' ')).env("CEPH_CONF", &self.config);
         command
     }
 }
 
-fn write_config(dir: &Path, osd_size: u64) -> Result<PathBuf> {
-    fs::create_dir(dir)?;
-    let monitor = TcpListener::bind("127.0.0.1:0")?.local_addr()?;
+fn write_config(dir: &Path, monitor: SocketAddr, osd_size: u64) -> Result<PathBuf> {
+    fs::create_dir_all(dir)?;
     let (config, dir) = (dir.join("ceph.conf"), dir.display());
     let own = format!(
         "mon_host = v2:{monitor}\nbluestore_block_size = {osd_size}\nrun_dir = {dir}\n\

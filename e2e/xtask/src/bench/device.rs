@@ -120,7 +120,7 @@ pub fn measure(options: &Options, playground: &Playground, raw: &Path) -> Result
         ("attached device", device.target()),
         ("local volume", local.target()),
     ];
-    targets.extend(ceph.iter().map(|ceph| ("Ceph RBD", Target::Rbd(&ceph.config))));
+    targets.extend(ceph.iter().map(|ceph| ("Ceph RBD", ceph.image("bench"))));
     compare(options, &targets)
 }
 

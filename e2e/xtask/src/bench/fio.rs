@@ -67,8 +67,11 @@ pub struct Figures {
 pub enum Target<'a> {
     /// A symbolic link to a block device.
     Device(&'a Path),
-    /// The image `rbd/bench` of the cluster with this configuration file.
-    Rbd(&'a Path),
+    /// An image in the pool `rbd` of the cluster with this configuration file.
+    Rbd {
+        config: &'a Path,
+        image: &'a str,
+    },
     RawFile(&'a Path),
     Nbd(&'a Path),
     /// Buffered IO that touches each block once and syncs at the end. The file's page cache is
@@ -90,6 +93,17 @@ pub const FILL: Work = Work::new("fill", "write", "1M", 8);
 pub const WHOLE_DEVICE: u64 = 0;
 
 pub fn run(work: &Work, target: &Target<'_>, size: u64, seconds: u32) -> Result<Figures> {
+    run_with(&[], work, target, size, seconds)
+}
+
+/// Like `run`, with further options for fio.
+pub fn run_with(
+    options: &[&str],
+    work: &Work,
+    target: &Target<'_>,
+    size: u64,
+    seconds: u32,
+) -> Result<Figures> {
     let mut command = Command::new("fio");
     command.args(match work.pace {
         Pace::AsFastAsItGoes => None,
@@ -98,7 +112,7 @@ pub fn run(work: &Work, target: &Target<'_>, size: u64, seconds: u32) -> Result<
         Pace::Operations(count) => Some(format!("--number_ios={count}")),
     });
     command.args(["--output-format=json", "--name=bench", "--randrepeat=0"]);
-    command.arg("--percentile_list=50:99:99.9");
+    command.arg("--percentile_list=50:99:99.9").args(options);
     command.arg(format!("--rw={}", work.pattern)).arg(format!("--bs={}", work.block));
     command.arg(format!("--iodepth={}", work.depth)).arg(format!("--size={size}"));
     command.arg(format!("--runtime={seconds}"));
@@ -116,11 +130,9 @@ pub fn run(work: &Work, target: &Target<'_>, size: u64, seconds: u32) -> Result<
             command.args(repeated).args(["--ioengine=libaio", "--direct=1"]);
             command.arg(format!("--filename={}", path.display()));
         }
-        Target::Rbd(config) => {
-            command
-                .args(repeated)
-                .args(["--ioengine=rbd", "--pool=rbd", "--rbdname=bench"])
-                .env("CEPH_CONF", config);
+        Target::Rbd { config, image } => {
+            command.args(repeated).args(["--ioengine=rbd", "--pool=rbd"]);
+            command.arg(format!("--rbdname={image}")).env("CEPH_CONF", config);
         }
         Target::Nbd(socket) => {
             command.args(repeated).arg("--ioengine=nbd");
@@ -136,7 +148,7 @@ pub fn run(work: &Work, target: &Target<'_>, size: u64, seconds: u32) -> Result<
     let (Target::RawFile(beside)
     | Target::Nbd(beside)
     | Target::Device(beside)
-    | Target::Rbd(beside)
+    | Target::Rbd { config: beside, .. }
     | Target::File { path: beside, .. }) = target;
     let report = beside.with_extension("fio.json");
     command.arg(format!("--output={}", report.display()));

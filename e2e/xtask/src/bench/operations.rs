@@ -7,8 +7,9 @@ use std::path::{Path, PathBuf};
 use std::time::Instant;
 
 use anyhow::{Context, Result};
-use serde::{Deserialize, Serialize};
+use serde::Serialize;
 
+use super::bucket::{Bucket, METASERVERS};
 use super::fio::{self, FILL, NO_LIMIT, Target};
 use super::playground::Playground;
 use super::report::{self, median};
@@ -18,8 +19,6 @@ use crate::command;
 const SMALL_SIZE: u64 = 16 << 20;
 /// The size of the volumes that only populate the cluster.
 const IDLE_SIZE: u64 = 1 << 20;
-/// A playground has an S3 server only if it has metaservers.
-const METASERVERS: u32 = 3;
 
 #[derive(clap::Args)]
 pub struct Sizes {
@@ -39,15 +38,6 @@ type Timings = Vec<(&'static str, f64)>;
 struct Case {
     name: String,
     rounds: Vec<Timings>,
-}
-
-/// The playground's own S3 bucket, as `playground.json` describes it.
-#[derive(Deserialize)]
-struct Bucket {
-    name: String,
-    endpoint: String,
-    access_key: String,
-    secret_key: String,
 }
 
 struct Bench {
@@ -104,8 +94,7 @@ impl Bench {
         let playground = Playground::start(curve, dir, device_size, METASERVERS)?;
         playground.curve(&["pool", "set-overcommit", "default", "2000"])?;
         playground.wait_until_quiet()?;
-        let plan = playground.plan()?;
-        let bucket = Bucket::deserialize(&plan["s3"]["bucket"]).context("find the bucket")?;
+        let bucket = Bucket::of(&playground)?;
         let agent = format!("--state-dir={}", dir.join("agent").display());
         Ok(Self { playground, bucket, agent })
     }
@@ -119,10 +108,7 @@ impl Bench {
     }
 
     fn curve_with_bucket(&self, line: &str) -> Result<()> {
-        let Bucket { name, endpoint, access_key, secret_key } = &self.bucket;
-        let mut curve = self.playground.command(&Vec::from_iter(line.split(' ')));
-        curve.args(["--bucket", name, "--endpoint", endpoint]).env_remove("AWS_SESSION_TOKEN");
-        curve.env("AWS_ACCESS_KEY_ID", access_key).env("AWS_SECRET_ACCESS_KEY", secret_key);
+        let mut curve = self.bucket.command(&self.playground, line);
         command::output(&mut curve).map(drop)
     }
 

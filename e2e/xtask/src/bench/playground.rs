@@ -178,20 +178,8 @@ impl Playground {
     /// Waits until the servers have prezeroed their new device files. That background IO would
     /// distort both the measurement and the baseline.
     pub fn wait_until_quiet(&self) -> Result<()> {
-        const QUIET_BYTES_PER_SECOND: f64 = (1 << 20) as f64;
-        const PATIENCE: Duration = Duration::from_secs(300);
         println!("waiting until the servers have prezeroed their devices");
-        let deadline = Instant::now() + PATIENCE;
-        let mut before = self.used_by_servers()?;
-        loop {
-            std::thread::sleep(Duration::from_secs(1));
-            let now = self.used_by_servers()?;
-            if (now - before).written < QUIET_BYTES_PER_SECOND {
-                return Ok(());
-            }
-            ensure!(Instant::now() < deadline, "the servers still write after {PATIENCE:?}");
-            before = now;
-        }
+        processes::wait_until_quiet(self.process.0.id())
     }
 
     pub fn dir(&self) -> &Path {
@@ -252,6 +240,10 @@ impl Playground {
 
     pub fn export(&self, volume: &str, size: u64, socket: &Path) -> Result<Running> {
         self.curve(&["volume", "create", volume, "--size", &size.to_string()])?;
+        self.export_existing(volume, socket)
+    }
+
+    pub fn export_existing(&self, volume: &str, socket: &Path) -> Result<Running> {
         let export = Command::new(&self.curve)
             .args(["volume", "export", volume, "--config"])
             .arg(&self.config)

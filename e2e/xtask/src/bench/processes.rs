@@ -2,8 +2,9 @@
 
 use std::fs;
 use std::ops::{Add, Sub};
+use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 
 /// Kernel ticks per second in /proc, fixed at 100 for user space on Linux.
 const TICKS_PER_SECOND: f64 = 100.0;
@@ -49,6 +50,30 @@ pub fn used(pids: &[u32]) -> Result<Used> {
         })
     };
     pids.iter().map(one).try_fold(Used::default(), |sum, used| Ok(sum + used?))
+}
+
+/// Waits until a process and its descendants have almost stopped writing to disk.
+pub fn wait_until_quiet(root: u32) -> Result<()> {
+    const QUIET_BYTES_PER_SECOND: f64 = (1 << 20) as f64;
+    const PATIENCE: Duration = Duration::from_secs(300);
+    let deadline = Instant::now() + PATIENCE;
+    let mut before = used(&family(root))?;
+    loop {
+        std::thread::sleep(Duration::from_secs(1));
+        let now = used(&family(root))?;
+        if (now - before).written < QUIET_BYTES_PER_SECOND {
+            return Ok(());
+        }
+        ensure!(Instant::now() < deadline, "the servers still write after {PATIENCE:?}");
+        before = now;
+    }
+}
+
+/// The bytes that `read` has returned to a process, from files and sockets alike.
+pub fn bytes_read(pid: u32) -> Result<u64> {
+    let path = format!("/proc/{pid}/io");
+    let text = fs::read_to_string(&path).with_context(|| format!("read {path}"))?;
+    parse_field(&text, "rchar:").with_context(|| format!("parse {path}"))
 }
 
 /// The CPU time of the whole machine, which includes the kernel's threads.
