@@ -80,7 +80,7 @@ const KILL_A_ROUND: &str = r#"
     layer=$(find buckets/backups/db/data -name 5 -newer mark); mv $layer intact; mkfifo $layer
     CURVE_CONFIG=second/client.toml $CURVE standby follow dr 'db/*' $S3 & follower=$!
     trap "kill -9 $follower" EXIT; soon there holds 'any(.sessions != [])' volume list
-    echo "rm $layer; mv intact $layer" >repair
+    echo ": <>$layer; rm $layer; mv intact $layer" >repair
 "#;
 
 const AFTER_THE_KILL: &str = r#"

@@ -1,6 +1,7 @@
 //! The memory for a volume of 2 TiB with eight layers in every segment. The bucket generates that
 //! backup's objects on demand, and every layer has one block.
 
+use futures::StreamExt;
 use prost::Message;
 
 use super::store::{RUNS, Store, WINDOWS, window};
