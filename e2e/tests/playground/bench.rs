@@ -105,8 +105,9 @@ fn the_device_benchmarks_print_every_target_and_local_reads_stay_on_the_node() -
 }
 
 #[test]
+#[ignore = "long: the tests of standbys cover its commands"]
 fn the_standby_benchmark_ships_the_scattered_writes_and_verifies_its_clone() -> Result<()> {
-    let directory = Directory::create("standby")?;
+    let directory = Directory::create("bench-standby")?;
     let report = directory.path.join("report.json");
     let mut bench = Command::new(binaries()?.join("xtask"));
     bench.args("bench standby --rounds 1 --seconds 1 --period 1 --volume-mib 16".split(' '));

@@ -57,6 +57,21 @@ const A_MISSING_BACKUP_STOPS_NOTHING: &str = r#"
     follow --once; is_applied; has data; has wal
 "#;
 
+/// A retry makes a complete point unless its request has one, and no command leaves a broken point.
+const POINTS_STAY_WHOLE: &str = r#"
+    points() { holds "map(.complete) == $1" backup points job $S3; }
+    run() { $CURVE volume backup job/data=data job/wal=${2:-wal} --group --request-id $1 $S3; }
+    refused '1 of 2 backups failed' run 1 misspelt; run 1; run 1; points '[false, true]'
+    run 2; run 1; holds 'map(.name) | . == sort and length == 4' backup points job $S3
+    $CURVE volume backup job/data=data --keep 1 $S3; holds 'length == 5' backup list job/data $S3
+    names=($($CURVE backup points job $S3 -o json | jq -r '.[].name'))
+    for _ in 1 2; do $CURVE backup delete job/wal@${names[3]} $S3; points '[false, true, true]'; done
+    $CURVE backup delete job@${names[3]} $S3; holds 'length == 4' backup list job/data $S3
+    for name in ${names[@]}; do $CURVE backup delete job@$name $S3; done; holds '. == []' backup list job/wal $S3
+    refused 'is in no group' $CURVE volume backup data wal --group $S3
+    refused 'is a snapshot' $CURVE volume backup job/data=data@old --group $S3
+"#;
+
 const THE_SOURCE_GROWS: &str = r#"
     $CURVE volume resize data --size 40Mi; truncate -s 40M data.image; write data 'write -P 8 39M 4k'
     back_up; follow --once; test $(newest .bytes) = 4096; has data
@@ -101,6 +116,7 @@ const EMPTY_SUCCESSORS_REPLACE_NOTHING: &str = r#"
     for name in data wal; do mv $name.image lost-$name.image; $CURVE volume delete $name; create $name 4; done
     for _ in 1 2 3; do back_up; refused 'is of other volumes' follow --once; done
     has data lost-data.image
+    refused 'is of other volumes' there $CURVE standby follow new 'db/*' --once $S3; there $CURVE standby delete new
 "#;
 
 /// The first cluster is gone, without a last backup or any other step.
@@ -108,6 +124,8 @@ const FAIL_OVER: &str = r#"
     for name in data wal; do
         there $CURVE volume create $name --from $(newest .copies.$name.snapshot); mv lost-$name.image $name.image
     done
+    snapshot=$(newest .copies.wal.snapshot)
+    there exported "$snapshot --read-only" refused "$snapshot" $CURVE standby delete dr
     there $CURVE standby delete dr; there holds '. == []' volume snapshot list
     there write wal 'write -P 14 0 4k'; there equals data data.image
     there $CURVE volume backup back/data=data back/wal=wal --group $S3
@@ -125,20 +143,21 @@ const FAIL_BACK: &str = r#"
 const FILES: &str = r#"
     tree() (cd $1; find . -printf '%p %y %m %U %n %T@ %l\n' | sort; find . -type f -exec cksum {} + | sort)
     round() {
-        $CURVE backup create db/v=data/v --group --keep 1 $S3; soon is_applied
+        $CURVE backup create db/v=data/v db/w=data/w --group --snapshot-owner one --keep 1 $S3; soon is_applied
         there $CURVE fs clone data@$(newest .copies.v.snapshot) /$1; soon test -e b/$1; diff <(tree a/v) <(tree b/$1)
     }
     cat playground/tls/master.key >>second/tls/master.key
     CURVE_CONFIG=second/client.toml $CURVE standby follow dr 'db/*' --keep 2 $S3 & follower=$!
     trap "kill $follower" EXIT
-    mkdir a/v; $CURVE fs quota data /v --size 1Gi; mkdir a/v/{d,gone}; touch a/v/gone/file
+    for it in v w; do mkdir a/$it; $CURVE fs quota data /$it --size 1Gi; done
+    mkdir a/v/{d,gone}; touch a/v/gone/file
     head -c 9M /dev/urandom >a/v/d/big; ln a/v/d/big a/v/link; echo text >a/v/text; cp a/v/d/big a/v/holes
     round first; tree b/first >first
     echo change | dd of=a/v/d/big bs=1M seek=5 conv=notrunc; rm -r a/v/gone; mv a/v/text a/v/d/moved
     fallocate -p -o 1M -l 5M a/v/holes; truncate -s 8M a/v/holes; ln -s d a/v/gone; chmod 750 a/v/d
     round second; test $(newest .bytes) -lt 1100000
     chown 7 a/v/link; rm a/v/d/big; round third; tree b/first | diff first -
-    trap - EXIT; kill $follower; wait $follower; there holds '.snapshots | length == 2' fs snapshot list data
+    trap - EXIT; kill $follower; wait $follower; there holds '.snapshots | length == 3' fs snapshot list data
     there $CURVE standby delete dr; there holds '.snapshots == []' fs snapshot list data
     soon test -z "$(ls b/.curve-standby)"; diff <(tree a/v) <(tree b/third); there $CURVE fs check data
 "#;
@@ -177,6 +196,7 @@ fn a_standby_of_volumes_survives_each_fault_fails_over_and_fails_back() -> Resul
     sites.bash(FIRST_STATE)?;
     sites.bash(ONLY_CHANGES_ARE_APPLIED)?;
     sites.bash(A_MISSING_BACKUP_STOPS_NOTHING)?;
+    sites.bash(POINTS_STAY_WHOLE)?;
     sites.bash(THE_SOURCE_GROWS)?;
     sites.bash(DAMAGE_IS_NO_SUCCESS)?;
     sites.bash(KILL_A_ROUND)?;

@@ -25,7 +25,7 @@ pub async fn commit(
     let run = intent.manifest.run;
     let mut marker = Marker { series, key: format!("{run:016x}"), written: SystemTime::now() };
     marker.renew().await?;
-    let work = async {
+    let prepared = async {
         let (index, manifest) = tokio::select! {
             done = store => done?,
             error = marker.keep() => return Err(error),
@@ -35,16 +35,16 @@ pub async fn commit(
         if !marker.written.elapsed().is_ok_and(|age| age < 2 * MARKER_PERIOD) {
             marker.renew().await?;
         }
-        series.manifests.put(&intent.name, seal(format.of(&manifest), &manifest)).await?;
-        series.forget_run(run).await;
-        Ok(Backup { name: intent.name.clone(), manifest })
+        Ok(manifest)
     };
-    let result = work.await;
-    // After a failed request the marker is left to expire: the manifest may still arrive.
-    if !matches!(result, Err(BackupError::Bucket(_))) {
-        let _ = series.markers.delete(&marker.key).await;
+    let prepared = prepared.await;
+    if let Ok(manifest) = &prepared {
+        // After a failure the marker is left to expire, because the manifest may still arrive.
+        series.manifests.put(&intent.name, seal(format.of(manifest), manifest)).await?;
+        series.forget_run(run).await;
     }
-    result
+    let _ = series.markers.delete(&marker.key).await;
+    prepared.map(|manifest| Backup { name: intent.name.clone(), manifest })
 }
 
 /// Keeps garbage collection away from a running backup.

@@ -46,8 +46,8 @@ pub enum BackupError {
     #[error("the volumes were not snapshotted at one instant, so recovery point {0} is partial")]
     SeveralInstants(String),
     #[error(
-        "the newest backup, {0}, is of other volumes than the standby has copied, and they may be \
-         empty: to follow it, delete the group's copies first"
+        "the newest backup, {0}, is of other volumes than earlier ones, and they may be empty: to \
+         follow it, delete the earlier ones, and the standby's copies of them"
     )]
     SourceReplaced(String),
     #[error("delete old backups")]

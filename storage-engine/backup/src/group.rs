@@ -154,17 +154,12 @@ impl Group {
         set_holds(&self.markers, owner, names).await
     }
 
-    /// Deletes the point with this name, and returns its members. Their backups stay.
-    pub async fn delete(&self, name: &str) -> Result<Vec<Member>, BackupError> {
-        let mut members = Vec::new();
+    /// Deletes the point with this name. Its backups stay.
+    pub async fn delete(&self, name: &str) -> Result<(), BackupError> {
         for key in self.keys().await?.iter().filter(|key| key.name == name) {
-            match self.read(key).await {
-                Err(error) if error.is_damage() => {}
-                point => members = point?.members,
-            }
             self.points.delete(&key.to_string()).await?;
         }
-        Ok(members)
+        Ok(())
     }
 
     /// Waits for an earlier run to end. A retry with the same `request_id` does not wait for itself.
@@ -183,8 +178,28 @@ impl Group {
         Ok(Lock { markers: &self.markers, key })
     }
 
-    /// Stores a point, in place of a partial one of an earlier attempt. Then deletes those that `keep`
-    /// lets expire, and returns the names of all others.
+    /// The ID of an attempt at a request. If the latest complete point is of the request, that is the one
+    /// which made it, with the point's name. Any other attempt starts over, because it needs one instant.
+    pub(crate) async fn attempt(
+        &self,
+        request_id: Option<&str>,
+    ) -> Result<(String, Option<String>), BackupError> {
+        if let Some(request_id) = request_id
+            && let Some(key) = self.keys().await?.into_iter().rfind(|key| key.is_complete)
+        {
+            let attempt = match self.read(&key).await {
+                Err(error) if error.is_damage() => String::new(),
+                point => point?.attempt,
+            };
+            if attempt.rsplit_once(' ').is_some_and(|(request, _)| request == request_id) {
+                return Ok((attempt, Some(key.name)));
+            }
+        }
+        Ok((format!("{} {:016x}", request_id.unwrap_or_default(), random_run()), None))
+    }
+
+    /// Stores a point unless it exists. Then deletes those that `keep` lets expire, and returns the names
+    /// of all others.
     pub(crate) async fn add(
         &self,
         (name, point): (&str, &Point),
@@ -192,24 +207,20 @@ impl Group {
         keep: Option<&Keep>,
     ) -> Result<HashSet<String>, BackupError> {
         let mut keys = self.keys().await?;
-        let earlier = keys.iter().rfind(|key| key.name == name).cloned();
-        let key = match &earlier {
-            Some(earlier) => {
-                PointKey { is_complete: is_complete || earlier.is_complete, ..earlier.clone() }
+        let key = match keys.iter().rfind(|key| key.name == name) {
+            Some(existing) => existing.clone(),
+            None => {
+                let key = PointKey {
+                    sequence: keys.last().map_or(0, |last| last.sequence.saturating_add(1)),
+                    name: name.to_owned(),
+                    is_complete,
+                    generation: self.generation_of(point, &keys).await?,
+                };
+                self.points.put(&key.to_string(), seal(Format::Compressed, point)).await?;
+                keys.push(key.clone());
+                key
             }
-            None => PointKey {
-                sequence: keys.last().map_or(0, |last| last.sequence.saturating_add(1)),
-                name: name.to_owned(),
-                is_complete,
-                generation: self.generation_of(point, &keys).await?,
-            },
         };
-        if !earlier.is_some_and(|earlier| earlier.is_complete) {
-            self.points.put(&key.to_string(), seal(Format::Compressed, point)).await?;
-        }
-        keys.push(key.clone());
-        keys.sort();
-        keys.dedup();
         let mut kept = held_among(&self.markers.list().await?);
         let expired = point::expired(&keys, &key, keep, &kept);
         for old in &expired {

@@ -38,7 +38,7 @@ mod volume;
 pub use self::error::BackupError;
 pub use self::files::{FileSource, FileTarget, Replaced, restore_files};
 pub use self::format::{Manifest, Tree};
-pub use self::group::{Group, Member, Point, PointKey};
+pub use self::group::{Group, Member, Point, PointKey, time_of};
 pub use self::keep::Keep;
 pub use self::name::{BackupRef, Followed, SeriesName, snapshot_prefix};
 pub use self::restore::{NewVolume, restore_new, restore_over};

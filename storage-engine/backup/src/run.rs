@@ -9,7 +9,7 @@ use futures::future::join_all;
 use tokio::sync::{Semaphore, SemaphorePermit};
 
 use crate::files::back_up_files;
-use crate::group::{Member, Point, new_name, time_of};
+use crate::group::{Member, Point, new_name};
 use crate::volume::{VolumeRun, id_of};
 use crate::{Backup, BackupError, BackupOptions, FileSource, Group, Keep, Series};
 
@@ -27,6 +27,7 @@ pub enum Source {
 }
 
 /// A source to back up.
+#[derive(Clone)]
 pub struct Request {
     pub series: Series,
     pub source: Source,
@@ -54,8 +55,6 @@ struct Started<'a> {
     request: &'a Request,
     /// `None` for files, and after a failure to begin.
     volume: Option<VolumeRun<'a>>,
-    /// The name that an earlier attempt with the same request ID has used.
-    earlier_name: Option<String>,
     outcome: Outcome,
 }
 
@@ -74,10 +73,17 @@ impl<'a> Run<'a> {
         }
     }
 
-    pub async fn back_up(&self, request: &Request) -> Outcome {
+    /// Makes no recovery point, but spares the backups of those that the series' `group` has.
+    pub async fn back_up(&self, group: &Group, request: &Request) -> Outcome {
         let mut started = self.start(request).await;
         self.transfer(&mut started, None).await;
-        self.finish(started, Some(&HashSet::new())).await
+        let spared = match self.keep.is_some() && !group.name.is_empty() {
+            true => group.keys().await.map(|keys| keys.into_iter().map(|key| key.name).collect()),
+            false => Ok(HashSet::new()),
+        };
+        let mut outcome = self.finish(started, spared.as_ref().ok()).await;
+        outcome.error = outcome.error.or(spared.err().map(|it| BackupError::Retention(it.into())));
+        outcome
     }
 
     /// Returns the outcome of each request, and an error of the group as a whole.
@@ -92,7 +98,12 @@ impl<'a> Run<'a> {
             Err(error) => return (Vec::new(), Some(error)),
         };
         let done = tokio::select! {
-            done = self.back_up_locked(group, requests) => done,
+            done = async {
+                match group.attempt(request_id).await {
+                    Ok(attempt) => self.back_up_locked(group, requests, attempt).await,
+                    Err(error) => (Vec::new(), Some(error)),
+                }
+            } => done,
             never = lock.keep() => match never {},
         };
         lock.release().await;
@@ -103,10 +114,12 @@ impl<'a> Run<'a> {
         &self,
         group: &Group,
         requests: &[Request],
+        (attempt, done): (String, Option<String>),
     ) -> (Vec<Outcome>, Option<BackupError>) {
+        let mut requests = requests.to_vec();
+        requests.iter_mut().for_each(|request| request.options.request_id = Some(attempt.clone()));
         let mut all = join_all(requests.iter().map(|request| self.start(request))).await;
-        let earlier = all.iter().filter_map(|started| started.earlier_name.clone());
-        let name = earlier.filter(|name| time_of(name).is_some()).max().unwrap_or_else(new_name);
+        let name = done.unwrap_or_else(new_name);
         let mut instants = BTreeMap::<u32, Vec<&mut VolumeRun<'_>>>::new();
         for Started { request, volume, .. } in &mut all {
             instants.entry(request.instant).or_default().extend(volume);
@@ -116,7 +129,7 @@ impl<'a> Run<'a> {
         }
         join_all(all.iter_mut().map(|started| self.transfer(started, Some(&name)))).await;
 
-        let (point, is_one_instant) = (point_of(&all), is_one_instant(&all));
+        let (point, is_one_instant) = (Point { attempt, ..point_of(&all) }, is_one_instant(&all));
         let is_complete = point.missing.is_empty() && is_one_instant;
         let added = match point.members.is_empty() {
             true => Ok(HashSet::new()),
@@ -134,22 +147,18 @@ impl<'a> Run<'a> {
         let _step = permit(&self.steps).await;
         let begin = async {
             let (listing, intents) = tokio::try_join!(series.list_quickly(), series.unfinished())?;
-            let Source::Volume(by) = source else {
-                let is_same =
-                    |it: &Backup| Some(&it.manifest.request_id) == options.request_id.as_ref();
-                let name = listing.backups.into_iter().find(is_same).map(|done| done.name);
-                return Ok((None, name));
-            };
-            let volume =
-                VolumeRun::begin(self.mds, series, options, by.clone(), (listing, intents)).await?;
-            let name = volume.earlier_name().map(str::to_owned);
-            Ok((Some(volume), name))
+            let Source::Volume(by) = source else { return Ok(None) };
+            VolumeRun::begin(self.mds, series, options, by.clone(), (listing, intents))
+                .await
+                .map(Some)
         };
-        let (outcome, (volume, earlier_name)) = match begin.await {
-            Ok(begun) => (Outcome::default(), begun),
-            Err(error) => (Outcome { backup: None, error: Some(error) }, (None, None)),
-        };
-        Started { request, volume, earlier_name, outcome }
+        match begin.await {
+            Ok(volume) => Started { request, volume, outcome: Outcome::default() },
+            Err(error) => {
+                let outcome = Outcome { backup: None, error: Some(error) };
+                Started { request, volume: None, outcome }
+            }
+        }
     }
 
     /// After a failure, each volume takes a snapshot by itself later, and reports its own error.
@@ -157,10 +166,7 @@ impl<'a> Run<'a> {
         volumes.retain(|volume| {
             let is_available =
                 volume.source.local.as_ref().is_none_or(|it| it.state() == LocalState::Available);
-            is_available
-                && volume.source.snapshot.is_none()
-                && volume.done().is_none()
-                && volume.snapshot_for(name).is_none()
+            is_available && volume.source.snapshot.is_none() && volume.done().is_none()
         });
         let Some(first) = volumes.first() else { return };
         let snapshot_name = first.snapshot_name(name);

@@ -14,7 +14,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use curve_bucket::Objects;
-use curve_client::MdsClient;
+use curve_client::{MdsClient, MdsErrorKind};
 use curve_wire::proto::Bucket;
 use curve_wire::with_causes;
 use futures::StreamExt;
@@ -108,9 +108,15 @@ impl<'a> Standby<'a> {
         mut follower: Follower<'b>,
         pause: Duration,
     ) -> Follower<'b> {
+        let began = Instant::now();
         if let Err(error) = follower.poll().await {
             (self.log)(format!("{}: {}", follower.name(), with_causes(&error)));
             sleep(RETRY_PAUSE).await;
+            // Another process has taken the group. The two leave each other more time until one finishes.
+            if matches!(error, BackupError::Mds(it) if it.kind == MdsErrorKind::FailedPrecondition)
+            {
+                sleep(2 * began.elapsed()).await;
+            }
         }
         sleep(pause).await;
         follower
@@ -130,8 +136,10 @@ impl<'a> Standby<'a> {
         let is_excluded =
             |group: &str| excluded.iter().any(|it| group.rsplit('/').next() == Some(it));
         let found = async {
-            if !excluded.is_empty() {
-                Self::delete(self.mds, name, is_excluded).await?;
+            if !excluded.is_empty()
+                && let Err(error) = Self::delete(self.mds, name, is_excluded).await
+            {
+                (self.log)(format!("delete the excluded copies: {}", with_causes(&error)));
             }
             let bucket = &Objects::open(bucket).await?;
             let mut feeds = match followed {
@@ -139,7 +147,8 @@ impl<'a> Standby<'a> {
                     vec![Feed::Series(Series::new(bucket, name.clone()).into())]
                 }
                 Followed::Groups(under) => {
-                    Group::all(bucket, under).await?.into_iter().map(Feed::Group).collect()
+                    let groups = Group::all(bucket, under).await?;
+                    groups.into_iter().map(|group| Feed::Group(group.into())).collect()
                 }
             };
             feeds.retain(|feed| !is_excluded(&feed.name()));
@@ -168,7 +177,8 @@ impl<'a> Standby<'a> {
             let file_systems = std::mem::take(&mut stored.value.file_systems);
             stored.value = Record { file_systems, ..Record::default() };
             let store = Store::new(mds, name, group);
-            store.save_and_collect(store.list(&stored.value).await?, &mut stored).await?;
+            let present = store.list(&stored.value).await?;
+            store.save_and_collect(present, &mut stored).await?.map_or(Ok(()), Err)?;
             stored.delete().await?;
         }
         Ok(())

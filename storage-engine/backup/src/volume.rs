@@ -85,20 +85,12 @@ impl<'a> VolumeRun<'a> {
         resumable(&self.intents, &self.snapshots, self.latest(), &self.options.snapshot_prefix)
     }
 
-    fn is_of_request(&self, manifest: &Manifest) -> bool {
-        manifest.volume_id == self.source.id
-            && Some(&manifest.request_id) == self.options.request_id.as_ref()
-    }
-
     /// The backup that an earlier attempt at the request has made.
     pub fn done(&self) -> Option<&Backup> {
-        self.backups.iter().find(|backup| self.is_of_request(&backup.manifest))
-    }
-
-    /// The name that an earlier attempt at the request has used.
-    pub fn earlier_name(&self) -> Option<&str> {
-        let begun = self.interrupted().filter(|(intent, _)| self.is_of_request(&intent.manifest));
-        self.done().map(|done| &*done.name).or(begun.map(|(intent, _)| &*intent.name))
+        self.backups.iter().find(|Backup { manifest, .. }| {
+            manifest.volume_id == self.source.id
+                && Some(&manifest.request_id) == self.options.request_id.as_ref()
+        })
     }
 
     pub fn snapshot_name(&self, backup: &str) -> String {
@@ -106,7 +98,7 @@ impl<'a> VolumeRun<'a> {
     }
 
     /// The snapshot that was taken for the backup with this name.
-    pub fn snapshot_for(&self, backup: &str) -> Option<&proto::Volume> {
+    fn snapshot_for(&self, backup: &str) -> Option<&proto::Volume> {
         let name = self.snapshot_name(backup);
         self.snapshots.iter().find(|it| it.snapshot.as_ref().is_some_and(|it| it.name == name))
     }
@@ -147,7 +139,7 @@ impl<'a> VolumeRun<'a> {
 
     /// Finishes an interrupted backup. If it was made for another request, it shows an earlier state,
     /// and the new backup is incremental to it.
-    pub async fn resume(&mut self) -> Result<(), BackupError> {
+    async fn resume(&mut self) -> Result<(), BackupError> {
         let Some((intent, snapshot)) = self.interrupted() else { return Ok(()) };
         let (Intent { name, manifest, is_full, .. }, snapshot) = (intent.clone(), snapshot.clone());
         let series = self.series;

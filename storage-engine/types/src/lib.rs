@@ -51,7 +51,7 @@ pub const REPLICAS_MIN: u32 = 3;
 pub const LOCAL_VOLUME_LABEL_PREFIX: &str = "volume.curve.io/";
 /// The Kubernetes scheduler sets it on a claim whose class waits for the first consumer.
 pub const ANNOTATION_SELECTED_NODE: &str = "volume.kubernetes.io/selected-node";
-/// On the operator's staging claim: the CSI ID of the snapshot that its volume is cloned from.
+/// On the operator's staging claim, and an attribute of its volume: the CSI ID of the snapshot to clone.
 pub const ANNOTATION_CLONE_OF: &str = "curve.io/clone-of";
 /// The VolumeSnapshots of a namespace that have the same value are taken at one instant.
 pub const LABEL_INSTANT: &str = "curve.io/instant";

@@ -69,7 +69,11 @@ pub async fn back_up_files(
     options: &BackupOptions,
 ) -> Result<Backup, BackupError> {
     let (by, name) = match source {
-        FileSource::Directory(by, _) => (by, format!("{}{backup}", options.snapshot_prefix)),
+        FileSource::Directory(by, _) => {
+            // The directories of a file system share one set of snapshot names.
+            let own = short_hash(&series.name.to_string());
+            (by, format!("{}{backup}-{own:016x}", options.snapshot_prefix))
+        }
         FileSource::Snapshot(by, name) => (by, name.clone()),
     };
     let info = mds.get_file_system(by.clone()).await?;
@@ -169,8 +173,7 @@ impl Run<'_> {
     }
 
     /// The snapshots of earlier runs may be what exceeds the tenant's quota, and only a backup
-    /// releases them. This one is incremental without them too. If there were none, waiting would
-    /// only delay the other backups of the run.
+    /// releases them. This one is incremental without them too. If there were none, waiting cannot help.
     async fn take_snapshot(
         &self,
         directory: u64,

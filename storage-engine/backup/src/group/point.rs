@@ -35,6 +35,9 @@ pub struct Point {
     /// The highest of its members' manifests.
     #[prost(uint64, tag = "3")]
     pub continues_unix_ms: u64,
+    /// The ID of its request, a space and a random word. Its manifests have that as their request ID.
+    #[prost(string, tag = "4")]
+    pub attempt: String,
 }
 
 /// One backup of a point.
@@ -127,18 +130,17 @@ pub fn expired<'a>(
     keep: Option<&Keep>,
     held: &HashSet<String>,
 ) -> Vec<&'a PointKey> {
-    let is_replaced = |key: &&PointKey| key.name == current.name && *key != current;
-    let own = keys.iter().rev().filter(|key| key.generation == current.generation);
-    let (mut expired, own): (Vec<_>, Vec<_>) = own.partition(is_replaced);
-    let Some(keep) = keep else { return expired };
+    let Some(keep) = keep else { return Vec::new() };
+    let mut own =
+        Vec::from_iter(keys.iter().rev().filter(|key| key.generation == current.generation));
     let complete = Vec::from_iter(own.iter().copied().filter(|key| key.is_complete));
     let mut kept = HashSet::<&String>::from_iter(held);
     for points in [&own, &complete] {
         let selected = keep.select(points.iter().map(|key| key.time_unix_ms()));
         kept.extend(points.iter().zip(selected).filter(|it| it.1).map(|(key, _)| &key.name));
     }
-    expired.extend(own.iter().filter(|key| !kept.contains(&key.name)));
-    expired
+    own.retain(|key| !kept.contains(&key.name));
+    own
 }
 
 #[cfg(test)]

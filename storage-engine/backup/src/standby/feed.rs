@@ -9,7 +9,7 @@ use crate::group::latest_complete;
 use crate::{Backup, BackupError, Group, Member, Point, PointKey, Series, lineage};
 
 pub enum Feed {
-    Group(Group),
+    Group(Box<Group>),
     Series(Box<Series>),
 }
 
@@ -82,8 +82,8 @@ impl Feed {
         }
     }
 
-    /// A standby stays with the sources that it has copied, and never goes back in time. `applied` is its
-    /// newest state.
+    /// A standby stays with the sources that it has copied until they are restored, and never goes back in
+    /// time. Like a restore, it does not choose among generations. `applied` is its newest state.
     pub async fn choose(
         &self,
         candidates: &[Candidate],
@@ -102,10 +102,16 @@ impl Feed {
                 Self::Group(group) => group.read(key).await?,
                 Self::Series(_) => candidate.point.clone().unwrap_or_default(),
             };
-            if applied.is_none_or(|applied| {
-                applied.generation == key.generation
-                    || point.shares_a_source(applied.copies.iter().map(|copy| &copy.member))
-            }) {
+            let is_replaced = |time_unix_ms: u64| time_unix_ms < point.continues_unix_ms;
+            let is_next = match applied {
+                None => candidates.iter().all(|it| it == candidate || is_replaced(it.time_unix_ms)),
+                Some(applied) => {
+                    applied.generation == key.generation
+                        || is_replaced(applied.time_unix_ms)
+                        || point.shares_a_source(applied.copies.iter().map(|copy| &copy.member))
+                }
+            };
+            if is_next {
                 choice.next = Some((candidate.clone(), point));
                 break;
             }
@@ -123,6 +129,8 @@ fn candidate_of(name: &str, backup: &Backup) -> Candidate {
         is_complete: true,
         generation: short_hash(&hex::encode(&backup.manifest.volume_id)),
     };
-    let point = Point { members: vec![Member::of(name, backup)], ..Point::default() };
+    let (members, continues_unix_ms) =
+        (vec![Member::of(name, backup)], backup.manifest.continues_unix_ms);
+    let point = Point { members, continues_unix_ms, ..Point::default() };
     Candidate { key, time_unix_ms, point: Some(point) }
 }

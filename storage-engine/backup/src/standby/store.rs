@@ -8,7 +8,9 @@ use std::collections::HashSet;
 use std::future::pending;
 
 use bytes::Bytes;
-use curve_client::{AttachOptions, CreateVolume, MdsClient, MdsErrorKind, Volume, VolumeBy};
+use curve_client::{
+    AttachOptions, CreateVolume, MdsClient, MdsError, MdsErrorKind, Volume, VolumeBy,
+};
 use curve_fs::{CloneRequest, FsError, MetadataClient};
 use curve_types::{Ino, SessionId, VolumeLimits};
 use curve_wire::proto::{self, MakeFile};
@@ -137,13 +139,15 @@ impl<'a> Store<'a> {
     }
 
     /// Saves the record, and then deletes whatever it does not refer to. Since `present` was listed
-    /// before, no other process can still record any of that.
+    /// before, no other process can still record any of that. Returns the refusal for a snapshot that is
+    /// being read or cloned, which a later call deletes.
     pub async fn save_and_collect(
         &self,
         present: Present,
         stored: &mut Stored<'_, Record>,
-    ) -> Result<(), BackupError> {
+    ) -> Result<Option<MdsError>, BackupError> {
         stored.save().await?;
+        let mut refusal = None;
         let snapshots = stored.value.copies().map(|copy| &copy.snapshot);
         let directories = stored.value.directories.values().map(|directory| &directory.name);
         let needed = HashSet::<&String>::from_iter(snapshots.chain(directories));
@@ -152,8 +156,9 @@ impl<'a> Store<'a> {
                 self.mds.detach(SessionId(session.id), id_of(&volume.id)).await?;
             }
             match self.mds.delete_volume(id_of(&volume.id)).await {
-                // It is being read or cloned. A later round deletes it.
-                Err(error) if error.kind == MdsErrorKind::FailedPrecondition => {}
+                Err(error) if error.kind == MdsErrorKind::FailedPrecondition => {
+                    refusal = Some(error)
+                }
                 deleted => deleted?,
             }
         }
@@ -165,7 +170,7 @@ impl<'a> Store<'a> {
                     .await?;
             }
         }
-        Ok(())
+        Ok(refusal)
     }
 
     pub async fn prepare<'b>(

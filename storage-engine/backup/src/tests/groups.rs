@@ -1,7 +1,6 @@
 //! The recovery points of a group, and the lock of its runs.
 
 use super::*;
-use crate::group::time_of;
 
 fn name(run: u64) -> String {
     format!("20270101-0000{run:02}.000")
@@ -22,16 +21,15 @@ async fn latest(group: &Group, until_run: Option<u64>) -> Result<String, BackupE
 }
 
 #[tokio::test]
-async fn only_a_complete_point_is_chosen_and_a_retry_completes_a_partial_one() {
+async fn only_a_complete_point_is_chosen() {
     let group = Group::new(&World::new().bucket, "nightly/shop");
     add(&group, 1, 7, false).await;
     assert!(matches!(latest(&group, None).await, Err(BackupError::NoPoint(_))));
     add(&group, 2, 7, true).await;
     add(&group, 3, 7, false).await;
     assert_eq!(latest(&group, None).await.expect("found"), name(2));
-    assert_eq!(add(&group, 3, 7, true).await, [2, 3].map(name));
-    assert_eq!(group.keys().await.expect("list").len(), 2);
-    assert_eq!(latest(&group, None).await.expect("found"), name(3));
+    assert_eq!(add(&group, 4, 7, true).await, [2, 3, 4].map(name));
+    assert_eq!(latest(&group, None).await.expect("found"), name(4));
     assert_eq!(latest(&group, Some(2)).await.expect("found"), name(2));
 }
 

@@ -85,7 +85,7 @@ enum Verb {
     },
     /// Delete a backup, and the data that no other one needs. Succeeds if it does not exist.
     ///
-    /// GROUP@POINT deletes a recovery point with its backups.
+    /// GROUP@POINT deletes a recovery point with its backups. A point also ends with any one of them.
     #[command(after_help = "Example:
   curve backup delete data@before-upgrade --bucket backups")]
     Delete {
@@ -169,12 +169,16 @@ async fn delete(
     name: &str,
     cluster: &ClusterArgs,
 ) -> Result<()> {
-    let group = Group::new(bucket, &series.to_string());
-    let members = group.delete(name).await?;
-    // The one backup of a read-only claim belongs to the other points too.
-    let own = members.iter().filter(|member| member.backup == name);
-    let mut all = own.map(|member| Ok(group.series(member)?.name)).collect::<Result<Vec<_>>>()?;
-    all.push(series);
+    let mut all = vec![series.clone()];
+    if curve_backup::time_of(name).is_some() {
+        let path = series.to_string();
+        for group in [series.group(), &path] {
+            Group::new(bucket, group).delete(name).await?;
+        }
+        // Without reading the point, so that the command can be repeated after an interruption.
+        let below = Series::all(bucket, Some(series)).await?.into_iter().map(|it| it.name);
+        all.extend(below.filter(|member| member.group() == path));
+    }
     for series in all {
         let series = open_series(bucket, series, cluster).await?;
         series.delete(name).await?;

@@ -13,7 +13,7 @@ use curve_backup::{
     SeriesName, Source, snapshot_prefix,
 };
 use curve_bucket::Objects;
-use curve_client::MdsClient;
+use curve_client::{MdsClient, VolumeBy};
 use curve_types::{ParseDurationError, parse_duration};
 use flate2::read::GzDecoder;
 use futures::{StreamExt, future, stream};
@@ -146,7 +146,10 @@ pub async fn back_up_all(
     let run = Run::new(mds, keep.policy());
     let reports = match is_grouped {
         true => back_up_groups(&run, &objects, batches).await?,
-        false => future::join_all(batches.into_values().map(|it| back_up_series(&run, it))).await,
+        false => {
+            future::join_all(batches.into_values().map(|it| back_up_series(&run, &objects, it)))
+                .await
+        }
     };
     finish(reports.into_iter().flatten().collect(), count, format)
 }
@@ -159,8 +162,12 @@ fn report(request: &Request, outcome: Outcome) -> Report {
 }
 
 /// The sources of one series go in turn, so that each can share the data of the one before.
-async fn back_up_series(run: &Run<'_>, requests: Vec<Request>) -> Vec<Report> {
-    stream::iter(&requests).then(async |it| report(it, run.back_up(it).await)).collect().await
+async fn back_up_series(run: &Run<'_>, bucket: &Objects, requests: Vec<Request>) -> Vec<Report> {
+    let back_up = async |request: &Request| {
+        let group = Group::new(bucket, request.series.name.group());
+        report(request, run.back_up(&group, request).await)
+    };
+    stream::iter(&requests).then(back_up).collect().await
 }
 
 async fn back_up_groups(
@@ -182,6 +189,16 @@ async fn back_up_groups(
 }
 
 fn validate_group(name: &str, requests: &[Request]) -> Result<()> {
+    for Request { series, source, .. } in requests {
+        let series = &series.name;
+        ensure!(!name.is_empty(), "series {series} is in no group: expected GROUP/NAME=SOURCE");
+        if let Source::Volume(VolumeBy::Name(source)) = source {
+            ensure!(
+                !source.contains('@'),
+                "source {source:?} is a snapshot: expected a volume in a group"
+            );
+        }
+    }
     let mut seen = HashSet::new();
     if let Some(again) = requests.iter().find(|it| !seen.insert(it.series.name.last())) {
         return Err(anyhow!(
