@@ -3,7 +3,6 @@
 pub mod applied;
 pub mod readiness;
 pub mod scan_results;
-pub mod standby_users;
 mod watches;
 
 use std::collections::HashMap;
@@ -53,7 +52,6 @@ pub struct Context {
     pub metrics: Metrics,
     pub history: History,
     pub scans: scan_results::Results,
-    pub standby_users: standby_users::Users,
     pub(crate) watches: Watches,
     reporter: Reporter,
     /// What `publish_state` has last said about each object.
@@ -79,7 +77,6 @@ impl Context {
             metrics,
             history: History::default(),
             scans: Default::default(),
-            standby_users: Default::default(),
             reporter,
             published: Default::default(),
         }

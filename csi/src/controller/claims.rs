@@ -57,27 +57,21 @@ impl Claims {
         Ok(claim.and_then(|claim| claim.metadata.annotations?.remove(ANNOTATION_SELECTED_NODE)))
     }
 
-    /// Gives the request for a staging claim the snapshot that the operator has named on it.
+    /// Gives the request for a staging claim the snapshot that the operator has named on it. Returns the
+    /// volume attribute that tells the operator so. For a deleted claim, the call must still succeed,
+    /// because only then does the provisioner delete the volume.
     pub async fn add_clone_source(
         &self,
         request: &mut CreateVolumeRequest,
-    ) -> Result<(), CsiError> {
-        let [cluster, namespace, name] = [CLUSTER, CLAIM_NAMESPACE, CLAIM_NAME]
-            .map(|key| request.parameters.get(key).map_or("", String::as_str));
-        if !cluster
-            .parse::<ClusterName>()
-            .is_ok_and(|it| is_staging(&it.namespace, namespace, name))
-        {
-            return Ok(());
-        }
-        // An empty volume in its place could pass for the clone.
-        let gone = || CsiError::Missing { what: format!("claim {namespace}/{name}") };
-        let mut claim = self.named(namespace, name).await?.ok_or_else(gone)?;
-        if let Some(snapshot_id) = claim.annotations_mut().remove(ANNOTATION_CLONE_OF) {
+    ) -> Result<Option<(String, String)>, CsiError> {
+        let Some((namespace, name)) = staging_claim(request) else { return Ok(None) };
+        let claim = self.named(namespace, name).await?;
+        let mark = claim.and_then(|mut it| it.annotations_mut().remove_entry(ANNOTATION_CLONE_OF));
+        if let Some((_, snapshot_id)) = mark.clone() {
             let snapshot = Type::Snapshot(SnapshotSource { snapshot_id });
             request.volume_content_source = Some(VolumeContentSource { r#type: Some(snapshot) });
         }
-        Ok(())
+        Ok(mark)
     }
 
     /// The block volume that a claim is bound to.
@@ -226,7 +220,7 @@ impl Storage<'_> {
 
 /// Whether the operator fills this claim for a restore or a standby. It is in the cluster's namespace, but
 /// its storage belongs to the tenant of the user's claim.
-pub fn is_staging(cluster_namespace: &str, namespace: &str, name: &str) -> bool {
+fn is_staging(cluster_namespace: &str, namespace: &str, name: &str) -> bool {
     namespace == cluster_namespace && name.starts_with("curve-restore-")
 }
 
@@ -292,4 +286,13 @@ fn storage(resources: Option<BTreeMap<String, Quantity>>) -> Option<u64> {
 
 pub(super) fn unreadable(place: String) -> impl FnOnce(kube::Error) -> CsiError {
     |source| CsiError::Claim(SourceError::Kubernetes { place, source: Box::new(source) })
+}
+
+/// The namespace and the name of the request's claim, if that is a staging claim.
+pub fn staging_claim(request: &CreateVolumeRequest) -> Option<(&str, &str)> {
+    let [cluster, namespace, name] =
+        [CLUSTER, CLAIM_NAMESPACE, CLAIM_NAME].map(|key| request.parameters.get(key));
+    let (home, namespace, name) =
+        (cluster?.parse::<ClusterName>().ok()?.namespace, namespace?, name?);
+    is_staging(&home, namespace, name).then_some((namespace, name))
 }

@@ -8,7 +8,7 @@ use csi_proto::csi::v1::{CreateVolumeRequest, CreateVolumeResponse, TopologyRequ
 use curve_types::{ByteSize, LimitsChange, VolumeId, VolumeLimits};
 
 use self::source::Source;
-use super::claims::not_yet;
+use super::claims::{not_yet, staging_claim};
 use super::{Context, get_capacity, to_csi, topology};
 use crate::capability::{Access, FsType};
 use crate::clusters::Cluster;
@@ -30,6 +30,8 @@ struct Plan {
     fs_type: Option<FsType>,
     source: Option<Source>,
     namespace: Option<String>,
+    /// The operator gives the volume its tenant, and checks its source.
+    is_staging: bool,
     /// See `NewVolume::node`.
     node: Option<String>,
 }
@@ -45,9 +47,10 @@ pub async fn create_volume(
     context: Arc<Context>,
     mut request: CreateVolumeRequest,
 ) -> Result<CreateVolumeResponse, CsiError> {
-    if let Some(claims) = &context.claims {
-        claims.add_clone_source(&mut request).await?;
-    }
+    let clone_of = match &context.claims {
+        Some(claims) => claims.add_clone_source(&mut request).await?,
+        None => None,
+    };
     let mut plan = plan(&request)?;
     let cluster = context.clusters.by_name(&plan.parameters.cluster).await?;
     let info = match plan.source {
@@ -63,7 +66,7 @@ pub async fn create_volume(
         .into_iter()
         .filter_map(|key| request.parameters.get(key).map(|text| (key.to_owned(), text.clone())));
     let cluster = (CLUSTER.to_owned(), plan.parameters.cluster.to_string());
-    let remembered = std::iter::once(cluster).chain(for_node).collect();
+    let remembered = std::iter::once(cluster).chain(for_node).chain(clone_of).collect();
     let mut volume = to_csi(handle, &info, remembered);
     volume.content_source = request.volume_content_source;
     Ok(CreateVolumeResponse { volume: Some(volume) })
@@ -106,6 +109,7 @@ fn plan(request: &CreateVolumeRequest) -> Result<Plan, CsiError> {
         fs_type,
         source,
         namespace,
+        is_staging: staging_claim(request).is_some(),
         node: None,
     })
 }
@@ -137,7 +141,7 @@ async fn create_or_find(
             let (name, pool) = (plan.name.as_str(), plan.parameters.pool.as_str());
             let limits = plan.limits(VolumeLimits::default());
             let Parameters { stripe_unit, encrypted, .. } = plan.parameters;
-            let namespace = plan.namespace.as_deref();
+            let namespace = plan.namespace.as_deref().filter(|_| !plan.is_staging);
             service
                 .create(NewVolume {
                     name,
@@ -170,7 +174,7 @@ async fn create_or_find(
     };
     check_existing(plan, size, &found)?;
     match (source, found.source) {
-        (wanted, made_from) if wanted == made_from => Ok(found),
+        (wanted, made_from) if wanted == made_from || plan.is_staging => Ok(found),
         (None, _) => Err(exists(plan, "created from a snapshot instead of empty")),
         (_, None) => Err(exists(plan, "it was created empty")),
         _ => Err(exists(plan, "created from a different source")),

@@ -10,11 +10,11 @@ use curve_types::{ByteSize, ClusterId, VolumeId};
 use super::controller::Context;
 use super::{DIRECTORY, FILE_SYSTEM, FileSystemRef, MountAccess, SINGLE_NODE, SNAPSHOT, snapshots};
 use crate::clusters::Cluster;
-use crate::controller::claims::{is_staging, not_yet};
+use crate::controller::claims::{not_yet, staging_claim};
 use crate::error::CsiError;
 use crate::handle::{DirectoryHandle, parse_directory_id};
 use crate::names;
-use crate::parameters::{CLAIM_NAME, CLAIM_NAMESPACE, CLUSTER, ENCRYPTED, parse_encrypted};
+use crate::parameters::{CLAIM_NAMESPACE, CLUSTER, ENCRYPTED, parse_encrypted};
 use crate::size::SizeRange;
 use crate::volumes::{Directory, DirectoryCopy, DirectorySource, Provisioned};
 
@@ -69,9 +69,10 @@ pub async fn create_volume(
     context: Arc<Context>,
     mut request: CreateVolumeRequest,
 ) -> Result<CreateVolumeResponse, CsiError> {
-    if let Some(claims) = &context.claims {
-        claims.add_clone_source(&mut request).await?;
-    }
+    let clone_of = match &context.claims {
+        Some(claims) => claims.add_clone_source(&mut request).await?,
+        None => None,
+    };
     let Plan { name, place, range, size, single_node, is_read_only, source, encrypted } =
         plan(&request)?;
     let cluster = context.clusters.by_name(&place.cluster).await?;
@@ -89,7 +90,7 @@ pub async fn create_volume(
     if encrypted {
         require_encryption(&context, &cluster, file_system, directory.file_system).await?;
     }
-    let (at, namespace) = (&directory, user_namespace(&request, &place));
+    let (at, namespace) = (&directory, user_namespace(&request));
     if source.as_ref().is_some_and(|source| source.place != (cluster.id, at.file_system)) {
         let reason = format!(
             "is not in file system {file_system} of {}: use a StorageClass of the source's file system",
@@ -126,7 +127,10 @@ pub async fn create_volume(
     let volume = csi::Volume {
         capacity_bytes: quota as i64,
         volume_id: DirectoryHandle { cluster: cluster.id, directory }.to_string(),
-        volume_context: volume_context.into_iter().chain(single_node).chain(snapshot).collect(),
+        volume_context: volume_context
+            .into_iter()
+            .chain([single_node, snapshot, clone_of].into_iter().flatten())
+            .collect(),
         content_source: request.volume_content_source,
         ..csi::Volume::default()
     };
@@ -155,10 +159,9 @@ async fn require_encryption(
 
 /// The namespace whose tenant must own the file system. The operator's staging claim is in the
 /// cluster's namespace on behalf of another, which the operator has checked.
-fn user_namespace<'a>(request: &'a CreateVolumeRequest, place: &FileSystemRef) -> Option<&'a str> {
+fn user_namespace(request: &CreateVolumeRequest) -> Option<&str> {
     let namespace = request.parameters.get(CLAIM_NAMESPACE)?;
-    let name = request.parameters.get(CLAIM_NAME).map_or("", String::as_str);
-    (!is_staging(&place.cluster.namespace, namespace, name)).then_some(namespace)
+    staging_claim(request).is_none().then_some(namespace)
 }
 
 fn plan(request: &CreateVolumeRequest) -> Result<Plan, CsiError> {
@@ -184,20 +187,19 @@ fn plan(request: &CreateVolumeRequest) -> Result<Plan, CsiError> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::parameters::CLAIM_NAME;
 
     #[test]
     fn only_a_staging_claim_in_the_namespace_of_the_cluster_skips_the_tenant_check() {
-        let cluster = "curve/demo".parse().expect("valid");
-        let place = FileSystemRef { cluster, file_system: "shared".to_owned() };
         for (namespace, name, checked) in [
             ("curve", "curve-restore-1", None),
             ("curve", "data", Some("curve")),
             ("shop", "curve-restore-1", Some("shop")),
         ] {
-            let pairs = [(CLAIM_NAMESPACE, namespace), (CLAIM_NAME, name)];
+            let pairs = [(CLUSTER, "curve/demo"), (CLAIM_NAMESPACE, namespace), (CLAIM_NAME, name)];
             let parameters = pairs.map(|(key, value)| (key.to_owned(), value.to_owned())).into();
             let request = CreateVolumeRequest { parameters, ..CreateVolumeRequest::default() };
-            assert_eq!(user_namespace(&request, &place), checked, "{namespace}/{name}");
+            assert_eq!(user_namespace(&request), checked, "{namespace}/{name}");
         }
     }
 }

@@ -20,7 +20,6 @@ fn immutable(field: &str) -> Rule {
 }
 
 /// Which recovery point is restored into this namespace, and how.
-#[expect(clippy::duplicated_attributes, reason = "several columns have the same type")]
 #[derive(CustomResource, KubeSchema, Clone, Debug, Deserialize, Serialize, PartialEq)]
 #[kube(
     group = "curve.io",

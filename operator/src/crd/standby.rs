@@ -9,7 +9,6 @@ use serde::{Deserialize, Serialize};
 use super::{BackupBucket, Phase, Placement};
 
 /// Which backups are followed, and where their copies go.
-#[expect(clippy::duplicated_attributes, reason = "several columns have the same type")]
 #[derive(CustomResource, KubeSchema, Clone, Debug, Deserialize, Serialize, PartialEq)]
 #[kube(
     group = "curve.io",

@@ -49,7 +49,13 @@ impl<K: Clone> Snapshot<K> {
     }
 }
 
-/// For a collection in one namespace, or of a kind without namespaces.
+/// The namespace and the name of an object.
+type Key = (Option<String>, String);
+
+fn key_of(object: &impl Resource) -> Key {
+    (object.namespace(), object.name_any())
+}
+
 pub struct Watched<K> {
     api: Api<K>,
     selector: String,
@@ -57,8 +63,8 @@ pub struct Watched<K> {
     strip: fn(&mut K),
     /// Locked during a list, and while an event is applied.
     position: Mutex<Position>,
-    /// By name. `None` until the first list.
-    objects: watch::Sender<Option<BTreeMap<String, Arc<K>>>>,
+    /// `None` until the first list.
+    objects: watch::Sender<Option<BTreeMap<Key, Arc<K>>>>,
 }
 
 #[derive(Default)]
@@ -150,7 +156,7 @@ where
         let mut listed = BTreeMap::new();
         let version = loop {
             let page = self.api.list(&params).await?;
-            listed.extend(page.items.into_iter().map(|it| (it.name_any(), self.stripped(it))));
+            listed.extend(page.items.into_iter().map(|it| (key_of(&it), self.stripped(it))));
             params.continue_token = page.metadata.continue_.filter(|token| !token.is_empty());
             if params.continue_token.is_none() {
                 break page.metadata.resource_version.unwrap_or_default();
@@ -173,13 +179,13 @@ where
             WatchEvent::Bookmark(bookmark) => return Ok(bookmark.metadata.resource_version),
             WatchEvent::Error(status) => return Err(Error::Api(status)),
         };
-        let (name, version) = (object.name_any(), object.resource_version().unwrap_or_default());
+        let (key, version) = (key_of(&object), object.resource_version().unwrap_or_default());
         let new = exists.then(|| self.stripped(object));
         self.objects.send_if_modified(|objects| {
             let objects = objects.get_or_insert_default();
             let old = match &new {
-                Some(new) => objects.insert(name, new.clone()),
-                None => objects.remove(&name),
+                Some(new) => objects.insert(key, new.clone()),
+                None => objects.remove(&key),
             };
             old != new
         });

@@ -86,7 +86,10 @@ async fn converge(
         return Ok(Readiness::ready("Suspended", format!("the schedule is suspended; {message}")));
     }
     let snapshots = list(schedule, client).await?;
-    let instants = Instants::find(client, &selection.volumes).await?;
+    // Kubernetes takes no snapshot of a claim that is being deleted, so the others must not wait for it.
+    let mut live = selection.volumes.clone();
+    live.retain(|name, _| selection.claims[name].metadata.deletion_timestamp.is_none());
+    let instants = Instants::find(client, &live).await?;
     let Plan { expired, last_run, due } =
         plan::plan(schedule, &cron, (&selection.volumes, &instants), &snapshots, now);
     for snapshot in expired {

@@ -22,7 +22,6 @@ use crate::crd::{
     CurveBackupSchedule, CurveIscsiTarget, CurveNamespaceRestore, CurvePool, CurveRestore,
     CurveStandby,
 };
-use crate::kubernetes::dependents::is_bound;
 use crate::kubernetes::labels::AGENT_SELECTOR;
 use crate::kubernetes::watched::watcher_config;
 use crate::metrics::{Controller as Kind, Resources};
@@ -69,7 +68,8 @@ pub async fn run(context: Arc<Context>) {
         .owns(Api::<Service>::all(client()), labelled(iscsi::LABEL_TARGET));
     let schedules = of_all::<CurveBackupSchedule>(&context)
         .owns(Api::<CronJob>::all(client()), labelled(backup::LABEL_OWNER));
-    let standbys = standbys(&context);
+    let standbys =
+        of_all::<CurveStandby>(&context).reconcile_all_on(context.watches.claims.changes());
     let agent_sets = Controller::new(
         Api::<DaemonSet>::namespaced(client(), namespace),
         labelled(AGENT_SELECTOR),
@@ -132,21 +132,6 @@ fn restores(context: &Context) -> Controller<CurveRestore> {
 
 fn namespace_restores(context: &Context) -> Controller<CurveNamespaceRestore> {
     of_all(context).owns(Api::<CurveRestore>::all(context.client.clone()), watcher_config())
-}
-
-/// A claim names a standby, but not its namespace.
-fn standbys(context: &Arc<Context>) -> Controller<CurveStandby> {
-    let (controller, client) = (of_all::<CurveStandby>(context), context.client.clone());
-    let (all, context) = (controller.store(), context.clone());
-    let standbys_of = move |claim: PersistentVolumeClaim| {
-        let Some(name) = staging::source_of::<CurveStandby>(&claim) else { return Vec::new() };
-        if !is_bound(&claim) {
-            context.standby_users.on_pending_claim(name, &claim.namespace().unwrap_or_default());
-        }
-        let named = all.state().into_iter().filter(|standby| standby.name_any() == name);
-        named.map(|standby| ObjectRef::from_obj(&*standby)).collect()
-    };
-    controller.watches(Api::all(client), watcher_config(), standbys_of)
 }
 
 fn of_all<K: Object>(context: &Context) -> Controller<K> {

@@ -70,7 +70,6 @@ async fn clone(harness: &Harness, namespace: &str, name: &str, age_minutes: i64)
     let created = Timestamp::from_second(Timestamp::now().as_second() - age_minutes * 60);
     let created = json!(created.expect("a time").to_string());
     harness.edit(&path, |it| it["metadata"]["creationTimestamp"] = created);
-    harness.context.standby_users.on_pending_claim("dr", namespace);
     status(harness).await;
     read::<Value>(harness, &path)["metadata"]["annotations"]["curve.io/recovery-point"].clone()
 }
@@ -151,6 +150,41 @@ async fn a_namespace_restore_keeps_its_point_through_faults_and_newer_states() {
         assert_eq!(claim["metadata"]["annotations"]["curve.io/recovery-point"], status["point"]);
         assert_eq!(claim["spec"]["dataSourceRef"]["kind"], "CurveStandby");
     }
+
+    let class = read::<Value>(&harness, "/apis/storage.k8s.io/v1/storageclasses/block");
+    let class = json!({"provisioner": class["provisioner"], "parameters": class["parameters"]});
+    harness.server.put("/apis/storage.k8s.io/v1/storageclasses/right", class);
+    harness.edit(path, |it| it["spec"]["storageClasses"] = json!({"block": "right"}));
+    harness.edit(path, |it| it["metadata"]["generation"] = json!(9));
+    for _ in 0..2 {
+        namespace_restore::reconcile(&read(&harness, path), &harness.context)
+            .await
+            .expect("reconciles");
+    }
+    let claim = read::<Value>(&harness, &claim_path("shop", "wal"));
+    assert_eq!(claim["spec"]["storageClassName"], "right");
+    assert_eq!(claim["metadata"]["annotations"]["curve.io/recovery-point"], status["point"]);
+}
+
+#[tokio::test]
+async fn a_claim_gets_only_a_volume_that_the_driver_has_cloned() {
+    let harness = with_standby().await;
+    set_states(&harness, &[state(1, 1)], "");
+    clone(&harness, "shop", "data", 0).await;
+    let volume = "/api/v1/persistentvolumes/pvc-staged";
+    for (is_cloned, owner) in [(false, "staged"), (true, "shop-data")] {
+        status(&harness).await;
+        let staging = &harness.server.paths("claims/curve-restore-")[0];
+        harness.edit(staging, |it| it["metadata"]["uid"] = json!("staged"));
+        harness.edit(staging, |it| it["spec"]["volumeName"] = json!("pvc-staged"));
+        let named =
+            &read::<Value>(&harness, staging)["metadata"]["annotations"]["curve.io/clone-of"];
+        let attributes = if is_cloned { json!({"curve.io/clone-of": named}) } else { json!({}) };
+        let csi = json!({"driver": "block.csi.curve.io", "volumeHandle": "", "volumeAttributes": attributes});
+        harness.server.put(volume, json!({"spec": {"claimRef": {"uid": "staged"}, "csi": csi}}));
+        status(&harness).await;
+        assert_eq!(read::<Value>(&harness, volume)["spec"]["claimRef"]["uid"], owner);
+    }
 }
 
 #[tokio::test]
@@ -160,10 +194,18 @@ async fn a_deleted_standby_stays_until_its_copies_are_gone() {
     status(&harness).await;
     harness.edit(STANDBY, |it| it["metadata"]["deletionTimestamp"] = json!("2026-01-01T00:00:00Z"));
     let jobs = || harness.server.paths("/jobs/dr-standby-delete").len();
+    clone(&harness, "shop", "data", 0).await;
+    assert!(status(&harness).await.to_string().contains("until claim shop/data has its copy"));
+    harness.edit(&claim_path("shop", "data"), |it| it["spec"]["volumeName"] = json!("pvc-1"));
     status(&harness).await;
     assert_eq!((harness.server.get(FOLLOWER), jobs()), (None, 0));
     status(&harness).await;
-    assert_eq!(jobs(), 1);
+    let failed = json!({"conditions": [{"type": "Failed", "status": "True"}]});
+    harness.edit(&harness.server.paths("/jobs/dr-standby-delete")[0], |it| it["status"] = failed);
+    for expected in [0, 1] {
+        status(&harness).await;
+        assert_eq!(jobs(), expected, "a failed Job is repeated");
+    }
     harness.service.standby_records.lock().clear();
     status(&harness).await;
     assert_eq!(

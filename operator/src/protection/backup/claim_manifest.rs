@@ -11,7 +11,8 @@ use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use kube::ResourceExt;
 use kube::api::ObjectMeta;
 
-/// On a restored claim: the `NAMESPACE/CLAIM` that it is a copy of, the point, and the backup.
+/// On a restored claim: the `NAMESPACE/CLAIM` that it is a copy of, the point, and the backup. The last
+/// is also on a PersistentVolume that has been filled.
 pub const ANNOTATION_SOURCE: &str = "curve.io/source-claim";
 pub const ANNOTATION_POINT: &str = "curve.io/recovery-point";
 pub const ANNOTATION_BACKUP: &str = "curve.io/restored-from";

@@ -101,8 +101,8 @@ pub enum BackupError {
     #[error("recovery point {point} has no claim{name}")]
     NotInPoint { point: String, name: String },
     #[error(
-        "{count} claims exist already, such as {first}, and none is overwritten: delete them, restore \
-         into another namespace, or list the others in spec.claims"
+        "{count} claims exist already, such as {first}, and none is overwritten: delete them, or \
+         restore into another namespace"
     )]
     ClaimsExist { count: usize, first: String },
     #[error("claim {claim} is refused: {why}")]
@@ -125,6 +125,10 @@ pub enum BackupError {
     FirstSync(String),
     #[error("{0}")]
     Lagging(String),
+    #[error("it is not deleted until claim {0} has its copy, or is deleted")]
+    InUse(String),
+    #[error("the CSI driver has made an empty volume instead of a clone: finish its upgrade")]
+    NotCloned,
     #[error("its copies are being deleted")]
     DeletingCopies,
     #[error(
@@ -198,6 +202,8 @@ impl NotReady for BackupError {
             | Self::Unreadable(_)
             | Self::InProgress { .. }
             | Self::FirstSync(_)
+            | Self::InUse(_)
+            | Self::NotCloned
             | Self::DeletingCopies
             | Self::NoCopy(_)
             | Self::FindTarget(_)

@@ -11,7 +11,7 @@ use std::time::Duration;
 use k8s_openapi::api::core::v1::PersistentVolumeClaim;
 use k8s_openapi::api::storage::v1::StorageClass;
 use k8s_openapi::jiff::Timestamp;
-use kube::api::{ListParams, PostParams};
+use kube::api::{DeleteParams, ListParams, PostParams};
 use kube::runtime::controller::Action;
 use kube::{Api, Client, ResourceExt};
 
@@ -21,7 +21,7 @@ use crate::context::Context;
 use crate::context::readiness::Readiness;
 use crate::crd::{CurveNamespaceRestore, CurveNamespaceRestoreStatus, CurveRestore, Phase};
 use crate::kubernetes::dependents::is_bound;
-use crate::kubernetes::request::at;
+use crate::kubernetes::request::{at, delete_exactly};
 
 const REQUEUE_INTERVAL: Duration = Duration::from_secs(2);
 /// After a failure that needs the user.
@@ -69,6 +69,9 @@ async fn converge(
     let existing = api.list(&ListParams::default()).await.map_err(at("list claims"))?.items;
     let (mut own, foreign): (Vec<_>, Vec<_>) =
         existing.into_iter().partition(|it| plan::is_own(restore, it));
+    if status.observed_generation != restore.metadata.generation {
+        status.claims = 0;
+    }
     if status.claims == 0 {
         let (point, members) = source.find(status.point.as_deref()).await?;
         let wanted = plan::build_claims(restore, &point, &members)?;
@@ -76,7 +79,12 @@ async fn converge(
         plan::check_free(&wanted, &foreign)?;
         check_classes(client, &wanted).await?;
         // The claims are created only once the status has the point, in the next round.
-        if status.point.replace(point).is_none() {
+        let is_new = status.point.replace(point).is_none();
+        let misplaced = plan::misplaced(&own, &wanted);
+        for claim in &misplaced {
+            delete_exactly(&api, claim, DeleteParams::background()).await?;
+        }
+        if is_new || !misplaced.is_empty() {
             return Err(BackupError::InProgress {
                 restored: 0,
                 count: wanted.len(),
@@ -108,7 +116,6 @@ async fn converge(
     Err(plan::obstacle(status.claims.unsigned_abs() as usize, &own, &children, &classes))
 }
 
-/// The class of a claim cannot be changed later.
 async fn check_classes(
     client: &Client,
     claims: &[PersistentVolumeClaim],

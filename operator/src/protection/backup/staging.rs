@@ -18,6 +18,7 @@ use serde_json::{Value, json};
 
 use self::plan::is_reserved_for;
 pub use self::plan::{Step, pending_deletion, source_of, staging_name};
+use super::claim_manifest::ANNOTATION_BACKUP;
 use super::{BackupError, apply, owned_by};
 use crate::cluster::find_target;
 use crate::context::Context;
@@ -25,9 +26,6 @@ use crate::crd::CurveCluster;
 use crate::kubernetes::dependents::{BLOCK_DRIVER, FILE_DRIVER};
 use crate::kubernetes::object::typed;
 use crate::kubernetes::request::{RequestError, at, delete_exactly, namespaced, read_cluster};
-
-/// Annotation of a PersistentVolume that has been filled.
-const RESTORED_FROM: &str = "curve.io/restored-from";
 
 pub enum Provisioned {
     Waiting(Step),
@@ -123,7 +121,7 @@ pub async fn hand_over(
     volume: &PersistentVolume,
     claim: &PersistentVolumeClaim,
 ) -> Result<(), RequestError> {
-    let annotations = json!({RESTORED_FROM: origin});
+    let annotations = json!({ANNOTATION_BACKUP: origin});
     let patch = Patch::Merge(json!({
         "metadata": {"resourceVersion": volume.resource_version(), "annotations": annotations},
         "spec": {"claimRef": claim.object_ref(&())},
@@ -157,7 +155,7 @@ pub async fn find_unfilled(
     let api = Api::<PersistentVolume>::all(client.clone());
     for name in claims.iter().filter_map(|claim| claim.spec.as_ref()?.volume_name.as_ref()) {
         let volume = api.get_opt(name).await.map_err(at("read a PersistentVolume"))?;
-        if !volume.is_some_and(|volume| volume.annotations().contains_key(RESTORED_FROM)) {
+        if !volume.is_some_and(|volume| volume.annotations().contains_key(ANNOTATION_BACKUP)) {
             return Ok(Some(name.clone()));
         }
     }

@@ -9,14 +9,14 @@ use std::time::Duration;
 use curve_backup::standby::Records;
 use k8s_openapi::api::apps::v1::Deployment;
 use k8s_openapi::api::batch::v1::Job;
+use k8s_openapi::api::core::v1::PersistentVolumeClaim;
 use k8s_openapi::jiff::Timestamp;
 use kube::api::DeleteParams;
 use kube::runtime::controller::Action;
 use kube::{Api, ResourceExt};
 
 pub use self::plan::check_access;
-use super::{BackupError, FINALIZER, apply, job, owned_by, staging};
-use crate::api::ApiError;
+use super::{BackupError, FINALIZER, apply, claim_manifest, job, owned_by, staging};
 use crate::cluster::find_target;
 use crate::context::Context;
 use crate::context::readiness::Readiness;
@@ -67,11 +67,11 @@ async fn converge(
 ) -> Result<Readiness, BackupError> {
     let (client, spec) = (&context.client, &standby.spec);
     let cluster = cluster.ok_or_else(|| BackupError::NoCluster { name: spec.cluster.clone() })?;
-    ensure_finalizer(client, standby, FINALIZER, true).await.map_err(at("set the finalizer"))?;
     let records = read_records(standby, &cluster, context).await?;
+    ensure_finalizer(client, standby, FINALIZER, true).await.map_err(at("set the finalizer"))?;
     plan::describe_states(&records, status);
     // First, so that no fault of the source's side stands in the way of a failover.
-    *is_cloning = clones::converge(standby, &cluster, &records, context).await?;
+    *is_cloning = clones::converge(standby, &cluster, &records, context).await?.iter().any(is_new);
     let max_lag = plan::validate(standby)?;
     let secrets =
         job::read_secrets(client, &standby.namespace().unwrap_or_default(), &spec.s3).await?;
@@ -80,46 +80,49 @@ async fn converge(
     plan::judge(&records, &follower, max_lag, Timestamp::now())
 }
 
-/// Stops the follower, and deletes its copies with a Job. Their clones stay.
+/// An older claim waits for something slow, such as its first pod.
+fn is_new(claim: &PersistentVolumeClaim) -> bool {
+    let age = claim.creation_timestamp().map(|made| Timestamp::now().duration_since(made.0));
+    age.is_some_and(|age| age.as_mins() < 1)
+}
+
+/// Fills the pending claims, stops the follower, and deletes its copies with a Job. Their clones stay.
 async fn finalize(
     standby: &CurveStandby,
     cluster: Option<CurveCluster>,
     context: &Context,
 ) -> Result<(), BackupError> {
     let (client, namespace) = (&context.client, standby.namespace().unwrap_or_default());
+    let mut deletion = None;
+    if let Some(cluster) = cluster.filter(|cluster| cluster.metadata.deletion_timestamp.is_none()) {
+        let records = read_records(standby, &cluster, context).await?;
+        if let Some(claim) = clones::converge(standby, &cluster, &records, context).await?.first() {
+            return Err(BackupError::InUse(claim_manifest::path(claim)));
+        }
+        if !records.groups.is_empty() || records.error.is_some() {
+            deletion = Some(plan::build_deletion(standby, &cluster, &context.settings)?);
+        }
+    }
     staging::delete_unneeded(client, standby, &[]).await?;
     let api = Api::<Deployment>::namespaced(client.clone(), &namespace);
-    if let Some(follower) =
-        api.list(&owned_by(standby)).await.map_err(at("list Deployments"))?.items.pop()
-    {
-        delete_exactly(&api, &follower, DeleteParams::foreground()).await?;
+    let followers = api.list(&owned_by(standby)).await.map_err(at("list Deployments"))?;
+    if let Some(follower) = followers.items.first() {
+        delete_exactly(&api, follower, DeleteParams::foreground()).await?;
         return Err(BackupError::DeletingCopies);
     }
     let api = Api::<Job>::namespaced(client.clone(), &namespace);
     let run = api.list(&owned_by(standby)).await.map_err(at("list Jobs"))?.items.pop();
-    if let Some(cluster) = cluster.filter(|cluster| cluster.metadata.deletion_timestamp.is_none()) {
-        let has_records = match read_records(standby, &cluster, context).await {
-            // The feature level is too low for any.
-            Err(BackupError::Mds(ApiError::Refused(_))) => false,
-            records => {
-                records.map(|records| !records.groups.is_empty() || records.error.is_some())?
-            }
-        };
-        if has_records {
-            match &run {
-                Some(run) => drop(job::has_succeeded(client, run).await?),
-                None => drop(
-                    apply(client, plan::build_deletion(standby, &cluster, &context.settings)?)
-                        .await?,
-                ),
-            }
-            return Err(BackupError::DeletingCopies);
+    // A Job that has failed is repeated.
+    if let Some(run) = run.as_ref().filter(|run| deletion.is_none() || job::has_ended(run)) {
+        delete_exactly(&api, run, DeleteParams::background()).await?;
+    }
+    match (deletion, run) {
+        (None, _) => {
+            let removed = set_finalizer(client, standby, FINALIZER, false).await;
+            return Ok(removed.map_err(at("remove the finalizer"))?);
         }
+        (Some(deletion), None) => drop(apply(client, deletion).await?),
+        (Some(_), Some(run)) => drop(job::has_succeeded(client, &run).await?),
     }
-    if let Some(run) = run {
-        delete_exactly(&api, &run, DeleteParams::background()).await?;
-    }
-    Ok(set_finalizer(client, standby, FINALIZER, false)
-        .await
-        .map_err(at("remove the finalizer"))?)
+    Err(BackupError::DeletingCopies)
 }

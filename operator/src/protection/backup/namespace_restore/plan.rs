@@ -86,6 +86,19 @@ pub fn check_free(
     }
 }
 
+/// The pending claims whose class the user has corrected since. They must be created again.
+pub fn misplaced<'a>(
+    own: &'a [PersistentVolumeClaim],
+    wanted: &[PersistentVolumeClaim],
+) -> Vec<&'a PersistentVolumeClaim> {
+    let has_other_class = |claim: &PersistentVolumeClaim| {
+        wanted
+            .iter()
+            .any(|it| it.metadata.name == claim.metadata.name && class_of(it) != class_of(claim))
+    };
+    own.iter().filter(|claim| !is_bound(claim) && has_other_class(claim)).collect()
+}
+
 fn waits_for_pod(claim: &PersistentVolumeClaim, classes: &[StorageClass]) -> bool {
     let class = classes.iter().find(|class| class.metadata.name.as_ref() == class_of(claim));
     class.is_some_and(|class| class.volume_binding_mode.as_deref() == Some("WaitForFirstConsumer"))

@@ -17,7 +17,6 @@ use serde_json::json;
 
 use crate::context::Settings;
 use crate::context::readiness::Readiness;
-use crate::context::standby_users::SIBLING_WINDOW;
 use crate::crd::{CurveCluster, CurveStandby, CurveStandbyStatus, StandbyGroup};
 use crate::kubernetes::object::{short_hash, typed};
 use crate::protection::backup::claim_manifest::{
@@ -25,6 +24,8 @@ use crate::protection::backup::claim_manifest::{
 };
 use crate::protection::backup::{BackupError, LABEL_OWNER, job};
 
+/// Claims that are made within this time of each other come from the same state.
+const SIBLING_WINDOW: Duration = Duration::from_secs(600);
 /// The pod has the keys in its environment, so it is replaced when they change.
 const ANNOTATION_SECRETS: &str = "curve.io/secrets-hash";
 
@@ -137,7 +138,8 @@ pub fn judge(
     let is_late = |state: &State| now.duration_since(time_of(state)).unsigned_abs() > max_lag;
     let late = groups().find(|(_, it)| it.states.last().is_some_and(is_late)).map(|(name, _)| {
         format!(
-            "the lag of {name} exceeds spec.maxLag: check the source's backup schedule and clock"
+            "the lag of {name} exceeds spec.maxLag: check the source's backup schedule and clock, or \
+             add the namespace to spec.exclude if it is no longer needed"
         )
     });
     let unsearchable = records.error.clone().filter(|error| !error.is_empty());
@@ -183,12 +185,11 @@ pub fn copies_of<'a>(records: &'a Records, source: &str) -> Vec<(&'a State, &'a 
         source.rsplit('/').next() == Some(&copy.member.name)
             && original(&copy.member).is_some_and(|claim| path(&claim) == source)
     };
-    let states = records.groups.values().flat_map(|record| &record.states);
-    let mut found = Vec::from_iter(
-        states.filter_map(|state| Some((state, state.copies.iter().find(is_copy)?))),
-    );
-    found.sort_by_key(|(state, _)| state.sequence);
-    found
+    // Several schedules may have it.
+    let mut groups = Vec::from_iter(records.groups.values());
+    groups.sort_by_key(|record| record.states.last().map(|state| state.time_unix_ms));
+    let states = groups.into_iter().flat_map(|record| &record.states);
+    states.filter_map(|state| Some((state, state.copies.iter().find(is_copy)?))).collect()
 }
 
 pub fn is_recent(claim: &PersistentVolumeClaim, now: Timestamp) -> bool {
