@@ -61,6 +61,7 @@ pub async fn create_volume(
         }
         Some(source) => source::create_from(&context, &cluster, &plan, source).await?,
     };
+    let clone_of = clone_of.filter(|_| info.source.is_some());
     let handle = VolumeHandle { cluster: cluster.id, volume: info.id };
     let for_node = [IO_DEADLINE, WRITE_CACHE]
         .into_iter()

@@ -47,7 +47,10 @@ pub async fn take(
         return Ok(None);
     }
     // Without a VolumeSnapshotContent, no call would ever delete its snapshot.
-    members.retain(|member| member.data["status"]["boundVolumeSnapshotContentName"].is_string());
+    members.retain(|member| {
+        member.uid() == own.uid()
+            || member.data["status"]["boundVolumeSnapshotContentName"].is_string()
+    });
     let age = own.creation_timestamp().map(|made| Timestamp::now().duration_since(made.0));
     let is_patient = age.is_some_and(|age| age < PATIENCE);
     let expected = own.annotations().get(ANNOTATION_INSTANT_LEN).and_then(|len| len.parse().ok());

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
-use curve_e2e::engine::NAMESPACE;
+use curve_e2e::engine::{CLUSTER, NAMESPACE};
 use curve_e2e::kubectl::{self, Namespace};
 use curve_e2e::length::short_or_long;
 use curve_e2e::playground::Directory;
@@ -101,6 +101,18 @@ fn ensure_one_instant(namespace: &str, count: usize) -> Result<()> {
     says(NAMESPACE, "curvesnapshotschedule/group", &message)
 }
 
+fn ensure_only_the_copy_lacks_backups(shop: &str, copy: &str) -> Result<()> {
+    let missing = format!(
+        "AWS_ACCESS_KEY_ID=curve AWS_SECRET_ACCESS_KEY=secret \
+         curve backup missing --bucket backups --endpoint http://{ADDRESS} 2>&1; echo status $?"
+    );
+    wait::until("the claims without a backup", Duration::from_secs(60), || {
+        let said = kubectl::exec(NAMESPACE, "demo-mds-0", &missing).map_err(|it| it.to_string())?;
+        let lists = |namespace| said.contains(&format!("{namespace}/claim-1"));
+        (lists(copy) && !lists(shop) && said.ends_with("status 1\n")).then_some(()).ok_or(said)
+    })
+}
+
 #[test]
 fn one_object_restores_all_claims_of_a_namespace() -> Result<()> {
     let count = short_or_long(2, 50);
@@ -144,6 +156,10 @@ fn one_object_restores_all_claims_of_a_namespace() -> Result<()> {
         ensure!(manifests(place)? == manifests(shop)?, "{}", manifests(place)?);
         workload::pod(place, "pod", "claim-1", "Block", None)?;
     }
+    let prometheus = crate::monitoring::from_example(&directory.path, NAMESPACE, CLUSTER)?;
+    prometheus
+        .wait_for("curve_operator_standby_ready == 1 and curve_operator_standby_lag_seconds > 0")?;
+    ensure_only_the_copy_lacks_backups(shop, copy)?;
     ensure_one_instant(shop, count)?;
     drop(leftovers);
     for place in [drill, copy] {

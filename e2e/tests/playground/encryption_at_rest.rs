@@ -67,9 +67,8 @@ print(*sorted(found), sep="\n")
 END
 "#;
 
-/// An object's marker is on the disks only through the shared cache.
-const VISIBLE: &str = "buckets/backups plain-append
-buckets/backups plain-inline
+/// An object's marker is on the disks only through the shared cache. A backup compresses the appended one.
+const VISIBLE: &str = "buckets/backups plain-inline
 buckets/backups plain-pool
 buckets/backups plain-volume
 buckets/files plain-copy

@@ -65,6 +65,7 @@ const POINTS_STAY_WHOLE: &str = r#"
     run 2; run 1; holds 'map(.name) | . == sort and length == 4' backup points job $S3
     $CURVE volume backup job/data=data --keep 1 $S3; holds 'length == 5' backup list job/data $S3
     names=($($CURVE backup points job $S3 -o json | jq -r '.[].name'))
+    $CURVE backup delete job/misspelt@${names[3]} $S3; points '[false, true, true, true]'
     for _ in 1 2; do $CURVE backup delete job/wal@${names[3]} $S3; points '[false, true, true]'; done
     $CURVE backup delete job@${names[3]} $S3; holds 'length == 4' backup list job/data $S3
     for name in ${names[@]}; do $CURVE backup delete job@$name $S3; done; holds '. == []' backup list job/wal $S3

@@ -38,6 +38,8 @@ const SEARCH_PERIOD: Duration = Duration::from_secs(20);
 const FIRST_SEARCH_PERIOD: Duration = Duration::from_secs(3);
 /// A round that fails may have downloaded much.
 const RETRY_PAUSE: Duration = Duration::from_secs(15);
+/// The other process may be gone.
+const YIELD_MAX: Duration = Duration::from_secs(1800);
 /// Backups that are applied at a time, in all groups. Each needs up to about 150 MiB of memory.
 const TRANSFERS_MAX: usize = 12;
 
@@ -115,7 +117,7 @@ impl<'a> Standby<'a> {
             // Another process has taken the group. The two leave each other more time until one finishes.
             if matches!(error, BackupError::Mds(it) if it.kind == MdsErrorKind::FailedPrecondition)
             {
-                sleep(2 * began.elapsed()).await;
+                sleep(YIELD_MAX.min(2 * began.elapsed())).await;
             }
         }
         sleep(pause).await;

@@ -160,6 +160,9 @@ async fn a_namespace_restore_keeps_its_point_through_faults_and_newer_states() {
         namespace_restore::reconcile(&read(&harness, path), &harness.context)
             .await
             .expect("reconciles");
+        self::status(&harness).await;
+        let records = Records::decode(&harness.service.standby_records.lock()).expect("valid");
+        assert_eq!(json!(records.pins.points), json!([status["point"]]));
     }
     let claim = read::<Value>(&harness, &claim_path("shop", "wal"));
     assert_eq!(claim["spec"]["storageClassName"], "right");

@@ -64,14 +64,14 @@ async fn converge(
     context: &Context,
 ) -> Result<(), BackupError> {
     let (client, namespace) = (&context.client, restore.namespace().unwrap_or_default());
+    if status.observed_generation != restore.metadata.generation {
+        status.claims = 0;
+    }
     let source = Source::open(restore, context).await?;
     let api = Api::<PersistentVolumeClaim>::namespaced(client.clone(), &namespace);
     let existing = api.list(&ListParams::default()).await.map_err(at("list claims"))?.items;
     let (mut own, foreign): (Vec<_>, Vec<_>) =
         existing.into_iter().partition(|it| plan::is_own(restore, it));
-    if status.observed_generation != restore.metadata.generation {
-        status.claims = 0;
-    }
     if status.claims == 0 {
         let (point, members) = source.find(status.point.as_deref()).await?;
         let wanted = plan::build_claims(restore, &point, &members)?;

@@ -7,7 +7,7 @@ mod points;
 pub mod run;
 
 use anyhow::{Context, Result, ensure};
-use curve_backup::{Backup, BackupRef, Group, Series, SeriesName};
+use curve_backup::{Backup, BackupError, BackupRef, Group, Member, Series, SeriesName};
 use curve_bucket::Objects;
 use curve_report::text::{id_text, time_text};
 use curve_types::ByteSize;
@@ -172,9 +172,14 @@ async fn delete(
     let mut all = vec![series.clone()];
     if curve_backup::time_of(name).is_some() {
         let path = series.to_string();
-        for group in [series.group(), &path] {
-            Group::new(bucket, group).delete(name).await?;
+        let parent = Group::new(bucket, series.group());
+        let is_member = |member: &Member| member.name == series.last();
+        match parent.find_named(name).await {
+            Ok((_, point)) if point.members.iter().any(is_member) => parent.delete(name).await?,
+            Ok(_) | Err(BackupError::NoPoint(_)) => {}
+            Err(error) => return Err(error.into()),
         }
+        Group::new(bucket, &path).delete(name).await?;
         // Without reading the point, so that the command can be repeated after an interruption.
         let below = Series::all(bucket, Some(series)).await?.into_iter().map(|it| it.name);
         all.extend(below.filter(|member| member.group() == path));

@@ -119,7 +119,7 @@ impl<'a> Source<'a> {
         sources.try_for_each(|source| standby::check_access(found, namespace, source))
     }
 
-    /// Keeps retention away from the point, if the keys allow writing. A standby pins that of its claims.
+    /// Keeps retention away from the point, if the keys allow writing. A standby pins it by itself.
     pub async fn hold(&self, point: Option<&str>) {
         if let Place::Bucket(bucket) = &self.place {
             let owner = self.restore.uid().unwrap_or_default();

@@ -16,7 +16,7 @@ use serde_json::json;
 use super::plan;
 use crate::cluster::find_target;
 use crate::context::Context;
-use crate::crd::{CurveCluster, CurveStandby};
+use crate::crd::{CurveCluster, CurveNamespaceRestore, CurveStandby, Phase};
 use crate::kubernetes::dependents::is_bound;
 use crate::kubernetes::request::{at, namespaced};
 use crate::kubernetes::watched::Freshness;
@@ -42,6 +42,7 @@ pub async fn converge(
             }
             match admit(standby, cluster, records, (&mut claims, position), context).await {
                 Ok(is_own) => admitted.extend(is_own.then(|| claims[position].clone())),
+                Err(error @ BackupError::Request(_)) => return Err(error),
                 Err(error) => staging::tell(standby, &claims[position], &error, context).await,
             }
         }
@@ -90,7 +91,7 @@ fn needs_state(claim: &PersistentVolumeClaim, now: Timestamp) -> bool {
     !is_bound(claim) || plan::is_recent(claim, now)
 }
 
-/// Keeps the follower from dropping the states that these claims or their siblings need.
+/// Keeps the follower from dropping the states that these claims, their siblings or a restore need.
 async fn pin(
     standby: &CurveStandby,
     cluster: &CurveCluster,
@@ -99,8 +100,14 @@ async fn pin(
     context: &Context,
 ) -> Result<(), BackupError> {
     let active = claims.iter().filter(|claim| needs_state(claim, Timestamp::now()));
-    let needed =
+    let mut needed =
         BTreeSet::from_iter(active.filter_map(|it| it.annotations().get(ANNOTATION_POINT)));
+    let path = format!("{}/{}", standby.namespace().unwrap_or_default(), standby.name_any());
+    let api = Api::<CurveNamespaceRestore>::all(context.client.clone());
+    let restores = api.list(&ListParams::default()).await.map_err(at("list restores"))?;
+    let own = restores.iter().filter(|it| it.spec.standby.as_ref() == Some(&path));
+    let running = own.filter_map(|it| it.status.as_ref()).filter(|it| it.phase != Phase::Ready);
+    needed.extend(running.filter_map(|status| status.point.as_ref()));
     let states = records.groups.values().flat_map(|record| &record.states);
     let existing = BTreeSet::from_iter(states.map(|state| &state.point));
     let pins = Pins { points: needed.intersection(&existing).map(|it| (*it).clone()).collect() };
