@@ -308,7 +308,7 @@ async fn a_killed_backup_resumes() -> Result<()> {
     server.make_bucket("backups")?;
     let playground = Playground::start_small(&directory)?;
     playground.curve(&["pool", "set-overcommit", "default", "2000"])?;
-    playground.curve(&["volume", "create", "data", "--size", "1072Mi"])?;
+    playground.curve(&["volume", "create", "data", "--size", "1072Mi", "--stripe-unit", "64Ki"])?;
     let volume = attach(&playground, "data").await?;
 
     // The retry of a Job finishes its backup.
@@ -331,6 +331,15 @@ async fn a_killed_backup_resumes() -> Result<()> {
     let copy = attach(&playground, "copy").await?;
     for (at, len) in [(0, MIB as u32), (WINDOW, 48 * MIB as u32)] {
         ensure!(copy.read(at, len).await? == volume.read(at, len).await?, "it differs at {at}");
+    }
+    // A discard of this length asks which chunks have data.
+    copy.discard(4096, WINDOW + 40 * MIB as u64 - 4096).await?;
+    let kept = [(0, 4096), (WINDOW + 40 * MIB as u64, 8 * MIB as u32)];
+    for (at, len) in kept {
+        ensure!(copy.read(at, len).await? == volume.read(at, len).await?, "{at} was discarded");
+    }
+    for (at, len) in [(4096, MIB as u32), (WINDOW, 40 * MIB as u32)] {
+        ensure!(copy.read(at, len).await?.iter().all(|byte| *byte == 0), "{at} was not discarded");
     }
     bash(&directory, AFTER_A_DISASTER)?;
     playground.stop()
