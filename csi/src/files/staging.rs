@@ -40,7 +40,8 @@ impl Staged {
         require_volume_id(volume_id)?;
         parse_path("staging_target_path", staging_path)?;
         let mut wanted = MountAccess::parse(capability)?;
-        let place = FileSystemRef::parse("volume_context", context, &[DIRECTORY, SNAPSHOT])?;
+        let keys = [DIRECTORY, SNAPSHOT, curve_types::ANNOTATION_CLONE_OF];
+        let place = FileSystemRef::parse("volume_context", context, &keys)?;
         if let Some(snapshot) = context.get(SNAPSHOT) {
             wanted.options.extend([format!("{SNAPSHOT}={snapshot}"), READ_ONLY.to_owned()]);
         }
