@@ -292,6 +292,15 @@ async fn old_volumes_and_wider_access_modes_allow_a_second_node() {
 }
 
 #[tokio::test]
+async fn a_clone_from_a_standby_is_staged() {
+    let mut clone = volume(&[MANY]).await;
+    clone.volume_context.insert(curve_types::ANNOTATION_CLONE_OF.to_owned(), "1/a/b/@c".to_owned());
+    let node = Node::new(&clone, MANY, None);
+    node.stage().await.expect("staged");
+    node.unstage().await;
+}
+
+#[tokio::test]
 async fn files_are_visited_only_when_the_group_of_a_writing_pod_changes() {
     let mut node = Node::new(&volume(&[MANY]).await, MANY, None);
     let group_of = |path: &Path| fs::metadata(path).expect("stat").gid();
