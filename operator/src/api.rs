@@ -8,7 +8,7 @@ use async_trait::async_trait;
 use curve_client::{CreatePool, FileStore, VolumeBy};
 use curve_types::{ByteSize, VolumeId};
 use curve_wire::pki::Identity;
-use curve_wire::proto::{ClusterStatus, Duty, FileSystem, MountDefaults, VolumeClaims};
+use curve_wire::proto::{Bucket, ClusterStatus, Duty, FileSystem, MountDefaults, VolumeClaims};
 use curve_wire::proto::{CopysetStatus, Nodes, RestoreFileSystemRequest, StandbyRecord, Volume};
 use curve_wire::proto::{SaveManifestsRequest, Tenant, TenantStatus, owner, policy_change};
 use thiserror::Error;
@@ -140,6 +140,14 @@ pub trait ClusterApi: Send + Sync + 'static {
         file_system: &FileSystem,
         change: policy_change::Kind,
     ) -> Result<(), ApiError>;
+
+    /// The bucket of an import, with its keys.
+    async fn import_source(
+        &self,
+        target: &Target,
+        file_system: &FileSystem,
+        import: u64,
+    ) -> Result<Bucket, ApiError>;
 
     async fn set_tenant(&self, target: &Target, tenant: Tenant) -> Result<TenantStatus, ApiError>;
 

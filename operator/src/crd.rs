@@ -22,6 +22,7 @@ mod snapshot_schedule;
 mod standby;
 mod storage;
 mod tenant;
+mod transfer;
 mod warmup;
 
 pub use backup::{
@@ -51,6 +52,9 @@ pub use snapshot_schedule::{CurveSnapshotSchedule, CurveSnapshotScheduleStatus};
 pub use standby::{CurveStandby, CurveStandbyStatus, StandbyGroup};
 pub use storage::{HostDevice, Storage, VolumeClaimTemplate, VolumeMode};
 pub use tenant::{CurveTenant, CurveTenantStatus, TenantUsed};
+pub use transfer::{
+    ANNOTATION_REFRESH, CurveExport, CurveExportStatus, CurveImport, CurveImportStatus,
+};
 pub use warmup::{CurveWarmup, CurveWarmupStatus};
 
 use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::{
@@ -76,6 +80,8 @@ pub fn definitions() -> Vec<(&'static str, CustomResourceDefinition)> {
         ("curve.io_curvesnapshotschedules.yaml", CurveSnapshotSchedule::crd()),
         ("curve.io_curvenamespacerestores.yaml", CurveNamespaceRestore::crd()),
         ("curve.io_curvestandbys.yaml", CurveStandby::crd()),
+        ("curve.io_curveimports.yaml", CurveImport::crd()),
+        ("curve.io_curveexports.yaml", CurveExport::crd()),
     ];
     all.into_iter().map(|(file, definition)| (file, complete(definition))).collect()
 }

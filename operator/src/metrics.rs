@@ -28,6 +28,8 @@ pub enum Controller {
     Standby,
     Tenant,
     Warmup,
+    Import,
+    Export,
     Agents,
     NodeLoss,
 }

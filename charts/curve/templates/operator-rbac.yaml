@@ -11,7 +11,8 @@ metadata:
 rules:
 - apiGroups: [curve.io]
   resources: [curveclusters, curvepools, curvefilesystems, curveiscsitargets, curvebackupschedules, curverestores,
-    curvesnapshotschedules, curvetenants, curvewarmups, curvenamespacerestores, curvestandbys]
+    curvesnapshotschedules, curvetenants, curvewarmups, curvenamespacerestores, curvestandbys, curveimports,
+    curveexports]
   verbs: [get, list, watch, patch]
 # One for each claim of a CurveNamespaceRestore.
 - apiGroups: [curve.io]
@@ -20,7 +21,7 @@ rules:
 - apiGroups: [curve.io]
   resources: [curveclusters/status, curvepools/status, curvefilesystems/status, curveiscsitargets/status,
     curvebackupschedules/status, curverestores/status, curvesnapshotschedules/status, curvetenants/status,
-    curvewarmups/status, curvenamespacerestores/status, curvestandbys/status]
+    curvewarmups/status, curvenamespacerestores/status, curvestandbys/status, curveimports/status, curveexports/status]
   verbs: [patch]
 - apiGroups: [curve.io]
   resources: [curveclusters/finalizers, curveiscsitargets/finalizers, curvebackupschedules/finalizers,

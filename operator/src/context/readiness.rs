@@ -37,6 +37,8 @@ pub enum Reason {
     SeveralInstants,
     /// A standby is behind, or cannot apply the next backups.
     Lagging,
+    /// An import has an earlier snapshot, but its last pass has failed.
+    RefreshFailed,
 }
 
 /// A controller's error, which it reports in the resource's status.
@@ -77,6 +79,7 @@ impl Readiness {
             Reason::SnapshotFailed => (Phase::Failed, "SnapshotFailed"),
             Reason::SeveralInstants => (Phase::Degraded, "SeveralInstants"),
             Reason::Lagging => (Phase::Degraded, "Lagging"),
+            Reason::RefreshFailed => (Phase::Degraded, "RefreshFailed"),
         };
         Self { phase, reason, message }
     }
@@ -124,6 +127,8 @@ macro_rules! impl_status {
 
 impl_status!(
     crd::CurveBackupScheduleStatus,
+    crd::CurveExportStatus,
+    crd::CurveImportStatus,
     crd::CurveIscsiTargetStatus,
     crd::CurveNamespaceRestoreStatus,
     crd::CurveRestoreStatus,

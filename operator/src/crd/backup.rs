@@ -78,10 +78,10 @@ const fn default_keep() -> i32 {
     7
 }
 
-/// An S3 bucket with backups.
+/// An S3 bucket.
 #[derive(JsonSchema, Clone, Debug, Default, Deserialize, Serialize, PartialEq)]
 #[serde(rename_all = "camelCase")]
-pub struct BackupBucket {
+pub struct BackupBucket<Secret = String> {
     /// Name of the bucket.
     #[schemars(length(min = 1, max = 63))]
     pub bucket: String,
@@ -118,7 +118,34 @@ pub struct BackupBucket {
     /// Secret in this namespace with the keys `AWS_ACCESS_KEY_ID`, `AWS_SECRET_ACCESS_KEY` and
     /// optionally `AWS_SESSION_TOKEN`.
     #[schemars(length(max = 253), regex(pattern = "^[a-z0-9][-.a-z0-9]*$"))]
-    pub credentials_secret: String,
+    pub credentials_secret: Secret,
+}
+
+impl BackupBucket<Option<String>> {
+    /// For a public bucket, the name of its Secret is empty.
+    pub fn or_public(&self) -> BackupBucket {
+        let Self { bucket, endpoint, region, prefix, virtual_hosted, ca_secret, proxy, .. } =
+            self.clone();
+        let credentials_secret = self.credentials_secret.clone().unwrap_or_default();
+        BackupBucket {
+            bucket,
+            endpoint,
+            region,
+            prefix,
+            virtual_hosted,
+            ca_secret,
+            proxy,
+            credentials_secret,
+        }
+    }
+}
+
+impl BackupBucket {
+    /// The same bucket for a Job, whose Secret `name` has copies of the keys and of the CA.
+    pub fn with_secret(&self, name: &str) -> Self {
+        let ca_secret = self.ca_secret.as_ref().map(|_| name.to_owned());
+        Self { ca_secret, credentials_secret: name.to_owned(), ..self.clone() }
+    }
 }
 
 /// Observed state of the schedule.

@@ -1,8 +1,11 @@
-//! Controllers of backup schedules, restores and standbys. They run `curve` in pods in the cluster's
-//! namespace, where its credentials are.
+//! Controllers of backup schedules, restores, standbys, imports and exports. All but imports run
+//! `curve` in pods in the cluster's namespace, where its credentials are.
 
 mod claim_manifest;
+mod credential;
 mod error;
+pub mod export;
+pub mod import;
 mod job;
 pub mod namespace_restore;
 pub mod restore;

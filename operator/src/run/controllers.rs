@@ -26,7 +26,9 @@ use crate::kubernetes::labels::AGENT_SELECTOR;
 use crate::kubernetes::watched::watcher_config;
 use crate::metrics::{Controller as Kind, Resources};
 use crate::nodes::agents;
-use crate::protection::backup::{self, namespace_restore, restore, schedule, staging, standby};
+use crate::protection::backup::{
+    self, export, import, namespace_restore, restore, schedule, staging, standby,
+};
 use crate::protection::snapshot_schedule;
 use crate::storage::{file_system, iscsi, pool};
 use crate::storage::{tenant, warmup};
@@ -101,7 +103,7 @@ pub async fn run(context: Arc<Context>) {
         drive(Kind::SnapshotSchedule, of_all(&context), &context, async |it, context| {
             snapshot_schedule::reconcile(&it, &context).await
         }),
-        drive(Kind::Restore, restores(&context), &context, async |it, context| {
+        drive(Kind::Restore, populator(&context), &context, async |it, context| {
             restore::reconcile(&it, &context).await
         }),
         drive(
@@ -113,6 +115,12 @@ pub async fn run(context: Arc<Context>) {
         drive(Kind::Standby, standbys, &context, async |it, context| {
             standby::reconcile(&it, &context).await
         }),
+        drive(Kind::Import, populator(&context), &context, async |it, context| {
+            import::reconcile(&it, &context).await
+        }),
+        drive(Kind::Export, of_all(&context), &context, async |it, context| {
+            export::reconcile(&it, &context).await
+        }),
         drive(Kind::Agents, agent_sets, &context, async |it, context| {
             agents::reconcile(&it, &context).await
         }),
@@ -122,12 +130,12 @@ pub async fn run(context: Arc<Context>) {
     .await;
 }
 
-fn restores(context: &Context) -> Controller<CurveRestore> {
-    let restore_of = |claim: PersistentVolumeClaim| {
-        let name = staging::source_of::<CurveRestore>(&claim)?;
-        Some(ObjectRef::new(name).within(&claim.namespace()?))
+/// Also follows the claims that have an object of this kind as their data source.
+fn populator<K: Object>(context: &Context) -> Controller<K> {
+    let source_of = |claim: PersistentVolumeClaim| {
+        Some(ObjectRef::new(staging::source_of::<K>(&claim)?).within(&claim.namespace()?))
     };
-    of_all(context).watches(Api::all(context.client.clone()), watcher_config(), restore_of)
+    of_all(context).watches(Api::all(context.client.clone()), watcher_config(), source_of)
 }
 
 fn namespace_restores(context: &Context) -> Controller<CurveNamespaceRestore> {

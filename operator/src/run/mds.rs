@@ -280,6 +280,15 @@ impl ClusterApi for MdsConnections {
             .map_err(to_api_error)
     }
 
+    async fn import_source(
+        &self,
+        target: &Target,
+        file_system: &proto::FileSystem,
+        import: u64,
+    ) -> Result<proto::Bucket, ApiError> {
+        self.client(target)?.import_source(&file_system.id, import).await.map_err(to_api_error)
+    }
+
     async fn set_tenant(&self, target: &Target, tenant: Tenant) -> Result<TenantStatus, ApiError> {
         self.client(target)?.set_tenant(tenant).await.map_err(to_api_error)
     }

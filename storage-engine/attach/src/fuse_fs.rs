@@ -18,7 +18,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Instant;
 
-use curve_fs::{FileSystem, FsError, RequestMemory};
+use curve_fs::{BucketError, FileSystem, FsError, RequestMemory};
 use curve_types::{Ino, MountInfo, parse_mountinfo};
 use fuse_abi::linux::{FATTR_SIZE, FUSE_ROOT_ID};
 use nix::errno::Errno;
@@ -187,7 +187,11 @@ fn to_errno(fs: &FileSystem, inode: u64, error: FsError) -> Errno {
         }
         FsError::Bucket(error) => {
             tracing::warn!(file_system = %id(), inode, %error, "S3 request failed");
-            Errno::EIO
+            match error {
+                BucketError::Changed { .. } => Errno::ESTALE,
+                BucketError::Refused { .. } if error.is_denied() => Errno::EACCES,
+                _ => Errno::EIO,
+            }
         }
         FsError::Mds(error) => {
             tracing::warn!(file_system = %id(), inode, %error, "MDS request failed");

@@ -45,7 +45,7 @@ const FILE_COST: u64 = 64 << 10;
 /// Unit of `MetadataExt::blocks`.
 const SECTOR: u64 = 512;
 
-/// File system and block number.
+/// The id of a `Seal`, and a block number.
 pub(crate) type ObjectId = (VolumeId, u64);
 
 #[derive(Clone, Debug)]
@@ -184,6 +184,10 @@ impl DiskCache {
         // This activates the cache.
         let _ = self.lock.set(lock);
         Ok(())
+    }
+
+    pub fn bytes_max(&self) -> u64 {
+        self.options.bytes_max
     }
 
     pub fn register_metrics(&self, registry: &mut Registry) {

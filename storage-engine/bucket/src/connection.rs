@@ -54,6 +54,14 @@ impl Environment {
     }
 }
 
+pub fn client_options(settings: &Settings) -> ClientOptions {
+    let options = ClientOptions::new().with_allow_http(settings.url.starts_with("http://"));
+    match &settings.proxy {
+        Some(proxy) => options.with_proxy_url(proxy.as_str()),
+        None => options,
+    }
+}
+
 /// Builds clients that share one set of credentials.
 pub struct Connector {
     builder: AmazonS3Builder,
@@ -70,15 +78,11 @@ impl Connector {
         curve_wire::tls::install_crypto_provider();
         let (transport, metrics) =
             (Transport::new(&settings.certificates)?, environment.metrics.clone());
-        let mut options = ClientOptions::new().with_allow_http(settings.url.starts_with("http://"));
-        if let Some(proxy) = &settings.proxy {
-            options = options.with_proxy_url(proxy.as_str());
-        }
         let backoff = BackoffConfig { max_backoff: BACKOFF_MAX, ..BackoffConfig::default() };
         let builder = AmazonS3Builder::new()
             .with_bucket_name(&settings.name)
             .with_region(&settings.region)
-            .with_client_options(options)
+            .with_client_options(client_options(settings))
             .with_http_connector(CountingConnector { transport, metrics })
             // Makes it use the endpoint as the URL of the bucket, whatever the addressing style.
             .with_virtual_hosted_style_request(true)
@@ -95,6 +99,10 @@ impl Connector {
             }
             Credentials::WebIdentity { role_arn, sts_endpoint } => {
                 Arc::new(web_identity(&builder, role_arn.as_ref(), sts_endpoint, environment)?)
+            }
+            Credentials::Anonymous => {
+                let provider = Err("only imports can use a public bucket".to_owned());
+                Arc::new(Temporary { origin: "the bucket's settings".to_owned(), provider })
             }
             Credentials::InstanceMetadata => Arc::new(instance_metadata(&builder, environment)?),
         };

@@ -7,7 +7,7 @@ use object_store::path::Path;
 use thiserror::Error;
 
 /// Some servers return whole HTML pages as errors.
-const REASON_LEN_MAX: usize = 300;
+pub const REASON_LEN_MAX: usize = 300;
 
 /// Why a bucket is misconfigured or a request failed.
 #[derive(Debug, Error)]
@@ -31,6 +31,16 @@ pub enum BucketError {
     Displaced { root: Path },
     #[error("object {object} is in an archive storage class: restore it in S3 first")]
     Archived { object: Path },
+    /// The server of an import or an export has given a final answer.
+    #[error("bucket {bucket:?}: {reason}")]
+    Refused { bucket: String, status: u16, code: String, reason: String },
+    /// Such a server has failed all retries.
+    #[error("bucket {bucket:?} is unavailable: {reason}")]
+    Unavailable { bucket: String, reason: String },
+    #[error("object {key:?} of bucket {bucket:?} has changed or vanished since it was imported")]
+    Changed { bucket: String, key: String },
+    #[error("object {key:?} cannot be read: {reason}")]
+    NoSource { key: String, reason: String },
     /// A step of the bucket check failed.
     #[error("bucket {bucket:?} at endpoint {url}: {problem}")]
     Check { bucket: String, url: String, problem: String, is_denied: bool },
@@ -46,6 +56,9 @@ impl BucketError {
         match self {
             Self::Request { error, .. } => is_denied(error),
             Self::Check { is_denied, .. } => *is_denied,
+            Self::Refused { status, code, .. } => {
+                matches!(status, 401 | 403) || matches!(&**code, "ExpiredToken" | "InvalidToken")
+            }
             _ => false,
         }
     }
@@ -55,16 +68,17 @@ impl BucketError {
     pub fn is_outage(&self) -> bool {
         match self {
             Self::Request { error, .. } => !is_unreadable_object(error),
-            Self::Silent { .. } => true,
+            Self::Silent { .. } | Self::Unavailable { .. } => true,
             _ => false,
         }
     }
 
-    /// Whether one object is missing, corrupt or archived.
+    /// Whether one object is missing, corrupt, archived or no longer the imported one.
     pub fn is_unreadable(&self) -> bool {
         match self {
             Self::Request { error, .. } => is_unreadable_object(error),
             Self::Damaged { .. } | Self::Missing { .. } | Self::Archived { .. } => true,
+            Self::Changed { .. } | Self::NoSource { .. } => true,
             _ => false,
         }
     }

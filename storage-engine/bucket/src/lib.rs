@@ -1,7 +1,7 @@
 //! Stores file blocks as immutable S3 objects under `PREFIX/FILE SYSTEM/`; see `FORMAT.md`.
 //!
 //! Servers, proxies and disks are not trusted: every 64 KiB of an object is followed by a CRC32C of
-//! the data and its position.
+//! the data and its position. `plain` has the buckets of imports and exports.
 
 mod cache;
 mod check;
@@ -14,6 +14,8 @@ mod listing;
 mod metrics;
 mod objects;
 mod ownership;
+mod plain;
+mod seal;
 mod settings;
 #[cfg(test)]
 mod tests;
@@ -26,8 +28,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
-use curve_types::CHUNK_SIZE;
-use curve_types::{VolumeId, crc32c};
+use curve_types::{CHUNK_SIZE, VolumeId};
 use curve_wire::proto;
 use futures::stream::{self, BoxStream};
 use futures::{StreamExt, TryStreamExt};
@@ -44,14 +45,13 @@ pub use self::layout::Layout;
 pub use self::metrics::{BucketMetrics, RequestMetrics};
 pub use self::objects::{Object, Objects};
 use self::ownership::{OWNER, Ownership};
+pub use self::plain::{Destination, ImportedBlock, Listed, Listing, Mark, Page, Prefix};
+use self::seal::{Part, Seal, UNIT};
 use self::settings::{Settings, bad_certificates};
 pub use self::settings::{trim_access, trim_location};
 pub use self::transport::simulate;
 use self::uploads::Uploader;
 
-/// Bytes per checksum, and therefore the granularity of reads.
-const UNIT: usize = 64 << 10;
-const CHECKSUM: usize = size_of::<u32>();
 /// A whole chunk, and room for the overhead of its encryption.
 const BLOCK_LEN_MAX: usize = CHUNK_SIZE as usize + UNIT;
 /// Concurrent requests. Small files are bound by the server's latency, not by bandwidth.
@@ -141,7 +141,8 @@ impl Bucket {
 
     /// Returns once the server has the block.
     pub async fn put(&self, block: u64, data: Bytes) -> Result<(), BucketError> {
-        let (object, sealed) = (self.object(block), self.seal(block, &data));
+        let (object, sealed) =
+            (self.object(block), self.seal().units(block, 0, &data).collect::<PutPayload>());
         self.uploader.put(&object, sealed, PutMode::Overwrite).await.map_err(|it| self.failed(it))
     }
 
@@ -167,30 +168,13 @@ impl Bucket {
         shared: impl FnOnce(Range<u64>) -> F,
     ) -> Result<Bytes, BucketError> {
         let part = Part::new(block, offset, len);
-        let fetch = async {
-            if let Some(sealed) = shared(part.object_range()).await
-                && let Some(data) = self.unseal(&part, sealed.to_vec())
-            {
-                return Ok((data, sealed));
-            }
-            self.get_verified(&part).await
-        };
-        let got = async {
-            let Some(cache) = cache else { return Ok(fetch.await?.0) };
-            let id = (self.file_system, block);
-            let found = cache.read(id, part.object_range()).await;
-            let found = found.and_then(|sealed| self.unseal(&part, sealed));
-            cache.record_lookup(found.is_some(), len);
-            if let Some(data) = found {
-                self.metrics.cache_hit_bytes.inc_by(len.into());
-                return Ok(data);
-            }
-            self.metrics.cache_miss_bytes.inc_by(len.into());
-            let (data, sealed) = fetch.await?;
-            cache.insert(id, part.object_range().start, sealed).await;
-            Ok(data)
-        };
-        self.within(RETRY_TIMEOUT, got).await
+        let read =
+            self.seal().read(&part, (cache, &self.metrics), shared, self.get_verified(&part));
+        self.within(RETRY_TIMEOUT, read).await
+    }
+
+    fn seal(&self) -> Seal {
+        Seal(self.file_system)
     }
 
     /// Reads and verifies a block's whole object, and returns it with its checksums.
@@ -223,7 +207,7 @@ impl Bucket {
         for _ in 0..TRIES_MAX {
             let sealed = self.store.get_range(&object, part.object_range()).await;
             let sealed = sealed.map_err(|error| self.failed(error))?;
-            match self.unseal(part, sealed.to_vec()) {
+            match self.seal().open(part, &sealed) {
                 Some(data) => return Ok((data, sealed)),
                 None => tracing::warn!(bucket = %self.name, %object, "object checksum mismatch"),
             }
@@ -346,42 +330,6 @@ impl Bucket {
         Ok(objects.boxed())
     }
 
-    /// Includes the position, so that data of another block or file system is detected. Never 0, so
-    /// that a hole in a cached object does not verify.
-    fn checksum(&self, block: u64, unit: usize, data: &[u8]) -> [u8; CHECKSUM] {
-        let place = [block.to_le_bytes(), (unit as u64).to_le_bytes()].concat();
-        crc32c(&[&self.file_system.to_bytes(), &place, data]).max(1).to_le_bytes()
-    }
-
-    /// Encodes a block as an object, with a checksum after each unit.
-    fn seal(&self, block: u64, data: &Bytes) -> PutPayload {
-        let units = (0..data.len()).step_by(UNIT);
-        let units = units.map(|at| data.slice(at..data.len().min(at + UNIT)));
-        let sealed = units.enumerate().flat_map(|(number, unit)| {
-            let checksum = Bytes::copy_from_slice(&self.checksum(block, number, &unit));
-            [unit, checksum]
-        });
-        sealed.collect()
-    }
-
-    /// Verifies whole units and extracts the requested range. `None` if it is truncated or corrupt.
-    fn unseal(&self, part: &Part, mut sealed: Vec<u8>) -> Option<Bytes> {
-        // Strip the checksums in place.
-        let mut len = 0;
-        for (number, at) in (0..sealed.len()).step_by(UNIT + CHECKSUM).enumerate() {
-            let end = sealed.len().min(at + UNIT + CHECKSUM);
-            let (unit, found) = sealed[at..end].split_last_chunk::<CHECKSUM>()?;
-            if *found != self.checksum(part.block, part.units.start + number, unit) {
-                return None;
-            }
-            sealed.copy_within(at..end - CHECKSUM, len);
-            len += end - CHECKSUM - at;
-        }
-        let begins = part.units.start * UNIT;
-        let wanted = part.bytes.start - begins..part.bytes.end - begins;
-        (wanted.end <= len).then(|| Bytes::from(sealed).slice(wanted))
-    }
-
     fn object(&self, block: u64) -> Path {
         self.layout.object(&self.root, block)
     }
@@ -395,26 +343,5 @@ impl Bucket {
 
     fn failed(&self, error: Error) -> BucketError {
         BucketError::Request { bucket: self.name.clone(), error }
-    }
-}
-
-/// A byte range of a block, and the checksum units that cover it.
-struct Part {
-    block: u64,
-    bytes: Range<usize>,
-    units: Range<usize>,
-}
-
-impl Part {
-    fn new(block: u64, offset: u32, len: u32) -> Self {
-        let bytes = offset as usize..(offset + len) as usize;
-        let units = bytes.start / UNIT..bytes.end.div_ceil(UNIT);
-        Self { block, bytes, units }
-    }
-
-    /// The byte range of those units in the object.
-    fn object_range(&self) -> Range<u64> {
-        let place = |unit: usize| (unit * (UNIT + CHECKSUM)) as u64;
-        place(self.units.start)..place(self.units.end)
     }
 }

@@ -11,6 +11,7 @@ use object_store::client::{
 };
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::histogram::Histogram;
+use reqwest::redirect::Policy;
 
 use crate::listing::{is_listing, without_invalid_keys};
 use crate::transport::Transport;
@@ -64,7 +65,7 @@ pub struct CountingConnector {
 
 impl HttpConnector for CountingConnector {
     fn connect(&self, options: &ClientOptions) -> object_store::Result<HttpClient> {
-        let client = self.transport.connect(options)?;
+        let client = self.transport.connect(options, Policy::default())?;
         Ok(HttpClient::new(CountingClient { client, metrics: self.metrics.clone() }))
     }
 }

@@ -60,6 +60,7 @@ pub enum Credentials {
     Keys { access_key: String, secret_key: String, session_token: Option<String> },
     WebIdentity { role_arn: Option<String>, sts_endpoint: Url },
     InstanceMetadata,
+    Anonymous,
 }
 
 impl Settings {
@@ -230,6 +231,7 @@ fn credentials(
         CredentialSource::Keys => keys(at, session_token),
         CredentialSource::WebIdentity => web_identity(role_arn, &sts_endpoint, region),
         CredentialSource::InstanceMetadata => Ok(Credentials::InstanceMetadata),
+        CredentialSource::Anonymous => Ok(Credentials::Anonymous),
     }
 }
 

@@ -17,6 +17,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpListener;
 
 use super::*;
+use crate::seal::CHECKSUM;
 
 fn with_keys(endpoint: &str) -> proto::Bucket {
     proto::Bucket {

@@ -4,11 +4,12 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use curve_wire::https::{ClientConfig, Trusted};
-use object_store::client::{HttpClient, HttpConnector, HttpService};
+use object_store::client::{HttpClient, HttpService};
 use object_store::{ClientConfigKey, ClientOptions, Error};
 use rand::seq::SliceRandom;
 use reqwest::Proxy;
 use reqwest::dns::{Addrs, Name, Resolve, Resolving};
+use reqwest::redirect::Policy;
 
 /// Enough for one block at full concurrency over 10 Mbit/s.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(120);
@@ -41,11 +42,9 @@ impl Transport {
             None => Self::Network(Arc::new(trusted.with_system_roots().map_err(failed)?)),
         })
     }
-}
 
-impl HttpConnector for Transport {
     /// Of the options, only the proxy and `allow_http` apply.
-    fn connect(&self, options: &ClientOptions) -> Result<HttpClient, Error> {
+    pub fn connect(&self, options: &ClientOptions, redirects: Policy) -> Result<HttpClient, Error> {
         let tls = match self {
             Self::Network(tls) => ClientConfig::clone(tls),
             Self::Simulated(client) => return Ok(client.clone()),
@@ -54,6 +53,7 @@ impl HttpConnector for Transport {
         let mut builder = reqwest::Client::builder()
             .tls_backend_preconfigured(tls)
             .https_only(allows_http.as_deref() != Some("true"))
+            .redirect(redirects)
             .user_agent(USER_AGENT)
             .timeout(REQUEST_TIMEOUT)
             .connect_timeout(CONNECT_TIMEOUT)

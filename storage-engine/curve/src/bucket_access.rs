@@ -37,6 +37,8 @@ enum Source {
     WebIdentity,
     /// Each machine's EC2 instance profile.
     InstanceMetadata,
+    /// None, for the import of a public bucket.
+    Anonymous,
 }
 
 impl AccessArgs {
@@ -48,6 +50,7 @@ impl AccessArgs {
             Some(Source::Keys) => CredentialSource::Keys,
             Some(Source::WebIdentity) => CredentialSource::WebIdentity,
             Some(Source::InstanceMetadata) => CredentialSource::InstanceMetadata,
+            Some(Source::Anonymous) => CredentialSource::Anonymous,
         };
         let has_keys = source == CredentialSource::Keys;
         ensure!(
@@ -81,6 +84,7 @@ pub fn source_name(source: CredentialSource) -> &'static str {
         CredentialSource::Keys => "keys",
         CredentialSource::WebIdentity => "web-identity",
         CredentialSource::InstanceMetadata => "instance-metadata",
+        CredentialSource::Anonymous => "anonymous",
     }
 }
 

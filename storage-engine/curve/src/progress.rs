@@ -12,6 +12,11 @@ pub fn percent(title: &str) -> ProgressBar {
     bar(title, "{prefix} [{bar:24}] {percent:>3}% {elapsed_precise} {wide_msg}")
 }
 
+/// A message, for work whose total is unknown.
+pub fn counter(title: &str) -> ProgressBar {
+    bar(title, "{prefix} {elapsed_precise} {wide_msg}")
+}
+
 /// A bar that counts bytes.
 pub fn bytes(title: &str) -> ProgressBar {
     bar(

@@ -1,29 +1,31 @@
 //! Stores file data. Each block is a chunk of a hidden volume, or an object in an S3 bucket. In a
 //! file system with both, the block's number tells which. Blocks are encrypted here, so the pool,
-//! the bucket and both caches see only ciphertext.
+//! the bucket and both caches see only ciphertext. Imported blocks are read from their own buckets.
 
 mod cache_volume;
 mod encryption;
 mod open_bucket;
 mod pool_layout;
 mod pool_volume;
+mod sources;
 
 use std::ops::Range;
 use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
-use curve_bucket::{Bucket, BucketMetrics, DiskCache};
+use curve_bucket::{Bucket, BucketMetrics, DiskCache, ImportedBlock};
 use curve_client::{AttachOptions, BlockDevice, BlockError, MdsClient, Session};
 use curve_crypto::Context;
 use curve_types::{CHUNK_SIZE, VolumeId, ciphertext};
 use curve_wire::file::MOVED_BLOCK;
-use curve_wire::proto;
+use curve_wire::proto::{self, Slice, SourceObject};
 use futures::future::{join_all, try_join_all};
 
 pub use self::cache_volume::{CACHE_TIMEOUT, CacheAttachment, CacheVolume, stored_len};
 pub use self::encryption::Encryption;
 pub use self::open_bucket::OpenBucket;
 use self::pool_volume::PoolVolume;
+use self::sources::Sources;
 use crate::error::{FsError, malformed};
 use crate::volume::{end_session, volume_id};
 
@@ -36,6 +38,8 @@ pub struct BlockStore {
     pool: Option<PoolVolume>,
     /// A bucket can be added while the file system is mounted.
     bucket: OnceLock<OpenBucket>,
+    sources: Sources,
+    /// Set once it has a bucket, or has read an imported block.
     pub bucket_metrics: Arc<OnceLock<Arc<BucketMetrics>>>,
     disk_cache: OnceLock<Arc<DiskCache>>,
     pub shared_cache: CacheAttachment,
@@ -87,6 +91,7 @@ impl BlockStore {
         pool: Option<PoolVolume>,
     ) -> Result<Self, FsError> {
         let store = Self {
+            sources: Sources::new(mds.clone(), file_system.id.clone()),
             mds: mds.clone(),
             id: volume_id(&file_system.id)?,
             pool,
@@ -103,10 +108,12 @@ impl BlockStore {
     }
 
     fn open_bucket(&self, at: &proto::Bucket) -> Result<&OpenBucket, FsError> {
-        let new = OpenBucket::new(self.mds.clone(), self.id, at)?;
-        let open = self.bucket.get_or_init(|| new);
-        self.bucket_metrics.get_or_init(|| open.metrics.clone());
-        Ok(open)
+        let new = OpenBucket::new(self.mds.clone(), self.id, at, self.metrics().clone())?;
+        Ok(self.bucket.get_or_init(|| new))
+    }
+
+    pub fn metrics(&self) -> &Arc<BucketMetrics> {
+        self.bucket_metrics.get_or_init(Arc::default)
     }
 
     pub async fn bucket(&self) -> Result<&OpenBucket, FsError> {
@@ -152,9 +159,13 @@ impl BlockStore {
         self.pool.as_ref().map(|pool| &pool.session)
     }
 
-    /// Returns false if there is no bucket to cache yet, or a cache is already set.
-    pub fn use_cache(&self, cache: Arc<DiskCache>) -> bool {
-        self.disk_cache.set(cache).is_ok() && self.has_bucket()
+    /// Only the first call has an effect.
+    pub fn use_cache(&self, cache: Arc<DiskCache>) {
+        self.disk_cache.get_or_init(|| cache);
+    }
+
+    pub fn disk_cache_size(&self) -> Option<u64> {
+        self.disk_cache.get().map(|cache| cache.bytes_max())
     }
 
     pub async fn detach(&self) {
@@ -199,13 +210,20 @@ impl BlockStore {
             .await
     }
 
-    /// `shared` reads a range of the block's object from the shared cache.
+    /// The data of a slice that is not inline. `shared` reads a range of its block's object from the
+    /// shared cache.
     pub async fn get<F: Future<Output = Option<Bytes>>>(
         &self,
-        block: u64,
-        (offset, len): (u32, u32),
+        slice: &Slice,
         shared: impl Fn(Range<u64>) -> F + Copy,
     ) -> Result<Bytes, FsError> {
+        let Slice { block, offset, len, .. } = *slice;
+        if slice.is_imported() {
+            let imported = ImportedBlock::of(slice).ok_or_else(malformed)?;
+            let caches = (self.disk_cache.get(), &**self.metrics());
+            let download = |range| self.download(&imported.source, range);
+            return Box::pin(imported.read((offset, len), caches, shared, download)).await;
+        }
         let cipher = self.encryption.cipher().await?;
         let range = offset as usize..offset as usize + len as usize;
         let stored = self.stored_range(&range);
@@ -252,6 +270,24 @@ impl BlockStore {
     /// A block's whole object, with its checksums.
     pub async fn get_object(&self, block: u64) -> Result<Bytes, FsError> {
         self.bucket().await?.request(|bucket| async move { bucket.get_object(block).await }).await
+    }
+
+    /// Like `get_object`, for the block of a slice, which may be imported.
+    pub async fn get_object_of(&self, slice: &Slice) -> Result<Bytes, FsError> {
+        if !slice.is_imported() {
+            return self.get_object(slice.block).await;
+        }
+        let imported = ImportedBlock::of(slice).ok_or_else(malformed)?;
+        imported.fetch(|range| self.download(&imported.source, range)).await
+    }
+
+    /// Reads a range of an imported object from its bucket.
+    pub async fn download(
+        &self,
+        object: &SourceObject,
+        range: Range<u64>,
+    ) -> Result<Bytes, FsError> {
+        self.sources.read(object, range, self.metrics()).await
     }
 
     /// Whether a block exists and has at least `len` bytes.

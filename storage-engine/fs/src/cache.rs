@@ -353,7 +353,10 @@ impl Cache {
         }
         let entries = if let Ok(Reply::List(page)) = result { &page.entries[..] } else { &[] };
         let contents: usize = entries.iter().map(|entry| entry.contents.len()).sum();
-        state.charge(entries.len() + 1 + contents / CACHE_ENTRY_LEN);
+        let maps = if let Ok(Reply::SmallFiles(maps)) = result { &maps[..] } else { &[] };
+        let is_new = |map: &&FileMap| !state.inodes.contains_key(&Ino(map.attributes.ino));
+        let inodes = entries.len() + maps.iter().filter(is_new).count();
+        state.charge(inodes + 1 + contents / CACHE_ENTRY_LEN);
         // That may have reset the cache.
         if lease != Some(state.lease) {
             return;
@@ -373,6 +376,14 @@ impl Cache {
             }
             (ReadOnly::Read(ReadFile { ino, at: 0, len: u64::MAX }), Ok(Reply::Read(map))) => {
                 state.insert_slices(Ino(*ino), map, index);
+            }
+            (_, Ok(Reply::SmallFiles(maps))) => {
+                // Each may reset the cache.
+                for map in maps {
+                    if lease == Some(state.lease) {
+                        state.insert_slices(Ino(map.attributes.ino), map, index);
+                    }
+                }
             }
             _ => {}
         }

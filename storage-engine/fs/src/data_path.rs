@@ -2,6 +2,7 @@
 //! part is a list of *slices* that map byte ranges to immutable blocks or hold the data inline.
 //! Nothing is buffered here.
 
+use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -27,7 +28,7 @@ use crate::error::FsError;
 use crate::metadata::MetadataSession;
 use crate::outage::{Retry, is_full, is_outage, unless_ended};
 use crate::request::Request;
-use crate::shared_cache::{Pinned, Pins, SharedCache};
+use crate::shared_cache::{OnMiss, Pinned, Pins, SharedCache};
 
 /// A reservation is used for only half its lifetime, so that no upload can outlast it.
 pub const RESERVATION_USABLE_FOR: Duration = Duration::from_secs(RESERVATION_TTL.as_secs() / 2);
@@ -164,17 +165,26 @@ impl DataPath {
 
     /// Reads a range. Bytes that no slice covers are zeroes.
     pub async fn fetch(&self, slices: &[Slice], from: u64, to: u64) -> Result<Bytes, FsError> {
+        self.fetch_noting(slices, from..to, &|| ()).await
+    }
+
+    async fn fetch_noting(
+        &self,
+        slices: &[Slice],
+        Range { start: from, end: to }: Range<u64>,
+        on_miss: OnMiss<'_>,
+    ) -> Result<Bytes, FsError> {
         let wanted = slices.iter().filter_map(|slice| slice.clip(from..to));
         let wanted: Vec<Slice> = wanted.collect();
         if let [slice] = &wanted[..]
             && (slice.at, slice.end()) == (from, to)
         {
-            return self.get(slice).await;
+            return self.get(slice, on_miss).await;
         }
         let mut data = BytesMut::zeroed((to - from) as usize);
-        let reads = wanted
-            .into_iter()
-            .map(|slice| async move { Ok::<_, FsError>((slice.at, self.get(&slice).await?)) });
+        let reads = wanted.into_iter().map(|slice| async move {
+            Ok::<_, FsError>((slice.at, self.get(&slice, on_miss).await?))
+        });
         let mut reads = stream::iter(reads).buffer_unordered(FETCH_CONCURRENCY);
         while let Some((at, read)) = reads.try_next().await? {
             data[(at - from) as usize..][..read.len()].copy_from_slice(&read);
@@ -186,19 +196,25 @@ impl DataPath {
     pub async fn fetch_until_done(
         &self,
         slices: &[Slice],
-        from: u64,
-        to: u64,
+        range: Range<u64>,
+        on_miss: OnMiss<'_>,
     ) -> Result<Bytes, FsError> {
-        let fetch = Retry::new("read").run(|| self.fetch(slices, from, to));
+        let fetch = Retry::new("read").run(|| self.fetch_noting(slices, range.clone(), on_miss));
         unless_ended(self.session.files.watch_block_io(), fetch).await
     }
 
-    async fn get(&self, slice: &Slice) -> Result<Bytes, FsError> {
+    pub async fn get(&self, slice: &Slice, on_miss: OnMiss<'_>) -> Result<Bytes, FsError> {
         if slice.is_inline() {
             return self.encryption().inline_data(slice).await;
         }
-        let shared = |range| self.shared_cache.read(slice.block, range).boxed();
-        self.blocks.get(slice.block, (slice.offset, slice.len), shared).await
+        let shared = |range| self.shared_cache.read(slice, range, on_miss).boxed();
+        self.blocks.get(slice, shared).await
+    }
+
+    /// The size of the larger one of the shared cache and the disk cache; 0 without either.
+    pub fn cache_size(&self) -> u64 {
+        let shared = self.session.placement.shared_cache().map(|cache| cache.size);
+        shared.max(self.blocks.disk_cache_size()).unwrap_or(0)
     }
 
     pub fn encryption(&self) -> &Encryption {

@@ -7,6 +7,7 @@
 //! | [`FileSystem`] | the FUSE server | a mount: namespace, file I/O, locks, crash recovery |
 //! | [`Maintenance`] | metaservers, CLI | fsck, garbage collection, compaction, data policies |
 //! | [`SnapshotReader`], [`TreeWriter`] | backups | copying trees out and in |
+//! | [`export()`] | CLI | writing a tree to a bucket as plain objects |
 //!
 //! A module imports only from the layers listed after its own:
 //!
@@ -38,7 +39,7 @@ mod transfer;
 mod volume;
 
 pub use attachment::Sessions;
-pub use curve_bucket::{DiskCache, DiskCacheOptions};
+pub use curve_bucket::{BucketError, DiskCache, DiskCacheOptions};
 pub use error::FsError;
 pub use kernel_cache::Invalidate;
 pub use maintenance::{
@@ -53,4 +54,4 @@ pub use metrics::{AttachmentMetrics, FileSystemMetrics, Op};
 pub use mount::{Closed, FileSystem, PageDrops, Position, View, Wait, Write, WriteMode, Written};
 pub use request::MOUNTS_MAX;
 pub use spool::page_len;
-pub use transfer::{SnapshotReader, TreeWriter};
+pub use transfer::{ExportError, ExportRequest, Exported, SnapshotReader, TreeWriter, export};

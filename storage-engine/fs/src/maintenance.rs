@@ -7,6 +7,7 @@ mod copies;
 mod fsck;
 mod gc;
 mod gc_scan;
+mod import;
 mod jobs;
 mod lifecycle;
 mod problems;

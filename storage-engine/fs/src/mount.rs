@@ -228,9 +228,11 @@ impl FileSystem {
         self.shared.session.files.fence();
     }
 
-    /// Caches reads from the bucket on a local disk. Returns false if the data is in a pool.
+    /// Caches reads from the bucket on a local disk. Returns false if all data is in a pool.
     pub fn use_disk_cache(&self, cache: Arc<DiskCache>) -> bool {
-        self.shared.attachment.blocks.use_cache(cache)
+        let blocks = &self.shared.attachment.blocks;
+        blocks.use_cache(cache);
+        blocks.has_bucket() || self.shared.session.placement.has_imports()
     }
 
     /// The file system's default mount options, as last fetched from the MDS.

@@ -13,24 +13,30 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use curve_bucket::ImportedBlock;
 use curve_wire::file::FILL_TIMEOUT;
-use curve_wire::proto;
+use curve_wire::proto::{self, Slice};
 use parking_lot::Mutex;
 use tokio::sync::{Semaphore, watch};
 use tokio::time::{Instant, sleep};
 
 pub use self::pins::{Pinned, Pins};
 pub use self::store::CacheStore;
-use crate::blocks::BlockStore;
+use crate::blocks::{BLOCK_LEN_MAX, BlockStore};
 use crate::error::FsError;
 use crate::metadata::MetadataSession;
 
-/// Objects in memory between their download and their write to the pool; up to 4 MiB each.
-const FETCHES_MAX: usize = 32;
+/// Bytes in memory between their download and their write to the pool.
+const FETCHED_MAX: u32 = 128 << 20;
+/// The least that a download is charged, which bounds their number.
+const FETCH_COST_MIN: u32 = 1 << 20;
 /// The first pause while another node fetches the block. Later ones grow with the time waited.
 const POLL: Duration = Duration::from_millis(10);
 /// After a failure of the cache.
 const BYPASS_FOR: Duration = Duration::from_secs(15);
+
+/// Tells a reader that no cache has its data.
+pub type OnMiss<'a> = &'a (dyn Fn() + Sync);
 
 pub struct SharedCache {
     session: Arc<MetadataSession>,
@@ -56,16 +62,25 @@ impl SharedCache {
             session,
             blocks,
             fetches: Mutex::default(),
-            slots: Semaphore::new(FETCHES_MAX),
+            slots: Semaphore::new(FETCHED_MAX as usize),
             bypassed_until: Mutex::new(Instant::now()),
         })
     }
 
-    /// A range of a block's object, cut at its end. After `None` the caller reads the bucket.
-    pub async fn read(self: &Arc<Self>, block: u64, range: Range<u64>) -> Option<Bytes> {
-        let cache = self.session.placement.shared_cache()?;
-        let found = self.read_or_fetch(&cache, block, range.clone()).await;
-        let metrics = self.blocks.bucket_metrics.get()?;
+    /// A range of the object of a slice's block, cut at its end. After `None` the caller reads the
+    /// bucket. Calls `on_miss` before a download, also if the file system has no shared cache.
+    pub async fn read(
+        self: &Arc<Self>,
+        slice: &Slice,
+        range: Range<u64>,
+        on_miss: OnMiss<'_>,
+    ) -> Option<Bytes> {
+        let Some(cache) = self.session.placement.shared_cache() else {
+            on_miss();
+            return None;
+        };
+        let found = self.read_or_fetch(&cache, slice, range.clone(), on_miss).await;
+        let metrics = self.blocks.metrics();
         let is_hit = matches!(found, Some((_, true)));
         if is_hit { &metrics.shared_hit_bytes } else { &metrics.shared_miss_bytes }
             .inc_by(range.end - range.start);
@@ -76,17 +91,22 @@ impl SharedCache {
     async fn read_or_fetch(
         self: &Arc<Self>,
         cache: &proto::SharedCache,
-        block: u64,
+        slice: &Slice,
         range: Range<u64>,
+        on_miss: OnMiss<'_>,
     ) -> Option<(Bytes, bool)> {
-        let began = Instant::now();
+        let (began, block) = (Instant::now(), slice.block);
         while *self.bypassed_until.lock() <= began && began.elapsed() < 2 * FILL_TIMEOUT {
             let running = self.fetches.lock().get(&block).cloned();
             let mut fetch = match running {
                 Some(fetch) => fetch,
                 None => match self.or_bypass(self.store.read(cache, block, range.clone()).await)? {
                     Some(bytes) => return Some((bytes, true)),
-                    None => self.start_fetch(cache, block),
+                    None => {
+                        let fetch = self.start_fetch(cache, slice);
+                        on_miss();
+                        fetch
+                    }
                 },
             };
             let fetched = fetch.wait_for(Option::is_some).await.ok()?.clone();
@@ -103,27 +123,29 @@ impl SharedCache {
     fn start_fetch(
         self: &Arc<Self>,
         cache: &proto::SharedCache,
-        block: u64,
+        slice: &Slice,
     ) -> watch::Receiver<Option<Fetch>> {
         let start = || {
             let (this, cache, (readers, fetch)) =
                 (self.clone(), cache.clone(), watch::channel(None));
+            let slice = slice.clone();
             self.session.tasks.spawn(async move {
-                this.or_bypass(this.fetch(&cache, block, readers).await);
-                this.fetches.lock().remove(&block);
+                this.or_bypass(this.fetch(&cache, &slice, readers).await);
+                this.fetches.lock().remove(&slice.block);
             });
             fetch
         };
-        self.fetches.lock().entry(block).or_insert_with(start).clone()
+        self.fetches.lock().entry(slice.block).or_insert_with(start).clone()
     }
 
     /// Readers that are sent nothing read their range from the bucket, and get its errors.
     async fn fetch(
         &self,
         cache: &proto::SharedCache,
-        block: u64,
+        slice: &Slice,
         readers: watch::Sender<Option<Fetch>>,
     ) -> Result<(), FsError> {
+        let block = slice.block;
         match self.store.claim(block, false).await {
             Err(FsError::Refused(errno)) => {
                 readers.send_replace((errno == libc::EAGAIN).then_some(Fetch::Elsewhere));
@@ -131,8 +153,11 @@ impl SharedCache {
             }
             claimed => claimed?,
         }
-        let (_slot, mut stored) = (self.slots.acquire().await, Ok(false));
-        if let Ok(object) = self.blocks.get_object(block).await {
+        // Only the length of an imported block is known.
+        let len = ImportedBlock::of(slice).map_or(BLOCK_LEN_MAX as u32, |imported| imported.size());
+        let _slot = self.slots.acquire_many(len.max(FETCH_COST_MIN)).await;
+        let mut stored = Ok(false);
+        if let Ok(object) = self.blocks.get_object_of(slice).await {
             readers.send_replace(Some(Fetch::Object(object.clone())));
             stored = self.store.insert(cache, block, &object, &[]).await;
         }
@@ -155,6 +180,6 @@ impl SharedCache {
 
     /// Waits for the objects that are being stored.
     pub async fn flush(&self) {
-        drop(self.slots.acquire_many(FETCHES_MAX as u32).await);
+        drop(self.slots.acquire_many(FETCHED_MAX).await);
     }
 }

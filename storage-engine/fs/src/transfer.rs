@@ -1,6 +1,7 @@
-//! Copies trees out of snapshots and into new directories without a mount, for backups. Nothing is
-//! cached or buffered, and all requests count towards the tenant's rate limits.
+//! Copies trees out of snapshots and into new directories without a mount, for backups and exports.
+//! Nothing is cached or buffered, and all requests count towards the tenant's rate limits.
 
+mod export;
 mod reader;
 mod writer;
 
@@ -8,6 +9,7 @@ use std::time::Duration;
 
 use curve_client::{BlockError, MdsClient, VolumeBy, VolumeOptions};
 
+pub use self::export::{ExportError, ExportRequest, Exported, export};
 pub use self::reader::SnapshotReader;
 pub use self::writer::TreeWriter;
 use crate::error::FsError;

@@ -365,7 +365,7 @@ fn estimated_bytes(volume: &Volume) -> usize {
     let snapshot = volume.snapshot().map_or(0, |it| it.volume_name.len() + it.name.len());
     let attachments = volume.sessions.len() + volume.publications.len();
     let directories: usize = volume.directories.keys().map(|path| path.len() + 16).sum();
-    let settings = volume.bucket().map_or(0, Message::encoded_len)
+    let settings = volume.all_buckets().map(Message::encoded_len).sum::<usize>()
         + volume.policy().map_or(0, Message::encoded_len)
         + volume.key.as_deref().map_or(0, Message::encoded_len);
     let names = volume.qualified_name().len() + volume.tenant.len() + snapshot;

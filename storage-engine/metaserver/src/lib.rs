@@ -36,12 +36,13 @@ pub use errno::Errno;
 pub use leader::growth::Growth;
 pub use ops::data::blocks::{borrowed, garbage, reserved, shared, shared_blocks};
 pub use ops::data::cache_index::{file_pins, list_cached};
-pub use ops::data::content::slices;
+pub use ops::data::content::{slices, small_files};
 pub use ops::data::fragmented::{COMPACTION_DELAY_NS, fragmented};
 pub use ops::data::free_blocks::{QUARANTINE_NS, REUSED_FROM};
 pub use ops::data::inline::{COLD_AFTER_NS, inline_bytes, packable};
 pub use ops::file_locks::{ABANDONED_LOCK_TIMEOUT_NS, LOCK_TIMEOUT_NS, conflicting_lock, try_set};
 pub use ops::grants::GRANT_TIMEOUT_NS;
+pub use ops::imported::compare_import;
 pub use ops::orphans::{ORPHAN_TIMEOUT_NS, orphans, orphans_among};
 pub use ops::quota::{mark_for_level, quota_of, quota_share, snapshot_bytes};
 pub use ops::read::{

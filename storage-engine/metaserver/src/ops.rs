@@ -13,6 +13,7 @@ pub mod data;
 pub mod delegation;
 pub mod file_locks;
 pub mod grants;
+pub mod imported;
 pub mod inodes;
 pub mod namespace;
 pub mod orphans;

@@ -49,10 +49,10 @@ impl Part {
         self.slices.iter().map(|slice| slice.data.len() as u64).sum()
     }
 
-    /// Its blocks, each with the length that it needs of them.
+    /// Its blocks, except imported ones, each with the length that it needs of them.
     pub fn block_lens(&self) -> BTreeMap<u64, u32> {
         let mut lens = BTreeMap::new();
-        for slice in self.slices.iter().filter(|slice| slice.data.is_empty()) {
+        for slice in self.slices.iter().filter(|it| it.data.is_empty() && it.source.is_empty()) {
             let len = lens.entry(slice.block).or_default();
             *len = slice.offset.saturating_add(slice.len).max(*len);
         }

@@ -52,6 +52,8 @@ pub enum Feature {
     CompressedBackups,
     /// The MDS stores the records of standbys.
     Standby,
+    /// Files can refer to the objects of other buckets, and metaservers list neighbouring small files.
+    Imports,
 }
 
 impl Feature {
@@ -71,7 +73,8 @@ impl Feature {
             | Self::NodeList
             | Self::ChangedChunks
             | Self::CompressedBackups
-            | Self::Standby => 3,
+            | Self::Standby
+            | Self::Imports => 3,
         }
     }
 

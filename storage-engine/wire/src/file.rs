@@ -86,6 +86,13 @@ pub const SNAPSHOT_FREEZE_MAX: Duration = Duration::from_millis(900);
 pub const SNAPSHOTS_MAX: usize = 16_384;
 /// Entries per `CloneFiles`; it stalls the partition meanwhile.
 pub const CLONED_ENTRIES_MAX: usize = 256;
+/// Entries per `ImportFiles`, for the same reason.
+pub const IMPORTED_ENTRIES_MAX: usize = 256;
+/// In the reply to `CompareImport`: the name is that of a file instead of a directory, or the reverse.
+pub const OTHER_TYPE: u64 = u64::MAX;
+/// The aligned inode numbers that `SmallFiles` covers, and the size of the largest file in its reply.
+pub const SMALL_FILES_MAX: u64 = 16;
+pub const SMALL_FILE_LEN_MAX: u64 = 1 << 20;
 /// Inode numbers per range whose changes a snapshot tracks: about 100 KiB of records if all are used.
 pub const CHANGED_RANGE_LEN: u64 = 256;
 /// Precedes the number of a metadata copy in the name of the snapshot that keeps its blocks.
@@ -105,6 +112,8 @@ pub const SNAPSHOT_NAME_RULE: &str =
 /// The inode flags of `chattr +i` and `chattr +a`, with Linux's values.
 pub const IMMUTABLE: u32 = 0x10;
 pub const APPEND_ONLY: u32 = 0x20;
+/// Only an import may change the inode. It is `IMMUTABLE` too, and snapshots show neither flag.
+pub const IMPORTED: u32 = 1 << 31;
 
 /// Frame kind of a partition query.
 pub const KIND_QUERY: u16 = 0x0205;
@@ -159,7 +168,7 @@ impl FileVersion {
 
 impl Slice {
     pub fn inline(at: u64, data: Bytes) -> Self {
-        Self { at, len: data.len() as u32, block: NO_BLOCK, offset: 0, data }
+        Self { at, len: data.len() as u32, block: NO_BLOCK, data, ..Self::default() }
     }
 
     /// Inline data that is all of a message's ciphertext.
@@ -170,6 +179,16 @@ impl Slice {
 
     pub fn is_inline(&self) -> bool {
         !self.data.is_empty()
+    }
+
+    /// Whether its data is in the bucket of an import.
+    pub fn is_imported(&self) -> bool {
+        !self.source.is_empty()
+    }
+
+    /// Whether it refers to a block that the file system stores, and must delete one day.
+    pub fn has_own_block(&self) -> bool {
+        !self.is_inline() && !self.is_imported()
     }
 
     /// Whether its inline data is ciphertext.
@@ -213,7 +232,7 @@ impl Slice {
             let [from, to] = [span.start, span.end].map(|at| at.min(self.data.len()));
             let offset = (start % ciphertext::PAYLOAD_LEN) as u32;
             let data = self.data.slice(from..to);
-            return Some(Self { at, len: len as u32, block: NO_BLOCK, offset, data });
+            return Some(Self { len: len as u32, offset, ..Self::inline(at, data) });
         }
         Some(match self.is_inline() {
             true => Self::inline(at, self.data.slice(skipped..skipped + len)),

@@ -2,6 +2,7 @@
 //! Errors are messages for users.
 
 mod copies;
+mod imports;
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -9,6 +10,9 @@ use std::ops::RangeInclusive;
 
 use curve_types::{ByteSize, LimitKind, duration_text, is_dns_label, parse_duration};
 
+pub use self::imports::{
+    IMPORT_OWNER_DEFAULT, IMPORT_SNAPSHOTS_DEFAULT, parse_mode, parse_refresh,
+};
 use crate::proto::{
     Lifecycle, LifecycleRule, LifecycleRun, Tenant, TenantQuota, TenantUsage, Trash, Warmup,
     WarmupProgress,

@@ -232,6 +232,15 @@ impl ClusterApi for Service {
         Ok(())
     }
 
+    async fn import_source(
+        &self,
+        _: &Target,
+        _: &FileSystem,
+        _: u64,
+    ) -> Result<curve_wire::proto::Bucket, ApiError> {
+        Err(ApiError::Refused("it has no imports".to_owned()))
+    }
+
     async fn set_tenant(&self, _: &Target, tenant: Tenant) -> Result<TenantStatus, ApiError> {
         Ok(TenantStatus { tenant: Some(tenant), usage: None })
     }

@@ -1,4 +1,4 @@
-//! Why a backup schedule, a restore or a standby is not ready.
+//! Why a backup schedule, a restore, a standby, an import or an export is not ready.
 
 use curve_types::ByteSize;
 use thiserror::Error;
@@ -145,6 +145,21 @@ pub enum BackupError {
     )]
     MixedPoints { sibling: String, point: String },
 
+    // Of an import or an export.
+    /// The message names the field.
+    #[error("{0}")]
+    InvalidSpec(String),
+    #[error("CurveFileSystem {0} does not exist, or is not ready")]
+    NoFileSystem(String),
+    #[error("the claim's StorageClass is of another file system: expected a class of {0}")]
+    OtherFileSystem(String),
+    #[error("its pass has not ended yet")]
+    Importing,
+    #[error("claim {0} does not exist, or is not bound")]
+    Unbound(String),
+    #[error("Job {0} is exporting")]
+    Exporting(String),
+
     #[error(transparent)]
     FindTarget(#[from] FindTargetError),
     #[error(transparent)]
@@ -175,6 +190,8 @@ impl NotReady for BackupError {
             | Self::ForeignCopy(_)
             | Self::OtherCluster(_)
             | Self::MixedPoints { .. }
+            | Self::InvalidSpec(_)
+            | Self::OtherFileSystem(_)
             | Self::Unfilled { .. } => Reason::InvalidSpec,
             Self::JobNotStarted { .. } | Self::JobFailed { .. } | Self::ClaimFailed { .. } => {
                 Reason::JobFailed
@@ -206,6 +223,10 @@ impl NotReady for BackupError {
             | Self::NotCloned
             | Self::DeletingCopies
             | Self::NoCopy(_)
+            | Self::NoFileSystem(_)
+            | Self::Importing
+            | Self::Unbound(_)
+            | Self::Exporting(_)
             | Self::FindTarget(_)
             | Self::Request(_) => Reason::Waiting,
         }

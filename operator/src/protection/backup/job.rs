@@ -1,4 +1,4 @@
-//! The pods and Jobs that run `curve` for backups, restores and standbys, their S3 credentials, and their results.
+//! The pods and Jobs that run `curve` with a bucket, their S3 credentials, and their results.
 
 use std::collections::BTreeMap;
 
@@ -39,7 +39,8 @@ pub async fn read_secrets(
 ) -> Result<BTreeMap<String, ByteString>, BackupError> {
     let (api, mut found) = (Api::<Secret>::namespaced(client.clone(), namespace), BTreeMap::new());
     let ca = s3.ca_secret.as_ref().map(|name| (name, &[CA][..]));
-    for (name, keys) in [(&s3.credentials_secret, &KEYS[..])].into_iter().chain(ca) {
+    let keys = (!s3.credentials_secret.is_empty()).then_some((&s3.credentials_secret, &KEYS[..]));
+    for (name, keys) in keys.into_iter().chain(ca) {
         let path = || format!("{namespace}/{name}");
         let secret = api.get_opt(name).await.map_err(at("read a Secret"))?;
         let mut data = secret
@@ -222,6 +223,11 @@ fn first_error(pod: &Pod) -> Option<&str> {
 fn end_of(pod: &Pod) -> Option<&ContainerStateTerminated> {
     let container = pod.status.as_ref()?.container_statuses.as_ref()?.last()?;
     container.state.as_ref()?.terminated.as_ref()
+}
+
+/// What the last pod of a Job has written to its termination log.
+pub async fn summary(client: &Client, job: &Job) -> Result<Option<String>, BackupError> {
+    Ok(pods(client, job).await?.last().and_then(|pod| end_of(pod)?.message.clone()))
 }
 
 /// The error of the latest attempt that has failed. The Job gives up only a minute after the first.

@@ -3,7 +3,6 @@
 //! A Job fills the volume of the staging claim, which owns the Job, its certificate and its copy of the
 //! S3 credentials. Only a Job that has failed outlives it, as the record of the failure.
 
-mod credential;
 mod plan;
 
 use std::time::Duration;
@@ -21,7 +20,7 @@ use super::staging::{
     self, Provisioned, Step, check_tenant, delete_staging, find_unfilled, hand_over, source_of,
     staging_name, storage_of, tell,
 };
-use super::{BackupError, FINALIZER, LABEL_OWNER, apply, job, owned_by};
+use super::{BackupError, FINALIZER, LABEL_OWNER, apply, credential, job, owned_by};
 use crate::api::ApiError;
 use crate::cluster::find_target;
 use crate::context::Context;

@@ -1,4 +1,4 @@
-//! What the volume populators of restores and standbys share.
+//! What the volume populators of restores, standbys and imports share.
 //!
 //! The CSI provisioner ignores a claim whose `dataSourceRef` is one of Curve's resources. The operator
 //! creates an equal *staging claim* in the cluster's namespace, and binds its volume to the user's claim
@@ -8,7 +8,8 @@ mod plan;
 
 use std::collections::HashSet;
 
-use curve_types::{ANNOTATION_SELECTED_NODE, ClusterName};
+use curve_types::{ANNOTATION_CLONE_OF, ANNOTATION_SELECTED_NODE, ClusterName};
+use curve_wire::proto::owner;
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
 use k8s_openapi::api::events::v1::Event;
 use k8s_openapi::api::storage::v1::StorageClass;
@@ -16,10 +17,11 @@ use kube::api::{DeleteParams, ListParams, Patch, PatchParams};
 use kube::{Api, Client, Resource, ResourceExt};
 use serde_json::{Value, json};
 
-use self::plan::is_reserved_for;
-pub use self::plan::{Step, pending_deletion, source_of, staging_name};
+pub use self::plan::{
+    Step, check_owner, is_reserved_for, pending_deletion, source_of, staging_name,
+};
 use super::claim_manifest::ANNOTATION_BACKUP;
-use super::{BackupError, apply, owned_by};
+use super::{BackupError, LABEL_OWNER, apply, owned_by};
 use crate::cluster::find_target;
 use crate::context::Context;
 use crate::crd::CurveCluster;
@@ -73,6 +75,57 @@ pub async fn provision(
     }
     plan::check_new(&name, &staging)?;
     Ok(Provisioned::Bound((staging, name, volume).into()))
+}
+
+/// Takes the next step towards a clone of the snapshot with this CSI ID, and returns what the claim is
+/// waiting for. `origin` names the snapshot for users.
+pub async fn clone_snapshot(
+    source: &impl Resource,
+    claim: &PersistentVolumeClaim,
+    storage @ (cluster, file_system): (&CurveCluster, Option<&str>),
+    (snapshot, origin): (&String, &str),
+    context: &Context,
+) -> Result<Step, BackupError> {
+    let client = &context.client;
+    let (home, name) = (cluster.namespace().unwrap_or_default(), staging_name(source, claim));
+    let existing = read(client, &home, &name).await?;
+    if let Some(step) = pending_deletion(&format!("{home}/{name}"), false, existing.as_ref()) {
+        return Ok(step);
+    }
+    // The user has chosen another point or source since.
+    if let Some(stale) =
+        existing.as_ref().filter(|it| it.annotations().get(ANNOTATION_CLONE_OF) != Some(snapshot))
+    {
+        delete_staging(client, stale).await?;
+        return Ok(Step::DeletingStagingClaim(format!("{home}/{name}")));
+    }
+    let metadata = json!({
+        "name": name,
+        "namespace": home,
+        "labels": {LABEL_OWNER: source.uid()},
+        "annotations": {ANNOTATION_CLONE_OF: snapshot},
+    });
+    let (staging, volume_name, volume) =
+        match provision(claim, existing.as_ref(), storage, &metadata, context).await? {
+            Provisioned::Waiting(step) => return Ok(step),
+            Provisioned::Bound(bound) => *bound,
+        };
+    let attributes =
+        volume.spec.as_ref().and_then(|it| it.csi.as_ref()?.volume_attributes.as_ref());
+    if attributes.and_then(|all| all.get(ANNOTATION_CLONE_OF)) != Some(snapshot) {
+        delete_staging(client, &staging).await?;
+        return Err(BackupError::NotCloned);
+    }
+    // A file volume has the tenant of its file system.
+    if file_system.is_none() {
+        let (target, owner) = (
+            find_target(cluster, context).await?,
+            owner::By::Namespace(claim.namespace().unwrap_or_default()),
+        );
+        context.api.assign(&target, volume_name.as_str().into(), owner).await?;
+    }
+    hand_over(client, origin, &volume_name, &volume, claim).await?;
+    Ok(Step::Binding)
 }
 
 /// Publishes an event on the claim itself, which otherwise only says to check the provisioner.
@@ -143,7 +196,7 @@ pub async fn check_tenant(
     let tenants = context.api.tenants(&target).await?;
     let Some(name) = file_system else { return plan::check_quota(claim, tenants) };
     let owner = context.api.file_system(&target, name).await?.tenant;
-    plan::check_owner(claim, name, &owner, &tenants)
+    check_owner(claim, name, &owner, &tenants)
 }
 
 /// The volume of a claim that Kubernetes has bound to an available or named one, which it does

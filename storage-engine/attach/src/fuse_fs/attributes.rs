@@ -5,7 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use curve_fs::{FileSystem, FsError, View};
 use curve_types::Ino;
-use curve_wire::file::{APPEND_ONLY, IMMUTABLE};
+use curve_wire::file::{APPEND_ONLY, IMMUTABLE, IMPORTED};
 use curve_wire::proto::{FileAttributes, SetAttributes};
 use fuse_abi::linux::{
     FATTR_ATIME_NOW, FATTR_MTIME, FATTR_MTIME_NOW, FATTR_SIZE, fuse_attr, fuse_setattr_in,
@@ -165,9 +165,9 @@ pub async fn ioctl(
     output_len: u32,
 ) -> Result<Reply, FsError> {
     let flags = match (command, input.try_into(), output_len) {
-        (GET_FLAGS, _, 4) => fs.view(ino).await?.attributes.flags,
+        (GET_FLAGS, _, 4) => fs.view(ino).await?.attributes.flags & !IMPORTED,
         // `FS_XFLAG_IMMUTABLE` and `FS_XFLAG_APPEND` are one bit lower.
-        (GET_EXTENDED_FLAGS, ..) => fs.view(ino).await?.attributes.flags >> 1,
+        (GET_EXTENDED_FLAGS, ..) => (fs.view(ino).await?.attributes.flags & !IMPORTED) >> 1,
         (SET_FLAGS, Ok(flags), _) => {
             let (ino, flags) = (ino.0, Some(u32::from_ne_bytes(flags)));
             fs.set_attributes(SetAttributes { ino, flags, ..SetAttributes::default() }).await?.flags

@@ -10,8 +10,8 @@ use curve_wire::proto::{
     SetMountDefaultsRequest,
 };
 use curve_wire::proto::{
-    ChangePolicyRequest, FileSystemJobs, JobProblem, ListCopiesRequest, ListJobsRequest,
-    MetadataCopy, PolicyChange, RestoreFileSystemRequest, policy_change,
+    ChangePolicyRequest, FileSystemJobs, GetSourceRequest, JobProblem, ListCopiesRequest,
+    ListJobsRequest, MetadataCopy, PolicyChange, RestoreFileSystemRequest, policy_change,
 };
 
 use super::leader::ANSWER_BYTES_MAX;
@@ -195,6 +195,15 @@ impl MdsClient {
         let request = ChangePolicyRequest { id: id.clone(), request_id: request_id(), change };
         self.call("change the file system", request, |channel, request| async move {
             MdsFileSystemClient::new(channel).change_policy(request).await
+        })
+        .await
+    }
+
+    /// The bucket of a file system's import, with its keys.
+    pub async fn import_source(&self, id: &Bytes, import: u64) -> Result<Bucket, MdsError> {
+        let request = GetSourceRequest { id: id.clone(), import };
+        self.call("get the keys of an import", request, |channel, request| async move {
+            MdsFileSystemClient::new(channel).get_source(request).await
         })
         .await
     }

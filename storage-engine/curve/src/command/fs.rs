@@ -5,7 +5,9 @@ mod cache;
 mod copies;
 mod create;
 mod du;
+mod export;
 mod gc;
+mod import;
 mod lifecycle;
 mod mount;
 mod restore;
@@ -103,6 +105,25 @@ pub enum Verb {
     #[command(after_help = "Example:
   curve fs clone models@team-a-v1 /team-b")]
     Clone(snapshot::CloneArgs),
+    /// Make the objects of a bucket appear as read-only files, without copying their data.
+    ///
+    /// Each pass ends in a snapshot. Without --bucket, this refreshes an import; options that are not
+    /// given keep their values. Without a path, it lists the imports. The cluster continues if this
+    /// command is interrupted.
+    #[command(after_help = "Example:
+  export AWS_ACCESS_KEY_ID=… AWS_SECRET_ACCESS_KEY=…
+  curve fs import datasets /imagenet --bucket raw --prefix imagenet/ --refresh 1h
+  curve fs import datasets /imagenet
+  curve fs import datasets")]
+    Import(import::Args),
+    /// Write a snapshot of a directory to a bucket as plain objects.
+    ///
+    /// Uploads only the files that have changed. After an interruption, the same command resumes.
+    #[command(after_help = "Example:
+  export AWS_ACCESS_KEY_ID=… AWS_SECRET_ACCESS_KEY=…
+  curve fs export models /runs/42 --bucket results --prefix runs/42/
+  curve fs export models@nightly --bucket results --prefix nightly/ --delete")]
+    Export(export::Args),
     /// Show or change how often the metadata is copied to the bucket, or copy it now.
     ///
     /// `curve fs restore` brings a copy up in any cluster. Each copy keeps the blocks of its files,
@@ -319,6 +340,8 @@ pub fn run(args: Args) -> Result<()> {
             Verb::Du(args) => return du::run(&mds, args, format).await,
             Verb::Snapshot(verb) => return snapshot::run(&mds, verb, format).await,
             Verb::Clone(args) => return snapshot::clone(&mds, args, format).await,
+            Verb::Import(args) => return import::run(&mds, args, format).await,
+            Verb::Export(args) => return export::run(&mds, args, format).await,
             Verb::MetadataCopies(args) => return copies::run(&mds, args, format).await,
             Verb::Restore(args) => return restore::run(&mds, args, default_bucket, format).await,
             Verb::SetKeys { name, access } => {

@@ -28,12 +28,16 @@ pub struct OpenBucket {
     current: RwLock<(proto::Bucket, Arc<Bucket>)>,
     /// When the keys were last fetched from the MDS.
     refreshed_at: tokio::sync::Mutex<Option<Instant>>,
-    pub metrics: Arc<BucketMetrics>,
+    metrics: Arc<BucketMetrics>,
 }
 
 impl OpenBucket {
-    pub fn new(mds: MdsClient, id: VolumeId, at: &proto::Bucket) -> Result<Self, BucketError> {
-        let metrics = Arc::<BucketMetrics>::default();
+    pub fn new(
+        mds: MdsClient,
+        id: VolumeId,
+        at: &proto::Bucket,
+        metrics: Arc<BucketMetrics>,
+    ) -> Result<Self, BucketError> {
         let current = RwLock::new((
             at.clone(),
             Arc::new(Bucket::open_with_metrics(at, id, metrics.clone())?),

@@ -18,7 +18,8 @@ const FREED_DIVISOR: usize = 12;
 
 /// The number of entries that slices are charged as.
 pub fn weight(slices: &[Slice]) -> usize {
-    slices.len() + slices.iter().map(|slice| slice.data.len()).sum::<usize>() / CACHE_ENTRY_LEN
+    let bytes: usize = slices.iter().map(|slice| slice.data.len() + slice.source.len()).sum();
+    slices.len() + bytes / CACHE_ENTRY_LEN
 }
 
 impl CachedInode {

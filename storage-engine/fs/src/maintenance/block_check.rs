@@ -1,19 +1,22 @@
 //! The data pass of fsck: every block that a file refers to must exist, and be readable where the
 //! chunkservers have reported a loss.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::future::ready;
 use std::path::{Path, PathBuf};
 
+use bytes::Bytes;
+use curve_bucket::BucketError;
 use curve_types::Ino;
 use curve_wire::file::query;
-use curve_wire::proto::{FileAttributes, Slice};
+use curve_wire::proto::{FileAttributes, Slice, SourceObject};
 use futures::{Stream, StreamExt, TryStreamExt, stream};
+use prost::Message;
 use tokio::sync::Semaphore;
 
 use super::gc_scan::{add_blocks, blocks_of_file, slices_of_file};
 use crate::blocks::BlockStore;
-use crate::error::FsError;
+use crate::error::{FsError, malformed};
 use crate::inode::is_regular;
 use crate::metadata::paths::{Entry, resolve, walk};
 use crate::metadata::{MetadataClient, MetadataSession};
@@ -83,7 +86,7 @@ async fn unreadable_blocks(
         if slice.is_inline() || !store.is_in_chunks(slice.block, chunks) {
             continue;
         }
-        let read = store.get(slice.block, (slice.offset, slice.len), |_| ready(None));
+        let read = store.get(slice, |_| ready(None));
         match Box::pin(read).await {
             Err(error) if error.is_unreadable_data() => blocks.push(slice.block),
             read => drop(read?),
@@ -109,12 +112,20 @@ impl Check<'_> {
     async fn file(&self, file: FileAttributes) -> Result<Option<(Ino, String)>, FsError> {
         let ino = Ino(file.ino);
         let (mut missing, mut pages) = (BTreeSet::new(), slices_of_file(self.session, ino));
+        let mut sources = BTreeSet::new();
         while let Some(slices) = pages.try_next().await? {
+            sources.extend(slices.iter().filter(|it| it.is_imported()).map(|it| it.source.clone()));
             missing.extend(self.missing_blocks(&slices).await?);
             missing.extend(unreadable_blocks(self.store, &slices, &self.damaged_chunks).await?);
             // Saves most files a second query.
             if slices.last().is_some_and(|last| last.end() >= file.size) {
                 break;
+            }
+        }
+        for source in sources {
+            if let Some(problem) = Box::pin(self.source_problem(source)).await? {
+                let remedy = "refresh the import, or replace the file if it is in a clone";
+                return Ok(Some((ino, format!("inode {}: {problem}; {remedy}", ino.0))));
             }
         }
         if !missing.is_empty() {
@@ -131,10 +142,22 @@ impl Check<'_> {
         Ok(Some((ino, line)))
     }
 
+    /// Why an imported object cannot be read.
+    async fn source_problem(&self, source: Bytes) -> Result<Option<BucketError>, FsError> {
+        let object = SourceObject::decode(source).map_err(|_| malformed())?;
+        let _permit = self.requests.acquire().await;
+        match self.store.download(&object, 0..1).await {
+            Err(FsError::Bucket(error)) if !error.is_outage() => Ok(Some(error)),
+            read => read.map(|_| None),
+        }
+    }
+
     async fn missing_blocks(&self, slices: &[Slice]) -> Result<Vec<u64>, FsError> {
-        let mut blocks = Default::default();
+        let mut blocks = BTreeMap::new();
         add_blocks(&mut blocks, slices);
-        let checks = stream::iter(blocks).map(|(block, len)| async move {
+        blocks.retain(|_, slice| slice.has_own_block());
+        let checks = stream::iter(blocks).map(|(block, slice)| async move {
+            let len = slice.source_range().end as u32;
             let _permit = self.requests.acquire().await;
             // Boxed, so that a check that waits for its permit takes little memory.
             let exists = Box::pin(self.store.has(block, len)).await?;

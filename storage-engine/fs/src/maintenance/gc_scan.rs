@@ -140,7 +140,7 @@ async fn mark_file_blocks(
         let scans = stream::iter(files.map(|inode| blocks_of_file(session, Ino(inode.ino))));
         let mut scans = scans.buffer_unordered(SCAN_CONCURRENCY);
         while let Some(blocks) = scans.try_next().await? {
-            live.extend(blocks.into_keys());
+            live.extend(blocks.into_values().filter(Slice::has_own_block).map(|it| it.block));
         }
     }
 }
@@ -162,11 +162,11 @@ pub fn slices_of_file(
     stream::try_unfold(0, page).boxed()
 }
 
-/// A file's blocks, each with the length that the file needs of it.
+/// A file's blocks, each with the slice that reaches furthest into it.
 pub async fn blocks_of_file(
     session: &MetadataSession,
     ino: Ino,
-) -> Result<BTreeMap<u64, u32>, FsError> {
+) -> Result<BTreeMap<u64, Slice>, FsError> {
     let (mut blocks, mut pages) = (BTreeMap::new(), slices_of_file(session, ino));
     while let Some(slices) = pages.try_next().await? {
         add_blocks(&mut blocks, &slices);
@@ -174,11 +174,13 @@ pub async fn blocks_of_file(
     Ok(blocks)
 }
 
-/// Adds the blocks of `slices`, each with the length that they need of it.
-pub fn add_blocks(blocks: &mut BTreeMap<u64, u32>, slices: &[Slice]) {
+/// Adds the blocks of `slices`, each with the slice that reaches furthest into it.
+pub fn add_blocks(blocks: &mut BTreeMap<u64, Slice>, slices: &[Slice]) {
     for slice in slices.iter().filter(|slice| !slice.is_inline()) {
-        let len = blocks.entry(slice.block).or_default();
-        *len = (slice.offset + slice.len).max(*len);
+        let last = blocks.entry(slice.block).or_default();
+        if last.source_range().end < slice.source_range().end {
+            last.clone_from(slice);
+        }
     }
 }
 

@@ -1,11 +1,12 @@
-//! Executes data policies inside a metaserver: warm-ups, lifecycle rules, purges of the trash,
+//! Executes data policies inside a metaserver: warm-ups, lifecycle rules, purges of the trash, imports,
 //! metadata copies, restores, the accounting for tenants, and the search for the files of lost blocks.
 //! The MDS assigns the file systems and stores the reports.
 //!
 //! After a crash, a change of leader or an MDS outage, a lifecycle run resumes from a cursor that
-//! the MDS stores. So does a restore. The other jobs keep no state there.
+//! the MDS stores. So do an import and a restore. The other jobs keep no state there.
 
 mod copies;
+mod imports;
 
 use std::collections::HashMap;
 use std::future::pending;
@@ -48,6 +49,8 @@ const COUNT_PAUSE: Duration = Duration::from_millis(5);
 const WARMUP_ATTEMPTS: u32 = 5;
 /// The pause after a failed walk of the trash or the tree.
 const WALK_RETRY: Duration = Duration::from_secs(60);
+/// The MDS stores and logs the errors.
+const ERROR_CHARS_MAX: usize = 600;
 const DAMAGED_FILES_SHOWN: usize = 3;
 
 /// The pause between scans for things of this age.
@@ -112,6 +115,7 @@ async fn serve(
             () = runner.follow(|policy| Some(policy.restore.as_ref()?.takes_over), |_| runner.restore()) => {}
             () = runner.follow(|policy| writable(policy)?.last_copy().map(drop), |()| runner.watch_owner()) => {}
             () = runner.follow(|policy| policy.cache.clone(), |it| runner.shrink_cache(it)) => {}
+            () = runner.run_imports() => {}
             () = runner.keep_accounts() => {}
             () = runner.discard_abandoned_restores() => {}
             () = runner.name_damaged_files() => {}

@@ -263,11 +263,11 @@ impl Run<'_> {
             if blocks.is_empty() {
                 break;
             }
-            let loads = stream::iter(blocks).map(|(block, len)| async move {
-                match self.load_block(block, len.into()).await {
+            let loads = stream::iter(blocks).map(|(block, slice)| async move {
+                match self.load_block(&slice).await {
                     // The file was overwritten or deleted meanwhile.
                     Err(_) if !blocks_of_file(session, ino).await?.contains_key(&block) => Ok(0),
-                    loaded => loaded.map(|()| u64::from(len)),
+                    loaded => loaded.map(|()| slice.source_range().end as u64),
                 }
             });
             let mut loads = loads.buffer_unordered(CONCURRENCY);
@@ -295,7 +295,8 @@ impl Run<'_> {
         Ok(())
     }
 
-    async fn load_block(&self, block: u64, len: u64) -> Result<(), WarmupError> {
+    async fn load_block(&self, slice: &Slice) -> Result<(), WarmupError> {
+        let (block, len) = (slice.block, slice.source_range().end as u64);
         let (_slot, cache) = (self.slots.acquire().await, self.cache);
         let Some(pins) = self.store.pin(cache, self.policy, block, self.warmup.id).await? else {
             return Ok(());
@@ -303,7 +304,7 @@ impl Run<'_> {
         self.rate.admit(len).await;
         // Makes mounts wait for this download. One that was first only causes a duplicate.
         let _ = self.store.claim(block, false).await;
-        let object = self.client.blocks().get_object(block).await?;
+        let object = self.client.blocks().get_object_of(slice).await?;
         // By then, the blocks that were too new to be evicted no longer are.
         let deadline = Instant::now() + FILL_TIMEOUT * 3 / 2;
         while !self.store.insert(cache, block, &object, &pins).await? {

@@ -134,7 +134,7 @@ pub async fn make_staging(
     if is_private(&found) { Ok(Ino(found.ino)) } else { Err(FsError::Refused(libc::EACCES)) }
 }
 
-fn is_private(found: &FileAttributes) -> bool {
+pub fn is_private(found: &FileAttributes) -> bool {
     is_directory(found.mode) && found.uid == 0 && found.mode & 0o077 == 0
 }
 

@@ -59,6 +59,10 @@ impl Placement {
         Some((info.room?, info.capacity))
     }
 
+    pub fn has_imports(&self) -> bool {
+        self.0.lock().info.policy.as_ref().is_some_and(|policy| !policy.imports.is_empty())
+    }
+
     pub fn shared_cache(&self) -> Option<proto::SharedCache> {
         self.0.lock().info.policy.as_ref()?.cache.clone()
     }

@@ -409,6 +409,8 @@ fn changes_files(kind: &mutation::Kind) -> bool {
             | Kind::CopyRange(_)
             | Kind::Delegate(_)
             | Kind::CloneFiles(_)
+            | Kind::BeginImport(_)
+            | Kind::ImportFiles(_)
     )
 }
 

@@ -7,6 +7,7 @@ mod commit;
 mod pool_room;
 mod queued;
 mod read;
+mod read_ahead;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -22,6 +23,7 @@ use futures::{StreamExt, stream};
 use tokio::time::timeout;
 
 use self::pool_room::PoolRoom;
+use self::read_ahead::ReadAhead;
 use super::open_files::{OpenFile, OpenFiles};
 use super::uncommitted::Uncommitted;
 use super::write_buffer::WriteBuffer;
@@ -59,6 +61,7 @@ pub enum Admission {
 pub struct FileIo {
     pub grants: Arc<Grants>,
     pool_room: PoolRoom,
+    read_ahead: parking_lot::Mutex<ReadAhead>,
     writeback: Writeback,
     session: Arc<MetadataSession>,
     pub data: DataPath,
@@ -75,7 +78,8 @@ impl FileIo {
         writeback: Writeback,
     ) -> Self {
         let (grants, pool_room) = (Grants::new(session.clone()), PoolRoom::default());
-        Self { grants, pool_room, writeback, session, data, open_files, uncommitted }
+        let read_ahead = parking_lot::Mutex::default();
+        Self { grants, pool_room, read_ahead, writeback, session, data, open_files, uncommitted }
     }
 
     /// Buffers a write at an offset, or else an append.

@@ -25,7 +25,16 @@ pub struct SnapshotReader {
 impl SnapshotReader {
     /// Attaches under a unique name that starts with `client`, so it fences no other attachment.
     pub async fn attach(mds: &MdsClient, by: VolumeBy, client: &str) -> Result<Self, FsError> {
-        Ok(Self { client: attach(mds, by, &unique_node_name(client)).await? })
+        Self::attach_as(mds, by, &unique_node_name(client)).await
+    }
+
+    /// Fences any earlier attachment by the same `node`.
+    pub(super) async fn attach_as(
+        mds: &MdsClient,
+        by: VolumeBy,
+        node: &str,
+    ) -> Result<Self, FsError> {
+        Ok(Self { client: attach(mds, by, node).await? })
     }
 
     /// The same attachment, for taking and deleting snapshots, and for detaching.
@@ -41,7 +50,12 @@ impl SnapshotReader {
         Ok(Some(mds.backup_key(self.client.session().files.session()).await?))
     }
 
-    async fn query<Q: Query>(&self, snapshot: u64, ino: Ino, what: Q) -> Result<Q::Reply, FsError> {
+    pub(super) async fn query<Q: Query>(
+        &self,
+        snapshot: u64,
+        ino: Ino,
+        what: Q,
+    ) -> Result<Q::Reply, FsError> {
         let files = self.client.session().files.at_snapshot(Some(snapshot));
         Ok(files.query(ino.partition(), what).await??)
     }
@@ -122,7 +136,7 @@ impl SnapshotReader {
             return self.client.blocks().encryption.inline_data(slice).await;
         }
         let (blocks, uncached) = (self.client.blocks(), |_| std::future::ready(None));
-        let get = || blocks.get(slice.block, (slice.offset, slice.len), uncached);
+        let get = || blocks.get(slice, uncached);
         in_time(Retry::new("read").run(get)).await
     }
 }

@@ -138,10 +138,9 @@ async fn seal_buckets(node: &Node, status: &mut KeyStatus) {
     let (keys, mut commands, mut problems) = (&node.cluster_keys, Vec::new(), Vec::new());
     {
         let state = node.state.read();
-        for (id, volume) in state.volumes.iter() {
-            let Some(stored) = volume.bucket().filter(|it| keys.needs_sealing(&state, it)) else {
-                continue;
-            };
+        let all = state.volumes.iter();
+        let all = all.flat_map(|(id, volume)| volume.all_buckets().map(move |it| (id, volume, it)));
+        for (id, volume, stored) in all.filter(|(.., it)| keys.needs_sealing(&state, it)) {
             match keys.open(stored) {
                 Ok(bucket) => commands.push(Kind::ResealBucket(log::ResealBucket {
                     volume_id: id.to_wire(),

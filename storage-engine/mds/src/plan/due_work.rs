@@ -44,8 +44,8 @@ pub fn plan_default_copies(state: &State) -> Vec<Kind> {
     };
     let set = |(id, volume): (VolumeId, &Volume)| {
         let schedule = CopySchedule::default_for(state.volumes.data_volume(volume).is_some());
-        let change = Some(PolicyChange { kind: Some(Change::Copies(schedule)) });
-        Kind::ChangePolicy(log::ChangePolicy { volume_id: id.to_wire(), change })
+        let change = Some(Box::new(PolicyChange { kind: Some(Change::Copies(schedule)) }));
+        Kind::ChangePolicy(log::ChangePolicy { volume_id: id.to_wire(), change, source: None })
     };
     state.volumes.file_systems_after("").filter(is_unset).map(set).collect()
 }

@@ -1,6 +1,7 @@
 //! The `MdsFileSystem` service: file systems, their buckets and their data policies.
 
 mod bucket;
+mod imports;
 pub(super) mod restore;
 #[cfg(test)]
 mod tests;
@@ -87,6 +88,13 @@ impl MdsFileSystem for Service {
         request: Request<proto::ChangePolicyRequest>,
     ) -> Result<Response<proto::FileSystem>, Status> {
         self.file_system(self.log_policy_change(request).await?)
+    }
+
+    async fn get_source(
+        &self,
+        request: Request<proto::GetSourceRequest>,
+    ) -> Result<Response<proto::Bucket>, Status> {
+        self.source(request).await.map(Response::new)
     }
 
     async fn list_copies(
@@ -386,7 +394,14 @@ impl Service {
         let mut roles = [Role::Admin, Role::Operator];
         match request.get_mut().change.as_mut().and_then(|change| change.kind.as_mut()) {
             Some(
+                Change::SetImport(_)
+                | Change::RefreshImport(_)
+                | Change::DeleteImport(_)
+                | Change::ForgetImport(_),
+            ) => return self.log_import_change(request).await,
+            Some(
                 Change::Progress(_)
+                | Change::ImportStatus(_)
                 | Change::LastRun(_)
                 | Change::Usage(_)
                 | Change::LifecycleProgress(_)
@@ -404,7 +419,9 @@ impl Service {
             Some(Change::Copies(_)) => Some(self.0.planning.lock().await),
             _ => None,
         };
-        let change = Kind::ChangePolicy(log::ChangePolicy { volume_id: id.clone(), change });
+        let change = change.map(Box::new);
+        let change =
+            Kind::ChangePolicy(log::ChangePolicy { volume_id: id.clone(), change, source: None });
         match roles[1] {
             // Reports are idempotent, and would push the replies to users out of the cache.
             Role::Chunkserver => self.0.command(change).await?,

@@ -412,6 +412,7 @@ fn load_kind(stored: &mut log::StoredVolume) -> Result<(String, VolumeKind), Dec
             mount_defaults: stored.mount_defaults.take(),
             format: stored.format,
             policy: stored.policy.take(),
+            sources: take(&mut stored.sources),
         })),
         FILE_DATA_PREFIX => VolumeKind::FileData,
         FILE_CACHE_PREFIX => VolumeKind::FileCache,
@@ -429,7 +430,7 @@ fn store_volume((id, volume): (&VolumeId, &Volume)) -> log::StoredVolume {
         let Publication { read_only, shared } = *publication;
         log::Publish { volume_id: Bytes::new(), node: node.clone(), read_only, shared }
     };
-    let FileSystem { bucket, mount_defaults, format, policy } =
+    let FileSystem { bucket, mount_defaults, format, policy, sources } =
         volume.file_system().cloned().unwrap_or_default();
     log::StoredVolume {
         id: id.to_wire(),
@@ -455,6 +456,7 @@ fn store_volume((id, volume): (&VolumeId, &Volume)) -> log::StoredVolume {
         format,
         tenant: volume.tenant.clone(),
         policy,
+        sources,
         directories: volume.directories.clone(),
         key: volume.key.as_deref().cloned(),
         local_copyset: volume.local_copyset.unwrap_or_default().0,

@@ -1,9 +1,11 @@
-//! The data policies of file systems: shared cache, warm-ups, lifecycle rules, trash and metadata
-//! copies. The MDS stores them; mounts and one metaserver execute them.
+//! The data policies of file systems: shared cache, warm-ups, lifecycle rules, trash, imports and
+//! metadata copies. The MDS stores them; mounts and one metaserver execute them.
 
 mod copies;
+mod imports;
 
 use curve_types::{ByteSize, VolumeId};
+use curve_wire::feature_level::Feature;
 use curve_wire::policy::{WARMUP_PATH_BYTES_MAX, check_path, check_rate};
 use curve_wire::proto::policy_change::Kind;
 use curve_wire::proto::{DataPolicy, LifecycleRule, SharedCache, Warmup, WarmupProgress};
@@ -59,6 +61,16 @@ impl State {
             Kind::TakeOver(_) => copies::take_over(volume, &mut policy)?,
             Kind::RestoreProgress(progress) => copies::record_progress(&mut policy, progress),
             Kind::Displaced(_) => policy.is_displaced = true,
+            Kind::SetImport(import) => {
+                let source =
+                    change.source.ok_or_else(|| invalid("source is missing".to_owned()))?;
+                let import = imports::set(volume, &mut policy, import)?;
+                self.volumes.set_source(id, import, *source)?;
+            }
+            Kind::RefreshImport(import) => imports::refresh(&mut policy, import)?,
+            Kind::DeleteImport(import) => imports::delete(&mut policy, import),
+            Kind::ForgetImport(import) => imports::forget(&mut policy, import)?,
+            Kind::ImportStatus(status) => imports::record_status(&mut policy, status),
         }
         // Fences a loader that has lost its job, and the mounts that may no longer write.
         if (policy.is_loading(), policy.is_displaced) != access_before {
@@ -78,7 +90,8 @@ impl State {
         let file_system = self.volumes.live(id)?;
         let name = file_system.name.clone();
         let tenant = file_system.tenant.clone();
-        if file_system.bucket().is_none() {
+        // It may get an import.
+        if file_system.bucket().is_none() && !self.has_feature(Feature::Imports) {
             return Err(invalid(format!("file system {name:?} has no bucket to cache")));
         }
         if cache.size < CACHE_SIZE_MIN {

@@ -38,7 +38,7 @@ impl State {
                 let more = resize.size.checked_sub(volume.size).filter(|more| *more > 0)?;
                 validate_size(resize.size).ok().map(|()| capacity.check_growth(volume, more))
             }
-            Kind::ChangePolicy(log::ChangePolicy { volume_id, change: Some(change) }) => {
+            Kind::ChangePolicy(log::ChangePolicy { volume_id, change: Some(change), .. }) => {
                 let Some(policy_change::Kind::Cache(new)) = &change.kind else { return None };
                 let old = live(volume_id)?.policy().and_then(|policy| policy.cache.as_ref());
                 let old_size = old.filter(|old| old.pool == new.pool).map_or(0, |old| old.size);

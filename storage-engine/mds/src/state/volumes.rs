@@ -192,6 +192,7 @@ impl Volumes {
         volume.deleting = true;
         volume.sessions.clear();
         if let Some(file_system) = volume.file_system_mut() {
+            file_system.sources.clear();
             // The objects are another file system's, even if a takeover has got halfway.
             if file_system.policy.take().is_some_and(|policy| policy.is_read_only()) {
                 file_system.bucket = None;
@@ -262,11 +263,9 @@ impl Volumes {
     /// are still being removed.
     pub(super) fn reseal_bucket(&mut self, reseal: log::ResealBucket) -> Applied {
         let volume = self.by_id.get_mut(&volume_id(&reseal.volume_id)?);
-        let stored = volume.and_then(Volume::file_system_mut).and_then(|it| it.bucket.as_mut());
-        if let Some((stored, new)) = stored.zip(reseal.bucket)
-            && stored.sha256() == reseal.old_sha256
-        {
-            *stored = new;
+        if let Some((settings, new)) = volume.and_then(Volume::file_system_mut).zip(reseal.bucket) {
+            let all = settings.bucket.iter_mut().chain(settings.sources.values_mut());
+            all.filter(|it| it.sha256() == reseal.old_sha256).for_each(|it| it.clone_from(&new));
         }
         done()
     }

@@ -90,6 +90,10 @@ fn policy_problems(policy: &DataPolicy, copy_delay: Duration) -> Vec<String> {
     problems.extend(failed.map(|restore| format!("cannot be restored: {restore}")));
     let run = policy.last_run.as_ref().filter(|run| !run.error.is_empty());
     problems.extend(run.map(|run| format!("cannot apply its lifecycle rules: {}", run.error)));
+    for import in &policy.imports {
+        problems
+            .extend(import.error().map(|error| format!("cannot import {}: {error}", import.path)));
+    }
     let status = policy.copy_status.as_ref().filter(|status| !status.error.is_empty());
     match (policy.active_copies(), status) {
         (Some(_), Some(status)) => {

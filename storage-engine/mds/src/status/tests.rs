@@ -51,8 +51,12 @@ impl Cluster {
     }
 
     fn change_policy(&mut self, kind: Change) {
-        let change = Some(proto::PolicyChange { kind: Some(kind) });
-        self.apply(Kind::ChangePolicy(log::ChangePolicy { volume_id: FILES.to_wire(), change }));
+        let change = Some(Box::new(proto::PolicyChange { kind: Some(kind) }));
+        self.apply(Kind::ChangePolicy(log::ChangePolicy {
+            volume_id: FILES.to_wire(),
+            change,
+            source: None,
+        }));
     }
 
     fn add_bucket(&mut self) {

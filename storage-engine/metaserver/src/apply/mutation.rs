@@ -9,7 +9,8 @@ use crate::Errno;
 use crate::ops::data::{blocks, cache_index, content, fragmented, inline};
 use crate::ops::transaction::Transaction;
 use crate::ops::{
-    delegation, file_locks, grants, inodes, namespace, orphans, quota, repair, replay, trash,
+    delegation, file_locks, grants, imported, inodes, namespace, orphans, quota, repair, replay,
+    trash,
 };
 use crate::record::access::{Abort, Records, WriteSet};
 use crate::snapshots::clone::clone_files;
@@ -30,6 +31,7 @@ pub fn execute(
             | Kind::DeleteClosed(_)
             | Kind::CloneFiles(_)
             | Kind::ImportRecords(_)
+            | Kind::ImportFiles(_)
     );
     let output = dispatch(&mut t, mutation, next_ino)?;
     orphans::debug_assert_recorded(&t);
@@ -103,6 +105,8 @@ fn dispatch(t: &mut Transaction<'_>, mutation: Mutation, next_ino: Ino) -> Resul
         Kind::ForgetCached(blocks) => cache_index::forget(t, &blocks)?.into(),
         Kind::PinFile(request) => cache_index::pin_file(t, request)?.into(),
         Kind::RegisterTrash(request) => trash::register(t, request)?.into(),
+        Kind::BeginImport(request) => imported::begin(t, now, request)?.into(),
+        Kind::ImportFiles(request) => Numbers(imported::apply(t, now, request, next_ino)?).into(),
         kind => return dispatch_snapshots(t, now, kind, next_ino),
     })
 }

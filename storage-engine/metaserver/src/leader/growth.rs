@@ -6,9 +6,11 @@
 
 use std::collections::HashMap;
 
-use curve_types::{Ino, VolumeId};
+use curve_types::{CHUNK_SIZE, Ino, VolumeId};
 use curve_wire::file::mutation::Kind;
+use curve_wire::proto::ImportEntry;
 
+use crate::ops::imported::PARTS_MAX;
 use crate::ops::quota;
 use crate::ops::transaction::Transaction;
 use crate::record::Quota;
@@ -64,6 +66,11 @@ fn charge(records: &dyn Records, kind: &Kind) -> Option<(u64, i64, i64)> {
     let (ino, added) = match kind {
         Kind::CloneFiles(clone) => {
             return Some((clone.snapshot, 0, clone.entries.len() as i64 * INODE_BYTES));
+        }
+        Kind::ImportFiles(import) => {
+            let parts = |it: &ImportEntry| it.size.div_ceil(CHUNK_SIZE).min(PARTS_MAX) as i64;
+            let added = import.entries.iter().map(|it| len(&it.name) + parts(it) * len(&it.source));
+            (import.entries.first()?.parent, added.sum())
         }
         Kind::Make(make) => (make.parent, len(&make.name) + len(&make.target)),
         Kind::Link(link) => (link.new_parent, LINK_BYTES + len(&link.new_name)),

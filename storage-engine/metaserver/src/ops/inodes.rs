@@ -1,7 +1,7 @@
 //! Creates inodes, and changes their attributes and extended attributes.
 
 use curve_types::Ino;
-use curve_wire::file::{APPEND_ONLY, IMMUTABLE, PARTITIONS_MAX};
+use curve_wire::file::{APPEND_ONLY, IMMUTABLE, IMPORTED, PARTITIONS_MAX};
 use curve_wire::proto::{
     AllocateFile, FileName, MakeFile, NoteAccess, RenameFile, SetAttributes, SetQuota, SetXattr,
 };
@@ -185,6 +185,7 @@ pub fn set_attributes(
 ) -> Result<(), Abort> {
     let ino = Ino(request.ino);
     let mut inode = t.inode(ino)?;
+    t.check_flags(inode.flags & IMPORTED)?;
     // `touch` works on an append-only file.
     let others = SetAttributes { ino: 0, flags: None, ..*request };
     let is_empty = |request| request == SetAttributes::default();

@@ -100,7 +100,7 @@ fn check_removable(t: &Transaction<'_>, entry: &Entry) -> Result<(), Abort> {
 }
 
 /// Decrements the link count of an entry's inode. The inode stays, as a mount may have it open.
-fn drop_link(t: &mut Transaction<'_>, now: i64, entry: &Entry) -> Result<(), Abort> {
+pub fn drop_link(t: &mut Transaction<'_>, now: i64, entry: &Entry) -> Result<(), Abort> {
     let ino = entry.ino();
     let mut inode = match t.stored_inode(ino)? {
         // The contents of a removed directory no longer matter, so its delegation just ends.

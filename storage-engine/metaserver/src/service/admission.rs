@@ -43,7 +43,9 @@ fn refused_from(kind: &Kind) -> Option<RecordsFill> {
         // Those directories get the ACLs of the originals.
         Kind::SetXattr(request) if crate::ops::acl::is_acl(&request.name) => None,
         Kind::Rename(request) if request.whiteout.is_some() => Some(RecordsFill::Full),
+        Kind::ImportFiles(request) if request.entries.iter().all(|it| it.is_removed) => None,
         Kind::Make(_)
+        | Kind::ImportFiles(_)
         | Kind::MakeRoot(_)
         | Kind::Link(_)
         | Kind::SetXattr(_)

@@ -18,10 +18,10 @@ use crate::record::access::{Abort, Records};
 use crate::snapshots::{self, catalog};
 use crate::table::{Partition, Table};
 use crate::{
-    RecordView, attributes, borrowed, changed_ranges, conflicting_lock, export, file_pins,
-    fragmented, garbage, list, list_cached, look_up, orphans, orphans_among, parent, quota_of,
-    quota_share, reserved, shared, slices, stored_attributes, target, unfinished, xattr,
-    xattr_names,
+    RecordView, attributes, borrowed, changed_ranges, compare_import, conflicting_lock, export,
+    file_pins, fragmented, garbage, list, list_cached, look_up, orphans, orphans_among, parent,
+    quota_of, quota_share, reserved, shared, slices, small_files, stored_attributes, target,
+    unfinished, xattr, xattr_names,
 };
 
 /// Slices per reply. A part is never split across replies.
@@ -68,6 +68,7 @@ pub fn reads_tree(query: &ReadOnly) -> bool {
             | ReadOnly::Xattr(..)
             | ReadOnly::XattrNames(_)
             | ReadOnly::Read(_)
+            | ReadOnly::SmallFiles(_)
     )
 }
 
@@ -87,6 +88,7 @@ pub fn is_scan(query: &ReadOnly) -> bool {
                 | ReadOnly::SnapshotNamed(_)
                 | ReadOnly::DueSnapshots
                 | ReadOnly::Clock
+                | ReadOnly::CompareImport(_)
                 | ReadOnly::ExportRecords(_)
                 | ReadOnly::ChangedRanges(_)
         )
@@ -172,6 +174,8 @@ pub fn run_query(source: &Source<'_>, query: ReadOnly) -> Result<Reply, Abort> {
         }
         ReadOnly::ChangedRanges(page) => Reply::ChangedRanges(changed_ranges(view, page)?),
         ReadOnly::Clock => Reply::Clock(now_ns()),
+        ReadOnly::CompareImport(request) => Reply::CompareImport(compare_import(view, &request)?),
+        ReadOnly::SmallFiles(near) => Reply::SmallFiles(small_files(view, near)?),
         ReadOnly::SnapshotIds(from) => Reply::SnapshotIds(snapshots::ids(view, from)?),
         ReadOnly::DueSnapshots => Reply::DueSnapshots(snapshots::due_snapshots(view, now_ns())?),
         ReadOnly::SharedBlocks(from) => Reply::SharedBlocks(shared_blocks(view, from, BLOCKS_MAX)?),

@@ -7,6 +7,7 @@ use std::iter::{Peekable, once};
 
 use bytes::Bytes;
 use curve_types::Ino;
+use curve_wire::file::IMPORTED;
 use prost::Message;
 
 use super::preserve::birth;
@@ -81,7 +82,11 @@ impl Records for SnapshotView<'_> {
         }
         match (key, record) {
             (Key::Inode(_), Some(record)) => {
-                let inode = Inode { delegated: 0, ..decode(key, record)? };
+                let mut inode = Inode { delegated: 0, ..decode(key, record)? };
+                // The clones and backups of an import are ordinary files.
+                if inode.flags & IMPORTED != 0 {
+                    inode.flags = 0;
+                }
                 Ok(Some(inode.encode_to_vec().into()))
             }
             (_, record) => Ok(record),

@@ -6,6 +6,7 @@ mod copy;
 mod delegation;
 mod free_blocks;
 mod growth;
+mod imported;
 mod inline;
 mod locks;
 mod memory;

@@ -144,6 +144,11 @@ operations! {
     /// Keeps the partition from allocating lower numbers.
     SkipNumbers(unused: proto::UnusedNumbers) -> InodeNumbers;
     ImportRecords(batch: proto::RecordBatch) -> ();
+
+    /// This and the next need feature level 3.
+    BeginImport(args: proto::BeginImport) -> ();
+    /// Returns the inodes of the leading entries that are complete.
+    ImportFiles(args: proto::ImportFiles) -> Numbers;
 }
 
 /// For a caller that chooses among operations at run time, and needs only their success.

@@ -138,6 +138,10 @@ queries! {
         ChangedRanges(page: proto::ChangedRanges) -> Vec<u64>;
         /// The leader's wall clock, in Unix nanoseconds. Earlier versions fail with `EINVAL`.
         Clock -> i64;
+        /// For each entry: its inode if it is up to date, `OTHER_TYPE`, or 0.
+        CompareImport(args: proto::ImportFiles) -> Vec<u64>;
+        /// The small files with numbers near this one. Omits those that would cause a conflict.
+        SmallFiles(near: Ino) -> Vec<FileMap>;
     }
 
     /// A query that changes the state in the leader's memory, which a new leader starts without.
@@ -210,7 +214,9 @@ impl Reply {
             Self::Read(map) => (Some(&map.attributes), &[][..]),
             _ => (None, &[][..]),
         };
-        own.into_iter().chain(entries.iter().filter_map(|entry| entry.attributes.as_ref()))
+        let maps = if let Self::SmallFiles(maps) = self { &maps[..] } else { &[] };
+        let listed = entries.iter().filter_map(|entry| entry.attributes.as_ref());
+        own.into_iter().chain(listed).chain(maps.iter().map(|map| &map.attributes))
     }
 }
 

@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 
 use crate::context::Settings;
 use crate::context::readiness::{NotReady, Readiness, Reason, Report};
-use crate::crd::{BackupBucket, CurveCluster, CurveRestore, CurveRestoreStatus};
+use crate::crd::{CurveCluster, CurveRestore, CurveRestoreStatus};
 use crate::kubernetes::object::typed;
 use crate::protection::backup::{BackupError, job};
 use crate::protection::claim_selection::{FileVolume, Volume};
@@ -54,13 +54,7 @@ pub fn build_job(
     credential: Option<String>,
     settings: &Settings,
 ) -> Result<Job, BackupError> {
-    let s3 = restore.spec.s3.clone();
-    let name = metadata["name"].as_str().unwrap_or_default();
-    let s3 = BackupBucket {
-        ca_secret: s3.ca_secret.and(Some(name.to_owned())),
-        credentials_secret: name.to_owned(),
-        ..s3
-    };
+    let s3 = restore.spec.s3.with_secret(metadata["name"].as_str().unwrap_or_default());
     let mut args = Vec::from(["restore", &restore.spec.backup, "--overwrite"].map(String::from));
     args.extend(restore.spec.decrypt.then(|| "--decrypt".to_owned()));
     let spec = match files {

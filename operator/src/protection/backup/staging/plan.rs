@@ -86,14 +86,14 @@ pub fn check_quota(
     }
 }
 
-/// Fails unless the tenant of the claim's namespace is the file system's `owner`.
+/// Fails unless the tenant of an object's namespace is the file system's `owner`.
 pub fn check_owner(
-    claim: &PersistentVolumeClaim,
+    object: &impl Resource,
     file_system: &str,
     owner: &str,
     tenants: &[TenantStatus],
 ) -> Result<(), BackupError> {
-    let namespace = claim.namespace().unwrap_or_default();
+    let namespace = object.namespace().unwrap_or_default();
     let mut tenants = tenants.iter().filter_map(|status| status.tenant.as_ref());
     let own = tenants.find(|tenant| tenant.namespaces.contains(&namespace));
     let tenant = tenant_name(own.map_or("", |tenant| &tenant.name));

@@ -4,8 +4,7 @@
 use std::collections::BTreeSet;
 
 use curve_backup::standby::{Copy, Pins, Records};
-use curve_types::{ANNOTATION_CLONE_OF, HANDLE_VERSION, VolumeId};
-use curve_wire::proto::owner;
+use curve_types::{HANDLE_VERSION, VolumeId};
 use futures::{StreamExt, stream};
 use k8s_openapi::api::core::v1::PersistentVolumeClaim;
 use k8s_openapi::jiff::Timestamp;
@@ -20,9 +19,9 @@ use crate::crd::{CurveCluster, CurveNamespaceRestore, CurveStandby, Phase};
 use crate::kubernetes::dependents::is_bound;
 use crate::kubernetes::request::{at, namespaced};
 use crate::kubernetes::watched::Freshness;
+use crate::protection::backup::BackupError;
 use crate::protection::backup::claim_manifest::ANNOTATION_POINT;
-use crate::protection::backup::staging::{self, Provisioned, Step};
-use crate::protection::backup::{BackupError, LABEL_OWNER};
+use crate::protection::backup::staging::{self, Step};
 
 /// Claims that take their next step at a time.
 const CLAIMS_IN_FLIGHT: usize = 16;
@@ -172,53 +171,11 @@ async fn populate(
     claim: &PersistentVolumeClaim,
     context: &Context,
 ) -> Result<Step, BackupError> {
-    let client = &context.client;
-    let (_, file_system) = staging::storage_of(client, claim).await?;
+    let (_, file_system) = staging::storage_of(&context.client, claim).await?;
     let (copy, origin) = copy_for(records, claim)?;
     let snapshot = snapshot_handle(cluster, copy);
-    let (home, name) =
-        (cluster.namespace().unwrap_or_default(), staging::staging_name(standby, claim));
-    let existing = staging::read(client, &home, &name).await?;
-    if let Some(step) =
-        staging::pending_deletion(&format!("{home}/{name}"), false, existing.as_ref())
-    {
-        return Ok(step);
-    }
-    // The user has chosen another point or source since.
-    if let Some(stale) =
-        existing.as_ref().filter(|it| it.annotations().get(ANNOTATION_CLONE_OF) != Some(&snapshot))
-    {
-        staging::delete_staging(client, stale).await?;
-        return Ok(Step::DeletingStagingClaim(format!("{home}/{name}")));
-    }
-    let metadata = json!({
-        "name": name,
-        "namespace": home,
-        "labels": {LABEL_OWNER: standby.uid()},
-        "annotations": {ANNOTATION_CLONE_OF: snapshot},
-    });
     let storage = (cluster, file_system.as_deref());
-    let (staging, volume_name, volume) =
-        match staging::provision(claim, existing.as_ref(), storage, &metadata, context).await? {
-            Provisioned::Waiting(step) => return Ok(step),
-            Provisioned::Bound(bound) => *bound,
-        };
-    let attributes =
-        volume.spec.as_ref().and_then(|it| it.csi.as_ref()?.volume_attributes.as_ref());
-    if attributes.and_then(|all| all.get(ANNOTATION_CLONE_OF)) != Some(&snapshot) {
-        staging::delete_staging(client, &staging).await?;
-        return Err(BackupError::NotCloned);
-    }
-    // A file volume has the tenant of its file system.
-    if file_system.is_none() {
-        let (target, owner) = (
-            find_target(cluster, context).await?,
-            owner::By::Namespace(claim.namespace().unwrap_or_default()),
-        );
-        context.api.assign(&target, volume_name.as_str().into(), owner).await?;
-    }
-    staging::hand_over(client, &origin, &volume_name, &volume, claim).await?;
-    Ok(Step::Binding)
+    staging::clone_snapshot(standby, claim, storage, (&snapshot, &origin), context).await
 }
 
 /// The CSI ID of a copy.

@@ -62,7 +62,10 @@ pub async fn run(
     let served = async {
         if let Some(cache) = &cache {
             let is_used = file_system.use_disk_cache(cache.clone());
-            ensure!(is_used, "--cache-dir requires a bucket, but {name} stores its data in a pool");
+            ensure!(
+                is_used,
+                "--cache-dir requires a bucket or an import, but {name} stores its data in a pool"
+            );
         }
         let mount = Mount {
             fs: file_system.clone(),

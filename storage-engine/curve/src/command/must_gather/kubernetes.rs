@@ -28,6 +28,8 @@ const NAMESPACED: [(&str, &[&str], &str); 6] = [
             "curveiscsitargets",
             "curvebackupschedules",
             "curvestandbys",
+            "curveimports",
+            "curveexports",
         ],
         "",
     ),

@@ -8,7 +8,7 @@ use curve_wire::feature_level::Feature;
 use curve_wire::file::{CHANGED_RANGE_LEN, PARTITIONS_MAX, query};
 use curve_wire::proto::{
     ChangedRanges, CopyIndex, CopyObject, CopySegment, ExportRecords, FileRecord, FileSnapshot,
-    MetadataCopy, PartitionIndex, SegmentEntry, SharedBlock, UnusedNumbers,
+    Import, ImportStatus, MetadataCopy, PartitionIndex, SegmentEntry, SharedBlock, UnusedNumbers,
 };
 use prost::Message;
 
@@ -58,6 +58,7 @@ impl Export<'_> {
         let copy = MetadataCopy {
             trash: settings.trash,
             schedule: settings.copies,
+            imports: settings.imports.into_iter().map(restorable).collect(),
             number: self.number,
             created_unix_ms: (self.snapshot.created_ns / 1_000_000).max(0) as u64,
             name: info.name,
@@ -187,6 +188,16 @@ impl Export<'_> {
         }
         Ok(())
     }
+}
+
+/// A restored file system has the import's directory, but neither its snapshots nor its progress.
+fn restorable(import: Import) -> Import {
+    let keep = |ImportStatus { id, directory, .. }| ImportStatus {
+        id,
+        directory,
+        ..ImportStatus::default()
+    };
+    Import { status: import.status.map(keep), has_snapshots: true, ..import }
 }
 
 fn detached(record: &FileRecord) -> FileRecord {

@@ -10,7 +10,7 @@ use curve_wire::proto::{
 use parking_lot::Mutex;
 use tokio::time::sleep;
 
-use super::{PERIOD, RETRY, Runner};
+use super::{ERROR_CHARS_MAX, PERIOD, RETRY, Runner};
 use crate::error::FsError;
 use crate::maintenance::copies::{Copies, restore};
 use crate::metadata::snapshots::SnapshotError;
@@ -19,8 +19,6 @@ use crate::metadata::snapshots::SnapshotError;
 const OWNER_PERIOD: Duration = Duration::from_secs(10);
 /// Each attempt at a copy may pause writers, or read many records.
 const COPY_RETRY: Duration = Duration::from_secs(60);
-/// The MDS stores and logs the errors.
-const ERROR_CHARS_MAX: usize = 600;
 
 fn error_text(error: &SnapshotError) -> String {
     error.to_string().chars().take(ERROR_CHARS_MAX).collect()

@@ -449,7 +449,7 @@ fn pack(block: u64, pieces: impl Iterator<Item = Range<u64>>) -> Vec<Slice> {
         let len = (end - at) as u32;
         match slices.last_mut().filter(|last| last.end() == at) {
             Some(last) => last.len += len,
-            None => slices.push(Slice { at, len, block, offset, data: Bytes::new() }),
+            None => slices.push(Slice { at, len, block, offset, ..Slice::default() }),
         }
         offset += len;
     }

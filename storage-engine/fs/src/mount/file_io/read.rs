@@ -1,10 +1,13 @@
 //! Reads: the committed slices of a file, overlaid with its buffered writes.
 
+use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use curve_client::clock::now;
 use curve_types::Ino;
+use curve_wire::feature_level::Feature;
+use curve_wire::file::SMALL_FILE_LEN_MAX;
 use curve_wire::file::query::{self, FileMap};
 use curve_wire::proto::Slice;
 
@@ -54,7 +57,7 @@ impl FileIo {
     }
 
     async fn read_committed(
-        &self,
+        self: &Arc<Self>,
         request: Request,
         ino: Ino,
         at: u64,
@@ -69,7 +72,7 @@ impl FileIo {
             let last = reply.slices.last().map(Slice::end);
             let covered_to = last.map_or(end, |last| last.next_multiple_of(BLOCK_LEN_MAX)).min(end);
             if from < covered_to {
-                let fetched = self.data.fetch_until_done(&reply.slices, from, covered_to).await;
+                let fetched = self.fetch(&reply, from..covered_to).await;
                 if now() > valid_until && (fetched.is_err() || self.data.is_in_pool()) {
                     let clipped = |slices: Vec<Slice>| {
                         Vec::from_iter(
@@ -88,6 +91,70 @@ impl FileIo {
         Ok(concat(data))
     }
 
+    /// Reads a range, and starts the downloads of what is likely to be read next.
+    async fn fetch(self: &Arc<Self>, file: &FileMap, range: Range<u64>) -> Result<Bytes, FsError> {
+        let (ino, slices) = (Ino(file.attributes.ino), &file.slices[..]);
+        let is_small = file.attributes.size <= SMALL_FILE_LEN_MAX;
+        match slices {
+            [only] if is_small && self.data.pins.is_in_bucket(only) => {
+                let download = self.read_ahead.lock().on_small_read(now(), only.block);
+                if let Some(mut download) = download {
+                    // Ends when the sender is dropped.
+                    let _ = download.changed().await;
+                }
+                self.data.fetch_until_done(slices, range, &|| self.fetch_neighbours(ino)).await
+            }
+            _ => {
+                if slices.first().is_some_and(|first| self.data.pins.is_in_bucket(first)) {
+                    self.fetch_next_parts(ino, range.start / BLOCK_LEN_MAX);
+                }
+                self.data.fetch_until_done(slices, range, &|| ()).await
+            }
+        }
+    }
+
+    fn fetch_neighbours(self: &Arc<Self>, ino: Ino) {
+        let neighbours = self.read_ahead.lock().neighbours(ino, self.data.cache_size());
+        for ino in neighbours {
+            let Some(file) = self.session.cache(ino).slices(ino, 0, u64::MAX) else { continue };
+            if let [only] = &file.slices[..]
+                && file.attributes.size <= SMALL_FILE_LEN_MAX
+                && self.data.pins.is_in_bucket(only)
+            {
+                self.prefetch(only.clone(), true);
+            }
+        }
+    }
+
+    /// The kernel's read-ahead spans two blocks, and stalls while the shared cache downloads both.
+    fn fetch_next_parts(self: &Arc<Self>, ino: Ino, part: u64) {
+        let parts = self.read_ahead.lock().next_parts(ino, part);
+        if parts.is_empty() || self.session.placement.shared_cache().is_none() {
+            return;
+        }
+        let [from, to] = [parts.start, parts.end].map(|part| part * BLOCK_LEN_MAX);
+        let slices = self.session.cache(ino).slices(ino, from, to).map(|file| file.slices);
+        for slice in slices.iter().flatten().filter(|slice| self.data.pins.is_in_bucket(slice)) {
+            // A read of one byte makes that cache download the block.
+            self.prefetch(Slice { len: 1, ..slice.clone() }, false);
+        }
+    }
+
+    /// Reads a slice into the caches. Its reader will meet any error again.
+    fn prefetch(self: &Arc<Self>, slice: Slice, is_small_file: bool) {
+        let Some(download) = self.read_ahead.lock().begin(slice.block) else { return };
+        let this = self.clone();
+        self.session.tasks.spawn(async move {
+            let on_miss = || {
+                if is_small_file {
+                    this.read_ahead.lock().on_download(slice.block, slice.len);
+                }
+            };
+            let _ = this.data.get(&slice, &on_miss).await;
+            this.read_ahead.lock().end(slice.block, download);
+        });
+    }
+
     /// The slices of a range, from the cache if possible.
     async fn cached_slices(
         &self,
@@ -102,6 +169,15 @@ impl FileIo {
         }
         if let Some(page) = cache.page_with_contents(ino)
             && self.session.query(request, Ino(page.ino), query::List(page)).await.is_ok()
+            && let Some(cached) = cache.slices(ino, from, to)
+        {
+            return Ok(cached);
+        }
+        let reads_many = self.read_ahead.lock().reads_many(now());
+        if reads_many
+            && cache.lacks_slices(ino, SMALL_FILE_LEN_MAX)
+            && self.session.placement.has_feature(Feature::Imports)
+            && self.session.query(request, ino, query::SmallFiles(ino)).await.is_ok()
             && let Some(cached) = cache.slices(ino, from, to)
         {
             return Ok(cached);

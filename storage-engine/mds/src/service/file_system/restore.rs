@@ -48,6 +48,10 @@ impl Service {
         if !self.0.state.read().has_feature(Feature::CopiedSettings) {
             (copy.trash, copy.schedule) = (None, None);
         }
+        let imports = std::mem::take(&mut copy.imports);
+        if !imports.is_empty() {
+            self.require_level_of(Feature::Imports, "copies with imports").await?;
+        }
         let key = self.key_of_copy(&copy, &copies).await?;
         let at = proto::Bucket { layout: copy.layout, origin: copy.origin.clone(), ..at };
         if takes_over {
@@ -65,6 +69,7 @@ impl Service {
         let policy = DataPolicy {
             copies: schedule.or(Some(CopySchedule::default_for(false))),
             trash,
+            imports,
             restore: Some(restore),
             ..DataPolicy::default()
         };

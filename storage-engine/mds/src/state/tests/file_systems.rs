@@ -220,8 +220,8 @@ fn a_lifecycle_cursor_lasts_until_its_run_ends_or_the_rules_change() {
         (report("/b"), true, "stored"),
         (Change::LastRun(LifecycleRun::default()), false, "the run has ended"),
     ] {
-        let change = Some(PolicyChange { kind: Some(change) });
-        let command = log::ChangePolicy { volume_id: volume(1).to_wire(), change };
+        let change = Some(Box::new(PolicyChange { kind: Some(change) }));
+        let command = log::ChangePolicy { volume_id: volume(1).to_wire(), change, source: None };
         apply(&mut state, Kind::ChangePolicy(command)).expect(why);
         let policy = state.volumes.live(volume(1)).expect("created").policy().expect("set");
         assert_eq!(policy.cursor.is_some(), has_cursor, "{why}");

@@ -1,7 +1,7 @@
 //! File systems. Each is a volume in the metadata pool, and has up to two hidden volumes of the
 //! same name: the data volume, unless all blocks are in a bucket, and the shared cache.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use curve_types::{ByteSize, CHUNK_SIZE, PoolId, VolumeId};
@@ -29,6 +29,8 @@ pub struct FileSystem {
     pub format: u32,
     /// Set once it has had a policy or a tenant. A metaserver then runs its jobs.
     pub policy: Option<DataPolicy>,
+    /// The buckets of its imports with their secrets, by id. A restored file system has none.
+    pub sources: BTreeMap<u64, log::Bucket>,
 }
 
 impl Volumes {
@@ -134,8 +136,21 @@ impl Volumes {
     }
 
     pub(in crate::state) fn set_policy(&mut self, id: VolumeId, policy: DataPolicy) -> Applied {
-        self.configure(id, |it| it.policy = Some(policy))?;
+        self.configure(id, |it| {
+            let imports = BTreeSet::from_iter(policy.imports.iter().map(|import| import.id));
+            it.sources.retain(|import, _| imports.contains(import));
+            it.policy = Some(policy);
+        })?;
         done()
+    }
+
+    pub(in crate::state) fn set_source(
+        &mut self,
+        id: VolumeId,
+        import: u64,
+        source: log::Bucket,
+    ) -> Result<(), Refusal> {
+        self.configure(id, |it| _ = it.sources.insert(import, source))
     }
 
     /// Fails the restores that are loading into a pool, which may have lost some of their records.

@@ -181,6 +181,11 @@ impl Volume {
         self.file_system()?.bucket.as_ref()
     }
 
+    /// Its own bucket, and those of its imports.
+    pub fn all_buckets(&self) -> impl Iterator<Item = &log::Bucket> {
+        self.file_system().into_iter().flat_map(|it| it.bucket.iter().chain(it.sources.values()))
+    }
+
     pub fn policy(&self) -> Option<&DataPolicy> {
         self.file_system()?.policy.as_ref()
     }

@@ -6,6 +6,7 @@
 //! return it instead of deleting it.
 
 use std::collections::BTreeSet;
+use std::ops::Range;
 
 use bytes::Bytes;
 use curve_types::Ino;
@@ -110,6 +111,12 @@ pub fn stamps(records: &dyn Records) -> Result<Vec<RecordStamp>, Abort> {
     let first = Key::Reservation(of_partition(records.partition()), 0);
     let stamp = |(number, Reservation { since_ns, .. })| RecordStamp { number, since_ns };
     Transaction::new(records).range(first).map(|found| found.map(stamp)).collect()
+}
+
+/// Numbers for imported blocks. They need no reservation, because nothing is stored under them.
+pub fn for_import(t: &mut Transaction<'_>) -> Result<Range<u64>, Abort> {
+    let first = allocate(t, t.partition(), RESERVATION_LEN)? | MOVED_BLOCK;
+    Ok(first..first + RESERVATION_LEN)
 }
 
 /// Allocates `count` consecutive block numbers and returns the first.

@@ -6,7 +6,8 @@ use std::ops::Range;
 use curve_types::planted::{self, Bug};
 use curve_types::{CHUNK_SIZE, Ino};
 use curve_wire::file::mutation::{Copied, Rewrites};
-use curve_wire::file::{FRAGMENTED, INLINE_LEN_MAX};
+use curve_wire::file::query::FileMap;
+use curve_wire::file::{FRAGMENTED, INLINE_LEN_MAX, SMALL_FILE_LEN_MAX, SMALL_FILES_MAX};
 use curve_wire::proto::{CompactFile, CopyRange, FileVersion, Slice, WriteFile};
 
 use crate::ops::data::blocks::{commit, discard, share, shared_key};
@@ -41,10 +42,11 @@ pub fn is_within_skew(now: i64, shown: i64) -> bool {
 impl Part {
     /// The slices of the nth part, with file offsets.
     pub(crate) fn of_file(self, number: u64) -> Vec<Slice> {
-        let slices = self.slices.into_iter().map(|PartSlice { at, len, block, offset, data }| {
+        let slices = self.slices.into_iter().map(|slice| {
+            let PartSlice { at, len, block, offset, data, source } = slice;
             let at = number * PART_LEN + u64::from(at);
             if data.is_empty() {
-                Slice { at, len, block, offset, data }
+                Slice { at, len, block, offset, data, source }
             } else if data.len() > len as usize {
                 Slice { len, offset, ..Slice::inline(at, data) }
             } else {
@@ -56,9 +58,9 @@ impl Part {
 
     /// Inverse of `of_file`.
     fn of_slices(slices: Vec<Slice>) -> Self {
-        let slices = slices.into_iter().map(|Slice { at, len, block, offset, data }| {
+        let slices = slices.into_iter().map(|Slice { at, len, block, offset, data, source }| {
             let block = if data.is_empty() { block } else { 0 };
-            PartSlice { at: (at % PART_LEN) as u32, len, block, offset, data }
+            PartSlice { at: (at % PART_LEN) as u32, len, block, offset, data, source }
         });
         Self { slices: slices.collect() }
     }
@@ -82,7 +84,7 @@ fn moved_len(slices: &[Slice]) -> u64 {
 }
 
 fn blocks_of(slices: &[Slice]) -> BTreeSet<u64> {
-    slices.iter().filter(|slice| !slice.is_inline()).map(|slice| slice.block).collect()
+    slices.iter().filter(|slice| slice.has_own_block()).map(|slice| slice.block).collect()
 }
 
 fn times_after(inode: &Inode, now: i64, request: &WriteFile) -> FileVersion {
@@ -165,7 +167,7 @@ pub fn write(
 fn check_slice(slice: &Slice) -> Result<(), Errno> {
     i64::try_from(slice.end()).map_err(|_| Errno::EFBIG)?;
     let fits = |from: u64| from + u64::from(slice.len) <= PART_LEN;
-    let has_len = slice.len > 0 && slice.has_valid_data();
+    let has_len = slice.len > 0 && slice.has_valid_data() && !slice.is_imported();
     (has_len && fits(slice.at % PART_LEN) && fits(slice.offset.into()))
         .then_some(())
         .ok_or(Errno::EINVAL)
@@ -221,7 +223,9 @@ pub fn copy(t: &mut Transaction<'_>, now: i64, request: &CopyRange) -> Result<Co
         let next = (copied + PART_LEN - (new_at + copied) % PART_LEN).min(len);
         let slices = rebased_slices(t, from, at + copied..at + next, new_at + copied)?;
         inline_len += inline::len(&slices);
-        if inline_len > 0 && !inline::has_room(t.records())? {
+        // A copy must outlast the bucket of an import, so the caller reads and writes such data.
+        let is_imported = slices.iter().any(Slice::is_imported);
+        if is_imported || (inline_len > 0 && !inline::has_room(t.records())?) {
             break;
         }
         let added =
@@ -328,7 +332,7 @@ pub fn compact(
     request: &CompactFile,
 ) -> Result<(), Abort> {
     let (ino, before) = (Ino(request.ino), &request.before);
-    let after = request.after.clone().filter(|after| !after.is_inline()).ok_or(Errno::EINVAL)?;
+    let after = request.after.clone().filter(Slice::has_own_block).ok_or(Errno::EINVAL)?;
     let Slice { at, len, block, offset, .. } = after;
     let (first, last) = (before.first().ok_or(Errno::EINVAL)?, before.last());
     // An inline slice grows when its neighbor is written.
@@ -429,4 +433,28 @@ pub fn slices(
         found.extend(slices);
     }
     Ok(found)
+}
+
+/// The small files with numbers near an inode's that are under its quota and in one block each.
+pub fn small_files(records: &dyn Records, near: Ino) -> Result<Vec<FileMap>, Abort> {
+    let t = Transaction::new(records);
+    let quota = t.inode(near)?.quota;
+    let map = |ino: Ino| {
+        let inode = t.inode(ino)?;
+        let is_small = inode.mode & TYPE == libc::S_IFREG && inode.size <= SMALL_FILE_LEN_MAX;
+        if !is_small || inode.quota != quota || inode.links == 0 {
+            return Ok(None);
+        }
+        let slices = part_at(&t, ino, 0)?;
+        let is_one_block = matches!(&slices[..], [only] if !only.is_inline());
+        Ok(is_one_block.then(|| FileMap { attributes: inode.attributes(ino), slices }))
+    };
+    let (first, mut maps) = (near.0 - near.0 % SMALL_FILES_MAX, Vec::new());
+    for ino in (first..=first + (SMALL_FILES_MAX - 1)).map(Ino) {
+        match map(ino) {
+            Err(error @ Abort::Read(_)) => return Err(error),
+            found => maps.extend(found.ok().flatten()),
+        }
+    }
+    Ok(maps)
 }

@@ -175,6 +175,6 @@ fn replace(
         return Ok(0);
     }
     let (mut inode, packed) =
-        (t.inode(ino)?, Slice { block, offset, data: Bytes::new(), ..*slice });
+        (t.inode(ino)?, Slice { at: slice.at, len: slice.len, block, offset, ..Slice::default() });
     Ok(overlay(t, now, (ino, &mut inode), range, &[packed])?.len())
 }

@@ -171,6 +171,8 @@ fn encode_kind(kind: Kind) -> Option<Wire> {
         Kind::DropSnapshot(id) => Wire::DropSnapshot(id),
         Kind::PurgeSnapshot(id) => Wire::PurgeSnapshot(id),
         Kind::CloneFiles(args) => Wire::CloneFiles(args),
+        Kind::BeginImport(args) => Wire::BeginImport(args),
+        Kind::ImportFiles(args) => Wire::ImportFiles(args),
         Kind::SkipNumbers(args) => Wire::SkipNumbers(args),
         Kind::ImportRecords(args) => Wire::ImportRecords(args),
     })
@@ -237,6 +239,8 @@ fn decode_kind(wire: Wire, revoked: Option<SessionId>) -> Kind {
         Wire::DropSnapshot(id) => Kind::DropSnapshot(id),
         Wire::PurgeSnapshot(id) => Kind::PurgeSnapshot(id),
         Wire::CloneFiles(args) => Kind::CloneFiles(args),
+        Wire::BeginImport(args) => Kind::BeginImport(args),
+        Wire::ImportFiles(args) => Kind::ImportFiles(args),
         Wire::SkipNumbers(args) => Kind::SkipNumbers(args),
         Wire::ImportRecords(args) => Kind::ImportRecords(args),
     }

@@ -68,6 +68,8 @@ impl From<ReadOnly> for Wire {
             ReadOnly::SnapshotIds(from) => Self::SnapshotIds(from),
             ReadOnly::DueSnapshots => Self::DueSnapshots(true),
             ReadOnly::Clock => Self::Clock(true),
+            ReadOnly::CompareImport(args) => Self::CompareImport(args),
+            ReadOnly::SmallFiles(near) => Self::SmallFiles(near.0),
             ReadOnly::ExportRecords(range) => Self::ExportRecords(range),
             ReadOnly::ChangedRanges(page) => Self::ChangedRanges(page),
             ReadOnly::SharedBlocks(from) => Self::SharedBlocks(from),
@@ -119,6 +121,8 @@ impl From<Wire> for Kind {
             Wire::SnapshotIds(from) => ReadOnly::SnapshotIds(from),
             Wire::DueSnapshots(_) => ReadOnly::DueSnapshots,
             Wire::Clock(_) => ReadOnly::Clock,
+            Wire::CompareImport(args) => ReadOnly::CompareImport(args),
+            Wire::SmallFiles(near) => ReadOnly::SmallFiles(Ino(near)),
             Wire::ExportRecords(range) => ReadOnly::ExportRecords(range),
             Wire::ChangedRanges(page) => ReadOnly::ChangedRanges(page),
             Wire::SharedBlocks(from) => ReadOnly::SharedBlocks(from),
@@ -198,7 +202,11 @@ fn encode_reply(reply: Reply, wire: &mut QueryReply) {
         Reply::SharedBlocks(blocks) => wire.shared_blocks = blocks,
         Reply::Clock(now_ns) => wire.now_ns = now_ns,
         Reply::ExportRecords(exported) => wire.exported = Some(exported),
-        Reply::ChangedRanges(ranges) => wire.numbers = ranges,
+        Reply::ChangedRanges(numbers) | Reply::CompareImport(numbers) => wire.numbers = numbers,
+        Reply::SmallFiles(maps) => {
+            wire.inodes = maps.iter().map(|map| map.attributes).collect();
+            wire.slices = maps.into_iter().flat_map(|map| map.slices).collect();
+        }
         Reply::Delegations(inos) => wire.numbers = inos.iter().map(|ino| ino.0).collect(),
         Reply::Renew(Renewal { invalidations, accepts_inline }) => {
             wire.is_leased = invalidations.is_some();
@@ -290,6 +298,11 @@ fn decode_read(query: &ReadOnly, wire: QueryReply) -> Option<Reply> {
         ReadOnly::Trashes(_) => Reply::Trashes(blocks.into_iter().map(Ino).collect()),
         ReadOnly::FilePins(_) => Reply::FilePins(wire.file_pins),
         ReadOnly::Clock => Reply::Clock(wire.now_ns),
+        ReadOnly::CompareImport(_) => Reply::CompareImport(wire.numbers),
+        ReadOnly::SmallFiles(_) => {
+            let map = |(attributes, slice)| FileMap { attributes, slices: vec![slice] };
+            Reply::SmallFiles(wire.inodes.into_iter().zip(wire.slices).map(map).collect())
+        }
         ReadOnly::ExportRecords(_) => Reply::ExportRecords(wire.exported?),
         ReadOnly::ChangedRanges(_) => Reply::ChangedRanges(wire.numbers),
         ReadOnly::Snapshots(_) => Reply::Snapshots(wire.snapshots),

@@ -373,8 +373,8 @@ impl Generator {
                 }),
             }),
             _ => {
-                let change = Some(proto::PolicyChange { kind: self.policy_change() });
-                Kind::ChangePolicy(log::ChangePolicy { volume_id, change })
+                let change = Some(Box::new(proto::PolicyChange { kind: self.policy_change() }));
+                Kind::ChangePolicy(log::ChangePolicy { volume_id, change, source: None })
             }
         }
     }

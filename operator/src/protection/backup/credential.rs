@@ -1,5 +1,5 @@
-//! The certificate of a restore's Job. It acts for the tenant of the claim's namespace, so it gets no
-//! other tenant's keys, and it lists the one volume or file system that it may use.
+//! The certificate for the Job of a restore or an export. It acts for the tenant of the claim's
+//! namespace, so it gets no other tenant's keys, and it lists the one volume or file system that it may use.
 
 use std::time::SystemTime;
 
@@ -26,6 +26,10 @@ use crate::protection::claim_selection::FileVolume;
 
 /// The key with the certificate's name and volume. A revocation changes the name.
 const SUBJECT: &str = "subject";
+
+pub fn secret_name(job: &str) -> String {
+    format!("{job}-tls")
+}
 
 /// Issues or renews it, in a Secret with the Job's `metadata`. Returns the Secret's name, or `None` if
 /// the namespace has no tenant and an MDS of version 0.3.0 would refuse the certificate.
@@ -55,7 +59,7 @@ pub async fn ensure(
 
     let invalid = |problem| BackupError::InvalidCluster { name: cluster.name_any(), problem };
     let cluster = validate(cluster, &context.settings.image).map_err(invalid)?;
-    let name = format!("{}-tls", metadata["name"].as_str().unwrap_or_default());
+    let name = secret_name(metadata["name"].as_str().unwrap_or_default());
     let api = Api::<Secret>::namespaced(context.client.clone(), &cluster.namespace);
     let old = api.get_opt(&name).await.map_err(at("read the Job's certificate"))?;
     let holder = format!("{subject} {id}");
