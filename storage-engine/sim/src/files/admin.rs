@@ -25,7 +25,7 @@ use super::replacements::Versions;
 use super::scratch::{self, Scratch};
 use super::unmounts::Unmounts;
 use super::world::{FILE_SYSTEM, Phase, Workloads, World};
-use super::{ADMIN, bucket, ending, full_pool, snapshots};
+use super::{ADMIN, bucket, ending, full_pool, imports, snapshots};
 use crate::os;
 
 pub const POOL: &str = "default";
@@ -50,7 +50,7 @@ pub async fn run(mds: Result<MdsClient>, world: Rc<World>) {
             }
             Ok(())
         };
-        tokio::try_join!(admin.maintain(), fill, snapshots::run(&admin))?;
+        tokio::try_join!(admin.maintain(), fill, snapshots::run(&admin), imports::run(&admin))?;
         ending::run(&admin).await
     };
     match run.await {

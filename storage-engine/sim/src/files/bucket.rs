@@ -18,6 +18,7 @@ use rand::RngExt;
 use rand::rngs::StdRng;
 use tokio::time::sleep;
 
+use super::source::{self, Source};
 use crate::{network, os};
 
 pub const NAME: &str = "bucket";
@@ -47,11 +48,15 @@ struct State {
     /// The keys that a late request has written.
     late_keys: BTreeSet<String>,
     wall_offset_secs: i64,
+    /// A second bucket on the same server.
+    source: Source,
 }
 
 #[derive(Debug)]
 struct Request {
     method: Method,
+    /// Its query, if it is for the source.
+    source_query: Option<String>,
     key: String,
     /// The first and the last byte.
     range: Option<(usize, usize)>,
@@ -68,6 +73,7 @@ impl Bucket {
             late_count: 0,
             late_keys: BTreeSet::new(),
             wall_offset_secs: 0,
+            source: Source::default(),
         })))
     }
 
@@ -80,6 +86,10 @@ impl Bucket {
         let mut state = self.0.lock();
         state.complete_late(Duration::MAX);
         state.wall_offset_secs += by_secs;
+    }
+
+    pub fn with_source<T>(&self, work: impl FnOnce(&mut Source) -> T) -> T {
+        work(&mut self.0.lock().source)
     }
 
     pub fn keys(&self) -> Vec<String> {
@@ -101,7 +111,7 @@ fn respond(status: StatusCode) -> http::response::Builder {
     Response::builder().status(status).header(ETAG, "\"0\"")
 }
 
-fn refuse(status: StatusCode, code: &str) -> http::Result<HttpResponse> {
+pub fn refuse(status: StatusCode, code: &str) -> http::Result<HttpResponse> {
     let body = format!("<Error><Code>{code}</Code><Message>{code}</Message></Error>");
     respond(status).body(body.into())
 }
@@ -114,6 +124,10 @@ impl State {
     }
 
     fn execute(&mut self, request: Request) -> http::Result<HttpResponse> {
+        if let Some(query) = &request.source_query {
+            assert_eq!(request.method, Method::GET, "an import never changes its bucket");
+            return self.source.get(&request.key, query, request.range);
+        }
         match request.method {
             Method::PUT => {
                 let secs =
@@ -199,13 +213,16 @@ impl State {
 impl HttpService for Bucket {
     async fn call(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
         let (head, body) = request.into_parts();
-        let key = head.uri.path().trim_start_matches('/').strip_prefix(NAME).unwrap_or_default();
+        let path = head.uri.path().trim_start_matches('/');
+        let (bucket, key) = path.split_once('/').unwrap_or((path, ""));
+        let query = head.uri.query().unwrap_or_default();
         let range = head.headers.get(RANGE).and_then(|range| {
             let (first, last) = range.to_str().ok()?.strip_prefix("bytes=")?.split_once('-')?;
             Some((first.parse().ok()?, last.parse().ok()?))
         });
         let request = Request {
-            key: key.trim_start_matches('/').to_owned(),
+            source_query: (bucket == source::NAME).then(|| query.to_owned()),
+            key: key.to_owned(),
             method: head.method,
             range,
             body: body.collect().await?.to_bytes(),

@@ -65,6 +65,8 @@ pub struct Features {
     /// The admin takes snapshots during the faults, and clones one afterwards.
     pub has_snapshots: bool,
     pub is_encrypted: bool,
+    /// The admin imports a bucket that changes. An encrypted file system would refuse that.
+    pub has_imports: bool,
 }
 
 impl Features {
@@ -73,7 +75,7 @@ impl Features {
         let store = *[Store::Pool, Store::Bucket, Store::Tiered].choose(rng).expect("not empty");
         let trashes = [Trash::Off, Trash::Off, Trash::Brief, Trash::Lasting];
         let outage = [Data, Data, Metaservers, Mds, NodeCutOff, NodePaused].choose(rng).copied();
-        Self {
+        let mut features = Self {
             store,
             trash: *trashes.choose(rng).expect("not empty"),
             has_shared_cache: store != Store::Pool && rng.random(),
@@ -94,6 +96,11 @@ impl Features {
             outage: outage.filter(|_| rng.random_bool(0.1)),
             has_snapshots: rng.random_bool(0.3),
             is_encrypted: rng.random_bool(0.3),
-        }
+            has_imports: rng.random_bool(0.3),
+        };
+        // A full pool must recover once files are removed, but snapshots would keep their blocks.
+        features.has_snapshots &= !features.has_full_pool;
+        features.has_imports &= !features.is_encrypted;
+        features
     }
 }

@@ -15,13 +15,13 @@ use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use tokio::time::{sleep, timeout};
 
-use super::ADMIN;
 use super::admin::Admin;
 use super::calls::is_directory;
 use super::features::Trash;
 use super::mount::Mount;
 use super::tree::{self, Detail};
 use super::world::{FILE_SYSTEM, Phase};
+use super::{ADMIN, imports};
 
 /// The root, and directories with a quota.
 const PATHS: [&str; 5] = ["/", "/", "/project-0", "/project-2", "/races"];
@@ -36,8 +36,7 @@ type Contents = BTreeMap<Vec<Bytes>, (u32, i64, Bytes, Option<Bytes>)>;
 /// Returns once the checks have begun, and all snapshots are deleted.
 pub async fn run(admin: &Admin) -> Result<()> {
     let world = &admin.world;
-    // A full pool must recover once files are removed, but snapshots would keep their blocks.
-    if !world.features.has_snapshots || world.features.has_full_pool {
+    if !world.features.has_snapshots {
         return Ok(());
     }
     let (mut rng, mut kept) = (world.new_rng(), Vec::<(String, Contents)>::new());
@@ -76,7 +75,7 @@ async fn with_client<T>(admin: &Admin, work: impl AsyncFn(&MetadataClient) -> Re
     admin.retry("manage snapshots", attempt).await
 }
 
-async fn with_snapshot<T>(
+pub async fn with_snapshot<T>(
     admin: &Admin,
     name: &str,
     work: impl AsyncFnOnce(&Mount, Ino) -> Result<T>,
@@ -181,7 +180,7 @@ async fn check_clone(
         admin.retry("clone a snapshot", clone).await;
     }
     let delete_all = async |client: &MetadataClient| {
-        for snapshot in client.snapshots().await? {
+        for snapshot in client.snapshots().await?.iter().filter(|it| it.path != imports::PATH) {
             client.delete_snapshot(&snapshot.name).await?;
         }
         Ok(())

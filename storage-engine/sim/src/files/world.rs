@@ -44,9 +44,11 @@ pub const RECOVERED: &str = "trees checked after a loss";
 pub const RESTORED: &str = "files restored from the trash";
 pub const INTERRUPTED: &str = "calls interrupted";
 pub const DEADLOCKS: &str = "deadlocks broken";
+pub const PASSES: &str = "passes of imports checked";
 pub const POOL_FULL: &str = "pool full";
 /// A run of many seeds must reach each of these.
-pub const KINDS: [&str; 11] = [
+pub const KINDS: [&str; 12] = [
+    PASSES,
     DEADLOCKS,
     REVOKED,
     RESENT,
