@@ -75,6 +75,26 @@ fn the_fs_benchmark_measures_curve_and_the_local_baseline() -> Result<()> {
 }
 
 #[test]
+#[ignore = "long: builds Mountpoint"]
+fn the_training_benchmark_measures_curve_and_its_peers() -> Result<()> {
+    let directory = Directory::create("bench-train")?;
+    let report = directory.path.join("report.json");
+    let mut bench = Command::new(binaries()?.join("xtask"));
+    bench.args(["bench", "train", "--rounds", "1", "--curve"]).arg(binary()?);
+    bench.args(["--files", "200", "--shard-mib", "16", "--objects", "100", "--json"]);
+    command::output(bench.arg(&report).arg("--dir").arg(&directory.path))?;
+
+    let report: serde_json::Value = serde_json::from_slice(&std::fs::read(report)?)?;
+    let rows = report["epochs"].as_array().context("epochs")?;
+    ensure!(rows.len() == 8 && report["imports"][0]["objects"] == 100, "{report}");
+    for row in rows {
+        let [first, later] = [0, 1].map(|epoch| row["rounds"][0][epoch]["s3_requests"].as_u64());
+        ensure!(first > later, "{row}");
+    }
+    Ok(())
+}
+
+#[test]
 fn block_requests_stay_within_their_budgets() -> Result<()> {
     let directory = Directory::create("budgets")?;
     block::run(Options { parts: vec![Part::Budgets], ..options(directory.path.clone(), None)? })

@@ -18,6 +18,8 @@ pub const KUBERNETES: Package =
 pub const MINIO: Package = Package::new("minio-server", "2025.01.20.14.49.07");
 /// Debian's build lacks Kubernetes service discovery.
 pub const PROMETHEUS: Package = Package::new("prometheus", "2.34.0");
+pub const PYTORCH: Package = Package::new("pytorch-cpu", "2.14.1");
+pub const RCLONE: Package = Package::new("rclone", "1.73.3");
 pub const VAULT: Package = Package::new("vault", "2.0.1");
 
 #[derive(Debug, Clone, Copy)]

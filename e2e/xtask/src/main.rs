@@ -172,7 +172,7 @@ enum BenchCommand {
         #[arg(long = "part", value_name = "PART")]
         parts: Vec<fs::Part>,
     },
-    /// Training epochs over a slow S3 bucket, next to `rclone mount`; needs root
+    /// Imports and training epochs over a slow S3 bucket, next to Mountpoint and rclone; needs root
     Train {
         #[command(flatten)]
         args: BenchArgs,

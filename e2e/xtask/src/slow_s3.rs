@@ -13,7 +13,7 @@ const BUFFER_LEN: usize = 128 << 10;
 /// Serves until the process ends.
 pub struct SlowS3 {
     pub endpoint: String,
-    delay: Duration,
+    delay_us: AtomicU64,
     bytes_per_second: u64,
     /// When the responses so far have been transferred.
     link_free_at: Mutex<Instant>,
@@ -27,7 +27,7 @@ impl SlowS3 {
         let endpoint = format!("http://{}", listener.local_addr()?);
         let proxy = Arc::new(Self {
             endpoint,
-            delay,
+            delay_us: AtomicU64::new(delay.as_micros() as u64),
             bytes_per_second,
             link_free_at: Mutex::new(Instant::now()),
             reads: AtomicU64::new(0),
@@ -42,6 +42,10 @@ impl SlowS3 {
             }
         });
         Ok(proxy)
+    }
+
+    pub fn set_delay(&self, delay: Duration) {
+        self.delay_us.store(delay.as_micros() as u64, SeqCst);
     }
 
     /// The GET and HEAD requests since the last call.
@@ -63,7 +67,7 @@ impl SlowS3 {
                     && (bytes.starts_with(b"GET ") || bytes.starts_with(b"HEAD "))
                 {
                     self.reads.fetch_add(1, SeqCst);
-                    thread::sleep(self.delay);
+                    thread::sleep(Duration::from_micros(self.delay_us.load(SeqCst)));
                 }
             });
         });

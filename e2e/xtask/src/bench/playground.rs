@@ -54,9 +54,14 @@ impl Mount {
     /// Appends `at` to the command of a FUSE client that stays in the foreground, and runs it.
     /// Returns once it has mounted.
     pub fn start(client: &mut Command, at: PathBuf) -> Result<Self> {
+        Self::run(client.arg(&at), at)
+    }
+
+    /// Like `start`, for a client that knows where to mount.
+    pub fn run(client: &mut Command, at: PathBuf) -> Result<Self> {
         fs::create_dir_all(&at).with_context(|| format!("create {}", at.display()))?;
         let underlying = fs::metadata(&at)?.dev();
-        let mut mount = Self { process: Running::start(client.arg(&at))?, at };
+        let mut mount = Self { process: Running::start(client)?, at };
         let name = command::describe(client);
         command::wait_until(&name, Duration::from_secs(60), || {
             if let Some(status) = mount.process.0.try_wait()? {

@@ -1,35 +1,40 @@
-//! `cargo xtask bench train`: epochs over a data set in a slow S3 bucket, through Curve's shared
-//! cache and through `rclone mount` with its disk cache.
+//! `cargo xtask bench train`: imports of a slow S3 bucket, and epochs over its data sets through
+//! Curve's shared cache and through the disk caches of Mountpoint and rclone.
 
-use std::fs::{self, File};
-use std::hash::{BuildHasher, RandomState};
-use std::io::{self, Read};
+mod data_set;
+mod import;
+mod peers;
+
+use std::fs;
 use std::net::{TcpListener, TcpStream};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::Arc;
-use std::thread;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result};
+use clap::ValueEnum;
 use serde::Serialize;
+use serde_json::json;
 
+use self::data_set::DataSet;
+use self::peers::Peers;
 use super::playground::{Mount, Playground, Running};
 use super::report::{self, median};
 use super::scratch;
 use crate::command::{self, wait_until};
-use crate::packages;
 use crate::paths::Paths;
-use crate::progress::{Step, step};
+use crate::progress::step;
 use crate::slow_s3::SlowS3;
 use crate::tools::Tools;
 
-const WORKERS: usize = 8;
 const DELAY: Duration = Duration::from_millis(20);
 const STARTS_WITHIN: Duration = Duration::from_secs(30);
 /// Of the benchmark's own S3 server.
 const KEY: &str = "benchmark";
-const EPOCHS: [&str; 3] = ["first epoch", "second epoch", "second mount"];
+const KEYS: [(&str, &str); 2] = [("AWS_ACCESS_KEY_ID", KEY), ("AWS_SECRET_ACCESS_KEY", KEY)];
+/// Of all objects, which are written past the server.
+const E_TAG: &str = "0123456789abcdef0123456789abcdef";
 
 #[derive(clap::Args)]
 pub struct Sizes {
@@ -42,17 +47,27 @@ pub struct Sizes {
     /// Bandwidth of the S3 server
     #[arg(long, default_value_t = 100, value_parser = clap::value_parser!(u64).range(1..))]
     mib_per_second: u64,
+    /// Number of objects of a timed import; may be given several times
+    #[arg(long, default_value = "100000", value_parser = clap::value_parser!(u64).range(1..))]
+    objects: Vec<u64>,
+    /// Read only through this; may be given several times
+    #[arg(long = "system", value_name = "SYSTEM")]
+    systems: Vec<System>,
 }
 
-#[derive(Clone, Copy, Serialize)]
-struct DataSet {
-    name: &'static str,
-    files: u64,
-    file_len: u64,
+#[derive(Clone, Copy, Debug, PartialEq, Serialize, ValueEnum)]
+enum System {
+    /// Curve, from the snapshot of an import
+    Imported,
+    /// Curve, from files that a mount has written to the bucket
+    Written,
+    Mountpoint,
+    Rclone,
 }
 
-#[derive(Clone, Copy, Serialize)]
+#[derive(Serialize)]
 struct Epoch {
+    name: &'static str,
     files_per_second: f64,
     s3_requests: u64,
 }
@@ -60,8 +75,8 @@ struct Epoch {
 #[derive(Serialize)]
 struct Row {
     data: DataSet,
-    system: &'static str,
-    rounds: Vec<[Epoch; 3]>,
+    system: System,
+    rounds: Vec<Vec<Epoch>>,
 }
 
 struct Bench {
@@ -78,7 +93,7 @@ pub fn run(
     sizes: &Sizes,
     json: Option<&Path>,
 ) -> Result<()> {
-    packages::ensure_all(&["rclone"], &mut Step::quiet())?;
+    let systems = if sizes.systems.is_empty() { System::value_variants() } else { &sizes.systems };
     let sets = [
         DataSet { name: "images", files: sizes.files, file_len: 110 << 10 },
         DataSet { name: "shards", files: 2, file_len: sizes.shard_mib << 20 },
@@ -94,19 +109,22 @@ pub fn run(
     };
     let mut rows = Vec::new();
     for data in sets {
-        bench.store(data)?;
+        bench.store(data, systems.contains(&System::Written))?;
         bench.playground.wait_until_quiet()?;
-        let [mut ours, mut theirs] =
-            ["Curve", "rclone"].map(|system| Row { data, system, rounds: Vec::new() });
+        let row = |system: &System| Row { data, system: *system, rounds: Vec::new() };
+        let mut new = Vec::from_iter(systems.iter().map(row));
         for round in 1..=rounds {
-            println!("{}: round {round} of {rounds}", data.name);
-            ours.rounds.push(bench.with_curve(data)?);
-            theirs.rounds.push(bench.epochs(data, || bench.mount_rclone(data))?);
+            for Row { system, rounds, .. } in &mut new {
+                println!("{}: round {round} of {system:?}", data.name);
+                rounds.push(bench.epochs(data, *system)?);
+            }
         }
-        rows.extend([ours, theirs]);
+        rows.extend(new);
     }
     print(&rows);
-    json.map_or(Ok(()), |path| report::write(path, &rows))
+    let imports = sizes.objects.iter().map(|objects| import::measure(&bench, *objects));
+    let imports = imports.collect::<Result<Vec<_>>>()?;
+    json.map_or(Ok(()), |path| report::write(path, &json!({ "epochs": rows, "imports": imports })))
 }
 
 /// versitygw, which serves directories as buckets.
@@ -118,7 +136,7 @@ fn start_s3(buckets: &Path) -> Result<(Running, String)> {
     let mut server = Command::new(tools.dir("versitygw").join("versitygw"));
     server.args(["--access", KEY, "--secret", KEY, "--port", &address, "--quiet"]);
     // Unlike S3 and other servers, it closes each connection by default.
-    server.args(["--keep-alive", "posix"]);
+    server.args(["--keep-alive", "posix", "--default-etag", &format!("\"{E_TAG}\"")]);
     let server = Running::start(server.arg(buckets))?;
     wait_until("waiting for the S3 server", STARTS_WITHIN, || {
         Ok(TcpStream::connect(&address).map(drop).map_err(|error| error.to_string()))
@@ -126,135 +144,106 @@ fn start_s3(buckets: &Path) -> Result<(Running, String)> {
     Ok((server, address))
 }
 
-impl DataSet {
-    /// Calls `work` for each file, from all workers and in a new random order.
-    fn each_file(
-        self,
-        root: &Path,
-        work: impl Fn(&Path, &mut [u8]) -> Result<()> + Sync,
-    ) -> Result<()> {
-        let (mut order, random) = (Vec::from_iter(0..self.files), RandomState::new());
-        order.sort_by_key(|n| random.hash_one(n));
-        let worker = |share: &[u64]| {
-            let mut buffer = vec![0; 1 << 20];
-            share
-                .iter()
-                .try_for_each(|n| work(&root.join(format!("{}/{n}", n / 1000)), &mut buffer))
-        };
-        thread::scope(|scope| {
-            let shares = order.chunks(order.len().div_ceil(WORKERS).max(1));
-            let workers = Vec::from_iter(shares.map(|share| scope.spawn(|| worker(share))));
-            workers.into_iter().try_for_each(|it| it.join().ok().context("a worker panicked")?)
-        })
-    }
-}
-
 impl Bench {
-    /// Stores the files in a file system, and for rclone as plain objects.
-    fn store(&self, data: DataSet) -> Result<()> {
+    fn bucket(&self, name: &str) -> PathBuf {
+        self.dir.join("buckets").join(name)
+    }
+
+    /// Runs a command that takes a bucket of the server.
+    fn curve_with_bucket(&self, args: &[&str], bucket: &str) -> Result<String> {
+        let mut curve = self.playground.command(args);
+        command::output(
+            curve.args(["--bucket", bucket, "--endpoint", &self.s3.endpoint]).envs(KEYS),
+        )
+    }
+
+    /// Stores the files as plain objects, and creates a file system of their name.
+    fn store(&self, data: DataSet, with_written: bool) -> Result<()> {
         println!("{}: writing {} files", data.name, data.files);
-        let mut create = self.playground.command(&[
-            "fs",
-            "create",
-            data.name,
-            "--bucket",
-            "curve",
-            "--endpoint",
-            &self.s3.endpoint,
-        ]);
-        command::output(create.envs([("AWS_ACCESS_KEY_ID", KEY), ("AWS_SECRET_ACCESS_KEY", KEY)]))?;
-        let mount = self.playground.mount(data.name, self.dir.join("mount"), &[])?;
-        for root in [&mount.at, &self.dir.join("buckets").join(data.name)] {
-            data.each_file(root, |path, _| {
-                fs::create_dir_all(path.with_file_name(""))?;
-                let mut file = io::BufWriter::with_capacity(1 << 20, File::create(path)?);
-                io::copy(&mut io::repeat(7).take(data.file_len), &mut file)?;
-                Ok(file.into_inner().map(drop)?)
-            })?;
+        data.write(&self.bucket(data.name))?;
+        self.curve_with_bucket(&["fs", "create", data.name], "curve")?;
+        if with_written {
+            data.write(&self.playground.mount(data.name, self.dir.join("mount"), &[])?.at)?;
         }
         Ok(())
     }
 
-    fn with_curve(&self, data: DataSet) -> Result<[Epoch; 3]> {
-        self.playground.curve(&[
-            "fs",
-            "cache",
-            "set",
-            data.name,
-            "--size",
-            &self.cache_size.to_string(),
-        ])?;
-        let options = ["--options", "ro,actimeo=60"];
-        let epochs = self
-            .epochs(data, || self.playground.mount(data.name, self.dir.join("mount"), &options))?;
-        self.playground.curve(&["fs", "cache", "delete", data.name])?;
+    fn epochs(&self, data: DataSet, system: System) -> Result<Vec<Epoch>> {
+        let at = self.dir.join("mount");
+        let peers = Peers {
+            dir: self.dir.join("peer"),
+            endpoint: &self.s3.endpoint,
+            cache_size: self.cache_size,
+        };
+        match system {
+            System::Imported => {
+                let import = ["fs", "import", data.name, "/imported", "-o", "json"];
+                let status: serde_json::Value =
+                    serde_json::from_str(&self.curve_with_bucket(&import, data.name)?)?;
+                let snapshot = status[0]["snapshot"].as_str().context("the import's snapshot")?;
+                let name = format!("{}@{snapshot}", data.name);
+                self.with_curve(data, || self.playground.mount(&name, at.clone(), &[]))
+            }
+            System::Written => {
+                let options = ["--options", "ro,actimeo=60"];
+                self.with_curve(data, || self.playground.mount(data.name, at.clone(), &options))
+            }
+            System::Mountpoint => {
+                let mount = peers.mountpoint(data, at)?;
+                self.two_epochs(data, &mount.at.join(data.name))
+            }
+            System::Rclone => self.two_epochs(data, &peers.rclone(data, at)?.at),
+        }
+    }
+
+    /// Only Curve has a cache that a second node can use.
+    fn with_curve(&self, data: DataSet, mount: impl Fn() -> Result<Mount>) -> Result<Vec<Epoch>> {
+        let size = self.cache_size.to_string();
+        let with_empty_cache = |work: &dyn Fn() -> Result<Vec<Epoch>>| {
+            self.playground.curve(&["fs", "cache", "set", data.name, "--size", &size])?;
+            let epochs = work()?;
+            self.playground.curve(&["fs", "cache", "delete", data.name]).map(|_| epochs)
+        };
+        let mut epochs = with_empty_cache(&|| {
+            let mut epochs = self.two_epochs(data, &mount()?.at)?;
+            epochs.push(self.epoch("second node", data, &mount()?.at, data.files)?);
+            Ok(epochs)
+        })?;
+        if let few @ 1.. = data.files / 100 {
+            let hundredth = || Ok(vec![self.epoch("a hundredth", data, &mount()?.at, few)?]);
+            epochs.extend(with_empty_cache(&hundredth)?);
+        }
         Ok(epochs)
     }
 
-    /// With an empty cache, as on another node.
-    fn mount_rclone(&self, data: DataSet) -> Result<Mount> {
-        let (at, cache) = (self.dir.join("mount"), self.dir.join("rclone"));
-        let _ = fs::remove_dir_all(&cache);
-        let mut rclone = Command::new("rclone");
-        rclone
-            .args(["mount", &format!(":s3:{}", data.name)])
-            .arg(&at)
-            .arg("--cache-dir")
-            .arg(cache);
-        rclone.args([
-            "--s3-endpoint",
-            &self.s3.endpoint,
-            "--s3-access-key-id",
-            KEY,
-            "--s3-secret-access-key",
-            KEY,
-        ]);
-        // The last two avoid a HEAD request for each file.
-        let flags = "--s3-provider=Other --read-only --vfs-cache-mode=full --attr-timeout=60s \
-                     --use-server-modtime --vfs-fast-fingerprint";
-        rclone.args(flags.split(' ')).env_remove("AWS_CA_BUNDLE");
-        let mount = Mount { at, process: Running::start(&mut rclone)? };
-        wait_until("waiting for rclone", STARTS_WITHIN, || {
-            Ok(mount.at.join("0").metadata().map(drop).map_err(|error| error.to_string()))
-        })?;
-        Ok(mount)
+    fn two_epochs(&self, data: DataSet, root: &Path) -> Result<Vec<Epoch>> {
+        let epoch = |name| self.epoch(name, data, root, data.files);
+        Ok(vec![epoch("first epoch")?, epoch("later epoch")?])
     }
 
-    fn epochs(&self, data: DataSet, mount: impl Fn() -> Result<Mount>) -> Result<[Epoch; 3]> {
-        let first = mount()?;
-        let [cold, warm] = [self.epoch(data, &first)?, self.epoch(data, &first)?];
-        drop(first);
-        Ok([cold, warm, self.epoch(data, &mount()?)?])
-    }
-
-    fn epoch(&self, data: DataSet, mount: &Mount) -> Result<Epoch> {
+    /// Starts with an empty page cache, as a data set that exceeds the memory would leave it.
+    fn epoch(&self, name: &'static str, data: DataSet, root: &Path, files: u64) -> Result<Epoch> {
+        data.list(root)?;
         nix::unistd::sync();
+        fs::write("/proc/sys/vm/drop_caches", "1").context("empty the page cache")?;
         self.s3.take_reads();
         let began = Instant::now();
-        data.each_file(&mount.at, |path, buffer| {
-            let (mut file, mut len) = (File::open(path)?, 0);
-            while let more @ 1.. = file.read(buffer)? {
-                len += more as u64;
-            }
-            ensure!(len == data.file_len, "{} has {len} bytes", path.display());
-            Ok(())
-        })?;
-        Ok(Epoch {
-            files_per_second: data.files as f64 / began.elapsed().as_secs_f64(),
-            s3_requests: self.s3.take_reads(),
-        })
+        data.read(root, files)?;
+        let files_per_second = files as f64 / began.elapsed().as_secs_f64();
+        Ok(Epoch { name, files_per_second, s3_requests: self.s3.take_reads() })
     }
 }
 
 fn print(rows: &[Row]) {
-    println!("\n{:<30} {:>9} {:>7} {:>12}", "", "files/s", "MiB/s", "S3 requests");
+    println!("\n{:<32} {:>9} {:>7} {:>12}", "", "files/s", "MiB/s", "S3 requests");
     for Row { data, system, rounds } in rows {
-        for (n, epoch) in EPOCHS.iter().enumerate() {
+        for (n, Epoch { name, .. }) in rounds.first().into_iter().flatten().enumerate() {
             let rate = median(rounds.iter().map(|round| round[n].files_per_second));
             let requests = median(rounds.iter().map(|round| round[n].s3_requests as f64));
             let mib = rate * data.file_len as f64 / f64::from(1 << 20);
+            let system = format!("{system:?}");
             println!(
-                "{:<8}{system:<8}{epoch:<14} {rate:>9.1} {mib:>7.0} {requests:>12.0}",
+                "{:<8}{system:<12}{name:<12} {rate:>9.1} {mib:>7.0} {requests:>12.0}",
                 data.name
             );
         }

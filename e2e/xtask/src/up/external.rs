@@ -93,7 +93,7 @@ The data stays on the nodes unless the CurveCluster has `deletionPolicy: Destroy
 /// The same commands as in docs/install.md, where the install test runs them.
 const UNINSTALL: &str =
     "  kubectl delete curvesnapshotschedules,curvebackupschedules,curvestandbys --all --all-namespaces
-  kubectl delete curvenamespacerestores,curverestores,curvewarmups --all --all-namespaces
+  kubectl delete curvenamespacerestores,curverestores,curvewarmups,curveimports,curveexports --all --all-namespaces
   kubectl delete curveiscsitargets,curvefilesystems --all --all-namespaces
   kubectl delete curveclusters --all --all-namespaces
   kubectl delete curvepools,curvetenants --all --all-namespaces
