@@ -1,29 +1,42 @@
-# A PyTorch data loader that reads a data set in S3 through the shared cache. It needs metaservers,
-# a pool `nvme`, and the Secret `datasets-keys` (docs/s3.md). The first run writes sample data.
+# A PyTorch Job that trains from an existing bucket, whose objects are `images/CLASS/NAME.rgb`. It needs
+# metaservers, and the Secret `datasets-keys` beside the Job (docs/import-export.md).
 apiVersion: curve.io/v1alpha1
 kind: CurveFileSystem
 metadata: {name: datasets, namespace: curve}
 spec:
   cluster: demo
-  data:
-    s3: {bucket: datasets, endpoint: "https://minio.example.com", credentialsSecret: datasets-keys}
   cache:
-    pool: {name: nvme, size: 2Gi}
+    pool: {name: default, size: 256Mi}
 ---
 apiVersion: storage.k8s.io/v1
 kind: StorageClass
 metadata: {name: datasets}
 provisioner: file.csi.curve.io
 parameters: {cluster: curve/demo, fileSystem: datasets}
-mountOptions: [actimeo=60]
+---
+apiVersion: curve.io/v1alpha1
+kind: CurveImport
+metadata: {name: images}
+spec:
+  fileSystem: curve/datasets
+  s3: {bucket: raw, prefix: images, endpoint: "https://minio.example.com", credentialsSecret: datasets-keys}
 ---
 apiVersion: v1
 kind: PersistentVolumeClaim
 metadata: {name: images}
 spec:
+  accessModes: [ReadOnlyMany]
+  storageClassName: datasets
+  resources: {requests: {storage: 1Gi}}
+  dataSourceRef: {apiGroup: curve.io, kind: CurveImport, name: images}
+---
+apiVersion: v1
+kind: PersistentVolumeClaim
+metadata: {name: checkpoints}
+spec:
   accessModes: [ReadWriteMany]
   storageClassName: datasets
-  resources: {requests: {storage: 10Gi}}
+  resources: {requests: {storage: 128Mi}}
 ---
 apiVersion: batch/v1
 kind: Job
@@ -34,19 +47,19 @@ spec:
       restartPolicy: Never
       volumes:
       - {name: images, persistentVolumeClaim: {claimName: images}}
+      - {name: checkpoints, persistentVolumeClaim: {claimName: checkpoints}}
       # The loader's workers pass batches through shared memory.
       - {name: shm, emptyDir: {medium: Memory}}
       containers:
       - name: train
         image: pytorch/pytorch:2.5.1-cuda12.4-cudnn9-runtime
-        workingDir: /data
         volumeMounts:
         - {name: images, mountPath: /data}
+        - {name: checkpoints, mountPath: /checkpoints}
         - {name: shm, mountPath: /dev/shm}
         command: [python, -u, -c]
         args:
         - |
-          import os
           import time
           from pathlib import Path
 
@@ -67,16 +80,8 @@ spec:
                   pixels = torch.frombuffer(bytearray(path.read_bytes()), dtype=torch.uint8)
                   return pixels, int(path.parent.name)
 
-          root = Path("train")
-          if not root.exists():
-              for n in range(2000):
-                  path = Path(f"partial/{n % 10}/{n}.rgb")
-                  path.parent.mkdir(parents=True, exist_ok=True)
-                  path.write_bytes(os.urandom(PIXELS))
-              Path("partial").rename(root)
-
-          images = Images(root)
-          loader = DataLoader(images, batch_size=64, shuffle=True, num_workers=8)
+          images = Images(Path("/data"))
+          loader = DataLoader(images, batch_size=64, shuffle=True, num_workers=8, multiprocessing_context="fork")
           model = torch.nn.Linear(PIXELS, 10)
           optimizer = torch.optim.SGD(model.parameters(), lr=1e-4)
           for epoch in range(3):
@@ -86,3 +91,5 @@ spec:
                   torch.nn.functional.cross_entropy(model(pixels / 255), labels).backward()
                   optimizer.step()
               print(f"epoch {epoch}: {len(images) / (time.monotonic() - began):.0f} files/s")
+              torch.save(model.state_dict(), "/checkpoints/partial")
+              Path("/checkpoints/partial").rename("/checkpoints/model.pt")

@@ -18,6 +18,13 @@ use crate::wait;
 /// Credentials for tests that do not test authentication.
 pub const KEYS: [&str; 2] = ["curve", "first secret"];
 const LISTENING: Duration = Duration::from_secs(30);
+const S3_FUNCTION: &str = r#"
+    s3() {
+        curl -fsS --path-as-is --aws-sigv4 aws:amz:us-east-1:s3 "$ENDPOINT/$1" "${@:2}" \
+            -u "$AWS_ACCESS_KEY_ID:$AWS_SECRET_ACCESS_KEY" -H 'x-amz-content-sha256: UNSIGNED-PAYLOAD'
+    }
+    put() { printf %s "$2" | s3 "$1" -X PUT -H 'content-type: text/plain' --data-binary @-; }
+"#;
 
 /// The environment variables that pass credentials to the CLI.
 pub fn env([access, secret]: [&str; 2]) -> [(&str, &str); 2] {
@@ -40,12 +47,24 @@ pub struct S3Server {
 impl S3Server {
     /// Serves `dir` with the given access key and secret key.
     pub fn start(dir: &Path, address: &str, keys: [&str; 2]) -> Result<Self> {
-        Self::start_with(dir, address, keys, &[])
+        Self::start_with(dir, address, keys, &["posix"])
     }
 
     /// Like `start`, but denies all writes.
     pub fn start_read_only(dir: &Path, address: &str, keys: [&str; 2]) -> Result<Self> {
-        Self::start_with(dir, address, keys, &["--readonly"])
+        Self::start_with(dir, address, keys, &["--readonly", "posix"])
+    }
+
+    /// Like `start`, but its buckets can keep versions.
+    pub fn start_with_versions(dir: &Path, address: &str, keys: [&str; 2]) -> Result<Self> {
+        let versions = dir.join("versions");
+        fs::create_dir_all(&versions)?;
+        Self::start_with(
+            dir,
+            address,
+            keys,
+            &["posix", "--versioning-dir", &versions.to_string_lossy()],
+        )
     }
 
     fn start_with(dir: &Path, address: &str, keys: [&str; 2], options: &[&str]) -> Result<Self> {
@@ -54,7 +73,7 @@ impl S3Server {
         let tools = step("the S3 server", |step| Tools::ensure(&paths, step, &["versitygw"]));
         let mut server = Command::new(tools?.dir("versitygw").join("versitygw"));
         server.args(["--access", access, "--secret", secret, "--port", address]);
-        server.args(options).args(["--quiet", "posix"]);
+        server.arg("--quiet").args(options);
         Self::run(server, dir, address)
     }
 
@@ -85,6 +104,12 @@ impl S3Server {
 
     pub fn endpoint(&self) -> String {
         format!("http://{}", self.address)
+    }
+
+    /// The start of a Bash script that uses `KEYS`. `s3 PATH OPTIONS…` sends a request with curl.
+    pub fn shell(&self) -> String {
+        let keys = env(KEYS).map(|(name, value)| format!("export {name}='{value}'\n")).concat();
+        format!("{keys}ENDPOINT={}{S3_FUNCTION}", self.endpoint())
     }
 
     pub fn make_bucket(&self, name: &str) -> Result<()> {

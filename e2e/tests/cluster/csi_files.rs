@@ -206,6 +206,7 @@ fn pods_on_two_nodes_share_a_directory() -> Result<()> {
     shares(ns)?;
     is_limited(ns)?;
     gives_a_part_to_a_group(ns)?;
+    crate::training::imports_and_exports(ns, &directory, &server.endpoint())?;
     keeps_a_lock(ns, || {
         outlives_its_metaservers(ns)?;
         outlives_its_agents(ns)

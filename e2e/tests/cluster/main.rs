@@ -42,4 +42,5 @@ mod real_node;
 mod scale;
 mod soak;
 mod tenants;
+mod training;
 mod velero;

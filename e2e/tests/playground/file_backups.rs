@@ -107,9 +107,7 @@ fn incremental_backups_restore_a_tree_and_name_its_damaged_files() -> Result<()>
     s3_server::create_file_system(&playground, "cold", &server.endpoint())?;
     let mount = |name, at| Mount::new(&playground, name, directory.path.join(at));
     let mounts = [mount("data", "a")?, mount("cold", "b")?];
-    let keys =
-        s3_server::env(KEYS).map(|(name, value)| format!("export {name}='{value}'\n")).concat();
-    let prelude = format!("{keys}S3='--bucket backups --endpoint {}'{TREE}", server.endpoint());
+    let prelude = format!("{}S3=\"--bucket backups --endpoint $ENDPOINT\"{TREE}", server.shell());
     directory.bash(&[&prelude, BACK_UP].concat())?;
     directory.bash(&[&prelude, RESTORE].concat())?;
     directory.bash(&[&prelude, UNREADABLE].concat())?;
