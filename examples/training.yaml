@@ -1,5 +1,5 @@
-# A PyTorch Job that trains from an existing bucket, whose objects are `images/CLASS/NAME.rgb`. It needs
-# metaservers, and the Secret `datasets-keys` beside the Job (docs/import-export.md).
+# A PyTorch Job that trains from an existing bucket, whose objects are `images/DIGIT/NAME.rgb`, each with
+# 192 by 192 raw pixels. It needs metaservers, and the Secret `datasets-keys` beside the Job (docs/import-export.md).
 apiVersion: curve.io/v1alpha1
 kind: CurveFileSystem
 metadata: {name: datasets, namespace: curve}
@@ -52,7 +52,7 @@ spec:
       - {name: shm, emptyDir: {medium: Memory}}
       containers:
       - name: train
-        image: pytorch/pytorch:2.5.1-cuda12.4-cudnn9-runtime
+        image: pytorch/pytorch:latest
         volumeMounts:
         - {name: images, mountPath: /data}
         - {name: checkpoints, mountPath: /checkpoints}

@@ -46,7 +46,7 @@ fn example(home: &str, endpoint: &str) -> Result<String> {
         ("curve/demo", format!("{home}/own")),
         ("curve/datasets", format!("{home}/datasets")),
         (ENDPOINT, endpoint.to_owned()),
-        ("pytorch/pytorch:2.5.1-cuda12.4-cudnn9-runtime", "localhost/curve-test:dev".to_owned()),
+        ("pytorch/pytorch:latest", "localhost/curve-test:dev".to_owned()),
         ("[python,", "[/torch/bin/python,".to_owned()),
         ("volumes:", format!("volumes:\n      - {{name: torch, hostPath: {{path: {root}}}}}")),
         ("volumeMounts:", "volumeMounts:\n        - {name: torch, mountPath: /torch}".to_owned()),

@@ -4,6 +4,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::Result;
+use curve_e2e::length::is_long;
 use curve_e2e::mount::Mount;
 use curve_e2e::playground::{Directory, Playground};
 use curve_e2e::s3_server::{KEYS, S3Server};
@@ -57,6 +58,14 @@ const RESUME: &str = r#"
     holds '.uploaded_files == 1 and .uploaded_bytes < .bytes' fs export $LARGE
     s3 out/large/file | cmp - a/v/large/file; test -z "$(s3 'out?uploads=' | grep '<UploadId>')"
     holds '.snapshots | all(.name | startswith("export-") | not)' fs snapshot list data
+    test -z "$(ls a/.curve-exports)"
+"#;
+
+const ABANDON: &str = r#"
+    has_snapshot() { holds '.snapshots | any(.name | startswith("export-"))' fs snapshot list data; }
+    $CURVE fs export data /v/large --bucket out --endpoint $PROXY --prefix abandoned & export=$!
+    soon has_snapshot; kill -9 $export
+    for _ in $(seq 300); do has_snapshot || break; sleep 1; done; if has_snapshot; then false; fi
 "#;
 
 fn export(name: &str, start: fn(&Path, &str, [&str; 2]) -> Result<S3Server>) -> Result<()> {
@@ -68,7 +77,7 @@ fn export(name: &str, start: fn(&Path, &str, [&str; 2]) -> Result<S3Server>) -> 
     // Its narrow link delays the answers to the parts.
     let proxy = SlowS3::start(&server.address, Duration::ZERO, 1 << 10)?;
     let prelude = format!("{}PROXY={}{FUNCTIONS}", server.shell(), proxy.endpoint);
-    for script in [EXPORT, RESUME] {
+    for script in [EXPORT, RESUME].into_iter().chain(is_long().then_some(ABANDON)) {
         directory.bash(&[&prelude, script].concat())?;
     }
     mount.unmount()?;

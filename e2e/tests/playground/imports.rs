@@ -4,6 +4,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
+use curve_e2e::length::is_long;
 use curve_e2e::mount::Mount;
 use curve_e2e::playground::{Directory, Playground};
 use curve_e2e::s3_server::{KEYS, S3Server};
@@ -72,7 +73,7 @@ const FIRST_PASS: &str = r#"
     for change in 'rm a/in/kept' 'touch a/in/new' 'mv a/in/kept a/in/d' 'chmod 777 a/in/kept' \
         'truncate -s 0 a/in/kept' 'ln a/in/kept a/in/link' 'mv a/used a/in/d'
     do refused 'not permitted' $change; done
-    refused overlaps $CURVE fs import data /in/d $SOURCE
+    refused 'choose a path outside' $CURVE fs import data /in/d $SOURCE
     first=$(snapshot /in); import /in '.changed == 0'; test $first = $(snapshot /in)
     $CURVE fs check data; $CURVE fs clone data@$first /clone
 "#;
@@ -124,6 +125,19 @@ const VERSIONS: &str = r#"
         "Action": ["s3:GetObject", "s3:ListBucket"],
         "Resource": ["arn:aws:s3:::source", "arn:aws:s3:::source/*"]}]}'
     import /public '.files == 1' $SOURCE --prefix set/d --credentials anonymous; cmp big2 a/public/big
+    first=$(snapshot /public); import /public '.changed == 0' --dir-mode 0777; test $first != $(snapshot /public)
+"#;
+
+/// The keys of the deleted import stay while a clone or a snapshot has its files.
+const FORGET: &str = r#"
+    is_known() { holds 'any(.path == "/in")' fs import data; }
+    $CURVE fs snapshot create data@kept /clone; rm -r a/clone
+    # Each deleted import starts a new search.
+    $CURVE fs import data /public --delete
+    for _ in $(seq 300); do holds 'any(.path == "/public")' fs import data || break; sleep 1; done
+    holds 'map(.path) == ["/in", "/versions"]' fs import data
+    $CURVE fs snapshot delete data@kept; $CURVE fs import data /versions --delete
+    for _ in $(seq 600); do is_known || break; sleep 1; done; if is_known; then false; fi
 "#;
 
 fn follow_changes(name: &str, start: Start) -> Result<()> {
@@ -132,9 +146,10 @@ fn follow_changes(name: &str, start: Start) -> Result<()> {
     rig.with_mount(&rig.snapshot("/in")?, CHANGE)?;
     rig.with_mount("data", SECOND_PASS)?;
     rig.with_mount("data", VERSIONS)?;
-    // The clone of a deleted import stays readable, until its keys are removed.
-    rig.with_mount("data", "grep -q 'first odd' a/clone/odd*; $CURVE fs import data /in --forget")?;
-    rig.with_mount("data", "stale cat a/clone/odd*")?;
+    rig.with_mount("data", "grep -q 'first odd' a/clone/odd*")?;
+    if is_long() {
+        rig.with_mount("data", FORGET)?;
+    }
     rig.playground.stop()
 }
 
@@ -200,9 +215,10 @@ const OTHER_FEATURES: &str = r#"
     $CURVE fs import copy /in $SOURCE
 
     $CURVE tenant create team; $CURVE tenant credential team --ca-dir playground/tls --out team
-    $CURVE fs create own --tenant team
+    $CURVE fs create own --tenant team; $CURVE tenant set team --snapshots 2
     team() { $CURVE "$@" --config team/client.toml; }
     team fs import own /in $SOURCE; refused 'does not exist' team fs import cold /other $SOURCE
+    for uid in 1 2; do team fs import own /in --keep 2 --uid $uid; done
     refused 'a tenant' team fs import own /other $SOURCE --credentials web-identity
     if $CURVE fs show own -o json | grep -q "$AWS_SECRET_ACCESS_KEY"; then false; fi
 "#;
@@ -213,7 +229,7 @@ const WITHOUT_OBJECTS: &str = r#"
     $CURVE backup restore cold/in cold/restored --bucket backups --endpoint $ENDPOINT
     cmp big a/restored/big; rm a/restored/small
     refused 'has no objects' $CURVE fs import cold /in; grep -qx small a/in/small
-    refused '/in' $CURVE status
+    $CURVE status | grep -q 'HEALTH_WARN.*cannot import /in'
 "#;
 
 #[test]

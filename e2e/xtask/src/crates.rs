@@ -5,9 +5,10 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
 
-use crate::command;
 use crate::deploy::cargo;
 use crate::paths::Paths;
+use crate::progress::Step;
+use crate::{command, packages};
 
 pub const CARGO_DENY: Crate = Crate { name: "cargo-deny", version: "0.20.2" };
 pub const FSX: Crate = Crate { name: "fsx", version: "0.3.2" };
@@ -71,6 +72,7 @@ pub fn install_mountpoint(paths: &Paths) -> Result<PathBuf> {
     if program.is_file() {
         return Ok(program);
     }
+    packages::ensure_all(&["cmake", "libclang-dev"], &mut Step::quiet())?;
     let work = paths.cache.join(format!("{name}-target"));
     let _ = fs::remove_dir_all(&work);
     let source = MOUNTPOINT.unpack(paths, &work)?;

@@ -97,7 +97,10 @@ pub struct CurveImportStatus {
     /// `NAMESPACE/NAME` of the CurveFileSystem.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub file_system: String,
-    /// The directory within it.
+    /// The name of its CurveCluster.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub cluster: String,
+    /// The directory within the file system.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub path: String,
     /// The snapshot that new claims get.
@@ -169,7 +172,7 @@ pub struct CurveExportStatus {
     /// Generation of the spec that this status describes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub observed_generation: Option<i64>,
-    /// The Job of the last run that has ended. It is not started again.
+    /// The Job of the last successful run.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub last_job: String,
     /// The value of the annotation `curve.io/refresh` that the last successful run has followed.

@@ -73,12 +73,13 @@ impl BucketError {
         }
     }
 
-    /// Whether one object is missing, corrupt, archived or no longer the imported one.
+    /// Whether one object is missing, corrupt, archived, or an imported one that is changed or denied.
     pub fn is_unreadable(&self) -> bool {
         match self {
             Self::Request { error, .. } => is_unreadable_object(error),
             Self::Damaged { .. } | Self::Missing { .. } | Self::Archived { .. } => true,
             Self::Changed { .. } | Self::NoSource { .. } => true,
+            Self::Refused { .. } => self.is_denied(),
             _ => false,
         }
     }

@@ -91,6 +91,7 @@ impl BlockStore {
         pool: Option<PoolVolume>,
     ) -> Result<Self, FsError> {
         let store = Self {
+            shared_cache: CacheAttachment::new(mds.clone(), pool.is_some()),
             sources: Sources::new(mds.clone(), file_system.id.clone()),
             mds: mds.clone(),
             id: volume_id(&file_system.id)?,
@@ -98,7 +99,6 @@ impl BlockStore {
             bucket: OnceLock::new(),
             bucket_metrics: Arc::default(),
             disk_cache: OnceLock::new(),
-            shared_cache: CacheAttachment::new(mds.clone()),
             encryption: Encryption::new(mds.clone(), !file_system.master_key.is_empty()),
         };
         if let Some(at) = &file_system.bucket {

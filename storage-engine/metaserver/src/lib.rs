@@ -42,7 +42,7 @@ pub use ops::data::free_blocks::{QUARANTINE_NS, REUSED_FROM};
 pub use ops::data::inline::{COLD_AFTER_NS, inline_bytes, packable};
 pub use ops::file_locks::{ABANDONED_LOCK_TIMEOUT_NS, LOCK_TIMEOUT_NS, conflicting_lock, try_set};
 pub use ops::grants::GRANT_TIMEOUT_NS;
-pub use ops::imported::compare_import;
+pub use ops::imported::{compare_import, used_imports};
 pub use ops::orphans::{ORPHAN_TIMEOUT_NS, orphans, orphans_among};
 pub use ops::quota::{mark_for_level, quota_of, quota_share, snapshot_bytes};
 pub use ops::read::{

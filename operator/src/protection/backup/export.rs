@@ -1,5 +1,5 @@
 //! Controller of `CurveExport`. Each run is a Job in the cluster's namespace, which owns its certificate
-//! and its copy of the S3 credentials. It is deleted once the status has its result.
+//! and its copy of the S3 credentials. It is deleted once the status has its success.
 
 use std::time::Duration;
 
@@ -23,6 +23,8 @@ use crate::kubernetes::request::{at, delete_exactly, namespaced};
 use crate::protection::claim_selection::FileVolume;
 
 const REQUEUE_INTERVAL: Duration = Duration::from_secs(2);
+/// Kubernetes deletes a failed Job after this long, and the run then starts again.
+const RETRY_AFTER_SECS: u32 = 300;
 
 pub async fn reconcile(export: &CurveExport, context: &Context) -> Result<Action, BackupError> {
     let client = &context.client;
@@ -50,11 +52,8 @@ pub async fn reconcile(export: &CurveExport, context: &Context) -> Result<Action
         Some(run) if job::has_ended(&run) => result_of(client, &run).await,
         own => Err(advance(export, &name, own, context).await.unwrap_or_else(|error| error)),
     };
-    if matches!(result, Ok(_) | Err(BackupError::JobFailed { .. })) {
-        status.last_job = name;
-    }
     if result.is_ok() {
-        status.last_refresh = refresh;
+        (status.last_job, status.last_refresh) = (name, refresh);
     }
     let readiness = result.unwrap_or_else(|error| Readiness::of_error(&error));
     let report = readiness.report(status, export.metadata.generation, Timestamp::now());
@@ -133,8 +132,9 @@ async fn advance(
         None => {
             let (certificate, s3) =
                 (credential::secret_name(name), export.spec.s3.with_secret(name));
-            let spec =
+            let mut spec =
                 job::spec(&cluster, Some(certificate), Some(&s3), "fs", args, &context.settings)?;
+            spec["ttlSecondsAfterFinished"] = json!(RETRY_AFTER_SECS);
             let run = json!({"apiVersion": "batch/v1", "kind": "Job", "metadata": metadata, "spec": spec});
             apply(client, typed::<Job>(run)).await?
         }

@@ -66,12 +66,23 @@ pub async fn reconcile(import: &CurveImport, context: &Context) -> Result<Action
 }
 
 async fn find(import: &CurveImport, context: &Context) -> Result<Place, BackupError> {
-    let all = Api::<CurveFileSystem>::all(context.client.clone());
-    let all = all.list(&ListParams::default()).await.map_err(at("list CurveFileSystems"))?;
-    let resource = plan::choose_file_system(import, &all.items)?;
-    let (namespace, name) = (resource.namespace().unwrap_or_default(), resource.name_any());
+    // A CurveFileSystem may be deleted while its file system is retained.
+    let recorded =
+        import.status.as_ref().and_then(|it| Some((it.file_system.split_once('/')?, &it.cluster)));
+    let (namespace, name, cluster) = match recorded {
+        Some(((namespace, name), cluster)) => {
+            (namespace.to_owned(), name.to_owned(), cluster.clone())
+        }
+        None => {
+            let all = Api::<CurveFileSystem>::all(context.client.clone());
+            let all =
+                all.list(&ListParams::default()).await.map_err(at("list CurveFileSystems"))?;
+            let it = plan::choose_file_system(import, &all.items)?;
+            (it.namespace().unwrap_or_default(), it.name_any(), it.spec.cluster.clone())
+        }
+    };
     let missing = || BackupError::NoFileSystem(format!("{namespace}/{name}"));
-    let cluster = read_cluster(&context.client, &namespace, &resource.spec.cluster).await?;
+    let cluster = read_cluster(&context.client, &namespace, &cluster).await?;
     let cluster =
         cluster.filter(|it| it.metadata.deletion_timestamp.is_none()).ok_or_else(missing)?;
     let target = find_target(&cluster, context).await?;
@@ -150,14 +161,15 @@ async fn converge(
     if status.path.is_empty() {
         status.file_system =
             format!("{}/{}", place.cluster.namespace().unwrap_or_default(), place.file_system.name);
+        status.cluster = place.cluster.name_any();
         status.path = plan::path(import);
         return Ok(Readiness::of_error(&BackupError::Importing));
     }
     let own = plan::own_import(import, &place.file_system).filter(|own| !own.is_deleted);
-    let is_current = update(import, &place, own, context).await;
-    // After a failure, claims get the earlier snapshot.
-    let snapshot =
-        own.filter(|_| !matches!(is_current, Ok(false))).and_then(plan::snapshot_for_claims);
+    let updated = update(import, &place, own, context).await;
+    // Claims wait until the MDS has the last request for a pass.
+    let own = own.filter(|own| plan::revision(import) == own.revision);
+    let snapshot = own.and_then(plan::snapshot_for_claims);
     for claim in pending {
         let step = match snapshot {
             Some(snapshot) => populate(import, &place, snapshot, claim, context).await,
@@ -169,37 +181,33 @@ async fn converge(
         );
         staging::tell(import, claim, &obstacle, context).await;
     }
-    match (is_current?, own) {
-        (true, Some(own)) => Ok(plan::describe(import, own, status)),
-        _ => Ok(Readiness::of_error(&BackupError::Importing)),
-    }
+    updated?;
+    let waiting = || Readiness::of_error(&BackupError::Importing);
+    Ok(own.map_or_else(waiting, |own| plan::describe(import, own, status)))
 }
 
-/// Sends the settings and the keys unless the MDS has them. Returns whether it has followed the last
-/// request for a pass already.
+/// Sends the settings and the keys unless the MDS has them.
 async fn update(
     import: &CurveImport,
     Place { target, file_system, .. }: &Place,
     own: Option<&Import>,
     context: &Context,
-) -> Result<bool, BackupError> {
+) -> Result<(), BackupError> {
     let (namespace, s3) = (import.namespace().unwrap_or_default(), import.spec.s3.or_public());
     let secrets = job::read_secrets(&context.client, &namespace, &s3).await?;
     let wanted =
         plan::request(import, job::bucket(&s3, &secrets)).map_err(BackupError::InvalidSpec)?;
-    let is_current = own.is_some_and(|own| own.revision == wanted.revision);
-    if let Some(own) = own.filter(|own| {
-        is_current && (own.keep, own.refresh_secs) == (wanted.keep, wanted.refresh_secs)
-    }) {
+    let settings = |it: &Import| (it.revision, it.keep, it.refresh_secs);
+    if let Some(own) = own.filter(|own| settings(own) == settings(&wanted)) {
         match context.api.import_source(target, file_system, own.id).await {
-            Ok(stored) if Some(&stored) == wanted.bucket.as_ref() => return Ok(true),
+            Ok(stored) if Some(&stored) == wanted.bucket.as_ref() => return Ok(()),
             Err(error @ ApiError::Unreachable(_)) => return Err(error.into()),
             _ => {}
         }
     }
     match context.api.change_policy(target, file_system, Change::SetImport(wanted)).await {
         Err(ApiError::Refused(why)) => Err(BackupError::InvalidSpec(why)),
-        sent => Ok(sent.map(|()| is_current)?),
+        sent => Ok(sent?),
     }
 }
 

@@ -32,10 +32,11 @@ struct Begun {
     upload_id: String,
 }
 
+/// Required, because a server may end the response early.
 #[derive(Deserialize)]
 struct Completed {
-    #[serde(default, rename = "ETag")]
-    e_tag: String,
+    #[serde(rename = "ETag")]
+    _e_tag: String,
 }
 
 #[derive(Deserialize)]
@@ -65,18 +66,17 @@ fn of_upload<'a>(method: Method, key: &'a [u8], upload: &'a str) -> Request<'a> 
     Request { method, key: Some(key), query, ..Request::default() }
 }
 
-/// The methods that store data return its ETag.
 impl Destination {
-    /// The mark and the ETag of an object, if it exists.
-    pub async fn head(&self, key: &[u8]) -> Result<Option<(Mark, String)>, BucketError> {
+    /// The mark of an object, if it exists.
+    pub async fn head(&self, key: &[u8]) -> Result<Option<Mark>, BucketError> {
         let request = Request { method: Method::HEAD, key: Some(key), ..Request::default() };
         Ok(if_present(self.0.send(&request).await)?.map(|found| {
             let [export, version] = [EXPORT, VERSION].map(|name| found.header(name).to_owned());
-            (Mark { export, version }, found.e_tag())
+            Mark { export, version }
         }))
     }
 
-    pub async fn put(&self, key: &[u8], mark: &Mark, body: Bytes) -> Result<String, BucketError> {
+    pub async fn put(&self, key: &[u8], mark: &Mark, body: Bytes) -> Result<(), BucketError> {
         let headers = mark.headers();
         self.upload(Request {
             method: Method::PUT,
@@ -86,9 +86,10 @@ impl Destination {
             ..Request::default()
         })
         .await
+        .map(drop)
     }
 
-    /// The server verifies Content-MD5, and a bucket with Object Lock requires it.
+    /// Returns the ETag. The server verifies Content-MD5, and a bucket with Object Lock requires it.
     async fn upload(&self, mut request: Request<'_>) -> Result<String, BucketError> {
         request.headers.push(("content-md5", BASE64_STANDARD.encode(Md5::digest(&request.body))));
         Ok(self.0.send(&request).await?.e_tag())
@@ -148,7 +149,7 @@ impl Destination {
         key: &[u8],
         upload: &str,
         parts: &BTreeMap<u32, String>,
-    ) -> Result<String, BucketError> {
+    ) -> Result<(), BucketError> {
         let parts = parts.iter().map(|(number, e_tag)| {
             let e_tag = quick_xml::escape::escape(e_tag);
             format!("<Part><PartNumber>{number}</PartNumber><ETag>\"{e_tag}\"</ETag></Part>")
@@ -156,7 +157,7 @@ impl Destination {
         let parts = String::from_iter(parts);
         let body = format!("<CompleteMultipartUpload>{parts}</CompleteMultipartUpload>").into();
         let request = Request { body, ..of_upload(Method::POST, key, upload) };
-        Ok(unquoted(&self.0.parse::<Completed>(&self.0.send(&request).await?)?.e_tag))
+        self.0.parse::<Completed>(&self.0.send(&request).await?).map(drop)
     }
 
     /// Succeeds if the upload is gone.

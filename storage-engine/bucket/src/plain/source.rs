@@ -204,7 +204,9 @@ impl Prefix {
             return Ok(());
         };
         match self.read(&first.source(0), 0..1).await {
-            Err(error) if !error.is_unreadable() => Err(failed("read", "s3:GetObject", error)),
+            Err(error) if error.is_denied() || !error.is_unreadable() => {
+                Err(failed("read", "s3:GetObject", error))
+            }
             _ => Ok(()),
         }
     }

@@ -9,6 +9,7 @@ use std::time::Duration;
 use bytes::{BufMut, Bytes};
 use curve_client::{AttachOptions, BlockDevice, BlockError, MdsClient, Volume, VolumeOptions};
 use curve_types::{BLOCK_SIZE, CHUNK_SIZE};
+use curve_wire::file::MOVED_BLOCK;
 use curve_wire::proto::SharedCache;
 use futures::FutureExt;
 use futures::future::{BoxFuture, Shared};
@@ -33,8 +34,11 @@ pub fn stored_len(object: &[u8]) -> u64 {
     (object.len().div_ceil(PAYLOAD) * PAGE) as u64
 }
 
-fn slot(block: u64) -> u64 {
-    block % SLOTS * SLOT_CHUNKS * CHUNK_SIZE
+/// Without a pool, only imported blocks have `MOVED_BLOCK`, which would shift them into the slots of
+/// other blocks.
+fn slot(block: u64, has_pool: bool) -> u64 {
+    let number = if has_pool { block } else { block & !MOVED_BLOCK };
+    number % SLOTS * SLOT_CHUNKS * CHUNK_SIZE
 }
 
 fn encode(block: u64, object: &[u8]) -> Vec<u8> {
@@ -66,7 +70,10 @@ fn decode(block: u64, range: Range<usize>, pages: &[u8]) -> Option<Vec<u8>> {
 }
 
 #[derive(Clone)]
-pub struct CacheVolume(Volume);
+pub struct CacheVolume {
+    volume: Volume,
+    has_pool: bool,
+}
 
 impl CacheVolume {
     /// A range of an object, if it is all there.
@@ -74,8 +81,11 @@ impl CacheVolume {
         let range = range.start as usize..range.end as usize;
         let pages = range.start / PAYLOAD..range.end.div_ceil(PAYLOAD);
         match self
-            .0
-            .read(slot(block) + (pages.start * PAGE) as u64, (pages.len() * PAGE) as u32)
+            .volume
+            .read(
+                slot(block, self.has_pool) + (pages.start * PAGE) as u64,
+                (pages.len() * PAGE) as u32,
+            )
             .await
         {
             Err(BlockError::Damaged) => Ok(None),
@@ -84,11 +94,14 @@ impl CacheVolume {
     }
 
     pub async fn write(&self, block: u64, object: &[u8]) -> Result<(), FsError> {
-        Ok(self.0.write(slot(block), encode(block, object).into()).await?)
+        Ok(self.volume.write(slot(block, self.has_pool), encode(block, object).into()).await?)
     }
 
     pub async fn discard(&self, block: u64, stored_len: u64) -> Result<(), FsError> {
-        Ok(self.0.discard(slot(block), stored_len.next_multiple_of(CHUNK_SIZE)).await?)
+        Ok(self
+            .volume
+            .discard(slot(block, self.has_pool), stored_len.next_multiple_of(CHUNK_SIZE))
+            .await?)
     }
 }
 
@@ -98,20 +111,23 @@ type Attaching = Shared<BoxFuture<'static, Result<CacheVolume, String>>>;
 /// attachment does not depend on it.
 pub struct CacheAttachment {
     mds: MdsClient,
+    /// Of the file system.
+    has_pool: bool,
     /// With the cache's generation.
     current: Mutex<Option<(u64, Attaching)>>,
 }
 
 impl CacheAttachment {
-    pub fn new(mds: MdsClient) -> Self {
-        Self { mds, current: Mutex::default() }
+    pub fn new(mds: MdsClient, has_pool: bool) -> Self {
+        Self { mds, has_pool, current: Mutex::default() }
     }
 
     pub async fn volume(&self, cache: &SharedCache, node: &str) -> Result<CacheVolume, FsError> {
         let attaching = {
             let mut current = self.current.lock();
-            let is_over =
-                |done: &Result<CacheVolume, _>| !done.as_ref().is_ok_and(|it| !it.0.is_ended());
+            let is_over = |done: &Result<CacheVolume, _>| {
+                !done.as_ref().is_ok_and(|it| !it.volume.is_ended())
+            };
             current.take_if(|(generation, it)| {
                 *generation != cache.generation || it.peek().is_some_and(is_over)
             });
@@ -125,13 +141,13 @@ impl CacheAttachment {
 
     /// Continues in a task: with copysets of the pool down, it takes most of a minute to fail.
     fn attach(&self, cache: &SharedCache, node: &str) -> Attaching {
-        let (mds, id) = (self.mds.clone(), cache.volume.clone());
+        let (mds, id, has_pool) = (self.mds.clone(), cache.volume.clone(), self.has_pool);
         let options =
             AttachOptions { node: node.to_owned(), shared: true, ..AttachOptions::default() };
         let attach = async move {
             let session = mds.attach(volume_id(&id)?, &options).await?;
             let options = VolumeOptions { io_deadline: CACHE_TIMEOUT, ..VolumeOptions::default() };
-            Ok(CacheVolume(Volume::open_with(mds, session, options).await?))
+            Ok(CacheVolume { volume: Volume::open_with(mds, session, options).await?, has_pool })
         };
         let attaching = attach
             .map(|done: Result<_, FsError>| done.map_err(|error| error.to_string()))
@@ -143,7 +159,7 @@ impl CacheAttachment {
 
     pub async fn detach(&self) {
         let attached = self.current.lock().take().and_then(|(_, it)| it.peek().cloned());
-        if let Some(Ok(CacheVolume(volume))) = attached {
+        if let Some(Ok(CacheVolume { volume, .. })) = attached {
             end_session(&self.mds, volume.session()).await;
         }
     }
@@ -152,6 +168,11 @@ impl CacheAttachment {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn imported_blocks_do_not_take_the_slots_of_other_blocks() {
+        assert_ne!(slot(MOVED_BLOCK | 7, false), slot(7 + MOVED_BLOCK % SLOTS, false));
+    }
 
     #[test]
     fn pages_of_version_1_keep_their_layout() {

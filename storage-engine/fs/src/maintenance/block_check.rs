@@ -4,12 +4,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::ready;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
-use bytes::Bytes;
-use curve_bucket::BucketError;
 use curve_types::Ino;
 use curve_wire::file::query;
-use curve_wire::proto::{FileAttributes, Slice, SourceObject};
+use curve_wire::proto::{FileAttributes, FileSystem, Slice, SourceObject};
 use futures::{Stream, StreamExt, TryStreamExt, stream};
 use prost::Message;
 use tokio::sync::Semaphore;
@@ -36,8 +35,11 @@ struct Check<'a> {
 }
 
 /// Returns one line for each file that has lost data.
-pub async fn check(session: &MetadataSession, store: &BlockStore) -> Result<Vec<String>, FsError> {
-    let damaged_chunks = session.fetch_info().await?.damaged_chunks;
+pub async fn check(
+    session: &Arc<MetadataSession>,
+    store: &BlockStore,
+) -> Result<Vec<String>, FsError> {
+    let FileSystem { damaged_chunks, policy, .. } = session.fetch_info().await?;
     let check = Check { session, store, requests: Semaphore::new(CONCURRENCY), damaged_chunks };
     let partitions = stream::iter(0..session.placement.partition_count());
     let files = partitions
@@ -47,7 +49,39 @@ pub async fn check(session: &MetadataSession, store: &BlockStore) -> Result<Vec<
     let results = files.map_ok(|file| check.file(file)).try_buffer_unordered(CONCURRENCY);
     let mut lost: Vec<_> = results.try_filter_map(|line| ready(Ok(line))).try_collect().await?;
     lost.sort_unstable();
-    Ok(lost.into_iter().map(|(_, line)| line).collect())
+    let mut lines = Vec::from_iter(lost.into_iter().map(|(_, line)| line));
+    if policy.is_some_and(|policy| !policy.imports.is_empty()) {
+        lines.extend(Box::pin(check_objects(session, store)).await?);
+    }
+    Ok(lines)
+}
+
+/// One line for each file whose imported object cannot be read. It walks the tree, because the objects
+/// of a directory that a pass has removed are gone before its files are.
+async fn check_objects(
+    session: &Arc<MetadataSession>,
+    store: &BlockStore,
+) -> Result<Vec<String>, FsError> {
+    let (root, _) = resolve(session, Request::INTERNAL, Path::new("/")).await?;
+    let files = walk(session, root, |_| true).try_filter(|it| ready(it.attributes.moved_len > 0));
+    let check = |file: Entry| async move {
+        let mut pages = slices_of_file(session, file.ino());
+        while let Some(slices) = pages.try_next().await? {
+            // All imported slices of a file have the same object.
+            let Some(slice) = slices.into_iter().find(Slice::is_imported) else { continue };
+            let object = SourceObject::decode(slice.source).map_err(|_| malformed())?;
+            let remedy = "refresh the import, or replace the file if it is in a clone";
+            return match Box::pin(store.download(&object, 0..1)).await {
+                Err(FsError::Bucket(error)) if !error.is_outage() => {
+                    Ok(Some(format!("{:?}: {error}; {remedy}", file.path)))
+                }
+                read => read.map(|_| None),
+            };
+        }
+        Ok(None)
+    };
+    let results = files.map_ok(check).try_buffered(CONCURRENCY);
+    results.try_filter_map(|line| ready(Ok(line))).try_collect().await
 }
 
 /// The paths of the files that cannot be read because of these chunks of the data volume.
@@ -112,20 +146,12 @@ impl Check<'_> {
     async fn file(&self, file: FileAttributes) -> Result<Option<(Ino, String)>, FsError> {
         let ino = Ino(file.ino);
         let (mut missing, mut pages) = (BTreeSet::new(), slices_of_file(self.session, ino));
-        let mut sources = BTreeSet::new();
         while let Some(slices) = pages.try_next().await? {
-            sources.extend(slices.iter().filter(|it| it.is_imported()).map(|it| it.source.clone()));
             missing.extend(self.missing_blocks(&slices).await?);
             missing.extend(unreadable_blocks(self.store, &slices, &self.damaged_chunks).await?);
             // Saves most files a second query.
             if slices.last().is_some_and(|last| last.end() >= file.size) {
                 break;
-            }
-        }
-        for source in sources {
-            if let Some(problem) = Box::pin(self.source_problem(source)).await? {
-                let remedy = "refresh the import, or replace the file if it is in a clone";
-                return Ok(Some((ino, format!("inode {}: {problem}; {remedy}", ino.0))));
             }
         }
         if !missing.is_empty() {
@@ -140,16 +166,6 @@ impl Check<'_> {
              file with `find -inum {number}`, and restore or remove it"
         );
         Ok(Some((ino, line)))
-    }
-
-    /// Why an imported object cannot be read.
-    async fn source_problem(&self, source: Bytes) -> Result<Option<BucketError>, FsError> {
-        let object = SourceObject::decode(source).map_err(|_| malformed())?;
-        let _permit = self.requests.acquire().await;
-        match self.store.download(&object, 0..1).await {
-            Err(FsError::Bucket(error)) if !error.is_outage() => Ok(Some(error)),
-            read => read.map(|_| None),
-        }
     }
 
     async fn missing_blocks(&self, slices: &[Slice]) -> Result<Vec<u64>, FsError> {

@@ -10,13 +10,14 @@ mod snapshots;
 mod sweep;
 mod writer;
 
+use std::collections::BTreeSet;
 use std::path::Path;
 use std::time::Duration;
 
 use bytes::Bytes;
 use curve_bucket::{BucketError, Listed, Listing, Prefix};
 use curve_types::Ino;
-use curve_wire::file::{IMPORTED, OTHER_TYPE, mutation, now_ns};
+use curve_wire::file::{IMPORTED, OTHER_TYPE, mutation, now_ns, query};
 use curve_wire::proto::{
     self, BeginImport, DataPolicy, Import, ImportEntry, ImportPass, ImportStatus, MakeFile,
 };
@@ -27,6 +28,7 @@ use thiserror::Error;
 
 use self::page::{Directory, Page, SHADOWED, name_of};
 use self::writer::Writer;
+use crate::attachment::partition_count;
 use crate::error::{FsError, if_exists};
 use crate::inode::is_directory;
 use crate::metadata::paths::{self, PathFinder};
@@ -92,8 +94,8 @@ async fn make_top(client: &MetadataClient, import: &Import) -> Result<Ino, Impor
     Ok(at)
 }
 
-/// Prepares the directory, and enters the pass into `status`. It resumes one that has followed the
-/// same request.
+/// Finds or creates the directory, and enters the pass into `status`. It resumes one that has followed
+/// the same request.
 pub async fn begin(
     client: &MetadataClient,
     policy: &DataPolicy,
@@ -106,20 +108,28 @@ pub async fn begin(
         None => make_top(client, import).await?,
     };
     let others = policy.imports.iter().filter(|other| other.id != import.id);
-    let in_use = || ImportError::PathInUse(import.path.clone());
     if others.flat_map(|other| &other.status).any(|other| other.directory == top.0) {
-        return Err(in_use());
-    }
-    let begin = mutation::BeginImport(BeginImport { ino: top.0, owner: import.owner });
-    match client.session().mutate(Request::INTERNAL, top, begin).await {
-        Err(FsError::Refused(libc::EEXIST | libc::ENOTEMPTY)) => return Err(in_use()),
-        begun => begun?,
+        return Err(ImportError::PathInUse(import.path.clone()));
     }
     let mut status = status.lock();
     status.directory = top.0;
     status.running.take_if(|running| running.request != import.request || top != recorded);
     status.running.get_or_insert(ImportPass { request: import.request, ..ImportPass::default() });
     Ok(())
+}
+
+/// Makes the directory that of the import. Returns whether its owner or mode has changed.
+async fn claim(client: &MetadataClient, import: &Import, top: Ino) -> Result<bool, ImportError> {
+    let (session, owner) = (client.session(), import.owner.unwrap_or_default());
+    let old = tree::attributes(session, Request::INTERNAL, top).await?;
+    let begin = mutation::BeginImport(BeginImport { ino: top.0, owner: import.owner });
+    match session.mutate(Request::INTERNAL, top, begin).await {
+        Err(FsError::Refused(libc::EEXIST | libc::ENOTEMPTY)) => {
+            return Err(ImportError::PathInUse(import.path.clone()));
+        }
+        begun => begun?,
+    }
+    Ok((old.uid, old.gid, old.mode) != (owner.uid, owner.gid, libc::S_IFDIR | owner.directory_mode))
 }
 
 /// Completes the pass in `status`, and keeps its progress there.
@@ -132,6 +142,7 @@ pub async fn run(
     let source = &Prefix::open(source, RETRY_TIMEOUT, client.blocks().metrics().clone())?;
     let ImportStatus { directory, running, snapshot, .. } = status.lock().clone();
     let top = Ino(directory);
+    let is_top_changed = claim(client, import, top).await?;
     let writer = Writer::new(client.session(), top, import.owner);
     let progress = running.unwrap_or_default();
     let mut pass =
@@ -154,7 +165,7 @@ pub async fn run(
     // An earlier attempt may have changed files without counting them.
     let was_interrupted = import.status.as_ref().is_some_and(|before| before.running.is_some());
     let ImportPass { changed, removed, .. } = pass.progress;
-    let is_same = changed + removed == 0 && !was_interrupted;
+    let is_same = changed + removed == 0 && !is_top_changed && !was_interrupted;
     let snapshot = snapshots::publish(client, import, top, is_same.then_some(&snapshot)).await?;
     let (after, open_directory, counts) = Default::default();
     let ended_unix_ms = now_ns() as u64 / 1_000_000;
@@ -187,6 +198,23 @@ pub async fn remove(
     }
     status.lock().is_removed = true;
     Ok(())
+}
+
+/// The ids of the imports that any file or snapshot refers to.
+pub async fn used(client: &MetadataClient) -> Result<BTreeSet<u64>, FsError> {
+    let (session, mut used) = (client.session(), BTreeSet::new());
+    // A clone can copy files to where one scan has been, from a snapshot that is gone when it arrives.
+    for _ in 0..2 {
+        for partition in 0..partition_count(&session.fetch_info().await?) {
+            let mut next = Some(Ino::new(partition, 1));
+            while let Some(from) = next {
+                let page = session.query(Request::INTERNAL, from, query::UsedImports(from)).await?;
+                used.extend(page.0);
+                next = page.1;
+            }
+        }
+    }
+    Ok(used)
 }
 
 struct Pass<'a> {

@@ -32,7 +32,8 @@ use super::problems::{JobHealth, Problems};
 use super::warmup::{self, WarmupError};
 use super::{block_check, lifecycle, trash};
 use crate::error::FsError;
-use crate::metadata::{MetadataClient, clone, snapshots};
+use crate::metadata::snapshots::{self, is_export_name};
+use crate::metadata::{MetadataClient, clone};
 use crate::request::Request;
 use crate::shared_cache::CacheStore;
 use crate::volume::volume_id;
@@ -49,6 +50,8 @@ const COUNT_PAUSE: Duration = Duration::from_millis(5);
 const WARMUP_ATTEMPTS: u32 = 5;
 /// The pause after a failed walk of the trash or the tree.
 const WALK_RETRY: Duration = Duration::from_secs(60);
+/// An export that has not renewed its session for this long loses its snapshot, and so fails.
+const EXPORT_SILENCE_MAX: Duration = Duration::from_secs(120);
 /// The MDS stores and logs the errors.
 const ERROR_CHARS_MAX: usize = 600;
 const DAMAGED_FILES_SHOWN: usize = 3;
@@ -116,6 +119,8 @@ async fn serve(
             () = runner.follow(|policy| writable(policy)?.last_copy().map(drop), |()| runner.watch_owner()) => {}
             () = runner.follow(|policy| policy.cache.clone(), |it| runner.shrink_cache(it)) => {}
             () = runner.run_imports() => {}
+            () = runner.follow(imports::removed, |it| runner.forget_imports(it)) => {}
+            () = runner.follow(|policy| writable(policy).map(drop), |()| runner.end_killed_exports()) => {}
             () = runner.keep_accounts() => {}
             () = runner.discard_abandoned_restores() => {}
             () = runner.name_damaged_files() => {}
@@ -198,6 +203,27 @@ impl Runner {
             };
             health.attempt("remove the files of a killed restore", discard).await;
             sleep(PERIOD).await;
+        }
+    }
+
+    /// An export attaches under the name of its snapshot.
+    async fn end_killed_exports(&self) {
+        let (client, health) = (&self.client, self.register_job());
+        let end = async || {
+            for snapshot in client.snapshots().await?.iter().filter(|it| is_export_name(&it.name)) {
+                let mounts = client.session().fetch_info().await?.mounts;
+                let own = mounts.iter().find(|mount| mount.node == snapshot.name);
+                if own
+                    .is_none_or(|own| Duration::from_millis(own.last_seen_ms) > EXPORT_SILENCE_MAX)
+                {
+                    client.delete_snapshot(&snapshot.name).await?;
+                }
+            }
+            Ok::<_, FsError>(())
+        };
+        loop {
+            sleep(EXPORT_SILENCE_MAX).await;
+            health.attempt("delete the snapshot of a killed export", end()).await;
         }
     }
 

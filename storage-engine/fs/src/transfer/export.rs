@@ -1,13 +1,13 @@
 //! Writes the files of a snapshot to a bucket as plain objects.
 //!
 //! Each object carries the version of its file as user metadata, so the bucket itself says what is
-//! up to date, also after a crash or a change by someone else. `journal` only saves requests: it knows
-//! the current objects by their ETags, and the multipart uploads that can be resumed.
+//! up to date, also after a crash or a change by someone else. `journal` knows the multipart
+//! uploads that can be resumed.
 
 mod journal;
 mod upload;
 
-use std::collections::HashMap;
+use std::collections::HashSet;
 use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
@@ -29,7 +29,7 @@ use self::upload::Uploader;
 use super::SnapshotReader;
 use crate::error::FsError;
 use crate::inode::{is_directory, is_regular};
-use crate::metadata::snapshots::SnapshotError;
+use crate::metadata::snapshots::{SnapshotError, export_name};
 
 /// How long the first request is retried. A failure then is more likely a typo than an outage.
 const FIRST_CONTACT: Duration = Duration::from_secs(5);
@@ -98,7 +98,9 @@ pub enum ExportError {
         "the file system is encrypted, but the objects would not be: allow that with `decrypt`"
     )]
     Encrypted,
-    #[error("{destination} overlaps {imported}, which {path:?} imports: choose another prefix")]
+    #[error(
+        "{destination} overlaps {imported}, which the files from {path:?} read: choose another prefix"
+    )]
     IntoImport { destination: String, imported: String, path: String },
     #[error("the export was interrupted: repeat it to resume")]
     Interrupted,
@@ -133,8 +135,8 @@ fn check(info: &proto::FileSystem, request: &ExportRequest<'_>) -> Result<(), Ex
     Ok(())
 }
 
-/// Exports a directory, unless `cancel` resolves first. It fences an export to the same prefix that is
-/// still running. Files that cannot be read are counted in the result.
+/// Exports a directory, unless `cancel` resolves first. It fences the same export if that is still
+/// running. Files that cannot be read are counted in the result.
 pub async fn export(
     mds: &MdsClient,
     request: ExportRequest<'_>,
@@ -145,7 +147,8 @@ pub async fn export(
     check(&info, &request)?;
     Prefix::open(request.bucket, FIRST_CONTACT, Arc::default())?.first(Bytes::new()).await?;
     let destination = &Destination(Prefix::open(request.bucket, RETRY_TIMEOUT, Arc::default())?);
-    let name = &format!("export-{:016x}", hash(&[request.bucket.location().as_bytes()]));
+    let ends = [Import::normal_path(request.path), request.bucket.location()];
+    let name = &export_name(hash(&ends.each_ref().map(String::as_bytes)));
     let reader = &SnapshotReader::attach_as(mds, request.file_system.clone(), name).await?;
     let work = async {
         // One that a killed export has left would lack the latest changes.
@@ -167,7 +170,6 @@ pub async fn export(
             file_system: &info.id,
             export,
             destination,
-            journal,
             uploader,
             unmatched,
             progress,
@@ -231,10 +233,9 @@ struct Run<'a> {
     /// Marks the objects that an export of this directory to this prefix may delete.
     export: String,
     destination: &'a Destination,
-    journal: &'a Journal<'a>,
     uploader: Uploader<'a>,
-    /// The hashes of the keys and the ETags of the objects that no file has matched so far.
-    unmatched: Mutex<HashMap<u64, u64>>,
+    /// The hashes of the keys of the objects that no file has matched so far.
+    unmatched: Mutex<HashSet<u64>>,
     progress: &'a Mutex<Exported>,
 }
 
@@ -245,23 +246,17 @@ fn note(count: &mut u64, first: &mut Vec<String>, key: &[u8], reason: &dyn fmt::
     }
 }
 
-/// `None` for a server that has no ETags.
-fn e_tag_hash(e_tag: &str) -> Option<u64> {
-    (!e_tag.is_empty()).then(|| hash(&[e_tag.as_bytes()]))
-}
-
 impl Run<'_> {
     async fn write(&self, top: Ino, deletes: bool) -> Result<(), ExportError> {
         let mut objects = self.objects();
-        while let Some(Listed { key, e_tag, .. }) = objects.try_next().await? {
-            self.unmatched.lock().insert(hash(&[&key]), e_tag_hash(&e_tag).unwrap_or(0));
+        while let Some(Listed { key, .. }) = objects.try_next().await? {
+            self.unmatched.lock().insert(hash(&[&key]));
         }
         let files = self.files(top).err_into();
         files
             .try_for_each_concurrent(CONCURRENCY, |(key, file)| Box::pin(self.file(key, file)))
             .await?;
-        self.uploader.abort_unused().await?;
-        self.journal.save().await;
+        self.uploader.finish().await?;
         if deletes && !self.unmatched.lock().is_empty() {
             self.objects()
                 .try_for_each_concurrent(CONCURRENCY, |it| self.delete_if_gone(it))
@@ -323,22 +318,15 @@ impl Run<'_> {
         let state = [file.ino, file.changed_ns as u64, file.size].map(u64::to_le_bytes).concat();
         let version = hash(&[self.file_system, &state]);
         let mark = Mark { export: self.export.clone(), version: format!("{version:016x}") };
-        let fact = |e_tag: u64| {
-            hash(&[&key, mark.export.as_bytes(), &version.to_le_bytes(), &e_tag.to_le_bytes()])
-        };
-        let listed = self.unmatched.lock().remove(&hash(&[&key]));
-        let e_tag = match listed {
-            Some(e_tag) if self.journal.knows(fact(e_tag)) => Ok(Some(e_tag)),
-            _ => self.store(&key, &file, &mark, listed.is_some()).await.map(|it| e_tag_hash(&it)),
-        };
+        let stored = self.store(&key, &file, &mark).await;
         let mut progress = self.progress.lock();
-        match e_tag {
+        match stored {
             Err(ExportError::Failed(error)) if error.is_unreadable_data() => {
                 let Exported { failed, first_failed, .. } = &mut *progress;
                 note(failed, first_failed, &key, &error);
             }
-            e_tag => {
-                e_tag?.inspect(|e_tag| self.journal.add(fact(*e_tag)));
+            stored => {
+                stored?;
                 progress.files += 1;
                 progress.bytes += file.size;
             }
@@ -346,33 +334,28 @@ impl Run<'_> {
         Ok(())
     }
 
-    /// Uploads a file unless its object is up to date. Returns the ETag.
+    /// Uploads a file unless its object is up to date.
     async fn store(
         &self,
         key: &Bytes,
         file: &FileAttributes,
         mark: &Mark,
-        is_listed: bool,
-    ) -> Result<String, ExportError> {
-        if is_listed
-            && let Some((found, e_tag)) = self.destination.head(key).await?
-            && found == *mark
-        {
-            return Ok(e_tag);
+    ) -> Result<(), ExportError> {
+        let is_listed = self.unmatched.lock().remove(&hash(&[key]));
+        if !is_listed || self.destination.head(key).await?.as_ref() != Some(mark) {
+            self.uploader.upload(key, file, mark).await?;
+            self.progress.lock().uploaded_files += 1;
         }
-        let e_tag = self.uploader.upload(key, file, mark).await?;
-        self.progress.lock().uploaded_files += 1;
-        Ok(e_tag)
+        Ok(())
     }
 
     async fn delete_if_gone(&self, Listed { key, .. }: Listed) -> Result<(), BucketError> {
-        if !self.unmatched.lock().contains_key(&hash(&[&key])) {
+        if !self.unmatched.lock().contains(&hash(&[&key])) {
             return Ok(());
         }
         // No file has such a key, and its URL would address another object.
         let is_odd = key.split(|byte| *byte == b'/').any(|name| matches!(name, b"" | b"." | b".."));
-        if !is_odd
-            && self.destination.head(&key).await?.is_some_and(|(it, _)| it.export == self.export)
+        if !is_odd && self.destination.head(&key).await?.is_some_and(|it| it.export == self.export)
         {
             self.destination.delete(&key).await?;
             self.progress.lock().deleted += 1;

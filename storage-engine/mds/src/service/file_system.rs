@@ -393,15 +393,13 @@ impl Service {
     ) -> Result<VolumeId, Status> {
         let mut roles = [Role::Admin, Role::Operator];
         match request.get_mut().change.as_mut().and_then(|change| change.kind.as_mut()) {
-            Some(
-                Change::SetImport(_)
-                | Change::RefreshImport(_)
-                | Change::DeleteImport(_)
-                | Change::ForgetImport(_),
-            ) => return self.log_import_change(request).await,
+            Some(Change::SetImport(_) | Change::RefreshImport(_) | Change::DeleteImport(_)) => {
+                return self.log_import_change(request).await;
+            }
             Some(
                 Change::Progress(_)
                 | Change::ImportStatus(_)
+                | Change::ForgetImport(_)
                 | Change::LastRun(_)
                 | Change::Usage(_)
                 | Change::LifecycleProgress(_)

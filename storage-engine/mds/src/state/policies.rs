@@ -69,7 +69,7 @@ impl State {
             }
             Kind::RefreshImport(import) => imports::refresh(&mut policy, import)?,
             Kind::DeleteImport(import) => imports::delete(&mut policy, import),
-            Kind::ForgetImport(import) => imports::forget(&mut policy, import)?,
+            Kind::ForgetImport(import) => imports::forget(&mut policy, import),
             Kind::ImportStatus(status) => imports::record_status(&mut policy, status),
         }
         // Fences a loader that has lost its job, and the mounts that may no longer write.

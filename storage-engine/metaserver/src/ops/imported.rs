@@ -4,19 +4,23 @@
 //! bucket lacks. A changed object gets a new inode and new block numbers: an open file keeps its
 //! version, and no cache needs an invalidation. Every mutation can be repeated.
 
+use std::collections::BTreeSet;
 use std::ops::Range;
 
 use bytes::Bytes;
 use curve_types::{CHUNK_SIZE, Ino};
 use curve_wire::file::{IMMUTABLE, IMPORTED, IMPORTED_ENTRIES_MAX, OTHER_TYPE};
-use curve_wire::proto::{BeginImport, ImportEntry, ImportFiles, ImportOwner, SetQuota};
+use curve_wire::proto::{
+    BeginImport, ImportEntry, ImportFiles, ImportOwner, SetQuota, SourceObject,
+};
+use prost::Message;
 
 use crate::ops::data::blocks;
 use crate::ops::namespace::{check_name, drop_link};
 use crate::ops::quota;
 use crate::ops::transaction::Transaction;
-use crate::record::access::{Abort, Records};
-use crate::record::key::NameHash;
+use crate::record::access::{Abort, Records, decode};
+use crate::record::key::{NameHash, VersionKey};
 use crate::record::{Entry, Inode, PERMISSIONS, Part, PartSlice};
 use crate::{Errno, Key};
 
@@ -24,6 +28,8 @@ use crate::{Errno, Key};
 /// partition meanwhile.
 pub const PARTS_MAX: u64 = 1024;
 const WRITTEN_MAX: usize = 2048;
+/// The records after which a page of `used_imports` ends with the next inode.
+const VISITED_MAX: usize = 16_384;
 /// Starts the name of a large file until it has all its parts. No imported name starts like this.
 const PARTIAL_PREFIX: &str = ".curve-import.";
 
@@ -81,6 +87,39 @@ pub fn compare_import(records: &dyn Records, request: &ImportFiles) -> Result<Ve
     let (t, owner) = (Transaction::new(records), request.owner.unwrap_or_default());
     let entries = request.entries.iter().take(IMPORTED_ENTRIES_MAX);
     entries.map(|entry| compare(&t, entry, owner)).collect()
+}
+
+/// The imports that the parts of some inodes refer to, and the first inode of the next page. A page has
+/// the versions of its inodes too, so a part cannot escape by becoming one.
+pub fn used_imports(records: &dyn Records, from: Ino) -> Result<(Vec<u64>, Option<Ino>), Abort> {
+    let is_local = from.partition() == records.partition() && from.number() != 0;
+    let first = VersionKey::of(Key::Inode(from), 0).filter(|_| is_local).ok_or(Errno::EINVAL)?;
+    let mut end = Ino::new(records.partition(), Ino::NUMBER_MAX);
+    let last = VersionKey { ino: end, ..first };
+    let versions = records.versions(first, last).filter_map(|found| match found {
+        Ok((version, record)) => version.record().map(|key| Ok((key, record))),
+        Err(error) => Some(Err(error)),
+    });
+    let (mut ids, mut next) = (BTreeSet::new(), None);
+    for source in [records.scan(Key::Inode(from)), Box::new(versions)] {
+        let mut previous = from;
+        for (visited, found) in source.enumerate() {
+            let (key, record) = found?;
+            if key.ino() >= end {
+                break;
+            }
+            if std::mem::replace(&mut previous, key.ino()) != key.ino() && visited >= VISITED_MAX {
+                (end, next) = (key.ino(), Some(key.ino()));
+                break;
+            }
+            if matches!(key, Key::Part(..)) {
+                let slices = decode::<Part>(key, record)?.slices.into_iter();
+                let sources = slices.map(|slice| slice.source).filter(|source| !source.is_empty());
+                ids.extend(sources.flat_map(SourceObject::decode).map(|object| object.import));
+            }
+        }
+    }
+    Ok((ids.into_iter().collect(), next))
 }
 
 /// Returns the inodes of the leading entries that are complete. `next_ino` is the first unallocated

@@ -21,7 +21,7 @@ use crate::{
     RecordView, attributes, borrowed, changed_ranges, compare_import, conflicting_lock, export,
     file_pins, fragmented, garbage, list, list_cached, look_up, orphans, orphans_among, parent,
     quota_of, quota_share, reserved, shared, slices, small_files, stored_attributes, target,
-    unfinished, xattr, xattr_names,
+    unfinished, used_imports, xattr, xattr_names,
 };
 
 /// Slices per reply. A part is never split across replies.
@@ -89,6 +89,7 @@ pub fn is_scan(query: &ReadOnly) -> bool {
                 | ReadOnly::DueSnapshots
                 | ReadOnly::Clock
                 | ReadOnly::CompareImport(_)
+                | ReadOnly::UsedImports(_)
                 | ReadOnly::ExportRecords(_)
                 | ReadOnly::ChangedRanges(_)
         )
@@ -175,6 +176,7 @@ pub fn run_query(source: &Source<'_>, query: ReadOnly) -> Result<Reply, Abort> {
         ReadOnly::ChangedRanges(page) => Reply::ChangedRanges(changed_ranges(view, page)?),
         ReadOnly::Clock => Reply::Clock(now_ns()),
         ReadOnly::CompareImport(request) => Reply::CompareImport(compare_import(view, &request)?),
+        ReadOnly::UsedImports(from) => Reply::UsedImports(used_imports(source.snapshot, from)?),
         ReadOnly::SmallFiles(near) => Reply::SmallFiles(small_files(view, near)?),
         ReadOnly::SnapshotIds(from) => Reply::SnapshotIds(snapshots::ids(view, from)?),
         ReadOnly::DueSnapshots => Reply::DueSnapshots(snapshots::due_snapshots(view, now_ns())?),

@@ -142,6 +142,8 @@ queries! {
         CompareImport(args: proto::ImportFiles) -> Vec<u64>;
         /// The small files with numbers near this one. Omits those that would cause a conflict.
         SmallFiles(near: Ino) -> Vec<FileMap>;
+        /// The ids of the imports that some files and snapshots refer to, and the next page's inode.
+        UsedImports(from: Ino) -> (Vec<u64>, Option<Ino>);
     }
 
     /// A query that changes the state in the leader's memory, which a new leader starts without.

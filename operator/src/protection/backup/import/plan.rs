@@ -24,14 +24,12 @@ pub fn path(import: &CurveImport) -> String {
     import.spec.path.as_deref().map_or_else(default, Import::normal_path)
 }
 
-/// A name without a namespace is that of the import's own namespace, or else must be unique. The
-/// status keeps the choice.
+/// A name without a namespace is that of the import's own namespace, or else must be unique.
 pub fn choose_file_system<'a>(
     import: &CurveImport,
     all: &'a [CurveFileSystem],
 ) -> Result<&'a CurveFileSystem, BackupError> {
-    let chosen = import.status.as_ref().map(|it| &it.file_system).filter(|it| !it.is_empty());
-    let wanted = chosen.unwrap_or(&import.spec.file_system);
+    let wanted = &import.spec.file_system;
     let full =
         |it: &CurveFileSystem| format!("{}/{}", it.namespace().unwrap_or_default(), it.name_any());
     let found =
@@ -92,6 +90,20 @@ fn refresh_annotation(import: &CurveImport) -> String {
     import.annotations().get(ANNOTATION_REFRESH).cloned().unwrap_or_default()
 }
 
+/// Changes with all that needs a pass. New keys must not publish new data.
+pub fn revision(import: &CurveImport) -> u64 {
+    let spec = &import.spec;
+    let all = json!([
+        import.uid(),
+        refresh_annotation(import),
+        spec.uid,
+        spec.gid,
+        spec.file_mode,
+        spec.dir_mode
+    ]);
+    u64::from_str_radix(&short_hash(&all.to_string()), 16).unwrap_or_default()
+}
+
 /// The error names the field.
 pub fn request(import: &CurveImport, mut bucket: Bucket) -> Result<Import, String> {
     let spec = &import.spec;
@@ -108,15 +120,6 @@ pub fn request(import: &CurveImport, mut bucket: Bucket) -> Result<Import, Strin
         file_mode: mode("spec.fileMode", &spec.file_mode, IMPORT_OWNER_DEFAULT.file_mode)?,
         directory_mode: mode("spec.dirMode", &spec.dir_mode, IMPORT_OWNER_DEFAULT.directory_mode)?,
     };
-    // Only these need a pass. New keys must not publish new data.
-    let revision = json!([
-        import.uid(),
-        refresh_annotation(import),
-        owner.uid,
-        owner.gid,
-        owner.file_mode,
-        owner.directory_mode
-    ]);
     let wanted = Import {
         path: spec.path.clone().unwrap_or_else(|| path(import)),
         bucket: Some(bucket),
@@ -126,7 +129,7 @@ pub fn request(import: &CurveImport, mut bucket: Bucket) -> Result<Import, Strin
             .as_ref()
             .map_or(Ok(0), |it| parse_refresh("spec.refresh", it))?,
         keep: spec.keep,
-        revision: u64::from_str_radix(&short_hash(&revision.to_string()), 16).unwrap_or_default(),
+        revision: revision(import),
         ..Import::default()
     };
     wanted.validate().map(|()| wanted)

@@ -49,9 +49,6 @@ pub struct Args {
     /// Remove the directory and its snapshots. Clones stay readable.
     #[arg(long, requires = "path", conflicts_with_all = ["bucket", "Settings"])]
     delete: bool,
-    /// Remove the keys of a deleted import. Its files in clones and snapshots become unreadable.
-    #[arg(long, requires = "path", conflicts_with_all = ["bucket", "Settings", "delete"])]
-    forget: bool,
 }
 
 #[derive(clap::Args, Default, PartialEq)]
@@ -108,9 +105,6 @@ pub async fn run(mds: &MdsClient, args: Args, format: Format) -> Result<()> {
     let Args { name, path, bucket, endpoint, region, prefix, access, settings, .. } = args;
     let found = mds.get_file_system(&*name).await?;
     let Some(path) = path else { return print(imports(&found), format) };
-    if args.forget {
-        return forget(mds, &found, &path).await;
-    }
     let old = found.policy.as_ref().and_then(|policy| policy.import_at(&path)).cloned();
     let change = match (bucket, old) {
         // A repeated deletion succeeds.
@@ -158,19 +152,6 @@ pub async fn run(mds: &MdsClient, args: Args, format: Format) -> Result<()> {
 
 fn is_deleted(file_system: &FileSystem, path: &str) -> bool {
     imports(file_system).iter().any(|it| it.path == Import::normal_path(path) && it.is_removed())
-}
-
-async fn forget(mds: &MdsClient, file_system: &FileSystem, path: &str) -> Result<()> {
-    let name = &file_system.name;
-    ensure!(
-        is_deleted(file_system, path),
-        "{name} has no deleted import at {path:?}: use --delete first"
-    );
-    let is_named = |it: &&Import| it.path == Import::normal_path(path) && it.is_removed();
-    for import in imports(file_system).iter().filter(is_named) {
-        mds.change_policy(&file_system.id, Change::ForgetImport(import.id)).await?;
-    }
-    Ok(())
 }
 
 /// The pass checks this too, but by then the import exists and would have to be deleted.

@@ -197,7 +197,7 @@ fn restorable(import: Import) -> Import {
         directory,
         ..ImportStatus::default()
     };
-    Import { status: import.status.map(keep), has_snapshots: true, ..import }
+    Import { status: import.status.map(keep), ..import }
 }
 
 fn detached(record: &FileRecord) -> FileRecord {

@@ -8,6 +8,8 @@ use crate::inode::NAME_LEN_MAX;
 
 /// As in S3. It bounds the depth of the tree, and the progress that the MDS stores.
 const KEY_LEN_MAX: usize = 1024;
+/// Of an object's ETag and version id together, which each of its parts stores.
+const IDS_LEN_MAX: usize = 512;
 /// S3's largest object is smaller.
 const SIZE_MAX: u64 = 1 << 46;
 /// Starts the names of the trash, of unfinished clones and of the large files of an import.
@@ -89,8 +91,9 @@ impl Page {
     /// Enters the valid directories of an invalid key too, so that their other entries are checked.
     fn add(&mut self, object: Listed) -> Result<(), &'static str> {
         let key = &object.key;
-        if key.len() > KEY_LEN_MAX || object.size > SIZE_MAX {
-            return Err("it is larger than S3 allows");
+        let has_long_id = object.e_tag.len() + object.version.len() > IDS_LEN_MAX;
+        if key.len() > KEY_LEN_MAX || object.size > SIZE_MAX || has_long_id {
+            return Err("its size, key or version id is beyond the limits");
         }
         while !key.starts_with(&self.directories[self.current].key) {
             self.current = self.directories[self.current].parent;

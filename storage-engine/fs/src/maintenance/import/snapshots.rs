@@ -42,19 +42,30 @@ pub async fn publish(
     top: Ino,
     unchanged: Option<&str>,
 ) -> Result<String, SnapshotError> {
-    let mut all = list(client, import).await?;
+    let (mut all, keep) = (list(client, import).await?, import.keep as usize);
     if all.last().is_none_or(|newest| Some(&*newest.name) != unchanged) {
+        // A tenant's quota may have no room for one more.
+        prune(client, &mut all, (keep - 1).max(1)).await?;
         all.push(take(client, import, top).await?);
     }
+    prune(client, &mut all, keep).await?;
+    Ok(all.pop().unwrap_or_default().name)
+}
+
+async fn prune(
+    client: &MetadataClient,
+    all: &mut Vec<FileSnapshot>,
+    keep: usize,
+) -> Result<(), FsError> {
     // A claim has a name of its own for its snapshot, but `curve fs mount` does not.
     let mounts = client.session().fetch_info().await?.mounts;
-    for old in &all[..all.len().saturating_sub(import.keep as usize)] {
+    for old in all.drain(..all.len().saturating_sub(keep)) {
         let suffix = format!("{SNAPSHOT_NODE_INFIX}{}", digest(&old.name));
         if !mounts.iter().any(|mount| mount.node.ends_with(&suffix)) {
             client.delete_snapshot(&old.name).await?;
         }
     }
-    Ok(all.pop().unwrap_or_default().name)
+    Ok(())
 }
 
 async fn take(

@@ -22,6 +22,8 @@ use crate::metadata::MetadataClient;
 const PASSES_MAX: usize = 4;
 /// The longest pause after a failed attempt. A request ends it.
 const RETRY_MAX: Duration = Duration::from_secs(300);
+/// The longest pause between two searches for the files of deleted imports, which read all records.
+const SEARCH_PAUSE_MAX: Duration = Duration::from_secs(6 * 3600);
 /// How often an import looks at the policy that this process has.
 const POLL: Duration = Duration::from_millis(100);
 
@@ -38,7 +40,27 @@ fn if_due(policy: &DataPolicy, id: u64) -> Option<&Import> {
     (is_due || status.running.is_some() || !status.error.is_empty()).then_some(import)
 }
 
+/// The ids of the deleted imports of which only the keys are left.
+pub(super) fn removed(policy: &DataPolicy) -> Option<Vec<u64>> {
+    let removed = policy.imports.iter().filter(|it| it.is_removed() && !policy.is_read_only());
+    Some(Vec::from_iter(removed.map(|import| import.id))).filter(|ids| !ids.is_empty())
+}
+
 impl Runner {
+    /// Has the MDS drop the keys of each of these imports once nothing has its files.
+    pub(super) async fn forget_imports(&self, removed: Vec<u64>) {
+        let (health, mut backoff) = (self.register_job(), Backoff::new(RETRY, SEARCH_PAUSE_MAX));
+        loop {
+            sleep(backoff.next_delay()).await;
+            let search = import::used(&self.client);
+            if let Some(used) = health.attempt("find the files of deleted imports", search).await {
+                for id in removed.iter().filter(|id| !used.contains(id)) {
+                    self.report(Report::ForgetImport(*id)).await;
+                }
+            }
+        }
+    }
+
     pub(super) async fn run_imports(&self) {
         let (mut jobs, slots) = (self.jobs.clone(), Semaphore::new(PASSES_MAX));
         let (mut running, mut ids) = (FuturesUnordered::new(), BTreeSet::new());

@@ -1,24 +1,18 @@
-//! What the exports to one prefix remember, in a file that only root can read.
-//!
-//! Its data is a list of hashes, each of the fact that an object with some key and ETag has some
-//! version of a file. Such a fact never becomes false, so a torn or stale list is safe. Its extended
-//! attributes are the unfinished multipart uploads. An export without a journal only takes longer, so
-//! failures to write one are logged. See `bucket/FORMAT.md`.
+//! The unfinished multipart uploads of an export, as the extended attributes of a file that only root
+//! can read. An export without a journal only cannot resume them, so failures to write one are logged.
+//! See `bucket/FORMAT.md`.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::HashMap;
 
 use bytes::Bytes;
 use curve_types::Ino;
 use curve_wire::file::{mutation, query};
-use curve_wire::proto::{FileName, MakeFile, SetAttributes, SetXattr, WriteFile};
-use futures::TryStreamExt;
+use curve_wire::proto::{FileName, MakeFile, RemoveFile, SetXattr};
 use parking_lot::Mutex;
 use prost::Message;
 use tokio::sync::OnceCell;
 
 use super::hash;
-use crate::blocks::BLOCK_LEN_MAX;
-use crate::data_path::DataPath;
 use crate::error::{FsError, if_exists};
 use crate::inode::is_regular;
 use crate::metadata::{MetadataClient, clone, tree};
@@ -27,8 +21,6 @@ use crate::request::Request;
 /// In the root of the file system.
 pub const DIRECTORY: &str = ".curve-exports";
 const UPLOAD_PREFIX: &str = "user.upload.1.";
-/// For fewer objects, asking the bucket about each takes a few round trips.
-const FACTS_MIN: usize = 256;
 
 /// An unfinished multipart upload, with the mark that its object will have.
 #[derive(Clone, Message)]
@@ -54,32 +46,22 @@ pub struct Journal<'a> {
     name: Bytes,
     /// The file is created when it is first written.
     ino: OnceCell<Ino>,
-    old_facts: HashSet<u64>,
-    facts: Mutex<Vec<u64>>,
     /// Those of earlier exports, by key.
     uploads: Mutex<HashMap<Bytes, Upload>>,
 }
 
 impl<'a> Journal<'a> {
     pub async fn open(client: &'a MetadataClient, name: &str) -> Result<Self, FsError> {
-        let (ino, old_facts, facts, uploads) = Default::default();
-        let mut journal =
-            Self { client, name: name.to_owned().into(), ino, old_facts, facts, uploads };
-        match journal.load().await {
-            Err(error) if error.is_missing() || error.is_unreadable_data() => {}
-            loaded => loaded?,
-        }
+        let (ino, uploads) = Default::default();
+        let mut journal = Self { client, name: name.to_owned().into(), ino, uploads };
+        if_exists(journal.load().await)?;
         Ok(journal)
-    }
-
-    fn data_path(&self) -> DataPath {
-        DataPath::new(self.client.session().clone(), self.client.blocks().clone())
     }
 
     async fn load(&mut self) -> Result<(), FsError> {
         let directory = self.client.look_up(Ino::ROOT, DIRECTORY.into()).await?;
         let file = self.client.look_up(Ino(directory.ino), self.name.clone()).await?;
-        // Another user could make an export skip files.
+        // Another user could make an export complete an upload of other data.
         if !clone::is_private(&directory) || !is_regular(file.mode) {
             return Ok(());
         }
@@ -89,10 +71,7 @@ impl<'a> Journal<'a> {
             let value = session.query(Request::INTERNAL, ino, query::Xattr(ino, name)).await?;
             self.uploads.get_mut().extend(Upload::decode(value).map(|it| (it.key.clone(), it)));
         }
-        let data = self.data_path();
-        let slices = data.slice_pages(ino).try_concat().await?;
-        let list = data.fetch(&slices, 0, file.size).await?;
-        self.old_facts = list.as_chunks().0.iter().copied().map(u64::from_le_bytes).collect();
+        self.ino = OnceCell::from(ino);
         Ok(())
     }
 
@@ -117,45 +96,21 @@ impl<'a> Journal<'a> {
 
     async fn change<F: Future<Output = Result<(), FsError>>>(&self, change: impl FnOnce(Ino) -> F) {
         if let Err(error) = async { change(self.file().await?).await }.await {
-            tracing::warn!(%error, "failed to write the export's journal; the next export will take longer");
+            tracing::warn!(%error, "failed to write the export's journal");
         }
     }
 
-    pub fn knows(&self, fact: u64) -> bool {
-        self.old_facts.contains(&fact)
-    }
-
-    pub fn add(&self, fact: u64) {
-        self.facts.lock().push(fact);
-    }
-
-    /// Replaces the list with the facts of this export.
-    pub async fn save(&self) {
-        let facts = std::mem::take(&mut *self.facts.lock());
-        if facts.len() < FACTS_MIN || facts.iter().all(|fact| self.knows(*fact)) {
-            return;
-        }
-        let list = Bytes::from_iter(facts.into_iter().flat_map(u64::to_le_bytes));
-        let (session, data) = (self.client.session(), self.data_path());
-        let write = async |ino: Ino| {
-            for (piece, at) in
-                list.chunks(BLOCK_LEN_MAX as usize).zip((0..).step_by(BLOCK_LEN_MAX as usize))
-            {
-                let piece = (at, list.slice_ref(piece));
-                let upload =
-                    data.upload_until_done(Request::INTERNAL, ino.partition(), piece, || false);
-                let slices = vec![super::super::in_time(upload).await?];
-                let write = WriteFile { ino: ino.0, slices, ..WriteFile::default() };
-                session.mutate(Request::INTERNAL, ino, mutation::Write(write)).await?;
-            }
-            let cut = SetAttributes {
-                ino: ino.0,
-                size: Some(list.len() as u64),
-                ..SetAttributes::default()
-            };
-            session.mutate(Request::INTERNAL, ino, mutation::SetAttributes(cut)).await.map(drop)
+    /// Call once no upload is unfinished.
+    pub async fn remove(&self) {
+        let remove = async |_| {
+            let parent = self.client.look_up(Ino::ROOT, DIRECTORY.into()).await?.ino;
+            let remove = RemoveFile { parent, name: self.name.clone() };
+            let session = self.client.session();
+            session.mutate(Request::INTERNAL, Ino(parent), mutation::Unlink(remove)).await
         };
-        self.change(write).await;
+        if self.ino.initialized() {
+            self.change(remove).await;
+        }
     }
 
     pub fn take_upload(&self, key: &Bytes) -> Option<Upload> {

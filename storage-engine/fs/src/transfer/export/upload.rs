@@ -48,20 +48,19 @@ impl<'a> Uploader<'a> {
         Self { reader, snapshot: snapshot.id, destination, journal, progress, memory, large_files }
     }
 
-    /// Returns the ETag of the object.
     pub async fn upload(
         &self,
         key: &Bytes,
         file: &FileAttributes,
         mark: &Mark,
-    ) -> Result<String, ExportError> {
+    ) -> Result<(), ExportError> {
         if file.size > PART_LEN_MIN {
             return Box::pin(self.upload_parts(key, file, mark)).await;
         }
         let (data, _memory) = self.read(Ino(file.ino), 0..file.size).await?;
-        let e_tag = self.destination.put(key, mark, data).await?;
+        self.destination.put(key, mark, data).await?;
         self.progress.lock().uploaded_bytes += file.size;
-        Ok(e_tag)
+        Ok(())
     }
 
     async fn upload_parts(
@@ -69,7 +68,7 @@ impl<'a> Uploader<'a> {
         key: &Bytes,
         file: &FileAttributes,
         mark: &Mark,
-    ) -> Result<String, ExportError> {
+    ) -> Result<(), ExportError> {
         let _slot = self.large_files.acquire().await;
         let mut resumed = None;
         if let Some(old) = self.journal.take_upload(key) {
@@ -103,17 +102,17 @@ impl<'a> Uploader<'a> {
             Ok::<_, ExportError>((number, e_tag))
         });
         parts.extend(uploads.buffer_unordered(PARTS_AT_ONCE).try_collect::<Vec<_>>().await?);
-        let e_tag = self.destination.complete(key, id, &parts).await?;
+        self.destination.complete(key, id, &parts).await?;
         self.journal.forget(&upload).await;
-        Ok(e_tag)
+        Ok(())
     }
 
     /// Aborts the unfinished uploads of earlier exports that this one has not needed.
-    pub async fn abort_unused(&self) -> Result<(), ExportError> {
+    pub async fn finish(&self) -> Result<(), ExportError> {
         for upload in self.journal.take_uploads() {
             self.destination.abort(&upload.key, &upload.id).await?;
-            self.journal.forget(&upload).await;
         }
+        self.journal.remove().await;
         Ok(())
     }
 

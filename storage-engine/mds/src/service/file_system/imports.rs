@@ -26,10 +26,6 @@ fn id_of(path: &str, source: &Bucket) -> u64 {
     digest.iter().take(size_of::<u64>()).fold(0, |id, byte| id << 8 | u64::from(*byte))
 }
 
-fn credentials_of(source: &Bucket) -> CredentialSource {
-    source.options.as_ref().map_or(CredentialSource::Keys, |options| options.credentials())
-}
-
 impl Service {
     fn file_system_in(&self, scope: &Scope, id: &Bytes) -> Result<VolumeId, Status> {
         let id = volume_id(id)?;
@@ -62,8 +58,9 @@ impl Service {
     async fn plan_import(&self, import: &mut Import, role: Role) -> Result<log::Bucket, Status> {
         import.validate().map_err(Status::invalid_argument)?;
         let source = bucket::plan_new(import.bucket.take().unwrap_or_default());
-        let has_own_credentials =
-            matches!(credentials_of(&source), CredentialSource::Keys | CredentialSource::Anonymous);
+        let has_own_credentials = source.options.as_ref().is_none_or(|options| {
+            matches!(options.credentials(), CredentialSource::Keys | CredentialSource::Anonymous)
+        });
         if role == Role::Tenant && !has_own_credentials {
             return Err(Status::permission_denied(
                 "a tenant cannot use the cluster's own role: give access keys, or a public bucket",
@@ -93,14 +90,11 @@ impl Service {
         let found =
             imports.find(|it| it.id == import).and_then(|it| Some((&it.path, it.bucket.as_ref()?)));
         match found {
-            Some((_, source)) if credentials_of(source) != CredentialSource::Keys => {
-                Ok(source.clone())
-            }
             Some((path, source)) => Err(Status::not_found(format!(
                 "a metadata copy has no keys: import {} at {path} again",
                 source.location()
             ))),
-            None => Err(Status::not_found("its import is forgotten: repeat it with the same path")),
+            None => Err(Status::not_found("its import is deleted: repeat it with the same path")),
         }
     }
 }

@@ -1,5 +1,5 @@
-//! The imports of a file system. A deleted one keeps its bucket and its keys, because clones and
-//! snapshots may still have its files.
+//! The imports of a file system. A deleted one keeps its bucket and its keys until a metaserver
+//! reports that no clone or snapshot has its files.
 
 use curve_wire::proto::{Bucket, DataPolicy, Import, ImportStatus};
 
@@ -41,8 +41,8 @@ pub fn set(volume: &Volume, policy: &mut DataPolicy, wanted: Import) -> Result<u
     let position = policy.imports.iter().position(|old| old.id == id);
     if position.is_none() && policy.imports.len() >= IMPORTS_MAX {
         let message = format!(
-            "the file system has {IMPORTS_MAX} imports, which is the limit: remove deleted ones \
-             with `curve fs import --forget`"
+            "the file system has {IMPORTS_MAX} imports, which is the limit; a deleted one counts while \
+             claims, clones or snapshots have its files"
         );
         return Err(Refusal::new(Reason::Exhausted, message));
     }
@@ -52,7 +52,6 @@ pub fn set(volume: &Volume, policy: &mut DataPolicy, wanted: Import) -> Result<u
     let new = Import {
         request: old.request + u64::from(is_request),
         is_deleted: false,
-        has_snapshots: old.has_snapshots,
         status: old.status.or(Some(ImportStatus { id, ..ImportStatus::default() })),
         ..wanted
     };
@@ -77,12 +76,8 @@ pub fn delete(policy: &mut DataPolicy, id: u64) {
     }
 }
 
-pub fn forget(policy: &mut DataPolicy, id: u64) -> Result<(), Refusal> {
-    if find(policy, id).is_some_and(|import| !import.is_removed()) {
-        return Err(Refusal::new(Reason::Precondition, "the import is not deleted yet"));
-    }
-    policy.imports.retain(|import| import.id != id);
-    Ok(())
+pub fn forget(policy: &mut DataPolicy, id: u64) {
+    policy.imports.retain(|import| import.id != id || !import.is_removed());
 }
 
 pub fn record_status(policy: &mut DataPolicy, status: ImportStatus) {
@@ -90,7 +85,5 @@ pub fn record_status(policy: &mut DataPolicy, status: ImportStatus) {
         import.status.as_ref().is_some_and(|old| old.sequence < status.sequence)
     };
     let Some(import) = find(policy, status.id).filter(is_newer) else { return };
-    import.has_snapshots |= !status.snapshot.is_empty();
     import.status = Some(status).filter(|status| !(status.is_removed && import.is_deleted));
-    policy.imports.retain(|import| !import.is_removed() || import.has_snapshots);
 }

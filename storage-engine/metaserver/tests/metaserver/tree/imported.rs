@@ -1,7 +1,7 @@
 //! The mutations of an import can be repeated, and its records keep their format.
 
 use bytes::Bytes;
-use curve_metaserver::{Errno, Key, attributes, slices};
+use curve_metaserver::{Errno, Key, attributes, slices, used_imports};
 use curve_types::Ino;
 use curve_wire::proto::{BeginImport, ImportEntry, ImportFiles, SourceObject, mutation::Kind};
 use prost::Message;
@@ -55,4 +55,5 @@ fn a_stored_part_names_its_object() {
     let (key, e_tag, version) = ("k".into(), "e".into(), "v".into());
     let expected = SourceObject { import: 7, key, size: 5, e_tag, version, modified_secs: 0 };
     assert_eq!((slice.block, SourceObject::decode(slice.source)), (9, Ok(expected)));
+    assert_eq!(refusal(used_imports(&memory, Ino::ROOT)), Ok((vec![7], None)));
 }

@@ -69,6 +69,7 @@ impl From<ReadOnly> for Wire {
             ReadOnly::DueSnapshots => Self::DueSnapshots(true),
             ReadOnly::Clock => Self::Clock(true),
             ReadOnly::CompareImport(args) => Self::CompareImport(args),
+            ReadOnly::UsedImports(from) => Self::UsedImports(from.0),
             ReadOnly::SmallFiles(near) => Self::SmallFiles(near.0),
             ReadOnly::ExportRecords(range) => Self::ExportRecords(range),
             ReadOnly::ChangedRanges(page) => Self::ChangedRanges(page),
@@ -122,6 +123,7 @@ impl From<Wire> for Kind {
             Wire::DueSnapshots(_) => ReadOnly::DueSnapshots,
             Wire::Clock(_) => ReadOnly::Clock,
             Wire::CompareImport(args) => ReadOnly::CompareImport(args),
+            Wire::UsedImports(from) => ReadOnly::UsedImports(Ino(from)),
             Wire::SmallFiles(near) => ReadOnly::SmallFiles(Ino(near)),
             Wire::ExportRecords(range) => ReadOnly::ExportRecords(range),
             Wire::ChangedRanges(page) => ReadOnly::ChangedRanges(page),
@@ -203,6 +205,9 @@ fn encode_reply(reply: Reply, wire: &mut QueryReply) {
         Reply::Clock(now_ns) => wire.now_ns = now_ns,
         Reply::ExportRecords(exported) => wire.exported = Some(exported),
         Reply::ChangedRanges(numbers) | Reply::CompareImport(numbers) => wire.numbers = numbers,
+        Reply::UsedImports((ids, next)) => {
+            (wire.numbers, wire.next_ino) = (ids, next.map(|it| it.0))
+        }
         Reply::SmallFiles(maps) => {
             wire.inodes = maps.iter().map(|map| map.attributes).collect();
             wire.slices = maps.into_iter().flat_map(|map| map.slices).collect();
@@ -299,6 +304,7 @@ fn decode_read(query: &ReadOnly, wire: QueryReply) -> Option<Reply> {
         ReadOnly::FilePins(_) => Reply::FilePins(wire.file_pins),
         ReadOnly::Clock => Reply::Clock(wire.now_ns),
         ReadOnly::CompareImport(_) => Reply::CompareImport(wire.numbers),
+        ReadOnly::UsedImports(_) => Reply::UsedImports((wire.numbers, wire.next_ino.map(Ino))),
         ReadOnly::SmallFiles(_) => {
             let map = |(attributes, slice)| FileMap { attributes, slices: vec![slice] };
             Reply::SmallFiles(wire.inodes.into_iter().zip(wire.slices).map(map).collect())
