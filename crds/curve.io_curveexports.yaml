@@ -145,7 +145,7 @@ spec:
                 - type
                 x-kubernetes-list-type: map
               lastJob:
-                description: The Job of the last run that has ended. It is not started again.
+                description: The Job of the last successful run.
                 type: string
               lastRefresh:
                 description: The value of the annotation `curve.io/refresh` that the last successful run has followed.

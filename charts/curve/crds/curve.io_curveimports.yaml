@@ -148,6 +148,9 @@ spec:
             description: Observed state of the import. It is Ready once the last requested pass has ended.
             nullable: true
             properties:
+              cluster:
+                description: The name of its CurveCluster.
+                type: string
               conditions:
                 description: The condition Ready, with the reason if it is false.
                 items:
@@ -201,7 +204,7 @@ spec:
                 nullable: true
                 type: integer
               path:
-                description: The directory within it.
+                description: The directory within the file system.
                 type: string
               phase:
                 description: Pending, Ready, Failed, or Degraded while claims get an earlier snapshot.

@@ -72,7 +72,7 @@ pub fn install_mountpoint(paths: &Paths) -> Result<PathBuf> {
     if program.is_file() {
         return Ok(program);
     }
-    packages::ensure_all(&["cmake", "libclang-dev"], &mut Step::quiet())?;
+    packages::ensure_all(&["cmake", "libclang-dev", "libfuse3-dev"], &mut Step::quiet())?;
     let work = paths.cache.join(format!("{name}-target"));
     let _ = fs::remove_dir_all(&work);
     let source = MOUNTPOINT.unpack(paths, &work)?;
