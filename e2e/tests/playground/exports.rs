@@ -19,7 +19,7 @@ const FUNCTIONS: &str = r#"
 "#;
 
 const EXPORT: &str = r#"
-    soon s3 out -X PUT; put out/run/foreign kept
+    put out/run/foreign kept
     mkdir -p a/v; $CURVE fs quota data /v --size 1Gi; mkdir -p a/v/run/{d,many}; cd a/v/run
     head -c 20M /dev/urandom >d/big; truncate -s 9M sparse; echo end >>sparse; touch empty $'\xff'
     echo odd >'a +%&<é?# '; ln -s d/big link; for n in $(seq 300); do echo $n >many/$n; done; cd -
@@ -41,7 +41,10 @@ const EXPORT: &str = r#"
 
     $CURVE fs snapshot create data@named /v; echo later >a/v/run/many/5
     holds '.uploaded_files == 0' fs export data@named /run $OUT
-    $CURVE fs import data /back $OUT; cmp a/{v/run,back}/d/big
+    $CURVE fs import data /back $OUT; cmp a/{v/run,back}/sparse
+    s3 out/run/d/big -X DELETE
+    refused '1 files cannot be read' $CURVE fs export data /back/d --bucket out --endpoint $ENDPOINT --prefix again
+    test -z "$(s3 'out?uploads=' | grep '<UploadId>')"
     refused 'choose another prefix' $CURVE fs export data /v/run $OUT
 "#;
 
@@ -61,9 +64,11 @@ const RESUME: &str = r#"
     test -z "$(ls a/.curve-exports)"
 "#;
 
+/// Runs first, while the file system has no policy, and so no other background jobs.
 const ABANDON: &str = r#"
-    has_snapshot() { holds '.snapshots | any(.name | startswith("export-"))' fs snapshot list data; }
-    $CURVE fs export data /v/large --bucket out --endpoint $PROXY --prefix abandoned & export=$!
+    has_snapshot() { holds '.snapshots | length > 0' fs snapshot list data; }
+    mkdir a/first; touch a/first/{1..100}
+    $CURVE fs export data /first --bucket out --endpoint $PROXY --prefix abandoned & export=$!
     soon has_snapshot; kill -9 $export
     for _ in $(seq 300); do has_snapshot || break; sleep 1; done; if has_snapshot; then false; fi
 "#;
@@ -77,7 +82,8 @@ fn export(name: &str, start: fn(&Path, &str, [&str; 2]) -> Result<S3Server>) -> 
     // Its narrow link delays the answers to the parts.
     let proxy = SlowS3::start(&server.address, Duration::ZERO, 1 << 10)?;
     let prelude = format!("{}PROXY={}{FUNCTIONS}", server.shell(), proxy.endpoint);
-    for script in [EXPORT, RESUME].into_iter().chain(is_long().then_some(ABANDON)) {
+    directory.bash(&[&prelude, "soon s3 out -X PUT"].concat())?;
+    for script in is_long().then_some(ABANDON).into_iter().chain([EXPORT, RESUME]) {
         directory.bash(&[&prelude, script].concat())?;
     }
     mount.unmount()?;

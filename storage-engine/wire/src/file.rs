@@ -95,6 +95,8 @@ pub const SMALL_FILES_MAX: u64 = 16;
 pub const SMALL_FILE_LEN_MAX: u64 = 1 << 20;
 /// Inode numbers per range whose changes a snapshot tracks: about 100 KiB of records if all are used.
 pub const CHANGED_RANGE_LEN: u64 = 256;
+/// Precedes 16 hexadecimal digits in the name of an export's snapshot, session and journal.
+pub const EXPORT_PREFIX: &str = "export-";
 /// Precedes the number of a metadata copy in the name of the snapshot that keeps its blocks.
 pub const COPY_SNAPSHOT_PREFIX: &str = "metadata-copy-";
 /// In the node name of a snapshot's attachment, this follows the name of the node, so that it does

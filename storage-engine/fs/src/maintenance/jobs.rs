@@ -32,8 +32,7 @@ use super::problems::{JobHealth, Problems};
 use super::warmup::{self, WarmupError};
 use super::{block_check, lifecycle, trash};
 use crate::error::FsError;
-use crate::metadata::snapshots::{self, is_export_name};
-use crate::metadata::{MetadataClient, clone};
+use crate::metadata::{MetadataClient, clone, snapshots};
 use crate::request::Request;
 use crate::shared_cache::CacheStore;
 use crate::volume::volume_id;
@@ -50,8 +49,6 @@ const COUNT_PAUSE: Duration = Duration::from_millis(5);
 const WARMUP_ATTEMPTS: u32 = 5;
 /// The pause after a failed walk of the trash or the tree.
 const WALK_RETRY: Duration = Duration::from_secs(60);
-/// An export that has not renewed its session for this long loses its snapshot, and so fails.
-const EXPORT_SILENCE_MAX: Duration = Duration::from_secs(120);
 /// The MDS stores and logs the errors.
 const ERROR_CHARS_MAX: usize = 600;
 const DAMAGED_FILES_SHOWN: usize = 3;
@@ -120,9 +117,8 @@ async fn serve(
             () = runner.follow(|policy| policy.cache.clone(), |it| runner.shrink_cache(it)) => {}
             () = runner.run_imports() => {}
             () = runner.follow(imports::removed, |it| runner.forget_imports(it)) => {}
-            () = runner.follow(|policy| writable(policy).map(drop), |()| runner.end_killed_exports()) => {}
             () = runner.keep_accounts() => {}
-            () = runner.discard_abandoned_restores() => {}
+            () = runner.clean_up_after_kills() => {}
             () = runner.name_damaged_files() => {}
         }
     };
@@ -189,41 +185,25 @@ impl Runner {
         }
     }
 
-    /// The MDS lists such a restore until its session is closed.
-    async fn discard_abandoned_restores(&self) {
+    /// The MDS lists a killed restore or export until its session is closed.
+    async fn clean_up_after_kills(&self) {
         let health = self.register_job();
         loop {
             let abandoned = self.jobs.borrow().abandoned_restores.clone();
+            let exports = self.jobs.borrow().killed_exports.clone();
             let discard = async {
                 let mut outcome = Ok(());
                 for origin in abandoned {
                     outcome = outcome.and(Box::pin(self.discard_restore(&origin)).await);
                 }
+                for (session, snapshot) in exports {
+                    self.client.delete_snapshot(&snapshot).await?;
+                    self.mds.detach(SessionId(session), self.file_system).await?;
+                }
                 outcome
             };
-            health.attempt("remove the files of a killed restore", discard).await;
+            health.attempt("clean up after a killed restore or export", discard).await;
             sleep(PERIOD).await;
-        }
-    }
-
-    /// An export attaches under the name of its snapshot.
-    async fn end_killed_exports(&self) {
-        let (client, health) = (&self.client, self.register_job());
-        let end = async || {
-            for snapshot in client.snapshots().await?.iter().filter(|it| is_export_name(&it.name)) {
-                let mounts = client.session().fetch_info().await?.mounts;
-                let own = mounts.iter().find(|mount| mount.node == snapshot.name);
-                if own
-                    .is_none_or(|own| Duration::from_millis(own.last_seen_ms) > EXPORT_SILENCE_MAX)
-                {
-                    client.delete_snapshot(&snapshot.name).await?;
-                }
-            }
-            Ok::<_, FsError>(())
-        };
-        loop {
-            sleep(EXPORT_SILENCE_MAX).await;
-            health.attempt("delete the snapshot of a killed export", end()).await;
         }
     }
 

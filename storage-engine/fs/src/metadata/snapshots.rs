@@ -36,16 +36,6 @@ const POLL_MAX: Duration = Duration::from_millis(200);
 /// How long a failed attempt tries to clean up. The collector does the rest.
 const ABORT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The name of an export's snapshot, attachment and journal.
-pub fn export_name(hash: u64) -> String {
-    format!("export-{hash:016x}")
-}
-
-pub fn is_export_name(name: &str) -> bool {
-    let hash = name.rsplit('-').next().and_then(|hash| u64::from_str_radix(hash, 16).ok());
-    hash.is_some_and(|hash| export_name(hash) == name)
-}
-
 /// Why a snapshot cannot be taken, found or cloned.
 #[derive(Debug, Error)]
 pub enum SnapshotError {

@@ -16,7 +16,7 @@ use bytes::Bytes;
 use curve_bucket::{BucketError, Destination, Listed, Listing, Mark, Prefix};
 use curve_client::{MdsClient, VolumeBy};
 use curve_types::{ByteSize, Ino};
-use curve_wire::file::query;
+use curve_wire::file::{EXPORT_PREFIX, query};
 use curve_wire::proto::{self, FileAttributes, FileSnapshot, Import};
 use futures::stream::{self, BoxStream};
 use futures::{StreamExt, TryStreamExt};
@@ -29,7 +29,7 @@ use self::upload::Uploader;
 use super::SnapshotReader;
 use crate::error::FsError;
 use crate::inode::{is_directory, is_regular};
-use crate::metadata::snapshots::{SnapshotError, export_name};
+use crate::metadata::snapshots::SnapshotError;
 
 /// How long the first request is retried. A failure then is more likely a typo than an outage.
 const FIRST_CONTACT: Duration = Duration::from_secs(5);
@@ -148,7 +148,7 @@ pub async fn export(
     Prefix::open(request.bucket, FIRST_CONTACT, Arc::default())?.first(Bytes::new()).await?;
     let destination = &Destination(Prefix::open(request.bucket, RETRY_TIMEOUT, Arc::default())?);
     let ends = [Import::normal_path(request.path), request.bucket.location()];
-    let name = &export_name(hash(&ends.each_ref().map(String::as_bytes)));
+    let name = &format!("{EXPORT_PREFIX}{:016x}", hash(&ends.each_ref().map(String::as_bytes)));
     let reader = &SnapshotReader::attach_as(mds, request.file_system.clone(), name).await?;
     let work = async {
         // One that a killed export has left would lack the latest changes.
@@ -181,7 +181,10 @@ pub async fn export(
         () = cancel => Err(ExportError::Interrupted),
     };
     let deleted = reader.client().delete_snapshot(name).await;
-    reader.client().detach().await;
+    // Otherwise the silent session makes a metaserver delete it.
+    if deleted.is_ok() {
+        reader.client().detach().await;
+    }
     done.and(deleted.map(drop).map_err(Into::into))
 }
 

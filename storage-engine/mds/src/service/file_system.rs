@@ -24,7 +24,7 @@ use tonic::{Request, Response, Status};
 use super::caller::Caller;
 use super::volume_reply::{page_limit, volume_to_proto};
 use super::{Service, VIEWERS, consent, volume_id};
-use crate::leader::killed_restores::abandoned_directories;
+use crate::leader::killed_restores::{abandoned_directories, killed_exports};
 use crate::log::{self, WireId, answer, command::Kind};
 use crate::node::{not_found, status};
 use crate::plan::feature_level::admit_program;
@@ -499,7 +499,10 @@ fn jobs_of(view: ClusterView<'_>, metaserver: &str) -> Vec<FileSystemJobs> {
     let jobs = |(id, volume): (VolumeId, &Volume)| {
         let abandoned_restores = abandoned_directories(view, volume);
         let damaged_chunks = damaged_chunks(view, volume);
-        if volume.policy().is_none() && abandoned_restores.is_empty() && damaged_chunks.is_empty() {
+        let killed_exports = killed_exports(view, volume);
+        let is_clean =
+            abandoned_restores.is_empty() && killed_exports.is_empty() && damaged_chunks.is_empty();
+        if volume.policy().is_none() && is_clean {
             return None;
         }
         let first = *view.state.copysets.of_partitions(id, volume.pool).first()?;
@@ -508,6 +511,7 @@ fn jobs_of(view: ClusterView<'_>, metaserver: &str) -> Vec<FileSystemJobs> {
             id: id.to_wire(),
             policy: Some(volume.policy().cloned().unwrap_or_default()),
             abandoned_restores,
+            killed_exports: killed_exports.into_iter().collect(),
             damaged_chunks,
             ceiling: Some(view.state.tenants.ceiling(id, &view.state.volumes)),
         })

@@ -6,7 +6,7 @@ use std::time::Duration;
 use curve_types::Backoff;
 use curve_wire::file::now_ns;
 use curve_wire::proto::policy_change::Kind as Report;
-use curve_wire::proto::{DataPolicy, Import, ImportStatus};
+use curve_wire::proto::{DataPolicy, Import, ImportStatus, UnusedImport};
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use parking_lot::Mutex;
@@ -40,22 +40,23 @@ fn if_due(policy: &DataPolicy, id: u64) -> Option<&Import> {
     (is_due || status.running.is_some() || !status.error.is_empty()).then_some(import)
 }
 
-/// The ids of the deleted imports of which only the keys are left.
-pub(super) fn removed(policy: &DataPolicy) -> Option<Vec<u64>> {
+/// The deleted imports of which only the keys are left.
+pub(super) fn removed(policy: &DataPolicy) -> Option<Vec<UnusedImport>> {
     let removed = policy.imports.iter().filter(|it| it.is_removed() && !policy.is_read_only());
-    Some(Vec::from_iter(removed.map(|import| import.id))).filter(|ids| !ids.is_empty())
+    Some(Vec::from_iter(removed.map(|it| UnusedImport { id: it.id, request: it.request })))
+        .filter(|ids| !ids.is_empty())
 }
 
 impl Runner {
     /// Has the MDS drop the keys of each of these imports once nothing has its files.
-    pub(super) async fn forget_imports(&self, removed: Vec<u64>) {
+    pub(super) async fn forget_imports(&self, removed: Vec<UnusedImport>) {
         let (health, mut backoff) = (self.register_job(), Backoff::new(RETRY, SEARCH_PAUSE_MAX));
         loop {
             sleep(backoff.next_delay()).await;
             let search = import::used(&self.client);
             if let Some(used) = health.attempt("find the files of deleted imports", search).await {
-                for id in removed.iter().filter(|id| !used.contains(id)) {
-                    self.report(Report::ForgetImport(*id)).await;
+                for unused in removed.iter().filter(|it| !used.contains(&it.id)) {
+                    self.report(Report::ForgetImport(*unused)).await;
                 }
             }
         }

@@ -46,7 +46,7 @@ pub struct Journal<'a> {
     name: Bytes,
     /// The file is created when it is first written.
     ino: OnceCell<Ino>,
-    /// Those of earlier exports, by key.
+    /// By key.
     uploads: Mutex<HashMap<Bytes, Upload>>,
 }
 
@@ -113,8 +113,8 @@ impl<'a> Journal<'a> {
         }
     }
 
-    pub fn take_upload(&self, key: &Bytes) -> Option<Upload> {
-        self.uploads.lock().remove(key)
+    pub fn upload_of(&self, key: &Bytes) -> Option<Upload> {
+        self.uploads.lock().get(key).cloned()
     }
 
     pub fn take_uploads(&self) -> Vec<Upload> {
@@ -122,6 +122,7 @@ impl<'a> Journal<'a> {
     }
 
     pub async fn record(&self, upload: &Upload) {
+        self.uploads.lock().insert(upload.key.clone(), upload.clone());
         let (name, value) = (upload.xattr_name(), upload.encode_to_vec().into());
         self.change(|ino| {
             let set = SetXattr { ino: ino.0, name, value, ..SetXattr::default() };
@@ -131,6 +132,7 @@ impl<'a> Journal<'a> {
     }
 
     pub async fn forget(&self, upload: &Upload) {
+        self.uploads.lock().remove(&upload.key);
         let name = upload.xattr_name();
         self.change(|ino| {
             let remove = mutation::RemoveXattr(FileName { ino: ino.0, name });

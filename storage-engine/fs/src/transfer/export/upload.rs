@@ -71,7 +71,7 @@ impl<'a> Uploader<'a> {
     ) -> Result<(), ExportError> {
         let _slot = self.large_files.acquire().await;
         let mut resumed = None;
-        if let Some(old) = self.journal.take_upload(key) {
+        if let Some(old) = self.journal.upload_of(key) {
             let is_of_file = (&old.export, &old.version) == (&mark.export, &mark.version);
             match is_of_file {
                 true => {
@@ -107,7 +107,7 @@ impl<'a> Uploader<'a> {
         Ok(())
     }
 
-    /// Aborts the unfinished uploads of earlier exports that this one has not needed.
+    /// Aborts the uploads of unreadable files, and those of earlier exports that this one has not needed.
     pub async fn finish(&self) -> Result<(), ExportError> {
         for upload in self.journal.take_uploads() {
             self.destination.abort(&upload.key, &upload.id).await?;

@@ -1,7 +1,7 @@
 //! The imports of a file system. A deleted one keeps its bucket and its keys until a metaserver
 //! reports that no clone or snapshot has its files.
 
-use curve_wire::proto::{Bucket, DataPolicy, Import, ImportStatus};
+use curve_wire::proto::{Bucket, DataPolicy, Import, ImportStatus, UnusedImport};
 
 use crate::state::refusal::invalid;
 use crate::state::{Reason, Refusal, Volume};
@@ -76,8 +76,8 @@ pub fn delete(policy: &mut DataPolicy, id: u64) {
     }
 }
 
-pub fn forget(policy: &mut DataPolicy, id: u64) {
-    policy.imports.retain(|import| import.id != id || !import.is_removed());
+pub fn forget(policy: &mut DataPolicy, UnusedImport { id, request }: UnusedImport) {
+    policy.imports.retain(|it| (it.id, it.request) != (id, request) || !it.is_removed());
 }
 
 pub fn record_status(policy: &mut DataPolicy, status: ImportStatus) {
