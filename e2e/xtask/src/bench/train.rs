@@ -30,6 +30,8 @@ use crate::tools::Tools;
 
 const DELAY: Duration = Duration::from_millis(20);
 const STARTS_WITHIN: Duration = Duration::from_secs(30);
+/// Until then, a mount waits for the one that has last downloaded a block.
+const CLAIMS_EXPIRE_AFTER: Duration = Duration::from_secs(10);
 /// Of the benchmark's own S3 server.
 const KEY: &str = "benchmark";
 const KEYS: [(&str, &str); 2] = [("AWS_ACCESS_KEY_ID", KEY), ("AWS_SECRET_ACCESS_KEY", KEY)];
@@ -210,6 +212,7 @@ impl Bench {
             Ok(epochs)
         })?;
         if let few @ 1.. = data.files / 100 {
+            std::thread::sleep(CLAIMS_EXPIRE_AFTER);
             let hundredth = || Ok(vec![self.epoch("a hundredth", data, &mount()?.at, few)?]);
             epochs.extend(with_empty_cache(&hundredth)?);
         }

@@ -8,8 +8,8 @@ use curve_wire::proto::{
     FileAttributes, FileOwner, LinkFile, MakeFile, RenameFile, SetAttributes, SetXattr,
 };
 use fuse_abi::linux::{
-    FOPEN_KEEP_CACHE, FOPEN_NOFLUSH, fuse_create_in, fuse_lseek_in, fuse_mkdir_in, fuse_mknod_in,
-    fuse_open_in, fuse_read_in, fuse_release_in,
+    FOPEN_KEEP_CACHE, fuse_create_in, fuse_lseek_in, fuse_mkdir_in, fuse_mknod_in, fuse_open_in,
+    fuse_read_in, fuse_release_in,
 };
 use nix::mount::MsFlags;
 
@@ -54,11 +54,6 @@ impl Mount {
         }
         let view = fs.view(ino).await?;
         attributes::check_open(&view.attributes, args.flags as i32)?;
-        if fs.is_snapshot() {
-            // Its pages never become stale, and a close has no data to commit or locks to release.
-            let flags = FOPEN_KEEP_CACHE | FOPEN_NOFLUSH;
-            return Ok(Reply::Opened { handle: fs.open_file(ino)?, flags });
-        }
         if args.flags as i32 & libc::O_ACCMODE != libc::O_RDONLY {
             fs.note_writer(ino);
         }
@@ -180,6 +175,10 @@ impl Mount {
         operation: Operation,
     ) -> Result<Reply, FsError> {
         match operation {
+            // The kernel then sends neither again, nor releases, and keeps the pages of closed files.
+            Operation::Open(_) | Operation::Flush(_) if fs.is_snapshot() => {
+                Err(FsError::Refused(libc::ENOSYS))
+            }
             Operation::Open(args) => self.open(fs, ino, args).await,
             Operation::Read(fuse_read_in { fh, offset, size, flags, .. }) => {
                 fs.note_handle_use(fh, ino);

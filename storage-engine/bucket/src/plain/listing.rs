@@ -82,6 +82,13 @@ struct CommonPrefix {
     prefix: String,
 }
 
+/// Only a bucket that has ever had versioning has a status.
+#[derive(Deserialize)]
+struct Versioning {
+    #[serde(rename = "Status")]
+    _status: String,
+}
+
 /// The parameters that select a page.
 type Position = Vec<(&'static str, Vec<u8>)>;
 
@@ -138,8 +145,17 @@ impl Prefix {
         Ok(None)
     }
 
-    /// Whether the server and the credentials allow a listing with versions.
+    /// Whether the bucket may have versions, and the credentials allow their listing. Some servers take
+    /// much longer for that listing.
     pub async fn lists_versions(&self) -> Result<bool, BucketError> {
+        let request = Request { query: vec![("versioning", b"")], ..Request::default() };
+        match self.send(&request).await {
+            // This request needs a permission of its own.
+            Err(error) if error.is_denied() => {}
+            Err(BucketError::Refused { .. }) => return Ok(false),
+            Ok(reply) if self.parse::<Versioning>(&reply).is_err() => return Ok(false),
+            reply => drop(reply?),
+        }
         let listing = Listing { with_versions: true, is_probe: true, ..Listing::default() };
         match self.fetch(&listing, &Position::new()).await {
             Err(BucketError::Refused { .. }) => Ok(false),

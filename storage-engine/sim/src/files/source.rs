@@ -31,6 +31,9 @@ impl Source {
     ) -> http::Result<HttpResponse> {
         let query = query.replace("%2F", "/");
         let query = BTreeMap::from_iter(query.split('&').filter_map(|pair| pair.split_once('=')));
+        if query.contains_key("versioning") {
+            return refuse(StatusCode::FORBIDDEN, "AccessDenied");
+        }
         let Some((first, last)) = range else { return self.list(&query) };
         let asked = query.get("versionId").and_then(|id| id.parse().ok());
         let Some(version) = asked.or(self.objects.get(key).copied()) else {
