@@ -59,13 +59,14 @@ spec:
               gid:
                 default: 0
                 description: The group of all files.
-                format: uint32
+                format: int64
+                maximum: 4294967294.0
                 minimum: 0.0
                 type: integer
               keep:
                 default: 3
                 description: The number of snapshots to keep. A claim keeps its own.
-                format: uint32
+                format: int32
                 maximum: 1000.0
                 minimum: 1.0
                 type: integer
@@ -130,7 +131,8 @@ spec:
               uid:
                 default: 0
                 description: The owner of all files.
-                format: uint32
+                format: int64
+                maximum: 4294967294.0
                 minimum: 0.0
                 type: integer
             required:
@@ -139,9 +141,9 @@ spec:
             type: object
             x-kubernetes-validations:
             - message: fileSystem and path are immutable
-              rule: self.fileSystem == oldSelf.fileSystem && self.?path == oldSelf.?path
+              rule: self.fileSystem == oldSelf.fileSystem && has(self.path) == has(oldSelf.path) && (!has(self.path) || self.path == oldSelf.path)
             - message: s3.bucket, s3.endpoint and s3.prefix are immutable
-              rule: self.s3.bucket == oldSelf.s3.bucket && self.s3.?endpoint == oldSelf.s3.?endpoint && self.s3.?prefix == oldSelf.s3.?prefix
+              rule: self.s3.bucket == oldSelf.s3.bucket && has(self.s3.endpoint) == has(oldSelf.s3.endpoint) && (!has(self.s3.endpoint) || self.s3.endpoint == oldSelf.s3.endpoint) && has(self.s3.prefix) == has(oldSelf.s3.prefix) && (!has(self.s3.prefix) || self.s3.prefix == oldSelf.s3.prefix)
           status:
             default:
               observedGeneration: -1

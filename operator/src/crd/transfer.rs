@@ -31,11 +31,16 @@ pub const ANNOTATION_REFRESH: &str = "curve.io/refresh";
 )]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 #[x_kube(
-    validation = Rule::new("self.fileSystem == oldSelf.fileSystem && self.?path == oldSelf.?path")
-        .message("fileSystem and path are immutable"),
     validation = Rule::new(
-        "self.s3.bucket == oldSelf.s3.bucket && self.s3.?endpoint == oldSelf.s3.?endpoint \
-         && self.s3.?prefix == oldSelf.s3.?prefix"
+        "self.fileSystem == oldSelf.fileSystem && has(self.path) == has(oldSelf.path) \
+         && (!has(self.path) || self.path == oldSelf.path)"
+    )
+    .message("fileSystem and path are immutable"),
+    validation = Rule::new(
+        "self.s3.bucket == oldSelf.s3.bucket && has(self.s3.endpoint) == has(oldSelf.s3.endpoint) \
+         && (!has(self.s3.endpoint) || self.s3.endpoint == oldSelf.s3.endpoint) \
+         && has(self.s3.prefix) == has(oldSelf.s3.prefix) \
+         && (!has(self.s3.prefix) || self.s3.prefix == oldSelf.s3.prefix)"
     )
     .message("s3.bucket, s3.endpoint and s3.prefix are immutable"),
 )]
@@ -57,13 +62,15 @@ pub struct CurveImportSpec {
     pub refresh: Option<String>,
     /// The number of snapshots to keep. A claim keeps its own.
     #[serde(default = "default_keep")]
-    #[schemars(range(min = 1, max = 1000))]
+    #[schemars(with = "i32", range(min = 1, max = 1000))]
     pub keep: u32,
     /// The owner of all files.
     #[serde(default)]
+    #[schemars(with = "i64", range(min = 0, max = 4_294_967_294_u32))]
     pub uid: u32,
     /// The group of all files.
     #[serde(default)]
+    #[schemars(with = "i64", range(min = 0, max = 4_294_967_294_u32))]
     pub gid: u32,
     /// The permissions of files, in octal and in quotes. Defaults to `"0644"`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
