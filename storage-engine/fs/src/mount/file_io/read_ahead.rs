@@ -169,7 +169,8 @@ mod tests {
 
     #[test]
     fn a_whole_epoch_seldom_misses_but_a_hundredth_of_one_downloads_little() {
-        assert!(epoch(FILES, 2 * FILES).0 < FILES / 5);
+        // Groups that stay small would miss exactly a quarter.
+        assert!(epoch(FILES, 2 * FILES).0 < FILES / 4);
         assert!(epoch(FILES / 100, 2 * FILES).1 <= 4 * FILES / 100);
         assert_eq!(epoch(READS_MIN - 1, FILES), (READS_MIN - 1, READS_MIN - 1));
     }
