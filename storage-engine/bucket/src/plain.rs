@@ -108,6 +108,11 @@ impl Response {
 }
 
 impl Prefix {
+    /// Whether a URL can address a key. That of any other key would lead to another object.
+    pub fn can_address(key: &[u8]) -> bool {
+        key.split(|byte| *byte == b'/').all(|name| !matches!(name, b"" | b"." | b".."))
+    }
+
     /// Does not contact the server. Failing requests are retried for `retry_timeout`.
     pub fn open(
         at: &proto::Bucket,

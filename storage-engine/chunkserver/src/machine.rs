@@ -103,6 +103,9 @@ impl BlockMachine {
             Command::Restore { volume, snapshot, epoch } => {
                 self.change_state(|state| state.restore(*volume, *snapshot, *epoch))
             }
+            Command::Seal { volume, seal } => {
+                self.change_state(|state| state.seal(*volume, *seal)).map(|()| false)
+            }
             Command::Digest { .. } => Ok(true),
             Command::Split { to, shards } => return Ok(self.split(*to, *shards)),
         };
@@ -145,6 +148,7 @@ impl BlockMachine {
             Command::Fence { .. }
             | Command::Revoke { .. }
             | Command::Thaw { .. }
+            | Command::Seal { .. }
             | Command::Split { .. } => {}
             Command::DeleteVolume { volume } => chunks.delete_volume(volume)?,
             Command::Snapshot { .. } if planted::has(Bug::EmptySnapshot) => {}

@@ -242,6 +242,7 @@ fn outcome(error: &ChunkError) -> &'static str {
         ChunkError::Damaged => "damaged",
         ChunkError::Frozen => "frozen",
         ChunkError::Thawed => "thawed",
+        ChunkError::Sealed => "sealed",
         ChunkError::Moved => "moved",
     }
 }

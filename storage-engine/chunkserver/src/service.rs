@@ -152,9 +152,10 @@ impl Inner {
                 Operation::Changes,
                 self.changes(principal, copyset, &frame).await.map(Payload::from),
             ),
-            KIND_USAGE => {
-                (Operation::Usage, self.usage(principal, copyset).await.map(Payload::from))
-            }
+            KIND_USAGE => (
+                Operation::Usage,
+                self.usage(principal, copyset, &frame.body).await.map(Payload::from),
+            ),
             kind => {
                 tracing::warn!(?principal, %copyset, kind, "rejected a frame of unknown kind");
                 (Operation::Unknown, Err(ChunkError::BadRequest))
@@ -182,8 +183,9 @@ impl Inner {
         let command = Command::decode_parts(&header, payload.clone()).map_err(malformed)?;
         authorize::command(&principal, &command)?;
         let (group, replica) = self.replicas.lookup(&self.host, copyset)?;
-        // Reject fenced writes without logging them, which is safe because fences only rise.
-        // Freezes are not checked here: a partitioned leader would never see the thaw.
+        // Reject fenced writes without logging them, which is safe because fences only rise. After
+        // a seal the client tries other replicas. Freezes are not checked here: a partitioned leader
+        // would never see the thaw.
         if let Some((chunk, writer)) = authorize::writer(&command) {
             let state = replica.state.read();
             state.check_read(chunk.volume, writer.session, writer.epoch)?;
@@ -349,12 +351,23 @@ impl Inner {
         Ok(changes)
     }
 
-    /// Returns the bytes used by each volume in this copyset.
-    async fn usage(&self, principal: Principal, copyset: CopysetId) -> Result<Bytes, ChunkError> {
+    /// Returns the bytes used by each volume in this copyset, or the exclusive ones of those in `body`.
+    async fn usage(
+        &self,
+        principal: Principal,
+        copyset: CopysetId,
+        body: &[u8],
+    ) -> Result<Bytes, ChunkError> {
         authorize::usage(&principal)?;
+        let (ids, []) = body.as_chunks() else { return Err(ChunkError::BadRequest) };
+        let ids = Vec::from_iter(ids.iter().copied().map(curve_types::VolumeId::from_bytes));
         let (group, replica) = self.replicas.lookup(&self.host, copyset)?;
         leader::barrier(&group).await?;
-        let blocks = blocking(&replica.group, |group| group.used_blocks()).await;
+        let blocks = blocking(&replica.group, move |group| match ids.is_empty() {
+            true => group.used_blocks(),
+            false => ids.iter().map(|id| Ok((*id, group.exclusive_blocks(*id)?))).collect(),
+        })
+        .await;
         let blocks = blocks.map_err(|error| chunk_error(&error))?;
         let bytes = blocks.into_iter().map(|(volume, blocks)| (volume, blocks * BLOCK_SIZE));
         Ok(Usage(bytes.collect()).encode())

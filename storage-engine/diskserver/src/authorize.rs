@@ -15,17 +15,18 @@ pub fn writer(command: &Command) -> Option<(ChunkKey, &Writer)> {
         | Command::DeleteVolume { .. }
         | Command::Snapshot { .. }
         | Command::Thaw { .. }
+        | Command::Seal { .. }
         | Command::Restore { .. }
         | Command::Digest { .. }
         | Command::Split { .. } => None,
     }
 }
 
-/// A session may modify only its own volume, and only the MDS may send volume-level commands.
-/// Everything else is forbidden.
+/// A session may modify only its own volume, and only the MDS may send volume-level commands. The
+/// MDS also reads and writes chunks, to move volumes. Everything else is forbidden.
 pub fn command(principal: &Principal, command: &Command) -> Result<(), ChunkError> {
     match (principal, writer(command)) {
-        (Principal::Mds { .. }, None) => Ok(()),
+        (Principal::Mds { .. }, _) => Ok(()),
         (Principal::Session { read_only: false, .. }, Some((chunk, writer))) => {
             session(principal, chunk.volume, writer.session, writer.epoch)?;
             if writer.floor <= writer.seq { Ok(()) } else { Err(ChunkError::BadRequest) }
@@ -60,6 +61,7 @@ fn session(
     epoch: Epoch,
 ) -> Result<(), ChunkError> {
     match *principal {
+        Principal::Mds { .. } => Ok(()),
         Principal::Session { session: own, volume: own_volume, epoch: granted, .. }
             if own == id && own_volume == volume && epoch.attachment() == granted.attachment() =>
         {
@@ -102,6 +104,7 @@ mod tests {
             Command::Snapshot { volume, snapshot: VolumeId::random() },
             Command::Thaw { volume, snapshot: VolumeId::random() },
             Command::Restore { volume, snapshot: VolumeId::random(), epoch: EPOCH },
+            Command::Seal { volume, seal: Default::default() },
             Command::Digest { scrub: 1, by_table: false },
             Command::Split { to: CopysetId(2), shards: ShardRange { first: 0, end: 1 } },
         ];
@@ -129,7 +132,7 @@ mod tests {
         assert_eq!(command(&mds, &fence), Ok(()));
         assert_eq!(command(&mds, &Command::DeleteVolume { volume }), Ok(()));
         let writing = write(volume, Writer::default());
-        assert_eq!(command(&mds, &writing), Err(ChunkError::Forbidden));
+        assert_eq!(command(&mds, &writing), Ok(()));
         assert_eq!(command(&peer, &fence), Err(ChunkError::Forbidden));
         assert_eq!(command(&peer, &writing), Err(ChunkError::Forbidden));
     }

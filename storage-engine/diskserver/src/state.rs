@@ -3,7 +3,7 @@
 //!
 //! | bytes | meaning |
 //! |---|---|
-//! | 1 | version, 3 |
+//! | 1 | version: 4 if there are seals, and otherwise 3 |
 //! | 4 | number of volumes and snapshots, then for each, in order of id: |
 //! | 16, 8 | volume, lowest epoch accepted |
 //! | 8 | epoch of the last restore from a snapshot; 0 if never |
@@ -15,6 +15,8 @@
 //! | 16 | volume |
 //! | 4 | number of copysets split off this one, oldest first |
 //! | 4, 4, 4 | copyset, first and end of its shards |
+//! | 4 | in version 4: number of seals, then for each, in order of id: |
+//! | 16, 8 | volume, its newest seal |
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -23,10 +25,11 @@ use curve_types::planted::{self, Bug};
 use curve_types::{
     ChunkKey, CopysetId, Epoch, SHARDS_PER_POOL, SessionId, ShardRange, VolumeId, chunk_shard,
 };
-use curve_wire::chunk::{ChunkError, Writer};
+use curve_wire::chunk::{ChunkError, Seal, Writer};
 use thiserror::Error;
 
-const VERSION: u8 = 3;
+const VERSION: u8 = 4;
+const VERSION_WITHOUT_SEALS: u8 = 3;
 /// Maximum sessions tracked per volume, several times the number of nodes that share one. Beyond
 /// it, the oldest is evicted. The MDS revokes fewer than half as many at one epoch, and revoked
 /// sessions have a higher epoch than any session that can still write, so no revocation is evicted
@@ -45,6 +48,9 @@ pub struct CopysetState {
     deleted_set: BTreeSet<VolumeId>,
     /// Shard ranges that were split off, with the copysets that own them now.
     moved: Vec<(CopysetId, ShardRange)>,
+    /// A closed seal outlives its chunks and their tombstone, because a client that has missed the
+    /// move of its volume must never read holes here.
+    seals: BTreeMap<VolumeId, Seal>,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -132,6 +138,9 @@ impl CopysetState {
         session: SessionId,
         epoch: Epoch,
     ) -> Result<(), ChunkError> {
+        if self.is_sealed(volume) {
+            return Err(ChunkError::Sealed);
+        }
         if self.deleted_set.contains(&volume) {
             return Err(ChunkError::Deleted);
         }
@@ -197,6 +206,22 @@ impl CopysetState {
                 fence.evict_oldest_except(session);
             }
         }
+        Ok(())
+    }
+
+    fn is_sealed(&self, volume: VolumeId) -> bool {
+        self.seals.get(&volume).is_some_and(|seal| seal.is_closed())
+            && !planted::has(Bug::IgnoreSeal)
+    }
+
+    /// Seals or unseals a volume, unless it has a newer seal.
+    pub fn seal(&mut self, volume: VolumeId, seal: Seal) -> Result<(), ChunkError> {
+        self.live(volume)?;
+        let newest = self.seals.entry(volume).or_default();
+        if seal < *newest {
+            return Err(ChunkError::Stale);
+        }
+        *newest = seal;
         Ok(())
     }
 
@@ -278,6 +303,9 @@ impl CopysetState {
         if let Some(of) = of {
             self.thaw(of, volume);
         }
+        if !self.is_sealed(volume) {
+            self.seals.remove(&volume);
+        }
         if self.deleted_set.insert(volume) {
             self.deleted.push_back(volume);
         }
@@ -310,7 +338,7 @@ impl CopysetState {
 
     pub fn encode(&self) -> Bytes {
         let mut out = BytesMut::new();
-        out.put_u8(VERSION);
+        out.put_u8(if self.seals.is_empty() { VERSION_WITHOUT_SEALS } else { VERSION });
         out.put_u32_le(self.volumes.len() as u32);
         for (volume, fence) in &self.volumes {
             out.put_slice(&volume.to_bytes());
@@ -331,12 +359,19 @@ impl CopysetState {
         for (copyset, shards) in &self.moved {
             [copyset.0, shards.first, shards.end].iter().for_each(|field| out.put_u32_le(*field));
         }
+        if !self.seals.is_empty() {
+            out.put_u32_le(self.seals.len() as u32);
+        }
+        for (volume, seal) in &self.seals {
+            out.put_slice(&volume.to_bytes());
+            out.put_u64_le(seal.0);
+        }
         out.freeze()
     }
 
     pub fn decode(mut input: &[u8]) -> Result<Self, StateError> {
         let version = input.try_get_u8()?;
-        if version != VERSION {
+        if ![VERSION_WITHOUT_SEALS, VERSION].contains(&version) {
             return Err(StateError::Version(version));
         }
         let mut state = Self::default();
@@ -363,6 +398,10 @@ impl CopysetState {
             let mut field = || input.try_get_u32_le();
             let (copyset, first, end) = (CopysetId(field()?), field()?, field()?);
             state.moved.push((copyset, ShardRange { first, end }));
+        }
+        let seals = if version == VERSION { input.try_get_u32_le()? } else { 0 };
+        for _ in 0..seals {
+            state.seals.insert(get_volume(&mut input)?, Seal(input.try_get_u64_le()?));
         }
         match input.len() {
             0 => Ok(state),
@@ -468,6 +507,32 @@ mod tests {
         assert_eq!(state.admit(volume(1), &writer(MANY, 8)), Ok(()));
         assert_eq!(state.admit(volume(1), &writer(MANY + 1, 9)), Ok(()));
         assert_eq!(state.admit(volume(1), &writer(MANY - 1, 7)), Ok(()));
+    }
+
+    #[test]
+    fn a_seal_ignores_older_ones_and_outlives_the_tombstone() {
+        let mut state = CopysetState::default();
+        let read = |state: &CopysetState| state.check_read(volume(1), SessionId(1), Epoch(1));
+        let first = Seal::closed_at(5);
+        assert_eq!(state.seal(volume(1), first), Ok(()));
+        assert_eq!(state.admit(volume(1), &Writer::default()), Err(ChunkError::Sealed));
+        assert_eq!(state.seal(volume(1), first.opened()), Ok(()));
+        assert_eq!(state.seal(volume(1), first), Err(ChunkError::Stale));
+        assert_eq!(read(&state), Ok(()));
+        assert_eq!(state.seal(volume(1), Seal::closed_at(6)), Ok(()));
+        state.delete(volume(1));
+        (0..DELETED_MAX).for_each(|_| state.delete(VolumeId::random()));
+        assert_eq!(read(&state), Err(ChunkError::Sealed));
+    }
+
+    /// The fixture of version 4. Never change it.
+    #[test]
+    fn a_state_of_version_4_keeps_its_seal() {
+        let stored =
+            [&[4][..], &[0; 12], &[1, 0, 0, 0], &[1; 16], &[11, 0, 0, 0, 0, 0, 0, 0]].concat();
+        let state = CopysetState::decode(&stored).expect("a state");
+        assert_eq!(state.seals, [(volume(1), Seal::closed_at(5))].into());
+        assert_eq!(state.encode(), stored);
     }
 
     #[test]

@@ -360,6 +360,20 @@ impl Group {
         Ok(chunks.blocks_by_volume())
     }
 
+    /// The blocks that deleting a volume would free. Reads only the pages that have changed since it
+    /// last shared them. `NoGroup` if the group was removed.
+    pub fn exclusive_blocks(&self, volume: VolumeId) -> Result<u64, StoreError> {
+        let chunks = self.inner.space.current_chunks().ok_or(StoreError::NoGroup(self.id()))?;
+        let mut count = 0;
+        for page in chunks.exclusive_pages(volume) {
+            for (key, _) in chunks.scan(page)? {
+                let unowned = self.unowned_blocks(key, 0, curve_types::CHUNK_SIZE as u32)?;
+                count += curve_types::BLOCKS_PER_CHUNK - unowned.holes - unowned.shared;
+            }
+        }
+        Ok(count)
+    }
+
     /// The allocated blocks of these volumes; 0 if the group was removed.
     pub fn blocks_of(&self, volumes: &[VolumeId]) -> u64 {
         let chunks = self.inner.space.current_chunks();

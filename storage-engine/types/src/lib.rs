@@ -49,6 +49,14 @@ pub const REPLICAS_MIN: u32 = 3;
 /// With a local volume's id appended, the label of the Kubernetes nodes on which its pods may run.
 /// A PersistentVolume's node affinity is immutable, but this label follows the volume.
 pub const LOCAL_VOLUME_LABEL_PREFIX: &str = "volume.curve.io/";
+/// The label of the nodes that can attach block volumes.
+pub const LABEL_ATTACHABLE: &str = "block.csi.curve.io/attachable";
+/// The pool that every cluster has.
+pub const DEFAULT_POOL: &str = "default";
+/// On a read-only file claim: NAMESPACE/NAME of another tenant's VolumeSnapshot.
+pub const ANNOTATION_SHARED_SNAPSHOT: &str = "curve.io/shared-snapshot";
+/// A parameter of a StorageClass, and an attribute of its volumes: a local one leaves a drained node.
+pub const MOVE_ON_DRAIN: &str = "moveOnDrain";
 /// The Kubernetes scheduler sets it on a claim whose class waits for the first consumer.
 pub const ANNOTATION_SELECTED_NODE: &str = "volume.kubernetes.io/selected-node";
 /// On the operator's staging claim, and an attribute of its volume: the CSI ID of the snapshot to clone.

@@ -28,6 +28,8 @@ pub enum Bug {
     PurgeBehindSnapshot,
     /// The target of a local volume's move replays configurations in which it was the only voter.
     KeepOldConfigurations,
+    /// A copyset serves a volume that has switched to another pool.
+    IgnoreSeal,
     /// An unmount succeeds without committing the queued changes.
     UnmountBeforeWriteBack,
     /// A mount gives up an upload in an outage.
@@ -52,12 +54,13 @@ pub enum Bug {
 
 impl Bug {
     /// The bugs of block volumes, and of everything below them.
-    pub const OF_BLOCKS: [(&str, Self); 12] = [
+    pub const OF_BLOCKS: [(&str, Self); 13] = [
         ("acknowledge-before-sync", Self::AcknowledgeBeforeSync),
         ("skip-vote-sync", Self::SkipVoteSync),
         ("reuse-block-before-checkpoint", Self::ReuseBlockBeforeCheckpoint),
         ("truncate-acknowledged", Self::TruncateAcknowledged),
         ("ignore-epoch", Self::IgnoreEpoch),
+        ("ignore-seal", Self::IgnoreSeal),
         ("empty-snapshot", Self::EmptySnapshot),
         ("forget-deletions", Self::ForgetDeletions),
         ("leak-blocks", Self::LeakBlocks),

@@ -54,6 +54,11 @@ pub enum Feature {
     Standby,
     /// Files can refer to the objects of other buckets, and metaservers list neighbouring small files.
     Imports,
+    /// Volumes move between pools, for which copysets seal them.
+    PoolMoves,
+    /// Tenants have allowed pools and required encryption, the MDS keeps records of claims' paths, and
+    /// servers count what a snapshot alone holds.
+    ClaimPolicies,
 }
 
 impl Feature {
@@ -74,7 +79,9 @@ impl Feature {
             | Self::ChangedChunks
             | Self::CompressedBackups
             | Self::Standby
-            | Self::Imports => 3,
+            | Self::Imports
+            | Self::PoolMoves
+            | Self::ClaimPolicies => 3,
         }
     }
 

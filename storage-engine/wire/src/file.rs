@@ -96,7 +96,7 @@ pub const SMALL_FILE_LEN_MAX: u64 = 1 << 20;
 /// Inode numbers per range whose changes a snapshot tracks: about 100 KiB of records if all are used.
 pub const CHANGED_RANGE_LEN: u64 = 256;
 /// Precedes 16 hexadecimal digits in the name of an export's snapshot, session and journal.
-pub const EXPORT_PREFIX: &str = "export-";
+const EXPORT_PREFIX: &str = "export-";
 /// Precedes the number of a metadata copy in the name of the snapshot that keeps its blocks.
 pub const COPY_SNAPSHOT_PREFIX: &str = "metadata-copy-";
 /// In the node name of a snapshot's attachment, this follows the name of the node, so that it does
@@ -131,6 +131,18 @@ pub fn now_ns() -> i64 {
 /// The stricter of two quota limits, where 0 means unlimited.
 pub fn lower_limit(one: u64, other: u64) -> u64 {
     if one == 0 || other == 0 { one.max(other) } else { one.min(other) }
+}
+
+/// The name of an export's snapshot and session. `hash` stands for its source and destination.
+pub fn export_name(hash: u64) -> String {
+    format!("{EXPORT_PREFIX}{hash:016x}")
+}
+
+/// Whether `export_name` may have returned it.
+pub fn is_export_name(name: &str) -> bool {
+    let is_hash =
+        |text: &str| text.len() == 16 && text.bytes().all(|byte| byte.is_ascii_hexdigit());
+    name.strip_prefix(EXPORT_PREFIX).is_some_and(is_hash)
 }
 
 /// Whether a snapshot of a file system may have this name.

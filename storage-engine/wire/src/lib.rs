@@ -9,6 +9,7 @@
 pub mod auth;
 mod causes;
 pub mod chunk;
+pub mod claims;
 pub mod descriptors;
 pub mod encryption;
 pub mod feature_level;
@@ -23,6 +24,7 @@ pub mod net;
 pub mod nodes;
 pub mod pki;
 pub mod policy;
+mod pool_move;
 pub mod private;
 mod rates;
 pub mod rpc;

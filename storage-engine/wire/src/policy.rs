@@ -188,10 +188,31 @@ impl Trash {
     }
 }
 
+/// Of the pools that a tenant may be held to.
+const POOLS_MAX: usize = 64;
+const POOL_NAME_LEN_MAX: usize = 128;
+
 impl Tenant {
     /// The common name in the tenant's certificates.
     pub fn subject(&self) -> String {
         format!("{}/{}", self.name, self.id)
+    }
+
+    /// Checks the pool of new storage.
+    pub fn check_pool(&self, pool: &str) -> Result<(), String> {
+        if self.pools.is_empty() || self.pools.iter().any(|it| it == pool) {
+            return Ok(());
+        }
+        let (name, allowed) = (&self.name, self.pools.join(", "));
+        Err(format!("tenant {name:?} may not use pool {pool:?}: expected one of {allowed}"))
+    }
+
+    /// Checks the encryption of a new volume or file system.
+    pub fn check_encryption(&self, what: &str, is_encrypted: bool) -> Result<(), String> {
+        if is_encrypted || !self.requires_encryption {
+            return Ok(());
+        }
+        Err(format!("tenant {:?} requires encryption, but {what:?} is not encrypted", self.name))
     }
 
     pub fn validate(&self) -> Result<(), String> {
@@ -208,6 +229,16 @@ impl Tenant {
         }
         if let Some(bad) = self.namespaces.iter().find(|namespace| !is_dns_label(namespace)) {
             return Err(format!("namespace is {bad:?}: expected 1 to 63 {label}"));
+        }
+        if self.pools.len() > POOLS_MAX {
+            return Err(format!("{} pools: expected at most {POOLS_MAX}", self.pools.len()));
+        }
+        if let Some(bad) =
+            self.pools.iter().find(|pool| !(1..=POOL_NAME_LEN_MAX).contains(&pool.len()))
+        {
+            return Err(format!(
+                "pool is {bad:?}: expected a name of 1 to {POOL_NAME_LEN_MAX} bytes"
+            ));
         }
         let limits = self.limits.unwrap_or_default();
         for (field, rate) in

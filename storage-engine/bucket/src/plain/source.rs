@@ -196,11 +196,8 @@ impl Prefix {
         let page = pages.try_next().await.map_err(|it| failed("list", "s3:ListBucket", it))?;
         let page =
             page.ok_or_else(|| format!("there are no objects under prefix {:?}", self.prefix))?;
-        // A URL cannot address the other keys.
-        let is_plain = |key: &[u8]| {
-            key.split(|byte| *byte == b'/').all(|it| !matches!(it, b"" | b"." | b".."))
-        };
-        let Some(first) = page.objects.iter().find(|it| it.size > 0 && is_plain(&it.key)) else {
+        let Some(first) = page.objects.iter().find(|it| it.size > 0 && Self::can_address(&it.key))
+        else {
             return Ok(());
         };
         match self.read(&first.source(0), 0..1).await {

@@ -214,6 +214,7 @@ impl Model {
             }
             Command::DeleteVolume { .. }
             | Command::Thaw { .. }
+            | Command::Seal { .. }
             | Command::Digest { .. }
             | Command::Split { .. } => unreachable!("handled above"),
         };

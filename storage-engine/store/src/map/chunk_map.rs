@@ -93,6 +93,13 @@ impl ChunkMap {
         })
     }
 
+    /// The pages of a volume that no other volume has.
+    pub fn exclusive_pages(&self, volume: VolumeId) -> impl Iterator<Item = PageKey> {
+        let pages = self.volumes.get(&volume).into_iter().flat_map(|it| it.pages.iter());
+        let unshared = pages.filter(|(_, page)| page.owners() == 1);
+        unshared.map(move |(number, _)| PageKey { volume, number: *number })
+    }
+
     /// The selected pages by number. Within a number, each follows that of its base.
     pub fn ordered_pages(&self, is_selected: impl Fn(&Page) -> bool) -> Vec<PageKey> {
         let selected = self.pages().filter(|(_, page)| is_selected(page));

@@ -26,6 +26,7 @@ fn planted_bugs_are_found() {
     // These bugs are outside the store, or lose no data.
     let others = [
         Bug::IgnoreEpoch,
+        Bug::IgnoreSeal,
         Bug::EmptySnapshot,
         Bug::ForgetDeletions,
         Bug::LeakBlocks,

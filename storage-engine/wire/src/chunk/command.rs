@@ -4,8 +4,8 @@ use bytes::Bytes;
 use curve_types::{CopysetId, Epoch, SessionId, ShardRange, VolumeId};
 
 use super::header::{
-    OP_DELETE, OP_DIGEST, OP_DISCARD, OP_FENCE, OP_HEADER_LEN, OP_RESTORE, OP_REVOKE, OP_SNAPSHOT,
-    OP_SPLIT, OP_TABLE_DIGEST, OP_THAW, OP_WRITE, OP_ZERO, OpHeader,
+    OP_DELETE, OP_DIGEST, OP_DISCARD, OP_FENCE, OP_HEADER_LEN, OP_RESTORE, OP_REVOKE, OP_SEAL,
+    OP_SNAPSHOT, OP_SPLIT, OP_TABLE_DIGEST, OP_THAW, OP_WRITE, OP_ZERO, OpHeader,
 };
 use super::{ChunkMessageError, ChunkRange, Writer};
 
@@ -59,6 +59,12 @@ pub enum Command {
         snapshot: VolumeId,
         epoch: Epoch,
     },
+    /// Reject or again accept all reads and writes of a volume, for its switch to another pool. Fails
+    /// with `Stale` after a newer seal. Feature level 3.
+    Seal {
+        volume: VolumeId,
+        seal: Seal,
+    },
     /// Compute a digest of the copyset at this log index, for this scrub. Changes nothing: replicas
     /// report their digests to the MDS, which compares them.
     Digest {
@@ -72,6 +78,25 @@ pub enum Command {
         to: CopysetId,
         shards: ShardRange,
     },
+}
+
+/// Orders the sealing and unsealing of a volume. An odd number seals it.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
+pub struct Seal(pub u64);
+
+impl Seal {
+    /// A closed seal that is newer than all seals made from lower versions.
+    pub fn closed_at(version: u64) -> Self {
+        Self(version.saturating_mul(2) | 1)
+    }
+
+    pub fn is_closed(self) -> bool {
+        self.0 % 2 == 1
+    }
+
+    pub fn opened(self) -> Self {
+        Self(self.0.saturating_add(self.0 % 2))
+    }
 }
 
 impl Command {
@@ -107,6 +132,10 @@ impl Command {
             Self::Restore { volume, snapshot, epoch } => {
                 let writer = Writer { epoch: *epoch, ..Writer::default() };
                 (Self::volume_header(OP_RESTORE, *volume, writer), id_bytes(*snapshot))
+            }
+            Self::Seal { volume, seal } => {
+                let writer = Writer { seq: seal.0, ..Writer::default() };
+                (Self::volume_header(OP_SEAL, *volume, writer), Bytes::new())
             }
             Self::Digest { scrub, by_table } => {
                 let op = if *by_table { OP_TABLE_DIGEST } else { OP_DIGEST };
@@ -167,6 +196,7 @@ impl Command {
                     _ => Self::Restore { volume, snapshot, epoch },
                 })
             }
+            OP_SEAL => Ok(Self::Seal { volume: header.volume, seal: Seal(header.writer.seq) }),
             OP_DIGEST | OP_TABLE_DIGEST => Ok(Self::Digest {
                 scrub: header.writer.seq,
                 by_table: header.op == OP_TABLE_DIGEST,
@@ -193,6 +223,7 @@ impl Command {
             | Self::DeleteVolume { volume }
             | Self::Snapshot { volume, .. }
             | Self::Thaw { volume, .. }
+            | Self::Seal { volume, .. }
             | Self::Restore { volume, .. } => Some(*volume),
             Self::Digest { .. } | Self::Split { .. } => None,
         }

@@ -15,8 +15,8 @@
 //! | 56 | 8 | floor |
 //!
 //! Snapshot, thaw and restore carry the snapshot id (16 bytes) as payload. A digest carries the
-//! scrub number in `seq`. The payload of a split is the new copyset's id and the first and end of
-//! its shard range (4 bytes each).
+//! scrub number in `seq`, and a seal its own number. The payload of a split is the new copyset's id
+//! and the first and end of its shard range (4 bytes each).
 
 use curve_types::{CHUNK_SIZE, ChunkIndex, ChunkKey, Epoch, SessionId, VolumeId};
 
@@ -40,6 +40,7 @@ pub const OP_CHANGES: u8 = 12;
 pub const OP_DIGEST: u8 = 13;
 pub const OP_SPLIT: u8 = 14;
 pub const OP_TABLE_DIGEST: u8 = 15;
+pub const OP_SEAL: u8 = 16;
 
 pub struct OpHeader {
     pub op: u8,

@@ -163,7 +163,8 @@ impl PeerBlock {
     }
 }
 
-/// The reply to `KIND_USAGE`, inside a `ChunkReply`: 24 bytes per volume.
+/// The reply to `KIND_USAGE`, inside a `ChunkReply`: 24 bytes per volume. From feature level 3 on, the
+/// request may list ids of 16 bytes each. It then asks for the bytes that each shares with no other.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Usage(pub BTreeMap<VolumeId, u64>);
 

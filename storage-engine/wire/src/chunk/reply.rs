@@ -45,6 +45,9 @@ pub enum ChunkError {
     /// The copyset was split. A newer topology has the chunk's copyset.
     #[error("the chunk has moved to another copyset")]
     Moved,
+    /// Nothing was applied. The MDS has the volume's new location, or unseals it within seconds.
+    #[error("the volume is switching to another pool")]
+    Sealed,
 }
 
 /// Reply to a command (empty, or see `follower_read`) or a read (its data).
@@ -73,6 +76,7 @@ pub fn encode_status<T>(reply: &Result<T, ChunkError>) -> Bytes {
         Err(ChunkError::Frozen) => 11,
         Err(ChunkError::Thawed) => 12,
         Err(ChunkError::Moved) => 13,
+        Err(ChunkError::Sealed) => 14,
     };
     head.extend_from_slice(&[status]);
     match reply {
@@ -114,6 +118,7 @@ pub fn decode_reply(body: &Bytes) -> Result<ChunkReply, ChunkMessageError> {
         11 => ChunkError::Frozen,
         12 => ChunkError::Thawed,
         13 => ChunkError::Moved,
+        14 => ChunkError::Sealed,
         other => return Err(ChunkMessageError::Operation(other)),
     };
     Ok(Err(error))

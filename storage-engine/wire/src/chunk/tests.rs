@@ -31,6 +31,7 @@ fn commands_survive_the_wire() {
         Command::DeleteVolume { volume },
         Command::Snapshot { volume, snapshot: VolumeId::random() },
         Command::Thaw { volume, snapshot: VolumeId::random() },
+        Command::Seal { volume, seal: Seal(7) },
         Command::Restore { volume, snapshot: VolumeId::random(), epoch: Epoch(3) },
         Command::Digest { scrub: 1 << 40, by_table: false },
         Command::Digest { scrub: 1, by_table: true },
@@ -102,6 +103,7 @@ fn replies_survive_the_wire() {
         Err(ChunkError::Damaged),
         Err(ChunkError::Frozen),
         Err(ChunkError::Thawed),
+        Err(ChunkError::Sealed),
         Err(ChunkError::Moved),
     ];
     for reply in replies {

@@ -144,6 +144,8 @@ queries! {
         SmallFiles(near: Ino) -> Vec<FileMap>;
         /// The ids of the imports that some files and snapshots refer to, and the next page's inode.
         UsedImports(from: Ino) -> (Vec<u64>, Option<Ino>);
+        /// Some of the bytes that deleting a snapshot would free, and the next page's position.
+        ExclusiveBytes(from: proto::SnapshotPosition) -> (u64, Option<u64>);
     }
 
     /// A query that changes the state in the leader's memory, which a new leader starts without.

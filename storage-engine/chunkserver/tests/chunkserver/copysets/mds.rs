@@ -98,6 +98,13 @@ impl MdsVolume for Served {
         not_here()
     }
 
+    async fn move_to_pool(
+        &self,
+        _: Request<curve_wire::proto::MoveToPoolRequest>,
+    ) -> Result<Response<Volume>, Status> {
+        not_here()
+    }
+
     async fn get(&self, _: Request<VolumeRef>) -> Result<Response<Volume>, Status> {
         not_here()
     }

@@ -71,6 +71,7 @@ impl From<ReadOnly> for Wire {
             ReadOnly::CompareImport(args) => Self::CompareImport(args),
             ReadOnly::UsedImports(from) => Self::UsedImports(from.0),
             ReadOnly::SmallFiles(near) => Self::SmallFiles(near.0),
+            ReadOnly::ExclusiveBytes(from) => Self::ExclusiveBytes(from),
             ReadOnly::ExportRecords(range) => Self::ExportRecords(range),
             ReadOnly::ChangedRanges(page) => Self::ChangedRanges(page),
             ReadOnly::SharedBlocks(from) => Self::SharedBlocks(from),
@@ -125,6 +126,7 @@ impl From<Wire> for Kind {
             Wire::CompareImport(args) => ReadOnly::CompareImport(args),
             Wire::UsedImports(from) => ReadOnly::UsedImports(Ino(from)),
             Wire::SmallFiles(near) => ReadOnly::SmallFiles(Ino(near)),
+            Wire::ExclusiveBytes(from) => ReadOnly::ExclusiveBytes(from),
             Wire::ExportRecords(range) => ReadOnly::ExportRecords(range),
             Wire::ChangedRanges(page) => ReadOnly::ChangedRanges(page),
             Wire::SharedBlocks(from) => ReadOnly::SharedBlocks(from),
@@ -207,6 +209,9 @@ fn encode_reply(reply: Reply, wire: &mut QueryReply) {
         Reply::ChangedRanges(numbers) | Reply::CompareImport(numbers) => wire.numbers = numbers,
         Reply::UsedImports((ids, next)) => {
             (wire.numbers, wire.next_ino) = (ids, next.map(|it| it.0))
+        }
+        Reply::ExclusiveBytes((bytes, next)) => {
+            wire.numbers = [bytes].into_iter().chain(next).collect()
         }
         Reply::SmallFiles(maps) => {
             wire.inodes = maps.iter().map(|map| map.attributes).collect();
@@ -305,6 +310,10 @@ fn decode_read(query: &ReadOnly, wire: QueryReply) -> Option<Reply> {
         ReadOnly::Clock => Reply::Clock(wire.now_ns),
         ReadOnly::CompareImport(_) => Reply::CompareImport(wire.numbers),
         ReadOnly::UsedImports(_) => Reply::UsedImports((wire.numbers, wire.next_ino.map(Ino))),
+        ReadOnly::ExclusiveBytes(_) => {
+            let bytes = wire.numbers.first().copied().unwrap_or(0);
+            Reply::ExclusiveBytes((bytes, wire.numbers.get(1).copied()))
+        }
         ReadOnly::SmallFiles(_) => {
             let map = |(attributes, slice)| FileMap { attributes, slices: vec![slice] };
             Reply::SmallFiles(wire.inodes.into_iter().zip(wire.slices).map(map).collect())
