@@ -10,6 +10,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         .boxed(".curve.mds.v0.CreateFileSystem.policy")
         .boxed(".curve.mds.v0.CreateFileSystem.key")
         .boxed(".curve.mds.v0.CreateVolume.key")
+        .boxed(".curve.mds.v0.CreateVolume.then_move")
         .boxed(".curve.mds.v0.ChangePolicy.change")
         .boxed(".curve.mds.v0.ChangePolicy.source")
         .extern_path(".curve.v1", "::curve_wire::proto")

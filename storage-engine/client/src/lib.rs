@@ -19,4 +19,4 @@ pub use mds::{
     Owners, VolumeBy,
 };
 pub use session::{Session, SessionError};
-pub use volume::{FailureHook, Files, Volume, VolumeMetrics, VolumeOptions};
+pub use volume::{DirectoryMeter, FailureHook, Files, Volume, VolumeMetrics, VolumeOptions};

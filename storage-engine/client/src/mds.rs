@@ -5,6 +5,7 @@
 //! idempotent.
 
 mod admin;
+mod claims;
 mod devices;
 mod error;
 mod file_systems;

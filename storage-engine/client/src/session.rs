@@ -28,6 +28,12 @@ pub struct Session {
     pub limits: VolumeLimits,
     #[serde(default)]
     pub stripe_unit: StripeUnit,
+    /// The volume's finished moves to other pools when the session was opened.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub moves: u32,
+    /// The volume's id in `pool`, if it has moved there.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub stored_as: Option<VolumeId>,
     /// The cluster's feature level when the session was opened. Not stored.
     #[serde(skip)]
     pub feature_level: u32,
@@ -83,7 +89,10 @@ impl TryFrom<proto::Session> for Session {
         let key: [u8; 32] = from.key[..].try_into().map_err(|_| SessionError { field: "key" })?;
         let stripe_unit =
             from.stripe_unit.try_into().map_err(|_| SessionError { field: "stripe_unit" })?;
+        let stored_as = from.location.as_ref().map(stored_id).transpose()?;
         Ok(Self {
+            moves: from.location.map_or(0, |location| location.moves),
+            stored_as,
             cluster: ClusterId::from_bytes(cluster),
             id: SessionId(from.id),
             volume: VolumeId::from_bytes(volume),
@@ -107,7 +116,30 @@ impl TryFrom<proto::Session> for Session {
     }
 }
 
+fn is_zero(count: &u32) -> bool {
+    *count == 0
+}
+
+fn stored_id(location: &proto::Location) -> Result<VolumeId, SessionError> {
+    let raw = location.stored_as[..].try_into();
+    raw.map(VolumeId::from_bytes).map_err(|_| SessionError { field: "location" })
+}
+
 impl Session {
+    /// The same session after its volume has moved to `location`, where it needs `key`.
+    pub(crate) fn at(&self, location: &proto::Location, key: &[u8]) -> Result<Self, SessionError> {
+        let mut moved = self.clone();
+        let (Keys::Plain { key: own } | Keys::Encrypted { session_key: own, .. }) = &mut moved.keys;
+        *own = hex::encode(key);
+        let (moves, pool) = (location.moves, PoolId(location.pool));
+        Ok(Self { moves, pool, stored_as: Some(stored_id(location)?), ..moved })
+    }
+
+    /// The volume id in the keys of its chunks.
+    pub(crate) fn stored_id(&self) -> VolumeId {
+        self.stored_as.unwrap_or(self.volume)
+    }
+
     /// The session for a restarted client. Opening a volume with it fences all IO that the previous
     /// incarnation left in flight. Required before a session is reopened.
     pub fn next_incarnation(mut self) -> Self {
@@ -137,7 +169,7 @@ impl Session {
         let key = Key::from_hex(key).ok_or(SessionError { field: "key" })?;
         let principal = Principal::Session {
             session: self.id,
-            volume: self.volume,
+            volume: self.stored_id(),
             epoch: Epoch::of_attachment(self.epoch.attachment()),
             read_only: self.read_only,
         };

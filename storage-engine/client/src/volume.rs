@@ -3,6 +3,7 @@
 
 mod changes;
 mod connections;
+mod directories;
 mod encryption;
 mod files;
 mod follower_reads;
@@ -12,6 +13,7 @@ mod metrics;
 mod qos;
 mod range_lock;
 mod sequence;
+mod site;
 mod space_wait;
 mod stalls;
 mod submit;
@@ -20,6 +22,7 @@ mod termination;
 mod write;
 mod write_tracker;
 
+pub use directories::DirectoryMeter;
 pub use files::Files;
 pub use metrics::VolumeMetrics;
 
@@ -33,22 +36,21 @@ use async_trait::async_trait;
 use bytes::{Bytes, BytesMut};
 use curve_crypto::SectorCipher;
 use curve_types::{BLOCK_SIZE, CHUNK_SIZE, ChunkIndex, ChunkKey, ShardRange, chunk_shard};
-use curve_wire::auth::SharedKey;
 use curve_wire::chunk::{ChunkRange, Command, KIND_PROPOSE, KIND_READ, Read, Writer};
 use futures::future::join_all;
-use parking_lot::Mutex;
-use tokio::sync::{Semaphore, SemaphorePermit};
+use parking_lot::RwLock;
+use tokio::sync::{Notify, Semaphore, SemaphorePermit};
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 use tracing::Instrument;
 
-use self::follower_reads::FollowerReads;
 use self::metrics::{OneVolume, OpMetrics};
 use self::qos::{Admission, Direction, Throttle};
 use self::range_lock::RangeLock;
-use self::sequence::{Sequence, Ticket};
+use self::sequence::Ticket;
+use self::site::Site;
 use self::space_wait::SpaceWait;
-use self::submit::{Outcome, Outgoing, Submitter};
+use self::submit::{Outcome, Outgoing};
 use self::tenant_throttle::TenantThrottle;
 use self::termination::Termination;
 use self::write::Change;
@@ -126,8 +128,9 @@ impl Drop for LeaseTask {
 struct Shared {
     mds: MdsClient,
     session: Session,
-    /// Authenticates new connections. Renewals keep it current.
-    session_key: SharedKey,
+    site: RwLock<Arc<Site>>,
+    /// Ends the wait for the next renewal of the lease.
+    renew_now: Arc<Notify>,
     /// Of an encrypted block volume, unless the session is a background one.
     cipher: Option<SectorCipher>,
     options: VolumeOptions,
@@ -136,7 +139,6 @@ struct Shared {
     termination: Termination,
     throttle: Throttle,
     tenant_throttle: TenantThrottle,
-    sequence: Sequence,
     writes: RangeLock,
     space_wait: SpaceWait,
     /// The reads and uploads of a file system's blocks that hang.
@@ -146,9 +148,9 @@ struct Shared {
     /// In units of blocks, since a semaphore counts in 32 bits on some machines.
     in_flight: Semaphore,
     in_flight_blocks_max: u32,
-    submitter: Submitter,
-    followers: Mutex<FollowerReads>,
     metrics: Arc<OneVolume>,
+    /// The mounts of a file system's session.
+    directories: directories::Meters,
 }
 
 impl Volume {
@@ -186,22 +188,22 @@ impl Volume {
         options: VolumeOptions,
     ) -> Result<Self, BlockError> {
         let refused = |error: crate::SessionError| BlockError::Refused { why: error.to_string() };
-        let credentials = session.credentials().map_err(refused)?;
-        let session_key = credentials.key.clone();
-        let metrics = options.metrics.of(session.volume);
+        let metrics = options.metrics.of(session.volume, "");
         metrics.set_claim(session.claim.as_deref());
-        let topology = mds.topology();
-        let submitter =
-            Submitter::new(session.pool, topology, credentials, metrics.retries.clone());
+        let renew_now = Arc::<Notify>::default();
+        let site = Site::new(&mds, &session, metrics.retries.clone(), renew_now.clone());
+        let site = site.map_err(refused)?;
+        site.followers.lock().near = *session.near.clone();
         let blocks = (options.in_flight_bytes_max / BLOCK_SIZE).clamp(1, u64::from(u32::MAX) >> 4);
         let shared = Arc::new(Shared {
             size: AtomicU64::new(session.size),
             termination: Termination::new(),
             throttle: Throttle::new(session.limits, metrics.throttled.clone()),
             tenant_throttle: TenantThrottle::new(&mds, session.volume, metrics.throttled.clone()),
-            sequence: Sequence::default(),
-            followers: Mutex::default(),
+            site: RwLock::new(site),
+            renew_now,
             writes: RangeLock::default(),
+            directories: directories::Meters::default(),
             space_wait: SpaceWait::new(session.volume, metrics.waiting_for_space.clone()),
             stalled_blocks: stalls::Waiters::default(),
             is_pool_filling: AtomicBool::new(false),
@@ -209,19 +211,18 @@ impl Volume {
             in_flight_blocks_max: blocks as u32,
             mds,
             session,
-            session_key,
             cipher,
             options,
-            submitter,
             metrics,
         });
         shared.tenant_throttle.set(shared.session.tenant_rates.as_deref().copied());
-        shared.followers.lock().near = *shared.session.near.clone();
-        shared.submitter.ready(Instant::now() + shared.open_timeout()).await?;
         let Session { volume, id, .. } = shared.session;
         let span = tracing::warn_span!(parent: None, "session", %volume, session = %id);
         let task = tokio::spawn(lease::keep_alive(Arc::downgrade(&shared)).instrument(span));
-        Ok(Self { shared, _lease: Arc::new(LeaseTask(task)) })
+        // The lease comes first, because the pool of a resumed session may be gone.
+        let (lease, deadline) = (Arc::new(LeaseTask(task)), Instant::now() + shared.open_timeout());
+        shared.at_site(|site| async move { site.submitter.ready(deadline).await }).await?;
+        Ok(Self { shared, _lease: lease })
     }
 
     pub fn session(&self) -> &Session {
@@ -259,7 +260,7 @@ impl Volume {
 
     /// Whether any operation waits for a copyset or for space.
     pub fn is_stalled(&self) -> bool {
-        self.shared.submitter.is_retrying() || self.writes_waiting_for_space() > 0
+        self.shared.site().submitter.is_retrying() || self.writes_waiting_for_space() > 0
     }
 
     /// Whether any operation is in flight or waits for space.
@@ -330,9 +331,18 @@ impl BlockDevice for Volume {
 /// The part of an operation that one request carries.
 #[derive(Clone, Copy)]
 struct Piece {
-    range: ChunkRange,
+    index: ChunkIndex,
+    /// Bytes from the start of the chunk.
+    offset: u32,
+    len: u32,
     /// Byte offset within the operation.
     at: usize,
+}
+
+impl Piece {
+    fn range(&self, site: &Site) -> ChunkRange {
+        ChunkRange { key: site.key(self.index), offset: self.offset, len: self.len }
+    }
 }
 
 impl Shared {
@@ -392,21 +402,20 @@ impl Shared {
     /// Splits `range` into requests, in order. A request with data stays within one stripe unit;
     /// one without covers a chunk's whole share of the range.
     fn pieces(&self, range: &Range<u64>, has_data: bool) -> Vec<Piece> {
-        let Session { volume, stripe_unit, .. } = self.session;
+        let stripe_unit = self.session.stripe_unit;
         let piece_len_max =
             if has_data { PIECE_LEN_MAX.min(stripe_unit.bytes()) } else { CHUNK_SIZE };
         let mut pieces = Vec::new();
         for span in stripe_unit.split(range.clone()) {
-            let key = ChunkKey { volume, index: span.index };
             let end = span.offset + span.len;
             let mut offset = span.offset;
             while offset < end {
                 // Cut at multiples, so that no block is split between two requests.
                 let stop = (u64::from(offset) / piece_len_max + 1) * piece_len_max;
                 let stop = stop.min(u64::from(end)) as u32;
-                let at = stripe_unit.volume_offset(key.index, offset) - range.start;
+                let at = stripe_unit.volume_offset(span.index, offset) - range.start;
                 let len = stop - offset;
-                pieces.push(Piece { range: ChunkRange { key, offset, len }, at: at as usize });
+                pieces.push(Piece { index: span.index, offset, len, at: at as usize });
                 offset = stop;
             }
         }
@@ -467,12 +476,15 @@ impl Shared {
 
     async fn read_piece(&self, piece: &Piece, deadline: Instant) -> Result<Bytes, BlockError> {
         let Session { id: session, epoch, .. } = self.session;
-        let head = Read { range: piece.range, session, epoch }.encode();
-        let key = piece.range.key;
-        let request = Outgoing { kind: KIND_READ, key, head, payload: Bytes::new() };
-        let data = self.read_from_nearest(&request, deadline).await?;
-        if data.len() != piece.range.len as usize {
-            let why = format!("read returned {} bytes, expected {}", data.len(), piece.range.len);
+        let read = |site: Arc<Site>| async move {
+            let range = piece.range(&site);
+            let head = Read { range, session, epoch }.encode();
+            let request = Outgoing { kind: KIND_READ, key: range.key, head, payload: Bytes::new() };
+            self.read_from_nearest(&site, &request, deadline).await
+        };
+        let data = self.at_site(read).await?;
+        if data.len() != piece.len as usize {
+            let why = format!("read returned {} bytes, expected {}", data.len(), piece.len);
             return Err(BlockError::Refused { why });
         }
         Ok(data)
@@ -483,10 +495,16 @@ impl Shared {
         Writer { session, epoch, seq: ticket.seq, floor: ticket.floor }
     }
 
-    async fn propose(&self, command: &Command, key: ChunkKey, deadline: Instant) -> Outcome {
+    async fn propose(
+        &self,
+        site: &Site,
+        command: &Command,
+        key: ChunkKey,
+        deadline: Instant,
+    ) -> Outcome {
         let (head, payload) = command.encode();
         let request = Outgoing { kind: KIND_PROPOSE, key, head, payload };
-        self.submitter.submit(&request, deadline, &self.termination).await
+        site.submitter.submit(&request, deadline, &self.termination).await
     }
 
     /// Sends `barrier`, a no-op write, to every copyset of the volume, so that each learns this
@@ -498,18 +516,26 @@ impl Shared {
         if self.session.epoch.incarnation() == 0 || self.session.read_only {
             return Ok(());
         }
-        let volume = self.session.volume;
-        let chunks = (0..curve_types::SHARDS_PER_VOLUME).map(ChunkIndex);
-        let keys = chunks.map(|index| ChunkKey { volume, index });
-        let deadline = Instant::now() + self.open_timeout();
-        let barrier = &barrier;
+        let (barrier, deadline) = (&barrier, Instant::now() + self.open_timeout());
+        self.at_site(|site| async move { self.send_barrier(&site, barrier, deadline).await }).await
+    }
+
+    async fn send_barrier(
+        &self,
+        site: &Site,
+        barrier: &impl Fn(ChunkKey, Writer) -> Command,
+        deadline: Instant,
+    ) -> Result<(), BlockError> {
+        let keys = (0..curve_types::SHARDS_PER_VOLUME).map(ChunkIndex);
+        let keys = Vec::from_iter(keys.map(|index| site.key(index)));
         let fence = |key| async move {
-            let ticket = self.sequence.begin(chunk_shard(key), ShardRange::ALL);
-            self.propose(&barrier(key, self.writer(&ticket)), key, deadline).await.answer
+            let ticket = site.sequence.begin(chunk_shard(key), ShardRange::ALL);
+            self.propose(site, &barrier(key, self.writer(&ticket)), key, deadline).await.answer
         };
         let mut fenced = BTreeMap::new();
         loop {
-            let copysets = self.submitter.one_per_copyset(keys.clone());
+            site.submitter.ready(deadline).await?;
+            let copysets = site.submitter.one_per_copyset(keys.iter().copied());
             if copysets == fenced {
                 return Ok(());
             }

@@ -1,11 +1,12 @@
 //! The leader loop: forms the cluster or upgrades an old state, runs the schedulers, executes their plan
 //! and publishes the topology. Runs in every MDS and idles on followers.
 //!
-//! The modules have the leader's other work that takes several steps: `key_rotation`, `snapshots`, the
+//! The modules have the leader's other work that takes several steps: `key_rotation`, `moves`, `snapshots`, the
 //! cleanup of `killed_restores`, and the detection of `reverted` disks.
 
 pub mod key_rotation;
 pub mod killed_restores;
+mod moves;
 pub mod reverted;
 pub mod snapshots;
 
@@ -15,6 +16,7 @@ use std::time::Duration;
 
 use curve_bucket::{Bucket, BucketError};
 use curve_types::{CopysetId, DeviceId, VolumeId};
+use curve_wire::chunk::Seal;
 use curve_wire::feature_level::Feature;
 use curve_wire::proto;
 use parking_lot::Mutex;
@@ -44,6 +46,10 @@ const VOLUMES_IN_FLIGHT_MAX: usize = 8;
 /// How many of those may be retries. A copyset without a quorum can fail its tasks for days, which
 /// must not starve other pools.
 const RETRIES_IN_FLIGHT_MAX: usize = 4;
+/// Limit on concurrent moves to other pools. Their data passes through this process.
+const MOVES_IN_FLIGHT_MAX: usize = 2;
+/// Back-off after a failed attempt at a move, which may have paused the volume's writes.
+const MOVE_RETRY_PAUSE: Duration = Duration::from_secs(2);
 /// How long an operation on a volume waits for a copyset split in its pool.
 const SPLIT_TIMEOUT: Duration = Duration::from_secs(20);
 const SPLIT_POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -205,8 +211,9 @@ async fn step(node: &Arc<Node>, tasks: &Tasks) {
     let deletions = due.deletions.into_iter().map(Task::Delete);
     let restorations = due.restorations.into_iter().map(Task::Restore);
     let buckets = due.buckets.into_iter().map(Task::EmptyBucket);
+    let moves = due.moves.into_iter().map(|(volume, target)| Task::Move { volume, target });
     let all = splits.chain(fences).chain(deletions).chain(restorations).chain(buckets);
-    tasks.start(node, all.collect());
+    tasks.start(node, all.chain(moves).collect());
 }
 
 /// Logs a scheduler decision, so that an operator can tell later why data moved.
@@ -258,6 +265,10 @@ fn log_command(command: &Kind) {
             let mode = proto::EncryptionMode::try_from(*mode).unwrap_or_default().name();
             tracing::info!(mode, "switching data and Raft connections to TLS");
         }
+        Kind::MoveStep(log::MoveStep { volume_id, kind, .. }) => {
+            let volume = VolumeId::from_wire(volume_id).unwrap_or_default();
+            tracing::warn!(%volume, step = ?kind, "interrupting a move to another pool");
+        }
         Kind::BeginScrub(copyset) => tracing::info!(copyset, "scrubbing a copyset"),
         Kind::EndScrub(end) => log_scrub_result(end),
         _ => {}
@@ -297,6 +308,7 @@ enum Task {
     Delete(VolumeId),
     EmptyBucket(VolumeId),
     Split(CopysetId),
+    Move { volume: VolumeId, target: VolumeId },
 }
 
 /// The object that a task works on. At most one task runs per subject.
@@ -305,11 +317,25 @@ enum Subject {
     Volume(VolumeId),
     Bucket(VolumeId),
     Copyset(CopysetId),
+    /// By its target.
+    Move(VolumeId),
 }
 
 impl Subject {
     fn is_volume(self) -> bool {
         matches!(self, Self::Volume(_))
+    }
+
+    fn is_move(self) -> bool {
+        matches!(self, Self::Move(_))
+    }
+
+    fn retry_pause(self) -> Duration {
+        match self {
+            Self::Bucket(_) => BUCKET_RETRY_PAUSE,
+            Self::Move(_) => MOVE_RETRY_PAUSE,
+            Self::Volume(_) | Self::Copyset(_) => RETRY_PAUSE,
+        }
     }
 }
 
@@ -323,6 +349,7 @@ impl Task {
                 info_span!("task", kind = "empty_bucket", %file_system)
             }
             Self::Split(copyset) => info_span!("task", kind = "split", %copyset),
+            Self::Move { volume, .. } => info_span!("task", kind = "move", %volume),
         }
     }
 
@@ -333,6 +360,7 @@ impl Task {
             }
             Self::EmptyBucket(volume) => Subject::Bucket(volume),
             Self::Split(copyset) => Subject::Copyset(copyset),
+            Self::Move { target, .. } => Subject::Move(target),
         }
     }
 }
@@ -359,8 +387,12 @@ impl TaskStatus {
         let volumes = self.running.iter().filter(is_volume).count();
         let has_failed = |subject: &Subject| self.failed.contains_key(subject);
         let retries = self.running.iter().filter(is_volume).filter(|s| has_failed(s)).count();
-        // Only volume tasks are limited. Splits are few and other tasks wait for them; a slow S3
-        // server must not occupy the slots of volumes.
+        let moves = self.running.iter().filter(|subject| subject.is_move()).count();
+        if subject.is_move() && moves >= MOVES_IN_FLIGHT_MAX {
+            return false;
+        }
+        // Splits are few and other tasks wait for them; a slow S3 server must not occupy the slots of
+        // volumes.
         let is_full = volumes >= VOLUMES_IN_FLIGHT_MAX
             || retries >= RETRIES_IN_FLIGHT_MAX && has_failed(&subject);
         !(is_full && subject.is_volume()) && self.running.insert(subject)
@@ -393,6 +425,7 @@ impl Tasks {
                 Task::Delete(volume) => finish_deletion(&node, volume).await,
                 Task::EmptyBucket(volume) => empty_bucket(&node, volume).await,
                 Task::Split(copyset) => finish_split(&node, copyset).await,
+                Task::Move { volume, target } => moves::run(&node, volume, target).await,
             };
             let has_failed = done.is_err();
             if let Err(status) = done {
@@ -401,8 +434,7 @@ impl Tasks {
                     error = status.message(),
                     "background task failed; retrying"
                 );
-                let of_bucket = matches!(subject, Subject::Bucket(_));
-                tokio::time::sleep(if of_bucket { BUCKET_RETRY_PAUSE } else { RETRY_PAUSE }).await;
+                tokio::time::sleep(subject.retry_pause()).await;
             }
             let mut status = status.lock();
             status.running.remove(&subject);
@@ -449,13 +481,17 @@ async fn finish_split(node: &Arc<Node>, id: CopysetId) -> Result<(), Status> {
     Ok(())
 }
 
-/// Makes every copyset of the volume enforce its current epoch and all revocations, then records
+/// Makes every copyset of the volume enforce its current epoch, all revocations and the end of a seal, then records
 /// that in the MDS log.
 pub async fn finish_fence(node: &Arc<Node>, volume: VolumeId) -> Result<(), Status> {
     let _lock = node.lock_volume(volume).await;
     let found = wait_for_splits(node, volume).await?;
     if !found.needs_fence() {
         return Ok(());
+    }
+    let seal = if found.is_unsealing { found.seal } else { Seal::default() };
+    if found.is_unsealing {
+        chunkservers::seal(node, volume, seal).await.map_err(commit_status)?;
     }
     if found.fenced_epoch < found.epoch {
         chunkservers::fence(node, volume, found.epoch).await.map_err(commit_status)?;
@@ -466,7 +502,8 @@ pub async fn finish_fence(node: &Arc<Node>, volume: VolumeId) -> Result<(), Stat
         chunkservers::revoke(node, volume, *session, beyond).await.map_err(commit_status)?;
     }
     let revoked = found.revoking.iter().map(|session| session.0).collect();
-    let fenced = log::Fenced { volume_id: volume.to_wire(), epoch: found.epoch.0, revoked };
+    let fenced =
+        log::Fenced { volume_id: volume.to_wire(), epoch: found.epoch.0, revoked, seal: seal.0 };
     node.command(Kind::Fenced(fenced)).await?;
     Ok(())
 }

@@ -256,8 +256,13 @@ impl Node {
     pub async fn mutate(&self, request_id: &Bytes, kind: Kind) -> Result<answer::Kind, Status> {
         validate_request_id(request_id)?;
         self.leader_term()?;
-        let provisions =
-            matches!(kind, Kind::CreateVolume(_) | Kind::ResizeVolume(_) | Kind::ChangePolicy(_));
+        let provisions = matches!(
+            kind,
+            Kind::CreateVolume(_)
+                | Kind::ResizeVolume(_)
+                | Kind::BeginMove(_)
+                | Kind::ChangePolicy(_)
+        );
         if !(provisions && self.soft_state().file_room.has_file_data()) {
             return self.propose(request_id.clone(), kind).await;
         }

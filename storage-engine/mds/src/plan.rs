@@ -15,6 +15,7 @@ mod give_up;
 mod leaders;
 mod load;
 mod local;
+pub mod moves;
 mod orders;
 mod placement;
 mod recover;
@@ -67,6 +68,8 @@ pub struct Plan {
     /// Deleted file systems that still have objects in their bucket. Their chunks are freed
     /// afterwards.
     pub buckets: Vec<VolumeId>,
+    /// Volumes that are moving to other pools, with their targets.
+    pub moves: Vec<(VolumeId, VolumeId)>,
 }
 
 /// Runs all schedulers.
@@ -109,6 +112,8 @@ pub fn plan(view: ClusterView<'_>) -> Plan {
     commands.extend(plan_forgotten_devices(view));
     commands.extend(plan_abandoned_snapshots(view));
     commands.extend(local::plan_failed_creations(view));
+    // First, because a sealed volume waits for them.
+    commands.splice(0..0, moves::plan_interruptions(view));
     let forgettable = local::forgettable(view);
     commands.extend(forgettable.iter().map(|id| Kind::ForgetVolume(id.to_wire())));
     let wanted = |wanted: fn(&Volume) -> bool| {
@@ -127,6 +132,7 @@ pub fn plan(view: ClusterView<'_>) -> Plan {
         restorations: wanted(|volume| !volume.deleting && volume.restoring.is_some()),
         deletions: wanted(|volume| volume.deleting && volume.bucket().is_none()),
         buckets: wanted(|volume| volume.deleting && volume.bucket().is_some()),
+        moves: moves::due(view),
     }
 }
 

@@ -23,6 +23,7 @@ use curve_wire::net::{self, Listener};
 use curve_wire::pki::{PkiError, Role};
 use curve_wire::private;
 use curve_wire::proto::mds_admin_server::MdsAdminServer;
+use curve_wire::proto::mds_claims_server::MdsClaimsServer;
 use curve_wire::proto::mds_device_server::MdsDeviceServer;
 use curve_wire::proto::mds_file_system_server::MdsFileSystemServer;
 use curve_wire::proto::mds_keys_server::MdsKeysServer;
@@ -301,6 +302,9 @@ pub(crate) fn leader_routes(node: &Arc<Node>) -> Routes {
         .add_service(admin)
         .add_service(
             MdsMonitoringServer::new(service.clone()).max_decoding_message_size(CLAIMS_BYTES_MAX),
+        )
+        .add_service(
+            MdsClaimsServer::new(service.clone()).max_decoding_message_size(CLAIMS_BYTES_MAX),
         )
         .add_service(MdsVolumeServer::new(service.clone()))
         .add_service(MdsKeysServer::new(service.clone()))

@@ -1,16 +1,18 @@
 //! The gRPC services: authorization, request validation and replies.
 //!
-//! `admin`, `device`, `file_system`, `keys`, `monitoring`, `peer`, `tenant`, `topology` and `volume`
-//! implement one service each. `caller`, `scope` and `consent` decide whether a request is allowed.
+//! `admin`, `claims`, `device`, `file_system`, `keys`, `monitoring`, `peer`, `tenant`, `topology` and
+//! `volume` implement one service each. `caller`, `scope` and `consent` decide whether a request is allowed.
 
 mod admin;
 mod caller;
+mod claims;
 mod consent;
 mod device;
 mod file_system;
 mod keys;
 mod lost_node;
 mod monitoring;
+mod moves;
 mod peer;
 mod recovery;
 mod scope;

@@ -71,7 +71,7 @@ pub use copysets::{Copyset, Copysets, Joining};
 pub use devices::{AdminState, Device, Devices};
 pub use local::LOCAL_COPYSETS_MAX;
 pub use members::Members;
-pub use pools::{DEFAULT_POOL, FailureDomain, Pool, Pools};
+pub use pools::{FailureDomain, Pool, Pools};
 pub use refusal::{Reason, Refusal, validate_name};
 pub use reply_cache::ReplyCache;
 pub use schedule::Schedule;
@@ -80,7 +80,7 @@ pub use scrubs::{Comparison, EndedScrub, Findings, RunningScrub, Scrub, Scrubs};
 pub use standby_records::StandbyRecords;
 pub use tenants::Tenants;
 pub use volumes::{
-    FileSystem, PendingRestore, Publication, Session, Snapshot, Volume, VolumeKind, Volumes,
+    FileSystem, Move, PendingRestore, Publication, Session, Snapshot, Volume, VolumeKind, Volumes,
 };
 pub use wal_ends::WalEnds;
 pub use zones::ZoneSizes;

@@ -4,6 +4,7 @@
 //!
 //! Each module has a part of the soft state, or facts that are derived from the view. All are pure.
 
+pub mod claims;
 pub mod delays;
 pub mod file_room;
 pub mod foreign_servers;
@@ -12,6 +13,7 @@ pub mod latest_copy;
 pub mod local_volumes;
 pub mod locality;
 pub mod lost_blocks;
+pub mod moves;
 pub mod sizes;
 pub mod slow_disk;
 pub mod tenant_rates;
@@ -203,6 +205,8 @@ pub struct SoftState {
     pub devices_changed: Moment,
     /// Snapshots that this leader is taking. Any other unready snapshot is abandoned.
     pub snapshots_in_progress: BTreeSet<VolumeId>,
+    /// The moves to other pools, by their target.
+    pub moves: BTreeMap<VolumeId, moves::Progress>,
     /// When each copyset was created by a split.
     pub split: BTreeMap<CopysetId, Moment>,
     /// Since when each copyset's leader has continuously reported a voter that is behind.
@@ -213,6 +217,7 @@ pub struct SoftState {
     pub delays: delays::Delays,
     pub job_problems: job_problems::JobProblems,
     pub lost_blocks: lost_blocks::LostBlocks,
+    pub directories: claims::Directories,
     pub foreign_servers: ForeignServers,
     pub tenant_buckets: TenantBuckets,
     pub file_room: file_room::FileRoom,
@@ -337,8 +342,11 @@ impl SoftState {
         self.sessions.retain(|id, _| open.contains(id));
         self.device_builds.retain(|id, _| state.devices.contains_key(id));
         self.session_builds.retain(|id, _| open.contains(id));
+        self.directories.mounts.retain(|id, _| open.contains(id));
+        self.directories.usage.retain(|id, _| state.volumes.live(*id).is_ok());
         self.behind.retain(|id, _| state.copysets.contains_key(id));
         self.split.retain(|id, _| state.copysets.contains_key(id));
+        self.moves.retain(|target, _| state.volumes.live(*target).is_ok());
         self.tenant_buckets.retain_known(state);
     }
 }

@@ -3,11 +3,12 @@
 use std::fmt;
 
 use bytes::Bytes;
+use curve_types::DEFAULT_POOL;
 use curve_wire::proto::mds_file_system_client::MdsFileSystemClient;
 use curve_wire::proto::{
     Bucket, Build, ChangeKeysRequest, CreateFileSystemRequest, DeleteFileSystemRequest, FileSystem,
     FileSystemRef, ListFileSystemsRequest, ListFileSystemsResponse, MountDefaults,
-    SetMountDefaultsRequest,
+    SetMountDefaultsRequest, Tenant,
 };
 use curve_wire::proto::{
     ChangePolicyRequest, FileSystemJobs, GetSourceRequest, JobProblem, ListCopiesRequest,
@@ -31,6 +32,13 @@ pub struct FileStore {
 }
 
 impl FileStore {
+    /// Checks the rules of the tenant that is to get the file system, before it is created.
+    pub fn check_rules(&self, name: &str, tenant: &Tenant) -> Result<(), String> {
+        let pool = self.pool.as_deref().or(self.bucket.is_none().then_some(DEFAULT_POOL));
+        pool.map_or(Ok(()), |pool| tenant.check_pool(pool))?;
+        tenant.check_encryption(name, self.encrypted)
+    }
+
     pub fn of(file_system: &FileSystem) -> Self {
         let pool = Some(file_system.data_pool.clone()).filter(|pool| !pool.is_empty());
         let encrypted = !file_system.master_key.is_empty();

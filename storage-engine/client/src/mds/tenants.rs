@@ -171,12 +171,14 @@ impl MdsClient {
         name: &str,
         size: u64,
         namespace: Option<&str>,
+        is_view: bool,
     ) -> Result<(), MdsError> {
         let request = ChargeDirectoryRequest {
             file_system: id_bytes(file_system),
             name: name.to_owned(),
             size,
             namespace: namespace.map(str::to_owned),
+            is_view,
             request_id: request_id(),
         };
         self.call("charge the tenant", request, |channel, request| async move {

@@ -6,9 +6,9 @@ use curve_wire::proto::mds_volume_client::MdsVolumeClient;
 use curve_wire::proto::{
     AttachRequest, Build, CreateSnapshotsRequest, CreateVolumeRequest, DeleteVolumeRequest,
     DetachRequest, GetUsageRequest, IoRates, ListSnapshotsRequest, ListVolumesRequest,
-    ListVolumesResponse, MoveVolumeRequest, NewSnapshot, PublishRequest, RenewSessionRequest,
-    RenewSessionResponse, ResizeVolumeRequest, RollbackRequest, SetLimitsRequest, UnpublishRequest,
-    Volume, VolumeRef, VolumeUsage, volume_ref,
+    ListVolumesResponse, MoveToPoolRequest, MoveVolumeRequest, NewSnapshot, PublishRequest,
+    RenewSessionRequest, RenewSessionResponse, ResizeVolumeRequest, RollbackRequest,
+    SetLimitsRequest, UnpublishRequest, Volume, VolumeRef, VolumeUsage, volume_ref,
 };
 use curve_wire::proto::{Origin, Owner, RecordRestoreRequest, owner};
 
@@ -133,12 +133,26 @@ impl MdsClient {
 
     /// Space used by volumes and snapshots. Omits those with a copyset that does not answer.
     pub async fn volume_usage(&self) -> Result<Vec<VolumeUsage>, MdsError> {
-        let request = GetUsageRequest {};
+        let request = GetUsageRequest::default();
         let answer = self.call("get volume usage", request, |channel, request| async move {
             let client = MdsVolumeClient::new(channel);
             client.max_decoding_message_size(ANSWER_BYTES_MAX).get_usage(request).await
         });
         Ok(answer.await?.volumes)
+    }
+
+    /// What deleting each of these snapshots would free. Omits those for which that is unknown.
+    pub async fn exclusive_usage(&self, ids: &[Bytes]) -> Result<Vec<VolumeUsage>, MdsError> {
+        let mut all = Vec::new();
+        for ids in ids.chunks(curve_wire::claims::EXCLUSIVE_OF_MAX) {
+            let request = GetUsageRequest { exclusive_of: ids.to_vec() };
+            let answer = self.call("get snapshot usage", request, |channel, request| async move {
+                let client = MdsVolumeClient::new(channel);
+                client.max_decoding_message_size(ANSWER_BYTES_MAX).get_usage(request).await
+            });
+            all.extend(answer.await?.exclusive);
+        }
+        Ok(all)
     }
 
     /// Takes a snapshot of each volume under the name given with it, all at one point in time.
@@ -235,6 +249,23 @@ impl MdsClient {
         let request = MoveVolumeRequest { volume: Some(volume.into().into()), host: host.into() };
         self.call("move volume", request, |channel, request| async move {
             MdsVolumeClient::new(channel).r#move(request).await
+        })
+        .await
+    }
+
+    /// Starts to move a block volume to another pool. Its own pool, or none, cancels such a move. In a
+    /// local pool, an empty `host` means the node that uses the volume.
+    pub async fn move_to_pool(
+        &self,
+        volume: impl Into<VolumeBy>,
+        pool: &str,
+        host: &str,
+    ) -> Result<Volume, MdsError> {
+        let (volume, request_id) = (Some(volume.into().into()), request_id());
+        let request =
+            MoveToPoolRequest { volume, pool: pool.into(), host: host.into(), request_id };
+        self.call("move volume", request, |channel, request| async move {
+            MdsVolumeClient::new(channel).move_to_pool(request).await
         })
         .await
     }
@@ -356,12 +387,14 @@ impl MdsClient {
         &self,
         session: &Session,
         rates: Option<IoRates>,
+        mounts: Vec<curve_wire::proto::MountedPath>,
     ) -> Result<RenewSessionResponse, MdsError> {
         let request = RenewSessionRequest {
             session: session.id.0,
             volume_id: id_bytes(session.volume),
             cluster_id: Bytes::copy_from_slice(&session.cluster.to_bytes()),
             rates,
+            mounts,
             build: Some(Build::own()),
         };
         self.call("renew session", request, |channel, request| async move {

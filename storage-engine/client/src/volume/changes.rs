@@ -1,16 +1,18 @@
 //! Finds the ranges that have data, or that differ between two snapshots.
 
 use std::ops::Range;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 use curve_types::{
-    BLOCK_SIZE, BLOCKS_PER_CHUNK, CHUNK_SIZE, ChunkIndex, ChunkKey, SHARDS_PER_VOLUME, VolumeId,
+    BLOCK_SIZE, BLOCKS_PER_CHUNK, CHUNK_SIZE, ChunkIndex, SHARDS_PER_VOLUME, VolumeId,
 };
 use curve_wire::chunk::{ChangedChunks, Changes, KIND_CHANGED_CHUNKS, KIND_CHANGES};
 use curve_wire::feature_level::Feature;
 use futures::{StreamExt, TryStreamExt, stream};
 
+use super::site::Site;
 use super::submit::Outgoing;
 use super::{PIECES_IN_FLIGHT, Shared, Volume};
 use crate::{BlockDevice, BlockError, Session};
@@ -103,22 +105,29 @@ impl Shared {
         indexes: Range<u32>,
         base: Option<VolumeId>,
     ) -> Result<Vec<ChunkIndex>, BlockError> {
-        let first = self.query(ChunkIndex(indexes.start), base);
-        let head = ChangedChunks { first, end: ChunkIndex(indexes.end) }.encode();
-        let reply = self.ask(KIND_CHANGED_CHUNKS, first.key, head).await?;
+        let encode = |first| ChangedChunks { first, end: ChunkIndex(indexes.end) }.encode();
+        let reply = self.ask(KIND_CHANGED_CHUNKS, ChunkIndex(indexes.start), base, encode).await?;
         let malformed = || BlockError::Refused { why: "the list of chunks is malformed".into() };
         ChangedChunks::decode_reply(&reply).ok_or_else(malformed)
     }
 
-    fn query(&self, index: ChunkIndex, base: Option<VolumeId>) -> Changes {
-        let Session { id: session, epoch, volume, .. } = self.session;
-        Changes { key: ChunkKey { volume, index }, base, session, epoch }
-    }
-
-    async fn ask(&self, kind: u16, key: ChunkKey, head: Bytes) -> Result<Bytes, BlockError> {
+    async fn ask(
+        &self,
+        kind: u16,
+        index: ChunkIndex,
+        base: Option<VolumeId>,
+        encode: impl Fn(Changes) -> Bytes,
+    ) -> Result<Bytes, BlockError> {
         self.termination.check()?;
-        let request = Outgoing { kind, key, head, payload: Bytes::new() };
-        self.submitter.submit(&request, self.deadline(), &self.termination).await.answer
+        let Session { id: session, epoch, .. } = self.session;
+        let (encode, deadline) = (&encode, self.deadline());
+        let ask = |site: Arc<Site>| async move {
+            let key = site.key(index);
+            let head = encode(Changes { key, base, session, epoch });
+            let request = Outgoing { kind, key, head, payload: Bytes::new() };
+            site.submitter.submit(&request, deadline, &self.termination).await.answer
+        };
+        self.at_site(ask).await
     }
 
     async fn changes(
@@ -126,8 +135,7 @@ impl Shared {
         index: ChunkIndex,
         base: Option<VolumeId>,
     ) -> Result<Vec<Range<u64>>, BlockError> {
-        let query = self.query(index, base);
-        let bitmap = self.ask(KIND_CHANGES, query.key, query.encode()).await?;
+        let bitmap = self.ask(KIND_CHANGES, index, base, |query| query.encode()).await?;
         if bitmap.len() != Changes::BITMAP_LEN {
             let why = format!("changed-block bitmap has invalid length {}", bitmap.len());
             return Err(BlockError::Refused { why });

@@ -14,7 +14,7 @@ use tokio::sync::Notify;
 use super::sequence::{Sequence, Ticket};
 use super::stalls::STALL_AFTER;
 use super::submit::Outgoing;
-use super::{Volume, VolumeOptions};
+use super::{DirectoryMeter, Volume, VolumeMetrics, VolumeOptions};
 use crate::{BlockError, MdsClient, Session};
 
 /// Mode of a new file system's root directory, which is owned by root.
@@ -48,7 +48,7 @@ impl Files {
             })
             .await?;
         let sequences: Arc<[Sequence]> = (0..PARTITIONS_MAX).map(|_| Sequence::default()).collect();
-        let after_fences = volume.shared.sequence.begin(ShardId(0), ShardRange::ALL).seq;
+        let after_fences = volume.shared.site().sequence.begin(ShardId(0), ShardRange::ALL).seq;
         sequences.iter().for_each(|sequence| sequence.skip_to(after_fences));
         let files = Self { volume, sequences, ended: Arc::default(), snapshot: None };
         let root = files.query(Ino::ROOT.partition(), query::Attributes(Ino::ROOT));
@@ -128,6 +128,11 @@ impl Files {
         self.volume.shared.tenant_throttle.admit(operations, bytes).await;
     }
 
+    /// The meter of a directory that is being mounted, by its path as in `claims.proto`.
+    pub fn meter(&self, path: &str, metrics: &VolumeMetrics) -> Arc<DirectoryMeter> {
+        self.volume.shared.meter(path, metrics)
+    }
+
     /// Charges a lookup of a missing name. A create that follows it is not charged again.
     pub async fn throttle_miss(&self) {
         self.volume.shared.tenant_throttle.prepay().await;
@@ -157,8 +162,8 @@ impl Files {
         let snapshot = self.snapshot;
         let head = QueryRequest { partition: key, session, epoch, lease, snapshot, query }.encode();
         let request = Outgoing { kind: KIND_QUERY, key, head, payload: Bytes::new() };
-        let outcome =
-            shared.submitter.submit(&request, shared.deadline(), &shared.termination).await;
+        let site = shared.site();
+        let outcome = site.submitter.submit(&request, shared.deadline(), &shared.termination).await;
         query::Response::decode(kind, outcome.answer?).map_err(malformed)
     }
 
@@ -188,7 +193,7 @@ impl Files {
         let ticket = self.ticket(key).await?;
         let command = write(key, shared.writer(&ticket), mutation);
         // The partition caches its replies, so a duplicate never takes effect again.
-        let outcome = shared.propose(&command, key, shared.deadline()).await;
+        let outcome = shared.propose(&shared.site(), &command, key, shared.deadline()).await;
         mutation::Response::decode(outcome.answer?).map_err(malformed)
     }
 

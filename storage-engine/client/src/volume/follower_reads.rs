@@ -17,6 +17,7 @@ use curve_wire::proto::NearDevices;
 use tokio::time::{Instant, timeout};
 
 use super::Shared;
+use super::site::Site;
 use super::submit::Outgoing;
 use super::write_tracker::WriteTracker;
 use crate::mds::Route;
@@ -67,50 +68,43 @@ impl Shared {
     /// `read` is the request for the leader.
     pub(super) async fn read_from_nearest(
         &self,
+        site: &Site,
         read: &Outgoing,
         deadline: Instant,
     ) -> Result<Bytes, BlockError> {
-        if let Some((route, device)) = self.nearer_follower(read.key)
-            && let Some(data) = self.read_from_follower(read, &route, device, deadline).await
+        if let Some((route, device)) = nearer_follower(site, read.key)
+            && let Some(data) = self.read_from_follower(site, read, &route, device, deadline).await
         {
             self.metrics.follower_read_bytes.inc_by(data.len() as u64);
             return self.termination.check().map(|()| data);
         }
         let asked_at = clock::now();
-        let data = self.submitter.submit(read, deadline, &self.termination).await.answer?;
-        self.followers.lock().confirmed_at = Some(asked_at);
+        let data = site.submitter.submit(read, deadline, &self.termination).await.answer?;
+        site.followers.lock().confirmed_at = Some(asked_at);
         Ok(data)
-    }
-
-    fn nearer_follower(&self, key: ChunkKey) -> Option<(Arc<Route>, DeviceId)> {
-        if !self.followers.lock().has_near_devices() {
-            return None;
-        }
-        let (route, leader) = self.submitter.target(key)?;
-        let device = self.followers.lock().choose(&route.voters, leader)?;
-        Some((route, device))
     }
 
     async fn read_from_follower(
         &self,
+        site: &Site,
         read: &Outgoing,
         route: &Route,
         device: DeviceId,
         deadline: Instant,
     ) -> Option<Bytes> {
         let (written, first) = {
-            let state = Some(self.followers.lock()).filter(|state| state.has_lease())?;
+            let state = Some(site.followers.lock()).filter(|state| state.has_lease())?;
             (state.writes.required(read.key.index)?, state.first.get(&route.copyset).copied())
         };
         let first = match first {
             Some(first) => first,
             // Boxed, because it would enlarge the future of every read.
-            None => Box::pin(self.first_position(route.copyset, read, deadline)).await?,
+            None => Box::pin(self.first_position(site, route.copyset, read, deadline)).await?,
         };
         let head = written.max(first).appended_to(&read.head);
         let request = Outgoing { kind: KIND_FOLLOWER_READ, head, ..read.clone() };
-        let reply = timeout(FOLLOWER_TIMEOUT, self.submitter.ask(&request, route, device)).await;
-        let mut state = self.followers.lock();
+        let reply = timeout(FOLLOWER_TIMEOUT, site.submitter.ask(&request, route, device)).await;
+        let mut state = site.followers.lock();
         let Ok(Ok(reply)) = reply else {
             state.failed_at.insert(device, Instant::now());
             return None;
@@ -122,17 +116,27 @@ impl Shared {
 
     async fn first_position(
         &self,
+        site: &Site,
         copyset: CopysetId,
         read: &Outgoing,
         deadline: Instant,
     ) -> Option<Position> {
         let request = Outgoing { kind: KIND_READ_INDEX, ..read.clone() };
         let reply =
-            self.submitter.submit(&request, deadline, &self.termination).await.answer.ok()?;
+            site.submitter.submit(&request, deadline, &self.termination).await.answer.ok()?;
         // After a split, the position may be in another log.
-        self.submitter.target(read.key).filter(|(route, _)| route.copyset == copyset)?;
-        Some(*self.followers.lock().first.entry(copyset).or_insert(Position::decode(&reply)?))
+        site.submitter.target(read.key).filter(|(route, _)| route.copyset == copyset)?;
+        Some(*site.followers.lock().first.entry(copyset).or_insert(Position::decode(&reply)?))
     }
+}
+
+fn nearer_follower(site: &Site, key: ChunkKey) -> Option<(Arc<Route>, DeviceId)> {
+    if !site.followers.lock().has_near_devices() {
+        return None;
+    }
+    let (route, leader) = site.submitter.target(key)?;
+    let device = site.followers.lock().choose(&route.voters, leader)?;
+    Some((route, device))
 }
 
 #[cfg(test)]

@@ -1,10 +1,10 @@
 //! Renews a session's lease at the MDS, which also reports a new size, new rate limits, a new
-//! key or fencing.
+//! key, a move to another pool or fencing.
 //!
 //! An unreachable MDS does not stop IO: copysets enforce fencing, which does not depend on time.
 
-use std::sync::Weak;
 use std::sync::atomic::Ordering;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use curve_wire::proto::{IoRates, Stall};
@@ -15,20 +15,22 @@ use crate::{BlockError, MdsErrorKind};
 
 /// Renewals per lease: two may be lost.
 const RENEWALS_PER_LEASE: u32 = 3;
-const PERIOD_MIN: Duration = Duration::from_millis(100);
+/// Also the interval at which a client asks for the location of a sealed volume.
+const PERIOD_MIN: Duration = Duration::from_millis(50);
 
 /// Renews until the volume ends or is dropped.
 pub(super) async fn keep_alive(volume: Weak<Shared>) {
-    let mut period = PERIOD_MIN;
+    let (mut period, mut renew_now) = (PERIOD_MIN, Arc::default());
     if let Some(shared) = volume.upgrade() {
-        period = renewal_period(shared.session.lease());
-        // The stored key of a resumed session may be older than the cluster key.
+        (period, renew_now) = (renewal_period(shared.session.lease()), shared.renew_now.clone());
+        // The stored key and pool of a resumed session may be outdated.
         if shared.session.epoch.incarnation() > 0 {
             renew(&shared, period).await;
         }
     }
     loop {
-        tokio::time::sleep(period).await;
+        tokio::time::sleep(PERIOD_MIN).await;
+        let _ = tokio::time::timeout(period - PERIOD_MIN, renew_now.notified()).await;
         let Some(shared) = volume.upgrade() else { return };
         if shared.termination.check().is_err() {
             return;
@@ -44,7 +46,7 @@ fn renewal_period(lease: Duration) -> Duration {
 }
 
 fn stall(shared: &Shared) -> Stall {
-    if shared.submitter.is_stalled() {
+    if shared.site().submitter.is_stalled() {
         Stall::Copyset
     } else if shared.space_wait.waiting() > 0 {
         Stall::Space
@@ -60,11 +62,23 @@ pub(super) async fn renew(shared: &Shared, deadline: Duration) -> Option<Duratio
     let mds = shared.mds.with_deadline(deadline);
     let asked = Instant::now();
     let with_stall = |rates| IoRates { stall: stall(shared).into(), ..rates };
-    match mds.renew_session(&shared.session, shared.metrics.take_rates().map(with_stall)).await {
+    let (rates, meters) = (shared.metrics.take_rates().map(with_stall), shared.directories.all());
+    let mounts = meters.iter().map(|meter| meter.report()).collect();
+    match mds.renew_session(&shared.session, rates, mounts).await {
         Ok(answer) => {
+            meters.iter().zip(&answer.mounts).for_each(|(meter, settings)| meter.apply(settings));
             shared.grow(answer.size);
-            shared.session_key.follow(&answer.key);
-            shared.followers.lock().near = answer.near.unwrap_or_default();
+            if let Some(Err(error)) =
+                answer.location.as_ref().map(|it| shared.follow(it, &answer.key))
+            {
+                shared.end(BlockError::Refused { why: error.to_string() });
+            }
+            let site = shared.site();
+            // A concurrent renewal may have brought a newer location.
+            if answer.location.map_or(0, |location| location.moves) == site.moves {
+                site.session_key.follow(&answer.key);
+                site.followers.lock().near = answer.near.unwrap_or_default();
+            }
             shared.tenant_throttle.set(answer.tenant_rates);
             shared.is_pool_filling.store(answer.is_pool_filling, Ordering::Relaxed);
             shared.metrics.set_claim(answer.claim.as_ref());

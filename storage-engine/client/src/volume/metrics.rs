@@ -19,7 +19,7 @@ use super::qos::ThrottleMetrics;
 
 /// Metrics of all volumes that one process has open. Register once, pass to each `Volume::open`.
 #[derive(Clone, Debug, Default)]
-pub struct VolumeMetrics(Arc<Mutex<BTreeMap<VolumeId, Weak<OneVolume>>>>);
+pub struct VolumeMetrics(Arc<Mutex<BTreeMap<String, Weak<OneVolume>>>>);
 
 /// Seconds, from a cached read to an IO that waited for an election.
 const LATENCY_BOUNDS: [f64; 14] = [
@@ -34,10 +34,11 @@ impl VolumeMetrics {
         all
     }
 
-    pub(super) fn of(&self, volume: VolumeId) -> Arc<OneVolume> {
+    /// `path` is that of a file system's directory, and otherwise empty.
+    pub(super) fn of(&self, volume: VolumeId, path: &str) -> Arc<OneVolume> {
         let (mut all, new) = (self.0.lock(), Arc::default());
         all.retain(|_, open| open.strong_count() > 0);
-        all.insert(volume, Arc::downgrade(&new));
+        all.insert(format!("{volume}{path}"), Arc::downgrade(&new));
         new
     }
 
@@ -45,21 +46,18 @@ impl VolumeMetrics {
         let open = Vec::from_iter(self.0.lock().iter().filter_map(|(id, it)| {
             let volume = it.upgrade()?;
             let VolumeClaim { namespace, name, .. } = volume.claim.lock().clone();
-            Some((
-                vec![("volume", id.to_string()), ("namespace", namespace), ("claim", name)],
-                volume,
-            ))
+            Some((vec![("volume", id.clone()), ("namespace", namespace), ("claim", name)], volume))
         }));
         let volumes = || open.iter().cloned();
         let ops = || open.iter().flat_map(|(labels, volume)| volume.operations(labels));
         out.family(
             "curve_volume_operations",
-            "Block operations completed.",
+            "Operations completed.",
             ops().map(|(labels, it)| (labels, it.operations.clone())),
         )?;
         out.family(
             "curve_volume_errors",
-            "Block operations that failed.",
+            "Operations that failed.",
             ops().map(|(labels, it)| (labels, it.errors.clone())),
         )?;
         out.family(
@@ -69,7 +67,7 @@ impl VolumeMetrics {
         )?;
         out.family(
             "curve_volume_latency_seconds",
-            "Block operation latency.",
+            "Operation latency.",
             ops().map(|(labels, it)| (labels, it.latency.clone())),
         )?;
         out.family(
@@ -99,12 +97,12 @@ impl VolumeMetrics {
         )?;
         out.family(
             "curve_volume_throttled_operations",
-            "Block operations delayed by the volume's rate limits.",
+            "Operations delayed by the volume's rate limits.",
             volumes().map(|(labels, it)| (labels, it.throttled.operations.clone())),
         )?;
         out.family(
             "curve_volume_throttled_seconds",
-            "Time that block operations waited for the volume's rate limits.",
+            "Time that operations waited for the volume's rate limits.",
             volumes().map(|(labels, it)| (labels, it.throttled.seconds.clone())),
         )
     }
@@ -241,7 +239,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn rates_cover_the_interval_since_the_last_report() {
-        let volume = VolumeMetrics::default().of(VolumeId::default());
+        let volume = VolumeMetrics::default().of(VolumeId::default(), "");
         for ms in 1..=100 {
             volume.write.record(true, 4096, Duration::from_millis(ms));
         }

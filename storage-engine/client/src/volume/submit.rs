@@ -13,6 +13,7 @@ use curve_wire::auth::Credentials;
 use curve_wire::chunk::{ChunkError, decode_reply};
 use parking_lot::Mutex;
 use prometheus_client::metrics::counter::Counter;
+use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
 use super::connections::Connections;
@@ -56,6 +57,10 @@ pub(super) struct Submitter {
     /// Those of them that have been failing for `STALL_AFTER`.
     stalled: Waiters,
     warned_at: Mutex<Instant>,
+    /// Asks the MDS whether the volume has moved to another pool.
+    renew_now: Arc<Notify>,
+    /// Set once it has.
+    is_abandoned: watch::Sender<bool>,
 }
 
 /// How a request ended.
@@ -82,6 +87,7 @@ impl Submitter {
         topology: Arc<TopologyWatch>,
         credentials: Credentials,
         retries: Counter,
+        renew_now: Arc<Notify>,
     ) -> Self {
         let connections = Connections::new(credentials.with(topology.encryption.clone()));
         Self {
@@ -93,7 +99,19 @@ impl Submitter {
             failing: Waiters::default(),
             stalled: Waiters::default(),
             warned_at: Mutex::new(Instant::now()),
+            renew_now,
+            is_abandoned: watch::Sender::new(false),
         }
+    }
+
+    /// Fails all requests instead of retrying them.
+    pub fn abandon(&self) {
+        self.is_abandoned.send_replace(true);
+    }
+
+    async fn abandoned(&self) {
+        // It cannot fail, because `self` has the sender.
+        let _ = self.is_abandoned.subscribe().wait_for(|is_abandoned| *is_abandoned).await;
     }
 
     /// Whether any request is being retried.
@@ -109,15 +127,14 @@ impl Submitter {
     /// Waits until every shard of the pool has an owner.
     pub async fn ready(&self, deadline: Instant) -> Result<(), BlockError> {
         let mut maps = self.topology.subscribe();
-        let covered = maps.wait_for(|map| map.covers(self.pool));
-        match tokio::time::timeout_at(deadline, covered).await {
-            Ok(Ok(_)) => Ok(()),
-            _ => {
-                let last =
-                    format!("no complete topology received from the MDS for pool {}", self.pool);
-                Err(BlockError::Unavailable { last })
-            }
+        tokio::select! {
+            biased;
+            true = async { maps.wait_for(|map| map.covers(self.pool)).await.is_ok() } => return Ok(()),
+            () = self.abandoned() => {}
+            () = tokio::time::sleep_until(deadline) => {}
         }
+        let last = format!("no complete topology received from the MDS for pool {}", self.pool);
+        Err(BlockError::Unavailable { last })
     }
 
     /// The shards of the chunk's copyset according to the current map; all shards if unknown.
@@ -165,7 +182,10 @@ impl Submitter {
         loop {
             let verdict = match self.target(request.key) {
                 Some((route, device)) => self.attempt(request, &route, device, deadline).await,
-                None => Verdict::Retry("no route to the copyset".into()),
+                None => {
+                    self.renew_now.notify_one();
+                    Verdict::Retry("no route to the copyset".into())
+                }
             };
             let why = match verdict {
                 Verdict::Settled(answer) => return Outcome { answer, is_settled },
@@ -186,7 +206,7 @@ impl Submitter {
             hops = 0;
             self.retries.inc();
             let pause = backoff.next_jittered();
-            if Instant::now() + pause >= deadline {
+            if Instant::now() + pause >= deadline || *self.is_abandoned.borrow() {
                 return Outcome { answer: Err(BlockError::Unavailable { last: why }), is_settled };
             }
             tracing::debug!(chunk = %request.key, error = why, "request failed; retrying");
@@ -195,7 +215,8 @@ impl Submitter {
                 stalled.get_or_insert_with(|| self.stalled.enter());
             }
             self.warn_if_stalled(request.key, *since, &why);
-            tokio::time::sleep(pause).await;
+            // Boxed, because it would enlarge the future of every request.
+            let _ = Box::pin(tokio::time::timeout(pause, self.abandoned())).await;
         }
     }
 
@@ -256,6 +277,12 @@ impl Submitter {
             // Keep the cached leader: `Frozen` lasts only while a snapshot is taken, and after
             // `Moved` it still leads the remaining shards. A topology update brings the new route.
             Err(error @ (ChunkError::Frozen | ChunkError::Moved)) => {
+                Verdict::Retry(format!("device {device}: {error}"))
+            }
+            // A deposed leader may have missed the end of the seal.
+            Err(error @ ChunkError::Sealed) => {
+                self.renew_now.notify_one();
+                self.leaders.lock().invalidate(route.copyset, &route.voters, device);
                 Verdict::Retry(format!("device {device}: {error}"))
             }
             Err(ChunkError::Fenced { .. }) => Verdict::Settled(Err(BlockError::Fenced)),

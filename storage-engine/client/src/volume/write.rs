@@ -14,6 +14,7 @@ use futures::{StreamExt, stream};
 
 use super::qos::Direction;
 use super::range_lock::RangeGuard;
+use super::site::Site;
 use super::submit::Outgoing;
 use super::{PIECES_IN_FLIGHT, Piece, Shared};
 use crate::BlockError;
@@ -135,7 +136,7 @@ impl Shared {
         if change.data_len().is_none() && self.lists_chunks(range) {
             // Boxed, because it would enlarge the future of every write.
             let stored = Box::pin(self.changed_chunks(range, None)).await?;
-            pieces.retain(|piece| stored.binary_search(&piece.range.key.index).is_ok());
+            pieces.retain(|piece| stored.binary_search(&piece.index).is_ok());
         }
         if let [piece] = pieces[..] {
             return self.propose_piece(piece, change, locked, access).await;
@@ -160,18 +161,24 @@ impl Shared {
         locked: &Arc<RangeGuard>,
         access: ReserveAccess,
     ) -> Result<(), BlockError> {
-        let key = piece.range.key;
-        let mut ticket = self.sequence.begin(chunk_shard(key), self.submitter.copyset_shards(key));
-        ticket.keep_locked(locked.clone());
-        let (head, payload) = change.command(piece.range, piece.at, self.writer(&ticket)).encode();
-        let request = Outgoing { kind: KIND_PROPOSE, key, head: access.mark(head), payload };
-        self.followers.lock().writes.begin(key.index);
-        let outcome = self.submitter.submit(&request, self.deadline(), &self.termination).await;
-        if outcome.is_settled {
-            ticket.settled();
-        }
-        let position = Position::decode(&outcome.answer?);
-        self.followers.lock().writes.acknowledge(key.index, position);
-        Ok(())
+        let deadline = self.deadline();
+        let propose = |site: Arc<Site>| async move {
+            let range = piece.range(&site);
+            let key = range.key;
+            let shards = site.submitter.copyset_shards(key);
+            let mut ticket = site.sequence.begin(chunk_shard(key), shards);
+            ticket.keep_locked(locked.clone());
+            let (head, payload) = change.command(range, piece.at, self.writer(&ticket)).encode();
+            let request = Outgoing { kind: KIND_PROPOSE, key, head: access.mark(head), payload };
+            site.followers.lock().writes.begin(key.index);
+            let outcome = site.submitter.submit(&request, deadline, &self.termination).await;
+            if outcome.is_settled {
+                ticket.settled();
+            }
+            let position = Position::decode(&outcome.answer?);
+            site.followers.lock().writes.acknowledge(key.index, position);
+            Ok(())
+        };
+        self.at_site(propose).await
     }
 }

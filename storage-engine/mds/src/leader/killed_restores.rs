@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use curve_types::{SessionId, VolumeId};
 use curve_wire::feature_level::Feature;
-use curve_wire::file::EXPORT_PREFIX;
+use curve_wire::file::is_export_name;
 use curve_wire::policy::is_staging_volume;
 use curve_wire::proto::Origin;
 use tokio::time::{Instant, sleep};
@@ -63,9 +63,9 @@ pub fn abandoned_directories(view: ClusterView<'_>, file_system: &Volume) -> Vec
 
 /// The silent sessions of exports, each with the name that it shares with its snapshot.
 pub fn killed_exports(view: ClusterView<'_>, file_system: &Volume) -> BTreeMap<u64, String> {
-    let is_hash = |text: &str| text.len() == 16 && u64::from_str_radix(text, 16).is_ok();
-    let sessions = file_system.sessions.iter().filter(|(id, session)| {
-        session.node.strip_prefix(EXPORT_PREFIX).is_some_and(is_hash) && is_silent(view, **id)
-    });
+    let sessions = file_system
+        .sessions
+        .iter()
+        .filter(|(id, session)| is_export_name(&session.node) && is_silent(view, **id));
     sessions.map(|(id, session)| (id.0, session.node.clone())).collect()
 }

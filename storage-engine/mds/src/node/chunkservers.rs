@@ -1,4 +1,5 @@
-//! Commits MDS commands in copysets: finds each leader and retries until a deadline.
+//! Sends the MDS's commands and queries to copysets: finds each leader and retries until a deadline.
+//! Callers name a volume by the id of its record, and copysets get the id under which it is stored.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -8,7 +9,7 @@ use bytes::Bytes;
 use curve_types::{CopysetId, DeviceId, Epoch, SessionId, ShardRange, VolumeId};
 use curve_wire::auth::{Credentials, Principal, SharedKey};
 use curve_wire::chunk::{
-    ChunkError, ChunkReply, Command, KIND_PROPOSE, KIND_USAGE, Usage, decode_reply,
+    ChunkError, ChunkReply, Command, KIND_PROPOSE, KIND_USAGE, Seal, Usage, decode_reply,
 };
 use curve_wire::encryption::Encryption;
 use curve_wire::pki::Role;
@@ -54,6 +55,9 @@ pub enum CommitError {
     Refused { copyset: CopysetId, error: ChunkError },
 }
 
+/// The kind, the header and the payload of a request.
+pub type Frame = (u16, Bytes, Bytes);
+
 /// Connections to chunkservers, authenticated as the MDS.
 pub struct Chunkservers {
     credentials: Credentials,
@@ -67,11 +71,78 @@ impl Chunkservers {
         Self { credentials, connections: Mutex::new(BTreeMap::new()) }
     }
 
+    /// Connections of their own, for bulk data that must not delay fences.
+    pub fn separate(&self) -> Self {
+        Self { credentials: self.credentials.clone(), connections: Mutex::default() }
+    }
+
+    /// Reads or writes a chunk at its copyset's leader.
+    pub async fn transfer(
+        &self,
+        node: &Node,
+        copyset: CopysetId,
+        frame: Frame,
+    ) -> Result<Bytes, CommitError> {
+        let classify = |error| match error {
+            ChunkError::NotLeader { .. } | ChunkError::NoSuchCopyset | ChunkError::Unavailable => {
+                Outcome::Retry
+            }
+            _ => Outcome::Fail,
+        };
+        self.ask_leader(node, copyset, frame, RetryBudget::standard(), classify).await
+    }
+
+    async fn ask_leader(
+        &self,
+        node: &Node,
+        copyset: CopysetId,
+        frame: Frame,
+        budget: RetryBudget,
+        classify: impl Fn(ChunkError) -> Outcome,
+    ) -> Result<Bytes, CommitError> {
+        let RetryBudget { deadline, within, call: timeout } = budget;
+        let mut last = "no replica has a known address".to_owned();
+        loop {
+            let mut targets = targets(node, copyset);
+            targets.reverse();
+            // Follow at most one leader hint per round, so that two replicas that point at each other
+            // cannot keep the third from being asked.
+            let mut redirects = 1;
+            while let Some((device, address)) = targets.pop() {
+                let call = self.call((device, &address), copyset, frame.clone(), timeout);
+                let error = match tokio::time::timeout_at(deadline, call).await {
+                    Err(_) => return Err(CommitError::Deadline { copyset, within, last }),
+                    Ok(Err(message)) => {
+                        last = message;
+                        continue;
+                    }
+                    Ok(Ok(Ok(reply))) => return Ok(reply),
+                    Ok(Ok(Err(error))) => error,
+                };
+                match classify(error.clone()) {
+                    Outcome::Done => return Ok(Bytes::new()),
+                    Outcome::Fail => return Err(CommitError::Refused { copyset, error }),
+                    Outcome::Retry => last = error.to_string(),
+                }
+                if let ChunkError::NotLeader { leader: Some(leader) } = error
+                    && let Some(there) = address_of(node, leader).filter(|_| redirects > 0)
+                {
+                    redirects -= 1;
+                    targets.push(there);
+                }
+            }
+            if Instant::now() + RETRY_PAUSE >= deadline {
+                return Err(CommitError::Deadline { copyset, within, last });
+            }
+            tokio::time::sleep(RETRY_PAUSE).await;
+        }
+    }
+
     async fn call(
         &self,
         (device, address): (DeviceId, &str),
         copyset: CopysetId,
-        (kind, head, payload): (u16, Bytes, Bytes),
+        (kind, head, payload): Frame,
         timeout: Duration,
     ) -> Result<ChunkReply, String> {
         let connection = self.connection(device, address).await?;
@@ -99,48 +170,38 @@ impl Chunkservers {
 }
 
 /// Makes every copyset of the volume reject epochs below `epoch`.
-pub async fn fence(node: &Arc<Node>, volume: VolumeId, epoch: Epoch) -> Result<(), CommitError> {
-    commit_to_all_copysets(
-        node,
-        [Command::Fence { volume, min_epoch: epoch }],
-        RetryBudget::standard(),
-    )
-    .await
+pub async fn fence(node: &Arc<Node>, id: VolumeId, epoch: Epoch) -> Result<(), CommitError> {
+    commit_for(node, id, |volume| Command::Fence { volume, min_epoch: epoch }).await
 }
 
 /// Makes every copyset of the volume reject requests of `session` below `epoch`.
 pub async fn revoke(
     node: &Arc<Node>,
-    volume: VolumeId,
+    id: VolumeId,
     session: SessionId,
     epoch: Epoch,
 ) -> Result<(), CommitError> {
-    commit_to_all_copysets(
-        node,
-        [Command::Revoke { volume, session, min_epoch: epoch }],
-        RetryBudget::standard(),
-    )
-    .await
+    commit_for(node, id, |volume| Command::Revoke { volume, session, min_epoch: epoch }).await
+}
+
+/// Seals or unseals the volume in every copyset.
+pub async fn seal(node: &Arc<Node>, id: VolumeId, seal: Seal) -> Result<(), CommitError> {
+    commit_for(node, id, |volume| Command::Seal { volume, seal }).await
 }
 
 /// Makes every copyset of the volume drop its chunks.
-pub async fn delete(node: &Arc<Node>, volume: VolumeId) -> Result<(), CommitError> {
-    commit_to_all_copysets(node, [Command::DeleteVolume { volume }], RetryBudget::standard()).await
+pub async fn delete(node: &Arc<Node>, id: VolumeId) -> Result<(), CommitError> {
+    commit_for(node, id, |volume| Command::DeleteVolume { volume }).await
 }
 
 /// Makes every copyset of the volume restore it from `snapshot` and reject epochs below `epoch`.
 pub async fn restore(
     node: &Arc<Node>,
-    volume: VolumeId,
+    id: VolumeId,
     snapshot: VolumeId,
     epoch: Epoch,
 ) -> Result<(), CommitError> {
-    commit_to_all_copysets(
-        node,
-        [Command::Restore { volume, snapshot, epoch }],
-        RetryBudget::standard(),
-    )
-    .await
+    commit_for(node, id, |volume| Command::Restore { volume, snapshot, epoch }).await
 }
 
 /// Makes `copyset` hand the chunks of `shards` to the new copyset `to`.
@@ -150,21 +211,28 @@ pub async fn split(
     to: CopysetId,
     shards: ShardRange,
 ) -> Result<(), CommitError> {
-    commit(node, copyset, &Command::Split { to, shards }, RetryBudget::standard()).await
+    let split = Command::Split { to, shards };
+    commit(node, copyset, None, &split, RetryBudget::standard()).await
 }
 
 /// Freezes each volume in all of its copysets and takes the paired snapshot. On success there was
 /// an instant at which all of them rejected writes, so the snapshots are crash-consistent.
 pub async fn freeze(node: &Arc<Node>, pairs: &[(VolumeId, VolumeId)]) -> Result<(), CommitError> {
-    let freeze = |(volume, snapshot): &(VolumeId, VolumeId)| {
-        let (volume, snapshot) = (*volume, *snapshot);
-        Command::Snapshot { volume, snapshot }
-    };
     if let Some(copyset) = leaderless(node, pairs) {
         return Err(CommitError::Leaderless { copyset });
     }
     let budget = RetryBudget::begin(FREEZE_WINDOW, FREEZE_CALL_TIMEOUT);
-    commit_to_all_copysets(node, pairs.iter().map(freeze), budget).await?;
+    let mut commits = JoinSet::new();
+    for &(id, snapshot) in pairs {
+        spawn_commits(
+            node,
+            &mut commits,
+            id,
+            |volume| Command::Snapshot { volume, snapshot },
+            budget,
+        )?;
+    }
+    join_commits(commits).await?;
     // `timeout_at` accepts a reply that is ready, even when it is polled after the deadline.
     if Instant::now() > budget.deadline {
         return Err(CommitError::Late);
@@ -186,10 +254,15 @@ fn leaderless(node: &Node, pairs: &[(VolumeId, VolumeId)]) -> Option<CopysetId> 
 pub async fn thaw(node: &Arc<Node>, pairs: &[(VolumeId, VolumeId)]) {
     let budget = RetryBudget::begin(THAW_DEADLINE, FREEZE_CALL_TIMEOUT);
     let mut commits = JoinSet::new();
-    for (volume, snapshot) in pairs {
-        let (volume, snapshot) = (*volume, *snapshot);
+    for &(id, snapshot) in pairs {
         // A deleted volume has no blocked writes.
-        let _ = spawn_commits(node, &mut commits, &Command::Thaw { volume, snapshot }, budget);
+        let _ = spawn_commits(
+            node,
+            &mut commits,
+            id,
+            |volume| Command::Thaw { volume, snapshot },
+            budget,
+        );
     }
     while let Some(committed) = commits.join_next().await {
         if let Err(error) = committed.expect("a commit does not panic and is not cancelled") {
@@ -199,39 +272,49 @@ pub async fn thaw(node: &Arc<Node>, pairs: &[(VolumeId, VolumeId)]) {
 }
 
 /// Used bytes of each volume, before replication. Omits the volumes that may be in a copyset that
-/// does not reply or is being split, since the new half cannot be queried yet.
-pub async fn usage(node: &Arc<Node>) -> BTreeMap<VolumeId, u64> {
+/// does not reply or is being split, since the new half cannot be queried yet. With `exclusive_of`, it
+/// returns only those volumes, with the bytes that they share with no other.
+pub async fn usage(node: &Arc<Node>, exclusive_of: &[VolumeId]) -> BTreeMap<VolumeId, u64> {
     let mut queries = JoinSet::new();
-    let mut volumes: BTreeMap<VolumeId, u32> = {
+    let mut volumes = BTreeMap::new();
+    {
         let state = node.state.read();
+        let is_wanted = |id| exclusive_of.is_empty() || exclusive_of.contains(id);
+        let visible =
+            state.volumes.iter().filter(|(id, it)| is_wanted(*id) && !it.is_part_of_move());
+        volumes.extend(visible.map(|(id, it)| (*id, (it.stored_as.unwrap_or(*id), it.route()))));
+        let routes =
+            std::collections::BTreeSet::from_iter(volumes.values().map(|(_, route)| *route));
+        let listed = volumes.values().filter(|_| !exclusive_of.is_empty());
+        let ids = Bytes::from_iter(listed.flat_map(|(stored_as, _)| stored_as.to_bytes()));
         for (id, copyset) in state.copysets.iter() {
             let (node, id, route) = (node.clone(), *id, state.route_of(*id, copyset));
-            let is_complete = copyset.splitting.is_none();
-            if state.pools[&copyset.pool].stores_volumes() {
+            let (is_complete, ids) = (copyset.splitting.is_none(), ids.clone());
+            if state.pools[&copyset.pool].stores_volumes() && routes.contains(&route) {
                 queries.spawn(async move {
-                    let usage = tokio::time::timeout(USAGE_TIMEOUT, usage_in(&node, id));
+                    let usage = tokio::time::timeout(USAGE_TIMEOUT, usage_in(&node, id, ids));
                     (route, if is_complete { usage.await.ok().flatten() } else { None })
                 });
             }
         }
-        state.volumes.iter().map(|(id, volume)| (*id, volume.route())).collect()
-    };
+    }
     let mut used = Usage::default();
     while let Some(answered) = queries.join_next().await {
         match answered.expect("a usage query does not panic and is not cancelled") {
             (_, Some(Usage(part))) => {
                 part.into_iter().for_each(|(id, bytes)| *used.0.entry(id).or_default() += bytes);
             }
-            (silent, None) => volumes.retain(|_, route| *route != silent),
+            (silent, None) => volumes.retain(|_, (_, route)| *route != silent),
         }
     }
-    volumes.into_keys().map(|id| (id, used.0.get(&id).copied().unwrap_or_default())).collect()
+    let used_by = |stored_as| used.0.get(&stored_as).copied().unwrap_or_default();
+    volumes.into_iter().map(|(id, (stored_as, _))| (id, used_by(stored_as))).collect()
 }
 
 /// `None` if no leader replies.
-async fn usage_in(node: &Node, copyset: CopysetId) -> Option<Usage> {
+async fn usage_in(node: &Node, copyset: CopysetId, ids: Bytes) -> Option<Usage> {
     for (device, address) in targets(node, copyset) {
-        let request = (KIND_USAGE, Bytes::new(), Bytes::new());
+        let request = (KIND_USAGE, ids.clone(), Bytes::new());
         let call = node.chunkservers.call((device, &address), copyset, request, CALL_TIMEOUT);
         if let Ok(Ok(usage)) = call.await {
             return Usage::decode(&usage).ok();
@@ -261,16 +344,18 @@ impl RetryBudget {
     }
 }
 
-/// Commits each command in every copyset of its volume, concurrently.
-async fn commit_to_all_copysets(
+/// Commits a command in every copyset of a volume. `command` gets the volume's stored id.
+async fn commit_for(
     node: &Arc<Node>,
-    commands: impl IntoIterator<Item = Command>,
-    budget: RetryBudget,
+    id: VolumeId,
+    command: impl FnOnce(VolumeId) -> Command,
 ) -> Result<(), CommitError> {
     let mut commits = JoinSet::new();
-    for command in commands {
-        spawn_commits(node, &mut commits, &command, budget)?;
-    }
+    spawn_commits(node, &mut commits, id, command, RetryBudget::standard())?;
+    join_commits(commits).await
+}
+
+async fn join_commits(mut commits: JoinSet<Result<(), CommitError>>) -> Result<(), CommitError> {
     while let Some(committed) = commits.join_next().await {
         committed.expect("a commit does not panic and is not cancelled")?;
     }
@@ -280,18 +365,18 @@ async fn commit_to_all_copysets(
 fn spawn_commits(
     node: &Arc<Node>,
     commits: &mut JoinSet<Result<(), CommitError>>,
-    command: &Command,
+    id: VolumeId,
+    command: impl FnOnce(VolumeId) -> Command,
     budget: RetryBudget,
 ) -> Result<(), CommitError> {
-    let copysets = {
-        let Some(volume) = command.volume() else { return Ok(()) };
+    let (copysets, command) = {
         let state = node.state.read();
-        let found = state.volumes.get(&volume).ok_or(CommitError::Gone(volume))?;
-        state.copysets.of_volume(volume, found)
+        let found = state.volumes.get(&id).ok_or(CommitError::Gone(id))?;
+        (state.copysets.of_volume(id, found), command(found.stored_as.unwrap_or(id)))
     };
     for copyset in copysets {
         let (node, command) = (node.clone(), command.clone());
-        commits.spawn(async move { commit(&node, copyset, &command, budget).await });
+        commits.spawn(async move { commit(&node, copyset, Some(id), &command, budget).await });
     }
     Ok(())
 }
@@ -300,53 +385,29 @@ fn spawn_commits(
 async fn commit(
     node: &Node,
     copyset: CopysetId,
+    volume: Option<VolumeId>,
     command: &Command,
     budget: RetryBudget,
 ) -> Result<(), CommitError> {
-    let RetryBudget { deadline, within, call: timeout } = budget;
-    let mut last = "no replica has a known address".to_owned();
-    loop {
-        let mut targets = targets(node, copyset);
-        targets.reverse();
-        // Follow at most one leader hint per round, so that two replicas that point at each other
-        // cannot keep the third from being asked.
-        let mut redirects = 1;
-        while let Some((device, address)) = targets.pop() {
-            let (head, payload) = command.encode();
-            let frame = (KIND_PROPOSE, head, payload);
-            let call = node.chunkservers.call((device, &address), copyset, frame, timeout);
-            match tokio::time::timeout_at(deadline, call).await {
-                Err(_) => return Err(CommitError::Deadline { copyset, within, last }),
-                Ok(Err(message)) => last = message,
-                Ok(Ok(reply)) => match classify(node, command, reply) {
-                    Outcome::Done => return Ok(()),
-                    Outcome::Fail(error) => return Err(CommitError::Refused { copyset, error }),
-                    Outcome::Retry { leader, message } => {
-                        last = message;
-                        let there = leader.and_then(|leader| address_of(node, leader));
-                        if let Some(there) = there.filter(|_| redirects > 0) {
-                            redirects -= 1;
-                            targets.push(there);
-                        }
-                    }
-                },
-            }
-        }
-        if Instant::now() + RETRY_PAUSE >= deadline {
-            return Err(CommitError::Deadline { copyset, within, last });
-        }
-        tokio::time::sleep(RETRY_PAUSE).await;
-    }
+    let (head, payload) = command.encode();
+    let classify = |error| classify(node, volume, command, error);
+    let frame = (KIND_PROPOSE, head, payload);
+    node.chunkservers.ask_leader(node, copyset, frame, budget, classify).await.map(drop)
 }
 
+/// What an error reply means.
 enum Outcome {
     Done,
-    Retry { leader: Option<DeviceId>, message: String },
-    Fail(ChunkError),
+    Retry,
+    Fail,
 }
 
-fn classify(node: &Node, command: &Command, reply: ChunkReply) -> Outcome {
-    let Err(error) = reply else { return Outcome::Done };
+fn classify(
+    node: &Node,
+    volume: Option<VolumeId>,
+    command: &Command,
+    error: ChunkError,
+) -> Outcome {
     match (command, error) {
         // The copyset already enforces this epoch or a later one.
         (Command::Fence { min_epoch: wanted, .. }, ChunkError::Fenced { min_epoch })
@@ -354,22 +415,31 @@ fn classify(node: &Node, command: &Command, reply: ChunkReply) -> Outcome {
         {
             Outcome::Done
         }
+        // An earlier attempt has taken it, and it need not be of one instant.
+        (Command::Snapshot { snapshot, .. }, ChunkError::Thawed) if is_of_move(node, *snapshot) => {
+            Outcome::Done
+        }
         // This snapshot can no longer complete.
         (
             Command::Snapshot { .. },
-            error @ (ChunkError::Deleted | ChunkError::Thawed | ChunkError::NoSpace),
-        ) => Outcome::Fail(error),
+            ChunkError::Deleted | ChunkError::Thawed | ChunkError::NoSpace,
+        ) => Outcome::Fail,
         // `Deleted` may refer to the snapshot, in which case the volume still has no data.
-        (Command::Restore { volume, .. }, ChunkError::Deleted) if !is_deleting(node, *volume) => {
-            Outcome::Fail(ChunkError::Deleted)
+        (Command::Restore { .. }, ChunkError::Deleted)
+            if volume.is_some_and(|volume| !is_deleting(node, volume)) =>
+        {
+            Outcome::Fail
         }
         (_, ChunkError::Deleted) => Outcome::Done,
-        (_, error @ (ChunkError::BadRequest | ChunkError::Forbidden)) => Outcome::Fail(error),
-        (_, error @ ChunkError::NotLeader { leader }) => {
-            Outcome::Retry { leader, message: error.to_string() }
-        }
-        (_, other) => Outcome::Retry { leader: None, message: other.to_string() },
+        // Only a state that was restored from a copy lacks the newest seal.
+        (Command::Seal { seal, .. }, ChunkError::Stale) if !seal.is_closed() => Outcome::Done,
+        (_, ChunkError::BadRequest | ChunkError::Forbidden | ChunkError::Stale) => Outcome::Fail,
+        _ => Outcome::Retry,
     }
+}
+
+fn is_of_move(node: &Node, snapshot: VolumeId) -> bool {
+    node.state.read().volumes.get(&snapshot).is_some_and(|volume| volume.is_part_of_move())
 }
 
 fn is_deleting(node: &Node, volume: VolumeId) -> bool {

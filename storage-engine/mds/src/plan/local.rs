@@ -11,7 +11,7 @@ use super::load::Load;
 use super::placement::FORM_TIMEOUT;
 use super::repair::{TRANSFER_GRACE, has_space_for, is_target_gone};
 use crate::log::{self, WireId, command::Kind};
-use crate::state::{Copyset, Device, Joining, LOCAL_COPYSETS_MAX};
+use crate::state::{Copyset, Device, Joining, LOCAL_COPYSETS_MAX, Volume};
 use crate::view::{ClusterView, Report};
 
 /// A move ends once its target is fuller than this. Moves begin well below it, and a disk
@@ -93,7 +93,9 @@ fn choose_on(
 
 fn provisioned(view: ClusterView<'_>, id: CopysetId) -> u64 {
     let own = view.state.volumes.values().filter(|volume| volume.local_copyset == Some(id));
-    own.filter(|volume| volume.is_block()).map(|volume| volume.size).fold(0, u64::saturating_add)
+    own.filter(|volume| volume.is_provisioned())
+        .map(|volume| volume.size)
+        .fold(0, u64::saturating_add)
 }
 
 /// Where a drain moves a copyset: preferably to a disk that can provision its volumes, and among
@@ -158,16 +160,20 @@ pub fn forgettable(view: ClusterView<'_>) -> BTreeSet<VolumeId> {
     unused.map(|(id, _)| *id).collect()
 }
 
-/// Deletes the volumes whose disk failed before their copyset formed. Their creation has not
-/// succeeded, and no client could reach them. A restored state cannot tell that.
-pub fn plan_failed_creations(view: ClusterView<'_>) -> Vec<Kind> {
-    let has_failed = |id: CopysetId| {
-        let copyset = &view.state.copysets[&id];
-        let is_silent = view.soft_state.silence(copyset.voters[0], view.now) > FORM_TIMEOUT;
-        !copyset.active && copyset.first_members && is_silent
+/// Whether the volume is local, and its disk failed before its copyset formed. Its creation has not
+/// succeeded, and no client could reach it. A restored state cannot tell that.
+pub(super) fn has_failed_to_form(view: ClusterView<'_>, volume: &Volume) -> bool {
+    let Some(copyset) = volume.local_copyset.map(|id| &view.state.copysets[&id]) else {
+        return false;
     };
-    let live = view.state.volumes.iter().filter(|(_, volume)| !volume.deleting);
-    let failed = live.filter(|(_, volume)| volume.local_copyset.is_some_and(has_failed));
+    let is_silent = view.soft_state.silence(copyset.voters[0], view.now) > FORM_TIMEOUT;
+    !copyset.active && copyset.first_members && is_silent
+}
+
+/// Deletes the volumes that have failed to form.
+pub fn plan_failed_creations(view: ClusterView<'_>) -> Vec<Kind> {
+    let live = view.state.volumes.iter().filter(|(_, it)| !it.deleting && !it.is_part_of_move());
+    let failed = live.filter(|(_, volume)| has_failed_to_form(view, volume));
     let delete = |(id, _): (&VolumeId, _)| {
         Kind::DeleteVolume(log::DeleteVolume { volume_id: id.to_wire(), live_sessions: Vec::new() })
     };

@@ -55,6 +55,9 @@ impl MdsAdmin for Service {
         wait_for_heartbeats(&self.0).await?;
         let members = self.0.members();
         let mut status = self.0.with_view(|view| cluster_status(view, &members));
+        for message in &mut status.messages {
+            *message = self.0.claims.annotate(&self.0.state.read(), message);
+        }
         if caller.role == Role::Tenant {
             let ClusterStatus { cluster_name, cluster_id, version, health, .. } = status;
             status = ClusterStatus {

@@ -9,7 +9,7 @@ mod tests;
 use std::collections::BTreeMap;
 
 use curve_bucket::{Bucket, BucketError, Objects, find_copies};
-use curve_types::{CHUNK_SIZE, DeviceId, PoolId, SessionId, VolumeId};
+use curve_types::{CHUNK_SIZE, DEFAULT_POOL, DeviceId, PoolId, SessionId, VolumeId};
 use curve_wire::feature_level::{FILE_SYSTEM_FORMAT_1, Feature};
 use curve_wire::pki::Role;
 use curve_wire::proto::mds_file_system_server::MdsFileSystem;
@@ -26,10 +26,11 @@ use super::volume_reply::{page_limit, volume_to_proto};
 use super::{Service, VIEWERS, consent, volume_id};
 use crate::leader::killed_restores::{abandoned_directories, killed_exports};
 use crate::log::{self, WireId, answer, command::Kind};
+use crate::node::claims::Claims;
 use crate::node::{not_found, status};
 use crate::plan::feature_level::admit_program;
 use crate::plan::plan_default_copies;
-use crate::state::{Copyset, DEFAULT_POOL, Volume, validate_name};
+use crate::state::{Copyset, Volume, validate_name};
 use crate::status::jobs::file_system_problems;
 use crate::status::pool_usage::{PoolUsage, room};
 use crate::view::ClusterView;
@@ -124,7 +125,7 @@ impl MdsFileSystem for Service {
         self.0.confirm_leadership().await?;
         let proto::ListJobsRequest { metaserver, problems } = request.into_inner();
         self.0.soft_state().job_problems.on_report(&metaserver, problems, self.0.now());
-        let file_systems = self.0.with_view(|view| jobs_of(view, &metaserver));
+        let file_systems = self.0.with_view(|view| jobs_of(view, &self.0.claims, &metaserver));
         Ok(Response::new(proto::ListJobsResponse { file_systems }))
     }
 
@@ -495,21 +496,23 @@ fn describe(
 }
 
 /// Each file system's jobs run on the leader of its first partition.
-fn jobs_of(view: ClusterView<'_>, metaserver: &str) -> Vec<FileSystemJobs> {
+fn jobs_of(view: ClusterView<'_>, claims: &Claims, metaserver: &str) -> Vec<FileSystemJobs> {
     let jobs = |(id, volume): (VolumeId, &Volume)| {
         let abandoned_restores = abandoned_directories(view, volume);
         let damaged_chunks = damaged_chunks(view, volume);
         let killed_exports = killed_exports(view, volume);
         let is_clean =
             abandoned_restores.is_empty() && killed_exports.is_empty() && damaged_chunks.is_empty();
-        if volume.policy().is_none() && is_clean {
+        let has_claims = claims.has_any(id) && view.state.has_feature(Feature::ClaimPolicies);
+        if volume.policy().is_none() && is_clean && !has_claims {
             return None;
         }
         let first = *view.state.copysets.of_partitions(id, volume.pool).first()?;
         let (leader, _) = view.soft_state.leader_of(first, view.now)?;
         (view.state.devices.get(&leader)?.name == metaserver).then(|| FileSystemJobs {
             id: id.to_wire(),
-            policy: Some(volume.policy().cloned().unwrap_or_default()),
+            policy: volume.policy().cloned(),
+            has_claims,
             abandoned_restores,
             killed_exports: killed_exports.into_iter().collect(),
             damaged_chunks,

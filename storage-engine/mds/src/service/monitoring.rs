@@ -23,7 +23,8 @@ impl MdsMonitoring for Service {
     ) -> Result<Response<SetClaimsResponse>, Status> {
         Caller::require(&request, &[Role::Admin, Role::Operator])?;
         let VolumeClaims { claims, node_zones, references } = request.into_inner();
-        self.0.claims.replace(claims, references.map(|references| references.all), self.0.now());
+        let references = references.map(|references| references.all);
+        self.0.claims.replace(claims, references, &self.0.state.read(), self.0.now());
         if !node_zones.is_empty() {
             *self.0.node_zones.write() = node_zones.into_iter().collect();
         }

@@ -5,6 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use curve_types::{Epoch, SessionId, VolumeId};
 use curve_wire::auth::{Principal, session_key};
+use curve_wire::feature_level::Feature;
 use curve_wire::file::host_of;
 use curve_wire::pki::Role;
 use curve_wire::proto::{
@@ -16,7 +17,7 @@ use super::caller::Caller;
 use super::file_system::restore;
 use super::keys::could_open;
 use super::scope::Scope;
-use super::volume_reply::session_without_key;
+use super::volume_reply::{location, session_without_key};
 use super::{Service, volume_id};
 use crate::leader::finish_fence;
 use crate::log::{self, WireId, answer, command::Kind};
@@ -24,7 +25,7 @@ use crate::node::{check_cluster, cluster_id, not_found};
 use crate::plan::feature_level::admit_program;
 use crate::state::{Publication, Session, State, Tenants, Volume};
 use crate::view::locality::near_devices;
-use crate::view::{Condition, SESSION_LEASE, tenant_rates};
+use crate::view::{Condition, SESSION_LEASE, moves, tenant_rates};
 
 /// Longer than an election, and than a new leader of the MDS takes to hear from all servers.
 const QUORUM_CHECK_PERIOD: Duration = Duration::from_secs(15);
@@ -49,6 +50,13 @@ impl Service {
         }
         let build = proto::Build::reported(request.build.take());
         admit_program(&request.node, &build)?;
+        self.volume(request.volume.as_ref(), |_, volume| {
+            check_moves(
+                volume.stored_as.is_some() || volume.moving.is_some(),
+                &request.node,
+                &build,
+            )
+        })??;
         let (volume, belongs_to_file_system) = self
             .volume(request.volume.as_ref(), |id, volume| (id, volume.belongs_to_file_system()))?;
         caller.confine_gateway(volume, Some(&request.node))?;
@@ -138,7 +146,7 @@ impl Service {
         let id = volume_id(&request.volume_id)?;
         let session = SessionId(request.session);
         let build = proto::Build::reported(request.build);
-        let (node, size, pool, limits, tenant_rates, key) = {
+        let (node, size, pool, limits, tenant_rates, key, location) = {
             let state = self.0.state.read();
             check_cluster(&state, &request.cluster_id)?;
             let volume = state
@@ -158,9 +166,12 @@ impl Service {
                 rates.filter(|_| !open.background),
                 could_open(caller, scope, volume, open)
                     .then(|| self.session_key(&state, id, session, open)),
+                location(volume),
             )
         };
-        if let Err(refusal) = admit_program(&node, &build) {
+        let admitted =
+            admit_program(&node, &build).and(check_moves(location.is_some(), &node, &build));
+        if let Err(refusal) = admitted {
             self.fence_old_client(id, node).await?;
             let message = format!("session {session} is fenced: {}", refusal.message());
             return Err(Status::not_found(message));
@@ -181,6 +192,8 @@ impl Service {
             near: self.near_devices(id, session),
             tenant_rates,
             key: key.unwrap_or_default(),
+            location,
+            mounts: self.renew_mounts(id, session, &request.mounts),
             is_pool_filling: self
                 .0
                 .with_view(|view| crate::status::pool_usage::is_filling(view, pool)),
@@ -189,7 +202,7 @@ impl Service {
 
     /// Ends a node's sessions. Its publication is restored, so that its next agent can attach.
     async fn fence_old_client(&self, volume: VolumeId, node: String) -> Result<(), Status> {
-        tracing::warn!(node, %volume, "fencing a client from before version 0.3.0");
+        tracing::warn!(node, %volume, "fencing a client whose version is too old");
         let publication = {
             let state = self.0.state.read();
             state.volumes.get(&volume).and_then(|it| it.publications.get(&node).copied())
@@ -263,7 +276,7 @@ impl Service {
         let (soft_state, now) = (self.0.soft_state(), self.0.now());
         let is_other = |id: &&SessionId| **id != own && soft_state.is_live(**id, now);
         let others = volume.sessions.keys().filter(is_other).count();
-        volume.limits.shared_by(1 + others as u64).into()
+        moves::limits(&soft_state, volume).shared_by(1 + others as u64).into()
     }
 
     fn near_devices(&self, volume: VolumeId, session: SessionId) -> Option<proto::NearDevices> {
@@ -272,6 +285,7 @@ impl Service {
 
     fn session_key(&self, state: &State, volume: VolumeId, id: SessionId, open: &Session) -> Bytes {
         let Session { epoch, read_only, .. } = *open;
+        let volume = state.volumes.get(&volume).and_then(|it| it.stored_as).unwrap_or(volume);
         let principal = Principal::Session { session: id, volume, epoch, read_only };
         let key = session_key(&self.0.cluster_keys.chunkserver_key(state), &principal);
         Bytes::copy_from_slice(&key.0)
@@ -306,6 +320,17 @@ impl Service {
             ..session_without_key(volume_id, volume, id, session, 0)
         }))
     }
+}
+
+/// Refuses a client that could not find the chunks of a volume that `has_moved` to another pool.
+fn check_moves(has_moved: bool, node: &str, build: &proto::Build) -> Result<(), Status> {
+    if !has_moved || Feature::PoolMoves.is_enabled_at(build.feature_level) {
+        return Ok(());
+    }
+    let version = &build.version;
+    Err(Status::failed_precondition(format!(
+        "{node} runs version {version}, which cannot follow a volume to another pool: upgrade it"
+    )))
 }
 
 fn fenced(session: SessionId, volume: Option<&Volume>) -> Status {

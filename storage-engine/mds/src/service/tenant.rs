@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 use curve_types::VolumeId;
+use curve_wire::feature_level::Feature;
 use curve_wire::pki::Role;
 use curve_wire::proto::mds_tenant_server::MdsTenant;
 use curve_wire::proto::{
@@ -31,6 +32,10 @@ impl MdsTenant for Service {
         self.0.confirm_leadership().await?;
         let SetTenantRequest { tenant, request_id } = request.into_inner();
         let mut tenant = tenant.unwrap_or_default();
+        if !tenant.pools.is_empty() || tenant.requires_encryption {
+            self.require_level_of(Feature::ClaimPolicies, "allowed pools and required encryption")
+                .await?;
+        }
         tenant.validate().map_err(Status::invalid_argument)?;
         let (name, old) =
             (tenant.name.clone(), self.0.state.read().tenants.get(&tenant.name).cloned());
@@ -110,7 +115,7 @@ impl MdsTenant for Service {
         &self,
         request: Request<CheckNamespaceRequest>,
     ) -> Result<Response<TenantDone>, Status> {
-        let caller = Caller::require(&request, &[Role::Admin, Role::Agent])?;
+        let caller = Caller::require(&request, &[Role::Admin, Role::Agent, Role::Csi])?;
         self.0.confirm_leadership().await?;
         self.scope(&caller)?;
         let request = request.into_inner();
@@ -118,7 +123,14 @@ impl MdsTenant for Service {
             "" => volume_id(&request.volume_id)?,
             name => self.id_of_file_system(name)?,
         };
-        check_namespace(&self.0.state.read(), &request.namespace, id)?;
+        let state = self.0.state.read();
+        if !state
+            .volumes
+            .live(id)
+            .is_ok_and(|volume| volume.is_shared_with(&request.path, &request.namespace))
+        {
+            check_namespace(&state, &request.namespace, id)?;
+        }
         Ok(Response::new(TenantDone {}))
     }
 
@@ -128,7 +140,7 @@ impl MdsTenant for Service {
     ) -> Result<Response<TenantDone>, Status> {
         Caller::require(&request, &[Role::Admin, Role::Csi])?;
         self.0.confirm_leadership().await?;
-        let ChargeDirectoryRequest { file_system, name, size, namespace, request_id } =
+        let ChargeDirectoryRequest { file_system, name, size, namespace, request_id, is_view } =
             request.into_inner();
         let id = volume_id(&file_system)?;
         let is_charged = {
@@ -140,7 +152,8 @@ impl MdsTenant for Service {
                 .is_some_and(|it| !it.tenant.is_empty() || it.directories.contains_key(&name))
         };
         if is_charged {
-            let charge = log::ChargeDirectory { volume_id: file_system, name, size };
+            let is_view = is_view && self.0.state.read().has_feature(Feature::ClaimPolicies);
+            let charge = log::ChargeDirectory { volume_id: file_system, name, size, is_view };
             self.0.mutate(&request_id, Kind::ChargeDirectory(charge)).await?;
         }
         Ok(Response::new(TenantDone {}))

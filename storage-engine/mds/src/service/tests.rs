@@ -75,6 +75,7 @@ fn beat(server: &FakeChunkserver) -> proto::HeartbeatRequest {
 
 fn renewal(session: &proto::Session) -> proto::RenewSessionRequest {
     proto::RenewSessionRequest {
+        mounts: Vec::new(),
         build: Some(released()),
         session: session.id,
         volume_id: session.volume_id.clone(),

@@ -1,10 +1,11 @@
 //! The `MdsVolume` service: replicated and local volumes, their publications and their snapshots. Its
-//! calls about sessions are implemented in `session`.
+//! calls about sessions are implemented in `session`, and those about moves in `moves`.
 
 use std::time::Duration;
 
 use bytes::Bytes;
-use curve_types::{LimitsChange, Portal, VolumeId};
+use curve_types::{DEFAULT_POOL, LimitsChange, Portal, VolumeId};
+use curve_wire::claims::EXCLUSIVE_OF_MAX;
 use curve_wire::feature_level::Feature;
 use curve_wire::pki::Role;
 use curve_wire::proto::mds_volume_server::MdsVolume;
@@ -25,9 +26,9 @@ use super::volume_reply::{page_limit, volume_to_proto};
 use super::{Service, VIEWERS, consent, volume_id};
 use crate::leader::{finish_fence, finish_restoration, snapshots};
 use crate::log::{self, WireId, answer, command::Kind};
-use crate::node::{chunkservers, not_found, status, validate_request_id};
-use crate::plan::{place_local, place_moved, replacement};
-use crate::state::{DEFAULT_POOL, Joining, Snapshot, Volume, validate_name};
+use crate::node::{chunkservers, not_found, validate_request_id};
+use crate::plan::place_local;
+use crate::state::{Snapshot, Volume};
 use crate::view::{ClusterView, local_volumes};
 
 const OWNERS: [Role; 2] = [Role::Csi, Role::Admin];
@@ -102,10 +103,20 @@ impl MdsVolume for Service {
         request: Request<GetUsageRequest>,
     ) -> Result<Response<GetUsageResponse>, Status> {
         let (_, scope) = self.admit(&request, &VIEWERS).await?;
-        let used = chunkservers::usage(&self.0).await.into_iter();
-        let used = used.filter(|(id, _)| self.is_in_scope(&scope, *id));
-        let volumes = used.map(|(id, used)| VolumeUsage { id: id.to_wire(), used }).collect();
-        Ok(Response::new(GetUsageResponse { volumes }))
+        let ids = request.into_inner().exclusive_of;
+        if ids.len() > EXCLUSIVE_OF_MAX {
+            let message = format!("{} ids: expected at most {EXCLUSIVE_OF_MAX}", ids.len());
+            return Err(Status::invalid_argument(message));
+        }
+        let ids = ids.iter().map(volume_id).collect::<Result<Vec<_>, _>>()?;
+        let mut reply = GetUsageResponse::default();
+        if ids.is_empty() || self.0.state.read().has_feature(Feature::ClaimPolicies) {
+            let used = chunkservers::usage(&self.0, &ids).await.into_iter();
+            let used = used.filter(|(id, _)| self.is_in_scope(&scope, *id));
+            let list = if ids.is_empty() { &mut reply.volumes } else { &mut reply.exclusive };
+            list.extend(used.map(|(id, used)| VolumeUsage { id: id.to_wire(), used }));
+        }
+        Ok(Response::new(reply))
     }
 
     async fn resize(
@@ -257,11 +268,24 @@ impl MdsVolume for Service {
         &self,
         request: Request<proto::MoveVolumeRequest>,
     ) -> Result<Response<proto::Volume>, Status> {
-        Caller::require(&request, &[Role::Admin])?;
+        Caller::require(&request, &[Role::Admin, Role::Operator])?;
         self.0.confirm_leadership().await?;
         let request = request.into_inner();
         let id = self.volume(request.volume.as_ref(), |id, _| id)?;
-        self.move_volume(id, &request.host).await?;
+        self.move_to_host(id, &request.host).await?;
+        self.volume_message(id)
+    }
+
+    async fn move_to_pool(
+        &self,
+        request: Request<proto::MoveToPoolRequest>,
+    ) -> Result<Response<proto::Volume>, Status> {
+        let (_, scope) = self.admit(&request, &OWNERS).await?;
+        self.require_level_of(Feature::PoolMoves, "moves to other pools").await?;
+        let mut request = request.into_inner();
+        self.confine(&scope, request.volume.as_mut())?;
+        let id = self.volume(request.volume.as_ref(), |id, _| id)?;
+        self.begin_move(id, request).await?;
         self.volume_message(id)
     }
 
@@ -300,11 +324,14 @@ impl Service {
         self.confine(&scope, request.source.as_mut())?;
         let source = self.source_id(request.source.as_ref())?;
         source.map_or(Ok(()), |source| self.refuse_lost(source))?;
+        let id = source.map_or_else(VolumeId::random, VolumeId::random_colocated_with);
+        let then_move =
+            source.map_or(Ok(None), |source| self.move_of_clone(id, source, &request))?;
         let pool = match source {
             None if request.pool.is_empty() => DEFAULT_POOL.to_owned(),
+            _ if then_move.is_some() => String::new(),
             _ => request.pool,
         };
-        let id = source.map_or_else(VolumeId::random, VolumeId::random_colocated_with);
         let tenant = self.tenant_for(&scope, request.owner, source)?;
         let key = match (is_encrypted, source) {
             (true, None) => Some(self.new_data_key(&tenant).await?),
@@ -326,6 +353,7 @@ impl Service {
             tenant,
             key,
             device,
+            then_move: then_move.map(Box::new),
         };
         self.restored_answer(&request.request_id, Kind::CreateVolume(create)).await
     }
@@ -534,14 +562,6 @@ impl Service {
         Ok(())
     }
 
-    async fn move_volume(&self, id: VolumeId, host: &str) -> Result<(), Status> {
-        validate_name("host", host).map_err(status)?;
-        match self.0.with_view(|view| plan_move(view, id, host))? {
-            Some(command) => self.0.command(command).await.map(drop),
-            None => Ok(()),
-        }
-    }
-
     /// Whether the volume is local, and its disk is away. A fence then stays pending, and the next
     /// attachment commits it first.
     fn is_local_and_unavailable(&self, id: VolumeId) -> bool {
@@ -578,32 +598,10 @@ impl Origin {
 }
 
 /// A new leader does not know yet which disks are up, which is no reason to choose another node.
-fn shortage(view: ClusterView<'_>, why: String) -> Status {
+pub(super) fn shortage(view: ClusterView<'_>, why: String) -> Status {
     let is_unknown = |id| !view.is_up(id) && !view.soft_state.is_down(id, view.now);
     match view.state.devices.keys().any(|id| is_unknown(*id)) {
         true => Status::unavailable(why),
         false => Status::resource_exhausted(why),
     }
-}
-
-/// `None` if the volume is on that host, or is moving there.
-fn plan_move(view: ClusterView<'_>, id: VolumeId, host: &str) -> Result<Option<Kind>, Status> {
-    let volume = view.state.volumes.get(&id).ok_or_else(|| not_found("volume", id))?;
-    let refuse = |why: &str| Status::failed_precondition(format!("volume {:?} {why}", volume.name));
-    let Some((copyset, place)) = volume.local_copyset.zip(local_volumes::placement(view, volume))
-    else {
-        return Err(refuse("is replicated: expected a volume of a pool with one replica"));
-    };
-    match place.moving_to.as_str() {
-        "" if place.host == host => return Ok(None),
-        "" => {}
-        target if target == host => return Ok(None),
-        target => return Err(refuse(&format!("is moving to {target}: try again afterwards"))),
-    }
-    if local_volumes::is_unavailable(view, volume) {
-        return Err(refuse(&format!("is unavailable on chunkserver {}", place.chunkserver)));
-    }
-    let add = place_moved(view, copyset, host).map_err(|why| shortage(view, why))?;
-    let remove = view.state.copysets[&copyset].voters[0];
-    Ok(Some(Kind::BeginReplacement(replacement(copyset, Joining { add, remove }))))
 }

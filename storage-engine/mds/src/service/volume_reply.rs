@@ -6,7 +6,7 @@ use curve_wire::proto;
 
 use crate::log::WireId;
 use crate::state::{Session, Volume};
-use crate::view::{ClusterView, SESSION_LEASE, local_volumes};
+use crate::view::{ClusterView, SESSION_LEASE, local_volumes, moves};
 
 /// Largest page of a list reply.
 const LIST_MAX: u32 = 1000;
@@ -53,6 +53,8 @@ pub(super) fn volume_to_proto(
             limits: snapshot.limits.or_else(|| present_limits(&snapshot.volume)).map(Into::into),
         }),
         local: local_volumes::placement(view, volume),
+        pool_move: moves::describe(view, volume),
+        moves: volume.moves,
         source_id: volume.source().map(VolumeId::to_wire).unwrap_or_default(),
     }
 }
@@ -84,5 +86,12 @@ pub(super) fn session_without_key(
         near: None,
         tenant_rates: None,
         key_ticket: None,
+        location: location(volume),
     }
+}
+
+/// `None` unless the volume has moved to another pool.
+pub(super) fn location(volume: &Volume) -> Option<proto::Location> {
+    let stored_as = volume.stored_as?.to_wire();
+    Some(proto::Location { moves: volume.moves, pool: volume.route(), stored_as })
 }

@@ -98,6 +98,9 @@ impl State {
             Kind::AbandonSnapshots(ids) => self.volumes.abandon_snapshots(ids),
             Kind::Rollback(rollback) => self.volumes.roll_back(rollback),
             Kind::Restored(restored) => self.volumes.restored(restored),
+            Kind::BeginMove(begin) => self.begin_move(begin),
+            Kind::MoveStep(step) => self.volumes.move_step(step, self.version),
+            Kind::UpdatePath(update) => self.volumes.update_path(update),
             Kind::PreferLeader(prefer) => self.copysets.prefer_leader(prefer),
             Kind::PauseSchedulers(pause) => self.paused.set(pause),
             Kind::SetScrubSchedule(set) => self.scrubs.set_schedule(set),
@@ -273,5 +276,8 @@ fn kind_tag(kind: &Kind) -> u32 {
         Kind::RetireKeys(_) => 261,
         Kind::DeleteStagingVolume(_) => 262,
         Kind::PutStandbyRecord(_) => 263,
+        Kind::BeginMove(_) => 270,
+        Kind::MoveStep(_) => 271,
+        Kind::UpdatePath(_) => 272,
     }
 }

@@ -59,7 +59,7 @@ impl<'a> Capacity<'a> {
     /// with their volumes and are not counted; neither are file systems, but their shared caches
     /// are.
     pub fn provisioned(&self, pool: PoolId) -> u64 {
-        let blocks = self.volumes.in_pool(pool).filter(|volume| volume.is_block());
+        let blocks = self.volumes.in_pool(pool).filter(|volume| volume.is_provisioned());
         let name = self.pools.get(&pool).map(|pool| &pool.name);
         let caches =
             self.volumes.file_systems_after("").filter_map(|(_, it)| it.policy()?.cache.as_ref());
@@ -164,7 +164,7 @@ impl<'a> Capacity<'a> {
     /// The sizes of a local pool's volumes on each device. A moving one counts on both.
     fn provisioned_on_devices(&self, pool: PoolId) -> BTreeMap<DeviceId, u128> {
         let mut sizes = BTreeMap::new();
-        for volume in self.volumes.in_pool(pool).filter(|volume| volume.is_block()) {
+        for volume in self.volumes.in_pool(pool).filter(|volume| volume.is_provisioned()) {
             let Some(copyset) = volume.local_copyset.map(|id| &self.copysets[&id]) else {
                 continue;
             };

@@ -1,6 +1,6 @@
 //! Serializes the state for checkpoints and Raft snapshots. Equal states give equal bytes.
 //!
-//! A stored volume has no kind: a prefix of its name marks the parts of file systems. Names chosen
+//! A stored volume has no kind: a prefix of its name marks the parts of file systems and moves. Names chosen
 //! by users contain no slash, so they cannot collide with a prefixed one.
 
 use std::borrow::Cow;
@@ -8,6 +8,7 @@ use std::mem::take;
 
 use bytes::Bytes;
 use curve_types::{ClusterId, CopysetId, DeviceId, Epoch, PoolId, SessionId, ShardRange, VolumeId};
+use curve_wire::chunk::Seal;
 use curve_wire::feature_level::SUPPORTED;
 use prost::Message;
 use thiserror::Error;
@@ -18,7 +19,7 @@ use super::replay::FORMAT_AT_LEVEL_0;
 use super::scrubs::{load_findings, store_findings};
 use super::{
     AdminState, Cluster, Copyset, Copysets, Device, Devices, EndedScrub, FailureDomain, FileSystem,
-    Joining, Members, PausedSchedulers, PendingRestore, Pool, Pools, Publication, ReplyCache,
+    Joining, Members, Move, PausedSchedulers, PendingRestore, Pool, Pools, Publication, ReplyCache,
     RunningScrub, Schedule, Scheduler, Scrub, Scrubs, Session, Snapshot, StandbyRecords, State,
     Tenants, Volume, VolumeKind, Volumes, WalEnds,
 };
@@ -32,6 +33,8 @@ const VOLUME_PIECE_BITS: u32 = 12;
 const FILE_SYSTEM_PREFIX: &str = "fs/";
 const FILE_DATA_PREFIX: &str = "data/";
 const FILE_CACHE_PREFIX: &str = "cache/";
+const MOVE_TARGET_PREFIX: &str = "move/";
+const MOVE_SNAPSHOT_PREFIX: &str = "round/";
 
 /// Why a stored state cannot be decoded.
 #[derive(Debug, Error)]
@@ -376,6 +379,8 @@ impl Volume {
             VolumeKind::FileSystem(_) => FILE_SYSTEM_PREFIX,
             VolumeKind::FileData => FILE_DATA_PREFIX,
             VolumeKind::FileCache => FILE_CACHE_PREFIX,
+            VolumeKind::MoveTarget => MOVE_TARGET_PREFIX,
+            VolumeKind::MoveSnapshot => MOVE_SNAPSHOT_PREFIX,
         };
         format!("{prefix}{}", self.name).into()
     }
@@ -389,7 +394,13 @@ impl Volume {
 
 /// The prefix of a stored name, which may be empty, and the rest.
 fn split_prefix(stored: &str) -> (&'static str, &str) {
-    let prefixes = [FILE_SYSTEM_PREFIX, FILE_DATA_PREFIX, FILE_CACHE_PREFIX];
+    let prefixes = [
+        FILE_SYSTEM_PREFIX,
+        FILE_DATA_PREFIX,
+        FILE_CACHE_PREFIX,
+        MOVE_TARGET_PREFIX,
+        MOVE_SNAPSHOT_PREFIX,
+    ];
     let split = |prefix| Some((prefix, stored.strip_prefix(prefix)?));
     prefixes.into_iter().find_map(split).unwrap_or(("", stored))
 }
@@ -416,6 +427,8 @@ fn load_kind(stored: &mut log::StoredVolume) -> Result<(String, VolumeKind), Dec
         })),
         FILE_DATA_PREFIX => VolumeKind::FileData,
         FILE_CACHE_PREFIX => VolumeKind::FileCache,
+        MOVE_TARGET_PREFIX => VolumeKind::MoveTarget,
+        MOVE_SNAPSHOT_PREFIX => VolumeKind::MoveSnapshot,
         _ => VolumeKind::Block { source: load_volume_id("source", &stored.source)? },
     };
     Ok((name.to_owned(), kind))
@@ -448,8 +461,8 @@ fn store_volume((id, volume): (&VolumeId, &Volume)) -> log::StoredVolume {
         limits: store_limits(volume.limits),
         stripe_unit: volume.stripe_unit.into(),
         snapshot: volume.snapshot().map(store_snapshot),
-        restoring: volume.restoring.map(|it| it.snapshot.to_wire()).unwrap_or_default(),
-        source: volume.source().map(VolumeId::to_wire).unwrap_or_default(),
+        restoring: store_volume_id(volume.restoring.map(|it| it.snapshot)),
+        source: store_volume_id(volume.source()),
         restoring_at: volume.restoring.and_then(|it| it.began_at).unwrap_or_default().0,
         bucket,
         mount_defaults,
@@ -461,7 +474,32 @@ fn store_volume((id, volume): (&VolumeId, &Volume)) -> log::StoredVolume {
         key: volume.key.as_deref().cloned(),
         local_copyset: volume.local_copyset.unwrap_or_default().0,
         origins: volume.origins.clone(),
+        stored_as: store_volume_id(volume.stored_as),
+        moves: volume.moves,
+        seal: volume.seal.0,
+        is_unsealing: volume.is_unsealing,
+        moving: volume.moving.map(store_move),
+        paths: volume.paths.clone(),
     }
+}
+
+fn store_volume_id(id: Option<VolumeId>) -> Bytes {
+    id.map(VolumeId::to_wire).unwrap_or_default()
+}
+
+fn store_move(Move { target, round, base, snapshot, next_chunk }: Move) -> log::StoredMove {
+    let [target, base, snapshot] = [Some(target), base, snapshot].map(store_volume_id);
+    log::StoredMove { target, round, base, snapshot, next_chunk }
+}
+
+fn load_move(stored: log::StoredMove) -> Result<Move, DecodeError> {
+    Ok(Move {
+        target: VolumeId::from_wire(&stored.target).ok_or(field("move"))?,
+        round: stored.round,
+        base: load_volume_id("move", &stored.base)?,
+        snapshot: load_volume_id("move", &stored.snapshot)?,
+        next_chunk: stored.next_chunk,
+    })
 }
 
 fn store_snapshot(snapshot: &Snapshot) -> log::StoredSnapshot {
@@ -509,6 +547,12 @@ fn load_volume(mut stored: log::StoredVolume) -> Result<(VolumeId, Volume), Deco
         key: stored.key.map(Box::new),
         local_copyset: some_copyset(stored.local_copyset),
         origins: stored.origins,
+        stored_as: load_volume_id("stored id", &stored.stored_as)?,
+        moves: stored.moves,
+        seal: Seal(stored.seal),
+        is_unsealing: stored.is_unsealing,
+        moving: stored.moving.map(load_move).transpose()?,
+        paths: stored.paths,
     };
     Ok((VolumeId::from_wire(&stored.id).ok_or(field("volume id"))?, volume))
 }

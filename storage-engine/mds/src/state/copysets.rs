@@ -83,6 +83,13 @@ impl Copysets {
         self.of_chunks(id, volume, chunks as u32)
     }
 
+    /// The one that stores a chunk of the volume.
+    pub fn of_chunk(&self, volume: &Volume, key: ChunkKey) -> Option<CopysetId> {
+        let mut all = self.of_pool(volume.pool);
+        let find = || all.find(|(_, it)| it.shards.contains(chunk_shard(key))).map(|(id, _)| id);
+        volume.local_copyset.or_else(find)
+    }
+
     fn of_chunks(&self, id: VolumeId, volume: &Volume, count: u32) -> BTreeSet<CopysetId> {
         if let Some(copyset) = volume.local_copyset {
             return [copyset].into();

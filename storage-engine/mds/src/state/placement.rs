@@ -189,6 +189,7 @@ impl State {
     /// sessions.
     fn note_lost_entries(&mut self, pool: PoolId) {
         self.volumes.fail_restores(pool);
+        self.volumes.cancel_moves_of(pool);
         self.volumes.replace_revocations(pool);
         self.volumes.repeat_fences(pool);
     }

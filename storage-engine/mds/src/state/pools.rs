@@ -2,13 +2,11 @@
 
 use std::collections::BTreeMap;
 
-use curve_types::{METADATA_CLASS, PoolId, REPLICAS_MIN};
+use curve_types::{DEFAULT_POOL, METADATA_CLASS, PoolId, REPLICAS_MIN};
 
 use super::refusal::{Reason, Refusal, validate_name};
 use crate::log;
 
-/// Name of the pool that a new cluster has.
-pub const DEFAULT_POOL: &str = "default";
 /// The metaservers' pool, created when the first one registers.
 pub(super) const METADATA_POOL: &str = "metadata";
 /// Most replicas a pool may have: seven survive three losses.
@@ -81,7 +79,7 @@ impl Pools {
     }
 
     /// The pool for block volumes that has this name.
-    pub(super) fn resolve(&self, name: &str) -> Result<PoolId, Refusal> {
+    pub fn resolve(&self, name: &str) -> Result<PoolId, Refusal> {
         let missing = || {
             let known: Vec<&str> = self.for_volumes().map(|(_, pool)| pool.name.as_str()).collect();
             let message = format!("pool is {name:?}: expected one of {}", known.join(", "));
@@ -105,7 +103,7 @@ impl Pools {
     }
 
     /// Like `resolve`, but an empty name means `default`.
-    pub(super) fn resolve_or(&self, name: &str, default: PoolId) -> Result<PoolId, Refusal> {
+    pub fn resolve_or(&self, name: &str, default: PoolId) -> Result<PoolId, Refusal> {
         if name.is_empty() { Ok(default) } else { self.resolve(name) }
     }
 

@@ -1,6 +1,7 @@
-//! Commands that create or enlarge volumes or change their owner. They span volumes, the capacity
+//! Commands that create, enlarge or move volumes or change their owner. They span volumes, the capacity
 //! of pools and the quotas of tenants.
 
+use bytes::Bytes;
 use curve_types::{ByteSize, CHUNK_SIZE, Epoch, PoolId, VOLUME_SIZE_MAX, VolumeId};
 use curve_wire::feature_level::Feature;
 use curve_wire::policy::tenant_name;
@@ -25,19 +26,27 @@ impl State {
     /// it logs the command, and leaves every other refusal to the command itself.
     pub fn check_provisioning(&self, capacity: Capacity<'_>, kind: &Kind) -> Result<(), Refusal> {
         let live = |id| self.volumes.live(volume_id(id).ok()?).ok();
+        let room_for = |begin: &log::BeginMove, size| {
+            let pool = self.pools.resolve_replicated(&begin.pool).ok()?;
+            capacity.check_ready(pool).ok()?;
+            Some(capacity.check_room(pool, size))
+        };
         let check = || match kind {
             Kind::CreateVolume(create) if self.volumes.by_name(&create.name).is_none() => {
                 let (_, volume) = self.plan_volume(create.clone(), 0).ok()?;
                 capacity.check_ready(volume.pool).ok()?;
                 // The placement of a new local volume has checked its disk.
                 let is_placed = self.pools[&volume.pool].is_local() && volume.source().is_none();
-                (!is_placed).then(|| capacity.check_growth(&volume, volume.size))
+                let own = (!is_placed).then(|| capacity.check_growth(&volume, volume.size))?;
+                let next = create.then_move.as_ref().and_then(|it| room_for(it, volume.size));
+                Some(own.and(next.unwrap_or(Ok(()))))
             }
             Kind::ResizeVolume(resize) => {
                 let volume = live(&resize.volume_id).filter(|it| it.is_block())?;
                 let more = resize.size.checked_sub(volume.size).filter(|more| *more > 0)?;
                 validate_size(resize.size).ok().map(|()| capacity.check_growth(volume, more))
             }
+            Kind::BeginMove(begin) => room_for(begin, live(&begin.volume_id)?.size),
             Kind::ChangePolicy(log::ChangePolicy { volume_id, change: Some(change), .. }) => {
                 let Some(policy_change::Kind::Cache(new)) = &change.kind else { return None };
                 let old = live(volume_id)?.policy().and_then(|policy| policy.cache.as_ref());
@@ -52,7 +61,7 @@ impl State {
 
     /// Succeeds with the existing id if the same volume was created before.
     pub(super) fn create_volume(&mut self, create: log::CreateVolume, now_ms: u64) -> Applied {
-        let device = create.device.clone();
+        let (device, then_move) = (create.device.clone(), create.then_move.clone());
         let (id, mut volume) = self.plan_volume(create, now_ms)?;
         if let Some((existing, found)) = self.volumes.by_name(&volume.name) {
             let properties =
@@ -81,19 +90,80 @@ impl State {
         let charge = volume.charge();
         self.capacity().check_ready(volume.pool)?;
         self.tenants.check_quota(&tenant, charge, &self.volumes)?;
+        self.tenants.check_encryption(&tenant, &volume)?;
+        // A clone has its copyset already, so `allocate` changes nothing before `allocate_target` fails.
+        let then_move = then_move.filter(|_| volume.source().is_some());
+        if then_move.is_none() {
+            self.tenants.check_pool(&tenant, &self.pools[&volume.pool].name)?;
+        }
+        self.allocate(id, &mut volume, &device)?;
+        let target =
+            then_move.map(|begin| self.allocate_target(id, &volume, &begin)).transpose()?;
+        self.volumes.add(id, volume);
+        if let Some((target, record)) = target {
+            self.volumes.begin_move(id, target, record);
+        }
+        self.tenants.debug_assert_quota(&tenant, charge, &self.volumes);
+        Ok(answer::Kind::VolumeId(id.to_wire()))
+    }
+
+    /// Checks the id and the room of a new record, and gives a local one a copyset on `device`.
+    fn allocate(
+        &mut self,
+        id: VolumeId,
+        volume: &mut Volume,
+        device: &Bytes,
+    ) -> Result<(), Refusal> {
         let needs_copyset = self.pools[&volume.pool].is_local() && volume.local_copyset.is_none();
-        let device = needs_copyset.then(|| device_id(&device)).transpose()?;
+        let device = needs_copyset.then(|| device_id(device)).transpose()?;
         match device {
             Some(device) => self.check_local_target(volume.pool, device, volume.size)?,
-            None => self.capacity().check_growth(&volume, volume.size)?,
+            None => self.capacity().check_growth(volume, volume.size)?,
         }
         self.volumes.check_new_ids(&[id])?;
         if let Some(device) = device {
             volume.local_copyset = Some(self.copysets.create_local(volume.pool, device));
         }
-        self.volumes.add(id, volume);
-        self.tenants.debug_assert_quota(&tenant, charge, &self.volumes);
+        Ok(())
+    }
+
+    pub(super) fn begin_move(&mut self, begin: log::BeginMove) -> Applied {
+        let id = volume_id(&begin.volume_id)?;
+        let volume = self.volumes.live(id)?.clone();
+        self.volumes.check_usable(id, false)?;
+        let (target, record) = self.allocate_target(id, &volume, &begin)?;
+        self.volumes.begin_move(id, target, record);
         Ok(answer::Kind::VolumeId(id.to_wire()))
+    }
+
+    /// Checks a move, and builds the record of its target.
+    fn allocate_target(
+        &mut self,
+        id: VolumeId,
+        volume: &Volume,
+        begin: &log::BeginMove,
+    ) -> Result<(VolumeId, Volume), Refusal> {
+        let (target, pool) = (volume_id(&begin.target_id)?, self.pools.resolve(&begin.pool)?);
+        if !volume.is_block() || volume.pool == pool || target == id {
+            let name = volume.qualified_name();
+            let message = format!("volume is {name:?}: expected a block volume of another pool");
+            return Err(Refusal::new(Reason::Invalid, message));
+        }
+        self.tenants.check_pool(&volume.tenant, &self.pools[&pool].name)?;
+        self.capacity().check_ready(pool)?;
+        let mut record = volume.part_of_move(VolumeKind::MoveTarget, pool);
+        self.allocate(target, &mut record, &begin.device)?;
+        Ok((target, record))
+    }
+
+    /// Checks the pool and the encryption of a volume or file system that a tenant gets or uses anew.
+    fn check_rules(&self, tenant: &str, volume: &Volume) -> Result<(), Refusal> {
+        let data = match volume.is_file_system() {
+            true => self.volumes.data_volume(volume).map(|id| &self.volumes[&id]),
+            false => volume.moving.map_or(Some(volume), |it| self.volumes.get(&it.target)),
+        };
+        data.map_or(Ok(()), |data| self.tenants.check_pool(tenant, &self.pools[&data.pool].name))?;
+        self.tenants.check_encryption(tenant, volume)
     }
 
     /// Validates a request and builds the record of its block volume.
@@ -214,11 +284,14 @@ impl State {
         }
         let tenant = volume.tenant.clone();
         let more = TenantUsage { bytes: resize.size - volume.size, ..TenantUsage::default() };
+        let grown = Vec::from_iter(volume.moving.map(|it| it.target).into_iter().chain([id]));
         if more.bytes > 0 {
             self.tenants.check_quota(&tenant, more, &self.volumes)?;
-            self.capacity().check_growth(volume, more.bytes)?;
+            for id in &grown {
+                self.capacity().check_growth(self.volumes.live(*id)?, more.bytes)?;
+            }
         }
-        self.volumes.grow(id, resize.size);
+        grown.into_iter().for_each(|id| self.volumes.grow(id, resize.size));
         self.tenants.debug_assert_quota(&tenant, more, &self.volumes);
         Ok(answer::Kind::VolumeId(id.to_wire()))
     }
@@ -376,6 +449,7 @@ impl State {
         if volume.is_file_system() {
             volume.check_format()?;
         }
+        self.check_rules(&tenant, volume)?;
         let ids = self.volumes.with_dependents(id);
         let needs_fence = !volume.tenant.is_empty();
         if needs_fence {
@@ -394,7 +468,8 @@ impl State {
         done()
     }
 
-    /// Records the size of a file volume, which never shrinks. A size of 0 removes it.
+    /// Records the size of a file volume, which never shrinks. A size of 0 removes it. A view stays
+    /// at 0.
     pub(super) fn charge_directory(&mut self, charge: log::ChargeDirectory) -> Applied {
         let id = volume_id(&charge.volume_id)?;
         let mut volume = self.volumes.live(id)?.clone();
@@ -402,7 +477,15 @@ impl State {
         let old = volume.directories.remove(&charge.name);
         let mut more = TenantUsage::default();
         if charge.size > 0 {
-            volume.directories.insert(charge.name, charge.size.max(old.unwrap_or(0)));
+            let size = match old {
+                None => {
+                    self.check_rules(&volume.tenant, &volume)?;
+                    if charge.is_view { 0 } else { charge.size }
+                }
+                Some(0) => 0,
+                Some(old) => charge.size.max(old),
+            };
+            volume.directories.insert(charge.name, size);
             more.bytes = volume.charge().bytes - before.bytes;
             more.volumes = old.is_none().into();
             self.tenants.check_quota(&volume.tenant, more, &self.volumes)?;

@@ -66,6 +66,27 @@ impl Tenants {
         Err(Refusal::new(Reason::Precondition, message))
     }
 
+    pub(super) fn check_pool(&self, name: &str, pool: &str) -> Result<(), Refusal> {
+        self.check(name, |tenant| tenant.check_pool(pool))
+    }
+
+    pub(super) fn check_encryption(&self, name: &str, volume: &Volume) -> Result<(), Refusal> {
+        self.check(name, |tenant| {
+            tenant.check_encryption(&volume.display_name(), volume.key.is_some())
+        })
+    }
+
+    fn check(
+        &self,
+        name: &str,
+        rule: impl FnOnce(&Tenant) -> Result<(), String>,
+    ) -> Result<(), Refusal> {
+        self.by_name
+            .get(name)
+            .map_or(Ok(()), rule)
+            .map_err(|why| Refusal::new(Reason::Precondition, why))
+    }
+
     pub fn status(&self, stored: &str, volumes: &Volumes) -> TenantStatus {
         let default = || Tenant { name: DEFAULT_TENANT.to_owned(), ..Tenant::default() };
         TenantStatus {

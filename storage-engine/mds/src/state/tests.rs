@@ -11,9 +11,11 @@ use curve_types::{
 use super::*;
 use crate::log::{self, WireId, answer, command::Kind, ids_to_wire};
 
+mod claims;
 pub(crate) mod file_systems;
 mod format_2;
 mod local;
+mod moves;
 mod origins;
 mod overcommit;
 mod random_commands;
@@ -549,7 +551,7 @@ fn shared_sessions_coexist_and_are_revoked_individually() {
     // Recording a fence clears only the revocations that it covered.
     let fenced = |revoked| {
         let volume_id = volume(7).to_wire();
-        Kind::Fenced(log::Fenced { volume_id, epoch: second.epoch, revoked })
+        Kind::Fenced(log::Fenced { seal: 0, volume_id, epoch: second.epoch, revoked })
     };
     apply(&mut state, fenced(vec![first.id, 99])).expect("record");
     assert_eq!(revoking(&state), [again.id]);
@@ -598,7 +600,12 @@ fn the_fenced_epoch_is_monotonic_and_at_most_the_epoch() {
     let attach = open(&state, "node1");
     let epoch = opened(&mut state, attach).epoch;
     let fenced = |epoch| {
-        Kind::Fenced(log::Fenced { volume_id: volume(7).to_wire(), epoch, revoked: Vec::new() })
+        Kind::Fenced(log::Fenced {
+            seal: 0,
+            volume_id: volume(7).to_wire(),
+            epoch,
+            revoked: Vec::new(),
+        })
     };
     for (said, known) in [(epoch - 1, epoch - 1), (epoch + 9, epoch), (1, epoch)] {
         apply(&mut state, fenced(said)).expect("record");

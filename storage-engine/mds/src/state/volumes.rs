@@ -4,6 +4,8 @@
 
 mod file_systems;
 mod index;
+mod moves;
+mod paths;
 mod sessions;
 mod snapshots;
 mod volume;
@@ -18,6 +20,7 @@ use curve_wire::proto::Origin;
 pub(super) use file_systems::DATA_SIZE;
 pub use file_systems::FileSystem;
 use index::{Index, Names};
+pub use moves::Move;
 #[cfg(test)]
 pub(super) use sessions::REVOKED_MAX;
 pub use sessions::{Publication, Session};
@@ -174,6 +177,9 @@ impl Volumes {
     pub(super) fn delete(&mut self, delete: log::DeleteVolume) -> Applied {
         let id = volume_id(&delete.volume_id)?;
         let Ok(volume) = self.live(id) else { return done() };
+        if volume.is_part_of_move() {
+            return Err(invalid(format!("volume {id} belongs to a move: cancel that instead")));
+        }
         volume.check_unused(&delete.live_sessions)?;
         self.check_not_restored_from(id)?;
         for hidden in self.hidden_volumes(volume) {
@@ -185,6 +191,7 @@ impl Volumes {
 
     /// Frees the name and ends all sessions. The record remains until the chunks are dropped.
     pub(super) fn begin_deletion(&mut self, id: VolumeId) {
+        self.cancel_move(id);
         let Some(volume) = self.by_id.get_mut(&id).filter(|volume| !volume.deleting) else {
             return;
         };
@@ -233,6 +240,7 @@ impl Volumes {
 
     pub(super) fn check_invariants(&self) {
         assert!(self.index == Index::of(&self.by_id), "the index disagrees with the volumes");
+        self.check_move_invariants();
         for (id, volume) in &self.by_id {
             volume.check_session_invariants(self.next_session);
             if let Some((snapshot, epoch)) = volume.pending_restore().filter(|_| !volume.deleting) {

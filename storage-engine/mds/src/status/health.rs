@@ -36,6 +36,7 @@ pub fn cluster_status(view: ClusterView<'_>, members: &[Member]) -> proto::Clust
     messages.extend(counts.messages(view));
     messages.extend(local_messages);
     messages.extend(local_volumes::orphan_messages(view));
+    messages.extend(crate::view::moves::messages(view));
     messages.extend(placement_messages(view));
     messages.extend(pool_warnings);
     messages.extend(fill_messages(state, &usages));

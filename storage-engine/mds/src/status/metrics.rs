@@ -37,7 +37,7 @@ impl Usage {
         loop {
             self.scraped.notified().await;
             if node.leader_term().is_ok() {
-                *self.bytes.lock() = chunkservers::usage(node).await;
+                *self.bytes.lock() = chunkservers::usage(node, &[]).await;
                 tokio::time::sleep(USAGE_PAUSE).await;
             } else {
                 self.bytes.lock().clear();
@@ -87,7 +87,8 @@ fn count<T>(all: impl IntoIterator<Item = T>, wanted: impl Fn(T) -> bool) -> u64
 }
 
 fn count_unavailable_local_volumes(view: ClusterView<'_>) -> u64 {
-    count(view.state.volumes.values(), |volume| !volume.deleting && is_unavailable(view, volume))
+    let volumes = view.state.volumes.values().filter(|it| !it.deleting && !it.is_part_of_move());
+    count(volumes, |volume| is_unavailable(view, volume))
 }
 
 fn write_replication(out: &mut Exposition<'_>, status: &ClusterStatus) -> fmt::Result {
@@ -208,7 +209,11 @@ fn write_volume_counts(out: &mut Exposition<'_>, view: ClusterView<'_>) -> fmt::
         _ if volume.sessions.is_empty() => "idle",
         _ => "attached",
     };
-    let volumes = view.state.volumes.values().filter(|volume| !volume.belongs_to_file_system());
+    let volumes = view
+        .state
+        .volumes
+        .values()
+        .filter(|it| !it.belongs_to_file_system() && !it.is_part_of_move());
     let counts = ["attached", "idle", "deleting", "snapshot"]
         .map(|state| (state, count(volumes.clone(), |volume| state_of(volume) == state)));
     out.gauges_by("curve_mds_volumes", "Volumes by state.", "state", counts)

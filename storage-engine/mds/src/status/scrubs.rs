@@ -140,7 +140,7 @@ fn metadata_messages(state: &State, scrubs: &[(CopysetId, &EndedScrub)]) -> Vec<
 
 fn owner_name(volume: &Volume) -> String {
     let kind = match volume.kind {
-        VolumeKind::Block { .. } => "volume",
+        VolumeKind::Block { .. } | VolumeKind::MoveTarget | VolumeKind::MoveSnapshot => "volume",
         VolumeKind::Snapshot(_) => "snapshot",
         VolumeKind::FileSystem(_) | VolumeKind::FileData => "file system",
         VolumeKind::FileCache => "the shared cache of",
@@ -153,11 +153,14 @@ fn lost_message(view: ClusterView<'_>, scrubs: &[(CopysetId, &EndedScrub)]) -> O
     let scrubbed = scrubs.iter().map(|(id, last)| (*id, last.lost()));
     let mut counts = BTreeMap::from_iter(scrubbed.filter(|(_, lost)| *lost > 0));
     let mut names = BTreeSet::new();
-    for (copyset, blocks) in lost_blocks::reported(view) {
+    let reported = lost_blocks::reported(view);
+    let live = view.state.volumes.iter().filter(|(_, it)| !reported.is_empty() && !it.deleting);
+    let by_stored_id = BTreeMap::from_iter(live.map(|(id, it)| (it.stored_as.unwrap_or(*id), it)));
+    for (copyset, blocks) in reported {
         let mut distinct = BTreeSet::new();
         for lost in blocks {
-            let volume = view.state.volumes.get(&lost.volume).filter(|it| !it.deleting);
-            let Some(volume) = volume else { continue };
+            let found = by_stored_id.get(&lost.volume).copied();
+            let Some(volume) = found else { continue };
             names.insert(owner_name(volume));
             // A snapshot shares the block with its volume.
             let volume = volume.snapshot().map_or(lost.volume, |snapshot| snapshot.volume);

@@ -48,6 +48,7 @@ pub fn placement(view: ClusterView<'_>, volume: &Volume) -> Option<LocalPlacemen
     Some(LocalPlacement {
         host: device.host,
         chunkserver: device.name,
+        copyset: id.0,
         state: state_of_copyset(view, id).into(),
         moving_to: target.map(|target| target.host.clone()).unwrap_or_default(),
     })
@@ -75,7 +76,7 @@ pub fn attachments(view: ClusterView<'_>) -> BTreeMap<DeviceId, u32> {
 pub fn problems(view: ClusterView<'_>) -> (Health, Vec<String>) {
     let mut affected = BTreeMap::<DeviceId, Vec<&Volume>>::new();
     let mut is_any_out = false;
-    for volume in view.state.volumes.values().filter(|volume| !volume.deleting) {
+    for volume in view.state.volumes.values().filter(|it| !it.deleting && !it.is_part_of_move()) {
         let Some(id) = volume.local_copyset else { continue };
         let copyset = &view.state.copysets[&id];
         let device = awaited_device(view, copyset);

@@ -32,12 +32,16 @@ impl Index {
     /// Returns false if the name was taken.
     pub fn add(&mut self, id: VolumeId, volume: &Volume) -> bool {
         self.by_tenant.entry(volume.tenant.clone()).or_default().insert(id);
-        self.names_of(&volume.kind).insert(volume.name.clone(), id).is_none()
+        self.names_of(&volume.kind)
+            .and_then(|names| names.insert(volume.name.clone(), id))
+            .is_none()
     }
 
     pub fn remove(&mut self, id: VolumeId, volume: &Volume) {
-        let named = self.names_of(&volume.kind).remove(&volume.name);
-        debug_assert_eq!(named, Some(id), "the index lacks the name {:?}", volume.name);
+        if let Some(names) = self.names_of(&volume.kind) {
+            let named = names.remove(&volume.name);
+            debug_assert_eq!(named, Some(id), "the index lacks the name {:?}", volume.name);
+        }
         if let Some(owned) = self.by_tenant.get_mut(&volume.tenant) {
             owned.remove(&id);
             if owned.is_empty() {
@@ -46,13 +50,14 @@ impl Index {
         }
     }
 
-    fn names_of(&mut self, kind: &VolumeKind) -> &mut Names {
-        match kind {
+    fn names_of(&mut self, kind: &VolumeKind) -> Option<&mut Names> {
+        Some(match kind {
             VolumeKind::Block { .. } => &mut self.blocks,
             VolumeKind::Snapshot(_) => &mut self.snapshots,
             VolumeKind::FileSystem(_) => &mut self.file_systems,
             VolumeKind::FileData => &mut self.file_data,
             VolumeKind::FileCache => &mut self.file_caches,
-        }
+            VolumeKind::MoveTarget | VolumeKind::MoveSnapshot => return None,
+        })
     }
 }

@@ -125,6 +125,7 @@ impl Volumes {
         let volume = self.live_mut(volume_id(&fenced.volume_id)?)?;
         volume.fenced_epoch = volume.fenced_epoch.max(Epoch(fenced.epoch).min(volume.epoch));
         volume.revoking.retain(|session| !fenced.revoked.contains(&session.0));
+        volume.is_unsealing &= fenced.seal != volume.seal.0;
         done()
     }
 
@@ -156,6 +157,7 @@ impl Volumes {
     pub(in crate::state) fn repeat_fences(&mut self, pool: PoolId) {
         for volume in self.by_id.values_mut().filter(|volume| volume.pool == pool) {
             volume.fenced_epoch = Epoch(0);
+            volume.is_unsealing = volume.seal.0 > 0 && !volume.seal.is_closed();
         }
     }
 
@@ -169,9 +171,9 @@ impl Volumes {
 
 impl Volume {
     /// Whether a fence is pending: some copyset may still accept a stale epoch or a revoked
-    /// session.
+    /// session, or may still be sealed.
     pub fn needs_fence(&self) -> bool {
-        let owed = self.fenced_epoch < self.epoch || !self.revoking.is_empty();
+        let owed = self.fenced_epoch < self.epoch || !self.revoking.is_empty() || self.is_unsealing;
         owed && self.restoring.is_none()
     }
 

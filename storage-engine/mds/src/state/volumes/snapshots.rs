@@ -180,6 +180,18 @@ impl Volumes {
             );
             return Err(Refusal::new(Reason::Precondition, message));
         }
+        if (snapshot.pool, snapshot.local_copyset) != (volume.pool, volume.local_copyset) {
+            let message = format!(
+                "snapshot {:?} has stayed in the pool that volume {name:?} has moved from: create a \
+                 volume from it instead",
+                snapshot.name
+            );
+            return Err(Refusal::new(Reason::Precondition, message));
+        }
+        if volume.moving.is_some() {
+            let message = format!("volume {name:?} is moving to another pool: cancel that first");
+            return Err(Refusal::new(Reason::Precondition, message));
+        }
         if volume.is_restored_from(from) {
             self.check_restored(volume)?;
         }
@@ -294,6 +306,7 @@ impl Volume {
             key: self.key.clone(),
             local_copyset: self.local_copyset,
             origins: self.origins.clone(),
+            moves: self.moves,
             ..Self::empty(full_name, VolumeKind::Snapshot(snapshot), self.pool, self.size, now_ms)
         }
     }

@@ -4,9 +4,11 @@ use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 
 use curve_types::{CopysetId, Epoch, PoolId, SessionId, StripeUnit, VolumeId, VolumeLimits};
+use curve_wire::chunk::Seal;
 use curve_wire::proto::{DataPolicy, Origin, TenantUsage, WrappedKey};
 
 use super::file_systems::FileSystem;
+use super::moves::Move;
 use super::sessions::{Publication, Session};
 use crate::log;
 
@@ -43,7 +45,7 @@ pub struct Volume {
     /// Empty for the default tenant.
     pub tenant: String,
     /// The sizes of the file volumes that were provisioned in a tenant's file system. The log
-    /// accepts them for every kind, but only a file system is charged for them.
+    /// accepts them for every kind, but only a file system is charged for them. A view has 0.
     pub directories: BTreeMap<String, u64>,
     /// The data key of an encrypted volume or file system. Snapshots and clones inherit it with the
     /// chunks. Only its wrapping changes.
@@ -53,6 +55,18 @@ pub struct Volume {
     /// Where the data of a block volume came from, or that of directories of a file system, oldest
     /// first. Snapshots inherit it.
     pub origins: Vec<Origin>,
+    /// Its id in the copysets, if that is not its own. Each move to another pool gives it a new one, so
+    /// that no request for an earlier location can reach its chunks.
+    pub stored_as: Option<VolumeId>,
+    /// Finished moves to other pools. Snapshots inherit it.
+    pub moves: u32,
+    /// The newest one that may have been sent to its copysets.
+    pub seal: Seal,
+    /// The seal is open, but some copyset may not know that yet.
+    pub is_unsealing: bool,
+    pub moving: Option<Move>,
+    /// What is recorded about its claims, by their path.
+    pub paths: BTreeMap<String, log::PathRecord>,
 }
 
 #[derive(Clone, PartialEq, Debug)]
@@ -68,6 +82,10 @@ pub enum VolumeKind {
     FileData,
     /// The shared cache of a file system's bucket.
     FileCache,
+    /// The copy of a moving volume in its new pool. After the switch, the old chunks until they are freed.
+    MoveTarget,
+    /// The state of a moving volume that a round copies.
+    MoveSnapshot,
 }
 
 /// A point-in-time image of a volume. Its chunks are in the same copysets as the volume's.
@@ -127,7 +145,23 @@ impl Volume {
             key: None,
             local_copyset: None,
             origins: Vec::new(),
+            stored_as: None,
+            moves: 0,
+            seal: Seal::default(),
+            is_unsealing: false,
+            moving: None,
+            paths: BTreeMap::new(),
         }
+    }
+
+    /// Whether only the move of another volume uses it. It has that volume's name, and users never see it.
+    pub fn is_part_of_move(&self) -> bool {
+        matches!(self.kind, VolumeKind::MoveTarget | VolumeKind::MoveSnapshot)
+    }
+
+    /// Whether its size counts as provisioned in its pool.
+    pub fn is_provisioned(&self) -> bool {
+        self.is_block() || self.kind == VolumeKind::MoveTarget
     }
 
     /// The name of the master key that wraps its data key; empty if it is not encrypted.
@@ -194,6 +228,7 @@ impl Volume {
     pub fn has_file_data(&self) -> bool {
         match &self.kind {
             VolumeKind::Block { .. } | VolumeKind::FileSystem(_) => false,
+            VolumeKind::MoveTarget | VolumeKind::MoveSnapshot => false,
             VolumeKind::Snapshot(snapshot) => snapshot.is_of_file_data,
             VolumeKind::FileData | VolumeKind::FileCache => true,
         }
@@ -236,6 +271,7 @@ impl Volume {
                 TenantUsage { bytes: claimed.max(used.bytes), volumes, inodes, snapshots }
             }
             VolumeKind::FileData | VolumeKind::FileCache => none,
+            VolumeKind::MoveTarget | VolumeKind::MoveSnapshot => none,
         }
     }
 }

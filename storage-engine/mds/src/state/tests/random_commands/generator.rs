@@ -261,6 +261,7 @@ impl Generator {
             log::VolumeLimits { iops: Some(self.pick([0, 500, u64::MAX])), ..Default::default() };
         match self.below(16) {
             0..=3 => Kind::CreateVolume(log::CreateVolume {
+                then_move: None,
                 key: None,
                 volume_id: self.new_id(),
                 name: self.text(&NAMES),
@@ -316,6 +317,7 @@ impl Generator {
             1 | 2 => Kind::Unpublish(log::Unpublish { volume_id, node }),
             3 => Kind::CloseSession(log::CloseSession { volume_id, session: self.session(state) }),
             4 | 5 => Kind::Fenced(log::Fenced {
+                seal: 0,
                 volume_id,
                 epoch: self.number(),
                 revoked: self.list(|it| it.below(20)),
@@ -452,6 +454,7 @@ impl Generator {
                 live_sessions: self.list(|it| it.session(state)),
             }),
             _ => Kind::ChargeDirectory(log::ChargeDirectory {
+                is_view: self.newer_one_in(4),
                 volume_id,
                 name: self.text(&NAMES),
                 size: self.pick(SIZES),
