@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use curve_attach::fuse::{self, Session};
 use curve_attach::fuse_fs::{Mount, Options};
-use curve_client::{BlockError, MdsClient};
+use curve_client::{BlockError, MdsClient, VolumeMetrics};
 use curve_fs::{DiskCache, FileSystem, FileSystemMetrics, FsError, MOUNTS_MAX, Sessions};
 use curve_types::Ino;
 use curve_wire::with_causes;
@@ -114,6 +114,7 @@ pub(crate) struct Attached {
     key: FilesKey,
     file_system: FileSystem,
     numbers: Mutex<MountNumbers>,
+    metrics: VolumeMetrics,
 }
 
 /// Allocates mount numbers, by which an attachment tells the open files of its mounts apart.
@@ -137,16 +138,26 @@ impl MountNumbers {
 }
 
 impl Attached {
-    fn new(key: FilesKey, file_system: FileSystem, numbers: MountNumbers) -> Self {
-        Self { key, file_system, numbers: Mutex::new(numbers) }
+    fn new(
+        key: FilesKey,
+        file_system: FileSystem,
+        numbers: MountNumbers,
+        metrics: &VolumeMetrics,
+    ) -> Self {
+        Self { key, file_system, numbers: Mutex::new(numbers), metrics: metrics.clone() }
     }
 
     /// Rebuilds a previous agent's attachment. `mounts` are the numbers of the mounts being
     /// resumed.
-    pub fn resumed(kept: KeptFiles, file_system: FileSystem, mounts: &[u16]) -> Self {
+    pub fn resumed(
+        kept: KeptFiles,
+        file_system: FileSystem,
+        mounts: &[u16],
+        metrics: &VolumeMetrics,
+    ) -> Self {
         let numbers =
             MountNumbers { next: kept.next_mount, used: mounts.iter().copied().collect() };
-        Self::new(kept.key, file_system, numbers)
+        Self::new(kept.key, file_system, numbers, metrics)
     }
 
     /// Commits a mount's buffered changes. Returns false if they still wait for an outage to end.
@@ -237,7 +248,8 @@ impl KeptMount {
         });
         let fs = attached.file_system.clone();
         let (root, number, options) = (self.root, self.number, self.options());
-        Mount { fs, root, number, options, drop_pages }
+        let meter = fs.meter(&self.wanted.directory, &attached.metrics);
+        Mount { fs, root, number, options, meter, drop_pages }
     }
 
     pub fn options(&self) -> Options {
@@ -255,6 +267,8 @@ pub(crate) struct FileMounts {
     holder: Option<Arc<Holder>>,
     cache: Option<Arc<DiskCache>>,
     metrics: FileSystemMetrics,
+    /// For the series of each claim.
+    pub volume_metrics: VolumeMetrics,
     /// Keyed by the name that the CSI node plugin gives each mount.
     pub mounted: Slots<String, Mounted>,
     /// An attachment ends with its last mount.
@@ -269,9 +283,19 @@ impl FileMounts {
         holder: Option<Arc<Holder>>,
         cache: Option<Arc<DiskCache>>,
         metrics: FileSystemMetrics,
+        volume_metrics: VolumeMetrics,
     ) -> Self {
         let (mounted, attached) = (Slots::default(), Slots::default());
-        Self { state, holder, cache, metrics, mounted, attached, lossy: AtomicUsize::new(0) }
+        Self {
+            state,
+            holder,
+            cache,
+            metrics,
+            volume_metrics,
+            mounted,
+            attached,
+            lossy: AtomicUsize::new(0),
+        }
     }
 
     pub fn count_loss(&self) {
@@ -440,7 +464,12 @@ impl FileMounts {
             None => FileSystem::attach_with_info(mds, &info, node).await?,
         };
         self.set_up(&file_system);
-        let attached = Arc::new(Attached::new(key, file_system, MountNumbers::default()));
+        let attached = Arc::new(Attached::new(
+            key,
+            file_system,
+            MountNumbers::default(),
+            &self.volume_metrics,
+        ));
         *slot = Some(Arc::downgrade(&attached));
         Ok(attached)
     }

@@ -159,6 +159,7 @@ impl Agent {
             Reporter { transport: transports.preferred(), can_resume_fuse, state: state.clone() };
         let scraped = reporter.clone();
         on_scrape(registry, move |out| scraped.write_metrics(out));
+        let metrics = VolumeMetrics::register(registry);
         let agent = Self(Arc::new(Shared {
             access: AccessChecks::default(),
             node: options.node,
@@ -167,13 +168,14 @@ impl Agent {
                 holder.clone(),
                 cache,
                 FileSystemMetrics::register(registry),
+                metrics.clone(),
             ),
             state,
             clusters: Clusters::new(options.source, options.holder),
             holder,
             transports,
             reporter,
-            metrics: VolumeMetrics::register(registry),
+            metrics,
             attachments,
             volumes: Slots::default(),
             resuming: Mutex::default(),

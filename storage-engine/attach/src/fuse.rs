@@ -95,6 +95,12 @@ pub trait Server: Send + Sync + 'static {
     /// Requests run concurrently and may complete in any order.
     fn handle(&self, request: Request) -> impl Future<Output = Result<Reply, Errno>> + Send + '_;
 
+    /// Waits for the rate limits. A request holds none of the memory budget meanwhile, which other
+    /// mounts may need. The kernel's limit on background requests bounds the writes that wait.
+    fn admit(&self, _request: &Request) -> impl Future<Output = ()> + Send {
+        async {}
+    }
+
     /// The memory budget for requests in flight. By default it is not shared with other mounts.
     fn memory(&self) -> RequestMemory {
         RequestMemory::new(MEMORY_MAX)

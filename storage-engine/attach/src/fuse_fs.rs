@@ -10,6 +10,7 @@ mod metrics;
 mod operations;
 mod options;
 mod remount;
+mod snapshots;
 mod stale_pages;
 
 use std::fs::{self, File};
@@ -18,6 +19,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Instant;
 
+use curve_client::DirectoryMeter;
 use curve_fs::{BucketError, FileSystem, FsError, RequestMemory};
 use curve_types::{Ino, MountInfo, parse_mountinfo};
 use fuse_abi::linux::{FATTR_SIZE, FUSE_ROOT_ID};
@@ -96,6 +98,7 @@ pub struct Mount {
     /// Identifies this mount among those that share the attachment.
     pub number: u16,
     pub options: Options,
+    pub meter: Arc<DirectoryMeter>,
     /// Set if the mount must survive this process.
     pub drop_pages: Option<DropPagesElsewhere>,
 }
@@ -215,8 +218,22 @@ impl Server for Mount {
             (reply, _) => reply,
         };
         let reply = reply.map_err(|error| to_errno(&self.fs, inode, error));
-        metrics::record(self.fs.metrics(), op, began, &reply);
+        metrics::record(self.fs.metrics(), &self.meter, op, began, &reply);
         reply
+    }
+
+    /// A caller that is killed stops waiting.
+    async fn admit(&self, request: &Request) {
+        let (is_write, bytes) = match &request.operation {
+            Operation::Read(args) => (false, args.size.into()),
+            Operation::Write { data, .. } => (true, data.len() as u64),
+            _ => return,
+        };
+        tokio::select! {
+            biased;
+            () = self.meter.admit(is_write, bytes) => {}
+            _ = async { Caller::of(request, None).gives_up(Until::Killed).await } => {}
+        }
     }
 
     fn memory(&self) -> RequestMemory {
@@ -297,6 +314,7 @@ impl Mount {
             | Readdir { .. }
             | Getxattr { .. }
             | Listxattr { .. } => Until::Terminated,
+            _ if self.fs.snapshot_file(request.inode).is_some() => Until::Terminated,
             Setattr(_) | Fallocate(_) | CopyFileRange(_) if !request.is_resent => {
                 let fs = self.fs.for_request(self.number, request.id, false);
                 let fs = fs.with_write_back(self.options.writeback);

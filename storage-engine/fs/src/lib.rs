@@ -51,7 +51,9 @@ pub use metadata::paths::Entry;
 pub use metadata::snapshots::SnapshotError;
 pub use metadata::{CloneRequest, MetadataClient, Space, claim_inodes_max, resized_inodes_max};
 pub use metrics::{AttachmentMetrics, FileSystemMetrics, Op};
-pub use mount::{Closed, FileSystem, PageDrops, Position, View, Wait, Write, WriteMode, Written};
+pub use mount::{
+    Closed, FileSystem, PageDrops, Position, SnapshotFile, View, Wait, Write, WriteMode, Written,
+};
 pub use request::MOUNTS_MAX;
 pub use spool::page_len;
 pub use transfer::{ExportError, ExportRequest, Exported, SnapshotReader, TreeWriter, export};

@@ -1,7 +1,8 @@
 //! A mounted file system. [`FileSystem`] is the interface for the FUSE server; it only sequences
 //! attach and detach, and forwards everything else to the component that owns the state.
 //! `write_protocol` has `write`, `close` and `fsync`, `file_calls` the other calls on open files,
-//! `kernel_calls` those for the kernel's caches, and `export` those for file handles.
+//! `kernel_calls` those for the kernel's caches, `export` those for file handles, and `snapshots` those in
+//! `.snapshots`.
 //!
 //! From the top, each importing only from later lines:
 //!
@@ -24,6 +25,7 @@ mod namespace;
 mod open_files;
 mod resume;
 mod shared;
+mod snapshots;
 mod stall;
 mod temporary;
 mod trash;
@@ -40,7 +42,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use curve_bucket::DiskCache;
-use curve_client::{BlockError, MdsClient, VolumeBy};
+use curve_client::{BlockError, DirectoryMeter, MdsClient, VolumeBy, VolumeMetrics};
 use curve_types::Ino;
 use curve_types::planted::{self, Bug};
 use curve_wire::file::SNAPSHOT_NODE_INFIX;
@@ -59,6 +61,7 @@ use self::open_files::Opened;
 pub use self::open_files::PageDrops;
 use self::resume::InitialState;
 use self::shared::Shared;
+pub use self::snapshots::SnapshotFile;
 pub use self::write_protocol::{Closed, Position, Wait, Write, WriteMode, Written};
 use crate::attachment::{self, AttachedSnapshot, Attachment, Sessions};
 use crate::error::FsError;
@@ -242,6 +245,12 @@ impl FileSystem {
 
     pub fn metrics(&self) -> &Arc<AttachmentMetrics> {
         &self.shared.session.metrics
+    }
+
+    /// The metrics and rate limits for a mount of this directory.
+    pub fn meter(&self, directory: &str, metrics: &VolumeMetrics) -> Arc<DirectoryMeter> {
+        let snapshot = self.shared.attachment.snapshot.as_ref().map(|it| it.name.as_str());
+        self.shared.session.files.meter(&curve_wire::claims::path_of(snapshot, directory), metrics)
     }
 
     /// The memory budget for in-flight requests, which all mounts of the attachment share.

@@ -2,7 +2,8 @@
 //!
 //! Each cut starts a new *epoch* of the partition. `preserve` stamps records with the epoch of their
 //! last change, and saves a record's old *version* if a snapshot in its `scope` can see it. `view`
-//! reads a snapshot, `purge` frees the versions of a dropped one, `catalog` keeps the names, and
+//! reads a snapshot, `purge` frees the versions of a dropped one, `exclusive` counts them,
+//! `catalog` keeps the names, and
 //! `changes` tells a metadata copy what it must read again. `clone` copies a snapshot's inodes, and
 //! `export` and `import` take its records to and from a metadata copy.
 //!
@@ -21,6 +22,7 @@
 pub mod catalog;
 pub mod changes;
 pub mod clone;
+pub mod exclusive;
 pub mod export;
 pub mod import;
 pub mod preserve;

@@ -122,7 +122,8 @@ impl Shared {
         let mut removed = file_system.mounts_with_open_files();
         removed.retain(|mount| !numbers.contains(mount));
         tokio::spawn(close_removed(file_system.clone(), removed).in_current_span());
-        let attached = Arc::new(Attached::resumed(kept, file_system, &numbers));
+        let attached =
+            Arc::new(Attached::resumed(kept, file_system, &numbers, &self.files.volume_metrics));
         if let Some(slot) = &mut slot {
             **slot = Some(Arc::downgrade(&attached));
         }

@@ -10,13 +10,14 @@ use std::fs::File;
 use std::io;
 use std::os::fd::AsFd;
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::pin::Pin;
+use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::task::{Context, Waker};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use curve_fs::RequestMemory;
+use futures::FutureExt;
 use nix::errno::Errno;
 use nix::fcntl::{FcntlArg, OFlag, fcntl};
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
@@ -190,6 +191,13 @@ impl<S: Server> Reader<S> {
         let interrupted = (!S::IS_DEVICE).then(|| request.interrupted.clone());
         let server = self.server.clone();
         let handler = Box::pin(async move {
+            {
+                let mut admitted = pin!(server.admit(&request));
+                if admitted.as_mut().now_or_never().is_none() {
+                    permit = None;
+                    admitted.await;
+                }
+            }
             if let Some(reads) = reads {
                 tokio::select! {
                     biased;

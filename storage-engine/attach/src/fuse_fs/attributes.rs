@@ -11,10 +11,10 @@ use fuse_abi::linux::{
     FATTR_ATIME_NOW, FATTR_MTIME, FATTR_MTIME_NOW, FATTR_SIZE, fuse_attr, fuse_setattr_in,
 };
 
-use super::Mount;
 use super::caller::Caller;
 use super::convert::{PERMISSIONS, set_attributes, to_attr};
 use super::stale_pages::note_size;
+use super::{Mount, snapshots};
 use crate::fuse::{Reply, Ttl};
 
 const GET_FLAGS: u32 = libc::FS_IOC_GETFLAGS as u32;
@@ -35,6 +35,12 @@ impl Mount {
         let found = match &name[..] {
             b"." => Box::pin(fs.view_by_handle(self.root, ino)).await,
             b".." => Box::pin(fs.view_parent(self.root, ino)).await,
+            snapshots::NAME => match fs.look_up(ino, name).await {
+                Err(FsError::Refused(libc::ENOENT)) => {
+                    return Box::pin(snapshots::look_up(fs, ino)).await;
+                }
+                stored => stored,
+            },
             _ => fs.look_up(ino, name).await,
         };
         let view = match found {

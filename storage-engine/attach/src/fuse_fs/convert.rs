@@ -157,6 +157,11 @@ pub fn value(value: Bytes, size: u32) -> Result<Reply, FsError> {
     }
 }
 
+/// Like `value`, for the names of all extended attributes.
+pub fn names_value(names: &[Bytes], size: u32) -> Result<Reply, FsError> {
+    value(names.iter().flat_map(|name| [name, &b"\0"[..]].concat()).collect(), size)
+}
+
 pub fn listing(
     entries: &[DirectoryEntry],
     size: u32,

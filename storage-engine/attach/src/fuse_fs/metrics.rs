@@ -1,7 +1,8 @@
-//! Counts FUSE requests in their file system's metrics.
+//! Counts FUSE requests in the metrics of their file system and of their claim.
 
 use std::time::Instant;
 
+use curve_client::DirectoryMeter;
 use curve_fs::{AttachmentMetrics, Op};
 use nix::errno::Errno;
 
@@ -28,11 +29,25 @@ pub fn classify(operation: &Operation) -> Op {
     }
 }
 
-pub fn record(metrics: &AttachmentMetrics, op: Op, began: Instant, reply: &Result<Reply, Errno>) {
-    metrics.of(op).record(began, matches!(reply, Err(Errno::EIO | Errno::ENOSPC | Errno::EDQUOT)));
-    match (op, reply) {
-        (Op::Read, Ok(Reply::Data(data))) => _ = metrics.read_bytes.inc_by(data.len() as u64),
-        (Op::Write, Ok(Reply::Written(len))) => _ = metrics.written_bytes.inc_by((*len).into()),
-        _ => {}
-    }
+pub fn record(
+    metrics: &AttachmentMetrics,
+    meter: &DirectoryMeter,
+    op: Op,
+    began: Instant,
+    reply: &Result<Reply, Errno>,
+) {
+    let has_failed = matches!(reply, Err(Errno::EIO | Errno::ENOSPC | Errno::EDQUOT));
+    metrics.of(op).record(began, has_failed);
+    let (total, is_write) = match op {
+        Op::Read => (&metrics.read_bytes, false),
+        Op::Write => (&metrics.written_bytes, true),
+        _ => return,
+    };
+    let bytes = match reply {
+        Ok(Reply::Data(data)) => data.len() as u64,
+        Ok(Reply::Written(len)) => (*len).into(),
+        _ => 0,
+    };
+    total.inc_by(bytes);
+    meter.record(is_write, (!has_failed).then_some(bytes), began.elapsed());
 }

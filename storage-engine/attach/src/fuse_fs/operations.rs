@@ -14,10 +14,12 @@ use fuse_abi::linux::{
 use nix::mount::MsFlags;
 
 use super::caller::Caller;
-use super::convert::{PERMISSIONS, allocation, listing, to_attr, to_statfs, to_statx, value};
+use super::convert::{
+    PERMISSIONS, allocation, listing, names_value, to_attr, to_statfs, to_statx, value,
+};
 use super::file_io::{WriteRequest, copy, flush, release_handle, write};
 use super::stale_pages::{note_read, note_size, note_write};
-use super::{Mount, attributes};
+use super::{Mount, attributes, snapshots};
 use crate::fuse::{Listing, Operation, Reply, Request, Ttl};
 
 fn done(_: ()) -> Reply {
@@ -74,6 +76,10 @@ impl Mount {
         let Request { id, is_resent, inode, uid, gid, pid, operation, .. } = request;
         let fs = self.fs.for_request(self.number, id, is_resent).with_thread(pid);
         let (fs, ino) = (&fs.with_write_back(self.options.writeback), self.ino(inode));
+        if let Some(file) = fs.snapshot_file(inode) {
+            return Box::pin(self.execute_in_snapshot(fs, file, operation)).await;
+        }
+        snapshots::check_other_inode(fs, &operation)?;
         self.execute_on_names(fs, (ino, FileOwner { uid, gid }), &caller, operation).await
     }
 
@@ -235,12 +241,7 @@ impl Mount {
                 fs.set_xattr(args).await.map(done)
             }
             Operation::Getxattr { name, size } => value(fs.xattr(ino, name).await?, size),
-            Operation::Listxattr { size } => {
-                let names = fs.xattr_names(ino).await?;
-                let text: Vec<u8> =
-                    names.iter().flat_map(|name| [name, &b"\0"[..]].concat()).collect();
-                value(text.into(), size)
-            }
+            Operation::Listxattr { size } => names_value(&fs.xattr_names(ino).await?, size),
             Operation::Removexattr { name } => fs.remove_xattr(ino, name).await.map(done),
             Operation::Ioctl { command, input, output_len } => {
                 attributes::ioctl(fs, ino, command, &input, output_len).await

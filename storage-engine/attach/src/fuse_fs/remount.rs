@@ -95,6 +95,10 @@ impl Server for Remountable {
         Mount { options, ..self.mount.clone() }.handle(request).await
     }
 
+    async fn admit(&self, request: &Request) {
+        self.mount.admit(request).await;
+    }
+
     fn memory(&self) -> RequestMemory {
         self.mount.memory()
     }

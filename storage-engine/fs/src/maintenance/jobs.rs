@@ -1,11 +1,13 @@
 //! Executes data policies inside a metaserver: warm-ups, lifecycle rules, purges of the trash, imports,
-//! metadata copies, restores, the accounting for tenants, and the search for the files of lost blocks.
+//! metadata copies, restores, the accounting for tenants and claims, and the search for the files of lost
+//! blocks.
 //! The MDS assigns the file systems and stores the reports.
 //!
 //! After a crash, a change of leader or an MDS outage, a lifecycle run resumes from a cursor that
 //! the MDS stores. So do an import and a restore. The other jobs keep no state there.
 
 mod copies;
+mod directories;
 mod imports;
 
 use std::collections::HashMap;
@@ -118,6 +120,7 @@ async fn serve(
             () = runner.run_imports() => {}
             () = runner.follow(imports::removed, |it| runner.forget_imports(it)) => {}
             () = runner.keep_accounts() => {}
+            () = runner.report_directories() => {}
             () = runner.clean_up_after_kills() => {}
             () = runner.name_damaged_files() => {}
         }
@@ -371,7 +374,8 @@ impl Runner {
     /// `counted` is the last number of snapshots, and until when it stands.
     async fn account(&self, counted: &mut Option<(u64, Instant)>) -> Result<(), FsError> {
         let (policy, mut ceiling) = (self.policy(), self.jobs.borrow().ceiling.unwrap_or_default());
-        if policy.is_loading() {
+        // A report would give the file system a policy, and then be logged at every change.
+        if policy.is_loading() || self.jobs.borrow().policy.is_none() {
             return Ok(());
         }
         let root = self.client.quota(Ino::ROOT).await?.unwrap_or_default();

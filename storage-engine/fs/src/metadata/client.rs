@@ -211,6 +211,18 @@ impl MetadataClient {
         snapshots::list(self.session()).await
     }
 
+    /// The file data that deleting the last name of a snapshot would free. `None` if the snapshot is
+    /// gone, or the metaservers may be too old to count.
+    pub async fn exclusive_bytes(&self, snapshot: &FileSnapshot) -> Result<Option<u64>, FsError> {
+        if !self.session().placement.has_feature(Feature::ClaimPolicies) {
+            return Ok(None);
+        }
+        match snapshots::exclusive_bytes(self.session(), snapshot).await {
+            Err(FsError::Refused(libc::ESTALE)) => Ok(None),
+            bytes => bytes.map(Some),
+        }
+    }
+
     /// Removes a name, and returns whether it existed. A snapshot ends with its last name. Fails
     /// with `EPERM` for that of a metadata copy.
     pub async fn delete_snapshot(&self, name: &str) -> Result<bool, FsError> {

@@ -9,7 +9,7 @@ use curve_wire::file::{
     COPY_SNAPSHOT_PREFIX, IntentId, SNAPSHOT_FREEZE_MAX, SNAPSHOT_NAME_RULE, SNAPSHOTS_MAX,
     is_snapshot_name, now_ns, query,
 };
-use curve_wire::proto::{FileSnapshot, PrepareSnapshot};
+use curve_wire::proto::{FileSnapshot, PrepareSnapshot, SnapshotPosition};
 use futures::future::{join_all, try_join_all};
 use futures::{TryStreamExt, stream};
 use thiserror::Error;
@@ -111,6 +111,30 @@ fn is_of_copy(name: &str) -> bool {
 /// Whether a name counts towards the tenant's quota of snapshots.
 fn is_charged(snapshot: &FileSnapshot) -> bool {
     snapshot.volume.is_empty() && !is_of_copy(&snapshot.name)
+}
+
+/// Whether a name is a point to restore from, and does not only serve a volume, a copy or an export.
+pub fn is_for_users(snapshot: &FileSnapshot) -> bool {
+    is_charged(snapshot) && !curve_wire::file::is_export_name(&snapshot.name)
+}
+
+/// The bytes of file data that only this snapshot holds.
+pub async fn exclusive_bytes(
+    session: &MetadataSession,
+    snapshot: &FileSnapshot,
+) -> Result<u64, FsError> {
+    let in_partition = async |partition| {
+        let (mut total, mut next) = (0, Some(0));
+        while let Some(position) = next {
+            let from = query::ExclusiveBytes(SnapshotPosition { snapshot: snapshot.id, position });
+            let (bytes, rest) =
+                session.query(Request::INTERNAL, Ino::new(partition, 0), from).await?;
+            total += bytes;
+            next = rest;
+        }
+        Ok::<u64, FsError>(total)
+    };
+    Ok(try_join_all((0..snapshot.partitions as u16).map(in_partition)).await?.into_iter().sum())
 }
 
 /// The number of snapshots that count towards the tenant's quota.

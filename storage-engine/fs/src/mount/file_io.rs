@@ -6,7 +6,7 @@
 mod commit;
 mod pool_room;
 mod queued;
-mod read;
+pub(super) mod read;
 mod read_ahead;
 
 use std::collections::BTreeSet;

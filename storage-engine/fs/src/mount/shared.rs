@@ -19,6 +19,7 @@ use super::locks::Locks;
 use super::namespace::Namespace;
 use super::open_files::OpenFiles;
 use super::resume::InitialState;
+use super::snapshots::SnapshotNodes;
 use super::uncommitted::Uncommitted;
 use super::wal_index::WalIndexes;
 use super::writeback::Writeback;
@@ -47,6 +48,7 @@ pub struct Shared {
     pub namespace: Namespace,
     pub locks: Locks,
     pub wal_indexes: WalIndexes,
+    pub snapshot_nodes: SnapshotNodes,
 }
 
 impl Shared {
@@ -109,6 +111,7 @@ impl Shared {
         let locks = Locks::new(session.clone(), open_files.clone(), io.clone(), resumed_in);
         let wal_indexes = WalIndexes::new(!resumed_in.is_empty());
         Self {
+            snapshot_nodes: SnapshotNodes::new(attachment.files.session().epoch),
             attachment,
             session,
             uncommitted,

@@ -16,7 +16,7 @@ use bytes::Bytes;
 use curve_bucket::{BucketError, Destination, Listed, Listing, Mark, Prefix};
 use curve_client::{MdsClient, VolumeBy};
 use curve_types::{ByteSize, Ino};
-use curve_wire::file::{EXPORT_PREFIX, query};
+use curve_wire::file::{export_name, query};
 use curve_wire::proto::{self, FileAttributes, FileSnapshot, Import};
 use futures::stream::{self, BoxStream};
 use futures::{StreamExt, TryStreamExt};
@@ -148,7 +148,7 @@ pub async fn export(
     Prefix::open(request.bucket, FIRST_CONTACT, Arc::default())?.first(Bytes::new()).await?;
     let destination = &Destination(Prefix::open(request.bucket, RETRY_TIMEOUT, Arc::default())?);
     let ends = [Import::normal_path(request.path), request.bucket.location()];
-    let name = &format!("{EXPORT_PREFIX}{:016x}", hash(&ends.each_ref().map(String::as_bytes)));
+    let name = &export_name(hash(&ends.each_ref().map(String::as_bytes)));
     let reader = &SnapshotReader::attach_as(mds, request.file_system.clone(), name).await?;
     let work = async {
         // One that a killed export has left would lack the latest changes.
@@ -356,9 +356,8 @@ impl Run<'_> {
         if !self.unmatched.lock().contains(&hash(&[&key])) {
             return Ok(());
         }
-        // No file has such a key, and its URL would address another object.
-        let is_odd = key.split(|byte| *byte == b'/').any(|name| matches!(name, b"" | b"." | b".."));
-        if !is_odd && self.destination.head(&key).await?.is_some_and(|it| it.export == self.export)
+        if Prefix::can_address(&key)
+            && self.destination.head(&key).await?.is_some_and(|it| it.export == self.export)
         {
             self.destination.delete(&key).await?;
             self.progress.lock().deleted += 1;

@@ -15,6 +15,7 @@ use crate::ops::data::blocks::shared_blocks;
 use crate::ops::data::inline;
 use crate::ops::trash;
 use crate::record::access::{Abort, Records};
+use crate::snapshots::exclusive::exclusive_bytes;
 use crate::snapshots::{self, catalog};
 use crate::table::{Partition, Table};
 use crate::{
@@ -90,6 +91,7 @@ pub fn is_scan(query: &ReadOnly) -> bool {
                 | ReadOnly::Clock
                 | ReadOnly::CompareImport(_)
                 | ReadOnly::UsedImports(_)
+                | ReadOnly::ExclusiveBytes(_)
                 | ReadOnly::ExportRecords(_)
                 | ReadOnly::ChangedRanges(_)
         )
@@ -178,6 +180,7 @@ pub fn run_query(source: &Source<'_>, query: ReadOnly) -> Result<Reply, Abort> {
         ReadOnly::CompareImport(request) => Reply::CompareImport(compare_import(view, &request)?),
         ReadOnly::UsedImports(from) => Reply::UsedImports(used_imports(source.snapshot, from)?),
         ReadOnly::SmallFiles(near) => Reply::SmallFiles(small_files(view, near)?),
+        ReadOnly::ExclusiveBytes(from) => Reply::ExclusiveBytes(exclusive_bytes(view, from)?),
         ReadOnly::SnapshotIds(from) => Reply::SnapshotIds(snapshots::ids(view, from)?),
         ReadOnly::DueSnapshots => Reply::DueSnapshots(snapshots::due_snapshots(view, now_ns())?),
         ReadOnly::SharedBlocks(from) => Reply::SharedBlocks(shared_blocks(view, from, BLOCKS_MAX)?),

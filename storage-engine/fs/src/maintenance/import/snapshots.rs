@@ -57,9 +57,12 @@ async fn prune(
     all: &mut Vec<FileSnapshot>,
     keep: usize,
 ) -> Result<(), FsError> {
+    if all.len() <= keep {
+        return Ok(());
+    }
     // A claim has a name of its own for its snapshot, but `curve fs mount` does not.
     let mounts = client.session().fetch_info().await?.mounts;
-    for old in all.drain(..all.len().saturating_sub(keep)) {
+    for old in all.drain(..all.len() - keep) {
         let suffix = format!("{SNAPSHOT_NODE_INFIX}{}", digest(&old.name));
         if !mounts.iter().any(|mount| mount.node.ends_with(&suffix)) {
             client.delete_snapshot(&old.name).await?;

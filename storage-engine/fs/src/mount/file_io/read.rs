@@ -202,37 +202,49 @@ impl FileIo {
         wants_data: bool,
     ) -> Result<u64, FsError> {
         self.write_back(request, ino).await;
-        // The answer is usually near, so the queries begin with one part.
-        let (mut at, mut span) = (from, BLOCK_LEN_MAX);
-        loop {
-            let to = (at - at % BLOCK_LEN_MAX).saturating_add(span);
-            span = span.saturating_mul(16);
-            let reply = self.data.slices(request, ino, at, to).await?;
-            let size = reply.attributes.size;
-            if wants_data && reply.slices.is_empty() {
-                at = to;
+        seek_in(|at, to| self.data.slices(request, ino, at, to), from, wants_data).await
+    }
+}
+
+/// `SEEK_DATA` or `SEEK_HOLE` in the file whose ranges `slices` maps.
+pub async fn seek_in<F>(
+    slices: impl Fn(u64, u64) -> F,
+    from: u64,
+    wants_data: bool,
+) -> Result<u64, FsError>
+where
+    F: Future<Output = Result<FileMap, FsError>>,
+{
+    // The answer is usually near, so the queries begin with one part.
+    let (mut at, mut span) = (from, BLOCK_LEN_MAX);
+    loop {
+        let to = (at - at % BLOCK_LEN_MAX).saturating_add(span);
+        span = span.saturating_mul(16);
+        let reply = slices(at, to).await?;
+        let size = reply.attributes.size;
+        if wants_data && reply.slices.is_empty() {
+            at = to;
+        }
+        if from >= size || (wants_data && at >= size) {
+            return Err(FsError::Refused(libc::ENXIO));
+        }
+        if at >= size || (!wants_data && reply.slices.is_empty()) {
+            return Ok(at.min(size));
+        }
+        for Slice { at: start, len, .. } in reply.slices {
+            let end = start + u64::from(len);
+            if end > at && (wants_data || start > at) {
+                return Ok(if wants_data { at.max(start) } else { at });
             }
-            if from >= size || (wants_data && at >= size) {
-                return Err(FsError::Refused(libc::ENXIO));
-            }
-            if at >= size || (!wants_data && reply.slices.is_empty()) {
+            at = at.max(end);
+        }
+        // No match among these slices. The rest of their last part is a hole, and later parts
+        // need another query.
+        if !at.is_multiple_of(BLOCK_LEN_MAX) {
+            if !wants_data {
                 return Ok(at.min(size));
             }
-            for Slice { at: start, len, .. } in reply.slices {
-                let end = start + u64::from(len);
-                if end > at && (wants_data || start > at) {
-                    return Ok(if wants_data { at.max(start) } else { at });
-                }
-                at = at.max(end);
-            }
-            // No match among these slices. The rest of their last part is a hole, and later parts
-            // need another query.
-            if !at.is_multiple_of(BLOCK_LEN_MAX) {
-                if !wants_data {
-                    return Ok(at.min(size));
-                }
-                at = at.next_multiple_of(BLOCK_LEN_MAX);
-            }
+            at = at.next_multiple_of(BLOCK_LEN_MAX);
         }
     }
 }

@@ -282,6 +282,13 @@ pub fn retain(t: &mut Transaction<'_>, (block, len): (u64, u32)) -> Result<(), A
     Ok(())
 }
 
+/// The bytes that dropping the references of `count` versions to a block would free.
+pub fn freed_by_release(t: &Transaction<'_>, block: u64, count: u64) -> Result<u64, Abort> {
+    let shared = t.get::<Shared>(shared_key(t.partition(), block))?;
+    let last = shared.filter(|shared| shared.parts == count && shared.lender.is_none());
+    Ok(last.map_or(0, |shared| shared.version_len.into()))
+}
+
 /// Drops the reference of a version.
 pub fn release(t: &mut Transaction<'_>, now: i64, block: u64) -> Result<(), Abort> {
     let partition = t.partition();
