@@ -3,6 +3,7 @@
 mod agent;
 pub mod backup;
 mod chunkserver;
+mod claim;
 mod cluster;
 mod copyset;
 mod dashboard;
@@ -54,7 +55,9 @@ pub enum Command {
     Playground(playground::Args),
     /// Start a cluster, kill servers while it is written to, verify the data, and show the dashboard.
     Demo(demo::Args),
-    /// Create, list, resize, delete, export, attach, back up and restore volumes.
+    /// Show the size, usage, IO, snapshots and last backup of Kubernetes claims.
+    Claim(claim::Args),
+    /// Create, list, resize, move, delete, export, attach, back up and restore volumes.
     Volume(volume::Args),
     /// Back up and restore file systems, and list, verify and delete all backups in an S3 bucket.
     Backup(backup::Args),
@@ -109,6 +112,7 @@ impl Command {
             Self::Health(args) => health::run(args),
             Self::Playground(args) => playground::run(args),
             Self::Demo(args) => demo::run(args),
+            Self::Claim(args) => claim::run(args),
             Self::Volume(args) => volume::run(args),
             Self::Backup(args) => backup::run(args),
             Self::Standby(args) => standby::run(args),

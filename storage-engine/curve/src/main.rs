@@ -18,6 +18,7 @@ macro_rules! eprintln {
 }
 
 mod bucket_access;
+mod claim_names;
 mod command;
 mod connection;
 mod consent;

@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use curve_client::MdsClient;
+use curve_report::claims::{self, Namespace};
 use curve_report::inventory::{self, Entry};
 use curve_wire::proto::{Backlog, ClusterStatus, Health, IoRates};
 use parking_lot::Mutex;
@@ -32,6 +33,7 @@ pub struct Model {
     pub volumes: Vec<Entry>,
     /// Used bytes by volume ID.
     pub usage: HashMap<Bytes, u64>,
+    pub namespaces: Vec<Namespace>,
 }
 
 #[derive(Default)]
@@ -100,12 +102,15 @@ impl<P: AsyncFn(&mut [Entry])> Source<P> {
         if model.lock().error.is_some() {
             return;
         }
-        let Ok(mut volumes) = inventory::list(&self.mds).await else { return };
+        let Ok(mut volumes) = inventory::list_by_claim(&self.mds).await else { return };
         volumes.sort_by_key(|entry| (Reverse(entry.iops()), entry.nodes.is_empty()));
         let attached = volumes.partition_point(|entry| !entry.nodes.is_empty());
         (self.add_pods)(&mut volumes[..attached]).await;
         let usage = inventory::usage(&self.mds).await;
+        let namespaces =
+            claims::by_namespace(&self.mds, |_| true, &usage).await.unwrap_or_default();
         let mut model = model.lock();
+        model.namespaces = namespaces;
         model.volumes = volumes;
         model.usage = usage;
     }

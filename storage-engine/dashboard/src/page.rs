@@ -46,6 +46,7 @@ pub fn render(model: &Model, is_live: bool) -> Markup {
                         (charts(model))
                         (tables::pools(status))
                         (tables::servers(status))
+                        @if !model.namespaces.is_empty() { (tables::claims(model, is_live)) }
                         (tables::volumes(model, is_live))
                     }
                 }

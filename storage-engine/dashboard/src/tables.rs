@@ -1,8 +1,9 @@
-//! The dashboard's tables of pools, servers and volumes.
+//! The dashboard's tables of pools, servers, claims and volumes.
 
+use curve_report::claims::{Claim, Figures, Namespace};
 use curve_report::inventory::Entry;
 use curve_report::text::{
-    NAMES_SHOWN, count_text, disk_state, domain_name, health_name, latency_text,
+    NAMES_SHOWN, age_text, count_text, disk_state, domain_name, health_name, latency_text,
 };
 use curve_types::{ByteSize, METADATA_CLASS, abbreviate};
 use curve_wire::proto::{ClusterStatus, DeviceStatus, Duty, PoolStatus};
@@ -85,6 +86,46 @@ pub fn servers(status: &ClusterStatus) -> Markup {
     )
 }
 
+fn figures(Figures { size, used, snapshots, rates, backed_up_unix_ms }: Figures) -> Markup {
+    html! {
+        td { @match used { Some(used) => (usage(used, size)), None => (ByteSize(size)) } }
+        td { (count_text(rates.reads.saturating_add(rates.writes))) }
+        td { (ByteSize(rates.read_bytes.saturating_add(rates.written_bytes))) "/s" }
+        td { @if let Some(snapshots) = snapshots { (snapshots) } }
+        td { @match backed_up_unix_ms { Some(time) => (age_text(time)), None => span.muted { "none" } } }
+    }
+}
+
+pub fn claims(model: &Model, is_live: bool) -> Markup {
+    let of_claim = |Claim { claim, details, figures: own }: &Claim| {
+        html! {
+            td.name { (claim.full_name()) @if claim.is_of_files() { span.muted { " files" } } }
+            td.name { (details.store) @if let Some(moving) = &details.pool_move { span.muted { " " (moving) } } }
+            (figures(*own))
+        }
+    };
+    let of_namespace = |Namespace { name, claims, total }: &Namespace| {
+        html! {
+            td.name colspan="2" { b { (name) } span.muted { " " (claims.len()) @if claims.len() == 1 { " claim" } @else { " claims" } } }
+            (figures(*total))
+        }
+    };
+    // Every namespace is shown, each with its share of the rows.
+    let limit = if is_live { LIVE_ROWS_MAX / model.namespaces.len().max(1) } else { usize::MAX };
+    let rows = model.namespaces.iter().flat_map(|namespace| {
+        [of_namespace(namespace)]
+            .into_iter()
+            .chain(namespace.claims.iter().take(limit).map(of_claim))
+    });
+    let head = ["Claim", "Stored in", "Used", "IOPS", "Throughput", "Snapshots", "Last backup"];
+    html! {
+        (table("Claims", &head, rows.collect()))
+        @if model.namespaces.iter().any(|namespace| namespace.claims.len() > limit) {
+            p { "These are the largest. " a href="paused" { "Show all claims" } }
+        }
+    }
+}
+
 pub fn volumes(model: &Model, is_live: bool) -> Markup {
     let names =
         |all: &[String]| if is_live { abbreviate(all, NAMES_SHOWN) } else { all.join(", ") };
@@ -96,7 +137,7 @@ pub fn volumes(model: &Model, is_live: bool) -> Markup {
             td.name { (names(&entry.nodes)) }
             td {
                 @match (model.usage.get(entry.data_volume.as_ref().unwrap_or(&entry.id)), entry.size) {
-                    (Some(used), Some(size)) => (usage(*used, size)),
+                    (Some(used), Some(size)) if !entry.is_file_system => (usage(*used, size)),
                     (Some(used), None) if entry.data_volume.is_some() => (ByteSize(*used)),
                     _ => span.muted { "in " (entry.store) },
                 }

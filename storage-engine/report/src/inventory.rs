@@ -1,6 +1,6 @@
 //! Volumes and file systems with their claims and IO rates.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, HashMap, HashSet};
 
 use anyhow::{Context, Result};
 use bytes::Bytes;
@@ -68,7 +68,7 @@ impl Entry {
 
     /// Each as `NAMESPACE/NAME`.
     pub fn claim_names(&self) -> Vec<String> {
-        self.claims.iter().map(|claim| format!("{}/{}", claim.namespace, claim.name)).collect()
+        self.claims.iter().map(proto::VolumeClaim::full_name).collect()
     }
 }
 
@@ -83,6 +83,30 @@ pub async fn list(mds: &MdsClient) -> Result<Vec<Entry>> {
     Ok(all
         .map(|entry| Entry { claims: claims.remove(&entry.id).unwrap_or_default(), ..entry })
         .collect())
+}
+
+/// Like `list`, but each mounted file claim has an entry of its own, with its own rates.
+pub async fn list_by_claim(mds: &MdsClient) -> Result<Vec<Entry>> {
+    let (mut all, mut mounted) = (list(mds).await?, Vec::new());
+    for details in mds.describe_claims().await?.claims.into_iter().filter(|it| !it.nodes.is_empty())
+    {
+        let Some(claim) = details.claim.filter(proto::VolumeClaim::is_of_files) else { continue };
+        mounted.push(Entry {
+            id: claim.volume_id.clone(),
+            name: details.volume,
+            is_file_system: true,
+            store: details.store,
+            size: Some(claim.size),
+            claims: vec![claim],
+            nodes: details.nodes,
+            rates: details.rates,
+            ..Entry::default()
+        });
+    }
+    let split = HashSet::<String>::from_iter(mounted.iter().flat_map(Entry::claim_names));
+    all.iter_mut()
+        .for_each(|entry| entry.claims.retain(|claim| !split.contains(&claim.full_name())));
+    Ok([mounted, all].concat())
 }
 
 pub async fn volumes(mds: &MdsClient) -> Result<Vec<proto::Volume>> {

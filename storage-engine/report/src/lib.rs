@@ -1,5 +1,7 @@
 //! What the CLI and the dashboard both report about a cluster: its volumes and file systems
-//! (`inventory`), and the wording of numbers and states (`text`). Knows nothing of Kubernetes' API.
+//! (`inventory`), its claims (`claims`), and the wording of numbers and states (`text`). Knows nothing
+//! of Kubernetes' API.
 
+pub mod claims;
 pub mod inventory;
 pub mod text;

@@ -35,6 +35,16 @@ pub fn time_text(unix_ms: u64) -> String {
     jiff::Timestamp::from_second(seconds).map_or_else(|_| String::new(), |time| time.to_string())
 }
 
+/// How long ago a time was, in its largest unit: `40s ago`, `5m ago`, `30h ago`, `3d ago`.
+pub fn age_text(unix_ms: u64) -> String {
+    match jiff::Timestamp::now().as_second().unsigned_abs().saturating_sub(unix_ms / 1000) {
+        secs @ ..120 => format!("{secs}s ago"),
+        secs @ ..7200 => format!("{}m ago", secs / 60),
+        secs @ ..172_800 => format!("{}h ago", secs / 3600),
+        secs => format!("{}d ago", secs / 86_400),
+    }
+}
+
 /// The health's name in JSON output.
 pub fn health_name(health: i32) -> &'static str {
     match Health::try_from(health) {

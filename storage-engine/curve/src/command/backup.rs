@@ -4,6 +4,7 @@
 mod files;
 mod missing;
 mod points;
+mod record;
 pub mod run;
 
 use anyhow::{Context, Result, ensure};

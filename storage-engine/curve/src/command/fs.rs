@@ -32,6 +32,7 @@ use nix::libc;
 use serde_json::{Value, json};
 
 use crate::bucket_access::{AccessArgs, source_name};
+use crate::claim_names::{self, Prefer, whole_file_system};
 use crate::connection::{self, ClusterArgs};
 use crate::consent::Consent;
 use crate::lifetime;
@@ -40,8 +41,14 @@ use crate::output::{self, Format, OutputArgs, table};
 use crate::plugin;
 
 #[derive(clap::Args)]
-#[command(after_help = "Example:
-  curve fs create models")]
+#[command(
+    after_help = "NAMESPACE/CLAIM can stand for a file system, and NAMESPACE/VOLUME_SNAPSHOT for a snapshot. Paths then
+start at the claim's directory. Commands that change a whole file system need its own name.
+
+Example:
+  curve fs create models
+  kubectl curve fs du shop/uploads --depth 1"
+)]
 pub struct Args {
     #[command(flatten)]
     cluster: ClusterArgs,
@@ -65,6 +72,7 @@ pub enum Verb {
     #[command(after_help = "Example:
   curve fs add-bucket models --bucket cold --endpoint https://minio.example.com")]
     AddBucket {
+        #[arg(value_parser = whole_file_system)]
         name: String,
         #[command(flatten)]
         bucket: create::BucketArgs,
@@ -155,6 +163,7 @@ pub enum Verb {
   export AWS_ACCESS_KEY_ID=… AWS_SECRET_ACCESS_KEY=…
   curve fs set-keys archive")]
     SetKeys {
+        #[arg(value_parser = whole_file_system)]
         name: String,
         #[command(flatten)]
         access: AccessArgs,
@@ -224,7 +233,10 @@ pub enum Verb {
     /// Has no effect: the MDS raises every file system to the newest format.
     #[command(after_help = "Example:
   curve fs upgrade models")]
-    Upgrade { name: String },
+    Upgrade {
+        #[arg(value_parser = whole_file_system)]
+        name: String,
+    },
     /// Check inodes, directory entries and data blocks. Works while the file system is in use.
     #[command(after_help = "Example:
   curve fs check models
@@ -254,6 +266,7 @@ pub enum Verb {
     #[command(after_help = "Example:
   curve fs delete models")]
     Delete {
+        #[arg(value_parser = whole_file_system)]
         name: String,
         #[command(flatten)]
         consent: Consent,
@@ -329,6 +342,11 @@ pub fn run(args: Args) -> Result<()> {
             None => cluster.connect().await?,
         };
         let (default_bucket, format) = (config.and_then(|config| config.bucket), output.output);
+        if let Verb::Show { name } | Verb::Check { name, .. } | Verb::Gc { name, .. } = &mut verb
+            && name.contains('/')
+        {
+            *name = claim_names::files(&mds, name, Prefer::Claim).await?.volume;
+        }
         let found = match verb {
             Verb::Create(args) => vec![create::create(&mds, args, default_bucket).await?],
             Verb::AddBucket { name, bucket } => {
@@ -433,6 +451,8 @@ async fn check(
 /// Sets the directory's quota if a limit is given, then prints quota and usage.
 async fn quota(mds: &MdsClient, args: QuotaArgs, format: Format) -> Result<()> {
     let QuotaArgs { name, directory, size, files } = args;
+    let place = claim_names::current_files(mds, &name).await?;
+    let (directory, name) = (place.join_text(&directory), place.volume);
     let file_system = MetadataClient::attach_briefly(mds, &*name, &node_name::prefix()?).await?;
     let work = async {
         let at = || format!("{directory:?} in {name:?}");

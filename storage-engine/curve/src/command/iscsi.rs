@@ -147,7 +147,7 @@ async fn resolve(
                 tracing::warn!(name, %error, "skipping a volume");
                 continue;
             }
-            _ => mds.get_volume(reference).await?,
+            _ => mds.get_volume(&*crate::claim_names::volume(mds, reference).await?).await?,
         };
         ensure!(!volume.name.contains('/'), "{reference:?} is part of a file system");
         ensure!(volume.snapshot.is_none(), "{reference:?} is a snapshot: serve a clone of it");

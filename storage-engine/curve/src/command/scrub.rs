@@ -73,9 +73,14 @@ enum Verb {
 }
 
 pub fn run(args: Args) -> Result<()> {
-    let Args { cluster, output, verb } = args;
+    let Args { cluster, output, mut verb } = args;
     lifetime::run_command(async move {
         let mds = cluster.connect().await?;
+        if let Verb::Start { volume: Some(name), .. } | Verb::Status { volume: Some(name) } =
+            &mut verb
+        {
+            *name = crate::claim_names::volume(&mds, name).await?;
+        }
         let print = |scrubs: Scrubs| {
             output::print(output.output, || scrubs_json(&scrubs), || scrubs_text(&scrubs))
         };

@@ -55,7 +55,7 @@ enum Verb {
         #[arg(long, value_name = "NAME", group = "what")]
         volume: Vec<String>,
         /// May be given several times.
-        #[arg(long, value_name = "NAME", group = "what")]
+        #[arg(long, value_name = "NAME", group = "what", value_parser = crate::claim_names::whole_file_system)]
         file_system: Vec<String>,
     },
     /// Write a client.toml and a certificate that can use only what the tenant owns.
@@ -103,6 +103,12 @@ struct Settings {
     /// The Kubernetes namespaces whose claims and pods belong to it; '' for none.
     #[arg(long, value_name = "NAME,…", value_delimiter = ',')]
     namespaces: Option<Vec<String>>,
+    /// The only pools for its new volumes and file systems; '' for any.
+    #[arg(long, value_name = "NAME,…", value_delimiter = ',')]
+    pools: Option<Vec<String>>,
+    /// Whether its new volumes and file systems must be encrypted.
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    require_encryption: Option<bool>,
     /// Quota for the total size of its volumes and files, or `unlimited`.
     #[arg(long, value_parser = size_quota)]
     size: Option<Quota>,
@@ -136,13 +142,17 @@ pub fn parse_rate(text: &str) -> Result<u64> {
 
 impl Settings {
     fn apply_to(self, mut tenant: Tenant) -> Tenant {
-        if let Some(all) = self.namespaces {
-            tenant.namespaces = all
+        for (old, new) in
+            [(&mut tenant.namespaces, self.namespaces), (&mut tenant.pools, self.pools)]
+        {
+            let Some(new) = new else { continue };
+            *old = new
                 .iter()
                 .map(|name| name.trim().to_owned())
                 .filter(|name| !name.is_empty())
                 .collect();
         }
+        tenant.requires_encryption = self.require_encryption.unwrap_or(tenant.requires_encryption);
         let (quota, limits) =
             (tenant.quota.get_or_insert_default(), tenant.limits.get_or_insert_default());
         for (old, new) in [
@@ -220,7 +230,7 @@ pub async fn assign(
 ) -> Result<()> {
     let owner = || owner::By::Tenant(tenant.to_owned());
     for name in volumes {
-        mds.assign(name.as_str(), owner()).await?;
+        mds.assign(&*crate::claim_names::volume(mds, name).await?, owner()).await?;
     }
     for name in file_systems {
         let id = mds.get_file_system(name.as_str()).await?.id;
@@ -263,6 +273,8 @@ fn to_json(status: &TenantStatus) -> Value {
     json!({
         "name": tenant.name,
         "namespaces": tenant.namespaces,
+        "pools": tenant.pools,
+        "require_encryption": tenant.requires_encryption,
         "used": Value::from_iter(resources.iter().map(|it| (it.name, it.used))),
         "quota": Value::from_iter(resources.iter().map(|it| (it.name, it.quota))),
         "limits": Value::from_iter(named_limits(&tenant)),
@@ -277,6 +289,10 @@ fn to_table(all: &[TenantStatus]) -> String {
             true => format!("{name} {}", ByteSize(limit)),
             false => format!("{name} {limit}"),
         });
+        let pools = (!tenant.pools.is_empty()).then(|| format!("pools {}", tenant.pools.join(" ")));
+        let limits = limits
+            .chain(pools)
+            .chain(tenant.requires_encryption.then(|| "only encrypted".to_owned()));
         let resources =
             Resource::all(status.usage.unwrap_or_default(), tenant.quota).map(|it| it.to_string());
         [

@@ -81,7 +81,7 @@ pub fn run(args: Args) -> Result<()> {
 }
 
 async fn busiest(cluster: &Cluster, args: &Args) -> Result<Vec<Entry>> {
-    let mut all = inventory::list(&cluster.mds).await?;
+    let mut all = inventory::list_by_claim(&cluster.mds).await?;
     if let Some(namespace) = cluster.claim_namespace() {
         all.iter_mut().for_each(|entry| entry.claims.retain(|claim| claim.namespace == namespace));
         all.retain(|entry| !entry.claims.is_empty());

@@ -3,23 +3,27 @@
 mod attach;
 pub mod backup;
 mod export;
-mod limits;
+pub mod limits;
 mod local;
 mod locate;
+pub mod moves;
 pub mod snapshot;
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 use clap::{ArgGroup, Subcommand};
 use curve_client::{CreateVolume, MdsClient, MdsErrorKind, VolumeBy};
 use curve_report::inventory;
 use curve_report::text::{count_text, id_text, latency_text};
-use curve_types::{ByteSize, Epoch, StripeUnit, VolumeLimits};
+use curve_types::{ByteSize, Epoch, LimitsChange, StripeUnit, VolumeId, VolumeLimits};
+use curve_wire::claims::path_of;
 use curve_wire::policy::tenant_name;
+use curve_wire::proto::update_path_request::Change;
 use curve_wire::proto::{self, IoRates};
 use serde_json::{Value, json};
 
 use self::limits::LimitArgs;
 use self::snapshot::SnapshotName;
+use crate::claim_names::{self, Labels, Prefer, Storage};
 use crate::connection::ClusterArgs;
 use crate::consent::Consent;
 use crate::lifetime;
@@ -27,9 +31,14 @@ use crate::output::{self, Format, OutputArgs, rates_json, table};
 use crate::plugin::NamespaceOf;
 
 #[derive(clap::Args)]
-#[command(after_help = "Example:
+#[command(
+    after_help = "NAMESPACE/CLAIM can stand for a volume, and NAMESPACE/VOLUME_SNAPSHOT for a snapshot.
+
+Example:
   curve volume create data --size 10Gi
-  curve volume attach data")]
+  curve volume attach data
+  kubectl curve volume show shop/data"
+)]
 pub struct Args {
     #[command(flatten)]
     cluster: ClusterArgs,
@@ -63,19 +72,11 @@ enum Verb {
         #[arg(value_name = "[NAMESPACE/]NAME")]
         name: String,
     },
-    /// Move a local volume to another host while it stays in use. Its snapshots and clones move
-    /// with it.
+    /// Move a volume to another pool, or a local volume to another host, while it stays in use.
     #[command(after_help = "Example:
+  kubectl curve volume move shop/data --pool fast --wait
   curve volume move data --host node2 --wait")]
-    Move {
-        name: String,
-        /// As in `curve disk list`.
-        #[arg(long)]
-        host: String,
-        /// Wait until it has arrived and is scrubbed. Fails if it has lost blocks.
-        #[arg(long)]
-        wait: bool,
-    },
+    Move(moves::Args),
     /// Expand a volume, and its block device if it is attached on this machine.
     #[command(after_help = "Example:
   curve volume resize data --size 20Gi")]
@@ -87,8 +88,8 @@ enum Verb {
         #[command(flatten)]
         state: attach::StateArgs,
     },
-    /// Set a volume's IO rate limits; omitted limits are unchanged. Attached clients apply them
-    /// within ten seconds.
+    /// Set the IO rate limits of a volume or a file claim; omitted limits are unchanged. Clients apply
+    /// them within ten seconds.
     #[command(
         group(ArgGroup::new("limit").required(true).multiple(true).args(limits::FLAGS)),
         after_help = "Example:
@@ -162,6 +163,31 @@ enum Verb {
     },
 }
 
+impl Verb {
+    /// Replaces Kubernetes' names with the cluster's.
+    async fn resolve_names(&mut self, mds: &MdsClient) -> Result<()> {
+        let name = match self {
+            Self::Show { name } | Self::Resize { name, .. } | Self::Detach { name, .. } => name,
+            Self::Move(moves::Args { name, .. }) => name,
+            Self::Export(export::Args { name, .. }) | Self::Attach(attach::Args { name, .. }) => {
+                name
+            }
+            Self::Delete { name, .. } => {
+                *name = no_snapshot(&claim_names::volume(mds, name).await?)
+                    .map_err(anyhow::Error::msg)?;
+                return Ok(());
+            }
+            Self::Create(CreateArgs { from: Some(snapshot), .. })
+            | Self::Rollback { snapshot, .. } => {
+                return snapshot.resolve(mds).await;
+            }
+            _ => return Ok(()),
+        };
+        *name = claim_names::volume(mds, name).await?;
+        Ok(())
+    }
+}
+
 #[derive(clap::Args)]
 struct CreateArgs {
     name: String,
@@ -169,7 +195,8 @@ struct CreateArgs {
     /// defaults to the snapshot's size.
     #[arg(long, required_unless_present = "from")]
     size: Option<ByteSize>,
-    /// Pool. Defaults to "default", or with --from to the snapshot's pool.
+    /// Pool. Defaults to "default", or with --from to the snapshot's pool. A clone moves to any other pool
+    /// in the background.
     #[arg(long)]
     pool: Option<String>,
     /// Clone this snapshot, with its volume's rate limits. The time this takes does not depend on the
@@ -248,7 +275,7 @@ fn whole_sectors(size: ByteSize) -> u64 {
 }
 
 pub fn run(args: Args) -> Result<()> {
-    let Args { cluster, output, verb } = args;
+    let Args { cluster, output, mut verb } = args;
     let format = output.output;
     if matches!(verb, Verb::Attach(_) | Verb::Detach { .. }) {
         cluster.path()?;
@@ -259,28 +286,25 @@ pub fn run(args: Args) -> Result<()> {
             .open(if is_about_claim { NamespaceOf::Claims } else { NamespaceOf::Cluster })
             .await?;
         let mds = found.mds.clone();
+        verb.resolve_names(&mds).await?;
         match verb {
             Verb::Create(args) => print_one(format, &create(args, &mds).await?, None),
-            Verb::Move { name, host, wait } => {
-                print_one(format, &local::move_to(&mds, &name, &host, wait).await?, None)
-            }
+            Verb::Move(args) => print_one(format, &moves::run(&mds, args).await?, None),
             Verb::Locate { name } => locate::run(&found, &name, format).await,
             Verb::List => list(format, &mds).await,
             Verb::Show { name } => {
                 let volume = mds.get_volume(&*name).await?;
                 let snapshots = mds.all_snapshots(Some(VolumeBy::from(&*name))).await?;
                 let used = inventory::usage(&mds).await.get(&volume.id).copied();
-                print_one(format, &volume, Some(&Data { snapshots, used }))
+                let labels = &Labels::fetch(&mds).await;
+                print_one(format, &volume, Some(&Data { snapshots, used, labels }))
             }
             Verb::Resize { name, size, state } => {
                 let volume = mds.resize_volume(&*name, whole_sectors(size)).await?;
                 attach::resize(&state, &mds, &volume).await?;
                 print_one(format, &volume, None)
             }
-            Verb::SetQos { name, limits } => {
-                let volume = mds.set_volume_limits(&*name, limits.change()).await?;
-                print_one(format, &volume, None)
-            }
+            Verb::SetQos { name, limits } => set_limits(&mds, &name, limits.change(), format).await,
             Verb::Delete { name, consent } => {
                 Ok(consent.client(&mds).delete_volume(&*name).await?)
             }
@@ -300,6 +324,33 @@ pub fn run(args: Args) -> Result<()> {
     })
 }
 
+async fn set_limits(
+    mds: &MdsClient,
+    name: &str,
+    change: LimitsChange,
+    format: Format,
+) -> Result<()> {
+    let found = claim_names::resolve(mds, name, Prefer::Claim).await?;
+    let Storage { volume, snapshot, directory: Some(directory) } = found else {
+        return print_one(format, &mds.set_volume_limits(&*found.name(), change).await?, None);
+    };
+    let details = async || {
+        let mut all = mds.describe_claims().await?.claims.into_iter();
+        let own = all.find(|it| it.claim.as_ref().is_some_and(|it| it.full_name() == name.trim()));
+        own.with_context(|| format!("{name} is a snapshot: expected a volume or a claim"))
+    };
+    details().await?;
+    let id = VolumeId::from_bytes(mds.get_file_system(&*volume).await?.id[..].try_into()?);
+    mds.update_path(id, &path_of(snapshot.as_deref(), &directory), Change::Limits(change.into()))
+        .await?;
+    let limits = details().await?.limits.unwrap_or_default().into();
+    let json = || json!({"claim": name, "limits": limits::json(limits)});
+    let text = Some(limits::text(limits)).filter(|text| !text.is_empty());
+    output::print(format, json, || {
+        format!("{name}\nlimits       {}\n", text.as_deref().unwrap_or("none"))
+    })
+}
+
 async fn find(mds: &MdsClient, name: &str) -> Result<Option<proto::Volume>> {
     match mds.get_volume(name).await {
         Err(error) if error.kind == MdsErrorKind::NotFound => Ok(None),
@@ -308,7 +359,8 @@ async fn find(mds: &MdsClient, name: &str) -> Result<Option<proto::Volume>> {
 }
 
 /// Details that only `list` and `show` fetch.
-struct Data {
+struct Data<'a> {
+    labels: &'a Labels,
     snapshots: Vec<proto::Volume>,
     /// Bytes in use; `None` while a copyset is unreachable.
     used: Option<u64>,
@@ -317,7 +369,9 @@ struct Data {
 async fn list(format: Format, mds: &MdsClient) -> Result<()> {
     let volumes = inventory::volumes(mds).await?;
     let (snapshots, used) = (mds.all_snapshots(None).await?, inventory::usage(mds).await);
+    let labels = &Labels::fetch(mds).await;
     let data_of = |volume: &proto::Volume| Data {
+        labels,
         snapshots: snapshots
             .iter()
             .filter(|found| snapshot::is_of(found, volume))
@@ -329,7 +383,7 @@ async fn list(format: Format, mds: &MdsClient) -> Result<()> {
         || volumes.iter().map(|volume| volume_json(volume, Some(&data_of(volume)))).collect();
     output::print(format, json, || {
         let row = |volume: &proto::Volume| {
-            let Data { snapshots, used } = data_of(volume);
+            let Data { snapshots, used, .. } = data_of(volume);
             let [iops, p99] = rates_text(volume);
             vec![
                 volume.name.clone(),
@@ -340,11 +394,21 @@ async fn list(format: Format, mds: &MdsClient) -> Result<()> {
                 attached_to(volume),
                 iops,
                 p99,
+                labels.of_volume(&volume.name).unwrap_or_default(),
             ]
         };
         let rows: Vec<Vec<String>> = volumes.iter().map(row).collect();
-        let head =
-            ["NAME", "SIZE", "USED", "POOL", "SNAPSHOTS", "ATTACHED TO", "IOPS r/w", "P99 WRITE"];
+        let head = [
+            "NAME",
+            "SIZE",
+            "USED",
+            "POOL",
+            "SNAPSHOTS",
+            "ATTACHED TO",
+            "IOPS r/w",
+            "P99 WRITE",
+            "CLAIM",
+        ];
         table(&head, &rows)
     })
 }
@@ -368,7 +432,7 @@ fn rates_text(volume: &proto::Volume) -> [String; 2] {
     ]
 }
 
-fn print_one(format: Format, volume: &proto::Volume, data: Option<&Data>) -> Result<()> {
+fn print_one(format: Format, volume: &proto::Volume, data: Option<&Data<'_>>) -> Result<()> {
     output::print(
         format,
         || volume_json(volume, data),
@@ -376,6 +440,12 @@ fn print_one(format: Format, volume: &proto::Volume, data: Option<&Data>) -> Res
             let size = ByteSize(volume.size);
             let mut text = format!("{}  {size}  pool {}", volume.name, volume.pool_name);
             text += &format!("\nid           {}", id_text(&volume.id));
+            if let Some(claim) = data.and_then(|data| data.labels.of_volume(&volume.name)) {
+                text += &format!("\nclaim        {claim}");
+            }
+            if let Some(moving) = &volume.pool_move {
+                text += &format!("\nmove         {moving}");
+            }
             if !volume.tenant.is_empty() {
                 text += &format!("\ntenant       {}", volume.tenant);
             }
@@ -403,7 +473,10 @@ fn print_one(format: Format, volume: &proto::Volume, data: Option<&Data>) -> Res
             if let Some(used) = data.used {
                 text += &format!("\nused         {}", ByteSize(used));
             }
-            let names: Vec<&str> = data.snapshots.iter().map(|snapshot| &*snapshot.name).collect();
+            let shown = |it: &proto::Volume| {
+                data.labels.of_snapshot(&it.name, false).unwrap_or(it.name.clone())
+            };
+            let names = Vec::from_iter(data.snapshots.iter().map(shown));
             if !names.is_empty() {
                 text += &format!("\nsnapshots    {}", names.join(", "));
             }
@@ -416,7 +489,7 @@ fn limits(volume: &proto::Volume) -> VolumeLimits {
     volume.limits.unwrap_or_default().into()
 }
 
-fn volume_json(volume: &proto::Volume, data: Option<&Data>) -> Value {
+fn volume_json(volume: &proto::Volume, data: Option<&Data<'_>>) -> Value {
     let sessions = volume.sessions.iter().map(|session| {
         json!({
             "id": session.id,
@@ -444,8 +517,10 @@ fn volume_json(volume: &proto::Volume, data: Option<&Data>) -> Value {
         "master_key": super::keys::name_or_null(&volume.master_key),
         "source_id": id_text(&volume.source_id),
         "local": volume.local.as_ref().map(local::json),
+        "move": volume.pool_move.as_ref().map(moves::json),
     });
-    if let Some(Data { snapshots, used }) = data {
+    if let Some(Data { snapshots, used, labels }) = data {
+        json["claim"] = json!(labels.of_volume(&volume.name));
         let names = snapshots.iter().map(|snapshot| json!(snapshot.name));
         json["snapshots"] = names.collect();
         json["used"] = json!(used);

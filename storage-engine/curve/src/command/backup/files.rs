@@ -1,18 +1,17 @@
 //! `curve backup create` and `curve backup restore`, for file systems and their directories.
 
-use anyhow::{Result, anyhow};
+use anyhow::{Result, anyhow, bail};
 use curve_backup::{
     BackupRef, FileSource, FileTarget, Replaced, Series, SeriesName, Source, restore_files,
 };
 use curve_client::{MdsClient, VolumeBy};
-use curve_fs::MetadataClient;
 use curve_types::ByteSize;
 
 use super::run::{RunArgs, back_up_all};
 use super::{BucketArgs, print};
+use crate::claim_names::{self, Prefer, Storage};
 use crate::command::volume::backup::{cancellable, parse_source, print_warning, volume_by};
 use crate::connection::ClusterArgs;
-use crate::node_name;
 use crate::output::Format;
 use crate::progress;
 
@@ -21,8 +20,8 @@ const NO_SERIES: &str =
 
 #[derive(clap::Args)]
 pub struct CreateArgs {
-    /// A file system, a directory with a quota, or a snapshot, which is backed up under its name.
-    /// For the first two, a snapshot is taken and kept until the next backup. SERIES is the
+    /// A file system, a directory with a quota, NAMESPACE/CLAIM, or a snapshot, which is backed up under
+    /// its name. For the others, a snapshot is taken and kept until the next backup. SERIES is the
     /// directory in the bucket, and defaults to the file system and the directory.
     #[arg(value_name = "[SERIES=]FILE_SYSTEM[/DIRECTORY|@SNAPSHOT]", required = true)]
     #[arg(value_parser = parse_files)]
@@ -41,7 +40,7 @@ pub struct RestoreArgs {
     /// Without a name, the latest backup. A series with backups of several directories needs a name.
     #[arg(value_name = "SERIES[@NAME]")]
     backup: BackupRef,
-    /// The new directory. Its parent must exist.
+    /// The new directory, which may be NAMESPACE/CLAIM/DIRECTORY. Its parent must exist.
     #[arg(value_name = "FILE_SYSTEM/DIRECTORY", value_parser = parse_directory)]
     directory: (VolumeBy, String),
     /// Limit on the total size of its files; 0 for no limit. [default: that of the backup, or of the
@@ -79,12 +78,28 @@ impl Files {
         let (FileSource::Snapshot(by, name), true) = (&self.source, self.is_default) else {
             return Ok(self.series.clone());
         };
-        let client = MetadataClient::attach_briefly(mds, by.clone(), &node_name::prefix()?).await?;
-        let found = client.snapshot(name).await;
-        client.detach().await;
-        let path = found?.map(|snapshot| snapshot.path).unwrap_or_default();
+        let path = claim_names::find_snapshot(mds, by, name)
+            .await?
+            .map(|snapshot| snapshot.path)
+            .unwrap_or_default();
         format!("{}{path}", self.series).parse().map_err(|_| anyhow!(NO_SERIES))
     }
+}
+
+/// Reads `FIRST/SECOND/REST` as a path in a claim, unless `FIRST` is a file system.
+async fn in_claim(
+    mds: &MdsClient,
+    first: &VolumeBy,
+    path: &str,
+) -> Result<Option<(Storage, String)>> {
+    let path = path.trim_matches('/');
+    let (VolumeBy::Name(first), false) = (first, path.is_empty()) else { return Ok(None) };
+    let Err(missing) = mds.get_file_system(first.as_str()).await else { return Ok(None) };
+    let (second, rest) = path.split_once('/').unwrap_or((path, ""));
+    let found = claim_names::files(mds, &format!("{first}/{second}"), Prefer::Claim).await;
+    let found = found.map_err(|error| anyhow!("{missing}, and {error}"))?;
+    let path = found.join_text(rest);
+    Ok(Some((found, path)))
 }
 
 fn parse_files(text: &str) -> Result<Files, &'static str> {
@@ -120,7 +135,17 @@ pub async fn create(args: CreateArgs, format: Format) -> Result<()> {
     let volumes = volume.into_iter().map(|(series, by)| (series, Source::Volume(by)));
     let (mut all, mds) = (Vec::from_iter(volumes), cluster.connect().await?);
     for files in sources {
-        all.push((files.series(&mds).await?, Source::Files(files.source)));
+        let (series, mut source) = (files.series(&mds).await?, files.source);
+        if let FileSource::Directory(first, path) = &source
+            && let Some((Storage { volume, snapshot, .. }, path)) =
+                in_claim(&mds, first, path).await?
+        {
+            source = match snapshot {
+                Some(snapshot) => FileSource::Snapshot(VolumeBy::Name(volume), snapshot),
+                None => FileSource::Directory(VolumeBy::Name(volume), path),
+            };
+        }
+        all.push((series, Source::Files(source)));
     }
     back_up_all(all, run, format, &mds).await
 }
@@ -138,6 +163,13 @@ pub async fn restore(args: RestoreArgs, format: Format) -> Result<()> {
         ..
     } = args;
     let mds = cluster.connect().await?;
+    let (file_system, path) = match in_claim(&mds, &file_system, &path).await? {
+        None => (file_system, path),
+        Some((Storage { volume, snapshot: None, .. }, path)) => (VolumeBy::Name(volume), path),
+        Some((found, _)) => {
+            bail!("the directory is in snapshot {:?}, which is read-only", found.name())
+        }
+    };
     let series = Series::new(&bucket.open().await?, backup.series)
         .with_warnings(|text| print_warning(&text))
         .with_decryption(decrypt)

@@ -19,7 +19,7 @@ use flate2::read::GzDecoder;
 use futures::{StreamExt, future, stream};
 use serde_json::Value;
 
-use super::{BucketArgs, print};
+use super::{BucketArgs, print, record};
 use crate::command::volume::backup::print_warning;
 use crate::output::{Format, print_error};
 use crate::progress;
@@ -120,7 +120,10 @@ pub async fn back_up_all(
     let bucket = bucket.resolve()?;
     let objects = Objects::open(&bucket).await?;
     let mut batches = BTreeMap::<String, Vec<Request>>::new();
-    for (name, source) in sources {
+    for (name, mut source) in sources {
+        if let Source::Volume(VolumeBy::Name(volume)) = &mut source {
+            *volume = crate::claim_names::volume(mds, volume).await?;
+        }
         let place =
             format!("{} {} {}", bucket.endpoint, bucket.name, objects.path(&name.to_string()));
         let entry = &claims[name.to_string()];
@@ -145,10 +148,12 @@ pub async fn back_up_all(
     }
     let run = Run::new(mds, keep.policy());
     let reports = match is_grouped {
-        true => back_up_groups(&run, &objects, batches).await?,
+        true => back_up_groups(mds, &run, &objects, batches).await?,
         false => {
-            future::join_all(batches.into_values().map(|it| back_up_series(&run, &objects, it)))
-                .await
+            future::join_all(
+                batches.into_values().map(|it| back_up_series(mds, &run, &objects, it)),
+            )
+            .await
         }
     };
     finish(reports.into_iter().flatten().collect(), count, format)
@@ -157,20 +162,35 @@ pub async fn back_up_all(
 /// What is backed up, and how that went.
 type Report = (String, Option<SeriesName>, Outcome);
 
-fn report(request: &Request, outcome: Outcome) -> Report {
+async fn report(mds: &MdsClient, request: &Request, outcome: Outcome) -> Report {
+    let complete = outcome.backup.as_ref().filter(|backup| backup.manifest.unreadable_files() == 0);
+    if let Some(backup) = complete
+        && let Err(error) = record::last_backup(mds, &request.source, backup).await
+    {
+        print_warning(&format!(
+            "`curve claim list` will not show backup {}: {error:#}",
+            backup.name
+        ));
+    }
     (request.series.name.to_string(), Some(request.series.name.clone()), outcome)
 }
 
 /// The sources of one series go in turn, so that each can share the data of the one before.
-async fn back_up_series(run: &Run<'_>, bucket: &Objects, requests: Vec<Request>) -> Vec<Report> {
+async fn back_up_series(
+    mds: &MdsClient,
+    run: &Run<'_>,
+    bucket: &Objects,
+    requests: Vec<Request>,
+) -> Vec<Report> {
     let back_up = async |request: &Request| {
         let group = Group::new(bucket, request.series.name.group());
-        report(request, run.back_up(&group, request).await)
+        report(mds, request, run.back_up(&group, request).await).await
     };
     stream::iter(&requests).then(back_up).collect().await
 }
 
 async fn back_up_groups(
+    mds: &MdsClient,
     run: &Run<'_>,
     bucket: &Objects,
     groups: BTreeMap<String, Vec<Request>>,
@@ -181,9 +201,9 @@ async fn back_up_groups(
         let own = error.map(|error| {
             (format!("group {name:?}"), None, Outcome { backup: None, error: Some(error) })
         });
-        Vec::from_iter(
-            requests.iter().zip(outcomes).map(|(it, outcome)| report(it, outcome)).chain(own),
-        )
+        let reports = requests.iter().zip(outcomes).map(|(it, outcome)| report(mds, it, outcome));
+        let reports: Vec<Report> = stream::iter(reports).then(|report| report).collect().await;
+        Vec::from_iter(reports.into_iter().chain(own))
     });
     Ok(runs.buffer_unordered(GROUPS_MAX).collect().await)
 }

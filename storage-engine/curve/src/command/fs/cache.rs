@@ -15,6 +15,7 @@ use curve_wire::proto::policy_change::Kind as Change;
 use curve_wire::proto::{DataPolicy, SharedCache, Warmup};
 use serde_json::{Value, json};
 
+use crate::claim_names::{Storage, current_files, whole_file_system};
 use crate::command::tenant::parse_rate;
 use crate::output::{self, Format, table};
 use crate::progress;
@@ -27,6 +28,7 @@ pub enum Verb {
     #[command(after_help = "Example:
   curve fs cache set archive --pool nvme --size 500Gi")]
     Set {
+        #[arg(value_parser = whole_file_system)]
         name: String,
         /// In another pool the cache starts empty. [default: its pool, else `default`]
         #[arg(long)]
@@ -54,7 +56,10 @@ pub enum Verb {
     /// Delete the cache and its warm-ups. The files are not affected.
     #[command(after_help = "Example:
   curve fs cache delete archive")]
-    Delete { name: String },
+    Delete {
+        #[arg(value_parser = whole_file_system)]
+        name: String,
+    },
 }
 
 #[derive(clap::Args)]
@@ -94,11 +99,12 @@ pub async fn run(mds: &MdsClient, verb: Verb, format: Format) -> Result<()> {
     | Verb::Cancel { name, .. }
     | Verb::Delete { name }
     | Verb::Warm(WarmArgs { name, .. })) = &verb;
-    let found = mds.get_file_system(name.as_str()).await?;
+    let place = current_files(mds, name).await?;
+    let found = mds.get_file_system(&*place.volume).await?;
     let policy = found.policy.unwrap_or_default();
     let change = match verb {
         Verb::Show { .. } => return print(&policy, format),
-        Verb::Warm(args) => return warm(mds, &found.id, args, format).await,
+        Verb::Warm(args) => return warm(mds, &found.id, &place, args, format).await,
         Verb::Set { pool, size, .. } => {
             let pool = pool.filter(|pool| !pool.is_empty()).or(policy.cache.map(|old| old.pool));
             Change::Cache(SharedCache {
@@ -135,6 +141,7 @@ fn read_list(path: &Path) -> Result<Vec<PathBuf>> {
 async fn warm(
     mds: &MdsClient,
     file_system: &bytes::Bytes,
+    place: &Storage,
     mut args: WarmArgs,
     format: Format,
 ) -> Result<()> {
@@ -148,9 +155,9 @@ async fn warm(
         paths: args
             .paths
             .iter()
-            .map(|path| Path::new("/").join(path).into_os_string().into_vec().into())
+            .map(|path| place.join(path).into_os_string().into_vec().into())
             .collect(),
-        file_list: args.file_list.unwrap_or_default(),
+        file_list: args.file_list.map(|list| place.join_text(&list)).unwrap_or_default(),
         bytes_per_second: args.rate,
         pin: args.pin,
         progress: None,
@@ -159,7 +166,7 @@ async fn warm(
     let show = progress::transfer(&warmup.name);
     while !args.no_wait && !warmup.has_ended() {
         tokio::time::sleep(POLL).await;
-        let all = mds.get_file_system(&*args.name).await?.policy.unwrap_or_default().warmups;
+        let all = mds.get_file_system(&*place.volume).await?.policy.unwrap_or_default().warmups;
         warmup = all.into_iter().find(|it| it.id == id).context("the warm-up was cancelled")?;
         warmup.progress.iter().for_each(|progress| show(progress.bytes, progress.total_bytes));
     }

@@ -19,6 +19,7 @@ pub const POLL: Duration = Duration::from_millis(250);
 
 #[derive(clap::Args)]
 pub struct Args {
+    #[arg(value_parser = crate::claim_names::whole_file_system)]
     name: String,
     /// The time between copies, such as 1h, or `off`, which deletes all copies.
     #[arg(long, value_name = "DURATION")]

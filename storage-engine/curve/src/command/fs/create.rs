@@ -65,13 +65,16 @@ pub async fn create(
     let bucket = bucket.or(default.filter(|_| pool.is_none()), &name)?;
     let store = FileStore { pool, bucket, encrypted };
     let Some(tenant) = tenant else { return Ok(mds.create_file_system(&name, store).await?) };
-    tenant::find(&mds.tenants().await?, &tenant)?;
-    if let Ok(existing) = mds.get_file_system(&*name).await {
-        let owner = tenant_name(&existing.tenant);
-        anyhow::ensure!(
-            owner == tenant,
-            "file system {name:?} exists and belongs to tenant {owner:?}: see `curve tenant assign`"
-        );
+    let (rules, _) = tenant::find(&mds.tenants().await?, &tenant)?;
+    match mds.get_file_system(&*name).await {
+        Ok(existing) => {
+            let owner = tenant_name(&existing.tenant);
+            anyhow::ensure!(
+                owner == tenant,
+                "file system {name:?} exists and belongs to tenant {owner:?}: see `curve tenant assign`"
+            );
+        }
+        Err(_) => store.check_rules(&name, &rules).map_err(anyhow::Error::msg)?,
     }
     let created = mds.create_file_system(&name, store).await?;
     tenant::assign(mds, &tenant, &[], &[name]).await?;

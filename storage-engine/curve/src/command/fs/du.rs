@@ -23,6 +23,8 @@ pub struct Args {
 }
 
 pub async fn run(mds: &MdsClient, Args { name, path, depth }: Args, format: Format) -> Result<()> {
+    let place = crate::claim_names::current_files(mds, &name).await?;
+    let (path, name) = (place.join(path), place.volume);
     let at = || format!("{path:?} in {name:?}");
     let found =
         maintain(mds, &name, async |fs| fs.usage(&path, depth).await.with_context(at)).await?;

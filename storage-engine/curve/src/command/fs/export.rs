@@ -14,6 +14,7 @@ use tokio::time::sleep;
 
 use super::copies::POLL;
 use crate::bucket_access::AccessArgs;
+use crate::claim_names::{self, Prefer};
 use crate::command::volume::backup::volume_by;
 use crate::output::{self, Format};
 use crate::{lifetime, progress};
@@ -62,15 +63,16 @@ pub async fn run(mds: &MdsClient, args: Args, format: Format) -> Result<()> {
         decrypt,
         summary_file,
     } = args;
-    let (file_system, snapshot) =
-        name.split_once('@').map_or((&*name, None), |(of, it)| (of, Some(it)));
-    let path = match (path, snapshot) {
-        (None, None) => {
+    let place = claim_names::files(mds, &name, Prefer::Claim).await?;
+    let (file_system, snapshot) = (&place.volume, place.snapshot.as_deref());
+    let path = match path {
+        None if snapshot.is_none() && !name.contains('/') => {
             bail!("the directory is missing: expected a path such as /runs/42, or / for all files")
         }
-        (path, _) => path.unwrap_or_else(|| "/".to_owned()),
+        path => path.unwrap_or_else(|| "/".to_owned()),
     };
     check_path("path", &path).map_err(anyhow::Error::msg)?;
+    let path = place.join_text(&path);
     let [endpoint, region, prefix] = [endpoint, region, prefix].map(Option::unwrap_or_default);
     let mut bucket = Bucket { name: bucket, endpoint, region, prefix, ..Bucket::default() };
     curve_bucket::trim_location(&mut bucket);

@@ -24,6 +24,7 @@ use crate::{node_name, progress};
 #[derive(clap::Args)]
 #[command(mut_group("AccessArgs", |group| group.requires("bucket")))]
 pub struct Args {
+    #[arg(value_parser = crate::claim_names::whole_file_system)]
     name: String,
     /// The directory within the file system. It must be empty, or not exist yet.
     path: Option<String>,

@@ -18,6 +18,7 @@ use crate::output::{self, Format, table};
 
 #[derive(clap::Args)]
 pub struct Args {
+    #[arg(value_parser = crate::claim_names::whole_file_system)]
     name: String,
     /// Add a rule of this name, or replace it.
     #[arg(long, value_name = "NAME")]

@@ -10,7 +10,7 @@ use anyhow::{Context, Error, Result, ensure};
 use curve_attach::fuse::Session;
 use curve_attach::fuse_fs::handover::{Claim, FORCE_SIGNAL, MountPoint, Process};
 use curve_attach::fuse_fs::{self, Mount};
-use curve_client::MdsClient;
+use curve_client::{MdsClient, VolumeMetrics};
 use curve_fs::{DiskCache, DiskCacheOptions, FileSystem, FileSystemMetrics};
 use curve_types::ByteSize;
 use curve_wire::file::MOUNT_MEMORY_MIN;
@@ -19,6 +19,7 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
+use crate::claim_names::{self, Prefer};
 use crate::connection::ClusterArgs;
 use crate::lifetime;
 use crate::node_name;
@@ -57,7 +58,8 @@ pub async fn run(
         cache.register_metrics(&mut registry);
     }
     let stop = lifetime::stop_signal()?;
-    let (file_system, options) = attach(mds, name, claim.id, options, memory).await?;
+    let place = claim_names::files(mds, name, Prefer::Claim).await?;
+    let (file_system, options) = attach(mds, &place.name(), claim.id, options, memory).await?;
     FileSystemMetrics::register(&mut registry).add(file_system.metrics());
     let served = async {
         if let Some(cache) = &cache {
@@ -67,9 +69,11 @@ pub async fn run(
                 "--cache-dir requires a bucket or an import, but {name} stores its data in a pool"
             );
         }
+        let top = place.join_text("/");
         let mount = Mount {
             fs: file_system.clone(),
-            root: file_system.root(),
+            root: file_system.directory(&top).await.with_context(|| format!("look up {top:?}"))?,
+            meter: file_system.meter(&top, &VolumeMetrics::register(&mut registry)),
             number: 0,
             options,
             drop_pages: None,
@@ -230,7 +234,9 @@ pub fn remount(
     }
     if fuse_fs::clears_flags(directory, options)? {
         lifetime::run_command(async {
-            let found = cluster.connect().await?.get_file_system(name).await?;
+            let mds = cluster.connect().await?;
+            let name = claim_names::files(&mds, name, Prefer::Claim).await?.volume;
+            let found = mds.get_file_system(&*name).await?;
             let defaults = found.mount_defaults.unwrap_or_default();
             options = options.or(&defaults.options).map_err(Error::msg)?;
             Ok(())

@@ -2,18 +2,21 @@
 
 use std::str::FromStr;
 
-use anyhow::{Result, anyhow, bail, ensure};
+use anyhow::{Context, Result, anyhow, bail, ensure};
 use clap::Subcommand;
 use curve_client::MdsClient;
 use curve_fs::{CloneRequest, FsError, MetadataClient, SnapshotError};
 use curve_report::text::time_text;
 use curve_types::{ByteSize, Ino};
+use curve_wire::claims::is_within;
 use curve_wire::file::COPY_SNAPSHOT_PREFIX;
 use curve_wire::proto::FileSnapshot;
+use futures::{StreamExt, TryStreamExt, stream};
 use nix::libc;
 use serde_json::{Value, json};
 
 use super::path_text;
+use crate::claim_names::{self, Labels, Prefer};
 use crate::command::volume::snapshot::snapshot_exists;
 use crate::consent::Consent;
 use crate::node_name;
@@ -21,24 +24,37 @@ use crate::output::{self, Format, table};
 use crate::progress;
 
 const SYNTAX: &str = "FILE_SYSTEM@SNAPSHOT";
+/// Snapshots whose exclusive bytes are counted at a time.
+const COUNTS_IN_FLIGHT: usize = 8;
 
-/// `FILE_SYSTEM@SNAPSHOT`
+/// `FILE_SYSTEM@SNAPSHOT`, or a form with Kubernetes' names.
 #[derive(Clone)]
-pub struct SnapshotName {
-    file_system: String,
-    name: String,
-}
+pub struct SnapshotName(String);
 
 impl FromStr for SnapshotName {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        match text.split_once('@') {
-            Some((file_system, name)) if !file_system.is_empty() && !name.is_empty() => {
-                Ok(Self { file_system: file_system.to_owned(), name: name.to_owned() })
-            }
-            _ => Err(format!("expected {SYNTAX}, for example models@nightly")),
+        let has_both = |(of, name): (&str, &str)| !of.is_empty() && !name.is_empty();
+        match text.split_once('@').map_or(text.contains('/'), has_both) {
+            true => Ok(Self(text.to_owned())),
+            false => Err(format!(
+                "expected {SYNTAX}, for example models@nightly, or NAMESPACE/VOLUME_SNAPSHOT"
+            )),
         }
+    }
+}
+
+impl SnapshotName {
+    /// The names of the file system and of the snapshot.
+    async fn resolve(self, mds: &MdsClient) -> Result<(String, String)> {
+        let (found, text) = (claim_names::files(mds, &self.0, Prefer::Snapshot).await?, self.0);
+        Ok((
+            found.volume,
+            found
+                .snapshot
+                .with_context(|| format!("{text} is a claim: expected {text}@SNAPSHOT"))?,
+        ))
     }
 }
 
@@ -60,7 +76,7 @@ pub enum Verb {
         #[arg(long)]
         if_not_exists: bool,
     },
-    /// List the snapshots of a file system, and the space that only they hold.
+    /// List the snapshots of a file system or claim, and what deleting each one would free.
     #[command(after_help = "Example:
   curve fs snapshot list models")]
     List { name: String },
@@ -79,7 +95,7 @@ pub enum Verb {
 pub struct CloneArgs {
     #[arg(value_name = SYNTAX)]
     snapshot: SnapshotName,
-    /// Path of the new directory within the same file system.
+    /// Path of the new directory, from the root of the snapshot's file system.
     directory: String,
     /// Limit on the total size of its files; 0 for no limit. [default: that of the snapshot]
     #[arg(long, value_name = "SIZE")]
@@ -99,29 +115,50 @@ async fn with_client<T>(
 
 pub async fn run(mds: &MdsClient, verb: Verb, format: Format) -> Result<()> {
     match verb {
-        Verb::Create { snapshot: SnapshotName { file_system, name }, directory, if_not_exists } => {
+        Verb::Create { snapshot: SnapshotName(text), directory, if_not_exists } => {
+            let (of, name) =
+                text.split_once('@').with_context(|| format!("expected {text}@SNAPSHOT"))?;
+            let place = claim_names::current_files(mds, of).await?;
             let create = async |client: &MetadataClient| {
-                if let Some(found) = client.snapshot(&name).await?.filter(|_| !if_not_exists) {
-                    bail!(snapshot_exists(&name, created_unix_ms(&found)));
+                if let Some(found) = client.snapshot(name).await?.filter(|_| !if_not_exists) {
+                    bail!(snapshot_exists(name, created_unix_ms(&found)));
                 }
-                Ok(client.create_snapshot(&name, &directory, "").await?)
+                let taken = client.create_snapshot(name, &place.join_text(&directory), "").await?;
+                describe(mds, client, &place.volume, |it| it.name == taken.name).await
             };
-            let taken = with_client(mds, &file_system, create).await?;
-            output::print(format, || to_json(&taken), || to_table(std::slice::from_ref(&taken)))
-        }
-        Verb::List { name } => {
-            let list = async |client: &MetadataClient| {
-                let root = client.quota(Ino::ROOT).await?.unwrap_or_default();
-                Ok((client.snapshots().await?, root.snapshot_bytes))
-            };
-            let (all, bytes) = with_client(mds, &name, list).await?;
+            let rows = with_client(mds, &place.volume, create).await?;
             output::print(
                 format,
-                || json!({"snapshots": Value::from_iter(all.iter().map(to_json)), "exclusive_bytes": bytes}),
-                || format!("{}\nOnly snapshots hold {}.\n", to_table(&all), ByteSize(bytes)),
+                || rows.first().map(to_json).unwrap_or_default(),
+                || to_table(&rows),
             )
         }
-        Verb::Delete { snapshot: SnapshotName { file_system, name }, consent } => {
+        Verb::List { name } => {
+            let place = claim_names::current_files(mds, &name).await?;
+            let list = async |client: &MetadataClient| {
+                let (root, top) =
+                    (client.quota(Ino::ROOT).await?.unwrap_or_default(), place.join_text("/"));
+                Ok((
+                    describe(mds, client, &place.volume, |it| is_within(&it.path, &top)).await?,
+                    root.snapshot_bytes,
+                ))
+            };
+            let (rows, bytes) = with_client(mds, &place.volume, list).await?;
+            let scope = if name.contains('/') { " in the whole file system" } else { "" };
+            output::print(
+                format,
+                || json!({"snapshots": Value::from_iter(rows.iter().map(to_json)), "exclusive_bytes": bytes}),
+                || {
+                    format!(
+                        "{}\nOnly snapshots hold {}{scope}.\n",
+                        to_table(&rows),
+                        ByteSize(bytes)
+                    )
+                },
+            )
+        }
+        Verb::Delete { snapshot, consent } => {
+            let (file_system, name) = snapshot.resolve(mds).await?;
             ensure!(!name.starts_with(COPY_SNAPSHOT_PREFIX), SnapshotError::Reserved(name));
             consent.client(mds).check_unreferenced(&file_system, &name).await?;
             let delete = async |client: &MetadataClient| {
@@ -140,7 +177,8 @@ pub async fn run(mds: &MdsClient, verb: Verb, format: Format) -> Result<()> {
 }
 
 pub async fn clone(mds: &MdsClient, args: CloneArgs, format: Format) -> Result<()> {
-    let CloneArgs { snapshot: SnapshotName { file_system, name }, directory, size } = args;
+    let CloneArgs { snapshot, directory, size } = args;
+    let (file_system, name) = snapshot.resolve(mds).await?;
     let request =
         CloneRequest { snapshot: &name, path: &directory, bytes_max: size.map(|size| size.0) };
     let bar = progress::percent("cloning");
@@ -170,7 +208,42 @@ fn created_unix_ms(snapshot: &FileSnapshot) -> u64 {
     (snapshot.created_ns / 1_000_000).max(0) as u64
 }
 
-fn to_json(snapshot: &FileSnapshot) -> Value {
+struct Row {
+    snapshot: FileSnapshot,
+    /// What deleting this name would free.
+    exclusive_bytes: Option<u64>,
+    claim: Option<String>,
+    volume_snapshot: Option<String>,
+}
+
+async fn describe(
+    mds: &MdsClient,
+    client: &MetadataClient,
+    file_system: &str,
+    is_wanted: impl Fn(&FileSnapshot) -> bool,
+) -> Result<Vec<Row>> {
+    let (all, labels) = (client.snapshots().await?, Labels::fetch(mds).await);
+    let names = all
+        .chunk_by(|a, b| a.id == b.id)
+        .flat_map(|names| names.iter().map(move |it| (it, names.len())));
+    let rows =
+        stream::iter(names.filter(|(it, _)| is_wanted(it))).map(async |(snapshot, names)| {
+            let FileSnapshot { name, path, .. } = snapshot;
+            anyhow::Ok(Row {
+                exclusive_bytes: if names > 1 {
+                    Some(0)
+                } else {
+                    client.exclusive_bytes(snapshot).await?
+                },
+                claim: labels.of_directory(file_system, name, path),
+                volume_snapshot: labels.of_snapshot(&format!("{file_system}@{name}"), true),
+                snapshot: snapshot.clone(),
+            })
+        });
+    rows.buffered(COUNTS_IN_FLIGHT).try_collect().await
+}
+
+fn to_json(Row { snapshot, exclusive_bytes, claim, volume_snapshot }: &Row) -> Value {
     let quota = snapshot.quota.unwrap_or_default();
     json!({
         "name": snapshot.name,
@@ -179,11 +252,14 @@ fn to_json(snapshot: &FileSnapshot) -> Value {
         "bytes": quota.bytes,
         "files": quota.inodes,
         "volume": Some(&snapshot.volume).filter(|volume| !volume.is_empty()),
+        "exclusive_bytes": exclusive_bytes,
+        "claim": claim,
+        "volume_snapshot": volume_snapshot,
     })
 }
 
-fn to_table(all: &[FileSnapshot]) -> String {
-    let row = |snapshot: &FileSnapshot| {
+fn to_table(all: &[Row]) -> String {
+    let row = |Row { snapshot, exclusive_bytes, claim, volume_snapshot }: &Row| {
         let quota = snapshot.quota.unwrap_or_default();
         vec![
             snapshot.name.clone(),
@@ -191,7 +267,12 @@ fn to_table(all: &[FileSnapshot]) -> String {
             ByteSize(quota.bytes).to_string(),
             quota.inodes.to_string(),
             path_text(snapshot.path.as_ref()),
+            exclusive_bytes.map_or("-".to_owned(), |bytes| ByteSize(bytes).to_string()),
+            claim.clone().unwrap_or_default(),
+            volume_snapshot.clone().unwrap_or_default(),
         ]
     };
-    table(&["NAME", "CREATED", "SIZE", "FILES", "DIRECTORY"], &Vec::from_iter(all.iter().map(row)))
+    let head =
+        ["NAME", "CREATED", "SIZE", "FILES", "DIRECTORY", "FREES", "CLAIM", "VOLUMESNAPSHOT"];
+    table(&head, &Vec::from_iter(all.iter().map(row)))
 }

@@ -14,6 +14,7 @@ use curve_wire::proto::policy_change;
 use serde_json::json;
 
 use super::{maintain, path_text};
+use crate::claim_names::{current_files, whole_file_system};
 use crate::consent::Consent;
 use crate::output::{self, Format, table};
 
@@ -23,6 +24,7 @@ pub enum Verb {
     #[command(after_help = "Example:
   curve fs trash set models --retention 3d --on-delete")]
     Set {
+        #[arg(value_parser = whole_file_system)]
         name: String,
         /// How long files stay in the trash, such as 12h or 30d. [default: 7d]
         #[arg(long, value_name = "AGE", value_parser = parse_age)]
@@ -59,6 +61,7 @@ pub enum Verb {
     #[command(after_help = "Example:
   curve fs trash empty models")]
     Empty {
+        #[arg(value_parser = whole_file_system)]
         name: String,
         #[command(flatten)]
         consent: Consent,
@@ -70,7 +73,6 @@ fn parse_age(text: &str) -> Result<u64, ParseDurationError> {
 }
 
 pub async fn run(mds: &MdsClient, verb: Verb, format: Format) -> Result<()> {
-    let root = Path::new("/");
     match verb {
         Verb::Set { name, retention, on_delete } => {
             let found = mds.get_file_system(&*name).await?;
@@ -86,10 +88,15 @@ pub async fn run(mds: &MdsClient, verb: Verb, format: Format) -> Result<()> {
             })
         }
         Verb::List { name, path } => {
-            maintain(mds, &name, async |fs| print(&fs.list_trash(&root.join(path)).await?, format))
-                .await
+            let place = current_files(mds, &name).await?;
+            maintain(mds, &place.volume, async |fs| {
+                print(&fs.list_trash(&place.join(path)).await?, format)
+            })
+            .await
         }
         Verb::Restore { name, path, since, all } => {
+            let place = current_files(mds, &name).await?;
+            let (path, name) = (place.join(path), place.volume);
             let policy = mds.get_file_system(&*name).await?.policy.unwrap_or_default();
             let rules = policy.lifecycle.unwrap_or_default().rules;
             let scope = match since {
@@ -99,7 +106,6 @@ pub async fn run(mds: &MdsClient, verb: Verb, format: Format) -> Result<()> {
                 None if all => Scope::All,
                 None => Scope::LatestRemoval,
             };
-            let path = root.join(path);
             let restore = async |fs: &Maintenance| {
                 fs.restore(&path, scope, &rules).await.with_context(|| format!("restore {path:?}"))
             };

@@ -31,7 +31,7 @@ const POLL: Duration = Duration::from_millis(50);
 
 #[derive(clap::Args)]
 pub struct Args {
-    name: String,
+    pub name: String,
     #[command(flatten)]
     mode: Mode,
     #[command(flatten)]

@@ -75,6 +75,10 @@ pub async fn back_up(args: BackupArgs, format: Format, mds: &MdsClient) -> Resul
 
 pub async fn restore(args: RestoreArgs, mds: &MdsClient) -> Result<proto::Volume> {
     let RestoreArgs { backup, name, pool, tenant, overwrite, no_verify, decrypt, bucket } = args;
+    let name = match name {
+        Some(name) if overwrite => Some(crate::claim_names::volume(mds, &name).await?),
+        other => other,
+    };
     let path = backup.series.to_string();
     let name = name.as_deref().or(path.rsplit('/').next()).unwrap_or_default();
     // The MDS would see the name only after the download.

@@ -19,7 +19,7 @@ const DETACH_DEADLINE: Duration = Duration::from_secs(5);
 
 #[derive(clap::Args)]
 pub struct Args {
-    name: String,
+    pub name: String,
     /// Socket to listen on, unix:/PATH.
     #[arg(long, value_name = "unix:/PATH", value_parser = parse_address)]
     nbd: PathBuf,

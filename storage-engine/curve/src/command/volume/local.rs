@@ -1,4 +1,4 @@
-//! `curve volume move`, and how the place of a local volume is shown.
+//! `curve volume move --host`, and how the place of a local volume is shown.
 
 use std::time::{Duration, Instant};
 
@@ -96,11 +96,12 @@ fn state_name(place: &LocalPlacement) -> &'static str {
 /// The pool's name, with the host of a local volume and any problem there.
 pub fn pool_text(volume: &Volume) -> String {
     let pool = &volume.pool_name;
-    match &volume.local {
+    let text = match &volume.local {
         None => pool.clone(),
         Some(place) if place.state() == LocalState::Available => format!("{pool} ({})", place.host),
         Some(place) => format!("{pool} ({}, {})", place.host, state_name(place)),
-    }
+    };
+    volume.pool_move.iter().fold(text, |text, moving| format!("{text}, moving to {}", moving.pool))
 }
 
 pub fn text(place: &LocalPlacement) -> String {
@@ -126,7 +127,7 @@ mod tests {
 
     fn moving(state: LocalState) -> LocalPlacement {
         let [host, chunkserver, moving_to] = ["a", "source", "b"].map(str::to_owned);
-        LocalPlacement { host, chunkserver, state: state.into(), moving_to }
+        LocalPlacement { host, chunkserver, state: state.into(), moving_to, copyset: 1 }
     }
 
     #[test]

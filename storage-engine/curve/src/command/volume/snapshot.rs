@@ -1,5 +1,6 @@
 //! `curve volume snapshot`: names are `VOLUME@SNAPSHOT` everywhere.
 
+use std::collections::HashMap;
 use std::fmt;
 use std::ops::Range;
 use std::str::FromStr;
@@ -13,11 +14,12 @@ use curve_wire::proto;
 use serde_json::{Value, json};
 
 use super::find;
+use crate::claim_names::{self, Labels, Prefer};
 use crate::consent::Consent;
 use crate::node_name;
 use crate::output::{self, Format, table};
 
-/// `VOLUME@SNAPSHOT`
+/// `VOLUME@SNAPSHOT`. Until it is resolved, `volume` may be a claim, or a VolumeSnapshot without `name`.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct SnapshotName {
     pub volume: String,
@@ -32,8 +34,25 @@ impl FromStr for SnapshotName {
             Some((volume, name)) if !volume.is_empty() && !name.is_empty() => {
                 Ok(Self { volume: volume.to_owned(), name: name.to_owned() })
             }
-            _ => Err("expected VOLUME@SNAPSHOT, for example data@nightly"),
+            None if text.contains('/') => Ok(Self { volume: text.to_owned(), name: String::new() }),
+            _ => Err(
+                "expected VOLUME@SNAPSHOT, for example data@nightly, or NAMESPACE/VOLUME_SNAPSHOT",
+            ),
         }
+    }
+}
+
+impl SnapshotName {
+    /// Replaces Kubernetes' names with the cluster's.
+    pub async fn resolve(&mut self, mds: &MdsClient) -> Result<()> {
+        let text = self.to_string();
+        let found = claim_names::block(mds, text.trim_end_matches('@'), Prefer::Snapshot).await?;
+        let claim = &self.volume;
+        self.name = found
+            .snapshot
+            .with_context(|| format!("{claim} is a claim: expected {claim}@SNAPSHOT"))?;
+        self.volume = found.volume;
+        Ok(())
     }
 }
 
@@ -56,7 +75,7 @@ pub enum Verb {
         #[arg(long)]
         if_not_exists: bool,
     },
-    /// List the snapshots of one volume or of all volumes.
+    /// List the snapshots of one volume or of all volumes, and what deleting each one would free.
     #[command(after_help = "Example:
   curve volume snapshot list data
   curve volume snapshot list -o json | jq -r .[].name")]
@@ -83,7 +102,16 @@ pub enum Verb {
     },
 }
 
-pub async fn run(verb: Verb, format: Format, mds: &MdsClient) -> Result<()> {
+pub async fn run(mut verb: Verb, format: Format, mds: &MdsClient) -> Result<()> {
+    let names = match &mut verb {
+        Verb::Create { snapshots, .. } => snapshots.iter_mut().collect(),
+        Verb::Changes { snapshot, since } => [snapshot].into_iter().chain(since).collect(),
+        Verb::Delete { snapshot, .. } => vec![snapshot],
+        Verb::List { .. } => Vec::new(),
+    };
+    for name in names {
+        name.resolve(mds).await?;
+    }
     match verb {
         Verb::Create { snapshots, if_not_exists } => {
             for snapshot in snapshots.iter().filter(|_| !if_not_exists) {
@@ -94,10 +122,12 @@ pub async fn run(verb: Verb, format: Format, mds: &MdsClient) -> Result<()> {
             }
             let wanted = snapshots.into_iter();
             let wanted = wanted.map(|wanted| (VolumeBy::from(&*wanted.volume), wanted.name));
-            print(format, &mds.create_snapshots(wanted).await?)
+            print(format, mds, &mds.create_snapshots(wanted).await?).await
         }
-        Verb::List { volume } => {
-            print(format, &mds.all_snapshots(volume.as_deref().map(VolumeBy::from)).await?)
+        Verb::List { volume: None } => print(format, mds, &mds.all_snapshots(None).await?).await,
+        Verb::List { volume: Some(volume) } => {
+            let volume = VolumeBy::Name(claim_names::volume(mds, &volume).await?);
+            print(format, mds, &mds.all_snapshots(Some(volume)).await?).await
         }
         Verb::Changes { snapshot, since } => changes(format, mds, snapshot, since).await,
         Verb::Delete { snapshot, consent } => {
@@ -128,6 +158,10 @@ async fn changes(
             let base = mds.get_volume(&*since.to_string()).await?;
             let of = |found: &proto::Volume| found.snapshot.as_ref().map(|s| s.volume_id.clone());
             ensure!(of(&found) == of(&base), "{snapshot} and {since} are of different volumes");
+            ensure!(
+                found.moves == base.moves,
+                "the volume has moved to another pool between {since} and {snapshot}: omit --since"
+            );
             Some(VolumeId::from_bytes(
                 base.id[..].try_into().context("invalid volume ID from the MDS")?,
             ))
@@ -160,17 +194,35 @@ pub fn is_of(snapshot: &proto::Volume, volume: &proto::Volume) -> bool {
     snapshot.snapshot.as_ref().is_some_and(|info| info.volume_id == volume.id)
 }
 
-fn print(format: Format, snapshots: &[proto::Volume]) -> Result<()> {
-    let json = || snapshots.iter().map(snapshot_json).collect();
-    output::print(format, json, || {
-        let row = |found: &proto::Volume| {
-            let size = ByteSize(found.size).to_string();
-            let ready = if is_ready(found) { "yes" } else { "no" };
-            vec![found.name.clone(), size, time_text(found.created_unix_ms), ready.to_owned()]
-        };
-        let rows: Vec<Vec<String>> = snapshots.iter().map(row).collect();
-        table(&["NAME", "SIZE", "CREATED", "READY"], &rows)
-    })
+async fn print(format: Format, mds: &MdsClient, snapshots: &[proto::Volume]) -> Result<()> {
+    let ids = Vec::from_iter(snapshots.iter().map(|snapshot| snapshot.id.clone()));
+    // Best effort: a listing without usage is better than an error.
+    let exclusive = mds.exclusive_usage(&ids).await.unwrap_or_default().into_iter();
+    let exclusive: HashMap<_, _> = exclusive.map(|it| (it.id, it.used)).collect();
+    let labels = Labels::fetch(mds).await;
+    let claim = |found: &proto::Volume| labels.of_volume(&found.snapshot.as_ref()?.volume_name);
+    let json = |found: &proto::Volume| {
+        let mut json = snapshot_json(found);
+        json["exclusive_bytes"] = json!(exclusive.get(&found.id));
+        json["claim"] = json!(claim(found));
+        json["volume_snapshot"] = json!(labels.of_snapshot(&found.name, false));
+        json
+    };
+    let row = |found: &proto::Volume| {
+        vec![
+            found.name.clone(),
+            ByteSize(found.size).to_string(),
+            time_text(found.created_unix_ms),
+            if is_ready(found) { "yes" } else { "no" }.to_owned(),
+            exclusive.get(&found.id).map_or("-".to_owned(), |bytes| ByteSize(*bytes).to_string()),
+            found.pool_name.clone(),
+            claim(found).unwrap_or_default(),
+            labels.of_snapshot(&found.name, false).unwrap_or_default(),
+        ]
+    };
+    let head = ["NAME", "SIZE", "CREATED", "READY", "FREES", "POOL", "CLAIM", "VOLUMESNAPSHOT"];
+    let text = || table(&head, &Vec::from_iter(snapshots.iter().map(row)));
+    output::print(format, || snapshots.iter().map(json).collect(), text)
 }
 
 fn is_ready(snapshot: &proto::Volume) -> bool {
