@@ -17,6 +17,7 @@ pub mod modify_volume;
 pub mod nodes;
 pub mod page;
 pub mod publish_volume;
+pub mod shared_snapshots;
 pub(crate) mod snapshot_contents;
 pub mod snapshots;
 pub mod unpublish_volume;
@@ -96,7 +97,7 @@ fn to_csi(
 ) -> csi::Volume {
     // A topology becomes the PersistentVolume's immutable node affinity, and autoscalers start no
     // node for a label that they do not know. So only a local volume has one.
-    let own_node = |_| {
+    let own_node = || {
         let label = format!("{LOCAL_VOLUME_LABEL_PREFIX}{}", info.id);
         csi::Topology { segments: [(label, TOPOLOGY_VALUE.to_owned())].into() }
     };
@@ -105,7 +106,7 @@ fn to_csi(
         volume_id: handle.to_string(),
         volume_context: context,
         content_source: None,
-        accessible_topology: info.local.iter().map(own_node).collect(),
+        accessible_topology: info.local.is_some().then(own_node).into_iter().collect(),
     }
 }
 

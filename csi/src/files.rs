@@ -12,6 +12,7 @@ mod create_volume;
 mod expand_volume;
 mod get_capacity;
 mod group;
+mod modify_volume;
 pub mod node;
 mod publish_volume;
 mod snapshots;
@@ -29,7 +30,7 @@ use csi_proto::csi::v1::volume_capability::access_mode::Mode;
 use crate::capability::{Access, FIELD, VolumeMode};
 use crate::error::CsiError;
 use crate::handle::ClusterName;
-use crate::parameters::{CLUSTER, parse_cluster, unknown_keys};
+use crate::parameters::{CLUSTER, ENCRYPTED, parse_cluster, unknown_keys};
 
 /// Key in the StorageClass parameters and the volume context.
 const FILE_SYSTEM: &str = "fileSystem";
@@ -49,6 +50,11 @@ struct FileSystemRef {
 }
 
 impl FileSystemRef {
+    /// Parses the parameters of a StorageClass.
+    fn of_class(map: &HashMap<String, String>) -> Result<Self, CsiError> {
+        Self::parse("parameters", map, &[&[ENCRYPTED][..], &crate::limits::keys()].concat())
+    }
+
     /// Parses parameters or a volume context. `others` lists additional valid keys.
     fn parse(
         field: &'static str,

@@ -37,6 +37,6 @@ pub const DRIVER_VERSION: &str = env!("CARGO_PKG_VERSION");
 /// The only topology key, which kubelet turns into a label of each node that runs the node plugin.
 /// The provisioner publishes capacity only for such segments, and the PersistentVolumes of version
 /// 0.1.0 have a node affinity on the label. New replicated volumes have no topology.
-pub const TOPOLOGY_KEY: &str = "block.csi.curve.io/attachable";
+pub const TOPOLOGY_KEY: &str = curve_types::LABEL_ATTACHABLE;
 /// Value of `TOPOLOGY_KEY` wherever the node plugin runs.
 pub const TOPOLOGY_VALUE: &str = "true";

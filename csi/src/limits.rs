@@ -22,9 +22,13 @@ pub fn is_limit(key: &str) -> bool {
     KEYS.iter().any(|(known, _)| *known == key)
 }
 
+pub fn keys() -> [&'static str; 7] {
+    KEYS.map(|(key, _)| key)
+}
+
 /// The valid keys, for error messages.
 pub fn known() -> String {
-    KEYS.map(|(key, _)| key).join(", ")
+    keys().join(", ")
 }
 
 /// Parses the limits in `map` and ignores other keys. `field` names the map in errors.
@@ -57,12 +61,18 @@ pub fn parse(field: &'static str, map: &HashMap<String, String>) -> Result<Limit
     })
 }
 
-/// Parses the parameters of a VolumeAttributesClass, which may contain only limits.
-pub fn parse_mutable(map: &HashMap<String, String>) -> Result<LimitsChange, CsiError> {
+/// Parses the limits of a VolumeAttributesClass. `others` lists its other valid keys.
+pub fn parse_mutable(
+    map: &HashMap<String, String>,
+    others: &[&str],
+) -> Result<LimitsChange, CsiError> {
     const FIELD: &str = "mutable_parameters";
-    if let Some(unknown) = unknown_keys(map, is_limit) {
-        let reason = format!("{unknown} cannot be changed; mutable parameters: {}", known());
-        return Err(CsiError::invalid(FIELD, reason));
+    if let Some(unknown) = unknown_keys(map, |key| is_limit(key) || others.contains(&key)) {
+        let known = [&keys(), others].concat().join(", ");
+        return Err(CsiError::invalid(
+            FIELD,
+            format!("{unknown} cannot be changed; mutable parameters: {known}"),
+        ));
     }
     parse(FIELD, map)
 }
@@ -96,7 +106,7 @@ mod tests {
             write_bytes_per_second: Some(6_000_000),
             burst_seconds: Some(7),
         };
-        assert_eq!(parse_mutable(&given).expect("valid"), expected);
+        assert_eq!(parse_mutable(&given, &[]).expect("valid"), expected);
         assert!(parse("parameters", &map(&[("pool", "fast")])).expect("not ours").is_empty());
     }
 
@@ -110,7 +120,7 @@ mod tests {
             (("pool", "fast"), "pool cannot be changed; mutable parameters: iops, readIops"),
         ];
         for (pair, words) in cases {
-            let error = parse_mutable(&map(&[pair])).expect_err(words).to_string();
+            let error = parse_mutable(&map(&[pair]), &[]).expect_err(words).to_string();
             assert!(error.starts_with("mutable_parameters: "), "{error}");
             assert!(error.contains(words), "{error} should say {words}");
         }

@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 use std::time::Duration;
 
-use curve_types::{LimitsChange, StripeUnit};
+use curve_types::{LimitsChange, MOVE_ON_DRAIN, StripeUnit};
 
 use crate::attachments::DeviceOptions;
 use crate::error::CsiError;
@@ -40,6 +40,26 @@ pub struct Parameters {
     pub limits: LimitsChange,
     pub stripe_unit: StripeUnit,
     pub encrypted: bool,
+    pub moves_on_drain: bool,
+}
+
+/// Validated parameters of a VolumeAttributesClass for block volumes.
+pub struct Attributes {
+    pub pool: Option<String>,
+    pub limits: LimitsChange,
+}
+
+impl Attributes {
+    pub fn parse(map: &HashMap<String, String>) -> Result<Self, CsiError> {
+        let pool = map.get(POOL).map(|pool| pool.trim().to_owned());
+        if pool.as_deref() == Some("") {
+            return Err(CsiError::invalid(
+                "mutable_parameters",
+                "pool is empty: name one or leave it out",
+            ));
+        }
+        Ok(Self { pool, limits: limits::parse_mutable(map, &[POOL])? })
+    }
 }
 
 impl Parameters {
@@ -47,14 +67,15 @@ impl Parameters {
     /// map names no cluster.
     pub fn parse(map: &HashMap<String, String>) -> Result<Option<Self>, CsiError> {
         let is_known = |key: &str| {
-            [CLUSTER, POOL, STRIPE_UNIT, IO_DEADLINE, WRITE_CACHE, ENCRYPTED].contains(&key)
+            [CLUSTER, POOL, STRIPE_UNIT, IO_DEADLINE, WRITE_CACHE, ENCRYPTED, MOVE_ON_DRAIN]
+                .contains(&key)
                 || limits::is_limit(key)
         };
         if let Some(unknown) = unknown_keys(map, is_known) {
             let reason = format!(
                 "unknown parameter {unknown}; valid parameters: {CLUSTER} (NAMESPACE/NAME of the \
                  CurveCluster), {POOL} (default {POOL_DEFAULT}), {STRIPE_UNIT}, {IO_DEADLINE}, \
-                 {WRITE_CACHE}, {ENCRYPTED}, {} and {KUBERNETES_PREFIX}*",
+                 {WRITE_CACHE}, {ENCRYPTED}, {MOVE_ON_DRAIN}, {} and {KUBERNETES_PREFIX}*",
                 limits::known()
             );
             return Err(CsiError::invalid("parameters", reason));
@@ -66,13 +87,21 @@ impl Parameters {
             .map_err(|error| CsiError::invalid("parameters", format!("{STRIPE_UNIT}: {error}")))?;
         parse_device_options("parameters", map)?;
         let encrypted = parse_encrypted(map)?;
+        let moves_on_drain = parse_flag("parameters", map, MOVE_ON_DRAIN)?;
         let Some(cluster) = map.get(CLUSTER) else { return Ok(None) };
         let cluster = parse_cluster("parameters", cluster)?;
         let pool = map.get(POOL).map_or(POOL_DEFAULT, String::as_str);
         if pool.is_empty() {
             return Err(CsiError::invalid("parameters", "pool is empty: name one or leave it out"));
         }
-        Ok(Some(Self { cluster, pool: pool.to_owned(), limits, stripe_unit, encrypted }))
+        Ok(Some(Self {
+            cluster,
+            pool: pool.to_owned(),
+            limits,
+            stripe_unit,
+            encrypted,
+            moves_on_drain,
+        }))
     }
 
     /// As `parse`, where a cluster must be named.

@@ -193,12 +193,25 @@ async fn plan(context: &Context, query: &Query) -> Result<Scan, CsiError> {
         }
         found => found?,
     };
-    let SnapshotInfo { size, volume, .. } = look_up(context, &cluster, target).await?;
-    if let Some(base) = base
-        && (base.cluster != cluster.id || look_up(context, &cluster, base).await?.volume != volume)
-    {
-        let reason = format!("is {base}: expected a snapshot of the same volume as {target}");
-        return Err(CsiError::invalid("base_snapshot_id", reason));
+    let SnapshotInfo { size, volume, moves, .. } = look_up(context, &cluster, target).await?;
+    if let Some(base) = base {
+        let found = if base.cluster == cluster.id {
+            Some(look_up(context, &cluster, base).await?)
+        } else {
+            None
+        };
+        let invalid =
+            |reason| Err(CsiError::invalid("base_snapshot_id", format!("is {base}: {reason}")));
+        match found.filter(|found| found.volume == volume) {
+            None => return invalid(format!("expected a snapshot of the same volume as {target}")),
+            Some(found) if found.moves != moves => {
+                return invalid(
+                    "the volume has moved to another pool since, so a full backup is needed"
+                        .to_owned(),
+                );
+            }
+            Some(_) => {}
+        }
     }
     let Some(start) = u64::try_from(*starting_offset).ok().filter(|start| *start <= size) else {
         let reason = format!("is {starting_offset}: expected 0 to {size}, the snapshot's size");

@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use curve_types::{ClusterId, LimitsChange, StripeUnit, VolumeId, VolumeLimits};
-use curve_wire::proto::LocalPlacement;
+use curve_wire::proto::{LocalPlacement, PoolMove};
 use thiserror::Error;
 
 use self::snapshot_reader::SnapshotReader;
@@ -35,6 +35,7 @@ pub struct VolumeInfo {
     pub source: Option<VolumeId>,
     /// Only for a volume of a pool with one replica.
     pub local: Option<LocalPlacement>,
+    pub pool_move: Option<PoolMove>,
 }
 
 /// A snapshot as the MDS knows it: it outlives the volume that it was taken of.
@@ -48,7 +49,8 @@ pub struct SnapshotInfo {
     pub name: String,
     /// The source volume, which may have been deleted since.
     pub volume: VolumeId,
-    pub pool: String,
+    /// How often that volume had moved to another pool.
+    pub moves: u32,
     /// Bytes.
     pub size: u64,
     /// Milliseconds since 1970, by the MDS's clock.
@@ -79,7 +81,7 @@ pub struct NewVolume<'a> {
     pub stripe_unit: StripeUnit,
     /// A clone of an encrypted snapshot is encrypted in any case.
     pub encrypted: bool,
-    /// Snapshot to clone. It must be in the same pool and no larger than `size`.
+    /// Snapshot to clone. It must be no larger than `size`. From another pool, the clone moves to `pool`.
     pub source: Option<VolumeId>,
     /// Of the claim; selects the tenant.
     pub namespace: Option<&'a str>,
@@ -136,6 +138,11 @@ impl Directory {
     pub fn path(&self) -> String {
         format!("/{DIRECTORIES}/{}", self.name)
     }
+
+    /// The path under which the MDS knows its claim, if it is a view.
+    fn view_path(&self) -> String {
+        curve_wire::claims::path_of(Some(&crate::names::view(&self.name)), "/")
+    }
 }
 
 /// What a new file volume gets its files from. It is in the same file system.
@@ -155,6 +162,8 @@ pub struct DirectoryCopy<'a> {
     pub is_read_only: bool,
     /// Of the claim.
     pub namespace: Option<&'a str>,
+    /// The owner of the source lets the tenant of `namespace` read it. No tenant is charged.
+    pub is_shared: bool,
 }
 
 /// A file volume that exists.
@@ -234,6 +243,8 @@ pub trait VolumeService: Send + Sync {
         id: VolumeId,
         change: LimitsChange,
     ) -> Result<VolumeInfo, VolumeError>;
+    /// Starts or continues a move. The volume's own pool cancels one.
+    async fn move_to_pool(&self, id: VolumeId, pool: &str) -> Result<VolumeInfo, VolumeError>;
     /// Takes a named snapshot of each volume, all at one point in time. Returns them in request
     /// order once they are ready. Accepts at most `SNAPSHOTS_AT_ONCE`.
     async fn create_snapshots(
@@ -273,6 +284,16 @@ pub trait VolumeService: Send + Sync {
     /// The directory's quota in bytes.
     async fn directory_size(&self, at: &Directory) -> Result<u64, VolumeError>;
     async fn resize_directory(&self, at: &Directory, size: u64) -> Result<(), VolumeError>;
+    /// Like `set_limits`.
+    async fn set_directory_limits(
+        &self,
+        at: &Directory,
+        change: LimitsChange,
+    ) -> Result<(), VolumeError>;
+    /// Whether it exists, and mounts a snapshot.
+    async fn is_view(&self, at: &Directory) -> Result<bool, VolumeError>;
+    /// Whether it is a view that `namespace` may mount.
+    async fn may_read(&self, at: &Directory, namespace: &str) -> Result<bool, VolumeError>;
     /// Deletes the directory recursively. Succeeds if it does not exist.
     async fn delete_directory(&self, at: &Directory) -> Result<(), VolumeError>;
     /// Like `create_directory`, with the files of a source. Resumes an interrupted call.

@@ -101,7 +101,7 @@ impl Claims {
         Some(format!("{kind} {home}/{name} is not ready: {}", ready["message"].as_str()?))
     }
 
-    async fn named(
+    pub(super) async fn named(
         &self,
         namespace: &str,
         name: &str,
@@ -264,6 +264,15 @@ pub async fn check_tenant(
     };
     for volume in claims.volumes(|volume| foreign_namespace(volume).is_some()).await? {
         let (name, namespace) = (volume.name_any(), foreign_namespace(&volume).unwrap_or_default());
+        if let (Storage::Directory(at), Change::Delete | Change::Modify) = (storage, change) {
+            let namespace = &namespace;
+            let may_read = clusters.call(cluster, "look up the reader", |service| async move {
+                service.may_read(at, namespace).await
+            });
+            if may_read.await? {
+                continue;
+            }
+        }
         if claims.may_request(volume, change).await? {
             return Err(CsiError::Precondition {
                 reason: format!(

@@ -92,7 +92,7 @@ mod tests {
             full_name: "pvc-1@s".to_owned(),
             name: "s".to_owned(),
             volume,
-            pool: "default".to_owned(),
+            moves: 0,
             size: 1 << 20,
             created_unix_ms: 0,
             ready,

@@ -5,21 +5,22 @@ mod source;
 use std::sync::Arc;
 
 use csi_proto::csi::v1::{CreateVolumeRequest, CreateVolumeResponse, TopologyRequirement};
-use curve_types::{ByteSize, LimitsChange, VolumeId, VolumeLimits};
+use curve_types::{ByteSize, LimitsChange, MOVE_ON_DRAIN, VolumeId, VolumeLimits};
 
 use self::source::Source;
 use super::claims::{not_yet, staging_claim};
+use super::modify_volume::move_to_pool;
 use super::{Context, get_capacity, to_csi, topology};
 use crate::capability::{Access, FsType};
 use crate::clusters::Cluster;
 use crate::error::CsiError;
 use crate::handle::VolumeHandle;
+use crate::names;
 use crate::parameters::{
-    CLAIM_NAME, CLAIM_NAMESPACE, CLUSTER, IO_DEADLINE, Parameters, WRITE_CACHE,
+    Attributes, CLAIM_NAME, CLAIM_NAMESPACE, CLUSTER, IO_DEADLINE, Parameters, WRITE_CACHE,
 };
 use crate::size::SizeRange;
 use crate::volumes::{NewVolume, VolumeError, VolumeInfo};
-use crate::{limits, names};
 
 struct Plan {
     name: String,
@@ -53,13 +54,16 @@ pub async fn create_volume(
     };
     let mut plan = plan(&request)?;
     let cluster = context.clusters.by_name(&plan.parameters.cluster).await?;
+    plan.node = selected_node(&context, &cluster, &plan, &request).await?;
     let info = match plan.source {
         None => {
             let size = plan.range.plan_create(plan.fs_type.map(FsType::as_str))?;
-            plan.node = selected_node(&context, &cluster, &plan, &request).await?;
             create_or_find(&context, &cluster, &plan, size, None).await?
         }
-        Some(source) => source::create_from(&context, &cluster, &plan, source).await?,
+        Some(source) => {
+            let clone = source::create_from(&context, &cluster, &plan, source).await?;
+            in_its_pool(&context, &cluster, &plan, &request, clone).await?
+        }
     };
     let clone_of = clone_of.filter(|_| info.source.is_some());
     let handle = VolumeHandle { cluster: cluster.id, volume: info.id };
@@ -67,10 +71,45 @@ pub async fn create_volume(
         .into_iter()
         .filter_map(|key| request.parameters.get(key).map(|text| (key.to_owned(), text.clone())));
     let cluster = (CLUSTER.to_owned(), plan.parameters.cluster.to_string());
-    let remembered = std::iter::once(cluster).chain(for_node).chain(clone_of).collect();
+    let for_operator =
+        plan.parameters.moves_on_drain.then(|| (MOVE_ON_DRAIN.to_owned(), true.to_string()));
+    let remembered =
+        std::iter::once(cluster).chain(for_node).chain(for_operator).chain(clone_of).collect();
     let mut volume = to_csi(handle, &info, remembered);
     volume.content_source = request.volume_content_source;
     Ok(CreateVolumeResponse { volume: Some(volume) })
+}
+
+/// A clone starts in the pool of its source, which may have fewer replicas than its class promises. So it
+/// is not handed out before it has moved. This also restarts a move that was cancelled.
+async fn in_its_pool(
+    context: &Context,
+    cluster: &Cluster,
+    plan: &Plan,
+    request: &CreateVolumeRequest,
+    clone: VolumeInfo,
+) -> Result<VolumeInfo, CsiError> {
+    if clone.pool == plan.parameters.pool {
+        return Ok(clone);
+    }
+    let (id, what) = (clone.id, format!("volume {}", plan.name));
+    let error = match move_to_pool(context, cluster, id, &plan.parameters.pool).await {
+        Ok(moved) => return Ok(moved),
+        Err(error) => error,
+    };
+    let claim = plan.namespace.as_ref().zip(request.parameters.get(CLAIM_NAME));
+    if let Some((claims, (namespace, name))) = context.claims.as_ref().zip(claim)
+        && matches!(claims.named(namespace, name).await, Ok(None))
+        && context
+            .clusters
+            .call(cluster, "delete the volume", |service| async move { service.delete(id).await })
+            .await
+            .is_ok()
+    {
+        return Err(CsiError::Missing { what: format!("the claim of {what}") });
+    }
+    // After a final error, the provisioner would forget the volume.
+    Err(CsiError::Pending { what, reason: curve_wire::with_causes(&error) })
 }
 
 /// The node for a new local volume. The claim of a replicated volume is not read.
@@ -96,9 +135,10 @@ fn plan(request: &CreateVolumeRequest) -> Result<Plan, CsiError> {
     names::check(&request.name)?;
     let accesses = Access::parse_all(&request.volume_capabilities)?;
     let source = request.volume_content_source.as_ref().map(Source::parse).transpose()?;
-    let mutable = limits::parse_mutable(&request.mutable_parameters)?;
+    let Attributes { pool, limits: mutable } = Attributes::parse(&request.mutable_parameters)?;
     check_topology(request.accessibility_requirements.as_ref())?;
-    let parameters = Parameters::require(&request.parameters)?;
+    let mut parameters = Parameters::require(&request.parameters)?;
+    parameters.pool = pool.unwrap_or(parameters.pool);
     let range = SizeRange::parse(request.capacity_range)?;
     let fs_type = accesses.iter().find_map(Access::fs_type);
     let namespace = request.parameters.get(CLAIM_NAMESPACE).cloned();
@@ -184,10 +224,11 @@ async fn create_or_find(
 
 /// Checks that an existing volume with this name matches the request.
 fn check_existing(plan: &Plan, size: u64, found: &VolumeInfo) -> Result<(), CsiError> {
+    let pool = &found.pool;
     let difference = if found.deleting {
         "it is being deleted".to_owned()
-    } else if found.pool != plan.parameters.pool {
-        format!("in pool {} instead of {}", found.pool, plan.parameters.pool)
+    } else if *pool != plan.parameters.pool && found.source.is_none() {
+        format!("in pool {pool} instead of {}", plan.parameters.pool)
     } else if !plan.range.contains(found.size) {
         format!("with {} instead of {}", ByteSize(found.size), ByteSize(size))
     } else if found.source.is_none() && found.stripe_unit != plan.parameters.stripe_unit {

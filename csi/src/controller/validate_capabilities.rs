@@ -7,7 +7,7 @@ use super::Context;
 use crate::capability::Access;
 use crate::error::CsiError;
 use crate::handle::require_volume_id;
-use crate::limits;
+use crate::parameters::Attributes;
 use crate::parameters::Parameters;
 use crate::volumes::VolumeInfo;
 
@@ -47,7 +47,7 @@ fn objection(request: &ValidateVolumeCapabilitiesRequest, info: &VolumeInfo) -> 
     if let Err(error) = Access::parse_all(&request.volume_capabilities) {
         return Some(error.to_string());
     }
-    if let Err(error) = limits::parse_mutable(&request.mutable_parameters) {
+    if let Err(error) = Attributes::parse(&request.mutable_parameters) {
         return Some(error.to_string());
     }
     match Parameters::parse(&request.parameters) {

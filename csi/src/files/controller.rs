@@ -9,7 +9,7 @@ use csi_proto::csi::v1::controller_service_capability::rpc::Type as Capability;
 use tonic::{Request, Response, Status};
 
 use super::validate_capabilities::validate;
-use super::{condition, create_volume, expand_volume, get_capacity, snapshots};
+use super::{condition, create_volume, expand_volume, get_capacity, modify_volume, snapshots};
 use crate::clusters::{Cluster, Clusters};
 use crate::controller::capabilities;
 use crate::controller::claims::{Change, Claims, Storage, check_tenant};
@@ -70,7 +70,12 @@ async fn delete_volume(
     require_volume_id(&request.volume_id)?;
     if let Ok(DirectoryHandle { cluster, directory }) = request.volume_id.parse() {
         let (cluster, at) = (context.clusters.by_id(cluster).await?, &directory);
-        context.check_tenant(&cluster, at, Change::Delete).await?;
+        if let Err(refusal) = context.check_tenant(&cluster, at, Change::Delete).await {
+            // The reader of a shared snapshot is no longer on record once its view is deleted.
+            let is_gone =
+                context.directory(&request.volume_id).await.is_err_and(|it| it.is_missing());
+            return if is_gone { Ok(csi::DeleteVolumeResponse {}) } else { Err(refusal) };
+        }
         let delete =
             context.clusters.call(&cluster, "delete the directory", |service| async move {
                 service.delete_directory(at).await
@@ -92,7 +97,7 @@ impl ControllerService {
     }
 }
 
-const CAPABILITIES: [Capability; 10] = [
+const CAPABILITIES: [Capability; 11] = [
     Capability::CreateDeleteVolume,
     Capability::CreateDeleteSnapshot,
     Capability::GetSnapshot,
@@ -103,6 +108,7 @@ const CAPABILITIES: [Capability; 10] = [
     Capability::GetVolume,
     Capability::VolumeCondition,
     Capability::SingleNodeMultiWriter,
+    Capability::ModifyVolume,
 ];
 
 #[tonic::async_trait]
@@ -155,6 +161,13 @@ impl Controller for ControllerService {
         request: Request<csi::ControllerExpandVolumeRequest>,
     ) -> Result<Response<csi::ControllerExpandVolumeResponse>, Status> {
         change!(self, request, "ControllerExpandVolume", volume_id, expand_volume::expand_volume)
+    }
+
+    async fn controller_modify_volume(
+        &self,
+        request: Request<csi::ControllerModifyVolumeRequest>,
+    ) -> Result<Response<csi::ControllerModifyVolumeResponse>, Status> {
+        change!(self, request, "ControllerModifyVolume", volume_id, modify_volume::modify_volume)
     }
 
     async fn validate_volume_capabilities(

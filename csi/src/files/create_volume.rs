@@ -5,18 +5,19 @@ use std::sync::Arc;
 
 use csi_proto::csi::v1::volume_content_source::Type;
 use csi_proto::csi::v1::{self as csi, CreateVolumeRequest, CreateVolumeResponse};
-use curve_types::{ByteSize, ClusterId, VolumeId};
+use curve_types::{ANNOTATION_SHARED_SNAPSHOT, ByteSize, ClusterId, LimitsChange, VolumeId};
 
 use super::controller::Context;
+use super::modify_volume::set_limits;
 use super::{DIRECTORY, FILE_SYSTEM, FileSystemRef, MountAccess, SINGLE_NODE, SNAPSHOT, snapshots};
 use crate::clusters::Cluster;
 use crate::controller::claims::{not_yet, staging_claim};
 use crate::error::CsiError;
 use crate::handle::{DirectoryHandle, parse_directory_id};
-use crate::names;
 use crate::parameters::{CLAIM_NAMESPACE, CLUSTER, ENCRYPTED, parse_encrypted};
 use crate::size::SizeRange;
 use crate::volumes::{Directory, DirectoryCopy, DirectorySource, Provisioned};
+use crate::{limits, names};
 
 const SOURCE_FIELD: &str = "volume_content_source";
 
@@ -31,6 +32,8 @@ struct Plan {
     /// None of the access modes allows a write.
     is_read_only: bool,
     source: Option<Source>,
+    /// Those of the StorageClass, and then of the VolumeAttributesClass.
+    limits: [LimitsChange; 2],
 }
 
 /// The content source of a new volume, and where it is.
@@ -40,6 +43,14 @@ struct Source {
 }
 
 impl Source {
+    fn of_snapshot(id: &str) -> Result<Self, CsiError> {
+        let handle = snapshots::parse_existing(id)?;
+        Ok(Self {
+            place: (handle.cluster, handle.file_system),
+            source: DirectorySource::Snapshot(handle.name),
+        })
+    }
+
     /// A malformed ID is reported as not found.
     fn parse(source: &csi::VolumeContentSource) -> Result<Self, CsiError> {
         Ok(match &source.r#type {
@@ -49,11 +60,7 @@ impl Source {
                     "names neither a snapshot nor a volume",
                 ));
             }
-            Some(Type::Snapshot(named)) => {
-                let handle = snapshots::parse_existing(&named.snapshot_id)?;
-                let place = (handle.cluster, handle.file_system);
-                Self { place, source: DirectorySource::Snapshot(handle.name) }
-            }
+            Some(Type::Snapshot(named)) => Self::of_snapshot(&named.snapshot_id)?,
             Some(Type::Volume(named)) => {
                 let DirectoryHandle { cluster, directory } = parse_directory_id(&named.volume_id)?;
                 Self {
@@ -73,28 +80,21 @@ pub async fn create_volume(
         Some(claims) => claims.add_clone_source(&mut request).await?,
         None => None,
     };
-    let Plan { name, place, range, size, single_node, is_read_only, source, encrypted } =
-        plan(&request)?;
-    let cluster = context.clusters.by_name(&place.cluster).await?;
-    let file_system = place.file_system.as_str();
-    let found = context.clusters.call(&cluster, "look up the file system", |service| async move {
-        service.file_system(file_system).await
-    });
-    let directory = match found.await {
-        Ok(file_system) => Directory { file_system, name },
-        Err(error) => {
-            let resource = ("CurveFileSystem", file_system);
-            return Err(not_yet(context.claims.as_ref(), &cluster, resource, error).await);
-        }
+    let plan = plan(&request)?;
+    let cluster = context.clusters.by_name(&plan.place.cluster).await?;
+    let directory = Directory {
+        file_system: find_file_system(&context, &cluster, &plan).await?,
+        name: plan.name.clone(),
     };
-    if encrypted {
-        require_encryption(&context, &cluster, file_system, directory.file_system).await?;
-    }
+    let shared = shared_source(&context, &cluster, &request, &plan, &directory).await?;
+    let is_shared = shared.is_some();
+    let Plan { place, range, size, single_node, is_read_only, source, limits, .. } = plan;
     let (at, namespace) = (&directory, user_namespace(&request));
+    let source = shared.or(source);
     if source.as_ref().is_some_and(|source| source.place != (cluster.id, at.file_system)) {
         let reason = format!(
-            "is not in file system {file_system} of {}: use a StorageClass of the source's file system",
-            place.cluster
+            "is not in file system {} of {}: use a StorageClass of the source's file system",
+            place.file_system, place.cluster
         );
         return Err(CsiError::invalid(SOURCE_FIELD, reason));
     }
@@ -103,6 +103,7 @@ pub async fn create_volume(
         size,
         is_read_only,
         namespace,
+        is_shared,
     });
     let made = context.clusters.call(&cluster, "create the directory", |service| async move {
         if let Some(copy) = copy {
@@ -116,6 +117,14 @@ pub async fn create_volume(
     if !range.contains(quota) {
         let difference = format!("with {} instead of {}", ByteSize(quota), ByteSize(size));
         return Err(CsiError::Exists { what: format!("volume {}", request.name), difference });
+    }
+    for change in limits {
+        // After a final error, the provisioner would forget the directory.
+        let pending = |error| CsiError::Pending {
+            what: format!("volume {}", request.name),
+            reason: curve_wire::with_causes(&error),
+        };
+        set_limits(&context, &cluster, at, change).await.map_err(pending)?;
     }
     let volume_context = [
         (CLUSTER.to_owned(), place.cluster.to_string()),
@@ -135,6 +144,68 @@ pub async fn create_volume(
         ..csi::Volume::default()
     };
     Ok(CreateVolumeResponse { volume: Some(volume) })
+}
+
+/// The snapshot that another tenant shares with the claim, if the claim asks for one.
+async fn shared_source(
+    context: &Context,
+    cluster: &Cluster,
+    request: &CreateVolumeRequest,
+    plan: &Plan,
+    at: &Directory,
+) -> Result<Option<Source>, CsiError> {
+    let Some(claims) = &context.claims else { return Ok(None) };
+    let can_be_shared = plan.is_read_only && plan.source.is_none();
+    if can_be_shared {
+        // A retry must return the view of an earlier call, even if the claim or the offer is gone.
+        let found = context.clusters.call(cluster, "look for the volume", |service| async move {
+            service.is_view(at).await
+        });
+        if found.await? {
+            let source = DirectorySource::Snapshot(names::view(&at.name));
+            return Ok(Some(Source { place: (cluster.id, at.file_system), source }));
+        }
+    }
+    let Some(shared) = claims.shared_snapshot(request).await? else { return Ok(None) };
+    if !can_be_shared {
+        return Err(CsiError::invalid(
+            ANNOTATION_SHARED_SNAPSHOT,
+            "needs a ReadOnlyMany claim without a dataSource",
+        ));
+    }
+    let owners = context.clusters.call(cluster, "look up the tenant", |service| async move {
+        service.owners(at.file_system).await
+    });
+    shared.check(&owners.await?, at.file_system, user_namespace(request).unwrap_or_default())?;
+    Source::of_snapshot(&shared.handle).map(Some)
+}
+
+/// Also checks that it suits the plan.
+async fn find_file_system(
+    context: &Context,
+    cluster: &Cluster,
+    plan: &Plan,
+) -> Result<VolumeId, CsiError> {
+    let name = plan.place.file_system.as_str();
+    let found = context.clusters.call(cluster, "look up the file system", |service| async move {
+        service.file_system(name).await
+    });
+    let id = match found.await {
+        Ok(id) => id,
+        Err(error) => {
+            return Err(not_yet(
+                context.claims.as_ref(),
+                cluster,
+                ("CurveFileSystem", name),
+                error,
+            )
+            .await);
+        }
+    };
+    if plan.encrypted {
+        require_encryption(context, cluster, name, id).await?;
+    }
+    Ok(id)
 }
 
 /// A file volume is encrypted only if its whole file system is.
@@ -167,18 +238,21 @@ fn user_namespace(request: &CreateVolumeRequest) -> Option<&str> {
 fn plan(request: &CreateVolumeRequest) -> Result<Plan, CsiError> {
     names::check(&request.name)?;
     let accesses = MountAccess::parse_all(&request.volume_capabilities)?;
-    if let Some(key) = request.mutable_parameters.keys().next() {
-        let reason = format!("{key}: file volumes have no mutable parameters");
-        return Err(CsiError::invalid("mutable_parameters", reason));
-    }
+    let limits = [
+        limits::parse("parameters", &request.parameters)?,
+        limits::parse_mutable(&request.mutable_parameters, &[])?,
+    ];
     let range = SizeRange::parse(request.capacity_range)?;
+    let is_read_only = accesses.iter().all(|access| access.is_reader);
+    let source = request.volume_content_source.as_ref().map(Source::parse).transpose()?;
     Ok(Plan {
         name: names::directory(&request.name),
-        place: FileSystemRef::parse("parameters", &request.parameters, &[ENCRYPTED])?,
+        place: FileSystemRef::of_class(&request.parameters)?,
+        limits,
         encrypted: parse_encrypted(&request.parameters)?,
         single_node: accesses.iter().all(|access| access.single_node),
-        is_read_only: accesses.iter().all(|access| access.is_reader),
-        source: request.volume_content_source.as_ref().map(Source::parse).transpose()?,
+        is_read_only,
+        source,
         range,
         size: range.plan_create(None)?,
     })

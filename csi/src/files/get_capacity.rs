@@ -7,7 +7,6 @@ use curve_types::VOLUME_SIZE_MAX;
 use super::controller::Context;
 use super::{FileSystemRef, MountAccess};
 use crate::error::CsiError;
-use crate::parameters::ENCRYPTED;
 
 pub async fn get_capacity(
     context: &Context,
@@ -20,7 +19,7 @@ pub async fn get_capacity(
     if request.parameters.is_empty() {
         return Ok(GetCapacityResponse::default());
     }
-    let place = FileSystemRef::parse("parameters", &request.parameters, &[ENCRYPTED])?;
+    let place = FileSystemRef::of_class(&request.parameters)?;
     let cluster = context.clusters.by_name(&place.cluster).await?;
     let name = place.file_system.as_str();
     let free = context.clusters.call(&cluster, "get the free space", |service| async move {

@@ -29,10 +29,10 @@ pub async fn publish_volume(
         request.volume_capability.as_ref(),
         &request.volume_context,
     )?;
-    let file_system = staged.place.file_system.clone();
+    let (file_system, path) = (staged.place.file_system.clone(), staged.path.clone());
     context
         .node
-        .check_tenant(&request, CheckNamespaceRequest { file_system, ..Default::default() })
+        .check_tenant(&request, CheckNamespaceRequest { file_system, path, ..Default::default() })
         .await?;
     let at = staged.ensure(&context.node).await?;
     let wanted = staged.wanted;

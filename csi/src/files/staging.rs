@@ -25,6 +25,8 @@ pub struct Staged {
     volume: String,
     pub(super) place: FileSystemRef,
     directory: String,
+    /// As the MDS knows the claim.
+    pub(super) path: String,
     /// Only one node may mount the volume at a time.
     single_node: bool,
     pub wanted: MountAccess,
@@ -55,7 +57,9 @@ impl Staged {
                 return Err(CsiError::invalid("volume_context", reason));
             }
         };
-        Ok(Self { volume: volume_id.to_owned(), place, directory, single_node, wanted })
+        let path =
+            curve_wire::claims::path_of(context.get(SNAPSHOT).map(String::as_str), &directory);
+        Ok(Self { volume: volume_id.to_owned(), place, directory, path, single_node, wanted })
     }
 
     /// Has the agent mount the directory unless it already has, and returns the agent's mount point.

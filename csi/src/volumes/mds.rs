@@ -8,6 +8,7 @@ use async_trait::async_trait;
 use curve_client::{CreateVolume, MdsClient, MdsError, MdsErrorKind, VolumeBy};
 use curve_types::{ClusterId, LimitsChange, StripeUnit, VolumeId};
 use curve_wire::proto;
+use curve_wire::proto::update_path_request::Change;
 use tokio::time::timeout;
 
 use super::directories::Attached;
@@ -88,6 +89,10 @@ impl VolumeService for Mds {
         change: LimitsChange,
     ) -> Result<VolumeInfo, VolumeError> {
         volume_info(self.client.set_volume_limits(id, change).await.map_err(error)?)
+    }
+
+    async fn move_to_pool(&self, id: VolumeId, pool: &str) -> Result<VolumeInfo, VolumeError> {
+        volume_info(self.client.move_to_pool(id, pool, "").await.map_err(error)?)
     }
 
     async fn create_snapshots(
@@ -187,16 +192,13 @@ impl VolumeService for Mds {
         size: u64,
         namespace: Option<&str>,
     ) -> Result<u64, VolumeError> {
-        self.client
-            .charge_directory(at.file_system, &at.name, size, namespace)
-            .await
-            .map_err(error)?;
+        self.charge(at, size, namespace, false).await?;
         let attached = Attached::new(&self.client, at.file_system).await?;
         let created = attached.create(&at.name, size).await;
         let created = attached.end(created).await;
         if matches!(created, Err(VolumeError::Full(_) | VolumeError::Refused(_))) {
             // No DeleteVolume follows a final failure.
-            self.client.charge_directory(at.file_system, &at.name, 0, None).await.map_err(error)?;
+            self.charge(at, 0, None, false).await?;
         }
         created
     }
@@ -208,7 +210,7 @@ impl VolumeService for Mds {
     }
 
     async fn resize_directory(&self, at: &Directory, size: u64) -> Result<(), VolumeError> {
-        self.client.charge_directory(at.file_system, &at.name, size, None).await.map_err(error)?;
+        self.charge(at, size, None, false).await?;
         let attached = Attached::new(&self.client, at.file_system).await?;
         let resized = attached.resize(at, size).await;
         attached.end(resized).await
@@ -218,7 +220,38 @@ impl VolumeService for Mds {
         let Some(attached) = self.attach_if_exists(at.file_system).await? else { return Ok(()) };
         let deleted = attached.delete(at).await;
         attached.end(deleted).await?;
-        self.client.charge_directory(at.file_system, &at.name, 0, None).await.map_err(error)
+        for path in [at.path(), at.view_path()] {
+            self.update(at, &path, Change::Forget(true)).await?;
+        }
+        self.charge(at, 0, None, false).await
+    }
+
+    async fn set_directory_limits(
+        &self,
+        at: &Directory,
+        change: LimitsChange,
+    ) -> Result<(), VolumeError> {
+        let path = if self.is_view(at).await? { at.view_path() } else { at.path() };
+        self.update(at, &path, Change::Limits(change.into())).await
+    }
+
+    async fn is_view(&self, at: &Directory) -> Result<bool, VolumeError> {
+        let attached = Attached::new(&self.client, at.file_system).await?;
+        let view = attached.view(at).await;
+        Ok(attached.end(view).await?.is_some())
+    }
+
+    async fn may_read(&self, at: &Directory, namespace: &str) -> Result<bool, VolumeError> {
+        let request = proto::CheckNamespaceRequest {
+            namespace: namespace.to_owned(),
+            volume_id: at.file_system.to_bytes().to_vec().into(),
+            path: at.view_path(),
+            ..Default::default()
+        };
+        match self.client.check_namespace(request).await.map_err(error) {
+            Err(VolumeError::Refused(_)) => Ok(false),
+            checked => checked.map(|()| true),
+        }
     }
 
     async fn copy_directory(
@@ -226,15 +259,18 @@ impl VolumeService for Mds {
         at: &Directory,
         copy: DirectoryCopy<'_>,
     ) -> Result<Provisioned, VolumeError> {
-        let charge = |size, namespace| {
-            self.client.charge_directory(at.file_system, &at.name, size, namespace)
-        };
-        charge(copy.size, copy.namespace).await.map_err(error)?;
+        match copy.namespace.filter(|_| copy.is_shared) {
+            Some(reader) => {
+                self.update(at, &at.view_path(), Change::ReaderNamespace(reader.to_owned())).await?
+            }
+            None => self.charge(at, copy.size, copy.namespace, copy.is_read_only).await?,
+        }
         let attached = Attached::new(&self.client, at.file_system).await?;
         let copied = attached.copy(&self.client, at, copy).await;
         let copied = attached.end(Ok(copied)).await?;
         if copied.as_ref().is_err_and(VolumeError::is_final) {
-            charge(0, None).await.map_err(error)?;
+            self.update(at, &at.view_path(), Change::Forget(true)).await?;
+            self.charge(at, 0, None, false).await?;
         }
         copied
     }
@@ -288,6 +324,23 @@ impl VolumeService for Mds {
 }
 
 impl Mds {
+    async fn charge(
+        &self,
+        at: &Directory,
+        size: u64,
+        namespace: Option<&str>,
+        is_view: bool,
+    ) -> Result<(), VolumeError> {
+        self.client
+            .charge_directory(at.file_system, &at.name, size, namespace, is_view)
+            .await
+            .map_err(error)
+    }
+
+    async fn update(&self, at: &Directory, path: &str, change: Change) -> Result<(), VolumeError> {
+        self.client.update_path(at.file_system, path, change).await.map_err(error)
+    }
+
     /// `None` if the file system is gone, and with it its directories and snapshots.
     async fn attach_if_exists(&self, id: VolumeId) -> Result<Option<Attached>, VolumeError> {
         match Attached::new(&self.client, id).await {
@@ -344,6 +397,7 @@ fn volume_info(volume: proto::Volume) -> Result<VolumeInfo, VolumeError> {
         encrypted: !volume.master_key.is_empty(),
         source: source.map(|bytes| volume_id("source id", bytes)).transpose()?,
         local: volume.local,
+        pool_move: volume.pool_move,
     })
 }
 
@@ -356,7 +410,7 @@ fn snapshot_info(volume: proto::Volume) -> Result<SnapshotInfo, VolumeError> {
         full_name: volume.name,
         name: snapshot.name,
         volume: volume_id("id of a snapshot's volume", &snapshot.volume_id)?,
-        pool: volume.pool_name,
+        moves: volume.moves,
         size: volume.size,
         created_unix_ms: volume.created_unix_ms,
         ready: snapshot.ready,

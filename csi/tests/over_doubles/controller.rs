@@ -60,9 +60,9 @@ async fn an_invalid_request_is_rejected_with_the_offending_field() {
         (parameter("iops", "fast"), Code::InvalidArgument, "iops is \"fast\""),
         (parameter("bytesPerSecond", "1Ki"), Code::InvalidArgument, "bytesPerSecond is 1024"),
         (
-            with(&|r| _ = r.mutable_parameters.insert("pool".into(), "fast".into())),
+            with(&|r| _ = r.mutable_parameters.insert("stripeUnit".into(), "64Ki".into())),
             Code::InvalidArgument,
-            "pool cannot be changed",
+            "stripeUnit cannot be changed",
         ),
         (with(&|r| r.parameters.clear()), Code::InvalidArgument, "cluster is missing"),
         (

@@ -71,6 +71,8 @@ pub struct MemoryMds {
     modes: Mutex<HashMap<(VolumeId, String), Sharing>>,
     /// Each with its quota in bytes.
     directories: Mutex<HashMap<Directory, u64>>,
+    /// By the name of the directory.
+    pub directory_limits: Mutex<HashMap<String, curve_types::VolumeLimits>>,
     file_snapshots: Mutex<BTreeMap<String, FileSnapshotInfo>>,
     /// Health of the one pool.
     pub health: Mutex<PoolHealth>,
@@ -176,7 +178,7 @@ impl MemoryMds {
             full_name: format!("{}@{name}", volume.name),
             name: name.to_owned(),
             volume: of,
-            pool: volume.pool,
+            moves: (volume.pool != "default").into(),
             size: volume.size,
             created_unix_ms: CREATED_UNIX_MS,
             ready: true,
@@ -226,6 +228,9 @@ impl VolumeService for MemoryMds {
         self.begin("create")?;
         let NewVolume { name, pool, size, limits, stripe_unit, encrypted, source, .. } = volume;
         *self.node.lock() = volume.node.map(str::to_owned);
+        // A clone starts in the pool of its source.
+        let pool =
+            if source.is_some() && ["nvme", "slow"].contains(&pool) { "default" } else { pool };
         if pool != "default" {
             return Err(VolumeError::Missing(format!("pool is {pool:?}: expected one of default")));
         }
@@ -249,6 +254,7 @@ impl VolumeService for MemoryMds {
             encrypted,
             source,
             local: None,
+            pool_move: None,
         };
         if let Some(source) = source {
             let snapshots = self.snapshots.lock();
@@ -301,6 +307,44 @@ impl VolumeService for MemoryMds {
             volume.limits = change.apply_to(volume.limits);
             volume.clone()
         })
+    }
+
+    /// A move to the pool `slow` never ends.
+    async fn move_to_pool(&self, id: VolumeId, pool: &str) -> Result<VolumeInfo, VolumeError> {
+        if !["default", "nvme", "slow"].contains(&pool) {
+            return Err(VolumeError::Missing(format!("pool is {pool:?}: expected one of default")));
+        }
+        self.with(id, |volume| {
+            let moving = curve_wire::proto::PoolMove {
+                pool: pool.to_owned(),
+                round: 1,
+                ..Default::default()
+            };
+            volume.pool_move = (pool == "slow").then_some(moving);
+            if volume.pool_move.is_none() {
+                pool.clone_into(&mut volume.pool);
+            }
+            volume.clone()
+        })
+    }
+
+    async fn set_directory_limits(
+        &self,
+        at: &Directory,
+        change: LimitsChange,
+    ) -> Result<(), VolumeError> {
+        let mut all = self.directory_limits.lock();
+        let limits = all.entry(at.name.clone()).or_default();
+        *limits = change.apply_to(*limits);
+        Ok(())
+    }
+
+    async fn is_view(&self, _: &Directory) -> Result<bool, VolumeError> {
+        Ok(false)
+    }
+
+    async fn may_read(&self, _: &Directory, _: &str) -> Result<bool, VolumeError> {
+        Ok(false)
     }
 
     async fn create_snapshots(

@@ -171,3 +171,24 @@ fn request_of_less() -> CreateVolumeRequest {
     let capacity_range = Some(CapacityRange { required_bytes: 8 << 20, limit_bytes: 9 << 20 });
     CreateVolumeRequest { capacity_range, ..request(8 * MIB, Mode::SingleNodeWriter) }
 }
+
+#[tokio::test]
+async fn both_classes_set_the_limits_of_a_directory_and_a_pool_is_refused() {
+    let (mut driver, mut wanted) = (Driver::start(), request(8 * MIB, Mode::MultiNodeMultiWriter));
+    let pairs = |all: &[(&str, &str)]| {
+        Vec::from_iter(all.iter().map(|(key, value)| (key.to_string(), value.to_string())))
+    };
+    wanted.parameters.extend(pairs(&[("iops", "10"), ("readIops", "5")]));
+    wanted.mutable_parameters.extend(pairs(&[("iops", "20")]));
+    let made = driver.file_controller.create_volume(wanted).await.expect("made").into_inner();
+    let modify = |given| csi_proto::csi::v1::ControllerModifyVolumeRequest {
+        volume_id: made.volume.clone().expect("a volume").volume_id,
+        mutable_parameters: pairs(&[given]).into_iter().collect(),
+        ..Default::default()
+    };
+    driver.file_controller.controller_modify_volume(modify(("writeIops", "7"))).await.expect("set");
+    let limits = driver.mds.directory_limits.lock()["pvc-1"];
+    assert_eq!((limits.iops, limits.read_iops, limits.write_iops), (20, 5, 7));
+    let refused = driver.file_controller.controller_modify_volume(modify(("pool", "fast"))).await;
+    assert!(refused.expect_err("no pools").message().contains("pool cannot be changed"));
+}

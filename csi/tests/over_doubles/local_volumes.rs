@@ -1,11 +1,11 @@
-//! The node on which a volume is created.
+//! The node on which a volume is created, and its moves to other pools.
 
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use csi_proto::csi::v1::GetCapacityRequest;
 use csi_proto::csi::v1::volume_capability::access_mode::Mode;
+use csi_proto::csi::v1::{ControllerModifyVolumeRequest, GetCapacityRequest};
 use curve_types::ANNOTATION_SELECTED_NODE;
 use http::{Request, Response};
 use kube::client::Body;
@@ -37,5 +37,36 @@ async fn only_a_local_pool_needs_the_node_of_a_claim_and_has_no_room_on_every_no
         let request = GetCapacityRequest { parameters, ..Default::default() };
         let room = driver.controller.get_capacity(request).await.expect("asked").into_inner();
         assert_eq!(room.maximum_volume_size == Some(0), is_local);
+    }
+}
+
+#[tokio::test]
+async fn a_class_with_a_pool_moves_the_volume_and_another_one_cancels_that() {
+    let mut driver = Driver::start();
+    let volume_id =
+        driver.create(create_request("data", 8 * MIB, block(Mode::SingleNodeWriter))).await;
+    for (pool, expected) in [
+        ("slow", Err("still moving to slow: round 1")),
+        ("default", Ok(())),
+        (" nvme ", Ok(())),
+        ("missing", Err("pool is \"missing\"")),
+    ] {
+        let mutable_parameters = [("pool".to_owned(), pool.to_owned())].into();
+        let request = ControllerModifyVolumeRequest {
+            volume_id: volume_id.clone(),
+            mutable_parameters,
+            ..Default::default()
+        };
+        match (driver.controller.controller_modify_volume(request).await, expected) {
+            (Ok(_), Ok(())) => {}
+            (Err(error), Err(words)) if error.message().contains(words) => {
+                assert_eq!(
+                    error.code(),
+                    tonic::Code::FailedPrecondition,
+                    "a later class must take effect"
+                );
+            }
+            other => panic!("{pool}: {other:?}"),
+        }
     }
 }

@@ -239,6 +239,17 @@ async fn a_volume_made_from_a_snapshot_is_as_large_or_larger() {
 }
 
 #[tokio::test]
+async fn a_clone_into_another_pool_is_not_answered_before_it_has_moved() {
+    let mut driver = Driver::start();
+    let id = volume(&mut driver, "data", MIB).await;
+    for (pool, expected) in [("nvme", Ok(MIB as i64)), ("slow", Err(Code::Aborted))] {
+        let mut request = made_from(pool, MIB, origin(&id));
+        request.parameters.insert("pool".to_owned(), pool.to_owned());
+        assert_eq!(create(&mut driver, request).await.map_err(|error| error.code()), expected);
+    }
+}
+
+#[tokio::test]
 async fn an_invalid_content_source_is_rejected() {
     let mut driver = Driver::start();
     let id = volume(&mut driver, "pvc-1", 8 * MIB).await;
@@ -257,8 +268,8 @@ async fn an_invalid_content_source_is_rejected() {
         (made_from("x", MIB, snapshot(&id)), Code::NotFound, "snapshot handle"),
         (made_from("x", MIB, origin(&one)), Code::NotFound, "volume handle"),
         (made_from("x", MIB, snapshot("")), Code::InvalidArgument, "snapshot_id"),
-        (in_pool(made_from("x", MIB, snapshot(&one))), Code::InvalidArgument, "pool default"),
-        (in_pool(made_from("x", MIB, origin(&id))), Code::InvalidArgument, "pool default"),
+        (in_pool(made_from("x", MIB, snapshot(&one))), Code::NotFound, "pool is \"fast\""),
+        (in_pool(made_from("x", MIB, origin(&id))), Code::NotFound, "pool is \"fast\""),
         (made_from("from-s", MIB, snapshot(&two)), Code::AlreadyExists, "that snapshot"),
         (made_from("from-s", MIB, origin(&id)), Code::AlreadyExists, "that volume"),
         (made_from("from-s", 16 * MIB, snapshot(&one)), Code::AlreadyExists, "8 MiB"),

@@ -107,7 +107,6 @@ async fn from_snapshot(
     handle: SnapshotHandle,
 ) -> Result<VolumeInfo, CsiError> {
     let snapshot = snapshots::look_up(context, cluster, handle).await?;
-    check_pool(plan, &snapshot.pool)?;
     if !snapshot.ready {
         let what = format!("snapshot {}", snapshot.full_name);
         return Err(CsiError::Pending { what, reason: "is not ready yet".to_owned() });
@@ -126,7 +125,6 @@ async fn clone(
         service.get(handle.volume).await
     });
     let origin = look.await?;
-    check_pool(plan, &origin.pool)?;
     // Validate the size first, so that an invalid request leaves no snapshot behind.
     plan.range.plan_clone(origin.size)?;
     let temporary = take_temporary(context, cluster, plan, handle).await?;
@@ -216,15 +214,4 @@ async fn delete_temporary(
         }
         other => other,
     }
-}
-
-fn check_pool(plan: &Plan, pool: &str) -> Result<(), CsiError> {
-    let wanted = &plan.parameters.pool;
-    if wanted == pool {
-        return Ok(());
-    }
-    let reason = format!(
-        "is in pool {pool}, but the new volume is in pool {wanted}: use a StorageClass of {pool}"
-    );
-    Err(CsiError::invalid(FIELD, reason))
 }

@@ -60,7 +60,7 @@ fn check_fits(snapshot: &FileSnapshot, size: u64) -> Result<(), VolumeError> {
 }
 
 impl Attached {
-    pub(super) async fn view(&self, at: &Directory) -> Result<Option<FileSnapshot>, FsError> {
+    pub async fn view(&self, at: &Directory) -> Result<Option<FileSnapshot>, FsError> {
         self.0.snapshot(&names::view(&at.name)).await
     }
 
