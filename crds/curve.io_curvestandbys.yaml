@@ -120,8 +120,8 @@ spec:
                 type: object
               pool:
                 description: |-
-                  Pool for new copies of block claims, which their clones' classes must name too. Defaults to the
-                  one named like the source's.
+                  Pool for new copies of block claims. A clone whose class names another pool must first be copied
+                  there. Defaults to the one named like the source's.
                 maxLength: 128
                 nullable: true
                 pattern: ^[a-zA-Z0-9][-_.a-zA-Z0-9]*$

@@ -81,6 +81,13 @@ spec:
                   type: string
                 maxItems: 1000
                 type: array
+              pools:
+                description: The only pools for its new volumes and file systems. Empty for any.
+                items:
+                  maxLength: 4096
+                  type: string
+                maxItems: 64
+                type: array
               quota:
                 default: {}
                 description: What the tenant may own. An unset field is unlimited.
@@ -110,6 +117,9 @@ spec:
                     nullable: true
                     type: integer
                 type: object
+              requireEncryption:
+                description: Whether its new volumes and file systems must be encrypted.
+                type: boolean
             required:
             - cluster
             type: object

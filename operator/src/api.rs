@@ -1,6 +1,5 @@
 //! The MDS operations that the controllers use.
 
-use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::Duration;
 
@@ -106,12 +105,10 @@ pub trait ClusterApi: Send + Sync + 'static {
 
     /// Succeeds if the pool does not exist.
     async fn delete_pool(&self, target: &Target, name: &str) -> Result<(), ApiError>;
-    /// The hosts of these local volumes, without those that do not exist.
-    async fn local_hosts(
-        &self,
-        target: &Target,
-        ids: &[VolumeId],
-    ) -> Result<BTreeMap<VolumeId, String>, ApiError>;
+    /// All block volumes.
+    async fn volumes(&self, target: &Target) -> Result<Vec<Volume>, ApiError>;
+    /// Starts to move a local volume, with the others of its copyset.
+    async fn move_volume(&self, target: &Target, id: VolumeId, host: &str) -> Result<(), ApiError>;
 
     /// `None` if the volume does not exist.
     async fn find_volume(

@@ -55,6 +55,7 @@ pub use self::build::secrets::client_toml;
 pub use self::names::ClusterKey;
 pub use self::observe::health;
 pub use self::observe::target::{FindTargetError, find_authority, find_target};
+pub use self::plan::placement::is_cordoned;
 
 /// Requeue interval for a ready and healthy cluster.
 const REQUEUE_INTERVAL: Duration = Duration::from_secs(10);

@@ -2,7 +2,8 @@
 
 use std::sync::Arc;
 
-use curve_types::VolumeId;
+use curve_types::{ByteSize, VolumeId};
+use curve_wire::claims::path_of;
 use curve_wire::proto::{References, VolumeClaim, VolumeClaims};
 use k8s_openapi::api::core::v1::{Node, PersistentVolume};
 use kube::ResourceExt;
@@ -10,7 +11,7 @@ use kube::ResourceExt;
 use super::find_target;
 use crate::context::Context;
 use crate::crd::CurveCluster;
-use crate::kubernetes::dependents::source_on;
+use crate::kubernetes::dependents::{FILE_DRIVER, source_on};
 use crate::kubernetes::labels::LABEL_ZONE;
 
 pub async fn publish(
@@ -34,20 +35,31 @@ pub fn id_of(cluster: &CurveCluster, volume: &PersistentVolume) -> Option<Volume
     source_on(cluster, volume)?.volume_handle.split('/').nth(2)?.parse().ok()
 }
 
+/// The claim of a provisioned volume.
 pub fn claim_of(cluster: &CurveCluster, volume: &PersistentVolume) -> Option<VolumeClaim> {
-    let id = id_of(cluster, volume)?;
+    let volume_id = id_of(cluster, volume)?.to_bytes().to_vec().into();
+    Some(VolumeClaim { volume_id, ..bound_claim(volume)? })
+}
+
+/// The claim of any PersistentVolume, without the id of its storage.
+pub fn bound_claim(volume: &PersistentVolume) -> Option<VolumeClaim> {
+    let spec = volume.spec.as_ref()?;
     // A released volume still refers to its deleted claim, whose name may be in use again.
     let phase = volume.status.as_ref().and_then(|status| status.phase.as_deref());
-    let claim = volume
-        .spec
-        .as_ref()?
-        .claim_ref
-        .clone()
-        .filter(|_| matches!(phase, Some("Pending" | "Bound")))?;
+    let claim = spec.claim_ref.clone().filter(|_| matches!(phase, Some("Pending" | "Bound")))?;
+    let source = spec.csi.as_ref()?;
+    let attribute = |key: &str| source.volume_attributes.as_ref()?.get(key).map(String::as_str);
+    let path = || path_of(attribute("snapshot"), attribute("directory").unwrap_or_default());
+    let size = spec.capacity.as_ref().and_then(|all| all.get("storage")?.0.parse().ok());
     Some(VolumeClaim {
-        volume_id: id.to_bytes().to_vec().into(),
         namespace: claim.namespace?,
         name: claim.name?,
         persistent_volume: volume.name_any(),
+        path: if source.driver == FILE_DRIVER { path() } else { String::new() },
+        size: size.map_or(0, |size: ByteSize| size.0),
+        created_unix_ms: volume
+            .creation_timestamp()
+            .map_or(0, |time| time.0.as_millisecond() as u64),
+        ..VolumeClaim::default()
     })
 }

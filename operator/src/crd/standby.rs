@@ -51,8 +51,8 @@ pub struct CurveStandbySpec {
     /// Where the backups are.
     pub s3: BackupBucket,
 
-    /// Pool for new copies of block claims, which their clones' classes must name too. Defaults to the
-    /// one named like the source's.
+    /// Pool for new copies of block claims. A clone whose class names another pool must first be copied
+    /// there. Defaults to the one named like the source's.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(max = 128), regex(pattern = "^[a-zA-Z0-9][-_.a-zA-Z0-9]*$"))]
     pub pool: Option<String>,

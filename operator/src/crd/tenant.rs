@@ -39,6 +39,13 @@ pub struct CurveTenantSpec {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 1000))]
     pub namespaces: Vec<String>,
+    /// The only pools for its new volumes and file systems. Empty for any.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[schemars(length(max = 64))]
+    pub pools: Vec<String>,
+    /// Whether its new volumes and file systems must be encrypted.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub require_encryption: bool,
     /// What the tenant may own. An unset field is unlimited.
     #[serde(default)]
     pub quota: TenantQuota,

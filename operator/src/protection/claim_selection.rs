@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 
 use curve_client::Owners;
-use curve_types::{HANDLE_VERSION, VolumeHandle, VolumeId};
+use curve_types::{ANNOTATION_SHARED_SNAPSHOT, HANDLE_VERSION, VolumeHandle, VolumeId};
 use k8s_openapi::api::core::v1::{
     CSIPersistentVolumeSource, PersistentVolume, PersistentVolumeClaim,
 };
@@ -192,6 +192,11 @@ pub async fn select(
             Ok(handle) if source.driver == BLOCK_DRIVER => Some(Volume::Block(handle.volume)),
             _ => FileVolume::of(source).map(Volume::Files),
         };
+        // A shared snapshot is for its owner to protect.
+        let is_view = matches!(volume, Some(Volume::Files(FileVolume { snapshot: Some(_), .. })));
+        if is_view && claim.annotations().contains_key(ANNOTATION_SHARED_SNAPSHOT) {
+            continue;
+        }
         selection.claims.insert(name.clone(), claim);
         match volume {
             Some(volume) => _ = selection.volumes.insert(name, volume),

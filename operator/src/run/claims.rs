@@ -21,7 +21,7 @@ use tokio::sync::Notify;
 
 use super::local_volumes;
 use super::manifests::Saver;
-use crate::cluster::claims::{claim_of, id_of, publish};
+use crate::cluster::claims::{bound_claim, claim_of, id_of, publish};
 use crate::context::Context;
 use crate::crd::CurveCluster;
 use crate::kubernetes::dependents::source_on;
@@ -48,7 +48,8 @@ pub async fn run(clusters: Store<CurveCluster>, context: &Context) {
             Err(error) => tracing::warn!(%error, "failed to watch PersistentVolumes"),
         });
     let classes = Watched::<StorageClass>::new(Api::all(context.client.clone()), "", |_| ());
-    let on_classes = classes.changes().for_each(async |()| changed.notify_one());
+    let on_changes = futures::stream::select(classes.changes(), context.watches.nodes.changes())
+        .for_each(async |()| changed.notify_one());
     let (contents, watch_contents) = watch_contents(context, &changed);
     let publish_all = async {
         // An incomplete list would remove claims.
@@ -58,11 +59,13 @@ pub async fn run(clusters: Store<CurveCluster>, context: &Context) {
         loop {
             let nodes = context.watches.nodes.last_known().await;
             let (volumes, contents) = (volumes.state(), contents.state());
-            let labelled = local_volumes::label(&clusters.state(), &volumes, &nodes, context).await;
-            if let Err(error) = labelled {
+            let is_draining =
+                local_volumes::reconcile(&clusters.state(), &volumes, &nodes, context).await;
+            let is_draining = is_draining.unwrap_or_else(|error| {
                 let error = curve_wire::with_causes(&error);
                 tracing::warn!(error, "failed to label the nodes of local volumes");
-            }
+                false
+            });
             join_all(clusters.state().iter().map(async |cluster| {
                 // The cluster's status reports an MDS that is down.
                 let all = Some(references(cluster, &volumes, &contents));
@@ -78,13 +81,15 @@ pub async fn run(clusters: Store<CurveCluster>, context: &Context) {
                 tracing::warn!(error = format!("{error:#}"), "failed to publish local capacity");
             }
             tokio::time::sleep(PAUSE).await;
-            let _ = tokio::time::timeout(PERIOD, changed.notified()).await;
+            if !is_draining {
+                let _ = tokio::time::timeout(PERIOD, changed.notified()).await;
+            }
         }
     };
     tokio::join!(
         watch,
         classes.follow(),
-        on_classes,
+        on_changes,
         watch_contents,
         publish_all,
         super::in_use::run(&clusters, &volumes, context)
@@ -149,6 +154,8 @@ fn volume_reference(cluster: &CurveCluster, volume: &PersistentVolume) -> Option
         file_system: if id.is_none() { attribute("fileSystem") } else { String::new() },
         snapshot: attribute("snapshot"),
         object: format!("PersistentVolume {}", volume.name_any()),
+        claim: bound_claim(volume),
+        ..Reference::default()
     })
 }
 
@@ -166,6 +173,7 @@ fn content_reference(content: &DynamicObject) -> Option<Reference> {
         volume_id: id.parse::<VolumeId>().ok()?.to_bytes().to_vec().into(),
         snapshot: snapshot.to_owned(),
         object: format!("VolumeSnapshotContent {} ({namespace}/{name})", content.name_any()),
+        volume_snapshot: format!("{namespace}/{name}"),
         ..Reference::default()
     })
 }

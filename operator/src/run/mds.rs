@@ -1,6 +1,6 @@
 //! `ClusterApi` implemented with `MdsClient`.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::HashMap;
 use std::net::SocketAddr;
 use std::time::Duration;
 
@@ -10,13 +10,9 @@ use curve_fs::{FsError, MetadataClient};
 use curve_types::{ByteSize, Ino, VolumeId};
 use curve_wire::proto::{self, ClusterStatus, Duty, SetQuota, VolumeClaims};
 use curve_wire::proto::{Tenant, TenantStatus, owner, policy_change};
-use futures::future::join_all;
 use parking_lot::Mutex;
 
 use crate::api::{ApiError, CALL_TIMEOUT, ClusterApi, Target};
-
-/// Concurrent lookups of volumes. A thousand then take a few dozen round trips.
-const LOOKUPS_AT_ONCE: usize = 32;
 
 /// Lazily created MDS clients, one per cluster.
 #[derive(Default)]
@@ -55,13 +51,9 @@ impl ClusterApi for MdsConnections {
         &self,
         target: &Target,
     ) -> Result<(Vec<proto::Volume>, Vec<proto::FileSystem>), ApiError> {
-        let (client, mut volumes, mut file_systems) = (self.client(target)?, vec![], vec![]);
-        let mut next = Some(String::new());
-        while let Some(after) = next {
-            let page = client.list_volumes(&after, 0).await.map_err(to_api_error)?;
-            next = page.volumes.last().filter(|_| page.more).map(|last| last.name.clone());
-            volumes.extend(page.volumes.into_iter().filter(|it| !it.sessions.is_empty()));
-        }
+        let (client, mut volumes, mut file_systems) =
+            (self.client(target)?, self.volumes(target).await?, vec![]);
+        volumes.retain(|it| !it.sessions.is_empty());
         let mut next = Some(String::new());
         while let Some(after) = next {
             let page = client.list_file_systems(&after, 0).await.map_err(to_api_error)?;
@@ -186,24 +178,19 @@ impl ClusterApi for MdsConnections {
         }
     }
 
-    async fn local_hosts(
-        &self,
-        target: &Target,
-        ids: &[VolumeId],
-    ) -> Result<BTreeMap<VolumeId, String>, ApiError> {
-        let client = self.client(target)?;
-        let mut hosts = BTreeMap::new();
-        for ids in ids.chunks(LOOKUPS_AT_ONCE) {
-            let replies = join_all(ids.iter().map(|id| client.get_volume(*id))).await;
-            for (id, reply) in ids.iter().zip(replies) {
-                match reply {
-                    Ok(volume) => hosts.extend(volume.local.map(|place| (*id, place.host))),
-                    Err(error) if error.kind == MdsErrorKind::NotFound => {}
-                    Err(error) => return Err(to_api_error(error)),
-                }
-            }
+    async fn volumes(&self, target: &Target) -> Result<Vec<proto::Volume>, ApiError> {
+        let (client, mut volumes, mut next) =
+            (self.client(target)?, Vec::new(), Some(String::new()));
+        while let Some(after) = next {
+            let page = client.list_volumes(&after, 0).await.map_err(to_api_error)?;
+            next = page.volumes.last().filter(|_| page.more).map(|last| last.name.clone());
+            volumes.extend(page.volumes);
         }
-        Ok(hosts)
+        Ok(volumes)
+    }
+
+    async fn move_volume(&self, target: &Target, id: VolumeId, host: &str) -> Result<(), ApiError> {
+        self.client(target)?.move_volume(id, host).await.map(drop).map_err(to_api_error)
     }
 
     async fn find_volume(

@@ -11,8 +11,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use curve_client::FileStore;
-use curve_types::VolumeId;
-use curve_wire::policy::tenant_name;
+use curve_types::{DEFAULT_POOL, VolumeId};
+use curve_wire::policy::{DEFAULT_TENANT, tenant_name};
 use curve_wire::proto::FileSystem;
 use curve_wire::proto::owner;
 use k8s_openapi::api::core::v1::Secret;
@@ -36,8 +36,6 @@ use crate::kubernetes::patch;
 
 /// Blocks deletion of a CurveFileSystem until its deletion policy has been applied.
 const FINALIZER: &str = "curve.io/file-system";
-/// Pool used if `spec.data` names neither a pool nor a bucket.
-const DEFAULT_POOL: &str = "default";
 /// Requeue interval for a ready file system.
 const REQUEUE_INTERVAL: Duration = Duration::from_secs(30);
 const REQUEUE_INTERVAL_SHORT: Duration = Duration::from_secs(3);
@@ -180,6 +178,17 @@ async fn create(
     context: &Context,
 ) -> Result<Outcome, ApiError> {
     let name = file_system.name_any();
+    let is_new = file_system.status.as_ref().is_none_or(|status| status.id.is_empty());
+    let owner = file_system.spec.tenant.as_ref().filter(|owner| is_new && *owner != DEFAULT_TENANT);
+    if let Some(owner) = owner
+        && context.api.file_system(target, &name).await.is_err()
+    {
+        let mut tenants = context.api.tenants(target).await?.into_iter().filter_map(|it| it.tenant);
+        let tenant = tenants
+            .find(|tenant| tenant.name == *owner)
+            .ok_or_else(|| format!("tenant {owner:?} does not exist"));
+        tenant.and_then(|tenant| store.check_rules(&name, &tenant)).map_err(ApiError::Refused)?;
+    }
     let found = match copies::restore_request(file_system, &store) {
         Some(request) => context.api.restore_file_system(target, request).await?,
         None => context.api.create_file_system(target, &name, store).await?,

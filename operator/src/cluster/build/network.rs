@@ -9,7 +9,7 @@ use crate::cluster::names::{
     CHUNKSERVER_METRICS_PORT, CHUNKSERVER_PORT, LABEL_CLUSTER, MDS_GRPC_PORT, MDS_METRICS_PORT,
     MDS_RAFT_PORT,
 };
-use crate::cluster::plan::disruption::Disruptions;
+use crate::cluster::plan::disruption::{Disruptions, held_budget_name};
 use crate::cluster::validate::{SetRole, ValidatedCluster};
 use crate::kubernetes::labels::LABEL_COMPONENT;
 use crate::kubernetes::object::typed;
@@ -59,35 +59,44 @@ pub fn build_disruption_budgets(
     cluster: &ValidatedCluster,
     disruptions: &Disruptions,
 ) -> Vec<PodDisruptionBudget> {
-    let not_exempt = json!([{
-        "key": "statefulset.kubernetes.io/pod-name",
-        "operator": "NotIn",
-        "values": disruptions.exempt,
-    }]);
-    let budget = |component: &str, max_unavailable: u32| {
-        typed(json!({
-            "apiVersion": "policy/v1",
-            "kind": "PodDisruptionBudget",
-            "metadata": {
-                "name": format!("{}-{component}", cluster.name),
-                "namespace": cluster.namespace,
-                "labels": cluster.key().labels(),
-                "ownerReferences": owner(cluster),
-            },
-            "spec": {
-                "maxUnavailable": max_unavailable,
-                "unhealthyPodEvictionPolicy": "AlwaysAllow",
-                "selector": {
-                    "matchLabels": {LABEL_CLUSTER: cluster.name, LABEL_COMPONENT: component},
-                    "matchExpressions": (!disruptions.exempt.is_empty()).then_some(&not_exempt),
+    let by_name = |operator: &str, names: &[String]| json!([{"key": "statefulset.kubernetes.io/pod-name", "operator": operator, "values": names}]);
+    let budget =
+        |name: String, component: &str, max_unavailable: u32, expressions: Option<Value>| {
+            typed(json!({
+                "apiVersion": "policy/v1",
+                "kind": "PodDisruptionBudget",
+                "metadata": {
+                    "name": name,
+                    "namespace": cluster.namespace,
+                    "labels": cluster.key().labels(),
+                    "ownerReferences": owner(cluster),
                 },
-            },
-        }))
+                "spec": {
+                    "maxUnavailable": max_unavailable,
+                    "unhealthyPodEvictionPolicy": "AlwaysAllow",
+                    "selector": {
+                        "matchLabels": {LABEL_CLUSTER: cluster.name, LABEL_COMPONENT: component},
+                        "matchExpressions": expressions,
+                    },
+                },
+            }))
+        };
+    let left_out =
+        [&disruptions.exempt[..], disruptions.held.as_deref().unwrap_or_default()].concat();
+    let of = |component: &str, max_unavailable| {
+        let others = (!left_out.is_empty()).then(|| by_name("NotIn", &left_out));
+        budget(format!("{}-{component}", cluster.name), component, max_unavailable, others)
     };
-    let metaserver = cluster.metaserver.iter();
-    let metaserver = metaserver.map(|set| budget(set.role.component(), disruptions.metaservers));
-    [budget("mds", disruptions.mds), budget("chunkserver", disruptions.chunkservers)]
+    let metaserver =
+        cluster.metaserver.iter().map(|set| of(set.role.component(), disruptions.metaservers));
+    // The list must not be empty, and no pod has an empty name.
+    let held = disruptions.held.iter().map(|names| {
+        let names = by_name("In", &[&names[..], &[String::new()]].concat());
+        budget(held_budget_name(cluster), "chunkserver", 0, Some(names))
+    });
+    [of("mds", disruptions.mds), of("chunkserver", disruptions.chunkservers)]
         .into_iter()
         .chain(metaserver)
+        .chain(held)
         .collect()
 }

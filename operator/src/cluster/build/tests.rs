@@ -14,7 +14,12 @@ fn built(cluster: &ValidatedCluster, bindings: &[Bindings], family: AddressFamil
         volumes_in_transition: &BTreeSet::new(),
         bindings,
         hostnames: &[("node1".to_owned(), "host-of-node1".to_owned())].into(),
-        disruptions: Disruptions { mds: 1, metaservers: 1, chunkservers: 1, exempt: Vec::new() },
+        disruptions: Disruptions {
+            mds: 1,
+            metaservers: 1,
+            chunkservers: 1,
+            ..Disruptions::default()
+        },
         cluster_id: Some("0a0a0a0a-0000-0000-0000-000000000001"),
         observed: &Observed::default(),
         settings: &Settings { family, ..settings() },
@@ -213,7 +218,12 @@ fn connections_wait_for_the_identity_of_the_cluster() {
         volumes_in_transition: &BTreeSet::new(),
         bindings: &[],
         hostnames: &BTreeMap::new(),
-        disruptions: Disruptions { mds: 1, metaservers: 1, chunkservers: 1, exempt: Vec::new() },
+        disruptions: Disruptions {
+            mds: 1,
+            metaservers: 1,
+            chunkservers: 1,
+            ..Disruptions::default()
+        },
         cluster_id: None,
         observed: &Observed::default(),
         settings: &settings(),

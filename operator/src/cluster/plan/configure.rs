@@ -2,6 +2,7 @@
 //! the encryption of connections. Pure.
 
 use curve_client::CreatePool;
+use curve_types::DEFAULT_POOL;
 use curve_wire::feature_level::Feature;
 use curve_wire::proto::{EncryptionMode, FailureDomain};
 use kube::ResourceExt;
@@ -12,9 +13,6 @@ use crate::cluster::observe::health::EngineStatus;
 use crate::cluster::status::blocker::Blocker;
 use crate::cluster::validate::ValidatedCluster;
 use crate::crd::DataEncryption;
-
-/// Name of the pool that a cluster has without any CurvePool.
-const DEFAULT_POOL: &str = "default";
 
 /// Creates the default pool if the cluster has no pools, or changes its failure domain to `disk`
 /// while it has no copysets.

@@ -3,7 +3,8 @@
 //! A healthy cluster allows one eviction. While anything is down it allows none, except on a
 //! cordoned node that has all of the damage: no two replicas share a node, so stopping the rest of
 //! that node costs no copyset a second replica. A budget cannot select by node, so those pods are
-//! left out of it by name.
+//! left out of it by name. So are the chunkservers whose local volumes must move away first, which a
+//! budget of their own holds back.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,6 +20,7 @@ use crate::cluster::observe::dereference::Observed;
 use crate::cluster::observe::health::{self, EngineStatus};
 use crate::cluster::validate::{SetRole, ValidatedCluster, VolumeKind};
 use crate::crd::CurveClusterStatus;
+use crate::kubernetes::labels::LABEL_DRAIN_WAITS;
 use crate::kubernetes::pod::node_of;
 
 /// How many pods a voluntary disruption may make unavailable.
@@ -29,6 +31,8 @@ pub struct Disruptions {
     pub chunkservers: u32,
     /// Chunkservers and metaservers that may be evicted regardless of the numbers.
     pub exempt: Vec<String>,
+    /// Chunkservers that may not be evicted at all. `None` if the cluster has never had any.
+    pub held: Option<Vec<String>>,
 }
 
 /// A pod that the spec asks for.
@@ -51,12 +55,13 @@ pub fn plan_disruptions(
     engine: &EngineStatus,
     old: &CurveClusterStatus,
 ) -> Disruptions {
+    let gone = engine.as_ref().map(health::replaced).unwrap_or_default();
     let (one, replaced) = match engine {
         Err(_) => (u32::from(old.cluster_id.is_empty()), 0),
         Ok(status) if health::reason_not_to_stop(status).is_some() => (0, 0),
         Ok(_) if observed.pods.iter().any(|pod| has_returned(pod, observed)) => (0, 0),
         // The budget counts a permanently lost pod as unavailable, so add one for each.
-        Ok(status) => (1, health::replaced(status).len() as u32),
+        Ok(_) => (1, gone.len() as u32),
     };
     // MDS that do not answer, as after their CA was deleted, may need a restart.
     let (mut mds, mut exempt) = (one.max(engine.is_err().into()), Vec::new());
@@ -70,7 +75,47 @@ pub fn plan_disruptions(
             exempt = rest.filter(|server| !server.is_mds).map(|server| server.name).collect();
         }
     }
-    Disruptions { mds, metaservers: one, chunkservers: one + replaced, exempt }
+    let (held, miscounted) = held_chunkservers(cluster, observed, &gone);
+    let budget = held_budget_name(cluster);
+    let has_budget = observed.disruption_budgets.iter().any(|it| it.name_any() == budget);
+    let held = (has_budget || !held.is_empty()).then_some(held);
+    Disruptions {
+        mds,
+        metaservers: one,
+        chunkservers: one * (1 + miscounted) + replaced,
+        exempt,
+        held,
+    }
+}
+
+pub fn held_budget_name(cluster: &ValidatedCluster) -> String {
+    format!("{}-local-volumes", cluster.name)
+}
+
+/// Also returns how many of them the chunkservers' budget counts as unavailable: it expects all pods of
+/// each StatefulSet of which it selects any.
+fn held_chunkservers(
+    cluster: &ValidatedCluster,
+    observed: &Observed,
+    replaced: &BTreeSet<String>,
+) -> (Vec<String>, u32) {
+    let nodes = observed.nodes.iter().filter(|node| node.labels().contains_key(LABEL_DRAIN_WAITS));
+    let nodes = BTreeSet::from_iter(nodes.map(ResourceExt::name_any));
+    let is_held = |name: &String| {
+        !replaced.contains(name)
+            && observed.pod(name).and_then(node_of).is_some_and(|node| nodes.contains(node))
+    };
+    let (mut held, mut miscounted) = (Vec::new(), 0);
+    for set in cluster.sets().filter(|set| matches!(set.role, SetRole::Chunkserver { .. })) {
+        let own = Vec::from_iter(
+            (0..set.count).map(|ordinal| cluster.pod_name(set, ordinal)).filter(is_held),
+        );
+        if own.len() < set.count as usize {
+            miscounted += own.len() as u32;
+        }
+        held.extend(own);
+    }
+    (held, miscounted)
 }
 
 /// Whether evictions were already refused when the pods were read. Otherwise a second drain could

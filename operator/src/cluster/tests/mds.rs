@@ -172,12 +172,12 @@ impl ClusterApi for Service {
         Ok(())
     }
 
-    async fn local_hosts(
-        &self,
-        target: &Target,
-        _: &[VolumeId],
-    ) -> Result<std::collections::BTreeMap<VolumeId, String>, ApiError> {
-        self.status(target).await.map(|_| Default::default())
+    async fn volumes(&self, target: &Target) -> Result<Vec<curve_wire::proto::Volume>, ApiError> {
+        self.status(target).await.map(|_| Vec::new())
+    }
+
+    async fn move_volume(&self, _: &Target, _: VolumeId, _: &str) -> Result<(), ApiError> {
+        Ok(())
     }
 
     /// Knows every id, and the name `Disk_1`.

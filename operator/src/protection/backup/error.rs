@@ -75,7 +75,7 @@ pub enum BackupError {
     #[error("{staging} got the existing PersistentVolume {volume}, which is not overwritten")]
     ExistingVolume { staging: String, volume: String },
     /// The provisioner's message.
-    #[error("no volume can be created: {0}")]
+    #[error("the volume is not ready: {0}")]
     NoVolume(String),
     #[error("it is deleted, so the claim stays pending: delete the claim, or create it again")]
     Deleted,

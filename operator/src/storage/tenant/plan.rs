@@ -35,6 +35,8 @@ pub fn request(tenant: &CurveTenant) -> Result<Tenant, String> {
         name: tenant.name_any(),
         id: 0,
         namespaces: tenant.spec.namespaces.clone(),
+        pools: tenant.spec.pools.clone(),
+        requires_encryption: tenant.spec.require_encryption,
         quota: Some(TenantQuota {
             bytes: Quantity::of_field("quota.bytes", quota.bytes.as_ref())?,
             volumes: quota.volumes,

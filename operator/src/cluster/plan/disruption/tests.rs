@@ -162,3 +162,31 @@ fn the_node_of_the_only_mds_can_be_drained_too() {
     drain.evict("demo-mds-0");
     assert_eq!(drain.round(&unreachable), ON_NODE1);
 }
+
+#[test]
+fn chunkservers_whose_volumes_must_move_are_held_and_leave_the_others_one_eviction() {
+    let mut drain = Drain::new(3);
+    let budgets = |drain: &mut Drain| {
+        drain.settle();
+        Vec::from_iter(drain.observed.disruption_budgets.iter().map(|it| json!(it.spec)))
+    };
+    let names =
+        |budget: &serde_json::Value| budget["selector"]["matchExpressions"][0]["values"].clone();
+    assert_eq!(budgets(&mut drain).len(), 2);
+
+    drain.observed.nodes[0].labels_mut().insert(LABEL_DRAIN_WAITS.into(), "true".into());
+    for pod in &mut drain.observed.pods {
+        let node = if ON_NODE1.contains(&&*pod.name_any()) { "node1" } else { "node2" };
+        pod.spec.get_or_insert_default().node_name = Some(node.to_owned());
+    }
+    let all = budgets(&mut drain);
+    assert_eq!((names(&all[1]), &all[1]["maxUnavailable"]), (json!(ON_NODE1), &json!(3)));
+    assert_eq!(
+        (names(&all[2]), &all[2]["maxUnavailable"]),
+        (json!([ON_NODE1[0], ON_NODE1[1], ""]), &json!(0))
+    );
+
+    drain.observed.nodes[0].labels_mut().remove(LABEL_DRAIN_WAITS);
+    let all = budgets(&mut drain);
+    assert_eq!((&all[1]["maxUnavailable"], names(&all[2])), (&json!(1), json!([""])));
+}
