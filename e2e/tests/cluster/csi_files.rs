@@ -204,6 +204,7 @@ fn pods_on_two_nodes_share_a_directory() -> Result<()> {
     let known = ["nolock", "is not a supported mount option", "expected rw, ro, nosuid"];
     kubectl::wait_event(ns, "odd", &known, SOON)?;
     shares(ns)?;
+    crate::csi_file_claims::have_snapshots_limits_and_readers(ns)?;
     is_limited(ns)?;
     gives_a_part_to_a_group(ns)?;
     crate::training::imports_and_exports(ns, &directory, &server.endpoint())?;

@@ -1,4 +1,4 @@
-//! Follows docs/block-volumes.md: a pod stays with its volume, also after that has moved.
+//! Follows docs/block-volumes.md: a pod stays with its volume, which moves to other hosts and pools.
 
 use std::time::Duration;
 
@@ -21,7 +21,16 @@ impl LocalPool {
         // That of an earlier test stays until its volumes are deleted.
         let earlier = ["delete", "curvepool/local", "--ignore-not-found", "--timeout=2m"];
         kubectl::run(&[&["-n", engine::NAMESPACE][..], &earlier].concat())?;
+        kubectl::run(&[
+            "delete",
+            "vac",
+            "curve-local",
+            "curve-replicated",
+            "--ignore-not-found",
+            "--timeout=2m",
+        ])?;
         kubectl::apply(&manual::read("examples/local-volumes.yaml")?)?;
+        kubectl::apply(&manual::read("examples/pool-moves.yaml")?)?;
         kubectl::wait_field(
             engine::NAMESPACE,
             "curvepool/local",
@@ -36,7 +45,8 @@ impl LocalPool {
 impl Drop for LocalPool {
     fn drop(&mut self) {
         let class = format!("storageclass/{CLASS}");
-        let objects = ["curvepool/local", &class, "--wait=false"];
+        let objects =
+            ["curvepool/local", &class, "vac/curve-local", "vac/curve-replicated", "--wait=false"];
         let _ = kubectl::run(&[&["-n", engine::NAMESPACE, "delete"][..], &objects].concat());
     }
 }
@@ -67,11 +77,49 @@ fn restart_anywhere(ns: &str, expected_node: &str, sum: &str) -> Result<()> {
     Ok(())
 }
 
+/// Moves a claim to a pool with the example's VolumeAttributesClass, while its pod runs.
+fn move_to(ns: &str, claim: &str, class: &str) -> Result<()> {
+    let (claim, patch) =
+        (format!("pvc/{claim}"), json!({"spec": {"volumeAttributesClassName": class}}));
+    kubectl::run(&["-n", ns, "patch", &claim, "--type=merge", "-p", &patch.to_string()])?;
+    kubectl::wait_field(ns, &claim, "{.status.currentVolumeAttributesClassName}", class, SOON)
+}
+
+fn wait_shown(ns: &str, claim: &str, words: &[&str]) -> Result<()> {
+    let show = ["-n", engine::NAMESPACE, "exec", "demo-mds-0", "--", "curve", "volume", "show"];
+    kubectl::wait_words(&[&show[..], &[&format!("{ns}/{claim}")]].concat(), words, SOON)
+}
+
+/// The volume has no node affinity, so it follows its pod.
+fn a_replicated_claim_becomes_local(ns: &str) -> Result<()> {
+    workload::claim(ns, "app", "Filesystem", "32Mi")?;
+    workload::pod(ns, "app", "app", "Filesystem", Some("node1"))?;
+    workload::wait_running(ns, "app")?;
+    let sum = workload::write_random(ns, "app", "/data/file", 2)?;
+    move_to(ns, "app", "curve-local")?;
+    wait_shown(ns, "app", &["pool local", "stored on    node1"])?;
+    ensure!(workload::sum_of(ns, "app", "/data/file", 2)? == sum, "the data differs");
+    workload::delete_pod(ns, "app")?;
+    workload::pod(ns, "app", "app", "Filesystem", Some("node2"))?;
+    workload::wait_running(ns, "app")?;
+    wait_shown(ns, "app", &["stored on    node2"])?;
+    ensure!(workload::sum_of(ns, "app", "/data/file", 2)? == sum, "the data differs");
+    kubectl::run(&["-n", ns, "delete", "pod/app", "pvc/app", "--timeout=2m"]).map(drop)
+}
+
 #[test]
-fn a_volume_is_created_on_the_node_of_its_pod_and_the_pod_follows_it() -> Result<()> {
+fn a_pod_follows_its_volume_and_one_edit_moves_a_claim_between_pools() -> Result<()> {
     let _pool = LocalPool::create()?;
     let namespace = Namespace::create("local")?;
     let ns = &*namespace.0;
+    std::thread::scope(|scope| {
+        let other = scope.spawn(|| a_replicated_claim_becomes_local(ns));
+        a_local_claim_moves_and_becomes_replicated(ns)?;
+        other.join().expect("it does not panic")
+    })
+}
+
+fn a_local_claim_moves_and_becomes_replicated(ns: &str) -> Result<()> {
     let (volume, label) = start_on(ns, "node2")?;
     wait_labelled(&label, "node2")?;
     let sum = workload::write_random(ns, "db", "/data/file", 2)?;
@@ -83,6 +131,9 @@ fn a_volume_is_created_on_the_node_of_its_pod_and_the_pod_follows_it() -> Result
     kubectl::run(&["annotate", "pv", &volume, "example.com/moved=true"])?;
     wait_labelled(&label, "node3")?;
     restart_anywhere(ns, "node3", &sum)?;
+    move_to(ns, "db", "curve-replicated")?;
+    ensure!(workload::sum_of(ns, "db", "/data/file", 2)? == sum, "the data differs");
+    wait_labelled(&label, "node1 node2 node3")?;
     kubectl::run(&["-n", ns, "delete", "pod/db", "pvc/db", "--timeout=2m"])?;
     wait_labelled(&label, "")
 }
@@ -140,5 +191,53 @@ fn a_drained_node_lets_the_pod_unmount_and_keeps_the_volume() -> Result<()> {
     workload::delete_pod(ns, "db")?;
     drop(cordoned);
     restart_anywhere(ns, "node2", &sum)?;
+    engine::wait_settled(SOON).map(drop)
+}
+
+#[test]
+#[ignore = "long: it cordons a node"]
+fn a_drain_ends_only_after_a_volume_with_move_on_drain_has_left() -> Result<()> {
+    let _pool = LocalPool::create()?;
+    let namespace = Namespace::create("move-on-drain")?;
+    let ns = &*namespace.0;
+    engine::wait_settled(SOON)?;
+    let class = json!({
+        "apiVersion": "storage.k8s.io/v1", "kind": "StorageClass", "metadata": {"name": ns},
+        "provisioner": "block.csi.curve.io", "volumeBindingMode": "WaitForFirstConsumer",
+        "parameters": {"cluster": "curve/demo", "pool": "local", "moveOnDrain": "true"},
+    });
+    kubectl::apply(&class.to_string())?;
+    workload::claim_of(ns, ns, "db", "Filesystem", "32Mi")?;
+    workload::pod(ns, "db", "db", "Filesystem", Some("node2"))?;
+    workload::wait_running(ns, "db")?;
+    kubectl::run(&["delete", "storageclass", ns])?;
+    let sum = workload::write_random(ns, "db", "/data/file", 2)?;
+    kubectl::wait_field(
+        engine::NAMESPACE,
+        "pdb/demo-local-volumes",
+        "{.status.currentHealthy}",
+        "1",
+        SOON,
+    )?;
+    kubectl::wait_field(
+        engine::NAMESPACE,
+        "pdb/demo-chunkserver",
+        "{.status.disruptionsAllowed}",
+        "1",
+        SOON,
+    )?;
+
+    let cordoned = Cordoned("node2");
+    let chunkserver = "--pod-selector=app.kubernetes.io/component=chunkserver";
+    let drain =
+        |timeout| kubectl::run(&["drain", "node2", "--delete-emptydir-data", timeout, chunkserver]);
+    ensure!(drain("--timeout=8s").is_err(), "the chunkserver has left before its volume");
+    workload::delete_pod(ns, "db")?;
+    workload::pod(ns, "db", "db", "Filesystem", None)?;
+    drain("--timeout=3m")?;
+    workload::wait_running(ns, "db")?;
+    wait_shown(ns, "db", &[&format!("stored on    {}", engine::node_of(ns, "db")?), "available"])?;
+    ensure!(workload::sum_of(ns, "db", "/data/file", 2)? == sum, "the data differs");
+    drop(cordoned);
     engine::wait_settled(SOON).map(drop)
 }

@@ -9,6 +9,7 @@ mod chaos_strangers;
 mod chart_upgrade;
 mod cloudnative_pg;
 mod csi_block_faults;
+mod csi_file_claims;
 mod csi_file_faults;
 mod csi_files;
 mod csi_full_pool;

@@ -135,9 +135,9 @@ async fn ids_do_not_cross_tenants(admin: &MdsClient, red: &MdsClient) -> Result<
         ensure!(attached.is_err_and(|error| error.kind == MdsErrorKind::NotFound));
     }
     let session = admin.attach("blue", &shared("node")).await?;
-    ensure!(red.renew_session(&session, None).await.is_err());
+    ensure!(red.renew_session(&session, None, Vec::new()).await.is_err());
     red.detach(session.id, session.volume).await?;
-    admin.renew_session(&session, None).await?;
+    admin.renew_session(&session, None, Vec::new()).await?;
     ensure!(red.get_file_system(id(&files.id)?).await.is_err());
     ensure!(red.volume_usage().await?.iter().all(|it| it.id != volume.id));
 
@@ -152,6 +152,7 @@ async fn ids_do_not_cross_tenants(admin: &MdsClient, red: &MdsClient) -> Result<
                 namespace: namespace.into(),
                 volume_id: volume.id.clone(),
                 file_system,
+                path: String::new(),
             };
             ensure!(admin.check_namespace(check).await.is_ok() == is_owner);
         }
@@ -171,7 +172,7 @@ async fn ids_do_not_cross_tenants(admin: &MdsClient, red: &MdsClient) -> Result<
         };
         ensure!(admin.create_volume(clone).await.is_ok() == is_owner);
         ensure!(
-            admin.charge_directory(id(&files.id)?, "pvc", 1, Some(namespace)).await.is_ok()
+            admin.charge_directory(id(&files.id)?, "pvc", 1, Some(namespace), false).await.is_ok()
                 == is_owner
         );
     }

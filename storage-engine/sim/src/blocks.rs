@@ -41,6 +41,9 @@ pub fn run(run: &Run, hosts: &mut Hosts) -> u64 {
     if local::is_local(run.seed) {
         tally.expect(local::kinds());
     }
+    if workload::pool_moves::has_moves(run.seed) {
+        tally.expect(workload::pool_moves::KINDS);
+    }
     hosts.stop(NEWCOMER);
     let shared = Shared::new(tally.clone());
     add_clients(run, hosts, &shared);

@@ -1,9 +1,10 @@
 //! Clients that write and read one volume, each fencing the one before it. The first of them also
-//! takes snapshots, makes the volume larger, moves it if it is local, and in the end reads,
-//! compares and deletes everything.
+//! takes snapshots, makes the volume larger, moves it to other pools or hosts, and in the end
+//! reads, compares and deletes everything.
 
 mod ending;
 pub mod moves;
+pub mod pool_moves;
 mod resizes;
 mod snapshots;
 
@@ -19,6 +20,7 @@ use curve_client::{
 };
 use curve_types::{BLOCK_SIZE, CHUNK_SIZE, StripeUnit, VolumeLimits};
 use curve_wire::follower_read;
+use futures::future::OptionFuture;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
@@ -30,6 +32,7 @@ use crate::tally::Tally;
 
 /// The pool that every cluster starts with.
 const POOL: &str = "default";
+const LOCAL_POOL: &str = "local";
 const VOLUME: &str = "volume";
 const NODE: &str = "sim";
 /// Initial and maximum chunks of the volume, which lie in different copysets, and blocks used per
@@ -161,7 +164,7 @@ pub async fn run(number: u64, seed: u64, mds: MdsClient, shared: Shared) {
     let is_local = local::is_local(seed);
     if !shared.is_made() {
         let asked = shared.history.now();
-        let pool = if is_local { moves::make_pool(&mds).await } else { POOL };
+        let pool = if is_local { moves::make_pool(&mds, LOCAL_POOL, 1).await } else { POOL };
         let make = async || make_in(&mds, pool, VOLUME, CHUNKS * CHUNK_SIZE).await;
         retry("make the volume", make).await;
         shared.history.sized(asked, CHUNKS * CHUNK_SIZE);
@@ -169,12 +172,20 @@ pub async fn run(number: u64, seed: u64, mds: MdsClient, shared: Shared) {
     }
     let snapshots = snapshots::run(StdRng::from_rng(&mut rng), &mds, &shared);
     let resizes = resizes::run(StdRng::from_rng(&mut rng), &mds, &shared);
-    if is_local {
-        let moves = moves::run(StdRng::from_rng(&mut rng), &mds, &shared);
-        tokio::join!(use_volume(rng, &mds, &shared), snapshots, resizes, moves);
-    } else {
-        tokio::join!(use_volume(rng, &mds, &shared), snapshots, resizes);
-    }
+    let (move_rng, pool_rng) = (
+        is_local.then(|| StdRng::from_rng(&mut rng)),
+        StdRng::seed_from_u64(seed ^ shared.history.now()),
+    );
+    let moves = OptionFuture::from(move_rng.map(|rng| moves::run(rng, &mds, &shared)));
+    let pool_moves = async {
+        let pools = match is_local {
+            _ if !pool_moves::has_moves(seed) => return,
+            true => [LOCAL_POOL, POOL],
+            false => [POOL, moves::make_pool(&mds, "other", 3).await],
+        };
+        pool_moves::run(pool_rng, pools, &mds, &shared).await;
+    };
+    tokio::join!(use_volume(rng, &mds, &shared), snapshots, resizes, moves, pool_moves);
     ending::run(&mds, &shared).await;
     shared.inner.borrow_mut().finished = true;
 }

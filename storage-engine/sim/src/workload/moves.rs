@@ -12,7 +12,6 @@ use rand::seq::IteratorRandom;
 use super::{RETRY, Shared, VOLUME, retry};
 use crate::cluster::CHUNKSERVERS;
 
-const POOL: &str = "local";
 /// Leaves room for the clones that failed steps leave behind.
 const OVERCOMMIT_PERCENT: u32 = 1000;
 const MOVED: &str = "local volumes moved";
@@ -21,18 +20,18 @@ const RETURNED: &str = "local volumes moved back";
 
 pub const KINDS: [&str; 2] = [MOVED, RETURNED];
 
-/// Creates a pool with one replica, and returns its name.
-pub async fn make_pool(mds: &MdsClient) -> &'static str {
+/// Creates a pool, and returns its name.
+pub async fn make_pool(mds: &MdsClient, name: &'static str, replicas: u32) -> &'static str {
     let pool = CreatePool {
-        name: POOL.to_owned(),
-        replicas: 1,
+        name: name.to_owned(),
+        replicas,
         failure_domain: FailureDomain::Host,
         device_class: String::new(),
         overcommit_percent: Some(OVERCOMMIT_PERCENT),
-        allows_single_replica: true,
+        allows_single_replica: replicas == 1,
     };
     retry("make the pool", async || Ok(mds.create_pool(pool.clone()).await.map(drop)?)).await;
-    POOL
+    name
 }
 
 /// Moves the volume until asked to stop, and then waits until the last move has ended.
