@@ -60,6 +60,8 @@ const COMMANDS: &str = r#"
     holds '.name == "pvc-1" and .claim == "shop/db"' volume show shop/db; $CURVE volume list | grep -F shop/db
     holds '.[0].path == "/volumes/web/a"' fs du shop/web a; holds '.bytes_max == 67108864' fs quota shop/web
     refused 'use `curve fs`' $CURVE volume show shop/web; refused 'use `curve volume`' $CURVE fs du shop/db
+    $CURVE tenant create strict --require-encryption
+    refused 'requires encryption' $CURVE fs create files --tenant strict; holds 'length == 1' fs list
     refused 'no bound claim' $CURVE volume show shop/other
     refused 'affects all of its claims' $CURVE fs delete shop/web --accept-data-loss
     refused 'it is a snapshot' $CURVE volume delete shop/nightly --accept-data-loss

@@ -63,8 +63,8 @@ async fn two_mounts_see_the_same_files_while_metaservers_are_killed() -> Result<
     let exists = playground.curve(&["fs", "create", "models"]).expect_err("it exists");
     ensure!(format!("{exists:#}").contains("file system \"models\" exists"), "{exists:#}");
     ensure!(
-        playground.curve(&["volume", "delete", "fs/models"]).is_ok(),
-        "deleting a missing volume failed"
+        playground.curve(&["volume", "delete", "fs/models"]).is_err(),
+        "the hidden volume of a file system has no name for users"
     );
 
     let mds = playground.mds()?;

@@ -20,8 +20,6 @@ const CREATE: &str = r#"
     refused 'no chunkserver on host' $CURVE volume move data --pool local --host elsewhere
     $CURVE tenant create team --pools default; $CURVE volume create held --size 1Mi --tenant team
     refused 'may not use pool "local"' $CURVE volume move held --pool local
-    $CURVE tenant create strict --require-encryption
-    refused 'requires encryption' $CURVE fs create files --tenant strict; holds 'length == 0' fs list
 "#;
 
 const S3: &str = r#"
@@ -31,9 +29,9 @@ const S3: &str = r#"
 "#;
 
 const THERE_AND_BACK: &str = r#"
-    $CURVE volume move data --pool local --host host-2 --wait 2>said; grep -F 'stay in pool "default"' said
+    timeout 100 $CURVE volume move data --pool local --host host-2 --wait 2>said; grep -F 'stay in pool "default"' said
     holds '.pool == "local" and .local.host == "host-2" and .move == null' volume show data
-    $CURVE volume move data --pool default --wait
+    timeout 100 $CURVE volume move data --pool default --wait
 "#;
 
 const CANCEL: &str = r#"
@@ -61,10 +59,20 @@ const DELETE: &str = r#"
     soon holds 'all(.[]; .pool != "local")' copyset list
 "#;
 
+/// A disk holds 707 MiB, so not two replicas of this volume.
+const FULL: &str = r#"
+    $CURVE pool create local --replicas 1 --allow-single-replica --overcommit-percent 500
+    $CURVE volume create big --size 400Mi; $CURVE volume export big --nbd unix:$PWD/nbd & soon test -S nbd
+    head -c 400M /dev/urandom | nbdcopy - "nbd+unix:///big?socket=$PWD/nbd"; kill $!; wait $!
+    refused 'a disk is full' timeout 100 $CURVE volume move big --pool local --wait
+    soon holds '.health == "ok"' status
+"#;
+
 #[tokio::test(flavor = "multi_thread")]
 async fn a_volume_moves_under_load_and_through_kills_and_keeps_its_snapshots() -> Result<()> {
     let directory = Directory::create("pool-moves")?;
-    let playground = Playground::start_with_bucket(&directory)?;
+    let playground =
+        Playground::start(&directory, &["--device-size", "2Gi", "--mds", "1", "--s3", "embedded"])?;
     let bash = |script: &str| block_in_place(|| directory.bash(&[S3, script].concat()));
     bash(CREATE)?;
     let volume = open(&playground).await?;
@@ -89,7 +97,7 @@ async fn a_volume_moves_under_load_and_through_kills_and_keeps_its_snapshots() -
         tokio::time::sleep(Duration::from_millis(500)).await;
         playground.kill_child(victim)?;
     }
-    bash("$CURVE volume move data --pool local --host host-1 --wait")?;
+    bash("timeout 100 $CURVE volume move data --pool local --host host-1 --wait")?;
     load.progress(20).await?;
     let ledger = load.finish().await?;
     verify(&volume, &ledger).await?;
@@ -106,5 +114,13 @@ async fn a_volume_moves_under_load_and_through_kills_and_keeps_its_snapshots() -
         playground.mds()?.unpublish_volume(name, "").await?;
     }
     bash(DELETE)?;
+    playground.stop()
+}
+
+#[test]
+fn a_move_that_fills_a_disk_gives_its_space_back() -> Result<()> {
+    let directory = Directory::create("full-move")?;
+    let playground = Playground::start(&directory, &["--device-size", "1Gi", "--mds", "1"])?;
+    directory.bash(FULL)?;
     playground.stop()
 }

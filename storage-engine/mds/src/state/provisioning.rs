@@ -156,7 +156,7 @@ impl State {
         Ok((target, record))
     }
 
-    /// Checks the pool and the encryption of a volume or file system that a tenant gets or uses anew.
+    /// Checks the pool and the encryption of a volume or file system that is assigned to a tenant.
     fn check_rules(&self, tenant: &str, volume: &Volume) -> Result<(), Refusal> {
         let data = match volume.is_file_system() {
             true => self.volumes.data_volume(volume).map(|id| &self.volumes[&id]),

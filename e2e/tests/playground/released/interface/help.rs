@@ -10,6 +10,9 @@ use xtask::image::catalog::CURVE_PROGRAMS;
 /// Version 0.2.0 took the same arguments, but printed them in the wrong order.
 const WARM_USAGE: &str = "<NAME> <PATHS|--from-file <FILE>|--file-list <PATH>>";
 const WARM_USAGE_RELEASED: &str = "<PATHS|--from-file <FILE>|--file-list <PATH>> <NAME>";
+/// `--host` has got alternatives.
+const MOVE_USAGE: &str = "<NAME> <--pool <POOL>|--host <HOST>|--cancel>";
+const MOVE_USAGE_RELEASED: &str = "--host <HOST> <NAME>";
 
 pub fn commands() -> Result<Facts> {
     let (mut facts, directory) = (Facts::default(), binaries()?);
@@ -25,7 +28,9 @@ fn add_command(facts: &mut Facts, directory: &Path, words: &[&str]) -> Result<()
     let (mut heading, mut item) = ("", String::new());
     for line in help.lines().take_while(|line| *line != "Example:") {
         if let Some(usage) = line.strip_prefix("Usage: ") {
-            let usage = usage.replace(WARM_USAGE, WARM_USAGE_RELEASED);
+            let usage = usage
+                .replace(WARM_USAGE, WARM_USAGE_RELEASED)
+                .replace(MOVE_USAGE, MOVE_USAGE_RELEASED);
             // All required arguments form one fact, so that adding one fails the comparison too.
             let required = usage.split(' ').filter(|word| !word.starts_with('['));
             facts.add(format!("usage: {}", required.collect::<Vec<_>>().join(" ")));

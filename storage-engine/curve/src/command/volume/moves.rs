@@ -81,7 +81,7 @@ async fn wait_for(mds: &MdsClient, mut volume: Volume, pool: &str) -> Result<Vol
     let own = &volume.pool_name;
     ensure!(
         own == pool,
-        "the move was cancelled, or has lost a local disk; the volume is in pool {own:?}"
+        "the move was cancelled by a user, or because a disk is full or lost; the volume is in pool {own:?}"
     );
     Ok(volume)
 }

@@ -21,7 +21,7 @@ use tonic::Status;
 
 use super::Attempt;
 use crate::leader::commit_status;
-use crate::log::move_step::Kind;
+use crate::log::{Empty, move_step::Kind};
 use crate::node::chunkservers::{CommitError, Frame};
 use crate::state::{Move, Volume};
 use curve_wire::chunk::ChunkError;
@@ -85,9 +85,13 @@ impl<'a> Copier<'a> {
             let mut copies = copies.buffered(CHUNKS_IN_FLIGHT).boxed();
             while let Some((ChunkIndex(index), copied)) = copies.try_next().await? {
                 bytes += copied;
+                let percent = (u64::from(index) * 100 / u64::from(end)) as u32;
+                // An attempt repeats chunks before it gets to where the last one has failed.
                 self.attempt.report(|progress| {
-                    progress.percent = (u64::from(index) * 100 / u64::from(end)) as u32;
-                    progress.problem.clear();
+                    if percent > progress.percent {
+                        progress.percent = percent;
+                        progress.problem.clear();
+                    }
                 });
                 if logged_at.elapsed() >= CURSOR_INTERVAL {
                     self.attempt.log(Kind::NextChunk(index + 1)).await?;
@@ -106,12 +110,18 @@ impl<'a> Copier<'a> {
             state.volumes.get(&key.volume).and_then(|it| state.copysets.of_chunk(it, key))
         };
         let copyset = copyset.ok_or_else(|| Status::aborted("the move was cancelled"))?;
-        self.attempt.connections.transfer(node, copyset, frame).await.map_err(|error| match error {
-            CommitError::Refused { error: ChunkError::Damaged, .. } => Status::data_loss(
+        match self.attempt.connections.transfer(node, copyset, frame).await {
+            Err(CommitError::Refused { error: ChunkError::Damaged, .. }) => Err(Status::data_loss(
                 "it has lost blocks: cancel the move, overwrite those that a scrub reports, and move it again",
-            ),
-            error => commit_status(error),
-        })
+            )),
+            // The target and the snapshots hold space that the writes of volumes need.
+            Err(CommitError::Refused { error: ChunkError::NoSpace, .. }) => {
+                tracing::warn!(%copyset, "cancelling the move, because a disk of the new pool is full");
+                self.attempt.log(Kind::Cancel(Empty {})).await?;
+                Err(Status::aborted("the move was cancelled"))
+            }
+            sent => sent.map_err(commit_status),
+        }
     }
 
     fn query(&self, index: ChunkIndex, base: Option<VolumeId>) -> Changes {
