@@ -71,8 +71,10 @@ const FULL: &str = r#"
 #[tokio::test(flavor = "multi_thread")]
 async fn a_volume_moves_under_load_and_through_kills_and_keeps_its_snapshots() -> Result<()> {
     let directory = Directory::create("pool-moves")?;
-    let playground =
-        Playground::start(&directory, &["--device-size", "2Gi", "--mds", "1", "--s3", "embedded"])?;
+    let playground = Playground::start(
+        &directory,
+        &["--device-size", "2Gi", "--mds", "1", "--metaservers", "3", "--s3", "embedded"],
+    )?;
     let bash = |script: &str| block_in_place(|| directory.bash(&[S3, script].concat()));
     bash(CREATE)?;
     let volume = open(&playground).await?;
