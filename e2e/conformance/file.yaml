@@ -1,6 +1,7 @@
 # The file driver, for Kubernetes' external storage suite.
 StorageClass: {FromExistingClassName: curve-file}
 SnapshotClass: {FromExistingClassName: curve-file}
+VolumeAttributesClass: {FromExistingClassName: conformance-file}
 DriverInfo:
   Name: file.csi.curve.io
   SupportedSizeRange: {Min: 320Mi}
@@ -25,3 +26,4 @@ DriverInfo:
     volumeMountGroup: true
   StressTestOptions: {NumPods: 3, NumRestarts: 3}
   VolumeSnapshotStressTestOptions: {NumPods: 2, NumSnapshots: 3}
+  VolumeModifyStressTestOptions: {NumPods: 3}

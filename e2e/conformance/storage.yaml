@@ -25,3 +25,9 @@ kind: VolumeAttributesClass
 metadata: {name: conformance}
 driverName: block.csi.curve.io
 parameters: {iops: "5000"}
+---
+apiVersion: storage.k8s.io/v1
+kind: VolumeAttributesClass
+metadata: {name: conformance-file}
+driverName: file.csi.curve.io
+parameters: {iops: "5000"}
