@@ -66,11 +66,12 @@ pub const CREATED_UNIX_MS: u64 = 1_700_000_000_123;
 /// Volumes and snapshots by id, and the modes in which nodes have them.
 #[derive(Default)]
 pub struct MemoryMds {
-    volumes: Mutex<BTreeMap<VolumeId, VolumeInfo>>,
+    pub volumes: Mutex<BTreeMap<VolumeId, VolumeInfo>>,
     snapshots: Mutex<BTreeMap<VolumeId, SnapshotInfo>>,
     modes: Mutex<HashMap<(VolumeId, String), Sharing>>,
     /// Each with its quota in bytes.
     directories: Mutex<HashMap<Directory, u64>>,
+    views: Mutex<Vec<Directory>>,
     /// By the name of the directory.
     pub directory_limits: Mutex<HashMap<String, curve_types::VolumeLimits>>,
     file_snapshots: Mutex<BTreeMap<String, FileSnapshotInfo>>,
@@ -339,8 +340,8 @@ impl VolumeService for MemoryMds {
         Ok(())
     }
 
-    async fn is_view(&self, _: &Directory) -> Result<bool, VolumeError> {
-        Ok(false)
+    async fn is_view(&self, at: &Directory) -> Result<bool, VolumeError> {
+        Ok(self.views.lock().contains(at))
     }
 
     async fn may_read(&self, _: &Directory, _: &str) -> Result<bool, VolumeError> {
@@ -481,11 +482,13 @@ impl VolumeService for MemoryMds {
         copy: DirectoryCopy<'_>,
     ) -> Result<Provisioned, VolumeError> {
         match copy.source {
+            _ if self.views.lock().contains(at) => {}
             DirectorySource::Volume(source) => drop(self.directory_size(source).await?),
             DirectorySource::Snapshot(name) if self.file_snapshots.lock().contains_key(name) => {}
             DirectorySource::Snapshot(name) => return Err(VolumeError::Missing(name.clone())),
         }
         let size = self.create_directory(at, copy.size, None).await?;
+        self.views.lock().extend(copy.is_read_only.then(|| at.clone()));
         Ok(Provisioned { size, is_view: copy.is_read_only })
     }
 
@@ -765,6 +768,21 @@ pub struct Driver {
 }
 
 impl Driver {
+    /// On an API server that has the object that `find` returns for the last word of a path.
+    pub fn start_with_objects(
+        find: impl Fn(&str) -> Option<serde_json::Value> + Send + 'static,
+    ) -> Self {
+        let api = tower::service_fn(move |request: http::Request<kube::client::Body>| {
+            let missing =
+                serde_json::json!({"status": "Failure", "reason": "NotFound", "code": 404});
+            let found = request.uri().path().rsplit('/').next().and_then(&find);
+            let (status, body) = found.map_or((404, missing), |object| (200, object));
+            let body = kube::client::Body::from(body.to_string().into_bytes());
+            std::future::ready(http::Response::builder().status(status).body(body))
+        });
+        Self::start_on_kubernetes(kube::Client::new(api, "default"))
+    }
+
     /// Serves in tasks of the current runtime.
     pub fn start() -> Self {
         Self::start_with(Connections::to(&[CLUSTER]), None)

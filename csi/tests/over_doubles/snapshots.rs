@@ -250,6 +250,23 @@ async fn a_clone_into_another_pool_is_not_answered_before_it_has_moved() {
 }
 
 #[tokio::test]
+async fn a_clone_that_is_still_moving_is_deleted_with_its_claim() {
+    let mut driver = Driver::start_with_objects(|_| None);
+    let id = volume(&mut driver, "data", MIB).await;
+    let taken = take(&mut driver, &id, "one").await.snapshot_id;
+    let mut request = made_from("copy", MIB, snapshot(&taken));
+    for (key, value) in [
+        ("pool", "slow"),
+        ("csi.storage.k8s.io/pvc/namespace", "shop"),
+        ("csi.storage.k8s.io/pvc/name", "copy"),
+    ] {
+        request.parameters.insert(key.to_owned(), value.to_owned());
+    }
+    let error = create(&mut driver, request).await.expect_err("the claim is gone");
+    assert_eq!((error.code(), driver.mds.volumes.lock().len()), (Code::NotFound, 1), "{error}");
+}
+
+#[tokio::test]
 async fn an_invalid_content_source_is_rejected() {
     let mut driver = Driver::start();
     let id = volume(&mut driver, "pvc-1", 8 * MIB).await;

@@ -68,6 +68,14 @@ async fn block_and_file_claims_get_snapshots_of_their_own_classes() {
     add_claim(&harness, "db", "block.csi.curve.io");
     add_file_claim(&harness, "files");
     add_claim(&harness, "static", "file.csi.curve.io");
+    // It mounts another tenant's snapshot, so it is neither selected nor missed.
+    add_file_claim(&harness, "shared");
+    harness.edit("/api/v1/persistentvolumes/shared", |it| {
+        it["spec"]["csi"]["volumeAttributes"]["snapshot"] = json!("view")
+    });
+    harness.edit("/api/v1/namespaces/app/persistentvolumeclaims/shared", |it| {
+        it["metadata"]["annotations"] = json!({"curve.io/shared-snapshot": "red/daily"})
+    });
     let spec = json!({
         "cluster": "demo", "selector": {}, "schedule": "@yearly",
         "volumeSnapshotClassName": "block", "fileVolumeSnapshotClassName": "file",

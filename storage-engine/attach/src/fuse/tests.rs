@@ -55,10 +55,61 @@ impl Server for Owners {
     }
 }
 
+/// Has a file under every name, and memory for one read. Those of `slow` wait for a rate limit.
+struct Limited;
+
+impl Server for Limited {
+    async fn handle(&self, request: Request) -> Result<Reply, Errno> {
+        let of = |ino, kind| fuse_attr { ino, mode: kind | 0o777, nlink: 1, ..Default::default() };
+        match request.operation {
+            Operation::Getattr { .. } => {
+                let kind = if request.inode == 1 { libc::S_IFDIR } else { libc::S_IFREG };
+                Ok(Reply::Attributes(of(request.inode, kind), Duration::ZERO))
+            }
+            Operation::Lookup { name } => Ok(Reply::Entry(
+                of(if name == "slow" { 2 } else { 3 }, libc::S_IFREG),
+                Ttl::default(),
+            )),
+            Operation::Open(_) => {
+                Ok(Reply::Opened { handle: 0, flags: fuse_abi::linux::FOPEN_DIRECT_IO })
+            }
+            Operation::Read(_) => Ok(Reply::Data(bytes::Bytes::new())),
+            _ => Err(Errno::ENOSYS),
+        }
+    }
+
+    async fn admit(&self, request: &Request) {
+        if request.inode == 2 && matches!(request.operation, Operation::Read(_)) {
+            tokio::time::sleep(Duration::from_secs(5)).await;
+        }
+    }
+
+    fn memory(&self) -> RequestMemory {
+        RequestMemory::new(100 << 10)
+    }
+}
+
+const READ_BESIDE_A_LIMITED_READ: &str = "
+import os, sys, threading, time
+read = lambda name: os.read(os.open(f'{sys.argv[1]}/{name}', os.O_RDONLY), 64 << 10)
+slow = threading.Thread(target=read, args=['slow'])
+slow.start()
+time.sleep(0.5)
+read('fast')
+slow.join(0.5)
+assert slow.is_alive(), 'the read has waited for the limit of another'
+";
+
 /// Runs a Python script on a shared mount, and returns the users and groups that the server saw.
 fn callers(script: &str, allows_idmap: bool) -> Vec<(u32, u32)> {
+    let owners = Arc::default();
+    run_on(Owners(Arc::clone(&owners)), script, allows_idmap);
+    owners.lock().clone()
+}
+
+fn run_on(server: impl Server, script: &str, allows_idmap: bool) {
     let runtime = tokio::runtime::Runtime::new().expect("runtime");
-    let (dir, owners) = (tempfile::tempdir().expect("directory"), Arc::default());
+    let dir = tempfile::tempdir().expect("directory");
     let flags = MsFlags::empty();
     let options = MountOptions {
         source: "test",
@@ -68,14 +119,12 @@ fn callers(script: &str, allows_idmap: bool) -> Vec<(u32, u32)> {
         allows_idmap,
         serves_locks: true,
     };
-    let server = Owners(Arc::clone(&owners));
     let mut session =
         Session::mount(server, dir.path(), &options, runtime.handle().clone()).expect("mount");
     let made = Command::new("python3").args(["-c", script]).arg(dir.path()).output();
     session.unmount().expect("unmount");
     let made = made.expect("python3");
     assert!(made.status.success(), "{}", String::from_utf8_lossy(&made.stderr));
-    owners.lock().clone()
 }
 
 #[test]
@@ -88,4 +137,9 @@ fn only_a_mount_that_cannot_be_id_mapped_learns_who_changes_attributes() {
     let touch = "import os, sys; os.setgid(7); os.setuid(5); os.utime(sys.argv[1])";
     assert_eq!(callers(touch, false), [(5, 7)]);
     assert_eq!(callers(touch, true), [(UNKNOWN_ID, UNKNOWN_ID)]);
+}
+
+#[test]
+fn a_request_that_waits_for_its_rate_limit_leaves_the_memory_to_others() {
+    run_on(Limited, READ_BESIDE_A_LIMITED_READ, false);
 }

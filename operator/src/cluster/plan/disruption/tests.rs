@@ -186,6 +186,11 @@ fn chunkservers_whose_volumes_must_move_are_held_and_leave_the_others_one_evicti
         (json!([ON_NODE1[0], ON_NODE1[1], ""]), &json!(0))
     );
 
+    let healthy = drain.engine.devices[0].clone();
+    drain.engine.devices[0] = DeviceStatus { up: false, out: true, replicas: 0, ..healthy.clone() };
+    assert_eq!(budgets(&mut drain)[1]["maxUnavailable"], 3, "a replaced one counts only once");
+    drain.engine.devices[0] = healthy;
+
     drain.observed.nodes[0].labels_mut().remove(LABEL_DRAIN_WAITS);
     let all = budgets(&mut drain);
     assert_eq!((&all[1]["maxUnavailable"], names(&all[2])), (&json!(1), json!([""])));
