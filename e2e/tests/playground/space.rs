@@ -78,6 +78,23 @@ fn files_and_block_volumes_leave_each_other_their_space() -> Result<()> {
     playground.stop()
 }
 
+/// Each mount's writes defeat the compactions of the other, after those have uploaded their blocks.
+#[test]
+fn compactions_that_lose_a_race_give_their_space_back() -> Result<()> {
+    let directory = Directory::create("lost-compactions")?;
+    let (playground, mounts) = start(&directory)?;
+    directory.bash(
+        r#"head -c 2M /dev/urandom >a/file
+        fio --rw=randwrite --bs=4k --size=2M --direct=1 --number_ios=500 --norandommap --randrepeat=0 \
+            --name=a --filename=a/file --name=b --filename=b/file
+        used='.[] | select(.name == "default") | .used'
+        soon holds "$used > 8 * 1048576" pool list; truncate -s 0 a/file
+        soon holds "$used < 1048576" pool list; $CURVE fs check data"#,
+    )?;
+    mounts.into_iter().try_for_each(Mount::unmount)?;
+    playground.stop()
+}
+
 #[test]
 #[ignore = "long: waits for garbage collection"]
 fn a_full_pool_refuses_writes_and_has_room_within_a_minute_of_a_removal() -> Result<()> {

@@ -393,8 +393,11 @@ impl DataPath {
         let loaded = match (committed.await, pinned) {
             (Ok(is_loaded), pinned) => pinned.filter(|_| is_loaded),
             // After other errors, the commit may have succeeded.
-            (Err(error @ (FsError::Refused(_) | FsError::NoRoomForPins)), Some(pinned)) => {
-                self.pins.release(&pinned, block).await;
+            (Err(error @ (FsError::Refused(_) | FsError::NoRoomForPins)), pinned) => {
+                if let Some(pinned) = pinned {
+                    self.pins.release(&pinned, block).await;
+                }
+                self.abandon(request, ino, block).await;
                 return Err(error);
             }
             (Err(error), _) => return Err(error),
@@ -413,6 +416,18 @@ impl DataPath {
             tracing::warn!(parent: span, %error, %ino, block, "failed to pin rewritten data");
         }
         Ok(())
+    }
+
+    /// Makes garbage of a block that was not committed, by a pack of no files. It would otherwise take
+    /// space until its reservation expires, and a random writer can defeat a compaction every second.
+    async fn abandon(&self, request: Request, ino: Ino, block: u64) {
+        // That format has no packs, and its garbage is not collected.
+        if self.session.placement.has_format_0() {
+            return;
+        }
+        let empty = Kind::Pack(PackFiles { block, files: Vec::new() });
+        let is_freed = self.session.mutate(request, ino, empty).await.is_ok();
+        tracing::debug!(parent: self.session.tasks.span(), %ino, block, is_freed, "abandoned a rewritten block");
     }
 
     /// Uploads a block. Returns whether it is pinned in the shared cache too.
