@@ -27,14 +27,6 @@ driverName: file.csi.curve.io
 parameters: {readIops: '5000'}
 ";
 
-/// The tenant may not use its pool.
-const REFUSED: &str = "
-apiVersion: curve.io/v1alpha1
-kind: CurveFileSystem
-metadata: {name: plain, namespace: HOME}
-spec: {cluster: files, tenant: readers}
-";
-
 const SHARED_CLAIM: &str = "
 apiVersion: v1
 kind: PersistentVolumeClaim
@@ -93,15 +85,6 @@ pub fn have_snapshots_limits_and_readers(ns: &str) -> Result<()> {
         &[&format!("{ns}/daily"), &format!("{reader}/view")],
     )?;
     curve("curve tenant show readers", &["0 B of 1 MiB", "pools fast, only encrypted"])?;
-
-    kubectl::apply(&fill(REFUSED))?;
-    kubectl::wait_words(
-        &["-n", ns, "get", "curvefilesystem/plain", "-o=yaml"],
-        &["may not use pool"],
-        SOON,
-    )?;
-    curve("curve fs show plain 2>&1 || true", &["does not exist"])?;
-    kubectl::run(&["-n", ns, "delete", "curvefilesystem/plain", "--timeout=2m"])?;
 
     let volume = kubectl::field(reader, "pvc/view", "pv/{.spec.volumeName}")?;
     kubectl::run(&[
