@@ -1,14 +1,11 @@
 //! The node on which a volume is created, and its moves to other pools.
 
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use csi_proto::csi::v1::volume_capability::access_mode::Mode;
 use csi_proto::csi::v1::{ControllerModifyVolumeRequest, GetCapacityRequest};
 use curve_types::ANNOTATION_SELECTED_NODE;
-use http::{Request, Response};
-use kube::client::Body;
 use serde_json::json;
 
 use crate::doubles::{CLUSTER, Driver, MIB, block, create_request};
@@ -18,13 +15,10 @@ async fn only_a_local_pool_needs_the_node_of_a_claim_and_has_no_room_on_every_no
     for (is_local, expected) in [(false, (0, None)), (true, (1, Some("node2".to_owned())))] {
         let reads = Arc::new(AtomicUsize::new(0));
         let counted = reads.clone();
-        let api = tower::service_fn(move |_: Request<Body>| {
+        let mut driver = Driver::start_with_objects(move |_| {
             counted.fetch_add(1, Ordering::Relaxed);
-            let claim = json!({"metadata": {"annotations": {ANNOTATION_SELECTED_NODE: "node2"}}});
-            let response = Response::new(Body::from(claim.to_string().into_bytes()));
-            std::future::ready(Ok::<_, Infallible>(response))
+            Some(json!({"metadata": {"annotations": {ANNOTATION_SELECTED_NODE: "node2"}}}))
         });
-        let mut driver = Driver::start_on_kubernetes(kube::Client::new(api, "default"));
         *driver.mds.is_local.lock() = is_local;
         let mut request = create_request("data", 8 * MIB, block(Mode::SingleNodeWriter));
         for (key, value) in [("namespace", "shop"), ("name", "data")] {
