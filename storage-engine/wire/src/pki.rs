@@ -11,7 +11,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use curve_types::VolumeId;
 use rcgen::{
     BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
-    KeyUsagePurpose,
+    KeyUsagePurpose, PKCS_ECDSA_P256_SHA256,
 };
 use thiserror::Error;
 use x509_parser::extensions::GeneralName;
@@ -184,6 +184,11 @@ impl std::fmt::Debug for Identity {
     }
 }
 
+/// `ring` has assembly for P-256, but not for rcgen's default, P-384, which slows every handshake.
+fn new_key() -> Result<KeyPair, rcgen::Error> {
+    KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)
+}
+
 impl Authority {
     /// A new authority for the cluster of that name.
     pub fn generate(cluster: &str) -> Result<Self, PkiError> {
@@ -192,7 +197,7 @@ impl Authority {
 
     /// Without a `validity`, the authority never expires.
     pub fn generate_for(cluster: &str, validity: Option<Validity>) -> Result<Self, PkiError> {
-        let key = KeyPair::generate()?;
+        let key = new_key()?;
         let mut params = CertificateParams::default();
         params.distinguished_name.push(DnType::OrganizationName, "curve");
         params.distinguished_name.push(DnType::CommonName, cluster);
@@ -245,7 +250,7 @@ impl Authority {
         }
         names.extend(volumes.iter().map(|id| format!("{id}{VOLUME_SUFFIX}")));
         let issuer = Issuer::from_ca_cert_pem(&self.cert_pem, KeyPair::from_pem(&self.key_pem)?)?;
-        let key = KeyPair::generate()?;
+        let key = new_key()?;
         let mut params = CertificateParams::new(names)?;
         params.distinguished_name.push(DnType::OrganizationName, role.as_str());
         params.distinguished_name.push(DnType::CommonName, name);
@@ -351,6 +356,19 @@ mod tests {
         let der = CertificateDer::from_pem_slice(identity.cert_pem.as_bytes()).expect("pem");
         let (role, name) = peer_identity(&der).expect("identity");
         assert_eq!((role, name.as_str()), (Role::Agent, "node-1"));
+    }
+
+    #[test]
+    fn new_keys_are_p256_even_under_an_authority_with_another_curve() {
+        let curve = |pem: &str| KeyPair::from_pem(pem).expect("key").algorithm();
+        let new = Authority::generate("demo").expect("authority");
+        assert_eq!(curve(new.key_pem()), &PKCS_ECDSA_P256_SHA256);
+
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P384_SHA384).expect("key");
+        let cert = CertificateParams::default().self_signed(&key).expect("certificate");
+        let existing = Authority::from_pem(&cert.pem(), &key.serialize_pem());
+        let identity = existing.issue(Role::Agent, "node-1").expect("issue");
+        assert_eq!(curve(&identity.key_pem), &PKCS_ECDSA_P256_SHA256);
     }
 
     #[test]

@@ -7,12 +7,15 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result};
 use rcgen::{
     BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
-    KeyUsagePurpose,
+    KeyUsagePurpose, PKCS_ECDSA_P256_SHA256, SignatureAlgorithm,
 };
 
 use super::Cluster;
 use super::network::{CONTROL_PLANE_IP, node_ip};
 use super::node;
+
+/// Handshakes take several times as long with rcgen's default, P-384.
+const ALGORITHM: &SignatureAlgorithm = &PKCS_ECDSA_P256_SHA256;
 
 /// A certificate to make: file name, subject and the names it is valid for.
 struct Leaf {
@@ -42,7 +45,7 @@ pub fn ensure(cluster: &Cluster, nodes: u8) -> Result<()> {
         make_ca(&dir).context("make the cluster's CA")?;
     }
     if !dir.join("sa.key").exists() {
-        let key = KeyPair::generate().context("make the service account key")?;
+        let key = KeyPair::generate_for(ALGORITHM).context("make the service account key")?;
         write(&dir.join("sa.pub"), &key.public_key_pem())?;
         write(&dir.join("sa.key"), &key.serialize_pem())?;
     }
@@ -98,7 +101,7 @@ fn leaves(nodes: u8) -> Vec<Leaf> {
 }
 
 fn make_ca(dir: &Path) -> Result<()> {
-    let key = KeyPair::generate()?;
+    let key = KeyPair::generate_for(ALGORITHM)?;
     let mut params = CertificateParams::new(Vec::new())?;
     params.distinguished_name.push(DnType::CommonName, "curve-e2e");
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
@@ -110,7 +113,7 @@ fn make_ca(dir: &Path) -> Result<()> {
 }
 
 fn make_leaf(dir: &Path, leaf: &Leaf, issuer: &Issuer<'_, KeyPair>) -> Result<()> {
-    let key = KeyPair::generate()?;
+    let key = KeyPair::generate_for(ALGORITHM)?;
     let mut params = CertificateParams::new(leaf.names.clone())?;
     params.distinguished_name.push(DnType::CommonName, leaf.common_name.as_str());
     if let Some(organization) = leaf.organization {
