@@ -10,6 +10,7 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context, Result, ensure};
+use curve_e2e::kubectl;
 
 use self::faults::Faults;
 use self::footprint::Footprints;
@@ -25,6 +26,15 @@ fn setting(name: &str) -> Result<Option<u64>> {
     value.map(parse).transpose()
 }
 
+/// How often the API server was asked to write the status of a CurvePool.
+fn pool_status_writes() -> Result<u64> {
+    let labels = r#"resource="curvepools",scope="resource",subresource="status""#;
+    let metrics = kubectl::run(&["get", "--raw", "/metrics"])?;
+    let requests = metrics.lines().filter(|line| line.starts_with("apiserver_request_total{"));
+    let counts = requests.filter(|line| line.contains(labels));
+    Ok(counts.filter_map(|line| line.rsplit(' ').next()?.parse::<u64>().ok()).sum())
+}
+
 #[test]
 fn verified_data_outlasts_random_faults_in_a_nearly_full_pool_and_nothing_leaks() -> Result<()> {
     let length = Duration::from_secs(60 * setting("CURVE_SOAK_MINUTES")?.unwrap_or(30));
@@ -32,7 +42,11 @@ fn verified_data_outlasts_random_faults_in_a_nearly_full_pool_and_nothing_leaks(
     let seed = setting("CURVE_SOAK_SEED")?.unwrap_or(now);
     println!("CURVE_SOAK_SEED={seed}");
     let site = Site::create()?;
+    let (writes_before, started) = (pool_status_writes()?, Instant::now());
     loads::start(&site)?;
+    // The usage has changed all the time, but a ready pool is reconciled only every 15 s.
+    let writes = pool_status_writes()? - writes_before;
+    ensure!((1..=started.elapsed().as_secs() / 10).contains(&writes), "{writes} status writes");
     let mut ballast = Ballast::create(&site)?;
     site.start_schedules()?;
 

@@ -4,14 +4,15 @@ use std::fmt::Debug;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::future::{LocalBoxFuture, select_all};
-use futures::{FutureExt, StreamExt};
+use futures::future::{LocalBoxFuture, ready, select_all};
+use futures::{FutureExt, StreamExt, TryStreamExt};
 use k8s_openapi::api::apps::v1::{DaemonSet, Deployment, StatefulSet};
 use k8s_openapi::api::batch::v1::CronJob;
 use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Service};
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
 use kube::runtime::controller::{Action, Config, Controller};
-use kube::runtime::reflector::ObjectRef;
+use kube::runtime::reflector::{self, ObjectRef};
+use kube::runtime::{WatchStreamExt, watcher};
 use kube::{Api, Resource, ResourceExt};
 use serde::de::DeserializeOwned;
 
@@ -19,8 +20,8 @@ use super::{claims, lost_nodes, observe};
 use crate::cluster;
 use crate::context::Context;
 use crate::crd::{
-    CurveBackupSchedule, CurveIscsiTarget, CurveNamespaceRestore, CurvePool, CurveRestore,
-    CurveStandby,
+    CurveBackupSchedule, CurveFileSystem, CurveIscsiTarget, CurveNamespaceRestore, CurvePool,
+    CurveRestore, CurveStandby,
 };
 use crate::kubernetes::labels::AGENT_SELECTOR;
 use crate::kubernetes::watched::watcher_config;
@@ -77,6 +78,9 @@ pub async fn run(context: Arc<Context>) {
         labelled(AGENT_SELECTOR),
     )
     .reconcile_all_on(context.watches.agents.changes());
+    let pools = polled(&context, |it: &CurvePool| it.status.as_ref()?.observed_generation);
+    let file_systems =
+        polled(&context, |it: &CurveFileSystem| it.status.as_ref()?.observed_generation);
     context.metrics.report(Resources {
         clusters: clusters.store(),
         schedules: schedules.store(),
@@ -86,8 +90,8 @@ pub async fn run(context: Arc<Context>) {
     select_all([
         claims::run(clusters.store(), &context).boxed_local(),
         drive(Kind::Cluster, clusters, &context, cluster::reconcile),
-        drive(Kind::Pool, of_all(&context), &context, pool::reconcile),
-        drive(Kind::FileSystem, of_all(&context), &context, file_system::reconcile),
+        drive(Kind::Pool, pools, &context, pool::reconcile),
+        drive(Kind::FileSystem, file_systems, &context, file_system::reconcile),
         drive(Kind::Tenant, of_all(&context), &context, async |it, context| {
             tenant::reconcile(&it, &context).await
         }),
@@ -142,6 +146,19 @@ fn namespace_restores(context: &Context) -> Controller<CurveNamespaceRestore> {
     of_all(context).owns(Api::<CurveRestore>::all(context.client.clone()), watcher_config())
 }
 
+/// For objects whose status shows usage, and which are requeued until they are deleted. A change that
+/// leaves the generation observed is no trigger, or each write of the status would cause the next.
+fn polled<K: Object>(context: &Context, observed: fn(&K) -> Option<i64>) -> Controller<K> {
+    let is_trigger = move |event: &watcher::Event<K>| match event {
+        watcher::Event::Apply(object) => observed(object) != object.meta().generation,
+        _ => true,
+    };
+    let (store, writer) = reflector::store();
+    let events = watcher(Api::all(context.client.clone()), watcher_config()).reflect(writer);
+    let triggers = events.try_filter(move |event| ready(is_trigger(event)));
+    Controller::for_stream(triggers.applied_objects(), store)
+}
+
 fn of_all<K: Object>(context: &Context) -> Controller<K> {
     Controller::new(Api::all(context.client.clone()), watcher_config())
 }
@@ -164,6 +181,6 @@ where
     controller
         .with_config(Config::default().concurrency(CONCURRENCY).debounce(DEBOUNCE))
         .run(observed, |_, _, _| Action::requeue(RETRY), context.clone())
-        .for_each(|_| std::future::ready(()))
+        .for_each(|_| ready(()))
         .boxed_local()
 }
