@@ -80,6 +80,7 @@ fn a_chunkserver_needs_at_most_two_snapshots_per_copyset() -> Result<()> {
 }
 
 #[test]
+#[ignore = "long: the metaserver's own tests have a short form"]
 fn a_metaserver_gets_only_the_records_that_changed() -> Result<()> {
     /// Their attributes take 24 MB.
     const COLD_FILES: usize = 750;

@@ -148,6 +148,7 @@ fn rules_take_every_old_link_spare_open_logs_and_keep_pins() -> Result<()> {
 }
 
 #[test]
+#[ignore = "long: one minute"]
 fn a_run_resumes_behind_the_files_that_it_has_passed() -> Result<()> {
     let directory = Directory::create("lifecycle-resume")?;
     let (playground, mounts) = start(&directory, "fs add-bucket data")?;

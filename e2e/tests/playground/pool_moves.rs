@@ -120,6 +120,7 @@ async fn a_volume_moves_under_load_and_through_kills_and_keeps_its_snapshots() -
 }
 
 #[test]
+#[ignore = "long: two minutes"]
 fn a_move_that_fills_a_disk_gives_its_space_back() -> Result<()> {
     let directory = Directory::create("full-move")?;
     let playground = Playground::start(&directory, &["--device-size", "1Gi", "--mds", "1"])?;

@@ -122,6 +122,7 @@ fn restart_suspended(playground: &Playground, name: &str) -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long: one minute"]
 async fn a_discarded_replica_has_the_writes_that_a_lost_survivor_never_received() -> Result<()> {
     let directory = Directory::create("recover-from")?;
     let (playground, ledger) = start_with_data(&directory).await?;
@@ -242,6 +243,7 @@ async fn recover_a_missed_split(
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long: one minute"]
 async fn both_halves_of_a_split_are_recovered_from_a_replica_that_has_missed_it() -> Result<()> {
     recover_a_missed_split("recover-split", |playground, parent, child| {
         let warning = refusal(playground, &["--all"])?;

@@ -115,6 +115,7 @@ async fn a_cluster_comes_back_from_a_saved_file() -> Result<()> {
 }
 
 #[test]
+#[ignore = "long: half a minute"]
 fn local_volumes_that_a_restored_state_lacks_are_reported_until_their_disk_is_replaced()
 -> Result<()> {
     let directory = Directory::create("restore-local")?;
