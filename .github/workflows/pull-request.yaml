@@ -64,6 +64,8 @@ jobs:
 
       - name: Run the checks and tests
         run: cargo xtask test --no-cluster
+      - name: Check the dependencies
+        run: cargo xtask test lints
 
       - name: Upload the logs
         if: failure()

@@ -42,40 +42,38 @@ pub fn log_path(paths: &Paths, name: &str) -> PathBuf {
 
 pub fn check(paths: &Paths) -> Result<Vec<Outcome>> {
     let mut outcomes = lints(paths, Priority::Normal)?;
+    outcomes.extend(dependencies(paths)?);
     let mut crds = test_command(paths);
     outcomes.push(part(paths, "crds drift", crds.args(["--test", "operator", "crds::"])));
     Ok(outcomes)
 }
 
-/// The checks that are not also tests.
+/// The formatter, clippy and shellcheck.
 pub fn lints(paths: &Paths, priority: Priority) -> Result<Vec<Outcome>> {
     let run = |name: &str, args: &[&str]| {
         let mut cargo = cargo(paths);
         cargo.args(args);
         part(paths, name, &mut priority.apply(cargo))
     };
-    let mut outcomes = vec![
-        run("fmt", &["fmt", "--all", "--check"]),
-        run("clippy", &["clippy", "--workspace", "--all-targets", "--", "-D", "warnings"]),
-        // cargo-deny needs the dependencies of all platforms; a build fetches only the host's.
-        run("cargo fetch", &["fetch", "--locked"]),
-    ];
-    let deny = match command::find_program("cargo-deny") {
-        Some(program) => program,
-        None => crates::CARGO_DENY.install(paths)?,
-    };
-    outcomes.push(part(
-        paths,
-        "cargo deny",
-        Command::new(deny)
-            .current_dir(&paths.repo)
-            // Skips advisories, whose database needs network access.
-            .args(["--offline", "check", "bans", "licenses", "sources"]),
-    ));
     step("linters", |step| packages::ensure_all(packages::LINTERS, step))?;
     let mut shellcheck = Command::new("shellcheck");
-    outcomes.push(part(paths, "shellcheck", shellcheck.args(SCRIPTS).current_dir(&paths.repo)));
-    Ok(outcomes)
+    Ok(vec![
+        run("fmt", &["fmt", "--all", "--check"]),
+        run("clippy", &["clippy", "--workspace", "--all-targets", "--", "-D", "warnings"]),
+        part(paths, "shellcheck", shellcheck.args(SCRIPTS).current_dir(&paths.repo)),
+    ])
+}
+
+/// Checks the dependencies against `deny.toml`. The first run builds cargo-deny, which takes minutes.
+pub fn dependencies(paths: &Paths) -> Result<Vec<Outcome>> {
+    let mut deny = Command::new(crates::CARGO_DENY.install(paths)?);
+    // Skips advisories, whose database needs network access.
+    deny.args(["--offline", "check", "bans", "licenses", "sources"]).current_dir(&paths.repo);
+    Ok(vec![
+        // cargo-deny needs the dependencies of all platforms; a build fetches only the host's.
+        part(paths, "cargo fetch", cargo(paths).args(["fetch", "--locked"])),
+        part(paths, "cargo deny", &mut deny),
+    ])
 }
 
 pub fn fix(paths: &Paths) -> Result<Vec<Outcome>> {

@@ -110,17 +110,12 @@ impl<'a> Run<'a> {
         let (tools, nextest) = report.stage("tools", || {
             packages::install()?;
             let modules = if part.needs_cluster() { &[] } else { LOCAL_MODULES };
-            let tools = step("Go programs", |step| Tools::ensure(paths, step, modules))?;
-            if matches!(part, Part::All { .. } | Part::Playground) {
-                crates::FSX.install(paths)?;
-                crates::PJDFSTEST.install(paths)?;
-                step("virtual machine", |step| crate::vm::image(paths, step))?;
-                if selection.long {
-                    crate::conda::MINIO.install(paths)?;
-                    crate::conda::VAULT.install(paths)?;
-                }
-            }
-            Ok((tools, crates::NEXTEST.install(paths)?))
+            // Each lane compiles while the other waits for downloads.
+            thread::scope(|scope| {
+                let others = scope.spawn(|| install_other_tools(paths, selection));
+                let tools = step("Go programs", |step| Tools::ensure(paths, step, modules));
+                Ok((tools?, join(others)?))
+            })
         })?;
         let tests_dir = Path::new(scratch::TESTS_DIR);
         scratch::remove_abandoned(tests_dir)?;
@@ -147,7 +142,10 @@ impl<'a> Run<'a> {
             }
             Part::Soak => self.soak(&self.build_programs()?).and(self.remove_cluster_in_ci()),
             Part::Upgrade => self.upgrade(),
-            Part::Lints => self.check(Priority::Normal),
+            Part::Lints => {
+                check::dependencies(self.paths)?.into_iter().for_each(|o| self.report.add(o));
+                self.check(Priority::Normal)
+            }
             Part::Packaging => {
                 for check in [checks::workflows, checks::arm64, checks::dockerfile] {
                     self.report.add(check(self.paths));
@@ -247,6 +245,20 @@ impl<'a> Run<'a> {
     fn suite(&self, suite: &Suite, binaries: &Binaries) -> Result<bool> {
         self.run_suite(suite, self.suite_command(suite, binaries))
     }
+}
+
+/// Installs what is not built with Go, and returns cargo-nextest.
+fn install_other_tools(paths: &Paths, selection: &Selection) -> Result<PathBuf> {
+    if matches!(selection.part, Part::All { .. } | Part::Playground) {
+        crates::FSX.install(paths)?;
+        crates::PJDFSTEST.install(paths)?;
+        step("virtual machine", |step| crate::vm::image(paths, step))?;
+        if selection.long {
+            crate::conda::MINIO.install(paths)?;
+            crate::conda::VAULT.install(paths)?;
+        }
+    }
+    crates::NEXTEST.install(paths)
 }
 
 fn seeds(workload: Workload, long: bool) -> u64 {
