@@ -20,8 +20,8 @@ use super::{claims, lost_nodes, observe};
 use crate::cluster;
 use crate::context::Context;
 use crate::crd::{
-    CurveBackupSchedule, CurveFileSystem, CurveIscsiTarget, CurveNamespaceRestore, CurvePool,
-    CurveRestore, CurveStandby,
+    CurveBackupSchedule, CurveCluster, CurveFileSystem, CurveIscsiTarget, CurveNamespaceRestore,
+    CurvePool, CurveRestore, CurveStandby,
 };
 use crate::kubernetes::labels::AGENT_SELECTOR;
 use crate::kubernetes::watched::watcher_config;
@@ -54,18 +54,7 @@ impl<K: Resource<DynamicType = ()> + Clone + Debug + DeserializeOwned + Send + S
 pub async fn run(context: Arc<Context>) {
     let (client, namespace) = (|| context.client.clone(), &context.settings.namespace);
     let labelled = |labels| watcher_config().labels(labels);
-    let ours = || labelled("app.kubernetes.io/managed-by=curve-operator");
-    let clusters = of_all(&context)
-        .owns(Api::<StatefulSet>::all(client()), ours())
-        .owns(Api::<Service>::all(client()), ours())
-        .owns(Api::<PodDisruptionBudget>::all(client()), ours())
-        // A new node may resolve a shortage, and needs its own connection Secret.
-        .reconcile_all_on(context.watches.nodes.changes())
-        // The existence of a CurvePool decides whether the default pool is created.
-        .watches(Api::<CurvePool>::all(client()), watcher_config(), |pool| {
-            let cluster = pool::cluster_of(&pool);
-            Some(ObjectRef::new(&cluster.name).within(&cluster.namespace))
-        });
+    let clusters = clusters(&context);
     let gateways = of_all::<CurveIscsiTarget>(&context)
         .owns(Api::<Deployment>::all(client()), labelled(iscsi::LABEL_TARGET))
         .owns(Api::<Service>::all(client()), labelled(iscsi::LABEL_TARGET));
@@ -132,6 +121,22 @@ pub async fn run(context: Arc<Context>) {
         lost_nodes::run(&context).boxed_local(),
     ])
     .await;
+}
+
+fn clusters(context: &Context) -> Controller<CurveCluster> {
+    let client = || context.client.clone();
+    let ours = || watcher_config().labels("app.kubernetes.io/managed-by=curve-operator");
+    of_all(context)
+        .owns(Api::<StatefulSet>::all(client()), ours())
+        .owns(Api::<Service>::all(client()), ours())
+        .owns(Api::<PodDisruptionBudget>::all(client()), ours())
+        // A new node may resolve a shortage, and needs its own connection Secret.
+        .reconcile_all_on(context.watches.nodes.changes())
+        // The existence of a CurvePool decides whether the default pool is created.
+        .watches(Api::<CurvePool>::all(client()), watcher_config(), |pool| {
+            let cluster = pool::cluster_of(&pool);
+            Some(ObjectRef::new(&cluster.name).within(&cluster.namespace))
+        })
 }
 
 /// Also follows the claims that have an object of this kind as their data source.
