@@ -21,7 +21,7 @@ use crate::cluster;
 use crate::context::Context;
 use crate::crd::{
     CurveBackupSchedule, CurveCluster, CurveFileSystem, CurveIscsiTarget, CurveNamespaceRestore,
-    CurvePool, CurveRestore, CurveStandby,
+    CurvePool, CurveRestore, CurveStandby, CurveTenant, CurveWarmup,
 };
 use crate::kubernetes::labels::AGENT_SELECTOR;
 use crate::kubernetes::watched::watcher_config;
@@ -70,6 +70,8 @@ pub async fn run(context: Arc<Context>) {
     let pools = polled(&context, |it: &CurvePool| it.status.as_ref()?.observed_generation);
     let file_systems =
         polled(&context, |it: &CurveFileSystem| it.status.as_ref()?.observed_generation);
+    let tenants = polled(&context, |it: &CurveTenant| it.status.as_ref()?.observed_generation);
+    let warmups = polled(&context, |it: &CurveWarmup| it.status.as_ref()?.observed_generation);
     context.metrics.report(Resources {
         clusters: clusters.store(),
         schedules: schedules.store(),
@@ -81,10 +83,10 @@ pub async fn run(context: Arc<Context>) {
         drive(Kind::Cluster, clusters, &context, cluster::reconcile),
         drive(Kind::Pool, pools, &context, pool::reconcile),
         drive(Kind::FileSystem, file_systems, &context, file_system::reconcile),
-        drive(Kind::Tenant, of_all(&context), &context, async |it, context| {
+        drive(Kind::Tenant, tenants, &context, async |it, context| {
             tenant::reconcile(&it, &context).await
         }),
-        drive(Kind::Warmup, of_all(&context), &context, async |it, context| {
+        drive(Kind::Warmup, warmups, &context, async |it, context| {
             warmup::reconcile(&it, &context).await
         }),
         drive(Kind::IscsiTarget, gateways, &context, async |it, context| {
@@ -151,8 +153,8 @@ fn namespace_restores(context: &Context) -> Controller<CurveNamespaceRestore> {
     of_all(context).owns(Api::<CurveRestore>::all(context.client.clone()), watcher_config())
 }
 
-/// For objects whose status shows usage, and which are requeued until they are deleted. A change that
-/// leaves the generation observed is no trigger, or each write of the status would cause the next.
+/// For objects whose status shows usage or progress, and which are requeued until they are deleted. A
+/// change that leaves the generation observed is no trigger, or each status write would cause the next.
 fn polled<K: Object>(context: &Context, observed: fn(&K) -> Option<i64>) -> Controller<K> {
     let is_trigger = move |event: &watcher::Event<K>| match event {
         watcher::Event::Apply(object) => observed(object) != object.meta().generation,
