@@ -142,6 +142,7 @@ fn a_tenant_gets_its_quota_and_policies_and_nothing_of_others() -> Result<()> {
             "{bad:?}"
         );
     }
+    all.creates_no_file_system_in_a_forbidden_pool()?;
     all.apply(TENANT, &[])?;
     all.wait_ready("curvefilesystem/data")?;
     all.follows_policies()?;
@@ -181,6 +182,16 @@ impl Namespaces<'_> {
 
     fn claim(&self, namespace: &str, name: &str, driver: &str, size: &str) -> Result<()> {
         workload::claim_of(&format!("{}-{driver}", self.home), namespace, name, "Filesystem", size)
+    }
+
+    fn creates_no_file_system_in_a_forbidden_pool(&self) -> Result<()> {
+        self.apply(TENANT, &[("quota:", "pools: [fast], quota:")])?;
+        let message = "-o=jsonpath={.status.conditions[*].message}";
+        let get = ["-n", self.home, "get", "curvefilesystem/data", message];
+        kubectl::wait_words(&get, &["may not use pool \"default\": expected one of fast"], SOON)?;
+        let listed = kubectl::exec(self.home, "own-mds-0", "curve fs list -o json")?;
+        ensure!(!listed.contains("\"data\""), "{listed}");
+        Ok(())
     }
 
     fn follows_policies(&self) -> Result<()> {
