@@ -1,7 +1,7 @@
 //! A line chart of the recent reads and writes.
 
 use curve_wire::proto::IoRates;
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use crate::model::{HISTORY, Model};
 
@@ -14,7 +14,7 @@ pub fn chart(
     title: &str,
     values: fn(&IoRates) -> [u64; 2],
     format: fn(u64) -> String,
-) -> Markup {
+) -> Html {
     let samples = Vec::from_iter(
         model.history.iter().map(|(at, rates)| (at.elapsed().as_secs_f64(), values(rates))),
     );

@@ -3,7 +3,7 @@
 use curve_report::text::{backlog_text, count_text, latency_text};
 use curve_types::ByteSize;
 use curve_wire::proto::{ClusterStatus, Health};
-use maud::{DOCTYPE, Markup, PreEscaped, html};
+use maud::{DOCTYPE, Html, html};
 
 use crate::advice::advise;
 use crate::chart::chart;
@@ -13,7 +13,7 @@ use crate::tables;
 const REFRESH_SECS: u32 = 3;
 
 /// A live page reloads itself. A paused one does not, and lists every volume.
-pub fn render(model: &Model, is_live: bool) -> Markup {
+pub fn render(model: &Model, is_live: bool) -> Html {
     let status = model.status.as_ref().map(|(_, status)| status);
     let name = status.map_or("", |status| &status.cluster_name);
     let current = status.filter(|_| model.error.is_none());
@@ -26,7 +26,7 @@ pub fn render(model: &Model, is_live: bool) -> Markup {
                 @if is_live { meta http-equiv="refresh" content=(REFRESH_SECS); }
                 link rel="icon" href="data:,";
                 title { (headline) " · Curve " (name) }
-                style { (PreEscaped(include_str!("style.css"))) }
+                style { (Html::from_already_escaped_const(include_str!("style.css"))) }
             }
             body {
                 header {
@@ -69,7 +69,7 @@ fn headline(status: &ClusterStatus) -> (&'static str, &'static str) {
     }
 }
 
-fn health(model: &Model, status: &ClusterStatus) -> Markup {
+fn health(model: &Model, status: &ClusterStatus) -> Html {
     let advice = advise(status);
     let copysets = status.copysets_whole + status.copysets_degraded + status.copysets_unavailable;
     let disks_up = status.devices.iter().filter(|device| device.up).count();
@@ -97,7 +97,7 @@ fn health(model: &Model, status: &ClusterStatus) -> Markup {
     }
 }
 
-fn unreachable(model: &Model) -> Markup {
+fn unreachable(model: &Model) -> Html {
     html! {
         ul {
             li { (model.error.as_deref().unwrap_or_default()) }
@@ -113,7 +113,7 @@ fn unreachable(model: &Model) -> Markup {
     }
 }
 
-fn progress(title: &str, Progress { left, peak }: &Progress) -> Markup {
+fn progress(title: &str, Progress { left, peak }: &Progress) -> Html {
     html! {
         @if left.replicas > 0 {
             section {
@@ -124,7 +124,7 @@ fn progress(title: &str, Progress { left, peak }: &Progress) -> Markup {
     }
 }
 
-fn charts(model: &Model) -> Markup {
+fn charts(model: &Model) -> Html {
     let rate = |bytes| format!("{}/s", ByteSize(bytes));
     let latency = |micros| if micros == 0 { "–".to_owned() } else { latency_text(micros) };
     html! {

@@ -7,14 +7,14 @@ use curve_report::text::{
 };
 use curve_types::{ByteSize, METADATA_CLASS, abbreviate};
 use curve_wire::proto::{ClusterStatus, DeviceStatus, Duty, PoolStatus};
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use crate::model::Model;
 
 /// Keeps the page quick to reload.
 const LIVE_ROWS_MAX: usize = 50;
 
-fn table(title: &str, head: &[&str], rows: Vec<Markup>) -> Markup {
+fn table(title: &str, head: &[&str], rows: Vec<Html>) -> Html {
     html! {
         section {
             h2 { (title) }
@@ -30,14 +30,14 @@ fn table(title: &str, head: &[&str], rows: Vec<Markup>) -> Markup {
     }
 }
 
-fn usage(used: u64, total: u64) -> Markup {
+fn usage(used: u64, total: u64) -> Html {
     html! {
         progress aria-label="Used" max=(total.max(1)) value=(used) {}
         (ByteSize(used)) span.muted { " of " (ByteSize(total)) }
     }
 }
 
-pub fn pools(status: &ClusterStatus) -> Markup {
+pub fn pools(status: &ClusterStatus) -> Html {
     let row = |status: &PoolStatus| {
         let pool = status.pool.clone().unwrap_or_default();
         html! {
@@ -60,7 +60,7 @@ pub fn pools(status: &ClusterStatus) -> Markup {
     )
 }
 
-pub fn servers(status: &ClusterStatus) -> Markup {
+pub fn servers(status: &ClusterStatus) -> Html {
     let row = |device: &DeviceStatus| {
         let class = if !device.up {
             "error"
@@ -86,7 +86,7 @@ pub fn servers(status: &ClusterStatus) -> Markup {
     )
 }
 
-fn figures(Figures { size, used, snapshots, rates, backed_up_unix_ms }: Figures) -> Markup {
+fn figures(Figures { size, used, snapshots, rates, backed_up_unix_ms }: Figures) -> Html {
     html! {
         td { @match used { Some(used) => (usage(used, size)), None => (ByteSize(size)) } }
         td { (count_text(rates.reads.saturating_add(rates.writes))) }
@@ -96,7 +96,7 @@ fn figures(Figures { size, used, snapshots, rates, backed_up_unix_ms }: Figures)
     }
 }
 
-pub fn claims(model: &Model, is_live: bool) -> Markup {
+pub fn claims(model: &Model, is_live: bool) -> Html {
     let of_claim = |Claim { claim, details, figures: own }: &Claim| {
         html! {
             td.name { (claim.full_name()) @if claim.is_of_files() { span.muted { " files" } } }
@@ -126,7 +126,7 @@ pub fn claims(model: &Model, is_live: bool) -> Markup {
     }
 }
 
-pub fn volumes(model: &Model, is_live: bool) -> Markup {
+pub fn volumes(model: &Model, is_live: bool) -> Html {
     let names =
         |all: &[String]| if is_live { abbreviate(all, NAMES_SHOWN) } else { all.join(", ") };
     let row = |entry: &Entry| {
