@@ -136,13 +136,13 @@ fn a_tenant_gets_its_quota_and_policies_and_nothing_of_others() -> Result<()> {
     workload::pod(team, "block", "block", "Filesystem", None)?;
     workload::wait_running(team, "block")?;
     workload::delete_pod(team, "block")?;
+    all.creates_no_file_system_in_a_forbidden_pool()?;
     for bad in [("/volumes", "volumes"), ("after: 1s,", ""), ("after: 1s", "after: 6M")] {
         ensure!(
             all.apply(TENANT, &[bad]).is_err_and(|error| error.to_string().contains("rule cold: ")),
             "{bad:?}"
         );
     }
-    all.creates_no_file_system_in_a_forbidden_pool()?;
     all.apply(TENANT, &[])?;
     all.wait_ready("curvefilesystem/data")?;
     all.follows_policies()?;
