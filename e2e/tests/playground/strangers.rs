@@ -133,7 +133,8 @@ fn a_cluster_with_the_earlier_defaults_becomes_private_and_encrypted() -> Result
         let options = [&options[..], &["--feature-level", level]].concat();
         let playground = Playground::start(&directory, &options)?;
         playground.curve(&["fs", "create", mode])?;
-        wait::until(mode, PATIENCE, || match playground.curve(&["encryption", "show"]) {
+        // A session that the first run has left open blocks the new level for its lease of 30 s.
+        wait::until(mode, 3 * PATIENCE, || match playground.curve(&["encryption", "show"]) {
             Ok(said) if said.contains(mode) => Ok(()),
             other => Err(format!("{other:?}")),
         })?;
