@@ -6,12 +6,14 @@
 
 use std::time::Duration;
 
-use crate::cluster::{CHUNKSERVERS, Topology};
-use crate::hosts::Hosts;
+use curve_testbed::hosts::Hosts;
+
+use crate::cluster::{self, Topology};
 use crate::run::{FORMED_WITHIN, Run};
 use crate::workload::{self, Shared};
 use crate::{faults, invariants, local, progress, witness};
 
+pub const CHUNKSERVERS: [&str; 4] = *cluster::CHUNKSERVERS.first_chunk().expect("there are more");
 pub const TOPOLOGY: Topology = Topology {
     chunkservers: &CHUNKSERVERS,
     metaservers: &[],

@@ -10,6 +10,8 @@ use curve_client::MdsClient;
 use curve_diskserver::{DiskServerError, DiskServerOptions, ReadPolicy, StoreOptions};
 use curve_mds::MdsOptions;
 use curve_metaserver::MetaServerOptions;
+use curve_testbed::hosts::Hosts;
+use curve_testbed::network::Name;
 use curve_types::{ByteSize, METADATA_CLASS};
 use curve_wire::auth::Key;
 use curve_wire::pki::{Authority, CLUSTER_KEY_FILE, Identity, MASTER_KEY_FILE, Role};
@@ -17,18 +19,11 @@ use curve_wire::tls::Certificates;
 use tokio::sync::mpsc;
 
 use crate::faults::{MDS_ROT, METASERVER_ROT, RECORDS_ROT};
-use crate::hosts::Hosts;
-use crate::network::Name;
 use crate::tally::Tally;
 
 pub const MDS: [&str; 3] = ["mds-0", "mds-1", "mds-2"];
-pub const CHUNKSERVERS: [&str; 4] = ["cs-0", "cs-1", "cs-2", "cs-3"];
-pub const METASERVERS: [&str; 4] = ["ms-0", "ms-1", "ms-2", "ms-3"];
-
-/// The servers of all topologies.
-pub fn all_servers() -> impl Iterator<Item = Name> {
-    MDS.into_iter().chain(CHUNKSERVERS).chain(METASERVERS)
-}
+pub const CHUNKSERVERS: [&str; 6] = ["cs-0", "cs-1", "cs-2", "cs-3", "cs-4", "cs-5"];
+pub const METASERVERS: [&str; 6] = ["ms-0", "ms-1", "ms-2", "ms-3", "ms-4", "ms-5"];
 
 /// The hosts of a simulation besides the MDS.
 #[derive(Clone, Copy)]
@@ -63,6 +58,7 @@ pub struct Cluster {
     pub topology: Topology,
     dir: PathBuf,
     read_policy: ReadPolicy,
+    pub authority: Authority,
     client: Identity,
 }
 
@@ -70,7 +66,7 @@ fn any(port: u16) -> SocketAddr {
     SocketAddr::from(([0, 0, 0, 0], port))
 }
 
-fn endpoints() -> Vec<String> {
+pub fn endpoints() -> Vec<String> {
     MDS.iter().map(|name| format!("{name}:{GRPC}")).collect()
 }
 
@@ -92,7 +88,7 @@ impl Cluster {
             }
         }
         let client = authority.issue(Role::Admin, "client")?;
-        Ok(Self { topology, dir: dir.to_owned(), read_policy, client })
+        Ok(Self { topology, dir: dir.to_owned(), read_policy, authority, client })
     }
 
     /// The device of the server of that name.
@@ -107,7 +103,7 @@ impl Cluster {
         self.dir.join(name).join("records")
     }
 
-    fn mds(&self, name: &str) -> Result<MdsOptions> {
+    pub fn mds(&self, name: &str) -> Result<MdsOptions> {
         let peer = |name: &str| format!("{name},{name}:{GRPC},{name}:{RAFT}").parse();
         Ok(MdsOptions {
             master_key: Default::default(),
@@ -126,14 +122,15 @@ impl Cluster {
         })
     }
 
-    fn disk_server(&self, name: &str) -> DiskServerOptions {
+    pub fn disk_server(&self, name: &str) -> DiskServerOptions {
+        let device_class = if METASERVERS.contains(&name) { METADATA_CLASS } else { "" };
         DiskServerOptions {
             name: name.to_owned(),
             host: name.to_owned(),
             zone: String::new(),
             zone_file: None,
             wipe_foreign_signatures: false,
-            device_class: String::new(),
+            device_class: device_class.to_owned(),
             device: self.device(name),
             device_size: Some(ByteSize(128 << 20)),
             log_device: None,
@@ -182,12 +179,11 @@ impl Cluster {
             });
         }
         for &name in self.topology.metaservers {
-            let device_class = METADATA_CLASS.to_owned();
-            let disk = DiskServerOptions { device_class, ..self.disk_server(name) };
+            let disk = self.disk_server(name);
             let records = self.records(name);
             let tally = tally.clone();
             hosts.add(name, move || {
-                let run = run_metaserver(disk.clone(), records.clone());
+                let run = run_metaserver(disk.clone(), records.clone(), std::future::pending());
                 let tally = tally.clone();
                 async move { ended(&tally, name, run.await) }
             });
@@ -197,7 +193,11 @@ impl Cluster {
 }
 
 /// A metaserver with its background jobs.
-async fn run_metaserver(disk: DiskServerOptions, records: PathBuf) -> Result<(), DiskServerError> {
+pub async fn run_metaserver(
+    disk: DiskServerOptions,
+    records: PathBuf,
+    shutdown: impl Future<Output = ()> + Send,
+) -> Result<(), DiskServerError> {
     let certificates = Certificates::load(&disk.tls_dir).expect("the simulation has written them");
     let mds = MdsClient::connect(&disk.mds, certificates).expect("the endpoints are valid");
     // A killed process has no descriptors left, but a simulated one may have leaked fjall's lock.
@@ -209,7 +209,7 @@ async fn run_metaserver(disk: DiskServerOptions, records: PathBuf) -> Result<(),
     tokio::spawn(curve_fs::run_background_work(mds, disk.name.clone(), due));
     let options =
         MetaServerOptions { disk, records, records_size: None, cache: ByteSize(1 << 20), gc_queue };
-    curve_metaserver::run(options, std::future::pending()).await
+    curve_metaserver::run(options, shutdown).await
 }
 
 /// A client's credentials.

@@ -20,6 +20,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use curve_store::{DeviceState, SimDisk, inspect, unmarked_payloads};
+use curve_testbed::hosts::Hosts;
+use curve_testbed::machine::Devices;
+use curve_testbed::network::{self, Link};
 use curve_types::DeviceId;
 use curve_wire::net::SILENCE_MAX;
 use rand::rngs::StdRng;
@@ -27,9 +30,6 @@ use rand::seq::{IndexedRandom, IteratorRandom};
 use rand::{RngExt, SeedableRng};
 
 use crate::cluster::Cluster;
-use crate::hosts::Hosts;
-use crate::machine::Devices;
-use crate::network::{self, Link};
 use crate::tally::Tally;
 use crate::witness::Witnesses;
 

@@ -7,7 +7,7 @@
 mod admin;
 mod agent;
 mod appends;
-mod bucket;
+pub mod bucket;
 mod calls;
 mod ending;
 mod faults;
@@ -32,6 +32,8 @@ mod world;
 use std::rc::Rc;
 use std::time::Duration;
 
+use curve_testbed::hosts::Hosts;
+use curve_testbed::network::Name;
 use curve_wire::file::RESERVATION_TTL;
 
 use self::agent::Node;
@@ -39,8 +41,6 @@ use self::faults::FileFaults;
 pub use self::world::revocations;
 use self::world::{Phase, World};
 use crate::cluster::{CHUNKSERVERS, METASERVERS, Topology};
-use crate::hosts::Hosts;
-use crate::network::Name;
 use crate::run::{FORMED_WITHIN, Run};
 
 const NODES: [&str; 3] = ["node-0", "node-1", "node-2"];

@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
+use curve_testbed::hosts::Hosts;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use rand::{RngExt, SeedableRng};
 
 use crate::faults::{self, Faults};
-use crate::hosts::Hosts;
 use crate::run::Run;
 use crate::workload::{Shared, moves};
 

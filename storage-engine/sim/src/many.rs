@@ -6,9 +6,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
+use curve_sim::Report;
 use parking_lot::Mutex;
-
-use crate::Report;
 
 /// With fewer seeds a kind of fault may be missing by chance.
 const SEEDS_FOR_ALL_FAULTS: u64 = 20;

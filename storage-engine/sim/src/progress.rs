@@ -6,13 +6,13 @@ use std::time::Duration;
 use anyhow::Result;
 use curve_client::pattern::fill;
 use curve_client::{AttachOptions, BlockDevice, MdsClient, Volume};
+use curve_testbed::hosts::Hosts;
+use curve_testbed::machine::Devices;
 use curve_types::{BLOCK_SIZE, CHUNK_SIZE};
 use futures::future::try_join_all;
 use tokio::time::{Instant, sleep};
 
 use crate::cluster::{CHUNKSERVERS, Cluster};
-use crate::hosts::Hosts;
-use crate::machine::Devices;
 use crate::workload::{Shared, make};
 
 pub const CAUGHT_UP: &str = "replicas caught up under load";

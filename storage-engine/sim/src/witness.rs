@@ -7,12 +7,12 @@ use std::sync::Arc;
 use bytes::Bytes;
 use curve_raft::witness::{ReplicaId, Term, Witness};
 use curve_store::{LogPosition, Vote};
+use curve_testbed::network::{self, Name};
 use curve_types::{CopysetId, DeviceId, Epoch, SessionId};
 use curve_wire::chunk::{Command, decode_reply};
 use parking_lot::{Mutex, MutexGuard};
 
 use crate::invariants::{Leaders, Promises};
-use crate::network::{self, Name};
 
 const MEMBERS_CHANGED: &str = "members changed";
 const LEADER_MOVED: &str = "leader moved by order";

@@ -18,16 +18,16 @@ use curve_client::pattern::{examine, fill};
 use curve_client::{
     AttachOptions, BlockDevice, CreateVolume, MdsClient, Session, Volume, VolumeOptions,
 };
+use curve_testbed::network::{self, Name};
 use curve_types::{BLOCK_SIZE, CHUNK_SIZE, StripeUnit, VolumeLimits};
 use curve_wire::follower_read;
 use futures::future::OptionFuture;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
-use crate::cluster::CHUNKSERVERS;
+use crate::blocks::CHUNKSERVERS;
 use crate::history::{History, Kind};
 use crate::local;
-use crate::network::{self, Name};
 use crate::tally::Tally;
 
 /// The pool that every cluster starts with.

@@ -8,6 +8,7 @@ use std::time::Duration;
 use anyhow::{Result, ensure};
 use curve_client::{FileStore, MdsClient};
 use curve_fs::{FileSystem, Maintenance, MetadataClient};
+use curve_testbed::os;
 use curve_types::Ino;
 use curve_wire::proto::policy_change::Kind as Policy;
 use curve_wire::proto::{self, Lifecycle, LifecycleRule, SetQuota, SharedCache, Warmup};
@@ -26,7 +27,6 @@ use super::scratch::{self, Scratch};
 use super::unmounts::Unmounts;
 use super::world::{FILE_SYSTEM, Phase, Workloads, World};
 use super::{ADMIN, bucket, ending, full_pool, imports, snapshots};
-use crate::os;
 
 pub const POOL: &str = "default";
 pub const TIGHT_QUOTA: u64 = 250_000;
@@ -114,16 +114,9 @@ impl Admin {
         let is_ready = status.devices.iter().filter(|device| device.up).count() == 6;
         ensure!(is_ready && status.copysets_whole > 0, "not ready: {:?}", status.messages);
         let features = &self.world.features;
-        let bucket = proto::Bucket {
-            name: bucket::NAME.into(),
-            endpoint: bucket::ENDPOINT.into(),
-            access_key: "key".into(),
-            secret_key: "secret".into(),
-            ..proto::Bucket::default()
-        };
         let store = FileStore {
             pool: (features.store != Store::Bucket).then(|| POOL.to_owned()),
-            bucket: (features.store != Store::Pool).then_some(bucket),
+            bucket: (features.store != Store::Pool).then(bucket::settings),
             encrypted: features.is_encrypted,
         };
         if self.mds.get_file_system(FILE_SYSTEM).await.is_err() {

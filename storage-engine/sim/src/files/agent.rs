@@ -12,6 +12,8 @@ use std::time::Duration;
 
 use curve_client::MdsClient;
 use curve_fs::{FileSystem, Sessions};
+use curve_testbed::hosts;
+use curve_testbed::network::Name;
 use futures::future::{LocalBoxFuture, join_all};
 use nix::sys::memfd::{MFdFlags, memfd_create};
 use nix::unistd::{Whence, lseek64};
@@ -23,8 +25,6 @@ use super::features::Trash;
 use super::mount::{Mount, Status};
 use super::world::{FILE_SYSTEM, Phase, World};
 use super::{appends, locks, project, races, ranges, replacements, scratch, unmounts};
-use crate::hosts;
-use crate::network::Name;
 
 const RETRY: Duration = Duration::from_millis(500);
 /// The agent then begins again with the next incarnation.

@@ -9,6 +9,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
 use curve_fs::Position;
+use curve_testbed::network;
 use curve_types::Ino;
 use curve_wire::file::INLINE_LEN_MAX;
 use rand::RngExt;
@@ -17,7 +18,6 @@ use super::agent::Program;
 use super::calls::File;
 use super::mount::Mount;
 use super::world::{World, pattern};
-use crate::network;
 
 /// Keeps the file within one read.
 const BYTES_MAX: usize = 900 << 10;

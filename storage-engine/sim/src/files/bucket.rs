@@ -8,6 +8,8 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use curve_testbed::{network, os};
+use curve_wire::proto;
 use http::header::{CONTENT_LENGTH, CONTENT_RANGE, ETAG, LAST_MODIFIED, RANGE};
 use http::{Method, Response, StatusCode};
 use http_body_util::BodyExt;
@@ -19,11 +21,21 @@ use rand::rngs::StdRng;
 use tokio::time::sleep;
 
 use super::source::{self, Source};
-use crate::{network, os};
 
 pub const NAME: &str = "bucket";
 /// Nothing connects to it: `curve_bucket::simulate` replaces the HTTP client.
 pub const ENDPOINT: &str = "http://s3.invalid";
+
+/// The bucket as the MDS stores it.
+pub fn settings() -> proto::Bucket {
+    proto::Bucket {
+        name: NAME.into(),
+        endpoint: ENDPOINT.into(),
+        access_key: "key".into(),
+        secret_key: "secret".into(),
+        ..proto::Bucket::default()
+    }
+}
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Health {
@@ -88,7 +100,7 @@ impl Bucket {
         state.wall_offset_secs += by_secs;
     }
 
-    pub fn with_source<T>(&self, work: impl FnOnce(&mut Source) -> T) -> T {
+    pub(crate) fn with_source<T>(&self, work: impl FnOnce(&mut Source) -> T) -> T {
         work(&mut self.0.lock().source)
     }
 

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use curve_fs::{Garbage, Maintenance, MetadataClient, Position};
+use curve_testbed::hosts::TICK;
 use curve_types::Ino;
 use curve_wire::proto::policy_change::Kind as Policy;
 use curve_wire::proto::{self, Lifecycle, SharedCache};
@@ -19,7 +20,6 @@ use super::tree::{self, Detail};
 use super::world::{FILE_SYSTEM, RESTORED, pattern};
 use super::{ADMIN, EXTRA_EXPIRIES, handovers};
 use crate::faults::RECORDS_ROT;
-use crate::hosts::TICK;
 use crate::invariants::compare_replicas;
 
 const IDLE_NAME: Name = Name::from_static(b"idle");

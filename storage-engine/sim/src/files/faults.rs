@@ -4,6 +4,8 @@
 use std::rc::Rc;
 use std::time::Duration;
 
+use curve_testbed::hosts::Hosts;
+use curve_testbed::network::Name;
 use rand::RngExt;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
@@ -15,8 +17,6 @@ use super::rot::Rot;
 use super::world::World;
 use crate::cluster::MDS;
 use crate::faults::{self, CLIENT_KILLED, Faults};
-use crate::hosts::Hosts;
-use crate::network::Name;
 use crate::run::Run;
 
 const AGENT_KILLED: &str = "agent killed";

@@ -9,14 +9,14 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use curve_fs::FileSystem;
+use curve_testbed::hosts::{self, TICK};
+use curve_testbed::network::{self, Name};
 use futures::future::LocalBoxFuture;
 use rand::RngExt;
 use tokio::sync::{Notify, oneshot, watch};
 use tokio::task::JoinSet;
 
 use super::world::{INTERRUPTED, RESENT, World};
-use crate::hosts::{self, TICK};
-use crate::network::{self, Name};
 use crate::tally::Tally;
 
 /// The agent has one mount for each attachment.

@@ -14,6 +14,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
+use curve_testbed::network;
 use curve_types::Ino;
 use rand::RngExt;
 use rand::seq::SliceRandom;
@@ -27,7 +28,6 @@ use super::features::Trash;
 use super::mount::{Mount, Status};
 use super::tree::{self, Detail};
 use super::world::{RECOVERED, REFUSED, World};
-use crate::network;
 
 pub struct Projects {
     all: Vec<RefCell<Project>>,

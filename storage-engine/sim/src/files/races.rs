@@ -8,6 +8,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
+use curve_testbed::network;
 use curve_types::Ino;
 use curve_wire::proto::RenameFile;
 use rand::RngExt;
@@ -18,7 +19,6 @@ use super::calls::{Name, errno};
 use super::mount::Mount;
 use super::tree::{self, Detail};
 use super::world::World;
-use crate::network;
 
 const DIRECTORIES: usize = 4;
 const FILES: usize = 2;

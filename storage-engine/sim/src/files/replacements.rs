@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
 use curve_fs::Position;
+use curve_testbed::network;
 use curve_types::Ino;
 use curve_wire::file::INLINE_LEN_MAX;
 use curve_wire::proto::RenameFile;
@@ -18,7 +19,6 @@ use super::agent::Program;
 use super::calls::{Name, errno};
 use super::mount::Mount;
 use super::world::{ORPHAN_READS, pattern};
-use crate::network;
 
 #[derive(Clone)]
 pub struct Versions {

@@ -8,14 +8,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use curve_store::{last_batch_blocks, unmarked_payloads};
+use curve_testbed::hosts::Hosts;
+use curve_testbed::network::Name;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use rand::{RngExt, SeedableRng};
 
 use crate::cluster::MDS;
 use crate::faults::{Faults, MDS_ROT, METASERVER_ROT, RECORDS_ROT};
-use crate::hosts::Hosts;
-use crate::network::Name;
 use crate::run::Run;
 
 /// Every nth seed has bit rot. The others must find the planted bugs with the fewest restarts.

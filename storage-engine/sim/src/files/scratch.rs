@@ -6,6 +6,7 @@ use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
 use curve_fs::{Maintenance, Position, Scope};
+use curve_testbed::network;
 use curve_types::Ino;
 use rand::RngExt;
 
@@ -13,7 +14,6 @@ use super::agent::Program;
 use super::calls::{File, Name, errno};
 use super::mount::Mount;
 use super::world::pattern;
-use crate::network;
 
 pub const NAME: &str = "scratch";
 const PIECE_LEN: usize = 20_000;

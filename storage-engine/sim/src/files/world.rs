@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use curve_fs::FsError;
+use curve_testbed::{network, os};
 use curve_types::Ino;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
@@ -30,7 +31,6 @@ use super::scratch::Scratch;
 use super::unmounts::Unmounts;
 use crate::faults::CLOCK_JUMPED;
 use crate::tally::Tally;
-use crate::{network, os};
 
 pub const FILE_SYSTEM: &str = "files";
 

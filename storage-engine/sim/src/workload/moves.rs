@@ -10,7 +10,7 @@ use rand::rngs::StdRng;
 use rand::seq::IteratorRandom;
 
 use super::{RETRY, Shared, VOLUME, retry};
-use crate::cluster::CHUNKSERVERS;
+use crate::blocks::CHUNKSERVERS;
 
 /// Leaves room for the clones that failed steps leave behind.
 const OVERCOMMIT_PERCENT: u32 = 1000;

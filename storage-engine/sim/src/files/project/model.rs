@@ -8,11 +8,11 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
+use curve_testbed::network;
 use curve_types::Ino;
 
 use crate::files::calls::{Name, is_directory};
 use crate::files::tree::{Found, Tree};
-use crate::network;
 
 /// The target of a name whose creation has not returned.
 pub const NEW: Ino = Ino(0);

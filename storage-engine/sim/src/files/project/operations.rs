@@ -4,6 +4,7 @@
 use anyhow::{Context, Result, bail, ensure};
 use bytes::Bytes;
 use curve_fs::{Position, WriteMode};
+use curve_testbed::network;
 use curve_types::Ino;
 use curve_wire::file::INLINE_LEN_MAX;
 use curve_wire::proto::{CopyRange, RenameFile, SetAttributes};
@@ -16,7 +17,6 @@ use crate::files::agent::Program;
 use crate::files::calls::{File, Name, errno};
 use crate::files::features::Trash;
 use crate::files::world::{ACROSS_PARTITIONS, ORPHAN_READS, SHARED_COPIES, pattern};
-use crate::network;
 
 /// Few names and directories, so that operations meet each other's files.
 const NAMES: [&str; 5] = ["a", "b", "c", "d", "e"];

@@ -13,6 +13,8 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
+use crate::network::{self, Name};
+
 /// Latency of a write and its sync on a healthy disk.
 const LATENCY: Duration = Duration::from_millis(1);
 
@@ -30,6 +32,8 @@ pub struct Devices {
 #[derive(Clone)]
 struct Device {
     disk: Arc<SimDisk>,
+    /// The host that opened it last.
+    host: Name,
     latency_ms: Arc<AtomicU64>,
     /// The least time between checkpoints, which a received snapshot has to wait for.
     checkpoint_ms: Arc<AtomicU64>,
@@ -44,6 +48,17 @@ impl Devices {
 
     pub fn disk(&self, path: &Path) -> Option<Arc<SimDisk>> {
         self.lock().get(path).map(|device| device.disk.clone())
+    }
+
+    /// Replaces a disk, for example by an earlier copy or a blank one. Its process must have stopped.
+    pub fn replace(&self, path: &Path, disk: SimDisk) {
+        self.lock().get_mut(path).expect("the device exists").disk = Arc::new(disk);
+    }
+
+    /// The paths of the devices that `host` opened last.
+    pub(crate) fn of_host(&self, host: Name) -> Vec<PathBuf> {
+        let devices = self.lock();
+        devices.iter().filter(|(_, device)| device.host == host).map(|(at, _)| at.clone()).collect()
     }
 
     /// Simulates a power loss: any subset of the unsynced writes may survive.
@@ -106,10 +121,12 @@ impl Machine for Devices {
         let mut devices = self.lock();
         let device = devices.entry(path.to_owned()).or_insert_with(|| Device {
             disk: Arc::new(SimDisk::new(len)),
+            host: "",
             latency_ms: Arc::new(AtomicU64::new(LATENCY.as_millis() as u64)),
             checkpoint_ms: Arc::default(),
             usage: Arc::default(),
         });
+        device.host = network::host();
         Ok(device.disk.clone())
     }
 

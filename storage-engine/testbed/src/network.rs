@@ -71,7 +71,7 @@ enum Event {
 }
 
 /// A message to one end of a connection.
-pub struct Message {
+pub(crate) struct Message {
     connection: Arc<Connection>,
     to: usize,
     event: Event,
@@ -101,6 +101,7 @@ struct State {
     in_flight: BTreeMap<Arrival, Message>,
     /// Links that are not open.
     links: BTreeMap<(Name, Name), Blocked>,
+    hosts: Vec<Name>,
     without_power: Vec<Name>,
     listening: BTreeMap<(Name, u16), Weak<Backlog>>,
     connections: Vec<Weak<Connection>>,
@@ -117,6 +118,7 @@ static STATE: LazyLock<Mutex<State>> = LazyLock::new(|| {
         sent: 0,
         in_flight: BTreeMap::new(),
         links: BTreeMap::new(),
+        hosts: Vec::new(),
         without_power: Vec::new(),
         listening: BTreeMap::new(),
         connections: Vec::new(),
@@ -164,8 +166,17 @@ impl Message {
     }
 }
 
+/// Makes a host's name resolvable.
+pub(crate) fn add_host(host: Name) {
+    STATE.lock().hosts.push(host);
+}
+
+pub fn hosts() -> Vec<Name> {
+    STATE.lock().hosts.clone()
+}
+
 /// Sets the currently running host.
-pub fn enter(host: Name) {
+pub(crate) fn enter(host: Name) {
     STATE.lock().host = host;
 }
 
@@ -175,7 +186,7 @@ pub fn host() -> Name {
 }
 
 /// Removes and returns the messages due by `now`, grouped by receiver.
-pub fn arrivals(now: Duration) -> BTreeMap<Name, Vec<Message>> {
+pub(crate) fn arrivals(now: Duration) -> BTreeMap<Name, Vec<Message>> {
     let state = &mut *STATE.lock();
     state.now = now;
     let mut arrived = BTreeMap::<_, Vec<_>>::new();
@@ -215,7 +226,7 @@ pub fn overtaken() -> u64 {
 }
 
 /// Processes messages as the receiver's kernel would.
-pub fn deliver(messages: Vec<Message>) {
+pub(crate) fn deliver(messages: Vec<Message>) {
     for Message { connection, to, event } in messages {
         let answer = match event {
             Event::Connect(port) => Some(accept(&connection, port)),
@@ -273,11 +284,27 @@ pub fn set_link(from: Name, to: Name, link: Link) {
     state.links.insert((from, to), Blocked { link, held });
 }
 
+/// The links that are not open: from, to, and state.
+pub fn blocked_links() -> Vec<(Name, Name, Link)> {
+    STATE.lock().links.iter().map(|((from, to), blocked)| (*from, *to, blocked.link)).collect()
+}
+
 /// Fails all connections between the two hosts, like a TCP retransmission timeout.
 pub fn time_out(one: Name, other: Name) {
+    time_out_where(|connection| {
+        connection.hosts == [one, other] || connection.hosts == [other, one]
+    });
+}
+
+/// Fails the connections of which one end has lost power.
+pub(crate) fn time_out_silent() {
+    time_out_where(|connection| connection.ends.iter().any(|end| end.lock().is_silent));
+}
+
+fn time_out_where(is_affected: impl Fn(&Connection) -> bool) {
     let mut state = STATE.lock();
     for connection in state.connections() {
-        if connection.hosts == [one, other] || connection.hosts == [other, one] {
+        if is_affected(&connection) {
             for to in [0, 1] {
                 let (connection, event) =
                     (connection.clone(), Event::Failed(io::ErrorKind::TimedOut));
@@ -299,7 +326,7 @@ pub fn lose_power(host: Name) {
     state.without_power.push(host);
 }
 
-pub fn restore_power(host: Name) {
+pub(crate) fn restore_power(host: Name) {
     STATE.lock().without_power.retain(|name| *name != host);
 }
 
@@ -435,7 +462,7 @@ impl AsyncWrite for Writer {
 }
 
 /// The network of the currently running host.
-pub struct Simulated;
+pub(crate) struct Simulated;
 
 #[async_trait]
 impl Network for Simulated {
@@ -443,7 +470,7 @@ impl Network for Simulated {
         let invalid = || io::Error::new(io::ErrorKind::InvalidInput, address.to_owned());
         let (host, port) = address.rsplit_once(':').ok_or_else(invalid)?;
         let port = port.parse().map_err(|_| invalid())?;
-        let host = crate::cluster::all_servers().find(|name| *name == host).ok_or_else(invalid)?;
+        let host = hosts().into_iter().find(|name| *name == host).ok_or_else(invalid)?;
         loop {
             let connection = Connection::begin(host, port);
             let stream = connection.stream(0);

@@ -14,7 +14,7 @@ use tokio::runtime::{Builder, LocalRuntime};
 use tokio::task::JoinHandle;
 
 use crate::network::{self, Message, Name};
-use crate::os;
+use crate::os::{self, Idle};
 
 /// One step of simulated time. Hosts run until idle between two message deliveries.
 pub const TICK: Duration = Duration::from_millis(1);
@@ -26,7 +26,8 @@ thread_local! {
     static WOKEN: RefCell<Vec<Name>> = const { RefCell::new(Vec::new()) };
 }
 
-/// Runs a host in the next step. Its runtime cannot notice that another host has woken a task.
+/// Runs a host in the next step. Only for scripts do the hosts find out by themselves that another
+/// one has woken a task.
 pub fn wake(name: Name) {
     if network::host() != name {
         WOKEN.with_borrow_mut(|woken| woken.push(name));
@@ -53,6 +54,8 @@ struct Process {
     wakes: Option<Duration>,
     /// It does not run, but its kernel keeps receiving.
     is_paused: bool,
+    /// Unset until it has run.
+    idle: Option<Idle>,
 }
 
 /// All hosts of a simulation.
@@ -60,6 +63,11 @@ pub struct Hosts {
     hosts: Vec<Host>,
     now: Duration,
     rng: StdRng,
+    /// A script shares handles and instants with the other hosts, so their clocks must agree, and
+    /// any of them may wake another's tasks.
+    has_script: bool,
+    /// Code has run since the last step began, so tasks may have been woken.
+    pub(crate) has_run: bool,
 }
 
 impl Host {
@@ -71,6 +79,10 @@ impl Host {
     fn enter(&self, now: Duration) {
         network::enter(self.name);
         os::set_clock(self.clock(now) + self.suspended, self.wall_offset_s);
+    }
+
+    fn take_wake_up(&self) -> bool {
+        self.process.as_ref().and_then(|process| process.idle).is_some_and(Idle::take_wake_up)
     }
 
     fn stop(&mut self, now: Duration) {
@@ -87,7 +99,8 @@ impl Host {
             let _inside = runtime.enter();
             runtime.spawn_local((self.software)())
         };
-        self.process = Some(Process { runtime, main, wakes: Some(now), is_paused: false });
+        self.process =
+            Some(Process { runtime, main, wakes: Some(now), is_paused: false, idle: None });
     }
 
     fn run(&mut self, messages: Vec<Message>, now: Duration) {
@@ -104,7 +117,8 @@ impl Host {
             network::deliver(messages);
             os::until_idle().await
         });
-        process.wakes = idle.map(|idle| now + idle.div_f64(self.clock_rate));
+        process.wakes = idle.timeout.map(|idle| now + idle.div_f64(self.clock_rate));
+        process.idle = Some(idle);
         if process.main.is_finished() {
             self.process = None;
         }
@@ -113,7 +127,12 @@ impl Host {
 
 impl Hosts {
     pub fn new(seed: u64) -> Self {
-        Self { hosts: Vec::new(), now: Duration::ZERO, rng: StdRng::seed_from_u64(seed) }
+        let rng = StdRng::seed_from_u64(seed);
+        Self { hosts: Vec::new(), now: Duration::ZERO, rng, has_script: false, has_run: false }
+    }
+
+    pub(crate) fn for_script(seed: u64) -> Self {
+        Self { has_script: true, ..Self::new(seed) }
     }
 
     /// Time since the simulation began.
@@ -121,13 +140,18 @@ impl Hosts {
         self.now
     }
 
-    /// Adds a host and starts it.
+    /// Adds a host, or replaces its software, and starts it.
     pub fn add<F>(&mut self, name: Name, software: impl Fn() -> F + 'static)
     where
         F: Future<Output = ()> + 'static,
     {
         let software: Software = Box::new(move || Box::pin(software()));
-        let clock_rate = self.rng.random_range(CLOCK_RATES);
+        if let Some(host) = self.hosts.iter_mut().find(|host| host.name == name) {
+            host.software = software;
+            return host.start(self.now);
+        }
+        network::add_host(name);
+        let clock_rate = if self.has_script { 1.0 } else { self.rng.random_range(CLOCK_RATES) };
         let mut host = Host {
             name,
             clock_rate,
@@ -142,6 +166,13 @@ impl Hosts {
 
     fn get(&mut self, name: Name) -> &mut Host {
         self.hosts.iter_mut().find(|host| host.name == name).expect("a host of the simulation")
+    }
+
+    /// Adds a task to the host's process, if it has one.
+    pub(crate) fn spawn(&mut self, name: Name, task: impl Future<Output = ()> + 'static) {
+        if let Some(process) = &self.get(name).process {
+            process.runtime.spawn_local(task);
+        }
     }
 
     pub fn is_running(&self, name: Name) -> bool {
@@ -211,7 +242,11 @@ impl Hosts {
     fn step(&mut self) {
         self.now += TICK;
         let mut arrivals = network::arrivals(self.now);
-        let woken = WOKEN.take();
+        let mut woken = WOKEN.take();
+        if self.has_script && std::mem::take(&mut self.has_run) {
+            woken
+                .extend(self.hosts.iter().filter(|host| host.take_wake_up()).map(|host| host.name));
+        }
         let is_due = |host: &&mut Host| {
             let wakes = host.process.as_ref().and_then(|process| process.wakes);
             wakes.is_some_and(|at| at <= self.now)
@@ -222,6 +257,11 @@ impl Hosts {
         due.shuffle(&mut self.rng);
         for host in due {
             host.run(arrivals.remove(host.name).unwrap_or_default(), self.now);
+            if self.has_script {
+                // Going idle is a wake-up too.
+                host.take_wake_up();
+                self.has_run = true;
+            }
         }
     }
 }
