@@ -11,11 +11,6 @@ use clap::builder::PossibleValuesParser;
 use curve_testbed::os;
 use curve_types::planted::{self, Bug};
 
-/// The production allocator. With glibc's, a seed spent a seventh of its time zeroing the buffers
-/// that a store allocates at startup.
-#[global_allocator]
-static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
-
 /// CPU time limit. A seed needs a few CPU seconds, however busy the machine is.
 const CPU_TIME_MAX: Duration = Duration::from_secs(120);
 /// Wall-clock limit, which catches deadlocks.

@@ -13,13 +13,6 @@ use parking_lot::Mutex;
 const SEEDS_FOR_ALL_FAULTS: u64 = 20;
 /// The same for file systems, where each seed has only some kinds.
 const FILE_SEEDS_FOR_ALL_FAULTS: u64 = 200;
-/// Limit on the mean CPU time per seed, checked from `SEEDS_FOR_ALL_FAULTS` seeds on. The target is
-/// two seconds; the limit allows for a machine three times slower.
-const CPU_MEAN_MAX: Duration = Duration::from_secs(6);
-const FILE_CPU_MEAN_MAX: Duration = Duration::from_secs(15);
-/// Runs of fewer seeds get twice the limit. The default tests run them at idle priority beside a
-/// cluster, where the same seeds take up to twice the CPU time.
-const SEEDS_FOR_STRICT_CPU_LIMIT: u64 = 200;
 
 /// Runs `seeds` seeds starting at `first`, optionally with a planted bug. The first seed runs twice
 /// to check determinism.
@@ -78,16 +71,11 @@ pub fn run(first: u64, seeds: u64, has_files: bool, bug: Option<&str>) -> Result
     let again = one(first, has_files, bug)?.digest;
     ensure!(once == again, "seed {first} is not deterministic: digest {once}, then {again}");
     let cpu_mean = Duration::from_millis(cpu_ms.into_inner() / seeds);
-    let (seeds_for_all, cpu_mean_max) = match has_files {
-        true => (FILE_SEEDS_FOR_ALL_FAULTS, FILE_CPU_MEAN_MAX),
-        false => (SEEDS_FOR_ALL_FAULTS, CPU_MEAN_MAX),
-    };
+    let seeds_for_all = if has_files { FILE_SEEDS_FOR_ALL_FAULTS } else { SEEDS_FOR_ALL_FAULTS };
     if seeds >= seeds_for_all {
         let missing: Vec<&str> =
             totals.iter().filter(|(_, count)| **count == 0).map(|(what, _)| &**what).collect();
         ensure!(missing.is_empty(), "never happened in {seeds} seeds: {}", missing.join(", "));
-        let limit = cpu_mean_max * if seeds < SEEDS_FOR_STRICT_CPU_LIMIT { 2 } else { 1 };
-        ensure!(cpu_mean <= limit, "mean CPU time {cpu_mean:?} exceeds {limit:?}");
     }
     println!("{seeds} seeds passed, with {cpu_mean:.2?} of CPU time each");
     Ok(())

@@ -1,38 +1,26 @@
 //! Simulated hosts, scheduled on one thread, each with its own runtime and clock.
 //!
-//! A host runs only when a message arrives or one of its timers is due. Most hosts are idle most of
-//! the time, and stepping them all took two thirds of a simulation's time.
+//! A host runs only when a message arrives, a timer is due or a task is woken. Most hosts are idle
+//! most of the time, and stepping them all took two thirds of a simulation's time.
 
-use std::cell::RefCell;
 use std::time::Duration;
 
 use futures::future::LocalBoxFuture;
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
 use rand::{RngExt, SeedableRng};
-use tokio::runtime::{Builder, LocalRuntime};
+use tokio::runtime::{Builder, LocalRuntime, RuntimeMetrics};
 use tokio::task::JoinHandle;
 
+use crate::allocator;
 use crate::network::{self, Message, Name};
-use crate::os::{self, Idle};
+use crate::os;
 
 /// One step of simulated time. Hosts run until idle between two message deliveries.
 pub const TICK: Duration = Duration::from_millis(1);
 
 /// Range of clock speeds. Leases tolerate a 5% difference (`curve_raft::Timing`).
 const CLOCK_RATES: std::ops::Range<f64> = 0.976..1.024;
-
-thread_local! {
-    static WOKEN: RefCell<Vec<Name>> = const { RefCell::new(Vec::new()) };
-}
-
-/// Runs a host in the next step. Only for scripts do the hosts find out by themselves that another
-/// one has woken a task.
-pub fn wake(name: Name) {
-    if network::host() != name {
-        WOKEN.with_borrow_mut(|woken| woken.push(name));
-    }
-}
 
 /// Creates a host's main future, on every start.
 type Software = Box<dyn Fn() -> LocalBoxFuture<'static, ()>>;
@@ -45,6 +33,17 @@ struct Host {
     suspended: Duration,
     software: Software,
     process: Option<Process>,
+    work: Work,
+}
+
+/// What the processes of a host have done so far.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Work {
+    pub allocations: u64,
+    /// Writes to sockets, each of which would be a system call.
+    pub messages: u64,
+    /// How often the runtime has slept and woken up.
+    pub wake_ups: u64,
 }
 
 struct Process {
@@ -54,8 +53,7 @@ struct Process {
     wakes: Option<Duration>,
     /// It does not run, but its kernel keeps receiving.
     is_paused: bool,
-    /// Unset until it has run.
-    idle: Option<Idle>,
+    metrics: RuntimeMetrics,
 }
 
 /// All hosts of a simulation.
@@ -63,11 +61,16 @@ pub struct Hosts {
     hosts: Vec<Host>,
     now: Duration,
     rng: StdRng,
-    /// A script shares handles and instants with the other hosts, so their clocks must agree, and
-    /// any of them may wake another's tasks.
+    /// A script shares instants with the other hosts, so their clocks must agree.
     has_script: bool,
-    /// Code has run since the last step began, so tasks may have been woken.
-    pub(crate) has_run: bool,
+}
+
+impl Process {
+    fn is_due(&self, now: Duration) -> bool {
+        // Tokio puts the tasks that another host has woken into the global queue.
+        let is_woken = !self.is_paused && self.metrics.global_queue_depth() > 0;
+        is_woken || self.wakes.is_some_and(|at| at <= now)
+    }
 }
 
 impl Host {
@@ -79,10 +82,6 @@ impl Host {
     fn enter(&self, now: Duration) {
         network::enter(self.name);
         os::set_clock(self.clock(now) + self.suspended, self.wall_offset_s);
-    }
-
-    fn take_wake_up(&self) -> bool {
-        self.process.as_ref().and_then(|process| process.idle).is_some_and(Idle::take_wake_up)
     }
 
     fn stop(&mut self, now: Duration) {
@@ -99,8 +98,8 @@ impl Host {
             let _inside = runtime.enter();
             runtime.spawn_local((self.software)())
         };
-        self.process =
-            Some(Process { runtime, main, wakes: Some(now), is_paused: false, idle: None });
+        let metrics = runtime.metrics();
+        self.process = Some(Process { runtime, main, wakes: Some(now), is_paused: false, metrics });
     }
 
     fn run(&mut self, messages: Vec<Message>, now: Duration) {
@@ -113,12 +112,15 @@ impl Host {
             return network::deliver(messages);
         }
         let _span = tracing::info_span!("host", name = self.name).entered();
+        let (allocations, messages_sent) = (allocator::allocations(), network::sent());
         let idle = process.runtime.block_on(async {
             network::deliver(messages);
             os::until_idle().await
         });
-        process.wakes = idle.timeout.map(|idle| now + idle.div_f64(self.clock_rate));
-        process.idle = Some(idle);
+        process.wakes = idle.map(|idle| now + idle.div_f64(self.clock_rate));
+        self.work.allocations += allocator::allocations() - allocations;
+        self.work.messages += network::sent() - messages_sent;
+        self.work.wake_ups += 1;
         if process.main.is_finished() {
             self.process = None;
         }
@@ -128,7 +130,7 @@ impl Host {
 impl Hosts {
     pub fn new(seed: u64) -> Self {
         let rng = StdRng::seed_from_u64(seed);
-        Self { hosts: Vec::new(), now: Duration::ZERO, rng, has_script: false, has_run: false }
+        Self { hosts: Vec::new(), now: Duration::ZERO, rng, has_script: false }
     }
 
     pub(crate) fn for_script(seed: u64) -> Self {
@@ -159,6 +161,7 @@ impl Hosts {
             suspended: Duration::ZERO,
             software,
             process: None,
+            work: Work::default(),
         };
         host.start(self.now);
         self.hosts.push(host);
@@ -173,6 +176,10 @@ impl Hosts {
         if let Some(process) = &self.get(name).process {
             process.runtime.spawn_local(task);
         }
+    }
+
+    pub fn work(&mut self, name: Name) -> Work {
+        self.get(name).work
     }
 
     pub fn is_running(&self, name: Name) -> bool {
@@ -242,26 +249,14 @@ impl Hosts {
     fn step(&mut self) {
         self.now += TICK;
         let mut arrivals = network::arrivals(self.now);
-        let mut woken = WOKEN.take();
-        if self.has_script && std::mem::take(&mut self.has_run) {
-            woken
-                .extend(self.hosts.iter().filter(|host| host.take_wake_up()).map(|host| host.name));
-        }
         let is_due = |host: &&mut Host| {
-            let wakes = host.process.as_ref().and_then(|process| process.wakes);
-            wakes.is_some_and(|at| at <= self.now)
+            host.process.as_ref().is_some_and(|process| process.is_due(self.now))
                 || arrivals.contains_key(host.name)
-                || woken.contains(&host.name)
         };
         let mut due: Vec<_> = self.hosts.iter_mut().filter(is_due).collect();
         due.shuffle(&mut self.rng);
         for host in due {
             host.run(arrivals.remove(host.name).unwrap_or_default(), self.now);
-            if self.has_script {
-                // Going idle is a wake-up too.
-                host.take_wake_up();
-                self.has_run = true;
-            }
         }
     }
 }

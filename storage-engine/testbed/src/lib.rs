@@ -5,6 +5,7 @@
 //! are process-wide, so each simulation has a process of its own. No Curve server is known here:
 //! `curve-sim` has the cluster.
 
+mod allocator;
 pub mod hosts;
 pub mod machine;
 pub mod network;

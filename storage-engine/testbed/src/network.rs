@@ -220,6 +220,11 @@ pub fn now() -> Duration {
     STATE.lock().now
 }
 
+/// Number of messages that all hosts have sent.
+pub(crate) fn sent() -> u64 {
+    STATE.lock().sent
+}
+
 /// Number of messages that arrived after a later one from the same host on another connection.
 pub fn overtaken() -> u64 {
     STATE.lock().overtaken

@@ -68,51 +68,21 @@ unsafe extern "C" fn clock_gettime(
 thread_local! {
     /// The task waiting for this thread's runtime to become idle.
     static WAITS_FOR_IDLE: RefCell<Option<Waker>> = const { RefCell::new(None) };
-    /// What the idle runtime passed to `epoll_wait`.
-    static IDLE: Cell<Option<Idle>> = const { Cell::new(None) };
+    /// The timeout that the idle runtime passed to `epoll_wait`.
+    static IDLE_MS: Cell<Option<libc::c_int>> = const { Cell::new(None) };
 }
 
-/// A runtime that would sleep.
-#[derive(Clone, Copy)]
-pub(crate) struct Idle {
-    /// The time until its next timer, if it has one.
-    pub timeout: Option<Duration>,
-    epoll: libc::c_int,
-}
-
-impl Idle {
-    /// Whether a task of the runtime has been woken from outside since the last call. Tokio then
-    /// signals an edge-triggered eventfd.
-    pub fn take_wake_up(self) -> bool {
-        let mut event = libc::epoll_event { events: 0, u64: 0 };
-        // SAFETY: `event` is valid for writes.
-        unsafe { real_epoll_wait(self.epoll, &mut event, 1, 0) > 0 }
-    }
-}
-
-/// Resolves when the current runtime is idle.
-pub(crate) async fn until_idle() -> Idle {
-    let idle = std::future::poll_fn(|cx| match IDLE.take() {
-        Some(idle) => Poll::Ready(idle),
+/// Resolves when the current runtime is idle and would sleep. Returns the time until its next
+/// timer, or `None` if it has none.
+pub(crate) async fn until_idle() -> Option<Duration> {
+    let idle_ms = std::future::poll_fn(|cx| match IDLE_MS.take() {
+        Some(idle_ms) => Poll::Ready(idle_ms),
         None => {
             WAITS_FOR_IDLE.set(Some(cx.waker().clone()));
             Poll::Pending
         }
     });
-    idle.await
-}
-
-unsafe fn real_epoll_wait(
-    epoll: libc::c_int,
-    events: *mut libc::epoll_event,
-    max: libc::c_int,
-    timeout_ms: libc::c_int,
-) -> libc::c_int {
-    let (mask, len) = (std::ptr::null::<libc::sigset_t>(), 0_usize);
-    // SAFETY: the kernel checks the arguments; without a mask this is `epoll_wait`.
-    let ready =
-        unsafe { libc::syscall(libc::SYS_epoll_pwait, epoll, events, max, timeout_ms, mask, len) };
-    ready as libc::c_int
+    u64::try_from(idle_ms.await).ok().map(Duration::from_millis)
 }
 
 #[unsafe(no_mangle)]
@@ -124,12 +94,14 @@ unsafe extern "C" fn epoll_wait(
 ) -> libc::c_int {
     let is_simulated = WAITS_FOR_IDLE.with_borrow(Option::is_some);
     if !is_simulated {
-        // SAFETY: the caller of `epoll_wait` passes a buffer for that many events.
-        return unsafe { real_epoll_wait(epoll, events, max, timeout_ms) };
+        let (mask, len) = (std::ptr::null::<libc::sigset_t>(), 0_usize);
+        // SAFETY: the kernel checks the arguments; without a mask this is `epoll_wait`.
+        return unsafe {
+            libc::syscall(libc::SYS_epoll_pwait, epoll, events, max, timeout_ms, mask, len)
+        } as libc::c_int;
     }
     if timeout_ms != 0 {
-        let timeout = u64::try_from(timeout_ms).ok().map(Duration::from_millis);
-        IDLE.set(Some(Idle { timeout, epoll }));
+        IDLE_MS.set(Some(timeout_ms));
         WAITS_FOR_IDLE.take().into_iter().for_each(Waker::wake);
     }
     0

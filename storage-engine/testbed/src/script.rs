@@ -94,7 +94,6 @@ fn run_due_actions(hosts: &mut Hosts) {
     let due = ACTIONS.with_borrow_mut(|actions| Vec::from_iter(actions.extract_if(.., is_due)));
     for (_, action) in due {
         action(hosts);
-        hosts.has_run = true;
     }
 }
 

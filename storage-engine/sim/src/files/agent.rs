@@ -6,13 +6,11 @@ use std::future::{pending, poll_fn};
 use std::io;
 use std::os::unix::fs::FileExt;
 use std::rc::Rc;
-use std::sync::Arc;
-use std::task::{Context, Poll, Wake, Waker};
+use std::task::{Context, Poll};
 use std::time::Duration;
 
 use curve_client::MdsClient;
 use curve_fs::{FileSystem, Sessions};
-use curve_testbed::hosts;
 use curve_testbed::network::Name;
 use futures::future::{LocalBoxFuture, join_all};
 use nix::sys::memfd::{MFdFlags, memfd_create};
@@ -59,16 +57,6 @@ impl Program {
             left -= step;
         }
         !self.mount.is_stopping.get()
-    }
-}
-
-/// Programs also wait for those of other nodes.
-struct HostWaker(Name, Waker);
-
-impl Wake for HostWaker {
-    fn wake(self: Arc<Self>) {
-        hosts::wake(self.0);
-        self.1.wake_by_ref();
     }
 }
 
@@ -190,11 +178,10 @@ impl Node {
         self.forget_mount();
     }
 
-    fn poll_programs(&self, context: &Context<'_>) -> Poll<()> {
-        let waker = Waker::from(Arc::new(HostWaker(self.name, context.waker().clone())));
+    fn poll_programs(&self, context: &mut Context<'_>) -> Poll<()> {
         let mut programs = self.programs.borrow_mut();
         let programs = programs.as_mut().expect("they run until the mount ends");
-        programs.as_mut().poll(&mut Context::from_waker(&waker))
+        programs.as_mut().poll(context)
     }
 }
 

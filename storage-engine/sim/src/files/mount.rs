@@ -9,7 +9,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use curve_fs::FileSystem;
-use curve_testbed::hosts::{self, TICK};
+use curve_testbed::hosts::TICK;
 use curve_testbed::network::{self, Name};
 use futures::future::LocalBoxFuture;
 use rand::RngExt;
@@ -134,7 +134,6 @@ impl Mount {
         let call = Call { name, work, reply, is_received: false };
         self.calls.borrow_mut().insert(number, call);
         self.called.notify_one();
-        hosts::wake(self.node);
         let Ok(reply) = replied.await else { return std::future::pending().await };
         let reply: T = *reply.downcast().expect("the type that `work` returns");
         tracing::debug!(

@@ -12,8 +12,8 @@ async fn connect_to_server() -> Stream {
     start("server", async {
         let listener = net::bind(([0, 0, 0, 0], 1).into()).await.expect("bind");
         let mut streams = Vec::new();
-        while let Ok((stream, _)) = listener.accept().await {
-            streams.push(stream);
+        loop {
+            streams.push(listener.accept().await);
         }
     })
     .await;
