@@ -6,13 +6,19 @@ use std::process::Command;
 use anyhow::{Context, Result, ensure};
 use curve_e2e::playground::{Directory, binaries, binary};
 use serde_json::Value;
-use xtask::bench::block::{self, Options, Part};
 use xtask::command;
 
-fn options(dir: PathBuf, json: Option<PathBuf>) -> Result<Options> {
-    let curve = binary()?.to_owned();
-    let parts = vec![Part::Speed, Part::Rest];
-    Ok(Options { parts, dir, rounds: 1, seconds: 1, volume_size: 64 << 20, json, curve })
+/// The benchmarks' program, which is built only with `--long`.
+fn benchmarks() -> Result<Command> {
+    Ok(Command::new(binaries()?.join(xtask::deploy::BENCHMARKS)))
+}
+
+fn bench_block(dir: &Path, parts: &[&str]) -> Result<Command> {
+    let mut bench = benchmarks()?;
+    bench.args("block --rounds 1 --seconds 1 --volume-mib 64".split(' '));
+    bench.args(parts.iter().map(|part| format!("--part={part}")));
+    bench.arg("--curve").arg(binary()?).arg("--dir").arg(dir);
+    Ok(bench)
 }
 
 fn rows(report: &Path) -> Result<Vec<Value>> {
@@ -34,7 +40,7 @@ fn the_benchmark_measures_volume_and_disk_and_removes_only_what_it_made() -> Res
     let kept = directory.path.join("kept");
     std::fs::write(&kept, "the user's")?;
     let report = directory.path.join("report.json");
-    block::run(options(directory.path.clone(), Some(report.clone()))?)?;
+    command::output(bench_block(&directory.path, &["speed", "rest"])?.arg("--json").arg(&report))?;
 
     let rows = rows(&report)?;
     ensure!(rows.len() == 7, "{} rows", rows.len());
@@ -49,14 +55,13 @@ fn the_benchmark_measures_volume_and_disk_and_removes_only_what_it_made() -> Res
     Ok(())
 }
 
-/// Runs the xtask binary, because the benchmark re-executes itself for its worker processes.
 #[test]
 #[ignore = "long"]
 fn the_fs_benchmark_measures_curve_and_the_local_baseline() -> Result<()> {
     let directory = Directory::create("bench-fs")?;
     let report = directory.path.join("report.json");
-    let mut bench = Command::new(binaries()?.join("xtask"));
-    bench.args(["bench", "fs", "--rounds", "1", "--seconds", "1", "--curve"]).arg(binary()?);
+    let mut bench = benchmarks()?;
+    bench.args(["fs", "--rounds", "1", "--seconds", "1", "--curve"]).arg(binary()?);
     bench.args(["--files", "10", "--file-mib", "16", "--files-listed", "80", "--json"]);
     command::output(bench.arg(&report).arg("--dir").arg(&directory.path))?;
 
@@ -79,8 +84,8 @@ fn the_fs_benchmark_measures_curve_and_the_local_baseline() -> Result<()> {
 fn the_training_benchmark_measures_curve_and_its_peers() -> Result<()> {
     let directory = Directory::create("bench-train")?;
     let report = directory.path.join("report.json");
-    let mut bench = Command::new(binaries()?.join("xtask"));
-    bench.args(["bench", "train", "--rounds", "1", "--curve"]).arg(binary()?);
+    let mut bench = benchmarks()?;
+    bench.args(["train", "--rounds", "1", "--curve"]).arg(binary()?);
     bench.args(["--files", "200", "--shard-mib", "16", "--objects", "100", "--json"]);
     command::output(bench.arg(&report).arg("--dir").arg(&directory.path))?;
 
@@ -95,14 +100,17 @@ fn the_training_benchmark_measures_curve_and_its_peers() -> Result<()> {
 }
 
 #[test]
+#[ignore = "long: needs a quiet machine"]
 fn block_requests_stay_within_their_budgets() -> Result<()> {
     let directory = Directory::create("budgets")?;
-    block::run(Options { parts: vec![Part::Budgets], ..options(directory.path.clone(), None)? })
+    command::output(&mut bench_block(&directory.path, &["budgets"])?).map(drop)
 }
 
 #[test]
+#[ignore = "long"]
 fn the_benchmark_refuses_tmpfs() -> Result<()> {
-    let error = block::run(options("/dev/shm".into(), None)?).expect_err("tmpfs");
+    let error =
+        command::output(&mut bench_block(Path::new("/dev/shm"), &["speed"])?).expect_err("tmpfs");
     ensure!(error.to_string().contains("lies on tmpfs"), "{error:#}");
     Ok(())
 }
@@ -111,10 +119,8 @@ fn the_benchmark_refuses_tmpfs() -> Result<()> {
 #[ignore = "long: starts five playgrounds"]
 fn the_device_benchmarks_print_every_target_and_local_reads_stay_on_the_node() -> Result<()> {
     let directory = Directory::create("device")?;
-    let mut bench = Command::new(binaries()?.join("xtask"));
-    bench.args("bench block --rounds 1 --seconds 1 --volume-mib 64".split(' '));
-    bench.args(["--part=device", "--part=locality", "--part=layouts", "--curve"]).arg(binary()?);
-    let text = command::output(bench.arg("--dir").arg(&directory.path))?;
+    let text =
+        command::output(&mut bench_block(&directory.path, &["device", "locality", "layouts"])?)?;
     ensure!(text.matches("1M read QD8").count() == 2 && text.contains(" aio\n"), "{text}");
     let cross_node_bytes = |name| -> Result<f64> {
         let line = text.lines().find(|line| line.starts_with(name));
@@ -129,8 +135,8 @@ fn the_device_benchmarks_print_every_target_and_local_reads_stay_on_the_node() -
 fn the_standby_benchmark_ships_the_scattered_writes_and_verifies_its_clone() -> Result<()> {
     let directory = Directory::create("bench-standby")?;
     let report = directory.path.join("report.json");
-    let mut bench = Command::new(binaries()?.join("xtask"));
-    bench.args("bench standby --rounds 1 --seconds 1 --period 1 --volume-mib 16".split(' '));
+    let mut bench = benchmarks()?;
+    bench.args("standby --rounds 1 --seconds 1 --period 1 --volume-mib 16".split(' '));
     bench.args(["--no-ceph", "--no-thin", "--curve"]).arg(binary()?).arg("--json");
     command::output(bench.arg(&report).arg("--dir").arg(&directory.path))?;
 

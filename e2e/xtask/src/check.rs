@@ -10,10 +10,11 @@ use crate::command::{self, Priority};
 use crate::deploy::{cargo, test_command};
 use crate::paths::Paths;
 use crate::progress::step;
-use crate::{crates, packages};
+use crate::{cpu, crates, packages};
 
-const SCRIPTS: [&str; 3] = [
+const SCRIPTS: [&str; 4] = [
     ".ci/run",
+    ".config/time-test",
     "storage-engine/agent/src/node-shutdown.sh",
     "storage-engine/fuzz/rustc-with-coverage.sh",
 ];
@@ -24,16 +25,29 @@ pub struct Outcome {
     pub name: String,
     pub started: Instant,
     pub elapsed: Duration,
+    /// The CPU time of the programs that it has run.
+    pub cpu: Duration,
     /// Why it failed; None if it passed.
     pub failure: Option<String>,
 }
 
+/// Runs and times `work`.
+pub fn timed<T>(name: &str, work: impl FnOnce() -> Result<T>) -> (Outcome, Result<T>) {
+    let (started, cpu_before) = (Instant::now(), cpu::of_thread());
+    let result = work();
+    let outcome = Outcome {
+        name: name.to_owned(),
+        started,
+        elapsed: started.elapsed(),
+        cpu: cpu::of_thread() - cpu_before,
+        failure: result.as_ref().err().map(|error| format!("{error:#}")),
+    };
+    (outcome, result)
+}
+
 /// Runs `command` as the part `name`; its output goes to a log of that name.
 pub fn part(paths: &Paths, name: &str, command: &mut Command) -> Outcome {
-    let started = Instant::now();
-    let result = command::with_progress(name, command, &log_path(paths, name));
-    let failure = result.err().map(|error| format!("{error:#}"));
-    Outcome { name: name.to_string(), started, elapsed: started.elapsed(), failure }
+    timed(name, || command::with_progress(name, command, &log_path(paths, name))).0
 }
 
 pub fn log_path(paths: &Paths, name: &str) -> PathBuf {

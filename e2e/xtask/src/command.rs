@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
 
-use crate::progress;
+use crate::{cpu, progress};
 
 /// Enough to show the cause. The error names the log that has the full output.
 const TAIL_LINES: usize = 25;
@@ -89,7 +89,9 @@ pub fn logged(command: &mut Command, log: &Path, mut watch: impl FnMut()) -> Res
     command.stdin(Stdio::null()).stdout(out).stderr(err);
     let mut child = command.spawn().with_context(|| format!("start {name}"))?;
     loop {
-        if let Some(status) = child.try_wait().with_context(|| format!("wait for {name}"))? {
+        if let Some(status) =
+            cpu::try_wait(&mut child).with_context(|| format!("wait for {name}"))?
+        {
             if status.success() {
                 return Ok(());
             }

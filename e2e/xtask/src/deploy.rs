@@ -114,6 +114,9 @@ pub fn build_release(paths: &Paths, arch: Arch, profile: &str, step: &mut Step) 
     Ok(binaries)
 }
 
+/// The package and program of the benchmarks.
+pub const BENCHMARKS: &str = "curve-bench";
+
 /// Builds the simulator with the dev profile and returns its directory.
 pub fn build_simulator(paths: &Paths, step: &mut Step) -> Result<PathBuf> {
     let mut cargo = cargo(paths);

@@ -1,19 +1,18 @@
 //! The command line of `cargo xtask`.
 
+use std::ffi::OsString;
+use std::os::unix::process::CommandExt;
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
 use clap::{ArgGroup, Parser, Subcommand};
-use xtask::bench::fs::worker;
-use xtask::bench::{block, fs, operations, size, standby, train};
 use xtask::check::{self, Outcome};
 use xtask::cluster::record::ClusterLock;
 use xtask::cluster::{Cluster, verify};
 use xtask::deploy;
 use xtask::fuzz;
-use xtask::packages;
 use xtask::paths::Paths;
 use xtask::progress::{Progress, Step, human};
 use xtask::ship;
@@ -133,99 +132,14 @@ enum Commands {
         release: bool,
     },
     /// Benchmark Curve against the raw disk, interleaved in one run
-    #[command(subcommand)]
-    Bench(BenchCommand),
+    #[command(disable_help_flag = true)]
+    Bench {
+        #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
+        args: Vec<OsString>,
+    },
     /// Manage the local Kubernetes cluster, without Curve
     #[command(subcommand)]
     Cluster(ClusterCommand),
-}
-
-#[derive(Subcommand)]
-enum BenchCommand {
-    /// A volume of a playground with three chunkservers, through its NBD socket
-    Block {
-        #[command(flatten)]
-        args: BenchArgs,
-        #[arg(long, default_value_t = 1024)]
-        volume_mib: u64,
-        /// Measure only this; may be given several times
-        #[arg(long = "part", value_name = "PART")]
-        parts: Vec<block::Part>,
-    },
-    /// A mounted file system of a playground with three metaservers; needs root
-    Fs {
-        #[command(flatten)]
-        args: BenchArgs,
-        /// Number of files, and of directories, that each process creates
-        #[arg(long, default_value_t = 1000)]
-        files: u32,
-        /// Size of the file that is written and read
-        #[arg(long, default_value_t = 512)]
-        file_mib: u64,
-        /// Files that `ls -lR` lists
-        #[arg(long, default_value_t = 100_000)]
-        files_listed: u32,
-        /// Files that exist when the part `restart` begins
-        #[arg(long, default_value_t = 5_000_000, value_parser = clap::value_parser!(u32).range(1..=1_000_000_000))]
-        files_stored: u32,
-        /// Measure only this; may be given several times
-        #[arg(long = "part", value_name = "PART")]
-        parts: Vec<fs::Part>,
-    },
-    /// Imports and training epochs over a slow S3 bucket, next to Mountpoint and rclone; needs root
-    Train {
-        #[command(flatten)]
-        args: BenchArgs,
-        #[command(flatten)]
-        sizes: train::Sizes,
-    },
-    /// The duration of commands on small, large and many volumes; needs root
-    Operations {
-        #[command(flatten)]
-        args: BenchArgs,
-        #[command(flatten)]
-        sizes: operations::Sizes,
-    },
-    /// Replication to a second playground, next to Ceph's rbd-mirror in snapshot mode
-    ///
-    /// Each of --rounds takes two periods for each system, and --seconds without replication.
-    #[command(mut_arg("rounds", |arg| arg.default_value("2")))]
-    #[command(mut_arg("seconds", |arg| arg.default_value("15")))]
-    Standby {
-        #[command(flatten)]
-        args: BenchArgs,
-        #[command(flatten)]
-        setup: standby::Setup,
-    },
-    /// One chunkserver on a large disk that is 70 % full, with 200 volumes of 14 snapshots each
-    Size(size::Options),
-    /// Worker process of `bench fs`
-    #[command(hide = true)]
-    Worker(worker::Task),
-}
-
-#[derive(clap::Args)]
-struct BenchArgs {
-    /// Directory for the playground and the baseline files; must be on a real disk
-    #[arg(long, default_value = "/var/tmp")]
-    dir: PathBuf,
-    #[arg(long, default_value_t = 3)]
-    rounds: u32,
-    /// Duration of each time-based measurement
-    #[arg(long, default_value_t = 5)]
-    seconds: u32,
-    /// Also write every round to this file
-    #[arg(long, value_name = "FILE")]
-    json: Option<PathBuf>,
-    /// Measure an unoptimized build, to test the benchmark itself
-    #[arg(long)]
-    debug: bool,
-    /// Measure a build with the image's profile, for figures to publish; LTO makes it slow to build
-    #[arg(long, conflicts_with_all = ["debug", "curve"])]
-    image: bool,
-    /// Measure this binary instead of building one, for example to compare two versions
-    #[arg(long, value_name = "FILE", conflicts_with = "debug")]
-    curve: Option<PathBuf>,
 }
 
 #[derive(Subcommand)]
@@ -345,7 +259,7 @@ fn run(command: Commands) -> Result<ExitCode> {
             let outcome = workload.run(&Paths::from_env()?, first, seeds, release)?;
             return Ok(report(&[outcome]));
         }
-        Commands::Bench(command) => bench(command)?,
+        Commands::Bench { args } => bench(&args)?,
         Commands::Cluster(command) => return cluster(command),
     }
     Ok(ExitCode::SUCCESS)
@@ -379,61 +293,11 @@ fn image(release: bool) -> Result<()> {
     Ok(())
 }
 
-fn bench(command: BenchCommand) -> Result<()> {
-    match command {
-        BenchCommand::Block { args, volume_mib, parts } => {
-            let curve = args.measured()?;
-            let BenchArgs { dir, rounds, seconds, json, .. } = args;
-            let volume_size = volume_mib << 20;
-            block::run(block::Options { parts, dir, rounds, seconds, volume_size, json, curve })
-        }
-        BenchCommand::Fs { args, files, file_mib, files_listed, files_stored, parts } => {
-            let curve = args.measured()?;
-            let BenchArgs { dir, rounds, seconds, json, .. } = args;
-            fs::run(fs::Options {
-                parts,
-                dir,
-                rounds,
-                seconds,
-                files,
-                file_size: file_mib << 20,
-                files_listed,
-                files_stored,
-                json,
-                curve,
-            })
-        }
-        BenchCommand::Train { args, sizes } => {
-            train::run(&args.measured()?, &args.dir, args.rounds, &sizes, args.json.as_deref())
-        }
-        BenchCommand::Operations { args, sizes } => {
-            operations::run(&args.measured()?, &args.dir, args.rounds, &sizes, args.json.as_deref())
-        }
-        BenchCommand::Standby { args, setup } => {
-            let curve = args.measured()?;
-            let BenchArgs { dir, rounds, seconds, json, .. } = args;
-            standby::run(&standby::Options { setup, dir, rounds, seconds, json, curve })
-        }
-        BenchCommand::Size(options) => size::run(&options),
-        BenchCommand::Worker(task) => worker::run(task),
-    }
-}
-
-impl BenchArgs {
-    /// The `curve` binary to measure. Builds it unless `--curve` is given.
-    fn measured(&self) -> Result<PathBuf> {
-        packages::install()?;
-        if let Some(curve) = &self.curve {
-            return Ok(curve.clone());
-        }
-        let paths = Paths::from_env()?;
-        let binaries = Progress::new(1).stage("Curve from source", |step| match self.debug {
-            true => deploy::build(&paths, false, step),
-            false if self.image => deploy::build_engine(&paths, deploy::IMAGE_PROFILE, step),
-            false => deploy::build_engine(&paths, "release", step),
-        })?;
-        Ok(binaries.join("curve"))
-    }
+/// Replaces this process by the benchmarks' own program, which no other command has to build.
+fn bench(args: &[OsString]) -> Result<()> {
+    let mut cargo = deploy::cargo(&Paths::from_env()?);
+    cargo.args(["run", "--quiet", "--package", deploy::BENCHMARKS, "--"]).args(args);
+    Err(cargo.exec()).context("run cargo")
 }
 
 fn report(outcomes: &[Outcome]) -> ExitCode {

@@ -11,6 +11,7 @@ mod nextest;
 mod on_cluster;
 mod report;
 mod suites;
+mod times;
 
 use std::path::{Path, PathBuf};
 use std::thread::{self, ScopedJoinHandle};
@@ -90,6 +91,7 @@ struct Run<'a> {
 /// True if everything passed.
 pub fn test(selection: &Selection) -> Result<bool> {
     let (paths, report) = (Paths::from_env()?, Report::new());
+    times::reset(&paths)?;
     let ran = Run::prepare(&paths, selection, &report).and_then(|run| {
         let _lock = selection.part.needs_cluster().then(ClusterLock::take).transpose()?;
         match selection.whole_long_part() {
@@ -210,6 +212,9 @@ impl<'a> Run<'a> {
         self.report.stage("build programs", || {
             let mut cargo = deploy::build_command(self.paths, false);
             cargo.args(suites::E2E_TARGETS);
+            if self.selection.long {
+                cargo.args(["--bin", deploy::BENCHMARKS]);
+            }
             let log = check::log_path(self.paths, "build programs");
             command::with_progress("build programs", &mut cargo, &log)?;
             self.list_binaries("e2e", suites::E2E_TARGETS, Priority::Normal)
@@ -218,7 +223,11 @@ impl<'a> Run<'a> {
 
     /// This builds the simulator too, because it has a test.
     fn build_unit_tests(&self, priority: Priority) -> Result<Binaries> {
-        self.report.stage("build unit tests", || self.list_binaries("unit", &["--tests"], priority))
+        let targets: &[&str] = match self.selection.long {
+            true => &["--tests"],
+            false => &["--tests", "--exclude", deploy::BENCHMARKS],
+        };
+        self.report.stage("build unit tests", || self.list_binaries("unit", targets, priority))
     }
 
     /// Must precede `build_programs`: both write their programs to the same directory.

@@ -1,7 +1,6 @@
 //! Checks of what a release publishes. They take long, so only `cargo xtask test --long` runs them.
 
 use std::process::Command;
-use std::time::Instant;
 
 use anyhow::Result;
 
@@ -39,7 +38,5 @@ pub fn dockerfile(paths: &Paths) -> Outcome {
 }
 
 fn outcome(name: &str, work: impl FnOnce(&mut Step) -> Result<()>) -> Outcome {
-    let started = Instant::now();
-    let failure = step(name, work).err().map(|error| format!("{error:#}"));
-    Outcome { name: name.to_owned(), started, elapsed: started.elapsed(), failure }
+    check::timed(name, || step(name, work)).0
 }

@@ -8,7 +8,7 @@ use anyhow::{Context, Result};
 
 use super::report::Totals;
 use super::suites::Suite;
-use super::{LONG_ENV, PROGRAMS_ENV, Run};
+use super::{LONG_ENV, PROGRAMS_ENV, Run, times};
 use crate::command::{self, Priority};
 use crate::{check, deploy};
 
@@ -66,6 +66,7 @@ impl Run<'_> {
         }
         run.args(&self.selection.name);
         run.env(PROGRAMS_ENV, &self.programs)
+            .env(times::FILE_ENV, times::path(self.paths))
             .env("CURVE_CSI_SANITY", self.tools.csi_sanity())
             .env("CURVE_HELM", self.tools.helm());
         run

@@ -5,7 +5,9 @@ use std::time::{Duration, Instant};
 
 use anyhow::Result;
 
-use crate::check::Outcome;
+use super::times;
+use crate::check::{self, Outcome};
+use crate::cpu;
 use crate::paths::Paths;
 use crate::progress::human;
 
@@ -19,6 +21,7 @@ pub struct Totals {
 #[derive(Debug)]
 pub struct Report {
     since: Instant,
+    machine_cpu_before: Duration,
     rows: Mutex<Vec<Row>>,
 }
 
@@ -30,7 +33,11 @@ struct Row {
 
 impl Report {
     pub fn new() -> Report {
-        Report { since: Instant::now(), rows: Mutex::default() }
+        Report {
+            since: Instant::now(),
+            machine_cpu_before: cpu::of_machine(),
+            rows: Mutex::default(),
+        }
     }
 
     fn rows(&self) -> MutexGuard<'_, Vec<Row>> {
@@ -39,11 +46,8 @@ impl Report {
 
     /// Runs a stage that later stages depend on. It is counted in the totals only if it fails.
     pub fn stage<T>(&self, name: &str, work: impl FnOnce() -> Result<T>) -> Result<T> {
-        let started = Instant::now();
-        let result = work();
-        let failure = result.as_ref().err().map(|error| format!("{error:#}"));
-        let totals = Totals { failed: failure.is_some().into(), ..Totals::default() };
-        let outcome = Outcome { name: name.into(), started, elapsed: started.elapsed(), failure };
+        let (outcome, result) = check::timed(name, work);
+        let totals = Totals { failed: result.is_err().into(), ..Totals::default() };
         self.add_counted(outcome, totals);
         result
     }
@@ -67,22 +71,37 @@ impl Report {
     pub fn abort(&self, error: &anyhow::Error) {
         let failure = Some(format!("{error:#}"));
         if self.rows().iter().all(|row| row.outcome.failure != failure) {
-            let (started, elapsed) = (Instant::now(), Duration::ZERO);
-            self.add(Outcome { name: "test run".into(), started, elapsed, failure });
+            let (started, elapsed, cpu) = (Instant::now(), Duration::ZERO, Duration::ZERO);
+            self.add(Outcome { name: "test run".into(), started, elapsed, cpu, failure });
         }
+    }
+
+    /// The last line has the CPU time of the whole machine, because no stage owns the cluster's.
+    fn stage_table(&self, rows: &[Row]) -> String {
+        let line = |name: &str, start: &str, wall: &str, cpu: &str| {
+            format!("{name:<28} {start:>12} {wall:>12} {cpu:>12}")
+        };
+        let mut lines = vec![line("stage", "start", "wall", "CPU")];
+        for Row { outcome, .. } in rows {
+            let start = human(outcome.started.duration_since(self.since));
+            let word = if outcome.failure.is_some() { "  FAILED" } else { "" };
+            lines.push(
+                line(&outcome.name, &start, &human(outcome.elapsed), &human(outcome.cpu)) + word,
+            );
+        }
+        let cpu = cpu::of_machine().saturating_sub(self.machine_cpu_before);
+        lines.push(line("whole machine", "", &human(self.since.elapsed()), &human(cpu)));
+        lines.join("\n")
     }
 
     /// True if nothing failed.
     pub fn print(&self, paths: &Paths) -> bool {
         let mut rows = self.rows();
         rows.sort_by_key(|row| row.outcome.started);
-        println!("\n{:<28} {:>12} {:>12}", "stage", "start", "time");
-        for Row { outcome, .. } in rows.iter() {
-            let start = human(outcome.started.duration_since(self.since));
-            let word = if outcome.failure.is_some() { "  FAILED" } else { "" };
-            println!("{:<28} {start:>12} {:>12}{word}", outcome.name, human(outcome.elapsed));
-        }
-        println!("{:<28} {:>12} {:>12}", "all", "", human(self.since.elapsed()));
+        times::print_slowest(paths);
+        let stages = self.stage_table(&rows);
+        println!("\n{stages}");
+        let _ = std::fs::write(paths.test_log_dir().join("stage-times.txt"), stages);
         for Row { outcome, .. } in rows.iter() {
             if let Some(failure) = &outcome.failure {
                 println!("\n---- {} ----\n{failure}", outcome.name);

@@ -1,3 +1,4 @@
 //! Scripted scenarios on a simulated cluster, one module per subject.
 
+mod budgets;
 mod power_loss;
