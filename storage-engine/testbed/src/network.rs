@@ -5,6 +5,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
 use std::net::SocketAddr;
+use std::ops::RangeBounds;
 use std::pin::Pin;
 use std::sync::{Arc, LazyLock, Weak};
 use std::task::{Context, Poll, Waker};
@@ -301,12 +302,22 @@ pub fn time_out(one: Name, other: Name) {
     });
 }
 
+/// Fails some of the open connections that `from` has dialled to `to`, numbered from the oldest.
+pub fn time_out_dialled(from: Name, to: Name, numbers: impl RangeBounds<usize>) {
+    let mut found = 0;
+    time_out_where(|connection| {
+        let is_open = connection.hosts == [from, to] && connection.ends[0].lock().halves > 0;
+        found += usize::from(is_open);
+        is_open && numbers.contains(&(found - 1))
+    });
+}
+
 /// Fails the connections of which one end has lost power.
 pub(crate) fn time_out_silent() {
     time_out_where(|connection| connection.ends.iter().any(|end| end.lock().is_silent));
 }
 
-fn time_out_where(is_affected: impl Fn(&Connection) -> bool) {
+fn time_out_where(mut is_affected: impl FnMut(&Connection) -> bool) {
     let mut state = STATE.lock();
     for connection in state.connections() {
         if is_affected(&connection) {
