@@ -374,13 +374,6 @@ impl RaftHost {
     pub(crate) fn revert_guard(&self, id: CopysetId) -> Option<Arc<RevertGuard>> {
         self.host.get(id).map(|running| running.revert.clone())
     }
-
-    /// Simulates a crash: stops without transferring leadership.
-    #[cfg(test)]
-    pub(crate) async fn kill(&self) {
-        self.host.shared.closing.store(true, Ordering::Release);
-        self.stop(self.host.all()).await;
-    }
 }
 
 impl Host {

@@ -107,12 +107,60 @@ impl AsyncRuntime for Runtime {
 
 #[cfg(test)]
 mod tests {
-    use openraft::testing::runtime::Suite;
+    use curve_testbed::script;
+    use openraft::AsyncRuntime;
+    use tokio::sync::mpsc;
 
     use super::Runtime;
 
+    type Suite = openraft::testing::runtime::Suite<Runtime>;
+
+    /// `Suite::test_all` would bound real time. Its other tests are of openraft's own types.
     #[test]
-    fn passes_the_runtime_suite_of_openraft() {
-        Suite::<Runtime>::test_all();
+    fn tasks_and_timers_pass_the_suite_of_openraft() {
+        script::run(async || {
+            Suite::test_spawn_join_handle().await;
+            Suite::test_sleep().await;
+            Suite::test_sleep_until().await;
+            Suite::test_timeout().await;
+            Suite::test_timeout_at().await;
+        });
+    }
+
+    #[test]
+    fn watch_channels_pass_the_suite_of_openraft() {
+        script::run(async || {
+            Suite::test_watch_init_value().await;
+            Suite::test_watch_overwrite_init_value().await;
+            Suite::test_watch_send_error_no_receiver().await;
+            Suite::test_watch_send_if_modified().await;
+            Suite::test_watch_wait_until_ge().await;
+            Suite::test_watch_wait_until().await;
+            Suite::test_watch_changed_marks_as_seen().await;
+            Suite::test_watch_borrow_and_update_marks_seen().await;
+            Suite::test_watch_changed_returns_immediately_when_unseen().await;
+            Suite::test_watch_changed_reports_final_value_before_close().await;
+            Suite::test_watch_multiple_borrow_then_changed().await;
+            Suite::test_watch_wait_loop_pattern().await;
+            Suite::test_watch_multiple_receivers().await;
+            Suite::test_watch_subscribe().await;
+            Suite::test_watch_send_if_different().await;
+            Suite::test_watch_send_if_greater().await;
+        });
+    }
+
+    /// Only this flavor of tokio runs a woken task next.
+    #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+    async fn a_woken_task_runs_after_those_that_are_already_queued() {
+        const REQUESTS: usize = 16;
+        let (sender, mut receiver) = mpsc::channel(REQUESTS);
+        let core = Runtime::spawn(async move {
+            for _ in 0..REQUESTS {
+                let sender = sender.clone();
+                tokio::spawn(async move { sender.send(()).await });
+            }
+            receiver.recv_many(&mut Vec::new(), REQUESTS).await
+        });
+        assert_eq!(core.await.expect("no panic"), REQUESTS);
     }
 }

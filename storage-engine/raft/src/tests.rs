@@ -1,13 +1,13 @@
-//! Cluster tests: several hosts in one process, with simulated disks and real TCP.
+//! Scripts for several hosts in simulated time, with the timeouts of production.
 
 mod backlog;
-pub(crate) mod cluster;
+mod cluster;
 mod conformance;
 mod corruption;
 mod divergence;
 mod failure;
 mod full_wal;
-mod measure;
+mod key_value;
 mod membership;
 mod reads;
 mod recovery;

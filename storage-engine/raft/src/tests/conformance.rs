@@ -4,12 +4,13 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use curve_store::{FormatOptions, LogPosition, SimDisk, Store, StoreOptions, format};
+use curve_testbed::script;
 use curve_types::{ClusterId, CopysetId, DeviceId};
 use openraft::StorageError;
 use openraft::storage::RaftStateMachine;
 use openraft::testing::log::{StoreBuilder, Suite};
 
-use super::cluster::KeyValue;
+use super::key_value::KeyValue;
 use crate::StateMachine;
 use crate::replication::log::LogStore;
 use crate::state_machine::children::Children;
@@ -51,23 +52,27 @@ impl StoreBuilder<Types, LogStore, Machine, Store> for Builder {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_storage_keeps_openrafts_contract() {
-    if let Err(error) = Suite::test_all(Builder).await {
-        panic!("{error}");
-    }
+#[test]
+fn the_storage_keeps_openrafts_contract() {
+    script::run(async || {
+        if let Err(error) = Suite::test_all(Builder).await {
+            panic!("{error}");
+        }
+    });
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_stopped_replica_refuses_a_queued_snapshot() {
-    let (_store, _log, mut machine, replica) = open();
-    let last = LogPosition { term: 1, node: DeviceId::random(), index: 9 };
-    let meta = SnapshotMeta { last_log_id: Some(log_id(last)), ..SnapshotMeta::default() };
-    let install = replica.begin_install().expect("install").install;
-    replica.stop();
-    let snapshot =
-        SnapshotData::Received { state: Bytes::new(), history: History::default(), install };
-    let error = machine.install_snapshot(&meta, snapshot).await.expect_err("refused");
-    assert_eq!(error.to_string(), "the replica has stopped");
-    assert_eq!(replica.applied(), None);
+#[test]
+fn a_stopped_replica_refuses_a_queued_snapshot() {
+    script::run(async || {
+        let (_store, _log, mut machine, replica) = open();
+        let last = LogPosition { term: 1, node: DeviceId::random(), index: 9 };
+        let meta = SnapshotMeta { last_log_id: Some(log_id(last)), ..SnapshotMeta::default() };
+        let install = replica.begin_install().expect("install").install;
+        replica.stop();
+        let snapshot =
+            SnapshotData::Received { state: Bytes::new(), history: History::default(), install };
+        let error = machine.install_snapshot(&meta, snapshot).await.expect_err("refused");
+        assert_eq!(error.to_string(), "the replica has stopped");
+        assert_eq!(replica.applied(), None);
+    });
 }

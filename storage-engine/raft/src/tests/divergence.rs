@@ -4,13 +4,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use curve_store::{Group, Store, StoreOptions};
+use curve_testbed::script::{self, until_true};
 use curve_types::DeviceId;
 use futures::FutureExt;
 use futures::future::try_join_all;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep};
 
-use super::cluster::{Cluster, GROUP, QUICK, TIMEOUT, pairs, wait_for};
-use super::failure::SLOW_ELECTIONS;
+use super::cluster::{Cluster, GROUP, until_some};
+use super::key_value::pairs;
 use super::reverted::send_forgotten_entry;
 use crate::ProposeError;
 use crate::codec::message::Refusal;
@@ -35,36 +36,23 @@ enum Evidence {
 }
 
 async fn write_checkpoint(cluster: &Cluster, number: usize) {
-    checkpoint(&cluster.group(number).core.shared.store).await.expect("checkpoint");
-}
-
-/// Starts three replicas that have five pairs, and hold no election by themselves.
-async fn start_with_writes() -> Cluster {
-    let cluster = Cluster::with(3, SLOW_ELECTIONS, 8 << 20).await;
-    cluster.form(3).await;
-    cluster.elect_first_leader().await;
-    cluster.put_pairs(0..5).await;
-    cluster.agree(&[0, 1, 2], &pairs(0..5)).await;
-    cluster
+    checkpoint(cluster.store(number)).await.expect("checkpoint");
 }
 
 /// Returns a cluster whose two running replicas have gone on without the writes of the third, which
 /// is down and comes first.
 async fn lose_writes(evidence: Evidence) -> (Cluster, [usize; 3]) {
-    // No election may follow the copies, or the returning replica could have the later term.
-    let mut cluster = start_with_writes().await;
+    let (mut cluster, [leader, current, other]) = Cluster::with_pairs().await;
     // The leader's first probe of the returning replica then ends before the lost writes.
-    let group = cluster.group(cluster.leader().await);
+    let group = cluster.group(leader);
     let fillers = (0..FILLERS).map(|_| group.propose("key 0".into(), "value 0".into()));
     try_join_all(fillers).await.expect("written");
     drop(group);
     cluster.put_pairs(0..5).await;
     cluster.agree(&[0, 1, 2], &pairs(0..5)).await;
-    let leader = cluster.leader().await;
-    let [current, other] = [1, 2].map(|offset| (leader + offset) % 3);
     write_checkpoint(&cluster, leader).await;
     write_checkpoint(&cluster, other).await;
-    let copies = [leader, other].map(|n| (n, cluster.nodes[n].disk.after_crash(|| false)));
+    let copies = [leader, other].map(|n| (n, cluster.copy_disk(n)));
 
     let written = if evidence == Evidence::Idle { 6 } else { 30 };
     // A lagging follower would receive all writes in one append, and none after their commit.
@@ -82,9 +70,8 @@ async fn lose_writes(evidence: Evidence) -> (Cluster, [usize; 3]) {
     for number in [current, other, leader] {
         cluster.kill(number).await;
     }
-    cluster.timing = QUICK;
     for (number, copy) in copies {
-        cluster.nodes[number].disk = Arc::new(copy);
+        cluster.replace_disk(number, copy);
         cluster.restart(number).await;
     }
     cluster.put("key 5", "another value").await;
@@ -93,42 +80,32 @@ async fn lose_writes(evidence: Evidence) -> (Cluster, [usize; 3]) {
 
 /// The group as the node would find it after a power loss.
 fn on_disk(cluster: &Cluster, number: usize) -> Group {
-    let disk = Arc::new(cluster.nodes[number].disk.after_crash(|| false));
+    let disk = Arc::new(cluster.copy_disk(number));
     let (store, _) = Store::open(disk, StoreOptions::default()).expect("open");
     store.group(GROUP).expect("the group")
 }
 
 async fn wait_for_commit_record(cluster: &Cluster, number: usize) {
     let last = cluster.group(number).core.group.log_state().last;
-    let is_recorded = || (on_disk(cluster, number).committed() == last).then_some(());
-    wait_for("the commit record", is_recorded).await;
-}
-
-async fn transfer(cluster: &Cluster, to: usize) {
-    let deadline = Instant::now() + TIMEOUT;
-    while !cluster.group(to).is_leader() {
-        assert!(Instant::now() < deadline, "node {to} did not become the leader");
-        let leader = cluster.group(cluster.leader().await);
-        let _ = leader.transfer_leader(cluster.nodes[to].device).await;
-        sleep(Duration::from_millis(10)).await;
-    }
+    let is_recorded = || on_disk(cluster, number).committed() == last;
+    until_true("the commit record", is_recorded).await;
 }
 
 async fn hold_elections(cluster: &Cluster, voters: [usize; 2], count: usize) {
     for number in voters.into_iter().cycle().take(count + 1) {
-        transfer(cluster, number).await;
+        cluster.make_leader(number).await;
     }
 }
 
 /// Purges all entries, so that any other replica needs a snapshot.
-pub(super) async fn purge_logs(cluster: &Cluster, numbers: &[usize]) {
+async fn purge_logs(cluster: &Cluster, numbers: &[usize]) {
     let last = cluster.group(cluster.leader().await).core.group.log_state().last;
     for number in numbers {
         let core = cluster.group(*number).core;
         let is_applied = || core.replica.applied().filter(|applied| Some(*applied) >= last);
-        let applied = wait_for("the writes", is_applied).await;
+        let applied = until_some("the writes", is_applied).await;
         assert!(core.request_purge(applied.index).await);
-        wait_for("the purge", || core.group.log_state().last_purged).await;
+        until_some("the purge", || core.group.log_state().last_purged).await;
         write_checkpoint(cluster, *number).await;
     }
 }
@@ -139,7 +116,7 @@ async fn expect_failure(cluster: &mut Cluster, number: usize) {
     let committed = before.committed().or(before.log_state().last).expect("a log");
     for _ in 0..2 {
         cluster.restart(number).await;
-        let (_, why) = timeout(TIMEOUT, cluster.host(number).failure()).await.expect("it fails");
+        let why = cluster.failure(number).await;
         assert!(why.contains("the leader has another history"), "{why}");
         assert!(cluster.map(number).values().all(|value| value != "another value"));
         let after = cluster.group(number).core.group.clone();
@@ -152,59 +129,50 @@ async fn expect_failure(cluster: &mut Cluster, number: usize) {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_replica_fails_rather_than_follow_a_leader_that_lacks_its_committed_entries() {
-    let run = async |evidence| {
-        let (mut cluster, [current, ..]) = lose_writes(evidence).await;
-        expect_failure(&mut cluster, current).await;
-        if evidence == Evidence::Checkpoint {
-            assert_eq!(cluster.map(current), pairs(0..30));
+#[test]
+fn a_replica_fails_rather_than_follow_a_leader_that_lacks_its_committed_entries() {
+    script::run(async || {
+        for evidence in [Evidence::Checkpoint, Evidence::Append, Evidence::Idle] {
+            let (mut cluster, [current, ..]) = lose_writes(evidence).await;
+            expect_failure(&mut cluster, current).await;
+            if evidence == Evidence::Checkpoint {
+                assert_eq!(cluster.map(current), pairs(0..30));
+            }
         }
-    };
-    tokio::join!(run(Evidence::Checkpoint), run(Evidence::Append), run(Evidence::Idle));
+    });
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_replica_refuses_a_snapshot_that_lacks_its_committed_entries() {
-    let (mut cluster, [current, one, other]) = lose_writes(Evidence::Append).await;
-    // The snapshot's own position is then later in both term and index, which proves nothing.
-    cluster.put_pairs(6..60).await;
-    // The term that follows the lost writes is then long past.
-    hold_elections(&cluster, [one, other], 40).await;
-    purge_logs(&cluster, &[one, other]).await;
-    for number in [one, other] {
-        cluster.kill(number).await;
-        cluster.restart(number).await;
-    }
-    cluster.put_pairs(60..61).await;
-    expect_failure(&mut cluster, current).await;
+#[test]
+fn a_replica_refuses_a_snapshot_that_lacks_its_committed_entries() {
+    script::run(async || {
+        let (mut cluster, [current, one, other]) = lose_writes(Evidence::Append).await;
+        // The snapshot's own position is then later in both term and index, which proves nothing.
+        cluster.put_pairs(6..60).await;
+        // The term that follows the lost writes is then long past.
+        hold_elections(&cluster, [one, other], 40).await;
+        purge_logs(&cluster, &[one, other]).await;
+        for number in [one, other] {
+            cluster.kill(number).await;
+            cluster.restart(number).await;
+        }
+        cluster.put_pairs(60..61).await;
+        expect_failure(&mut cluster, current).await;
 
-    // A replica that cannot ask for the leader's history finds it in the snapshot.
-    cluster.block_dials(current, &[one, other]);
-    expect_failure(&mut cluster, current).await;
+        // A replica that cannot ask for the leader's history finds it in the snapshot.
+        cluster.block_dials(current, &[one, other]);
+        expect_failure(&mut cluster, current).await;
+    });
 }
 
 /// Like `lose_writes`, but the reverted leader wins the term of the lost writes for a second time.
 /// Its log then has all the entry ids of the returning replica, whose last write is "value 7".
 async fn reuse_a_term(last_value: &str) -> (Cluster, [usize; 3]) {
-    for _ in 0..5 {
-        if let Some(reused) = try_to_reuse_a_term(last_value).await {
-            return reused;
-        }
-    }
-    panic!("no entry ids were reused");
-}
-
-/// `None` if an election has failed, as it may on a busy machine.
-async fn try_to_reuse_a_term(last_value: &str) -> Option<(Cluster, [usize; 3])> {
-    let mut cluster = start_with_writes().await;
-    let first = cluster.leader().await;
-    let [leader, current] = [1, 2].map(|offset| (first + offset) % 3);
+    let (mut cluster, [first, leader, current]) = Cluster::with_pairs().await;
     write_checkpoint(&cluster, first).await;
     write_checkpoint(&cluster, leader).await;
-    let copies = [first, leader].map(|n| (n, cluster.nodes[n].disk.after_crash(|| false)));
+    let copies = [first, leader].map(|n| (n, cluster.copy_disk(n)));
 
-    transfer(&cluster, leader).await;
+    cluster.make_leader(leader).await;
     cluster.put_pairs(5..8).await;
     cluster.agree(&[0, 1, 2], &pairs(0..8)).await;
     let lost = cluster.group(current).core.log_end().expect("a log");
@@ -213,239 +181,262 @@ async fn try_to_reuse_a_term(last_value: &str) -> Option<(Cluster, [usize; 3])> 
     }
     // Only `leader` may campaign.
     cluster.block_dials(first, &[leader]);
-    cluster.timing = QUICK;
     for (number, copy) in copies {
-        cluster.nodes[number].disk = Arc::new(copy);
+        cluster.replace_disk(number, copy);
         cluster.restart(number).await;
     }
     let core = cluster.group(leader).core;
-    wait_for("the election", || core.followed().filter(|id| id.node_id == core.node())).await;
+    until_some("the election", || core.followed().filter(|id| id.node_id == core.node())).await;
     cluster.block_dials(first, &[]);
     cluster.put("key 5", "another value").await;
     cluster.put("key 6", "another value").await;
     // With a nonce, even logs that end with the same write differ.
     cluster.put("key 7", last_value).await;
-    let is_reused = core.log_end() == Some(lost);
+    assert_eq!(core.log_end(), Some(lost));
     cluster.put_pairs(8..10).await;
-    is_reused.then_some((cluster, [current, leader, first]))
+    (cluster, [current, leader, first])
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_replica_fails_if_its_leader_has_won_a_term_twice() {
-    let run = async |is_purged| {
-        let (mut cluster, [current, one, other]) = reuse_a_term("value 7").await;
-        if is_purged {
-            purge_logs(&cluster, &[one, other]).await;
+#[test]
+fn a_replica_fails_if_its_leader_has_won_a_term_twice() {
+    script::run(async || {
+        for is_purged in [false, true] {
+            let (mut cluster, [current, one, other]) = reuse_a_term("value 7").await;
+            if is_purged {
+                purge_logs(&cluster, &[one, other]).await;
+            }
+            expect_failure(&mut cluster, current).await;
         }
-        expect_failure(&mut cluster, current).await;
-    };
-    tokio::join!(run(false), run(true));
+    });
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_replica_that_could_not_dial_its_leader_compares_the_histories_later() {
-    let run = async |is_purged| {
-        let (mut cluster, [current, one, other]) = reuse_a_term("value 7").await;
-        // The latest era and the last entry are the same on all replicas once it has caught up.
-        hold_elections(&cluster, [one, other], 2).await;
-        cluster.put_pairs(10..11).await;
-        cluster.block_dials(current, &[one, other]);
-        cluster.restart(current).await;
-        cluster.agree(&[current], &pairs(0..11)).await;
-        if is_purged {
-            purge_logs(&cluster, &[current]).await;
-        }
+#[test]
+fn a_replica_that_could_not_dial_its_leader_compares_the_histories_later() {
+    script::run(async || {
+        for is_purged in [false, true] {
+            let (mut cluster, [current, one, other]) = reuse_a_term("value 7").await;
+            // The latest era and the last entry are the same on all replicas once it has caught up.
+            hold_elections(&cluster, [one, other], 2).await;
+            cluster.put_pairs(10..11).await;
+            cluster.block_dials(current, &[one, other]);
+            cluster.restart(current).await;
+            cluster.agree(&[current], &pairs(0..11)).await;
+            if is_purged {
+                purge_logs(&cluster, &[current]).await;
+            }
 
-        cluster.block_dials(current, &[]);
-        let (_, why) = timeout(TIMEOUT, cluster.host(current).failure()).await.expect("it fails");
-        assert!(why.contains("the leader has another history"), "{why}");
-        cluster.kill(current).await;
-        expect_failure(&mut cluster, current).await;
-    };
-    tokio::join!(run(false), run(true));
+            cluster.block_dials(current, &[]);
+            let why = cluster.failure(current).await;
+            assert!(why.contains("the leader has another history"), "{why}");
+            cluster.kill(current).await;
+            expect_failure(&mut cluster, current).await;
+        }
+    });
 }
 
 /// The returning replica can be elected before any leader has sent it an append.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_follower_checks_a_leader_that_has_returned() {
-    // It has not applied the entry with the nonce yet, so only the last write shows the difference.
-    let (mut cluster, [current, _, follower]) = reuse_a_term("another value").await;
-    let (core, device) = (cluster.group(follower).core, cluster.nodes[current].device);
-    let guard = cluster.host(follower).revert_guard(GROUP).expect("group");
-    let (mut check, mut wait) = (HistoryCheck::default(), ReplyWait::default());
-    let vote = core.vote();
-    assert_eq!(check.admit(&guard, vote, &mut wait).await, Ok(()));
-    cluster.restart(current).await;
-    while core.shared.peers.reach(device, Lane::Control).await.is_none() {
-        sleep(Duration::from_millis(10)).await;
-        assert_eq!(check.admit(&guard, vote, &mut wait).await, Ok(()));
-    }
-    let later = Vote::new_committed(vote.leader_id.term + 1, NodeId(device));
-    assert_eq!(check.admit(&guard, later, &mut wait).await, Err(Refusal::Stopped));
+#[test]
+fn a_follower_checks_a_leader_that_has_returned() {
+    script::run(async || {
+        // It has not applied the entry with the nonce yet, so only the last write shows the difference.
+        let (mut cluster, [current, _, follower]) = reuse_a_term("another value").await;
+        let (core, device) = (cluster.group(follower).core, cluster.nodes[current].device);
+        let guard = cluster.host(follower).revert_guard(GROUP).expect("group");
+        let vote = core.vote();
+        let later = Vote::new_committed(vote.leader_id.term + 1, NodeId(device));
+        let follow = script::on(cluster.nodes[follower].name, async move {
+            let (mut check, mut wait) = (HistoryCheck::default(), ReplyWait::default());
+            assert_eq!(check.admit(&guard, vote, &mut wait).await, Ok(()));
+            while core.shared.peers.reach(device, Lane::Control).await.is_none() {
+                sleep(Duration::from_millis(10)).await;
+                assert_eq!(check.admit(&guard, vote, &mut wait).await, Ok(()));
+            }
+            check.admit(&guard, later, &mut wait).await
+        });
+        let restart = async {
+            sleep(Duration::from_millis(100)).await;
+            cluster.restart(current).await;
+        };
+        assert_eq!(tokio::join!(follow, restart).0, Err(Refusal::Stopped));
+    });
 }
 
 /// A frozen leader's heartbeats may still be queued when its successor's appends arrive.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_deposed_leader_is_not_waited_for() {
-    let cluster = Cluster::start(1).await;
-    cluster.form(1).await;
-    cluster.put_pairs(0..1).await;
-    let core = cluster.group(0).core;
-    let guard = cluster.host(0).revert_guard(GROUP).expect("group");
-    let deposed = Vote::new_committed(core.vote().leader_id.term - 1, NodeId(DeviceId::random()));
-    let (mut check, mut wait) = (HistoryCheck::default(), ReplyWait::default());
-    assert_eq!(check.admit(&guard, deposed, &mut wait).await, Ok(()));
-    let later = Vote::new_committed(core.vote().leader_id.term + 1, deposed.leader_id.node_id);
-    assert_eq!(check.admit(&guard, later, &mut wait).await, Err(Refusal::Busy));
+#[test]
+fn a_deposed_leader_is_not_waited_for() {
+    script::run(async || {
+        let cluster = Cluster::start(1).await;
+        cluster.form(1).await;
+        cluster.put_pairs(0..1).await;
+        let core = cluster.group(0).core;
+        let guard = cluster.host(0).revert_guard(GROUP).expect("group");
+        let deposed =
+            Vote::new_committed(core.vote().leader_id.term - 1, NodeId(DeviceId::random()));
+        let later = Vote::new_committed(core.vote().leader_id.term + 1, deposed.leader_id.node_id);
+        let admitted = cluster.on(0, async move |_| {
+            let (mut check, mut wait) = (HistoryCheck::default(), ReplyWait::default());
+            [
+                check.admit(&guard, deposed, &mut wait).await,
+                check.admit(&guard, later, &mut wait).await,
+            ]
+        });
+        assert_eq!(admitted.await, [Ok(()), Err(Refusal::Busy)]);
+    });
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn each_wait_for_a_leaders_reply_has_its_full_length() {
-    let cluster = Cluster::start(1).await;
-    cluster.host(0).create_group(GROUP).await.expect("create");
-    let guard = cluster.host(0).revert_guard(GROUP).expect("group");
-    let (mut wait, leader) = (ReplyWait::default(), DeviceId::random());
-    for pause in [Duration::ZERO, guard.deferral_max()] {
-        sleep(pause).await;
-        let began = Instant::now();
-        wait_for("the end of the wait", || wait.on_silence(&guard, leader).ok()).await;
-        assert!(began.elapsed() >= guard.deferral_max());
-        // A flapping leader is not waited for again and again.
-        assert_eq!(wait.on_silence(&guard, leader), Ok(()));
-    }
+#[test]
+fn each_wait_for_a_leaders_reply_has_its_full_length() {
+    script::run(async || {
+        let cluster = Cluster::start(1).await;
+        cluster.create_group(GROUP, 0).await;
+        let guard = cluster.host(0).revert_guard(GROUP).expect("group");
+        let (mut wait, leader) = (ReplyWait::default(), DeviceId::random());
+        for pause in [Duration::ZERO, guard.deferral_max()] {
+            sleep(pause).await;
+            let began = Instant::now();
+            until_some("the end of the wait", || wait.on_silence(&guard, leader).ok()).await;
+            assert!(began.elapsed() >= guard.deferral_max());
+            // A flapping leader is not waited for again and again.
+            assert_eq!(wait.on_silence(&guard, leader), Ok(()));
+        }
+    });
 }
 
 /// The replica has purged the first entry of that term, so only its history has the nonce.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_nonce_outlasts_its_entry() {
-    let (cluster, [_, leader, _]) = reuse_a_term("value 7").await;
-    purge_logs(&cluster, &[leader]).await;
-    let core = cluster.group(leader).core;
-    let guard = cluster.host(leader).revert_guard(GROUP).expect("group");
-    let (end, history) = core.replica.history();
-    let mut eras = history.eras().to_vec();
-    assert!(guard.compare_excerpt(Excerpt { history, end, checksum: None }).await.is_none());
-    let nonce = eras.last_mut().and_then(|era| era.nonce.as_mut()).expect("a nonce");
-    nonce.0 ^= 1;
-    let history = History::new(eras).expect("ordered");
-    assert!(guard.compare_excerpt(Excerpt { history, end, checksum: None }).await.is_some());
+#[test]
+fn a_nonce_outlasts_its_entry() {
+    script::run(async || {
+        let (cluster, [_, leader, _]) = reuse_a_term("value 7").await;
+        purge_logs(&cluster, &[leader]).await;
+        let core = cluster.group(leader).core;
+        let guard = cluster.host(leader).revert_guard(GROUP).expect("group");
+        let (end, history) = core.replica.history();
+        let mut eras = history.eras().to_vec();
+        assert!(guard.compare_excerpt(Excerpt { history, end, checksum: None }).await.is_none());
+        let nonce = eras.last_mut().and_then(|era| era.nonce.as_mut()).expect("a nonce");
+        nonce.0 ^= 1;
+        let history = History::new(eras).expect("ordered");
+        assert!(guard.compare_excerpt(Excerpt { history, end, checksum: None }).await.is_some());
+    });
 }
 
 /// The entries of older versions have no nonces.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn other_content_under_the_same_entry_id_is_another_history() {
-    let cluster = Cluster::start(1).await;
-    cluster.form(1).await;
-    cluster.put_pairs(0..1).await;
-    let guard = cluster.host(0).revert_guard(GROUP).expect("group");
-    let (end, history) = cluster.group(0).core.replica.history();
-    let checksum = end.map(|end| (end, 0));
-    assert!(guard.compare_excerpt(Excerpt { history, end, checksum }).await.is_some());
+#[test]
+fn other_content_under_the_same_entry_id_is_another_history() {
+    script::run(async || {
+        let cluster = Cluster::start(1).await;
+        cluster.form(1).await;
+        cluster.put_pairs(0..1).await;
+        let guard = cluster.host(0).revert_guard(GROUP).expect("group");
+        let (end, history) = cluster.group(0).core.replica.history();
+        let checksum = end.map(|end| (end, 0));
+        assert!(guard.compare_excerpt(Excerpt { history, end, checksum }).await.is_some());
+    });
 }
 
 /// A leader that is reverted with its memory continues its term, once it has reconnected to the
 /// lagging replica.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_replica_fails_if_its_leader_has_reused_entry_ids_within_a_term() {
-    let [leader, lagging, current] = [0, 1, 2];
-    let mut cluster = Cluster::start(1).await;
-    // No election may end the term.
-    cluster.timing = SLOW_ELECTIONS;
-    cluster.add().await;
-    cluster.add().await;
-    cluster.form(3).await;
-    transfer(&cluster, leader).await;
-    cluster.put_pairs(0..5).await;
-    cluster.agree(&[0, 1, 2], &pairs(0..5)).await;
-    let core = cluster.group(leader).core;
-    let vote = core.vote();
-    cluster.kill(lagging).await;
-    send_forgotten_entry(&cluster, vote, current).await;
-    cluster.kill(current).await;
-    // Its clients reconnect too. No nonce would precede this write.
-    cluster.host(leader).on_connection();
-    let refused = cluster.group(leader).propose("key 5".into(), "fork".into()).await;
-    assert!(matches!(refused, Err(ProposeError::Busy { .. })), "{refused:?}");
+#[test]
+fn a_replica_fails_if_its_leader_has_reused_entry_ids_within_a_term() {
+    script::run(async || {
+        let (mut cluster, [leader, lagging, current]) = Cluster::with_pairs().await;
+        let core = cluster.group(leader).core;
+        let vote = core.vote();
+        cluster.kill(lagging).await;
+        send_forgotten_entry(&cluster, vote, current).await;
+        cluster.kill(current).await;
+        // Its clients reconnect too. No nonce would precede this write.
+        cluster.host(leader).on_connection();
+        let refused = cluster.group(leader).propose("key 5".into(), "fork".into()).await;
+        assert!(matches!(refused, Err(ProposeError::Busy { .. })), "{refused:?}");
 
-    cluster.timing.vote_delay = TIMEOUT;
-    cluster.restart(lagging).await;
-    cluster.put("key 5", "another value").await;
-    cluster.put_pairs(6..10).await;
-    assert_eq!(core.vote(), vote);
-    purge_logs(&cluster, &[leader]).await;
-    expect_failure(&mut cluster, current).await;
+        // No election may end the term.
+        cluster.block_dials(lagging, &[leader]);
+        cluster.restart(lagging).await;
+        cluster.put("key 5", "another value").await;
+        cluster.put_pairs(6..10).await;
+        assert_eq!(core.vote(), vote);
+        purge_logs(&cluster, &[leader]).await;
+        expect_failure(&mut cluster, current).await;
+    });
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_replaced_replica_is_not_expendable_if_it_has_the_lost_writes() {
-    let (mut cluster, [current, one, other]) = lose_writes(Evidence::Append).await;
-    let (leader, follower) =
-        if cluster.leader().await == one { (one, other) } else { (other, one) };
-    let group = cluster.group(leader);
-    let config = group.core.report().config_index.expect("a configuration");
-    let voters = cluster.devices(&[one, other]);
-    group.change_membership(config, voters, cluster.devices(&[])).await.expect("remove a voter");
-    let device = cluster.nodes[leader].device;
-    assert!(cluster.host(follower).is_expendable(GROUP, device).await);
-
-    cluster.block_dials(current, &[leader, follower]);
-    cluster.restart(current).await;
-    assert!(!cluster.host(current).is_expendable(GROUP, device).await, "it has not asked");
-    assert_eq!(cluster.host(current).failure().now_or_never(), None);
-    cluster.kill(current).await;
-
-    cluster.block_dials(current, &[]);
-    cluster.restart(current).await;
-    assert!(!cluster.host(current).is_expendable(GROUP, device).await);
-    let (_, why) = cluster.host(current).failure().now_or_never().expect("it has failed");
-    assert!(why.contains("the leader has another history"), "{why}");
-
-    // The administrator accepts the loss.
-    cluster.kill(follower).await;
-    let config = group.core.report().newest_config.expect("a configuration");
-    cluster.host(leader).force_recover(GROUP, config).await.expect("recover");
-    cluster.put_pairs(6..7).await;
-    assert!(cluster.host(current).is_expendable(GROUP, device).await);
+async fn is_expendable(cluster: &Cluster, number: usize, leader: DeviceId) -> bool {
+    cluster.on(number, async move |host| host.is_expendable(GROUP, leader).await).await
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_uncommitted_entry_that_was_replaced_is_not_another_history() {
-    let mut cluster = start_with_writes().await;
-    let leader = cluster.leader().await;
-    let [returning, other] = [1, 2].map(|offset| (leader + offset) % 3);
-    let vote = cluster.group(leader).core.vote();
-    cluster.kill(other).await;
-    send_forgotten_entry(&cluster, vote, returning).await;
-    cluster.kill(returning).await;
-    cluster.kill(leader).await;
-    cluster.timing = QUICK;
-    cluster.restart(leader).await;
-    cluster.restart(other).await;
-    cluster.put_pairs(6..10).await;
-    hold_elections(&cluster, [leader, other], 3).await;
+#[test]
+fn a_replaced_replica_is_not_expendable_if_it_has_the_lost_writes() {
+    script::run(async || {
+        let (mut cluster, [current, one, other]) = lose_writes(Evidence::Append).await;
+        let (leader, follower) =
+            if cluster.leader().await == one { (one, other) } else { (other, one) };
+        let group = cluster.group(leader);
+        let config = group.core.report().config_index.expect("a configuration");
+        let voters = cluster.devices(&[one, other]);
+        group
+            .change_membership(config, voters, cluster.devices(&[]))
+            .await
+            .expect("remove a voter");
+        let device = cluster.nodes[leader].device;
+        assert!(is_expendable(&cluster, follower, device).await);
 
-    cluster.restart(returning).await;
-    let device = cluster.nodes[cluster.leader().await].device;
-    assert!(cluster.host(returning).is_expendable(GROUP, device).await);
-    let expected = pairs(0..5).into_iter().chain(pairs(6..10)).collect();
-    cluster.agree(&[0, 1, 2], &expected).await;
-    assert_eq!(cluster.host(returning).failure().now_or_never(), None);
+        cluster.block_dials(current, &[leader, follower]);
+        cluster.restart(current).await;
+        assert!(!is_expendable(&cluster, current, device).await, "it has not asked");
+        assert_eq!(cluster.host(current).failure().now_or_never(), None);
+        cluster.kill(current).await;
+
+        cluster.block_dials(current, &[]);
+        cluster.restart(current).await;
+        assert!(!is_expendable(&cluster, current, device).await);
+        let (_, why) = cluster.host(current).failure().now_or_never().expect("it has failed");
+        assert!(why.contains("the leader has another history"), "{why}");
+
+        // The administrator accepts the loss.
+        cluster.kill(follower).await;
+        let config = group.core.report().newest_config.expect("a configuration");
+        cluster.force_recover(leader, config).await.expect("recover");
+        cluster.put_pairs(6..7).await;
+        assert!(is_expendable(&cluster, current, device).await);
+    });
+}
+
+#[test]
+fn an_uncommitted_entry_that_was_replaced_is_not_another_history() {
+    script::run(async || {
+        let (mut cluster, [leader, returning, other]) = Cluster::with_pairs().await;
+        let vote = cluster.group(leader).core.vote();
+        cluster.kill(other).await;
+        send_forgotten_entry(&cluster, vote, returning).await;
+        cluster.kill(returning).await;
+        cluster.kill(leader).await;
+        cluster.restart(leader).await;
+        cluster.restart(other).await;
+        cluster.put_pairs(6..10).await;
+        hold_elections(&cluster, [leader, other], 3).await;
+
+        cluster.restart(returning).await;
+        let device = cluster.nodes[cluster.leader().await].device;
+        assert!(is_expendable(&cluster, returning, device).await);
+        let expected = pairs(0..5).into_iter().chain(pairs(6..10)).collect();
+        cluster.agree(&[0, 1, 2], &expected).await;
+        assert_eq!(cluster.host(returning).failure().now_or_never(), None);
+    });
 }
 
 /// A lagging leader can have entries of an earlier term in place of the lost ones. Raft would
 /// truncate this replica's log there.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_earlier_term_in_place_of_a_committed_entry_is_another_history() {
-    let cluster = Cluster::start(3).await;
-    cluster.form(3).await;
-    cluster.put_pairs(0..5).await;
-    cluster.agree(&[0, 1, 2], &pairs(0..5)).await;
-    let follower = (cluster.leader().await + 1) % 3;
-    let core = cluster.group(follower).core;
-    let guard = cluster.host(follower).revert_guard(GROUP).expect("group");
-    let last = core.log_end().expect("a log");
-    let mut entry = LogId { index: last.index - 2, ..last };
-    assert!(guard.check_history(&core.vote(), [entry].into_iter()).is_ok());
-    entry.leader_id.term -= 1;
-    assert!(guard.check_history(&core.vote(), [entry].into_iter()).is_err());
+#[test]
+fn an_earlier_term_in_place_of_a_committed_entry_is_another_history() {
+    script::run(async || {
+        let (cluster, [_, follower, _]) = Cluster::with_pairs().await;
+        let core = cluster.group(follower).core;
+        let guard = cluster.host(follower).revert_guard(GROUP).expect("group");
+        let last = core.log_end().expect("a log");
+        let mut entry = LogId { index: last.index - 2, ..last };
+        assert!(guard.check_history(&core.vote(), [entry].into_iter()).is_ok());
+        entry.leader_id.term -= 1;
+        assert!(guard.check_history(&core.vote(), [entry].into_iter()).is_err());
+    });
 }
