@@ -104,7 +104,7 @@ fn leadership_moves_on_request_and_before_a_shutdown() {
         until_true("the heir to lead", || cluster.group(successor).is_leader()).await;
         cluster.put("key 1", "value 1").await;
 
-        // The third replica may not have heard of the next leader yet, but the stopped one waits for it.
+        // The stopped replica waits until it has heard of the next leader.
         assert!(cluster.shut_down(successor).await.is_some());
         cluster.put("key 2", "value 2").await;
     });
