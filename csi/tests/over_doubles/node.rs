@@ -453,17 +453,15 @@ async fn the_condition_reports_a_damaged_file_system() {
         assert!(status.expect("sh").success(), "{damage}");
         // ext4 updates its error count in the background.
         let mut condition = volume.condition(&staging).await;
-        for _ in 0..100 {
-            if !condition.abnormal {
-                tokio::time::sleep(std::time::Duration::from_millis(50)).await;
-                condition = volume.condition(&staging).await;
-            }
+        while !condition.abnormal {
+            tokio::time::sleep(std::time::Duration::from_millis(50)).await;
+            condition = volume.condition(&staging).await;
         }
         // A file system that was shut down has dropped its dirty data.
         let failure = volume.try_unstage().await.err().map(|status| status.code());
         assert_eq!(failure, (fs_type == "xfs").then_some(Code::DataLoss), "{damage}");
         volume.unstage().await;
-        assert!(condition.abnormal && condition.message.contains(words), "{condition:?}");
+        assert!(condition.message.contains(words), "{condition:?}");
     }
 }
 

@@ -438,8 +438,8 @@ async fn one_address_has_a_limited_number_of_unfinished_logins() {
     for _ in 0..crate::limits::LOGINS_PER_ADDRESS {
         waiting.push(connect().await);
     }
-    let began = Instant::now();
-    assert!(connect().await.receive().await.is_none() && began.elapsed() < SLOW);
+    assert!(connect().await.receive().await.is_none());
+    // The login timeout would have closed this older connection first.
     assert_eq!(waiting[0].login(LAST_STAGE, 1, NORMAL).await.get(field::LOGIN_STATUS), 0);
     assert_eq!(connect().await.login(LAST_STAGE, 2, NORMAL).await.get(field::LOGIN_STATUS), 0);
 }

@@ -78,12 +78,12 @@ mod tests {
         assert!(!crate::with_causes(&Connect(Errno::EIO.into())).contains("limit"));
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn a_failed_accept_is_retried_after_a_pause() {
         let began = tokio::time::Instant::now();
         let incoming = paced(futures::stream::iter([Err(exhausted()), Ok(7)]));
         let accepted: Vec<_> = incoming.map(Result::ok).collect().await;
         assert_eq!(accepted, [Some(7)]);
-        assert!(began.elapsed() >= ACCEPT_RETRY);
+        assert_eq!(began.elapsed(), ACCEPT_RETRY);
     }
 }

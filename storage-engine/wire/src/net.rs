@@ -256,9 +256,22 @@ mod tests {
         }
     }
 
-    async fn fails_in_time(stream: &mut Stream) {
-        let read = tokio::time::timeout(3 * SILENCE_MAX, stream.read_u8()).await;
-        let error = read.expect("noticed").expect_err("nothing was sent");
+    /// Without these options the tests below would pass too, after a quarter of an hour or more.
+    #[tokio::test]
+    async fn the_kernel_gives_up_on_a_peer_after_the_longest_silence() {
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("bind");
+        let address = listener.local_addr().expect("address");
+        let stream = tokio::net::TcpStream::connect(address).await.expect("connect");
+        set_up(&stream).expect("set the options");
+        let socket = SockRef::from(&stream);
+        assert_eq!(socket.tcp_user_timeout().expect("read"), Some(SILENCE_MAX));
+        assert!(socket.keepalive().expect("read"));
+        assert!(socket.tcp_keepalive_time().expect("read") < SILENCE_MAX);
+        assert!(socket.tcp_keepalive_interval().expect("read") < SILENCE_MAX);
+    }
+
+    async fn times_out(stream: &mut Stream) {
+        let error = stream.read_u8().await.expect_err("nothing was sent");
         assert_eq!(error.kind(), io::ErrorKind::TimedOut, "{error}");
     }
 
@@ -266,12 +279,12 @@ mod tests {
     async fn a_peer_that_falls_silent_before_it_acknowledges_is_noticed() {
         let (mut near, _far) = silenced(b"before").await;
         near.write_all(b"after").await.expect("send");
-        fails_in_time(&mut near).await;
+        times_out(&mut near).await;
     }
 
     #[tokio::test]
     async fn a_peer_that_falls_silent_before_it_answers_is_noticed_on_both_sides() {
         let (mut near, mut far) = silenced(b"a question").await;
-        tokio::join!(fails_in_time(&mut near), fails_in_time(&mut far));
+        tokio::join!(times_out(&mut near), times_out(&mut far));
     }
 }

@@ -3,7 +3,7 @@
 use std::os::unix::fs::MetadataExt;
 use std::process::Stdio;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use curve_csi::node::Context;
 use curve_csi::node::trim::{self, Trimmer};
@@ -52,9 +52,8 @@ async fn the_space_of_deleted_files_returns_periodically_and_at_an_unstage() {
         let (agent, trimmer) =
             (volume.driver.agent.clone(), Trimmer::new(Some(Duration::from_millis(200))));
         let context = Arc::new(Context { agent, node_id: String::new(), volumes_max: 0, trimmer });
-        let (periodic, began) = (tokio::spawn(trim::run(context.clone())), Instant::now());
+        let periodic = tokio::spawn(trim::run(context.clone()));
         while !is_returned() {
-            assert!(began.elapsed() < Duration::from_secs(30), "{fs_type}");
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
         let _ended = context.trimmer.pause(volume.id.parse().expect("a handle")).await;

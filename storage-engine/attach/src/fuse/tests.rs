@@ -3,6 +3,7 @@
 use std::process::Command;
 
 use parking_lot::Mutex;
+use tokio::sync::Notify;
 
 use super::*;
 
@@ -55,8 +56,13 @@ impl Server for Owners {
     }
 }
 
-/// Has a file under every name, and memory for one read. Those of `slow` wait for a rate limit.
-struct Limited;
+/// Has a file under every name, and memory for one read. A read of `slow` waits for its rate limit
+/// until another file has been read, which opens only during that wait.
+#[derive(Default)]
+struct Limited {
+    slow_waits: Notify,
+    other_was_read: Notify,
+}
 
 impl Server for Limited {
     async fn handle(&self, request: Request) -> Result<Reply, Errno> {
@@ -73,14 +79,22 @@ impl Server for Limited {
             Operation::Open(_) => {
                 Ok(Reply::Opened { handle: 0, flags: fuse_abi::linux::FOPEN_DIRECT_IO })
             }
-            Operation::Read(_) => Ok(Reply::Data(bytes::Bytes::new())),
+            Operation::Read(_) => {
+                self.other_was_read.notify_one();
+                Ok(Reply::Data(bytes::Bytes::new()))
+            }
             _ => Err(Errno::ENOSYS),
         }
     }
 
     async fn admit(&self, request: &Request) {
-        if request.inode == 2 && matches!(request.operation, Operation::Read(_)) {
-            tokio::time::sleep(Duration::from_secs(5)).await;
+        match (request.inode, &request.operation) {
+            (2, Operation::Read(_)) => {
+                self.slow_waits.notify_one();
+                self.other_was_read.notified().await;
+            }
+            (3, Operation::Open(_)) => self.slow_waits.notified().await,
+            _ => {}
         }
     }
 
@@ -90,14 +104,12 @@ impl Server for Limited {
 }
 
 const READ_BESIDE_A_LIMITED_READ: &str = "
-import os, sys, threading, time
+import os, sys, threading
 read = lambda name: os.read(os.open(f'{sys.argv[1]}/{name}', os.O_RDONLY), 64 << 10)
 slow = threading.Thread(target=read, args=['slow'])
 slow.start()
-time.sleep(0.5)
 read('fast')
-slow.join(0.5)
-assert slow.is_alive(), 'the read has waited for the limit of another'
+slow.join()
 ";
 
 /// Runs a Python script on a shared mount, and returns the users and groups that the server saw.
@@ -141,5 +153,5 @@ fn only_a_mount_that_cannot_be_id_mapped_learns_who_changes_attributes() {
 
 #[test]
 fn a_request_that_waits_for_its_rate_limit_leaves_the_memory_to_others() {
-    run_on(Limited, READ_BESIDE_A_LIMITED_READ, false);
+    run_on(Limited::default(), READ_BESIDE_A_LIMITED_READ, false);
 }

@@ -19,6 +19,8 @@ use super::protocol::{
 use crate::memory::MemoryDevice;
 
 const MIB: u64 = 1 << 20;
+/// The time of a slow read, which passes only once a test has paused the clock.
+const SLOW: Duration = Duration::from_secs(24 * 3600);
 
 struct Running {
     device: Arc<MemoryDevice>,
@@ -46,9 +48,24 @@ impl Running {
         format!("nbd+unix:///data?socket={}", self.socket().display())
     }
 
-    /// Connects and enters transmission with `OPT_EXPORT_NAME`, with simple replies.
     async fn client(&self) -> UnixStream {
-        let mut stream = UnixStream::connect(self.socket()).await.expect("connect");
+        Self::shake_hands(UnixStream::connect(self.socket()).await.expect("connect")).await
+    }
+
+    /// Returns a client whose read 1 takes `SLOW`, and has been overtaken by a later one.
+    async fn client_with_a_slow_read(&self) -> UnixStream {
+        self.device.first_block_delay_ms.store(SLOW.as_millis() as u64, Ordering::SeqCst);
+        let mut client = self.client().await;
+        let mut both = request(CMD_READ, 1, 0, 512);
+        both.extend(request(CMD_READ, 2, 4096, 512));
+        client.write_all(&both).await.expect("send");
+        assert_eq!(simple_reply(&mut client).await, (0, 2));
+        client.read_exact(&mut [0; 512]).await.expect("data");
+        client
+    }
+
+    /// Enters transmission with `OPT_EXPORT_NAME`, with simple replies.
+    async fn shake_hands(mut stream: UnixStream) -> UnixStream {
         let mut greeting = [0; 18];
         stream.read_exact(&mut greeting).await.expect("greeting");
         let mut hello = u32::from(HANDSHAKE_FIXED_NEWSTYLE).to_be_bytes().to_vec();
@@ -181,14 +198,8 @@ async fn fio_verifies_a_deep_queue() {
 #[tokio::test]
 async fn a_slow_read_does_not_hold_up_the_replies_behind_it() {
     let running = Running::start(MIB);
-    running.device.first_block_delay_ms.store(300, Ordering::SeqCst);
-    let mut client = running.client().await;
-    let mut both = request(CMD_READ, 1, 0, 512);
-    both.extend(request(CMD_READ, 2, 4096, 512));
-    client.write_all(&both).await.expect("send");
-    let mut data = [0; 512];
-    assert_eq!(simple_reply(&mut client).await, (0, 2));
-    client.read_exact(&mut data).await.expect("data");
+    let mut client = running.client_with_a_slow_read().await;
+    tokio::time::pause();
     assert_eq!(simple_reply(&mut client).await, (0, 1));
 }
 
@@ -220,6 +231,7 @@ async fn a_fenced_volume_answers_eio() {
 async fn garbage_ends_the_connection_and_leaves_other_clients_alone() {
     let running = Running::start(MIB);
     let mut bystander = running.client().await;
+    let silent = UnixStream::connect(running.socket()).await.expect("connect");
     let mut in_handshake = UnixStream::connect(running.socket()).await.expect("connect");
     in_handshake.write_all(&[0xff; 4096]).await.expect("send");
     let mut in_transmission = running.client().await;
@@ -227,11 +239,11 @@ async fn garbage_ends_the_connection_and_leaves_other_clients_alone() {
     let mut huge = running.client().await;
     huge.write_all(&request(CMD_WRITE, 1, 0, u32::MAX)).await.expect("send");
     for stream in [&mut in_handshake, &mut in_transmission, &mut huge] {
-        let mut rest = Vec::new();
-        let end = tokio::time::timeout(Duration::from_secs(5), stream.read_to_end(&mut rest));
         // A reset also counts as closed: the server did not read the rejected bytes.
-        let _ = end.await.expect("closed");
+        let _ = stream.read_to_end(&mut Vec::new()).await;
     }
+    // The handshake timeout would have closed this older connection first.
+    Running::shake_hands(silent).await;
     bystander.write_all(&request(CMD_READ, 5, 0, 512)).await.expect("send");
     assert_eq!(simple_reply(&mut bystander).await, (0, 5));
 }
@@ -239,10 +251,9 @@ async fn garbage_ends_the_connection_and_leaves_other_clients_alone() {
 #[tokio::test]
 async fn a_stop_answers_accepted_commands_and_removes_the_socket() {
     let running = Running::start(MIB);
-    running.device.first_block_delay_ms.store(200, Ordering::SeqCst);
-    let mut client = running.client().await;
-    client.write_all(&request(CMD_READ, 1, 0, 512)).await.expect("send");
-    tokio::time::sleep(Duration::from_millis(50)).await;
+    let mut client = running.client_with_a_slow_read().await;
+    tokio::time::pause();
+    tokio::time::advance(SLOW - Duration::from_secs(5)).await;
     running.stop.cancel();
     assert_eq!(simple_reply(&mut client).await, (0, 1));
     let socket = running.socket();

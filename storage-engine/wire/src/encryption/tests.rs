@@ -156,7 +156,7 @@ async fn the_agent_of_a_deleted_node_is_disconnected_and_refused() {
     let admin = encryption(&rig.authority, Role::Admin, EncryptionMode::Required);
     let (of_agent, of_admin) = (rig.connect(&agent).await, rig.connect(&admin).await);
     rig.server.set_nodes(Nodes { nodes: Vec::new(), listed_unix_secs: u64::MAX });
-    tokio::time::timeout(Duration::from_secs(30), of_agent.closed()).await.expect("disconnected");
+    of_agent.closed().await;
     assert!(rig.open(&rig.address, &agent).await.is_err());
     of_admin.call(1, 2, Bytes::new(), Bytes::new()).await.expect("other roles go on");
 }
