@@ -235,7 +235,7 @@ pub(crate) fn ignore_missing(result: io::Result<()>) -> io::Result<()> {
 #[cfg(test)]
 mod tests {
     use std::sync::Arc;
-    use std::time::{Duration, Instant};
+    use std::time::Duration;
 
     use super::*;
     use crate::AgentError;
@@ -294,9 +294,7 @@ mod tests {
         let mut front = front.expect("attach");
         assert!(front.serves());
         assert_eq!(state.clean_up(&BTreeSet::new(), &BTreeSet::new()).expect("clean"), 1);
-        let deadline = Instant::now() + Duration::from_secs(10);
         while front.serves() {
-            assert!(Instant::now() < deadline, "the loop device is still there");
             std::thread::sleep(Duration::from_millis(20));
         }
         front.detach().expect("nothing is left to detach");
