@@ -1,6 +1,5 @@
 //! Budgets for the events per request, so that new features cannot slow down the block path
-//! unnoticed. Each is less than 10 % above its count. Lower a budget when a change
-//! lowers its count.
+//! unnoticed. Each is at most 10 % above its count. Lower a budget when a change lowers its count.
 
 use anyhow::Result;
 use curve_client::BlockDevice;
