@@ -17,4 +17,4 @@ mod scrub;
 mod server;
 mod service;
 
-pub use server::{BlockServer, run, serve};
+pub use server::{BlockServer, run};

@@ -5,7 +5,7 @@ use std::sync::{Arc, OnceLock};
 
 use curve_diskserver::{
     AddressBook, CopysetSpace, CopysetState, DiskServer, DiskServerError, DiskServerOptions,
-    Listeners, OpenDevice, shut_down,
+    OpenDevice, shut_down,
 };
 use curve_raft::{
     Factory, GroupReport, HostError, HostOptions, RaftHost, ReadPolicy, StateMachine, Timing,
@@ -92,6 +92,16 @@ impl BlockServer {
             _reaper: reaper,
         })
     }
+
+    pub(crate) fn service(&self) -> BlockService {
+        BlockService::new(
+            self.host.clone(),
+            self.replicas.clone(),
+            self.admission.clone(),
+            self.repairer.clone(),
+            self.metrics.clone(),
+        )
+    }
 }
 
 impl DiskServer for BlockServer {
@@ -126,20 +136,13 @@ impl DiskServer for BlockServer {
             metrics: self.metrics.clone(),
             scrubs: self.scrubs.clone(),
         };
-        let service = BlockService::new(
-            self.host.clone(),
-            self.replicas.clone(),
-            self.admission.clone(),
-            self.repairer.clone(),
-            self.metrics.clone(),
-        );
         self.metrics.set_serving(true);
         let served = rpc::serve(
             listener,
             self.device,
             self.peer_key.clone(),
             self.encryption.clone(),
-            Arc::new(service),
+            Arc::new(self.service()),
         );
         let freezes = expire(self.host.clone(), self.replicas.clone());
         let rechecks = self.repairer.lost.recheck(|id| Some(self.replicas.get(id)?.group));
@@ -220,17 +223,9 @@ pub async fn run(
     options: DiskServerOptions,
     shutdown: impl Future<Output = ()> + Send,
 ) -> Result<(), DiskServerError> {
-    let listeners = Listeners::bind(&options).await?;
-    serve(options, listeners, shutdown).await
-}
-
-/// As `run`, on sockets that are already bound.
-pub async fn serve(
-    options: DiskServerOptions,
-    listeners: Listeners,
-    shutdown: impl Future<Output = ()> + Send,
-) -> Result<(), DiskServerError> {
     let read_policy = options.read_policy;
-    let start = |opened| BlockServer::start(opened, Timing::default(), read_policy);
-    curve_diskserver::run(options, listeners, start, shutdown).await
+    let start = |opened| async move {
+        BlockServer::start(opened, Timing::default(), read_policy).await.map(Arc::new)
+    };
+    curve_diskserver::run(options, start, shutdown).await
 }

@@ -490,3 +490,6 @@ fn chunk_error(error: &StoreError) -> ChunkError {
         _ => ChunkError::Unavailable,
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -26,5 +26,5 @@ pub use device::{DeviceError, OpenDevice, erase_device};
 pub use options::DiskServerOptions;
 pub use orders::CopysetSpace;
 pub use replicas::Replicas;
-pub use server::{DiskServer, DiskServerError, Listeners, device_failure, run, shut_down};
+pub use server::{DiskServer, DiskServerError, run, shut_down};
 pub use state::CopysetState;

@@ -130,33 +130,22 @@ pub trait DiskServer: Send + Sync + 'static {
     }
 }
 
-/// Sockets that a process serves.
-pub struct Listeners {
-    pub data: Listener,
-    pub metrics: Listener,
-}
-
-impl Listeners {
-    pub async fn bind(options: &DiskServerOptions) -> Result<Self, DiskServerError> {
-        let bind = async |address: SocketAddr| {
-            let error = |source| DiskServerError::Listen { address, source };
-            net::bind(address).await.map_err(error)
-        };
-        Ok(Self { data: bind(options.listen).await?, metrics: bind(options.listen_metrics).await? })
-    }
+async fn bind(address: SocketAddr) -> Result<Listener, DiskServerError> {
+    net::bind(address).await.map_err(|source| DiskServerError::Listen { address, source })
 }
 
 /// Runs a server until `shutdown` resolves. `start` builds it from the open device.
 pub async fn run<S, F>(
     options: DiskServerOptions,
-    listeners: Listeners,
     start: impl FnOnce(OpenDevice) -> F + Send,
     shutdown: impl Future<Output = ()> + Send,
 ) -> Result<(), DiskServerError>
 where
     S: DiskServer,
-    F: Future<Output = Result<S, HostError>> + Send,
+    F: Future<Output = Result<Arc<S>, HostError>> + Send,
 {
+    let data = bind(options.listen).await?;
+    let metrics = bind(options.listen_metrics).await?;
     let identity = Certificates::load(&options.tls_dir)?;
     let mds = MdsClient::connect(&options.mds, identity.clone())?;
     tokio::pin!(shutdown);
@@ -167,7 +156,7 @@ where
     };
     let (device, encryption) = (opened.device, opened.encryption.clone());
     let peer_key = opened.peer_key.clone();
-    let server = Arc::new(start(opened).await?);
+    let server = start(opened).await?;
     server.host().limit_recovery(options.recovery_rate_max.map(|rate| rate.0));
     if let Some(rate) = options.busy_recovery_rate {
         server.host().set_busy_recovery_rate(rate.0);
@@ -185,11 +174,11 @@ where
         (encryption, peer_key),
     )
     .instrument(tracing::info_span!("heartbeat", %device));
-    let mut data_plane = Box::pin(server.serve(listeners.data));
+    let mut data_plane = Box::pin(server.serve(data));
     let outcome = tokio::select! {
         () = &mut data_plane => return Ok(()),
         () = heartbeats => Ok(()),
-        served = serve_metrics(listeners.metrics, &identity, registry) => {
+        served = serve_metrics(metrics, &identity, registry) => {
             served.map_err(DiskServerError::from)
         }
         error = device_failure(server.store()) => Err(DiskServerError::DeviceFailed(error)),
@@ -216,7 +205,7 @@ where
 }
 
 /// Resolves when the device has failed.
-pub async fn device_failure(store: &Store) -> StoreError {
+async fn device_failure(store: &Store) -> StoreError {
     let (sender, receiver) = oneshot::channel();
     store.on_failure(Box::new(move |error| {
         let _ = sender.send(error);

@@ -13,8 +13,8 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use curve_diskserver::{
-    AddressBook, CopysetSpace, DiskServer, DiskServerError, DiskServerOptions, Listeners,
-    OpenDevice, shut_down,
+    AddressBook, CopysetSpace, DiskServer, DiskServerError, DiskServerOptions, OpenDevice,
+    shut_down,
 };
 use curve_raft::{
     Factory, GroupReport, HostError, HostOptions, RaftHost, ReadPolicy, StateMachine, Timing,
@@ -263,10 +263,10 @@ pub async fn run(
 ) -> Result<(), DiskServerError> {
     let MetaServerOptions { disk, records, records_size, cache, gc_queue } = options;
     let records = (records, records_size);
-    let listeners = Listeners::bind(&disk).await?;
     let read_policy = disk.read_policy;
-    let start = |opened| {
-        MetaServer::start(opened, records, cache, Timing::default(), read_policy, gc_queue)
+    let start = |opened| async move {
+        let timing = Timing::default();
+        MetaServer::start(opened, records, cache, timing, read_policy, gc_queue).await.map(Arc::new)
     };
-    curve_diskserver::run(disk, listeners, start, shutdown).await
+    curve_diskserver::run(disk, start, shutdown).await
 }

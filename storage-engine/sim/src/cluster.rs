@@ -200,16 +200,20 @@ pub async fn run_metaserver(
 ) -> Result<(), DiskServerError> {
     let certificates = Certificates::load(&disk.tls_dir).expect("the simulation has written them");
     let mds = MdsClient::connect(&disk.mds, certificates).expect("the endpoints are valid");
-    // A killed process has no descriptors left, but a simulated one may have leaked fjall's lock.
-    let lock = records.join("lock");
-    if std::fs::remove_file(&lock).is_ok() {
-        std::fs::write(lock, []).expect("the directory is writable");
-    }
+    unlock_records(&records);
     let (gc_queue, due) = mpsc::channel(1);
     tokio::spawn(curve_fs::run_background_work(mds, disk.name.clone(), due));
     let options =
         MetaServerOptions { disk, records, records_size: None, cache: ByteSize(1 << 20), gc_queue };
     curve_metaserver::run(options, shutdown).await
+}
+
+/// A killed process has no descriptors left, but a simulated one may have leaked fjall's lock.
+pub fn unlock_records(records: &Path) {
+    let lock = records.join("lock");
+    if std::fs::remove_file(&lock).is_ok() {
+        std::fs::write(lock, []).expect("the directory is writable");
+    }
 }
 
 /// A client's credentials.

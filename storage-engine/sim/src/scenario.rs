@@ -107,10 +107,15 @@ impl Stage {
         }
     }
 
-    pub async fn start_mds_with(&self, name: Name, configure: impl FnOnce(&mut MdsOptions)) {
+    pub fn mds_options(&self, name: Name) -> MdsOptions {
         let mut options = self.cluster.mds(name).expect("the peers are valid");
         options.out_after = OUT_AFTER_DEFAULT;
         (self.scenario.configure_mds)(&mut options);
+        options
+    }
+
+    pub async fn start_mds_with(&self, name: Name, configure: impl FnOnce(&mut MdsOptions)) {
+        let mut options = self.mds_options(name);
         configure(&mut options);
         self.spawn(name, async |terminated| {
             Ok(curve_mds::run(options, terminated.map(drop)).await?)
@@ -118,11 +123,17 @@ impl Stage {
         .await;
     }
 
-    /// Starts a chunkserver or metaserver.
-    pub async fn start_with(&self, name: Name, configure: impl FnOnce(&mut DiskServerOptions)) {
+    /// The options of a chunkserver or metaserver.
+    pub fn options(&self, name: Name) -> DiskServerOptions {
         let mut options = self.cluster.disk_server(name);
         options.store = StoreOptions { verify: true, ..StoreOptions::default() };
         (self.scenario.configure_server)(&mut options);
+        options
+    }
+
+    /// Starts a chunkserver or metaserver.
+    pub async fn start_with(&self, name: Name, configure: impl FnOnce(&mut DiskServerOptions)) {
+        let mut options = self.options(name);
         configure(&mut options);
         let records = METASERVERS.contains(&name).then(|| self.records(name));
         self.spawn(name, async |terminated| {
@@ -135,7 +146,8 @@ impl Stage {
         .await;
     }
 
-    async fn spawn(
+    /// Starts any process. The argument of `main` resolves when [`Self::stop`] is called.
+    pub async fn spawn(
         &self,
         name: Name,
         main: impl AsyncFnOnce(oneshot::Receiver<()>) -> Result<()> + 'static,

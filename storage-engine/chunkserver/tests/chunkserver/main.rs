@@ -1,5 +1,3 @@
 //! Integration tests of chunkservers.
 
-mod copysets;
 mod start;
-mod whole_path;

@@ -1,4 +1,3 @@
 //! Integration tests of metaservers.
 
-mod replicas;
 mod tree;
