@@ -144,7 +144,8 @@ async fn begin_rebuild(chunk: &Chunk<'_>) -> Result<()> {
     Ok(())
 }
 
-/// Waits for the end of the rebuild, and returns its rate in MiB/s.
+/// Waits for the end of the rebuild, and returns its rate in MiB/s. The data arrives in twelve parts,
+/// so the result can be off by a twelfth.
 async fn rate_of_rebuild(chunk: &Chunk<'_>) -> f64 {
     let sample = || (chunk.servers.metric(chunk.follower, RECEIVED), Instant::now());
     let first = sample();
@@ -201,7 +202,7 @@ fn a_rebuild_keeps_to_the_recovery_rate_limit() {
         let chunk = store_much(stage).await?;
         begin_rebuild(&chunk).await?;
         let rate = rate_of_rebuild(&chunk).await;
-        ensure!((30.0..34.0).contains(&rate), "{rate} MiB/s");
+        ensure!((28.0..36.0).contains(&rate), "{rate} MiB/s");
         Ok(())
     });
 }
