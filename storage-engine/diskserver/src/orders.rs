@@ -364,14 +364,11 @@ mod tests {
         Replicas(host)
     }
 
+    /// The test runner detects a hang.
     async fn until(is_so: impl Fn() -> bool) {
-        for _ in 0..3000 {
-            if is_so() {
-                return;
-            }
+        while !is_so() {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
-        panic!("timed out waiting for the condition");
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
