@@ -2,6 +2,7 @@
 //! errors. It counts operations so that a test can crash at any of them, and can record them so
 //! that the crash point is chosen afterwards.
 
+use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::ops::Range;
@@ -70,7 +71,7 @@ impl Recording {
                 Operation::Sync => state.durable.extend(std::mem::take(&mut state.volatile)),
             }
         }
-        SimDisk { len: self.len, state: Mutex::new(state) }.after_crash(survives)
+        SimDisk::with_state(self.len, state).after_crash(survives)
     }
 }
 
@@ -78,11 +79,32 @@ impl Recording {
 pub struct SimDisk {
     len: u64,
     state: Mutex<State>,
+    /// Each sync waits for this lock.
+    sync_gate: Mutex<()>,
+}
+
+thread_local! {
+    static READS_OF_THREAD: Cell<u64> = const { Cell::new(0) };
 }
 
 impl SimDisk {
     pub fn new(len: u64) -> Self {
-        Self { len, state: Mutex::default() }
+        Self::with_state(len, State::default())
+    }
+
+    fn with_state(len: u64, state: State) -> Self {
+        Self { len, state: Mutex::new(state), sync_gate: Mutex::default() }
+    }
+
+    /// The calling thread's reads so far, of all disks.
+    pub fn reads_of_this_thread() -> u64 {
+        READS_OF_THREAD.get()
+    }
+
+    /// Runs `work`. No sync begins until it has returned.
+    pub fn while_syncs_hang(&self, work: impl FnOnce()) {
+        let _closed = self.sync_gate.lock();
+        work();
     }
 
     /// Writes and syncs so far.
@@ -173,7 +195,7 @@ impl SimDisk {
         let bad_blocks = state.bad_blocks.clone();
         let state =
             State { durable, visible, is_sparse, discarded, bad_blocks, ..State::default() };
-        Self { len: self.len, state: Mutex::new(state) }
+        Self::with_state(self.len, state)
     }
 
     /// The disk after a process kill: all writes, synced or not. Unreadable blocks are the only
@@ -189,7 +211,7 @@ impl SimDisk {
             recording: None,
             ..self.state.lock().clone()
         };
-        Self { len: self.len, state: Mutex::new(state) }
+        Self::with_state(self.len, state)
     }
 
     /// Offsets of the blocks with this content.
@@ -314,6 +336,7 @@ impl Disk for SimDisk {
         }
         let mut state = self.state.lock();
         state.reads += 1;
+        READS_OF_THREAD.set(READS_OF_THREAD.get() + 1);
         let first = offset / ALIGN as u64;
         for (number, target) in (first..).zip(buf.as_chunks_mut::<ALIGN>().0) {
             if state.bad_blocks.contains(&number) {
@@ -380,6 +403,7 @@ impl Disk for SimDisk {
     }
 
     fn sync(&self) -> io::Result<()> {
+        drop(self.sync_gate.lock());
         let sync_time = self.state.lock().sync_time;
         if !sync_time.is_zero() {
             std::thread::sleep(sync_time);

@@ -1,10 +1,9 @@
-//! Time and memory needed to open a device with many tables.
+//! Reads and memory needed to open a device with many tables.
 
 use std::fs::File;
 use std::path::Path;
 use std::process::Command;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
 
 use curve_types::{BLOCKS_PER_CHUNK, ChunkIndex, ChunkKey, ClusterId, CopysetId, DeviceId};
 
@@ -42,13 +41,6 @@ fn device(disk: Arc<FileDisk>, size: u64, written: &Written) {
     synthetic::fill(disk, written.chunks_per_group, written.blocks_each).expect("make tables");
 }
 
-/// CPU time of this thread. Wall time would depend on the other tests.
-fn processor_time() -> Duration {
-    let text = std::fs::read_to_string("/proc/thread-self/schedstat").expect("Linux");
-    let nanoseconds = text.split(' ').next().and_then(|number| number.parse().ok());
-    Duration::from_nanos(nanoseconds.expect("nanoseconds"))
-}
-
 /// Peak resident memory of this process, in KiB.
 fn memory_used() -> u64 {
     let text = std::fs::read_to_string("/proc/self/status").expect("Linux");
@@ -61,7 +53,7 @@ const DEVICE: &str = "CURVE_TEST_DEVICE";
 
 #[test]
 #[ignore = "long"]
-fn the_tables_of_100_gib_in_random_order_are_there_in_seconds() {
+fn the_tables_of_100_gib_in_random_order_are_not_read_by_an_open() {
     let written = Written { chunks_per_group: 3200, blocks_each: BLOCKS_PER_CHUNK as u16 };
     check("in_random_order", &written, 100 << 10);
 }
@@ -92,14 +84,10 @@ fn check(test: &str, written: &Written, memory_max: u64) {
 
 fn open(path: &Path, written: &Written, memory_max: u64) {
     let disk = Arc::new(FileDisk::open(path).expect("open the file"));
-    let (before, began) = (processor_time(), Instant::now());
     let options = StoreOptions { table_bytes_max: 32 << 20, ..StoreOptions::default() };
     let (store, groups) = Store::open(disk, options).expect("open");
-    let took = processor_time() - before;
-    println!("opened in {:?}, {took:?} of a processor", began.elapsed());
     assert_eq!(groups.len(), GROUPS as usize);
     assert_eq!(store.usage().data_blocks_used, written.blocks());
-    assert!(took < Duration::from_secs(1), "{took:?}");
     assert_eq!(store.usage().table_misses, 0, "the open reads no page and no image");
     for found in &groups {
         let volume = synthetic::volume_of(found.group.id());

@@ -77,7 +77,7 @@ fn a_full_wal_with_copies_of_a_log_is_freed_and_survives_a_crash_at_each_step() 
         append(&store.group(STUCK).expect("the group"), later);
         store.core().await_done(|done| store.checkpoint(done)).expect("checkpoint");
         disk.record();
-        let deadline = Instant::now() + Duration::from_secs(60);
+        let deadline = Instant::now() + super::HANG_TIMEOUT;
         while store.usage().wal_bytes_used > RING / 4 {
             assert!(Instant::now() < deadline, "the WAL stays full");
             store.request_wal_usage(RING / 4);

@@ -1,9 +1,11 @@
 //! A store without faults: log, chunk space, groups, reopening.
 
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use crate::rig::{Blob, chunk, durable, entry, entry_of, open, open_with, options, sim};
+use crate::rig::{
+    Blob, chunk, durable, entry, entry_of, open, open_with, options, sim, wait_until,
+};
 use bytes::Bytes;
 use curve_store::{Commits, LogPosition, LogState, StateProvider, StoreError, StoreOptions, Vote};
 use curve_types::{ByteSize, CopysetId, DeviceId, VolumeId};
@@ -204,16 +206,15 @@ fn commit_latency_includes_a_hanging_commit() {
     assert_eq!(store.commits().mean_since(&before), None, "nothing is written");
 
     disk.set_sync_time(MS * 30);
+    let began = Instant::now();
     durable(|done| group.append(vec![entry(1, 0, 5)], done)).expect("append");
     let mean = store.commits().mean_since(&before).expect("one commit");
-    assert!((MS * 30..MS * 200).contains(&mean), "{mean:?}");
+    assert!((MS * 30..began.elapsed()).contains(&mean), "{mean:?} is not that of this commit");
 
-    disk.set_sync_time(MS * 400);
-    let (answer, answered) = std::sync::mpsc::channel();
-    let done = Box::new(move |result| answer.send(result).expect("awaited"));
-    group.append(vec![entry(1, 1, 5)], done).expect("append");
-    std::thread::sleep(Duration::from_millis(200));
-    let hanging = store.commits().mean_since(&before).expect("one is under way");
-    assert!(hanging > MS * 100, "{hanging:?}");
-    answered.recv().expect("an answer").expect("appended");
+    let before = store.commits();
+    disk.while_syncs_hang(|| {
+        group.append(vec![entry(1, 1, 5)], Box::new(|_| ())).expect("append");
+        let is_slow = || store.commits().mean_since(&before).is_some_and(|mean| mean > MS * 100);
+        wait_until("the hanging commit to count", is_slow);
+    });
 }

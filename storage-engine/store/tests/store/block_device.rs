@@ -8,15 +8,13 @@ use std::process::Command;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use crate::rig::{checkpoint, chunk, durable, entry, format_options, options};
+use crate::rig::{HANG_TIMEOUT, checkpoint, chunk, durable, entry, format_options, options};
 use bytes::Bytes;
 use curve_store::raw::{self, Content};
 use curve_store::{Disk, FileDisk, FormatOptions, Group, Growth, Store, format, format_with_log};
 use curve_types::{ByteSize, CHUNK_SIZE, ClusterId, CopysetId, VolumeId};
 
 const MIB: u64 = 1 << 20;
-/// Long enough for the pauses between discards on a busy machine.
-const PATIENCE: Duration = Duration::from_secs(30);
 
 fn run(program: &str, args: &[&str], last: &Path) -> String {
     let output = Command::new(program).args(args).arg(last).output().expect(program);
@@ -122,7 +120,7 @@ fn a_block_device_works_and_free_space_is_discarded() {
     checkpoint(&store).expect("checkpoint");
     let since = Instant::now();
     while allocated() > full - 190 * MIB {
-        assert!(since.elapsed() < PATIENCE, "of {full} bytes there are still {}", allocated());
+        assert!(since.elapsed() < HANG_TIMEOUT, "of {full} bytes there are still {}", allocated());
         std::thread::sleep(Duration::from_millis(10));
     }
     drop((group, store, disk));

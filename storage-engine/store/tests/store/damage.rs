@@ -3,7 +3,7 @@
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
-use crate::rig::{Blob, chunk, durable, entry, open, options, sim};
+use crate::rig::{Blob, HANG_TIMEOUT, chunk, durable, entry, open, options, sim, wait_for_mark};
 use bytes::Bytes;
 use curve_store::{Group, LogEntry, SimDisk, StateProvider, Store, StoreError, StoreOptions, Vote};
 use curve_types::{CopysetId, VolumeId};
@@ -23,7 +23,7 @@ fn with_entries(count: u64, idle: bool) -> Arc<SimDisk> {
         durable(|done| group.append(vec![entry(1, index, 3000)], done)).expect("append");
     }
     if idle {
-        std::thread::sleep(Duration::from_millis(50));
+        wait_for_mark(&disk);
     }
     drop((group, store));
     disk
@@ -172,13 +172,13 @@ fn after_an_io_error_every_call_is_refused_and_sync_is_never_retried() {
         let disk = sim(SIZE, 1 << 20);
         let (store, _) = open(&disk);
         let group = durable(|done| store.create_group(GROUP, done)).expect("create");
-        std::thread::sleep(Duration::from_millis(30));
+        wait_for_mark(&disk);
         let (told, failure) = mpsc::channel();
         store.on_failure(Box::new(move |error| told.send(error).expect("test waits")));
         disk.fail_at(disk.operations() + ahead);
         let error = durable(|done| group.append(vec![entry(1, 0, 100)], done)).expect_err("EIO");
         assert!(matches!(error, StoreError::Io { .. }), "{error}");
-        let told = failure.recv_timeout(Duration::from_secs(5)).expect("the callback comes");
+        let told = failure.recv_timeout(HANG_TIMEOUT).expect("the callback comes");
         assert!(matches!(told, StoreError::Io { .. }));
         let operations = disk.operations();
         refused_everything(&store, &group);
@@ -273,8 +273,7 @@ fn a_log_truncated_at_a_corrupt_entry_remembers_its_lost_tail() {
     };
     (0..10).for_each(|index| append(&group, placed(1, index)));
     assert_eq!(group.find_damage(true).expect("read"), None);
-    // Wait for the idle mark.
-    std::thread::sleep(Duration::from_millis(50));
+    wait_for_mark(&disk);
     drop((group, store));
     for index in [6, 8] {
         let [at] = disk.find(&placed(1, index).payload)[..] else { panic!("one copy") };
@@ -339,7 +338,7 @@ fn a_purge_that_no_checkpoint_contains_does_not_outlive_a_cut() {
     group.set_state_provider(&applied);
     crate::rig::checkpoint(&store).expect("checkpoint");
     durable(|done| group.purge(placed(9).position, done)).expect("purge");
-    std::thread::sleep(Duration::from_millis(50));
+    wait_for_mark(&disk);
     // Simulates a crash after all entries were applied, but before the next checkpoint.
     let disk = Arc::new(disk.after_crash(|| false));
     let [at] = disk.find(&placed(5).payload)[..] else { panic!("one copy") };

@@ -10,7 +10,9 @@ use rand::SeedableRng;
 use rand::rngs::SmallRng;
 use rand::seq::SliceRandom;
 
-use crate::rig::{checkpoint, chunk, durable, each_format, open_with, options, sim, sim_small};
+use crate::rig::{
+    HANG_TIMEOUT, checkpoint, chunk, durable, each_format, open_with, options, sim, sim_small,
+};
 
 const BLOCKS: u32 = 512;
 
@@ -61,7 +63,7 @@ fn a_cold_chunk_becomes_contiguous_unless_a_snapshot_shares_it() {
         scatter(&store, &group, &[1, 2]);
         let began = Instant::now();
         while extents(&disk, &group, 1) > 2 {
-            assert!(began.elapsed() < Duration::from_secs(30), "it is still fragmented");
+            assert!(began.elapsed() < HANG_TIMEOUT, "it is still fragmented");
             std::thread::sleep(Duration::from_millis(100));
         }
         checkpoint(&store).expect("checkpoint");
@@ -99,7 +101,7 @@ fn chunks_become_contiguous_when_all_free_space_is_in_gaps() {
             if extents.iter().all(|count| *count <= u64::from(BLOCKS) / 4) {
                 break;
             }
-            assert!(began.elapsed() < Duration::from_secs(30), "still fragmented: {extents:?}");
+            assert!(began.elapsed() < HANG_TIMEOUT, "still fragmented: {extents:?}");
             std::thread::sleep(Duration::from_millis(100));
         }
         checkpoint(&store).expect("checkpoint");

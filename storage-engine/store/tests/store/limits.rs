@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use crate::rig::ring::NEVER;
 use crate::rig::{
-    Blob, chunk, durable, each_format, entry, open, open_with, options, put, sim, sim_small,
+    Blob, HANG_TIMEOUT, chunk, durable, each_format, entry, impatient, open, open_with, options,
+    put, sim, sim_small, wait_for_mark, wait_until,
 };
 use bytes::Bytes;
 use curve_store::{LogPosition, StateProvider, StoreError, StoreOptions, Vote};
@@ -18,7 +19,7 @@ const SIZE: u64 = 64 << 20;
 #[test]
 fn a_full_wal_rejects_appends_until_a_purge() {
     let disk = sim(SIZE, 1 << 20);
-    let (store, _) = open(&disk);
+    let (store, _) = open_with(&disk, impatient(options()));
     let group = durable(|done| store.create_group(GROUP, done)).expect("create");
     let pressed = Arc::new(AtomicUsize::new(0));
     let count = pressed.clone();
@@ -55,7 +56,7 @@ fn a_full_wal_rejects_appends_until_a_purge() {
 #[test]
 fn restarts_do_not_use_up_the_wal() {
     let mut disk = sim(SIZE, 1 << 20);
-    let (store, _) = open(&disk);
+    let (store, _) = open_with(&disk, impatient(options()));
     let group = durable(|done| store.create_group(GROUP, done)).expect("create");
     let append = |index: &u64| durable(|done| group.append(vec![entry(1, *index, 10_000)], done));
     let last = (0..).take_while(|index| append(index).is_ok()).last().expect("an entry");
@@ -367,15 +368,14 @@ fn an_idle_log_writes_one_mark_and_then_rests() {
     let (store, _) = open(&disk);
     let group = durable(|done| store.create_group(GROUP, done)).expect("create");
     durable(|done| group.append(vec![entry(1, 0, 10)], done)).expect("append");
-    std::thread::sleep(Duration::from_millis(100));
+    wait_for_mark(&disk);
     let before = disk.operations();
     std::thread::sleep(Duration::from_millis(300));
     assert_eq!(disk.operations(), before);
-    let usage = store.usage();
-    assert!(
-        usage.wal_batches_written > usage.wal_records_written,
-        "a batch without a record: {usage:?}"
-    );
+    wait_until("a batch without a record to be counted", || {
+        let usage = store.usage();
+        usage.wal_batches_written > usage.wal_records_written
+    });
 }
 
 /// The group is removed and recreated while the checkpoint with its snapshot is being written.
@@ -401,7 +401,7 @@ fn an_install_into_a_group_that_was_removed_leaves_nothing() {
     durable(|done| recreated.append(entries.clone(), done)).expect("append");
     drop(applying);
 
-    let result = receiver.recv_timeout(Duration::from_secs(60)).expect("the callback comes");
+    let result = receiver.recv_timeout(HANG_TIMEOUT).expect("the callback comes");
     assert!(matches!(result, Err(StoreError::NoGroup(GROUP))), "{result:?}");
     crate::rig::checkpoint(&store).expect("checkpoint");
     let usage = store.usage();
@@ -415,7 +415,8 @@ fn an_install_into_a_group_that_was_removed_leaves_nothing() {
 #[test]
 fn votes_leave_wal_space_for_a_purge() {
     let disk = sim(SIZE, 1 << 20);
-    let (store, _) = open_with(&disk, StoreOptions { log_relocate_from: NEVER, ..options() });
+    let (store, _) =
+        open_with(&disk, impatient(StoreOptions { log_relocate_from: NEVER, ..options() }));
     let group = durable(|done| store.create_group(GROUP, done)).expect("create");
     let first = entry(1, 0, 200_000);
     durable(|done| group.append(vec![first.clone()], done)).expect("append");

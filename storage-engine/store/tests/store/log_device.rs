@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use crate::rig::{chunk, durable, entry_of, format_options};
+use crate::rig::{HANG_TIMEOUT, chunk, durable, entry_of, format_options};
 use curve_store::{
     DeviceState, Disk, LogEntry, SimDisk, Store, StoreError, StoreOptions, check_blank_log,
     erase_with_log, format, format_with_log, inspect, with_log,
@@ -244,7 +244,7 @@ fn wait_until_refused(data: &SimDisk, copy: &SimDisk, mut meanwhile: impl FnMut(
             assert!(error.to_string().contains("was durable"), "{error}");
             return;
         }
-        assert!(began.elapsed() < Duration::from_secs(20), "the copy is still accepted");
+        assert!(began.elapsed() < HANG_TIMEOUT, "the copy is still accepted");
         meanwhile();
         std::thread::sleep(Duration::from_millis(10));
     }
@@ -386,31 +386,31 @@ fn short_writes_do_not_wait_for_the_data_even_while_that_is_busy() {
     let with_roots = StoreOptions { head_root_interval: Duration::ZERO, ..options() };
     let (store, _) = try_open(&data, &log, with_roots).expect("open");
     let group = durable(|done| store.create_group(GROUP, done)).expect("create");
-    data.set_sync_time(Duration::from_millis(500));
-    crate::rig::checkpoint(&store).err();
-    let began = Instant::now();
-    for index in 0..20 {
-        durable(|done| group.append(vec![blocks_entry(index, 1)], done)).expect("append");
-    }
-    assert!(began.elapsed() < Duration::from_millis(500), "{:?}", began.elapsed());
+    data.while_syncs_hang(|| {
+        store.checkpoint(Box::new(|_| ()));
+        for index in 0..20 {
+            durable(|done| group.append(vec![blocks_entry(index, 1)], done)).expect("append");
+        }
+    });
 }
 
 #[test]
 fn a_slow_data_disk_shows_although_only_the_log_is_waited_for() {
     let (data, log) = pair();
-    let (store, _) = open(&data, &log);
+    let without_marks = StoreOptions { idle_mark_after: Duration::from_secs(3600), ..options() };
+    let (store, _) = try_open(&data, &log, without_marks).expect("open");
     let group = durable(|done| store.create_group(GROUP, done)).expect("create");
     let slow = Duration::from_millis(100);
-    let before = (store.commits(), store.deferred_writes());
     data.set_write_time(slow);
     let entry = blocks_entry(0, 1);
     durable(|done| group.append(vec![entry.clone()], done)).expect("append");
+    let before = (store.commits(), store.deferred_writes());
     let apply = group.begin_apply(0).expect("apply");
     let key = chunk(VolumeId::from_bytes([5; 16]), 0);
     apply.write_payload(entry.position, key, 0, entry.payload).expect("write");
     drop(apply);
     crate::rig::checkpoint(&store).expect("checkpoint");
-    assert!(store.commits().mean_since(&before.0).expect("some") < slow);
+    assert_eq!(store.commits().mean_since(&before.0), None, "no commit has waited for the write");
     assert!(store.deferred_writes().mean_since(&before.1).expect("one") >= slow);
 }
 

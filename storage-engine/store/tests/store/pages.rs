@@ -13,8 +13,8 @@ use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
 
 use crate::rig::{
-    checkpoint, chunk, durable, migrate, open, open_with, options, put, sim, sim_small,
-    written_by_checkpoint,
+    HANG_TIMEOUT, checkpoint, chunk, durable, migrate, open, open_with, options, put, sim,
+    sim_small, written_by_checkpoint,
 };
 
 /// 40 pages with 128 chunks each, as one of eight copysets has of a 160 GiB volume.
@@ -148,7 +148,7 @@ fn deleting_snapshots_frees_table_space_without_another_write() {
     drop(apply);
     let began = Instant::now();
     while sixteenths() > 8 {
-        assert!(began.elapsed() < Duration::from_secs(30), "{:?}", store.usage());
+        assert!(began.elapsed() < HANG_TIMEOUT, "{:?}", store.usage());
         std::thread::sleep(Duration::from_millis(10));
     }
 }

@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use crate::rig::ring::NEVER;
 use crate::rig::{
-    Blob, append, chunk, durable, entry, entry_of, node, open, open_with, options, sim,
+    Blob, HANG_TIMEOUT, append, chunk, durable, entry, entry_of, impatient, node, open, open_with,
+    options, sim,
 };
 use bytes::Bytes;
 use curve_store::{Group, LogEntry, LogPosition, SimDisk, StateProvider, Store, StoreError};
@@ -234,7 +235,7 @@ fn a_payload_dropped_by_its_own_batch_is_free_only_after_the_next_one() {
         inner.truncate_after(Some(0), done).expect("truncate");
     };
     group.append(vec![entry(1, 0, 10)], Box::new(both)).expect("append");
-    ended.recv_timeout(Duration::from_secs(10)).expect("comes").expect("durable");
+    ended.recv_timeout(HANG_TIMEOUT).expect("comes").expect("durable");
     assert_eq!(store.usage().data_blocks_logged, 2);
     next_batch(&group);
     assert_eq!(store.usage().data_blocks_logged, 0);
@@ -260,7 +261,7 @@ fn a_full_wal_keeps_payloads_dropped_by_its_last_batch() {
     let idle_mark_after = Duration::from_millis(1);
     // A relocation of the entry that pins the tail would make room for the mark.
     let options = StoreOptions { idle_mark_after, log_relocate_from: NEVER, ..strict() };
-    let (store, _) = open_with(&disk, options);
+    let (store, _) = open_with(&disk, impatient(options));
     let [group, dropped] = [GROUP, CopysetId(2)]
         .map(|id| durable(|done| store.create_group(id, done)).expect("create"));
     // Pins the tail, or the removal would let maintenance make room for the mark.

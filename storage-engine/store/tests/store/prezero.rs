@@ -4,15 +4,14 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use crate::rig::{chunk, durable, entry, open, sim_small};
+use crate::rig::{HANG_TIMEOUT, chunk, durable, entry, open, sim_small, wait_for_mark, wait_until};
 use bytes::Bytes;
 use curve_store::{Disk, FileDisk, FormatOptions, Store, format};
 use curve_types::{ClusterId, CopysetId, DeviceId, VolumeId};
 
 /// Waits until no block from `from` to `to` is unwritten any more.
 fn wait_until_written(disk: &dyn Disk, from: u64, to: u64) {
-    // The machine's disk may be busy.
-    let deadline = Instant::now() + Duration::from_secs(120);
+    let deadline = Instant::now() + HANG_TIMEOUT;
     let left = || disk.next_unwritten(from).expect("answers").filter(|range| range.start < to);
     while let Some(range) = left() {
         assert!(Instant::now() < deadline, "bytes {range:?} are still unwritten");
@@ -43,9 +42,10 @@ fn prezeroing_writes_each_block_once_and_preserves_data() {
     let at = data_offset(&disk.peek(0, 4096));
     wait_until_written(&*disk, at, at + BLOCKS * 4096);
     // The last blocks are released only after their write has completed.
-    std::thread::sleep(Duration::from_millis(50));
-    let usage = store.usage();
-    assert_eq!(usage.data_blocks_free + 100, usage.data_blocks_total, "{usage:?}");
+    wait_until("all but the payloads to be free", || {
+        store.usage().data_blocks_free + 100 == BLOCKS
+    });
+    wait_for_mark(&disk);
     for index in 0..40u32 {
         let newest = if index < 10 { index + 40 } else { index };
         let want = entry(1, newest.into(), 8192).payload;

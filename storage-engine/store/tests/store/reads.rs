@@ -5,7 +5,7 @@ use std::path::Path;
 use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
-use crate::rig::{checkpoint, chunk, durable};
+use crate::rig::{HANG_TIMEOUT, checkpoint, chunk, durable};
 use bytes::Bytes;
 use curve_store::{BegunRead, Fetched, FileDisk, FormatOptions, Group, Store, StoreError, format};
 use curve_types::{ChunkKey, ClusterId, CopysetId, DeviceId, Payload, VolumeId, crc32c};
@@ -64,7 +64,7 @@ fn fetch(
     let (begun, answers) = begin(group, key, offset, len);
     assert!(matches!(begun, BegunRead::Pending(_)));
     reads.submit();
-    let deadline = Instant::now() + Duration::from_secs(10);
+    let deadline = Instant::now() + HANG_TIMEOUT;
     loop {
         reads.reap();
         match answers.try_recv() {

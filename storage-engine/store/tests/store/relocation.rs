@@ -11,8 +11,8 @@ use crate::rig::ring::{
     write_dead,
 };
 use crate::rig::{
-    Blob, append, at, checkpoint, checkpoint_at, durable, entry, open, open_with, relocating_from,
-    sim, wait_until,
+    Blob, append, at, checkpoint, checkpoint_at, durable, entry, impatient, open, open_with,
+    relocating_from, sim, wait_until,
 };
 
 /// The default level of `log_relocate_from`.
@@ -188,7 +188,7 @@ fn relocated_entries_do_not_join_a_later_group_with_the_same_id() {
 
 #[test]
 fn a_ring_of_live_entries_is_not_rewritten_and_a_request_for_its_space_expires() {
-    let store = open_from(&disk(), DEFAULT);
+    let (store, _) = open_with(&disk(), impatient(relocating_from(DEFAULT)));
     let group = create(&store, 0);
     (0..110).for_each(|index| append(&group, &entry(1, index, 60_001)));
     checkpoint(&store).expect("checkpoint");

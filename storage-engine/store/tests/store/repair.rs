@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use crate::rig::{Blob, checkpoint, chunk, durable, each_format, node, open, sim};
+use crate::rig::{Blob, HANG_TIMEOUT, checkpoint, chunk, durable, each_format, node, open, sim};
 use bytes::Bytes;
 use curve_store::{ChunkView, Group, LogPosition, Repair, SimDisk, Store, StoreError};
 use curve_types::{ChunkKey, CopysetId, VolumeId};
@@ -84,7 +84,7 @@ fn a_peers_bytes_of_the_same_version_are_taken_and_kept() {
 
         drop(view);
         // No other write could trigger a checkpoint.
-        let deadline = Instant::now() + Duration::from_secs(20);
+        let deadline = Instant::now() + HANG_TIMEOUT;
         while node.store.usage().roots_written == roots {
             assert!(Instant::now() < deadline, "the repair is in no checkpoint");
             std::thread::sleep(Duration::from_millis(1));

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use curve_store::{SimDisk, Store, StoreError, StoreOptions};
 use curve_types::CopysetId;
 
-use crate::rig::{checkpoint, durable, each_format, entry, open, options, sim};
+use crate::rig::{HANG_TIMEOUT, checkpoint, durable, each_format, entry, open, options, sim};
 
 const SIZE: u64 = 64 << 20;
 
@@ -53,7 +53,7 @@ fn the_last_batch_with_records_is_required_and_its_mark_is_not() {
     let store = open_knowing(&Arc::new(disk.after_kill()), store.durable_batch()).expect("open");
     let (reported, began) = (store.durable_batch(), Instant::now());
     while store.usage().wal_batches_written < 2 {
-        assert!(began.elapsed() < Duration::from_secs(20), "no mark follows the open record");
+        assert!(began.elapsed() < HANG_TIMEOUT, "no mark follows the open record");
         std::thread::sleep(Duration::from_millis(5));
     }
     assert_eq!(store.durable_batch(), reported);

@@ -11,9 +11,12 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use curve_store::{
     Done, FormatOptions, Group, Install, LogEntry, LogPosition, RecoveredGroup, SimDisk,
-    StateProvider, Store, StoreError, StoreOptions, Written, format_small,
+    StateProvider, Store, StoreError, StoreOptions, Written, format_small, last_batch_blocks,
 };
 use curve_types::{ChunkIndex, ChunkKey, ClusterId, DeviceId, VolumeId};
+
+/// The deadline of every wait. It only detects hangs.
+pub const HANG_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// Leader of every made-up entry.
 pub fn node() -> DeviceId {
@@ -39,10 +42,15 @@ pub fn sim_small(size: u64, wal_len: u64, data_blocks: u64) -> Arc<SimDisk> {
 pub fn options() -> StoreOptions {
     StoreOptions {
         idle_mark_after: Duration::from_millis(2),
-        wal_full_wait: Duration::from_millis(300),
+        wal_full_wait: HANG_TIMEOUT,
         verify: true,
         ..StoreOptions::default()
     }
+}
+
+/// For tests that run into a full WAL, or wait until a request for its space expires.
+pub fn impatient(options: StoreOptions) -> StoreOptions {
+    StoreOptions { wal_full_wait: Duration::from_millis(300), ..options }
 }
 
 pub fn open(disk: &Arc<SimDisk>) -> (Store, Vec<RecoveredGroup>) {
@@ -88,15 +96,26 @@ pub fn durable<T>(start: impl FnOnce(Done) -> Result<T, StoreError>) -> Result<T
     let started = start(Box::new(move |result| {
         let _ = sender.send(result);
     }))?;
-    receiver.recv_timeout(Duration::from_secs(60)).expect("the callback comes").map(|()| started)
+    receiver.recv_timeout(HANG_TIMEOUT).expect("the callback comes").map(|()| started)
 }
 
 pub fn wait_until(what: &str, is_done: impl Fn() -> bool) {
-    let deadline = Instant::now() + Duration::from_secs(30);
+    let deadline = Instant::now() + HANG_TIMEOUT;
     while !is_done() {
         assert!(Instant::now() < deadline, "timed out waiting for {what}");
         std::thread::sleep(Duration::from_millis(2));
     }
+}
+
+/// Waits until the last durable batch is the mark of an idle WAL.
+pub fn wait_for_mark(disk: &SimDisk) {
+    /// Of the number of records in a batch header; see `FORMAT.md`.
+    const RECORDS_OFFSET: u64 = 60;
+    wait_until("a mark", || {
+        let synced = Arc::new(disk.after_crash(|| false));
+        let blocks = last_batch_blocks(synced.clone()).expect("a WAL");
+        blocks.first().is_none_or(|at| synced.peek(at + RECORDS_OFFSET, 4) == [0; 4])
+    });
 }
 
 pub fn relocating_from(sixteenths: u64) -> StoreOptions {

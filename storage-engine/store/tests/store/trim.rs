@@ -4,14 +4,12 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use crate::rig::{checkpoint, chunk, durable, entry, open, sim};
+use crate::rig::{HANG_TIMEOUT, checkpoint, chunk, durable, entry, open, sim};
 use bytes::Bytes;
 use curve_store::{Group, SimDisk};
 use curve_types::{CHUNK_SIZE, CopysetId, VolumeId};
 
 const MIB: u64 = 1 << 20;
-/// Long enough for the pauses between discards on a busy machine.
-const PATIENCE: Duration = Duration::from_secs(30);
 
 fn content(byte: u8) -> Bytes {
     vec![byte; CHUNK_SIZE as usize].into()
@@ -32,7 +30,7 @@ fn settle(disk: &SimDisk, least: u64) {
     let since = Instant::now();
     let mut before = 0;
     while before < least || before != discarded(disk) {
-        assert!(since.elapsed() < PATIENCE, "{before} of {least} bytes are discarded");
+        assert!(since.elapsed() < HANG_TIMEOUT, "{before} of {least} bytes are discarded");
         before = discarded(disk);
         std::thread::sleep(Duration::from_millis(100));
     }

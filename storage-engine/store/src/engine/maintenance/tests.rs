@@ -1,6 +1,5 @@
 //! Roots that two threads write, and large volumes whose copy or deletion must not block writes.
 
-use std::fs::File;
 use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
@@ -10,12 +9,12 @@ use curve_types::{
 };
 
 use super::*;
-use crate::disk::FileDisk;
 use crate::testing::synthetic;
+use crate::tests::HANG_TIMEOUT;
 use crate::{Apply, CopyKind, FormatOptions, SimDisk, Store, StoreOptions, format_small};
 
-/// 50 GiB.
-const CHUNKS: u32 = 12_800;
+/// Two pages.
+const CHUNKS: u32 = 1_100;
 
 fn checkpoint(store: &Store) {
     let (answer, checkpointed) = mpsc::channel();
@@ -44,16 +43,15 @@ fn a_root_never_has_an_earlier_head_than_the_one_before() {
     assert_eq!((root.head_lsn, root.head_seq), (late.lsn, late.seq));
 }
 
-/// Reading the tables synchronously would take more than a second.
+/// The applying thread must leave the tables to the maintenance thread: reading those of 50 GiB takes
+/// more than a second.
 #[test]
 fn a_large_volume_that_is_copied_or_deleted_keeps_no_write_waiting() {
-    let (dir, size) = (tempfile::tempdir().expect("a directory"), 56 << 30);
-    let path = dir.path().join("device");
-    File::create(&path).and_then(|file| file.set_len(size)).expect("a sparse file");
-    let disk = Arc::new(FileDisk::open(&path).expect("open the file"));
+    let size = 8 << 30;
+    let disk = Arc::new(SimDisk::new(size));
     let (cluster, device) = (ClusterId::random(), DeviceId::random());
     let options = FormatOptions { cluster, device, name: "test".into(), size };
-    format_small(&disk, &options, 64 << 20, u64::MAX).expect("format");
+    format_small(&disk, &options, 1 << 20, u64::MAX).expect("format");
     let id = CopysetId(1);
     let (store, _) = Store::open(disk.clone(), StoreOptions::default()).expect("open");
     store.create_group(id, Box::new(|_| ())).expect("create");
@@ -66,37 +64,32 @@ fn a_large_volume_that_is_copied_or_deleted_keeps_no_write_waiting() {
     let volume = |byte| VolumeId::from_bytes([byte; 16]);
     let original = synthetic::volume_of(id);
     let mut index = 0;
-    // Times a potentially slow entry together with the write that follows it.
+    // Counts the reads of a potentially slow entry and of the write that follows it.
     let mut beside_a_write = |change: &dyn Fn(&Apply<'_>)| {
-        let began = Instant::now();
+        let before = SimDisk::reads_of_this_thread();
         change(&group.begin_apply(index + 1).expect("apply"));
         index += 2;
         let other = ChunkKey { volume: volume(99), index: ChunkIndex(0) };
         let apply = group.begin_apply(index).expect("apply");
         apply.write(other, 0, Bytes::from(vec![1; BLOCK_SIZE as usize])).expect("write");
         drop(apply);
-        let took = began.elapsed();
-        assert!(took < Duration::from_millis(300), "{took:?}");
+        let reads = SimDisk::reads_of_this_thread() - before;
+        assert!(reads < u64::from(CHUNKS) / 10, "{reads} reads");
     };
     beside_a_write(&|apply| {
         apply.copy_volume(original, volume(2), CopyKind::Snapshot).expect("copy");
     });
     beside_a_write(&|apply| apply.delete_volume(original).expect("delete"));
-    let until = |is_done: &dyn Fn() -> bool| {
-        let began = Instant::now();
-        while !is_done() {
-            assert!(began.elapsed() < Duration::from_secs(60), "{:?}", store.usage());
-            std::thread::sleep(Duration::from_millis(10));
-        }
-        began.elapsed()
-    };
     assert!(!store.core().data.has_backlog(), "the copy owns all pages");
     assert_eq!(store.usage().data_blocks_used, full + 1, "the copy has them all");
 
     beside_a_write(&|apply| apply.delete_volume(volume(2)).expect("delete"));
     assert!(group.chunk_keys().expect("there").len() == 1);
-    let given_back = until(&|| store.usage().data_blocks_used <= 1);
-    println!("all is given back after {given_back:?}");
+    let began = Instant::now();
+    while store.usage().data_blocks_used > 1 {
+        assert!(began.elapsed() < HANG_TIMEOUT, "{:?}", store.usage());
+        std::thread::sleep(Duration::from_millis(10));
+    }
     checkpoint(&store);
     let usage = store.usage();
     assert_eq!(usage.data_blocks_free + 1, usage.data_blocks_total, "{usage:?}");

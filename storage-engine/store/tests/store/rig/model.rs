@@ -15,7 +15,7 @@ use parking_lot::Mutex;
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
 
-use super::{checkpoint, chunk, durable, node, put};
+use super::{HANG_TIMEOUT, checkpoint, chunk, durable, node, put};
 
 const CHUNKS: u32 = 3;
 /// A group's volume, and two more that are copied from and to it, and also written.
@@ -297,7 +297,7 @@ pub fn crash_options() -> StoreOptions {
         table_blocks_listed: 4,
         defragment_after: Duration::ZERO,
         head_root_interval: Duration::from_millis(20),
-        ..super::options()
+        ..super::impatient(super::options())
     }
 }
 
@@ -658,7 +658,7 @@ impl Host {
         checkpoint(&store).expect("checkpoint");
         // The last payloads are freed once a mark covers the records that dropped them, and
         // prezeroed blocks once their write completes.
-        let deadline = Instant::now() + Duration::from_secs(10);
+        let deadline = Instant::now() + HANG_TIMEOUT;
         let mut usage = store.usage();
         while usage.data_blocks_free < usage.data_blocks_total && Instant::now() < deadline {
             std::thread::sleep(Duration::from_millis(1));
