@@ -15,9 +15,15 @@ pub(crate) struct Malformed(pub &'static str);
 pub(crate) const UNKNOWN_VOTE_FLAGS: Malformed = Malformed("vote flags above 3");
 pub(crate) const UNKNOWN_PRESENCE: Malformed = Malformed("log position flags above 1");
 
-/// CRC-32C (Castagnoli), the checksum of everything on the device.
+/// CRC-32C (Castagnoli), which detects random corruption of everything on the device.
 pub(crate) fn crc32c(bytes: &[u8]) -> u32 {
     curve_types::crc32c(&[bytes])
+}
+
+/// XXH3-64, which tells apart two versions of some data. A CRC cannot: it is linear, so all data of
+/// one length that ends in its own CRC has the same one, with or without a salt.
+pub(crate) fn content_hash(bytes: &[u8]) -> u64 {
+    xxhash_rust::xxh3::xxh3_64(bytes)
 }
 
 /// Pads the buffer to one block and stores a checksum of the rest in its last four bytes.

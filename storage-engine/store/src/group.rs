@@ -25,7 +25,7 @@ use crate::engine::queue::{Job, Queued};
 use crate::space::{BegunRead, Fetched};
 use crate::wal::format::{Record, entry_record_len};
 use crate::wal::index::{LogIndex, check_entries};
-use crate::wal::payload::{self, Blocks};
+use crate::wal::payload::{self, PlacedPayload};
 use crate::wal::space::{Purpose, WalSpace};
 use crate::{
     Apply, BlockSet, Done, LogEntry, LogPosition, LogState, StateProvider, StoreError, Vote,
@@ -85,29 +85,30 @@ impl Group {
         let core = self.core();
         check_entries(None, &entries)?;
         core.queue.wait_for_room(&core.device)?;
-        let placed: Vec<Option<Blocks>> =
+        let placed: Vec<Option<PlacedPayload>> =
             entries.iter().map(|entry| payload::place(&core.data, &entry.payload)).collect();
-        let record_len = |(entry, blocks): (&LogEntry, &Option<Blocks>)| {
-            entry_record_len(entry.len(), blocks.as_ref())
+        let record_len = |(entry, placed): (&LogEntry, &Option<PlacedPayload>)| {
+            entry_record_len(entry.len(), placed.as_ref().map(|it| &it.blocks))
         };
         let lens: Vec<usize> = entries.iter().zip(&placed).map(record_len).collect();
         let costs = lens.iter().copied().map(WalSpace::cost);
         let total = costs.clone().sum();
         if let Err(error) = core.reserve(total, Purpose::Entries) {
-            payload::release(&core.data, placed.iter().flatten());
+            payload::release(&core.data, placed.iter().flatten().map(|it| &it.blocks));
             return Err(error);
         }
         let mut log = self.inner.log();
         if let Err(error) = self.appendable(&log, &entries) {
             core.wal.written(0, total);
-            payload::release(&core.data, placed.iter().flatten());
+            payload::release(&core.data, placed.iter().flatten().map(|it| &it.blocks));
             return Err(error);
         }
         let mut queued: Vec<Queued> = Vec::with_capacity(entries.len() + 1);
         queued.extend(self.take_commit_record(&mut log));
-        for ((entry, blocks), reserved) in entries.into_iter().zip(placed).zip(costs) {
-            let id = log.push(entry.position, entry.len(), Some(entry.clone()), blocks.clone());
-            let job = Job::Entry { id, group: self.inner.clone(), entry, blocks };
+        for ((entry, placed), reserved) in entries.into_iter().zip(placed).zip(costs) {
+            let blocks = placed.as_ref().map(|it| it.blocks.clone());
+            let id = log.push(entry.position, entry.len(), Some(entry.clone()), blocks);
+            let job = Job::Entry { id, group: self.inner.clone(), entry, placed };
             queued.push(Queued::new(job, reserved));
         }
         core.queue.stage(queued);

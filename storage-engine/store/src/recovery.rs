@@ -20,11 +20,11 @@ use crate::disk::Disk;
 use crate::log::{LogEntry, LogPosition};
 use crate::map::alloc::{Allocator, BlockOwner};
 use crate::map::chunk_map::{ChunkMap, Page, PageStore};
-use crate::space::data::is_written;
+use crate::space::data::{Examined, examine};
 use crate::wal::capture::{Capture, WalGroup};
-use crate::wal::format::{EntryForm, Found, RawRecord, Record};
+use crate::wal::format::{Batch, EntryForm, Found, FoundEntry, PayloadHashes, RawRecord, Record};
 use crate::wal::index::{Loc, LogIndex, RecoveredEntry, RelocatedEntries};
-use crate::wal::payload::{self, Blocks};
+use crate::wal::payload;
 use crate::wal::ring::Ring;
 use crate::wal::scan::{End, scan};
 use crate::{StoreError, Superblock};
@@ -64,10 +64,8 @@ pub(crate) fn recover(
 ) -> Result<(Recovery, Durable), StoreError> {
     let (directory, durable) = load::load(superblock, root, store, verifies)?;
     let (replay, device) = (RefCell::new(Replay::new(root, directory, store)?), &store.device);
-    // A relocated entry's payload was written with an earlier batch and cannot be torn.
-    let whole = |record: &RawRecord<'_>| {
-        Ok(replay.borrow().is_copy(record) || payload_is_intact(device, superblock, record)?)
-    };
+    let whole =
+        |batch: &Batch<'_>| payloads_are_intact(device, superblock, &replay.borrow(), batch);
     let end = scan(ring, superblock.salt(), root, whole, |batch, at, len, record| {
         replay.borrow_mut().on_record(Loc { batch, at, len }, record)
     })?;
@@ -75,25 +73,32 @@ pub(crate) fn recover(
     Ok((replay.into_inner().finish(end, is_half_full)?, durable))
 }
 
-/// Whether the record's placed payload, if any, was completely written.
-fn payload_is_intact(
+/// Whether the payloads that were placed with this batch have all reached the disk.
+fn payloads_are_intact(
     device: &Device,
     superblock: &Superblock,
-    record: &RawRecord<'_>,
+    replay: &Replay,
+    batch: &Batch<'_>,
 ) -> Result<bool, StoreError> {
-    let Some(blocks) = payload_blocks(record) else { return Ok(true) };
     let layout = &superblock.layout;
-    if blocks.iter().any(|addr| u64::from(addr.block) >= layout.data_blocks) {
-        return Ok(false);
+    let mut expected = batch.payloads_hash;
+    let mut hashes = PayloadHashes::default();
+    for (_, _, record) in &batch.records {
+        let Ok(Found::Entry(entry)) = record.decode() else { continue };
+        // The payload of a copy was written with an earlier batch and cannot be torn.
+        let is_copy = entry.form == EntryForm::Relocated
+            || (batch.payloads_hash.is_none() && replay.holds(record.group, &entry));
+        let Some(blocks) = entry.blocks.filter(|_| !is_copy) else { continue };
+        if blocks.iter().any(|addr| u64::from(addr.block) >= layout.data_blocks) {
+            return Ok(false);
+        }
+        match examine(device, layout.data_offset, &blocks)? {
+            Examined::Torn => return Ok(false),
+            Examined::Unreadable => expected = None,
+            Examined::Read(hash) => hashes.push(hash),
+        }
     }
-    is_written(device, layout.data_offset, &blocks)
-}
-
-fn payload_blocks(record: &RawRecord<'_>) -> Option<Blocks> {
-    match record.decode() {
-        Ok(Found::Entry(entry)) => entry.blocks,
-        _ => None,
-    }
+    Ok(expected.is_none_or(|expected| expected == hashes.combined()))
 }
 
 /// Device offsets of the payloads of the last batch, if no mark covers it. Recovery treats a
@@ -104,9 +109,12 @@ pub fn unmarked_payloads(disk: Arc<dyn Disk>) -> Result<Vec<u64>, StoreError> {
     let root = crate::device::root::load(&*disk, &superblock)?;
     let ring = Ring::of(Arc::new(Device::new(disk)), &superblock.layout);
     let mut found = Vec::new();
-    let note = |record: &RawRecord<'_>| {
-        for addr in payload_blocks(record).iter().flat_map(|blocks| blocks.iter()) {
-            found.push(superblock.layout.data_offset + u64::from(addr.block) * BLOCK_SIZE);
+    let note = |batch: &Batch<'_>| {
+        for (_, _, record) in &batch.records {
+            let Ok(Found::Entry(entry)) = record.decode() else { continue };
+            for addr in entry.blocks.iter().flat_map(|blocks| blocks.iter()) {
+                found.push(superblock.layout.data_offset + u64::from(addr.block) * BLOCK_SIZE);
+            }
         }
         Ok(true)
     };
@@ -181,12 +189,10 @@ impl Replay {
         Ok(replay)
     }
 
-    /// Whether the record is a relocated entry, or repeats one that was already recovered.
-    fn is_copy(&self, record: &RawRecord<'_>) -> bool {
-        let Ok(Found::Entry(entry)) = record.decode() else { return false };
-        let found = self.groups.get(&record.group);
-        let holds = |it: &FoundGroup| it.log.holds_placed(entry.position, entry.blocks.as_ref());
-        entry.form == EntryForm::Relocated || found.is_some_and(holds)
+    /// Whether the entry repeats one that was already recovered; see `copies`.
+    fn holds(&self, id: CopysetId, entry: &FoundEntry) -> bool {
+        let found = self.groups.get(&id);
+        found.is_some_and(|it| it.log.holds_placed(entry.position, entry.blocks.as_ref()))
     }
 
     fn on_record(&mut self, loc: Loc, record: &RawRecord<'_>) -> Result<(), StoreError> {

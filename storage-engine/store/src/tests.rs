@@ -1,5 +1,6 @@
 //! Tests of the on-disk formats: golden bytes of each one, and the refusal of newer ones.
 
+mod batch_hashes;
 mod format_0;
 mod format_1;
 mod format_2;

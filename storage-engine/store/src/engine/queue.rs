@@ -14,7 +14,7 @@ use crate::engine::simulate::Waker;
 use crate::wal::capture::{Capture, WalGroup};
 use crate::wal::format::{Record, Relocated};
 use crate::wal::index::Loc;
-use crate::wal::payload::Blocks;
+use crate::wal::payload::{Blocks, PlacedPayload};
 use crate::{LogEntry, StoreError};
 
 /// Queued entry bytes at which `append` blocks: about 50 ms of a fast disk. This bounds memory use
@@ -45,8 +45,8 @@ pub(crate) enum Job {
         group: Arc<GroupInner>,
         id: u64,
         entry: LogEntry,
-        /// The payload's data blocks; None if it is inline.
-        blocks: Option<Blocks>,
+        /// None if the payload is inline.
+        placed: Option<PlacedPayload>,
     },
     /// Rewrites an existing entry at the head of the WAL.
     Relocate {

@@ -22,7 +22,7 @@ use crate::device::root::Root;
 use crate::engine::core::Core;
 use crate::engine::group_state::GroupInner;
 use crate::engine::queue::Queued;
-use crate::wal::format::BATCH_HEADER_LEN;
+use crate::wal::format::BATCH_OVERHEAD;
 use crate::wal::index::Slot;
 use crate::wal::space::{Purpose, shared_batch_max};
 
@@ -129,7 +129,7 @@ pub(crate) fn cost_of_records(core: &Core, len: usize) -> u64 {
     }
     let two_batches_min = core.options.wal_batch_bytes.min(shared_batch_max(core.wal.len));
     let batches = 2 * (len / two_batches_min + 2);
-    (len + batches * (BATCH_HEADER_LEN + BLOCK_SIZE as usize)) as u64
+    (len + batches * (BATCH_OVERHEAD + BLOCK_SIZE as usize)) as u64
 }
 
 /// Returns false if the WAL is too full. It must not wait: only this thread frees WAL space.

@@ -18,7 +18,9 @@ use crate::engine::group_state::GroupInner;
 use crate::engine::queue::{Job, Next, Queued};
 use crate::log::LogEntry;
 use crate::wal::capture::Capture;
-use crate::wal::format::{self, BATCH_SOFT_MAX, BatchBuilder, BatchHeader, EntryForm, Record};
+use crate::wal::format::{
+    self, BATCH_SOFT_MAX, BatchBuilder, BatchHeader, EntryForm, PayloadHashes, Record,
+};
 use crate::wal::index::Loc;
 use crate::wal::payload::{self, Blocks, Gather};
 use crate::wal::space::{Purpose, WalSpace, shared_batch_max};
@@ -51,6 +53,7 @@ pub(crate) struct Writer {
     batch: BatchBuilder,
     /// Payloads of the batch.
     payloads: Gather,
+    payload_hashes: PayloadHashes,
     /// Payloads of entries that durable batches have dropped. The last batch may contain those
     /// entries too, and until a mark covers it, recovery reads their payloads to detect a torn
     /// write.
@@ -90,6 +93,7 @@ impl Writer {
             core,
             batch: BatchBuilder::new(),
             payloads: Gather::new(PAYLOADS_SOFT_MAX + LogEntry::BYTES_MAX, copied_max),
+            payload_hashes: PayloadHashes::default(),
             freed: Vec::new(),
             next,
             cache: VecDeque::new(),
@@ -133,8 +137,7 @@ impl Writer {
         while !jobs.is_empty() {
             let mut taken = Vec::new();
             let mut reserved = 0;
-            self.batch.start();
-            self.payloads.clear();
+            self.start_batch();
             while self.batch.len() < self.core.options.wal_batch_bytes
                 && self.payloads.len() < PAYLOADS_SOFT_MAX
                 && let Some(mut queued) = jobs.pop_front()
@@ -160,11 +163,17 @@ impl Writer {
         self.signal_pressure();
     }
 
+    fn start_batch(&mut self) {
+        self.batch.start();
+        self.payloads.clear();
+        self.payload_hashes.clear();
+    }
+
     fn needs_new_batch(&self, job: &Job) -> bool {
         let record_len = match job {
             Job::Capture(_) => return true,
-            Job::Entry { entry, blocks, .. } => {
-                format::entry_record_len(entry.len(), blocks.as_ref())
+            Job::Entry { entry, placed, .. } => {
+                format::entry_record_len(entry.len(), placed.as_ref().map(|it| &it.blocks))
             }
             Job::Relocate { record, .. } => record.len(),
             _ => return false,
@@ -184,12 +193,14 @@ impl Writer {
             Job::Adopt { group, known } => {
                 self.next.groups.insert(*group, *known);
             }
-            Job::Entry { group, id, entry, blocks } => {
+            Job::Entry { group, id, entry, placed } => {
+                let blocks = placed.as_ref().map(|it| &it.blocks);
                 let loc = self.add_located(|batch| {
-                    format::add_entry(batch, group.id, entry, blocks.as_ref(), EntryForm::Ordinary)
+                    format::add_entry(batch, group.id, entry, blocks, EntryForm::Ordinary)
                 });
-                if let Some(blocks) = blocks {
-                    self.payloads.add(&entry.payload, blocks);
+                if let Some(placed) = placed {
+                    self.payloads.add(&entry.payload, &placed.blocks);
+                    self.payload_hashes.push(placed.hash);
                 }
                 group.log().place(entry.position.index, *id, loc);
             }
@@ -216,6 +227,10 @@ impl Writer {
 
     /// Writes and syncs the batch that was built, with its payloads.
     fn commit(&mut self, reserved: u64, sync: bool) -> Result<(), StoreError> {
+        let record_count = self.batch.record_count();
+        if record_count > 0 {
+            self.batch.add_hashes(&self.payload_hashes);
+        }
         let mut header = BatchHeader {
             lsn: self.next.lsn,
             seq: self.next.seq,
@@ -239,7 +254,7 @@ impl Writer {
             self.core.device.sync("sync the WAL and payloads")?;
         }
         self.core.stats.commits().end();
-        if sync && header.records > 0 {
+        if sync && record_count > 0 {
             let before = self.core.durable_batch.swap(header.seq, Ordering::Release);
             assert!(before < header.seq, "WAL batch {} follows batch {before}", header.seq);
         }
@@ -250,17 +265,17 @@ impl Writer {
         self.next.last_lsn = self.next.lsn;
         self.next.lsn += len;
         self.next.seq += 1;
-        self.mark_due = header.records > 0;
-        self.count_after = self.count_after.saturating_sub(u64::from(header.records));
+        self.mark_due = record_count > 0;
+        self.count_after = self.count_after.saturating_sub(u64::from(record_count));
         self.core.wal.written(len, reserved);
         let stats = &self.core.stats;
         stats.batches.fetch_add(1, Ordering::Relaxed);
-        stats.records.fetch_add(u64::from(header.records), Ordering::Relaxed);
+        stats.records.fetch_add(u64::from(record_count), Ordering::Relaxed);
         stats.bytes.fetch_add(len, Ordering::Relaxed);
         if self.roots_due > 0 {
             self.roots_due -= 1;
             self.core.write_root(&self.next, Root::clone)?;
-        } else if header.records > 0 && self.core.superblock.has_log_device() {
+        } else if record_count > 0 && self.core.superblock.has_log_device() {
             self.core.maintenance.request_head();
         }
         Ok(())
@@ -312,8 +327,7 @@ impl Writer {
         let device = &self.core.device;
         match self.core.wal.reserve(cost, Purpose::Control, Duration::ZERO, device, || ()) {
             Ok(()) => {
-                self.batch.start();
-                self.payloads.clear();
+                self.start_batch();
                 // The device has recorded any failure, and no caller waits for a mark.
                 let _ = self.commit(cost, true);
                 self.mark_due = false;

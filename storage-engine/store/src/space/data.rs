@@ -10,7 +10,7 @@ use curve_types::BLOCK_SIZE;
 use parking_lot::{Mutex, MutexGuard};
 
 use crate::StoreError;
-use crate::codec::crc32c;
+use crate::codec::{content_hash, crc32c};
 use crate::device::health::Device;
 use crate::disk::Commits;
 use crate::disk::aligned::AlignedBuf;
@@ -300,26 +300,37 @@ fn is_media_error(error: &io::Error) -> bool {
     matches!(error.raw_os_error(), Some(libc::EIO | libc::ENODATA | libc::EILSEQ))
 }
 
-/// Whether these blocks of the data area at `offset` were completely written. For recovery, before
-/// the `DataArea` exists. A torn write is still readable, so an unreadable block counts as written;
-/// a later read reports it as corrupt.
-pub(crate) fn is_written(
+/// What recovery finds in the blocks of a payload that may be torn.
+pub(crate) enum Examined {
+    /// A block does not match its checksum.
+    Torn,
+    /// A torn write is still readable, so this counts as written. A later read reports it as corrupt.
+    Unreadable,
+    /// The checksums match, and the bytes have this `content_hash`.
+    Read(u64),
+}
+
+/// Reads these blocks of the data area at `offset`. For recovery, before the `DataArea` exists.
+pub(crate) fn examine(
     device: &Device,
     offset: u64,
     addrs: &[BlockAddr],
-) -> Result<bool, StoreError> {
+) -> Result<Examined, StoreError> {
     let mut buf = AlignedBuf::take(addrs.len() * BLOCK_SIZE as usize);
+    let mut rest = &mut buf[..];
+    let mut is_readable = true;
     for run in addrs.chunk_by(|one, next| one.block + 1 == next.block) {
-        let bytes = &mut buf[..run.len() * BLOCK_SIZE as usize];
+        let bytes;
+        (bytes, rest) = rest.split_at_mut(run.len() * BLOCK_SIZE as usize);
         let offset = offset + u64::from(run[0].block) * BLOCK_SIZE;
         match device.disk().read_at(bytes, offset) {
-            Ok(()) if first_bad(run, bytes).is_some() => return Ok(false),
+            Ok(()) if first_bad(run, bytes).is_some() => return Ok(Examined::Torn),
             Ok(()) => {}
-            Err(error) if is_media_error(&error) => {}
+            Err(error) if is_media_error(&error) => is_readable = false,
             Err(source) => return Err(device.fail(StoreError::io("read data", offset, source))),
         }
     }
-    Ok(true)
+    Ok(if is_readable { Examined::Read(content_hash(&buf)) } else { Examined::Unreadable })
 }
 
 /// The first block whose bytes do not match its checksum.

@@ -24,7 +24,9 @@ use crate::map::chunk::{Chunk, Origin};
 use crate::map::chunk_map::PageStore;
 use crate::map::images::{Content, ImageWriter, Kind};
 use crate::map::table::{BlockAddr, Table, TableBlock, Written};
-use crate::wal::format::{BatchBuilder, BatchHeader, EntryForm, Found, Record, add_entry, records};
+use crate::wal::format::{
+    BatchBuilder, BatchHeader, EntryForm, Found, Record, add_entry, decode_batch,
+};
 use crate::wal::payload::Blocks;
 use crate::{
     FormatOptions, LogEntry, LogPosition, Store, StoreOptions, Superblock, Vote, format_small,
@@ -46,7 +48,7 @@ fn node() -> DeviceId {
     DeviceId::from_bytes([0x99; 16])
 }
 
-fn format_options() -> FormatOptions {
+pub(crate) fn format_options() -> FormatOptions {
     FormatOptions {
         cluster: ClusterId::from_bytes([0x11; 16]),
         device: DeviceId::from_bytes(*b"device of test 0"),
@@ -331,7 +333,7 @@ fn check_log(batch: &[u8], salt: u64) {
     let found = BatchHeader::decode(salt, batch).expect("a batch");
     let BatchHeader { len, records: count, body_crc, .. } = found;
     assert_eq!(found, BatchHeader { len, records: count, body_crc, ..header() });
-    let (found, expected) = (records(&found, batch).expect("records"), log());
+    let (found, expected) = (decode_batch(&found, batch).expect("records").records, log());
     assert_eq!(found.len(), expected.len());
     for ((_, _, found), (group, expected)) in found.iter().zip(expected) {
         assert_eq!(found.group, group);

@@ -44,7 +44,7 @@ fn copy(group: &Group, entry: &LogEntry) {
     let (core, cost) = (group.core(), WalSpace::cost(entry_record_len(entry.len(), None)));
     core.reserve(cost, Purpose::Entries).expect("room");
     let (group, entry) = (group.inner.clone(), entry.clone());
-    let job = Job::Entry { group, id: u64::MAX - 1, entry, blocks: None };
+    let job = Job::Entry { group, id: u64::MAX - 1, entry, placed: None };
     core.queue.push([Queued::new(job, cost)], ());
 }
 

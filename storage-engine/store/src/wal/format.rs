@@ -5,7 +5,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use curve_types::{BLOCK_SIZE, CopysetId};
 
-use crate::codec::{Get, Malformed, Put, crc32c};
+use crate::codec::{Get, Malformed, Put, content_hash, crc32c};
 use crate::disk::aligned::AlignedBuf;
 use crate::log::{LogEntry, LogPosition, Vote};
 use crate::map::table::BlockAddr;
@@ -14,14 +14,18 @@ use crate::wal::spill::Spill;
 
 const MAGIC: u32 = u32::from_le_bytes(*b"CWAL");
 /// magic, CRC, salt, lsn, sequence, mark, generation, root sequence, length, records, body CRC.
-pub(crate) const BATCH_HEADER_LEN: usize = 4 + 4 + 6 * 8 + 4 + 4 + 4;
+const BATCH_HEADER_LEN: usize = 4 + 4 + 6 * 8 + 4 + 4 + 4;
 /// crc, length, kind, entry kind, two zero bytes, group.
 const RECORD_HEADER_LEN: usize = 16;
+/// The hash of the records, that of the payloads, and 16 zero bytes.
+const HASH_RECORD_LEN: usize = RECORD_HEADER_LEN + 32;
+/// What a batch adds to its records, without the padding.
+pub(crate) const BATCH_OVERHEAD: usize = BATCH_HEADER_LEN + HASH_RECORD_LEN;
 /// Term, node, index, header length, payload length.
 const ENTRY_FIELDS_LEN: usize = 32 + 4 + 4;
 /// The headers and the padding of an entry that has a batch of its own.
 const ENTRY_OVERHEAD_MAX: usize =
-    BATCH_HEADER_LEN + RECORD_HEADER_LEN + ENTRY_FIELDS_LEN + BLOCK_SIZE as usize;
+    BATCH_OVERHEAD + RECORD_HEADER_LEN + ENTRY_FIELDS_LEN + BLOCK_SIZE as usize;
 /// A batch is closed once it is this long. Larger batches gain no throughput and add latency for
 /// their first record.
 pub(crate) const BATCH_SOFT_MAX: usize = 1 << 20;
@@ -115,6 +119,10 @@ impl BatchBuilder {
         self.crcs.is_empty()
     }
 
+    pub fn record_count(&self) -> u32 {
+        (self.crcs.len() / 4) as u32
+    }
+
     /// Where the next record will start within the batch.
     pub fn len(&self) -> usize {
         self.buf.len()
@@ -141,10 +149,22 @@ impl BatchBuilder {
         len
     }
 
+    /// Adds the hash record, which must be the last one. A torn write leaves stale bytes in the ring
+    /// and in the data area, and those may have the same CRCs as the new ones.
+    pub fn add_hashes(&mut self, payloads: &PayloadHashes) {
+        let of_records = content_hash(&self.buf[BATCH_HEADER_LEN..]);
+        let (kind, entry_kind, group) = HASH_RECORD;
+        self.record(kind, entry_kind, group, |b| {
+            b.put_u64(of_records);
+            b.put_u64(payloads.combined());
+            b.put(&[0; 16]);
+        });
+    }
+
     /// Completes the header (length, count and CRC are filled in) and gives the padded bytes.
     pub fn finish(&mut self, salt: u64, header: &mut BatchHeader) -> &[u8] {
         header.len = self.buf.len() as u32;
-        header.records = (self.crcs.len() / 4) as u32;
+        header.records = self.record_count();
         header.body_crc = crc32c(&self.crcs);
         let fields = header.fields(salt);
         self.buf[..4].copy_from_slice(&MAGIC.to_le_bytes());
@@ -153,6 +173,24 @@ impl BatchBuilder {
         self.buf.pad();
         debug_assert_eq!(BatchHeader::decode(salt, &self.buf), Some(*header));
         &self.buf
+    }
+}
+
+/// The `content_hash` of each placed payload that is written with a batch, in the order of the records.
+#[derive(Default)]
+pub(crate) struct PayloadHashes(Vec<u8>);
+
+impl PayloadHashes {
+    pub fn push(&mut self, hash: u64) {
+        self.0.put_u64(hash);
+    }
+
+    pub fn clear(&mut self) {
+        self.0.clear();
+    }
+
+    pub fn combined(&self) -> u64 {
+        content_hash(&self.0)
     }
 }
 
@@ -193,6 +231,9 @@ const KIND_COMMITTED: u8 = 10;
 const KIND_RELOCATED_ENTRY: u8 = 11;
 const KIND_RELOCATED_PLACED_ENTRY: u8 = 12;
 const KIND_SPILLED_ENTRY: u8 = 13;
+/// Kind, entry kind and copyset of the hash record. Versions up to 0.4.0 take it for the purge of a
+/// copyset that does not exist, and ignore it, so it is written at every feature level.
+const HASH_RECORD: (u8, u8, CopysetId) = (KIND_PURGE, 1, CopysetId(u32::MAX));
 /// Number and checksum of a block.
 const ADDR_LEN: usize = 8;
 
@@ -471,12 +512,19 @@ impl<'a> RawRecord<'a> {
     }
 }
 
-/// Verifies all checksums of a batch and returns its records, each with offset and length. `bytes`
-/// starts with the batch header.
-pub(crate) fn records<'a>(
+/// A verified batch.
+pub(crate) struct Batch<'a> {
+    /// Each with its offset and length. The hash record is not among them.
+    pub records: Vec<(u32, u32, RawRecord<'a>)>,
+    /// See `PayloadHashes::combined`. None in a mark, and in the batches of versions up to 0.4.0.
+    pub payloads_hash: Option<u64>,
+}
+
+/// Verifies the checksums and the hash of a batch's records. `bytes` starts with the batch header.
+pub(crate) fn decode_batch<'a>(
     header: &BatchHeader,
     bytes: &'a [u8],
-) -> Result<Vec<(u32, u32, RawRecord<'a>)>, Malformed> {
+) -> Result<Batch<'a>, Malformed> {
     let whole = bytes
         .get(BATCH_HEADER_LEN..header.len as usize)
         .ok_or(Malformed("the batch is truncated"))?;
@@ -488,10 +536,17 @@ pub(crate) fn records<'a>(
         found.push((at as u32, (rest.len() - after.len()) as u32, record));
         rest = after;
     }
-    match found.len() == header.records as usize && crc32c(&crcs) == header.body_crc {
-        true => Ok(found),
-        false => Err(Malformed("the records do not match the batch header")),
+    if found.len() != header.records as usize || crc32c(&crcs) != header.body_crc {
+        return Err(Malformed("the records do not match the batch header"));
     }
+    let hashes = found.pop_if(|(_, _, it)| (it.kind, it.entry_kind, it.group) == HASH_RECORD);
+    let Some((at, _, RawRecord { mut body, .. })) = hashes else {
+        return Ok(Batch { records: found, payloads_hash: None });
+    };
+    if body.u64()? != content_hash(&bytes[BATCH_HEADER_LEN..at as usize]) {
+        return Err(Malformed("the records do not match their hash"));
+    }
+    Ok(Batch { records: found, payloads_hash: Some(body.u64()?) })
 }
 
 #[cfg(test)]
@@ -527,6 +582,7 @@ mod tests {
         let form = EntryForm::Ordinary;
         add_entry(&mut batch, group, &entry, None, form);
         add_entry(&mut batch, group, &entry, Some(&blocks), form);
+        batch.add_hashes(&PayloadHashes::default());
         let (lsn, seq) = (8192, 5);
         let mut header = BatchHeader {
             lsn,
@@ -554,7 +610,7 @@ mod tests {
         assert_eq!(bytes.len() as u64, header.end() - header.lsn);
         assert_eq!(BatchHeader::decode(77, &bytes), Some(header));
         assert_eq!(BatchHeader::decode(78, &bytes), None);
-        let found = records(&header, &bytes).expect("valid");
+        let found = decode_batch(&header, &bytes).expect("valid").records;
         let decoded: Vec<Found> = found.iter().map(|r| r.2.decode().expect("valid")).collect();
         assert_eq!(decoded, expected);
         let [.., inline, placed] = &found[..] else { panic!("two entries") };
@@ -621,6 +677,16 @@ mod tests {
         assert_eq!(record.decode(), Ok(Found::Spill(position, spill)));
     }
 
+    /// Versions up to 0.4.0 decode it in this way, and skip a record whose copyset they do not have.
+    #[test]
+    fn the_hash_record_is_also_a_valid_purge_of_no_copyset() {
+        let (header, bytes, _) = sample();
+        let (record, _) =
+            RawRecord::split(&bytes[header.len as usize - HASH_RECORD_LEN..]).expect("valid");
+        assert!(matches!(record.decode(), Ok(Found::Record(Record::Purge(_)))));
+        assert_eq!(record.group, CopysetId(u32::MAX));
+    }
+
     #[test]
     fn any_flipped_bit_of_a_batch_is_noticed() {
         let (header, bytes, _) = sample();
@@ -628,7 +694,7 @@ mod tests {
             let mut damaged = bytes.clone();
             damaged[bit / 8] ^= 1 << (bit % 8);
             let read = BatchHeader::decode(77, &damaged);
-            let whole = read.is_some_and(|h| records(&h, &damaged).is_ok());
+            let whole = read.is_some_and(|h| decode_batch(&h, &damaged).is_ok());
             assert!(!whole, "bit {bit}");
         }
     }

@@ -1,12 +1,14 @@
 //! Placed payloads, which avoid the double write of a WAL. The payload goes straight to the data
 //! area, and the WAL record stores only its block numbers and checksums. Applying the entry hands
-//! the same blocks to a chunk table.
+//! the same blocks to a chunk table. The hash record of the batch tells recovery whether the blocks
+//! have the payload or still their earlier content.
 
 use std::sync::Arc;
 
 use bytes::Bytes;
 use curve_types::{BLOCK_SIZE, Payload};
 
+use crate::codec::content_hash;
 use crate::disk::ALIGN;
 use crate::disk::aligned::{AlignedBuf, PooledBuf};
 use crate::map::alloc::{Allocator, BlockOwner};
@@ -17,11 +19,18 @@ use crate::{LogEntry, StoreError};
 /// The data blocks of a placed payload, in order.
 pub(crate) type Blocks = Arc<[BlockAddr]>;
 
+/// A payload that is about to be written to its blocks.
+pub(crate) struct PlacedPayload {
+    pub blocks: Blocks,
+    /// Its `content_hash`. The appending thread computes it, which spares the IO thread.
+    pub hash: u64,
+}
+
 /// Allocates data blocks for a payload. Returns None if the payload is not whole blocks, if it is
 /// short and the WAL has its own device, if the log has reached its block limit, or if the flusher
 /// or a spill needs the free space. The payload is then stored inline, and written again after it is
 /// applied.
-pub(crate) fn place(data: &DataArea, payload: &Payload) -> Option<Blocks> {
+pub(crate) fn place(data: &DataArea, payload: &Payload) -> Option<PlacedPayload> {
     let count = payload.len() as u64 / BLOCK_SIZE;
     if payload.len() <= data.deferred_max {
         return None;
@@ -29,10 +38,11 @@ pub(crate) fn place(data: &DataArea, payload: &Payload) -> Option<Blocks> {
     if count == 0 || !(payload.len() as u64).is_multiple_of(BLOCK_SIZE) {
         return None;
     }
-    allocate(data, payload, |alloc| {
+    let blocks = allocate(data, payload, |alloc| {
         alloc.free_blocks() >= data.flush_reserve() + data.spill_reserve + count
             && alloc.logged_blocks() + count <= data.logged_max()
-    })
+    })?;
+    Some(PlacedPayload { blocks, hash: content_hash(payload) })
 }
 
 /// Allocates data blocks for a payload of whole blocks, if `has_room` finds enough free ones.

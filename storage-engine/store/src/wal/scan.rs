@@ -6,7 +6,7 @@ use curve_types::planted::{self, Bug};
 use crate::StoreError;
 use crate::device::root::Root;
 use crate::disk::aligned::{AlignedBuf, PooledBuf};
-use crate::wal::format::{BATCH_MAX, BatchHeader, RawRecord, records};
+use crate::wal::format::{BATCH_MAX, Batch, BatchHeader, RawRecord, decode_batch};
 use crate::wal::ring::Ring;
 
 /// Bytes read at once.
@@ -69,12 +69,12 @@ impl Window<'_> {
 
 /// Calls `visit` for every valid record from the root's tail on, with the batch's position and the
 /// record's offset and length, and returns the end of the WAL. Corruption of acknowledged data is
-/// an error. Only the last batch can have torn payloads, so `whole` checks only its records.
+/// an error. Only the last batch can have torn payloads, so `whole` checks only that one.
 pub(crate) fn scan(
     ring: &Ring,
     salt: u64,
     root: &Root,
-    mut whole: impl FnMut(&RawRecord<'_>) -> Result<bool, StoreError>,
+    mut whole: impl FnMut(&Batch<'_>) -> Result<bool, StoreError>,
     mut visit: impl FnMut(u64, u32, u32, &RawRecord<'_>) -> Result<(), StoreError>,
 ) -> Result<End, StoreError> {
     let mut window = Window { ring, buf: AlignedBuf::take(0), lsn: 0, unreadable: Vec::new() };
@@ -93,14 +93,14 @@ pub(crate) fn scan(
         let covered =
             header.end() <= root.head_lsn || is_followed(&mut window, salt, root, &header)?;
         let bytes = window.at(end.lsn, header.len as usize)?;
-        let Ok(found) = records(&header, bytes) else { break };
-        if !covered && !all(found.iter().map(|(_, _, record)| whole(record)))? {
+        let Ok(batch) = decode_batch(&header, bytes) else { break };
+        if !covered && !whole(&batch)? {
             break;
         }
         if !covered && planted::has(Bug::TruncateAcknowledged) {
             break;
         }
-        for (at, len, record) in &found {
+        for (at, len, record) in &batch.records {
             visit(end.lsn, *at, *len, record)?;
         }
         if header.root_seq > root.seq {
@@ -131,15 +131,6 @@ pub(crate) fn scan(
     }
     check_tail(&mut window, salt, root, &mut end)?;
     Ok(end)
-}
-
-fn all(answers: impl Iterator<Item = Result<bool, StoreError>>) -> Result<bool, StoreError> {
-    for answer in answers {
-        if !answer? {
-            return Ok(false);
-        }
-    }
-    Ok(true)
 }
 
 /// Whether a later batch was started, which proves that this one was durable.

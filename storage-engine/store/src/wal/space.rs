@@ -7,7 +7,7 @@ use curve_types::{BLOCK_SIZE, ByteSize};
 use parking_lot::{Condvar, Mutex};
 
 use crate::device::health::Device;
-use crate::wal::format::BATCH_HEADER_LEN;
+use crate::wal::format::BATCH_OVERHEAD;
 use crate::{LogEntry, StoreError};
 
 /// 1/`CONTROL_PART` of the ring is reserved for votes, truncations, purges and marks, so that a WAL
@@ -93,7 +93,7 @@ impl WalSpace {
 
     /// Worst-case space for a record of this length, which may need a batch of its own.
     pub fn cost(record_len: usize) -> u64 {
-        (BATCH_HEADER_LEN + record_len) as u64 / BLOCK_SIZE * BLOCK_SIZE + BLOCK_SIZE
+        (BATCH_OVERHEAD + record_len) as u64 / BLOCK_SIZE * BLOCK_SIZE + BLOCK_SIZE
     }
 
     fn limit(&self, purpose: Purpose) -> u64 {

@@ -9,6 +9,7 @@ mod crash;
 mod damage;
 mod deferred_purge;
 mod device;
+mod equal_checksums;
 mod fragments;
 mod growth;
 mod limits;

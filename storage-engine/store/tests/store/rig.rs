@@ -13,7 +13,7 @@ use curve_store::{
     Done, FormatOptions, Group, Install, LogEntry, LogPosition, RecoveredGroup, SimDisk,
     StateProvider, Store, StoreError, StoreOptions, Written, format_small, last_batch_blocks,
 };
-use curve_types::{ChunkIndex, ChunkKey, ClusterId, DeviceId, VolumeId};
+use curve_types::{ChunkIndex, ChunkKey, ClusterId, DeviceId, VolumeId, crc32c};
 
 /// The deadline of every wait. It only detects hangs.
 pub const HANG_TIMEOUT: Duration = Duration::from_secs(300);
@@ -157,6 +157,16 @@ pub fn entry_of(term: u64, index: u64, payload: &[u8]) -> LogEntry {
 pub fn entry(term: u64, index: u64, len: usize) -> LogEntry {
     let payload: Vec<u8> = (0..len).map(|i| (i as u64 * 7 + index + term * 3) as u8).collect();
     entry_of(term, index, &payload)
+}
+
+/// Blocks that differ from each other and from those of other versions, but all have one CRC: each
+/// has a short record that ends in its own CRC, among zeroes.
+pub fn blocks_with_one_crc(version: u32, count: u32) -> Vec<u8> {
+    let block = |number: u32| {
+        let fields = [version, number].map(u32::to_le_bytes).concat();
+        [&[0; 1000][..], &fields, &crc32c(&[&fields]).to_le_bytes(), &[0; 3084]].concat()
+    };
+    (0..count).map(block).collect::<Vec<_>>().concat()
 }
 
 /// Bytes that a checkpoint writes now.
