@@ -24,6 +24,8 @@ use tokio::sync::Semaphore;
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
+use crate::seal::toggle_hashes;
+
 /// Pending cache writes. Each has at most 1 MiB, the size of a kernel read request.
 const WRITES_MAX: usize = 16;
 /// How long a read waits for a write slot before it skips caching.
@@ -206,7 +208,7 @@ impl DiskCache {
         self.options.directory.join(format!("{file_system}.{block}"))
     }
 
-    /// Reads a range, possibly short. The caller must verify the bytes.
+    /// Reads a range of whole units, possibly short. The caller must verify the bytes.
     pub(crate) async fn read(self: &Arc<Self>, id: ObjectId, range: Range<u64>) -> Option<Vec<u8>> {
         self.lock.get()?;
         self.files.lock().sizes.get(&id)?;
@@ -232,7 +234,7 @@ impl DiskCache {
         if is_hit { &self.hits } else { &self.misses }.inc_by(len.into());
     }
 
-    /// Caches part of an object in the background, unless writes are throttled or backed up.
+    /// Caches whole units of an object in the background, unless writes are throttled or backed up.
     pub(crate) async fn insert(self: &Arc<Self>, id: ObjectId, at: u64, bytes: Bytes) {
         let now = Instant::now();
         if self.lock.get().is_none() || !self.throttle.lock().admit_write(bytes.len(), now) {
@@ -242,6 +244,8 @@ impl DiskCache {
         let Ok(permit) = permit else { return };
         let cache = self.clone();
         spawn_blocking(move || {
+            let mut bytes = Vec::from(bytes);
+            toggle_hashes(&mut bytes);
             if let Err(error) = cache.write(id, at, &bytes) {
                 cache.on_failed_write(&error);
             }
@@ -318,6 +322,7 @@ fn read_range(path: &Path, range: Range<u64>) -> io::Result<Vec<u8>> {
     let len = range.end - range.start;
     let mut bytes = Vec::with_capacity(len as usize);
     file.take(len).read_to_end(&mut bytes)?;
+    toggle_hashes(&mut bytes);
     Ok(bytes)
 }
 

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use curve_types::{VolumeId, crc32c};
+use xxhash_rust::xxh3::xxh3_64;
 
 use crate::{BucketMetrics, DiskCache};
 
@@ -36,6 +37,16 @@ impl Part {
     pub fn within_units(&self) -> Range<usize> {
         let start = self.units.start * UNIT;
         self.bytes.start - start..self.bytes.end - start
+    }
+}
+
+/// Converts sealed units to the form in the disk cache, or back: XORs each checksum with a hash of
+/// its unit. A power loss can leave a hole inside a cached unit, and the CRC is blind to that if the
+/// missing bytes end in a CRC of their own.
+pub fn toggle_hashes(sealed: &mut [u8]) {
+    for unit in sealed.chunks_mut(UNIT + CHECKSUM) {
+        let Some((data, checksum)) = unit.split_last_chunk_mut::<CHECKSUM>() else { continue };
+        *checksum = (u32::from_le_bytes(*checksum) ^ xxh3_64(data) as u32).to_le_bytes();
     }
 }
 

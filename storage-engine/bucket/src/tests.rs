@@ -10,6 +10,7 @@ mod spellings;
 
 use std::os::unix::fs::FileExt;
 
+use curve_types::crc32c;
 use object_store::memory::InMemory;
 use object_store::throttle::{ThrottleConfig, ThrottledStore};
 use tempfile::TempDir;
@@ -154,6 +155,28 @@ async fn cached_ranges_need_no_server() {
     next.flush().await;
     bucket.delete(7).await.expect("delete");
     assert!(get(&next, 0..UNIT).await, "the cache was repaired");
+}
+
+/// A power loss can leave such a hole, because the cache does not sync its files.
+#[tokio::test]
+async fn a_hole_that_the_crc_misses_is_not_served_from_the_cache() {
+    let (store, directory) = (Arc::default(), TempDir::new().expect("directory"));
+    let (bucket, cache) = (bucket(&store, "a/1"), cache(&directory, u64::MAX));
+    // A page that ends in its own CRC without the usual inversions has the CRC of a page of zeroes.
+    let (mut page, zeroes) = (vec![7; 4092], [0; 4096]);
+    page.extend((crc32c(&[&page]) ^ crc32c(&[&zeroes[..4092]])).to_le_bytes());
+    assert_eq!(crc32c(&[&page]), crc32c(&[&zeroes]));
+    let data = Bytes::from(page.repeat(3));
+    bucket.put(7, data.clone()).await.expect("put");
+    let get = async || bucket.get(7, 0, data.len() as u32, Some(&cache)).await.expect("get");
+    assert!(get().await == data);
+    cache.flush().await;
+    let files = std::fs::read_dir(directory.path().join("cache")).expect("list");
+    let mut paths = files.map(|file| file.expect("file").path());
+    let path = paths.find(|path| !path.ends_with("lock")).expect("the cached object");
+    let file = std::fs::File::options().write(true).open(path).expect("open");
+    file.write_all_at(&zeroes, 4096).expect("zero a page");
+    assert!(get().await == data, "the hole was served");
 }
 
 #[tokio::test]
