@@ -1,11 +1,12 @@
 //! A replica's digest at the log index of the last `Digest` command. The state machine pins the
-//! chunk tables at that index, and the scrubber hashes them without blocking log apply.
+//! chunks at that index, and the scrubber hashes them without blocking log apply.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
-use curve_store::CapturedTables;
+use curve_store::{Apply, CapturedTables, ChunkView, LogPosition};
+use curve_wire::chunk::DigestKind;
 use curve_wire::proto::TableDigest;
 use parking_lot::Mutex;
 use tokio::time::Instant;
@@ -13,11 +14,35 @@ use tokio::time::Instant;
 /// State captured by a `Digest` command, not hashed yet.
 pub(crate) struct PendingDigest {
     pub scrub: u64,
-    pub by_table: bool,
     pub index: u64,
-    pub tables: CapturedTables,
-    /// The encoded copyset state other than chunks.
-    pub state: Bytes,
+    pub captured: Captured,
+}
+
+/// The input of each `DigestKind`. `state` is the encoded copyset state other than chunks.
+pub(crate) enum Captured {
+    Flat { tables: CapturedTables, state: Bytes },
+    ByTable { tables: CapturedTables, state: Bytes },
+    Content(ChunkView),
+}
+
+impl Captured {
+    pub fn new(kind: DigestKind, chunks: &Apply<'_>, position: LogPosition, state: Bytes) -> Self {
+        match kind {
+            DigestKind::Flat => Self::Flat { tables: chunks.capture_tables(), state },
+            DigestKind::ByTable => Self::ByTable { tables: chunks.capture_tables(), state },
+            DigestKind::Content => Self::Content(chunks.view(position, state)),
+        }
+    }
+
+    /// The digest of the captured checksums, for which it reads all chunk tables. `None` if a block
+    /// is lost, and for `Content`.
+    pub fn digest_of_checksums(&self) -> Option<u64> {
+        match self {
+            Self::Flat { tables, state } => tables.digest(state),
+            Self::ByTable { tables, state } => tables.digest_by_table(state),
+            Self::Content(_) => None,
+        }
+    }
 }
 
 /// Digest state of one replica, shared by its state machine and the scrubber.
@@ -49,18 +74,17 @@ impl DigestSlot {
         });
     }
 
-    /// Computes the pending digest, if any. Reads all chunk tables.
-    pub fn compute(&self) {
-        let pending = self.with(|slot| {
+    /// Takes the pending digest, which is in progress until it is dropped.
+    pub fn take(&self) -> Option<Arc<PendingDigest>> {
+        self.with(|slot| {
             let pending = slot.pending.take()?;
             slot.hashed = Arc::downgrade(&pending);
             Some(pending)
-        });
-        let Some(pending) = pending else { return };
-        let value = match pending.by_table {
-            true => pending.tables.digest_by_table(&pending.state),
-            false => pending.tables.digest(&pending.state),
-        };
+        })
+    }
+
+    /// `value` is `None` if the replica could not be hashed, as when a block is lost.
+    pub fn finish(&self, pending: &PendingDigest, value: Option<u64>) {
         let computed = TableDigest { index: pending.index, value };
         self.with(|slot| slot.computed = Some((pending.scrub, computed)));
     }

@@ -20,7 +20,7 @@ use curve_wire::feature_level::unknown_command;
 use parking_lot::RwLock;
 
 use self::snapshot::{Receiver, Sender};
-use crate::digest::{DigestSlot, PendingDigest};
+use crate::digest::{Captured, DigestSlot, PendingDigest};
 use crate::repair::SnapshotRepairer;
 
 /// Read by the service and written by the state machine. Never locked across store calls.
@@ -158,10 +158,9 @@ impl BlockMachine {
             Command::Restore { volume, snapshot, .. } => {
                 chunks.copy_volume(snapshot, volume, CopyKind::Clone)?;
             }
-            Command::Digest { scrub, by_table } => {
-                let (tables, state) = (chunks.capture_tables(), self.state());
-                let index = position.index;
-                self.digest.put(PendingDigest { scrub, by_table, index, tables, state });
+            Command::Digest { scrub, kind } => {
+                let captured = Captured::new(kind, chunks, position, self.state());
+                self.digest.put(PendingDigest { scrub, index: position.index, captured });
             }
         }
         Ok(())

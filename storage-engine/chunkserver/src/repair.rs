@@ -26,9 +26,9 @@ const PEER_TIMEOUT: Duration = Duration::from_millis(500);
 /// Delay before retrying a lagging or unresponsive peer, and before offering a peer's block to the
 /// store again while this replica lags.
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
-/// Repair attempts for a block of an outgoing snapshot before it is sent as lost; a peer may just
-/// be lagging. Together with `TIMEOUT` this stays below the receiver's 30 s timeout.
-const SNAPSHOT_TRIES: usize = 5;
+/// Repair attempts for a block of a view before it counts as lost; a peer may just be lagging.
+/// Together with `TIMEOUT` this stays below the 30 s timeout of a Raft snapshot's receiver.
+const FETCH_TRIES: usize = 5;
 
 /// Repairs the corrupt blocks found by reads, scrubs and snapshot transfers.
 pub(crate) struct Repairer {
@@ -108,6 +108,36 @@ impl Repairer {
             }
         })
         .await
+    }
+
+    /// Repairs a block that is corrupt in `view` and returns its data as of `view`. Returns `None` if
+    /// no peer supplies it in time, or if it has been overwritten since. `receiver` is that of a Raft
+    /// snapshot, which is not asked; a scrub has none.
+    pub async fn fetch(
+        &self,
+        view: &ChunkView,
+        handle: &GroupHandle,
+        group: &Group,
+        corrupt: PeerRead,
+        receiver: Option<DeviceId>,
+    ) -> Result<Option<Bytes>, StoreError> {
+        let found_by = if receiver.is_some() { FoundBy::Snapshot } else { FoundBy::Scrub };
+        for _ in 0..FETCH_TRIES {
+            let mut others = handle.members();
+            others.retain(|peer| Some(*peer) != receiver);
+            let repair = self.repair_in(view, handle, group, corrupt, others);
+            match self.run_serialized(group, corrupt, found_by, repair).await? {
+                Outcome::Repaired(data) => return Ok(Some(data)),
+                Outcome::Superseded => {
+                    let view = view.clone();
+                    return blocking(group, move |group| repaired_since(group, &view, corrupt))
+                        .await;
+                }
+                Outcome::Lost => return Ok(None),
+                Outcome::Unfinished => {}
+            }
+        }
+        Ok(None)
     }
 
     async fn run_serialized(
@@ -198,34 +228,17 @@ pub(crate) struct SnapshotRepairer {
 }
 
 impl SnapshotRepairer {
-    /// Repairs a block that is corrupt in `view` and returns its data as of `view`. Returns `None`
-    /// if no peer other than `receiver` supplies it in time, or if it has been overwritten since;
-    /// in that case log replay gives the receiver the new data.
+    /// See `Repairer::fetch`. If the block has been overwritten since `view`, log replay gives the
+    /// receiver the new data.
     pub async fn fetch(
         &self,
         view: &ChunkView,
         corrupt: PeerRead,
         receiver: DeviceId,
     ) -> Result<Option<Bytes>, StoreError> {
-        let (repairer, group) = (&self.repairer, &self.group);
-        let handle = self.host.get().and_then(|host| host.group(group.id()));
+        let handle = self.host.get().and_then(|host| host.group(self.group.id()));
         let handle = handle.ok_or_else(stopping)?;
-        for _ in 0..SNAPSHOT_TRIES {
-            let mut others = handle.members();
-            others.remove(&receiver);
-            let repair = repairer.repair_in(view, &handle, group, corrupt, others);
-            match repairer.run_serialized(group, corrupt, FoundBy::Snapshot, repair).await? {
-                Outcome::Repaired(data) => return Ok(Some(data)),
-                Outcome::Superseded => {
-                    let view = view.clone();
-                    return blocking(group, move |group| repaired_since(group, &view, corrupt))
-                        .await;
-                }
-                Outcome::Lost => return Ok(None),
-                Outcome::Unfinished => {}
-            }
-        }
-        Ok(None)
+        self.repairer.fetch(view, &handle, &self.group, corrupt, Some(receiver)).await
     }
 }
 

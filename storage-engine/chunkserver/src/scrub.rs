@@ -1,6 +1,9 @@
 //! Scrubs replicas as ordered by the MDS. Reads every block, so that corruption is found and
 //! repaired while other replicas still have the data, then has all replicas compute a digest for
 //! comparison.
+//!
+//! The digest of the content reads the blocks a second time. The first pass may take hours, and a view
+//! of one log index would keep all blocks that are overwritten meanwhile.
 
 mod progress;
 
@@ -8,8 +11,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use curve_raft::{GroupHandle, RaftHost, in_thread};
-use curve_store::{Group, Store, StoreError};
+use curve_raft::{GroupHandle, RaftHost, block_in_place, in_thread};
+use curve_store::{ChunkView, ContentDigest, Group, Store, StoreError};
 use curve_types::{BLOCK_SIZE, CopysetId};
 use curve_wire::chunk::{Command, PeerRead};
 use curve_wire::proto::{ScrubOrder, ScrubReport};
@@ -20,6 +23,7 @@ use tokio::time::Instant;
 use tracing::Instrument;
 
 use self::progress::{Findings, Progress, Step, Visit};
+use crate::digest::{Captured, PendingDigest};
 use crate::metrics::Metrics;
 use crate::repair::{FoundBy, Outcome, Repairer, blocking};
 use crate::service::{Replica, Replicas};
@@ -56,6 +60,10 @@ impl Scrubs {
     pub fn order(&self, orders: Vec<ScrubOrder>) {
         self.with(|progress| progress.on_orders(orders));
         self.0.1.notify_one();
+    }
+
+    pub fn set_feature_level(&self, level: u32) {
+        self.with(|progress| progress.on_feature_level(level));
     }
 
     /// Progress by copyset. The caller fills in the digests.
@@ -201,17 +209,65 @@ impl Scrubber {
         loop {
             tokio::time::sleep(POLL_INTERVAL).await;
             for id in self.replicas.ids() {
-                let Some(Replica { digest, .. }) = self.replicas.get(id) else { continue };
-                if digest.is_pending() {
-                    // Isolate panics: all replicas hash the same state, so one would crash them
-                    // all.
-                    let _ = tokio::spawn(in_thread(move || digest.compute())).await;
-                }
+                let Some(replica) = self.replicas.get(id) else { continue };
+                let Some(pending) = replica.digest.take() else { continue };
+                self.compute_digest(&replica, pending).await;
             }
             for (copyset, scrub) in self.scrubs.with(|progress| progress.digests_wanted()) {
                 self.propose_digest(copyset, scrub).await;
             }
         }
+    }
+
+    async fn compute_digest(&self, replica: &Replica, pending: Arc<PendingDigest>) {
+        let hashed = match &pending.captured {
+            Captured::Content(view) => {
+                self.hash_content(replica, pending.scrub, view).await.map(Some)
+            }
+            Captured::Flat { .. } | Captured::ByTable { .. } => {
+                let pending = pending.clone();
+                isolated(move || pending.captured.digest_of_checksums()).await
+            }
+        };
+        match hashed {
+            Ok(value) => replica.digest.finish(&pending, value),
+            Err(Unhashed::Abandoned) => {}
+            Err(Unhashed::Unreadable(error)) => {
+                let (copyset, error) = (replica.group.id(), with_causes(&error));
+                tracing::warn!(%copyset, error, "failed to compute the digest of a scrub");
+                replica.digest.finish(&pending, None);
+            }
+        }
+    }
+
+    async fn hash_content(
+        &self,
+        replica: &Replica,
+        scrub: u64,
+        view: &ChunkView,
+    ) -> Result<u64, Unhashed> {
+        let (id, group) = (replica.group.id(), &replica.group);
+        let handle = self.host.group(id).ok_or(Unhashed::Abandoned)?;
+        let owned = view.clone();
+        let mut digest = isolated(move || ContentDigest::begin(owned)).await??;
+        // Learners have no order, and a restart may replay the command of a scrub that has ended.
+        while self.scrubs.with(|it| it.is_ordered(id, scrub)) && !replica.digest.is_pending() {
+            let began = Instant::now();
+            let step;
+            (step, digest) = isolated(move || (digest.step(), digest)).await?;
+            match step {
+                Ok(Some(value)) => return Ok(value),
+                Ok(None) => tokio::time::sleep(began.elapsed() * IDLE_FACTOR).await,
+                Err(error @ StoreError::BadBlock { key, block, .. }) => {
+                    let corrupt = PeerRead { key, block };
+                    let fetched = self.repairer.fetch(view, &handle, group, corrupt, None).await?;
+                    let data = fetched.ok_or(error)?;
+                    block_in_place(|| digest.supply(key, block, &data))?;
+                }
+                Err(error) => return Err(error.into()),
+            }
+        }
+        Err(Unhashed::Abandoned)
     }
 
     async fn propose_digest(&self, copyset: CopysetId, scrub: u64) {
@@ -224,7 +280,8 @@ impl Scrubber {
         {
             return;
         }
-        let (header, payload) = Command::Digest { scrub, by_table: true }.encode();
+        let kind = self.scrubs.with(|progress| progress.digest_kind());
+        let (header, payload) = Command::Digest { scrub, kind }.encode();
         match tokio::time::timeout(PROPOSE_TIMEOUT, handle.propose(header, payload)).await {
             Ok(Ok(_)) => {}
             Ok(Err(error)) => {
@@ -234,6 +291,28 @@ impl Scrubber {
             Err(_) => tracing::info!(%copyset, scrub, "scrub digest proposal timed out"),
         }
     }
+}
+
+/// Why a digest has no value.
+enum Unhashed {
+    /// It is no longer wanted, or computing it has panicked. Nothing is reported.
+    Abandoned,
+    /// A block is lost, or writes have needed the space of the view.
+    Unreadable(StoreError),
+}
+
+impl From<StoreError> for Unhashed {
+    fn from(error: StoreError) -> Self {
+        Self::Unreadable(error)
+    }
+}
+
+/// Runs blocking work and contains its panic, which would otherwise end all replicas at once, since
+/// they hash the same state.
+async fn isolated<T: Send + 'static>(
+    work: impl FnOnce() -> T + Send + 'static,
+) -> Result<T, Unhashed> {
+    tokio::spawn(in_thread(work)).await.map_err(|_| Unhashed::Abandoned)
 }
 
 /// Rotates the list to a random start, so that a process that restarts often does not always miss

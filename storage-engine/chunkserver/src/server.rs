@@ -182,6 +182,10 @@ impl DiskServer for BlockServer {
         self.replicas.get(copyset).map_or_else(Vec::new, |replica| replica.children())
     }
 
+    fn on_feature_level(&self, level: u32) {
+        self.scrubs.set_feature_level(level);
+    }
+
     fn scrub(&self, orders: Vec<ScrubOrder>) {
         self.scrubs.order(orders);
     }

@@ -76,7 +76,7 @@ mod tests {
     use super::*;
     use bytes::Bytes;
     use curve_types::{ChunkIndex, ChunkKey, CopysetId, DeviceId, ShardRange};
-    use curve_wire::chunk::ChunkRange;
+    use curve_wire::chunk::{ChunkRange, DigestKind};
 
     const EPOCH: Epoch = Epoch::of_attachment(3);
 
@@ -105,7 +105,7 @@ mod tests {
             Command::Thaw { volume, snapshot: VolumeId::random() },
             Command::Restore { volume, snapshot: VolumeId::random(), epoch: EPOCH },
             Command::Seal { volume, seal: Default::default() },
-            Command::Digest { scrub: 1, by_table: false },
+            Command::Digest { scrub: 1, kind: DigestKind::Flat },
             Command::Split { to: CopysetId(2), shards: ShardRange { first: 0, end: 1 } },
         ];
         for bad in refused {

@@ -12,7 +12,9 @@ use curve_diskserver::CopysetState;
 use curve_raft::{Answer, NotReady, SnapshotSink, SnapshotSource, StateMachine, block_in_place};
 use curve_store::{Apply, ChunkView, Install, LogPosition};
 use curve_types::{ChunkKey, CopysetId, Epoch, SessionId, VolumeId};
-use curve_wire::chunk::{ChunkError, ChunkMessageError, ChunkReply, Command, Writer, encode_reply};
+use curve_wire::chunk::{
+    ChunkError, ChunkMessageError, ChunkReply, Command, DigestKind, Writer, encode_reply,
+};
 use curve_wire::feature_level::unknown_command;
 use curve_wire::file::MUTATION_WINDOW;
 use curve_wire::file::mutation::{Kind, Mutation, Response};
@@ -91,7 +93,7 @@ impl MetadataMachine {
                 self.change_state(|state| state.delete(*volume));
                 Ok(())
             }
-            Command::Digest { by_table: false, .. } => Ok(()),
+            Command::Digest { kind: DigestKind::Flat, .. } => Ok(()),
             _ => Err(ChunkError::BadRequest),
         };
         if is_replay && matches!(command, Command::Write { .. }) {

@@ -1,6 +1,7 @@
 //! One Raft group on the device: its log and its chunk space.
 
 pub(crate) mod apply;
+pub(crate) mod content_digest;
 mod damage;
 pub(crate) mod digest;
 pub(crate) mod install;

@@ -57,6 +57,7 @@ pub use engine::usage::Usage;
 pub use error::StoreError;
 pub use group::Group;
 pub use group::apply::Apply;
+pub use group::content_digest::ContentDigest;
 pub use group::digest::CapturedTables;
 pub use group::install::{ChunkHead, Install, Keep, UnchangedChunks};
 pub use group::repair::Repair;

@@ -9,7 +9,7 @@ mod reply;
 use curve_types::{BLOCK_SIZE, CHUNK_SIZE, ChunkKey, Epoch, SessionId};
 use thiserror::Error;
 
-pub use command::{Command, Seal};
+pub use command::{Command, DigestKind, Seal};
 use header::OP_HEADER_LEN;
 pub use query::{ChangedChunks, Changes, PeerBlock, PeerRead, Read, Usage};
 pub use reply::{ChunkError, ChunkReply, decode_reply, encode_reply, encode_status};

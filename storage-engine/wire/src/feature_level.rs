@@ -10,7 +10,7 @@ use std::io;
 use crate::proto::{Build, FeatureStatus};
 
 /// The highest level that this build supports.
-pub const SUPPORTED: u32 = 3;
+pub const SUPPORTED: u32 = 4;
 /// The lowest level that this build runs at, which is that of version 0.3.0. An MDS leader raises a
 /// lower state before it serves, and programs that support less are refused.
 pub const FLOOR: u32 = 2;
@@ -59,6 +59,8 @@ pub enum Feature {
     /// Tenants have allowed pools and required encryption, the MDS keeps records of claims' paths, and
     /// servers count what a snapshot alone holds.
     ClaimPolicies,
+    /// A scrub compares hashes of the replicas' data instead of their checksums.
+    ContentDigests,
 }
 
 impl Feature {
@@ -82,6 +84,7 @@ impl Feature {
             | Self::Imports
             | Self::PoolMoves
             | Self::ClaimPolicies => 3,
+            Self::ContentDigests => 4,
         }
     }
 

@@ -8,13 +8,14 @@ use std::sync::Arc;
 use std::sync::mpsc;
 
 use curve_store::{
-    ChunkHead, CopyOf, FormatOptions, Group, SimDisk, Store, StoreOptions, Written, format,
+    ChunkHead, ContentDigest, CopyOf, FormatOptions, Group, SimDisk, Store, StoreOptions, Written,
+    format,
 };
 use curve_types::{
     BLOCK_SIZE, ChunkIndex, ChunkKey, ClusterId, CopysetId, DeviceId, Epoch, SHARDS_PER_POOL,
     SessionId, VolumeId,
 };
-use curve_wire::chunk::{ChunkError, Writer, decode_reply};
+use curve_wire::chunk::{ChunkError, DigestKind, Writer, decode_reply};
 use proptest::prelude::*;
 
 use super::*;
@@ -95,14 +96,14 @@ impl Rig {
         self.machine.apply(&apply, position, header, payload).expect("no disk error")
     }
 
-    fn digest(&mut self) -> Option<u64> {
-        assert_eq!(
-            self.run(&Command::Digest { scrub: self.index, by_table: true }),
-            Ok(Bytes::new())
-        );
-        let digest = &self.machine.digest;
-        digest.compute();
-        digest.get(self.index - STEP).expect("made").value
+    fn digest(&mut self, kind: DigestKind) -> Option<u64> {
+        assert_eq!(self.run(&Command::Digest { scrub: self.index, kind }), Ok(Bytes::new()));
+        let pending = self.machine.digest.take().expect("captured");
+        let Captured::Content(view) = &pending.captured else {
+            return pending.captured.digest_of_checksums();
+        };
+        let mut digest = ContentDigest::begin(view.clone()).expect("pages");
+        std::iter::repeat_with(|| digest.step()).find_map(Result::transpose)?.ok()
     }
 
     fn read(&self, key: ChunkKey) -> Bytes {
@@ -657,9 +658,10 @@ proptest! {
             prop_assert_eq!(&other.run(command), &expected);
         }
         prop_assert_eq!(rig.machine.state(), other.machine.state());
-        let digest = rig.digest();
-        prop_assert!(digest.is_some());
-        prop_assert_eq!(digest, other.digest());
+        let kinds = [DigestKind::ByTable, DigestKind::Content];
+        let digests = kinds.map(|kind| rig.digest(kind));
+        prop_assert!(digests.iter().all(Option::is_some));
+        prop_assert_eq!(digests, kinds.map(|kind| other.digest(kind)));
         for key in [1, 2, 10, 11, 12].into_iter().flat_map(|n| [key(n, 0), key(n, 1)]) {
             let expected = model.bytes.get(&key).cloned();
             let expected = expected.unwrap_or_else(|| vec![0; SPAN as usize]);
@@ -671,6 +673,8 @@ proptest! {
         let bytes: Bytes = (0..BLOCK_SIZE).map(|at| at as u8).collect();
         apply.write(key(1, 0), 0, bytes).expect("fits");
         drop(apply);
-        prop_assert_ne!(digest, other.digest());
+        for (kind, digest) in kinds.into_iter().zip(digests) {
+            prop_assert_ne!(digest, other.digest(kind));
+        }
     }
 }

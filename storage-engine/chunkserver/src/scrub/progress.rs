@@ -5,6 +5,8 @@ use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use curve_types::{ChunkKey, CopysetId};
+use curve_wire::chunk::DigestKind;
+use curve_wire::feature_level::Feature;
 use curve_wire::proto::{ScrubOrder, ScrubReport};
 
 /// Maximum visits to a chunk whose repair times out. Each retry goes to the back of the queue.
@@ -14,6 +16,8 @@ const TRIES: u32 = 3;
 #[derive(Default)]
 pub(super) struct Progress {
     scrubs: BTreeMap<CopysetId, Scrub>,
+    /// That of the cluster, from the heartbeat reply that had the orders.
+    feature_level: u32,
 }
 
 struct Scrub {
@@ -142,6 +146,22 @@ impl Progress {
         }
     }
 
+    pub fn is_ordered(&self, copyset: CopysetId, number: u64) -> bool {
+        self.scrubs.get(&copyset).is_some_and(|scrub| scrub.order.number == number)
+    }
+
+    pub fn on_feature_level(&mut self, level: u32) {
+        self.feature_level = level;
+    }
+
+    /// The best kind of digest that all replicas can compute.
+    pub fn digest_kind(&self) -> DigestKind {
+        match Feature::ContentDigests.is_enabled_at(self.feature_level) {
+            true => DigestKind::Content,
+            false => DigestKind::ByTable,
+        }
+    }
+
     /// Copysets whose leader should propose a `Digest` command, with their scrub numbers.
     pub fn digests_wanted(&self) -> Vec<(CopysetId, u64)> {
         let wanted = self.scrubs.iter().filter(|(_, scrub)| scrub.order.digest);
@@ -171,6 +191,16 @@ mod tests {
         let step = progress.next().expect("something to read");
         progress.on_read(step, 10, found.repaired);
         progress.on_visited(step, found)
+    }
+
+    /// A replica of version 0.4.0 would stop at the command.
+    #[test]
+    fn content_is_hashed_only_from_feature_level_4() {
+        let mut progress = Progress::default();
+        for (level, kind) in [(3, DigestKind::ByTable), (4, DigestKind::Content)] {
+            progress.on_feature_level(level);
+            assert_eq!(progress.digest_kind(), kind);
+        }
     }
 
     #[test]

@@ -9,7 +9,7 @@ use std::time::Duration;
 use curve_diskserver::leader;
 use curve_raft::{RaftHost, in_thread};
 use curve_types::CopysetId;
-use curve_wire::chunk::Command;
+use curve_wire::chunk::{Command, DigestKind};
 use curve_wire::proto::{ScrubOrder, ScrubReport};
 use parking_lot::Mutex;
 
@@ -75,7 +75,7 @@ impl Scrubber {
         if slot.lock().is_recent(scrub) {
             return;
         }
-        let (header, payload) = Command::Digest { scrub, by_table: false }.encode();
+        let (header, payload) = Command::Digest { scrub, kind: DigestKind::Flat }.encode();
         let proposal = leader::propose(&group, header, payload.into());
         if !matches!(tokio::time::timeout(PROPOSE_TIMEOUT, proposal).await, Ok(Ok(_))) {
             tracing::info!(%copyset, scrub, "failed to propose a scrub digest");

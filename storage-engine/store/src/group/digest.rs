@@ -1,5 +1,5 @@
-//! Digest of a group's tables at one log index, for comparing replicas. It reads no data blocks;
-//! verifying them against their checksums is the scrub's job.
+//! Digest of a group's tables at one log index, for comparing replicas. It reads no data blocks,
+//! so it cannot tell apart blocks with equal checksums. `content_digest` replaces it at feature level 4.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;

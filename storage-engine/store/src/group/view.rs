@@ -1,4 +1,4 @@
-//! Point-in-time views of a group's state, for sending Raft snapshots.
+//! Point-in-time views of a group's state, for sending Raft snapshots and for digests.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -11,7 +11,7 @@ use crate::map::chunk::{Chunk, Location};
 use crate::map::chunk_map::{ChunkMap, PageKey};
 use crate::map::table::Written;
 use crate::space::{Pin, Space, location, locations, read_locations};
-use crate::{BlockSet, ChunkHead, Group, Keep, LogPosition, StoreError, UnchangedChunks};
+use crate::{Apply, BlockSet, ChunkHead, Group, Keep, LogPosition, StoreError, UnchangedChunks};
 
 impl Group {
     /// The applied position and state blob of a view, without the cost of taking one.
@@ -27,13 +27,25 @@ impl Group {
         self.core().device.check()?;
         let _whole_entries = self.inner.lock_apply();
         let (applied, state) = self.inner.state()?;
-        let pin = self.inner.space.pin();
-        let chunks = pin.view();
+        let view = self.pin_view(applied, state);
         // If the group was removed, the captured tables may already have been empty.
         self.check_exists()?;
+        Ok(view)
+    }
+
+    /// The caller must hold the apply lock.
+    fn pin_view(&self, applied: Option<LogPosition>, state: Bytes) -> ChunkView {
+        let pin = self.inner.space.pin();
+        let chunks = pin.view();
         let _released = Released(self.owner.clone());
-        let shared = ViewInner { pin, chunks, applied, state, _released };
-        Ok(ChunkView { shared: Arc::new(shared) })
+        ChunkView { shared: Arc::new(ViewInner { pin, chunks, applied, state, _released }) }
+    }
+}
+
+impl Apply<'_> {
+    /// Like `Group::view`, for a state machine that has applied the entry at `position`.
+    pub fn view(&self, position: LogPosition, state: Bytes) -> ChunkView {
+        self.group().pin_view(Some(position), state)
     }
 }
 
@@ -110,7 +122,7 @@ impl ChunkView {
         Ok((unchanged, changed))
     }
 
-    fn chunk(&self, key: ChunkKey) -> Result<Option<Chunk>, StoreError> {
+    pub(super) fn chunk(&self, key: ChunkKey) -> Result<Option<Chunk>, StoreError> {
         self.shared.chunks.get(key)
     }
 
@@ -199,7 +211,7 @@ impl ChunkView {
 }
 
 /// Groups sorted block indices into contiguous runs.
-fn runs(blocks: Vec<u16>) -> Vec<Range<u32>> {
+pub(super) fn runs(blocks: Vec<u16>) -> Vec<Range<u32>> {
     let mut ranges: Vec<Range<u32>> = Vec::new();
     for index in blocks.into_iter().map(u32::from) {
         match ranges.last_mut() {

@@ -4,6 +4,7 @@ mod basics;
 mod block_device;
 mod chunks_model;
 mod committed;
+mod content_digest;
 mod copies;
 mod crash;
 mod damage;

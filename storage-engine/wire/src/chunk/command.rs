@@ -4,8 +4,9 @@ use bytes::Bytes;
 use curve_types::{CopysetId, Epoch, SessionId, ShardRange, VolumeId};
 
 use super::header::{
-    OP_DELETE, OP_DIGEST, OP_DISCARD, OP_FENCE, OP_HEADER_LEN, OP_RESTORE, OP_REVOKE, OP_SEAL,
-    OP_SNAPSHOT, OP_SPLIT, OP_TABLE_DIGEST, OP_THAW, OP_WRITE, OP_ZERO, OpHeader,
+    OP_CONTENT_DIGEST, OP_DELETE, OP_DIGEST, OP_DISCARD, OP_FENCE, OP_HEADER_LEN, OP_RESTORE,
+    OP_REVOKE, OP_SEAL, OP_SNAPSHOT, OP_SPLIT, OP_TABLE_DIGEST, OP_THAW, OP_WRITE, OP_ZERO,
+    OpHeader,
 };
 use super::{ChunkMessageError, ChunkRange, Writer};
 
@@ -69,8 +70,7 @@ pub enum Command {
     /// report their digests to the MDS, which compares them.
     Digest {
         scrub: u64,
-        /// Hash each table once, however many copies share it.
-        by_table: bool,
+        kind: DigestKind,
     },
     /// Move the chunks of these shards to the new copyset `to`, which starts on the same devices
     /// and inherits this copyset's per-volume state.
@@ -78,6 +78,17 @@ pub enum Command {
         to: CopysetId,
         shards: ShardRange,
     },
+}
+
+/// What a digest covers. Replicas that compare their digests must compute the same kind.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum DigestKind {
+    /// The records of a metaserver, or the checksums of each chunk's blocks.
+    Flat,
+    /// The checksums of each table's blocks, once for all copies that share it.
+    ByTable,
+    /// The bytes of all blocks. Feature level 4.
+    Content,
 }
 
 /// Orders the sealing and unsealing of a volume. An odd number seals it.
@@ -137,8 +148,12 @@ impl Command {
                 let writer = Writer { seq: seal.0, ..Writer::default() };
                 (Self::volume_header(OP_SEAL, *volume, writer), Bytes::new())
             }
-            Self::Digest { scrub, by_table } => {
-                let op = if *by_table { OP_TABLE_DIGEST } else { OP_DIGEST };
+            Self::Digest { scrub, kind } => {
+                let op = match kind {
+                    DigestKind::Flat => OP_DIGEST,
+                    DigestKind::ByTable => OP_TABLE_DIGEST,
+                    DigestKind::Content => OP_CONTENT_DIGEST,
+                };
                 let writer = Writer { seq: *scrub, ..Writer::default() };
                 (Self::volume_header(op, VolumeId::default(), writer), Bytes::new())
             }
@@ -166,6 +181,7 @@ impl Command {
     /// Decodes a command that was cut by `split` or made by `encode`.
     pub fn decode_parts(header: &[u8], payload: Bytes) -> Result<Self, ChunkMessageError> {
         let header = OpHeader::decode(header)?;
+        let digest = |kind| Self::Digest { scrub: header.writer.seq, kind };
         match header.op {
             OP_WRITE => {
                 let range = header.range()?;
@@ -197,10 +213,9 @@ impl Command {
                 })
             }
             OP_SEAL => Ok(Self::Seal { volume: header.volume, seal: Seal(header.writer.seq) }),
-            OP_DIGEST | OP_TABLE_DIGEST => Ok(Self::Digest {
-                scrub: header.writer.seq,
-                by_table: header.op == OP_TABLE_DIGEST,
-            }),
+            OP_DIGEST => Ok(digest(DigestKind::Flat)),
+            OP_TABLE_DIGEST => Ok(digest(DigestKind::ByTable)),
+            OP_CONTENT_DIGEST => Ok(digest(DigestKind::Content)),
             OP_SPLIT => {
                 let (&[to, first, end], []) = payload.as_chunks() else {
                     return Err(ChunkMessageError::Payload { found: payload.len(), expected: 12 });

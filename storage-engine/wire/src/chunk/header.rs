@@ -41,6 +41,7 @@ pub const OP_DIGEST: u8 = 13;
 pub const OP_SPLIT: u8 = 14;
 pub const OP_TABLE_DIGEST: u8 = 15;
 pub const OP_SEAL: u8 = 16;
+pub const OP_CONTENT_DIGEST: u8 = 17;
 
 pub struct OpHeader {
     pub op: u8,

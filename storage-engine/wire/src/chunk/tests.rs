@@ -33,8 +33,9 @@ fn commands_survive_the_wire() {
         Command::Thaw { volume, snapshot: VolumeId::random() },
         Command::Seal { volume, seal: Seal(7) },
         Command::Restore { volume, snapshot: VolumeId::random(), epoch: Epoch(3) },
-        Command::Digest { scrub: 1 << 40, by_table: false },
-        Command::Digest { scrub: 1, by_table: true },
+        Command::Digest { scrub: 1 << 40, kind: DigestKind::Flat },
+        Command::Digest { scrub: 1, kind: DigestKind::ByTable },
+        Command::Digest { scrub: 2, kind: DigestKind::Content },
         Command::Split { to: CopysetId(9), shards: ShardRange { first: 64, end: 128 } },
     ];
     for command in commands {
