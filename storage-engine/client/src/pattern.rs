@@ -37,8 +37,34 @@ pub enum PatternError {
     Invented { block: u64, found: u64, sent: u64 },
 }
 
-/// Generates `blocks` blocks starting at index `first`, stamped with `version`.
+/// What the CRC32Cs of whole blocks have in common. Tests need both kinds.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub enum Checksums {
+    /// All blocks have the same one, because each ends in its own. Many file systems and databases
+    /// write such blocks, and they expose code that takes equal checksums for equal content.
+    #[default]
+    Equal,
+    /// They expose code that pairs a block with the checksum of another.
+    Distinct,
+}
+
+impl Checksums {
+    /// The four bytes after a block's own checksum.
+    fn tail(self, block: u64, version: u64) -> u32 {
+        match self {
+            Self::Equal => 0,
+            Self::Distinct => crc32c(&[&block.to_le_bytes(), &version.to_le_bytes()]),
+        }
+    }
+}
+
+/// Generates `blocks` blocks starting at index `first`, stamped with `version`, with equal checksums.
 pub fn fill(first: u64, blocks: u64, version: u64) -> Bytes {
+    fill_with(first, blocks, version, Checksums::Equal)
+}
+
+/// Like `fill`, for either kind of block.
+pub fn fill_with(first: u64, blocks: u64, version: u64, checksums: Checksums) -> Bytes {
     let mut data = BytesMut::with_capacity(blocks as usize * BLOCK);
     for block in first..first + blocks {
         let start = data.len();
@@ -53,7 +79,7 @@ pub fn fill(first: u64, blocks: u64, version: u64) -> Bytes {
         }
         let crc = crc32c(&[&data[start..]]);
         data.extend_from_slice(&crc.to_le_bytes());
-        data.extend_from_slice(&[0; 4]);
+        data.extend_from_slice(&checksums.tail(block, version).to_le_bytes());
     }
     data.freeze()
 }
@@ -68,10 +94,13 @@ pub fn examine(block: u64, bytes: &[u8]) -> Result<Stamp, PatternError> {
         return Ok(Stamp { block, version: 0 });
     }
     let word = |at: usize| u64::from_le_bytes(bytes[at..at + 8].try_into().expect("8 bytes"));
-    if bytes[..8] != MAGIC || word(BLOCK - 8) != u64::from(crc32c(&[&bytes[..BLOCK - 8]])) {
+    let (found, version) = (word(8), word(16));
+    let crc = crc32c(&[&bytes[..BLOCK - 8]]);
+    let end = |kind: Checksums| u64::from(kind.tail(found, version)) << 32 | u64::from(crc);
+    let ends = [Checksums::Equal, Checksums::Distinct].map(end);
+    if bytes[..8] != MAGIC || !ends.contains(&word(BLOCK - 8)) {
         return Err(torn);
     }
-    let (found, version) = (word(8), word(16));
     if found != block {
         return Err(PatternError::Misplaced { block, found });
     }
@@ -133,6 +162,8 @@ impl Ledger {
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeSet;
+
     use super::*;
 
     #[test]
@@ -142,6 +173,16 @@ mod tests {
         assert_eq!(examine(9, &[0; BLOCK]), Ok(Stamp { block: 9, version: 0 }));
         let misplaced = PatternError::Misplaced { block: 9, found: 8 };
         assert_eq!(examine(9, &data[BLOCK..]), Err(misplaced));
+    }
+
+    #[test]
+    fn blocks_have_equal_or_distinct_checksums() {
+        for (checksums, count) in [(Checksums::Equal, 1), (Checksums::Distinct, 6)] {
+            let data = [1, 2].map(|version| fill_with(7, 3, version, checksums)).concat();
+            let crcs = BTreeSet::from_iter(data.chunks(BLOCK).map(|block| crc32c(&[block])));
+            assert_eq!(crcs.len(), count, "{checksums:?}");
+            assert_eq!(examine(7, &data[..BLOCK]), Ok(Stamp { block: 7, version: 1 }));
+        }
     }
 
     #[test]

@@ -14,7 +14,8 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use anyhow::Result;
-use curve_client::pattern::{examine, fill};
+use bytes::Bytes;
+use curve_client::pattern::{Checksums, examine, fill_with};
 use curve_client::{
     AttachOptions, BlockDevice, CreateVolume, MdsClient, Session, Volume, VolumeOptions,
 };
@@ -55,6 +56,8 @@ const DISCARDS: &str = "discards";
 const READER_ONE_IN: u32 = 4;
 /// The followers' lease on the slowest clock.
 const FENCED_READS_FOR: Duration = follower_read::LEASE.saturating_add(Duration::from_millis(100));
+/// Every nth seed writes blocks with distinct checksums, and the others with equal ones.
+const DISTINCT_CHECKSUMS_EVERY: u64 = 3;
 const RETRY: Duration = Duration::from_millis(200);
 
 /// Counter names of client operations other than reads and writes.
@@ -72,6 +75,7 @@ pub struct Shared {
 
 #[derive(Default)]
 struct Inner {
+    checksums: Checksums,
     is_made: bool,
     stopping: bool,
     finished: bool,
@@ -89,6 +93,10 @@ impl Shared {
     /// Chunks that the volume is known to have.
     fn chunks(&self) -> u64 {
         self.history.size() / CHUNK_SIZE
+    }
+
+    fn fill(&self, first: u64, count: u64, version: u64) -> Bytes {
+        fill_with(first, count, version, self.inner.borrow().checksums)
     }
 
     fn fenced_for(&self, epoch: u64) -> Duration {
@@ -153,6 +161,9 @@ async fn make_in(mds: &MdsClient, pool: &str, name: &str, size: u64) -> Result<(
 
 /// Runs client `number` until it is asked to stop.
 pub async fn run(number: u64, seed: u64, mds: MdsClient, shared: Shared) {
+    if seed.is_multiple_of(DISTINCT_CHECKSUMS_EVERY) {
+        shared.inner.borrow_mut().checksums = Checksums::Distinct;
+    }
     // A restarted client makes different random choices.
     let mut rng = StdRng::seed_from_u64(seed ^ (number << 32) ^ shared.history.next_version());
     if number > 0 {
@@ -275,7 +286,7 @@ async fn write(volume: &Volume, first: u64, count: u64, epoch: u64, shared: &Sha
     let version = history.next_version();
     let begin = |block| history.begin(Kind::Write, block, version, epoch);
     let pending: Vec<_> = (first..first + count).map(begin).collect();
-    volume.write(first * BLOCK_SIZE, fill(first, count, version)).await?;
+    volume.write(first * BLOCK_SIZE, shared.fill(first, count, version)).await?;
     pending.iter().for_each(|op| history.end(op, version));
     shared.tally.count("writes");
     Ok(())

@@ -1,5 +1,5 @@
-//! Replicas are identical: each copyset's last scrub found equal digests at one log index, and
-//! every corrupt block was repaired from a good copy.
+//! Replicas are identical: each copyset's last scrub found equal digests of their data at one log
+//! index, and every corrupt block was repaired from a good copy.
 
 use std::time::Duration;
 

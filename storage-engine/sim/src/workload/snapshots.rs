@@ -4,7 +4,6 @@
 use std::time::Duration;
 
 use anyhow::Result;
-use curve_client::pattern::fill;
 use curve_client::{AttachOptions, BlockDevice, CreateVolume, MdsClient};
 use curve_types::{BLOCK_SIZE, CHUNK_SIZE, StripeUnit, VolumeLimits};
 use rand::RngExt;
@@ -73,7 +72,7 @@ async fn copy(name: &str, snapshot: &str, mds: &MdsClient, shared: &Shared) -> R
     let session = mds.attach(name, &options).await?;
     let (session_id, volume_id) = (session.id, session.volume);
     let version = shared.history.next_version();
-    open(mds, session).await?.write(0, fill(0, BLOCKS, version)).await?;
+    open(mds, session).await?.write(0, shared.fill(0, BLOCKS, version)).await?;
     mds.detach(session_id, volume_id).await?;
     let before = format!("{name}@before");
     mds.rollback_volume(name, before.as_str()).await?;
