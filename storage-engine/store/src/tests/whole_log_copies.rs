@@ -44,7 +44,7 @@ fn copy(group: &Group, entry: &LogEntry) {
     let (core, cost) = (group.core(), WalSpace::cost(entry_record_len(entry.len(), None)));
     core.reserve(cost, Purpose::Entries).expect("room");
     let (group, entry) = (group.inner.clone(), entry.clone());
-    let job = Job::Entry { group, id: u64::MAX - 1, entry, blocks: None };
+    let job = Job::Entry { group, id: u64::MAX - 1, entry, placed: None };
     core.queue.push([Queued::new(job, cost)], ());
 }
 
@@ -77,7 +77,7 @@ fn a_full_wal_with_copies_of_a_log_is_freed_and_survives_a_crash_at_each_step() 
         append(&store.group(STUCK).expect("the group"), later);
         store.core().await_done(|done| store.checkpoint(done)).expect("checkpoint");
         disk.record();
-        let deadline = Instant::now() + Duration::from_secs(60);
+        let deadline = Instant::now() + super::HANG_TIMEOUT;
         while store.usage().wal_bytes_used > RING / 4 {
             assert!(Instant::now() < deadline, "the WAL stays full");
             store.request_wal_usage(RING / 4);
