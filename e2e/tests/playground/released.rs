@@ -9,6 +9,8 @@ mod held;
 mod interface;
 mod level_1;
 mod level_2;
+mod level_3;
+mod moves;
 mod record;
 mod unmigrated;
 
@@ -20,14 +22,27 @@ use curve_e2e::facts::Facts;
 use curve_e2e::mount::Mount;
 use curve_e2e::playground::{Directory, Playground};
 use curve_e2e::wait;
-use curve_wire::feature_level::{FLOOR, SUPPORTED};
+use curve_wire::feature_level::SUPPORTED;
 use xtask::paths::Paths;
-use xtask::release::{self, V0_1, V0_2, V0_3};
+use xtask::release::{self, Release, V0_1, V0_2, V0_3, V0_4};
 
 /// The release's sessions count as live clients for 30 s.
 const RAISED: Duration = Duration::from_secs(120);
 /// The directory of a release's second cluster, which was held below the release's feature level.
 const HELD: &str = "held";
+/// Parts of the facts of earlier releases that 0.4.0 has changed on purpose.
+const CHANGED_BY_0_4: [&str; 6] = [
+    // Only a Job of the operator ran this undocumented command.
+    "curve-operator check-space",
+    // The new request extends the old one on the wire.
+    "MdsKeys/UnwrapKey(",
+    // A Kubernetes login needs no `tokenSecret`, so fewer fields are required.
+    "masterKey.vault required",
+    // The changelog has the upgrade steps for these.
+    "curve volume restore --pool VALUE default",
+    "values.agent.updateStrategy default",
+    "curve_chunkserver_short_path_reads",
+];
 
 #[test]
 fn data_of_0_1_0_is_intact_before_and_after_the_level_is_raised() -> Result<()> {
@@ -45,9 +60,14 @@ fn data_of_0_3_0_is_intact_before_and_after_the_level_is_raised() -> Result<()> 
 }
 
 #[test]
+fn data_of_0_4_0_is_intact_before_and_after_the_level_is_raised() -> Result<()> {
+    data_is_intact(V0_4.version, &V0_4.fixtures(&Paths::from_env()?), V0_4.feature_level)
+}
+
+#[test]
 #[ignore = "long: the data of 0.2.0 has the same feature level"]
 fn data_that_0_3_0_wrote_at_level_1_is_intact() -> Result<()> {
-    data_is_intact(HELD, &V0_3.fixtures(&Paths::from_env()?).join(HELD), 1)
+    data_is_intact("held-at-1", &V0_3.fixtures(&Paths::from_env()?).join(HELD), 1)
 }
 
 #[test]
@@ -57,19 +77,27 @@ fn devices_that_0_3_0_could_not_migrate_are_intact() -> Result<()> {
 
 #[test]
 fn a_state_file_of_0_3_0_restores_the_mds() -> Result<()> {
-    let fixtures = V0_3.fixtures(&Paths::from_env()?);
-    let directory = Directory::create("released-state")?;
+    state_file_restores_the_mds(V0_3)
+}
+
+#[test]
+fn a_state_file_of_0_4_0_restores_the_mds() -> Result<()> {
+    state_file_restores_the_mds(V0_4)
+}
+
+fn state_file_restores_the_mds(release: Release) -> Result<()> {
+    let fixtures = release.fixtures(&Paths::from_env()?);
+    let directory = Directory::create(&format!("released-state-{}", release.version))?;
     fixture::unpack(&fixtures.join(fixture::ARCHIVE), &directory)?;
     level_2::restore_mds(&directory, Facts::read(&fixtures.join("contents.txt"))?)
 }
 
-/// `level` is the feature level at which the data was written. It is read at the floor, and again at
-/// the highest level.
+/// `level` is the feature level at which the data was written. It is read at that level or the floor,
+/// and again at the highest level.
 fn data_is_intact(name: &str, fixtures: &Path, level: u32) -> Result<()> {
     let directory = Directory::create(&format!("released-{name}"))?;
     let expected = Facts::read(&fixtures.join("contents.txt"))?;
-    let playground = fixture::open(fixtures, &directory, &["--feature-level", &FLOOR.to_string()])?;
-    ensure!(playground.status()?["features"]["level"] == FLOOR);
+    let playground = fixture::open(fixtures, &directory, level)?;
     contents::describe(&playground, &directory, level)?.ensure_equal(&expected)?;
     let scrub = playground.curve(&["scrub", "start", "--volume", "plain", "--wait"])?;
     println!("{scrub}");
@@ -119,6 +147,9 @@ fn takes_new_writes(playground: &Playground, directory: &Directory, level: u32) 
     if level >= 2 {
         level_2::takes_new_writes(playground, directory)?;
     }
+    if level >= 3 {
+        level_3::takes_new_writes(playground, directory)?;
+    }
     Ok(())
 }
 
@@ -138,17 +169,10 @@ fn include_every_release(lists: &[(&str, Facts)]) -> Result<()> {
         // Version 0.1.0 had no reference pages.
         let recorded = lists.iter().filter(|(name, _)| (release, *name) != (V0_1, "reference.txt"));
         for (name, found) in recorded {
-            let released = Facts::read(&release.fixtures(&paths).join(name))?;
-            // Only a Job of the operator ran this undocumented command.
-            let released = released.without("curve-operator check-space");
-            // The new request extends the old one on the wire. The changelog has a step for the pool.
-            let released = released.without("MdsKeys/UnwrapKey(");
-            let released = released.without("curve volume restore --pool VALUE default");
-            // A Kubernetes login needs no `tokenSecret`, so fewer fields are required.
-            let released = released.without("masterKey.vault required");
-            // The changelog of 0.4.0 has the upgrade steps for these.
-            let released = released.without("values.agent.updateStrategy default");
-            let released = released.without("curve_chunkserver_short_path_reads");
+            let mut released = Facts::read(&release.fixtures(&paths).join(name))?;
+            if release.feature_level < V0_4.feature_level {
+                released = CHANGED_BY_0_4.into_iter().fold(released, Facts::without);
+            }
             found
                 .ensure_includes(&released)
                 .with_context(|| format!("{name} of {}", release.version))?;

@@ -15,10 +15,11 @@ use crate::progress::Step;
 pub const V0_1: Release = Release { version: "0.1.0", commit: "c2460e7", feature_level: 0 };
 pub const V0_2: Release = Release { version: "0.2.0", commit: "b8e2a5f9", feature_level: 1 };
 pub const V0_3: Release = Release { version: "0.3.0", commit: "1f4a852c", feature_level: 2 };
+pub const V0_4: Release = Release { version: "0.4.0", commit: "19a12749", feature_level: 3 };
 /// Every release, oldest first.
-pub const ALL: [Release; 3] = [V0_1, V0_2, V0_3];
+pub const ALL: [Release; 4] = [V0_1, V0_2, V0_3, V0_4];
 /// The release that the upgrade test starts from.
-pub const LATEST: Release = V0_3;
+pub const LATEST: Release = V0_4;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Release {

@@ -13,7 +13,7 @@ use rustix::fs::{lgetxattr, llistxattr};
 use serde_json::Value;
 
 use super::fixture::{FILE_SYSTEMS, words};
-use super::{level_1, level_2};
+use super::{level_1, level_2, level_3};
 
 const TRASH: &str = ".curve-trash";
 
@@ -60,6 +60,9 @@ pub fn describe(playground: &Playground, directory: &Directory, level: u32) -> R
     }
     if level >= 2 {
         level_2::describe(playground, directory, &mut facts)?;
+    }
+    if level >= 3 {
+        level_3::describe(playground, directory, &mut facts)?;
     }
     for name in file_systems {
         add_file_system(playground, directory, &mut facts, name, &format!("file {name}:"))?;

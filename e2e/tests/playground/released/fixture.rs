@@ -10,12 +10,13 @@ use curve_e2e::mount::Mount;
 use curve_e2e::node::Node;
 use curve_e2e::playground::{Directory, Playground, run};
 use curve_e2e::uncommitted::{Uncommitted, make_files};
+use curve_wire::feature_level::FLOOR;
 use nix::sys::signal::Signal;
 use nix::sys::stat::Mode;
 use nix::unistd::mkfifo;
 use rustix::fs::{XattrFlags, setxattr};
 
-use super::{held, level_1, level_2};
+use super::{held, level_1, level_2, level_3, moves};
 
 /// One is backed by a pool, the other by a bucket.
 pub const FILE_SYSTEMS: [&str; 2] = ["shared", "archive"];
@@ -24,23 +25,31 @@ const MIB: usize = 1 << 20;
 /// Written through the agent and never synced: only the spool has it.
 const UNSYNCED: &str = "only in the spool";
 
-/// Starts the fixture's cluster in `directory`, and lets an agent commit the fixture's spool.
-pub fn open(fixtures: &Path, directory: &Directory, args: &[&str]) -> Result<Playground> {
+/// Starts the fixture's cluster in `directory`, and lets it finish the interrupted work. It was written
+/// at `level`, and is held there or at the floor.
+pub fn open(fixtures: &Path, directory: &Directory, level: u32) -> Result<Playground> {
     unpack(&fixtures.join(ARCHIVE), directory)?;
-    let playground = Playground::start(directory, args)?;
+    let held = level.max(FLOOR);
+    let playground = Playground::start(directory, &["--feature-level", &held.to_string()])?;
+    ensure!(playground.status()?["features"]["level"] == held);
     held::resume(fixtures, &playground, &Node::create(directory)?)?;
     let mount = Mount::new(&playground, "shared", directory.path.join("mount"))?;
     let unsynced = fs::read_to_string(mount.at.join("unsynced"))?;
     ensure!(unsynced == UNSYNCED, "the spooled write is lost: the file has {unsynced:?}");
     mount.unmount()?;
+    if level >= 3 {
+        moves::wait_for_the_end(&playground)?;
+    }
     Ok(playground)
 }
 
-/// The cluster is held at `level`, which is at least 1.
+/// The cluster is held at `level`, which is at least 2.
 pub fn write(directory: &Directory, out: &Path, level: u32) -> Result<()> {
-    let small = format!(
-        "--mds 1 --metaservers 3 --s3 embedded --device-size 256Mi --feature-level {level}"
-    );
+    let args = format!("--mds 1 --metaservers 3 --s3 embedded --feature-level {level}");
+    if level >= 3 {
+        level_3::create_small_devices(directory, &args)?;
+    }
+    let small = format!("{args} --device-size 256Mi");
     let playground =
         Playground::start(directory, &words(&format!("{small} --log-device-size 16Mi")))?;
     playground.curve(&words("fs create shared --pool default"))?;
@@ -48,9 +57,9 @@ pub fn write(directory: &Directory, out: &Path, level: u32) -> Result<()> {
     write_volumes(&playground, directory)?;
     write_files(&playground, directory, "first")?;
     level_1::write(&playground, directory)?;
-    if level >= 2 {
-        level_1::save_nbd_state(&playground, directory, out)?;
-        level_2::write(&playground, directory)?;
+    level_2::write(&playground, directory)?;
+    if level >= 3 {
+        level_3::write(&playground, directory)?;
     }
     playground.stop()?;
 
@@ -58,10 +67,11 @@ pub fn write(directory: &Directory, out: &Path, level: u32) -> Result<()> {
     let playground = Playground::start(directory, &words(&format!("{small} --chunkservers 4")))?;
     change_volumes(&playground, directory)?;
     write_files(&playground, directory, "second")?;
-    if level >= 2 {
-        level_2::change(&playground, directory)?;
+    level_2::change(&playground, directory)?;
+    if level >= 3 {
+        level_3::change(&playground, directory)?;
     }
-    crash_under_an_agent(playground, directory, out)?;
+    crash_under_an_agent(playground, directory, out, level)?;
     pack(directory, &out.join(ARCHIVE))
 }
 
@@ -160,10 +170,19 @@ fn write_files(playground: &Playground, directory: &Directory, name: &str) -> Re
 }
 
 /// Kills all processes while an agent serves a volume and has uncommitted file changes.
-fn crash_under_an_agent(playground: Playground, directory: &Directory, out: &Path) -> Result<()> {
+fn crash_under_an_agent(
+    playground: Playground,
+    directory: &Directory,
+    out: &Path,
+    level: u32,
+) -> Result<()> {
     let node = Node::create(directory)?;
     let (mut holder, mut agent) = (node.start_holder()?, node.start_agent()?);
     playground.curve(&words("volume create attached --size 4Mi"))?;
+    if level >= 3 {
+        // The stored session of a moved volume has more keys.
+        playground.curve(&words("volume move attached --pool zoned --wait"))?;
+    }
     let device =
         playground.curve(&["volume", "attach", "attached", "--state-dir", &node.at("")])?;
     run("qemu-io", &["-f", "raw", "-t", "none", "-c", "write -P 8 8k 16k", device.trim()])?;
@@ -175,24 +194,26 @@ fn crash_under_an_agent(playground: Playground, directory: &Directory, out: &Pat
     unsynced.write_all_at(UNSYNCED.as_bytes(), 0)?;
     let uncommitted = Uncommitted::create(&playground, &mounted)?;
     agent.end(Signal::SIGKILL)?;
+    let mds = (level >= 3).then(|| moves::stop_in_the_last_round(&playground)).transpose()?;
     playground.kill_all()?;
     held::save(&node, out)?;
     holder.end(Signal::SIGKILL)?;
-    drop((unsynced, uncommitted));
+    drop((unsynced, uncommitted, mds));
     // A new agent removes the dead one's device and mounts.
     node.start_agent()?.end(Signal::SIGTERM).map(drop)
 }
 
 pub fn unpack(archive: &Path, directory: &Directory) -> Result<()> {
-    run("tar", &["-xf", &text(archive), "-C", &text(&directory.path)]).map(drop)
+    run("tar", &["--xattrs", "-xf", &text(archive), "-C", &text(&directory.path)]).map(drop)
 }
 
+/// The S3 server keeps the ETags of its objects in extended attributes.
 fn pack(directory: &Directory, archive: &Path) -> Result<()> {
     let script = r#"
         cd "$1"
         rm -r playground/log playground/pids.json
         find playground -type f -size +1M -exec fallocate --dig-holes {} \;
-        XZ_OPT=-9 tar --sparse --sort=name --owner=0 --group=0 -cJf "$2" playground \
+        XZ_OPT=-9 tar --xattrs --sparse --sort=name --owner=0 --group=0 -cJf "$2" playground \
             $(find . -maxdepth 1 -name buckets -o -maxdepth 1 -name '*.mds')"#;
     run("sh", &["-ec", script, "sh", &text(&directory.path), &text(archive)]).map(drop)
 }

@@ -1,15 +1,13 @@
 //! The parts of the data fixture that need feature level 1: a tenant, a trash, lifecycle rules, a
-//! shared cache, file flags, a backup series, and the state of an NBD device.
+//! shared cache, file flags, and a backup series.
 
 use std::fs;
-use std::path::Path;
 
 use anyhow::Result;
 use curve_e2e::facts::Facts;
 use curve_e2e::mount::Mount;
 use curve_e2e::playground::{Directory, Playground};
 use curve_e2e::s3_server::{KEYS, S3Server};
-use curve_e2e::vm::Vm;
 
 use super::contents::{ask, select, volume_sum};
 use super::fixture::{pattern, qemu_io};
@@ -66,14 +64,6 @@ pub fn write(playground: &Playground, directory: &Directory) -> Result<()> {
         directory.bash(&format!("{prelude} s3 volume backup owned"))?;
     }
     Ok(())
-}
-
-/// Copies the state of an NBD device, which only a virtual machine can attach, to `out`.
-pub fn save_nbd_state(playground: &Playground, directory: &Directory, out: &Path) -> Result<()> {
-    let mut vm = Vm::start(directory, playground)?;
-    vm.run("curve volume attach owned --transport nbd")?;
-    fs::write(out.join("nbd-state.json"), vm.run("cat /run/curve-local/nbd/*; echo")?)?;
-    vm.run("curve volume detach owned").map(drop)
 }
 
 pub fn describe(playground: &Playground, directory: &Directory, facts: &mut Facts) -> Result<()> {

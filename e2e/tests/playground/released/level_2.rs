@@ -19,7 +19,7 @@ const BUCKET: &str = "backups-2";
 pub const SAVED_STATE: &str = "saved.mds";
 
 /// `own ARGS…` is the CLI with the flags for the playground's own bucket.
-const FUNCTIONS: &str = r#"
+pub const FUNCTIONS: &str = r#"
     setting() { sed -n "s/^$1 = \"\(.*\)\"/\1/p" $CURVE_CONFIG; }
     own() {
         AWS_ACCESS_KEY_ID=$(setting access_key) AWS_SECRET_ACCESS_KEY=$(setting secret_key) \

@@ -5,7 +5,8 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
-use curve_e2e::playground::Directory;
+use curve_e2e::playground::{Directory, Playground};
+use curve_e2e::vm::Vm;
 use xtask::release::LATEST;
 use xtask::test::PROGRAMS_ENV;
 
@@ -25,8 +26,25 @@ fn fixtures() -> Result<()> {
     for (name, facts) in interface::declared(&source)?.into_iter().chain(observed) {
         facts.write(&out.join(name))?;
     }
+    nbd_state(&out)?;
     cluster(&out, LATEST.feature_level)?;
     cluster(&out.join(HELD), LATEST.feature_level - 1)
+}
+
+/// Copies the state of an NBD device, which only a virtual machine can attach.
+fn nbd_state(out: &Path) -> Result<()> {
+    let directory = Directory::create("nbd-state")?;
+    let playground = Playground::start(&directory, &["--mds", "1", "--device-size", "256Mi"])?;
+    // The stored session of a moved volume has more keys.
+    directory.bash(
+        "$CURVE pool create other; $CURVE volume create data --size 12Mi
+        $CURVE volume move data --pool other --wait",
+    )?;
+    let mut vm = Vm::start(&directory, &playground)?;
+    vm.run("curve volume attach data --transport nbd")?;
+    fs::write(out.join("nbd-state.json"), vm.run("cat /run/curve-local/nbd/*; echo")?)?;
+    vm.run("curve volume detach data")?;
+    playground.stop()
 }
 
 fn cluster(out: &Path, level: u32) -> Result<()> {
@@ -34,7 +52,7 @@ fn cluster(out: &Path, level: u32) -> Result<()> {
     fixture::write(&Directory::create("fixture")?, out, level)?;
     // Later builds must read what the release itself reads after the same crash.
     let directory = Directory::create("reopened")?;
-    let playground = fixture::open(out, &directory, &["--feature-level", &level.to_string()])?;
+    let playground = fixture::open(out, &directory, level)?;
     contents::describe(&playground, &directory, level)?.write(&out.join("contents.txt"))?;
     playground.stop()
 }

@@ -11,7 +11,10 @@ use serde_json::Value;
 
 /// Include directories and their files. The CSI protocol is maintained upstream.
 const PROTOS: [(&str, &[&str]); 3] = [
-    ("storage-engine/wire/proto", &["curve/mds.proto", "curve/agent.proto", "curve/fs.proto"]),
+    (
+        "storage-engine/wire/proto",
+        &["curve/mds.proto", "curve/agent.proto", "curve/fs.proto", "curve/claims.proto"],
+    ),
     ("storage-engine/mds/proto", &["log.proto"]),
     ("storage-engine/metaserver/proto", &["record.proto"]),
 ];
