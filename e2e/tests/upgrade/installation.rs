@@ -41,7 +41,6 @@ spec: {cluster: demo}
 pub struct Installation {
     pub released: String,
     pub head: String,
-    released_chart: PathBuf,
 }
 
 impl Installation {
@@ -52,10 +51,8 @@ impl Installation {
         let released = deploy::load_images(&cluster, &cluster.tools, &release.programs, step)?.name;
         let head = deploy::load_images(&cluster, &cluster.tools, &binaries()?, step)?.name;
         snapshots::install(&cluster, step)?;
-        let released_chart = release.source.join("charts/curve");
         let mut helm = Command::new("helm");
-        helm.args(["install", "curve"]).arg(&released_chart);
-        helm.args(["--set", "agent.updateStrategy=RollingUpdate"]);
+        helm.args(["install", "curve"]).arg(release.source.join("charts/curve"));
         helm.args(["--namespace", RELEASE_NAMESPACE, "--create-namespace"]);
         helm.args(["--set-string", &format!("image.tag={}", tag(&released)?)]);
         command::output(helm.args(deploy::local_sidecars()))?;
@@ -68,17 +65,9 @@ impl Installation {
             ROLLED,
         )?;
         wait_for_servers(&released)?;
-        Ok(Self { released, head, released_chart })
-    }
-
-    /// Gives the installed release its default strategy, `OnDelete`, as if that had never been set.
-    pub fn stop_rolling_agents(&self) -> Result<()> {
-        let mut helm = Command::new("helm");
-        helm.args(["upgrade", "curve"]).arg(&self.released_chart);
-        helm.args(["--namespace", RELEASE_NAMESPACE, "--reset-values"]);
-        helm.args(["--set-string", &format!("image.tag={}", tag(&self.released)?)]);
-        command::output(helm.args(deploy::local_sidecars()))?;
-        wait_for_agents(&self.released)
+        wait_for_agents(&released)?;
+        wait_for_encryption()?;
+        Ok(Self { released, head })
     }
 }
 
@@ -167,6 +156,7 @@ pub fn wait_for_level(level: u32, blocked_by: &str) -> Result<()> {
     kubectl::wait_field(NAMESPACE, OBJECT, fields, &wanted, SOON)
 }
 
-pub fn wait_for_encryption(mode: &str) -> Result<()> {
-    kubectl::wait_field(NAMESPACE, OBJECT, "{.status.dataEncryption}", mode, SOON)
+/// A new cluster of the release requires TLS, and no later step may turn that off.
+pub fn wait_for_encryption() -> Result<()> {
+    kubectl::wait_field(NAMESPACE, OBJECT, "{.status.dataEncryption}", "Required", SOON)
 }

@@ -1,6 +1,5 @@
 //! Installs the latest release on an empty local cluster, then follows docs/upgrades.md: upgrade,
-//! roll back, upgrade again, raise the feature level. Pods verify their IO throughout. The release
-//! rolls its agents until the second upgrade, which starts from its default, `OnDelete`.
+//! roll back, upgrade again, raise the feature level. Pods verify their IO throughout.
 
 mod clients;
 mod installation;
@@ -29,17 +28,14 @@ fn pods_keep_their_data_through_upgrade_rollback_and_a_raised_level() -> Result<
     ];
     for (step, commands, image) in steps {
         let during = volumes.verify_during(|| {
-            if step == "second upgrade" {
-                installation.stop_rolling_agents()?;
-            }
             manual.run(commands)?;
             installation::wait_for_servers(image)?;
             installation::wait_for_agents(image)
         });
         pauses.push((step, during?));
+        installation::wait_for_encryption()?;
         if image == head {
             installation::wait_for_level(held, &format!("held at level {held}"))?;
-            installation::wait_for_encryption("Disabled")?;
             // After the rollback, the release replays this request from the log of the MDS.
             let mds = format!("{}-mds-0", engine::CLUSTER);
             kubectl::run(&[
@@ -62,11 +58,11 @@ fn pods_keep_their_data_through_upgrade_rollback_and_a_raised_level() -> Result<
     pauses.push(("new holders", during?));
     let during = volumes.verify_during(|| {
         manual.run(&manual.raise)?;
-        installation::wait_for_encryption("Required")?;
         installation::wait_for_servers(head)
     });
     pauses.push(("raise", during?));
     installation::wait_for_level(SUPPORTED, "")?;
+    installation::wait_for_encryption()?;
     let restarts = "jsonpath={.items[*].status.containerStatuses[*].restartCount}";
     let restarts = kubectl::run(&["-n", engine::NAMESPACE, "get", "pods", "-o", restarts])?;
     ensure!(restarts.split(' ').all(|count| count == "0"), "servers crashed: {restarts}");
