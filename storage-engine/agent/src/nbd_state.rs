@@ -111,10 +111,11 @@ mod tests {
     const FORMAT_1: &str = include_str!("../fixtures/nbd-state-1.json");
     const OF_0_2: &str = include_str!("../../../e2e/fixtures/b8e2a5f9/nbd-state.json");
     const OF_0_3: &str = include_str!("../../../e2e/fixtures/1f4a852c/nbd-state.json");
+    const OF_0_4: &str = include_str!("../../../e2e/fixtures/19a12749/nbd-state.json");
 
     #[test]
     fn format_1_is_read_whole_and_a_newer_one_is_refused_by_name() {
-        for text in [FORMAT_1, OF_0_2, OF_0_3] {
+        for text in [FORMAT_1, OF_0_2, OF_0_3, OF_0_4] {
             let Kept { wanted, session, .. } = parse(text.as_bytes()).expect("format 1");
             let fixture: serde_json::Value = serde_json::from_str(text).expect("JSON");
             assert_eq!(serde_json::json!(Stored { format: 1, wanted, session }), fixture);

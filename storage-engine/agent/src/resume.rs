@@ -385,7 +385,9 @@ mod tests {
 
     #[test]
     fn released_states_are_read_with_all_their_fields() {
-        ["c2460e7", "b8e2a5f9", "1f4a852c"].into_iter().for_each(check_states_of_release);
+        ["c2460e7", "b8e2a5f9", "1f4a852c", "19a12749"]
+            .into_iter()
+            .for_each(check_states_of_release);
     }
 
     fn check_states_of_release(commit: &str) {
