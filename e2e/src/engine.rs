@@ -3,7 +3,7 @@
 
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use anyhow::{Context, Result, bail, ensure};
 use nix::sys::signal::{Signal, kill};
@@ -33,8 +33,8 @@ pub fn status() -> Result<Value> {
 
 /// Waits until the cluster reports health `ok`, which requires every copyset to be fully
 /// replicated.
-pub fn wait_healthy(timeout: Duration) -> Result<Value> {
-    wait::until("a healthy cluster", timeout, || {
+pub fn wait_healthy() -> Result<Value> {
+    wait::until("a healthy cluster", || {
         let status = status().map_err(|error| format!("{error:#}"))?;
         if status["health"] == "ok" {
             Ok(status)
@@ -47,10 +47,10 @@ pub fn wait_healthy(timeout: Duration) -> Result<Value> {
 /// Like [`wait_healthy`], but first waits until all pods are ready and none is terminating. Pods
 /// evicted from a partitioned node serve again when it rejoins, until its kubelet learns of the
 /// eviction.
-pub fn wait_settled(timeout: Duration) -> Result<Value> {
-    kubectl::wait_ready(RELEASE_NAMESPACE, "", timeout)?;
-    kubectl::wait_ready(NAMESPACE, "", timeout)?;
-    wait_healthy(timeout)
+pub fn wait_settled() -> Result<Value> {
+    kubectl::wait_ready(RELEASE_NAMESPACE, "")?;
+    kubectl::wait_ready(NAMESPACE, "")?;
+    wait_healthy()
 }
 
 /// Name of the chunkserver that leads most copysets.
@@ -147,8 +147,8 @@ pub fn kill_chunkserver(name: &str) -> Result<()> {
 }
 
 /// Waits until the chunkserver of that name is reported up or down.
-pub fn wait_device(name: &str, up: bool, timeout: Duration) -> Result<()> {
-    wait::until(&format!("chunkserver {name} up={up}"), timeout, || {
+pub fn wait_device(name: &str, up: bool) -> Result<()> {
+    wait::until(&format!("chunkserver {name} up={up}"), || {
         let status = status().map_err(|error| format!("{error:#}"))?;
         let device = status["devices"].as_array().and_then(|devices| {
             devices.iter().rev().find(|device| device["name"] == name && device["out"] != true)
@@ -163,8 +163,8 @@ pub fn wait_device(name: &str, up: bool, timeout: Duration) -> Result<()> {
 
 /// Waits for a heartbeat that the chunkserver sent after `since`. A killed chunkserver is still
 /// reported as up for a while.
-pub fn wait_heard_since(name: &str, since: Instant, timeout: Duration) -> Result<()> {
-    wait::until(&format!("a heartbeat of chunkserver {name}"), timeout, || {
+pub fn wait_heard_since(name: &str, since: Instant) -> Result<()> {
+    wait::until(&format!("a heartbeat of chunkserver {name}"), || {
         let limit = since.elapsed().as_millis() as u64;
         let status = status().map_err(|error| format!("{error:#}"))?;
         let devices = status["devices"].as_array().map(Vec::as_slice).unwrap_or_default();

@@ -3,7 +3,6 @@
 use std::fs::{self, OpenOptions};
 use std::net::TcpStream;
 use std::process::{Command, Stdio};
-use std::time::Duration;
 
 use anyhow::Result;
 
@@ -38,7 +37,7 @@ pub fn gateway(
     command.args(args).env("CURVE_CONFIG", playground.config()).stdout(Stdio::null());
     let gateway =
         Running::start(command.stderr(OpenOptions::new().create(true).append(true).open(log)?))?;
-    wait::until("the gateway to listen", Duration::from_secs(30), || {
+    wait::until("the gateway to listen", || {
         TcpStream::connect(&address).map_err(|error| error.to_string())
     })?;
     Ok(gateway)

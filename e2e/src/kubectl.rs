@@ -4,29 +4,32 @@ use std::collections::BTreeMap;
 use std::io::Write;
 use std::net::{IpAddr, SocketAddr};
 use std::process::{Command, Stdio};
-use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
 use serde_json::Value;
 
 use crate::wait;
 
+/// How long one watch of `wait_field` lasts.
 const WATCH_TIMEOUT: &str = "--timeout=15s";
-/// Bounds every call, such as a command in a pod whose IO hangs. IO waits while the agent is down,
-/// and on an emulated node containerd can take 20 minutes to clean up the agent's container.
-const CALL_MAX: &str = "30m";
 /// The exit code of `timeout` when it does not find the program.
 const NOT_FOUND: i32 = 127;
 
-/// Runs kubectl and returns its stdout; a failure carries its stderr.
+/// Runs kubectl and returns its stdout; a failure carries its stderr. Every call ends at the
+/// deadline of all waits, so none needs `--timeout`.
 pub fn run(args: &[&str]) -> Result<String> {
     run_with_input(args, None)
 }
 
 fn run_with_input(args: &[&str], input: Option<&str>) -> Result<String> {
+    let deadline = format!("{}s", wait::deadline().as_secs());
+    // Only `kubectl wait` has a short limit of its own, of 30 seconds.
+    let mut own_args = args.iter().take_while(|arg| **arg != "--");
+    let has_limit = own_args.any(|arg| *arg == "wait") && !args.contains(&WATCH_TIMEOUT);
     let mut child = Command::new("timeout")
-        .args(["--verbose", "--foreground", CALL_MAX, "kubectl"])
+        .args(["--verbose", "--foreground", &deadline, "kubectl"])
         .args(args)
+        .args(has_limit.then(|| format!("--timeout={deadline}")))
         // Garbage collection is a sixth of a short call's processor time.
         .env("GOGC", "off")
         .stdin(if input.is_some() { Stdio::piped() } else { Stdio::null() })
@@ -77,14 +80,8 @@ pub fn field(namespace: &str, object: &str, jsonpath: &str) -> Result<String> {
 }
 
 /// Waits until a jsonpath has the wanted value.
-pub fn wait_field(
-    namespace: &str,
-    object: &str,
-    jsonpath: &str,
-    wanted: &str,
-    timeout: Duration,
-) -> Result<()> {
-    wait::until(&format!("{object} {jsonpath} = {wanted}"), timeout, || {
+pub fn wait_field(namespace: &str, object: &str, jsonpath: &str, wanted: &str) -> Result<()> {
+    wait::until(&format!("{object} {jsonpath} = {wanted}"), || {
         // A watch costs less than polling. If it times out, the error gets the current value.
         let condition = format!("--for=jsonpath={jsonpath}={wanted}");
         if run(&["-n", namespace, "wait", object, &condition, WATCH_TIMEOUT]).is_ok() {
@@ -99,18 +96,18 @@ pub fn wait_field(
 }
 
 /// Waits until kubectl's output contains all of `words`.
-pub fn wait_words(args: &[&str], words: &[&str], timeout: Duration) -> Result<()> {
-    wait::until(&format!("{words:?} from kubectl {}", args.join(" ")), timeout, || {
+pub fn wait_words(args: &[&str], words: &[&str]) -> Result<()> {
+    wait::until(&format!("{words:?} from kubectl {}", args.join(" ")), || {
         let found = run(args).map_err(|error| error.to_string())?;
         if words.iter().all(|word| found.contains(word)) { Ok(()) } else { Err(found) }
     })
 }
 
 /// Waits until the events of the named objects contain all of `words`.
-pub fn wait_event(namespace: &str, name: &str, words: &[&str], timeout: Duration) -> Result<()> {
+pub fn wait_event(namespace: &str, name: &str, words: &[&str]) -> Result<()> {
     let (field, path) = (format!("involvedObject.name={name}"), "jsonpath={.items[*].message}");
     let args = ["-n", namespace, "get", "events", "--field-selector", &field, "-o", path];
-    wait_words(&args, words, timeout)
+    wait_words(&args, words)
 }
 
 /// The fields of a pod that tests use.
@@ -155,9 +152,9 @@ pub fn pods(namespace: &str, selection: &[&str]) -> Result<Vec<Pod>> {
 
 /// Waits until all pods whose names begin with `prefix` are ready and not terminating. Ignores
 /// failed and succeeded pods.
-pub fn wait_ready(namespace: &str, prefix: &str, timeout: Duration) -> Result<()> {
+pub fn wait_ready(namespace: &str, prefix: &str) -> Result<()> {
     let running = "--field-selector=status.phase!=Failed,status.phase!=Succeeded";
-    wait::until("pods to be ready", timeout, || {
+    wait::until("pods to be ready", || {
         let pods = pods(namespace, &[running]).map_err(|error| format!("{error:#}"))?;
         let is_awaited = |pod: &Pod| pod.name.starts_with(prefix) && (pod.ending || !pod.ready);
         pods.into_iter().find(is_awaited).map_or(Ok(()), |pod| Err(format!("{pod:?}")))

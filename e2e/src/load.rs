@@ -11,6 +11,7 @@ use tokio::task::JoinHandle;
 
 use crate::length::short_or_long;
 use crate::playground::Playground;
+use crate::wait;
 
 const VOLUME_BYTES: u64 = 256 << 20;
 const BLOCKS: u64 = VOLUME_BYTES / 4096;
@@ -20,8 +21,6 @@ const WRITERS: u64 = 16;
 const LONG: u64 = 96;
 /// Between two writes of one writer of a paced load.
 const PAUSE: Duration = Duration::from_millis(200);
-/// Timeout of [`Load::progress`].
-const STALLED: Duration = Duration::from_secs(60);
 
 /// Attaches the volume `data`, of `VOLUME_BYTES`.
 pub async fn open(playground: &Playground) -> Result<Volume> {
@@ -84,7 +83,7 @@ impl Load {
             if let Some(ended) = self.writers.iter().position(JoinHandle::is_finished) {
                 self.writers.swap_remove(ended).await.context("a writer")??;
             }
-            ensure!(started.elapsed() < STALLED, "writes have stalled");
+            ensure!(started.elapsed() < wait::deadline(), "writes have stalled");
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
         Ok(())

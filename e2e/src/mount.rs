@@ -2,7 +2,6 @@
 
 use std::path::PathBuf;
 use std::process::{Child, ExitStatus};
-use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use curve_client::{AttachOptions, Files, MdsClient, VolumeBy, VolumeOptions};
@@ -14,9 +13,6 @@ use xtask::mount;
 
 use crate::playground::{Playground, binary};
 use crate::wait;
-
-/// Longer than a mount waits for unresponsive servers.
-const EXITS_WITHIN: Duration = Duration::from_secs(90);
 
 /// `curve fs mount`.
 pub struct Mount {
@@ -51,7 +47,7 @@ impl Mount {
 
     /// Waits until the process exits.
     pub fn wait(mut self) -> Result<ExitStatus> {
-        wait::exit(&mut self.process, EXITS_WITHIN)
+        wait::exit(&mut self.process)
     }
 }
 

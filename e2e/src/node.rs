@@ -18,8 +18,6 @@ use tokio::runtime::Runtime;
 use crate::playground::{Directory, binary};
 use crate::wait;
 
-const SERVING: Duration = Duration::from_secs(30);
-
 /// A process that is killed on drop.
 pub struct Process(pub Child);
 
@@ -38,7 +36,7 @@ impl Process {
 
     /// Waits until it exits by itself.
     pub fn wait(&mut self) -> Result<ExitStatus> {
-        wait::exit(&mut self.0, SERVING)
+        wait::exit(&mut self.0)
     }
 }
 
@@ -67,7 +65,7 @@ impl Node {
     pub fn start_holder(&self) -> Result<Process> {
         let (log, socket) = (self.0.join("holder.log"), self.at("holder.sock"));
         let holder = Process::start(&log, &["holder", "--socket", &socket])?;
-        wait::until("the holder to listen", SERVING, || {
+        wait::until("the holder to listen", || {
             UnixStream::connect(&socket).map_err(|error| error.to_string())
         })?;
         Ok(holder)
@@ -86,7 +84,7 @@ impl Node {
     /// Starts the agent and waits until it is healthy.
     pub fn start_agent(&self) -> Result<Process> {
         let agent = self.spawn_agent()?;
-        wait::until("the agent to serve", SERVING, || {
+        wait::until("the agent to serve", || {
             let health = Command::new(binary().map_err(|error| error.to_string())?)
                 .args(["health", "agent", "--socket", &self.at("agent.sock")])
                 .output();
@@ -123,8 +121,8 @@ impl Node {
                 if let Some(attachment) = known.attachments.first() {
                     break attachment.cluster.clone();
                 }
-                anyhow::ensure!(began.elapsed() < SERVING, "the agent lists no volume");
-                tokio::time::sleep(SERVING / 100).await;
+                anyhow::ensure!(began.elapsed() < wait::deadline(), "the agent lists no volume");
+                tokio::time::sleep(Duration::from_millis(20)).await;
             };
             let request = MountFilesRequest {
                 volume_handle: handle.into(),

@@ -6,7 +6,6 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
-use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
 use curve_client::{ClientConfig, MdsClient};
@@ -22,15 +21,22 @@ use crate::wait;
 
 /// The name of the playground's parent process.
 const ITSELF: &str = "playground";
-const STOPPED: Duration = Duration::from_secs(30);
-const SERVING: Duration = Duration::from_secs(30);
 
 /// `refused TEXT COMMAND…` requires a failure with this text, `holds FILTER ARGS…` a jq filter to be
-/// true for a command of the CLI, and `soon COMMAND…` success within a minute.
+/// true for a command of the CLI, and `soon COMMAND…` success before `$DEADLINE`, which is
+/// the deadline of all waits, in seconds.
 const SHELL_FUNCTIONS: &str = r#"
     refused() { local said; ! said=$("${@:2}" 2>&1) && grep -qF -- "$1" <<<"$said"; }
     holds() { local said; said=$($CURVE "${@:2}" -o json) && jq -e "$1" <<<"$said" >/dev/null; }
-    soon() { for _ in $(seq 120); do "$@" 2>/dev/null && return; sleep 0.5; done; "$@"; }
+    soon() {
+        local soon_end=$((SECONDS + DEADLINE)) soon_ms=20
+        while ((SECONDS < soon_end)); do
+            "$@" 2>/dev/null && return
+            sleep ${soon_ms}e-3
+            soon_ms=$((soon_ms < 700 ? soon_ms * 3 / 2 : 1000))
+        done
+        "$@"
+    }
 "#;
 
 /// A smaller device has a smaller WAL, which is quicker to format and to scan.
@@ -75,7 +81,7 @@ impl Running {
     /// Sends SIGTERM and waits for the process. Fails unless it exits with status 0.
     pub fn stop(&mut self) -> Result<()> {
         kill(Pid::from_raw(self.pid()), Signal::SIGTERM).context("send SIGTERM")?;
-        let status = wait::exit(&mut self.0, STOPPED)?;
+        let status = wait::exit(&mut self.0)?;
         ensure!(status.success(), "it ended with {status} after SIGTERM");
         Ok(())
     }
@@ -107,6 +113,7 @@ impl Directory {
     pub fn bash(&self, script: &str) -> Result<String> {
         let mut bash = Command::new("bash");
         bash.env("CURVE", binary()?).env("CURVE_CONFIG", self.path.join("playground/client.toml"));
+        bash.env("DEADLINE", wait::deadline().as_secs().to_string());
         xtask::command::output(
             bash.args(["-exc", &[SHELL_FUNCTIONS, script].concat()]).current_dir(&self.path),
         )
@@ -291,9 +298,9 @@ impl Playground {
     }
 
     /// Waits until a child has started for this many times, and returns its log.
-    pub fn wait_started(&self, name: &str, times: usize, timeout: Duration) -> Result<String> {
+    pub fn wait_started(&self, name: &str, times: usize) -> Result<String> {
         let path = self.dir().join(format!("log/{name}.log"));
-        wait::until("the server to start", timeout, || {
+        wait::until("the server to start", || {
             let log = std::fs::read_to_string(&path).map_err(|error| error.to_string())?;
             let starts = log.matches("server started").count();
             (starts >= times).then_some(log).ok_or(format!("{name} has started {starts} times"))
@@ -382,7 +389,7 @@ impl Playground {
             .stdout(Stdio::null())
             .spawn()
             .context("export the volume")?;
-        let ended = wait::until("the NBD socket", SERVING, || match child.try_wait() {
+        let ended = wait::until("the NBD socket", || match child.try_wait() {
             Ok(None) if socket.exists() => Ok(None),
             Ok(Some(status)) => Ok(Some(status)),
             other => Err(format!("{other:?}")),
@@ -402,12 +409,12 @@ impl Playground {
 
     /// Waits until all children run, all copysets are fully replicated and the cluster is healthy.
     /// The status alone is not enough: the MDS takes some seconds to notice a dead child.
-    pub fn wait_healthy(&self, timeout: Duration) -> Result<Value> {
-        wait::until("all children to run", timeout, || match self.missing() {
+    pub fn wait_healthy(&self) -> Result<Value> {
+        wait::until("all children to run", || match self.missing() {
             Ok(missing) if missing.is_empty() => Ok(()),
             other => Err(format!("missing: {other:?}")),
         })?;
-        wait::until("a healthy playground", timeout, || match self.status() {
+        wait::until("a healthy playground", || match self.status() {
             Ok(status) if status["health"] == "ok" => Ok(status),
             Ok(status) => Err(format!("{} {}", status["health"], status["messages"])),
             Err(error) => Err(format!("{error:#}")),
@@ -424,11 +431,9 @@ impl Frozen {
     pub fn new(pid: Pid) -> Result<Self> {
         kill(pid, Signal::SIGSTOP)?;
         let frozen = Self(pid);
-        let deadline = Instant::now() + STOPPED;
-        while !is_stopped(pid) {
-            ensure!(Instant::now() < deadline, "process {pid} did not stop within {STOPPED:?}");
-            std::thread::sleep(Duration::from_millis(1));
-        }
+        wait::until("a process to stop", || {
+            is_stopped(pid).then_some(()).ok_or(format!("{pid} runs"))
+        })?;
         Ok(frozen)
     }
 }
@@ -476,7 +481,7 @@ impl Drop for Dead {
 }
 
 fn wait_gone(pids: &[(String, i32)]) -> Result<()> {
-    wait::until("all that was killed to be gone", STOPPED, || {
+    wait::until("all that was killed to be gone", || {
         let alive = pids.iter().find(|(_, pid)| is_running(*pid));
         alive.map_or(Ok(()), |(name, _)| Err(format!("{name} still runs")))
     })

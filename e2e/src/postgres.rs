@@ -4,16 +4,12 @@ use std::fs::{self, File};
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
-use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use nix::unistd::{User, chown};
 
 use crate::node::Process;
 use crate::wait;
-
-const DATABASE_UP: Duration = Duration::from_secs(60);
-const DATABASE_WRITTEN: Duration = Duration::from_secs(120);
 
 /// Runs PostgreSQL's programs as an unprivileged user, because they refuse to run as root.
 pub struct Postgres {
@@ -60,7 +56,7 @@ impl Postgres {
             anyhow::Ok(Process(server.stdout(Stdio::null()).stderr(log).spawn()?))
         };
         let mut server = start()?;
-        wait::until("PostgreSQL to answer", DATABASE_UP, || {
+        wait::until("PostgreSQL to answer", || {
             if !matches!(server.0.try_wait(), Ok(None)) {
                 server = start().map_err(|error| error.to_string())?;
             }
@@ -80,7 +76,7 @@ impl Postgres {
         // Without `-n`, pgbench would first truncate `pgbench_history`.
         let mut load = self.command("pgbench", &["-n", "--client=4", "--time=600", "--log"]);
         let load = Process(load.stdout(Stdio::null()).stderr(Stdio::null()).spawn()?);
-        wait::until("transactions", DATABASE_WRITTEN, || match self.committed() {
+        wait::until("transactions", || match self.committed() {
             Ok(count) if count >= transactions => Ok(()),
             other => Err(format!("{other:?}")),
         })?;

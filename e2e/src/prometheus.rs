@@ -4,16 +4,12 @@ use std::fs::{self, File};
 use std::net::{SocketAddr, TcpListener};
 use std::path::Path;
 use std::process::Command;
-use std::time::Duration;
 
 use anyhow::Result;
 use serde_json::{Value, json};
 
 use crate::playground::{Running, run};
 use crate::wait;
-
-/// The documented time until a new server is scraped.
-const WITHIN: Duration = Duration::from_secs(60);
 
 pub struct Prometheus {
     address: SocketAddr,
@@ -44,7 +40,7 @@ impl Prometheus {
 
     /// Waits until the query returns a number.
     pub fn wait_for(&self, query: &str) -> Result<()> {
-        let found = wait::until(query, WITHIN, || {
+        let found = wait::until(query, || {
             let reply =
                 self.get("query", &format!("query={query}")).map_err(|error| error.to_string())?;
             let mut series = reply["data"]["result"].as_array().into_iter().flatten();

@@ -4,7 +4,6 @@ use std::fs::{self, File};
 use std::net::TcpStream;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::time::Duration;
 
 use anyhow::Result;
 use xtask::conda;
@@ -17,7 +16,6 @@ use crate::wait;
 
 /// Credentials for tests that do not test authentication.
 pub const KEYS: [&str; 2] = ["curve", "first secret"];
-const LISTENING: Duration = Duration::from_secs(30);
 const S3_FUNCTION: &str = r#"
     s3() {
         curl -fsS --path-as-is --aws-sigv4 aws:amz:us-east-1:s3 "$ENDPOINT/$1" "${@:2}" \
@@ -96,7 +94,7 @@ impl S3Server {
         fs::create_dir_all(&buckets)?;
         let log = File::options().create(true).append(true).open(dir.join("s3.log"))?;
         let process = Running::start(server.arg(&buckets).stdout(log))?;
-        wait::until("the S3 server", LISTENING, || {
+        wait::until("the S3 server", || {
             TcpStream::connect(address).map_err(|error| error.to_string())
         })?;
         Ok(Self { _process: process, buckets, address: address.to_owned() })
@@ -129,8 +127,8 @@ impl S3Server {
     }
 
     /// Waits until the bucket is empty.
-    pub fn wait_empty(&self, bucket: &str, timeout: Duration) -> Result<()> {
-        wait::until("the bucket to be empty", timeout, || match self.objects(bucket) {
+    pub fn wait_empty(&self, bucket: &str) -> Result<()> {
+        wait::until("the bucket to be empty", || match self.objects(bucket) {
             Ok(left) if left.is_empty() => Ok(()),
             left => Err(format!("{left:?}")),
         })

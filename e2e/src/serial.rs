@@ -3,13 +3,11 @@
 use std::io::{BufRead, BufReader, Write};
 use std::os::unix::net::UnixStream;
 use std::path::Path;
-use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 
 use crate::wait;
 
-const SILENCE_MAX: Duration = Duration::from_secs(180);
 /// Precedes the exit status of a script. The machine prints it with a 0 when the shell starts.
 pub const DONE: &str = "--done--";
 
@@ -18,10 +16,10 @@ pub struct SerialShell(BufReader<UnixStream>);
 impl SerialShell {
     /// Connects to QEMU's socket, and waits until the machine has booted.
     pub fn connect(socket: &Path) -> Result<Self> {
-        let serial = wait::until("QEMU's serial port", Duration::from_secs(30), || {
+        let serial = wait::until("QEMU's serial port", || {
             UnixStream::connect(socket).map_err(|error| error.to_string())
         })?;
-        serial.set_read_timeout(Some(SILENCE_MAX))?;
+        serial.set_read_timeout(Some(wait::deadline()))?;
         let mut shell = Self(BufReader::new(serial));
         shell.output().context("boot the virtual machine")?;
         Ok(shell)

@@ -7,7 +7,6 @@ use serde_json::Value;
 
 use crate::{kubectl, wait};
 
-const STOPPED: Duration = Duration::from_secs(120);
 const FIO: &str = "fio --name=verify --filename=/data/load --size=8M --rw=randwrite --bs=4k \
     --iodepth=4 --ioengine=libaio --direct=1 --rate_iops=40 --verify=crc32c --verify_backlog=64 \
     --verify_fatal=1 --time_based --runtime=1d --output-format=json --output=/tmp/fio.json \
@@ -23,7 +22,7 @@ pub fn stop(ns: &str, pod: &str) -> Result<Duration> {
     let interrupt =
         "test ! -e /tmp/fio.ended && pkill -INT -o -x fio || { cat /tmp/fio.* >&2; false; }";
     kubectl::exec(ns, pod, interrupt).with_context(|| format!("fio in {pod} ended early"))?;
-    let text = wait::until("fio to end", STOPPED, || {
+    let text = wait::until("fio to end", || {
         kubectl::exec(ns, pod, "cat /tmp/fio.ended /tmp/fio.json")
             .map_err(|error| error.to_string())
     })?;

@@ -1,20 +1,24 @@
-//! Polling with a timeout. The error reports the last observed state.
+//! Polling, with one deadline for all tests. The error reports the last observed state.
 
 use std::process::{Child, ExitStatus};
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail};
 
-const PAUSE_MIN: Duration = Duration::from_millis(250);
+use crate::length::short_or_long;
+
+const PAUSE_MIN: Duration = Duration::from_millis(5);
 const PAUSE_MAX: Duration = Duration::from_secs(1);
 
+/// The longest wait for anything. It only detects hangs, so it is far above what a busy machine
+/// needs. Long tests wait for whole rollouts, and for nodes that are emulated.
+pub fn deadline() -> Duration {
+    Duration::from_mins(short_or_long(10, 40))
+}
+
 /// Polls `check` until it returns `Ok`. Its `Err` describes the observed state, and the last one is
-/// included in the timeout error.
-pub fn until<T>(
-    what: &str,
-    timeout: Duration,
-    mut check: impl FnMut() -> Result<T, String>,
-) -> Result<T> {
+/// included in the error at the deadline.
+pub fn until<T>(what: &str, mut check: impl FnMut() -> Result<T, String>) -> Result<T> {
     let started = Instant::now();
     loop {
         let checking = Instant::now();
@@ -22,17 +26,19 @@ pub fn until<T>(
             Ok(value) => return Ok(value),
             Err(seen) => seen,
         };
-        if started.elapsed() > timeout {
-            bail!("waited {timeout:?} for {what}; last seen: {seen}");
+        if started.elapsed() > deadline() {
+            bail!("waited {:?} for {what}; last seen: {seen}", deadline());
         }
-        // Backs off after expensive checks, such as kubectl calls, so as not to starve the cluster.
-        std::thread::sleep((checking.elapsed() * 6).clamp(PAUSE_MIN, PAUSE_MAX));
+        // Backs off as the wait grows, and after expensive checks such as kubectl calls, so as not
+        // to starve the cluster.
+        let pause = (started.elapsed() / 4).max(checking.elapsed() * 6);
+        std::thread::sleep(pause.clamp(PAUSE_MIN, PAUSE_MAX));
     }
 }
 
 /// Waits until `process` has exited.
-pub fn exit(process: &mut Child, timeout: Duration) -> Result<ExitStatus> {
-    until("a process to exit", timeout, || match process.try_wait() {
+pub fn exit(process: &mut Child) -> Result<ExitStatus> {
+    until("a process to exit", || match process.try_wait() {
         Ok(Some(status)) => Ok(status),
         other => Err(format!("{other:?}")),
     })

@@ -1,7 +1,5 @@
 //! PersistentVolumeClaims and workload pods for tests.
 
-use std::time::Duration;
-
 use anyhow::{Context, Result};
 use serde_json::Value;
 
@@ -10,8 +8,6 @@ use crate::{engine, kubectl, wait};
 
 /// Image with fio and file-system tools, loaded into every node by `cargo xtask`.
 const IMAGE: &str = "localhost/curve-test:dev";
-/// Generous: without an image pull, formatting and starting take half a minute under load.
-const POD_START: Duration = Duration::from_secs(180);
 
 /// A claim of the example's storage class.
 pub fn claim(namespace: &str, name: &str, mode: &str, size: &str) -> Result<()> {
@@ -78,17 +74,15 @@ spec:
 /// Waits until a pod runs; the error carries its last events.
 pub fn wait_running(namespace: &str, name: &str) -> Result<()> {
     let object = format!("pod/{name}");
-    kubectl::wait_field(namespace, &object, "{.status.phase}", "Running", POD_START).with_context(
-        || {
-            let field = format!("involvedObject.name={name}");
-            let events = ["-n", namespace, "get", "events", "--field-selector", &field];
-            format!(
-                "events of the pod:
+    kubectl::wait_field(namespace, &object, "{.status.phase}", "Running").with_context(|| {
+        let field = format!("involvedObject.name={name}");
+        let events = ["-n", namespace, "get", "events", "--field-selector", &field];
+        format!(
+            "events of the pod:
 {}",
-                kubectl::run(&events).unwrap_or_default()
-            )
-        },
-    )
+            kubectl::run(&events).unwrap_or_default()
+        )
+    })
 }
 
 /// Creates a claim and a pod, and waits until the pod runs.
@@ -100,7 +94,7 @@ pub fn start(namespace: &str, name: &str, mode: &str, size: &str) -> Result<()> 
 
 /// Deletes a pod and waits until it is gone.
 pub fn delete_pod(namespace: &str, name: &str) -> Result<()> {
-    kubectl::run(&["-n", namespace, "delete", "pod", name, "--timeout=120s"])?;
+    kubectl::run(&["-n", namespace, "delete", "pod", name])?;
     Ok(())
 }
 
@@ -154,8 +148,8 @@ pub fn fio_runs(namespace: &str, pod: &str) -> Result<bool> {
 }
 
 /// Waits for fio to exit, and fails if it reported an error.
-pub fn finish_fio(namespace: &str, pod: &str, timeout: Duration) -> Result<()> {
-    let status = wait::until(&format!("fio in {pod}"), timeout, || {
+pub fn finish_fio(namespace: &str, pod: &str) -> Result<()> {
+    let status = wait::until(&format!("fio in {pod}"), || {
         kubectl::exec(namespace, pod, "cat /tmp/fio.status 2>/dev/null || tail -c 300 /tmp/fio.log")
             .map_err(|error| error.to_string())
             .and_then(|text| text.trim().parse::<i32>().map_err(|_| text))

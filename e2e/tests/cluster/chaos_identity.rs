@@ -2,12 +2,9 @@
 //! has caught up. No data is lost.
 
 use std::path::PathBuf;
-use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use curve_e2e::{engine, kubectl, kubectl::Namespace, wait, workload};
-
-const RECOVERED: Duration = Duration::from_secs(240);
 
 /// The host directory behind a pod's claim.
 fn host_dir(pod: &str) -> Result<PathBuf> {
@@ -50,7 +47,7 @@ fn device_id(name: &str) -> Result<String> {
 #[test]
 #[ignore = "long: a playground test replaces a device too"]
 fn a_wiped_device_rejoins_with_a_new_id_without_data_loss() -> Result<()> {
-    engine::wait_healthy(RECOVERED)?;
+    engine::wait_healthy()?;
     let namespace = Namespace::create("chaos-wipe")?;
     let ns = &namespace.0;
     workload::start(ns, "data", "Filesystem", "256Mi")?;
@@ -58,11 +55,11 @@ fn a_wiped_device_rejoins_with_a_new_id_without_data_loss() -> Result<()> {
     let name = engine::busiest_leader()?;
     let old = device_id(&name)?;
     wipe(&name, &["chunkserver", &name])?;
-    wait::until("the new device", RECOVERED, || match device_id(&name) {
+    wait::until("the new device", || match device_id(&name) {
         Ok(id) if id != old => Ok(()),
         other => Err(format!("{other:?}")),
     })?;
-    engine::wait_healthy(RECOVERED)?;
+    engine::wait_healthy()?;
     ensure!(workload::sum_of(ns, "data", "/data/x", 64)? == sum, "data changed");
     Ok(())
 }
@@ -70,7 +67,7 @@ fn a_wiped_device_rejoins_with_a_new_id_without_data_loss() -> Result<()> {
 #[test]
 #[ignore = "long: a test of the MDS readmits a wiped member too"]
 fn a_wiped_mds_rejoins_with_a_new_id() -> Result<()> {
-    let before = engine::wait_healthy(RECOVERED)?;
+    let before = engine::wait_healthy()?;
     let id_of = |status: &serde_json::Value| {
         let mds = status["mds"].as_array()?;
         let wiped = mds.iter().find(|mds| mds["name"] == "demo-mds-1")?;
@@ -78,7 +75,7 @@ fn a_wiped_mds_rejoins_with_a_new_id() -> Result<()> {
     };
     let old = id_of(&before).context("demo-mds-1 in curve status")?;
     wipe("demo-mds-1", &["mds", "demo-mds-1"])?;
-    wait::until("demo-mds-1 to rejoin", RECOVERED, || {
+    wait::until("demo-mds-1 to rejoin", || {
         let status = engine::status().map_err(|error| error.to_string())?;
         match id_of(&status) {
             Some(id) if id != old && status["health"] == "ok" => Ok(()),

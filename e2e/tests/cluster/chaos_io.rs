@@ -5,11 +5,9 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, ensure};
 use curve_e2e::{engine, kubectl, kubectl::Namespace, workload};
 
-const RECOVERED: Duration = Duration::from_secs(120);
-
 #[test]
 fn pods_verify_their_writes_while_leaders_are_killed_and_agents_replaced() -> Result<()> {
-    engine::wait_healthy(RECOVERED)?;
+    engine::wait_healthy()?;
     let namespace = Namespace::create("chaos-io")?;
     let ns = &namespace.0;
     workload::start(ns, "ext4", "Filesystem", "512Mi")?;
@@ -21,7 +19,7 @@ fn pods_verify_their_writes_while_leaders_are_killed_and_agents_replaced() -> Re
     let first = engine::busiest_leader()?;
     let killed = Instant::now();
     engine::kill_chunkserver(&first)?;
-    engine::wait_heard_since(&first, killed, RECOVERED)?;
+    engine::wait_heard_since(&first, killed)?;
     // Kills again one second after the restart: the other replicas must not need the restarted one
     // to be warm.
     std::thread::sleep(Duration::from_secs(1));
@@ -34,16 +32,16 @@ fn pods_verify_their_writes_while_leaders_are_killed_and_agents_replaced() -> Re
     let agents = "app.kubernetes.io/component=agent";
     kubectl::run(&["delete", "pod", "-n", "curve-system", "-l", agents])?;
 
-    workload::finish_fio(ns, "ext4", RECOVERED)?;
-    workload::finish_fio(ns, "raw", RECOVERED)?;
-    engine::wait_healthy(RECOVERED)?;
+    workload::finish_fio(ns, "ext4")?;
+    workload::finish_fio(ns, "raw")?;
+    engine::wait_healthy()?;
     Ok(())
 }
 
 #[test]
 #[ignore = "long: a playground test kills every process too"]
 fn all_engine_processes_killed_at_once_lose_nothing() -> Result<()> {
-    engine::wait_healthy(RECOVERED)?;
+    engine::wait_healthy()?;
     let namespace = Namespace::create("chaos-all")?;
     let ns = &namespace.0;
     workload::start(ns, "all", "Filesystem", "512Mi")?;
@@ -52,7 +50,7 @@ fn all_engine_processes_killed_at_once_lose_nothing() -> Result<()> {
     let killed = engine::kill_processes(engine::NAMESPACE, "curve", &["chunkserver"])?
         + engine::kill_processes(engine::NAMESPACE, "curve", &["mds"])?;
     ensure!(killed >= 6, "killed {killed} engine processes");
-    workload::finish_fio(ns, "all", RECOVERED)?;
-    engine::wait_healthy(RECOVERED)?;
+    workload::finish_fio(ns, "all")?;
+    engine::wait_healthy()?;
     Ok(())
 }

@@ -10,8 +10,6 @@ use curve_e2e::{engine, kubectl, kubectl::Namespace, verifier, workload};
 use nix::unistd::Pid;
 use xtask::cluster::{Cluster, process};
 
-const DETACHED: Duration = Duration::from_secs(180);
-
 /// Reconnects the node on drop, so that later tests find a healthy cluster even after a failure.
 pub struct Isolated<'a>(&'a Cluster, u8);
 
@@ -21,7 +19,7 @@ impl<'a> Isolated<'a> {
         cluster.connect_node(index, false)?;
         let isolated = Self(cluster, index);
         let ready = "{.status.conditions[?(@.type==\"Ready\")].status}";
-        kubectl::wait_field("default", &format!("node/node{index}"), ready, "Unknown", DETACHED)?;
+        kubectl::wait_field("default", &format!("node/node{index}"), ready, "Unknown")?;
         Ok(isolated)
     }
 }
@@ -71,12 +69,12 @@ spec:
 "
     ))?;
     let pods = ["-n", ns, "get", "pods", "-l", "job-name=job", "-o", "wide"];
-    kubectl::wait_words(&pods, &["Running", "node3"], DETACHED)
+    kubectl::wait_words(&pods, &["Running", "node3"])
 }
 
 #[test]
 fn a_moved_pod_finds_its_data_and_the_old_attachment_is_refused() -> Result<()> {
-    engine::wait_healthy(DETACHED)?;
+    engine::wait_healthy()?;
     let namespace = Namespace::create("chaos-move")?;
     let ns = &namespace.0;
     workload::claim(ns, "data", "Block", "256Mi")?;
@@ -105,7 +103,7 @@ fn a_moved_pod_finds_its_data_and_the_old_attachment_is_refused() -> Result<()> 
     let unready = Instant::now();
     let moved =
         ["-n", ns, "get", "pods", "-l", "job-name=job", "--field-selector=spec.nodeName!=node3"];
-    kubectl::wait_words(&moved, &["job-"], DETACHED)?;
+    kubectl::wait_words(&moved, &["job-"])?;
     // Nothing would recreate this pod, so it stays until it is deleted.
     ensure!(kubectl::field(ns, "pod/old", "{.metadata.deletionTimestamp}")?.is_empty());
     kubectl::run(&["-n", ns, "delete", "pod", "old", "--wait=false"])?;
@@ -114,8 +112,8 @@ fn a_moved_pod_finds_its_data_and_the_old_attachment_is_refused() -> Result<()> 
     let took = unready.elapsed();
     println!("the pod ran {took:.0?} after NotReady");
     ensure!(took < Duration::from_secs(45), "the move took {took:?}");
-    kubectl::wait_words(&moved, &["Running"], DETACHED)?;
-    kubectl::wait_event(ns, "old", &["node node3 is lost"], DETACHED)?;
+    kubectl::wait_words(&moved, &["Running"])?;
+    kubectl::wait_event(ns, "old", &["node node3 is lost"])?;
     let others = kubectl::pods(engine::NAMESPACE, &["--field-selector", "spec.nodeName=node3"])?;
     ensure!(!others.is_empty() && others.iter().all(|pod| !pod.ending), "{others:?}");
     let read = "dd if=/dev/data bs=1M count=4 iflag=direct 2>/dev/null | md5sum";
@@ -146,14 +144,14 @@ fn a_moved_pod_finds_its_data_and_the_old_attachment_is_refused() -> Result<()> 
 #[test]
 #[ignore = "long: it waits for nothing to happen"]
 fn neither_a_dead_kubelet_nor_a_control_plane_outage_evicts_a_pod() -> Result<()> {
-    engine::wait_settled(DETACHED)?;
+    engine::wait_settled()?;
     let (cluster, namespace) = (Cluster::open()?, Namespace::create("chaos-stay")?);
     let ns = &namespace.0;
     workload::start(ns, "user", "Filesystem", "64Mi")?;
     let node = engine::node_of(ns, "user")?;
     let wait_ready = |wanted| {
         let ready = "{.status.conditions[?(@.type==\"Ready\")].status}";
-        kubectl::wait_field(ns, &format!("node/{node}"), ready, wanted, DETACHED)
+        kubectl::wait_field(ns, &format!("node/{node}"), ready, wanted)
     };
     let freeze = |name: &str| {
         Frozen::new(Pid::from_raw(
@@ -171,7 +169,7 @@ fn neither_a_dead_kubelet_nor_a_control_plane_outage_evicts_a_pod() -> Result<()
     std::thread::sleep(Duration::from_secs(30));
     drop(kubelet);
     wait_ready("True")?;
-    engine::wait_settled(DETACHED)?;
+    engine::wait_settled()?;
     ensure!(kubectl::field(ns, "pod/user", "{.metadata.deletionTimestamp}")?.is_empty());
     verifier::stop(ns, "user").map(drop)
 }

@@ -2,14 +2,12 @@
 //! resources report it.
 
 use std::collections::BTreeSet;
-use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use curve_e2e::{engine, kubectl, kubectl::Namespace, wait, workload};
 use serde_json::json;
 use xtask::cluster::Cluster;
 
-const REBUILT: Duration = Duration::from_secs(420);
 /// The node of the pod that reads its data back.
 const READER: &str = "node1";
 
@@ -25,7 +23,7 @@ impl Drop for Stopped<'_> {
 #[test]
 #[ignore = "long"]
 fn a_lost_nodes_copysets_are_rebuilt_on_a_fourth_chunkserver() -> Result<()> {
-    engine::wait_settled(REBUILT)?;
+    engine::wait_settled()?;
     let cluster = Cluster::open()?;
     let object = "curvecluster/demo";
     // Longer than the failover of an operator that dies with the node: it must observe the loss.
@@ -50,28 +48,28 @@ fn a_lost_nodes_copysets_are_rebuilt_on_a_fourth_chunkserver() -> Result<()> {
     // MDS its quorum.
     let generation = kubectl::field(engine::NAMESPACE, object, "{.metadata.generation}")?;
     let observed = "{.status.observedGeneration}";
-    kubectl::wait_field(engine::NAMESPACE, object, observed, &generation, REBUILT)?;
-    kubectl::wait_field(engine::NAMESPACE, object, "{.status.phase}", "Ready", REBUILT)?;
-    engine::wait_healthy(REBUILT)?;
+    kubectl::wait_field(engine::NAMESPACE, object, observed, &generation)?;
+    kubectl::wait_field(engine::NAMESPACE, object, "{.status.phase}", "Ready")?;
+    engine::wait_healthy()?;
 
     let events_before = events()?;
     let victim = node_of_an_mds(READER)?;
     cluster.stop_node(victim)?;
     let _stopped = Stopped(&cluster, victim);
-    wait::until("curve status to be degraded", REBUILT, || match engine::status() {
+    wait::until("curve status to be degraded", || match engine::status() {
         Ok(status) if status["health"] != "ok" && status["copysets_degraded"] != 0 => Ok(()),
         other => Err(format!("{other:?}")),
     })?;
     let degraded = "{.status.conditions[?(@.type==\"Degraded\")].status}";
-    kubectl::wait_field(engine::NAMESPACE, object, degraded, "True", REBUILT)?;
-    wait::until("every copyset whole again", REBUILT, || {
+    kubectl::wait_field(engine::NAMESPACE, object, degraded, "True")?;
+    wait::until("every copyset whole again", || {
         let status = engine::status().map_err(|error| error.to_string())?;
         let whole = status["copysets_degraded"] == 0 && status["copysets_unavailable"] == 0;
         if whole { Ok(()) } else { Err(status["messages"].to_string()) }
     })?;
     // The node is still down, but its MDS has been replaced elsewhere and no replica is missing.
-    engine::wait_healthy(REBUILT)?;
-    kubectl::wait_field(engine::NAMESPACE, object, degraded, "False", REBUILT)?;
+    engine::wait_healthy()?;
+    kubectl::wait_field(engine::NAMESPACE, object, degraded, "False")?;
     let status = engine::status()?;
     let fourth = status["devices"].as_array().into_iter().flatten();
     let replicas =
@@ -89,7 +87,7 @@ fn a_lost_nodes_copysets_are_rebuilt_on_a_fourth_chunkserver() -> Result<()> {
 fn add_fourth_server(object: &str, count: &str, name: &str) -> Result<()> {
     let patch = json!([{"op": "replace", "path": count, "value": 4}]).to_string();
     kubectl::run(&["-n", engine::NAMESPACE, "patch", object, "--type=json", "-p", &patch])?;
-    engine::wait_device(name, true, REBUILT)
+    engine::wait_device(name, true)
 }
 
 /// The number of a node, other than `spared`, that runs an MDS.

@@ -1,7 +1,7 @@
 //! A node-pool upgrade: three nodes are deleted one after another, each after a blank one has joined.
 //! The last one dies with a mounted volume instead of being drained.
 
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use anyhow::{Result, ensure};
 use curve_e2e::{engine, kubectl, verifier, workload};
@@ -12,7 +12,6 @@ use crate::operator_changes::{devices, start_file_user};
 use crate::operator_lifecycle::own_cluster::OwnCluster;
 
 const HOST_PATH: &str = "/var/lib/curve-e2e-pool";
-const REBUILT: Duration = Duration::from_secs(420);
 
 /// Restarts the node on drop. Its kubelet registers a new Node.
 struct Deleted<'a>(&'a Cluster, u8);
@@ -60,7 +59,7 @@ fn all_nodes_are_replaced_one_after_another_without_losing_data() -> Result<()> 
     verifier::start(ns, "files")?;
     for index in 1..=3 {
         cluster.change(&format!("node{index}"), &spec, || replace(&local, &cluster, index))?;
-        engine::wait_settled(REBUILT)?;
+        engine::wait_settled()?;
     }
     verifier::stop(ns, "files")?;
     move_dns("node1")?;
@@ -76,13 +75,13 @@ fn all_nodes_are_replaced_one_after_another_without_losing_data() -> Result<()> 
 fn replace(local: &Cluster, cluster: &OwnCluster, index: u8) -> Result<()> {
     let (ns, node) = (cluster.ns.as_str(), format!("node{index}"));
     if index < 3 {
-        let flags = ["--ignore-daemonsets", "--delete-emptydir-data", "--force", "--timeout=5m"];
+        let flags = ["--ignore-daemonsets", "--delete-emptydir-data", "--force"];
         kubectl::run(&[&["drain", &node][..], &flags].concat())?;
     }
     local.stop_node(index)?;
     let (_deleted, began) = (Deleted(local, index), Instant::now());
     kubectl::run(&["delete", "node", &node])?;
-    kubectl::wait_field(ns, "pdb/small-chunkserver", "{.spec.maxUnavailable}", "0", REBUILT)?;
+    kubectl::wait_field(ns, "pdb/small-chunkserver", "{.spec.maxUnavailable}", "0")?;
     cluster.wait_operation(&["Relocate"])?;
     std::fs::remove_dir_all(local.node_path(&node, HOST_PATH)?)?;
     if index == 3 {
@@ -90,11 +89,5 @@ fn replace(local: &Cluster, cluster: &OwnCluster, index: u8) -> Result<()> {
         workload::wait_running(ns, "moved")?;
         println!("the volume of the deleted node moved after {:.0?}", began.elapsed());
     }
-    kubectl::wait_field(
-        ns,
-        OwnCluster::OBJECT,
-        "{.status.health}{.status.operations}",
-        "OK",
-        REBUILT,
-    )
+    kubectl::wait_field(ns, OwnCluster::OBJECT, "{.status.health}{.status.operations}", "OK")
 }

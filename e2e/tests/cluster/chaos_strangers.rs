@@ -2,14 +2,12 @@
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
-use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use curve_e2e::kubectl::{self, Namespace, Pod};
 use curve_e2e::{engine, workload};
 use xtask::deploy::RELEASE_NAMESPACE;
 
-const RECOVERED: Duration = Duration::from_secs(240);
 /// Ports that must be among those probed. The test discovers ports from the pod specs, and this
 /// list guards against missing some.
 const KNOWN: [(&str, u16); 9] = [
@@ -52,7 +50,7 @@ fn probe(ip: &IpAddr, ports: &BTreeSet<u16>) -> String {
 #[test]
 #[ignore = "long: playground tests send malformed input to every port too"]
 fn every_port_of_every_pod_rejects_unauthenticated_clients() -> Result<()> {
-    engine::wait_settled(RECOVERED)?;
+    engine::wait_settled()?;
     let namespace = Namespace::create("chaos-strangers")?;
     let ns = &namespace.0;
     workload::start(ns, "stranger", "Filesystem", "64Mi")?;

@@ -12,8 +12,6 @@ use serde_json::Value;
 use xtask::deploy::{RELEASE_NAMESPACE, check_rolled_out};
 use xtask::paths::Paths;
 
-const SOON: Duration = Duration::from_secs(120);
-const ROLLED: Duration = Duration::from_secs(300);
 const AGENTS: &str = "app.kubernetes.io/component=agent";
 const CLASS: &str = "storageclass/curve-block";
 
@@ -86,12 +84,12 @@ fn a_created_cluster_takes_no_class_from_another_and_survives_a_rollback() -> Re
     let kept = upgrade(&values).and_then(|()| class_parameters());
     helm(&["rollback", "curve", &first])?;
     ensure!(kept? == parameters, "the class no longer refers to curve/demo");
-    kubectl::wait_field(ns, "curvecluster/second", "{.status.phase}", "Pending", SOON)?;
+    kubectl::wait_field(ns, "curvecluster/second", "{.status.phase}", "Pending")?;
     for object in [&format!("namespace/{ns}"), "curvecluster/second", "curvepool/fast"] {
         let deleted = kubectl::field(ns, object, "{.metadata.deletionTimestamp}")?;
         ensure!(deleted.is_empty(), "the rollback deleted {object}");
     }
-    kubectl::run(&["-n", ns, "delete", "curveclusters,curvepools", "--all", "--timeout=2m"])?;
+    kubectl::run(&["-n", ns, "delete", "curveclusters,curvepools", "--all"])?;
     Ok(())
 }
 
@@ -113,7 +111,7 @@ fn kept_since(before: &BTreeMap<String, String>) -> Result<Vec<String>> {
 }
 
 fn wait_for_agents() -> Result<()> {
-    wait::until("the agents to be updated", ROLLED, || {
+    wait::until("the agents to be updated", || {
         let set = system("get daemonset/curve-agent -o json").map_err(|error| error.to_string())?;
         check_rolled_out(&serde_json::from_str(&set).map_err(|error| error.to_string())?)
     })
@@ -122,7 +120,7 @@ fn wait_for_agents() -> Result<()> {
 /// Waits until an agent's condition gives this reason for its waiting.
 fn wait_for_reason(words: &str) -> Result<()> {
     let path = r#"jsonpath={..conditions[?(@.type=="curve.io/replaceable")].message}"#;
-    kubectl::wait_words(&["-n", RELEASE_NAMESPACE, "get", "pods", "-o", path], &[words], SOON)
+    kubectl::wait_words(&["-n", RELEASE_NAMESPACE, "get", "pods", "-o", path], &[words])
 }
 
 #[test]
@@ -147,12 +145,12 @@ fn agents_replaced_by_a_rolling_update_wait_where_volumes_would_fail() -> Result
     let blocked = (|| {
         system("wait --for=delete pod -l app.kubernetes.io/component=holder")?;
         system("rollout restart daemonset/curve-agent")?;
-        wait::until("the other agents to be replaced", ROLLED, || match kept_since(&before) {
+        wait::until("the other agents to be replaced", || match kept_since(&before) {
             Ok(kept) if kept == busy => Ok(()),
             other => Err(format!("{other:?}")),
         })?;
         wait_for_reason("drain this node")?;
-        kubectl::wait_event(RELEASE_NAMESPACE, &before["node2"], &["drain this node"], SOON)
+        kubectl::wait_event(RELEASE_NAMESPACE, &before["node2"], &["drain this node"])
     })();
     place_holders(Value::Null)?;
     blocked?;
@@ -209,7 +207,7 @@ fn volumes_in_use_survive_an_uninstall_a_prune_and_a_narrower_node_selector() ->
     let narrowed = upgrade(&["--set", "csi.node.nodeSelector.disk=none-has-this"]).and_then(|()| {
         let busy = system("get nodes -l curve.io/in-use -o jsonpath={.items[*].metadata.name}")?;
         ensure!(busy.contains("node2"), "the nodes in use are {busy}");
-        wait::until("the idle nodes to lose their agents", SOON, || match agents() {
+        wait::until("the idle nodes to lose their agents", || match agents() {
             Ok(left) if left.len() < before.len() => Ok(()),
             other => Err(format!("{other:?}")),
         })?;

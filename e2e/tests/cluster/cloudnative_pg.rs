@@ -2,7 +2,7 @@
 //! node, grow, and are recovered from a volume snapshot.
 
 use std::fs;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use anyhow::{Context, Result, ensure};
 use curve_e2e::kubectl::{self, Namespace};
@@ -16,7 +16,6 @@ use xtask::progress::step;
 use crate::chaos_move::Isolated;
 use crate::local_volumes::{self, LocalPool};
 
-const DONE: Duration = Duration::from_secs(300);
 const PG: &str = "clusters.postgresql.cnpg.io/pg";
 const INSTANCES: [&str; 3] = ["pg-1", "pg-2", "pg-3"];
 /// A class with XFS, because growing a mounted ext4 needs `CAP_SYS_RESOURCE`.
@@ -56,7 +55,7 @@ impl Installation {
             images::load_extra(cluster, &[built.operator.clone(), built.postgres.clone()], step)?;
             Ok(built)
         })?;
-        engine::wait_settled(DONE)?;
+        engine::wait_settled()?;
         let (namespace, directory) = (Namespace::create("cnpg")?, Directory::create("cnpg")?);
         // The pool has no room for the example's sizes.
         let shrink = |text: String| text.replace("1Gi", "400Mi").replace("2Gi", "496Mi");
@@ -101,7 +100,7 @@ impl Installation {
         fs::write(self.manifest(), format!("{manifest}\n---\n{class:#}"))?;
         kubectl::run(&["apply", "--server-side", "-f", &self.manifest()])?;
         let example = self.directory.path.join("cluster.yaml").display().to_string();
-        wait::until("the operator's webhook", DONE, || {
+        wait::until("the operator's webhook", || {
             kubectl::run(&["-n", &self.namespace.0, "apply", "--dry-run=server", "-f", &example])
                 .map_err(|error| error.to_string())
         })?;
@@ -155,7 +154,7 @@ spec:
     /// Waits until the primary has committed more transactions than it has now.
     fn wait_commits(&self) -> Result<()> {
         let mut first = None;
-        wait::until("pgbench to commit", DONE, || {
+        wait::until("pgbench to commit", || {
             let count = self.transactions().map_err(|error| format!("{error:#}"))?;
             if count >= *first.get_or_insert(count) + 100 { Ok(()) } else { Err(count.to_string()) }
         })
@@ -164,7 +163,7 @@ spec:
     /// Stops pgbench, and checks that all instances have every acknowledged transaction. Returns the
     /// digest of their data.
     fn stop_and_verify(&self) -> Result<String> {
-        let log = wait::until("pgbench to stop", DONE, || {
+        let log = wait::until("pgbench to stop", || {
             let log = self.client("touch /tmp/stop; cat /tmp/stopped /tmp/log");
             log.map_err(|error| error.to_string())
         })?;
@@ -178,7 +177,7 @@ spec:
         ensure!(self.sql(&primary, IS_BALANCED)? == "t", "the balances differ from the history");
         let digest = self.sql(&primary, DIGEST)?;
         for instance in INSTANCES {
-            wait::until(&format!("{instance} to have {digest}"), DONE, || {
+            wait::until(&format!("{instance} to have {digest}"), || {
                 let found = self.sql(instance, DIGEST).map_err(|error| error.to_string())?;
                 if found == digest { Ok(()) } else { Err(found) }
             })?;
@@ -190,8 +189,8 @@ spec:
 impl Drop for Installation {
     fn drop(&mut self) {
         if std::env::var_os("CURVE_E2E_KEEP").is_none() {
-            let _ = kubectl::run(&["delete", "namespace", &self.namespace.0, "--timeout=5m"]);
-            let _ = kubectl::run(&["delete", "-f", &self.manifest(), "--timeout=2m"]);
+            let _ = kubectl::run(&["delete", "namespace", &self.namespace.0]);
+            let _ = kubectl::run(&["delete", "-f", &self.manifest()]);
         }
     }
 }
@@ -211,13 +210,13 @@ fn the_loss_of_the_primarys_node_loses_no_commit_and_the_instance_returns() -> R
 
     let started = Instant::now();
     let isolated = Isolated::new(&cluster, node.trim_start_matches("node").parse()?)?;
-    wait::until("a new primary", DONE, || match pg.primary() {
+    wait::until("a new primary", || match pg.primary() {
         Ok(primary) if primary != lost => Ok(()),
         other => Err(format!("{other:?}")),
     })?;
     println!("a standby was promoted after {:.0?}", started.elapsed());
     pg.wait_commits()?;
-    wait::until(&format!("{lost} to be ready on another node"), DONE, || {
+    wait::until(&format!("{lost} to be ready on another node"), || {
         let pods = kubectl::pods(ns, &[]).map_err(|error| format!("{error:#}"))?;
         let has_moved = pods.iter().any(|pod| pod.name == lost && pod.node != node && pod.ready);
         if has_moved { Ok(()) } else { Err(format!("{pods:?}")) }
@@ -225,7 +224,7 @@ fn the_loss_of_the_primarys_node_loses_no_commit_and_the_instance_returns() -> R
     println!("{lost} was a ready standby after {:.0?}", started.elapsed());
     ensure!(volume()? == old_volume, "{lost} has a new volume");
     drop(isolated);
-    engine::wait_settled(DONE)?;
+    engine::wait_settled()?;
     pg.wait_commits()?;
     pg.stop_and_verify().map(drop)
 }
@@ -243,7 +242,7 @@ fn volumes_grow_under_load_and_a_snapshot_recovers_a_new_cluster() -> Result<()>
     pg.client(LOAD)?;
     manual::run(grow)?;
     for instance in INSTANCES {
-        wait::until(&format!("the file system of {instance} to grow"), DONE, || {
+        wait::until(&format!("the file system of {instance} to grow"), || {
             let df = kubectl::exec(ns, instance, "df -m --output=size $PGDATA | tail -n1");
             match df.map(|mib| mib.trim().parse::<u64>()) {
                 Ok(Ok(mib)) if mib > 400 => Ok(()),
@@ -265,7 +264,7 @@ fn volumes_grow_under_load_and_a_snapshot_recovers_a_new_cluster() -> Result<()>
         pg.sql(&pg.primary()?, IS_BALANCED)? == "t",
         "the recovered cluster changed its source"
     );
-    kubectl::wait_field(ns, PG, "{.status.readyInstances}", "3", DONE)
+    kubectl::wait_field(ns, PG, "{.status.readyInstances}", "3")
 }
 
 #[test]
@@ -289,7 +288,7 @@ fn instances_on_local_volumes_outlast_the_restart_of_the_primarys_chunkserver() 
     pg.wait_commits()?;
     engine::kill_chunkserver(&chunkserver)?;
     pg.wait_commits()?;
-    engine::wait_settled(DONE)?;
+    engine::wait_settled()?;
     ensure!(pg.primary()? == primary, "the pause caused a failover");
     pg.stop_and_verify().map(drop)
 }

@@ -1,14 +1,9 @@
 //! Block claims in situations where the sidecars and kubelet interpret the driver's replies:
 //! rounded sizes, refused expansions, failed mounts and many readers.
 
-use std::time::Duration;
-
 use anyhow::{Result, ensure};
 use curve_e2e::{engine, kubectl, kubectl::Namespace, wait, workload};
 
-const READY: Duration = Duration::from_secs(120);
-/// Allows for the retry back-off of the sidecars and kubelet.
-const SETTLED: Duration = Duration::from_secs(240);
 const FILE: &str = "/data/x";
 const MIB: u32 = 8;
 const SNAPSHOT: &str = "{apiGroup: snapshot.storage.k8s.io, kind: VolumeSnapshot, name: taken}";
@@ -19,7 +14,7 @@ struct Fixture(Namespace);
 
 impl Fixture {
     fn create(prefix: &str, fs_type: &str, mount_options: &str) -> Result<Self> {
-        engine::wait_healthy(READY)?;
+        engine::wait_healthy()?;
         let fixture = Self(Namespace::create(prefix)?);
         let name = fixture.name();
         let cluster = format!("{}/{}", engine::NAMESPACE, engine::CLUSTER);
@@ -62,7 +57,7 @@ spec:
   source: {{persistentVolumeClaimName: origin}}
 "
         ))?;
-        kubectl::wait_field(ns, "volumesnapshot/taken", "{.status.readyToUse}", "true", SETTLED)?;
+        kubectl::wait_field(ns, "volumesnapshot/taken", "{.status.readyToUse}", "true")?;
         Ok(sum)
     }
 
@@ -137,7 +132,7 @@ fn a_claim_recovers_from_a_refused_expansion() -> Result<()> {
     ] {
         let patch = format!(r#"{{"spec":{{"resources":{{"requests":{{"storage":"{size}"}}}}}}}}"#);
         kubectl::run(&["-n", ns, "patch", "pvc", "origin", "--type=merge", "-p", &patch])?;
-        kubectl::wait_field(ns, "pvc/origin", field, wanted, SETTLED)?;
+        kubectl::wait_field(ns, "pvc/origin", field, wanted)?;
     }
     Ok(())
 }
@@ -148,12 +143,12 @@ fn a_bad_mount_option_is_named_and_leaves_no_device() -> Result<()> {
     let fixture = Fixture::create("csi-option", "ext4", "noatime, nonsense")?;
     let ns = fixture.name();
     fixture.origin("64Mi")?;
-    kubectl::wait_event(ns, "origin", &["ext4 does not accept \"nonsense\""], SETTLED)?;
+    kubectl::wait_event(ns, "origin", &["ext4 does not accept \"nonsense\""])?;
     let handle = fixture.volume_field("{.spec.csi.volumeHandle}")?;
     let volume = handle.rsplit('/').next().unwrap_or_default();
     workload::delete_pod(ns, "origin")?;
     // The nodes share this machine's kernel, and a device's backing file is named after its volume.
-    wait::until("the loop device to be gone", READY, || {
+    wait::until("the loop device to be gone", || {
         let devices = xtask::scratch::loop_devices().map_err(|error| error.to_string())?;
         let mut files = devices.iter().map(|(_, file)| file.display().to_string());
         files.find(|file| file.contains(volume)).map_or(Ok(()), Err)

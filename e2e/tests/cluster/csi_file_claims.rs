@@ -1,13 +1,9 @@
 //! What users do with a file claim after its creation: get a file back, limit its IO, see its costs, and
 //! share a snapshot with another tenant. A part of `csi_files`, whose cluster it uses.
 
-use std::time::Duration;
-
 use anyhow::{Result, ensure};
 use curve_e2e::kubectl::{self, Namespace};
 use curve_e2e::workload;
-
-const SOON: Duration = Duration::from_secs(120);
 
 const OBJECTS: &str = "
 apiVersion: snapshot.storage.k8s.io/v1
@@ -40,8 +36,8 @@ pub fn have_snapshots_limits_and_readers(ns: &str) -> Result<()> {
     let reader = &*reader.0;
     let fill = |text: &str| text.replace("HOME", ns).replace("READER", reader);
     kubectl::apply(&fill(OBJECTS))?;
-    kubectl::wait_field(ns, "volumesnapshot/daily", "{.status.readyToUse}", "true", SOON)?;
-    kubectl::wait_field(ns, "curvetenant/readers", "{.status.phase}", "Ready", SOON)?;
+    kubectl::wait_field(ns, "volumesnapshot/daily", "{.status.readyToUse}", "true")?;
+    kubectl::wait_field(ns, "curvetenant/readers", "{.status.phase}", "Ready")?;
     let claim = |namespace: &str, name, mode| {
         kubectl::apply(&fill(
             &SHARED_CLAIM.replace("NAME", name).replace("MODE", mode).replace("READER", namespace),
@@ -54,22 +50,18 @@ pub fn have_snapshots_limits_and_readers(ns: &str) -> Result<()> {
 
     kubectl::exec(ns, "one", "echo lost >/data/a/file")?;
     let restore = "cp /data/.snapshots/daily/a/file /data/a/file && cat /data/a/file";
-    kubectl::wait_words(&["-n", ns, "exec", "one", "--", "sh", "-c", restore], &["here"], SOON)?;
+    kubectl::wait_words(&["-n", ns, "exec", "one", "--", "sh", "-c", restore], &["here"])?;
 
     workload::wait_running(reader, "view")?;
     ensure!(kubectl::exec(reader, "view", "cat /data/a/file")? == "here\n");
     ensure!(kubectl::exec(reader, "view", "touch /data/new").is_err(), "it is read-only");
-    kubectl::wait_event(reader, "writable", &["needs a ReadOnlyMany claim"], SOON)?;
-    kubectl::wait_event(ns, "unlisted", &["does not list this claim's tenant"], SOON)?;
+    kubectl::wait_event(reader, "writable", &["needs a ReadOnlyMany claim"])?;
+    kubectl::wait_event(ns, "unlisted", &["does not list this claim's tenant"])?;
     let patch = format!(r#"{{"spec": {{"volumeAttributesClassName": "{ns}"}}}}"#);
     kubectl::run(&["-n", reader, "patch", "pvc/view", "--type=merge", "-p", &patch])?;
 
     let curve = |script: &str, words: &[&str]| {
-        kubectl::wait_words(
-            &["-n", ns, "exec", "files-mds-0", "--", "sh", "-c", script],
-            words,
-            SOON,
-        )
+        kubectl::wait_words(&["-n", ns, "exec", "files-mds-0", "--", "sh", "-c", script], words)
     };
     curve(
         &format!("curve claim list {reader}/view -o json"),
@@ -87,17 +79,9 @@ pub fn have_snapshots_limits_and_readers(ns: &str) -> Result<()> {
     curve("curve tenant show readers", &["0 B of 1 MiB", "pools fast, only encrypted"])?;
 
     let volume = kubectl::field(reader, "pvc/view", "pv/{.spec.volumeName}")?;
-    kubectl::run(&[
-        "-n",
-        reader,
-        "delete",
-        "pod/view",
-        "pvc/view",
-        "pvc/writable",
-        "--timeout=2m",
-    ])?;
-    kubectl::run(&["wait", "--for=delete", &volume, "--timeout=2m"])?;
+    kubectl::run(&["-n", reader, "delete", "pod/view", "pvc/view", "pvc/writable"])?;
+    kubectl::run(&["wait", "--for=delete", &volume])?;
     let rest =
         ["pvc/unlisted", "volumesnapshot/daily", "curvetenant/readers", &format!("vac/{ns}")];
-    kubectl::run(&[&["-n", ns, "delete", "--timeout=2m"][..], &rest].concat()).map(drop)
+    kubectl::run(&[&["-n", ns, "delete"][..], &rest].concat()).map(drop)
 }

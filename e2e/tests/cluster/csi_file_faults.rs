@@ -1,15 +1,10 @@
 //! Tests what kubelet does with file volumes on the local cluster: unstaging, ReadWriteOnce,
 //! `fsGroup` and user namespaces. Uses a dedicated CurveCluster with metaservers.
 
-use std::time::Duration;
-
 use anyhow::{Result, ensure};
 use curve_e2e::kubectl::Namespace;
 use curve_e2e::{kubectl, wait, workload};
 use xtask::deploy::RELEASE_NAMESPACE;
-
-const READY: Duration = Duration::from_secs(300);
-const SOON: Duration = Duration::from_secs(120);
 
 /// Manifests of the smallest cluster with a file system, and of a StorageClass for it.
 fn cluster(ns: &str) -> String {
@@ -42,7 +37,7 @@ parameters: {{cluster: {ns}/kubelet, fileSystem: shared}}
 }
 
 fn delete(ns: &str, kind: &str, name: &str) -> Result<()> {
-    kubectl::run(&["-n", ns, "delete", "--timeout=240s", kind, name]).map(drop)
+    kubectl::run(&["-n", ns, "delete", kind, name]).map(drop)
 }
 
 #[test]
@@ -51,7 +46,7 @@ fn a_file_volume_follows_its_pods() -> Result<()> {
     let namespace = Namespace::create("csi-file-faults")?;
     let ns = &namespace.0;
     kubectl::apply(&cluster(ns))?;
-    kubectl::wait_field(ns, "curvefilesystem/shared", "{.status.phase}", "Ready", READY)?;
+    kubectl::wait_field(ns, "curvefilesystem/shared", "{.status.phase}", "Ready")?;
     workload::claim_of(ns, ns, "data", "Filesystem", "32Mi")?;
     is_used_by_one_node_at_a_time(ns)?;
     is_unmounted_and_takes_new_options(ns)?;
@@ -60,7 +55,7 @@ fn a_file_volume_follows_its_pods() -> Result<()> {
 
     let volume = kubectl::field(ns, "pvc/data", "{.spec.volumeName}")?;
     delete(ns, "pvc", "data")?;
-    kubectl::run(&["wait", "--for=delete", "--timeout=120s", &format!("pv/{volume}")])?;
+    kubectl::run(&["wait", "--for=delete", &format!("pv/{volume}")])?;
     kubectl::run(&["delete", "storageclass", ns])?;
     delete(ns, "curvefilesystem", "shared")?;
     delete(ns, "curvecluster", "kubelet")
@@ -72,7 +67,7 @@ fn is_used_by_one_node_at_a_time(ns: &str) -> Result<()> {
         workload::wait_running(ns, pod)?;
     }
     workload::pod(ns, "remote", "data", "Filesystem", Some("node2"))?;
-    kubectl::wait_event(ns, "remote", &["is in use on another node"], SOON)?;
+    kubectl::wait_event(ns, "remote", &["is in use on another node"])?;
     workload::delete_pod(ns, "first")?;
     kubectl::exec(ns, "neighbor", "echo kept >/data/file && chmod 600 /data/file")?;
     ensure!(kubectl::field(ns, "pod/remote", "{.status.phase}")? == "Pending");
@@ -94,7 +89,7 @@ fn is_unmounted_and_takes_new_options(ns: &str) -> Result<()> {
     plugins.retain(|pod| pod.component == "csi-node");
     ensure!(!plugins.is_empty(), "no node plugin is running");
     for plugin in plugins {
-        wait::until("the volume to be unstaged", SOON, || {
+        wait::until("the volume to be unstaged", || {
             let found = kubectl::exec(RELEASE_NAMESPACE, &plugin.name, &left);
             let found = found.map_err(|error| error.to_string())?;
             if found.is_empty() { Ok(()) } else { Err(found) }

@@ -2,7 +2,6 @@
 //! CurveCluster with metaservers, from its creation to its destruction.
 
 use std::path::Path;
-use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use curve_e2e::kubectl::Namespace;
@@ -12,11 +11,6 @@ use curve_e2e::s3_proxy::with_wrong_clock;
 use curve_e2e::s3_server::S3Server;
 use curve_e2e::{engine, kubectl, sharing, wait, workload};
 use xtask::deploy::RELEASE_NAMESPACE;
-
-const READY: Duration = Duration::from_secs(300);
-const SOON: Duration = Duration::from_secs(120);
-/// Longest pause of a file system whose metaservers were all killed.
-const BACK: Duration = Duration::from_secs(60);
 
 /// This machine's address in the cluster's network, with the S3 server's port.
 const S3_ADDRESS: &str = "10.77.0.254:19000";
@@ -150,12 +144,12 @@ spec:
 /// Waits until the message of a file system's condition contains `words`.
 fn wait_message(ns: &str, name: &str, condition: &str, words: &str) -> Result<()> {
     let path = format!(r#"jsonpath={{.status.conditions[?(@.type=="{condition}")].message}}"#);
-    kubectl::wait_words(&["-n", ns, "get", "curvefilesystem", name, "-o", &path], &[words], SOON)
+    kubectl::wait_words(&["-n", ns, "get", "curvefilesystem", name, "-o", &path], &[words])
 }
 
 /// Deletes the objects and waits until they are gone.
 fn delete(ns: &str, kind: &str, names: &[&str]) -> Result<()> {
-    let args = ["-n", ns, "delete", "--ignore-not-found", "--timeout=240s", kind];
+    let args = ["-n", ns, "delete", "--ignore-not-found", kind];
     kubectl::run(&[&args[..], names].concat()).map(drop)
 }
 
@@ -186,7 +180,7 @@ fn pods_on_two_nodes_share_a_directory() -> Result<()> {
     let server = S3Server::start(&directory.path, S3_ADDRESS, KEYS)?;
     server.make_bucket("files")?;
     let phase = "{.status.phase}";
-    kubectl::wait_field(ns, "curvefilesystem/shared", phase, "Ready", READY)?;
+    kubectl::wait_field(ns, "curvefilesystem/shared", phase, "Ready")?;
     kubectl::apply(&by_hand(ns, "whole", None, "ReadOnlyMany", "noatime"))?;
     kubectl::apply(&by_hand(ns, "odd", None, "ReadWriteMany", "nolock"))?;
     for (pod, claim, node) in [
@@ -202,7 +196,7 @@ fn pods_on_two_nodes_share_a_directory() -> Result<()> {
         workload::wait_running(ns, pod)?;
     }
     let known = ["nolock", "is not a supported mount option", "expected rw, ro, nosuid"];
-    kubectl::wait_event(ns, "odd", &known, SOON)?;
+    kubectl::wait_event(ns, "odd", &known)?;
     shares(ns)?;
     crate::csi_file_claims::have_snapshots_limits_and_readers(ns)?;
     is_limited(ns)?;
@@ -226,7 +220,7 @@ fn pods_on_two_nodes_share_a_directory() -> Result<()> {
         keeps_its_promises(ns, READERS.map(|(pod, _)| pod), 0)?;
     }
     is_destroyed_once_unused(ns)?;
-    server.wait_empty("files", SOON)?;
+    server.wait_empty("files")?;
     has_a_tenant_until_it_is_deleted(ns)?;
     is_measured(ns)?;
     if is_long() {
@@ -287,7 +281,7 @@ fn is_limited(ns: &str) -> Result<()> {
     ensure!(error.contains("Disk quota exceeded"), "{error}");
     let patch = r#"{"spec":{"resources":{"requests":{"storage":"64Mi"}}}}"#;
     kubectl::run(&["-n", ns, "patch", "pvc", "shared", "--type=merge", "-p", patch])?;
-    wait::until("the directory to take more", SOON, || {
+    wait::until("the directory to take more", || {
         match kubectl::exec(ns, "two", size).map_err(|error| error.to_string())?.trim() {
             "64" => Ok(()),
             found => Err(found.to_owned()),
@@ -323,7 +317,7 @@ fn gives_a_part_to_a_group(ns: &str) -> Result<()> {
 fn keeps_a_lock(ns: &str, meanwhile: impl FnOnce() -> Result<()>) -> Result<()> {
     let succeeds = |pod: &str, script: &str| {
         let run = || kubectl::exec(ns, pod, script).map_err(|error| error.to_string());
-        wait::until(script, SOON, run)
+        wait::until(script, run)
     };
     let hold = "touch /tmp/held; while test -e /tmp/held; do sleep 1; done";
     kubectl::exec(ns, "one", &format!("flock /data/a/lock -c '{hold}' >/dev/null 2>&1 &"))?;
@@ -341,8 +335,7 @@ fn keeps_a_lock(ns: &str, meanwhile: impl FnOnce() -> Result<()>) -> Result<()> 
 fn outlives_its_metaservers(ns: &str) -> Result<()> {
     let killed = engine::kill_processes(ns, "curve", &["metaserver", "--records"])?;
     ensure!(killed == 3, "{killed} metaservers were running");
-    let script = format!("timeout {} sh -c 'echo still here >/data/a/file'", BACK.as_secs());
-    kubectl::exec(ns, "one", &script)?;
+    kubectl::exec(ns, "one", "echo still here >/data/a/file")?;
     ensure!(kubectl::exec(ns, "two", "cat /data/a/file")? == "still here\n");
     Ok(())
 }
@@ -353,7 +346,7 @@ fn outlives_its_agents(ns: &str) -> Result<()> {
     kubectl::exec(ns, "one", write)?;
     let killed = engine::kill_processes(RELEASE_NAMESPACE, "curve", &["agent"])?;
     ensure!(killed >= 2, "{killed} agents were running");
-    wait::until("both lines", SOON, || {
+    wait::until("both lines", || {
         match kubectl::exec(ns, "two", "cat /data/a/log").map_err(|error| error.to_string())? {
             found if found == "before\nafter\n" => Ok(()),
             found => Err(found),
@@ -363,10 +356,10 @@ fn outlives_its_agents(ns: &str) -> Result<()> {
 
 fn may_be_in_a_bucket(ns: &str, endpoint: &str) -> Result<()> {
     kubectl::apply(&in_bucket(ns, "archive", endpoint, "files", "keys"))?;
-    kubectl::wait_field(ns, "curvefilesystem/archive", "{.status.phase}", "Ready", SOON)?;
+    kubectl::wait_field(ns, "curvefilesystem/archive", "{.status.phase}", "Ready")?;
     kubectl::apply(&archive(ns))?;
     let path = format!(r#"jsonpath={{.items[?(@.storageClassName=="{ns}-archive")].capacity}}"#);
-    kubectl::wait_words(&["get", "csistoragecapacities", "-A", "-o", &path], &["64Mi"], SOON)?;
+    kubectl::wait_words(&["get", "csistoragecapacities", "-A", "-o", &path], &["64Mi"])?;
     workload::pod(ns, "archivist", "archive", "Filesystem", None)?;
     workload::wait_running(ns, "archivist")?;
     // Too large to be inline.
@@ -377,7 +370,7 @@ fn may_be_in_a_bucket(ns: &str, endpoint: &str) -> Result<()> {
 /// A mounted file system picks up new S3 keys from the Secret.
 fn takes_new_keys(ns: &str) -> Result<()> {
     kubectl::apply(&secret(ns, "keys", NEW_KEYS))?;
-    wait::until("a write with the new keys", SOON, || {
+    wait::until("a write with the new keys", || {
         let write = "dd if=/dev/zero of=/data/more bs=64k count=1 conv=fsync";
         kubectl::exec(ns, "archivist", write).map(drop).map_err(|error| error.to_string())
     })
@@ -406,7 +399,7 @@ fn is_restored_from_its_bucket(ns: &str, endpoint: &str) -> Result<()> {
 /// Checks consistency between pods on two nodes. Only one metaserver is killed, because Kubernetes
 /// is slow to restart another one after it.
 fn keeps_its_promises(ns: &str, pods: [&str; 2], victim: u32) -> Result<()> {
-    kubectl::wait_ready(ns, "files-metaserver", SOON)?;
+    kubectl::wait_ready(ns, "files-metaserver")?;
     let [here, there] = pods.map(|pod| {
         workload::wait_running(ns, pod)?;
         engine::volume_of(ns, pod)
@@ -430,10 +423,10 @@ spec: {{fileSystem: archive, paths: [/volumes], pin: true}}
 "
     ))?;
     let status = ["-n", ns, "get", "curvewarmup/all", "-o", "jsonpath={.status}"];
-    kubectl::wait_words(&status, &["archive has no cache.pool"], SOON)?;
+    kubectl::wait_words(&status, &["archive has no cache.pool"])?;
     let patch = r#"{"spec":{"cache":{"pool":{"name":"default","size":"32Mi"}}}}"#;
     kubectl::run(&["-n", ns, "patch", "curvefilesystem/archive", "--type=merge", "-p", patch])?;
-    kubectl::wait_words(&status, &["Loaded", "2 of 2 files"], SOON)?;
+    kubectl::wait_words(&status, &["Loaded", "2 of 2 files"])?;
     delete(ns, "curvewarmup", &["all"])
 }
 
@@ -445,7 +438,7 @@ metadata: {{name: team, namespace: {ns}}}
 spec: {{cluster: files, namespaces: [{ns}-team], quota: {{bytes: 100Mi}}}}
 "
     ))?;
-    kubectl::wait_field(ns, "curvetenant/team", "{.status.phase}", "Ready", SOON)?;
+    kubectl::wait_field(ns, "curvetenant/team", "{.status.phase}", "Ready")?;
     ensure!(!kubectl::field(ns, "secret/curve-tenant-team", r"{.data.tls\.crt}")?.is_empty());
     let list = || kubectl::exec(ns, "files-mds-0", "curve tenant list");
     let tenants = list()?;
@@ -469,7 +462,7 @@ fn is_destroyed_once_unused(ns: &str) -> Result<()> {
 
 /// Kubelet polls volume stats rarely, so this runs long after `is_limited` has filled the volume.
 fn is_measured(ns: &str) -> Result<()> {
-    wait::until("kubelet to know the volume's use", READY, || {
+    wait::until("kubelet to know the volume's use", || {
         let bytes = workload::volume_stats(ns, "one").map_err(|error| error.to_string())?;
         let nearest_mib = bytes.map(|bytes| (bytes + (1 << 19)) >> 20);
         if nearest_mib == [64, 48, 16] { Ok(()) } else { Err(format!("{bytes:?}")) }

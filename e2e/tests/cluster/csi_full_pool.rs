@@ -1,7 +1,6 @@
 //! Pods in a full pool wait, can delete and trim, and continue without a restart.
 
 use std::process::Command;
-use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use curve_e2e::{kubectl, wait, workload};
@@ -44,15 +43,15 @@ fn pods_continue_after_files_are_deleted_and_trimmed_in_a_full_pool() -> Result<
     start_big_pod(ns)?;
     kubectl::exec(ns, "big", FILL)?;
     let status = ["-n", ns, "exec", "small-mds-0", "--", "curve", "status", "-o", "json"];
-    kubectl::wait_words(&status, &["is full:"], Duration::from_secs(300))?;
-    kubectl::wait_event(ns, "big", &["writes wait for space"], Duration::from_secs(120))?;
+    kubectl::wait_words(&status, &["is full:"])?;
+    kubectl::wait_event(ns, "big", &["writes wait for space"])?;
 
     kubectl::exec(ns, "user", "date >/data/line && sync /data/line")?;
     kubectl::exec(ns, "big", "test ! -e /data/done && rm /data/[0-9]* && sync -f /data")?;
     let mount = curve_e2e::engine::volume_of(ns, "big")?;
     let trimmed = Command::new("python3").args(["-c", FITRIM]).arg(mount).status()?;
     ensure!(trimmed.success(), "the trim failed");
-    wait::until("the end of the writer", Duration::from_secs(180), || {
+    wait::until("the end of the writer", || {
         kubectl::exec(ns, "big", "test -e /data/done").map_err(|error| error.to_string())
     })?;
     workload::write_random(ns, "user", "/data/y", 8)?;

@@ -1,12 +1,7 @@
 //! Provisioning failures are explained in the claim's events.
 
-use std::time::Duration;
-
 use anyhow::Result;
 use curve_e2e::{engine, kubectl, kubectl::Namespace};
-
-const READY: Duration = Duration::from_secs(120);
-const REFUSED: Duration = Duration::from_secs(90);
 
 /// A claim with its own storage class. Both are deleted on drop.
 struct Refused {
@@ -40,7 +35,7 @@ spec:
 
     /// Waits for an event of the claim that contains all of `words`.
     fn wait_event(&self, words: &[&str]) -> Result<()> {
-        kubectl::wait_event(&self.namespace.0, "data", words, REFUSED)
+        kubectl::wait_event(&self.namespace.0, "data", words)
     }
 }
 
@@ -56,7 +51,7 @@ fn cluster() -> String {
 
 #[test]
 fn an_unknown_parameter_is_refused_with_the_list_of_known_ones() -> Result<()> {
-    engine::wait_healthy(READY)?;
+    engine::wait_healthy()?;
     let parameters = format!("cluster: {}, replcas: \"3\"", cluster());
     let refused = Refused::create("csi-parameter", &parameters, "256Mi")?;
     refused.wait_event(&["unknown parameter replcas", "valid parameters: cluster", "pool"])
@@ -64,14 +59,14 @@ fn an_unknown_parameter_is_refused_with_the_list_of_known_ones() -> Result<()> {
 
 #[test]
 fn a_wrong_cluster_is_refused_with_the_list_of_known_ones() -> Result<()> {
-    engine::wait_healthy(READY)?;
+    engine::wait_healthy()?;
     let refused = Refused::create("csi-cluster", "cluster: curve/dmeo", "256Mi")?;
     refused.wait_event(&["cluster curve/dmeo does not exist", "known clusters", engine::CLUSTER])
 }
 
 #[test]
 fn a_wrong_pool_is_refused_with_the_list_of_known_ones() -> Result<()> {
-    engine::wait_healthy(READY)?;
+    engine::wait_healthy()?;
     let parameters = format!("cluster: {}, pool: fast", cluster());
     let refused = Refused::create("csi-pool", &parameters, "256Mi")?;
     refused.wait_event(&["\"fast\"", "default"])
@@ -79,7 +74,7 @@ fn a_wrong_pool_is_refused_with_the_list_of_known_ones() -> Result<()> {
 
 #[test]
 fn a_full_pool_is_refused_with_its_sizes() -> Result<()> {
-    engine::wait_healthy(READY)?;
+    engine::wait_healthy()?;
     let parameters = format!("cluster: {}", cluster());
     let refused = Refused::create("csi-full", &parameters, "40Ti")?;
     refused.wait_event(&["default", "40 TiB"])

@@ -1,13 +1,12 @@
 //! A ReadWriteMany raw block claim is one disk for pods on several nodes.
 
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use anyhow::{Context, Result, ensure};
 use curve_e2e::length::short_or_long;
 use curve_e2e::{engine, kubectl, kubectl::Namespace, workload};
 use xtask::deploy::EXAMPLE_IMAGE;
 
-const RECOVERED: Duration = Duration::from_secs(120);
 const PODS: [&str; 2] = ["shared-disk-0", "shared-disk-1"];
 
 /// The pods use neighbouring sectors of one block.
@@ -21,7 +20,7 @@ fn read(ns: &str, pod: &str) -> Result<String> {
 
 #[test]
 fn pods_read_each_others_writes_at_once_and_a_removed_node_is_fenced_alone() -> Result<()> {
-    engine::wait_healthy(RECOVERED)?;
+    engine::wait_healthy()?;
     let namespace = Namespace::create("shared-disk")?;
     let ns = &namespace.0;
     let example = include_str!("../../../examples/shared-disk.yaml")
@@ -45,8 +44,8 @@ fn pods_read_each_others_writes_at_once_and_a_removed_node_is_fenced_alone() -> 
                 ensure!(found == format!("{text}\n{text}\n"), "{pod} read {found:?} in {text}");
             }
         }
-        engine::wait_heard_since(&victim, killed, RECOVERED)?;
-        engine::wait_healthy(RECOVERED)?;
+        engine::wait_heard_since(&victim, killed)?;
+        engine::wait_healthy()?;
     }
 
     // Kubernetes deletes the attachment of a node that is out of service, while its pod may run on.
@@ -55,7 +54,7 @@ fn pods_read_each_others_writes_at_once_and_a_removed_node_is_fenced_alone() -> 
     let all = kubectl::run(&["get", "volumeattachments"])?;
     let line = all.lines().find(|line| line.contains(&volume) && line.contains(&node));
     let attachment = line.and_then(|line| line.split(' ').next()).context("no attachment")?;
-    kubectl::run(&["delete", "volumeattachment", attachment, "--timeout=2m"])?;
+    kubectl::run(&["delete", "volumeattachment", attachment])?;
     let refusal = kubectl::exec(ns, PODS[1], &write(1, "fenced")).err().context("not fenced")?;
     ensure!(refusal.to_string().contains("Input/output error"), "{refusal}");
     kubectl::exec(ns, PODS[0], &write(0, "alone"))?;

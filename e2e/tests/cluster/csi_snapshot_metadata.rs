@@ -1,8 +1,6 @@
 //! Follows docs/snapshots.md: a pod asks the chart's sidecar for the ranges of VolumeSnapshots,
 //! with upstream's client library.
 
-use std::time::Duration;
-
 use anyhow::{Context, Result, ensure};
 use curve_e2e::kubectl::{self, Namespace};
 use curve_e2e::{wait, workload};
@@ -14,7 +12,6 @@ use xtask::progress::Step;
 use crate::chart_upgrade::{helm, revision, upgrade};
 use crate::csi_snapshots::take_snapshot;
 
-const SOON: Duration = Duration::from_secs(120);
 const ENABLED: [&str; 2] = ["--set", "snapshotMetadata.enabled=true"];
 
 /// The manual's permissions for the account `backup` of the namespace `backup`, moved to `ns`.
@@ -39,7 +36,7 @@ spec:
   - {{name: client, image: '{image}', imagePullPolicy: Never, args: [-namespace={ns}, {args}]}}
 "
     ))?;
-    wait::until("the client to end", SOON, || {
+    wait::until("the client to end", || {
         match kubectl::field(ns, &format!("pod/{pod}"), "{.status.phase}") {
             Ok(phase) if phase == "Succeeded" || phase == "Failed" => Ok(()),
             other => Err(format!("{other:?}")),
@@ -50,7 +47,7 @@ spec:
 
 fn wait_for_controller() -> Result<String> {
     let deployment = "deployment/curve-csi-controller";
-    kubectl::run(&["-n", RELEASE_NAMESPACE, "rollout", "status", deployment, "--timeout=3m"])
+    kubectl::run(&["-n", RELEASE_NAMESPACE, "rollout", "status", deployment])
 }
 
 fn list_ranges(ns: &str, image: &str) -> Result<()> {
@@ -70,7 +67,7 @@ fn list_ranges(ns: &str, image: &str) -> Result<()> {
     kubectl::exec(ns, "raw", &format!("{} && blkdiscard -f -l 4096 /dev/data", write(32)))?;
     take_snapshot(ns, "two", "raw")?;
     workload::claim(ns, "other", "Block", "64Mi")?;
-    kubectl::wait_field(ns, "pvc/other", "{.status.phase}", "Bound", SOON)?;
+    kubectl::wait_field(ns, "pvc/other", "{.status.phase}", "Bound")?;
     take_snapshot(ns, "other", "other")?;
 
     let allocated = ask(ns, "allocated", image, "-snapshot=one")?;
@@ -79,7 +76,7 @@ fn list_ranges(ns: &str, image: &str) -> Result<()> {
     ensure!(changed == "0 4096\n33554432 1048576\n", "{changed}");
     let refused = ask(ns, "refused", image, "-snapshot=two, -since=other")?;
     ensure!(refused.contains("InvalidArgument") && refused.contains("same volume"), "{refused}");
-    kubectl::run(&["-n", ns, "delete", "volumesnapshots", "--all", "--timeout=2m"])?;
+    kubectl::run(&["-n", ns, "delete", "volumesnapshots", "--all"])?;
     workload::delete_pod(ns, "raw")
 }
 

@@ -1,16 +1,10 @@
 //! Snapshots and clones of claims on the local cluster, through the snapshot-controller and the
 //! sidecars that a user's VolumeSnapshot goes through.
 
-use std::time::Duration;
-
 use anyhow::{Context, Result, ensure};
 use curve_e2e::{engine, kubectl, kubectl::Namespace, wait, workload};
 use serde_json::Value;
 
-const READY: Duration = Duration::from_secs(120);
-/// Allows for the retry back-off of the snapshot controller and the sidecar.
-const TAKEN: Duration = Duration::from_secs(120);
-const DELETED: Duration = Duration::from_secs(180);
 const CLASS: &str = "curve-block";
 const FILE: &str = "/data/x";
 const MIB: u32 = 16;
@@ -29,7 +23,7 @@ spec:
 }
 
 fn wait_ready(namespace: &str, object: &str) -> Result<()> {
-    wait::until(&format!("{object} to be ready"), TAKEN, || {
+    wait::until(&format!("{object} to be ready"), || {
         let status = kubectl::field(namespace, object, "{.status}");
         let status = status.map_err(|error| error.to_string())?;
         let parsed: Value = serde_json::from_str(&status).unwrap_or_default();
@@ -65,14 +59,13 @@ fn volume_of(namespace: &str, claim: &str) -> Result<String> {
 }
 
 fn delete(namespace: &str, objects: &[&str]) -> Result<()> {
-    let timeout = format!("--timeout={}s", DELETED.as_secs());
-    kubectl::run(&[&["-n", namespace, "delete", &timeout], objects].concat())?;
+    kubectl::run(&[&["-n", namespace, "delete"], objects].concat())?;
     Ok(())
 }
 
 /// Waits until no object of the cluster-scoped `kind` mentions any of `words`.
 fn wait_gone(kind: &str, words: &[String]) -> Result<()> {
-    wait::until(&format!("no {kind} of {words:?}"), DELETED, || {
+    wait::until(&format!("no {kind} of {words:?}"), || {
         let all = kubectl::run(&["get", kind, "-o", "json"]).map_err(|error| error.to_string())?;
         match words.iter().find(|word| all.contains(*word)) {
             Some(word) => Err(format!("there is one of {word}")),
@@ -83,7 +76,7 @@ fn wait_gone(kind: &str, words: &[String]) -> Result<()> {
 
 /// Waits until `curve volume list` shows none of `volumes`.
 fn wait_gone_from_the_engine(volumes: &[String]) -> Result<()> {
-    wait::until("the engine's volumes to be gone", DELETED, || {
+    wait::until("the engine's volumes to be gone", || {
         let pod = format!("{}-mds-0", engine::CLUSTER);
         let script = "curve volume list -o json";
         let all = kubectl::exec(engine::NAMESPACE, &pod, script).map_err(|e| e.to_string())?;
@@ -97,7 +90,7 @@ fn wait_gone_from_the_engine(volumes: &[String]) -> Result<()> {
 #[test]
 fn a_snapshot_keeps_the_old_data_and_a_clone_has_the_new_and_deletion_leaves_nothing() -> Result<()>
 {
-    engine::wait_healthy(READY)?;
+    engine::wait_healthy()?;
     let namespace = Namespace::create("csi-snapshots")?;
     let ns = &namespace.0;
     workload::start(ns, "origin", "Filesystem", "256Mi")?;
@@ -151,7 +144,7 @@ fn a_snapshot_keeps_the_old_data_and_a_clone_has_the_new_and_deletion_leaves_not
 #[test]
 #[ignore = "long: a volume with a file system is restored too"]
 fn a_raw_volume_is_restored_byte_by_byte() -> Result<()> {
-    engine::wait_healthy(READY)?;
+    engine::wait_healthy()?;
     let namespace = Namespace::create("csi-snap-raw")?;
     let ns = &namespace.0;
     workload::start(ns, "origin", "Block", "64Mi")?;
@@ -168,12 +161,12 @@ fn a_raw_volume_is_restored_byte_by_byte() -> Result<()> {
 
 #[test]
 fn a_group_snapshot_takes_every_claim_that_it_selects() -> Result<()> {
-    engine::wait_healthy(READY)?;
+    engine::wait_healthy()?;
     let namespace = Namespace::create("csi-snap-group")?;
     let ns = &namespace.0;
     for name in ["one", "two", "other"] {
         workload::claim(ns, name, "Block", "64Mi")?;
-        kubectl::wait_field(ns, &format!("pvc/{name}"), "{.status.phase}", "Bound", READY)?;
+        kubectl::wait_field(ns, &format!("pvc/{name}"), "{.status.phase}", "Bound")?;
     }
     kubectl::run(&["-n", ns, "label", "pvc", "one", "two", "app=data"])?;
     kubectl::apply(&format!(
@@ -186,7 +179,7 @@ spec:
 "
     ))?;
     wait_ready(ns, "volumegroupsnapshot/taken")?;
-    wait::until("a snapshot of each claim", TAKEN, || {
+    wait::until("a snapshot of each claim", || {
         let found = kubectl::run(&["-n", ns, "get", "volumesnapshots", "-o", "name"]);
         let found = found.map_err(|error| error.to_string())?;
         if found.lines().count() == 2 { Ok(()) } else { Err(found) }
@@ -211,7 +204,7 @@ spec: {{cluster: demo, selector: {{}}, namespaces: [{ns}], schedule: '* * * * *'
 "
     ))?;
     let next = |before: &str| {
-        wait::until("one newer snapshot", TAKEN, || {
+        wait::until("one newer snapshot", || {
             match kubectl::field(ns, "volumesnapshots", "{.items[*].metadata.name}") {
                 Ok(name) if !name.contains(' ') && *name > *before => Ok(name),
                 other => Err(format!("{other:?}")),

@@ -6,10 +6,6 @@ use anyhow::{Context, Result, ensure};
 use curve_e2e::{engine, kubectl, kubectl::Namespace, wait, workload};
 use xtask::deploy::RELEASE_NAMESPACE;
 
-const READY: Duration = Duration::from_secs(120);
-/// Allows for the retry back-off of external-resizer and kubelet.
-const GROWN: Duration = Duration::from_secs(240);
-
 /// A storage class that is deleted on drop.
 struct StorageClass(String);
 
@@ -69,7 +65,7 @@ fn read_sum(namespace: &str, pod: &str, file: &str) -> Result<String> {
 
 #[test]
 fn a_pod_writes_and_reads_back_on_ext4_xfs_and_a_raw_device() -> Result<()> {
-    engine::wait_healthy(READY)?;
+    engine::wait_healthy()?;
     let namespace = Namespace::create("csi-forms")?;
     let ns = &namespace.0;
     let xfs = StorageClass::create("csi-xfs", "csi.storage.k8s.io/fstype", "xfs")?;
@@ -100,7 +96,7 @@ fn has_cap_sys_resource() -> Result<bool> {
 
 fn wait_size(ns: &str, pod: &str, script: &str, least: u64) -> Result<()> {
     let mut polls = 0;
-    wait::until(&format!("{pod} to grow"), GROWN, || {
+    wait::until(&format!("{pod} to grow"), || {
         // Kubelet looks for pending expansions when the pod changes, and otherwise once a minute.
         polls += 1;
         let annotate = ["-n", ns, "annotate", "--overwrite", "pod", pod, &format!("poll={polls}")];
@@ -119,7 +115,7 @@ fn wait_for_leftovers(ns: &str) -> Result<()> {
     let path =
         "jsonpath={range .items[*]}{.spec.claimRef.namespace}/{.spec.csi.volumeHandle} {end}";
     let cluster = kubectl::field(engine::NAMESPACE, "curvecluster/demo", "{.status.clusterId}")?;
-    wait::until("the volumes of earlier tests to be deleted", READY, || {
+    wait::until("the volumes of earlier tests to be deleted", || {
         let volumes =
             kubectl::run(&["get", "pv", "-o", path]).map_err(|error| error.to_string())?;
         let is_left = |volume: &&str| {
@@ -132,7 +128,7 @@ fn wait_for_leftovers(ns: &str) -> Result<()> {
 
 #[test]
 fn a_volume_grows_while_a_pod_uses_it() -> Result<()> {
-    engine::wait_healthy(READY)?;
+    engine::wait_healthy()?;
     let namespace = Namespace::create("csi-grow")?;
     let ns = &namespace.0;
     let xfs = StorageClass::create("csi-grow", "csi.storage.k8s.io/fstype", "xfs")?;
@@ -163,7 +159,7 @@ fn a_volume_grows_while_a_pod_uses_it() -> Result<()> {
 
 #[test]
 fn a_pod_on_another_node_finds_what_the_first_one_wrote() -> Result<()> {
-    engine::wait_healthy(READY)?;
+    engine::wait_healthy()?;
     let namespace = Namespace::create("csi-move")?;
     let ns = &namespace.0;
     workload::claim(ns, "data", "Filesystem", "256Mi")?;
@@ -180,7 +176,7 @@ fn a_pod_on_another_node_finds_what_the_first_one_wrote() -> Result<()> {
 
 #[test]
 fn a_restart_of_the_node_plugin_does_not_disturb_io() -> Result<()> {
-    engine::wait_healthy(READY)?;
+    engine::wait_healthy()?;
     let namespace = Namespace::create("csi-restart")?;
     let ns = &namespace.0;
     workload::start(ns, "busy", "Filesystem", "512Mi")?;
@@ -188,7 +184,7 @@ fn a_restart_of_the_node_plugin_does_not_disturb_io() -> Result<()> {
     std::thread::sleep(Duration::from_secs(5));
     let killed = engine::kill_processes(RELEASE_NAMESPACE, "curve-csi", &["node"])?;
     ensure!(killed > 0, "no node plugin was running");
-    workload::finish_fio(ns, "busy", READY)?;
+    workload::finish_fio(ns, "busy")?;
     // The restarted plugin can mount a new volume and unmount the existing one.
     workload::start(ns, "next", "Filesystem", "256Mi")?;
     workload::delete_pod(ns, "busy")

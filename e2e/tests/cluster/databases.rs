@@ -1,7 +1,5 @@
 //! Follows docs/databases.md: PostgreSQL is snapshotted under load, restored, and loses its node.
 
-use std::time::Duration;
-
 use anyhow::{Result, ensure};
 use curve_e2e::{engine, kubectl, kubectl::Namespace, manual};
 use xtask::cluster::{Cluster, images};
@@ -12,7 +10,6 @@ use xtask::progress::Step;
 
 use crate::chaos_move::Isolated;
 
-const RECOVERED: Duration = Duration::from_secs(300);
 const ENTRYPOINT: &str = r#"#!/bin/sh -e
 install -d -o postgres -m 700 "$PGDATA" $WAL; install -d -o postgres /run/postgresql
 as="setpriv --reuid postgres --regid postgres --init-groups /usr/lib/postgresql/15/bin"
@@ -46,7 +43,7 @@ pub fn load_stand_in(cluster: &Cluster) -> Result<()> {
 #[test]
 #[ignore = "long: other tests cover snapshots and the move of a volume"]
 fn postgresql_is_restored_from_a_snapshot_and_fails_over_without_losing_commits() -> Result<()> {
-    engine::wait_healthy(RECOVERED)?;
+    engine::wait_healthy()?;
     let cluster = Cluster::open()?;
     load_stand_in(&cluster)?;
     let namespace = Namespace::create("postgres")?;
@@ -83,5 +80,5 @@ fn postgresql_is_restored_from_a_snapshot_and_fails_over_without_losing_commits(
     ensure!(engine::node_of(ns, "postgres-0")? != node);
     ensure!(sql("select sum(mark) from marks")? == "101\n" && sql(IS_CONSISTENT)? == "t\n");
     drop(isolated);
-    engine::wait_healthy(RECOVERED).map(drop)
+    engine::wait_healthy().map(drop)
 }

@@ -1,13 +1,10 @@
 //! Encrypted claims of both drivers, while both kinds of keys are rotated. Uses a CurveCluster of its
 //! own, with metaservers.
 
-use std::time::Duration;
-
 use anyhow::{Result, ensure};
 use curve_e2e::kubectl::{self, Namespace};
 use curve_e2e::workload;
 
-const SOON: Duration = Duration::from_secs(240);
 const DRIVERS: [&str; 2] = ["block", "file"];
 
 const CLUSTER: &str = "
@@ -78,30 +75,30 @@ fn encrypted_claims_wait_for_their_master_key_and_outlast_rotations() -> Result<
     kubectl::apply(&CLUSTER.replace("HOME", home))?;
     let message = r#"jsonpath={.status.conditions[?(@.type=="Ready")].message}"#;
     let get = ["-n", home, "get", "curvefilesystem/secret", "-o", message];
-    kubectl::wait_words(&get, &["no master key"], SOON)?;
+    kubectl::wait_words(&get, &["no master key"])?;
     set_master_keys(home, &["01"])?;
     for object in ["curvecluster/own", "curvefilesystem/secret", "curvefilesystem/plain"] {
-        kubectl::wait_field(home, object, "{.status.phase}", "Ready", SOON)?;
+        kubectl::wait_field(home, object, "{.status.phase}", "Ready")?;
     }
     ensure!(patch(home, "curvefilesystem/plain", "{encrypted: true}").is_err());
     class(home, "block", "block", "")?;
     class(home, "file", "file", "fileSystem: secret")?;
     class(home, "wrong", "file", "fileSystem: plain")?;
-    kubectl::wait_event(home, "wrong", &["file system plain is not encrypted"], SOON)?;
+    kubectl::wait_event(home, "wrong", &["file system plain is not encrypted"])?;
     start_pods(home, "node1")?;
     write(home)?;
 
     let keys = ["-n", home, "exec", "own-mds-0", "--", "curve", "keys", "-o", "json"];
     let report = || anyhow::Ok(serde_json::from_str::<serde_json::Value>(&kubectl::run(&keys)?)?);
-    kubectl::wait_words(&keys, &["\"volumes\": 2"], SOON)?;
+    kubectl::wait_words(&keys, &["\"volumes\": 2"])?;
     let before = report()?;
     set_master_keys(home, &["02", "01"])?;
     patch(home, "curvecluster/own", "{security: {clusterKeyGeneration: 2}}")?;
     let reason = r#"{.status.conditions[?(@.type=="Progressing")].reason}"#;
     for expected in ["KeyRotationPending", "UpToDate"] {
-        kubectl::wait_field(home, "curvecluster/own", reason, expected, SOON)?;
+        kubectl::wait_field(home, "curvecluster/own", reason, expected)?;
     }
-    kubectl::wait_words(&keys, &["\"volumes\": 0", "\"volumes\": 2"], SOON)?;
+    kubectl::wait_words(&keys, &["\"volumes\": 0", "\"volumes\": 2"])?;
     let after = report()?;
     ensure!(["master_key", "cluster_key"].iter().all(|key| after[key] != before[key]), "{after}");
     let kept = format!("secret/curve.{home}.own.keys");
@@ -115,7 +112,7 @@ fn encrypted_claims_wait_for_their_master_key_and_outlast_rotations() -> Result<
         ensure!(workload::sum_of(home, pod, "/data/file", 2)? == sum, "the data of {pod} differs");
     }
     for objects in ["pod/block pod/file", "pvc/block pvc/file pvc/wrong", "curvecluster/own"] {
-        let delete = ["-n", home, "delete", "--timeout=4m"].into_iter().chain(objects.split(' '));
+        let delete = ["-n", home, "delete"].into_iter().chain(objects.split(' '));
         kubectl::run(&Vec::from_iter(delete))?;
     }
     let classes = ["block", "file", "wrong"].map(|name| format!("sc/{home}-{name}"));

@@ -12,7 +12,6 @@ use xtask::cluster::Cluster;
 
 use crate::databases::{IS_CONSISTENT, load_stand_in};
 
-const SOON: Duration = Duration::from_secs(400);
 const ADDRESS: &str = "10.77.0.254:19403";
 
 /// Both sites have the same master key. Their classes need different names in one Kubernetes cluster.
@@ -87,7 +86,7 @@ const LOAD: &str = "pgbench -qi && echo uploaded >/files/note && cd /tmp \
 
 fn start_database(site: &str, shop: &str) -> Result<()> {
     kubectl::apply(&DATABASE.replace("SITE", site).replace("SHOP", shop))?;
-    kubectl::wait_field(shop, "statefulset/postgres", "{.status.readyReplicas}", "1", SOON)
+    kubectl::wait_field(shop, "statefulset/postgres", "{.status.readyReplicas}", "1")
 }
 
 fn sql(shop: &str, query: &str) -> Result<String> {
@@ -103,7 +102,7 @@ fn acknowledged(shop: &str) -> Result<Vec<u64>> {
 /// Deletes the workload, the cluster and its data.
 fn destroy(directory: &Directory, site: &str, shop: &str) -> Result<()> {
     let script = format!(
-        "delete() {{ kubectl delete --timeout=5m \"$@\"; }}
+        "delete() {{ kubectl delete \"$@\"; }}
         delete -n {site} curvebackupschedule,curvestandby --all; delete namespace {shop}
         has_no_volumes() {{ ! kubectl get pv | grep -q {site}-; }}; soon has_no_volumes
         delete sc {site}-block {site}-file; delete -n {site} curvecluster --all"
@@ -125,7 +124,7 @@ fn postgresql_fails_over_with_every_commit_that_is_older_than_the_lag() -> Resul
         kubectl::apply(&SITE.replace("SITE", site))?;
     }
     for site in [first, second] {
-        kubectl::wait_field(site, "curvefilesystem/shared", "{.status.phase}", "Ready", SOON)?;
+        kubectl::wait_field(site, "curvefilesystem/shared", "{.status.phase}", "Ready")?;
     }
     start_database(first, shop)?;
     kubectl::exec(shop, "postgres-0", LOAD)?;
@@ -144,12 +143,12 @@ fn postgresql_fails_over_with_every_commit_that_is_older_than_the_lag() -> Resul
     let steps = manual::sh_blocks(&page);
     let synced = || Ok(manual::run(&steps[0])?.split_whitespace().nth(1).map(str::to_owned));
     let mut seen = Vec::<String>::new();
-    wait::until("three states", SOON, || {
+    wait::until("three states", || {
         seen.extend(synced().map_err(|error: anyhow::Error| error.to_string())?);
         seen.dedup();
         if seen.len() >= 3 { Ok(()) } else { Err(format!("{seen:?}")) }
     })?;
-    kubectl::wait_field(second, "curvestandby/site-a", "{.status.phase}", "Ready", SOON)?;
+    kubectl::wait_field(second, "curvestandby/site-a", "{.status.phase}", "Ready")?;
     // The first site can send nothing more, and the second one must do without the bucket.
     drop(server);
     // By then, pgbench has flushed the log of the earlier commits.

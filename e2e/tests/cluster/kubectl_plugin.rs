@@ -1,7 +1,5 @@
 //! `kubectl curve` for users with different roles, and a claim's labels in Prometheus.
 
-use std::time::Duration;
-
 use anyhow::{Result, ensure};
 use curve_e2e::kubectl::{self, Namespace};
 use curve_e2e::playground::{Directory, binary};
@@ -22,7 +20,7 @@ fn says(directory: &Directory, args: &str, words: &[&str]) -> Result<()> {
 
 #[test]
 fn a_claim_is_seen_through_the_plugin_and_in_prometheus() -> Result<()> {
-    engine::wait_healthy(Duration::from_secs(120))?;
+    engine::wait_healthy()?;
     let (directory, namespace) = (&Directory::create("plugin")?, Namespace::create("plugin")?);
     let ns = namespace.0.as_str();
     std::os::unix::fs::symlink(binary()?, directory.path.join("kubectl-curve"))?;
@@ -32,7 +30,7 @@ fn a_claim_is_seen_through_the_plugin_and_in_prometheus() -> Result<()> {
     check_roles(directory, ns)?;
     workload::wait_running(ns, "shop-0")?;
 
-    wait::until("the claim in top", Duration::from_secs(60), || {
+    wait::until("the claim in top", || {
         says(
             directory,
             &format!("top --cluster demo -n {ns}"),

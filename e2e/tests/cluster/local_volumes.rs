@@ -1,7 +1,5 @@
 //! Follows docs/block-volumes.md: a pod stays with its volume, which moves to other hosts and pools.
 
-use std::time::Duration;
-
 use anyhow::{Context, Result, ensure};
 use curve_e2e::kubectl::{self, Namespace};
 use curve_e2e::{engine, manual, wait, workload};
@@ -10,7 +8,6 @@ use serde_json::json;
 use crate::operator_drain::Cordoned;
 use crate::operator_lifecycle::own_cluster::OwnCluster;
 
-const SOON: Duration = Duration::from_secs(120);
 pub const CLASS: &str = "curve-local";
 
 /// The pool and the class of the example, which are deleted on drop.
@@ -19,25 +16,12 @@ pub struct LocalPool;
 impl LocalPool {
     pub fn create() -> Result<Self> {
         // That of an earlier test stays until its volumes are deleted.
-        let earlier = ["delete", "curvepool/local", "--ignore-not-found", "--timeout=2m"];
+        let earlier = ["delete", "curvepool/local", "--ignore-not-found"];
         kubectl::run(&[&["-n", engine::NAMESPACE][..], &earlier].concat())?;
-        kubectl::run(&[
-            "delete",
-            "vac",
-            "curve-local",
-            "curve-replicated",
-            "--ignore-not-found",
-            "--timeout=2m",
-        ])?;
+        kubectl::run(&["delete", "vac", "curve-local", "curve-replicated", "--ignore-not-found"])?;
         kubectl::apply(&manual::read("examples/local-volumes.yaml")?)?;
         kubectl::apply(&manual::read("examples/pool-moves.yaml")?)?;
-        kubectl::wait_field(
-            engine::NAMESPACE,
-            "curvepool/local",
-            "{.status.phase}",
-            "Ready",
-            SOON,
-        )?;
+        kubectl::wait_field(engine::NAMESPACE, "curvepool/local", "{.status.phase}", "Ready")?;
         Ok(Self)
     }
 }
@@ -63,7 +47,7 @@ fn start_on(ns: &str, node: &str) -> Result<(String, String)> {
 
 fn wait_labelled(label: &str, expected: &str) -> Result<()> {
     let get = ["get", "nodes", "-l", label, "-o", "jsonpath={.items[*].metadata.name}"];
-    wait::until(&format!("{label} on {expected:?}"), SOON, || match kubectl::run(&get) {
+    wait::until(&format!("{label} on {expected:?}"), || match kubectl::run(&get) {
         Ok(nodes) if nodes == expected => Ok(()),
         other => Err(format!("{other:?}")),
     })
@@ -82,12 +66,12 @@ fn move_to(ns: &str, claim: &str, class: &str) -> Result<()> {
     let (claim, patch) =
         (format!("pvc/{claim}"), json!({"spec": {"volumeAttributesClassName": class}}));
     kubectl::run(&["-n", ns, "patch", &claim, "--type=merge", "-p", &patch.to_string()])?;
-    kubectl::wait_field(ns, &claim, "{.status.currentVolumeAttributesClassName}", class, SOON)
+    kubectl::wait_field(ns, &claim, "{.status.currentVolumeAttributesClassName}", class)
 }
 
 fn wait_shown(ns: &str, claim: &str, words: &[&str]) -> Result<()> {
     let show = ["-n", engine::NAMESPACE, "exec", "demo-mds-0", "--", "curve", "volume", "show"];
-    kubectl::wait_words(&[&show[..], &[&format!("{ns}/{claim}")]].concat(), words, SOON)
+    kubectl::wait_words(&[&show[..], &[&format!("{ns}/{claim}")]].concat(), words)
 }
 
 /// The volume has no node affinity, so it follows its pod.
@@ -104,7 +88,7 @@ fn a_replicated_claim_becomes_local(ns: &str) -> Result<()> {
     workload::wait_running(ns, "app")?;
     wait_shown(ns, "app", &["stored on    node2"])?;
     ensure!(workload::sum_of(ns, "app", "/data/file", 2)? == sum, "the data differs");
-    kubectl::run(&["-n", ns, "delete", "pod/app", "pvc/app", "--timeout=2m"]).map(drop)
+    kubectl::run(&["-n", ns, "delete", "pod/app", "pvc/app"]).map(drop)
 }
 
 #[test]
@@ -134,7 +118,7 @@ fn a_local_claim_moves_and_becomes_replicated(ns: &str) -> Result<()> {
     move_to(ns, "db", "curve-replicated")?;
     ensure!(workload::sum_of(ns, "db", "/data/file", 2)? == sum, "the data differs");
     wait_labelled(&label, "node1 node2 node3")?;
-    kubectl::run(&["-n", ns, "delete", "pod/db", "pvc/db", "--timeout=2m"])?;
+    kubectl::run(&["-n", ns, "delete", "pod/db", "pvc/db"])?;
     wait_labelled(&label, "")
 }
 
@@ -151,7 +135,7 @@ fn a_pod_leaves_its_favourite_node_if_that_has_no_room_for_its_volume() -> Resul
     let example = example.replace("curve/demo", &format!("{ns}/small"));
     let example = example.replace("namespace: curve", &format!("namespace: {ns}"));
     kubectl::apply(&example.replace("cluster: demo", "cluster: small"))?;
-    kubectl::wait_field(ns, "curvepool/local", "{.status.phase}", "Ready", SOON)?;
+    kubectl::wait_field(ns, "curvepool/local", "{.status.phase}", "Ready")?;
     let status = cluster.status()?;
     let mut pools = status["pools"].as_array().into_iter().flatten();
     let pool = pools.find(|pool| pool["name"] == "local").context("the local pool")?;
@@ -169,7 +153,7 @@ fn a_pod_leaves_its_favourite_node_if_that_has_no_room_for_its_volume() -> Resul
         workload::wait_running(ns, name)?;
         nodes.push(engine::node_of(ns, name)?);
     }
-    kubectl::run(&["-n", ns, "delete", "pod,pvc", "a", "b", "c", "--timeout=2m"])?;
+    kubectl::run(&["-n", ns, "delete", "pod,pvc", "a", "b", "c"])?;
     nodes.sort();
     ensure!(nodes == ["node1", "node2", "node3"], "the pods ran on {nodes:?}");
     Ok(())
@@ -181,17 +165,17 @@ fn a_drained_node_lets_the_pod_unmount_and_keeps_the_volume() -> Result<()> {
     let _pool = LocalPool::create()?;
     let namespace = Namespace::create("local-drain")?;
     let ns = &*namespace.0;
-    engine::wait_settled(SOON)?;
+    engine::wait_settled()?;
     start_on(ns, "node2")?;
     let sum = workload::write_random(ns, "db", "/data/file", 2)?;
     let cordoned = Cordoned("node2");
     let chunkserver = "--pod-selector=app.kubernetes.io/component=chunkserver";
-    kubectl::run(&["drain", "node2", "--delete-emptydir-data", "--timeout=2m", chunkserver])?;
+    kubectl::run(&["drain", "node2", "--delete-emptydir-data", chunkserver])?;
     workload::write_random(ns, "db", "/data/other", 2)?;
     workload::delete_pod(ns, "db")?;
     drop(cordoned);
     restart_anywhere(ns, "node2", &sum)?;
-    engine::wait_settled(SOON).map(drop)
+    engine::wait_settled().map(drop)
 }
 
 #[test]
@@ -200,7 +184,7 @@ fn a_drain_ends_only_after_a_volume_with_move_on_drain_has_left() -> Result<()> 
     let _pool = LocalPool::create()?;
     let namespace = Namespace::create("move-on-drain")?;
     let ns = &*namespace.0;
-    engine::wait_settled(SOON)?;
+    engine::wait_settled()?;
     let class = json!({
         "apiVersion": "storage.k8s.io/v1", "kind": "StorageClass", "metadata": {"name": ns},
         "provisioner": "block.csi.curve.io", "volumeBindingMode": "WaitForFirstConsumer",
@@ -217,27 +201,25 @@ fn a_drain_ends_only_after_a_volume_with_move_on_drain_has_left() -> Result<()> 
         "pdb/demo-local-volumes",
         "{.status.currentHealthy}",
         "1",
-        SOON,
     )?;
     kubectl::wait_field(
         engine::NAMESPACE,
         "pdb/demo-chunkserver",
         "{.status.disruptionsAllowed}",
         "1",
-        SOON,
     )?;
 
     let cordoned = Cordoned("node2");
     let chunkserver = "--pod-selector=app.kubernetes.io/component=chunkserver";
-    let drain =
-        |timeout| kubectl::run(&["drain", "node2", "--delete-emptydir-data", timeout, chunkserver]);
-    ensure!(drain("--timeout=8s").is_err(), "the chunkserver has left before its volume");
+    let drain = ["drain", "node2", "--delete-emptydir-data", chunkserver];
+    let refused = kubectl::run(&[&drain[..], &["--timeout=8s"]].concat());
+    ensure!(refused.is_err(), "the chunkserver has left before its volume");
     workload::delete_pod(ns, "db")?;
     workload::pod(ns, "db", "db", "Filesystem", None)?;
-    drain("--timeout=3m")?;
+    kubectl::run(&drain)?;
     workload::wait_running(ns, "db")?;
     wait_shown(ns, "db", &[&format!("stored on    {}", engine::node_of(ns, "db")?), "available"])?;
     ensure!(workload::sum_of(ns, "db", "/data/file", 2)? == sum, "the data differs");
     drop(cordoned);
-    engine::wait_settled(SOON).map(drop)
+    engine::wait_settled().map(drop)
 }

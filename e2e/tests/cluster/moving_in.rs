@@ -1,7 +1,5 @@
 //! Follows docs/block-volumes.md: a claim of a hostPath volume becomes one of Curve.
 
-use std::time::Duration;
-
 use anyhow::{Result, ensure};
 use curve_e2e::kubectl::{self, Namespace};
 use curve_e2e::{manual, workload};
@@ -50,8 +48,8 @@ spec:
     let page = section.replace("debian:12", "localhost/curve-test:dev");
     let blocks = manual::sh_blocks(&page.replace("kubectl ", &format!("kubectl -n {ns} ")));
     manual::run(&format!("CLAIM=data\n{}{}", blocks[0], blocks[1]))?;
-    let (old, soon) = (format!("pv/{ns}"), Duration::from_secs(60));
-    kubectl::wait_field(ns, &old, "{.status.phase}", "Released", soon)?;
+    let old = format!("pv/{ns}");
+    kubectl::wait_field(ns, &old, "{.status.phase}", "Released")?;
     let after = in_pod(ns, LIST)?;
     ensure!(after == before, "{before}\nhas become\n{after}");
     let new = kubectl::field(ns, "pvc/data", "{.spec.volumeName}")?;
@@ -59,5 +57,5 @@ spec:
     ensure!(driver == "block.csi.curve.io");
 
     manual::run(&format!("OLD={ns} NEW={new}\n{}", blocks[2]))?;
-    kubectl::run(&["wait", &old, "--for=delete", "--timeout=1m"]).map(drop)
+    kubectl::run(&["wait", &old, "--for=delete"]).map(drop)
 }

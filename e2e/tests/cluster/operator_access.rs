@@ -1,7 +1,6 @@
 //! Each service account can read only its own connection Secrets, and only while its node exists.
 
 use std::net::SocketAddr;
-use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use curve_client::{MdsClient, MdsErrorKind};
@@ -9,7 +8,6 @@ use curve_e2e::{engine, kubectl, wait};
 use curve_wire::pki::Identity;
 use xtask::deploy::RELEASE_NAMESPACE;
 
-const READY: Duration = Duration::from_secs(120);
 /// Secrets of the Helm release and of the cluster.
 const SECRETS: [(&str, &str); 6] = [
     (RELEASE_NAMESPACE, "curve-system-ca"),
@@ -22,7 +20,7 @@ const SECRETS: [(&str, &str); 6] = [
 
 #[test]
 fn an_account_may_read_its_own_connections_and_no_other_secret() -> Result<()> {
-    engine::wait_healthy(READY)?;
+    engine::wait_healthy()?;
     for (namespace, secret) in SECRETS {
         kubectl::run(&["-n", namespace, "get", "secret", secret])?;
     }
@@ -54,7 +52,7 @@ fn an_account_may_read_its_own_connections_and_no_other_secret() -> Result<()> {
 
 #[test]
 fn an_agent_gets_a_token_only_for_the_account_of_its_node() -> Result<()> {
-    engine::wait_healthy(READY)?;
+    engine::wait_healthy()?;
     let selection =
         ["-l", "app.kubernetes.io/component=agent", "--field-selector", "spec.nodeName=node1"];
     let pods = kubectl::run(
@@ -103,7 +101,7 @@ impl Ghost {
             kubectl::run(&["-n", RELEASE_NAMESPACE, "get", secret, "-o", &template])
                 .map_err(|error| error.to_string())
         };
-        let identity = wait::until("a new certificate", READY, || {
+        let identity = wait::until("a new certificate", || {
             let cert_pem = read("tls.crt")?;
             if earlier.is_some_and(|earlier| earlier.cert_pem == cert_pem) {
                 return Err("it is the earlier one".to_owned());
@@ -126,7 +124,7 @@ impl Drop for Ghost {
 #[ignore = "waits for several rounds of the operator"]
 fn the_certificate_of_a_deleted_node_is_refused() -> Result<()> {
     use MdsErrorKind::{NotFound, PermissionDenied};
-    engine::wait_healthy(READY)?;
+    engine::wait_healthy()?;
     let pods = kubectl::pods(engine::NAMESPACE, &["-l", "app.kubernetes.io/component=mds"])?;
     let addresses = pods.iter().filter_map(|pod| pod.ip).map(|ip| SocketAddr::new(ip, 7100));
     let endpoints = Vec::from_iter(addresses.map(|address| address.to_string()));
@@ -136,7 +134,7 @@ fn the_certificate_of_a_deleted_node_is_refused() -> Result<()> {
         runtime.block_on(get).err().map(|error| error.kind)
     };
     let wait_refused = |identity: &Identity| {
-        wait::until("a refusal", READY, || match ask(identity) {
+        wait::until("a refusal", || match ask(identity) {
             Some(PermissionDenied) => Ok(()),
             other => Err(format!("{other:?}")),
         })
@@ -151,5 +149,5 @@ fn the_certificate_of_a_deleted_node_is_refused() -> Result<()> {
     wait_refused(&first)?;
     drop(ghost);
     wait_refused(&second)?;
-    kubectl::wait_ready(RELEASE_NAMESPACE, "", READY)
+    kubectl::wait_ready(RELEASE_NAMESPACE, "")
 }

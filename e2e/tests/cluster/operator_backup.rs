@@ -1,7 +1,5 @@
 //! Follows docs/backups.md: a schedule backs up a claim in use, and another claim is filled from it.
 
-use std::time::Duration;
-
 use anyhow::{Result, ensure};
 use curve_e2e::kubectl::{self, Namespace};
 use curve_e2e::playground::Directory;
@@ -9,7 +7,6 @@ use curve_e2e::s3_server::{KEYS, S3Server};
 use curve_e2e::{engine, verifier, workload};
 
 const ADDRESS: &str = "10.77.0.254:19400";
-const DONE: Duration = Duration::from_secs(180);
 const SCHEDULE: &str = "curvebackupschedule/nightly";
 const MESSAGE: &str = "jsonpath={.status.conditions[0].message}";
 
@@ -18,14 +15,7 @@ struct Leftovers;
 
 impl Drop for Leftovers {
     fn drop(&mut self) {
-        let _ = kubectl::run(&[
-            "-n",
-            engine::NAMESPACE,
-            "delete",
-            SCHEDULE,
-            "secret/backup-keys",
-            "--timeout=2m",
-        ]);
+        let _ = kubectl::run(&["-n", engine::NAMESPACE, "delete", SCHEDULE, "secret/backup-keys"]);
     }
 }
 
@@ -54,7 +44,7 @@ fn a_scheduled_backup_fills_a_new_claim() -> Result<()> {
     kubectl::run(&["-n", ns, "label", "pvc/data", "backup=nightly"])?;
     verifier::start(ns, "data")?;
     let says = |ns, object, words| {
-        kubectl::wait_words(&["-n", ns, "get", object, "-o", MESSAGE], &[words], DONE)
+        kubectl::wait_words(&["-n", ns, "get", object, "-o", MESSAGE], &[words])
     };
     kubectl::apply(&manifests[0].replace("0 2 * * *", "0 25 * * *"))?;
     says(engine::NAMESPACE, SCHEDULE, "spec.schedule: Invalid value")?;

@@ -91,7 +91,7 @@ fn servers_and_sets_are_drained_and_removed_although_the_operator_dies() -> Resu
     })?;
     verifier::stop(ns, "files")?;
     prometheus.wait_for("absent(up{instance='small-old-0'})")?;
-    kubectl::wait_event(ns, "small", &["Remove small-old-0 is done"], Duration::from_secs(10))?;
+    kubectl::wait_event(ns, "small", &["Remove small-old-0 is done"])?;
     let label = format!("curve.io/cluster-namespace={ns}");
     let mut left =
         kubectl::run(&["-n", ns, "get", "sts,svc,pod,pvc,pv", "-l", &label, "-o", "name"])?;
@@ -178,7 +178,7 @@ fn certificates_and_the_ca_rotate_without_restarts() -> Result<()> {
     let (before, first_ca) = (containers()?, trusted()?);
     spec["certificates"]["authorityLifetime"] = json!("30m");
     cluster.change("rotation", &spec, || {
-        wait::until("the first CA to be dropped", Duration::from_secs(600), || {
+        wait::until("the first CA to be dropped", || {
             std::thread::sleep(Duration::from_secs(10));
             let status = cluster.status().expect("new connections work throughout");
             trusted()
@@ -190,18 +190,16 @@ fn certificates_and_the_ca_rotate_without_restarts() -> Result<()> {
         ensure!(containers()? == before, "a server restarted");
         // Every other process must now connect again, long after its first certificate expired.
         ensure!(engine::kill_processes(ns, "curve", &["mds"])? == 1);
-        wait::until("all processes to reconnect", Duration::from_secs(60), || {
-            match cluster.status() {
-                Ok(status)
-                    if status["health"] == "ok" && status["rates"]["writes"].as_u64() > Some(0) =>
-                {
-                    Ok(())
-                }
-                other => Err(format!("{other:?}")),
+        wait::until("all processes to reconnect", || match cluster.status() {
+            Ok(status)
+                if status["health"] == "ok" && status["rates"]["writes"].as_u64() > Some(0) =>
+            {
+                Ok(())
             }
+            other => Err(format!("{other:?}")),
         })
     })?;
-    kubectl::wait_event(ns, "small", &["a new CA signs"], Duration::from_secs(10))?;
+    kubectl::wait_event(ns, "small", &["a new CA signs"])?;
     OwnCluster::verify(ns, &sum)?;
     cluster.destroy(ns)
 }

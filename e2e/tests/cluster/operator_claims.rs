@@ -1,7 +1,5 @@
 //! Mistakes in a `volumeClaimTemplate`. The example cluster provisions the claims of a second one.
 
-use std::time::Duration;
-
 use anyhow::{Result, ensure};
 use curve_e2e::{kubectl, wait, workload};
 use serde_json::json;
@@ -9,7 +7,6 @@ use serde_json::json;
 use crate::operator_changes::devices;
 use crate::operator_lifecycle::own_cluster::OwnCluster;
 
-const SOON: Duration = Duration::from_secs(120);
 const CLAIM: &str = "pvc/device-small-claims-0";
 
 /// Gives the pool of `demo` room for the claim, until it is dropped.
@@ -50,7 +47,7 @@ fn a_mistyped_class_or_size_costs_no_replica_and_can_be_corrected() -> Result<()
         })
     };
     cluster.apply(&spec("curve-blokc", "1Gi"))?;
-    kubectl::wait_field(ns, CLAIM, "{.spec.storageClassName}", "curve-blokc", SOON)?;
+    kubectl::wait_field(ns, CLAIM, "{.spec.storageClassName}", "curve-blokc")?;
     cluster.apply(&spec("curve-block", "1Gi"))?;
     cluster.wait_ready()?;
     let (sum, before) = (cluster.start_user(ns, None)?, devices(&cluster, "device_id")?);
@@ -65,7 +62,7 @@ fn a_mistyped_class_or_size_costs_no_replica_and_can_be_corrected() -> Result<()
     let small = capacity()?;
     cluster.change("a larger claim", &spec("curve-block", "1280Mi"), || Ok(()))?;
     ensure!(kubectl::field(ns, CLAIM, "{.status.capacity.storage}")? == "1280Mi");
-    wait::until("the device to grow", SOON, || match capacity() {
+    wait::until("the device to grow", || match capacity() {
         Ok(grown) if grown > small => Ok(()),
         other => Err(format!("{other:?}")),
     })?;
@@ -106,13 +103,13 @@ fn a_cluster_returns_with_its_disks_and_keys_after_its_namespace_was_deleted() -
     blank["replaceDisks"] = json!(["small-mds-0"]);
     cluster.apply(&blank)?;
     cluster.wait_operation(&["the only copy"])?;
-    wait::until("the named claim to be deletable", SOON, || {
+    wait::until("the named claim to be deletable", || {
         delete("pvc/data-small-mds-0").map(drop).map_err(|error| format!("{error:#}"))
     })?;
     ensure!(delete(CLAIM).is_err());
 
     workload::delete_pod(&users.0, "user")?;
-    kubectl::run(&["delete", "namespace", ns, "--timeout=5m"])?;
+    kubectl::run(&["delete", "namespace", ns])?;
     kubectl::run(&["create", "namespace", ns])?;
     cluster.apply(&spec)?;
     cluster.wait_ready()?;
@@ -122,5 +119,5 @@ fn a_cluster_returns_with_its_disks_and_keys_after_its_namespace_was_deleted() -
     OwnCluster::verify(&users.0, &sum)?;
 
     cluster.destroy(&users.0)?;
-    kubectl::run(&["wait", "--for=delete", &disk, "--timeout=2m"]).map(drop)
+    kubectl::run(&["wait", "--for=delete", &disk]).map(drop)
 }

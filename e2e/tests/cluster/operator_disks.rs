@@ -5,7 +5,6 @@ use std::fs::{self, File};
 use std::os::unix::fs::{FileExt, symlink};
 use std::path::PathBuf;
 use std::process::Command;
-use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use curve_e2e::kubectl;
@@ -15,7 +14,6 @@ use xtask::cluster::Cluster;
 
 use crate::operator_lifecycle::own_cluster::OwnCluster;
 
-const STARTED: Duration = Duration::from_secs(240);
 const LINKS: &str = "/dev/disk/by-id";
 /// The directory of the Filesystem volumes on their node.
 const DIRECTORY: &str = "/var/lib/curve-e2e-claims";
@@ -77,7 +75,7 @@ fn use_and_destroy(
     let sum = cluster.start_user(ns, None)?;
     change()?;
     ensure!(blank()? == 0, "a disk was not formatted");
-    kubectl::run(&["-n", ns, "delete", "pods", "-l", "curve.io/node-set", "--timeout=120s"])?;
+    kubectl::run(&["-n", ns, "delete", "pods", "-l", "curve.io/node-set"])?;
     OwnCluster::verify(ns, &sum)?;
     cluster.wait_ready()?;
     cluster.destroy(ns)?;
@@ -106,8 +104,8 @@ fn host_devices_are_wiped_only_on_request_and_erased_with_the_cluster() -> Resul
     });
     cluster.apply(&spec)?;
     let logs = ["-n", &cluster.ns, "logs", "small-raw-2"];
-    kubectl::wait_words(&logs, &["wipe-foreign-signatures"], STARTED)?;
-    kubectl::wait_field(&cluster.ns, OwnCluster::OBJECT, "{.status.disks}", "2/3", STARTED)?;
+    kubectl::wait_words(&logs, &["wipe-foreign-signatures"])?;
+    kubectl::wait_field(&cluster.ns, OwnCluster::OBJECT, "{.status.disks}", "2/3")?;
     ensure!(disks[2].head()? == foreign, "the refused disk was written to");
 
     spec["nodeSets"][0]["wipeForeignSignatures"] = json!(true);

@@ -1,15 +1,11 @@
 //! Draining a node that runs an MDS and two chunkservers. The test cordons that node, so it runs
 //! alone.
 
-use std::time::Duration;
-
 use anyhow::{Result, ensure};
 use curve_e2e::{engine, kubectl};
 use serde_json::json;
 
 use crate::operator_lifecycle::own_cluster::OwnCluster;
-
-const NOTICED: Duration = Duration::from_secs(120);
 
 /// Uncordons the node on drop.
 pub struct Cordoned<'a>(pub &'a str);
@@ -38,7 +34,7 @@ fn a_node_is_drained_although_its_mds_goes_first_and_no_other_node_is() -> Resul
         "nodeSets": [{"name": "disks", "count": 6, "device": OwnCluster::directory()}],
     }))?;
     cluster.wait_ready()?;
-    kubectl::wait_ready(ns, "small-", NOTICED)?;
+    kubectl::wait_ready(ns, "small-")?;
     let node = engine::node_of(ns, "small-mds-0")?;
     let other = engine::node_of(ns, "small-mds-1")?;
     let chunkservers_on = |node: &str| {
@@ -49,9 +45,9 @@ fn a_node_is_drained_although_its_mds_goes_first_and_no_other_node_is() -> Resul
     let sum = cluster.start_user(ns, Some(&other))?;
 
     let cordoned = Cordoned(&node);
-    drain(ns, &node, "mds", &["--timeout=120s"])?;
-    kubectl::wait_field(ns, "pdb/small-chunkserver", "{.spec.maxUnavailable}", "0", NOTICED)?;
-    drain(ns, &node, "chunkserver", &["--timeout=180s"])?;
+    drain(ns, &node, "mds", &[])?;
+    kubectl::wait_field(ns, "pdb/small-chunkserver", "{.spec.maxUnavailable}", "0")?;
+    drain(ns, &node, "chunkserver", &[])?;
     ensure!(chunkservers_on(&node)? == 0, "{node} still has chunkservers");
     let second = drain(ns, &other, "chunkserver", &["--dry-run=server", "--timeout=10s"]);
     let refusal = second.err().map(|error| error.to_string()).unwrap_or_default();
@@ -60,6 +56,6 @@ fn a_node_is_drained_although_its_mds_goes_first_and_no_other_node_is() -> Resul
 
     drop(cordoned);
     cluster.wait_ready()?;
-    kubectl::wait_field(ns, "pdb/small-chunkserver", "{.spec.maxUnavailable}", "1", NOTICED)?;
+    kubectl::wait_field(ns, "pdb/small-chunkserver", "{.spec.maxUnavailable}", "1")?;
     cluster.destroy(ns)
 }

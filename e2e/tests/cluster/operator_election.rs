@@ -11,7 +11,6 @@ use xtask::deploy::RELEASE_NAMESPACE;
 use crate::chaos_move::Isolated;
 use crate::operator_lifecycle::leading_operator;
 
-const RECOVERED: Duration = Duration::from_secs(180);
 /// Longer than the Lease, and than the retransmission of a request that the outage has delayed.
 const OBSERVED: Duration = Duration::from_secs(60);
 
@@ -26,7 +25,7 @@ fn restarts(pod: &str) -> Result<u32> {
 #[test]
 #[ignore = "long: it waits for nothing to happen"]
 fn an_isolated_leader_stops_and_returns_as_a_follower() -> Result<()> {
-    engine::wait_healthy(RECOVERED)?;
+    engine::wait_healthy()?;
     let old = leading_operator()?;
     let old_restarts = restarts(&old)?;
     let old_process = engine::find_in_pod(RELEASE_NAMESPACE, "curve-operator", &old)?;
@@ -40,14 +39,14 @@ fn an_isolated_leader_stops_and_returns_as_a_follower() -> Result<()> {
         if pod.node == node && pod.name != old {
             kubectl::run(&["cordon", &node])?;
             let deleted = kubectl::run(&["-n", RELEASE_NAMESPACE, "delete", "pod", &pod.name]);
-            let moved = kubectl::wait_ready(RELEASE_NAMESPACE, "curve-operator", RECOVERED);
+            let moved = kubectl::wait_ready(RELEASE_NAMESPACE, "curve-operator");
             kubectl::run(&["uncordon", &node]).and(deleted).and(moved)?;
         }
     }
 
     let cluster = Cluster::open()?;
     let isolated = Isolated::new(&cluster, index)?;
-    let new = wait::until("another operator to lead", RECOVERED, || match leading_operator() {
+    let new = wait::until("another operator to lead", || match leading_operator() {
         Ok(new) if new != old && !new.is_empty() => Ok(new),
         other => Err(format!("{other:?}")),
     })?;
@@ -58,9 +57,9 @@ fn an_isolated_leader_stops_and_returns_as_a_follower() -> Result<()> {
     drop(isolated);
     std::thread::sleep(OBSERVED);
     ensure!(leading_operator()? == new && restarts(&new)? == new_restarts, "{new} was disturbed");
-    kubectl::wait_ready(RELEASE_NAMESPACE, "curve-operator", RECOVERED)?;
+    kubectl::wait_ready(RELEASE_NAMESPACE, "curve-operator")?;
     // It waits for the API server at its start, so that kubelet's back-off does not grow.
     let restarted = restarts(&old)? - old_restarts;
     ensure!(restarted == 1, "{old} has restarted {restarted} times");
-    engine::wait_healthy(RECOVERED).map(drop)
+    engine::wait_healthy().map(drop)
 }

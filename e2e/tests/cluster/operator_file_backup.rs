@@ -1,15 +1,12 @@
 //! Schedules back up and snapshot a tenant's file claim, and new claims are filled from both. Uses a
 //! CurveCluster of its own, with metaservers.
 
-use std::time::Duration;
-
 use anyhow::{Result, ensure};
 use curve_e2e::kubectl::{self, Namespace};
 use curve_e2e::playground::Directory;
 use curve_e2e::s3_server::S3Server;
 use curve_e2e::{wait, workload};
 
-const SOON: Duration = Duration::from_secs(240);
 const S3_ADDRESS: &str = "10.77.0.254:19401";
 const MESSAGE: &str = r#"jsonpath={.status.conditions[?(@.type=="Ready")].message}"#;
 
@@ -116,7 +113,7 @@ fn a_file_claim_is_restored_from_its_scheduled_backup_and_snapshot() -> Result<(
         all.apply(SECRET, &[("PLACE", place)])?;
     }
     for object in ["curvecluster/own", "curvefilesystem/data"] {
-        kubectl::wait_field(home, object, "{.status.phase}", "Ready", SOON)?;
+        kubectl::wait_field(home, object, "{.status.phase}", "Ready")?;
     }
     workload::claim_of(home, team, "origin", "Filesystem", "64Mi")?;
     all.start_pod("origin")?;
@@ -155,7 +152,7 @@ fn a_file_claim_is_restored_from_its_scheduled_backup_and_snapshot() -> Result<(
 }
 
 fn says(namespace: &str, object: &str, words: &str) -> Result<()> {
-    kubectl::wait_words(&["-n", namespace, "get", object, "-o", MESSAGE], &[words], SOON)
+    kubectl::wait_words(&["-n", namespace, "get", object, "-o", MESSAGE], &[words])
 }
 
 impl Namespaces<'_> {
@@ -181,7 +178,7 @@ impl Namespaces<'_> {
     /// Returns the name of the first snapshot once none is unready.
     fn wait_for_a_snapshot(&self) -> Result<String> {
         let each = "{range .items[*]}{.metadata.name}={.status.readyToUse} {end}";
-        wait::until("a ready snapshot", SOON, || {
+        wait::until("a ready snapshot", || {
             let all =
                 kubectl::field(self.team, "volumesnapshots", each).map_err(|it| it.to_string())?;
             let names = all.split_whitespace().map(|one| one.strip_suffix("=true"));
@@ -195,15 +192,14 @@ impl Namespaces<'_> {
         let Self { home, team } = self;
         let snapshots = || kubectl::exec(home, "own-mds-0", "curve fs snapshot list data");
         ensure!(snapshots()?.matches("backup-").count() == 1, "{}", snapshots()?);
-        kubectl::run(&["-n", home, "delete", "curvebackupschedule/files", "--timeout=4m"])?;
+        kubectl::run(&["-n", home, "delete", "curvebackupschedule/files"])?;
         ensure!(!snapshots()?.contains("backup-"), "{}", snapshots()?);
         directory.bash(&format!(
-            "delete() {{ kubectl delete --timeout=4m \"$@\"; }}
+            "delete() {{ kubectl delete \"$@\"; }}
             for ns in {home} {team}; do delete -n $ns curverestore,pvc,volumesnapshot --all --wait=false; done
             delete -n {team} pod,pvc,volumesnapshot --all; delete sc/{home}"
         ))?;
-        kubectl::wait_field(home, "curvetenant/team", "{.status.used.volumes}", "0", SOON)?;
-        kubectl::run(&["-n", home, "delete", "curvecluster,curvetenant", "--all", "--timeout=4m"])
-            .map(drop)
+        kubectl::wait_field(home, "curvetenant/team", "{.status.used.volumes}", "0")?;
+        kubectl::run(&["-n", home, "delete", "curvecluster,curvetenant", "--all"]).map(drop)
     }
 }

@@ -1,14 +1,10 @@
 //! Follows docs/iscsi.md: the operator serves a claim to an initiator outside the cluster.
 
-use std::time::Duration;
-
 use anyhow::{Result, ensure};
 use curve_e2e::engine::NAMESPACE;
 use curve_e2e::iscsi::PASSWORD;
 use curve_e2e::playground::run;
 use curve_e2e::{engine, kubectl, manual, wait};
-
-const TIMEOUT: Duration = Duration::from_secs(120);
 
 struct Example;
 
@@ -22,7 +18,7 @@ impl Drop for Example {
 
 #[test]
 fn a_claim_is_served_by_two_gateways_and_survives_the_loss_of_one() -> Result<()> {
-    engine::wait_healthy(TIMEOUT)?;
+    engine::wait_healthy()?;
     let example = Example;
     let blocks = manual::sh_blocks(include_str!("../../../docs/iscsi.md"));
     manual::run(&format!("PASSWORD={PASSWORD}\n{}", blocks[0]))?;
@@ -31,7 +27,7 @@ fn a_claim_is_served_by_two_gateways_and_survives_the_loss_of_one() -> Result<()
     // kube-proxy takes a moment to follow the pods.
     let io = |address: &str, command: &str| {
         let url = format!("iscsi://host%{PASSWORD}@{address}/{target}/0");
-        wait::until("a login", TIMEOUT, || run("iscsi-inq", &[&url]).map_err(|e| e.to_string()))?;
+        wait::until("a login", || run("iscsi-inq", &[&url]).map_err(|e| e.to_string()))?;
         run("qemu-io", &["-f", "raw", "-c", command, &url])
     };
     let gateway = |index| {
@@ -50,7 +46,7 @@ fn a_claim_is_served_by_two_gateways_and_survives_the_loss_of_one() -> Result<()
     drop(example);
     let own =
         ["-n", NAMESPACE, "get", "pods,services", "-l", "curve.io/iscsi-target", "-o", "name"];
-    wait::until("the gateways to be gone", TIMEOUT, || match kubectl::run(&own) {
+    wait::until("the gateways to be gone", || match kubectl::run(&own) {
         Ok(names) if names.is_empty() => Ok(()),
         other => Err(format!("{other:?}")),
     })

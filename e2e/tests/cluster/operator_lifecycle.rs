@@ -17,9 +17,6 @@ use xtask::deploy::RELEASE_NAMESPACE;
 
 use own_cluster::OwnCluster;
 
-const READY: Duration = Duration::from_secs(240);
-/// Each restart waits for a healthy cluster and for the settle time.
-const ROLLED: Duration = Duration::from_secs(420);
 const OBJECT: &str = "curvecluster/small";
 const HOST_PATH: &str = "/var/lib/curve-e2e-small";
 const LOG_PATH: &str = "/var/lib/curve-e2e-small-log";
@@ -49,7 +46,7 @@ impl Drop for Leftovers<'_> {
         }
         let patch = r#"{"spec":{"deletionPolicy":"Destroy","destroyConfirmation":"small"}}"#;
         let _ = kubectl::run(&["-n", self.0, "patch", OBJECT, "--type=merge", "-p", patch]);
-        let _ = kubectl::run(&["-n", self.0, "delete", OBJECT, "--timeout=120s"]);
+        let _ = kubectl::run(&["-n", self.0, "delete", OBJECT]);
         let _ = kubectl::run(&["delete", "storageclass", self.0]);
         let label = format!("curve.io/cluster-namespace={}", self.0);
         let _ = kubectl::run(&["delete", "pv", "-l", &label, "--wait=false"]);
@@ -97,8 +94,8 @@ spec:
 }
 
 /// Waits until the operator has reconciled the current spec.
-fn wait_ready(ns: &str, timeout: Duration) -> Result<()> {
-    wait::until("the cluster to be ready", timeout, || {
+fn wait_ready(ns: &str) -> Result<()> {
+    wait::until("the cluster to be ready", || {
         let fields = "{.metadata.generation} {.status.observedGeneration} {.status.phase} \
                       {.status.health} {.status.disks}";
         let seen = kubectl::field(ns, OBJECT, fields).map_err(|error| error.to_string())?;
@@ -129,7 +126,7 @@ fn a_cluster_lives_grows_changes_and_ends_as_its_spec_says() -> Result<()> {
     let _leftovers = Leftovers(ns);
 
     apply(ns, 3, &FIRST)?;
-    wait_ready(ns, READY)?;
+    wait_ready(ns)?;
     let table = kubectl::run(&["-n", ns, "get", "curveclusters"])?;
     ensure!(table.contains("3/3"), "{table}");
     let directory = Directory::create("scale-out")?;
@@ -142,8 +139,8 @@ fn a_cluster_lives_grows_changes_and_ends_as_its_spec_says() -> Result<()> {
     };
     scraped(6)?;
     apply(ns, 4, &FIRST)?;
-    kubectl::wait_field(ns, OBJECT, "{.status.disks}", "4/4", READY)?;
-    wait_ready(ns, READY)?;
+    kubectl::wait_field(ns, OBJECT, "{.status.disks}", "4/4")?;
+    wait_ready(ns)?;
     scraped(7)?;
     drop(prometheus);
 
@@ -178,8 +175,8 @@ fn find_it_again(ns: &str, sum: &str) -> Result<()> {
     ensure!(workload::sum_of(ns, "reader", "/data/x", 16)? == sum, "the volume's data changed");
     workload::delete_pod(ns, "reader")?;
     let volume = kubectl::field(ns, "pvc/kept", "{.spec.volumeName}")?;
-    kubectl::run(&["-n", ns, "delete", "pvc", "kept", "--timeout=60s"])?;
-    kubectl::run(&["wait", "--for=delete", &format!("pv/{volume}"), "--timeout=60s"])?;
+    kubectl::run(&["-n", ns, "delete", "pvc", "kept"])?;
+    kubectl::run(&["wait", "--for=delete", &format!("pv/{volume}")])?;
     Ok(())
 }
 
@@ -192,7 +189,7 @@ fn roll(ns: &str) -> Result<()> {
     on_every_node(&["images", "tag", "--force", &own, OTHER_IMAGE])?;
     apply(ns, 4, &SECOND)?;
     let mut killed = false;
-    let deadline = std::time::Instant::now() + ROLLED;
+    let deadline = std::time::Instant::now() + wait::deadline();
     loop {
         let seen = pods(ns, ROLL_FIELDS)?;
         let [ready, images, cpu] = seen.split('|').collect::<Vec<_>>()[..] else { bail!("{seen}") };
@@ -206,13 +203,10 @@ fn roll(ns: &str) -> Result<()> {
             kill_leading_operator()?;
             killed = true;
         }
-        ensure!(
-            std::time::Instant::now() < deadline,
-            "after {ROLLED:?} pods run {images} with {cpu}"
-        );
+        ensure!(std::time::Instant::now() < deadline, "pods still run {images} with {cpu}");
         std::thread::sleep(Duration::from_secs(1));
     }
-    wait_ready(ns, READY)?;
+    wait_ready(ns)?;
     let events = kubectl::run(&["-n", ns, "get", "events", "-o", "jsonpath={.items[*].reason}"])?;
     ensure!(events.contains("RollingUpdate") && events.contains("Ready"), "{events}");
     let label = "app.kubernetes.io/component=mds";
@@ -236,7 +230,7 @@ pub fn kill_leading_operator() -> Result<()> {
     let now = ["--grace-period=0", "--force", "--wait=false"];
     let delete = ["-n", RELEASE_NAMESPACE, "delete", "pod", &leader];
     kubectl::run(&[&delete[..], &now].concat())?;
-    wait::until("another operator to lead", Duration::from_secs(60), || match leading_operator() {
+    wait::until("another operator to lead", || match leading_operator() {
         Ok(now) if now != leader && !now.is_empty() => Ok(()),
         other => Err(format!("{other:?}")),
     })
@@ -251,7 +245,7 @@ fn scrub_in_windows(ns: &str) -> Result<()> {
     };
     set("0 1 * * *")?;
     let status = ["-n", ns, "exec", "small-mds-0", "--", "curve", "scrub", "status"];
-    wait::until("the windows of scrubs", READY, || match kubectl::run(&status) {
+    wait::until("the windows of scrubs", || match kubectl::run(&status) {
         Ok(said) if said.contains("\"0 1 * * *\" (UTC), 5.0 h each") => Ok(()),
         other => Err(format!("{other:?}")),
     })?;
@@ -259,26 +253,26 @@ fn scrub_in_windows(ns: &str) -> Result<()> {
     ensure!(format!("{refused:#}").contains("spec.scrub.schedule"), "{refused:#}");
     set("0 25 * * *")?;
     let progressing = "{.status.conditions[?(@.type==\"Progressing\")].reason}";
-    kubectl::wait_field(ns, OBJECT, progressing, "ScrubRefused", READY)?;
+    kubectl::wait_field(ns, OBJECT, progressing, "ScrubRefused")?;
     set("0 2 * * *")?;
-    wait_ready(ns, READY)
+    wait_ready(ns)
 }
 
 /// Without a `deletionPolicy`, deletion retains the data, and a re-created cluster reuses it.
 fn keep_and_return(ns: &str, id: &str) -> Result<()> {
-    kubectl::run(&["-n", ns, "delete", OBJECT, "--timeout=120s"])?;
-    wait::until("the pods to stop", READY, || match pods(ns, "{.items[*].metadata.name}") {
+    kubectl::run(&["-n", ns, "delete", OBJECT])?;
+    wait::until("the pods to stop", || match pods(ns, "{.items[*].metadata.name}") {
         Ok(names) if names.is_empty() => Ok(()),
         Ok(names) => Err(names),
         Err(error) => Err(error.to_string()),
     })?;
     apply(ns, 3, &SECOND)?;
-    kubectl::wait_field(ns, OBJECT, "{.status.phase}", "Failed", READY)?;
+    kubectl::wait_field(ns, OBJECT, "{.status.phase}", "Failed")?;
     let message =
         kubectl::field(ns, OBJECT, "{.status.conditions[?(@.type==\"Progressing\")].message}")?;
     ensure!(message.contains("restore the original count"), "{message}");
     apply(ns, 4, &SECOND)?;
-    wait_ready(ns, READY)?;
+    wait_ready(ns)?;
     let again = kubectl::field(ns, OBJECT, "{.status.clusterId}")?;
     ensure!(again == id, "the cluster was {id} and is {again}");
     Ok(())
@@ -288,9 +282,9 @@ fn keep_and_return(ns: &str, id: &str) -> Result<()> {
 fn destroy(ns: &str) -> Result<()> {
     let patch = r#"{"spec":{"deletionPolicy":"Destroy","destroyConfirmation":"small"}}"#;
     kubectl::run(&["-n", ns, "patch", OBJECT, "--type=merge", "-p", patch])?;
-    kubectl::run(&["-n", ns, "delete", OBJECT, "--timeout=180s"])?;
+    kubectl::run(&["-n", ns, "delete", OBJECT])?;
     let label = format!("curve.io/cluster-namespace={ns}");
-    wait::until("the volumes to go", READY, || {
+    wait::until("the volumes to go", || {
         match kubectl::run(&["get", "pv", "-l", &label, "-o", "name"]) {
             Ok(names) if names.is_empty() => Ok(()),
             Ok(names) => Err(names),
@@ -315,7 +309,7 @@ spec:
   - {{name: log, hostPath: {{path: {LOG_PATH}}}}}
 "
     ))?;
-    kubectl::wait_field(ns, "pod/look", "{.status.phase}", "Succeeded", READY)?;
+    kubectl::wait_field(ns, "pod/look", "{.status.phase}", "Succeeded")?;
     let left = kubectl::run(&["-n", ns, "logs", "look"])?;
     ensure!(!left.contains(ns), "left on node1: {left}");
     let kept =
@@ -347,20 +341,20 @@ fn a_cluster_outlives_its_users_and_its_keys_outlive_its_namespace() -> Result<(
     };
     let before = identity()?;
     cluster.start_user(users, None)?;
-    kubectl::wait_field(ns, OBJECT, "{.status.inUse}", "true", READY)?;
+    kubectl::wait_field(ns, OBJECT, "{.status.inUse}", "true")?;
 
     kubectl::run(&["delete", "namespace", ns, "--wait=false"])?;
     let namespace = format!("namespace/{ns}");
     let conditions = ["get", &namespace, "-o", "jsonpath={.status.conditions[*].message}"];
-    kubectl::wait_words(&conditions, &["are in use"], READY)?;
+    kubectl::wait_words(&conditions, &["are in use"])?;
     let progressing = format!("jsonpath={}", OwnCluster::PROGRESSING);
     let progressing = ["-n", ns, "get", OBJECT, "-o", &progressing];
-    kubectl::wait_words(&progressing, &[&format!("pod {users}/user")], READY)?;
+    kubectl::wait_words(&progressing, &[&format!("pod {users}/user")])?;
     let sum = workload::write_random(users, "user", "/data/x", 8)?;
 
     let volume = kubectl::field(users, "pvc/data", "{.spec.volumeName}")?;
     workload::delete_pod(users, "user")?;
-    kubectl::run(&["wait", "--for=delete", &namespace, "--timeout=300s"])?;
+    kubectl::run(&["wait", "--for=delete", &namespace])?;
     let attachments = kubectl::run(&["get", "volumeattachments"])?;
     ensure!(!attachments.contains(&volume), "{attachments}");
 
@@ -410,14 +404,14 @@ provisioner: file.csi.curve.io
 parameters: {{cluster: {ns}/small, fileSystem: shared}}
 "
     ))?;
-    kubectl::wait_field(ns, "curvefilesystem/shared", "{.status.phase}", "Ready", READY)?;
+    kubectl::wait_field(ns, "curvefilesystem/shared", "{.status.phase}", "Ready")?;
     workload::claim_of(&class, ns, "files", "Filesystem", "32Mi")?;
     workload::pod(ns, "files", "files", "Filesystem", None)?;
     workload::wait_running(ns, "files")?;
     let read = kubectl::exec(ns, "files", "echo stored >/data/x && sync /data/x && cat /data/x")?;
     ensure!(read.trim() == "stored", "{read}");
     workload::delete_pod(ns, "files")?;
-    kubectl::run(&["-n", ns, "delete", "pvc", "files", "--timeout=60s"])?;
+    kubectl::run(&["-n", ns, "delete", "pvc", "files"])?;
     kubectl::run(&["delete", "storageclass", &class])?;
     cluster.destroy(ns)
 }

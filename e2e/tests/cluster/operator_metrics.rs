@@ -2,7 +2,6 @@
 
 use std::collections::BTreeSet;
 use std::path::Path;
-use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
 use curve_e2e::facts::Facts;
@@ -16,9 +15,6 @@ use xtask::deploy::RELEASE_NAMESPACE;
 /// Selects the running Curve pods.
 const RUNNING: [&str; 4] =
     ["-l", "app.kubernetes.io/name=curve", "--field-selector", "status.phase=Running"];
-const RECOVERED: Duration = Duration::from_secs(120);
-/// A CSI driver exports an RPC counter only after the first such call since it started.
-const ASKED: Duration = Duration::from_secs(60);
 const COMPONENTS: [&str; 6] =
     ["agent", "chunkserver", "csi-controller", "csi-node", "mds", "operator"];
 /// The holder has no metrics port, only a Unix socket for its node's agent.
@@ -70,14 +66,13 @@ fn keeps_released_metrics(pod: &Pod, scraped: &Exposition) -> Result<()> {
 fn check(pod: &Pod, tls: &Path, stranger: &Path) -> Result<()> {
     let address = pod.metrics_address()?;
     let (role, name, label) = expected(pod)?;
-    let scraped =
-        wait::until(&format!("{name} {label} of {}", pod.name), ASKED, || {
-            match scrape(address, role, tls) {
-                Ok(found) if found.sum(name, label).is_some() => Ok(found),
-                Ok(_) => Err("it is not among the metrics".to_owned()),
-                Err(error) => Err(format!("{error:#}")),
-            }
-        })?;
+    let scraped = wait::until(&format!("{name} {label} of {}", pod.name), || {
+        match scrape(address, role, tls) {
+            Ok(found) if found.sum(name, label).is_some() => Ok(found),
+            Ok(_) => Err("it is not among the metrics".to_owned()),
+            Err(error) => Err(format!("{error:#}")),
+        }
+    })?;
     keeps_released_metrics(pod, &scraped)?;
     let refused = scrape(address, role, stranger);
     ensure!(refused.is_err(), "{} answered a certificate of another authority", pod.name);
@@ -86,7 +81,7 @@ fn check(pod: &Pod, tls: &Path, stranger: &Path) -> Result<()> {
 
 #[test]
 fn every_pod_serves_its_metrics_to_certificates_of_its_own_authority() -> Result<()> {
-    engine::wait_healthy(RECOVERED)?;
+    engine::wait_healthy()?;
     let directory = Directory::create("scrape")?;
     let cluster = issue(engine::NAMESPACE, &format!("{}-ca", engine::CLUSTER))?;
     let release = issue(RELEASE_NAMESPACE, "curve-system-ca")?;

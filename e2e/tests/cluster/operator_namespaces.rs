@@ -2,7 +2,7 @@
 //! bucket, and from a standby. The long form has 50 claims.
 
 use std::collections::BTreeSet;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use anyhow::{Result, ensure};
 use curve_e2e::engine::{CLUSTER, NAMESPACE};
@@ -13,7 +13,6 @@ use curve_e2e::s3_server::S3Server;
 use curve_e2e::{wait, workload};
 
 const ADDRESS: &str = "10.77.0.254:19402";
-const SOON: Duration = Duration::from_secs(900);
 const MESSAGE: &str = "jsonpath={.status.conditions[0].message}";
 const S3: &str = "{bucket: backups, endpoint: 'http://ADDRESS', credentialsSecret: group-keys}";
 
@@ -66,13 +65,13 @@ struct Leftovers;
 impl Drop for Leftovers {
     fn drop(&mut self) {
         let objects = "curvesnapshotschedule,curvebackupschedule,curvestandby";
-        let _ = kubectl::run(&["-n", NAMESPACE, "delete", objects, "group", "--timeout=3m"]);
+        let _ = kubectl::run(&["-n", NAMESPACE, "delete", objects, "group"]);
         let _ = kubectl::run(&["-n", NAMESPACE, "delete", "secret/group-keys"]);
     }
 }
 
 fn says(namespace: &str, object: &str, words: &str) -> Result<()> {
-    kubectl::wait_words(&["-n", namespace, "get", object, "-o", MESSAGE], &[words], SOON)
+    kubectl::wait_words(&["-n", namespace, "get", object, "-o", MESSAGE], &[words])
 }
 
 /// What a restore must keep of each claim.
@@ -85,9 +84,9 @@ fn manifests(namespace: &str) -> Result<String> {
 /// Waits for the snapshots of the first run. Those of one instant have the same time in the MDS.
 fn ensure_one_instant(namespace: &str, count: usize) -> Result<()> {
     let message = format!("{count} claims are selected");
-    kubectl::wait_words(&["-n", namespace, "get", "volumesnapshots"], &["claim-1-"], SOON)?;
+    kubectl::wait_words(&["-n", namespace, "get", "volumesnapshots"], &["claim-1-"])?;
     let each = r#"{range .items[*]}{.status.readyToUse} {.spec.volumeSnapshotRef.name} {.status.creationTime}{"\n"}{end}"#;
-    let first = wait::until("ready snapshots", SOON, || {
+    let first = wait::until("ready snapshots", || {
         let all = kubectl::field(namespace, "volumesnapshotcontents", each).unwrap_or_default();
         let own = all.lines().filter_map(|line| line.strip_prefix("true claim-"));
         let mut runs =
@@ -106,7 +105,7 @@ fn ensure_only_the_copy_lacks_backups(shop: &str, copy: &str) -> Result<()> {
         "AWS_ACCESS_KEY_ID=curve AWS_SECRET_ACCESS_KEY=secret \
          curve backup missing --bucket backups --endpoint http://{ADDRESS} 2>&1; echo status $?"
     );
-    wait::until("the claims without a backup", Duration::from_secs(60), || {
+    wait::until("the claims without a backup", || {
         let said = kubectl::exec(NAMESPACE, "demo-mds-0", &missing).map_err(|it| it.to_string())?;
         let lists = |namespace| said.contains(&format!("{namespace}/claim-1"));
         (lists(copy) && !lists(shop) && said.ends_with("status 1\n")).then_some(()).ok_or(said)
@@ -133,7 +132,7 @@ fn one_object_restores_all_claims_of_a_namespace() -> Result<()> {
     )?;
     workload::pod(shop, "pod", "claim-1", "Block", None)?;
     let bound = "--for=jsonpath={.status.phase}=Bound";
-    kubectl::run(&["-n", shop, "wait", "pvc", "--all", bound, "--timeout=5m"])?;
+    kubectl::run(&["-n", shop, "wait", "pvc", "--all", bound])?;
     let leftovers = Leftovers;
     for place in [NAMESPACE, shop, copy] {
         apply(KEYS, place)?;
@@ -151,7 +150,7 @@ fn one_object_restores_all_claims_of_a_namespace() -> Result<()> {
     for (place, source) in [(drill, "standby: curve/group"), (copy, "s3: S3")] {
         let began = Instant::now();
         apply(&RESTORE.replace("SOURCE", source), place)?;
-        kubectl::wait_field(place, restore, "{.status.phase}", "Ready", SOON)?;
+        kubectl::wait_field(place, restore, "{.status.phase}", "Ready")?;
         println!("{count} claims from {source}: {:.1?}", began.elapsed());
         ensure!(manifests(place)? == manifests(shop)?, "{}", manifests(place)?);
         workload::pod(place, "pod", "claim-1", "Block", None)?;

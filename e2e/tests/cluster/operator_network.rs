@@ -14,7 +14,6 @@ use xtask::deploy::RELEASE_NAMESPACE;
 use crate::operator_changes::start_file_user;
 use crate::operator_lifecycle::own_cluster::OwnCluster;
 
-const SOON: Duration = Duration::from_secs(180);
 const NODES: [u8; 3] = [1, 2, 3];
 
 /// An address on every node, with the node's number in place of `N`. Removed on drop.
@@ -76,7 +75,7 @@ fn mistype(cluster: &OwnCluster, spec: &Value, range: &str, words: &[&str]) -> R
     spec["network"] = network(&[range]);
     cluster.apply(&spec)?;
     let (ns, path) = (cluster.ns.as_str(), format!("jsonpath={}", OwnCluster::PROGRESSING));
-    kubectl::wait_words(&["-n", ns, "get", OwnCluster::OBJECT, "-o", &path], words, SOON)?;
+    kubectl::wait_words(&["-n", ns, "get", OwnCluster::OBJECT, "-o", &path], words)?;
     // This is longer than a rolling update waits between two servers.
     std::thread::sleep(Duration::from_secs(20));
     let moved = kubectl::field(ns, "pods", "{.items[*].spec.hostNetwork}")?;
@@ -118,10 +117,10 @@ fn a_running_cluster_moves_to_a_storage_network_despite_two_wrong_ranges() -> Re
     back_up(ns)?;
 
     workload::delete_pod(ns, "files")?;
-    kubectl::run(&["-n", ns, "delete", "pvc", "files", "--timeout=60s"])?;
+    kubectl::run(&["-n", ns, "delete", "pvc", "files"])?;
     let destroy = r#"{"spec":{"deletionPolicy":"Destroy"}}"#;
     kubectl::run(&["-n", ns, "patch", "curvefilesystem/files", "--type=merge", "-p", destroy])?;
-    kubectl::run(&["-n", ns, "delete", "curvefilesystem/files", "--timeout=120s"])?;
+    kubectl::run(&["-n", ns, "delete", "curvefilesystem/files"])?;
     cluster.destroy(ns)
 }
 
@@ -148,11 +147,11 @@ fn serve_over_iscsi(ns: &str) -> Result<()> {
     });
     kubectl::apply(&target.to_string())?;
     let object = "curveiscsitarget/vms";
-    kubectl::wait_field(ns, object, "{.status.phase}", "Ready", SOON)?;
+    kubectl::wait_field(ns, object, "{.status.phase}", "Ready")?;
     let url = kubectl::field(ns, object, "iscsi://{.status.portal}/{.status.targets[0]}/0")?;
-    wait::until("a login", SOON, || run("iscsi-inq", &[&url]).map_err(|e| e.to_string()))?;
+    wait::until("a login", || run("iscsi-inq", &[&url]).map_err(|e| e.to_string()))?;
     run("qemu-io", &["-f", "raw", "-c", "write -P 7 1M 3M", "-c", "read -P 7 1M 3M", &url])?;
-    kubectl::run(&["-n", ns, "delete", object, "--cascade=foreground", "--timeout=120s"]).map(drop)
+    kubectl::run(&["-n", ns, "delete", object, "--cascade=foreground"]).map(drop)
 }
 
 fn back_up(ns: &str) -> Result<()> {
@@ -172,8 +171,8 @@ fn back_up(ns: &str) -> Result<()> {
     kubectl::apply(&schedule.to_string())?;
     let (object, messages) =
         ("curvebackupschedule/all", "jsonpath={.status.conditions[*].message}");
-    kubectl::wait_words(&["-n", ns, "get", object, "-o", messages], &["succeeded"], SOON)?;
-    kubectl::run(&["-n", ns, "delete", object, "--timeout=120s"]).map(drop)
+    kubectl::wait_words(&["-n", ns, "get", object, "-o", messages], &["succeeded"])?;
+    kubectl::run(&["-n", ns, "delete", object]).map(drop)
 }
 
 /// The agents are on the host network until this is dropped.
@@ -192,15 +191,9 @@ impl HostAgents {
              --set agent.hostNetwork={host_network}"
         ))?;
         let (ns, agents) = (RELEASE_NAMESPACE, "app.kubernetes.io/component=agent");
-        kubectl::run(&["-n", ns, "delete", "pods", "-l", agents, "--timeout=120s"])?;
-        kubectl::wait_field(
-            ns,
-            "daemonset/curve-agent",
-            "{.status.updatedNumberScheduled}",
-            "3",
-            SOON,
-        )?;
-        kubectl::wait_ready(ns, "curve-agent", SOON)
+        kubectl::run(&["-n", ns, "delete", "pods", "-l", agents])?;
+        kubectl::wait_field(ns, "daemonset/curve-agent", "{.status.updatedNumberScheduled}", "3")?;
+        kubectl::wait_ready(ns, "curve-agent")
     }
 }
 
@@ -222,13 +215,13 @@ fn agents_on_the_host_network_use_servers_that_leave_an_unreachable_ipv6_range()
     // The servers reach each other, but the pod network has no IPv6.
     let messages = "jsonpath={.status.conditions[*].message}";
     let status = ["-n", ns, "get", OwnCluster::OBJECT, "-o", messages];
-    kubectl::wait_words(&status, &["4 servers are unreachable", "at [fd78::"], SOON)?;
+    kubectl::wait_words(&status, &["4 servers are unreachable", "at [fd78::"])?;
 
     spec["network"] = network(&["10.78.0.0/24"]);
     cluster.apply(&spec)?;
     cluster.wait_ready()?;
     let sum = cluster.start_user(ns, None)?;
-    kubectl::run(&["-n", ns, "delete", "pods", "-l", "curve.io/node-set", "--timeout=120s"])?;
+    kubectl::run(&["-n", ns, "delete", "pods", "-l", "curve.io/node-set"])?;
     OwnCluster::verify(ns, &sum)?;
     let connections = data_connections()?;
     ensure!(connections.iter().flatten().all(|ip| ip.starts_with("10.78.0.")), "{connections:?}");

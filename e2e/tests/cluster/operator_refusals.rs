@@ -1,12 +1,8 @@
 //! Invalid specs on a real API server. The schema rejects what it can at admission; the operator
 //! reports the rest in a condition and an event.
 
-use std::time::Duration;
-
 use anyhow::{Result, ensure};
 use curve_e2e::kubectl::{self, Namespace};
-
-const TOLD: Duration = Duration::from_secs(60);
 
 fn cluster(namespace: &str, name: &str, spec: &str) -> String {
     format!(
@@ -66,13 +62,13 @@ fn an_unschedulable_cluster_reports_not_enough_nodes() -> Result<()> {
     kubectl::apply(&cluster(ns, "nowhere", &spec))?;
     let object = "curvecluster/nowhere";
     let reason = "{.status.conditions[?(@.type==\"Progressing\")].reason}";
-    kubectl::wait_field(ns, object, reason, "NotEnoughNodes", TOLD)?;
+    kubectl::wait_field(ns, object, reason, "NotEnoughNodes")?;
     let message =
         kubectl::field(ns, object, "{.status.conditions[?(@.type==\"Progressing\")].message}")?;
     ensure!(message.contains("0 of 3 pods of a are placed: 0 nodes can be used"), "{message}");
-    kubectl::wait_field(ns, object, "{.status.phase}", "Pending", TOLD)?;
+    kubectl::wait_field(ns, object, "{.status.phase}", "Pending")?;
     let events = kubectl::run(&["-n", ns, "get", "events", "-o", "jsonpath={.items[*].reason}"])?;
     ensure!(events.contains("NotEnoughNodes"), "{events}");
-    kubectl::run(&["-n", ns, "delete", object, "--timeout=60s"])?;
+    kubectl::run(&["-n", ns, "delete", object])?;
     Ok(())
 }

@@ -10,7 +10,7 @@ use anyhow::{Context, Result, ensure};
 use curve_e2e::{kubectl, verifier, workload};
 use xtask::deploy::RELEASE_NAMESPACE;
 
-use self::fixture::{Fixture, MOUNTING, SLOW};
+use self::fixture::{Fixture, MOUNTING};
 use crate::chart_upgrade::upgrade;
 
 type Step = (&'static str, fn(&mut Fixture) -> Result<()>);
@@ -59,7 +59,7 @@ fn run(kernel: &str, more: [Step; 2]) -> Result<()> {
     fixture.delete_pods(&["block", "files", "raw"])?;
     fixture
         .run("for _ in $(seq 60); do ls /sys/block/nbd*/pid || exit 0; sleep 1; done; exit 1")?;
-    let delete = ["-n", fixture.ns(), "delete", "--timeout=3m", "--ignore-not-found", "pvc"];
+    let delete = ["-n", fixture.ns(), "delete", "--ignore-not-found", "pvc"];
     kubectl::run(&[&delete[..], &["block", "files", "raw", "filler"]].concat()).map(drop)
 }
 
@@ -85,7 +85,7 @@ fn growth(fixture: &mut Fixture) -> Result<()> {
     verifier::start(ns, "block")?;
     let patch = r#"{"spec":{"resources":{"requests":{"storage":"192Mi"}}}}"#;
     kubectl::run(&["-n", ns, "patch", "pvc", "block", "--type=merge", "-p", patch])?;
-    kubectl::wait_field(ns, "pvc/block", "{.status.capacity.storage}", "192Mi", SLOW)?;
+    kubectl::wait_field(ns, "pvc/block", "{.status.capacity.storage}", "192Mi")?;
     let df = fixture.exec("block", "df -m --output=source,fstype,size /data | tail -n 1")?;
     let fields: Vec<&str> = df.split_whitespace().collect();
     ensure!(df.starts_with("/dev/nbd") && fields[1] == "ext4", "{df}");
@@ -130,7 +130,7 @@ fn full_pool(fixture: &mut Fixture) -> Result<()> {
     let fill = "dd if=/dev/urandom of=/dev/data bs=1M oflag=direct >/dev/null 2>&1 &";
     fixture.exec("filler", fill)?;
     let status = ["-n", ns, "exec", "small-mds-0", "--", "curve", "status", "-o", "json"];
-    kubectl::wait_words(&status, &["is full:"], SLOW)?;
+    kubectl::wait_words(&status, &["is full:"])?;
     let write = "(dd if=/dev/urandom of=/data/more bs=1M count=80 oflag=direct conv=fsync; \
         echo $? >/tmp/status) >/dev/null 2>&1 &";
     fixture.exec("block", write)?;

@@ -12,7 +12,6 @@ use xtask::deploy::RELEASE_NAMESPACE;
 
 use crate::operator_lifecycle::own_cluster::OwnCluster;
 
-const DONE: Duration = Duration::from_secs(1200);
 const VOLUMES_PER_POD: usize = 20;
 /// Ten times the count may take this many times as long: the sidecars' rate limits allow a burst.
 const TIME_FACTOR_MAX: u32 = 15;
@@ -21,7 +20,7 @@ const TIME_FACTOR_MAX: u32 = 15;
 fn create(ns: &str, items: Vec<Value>, kind: &str, phase: &str, total: usize) -> Result<Duration> {
     let began = Instant::now();
     kubectl::apply(&json!({"apiVersion": "v1", "kind": "List", "items": items}).to_string())?;
-    wait::until(&format!("{total} {kind} to be {phase}"), DONE, || {
+    wait::until(&format!("{total} {kind} to be {phase}"), || {
         std::thread::sleep(began.elapsed() / 50);
         match kubectl::run(&["-n", ns, "get", kind, "-l", "scale"])
             .map(|table| table.matches(phase).count())
@@ -138,7 +137,7 @@ fn time_memory_and_descriptors_grow_no_faster_than_the_claims() -> Result<()> {
         ensure!(total[n] <= first[n] * TIME_FACTOR_MAX);
         ensure!(many.iter().all(|(kind, usage)| usage[n] <= few[kind][n] * 10));
     }
-    wait::until("all volumes to be deleted", DONE, || {
+    wait::until("all volumes to be deleted", || {
         std::thread::sleep(Duration::from_secs(10));
         match cluster.status() {
             Ok(status) if status["pools"][0]["provisioned"] == 0 => Ok(()),
@@ -176,7 +175,7 @@ impl Drop for FakeNodes {
 
 /// Waits until this many objects of `kind` in the operator's namespace are named after fake Nodes.
 fn wait_for_objects(kind: &str, count: usize) -> Result<()> {
-    wait::until(&format!("{count} {kind} of fake Nodes"), DONE, || {
+    wait::until(&format!("{count} {kind} of fake Nodes"), || {
         std::thread::sleep(Duration::from_secs(5));
         let table = kubectl::run(&["-n", RELEASE_NAMESPACE, "get", kind]);
         match table.map(|table| table.matches("fake-").count()) {
@@ -203,7 +202,7 @@ fn listed_bytes() -> Result<f64> {
 #[test]
 #[ignore = "long"]
 fn the_operator_lists_no_more_with_1000_nodes_than_with_3() -> Result<()> {
-    engine::wait_settled(DONE)?;
+    engine::wait_settled()?;
     let measure = |what: &str| -> Result<f64> {
         let before = listed_bytes()?;
         for round in 0..12 {
@@ -224,7 +223,7 @@ fn the_operator_lists_no_more_with_1000_nodes_than_with_3() -> Result<()> {
     let many = measure("1,003 nodes")?;
     drop(nodes);
     wait_for_objects("secrets", 0)?;
-    wait::until("the pods of fake Nodes to be deleted", DONE, || {
+    wait::until("the pods of fake Nodes to be deleted", || {
         std::thread::sleep(Duration::from_secs(5));
         let pending = ["get", "pods", "-o", "name", "--field-selector=spec.nodeName="];
         match kubectl::run(&[&["-n", RELEASE_NAMESPACE][..], &pending].concat()) {
@@ -234,5 +233,5 @@ fn the_operator_lists_no_more_with_1000_nodes_than_with_3() -> Result<()> {
     })?;
     // Kubernetes taints the new Nodes meanwhile, which triggers more rounds.
     ensure!(many <= few * 10.0, "{many} bytes instead of {few}");
-    engine::wait_settled(DONE).map(drop)
+    engine::wait_settled().map(drop)
 }

@@ -1,15 +1,12 @@
 //! Tenants, and a file system with a shared cache and lifecycle rules, through their custom
 //! resources. Uses a CurveCluster of its own.
 
-use std::time::Duration;
-
 use anyhow::{Result, ensure};
 use curve_e2e::kubectl::{self, Namespace};
 use curve_e2e::playground::Directory;
 use curve_e2e::s3_server::S3Server;
 use curve_e2e::workload;
 
-const SOON: Duration = Duration::from_secs(240);
 const S3_ADDRESS: &str = "10.77.0.254:19004";
 
 /// `HOME` has the cluster and belongs to the default tenant; `TEAM` belongs to the tenant `team`.
@@ -149,20 +146,19 @@ fn a_tenant_gets_its_quota_and_policies_and_nothing_of_others() -> Result<()> {
     for driver in ["block", "file"] {
         let name = format!("large-{driver}");
         all.claim(team, &name, driver, "40Mi")?;
-        kubectl::wait_event(team, &name, &["40 MiB requested, 64 MiB of 100 MiB used"], SOON)?;
+        kubectl::wait_event(team, &name, &["40 MiB requested, 64 MiB of 100 MiB used"])?;
     }
-    kubectl::wait_field(home, "curvetenant/team", "{.status.used.volumes}", "2", SOON)?;
+    kubectl::wait_field(home, "curvetenant/team", "{.status.used.volumes}", "2")?;
     ensure!(!kubectl::field(home, "secret/curve-tenant-team", r"{.data.tls\.crt}")?.is_empty());
     all.refuses_crossings()?;
     directory.bash(&format!(
-        "delete() {{ kubectl delete --timeout=4m \"$@\"; }}
+        "delete() {{ kubectl delete \"$@\"; }}
         empty() {{ delete -n $1 pod,pvc,volumesnapshot,curvewarmup --all; }}
         empty {home}; delete pv/{home}-{{mounted,raw,files}}
         empty {team}; delete sc/{home}-{{block,file}}"
     ))?;
-    kubectl::wait_field(home, "curvetenant/team", "{.status.used.volumes}", "0", SOON)?;
-    kubectl::run(&["-n", home, "delete", "curvecluster,curvetenant", "--all", "--timeout=4m"])
-        .map(drop)
+    kubectl::wait_field(home, "curvetenant/team", "{.status.used.volumes}", "0")?;
+    kubectl::run(&["-n", home, "delete", "curvecluster,curvetenant", "--all"]).map(drop)
 }
 
 impl Namespaces<'_> {
@@ -177,7 +173,7 @@ impl Namespaces<'_> {
     }
 
     fn wait_ready(&self, object: &str) -> Result<()> {
-        kubectl::wait_field(self.home, object, "{.status.phase}", "Ready", SOON)
+        kubectl::wait_field(self.home, object, "{.status.phase}", "Ready")
     }
 
     fn claim(&self, namespace: &str, name: &str, driver: &str, size: &str) -> Result<()> {
@@ -188,7 +184,7 @@ impl Namespaces<'_> {
         self.apply(TENANT, &[("quota:", "pools: [fast], quota:")])?;
         let message = "-o=jsonpath={.status.conditions[*].message}";
         let get = ["-n", self.home, "get", "curvefilesystem/data", message];
-        kubectl::wait_words(&get, &["may not use pool \"default\": expected one of fast"], SOON)?;
+        kubectl::wait_words(&get, &["may not use pool \"default\": expected one of fast"])?;
         let listed = kubectl::exec(self.home, "own-mds-0", "curve fs list -o json")?;
         ensure!(!listed.contains("\"data\""), "{listed}");
         Ok(())
@@ -201,9 +197,9 @@ impl Namespaces<'_> {
         workload::wait_running(team, "files")?;
         let sum = workload::write_random(team, "files", "/data/file", 2)?;
         let du = ["-n", home, "exec", "own-mds-0", "--", "curve", "fs", "du", "data", "-o", "json"];
-        kubectl::wait_words(&du, &["\"bucket_bytes\": 2097152"], SOON)?;
+        kubectl::wait_words(&du, &["\"bucket_bytes\": 2097152"])?;
         self.apply(WARMUP, &[])?;
-        kubectl::wait_event(home, "all", &["1 of 1 files, 2 MiB of 2 MiB"], SOON)?;
+        kubectl::wait_event(home, "all", &["1 of 1 files, 2 MiB of 2 MiB"])?;
         kubectl::exec(team, "files", "rm /data/file && mv /data/.curve-trash/*/file /data")?;
         ensure!(workload::sum_of(team, "files", "/data/file", 2)? == sum);
         Ok(())
@@ -212,9 +208,9 @@ impl Namespaces<'_> {
     fn refuses_crossings(&self) -> Result<()> {
         let (Self { home, team }, refusal) = (self, &["does not belong to tenant \"default\""]);
         self.claim(home, "dynamic", "file", "1Mi")?;
-        kubectl::wait_event(home, "dynamic", refusal, SOON)?;
+        kubectl::wait_event(home, "dynamic", refusal)?;
         self.apply(SNAPSHOT, &[])?;
-        kubectl::wait_field(team, "volumesnapshot/one", "{.status.readyToUse}", "true", SOON)?;
+        kubectl::wait_field(team, "volumesnapshot/one", "{.status.readyToUse}", "true")?;
         let volume = kubectl::field(team, "pvc/block", "pv/{.spec.volumeName}")?;
         let handle = &*kubectl::field(team, &volume, "{.spec.csi.volumeHandle}")?;
         for (name, mode, driver, handle, more) in [
@@ -234,7 +230,7 @@ impl Namespaces<'_> {
             )?;
             workload::claim_of("static", home, name, mode, "32Mi")?;
             workload::pod(home, name, name, mode, None)?;
-            kubectl::wait_event(home, name, refusal, SOON)?;
+            kubectl::wait_event(home, name, refusal)?;
             workload::delete_pod(home, name)?;
         }
         let content = kubectl::field(
@@ -246,7 +242,7 @@ impl Namespaces<'_> {
             STATIC_SNAPSHOT,
             &[("HANDLE", &kubectl::field(team, &content, "{.status.snapshotHandle}")?)],
         )?;
-        kubectl::wait_event(home, "restored", refusal, SOON)?;
+        kubectl::wait_event(home, "restored", refusal)?;
         self.refuses_the_deletion_of_the_snapshot()
     }
 
@@ -263,9 +259,9 @@ impl Namespaces<'_> {
         let logs =
             "-n curve-system logs -l app.kubernetes.io/component=csi-controller --all-containers";
         let logs = Vec::from_iter(logs.split(' ').chain(["--tail=200"]));
-        kubectl::wait_words(&logs, &[&format!("{home}, whose tenant does not own it")], SOON)?;
+        kubectl::wait_words(&logs, &[&format!("{home}, whose tenant does not own it")])?;
         set_policy("Retain")?;
-        kubectl::run(&["wait", "--for=delete", content, "--timeout=4m"])?;
+        kubectl::run(&["wait", "--for=delete", content])?;
         // After a failed restore, the provisioner would take minutes to remove its finalizer.
         let unprotect = r#"{"metadata": {"finalizers": null}}"#;
         let _ = kubectl::run(&[

@@ -1,7 +1,5 @@
 //! Follows docs/import-export.md: a tenant trains from an imported bucket, and exports its checkpoint.
 
-use std::time::Duration;
-
 use anyhow::{Context, Result, ensure};
 use curve_e2e::kubectl::{self, Namespace};
 use curve_e2e::playground::Directory;
@@ -10,7 +8,6 @@ use curve_e2e::{manual, workload};
 use xtask::conda;
 use xtask::paths::Paths;
 
-const SOON: Duration = Duration::from_secs(240);
 const S3_ADDRESS: &str = "10.77.0.254:19402";
 const ENDPOINT: &str = "https://minio.example.com";
 
@@ -88,11 +85,10 @@ fn pytorch_trains_from_an_imported_bucket_and_exports_its_checkpoint() -> Result
     workload::wait_running(team, "old")?;
     kubectl::exec(team, "old", "test -e /data/0/10.rgb && test ! -e /data/new")?;
 
-    run("kubectl delete --timeout=4m job,pod,pvc,curveimport,curveexport --all")?;
+    run("kubectl delete job,pod,pvc,curveimport,curveexport --all")?;
     kubectl::run(&["delete", "storageclass", "datasets"])?;
-    kubectl::wait_field(home, "curvetenant/team", "{.status.used.volumes}", "0", SOON)?;
-    kubectl::run(&["-n", home, "delete", "curvecluster,curvetenant", "--all", "--timeout=4m"])
-        .map(drop)
+    kubectl::wait_field(home, "curvetenant/team", "{.status.used.volumes}", "0")?;
+    kubectl::run(&["-n", home, "delete", "curvecluster,curvetenant", "--all"]).map(drop)
 }
 
 /// The short form, on the file system `shared` with the StorageClass `ns` and the Secret `keys`: a clone
@@ -121,16 +117,7 @@ metadata: {{name: raw, namespace: {ns}}}
 spec: {{claim: raw, s3: {{{s3}, prefix: out}}}}
 "
     ))?;
-    kubectl::wait_field(ns, "curveexport/raw", "{.status.phase}", "Ready", SOON)?;
+    kubectl::wait_field(ns, "curveexport/raw", "{.status.phase}", "Ready")?;
     directory.bash("cmp buckets/raw/{in,out}/file")?;
-    kubectl::run(&[
-        "-n",
-        ns,
-        "delete",
-        "--timeout=4m",
-        "pvc/raw",
-        "curveimport/raw",
-        "curveexport/raw",
-    ])
-    .map(drop)
+    kubectl::run(&["-n", ns, "delete", "pvc/raw", "curveimport/raw", "curveexport/raw"]).map(drop)
 }

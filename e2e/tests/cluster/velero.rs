@@ -2,7 +2,6 @@
 //! restored.
 
 use std::fs;
-use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use curve_e2e::kubectl::{self, Namespace};
@@ -15,7 +14,6 @@ use xtask::image::clients::Velero;
 use xtask::progress::step;
 
 const ADDRESS: &str = "10.77.0.254:19410";
-const DONE: Duration = Duration::from_secs(180);
 const MIB: u32 = 4;
 /// The name, mode and request of each claim, and the path of its data. The volumes of the last two
 /// are larger than their requests, which Velero repeats at the restore.
@@ -49,7 +47,7 @@ impl Installation {
         kubectl::run(&["wait", "crd", "-l", "component=velero", "--for=condition=Established"])?;
         kubectl::apply(&list.to_string())?;
         let location = "backupstoragelocation/default";
-        kubectl::wait_field("velero", location, "{.status.phase}", "Available", DONE)?;
+        kubectl::wait_field("velero", location, "{.status.phase}", "Available")?;
         Ok(installation)
     }
 }
@@ -59,9 +57,9 @@ impl Drop for Installation {
         if std::env::var_os("CURVE_E2E_KEEP").is_none() {
             // Only the running server removes the finalizer of a Restore.
             let _ = manual::run(
-                "kubectl -n velero delete restores.velero.io --all --timeout=1m || true
+                "kubectl -n velero delete restores.velero.io --all || true
                  kubectl delete volumesnapshotcontents -l velero.io/restore-name --wait=false
-                 kubectl delete namespace,clusterrolebinding,crd -l component=velero --timeout=2m",
+                 kubectl delete namespace,clusterrolebinding,crd -l component=velero",
             );
         }
     }
@@ -93,7 +91,7 @@ fn in_engine(list: &str, volumes: &[String]) -> Result<Vec<String>> {
 }
 
 fn wait_gone(list: &str, volumes: &[String]) -> Result<()> {
-    wait::until(&format!("each {list} to be deleted"), DONE, || match in_engine(list, volumes) {
+    wait::until(&format!("each {list} to be deleted"), || match in_engine(list, volumes) {
         Ok(left) if left.is_empty() => Ok(()),
         left => Err(format!("{left:?}")),
     })
@@ -113,7 +111,7 @@ spec: {{cluster: demo}}
         engine::NAMESPACE
     ))?;
     let file_system = "curvefilesystem/shared";
-    kubectl::wait_field(engine::NAMESPACE, file_system, "{.status.phase}", "Ready", DONE * 2)?;
+    kubectl::wait_field(engine::NAMESPACE, file_system, "{.status.phase}", "Ready")?;
     workload::claim_of("curve-file", ns, SHARED, "Filesystem", "64Mi")?;
     workload::pod(ns, SHARED, SHARED, "Filesystem", None)?;
     workload::wait_running(ns, SHARED)?;
@@ -129,7 +127,7 @@ fn a_deleted_namespace_is_restored_with_the_data_of_its_claims() -> Result<()> {
         images::load_extra(&cluster, &[velero.server.clone(), velero.plugin.clone()], step)?;
         Ok(velero)
     })?;
-    engine::wait_settled(DONE)?;
+    engine::wait_settled()?;
     let directory = Directory::create("velero")?;
     let server = S3Server::start(&directory.path, ADDRESS, KEYS)?;
     server.make_bucket("velero")?;
@@ -149,7 +147,7 @@ fn a_deleted_namespace_is_restored_with_the_data_of_its_claims() -> Result<()> {
     manual::run(back_up)?;
     workload::write_random(ns, SHARED, "/data/x", MIB)?;
     workload::write_random(ns, "files", "/data/x", MIB)?;
-    kubectl::run(&["delete", "namespace", ns, "--timeout=3m"])?;
+    kubectl::run(&["delete", "namespace", ns])?;
     wait_gone("volume", &volumes)?;
     let snapshots = in_engine("volume snapshot", &volumes)?;
     ensure!(snapshots.len() == CLAIMS.len(), "the backup's snapshots are {snapshots:?}");
@@ -170,7 +168,7 @@ fn a_deleted_namespace_is_restored_with_the_data_of_its_claims() -> Result<()> {
     compare()?;
     manual::run(delete)?;
     wait_gone("volume snapshot", &volumes)?;
-    wait::until("the file snapshot to be deleted", DONE, || {
+    wait::until("the file snapshot to be deleted", || {
         let list = kubectl::exec(engine::NAMESPACE, "demo-mds-0", "curve fs snapshot list shared");
         list.ok().filter(|list| !list.contains("/volumes/")).map(drop).ok_or("it exists".to_owned())
     })?;

@@ -9,7 +9,6 @@ mod registry;
 
 use std::collections::BTreeSet;
 use std::path::Path;
-use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use curve_e2e::engine::NAMESPACE;
@@ -26,7 +25,6 @@ use self::manual::Manual;
 use self::registry::{PASSWORD, Registry, USER};
 
 const TAG: &str = "install-test";
-const GONE: Duration = Duration::from_secs(180);
 
 #[test]
 fn the_documented_commands_install_from_a_private_registry_and_uninstall() -> Result<()> {
@@ -82,7 +80,7 @@ fn check_mounts() -> Result<()> {
 fn check_pulled_from(registry: &str) -> Result<()> {
     let mut components = BTreeSet::new();
     for namespace in [NAMESPACE, RELEASE_NAMESPACE] {
-        kubectl::wait_ready(namespace, "", GONE)?;
+        kubectl::wait_ready(namespace, "")?;
         // The servers cannot start unless these short Jobs ran.
         let lasting = "--selector=app.kubernetes.io/component!=directories";
         let pods = kubectl::run(&["-n", namespace, "get", "pods", lasting, "-o", "json"])?;
@@ -114,7 +112,7 @@ fn check_pulled_from(registry: &str) -> Result<()> {
 }
 
 fn wait_none(query: &[&str]) -> Result<()> {
-    wait::until(&format!("nothing from kubectl {}", query.join(" ")), GONE, || {
+    wait::until(&format!("nothing from kubectl {}", query.join(" ")), || {
         match kubectl::run(&[query, &["-o", "name"]].concat()) {
             Ok(names) if names.is_empty() => Ok(()),
             other => Err(format!("{other:?}")),

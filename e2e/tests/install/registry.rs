@@ -4,7 +4,6 @@ use std::fs::{self, File};
 use std::net::TcpStream;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::time::Duration;
 
 use anyhow::Result;
 use curve_e2e::playground::Running;
@@ -48,7 +47,7 @@ http: {{addr: '{host}', tls: {{certificate: registry.crt, key: registry.key}}}}
         let mut serve = Command::new("docker-registry");
         serve.current_dir(dir).args(["serve", "registry.yaml"]);
         let server = Running::start(serve.stdout(log.try_clone()?).stderr(log))?;
-        wait::until("the registry to listen", Duration::from_secs(30), || {
+        wait::until("the registry to listen", || {
             TcpStream::connect(&host).map_err(|error| error.to_string())
         })?;
         Ok(Self { host, certificate: dir.join("registry.crt"), _server: server })

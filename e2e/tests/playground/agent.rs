@@ -21,7 +21,6 @@ use curve_wire::proto::{ListAttachmentsRequest, MountFilesRequest, UnmountFilesR
 use nix::sys::signal::Signal;
 use tokio::runtime::Runtime;
 
-const SERVING: Duration = Duration::from_secs(30);
 /// Time under load between two agent restarts.
 const UNDER_LOAD: Duration = Duration::from_secs(1);
 const LOAD: Duration = Duration::from_secs(15);
@@ -191,7 +190,7 @@ fn mounts_and_devices_that_end_with_their_agent_report_a_loss() -> Result<()> {
     node.unmount("reader")?;
     directory.bash("umount ext4")?;
     let attach = ["volume", "attach", "data", "--state-dir", &state];
-    wait::until("the dead session to expire", 4 * SERVING, || {
+    wait::until("the dead session to expire", || {
         playground.curve(&attach).map_err(|error| format!("{error:#}"))
     })?;
     let detached = playground.curve(&["volume", "detach", "data", "--state-dir", &state]);
@@ -218,7 +217,7 @@ fn volume_io_waits_for_a_stopped_cluster_and_fails_once_it_is_deleted() -> Resul
     thread::sleep(NOTICED);
     ensure!(write.0.try_wait()?.is_none(), "an outage failed the write");
     fs::remove_dir_all(node.at("connections"))?;
-    ensure!(!wait::exit(&mut write.0, NOTICED)?.success(), "the write succeeded without a cluster");
+    ensure!(!wait::exit(&mut write.0)?.success(), "the write succeeded without a cluster");
     node.detach_all()
 }
 
@@ -431,7 +430,7 @@ os.kill(os.getpid(), signal.SIGKILL)
     let refused = node.unmount("second").err().context("unmounted with uncommitted writes")?;
     ensure!(format!("{refused:#}").contains("not committed yet"), "{refused:#}");
     drop(chunkservers);
-    wait::until("the unmount", SERVING, || node.unmount("second").map_err(|e| e.to_string()))?;
+    wait::until("the unmount", || node.unmount("second").map_err(|e| e.to_string()))?;
     let other = Mount::new(playground, "shared", PathBuf::from(node.at("other")))?;
     ensure!(fs::read(other.at.join("killed"))? == b"killed".repeat(10_000));
     other.unmount()
@@ -453,7 +452,7 @@ fn each_agent_caches_bucket_reads_on_disk() -> Result<()> {
         let path = format!("{}/{files}", mounted.display());
         fs::write(&path, vec![7; LEN as usize])?;
         // Retries, because the agent opens its cache in the background.
-        wait::until("the cache to have the file", SERVING, || {
+        wait::until("the cache to have the file", || {
             let cached = || -> Result<u64> {
                 run("dd", &[&format!("if={path}"), "of=/dev/null", "bs=1M", "iflag=direct"])?;
                 fs::read_dir(node.at("cache"))?.map(|file| Ok(file?.metadata()?.len())).sum()
@@ -509,7 +508,7 @@ impl TwoNodes {
             .stderr(File::create(first.at("second.log"))?)
             .spawn()
             .map(Process)?;
-        wait::until("the second agent to listen", SERVING, || {
+        wait::until("the second agent to listen", || {
             UnixStream::connect(first.at(SECOND)).map_err(|error| error.to_string())
         })?;
         Ok(Self { playground, first, cluster, holder, agent, second_agent })
@@ -571,7 +570,10 @@ fn a_single_node_mount_resumes_with_its_lock_while_the_connection_is_unreadable(
     fs::rename(&connections, &hidden)?;
     nodes.agent = nodes.first.start_agent()?;
     let write = format!("echo resumed >{}", file.display());
-    run("timeout", &["--signal=KILL", &SERVING.as_secs().to_string(), "sh", "-c", &write])?;
+    run(
+        "timeout",
+        &["--signal=KILL", &wait::deadline().as_secs().to_string(), "sh", "-c", &write],
+    )?;
     fs::rename(&hidden, &connections)?;
     nodes.check_second_is_refused()?;
 
@@ -594,7 +596,7 @@ fn a_single_node_mount_is_taken_from_a_silent_node_but_not_from_a_restarted_agen
     nodes.check_second_is_refused()?;
 
     nodes.agent.end(Signal::SIGKILL)?;
-    let taken = wait::until("the lock to expire", 2 * LOCK_EXPIRED, || {
+    let taken = wait::until("the lock to expire", || {
         nodes.mount(SECOND).map_err(|error| format!("{error:#}"))
     })?;
     nodes.agent = nodes.first.start_agent()?;

@@ -170,7 +170,7 @@ fn run_all(playground: &Playground, directory: &Path, name: &str, more: &[&Path]
 fn kill_again_and_again(playground: &Playground, name: &str, is_over: &AtomicBool) -> Result<()> {
     for number in (0..3).cycle() {
         let next = Instant::now() + KILL_PERIOD;
-        let leader = wait::until("a leader", KILL_PERIOD, || {
+        let leader = wait::until("a leader", || {
             leader_of_root(playground, name).map_err(|error| error.to_string())
         })?;
         playground.kill_child(&leader)?;

@@ -25,10 +25,6 @@ use serde_json::Value;
 const NAME: &str = "archive";
 const ADDRESS: &str = "127.0.0.1:19000";
 const NEW_KEYS: [&str; 2] = ["curve", "second secret"];
-/// Timeout for the removal of a deleted file system's objects.
-const DELETED: Duration = Duration::from_secs(30);
-/// Includes the timeout of orphans, which applies after a change of leader.
-const COLLECTED: Duration = Duration::from_secs(4 * 60);
 
 #[test]
 fn files_in_a_bucket_are_as_safe_as_in_a_pool() -> Result<()> {
@@ -103,7 +99,7 @@ fn files_in_a_bucket_are_as_safe_as_in_a_pool() -> Result<()> {
     umount(&one.at)?;
     other.unmount()?;
     playground.curve(&["fs", "delete", NAME])?;
-    server.wait_empty("files", DELETED)?;
+    server.wait_empty("files")?;
     playground.stop()
 }
 
@@ -142,15 +138,12 @@ fn collects(
 ) -> Result<()> {
     const LEN: u64 = 16 << 20;
     let bytes = |byte: u8| vec![byte; LEN as usize];
-    let wait_for =
-        |files: u64| {
-            wait::until(&format!("{name} to use the space of {files} files"), COLLECTED, || {
-                match used() {
-                    Ok(used) if (used + LEN / 2) / LEN == files => Ok(()),
-                    other => Err(format!("{other:?}")),
-                }
-            })
-        };
+    let wait_for = |files: u64| {
+        wait::until(&format!("{name} to use the space of {files} files"), || match used() {
+            Ok(used) if (used + LEN / 2) / LEN == files => Ok(()),
+            other => Err(format!("{other:?}")),
+        })
+    };
     let mount = |at| Mount::new(playground, name, directory.join(name).join(at));
     let (one, other) = (mount("one")?, mount("other")?);
     let written = ["open", "original", "overwritten", "overwritten", "removed"];
@@ -195,7 +188,7 @@ fn a_write_waits_while_s3_rejects_the_keys_or_is_down() -> Result<()> {
     thread::sleep(Duration::from_secs(200));
     ensure!(writer.try_wait()?.is_none(), "the writer did not wait");
     let _server = S3Server::start(&directory.path, ADDRESS, KEYS)?;
-    ensure!(wait::exit(&mut writer, Duration::from_secs(60))?.success(), "the writer failed");
+    ensure!(wait::exit(&mut writer)?.success(), "the writer failed");
     ensure!(fs::read(path)? == data);
     mount.unmount()?;
     playground.stop()

@@ -23,8 +23,6 @@ use nix::unistd::Pid;
 use tokio::runtime::Runtime;
 
 const NAME: &str = "models";
-const SOON: Duration = Duration::from_secs(20);
-const LISTED_WITHIN: Duration = Duration::from_secs(90);
 const MEMORY: u64 = 256 << 20;
 /// The memory that docs/file-systems.md recommends for a metaserver.
 const METASERVER_MEMORY: u64 = 512 << 20;
@@ -159,7 +157,7 @@ fn listed(playground: &Playground, here: &Path, there: &Path) -> Result<()> {
         if questions()? == before {
             break;
         }
-        ensure!(began.elapsed() < LISTED_WITHIN, "each listing asks the metaservers");
+        ensure!(began.elapsed() < wait::deadline(), "each listing asks the metaservers");
     }
     fs::set_permissions(theirs.join("7"), Permissions::from_mode(0o707))?;
     ensure!(list()?.matches("-rwx---rwx").count() == 1, "it shows the old mode");
@@ -211,7 +209,7 @@ fn accessed(here: &Path, without_atime: &Path, strict: &Path) -> Result<()> {
     fs::read(&ours)?;
     let after = times(&ours)?;
     ensure!(after.0 > before.0 && after.1 == before.1, "{before:?}, then {after:?}");
-    wait::until("the other mount to see it", SOON, || match times(&theirs) {
+    wait::until("the other mount to see it", || match times(&theirs) {
         Ok(found) if found == after => Ok(()),
         found => Err(format!("{found:?}")),
     })?;
@@ -258,9 +256,12 @@ fn late(here: &Path, lazy: &Path) -> Result<()> {
     ensure!(fs::metadata(&theirs)?.len() == 5, "the kernel has asked");
     ensure!(fs::read(&theirs)? == b"a bit longer");
     fs::remove_file(&ours)?;
-    wait::until("the name to go", SOON, || {
-        if theirs.exists() { Err("it is there".into()) } else { Ok(()) }
-    })
+    wait::until(
+        "the name to go",
+        || {
+            if theirs.exists() { Err("it is there".into()) } else { Ok(()) }
+        },
+    )
 }
 
 /// With `actimeo`, opening a path for writing gets the file that currently has that name.
@@ -319,7 +320,7 @@ fn room_is_made(here: &Path, there: &Path) -> Result<()> {
     thread::sleep(Duration::from_millis(1100));
     files[2].write_all(b"x")?;
     // The timeout is well below the age at which dirty data is written back anyway.
-    wait::until("idle files to be uploaded", Duration::from_secs(8), || {
+    wait::until("idle files to be uploaded", || {
         let lens = names.map(|name| fs::metadata(there.join(name)).map_or(0, |found| found.len()));
         if lens == [LEN, LEN, 1] { Ok(()) } else { Err(format!("{lens:?}")) }
     })

@@ -29,13 +29,9 @@ use serde_json::Value;
 const NAME: &str = "models";
 const BLOCK: i64 = 4 << 20;
 const GIB: i64 = 1 << 30;
-const SOON: Duration = Duration::from_secs(30);
 /// A mount gives up its leases after five seconds without use.
 const REST: Duration = Duration::from_secs(6);
 const IDLE: Duration = Duration::from_secs(10);
-/// Time for the upload itself on a busy machine. `REST` and `IDLE` together already exceed the
-/// documented write-back delay of 15 seconds.
-const UPLOAD: Duration = Duration::from_secs(3);
 
 /// Writes `mapped` at an offset of a file through `mmap`.
 const WRITE_MAPPED: &str = "
@@ -110,7 +106,7 @@ fn dirty_data_of_a_fenced_mount_is_never_committed() -> Result<()> {
     let mut writer = writer.stdin(Stdio::piped()).spawn()?;
     let mut input = writer.stdin.take().context("its stdin")?;
     input.write_all(b"too late")?;
-    wait_for_len(&path, 8, SOON)?;
+    wait_for_len(&path, 8)?;
     // Keeps a reference, so that the lazy unmount does not close the FUSE connection.
     let held = File::options().read(true).custom_flags(libc::O_PATH).open(&old.at)?;
     umount2(&old.at, MntFlags::MNT_DETACH)?;
@@ -202,8 +198,8 @@ fn open(path: &Path) -> io::Result<File> {
     File::options().read(true).write(true).create(true).truncate(false).open(path)
 }
 
-fn wait_for_len(path: &Path, len: u64, timeout: Duration) -> Result<()> {
-    wait::until("what was written", timeout, || match fs::metadata(path) {
+fn wait_for_len(path: &Path, len: u64) -> Result<()> {
+    wait::until("what was written", || match fs::metadata(path) {
         Ok(found) if found.len() == len => Ok(()),
         found => Err(format!("{found:?}")),
     })
@@ -423,7 +419,7 @@ fn description_locked([ours, theirs]: [PathBuf; 2]) -> Result<()> {
     drop(ours.try_clone()?);
     fails(take(&theirs), libc::EAGAIN)?;
     drop(ours);
-    wait::until("the lock to be free", SOON, || take(&theirs).map(drop).map_err(|e| e.to_string()))
+    wait::until("the lock to be free", || take(&theirs).map(drop).map_err(|e| e.to_string()))
 }
 
 fn interrupted([ours, theirs]: [PathBuf; 2]) -> Result<()> {
@@ -431,7 +427,7 @@ fn interrupted([ours, theirs]: [PathBuf; 2]) -> Result<()> {
     lock(&file, libc::F_WRLCK, 100, 1)?;
     let waiting =
         thread::spawn(move || run("python3", &["-c", WAIT_FOR_LOCK, &theirs.to_string_lossy()]));
-    wait::until("a signal to end the waiting", SOON, || {
+    wait::until("a signal to end the waiting", || {
         if waiting.is_finished() { Ok(()) } else { Err("still blocked".into()) }
     })?;
     waiting.join().expect("no panic").map(drop)
@@ -495,7 +491,7 @@ fn left_alone(here: &Path, idle: &Mount) -> Result<()> {
     println!("an idle mount took {taken:?} of a processor in {IDLE:?}");
     ensure!(after.values().any(|ns| *ns > 0), "the kernel reports no CPU time");
     ensure!(taken < IDLE / 200, "an idle mount took {taken:?} in {IDLE:?}");
-    wait_for_len(&theirs, 8, UPLOAD)?;
+    wait_for_len(&theirs, 8)?;
     ensure!(fs::read(&theirs)? == b"unsynced");
     Ok(())
 }

@@ -16,7 +16,6 @@ use curve_e2e::wait;
 use curve_wire::pki::Role;
 use rustix::fs::{XattrFlags, setxattr};
 
-const CAUGHT_UP: Duration = Duration::from_secs(180);
 const COPYSETS: f64 = 8.0;
 
 fn raft_metric(playground: &Playground, server: &str, name: &str) -> Result<f64> {
@@ -38,13 +37,13 @@ fn leadership_transfers(playground: &Playground) -> Result<f64> {
 
 /// Waits for `server` to have installed a snapshot, and for the cluster to be healthy after that.
 fn await_catch_up(playground: &Playground, server: &str) -> Result<()> {
-    wait::until("a snapshot to be installed", CAUGHT_UP, || {
+    wait::until("a snapshot to be installed", || {
         match raft_metric(playground, server, "snapshots_installed_total") {
             Ok(installed) if installed > 0.0 => Ok(()),
             other => Err(format!("{other:?}")),
         }
     })?;
-    playground.wait_healthy(CAUGHT_UP).map(drop)
+    playground.wait_healthy().map(drop)
 }
 
 #[test]

@@ -10,8 +10,6 @@ use curve_client::pattern::Ledger;
 use curve_e2e::load::{Load, open, verify};
 use curve_e2e::playground::{Directory, Playground, run};
 
-const HEALED: Duration = Duration::from_secs(60);
-
 #[tokio::test(flavor = "multi_thread")]
 async fn killing_each_process_in_turn_is_not_seen_by_a_writer() -> Result<()> {
     let directory = Directory::create("kill")?;
@@ -25,7 +23,7 @@ async fn killing_each_process_in_turn_is_not_seen_by_a_writer() -> Result<()> {
         load.progress(200).await.with_context(|| format!("after {name} was killed"))?;
         // Waits for recovery before the next kill: losing two of three replicas would lose the
         // quorum.
-        let whole = tokio::task::block_in_place(|| playground.wait_healthy(HEALED));
+        let whole = tokio::task::block_in_place(|| playground.wait_healthy());
         whole.with_context(|| format!("after {name} was killed"))?;
     }
     let ledger = load.finish().await?;
@@ -151,7 +149,7 @@ fn graceful_stops_in_quick_succession_do_not_end_the_playground() -> Result<()> 
     let playground = Playground::start_small(&directory)?;
     for starts in 2..=14 {
         playground.stop_child("chunkserver-0")?;
-        playground.wait_started("chunkserver-0", starts, Duration::from_secs(60))?;
+        playground.wait_started("chunkserver-0", starts)?;
     }
     playground.stop()
 }

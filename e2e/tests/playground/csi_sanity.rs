@@ -6,7 +6,6 @@ use std::fs;
 use std::io::{BufRead, BufReader};
 use std::path::Path;
 use std::process::{Command, Stdio};
-use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
 use curve_e2e::playground::{self, Directory, Running};
@@ -20,7 +19,6 @@ const FILE_SYSTEM: &str = "shared";
 const SKIPPED: &str = include_str!("csi_sanity_skipped.txt");
 /// The node's attach limit, which the suite tries to exceed.
 const VOLUMES_MAX: u32 = 4;
-const READY: Duration = Duration::from_secs(60);
 const VOLUME_BYTES: u64 = 64 << 20;
 const EXPANDED_BYTES: u64 = 128 << 20;
 
@@ -68,7 +66,7 @@ impl Stack {
                 .arg(at("agent.sock")),
         )?;
         for socket in ["controller.sock", "node.sock", "file-controller.sock", "file-node.sock"] {
-            wait::until(&format!("{socket} to be ready"), READY, || {
+            wait::until(&format!("{socket} to be ready"), || {
                 let mut health = Command::new(bin.join("curve-csi"));
                 let output = health.args(["health", "--endpoint", &endpoint(socket)]).output();
                 match output {

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::process::Command;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use anyhow::{Context, Result, ensure};
 use csi_proto::csi::v1::identity_client::IdentityClient;
@@ -70,7 +70,7 @@ impl Scene {
         command.args(["--file-endpoint", &endpoint("file.sock"), "--connection-dir"]);
         command.arg(at("csi")).stdout(log.try_clone()?).stderr(log);
         let controller = Running::start(&mut command)?;
-        wait::until("the controller to listen", Duration::from_secs(30), || {
+        wait::until("the controller to listen", || {
             at("file.sock").exists().then_some(()).ok_or_else(String::new)
         })?;
         let service = SnapshotMetadataClient::connect(endpoint("block.sock")).await?;
@@ -327,7 +327,7 @@ async fn a_long_scan_fails_if_its_snapshot_is_deleted_and_ends_with_its_client()
     };
     drop(start().await?);
     let log = scene.directory.path.join("controller.log");
-    wait::until("the scan to be cancelled", Duration::from_secs(30), || {
+    wait::until("the scan to be cancelled", || {
         let log = std::fs::read_to_string(&log).unwrap_or_default();
         log.contains("the client has cancelled the call").then_some(()).ok_or(log)
     })?;

@@ -1,7 +1,6 @@
 //! Drains a playground's chunkserver while a volume is being written.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use curve_client::pattern::Ledger;
@@ -9,8 +8,6 @@ use curve_e2e::load::{Load, open, verify};
 use curve_e2e::playground::{Directory, Playground};
 use curve_e2e::wait;
 use serde_json::Value;
-
-const HEALTHY_WITHIN: Duration = Duration::from_secs(60);
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_disk_is_drained_under_load_and_then_replaced() -> Result<()> {
@@ -29,11 +26,9 @@ async fn a_disk_is_drained_under_load_and_then_replaced() -> Result<()> {
     };
     tokio::task::block_in_place(|| -> Result<()> {
         // The pool may have been placed on the other three chunkservers; wait for rebalancing.
-        wait::until("a replica on chunkserver-1", HEALTHY_WITHIN, || {
-            match disk(&playground, "chunkserver-1") {
-                Ok(disk) if disk["replicas"] != 0 => Ok(()),
-                other => Err(format!("{other:?}")),
-            }
+        wait::until("a replica on chunkserver-1", || match disk(&playground, "chunkserver-1") {
+            Ok(disk) if disk["replicas"] != 0 => Ok(()),
+            other => Err(format!("{other:?}")),
         })?;
         playground.curve(&["disk", "drain", "chunkserver-1", "--wait"])?;
         ensure!(disk(&playground, "chunkserver-1")?["replicas"] == 0);
@@ -55,7 +50,7 @@ async fn a_disk_is_drained_under_load_and_then_replaced() -> Result<()> {
     std::fs::remove_file(directory.path.join("playground/chunkserver-1/device"))
         .context("remove the device")?;
     playground = Playground::start(&directory, &[])?;
-    playground.wait_healthy(HEALTHY_WITHIN)?;
+    playground.wait_healthy()?;
     ensure!(disk(&playground, "chunkserver-1")?["up"] == true);
     let volume = open(&playground).await?;
     verify(&volume, &ledger).await?;

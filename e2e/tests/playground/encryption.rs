@@ -16,7 +16,6 @@ use nix::sched::{CloneFlags, unshare};
 use nix::sys::socket::{self, AddressFamily, MsgFlags, SockFlag, SockProtocol, SockType, sockopt};
 use tokio::task::block_in_place;
 
-const LIMIT: Duration = Duration::from_secs(60);
 /// One marker for each kind of traffic. A volume's name travels between the MDS.
 const MARKERS: [&str; 4] = ["marker-block", "marker-content", "marker-name", "marker-volume"];
 
@@ -116,7 +115,7 @@ async fn switch(playground: &Playground, mount: &Path) -> Result<()> {
     // Restarted servers of every kind come back encrypted.
     block_in_place(|| {
         playground.kill_children(&["mds-0", "mds-1", "mds-2", "chunkserver-0", "metaserver-0"])?;
-        playground.wait_healthy(LIMIT)
+        playground.wait_healthy()
     })?;
     let found = visible(2).await?;
     ensure!(found.is_empty(), "after restarts, {found:?} are visible");

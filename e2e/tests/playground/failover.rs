@@ -13,7 +13,6 @@ use curve_e2e::wait;
 use nix::sched::{CloneFlags, unshare};
 use serde_json::Value;
 
-const HEALED: Duration = Duration::from_secs(90);
 /// Longer than a leader's read lease, during which a restarted replica does not vote.
 const ELECTS_AFTER: Duration = Duration::from_secs(1);
 const ROUNDS: u32 = 1;
@@ -61,8 +60,8 @@ fn leaders(playground: &Playground) -> Result<(String, String)> {
 /// yet.
 fn wait_steady(playground: &Playground) -> Result<()> {
     let since = Instant::now();
-    playground.wait_healthy(HEALED)?;
-    wait::until("a heartbeat from every chunkserver", HEALED, || {
+    playground.wait_healthy()?;
+    wait::until("a heartbeat from every chunkserver", || {
         let status = playground.status().map_err(|error| format!("{error:#}"))?;
         let devices = status["devices"].as_array().into_iter().flatten();
         let silences: Vec<_> = devices.map(|device| device["silent_ms"].as_u64()).collect();

@@ -1,18 +1,14 @@
 //! Holding and releasing the feature level from the command line.
 
-use std::time::Duration;
-
 use anyhow::{Context, Result, ensure};
 use curve_e2e::playground::{Directory, Playground};
 use curve_e2e::wait;
 use curve_wire::feature_level::SUPPORTED;
 use serde_json::Value;
 
-const SOON: Duration = Duration::from_secs(60);
-
 /// Waits until every member has reported its version, and the level is `level`.
 fn wait_level(playground: &Playground, level: u32) -> Result<Value> {
-    wait::until(&format!("feature level {level}"), SOON, || {
+    wait::until(&format!("feature level {level}"), || {
         let shown = playground.curve(&["feature-level", "show", "-o", "json"]);
         let shown: Value = serde_json::from_str(&shown.map_err(|error| error.to_string())?)
             .map_err(|error| error.to_string())?;

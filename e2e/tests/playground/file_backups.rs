@@ -83,7 +83,7 @@ const RESTORE: &str = r#"
     $CURVE tenant set team --snapshots 2; $CURVE backup create data/plain $S3
     # A directory without a snapshot to release does not wait for the quota.
     mkdir a/empty; $CURVE fs quota data /empty --size 1Mi; $CURVE tenant set team --snapshots 0
-    refused 'quota of snapshots' timeout 60 $CURVE backup create data/empty $S3
+    refused 'quota of snapshots' timeout $DEADLINE $CURVE backup create data/empty $S3
 "#;
 
 /// The bucket loses the only object of one file.

@@ -42,8 +42,8 @@ fn ext4_and_xfs_delete_and_trim_in_a_full_pool_and_their_writers_continue() -> R
         soon holds 'any(.messages[]; contains("is full:"))' status
         soon holds '.rates.stall == "space"' status
         for at in a b; do
-          timeout 30 dd if=/dev/urandom of=$at/1 bs=1M count=2 oflag=direct conv=notrunc,fsync
-          date >$at/line; timeout 30 sync $at/line
+          timeout $DEADLINE dd if=/dev/urandom of=$at/1 bs=1M count=2 oflag=direct conv=notrunc,fsync
+          date >$at/line; timeout $DEADLINE sync $at/line
         done
         kill -0 $first || kill -0 $second
         for at in a b; do rm $at/[12]; sync $at; done
@@ -63,7 +63,7 @@ fn remove_the_file_of_a_waiting_writer(name: &str, mkfs: &str) -> Result<()> {
     let script = format!(
         r#"mounted big 1Gi {mkfs}; fill big 22 & writer=$!
         until waits; do kill -0 $writer; sleep 1; done; sleep {stall_secs}
-        timeout -s KILL 60 sh -ec 'rm big/[0-9]*; sync -f big; fstrim big'
+        timeout -s KILL $DEADLINE sh -ec 'rm big/[0-9]*; sync -f big; fstrim big'
         wait $writer; umount big; $CURVE volume detach big $agent"#
     );
     run(name, "512Mi", &script)

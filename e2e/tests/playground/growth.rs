@@ -2,7 +2,6 @@
 
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use curve_e2e::load::{Load, open, verify};
@@ -70,7 +69,7 @@ async fn devices_grow_at_level_3_where_there_is_room_and_keep_their_replicas() -
     says("chunkserver-0 has not grown: restart it")?;
     playground.kill_child("chunkserver-0")?;
     directory.bash("soon holds 'all(.devices[]; .capacity > 350e6)' status")?;
-    playground.wait_healthy(Duration::from_secs(60))?;
+    playground.wait_healthy()?;
     ensure!(of_devices(&playground, "device_id")? == ids, "a device was replaced");
     let volume = open(&playground).await?;
     verify(&volume, &ledger).await?;

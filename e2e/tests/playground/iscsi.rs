@@ -11,6 +11,7 @@ use curve_client::{AttachOptions, ClientConfig, MdsClient};
 use curve_e2e::iscsi::{MUTUAL_PASSWORD, PASSWORD, TARGET, gateway, url};
 use curve_e2e::length::short_or_long;
 use curve_e2e::playground::{Directory, Frozen, Playground, run};
+use curve_e2e::wait;
 use curve_wire::pki::{Authority, Role};
 use nix::unistd::Pid;
 use serde_json::Value;
@@ -162,7 +163,18 @@ fn a_login_succeeds_if_another_gateway_gets_the_volume_during_authentication() -
         }
         Ok(())
     });
-    run("timeout", &["60", "qemu-io", "-f", "raw", "-c", "read -P 7 0 4k", &delayed])?;
+    run(
+        "timeout",
+        &[
+            &wait::deadline().as_secs().to_string(),
+            "qemu-io",
+            "-f",
+            "raw",
+            "-c",
+            "read -P 7 0 4k",
+            &delayed,
+        ],
+    )?;
     let shown = playground.curve(&["volume", "show", "data"])?;
     ensure!(shown.contains("iscsi_127.0.0.1_3261"), "{shown}");
     Ok(())

@@ -25,7 +25,7 @@ const FUNCTIONS: &str = r#"
     reports() { $CURVE keys -o json | jq -en "input | $1" >/dev/null; }
     rotate() { (head -c 32 /dev/urandom | base64; cat $tls/$1.key) >new; mv new $tls/$1.key; }
     retire() { sed -i '2,$d' $tls/$1.key; }
-    attach() { timeout 60 $CURVE volume export idle --nbd unix:$PWD/socket; }
+    attach() { timeout $DEADLINE $CURVE volume export idle --nbd unix:$PWD/socket; }
     writes() { head -c 100K /dev/urandom >expected; dd if=expected of=mnt/file conv=fsync; cmp expected mnt/file; }
 "#;
 

@@ -2,14 +2,12 @@
 //! be lost and no IO may fail. `cargo xtask kills` runs many rounds.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use curve_e2e::load::{Load, open, verify};
 use curve_e2e::playground::{Directory, Playground};
 use curve_e2e::random::Random;
 
-const HEALED: Duration = Duration::from_secs(90);
 /// Acknowledged writes before and after each kill.
 const WRITES: u64 = 50;
 const ROUNDS: u64 = 6;
@@ -72,7 +70,7 @@ async fn no_acknowledged_write_is_lost_and_no_io_fails_whatever_is_killed() -> R
         load.progress(WRITES).await.with_context(context)?;
         // Waits for recovery before the next round: losing two of three replicas would lose the
         // quorum.
-        let whole = tokio::task::block_in_place(|| playground.wait_healthy(HEALED));
+        let whole = tokio::task::block_in_place(|| playground.wait_healthy());
         whole.with_context(context)?;
     }
     let ledger = load.finish().await?;

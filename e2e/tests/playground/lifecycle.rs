@@ -141,7 +141,7 @@ fn rules_take_every_old_link_spare_open_logs_and_keep_pins() -> Result<()> {
     mounts.into_iter().try_for_each(Mount::unmount)?;
     let mount = Mount::new(&playground, "data", directory.path.join("a"))?;
     let frozen = playground.freeze_child("s3")?;
-    directory.bash("timeout -s KILL 20 diff -r -x link src a/set")?;
+    directory.bash("timeout -s KILL $DEADLINE diff -r -x link src a/set")?;
     drop(frozen);
     mount.unmount()?;
     playground.stop()
@@ -156,7 +156,7 @@ fn a_run_resumes_behind_the_files_that_it_has_passed() -> Result<()> {
     let runtime = Runtime::new()?;
     let mds = runtime.block_on(async { playground.mds() })?;
     let wait_for = |what: &str, holds: fn(&DataPolicy) -> bool| {
-        wait::until(what, Duration::from_secs(60), || {
+        wait::until(what, || {
             let found = runtime.block_on(mds.get_file_system("data"));
             let policy = found.map_err(|error| error.to_string())?.policy.unwrap_or_default();
             if holds(&policy) { Ok(()) } else { Err(format!("{policy:?}")) }
@@ -205,7 +205,7 @@ fn moves_are_throttled_and_lose_nothing_to_writers_and_crashes() -> Result<()> {
             mover.join().expect("no panic")
         })?;
         if round % 5 == 4 {
-            playground.wait_healthy(Duration::from_secs(60))?;
+            playground.wait_healthy()?;
             playground.kill_child(&format!("metaserver-{}", round % 3))?;
         }
         ensure!(fs::read(b.at.join("file"))? == model, "round {round}");

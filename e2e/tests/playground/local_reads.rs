@@ -7,6 +7,7 @@ use curve_client::{
     AttachOptions, BlockDevice, BlockError, MdsClient, Volume, VolumeMetrics, VolumeOptions,
 };
 use curve_e2e::playground::{Directory, Playground};
+use curve_e2e::wait;
 use curve_types::CHUNK_SIZE;
 use curve_wire::follower_read::LEASE;
 use curve_wire::proto::VolumeClaims;
@@ -15,7 +16,6 @@ use tokio::runtime::Runtime;
 use tokio::time::{sleep, timeout};
 
 const CHUNKS: u64 = 8;
-const PATIENCE: Duration = Duration::from_secs(90);
 const POLL: Duration = Duration::from_millis(50);
 /// The client's timeout for one attempt.
 const ATTEMPT: Duration = Duration::from_secs(4);
@@ -50,7 +50,7 @@ async fn reads(volume: &Volume, byte: u8) -> Result<usize> {
 /// Reads until a follower serves one. A follower learns of a commit up to 50 ms late, and one server
 /// may lead every copyset during a playground's first 20 s.
 async fn reads_from_follower(volume: &Volume, metrics: &Registry, byte: u8) -> Result<()> {
-    let (before, deadline) = (follower_bytes(metrics)?, Instant::now() + PATIENCE);
+    let (before, deadline) = (follower_bytes(metrics)?, Instant::now() + wait::deadline());
     loop {
         reads(volume, byte).await?;
         if follower_bytes(metrics)? > before {
@@ -64,7 +64,7 @@ async fn reads_from_follower(volume: &Volume, metrics: &Registry, byte: u8) -> R
 /// Attaches until the MDS names this many devices on the host and in the zone. A new MDS leader
 /// does not yet know which devices are up.
 async fn has_near(mds: &MdsClient, node: &str, shared: bool, count: (usize, usize)) -> Result<()> {
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + wait::deadline();
     loop {
         let near = open(mds, node, shared).await?.0.session().near.clone();
         if (near.same_host.len(), near.same_zone.len()) == count {
@@ -105,7 +105,7 @@ fn near_followers_serve_current_data_to_the_only_writer_until_it_is_fenced() -> 
         ensure!(first.read(0, 4096).await == Err(BlockError::Fenced));
         let _frozen = playground.freeze_child("chunkserver-1")?;
         // One timeout diverts all copysets of the server. A late election may cause a second.
-        let timeouts = timeout(PATIENCE, reads(&second, 20)).await??;
+        let timeouts = timeout(wait::deadline(), reads(&second, 20)).await??;
         ensure!(timeouts <= 2, "{timeouts} reads waited for the frozen chunkserver");
         Ok(())
     })?;

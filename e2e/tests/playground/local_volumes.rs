@@ -9,6 +9,7 @@ use curve_client::pattern::Ledger;
 use curve_e2e::load::{Load, attach, open, verify};
 use curve_e2e::metrics::scrape;
 use curve_e2e::playground::{Directory, Playground};
+use curve_e2e::wait;
 use curve_wire::pki::Role;
 use tokio::task::block_in_place;
 
@@ -84,7 +85,7 @@ async fn a_local_volume_outlasts_restarts_and_moves_and_is_lost_only_with_its_di
     load.progress(100).await?;
     playground.kill_child("chunkserver-0")?;
     load.progress(100).await?;
-    block_in_place(|| playground.wait_healthy(Duration::from_secs(60)))?;
+    block_in_place(|| playground.wait_healthy())?;
     load.take_slowest();
     bash(DRAIN)?;
     let pause = load.finish_slowest().await?;
@@ -95,7 +96,7 @@ async fn a_local_volume_outlasts_restarts_and_moves_and_is_lost_only_with_its_di
 
     std::fs::remove_file(playground.dir().join("chunkserver-0/device"))?;
     playground.kill_child("chunkserver-0")?;
-    let read = tokio::time::timeout(Duration::from_secs(60), volume.read(0, 4096)).await;
+    let read = tokio::time::timeout(wait::deadline(), volume.read(0, 4096)).await;
     ensure!(read.context("a read of a lost volume hangs")?.is_err());
     bash(LOST)?;
     ensure!(block_in_place(|| unavailable_volumes(&playground))? == Some(4.0));

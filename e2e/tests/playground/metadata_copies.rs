@@ -185,7 +185,7 @@ fn a_cluster_that_is_destroyed_during_writes_is_restored_from_its_bucket() -> Re
     site.bash(HEIR)?;
     heir.unmount()?;
     playground.curve(&["fs", "delete", "heir"])?;
-    site.server.wait_empty("files", std::time::Duration::from_secs(60))?;
+    site.server.wait_empty("files")?;
     playground.stop()
 }
 

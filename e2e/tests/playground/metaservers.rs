@@ -5,7 +5,6 @@ use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::thread;
-use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
 use curve_e2e::metrics::scrape;
@@ -30,8 +29,6 @@ const XATTR_LEN: usize = 32 << 10;
 /// Each of the three metaservers must lead at least one in this many copysets. The pool has 16, or
 /// 8 if the MDS created them before the fourth metaserver registered.
 const LED_SHARE: u64 = 4;
-/// A killed metaserver regains leadership after 20 seconds.
-const SETTLED: Duration = Duration::from_secs(120);
 
 #[test]
 #[ignore = "long"]
@@ -140,7 +137,7 @@ fn wait_for_even_leaders(playground: &Playground, drained: &str) -> Result<()> {
         disks.retain(|disk| disk["device_class"] == METADATA_CLASS);
         Ok(disks)
     };
-    wait::until("each metaserver to lead its share", SETTLED, || match metaservers() {
+    wait::until("each metaserver to lead its share", || match metaservers() {
         Ok(disks) if disks.len() == 4 && disks.iter().all(is_even) => Ok(()),
         other => Err(format!("{other:?}")),
     })

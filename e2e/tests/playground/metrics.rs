@@ -3,7 +3,6 @@
 
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};
 use std::path::Path;
-use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use curve_e2e::metrics::{Exposition, scrape};
@@ -11,8 +10,6 @@ use curve_e2e::playground::{Directory, Playground, run};
 use curve_e2e::wait;
 use curve_wire::pki::{Authority, Identity, Role};
 use serde_json::Value;
-
-const RESTARTED: Duration = Duration::from_secs(30);
 
 /// The role in the process's certificate, and a metric unique to that kind of process.
 fn expected(process: &str) -> (Role, &'static str) {
@@ -64,7 +61,7 @@ fn counts_its_children(playground: &Playground, own: SocketAddr, tls: &Path) -> 
     };
     ensure!(state("")? == (Some(6.0), Some(0.0)), "before: {:?}", state(""));
     playground.kill_child("chunkserver-1")?;
-    wait::until("a restart to be counted", RESTARTED, || match state("child=\"chunkserver-1\"") {
+    wait::until("a restart to be counted", || match state("child=\"chunkserver-1\"") {
         Ok((Some(1.0), Some(1.0))) => Ok(()),
         other => Err(format!("{other:?}")),
     })?;

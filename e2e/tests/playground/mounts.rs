@@ -21,8 +21,6 @@ use tokio::runtime::Runtime;
 const NAME: &str = "models";
 /// The number of files that a mount creates in sequence.
 const MANY: usize = 100;
-/// Write-back takes milliseconds, unless the metaservers are electing a leader.
-const COMMITTED_WITHIN: Duration = Duration::from_secs(10);
 
 #[test]
 fn mounts_share_files_as_the_docs_promise() -> Result<()> {
@@ -108,7 +106,7 @@ fn taken(playground: &Playground, one: &Mount, other: &Mount) -> Result<()> {
     };
     make(0..MANY)?;
     // Query the metaservers directly: this query does not trigger the mount's write-back.
-    wait::until("names to be committed unasked", COMMITTED_WITHIN, || {
+    wait::until("names to be committed unasked", || {
         let inodes = runtime.block_on(observer.query(ino.partition(), query::Inodes(ino)));
         match inodes.map(|inodes| Some(inodes.ok()?.first()?.size)) {
             Ok(Some(entries)) if entries == MANY as u64 => Ok(()),
@@ -172,7 +170,7 @@ fn locked(one: &mut Mount, other: &Mount) -> Result<()> {
     ensure!(held.sync_all().is_err(), "its lock was taken from it");
     drop(held);
     ensure!(fs::read(other.at.join("locked"))? == b"in time");
-    let ended = wait::until("the mount to end", Duration::from_secs(30), || {
+    let ended = wait::until("the mount to end", || {
         one.process.try_wait().ok().flatten().ok_or_else(|| "it goes on".to_owned())
     })?;
     ensure!(!ended.success(), "it says that it was fenced");

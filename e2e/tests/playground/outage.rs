@@ -104,7 +104,7 @@ fn the_agent_keeps_uncommitted_writes_across_restarts_or_reports_their_loss() ->
     ensure!(refusal("hard")?.contains("not committed yet"));
     drop(frozen);
     let unmount = || node.unmount("hard").map_err(|error| format!("{error:#}"));
-    wait::until("the unmount", Duration::from_secs(60), unmount)?;
+    wait::until("the unmount", unmount)?;
 
     let late = node.mount_with("late", &["io-deadline=5s"])?;
     ensure!(fs::read(late.join("kept"))? == fs::read(directory.path.join("data"))?);
@@ -164,7 +164,10 @@ fn files_locks_and_orphans_outlast_an_outage_of_all_servers() -> Result<()> {
     let (metadata, began) = (playground.freeze_metaservers()?, Instant::now());
     fs::write(directory.path.join("down"), "")?;
     // Unlike a mount, a command gives up.
-    bash(&directory, "status=0; timeout 120 $CURVE fs check pool || status=$?; test $status = 1")?;
+    bash(
+        &directory,
+        "status=0; timeout $DEADLINE $CURVE fs check pool || status=$?; test $status = 1",
+    )?;
     data.push(playground.freeze_child("mds-0")?);
     let metadata_outage = OUTAGE.saturating_sub(began.elapsed());
     thread::sleep(metadata_outage);

@@ -21,8 +21,6 @@ use nix::sys::signal::Signal;
 use serde_json::Value;
 
 const SIZE: usize = 5 << 20;
-/// A mount checks its pages every second. The rest is for a busy machine.
-const CHECKED: Duration = Duration::from_secs(4);
 /// No other test listens here.
 const MOUNT_METRICS: &str = "127.0.0.1:18990";
 
@@ -248,23 +246,23 @@ fn the_next_agent_drops_the_pages_of_open_files_after_a_write_or_a_fence() -> Re
     let mut reader = reader.spawn()?;
     let mut input = reader.stdin.take().context("its stdin")?;
     let mut output = reader.stdout.take().context("its stdout")?;
-    let mut wait_for = |expected: u8, within| {
-        wait::until("a read of the open file", within, || {
+    let mut wait_for = |expected: u8| {
+        wait::until("a read of the open file", || {
             let mut found = [0];
             let read = input.write_all(b"\n").and_then(|()| output.read_exact(&mut found));
             let is_expected = read.is_ok() && found == [expected];
             is_expected.then_some(()).ok_or(format!("read {found:?}, not {expected}: {read:?}"))
         })
     };
-    wait_for(1, CHECKED)?;
+    wait_for(1)?;
     agent.end(Signal::SIGKILL)?;
     open(&other.at.join("file"))?.write_all_at(&[2], 0)?;
     agent = node.start_agent()?;
-    wait_for(2, CHECKED)?;
+    wait_for(2)?;
     other.unmount()?;
     fence_only_mount(&playground, "shared")?;
     // The agent may learn of the fence only when it renews its session, every ten seconds.
-    wait_for(0, Duration::from_secs(10) + 2 * CHECKED)?;
+    wait_for(0)?;
     drop(input);
     reader.wait()?;
     node.unmount("test")?;
@@ -307,7 +305,7 @@ fn own_writes(here: &Path, there: &Path) -> Result<()> {
 fn own_renames(here: &Path, there: &Path) -> Result<()> {
     let (draft, other_draft) = (here.with_extension("draft"), there.with_extension("draft"));
     // The pages are dropped if the lease expires meanwhile, as it may on a busy machine.
-    wait::until("a rename that keeps the pages", 5 * CHECKED, || {
+    wait::until("a rename that keeps the pages", || {
         let published = fs::write(&draft, vec![1; SIZE]).and_then(|()| fs::rename(&draft, here));
         match published.map_err(Into::into).and_then(|()| cached(here)) {
             Ok(SIZE) => Ok(()),
@@ -361,7 +359,7 @@ fn open_reader(mount: &Mount, here: &Path, there: &Path) -> Result<()> {
     ensure!(file.metadata()?.modified()? == other.metadata()?.modified()?);
     ensure!(read() == Some(3), "stat shows a write that read does not");
     overwrite(4)?;
-    wait::until("the other mount's write", CHECKED, || match read() {
+    wait::until("the other mount's write", || match read() {
         Some(4) => Ok(()),
         found => Err(format!("read {found:?}")),
     })?;

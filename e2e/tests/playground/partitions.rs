@@ -26,8 +26,6 @@ use tokio::runtime::Runtime;
 const NAME: &str = "models";
 /// The partition count of a file system on three metaservers.
 const PARTITIONS: u16 = 4;
-/// Every 30 s, metaservers resolve transactions older than 30 s. A kill restarts that timer.
-const SETTLED: Duration = Duration::from_secs(150);
 
 fn ino(path: &Path) -> Result<Ino> {
     Ok(Ino(fs::metadata(path)?.ino()))
@@ -82,7 +80,7 @@ fn several_partitions_are_one_file_system() -> Result<()> {
     playground.curve(&["fs", "quota", NAME, "/moves", "--size", "1Gi"])?;
     moves_make_no_cycle(&playground, [&one, &other])?;
     for partition in 0..PARTITIONS {
-        wait::until("metaservers to finish what a mount has left", SETTLED, || {
+        wait::until("metaservers to finish what a mount has left", || {
             match runtime.block_on(files.query(partition, query::Intents(0))) {
                 Ok(Ok(intents)) if intents.is_empty() => Ok(()),
                 other => Err(format!("{other:?}")),
@@ -90,7 +88,7 @@ fn several_partitions_are_one_file_system() -> Result<()> {
         })?;
     }
     ensure!(!left[0].exists() && fs::read(&left[1])? == b"bytes");
-    wait::until("metaservers to compact a file", SETTLED, || {
+    wait::until("metaservers to compact a file", || {
         match runtime.block_on(slices(&files, &log)) {
             Ok(slices) if slices.len() == 1 => Ok(()),
             other => Err(format!("{other:?}")),

@@ -29,9 +29,9 @@ const S3: &str = r#"
 "#;
 
 const THERE_AND_BACK: &str = r#"
-    timeout 100 $CURVE volume move data --pool local --host host-2 --wait 2>said; grep -F 'stay in pool "default"' said
+    timeout $DEADLINE $CURVE volume move data --pool local --host host-2 --wait 2>said; grep -F 'stay in pool "default"' said
     holds '.pool == "local" and .local.host == "host-2" and .move == null' volume show data
-    timeout 100 $CURVE volume move data --pool default --wait
+    timeout $DEADLINE $CURVE volume move data --pool default --wait
 "#;
 
 const CANCEL: &str = r#"
@@ -64,7 +64,7 @@ const FULL: &str = r#"
     $CURVE pool create local --replicas 1 --allow-single-replica --overcommit-percent 500
     $CURVE volume create big --size 400Mi; $CURVE volume export big --nbd unix:$PWD/nbd & soon test -S nbd
     head -c 400M /dev/urandom | nbdcopy - "nbd+unix:///big?socket=$PWD/nbd"; kill $!; wait $!
-    refused 'a disk is full' timeout 100 $CURVE volume move big --pool local --wait
+    refused 'a disk is full' timeout $DEADLINE $CURVE volume move big --pool local --wait
     soon holds '.health == "ok"' status
 "#;
 
@@ -99,7 +99,7 @@ async fn a_volume_moves_under_load_and_through_kills_and_keeps_its_snapshots() -
         tokio::time::sleep(Duration::from_millis(500)).await;
         playground.kill_child(victim)?;
     }
-    bash("timeout 100 $CURVE volume move data --pool local --host host-1 --wait")?;
+    bash("timeout $DEADLINE $CURVE volume move data --pool local --host host-1 --wait")?;
     load.progress(20).await?;
     let ledger = load.finish().await?;
     verify(&volume, &ledger).await?;

@@ -160,7 +160,7 @@ fn signals_end_waits_without_losing_data(
     for ((signal, _), child) in programs.iter().zip(&children) {
         kill(Pid::from_raw(child.id() as i32), *signal)?;
     }
-    wait::until("all but the last program to end", Duration::from_secs(15), || {
+    wait::until("all but the last program to end", || {
         let ended =
             Vec::from_iter(children.iter_mut().map(|dd| matches!(dd.try_wait(), Ok(Some(_)))));
         (ended == [true, true, true, true, false]).then_some(()).ok_or(format!("{ended:?}"))

@@ -3,15 +3,12 @@
 use std::fs::File;
 use std::process::Command;
 use std::sync::Arc;
-use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use curve_client::pattern::Ledger;
 use curve_e2e::load::{Load, open, verify};
 use curve_e2e::playground::{Directory, Playground, Running, binary, run};
 use curve_e2e::wait;
-
-const WITHIN: Duration = Duration::from_secs(60);
 
 /// A loop device, detached on drop.
 struct Loop(String);
@@ -108,7 +105,7 @@ fn foreign_data_is_wiped_only_on_request_and_the_zone_arrives_later() -> Result<
     wiping.arg("--wipe-foreign-signatures").env("CURVE_ZONE_FILE", &zone_file);
     let mut server = Running::start(&mut wiping)?;
     let has_zone = |zone: &str| {
-        wait::until("the new disk and its zone", WITHIN, || {
+        wait::until("the new disk and its zone", || {
             let disks = playground.curve(&["disk", "list", "-o", "json"]);
             let disks = disks.map_err(|error| error.to_string())?;
             let all: Vec<serde_json::Value> = serde_json::from_str(&disks).unwrap_or_default();

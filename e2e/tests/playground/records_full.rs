@@ -25,7 +25,7 @@ for number in range(2000):
     grep -q kept m/old
     rm -r m/many m/runaway
     is_freed() { holds '.health == "ok" and all(.devices[].records.stored; . < 10000000)' status; }
-    for _ in $(seq 240); do is_freed && break; sleep 1; done; is_freed
+    soon is_freed
     soon mkdir m/new
     $CURVE fs check files
 "#;

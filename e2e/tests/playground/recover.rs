@@ -10,7 +10,6 @@ use curve_e2e::playground::{Directory, Frozen, Playground};
 use curve_e2e::wait;
 use serde_json::Value;
 
-const HEALTHY_WITHIN: Duration = Duration::from_secs(60);
 const CONSENT: &str = "--accept-data-loss";
 
 fn copysets(playground: &Playground) -> Result<Vec<Value>> {
@@ -34,7 +33,7 @@ async fn start_with_data(directory: &Directory) -> Result<(Playground, Arc<Ledge
     volume.close();
     tokio::task::block_in_place(|| {
         // Writes need only a quorum, so the replica that will survive may lag.
-        playground.wait_healthy(HEALTHY_WITHIN)?;
+        playground.wait_healthy()?;
         // The scrub completes only when all replicas have applied the same log index.
         playground.curve(&["scrub", "start", "--volume", "data", "--wait"])
     })?;
@@ -44,12 +43,12 @@ async fn start_with_data(directory: &Directory) -> Result<(Playground, Arc<Ledge
 /// A copyset is unavailable as soon as it has no leader. It can be recovered only once the MDS has
 /// noticed that both other servers are down.
 fn wait_recoverable(playground: &Playground, survivor: &str) -> Result<()> {
-    wait::until("all copysets to be unavailable", HEALTHY_WITHIN, || {
+    wait::until("all copysets to be unavailable", || {
         let status = playground.status().map_err(|error| format!("{error:#}"))?;
         let lost = status["copysets_unavailable"] == 8;
         lost.then_some(()).ok_or_else(|| status["messages"].to_string())
     })?;
-    wait::until("all copysets to have the survivor", HEALTHY_WITHIN, || {
+    wait::until("all copysets to have the survivor", || {
         let copysets = copysets(playground).map_err(|error| format!("{error:#}"))?;
         let other = copysets.iter().find(|copyset| copyset["survivor"] != survivor);
         other.map_or(Ok(()), |copyset| Err(copyset.to_string()))
@@ -73,7 +72,7 @@ async fn copysets_without_a_quorum_can_be_recovered_from_the_last_replica() -> R
         let warning = refusal(&playground, &["--all"])?;
         ensure!(warning.contains("recovered from chunkserver-0;"), "{warning}");
         playground.curve(&["copyset", "recover", "--all", CONSENT])?;
-        playground.wait_healthy(HEALTHY_WITHIN)?;
+        playground.wait_healthy()?;
         Ok(())
     })?;
     let volume = open(&playground).await?;
@@ -89,7 +88,7 @@ async fn copysets_without_a_quorum_can_be_recovered_from_the_last_replica() -> R
 }
 
 fn wait_for_servers_up(playground: &Playground, count: usize) -> Result<()> {
-    wait::until("the MDS to notice which servers run", HEALTHY_WITHIN, || {
+    wait::until("the MDS to notice which servers run", || {
         let status = playground.status().map_err(|error| format!("{error:#}"))?;
         let servers = status["devices"].as_array().into_iter().flatten();
         let up = servers.filter(|server| server["up"] == true).count();
@@ -115,7 +114,7 @@ fn interrupt_recovery(playground: &Playground, survivor: &str) -> Result<Frozen>
 /// Restarts a server, and checks that it has suspended all of its replicas.
 fn restart_suspended(playground: &Playground, name: &str) -> Result<()> {
     playground.kill_child(name)?;
-    let log = playground.wait_started(name, 2, HEALTHY_WITHIN)?;
+    let log = playground.wait_started(name, 2)?;
     let suspended = log.matches("suspending a replica").count();
     ensure!(suspended == 8, "{name} has suspended {suspended} replicas");
     Ok(())
@@ -150,7 +149,7 @@ async fn a_discarded_replica_has_the_writes_that_a_lost_survivor_never_received(
             }
         }
         playground.kill_child("chunkserver-0")?;
-        playground.wait_healthy(HEALTHY_WITHIN).map(drop)
+        playground.wait_healthy().map(drop)
     })?;
     let volume = open(&playground).await?;
     verify(&volume, &ledger).await?;
@@ -169,7 +168,7 @@ async fn suspended_replicas_are_rebuilt_once_the_survivor_has_taken_over() -> Re
         let survivor = interrupt_recovery(&playground, "chunkserver-0")?;
         away.iter().try_for_each(|name| restart_suspended(&playground, name))?;
         drop(survivor);
-        playground.wait_healthy(HEALTHY_WITHIN).map(drop)
+        playground.wait_healthy().map(drop)
     })?;
     let volume = open(&playground).await?;
     playground.kill_child("chunkserver-0")?;
@@ -180,7 +179,7 @@ async fn suspended_replicas_are_rebuilt_once_the_survivor_has_taken_over() -> Re
 
 /// Unlike `Playground::wait_healthy`, this tolerates paused schedulers and a ninth copyset.
 fn wait_for_eight_healthy(playground: &Playground) -> Result<()> {
-    wait::until("eight healthy copysets", HEALTHY_WITHIN, || {
+    wait::until("eight healthy copysets", || {
         let status = playground.status().map_err(|error| format!("{error:#}"))?;
         (status["copysets_whole"] == 8).then_some(()).ok_or_else(|| status["messages"].to_string())
     })
@@ -205,7 +204,7 @@ fn miss_a_split(directory: &Directory, playground: &Playground) -> Result<(Strin
     playground.kill_children(&["chunkserver-0", "chunkserver-1", "chunkserver-2"])?;
     playground.curve(&["scheduler", "resume", "repair"])?;
     directory.bash(r#"soon holds 'all(.[:8][]; .survivor == "chunkserver-0")' copyset list"#)?;
-    wait::until("the new half to have a source", HEALTHY_WITHIN, || {
+    wait::until("the new half to have a source", || {
         let child = copysets(playground).map_err(|error| format!("{error:#}"))?.remove(8);
         let ids = (child["source_copyset"].to_string(), child["id"].to_string());
         child["source_copyset"].is_number().then_some(ids).ok_or_else(|| child.to_string())
@@ -229,7 +228,7 @@ async fn recover_a_missed_split(
         let available = copysets(&playground)?.iter().all(|it| it["health"] != "error");
         ensure!(available, "the command has returned too early");
         playground.curve(&["scheduler", "resume", "balance", "leaders"])?;
-        playground.wait_healthy(HEALTHY_WITHIN)?;
+        playground.wait_healthy()?;
         Ok(playground)
     })?;
     let volume = open(&playground).await?;

@@ -13,7 +13,6 @@ mod record;
 mod unmigrated;
 
 use std::path::Path;
-use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use curve_e2e::facts::Facts;
@@ -24,8 +23,6 @@ use curve_wire::feature_level::{FLOOR, SUPPORTED};
 use xtask::paths::Paths;
 use xtask::release::{self, V0_1, V0_2, V0_3};
 
-/// The release's sessions count as live clients for 30 s.
-const RAISED: Duration = Duration::from_secs(120);
 /// The directory of a release's second cluster, which was held below the release's feature level.
 const HELD: &str = "held";
 
@@ -85,7 +82,7 @@ fn data_is_intact(name: &str, fixtures: &Path, level: u32) -> Result<()> {
 }
 
 fn wait_for_highest_level(playground: &Playground) -> Result<()> {
-    wait::until("the highest feature level", RAISED, || match playground.status() {
+    wait::until("the highest feature level", || match playground.status() {
         Ok(status) if status["features"]["level"] == SUPPORTED => Ok(()),
         other => Err(format!("{:?}", other.map(|status| status["features"].clone()))),
     })

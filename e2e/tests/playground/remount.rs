@@ -14,7 +14,6 @@ use curve_e2e::wait;
 use nix::mount::{MntFlags, umount2};
 
 const NAME: &str = "models";
-const SOON: Duration = Duration::from_secs(30);
 /// Several times as long as a mount takes to attach.
 const STALL: Duration = Duration::from_secs(2);
 
@@ -70,7 +69,7 @@ fn start_writer(mount: &Mount, data: &[u8]) -> Result<(Child, ChildStdin)> {
     let mut writer = dd.stdin(Stdio::piped()).spawn()?;
     let mut input = writer.stdin.take().context("its stdin")?;
     input.write_all(data)?;
-    wait::until("the write", SOON, || match fs::metadata(&path) {
+    wait::until("the write", || match fs::metadata(&path) {
         Ok(found) if found.len() == data.len() as u64 => Ok(()),
         other => Err(format!("{other:?}")),
     })?;
@@ -127,11 +126,10 @@ fn the_umount_command_fails_if_the_mount_is_killed(
     let at = mount.at.to_string_lossy().into_owned();
     let answer = thread::scope(|scope| {
         let umount = scope.spawn(|| playground.curve(&["fs", "umount", &at]));
-        let unmounted =
-            wait::until("the unmount", SOON, || match fs::read_to_string("/proc/mounts") {
-                Ok(mounts) if !mounts.contains(&at) => Ok(()),
-                _ => Err("it is still mounted".to_owned()),
-            });
+        let unmounted = wait::until("the unmount", || match fs::read_to_string("/proc/mounts") {
+            Ok(mounts) if !mounts.contains(&at) => Ok(()),
+            _ => Err("it is still mounted".to_owned()),
+        });
         drop(mount);
         unmounted.map(|()| umount.join().expect("no panic"))
     })?;

@@ -12,7 +12,6 @@ use curve_e2e::load::{Load, attach, open, verify};
 use curve_e2e::playground::{Directory, Playground};
 use curve_e2e::wait;
 
-const WITHIN: Duration = Duration::from_secs(60);
 /// Changes older than this are in a backup.
 pub const COPIED_WITHIN: Duration = Duration::from_secs(10);
 const SAMPLE: u32 = 1 << 20;
@@ -47,7 +46,7 @@ async fn a_cluster_whose_mds_have_lost_everything_comes_back_from_its_chunkserve
     let warning = warned.err().context("restored without --accept-data-loss")?.to_string();
     ensure!(warning.contains("with 2 volumes; 3 of its 3 chunkservers are present"), "{warning}");
     playground.curve(&["cluster", "restore", "--accept-data-loss"])?;
-    tokio::task::block_in_place(|| playground.wait_healthy(WITHIN))?;
+    tokio::task::block_in_place(|| playground.wait_healthy())?;
     ensure!(playground.status()?["cluster_id"] == cluster, "the cluster id was not restored");
 
     let new = open(&playground).await?;
@@ -96,7 +95,7 @@ async fn a_cluster_comes_back_from_a_saved_file() -> Result<()> {
     let restore = ["cluster", "restore", "--from", &file, "--accept-data-loss", "--allow-stale"];
     refuses(&restore[..5], "restore without --from")?;
     playground.curve(&restore)?;
-    tokio::task::block_in_place(|| playground.wait_healthy(WITHIN))?;
+    tokio::task::block_in_place(|| playground.wait_healthy())?;
     let volumes = playground.mds()?.list_volumes("", 0).await?.volumes;
     ensure!(volumes.len() == 1, "the state is not that of the file: {volumes:?}");
     let volume = open(&playground).await?;
@@ -107,7 +106,7 @@ async fn a_cluster_comes_back_from_a_saved_file() -> Result<()> {
     std::fs::remove_file(playground.dir().join("chunkserver-2/device"))?;
     playground.kill_child("chunkserver-2")?;
     tokio::task::block_in_place(|| {
-        wait::until("a blank disk to join the new cluster", WITHIN, || {
+        wait::until("a blank disk to join the new cluster", || {
             refuses(&["cluster", "save", &file], "another cluster").map_err(|it| it.to_string())
         })
     })?;
@@ -134,7 +133,7 @@ fn local_volumes_that_a_restored_state_lacks_are_reported_until_their_disk_is_re
     )?;
     std::fs::remove_file(playground.dir().join("chunkserver-0/device"))?;
     playground.kill_child("chunkserver-0")?;
-    playground.wait_healthy(WITHIN)?;
+    playground.wait_healthy()?;
     playground.stop()
 }
 
@@ -165,12 +164,12 @@ async fn mds_that_start_from_a_backup_of_their_disks_delete_nothing() -> Result<
     }
     tokio::task::block_in_place(|| {
         playground.kill_children(&ALL_MDS)?;
-        wait::until("the MDS to refuse requests", WITHIN, || {
+        wait::until("the MDS to refuse requests", || {
             let status = format!("{:?}", playground.status());
             status.contains("the MDS state is outdated").then_some(()).ok_or(status)
         })?;
         reset_mds(&playground)?;
-        playground.wait_healthy(WITHIN)
+        playground.wait_healthy()
     })?;
     let volume = open(&playground).await?;
     ensure!(volume.read(0, SAMPLE).await? == data, "the volume has other data");
@@ -183,7 +182,7 @@ pub fn reset_mds(playground: &Playground) -> Result<()> {
     lose_all_mds(playground)?;
     wait_for_registrations(playground)?;
     // A starting chunkserver reads its copy only after its first registration has been rejected.
-    wait::until("a chunkserver to offer its copy", WITHIN, || {
+    wait::until("a chunkserver to offer its copy", || {
         let warning = format!("{:?}", playground.curve(&["cluster", "restore"]));
         warning.contains("would be restored").then_some(()).ok_or(warning)
     })?;
@@ -191,7 +190,7 @@ pub fn reset_mds(playground: &Playground) -> Result<()> {
 }
 
 fn wait_for_registrations(playground: &Playground) -> Result<()> {
-    wait::until("the chunkservers to ask for their cluster", WITHIN, || {
+    wait::until("the chunkservers to ask for their cluster", || {
         let status = playground.status().map_err(|error| format!("{error:#}"))?;
         let messages = status["messages"].to_string();
         messages.contains("3 chunkservers of cluster").then_some(()).ok_or(messages)

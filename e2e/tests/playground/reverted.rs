@@ -15,7 +15,6 @@ use tokio::task::block_in_place;
 
 use crate::restore::{ALL_MDS, COPIED_WITHIN, reset_mds};
 
-const WITHIN: Duration = Duration::from_secs(90);
 /// A heartbeat, and the interval in which the MDS logs it.
 const LOGGED_WITHIN: Duration = Duration::from_secs(8);
 /// Restarted chunkservers that form a quorum have a leader after this time.
@@ -76,7 +75,7 @@ async fn with_volume(playground: Playground) -> Result<(Playground, Volume)> {
     playground.curve(&["volume", "create", "data", "--size", "4Mi"])?;
     let volume = open(&playground).await?;
     fill(&volume, 1).await?;
-    block_in_place(|| playground.wait_healthy(WITHIN))?;
+    block_in_place(|| playground.wait_healthy())?;
     Ok((playground, volume))
 }
 
@@ -96,7 +95,7 @@ async fn expect(volume: &Volume, byte: u8) -> Result<()> {
 /// Waits until health reports the chunkserver's disk, and returns all its messages.
 fn wait_for_report(playground: &Playground, name: &str) -> Result<String> {
     let wanted = format!("the disk of chunkserver {name} was reverted to an older copy");
-    wait::until("health to report the revert", WITHIN, || {
+    wait::until("health to report the revert", || {
         let status = playground.status().map_err(|error| format!("{error:#}"))?;
         let messages = status["messages"].to_string();
         if messages.contains(&wanted) { Ok(messages) } else { Err(messages) }
@@ -105,7 +104,7 @@ fn wait_for_report(playground: &Playground, name: &str) -> Result<String> {
 
 fn wait_for_two_histories(playground: &Playground, name: &str) -> Result<()> {
     let log = playground.dir().join(format!("log/{name}.log"));
-    wait::until("the chunkserver to exit", WITHIN, || {
+    wait::until("the chunkserver to exit", || {
         let log = std::fs::read_to_string(&log).map_err(|error| error.to_string())?;
         if log.contains("the leader has another history") { Ok(()) } else { Err(log) }
     })
@@ -132,7 +131,7 @@ async fn a_reverted_chunkserver_forms_no_quorum_with_one_that_lags() -> Result<(
 
     drop(current);
     expect(&volume, 2).await?;
-    block_in_place(|| playground.wait_healthy(WITHIN))?;
+    block_in_place(|| playground.wait_healthy())?;
     playground.curve(&["scrub", "start", "--volume", "data", "--wait"])?;
     volume.close();
     playground.stop()
@@ -172,7 +171,7 @@ async fn a_running_chunkserver_that_is_reverted_stops_and_keeps_its_local_volume
     let messages = block_in_place(|| wait_for_report(&playground, "chunkserver-0"))?;
     ensure!(messages.contains("delete its local volumes (db)"), "{messages}");
     playground.curve(&["volume", "delete", "db"])?;
-    block_in_place(|| playground.wait_healthy(WITHIN))?;
+    block_in_place(|| playground.wait_healthy())?;
     playground.stop()
 }
 
@@ -187,7 +186,7 @@ async fn two_reverted_chunkservers_are_rebuilt_after_a_forced_recovery() -> Resu
     block_in_place(|| {
         images.restart_until_refused()?;
         playground.curve(&["copyset", "recover", "--all", "--accept-data-loss"])?;
-        playground.wait_healthy(WITHIN)
+        playground.wait_healthy()
     })?;
     expect(&volume, 2).await?;
     volume.close();
@@ -207,7 +206,7 @@ async fn a_restore_of_the_mds_accepts_chunkservers_that_were_all_reverted() -> R
     block_in_place(|| {
         images.restart_until_refused()?;
         reset_mds(&playground)?;
-        playground.wait_healthy(WITHIN)
+        playground.wait_healthy()
     })?;
     let volume = open(&playground).await?;
     expect(&volume, 1).await?;
@@ -244,7 +243,7 @@ async fn a_chunkserver_that_was_down_keeps_the_writes_that_all_others_have_lost(
         directory.bash("soon $CURVE copyset recover --all --accept-data-loss")?;
         playground.kill_children(&ALL_CHUNKSERVERS[..2])?;
         drop(stopped);
-        playground.wait_healthy(WITHIN)
+        playground.wait_healthy()
     })?;
     expect_lost_write(playground).await
 }
@@ -291,7 +290,7 @@ async fn a_chunkserver_that_was_replaced_keeps_the_writes_that_all_others_have_l
     images.revert()?;
     playground.kill_children(&others)?;
     block_in_place(|| {
-        wait::until("the replica to be replaced", WITHIN, || {
+        wait::until("the replica to be replaced", || {
             let now = replicas(&playground).map_err(|error| format!("{error:#}"))?;
             let is_replaced = now.len() == 3 && !now.contains(&names[0]);
             if is_replaced { Ok(()) } else { Err(format!("{now:?}")) }
@@ -308,7 +307,7 @@ async fn a_chunkserver_that_was_replaced_keeps_the_writes_that_all_others_have_l
         ))?;
         playground.kill_children(&chunkservers)?;
         drop(stopped);
-        playground.wait_healthy(WITHIN)
+        playground.wait_healthy()
     })?;
     expect_lost_write(playground).await
 }

@@ -5,7 +5,6 @@ use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::thread;
-use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use curve_e2e::length::is_long;
@@ -30,9 +29,6 @@ const CHANGES: usize = 60;
 const CHANGED_MAX: u64 = 2 << 20;
 /// Limit on a mount's peak memory. The files total more, so the mount cannot cache them all.
 const MEMORY_MAX: u64 = 128 << 20;
-/// Timeout for the removal of a deleted file system's objects. Failed deletions are retried after a
-/// minute.
-const DELETED: Duration = Duration::from_secs(90);
 
 #[test]
 fn synced_data_survives_injected_faults_with_versitygw() -> Result<()> {
@@ -65,7 +61,7 @@ fn synced_data_survives_injected_faults_with_minio() -> Result<()> {
     )?;
     works_through_a_faulty_proxy(&playground, &directory.path, &server)?;
     keeps_files(&playground, &directory.path.join("direct"), "direct", &server.endpoint())?;
-    server.wait_empty("direct", DELETED)?;
+    server.wait_empty("direct")?;
     playground.stop()
 }
 
@@ -80,7 +76,7 @@ fn works_through_a_faulty_proxy(
     thread::scope(|scope| {
         let shared = scope.spawn(|| is_shared(playground, dir, server, "shared"));
         let kept = keeps_files(playground, &dir.join("proxy"), "proxy", &proxy.endpoint())
-            .and_then(|()| server.wait_empty("proxy", DELETED));
+            .and_then(|()| server.wait_empty("proxy"));
         kept.and(shared.join().expect("no panic"))
     })?;
     proxy.ensure_harmful()
@@ -148,7 +144,7 @@ fn is_shared(playground: &Playground, dir: &Path, server: &S3Server, name: &str)
     sharing::check(&one.at, &other.at, |_| Ok(()))?;
     [one, other].into_iter().try_for_each(Mount::unmount)?;
     playground.curve(&["fs", "delete", name])?;
-    server.wait_empty(name, DELETED)?;
+    server.wait_empty(name)?;
     proxy.ensure_harmful()
 }
 

@@ -1,7 +1,6 @@
 //! Bucket settings as users type them. The fixture of version 0.1.0 has the flat object layout.
 
 use std::fs;
-use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use curve_client::ClientConfig;
@@ -9,8 +8,6 @@ use curve_e2e::mount::Mount;
 use curve_e2e::playground::{Directory, Playground};
 use curve_e2e::s3_server::env;
 use curve_e2e::wait;
-
-const SOON: Duration = Duration::from_secs(60);
 
 #[test]
 #[ignore = "long"]
@@ -66,7 +63,7 @@ fn keys(playground: &Playground, name: &str) -> Result<Vec<String>> {
 }
 
 fn wait_until_empty(playground: &Playground, name: &str) -> Result<()> {
-    wait::until("the objects to be deleted", SOON, || match keys(playground, name) {
+    wait::until("the objects to be deleted", || match keys(playground, name) {
         Ok(left) if left.is_empty() => Ok(()),
         left => Err(format!("{left:?}")),
     })

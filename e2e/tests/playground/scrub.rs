@@ -17,7 +17,6 @@ use serde_json::Value;
 /// Fills the block that will be corrupted. No other block contains this pattern.
 const PATTERN: [u8; 16] = *b"curve-scrub-test";
 const BLOCK: usize = 4096;
-const LIMIT: Duration = Duration::from_secs(60);
 
 fn scrubs(playground: &Playground) -> Result<Value> {
     let text = playground.curve(&["scrub", "status", "--volume", "data", "-o", "json"])?;
@@ -30,7 +29,7 @@ fn wait_serving(playground: &Playground, name: &str) -> Result<()> {
     let port = ports.iter().find(|port| port.process == name && port.kind == "metrics");
     let address = port.context("its metrics")?.address;
     let tls = playground.dir().join("tls/admin");
-    wait::until("the chunkserver to serve", LIMIT, || {
+    wait::until("the chunkserver to serve", || {
         let found = scrape(address, Role::Chunkserver, &tls);
         match found.map(|found| found.sum("curve_chunkserver_serving", "")) {
             Ok(Some(1.0)) => Ok(()),
@@ -86,7 +85,7 @@ fn a_move_and_a_drain_report_the_blocks_that_a_local_volume_has_lost() -> Result
     write_pattern(&directory, &playground)?;
     playground.stop_child("chunkserver-0")?;
     wait_serving(&playground, "chunkserver-0")?;
-    playground.wait_healthy(LIMIT)?;
+    playground.wait_healthy()?;
     ensure!(damage(&playground.dir().join("chunkserver-0/device"))? > 0);
     directory.bash(
         r#"$CURVE scheduler pause scrub
@@ -120,14 +119,14 @@ fn a_read_of_a_lost_block_shows_its_volume_or_file_in_the_health() -> Result<()>
     for name in ["chunkserver-0", "chunkserver-1", "chunkserver-2"] {
         playground.kill_child(name)?;
         wait_serving(&playground, name)?;
-        playground.wait_healthy(LIMIT)?;
+        playground.wait_healthy()?;
     }
     // A new leader would read the log entries of the blocks, and restart.
     playground.curve(&["scheduler", "pause", "leaders", "balance"])?;
     for number in 0..3 {
         let (device, mut found) =
             (playground.dir().join(format!("chunkserver-{number}/device")), 0);
-        wait::until("both blocks to reach the disk", LIMIT, || {
+        wait::until("both blocks to reach the disk", || {
             found += damage(&device).map_err(|error| error.to_string())?;
             if found >= 2 { Ok(()) } else { Err(format!("{found} blocks")) }
         })?;
@@ -164,13 +163,13 @@ fn a_manual_scrub_repairs_and_reports_corruption() -> Result<()> {
     // A restart empties the chunkserver's memory, so that the scrub reads from disk.
     playground.kill_child("chunkserver-1")?;
     wait_serving(&playground, "chunkserver-1")?;
-    playground.wait_healthy(LIMIT)?;
+    playground.wait_healthy()?;
     // The block is also the payload of a log entry. A new leader would read that entry and restart.
     playground.curve(&["scheduler", "pause", "leaders"])?;
     let device = playground.dir().join("chunkserver-1").join("device");
     ensure!(damage(&device)? > 0, "{} does not have the block", device.display());
     playground.curve(&["scrub", "start", "--volume", "data"])?;
-    let after = wait::until("the end of the scrub", LIMIT, || {
+    let after = wait::until("the end of the scrub", || {
         let found = scrubs(&playground).map_err(|error| format!("{error:#}"))?;
         let repaired: u64 = found["copysets"]
             .as_array()

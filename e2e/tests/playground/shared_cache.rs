@@ -137,7 +137,7 @@ fn eviction_keeps_the_size_the_pins_and_most_of_a_larger_scan() -> Result<()> {
     rig.directory.bash("cmp {src,a}/scan/000")?;
     let frozen = (0..3).map(|n| rig.playground.freeze_child(&format!("chunkserver-{n}")));
     let frozen = frozen.collect::<Result<Vec<_>>>()?;
-    rig.gets(&["b"], "timeout 30 diff -r src a; timeout 30 diff -r src b")?;
+    rig.gets(&["b"], "timeout $DEADLINE diff -r src a; timeout $DEADLINE diff -r src b")?;
     drop(frozen);
     mount.unmount()?;
     rig.playground.stop()

@@ -40,7 +40,7 @@ tar -cf mid.tar --owner 7 --group 8 --mode 751 --mtime 2020-01-01 -C mid .
 /// Runs while no upload can finish. The other mount must wait for the data.
 const WITHOUT_UPLOADS: &str = r#"
 mkdir w/queued; touch w/queued/empty-{1..5}
-timeout 20 tar -xf mid.tar -C w/queued
+timeout $DEADLINE tar -xf mid.tar -C w/queued
 [ "$(stat -c '%s %u %a' w/queued/8)" = '320000 7 751' ]
 status=0; timeout -s KILL 1 stat b/queued/8 || status=$?; [ $status = 137 ]
 "#;
@@ -127,7 +127,7 @@ fn inline_data_is_bounded_and_cold_files_are_packed() -> Result<()> {
             .map(|sum| (sum as u64 / 3) >> 20)
     };
     ensure!(mebibytes()? < 170, "{:?} MiB", mebibytes());
-    wait::until("the packing", std::time::Duration::from_secs(120), || match mebibytes() {
+    wait::until("the packing", || match mebibytes() {
         Ok(60..=64) => Ok(()),
         other => Err(format!("{other:?} MiB")),
     })?;

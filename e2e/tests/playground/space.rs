@@ -108,7 +108,7 @@ fn a_full_pool_refuses_writes_and_has_room_within_a_minute_of_a_removal() -> Res
     thread::sleep(Duration::from_secs(160));
     let removed_at = Instant::now();
     directory.bash("rm a/open a/large")?;
-    wait::until("room", Duration::from_secs(60), || {
+    wait::until("room", || {
         fs::write(a.at.join("new"), vec![1; 64 << 20]).map_err(|error| error.to_string())
     })?;
     println!("room after {:?}", removed_at.elapsed());

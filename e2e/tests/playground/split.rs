@@ -7,9 +7,8 @@ use anyhow::{Context, Result, ensure};
 use curve_client::pattern::Ledger;
 use curve_e2e::load::{Load, open, verify};
 use curve_e2e::playground::{Directory, Playground};
+use curve_e2e::wait;
 
-/// Devices must have been up for half a minute first.
-const SPLIT_WITHIN: Duration = Duration::from_secs(180);
 const LOOK_EVERY: Duration = Duration::from_millis(500);
 /// Splits before the first kill, to measure the latency that splits alone add.
 const UNDISTURBED: u64 = 4;
@@ -41,7 +40,7 @@ async fn copysets_are_split_for_new_chunkservers_under_load_and_through_kills() 
     let before = copysets(&playground)?;
     load.progress(100).await?;
     println!("slowest write before the splits: {:?}", load.take_slowest());
-    let deadline = Instant::now() + SPLIT_WITHIN;
+    let deadline = Instant::now() + wait::deadline();
     let mut killed = 0;
     loop {
         let now = tokio::task::block_in_place(|| copysets(&playground))?;
@@ -62,7 +61,7 @@ async fn copysets_are_split_for_new_chunkservers_under_load_and_through_kills() 
         tokio::time::sleep(LOOK_EVERY).await;
     }
     load.progress(500).await?;
-    tokio::task::block_in_place(|| playground.wait_healthy(SPLIT_WITHIN))?;
+    tokio::task::block_in_place(|| playground.wait_healthy())?;
     let ledger = load.finish().await?;
     verify(&volume, &ledger).await?;
     volume.close();

@@ -15,7 +15,7 @@ const FUNCTIONS: &str = r#"
     nbd="nbd+unix:///?socket=$PWD/nbd.sock"
     exported() {
         $CURVE volume export $1 --nbd unix:$PWD/nbd.sock >/dev/null & local pid=$! status=0
-        for _ in $(seq 1000); do test -S nbd.sock && break; sleep 0.02; done
+        soon test -S nbd.sock
         "${@:2}" || status=$?; kill $pid; wait $pid; rm -f nbd.sock; return $status
     }
     write() {

@@ -46,7 +46,7 @@ fn malformed_input_is_rejected_on_every_port() -> Result<()> {
         }
     }
     ensure!(playground.pids()? == before, "malformed input crashed a process");
-    playground.wait_healthy(PATIENCE)?;
+    playground.wait_healthy()?;
     let socket = directory.path.join("nbd.sock");
     let _export = playground.export("data", &socket)?;
     playground.stop()
@@ -134,7 +134,7 @@ fn a_cluster_with_the_earlier_defaults_becomes_private_and_encrypted() -> Result
         let playground = Playground::start(&directory, &options)?;
         playground.curve(&["fs", "create", mode])?;
         // A session that the first run has left open blocks the new level for its lease of 30 s.
-        wait::until(mode, 3 * PATIENCE, || match playground.curve(&["encryption", "show"]) {
+        wait::until(mode, || match playground.curve(&["encryption", "show"]) {
             Ok(said) if said.contains(mode) => Ok(()),
             other => Err(format!("{other:?}")),
         })?;

@@ -1,15 +1,12 @@
 //! Playground volumes with standard tools: nbdcopy, qemu-img, mkfs and fsck.
 
 use std::path::Path;
-use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use curve_e2e::playground::{Directory, Playground, run};
 use curve_e2e::wait;
 use serde_json::Value;
 
-/// On a busy machine, a copyset may be without a leader at any time.
-const ELECTED: Duration = Duration::from_secs(30);
 const MIB: usize = 1 << 20;
 
 fn image(path: &Path, size: usize) -> Result<Vec<u8>> {
@@ -79,7 +76,7 @@ fn discarded_and_zeroed_ranges_read_as_zeroes() -> Result<()> {
     let said = run("qemu-io", &args)?;
     ensure!(!said.contains("failed") && !said.contains("verification"), "{said}");
     // Neither range occupies space any more.
-    wait::until("all copysets to report the volume's usage", ELECTED, || {
+    wait::until("all copysets to report the volume's usage", || {
         let listed = playground.curve(&["volume", "list", "-o", "json"]);
         let listed = listed.map_err(|error| format!("{error:#}"))?;
         let volumes: Value = serde_json::from_str(&listed).map_err(|error| error.to_string())?;
@@ -92,14 +89,14 @@ fn discarded_and_zeroed_ranges_read_as_zeroes() -> Result<()> {
 const SECOND_COMMANDS: &str = r#"
     serve() { exec $CURVE volume export $1 --nbd unix:$PWD/$2 "${@:3}" &>$2.log; }
     reads() { nbdcopy "nbd+unix:///$1?socket=$PWD/$2" null:; }
-    refused 'is attached on' timeout 20 $CURVE volume export data --read-only --nbd unix:$PWD/no
+    refused 'is attached on' timeout $DEADLINE $CURVE volume export data --read-only --nbd unix:$PWD/no
     refused 'is attached on' $CURVE volume attach data --state-dir other-agent
     $CURVE volume create spare --size 1Mi; $CURVE volume snapshot create spare@s
     serve spare@s old --read-only & old=$!; soon reads spare@s old
     $CURVE volume snapshot changes spare@s; reads spare@s old; kill $old
 
     serve spare first & first=$!; soon reads spare first
-    refused 'is attached on' timeout 20 $CURVE volume export spare --nbd unix:$PWD/no
+    refused 'is attached on' timeout $DEADLINE $CURVE volume export spare --nbd unix:$PWD/no
     reads spare first; kill -KILL $first; wait $first || true
     serve spare second & second=$!; soon reads spare second; kill $second; wait
 "#;
@@ -177,7 +174,7 @@ fn a_forced_export_fences_the_older_one() -> Result<()> {
     let said = run("qemu-io", &["-f", "raw", "-c", "read -P 2 0 64k", &uri(1)])?;
     ensure!(!said.contains("verification failed"), "a fenced write changed the volume: {said}");
     let pid = old.pid();
-    wait::until("the fenced export to end", Duration::from_secs(20), || {
+    wait::until("the fenced export to end", || {
         let gone = std::fs::read_to_string(format!("/proc/{pid}/stat"))
             .map_or(true, |stat| stat.contains(") Z "));
         if gone { Ok(()) } else { Err("it still runs".to_owned()) }
@@ -190,7 +187,7 @@ fn schedulers_pause_and_resume_on_command() -> Result<()> {
     let directory = Directory::create("pause")?;
     let playground = Playground::start_small(&directory)?;
     playground.curve(&["scheduler", "pause", "repair"])?;
-    wait::until("the status to report the pause", ELECTED, || {
+    wait::until("the status to report the pause", || {
         let status = playground.curve(&["status"]).map_err(|error| format!("{error:#}"))?;
         status.contains("HEALTH_WARN: repair paused by command").then_some(()).ok_or(status)
     })?;
@@ -200,6 +197,6 @@ fn schedulers_pause_and_resume_on_command() -> Result<()> {
     let said = format!("{:#}", refused.err().context("an unknown scheduler was paused")?);
     ensure!(said.contains("[possible values: repair, drain, balance, leaders, scrub]"), "{said}");
     playground.curve(&["scheduler", "resume"])?;
-    playground.wait_healthy(ELECTED)?;
+    playground.wait_healthy()?;
     playground.stop()
 }

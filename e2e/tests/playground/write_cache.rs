@@ -8,7 +8,7 @@ use nix::sys::signal::Signal;
 /// Runs without a quorum. `conv=fsync` sends a flush.
 const WITHOUT_QUORUM: &str = r#"
 head -c 3M /dev/urandom >data
-timeout 20 dd if=data of=device bs=64k oflag=direct
+timeout $DEADLINE dd if=data of=device bs=64k oflag=direct
 (dd if=/dev/null of=device conv=fsync,notrunc && touch flushed) >/dev/null 2>&1 &
 sleep 1; [ ! -e flushed ]
 "#;

@@ -1,7 +1,5 @@
 //! The `curve` command of the latest release, as a client of this checkout's servers.
 
-use std::time::Duration;
-
 use anyhow::Result;
 use curve_e2e::playground::{Directory, Playground};
 use xtask::paths::Paths;
@@ -68,6 +66,6 @@ fn a_client_of_the_latest_release_uses_what_it_creates() -> Result<()> {
     for script in [VOLUMES, FILES] {
         directory.bash(&[&variables, PRELUDE, script].concat())?;
     }
-    playground.wait_healthy(Duration::from_secs(60))?;
+    playground.wait_healthy()?;
     playground.stop()
 }

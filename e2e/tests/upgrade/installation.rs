@@ -15,9 +15,6 @@ use xtask::paths::Paths;
 use xtask::progress::Step;
 use xtask::{command, release};
 
-/// Nine pods restart one after the other.
-const ROLLED: Duration = Duration::from_secs(900);
-const SOON: Duration = Duration::from_secs(180);
 const OBJECT: &str = "curvecluster/demo";
 const CLUSTER: &str = "apiVersion: v1
 kind: Namespace
@@ -60,13 +57,7 @@ impl Installation {
         helm.args(["--set-string", &format!("image.tag={}", tag(&released)?)]);
         command::output(helm.args(deploy::local_sidecars()))?;
         kubectl::apply(CLUSTER)?;
-        kubectl::wait_field(
-            NAMESPACE,
-            "curvefilesystem/shared",
-            "{.status.phase}",
-            "Ready",
-            ROLLED,
-        )?;
+        kubectl::wait_field(NAMESPACE, "curvefilesystem/shared", "{.status.phase}", "Ready")?;
         wait_for_servers(&released)?;
         Ok(Self { released, head, released_chart })
     }
@@ -126,7 +117,7 @@ impl Manual {
 fn wait_for_image(namespace: &str, labels: &str, count: usize, image: &str) -> Result<()> {
     let fields = r#"jsonpath={range .items[*]}{.spec.containers[0].image} {.status.containerStatuses[0].ready}{.metadata.deletionTimestamp};{end}"#;
     let wanted = format!("{image} true;").repeat(count);
-    wait::until(&format!("{count} pods ({labels}) to run {image}"), ROLLED, || {
+    wait::until(&format!("{count} pods ({labels}) to run {image}"), || {
         // Poll slowly: kubectl takes CPU time from the cluster.
         std::thread::sleep(Duration::from_secs(2));
         match kubectl::run(&["-n", namespace, "get", "pods", "-l", labels, "-o", fields]) {
@@ -141,8 +132,8 @@ pub fn wait_for_servers(image: &str) -> Result<()> {
     let generation = kubectl::field(NAMESPACE, OBJECT, "{.metadata.generation}")?;
     let (fields, wanted) =
         ("{.status.observedGeneration} {.status.phase}", format!("{generation} Ready"));
-    kubectl::wait_field(NAMESPACE, OBJECT, fields, &wanted, ROLLED)?;
-    engine::wait_settled(ROLLED).map(drop)
+    kubectl::wait_field(NAMESPACE, OBJECT, fields, &wanted)?;
+    engine::wait_settled().map(drop)
 }
 
 pub fn wait_for_agents(image: &str) -> Result<()> {
@@ -164,9 +155,9 @@ pub fn wait_for_level(level: u32, blocked_by: &str) -> Result<()> {
                   {.status.versions[*].role};{.status.versions[*].version}";
     let versions = [env!("CARGO_PKG_VERSION"); 4].join(" ");
     let wanted = format!("{level};{blocked_by};chunkserver client mds metaserver;{versions}");
-    kubectl::wait_field(NAMESPACE, OBJECT, fields, &wanted, SOON)
+    kubectl::wait_field(NAMESPACE, OBJECT, fields, &wanted)
 }
 
 pub fn wait_for_encryption(mode: &str) -> Result<()> {
-    kubectl::wait_field(NAMESPACE, OBJECT, "{.status.dataEncryption}", mode, SOON)
+    kubectl::wait_field(NAMESPACE, OBJECT, "{.status.dataEncryption}", mode)
 }

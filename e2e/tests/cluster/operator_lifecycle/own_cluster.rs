@@ -7,7 +7,7 @@ use curve_e2e::kubectl::{self, Namespace};
 use curve_e2e::{verifier, workload};
 use serde_json::{Value, json};
 
-use super::{Leftovers, OBJECT, READY, wait_ready};
+use super::{Leftovers, OBJECT, wait_ready};
 
 /// The cluster `small` in a new namespace, with a block StorageClass of the namespace's name.
 /// Destroyed on drop.
@@ -47,7 +47,7 @@ impl OwnCluster {
 
     /// Allows for a rolling update.
     pub fn wait_ready(&self) -> Result<()> {
-        wait_ready(&self.ns, READY + Duration::from_secs(120))
+        wait_ready(&self.ns)
     }
 
     /// Applies `spec` while the pod `user` verifies its IO, runs `meanwhile`, and waits for the end.
@@ -62,7 +62,7 @@ impl OwnCluster {
         verifier::start(&self.ns, "user")?;
         self.apply(spec)?;
         meanwhile()?;
-        wait_ready(&self.ns, 3 * READY)?;
+        wait_ready(&self.ns)?;
         let pause = verifier::stop(&self.ns, "user")?;
         println!("{what}: {:.0?}, slowest IO {pause:.1?}", began.elapsed());
         Ok(pause)
@@ -70,7 +70,7 @@ impl OwnCluster {
 
     pub fn wait_operation(&self, words: &[&str]) -> Result<()> {
         let operations = ["-n", &self.ns, "get", OBJECT, "-o", "jsonpath={.status.operations}"];
-        kubectl::wait_words(&operations, words, READY)
+        kubectl::wait_words(&operations, words)
     }
 
     /// `curve status -o json`.
@@ -94,10 +94,10 @@ impl OwnCluster {
     /// Deletes the user in `ns` with its volume, then the cluster with its data.
     pub fn destroy(&self, ns: &str) -> Result<()> {
         workload::delete_pod(ns, "user")?;
-        kubectl::run(&["-n", ns, "delete", "pvc", "data", "--timeout=60s"])?;
+        kubectl::run(&["-n", ns, "delete", "pvc", "data"])?;
         let patch = r#"{"spec":{"deletionPolicy":"Destroy","destroyConfirmation":"small"}}"#;
         kubectl::run(&["-n", &self.ns, "patch", OBJECT, "--type=merge", "-p", patch])?;
-        kubectl::run(&["-n", &self.ns, "delete", OBJECT, "--timeout=300s"]).map(drop)
+        kubectl::run(&["-n", &self.ns, "delete", OBJECT]).map(drop)
     }
 }
 

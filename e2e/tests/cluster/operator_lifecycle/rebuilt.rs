@@ -1,14 +1,12 @@
 //! A cluster survives a foreground deletion and a mistyped size, and returns with its claims after
 //! Kubernetes has lost all its objects.
 
-use std::time::Duration;
-
 use anyhow::{Result, ensure};
 use curve_e2e::{kubectl, wait, workload};
 use serde_json::{Value, json};
 
 use super::own_cluster::OwnCluster;
-use super::{OBJECT, READY, RELEASE_NAMESPACE};
+use super::{OBJECT, RELEASE_NAMESPACE};
 
 fn spec(size: &str) -> Value {
     let mut device = OwnCluster::directory();
@@ -33,7 +31,7 @@ fn mistakes_and_the_loss_of_all_kubernetes_objects_cost_no_data() -> Result<()> 
     let mut first = spec("512Mi");
     first["mds"]["placement"] = json!({"nodeSelector": {"kubernetes.io/hostname": "node3"}});
     cluster.apply(&first)?;
-    kubectl::run(&["-n", ns, "wait", OBJECT, "--for=condition=Ready", "--timeout=300s"])?;
+    kubectl::run(&["-n", ns, "wait", OBJECT, "--for=condition=Ready"])?;
     let sum = cluster.start_user(ns, Some("node1"))?;
     let (id, places) = (kubectl::field(ns, OBJECT, "{.status.clusterId}")?, servers(ns)?);
 
@@ -46,8 +44,8 @@ fn mistakes_and_the_loss_of_all_kubernetes_objects_cost_no_data() -> Result<()> 
     cluster.apply(&first)?;
     cluster.wait_ready()?;
     kubectl::run(&["-n", ns, "delete", OBJECT, "--cascade=foreground", "--wait=false"])?;
-    kubectl::wait_field(ns, OBJECT, "{.metadata.finalizers}", r#"["curve.io/cluster"]"#, READY)?;
-    kubectl::wait_field(ns, OBJECT, "{.status.phase}", "Deleting", READY)?;
+    kubectl::wait_field(ns, OBJECT, "{.metadata.finalizers}", r#"["curve.io/cluster"]"#)?;
+    kubectl::wait_field(ns, OBJECT, "{.status.phase}", "Deleting")?;
     ensure!(pods()? == before, "a pod was restarted");
     OwnCluster::verify(ns, &sum)?;
 
@@ -55,7 +53,7 @@ fn mistakes_and_the_loss_of_all_kubernetes_objects_cost_no_data() -> Result<()> 
     cluster.apply(&spec("512Mi"))?;
     cluster.wait_ready()?;
     ensure!(kubectl::field(ns, OBJECT, "{.status.clusterId}")? == id && servers(ns)? == places);
-    let revoked = wait::until("the publications to be revoked", READY, || {
+    let revoked = wait::until("the publications to be revoked", || {
         kubectl::exec(ns, "small-mds-0", "curve cluster unpublish").map_err(|it| it.to_string())
     })?;
     ensure!(revoked.contains("revoked 1 "), "{revoked}");
@@ -70,7 +68,7 @@ fn mistakes_and_the_loss_of_all_kubernetes_objects_cost_no_data() -> Result<()> 
 fn lose_objects(ns: &str) -> Result<()> {
     let volume = format!("pv/{}", kubectl::field(ns, "pvc/data", "{.spec.volumeName}")?);
     let saved = ["-n", ns, "exec", "small-mds-0", "--", "curve", "cluster", "manifests"];
-    kubectl::wait_words(&saved, &["PersistentVolumeClaim"], READY)?;
+    kubectl::wait_words(&saved, &["PersistentVolumeClaim"])?;
     // Without its finalizer, the attachment is deleted without a call to the driver.
     let of_volume = format!(
         "jsonpath={{.items[?(@.spec.source.persistentVolumeName==\"{}\")].metadata.name}}",
@@ -91,14 +89,14 @@ fn lose_objects(ns: &str) -> Result<()> {
     };
     release(&attachment)?;
     workload::delete_pod(ns, "user")?;
-    kubectl::run(&["-n", ns, "wait", OBJECT, "--for=delete", "--timeout=180s"])?;
+    kubectl::run(&["-n", ns, "wait", OBJECT, "--for=delete"])?;
     let retain = r#"{"spec":{"persistentVolumeReclaimPolicy":"Retain"}}"#;
     kubectl::run(&["patch", &volume, "--type=merge", "-p", retain])?;
-    kubectl::run(&["-n", ns, "delete", "pvc,secrets", "--all", "--timeout=120s"])?;
+    kubectl::run(&["-n", ns, "delete", "pvc,secrets", "--all"])?;
     let own = format!("curve.io/cluster-namespace={ns}");
-    kubectl::run(&["-n", RELEASE_NAMESPACE, "delete", "secrets,pv", "-l", &own, "--timeout=60s"])?;
-    kubectl::run(&["delete", &volume, "--timeout=60s"])?;
-    wait::until("the Services to be collected", Duration::from_secs(60), || {
+    kubectl::run(&["-n", RELEASE_NAMESPACE, "delete", "secrets,pv", "-l", &own])?;
+    kubectl::run(&["delete", &volume])?;
+    wait::until("the Services to be collected", || {
         match kubectl::run(&["-n", ns, "get", "services,pdb", "-o", "name"]) {
             Ok(left) if left.is_empty() => Ok(()),
             other => Err(format!("{other:?}")),

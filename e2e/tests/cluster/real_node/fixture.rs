@@ -14,8 +14,6 @@ use crate::chart_upgrade::{helm, revision, upgrade};
 use crate::operator_changes::FileClass;
 use crate::operator_lifecycle::own_cluster::OwnCluster;
 
-/// Emulation makes everything about 15 times slower.
-pub const SLOW: Duration = Duration::from_secs(600);
 /// The pods with a file system at /data. The pod `raw` has a device there.
 pub const MOUNTING: [&str; 2] = ["block", "files"];
 /// Like a database, it writes a last file when it is asked to stop. /log is on the node's disk.
@@ -81,7 +79,7 @@ impl Fixture {
     }
 
     pub fn wait_exec(&self, pod: &str, script: &str) -> Result<String> {
-        wait::until(&format!("`{script}` in {pod}"), SLOW, || {
+        wait::until(&format!("`{script}` in {pod}"), || {
             std::thread::sleep(Duration::from_secs(3));
             self.exec(pod, script).map_err(|error| error.to_string())
         })
@@ -93,12 +91,12 @@ impl Fixture {
         }
         names.iter().try_for_each(|name| {
             let pod = format!("pod/{name}");
-            kubectl::wait_field(self.ns(), &pod, "{.status.phase}", "Running", SLOW)
+            kubectl::wait_field(self.ns(), &pod, "{.status.phase}", "Running")
         })
     }
 
     pub fn delete_pods(&self, names: &[&str]) -> Result<()> {
-        let delete = ["-n", self.ns(), "delete", "--timeout=5m", "--ignore-not-found", "pod"];
+        let delete = ["-n", self.ns(), "delete", "--ignore-not-found", "pod"];
         kubectl::run(&[&delete, names].concat()).map(drop)
     }
 
@@ -107,7 +105,7 @@ impl Fixture {
         let on_node = format!("--field-selector=spec.nodeName={}", VmNode::name());
         let fields = "-o=jsonpath={.items[*].metadata.name} {..containerStatuses[*].ready}";
         let agents = ["get", "pods", "-l", "app.kubernetes.io/component=agent", &on_node, fields];
-        wait::until("the node's agent", SLOW, || {
+        wait::until("the node's agent", || {
             std::thread::sleep(Duration::from_secs(2));
             let text = kubectl::run(&[&["-n", RELEASE_NAMESPACE], &agents[..]].concat());
             let text = text.map_err(|error| error.to_string())?;
@@ -119,7 +117,7 @@ impl Fixture {
         self.shell = SerialShell::connect(&self.vm.start()?).with_context(|| self.vm.console())?;
         let id = self.run("cat /proc/sys/kernel/random/boot_id")?;
         let node = format!("node/{}", VmNode::name());
-        kubectl::wait_field("default", &node, "{.status.nodeInfo.bootID}", &id, SLOW)
+        kubectl::wait_field("default", &node, "{.status.nodeInfo.bootID}", &id)
     }
 
     /// The state of the node, for a failure's message.

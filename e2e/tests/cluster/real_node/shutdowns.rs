@@ -49,15 +49,17 @@ fn check_files(fixture: &Fixture, has_last: bool) -> Result<()> {
 fn reboot(fixture: &mut Fixture, limit: Duration) -> Result<()> {
     let began = Instant::now();
     fixture.run("(sleep 1; reboot) >/dev/console 2>&1 &")?;
-    let ended = wait::until("the end of the shutdown", limit, || match fixture.vm.is_running() {
+    let ended = wait::until("the end of the shutdown", || match fixture.vm.is_running() {
         true => Err(fixture.vm.console()),
         false => Ok(()),
     });
-    println!("the shutdown took {:.0?}", began.elapsed());
+    let took = began.elapsed();
+    println!("the shutdown took {took:.0?}");
     // QEMU also exits after a kernel panic.
     let console = fixture.vm.console();
     fixture.boot().and(ended)?;
     ensure!(console.contains("reboot: Restarting system"), "{console}");
+    ensure!(took < limit, "the shutdown took {took:.0?}: {console}");
     Ok(())
 }
 

@@ -95,8 +95,8 @@ fn kill(namespace: &str, component: &str, node: u8) -> Result<String> {
     let pod = pod_on(namespace, component, node)?;
     let killed = engine::kill_all(engine::find_in_pod(namespace, "curve", &pod)?);
     ensure!(killed > 0, "{pod} has no process");
-    kubectl::run(&["-n", namespace, "delete", "pod", &pod, "--timeout=2m"])?;
-    curve_e2e::wait::until("the successor", super::site::SOON, || {
+    kubectl::run(&["-n", namespace, "delete", "pod", &pod])?;
+    curve_e2e::wait::until("the successor", || {
         pod_on(namespace, component, node).map_err(|error| error.to_string())
     })?;
     Ok(format!("the {component} of node{node} was killed"))

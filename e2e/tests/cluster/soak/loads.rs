@@ -5,7 +5,7 @@ use std::time::SystemTime;
 use anyhow::{Context, Result, ensure};
 use curve_e2e::{kubectl, verifier, wait, workload};
 
-use super::site::{SOON, Site};
+use super::site::Site;
 
 /// A claim and its pod have the name of their class.
 struct Load {
@@ -166,12 +166,12 @@ pub fn check_copies(site: &Site) -> Result<()> {
             r#"patch {schedule} --type=merge -p {{"spec":{{"suspend":true}}}}"#
         ))?;
     }
-    wait::until("the scheduled backup to end", SOON, || {
+    wait::until("the scheduled backup to end", || {
         let active = kubectl::field(ns, "cronjob/soak-backup", "{.spec.suspend}{.status.active}");
         active.ok().filter(|it| it == "true").ok_or_else(|| "it is active".to_owned())
     })?;
     site.kubectl("create job last --from=cronjob/soak-backup")?;
-    site.kubectl("wait --for=condition=Complete job/last --timeout=5m")?;
+    site.kubectl("wait --for=condition=Complete job/last")?;
     for load @ Load { name, .. } in &LOADS {
         let oldest = format!(
             r#"get volumesnapshots --sort-by=.metadata.creationTimestamp -o jsonpath={{.items[?(@.spec.source.persistentVolumeClaimName=="{name}")].metadata.name}}"#

@@ -1,7 +1,5 @@
 //! The soak's cluster, with its classes, schedules and bucket.
 
-use std::time::Duration;
-
 use anyhow::{Context, Result, ensure};
 use curve_e2e::kubectl::Pod;
 use curve_e2e::metrics::{Exposition, scrape};
@@ -15,7 +13,6 @@ use xtask::deploy::RELEASE_NAMESPACE;
 use crate::operator_lifecycle::own_cluster::OwnCluster;
 use crate::operator_metrics::issue;
 
-pub const SOON: Duration = Duration::from_secs(300);
 pub const SCHEDULES: [&str; 2] = ["curvebackupschedule/soak", "curvesnapshotschedule/soak"];
 const S3_ADDRESS: &str = "10.77.0.254:19402";
 const FILL_PERCENT: u64 = 85;
@@ -97,7 +94,7 @@ impl Site {
         }))?;
         site.cluster.wait_ready()?;
         let ns = site.namespace();
-        kubectl::wait_field(ns, "curvefilesystem/files", "{.status.phase}", "Ready", SOON)?;
+        kubectl::wait_field(ns, "curvefilesystem/files", "{.status.phase}", "Ready")?;
         for [name, driver, parameters, options] in CLASSES {
             site.apply(&format!(
                 "apiVersion: storage.k8s.io/v1
@@ -145,9 +142,9 @@ mountOptions: [{options}]"
 
     /// Waits until all of Curve's pods are ready, and health warns of nothing but space.
     pub fn wait_repaired(&self) -> Result<()> {
-        kubectl::wait_ready(RELEASE_NAMESPACE, "", SOON)?;
-        kubectl::wait_ready(self.namespace(), "small-", SOON)?;
-        wait::until("the repair of the cluster", SOON, || {
+        kubectl::wait_ready(RELEASE_NAMESPACE, "")?;
+        kubectl::wait_ready(self.namespace(), "small-")?;
+        wait::until("the repair of the cluster", || {
             let status = self.cluster.status().map_err(|error| format!("{error:#}"))?;
             let messages = status["messages"].as_array().ok_or("no messages")?;
             let is_about_space = |text: &str| text.contains("filling up") || text.contains(" full");
@@ -166,11 +163,11 @@ mountOptions: [{options}]"
     }
 
     pub fn remove(self) -> Result<()> {
-        self.kubectl("delete curvebackupschedule,curvesnapshotschedule --all --timeout=5m")?;
-        self.kubectl("delete pod -l !app.kubernetes.io/component --timeout=5m")?;
-        self.kubectl("delete curverestore,volumesnapshot --all --timeout=5m")?;
-        self.kubectl("delete pvc -l !curve.io/cluster-namespace --timeout=5m")?;
-        wait::until("the pool to be empty", SOON, || match self.usage() {
+        self.kubectl("delete curvebackupschedule,curvesnapshotschedule --all")?;
+        self.kubectl("delete pod -l !app.kubernetes.io/component")?;
+        self.kubectl("delete curverestore,volumesnapshot --all")?;
+        self.kubectl("delete pvc -l !curve.io/cluster-namespace")?;
+        wait::until("the pool to be empty", || match self.usage() {
             Ok((0..=8, _)) => Ok(()),
             other => Err(format!("{other:?}")),
         })?;
@@ -228,6 +225,6 @@ impl Ballast {
     pub fn remove(self, site: &Site) -> Result<()> {
         let sum = workload::sum_of(site.namespace(), "ballast", "/dev/data", Self::CHECKED_MIB)?;
         ensure!(sum == self.sum, "the ballast has changed");
-        site.kubectl("delete pod,pvc ballast --timeout=5m").map(drop)
+        site.kubectl("delete pod,pvc ballast").map(drop)
     }
 }

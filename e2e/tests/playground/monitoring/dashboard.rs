@@ -2,7 +2,6 @@
 
 use std::fs::{self, File};
 use std::process::Command;
-use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use curve_e2e::playground::{Directory, Playground, Running, binary, run};
@@ -13,7 +12,8 @@ use super::{items, start_volume};
 
 const ROOT: &str = "http://127.0.0.1:19043/";
 const CLAIM: &str = "<img src=x>";
-const CHROMIUM: &str = "timeout 120 chromium --headless --disable-gpu --disable-quic --no-first-run \
+const CHROMIUM: &str = "timeout $DEADLINE chromium --headless --disable-gpu --disable-quic \
+    --no-first-run \
     --disable-background-networking --disable-component-update --disable-sync --user-data-dir=browser";
 
 fn curl(url: &str, args: &[&str]) -> Result<String> {
@@ -21,7 +21,7 @@ fn curl(url: &str, args: &[&str]) -> Result<String> {
 }
 
 fn wait_for(url: &str, words: &[&str]) -> Result<()> {
-    wait::until(&format!("{words:?}"), Duration::from_secs(60), || match curl(url, &[]) {
+    wait::until(&format!("{words:?}"), || match curl(url, &[]) {
         Ok(page) if words.iter().all(|word| page.contains(word)) => Ok(()),
         other => Err(format!("{other:?}")),
     })
@@ -50,11 +50,10 @@ fn the_page_shows_a_healthy_a_degraded_and_an_unreachable_cluster() -> Result<()
     command.args(["dashboard", "--port", "19043", "--config"]).arg(playground.config());
     let printed = directory.path.join("url");
     let mut dashboard = Running::start(command.stdout(File::create(&printed)?))?;
-    let url =
-        wait::until("the URL", Duration::from_secs(60), || match fs::read_to_string(&printed) {
-            Ok(line) if line.ends_with('\n') => Ok(line),
-            other => Err(format!("{other:?}")),
-        })?;
+    let url = wait::until("the URL", || match fs::read_to_string(&printed) {
+        Ok(line) if line.ends_with('\n') => Ok(line),
+        other => Err(format!("{other:?}")),
+    })?;
     let url = url.trim();
     for path in ["", "paused", &format!("{:032}/", 0)] {
         ensure!(curl(&format!("{ROOT}{path}"), &[])?.starts_with("HTTP/1.1 403"), "{path:?}");

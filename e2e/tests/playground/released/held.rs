@@ -5,7 +5,6 @@ use std::fs::{self, File};
 use std::os::unix::fs::{FileExt, symlink};
 use std::path::Path;
 use std::sync::Arc;
-use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use curve_agent::holder::{Held, Holder};
@@ -15,8 +14,6 @@ use curve_e2e::wait;
 use nix::sys::signal::Signal;
 use rustix::fs::{MemfdFlags, SeekFrom, memfd_create, seek};
 use serde_json::{Value, json};
-
-const COMMITTED: Duration = Duration::from_secs(90);
 
 fn holder_of(node: &Node) -> Holder {
     Holder::new(node.at("holder.sock").as_ref())
@@ -74,7 +71,7 @@ pub fn resume(fixtures: &Path, playground: &Playground, node: &Node) -> Result<(
     )?;
     holder.keep(saved["name"].as_str().context("a name")?, state, Arc::new(spool))?;
     let mut agent = node.start_agent()?;
-    wait::until("the agent to commit the spool", COMMITTED, || match holder.all() {
+    wait::until("the agent to commit the spool", || match holder.all() {
         Ok(held) if held.is_empty() => Ok(()),
         other => Err(format!("{:?}", other.map(|held| held.len()))),
     })?;

@@ -97,7 +97,7 @@ pub fn describe(playground: &Playground, directory: &Directory, facts: &mut Fact
     // The pages of the shared cache are the only source while the bucket is silent.
     let mount = Mount::new(playground, "archive", directory.path.join("mount"))?;
     let bucket = playground.freeze_child("s3")?;
-    let cached = directory.bash("timeout -s KILL 60 sha256sum mount/first/large")?;
+    let cached = directory.bash("timeout -s KILL $DEADLINE sha256sum mount/first/large")?;
     facts.add(format!("cached {}", cached.trim()));
     drop(bucket);
     mount.unmount()?;

@@ -2,7 +2,6 @@
 
 use std::net::SocketAddr;
 use std::process::Command;
-use std::time::Duration;
 
 use anyhow::{Context, Result};
 use curve_e2e::facts::Facts;
@@ -152,7 +151,7 @@ pub fn observed(directory: &Directory) -> Result<Vec<(&'static str, Facts)>> {
 
 /// A session's `rates` are null until its first report.
 fn wait_for_rates(playground: &Playground) -> Result<()> {
-    wait::until("the session's rates", Duration::from_secs(60), || {
+    wait::until("the session's rates", || {
         match playground.curve(&words("volume show data -o json")) {
             Ok(shown) if shown.contains("written_bytes") => Ok(()),
             other => Err(format!("{other:?}")),
