@@ -50,6 +50,9 @@ jobs:
           go-version: "1.27"
           check-latest: true
           cache: false
+      - uses: mamba-org/setup-micromamba@v2
+        with:
+          init-shell: none
       - name: Install the toolchain of rust-toolchain.toml
         run: rustup toolchain install
 
@@ -59,7 +62,7 @@ jobs:
           path: |
             ${{ env.CURVE_CACHE }}/*
             !${{ env.CURVE_CACHE }}/log
-          key: tools-${{ hashFiles('e2e/tools/**', 'e2e/xtask/src/crates.rs', 'e2e/xtask/src/tools.rs') }}
+          key: tools-${{ hashFiles('e2e/tools/**', 'e2e/xtask/src/conda.rs', 'e2e/xtask/src/crates.rs', 'e2e/xtask/src/tools/**') }}
           restore-keys: tools-
 
       - name: Run the checks and tests

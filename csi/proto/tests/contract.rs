@@ -1,5 +1,5 @@
 //! Compares our declarations with the official ones, descriptor by descriptor. The official files
-//! come from Go modules pinned under e2e/tools and are never copied into this repository.
+//! come from Go modules of pinned versions, and are never copied into this repository.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -16,7 +16,7 @@ type Facts = BTreeMap<String, String>;
 
 #[test]
 fn every_number_name_and_type_is_that_of_csi_1_12() {
-    let dir = official("csi-spec", "github.com/container-storage-interface/spec");
+    let dir = official("github.com/container-storage-interface/spec@v1.12.0");
     let ours = facts(
         &compile(
             &["csi/v1/identity.proto", "csi/v1/controller.proto", "csi/v1/node.proto"],
@@ -31,7 +31,7 @@ fn every_number_name_and_type_is_that_of_csi_1_12() {
 
 #[test]
 fn every_number_name_and_type_is_that_of_plugin_registration_1() {
-    let dir = official("kubernetes", "k8s.io/kubelet");
+    let dir = official("k8s.io/kubelet@v0.36.3");
     let package = "pluginregistration";
     let ours = facts(&compile(&["pluginregistration/v1/registration.proto"], ours()), package);
     let dir = dir.join("pkg/apis/pluginregistration/v1");
@@ -152,20 +152,11 @@ fn compile(files: &[&str], root: PathBuf) -> FileDescriptorSet {
 const REMEDY: &str = "this test needs Go (README.md) and, once, the network; with both, run\n    \
     PATH=$PATH:/usr/local/go/bin cargo test -p csi-proto --test contract";
 
-/// Directory of a pinned Go module, which Go fetches if its cache lacks it.
-fn official(pinned_by: &str, module: &str) -> PathBuf {
-    let tools = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../e2e/tools").join(pinned_by);
-    // Asked for as `module@version`, so that one module is fetched and not all that it requires.
-    let version = go(&tools, &["list", "-m", "-f", "{{.Path}}@{{.Version}}", module]);
-    let answer = go(&tools, &["mod", "download", "-json", version.trim()]);
-    let answer: serde_json::Value = serde_json::from_str(&answer).expect("go prints JSON");
-    PathBuf::from(answer["Dir"].as_str().expect("go names the directory"))
-}
-
-fn go(dir: &Path, args: &[&str]) -> String {
-    let output = Command::new("go").args(args).current_dir(dir).output();
+/// Directory of the Go module `PATH@VERSION`, which Go fetches if its cache lacks it.
+fn official(module: &str) -> PathBuf {
+    let output = Command::new("go").args(["mod", "download", "-json", module]).output();
     let output = output.unwrap_or_else(|error| panic!("run go: {error}: {REMEDY}"));
-    let errors = String::from_utf8_lossy(&output.stderr);
-    assert!(output.status.success(), "go {args:?}: {errors}: {REMEDY}");
-    String::from_utf8(output.stdout).expect("go prints text")
+    assert!(output.status.success(), "download {module}: {output:?}: {REMEDY}");
+    let answer: serde_json::Value = serde_json::from_slice(&output.stdout).expect("go prints JSON");
+    PathBuf::from(answer["Dir"].as_str().expect("go names the directory"))
 }

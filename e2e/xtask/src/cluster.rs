@@ -9,6 +9,7 @@ pub mod cgroup;
 pub mod cleanup;
 pub mod control_plane;
 pub mod coredns;
+pub mod disk;
 pub mod images;
 pub mod network;
 pub mod node;
@@ -30,6 +31,7 @@ use crate::command::{self, wait_until};
 use crate::image;
 use crate::paths::Paths;
 use crate::progress::Step;
+use crate::requirements::Requirements;
 use crate::tools::Tools;
 use cgroup::Cgroups;
 pub use network::MAX_NODES;
@@ -38,8 +40,8 @@ use record::{Phase, Record};
 /// A cold start on two busy cores takes about a minute; this is for a machine under load.
 const START_LIMIT: Duration = Duration::from_secs(300);
 
-/// Disk usage of one node that runs the examples: two copies of the images and a 4 GiB device.
-const NODE_BYTES: u64 = 8 << 30;
+/// Disk usage of one node: the images, and the data that the default tests write.
+pub const NODE_GB: u64 = 2;
 
 #[derive(Debug)]
 pub struct Cluster {
@@ -102,12 +104,12 @@ impl Cluster {
         };
         // Builds the images up front, because that is slow. Nodes only load them.
         image::catalog::cluster_images(&self.paths, &self.tools, step)?;
-        self.check_disk(record.nodes.max(nodes))?;
         let reused = record.phase == Phase::Running && self.control_plane_answers();
         if !reused {
             cleanup::processes_and_namespaces(self)?;
             record.nodes = record.nodes.max(nodes);
             record.save(&self.paths)?;
+            disk::mount(&self.paths).context("mount the nodes' disk")?;
             step.say("starting the control plane");
             pki::ensure(self, record.nodes)?;
             network::create_switch()?;
@@ -146,25 +148,6 @@ impl Cluster {
             "the local cluster was created with other versions of Kubernetes or its tools, or with \
              another cache directory: delete it and its data with `cargo xtask down --purge`, \
              then run this again"
-        );
-        Ok(())
-    }
-
-    /// Fails early: a full disk would show up much later as evicted pods and lost images.
-    fn check_disk(&self, nodes: u8) -> Result<()> {
-        let new = (1..=nodes).filter(|index| !node::dir(self, *index).exists()).count() as u64;
-        let state = &self.paths.state;
-        fs::create_dir_all(state).with_context(|| format!("make {}", state.display()))?;
-        let disk = nix::sys::statvfs::statvfs(state)
-            .with_context(|| format!("ask for the free space of {}", state.display()))?;
-        let free = disk.blocks_available() * disk.fragment_size();
-        ensure!(
-            free >= new * NODE_BYTES,
-            "{} has {} GiB free, {new} new nodes take up to {} GiB: make room, or name a \
-             directory on another disk with CURVE_E2E_DIR",
-            state.display(),
-            free >> 30,
-            (new * NODE_BYTES) >> 30
         );
         Ok(())
     }
@@ -222,7 +205,8 @@ impl Cluster {
         let mut record = Record::load(&self.paths)?.context("no cluster is running")?;
         let index = record.nodes + 1;
         ensure!(index <= MAX_NODES, "the cluster has {MAX_NODES} nodes already");
-        self.check_disk(index)?;
+        let space = vec![(self.paths.state.clone(), NODE_GB)];
+        Requirements { space, ..Requirements::default() }.check()?;
         pki::ensure(self, index)?;
         self.start_node(index)?;
         record.nodes = index;

@@ -1,5 +1,4 @@
-//! Programs from conda-forge, of pinned versions, installed once into the cache. The default
-//! test run needs none of them.
+//! Programs from conda-forge, of pinned versions, installed once into the cache.
 
 use std::fs;
 use std::path::PathBuf;
@@ -10,12 +9,16 @@ use anyhow::{Context, Result};
 use crate::command;
 use crate::paths::Paths;
 
+pub const INSTALLER: &str = "micromamba";
+
 pub const ACTIONLINT: Package = Package::new("actionlint", "1.7.12");
+pub const COREDNS: Package = Package::new("coredns", "1.8.4");
 pub const HELM: Package = Package::new("kubernetes-helm", "4.2.0");
 /// The server's package depends on the node's programs, but not on kubectl.
 pub const KUBERNETES: Package =
     Package { companions: &["kubernetes-client"], ..Package::new("kubernetes-server", "1.34.3") };
 pub const MINIO: Package = Package::new("minio-server", "2025.01.20.14.49.07");
+pub const NEXTEST: Package = Package::new("cargo-nextest", "0.9.132");
 /// Debian's build lacks Kubernetes service discovery.
 pub const PROMETHEUS: Package = Package::new("prometheus", "2.34.0");
 pub const PYTORCH: Package = Package::new("pytorch-cpu", "2.14.1");
@@ -35,13 +38,13 @@ impl Package {
         Self { name, version, companions: &[] }
     }
 
-    pub(crate) fn root(self, paths: &Paths) -> PathBuf {
+    fn root(self, paths: &Paths) -> PathBuf {
         paths.cache.join(format!("{}-{}", self.name, self.version))
     }
 
-    /// The directory of the package's programs, if it is installed.
-    pub fn installed(self, paths: &Paths) -> Option<PathBuf> {
-        Some(self.root(paths).join("bin")).filter(|bin| bin.is_dir())
+    /// The directory of the package's programs, which exists once it is installed.
+    pub fn bin(self, paths: &Paths) -> PathBuf {
+        self.root(paths).join("bin")
     }
 
     /// Returns the directory of the package's programs.
@@ -55,7 +58,7 @@ impl Package {
             // behind.
             let part = paths.cache.join(format!("{package}-{version}.part"));
             let _ = fs::remove_dir_all(&part);
-            let mut install = Command::new("micromamba");
+            let mut install = Command::new(INSTALLER);
             install
                 .args(["create", "--yes", "--override-channels", "--channel", "conda-forge"])
                 .arg("--prefix")
@@ -65,6 +68,6 @@ impl Package {
                 .with_context(|| format!("install {package}: is micromamba installed?"))?;
             fs::rename(&part, &root).with_context(|| format!("move to {}", root.display()))?;
         }
-        Ok(root.join("bin"))
+        Ok(self.bin(paths))
     }
 }

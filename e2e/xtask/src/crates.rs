@@ -12,7 +12,6 @@ use crate::{command, packages};
 
 pub const CARGO_DENY: Crate = Crate { name: "cargo-deny", version: "0.20.2" };
 pub const FSX: Crate = Crate { name: "fsx", version: "0.3.2" };
-pub const NEXTEST: Crate = Crate { name: "cargo-nextest", version: "0.9.152" };
 pub const PJDFSTEST: Crate = Crate { name: "pjdfstest", version: "0.2.2" };
 const MOUNTPOINT: Crate = Crate { name: "mountpoint-s3-fs", version: "0.12.0" };
 const MOUNTPOINT_EXAMPLE: &str = "mount_from_config";

@@ -17,6 +17,7 @@ pub mod packages;
 pub mod paths;
 pub mod progress;
 pub mod release;
+pub mod requirements;
 pub mod scratch;
 pub mod ship;
 pub mod sim;

@@ -19,7 +19,7 @@ use xtask::progress::{Progress, Step, human};
 use xtask::ship;
 use xtask::sim::Workload;
 use xtask::test::{self, Part, Selection};
-use xtask::tools::{DEPLOYMENT_MODULES, Tools};
+use xtask::tools::{self, Tools};
 use xtask::up::{self, external};
 
 /// Develop Curve: a local Kubernetes, images, checks and tests.
@@ -372,7 +372,7 @@ fn image(release: bool) -> Result<()> {
     let mut progress = Progress::new(3);
     let paths = &cluster.paths;
     let tools =
-        progress.stage("tools", |step| Tools::ensure_quickly(paths, step, DEPLOYMENT_MODULES))?;
+        progress.stage("tools", |step| Tools::ensure(paths, step, tools::FOR_DEPLOYMENT))?;
     let binaries =
         progress.stage("Curve from source", |step| deploy::build(paths, release, step))?;
     progress.stage("image", |step| deploy::load_images(&cluster, &tools, &binaries, step))?;

@@ -20,13 +20,12 @@ const PACKAGES: &[&str] = &[
     "mount",
     "util-linux",
     "xfsprogs",
-    // root file systems of images; runc is cgo and links libseccomp
+    // runc
+    "libseccomp2",
+    // images, and the programs that are unpacked from Debian's packages
     "binutils",
-    "gcc",
-    "libc6-dev",
-    "libseccomp-dev",
+    "debian-archive-keyring",
     "mmdebstrap",
-    "pkg-config",
     // installs Zig for optimized builds
     "python3",
 ];

@@ -8,7 +8,6 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
-use nix::sys::statvfs::statvfs;
 use nix::unistd::geteuid;
 
 use crate::command;
@@ -73,15 +72,6 @@ pub fn remove_abandoned(within: &Path) -> Result<()> {
             eprintln!("{} is abandoned, but stays: {error:#}", entry.path().display());
         }
     }
-    Ok(())
-}
-
-/// Fails unless the file system of `dir` has `gigabytes` free.
-pub fn ensure_free_space(dir: &Path, gigabytes: u64) -> Result<()> {
-    let stats = statvfs(dir).with_context(|| format!("statvfs {}", dir.display()))?;
-    let free = stats.blocks_available() * stats.fragment_size() / 1_000_000_000;
-    let dir = dir.display();
-    ensure!(free >= gigabytes, "the tests need {gigabytes} GB in {dir}, but {free} GB are free");
     Ok(())
 }
 
@@ -212,13 +202,5 @@ mod tests {
             Ok(if list.contains(dead.to_str().unwrap()) { Err(list) } else { Ok(()) })
         })
         .unwrap();
-    }
-
-    #[test]
-    fn a_disk_without_enough_space_is_named() {
-        let dir = Path::new(TESTS_DIR);
-        ensure_free_space(dir, 0).unwrap();
-        let error = ensure_free_space(dir, 1 << 40).unwrap_err().to_string();
-        assert!(error.starts_with("the tests need 1099511627776 GB in /var/tmp, but "), "{error}");
     }
 }

@@ -28,8 +28,8 @@ use crate::paths::Paths;
 use crate::progress::step;
 use crate::ship::checks;
 use crate::sim::Workload;
-use crate::tools::Tools;
-use crate::{crates, deploy, fuzz, packages, release, scratch};
+use crate::tools::{self, Tools};
+use crate::{conda, crates, deploy, fuzz, packages, release, scratch, up};
 
 /// Names the directory of up-to-date programs, so that a test need not ask cargo.
 pub const PROGRAMS_ENV: &str = "CURVE_PROGRAMS";
@@ -40,8 +40,8 @@ const FUZZ_EACH: Duration = Duration::from_secs(600);
 const PLAYGROUNDS_GB: u64 = 30;
 /// The same with `--long`, in which the pool of the `applications` test alone takes 45 GB.
 const LONG_PLAYGROUNDS_GB: u64 = 60;
-/// The Go modules that tests without a cluster need.
-const LOCAL_MODULES: &[&str] = &["csi-sanity", "csi-spec", "helm", "versitygw"];
+/// The programs, the tests and the lints in the build directory.
+const BUILD_GB: u64 = 10;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Part {
@@ -106,24 +106,22 @@ pub fn test(selection: &Selection) -> Result<bool> {
 impl<'a> Run<'a> {
     /// Installs everything up front: playground tests have no network.
     fn prepare(paths: &'a Paths, selection: &'a Selection, report: &'a Report) -> Result<Self> {
-        let part = selection.part;
+        let mut names = tools::FOR_TESTS.to_vec();
+        if selection.part.needs_cluster() {
+            names.extend([tools::FOR_CLUSTER, tools::FOR_DEPLOYMENT].concat());
+        }
+        let programs = deploy::target_dir(paths)?.join("debug");
+        scratch::remove_abandoned(Path::new(scratch::TESTS_DIR))?;
+        check_requirements(paths, selection, &names, &programs)?;
         let (tools, nextest) = report.stage("tools", || {
             packages::install()?;
-            let modules = if part.needs_cluster() { &[] } else { LOCAL_MODULES };
             // Each lane compiles while the other waits for downloads.
             thread::scope(|scope| {
                 let others = scope.spawn(|| install_other_tools(paths, selection));
-                let tools = step("Go programs", |step| Tools::ensure(paths, step, modules));
+                let tools = step("tools", |step| Tools::ensure(paths, step, &names));
                 Ok((tools?, join(others)?))
             })
         })?;
-        let tests_dir = Path::new(scratch::TESTS_DIR);
-        scratch::remove_abandoned(tests_dir)?;
-        if matches!(part, Part::All { .. } | Part::Playground) && selection.name.is_none() {
-            let gigabytes = if selection.long { LONG_PLAYGROUNDS_GB } else { PLAYGROUNDS_GB };
-            scratch::ensure_free_space(tests_dir, gigabytes)?;
-        }
-        let programs = deploy::target_dir(paths)?.join("debug");
         Ok(Run { paths, selection, report, tools, nextest, programs })
     }
 
@@ -247,18 +245,42 @@ impl<'a> Run<'a> {
     }
 }
 
-/// Installs what is not built with Go, and returns cargo-nextest.
+fn check_requirements(
+    paths: &Paths,
+    selection: &Selection,
+    tools: &[&str],
+    programs: &Path,
+) -> Result<()> {
+    let part = selection.part;
+    let nodes = if part.needs_cluster() { on_cluster::NODES } else { 0 };
+    let mut requirements = up::requirements(paths, tools, nodes)?;
+    // Tests fetch the official CSI and kubelet protocols as Go modules.
+    requirements.programs.push("go");
+    if selection.long || !conda::NEXTEST.bin(paths).is_dir() {
+        requirements.programs.push(conda::INSTALLER);
+    }
+    requirements.space_for_new(programs.join("curve"), BUILD_GB);
+    let has_playgrounds = matches!(part, Part::All { .. } | Part::Playground);
+    requirements.mounts |= has_playgrounds || part == Part::CsiSanity;
+    if has_playgrounds && selection.name.is_none() {
+        let gigabytes = if selection.long { LONG_PLAYGROUNDS_GB } else { PLAYGROUNDS_GB };
+        requirements.space.push((scratch::TESTS_DIR.into(), gigabytes));
+    }
+    requirements.check()
+}
+
+/// Installs what [`Tools`] does not have, and returns cargo-nextest.
 fn install_other_tools(paths: &Paths, selection: &Selection) -> Result<PathBuf> {
     if matches!(selection.part, Part::All { .. } | Part::Playground) {
         crates::FSX.install(paths)?;
         crates::PJDFSTEST.install(paths)?;
         step("virtual machine", |step| crate::vm::image(paths, step))?;
         if selection.long {
-            crate::conda::MINIO.install(paths)?;
-            crate::conda::VAULT.install(paths)?;
+            conda::MINIO.install(paths)?;
+            conda::VAULT.install(paths)?;
         }
     }
-    crates::NEXTEST.install(paths)
+    Ok(conda::NEXTEST.install(paths)?.join("cargo-nextest"))
 }
 
 fn seeds(workload: Workload, long: bool) -> u64 {

@@ -7,19 +7,29 @@ use std::path::Path;
 use anyhow::Result;
 
 use crate::cluster::record::ClusterLock;
-use crate::cluster::{Cluster, snapshots, verify};
+use crate::cluster::{Cluster, NODE_GB, snapshots, verify};
 use crate::deploy::{self, Api, ExamplePod};
 use crate::packages;
 use crate::paths::Paths;
 use crate::progress::{Progress, Step, human};
-use crate::tools::{CLUSTER_MODULES, DEPLOYMENT_MODULES, Tools};
+use crate::requirements::Requirements;
+use crate::tools::{self, Tools};
+
+/// The tools and images in the cache, with the downloads of Go and micromamba.
+const TOOLS_GB: u64 = 5;
+/// The programs and their libraries in the build directory.
+const BUILD_GB: u64 = 4;
 
 /// Starts the local cluster with at least `nodes` nodes, and installs Curve on it.
 pub fn local(nodes: u8, release: bool) -> Result<()> {
-    let _lock = ClusterLock::take()?;
     let paths = Paths::from_env()?;
+    let tools = [tools::FOR_CLUSTER, tools::FOR_DEPLOYMENT].concat();
+    let mut requirements = requirements(&paths, &tools, nodes)?;
+    requirements.space_for_new(deploy::target_dir(&paths)?.join("debug/curve"), BUILD_GB);
+    requirements.check()?;
+    let _lock = ClusterLock::take()?;
     let mut progress = Progress::new(8);
-    let cluster = start_cluster(&paths, nodes, &mut progress)?;
+    let cluster = start_cluster(&paths, &tools, nodes, &mut progress)?;
     deploy_all(&cluster, release, &mut progress)?;
     println!(
         "
@@ -38,11 +48,26 @@ Try next:
     Ok(())
 }
 
+/// What it takes to install `tools`, and to start a cluster of `nodes` nodes, which may be none.
+pub fn requirements(paths: &Paths, tools: &[&str], nodes: u8) -> Result<Requirements> {
+    let programs = Tools::installers(paths, tools)?;
+    let mut requirements = Requirements { mounts: nodes > 0, programs, space: Vec::new() };
+    requirements.space_for_new(paths.cache.join("tools"), TOOLS_GB);
+    if nodes > 0 {
+        requirements.space_for_new(paths.state.clone(), u64::from(nodes) * NODE_GB);
+    }
+    Ok(requirements)
+}
+
 /// Three stages: packages, tools, nodes.
-fn start_cluster(paths: &Paths, nodes: u8, progress: &mut Progress) -> Result<Cluster> {
+fn start_cluster(
+    paths: &Paths,
+    tools: &[&str],
+    nodes: u8,
+    progress: &mut Progress,
+) -> Result<Cluster> {
     progress.stage("Debian packages", packages::ensure)?;
-    let tools =
-        progress.stage("tools", |step| Tools::ensure_quickly(paths, step, DEPLOYMENT_MODULES))?;
+    let tools = progress.stage("tools", |step| Tools::ensure(paths, step, tools))?;
     let cluster = Cluster::new(paths.clone(), tools)?;
     progress.stage("cluster", |step| cluster.ensure(nodes, step))?;
     Ok(cluster)
@@ -58,7 +83,7 @@ pub fn deploy_all(cluster: &Cluster, release: bool, progress: &mut Progress) -> 
 /// The four stages after the build. `binaries` is the directory of the built programs.
 pub fn install_all(cluster: &Cluster, binaries: &Path, progress: &mut Progress) -> Result<()> {
     let paths = &cluster.paths;
-    let tools = Tools::ensure_quickly(paths, &mut Step::quiet(), DEPLOYMENT_MODULES)?;
+    let tools = Tools::ensure(paths, &mut Step::quiet(), tools::FOR_DEPLOYMENT)?;
     let api = Api::of(cluster, &tools);
     let image =
         progress.stage("image", |step| deploy::load_images(cluster, &tools, binaries, step))?;
@@ -77,14 +102,11 @@ pub fn install_all(cluster: &Cluster, binaries: &Path, progress: &mut Progress) 
 
 /// The Kubernetes cluster without Curve.
 pub fn cluster_only(nodes: u8) -> Result<()> {
-    let _lock = ClusterLock::take()?;
     let paths = Paths::from_env()?;
+    requirements(&paths, tools::FOR_CLUSTER, nodes)?.check()?;
+    let _lock = ClusterLock::take()?;
     let mut progress = Progress::new(4);
-    progress.stage("Debian packages", packages::ensure)?;
-    let tools =
-        progress.stage("tools", |step| Tools::ensure_quickly(&paths, step, CLUSTER_MODULES))?;
-    let cluster = Cluster::new(paths, tools)?;
-    progress.stage("cluster", |step| cluster.ensure(nodes, step))?;
+    let cluster = start_cluster(&paths, tools::FOR_CLUSTER, nodes, &mut progress)?;
     progress.stage("plain pods", |step| verify::plain_pods(&cluster, step))?;
     println!("\nReady after {}. To use it from this shell:\n", human(progress.elapsed()));
     println!("  eval \"$(cargo xtask cluster env)\"\n  kubectl get nodes");

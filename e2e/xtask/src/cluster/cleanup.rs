@@ -4,7 +4,7 @@ use std::fs;
 use std::process::Command;
 use std::time::Duration;
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use serde::Deserialize;
@@ -30,7 +30,11 @@ pub fn processes_and_namespaces(cluster: &Cluster) -> Result<()> {
     unmount_below(&cluster.paths.state)?;
     cluster.cgroups.remove(None);
     let _ = fs::remove_dir_all(cluster.paths.state.join("run"));
-    verify_nothing_left(cluster)
+    // The kernel detaches a loop device some time after its last user has gone.
+    wait_until("removing the cluster", KILL_LIMIT, || {
+        let left = leftovers(cluster)?;
+        Ok(if left.is_empty() { Ok(()) } else { Err(format!("left are {}", left.join(", "))) })
+    })
 }
 
 /// Kills processes until none is left: a shim may start new ones during a pass.
@@ -70,7 +74,8 @@ struct LoopDevice {
 
 /// Detaches our loop devices, which outlive the namespaces that they were set up in. Ours are
 /// backed by a file in the state directory, or by a file system that is no longer mounted: the FUSE
-/// mount of a dead agent. In that case the kernel may not even report the backing device.
+/// mount of a dead agent. In that case the kernel may not even report the backing device. A device
+/// that is in use, as the nodes' disk may be, stays until its last close.
 pub fn detach_orphaned_loops(paths: &Paths) -> Result<()> {
     for device in orphaned_loops(paths)? {
         let detached = command::output(Command::new("losetup").args(["--detach", &device.name]));
@@ -139,8 +144,8 @@ fn mounted_devices() -> Vec<String> {
     devices
 }
 
-/// Fails with the list of leaked resources, so that a leak is noticed before the next start.
-fn verify_nothing_left(cluster: &Cluster) -> Result<()> {
+/// Lists leaked resources, so that a leak is noticed before the next start.
+fn leftovers(cluster: &Cluster) -> Result<Vec<String>> {
     let mut left = Vec::new();
     left.extend(
         cluster.cgroups.leftovers(None).iter().map(|dir| format!("cgroup {}", dir.display())),
@@ -152,10 +157,7 @@ fn verify_nothing_left(cluster: &Cluster) -> Result<()> {
     let mounts = mounts_below(&cluster.paths.state)?;
     left.extend(mounts.iter().map(|target| format!("mount {}", target.display())));
     left.extend(orphaned_loops(&cluster.paths)?.iter().map(|device| device.name.clone()));
-    if !left.is_empty() {
-        bail!("could not remove: {}", left.join(", "));
-    }
-    Ok(())
+    Ok(left)
 }
 
 #[cfg(test)]

@@ -57,7 +57,7 @@ fn binary(cluster: &Cluster, name: &str) -> String {
 /// stays free for the system under test.
 fn etcd(cluster: &Cluster) -> Vec<String> {
     vec![
-        cluster.tools.dir("etcd").join("server").display().to_string(),
+        cluster.tools.dir("etcd").join("etcd").display().to_string(),
         format!("--data-dir={}", cluster.paths.state.join("etcd").display()),
         "--listen-client-urls=http://127.0.0.1:2379".into(),
         "--advertise-client-urls=http://127.0.0.1:2379".into(),

@@ -1,4 +1,4 @@
-//! The cluster's DNS: a Deployment of our CoreDNS build at kubelet's `clusterDNS` address.
+//! The cluster's DNS: a Deployment of CoreDNS at kubelet's `clusterDNS` address.
 
 use std::io::Write;
 use std::process::Stdio;

@@ -90,7 +90,7 @@ fn load_on(cluster: &Cluster, index: u8, images: &[Image]) -> Result<()> {
         if record.get(&image.name) == Some(&image.digest) {
             continue;
         }
-        import(node::ctr(cluster, index)?, image).with_context(|| node::name(index))?;
+        import(|| node::ctr(cluster, index), image).with_context(|| node::name(index))?;
         record.insert(image.name.clone(), image.digest.clone());
         save(cluster, index, &record)?;
         if image.name.starts_with(&format!("{CURVE_REPOSITORY}:")) {
@@ -100,16 +100,16 @@ fn load_on(cluster: &Cluster, index: u8, images: &[Image]) -> Result<()> {
     Ok(())
 }
 
-/// Imports an image with `ctr`, which has the arguments that select a containerd.
-pub(super) fn import(mut ctr: Command, image: &Image) -> Result<()> {
+/// Imports an image. `ctr` makes a command with the arguments that select a containerd.
+pub(super) fn import(ctr: impl Fn() -> Result<Command>, image: &Image) -> Result<()> {
     let file =
         File::open(&image.archive).with_context(|| format!("open {}", image.archive.display()))?;
-    // Without `--local`, ctr streams the archive in small pieces, which takes twice as long.
-    ctr.args(["images", "import", "--local", "--label", PINNED, "-"]).stdin(file);
-    let output = ctr.output().context("start ctr")?;
+    // The node would otherwise keep each layer twice: packed and unpacked.
+    let import = ["images", "import", "--discard-unpacked-layers", "-"];
+    let output = ctr()?.args(import).stdin(file).output().context("start ctr")?;
     let errors = command::tail(&String::from_utf8_lossy(&output.stderr));
     ensure!(output.status.success(), "loading {} failed:\n{errors}", image.name);
-    Ok(())
+    command::output(ctr()?.args(["images", "label", &image.name, PINNED])).map(drop)
 }
 
 fn save(cluster: &Cluster, index: u8, record: &Loaded) -> Result<()> {

@@ -13,7 +13,7 @@ use anyhow::{Context, Result, bail};
 use super::cgroup::Cgroups;
 use super::network::{self, DNS_IP, POD_RANGE, node_ip, node_netns, pod_range};
 use super::process::{self, Enter, Launch};
-use super::{Cluster, cleanup, images, pki};
+use super::{Cluster, cleanup, disk, images, pki};
 use crate::command::wait_until;
 use crate::image::catalog::PAUSE;
 
@@ -21,8 +21,8 @@ const SOCKET: &str = "/run/containerd/containerd.sock";
 const REGISTRIES_DIR: &str = "/var/lib/containerd/certs.d";
 pub(super) const START_LIMIT: Duration = Duration::from_secs(60);
 
-/// The tool modules that are bind-mounted at /run/tools in each node.
-const TOOL_MODULES: &[&str] = &["kubernetes", "containerd", "runc-cni"];
+/// The tools that are bind-mounted at /run/tools in each node.
+const MOUNTED_TOOLS: &[&str] = &["kubernetes", "containerd", "runc-cni"];
 const TOOLS_PATH: &str = "/run/tools/kubernetes:/run/tools/containerd:/run/tools/runc-cni";
 
 /// Sets up the node's mounts, signals readiness, and sleeps to keep the namespaces alive. Mounts
@@ -35,9 +35,9 @@ mount --make-rprivate /
 umount -R -l /run/netns 2>/dev/null || true
 mount -t tmpfs -o mode=755 tmpfs /run
 mkdir -p /run/lock /run/netns /run/tools
-for module in $MODULES; do
-  mkdir "/run/tools/$module"
-  mount --bind "$TOOLS/$module" "/run/tools/$module"
+for tool in $NAMES; do
+  mkdir "/run/tools/$tool"
+  mount --bind "$TOOLS/$tool" "/run/tools/$tool"
 done
 mount --bind "$VAR" /var
 mount --make-rshared /
@@ -51,7 +51,7 @@ pub fn name(index: u8) -> String {
 }
 
 pub fn dir(cluster: &Cluster, index: u8) -> PathBuf {
-    cluster.paths.state.join(name(index))
+    disk::mount_point(&cluster.paths).join(name(index))
 }
 
 fn process_name(index: u8, role: &str) -> String {
@@ -146,7 +146,7 @@ fn hold(cluster: &Cluster, index: u8) -> Vec<String> {
         &format!("NODE={}", name(index)),
         &format!("VAR={}", var.display()),
         &format!("TOOLS={}", tools.display()),
-        &format!("MODULES={}", TOOL_MODULES.join(" ")),
+        &format!("NAMES={}", MOUNTED_TOOLS.join(" ")),
         "unshare",
         "--mount",
         "--uts",
@@ -187,8 +187,8 @@ fn write_files(cluster: &Cluster, index: u8) -> Result<()> {
     }
     make_dir(&dir.join("tools"))?;
     link(Path::new("/run"), &var.join("run"))?;
-    for module in TOOL_MODULES {
-        link(cluster.tools.dir(module), &dir.join("tools").join(module))?;
+    for tool in MOUNTED_TOOLS {
+        link(cluster.tools.dir(tool), &dir.join("tools").join(tool))?;
     }
     let lib = var.join("lib");
     let cgroup_root = Cgroups::kubelet_root(&name(index));
@@ -285,33 +285,26 @@ logging: {{verbosity: 1}}
 
 fn containerd_config() -> String {
     format!(
-        r#"version = 3
+        r#"version = 2
 root = "/var/lib/containerd"
 state = "/run/containerd"
 [grpc]
   address = "{SOCKET}"
 [plugins."io.containerd.snapshotter.v1.overlayfs"]
-  # Otherwise the exit of each container syncs the machine's whole file system.
+  # Otherwise the exit of each container syncs the nodes' whole file system.
   mount_options = ["volatile"]
-[plugins."io.containerd.cri.v1.images"]
-  snapshotter = "overlayfs"
-  [plugins."io.containerd.cri.v1.images".pinned_images]
-    sandbox = "{PAUSE}"
-  [plugins."io.containerd.cri.v1.images".registry]
-    config_path = "{REGISTRIES_DIR}"
-[plugins."io.containerd.cri.v1.runtime"]
+[plugins."io.containerd.internal.v1.opt"]
+  path = "/var/lib/containerd/opt"
+[plugins."io.containerd.grpc.v1.cri"]
+  sandbox_image = "{PAUSE}"
   # Without CAP_SYS_RESOURCE scores may only be raised; pods must start all the same.
   restrict_oom_score_adj = true
-  # By default containerd asks the shim of each container for its CPU time every second.
-  stats_collect_period = "1m"
-  [plugins."io.containerd.cri.v1.runtime".cni]
-    bin_dirs = ["/run/tools/runc-cni"]
-    conf_dir = "/var/lib/cni/net.d"
-  [plugins."io.containerd.cri.v1.runtime".containerd.runtimes.runc]
-    runtime_type = "io.containerd.runc.v2"
-    [plugins."io.containerd.cri.v1.runtime".containerd.runtimes.runc.options]
-      BinaryName = "/run/tools/runc-cni/runc"
-      SystemdCgroup = false
+  registry.config_path = "{REGISTRIES_DIR}"
+  cni.bin_dir = "/run/tools/runc-cni"
+  cni.conf_dir = "/var/lib/cni/net.d"
+[plugins."io.containerd.grpc.v1.cri".containerd.runtimes.runc]
+  runtime_type = "io.containerd.runc.v2"
+  options.BinaryName = "/run/tools/runc-cni/runc"
 "#
     )
 }

@@ -27,6 +27,7 @@ const PACKAGES: &[&str] = &[
     "iproute2",
     "iptables",
     "kmod",
+    "libseccomp2",
     "linux-image-6.12-cloud-amd64",
     "linux-image-cloud-amd64",
     "lvm2",
@@ -108,9 +109,9 @@ impl VmNode {
     /// Runs containerd on this machine for that, because emulated it would take minutes.
     fn import_images(&self, tree: &Path) -> Result<()> {
         let (config, socket) = (self.dir.join("import.toml"), self.dir.join("import.sock"));
-        let disabled = r#"disabled_plugins = ["io.containerd.cri.v1.images",
-            "io.containerd.cri.v1.runtime", "io.containerd.internal.v1.opt", "io.containerd.nri.v1.nri"]"#;
-        node::write(&config, &format!("version = 3\n{disabled}\n"))?;
+        let disabled = r#"disabled_plugins = ["io.containerd.grpc.v1.cri",
+            "io.containerd.internal.v1.opt", "io.containerd.nri.v1.nri"]"#;
+        node::write(&config, &format!("version = 2\n{disabled}\n"))?;
         let tools = self.cluster.tools.dir("containerd");
         let mut containerd = Command::new(tools.join("containerd"));
         containerd.arg("--config").arg(config).arg("--address").arg(&socket);
@@ -121,8 +122,11 @@ impl VmNode {
         let imported = images::at_start(&self.cluster).and_then(|all| {
             let is_needed = |name: &str| name.contains("/curve") || name.contains("/pause");
             all.iter().filter(|image| is_needed(&image.name)).try_for_each(|image| {
-                let mut ctr = Command::new(tools.join("ctr"));
-                ctr.arg("-a").arg(&socket).args(["-n", "k8s.io", "--connect-timeout", "60s"]);
+                let ctr = || {
+                    let mut ctr = Command::new(tools.join("ctr"));
+                    ctr.arg("-a").arg(&socket).args(["-n", "k8s.io", "--connect-timeout", "60s"]);
+                    Ok(ctr)
+                };
                 command::wait_until("containerd's socket", node::START_LIMIT, || {
                     Ok(if socket.exists() { Ok(()) } else { Err("it is missing".into()) })
                 })?;

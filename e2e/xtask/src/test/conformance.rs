@@ -14,7 +14,7 @@ use crate::image::archive::{Image, ImageSpec, Layer};
 use crate::image::debian_root;
 use crate::paths::{Paths, write_atomically};
 use crate::progress::{Step, step};
-use crate::tools::{STORAGE_SUITE, Tools};
+use crate::tools::STORAGE_SUITE;
 use crate::{check, command};
 
 const STAGE: &str = "storage suite";
@@ -71,10 +71,9 @@ impl Run<'_> {
     }
 }
 
-/// Builds the suite, loads its images and creates a file system. Returns the programs' directory.
+/// Loads the suite's images and creates a file system. Returns the programs' directory.
 fn prepare(cluster: &Cluster, definitions: &Path, step: &mut Step) -> Result<PathBuf> {
-    let programs = Tools::ensure(&cluster.paths, step, &[STORAGE_SUITE])?;
-    let programs = programs.dir(STORAGE_SUITE);
+    let programs = cluster.tools.dir(STORAGE_SUITE);
     images::load(cluster, &stand_ins(&cluster.paths, programs, step)?, step)?;
     step.say("waiting for the file system");
     let kubectl = |args: &[&str]| command::output(cluster.kubectl().arg("-n=curve").args(args));

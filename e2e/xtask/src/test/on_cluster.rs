@@ -10,17 +10,22 @@ use super::suites::{self, Suite};
 use crate::cluster::Cluster;
 use crate::cluster::record::LOCK_HELD_ENV;
 use crate::progress::{Progress, step};
+use crate::tools::{STORAGE_SUITE, Tools};
 use crate::{command, up};
 
-const NODES: u8 = 3;
+pub(super) const NODES: u8 = 3;
 /// On a broken cluster, every further test would wait minutes for its timeout.
 const FAILURES_MAX: &str = "4";
 
 impl Run<'_> {
-    /// Starts Kubernetes. Outside CI, an existing cluster is reused if it has the pinned versions.
     pub(super) fn start_cluster(&self) -> Result<Cluster> {
+        self.start_cluster_with(&self.tools)
+    }
+
+    /// Starts Kubernetes. Outside CI, an existing cluster is reused if it has these tools.
+    fn start_cluster_with(&self, tools: &Tools) -> Result<Cluster> {
         self.report.stage("start Kubernetes", || {
-            let cluster = Cluster::new(self.paths.clone(), self.tools.clone())?;
+            let cluster = Cluster::new(self.paths.clone(), tools.clone())?;
             if is_ci() || cluster.has_other_tools()? {
                 self.remove_cluster()?;
             }
@@ -59,7 +64,10 @@ impl Run<'_> {
 
     /// The other tests cannot use the cluster afterwards, so it is kept only after a failure.
     pub(super) fn conformance(&self) -> Result<()> {
-        let cluster = self.start_cluster()?;
+        let name = "build the storage suite";
+        let build = || step(name, |step| Tools::ensure(self.paths, step, &[STORAGE_SUITE]));
+        let tools = self.report.stage(name, build)?.with_kubernetes_of_the_storage_suite();
+        let cluster = self.start_cluster_with(&tools)?;
         self.install(&cluster)?;
         if self.storage_suite(&cluster)? || is_ci() {
             self.remove_cluster()?;

@@ -109,7 +109,7 @@ fn connect(paths: &Paths, kubeconfig: &Path, step: &mut Step) -> Result<Api> {
             Api { kubectl, helm, kubeconfig }
         }
         _ => {
-            let tools = Tools::ensure_quickly(paths, step, &["kubernetes", "helm"])?;
+            let tools = Tools::ensure(paths, step, &["kubernetes", "helm"])?;
             Api { kubectl: tools.kubectl(), helm: tools.helm(), kubeconfig }
         }
     };
