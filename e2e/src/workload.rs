@@ -3,8 +3,7 @@
 use anyhow::{Context, Result};
 use serde_json::Value;
 
-use crate::length::short_or_long;
-use crate::{engine, kubectl, wait};
+use crate::{engine, kubectl};
 
 /// Image with fio and file-system tools, loaded into every node by `cargo xtask`.
 const IMAGE: &str = "localhost/curve-test:dev";
@@ -125,39 +124,4 @@ pub fn write_random(namespace: &str, pod: &str, path: &str, mib: u32) -> Result<
     let write = format!("dd if=/dev/urandom of={path} bs=1M count={mib} conv=fsync 2>/dev/null");
     kubectl::exec(namespace, pod, &write)?;
     sum_of(namespace, pod, path, mib)
-}
-
-/// Starts fio with verification in the background of the pod. [`finish_fio`] collects the result.
-pub fn start_fio(namespace: &str, pod: &str, target: &str, seconds: u32) -> Result<()> {
-    // At full speed it takes both processors from the tests that run beside it.
-    let rate = short_or_long("--rate_iops=300", "");
-    let job = format!(
-        "nohup fio --name=verify {target} {rate} --size=128M --rw=randwrite --bs=4k --iodepth=16 \
-         --ioengine=libaio --direct=1 --verify=crc32c --verify_backlog=512 --verify_fatal=1 \
-         --time_based --runtime={seconds} --output-format=normal >/tmp/fio.log 2>&1; \
-         echo $? >/tmp/fio.status"
-    );
-    kubectl::exec(namespace, pod, &format!("rm -f /tmp/fio.status; ({job}) >/dev/null 2>&1 &"))?;
-    Ok(())
-}
-
-/// Whether fio is still running.
-pub fn fio_runs(namespace: &str, pod: &str) -> Result<bool> {
-    let look = "test -e /tmp/fio.status && echo ended || echo runs";
-    Ok(kubectl::exec(namespace, pod, look)?.trim() == "runs")
-}
-
-/// Waits for fio to exit, and fails if it reported an error.
-pub fn finish_fio(namespace: &str, pod: &str) -> Result<()> {
-    let status = wait::until(&format!("fio in {pod}"), || {
-        kubectl::exec(namespace, pod, "cat /tmp/fio.status 2>/dev/null || tail -c 300 /tmp/fio.log")
-            .map_err(|error| error.to_string())
-            .and_then(|text| text.trim().parse::<i32>().map_err(|_| text))
-    })?;
-    if status != 0 {
-        let log = kubectl::exec(namespace, pod, "tail -n 40 /tmp/fio.log")?;
-        let health = engine::status().map(|status| status.to_string());
-        anyhow::bail!("fio in {pod} ended with {status}:\n{log}\ncluster: {health:?}");
-    }
-    Ok(())
 }

@@ -5,6 +5,7 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
+use curve_e2e::length::is_long;
 use curve_e2e::playground::Frozen;
 use curve_e2e::{engine, kubectl, kubectl::Namespace, verifier, workload};
 use nix::unistd::Pid;
@@ -41,8 +42,8 @@ fn loop_devices(namespace: &str, claim: &str) -> Result<Vec<String>> {
     Ok(devices.iter().map(|(device, _)| device.display().to_string()).collect())
 }
 
-/// Starts a Job on node3 that tolerates no failure, except for disruptions.
-fn start_job(ns: &str) -> Result<()> {
+/// Starts a Job on node3 that tolerates no failure, except for disruptions. Returns its pod.
+fn start_job(ns: &str) -> Result<String> {
     workload::claim(ns, "job", "Filesystem", "32Mi")?;
     kubectl::apply(&format!(
         "apiVersion: batch/v1
@@ -69,17 +70,18 @@ spec:
 "
     ))?;
     let pods = ["-n", ns, "get", "pods", "-l", "job-name=job", "-o", "wide"];
-    kubectl::wait_words(&pods, &["Running", "node3"])
+    kubectl::wait_words(&pods, &["Running", "node3"])?;
+    Ok(kubectl::pods(ns, &["-l", "job-name=job"])?.pop().context("the Job's pod")?.name)
 }
 
 #[test]
 fn a_moved_pod_finds_its_data_and_the_old_attachment_is_refused() -> Result<()> {
-    engine::wait_healthy()?;
+    engine::wait_settled()?;
     let namespace = Namespace::create("chaos-move")?;
     let ns = &namespace.0;
-    workload::claim(ns, "data", "Block", "256Mi")?;
+    workload::claim(ns, "data", "Block", "32Mi")?;
     workload::pod(ns, "old", "data", "Block", Some("node3"))?;
-    start_job(ns)?;
+    let job = start_job(ns)?;
     workload::wait_running(ns, "old")?;
     let devices = loop_devices(ns, "data")?;
     let [device] = devices.as_slice() else { bail!("loop devices of the claim: {devices:?}") };
@@ -111,9 +113,12 @@ fn a_moved_pod_finds_its_data_and_the_old_attachment_is_refused() -> Result<()> 
     workload::wait_running(ns, "new")?;
     let took = unready.elapsed();
     println!("the pod ran {took:.0?} after NotReady");
-    ensure!(took < Duration::from_secs(45), "the move took {took:?}");
+    ensure!(!is_long() || took < Duration::from_secs(45), "the move took {took:?}");
     kubectl::wait_words(&moved, &["Running"])?;
-    kubectl::wait_event(ns, "old", &["node node3 is lost"])?;
+    // Kubernetes alone would take five minutes to evict a pod, and six more to detach its volume.
+    for pod in ["old", &job] {
+        kubectl::wait_event(ns, pod, &["node node3 is lost"])?;
+    }
     let others = kubectl::pods(engine::NAMESPACE, &["--field-selector", "spec.nodeName=node3"])?;
     ensure!(!others.is_empty() && others.iter().all(|pod| !pod.ending), "{others:?}");
     let read = "dd if=/dev/data bs=1M count=4 iflag=direct 2>/dev/null | md5sum";

@@ -1,28 +1,23 @@
 //! Tests pods that share directories of a file system on the local cluster. Uses a dedicated
 //! CurveCluster with metaservers, from its creation to its destruction.
 
-use std::path::Path;
+mod bucket;
+mod claims;
 
 use anyhow::{Context, Result, ensure};
 use curve_e2e::kubectl::Namespace;
 use curve_e2e::length::is_long;
 use curve_e2e::playground::Directory;
-use curve_e2e::s3_proxy::with_wrong_clock;
 use curve_e2e::s3_server::S3Server;
 use curve_e2e::{engine, kubectl, sharing, wait, workload};
 use xtask::deploy::RELEASE_NAMESPACE;
 
-/// This machine's address in the cluster's network, with the S3 server's port.
+/// This machine's address in the cluster's network, with the port of the S3 server for imports.
 const S3_ADDRESS: &str = "10.77.0.254:19000";
-const READ_ONLY_ADDRESS: &str = "10.77.0.254:19001";
 const KEYS: [&str; 2] = ["curve", "secret"];
-const NEW_KEYS: [&str; 2] = ["curve", "renewed"];
 
 /// Pods with statically provisioned volumes. Each uses a claim with the same name as the pod.
 const BY_HAND: [&str; 3] = ["whole", "part", "odd"];
-
-/// Additional pods that mount the S3-backed volume, and their nodes.
-const READERS: [(&str, &str); 2] = [("historian", "node1"), ("librarian", "node2")];
 
 /// Manifests of the smallest cluster with a file system, and of a StorageClass for it.
 fn cluster(ns: &str) -> String {
@@ -104,43 +99,6 @@ stringData: {{AWS_ACCESS_KEY_ID: {access_key}, AWS_SECRET_ACCESS_KEY: {secret_ke
     )
 }
 
-/// Manifest of another file system, which stores its blocks in a bucket.
-fn in_bucket(ns: &str, name: &str, endpoint: &str, bucket: &str, secret: &str) -> String {
-    format!(
-        "apiVersion: curve.io/v1alpha1
-kind: CurveFileSystem
-metadata: {{name: {name}, namespace: {ns}}}
-spec:
-  cluster: files
-  quota: 64Mi
-  deletionPolicy: Destroy
-  data: {{s3: {{bucket: {bucket}, endpoint: '{endpoint}', credentialsSecret: {secret}}}}}
-"
-    )
-}
-
-/// Manifests of a claim larger than its file system's quota, and of a StorageClass whose capacity
-/// the scheduler checks.
-fn archive(ns: &str) -> String {
-    format!(
-        "apiVersion: storage.k8s.io/v1
-kind: StorageClass
-metadata: {{name: {ns}-archive}}
-provisioner: file.csi.curve.io
-volumeBindingMode: WaitForFirstConsumer
-parameters: {{cluster: {ns}/files, fileSystem: archive}}
----
-apiVersion: v1
-kind: PersistentVolumeClaim
-metadata: {{name: archive, namespace: {ns}}}
-spec:
-  accessModes: [ReadWriteMany]
-  storageClassName: {ns}-archive
-  resources: {{requests: {{storage: 1Gi}}}}
-"
-    )
-}
-
 /// Waits until the message of a file system's condition contains `words`.
 fn wait_message(ns: &str, name: &str, condition: &str, words: &str) -> Result<()> {
     let path = format!(r#"jsonpath={{.status.conditions[?(@.type=="{condition}")].message}}"#);
@@ -175,53 +133,18 @@ fn pods_on_two_nodes_share_a_directory() -> Result<()> {
     let ns = &namespace.0;
     let _volumes = StaticVolumes(ns);
     kubectl::apply(&cluster(ns))?;
-    kubectl::apply(&secret(ns, "keys", KEYS))?;
     let directory = Directory::create("archive")?;
-    let server = S3Server::start(&directory.path, S3_ADDRESS, KEYS)?;
-    server.make_bucket("files")?;
-    let phase = "{.status.phase}";
-    kubectl::wait_field(ns, "curvefilesystem/shared", phase, "Ready")?;
-    kubectl::apply(&by_hand(ns, "whole", None, "ReadOnlyMany", "noatime"))?;
-    kubectl::apply(&by_hand(ns, "odd", None, "ReadWriteMany", "nolock"))?;
-    for (pod, claim, node) in [
-        ("one", "shared", "node1"),
-        ("two", "shared", "node2"),
-        ("whole", "whole", "node2"),
-        ("odd", "odd", "node1"),
-    ] {
-        workload::pod(ns, pod, claim, "Filesystem", Some(node))?;
-    }
-    unusable_buckets_are_refused(ns, &directory.path, &server.endpoint())?;
-    for pod in ["one", "two", "whole"] {
-        workload::wait_running(ns, pod)?;
-    }
-    let known = ["nolock", "is not a supported mount option", "expected rw, ro, nosuid"];
-    kubectl::wait_event(ns, "odd", &known)?;
-    shares(ns)?;
-    crate::csi_file_claims::have_snapshots_limits_and_readers(ns)?;
-    is_limited(ns)?;
-    gives_a_part_to_a_group(ns)?;
-    crate::training::imports_and_exports(ns, &directory, &server.endpoint())?;
+    kubectl::wait_field(ns, "curvefilesystem/shared", "{.status.phase}", "Ready")?;
+    let archive = directory.path.join("archive");
+    let server = std::thread::scope(|scope| {
+        let in_bucket = scope.spawn(|| bucket::fill(ns, &archive));
+        use_in_pool(ns, &directory).and(in_bucket.join().expect("it does not panic"))
+    })?;
     keeps_a_lock(ns, || {
         outlives_its_metaservers(ns)?;
         outlives_its_agents(ns)
     })?;
-    may_be_in_a_bucket(ns, &server.endpoint())?;
-    ensure!(server.objects("files")?.len() == 1);
-    drop(server);
-    let server = S3Server::start(&directory.path, S3_ADDRESS, NEW_KEYS)?;
-    takes_new_keys(ns)?;
-    is_restored_from_its_bucket(ns, &server.endpoint())?;
-    is_warmed_up(ns)?;
-    if is_long() {
-        for (pod, node) in READERS {
-            workload::pod(ns, pod, "archive", "Filesystem", Some(node))?;
-        }
-        keeps_its_promises(ns, READERS.map(|(pod, _)| pod), 0)?;
-    }
-    is_destroyed_once_unused(ns)?;
-    server.wait_empty("files")?;
-    has_a_tenant_until_it_is_deleted(ns)?;
+    bucket::destroy(ns, &server)?;
     is_measured(ns)?;
     if is_long() {
         kubectl::exec(ns, "one", "rm /data/large")?;
@@ -234,29 +157,35 @@ fn pods_on_two_nodes_share_a_directory() -> Result<()> {
         kubectl::run(&["delete", "pv", &format!("{ns}-{name}")])?;
     }
     kubectl::run(&["delete", "storageclass", ns])?;
-    keeps_its_name(ns, &server.endpoint())?;
+    bucket::keeps_its_name(ns, &server.endpoint())?;
     delete(ns, "curvecluster", &["files"])
 }
 
-fn unusable_buckets_are_refused(ns: &str, dir: &Path, endpoint: &str) -> Result<()> {
-    let read_only = S3Server::start_read_only(&dir.join("read-only"), READ_ONLY_ADDRESS, KEYS)?;
-    read_only.make_bucket("files")?;
-    let (denying, late) = (&*read_only.endpoint(), &*with_wrong_clock(S3_ADDRESS)?);
-    kubectl::apply(&secret(ns, "wrong", ["curve", "guessed"]))?;
-    let cases = [
-        ("no-bucket", endpoint, "missing", "keys", "(NoSuchBucket)"),
-        ("wrong-keys", endpoint, "files", "wrong", "(SignatureDoesNotMatch)"),
-        ("no-permission", denying, "files", "keys", "(AccessDenied)"),
-        ("wrong-clock", late, "files", "keys", "(RequestTimeTooSkewed)"),
-        ("no-secret", endpoint, "files", "missing", "Secret missing not found"),
-    ];
-    for (name, endpoint, bucket, secret, _) in cases {
-        kubectl::apply(&in_bucket(ns, name, endpoint, bucket, secret))?;
+/// Uses the file system `shared`, which stores its blocks in a pool.
+fn use_in_pool(ns: &str, directory: &Directory) -> Result<()> {
+    kubectl::apply(&by_hand(ns, "whole", None, "ReadOnlyMany", "noatime"))?;
+    kubectl::apply(&by_hand(ns, "odd", None, "ReadWriteMany", "nolock"))?;
+    for (pod, claim, node) in [
+        ("one", "shared", "node1"),
+        ("two", "shared", "node2"),
+        ("whole", "whole", "node2"),
+        ("odd", "odd", "node1"),
+    ] {
+        workload::pod(ns, pod, claim, "Filesystem", Some(node))?;
     }
-    for (name, .., reason) in cases {
-        wait_message(ns, name, "Ready", reason)?;
+    for pod in ["one", "two", "whole"] {
+        workload::wait_running(ns, pod)?;
     }
-    delete(ns, "curvefilesystem", &cases.map(|(name, ..)| name))
+    let known = ["nolock", "is not a supported mount option", "expected rw, ro, nosuid"];
+    kubectl::wait_event(ns, "odd", &known)?;
+    shares(ns)?;
+    claims::have_snapshots_limits_and_readers(ns)?;
+    is_limited(ns)?;
+    gives_a_part_to_a_group(ns)?;
+    kubectl::apply(&secret(ns, "keys", KEYS))?;
+    let server = S3Server::start(&directory.path, S3_ADDRESS, KEYS)?;
+    crate::training::imports_and_exports(ns, directory, &server.endpoint())?;
+    has_a_tenant_until_it_is_deleted(ns)
 }
 
 fn shares(ns: &str) -> Result<()> {
@@ -342,58 +271,19 @@ fn outlives_its_metaservers(ns: &str) -> Result<()> {
 
 /// A file that is open in a pod stays writable while the agents are killed and restarted.
 fn outlives_its_agents(ns: &str) -> Result<()> {
-    let write = "(echo before; sleep 5; echo after) >/data/a/log 2>&1 & sleep 1";
+    let write = "mkfifo /tmp/open /tmp/killed
+        (echo before; : 3>/tmp/open; : </tmp/killed; echo after) >/data/a/log 2>&1 &
+        : </tmp/open";
     kubectl::exec(ns, "one", write)?;
     let killed = engine::kill_processes(RELEASE_NAMESPACE, "curve", &["agent"])?;
     ensure!(killed >= 2, "{killed} agents were running");
+    kubectl::exec(ns, "one", ": >/tmp/killed")?;
     wait::until("both lines", || {
         match kubectl::exec(ns, "two", "cat /data/a/log").map_err(|error| error.to_string())? {
             found if found == "before\nafter\n" => Ok(()),
             found => Err(found),
         }
     })
-}
-
-fn may_be_in_a_bucket(ns: &str, endpoint: &str) -> Result<()> {
-    kubectl::apply(&in_bucket(ns, "archive", endpoint, "files", "keys"))?;
-    kubectl::wait_field(ns, "curvefilesystem/archive", "{.status.phase}", "Ready")?;
-    kubectl::apply(&archive(ns))?;
-    let path = format!(r#"jsonpath={{.items[?(@.storageClassName=="{ns}-archive")].capacity}}"#);
-    kubectl::wait_words(&["get", "csistoragecapacities", "-A", "-o", &path], &["64Mi"])?;
-    workload::pod(ns, "archivist", "archive", "Filesystem", None)?;
-    workload::wait_running(ns, "archivist")?;
-    // Too large to be inline.
-    kubectl::exec(ns, "archivist", "yes kept | head -n 9999 >/data/file && sync /data/file")
-        .map(drop)
-}
-
-/// A mounted file system picks up new S3 keys from the Secret.
-fn takes_new_keys(ns: &str) -> Result<()> {
-    kubectl::apply(&secret(ns, "keys", NEW_KEYS))?;
-    wait::until("a write with the new keys", || {
-        let write = "dd if=/dev/zero of=/data/more bs=64k count=1 conv=fsync";
-        kubectl::exec(ns, "archivist", write).map(drop).map_err(|error| error.to_string())
-    })
-}
-
-/// A second file system shows the last metadata copy of `archive`, and deletes none of its objects.
-fn is_restored_from_its_bucket(ns: &str, endpoint: &str) -> Result<()> {
-    let patch = r#"{"spec":{"metadataCopies":{"every":"1 hour","keep":99}}}"#;
-    kubectl::run(&["-n", ns, "patch", "curvefilesystem/archive", "--type=merge", "-p", patch])?;
-    kubectl::exec(ns, "files-mds-0", "curve fs metadata-copies archive --now")?;
-    let restore = "  restore: {from: archive}\n";
-    kubectl::apply(&(in_bucket(ns, "restored", endpoint, "files", "keys") + restore))?;
-    wait_message(ns, "restored", "Writable", "restored from copy 1 of archive")?;
-    let volume = by_hand(ns, "restored", None, "ReadOnlyMany", "noatime");
-    kubectl::apply(&volume.replace("fileSystem: shared", "fileSystem: restored"))?;
-    workload::pod(ns, "restored", "restored", "Filesystem", None)?;
-    workload::wait_running(ns, "restored")?;
-    ensure!(kubectl::exec(ns, "restored", "cat /data/volumes/*/file")? == "kept\n".repeat(9999));
-    wait_message(ns, "archive", "MetadataCopied", "every 1h, keeping 99")?;
-    delete(ns, "pod", &["restored"])?;
-    delete(ns, "pvc", &["restored"])?;
-    kubectl::run(&["delete", "pv", &format!("{ns}-restored")])?;
-    delete(ns, "curvefilesystem", &["restored"])
 }
 
 /// Checks consistency between pods on two nodes. Only one metaserver is killed, because Kubernetes
@@ -411,23 +301,6 @@ fn keeps_its_promises(ns: &str, pods: [&str; 2], victim: u32) -> Result<()> {
         }
         Ok(())
     })
-}
-
-/// A warm-up waits for the file system to get a cache, and then loads the claim's two files.
-fn is_warmed_up(ns: &str) -> Result<()> {
-    kubectl::apply(&format!(
-        "apiVersion: curve.io/v1alpha1
-kind: CurveWarmup
-metadata: {{name: all, namespace: {ns}}}
-spec: {{fileSystem: archive, paths: [/volumes], pin: true}}
-"
-    ))?;
-    let status = ["-n", ns, "get", "curvewarmup/all", "-o", "jsonpath={.status}"];
-    kubectl::wait_words(&status, &["archive has no cache.pool"])?;
-    let patch = r#"{"spec":{"cache":{"pool":{"name":"default","size":"32Mi"}}}}"#;
-    kubectl::run(&["-n", ns, "patch", "curvefilesystem/archive", "--type=merge", "-p", patch])?;
-    kubectl::wait_words(&status, &["Loaded", "2 of 2 files"])?;
-    delete(ns, "curvewarmup", &["all"])
 }
 
 fn has_a_tenant_until_it_is_deleted(ns: &str) -> Result<()> {
@@ -449,17 +322,6 @@ spec: {{cluster: files, namespaces: [{ns}-team], quota: {{bytes: 100Mi}}}}
     Ok(())
 }
 
-fn is_destroyed_once_unused(ns: &str) -> Result<()> {
-    kubectl::run(&["-n", ns, "delete", "curvefilesystem", "archive", "--wait=false"])?;
-    let volume = kubectl::field(ns, "pvc/archive", "{.spec.volumeName}")?;
-    wait_message(ns, "archive", "Ready", &format!("still use this file system ({volume})"))?;
-    ensure!(kubectl::exec(ns, "archivist", "cat /data/file")? == "kept\n".repeat(9999));
-    delete(ns, "pod", &["archivist", READERS[0].0, READERS[1].0])?;
-    delete(ns, "pvc", &["archive"])?;
-    kubectl::run(&["delete", "storageclass", &format!("{ns}-archive")])?;
-    delete(ns, "curvefilesystem", &["archive"])
-}
-
 /// Kubelet polls volume stats rarely, so this runs long after `is_limited` has filled the volume.
 fn is_measured(ns: &str) -> Result<()> {
     wait::until("kubelet to know the volume's use", || {
@@ -467,12 +329,4 @@ fn is_measured(ns: &str) -> Result<()> {
         let nearest_mib = bytes.map(|bytes| (bytes + (1 << 19)) >> 20);
         if nearest_mib == [64, 48, 16] { Ok(()) } else { Err(format!("{bytes:?}")) }
     })
-}
-
-/// A deleted file system's files are retained, so its name cannot be reused with another `data`.
-fn keeps_its_name(ns: &str, endpoint: &str) -> Result<()> {
-    delete(ns, "curvefilesystem", &["shared"])?;
-    kubectl::apply(&in_bucket(ns, "shared", endpoint, "files", "keys"))?;
-    wait_message(ns, "shared", "Ready", "but file system shared is stored in pool default")?;
-    delete(ns, "curvefilesystem", &["shared"])
 }

@@ -1,81 +1,38 @@
 //! Provisioning failures are explained in the claim's events.
 
 use anyhow::Result;
-use curve_e2e::{engine, kubectl, kubectl::Namespace};
+use curve_e2e::{engine, kubectl, kubectl::Namespace, workload};
 
-/// A claim with its own storage class. Both are deleted on drop.
-struct Refused {
-    namespace: Namespace,
-    class: String,
-}
+use crate::csi_volumes::StorageClass;
 
-impl Refused {
-    fn create(prefix: &str, parameters: &str, size: &str) -> Result<Self> {
-        let class = format!("{prefix}-{}", std::process::id());
-        let namespace = Namespace::create(prefix)?;
-        let ns = &namespace.0;
-        kubectl::apply(&format!(
-            "apiVersion: storage.k8s.io/v1
-kind: StorageClass
-metadata: {{name: {class}}}
-provisioner: block.csi.curve.io
-parameters: {{{parameters}}}
----
-apiVersion: v1
-kind: PersistentVolumeClaim
-metadata: {{name: data, namespace: {ns}}}
-spec:
-  accessModes: [ReadWriteOnce]
-  storageClassName: {class}
-  resources: {{requests: {{storage: {size}}}}}
-"
-        ))?;
-        Ok(Self { namespace, class })
+/// The claim's name, its class's parameters, its size, and words of the refusal.
+const CASES: [(&str, &str, &str, &[&str]); 4] = [
+    (
+        "parameter",
+        "cluster: curve/demo, replcas: '3'",
+        "256Mi",
+        &["unknown parameter replcas", "valid parameters: cluster", "pool"],
+    ),
+    (
+        "cluster",
+        "cluster: curve/dmeo",
+        "256Mi",
+        &["cluster curve/dmeo does not exist", "known clusters", "demo"],
+    ),
+    ("pool", "cluster: curve/demo, pool: fast", "256Mi", &["\"fast\"", "default"]),
+    ("size", "cluster: curve/demo", "40Ti", &["default", "40 TiB"]),
+];
+
+#[test]
+fn a_refused_claim_is_told_what_would_be_accepted() -> Result<()> {
+    engine::wait_healthy()?;
+    let namespace = Namespace::create("csi-refusals")?;
+    let ns = &namespace.0;
+    let mut classes = Vec::new();
+    for (name, parameters, size, _) in CASES {
+        let class = StorageClass::create(&format!("refused-{name}"), parameters)?;
+        workload::claim_of(&class.0, ns, name, "Filesystem", size)?;
+        classes.push(class);
     }
-
-    /// Waits for an event of the claim that contains all of `words`.
-    fn wait_event(&self, words: &[&str]) -> Result<()> {
-        kubectl::wait_event(&self.namespace.0, "data", words)
-    }
-}
-
-impl Drop for Refused {
-    fn drop(&mut self) {
-        let _ = kubectl::run(&["delete", "storageclass", &self.class, "--ignore-not-found"]);
-    }
-}
-
-fn cluster() -> String {
-    format!("{}/{}", engine::NAMESPACE, engine::CLUSTER)
-}
-
-#[test]
-fn an_unknown_parameter_is_refused_with_the_list_of_known_ones() -> Result<()> {
-    engine::wait_healthy()?;
-    let parameters = format!("cluster: {}, replcas: \"3\"", cluster());
-    let refused = Refused::create("csi-parameter", &parameters, "256Mi")?;
-    refused.wait_event(&["unknown parameter replcas", "valid parameters: cluster", "pool"])
-}
-
-#[test]
-fn a_wrong_cluster_is_refused_with_the_list_of_known_ones() -> Result<()> {
-    engine::wait_healthy()?;
-    let refused = Refused::create("csi-cluster", "cluster: curve/dmeo", "256Mi")?;
-    refused.wait_event(&["cluster curve/dmeo does not exist", "known clusters", engine::CLUSTER])
-}
-
-#[test]
-fn a_wrong_pool_is_refused_with_the_list_of_known_ones() -> Result<()> {
-    engine::wait_healthy()?;
-    let parameters = format!("cluster: {}, pool: fast", cluster());
-    let refused = Refused::create("csi-pool", &parameters, "256Mi")?;
-    refused.wait_event(&["\"fast\"", "default"])
-}
-
-#[test]
-fn a_full_pool_is_refused_with_its_sizes() -> Result<()> {
-    engine::wait_healthy()?;
-    let parameters = format!("cluster: {}", cluster());
-    let refused = Refused::create("csi-full", &parameters, "40Ti")?;
-    refused.wait_event(&["default", "40 TiB"])
+    CASES.iter().try_for_each(|(name, .., words)| kubectl::wait_event(ns, name, words))
 }

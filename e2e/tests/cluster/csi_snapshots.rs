@@ -93,7 +93,7 @@ fn a_snapshot_keeps_the_old_data_and_a_clone_has_the_new_and_deletion_leaves_not
     engine::wait_healthy()?;
     let namespace = Namespace::create("csi-snapshots")?;
     let ns = &namespace.0;
-    workload::start(ns, "origin", "Filesystem", "256Mi")?;
+    workload::start(ns, "origin", "Filesystem", "64Mi")?;
     let node = engine::node_of(ns, "origin")?;
     let old = workload::write_random(ns, "origin", FILE, MIB)?;
     take_snapshot(ns, "taken", "origin")?;
@@ -101,8 +101,8 @@ fn a_snapshot_keeps_the_old_data_and_a_clone_has_the_new_and_deletion_leaves_not
     ensure!(old != new, "two random files are the same");
 
     // Both run on the source's node, which then mounts three file systems with the same UUID.
-    claim_from(ns, "restored", "VolumeSnapshot/taken", "Filesystem", "512Mi")?;
-    claim_from(ns, "cloned", "PersistentVolumeClaim/origin", "Filesystem", "256Mi")?;
+    claim_from(ns, "restored", "VolumeSnapshot/taken", "Filesystem", "192Mi")?;
+    claim_from(ns, "cloned", "PersistentVolumeClaim/origin", "Filesystem", "64Mi")?;
     for name in ["restored", "cloned"] {
         workload::pod(ns, name, name, "Filesystem", Some(&node))?;
     }
@@ -112,7 +112,7 @@ fn a_snapshot_keeps_the_old_data_and_a_clone_has_the_new_and_deletion_leaves_not
     }
     let size = kubectl::exec(ns, "restored", "df -B1 --output=size /data | tail -n1")?;
     let size: u64 = size.trim().parse().context("df's number")?;
-    ensure!(size > 400 << 20, "the restored file system has {size} bytes of 512 MiB");
+    ensure!(size > 128 << 20, "the restored file system has {size} bytes of 192 MiB");
 
     // Writes to the copies do not affect the source.
     workload::write_random(ns, "restored", FILE, MIB)?;
@@ -122,13 +122,11 @@ fn a_snapshot_keeps_the_old_data_and_a_clone_has_the_new_and_deletion_leaves_not
     let claims = ["origin", "restored", "cloned"];
     let volumes = claims.map(|claim| volume_of(ns, claim)).into_iter();
     let volumes = volumes.collect::<Result<Vec<String>>>()?;
-    for name in claims {
-        workload::delete_pod(ns, name)?;
-    }
+    delete(ns, &["pods", "--all"])?;
     // Deletes the source first: neither the snapshot nor the clone depends on it.
     delete(ns, &["pvc", "origin"])?;
     wait_gone("pv", &volumes[..1])?;
-    claim_from(ns, "again", "VolumeSnapshot/taken", "Filesystem", "256Mi")?;
+    claim_from(ns, "again", "VolumeSnapshot/taken", "Filesystem", "64Mi")?;
     workload::pod(ns, "again", "again", "Filesystem", None)?;
     workload::wait_running(ns, "again")?;
     ensure!(workload::sum_of(ns, "again", FILE, MIB)? == old, "the snapshot has other data");
@@ -165,9 +163,9 @@ fn a_group_snapshot_takes_every_claim_that_it_selects() -> Result<()> {
     let namespace = Namespace::create("csi-snap-group")?;
     let ns = &namespace.0;
     for name in ["one", "two", "other"] {
-        workload::claim(ns, name, "Block", "64Mi")?;
-        kubectl::wait_field(ns, &format!("pvc/{name}"), "{.status.phase}", "Bound")?;
+        workload::claim(ns, name, "Block", "4Mi")?;
     }
+    kubectl::run(&["-n", ns, "wait", "pvc", "--all", "--for=jsonpath={.status.phase}=Bound"])?;
     kubectl::run(&["-n", ns, "label", "pvc", "one", "two", "app=data"])?;
     kubectl::apply(&format!(
         "apiVersion: groupsnapshot.storage.k8s.io/v1

@@ -55,7 +55,8 @@ pub const CSI_SANITY: Suite = Suite {
 pub const CLUSTER: Suite = Suite {
     name: "cluster",
     filter: "binary_id(curve-e2e::cluster) and not test(/^soak::/)",
-    threads: Some(3),
+    // More would starve the cluster of two processors.
+    threads: Some(4),
     long_env: &[],
 };
 

@@ -1,5 +1,5 @@
 //! What users do with a file claim after its creation: get a file back, limit its IO, see its costs, and
-//! share a snapshot with another tenant. A part of `csi_files`, whose cluster it uses.
+//! share a snapshot with another tenant.
 
 use anyhow::{Result, ensure};
 use curve_e2e::kubectl::{self, Namespace};
