@@ -3,6 +3,11 @@ apiVersion: v1
 kind: Namespace
 metadata: {name: curve-verify}
 ---
+# Pods are refused without it, and the controller manager may be slow to create it.
+apiVersion: v1
+kind: ServiceAccount
+metadata: {name: default, namespace: curve-verify}
+---
 apiVersion: v1
 kind: Pod
 metadata: {name: server, namespace: curve-verify, labels: {app: verify, role: server}}

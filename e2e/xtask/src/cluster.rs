@@ -40,8 +40,8 @@ use record::{Phase, Record};
 /// A cold start on two busy cores takes about a minute; this is for a machine under load.
 const START_LIMIT: Duration = Duration::from_secs(300);
 
-/// Disk usage of one node: the images, and the data that the default tests write.
-pub const NODE_GB: u64 = 2;
+/// Disk usage of one node: the images, and the logs and data that the default tests write.
+pub const NODE_GB: u64 = 4;
 
 #[derive(Debug)]
 pub struct Cluster {

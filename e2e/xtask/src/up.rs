@@ -18,7 +18,7 @@ use crate::tools::{self, Tools};
 /// The tools and images in the cache, with the downloads of Go and micromamba.
 const TOOLS_GB: u64 = 5;
 /// The programs and their libraries in the build directory.
-const BUILD_GB: u64 = 4;
+const BUILD_GB: u64 = 3;
 
 /// Starts the local cluster with at least `nodes` nodes, and installs Curve on it.
 pub fn local(nodes: u8, release: bool) -> Result<()> {

@@ -177,6 +177,8 @@ fn pack_curve(
         files.push((format!("/usr/bin/{name}"), stripped));
     }
     let layer = Layer::of_files(&dir.join("curve.layer.tar"), &files)?;
+    let mut copies = Vec::from_iter(files.into_iter().map(|(_, stripped)| stripped));
+    copies.push(layer.path.clone());
     let spec = ImageSpec {
         repository: CURVE_REPOSITORY,
         tag: None,
@@ -185,6 +187,7 @@ fn pack_curve(
         layers: &[root, layer],
     };
     let image = spec.write_for(arch, dir)?;
+    copies.iter().try_for_each(std::fs::remove_file).context("remove the layer's files")?;
     drop_older_archives(dir, &image);
     Ok(image)
 }
