@@ -46,8 +46,13 @@ metadata: {{name: {ns}}}
 provisioner: file.csi.curve.io
 allowVolumeExpansion: true
 parameters: {{cluster: {ns}/files, fileSystem: shared}}
----
-apiVersion: v1
+"
+    )
+}
+
+fn shared_claim(ns: &str) -> String {
+    format!(
+        "apiVersion: v1
 kind: PersistentVolumeClaim
 metadata: {{name: shared, namespace: {ns}}}
 spec:
@@ -163,6 +168,8 @@ fn pods_on_two_nodes_share_a_directory() -> Result<()> {
 
 /// Uses the file system `shared`, which stores its blocks in a pool.
 fn use_in_pool(ns: &str, directory: &Directory) -> Result<()> {
+    // A claim from before the file system would wait out the provisioner's back-off.
+    kubectl::apply(&shared_claim(ns))?;
     kubectl::apply(&by_hand(ns, "whole", None, "ReadOnlyMany", "noatime"))?;
     kubectl::apply(&by_hand(ns, "odd", None, "ReadWriteMany", "nolock"))?;
     for (pod, claim, node) in [

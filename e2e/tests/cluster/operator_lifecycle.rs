@@ -5,9 +5,9 @@
 pub mod own_cluster;
 mod rebuilt;
 
-use std::time::Duration;
+use std::collections::BTreeSet;
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result, anyhow, ensure};
 use curve_e2e::kubectl::{self, Namespace};
 use curve_e2e::playground::Directory;
 use curve_e2e::{engine, wait, workload};
@@ -22,9 +22,10 @@ const HOST_PATH: &str = "/var/lib/curve-e2e-small";
 const LOG_PATH: &str = "/var/lib/curve-e2e-small-log";
 /// Another name for the operator's own image.
 const OTHER_IMAGE: &str = "localhost/curve:e2e-other";
-/// Readiness, image and CPU request of each pod.
-const ROLL_FIELDS: &str = "{.items[*].status.conditions[?(@.type==\"Ready\")].status}|\
-    {.items[*].spec.containers[0].image}|{.items[*].spec.containers[0].resources.requests.cpu}";
+/// A line for each pod: UID, readiness, image, CPU request, and the time of its deletion.
+const ROLL_FIELDS: &str = "{range .items[*]}{.metadata.uid},\
+    {.status.conditions[?(@.type==\"Ready\")].status},{.spec.containers[0].image},\
+    {.spec.containers[0].resources.requests.cpu},{.metadata.deletionTimestamp}{\"\\n\"}{end}";
 
 /// What a rolling update changes.
 struct Version {
@@ -188,24 +189,10 @@ fn roll(ns: &str) -> Result<()> {
     let own = kubectl::field(RELEASE_NAMESPACE, deployment, own)?;
     on_every_node(&["images", "tag", "--force", &own, OTHER_IMAGE])?;
     apply(ns, 4, &SECOND)?;
-    let mut killed = false;
-    let deadline = std::time::Instant::now() + wait::deadline();
-    loop {
-        let seen = pods(ns, ROLL_FIELDS)?;
-        let [ready, images, cpu] = seen.split('|').collect::<Vec<_>>()[..] else { bail!("{seen}") };
-        let away = 4 - ready.split(' ').filter(|status| *status == "True").count();
-        ensure!(away <= 1, "{away} chunkservers are away together: {ready}");
-        let done = images.split(' ').filter(|image| *image == OTHER_IMAGE).count();
-        if done == 4 && cpu == "25m 25m 25m 25m" && away == 0 {
-            break;
-        }
-        if done > 0 && !killed {
-            kill_leading_operator()?;
-            killed = true;
-        }
-        ensure!(std::time::Instant::now() < deadline, "pods still run {images} with {cpu}");
-        std::thread::sleep(Duration::from_secs(1));
-    }
+    let mut updated = BTreeSet::new();
+    wait_rolled(ns, &mut updated, 1)?;
+    kill_leading_operator()?;
+    (2..=4).try_for_each(|count| wait_rolled(ns, &mut updated, count))?;
     wait_ready(ns)?;
     let events = kubectl::run(&["-n", ns, "get", "events", "-o", "jsonpath={.items[*].reason}"])?;
     ensure!(events.contains("RollingUpdate") && events.contains("Ready"), "{events}");
@@ -214,6 +201,29 @@ fn roll(ns: &str) -> Result<()> {
     let images = kubectl::run(&["-n", ns, "get", "pods", "-l", label, "-o", image])?;
     ensure!(images == [OTHER_IMAGE; 3].join(" "), "the MDS run {images}");
     Ok(())
+}
+
+/// Waits until `count` chunkservers have been ready with the second version, and adds their UIDs to
+/// `updated`. Fails if two are being replaced together. A probe that times out is no replacement.
+fn wait_rolled(ns: &str, updated: &mut BTreeSet<String>, count: usize) -> Result<()> {
+    wait::until(&format!("{count} updated chunkservers"), || {
+        let seen = pods(ns, ROLL_FIELDS).map_err(|error| error.to_string())?;
+        let mut present = 0;
+        for line in seen.lines() {
+            let [uid, ready, image, cpu, ""] = Vec::from_iter(line.split(','))[..] else {
+                continue;
+            };
+            if (ready, image, cpu) == ("True", OTHER_IMAGE, SECOND.cpu) {
+                updated.insert(uid.to_owned());
+            }
+            present += usize::from(image != OTHER_IMAGE || updated.contains(uid));
+        }
+        match present {
+            0..3 => Ok(Err(anyhow!("several chunkservers are replaced together: {seen}"))),
+            _ if updated.len() >= count => Ok(Ok(())),
+            _ => Err(seen),
+        }
+    })?
 }
 
 /// The name of the pod that holds the operator's Lease.
