@@ -5,6 +5,8 @@ use std::sync::atomic::{AtomicI64, Ordering::Relaxed};
 
 use bytes::Bytes;
 use curve_raft::{ReadPolicy, Resolve};
+use curve_store::SimDisk;
+use curve_testbed::script;
 use curve_wire::auth::Key;
 use prost::Message;
 
@@ -12,27 +14,21 @@ use super::*;
 use crate::log::{Command, CreatePool, command::Kind};
 use crate::state_machine::Replication;
 
-const SIZE: usize = 64 << 20;
+const SIZE: u64 = 64 << 20;
 const COMMANDS: usize = 3;
 const TIMEOUT: Duration = Duration::from_secs(60);
 const ERRORS: [i32; 2] = [5, 28]; // EIO and ENOSPC
 
-/// A disk in memory that loses its unsynced writes at a restart.
+/// A disk whose writes and syncs all fail from some point on.
 struct FaultyDisk {
-    content: parking_lot::Mutex<Content>,
+    content: SimDisk,
     /// Writes and syncs that still succeed.
     left: AtomicI64,
     errno: i32,
 }
 
-struct Content {
-    synced: Vec<u8>,
-    unsynced: Vec<(usize, Vec<u8>)>,
-}
-
 impl FaultyDisk {
-    fn new(synced: Vec<u8>, left: i64, errno: i32) -> Arc<Self> {
-        let content = Content { synced, unsynced: Vec::new() }.into();
+    fn new(content: SimDisk, left: i64, errno: i32) -> Arc<Self> {
         Arc::new(Self { content, left: left.into(), errno })
     }
 
@@ -41,42 +37,29 @@ impl FaultyDisk {
         succeeds.then_some(()).ok_or_else(|| io::Error::from_raw_os_error(self.errno))
     }
 
+    /// The repaired disk, which has lost its unsynced writes.
     fn restart(&self) -> Arc<Self> {
-        self.left.store(0, Relaxed);
-        Self::new(self.content.lock().synced.clone(), i64::MAX, 0)
+        Self::new(self.content.after_crash(|| false), i64::MAX, 0)
     }
 }
 
 impl Disk for FaultyDisk {
     fn len(&self) -> u64 {
-        SIZE as u64
+        self.content.len()
     }
 
     fn read_at(&self, buf: &mut [u8], offset: u64) -> io::Result<()> {
-        let (content, first) = (self.content.lock(), offset as usize);
-        buf.copy_from_slice(&content.synced[first..first + buf.len()]);
-        for (at, data) in &content.unsynced {
-            let (from, to) = (first.max(*at), (first + buf.len()).min(at + data.len()));
-            if from < to {
-                buf[from - first..to - first].copy_from_slice(&data[from - at..to - at]);
-            }
-        }
-        Ok(())
+        self.content.read_at(buf, offset)
     }
 
     fn write_at(&self, buf: &[u8], offset: u64) -> io::Result<()> {
         self.count()?;
-        self.content.lock().unsynced.push((offset as usize, buf.to_vec()));
-        Ok(())
+        self.content.write_at(buf, offset)
     }
 
     fn sync(&self) -> io::Result<()> {
         self.count()?;
-        let mut content = self.content.lock();
-        for (at, data) in std::mem::take(&mut content.unsynced) {
-            content.synced[at..at + data.len()].copy_from_slice(&data);
-        }
-        Ok(())
+        self.content.sync()
     }
 }
 
@@ -97,19 +80,8 @@ fn create_pool(number: usize) -> Bytes {
 /// Runs a group of one that creates `count` pools, with a checkpoint after each. Returns how many
 /// were acknowledged, or `None` if it never led.
 async fn run_mds(disk: Arc<FaultyDisk>, state: &SharedState, count: usize) -> Option<usize> {
-    let opened =
-        in_thread(move || load_device(disk, curve_types::ByteSize(0), Path::new("disk"), "mds-0"))
-            .await;
-    let (store, recovered, _) = opened.ok()?;
+    let (store, recovered, _) = load_device(disk, ByteSize(0), Path::new("disk"), "mds-0").ok()?;
     let device = store.superblock().device;
-    let ms = Duration::from_millis;
-    let timing = Timing {
-        heartbeat: ms(20),
-        election_min: ms(120),
-        election_max: ms(160),
-        lease: ms(35),
-        vote_delay: ms(40),
-    };
     let options = HostOptions {
         device,
         store: store.clone(),
@@ -118,7 +90,7 @@ async fn run_mds(disk: Arc<FaultyDisk>, state: &SharedState, count: usize) -> Op
         peer_key: Key::random().into(),
         encryption: Default::default(),
         resolver: Arc::new(NoPeers),
-        timing,
+        timing: Timing::default(),
         read_policy: ReadPolicy::Lease,
     };
     let host = RaftHost::start(options, factory(state.clone())).await.ok()?;
@@ -128,7 +100,7 @@ async fn run_mds(disk: Arc<FaultyDisk>, state: &SharedState, count: usize) -> Op
         let group = RaftGroup { host: host.clone(), group: host.group(CopysetId::MDS)? };
         while group.read_barrier().await.is_err() {
             store.failure().is_none().then_some(())?;
-            tokio::time::sleep(ms(5)).await;
+            tokio::time::sleep(Duration::from_millis(100)).await;
         }
         acknowledged = Some(0);
         for number in 0..count {
@@ -145,21 +117,23 @@ async fn run_mds(disk: Arc<FaultyDisk>, state: &SharedState, count: usize) -> Op
     acknowledged
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_mds_keeps_what_it_acknowledged_whichever_write_or_sync_fails() {
-    for errno in ERRORS {
-        for left in 0.. {
-            let disk = FaultyDisk::new(vec![0; SIZE], left, errno);
-            let acknowledged = run_mds(disk.clone(), &SharedState::default(), COMMANDS).await;
-            let has_failed = disk.left.load(Relaxed) < 0;
-            let (state, case) = (SharedState::default(), format!("errno {errno} after {left}"));
-            assert_eq!(run_mds(disk.restart(), &state, 0).await, Some(0), "{case}: no restart");
-            let pools = state.read().pools.len();
-            assert!(pools >= acknowledged.unwrap_or(0), "{case}: {pools} of {acknowledged:?}");
-            if !has_failed {
-                assert_eq!((acknowledged, pools), (Some(COMMANDS), COMMANDS), "{case}");
-                break;
+#[test]
+fn an_mds_keeps_what_it_acknowledged_whichever_write_or_sync_fails() {
+    script::run(async || {
+        for errno in ERRORS {
+            for left in 0.. {
+                let disk = FaultyDisk::new(SimDisk::new(SIZE), left, errno);
+                let acknowledged = run_mds(disk.clone(), &SharedState::default(), COMMANDS).await;
+                let has_failed = disk.left.load(Relaxed) < 0;
+                let (state, case) = (SharedState::default(), format!("errno {errno} after {left}"));
+                assert_eq!(run_mds(disk.restart(), &state, 0).await, Some(0), "{case}: no restart");
+                let pools = state.read().pools.len();
+                assert!(pools >= acknowledged.unwrap_or(0), "{case}: {pools} of {acknowledged:?}");
+                if !has_failed {
+                    assert_eq!((acknowledged, pools), (Some(COMMANDS), COMMANDS), "{case}");
+                    break;
+                }
             }
         }
-    }
+    });
 }

@@ -3,9 +3,6 @@
 mod bucket;
 mod imports;
 pub(super) mod restore;
-#[cfg(test)]
-mod tests;
-
 use std::collections::BTreeMap;
 
 use curve_bucket::{Bucket, BucketError, Objects, find_copies};

@@ -1,5 +1,6 @@
 //! The `MdsMonitoring` service: claims, copies of PersistentVolumes, and scrape targets.
 
+use curve_raft::in_thread;
 use curve_wire::pki::Role;
 use curve_wire::proto::mds_monitoring_server::MdsMonitoring;
 use curve_wire::proto::{
@@ -103,8 +104,7 @@ impl Service {
         work: impl FnOnce(&ManifestFile) -> std::io::Result<T> + Send + 'static,
     ) -> Result<T, Status> {
         let node = self.0.clone();
-        let done = tokio::task::spawn_blocking(move || work(&node.manifests)).await;
-        let done = done.map_err(std::io::Error::from).flatten();
+        let done = in_thread(move || work(&node.manifests)).await;
         done.map_err(|error| Status::internal(format!("access the saved manifests: {error}")))
     }
 }

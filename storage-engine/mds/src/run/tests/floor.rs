@@ -24,35 +24,37 @@ impl MdsPeer for OldPeer {
     }
 }
 
-/// Starts an MDS that has no device yet, and returns its error.
+/// Starts the first MDS, which has no device yet, and returns its error.
 async fn refusal(options: MdsOptions) -> String {
-    let device = options.data_dir.join(DEVICE_FILE);
-    std::fs::create_dir_all(&options.data_dir).expect("a directory");
-    let error = run(options, tokio::time::sleep(TIMEOUT)).await.expect_err("it must not start");
-    assert!(!device.exists());
+    let error = run(options, sleep(Duration::from_secs(60))).await.expect_err("it must not start");
+    assert!(script::devices().disk(&device_path(0)).is_none());
     error.to_string()
 }
 
-#[tokio::test]
-async fn a_hold_below_the_floor_stops_an_mds() {
-    let cluster = Cluster::prepare(1).await;
-    let error = refusal(MdsOptions { feature_level: Some(1), ..cluster.options(0) }).await;
-    assert!(error.contains("is held at 1"), "{error}");
-    std::fs::write(cluster.data_dir(0).join(feature_level_hold::FILE), "0\n").expect("write");
-    let error = refusal(cluster.options(0)).await;
-    assert!(error.contains("is held at 0") && error.contains("feature-level-hold"), "{error}");
+#[test]
+fn a_hold_below_the_floor_stops_an_mds() {
+    script::run(async || {
+        let cluster = Cluster::prepare(1);
+        let error = refusal(MdsOptions { feature_level: Some(1), ..cluster.options(0) }).await;
+        assert!(error.contains("is held at 1"), "{error}");
+        std::fs::write(data_dir(0).join(feature_level_hold::FILE), "0\n").expect("write");
+        let error = refusal(cluster.options(0)).await;
+        assert!(error.contains("is held at 0") && error.contains("feature-level-hold"), "{error}");
+    });
 }
 
-#[tokio::test]
-async fn an_mds_does_not_start_beside_an_old_one() {
-    let cluster = Cluster::prepare(3).await;
-    let old = cluster.options(1);
-    let identity = Certificates::load(&old.tls_dir).expect("certificates");
-    let listener = net::bind(old.listen_grpc).await.expect("listen");
-    let routes = Routes::new(MdsPeerServer::new(OldPeer));
-    let error = tokio::select! {
-        served = serve_grpc(routes, listener, &identity, "", || ()) => panic!("{served:?}"),
-        error = refusal(cluster.options(0)) => error,
-    };
-    assert!(error.contains("mds mds-1 runs a version before 0.3.0: upgrade to"), "{error}");
+#[test]
+fn an_mds_does_not_start_beside_an_old_one() {
+    script::run(async || {
+        let cluster = Cluster::prepare(3);
+        let identity = Certificates::load(&data_dir(1)).expect("certificates");
+        script::start(HOSTS[1], async move {
+            let listener = net::bind(any_address(GRPC_PORT)).await.expect("listen");
+            let routes = Routes::new(MdsPeerServer::new(OldPeer));
+            serve_grpc(routes, listener, &identity, "", || ()).await.expect("serve");
+        })
+        .await;
+        let error = refusal(cluster.options(0)).await;
+        assert!(error.contains("mds mds-1 runs a version before 0.3.0: upgrade to"), "{error}");
+    });
 }

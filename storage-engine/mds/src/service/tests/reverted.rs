@@ -13,7 +13,7 @@ fn cluster_id(mds: &TestMds) -> bytes::Bytes {
 
 /// Returns the known batch if the heartbeat is refused.
 async fn report(mds: &TestMds, server: &FakeChunkserver, wal_batch: u64) -> Option<u64> {
-    let request = proto::HeartbeatRequest { wal_batch, ..beat(server) };
+    let request = proto::HeartbeatRequest { wal_batch, ..server.empty_heartbeat() };
     let response = client(mds).heartbeat(request).await.expect("a reply").into_inner();
     assert_eq!(response.host.is_empty(), response.known_wal_batch.is_some());
     response.known_wal_batch
@@ -27,7 +27,7 @@ fn registration(mds: &TestMds, server: &FakeChunkserver) -> proto::RegisterReque
         device_id: server.device.to_wire(),
         cluster_id: cluster_id(mds),
         request_id: request_id(),
-        build: Some(released()),
+        build: Some(Build::own()),
         ..Default::default()
     }
 }
@@ -45,61 +45,58 @@ fn wipe_request(mds: &TestMds, device: curve_types::DeviceId) -> proto::GiveUpRe
     }
 }
 
-#[tokio::test]
-async fn the_highest_batch_is_known_at_once_and_a_lower_one_gets_no_orders() {
-    let mds = TestMds::start(OUT_AFTER).await;
-    let servers = formed_pool(&mds).await;
-    for (batch, refusal) in [(70, None), (70, None), (69, Some(70)), (0, None)] {
-        assert_eq!(report(&mds, &servers[0], batch).await, refusal, "batch {batch}");
-        assert_eq!(known_at_registration(&mds, &servers[0]).await, 70);
-    }
-}
-
-#[tokio::test]
-async fn the_batch_is_logged_once_for_the_next_leader() {
-    let mds = TestMds::start(OUT_AFTER).await;
-    let servers = formed_pool(&mds).await;
-    report(&mds, &servers[0], 70).await;
-    let logged = async {
-        while mds.node.with_view(plan_record).is_some() {
-            tokio::time::sleep(Duration::from_millis(50)).await;
+#[test]
+fn the_highest_batch_is_known_at_once_and_a_lower_one_gets_no_orders() {
+    with_pool(async |mds, servers| {
+        for (batch, refusal) in [(70, None), (70, None), (69, Some(70)), (0, None)] {
+            assert_eq!(report(&mds, &servers[0], batch).await, refusal, "batch {batch}");
+            assert_eq!(known_at_registration(&mds, &servers[0]).await, 70);
         }
-    };
-    tokio::time::timeout(Duration::from_secs(30), logged).await.expect("logged");
-    mds.fail_over().await;
-    assert_eq!(known_at_registration(&mds, &servers[0]).await, 70);
-    assert_eq!(report(&mds, &servers[0], 69).await, Some(70));
+    });
 }
 
-#[tokio::test]
-async fn a_reverted_device_is_not_given_up_across_a_restore() {
-    let mds = TestMds::start(OUT_AFTER).await;
-    let servers = formed_pool(&mds).await;
-    for device in [servers[0].device, curve_types::DeviceId::random()] {
-        let request = proto::GiveUpRequest { reverted_at: Some(1), ..wipe_request(&mds, device) };
-        expect_refusal(client(&mds).give_up(request).await, Code::NotFound, "was restored");
-    }
+#[test]
+fn the_batch_is_logged_once_for_the_next_leader() {
+    with_pool(async |mds, servers| {
+        report(&mds, &servers[0], 70).await;
+        sleep(Duration::from_secs(5)).await;
+        assert_eq!(mds.node.with_view(plan_record), None);
+        mds.fail_over().await;
+        assert_eq!(known_at_registration(&mds, &servers[0]).await, 70);
+        assert_eq!(report(&mds, &servers[0], 69).await, Some(70));
+    });
+}
+
+#[test]
+fn a_reverted_device_is_not_given_up_across_a_restore() {
+    with_pool(async |mds, servers| {
+        for device in [servers[0].device, curve_types::DeviceId::random()] {
+            let request =
+                proto::GiveUpRequest { reverted_at: Some(1), ..wipe_request(&mds, device) };
+            expect_refusal(client(&mds).give_up(request).await, Code::NotFound, "was restored");
+        }
+    });
 }
 
 /// A backup of a server is started for a trial while the server itself runs.
-#[tokio::test]
-async fn a_copy_neither_registers_nor_is_wiped_while_the_original_serves() {
-    let mds = TestMds::start(OUT_AFTER).await;
-    let servers = formed_pool(&mds).await;
-    let address = "192.0.2.9:7200".to_owned();
-    let elsewhere = proto::RegisterRequest { address, ..registration(&mds, &servers[0]) };
-    let mut copy = client(&mds);
-    report(&mds, &servers[0], 70).await;
-    expect_refusal(copy.register(elsewhere).await, Code::Unavailable, "is being served at");
-    let running = async {
-        loop {
-            report(&mds, &servers[0], 70).await;
-            tokio::time::sleep(Duration::from_millis(200)).await;
-        }
-    };
-    let reply = tokio::select! {
-        reply = copy.give_up(wipe_request(&mds, servers[0].device)) => reply,
-        never = running => never,
-    };
-    expect_refusal(reply, Code::FailedPrecondition, "another process is serving");
+#[test]
+fn a_copy_neither_registers_nor_is_wiped_while_the_original_serves() {
+    with_pool(async |mds, servers| {
+        let address = "copy:7200".to_owned();
+        let elsewhere = proto::RegisterRequest { address, ..registration(&mds, &servers[0]) };
+        let mut copy = client(&mds);
+        report(&mds, &servers[0], 70).await;
+        expect_refusal(copy.register(elsewhere).await, Code::Unavailable, "is being served at");
+        let running = async {
+            loop {
+                report(&mds, &servers[0], 70).await;
+                sleep(Duration::from_millis(200)).await;
+            }
+        };
+        let reply = tokio::select! {
+            reply = copy.give_up(wipe_request(&mds, servers[0].device)) => reply,
+            never = running => never,
+        };
+        expect_refusal(reply, Code::FailedPrecondition, "another process is serving");
+    });
 }
