@@ -6,6 +6,7 @@ use bytes::Bytes;
 use curve_testbed::network::Name;
 use curve_wire::pki::Identity;
 use curve_wire::{proto, tls};
+use proptest::test_runner::{Config, RngSeed};
 use tonic::transport::Channel;
 
 use crate::log::WireId;
@@ -28,10 +29,21 @@ impl Rng {
     }
 }
 
-/// Number of random clusters to test. `PROPTEST_CASES` overrides the default, as it does for
-/// proptest.
-pub fn clusters(usual: u64) -> u64 {
-    std::env::var("PROPTEST_CASES").map_or(usual, |cases| cases.parse().expect("a number"))
+/// The size of a test: `long` with `cargo xtask test --long`. The tests are not optimized, so `usual`
+/// should take less than a second.
+pub fn size<T>(usual: T, long: T) -> T {
+    if std::env::var_os("CURVE_LONG").is_some() { long } else { usual }
+}
+
+/// The `size` of a test with random cases. `PROPTEST_CASES` overrides it, as it does for proptest.
+pub fn cases(usual: u64, long: u64) -> u64 {
+    let chosen = std::env::var("PROPTEST_CASES");
+    chosen.map_or(size(usual, long), |cases| cases.parse().expect("a number"))
+}
+
+/// The same `cases` in every run. `PROPTEST_RNG_SEED` selects others.
+pub fn seeded(usual: u64, long: u64) -> Config {
+    Config { rng_seed: RngSeed::Fixed(1), ..Config::with_cases(cases(usual, long) as u32) }
 }
 
 pub fn any_address(port: u16) -> SocketAddr {

@@ -753,7 +753,7 @@ fn events() -> impl Strategy<Value = Vec<Event>> {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(crate::testing::clusters(64) as u32))]
+    #![proptest_config(crate::testing::seeded(8, 64))]
     #[test]
     fn replicas_stay_in_distinct_domains_and_repair_terminates(
         hosts in prop::collection::vec(1u8..6, 3..8),

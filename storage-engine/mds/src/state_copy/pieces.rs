@@ -11,7 +11,7 @@ use crate::state::{State, compress};
 
 /// A chunkserver writes its copy into every checkpoint. This is half of the space that the smallest
 /// device has there for the states of all its groups.
-const COMPRESSED_BYTES_MAX: usize = 16 << 20;
+pub const COMPRESSED_BYTES_MAX: usize = 16 << 20;
 /// A chunkserver that has missed more copies, at least an hour's, receives all pieces.
 const BASES_MAX: usize = 720;
 

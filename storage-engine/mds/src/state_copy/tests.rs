@@ -117,11 +117,15 @@ fn merge(stored: MdsCopy, update: MdsCopy) -> MdsCopy {
 }
 
 #[test]
-fn a_state_of_75_000_records_is_copied_by_its_changes_and_restored() {
-    let mut state = cluster_of(5000, 2);
+fn a_large_state_is_copied_by_its_changes_and_restored() {
+    let volumes = crate::testing::size(200, 5000);
+    let mut state = cluster_of(volumes, 2);
     let first = copy_of(&state, None);
     assert_eq!(first.size_problem(), None);
     let stored = first.update_from(0);
+    let for_75_000_records = |len: usize| len / volumes * 5000;
+    assert!(for_75_000_records(state.encode().len()) <= STATE_BYTES_MAX);
+    assert!(for_75_000_records(stored.encoded_len()) <= pieces::COMPRESSED_BYTES_MAX);
 
     let first_id = *state.volumes.keys().next().expect("a volume");
     let last_id = *state.volumes.keys().next_back().expect("a volume");
@@ -270,7 +274,9 @@ fn an_interrupted_restore_starts_over_and_parts_of_two_do_not_mix() {
     assert!(!is_applied(&mut state, last.clone()));
     assert!(is_applied(&mut state, other));
     assert!(!is_applied(&mut state, last.clone()));
-    assert!(is_applied(&mut state, first) && is_applied(&mut state, last));
+    assert!(is_applied(&mut state, first));
+    state = State::decode(&state.encode()).expect("a checkpoint");
+    assert!(is_applied(&mut state, last));
     assert_eq!(state.volumes.len(), 900 * 15);
 }
 

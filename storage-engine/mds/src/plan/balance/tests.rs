@@ -1,4 +1,4 @@
-//! Balancing in hundreds of seeded random clusters whose devices join and fail. It must converge
+//! Balancing in seeded random clusters whose devices join and fail. It must converge
 //! quickly to an even distribution without violating a limit on the way.
 
 use std::collections::BTreeMap;
@@ -10,7 +10,7 @@ use super::*;
 use crate::log::{self, WireId, ids_to_wire};
 use crate::plan::{Plan, plan};
 use crate::state::State;
-use crate::testing::{Rng, clusters};
+use crate::testing::{Rng, cases};
 use crate::view::slow_disk::CommitLatency;
 use crate::view::{ObservedDevice, Report, SoftState};
 
@@ -312,7 +312,7 @@ impl Sim {
 
 #[test]
 fn random_clusters_converge_to_an_even_balance() {
-    for seed in 0..clusters(100) {
+    for seed in 0..cases(6, 100) {
         let mut sim = Sim::new(seed);
         sim.zones = (0..10).map(|host| host % 4).collect();
         if seed % 2 == 0 {
@@ -361,7 +361,7 @@ fn random_clusters_converge_to_an_even_balance() {
 
 #[test]
 fn equal_devices_end_with_equal_shares() {
-    for seed in 0..clusters(60) {
+    for seed in 0..cases(8, 60) {
         let mut sim = Sim::new(seed);
         let first = 3 + sim.rng.below(3);
         for host in 0..first {

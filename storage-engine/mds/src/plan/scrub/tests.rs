@@ -1,4 +1,4 @@
-//! Scrubs in hundreds of seeded random clusters, with varying read speeds, restarts, MDS leader
+//! Scrubs in seeded random clusters, with varying read speeds, restarts, MDS leader
 //! changes, requests, pauses and windows. The limits must always hold, and every copyset must be
 //! scrubbed in time.
 
@@ -10,7 +10,7 @@ use curve_wire::proto::TableDigest;
 use super::*;
 use crate::log::ids_to_wire;
 use crate::state::{Comparison, State};
-use crate::testing::{Rng, clusters};
+use crate::testing::{Rng, cases};
 use crate::view::{Heartbeat, Report, SoftState};
 
 const STEP: Duration = Duration::from_secs(1800);
@@ -267,7 +267,7 @@ impl World {
 
 #[test]
 fn everything_is_scrubbed_once_a_week_and_limits_hold() {
-    for seed in 0..clusters(40) {
+    for seed in 0..cases(3, 40) {
         let mut world = World::new(seed);
         world.run_days(7);
         let copysets: Vec<_> = world.state.copysets.keys().copied().collect();
@@ -282,7 +282,7 @@ fn everything_is_scrubbed_once_a_week_and_limits_hold() {
 
 #[test]
 fn limits_hold_under_faults_and_everything_is_eventually_scrubbed() {
-    for seed in 1000..1000 + clusters(40) {
+    for seed in 1000..1000 + cases(3, 40) {
         let mut world = World::new(seed);
         if world.rng.below(2) == 0 {
             world.set_schedule("0 1 * * *", 5 * 3600);

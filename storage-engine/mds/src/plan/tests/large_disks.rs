@@ -10,7 +10,7 @@ use curve_wire::proto::Health;
 use self::cluster::{Cluster, disk};
 use super::*;
 use crate::state::Joining;
-use crate::testing::{Rng, clusters};
+use crate::testing::{Rng, cases, size};
 
 const TB: u64 = 1_000_000_000_000;
 
@@ -47,7 +47,7 @@ fn check_capacity(cluster: &mut Cluster) -> f64 {
 
 #[test]
 fn a_cluster_that_is_81_or_85_percent_full_rebuilds_a_disk() {
-    for (hosts, percent) in [(12, 81), (12, 85), (4, 85)] {
+    for (hosts, percent) in size(vec![(4, 85)], vec![(12, 81), (12, 85), (4, 85)]) {
         let mut cluster = filled(hosts, &[8 * TB; 48], percent);
         assert!(!loss_messages(&mut cluster).concat().contains("loss of chunkserver"));
         let replicas = cluster.replicas_on(1);
@@ -60,6 +60,7 @@ fn a_cluster_that_is_81_or_85_percent_full_rebuilds_a_disk() {
 #[test]
 fn copysets_are_split_early_but_not_in_small_or_nearly_empty_clusters() {
     let mut cluster = Cluster::new(3, &[8 * TB; 3]);
+    cluster.doubles_at_once = false;
     for (percent, copysets) in [(5, 8), (2, 16), (6, 32), (70, 32)] {
         cluster.write_evenly(cluster.share(percent));
         assert_eq!(cluster.converge(), 0);
@@ -71,6 +72,7 @@ fn copysets_are_split_early_but_not_in_small_or_nearly_empty_clusters() {
 #[test]
 fn a_round_of_splits_is_finished_when_the_data_is_deleted() {
     let mut cluster = Cluster::new(3, &[8 * TB; 3]);
+    cluster.doubles_at_once = false;
     cluster.write_evenly(cluster.share(50));
     cluster.step();
     cluster.shards.fill(0);
@@ -81,6 +83,7 @@ fn a_round_of_splits_is_finished_when_the_data_is_deleted() {
 #[test]
 fn a_disk_takes_part_in_one_split_at_a_time() {
     let mut cluster = Cluster::new(3, &[8 * TB; 3]);
+    cluster.doubles_at_once = false;
     let second = log::CreatePool { name: "second".to_owned(), replicas: 3, ..Default::default() };
     cluster.world.apply(Kind::CreatePool(second));
     cluster.converge();
@@ -200,17 +203,24 @@ fn a_move_for_one_pool_is_not_undone_by_another() {
     assert_eq!([default, small].map(|pool| replicas(&cluster, pool, 6)), before);
 }
 
-/// The seeds of the tests below. Each takes about a second, so they get a tenth of the cases.
+/// The seeds of the tests below. Each is costly, so they get a tenth of the cases.
 fn seeds() -> Range<u64> {
-    0..clusters(60).div_ceil(10)
+    0..cases(30, 60).div_ceil(10)
+}
+
+/// Runs the schedulers of a cluster that has converged.
+fn run_on(cluster: &mut Cluster) {
+    for _ in 0..size(20, 50) {
+        cluster.step();
+    }
 }
 
 /// Fills random disks so that a few shards hold most of the data, adds a disk, and runs until long
 /// after the balancer has finished.
 fn settled_cluster(seed: u64, distort: impl Fn(&mut Cluster, &mut Rng)) -> Cluster {
     let mut rng = Rng(seed);
-    let hosts = 3 + rng.below(5) as u8;
-    let disks = u64::from(hosts) + rng.below(10);
+    let hosts = 3 + rng.below(size(2, 5)) as u8;
+    let disks = u64::from(hosts) + rng.below(size(3, 10));
     let capacities = Vec::from_iter((0..disks).map(|_| (2 * TB) << rng.below(3)));
     let mut cluster = Cluster::new(hosts, &capacities);
     let capacity = cluster.world.state.capacity().logical(PoolId(1));
@@ -224,7 +234,7 @@ fn settled_cluster(seed: u64, distort: impl Fn(&mut Cluster, &mut Rng)) -> Clust
     let copies = cluster.converge();
     assert!(copies <= cluster.copysets() * 3 / 2, "seed {seed}: {copies} copies");
     assert!(cluster.fullest() <= 90.0, "seed {seed}: {}", cluster.fullest());
-    (0..50).for_each(|_| _ = cluster.step());
+    run_on(&mut cluster);
     cluster
 }
 
@@ -232,7 +242,7 @@ fn settled_cluster(seed: u64, distort: impl Fn(&mut Cluster, &mut Rng)) -> Clust
 fn late_moves(seed: u64, distort: impl Fn(&mut Cluster, &mut Rng)) -> usize {
     let mut cluster = settled_cluster(seed, distort);
     let settled = cluster.copies;
-    (0..50).for_each(|_| _ = cluster.step());
+    run_on(&mut cluster);
     cluster.copies - settled
 }
 
@@ -249,7 +259,7 @@ fn random_clusters_converge() {
 fn fluctuating_sizes_do_not_keep_replicas_moving() {
     for seed in seeds() {
         let mut cluster = settled_cluster(seed, |cluster, _| cluster.noise_percent = 1);
-        (0..50).for_each(|_| _ = cluster.step());
+        run_on(&mut cluster);
         assert_eq!((cluster.setbacks, cluster.aborts), (0, 0), "seed {seed}");
     }
 }
@@ -285,8 +295,9 @@ fn health_names_the_hosts_and_disks_whose_loss_could_not_be_repaired() {
 fn the_warning_agrees_with_the_repair() {
     let capacities = [[8 * TB; 6].as_slice(), &[2 * TB; 2]].concat();
     let mut outcomes = BTreeSet::new();
-    for percent in [60, 70, 78, 82, 88] {
-        for lost in [1, 7] {
+    // The usual fills are on both sides of the limit for the loss of that disk.
+    for (lost, usual) in [(1, [70, 78]), (7, [82, 88])] {
+        for percent in size(usual.to_vec(), vec![60, 70, 78, 82, 88]) {
             let mut cluster = filled(8, &capacities, percent);
             let message = loss_messages(&mut cluster).concat();
             // The message names the first five disks.

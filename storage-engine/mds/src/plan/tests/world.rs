@@ -2,6 +2,9 @@
 
 use super::*;
 
+/// Skipped between two ticks of an idle cluster. Its devices still count as up.
+const IDLE_SKIP: Duration = Duration::from_secs(3);
+
 /// The actual state of one copyset's Raft group.
 #[derive(Clone, Debug, Default)]
 pub struct Group {
@@ -390,9 +393,14 @@ impl World {
         self.groups.keys().filter(|copyset| self.leader(**copyset) == Some(id)).count()
     }
 
+    /// Ticks for this long. An idle cluster ticks less often, except in the last seconds.
     pub fn settle(&mut self, seconds: usize) {
-        for _ in 0..seconds {
-            self.tick();
+        let end = self.now + Duration::from_secs(seconds as u64);
+        while self.now < end {
+            let is_idle = self.tick() == 0 && self.state.copysets.values().all(Copyset::is_stable);
+            if is_idle && self.now + 4 * IDLE_SKIP < end {
+                self.now += IDLE_SKIP;
+            }
         }
     }
 }

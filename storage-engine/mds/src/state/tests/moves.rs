@@ -4,7 +4,7 @@ use log::move_step::Kind as Step;
 
 use super::*;
 use crate::plan::moves::step_command;
-use crate::testing::{Rng, clusters};
+use crate::testing::{Rng, cases};
 
 /// A volume in the last round of its second move. Never regenerate it.
 const FIXTURE: &[u8] = include_bytes!("../../../fixtures/state-3-move.bin");
@@ -139,7 +139,7 @@ fn the_fixture_with_a_move_is_read() {
 #[test]
 fn no_order_of_commands_loses_a_part_of_a_move() {
     let mut moves = 0;
-    for seed in 0..clusters(40) {
+    for seed in 0..cases(8, 40) {
         let (mut state, mut rng) = (with_two_pools(), Rng(seed));
         for new in 20..=255 {
             let (id, any) = (volume(7).to_wire(), 20 + rng.below(u64::from(new) - 19) as u8);

@@ -9,7 +9,7 @@ use prost::Message;
 use sha2::{Digest, Sha256};
 
 use super::*;
-use crate::testing::clusters;
+use crate::testing::cases;
 use generator::{Commands, Generator};
 
 const COMMANDS_PER_SEED: usize = 600;
@@ -37,7 +37,7 @@ fn run(seed: u64, kinds: Commands, mut observe: impl FnMut(&log::Command, &log::
 
 #[test]
 fn no_command_breaks_an_invariant() {
-    for seed in 0..clusters(16) {
+    for seed in 0..cases(4, 16) {
         run(seed, Commands::All, |command, _, state| {
             state.check_invariants();
             let reopened = State::decode(&state.encode()).expect("its own bytes");

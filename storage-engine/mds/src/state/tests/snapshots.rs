@@ -363,6 +363,7 @@ fn reuses_an_id(state: &State, command: &Kind) -> bool {
 }
 
 proptest! {
+    #![proptest_config(crate::testing::seeded(64, 256))]
     #[test]
     fn any_commands_keep_the_invariants_and_the_state_round_trips(
         commands in prop::collection::vec(any_command(), 1..80)

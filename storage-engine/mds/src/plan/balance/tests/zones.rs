@@ -45,7 +45,7 @@ impl Sim {
 
 #[test]
 fn new_copysets_rebuilds_and_drains_use_distinct_zones_without_the_balancer() {
-    for seed in 0..clusters(20) {
+    for seed in 0..cases(4, 20) {
         let (zones, hosts) = (3 + seed % 2, 2 + seed / 2 % 2);
         let mut sim = Sim::in_zones(seed, &Vec::from_iter((0..zones * hosts).map(|it| it / hosts)));
         for (host, device) in sim.state.devices.values().cloned().enumerate().collect::<Vec<_>>() {
@@ -77,7 +77,7 @@ fn new_copysets_rebuilds_and_drains_use_distinct_zones_without_the_balancer() {
 
 #[test]
 fn an_existing_cluster_converges_to_distinct_zones_and_stays_balanced() {
-    for seed in 0..clusters(20) {
+    for seed in 0..cases(3, 20) {
         let (zones, hosts) = (3 + seed % 3, 2 + seed / 3 % 3);
         let mut sim = Sim::in_zones(seed, &vec![0; (zones * hosts) as usize]);
         sim.relabel(|_| ZONE_UNKNOWN.to_owned());

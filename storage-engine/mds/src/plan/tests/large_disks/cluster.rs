@@ -31,6 +31,9 @@ pub struct Cluster {
     pub reports_sizes: bool,
     /// Each reported size is wrong by up to this much, and differently at every step.
     pub noise_percent: u64,
+    /// After the first split of a pool, its other copysets are split in the same step. The scheduler
+    /// would take a step for each, which is most of a test's time.
+    pub doubles_at_once: bool,
     /// Moves and rebuilds that were started.
     pub copies: usize,
     pub aborts: usize,
@@ -51,6 +54,7 @@ impl Cluster {
             overcounted: vec![0; SHARDS_PER_POOL as usize],
             reports_sizes: true,
             noise_percent: 0,
+            doubles_at_once: true,
             copies: 0,
             aborts: 0,
             setbacks: 0,
@@ -199,15 +203,34 @@ impl Cluster {
         let changing: Vec<_> = changing.map(|(id, it)| (*id, it.splitting, it.joining)).collect();
         for (id, splitting, joining) in changing {
             is_idle = false;
-            if let Some(child) = splitting {
-                let finish = log::FinishSplit { copyset: id.0, child: child.0 };
-                self.world.apply(Kind::FinishSplit(finish));
+            if splitting.is_some() {
+                self.finish_split(id);
+                if self.doubles_at_once {
+                    self.finish_doubling(id);
+                }
             }
             if let Some(joining) = joining.filter(|_| self.rng.below(3) > 0) {
                 self.arrive(id, joining);
             }
         }
         is_idle
+    }
+
+    fn finish_split(&mut self, id: CopysetId) {
+        let child = self.world.state.copysets[&id].splitting.expect("begun");
+        self.world.apply(Kind::FinishSplit(log::FinishSplit { copyset: id.0, child: child.0 }));
+    }
+
+    /// Splits the stable copysets of the pool that are larger than the one that was just split.
+    fn finish_doubling(&mut self, split: CopysetId) {
+        let copysets = &self.world.state.copysets;
+        let half = &copysets[&split];
+        let is_due = |it: &Copyset| it.is_stable() && it.shards.len() > half.shards.len();
+        let due = copysets.of_pool(half.pool).filter(|(_, it)| is_due(it)).map(|(id, _)| id);
+        for id in Vec::from_iter(due) {
+            self.world.apply(Kind::BeginSplit(id.0));
+            self.finish_split(id);
+        }
     }
 
     /// Whether a move, by the real sizes, lowers the highest fills, or else evens out the replica
