@@ -42,6 +42,9 @@ pub struct Scenario {
     pub configure_mds: fn(&mut MdsOptions),
     /// Changes the options at each start of a chunkserver or metaserver.
     pub configure_server: fn(&mut DiskServerOptions),
+    /// A disk that is reverted to an older copy forgets votes and entries, so Raft's invariants are
+    /// not checked.
+    pub reverts_disks: bool,
 }
 
 /// The running cluster of a scenario.
@@ -61,8 +64,13 @@ struct Process {
 }
 
 impl Scenario {
-    pub const BLOCKS: Self =
-        Self { chunkservers: 3, metaservers: 0, configure_mds: |_| {}, configure_server: |_| {} };
+    pub const BLOCKS: Self = Self {
+        chunkservers: 3,
+        metaservers: 0,
+        configure_mds: |_| {},
+        configure_server: |_| {},
+        reverts_disks: false,
+    };
     pub const FILES: Self = Self { metaservers: 3, ..Self::BLOCKS };
 
     /// Runs `play` as the body of the calling `#[test]`, once all servers are up and the copysets
@@ -74,7 +82,7 @@ impl Scenario {
             let stage = Stage::set_up(self).await?;
             play(&stage).await?;
             let violations = witnesses.violations();
-            ensure!(violations.is_empty(), "{}", violations.join("\n"));
+            ensure!(violations.is_empty() || self.reverts_disks, "{}", violations.join("\n"));
             Ok(())
         });
     }

@@ -1,4 +1,20 @@
 //! Scripted scenarios on a simulated cluster, one module per subject.
 
 mod budgets;
+mod catch_up;
+mod corrupt_blocks;
+mod crashes;
+mod disasters;
+mod encryption_default;
+mod failover;
+mod file_space;
+mod local_volumes;
+mod mount;
+mod namespace;
+mod near_reads;
+mod new_and_drained_disks;
+mod pool_moves;
 mod power_loss;
+mod steps;
+mod volume_snapshots;
+mod writers;
