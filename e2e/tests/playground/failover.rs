@@ -1,5 +1,5 @@
-//! Maximum write latency when a process dies or hangs. `cargo xtask failover` runs more rounds than
-//! the default test run, and enforces the documented limits.
+//! Maximum write latency when a real process dies or hangs. It needs a quiet machine: run it with
+//! `cargo xtask failover`. The simulator's scenarios check the same limits by default.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -105,6 +105,7 @@ async fn longest_wait(
 }
 
 #[test]
+#[ignore = "long: measures real time"]
 fn write_latency_is_bounded_when_a_process_dies_or_hangs() -> Result<()> {
     // The packet filter rules of `HostDead` disappear with this network namespace, even if the test
     // fails.
@@ -114,9 +115,7 @@ fn write_latency_is_bounded_when_a_process_dies_or_hangs() -> Result<()> {
 }
 
 async fn measure() -> Result<()> {
-    let asked = std::env::var("CURVE_FAILOVER_ROUNDS").ok().map(|text| text.parse()).transpose()?;
-    // The default run must pass on a busy machine, where 4 s have been observed.
-    let (rounds, slack) = asked.map_or((ROUNDS, 3), |rounds: u32| (rounds, 1));
+    let rounds = std::env::var("CURVE_FAILOVER_ROUNDS").map_or(Ok(ROUNDS), |text| text.parse())?;
     let directory = Directory::create("failover")?;
     let playground = Playground::start_small(&directory)?;
     playground.curve(&["volume", "create", "data", "--size", "256Mi"])?;
@@ -130,7 +129,7 @@ async fn measure() -> Result<()> {
         }
         waits.sort_unstable();
         println!("{fault:?}: {waits:?}");
-        let most = fault.wait_promised() * slack;
+        let most = fault.wait_promised();
         ensure!(waits.iter().all(|wait| *wait < most), "{fault:?}, at most {most:?}: {waits:?}");
     }
     verify(&volume, &ledger).await?;

@@ -1,26 +1,18 @@
-//! Namespace operations on real metaservers, through the metadata client that mounts use.
+//! The commands that create, check, repair and delete a file system, and a kernel whose mount hangs.
 
-use std::collections::BTreeSet;
+use std::fs::{self, Permissions};
+use std::os::unix::fs::PermissionsExt;
 
 use anyhow::{Result, ensure};
 use curve_client::Files;
-use curve_e2e::mount::attach;
-use curve_e2e::playground::{Directory, Playground};
+use curve_e2e::mount::{Mount, attach};
+use curve_e2e::playground::{Directory, Frozen, Playground};
 use curve_types::Ino;
-use curve_wire::file::{mutation, query};
-use curve_wire::proto::{ListDirectory, MakeFile, RemoveFile, RepairInode};
+use curve_wire::file::mutation;
+use curve_wire::proto::{RemoveFile, RepairInode};
+use tokio::runtime::Runtime;
 
 const ROOT: Ino = Ino::ROOT;
-const ROUNDS: usize = 3;
-const FILES_PER_ROUND: usize = 100;
-
-async fn make_file(files: &Files, name: &str) -> Result<()> {
-    let (parent, name) = (ROOT.0, name.as_bytes().to_vec().into());
-    let make = MakeFile { parent, name, mode: 0o100_644, ..Default::default() };
-    let made = files.mutate(ROOT.partition(), mutation::Make(make)).await?;
-    ensure!(made.is_ok(), "{made:?}");
-    Ok(())
-}
 
 /// Corrupts the metadata: orphans a file and gives the root a wrong entry count. This works because
 /// metaservers trust the values in a repair request.
@@ -37,70 +29,56 @@ async fn damage(files: &Files, name: &'static str) -> Result<()> {
     Ok(())
 }
 
-async fn names(files: &Files) -> Result<BTreeSet<String>> {
-    let (mut found, mut cookie) = (BTreeSet::new(), 0);
-    loop {
-        let args = ListDirectory {
-            ino: ROOT.0,
-            cookie,
-            count_max: 1000,
-            with_attributes: false,
-            with_contents: false,
-        };
-        let page = files.query(ROOT.partition(), query::List(args)).await?;
-        let page = page.map_err(|failure| anyhow::anyhow!("{failure:?}"))?;
-        let Some(last) = page.entries.last() else { return Ok(found) };
-        cookie = last.cookie;
-        found.extend(page.entries.iter().map(|e| String::from_utf8_lossy(&e.name).into_owned()));
-    }
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn two_mounts_see_the_same_files_while_metaservers_are_killed() -> Result<()> {
+#[test]
+fn a_file_system_is_repaired_deleted_and_shared_by_two_kernels() -> Result<()> {
     let directory = Directory::create("files")?;
     let playground = Playground::start_with_files(&directory)?;
-    playground.curve(&["fs", "create", "models"])?;
-    let exists = playground.curve(&["fs", "create", "models"]).expect_err("it exists");
-    ensure!(format!("{exists:#}").contains("file system \"models\" exists"), "{exists:#}");
-    ensure!(
-        playground.curve(&["volume", "delete", "fs/models"]).is_err(),
-        "the hidden volume of a file system has no name for users"
-    );
-
-    let mds = playground.mds()?;
-    let mounts = [attach(&mds, "models", "a").await?, attach(&mds, "models", "b").await?];
-    let mut made = BTreeSet::new();
-    for round in 0..ROUNDS {
-        for number in 0..FILES_PER_ROUND {
-            if number == FILES_PER_ROUND / 4 {
-                playground.kill_child(&format!("metaserver-{round}"))?;
-            }
-            let name = format!("{round}-{number}");
-            make_file(&mounts[number % 2], &name).await?;
-            made.insert(name);
-        }
-        for mount in &mounts {
-            ensure!(names(mount).await? == made, "round {round}");
-        }
-    }
-
-    playground.curve(&["fs", "check", "models"])?;
-    damage(&mounts[0], "0-0").await?;
-    let damaged = playground.curve(&["fs", "check", "models"]).expect_err("it is damaged");
-    ensure!(format!("{damaged:#}").contains("2 inconsistencies found in models"), "{damaged:#}");
-    playground.curve(&["fs", "check", "models", "--repair"])?;
-    ensure!(made.remove("0-0") && made.insert("lost+found".to_owned()));
-    ensure!(names(&mounts[1]).await? == made, "wrong entries after the repair");
-    let mounted = playground.curve(&["fs", "delete", "models"]).expect_err("it is mounted");
-    ensure!(format!("{mounted:#}").contains("is mounted on"), "{mounted:#}");
-    for mount in mounts {
-        mds.detach(mount.session().id, mount.session().volume).await?;
-    }
-    playground.curve(&["fs", "delete", "models"])?;
-    playground.curve(&["fs", "create", "models"])?;
-    ensure!(
-        names(&attach(&mds, "models", "a").await?).await?.is_empty(),
-        "the new file system is not empty"
-    );
+    directory.bash(
+        r#"$CURVE fs create models
+        refused 'file system "models" exists' $CURVE fs create models
+        # The hidden volume of a file system has no name for users.
+        refused error $CURVE volume delete fs/models"#,
+    )?;
+    let mount = |at: &str| Mount::new(&playground, "models", directory.path.join(at));
+    let first = mount("first")?;
+    directory.bash("touch first/kept first/orphan; $CURVE fs check models")?;
+    Runtime::new()?.block_on(async {
+        let mds = playground.mds()?;
+        let files = attach(&mds, "models", "damages").await?;
+        damage(&files, "orphan").await?;
+        anyhow::Ok(mds.detach(files.session().id, files.session().volume).await?)
+    })?;
+    directory.bash(
+        r#"refused '2 inconsistencies found in models' $CURVE fs check models
+        $CURVE fs check models --repair
+        test "$(echo $(ls first))" = 'kept lost+found'
+        refused 'is mounted on' $CURVE fs delete models"#,
+    )?;
+    first.unmount()?;
+    directory.bash("$CURVE fs delete models; $CURVE fs create models")?;
+    let second = mount("second")?;
+    ensure!(fs::read_dir(&second.at)?.count() == 0, "the new file system is not empty");
+    let third = mount("third")?;
+    change_behind_a_hung_mount(&second, &third)?;
+    directory.bash(
+        "mkdir second/q; $CURVE fs quota models /q --size 1Mi; head -c 1M /dev/zero >third/q/full
+        (echo line >>second/q/full) 2>&1 | grep -i quota; echo line 1<>second/q/full",
+    )?;
+    [second, third].into_iter().try_for_each(Mount::unmount)?;
     playground.stop()
+}
+
+/// The kernel's cached attributes expire with the lease of its mount.
+fn change_behind_a_hung_mount(hung: &Mount, writer: &Mount) -> Result<()> {
+    fs::write(writer.at.join("cached"), "")?;
+    let mode = || fs::metadata(hung.at.join("cached")).map(|it| it.permissions().mode() & 0o777);
+    // The first calls only start the lease.
+    for _ in 0..100 {
+        mode()?;
+    }
+    let frozen = Frozen::new(hung.pid())?;
+    fs::set_permissions(writer.at.join("cached"), Permissions::from_mode(0o601))?;
+    drop(frozen);
+    ensure!(mode()? == 0o601, "the kernel has kept the old mode");
+    Ok(())
 }

@@ -5,15 +5,17 @@ use std::fs::{self, File, Metadata};
 use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::thread;
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::thread::{self, ScopedJoinHandle};
+use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
 use curve_e2e::history::{Answer, Call, Name, Operation, check};
+use curve_e2e::length::short_or_long;
 use curve_e2e::mount::Mount;
 use curve_e2e::playground::{Directory, Frozen, Playground};
 use curve_e2e::random::Random;
+use curve_e2e::wait;
 use curve_types::Ino;
 use nix::fcntl::{AT_FDCWD, RenameFlags, renameat2};
 use nix::libc;
@@ -24,16 +26,10 @@ const DIRECTORIES: [&str; 2] = ["a", "b"];
 const NAMES: [Name; 4] = ["a/one", "a/other", "b/one", "b/other"];
 /// Total for both mounts.
 const WORKERS: usize = 6;
-/// Each fault kills a metaserver and stops a mount. Three faults are sure to hit the leader.
-const FAULTS: usize = 4;
-/// On a slow machine, further faults are injected until this many calls were made.
-const CALLS_MIN: usize = 2000;
-const FAULTS_MAX: usize = 16;
-const PAUSE: Duration = Duration::from_secs(2);
-/// Longer than a mount's cache lease, so that the other mount can change names meanwhile.
-const STILL: Duration = Duration::from_secs(2);
-/// Minimum number of successful calls of each kind for a meaningful test.
-const SUCCESSES_MIN: usize = 30;
+/// Of each worker in a round.
+const CALLS: usize = 100;
+/// Rounds continue until every kind of call has succeeded this often.
+const SUCCESSES: usize = 30;
 
 /// Whether the calls, given with start and end times in milliseconds, are linearizable.
 fn is_explained(calls: &[(u64, u64, Call, Answer)]) -> bool {
@@ -148,11 +144,6 @@ fn long_running_calls_do_not_blow_up_the_search() {
 
 #[test]
 fn one_order_linearizes_calls_of_two_mounts_while_metaservers_die() -> Result<()> {
-    let seed: u64 = match std::env::var("CURVE_HISTORY_SEED") {
-        Ok(seed) => seed.parse()?,
-        Err(_) => SystemTime::now().duration_since(UNIX_EPOCH)?.as_secs(),
-    };
-    println!("CURVE_HISTORY_SEED={seed}");
     let directory = Directory::create("history")?;
     let playground = Playground::start_with_files(&directory)?;
     playground.curve(&["fs", "create", FILE_SYSTEM])?;
@@ -169,68 +160,74 @@ fn one_order_linearizes_calls_of_two_mounts_while_metaservers_die() -> Result<()
         "both directories are in one partition"
     );
 
-    let (is_over, calls) = (AtomicBool::new(false), AtomicUsize::new(0));
-    let history = thread::scope(|scope| {
-        let start = |number: usize| {
-            let (mount, random) = (number % mounts.len(), Random(seed ^ number as u64));
-            let (at, is_over, calls) = (&mounts[mount].at, &is_over, &calls);
-            scope.spawn(move || work(mount, at, random, is_over, calls))
-        };
-        let workers: Vec<_> = (0..WORKERS).map(start).collect();
-        let disturbed = disturb(&playground, &mounts, &calls);
-        is_over.store(true, Ordering::Relaxed);
-        let done = workers.into_iter().flat_map(|worker| worker.join().expect("no panic"));
-        let history: Vec<Operation> = done.collect();
-        disturbed.map(|()| history)
-    })?;
-    ensure!(
-        history.iter().all(|operation| operation.answer != Answer::Unknown),
-        "a call failed with an unexpected error, printed above"
-    );
-    check(&history)?;
-    let successes = successes(&history);
-    println!("of {} calls: {successes:?}", history.len());
-    ensure!(successes.iter().all(|(_, count)| *count >= SUCCESSES_MIN), "{successes:?}");
+    // Three rounds are sure to kill each leader.
+    let rounds = short_or_long(3, 24);
+    let mut history = Vec::new();
+    for round in 0.. {
+        history.extend(play_round(&playground, &mounts, round)?);
+        ensure!(
+            history.iter().all(|operation| operation.answer != Answer::Unknown),
+            "a call failed with an unexpected error, printed above"
+        );
+        check(&history)?;
+        let successes = successes(&history);
+        println!("of {} calls: {successes:?}", history.len());
+        if round + 1 >= rounds && successes.iter().all(|(_, count)| *count >= SUCCESSES) {
+            break;
+        }
+        ensure!(round < 10 * rounds, "a kind of call keeps failing");
+    }
 
     playground.curve(&["fs", "check", FILE_SYSTEM])?;
     mounts.into_iter().try_for_each(Mount::unmount)?;
     playground.stop()
 }
 
-fn disturb(playground: &Playground, mounts: &[Mount], calls: &AtomicUsize) -> Result<()> {
-    let is_needed = |number: &usize| *number < FAULTS || calls.load(Ordering::Relaxed) < CALLS_MIN;
-    for number in (0..FAULTS_MAX).take_while(is_needed) {
-        playground.kill_child(&format!("metaserver-{}", number % 3))?;
-        thread::sleep(PAUSE);
-        let mount = mounts[number % mounts.len()].pid();
-        let frozen = Frozen::new(mount)?;
-        thread::sleep(STILL);
+/// Kills a metaserver during the calls. Then stops one mount until the workers of the other have
+/// finished, which they can only once its leases have expired.
+fn play_round(
+    playground: &Playground,
+    mounts: &[Mount; 2],
+    round: usize,
+) -> Result<Vec<Operation>> {
+    let calls = AtomicUsize::new(0);
+    let wait_for_calls = |count| {
+        wait::until("calls", || {
+            let made = calls.load(Ordering::Relaxed);
+            (made >= count).then_some(()).ok_or(format!("{made} calls"))
+        })
+    };
+    let history = thread::scope(|scope| {
+        let start = |number: usize| {
+            let mount = (number + round) % 2;
+            let random = Random((1 + round * WORKERS + number) as u64);
+            let (at, calls) = (&mounts[mount].at, &calls);
+            scope.spawn(move || work(mount, at, random, calls))
+        };
+        let stopped = Vec::from_iter((0..WORKERS).step_by(2).map(start));
+        let running = Vec::from_iter((1..WORKERS).step_by(2).map(start));
+        wait_for_calls(WORKERS * CALLS / 10)?;
+        playground.kill_child(&format!("metaserver-{}", round % 3))?;
+        wait_for_calls(WORKERS * CALLS / 2)?;
+        let frozen = Frozen::new(mounts[round % 2].pid())?;
+        let join = |worker: ScopedJoinHandle<'_, Vec<_>>| worker.join().expect("no panic");
+        let mut history = Vec::from_iter(running.into_iter().flat_map(join));
         drop(frozen);
-        thread::sleep(PAUSE);
-    }
-    Ok(())
+        history.extend(stopped.into_iter().flat_map(join));
+        anyhow::Ok(history)
+    })?;
+    playground.wait_healthy()?;
+    Ok(history)
 }
 
-/// Makes calls until told to stop, or until one has an indeterminate outcome. Each such call
-/// enlarges the checker's state space for the rest of the history.
-fn work(
-    mount: usize,
-    at: &Path,
-    mut random: Random,
-    is_over: &AtomicBool,
-    calls: &AtomicUsize,
-) -> Vec<Operation> {
-    let mut history = Vec::new();
-    while !is_over.load(Ordering::Relaxed) {
+fn work(mount: usize, at: &Path, mut random: Random, calls: &AtomicUsize) -> Vec<Operation> {
+    let make_call = |_| {
         let (call, began) = (choose(&mut random), Instant::now());
         let answer = carry_out(call, at);
-        history.push(Operation { mount, call, answer, began, ended: Instant::now() });
         calls.fetch_add(1, Ordering::Relaxed);
-        if answer == Answer::Unknown {
-            break;
-        }
-    }
-    history
+        Operation { mount, call, answer, began, ended: Instant::now() }
+    };
+    (0..CALLS).map(make_call).collect()
 }
 
 /// Adds and removes names at about the same rate, so that half of the names exist.

@@ -64,8 +64,8 @@ fn writes_wait_through_an_outage_unless_they_are_killed_late_or_unmounted_by_for
     bash(
         &directory,
         r#"mkdir hard/made &>/dev/null & making=$!
-        sleep 1; kill -KILL $making; soon has_ended $making
-        timeout 30 $CURVE fs umount --force hard"#,
+        soon grep -q '(mkdir) [SD]' /proc/$making/stat; kill -KILL $making; soon has_ended $making
+        timeout $DEADLINE $CURVE fs umount --force hard"#,
     )?;
     drop(frozen);
     ensure!(hard.wait()?.success(), "the forced unmount lost nothing and failed");

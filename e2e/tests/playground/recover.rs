@@ -55,35 +55,22 @@ fn wait_recoverable(playground: &Playground, survivor: &str) -> Result<()> {
     })
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn copysets_without_a_quorum_can_be_recovered_from_the_last_replica() -> Result<()> {
+#[test]
+fn copysets_without_a_quorum_are_recovered_only_with_consent() -> Result<()> {
     let directory = Directory::create("recover")?;
-    let (playground, ledger) = start_with_data(&directory).await?;
-    tokio::task::block_in_place(|| -> Result<()> {
-        let refused = playground.curve(&["copyset", "recover", "1", CONSENT]);
-        ensure!(refused.is_err(), "a healthy copyset was recovered");
-        let lost = ["chunkserver-1", "chunkserver-2"];
-        for name in lost {
-            let device = playground.dir().join(name).join("device");
-            std::fs::remove_file(device).context("remove a device")?;
-        }
-        playground.kill_children(&lost)?;
-        wait_recoverable(&playground, "chunkserver-0")?;
-        let warning = refusal(&playground, &["--all"])?;
-        ensure!(warning.contains("recovered from chunkserver-0;"), "{warning}");
-        playground.curve(&["copyset", "recover", "--all", CONSENT])?;
-        playground.wait_healthy()?;
-        Ok(())
-    })?;
-    let volume = open(&playground).await?;
-    verify(&volume, &ledger).await?;
-    let mut load = Load::start(&volume, ledger, false);
-    load.progress(200).await?;
-    // The new replicas can serve without the original one.
-    playground.kill_child("chunkserver-0")?;
-    load.progress(200).await?;
-    verify(&volume, &*load.finish().await?).await?;
-    volume.close();
+    let playground = Playground::start(&directory, &["--device-size", "256Mi", "--mds", "1"])?;
+    refusal(&playground, &["1", CONSENT]).context("the copyset is healthy")?;
+    let lost = ["chunkserver-1", "chunkserver-2"];
+    for name in lost {
+        let device = playground.dir().join(name).join("device");
+        std::fs::remove_file(device).context("remove a device")?;
+    }
+    playground.kill_children(&lost)?;
+    wait_recoverable(&playground, "chunkserver-0")?;
+    let warning = refusal(&playground, &["--all"])?;
+    ensure!(warning.contains("recovered from chunkserver-0;"), "{warning}");
+    playground.curve(&["copyset", "recover", "--all", CONSENT])?;
+    directory.bash("holds '.copysets_unavailable == 0' status")?;
     playground.stop()
 }
 

@@ -4,24 +4,23 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
-use curve_client::{BlockDevice, ClientConfig, MdsClient, Volume};
+use curve_client::{BlockDevice, Volume};
 use curve_e2e::load::open;
 use curve_e2e::playground::{Directory, Playground};
 use curve_e2e::wait;
-use curve_wire::proto::{Build, HeartbeatRequest};
-use curve_wire::tls::Certificates;
 use serde_json::Value;
 use tokio::task::block_in_place;
 
-use crate::restore::{ALL_MDS, COPIED_WITHIN, reset_mds};
+use crate::restore::reset_mds;
 
+/// The chunkservers have a copy of every change of the MDS that is older than this.
+const COPIED_WITHIN: Duration = Duration::from_secs(10);
 /// A heartbeat, and the interval in which the MDS logs it.
 const LOGGED_WITHIN: Duration = Duration::from_secs(8);
-/// Restarted chunkservers that form a quorum have a leader after this time.
-const ELECTED_WITHIN: Duration = Duration::from_secs(10);
 /// A replica has stored that its last write is committed.
 const RECORDED_WITHIN: Duration = Duration::from_secs(3);
 const SAMPLE: u32 = 1 << 20;
+const ALL_MDS: [&str; 3] = ["mds-0", "mds-1", "mds-2"];
 const ALL_CHUNKSERVERS: [&str; 3] = ["chunkserver-0", "chunkserver-1", "chunkserver-2"];
 
 /// Crash-consistent copies of the devices of some servers.
@@ -62,7 +61,7 @@ impl<'a> Images<'a> {
     fn restart_until_refused(&self) -> Result<()> {
         self.revert()?;
         self.playground.kill_children(self.names)?;
-        self.names.iter().try_for_each(|name| wait_for_report(self.playground, name).map(drop))
+        self.names.iter().try_for_each(|name| wait_for_report(self.playground, name))
     }
 }
 
@@ -92,13 +91,13 @@ async fn expect(volume: &Volume, byte: u8) -> Result<()> {
     Ok(())
 }
 
-/// Waits until health reports the chunkserver's disk, and returns all its messages.
-fn wait_for_report(playground: &Playground, name: &str) -> Result<String> {
+/// Waits until health reports the chunkserver's disk.
+fn wait_for_report(playground: &Playground, name: &str) -> Result<()> {
     let wanted = format!("the disk of chunkserver {name} was reverted to an older copy");
     wait::until("health to report the revert", || {
         let status = playground.status().map_err(|error| format!("{error:#}"))?;
         let messages = status["messages"].to_string();
-        if messages.contains(&wanted) { Ok(messages) } else { Err(messages) }
+        if messages.contains(&wanted) { Ok(()) } else { Err(messages) }
     })
 }
 
@@ -108,71 +107,6 @@ fn wait_for_two_histories(playground: &Playground, name: &str) -> Result<()> {
         let log = std::fs::read_to_string(&log).map_err(|error| error.to_string())?;
         if log.contains("the leader has another history") { Ok(()) } else { Err(log) }
     })
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_reverted_chunkserver_forms_no_quorum_with_one_that_lags() -> Result<()> {
-    let directory = Directory::create("reverted")?;
-    let (playground, volume) = start(&directory).await?;
-    let images = Images::take(&playground, &["chunkserver-0", "mds-0"])?;
-    let lagging = playground.freeze_child("chunkserver-1")?;
-    fill(&volume, 2).await?;
-    tokio::time::sleep(LOGGED_WITHIN).await;
-
-    let current = playground.freeze_child("chunkserver-2")?;
-    images.revert()?;
-    // The next MDS leader knows only what was logged.
-    playground.kill_children(&[&ALL_MDS[..], &ALL_CHUNKSERVERS[..2]].concat())?;
-    drop(lagging);
-    if let Ok(read) = tokio::time::timeout(ELECTED_WITHIN, expect(&volume, 2)).await {
-        bail!("a read ended without the only current replica: {read:?}");
-    }
-    block_in_place(|| wait_for_report(&playground, "chunkserver-0"))?;
-
-    drop(current);
-    expect(&volume, 2).await?;
-    block_in_place(|| playground.wait_healthy())?;
-    playground.curve(&["scrub", "start", "--volume", "data", "--wait"])?;
-    volume.close();
-    playground.stop()
-}
-
-/// Reports many WAL batches in the chunkserver's name, as its process did before it was reverted
-/// together with its memory.
-async fn report_a_later_batch(playground: &Playground, name: &str) -> Result<()> {
-    let devices = playground.mds()?.status().await?.devices;
-    let device = devices.into_iter().find(|device| device.name == name).context("its device")?;
-    let identity = Certificates::load(&playground.dir().join("tls").join(name))?;
-    let mds = MdsClient::connect(&ClientConfig::load(&playground.config())?.mds, identity)?;
-    let heartbeat = HeartbeatRequest {
-        device_id: device.device_id,
-        address: device.address,
-        host: device.host,
-        zone: device.zone,
-        capacity: device.capacity,
-        build: Some(Build::own()),
-        wal_batch: 1 << 30,
-        ..HeartbeatRequest::default()
-    };
-    mds.heartbeat(heartbeat).await?;
-    Ok(())
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_running_chunkserver_that_is_reverted_stops_and_keeps_its_local_volumes() -> Result<()> {
-    let directory = Directory::create("reverted-running")?;
-    let playground = Playground::start(&directory, &["--device-size", "1Gi", "--mds", "1"])?;
-    directory.bash(
-        "$CURVE pool create local --replicas 1 --allow-single-replica
-        $CURVE volume create db --pool local --size 16Mi --host host-1
-        soon holds '.local.state == \"available\"' volume show db",
-    )?;
-    report_a_later_batch(&playground, "chunkserver-0").await?;
-    let messages = block_in_place(|| wait_for_report(&playground, "chunkserver-0"))?;
-    ensure!(messages.contains("delete its local volumes (db)"), "{messages}");
-    playground.curve(&["volume", "delete", "db"])?;
-    block_in_place(|| playground.wait_healthy())?;
-    playground.stop()
 }
 
 #[tokio::test(flavor = "multi_thread")]

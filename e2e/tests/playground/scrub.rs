@@ -16,12 +16,9 @@ use serde_json::Value;
 
 /// Fills the block that will be corrupted. No other block contains this pattern.
 const PATTERN: [u8; 16] = *b"curve-scrub-test";
+/// The same for the blocks that will be corrupted on all replicas.
+const LOST_PATTERN: [u8; 16] = *b"curve-lost-block";
 const BLOCK: usize = 4096;
-
-fn scrubs(playground: &Playground) -> Result<Value> {
-    let text = playground.curve(&["scrub", "status", "--volume", "data", "-o", "json"])?;
-    serde_json::from_str(&text).context("parse the scrubs")
-}
 
 /// Waits until a restarted chunkserver serves again.
 fn wait_serving(playground: &Playground, name: &str) -> Result<()> {
@@ -39,7 +36,7 @@ fn wait_serving(playground: &Playground, name: &str) -> Result<()> {
 }
 
 /// Corrupts one byte in every copy of the block in the device file. Returns the number of copies.
-fn damage(device: &Path) -> Result<usize> {
+fn damage(device: &Path, pattern: [u8; 16]) -> Result<usize> {
     let file = OpenOptions::new().read(true).write(true).open(device)?;
     let len = file.metadata()?.len();
     let mut buffer = vec![0; 4 << 20];
@@ -48,7 +45,7 @@ fn damage(device: &Path) -> Result<usize> {
         let read = file.read_at(&mut buffer, at)?;
         ensure!(read > 0, "{} ends at {at}", device.display());
         for (n, block) in buffer[..read].as_chunks::<BLOCK>().0.iter().enumerate() {
-            if block.chunks(PATTERN.len()).all(|part| part == PATTERN) {
+            if block.chunks(pattern.len()).all(|part| part == pattern) {
                 file.write_at(b"X", at + (n * BLOCK) as u64 + 1000)?;
                 found += 1;
             }
@@ -59,14 +56,19 @@ fn damage(device: &Path) -> Result<usize> {
     Ok(found)
 }
 
-/// Writes the block that `damage` looks for to the volume `data`.
-fn write_pattern(directory: &Directory, playground: &Playground) -> Result<()> {
+/// Writes the block that `damage` looks for to a volume, and to the file `pattern`.
+fn write_pattern(
+    directory: &Directory,
+    playground: &Playground,
+    volume: &str,
+    pattern: [u8; 16],
+) -> Result<()> {
     let socket = directory.path.join("nbd.sock");
-    let pattern = directory.path.join("pattern");
-    std::fs::write(&pattern, PATTERN.repeat(BLOCK / PATTERN.len()))?;
-    let _export = playground.export("data", &socket)?;
-    let uri = format!("nbd+unix:///data?socket={}", socket.display());
-    let special = format!("write -s {} 1M 4k", pattern.display());
+    let file = directory.path.join("pattern");
+    std::fs::write(&file, pattern.repeat(BLOCK / pattern.len()))?;
+    let _export = playground.export(volume, &socket)?;
+    let uri = format!("nbd+unix:///{volume}?socket={}", socket.display());
+    let special = format!("write -s {} 1M 4k", file.display());
     let args = ["-f", "raw", "-c", "write -P 0xaa 0 1M", "-c", &special, "-c", "flush", &uri];
     let said = run("qemu-io", &args)?;
     ensure!(!said.contains("failed"), "{said}");
@@ -76,17 +78,17 @@ fn write_pattern(directory: &Directory, playground: &Playground) -> Result<()> {
 #[test]
 fn a_move_and_a_drain_report_the_blocks_that_a_local_volume_has_lost() -> Result<()> {
     let directory = Directory::create("scrub-moved")?;
-    let playground = Playground::start_small(&directory)?;
+    let playground = Playground::start(&directory, &["--device-size", "256Mi", "--mds", "1"])?;
     directory.bash(
         "$CURVE pool create local --replicas 1 --allow-single-replica
         $CURVE pool delete default
         $CURVE volume create data --pool local --size 16Mi --host host-1",
     )?;
-    write_pattern(&directory, &playground)?;
+    write_pattern(&directory, &playground, "data", PATTERN)?;
     playground.stop_child("chunkserver-0")?;
     wait_serving(&playground, "chunkserver-0")?;
     playground.wait_healthy()?;
-    ensure!(damage(&playground.dir().join("chunkserver-0/device"))? > 0);
+    ensure!(damage(&playground.dir().join("chunkserver-0/device"), PATTERN)? > 0);
     directory.bash(
         r#"$CURVE scheduler pause scrub
         refused 'because scrubs are paused' $CURVE volume move data --host host-2 --wait
@@ -104,101 +106,67 @@ fn a_move_and_a_drain_report_the_blocks_that_a_local_volume_has_lost() -> Result
     playground.stop()
 }
 
+const REPAIR: &str = r#"
+    $CURVE scrub start --volume data --wait -o json >scrubbed
+    jq -e '[.copysets[].last.repaired] | add == 1' scrubbed
+    jq -e '[.copysets[].last.by_replica[] | select(.repaired == 1).chunkserver] == ["chunkserver-1"]' scrubbed
+    holds 'all(.copysets[].last; .replicas == "alike" and .lost == 0)' scrub status --volume data
+    $CURVE scrub status >shown; grep alike shown; head -1 shown | grep '^scrubs run at any time'
+    $CURVE scrub schedule '0 1 * * *' --window 5h
+    $CURVE scrub status | grep -F '"0 1 * * *" (UTC), 5.0 h each'
+    $CURVE scheduler pause scrub
+    refused 'curve scheduler resume scrub' $CURVE scrub start
+"#;
+
+const LOST: &str = r#"
+    refused 'Input/output error' qemu-io -f raw -c 'read 1M 4k' 'nbd+unix:///lost?socket=lost.sock'
+    refused 'Input/output error' cat a/lost
+    soon holds '.[0].problems | length == 2' fs show shared
+    refused "inode $(stat -c %i a/lost) has 1 missing" $CURVE fs check shared
+"#;
+
 #[test]
-fn a_read_of_a_lost_block_shows_its_volume_or_file_in_the_health() -> Result<()> {
-    let directory = Directory::create("lost-block")?;
-    let playground = Playground::start_with_files(&directory)?;
-    directory.bash("$CURVE volume create data --size 16Mi; $CURVE fs create shared")?;
-    write_pattern(&directory, &playground)?;
+fn a_scrub_repairs_a_corrupt_block_and_a_lost_one_fails_its_reads() -> Result<()> {
+    let directory = Directory::create("scrub")?;
+    let args = ["--device-size", "256Mi", "--mds", "1", "--metaservers", "3"];
+    let playground = Playground::start(&directory, &args)?;
+    directory.bash(
+        "$CURVE volume create data --size 16Mi; $CURVE volume create lost --size 16Mi
+        $CURVE fs create shared",
+    )?;
+    write_pattern(&directory, &playground, "data", PATTERN)?;
+    write_pattern(&directory, &playground, "lost", LOST_PATTERN)?;
     let mount = Mount::new(&playground, "shared", directory.path.join("a"))?;
-    directory
-        .bash("head -c 64K /dev/zero | tee a/intact | cat - pattern | dd of=a/lost conv=fsync")?;
+    directory.bash("head -c 64K /dev/zero | cat - pattern | dd of=a/lost conv=fsync")?;
     mount.unmount()?;
-    // A replica that applies a write before its own sync keeps the block in memory, and could
-    // repair the others from there.
-    for name in ["chunkserver-0", "chunkserver-1", "chunkserver-2"] {
-        playground.kill_child(name)?;
+    // This ends once all replicas have the block.
+    playground.curve(&["scrub", "start", "--volume", "data", "--wait"])?;
+
+    // A restart empties a chunkserver's memory, so that it reads from disk.
+    let names = ["chunkserver-0", "chunkserver-1", "chunkserver-2"];
+    for name in names {
+        playground.stop_child(name)?;
         wait_serving(&playground, name)?;
         playground.wait_healthy()?;
     }
     // A new leader would read the log entries of the blocks, and restart.
     playground.curve(&["scheduler", "pause", "leaders", "balance"])?;
-    for number in 0..3 {
-        let (device, mut found) =
-            (playground.dir().join(format!("chunkserver-{number}/device")), 0);
+    let device = |name: &str| playground.dir().join(name).join("device");
+    ensure!(damage(&device("chunkserver-1"), PATTERN)? > 0, "the disk does not have the block");
+    directory.bash(REPAIR)?;
+
+    for name in names {
+        let mut found = 0;
         wait::until("both blocks to reach the disk", || {
-            found += damage(&device).map_err(|error| error.to_string())?;
+            found += damage(&device(name), LOST_PATTERN).map_err(|error| error.to_string())?;
             if found >= 2 { Ok(()) } else { Err(format!("{found} blocks")) }
         })?;
     }
     let mount = Mount::new(&playground, "shared", directory.path.join("a"))?;
-    let export = playground.export("data", &directory.path.join("again.sock"))?;
-    directory.bash(
-        r#"says() { soon holds ".health == \"warn\" and any(.messages[]; test(\"$1\"))" status; }
-        nbd() { qemu-io -f raw -c "$1" 'nbd+unix:///data?socket=again.sock'; }
-        refused 'Input/output error' nbd 'read 1M 4k'; refused 'Input/output error' cat a/lost
-        says '^2 corrupt blocks with no intact replica, in file system shared, volume data:'
-        nbd 'write 1M 4k'; says '^file system shared has lost data of ./lost.$'
-        says 'no intact replica, in file system shared:'
-        holds '.[0].problems | length == 2' fs show shared
-        refused "inode $(stat -c %i a/lost) has 1 missing" $CURVE fs check shared"#,
-    )?;
+    let export = playground.export("lost", &directory.path.join("lost.sock"))?;
+    directory.bash(LOST)?;
     drop(export);
     mount.unmount()?;
-    playground.stop()
-}
-
-#[test]
-fn a_manual_scrub_repairs_and_reports_corruption() -> Result<()> {
-    let directory = Directory::create("scrub")?;
-    let playground = Playground::start(&directory, &["--device-size", "512Mi"])?;
-    playground.curve(&["volume", "create", "data", "--size", "64Mi"])?;
-    write_pattern(&directory, &playground)?;
-    playground.curve(&["scrub", "start", "--volume", "data", "--wait"])?;
-    let before = scrubs(&playground)?;
-    for scrub in before["copysets"].as_array().context("copysets")? {
-        ensure!(scrub["last"]["replicas"] == "alike" && scrub["last"]["lost"] == 0, "{scrub}");
-    }
-
-    // A restart empties the chunkserver's memory, so that the scrub reads from disk.
-    playground.kill_child("chunkserver-1")?;
-    wait_serving(&playground, "chunkserver-1")?;
-    playground.wait_healthy()?;
-    // The block is also the payload of a log entry. A new leader would read that entry and restart.
-    playground.curve(&["scheduler", "pause", "leaders"])?;
-    let device = playground.dir().join("chunkserver-1").join("device");
-    ensure!(damage(&device)? > 0, "{} does not have the block", device.display());
-    playground.curve(&["scrub", "start", "--volume", "data"])?;
-    let after = wait::until("the end of the scrub", || {
-        let found = scrubs(&playground).map_err(|error| format!("{error:#}"))?;
-        let repaired: u64 = found["copysets"]
-            .as_array()
-            .into_iter()
-            .flatten()
-            .filter_map(|scrub| scrub["last"]["repaired"].as_u64())
-            .sum();
-        if repaired == 1 { Ok(found) } else { Err(found.to_string()) }
-    })?;
-    let text = playground.curve(&["scrub", "status"])?;
-    ensure!(text.contains("alike") && text.starts_with("scrubs run at any time"), "{text}");
-    let by_replica = after["copysets"]
-        .as_array()
-        .into_iter()
-        .flatten()
-        .find(|scrub| scrub["last"]["repaired"] == 1)
-        .context("the scrub that repaired the block")?["last"]["by_replica"]
-        .clone();
-    let found = by_replica.as_array().into_iter().flatten();
-    let names: Vec<_> = found.filter(|replica| replica["repaired"] == 1).collect();
-    ensure!(names.len() == 1 && names[0]["chunkserver"] == "chunkserver-1", "{by_replica}");
-
-    playground.curve(&["scrub", "schedule", "0 1 * * *", "--window", "5h"])?;
-    let text = playground.curve(&["scrub", "status"])?;
-    ensure!(text.contains("\"0 1 * * *\" (UTC), 5.0 h each"), "{text}");
-    playground.curve(&["scheduler", "pause", "scrub"])?;
-    let refused = playground.curve(&["scrub", "start"]);
-    let said = format!("{:#}", refused.err().context("a paused scrub was started")?);
-    ensure!(said.contains("curve scheduler resume scrub"), "{said}");
     playground.stop()
 }
 

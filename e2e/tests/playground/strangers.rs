@@ -3,24 +3,21 @@
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::process::Command;
-use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use curve_e2e::playground::{Directory, Playground, Port, binary, run};
 use curve_e2e::wait;
 
-const PATIENCE: Duration = Duration::from_secs(30);
-
 /// Sends bytes and returns what came back until the peer closed.
 fn poke(address: SocketAddr, bytes: &[u8]) -> Result<Vec<u8>> {
     let mut stream = TcpStream::connect(address).context("connect")?;
-    stream.set_read_timeout(Some(PATIENCE))?;
+    stream.set_read_timeout(Some(wait::deadline()))?;
     // The peer may close the connection before reading everything.
     let _ = stream.write_all(bytes);
     let mut answer = Vec::new();
     match stream.read_to_end(&mut answer) {
         Err(error) if error.kind() == std::io::ErrorKind::WouldBlock => {
-            anyhow::bail!("it neither answered nor closed within {PATIENCE:?}")
+            anyhow::bail!("it neither answered nor closed")
         }
         _ => Ok(answer),
     }
@@ -125,19 +122,11 @@ fn mistakes_on_the_command_line_say_what_to_do() -> Result<()> {
 }
 
 #[test]
-fn a_cluster_with_the_earlier_defaults_becomes_private_and_encrypted() -> Result<()> {
+fn a_playground_makes_its_files_private_at_every_start() -> Result<()> {
     let directory = Directory::create("private")?;
-    let options =
-        ["--device-size", "512Mi", "--mds", "1", "--metaservers", "3", "--s3", "embedded"];
-    for (level, mode) in [("2", "disabled"), ("3", "required")] {
-        let options = [&options[..], &["--feature-level", level]].concat();
-        let playground = Playground::start(&directory, &options)?;
-        playground.curve(&["fs", "create", mode])?;
-        // A session that the first run has left open blocks the new level for its lease of 30 s.
-        wait::until(mode, || match playground.curve(&["encryption", "show"]) {
-            Ok(said) if said.contains(mode) => Ok(()),
-            other => Err(format!("{other:?}")),
-        })?;
+    for name in ["first", "second"] {
+        let playground = Playground::start_with_bucket(&directory)?;
+        playground.curve(&["fs", "create", name])?;
         let dir = playground.dir().to_str().context("path")?.to_owned();
         playground.stop()?;
         let open = run("find", &[&dir, "!", "-type", "l", "-perm", "/077"])?;

@@ -288,7 +288,8 @@ fn join<T>(lane: ScopedJoinHandle<'_, Result<T>>) -> Result<T> {
 fn watch(paths: &Paths, module: &str, env: &[(&str, String)]) -> Result<()> {
     packages::install()?;
     let mut cargo = deploy::test_command(paths);
-    cargo.args(["--test", "playground", "--", "--nocapture", &format!("{module}::")]);
+    cargo.args(["--test", "playground", "--", "--include-ignored", "--nocapture"]);
+    cargo.arg(format!("{module}::"));
     let status = cargo.envs(env.iter().cloned()).status().context("run cargo")?;
     ensure!(status.success(), "the test failed: see above");
     Ok(())
