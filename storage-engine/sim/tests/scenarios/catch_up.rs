@@ -17,7 +17,7 @@ const WRITE_LEN: usize = 256 << 10;
 /// The writes fill the WAL in less than a second.
 const PAUSE: Duration = Duration::from_millis(20);
 /// A received snapshot waits for a checkpoint, so the leader's log has moved on by then.
-const CHECKPOINT_TIME: Duration = Duration::from_secs(1);
+const CHECKPOINT_TIME: Duration = Duration::from_millis(300);
 
 async fn overwrite(volume: Volume) {
     let data = Bytes::from(vec![7; WRITE_LEN]);
@@ -35,6 +35,8 @@ fn a_chunkserver_needs_at_most_two_snapshots_per_copyset() {
         let volume = stage.create_volume("data", 4 << 20).await?;
         script::pause(AWAY).await;
         stage.wait_until_up(2).await;
+        // The paused server may have led the copyset.
+        volume.write(0, vec![7; WRITE_LEN].into()).await?;
         tokio::spawn(overwrite(volume));
         sleep(Duration::from_secs(3)).await;
 
@@ -49,7 +51,7 @@ fn a_chunkserver_needs_at_most_two_snapshots_per_copyset() {
         wait_until_caught_up(stage).await;
         let count = installed().await?;
         assert!(count <= 2 * COPYSETS, "{count} snapshots");
-        sleep(4 * CHECKPOINT_TIME).await;
+        sleep(10 * CHECKPOINT_TIME).await;
         assert_eq!(installed().await?, count, "it keeps needing snapshots");
         Ok(())
     });

@@ -20,8 +20,8 @@ fn marked_block() -> Bytes {
     b"curve-scrub-test".repeat(256).into()
 }
 
-/// Restarts a chunkserver, which empties its memory, and flips a bit in each marked block of its disk.
-async fn damage(stage: &Stage, name: Name) -> Result<()> {
+/// Restarts a chunkserver, so that it reads from its disk.
+async fn empty_memory(stage: &Stage, name: Name) -> Result<()> {
     stage.stop(name).await?;
     stage.start(name).await;
     let serves = async || match metric(stage, name, "curve_chunkserver_serving").await {
@@ -29,7 +29,14 @@ async fn damage(stage: &Stage, name: Name) -> Result<()> {
         other => Err(format!("{other:?}")),
     };
     script::until("the chunkserver to serve", serves).await;
+    // A leader that still replicates a corrupt log entry exits. The status shows a lag only later.
+    tokio::time::sleep(std::time::Duration::from_secs(5)).await;
     wait_until_caught_up(stage).await;
+    Ok(())
+}
+
+/// Flips a bit in each marked block of a disk.
+fn damage(stage: &Stage, name: Name) -> Result<()> {
     let disk = stage.disk(name);
     let found = disk.find(&marked_block());
     ensure!(!found.is_empty(), "{name} does not have the block");
@@ -46,7 +53,8 @@ fn a_manual_scrub_repairs_a_block_and_names_its_replica() {
         volume.write(1 << 20, marked_block()).await?;
         compare_replicas(stage, "data").await?;
 
-        damage(stage, "cs-1").await?;
+        empty_memory(stage, "cs-1").await?;
+        damage(stage, "cs-1")?;
         let results = scrub(stage, "data").await?;
         let replicas = results.iter().flat_map(|it| &it.replicas);
         let counts = replicas.map(|it| (&*it.name, it.report.unwrap_or_default().repaired));
@@ -67,8 +75,9 @@ fn a_read_of_a_lost_block_shows_its_volume_or_file_in_the_health() {
         let data = [zeroes, marked_block().into()].concat();
         let lost = writer.write_file(Ino::ROOT, "lost", &data).await?;
         for name in &CHUNKSERVERS[..3] {
-            damage(stage, name).await?;
+            empty_memory(stage, name).await?;
         }
+        CHUNKSERVERS[..3].iter().try_for_each(|name| damage(stage, name))?;
 
         assert_eq!(volume.read(1 << 20, 4096).await, Err(BlockError::Damaged));
         let reader = Mount::on_host(stage, "reader").await?;
