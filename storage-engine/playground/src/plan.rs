@@ -21,8 +21,10 @@ const CLUSTER_NAME: &str = "playground";
 const PORTS: std::ops::Range<u16> = 20_000..32_000;
 const MDS_DEFAULT: u32 = 3;
 const DEVICE_SIZE_DEFAULT: ByteSize = ByteSize(4 << 30);
-/// A metaserver's device holds only the write-ahead log.
-const METASERVER_DEVICE_SIZE: ByteSize = ByteSize(1 << 30);
+/// A metaserver's device holds only the write-ahead log. Within these limits, it is a quarter of a
+/// chunkserver's.
+const METASERVER_DEVICE_SIZE_MIN: u64 = 256 << 20;
+const METASERVER_DEVICE_SIZE_MAX: u64 = 1 << 30;
 
 /// The layout requested on the command line.
 pub struct Requested {
@@ -183,8 +185,10 @@ impl Plan {
             self.chunkservers.push(DiskServer { log_device_size, ..server });
         }
         self.grow_devices(requested);
+        let quarter = self.chunkservers[0].device_size / 4;
+        let size = ByteSize(quarter.clamp(METASERVER_DEVICE_SIZE_MIN, METASERVER_DEVICE_SIZE_MAX));
         for at in had..metaservers {
-            self.metaservers.push(server("metaserver", at, METASERVER_DEVICE_SIZE)?);
+            self.metaservers.push(server("metaserver", at, size)?);
         }
         if let Some(requested) = &requested.s3 {
             if self.metaservers.is_empty() {
@@ -369,6 +373,16 @@ mod tests {
         ] {
             let error = extend(plan, mds, chunkservers).expect_err("refused").to_string();
             assert!(error.contains(expected), "{error}");
+        }
+    }
+
+    #[test]
+    fn a_metaserver_has_a_quarter_of_a_chunkservers_device_within_limits() {
+        for (mib, expected_mib) in [(128, 256), (2048, 512), (4096, 1024), (9000, 1024)] {
+            let (device_size, metaservers) = (Some(ByteSize(mib << 20)), Some(3));
+            let requested = Requested { device_size, metaservers, ..requested(None, None) };
+            let plan = extend_with(Plan::default(), &requested).expect("a plan");
+            assert_eq!(plan.metaservers[0].device_size, expected_mib << 20);
         }
     }
 

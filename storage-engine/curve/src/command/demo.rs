@@ -32,7 +32,7 @@ const FILES: u64 = 100;
   curve demo")]
 pub struct Args {
     /// Where to create the cluster's directory, which is removed at the end. It needs 2 GiB, and
-    /// 3 GiB more for a file system.
+    /// 1 GiB more for a file system.
     #[arg(long, default_value = "/var/tmp")]
     dir: PathBuf,
     /// Only print the dashboard's URL, and do not start a browser.
