@@ -13,8 +13,8 @@ use crate::length::short_or_long;
 use crate::playground::Playground;
 use crate::wait;
 
-const VOLUME_BYTES: u64 = 256 << 20;
-const BLOCKS: u64 = VOLUME_BYTES / 4096;
+/// The load uses at most this much of a volume.
+const BYTES_MAX: u64 = 256 << 20;
 /// Concurrent writes.
 const WRITERS: u64 = 16;
 /// Length in blocks of every 16th write on average; the others have at most 16 blocks.
@@ -22,7 +22,7 @@ const LONG: u64 = 96;
 /// Between two writes of one writer of a paced load.
 const PAUSE: Duration = Duration::from_millis(200);
 
-/// Attaches the volume `data`, of `VOLUME_BYTES`.
+/// Attaches the volume `data`.
 pub async fn open(playground: &Playground) -> Result<Volume> {
     attach(playground, "data").await
 }
@@ -32,6 +32,11 @@ pub async fn attach(playground: &Playground, name: &str) -> Result<Volume> {
     let options = AttachOptions { node: "test".to_owned(), ..AttachOptions::default() };
     let session = mds.attach(name, &options).await?;
     Ok(Volume::open(mds, session).await?)
+}
+
+/// The number of blocks that the load uses, a whole number of MiB.
+fn blocks(volume: &Volume) -> u64 {
+    (volume.size().min(BYTES_MAX) >> 20 << 20) / 4096
 }
 
 /// Writes self-describing blocks until told to stop.
@@ -59,6 +64,7 @@ impl Load {
     fn with_pause(volume: &Volume, ledger: Arc<Ledger>, tolerant: bool, pause: Duration) -> Self {
         let stop = Arc::new(AtomicBool::new(false));
         let (acknowledged, slowest) = <(Arc<AtomicU64>, Arc<AtomicU64>)>::default();
+        let (share, seed) = (blocks(volume) / WRITERS, ledger.blocks().len() as u64);
         let writers = (0..WRITERS)
             .map(|writer| {
                 let writer = Writer {
@@ -67,8 +73,9 @@ impl Load {
                     stop: stop.clone(),
                     acknowledged: acknowledged.clone(),
                     slowest: slowest.clone(),
-                    random: writer * 7919 + 1,
-                    first: writer * (BLOCKS / WRITERS),
+                    random: writer * 7919 + 1 + seed,
+                    first: writer * share,
+                    share,
                 };
                 tokio::spawn(writer.run(tolerant, pause))
             })
@@ -120,6 +127,8 @@ struct Writer {
     slowest: Arc<AtomicU64>,
     random: u64,
     first: u64,
+    /// The length of its range, in blocks.
+    share: u64,
 }
 
 impl Writer {
@@ -129,7 +138,7 @@ impl Writer {
             // Large payloads take a different path to the disk.
             let is_long = (self.random >> 52).is_multiple_of(16);
             let blocks = if is_long { LONG } else { 1 + (self.random >> 60) };
-            let first = self.first + (self.random >> 20) % (BLOCKS / WRITERS - blocks);
+            let first = self.first + (self.random >> 20) % (self.share - blocks);
             let version = self.ledger.sending(first, blocks);
             let data = pattern::fill(first, blocks, version);
             let began = Instant::now();
@@ -150,10 +159,10 @@ impl Writer {
     }
 }
 
-/// Reads the whole volume and checks every block against the ledger.
+/// Checks every block that the load uses against the ledger.
 pub async fn verify(volume: &Volume, ledger: &Ledger) -> Result<()> {
     const STEP: u64 = 256;
-    for first in (0..BLOCKS).step_by(STEP as usize) {
+    for first in (0..blocks(volume)).step_by(STEP as usize) {
         let data = volume.read(first * 4096, (STEP * 4096) as u32).await?;
         ledger.check(first, &data)?;
     }

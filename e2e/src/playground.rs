@@ -39,9 +39,10 @@ const SHELL_FUNCTIONS: &str = r#"
     }
 "#;
 
-/// A smaller device has a smaller WAL, which is quicker to format and to scan.
+/// A smaller device has a smaller WAL, which is quicker to format and to scan. The pool of the short
+/// form has 335 MiB.
 fn device_size() -> &'static str {
-    short_or_long("1Gi", "2Gi")
+    short_or_long("512Mi", "2Gi")
 }
 
 /// The `curve` binary of this checkout, in the profile of this test.
@@ -102,9 +103,9 @@ impl Drop for Running {
 pub struct Directory {
     pub path: PathBuf,
     name: String,
-    _scratch: Scratch,
-    /// Allows one playground at a time, because concurrent ones would only compete for CPU.
-    _turn: MutexGuard<'static, ()>,
+    /// `None` for a subdirectory. The guard allows one playground at a time, because concurrent ones
+    /// would only compete for CPU.
+    _owned: Option<(Scratch, MutexGuard<'static, ()>)>,
 }
 
 impl Directory {
@@ -129,9 +130,16 @@ impl Directory {
         Ok(Self {
             path: scratch.path.clone(),
             name: name.to_owned(),
-            _scratch: scratch,
-            _turn: turn,
+            _owned: Some((scratch, turn)),
         })
+    }
+
+    /// A new directory whose scripts use the same playground.
+    pub(crate) fn subdirectory(&self, name: &str) -> Result<Self> {
+        let path = self.path.join(name);
+        std::fs::create_dir(&path)?;
+        std::os::unix::fs::symlink("../playground", path.join("playground"))?;
+        Ok(Self { path, name: format!("{}-{name}", self.name), _owned: None })
     }
 
     /// Saves the logs until the test's next run, so that a rare failure can be diagnosed from one
@@ -219,6 +227,11 @@ impl Playground {
         Self::start(directory, &["--device-size", device_size()])
     }
 
+    /// Like `start_small`, with one MDS instead of three.
+    pub fn start_with_volumes(directory: &Directory) -> Result<Self> {
+        Self::start(directory, &["--device-size", device_size(), "--mds", "1"])
+    }
+
     /// Starts the smallest playground that supports file systems.
     pub fn start_with_files(directory: &Directory) -> Result<Self> {
         let args = ["--device-size", device_size(), "--mds", "1", "--metaservers", "3"];
@@ -227,7 +240,8 @@ impl Playground {
 
     /// Like `start_with_files`, with an embedded S3 server that stores new file systems' data.
     pub fn start_with_bucket(directory: &Directory) -> Result<Self> {
-        let args = ["--device-size", "1Gi", "--mds", "1", "--metaservers", "3", "--s3", "embedded"];
+        let size = device_size();
+        let args = ["--device-size", size, "--mds", "1", "--metaservers", "3", "--s3", "embedded"];
         Self::start(directory, &args)
     }
 

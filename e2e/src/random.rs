@@ -1,4 +1,14 @@
-//! A seeded, deterministic random number generator.
+//! A seeded, deterministic random number generator, and data that does not compress.
+
+use std::fs::File;
+use std::io::{self, Read};
+
+/// Comes from the kernel: unoptimized test code needs a second for 30 MB.
+pub fn noise(len: usize) -> io::Result<Vec<u8>> {
+    let mut bytes = vec![0; len];
+    File::open("/dev/urandom")?.read_exact(&mut bytes)?;
+    Ok(bytes)
+}
 
 /// SplitMix64 (Steele, Lea, Flood 2014).
 pub struct Random(pub u64);

@@ -1,7 +1,7 @@
 //! A fault-injecting proxy in front of an S3 server. It simulates unreliable networks, proxies and
 //! overloaded servers.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Read, Write};
 use std::net::{self, SocketAddr};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -46,9 +46,9 @@ enum Fault {
 const ANY: [Fault; 3] = [Fault::Refused, Fault::Late, Fault::Unanswered];
 const UPLOAD: [Fault; 2] = [Fault::DamagedUpload, Fault::WrongTag];
 const DOWNLOAD: [Fault; 2] = [Fault::Truncated, Fault::DamagedDownload];
-/// Every so many uploads or downloads get a fault that has not occurred yet, so that a short test
+/// Every so many requests of one kind get a fault that has not occurred yet, so that a short test
 /// meets all of them.
-const FIRST_FAULT_PERIOD: u64 = 5;
+const FIRST_FAULT_PERIOD: u64 = 3;
 
 pub struct S3Proxy {
     address: SocketAddr,
@@ -68,6 +68,7 @@ impl S3Proxy {
             random: Random(seed),
             counts: none.collect(),
             requests: BTreeMap::new(),
+            damaged: BTreeSet::new(),
         });
         let way = Arc::new(Way { server: server.to_owned(), share, chance });
         runtime.spawn(serve(listener, way.clone()));
@@ -108,6 +109,9 @@ struct Chance {
     counts: BTreeMap<Fault, u64>,
     /// Requests so far, by the faults that only their kind can meet.
     requests: BTreeMap<&'static [Fault], u64>,
+    /// The objects whose download was damaged. That happens once each, because a read fails after
+    /// three damaged downloads in a row.
+    damaged: BTreeSet<String>,
 }
 
 impl Way {
@@ -165,15 +169,18 @@ impl Way {
             _ => &[],
         };
         let mut chance = self.chance.lock().unwrap_or_else(PoisonError::into_inner);
-        let Chance { random, counts, requests } = &mut *chance;
+        let Chance { random, counts, requests, damaged } = &mut *chance;
         let number = requests.entry(more).or_default();
         *number += 1;
-        let unused = more.iter().find(|fault| counts[*fault] == 0);
+        let unused = more.iter().chain(&ANY).find(|fault| counts[*fault] == 0);
         let fault = match unused {
             Some(fault) if number.is_multiple_of(FIRST_FAULT_PERIOD) => *fault,
             _ if random.below(self.share) > 0 => return None,
             _ => *ANY.iter().chain(more).min_by_key(|fault| counts[*fault])?,
         };
+        if fault == Fault::DamagedDownload && !damaged.insert(request.uri.path().to_owned()) {
+            return None;
+        }
         *counts.entry(fault).or_default() += 1;
         Some(fault)
     }

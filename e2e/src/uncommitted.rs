@@ -4,16 +4,18 @@ use std::fs::{self, File};
 use std::io;
 use std::path::Path;
 use std::thread;
+use std::time::Instant;
 
 use anyhow::{Result, bail};
 use curve_wire::file::{BATCH_MUTATIONS_MAX, LEASE};
 
 use crate::playground::{Frozen, Playground};
+use crate::wait;
 
 /// Creates after which the metaserver has delegated their directory to the mount.
 const UNTIL_DELEGATED: usize = 20;
-/// Retries are needed because, on a busy machine, the lease can expire before the last create.
-const ATTEMPTS: usize = 8;
+/// The longest pause after a missed lease, in leases.
+const PAUSE_MAX: u32 = 8;
 
 /// A directory whose file `last` exists only in the mount's spool. The mount sends one batch at a
 /// time, and the batch before `last` waits for the stopped metaservers.
@@ -31,8 +33,10 @@ impl Uncommitted {
 
     /// The mount needs the option `writeback`, or a volume for one node.
     pub fn create(playground: &Playground, mount: &Path) -> Result<Self> {
-        for attempt in 0.. {
-            let name = format!("uncommitted {attempt}");
+        let (began, mut misses) = (Instant::now(), 0);
+        // On a busy machine, the lease can expire before the last create.
+        for number in (0..).take_while(|_| began.elapsed() < wait::deadline()) {
+            let name = format!("uncommitted {number}");
             let directory = mount.join(&name);
             if directory.exists() {
                 continue;
@@ -48,12 +52,12 @@ impl Uncommitted {
             thread::sleep(LEASE);
             let metaservers = making.is_finished().then_some(metaservers);
             let last = making.join().expect("no panic")?;
-            match metaservers {
-                Some(metaservers) => return Ok(Self { name, last, metaservers }),
-                None if attempt > ATTEMPTS => break,
-                // The stop may have caused an election, after which delegations pause.
-                None => thread::sleep(LEASE * (attempt as u32 + 1)),
+            if let Some(metaservers) = metaservers {
+                return Ok(Self { name, last, metaservers });
             }
+            // The stop may have caused an election, after which delegations pause.
+            misses += 1;
+            thread::sleep(LEASE * misses.min(PAUSE_MAX));
         }
         bail!("the mount waited for the metaservers in every attempt")
     }
