@@ -8,9 +8,10 @@ use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use curve_e2e::length::short_or_long;
 use curve_e2e::mount::Mount;
 use curve_e2e::node::{Node, Process};
 use curve_e2e::playground::{Directory, Playground, binary, run};
@@ -18,62 +19,85 @@ use curve_e2e::uncommitted::Uncommitted;
 use curve_e2e::wait;
 use curve_wire::proto::agent_client::AgentClient;
 use curve_wire::proto::{ListAttachmentsRequest, MountFilesRequest, UnmountFilesRequest};
-use nix::sys::signal::Signal;
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
 use tokio::runtime::Runtime;
 
-/// Time under load between two agent restarts.
-const UNDER_LOAD: Duration = Duration::from_secs(1);
-const LOAD: Duration = Duration::from_secs(15);
-/// Minimum number of restarts for a meaningful test.
-const ENDS_MIN: usize = 4;
 const MASTER_KEY: &str = "tls/master.key";
+/// Writes of fio between two ends of an agent.
+const WRITES: u64 = 200;
+/// The same for the rounds of `change_names`.
+const ROUNDS: u64 = 4;
 
-/// Restarts the agent repeatedly until `load` exits, and checks that `load` succeeded.
+/// A program that uses a device or a mount until it is told to stop.
+struct Load<F> {
+    process: Child,
+    /// Counts its work so far.
+    progress: F,
+    /// The work between two ends of an agent.
+    step: u64,
+}
+
+impl<F: Fn() -> Result<u64>> Load<F> {
+    /// Also returns if the program has ended, so that `finish` reports why.
+    fn wait_for_step(&mut self) -> Result<()> {
+        let goal = (self.progress)()? + self.step;
+        wait::until("the load to progress", || match ((self.progress)(), self.process.try_wait()) {
+            (Ok(done), _) if done >= goal => Ok(()),
+            (_, Ok(Some(_))) => Ok(()),
+            (done, _) => Err(format!("{done:?} of {goal}")),
+        })
+    }
+
+    /// Calls `stop`, and checks that the program has run until then and prints `success`.
+    fn finish(mut self, stop: impl FnOnce(Pid) -> Result<()>, success: &str) -> Result<()> {
+        let has_lasted = self.process.try_wait()?.is_none();
+        if has_lasted {
+            stop(Pid::from_raw(self.process.id().cast_signed()))?;
+        }
+        let output = String::from_utf8(self.process.wait_with_output()?.stdout)?;
+        ensure!(has_lasted && output.contains(success), "{output}");
+        Ok(())
+    }
+}
+
+/// Restarts the agent several times, each time after the load has progressed.
 fn end_agents(
     node: &Node,
-    mut load: Child,
+    load: &mut Load<impl Fn() -> Result<u64>>,
     mut agent: Process,
     mut holder: Process,
 ) -> Result<(Process, Process)> {
-    let mut ends = 0;
-    while load.try_wait()?.is_none() {
-        // Alternates between a crash and a graceful shutdown.
-        let signal = if ends % 2 == 0 { Signal::SIGKILL } else { Signal::SIGTERM };
-        if ends == 1 {
+    for number in 0..short_or_long(4, 12) {
+        if number == 1 {
             // The agent must hand its state to the new holder before it exits.
             holder.end(Signal::SIGKILL)?;
             holder = node.start_holder()?;
-            thread::sleep(UNDER_LOAD);
         }
-        agent.end(signal)?;
+        load.wait_for_step()?;
+        // Alternates between a crash and a graceful shutdown.
+        agent.end(if number % 2 == 0 { Signal::SIGKILL } else { Signal::SIGTERM })?;
         agent = node.start_agent()?;
-        ends += 1;
-        thread::sleep(UNDER_LOAD);
     }
-    let load = load.wait_with_output()?;
-    ensure!(load.status.success(), "{}", String::from_utf8_lossy(&load.stdout));
-    ensure!(ends >= ENDS_MIN, "only {ends} agents ended under load");
+    load.wait_for_step()?;
     Ok((agent, holder))
 }
 
 /// Starts fio, which repeatedly writes and verifies the first 4 MiB of the device.
-fn start_load(device: &str) -> Result<Child> {
-    let args = [
-        "--name=load",
-        "--ioengine=libaio",
-        "--direct=1",
-        "--rw=randwrite",
-        "--bs=4k",
-        "--iodepth=16",
-        "--size=4M",
-        "--time_based",
-        &format!("--runtime={}", LOAD.as_secs()),
-        "--verify=crc32c",
-        "--verify_fatal=1",
-        "--verify_state_save=0",
-    ];
-    let filename = format!("--filename={device}");
-    Command::new("fio").args(args).arg(filename).stdout(Stdio::piped()).spawn().context("run fio")
+fn start_fio(device: &str) -> Result<Load<impl Fn() -> Result<u64>>> {
+    let args = "--name=load --ioengine=libaio --direct=1 --rw=randwrite --bs=4k --iodepth=16 \
+        --size=4M --time_based --runtime=1d --thread --verify=crc32c --verify_backlog=64 \
+        --verify_fatal=1 --verify_state_save=0";
+    let mut fio = Command::new("fio");
+    fio.args(args.split_whitespace()).arg(format!("--filename={device}"));
+    let process = fio.stdout(Stdio::piped()).spawn().context("run fio")?;
+    let number = fs::metadata(device)?.rdev();
+    let (major, minor) = (rustix::fs::major(number), rustix::fs::minor(number));
+    let progress = move || {
+        let counts = fs::read_to_string(format!("/sys/dev/block/{major}:{minor}/stat"))?;
+        Ok(counts.split_whitespace().nth(4).context("no count of writes")?.parse()?)
+    };
+    Ok(Load { process, progress, step: WRITES })
 }
 
 #[test]
@@ -102,7 +126,7 @@ fn remove_master_key(playground: &Playground) -> Result<PathBuf> {
 
 fn restart_under_volume_load(flags: &[&str], attach_flags: &[&str]) -> Result<()> {
     let directory = Directory::create("agent")?;
-    let playground = Playground::start_small(&directory)?;
+    let playground = Playground::start_with_volumes(&directory)?;
     playground.curve(&[&["volume", "create", "data", "--size", "16Mi"], flags].concat())?;
     let node = Node::create(&directory)?;
     let (holder, agent) = (node.start_holder()?, node.start_agent()?);
@@ -110,7 +134,9 @@ fn restart_under_volume_load(flags: &[&str], attach_flags: &[&str]) -> Result<()
     let attach = [&["volume", "attach", "data", "--state-dir", &state], attach_flags].concat();
     let device = playground.curve(&attach)?;
     remove_master_key(&playground)?;
-    let (mut agent, mut holder) = end_agents(&node, start_load(device.trim())?, agent, holder)?;
+    let mut load = start_fio(device.trim())?;
+    let (mut agent, mut holder) = end_agents(&node, &mut load, agent, holder)?;
+    load.finish(|fio| Ok(kill(fio, Signal::SIGINT)?), "err= 0")?;
 
     // The device is unchanged, and detaching leaves no mounts behind.
     let listed = playground.curve(&attach)?;
@@ -126,7 +152,7 @@ fn restart_under_volume_load(flags: &[&str], attach_flags: &[&str]) -> Result<()
 #[test]
 fn a_detach_reports_writes_that_failed_under_an_earlier_agent() -> Result<()> {
     let directory = Directory::create("failed-writes")?;
-    let playground = Playground::start_small(&directory)?;
+    let playground = Playground::start_with_volumes(&directory)?;
     playground.curve(&["volume", "create", "data", "--size", "16Mi"])?;
     let node = Node::create(&directory)?;
     let state = node.at("");
@@ -189,10 +215,8 @@ fn mounts_and_devices_that_end_with_their_agent_report_a_loss() -> Result<()> {
     ensure!(is_lost("writer"), "a mount without its spool reported no loss");
     node.unmount("reader")?;
     directory.bash("umount ext4")?;
-    let attach = ["volume", "attach", "data", "--state-dir", &state];
-    wait::until("the dead session to expire", || {
-        playground.curve(&attach).map_err(|error| format!("{error:#}"))
-    })?;
+    // The dead session has not expired yet.
+    playground.curve(&["volume", "attach", "data", "--state-dir", &state, "--force"])?;
     let detached = playground.curve(&["volume", "detach", "data", "--state-dir", &state]);
     ensure!(detached.is_err(), "a device in use reported no loss");
     playground.stop()
@@ -204,7 +228,7 @@ fn volume_io_waits_for_a_stopped_cluster_and_fails_once_it_is_deleted() -> Resul
     /// Longer than the agent needs to notice a deleted cluster.
     const NOTICED: Duration = Duration::from_secs(100);
     let directory = Directory::create("deleted")?;
-    let playground = Playground::start_small(&directory)?;
+    let playground = Playground::start_with_volumes(&directory)?;
     playground.curve(&["volume", "create", "data", "--size", "16Mi"])?;
     let node = Node::create(&directory)?;
     let (_holder, _agent) = (node.start_holder()?, node.start_agent()?);
@@ -221,8 +245,30 @@ fn volume_io_waits_for_a_stopped_cluster_and_fails_once_it_is_deleted() -> Resul
     node.detach_all()
 }
 
+/// A local directory through which the test and `use_files` communicate.
+struct Control(PathBuf);
+
+impl Control {
+    fn stop(&self) -> Result<()> {
+        Ok(fs::write(self.0.join("stop"), "")?)
+    }
+
+    fn is_stopped(&self) -> bool {
+        self.0.join("stop").exists()
+    }
+
+    fn count_round(&self) -> Result<()> {
+        let mut rounds = File::options().append(true).create(true).open(self.0.join("rounds"))?;
+        Ok(rounds.write_all(b".")?)
+    }
+
+    fn rounds(&self) -> u64 {
+        fs::metadata(self.0.join("rounds")).map_or(0, |found| found.len())
+    }
+}
+
 /// Runs mkdir, create, rename, link and unlink. Each must take effect exactly once.
-fn change_names(at: &Path, until: Instant) -> Result<()> {
+fn change_names(at: &Path, control: &Control) -> Result<()> {
     for number in 0.. {
         let directory = at.join(format!("directory {number}"));
         let [one, other, third] = ["one", "other", "third"].map(|name| directory.join(name));
@@ -234,7 +280,8 @@ fn change_names(at: &Path, until: Instant) -> Result<()> {
         ensure!(fs::read_to_string(&third)? == number.to_string());
         fs::remove_file(&third)?;
         fs::remove_dir(&directory)?;
-        if Instant::now() > until {
+        control.count_round()?;
+        if control.is_stopped() {
             break;
         }
     }
@@ -242,11 +289,11 @@ fn change_names(at: &Path, until: Instant) -> Result<()> {
 }
 
 /// Creates files in a directory that no other mount uses, and checks that none is lost.
-fn make_files(at: &Path, until: Instant) -> Result<()> {
+fn make_files(at: &Path, control: &Control) -> Result<()> {
     let directory = at.join("many");
     fs::create_dir(&directory)?;
     let mut made = 0;
-    while Instant::now() < until {
+    while !control.is_stopped() {
         File::create_new(directory.join(made.to_string()))?;
         made += 1;
     }
@@ -256,11 +303,11 @@ fn make_files(at: &Path, until: Instant) -> Result<()> {
 }
 
 /// Appends lines without syncing, and checks that each appears exactly once.
-fn append_lines(at: &Path, until: Instant) -> Result<()> {
+fn append_lines(at: &Path, control: &Control) -> Result<()> {
     let path = at.join("lines");
     let mut file = File::options().append(true).create_new(true).open(&path)?;
     let mut expected = String::new();
-    while Instant::now() < until {
+    while !control.is_stopped() {
         let line = format!("{}\n", expected.len());
         file.write_all(line.as_bytes())?;
         expected += &line;
@@ -274,23 +321,24 @@ fn append_lines(at: &Path, until: Instant) -> Result<()> {
 }
 
 /// Writes files that are large enough to be uploaded while the writer continues.
-fn write_large_files(at: &Path, until: Instant) -> Result<()> {
+fn write_large_files(at: &Path, control: &Control) -> Result<()> {
     let path = at.join("large");
-    for round in (0..=u8::MAX).cycle().take_while(|_| Instant::now() < until) {
-        let data = Vec::from_iter((0..40).map(|mib| vec![round ^ mib; 1 << 20])).concat();
+    // More rounds could fill the pool with garbage.
+    for round in (0..short_or_long(2, 12)).take_while(|round| *round == 0 || !control.is_stopped())
+    {
+        let data = Vec::from_iter((0..short_or_long(20, 40)).map(|mib| vec![round ^ mib; 1 << 20]))
+            .concat();
         fs::write(&path, &data)?;
         let file = File::open(&path)?;
         file.sync_all()?;
         rustix::fs::fadvise(&file, 0, None, rustix::fs::Advice::DontNeed)?;
         ensure!(fs::read(&path)? == data, "wrong contents in round {round}");
-        // The pool must not fill up with garbage.
-        thread::sleep(UNDER_LOAD);
     }
     Ok(fs::remove_file(path)?)
 }
 
 /// Writes and reads an unlinked file.
-fn use_unnamed(at: &Path, until: Instant) -> Result<()> {
+fn use_unnamed(at: &Path, control: &Control) -> Result<()> {
     const LEN: usize = 1 << 20;
     let path = at.join("unnamed");
     let file = File::options().read(true).write(true).create_new(true).open(&path)?;
@@ -305,7 +353,7 @@ fn use_unnamed(at: &Path, until: Instant) -> Result<()> {
             file.read_exact_at(&mut found, 0)?;
             ensure!(found == expected, "wrong contents after {number} writes");
         }
-        if Instant::now() > until {
+        if control.is_stopped() {
             break;
         }
     }
@@ -313,12 +361,12 @@ fn use_unnamed(at: &Path, until: Instant) -> Result<()> {
 }
 
 /// Each unlock has the kernel flush the mapped pages, which waits for the agent's replies.
-fn count_in_mapping(at: &Path, until: Instant) -> Result<()> {
+fn count_in_mapping(at: &Path, control: &Control) -> Result<()> {
     const COUNT: &str = "
-import fcntl, mmap, os, sys, time
-file, until, count = os.open(sys.argv[1], os.O_RDWR), time.time() + float(sys.argv[2]), 0
+import fcntl, mmap, os, sys
+file, count = os.open(sys.argv[1], os.O_RDWR), 0
 view = mmap.mmap(file, 0)
-while time.time() < until:
+while not os.path.exists(sys.argv[2]):
     fcntl.lockf(file, fcntl.LOCK_EX)
     for at in range(0, len(view), 4096):
         assert view[at] == count
@@ -328,8 +376,8 @@ while time.time() < until:
 ";
     let path = at.join("counters");
     fs::write(&path, vec![0; 256 << 10])?;
-    let seconds = until.saturating_duration_since(Instant::now()).as_secs_f64().to_string();
-    run("python3", &["-c", COUNT, &path.to_string_lossy(), &seconds])?;
+    let stop = control.0.join("stop");
+    run("python3", &["-c", COUNT, &path.to_string_lossy(), &stop.to_string_lossy()])?;
     Ok(fs::remove_file(path)?)
 }
 
@@ -337,7 +385,7 @@ while time.time() < until:
 #[ignore = "not a test: a load that runs apart from the process that spawns agents"]
 fn use_files() -> Result<()> {
     let at = &PathBuf::from(env::var_os("CURVE_TEST_MOUNT").context("CURVE_TEST_MOUNT")?);
-    let until = Instant::now() + LOAD;
+    let control = &Control(env::current_dir()?);
     thread::scope(|scope| {
         let jobs = [
             change_names,
@@ -347,7 +395,7 @@ fn use_files() -> Result<()> {
             write_large_files,
             count_in_mapping,
         ]
-        .map(|job| scope.spawn(move || job(at, until)));
+        .map(|job| scope.spawn(move || job(at, control).inspect_err(|_| drop(control.stop()))));
         jobs.into_iter().try_for_each(|job| job.join().expect("no panic"))
     })
 }
@@ -377,12 +425,16 @@ fn restart_under_file_load(flags: &[&str], options: &[&str]) -> Result<()> {
 
     let mounted = node.mount_with("test", options)?;
     let removed = remove_master_key(&playground)?;
-    let load = Command::new(env::current_exe()?)
+    let control = Control(directory.path.clone());
+    let process = Command::new(env::current_exe()?)
         .args(["--ignored", "--exact", "agent::use_files"])
         .env("CURVE_TEST_MOUNT", &mounted)
+        .current_dir(&control.0)
         .stdout(Stdio::piped())
         .spawn()?;
-    let (mut agent, mut holder) = end_agents(&node, load, agent, holder)?;
+    let mut load = Load { process, progress: || Ok(control.rounds()), step: ROUNDS };
+    let (mut agent, mut holder) = end_agents(&node, &mut load, agent, holder)?;
+    load.finish(|_| control.stop(), "1 passed")?;
 
     fs::rename(removed, playground.dir().join(MASTER_KEY))?;
     playground.curve(&["fs", "check", "shared"])?;

@@ -10,8 +10,9 @@ use curve_client::{AttachOptions, BlockDevice, Volume};
 use curve_e2e::load::attach;
 use curve_e2e::mount::Mount;
 use curve_e2e::playground::{Directory, Playground, binary};
-use curve_e2e::random::Random;
+use curve_e2e::random::noise;
 use curve_e2e::s3_server::{KEYS, S3Server, env};
+use curve_e2e::{s3_gate, wait};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use serde_json::Value;
@@ -40,14 +41,9 @@ fn refuses(playground: &Playground, line: &str, reason: &str) -> Result<()> {
     Ok(())
 }
 
-/// Compression does not shrink it, so each large layer is an object of its own.
-fn noise(seed: u8, len: usize) -> Vec<u8> {
-    let mut random = Random(seed.into());
-    (0..len / 8).flat_map(|_| random.below(u64::MAX).to_le_bytes()).collect()
-}
-
-async fn write(volume: &Volume, model: &mut [u8], at: usize, len: usize, seed: u8) -> Result<()> {
-    model[at..at + len].copy_from_slice(&noise(seed, len));
+/// Compression does not shrink the data, so each large layer is an object of its own.
+async fn write(volume: &Volume, model: &mut [u8], at: usize, len: usize) -> Result<()> {
+    model[at..at + len].copy_from_slice(&noise(len)?);
     Ok(volume.write(at as u64, model[at..at + len].to_vec().into()).await?)
 }
 
@@ -147,7 +143,7 @@ async fn back_up_and_restore(
     let directory = Directory::create("backup")?;
     let server = start(&directory.path, ADDRESS, KEYS)?;
     server.make_bucket("backups")?;
-    let playground = Playground::start_small(&directory)?;
+    let playground = Playground::start_with_volumes(&directory)?;
     playground.curve(&[
         "volume",
         "create",
@@ -158,14 +154,14 @@ async fn back_up_and_restore(
         "64Ki",
     ])?;
     let (volume, mut model) = (attach(&playground, "data").await?, vec![0; SIZE]);
-    write(&volume, &mut model, MIB, 32 * MIB, 1).await?;
+    write(&volume, &mut model, MIB, 32 * MIB).await?;
     curve(&playground, "volume backup data")?;
-    write(&volume, &mut model, SIZE - 1024, 1024, 2).await?;
+    write(&volume, &mut model, SIZE - 1024, 1024).await?;
     playground.curve(&["volume", "snapshot", "create", "data@monday"])?;
     let monday = model.clone();
     curve(&playground, "volume backup data@monday")?;
 
-    write(&volume, &mut model, 4 * MIB - 512, 1024, 3).await?;
+    write(&volume, &mut model, 4 * MIB - 512, 1024).await?;
     volume.discard(7 * MIB as u64, 6 * MIB as u64).await?;
     model[7 * MIB..13 * MIB].fill(0);
     let last = curve(&playground, "volume backup data --keep 2 --request-id 7")?;
@@ -184,7 +180,7 @@ async fn back_up_and_restore(
     playground.kill_all()?;
     std::fs::remove_dir_all(config.parent().context("its directory")?)?;
 
-    let playground = Playground::start_small(&directory)?;
+    let playground = Playground::start_with_volumes(&directory)?;
     cancel_a_restore(&playground).await?;
     curve(&playground, "volume restore data")?;
     check(&playground, "data", &model).await?;
@@ -224,27 +220,30 @@ fn count(server: &S3Server, name: &str) -> Result<usize> {
     Ok(server.objects("backups")?.iter().filter(|path| path.ends_with(name)).count())
 }
 
-/// Fills a little of the first window and much of the second, and kills their backup in the second.
+/// Writes to two windows, and kills their backup while the bucket holds up the second.
 async fn kill_after_a_window(
-    playground: &Playground,
+    (directory, playground): (&Directory, &Playground),
     server: &S3Server,
     volume: &Volume,
     request: u8,
 ) -> Result<()> {
-    let data = noise(request, 4 * MIB);
+    let data = noise(4 * MIB)?;
     volume.write(0, data[..128 << 10].to_vec().into()).await?;
     for at in (WINDOW..volume.size()).step_by(4 * MIB) {
         volume.write(at, data.clone().into()).await?;
     }
+    let hold = directory.path.join("hold");
+    std::fs::write(&hold, "PUT /window.1")?;
     let (before, mut command) = (count(server, "window.0")?, Command::new(binary()?));
     command.args(words(&format!("volume backup data --request-id {request}"))).envs(env(KEYS));
     let mut child = command.env("CURVE_CONFIG", playground.config()).spawn()?;
-    while count(server, "window.0").unwrap_or(before) == before && child.try_wait()?.is_none() {
-        tokio::time::sleep(Duration::from_millis(1)).await;
-    }
+    wait::until("the backup of the first window", || match count(server, "window.0") {
+        Ok(now) if now > before => Ok(()),
+        other => Err(format!("{other:?}")),
+    })?;
     child.kill()?;
     ensure!(child.wait()?.code().is_none(), "the backup ended before it was killed");
-    Ok(())
+    Ok(std::fs::remove_file(hold)?)
 }
 
 /// A tenant's volume is lost, and its empty successor is backed up. The tenant has no room to spare.
@@ -304,22 +303,23 @@ async fn a_killed_restore_leaves_nothing_behind() -> Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_killed_backup_resumes() -> Result<()> {
     let directory = Directory::create("backup-resume")?;
-    let server = S3Server::start(&directory.path, ADDRESS, KEYS)?;
+    let server = S3Server::start(&directory.path, "127.0.0.1:19301", KEYS)?;
+    s3_gate::start(ADDRESS, &server.address, directory.path.join("hold"))?;
     server.make_bucket("backups")?;
-    let playground = Playground::start_small(&directory)?;
+    let playground = Playground::start_with_volumes(&directory)?;
     playground.curve(&["pool", "set-overcommit", "default", "2000"])?;
-    playground.curve(&["volume", "create", "data", "--size", "1072Mi", "--stripe-unit", "64Ki"])?;
+    playground.curve(&["volume", "create", "data", "--size", "1032Mi", "--stripe-unit", "64Ki"])?;
     let volume = attach(&playground, "data").await?;
 
     // The retry of a Job finishes its backup.
-    kill_after_a_window(&playground, &server, &volume, 1).await?;
+    kill_after_a_window((&directory, &playground), &server, &volume, 1).await?;
     curve(&playground, "volume backup data --request-id 1 --keep 9")?;
     ensure!(count(&server, "0")? == 1, "the first window was uploaded again");
     let listed = curve(&playground, "backup list")?;
     ensure!(listed.as_array().map(Vec::len) == Some(1), "{listed}");
 
     // Another request also backs up the current state.
-    kill_after_a_window(&playground, &server, &volume, 2).await?;
+    kill_after_a_window((&directory, &playground), &server, &volume, 2).await?;
     volume.write(WINDOW, vec![3; 4096].into()).await?;
     let last = curve(&playground, "volume backup data")?;
     ensure!(count(&server, "0")? == 2, "the first window was uploaded again");
@@ -329,17 +329,17 @@ async fn a_killed_backup_resumes() -> Result<()> {
 
     curve(&playground, "volume restore data --name copy")?;
     let copy = attach(&playground, "copy").await?;
-    for (at, len) in [(0, MIB as u32), (WINDOW, 48 * MIB as u32)] {
+    for (at, len) in [(0, MIB as u32), (WINDOW, 8 * MIB as u32)] {
         ensure!(copy.read(at, len).await? == volume.read(at, len).await?, "it differs at {at}");
     }
     // A discard of this length asks which chunks have data.
-    copy.discard(4096, WINDOW + 40 * MIB as u64 - 4096).await?;
-    let kept = [(0, 4096), (WINDOW + 40 * MIB as u64, 8 * MIB as u32)];
+    copy.discard(4096, WINDOW + 4 * MIB as u64 - 4096).await?;
+    let kept = [(0, 4096), (WINDOW + 4 * MIB as u64, 4 * MIB as u32)];
     for (at, len) in kept {
         ensure!(copy.read(at, len).await? == volume.read(at, len).await?, "{at} was discarded");
     }
-    for (at, len) in [(4096, MIB as u32), (WINDOW, 40 * MIB as u32)] {
-        ensure!(copy.read(at, len).await?.iter().all(|byte| *byte == 0), "{at} was not discarded");
+    for (at, len) in [(4096, MIB as u32), (WINDOW, 4 * MIB as u32)] {
+        ensure!(copy.read(at, len).await? == vec![0; len as usize], "{at} was not discarded");
     }
     bash(&directory, AFTER_A_DISASTER)?;
     playground.stop()

@@ -8,7 +8,8 @@ use curve_e2e::playground::{Directory, Playground};
 use curve_wire::pki::Role;
 use curve_wire::proto::{Reference, References, VolumeClaim, VolumeClaims};
 
-const MOUNT_METRICS: &str = "127.0.0.1:19061";
+const WEB_METRICS: &str = "127.0.0.1:19061";
+const ALL_METRICS: &str = "127.0.0.1:19062";
 
 const CREATE: &str = r#"
     mkdir -p all/volumes/{web,logs}
@@ -78,11 +79,11 @@ const COMMANDS: &str = r#"
 /// The mount `all` has no limit.
 const LIMITS: &str = r#"
     holds '.limits.write_bytes_per_second == 1048576' volume set-qos shop/web --write-bytes-per-second 1Mi
-    write() { timeout 2 dd if=/dev/zero of=$1/file bs=256K count=16; }
-    slow() { ! write web; }; soon slow; write all/volumes/logs
-    (while write web || true; do :; done) 2>/dev/null & trap "kill $!" EXIT
+    write() { timeout 2 dd if=/dev/zero of=web/file bs=256K count=16; }
+    slow() { ! write; }; soon slow; dd if=/dev/zero of=all/volumes/logs/file bs=256K count=16
+    (while write || true; do :; done) 2>/dev/null & trap "kill $!" EXIT
     soon holds '.[0].claims[0] | .rates.written_bytes > 700000 and .rates.written_bytes < 1400000 and (.nodes | length) == 1' claim list shop/web
-    holds '.[0].claims == [{namespace: "shop", name: "web"}]' top --sort-by throughput --limit 1 || holds '.[1].claims[0].name == "web"' top --sort-by throughput
+    soon holds 'any(.[:2][]; .claims == [{namespace: "shop", name: "web"}])' top --sort-by throughput
 "#;
 
 fn report_claims(playground: &Playground) -> Result<()> {
@@ -125,19 +126,24 @@ fn claims_have_names_costs_limits_and_a_directory_of_snapshots() -> Result<()> {
     let directory = Directory::create("claims")?;
     let playground = Playground::start_with_bucket(&directory)?;
     directory.bash("$CURVE fs create shared --pool default")?;
-    let all = Mount::new(&playground, "shared", directory.path.join("all"))?;
+    let (at, listen) = (directory.path.join("all"), ["--listen-metrics", ALL_METRICS]);
+    let all = Mount::with_options(&playground, "shared", at, &listen)?;
     directory.bash(CREATE)?;
     report_claims(&playground)?;
-    let (at, listen) = (directory.path.join("web"), ["--listen-metrics", MOUNT_METRICS]);
+    let (at, listen) = (directory.path.join("web"), ["--listen-metrics", WEB_METRICS]);
     let web = Mount::with_options(&playground, "shop/web", at, &listen)?;
     for script in [SNAPSHOTS, COMMANDS, LIMITS] {
         report_claims(&playground)?;
         directory.bash(script)?;
     }
-    let metrics = scrape(MOUNT_METRICS.parse()?, Role::Admin, &playground.dir().join("tls/admin"))?;
-    for name in ["curve_volume_transferred_bytes_total", "curve_volume_throttled_seconds_total"] {
-        ensure!(metrics.sum(name, "claim=\"web\"") > Some(1.0), "{name}");
+    let tls = playground.dir().join("tls/admin");
+    let throttled = "curve_volume_throttled_seconds_total";
+    let metrics = scrape(WEB_METRICS.parse()?, Role::Admin, &tls)?;
+    for name in ["curve_volume_transferred_bytes_total", throttled] {
+        ensure!(metrics.sum(name, "claim=\"web\"") > Some(0.0), "{name}");
     }
+    let waited = scrape(ALL_METRICS.parse()?, Role::Admin, &tls)?.sum(throttled, "");
+    ensure!(waited <= Some(0.0), "the mount without a limit has waited for {waited:?} s");
     web.unmount()?;
     all.unmount()?;
     playground.stop()

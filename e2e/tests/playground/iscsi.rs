@@ -9,18 +9,19 @@ use std::{io, thread};
 use anyhow::{Result, bail, ensure};
 use curve_client::{AttachOptions, ClientConfig, MdsClient};
 use curve_e2e::iscsi::{MUTUAL_PASSWORD, PASSWORD, TARGET, gateway, url};
+use curve_e2e::journey::Journey;
 use curve_e2e::length::short_or_long;
 use curve_e2e::playground::{Directory, Frozen, Playground, run};
+use curve_e2e::random::noise;
 use curve_e2e::wait;
 use curve_wire::pki::{Authority, Role};
 use nix::unistd::Pid;
 use serde_json::Value;
 
-fn start(name: &str, more: &[&str]) -> Result<(Directory, Playground)> {
-    let directory = Directory::create(name)?;
-    let playground = Playground::start(&directory, &["--device-size", "1Gi", "--mds", "1"])?;
-    playground.curve(&[&["volume", "create", "data", "--size", "64Mi"], more].concat())?;
-    Ok((directory, playground))
+/// Replaces the volume of the previous step.
+fn create_volume(playground: &Playground, more: &[&str]) -> Result<()> {
+    playground.curve(&["volume", "delete", "data"])?;
+    playground.curve(&[&["volume", "create", "data", "--size", "64Mi"], more].concat()).map(drop)
 }
 
 fn refused<T: std::fmt::Debug>(result: Result<T>, words: &str) -> Result<()> {
@@ -31,9 +32,21 @@ fn refused<T: std::fmt::Debug>(result: Result<T>, words: &str) -> Result<()> {
 }
 
 #[test]
-fn the_conformance_suite_of_libiscsi_passes() -> Result<()> {
-    let (directory, playground) = start("iscsi-suite", &[])?;
-    let _gateway = gateway(&directory, &playground, 3260, &[])?;
+fn gateways_serve_standard_initiators() -> Result<()> {
+    Journey::start("iscsi", Playground::start_with_volumes)?
+        .step(the_conformance_suite_of_libiscsi_passes)?
+        .step(a_login_succeeds_if_another_gateway_gets_the_volume_during_authentication)?
+        .step(a_sparse_image_survives_redirects_and_the_takeover_from_a_hung_gateway)?
+        .step(only_listed_initiators_with_the_password_get_an_unused_volume)?
+        .finish()
+}
+
+fn the_conformance_suite_of_libiscsi_passes(
+    directory: &Directory,
+    playground: &Playground,
+) -> Result<()> {
+    create_volume(playground, &[])?;
+    let _gateway = gateway(directory, playground, 3260, &[])?;
     let tests = short_or_long(
         "iSCSI,SCSI.Inquiry,SCSI.ModeSense6,SCSI.ReadCapacity16,SCSI.CompareAndWrite,SCSI.Unmap,\
          SCSI.Read16,SCSI.WriteSame16,SCSI.GetLBAStatus",
@@ -56,15 +69,16 @@ fn the_conformance_suite_of_libiscsi_passes() -> Result<()> {
     Ok(())
 }
 
-#[test]
-fn only_listed_initiators_with_the_password_get_an_unused_volume() -> Result<()> {
-    let (directory, playground) = start("iscsi-login", &[])?;
+fn only_listed_initiators_with_the_password_get_an_unused_volume(
+    directory: &Directory,
+    playground: &Playground,
+) -> Result<()> {
+    create_volume(playground, &[])?;
     refused(playground.curve(&["iscsi", "serve", "data"]), "--chap-dir")?;
     refused(playground.curve(&["iscsi", "serve", "typo", "--no-auth"]), "typo")?;
-    let _twin = gateway(&directory, &playground, 3261, &["--advertise", "127.0.0.1:3260"])?;
+    let _twin = gateway(directory, playground, 3261, &["--advertise", "127.0.0.1:3260"])?;
     let twin_url = url(3261);
-    let mut gateway =
-        gateway(&directory, &playground, 3260, &["--initiator", "IQN.2026-01.test:A"])?;
+    let mut gateway = gateway(directory, playground, 3260, &["--initiator", "IQN.2026-01.test:A"])?;
     let as_listed = |program, url: &str| run(program, &["-i", "iqn.2026-01.test:a", url]);
     let (inquire, url) = (|url: &str| as_listed("iscsi-inq", url), url(3260));
 
@@ -91,17 +105,18 @@ fn only_listed_initiators_with_the_password_get_an_unused_volume() -> Result<()>
     runtime.block_on(publish())
 }
 
-#[test]
-fn a_sparse_image_survives_redirects_and_the_takeover_from_a_hung_gateway() -> Result<()> {
-    let (directory, playground) = start("iscsi-failover", &["--stripe-unit", "64Ki"])?;
+fn a_sparse_image_survives_redirects_and_the_takeover_from_a_hung_gateway(
+    directory: &Directory,
+    playground: &Playground,
+) -> Result<()> {
+    create_volume(playground, &["--stripe-unit", "64Ki"])?;
     let image = &directory.path.join("image.raw").display().to_string();
     let file = File::create(image)?;
     file.set_len(64 << 20)?;
-    let data: Vec<u8> = (0..5_u32 << 18).flat_map(|number| (!number).to_le_bytes()).collect();
-    file.write_all_at(&data, 30 << 20)?;
-    let config = tokio::runtime::Runtime::new()?.block_on(confined_credential(&playground))?;
-    let first = gateway(&directory, &playground, 3260, &["--config", &config])?;
-    let second = gateway(&directory, &playground, 3261, &["--config", &config])?;
+    file.write_all_at(&noise(5 << 20)?, 30 << 20)?;
+    let config = tokio::runtime::Runtime::new()?.block_on(confined_credential(playground))?;
+    let first = gateway(directory, playground, 3260, &["--config", &config])?;
+    let second = gateway(directory, playground, 3261, &["--config", &config])?;
     let compare = |port, owner: &str| {
         run("qemu-img", &["compare", "-f", "raw", "-F", "raw", image, &url(port)])?;
         let shown = playground.curve(&["volume", "show", "data"])?;
@@ -143,11 +158,13 @@ fn relay(one: &TcpStream, other: &TcpStream) -> Result<()> {
     Ok(())
 }
 
-#[test]
-fn a_login_succeeds_if_another_gateway_gets_the_volume_during_authentication() -> Result<()> {
-    let (directory, playground) = start("iscsi-race", &[])?;
-    let _first = gateway(&directory, &playground, 3260, &[])?;
-    let _second = gateway(&directory, &playground, 3261, &[])?;
+fn a_login_succeeds_if_another_gateway_gets_the_volume_during_authentication(
+    directory: &Directory,
+    playground: &Playground,
+) -> Result<()> {
+    create_volume(playground, &[])?;
+    let _first = gateway(directory, playground, 3260, &[])?;
+    let _second = gateway(directory, playground, 3261, &[])?;
     let proxy = TcpListener::bind("127.0.0.1:0")?;
     let delayed = url(proxy.local_addr()?.port());
     thread::spawn(move || -> Result<()> {
@@ -163,18 +180,8 @@ fn a_login_succeeds_if_another_gateway_gets_the_volume_during_authentication() -
         }
         Ok(())
     });
-    run(
-        "timeout",
-        &[
-            &wait::deadline().as_secs().to_string(),
-            "qemu-io",
-            "-f",
-            "raw",
-            "-c",
-            "read -P 7 0 4k",
-            &delayed,
-        ],
-    )?;
+    let deadline = wait::deadline().as_secs().to_string();
+    run("timeout", &[&deadline, "qemu-io", "-f", "raw", "-c", "read -P 7 0 4k", &delayed])?;
     let shown = playground.curve(&["volume", "show", "data"])?;
     ensure!(shown.contains("iscsi_127.0.0.1_3261"), "{shown}");
     Ok(())

@@ -4,9 +4,11 @@
 use std::sync::Arc;
 
 use anyhow::{Context, Result, ensure};
+use curve_e2e::length::{is_long, short_or_long};
 use curve_e2e::load::{Load, open, verify};
 use curve_e2e::playground::{Directory, Playground};
 use curve_e2e::random::Random;
+use tokio::task::block_in_place;
 
 /// Acknowledged writes before and after each kill.
 const WRITES: u64 = 50;
@@ -46,15 +48,16 @@ async fn no_acknowledged_write_is_lost_and_no_io_fails_whatever_is_killed() -> R
     let seed = variable("CURVE_KILL_SEED", SEED)?;
     let directory = Directory::create("kills")?;
     let mut playground = Playground::start_small(&directory)?;
-    playground.curve(&["volume", "create", "data", "--size", "256Mi"])?;
+    playground.curve(&["volume", "create", "data", "--size", short_or_long("32Mi", "256Mi")])?;
     playground.curve(&["volume", "create", "checked", "--size", "64Mi"])?;
     let socket = directory.path.join("nbd.sock");
     let export = playground.export("checked", &socket)?;
     let fio = fio(&socket)?;
     let volume = open(&playground).await?;
-    let mut load = Load::start(&volume, Arc::default(), false);
+    let mut ledger = Arc::default();
     let mut random = Random(seed);
     for round in 0..rounds {
+        let mut load = Load::start(&volume, ledger, false);
         load.progress(WRITES).await?;
         let victims = choose(&mut random, round);
         println!("seed {seed} round {round}: {victims:?}");
@@ -69,11 +72,14 @@ async fn no_acknowledged_write_is_lost_and_no_io_fails_whatever_is_killed() -> R
         let context = || format!("seed {seed} round {round}: {victims:?}");
         load.progress(WRITES).await.with_context(context)?;
         // Waits for recovery before the next round: losing two of three replicas would lose the
-        // quorum.
-        let whole = tokio::task::block_in_place(|| playground.wait_healthy());
-        whole.with_context(context)?;
+        // quorum. In the short form, only fio writes meanwhile.
+        let recover = || block_in_place(|| playground.wait_healthy()).with_context(context);
+        if is_long() {
+            recover()?;
+        }
+        ledger = load.finish().await?;
+        recover()?;
     }
-    let ledger = load.finish().await?;
     verify(&volume, &ledger).await?;
     ensure!(ledger.blocks().len() > 100, "the load wrote too little to prove anything");
     volume.close();
@@ -89,8 +95,8 @@ fn fio(socket: &std::path::Path) -> Result<Fio> {
     let child = std::process::Command::new("fio")
         .args(["--name=verify", "--ioengine=nbd", "--rw=randwrite", "--bs=4k", "--iodepth=4"])
         .arg(format!("--uri=nbd+unix:///?socket={}", socket.display()))
-        .args(["--size=64M", "--time_based", "--runtime=1d", "--rate_iops=200"])
-        .args(["--verify=crc32c", "--verify_backlog=256", "--verify_fatal=1"])
+        .args(["--size=64M", "--time_based", "--runtime=1d", "--rate_iops=50"])
+        .args(["--verify=crc32c", "--verify_backlog=32", "--verify_fatal=1"])
         .args(["--verify_state_save=0", "--eta=never"])
         .stdout(std::process::Stdio::piped())
         .stderr(std::process::Stdio::piped())

@@ -5,6 +5,7 @@ use std::net::{Ipv4Addr, SocketAddr, TcpListener};
 use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
+use curve_e2e::journey::Journey;
 use curve_e2e::metrics::{Exposition, scrape};
 use curve_e2e::playground::{Directory, Playground, run};
 use curve_e2e::wait;
@@ -21,9 +22,17 @@ fn expected(process: &str) -> (Role, &'static str) {
 }
 
 #[test]
-fn every_process_of_a_playground_serves_its_metrics() -> Result<()> {
-    let directory = Directory::create("metrics")?;
-    let playground = Playground::start_small(&directory)?;
+fn servers_and_clients_serve_metrics() -> Result<()> {
+    Journey::start("metrics", Playground::start_small)?
+        .step(an_export_and_the_background_agent_serve_metrics_where_they_are_told_to)?
+        .step(every_process_of_a_playground_serves_its_metrics)?
+        .finish()
+}
+
+fn every_process_of_a_playground_serves_its_metrics(
+    directory: &Directory,
+    playground: &Playground,
+) -> Result<()> {
     let tls = playground.dir().join("tls/admin");
     let mut ports = playground.ports()?;
     ports.retain(|port| port.kind == "metrics");
@@ -37,8 +46,8 @@ fn every_process_of_a_playground_serves_its_metrics() -> Result<()> {
     let own = own.context("the playground's own port")?.address;
     ensure!(playground.ready["metrics"] == own.to_string(), "{}", playground.ready);
     refuses_another_clusters_certificate(own, &tls, &directory.path.join("foreign"))?;
-    counts_its_children(&playground, own, &tls)?;
-    playground.stop()
+    counts_its_children(playground, own, &tls)?;
+    Ok(())
 }
 
 fn refuses_another_clusters_certificate(
@@ -72,7 +81,7 @@ fn counts_its_children(playground: &Playground, own: SocketAddr, tls: &Path) -> 
 #[test]
 fn without_leases_a_quorum_confirms_every_read() -> Result<()> {
     let directory = Directory::create("lease")?;
-    let playground = Playground::start(&directory, &["--device-size", "1Gi", "--no-lease"])?;
+    let playground = Playground::start(&directory, &["--device-size", "256Mi", "--no-lease"])?;
     playground.curve(&["volume", "create", "data", "--size", "64Mi"])?;
     let socket = directory.path.join("nbd.sock");
     let _export = playground.export("data", &socket)?;
@@ -102,10 +111,10 @@ fn free_address() -> Result<SocketAddr> {
     Ok((Ipv4Addr::LOCALHOST, port).into())
 }
 
-#[test]
-fn an_export_and_the_background_agent_serve_metrics_where_they_are_told_to() -> Result<()> {
-    let directory = Directory::create("port")?;
-    let playground = Playground::start_small(&directory)?;
+fn an_export_and_the_background_agent_serve_metrics_where_they_are_told_to(
+    directory: &Directory,
+    playground: &Playground,
+) -> Result<()> {
     playground.curve(&["volume", "create", "data", "--size", "64Mi"])?;
     let (socket, tls) = (directory.path.join("nbd.sock"), playground.dir().join("tls/admin"));
 
@@ -128,14 +137,14 @@ fn an_export_and_the_background_agent_serve_metrics_where_they_are_told_to() -> 
 
     let state = directory.path.join("agent");
     let state = ["--state-dir", state.to_str().context("path")?];
-    let checked = the_agent_serves_metrics(&playground, &state, address, &tls);
+    let checked = the_agent_serves_metrics(playground, &state, address, &tls);
     // Detaches even if the check failed: a leaked device would outlive its cluster.
     let detached = playground.curve(&[&["volume", "detach", "data"][..], &state].concat());
     checked?;
     detached?;
     let found = scrape(address, Role::Admin, &tls)?;
     ensure!(found.sum("curve_agent_attachments", "") == Some(0.0), "the agent counts a volume");
-    playground.stop()
+    Ok(())
 }
 
 fn the_agent_serves_metrics(

@@ -7,10 +7,12 @@ use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::process::{Command, Stdio};
 use std::thread;
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, SystemTime};
 
 use anyhow::{Context, Result, ensure};
 use curve_agent::holder::Holder;
+use curve_e2e::journey::Journey;
+use curve_e2e::length::short_or_long;
 use curve_e2e::metrics::scrape;
 use curve_e2e::mount::{Mount, fence_only_mount};
 use curve_e2e::node::Node;
@@ -81,8 +83,8 @@ for size in range(0, 9 * 8192, 3 * 8192):
 
 /// The kernel does not know the other mount's append when it caches this one's.
 const APPENDS_UNDER_A_LOCK: &str = "
-import fcntl, os, sys, time
-for number, (old, new) in enumerate([(0, 8192), (100, 9000), (100, 10), (4096, 10)] * 10):
+import fcntl, itertools, os, sys, time
+for number, (old, new) in enumerate([(0, 8192), (100, 9000), (100, 10), (4096, 10)] * 3):
     flags = os.O_RDWR | os.O_CREAT | os.O_APPEND
     here, there = (os.open(f'{mount}/log{number}', flags) for mount in sys.argv[1:])
     os.write(here, b'o' * old)
@@ -93,25 +95,27 @@ for number, (old, new) in enumerate([(0, 8192), (100, 9000), (100, 10), (4096, 1
     assert os.pread(here, old, 0) == b'o' * old
     os.write(here, b'h' * new)
     assert os.pread(here, new, old) == b't' * new, f'an append of {new} bytes is read at {old}'
-began = time.monotonic()
-for number in range(10):
+# An append that waited for its own page would never return before the mount gives up, after a second.
+for number in itertools.count():
     here, there = (os.open(f'{mount}/unread{number}', flags) for mount in sys.argv[1:])
     os.write(here, b'o' * 100)
     os.fsync(here)
     os.write(there, b't' * 100)
     os.fsync(there)
     fcntl.flock(here, fcntl.LOCK_EX)
+    began = time.monotonic()
     os.write(here, b'h' * 5000)
-assert time.monotonic() - began < 10, 'each append waits for its own page'
+    if time.monotonic() - began < 1: break
+    assert number < 100, 'each append waits for its own page'
 ";
 
 /// Two writers on each mount write at the end that `lseek` finds, while `stat` keeps starting drops.
 const WRITES_AT_THE_END: &str = "
 import fcntl, os, sys, threading, time
 files = [os.open(f'{mount}/records', os.O_RDWR | os.O_CREAT) for mount in sys.argv[1:] * 2]
-ends, deadline = [], time.time() + 3
+ends = []
 def write(file):
-    while time.time() < deadline:
+    for _ in range(25):
         fcntl.flock(file, fcntl.LOCK_EX)
         ends.append(os.lseek(file, 0, os.SEEK_END))
         os.write(file, bytes(10))
@@ -119,13 +123,13 @@ def write(file):
         os.pwrite(file, b'again', 0)
         fcntl.flock(file, fcntl.LOCK_UN)
 def watch(file):
-    while time.time() < deadline:
+    while any(writer.is_alive() for writer in writers):
         os.fstat(file)
         time.sleep(0.0005)
-threads = [threading.Thread(target=work, args=[file]) for file in files for work in (write, watch)]
-for thread in threads: thread.start()
-for thread in threads: thread.join()
-assert ends == list(range(0, 10 * len(ends), 10)), 'a record was overwritten'
+writers, watchers = ([threading.Thread(target=work, args=[it]) for it in files] for work in (write, watch))
+for thread in writers + watchers: thread.start()
+for thread in writers + watchers: thread.join()
+assert ends == list(range(0, 1000, 10)), 'a record was overwritten'
 ";
 
 /// `stat` shows each of these overwrites to a reader that has the file open.
@@ -163,14 +167,23 @@ fn cached(path: &Path) -> Result<usize> {
 }
 
 #[test]
-fn only_the_writes_of_other_mounts_invalidate_pages() -> Result<()> {
-    let directory = Directory::create("page-cache")?;
-    let playground = Playground::start_with_files(&directory)?;
+fn cached_pages_last_until_another_mount_writes() -> Result<()> {
+    Journey::start("page-cache", Playground::start_with_files)?
+        .step(only_the_writes_of_other_mounts_invalidate_pages)?
+        .step(cached_reads_of_a_shared_mount_send_no_requests)?
+        .step(the_next_agent_drops_the_pages_of_open_files_after_a_write_or_a_fence)?
+        .finish()
+}
+
+fn only_the_writes_of_other_mounts_invalidate_pages(
+    directory: &Directory,
+    playground: &Playground,
+) -> Result<()> {
     playground.curve(&["fs", "create", "data"])?;
-    let one = Mount::new(&playground, "data", directory.path.join("one"))?;
+    let one = Mount::new(playground, "data", directory.path.join("one"))?;
     // The option is accepted, and selects nothing.
     let at = directory.path.join("other");
-    let other = Mount::with_options(&playground, "data", at, &["--options", "exclusive"])?;
+    let other = Mount::with_options(playground, "data", at, &["--options", "exclusive"])?;
     let check = |name: &'static str, run: fn(&Path, &Path) -> Result<()>| {
         run(&one.at.join(name), &other.at.join(name)).context(name)
     };
@@ -187,17 +200,17 @@ fn only_the_writes_of_other_mounts_invalidate_pages() -> Result<()> {
         run("python3", &["-c", script, &one.at.to_string_lossy(), &other.at.to_string_lossy()])?;
     }
     [one, other].into_iter().try_for_each(Mount::unmount)?;
-    playground.stop()
+    Ok(())
 }
 
-#[test]
-fn cached_reads_of_a_shared_mount_send_no_requests() -> Result<()> {
-    let directory = Directory::create("cached-reads")?;
-    let playground = Playground::start_with_files(&directory)?;
-    playground.curve(&["fs", "create", "data"])?;
+fn cached_reads_of_a_shared_mount_send_no_requests(
+    directory: &Directory,
+    playground: &Playground,
+) -> Result<()> {
+    playground.curve(&["fs", "create", "cached"])?;
     let (at, listen) = (directory.path.join("one"), ["--listen-metrics", MOUNT_METRICS]);
-    let one = Mount::with_options(&playground, "data", at, &listen)?;
-    let other = Mount::new(&playground, "data", directory.path.join("other"))?;
+    let one = Mount::with_options(playground, "cached", at, &listen)?;
+    let other = Mount::new(playground, "cached", directory.path.join("other"))?;
     let requests = || {
         let found =
             scrape(MOUNT_METRICS.parse()?, Role::Admin, &playground.dir().join("tls/admin"))?;
@@ -219,21 +232,21 @@ fn cached_reads_of_a_shared_mount_send_no_requests() -> Result<()> {
     ensure!(sent <= before - first, "cached reads have sent {sent} requests");
     drop(file);
     [one, other].into_iter().try_for_each(Mount::unmount)?;
-    playground.stop()
+    Ok(())
 }
 
-#[test]
-fn the_next_agent_drops_the_pages_of_open_files_after_a_write_or_a_fence() -> Result<()> {
-    let directory = Directory::create("agent-pages")?;
-    let playground = Playground::start_with_files(&directory)?;
+fn the_next_agent_drops_the_pages_of_open_files_after_a_write_or_a_fence(
+    directory: &Directory,
+    playground: &Playground,
+) -> Result<()> {
     playground.curve(&["fs", "create", "shared"])?;
     playground.curve(&["volume", "create", "data", "--size", "16Mi"])?;
-    let node = Node::create(&directory)?;
+    let node = Node::create(directory)?;
     let (mut holder, mut agent) = (node.start_holder()?, node.start_agent()?);
     // Attaching a volume gives the agent the cluster's connection.
     let state = node.at("");
     playground.curve(&["volume", "attach", "data", "--state-dir", &state])?;
-    let other = Mount::new(&playground, "shared", directory.path.join("other"))?;
+    let other = Mount::new(playground, "shared", directory.path.join("other"))?;
     fs::write(other.at.join("file"), [1; 8192])?;
     let path = node.mount("test")?.join("file");
     let held = Holder::new(node.at("holder.sock").as_ref()).all()?;
@@ -260,7 +273,7 @@ fn the_next_agent_drops_the_pages_of_open_files_after_a_write_or_a_fence() -> Re
     agent = node.start_agent()?;
     wait_for(2)?;
     other.unmount()?;
-    fence_only_mount(&playground, "shared")?;
+    fence_only_mount(playground, "shared")?;
     // The agent may learn of the fence only when it renews its session, every ten seconds.
     wait_for(0)?;
     drop(input);
@@ -269,7 +282,7 @@ fn the_next_agent_drops_the_pages_of_open_files_after_a_write_or_a_fence() -> Re
     playground.curve(&["volume", "detach", "data", "--state-dir", &state])?;
     agent.end(Signal::SIGTERM)?;
     holder.end(Signal::SIGTERM)?;
-    playground.stop()
+    Ok(())
 }
 
 fn own_writes(here: &Path, there: &Path) -> Result<()> {
@@ -329,13 +342,11 @@ fn needs_no_mount(mount: &Mount, work: impl FnOnce() -> bool + Send) -> Result<b
     let frozen = Frozen::new(mount.pid())?;
     thread::scope(|scope| {
         let work = scope.spawn(work);
-        let deadline = Instant::now() + Duration::from_millis(200);
-        while !work.is_finished() && Instant::now() < deadline {
-            thread::sleep(Duration::from_millis(1));
-        }
-        let has_finished = work.is_finished();
+        let finished = wait::until("a call without the mount", || {
+            work.is_finished().then_some(()).ok_or_else(|| "it is blocked".to_owned())
+        });
         drop(frozen);
-        Ok(work.join().expect("no panic") && has_finished)
+        Ok(work.join().expect("no panic") && finished.is_ok())
     })
 }
 
@@ -417,7 +428,7 @@ fn buffered_reads(here: &Path, there: &Path) -> Result<()> {
     let (file, mut model) = (open(here)?, vec![9; BASE + 30_000]);
     file.write_all_at(&model, 0)?;
     file.sync_all()?;
-    for n in 1..200 {
+    for n in 1..short_or_long(60, 200) {
         let (at, data) = (BASE + n * n * 7919 % 200_000, vec![n as u8; n * 331 % 5000 + 1]);
         file.write_all_at(&data, at as u64)?;
         model.resize(model.len().max(at + data.len()), 0);

@@ -2,7 +2,7 @@
 //! everyday tools.
 
 use std::os::unix::fs::symlink;
-use std::process::Command;
+use std::process::{Child, Command};
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
@@ -85,7 +85,7 @@ findmnt -O noatime c; cmp a/s c/s
 ./mount.curve data c -o remount,ro,noatime,user_id=0,allow_other; findmnt -O ro c
 touch c/s 2>&1 | grep -q Read-only
 touch -a -d 2020-01-01 a/s; ./mount.curve data c -o $options,remount,strictatime
-until [ $(stat -c %X c/s) -gt 1600000000 ]; do cat c/s >/dev/null; [ $SECONDS -lt 60 ]; done
+until [ $(stat -c %X c/s) -gt 1600000000 ]; do cat c/s >/dev/null; [ $SECONDS -lt $DEADLINE ]; done
 ./mount.curve data . -o remount 2>&1 | grep -q 'nothing is mounted'
 $CURVE fs umount c
 
@@ -110,11 +110,12 @@ $CURVE fs du data /q -o json | grep -w 100
 
 /// Each process locks one file and then waits for the other's. Exactly one must be refused.
 const DEADLOCK: &str = r#"
-lock() { timeout 20 perl -MFcntl -e '
+lock() { timeout $DEADLINE perl -MFcntl -e '
   for $name (@ARGV) {
     open $file{$name}, ">>", $name;
     fcntl $file{$name}, F_SETLKW, $lock = pack "s x30", F_WRLCK or die "$!\n";
-    select undef, undef, undef, 0.05 until $_++ > 10 && -e $ARGV[1];
+    mkdir "locked-$$";
+    select undef, undef, undef, 0.02 until 2 == (() = glob "locked-*");
   } print "done\n"' "$@" 2>&1; }
 mkdir a/x a/y
 [ "$({ lock a/x/f a/y/f & lock b/y/f b/x/f; } | LC_ALL=C sort)" = $'Resource deadlock avoided\ndone' ]
@@ -125,7 +126,9 @@ fn everyday_tools_work_as_on_a_local_file_system() -> Result<()> {
     let directory = Directory::create("posix")?;
     let playground = Playground::start_with_bucket(&directory)?;
     playground.curve(&["fs", "create", "data"])?;
-    let a = Mount::new(&playground, "data", directory.path.join("a"))?;
+    // A smaller write buffer is full sooner.
+    let a =
+        Mount::with_options(&playground, "data", directory.path.join("a"), &["--memory", "256Mi"])?;
     let b = Mount::new(&playground, "data", directory.path.join("b"))?;
     symlink(binary()?, directory.path.join("mount.curve"))?;
     for script in [USAGE, HOLES, FLAGS, SET_GROUP_ID, OVERLAY, HELPER, DEADLOCK] {
@@ -156,7 +159,10 @@ fn signals_end_waits_without_losing_data(
         dd.current_dir(&directory.path).spawn()
     };
     let mut children = programs.iter().map(start).collect::<Result<Vec<_>, _>>()?;
-    std::thread::sleep(Duration::from_secs(3));
+    for (number, child) in children.iter().enumerate() {
+        // Only the first program writes nothing before it blocks.
+        wait_until_blocked(child, if number == 0 { 0 } else { 1 << 20 })?;
+    }
     for ((signal, _), child) in programs.iter().zip(&children) {
         kill(Pid::from_raw(child.id() as i32), *signal)?;
     }
@@ -172,4 +178,17 @@ fn signals_end_waits_without_losing_data(
         ensure!(read("a")?.len() == 1 << 20 && read("a")? == read("b")?, "{name} has lost data");
     }
     Ok(())
+}
+
+/// Waits until a program has written `bytes`, and then stays in one system call.
+fn wait_until_blocked(program: &Child, bytes: u64) -> Result<()> {
+    let read = |name| std::fs::read_to_string(format!("/proc/{}/{name}", program.id()));
+    wait::until("a program to block", || {
+        let look = || read("io").and_then(|io| Ok(io + &read("syscall")?));
+        let first = look().map_err(|error| error.to_string())?;
+        std::thread::sleep(Duration::from_millis(100));
+        let written = first.lines().find_map(|line| line.strip_prefix("wchar: ")?.parse().ok());
+        let is_still = !first.contains("running") && look().is_ok_and(|second| second == first);
+        (written >= Some(bytes) && is_still).then_some(()).ok_or(first)
+    })
 }

@@ -1,14 +1,9 @@
 //! Budgets for the Raft commits and metaserver queries of common workloads.
 
-use anyhow::{Result, bail};
+use anyhow::Result;
 use curve_e2e::mount::Mount;
 use curve_e2e::playground::{Directory, Playground};
-
-use crate::small_files::metaserver_sum;
-
-const REPLICAS: f64 = 3.0;
-/// On a busy machine, a lease can expire or a batch leave before it is full.
-const ATTEMPTS: usize = 4;
+use curve_e2e::traffic::Traffic;
 
 /// 41 directories with three files in each but the top one.
 const ARCHIVE: &str = "
@@ -54,7 +49,7 @@ const BUDGETS: [Budget; 6] = [
     // The mount keeps its cache, but returns the unused delegations.
     Budget {
         mount: "writeback",
-        setup: "mkdir {1..200}; for _ in {1..6}; do sleep 1; stat .; done",
+        setup: "mkdir {1..200}; for _ in {1..4}; do sleep 1; stat .; done",
         work: RENAME_ALL,
         commits: 50.0,
         queries: 60.0,
@@ -71,26 +66,13 @@ const BUDGETS: [Budget; 6] = [
 
 fn check(playground: &Playground, directory: &Directory, number: usize) -> Result<()> {
     let Budget { mount, setup, work, commits, queries } = BUDGETS[number];
-    let count = || {
-        let applied = metaserver_sum(playground, "curve_raft_apply_seconds_count")?;
-        let queries = metaserver_sum(playground, "curve_metaserver_questions_total")?;
-        anyhow::Ok((applied / REPLICAS, queries))
-    };
-    let mut counts = Vec::new();
-    for attempt in 0..ATTEMPTS {
-        let at = format!("{mount}/{number}-{attempt}");
-        directory.bash(&format!("mkdir {at}; cd {at}\n{setup}\nsync ."))?;
-        let before = count()?;
-        directory.bash(&format!("cd {at}; {work}; sync ."))?;
-        let after = count()?;
-        let used = (after.0 - before.0, after.1 - before.1);
-        println!("{mount}: {work}: {used:.0?}");
-        if used.0 <= commits && used.1 <= queries {
-            return Ok(());
-        }
-        counts.push(used);
-    }
-    bail!("{mount}: `{work}` took {counts:.0?} commits and queries, over ({commits}, {queries})")
+    let at = format!("{mount}/{number}");
+    directory.bash(&format!("mkdir {at}; cd {at}\n{setup}\nsync ."))?;
+    Traffic { commits, queries }.suffices(
+        directory,
+        playground,
+        &format!("cd {at}; {work}; sync ."),
+    )
 }
 
 #[test]

@@ -4,13 +4,12 @@ use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
 use std::path::Path;
-use std::thread;
 
 use anyhow::{Context, Result, ensure};
-use curve_e2e::length::is_long;
+use curve_e2e::length::{is_long, short_or_long};
 use curve_e2e::mount::Mount;
-use curve_e2e::playground::{Directory, Playground, binary, memory_peak};
-use curve_e2e::random::Random;
+use curve_e2e::playground::{Directory, Playground, memory_peak};
+use curve_e2e::random::{Random, noise};
 use curve_e2e::s3_proxy::{S3Proxy, with_wrong_clock};
 use curve_e2e::s3_server::{KEYS, S3Server, create_file_system, env};
 use curve_e2e::{posix, sharing};
@@ -20,12 +19,10 @@ const READ_ONLY: &str = "127.0.0.1:19022";
 const SEED: u64 = 1;
 /// The proxy injects a fault into one in this many requests.
 const HARMED: u64 = 4;
-/// A lower rate for tests that read thousands of objects: none may be corrupted three times in a
-/// row.
+/// A lower rate for tests that read thousands of objects.
 const RARELY_HARMED: u64 = 100;
 /// Initial file sizes: empty, less than a page, and around the checksum unit and the block size.
 const LENGTHS: [u64; 7] = [0, 1, 65_536, 65_537, 4 << 20, (4 << 20) + 1, 9_500_000];
-const CHANGES: usize = 60;
 const CHANGED_MAX: u64 = 2 << 20;
 /// Limit on a mount's peak memory. The files total more, so the mount cannot cache them all.
 const MEMORY_MAX: u64 = 128 << 20;
@@ -72,13 +69,11 @@ fn works_through_a_faulty_proxy(
 ) -> Result<()> {
     server.make_bucket("proxy")?;
     let proxy = S3Proxy::start(&server.address, HARMED, SEED)?;
-    // Both are mostly idle, so they run concurrently.
-    thread::scope(|scope| {
-        let shared = scope.spawn(|| is_shared(playground, dir, server, "shared"));
-        let kept = keeps_files(playground, &dir.join("proxy"), "proxy", &proxy.endpoint())
-            .and_then(|()| server.wait_empty("proxy"));
-        kept.and(shared.join().expect("no panic"))
-    })?;
+    keeps_files(playground, &dir.join("proxy"), "proxy", &proxy.endpoint())?;
+    server.wait_empty("proxy")?;
+    if is_long() {
+        is_shared(playground, dir, server, "shared")?;
+    }
     proxy.ensure_harmful()
 }
 
@@ -119,9 +114,7 @@ fn keeps_files(playground: &Playground, dir: &Path, name: &str, endpoint: &str) 
     let reader = Mount::new(playground, name, dir.join("reader"))?;
     for (file, expected) in files {
         let path = reader.at.join(&file);
-        // A read fails if the download is corrupt three times in a row, so it is retried once.
-        let found = fs::read(&path).or_else(|_| fs::read(&path))?;
-        ensure!(found == expected, "{name}: {file} is not what was written");
+        ensure!(fs::read(&path)? == expected, "{name}: {file} is not what was written");
     }
     ensure_small(&reader)?;
     if is_long() {
@@ -150,8 +143,7 @@ fn is_shared(playground: &Playground, dir: &Path, server: &S3Server, name: &str)
 
 /// Writes and modifies files, syncing each change. Returns their expected contents.
 fn write_files(dir: &Path) -> Result<BTreeMap<String, Vec<u8>>> {
-    let (mut random, mut source) = (Random(SEED), fs::read(binary()?)?.repeat(2));
-    source.truncate(MEMORY_MAX as usize);
+    let (mut random, source) = (Random(SEED), noise(MEMORY_MAX as usize)?);
     let mut files = BTreeMap::new();
     let long = File::create(dir.join("long"))?;
     long.write_all_at(&source, 0)?;
@@ -163,7 +155,7 @@ fn write_files(dir: &Path) -> Result<BTreeMap<String, Vec<u8>>> {
         file.sync_all()?;
         files.insert(number.to_string(), data.to_vec());
     }
-    for _ in 0..CHANGES {
+    for _ in 0..short_or_long(12, 60) {
         let name = random.below(LENGTHS.len() as u64).to_string();
         let expected = files.get_mut(&name).context("a file")?;
         let file = File::options().write(true).open(dir.join(&name))?;

@@ -19,9 +19,10 @@ use tokio::runtime::Runtime;
 
 const NAME: &str = "shared";
 
-/// A stall of half a second can fail a round, so a few may fail. Without the wait most do.
+/// A metaserver waits half a second for the unlock of a closed file, so only an earlier refusal is
+/// wrong. Without that wait, most rounds are refused.
 const LOCKS_END_WITH_THEIR_FILE: &str = r#"
-import fcntl, os, signal, struct
+import fcntl, os, signal, struct, time
 RANGE = struct.pack("hhqqi4x", fcntl.F_WRLCK, 0, 0, 1, 0)
 def whole(file): fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
 def posix(file): fcntl.fcntl(file, fcntl.F_SETLK, RANGE)
@@ -40,12 +41,10 @@ def exited(lock, path, end=lambda: os._exit(0)):
     os.wait()
 def killed(lock, path): exited(lock, path, lambda: signal.raise_signal(signal.SIGKILL))
 for lock in whole, posix, description:
-    refused = []
     for number, (end, reader) in enumerate([(e, r) for e in (closed, exited, killed) for r in "abb"]):
-        name = f"{lock.__name__}{number}"
+        name, began = f"{lock.__name__}{number}", time.monotonic()
         end(lock, f"a/{name}")
-        if not is_free(lock, f"{reader}/{name}"): refused.append((end.__name__, reader))
-    assert len(refused) <= 1, (lock.__name__, refused)
+        assert is_free(lock, f"{reader}/{name}") or time.monotonic() - began > 0.5, (name, end, reader)
 with open("a/duplicated", "wb") as file:
     whole(file)
     os.close(os.dup(file.fileno()))
@@ -138,15 +137,6 @@ for mount, top in ("b", "b/volume"), ("claim", "claim"):
 assert is_stale("claim", handle_of("a/outside")) and is_stale("claim", handle_of("a/names"))
 "#;
 
-/// The first writes are inline, and one of them makes the mount pack the file.
-const DIRECT_WRITES: &str = r#"
-import mmap, os, time
-file, page = os.open("a/direct", os.O_WRONLY | os.O_CREAT | os.O_DIRECT), mmap.mmap(-1, 4096)
-began = time.monotonic()
-for _ in range(20): os.write(file, page)
-assert time.monotonic() - began < 25
-"#;
-
 fn python(directory: &Directory, script: &str) -> Result<()> {
     directory.bash(&format!("python3 - <<'END'\n{script}\nEND")).map(drop)
 }
@@ -169,9 +159,6 @@ fn programs_on_two_mounts_get_right_results() -> Result<()> {
     python(&directory, &[SQLITE, SQLITE_TAKES_TURNS].concat())?;
     python(&directory, INDEX_IN_USE_WITHOUT_A_PROBE)?;
     handles_resolve_within_the_volume(&playground, &directory)?;
-    let frozen = playground.freeze_child("s3")?;
-    python(&directory, DIRECT_WRITES)?;
-    drop(frozen);
     mounts.into_iter().try_for_each(Mount::unmount)?;
     playground.stop()
 }

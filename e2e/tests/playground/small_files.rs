@@ -1,11 +1,10 @@
 //! Inline data, the `writeback` mount option, and uploads in the background.
 
-use anyhow::{Context, Result, ensure};
-use curve_e2e::metrics::scrape;
+use anyhow::{Result, ensure};
 use curve_e2e::mount::Mount;
 use curve_e2e::playground::{Directory, Playground};
+use curve_e2e::traffic::{Traffic, metaserver_sums};
 use curve_e2e::wait;
-use curve_wire::pki::Role;
 
 const ARCHIVE: &str = r#"
 mkdir -p tree/d; for n in {1..200}; do head -c $((n * 150)) /dev/urandom >tree/d/$n; done
@@ -45,17 +44,9 @@ timeout $DEADLINE tar -xf mid.tar -C w/queued
 status=0; timeout -s KILL 1 stat b/queued/8 || status=$?; [ $status = 137 ]
 "#;
 
-pub fn metaserver_sum(playground: &Playground, metric: &str) -> Result<f64> {
-    let ports = playground
-        .ports()?
-        .into_iter()
-        .filter(|port| port.process.starts_with("metaserver") && port.kind == "metrics");
-    let tls = playground.dir().join("tls/admin");
-    ports
-        .map(|port| {
-            scrape(port.address, Role::Chunkserver, &tls)?.sum(metric, "").context("no such metric")
-        })
-        .sum()
+fn inline_bytes(playground: &Playground) -> Result<f64> {
+    let [sum] = metaserver_sums(playground, ["curve_metaserver_inline_bytes"])?;
+    Ok(sum)
 }
 
 #[test]
@@ -68,28 +59,15 @@ fn small_files_need_no_blocks_and_other_mounts_see_them_whole() -> Result<()> {
     };
     let mounts = [mount("a", "rw")?, mount("b", "noatime")?, mount("w", "writeback")?];
     directory.bash(ARCHIVE)?;
-    // Per file, on each of three replicas.
-    for (at, commands_max) in [("a", 2.7), ("w", 0.7)] {
-        // On a busy machine, attributes can be sent before their file's data joins the batch.
-        let mut commands = f64::INFINITY;
-        for attempt in 0..5 {
-            if commands < commands_max {
-                break;
-            }
-            directory.bash(&format!("[ {attempt} = 0 ] || mv {at}/{at} {at}/{at}-{attempt}"))?;
-            let before = metaserver_sum(&playground, "curve_raft_apply_seconds_count")?;
-            directory.bash(&format!("mkdir {at}/{at}; tar -xf tree.tar -C {at}/{at}"))?;
-            let after = metaserver_sum(&playground, "curve_raft_apply_seconds_count")?;
-            commands = (after - before) / 600.0;
-        }
-        ensure!(commands < commands_max, "{commands} commands per file through {at}");
-        let before = metaserver_sum(&playground, "curve_metaserver_questions_total")?;
-        directory.bash(&format!("grep -rc . b/{at}"))?;
-        let queries = metaserver_sum(&playground, "curve_metaserver_questions_total")? - before;
-        ensure!(queries < 100.0, "{queries} queries for 200 files");
+    // Two commits for each of the 200 files, or a few batches.
+    for (at, commits) in [("a", 440.0), ("w", 40.0)] {
+        let extract = format!("mkdir {at}/{at}; tar -xf tree.tar -C {at}/{at}");
+        Traffic { commits, queries: 60.0 }.suffices(&directory, &playground, &extract)?;
+        let read = format!("grep -rc . b/{at}");
+        Traffic { commits: 40.0, queries: 80.0 }.suffices(&directory, &playground, &read)?;
         directory.bash(&format!("tar -df tree.tar -C b/{at}"))?;
     }
-    ensure!(metaserver_sum(&playground, "curve_metaserver_inline_bytes")? > 15e6);
+    ensure!(inline_bytes(&playground)? > 15e6);
     directory.bash(COHERENCE)?;
 
     directory.bash(MID_SIZED)?;
@@ -122,10 +100,7 @@ fn inline_data_is_bounded_and_cold_files_are_packed() -> Result<()> {
         &["--options", "writeback"],
     )?;
     directory.bash("mkdir w/d; head -c 200M /dev/urandom >all; split -a 3 -b 32k all w/d/")?;
-    let mebibytes = || {
-        metaserver_sum(&playground, "curve_metaserver_inline_bytes")
-            .map(|sum| (sum as u64 / 3) >> 20)
-    };
+    let mebibytes = || inline_bytes(&playground).map(|sum| (sum as u64 / 3) >> 20);
     ensure!(mebibytes()? < 170, "{:?} MiB", mebibytes());
     wait::until("the packing", || match mebibytes() {
         Ok(60..=64) => Ok(()),

@@ -3,36 +3,41 @@
 use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
+use curve_e2e::journey::Journey;
 use curve_e2e::playground::{Directory, Playground, run};
+use curve_e2e::random::noise;
 use curve_e2e::wait;
 use serde_json::Value;
 
 const MIB: usize = 1 << 20;
 
 fn image(path: &Path, size: usize) -> Result<Vec<u8>> {
-    let mut word = 0x9e37_79b9_7f4a_7c15u64;
-    let bytes: Vec<u8> = (0..size / 8)
-        .flat_map(|_| {
-            word ^= word << 13;
-            word ^= word >> 7;
-            word ^= word << 17;
-            word.to_le_bytes()
-        })
-        .collect();
+    let bytes = noise(size)?;
     std::fs::write(path, &bytes).context("write the image")?;
     Ok(bytes)
 }
 
 #[test]
-fn what_nbdcopy_wrote_is_what_qemu_img_and_nbdcopy_read() -> Result<()> {
-    let directory = Directory::create("copy")?;
-    let playground = Playground::start_small(&directory)?;
-    playground.curve(&["volume", "create", "data", "--size", "128Mi"])?;
+fn standard_tools_work_on_volumes() -> Result<()> {
+    Journey::start("volumes", Playground::start_with_volumes)?
+        .step(discarded_and_zeroed_ranges_read_as_zeroes)?
+        .step(what_nbdcopy_wrote_is_what_qemu_img_and_nbdcopy_read)?
+        .step(a_file_system_on_the_attached_device_checks_clean_and_grows)?
+        .step(a_forced_export_fences_the_older_one)?
+        .step(schedulers_pause_and_resume_on_command)?
+        .finish()
+}
+
+fn what_nbdcopy_wrote_is_what_qemu_img_and_nbdcopy_read(
+    directory: &Directory,
+    playground: &Playground,
+) -> Result<()> {
+    playground.curve(&["volume", "create", "copied", "--size", "32Mi"])?;
     let socket = directory.path.join("nbd.sock");
-    let mut export = playground.export("data", &socket)?;
-    let uri = format!("nbd+unix:///data?socket={}", socket.display());
+    let mut export = playground.export("copied", &socket)?;
+    let uri = format!("nbd+unix:///copied?socket={}", socket.display());
     let source = directory.path.join("source");
-    let bytes = image(&source, 128 * MIB)?;
+    let bytes = image(&source, 32 * MIB)?;
     let source = source.to_str().context("path")?;
     run("nbdcopy", &[source, &uri])?;
     run("qemu-img", &["compare", "-f", "raw", "-F", "raw", source, &uri])?;
@@ -40,21 +45,21 @@ fn what_nbdcopy_wrote_is_what_qemu_img_and_nbdcopy_read() -> Result<()> {
     ensure!(!socket.exists(), "the export left its socket");
 
     // A later attachment reads the same.
-    let _export = playground.export("data", &socket)?;
+    let _export = playground.export("copied", &socket)?;
     let copy = directory.path.join("copy");
     run("nbdcopy", &[&uri, copy.to_str().context("path")?])?;
     ensure!(std::fs::read(&copy)? == bytes, "nbdcopy read something else");
-    playground.stop()
+    Ok(())
 }
 
-#[test]
-fn discarded_and_zeroed_ranges_read_as_zeroes() -> Result<()> {
-    let directory = Directory::create("zero")?;
-    let playground = Playground::start_small(&directory)?;
-    playground.curve(&["volume", "create", "data", "--size", "64Mi"])?;
+fn discarded_and_zeroed_ranges_read_as_zeroes(
+    directory: &Directory,
+    playground: &Playground,
+) -> Result<()> {
+    playground.curve(&["volume", "create", "zeroed", "--size", "40Mi"])?;
     let socket = directory.path.join("nbd.sock");
-    let _export = playground.export("data", &socket)?;
-    let uri = format!("nbd+unix:///data?socket={}", socket.display());
+    let _export = playground.export("zeroed", &socket)?;
+    let uri = format!("nbd+unix:///zeroed?socket={}", socket.display());
     let commands = [
         "write -P 0xaa 0 16M",
         "discard 4M 4M",
@@ -82,7 +87,7 @@ fn discarded_and_zeroed_ranges_read_as_zeroes() -> Result<()> {
         let volumes: Value = serde_json::from_str(&listed).map_err(|error| error.to_string())?;
         (volumes[0]["used"] == 12 * MIB - (512 << 10)).then_some(()).ok_or(listed)
     })?;
-    playground.stop()
+    Ok(())
 }
 
 /// `data` is attached.
@@ -101,10 +106,10 @@ const SECOND_COMMANDS: &str = r#"
     serve spare second & second=$!; soon reads spare second; kill $second; wait
 "#;
 
-#[test]
-fn a_file_system_on_the_attached_device_checks_clean_and_grows() -> Result<()> {
-    let directory = Directory::create("attach")?;
-    let playground = Playground::start_small(&directory)?;
+fn a_file_system_on_the_attached_device_checks_clean_and_grows(
+    directory: &Directory,
+    playground: &Playground,
+) -> Result<()> {
     playground.curve(&["volume", "create", "data", "--size", "128Mi"])?;
     let state = directory.path.join("agent");
     let state = state.to_str().context("path")?;
@@ -117,7 +122,7 @@ fn a_file_system_on_the_attached_device_checks_clean_and_grows() -> Result<()> {
     std::fs::create_dir_all(&mount_point)?;
     let at = mount_point.to_str().context("path")?;
     run("mount", &["-o", "discard", &device, at])?;
-    let worked = work_on(&mount_point, &playground, state);
+    let worked = work_on(&mount_point, playground, state);
     run("umount", &[at])?;
     worked?;
     run("fsck.ext4", &["-fn", &device])?;
@@ -135,12 +140,12 @@ fn a_file_system_on_the_attached_device_checks_clean_and_grows() -> Result<()> {
     run("umount", &[at])?;
     ensure!(kept? == std::fs::read(directory.path.join("original"))?, "the file has changed");
     detach()?;
-    playground.stop()
+    Ok(())
 }
 
 fn work_on(mount_point: &Path, playground: &Playground, state: &str) -> Result<()> {
     let original = mount_point.parent().context("parent")?.join("original");
-    let bytes = image(&original, 24 * MIB)?;
+    let bytes = image(&original, 8 * MIB)?;
     std::fs::write(mount_point.join("kept"), &bytes)?;
     std::fs::write(mount_point.join("removed"), &bytes)?;
     std::fs::remove_file(mount_point.join("removed"))?;
@@ -157,17 +162,17 @@ fn work_on(mount_point: &Path, playground: &Playground, state: &str) -> Result<(
     Ok(())
 }
 
-#[test]
-fn a_forced_export_fences_the_older_one() -> Result<()> {
-    let directory = Directory::create("fence")?;
-    let playground = Playground::start_small(&directory)?;
-    playground.curve(&["volume", "create", "data", "--size", "16Mi"])?;
+fn a_forced_export_fences_the_older_one(
+    directory: &Directory,
+    playground: &Playground,
+) -> Result<()> {
+    playground.curve(&["volume", "create", "fenced", "--size", "16Mi"])?;
     let sockets = [directory.path.join("old.sock"), directory.path.join("new.sock")];
-    let old = playground.export("data", &sockets[0])?;
+    let old = playground.export("fenced", &sockets[0])?;
     let uri = |at: usize| format!("nbd+unix:///?socket={}", sockets[at].display());
     run("qemu-io", &["-f", "raw", "-c", "write -P 1 0 64k", &uri(0)])?;
     // The older process must notice by itself.
-    let _new = playground.export_with("data", &sockets[1], &["--force"])?;
+    let _new = playground.export_with("fenced", &sockets[1], &["--force"])?;
     run("qemu-io", &["-f", "raw", "-c", "write -P 2 0 64k", &uri(1)])?;
     let late = run("qemu-io", &["-f", "raw", "-c", "write -P 1 0 64k", &uri(0)]);
     ensure!(late.map_or(true, |said| said.contains("failed")), "a fenced write was accepted");
@@ -179,13 +184,10 @@ fn a_forced_export_fences_the_older_one() -> Result<()> {
             .map_or(true, |stat| stat.contains(") Z "));
         if gone { Ok(()) } else { Err("it still runs".to_owned()) }
     })?;
-    playground.stop()
+    Ok(())
 }
 
-#[test]
-fn schedulers_pause_and_resume_on_command() -> Result<()> {
-    let directory = Directory::create("pause")?;
-    let playground = Playground::start_small(&directory)?;
+fn schedulers_pause_and_resume_on_command(_: &Directory, playground: &Playground) -> Result<()> {
     playground.curve(&["scheduler", "pause", "repair"])?;
     wait::until("the status to report the pause", || {
         let status = playground.curve(&["status"]).map_err(|error| format!("{error:#}"))?;
@@ -198,5 +200,5 @@ fn schedulers_pause_and_resume_on_command() -> Result<()> {
     ensure!(said.contains("[possible values: repair, drain, balance, leaders, scrub]"), "{said}");
     playground.curve(&["scheduler", "resume"])?;
     playground.wait_healthy()?;
-    playground.stop()
+    Ok(())
 }

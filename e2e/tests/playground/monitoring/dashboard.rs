@@ -13,8 +13,8 @@ use super::{items, start_volume};
 const ROOT: &str = "http://127.0.0.1:19043/";
 const CLAIM: &str = "<img src=x>";
 const CHROMIUM: &str = "timeout $DEADLINE chromium --headless --disable-gpu --disable-quic \
-    --no-first-run \
-    --disable-background-networking --disable-component-update --disable-sync --user-data-dir=browser";
+    --no-first-run --disable-background-networking --disable-component-update --disable-sync \
+    --user-data-dir=browser";
 
 fn curl(url: &str, args: &[&str]) -> Result<String> {
     run("curl", &[&["-si", "--noproxy", "*", url], args].concat())
@@ -31,8 +31,12 @@ fn browser_shows(directory: &Directory, url: &str, words: &[&str]) -> Result<()>
     wait_for(url, words)?;
     // Chromium's sandbox refuses to run as root.
     let sandbox = if nix::unistd::geteuid().is_root() { "--no-sandbox" } else { "" };
-    let dom = directory.bash(&format!("{CHROMIUM} {sandbox} --dump-dom {url}paused"))?;
-    ensure!(words.iter().all(|word| dom.contains(word)), "{dom}");
+    let dom = wait::until("the browser to show the same", || {
+        match directory.bash(&format!("{CHROMIUM} {sandbox} --dump-dom {url}paused")) {
+            Ok(dom) if !words.iter().all(|word| dom.contains(word)) => Err(dom),
+            shown => Ok(shown),
+        }
+    })??;
     ensure!(dom.contains("shop/&lt;img src=x&gt;") && !dom.contains("<img"), "{dom}");
     Ok(())
 }
@@ -42,7 +46,7 @@ fn the_page_shows_a_healthy_a_degraded_and_an_unreachable_cluster() -> Result<()
     let directory = Directory::create("dashboard")?;
     let playground = Playground::start(
         &directory,
-        &["--device-size", "1Gi", "--mds", "1", "--out-after-secs", "5"],
+        &["--device-size", "512Mi", "--mds", "1", "--out-after-secs", "5"],
     )?;
     playground.curve(&["volume", "create", "a-small-one", "--size", "4Mi"])?;
     let _load = start_volume(&playground, CLAIM)?;
@@ -58,22 +62,16 @@ fn the_page_shows_a_healthy_a_degraded_and_an_unreachable_cluster() -> Result<()
     for path in ["", "paused", &format!("{:032}/", 0)] {
         ensure!(curl(&format!("{ROOT}{path}"), &[])?.starts_with("HTTP/1.1 403"), "{path:?}");
     }
-    browser_shows(
-        &directory,
-        url,
-        &[">Healthy<", "chunkserver-2", " ms</b> write", "KiB/s</b> read"],
-    )?;
+    wait_for(url, &[">Healthy<", "chunkserver-2", " ms</b> write", "KiB/s</b> read"])?;
     ensure!(curl(url, &["-H", "Host: example.com"])?.starts_with("HTTP/1.1 403"));
     ensure!(curl(url, &["-X", "POST"])?.starts_with("HTTP/1.1 405"));
 
     let json = |args: &[&str]| -> Result<Value> {
         Ok(serde_json::from_str(&playground.curve(&[args, &["-o", "json"]].concat())?)?)
     };
-    let top = json(&["top"])?;
-    ensure!(
-        top[0]["claims"][0]["name"] == CLAIM && top[0]["rates"]["writes"].as_u64() > Some(0),
-        "{top}"
-    );
+    directory.bash(&format!(
+        "soon holds '.[0] | .claims[0].name == \"{CLAIM}\" and .rates.writes > 0' top"
+    ))?;
     for (name, copysets, nodes) in [(CLAIM, 8, 1), ("a-small-one", 1, 0)] {
         let found = json(&["volume", "locate", name])?;
         let counts = ["copysets", "nodes", "servers"].map(|key| items(&found[key]).count());
