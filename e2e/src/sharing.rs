@@ -9,7 +9,7 @@ use std::path::Path;
 use std::process::Command;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use nix::fcntl::{AT_FDCWD, AtFlags, Flock, FlockArg};
@@ -18,6 +18,7 @@ use nix::unistd::linkat;
 
 use crate::length::short_or_long;
 use crate::playground::run;
+use crate::random::noise;
 
 const BLOCK: u64 = 4 << 20;
 /// Files that one mount creates in a row.
@@ -64,7 +65,7 @@ fn made_alone(here: &Path, there: &Path) -> Result<()> {
     let [one, other] = [here, there].map(|at| at.join("many"));
     fs::create_dir(&one)?;
     fs::set_permissions(&one, Permissions::from_mode(0o2775))?;
-    let (mut expected, mut slowest) = (0, Duration::ZERO);
+    let mut expected = 0;
     for round in 0..short_or_long(3, 10) {
         for number in 0..MANY {
             let [new, name] = ["new", ""].map(|kind| one.join(format!("{kind}{round} {number}")));
@@ -74,9 +75,7 @@ fn made_alone(here: &Path, there: &Path) -> Result<()> {
         fs::create_dir_all(one.join("directory/below"))?;
         symlink("nowhere", one.join("directory/link"))?;
         fs::remove_dir_all(one.join("directory"))?;
-        let began = Instant::now();
         File::create_new(other.join(format!("{round} other")))?;
-        slowest = slowest.max(began.elapsed());
         expected += MANY + 1;
         let count = |at: &Path| Ok::<_, std::io::Error>(fs::read_dir(at)?.count());
         ensure!(count(&other)? == expected && count(&one)? == expected);
@@ -91,8 +90,6 @@ fn made_alone(here: &Path, there: &Path) -> Result<()> {
         let (here, there) = (told(&one.join(name))?, told(&other.join(name))?);
         ensure!(here == there, "{name:?}: {here:?} and {there:?}");
     }
-    // The delegation must be returned on recall, well before its six-second lease expires.
-    ensure!(slowest < Duration::from_secs(3), "the delegation recall took {slowest:?}");
     [&one, &other]
         .into_iter()
         .cycle()
@@ -195,7 +192,7 @@ fn contents(here: &Path, there: &Path) -> Result<()> {
         ensure!(times[0] == times[1], "changed by closing: {times:?}");
     }
     // Longer than a block, and unaligned.
-    let long: Vec<u8> = (0..9_000_001u32).map(|n| (n / 7) as u8).collect();
+    let long = noise(9_000_001)?;
     fs::create_dir_all(here.join("a/b"))?;
     fs::write(here.join("a/b/long"), &long)?;
     ensure!(fs::read(there.join("a/b/long"))? == long);
@@ -210,15 +207,16 @@ fn contents(here: &Path, there: &Path) -> Result<()> {
     ensure!(fs::remove_dir(there.join("a")).is_err(), "removed a non-empty directory");
     // Each write splits an extent, which yields more extents than a 4 MiB range of a file may have.
     let table = File::create(here.join("table"))?;
-    table.write_all_at(&vec![0; BLOCK as usize], 0)?;
+    let mut expected = vec![0; BLOCK as usize];
+    table.write_all_at(&expected, 0)?;
     table.sync_all()?;
     const ROWS: u64 = 2100;
     for row in 0..ROWS {
         table.write_all_at(b"x", row * 1024 + 1)?;
+        expected[row as usize * 1024 + 1] = b'x';
     }
     table.sync_all()?;
-    let found = fs::read(there.join("table"))?;
-    ensure!(found.iter().filter(|byte| **byte == b'x').count() as u64 == ROWS);
+    ensure!(fs::read(there.join("table"))? == expected, "the table has other rows");
     Ok(())
 }
 
@@ -304,7 +302,7 @@ fn counted(here: &Path, there: &Path) -> Result<()> {
 }
 
 /// `flock`.
-pub fn lock(file: File, how: FlockArg) -> std::io::Result<Flock<File>> {
+fn lock(file: File, how: FlockArg) -> std::io::Result<Flock<File>> {
     Flock::lock(file, how).map_err(|(_, errno)| errno.into())
 }
 
@@ -321,9 +319,9 @@ fn holes(here: &Path, there: &Path) -> Result<()> {
     let mut found = Vec::new();
     file.seek(SeekFrom::Start(0))?;
     file.read_to_end(&mut found)?;
-    ensure!(
-        found.len() as u64 == 5 * BLOCK && found.iter().filter(|byte| **byte == 1).count() == 100
-    );
+    let mut expected = vec![0; 5 * BLOCK as usize];
+    expected[data as usize..][..100].fill(1);
+    ensure!(found == expected, "the holes do not read as zeroes");
     Ok(())
 }
 

@@ -10,7 +10,8 @@ use std::time::{Duration, SystemTime};
 
 use anyhow::{Context, Result, ensure};
 use curve_e2e::mount::{Mount, attach};
-use curve_e2e::playground::{Directory, Playground, binary};
+use curve_e2e::playground::{Directory, Playground};
+use curve_e2e::random::noise;
 use curve_e2e::s3_server::{KEYS, S3Server, create_file_system, env};
 use curve_e2e::wait;
 use curve_types::Ino;
@@ -47,7 +48,7 @@ fn files_in_a_bucket_are_as_safe_as_in_a_pool() -> Result<()> {
     let mut one = Mount::new(&playground, NAME, at)?;
     let other = Mount::new(&playground, NAME, directory.path.join("other"))?;
     // Longer than a block, and unaligned.
-    let long: Vec<u8> = (0..9_000_001u32).map(|n| (n / 7) as u8).collect();
+    let long = noise(9_000_001)?;
     fs::write(one.at.join("long"), &long)?;
     ensure!(fs::read(other.at.join("long"))? == long);
 
@@ -59,14 +60,15 @@ fn files_in_a_bucket_are_as_safe_as_in_a_pool() -> Result<()> {
 
     // A write blocks while the server is down. It runs in a separate process: any child of this one
     // would close the inherited descriptor, and block in the flush too.
-    let waits = one.at.join("waits");
-    let mut copy = Command::new("cp").arg(binary()?).arg(&waits).spawn()?;
-    thread::sleep(Duration::from_secs(2));
+    let (source, waits) = (directory.path.join("source"), one.at.join("waits"));
+    fs::write(&source, &long)?;
+    let mut copy = Command::new("cp").arg(source).arg(&waits).spawn()?;
+    thread::sleep(Duration::from_secs(1));
     ensure!(copy.try_wait()?.is_none(), "the write completed while the S3 server was down");
     let server = S3Server::start(&directory.path, ADDRESS, NEW_KEYS)?;
     playground.curve_with(&env(NEW_KEYS), &["fs", "set-keys", NAME])?;
     ensure!(copy.wait()?.success());
-    ensure!(fs::read(other.at.join("waits"))? == fs::read(binary()?)?);
+    ensure!(fs::read(other.at.join("waits"))? == long);
 
     for object in server.objects("files")? {
         let file = File::options().read(true).write(true).open(object)?;
@@ -197,7 +199,7 @@ fn a_write_waits_while_s3_rejects_the_keys_or_is_down() -> Result<()> {
 /// Makes a copy that shares the original's objects, then truncates the original. Returns the
 /// expected contents of the copy.
 fn copy_without_objects(server: &S3Server, mount: &Path) -> Result<Vec<u8>> {
-    let bytes: Vec<u8> = (0..20_000_003u32).map(|n| (n / 7) as u8).collect();
+    let bytes = noise(20_000_003)?;
     let [original, copy] = ["original", "copy"].map(|name| mount.join(name));
     fs::write(&original, &bytes)?;
     let before = server.objects("files")?.len();

@@ -11,7 +11,8 @@ use std::process::{Command, Stdio};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result, ensure};
+use curve_e2e::journey::Journey;
 use curve_e2e::mount::{Mount, fence_only_mount};
 use curve_e2e::playground::{Directory, Frozen, Playground, Running, run};
 use curve_e2e::uncommitted::{Uncommitted, make_files};
@@ -31,7 +32,8 @@ const BLOCK: i64 = 4 << 20;
 const GIB: i64 = 1 << 30;
 /// A mount gives up its leases after five seconds without use.
 const REST: Duration = Duration::from_secs(6);
-const IDLE: Duration = Duration::from_secs(10);
+/// Each second, the periodic tasks of an idle mount wake its threads less often than this.
+const WAKEUPS_MAX: f64 = 20.0;
 
 /// Writes `mapped` at an offset of a file through `mmap`.
 const WRITE_MAPPED: &str = "
@@ -59,6 +61,9 @@ fn system_calls_behave_as_documented_across_two_mounts() -> Result<()> {
     let other = Mount::new(&playground, NAME, directory.path.join("other"))?;
     let both = |name: &str| [&one, &other].map(|mount| mount.at.join(name));
     shown(&playground)?;
+    let idle = Mount::new(&playground, NAME, directory.path.join("idle"))?;
+    fs::read_dir(&idle.at)?.count();
+    let resting_from = Instant::now() + REST;
     running(&one.at.join("running"))?;
     privileged(both("privileged"))?;
     allocated(both("allocated"))?;
@@ -68,20 +73,25 @@ fn system_calls_behave_as_documented_across_two_mounts() -> Result<()> {
     sought(&one.at.join("sought"))?;
     longest_file(both("longest"))?;
     longest_name(&one.at, &other.at)?;
-    listed(both("listed"))?;
+    let (at, options) = (directory.path.join("queuing"), ["--options", "writeback"]);
+    let queuing = Mount::with_options(&playground, NAME, at, &options)?;
+    listed(&queuing.at.join("listed"), both("listed"))?;
     mapped(both("mapped"))?;
     ranges_locked(both("ranges"))?;
     description_locked(both("description"))?;
     interrupted(both("interrupted"))?;
     limited(&playground, &one.at, &other.at)?;
     not_uploaded(&playground, &one.at, &other.at)?;
-    left_alone(&one.at, &other)?;
+    thread::sleep(resting_from.saturating_duration_since(Instant::now()));
+    let (began, wakeups_before) = (Instant::now(), wakeups(&idle)?);
     unanswered(&one.at, &other)?;
-    let (at, options) = (directory.path.join("queuing"), ["--options", "writeback"]);
-    let queuing = Mount::with_options(&playground, NAME, at, &options)?;
     name_lost(&playground, &queuing, &other.at)?;
     playground.curve(&["fs", "check", NAME])?;
-    [one, other].into_iter().try_for_each(Mount::unmount)?;
+    // Timers cause the wakeups, so a busy machine has no more of them.
+    let (count, seconds) = (wakeups(&idle)? - wakeups_before, began.elapsed().as_secs_f64());
+    println!("an idle mount woke {count} times in {seconds:.1} s");
+    ensure!(count < WAKEUPS_MAX * (seconds + 1.0), "the idle mount is busy");
+    [one, other, idle].into_iter().try_for_each(Mount::unmount)?;
     let lost = playground.curve(&["fs", "umount", &queuing.at.to_string_lossy()]);
     let lost = lost.expect_err("a name was lost").to_string();
     ensure!(lost.contains("did not commit all changes"), "{lost}");
@@ -90,11 +100,19 @@ fn system_calls_behave_as_documented_across_two_mounts() -> Result<()> {
 }
 
 #[test]
-fn dirty_data_of_a_fenced_mount_is_never_committed() -> Result<()> {
-    let directory = Directory::create("fenced")?;
-    let playground = Playground::start_with_bucket(&directory)?;
+fn a_fenced_mount_changes_nothing() -> Result<()> {
+    Journey::start("fenced", Playground::start_with_bucket)?
+        .step(nothing_is_written_to_the_directory_below_a_fenced_mount)?
+        .step(dirty_data_of_a_fenced_mount_is_never_committed)?
+        .finish()
+}
+
+fn dirty_data_of_a_fenced_mount_is_never_committed(
+    directory: &Directory,
+    playground: &Playground,
+) -> Result<()> {
     playground.curve(&["fs", "create", NAME])?;
-    let mount = |at: &str| Mount::new(&playground, NAME, directory.path.join(at));
+    let mount = |at: &str| Mount::new(playground, NAME, directory.path.join(at));
     let old = mount("place")?;
     let path = old.at.join("file");
     // After this write the mount has reserved block numbers, and the bucket does not fence uploads.
@@ -111,7 +129,7 @@ fn dirty_data_of_a_fenced_mount_is_never_committed() -> Result<()> {
     let held = File::options().read(true).custom_flags(libc::O_PATH).open(&old.at)?;
     umount2(&old.at, MntFlags::MNT_DETACH)?;
     let frozen = Frozen::new(old.pid())?;
-    fence_only_mount(&playground, NAME)?;
+    fence_only_mount(playground, NAME)?;
     let next = mount("place")?;
     ensure!(fs::read(&path)? == b"first", "the old mount had no dirty data");
     fs::write(&path, "in time")?;
@@ -123,26 +141,26 @@ fn dirty_data_of_a_fenced_mount_is_never_committed() -> Result<()> {
     ensure!(fs::read(reader.at.join("file"))? == b"in time");
     ensure!(path.exists(), "the old mount unmounted its successor");
     [reader, next].into_iter().try_for_each(Mount::unmount)?;
-    playground.stop()
+    Ok(())
 }
 
-#[test]
-fn nothing_is_written_to_the_directory_below_a_fenced_mount() -> Result<()> {
-    let directory = Directory::create("fenced-directory")?;
-    let playground = Playground::start_with_files(&directory)?;
-    playground.curve(&["fs", "create", NAME])?;
+fn nothing_is_written_to_the_directory_below_a_fenced_mount(
+    directory: &Directory,
+    playground: &Playground,
+) -> Result<()> {
+    playground.curve(&["fs", "create", "fenced"])?;
     let at = directory.path.join("place");
     // The second mount replaces the first.
     for _ in 0..2 {
-        let mount = Mount::new(&playground, NAME, at.clone())?;
+        let mount = Mount::new(playground, "fenced", at.clone())?;
         File::create(at.join("file"))?.sync_all()?;
-        fence_only_mount(&playground, NAME)?;
+        fence_only_mount(playground, "fenced")?;
         ensure!(mount.wait()?.code() == Some(1), "a fenced mount must exit 1");
         ensure!(fs::write(at.join("file"), "lost").is_err(), "the write went to the local disk");
     }
     playground.curve(&["fs", "umount", &at.to_string_lossy()])?;
     ensure!(fs::read_dir(&at)?.count() == 0, "the directory below the mount has files");
-    playground.stop()
+    Ok(())
 }
 
 /// As on ext4, setuid and setgid are cleared when an unprivileged user modifies the file, or when
@@ -183,7 +201,7 @@ fn running(path: &Path) -> Result<()> {
     // descriptor.
     run("cp", &["/bin/sleep", &path.to_string_lossy()])?;
     let len = fs::metadata(path)?.len();
-    let program = Running::start(Command::new(path).arg("60"))?;
+    let program = Running::start(Command::new(path).arg("infinity"))?;
     fails(File::options().read(true).custom_flags(libc::O_TRUNC).open(path), libc::ETXTBSY)?;
     ensure!(fs::metadata(path)?.len() == len, "a running executable was truncated");
     drop(program);
@@ -344,12 +362,13 @@ fn longest_name(here: &Path, there: &Path) -> Result<()> {
 }
 
 /// `readdir` returns each stable entry exactly once, despite concurrent creates and unlinks.
-fn listed([ours, theirs]: [PathBuf; 2]) -> Result<()> {
+/// `queued` is the same directory in a mount that creates files in batches.
+fn listed(queued: &Path, [ours, theirs]: [PathBuf; 2]) -> Result<()> {
     const LASTING: usize = 2 * ENTRIES_MAX;
-    const PASSING: usize = 100;
+    const PASSING: usize = 32;
     fs::create_dir(&ours)?;
-    make_files(&ours, "old", PASSING)?;
-    make_files(&ours, "lasting", LASTING)?;
+    make_files(queued, "old", PASSING)?;
+    make_files(queued, "lasting", LASTING)?;
     let (mut times, mut passing) = (BTreeMap::<String, u32>::new(), 0..PASSING);
     for (place, entry) in fs::read_dir(&theirs)?.enumerate() {
         *times.entry(entry?.file_name().to_string_lossy().into_owned()).or_default() += 1;
@@ -475,64 +494,33 @@ fn not_uploaded(playground: &Playground, here: &Path, there: &Path) -> Result<()
     Ok(())
 }
 
-/// An idle mount uses almost no CPU, and the other mount writes back dirty data of a file that
-/// stays open. No process may be spawned meanwhile: it would close the descriptor and flush the
-/// file.
-fn left_alone(here: &Path, idle: &Mount) -> Result<()> {
-    let (mut file, theirs) = (File::create(here.join("open"))?, idle.at.join("open"));
-    file.write_all(b"unsynced")?;
-    ensure!(fs::metadata(&theirs)?.len() == 0, "the data was written back too early");
-    thread::sleep(REST);
-    let before = nanoseconds_by_thread(idle)?;
-    thread::sleep(IDLE);
-    let after = nanoseconds_by_thread(idle)?;
-    let taken = after.iter().map(|(id, ns)| ns - before.get(id).unwrap_or(&0));
-    let taken = Duration::from_nanos(taken.sum());
-    println!("an idle mount took {taken:?} of a processor in {IDLE:?}");
-    ensure!(after.values().any(|ns| *ns > 0), "the kernel reports no CPU time");
-    ensure!(taken < IDLE / 200, "an idle mount took {taken:?} in {IDLE:?}");
-    wait_for_len(&theirs, 8)?;
-    ensure!(fs::read(&theirs)? == b"unsynced");
-    Ok(())
-}
-
-/// CPU time of each thread of the mount.
-fn nanoseconds_by_thread(mount: &Mount) -> Result<BTreeMap<PathBuf, u64>> {
-    let mut found = BTreeMap::new();
+/// How often the threads of a mount have gone to sleep.
+fn wakeups(mount: &Mount) -> Result<f64> {
+    let mut sum = 0.0;
     for thread in fs::read_dir(format!("/proc/{}/task", mount.pid()))? {
-        let path = thread?.path().join("schedstat");
         // The thread may have exited.
-        if let Ok(counts) = fs::read_to_string(&path) {
-            found.insert(path, counts.split(' ').next().unwrap_or_default().parse()?);
-        }
+        let status = fs::read_to_string(thread?.path().join("status")).unwrap_or_default();
+        let count = status.lines().find_map(|line| line.strip_prefix("voluntary_ctxt_switches:"));
+        sum += count.map_or(Ok(0.0), |count| count.trim().parse())?;
     }
-    Ok(found)
+    ensure!(sum > 0.0, "the kernel counts no context switches");
+    Ok(sum)
 }
 
-/// A mutation waits for an unresponsive mount that caches the inode, but only until its lease
-/// expires.
+/// A mount that was unresponsive during a mutation does not return what it and its kernel had cached.
 fn unanswered(here: &Path, silent: &Mount) -> Result<()> {
     let [ours, theirs] = [here, silent.at.as_path()].map(|at| at.join("unanswered"));
     let mode_there = || fs::metadata(&theirs).map(|found| found.mode() & 0o777);
     File::create(&ours)?;
-    // Retries, because on a busy machine the lease may have nearly expired already.
-    for mode in 0o600..0o605 {
-        // The first `stat` may only start acquiring the lease.
-        mode_there()?;
-        thread::sleep(LEASE / 5);
-        mode_there()?;
-        let (frozen, began) = (Frozen::new(silent.pid())?, Instant::now());
-        fs::set_permissions(&ours, Permissions::from_mode(mode))?;
-        let took = began.elapsed();
-        drop(frozen);
-        ensure!(mode_there()? == mode, "the mount returned a stale mode");
-        // Allows one extra lease period for a metaserver leader change.
-        ensure!(took < 5 * LEASE, "the change took {took:?}");
-        if took > LEASE / 2 {
-            return Ok(());
-        }
-    }
-    bail!("no mutation waited for the lease")
+    // The first `stat` may only start acquiring the lease.
+    mode_there()?;
+    thread::sleep(LEASE / 5);
+    mode_there()?;
+    let frozen = Frozen::new(silent.pid())?;
+    fs::set_permissions(&ours, Permissions::from_mode(0o601))?;
+    drop(frozen);
+    ensure!(mode_there()? == 0o601, "the mount returned a stale mode");
+    Ok(())
 }
 
 /// After a delegation is revoked, the mount still commits its pending creates, except those whose

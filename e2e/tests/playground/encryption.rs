@@ -5,13 +5,14 @@ use std::io::BufRead;
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::path::Path;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use curve_client::{BlockDevice, Volume};
 use curve_e2e::load::{Load, attach, open, verify};
 use curve_e2e::mount::Mount;
 use curve_e2e::playground::{Directory, Playground, run};
+use curve_e2e::wait;
 use nix::sched::{CloneFlags, unshare};
 use nix::sys::socket::{self, AddressFamily, MsgFlags, SockFlag, SockProtocol, SockType, sockopt};
 use tokio::task::block_in_place;
@@ -81,11 +82,13 @@ fn encryption_hides_data_from_the_network_and_is_switched_under_load() -> Result
     run("ip", &["link", "set", "lo", "up"])?;
     let directory = Directory::create("encryption")?;
     let playground =
-        Playground::start(&directory, &["--device-size", "1Gi", "--metaservers", "3"])?;
+        Playground::start(&directory, &["--device-size", "256Mi", "--metaservers", "3"])?;
     let said = playground.curve(&["encryption", "show"])?;
     ensure!(said.starts_with("encryption required"), "a new cluster says {said}");
     playground.curve(&["encryption", "disable"])?;
-    playground.curve(&["volume", "create", "data", "--size", "256Mi"])?;
+    // Each search for plain text creates a volume.
+    playground.curve(&["pool", "set-overcommit", "default", "1000"])?;
+    playground.curve(&["volume", "create", "data", "--size", "32Mi"])?;
     playground.curve(&["volume", "create", "marked", "--size", "4Mi"])?;
     playground.curve(&["fs", "create", "shared"])?;
     let mount = Mount::new(&playground, "shared", directory.path.join("mnt"))?;
@@ -126,7 +129,7 @@ async fn switch(playground: &Playground, mount: &Path) -> Result<()> {
     tokio::time::sleep(Duration::from_secs(6)).await;
     load.progress(20).await?;
     let ledger = load.finish().await?;
-    wait_until_plain(visible, 200).await?;
+    wait_until_plain(visible, 10_000).await?;
     verify(&data, &ledger).await?;
     let content = std::fs::read(mount.join("marker-name-1"))?;
     ensure!(content.len() == 128 << 10 && content.starts_with(MARKERS[1].as_bytes()));
@@ -137,7 +140,8 @@ async fn wait_until_plain(
     visible: impl AsyncFn(u32) -> Result<BTreeSet<&'static str>>,
     first_round: u32,
 ) -> Result<()> {
-    for round in first_round..first_round + 30 {
+    let began = Instant::now();
+    for round in (first_round..).take_while(|_| began.elapsed() < wait::deadline()) {
         if visible(round).await? == MARKERS.into() {
             return Ok(());
         }

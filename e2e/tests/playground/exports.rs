@@ -1,16 +1,16 @@
 //! Exports of a directory as plain objects.
 
 use std::path::Path;
-use std::time::Duration;
 
 use anyhow::Result;
 use curve_e2e::length::is_long;
 use curve_e2e::mount::Mount;
 use curve_e2e::playground::{Directory, Playground};
+use curve_e2e::s3_gate;
 use curve_e2e::s3_server::{KEYS, S3Server};
-use xtask::slow_s3::SlowS3;
 
 const ADDRESS: &str = "127.0.0.1:19330";
+const GATE: &str = "127.0.0.1:19331";
 
 /// `exported FILTER ARGS…` runs an export and checks its counts.
 const FUNCTIONS: &str = r#"
@@ -21,7 +21,7 @@ const FUNCTIONS: &str = r#"
 const EXPORT: &str = r#"
     put out/run/foreign kept
     mkdir -p a/v; $CURVE fs quota data /v --size 1Gi; mkdir -p a/v/run/{d,many}; cd a/v/run
-    head -c 20M /dev/urandom >d/big; truncate -s 9M sparse; echo end >>sparse; touch empty $'\xff'
+    head -c 9M /dev/urandom >d/big; truncate -s 9M sparse; echo end >>sparse; touch empty $'\xff'
     echo odd >'a +%&<é?# '; ln -s d/big link; for n in $(seq 300); do echo $n >many/$n; done; cd -
     refused 'the directory is missing' $CURVE fs export data $OUT
     refused 'NoSuchBucket' $CURVE fs export data /v/run --bucket typo --endpoint $ENDPOINT
@@ -50,14 +50,14 @@ const EXPORT: &str = r#"
 
 /// The first export is killed once the server has some parts.
 const RESUME: &str = r#"
-    mkdir a/v/large; head -c 72M /dev/urandom >a/v/large/file
+    mkdir a/v/large; head -c 17M /dev/urandom >a/v/large/file
     LARGE="data /v/large --bucket out --endpoint $PROXY --prefix large"
-    $CURVE fs export $LARGE & export=$!
+    echo partNumber=3 >hold; $CURVE fs export $LARGE & export=$!
     has_parts() {
         id=$(s3 'out?uploads=' | grep -oP '(?<=<UploadId>)[^<]+')
         s3 "out/large/file?uploadId=$id" | grep -q '<Part>'
     }
-    soon has_parts; kill -9 $export; refused 404 s3 out/large/file
+    soon has_parts; kill -9 $export; refused 404 s3 out/large/file; rm hold
     holds '.uploaded_files == 1 and .uploaded_bytes < .bytes' fs export $LARGE
     s3 out/large/file | cmp - a/v/large/file; test -z "$(s3 'out?uploads=' | grep '<UploadId>')"
     holds '.snapshots | all(.name | startswith("export-") | not)' fs snapshot list data
@@ -67,10 +67,9 @@ const RESUME: &str = r#"
 /// Runs first, while the file system has no policy, and so no other background jobs.
 const ABANDON: &str = r#"
     has_snapshot() { holds '.snapshots | length > 0' fs snapshot list data; }
-    mkdir a/first; touch a/first/{1..100}
+    mkdir a/first; touch a/first/file; echo PUT >hold
     $CURVE fs export data /first --bucket out --endpoint $PROXY --prefix abandoned & export=$!
-    soon has_snapshot; kill -9 $export
-    for _ in $(seq 300); do has_snapshot || break; sleep 1; done; if has_snapshot; then false; fi
+    soon has_snapshot; kill -9 $export; soon holds '.snapshots == []' fs snapshot list data
 "#;
 
 fn export(name: &str, start: fn(&Path, &str, [&str; 2]) -> Result<S3Server>) -> Result<()> {
@@ -79,9 +78,8 @@ fn export(name: &str, start: fn(&Path, &str, [&str; 2]) -> Result<S3Server>) -> 
     let playground = Playground::start_with_files(&directory)?;
     playground.curve(&["fs", "create", "data"])?;
     let mount = Mount::new(&playground, "data", directory.path.join("a"))?;
-    // Its narrow link delays the answers to the parts.
-    let proxy = SlowS3::start(&server.address, Duration::ZERO, 1 << 10)?;
-    let prelude = format!("{}PROXY={}{FUNCTIONS}", server.shell(), proxy.endpoint);
+    s3_gate::start(GATE, &server.address, directory.path.join("hold"))?;
+    let prelude = format!("{}PROXY=http://{GATE}{FUNCTIONS}", server.shell());
     directory.bash(&[&prelude, "soon s3 out -X PUT"].concat())?;
     for script in is_long().then_some(ABANDON).into_iter().chain([EXPORT, RESUME]) {
         directory.bash(&[&prelude, script].concat())?;

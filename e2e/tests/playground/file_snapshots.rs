@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Instant;
 
 use anyhow::{Result, ensure};
+use curve_e2e::journey::Journey;
 use curve_e2e::length::short_or_long;
 use curve_e2e::mount::Mount;
 use curve_e2e::node::Node;
@@ -150,11 +151,19 @@ fn a_snapshot_stays_the_same_until_it_is_deleted_and_its_clone_outlives_it() -> 
 }
 
 #[test]
-fn an_agent_serves_a_snapshot_beside_the_current_files_across_a_crash() -> Result<()> {
-    let directory = Directory::create("agent-snapshot")?;
-    let playground = Playground::start_with_files(&directory)?;
+fn snapshots_are_mounted_beside_their_file_system() -> Result<()> {
+    Journey::start("snapshot-mounts", Playground::start_with_files)?
+        .step(a_snapshot_that_is_remounted_for_writing_gets_no_delegation_of_the_current_files)?
+        .step(an_agent_serves_a_snapshot_beside_the_current_files_across_a_crash)?
+        .finish()
+}
+
+fn an_agent_serves_a_snapshot_beside_the_current_files_across_a_crash(
+    directory: &Directory,
+    playground: &Playground,
+) -> Result<()> {
     directory.bash("$CURVE fs create shared; $CURVE volume create data --size 16Mi")?;
-    let node = Node::create(&directory)?;
+    let node = Node::create(directory)?;
     let (mut holder, mut agent) = (node.start_holder()?, node.start_agent()?);
     playground.curve(&["volume", "attach", "data", "--state-dir", &node.at("")])?;
     let current = node.mount("current")?.join("file");
@@ -171,7 +180,7 @@ fn an_agent_serves_a_snapshot_beside_the_current_files_across_a_crash() -> Resul
     playground.curve(&["volume", "detach", "data", "--state-dir", &node.at("")])?;
     agent.end(Signal::SIGTERM)?;
     holder.end(Signal::SIGTERM)?;
-    playground.stop()
+    Ok(())
 }
 
 #[test]
@@ -263,20 +272,19 @@ fn with_longest_pause<T>(path: &Path, work: impl FnOnce() -> Result<T>) -> Resul
     })
 }
 
-#[test]
-fn a_snapshot_that_is_remounted_for_writing_gets_no_delegation_of_the_current_files() -> Result<()>
-{
-    let directory = Directory::create("snapshot-remount")?;
-    let playground = Playground::start_with_files(&directory)?;
+fn a_snapshot_that_is_remounted_for_writing_gets_no_delegation_of_the_current_files(
+    directory: &Directory,
+    playground: &Playground,
+) -> Result<()> {
     directory.bash("$CURVE fs create data")?;
-    let mount = Mount::new(&playground, "data", directory.path.join("a"))?;
+    let mount = Mount::new(playground, "data", directory.path.join("a"))?;
     directory.bash("mkdir a/d; touch a/d/x; $CURVE fs snapshot create data@one")?;
     let (at, options) = (directory.path.join("one"), ["--options", "writeback"]);
-    let snapshot = Mount::with_options(&playground, "data@one", at, &options)?;
+    let snapshot = Mount::with_options(playground, "data@one", at, &options)?;
     directory.bash(
         "mount -i -o remount,rw one; ls one/d
         refused 'Read-only' rm one/d/x; refused 'Read-only' mv one/d/x one/d/y; test -e a/d/x",
     )?;
     [snapshot, mount].into_iter().try_for_each(Mount::unmount)?;
-    playground.stop()
+    Ok(())
 }

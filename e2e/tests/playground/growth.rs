@@ -36,8 +36,7 @@ async fn devices_grow_at_level_3_where_there_is_room_and_keep_their_replicas() -
     let args = ["--mds", "1", "--device-size", "256Mi", "--log-device-size", "8Mi"];
     let playground =
         Playground::start(&directory, &[&args[..], &["--feature-level", "2"]].concat())?;
-    directory
-        .bash("$CURVE pool set-overcommit default 200; $CURVE volume create data --size 256Mi")?;
+    directory.bash("$CURVE volume create data --size 32Mi")?;
     let volume = open(&playground).await?;
     let mut load = Load::start(&volume, Arc::default(), false);
     load.progress(50).await?;

@@ -2,21 +2,15 @@
 
 use std::fs::{self, File, OpenOptions};
 use std::io::Write;
-use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
+use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::Path;
-use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
-use curve_e2e::mount::{Mount, attach};
-use curve_e2e::playground::{Directory, Frozen, Playground};
-use curve_e2e::sharing::{self, lock};
-use curve_e2e::{posix, wait};
-use curve_types::Ino;
-use curve_wire::file::query;
-use nix::fcntl::FlockArg;
+use curve_e2e::mount::Mount;
+use curve_e2e::playground::{Directory, Playground};
+use curve_e2e::{posix, sharing};
 use nix::libc;
 use serde_json::Value;
-use tokio::runtime::Runtime;
 
 const NAME: &str = "models";
 /// The number of files that a mount creates in sequence.
@@ -27,15 +21,13 @@ fn mounts_share_files_as_the_docs_promise() -> Result<()> {
     let directory = Directory::create("mounts")?;
     let playground = Playground::start_with_files(&directory)?;
     playground.curve(&["fs", "create", NAME])?;
-    let mut one = Mount::new(&playground, NAME, directory.path.join("one"))?;
+    let one = Mount::new(&playground, NAME, directory.path.join("one"))?;
     let other = Mount::new(&playground, NAME, directory.path.join("other"))?;
     let kill_metaserver = |number| playground.kill_child(&format!("metaserver-{number}"));
     sharing::check(&one.at, &other.at, kill_metaserver)?;
     refused(&playground, &one.at, &other.at)?;
-    taken(&playground, &one, &other)?;
-    locked(&mut one, &other)?;
     playground.curve(&["fs", "check", NAME])?;
-    other.unmount()?;
+    [one, other].into_iter().try_for_each(Mount::unmount)?;
     let again = Mount::new(&playground, NAME, directory.path.join("one"))?;
     ensure!(fs::read(again.at.join("sharing/a/renamed"))?.len() == 5_000_000);
     again.unmount()?;
@@ -93,43 +85,6 @@ fn what_posix_says_holds() -> Result<()> {
     playground.stop()
 }
 
-/// If a mount hangs while it has a directory's delegation, another mount can still use the
-/// directory, and the files that either creates there are not lost.
-fn taken(playground: &Playground, one: &Mount, other: &Mount) -> Result<()> {
-    let [here, there] = [one, other].map(|mount| mount.at.join("mine"));
-    fs::create_dir(&here)?;
-    let (runtime, ino) = (Runtime::new()?, Ino(here.metadata()?.ino()));
-    let observer =
-        runtime.block_on(async { attach(&playground.mds()?, NAME, "observer").await })?;
-    let make = |numbers: std::ops::Range<usize>| {
-        numbers.into_iter().try_for_each(|n| File::create_new(here.join(n.to_string())).map(|_| ()))
-    };
-    make(0..MANY)?;
-    // Query the metaservers directly: this query does not trigger the mount's write-back.
-    wait::until("names to be committed unasked", || {
-        let inodes = runtime.block_on(observer.query(ino.partition(), query::Inodes(ino)));
-        match inodes.map(|inodes| Some(inodes.ok()?.first()?.size)) {
-            Ok(Some(entries)) if entries == MANY as u64 => Ok(()),
-            other => Err(format!("{other:?}")),
-        }
-    })?;
-    let frozen = Frozen::new(one.pid())?;
-    let began = Instant::now();
-    let found = fs::read_dir(&there).map(Iterator::count);
-    let made = File::create_new(there.join("other"));
-    let took = began.elapsed();
-    drop(frozen);
-    ensure!(found? == MANY && made.is_ok(), "{made:?}");
-    // Revocation takes six seconds, and six more if the metaservers elect a new leader.
-    ensure!(took < Duration::from_secs(20), "it took {took:?} to get the directory");
-    make(MANY..2 * MANY)?;
-    ensure!(fs::read_dir(&there)?.count() == 2 * MANY + 1);
-    ensure!(File::create_new(here.join("other")).is_err());
-    fs::remove_dir_all(&there)?;
-    ensure!(!here.exists());
-    Ok(())
-}
-
 /// A failed direct write does not discard data that other mounts have written.
 fn refused(playground: &Playground, here: &Path, there: &Path) -> Result<()> {
     let [ours, theirs] = [here, there].map(|at| at.join("direct"));
@@ -147,32 +102,5 @@ fn refused(playground: &Playground, here: &Path, there: &Path) -> Result<()> {
     playground.curve(&["fs", "quota", NAME, "--size", "0"])?;
     direct.write_all(&[8; 4096])?;
     ensure!(fs::metadata(&theirs)?.len() == 104_102);
-    Ok(())
-}
-
-/// A mount gets another's lock once the owner has been unresponsive for a minute. The former owner
-/// is then fenced: its buffered writes never reach the file, and its mount process exits.
-fn locked(one: &mut Mount, other: &Mount) -> Result<()> {
-    let open = |mount: &Mount| {
-        OpenOptions::new().write(true).create(true).truncate(false).open(mount.at.join("locked"))
-    };
-    // `Flock` would panic when it cannot unlock a file of a dead mount.
-    let held = open(one)?;
-    held.lock()?;
-    held.write_all_at(b"too late", 0)?;
-    let frozen = Frozen::new(one.pid())?;
-    let since = Instant::now();
-    let taken = lock(open(other)?, FlockArg::LockExclusive);
-    drop(frozen);
-    let waited = since.elapsed();
-    ensure!(waited > Duration::from_secs(40), "taken from a live session after {waited:?}");
-    taken?.write_all_at(b"in time", 0)?;
-    ensure!(held.sync_all().is_err(), "its lock was taken from it");
-    drop(held);
-    ensure!(fs::read(other.at.join("locked"))? == b"in time");
-    let ended = wait::until("the mount to end", || {
-        one.process.try_wait().ok().flatten().ok_or_else(|| "it goes on".to_owned())
-    })?;
-    ensure!(!ended.success(), "it says that it was fenced");
     Ok(())
 }

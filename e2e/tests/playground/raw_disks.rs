@@ -17,7 +17,7 @@ impl Loop {
     /// Creates the device, and a link to it at `name` in the playground's directory.
     fn linked(directory: &Directory, name: &str, sector: &str) -> Result<Self> {
         let file = directory.path.join(name.replace('/', "-"));
-        File::create(&file)?.set_len(512 << 20)?;
+        File::create(&file)?.set_len(256 << 20)?;
         let file = file.to_str().context("a UTF-8 path")?;
         let shown = run("losetup", &["--find", "--show", "--sector-size", sector, file])?;
         let device = Self(shown.trim().to_owned());
@@ -48,9 +48,9 @@ async fn a_cluster_runs_on_raw_disks_and_they_are_erased_afterwards() -> Result<
         Loop::linked(&directory, "chunkserver-1/log", "4096")?,
     ];
     let _mds = Loop::linked(&directory, "mds-0/device", "4096")?;
-    let args = ["--mds", "1", "--device-size", "0.5Gi", "--log-device-size", "16 MiB"];
+    let args = ["--mds", "1", "--device-size", "0.25Gi", "--log-device-size", "16 MiB"];
     let playground = Playground::start(&directory, &args)?;
-    playground.curve(&["volume", "create", "data", "--size", "0.251Gi"])?;
+    playground.curve(&["volume", "create", "data", "--size", "0.031Gi"])?;
     let ledger: Arc<Ledger> = Arc::default();
     let volume = open(&playground).await?;
     let mut load = Load::start(&volume, ledger.clone(), false);

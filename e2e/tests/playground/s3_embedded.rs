@@ -7,6 +7,7 @@ use std::os::unix::fs::PermissionsExt;
 use anyhow::{Result, ensure};
 use curve_e2e::mount::Mount;
 use curve_e2e::playground::{Directory, Playground};
+use curve_e2e::random::noise;
 
 const NAME: &str = "models";
 
@@ -26,7 +27,7 @@ fn files_outlast_the_death_of_the_playgrounds_s3_server() -> Result<()> {
 
     let one = Mount::new(&playground, NAME, directory.path.join("one"))?;
     let other = Mount::new(&playground, NAME, directory.path.join("other"))?;
-    let data: Vec<u8> = (0..50_000_001u32).map(|n| (n / 7) as u8).collect();
+    let data = noise(40_000_001)?;
     let mut file = File::create(one.at.join("file"))?;
     let (first, second) = data.split_at(data.len() / 2);
     file.write_all(first)?;

@@ -16,7 +16,7 @@ sleep 1; [ ! -e flushed ]
 #[test]
 fn cached_writes_survive_the_agent_and_a_flush_waits_for_the_volume() -> Result<()> {
     let directory = Directory::create("write-cache")?;
-    let playground = Playground::start_small(&directory)?;
+    let playground = Playground::start_with_volumes(&directory)?;
     playground.curve(&["volume", "create", "data", "--size", "16Mi"])?;
     let node = Node::create(&directory)?;
     let state = format!("--state-dir={}", node.at(""));
