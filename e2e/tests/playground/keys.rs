@@ -30,7 +30,7 @@ const FUNCTIONS: &str = r#"
 "#;
 
 const CREATE: &str = r#"
-    $CURVE volume create data --size 256Mi --encrypted; $CURVE volume create idle --size 4Mi --encrypted
+    $CURVE volume create data --size 32Mi --encrypted; $CURVE volume create idle --size 4Mi --encrypted
     $CURVE fs create shared --encrypted $S3; $CURVE fs create pooled --encrypted
     $CURVE volume backup idle $S3; $CURVE volume snapshot create idle@fixed
     $CURVE volume backup fixed=idle@fixed $S3; $CURVE volume backup orphan=idle@fixed $S3
@@ -161,7 +161,7 @@ const KUBERNETES_LOGIN: &str = r#"
 
 const ALL: [&str; 6] =
     ["mds-0", "mds-1", "mds-2", "chunkserver-0", "chunkserver-1", "metaserver-0"];
-const LAYOUT: [&str; 4] = ["--device-size", "1Gi", "--metaservers", "3"];
+const LAYOUT: [&str; 4] = ["--device-size", "256Mi", "--metaservers", "3"];
 
 struct Site {
     directory: Directory,
