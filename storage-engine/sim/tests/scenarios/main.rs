@@ -12,6 +12,7 @@ mod file_space;
 mod local_volumes;
 mod metaserver;
 mod mount;
+mod mount_timers;
 mod namespace;
 mod near_reads;
 mod new_and_drained_disks;
