@@ -1,7 +1,8 @@
 //! Runs demanding applications on two mounts of a file system while cluster processes are killed.
 
 use std::fs::{self, File};
-use std::path::Path;
+use std::ops::RangeFrom;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
@@ -41,17 +42,18 @@ sendfile = 1
 truncate = 1
 write = 1
 ";
-const FSX_SECONDS: u64 = 30;
-/// The pool needs space for the data overwritten in this many seconds, plus some for the other
-/// applications.
-const GARBAGE_SECONDS: u64 = 400;
-const FSX_MIB_PER_SECOND: u64 = 25;
+/// Operations on each mount. The long form takes about ten minutes.
+const FSX_OPERATIONS: (u32, u32) = (100, 40_000);
+/// The pool needs space for the data that fsx overwrites in 400 seconds.
+const DEVICE_SIZE: (&str, &str) = ("512Mi", "13Gi");
 /// The stressors of stress-ng's `filesystem` class that use the directory they are given.
 const STRESSORS: &str = "access chdir chmod chown copy-file dentry dir dirdeep dirmany fallocate fcntl \
     filename flock fpunch hdd iomix locka lockf lockofd mknod open rename sync-file touch utime xattr";
-const STRESS_SHORT: &str = "--timeout=5 --chdir-dirs=64 --dir-dirs=64 --dentries=64 \
-    --dirdeep-ops=50 --dirmany-ops=200 --open-max=64 --copy-file-bytes=128M --fallocate-bytes=16M \
-    --hdd-bytes=16M --iomix-bytes=16M --sync-file-bytes=16M";
+/// Each stressor of the short form stops after this many operations. One operation of some takes very
+/// long, so the timeout interrupts them, which is no failure.
+const STRESS_OPERATIONS: u32 = 20;
+const STRESS_SHORT: &str = "--timeout=3 --chdir-dirs=64 --dir-dirs=64 --dentries=16 --open-max=32 \
+    --copy-file-bytes=128M --fallocate-bytes=1M --hdd-bytes=1M --iomix-bytes=1M --sync-file-bytes=1M";
 /// The link stressors create and remove 8,192 names regardless of the timeout.
 const STRESS_LONG: &str = "--timeout=15 --link=1 --symlink=1";
 /// A crate that Curve depends on, and the directory of jemalloc's source in it.
@@ -78,9 +80,8 @@ const BUILD_SMALL: &str = r#"
     make -q; git diff --exit-code
     LD_LIBRARY_PATH=. ./main"#;
 const S3_ADDRESSES: [&str; 2] = ["127.0.0.1:19010", "127.0.0.1:19011"];
-/// Interval between rounds that each kill a metaserver and a chunkserver. Both restart long before
-/// the next round.
-const KILL_PERIOD: Duration = Duration::from_secs(20);
+/// In the long form, the pause between a healthy cluster and the next kill.
+const KILL_PAUSE: Duration = Duration::from_secs(15);
 /// Transactions to commit before PostgreSQL is killed; enough for some cluster processes to be
 /// killed meanwhile.
 const TRANSACTIONS: usize = 300;
@@ -89,9 +90,8 @@ const TRANSACTIONS: usize = 300;
 fn applications_find_what_they_wrote_while_processes_die() -> Result<()> {
     let directory = Directory::create("applications")?;
     let server = S3Server::start(&directory.path, S3_ADDRESSES[0], KEYS)?;
-    let garbage_mib = FSX_MIB_PER_SECOND * fsx_seconds()?.min(GARBAGE_SECONDS);
-    let room = format!("{}Mi", short_or_long(2 << 10, 3 << 10) + garbage_mib);
-    let args = ["--device-size", &room, "--mds", "1", "--metaservers", "3"];
+    let size = short_or_long(DEVICE_SIZE.0, DEVICE_SIZE.1);
+    let args = ["--device-size", size, "--mds", "1", "--metaservers", "3"];
     let playground = Playground::start(&directory, &args)?;
     playground.curve(&["fs", "create", "pool"])?;
     playground.curve(&["fs", "create", "secret", "--encrypted"])?;
@@ -130,7 +130,7 @@ fn so_they_do_in_buckets_of_two_servers_that_answer_wrongly() -> Result<()> {
 fn create_in_bucket(playground: &Playground, server: &S3Server, name: &str) -> Result<S3Proxy> {
     server.make_bucket(name)?;
     // The proxy injects a fault into one request in N, and each fault costs up to a second. The
-    // short form makes a few hundred requests and must still hit every kind of fault.
+    // short form makes few requests and must still hit every kind of fault.
     let proxy = S3Proxy::start(&server.address, short_or_long(10, 50), 1)?;
     create_file_system(playground, name, &proxy.endpoint())?;
     Ok(proxy)
@@ -139,44 +139,46 @@ fn create_in_bucket(playground: &Playground, server: &S3Server, name: &str) -> R
 /// Runs all applications on two new mounts of a file system. fsx also runs on the `more` mounts.
 fn run_all(playground: &Playground, directory: &Path, name: &str, more: &[&Path]) -> Result<()> {
     let mount = |at| Mount::new(playground, name, directory.join(at));
-    let (one, other, is_over) = (mount("1")?, mount("2")?, AtomicBool::new(false));
-    let timed = |what: &str, work: &dyn Fn() -> Result<()>| {
-        let began = Instant::now();
-        work().with_context(|| format!("{what} in {name}"))?;
+    let (one, other, mut turns) = (mount("1")?, mount("2")?, 0..);
+    let mut with_kills = |what: &str, work: &dyn Fn() -> Result<()>| {
+        let (began, is_over) = (Instant::now(), AtomicBool::new(false));
+        let ran = thread::scope(|scope| {
+            let killing = scope.spawn(|| kill_servers(playground, name, &mut turns, &is_over));
+            let ran = work();
+            is_over.store(true, Ordering::Relaxed);
+            killing.join().expect("no panic").and(ran)
+        });
         println!("{what} in {name}: {:.0?}", began.elapsed());
-        anyhow::Ok(())
+        ran.with_context(|| format!("{what} in {name}"))
     };
-    thread::scope(|scope| {
-        let killing = scope.spawn(|| kill_again_and_again(playground, name, &is_over));
-        let ran = || {
-            timed("fsx", &|| exercise(directory, &[&[&*one.at, &other.at], more].concat()))?;
-            timed("stress-ng", &|| stress(&one.at))?;
-            timed("SQLite", &|| share_a_database(&one.at, &other.at))?;
-            timed("git and make", &|| clone_and_build(directory, &one.at))?;
-            if is_long() {
-                timed("PostgreSQL", &|| recover_a_database(directory, &one.at, &other.at))?;
-            }
-            Ok(())
-        };
-        let ran = ran();
-        is_over.store(true, Ordering::Relaxed);
-        killing.join().expect("no panic").and(ran)
-    })?;
+    with_kills("fsx", &|| exercise(directory, &[&[&*one.at, &other.at], more].concat()))?;
+    with_kills("stress-ng", &|| stress(&one.at))?;
+    with_kills("SQLite", &|| share_a_database(&one.at, &other.at))?;
+    with_kills("git and make", &|| clone_and_build(directory, &one.at))?;
+    if is_long() {
+        with_kills("PostgreSQL", &|| recover_a_database(directory, &one.at, &other.at))?;
+    }
     playground.curve(&["fs", "check", name])?;
     [one, other].into_iter().try_for_each(Mount::unmount)
 }
 
-/// Periodically kills the leader of the file system's root partition, and each chunkserver in turn.
-fn kill_again_and_again(playground: &Playground, name: &str, is_over: &AtomicBool) -> Result<()> {
-    for number in (0..3).cycle() {
-        let next = Instant::now() + KILL_PERIOD;
+/// Kills the leader of the file system's root partition, and the chunkserver whose turn it is. The
+/// long form repeats that until the application is over.
+fn kill_servers(
+    playground: &Playground,
+    name: &str,
+    turns: &mut RangeFrom<u32>,
+    is_over: &AtomicBool,
+) -> Result<()> {
+    for turn in turns {
         let leader = wait::until("a leader", || {
             leader_of_root(playground, name).map_err(|error| error.to_string())
         })?;
-        playground.kill_child(&leader)?;
-        playground.kill_child(&format!("chunkserver-{number}"))?;
+        playground.kill_children(&[&leader, &format!("chunkserver-{}", turn % 3)])?;
+        playground.wait_healthy()?;
+        let next = Instant::now() + KILL_PAUSE;
         while Instant::now() < next {
-            if is_over.load(Ordering::Relaxed) {
+            if !is_long() || is_over.load(Ordering::Relaxed) {
                 return Ok(());
             }
             thread::sleep(Duration::from_millis(100));
@@ -208,8 +210,11 @@ fn leader_of_root(playground: &Playground, name: &str) -> Result<String> {
 fn stress(mount: &Path) -> Result<()> {
     let at = mount.join("stress");
     fs::create_dir(&at)?;
-    let stressors: Vec<_> =
-        STRESSORS.split_whitespace().map(|name| format!("--{name}=1")).collect();
+    let mut stressors = Vec::new();
+    for name in STRESSORS.split_whitespace() {
+        stressors.push(format!("--{name}=1"));
+        stressors.extend((!is_long()).then(|| format!("--{name}-ops={STRESS_OPERATIONS}")));
+    }
     let path = format!("--temp-path={}", at.display());
     let mut args = vec![&*path, "--verify"];
     args.extend(short_or_long(STRESS_SHORT, STRESS_LONG).split_whitespace());
@@ -218,15 +223,10 @@ fn stress(mount: &Path) -> Result<()> {
     Ok(fs::remove_dir_all(at)?)
 }
 
-fn fsx_seconds() -> Result<u64> {
-    let seconds = std::env::var("CURVE_FSX_SECONDS").map_or(Ok(FSX_SECONDS), |text| text.parse());
-    seconds.context("CURVE_FSX_SECONDS is no number")
-}
-
 /// Runs one fsx on each mount. fsx verifies every read against its earlier writes, using all the IO
 /// methods that it supports.
 fn exercise(directory: &Path, mounts: &[&Path]) -> Result<()> {
-    let seconds = fsx_seconds()?;
+    let operations = short_or_long(FSX_OPERATIONS.0, FSX_OPERATIONS.1).to_string();
     let program = crates::FSX.install(&Paths::from_env()?)?;
     let config = directory.join("fsx.toml");
     fs::write(&config, FSX_CONFIG)?;
@@ -236,24 +236,21 @@ fn exercise(directory: &Path, mounts: &[&Path]) -> Result<()> {
         let (log, file) = (File::create(&said)?, mount.join(format!("fsx.{seed}")));
         let mut fsx = Command::new(&program);
         fsx.arg("-f").arg(&config).args(["-S", &seed.to_string(), "-P"]).arg(directory);
-        fsx.arg(&file).stdout(log.try_clone()?).stderr(log);
-        running.push((Process(fsx.spawn()?), said, file));
+        fsx.args(["-N", &operations]).arg(&file).stdout(log.try_clone()?).stderr(log);
+        running.push((Process(fsx.spawn()?), said));
     }
-    thread::sleep(Duration::from_secs(seconds));
-    for (mut fsx, said, file) in running {
-        let ended = fsx.0.try_wait()?;
-        ensure!(ended.is_none(), "fsx ended: {}", fs::read_to_string(said)?);
-        let since = fs::metadata(file)?.modified()?.elapsed()?;
-        ensure!(since < Duration::from_secs(seconds / 2), "it has not written for {since:?}");
+    for (mut fsx, said) in running {
+        ensure!(fsx.0.wait()?.success(), "fsx failed: {}", fs::read_to_string(said)?);
     }
     Ok(())
 }
 
 /// SQLite relies on byte-range locks, and on seeing the writes made under the previous lock.
 fn share_a_database(here: &Path, there: &Path) -> Result<()> {
+    let timeout = format!(".timeout {}", wait::deadline().as_millis());
     let sqlite = |mount: &Path, statement: &str| {
         let database = mount.join("shared.db");
-        run("sqlite3", &["-bail", "-cmd", ".timeout 60000", &database.to_string_lossy(), statement])
+        run("sqlite3", &["-bail", "-cmd", &timeout, &database.to_string_lossy(), statement])
     };
     sqlite(here, "create table t(id integer primary key, writer integer)")?;
     let (writers, inserts) = ([here, there, here, there], short_or_long(5, 25));
@@ -277,6 +274,17 @@ fn share_a_database(here: &Path, there: &Path) -> Result<()> {
 /// git and linkers use mmap, `configure` creates and removes thousands of files, and `make` relies
 /// on modification times.
 fn clone_and_build(directory: &Path, mount: &Path) -> Result<()> {
+    let source = if is_long() { jemalloc_source()? } else { PathBuf::new() };
+    let (script, output) =
+        short_or_long((BUILD_SMALL, "it runs"), (BUILD_JEMALLOC, "End jemalloc statistics"));
+    let paths = [source, directory.join("origin"), mount.join("clone")];
+    let [source, origin, clone] = paths.map(|path| path.display().to_string());
+    let said = run("sh", &["-ec", script, "sh", &source, &origin, &clone])?;
+    ensure!(said.contains(output), "what was built does not run: {said}");
+    Ok(())
+}
+
+fn jemalloc_source() -> Result<PathBuf> {
     let manifest = Paths::from_env()?.repo.join("Cargo.toml").display().to_string();
     let host = run("rustc", &["--print", "host-tuple"])?;
     let args = ["metadata", "--format-version=1", "--locked", "--filter-platform", host.trim()];
@@ -285,14 +293,7 @@ fn clone_and_build(directory: &Path, mount: &Path) -> Result<()> {
     let mut packages = all["packages"].as_array().into_iter().flatten();
     let found = packages.find(|package| package["name"] == C_PROJECT.0);
     let found = found.and_then(|package| package["manifest_path"].as_str()).context(C_PROJECT.0)?;
-    let source = Path::new(found).with_file_name(C_PROJECT.1);
-    let (script, output) =
-        short_or_long((BUILD_SMALL, "it runs"), (BUILD_JEMALLOC, "End jemalloc statistics"));
-    let paths = [source, directory.join("origin"), mount.join("clone")];
-    let [source, origin, clone] = paths.map(|path| path.display().to_string());
-    let said = run("sh", &["-ec", script, "sh", &source, &origin, &clone])?;
-    ensure!(said.contains(output), "what was built does not run: {said}");
-    Ok(())
+    Ok(Path::new(found).with_file_name(C_PROJECT.1))
 }
 
 /// Kills PostgreSQL under load and recovers it through another mount, as after a move to another

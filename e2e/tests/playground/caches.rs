@@ -319,11 +319,14 @@ fn room_is_made(here: &Path, there: &Path) -> Result<()> {
     files[..2].iter_mut().try_for_each(|file| file.write_all(&vec![1; LEN as usize]))?;
     thread::sleep(Duration::from_millis(1100));
     files[2].write_all(b"x")?;
-    // The timeout is well below the age at which dirty data is written back anyway.
+    let began = Instant::now();
     wait::until("idle files to be uploaded", || {
         let lens = names.map(|name| fs::metadata(there.join(name)).map_or(0, |found| found.len()));
         if lens == [LEN, LEN, 1] { Ok(()) } else { Err(format!("{lens:?}")) }
-    })
+    })?;
+    // That is well below the age at which dirty data is written back anyway.
+    ensure!(began.elapsed() < Duration::from_secs(8), "the uploads took {:?}", began.elapsed());
+    Ok(())
 }
 
 /// The name, process id and metrics of each metaserver.

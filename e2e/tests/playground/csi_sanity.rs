@@ -3,12 +3,11 @@
 
 use std::collections::BTreeSet;
 use std::fs;
-use std::io::{BufRead, BufReader};
 use std::path::Path;
 use std::process::{Command, Stdio};
 
 use anyhow::{Context, Result, bail, ensure};
-use curve_e2e::playground::{self, Directory, Running};
+use curve_e2e::playground::{self, Directory, Playground, Running};
 use curve_e2e::wait;
 use curve_wire::pki::{Authority, Role};
 use serde_json::Value;
@@ -27,7 +26,7 @@ struct Stack {
     controller: Running,
     node: Running,
     agent: Running,
-    playground: Running,
+    playground: Playground,
     directory: Directory,
 }
 
@@ -36,7 +35,9 @@ impl Stack {
         let bin = playground::binaries()?;
         let directory = Directory::create("sanity")?;
         let dir = directory.path.clone();
-        let playground = start_playground(&bin, &dir)?;
+        let playground = Playground::start_with_files(&directory)?;
+        playground.curve(&["pool", "set-overcommit", "default", "1000"])?;
+        playground.curve(&["fs", "create", FILE_SYSTEM])?;
         let cluster = dir.join("playground");
         write_connection(&cluster, &dir.join("csi/curve/demo"), Role::Csi, "curve-csi")?;
         write_connection(&cluster, &dir.join("agent/curve/demo"), Role::Agent, NODE)?;
@@ -80,10 +81,10 @@ impl Stack {
 
     /// Every process must exit cleanly on SIGTERM and leave no mounts or devices behind.
     fn stop(mut self) -> Result<()> {
-        for process in [&mut self.controller, &mut self.node, &mut self.agent, &mut self.playground]
-        {
+        for process in [&mut self.controller, &mut self.node, &mut self.agent] {
             process.stop()?;
         }
+        self.playground.stop()?;
         let mounts = fs::read_to_string("/proc/self/mountinfo").context("read the mount table")?;
         let dir = self.directory.path.display().to_string();
         let left: Vec<&str> = mounts.lines().filter(|line| line.contains(&dir)).collect();
@@ -98,27 +99,6 @@ fn logged(binary: &Path, dir: &Path, name: &str) -> Result<Command> {
     let mut command = Command::new(binary);
     command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
     Ok(command)
-}
-
-fn start_playground(bin: &Path, dir: &Path) -> Result<Running> {
-    let mut command = logged(&bin.join("curve"), dir, "playground")?;
-    command.args(["playground", "start", "--mds", "1", "--chunkservers", "3"]);
-    command.args(["--metaservers", "3"]);
-    command.args(["--device-size", "1GiB", "--dir"]).arg(dir.join("playground"));
-    let (stdout, writer) = std::io::pipe().context("create a pipe")?;
-    let playground = Running::start(command.stdout(writer))?;
-    // The read ends when the playground exits only if no other writer is left.
-    drop(command);
-    let mut line = String::new();
-    BufReader::new(stdout).read_line(&mut line).context("read the playground's stdout")?;
-    let ready: Value =
-        serde_json::from_str(&line).with_context(|| format!("the playground said {line:?}"))?;
-    ensure!(ready["ready"] == true, "the playground is not ready: {line}");
-    let mut create = logged(&bin.join("curve"), dir, "create")?;
-    create.args(["fs", "create", FILE_SYSTEM]);
-    let status = create.env("CURVE_CONFIG", dir.join("playground/client.toml")).status()?;
-    ensure!(status.success(), "curve fs create: {status}");
-    Ok(playground)
 }
 
 /// Writes the contents of the operator's connection Secret: MDS addresses and a certificate for

@@ -197,7 +197,7 @@ impl Scene {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_backup_made_from_the_ranges_equals_the_snapshot() -> Result<()> {
-    let scene = Scene::start("csi-metadata", "1Gi").await?;
+    let scene = Scene::start("csi-metadata", "256Mi").await?;
     scene.curve("volume create data --size 520Mi --stripe-unit 64Ki")?;
     let backup = &mut Backup::new();
     let empty = scene.change("data@empty", &[]).await?;

@@ -64,7 +64,7 @@ const RESTORE: &str = r#"
     holds '.[0].series == "cold/copy"' backup create cold@named $S3
     refused 'has no quota' $CURVE backup restore named data/plain --overwrite $S3
     $CURVE fs quota data /plain --size 64Mi; exec 3>a/plain/old
-    $CURVE backup restore named data/plain --overwrite $S3; sleep 1; tree a/plain | diff -a expected -
+    $CURVE backup restore named data/plain --overwrite $S3; soon test -e a/plain/link; tree a/plain | diff -a expected -
     # A program that still writes to the replaced directory loses nothing.
     echo late >&3; exec 3>&-; grep -qx late a/plain.replaced-*/old
     holds '.bytes_max == 67108864' fs quota data /plain

@@ -73,7 +73,7 @@ const READ_AND_CLONE: &str = r#"
 /// Path walks in a snapshot need no reply of its mount, whose process is `$SERVER`.
 const CACHED: &str = r#"
     look() { test -s one/d3/7 && test ! -e one/d3/missing; }; export -f look; look
-    trap 'kill -CONT $SERVER' EXIT; kill -STOP $SERVER; sleep 0.1; timeout -s KILL 10 bash -c look
+    trap 'kill -CONT $SERVER' EXIT; kill -STOP $SERVER; sleep 0.1; timeout -s KILL $DEADLINE bash -c look
 "#;
 
 /// A program with queued write-backs creates numbered files in directories of several partitions.
@@ -86,7 +86,7 @@ for n in itertools.takewhile(lambda _: not os.path.exists("stop"), itertools.cou
     with open(f"a/w/{n % 4}/{n}", "w") as file: file.write(str(n))
     if n % 16 == 0: os.rename(f"a/w/0/{n}", f"a/w/1/{n}")
     with open("closed", "a") as file: file.write(f"{n}\n")
-    time.sleep(0.002)
+    time.sleep(0.01)
 ' & writer=$!
     trap 'touch stop' EXIT; soon test -e a/w/1/33
     for round in $(seq $ROUNDS); do

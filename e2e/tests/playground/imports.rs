@@ -4,13 +4,15 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use curve_e2e::length::is_long;
+use curve_e2e::length::{is_long, short_or_long};
 use curve_e2e::mount::Mount;
 use curve_e2e::playground::{Directory, Playground};
+use curve_e2e::s3_gate;
 use curve_e2e::s3_server::{KEYS, S3Server};
 use xtask::slow_s3::SlowS3;
 
 const ADDRESS: &str = "127.0.0.1:19320";
+const GATE: &str = "127.0.0.1:19321";
 type Start = fn(&Path, &str, [&str; 2]) -> Result<S3Server>;
 
 /// `import PATH FILTER ARGS…` runs a pass and checks its counts.
@@ -18,7 +20,7 @@ const FUNCTIONS: &str = r#"
     SOURCE="--bucket source --endpoint $ENDPOINT"
     import() { holds ".[0] | .state == \"ready\" and (.last | $2)" fs import data "$1" "${@:3}"; }
     snapshot() { $CURVE fs import data -o json | jq -r ".[] | select(.path == \"$1\").snapshot"; }
-    stale() { refused 'Stale file handle' timeout 5 "$@"; }
+    stale() { refused 'Stale file handle' timeout $DEADLINE "$@"; }
 "#;
 
 struct Rig {
@@ -130,14 +132,13 @@ const VERSIONS: &str = r#"
 
 /// The keys of the deleted import stay while a clone or a snapshot has its files.
 const FORGET: &str = r#"
-    is_known() { holds 'any(.path == "/in")' fs import data; }
     $CURVE fs snapshot create data@kept /clone; rm -r a/clone
     # Each deleted import starts a new search.
     $CURVE fs import data /public --delete
-    for _ in $(seq 300); do holds 'any(.path == "/public")' fs import data || break; sleep 1; done
+    soon holds 'all(.path != "/public")' fs import data
     holds 'map(.path) == ["/in", "/versions"]' fs import data
     $CURVE fs snapshot delete data@kept; $CURVE fs import data /versions --delete
-    for _ in $(seq 600); do is_known || break; sleep 1; done; if is_known; then false; fi
+    soon holds 'all(.path != "/in")' fs import data
 "#;
 
 fn follow_changes(name: &str, start: Start) -> Result<()> {
@@ -167,36 +168,41 @@ fn an_import_follows_a_bucket_of_minio() -> Result<()> {
 /// These objects have no ETags, because the server has not written them.
 const MANY_OBJECTS: &str = r#"
     python3 -c '
-import os
-for n in range(6000):
+import os, sys
+for n in range(int(sys.argv[1])):
     os.makedirs(f"buckets/source/{n // 700}", exist_ok=True)
-    open(f"buckets/source/{n // 700}/{n}", "wb").write(os.urandom(100 + n))'
-    $CURVE fs cache set data --pool default --size 256Mi
+    open(f"buckets/source/{n // 700}/{n}", "wb").write(os.urandom(100 + n))' $OBJECTS
+    $CURVE fs cache set data --pool default --size 64Mi
 "#;
 
 #[test]
 fn a_pass_resumes_after_kills_and_a_small_job_downloads_little() -> Result<()> {
     let rig = Rig::start("imports-resume", S3Server::start)?;
-    rig.bash(MANY_OBJECTS)?;
-    let slow = SlowS3::start(&rig.server.address, Duration::from_millis(700), 1 << 30)?;
+    // A page of a listing has 1,000 objects. The pass reports the first page once it has the second,
+    // whose last key is in the directory `2`, and is the token of the third.
+    let objects: u64 = short_or_long(2010, 6000);
+    rig.bash(&format!("OBJECTS={objects}{MANY_OBJECTS}"))?;
+    s3_gate::start(GATE, &rig.server.address, rig.directory.path.join("hold"))?;
+    let slow = SlowS3::start(GATE, Duration::from_millis(2), 1 << 30)?;
     rig.bash(&format!(
-        "$CURVE fs import data /in --bucket source --endpoint {} --no-wait
+        "echo continuation-token=2 >hold
+         $CURVE fs import data /in --bucket source --endpoint {} --no-wait
          soon holds '.[0].running.files > 0' fs import data",
         slow.endpoint
     ))?;
     rig.playground.kill_children(&["metaserver-0", "metaserver-1", "metaserver-2"])?;
-    slow.set_delay(Duration::from_millis(2));
-    rig.bash("soon holds '.[0].last.files == 6000' fs import data")?;
+    rig.bash(&format!("rm hold; soon holds '.[0].last.files == {objects}' fs import data"))?;
 
     let requests = |script: &str| {
         slow.take_reads();
         rig.with_mount(&rig.snapshot("/in")?, script).map(|()| slow.take_reads())
     };
-    let hundredth = requests("find a -type f | shuf -n 60 | xargs cat >/dev/null")?;
-    ensure!((61..=240).contains(&hundredth), "60 files took {hundredth} requests");
+    let few = objects / 100;
+    let first = requests(&format!("find a -type f | shuf -n {few} | xargs cat >/dev/null"))?;
+    ensure!((few..=4 * few).contains(&first), "{few} files took {first} requests");
     let rest = requests("diff -r buckets/source a")?;
-    ensure!((5_700..=6_000).contains(&rest), "the other files took {rest} requests");
-    ensure!(requests("diff -r buckets/source/3 a/3")? == 0, "the shared cache has lost files");
+    ensure!((objects - 5 * few..=objects).contains(&rest), "the other files took {rest} requests");
+    ensure!(requests("diff -r buckets/source/1 a/1")? == 0, "the shared cache has lost files");
     rig.playground.stop()
 }
 

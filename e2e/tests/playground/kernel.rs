@@ -18,7 +18,7 @@ const DETACH: &str = "curve volume detach data";
 
 fn start(name: &str) -> Result<(Directory, Playground, Vm)> {
     let directory = Directory::create(name)?;
-    let playground = Playground::start(&directory, &["--device-size", "1Gi", "--mds", "1"])?;
+    let playground = Playground::start_with_volumes(&directory)?;
     playground.curve(&["volume", "create", "data", "--size", "64Mi"])?;
     let vm = Vm::start(&directory, &playground)?;
     Ok((directory, playground, vm))

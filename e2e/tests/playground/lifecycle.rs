@@ -5,6 +5,7 @@ use std::os::unix::fs::FileExt;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
+use curve_e2e::journey::Journey;
 use curve_e2e::mount::Mount;
 use curve_e2e::playground::{Directory, Playground};
 use curve_e2e::random::Random;
@@ -114,44 +115,55 @@ const SLOW_RUN: &str = r#"
     $CURVE fs lifecycle data --rule cold --path /old --after 30d --action move --rate 1Mi
 "#;
 
-fn start(directory: &Directory, setup: &str) -> Result<(Playground, [Mount; 2])> {
-    let playground = Playground::start_with_bucket(directory)?;
+/// Creates the file system `data` in the pool, and mounts it twice.
+fn create(directory: &Directory, playground: &Playground, setup: &str) -> Result<[Mount; 2]> {
     directory.bash(&format!("$CURVE fs create data --pool default; $CURVE {setup}"))?;
-    let [a, b] = ["a", "b"].map(|at| Mount::new(&playground, "data", directory.path.join(at)));
-    Ok((playground, [a?, b?]))
+    let [a, b] = ["a", "b"].map(|at| Mount::new(playground, "data", directory.path.join(at)));
+    Ok([a?, b?])
 }
 
 #[test]
-fn old_files_move_unnoticed_or_go_to_the_trash_and_return() -> Result<()> {
-    let directory = Directory::create("lifecycle")?;
-    let (playground, mounts) = start(&directory, "fs trash set data --on-delete")?;
+fn rules_move_and_expire_old_files() -> Result<()> {
+    Journey::start("lifecycle", Playground::start_with_bucket)?
+        .step(old_files_move_unnoticed_or_go_to_the_trash_and_return)?
+        .step(rules_take_every_old_link_spare_open_logs_and_keep_pins)?
+        .finish()
+}
+
+fn old_files_move_unnoticed_or_go_to_the_trash_and_return(
+    directory: &Directory,
+    playground: &Playground,
+) -> Result<()> {
+    let mounts = create(directory, playground, "fs trash set data --on-delete")?;
     directory.bash(MOVES)?;
     directory.bash(TRASH)?;
     mounts.into_iter().try_for_each(Mount::unmount)?;
-    playground.stop()
+    playground.curve(&["fs", "delete", "data"]).map(drop)
 }
 
-#[test]
-fn rules_take_every_old_link_spare_open_logs_and_keep_pins() -> Result<()> {
-    let directory = Directory::create("lifecycle-links")?;
-    let (playground, mounts) = start(&directory, "fs add-bucket data")?;
+fn rules_take_every_old_link_spare_open_logs_and_keep_pins(
+    directory: &Directory,
+    playground: &Playground,
+) -> Result<()> {
+    let mounts = create(directory, playground, "fs add-bucket data")?;
     directory.bash(LINKS_AND_WRITERS)?;
     directory.bash(LATE_WRITER)?;
     directory.bash(PINNED_MOVES)?;
     mounts.into_iter().try_for_each(Mount::unmount)?;
-    let mount = Mount::new(&playground, "data", directory.path.join("a"))?;
+    let mount = Mount::new(playground, "data", directory.path.join("a"))?;
     let frozen = playground.freeze_child("s3")?;
     directory.bash("timeout -s KILL $DEADLINE diff -r -x link src a/set")?;
     drop(frozen);
     mount.unmount()?;
-    playground.stop()
+    Ok(())
 }
 
 #[test]
 #[ignore = "long: one minute"]
 fn a_run_resumes_behind_the_files_that_it_has_passed() -> Result<()> {
     let directory = Directory::create("lifecycle-resume")?;
-    let (playground, mounts) = start(&directory, "fs add-bucket data")?;
+    let playground = Playground::start_with_bucket(&directory)?;
+    let mounts = create(&directory, &playground, "fs add-bucket data")?;
     directory.bash(SLOW_RUN)?;
     let runtime = Runtime::new()?;
     let mds = runtime.block_on(async { playground.mds() })?;
@@ -179,7 +191,8 @@ fn a_run_resumes_behind_the_files_that_it_has_passed() -> Result<()> {
 #[ignore = "long: kills movers for minutes"]
 fn moves_are_throttled_and_lose_nothing_to_writers_and_crashes() -> Result<()> {
     let directory = Directory::create("lifecycle-kills")?;
-    let (playground, [a, b]) = start(&directory, "fs add-bucket data")?;
+    let playground = Playground::start_with_bucket(&directory)?;
+    let [a, b] = create(&directory, &playground, "fs add-bucket data")?;
     directory.bash(
         "head -c 24M /dev/urandom >a/file; touch -d 2020-01-01 a/file; SECONDS=0
         $CURVE fs lifecycle data --rule all --path / --after 1s --action move --rate 2Mi

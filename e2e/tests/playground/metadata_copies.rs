@@ -47,7 +47,7 @@ const COPY: &str = r#"
     mkdir a/v/inline; (cd a/v/inline; touch empty{1..256}); for n in $(seq 150); do head -c 30K /dev/urandom >a/v/inline/$n; done
     holds '.last.number == 1' fs metadata-copies data --keep 2 --now
     rm a/old; echo new >a/new
-    holds '.copies == 2 and .last.age_secs < 30' fs metadata-copies data --now
+    holds ".copies == 2 and .last.age_secs < $DEADLINE" fs metadata-copies data --now
     # Not earlier, because it changes access times.
     tree a/v >expected
     stored() { cat buckets/files/*/metadata/segments/$1-* | wc -c; }
@@ -79,12 +79,12 @@ import itertools, time
 for n in itertools.count(1):
     with open(f"a/w{n % 4}/{n}", "w") as file: file.write(f"{n}\n" * (1 + n % 2 * 20000))
     with open("closed", "a") as file: file.write(f"{n}\n")
-    time.sleep(0.005)
+    time.sleep(0.05)
 ' >/dev/null 2>&1 &
-    soon test -e a/w0/20
+    soon test -e a/w0/8
     objects . | comm -13 - before | diff /dev/null -
     tail -n 1 closed >closed-before; $CURVE fs metadata-copies data --now --every 1s --keep 3
-    sleep $SECONDS_OF_WRITES
+    soon holds ".last.number >= 3 + $SCHEDULED_COPIES" fs metadata-copies data
 "#;
 
 const RESTORE: &str = r#"
@@ -147,10 +147,10 @@ impl Site {
     }
 
     fn bash(&self, script: &str) -> Result<String> {
-        let ([access, secret], size, seconds) = (KEYS, self.size, short_or_long(2, 30));
+        let ([access, secret], size, copies) = (KEYS, self.size, short_or_long(1, 12));
         self.directory.bash(&format!(
             "export AWS_ACCESS_KEY_ID='{access}' AWS_SECRET_ACCESS_KEY='{secret}'
-             ADDRESS={ADDRESS} SIZE={size} SECONDS_OF_WRITES={seconds} {FUNCTIONS}{script}"
+             ADDRESS={ADDRESS} SIZE={size} SCHEDULED_COPIES={copies} {FUNCTIONS}{script}"
         ))
     }
 

@@ -174,7 +174,7 @@ impl Sites {
         let directory = Directory::create(name)?;
         let server = S3Server::start(&directory.path, ADDRESS, KEYS)?;
         server.make_bucket("backups")?;
-        let args = ["--device-size", "1Gi", "--mds", "1", "--metaservers", metaservers];
+        let args = ["--device-size", "256Mi", "--mds", "1", "--metaservers", metaservers];
         Ok(Self { directory, server, args })
     }
 

@@ -39,7 +39,6 @@ pub const PLAYGROUND: Suite = Suite {
     long_env: &[
         ("CURVE_FAILOVER_ROUNDS", "20"),
         ("CURVE_FILES", "2000000"),
-        ("CURVE_FSX_SECONDS", "600"),
         ("CURVE_KILL_ROUNDS", "200"),
     ],
 };
